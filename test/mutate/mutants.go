@@ -96,7 +96,7 @@ var mutants = []mutant{
 	parts :=`, `	l.last = max(l.last, p.N)
 	parts :=`},
 		},
-		pkg: "./waypoint/internal/leader", test: "TestG04LaneAcrossLeaderChange",
+		pkg: "./waypoint/internal/leader", test: "TestG04StreamAcrossLeaderChange",
 		assertion: `r1 heard\s+answers through 4\s+want\s+answers through 3`,
 	},
 	{
@@ -135,7 +135,7 @@ var mutants = []mutant{
 		t.remember(topic, p.Key, k.page)
 	}
 `, ``}},
-		pkg: "./waypoint/internal/leader", test: "TestG04AProducersMessageIsKeptOnce",
+		pkg: "./waypoint/internal/leader", test: "TestG04DuplicateIsStoredOnce",
 		assertion: `answers through 3 refused 3\(void\)`,
 	},
 	{

@@ -49,11 +49,11 @@ func (f *benchRaft) VerifyLeader(context.Context) error { return nil }
 
 // benchSession counts what it hears.
 type benchSession struct {
-	mu    sync.Mutex
-	moved *sync.Cond
-	lane  uint64
-	count uint64 // publishes answered, or deliveries
-	list  []rpc.OutcomeItem
+	mu     sync.Mutex
+	moved  *sync.Cond
+	stream uint64
+	count  uint64 // publishes answered, or deliveries
+	list   []rpc.OutcomeItem
 }
 
 func newBenchSession() *benchSession {
@@ -72,7 +72,7 @@ func (s *benchSession) Send(m rpc.Message) {
 	defer s.mu.Unlock()
 	switch m := m.(type) {
 	case *pb.Welcome:
-		s.lane = m.Stream
+		s.stream = m.Stream
 	case *rpc.PublishAck:
 		s.count = m.Through
 	case *pb.UploadAck:
@@ -148,7 +148,7 @@ func benchLeader(b *testing.B, subs int, limits model.Limits) *server {
 func openBench(v *server, router string) (*benchSession, *session) {
 	bs := newBenchSession()
 	s := v.open(bs, &pb.Hello{Router: router, Incarnation: 1})
-	bs.until(func() bool { return bs.lane != 0 })
+	bs.until(func() bool { return bs.stream != 0 })
 	return bs, s
 }
 
@@ -159,11 +159,11 @@ func publishAll(v *server, bs *benchSession, s *session, n, size, window int) {
 	for sent < uint64(n) {
 		bs.until(func() bool { return sent-bs.count <= uint64(window)*3/4 })
 		bs.mu.Lock()
-		room := uint64(window) - (sent - bs.count)
+		capacity := uint64(window) - (sent - bs.count)
 		bs.mu.Unlock()
-		for room > 0 && sent < uint64(n) {
+		for capacity > 0 && sent < uint64(n) {
 			p := &rpc.PublishBatch{}
-			for size := 0; room > 0 && sent < uint64(n) && size < rpc.BatchBytes; room-- {
+			for size := 0; capacity > 0 && sent < uint64(n) && size < rpc.BatchBytes; capacity-- {
 				sent++
 				p.Items = append(p.Items, rpc.PublishItem{StreamSeq: sent, Address: "news", Payload: payload})
 				size += len(payload)
@@ -233,14 +233,14 @@ func BenchmarkReplay(b *testing.B) {
 			b.ReportAllocs()
 			b.ResetTimer()
 			v.receive(c, []rpc.Message{&pb.DeliveryWindow{Bytes: 1 << 60}, &pb.Attach{Sub: 1, Gen: 1, Credit: 1000}})
-			confirmAll(v, cs, c, uint64(b.N))
+			acceptAll(v, cs, c, uint64(b.N))
 			b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "msg/s")
 		})
 	}
 }
 
-// confirmAll accepts what comes, as it comes, until n have come.
-func confirmAll(v *server, cs *benchSession, c *session, n uint64) {
+// acceptAll accepts what comes, as it comes, until n have come.
+func acceptAll(v *server, cs *benchSession, c *session, n uint64) {
 	for got := uint64(0); got < n; {
 		list := cs.until(func() bool { return len(cs.list) > 0 })
 		got += uint64(len(list))
@@ -258,7 +258,7 @@ func BenchmarkPublishAndConsume(b *testing.B) {
 	b.ResetTimer()
 	var wg sync.WaitGroup
 	wg.Go(func() { publishAll(v, bs, s, b.N, 128, 1000) })
-	confirmAll(v, cs, c, uint64(b.N))
+	acceptAll(v, cs, c, uint64(b.N))
 	wg.Wait()
 	b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "msg/s")
 }

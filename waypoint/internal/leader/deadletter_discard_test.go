@@ -11,9 +11,9 @@ import (
 
 // TestMaxDeliveries gives a message up with the failure that is its last, and tells its subscriber, whatever the leaders.
 func TestMaxDeliveries(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub, other := w.start("jobs", model.Limits{MaxDeliveries: 3}), w.start("jobs", model.Limits{})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub, other := ts.subscribe("jobs", model.Limits{MaxDeliveries: 3}), ts.subscribe("jobs", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		p.publishN("jobs", 2, 2)
 		c.attach(sub, 1, 10)
 		d := wantSeqs(t, c, "1 2")
@@ -21,19 +21,19 @@ func TestMaxDeliveries(t *testing.T) {
 		d = wantSeqs(t, c, "1x1!")
 		c.outcome(sub, 1, rpc.Released, 0, d[0]) // says nothing of a failure
 		d = wantSeqs(t, c, "1x1!")
-		w.restart()
-		c = w.reopen(c)
-		c.attach(sub, 1, 10, held(d[0], rpc.Deliver{Seq: 2})...)
+		ts.restart()
+		c = ts.reconnect(c)
+		c.attach(sub, 1, 10, unackedOf(d[0], rpc.Deliver{Seq: 2})...)
 		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[0])
 		d = wantSeqs(t, c, "1x2!")
 		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed|rpc.FlagUndeliverable, d[0])
 		c.want("committed 1.1 1")
-		w.wantPending(sub, span(2, 2))
-		w.wantPending(other, span(1, 2))
-		if got := w.causes(sub); got != "max-deliveries:1" {
+		ts.wantPending(sub, span(2, 2))
+		ts.wantPending(other, span(1, 2))
+		if got := ts.dropCauses(sub); got != "max-deliveries:1" {
 			t.Fatalf("given up: %s", got)
 		}
-		p = w.reopen(p)
+		p = ts.reconnect(p)
 		p.publish("jobs", "3")
 		c.want("deliver 1.1 #3 3 gap 1 max-deliveries:1")
 	})
@@ -43,44 +43,44 @@ func TestMaxDeliveries(t *testing.T) {
 func TestMaxDeliveriesLowered(t *testing.T) {
 	for _, c := range []struct {
 		name string
-		then func(w *world, a *agent, sub uint64, d []rpc.Deliver)
+		then func(ts *testShard, a *fakeClient, sub uint64, d []rpc.Deliver)
 	}{
-		{"nobody attached", func(w *world, a *agent, sub uint64, d []rpc.Deliver) {
+		{"nobody attached", func(ts *testShard, a *fakeClient, sub uint64, d []rpc.Deliver) {
 			a.outcome(sub, 1, rpc.Released, 0, d...)
-			a.say(&pb.Detach{Sub: sub, Gen: 1})
-			w.setLimits(sub, model.Limits{MaxDeliveries: 2})
+			a.send(&pb.Detach{Sub: sub, Gen: 1})
+			ts.setLimits(sub, model.Limits{MaxDeliveries: 2})
 		}},
-		{"in flight", func(w *world, a *agent, sub uint64, d []rpc.Deliver) {
-			w.setLimits(sub, model.Limits{MaxDeliveries: 2})
-			w.wantPending(sub, span(1, 3))
+		{"in flight", func(ts *testShard, a *fakeClient, sub uint64, d []rpc.Deliver) {
+			ts.setLimits(sub, model.Limits{MaxDeliveries: 2})
+			ts.wantPending(sub, span(1, 3))
 			a.outcome(sub, 1, rpc.Released, 0, d...)
 		}},
-		{"waiting for credit", func(w *world, a *agent, sub uint64, d []rpc.Deliver) {
-			a.say(&pb.Credit{Sub: sub, Gen: 1})
+		{"waiting for credit", func(ts *testShard, a *fakeClient, sub uint64, d []rpc.Deliver) {
+			a.send(&pb.Credit{Sub: sub, Gen: 1})
 			a.outcome(sub, 1, rpc.Released, 0, d...)
-			w.setLimits(sub, model.Limits{MaxDeliveries: 2})
-			a.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 100})
+			ts.setLimits(sub, model.Limits{MaxDeliveries: 2})
+			a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 100})
 		}},
-		{"after a new leader", func(w *world, a *agent, sub uint64, d []rpc.Deliver) {
+		{"after a new leader", func(ts *testShard, a *fakeClient, sub uint64, d []rpc.Deliver) {
 			a.outcome(sub, 1, rpc.Released, 0, d...)
-			a.say(&pb.Detach{Sub: sub, Gen: 1})
-			w.raft.set(func(f *fakeRaft) { f.hold = true })
-			go w.tryRequest(rpc.OpCursors, rpc.UpdateCursorsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Limits: model.Limits{MaxDeliveries: 2}}}}, nil)
-			w.settle()
-			w.depose()
-			w.raft.release() // the limits are the last that the old leader did
-			w.elect()
+			a.send(&pb.Detach{Sub: sub, Gen: 1})
+			ts.raft.set(func(f *fakeRaft) { f.hold = true })
+			go ts.tryRequest(rpc.OpCursors, rpc.UpdateCursorsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Limits: model.Limits{MaxDeliveries: 2}}}}, nil)
+			ts.wait()
+			ts.depose()
+			ts.raft.release() // the limits are the last that the old leader did
+			ts.elect()
 		}},
-		{"a new link", func(w *world, a *agent, sub uint64, d []rpc.Deliver) {
-			a.lost()
-			w.setLimits(sub, model.Limits{MaxDeliveries: 2})
-			w.agent("r3", 1).attach(sub, 2, 100)
+		{"a new link", func(ts *testShard, a *fakeClient, sub uint64, d []rpc.Deliver) {
+			a.disconnect()
+			ts.setLimits(sub, model.Limits{MaxDeliveries: 2})
+			ts.connect("r3", 1).attach(sub, 2, 100)
 		}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			inWorld(t, nil, func(t *testing.T, w *world) {
-				sub := w.start("jobs", model.Limits{})
-				p, a := w.agent("r1", 1), w.agent("r2", 1)
+			withShard(t, nil, func(t *testing.T, ts *testShard) {
+				sub := ts.subscribe("jobs", model.Limits{})
+				p, a := ts.connect("r1", 1), ts.connect("r2", 1)
 				p.publishN("jobs", 3, 2)
 				a.attach(sub, 1, 100)
 				d := wantSeqs(t, a, "1 2 3")
@@ -88,11 +88,11 @@ func TestMaxDeliveriesLowered(t *testing.T) {
 				d = wantSeqs(t, a, "2x1!")
 				a.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d...)
 				d = wantSeqs(t, a, "2x2!")
-				c.then(w, a, sub, d)
+				c.then(ts, a, sub, d)
 				time.Sleep(time.Second)
-				w.settle()
-				w.wantPending(sub, []uint64{1, 3})
-				if got := w.causes(sub); got != "max-deliveries:1" {
+				ts.wait()
+				ts.wantPending(sub, []uint64{1, 3})
+				if got := ts.dropCauses(sub); got != "max-deliveries:1" {
 					t.Fatalf("given up: %s", got)
 				}
 			})

@@ -17,28 +17,28 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// TestDeadLettersUnderChance rejects, fails, expires and sends back at random, while limits, leaders and the dead letters come and go. What is dead
+// TestDeadLettersRandomized rejects, fails, expires and sends back at random, while limits, leaders and the dead letters come and go. What is dead
 // is never delivered again, and is among the dead letters once.
-func TestDeadLettersUnderChance(t *testing.T) {
+func TestDeadLettersRandomized(t *testing.T) {
 	for seed := range testenv.Seeds(*seeds) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
-			inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) { chanceOfDeath(t, w, o, seed) })
+			withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) { runRandomDeadLetters(t, ts, o, seed) })
 		})
 	}
 }
 
-// mortal is a subscription, with what it holds and has rejected.
-type mortal struct {
+// randomSub is a subscription, with what it holds and has rejected.
+type randomSub struct {
 	id, gen uint64
 	shared  bool
 	holds   map[uint64]rpc.Deliver
 	dead    map[uint64]bool
 }
 
-func chanceOfDeath(t *testing.T, w *world, o *otherShard, seed uint64) {
+func runRandomDeadLetters(t *testing.T, ts *testShard, o *fakeMover, seed uint64) {
 	rnd := rand.New(rand.NewPCG(seed, 9))
-	o.set(func(o *otherShard) { o.expired = true })
-	p, c := w.agent("r1", 1), w.agent("r2", 1)
+	o.set(func(o *fakeMover) { o.expired = true })
+	p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 	limits := func() model.Limits {
 		l := model.Limits{MaxInFlight: uint64(1 + rnd.IntN(20)), MaxDeliveries: uint64(rnd.IntN(4))}
 		if rnd.IntN(2) == 0 {
@@ -50,17 +50,17 @@ func chanceOfDeath(t *testing.T, w *world, o *otherShard, seed uint64) {
 		}
 		return l
 	}
-	var subs []*mortal
+	var subs []*randomSub
 	for i := range 5 {
-		s := &mortal{shared: i == 0, holds: map[uint64]rpc.Deliver{}, dead: map[uint64]bool{}}
+		s := &randomSub{shared: i == 0, holds: map[uint64]rpc.Deliver{}, dead: map[uint64]bool{}}
 		if s.shared {
-			s.id = w.share("jobs", limits())
+			s.id = ts.subscribeShared("jobs", limits())
 		} else {
-			s.id = w.start("jobs", limits())
+			s.id = ts.subscribe("jobs", limits())
 		}
 		subs = append(subs, s)
 	}
-	c.say(&pb.ReattachDone{})
+	c.send(&pb.ReattachDone{})
 	take := func() {
 		for _, d := range c.deliveries() {
 			s := subs[d.Sub-1]
@@ -76,16 +76,16 @@ func chanceOfDeath(t *testing.T, w *world, o *otherShard, seed uint64) {
 			s.holds[d.Seq] = d
 		}
 	}
-	attach := func(s *mortal, credit uint64) {
+	attach := func(s *randomSub, credit uint64) {
 		take()
 		if s.gen > 0 && (s.shared || rnd.IntN(2) == 0) { // else it is taken over
-			c.say(&pb.Detach{Sub: s.id, Gen: s.gen})
+			c.send(&pb.Detach{Sub: s.id, Gen: s.gen})
 		}
 		s.gen++
 		s.holds = map[uint64]rpc.Deliver{}
 		c.attach(s.id, s.gen, credit)
 	}
-	var asked []<-chan string
+	var requeues []<-chan string
 	for range 400 {
 		s := subs[rnd.IntN(len(subs))]
 		switch k := rnd.IntN(24); {
@@ -103,7 +103,7 @@ func chanceOfDeath(t *testing.T, w *world, o *otherShard, seed uint64) {
 				}
 				items = append(items, item)
 			}
-			p.say(&rpc.PublishBatch{Items: items})
+			p.send(&rpc.PublishBatch{Items: items})
 		case k < 9:
 			attach(s, uint64(rnd.IntN(60)))
 		case k < 16:
@@ -122,47 +122,47 @@ func chanceOfDeath(t *testing.T, w *world, o *otherShard, seed uint64) {
 				take()
 			}
 		case k < 17:
-			w.setLimits(s.id, limits())
+			ts.setLimits(s.id, limits())
 		case k < 19:
 			time.Sleep(time.Duration(rnd.IntN(3000)) * time.Millisecond)
 		case k < 20:
 			take()
-			w.restart()
-			p, c = w.reopen(p), w.reopen(c)
+			ts.restart()
+			p, c = ts.reconnect(p), ts.reconnect(c)
 			for _, s := range subs {
 				if s.gen > 0 {
 					var list []rpc.Deliver
 					for _, d := range s.holds {
 						list = append(list, d)
 					}
-					c.attach(s.id, s.gen, uint64(rnd.IntN(60)), held(list...)...)
+					c.attach(s.id, s.gen, uint64(rnd.IntN(60)), unackedOf(list...)...)
 				}
 			}
-			c.say(&pb.ReattachDone{})
+			c.send(&pb.ReattachDone{})
 		case k < 22:
 			fail := error(nil)
 			if rnd.IntN(2) == 0 {
 				fail = errors.New("full")
 			}
-			o.set(func(o *otherShard) { o.fail = fail })
+			o.set(func(o *fakeMover) { o.fail = fail })
 		default:
-			last := w.machine.LastSeq()
-			asked = append(asked, w.requeue(rpc.RequeueRequest{Sub: s.id, Count: 1 + rnd.IntN(5), From: last - min(last, uint64(rnd.IntN(50))), To: "x"}))
+			last := ts.machine.LastSeq()
+			requeues = append(requeues, ts.requeue(rpc.RequeueRequest{Sub: s.id, Count: 1 + rnd.IntN(5), From: last - min(last, uint64(rnd.IntN(50))), To: "x"}))
 		}
-		w.settle()
+		ts.wait()
 		take()
-		if err := w.machine.Check(); err != nil {
+		if err := ts.machine.Check(); err != nil {
 			t.Fatal(err)
 		}
 	}
 	// In the end everything that is left can be had, or is dead.
-	o.set(func(o *otherShard) { o.fail = nil })
+	o.set(func(o *fakeMover) { o.fail = nil })
 	for _, s := range subs {
-		w.setLimits(s.id, model.Limits{MaxInFlight: 50})
+		ts.setLimits(s.id, model.Limits{MaxInFlight: 50})
 		attach(s, 1<<40)
 	}
 	for range 200 {
-		w.rest(time.Second)
+		ts.sleep(time.Second)
 		take()
 		for _, s := range subs {
 			for seq, d := range s.holds {
@@ -171,9 +171,9 @@ func chanceOfDeath(t *testing.T, w *world, o *otherShard, seed uint64) {
 			}
 		}
 	}
-	for _, answer := range asked {
+	for _, response := range requeues {
 		select {
-		case <-answer:
+		case <-response:
 		default:
 			t.Error("who sends messages back has no answer")
 		}
@@ -189,14 +189,14 @@ func chanceOfDeath(t *testing.T, w *world, o *otherShard, seed uint64) {
 		}
 	}
 	for _, s := range subs {
-		if left := w.pending(s.id); len(left) > 0 {
-			t.Errorf("subscription %d keeps %v: %+v", s.id, left, w.stats(s.id))
+		if left := ts.pending(s.id); len(left) > 0 {
+			t.Errorf("subscription %d keeps %v: %+v", s.id, left, ts.stats(s.id))
 		}
-		by := w.cursor(s.id).ByCause
+		by := ts.cursor(s.id).ByCause
 		for _, cause := range []model.Cause{model.CauseRejected, model.CauseMaxDeliveries, model.CauseExpired} {
 			// What has expired has no mark: a limit of the next leader's may give it up first.
 			if n := letters[gone{s.id, cause.String()}]; n < by[cause].Messages || n > by[cause].Messages && cause != model.CauseExpired {
-				t.Errorf("subscription %d has given up %d as %v, and there are %d dead letters: %s", s.id, by[cause].Messages, cause, n, w.causes(s.id))
+				t.Errorf("subscription %d has given up %d as %v, and there are %d dead letters: %s", s.id, by[cause].Messages, cause, n, ts.dropCauses(s.id))
 			}
 		}
 	}

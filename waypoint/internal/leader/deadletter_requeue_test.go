@@ -12,36 +12,36 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// gated is another shard that answers when it is let.
-type gated struct {
-	otherShard
+// gatedMover is another shard that answers when it is let.
+type gatedMover struct {
+	fakeMover
 	gate chan struct{}
 }
 
-func (g *gated) Move(ctx context.Context, list []MovedMessage) []error {
+func (g *gatedMover) Move(ctx context.Context, list []MovedMessage) []error {
 	select {
 	case <-g.gate:
 	case <-ctx.Done():
 	}
-	return g.otherShard.Move(ctx, list)
+	return g.fakeMover.Move(ctx, list)
 }
 
 // requeue asks for messages to be sent elsewhere, and has the answer told to the result.
-func (w *world) requeue(in rpc.RequeueRequest) (answer <-chan string) {
+func (ts *testShard) requeue(in rpc.RequeueRequest) (response <-chan string) {
 	out := make(chan string, 1)
 	go func() {
 		var got rpc.RequeueResponse
-		err := w.tryRequest(rpc.OpRequeue, in, &got)
+		err := ts.tryRequest(rpc.OpRequeue, in, &got)
 		out <- fmt.Sprintf("%+v %v", got, err)
 	}()
-	w.settle()
+	ts.wait()
 	return out
 }
 
-func wantAnswer(t *testing.T, answer <-chan string, want string) {
+func wantResponse(t *testing.T, response <-chan string, want string) {
 	t.Helper()
 	select {
-	case got := <-answer:
+	case got := <-response:
 		if got != want {
 			t.Errorf("\n got %s\nwant %s", got, want)
 		}
@@ -50,95 +50,95 @@ func wantAnswer(t *testing.T, answer <-chan string, want string) {
 	}
 }
 
-// TestRequeueOfWhatIsPurged is answered, whenever an operator gives up what another one sends back.
-func TestRequeueOfWhatIsPurged(t *testing.T) {
+// TestRequeueRacesPurge is answered, whenever an operator gives up what another one sends back.
+func TestRequeueRacesPurge(t *testing.T) {
 	for name, test := range map[string]struct {
-		purge func(w *world, purge, arrive func())
+		purge func(ts *testShard, purge, arrive func())
 		want  string
 	}{
 		"before it is there": {
-			func(w *world, purge, arrive func()) { purge(); arrive() },
+			func(ts *testShard, purge, arrive func()) { purge(); arrive() },
 			"{Requeued:0 Busy:0 Failed:[{Seq:1 Error:the message was dropped in the meantime} {Seq:2 Error:the message was dropped in the meantime}] Next:0} <nil>",
 		},
 		"as it gets there": {
-			func(w *world, purge, arrive func()) {
-				w.raft.set(func(f *fakeRaft) { f.hold = true })
+			func(ts *testShard, purge, arrive func()) {
+				ts.raft.set(func(f *fakeRaft) { f.hold = true })
 				purge()
 				arrive()
-				w.raft.release()
+				ts.raft.release()
 			},
 			"{Requeued:2 Busy:0 Failed:[] Next:0} <nil>",
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			g := &gated{}
-			inWorld(t, func(c *Config) { c.Mover = g }, func(t *testing.T, w *world) {
+			g := &gatedMover{}
+			withShard(t, func(c *Config) { c.Mover = g }, func(t *testing.T, ts *testShard) {
 				g.gate = make(chan struct{})
-				sub := w.start("dead", model.Limits{})
-				w.agent("r1", 1).publishValues("dead", "a", "b")
-				answer := w.requeue(rpc.RequeueRequest{Sub: sub, Count: 10, To: "x"})
-				test.purge(w, func() {
-					go func() { _ = w.tryRequest(rpc.OpGiveUp, rpc.DropMessagesRequest{Sub: sub, Through: 2}, nil) }()
-					w.settle()
+				sub := ts.subscribe("dead", model.Limits{})
+				ts.connect("r1", 1).publishValues("dead", "a", "b")
+				answer := ts.requeue(rpc.RequeueRequest{Sub: sub, Count: 10, To: "x"})
+				test.purge(ts, func() {
+					go func() { _ = ts.tryRequest(rpc.OpGiveUp, rpc.DropMessagesRequest{Sub: sub, Through: 2}, nil) }()
+					ts.wait()
 				}, func() {
 					close(g.gate)
-					w.settle()
+					ts.wait()
 				})
-				wantAnswer(t, answer, test.want)
-				w.wantPending(sub, nil)
+				wantResponse(t, answer, test.want)
+				ts.wantPending(sub, nil)
 			})
 		})
 	}
 }
 
-// TestRequeueThatFails leaves a message as it was: as old, as often failed, and undeliverable to whom it was so.
-func TestRequeueThatFails(t *testing.T) {
+// TestFailedRequeueRestoresMessage leaves a message as it was: as old, as often failed, and undeliverable to whom it was so.
+func TestFailedRequeueRestoresMessage(t *testing.T) {
 	const wants = "{Requeued:0 Busy:0 Failed:[{Seq:%d Error:gone}] Next:0} <nil>"
-	fails := func(t *testing.T, test func(t *testing.T, w *world)) {
-		inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
-			o.set(func(o *otherShard) { o.to, o.fail = "", errors.New("gone") })
-			test(t, w)
+	fails := func(t *testing.T, test func(t *testing.T, ts *testShard)) {
+		withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
+			o.set(func(o *fakeMover) { o.to, o.fail = "", errors.New("gone") })
+			test(t, ts)
 		})
 	}
 	t.Run("a new one", func(t *testing.T) {
-		fails(t, func(t *testing.T, w *world) {
-			sub := w.start("dead", model.Limits{MaxAgeMS: 60_000})
-			p, a := w.agent("r1", 1), w.agent("r2", 1)
+		fails(t, func(t *testing.T, ts *testShard) {
+			sub := ts.subscribe("dead", model.Limits{MaxAgeMS: 60_000})
+			p, a := ts.connect("r1", 1), ts.connect("r2", 1)
 			p.publishValues("dead", "a")
-			w.rest(50 * time.Second)
+			ts.sleep(50 * time.Second)
 			p.publishValues("dead", "b")
-			wantAnswer(t, w.requeue(rpc.RequeueRequest{Sub: sub, Count: 10, From: 2, To: "x"}), fmt.Sprintf(wants, 2))
+			wantResponse(t, ts.requeue(rpc.RequeueRequest{Sub: sub, Count: 10, From: 2, To: "x"}), fmt.Sprintf(wants, 2))
 			a.attach(sub, 1, 10)
 			wantSeqs(t, a, "1 2")
-			w.rest(20 * time.Second)
-			w.wantPending(sub, []uint64{2})
+			ts.sleep(20 * time.Second)
+			ts.wantPending(sub, []uint64{2})
 		})
 	})
 	t.Run("one that has failed", func(t *testing.T) {
-		fails(t, func(t *testing.T, w *world) {
-			sub := w.start("dead", model.Limits{})
-			p, a := w.agent("r1", 1), w.agent("r2", 1)
+		fails(t, func(t *testing.T, ts *testShard) {
+			sub := ts.subscribe("dead", model.Limits{})
+			p, a := ts.connect("r1", 1), ts.connect("r2", 1)
 			p.publishValues("dead", "a")
 			a.attach(sub, 1, 1)
 			a.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, wantSeqs(t, a, "1")...)
-			a.say(&pb.Detach{Sub: sub, Gen: 1})
-			wantAnswer(t, w.requeue(rpc.RequeueRequest{Sub: sub, Count: 10, To: "x"}), fmt.Sprintf(wants, 1))
+			a.send(&pb.Detach{Sub: sub, Gen: 1})
+			wantResponse(t, ts.requeue(rpc.RequeueRequest{Sub: sub, Count: 10, To: "x"}), fmt.Sprintf(wants, 1))
 			a.attach(sub, 2, 1)
 			wantSeqs(t, a, "1x1!")
 		})
 	})
-	for name, start := range map[string]func(w *world) uint64{
-		"undeliverable":           func(w *world) uint64 { return w.start("dead", model.Limits{}) },
-		"undeliverable, of links": func(w *world) uint64 { return w.share("dead", model.Limits{}) },
+	for name, start := range map[string]func(ts *testShard) uint64{
+		"undeliverable":           func(ts *testShard) uint64 { return ts.subscribe("dead", model.Limits{}) },
+		"undeliverable, of links": func(ts *testShard) uint64 { return ts.subscribeShared("dead", model.Limits{}) },
 	} {
 		t.Run(name, func(t *testing.T) {
-			fails(t, func(t *testing.T, w *world) {
-				sub := start(w)
-				p, a := w.agent("r1", 1), w.agent("r2", 1)
+			fails(t, func(t *testing.T, ts *testShard) {
+				sub := start(ts)
+				p, a := ts.connect("r1", 1), ts.connect("r2", 1)
 				p.publishValues("dead", "a")
 				a.attachAll(sub, 1, 10)
 				a.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, wantSeqs(t, a, "1")...)
-				wantAnswer(t, w.requeue(rpc.RequeueRequest{Sub: sub, Count: 10, To: "x"}), fmt.Sprintf(wants, 1))
+				wantResponse(t, ts.requeue(rpc.RequeueRequest{Sub: sub, Count: 10, To: "x"}), fmt.Sprintf(wants, 1))
 				wantSeqs(t, a, "")
 				a.attach(sub, 2, 10)
 				wantSeqs(t, a, "1!")
@@ -156,18 +156,18 @@ func TestRequeueNamesAQueueByItsAddress(t *testing.T) {
 	}
 }
 
-// TestRequeueLooksAtSome messages at a time, and ends with the reign.
-func TestRequeueLooksAtSome(t *testing.T) {
-	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
-		sub := w.start("dead", model.Limits{})
-		w.agent("r1", 1).publishN("dead", maxRequeueScan+5, 1)
+// TestRequeueScanIsBounded messages at a time, and ends with the reign.
+func TestRequeueScanIsBounded(t *testing.T) {
+	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
+		sub := ts.subscribe("dead", model.Limits{})
+		ts.connect("r1", 1).publishN("dead", maxRequeueScan+5, 1)
 		in := rpc.RequeueRequest{Sub: sub, Count: 10, Subscription: "billing"}
-		wantAnswer(t, w.requeue(in), fmt.Sprintf("{Requeued:0 Busy:0 Failed:[] Next:%d} <nil>", maxRequeueScan+1))
+		wantResponse(t, ts.requeue(in), fmt.Sprintf("{Requeued:0 Busy:0 Failed:[] Next:%d} <nil>", maxRequeueScan+1))
 		in.From = maxRequeueScan + 1
-		wantAnswer(t, w.requeue(in), "{Requeued:0 Busy:0 Failed:[] Next:0} <nil>")
+		wantResponse(t, ts.requeue(in), "{Requeued:0 Busy:0 Failed:[] Next:0} <nil>")
 		over, end := context.WithCancel(context.Background())
 		end()
-		if _, _, err := findRequeueable(over, w.machine, &in); !errors.Is(err, context.Canceled) {
+		if _, _, err := findRequeueable(over, ts.machine, &in); !errors.Is(err, context.Canceled) {
 			t.Errorf("it goes on: %v", err)
 		}
 	})
@@ -175,37 +175,37 @@ func TestRequeueLooksAtSome(t *testing.T) {
 
 // TestRequeueAheadOfDispatch: what stays, or is given up, before dispatch has come there goes out once, or not at all.
 func TestRequeueAheadOfDispatch(t *testing.T) {
-	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
-		o.set(func(o *otherShard) { o.to, o.fail = "", errors.New("gone") })
-		sub := w.start("dead", model.Limits{})
-		p, a := w.agent("r1", 1), w.agent("r2", 1)
+	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
+		o.set(func(o *fakeMover) { o.to, o.fail = "", errors.New("gone") })
+		sub := ts.subscribe("dead", model.Limits{})
+		p, a := ts.connect("r1", 1), ts.connect("r2", 1)
 		p.publishValues("dead", "a", "b", "c")
 		a.attach(sub, 1, 1)
 		first := wantSeqs(t, a, "1")
-		wantAnswer(t, w.requeue(rpc.RequeueRequest{Sub: sub, From: 3, Count: 1, To: "x"}), "{Requeued:0 Busy:0 Failed:[{Seq:3 Error:gone}] Next:0} <nil>")
-		a.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
+		wantResponse(t, ts.requeue(rpc.RequeueRequest{Sub: sub, From: 3, Count: 1, To: "x"}), "{Requeued:0 Busy:0 Failed:[{Seq:3 Error:gone}] Next:0} <nil>")
+		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
 		a.accept(sub, 1, wantSeqs(t, a, "3")...)
-		a.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
+		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
 		a.accept(sub, 1, append(first, wantSeqs(t, a, "2")...)...)
-		w.wantPending(sub, nil)
+		ts.wantPending(sub, nil)
 	})
 }
 
 // TestRequeueBeyondTheMark: what stays goes out only when it is committed that it may be with somebody, as anything else.
-func TestRequeueBeyondTheMark(t *testing.T) {
-	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
+func TestRequeueAboveHighWaterMark(t *testing.T) {
+	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 		const last = 3 * minMarkReserve
-		o.set(func(o *otherShard) { o.to, o.fail = "", errors.New("gone") })
-		sub := w.start("dead", model.Limits{})
-		p, a := w.agent("r1", 1), w.agent("r2", 1)
+		o.set(func(o *fakeMover) { o.to, o.fail = "", errors.New("gone") })
+		sub := ts.subscribe("dead", model.Limits{})
+		p, a := ts.connect("r1", 1), ts.connect("r2", 1)
 		p.publishN("dead", last, 5)
 		a.attach(sub, 1, 1)
 		wantSeqs(t, a, "1")
-		w.requeue(rpc.RequeueRequest{Sub: sub, From: last, Count: 1, To: "x"})
-		w.raft.set(func(f *fakeRaft) { f.hold = true })
-		a.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
+		ts.requeue(rpc.RequeueRequest{Sub: sub, From: last, Count: 1, To: "x"})
+		ts.raft.set(func(f *fakeRaft) { f.hold = true })
+		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
 		wantSeqs(t, a, "")
-		w.raft.release()
+		ts.raft.release()
 		wantSeqs(t, a, fmt.Sprint(last))
 	})
 }

@@ -19,57 +19,57 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// otherShard takes what is moved, once by its key.
-type otherShard struct {
+// fakeMover takes what is moved, once by its key.
+type fakeMover struct {
 	mu      sync.Mutex
 	to      string // dead letters go there; "": nowhere
 	expired bool   // ... and what has expired
 	fail    error
 	got     []MovedMessage
-	known   map[model.DedupKey]bool
+	seen    map[model.DedupKey]bool
 	sent    int
-	asked   int // where dead letters go
+	lookups int // where dead letters go
 }
 
-func (o *otherShard) DeadLetterAddress(_ string, cause model.Cause) string {
+func (o *fakeMover) DeadLetterAddress(_ string, cause model.Cause) string {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	o.asked++
+	o.lookups++
 	if cause == model.CauseExpired && !o.expired {
 		return ""
 	}
 	return o.to
 }
 
-func (o *otherShard) Move(_ context.Context, list []MovedMessage) []error {
+func (o *fakeMover) Move(_ context.Context, list []MovedMessage) []error {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	errs := make([]error, len(list))
 	for i, l := range list {
 		o.sent++
-		if errs[i] = o.fail; o.fail != nil || o.known[l.Key] {
+		if errs[i] = o.fail; o.fail != nil || o.seen[l.Key] {
 			continue
 		}
-		if o.known == nil {
-			o.known = map[model.DedupKey]bool{}
+		if o.seen == nil {
+			o.seen = map[model.DedupKey]bool{}
 		}
-		o.known[l.Key] = true
+		o.seen[l.Key] = true
 		o.got = append(o.got, l)
 		if n := len(o.got) - int(l.Key.Window.Messages); n > 0 {
-			delete(o.known, o.got[n-1].Key)
+			delete(o.seen, o.got[n-1].Key)
 		}
 	}
 	return errs
 }
 
-func (o *otherShard) set(change func(*otherShard)) {
+func (o *fakeMover) set(change func(*fakeMover)) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	change(o)
 }
 
-// letters are those that have come, a word each.
-func (o *otherShard) letters(t *testing.T) string {
+// show are those that have come, a word each.
+func (o *fakeMover) show(t *testing.T) string {
 	t.Helper()
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -91,12 +91,12 @@ func (o *otherShard) letters(t *testing.T) string {
 	return strings.Join(out, " ")
 }
 
-func inMovingWorld(t *testing.T, test func(t *testing.T, w *world, o *otherShard)) {
-	o := &otherShard{to: "dead"}
-	inWorld(t, func(c *Config) { c.Mover = o }, func(t *testing.T, w *world) { test(t, w, o) })
+func withMover(t *testing.T, test func(t *testing.T, ts *testShard, o *fakeMover)) {
+	o := &fakeMover{to: "dead"}
+	withShard(t, func(c *Config) { c.Mover = o }, func(t *testing.T, ts *testShard) { test(t, ts, o) })
 }
 
-func (a *agent) publishValues(address string, values ...string) {
+func (a *fakeClient) publishValues(address string, values ...string) {
 	var bodies []string
 	for _, v := range values {
 		bodies = append(bodies, string((&amqp.Message{Value: v}).Append(nil)))
@@ -104,84 +104,84 @@ func (a *agent) publishValues(address string, values ...string) {
 	a.publish(address, bodies...)
 }
 
-// rest lets some time pass, so that what waits is tried again.
-func (w *world) rest(d time.Duration) {
+// sleep lets some time pass, so that what waits is tried again.
+func (ts *testShard) sleep(d time.Duration) {
 	time.Sleep(d)
-	w.settle()
+	ts.wait()
 }
 
-func (w *world) wantLetters(o *otherShard, want string) {
-	w.t.Helper()
-	w.settle()
-	if got := o.letters(w.t.(*testing.T)); got != want {
-		w.t.Fatalf("dead letters:\n got %s\nwant %s", got, want)
+func (ts *testShard) wantMoved(o *fakeMover, want string) {
+	ts.t.Helper()
+	ts.wait()
+	if got := o.show(ts.t.(*testing.T)); got != want {
+		ts.t.Fatalf("dead letters:\n got %s\nwant %s", got, want)
 	}
 }
 
 // TestDeadLetters has what is rejected, or has failed too often, leave the backlog when it is kept among the dead letters; its subscriber is answered at once.
 func TestDeadLetters(t *testing.T) {
-	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
-		sub := w.start("jobs", model.Limits{MaxDeliveries: 2})
-		p, a := w.agent("r1", 1), w.agent("r2", 1)
+	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
+		sub := ts.subscribe("jobs", model.Limits{MaxDeliveries: 2})
+		p, a := ts.connect("r1", 1), ts.connect("r2", 1)
 		p.publishValues("jobs", "a", "b", "c", "d")
 		a.attach(sub, 1, 10)
 		d := wantSeqs(t, a, "1 2 3 4")
-		o.set(func(o *otherShard) { o.fail = errors.New("full") })
+		o.set(func(o *fakeMover) { o.fail = errors.New("full") })
 		a.outcome(sub, 1, rpc.Rejected, 0, d[1])
 		a.want("committed 1.1 2")
 		a.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[2])
 		d3 := wantSeqs(t, a, "3x1!")
 		a.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d3...)
 		a.want("committed 1.1 3")
-		w.wantPending(sub, span(1, 4))
-		s := w.stats(sub)
+		ts.wantPending(sub, span(1, 4))
+		s := ts.stats(sub)
 		if stalledBy(s) != rpc.StallDeadLetters || s.Stalls[0].Detail != "full" || s.Stalls[0].Count != 2 {
 			t.Errorf("it does not say why: %+v", s.Stalls)
 		}
 		a.accept(sub, 1, d[0], d[3])
 		a.want("committed 1.1 1 4")
-		o.set(func(o *otherShard) { o.fail = nil })
-		w.rest(2 * time.Second)
-		w.wantLetters(o, "dead:b(rejected jobs/1.2 of s1 x1) dead:c(max-deliveries jobs/1.3 of s1 x2)")
-		w.wantPending(sub, nil)
-		if got := w.causes(sub); got != "rejected:1 max-deliveries:1" {
+		o.set(func(o *fakeMover) { o.fail = nil })
+		ts.sleep(2 * time.Second)
+		ts.wantMoved(o, "dead:b(rejected jobs/1.2 of s1 x1) dead:c(max-deliveries jobs/1.3 of s1 x2)")
+		ts.wantPending(sub, nil)
+		if got := ts.dropCauses(sub); got != "rejected:1 max-deliveries:1" {
 			t.Errorf("given up: %s", got)
 		}
-		if s := w.stats(sub); stalledBy(s) != rpc.StallEmpty {
+		if s := ts.stats(sub); stalledBy(s) != rpc.StallEmpty {
 			t.Errorf("it still says why: %+v", s.Stalls)
 		}
 	})
 }
 
 // TestDeadLettersOutliveLeaders: what a leader could not move any more its follower does, whoever is attached, and nobody gets it again.
-func TestDeadLettersOutliveLeaders(t *testing.T) {
-	for name, then := range map[string]func(w *world, a *agent, sub uint64){
-		"the same link": func(w *world, a *agent, sub uint64) { w.reopen(a).attach(sub, 1, 10) },
-		"another link":  func(w *world, a *agent, sub uint64) { w.agent("r3", 1).attach(sub, 2, 10) },
-		"nobody": func(w *world, a *agent, sub uint64) {
-			w.reopen(a).say(&pb.Attach{Sub: sub, Gen: 1}, &pb.Detach{Sub: sub, Gen: 1})
+func TestDeadLettersSurviveFailover(t *testing.T) {
+	for name, then := range map[string]func(ts *testShard, a *fakeClient, sub uint64){
+		"the same link": func(ts *testShard, a *fakeClient, sub uint64) { ts.reconnect(a).attach(sub, 1, 10) },
+		"another link":  func(ts *testShard, a *fakeClient, sub uint64) { ts.connect("r3", 1).attach(sub, 2, 10) },
+		"nobody": func(ts *testShard, a *fakeClient, sub uint64) {
+			ts.reconnect(a).send(&pb.Attach{Sub: sub, Gen: 1}, &pb.Detach{Sub: sub, Gen: 1})
 		},
-		"a router that is away": func(*world, *agent, uint64) {},
-		"a link without credit": func(w *world, a *agent, sub uint64) { w.reopen(a).attach(sub, 1, 0) },
+		"a router that is away": func(*testShard, *fakeClient, uint64) {},
+		"a link without credit": func(ts *testShard, a *fakeClient, sub uint64) { ts.reconnect(a).attach(sub, 1, 0) },
 	} {
 		t.Run(name, func(t *testing.T) {
-			inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
-				sub := w.start("jobs", model.Limits{})
-				p, a := w.agent("r1", 1), w.agent("r2", 1)
+			withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
+				sub := ts.subscribe("jobs", model.Limits{})
+				p, a := ts.connect("r1", 1), ts.connect("r2", 1)
 				p.publishValues("jobs", "a", "b")
 				a.attach(sub, 1, 10)
 				d := wantSeqs(t, a, "1 2")
-				o.set(func(o *otherShard) { o.fail = errors.New("away") })
+				o.set(func(o *fakeMover) { o.fail = errors.New("away") })
 				a.outcome(sub, 1, rpc.Rejected, 0, d...)
 				a.want("committed 1.1 1 2")
-				w.restart()
-				then(w, a, sub)
-				w.wantPending(sub, span(1, 2))
-				o.set(func(o *otherShard) { o.fail = nil })
-				w.rest(time.Minute)
-				w.wantLetters(o, "dead:a(rejected jobs/1.1 of s1 x1) dead:b(rejected jobs/1.2 of s1 x1)")
-				w.wantPending(sub, nil)
-				if got := w.causes(sub); got != "rejected:2" {
+				ts.restart()
+				then(ts, a, sub)
+				ts.wantPending(sub, span(1, 2))
+				o.set(func(o *fakeMover) { o.fail = nil })
+				ts.sleep(time.Minute)
+				ts.wantMoved(o, "dead:a(rejected jobs/1.1 of s1 x1) dead:b(rejected jobs/1.2 of s1 x1)")
+				ts.wantPending(sub, nil)
+				if got := ts.dropCauses(sub); got != "rejected:2" {
 					t.Errorf("given up: %s", got)
 				}
 			})
@@ -191,26 +191,26 @@ func TestDeadLettersOutliveLeaders(t *testing.T) {
 
 // TestDeadLettersAreMovedOnce also if nobody has noted that they were.
 func TestDeadLettersAreMovedOnce(t *testing.T) {
-	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
-		sub := w.start("jobs", model.Limits{})
-		p, a := w.agent("r1", 1), w.agent("r2", 1)
+	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
+		sub := ts.subscribe("jobs", model.Limits{})
+		p, a := ts.connect("r1", 1), ts.connect("r2", 1)
 		p.publishValues("jobs", "a")
 		a.attach(sub, 1, 10)
 		d := wantSeqs(t, a, "1")
-		o.set(func(o *otherShard) { o.fail = errors.New("away") })
+		o.set(func(o *fakeMover) { o.fail = errors.New("away") })
 		a.outcome(sub, 1, rpc.Rejected, 0, d...)
-		w.settle()
-		w.raft.set(func(f *fakeRaft) { f.hold = true })
-		o.set(func(o *otherShard) { o.fail = nil })
-		w.rest(time.Minute)
-		w.wantLetters(o, "dead:a(rejected jobs/1.1 of s1 x1)")
-		w.depose()
-		w.raft.drop(errors.New("lost"))
-		w.restart()
-		w.agent("r3", 1).attach(sub, 2, 10)
-		w.rest(time.Minute)
-		w.wantLetters(o, "dead:a(rejected jobs/1.1 of s1 x1)")
-		w.wantPending(sub, nil)
+		ts.wait()
+		ts.raft.set(func(f *fakeRaft) { f.hold = true })
+		o.set(func(o *fakeMover) { o.fail = nil })
+		ts.sleep(time.Minute)
+		ts.wantMoved(o, "dead:a(rejected jobs/1.1 of s1 x1)")
+		ts.depose()
+		ts.raft.drop(errors.New("lost"))
+		ts.restart()
+		ts.connect("r3", 1).attach(sub, 2, 10)
+		ts.sleep(time.Minute)
+		ts.wantMoved(o, "dead:a(rejected jobs/1.1 of s1 x1)")
+		ts.wantPending(sub, nil)
 		if o.sent < 2 {
 			t.Error("it was not sent again: this test shows nothing")
 		}
@@ -219,11 +219,11 @@ func TestDeadLettersAreMovedOnce(t *testing.T) {
 
 // TestExpiredDeadLetters go there, too, if the policy says so: a bounded number at a time, and what lives is delivered.
 func TestExpiredDeadLetters(t *testing.T) {
-	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
+	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 		const n = 2*maxExpiring + 10
-		o.set(func(o *otherShard) { o.expired, o.fail = true, errors.New("full") })
-		sub, idle := w.start("jobs", model.Limits{}), w.start("jobs", model.Limits{})
-		p := w.agent("r1", 1)
+		o.set(func(o *fakeMover) { o.expired, o.fail = true, errors.New("full") })
+		sub, idle := ts.subscribe("jobs", model.Limits{}), ts.subscribe("jobs", model.Limits{})
+		p := ts.connect("r1", 1)
 		var bodies []string
 		for i := range n {
 			m := amqp.Message{Header: &amqp.Header{TTL: amqp.Optional[uint32]{Value: 1000, Set: true}}, Value: fmt.Sprint(i)}
@@ -231,19 +231,19 @@ func TestExpiredDeadLetters(t *testing.T) {
 		}
 		p.publish("jobs", bodies...)
 		p.publishValues("jobs", "alive")
-		w.rest(time.Minute)
-		w.wantPending(idle, span(1, n+1))
-		a := w.agent("r2", 1)
+		ts.sleep(time.Minute)
+		ts.wantPending(idle, span(1, n+1))
+		a := ts.connect("r2", 1)
 		a.attach(sub, 1, 10)
 		if got := a.deliveries(); len(got) != 0 {
 			t.Fatalf("%d are delivered that have expired, or out of order", len(got))
 		}
-		if s := w.stats(sub); stalledBy(s) != rpc.StallDeadLetters {
+		if s := ts.stats(sub); stalledBy(s) != rpc.StallDeadLetters {
 			t.Errorf("it does not say why: %+v", s.Stalls)
 		}
-		o.set(func(o *otherShard) { o.fail = nil })
-		w.rest(5 * time.Minute)
-		w.wantPending(idle, []uint64{n + 1})
+		o.set(func(o *fakeMover) { o.fail = nil })
+		ts.sleep(5 * time.Minute)
+		ts.wantPending(idle, []uint64{n + 1})
 		wantSeqs(t, a, fmt.Sprint(n+1))
 		if len(o.got) != 2*n {
 			t.Errorf("%d dead letters, want %d of each", len(o.got), n)
@@ -255,28 +255,28 @@ func TestExpiredDeadLetters(t *testing.T) {
 }
 
 // TestNoDeadLettersAnyMore: what waits is given up when the policy has none.
-func TestNoDeadLettersAnyMore(t *testing.T) {
-	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
-		sub := w.start("jobs", model.Limits{})
-		p, a := w.agent("r1", 1), w.agent("r2", 1)
+func TestDeadLetterAddressRemoved(t *testing.T) {
+	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
+		sub := ts.subscribe("jobs", model.Limits{})
+		p, a := ts.connect("r1", 1), ts.connect("r2", 1)
 		p.publishValues("jobs", "a")
 		a.attach(sub, 1, 10)
-		o.set(func(o *otherShard) { o.fail = errors.New("full") })
+		o.set(func(o *fakeMover) { o.fail = errors.New("full") })
 		a.outcome(sub, 1, rpc.Rejected, 0, wantSeqs(t, a, "1")...)
-		w.wantPending(sub, span(1, 1))
-		o.set(func(o *otherShard) { o.to = "" })
-		w.rest(time.Minute)
-		w.wantPending(sub, nil)
-		w.wantLetters(o, "")
+		ts.wantPending(sub, span(1, 1))
+		o.set(func(o *fakeMover) { o.to = "" })
+		ts.sleep(time.Minute)
+		ts.wantPending(sub, nil)
+		ts.wantMoved(o, "")
 	})
 }
 
 // TestRequeue sends dead letters back to the subscription that each comes from, and keeps those that can't go.
 func TestRequeue(t *testing.T) {
-	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
-		o.set(func(o *otherShard) { o.to = "" }) // of dead letters
-		sub := w.start("dead", model.Limits{})
-		p := w.agent("r1", 1)
+	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
+		o.set(func(o *fakeMover) { o.to = "" }) // of dead letters
+		sub := ts.subscribe("dead", model.Limits{})
+		p := ts.connect("r1", 1)
 		var bodies []string
 		for i, name := range []string{"billing", "audit", "billing", "billing"} {
 			plain := amqp.Message{Value: fmt.Sprint(i)}
@@ -288,56 +288,56 @@ func TestRequeue(t *testing.T) {
 		}
 		p.publish("dead", bodies...)
 		p.publishValues("dead", "plain")
-		a := w.agent("r2", 1)
+		a := ts.connect("r2", 1)
 		a.attach(sub, 1, 1)
 		held := wantSeqs(t, a, "1")
-		ask := func(in rpc.RequeueRequest, want string) {
+		requeue := func(in rpc.RequeueRequest, want string) {
 			t.Helper()
 			in.Sub = sub
 			var out rpc.RequeueResponse
-			w.request(rpc.OpRequeue, in, &out)
+			ts.request(rpc.OpRequeue, in, &out)
 			if got := fmt.Sprintf("%+v", out); got != want {
 				t.Errorf("\n got %s\nwant %s", got, want)
 			}
 		}
-		ask(rpc.RequeueRequest{Count: 2, Subscription: "billing"}, "{Requeued:1 Busy:1 Failed:[] Next:4}")
-		w.wantLetters(o, "jobs:2>72")
-		w.wantPending(sub, []uint64{1, 2, 4, 5})
-		o.set(func(o *otherShard) { o.fail = errors.New("gone") })
-		ask(rpc.RequeueRequest{Count: 1, From: 4}, "{Requeued:0 Busy:0 Failed:[{Seq:4 Error:gone}] Next:5}")
-		o.set(func(o *otherShard) { o.fail = nil })
-		ask(rpc.RequeueRequest{Count: 1, From: 5}, "{Requeued:0 Busy:0 Failed:[{Seq:5 Error:it is no dead letter}] Next:0}")
-		ask(rpc.RequeueRequest{Count: 10, To: "other"}, "{Requeued:3 Busy:1 Failed:[] Next:0}")
-		w.wantLetters(o, "jobs:2>72 other:1 other:3 other:plain")
-		w.wantPending(sub, span(1, 1))
+		requeue(rpc.RequeueRequest{Count: 2, Subscription: "billing"}, "{Requeued:1 Busy:1 Failed:[] Next:4}")
+		ts.wantMoved(o, "jobs:2>72")
+		ts.wantPending(sub, []uint64{1, 2, 4, 5})
+		o.set(func(o *fakeMover) { o.fail = errors.New("gone") })
+		requeue(rpc.RequeueRequest{Count: 1, From: 4}, "{Requeued:0 Busy:0 Failed:[{Seq:4 Error:gone}] Next:5}")
+		o.set(func(o *fakeMover) { o.fail = nil })
+		requeue(rpc.RequeueRequest{Count: 1, From: 5}, "{Requeued:0 Busy:0 Failed:[{Seq:5 Error:it is no dead letter}] Next:0}")
+		requeue(rpc.RequeueRequest{Count: 10, To: "other"}, "{Requeued:3 Busy:1 Failed:[] Next:0}")
+		ts.wantMoved(o, "jobs:2>72 other:1 other:3 other:plain")
+		ts.wantPending(sub, span(1, 1))
 		a.accept(sub, 1, held...)
-		w.wantPending(sub, nil)
-		if got := w.causes(sub); got != "requeued:4" {
+		ts.wantPending(sub, nil)
+		if got := ts.dropCauses(sub); got != "requeued:4" {
 			t.Errorf("given up: %s", got)
 		}
-		if err := w.tryRequest(rpc.OpRequeue, rpc.RequeueRequest{Sub: 99}, nil); err == nil {
+		if err := ts.tryRequest(rpc.OpRequeue, rpc.RequeueRequest{Sub: 99}, nil); err == nil {
 			t.Error("a subscription that is not there has dead letters")
 		}
 	})
 }
 
 // TestForOneAlone: a message that is for one subscription is none of the others', whoever leads.
-func TestForOneAlone(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		one, live, idle, full := w.start("jobs", model.Limits{}), w.start("jobs", model.Limits{}), w.start("jobs", model.Limits{}), w.start("jobs", model.Limits{MaxMessages: 2})
-		p, a := w.agent("r1", 1), w.agent("r2", 1)
+func TestTargetedMessage(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		one, live, idle, full := ts.subscribe("jobs", model.Limits{}), ts.subscribe("jobs", model.Limits{}), ts.subscribe("jobs", model.Limits{}), ts.subscribe("jobs", model.Limits{MaxMessages: 2})
+		p, a := ts.connect("r1", 1), ts.connect("r2", 1)
 		a.attach(live, 1, 10)
 		a.attach(one, 1, 10)
-		a.hear()
+		a.receive()
 		only := func(body string, sub uint64) {
 			p.n++
-			p.say(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: p.n, Address: "jobs", Payload: []byte(body), TargetSub: sub}}})
+			p.send(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: p.n, Address: "jobs", Payload: []byte(body), TargetSub: sub}}})
 		}
 		p.publish("jobs", "all")
 		only("one", one)
 		only("nobody", 99)
 		p.publish("jobs", "all again")
-		p.want("welcome lane 1 last 0", "answers through 1", "answers through 2", "answers through 3 refused 3(removed)", "answers through 4")
+		p.want("welcome stream 1 last 0", "ack through 1", "ack through 2", "ack through 3 refused 3(removed)", "ack through 4")
 		var got []string
 		for _, d := range a.deliveries() {
 			got = append(got, fmt.Sprintf("%d:%s", d.Sub, d.Payload))
@@ -346,43 +346,43 @@ func TestForOneAlone(t *testing.T) {
 		if s := strings.Join(got, " "); s != "1:all 1:all again 1:one 2:all 2:all again" {
 			t.Errorf("delivered: %s", s)
 		}
-		w.wantPending(idle, []uint64{1, 3})
-		w.wantPending(full, []uint64{1, 3})
-		if cur := w.cursor(idle); cur.Gap.Messages != 0 {
+		ts.wantPending(idle, []uint64{1, 3})
+		ts.wantPending(full, []uint64{1, 3})
+		if cur := ts.cursor(idle); cur.Gap.Messages != 0 {
 			t.Errorf("it is told of a gap: %+v", cur.Gap)
 		}
-		w.restart()
-		b := w.agent("r3", 1)
+		ts.restart()
+		b := ts.connect("r3", 1)
 		b.attach(idle, 1, 10)
 		wantSeqs(t, b, "1 3")
 	})
 }
 
 // TestTheRestIsReadWhole: who reads it takes less than there is room for to be all that is there yet.
-func TestTheRestIsReadWhole(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		p := w.agent("r1", 1)
-		p.part(1, 0, 1000)
-		p.part(1, 1000, 500)
-		p.large(1, 1500, "head")
-		rest := &storedTail{machine: w.machine, topic: w.cursor(sub).Topic, seq: 2}
+func TestStoredTailFillsBuffer(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		p := ts.connect("r1", 1)
+		p.sendPart(1, 0, 1000)
+		p.sendPart(1, 1000, 500)
+		p.publishHead(1, 1500, "head")
+		tail := &storedTail{machine: ts.machine, topic: ts.cursor(sub).Topic, seq: 2}
 		b := make([]byte, rpc.MaxPartBytes)
-		if n, err := rest.Read(b[:1200]); n != 1200 || err != nil {
+		if n, err := tail.Read(b[:1200]); n != 1200 || err != nil {
 			t.Errorf("read %d, %v", n, err)
 		}
-		if n, err := rest.Read(b[1200:]); n != 300 || err != io.EOF || !bytes.Equal(b[:1500], partAt(0, 1500)) {
+		if n, err := tail.Read(b[1200:]); n != 300 || err != io.EOF || !bytes.Equal(b[:1500], partAt(0, 1500)) {
 			t.Errorf("read %d, %v", n, err)
 		}
 	})
 }
 
 // TestDeadLettersThatWaitCostNothing: while none are taken the leader rests, whatever else has expired, and looks at them when it tries again.
-func TestDeadLettersThatWaitCostNothing(t *testing.T) {
-	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
-		o.set(func(o *otherShard) { o.expired, o.fail = true, errors.New("full") })
-		sub := w.start("jobs", model.Limits{})
-		p, a := w.agent("r1", 1), w.agent("r2", 1)
+func TestBlockedDeadLettersCostNothing(t *testing.T) {
+	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
+		o.set(func(o *fakeMover) { o.expired, o.fail = true, errors.New("full") })
+		sub := ts.subscribe("jobs", model.Limits{})
+		p, a := ts.connect("r1", 1), ts.connect("r2", 1)
 		a.attach(sub, 1, 1)
 		var bodies []string
 		for i := range maxExpiring + maxExpiryScan + 10 {
@@ -391,59 +391,59 @@ func TestDeadLettersThatWaitCostNothing(t *testing.T) {
 		}
 		p.publish("jobs", bodies...)
 		d := wantSeqs(t, a, "1")
-		w.rest(time.Minute)
-		a.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
+		ts.sleep(time.Minute)
+		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
 		a.outcome(sub, 1, rpc.Released, 0, d...) // it has expired as well
-		w.rest(time.Minute)
-		o.set(func(o *otherShard) { o.asked = 0 })
-		other := w.start("other", model.Limits{})
+		ts.sleep(time.Minute)
+		o.set(func(o *fakeMover) { o.lookups = 0 })
+		other := ts.subscribe("other", model.Limits{})
 		for range 1000 {
 			p.publish("other", "x")
 		}
-		w.wantPending(other, span(uint64(len(bodies))+1, uint64(len(bodies))+1000))
-		if o.asked > maxMoveMessages {
-			t.Errorf("it was asked %d times where dead letters go, for other messages", o.asked)
+		ts.wantPending(other, span(uint64(len(bodies))+1, uint64(len(bodies))+1000))
+		if o.lookups > maxMoveMessages {
+			t.Errorf("it was asked %d times where dead letters go, for other messages", o.lookups)
 		}
-		o.set(func(o *otherShard) { o.fail = nil })
-		w.rest(5 * time.Minute)
-		w.wantPending(sub, nil)
+		o.set(func(o *fakeMover) { o.fail = nil })
+		ts.sleep(5 * time.Minute)
+		ts.wantPending(sub, nil)
 	})
 }
 
-// TestDeadLettersStaySo when the limit is raised that they have reached.
-func TestDeadLettersStaySo(t *testing.T) {
-	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
-		sub := w.start("jobs", model.Limits{MaxDeliveries: 1})
-		p, a := w.agent("r1", 1), w.agent("r2", 1)
+// TestDeadLetterSurvivesRaisedLimit when the limit is raised that they have reached.
+func TestDeadLetterSurvivesRaisedLimit(t *testing.T) {
+	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
+		sub := ts.subscribe("jobs", model.Limits{MaxDeliveries: 1})
+		p, a := ts.connect("r1", 1), ts.connect("r2", 1)
 		p.publishValues("jobs", "a")
 		a.attach(sub, 1, 10)
-		o.set(func(o *otherShard) { o.fail = errors.New("full") })
+		o.set(func(o *fakeMover) { o.fail = errors.New("full") })
 		a.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, wantSeqs(t, a, "1")...)
-		w.setLimits(sub, model.Limits{MaxDeliveries: 5})
-		w.restart()
-		b := w.agent("r3", 1)
+		ts.setLimits(sub, model.Limits{MaxDeliveries: 5})
+		ts.restart()
+		b := ts.connect("r3", 1)
 		b.attach(sub, 2, 10)
 		wantSeqs(t, b, "")
-		o.set(func(o *otherShard) { o.fail = nil })
-		w.rest(time.Minute)
-		w.wantLetters(o, "dead:a(max-deliveries jobs/1.1 of s1 x1)")
-		w.wantPending(sub, nil)
+		o.set(func(o *fakeMover) { o.fail = nil })
+		ts.sleep(time.Minute)
+		ts.wantMoved(o, "dead:a(max-deliveries jobs/1.1 of s1 x1)")
+		ts.wantPending(sub, nil)
 	})
 }
 
 // TestDeadLettersSayWhatTheSubscriberSaid, also with the last failure.
-func TestDeadLettersSayWhatTheSubscriberSaid(t *testing.T) {
-	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
-		sub := w.start("jobs", model.Limits{MaxDeliveries: 2})
-		p, a := w.agent("r1", 1), w.agent("r2", 1)
+func TestDeadLettersKeepAnnotations(t *testing.T) {
+	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
+		sub := ts.subscribe("jobs", model.Limits{MaxDeliveries: 2})
+		p, a := ts.connect("r1", 1), ts.connect("r2", 1)
 		p.publishValues("jobs", "a")
 		a.attach(sub, 1, 10)
 		for _, key := range []amqp.Symbol{"x-opt-first", "x-opt-last"} {
 			d := a.deliveries()[0]
-			why := amqp.AppendState(nil, amqp.Modified{DeliveryFailed: true, MessageAnnotations: map[amqp.Symbol]any{key: "why"}})
-			a.say(&rpc.Outcome{Sub: sub, Gen: 1, Items: []rpc.OutcomeItem{{Seq: d.Seq, Attempts: d.Attempts, State: rpc.Modified, Flags: rpc.FlagFailed, Encoded: why}}})
+			reason := amqp.AppendState(nil, amqp.Modified{DeliveryFailed: true, MessageAnnotations: map[amqp.Symbol]any{key: "why"}})
+			a.send(&rpc.Outcome{Sub: sub, Gen: 1, Items: []rpc.OutcomeItem{{Seq: d.Seq, Attempts: d.Attempts, State: rpc.Modified, Flags: rpc.FlagFailed, Encoded: reason}}})
 		}
-		w.wantLetters(o, "dead:a(max-deliveries jobs/1.1 of s1 x2)")
+		ts.wantMoved(o, "dead:a(max-deliveries jobs/1.1 of s1 x2)")
 		m, err := amqp.DecodeMessage(o.got[0].Payload)
 		if err != nil {
 			t.Fatal(err)
@@ -457,27 +457,27 @@ func TestDeadLettersSayWhatTheSubscriberSaid(t *testing.T) {
 // TestDeadLettersAreMovedOnceAmongMany: a new leader moves those of many other subscriptions before it comes to what was there already.
 func TestDeadLettersAreMovedOnceAmongMany(t *testing.T) {
 	const subs = 120
-	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
-		o.set(func(o *otherShard) { o.fail = errors.New("away") })
-		p, a := w.agent("r1", 1), w.agent("r2", 1)
+	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
+		o.set(func(o *fakeMover) { o.fail = errors.New("away") })
+		p, a := ts.connect("r1", 1), ts.connect("r2", 1)
 		for range subs {
-			w.start("jobs", model.Limits{})
+			ts.subscribe("jobs", model.Limits{})
 		}
 		p.publishN("jobs", maxMoveMessages, 10)
 		for sub := uint64(subs); sub > 0; sub-- { // the last one is the first to be moved
 			a.attach(sub, 1, maxMoveMessages)
 			a.outcome(sub, 1, rpc.Rejected, 0, a.deliveries()...)
 		}
-		w.raft.set(func(f *fakeRaft) { f.hold = true })
-		o.set(func(o *otherShard) { o.fail = nil })
-		w.rest(time.Minute)
+		ts.raft.set(func(f *fakeRaft) { f.hold = true })
+		o.set(func(o *fakeMover) { o.fail = nil })
+		ts.sleep(time.Minute)
 		if len(o.got) == 0 {
 			t.Fatal("none was moved: this test shows nothing")
 		}
-		w.depose()
-		w.raft.drop(errors.New("lost"))
-		w.restart()
-		w.rest(time.Minute)
+		ts.depose()
+		ts.raft.drop(errors.New("lost"))
+		ts.restart()
+		ts.sleep(time.Minute)
 		if n := len(o.got); n != subs*maxMoveMessages {
 			t.Errorf("%d dead letters, want %d", n, subs*maxMoveMessages)
 		}
@@ -485,20 +485,20 @@ func TestDeadLettersAreMovedOnceAmongMany(t *testing.T) {
 }
 
 // TestNoLimitTakesDeadLetters: what waits for them may be older, and more, than the limits allow, also to a new leader.
-func TestNoLimitTakesDeadLetters(t *testing.T) {
-	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
-		o.set(func(o *otherShard) { o.fail = errors.New("full") })
-		sub := w.start("jobs", model.Limits{MaxMessages: 2, MaxInFlight: 2, MaxAgeMS: 1000})
-		p, a := w.agent("r1", 1), w.agent("r2", 1)
+func TestLimitsSparePendingDeadLetters(t *testing.T) {
+	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
+		o.set(func(o *fakeMover) { o.fail = errors.New("full") })
+		sub := ts.subscribe("jobs", model.Limits{MaxMessages: 2, MaxInFlight: 2, MaxAgeMS: 1000})
+		p, a := ts.connect("r1", 1), ts.connect("r2", 1)
 		p.publishValues("jobs", "a", "b")
 		a.attach(sub, 1, 10)
 		a.outcome(sub, 1, rpc.Rejected, 0, a.deliveries()...)
 		p.publishValues("jobs", "c")
-		w.rest(time.Minute)
-		w.restart()
-		w.wantPending(sub, []uint64{1, 2})
-		o.set(func(o *otherShard) { o.fail = nil })
-		w.rest(time.Minute)
-		w.wantLetters(o, "dead:a(rejected jobs/1.1 of s1 x1) dead:b(rejected jobs/1.2 of s1 x1)")
+		ts.sleep(time.Minute)
+		ts.restart()
+		ts.wantPending(sub, []uint64{1, 2})
+		o.set(func(o *fakeMover) { o.fail = nil })
+		ts.sleep(time.Minute)
+		ts.wantMoved(o, "dead:a(rejected jobs/1.1 of s1 x1) dead:b(rejected jobs/1.2 of s1 x1)")
 	})
 }

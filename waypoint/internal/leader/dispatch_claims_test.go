@@ -14,26 +14,26 @@ import (
 func TestG04ClaimsOfAnEarlierGeneration(t *testing.T) {
 	for _, restarted := range []bool{false, true} {
 		t.Run(fmt.Sprint("new leader: ", restarted), func(t *testing.T) {
-			inWorld(t, nil, func(t *testing.T, w *world) {
-				sub := w.start("news", model.Limits{})
-				p, c := w.agent("r1", 1), w.agent("r2", 1)
+			withShard(t, nil, func(t *testing.T, ts *testShard) {
+				sub := ts.subscribe("news", model.Limits{})
+				p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 				c.attach(sub, 1, 6)
 				p.publish("news", "1", "2", "3", "4", "5", "6", "7", "8")
 				d := wantSeqs(t, c, "1 2 3 4 5 6")
 				c.accept(sub, 1, d[0])
 				c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[1:]...) // its default outcome
-				c.say(&pb.Detach{Sub: sub, Gen: 1})
+				c.send(&pb.Detach{Sub: sub, Gen: 1})
 				if restarted {
-					w.restart()
+					ts.restart()
 				}
-				other := w.agent("r3", 1)
-				other.hear()
-				other.say(
+				other := ts.connect("r3", 1)
+				other.receive()
+				other.send(
 					&pb.Attach{Sub: sub, Gen: 2, Unacked: []*pb.UnackedDelivery{{Seq: 2}, {Seq: 4, Attempts: 1}, {Seq: 5}, {Seq: 6, Attempts: 7}, {Seq: 7}, {Seq: 99}}, InDoubt: []uint64{1, 3, 8, 99}},
 					&rpc.Outcome{Sub: sub, Gen: 2, Items: []rpc.OutcomeItem{{Seq: 2, State: rpc.Accepted}, {Seq: 4, Attempts: 1, State: rpc.Accepted},
 						{Seq: 5, State: rpc.Modified, Flags: rpc.FlagFailed}, {Seq: 6, Attempts: 7, State: rpc.Accepted}, {Seq: 7, State: rpc.Accepted}, {Seq: 99, State: rpc.Accepted}}})
-				other.want("attached 1.2 backlog 7 known [3]", "committed 1.2 6 7 99", "committed 1.2 2 4 5")
-				other.say(&pb.Credit{Sub: sub, Gen: 2, Limit: 10})
+				other.want("attached 1.2 backlog 7 pending [3]", "committed 1.2 6 7 99", "committed 1.2 2 4 5")
+				other.send(&pb.Credit{Sub: sub, Gen: 2, Limit: 10})
 				other.want("deliver 1.2 #5 5 count 1 again", "deliver 1.2 #3 3 count 1 again", "deliver 1.2 #6 6 count 1 again", "deliver 1.2 #7 7", "deliver 1.2 #8 8")
 			})
 		})
@@ -41,42 +41,42 @@ func TestG04ClaimsOfAnEarlierGeneration(t *testing.T) {
 }
 
 // The session that attaches may be lost before it is answered: the next one is told the same, and the message is not taken to be in anybody's hands.
-func TestG01ClaimsAreAskedAgain(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+func TestG01ClaimsRepeatInNewSession(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 3)
 		p.publish("news", "1", "2", "3")
 		wantSeqs(t, c, "1 2 3")
-		c.say(&pb.Detach{Sub: sub, Gen: 1})
+		c.send(&pb.Detach{Sub: sub, Gen: 1})
 		for range 2 {
-			other := w.agent("r3", 1)
-			other.hear()
-			other.say(&pb.Attach{Sub: sub, Gen: 2, InDoubt: []uint64{2}})
-			other.want("attached 1.2 backlog 3 known [2]")
+			other := ts.connect("r3", 1)
+			other.receive()
+			other.send(&pb.Attach{Sub: sub, Gen: 2, InDoubt: []uint64{2}})
+			other.want("attached 1.2 backlog 3 pending [2]")
 			c = other
 		}
-		c.say(&pb.Credit{Sub: sub, Gen: 2, Limit: 10})
+		c.send(&pb.Credit{Sub: sub, Gen: 2, Limit: 10})
 		c.want("deliver 1.2 #1 1 again", "deliver 1.2 #2 2 again", "deliver 1.2 #3 3 again")
 	})
 }
 
 // However much a client claims, there are no more ranges above the floor than a cursor may have.
 func TestClaimsBoundRanges(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{MaxInFlight: 5})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxInFlight: 5})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 100)
 		p.publishN("news", 100, 1)
-		w.restart() // below the mark all may have been handed out
-		c = w.agent("r2", 2)
+		ts.restart() // below the mark all may have been handed out
+		c = ts.connect("r2", 2)
 		m, o := &pb.Attach{Sub: sub, Gen: 2}, &rpc.Outcome{Sub: sub, Gen: 2}
 		for seq := uint64(2); seq <= 100; seq += 2 {
 			m.Unacked = append(m.Unacked, &pb.UnackedDelivery{Seq: seq})
 			o.Items = append(o.Items, rpc.OutcomeItem{Seq: seq, State: rpc.Accepted})
 		}
-		c.say(m, o)
-		if cur := w.cursor(sub); cur.Ranges == 0 || cur.Ranges > 10 {
+		c.send(m, o)
+		if cur := ts.cursor(sub); cur.Ranges == 0 || cur.Ranges > 10 {
 			t.Errorf("%d ranges", cur.Ranges)
 		}
 	})

@@ -8,8 +8,8 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// TestFlightAgainstMap moves items about at random and compares with a plain map after every step.
-func TestFlightAgainstMap(t *testing.T) {
+// TestDeliveryTableAgainstMap moves items about at random and compares with a plain map after every step.
+func TestDeliveryTableAgainstMap(t *testing.T) {
 	for seed := range testenv.Seeds(40) {
 		rnd := rand.New(rand.NewPCG(seed, 1))
 		var f deliveryTable
@@ -46,12 +46,12 @@ func TestFlightAgainstMap(t *testing.T) {
 					}
 				}
 			}
-			compareFlight(t, &f, want)
+			compareTable(t, &f, want)
 		}
 	}
 }
 
-func compareFlight(t *testing.T, f *deliveryTable, want map[uint64]stage) {
+func compareTable(t *testing.T, f *deliveryTable, want map[uint64]stage) {
 	t.Helper()
 	var seqs []uint64
 	var by [stageParked + 1]int

@@ -11,7 +11,7 @@ import (
 )
 
 // wantCounts checks the delivery-count of each delivery that the agent has received since the last call.
-func wantCounts(t *testing.T, a *agent, want string) []rpc.Deliver {
+func wantCounts(t *testing.T, a *fakeClient, want string) []rpc.Deliver {
 	t.Helper()
 	list := a.deliveries()
 	var counts []uint32
@@ -30,22 +30,22 @@ func TestG04RouterDeathRaisesDeliveryCount(t *testing.T) {
 	for _, shared := range []bool{false, true} {
 		for _, leaderDies := range []bool{false, true} {
 			t.Run(fmt.Sprintf("shared=%t/leaderDies=%t", shared, leaderDies), func(t *testing.T) {
-				inWorld(t, nil, func(t *testing.T, w *world) {
-					start := w.start
+				withShard(t, nil, func(t *testing.T, ts *testShard) {
+					start := ts.subscribe
 					if shared {
-						start = w.share
+						start = ts.subscribeShared
 					}
 					sub := start("jobs", model.Limits{MaxDeliveries: 1})
-					w.agent("p", 1).publish("jobs", "1", "2")
+					ts.connect("p", 1).publish("jobs", "1", "2")
 					for i := range uint64(4) {
-						c := w.agent("c", i+1)
+						c := ts.connect("c", i+1)
 						c.attach(sub, i+1, 10)
-						c.say(&pb.ReattachDone{})
+						c.send(&pb.ReattachDone{})
 						time.Sleep(time.Second) // a tick finds that the previous process is gone
 						wantCounts(t, c, fmt.Sprint([]uint64{i, i}))
-						c.lost()
+						c.disconnect()
 						if leaderDies {
-							w.restart()
+							ts.restart()
 						}
 					}
 				})
@@ -56,18 +56,18 @@ func TestG04RouterDeathRaisesDeliveryCount(t *testing.T) {
 
 // Neither a leader change alone nor a router's death raises the count of a message that was never dispatched.
 func TestG04UnseenMessagesKeepTheirCount(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		c := w.agent("c", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		c := ts.connect("c", 1)
 		c.attach(sub, 1, 1)
 		c.publish("news", "1", "2", "3")
 		first := wantCounts(t, c, "[0]")
-		w.restart()
-		c = w.reopen(c)
-		c.attach(sub, 1, 1, held(first...)...)
+		ts.restart()
+		c = ts.reconnect(c)
+		c.attach(sub, 1, 1, unackedOf(first...)...)
 		wantCounts(t, c, "[0]")
-		c.lost()
-		c = w.agent("c", 2)
+		c.disconnect()
+		c = ts.connect("c", 2)
 		c.attach(sub, 2, 10)
 		wantCounts(t, c, "[1 1 0]")
 	})
@@ -75,16 +75,16 @@ func TestG04UnseenMessagesKeepTheirCount(t *testing.T) {
 
 // A link gets nothing while the command that replaces it is in flight, because the command would not cover it.
 func TestG04ReplacedLinkGetsNothingMore(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		old, next := w.agent("a", 1), w.agent("b", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		old, next := ts.connect("a", 1), ts.connect("b", 1)
 		old.attach(sub, 1, 1)
 		old.publish("news", "1", "2")
 		wantCounts(t, old, "[0]")
-		w.raft.set(func(f *fakeRaft) { f.hold = true })
+		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		next.attach(sub, 2, 10)
-		old.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
-		w.raft.release()
+		old.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
+		ts.raft.release()
 		wantCounts(t, old, "[]")
 		wantCounts(t, next, "[1 0]")
 	})
@@ -93,9 +93,9 @@ func TestG04ReplacedLinkGetsNothingMore(t *testing.T) {
 // Only counted failures reach max-deliveries. Both counts survive leader changes, and an outcome that is repeated to a
 // new leader counts once.
 func TestG06OnlyCountedFailuresReachMaxDeliveries(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{MaxDeliveries: 3})
-		c := w.agent("c", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxDeliveries: 3})
+		c := ts.connect("c", 1)
 		c.publish("news", "poison", "prefetched")
 		c.attach(sub, 1, 2)
 		for i := range 3 {
@@ -105,13 +105,13 @@ func TestG06OnlyCountedFailuresReachMaxDeliveries(t *testing.T) {
 				c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed|rpc.FlagUncounted, d[1])
 			}
 			report()
-			w.restart()
-			c = w.reopen(c)
-			c.attach(sub, 1, 0, held(d...)...)
+			ts.restart()
+			c = ts.reconnect(c)
+			c.attach(sub, 1, 0, unackedOf(d...)...)
 			report()
-			c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
+			c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
 		}
-		if s := w.stats(sub); s.Causes["max-deliveries"] != 1 || s.Messages != 1 {
+		if s := ts.stats(sub); s.Causes["max-deliveries"] != 1 || s.Messages != 1 {
 			t.Fatalf("dropped %v with %d left, want only the poison message dropped", s.Causes, s.Messages)
 		}
 		wantSeqs(t, c, "2x3!")

@@ -9,7 +9,7 @@ import (
 
 // consumeSmall acts as a link that takes at most limit bytes, until nothing more comes. It returns the number of
 // messages that it accepted and that it returned.
-func (a *agent) consumeSmall(sub, gen uint64, limit int) (accepted, returned int) {
+func (a *fakeClient) consumeSmall(sub, gen uint64, limit int) (accepted, returned int) {
 	for list := a.deliveries(); len(list) > 0; list = a.deliveries() {
 		o := &rpc.Outcome{Sub: sub, Gen: gen}
 		for _, d := range list {
@@ -23,16 +23,16 @@ func (a *agent) consumeSmall(sub, gen uint64, limit int) (accepted, returned int
 			}
 			o.Items = append(o.Items, item)
 		}
-		a.say(o)
+		a.send(o)
 	}
 	return accepted, returned
 }
 
 // Oversized messages wait, many more than max-in-flight, without holding up the queue or being offered twice.
 func TestG01OversizedMessagesWaitForAnotherConsumer(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", model.Limits{MaxInFlight: 4, MaxDeliveries: 1})
-		small, large := w.agent("small", 1), w.agent("large", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 4, MaxDeliveries: 1})
+		small, large := ts.connect("small", 1), ts.connect("large", 1)
 		small.attachAll(sub, 1, 1000)
 		for range 20 {
 			small.publishN("jobs", 1, 200)
@@ -42,7 +42,7 @@ func TestG01OversizedMessagesWaitForAnotherConsumer(t *testing.T) {
 			t.Fatalf("accepted %d and returned %d, want 20 each", accepted, returned)
 		}
 		want := rpc.Stall{Reason: rpc.StallTooLarge, Seq: 1, Count: 20, Size: 200, Limit: 100}
-		if got := w.stats(sub).Stalls; len(got) != 1 || got[0] != want {
+		if got := ts.stats(sub).Stalls; len(got) != 1 || got[0] != want {
 			t.Errorf("why: %+v, want %+v", got, want)
 		}
 		small.publishN("jobs", 20, 10) // the small consumer always has fewest, and new messages wait for it
@@ -52,7 +52,7 @@ func TestG01OversizedMessagesWaitForAnotherConsumer(t *testing.T) {
 		}
 		small.consumeSmall(sub, 1, 100)
 		large.consumeSmall(sub, 1, 200)
-		if s := w.stats(sub); s.Acked != 60 || stalledBy(s) != rpc.StallEmpty {
+		if s := ts.stats(sub); s.Acked != 60 || stalledBy(s) != rpc.StallEmpty {
 			t.Errorf("stats %+v", s)
 		}
 	})
@@ -60,9 +60,9 @@ func TestG01OversizedMessagesWaitForAnotherConsumer(t *testing.T) {
 
 // A consumer that can take none of the waiting messages does not keep them from one that can.
 func TestUndeliverableMessagesReachAnotherConsumerAtTheBound(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", model.Limits{MaxInFlight: 4})
-		a, b := w.agent("a", 1), w.agent("b", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 4})
+		a, b := ts.connect("a", 1), ts.connect("b", 1)
 		a.attachAll(sub, 1, 1000)
 		a.publishN("jobs", 20, 10)
 		for list := a.deliveries(); len(list) > 0; list = a.deliveries() {

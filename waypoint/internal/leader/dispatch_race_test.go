@@ -10,33 +10,33 @@ import (
 
 // After a leader change, a read for dispatch that began before the outcomes of held deliveries were applied may end after
 // them: what is confirmed must not go out again.
-func TestG04ReadCrossesConfirm(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+func TestG04ReadRacesAck(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 5)
 		p.publish("news", "1", "2", "3", "4", "5", "6", "7", "8")
 		d := wantSeqs(t, c, "1 2 3 4 5")
-		w.restart()
-		c = w.reopen(c)
-		c.hear()
-		c.attach(sub, 1, 0, held(d...)...)
-		c.hear()
+		ts.restart()
+		c = ts.reconnect(c)
+		c.receive()
+		c.attach(sub, 1, 0, unackedOf(d...)...)
+		c.receive()
 		// The two halves of readNew, with time in between.
 		var id uint64
 		var list []message
 		var head uint64
-		w.onLoop(func(s *leaderState) {
+		ts.onLoop(func(s *leaderState) {
 			cur := s.dispatcher.find(sub)
 			id = s.reads.beginRead(cur)
 			head = cur.topic.head
 			list, _, _ = readPending(s.machine, sub, max(cur.next, cur.reads.scanned)+1, 64)
 		})
-		w.settle()
+		ts.wait()
 		c.accept(sub, 1, d...)
-		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
-		c.hear()
-		w.onLoop(func(s *leaderState) {
+		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
+		c.receive()
+		ts.onLoop(func(s *leaderState) {
 			cur := s.dispatcher.find(sub)
 			s.reads.endRead(cur, id, nil, func() { s.reads.bufferNew(cur, list, head) })
 		})
@@ -49,30 +49,30 @@ func TestG04ReadCrossesConfirm(t *testing.T) {
 
 // Outcomes of a link that the new leader knows nothing of are settled, not only answered, also if they come while it reads what those
 // before them are about.
-func TestG04OutcomeCrossesRead(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+func TestG04OutcomeRacesRead(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 5)
 		p.publish("news", "1", "2", "3")
 		d := wantSeqs(t, c, "1 2 3")
-		w.restart()
-		c = w.reopen(c)
-		c.hear()
+		ts.restart()
+		c = ts.reconnect(c)
+		c.receive()
 		gate := make(chan struct{})
 		for range readerGoroutines {
-			w.leader.reader.do(func(*shard.Machine) { <-gate })
+			ts.leader.reader.do(func(*shard.Machine) { <-gate })
 		}
 		c.accept(sub, 1, d[0])
 		c.accept(sub, 1, d[1])
 		close(gate)
-		w.settle()
-		if n := w.cursor(sub).Backlog.Messages; n != 1 {
-			t.Errorf("two of three were accepted, and the answers were %q; the backlog is %d", c.hear(), n)
+		ts.wait()
+		if n := ts.cursor(sub).Backlog.Messages; n != 1 {
+			t.Errorf("two of three were accepted, and the answers were %q; the backlog is %d", c.receive(), n)
 		}
-		c.attach(sub, 1, 5, held(d[2])...)
+		c.attach(sub, 1, 5, unackedOf(d[2])...)
 		c.accept(sub, 1, d[2])
-		if n := w.cursor(sub).Backlog.Messages; n != 0 {
+		if n := ts.cursor(sub).Backlog.Messages; n != 0 {
 			t.Errorf("all were accepted; the backlog is %d", n)
 		}
 	})

@@ -12,19 +12,19 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// share makes a cursor for whose messages links compete.
-func (w *world) share(address string, limits model.Limits) uint64 {
-	w.t.Helper()
-	w.subs++
-	w.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Start: []rpc.StartCursor{{Sub: w.subs, Address: address, Owner: "operator", Name: address, Limits: limits, Shared: true}}}, nil)
-	if !w.cursor(w.subs).Shared {
-		w.t.Fatal("the cursor is not shared")
+// subscribeShared makes a cursor for whose messages links compete.
+func (ts *testShard) subscribeShared(address string, limits model.Limits) uint64 {
+	ts.t.Helper()
+	ts.subs++
+	ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Start: []rpc.StartCursor{{Sub: ts.subs, Address: address, Owner: "operator", Name: address, Limits: limits, Shared: true}}}, nil)
+	if !ts.cursor(ts.subs).Shared {
+		ts.t.Fatal("the cursor is not shared")
 	}
-	return w.subs
+	return ts.subs
 }
 
-// by lists deliveries by the link that they went to.
-func by(list []rpc.Deliver) map[uint64][]rpc.Deliver {
+// byLink lists deliveries by the link that they went to.
+func byLink(list []rpc.Deliver) map[uint64][]rpc.Deliver {
 	out := map[uint64][]rpc.Deliver{}
 	for _, d := range list {
 		out[d.Gen] = append(out[d.Gen], d)
@@ -33,23 +33,23 @@ func by(list []rpc.Deliver) map[uint64][]rpc.Deliver {
 }
 
 // attachAll joins links, numbered from 1, and says that there are no others.
-func (a *agent) attachAll(sub uint64, links int, credit uint64) {
+func (a *fakeClient) attachAll(sub uint64, links int, credit uint64) {
 	for i := range links {
 		a.attach(sub, uint64(i)+1, credit)
 	}
-	a.say(&pb.ReattachDone{})
+	a.send(&pb.ReattachDone{})
 }
 
 // TestSharedAmongAll: each message goes to one link, whoever has least, at whichever router.
-func TestSharedAmongAll(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", model.Limits{})
-		p, a, b := w.agent("p", 1), w.agent("a", 1), w.agent("b", 1)
+func TestSharedBalancesLinks(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{})
+		p, a, b := ts.connect("p", 1), ts.connect("a", 1), ts.connect("b", 1)
 		p.publishN("jobs", 2, 10) // nobody is there
 		a.attachAll(sub, 2, 100)
 		b.attachAll(sub, 1, 100)
 		p.publishN("jobs", 28, 10)
-		fromA, fromB := by(a.deliveries()), b.deliveries()
+		fromA, fromB := byLink(a.deliveries()), b.deliveries()
 		seen := map[uint64]bool{}
 		for _, d := range slices.Concat(fromA[1], fromA[2], fromB) {
 			if seen[d.Seq] || d.Redelivered {
@@ -75,40 +75,40 @@ func TestSharedAmongAll(t *testing.T) {
 		b.accept(sub, 1, fromB...)
 		a.accept(sub, 1, fromA[1]...)
 		a.accept(sub, 2, fromA[2]...)
-		w.settle()
-		if cur := w.cursor(sub); cur.Backlog.Messages != 0 || cur.Acked.Messages != 50 {
+		ts.wait()
+		if cur := ts.cursor(sub); cur.Backlog.Messages != 0 || cur.Acked.Messages != 50 {
 			t.Errorf("cursor %+v", cur)
 		}
 	})
 }
 
 // TestSharedOutcomeOfAnother: what a link says of a message that is another one's is answered, and changes nothing.
-func TestSharedOutcomeOfAnother(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", model.Limits{})
-		a := w.agent("a", 1)
+func TestSharedOutcomeFromWrongLink(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{})
+		a := ts.connect("a", 1)
 		a.attachAll(sub, 2, 1)
 		a.publishN("jobs", 1, 10)
 		got := a.deliveries()
 		other := 3 - got[0].Gen
 		a.accept(sub, other, got...)
 		a.want(fmt.Sprintf("committed 1.%d 1", other))
-		if cur := w.cursor(sub); cur.Backlog.Messages != 1 {
+		if cur := ts.cursor(sub); cur.Backlog.Messages != 1 {
 			t.Errorf("cursor %+v", cur)
 		}
 		a.accept(sub, got[0].Gen, got...)
-		w.settle()
-		if cur := w.cursor(sub); cur.Backlog.Messages != 0 {
+		ts.wait()
+		if cur := ts.cursor(sub); cur.Backlog.Messages != 0 {
 			t.Errorf("cursor %+v", cur)
 		}
 	})
 }
 
 // TestSharedIsNotHoarded: who is alone and settles nothing leaves something of max-in-flight to who comes next.
-func TestSharedIsNotHoarded(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", model.Limits{MaxInFlight: 20})
-		a := w.agent("a", 1)
+func TestSharedFairShare(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 20})
+		a := ts.connect("a", 1)
 		a.attachAll(sub, 1, 1000)
 		a.publishN("jobs", 100, 10)
 		first := a.deliveries()
@@ -121,54 +121,54 @@ func TestSharedIsNotHoarded(t *testing.T) {
 			t.Fatalf("%d and %d, of 20", len(first), len(second))
 		}
 		// The backlog goes out as they settle, and no more than that is ever in flight.
-		flying := append(first, second...)
-		for confirmed := 0; confirmed < 100; {
-			if len(flying) == 0 || len(flying) > 20 {
-				t.Fatalf("%d in flight, %d confirmed", len(flying), confirmed)
+		inFlight := append(first, second...)
+		for acked := 0; acked < 100; {
+			if len(inFlight) == 0 || len(inFlight) > 20 {
+				t.Fatalf("%d in flight, %d confirmed", len(inFlight), acked)
 			}
-			a.accept(sub, flying[0].Gen, flying[0])
-			confirmed++
-			flying = append(flying[1:], a.deliveries()...)
+			a.accept(sub, inFlight[0].Gen, inFlight[0])
+			acked++
+			inFlight = append(inFlight[1:], a.deliveries()...)
 		}
 	})
 }
 
 // TestSharedReleased goes to the next one before anything new, and says so.
 func TestSharedReleased(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", model.Limits{})
-		a := w.agent("a", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{})
+		a := ts.connect("a", 1)
 		a.attachAll(sub, 1, 3)
 		a.publish("jobs", "one", "two", "three", "four")
 		got := wantSeqs(t, a, "1 2 3")
 		a.attach(sub, 2, 0)
-		a.hear()
+		a.receive()
 		a.outcome(sub, 1, rpc.Released, 0, got[1])
 		a.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, got[0])
-		a.say(&pb.Credit{Sub: sub, Gen: 2, Limit: 3})
+		a.send(&pb.Credit{Sub: sub, Gen: 2, Limit: 3})
 		a.want("committed 1.1 2", "committed 1.1 1", "deliver 1.2 #1 one count 1 again", "deliver 1.2 #2 two again", "deliver 1.2 #4 four")
 	})
 }
 
 // TestSharedUndeliverableHere: it goes to the others, and if there are none, to who comes. What can't go to one holds up nothing.
 func TestSharedUndeliverableHere(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", model.Limits{})
-		a, b := w.agent("a", 1), w.agent("b", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{})
+		a, b := ts.connect("a", 1), ts.connect("b", 1)
 		a.attachAll(sub, 1, 10)
 		b.attachAll(sub, 1, 0)
-		b.hear()
+		b.receive()
 		a.publish("jobs", "one", "two")
 		got := wantSeqs(t, a, "1 2")
 		a.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, got[0])
 		a.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable|rpc.FlagFailed, got[1])
 		a.publish("jobs", "three")
 		wantSeqs(t, a, "3")
-		b.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
+		b.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
 		b.want("deliver 1.1 #1 one again", "deliver 1.1 #2 two count 1 again")
 		b.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, got[0])
 		b.deliveries()
-		if s := w.stats(sub); s.Parked != 1 || s.Links != 2 {
+		if s := ts.stats(sub); s.Parked != 1 || s.Links != 2 {
 			t.Errorf("stats %+v", s)
 		}
 		a.publish("jobs", "four")
@@ -176,10 +176,10 @@ func TestSharedUndeliverableHere(t *testing.T) {
 			t.Errorf("got %+v", more)
 		}
 		// A new leader is told by the routers.
-		w.restart()
-		a, b = w.reopen(a), w.reopen(b)
-		a.say(&pb.Attach{Sub: sub, Gen: 1, Credit: 10, Unacked: []*pb.UnackedDelivery{{Seq: 3}}, Parked: []uint64{1, 2}}, &pb.ReattachDone{})
-		b.say(&pb.Attach{Sub: sub, Gen: 1, Credit: 10, Unacked: []*pb.UnackedDelivery{{Seq: 2, Attempts: 1}, {Seq: 4}}, Parked: []uint64{1}}, &pb.ReattachDone{})
+		ts.restart()
+		a, b = ts.reconnect(a), ts.reconnect(b)
+		a.send(&pb.Attach{Sub: sub, Gen: 1, Credit: 10, Unacked: []*pb.UnackedDelivery{{Seq: 3}}, Parked: []uint64{1, 2}}, &pb.ReattachDone{})
+		b.send(&pb.Attach{Sub: sub, Gen: 1, Credit: 10, Unacked: []*pb.UnackedDelivery{{Seq: 2, Attempts: 1}, {Seq: 4}}, Parked: []uint64{1}}, &pb.ReattachDone{})
 		if more := append(a.deliveries(), b.deliveries()...); len(more) > 0 {
 			t.Errorf("got %+v", more)
 		}
@@ -191,47 +191,47 @@ func TestSharedUndeliverableHere(t *testing.T) {
 }
 
 // TestSharedLeave: what a link has not settled goes to another one; it costs no entry, however many come and go.
-func TestSharedLeave(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", model.Limits{})
-		a := w.agent("a", 1)
+func TestSharedDetach(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{})
+		a := ts.connect("a", 1)
 		a.attachAll(sub, 1, 1)
 		a.publish("jobs", "one")
 		wantSeqs(t, a, "1")
-		before := w.raft.count()
+		before := ts.raft.count()
 		for gen := uint64(2); gen < 100; gen++ {
 			a.attach(sub, gen, 1)
-			a.say(&pb.Detach{Sub: sub, Gen: gen - 1})
-			a.want(fmt.Sprintf("attached 1.%d backlog 1", gen), fmt.Sprintf("left 1.%d", gen-1), fmt.Sprintf("deliver 1.%d #1 one again", gen))
+			a.send(&pb.Detach{Sub: sub, Gen: gen - 1})
+			a.want(fmt.Sprintf("attached 1.%d backlog 1", gen), fmt.Sprintf("detached 1.%d", gen-1), fmt.Sprintf("deliver 1.%d #1 one again", gen))
 		}
-		if n := w.raft.count() - before; n != 0 {
+		if n := ts.raft.count() - before; n != 0 {
 			t.Errorf("links that come and go cost %d entries", n)
 		}
 		// An outcome before it is committed first.
-		w.raft.set(func(f *fakeRaft) { f.hold = true })
+		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		a.accept(sub, 99, rpc.Deliver{Seq: 1})
-		a.say(&pb.Detach{Sub: sub, Gen: 99})
+		a.send(&pb.Detach{Sub: sub, Gen: 99})
 		a.want()
-		w.raft.release()
-		a.want("committed 1.99 1", "left 1.99")
+		ts.raft.release()
+		a.want("committed 1.99 1", "detached 1.99")
 		// When nobody has been there for a while the router is none that may hold anything, and what comes then is new to everybody.
 		time.Sleep(2 * time.Second)
-		w.settle()
-		if cur := w.cursor(sub); len(cur.Holders) != 0 || cur.HighWaterMark != 1 {
+		ts.wait()
+		if cur := ts.cursor(sub); len(cur.Holders) != 0 || cur.HighWaterMark != 1 {
 			t.Errorf("cursor %+v", cur)
 		}
 		a.publish("jobs", "two")
-		w.restart()
-		a = w.reopen(a)
-		a.hear()
+		ts.restart()
+		a = ts.reconnect(a)
+		a.receive()
 		a.attachAll(sub, 1, 1)
 		a.want("attached 1.1 backlog 1", "deliver 1.1 #2 two")
 		// What somebody was there for is not.
-		a.say(&pb.Detach{Sub: sub, Gen: 1})
+		a.send(&pb.Detach{Sub: sub, Gen: 1})
 		time.Sleep(2 * time.Second)
-		w.restart()
-		a = w.reopen(a)
-		a.hear()
+		ts.restart()
+		a = ts.reconnect(a)
+		a.receive()
 		a.attachAll(sub, 1, 1)
 		a.want("attached 1.1 backlog 1", "deliver 1.1 #2 two again")
 	})
@@ -239,37 +239,37 @@ func TestSharedLeave(t *testing.T) {
 
 // TestSharedSessionLost: what a router has stays its own until it says that it has not, or never will.
 func TestSharedSessionLost(t *testing.T) {
-	g := &registry{}
-	inWorld(t, func(c *Config) { c.Registry = g }, func(t *testing.T, w *world) {
-		sub := w.share("jobs", model.Limits{})
-		a, b := w.agent("a", 1), w.agent("b", 1)
+	g := &fakeRegistry{}
+	withShard(t, func(c *Config) { c.Registry = g }, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{})
+		a, b := ts.connect("a", 1), ts.connect("b", 1)
 		a.attachAll(sub, 2, 2)
 		b.attachAll(sub, 1, 0)
 		a.publish("jobs", "one", "two", "three", "four")
-		got := by(a.deliveries())
-		a.lost()
-		b.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
+		got := byLink(a.deliveries())
+		a.disconnect()
+		b.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
 		b.publish("jobs", "five")
 		time.Sleep(10 * time.Second)
 		wantSeqs(t, b, "5")
 		// Of one link it has both, of the other one was lost on its way; and one is settled.
-		a = w.reopen(a)
-		a.attach(sub, 1, 0, held(got[1]...)...)
-		a.say(&pb.Attach{Sub: sub, Gen: 2, Unacked: held(got[2][1])})
+		a = ts.reconnect(a)
+		a.attach(sub, 1, 0, unackedOf(got[1]...)...)
+		a.send(&pb.Attach{Sub: sub, Gen: 2, Unacked: unackedOf(got[2][1])})
 		a.accept(sub, 2, got[2][1])
-		if more := by(a.deliveries()); len(more) != 0 {
+		if more := byLink(a.deliveries()); len(more) != 0 {
 			t.Errorf("got %+v", more)
 		}
-		a.say(&pb.ReattachDone{})
+		a.send(&pb.ReattachDone{})
 		wantSeqs(t, b, fmt.Sprint(got[2][0].Seq, "!"))
 		// The same router's next process knows of nothing.
-		a.lost()
-		c := w.agent("a", 2)
-		c.say(&pb.ReattachDone{})
+		a.disconnect()
+		c := ts.connect("a", 2)
+		c.send(&pb.ReattachDone{})
 		time.Sleep(time.Second)
 		wantSeqs(t, b, fmt.Sprint(got[1][0].Seq, "! ", got[1][1].Seq, "!"))
-		w.settle()
-		if cur := w.cursor(sub); len(cur.Holders) != 1 || cur.Holders[0].Router != "b" {
+		ts.wait()
+		if cur := ts.cursor(sub); len(cur.Holders) != 1 || cur.Holders[0].Router != "b" {
 			t.Errorf("holders %+v", cur.Holders)
 		}
 	})
@@ -278,10 +278,10 @@ func TestSharedSessionLost(t *testing.T) {
 // TestG04SharedLeaderChange: a new leader sends what came since at once. What may have been handed out before it waits for all routers: those that are back have said
 // what they have, and of the one that never comes meta says that it is gone.
 func TestG04SharedLeaderChange(t *testing.T) {
-	g := &registry{}
-	inWorld(t, func(c *Config) { c.Registry = g }, func(t *testing.T, w *world) {
-		sub := w.share("jobs", model.Limits{})
-		a, b := w.agent("a", 1), w.agent("b", 7)
+	g := &fakeRegistry{}
+	withShard(t, func(c *Config) { c.Registry = g }, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{})
+		a, b := ts.connect("a", 1), ts.connect("b", 7)
 		a.attachAll(sub, 1, 3)
 		b.attachAll(sub, 1, 3)
 		a.publishN("jobs", 8, 10)
@@ -289,17 +289,17 @@ func TestG04SharedLeaderChange(t *testing.T) {
 		if len(fromA) != 3 || len(fromB) != 3 {
 			t.Fatalf("%d and %d", len(fromA), len(fromB))
 		}
-		w.restart()
-		a = w.reopen(a)
-		a.attach(sub, 1, 10, held(fromA...)...)
-		a.say(&pb.ReattachDone{})
+		ts.restart()
+		a = ts.reconnect(a)
+		a.attach(sub, 1, 10, unackedOf(fromA...)...)
+		a.send(&pb.ReattachDone{})
 		a.accept(sub, 1, fromA[0])
 		a.publishN("jobs", 1, 10)
 		wantSeqs(t, a, "9")
 		time.Sleep(10 * time.Second) // b has a lease
 		wantSeqs(t, a, "")
 		g.mu.Lock()
-		g.gone = []rpc.RouterIncarnation{{Router: "b", Incarnation: 7}}
+		g.dead = []rpc.RouterIncarnation{{Router: "b", Incarnation: 7}}
 		g.mu.Unlock()
 		time.Sleep(time.Second)
 		want := ""
@@ -308,13 +308,13 @@ func TestG04SharedLeaderChange(t *testing.T) {
 		}
 		rest := wantSeqs(t, a, want+"7! 8!")
 		// b comes back after all. What it says of what went to others is answered, and changes nothing; what nobody has yet stays its own.
-		b = w.reopen(b)
+		b = ts.reconnect(b)
 		a.outcome(sub, 1, rpc.Released, 0, rest[2])
-		a.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 0})
-		b.attach(sub, 1, 0, held(fromB...)...)
+		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 0})
+		b.attach(sub, 1, 0, unackedOf(fromB...)...)
 		b.accept(sub, 1, fromB...)
-		w.settle()
-		if cur := w.cursor(sub); cur.Acked.Messages > 2 {
+		ts.wait()
+		if cur := ts.cursor(sub); cur.Acked.Messages > 2 {
 			t.Errorf("cursor %+v", cur)
 		}
 	})
@@ -322,14 +322,14 @@ func TestG04SharedLeaderChange(t *testing.T) {
 
 // TestSharedWindow: a router that takes no more bytes holds up no other.
 func TestSharedWindow(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", model.Limits{})
-		a, b := w.narrow("a"), w.agent("b", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{})
+		a, b := ts.connectWithoutWindow("a"), ts.connect("b", 1)
 		a.attachAll(sub, 1, 10)
 		b.attachAll(sub, 1, 10)
 		b.publishN("jobs", 4, 1000)
 		wantSeqs(t, b, "1 2 3 4")
-		a.say(&pb.DeliveryWindow{Bytes: 1500})
+		a.send(&pb.DeliveryWindow{Bytes: 1500})
 		b.publishN("jobs", 4, 1000)
 		wantSeqs(t, a, "5 6")
 		wantSeqs(t, b, "7 8")
@@ -338,32 +338,32 @@ func TestSharedWindow(t *testing.T) {
 
 // TestSharedDrain: each link that drains gets its share and then its answer, though others take everything.
 func TestSharedDrain(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", model.Limits{MaxInFlight: 6})
-		a := w.agent("a", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 6})
+		a := ts.connect("a", 1)
 		a.attachAll(sub, 3, 0)
-		a.hear()
-		a.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 5, Drain: true}, &pb.Credit{Sub: sub, Gen: 2, Limit: 5, Drain: true})
+		a.receive()
+		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 5, Drain: true}, &pb.Credit{Sub: sub, Gen: 2, Limit: 5, Drain: true})
 		a.want("drained 1.1 limit 5", "drained 1.2 limit 5")
 		a.publishN("jobs", 10, 3)
-		a.say(&pb.Credit{Sub: sub, Gen: 3, Limit: 100})
+		a.send(&pb.Credit{Sub: sub, Gen: 3, Limit: 100})
 		if got := a.deliveries(); len(got) != 5 {
 			t.Fatalf("got %d", len(got))
 		}
-		a.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 7, Drain: true})
+		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 7, Drain: true})
 		a.want("deliver 1.1 #6 6.x", "drained 1.1 limit 7")
 	})
 }
 
 // TestSharedEnded: the links of a subscription that is removed are told so.
-func TestSharedEnded(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", model.Limits{})
-		a := w.agent("a", 1)
+func TestSharedRemoved(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{})
+		a := ts.connect("a", 1)
 		a.attachAll(sub, 1, 10)
 		a.publish("jobs", "one")
 		wantSeqs(t, a, "1")
-		w.end(sub)
+		ts.unsubscribe(sub)
 		a.want("ended 1.1 amqp:resource-deleted")
 		a.accept(sub, 1, rpc.Deliver{Seq: 1})
 		a.want("committed 1.1 1")
@@ -374,36 +374,36 @@ func TestSharedEnded(t *testing.T) {
 }
 
 // TestSharedGivenUp: limits act on a shared cursor as on any, also on what may be with a router that has not said so.
-func TestSharedGivenUp(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", model.Limits{MaxMessages: 10, MaxInFlight: 4})
-		a := w.agent("a", 1)
+func TestSharedLimits(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{MaxMessages: 10, MaxInFlight: 4})
+		a := ts.connect("a", 1)
 		a.attachAll(sub, 2, 1)
 		a.publishN("jobs", 2, 3)
 		got := a.deliveries()
 		a.publishN("jobs", 13, 3)
-		w.wantPending(sub, append([]uint64{1, 2}, span(8, 15)...))
+		ts.wantPending(sub, append([]uint64{1, 2}, span(8, 15)...))
 		a.accept(sub, got[0].Gen, got[0])
-		a.say(&pb.Credit{Sub: sub, Gen: got[0].Gen, Limit: 2})
+		a.send(&pb.Credit{Sub: sub, Gen: got[0].Gen, Limit: 2})
 		if next := a.deliveries(); len(next) != 1 || next[0].Seq != 8 || next[0].Gap == nil || next[0].Gap.Messages != 5 {
 			t.Errorf("got %+v", next)
 		}
-		w.restart()
-		a = w.reopen(a)
+		ts.restart()
+		a = ts.reconnect(a)
 		a.publishN("jobs", 5, 3)
-		if cur := w.cursor(sub); cur.Backlog.Messages != 10 || cur.ByCause[4].Messages == 0 {
+		if cur := ts.cursor(sub); cur.Backlog.Messages != 10 || cur.ByCause[4].Messages == 0 {
 			t.Errorf("cursor %+v", cur)
 		}
-		a.say(&pb.Attach{Sub: sub, Gen: 1, Credit: 100}, &pb.ReattachDone{})
+		a.send(&pb.Attach{Sub: sub, Gen: 1, Credit: 100}, &pb.ReattachDone{})
 		wantSeqs(t, a, "11! 12! 13!")
 	})
 }
 
 // TestSharedMaxDeliveries: attempts count whoever made them.
 func TestSharedMaxDeliveries(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", model.Limits{MaxDeliveries: 3})
-		a := w.agent("a", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{MaxDeliveries: 3})
+		a := ts.connect("a", 1)
 		a.attachAll(sub, 2, 10)
 		a.publish("jobs", "poison")
 		for range 3 {
@@ -414,24 +414,24 @@ func TestSharedMaxDeliveries(t *testing.T) {
 			a.outcome(sub, got[0].Gen, rpc.Modified, rpc.FlagFailed, got[0])
 		}
 		wantSeqs(t, a, "")
-		if cur := w.cursor(sub); cur.Backlog.Messages != 0 || cur.ByCause[model.CauseMaxDeliveries].Messages != 1 {
+		if cur := ts.cursor(sub); cur.Backlog.Messages != 0 || cur.ByCause[model.CauseMaxDeliveries].Messages != 1 {
 			t.Errorf("cursor %+v", cur)
 		}
 	})
 }
 
 // TestSharedNewGoesOnBesideTheRefused: a message that nobody takes holds up nothing that comes behind it, though another link has enough.
-func TestSharedNewGoesOnBesideTheRefused(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", model.Limits{MaxInFlight: 4})
-		a := w.agent("a", 1)
+func TestSharedUndeliverableDoesNotBlock(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 4})
+		a := ts.connect("a", 1)
 		a.attachAll(sub, 1, 10)
 		a.publishN("jobs", 3, 10)
 		wantSeqs(t, a, "1 2 3")
 		a.attach(sub, 2, 10)
 		a.publishN("jobs", 1, 10)
 		a.outcome(sub, 2, rpc.Modified, rpc.FlagUndeliverable, wantSeqs(t, a, "4")[0])
-		a.hear()
+		a.receive()
 		a.publishN("jobs", 1, 10)
 		if got := wantSeqs(t, a, "5"); got[0].Gen != 2 {
 			t.Errorf("it went to link %d", got[0].Gen)
@@ -440,48 +440,48 @@ func TestSharedNewGoesOnBesideTheRefused(t *testing.T) {
 }
 
 // TestSharedOneOfTwoIsGone: what a router held that will never say so goes on, whatever is not known of another one.
-func TestSharedOneOfTwoIsGone(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", model.Limits{})
-		a, b, d := w.agent("a", 1), w.agent("b", 1), w.agent("d", 1)
+func TestSharedOneOfTwoRoutersDies(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{})
+		a, b, d := ts.connect("a", 1), ts.connect("b", 1), ts.connect("d", 1)
 		a.attachAll(sub, 1, 1)
 		b.attachAll(sub, 1, 1)
 		a.publish("jobs", "one", "two")
 		got := a.deliveries()
 		d.attachAll(sub, 1, 10)
-		d.hear()
-		a.lost()
-		b.lost()
-		w.agent("a", 2).say(&pb.ReattachDone{})
+		d.receive()
+		a.disconnect()
+		b.disconnect()
+		ts.connect("a", 2).send(&pb.ReattachDone{})
 		time.Sleep(time.Second)
 		wantSeqs(t, d, fmt.Sprint(got[0].Seq, "!"))
 	})
 }
 
 // TestSharedExpiredElsewhere: what has expired is given up, and nothing behind it that a router may hold which has not said so yet.
-func TestSharedExpiredElsewhere(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", model.Limits{})
-		a, b := w.agent("a", 1), w.agent("b", 1)
+func TestSharedExpirySparesAbsentRouter(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{})
+		a, b := ts.connect("a", 1), ts.connect("b", 1)
 		a.attachAll(sub, 1, 1)
-		a.publish("jobs", lived(3*time.Second))
+		a.publish("jobs", withTTL(3*time.Second))
 		first := wantSeqs(t, a, "1")
 		b.attachAll(sub, 1, 1)
-		a.publish("jobs", lived(3*time.Second))
+		a.publish("jobs", withTTL(3*time.Second))
 		second := wantSeqs(t, b, "2")
-		w.restart()
-		a = w.reopen(a)
-		a.attach(sub, 1, 5, held(first...)...)
-		a.say(&pb.ReattachDone{})
+		ts.restart()
+		a = ts.reconnect(a)
+		a.attach(sub, 1, 5, unackedOf(first...)...)
+		a.send(&pb.ReattachDone{})
 		time.Sleep(4 * time.Second)
 		a.outcome(sub, 1, rpc.Released, 0, first[0])
-		w.settle()
-		b = w.reopen(b)
-		b.attach(sub, 1, 1, held(second...)...)
-		b.say(&pb.ReattachDone{})
+		ts.wait()
+		b = ts.reconnect(b)
+		b.attach(sub, 1, 1, unackedOf(second...)...)
+		b.send(&pb.ReattachDone{})
 		b.accept(sub, 1, second...)
-		w.settle()
-		if cur := w.cursor(sub); cur.Acked.Messages != 1 || cur.Dropped.Messages != 1 {
+		ts.wait()
+		if cur := ts.cursor(sub); cur.Acked.Messages != 1 || cur.Dropped.Messages != 1 {
 			t.Errorf("confirmed %d, given up %v", cur.Acked.Messages, cur.Dropped)
 		}
 	})
@@ -489,16 +489,16 @@ func TestSharedExpiredElsewhere(t *testing.T) {
 
 // TestSharedIdle: meta is told when nobody has used a subscription for as long as its limits allow, and it ends only if that is still so.
 func TestSharedIdle(t *testing.T) {
-	g := &registry{}
-	inWorld(t, func(c *Config) { c.Registry = g }, func(t *testing.T, w *world) {
+	g := &fakeRegistry{}
+	withShard(t, func(c *Config) { c.Registry = g }, func(t *testing.T, ts *testShard) {
 		limits := model.Limits{ExpiresAfterMS: 60_000}
-		used, unused, backlog, forever := w.share("used", limits), w.share("unused", limits), w.share("backlog", limits), w.share("forever", model.Limits{})
-		a := w.agent("a", 1)
-		a.say(&pb.ReattachDone{})
+		used, unused, backlog, forever := ts.subscribeShared("used", limits), ts.subscribeShared("unused", limits), ts.subscribeShared("backlog", limits), ts.subscribeShared("forever", model.Limits{})
+		a := ts.connect("a", 1)
+		a.send(&pb.ReattachDone{})
 		a.publish("backlog", "one")
 		idle := func(want ...uint64) {
 			t.Helper()
-			w.settle()
+			ts.wait()
 			g.mu.Lock()
 			defer g.mu.Unlock()
 			if !slices.Equal(g.idle, want) {
@@ -512,7 +512,7 @@ func TestSharedIdle(t *testing.T) {
 			a.publish("used", "something")
 			got := a.deliveries()
 			a.accept(used, gen+1, got...)
-			a.say(&pb.Detach{Sub: used, Gen: gen + 1})
+			a.send(&pb.Detach{Sub: used, Gen: gen + 1})
 			time.Sleep(10 * time.Second)
 		}
 		time.Sleep(10 * time.Second)
@@ -521,84 +521,84 @@ func TestSharedIdle(t *testing.T) {
 		idle(used, unused)
 		a.publish("unused", "something after all")
 		var out rpc.UpdateCursorsResponse
-		w.request(rpc.OpCursors, rpc.UpdateCursorsRequest{EndIdle: []uint64{used, unused, 77}}, &out)
+		ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{EndIdle: []uint64{used, unused, 77}}, &out)
 		if len(out.Refused) != 1 || out.Refused[0].Sub != unused {
 			t.Errorf("refused are %+v, want what has a backlog now", out.Refused)
 		}
 		// An operator's removal asks only whether something is kept: whoever is there loses nothing.
 		a.attach(forever, 1, 1)
-		w.settle()
-		w.request(rpc.OpCursors, rpc.UpdateCursorsRequest{EndIdle: []uint64{forever}, EndEmpty: []uint64{backlog}}, &out)
+		ts.wait()
+		ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{EndIdle: []uint64{forever}, EndEmpty: []uint64{backlog}}, &out)
 		if len(out.Refused) != 2 {
 			t.Errorf("refused are %+v, want what has a link, and what has a backlog", out.Refused)
 		}
 		out = rpc.UpdateCursorsResponse{}
-		w.request(rpc.OpCursors, rpc.UpdateCursorsRequest{EndEmpty: []uint64{forever, 77}}, &out)
+		ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{EndEmpty: []uint64{forever, 77}}, &out)
 		if len(out.Refused) != 0 {
 			t.Errorf("refused are %+v", out.Refused)
 		}
 		for sub, want := range map[uint64]bool{used: false, unused: true, backlog: true, forever: false} {
-			if _, is := w.machine.Cursor(sub); is != want {
-				t.Errorf("subscription %d is there: %v, want %v", sub, is, want)
+			if _, found := ts.machine.Cursor(sub); found != want {
+				t.Errorf("subscription %d is there: %v, want %v", sub, found, want)
 			}
 		}
 	})
 }
 
 // TestSharedCutOff: what one link refuses goes to another one, though the cursor holds nothing new.
-func TestSharedCutOff(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", model.Limits{MaxMessages: 2, MaxInFlight: 20, Overflow: model.OverflowSuspend})
-		a := w.agent("a", 1)
+func TestSharedSuspended(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{MaxMessages: 2, MaxInFlight: 20, Overflow: model.OverflowSuspend})
+		a := ts.connect("a", 1)
 		a.attachAll(sub, 1, 10)
 		a.publish("jobs", "one", "two", "three")
 		got := wantSeqs(t, a, "1 2")
 		a.attach(sub, 2, 0)
-		a.hear()
+		a.receive()
 		a.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, got...)
-		a.hear()
-		a.say(&pb.Credit{Sub: sub, Gen: 2, Limit: 10})
+		a.receive()
+		a.send(&pb.Credit{Sub: sub, Gen: 2, Limit: 10})
 		wantSeqs(t, a, "1! 2!")
 	})
 }
 
 // TestG01NothingIsTakenForAQueueThatIsNotThere: a message to an address that the policy keeps is refused while nothing is kept of it for whoever comes, though another
 // subscription would take it; and a new leader says the same.
-func TestG01NothingIsTakenForAQueueThatIsNotThere(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		w.start("jobs", model.Limits{})
-		a := w.agent("a", 1)
+func TestG01PublishToMissingQueueIsRefused(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		ts.subscribe("jobs", model.Limits{})
+		a := ts.connect("a", 1)
 		queued := func(n uint64) {
-			a.say(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: n, ToQueue: true, Address: "jobs", Payload: []byte("job")}}})
+			a.send(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: n, ToQueue: true, Address: "jobs", Payload: []byte("job")}}})
 		}
 		queued(1)
-		if said := a.hear(); !strings.Contains(said, "removed") {
-			t.Errorf("it is answered %q", said)
+		if got := a.receive(); !strings.Contains(got, "removed") {
+			t.Errorf("it is answered %q", got)
 		}
-		w.share("jobs", model.Limits{})
+		ts.subscribeShared("jobs", model.Limits{})
 		queued(2)
-		if said := a.hear(); strings.Contains(said, "removed") {
-			t.Errorf("it is answered %q", said)
+		if got := a.receive(); strings.Contains(got, "removed") {
+			t.Errorf("it is answered %q", got)
 		}
 	})
 }
 
 // TestWhyWhileARouterIsAway: a new leader does not know what a router holds that has not come back. That is the reason, also where operators have made holes.
-func TestWhyWhileARouterIsAway(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", model.Limits{MaxInFlight: 1})
-		a, b := w.agent("a", 1), w.agent("b", 1)
+func TestStallAwaitingRouter(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 1})
+		a, b := ts.connect("a", 1), ts.connect("b", 1)
 		a.attachAll(sub, 1, 1)
 		b.publishN("jobs", 6, 10)
 		wantSeqs(t, a, "1")
 		for _, seq := range []uint64{3, 5} {
-			w.giveUp(rpc.DropMessagesRequest{Sub: sub, Seq: seq})
+			ts.dropMessages(rpc.DropMessagesRequest{Sub: sub, Seq: seq})
 		}
-		w.restart()
-		b = w.reopen(b)
+		ts.restart()
+		b = ts.reconnect(b)
 		b.attachAll(sub, 1, 10)
 		b.publishN("jobs", 1, 10)
-		if s := w.stats(sub); stalledBy(s) != rpc.StallAwaitingRouter {
+		if s := ts.stats(sub); stalledBy(s) != rpc.StallAwaitingRouter {
 			t.Errorf("stats %+v", s)
 		}
 	})

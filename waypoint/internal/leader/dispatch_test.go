@@ -29,7 +29,7 @@ func seqs(list []rpc.Deliver) string {
 	return strings.Join(out, " ")
 }
 
-func wantSeqs(t *testing.T, a *agent, want string) []rpc.Deliver {
+func wantSeqs(t *testing.T, a *fakeClient, want string) []rpc.Deliver {
 	t.Helper()
 	got := a.deliveries()
 	if seqs(got) != want {
@@ -38,8 +38,8 @@ func wantSeqs(t *testing.T, a *agent, want string) []rpc.Deliver {
 	return got
 }
 
-// held is what a router says to hold.
-func held(list ...rpc.Deliver) (out []*pb.UnackedDelivery) {
+// unackedOf is what a router says to hold.
+func unackedOf(list ...rpc.Deliver) (out []*pb.UnackedDelivery) {
 	for _, d := range list {
 		h := &pb.UnackedDelivery{Seq: d.Seq, Attempts: d.Attempts}
 		if d.Gap != nil {
@@ -51,36 +51,36 @@ func held(list ...rpc.Deliver) (out []*pb.UnackedDelivery) {
 }
 
 func TestDeliverBacklogThenLive(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		p := w.agent("r1", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		p := ts.connect("r1", 1)
 		p.publish("news", "a", "b")
-		c := w.agent("r2", 1)
-		c.hear()
+		c := ts.connect("r2", 1)
+		c.receive()
 		c.attach(sub, 1, 3)
 		c.want("attached 1.1 backlog 2", "deliver 1.1 #1 a", "deliver 1.1 #2 b")
 		p.publish("news", "c", "d")
 		c.want("deliver 1.1 #3 c")
-		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 4})
+		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 4})
 		c.want("deliver 1.1 #4 d")
 		list := []rpc.Deliver{{Seq: 1}, {Seq: 2}, {Seq: 4}}
 		c.accept(sub, 1, list...)
 		c.want("committed 1.1 1 2 4")
-		if cur := w.cursor(sub); cur.Floor.Seq != 2 || cur.Ranges != 1 || cur.Backlog.Messages != 1 {
+		if cur := ts.cursor(sub); cur.Floor.Seq != 2 || cur.Ranges != 1 || cur.Backlog.Messages != 1 {
 			t.Fatalf("cursor %+v", cur)
 		}
-		if s := w.stats(sub); s.InFlight != 1 || s.Router != "r2" || stalledBy(s) != rpc.StallNoCredit || s.Acked != 3 || s.Stored != 4 {
+		if s := ts.stats(sub); s.InFlight != 1 || s.Router != "r2" || stalledBy(s) != rpc.StallNoCredit || s.Acked != 3 || s.Stored != 4 {
 			t.Fatalf("stats %+v", s)
 		}
 	})
 }
 
-// TestConfirmMergesRanges has one range in the command for deliveries with none between.
-func TestConfirmMergesRanges(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		w.start("other", model.Limits{})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+// TestAcksMergeIntoRanges has one range in the command for deliveries with none between.
+func TestAcksMergeIntoRanges(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		ts.subscribe("other", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 100)
 		for range 10 {
 			p.publish("news", "x")
@@ -91,7 +91,7 @@ func TestConfirmMergesRanges(t *testing.T) {
 			t.Fatalf("%d deliveries", len(list))
 		}
 		c.accept(sub, 1, append(list[5:10:10], list[0], list[1], list[3])...)
-		last := w.raft.all()[w.raft.count()-1]
+		last := ts.raft.all()[ts.raft.count()-1]
 		if len(last.Ack) != 1 || len(last.Ack[0].Ranges) != 3 {
 			t.Fatalf("confirm %+v", last.Ack)
 		}
@@ -99,41 +99,41 @@ func TestConfirmMergesRanges(t *testing.T) {
 }
 
 func TestOutcomes(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 5)
 		p.publish("news", "1", "2", "3", "4", "5", "6")
 		d := wantSeqs(t, c, "1 2 3 4 5")
-		entries := w.raft.count()
+		entries := ts.raft.count()
 		c.outcome(sub, 1, rpc.Released, 0, d[2])
 		c.want("committed 1.1 3") // no state changes: no entry
 		c.outcome(sub, 1, rpc.Modified, 0, d[1])
 		c.want("committed 1.1 2")
-		if w.raft.count() != entries {
+		if ts.raft.count() != entries {
 			t.Fatal("a release made an entry")
 		}
 		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[0])
 		c.want("committed 1.1 1")
 		c.outcome(sub, 1, rpc.Rejected, 0, d[3])
 		c.want("committed 1.1 4")
-		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 9})
+		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 9})
 		// What goes out again goes before anything new, in its order, and says so.
 		again := wantSeqs(t, c, "1x1! 2! 3! 6")
 		// Of an attempt that is passed: answered and ignored.
 		c.outcome(sub, 1, rpc.Accepted, 0, d[0])
 		c.want("committed 1.1 1")
-		if n := w.stats(sub).InFlight; n != 5 {
+		if n := ts.stats(sub).InFlight; n != 5 {
 			t.Fatalf("%d in flight", n)
 		}
 		c.accept(sub, 1, again...)
 		c.accept(sub, 1, d[4])
-		c.hear()
-		cur := w.cursor(sub)
+		c.receive()
+		cur := ts.cursor(sub)
 		if cur.Backlog.Messages != 0 || cur.Acked.Messages != 5 || cur.Dropped.Messages != 1 || cur.Gap.Version != 0 {
 			t.Fatalf("cursor %+v", cur)
 		}
-		if s := w.stats(sub); s.Causes["rejected"] != 1 || s.Floor != 6 {
+		if s := ts.stats(sub); s.Causes["rejected"] != 1 || s.Floor != 6 {
 			t.Fatalf("stats %+v", s)
 		}
 		// Of what is settled, and of what never was.
@@ -144,28 +144,28 @@ func TestOutcomes(t *testing.T) {
 
 // TestG03FailedIsNotOvertaken has nothing go out while the failure of an earlier message is being committed.
 func TestG03FailedIsNotOvertaken(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 3)
 		p.publish("news", "1", "2", "3", "4")
 		d := wantSeqs(t, c, "1 2 3")
-		c.hear()
-		w.raft.set(func(f *fakeRaft) { f.hold = true })
+		c.receive()
+		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[0])
 		c.outcome(sub, 1, rpc.Released, 0, d[1])
-		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
+		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
 		c.want("committed 1.1 2")
-		w.raft.release()
+		ts.raft.release()
 		c.want("committed 1.1 1", "deliver 1.1 #1 1 count 1 again", "deliver 1.1 #2 2 again", "deliver 1.1 #4 4")
 	})
 }
 
 // TestUndeliverableHere parks a message until another link attaches.
 func TestUndeliverableHere(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 100)
 		p.publish("news", "1", "2", "3")
 		d := wantSeqs(t, c, "1 2 3")
@@ -173,7 +173,7 @@ func TestUndeliverableHere(t *testing.T) {
 		c.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable|rpc.FlagFailed, d[1])
 		c.accept(sub, 1, d[2])
 		wantSeqs(t, c, "")
-		if s := w.stats(sub); s.Parked != 2 || s.InFlight != 0 {
+		if s := ts.stats(sub); s.Parked != 2 || s.InFlight != 0 {
 			t.Fatalf("stats %+v", s)
 		}
 		c.attach(sub, 2, 100)
@@ -183,30 +183,30 @@ func TestUndeliverableHere(t *testing.T) {
 
 // TestUndeliverableHereOutlivesTheLeader: the link does not get such a message from a new leader either, nor from this one in a new
 // session, whatever became of its outcome; another one does.
-func TestUndeliverableHereOutlivesTheLeader(t *testing.T) {
-	for name, change := range map[string]func(*world){"a new leader": (*world).restart, "a new turn": func(w *world) { w.depose(); w.elect() }, "a new session": func(*world) {}} {
+func TestUndeliverableHereSurvivesFailover(t *testing.T) {
+	for name, change := range map[string]func(*testShard){"a new leader": (*testShard).restart, "a new turn": func(ts *testShard) { ts.depose(); ts.elect() }, "a new session": func(*testShard) {}} {
 		t.Run(name, func(t *testing.T) {
-			inWorld(t, nil, func(t *testing.T, w *world) {
-				sub := w.start("news", model.Limits{})
-				p, c := w.agent("r1", 1), w.agent("r2", 1)
+			withShard(t, nil, func(t *testing.T, ts *testShard) {
+				sub := ts.subscribe("news", model.Limits{})
+				p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 				c.attach(sub, 1, 100)
 				p.publish("news", "1", "2", "3", "4", "5")
 				d := wantSeqs(t, c, "1 2 3 4 5")
 				c.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, d[0])
 				c.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable|rpc.FlagFailed, d[1], d[2])
 				c.accept(sub, 1, d[3])
-				c.hear()
-				c.lost()
-				change(w)
+				c.receive()
+				c.disconnect()
+				change(ts)
 				// The router has not heard what became of 3, and settles it again; of 5 it settles nothing yet.
-				c = w.reopen(c)
-				c.hear()
-				c.say(&pb.Attach{Sub: sub, Gen: 1, Credit: 100, Unacked: held(d[2], d[4]), Parked: []uint64{1, 2, 3, 4, 99}})
+				c = ts.reconnect(c)
+				c.receive()
+				c.send(&pb.Attach{Sub: sub, Gen: 1, Credit: 100, Unacked: unackedOf(d[2], d[4]), Parked: []uint64{1, 2, 3, 4, 99}})
 				c.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable|rpc.FlagFailed, d[2])
-				p = w.reopen(p)
+				p = ts.reconnect(p)
 				p.publish("news", "6")
 				wantSeqs(t, c, "6")
-				if s := w.stats(sub); s.Parked != 3 || s.InFlight != 2 || s.Messages != 5 {
+				if s := ts.stats(sub); s.Parked != 3 || s.InFlight != 2 || s.Messages != 5 {
 					t.Fatalf("stats %+v", s)
 				}
 				c.attach(sub, 2, 100)
@@ -217,13 +217,13 @@ func TestUndeliverableHereOutlivesTheLeader(t *testing.T) {
 }
 
 func TestMaxInFlightAndTheFloor(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{MaxInFlight: 3})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxInFlight: 3})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 1000)
 		p.publishN("news", 20, 10)
 		d := wantSeqs(t, c, "1 2 3")
-		if s := w.stats(sub); stalledBy(s) != rpc.StallUnacked {
+		if s := ts.stats(sub); stalledBy(s) != rpc.StallUnacked {
 			t.Fatalf("why %q", stalledBy(s))
 		}
 		// The first one stays; behind it everything is confirmed, until there are too many ranges.
@@ -237,7 +237,7 @@ func TestMaxInFlightAndTheFloor(t *testing.T) {
 			total += len(more)
 			d = append(d, more...)
 		}
-		if cur := w.cursor(sub); cur.Ranges > 6 {
+		if cur := ts.cursor(sub); cur.Ranges > 6 {
 			t.Fatalf("%d ranges above the floor", cur.Ranges)
 		}
 		// Parked ones count: else each could have a range behind it.
@@ -249,13 +249,13 @@ func TestMaxInFlightAndTheFloor(t *testing.T) {
 // TestCausesBoundRanges leaves the first message unsettled, and confirms and rejects the others in turns: ranges that touch, and never merge.
 // Dispatch waits before there are more than twice max-in-flight of them, and goes on when the first is settled.
 func TestCausesBoundRanges(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{MaxInFlight: 5})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxInFlight: 5})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 1000)
 		p.publishN("news", 200, 10)
 		var first *rpc.Deliver
-		gen, most := uint64(1), 0
+		gen, peak := uint64(1), 0
 		rounds := func() {
 			for {
 				list := c.deliveries()
@@ -272,35 +272,35 @@ func TestCausesBoundRanges(t *testing.T) {
 						c.accept(sub, gen, d)
 					}
 				}
-				most = max(most, w.cursor(sub).Ranges)
+				peak = max(peak, ts.cursor(sub).Ranges)
 			}
 		}
 		rounds()
-		if s := w.stats(sub); most > 10 || most < 8 || stalledBy(s) != rpc.StallOutOfOrder {
-			t.Fatalf("%d ranges, stats %+v", most, s)
+		if s := ts.stats(sub); peak > 10 || peak < 8 || stalledBy(s) != rpc.StallOutOfOrder {
+			t.Fatalf("%d ranges, stats %+v", peak, s)
 		}
 		// A new leader knows no items, but all the ranges: it does not wait for what it has not sent.
-		w.restart()
+		ts.restart()
 		gen, first = 2, nil
-		c = w.reopen(c)
+		c = ts.reconnect(c)
 		c.attach(sub, gen, 1000)
 		rounds()
-		if first == nil || most > 10 {
-			t.Fatalf("the new leader: first %v, %d ranges, stats %+v", first, most, w.stats(sub))
+		if first == nil || peak > 10 {
+			t.Fatalf("the new leader: first %v, %d ranges, stats %+v", first, peak, ts.stats(sub))
 		}
 		c.accept(sub, gen, *first)
 		rounds()
-		if cur := w.cursor(sub); cur.Ranges != 0 || w.stats(sub).Messages != 0 {
-			t.Fatalf("%d ranges, stats %+v", cur.Ranges, w.stats(sub))
+		if cur := ts.cursor(sub); cur.Ranges != 0 || ts.stats(sub).Messages != 0 {
+			t.Fatalf("%d ranges, stats %+v", cur.Ranges, ts.stats(sub))
 		}
 	})
 }
 
 // TestParkedBoundRanges parks every other message: dispatch stops before there are more than twice max-in-flight ranges.
 func TestParkedBoundRanges(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{MaxInFlight: 5})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxInFlight: 5})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 1000)
 		p.publishN("news", 200, 10)
 		for {
@@ -316,7 +316,7 @@ func TestParkedBoundRanges(t *testing.T) {
 				}
 			}
 		}
-		cur, s := w.cursor(sub), w.stats(sub)
+		cur, s := ts.cursor(sub), ts.stats(sub)
 		if cur.Ranges < 4 || cur.Ranges+int(s.Parked) != 10 || stalledBy(s) != rpc.StallOutOfOrder {
 			t.Fatalf("%d ranges, stats %+v", cur.Ranges, s)
 		}
@@ -324,48 +324,48 @@ func TestParkedBoundRanges(t *testing.T) {
 }
 
 func TestDrain(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{MaxInFlight: 4})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
-		c.hear()
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxInFlight: 4})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
+		c.receive()
 		c.attach(sub, 1, 0)
 		p.publish("news", "1", "2")
-		c.hear()
-		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 5, Drain: true})
+		c.receive()
+		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 5, Drain: true})
 		c.want("deliver 1.1 #1 1", "deliver 1.1 #2 2", "drained 1.1 limit 5")
 		p.publish("news", "3", "4", "5")
 		c.want() // the credit is gone
-		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 6, Drain: true})
+		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 6, Drain: true})
 		c.want("deliver 1.1 #3 3") // used up: that says it
-		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 10, Drain: true})
+		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10, Drain: true})
 		c.want("deliver 1.1 #4 4", "drained 1.1 limit 10") // max-in-flight: nothing more can be sent
-		if len(w.pending(sub)) != 5 {
+		if len(ts.pending(sub)) != 5 {
 			t.Fatal("not all pending")
 		}
 	})
 }
 
 func TestWindow(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		one, two := w.start("a", model.Limits{}), w.start("b", model.Limits{})
-		p := w.agent("r1", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		one, two := ts.subscribe("a", model.Limits{}), ts.subscribe("b", model.Limits{})
+		p := ts.connect("r1", 1)
 		p.publishN("a", 100, 1000)
 		p.publishN("b", 100, 1000)
-		c := w.narrow("r2")
+		c := ts.connectWithoutWindow("r2")
 		c.attach(one, 1, 1000)
 		c.attach(two, 1, 1000)
 		if n := len(c.deliveries()); n != 0 {
 			t.Fatalf("%d deliveries without a window", n)
 		}
-		c.say(&pb.DeliveryWindow{Bytes: 4500})
+		c.send(&pb.DeliveryWindow{Bytes: 4500})
 		list := c.deliveries()
 		if len(list) != 5 { // one may pass it
 			t.Fatalf("%d deliveries in a window of 4500", len(list))
 		}
-		c.say(&pb.DeliveryWindow{Bytes: 1000}) // never backwards
+		c.send(&pb.DeliveryWindow{Bytes: 1000}) // never backwards
 		by := map[uint64]int{}
 		for bytes := uint64(10_000); bytes <= 200_000; bytes += 10_000 {
-			c.say(&pb.DeliveryWindow{Bytes: bytes})
+			c.send(&pb.DeliveryWindow{Bytes: bytes})
 			for _, d := range c.deliveries() {
 				by[d.Sub]++
 			}
@@ -381,33 +381,33 @@ func TestWindow(t *testing.T) {
 
 // TestG04Takeover fences the old link off; what it had goes out again, flagged.
 func TestG04Takeover(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 3)
 		p.publish("news", "1", "2", "3", "4")
 		d := wantSeqs(t, c, "1 2 3")
 		c.accept(sub, 1, d[1])
-		c.hear()
-		other := w.agent("r3", 1)
-		other.hear()
+		c.receive()
+		other := ts.connect("r3", 1)
+		other.receive()
 		// An outcome that comes when the new generation is already proposed is void.
-		w.raft.set(func(f *fakeRaft) { f.hold = true })
+		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		other.attach(sub, 2, 10)
 		c.accept(sub, 1, d[0])
 		c.want()
-		w.raft.release()
+		ts.raft.release()
 		c.want("committed 1.1 1", "ended 1.1 amqp:link:stolen")
 		other.want("attached 1.2 backlog 3", "deliver 1.2 #1 1 again", "deliver 1.2 #3 3 again", "deliver 1.2 #4 4")
 		c.accept(sub, 1, d[0])
 		c.want("committed 1.1 1")
-		if cur := w.cursor(sub); cur.Acked.Messages != 1 {
+		if cur := ts.cursor(sub); cur.Acked.Messages != 1 {
 			t.Fatalf("a void outcome counted: %+v", cur)
 		}
 		// An older generation that comes late.
 		c.attach(sub, 1, 3)
 		c.want("ended 1.1 amqp:link:stolen")
-		if s := w.stats(sub); s.Router != "r3" {
+		if s := ts.stats(sub); s.Router != "r3" {
 			t.Fatalf("stats %+v", s)
 		}
 	})
@@ -415,38 +415,38 @@ func TestG04Takeover(t *testing.T) {
 
 // TestG04LeaderChange is invisible on a link: what its router holds stays its own, what was lost on the way goes out again.
 func TestG04LeaderChange(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 5)
 		p.publish("news", "1", "2", "3", "4", "5", "6")
 		d := wantSeqs(t, c, "1 2 3 4 5")
 		c.accept(sub, 1, d[1])
-		c.hear()
-		w.restart()
-		p = w.reopen(p)
+		c.receive()
+		ts.restart()
+		p = ts.reconnect(p)
 		p.publish("news", "7")
-		c = w.reopen(c)
-		c.hear()
+		c = ts.reconnect(c)
+		c.receive()
 		// It holds 3 and 5, and the outcome of 4, which it was not told to be committed. 1 was lost on the way.
-		c.attach(sub, 1, 10, held(d[2], d[3], d[4])...)
+		c.attach(sub, 1, 10, unackedOf(d[2], d[3], d[4])...)
 		c.accept(sub, 1, d[3])
 		c.want("attached 1.1 backlog 6", "deliver 1.1 #1 1 again", "deliver 1.1 #6 6 again", "deliver 1.1 #7 7", "committed 1.1 4")
 		c.accept(sub, 1, d[2], d[4])
 		c.want("committed 1.1 3 5")
-		if cur := w.cursor(sub); cur.Acked.Messages != 4 || cur.Gen != 1 {
+		if cur := ts.cursor(sub); cur.Acked.Messages != 4 || cur.Gen != 1 {
 			t.Fatalf("cursor %+v", cur)
 		}
 	})
 }
 
-// TestG04ManyHeldAreNotSentAgain has a router come back to a new leader with more deliveries than are read at once when there are payloads: all that
+// TestG04ManyUnackedAreNotRedelivered has a router come back to a new leader with more deliveries than are read at once when there are payloads: all that
 // it accepts then is confirmed, and nothing of it goes out again.
-func TestG04ManyHeldAreNotSentAgain(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
+func TestG04ManyUnackedAreNotRedelivered(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		const many = 4000
-		sub := w.start("news", model.Limits{MaxMessages: 2 * many, MaxInFlight: many})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+		sub := ts.subscribe("news", model.Limits{MaxMessages: 2 * many, MaxInFlight: many})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, many)
 		var d []rpc.Deliver
 		for range many / 100 {
@@ -456,57 +456,57 @@ func TestG04ManyHeldAreNotSentAgain(t *testing.T) {
 		if len(d) != many {
 			t.Fatalf("%d delivered", len(d))
 		}
-		w.restart()
-		c = w.reopen(c)
-		c.hear()
-		c.say(&pb.Attach{Sub: sub, Gen: 1, Credit: 2 * many, Unacked: held(d...)})
+		ts.restart()
+		c = ts.reconnect(c)
+		c.receive()
+		c.send(&pb.Attach{Sub: sub, Gen: 1, Credit: 2 * many, Unacked: unackedOf(d...)})
 		c.accept(sub, 1, d...)
 		if again := c.deliveries(); len(again) != 0 {
 			t.Errorf("%d of %d were delivered again", len(again), many)
 		}
-		if n := w.cursor(sub).Acked.Messages; n != many {
+		if n := ts.cursor(sub).Acked.Messages; n != many {
 			t.Errorf("%d of %d are confirmed", n, many)
 		}
 	})
 }
 
-// TestEarlierGenerationHasItsSay comes back to a new leader with what an ended link has left, and the next link, at once: what the
+// TestOutcomesOfPreviousGenerationCount comes back to a new leader with what an ended link has left, and the next link, at once: what the
 // first one has settled does not go out again to the second.
-func TestEarlierGenerationHasItsSay(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+func TestOutcomesOfPreviousGenerationCount(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 3)
 		p.publish("news", "1", "2", "3", "4")
 		d := wantSeqs(t, c, "1 2 3")
-		w.restart()
-		c = w.reopen(c)
-		c.hear()
-		c.say(
-			&pb.Attach{Sub: sub, Gen: 1, Unacked: held(d...)},
+		ts.restart()
+		c = ts.reconnect(c)
+		c.receive()
+		c.send(
+			&pb.Attach{Sub: sub, Gen: 1, Unacked: unackedOf(d...)},
 			&rpc.Outcome{Sub: sub, Gen: 1, Items: []rpc.OutcomeItem{{Seq: 1, State: rpc.Accepted}, {Seq: 3, State: rpc.Accepted}}},
 			&pb.Detach{Sub: sub, Gen: 1},
 			&pb.Attach{Sub: sub, Gen: 2, Credit: 10},
 		)
 		c.want("attached 1.1 backlog 4", "committed 1.1 1 3", "ended 1.1 amqp:link:stolen", "attached 1.2 backlog 2",
 			"deliver 1.2 #2 2 again", "deliver 1.2 #4 4 again")
-		if n := w.cursor(sub).Acked.Messages; n != 2 {
+		if n := ts.cursor(sub).Acked.Messages; n != 2 {
 			t.Fatalf("%d confirmed", n)
 		}
 	})
 }
 
-// TestNothingBelowTheMarkBeforeTheHolderIsBack waits for the router that may hold deliveries, or a later link.
-func TestNothingBelowTheMarkBeforeTheHolderIsBack(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+// TestGenerationBelongsToItsRouter waits for the router that may hold deliveries, or a later link.
+func TestGenerationBelongsToItsRouter(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 2)
 		p.publish("news", "1", "2", "3")
 		c.deliveries()
-		w.restart()
-		stranger := w.agent("r3", 1)
-		stranger.hear()
+		ts.restart()
+		stranger := ts.connect("r3", 1)
+		stranger.receive()
 		stranger.attach(sub, 1, 10) // not its generation
 		stranger.want("ended 1.1 amqp:link:stolen")
 		stranger.attach(sub, 2, 10)
@@ -514,49 +514,49 @@ func TestNothingBelowTheMarkBeforeTheHolderIsBack(t *testing.T) {
 	})
 }
 
-// TestSessionLostAndBack has the same link in another session of its router, under the same leader: nothing is sent twice, and what
+// TestReattachInNewSession has the same link in another session of its router, under the same leader: nothing is sent twice, and what
 // was lost on the way was seen by nobody.
-func TestSessionLostAndBack(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+func TestReattachInNewSession(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 4)
 		p.publish("news", "1", "2", "3", "4", "5")
 		d := wantSeqs(t, c, "1 2 3 4")
-		w.raft.set(func(f *fakeRaft) { f.hold = true })
+		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		c.accept(sub, 1, d[0])
-		c.lost()
-		if s := w.stats(sub); s.Router != "" || s.InFlight != 4 || stalledBy(s) != rpc.StallNoLink || w.leader.Status().Attached != 0 {
-			t.Fatalf("stats %+v, status %+v", s, w.leader.Status())
+		c.disconnect()
+		if s := ts.stats(sub); s.Router != "" || s.InFlight != 4 || stalledBy(s) != rpc.StallNoLink || ts.leader.Status().Attached != 0 {
+			t.Fatalf("stats %+v, status %+v", s, ts.leader.Status())
 		}
-		c = w.reopen(c)
-		w.raft.release()
-		c.say(&pb.DeliveryWindow{Bytes: 1 << 40})
-		c.hear()
-		c.attach(sub, 1, 1, held(d[0], d[2])...)
+		c = ts.reconnect(c)
+		ts.raft.release()
+		c.send(&pb.DeliveryWindow{Bytes: 1 << 40})
+		c.receive()
+		c.attach(sub, 1, 1, unackedOf(d[0], d[2])...)
 		c.accept(sub, 1, d[0])
 		c.want("attached 1.1 backlog 4", "deliver 1.1 #2 2", "committed 1.1 1")
-		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 5})
+		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 5})
 		wantSeqs(t, c, "2 4 5")
 	})
 }
 
-// TestOutcomeOfALinkThatIsGone comes from a router that did not attach it again.
-func TestOutcomeOfALinkThatIsGone(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+// TestOutcomeOfEndedLink comes from a router that did not attach it again.
+func TestOutcomeOfEndedLink(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 3)
 		p.publish("news", "1", "2", "3")
 		d := wantSeqs(t, c, "1 2 3")
-		w.restart()
-		c = w.reopen(c)
-		c.hear()
+		ts.restart()
+		c = ts.reconnect(c)
+		c.receive()
 		c.accept(sub, 1, d[1])
 		c.want("committed 1.1 2")
-		c.say(&pb.Detach{Sub: sub, Gen: 1})
-		c.want("left 1.1")
-		cur := w.cursor(sub)
+		c.send(&pb.Detach{Sub: sub, Gen: 1})
+		c.want("detached 1.1")
+		cur := ts.cursor(sub)
 		if cur.Acked.Messages != 1 || len(cur.Holders) != 0 {
 			t.Fatalf("cursor %+v", cur)
 		}
@@ -566,121 +566,121 @@ func TestOutcomeOfALinkThatIsGone(t *testing.T) {
 	})
 }
 
-func TestLeave(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+func TestDetach(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 3)
 		p.publish("news", "1", "2", "3", "4")
 		d := wantSeqs(t, c, "1 2 3")
-		w.raft.set(func(f *fakeRaft) { f.hold = true })
+		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		c.accept(sub, 1, d[0])
-		c.say(&pb.Detach{Sub: sub, Gen: 1})
+		c.send(&pb.Detach{Sub: sub, Gen: 1})
 		c.want()
-		w.raft.release()
-		c.want("committed 1.1 1", "left 1.1")
-		if s := w.stats(sub); s.InFlight != 0 || stalledBy(s) != rpc.StallNoLink || s.Messages != 3 {
+		ts.raft.release()
+		c.want("committed 1.1 1", "detached 1.1")
+		if s := ts.stats(sub); s.InFlight != 0 || stalledBy(s) != rpc.StallNoLink || s.Messages != 3 {
 			t.Fatalf("stats %+v", s)
 		}
 		p.publish("news", "5")
 		c.want()
 		// Twice is answered twice.
-		c.say(&pb.Detach{Sub: sub, Gen: 1})
-		c.want("left 1.1")
+		c.send(&pb.Detach{Sub: sub, Gen: 1})
+		c.want("detached 1.1")
 		c.attach(sub, 2, 10)
 		c.want("attached 1.2 backlog 4", "deliver 1.2 #2 2 again", "deliver 1.2 #3 3 again", "deliver 1.2 #4 4", "deliver 1.2 #5 5")
 	})
 }
 
-// TestG04NotSeenByAnybody has messages come while the subscriber is away: they are not flagged, also by a leader that was not
+// TestG04UnseenMessagesAreNotFlagged has messages come while the subscriber is away: they are not flagged, also by a leader that was not
 // there. Those that may have been seen are.
-func TestG04NotSeenByAnybody(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+func TestG04UnseenMessagesAreNotFlagged(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 2)
 		p.publish("news", "1", "2", "3")
 		wantSeqs(t, c, "1 2")
-		c.say(&pb.Detach{Sub: sub, Gen: 1})
+		c.send(&pb.Detach{Sub: sub, Gen: 1})
 		p.publish("news", "4")
-		w.restart()
-		p, c = w.reopen(p), w.reopen(c)
+		ts.restart()
+		p, c = ts.reconnect(p), ts.reconnect(c)
 		p.publish("news", "5")
 		c.attach(sub, 2, 3)
 		wantSeqs(t, c, "1! 2! 3")
-		c.say(&pb.Detach{Sub: sub, Gen: 2})
-		w.restart()
-		c = w.reopen(c)
+		c.send(&pb.Detach{Sub: sub, Gen: 2})
+		ts.restart()
+		c = ts.reconnect(c)
 		c.attach(sub, 3, 10)
 		wantSeqs(t, c, "1! 2! 3! 4 5")
 		// One who has got nothing leaves everything as it was.
-		none := w.start("news", model.Limits{})
+		none := ts.subscribe("news", model.Limits{})
 		c.attach(none, 1, 0)
-		c.say(&pb.Detach{Sub: none, Gen: 1})
-		w.reopen(p).publish("news", "6")
-		w.restart()
-		c = w.reopen(c)
+		c.send(&pb.Detach{Sub: none, Gen: 1})
+		ts.reconnect(p).publish("news", "6")
+		ts.restart()
+		c = ts.reconnect(c)
 		c.attach(none, 2, 10)
 		wantSeqs(t, c, "6")
 	})
 }
 
-func TestEndedUnderALink(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub, stays := w.start("news", model.Limits{}), w.start("news", model.Limits{})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+func TestRemoveWhileAttached(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub, stays := ts.subscribe("news", model.Limits{}), ts.subscribe("news", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 10)
 		p.publish("news", "1")
-		p.hear()
+		p.receive()
 		c.deliveries()
-		w.end(sub)
+		ts.unsubscribe(sub)
 		c.want("ended 1.1 amqp:resource-deleted")
 		c.accept(sub, 1, rpc.Deliver{Seq: 1})
 		c.want("committed 1.1 1")
 		c.attach(sub, 2, 10)
 		c.want("ended 1.2 amqp:resource-deleted")
-		w.end(stays)
+		ts.unsubscribe(stays)
 		p.publish("news", "2")
-		p.want("answers through 2 no-view 2")
+		p.want("ack through 2 unmatched 2")
 		// A topic of the same address begins anew.
-		again := w.start("news", model.Limits{})
+		again := ts.subscribe("news", model.Limits{})
 		c.attach(again, 1, 10)
 		p.publish("news", "3")
 		wantSeqs(t, c, "2")
 	})
 }
 
-// TestMarkIsCommittedFirst never sees a delivery beyond the mark that is in the state, and few entries for nothing but marks.
-func TestMarkIsCommittedFirst(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+// TestHighWaterMarkIsCommittedFirst never sees a delivery beyond the mark that is in the state, and few entries for nothing but marks.
+func TestHighWaterMarkIsCommittedFirst(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 1<<40)
-		entries := w.raft.count()
+		entries := ts.raft.count()
 		for range 100 {
 			p.publishN("news", 50, 10)
 			d := c.deliveries()
 			if len(d) != 50 {
 				t.Fatalf("%d deliveries", len(d))
 			}
-			if mark := w.cursor(sub).HighWaterMark; d[49].Seq > mark {
+			if mark := ts.cursor(sub).HighWaterMark; d[49].Seq > mark {
 				t.Fatalf("delivered %d, the mark is %d", d[49].Seq, mark)
 			}
 			c.accept(sub, 1, d...)
 		}
-		if n := w.raft.count() - entries; n != 200 {
+		if n := ts.raft.count() - entries; n != 200 {
 			t.Errorf("%d entries for 100 publishes and 100 confirmations: marks cost some of their own", n)
 		}
-		late := w.start("news", model.Limits{})
+		late := ts.subscribe("news", model.Limits{})
 		p.publishN("news", 20_000, 10)
-		entries = w.raft.count()
-		o := w.agent("r3", 1)
+		entries = ts.raft.count()
+		o := ts.connect("r3", 1)
 		o.attach(late, 1, 1<<40)
 		next := uint64(5001)
 		for next <= 25_000 {
 			d := o.deliveries()
 			if len(d) == 0 {
-				t.Fatalf("stopped at %d: %+v", next, w.stats(late))
+				t.Fatalf("stopped at %d: %+v", next, ts.stats(late))
 			}
 			for _, x := range d {
 				if x.Seq != next || x.Redelivered {
@@ -688,29 +688,29 @@ func TestMarkIsCommittedFirst(t *testing.T) {
 				}
 				next++
 			}
-			if mark := w.cursor(late).HighWaterMark; next-1 > mark {
+			if mark := ts.cursor(late).HighWaterMark; next-1 > mark {
 				t.Fatalf("delivered %d, the mark is %d", next-1, mark)
 			}
 			o.accept(late, 1, d...)
 		}
-		if n := w.raft.count() - entries; n > 30 {
+		if n := ts.raft.count() - entries; n > 30 {
 			t.Errorf("%d entries for 20 rounds of confirmations", n)
 		}
 	})
 }
 
-// TestMarksComeByThemselves has dispatch stop for nothing but marks: no time passes until it goes on.
-func TestMarksComeByThemselves(t *testing.T) {
-	for _, hot := range []int64{16 << 20, 1} {
-		inWorld(t, func(c *Config) { c.CacheBytes = hot }, func(t *testing.T, w *world) {
-			sub := w.start("news", model.Limits{MaxInFlight: 100_000})
-			p, c := w.agent("r1", 1), w.agent("r2", 1)
+// TestHighWaterMarkNeedsNoTimer has dispatch stop for nothing but marks: no time passes until it goes on.
+func TestHighWaterMarkNeedsNoTimer(t *testing.T) {
+	for _, cacheBytes := range []int64{16 << 20, 1} {
+		withShard(t, func(c *Config) { c.CacheBytes = cacheBytes }, func(t *testing.T, ts *testShard) {
+			sub := ts.subscribe("news", model.Limits{MaxInFlight: 100_000})
+			p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 			c.attach(sub, 1, 0)
 			p.publishN("news", 5000, 10)
 			began := time.Now()
-			c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 1 << 40})
+			c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 1 << 40})
 			if n := len(c.deliveries()); n != 5000 || time.Since(began) > 0 {
-				t.Fatalf("%d deliveries in %v: %+v", n, time.Since(began), w.stats(sub))
+				t.Fatalf("%d deliveries in %v: %+v", n, time.Since(began), ts.stats(sub))
 			}
 		})
 	}
@@ -719,17 +719,17 @@ func TestMarksComeByThemselves(t *testing.T) {
 // TestG03Order replays a large backlog with outcomes of all kinds: nothing new goes out before what goes out again, and
 // each of both in its order.
 func TestG03Order(t *testing.T) {
-	inWorld(t, func(c *Config) { c.CacheBytes = 20_000 }, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{MaxInFlight: 200})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+	withShard(t, func(c *Config) { c.CacheBytes = 20_000 }, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxInFlight: 200})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		p.publishN("news", 3000, 100)
 		c.attach(sub, 1, 1<<40)
-		high, confirmed := uint64(0), map[uint64]bool{}
+		high, acked := uint64(0), map[uint64]bool{}
 		released := map[uint64]uint32{} // by seq: the count that it must come with
-		for len(confirmed) < 3000 {
+		for len(acked) < 3000 {
 			list := c.deliveries()
 			if len(list) == 0 {
-				t.Fatalf("stopped after %d: %+v", len(confirmed), w.stats(sub))
+				t.Fatalf("stopped after %d: %+v", len(acked), ts.stats(sub))
 			}
 			for _, d := range list {
 				if count, again := released[d.Seq]; again {
@@ -760,13 +760,13 @@ func TestG03Order(t *testing.T) {
 					item.State, item.Flags = rpc.Modified, rpc.FlagFailed
 					released[d.Seq] = d.Attempts + 1
 				default:
-					confirmed[d.Seq] = true
+					acked[d.Seq] = true
 				}
 				o.Items = append(o.Items, item)
 			}
-			c.say(o)
+			c.send(o)
 		}
-		if cur := w.cursor(sub); cur.Backlog.Messages != 0 || cur.Ranges != 0 {
+		if cur := ts.cursor(sub); cur.Backlog.Messages != 0 || cur.Ranges != 0 {
 			t.Fatalf("cursor %+v", cur)
 		}
 	})
@@ -774,25 +774,25 @@ func TestG03Order(t *testing.T) {
 
 // TestIdleCursorsCostNothing attaches many without credit: a publish wakes none of them.
 func TestIdleCursorsCostNothing(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		for range 200 {
-			c.attach(w.start("news", model.Limits{}), 1, 0)
+			c.attach(ts.subscribe("news", model.Limits{}), 1, 0)
 		}
-		busy := w.start("news", model.Limits{})
+		busy := ts.subscribe("news", model.Limits{})
 		c.attach(busy, 1, 10)
 		c.deliveries()
-		bytes := w.raft.size()
+		bytes := ts.raft.size()
 		p.publish("news", "1")
 		if got := c.deliveries(); len(got) != 1 || got[0].Sub != busy {
 			t.Fatalf("delivered %+v", got)
 		}
-		if n := w.raft.size() - bytes; n > 200 {
+		if n := ts.raft.size() - bytes; n > 200 {
 			t.Fatalf("a publish of one byte takes a command of %d bytes", n)
 		}
 		woken := make(chan int, 1)
-		st, _ := w.machine.FindTopic(shard.Unfiltered("news"))
-		w.onLoop(func(s *leaderState) { woken <- len(s.topics.byID[st.ID].dispatch.waiters) })
+		st, _ := ts.machine.FindTopic(shard.Unfiltered("news"))
+		ts.onLoop(func(s *leaderState) { woken <- len(s.topics.byID[st.ID].dispatch.waiters) })
 		if n := <-woken; n != 1 {
 			t.Fatalf("%d cursors wait for the next message", n)
 		}
@@ -802,19 +802,19 @@ func TestIdleCursorsCostNothing(t *testing.T) {
 // TestFairness has a long replay and a live consumer share the leader: the live one's messages go out between the
 // replay's.
 func TestFairness(t *testing.T) {
-	inWorld(t, func(c *Config) { c.CacheBytes = 1 << 20 }, func(t *testing.T, w *world) {
-		replay := w.start("old", model.Limits{MaxInFlight: 100_000})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+	withShard(t, func(c *Config) { c.CacheBytes = 1 << 20 }, func(t *testing.T, ts *testShard) {
+		replay := ts.subscribe("old", model.Limits{MaxInFlight: 100_000})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		for range 20 {
 			p.publishN("old", 1000, 1000)
 		}
-		live := w.start("new", model.Limits{})
+		live := ts.subscribe("new", model.Limits{})
 		c.attach(live, 1, 1000)
 		c.deliveries()
-		w.raft.set(func(f *fakeRaft) { f.hold = true })
+		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		c.attach(replay, 1, 1<<40)
 		p.publish("new", "x")
-		w.raft.release()
+		ts.raft.release()
 		list := c.deliveries()
 		if len(list) != 20_001 {
 			t.Fatalf("%d deliveries", len(list))
@@ -830,40 +830,40 @@ func TestFairness(t *testing.T) {
 // TestReadsAreBounded replays to many at once: no more is read ahead than may be.
 func TestReadsAreBounded(t *testing.T) {
 	const limit = 600 << 10
-	inWorld(t, func(c *Config) { c.CacheBytes, c.ReadBytes = 1, limit }, func(t *testing.T, w *world) {
+	withShard(t, func(c *Config) { c.CacheBytes, c.ReadBytes = 1, limit }, func(t *testing.T, ts *testShard) {
 		var subs []uint64
 		for range 30 {
-			subs = append(subs, w.start("news", model.Limits{MaxInFlight: 100_000}))
+			subs = append(subs, ts.subscribe("news", model.Limits{MaxInFlight: 100_000}))
 		}
-		p := w.agent("r1", 1)
+		p := ts.connect("r1", 1)
 		p.publishN("news", 500, 2000)
-		c := w.narrow("r2")
+		c := ts.connectWithoutWindow("r2")
 		for _, sub := range subs {
 			c.attach(sub, 1, 1<<40)
 		}
 		got := 0
 		for window := uint64(0); got < 30*500; window += 100_000 {
-			c.say(&pb.DeliveryWindow{Bytes: window})
+			c.send(&pb.DeliveryWindow{Bytes: window})
 			got += len(c.deliveries())
-			if n := w.leader.Status().ReadBytes; n > limit+readChunkBytes {
+			if n := ts.leader.Status().ReadBytes; n > limit+readChunkBytes {
 				t.Fatalf("%d bytes read ahead", n)
 			}
 			if window > 100_000_000 {
 				t.Fatalf("stuck after %d", got)
 			}
 		}
-		if n := w.leader.Status().ReadBytes; n > 4096 {
+		if n := ts.leader.Status().ReadBytes; n > 4096 {
 			t.Fatalf("%d bytes are still counted as read ahead", n)
 		}
 	})
 }
 
-// TestStateIsTold on attach, when it changes materially, and at most once a second.
-func TestStateIsTold(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{MaxMessages: 100})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
-		c.hear()
+// TestStatusUpdates on attach, when it changes materially, and at most once a second.
+func TestStatusUpdates(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxMessages: 100})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
+		c.receive()
 		c.attach(sub, 1, 0)
 		c.want("attached 1.1 backlog 0")
 		for range 10 {
@@ -871,46 +871,46 @@ func TestStateIsTold(t *testing.T) {
 		}
 		c.want()
 		time.Sleep(1500 * time.Millisecond)
-		c.want("state 1.1 backlog 50 gap 0")
+		c.want("status 1.1 backlog 50 gap 0")
 		time.Sleep(10 * time.Second)
 		c.want()
 		for range 8 { // every time material: twice as much
 			p.publishN("news", 5, 10)
 			time.Sleep(250 * time.Millisecond)
 		}
-		if got := strings.Split(c.hear(), "\n"); len(got) < 2 || len(got) > 3 {
+		if got := strings.Split(c.receive(), "\n"); len(got) < 2 || len(got) > 3 {
 			t.Fatalf("in two seconds: %v", got)
 		}
 		time.Sleep(3 * time.Second)
-		c.hear()
+		c.receive()
 		p.publishN("news", 2, 10) // immaterial
 		time.Sleep(3 * time.Second)
 		c.want()
 		p.publishN("news", 100, 10)
 		time.Sleep(3 * time.Second)
-		c.want("state 1.1 backlog 100 gap 92")
-		w.setLimits(sub, model.Limits{MaxMessages: 50})
+		c.want("status 1.1 backlog 100 gap 92")
+		ts.setLimits(sub, model.Limits{MaxMessages: 50})
 		time.Sleep(3 * time.Second)
-		c.want("state 1.1 backlog 50 gap 142")
+		c.want("status 1.1 backlog 50 gap 142")
 	})
 }
 
 // TestErrNotLeaderEndsTheReign, and the next turn begins from what is applied.
-func TestErrNotLeaderEndsTheReign(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		c := w.agent("r2", 1)
-		c.hear()
-		w.raft.set(func(f *fakeRaft) { f.fail = raft.ErrVoid })
+func TestFailedProposalEndsEpoch(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		c := ts.connect("r2", 1)
+		c.receive()
+		ts.raft.set(func(f *fakeRaft) { f.fail = raft.ErrVoid })
 		c.attach(sub, 1, 10)
 		c.want()
-		if c.why() == "" || w.leader.Status().Leading {
+		if c.closeReason() == "" || ts.leader.Status().Leading {
 			t.Fatal("the reign goes on")
 		}
-		w.raft.set(func(f *fakeRaft) { f.turn++ })
-		w.lead() // the same term: another turn
-		c = w.reopen(c)
-		c.hear()
+		ts.raft.set(func(f *fakeRaft) { f.epoch++ })
+		ts.lead() // the same term: another turn
+		c = ts.reconnect(c)
+		c.receive()
 		c.attach(sub, 1, 10)
 		c.want("attached 1.1 backlog 0")
 	})

@@ -28,9 +28,9 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// world is one replica of a shard with its leader, and agents that talk to it. Tests run under synctest: between two steps
+// testShard is one replica of a shard with its leader, and agents that talk to it. Tests run under synctest: between two steps
 // everything has come to rest.
-type world struct {
+type testShard struct {
 	t       testing.TB
 	config  Config
 	store   *storage.Store
@@ -48,192 +48,192 @@ type world struct {
 	subs     uint64
 }
 
-// newWorldOn opens a store, in memory unless place says otherwise, and leads.
-func newWorldOn(t testing.TB, place func(*storage.Config), change func(*Config)) *world {
+// newTestShard opens a store, in memory unless place says otherwise, and leads.
+func newTestShard(t testing.TB, configureStore func(*storage.Config), configure func(*Config)) *testShard {
 	t.Helper()
-	w := &world{t: t, memory: NewMemory(1 << 30)}
+	ts := &testShard{t: t, memory: NewMemory(1 << 30)}
 	fatal := func(msg string, err error) { panic(fmt.Sprint(msg, ": ", err)) }
 	var err error
 	config := storage.Config{Dir: "data", FS: storagetest.New().Handle(), Cluster: "c", Node: "n", Reserve: -1, Fatal: fatal}
-	if place != nil {
-		place(&config)
+	if configureStore != nil {
+		configureStore(&config)
 	}
-	w.store, err = storage.Open(context.Background(), config)
+	ts.store, err = storage.Open(context.Background(), config)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if w.state, err = w.store.State(1); err != nil {
+	if ts.state, err = ts.store.State(1); err != nil {
 		t.Fatal(err)
 	}
-	w.machine = shard.New(shard.Config{State: w.state, Fatal: fatal})
-	if err := w.machine.Restore(); err != nil {
+	ts.machine = shard.New(shard.Config{State: ts.state, Fatal: fatal})
+	if err := ts.machine.Restore(); err != nil {
 		t.Fatal(err)
 	}
-	w.raft = &fakeRaft{w: w, turn: 1, term: 1}
-	w.config = Config{
-		Shard: 1, Machine: w.machine, Raft: w.raft, Serve: w.serve,
+	ts.raft = &fakeRaft{ts: ts, epoch: 1, term: 1}
+	ts.config = Config{
+		Shard: 1, Machine: ts.machine, Raft: ts.raft, Serve: ts.serve,
 		Pressure: func() rpc.Pressure {
-			if p := w.pressure.Load(); p != nil {
+			if p := ts.pressure.Load(); p != nil {
 				return *p
 			}
-			return rpc.Pressure{Level: w.memory.Level(), Reason: model.ReasonMemory}
+			return rpc.Pressure{Level: ts.memory.Level(), Reason: model.ReasonMemory}
 		},
-		Memory: w.memory,
+		Memory: ts.memory,
 		Logger: slog.New(slog.NewTextHandler(testLog{t}, &slog.HandlerOptions{Level: slog.LevelDebug})),
 	}
-	if change != nil {
-		change(&w.config)
+	if configure != nil {
+		configure(&ts.config)
 	}
-	if w.leader, err = New(w.config); err != nil {
+	if ts.leader, err = New(ts.config); err != nil {
 		t.Fatal(err)
 	}
-	w.lead()
-	return w
+	ts.lead()
+	return ts
 }
 
-// inWorld runs a test in a bubble of its own time.
-func inWorld(t *testing.T, change func(*Config), test func(t *testing.T, w *world)) {
-	inWorldOn(t, nil, change, test)
+// withShard runs a test in a bubble of its own time.
+func withShard(t *testing.T, configure func(*Config), test func(t *testing.T, ts *testShard)) {
+	withShardOn(t, nil, configure, test)
 }
 
-func inWorldOn(t *testing.T, place func(*storage.Config), change func(*Config), test func(t *testing.T, w *world)) {
+func withShardOn(t *testing.T, configureStore func(*storage.Config), configure func(*Config), test func(t *testing.T, ts *testShard)) {
 	testenv.Synctest(t, func(t *testing.T) {
-		w := newWorldOn(t, place, change)
-		defer w.close()
-		test(t, w)
+		ts := newTestShard(t, configureStore, configure)
+		defer ts.close()
+		test(t, ts)
 	})
 }
 
-func (w *world) close() {
-	w.leader.Close()
-	if err := w.machine.Check(); err != nil {
-		w.t.Errorf("the state does not add up: %v", err)
+func (ts *testShard) close() {
+	ts.leader.Close()
+	if err := ts.machine.Check(); err != nil {
+		ts.t.Errorf("the state does not add up: %v", err)
 	}
-	if err := w.store.Close(); err != nil {
-		w.t.Error(err)
+	if err := ts.store.Close(); err != nil {
+		ts.t.Error(err)
 	}
 }
 
-// settle waits until nothing happens any more without time passing.
-func (w *world) settle() { synctest.Wait() }
+// wait waits until nothing happens any more without time passing.
+func (ts *testShard) wait() { synctest.Wait() }
 
 // onLoop queues f to run on the leader's goroutine.
-func (w *world) onLoop(f func(*leaderState)) {
-	w.leader.loop.Do(f, func(err error) { w.t.Errorf("onLoop: %v", err) })
+func (ts *testShard) onLoop(f func(*leaderState)) {
+	ts.leader.loop.Do(f, func(err error) { ts.t.Errorf("onLoop: %v", err) })
 }
 
-func (w *world) serve(term uint64, s rpc.Server) func() {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.server = s.(*server)
+func (ts *testShard) serve(term uint64, s rpc.Server) func() {
+	ts.mu.Lock()
+	defer ts.mu.Unlock()
+	ts.server = s.(*server)
 	return func() {
-		w.mu.Lock()
-		defer w.mu.Unlock()
-		w.server = nil
-		w.stopped++
+		ts.mu.Lock()
+		defer ts.mu.Unlock()
+		ts.server = nil
+		ts.stopped++
 	}
 }
 
-func (w *world) lead() {
-	w.leader.Lead(raft.Leadership{Leader: true, Term: w.raft.term, Epoch: w.raft.turn, LeaderNode: "n"})
-	w.settle()
+func (ts *testShard) lead() {
+	ts.leader.Lead(raft.Leadership{Leader: true, Term: ts.raft.term, Epoch: ts.raft.epoch, LeaderNode: "n"})
+	ts.wait()
 }
 
 // depose takes the leadership away; elect gives it back, in a new term.
-func (w *world) depose() {
-	w.raft.mu.Lock()
-	w.raft.turn++
-	w.raft.term++
-	w.raft.mu.Unlock()
-	w.leader.Lead(raft.Leadership{Term: w.raft.term, LeaderNode: "other"})
-	w.settle()
+func (ts *testShard) depose() {
+	ts.raft.mu.Lock()
+	ts.raft.epoch++
+	ts.raft.term++
+	ts.raft.mu.Unlock()
+	ts.leader.Lead(raft.Leadership{Term: ts.raft.term, LeaderNode: "other"})
+	ts.wait()
 }
 
-func (w *world) elect() { w.lead() }
+func (ts *testShard) elect() { ts.lead() }
 
 // restart makes a new leader of the state as it is, as on another replica: nothing is left of the old one's memory.
-func (w *world) restart() {
-	w.t.Helper()
-	w.depose()
-	w.leader.Close()
-	w.machine = shard.New(shard.Config{State: w.state, Fatal: func(msg string, err error) { panic(fmt.Sprint(msg, ": ", err)) }})
-	if err := w.machine.Restore(); err != nil {
-		w.t.Fatal(err)
+func (ts *testShard) restart() {
+	ts.t.Helper()
+	ts.depose()
+	ts.leader.Close()
+	ts.machine = shard.New(shard.Config{State: ts.state, Fatal: func(msg string, err error) { panic(fmt.Sprint(msg, ": ", err)) }})
+	if err := ts.machine.Restore(); err != nil {
+		ts.t.Fatal(err)
 	}
-	w.config.Machine = w.machine
+	ts.config.Machine = ts.machine
 	var err error
-	if w.leader, err = New(w.config); err != nil {
-		w.t.Fatal(err)
+	if ts.leader, err = New(ts.config); err != nil {
+		ts.t.Fatal(err)
 	}
-	w.elect()
+	ts.elect()
 }
 
 // request asks the leader and waits for its answer.
-func (w *world) request(op string, in, out any) {
-	w.t.Helper()
-	if err := w.tryRequest(op, in, out); err != nil {
-		w.t.Fatalf("request %s: %v", op, err)
+func (ts *testShard) request(op string, in, out any) {
+	ts.t.Helper()
+	if err := ts.tryRequest(op, in, out); err != nil {
+		ts.t.Fatalf("request %s: %v", op, err)
 	}
 }
 
-func (w *world) tryRequest(op string, in, out any) error {
-	w.t.Helper()
+func (ts *testShard) tryRequest(op string, in, out any) error {
+	ts.t.Helper()
 	body, err := json.Marshal(in)
 	if err != nil {
-		w.t.Fatal(err)
+		ts.t.Fatal(err)
 	}
 	type answer struct {
 		body []byte
 		err  error
 	}
-	answers := make(chan answer, 2)
-	w.leader.Handle("meta", op, body, func(body []byte, err error) { answers <- answer{body, err} })
-	a := <-answers
+	results := make(chan answer, 2)
+	ts.leader.Handle("meta", op, body, func(body []byte, err error) { results <- answer{body, err} })
+	a := <-results
 	if a.err == nil && out != nil {
 		if err := json.Unmarshal(a.body, out); err != nil {
-			w.t.Fatal(err)
+			ts.t.Fatal(err)
 		}
 	}
 	return a.err
 }
 
-// start makes a cursor and returns its subscription's id.
-func (w *world) start(address string, limits model.Limits) uint64 {
-	w.t.Helper()
-	return w.startSome(address, "", limits)
+// subscribe makes a cursor and returns its subscription's id.
+func (ts *testShard) subscribe(address string, limits model.Limits) uint64 {
+	ts.t.Helper()
+	return ts.subscribeSelector(address, "", limits)
 }
 
-// startSome makes a cursor on what a selector selects.
-func (w *world) startSome(address, selector string, limits model.Limits) uint64 {
-	w.t.Helper()
-	w.subs++
+// subscribeSelector makes a cursor on what a selector selects.
+func (ts *testShard) subscribeSelector(address, selector string, limits model.Limits) uint64 {
+	ts.t.Helper()
+	ts.subs++
 	var out rpc.UpdateCursorsResponse
-	w.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Start: []rpc.StartCursor{{Sub: w.subs, Address: address, Selector: selector, Owner: "me",
-		Name: fmt.Sprint("s", w.subs), Limits: limits}}}, &out)
+	ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Start: []rpc.StartCursor{{Sub: ts.subs, Address: address, Selector: selector, Owner: "me",
+		Name: fmt.Sprint("s", ts.subs), Limits: limits}}}, &out)
 	if len(out.Refused) > 0 {
-		w.t.Fatalf("start: %+v", out)
+		ts.t.Fatalf("start: %+v", out)
 	}
-	return w.subs
+	return ts.subs
 }
 
-func (w *world) setLimits(sub uint64, limits model.Limits) {
-	w.t.Helper()
-	w.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Limits: limits}}}, nil)
-	w.settle()
+func (ts *testShard) setLimits(sub uint64, limits model.Limits) {
+	ts.t.Helper()
+	ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Limits: limits}}}, nil)
+	ts.wait()
 }
 
-func (w *world) end(sub uint64) {
-	w.t.Helper()
-	w.request(rpc.OpCursors, rpc.UpdateCursorsRequest{End: []uint64{sub}}, nil)
-	w.settle()
+func (ts *testShard) unsubscribe(sub uint64) {
+	ts.t.Helper()
+	ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{End: []uint64{sub}}, nil)
+	ts.wait()
 }
 
-func (w *world) stats(sub uint64) rpc.CursorStats {
-	w.t.Helper()
+func (ts *testShard) stats(sub uint64) rpc.CursorStats {
+	ts.t.Helper()
 	var out rpc.StatsResponse
-	w.request(rpc.OpStats, rpc.StatsRequest{Subs: []uint64{sub}}, &out)
+	ts.request(rpc.OpStats, rpc.StatsRequest{Subs: []uint64{sub}}, &out)
 	if len(out.Stats) != 1 {
-		w.t.Fatalf("stats of %d: %+v", sub, out)
+		ts.t.Fatalf("stats of %d: %+v", sub, out)
 	}
 	return out.Stats[0]
 }
@@ -246,46 +246,46 @@ func stalledBy(s rpc.CursorStats) rpc.StallReason {
 	return s.Stalls[0].Reason
 }
 
-func (w *world) cursor(sub uint64) shard.Cursor {
-	w.t.Helper()
-	cur, ok := w.machine.Cursor(sub)
+func (ts *testShard) cursor(sub uint64) shard.Cursor {
+	ts.t.Helper()
+	cur, ok := ts.machine.Cursor(sub)
 	if !ok {
-		w.t.Fatalf("subscription %d has no cursor", sub)
+		ts.t.Fatalf("subscription %d has no cursor", sub)
 	}
 	return cur
 }
 
 // pending lists the seqs of a backlog.
-func (w *world) pending(sub uint64) (seqs []uint64) {
-	w.t.Helper()
-	walk, err := w.machine.Pending(sub, 0)
+func (ts *testShard) pending(sub uint64) (seqs []uint64) {
+	ts.t.Helper()
+	walk, err := ts.machine.Pending(sub, 0)
 	if err != nil {
-		w.t.Fatal(err)
+		ts.t.Fatal(err)
 	}
 	for walk.Next() {
 		seqs = append(seqs, walk.Message().Seq)
 	}
 	if err := walk.Close(); err != nil {
-		w.t.Fatal(err)
+		ts.t.Fatal(err)
 	}
 	return seqs
 }
 
 // fakeRaft applies what is proposed: at once, or when it is let.
 type fakeRaft struct {
-	w *world
+	ts *testShard
 
-	mu         sync.Mutex
-	turn, term uint64
-	index      uint64
-	ahead      int64 // the group's clock is that far before the bubble's, in milliseconds
-	hold       bool  // keep proposals until release
-	held       []proposal
-	fail       error // tell this instead; the command is applied if it is ErrUnknown
-	overloaded int   // refuse that many
-	verify     error
-	entries    []*shard.Command
-	bytes      int
+	mu          sync.Mutex
+	epoch, term uint64
+	index       uint64
+	skew        int64 // the group's clock is that far before the bubble's, in milliseconds
+	hold        bool  // keep proposals until release
+	held        []proposal
+	fail        error // tell this instead; the command is applied if it is ErrUnknown
+	overloaded  int   // refuse that many
+	verify      error
+	entries     []*shard.Command
+	bytes       int
 }
 
 type proposal struct {
@@ -293,11 +293,11 @@ type proposal struct {
 	done func(any, error)
 }
 
-func (f *fakeRaft) Propose(turn uint64, data []byte, done func(any, error)) {
+func (f *fakeRaft) Propose(epoch uint64, data []byte, done func(any, error)) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	switch {
-	case turn != f.turn:
+	case epoch != f.epoch:
 		done(nil, raft.ErrNotLeader)
 	case f.overloaded > 0:
 		f.overloaded--
@@ -318,7 +318,7 @@ func (f *fakeRaft) release() {
 		f.applyLocked(p)
 	}
 	f.mu.Unlock()
-	f.w.settle()
+	f.ts.wait()
 }
 
 // drop forgets what was held: it is never applied.
@@ -330,7 +330,7 @@ func (f *fakeRaft) drop(err error) {
 	for _, p := range held {
 		p.done(nil, err)
 	}
-	f.w.settle()
+	f.ts.wait()
 }
 
 func (f *fakeRaft) applyLocked(p proposal) {
@@ -342,25 +342,25 @@ func (f *fakeRaft) applyLocked(p proposal) {
 	}
 	c := new(shard.Command)
 	if err := c.Decode(append([]byte(nil), p.data...)); err != nil {
-		f.w.t.Errorf("proposed: %v", err)
+		f.ts.t.Errorf("proposed: %v", err)
 	}
 	f.entries = append(f.entries, c)
 	f.bytes += len(p.data)
 	f.index++
-	b := f.w.state.NewBatch()
+	b := f.ts.state.NewBatch()
 	defer b.Close()
-	res := f.w.machine.Apply(b, shard.Entry{Index: f.index, Time: f.nowLocked(), Data: p.data})
+	res := f.ts.machine.Apply(b, shard.Entry{Index: f.index, Time: f.nowLocked(), Data: p.data})
 	if err := b.Commit(f.index); err != nil {
-		f.w.t.Errorf("commit: %v", err)
+		f.ts.t.Errorf("commit: %v", err)
 	}
-	f.w.machine.Applied(f.index)
+	f.ts.machine.Applied(f.index)
 	if len(res.Faults) > 0 || res.Err != nil {
-		f.w.t.Errorf("entry %d: faults %+v, error %v", f.index, res.Faults, res.Err)
+		f.ts.t.Errorf("entry %d: faults %+v, error %v", f.index, res.Faults, res.Err)
 	}
 	p.done(res, fail)
 }
 
-func (f *fakeRaft) nowLocked() int64 { return time.Now().UnixMilli() + f.ahead }
+func (f *fakeRaft) nowLocked() int64 { return time.Now().UnixMilli() + f.skew }
 
 func (f *fakeRaft) Timeline() *clustertime.Timeline { return nil }
 

@@ -15,29 +15,29 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// TestG04SharedUnderUnrest has links of two routers compete over real sessions, whose network loses and cuts, while links come and go, the leadership
+// TestG04SharedOverFlakyNetwork has links of two routers compete over real sessions, whose network loses and cuts, while links come and go, the leadership
 // moves, and one router starts anew: every message is confirmed, none is with two links at a time, and none comes again without saying so.
-func TestG04SharedUnderUnrest(t *testing.T) {
+func TestG04SharedOverFlakyNetwork(t *testing.T) {
 	for seed := range testenv.Seeds(*seeds) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
-			g := &registry{}
-			inWorld(t, func(c *Config) { c.Registry = g }, func(t *testing.T, w *world) { compete(t, w, g, seed) })
+			g := &fakeRegistry{}
+			withShard(t, func(c *Config) { c.Registry = g }, func(t *testing.T, ts *testShard) { runCompetingLinks(t, ts, g, seed) })
 		})
 	}
 }
 
-func compete(t *testing.T, w *world, g *registry, seed uint64) {
+func runCompetingLinks(t *testing.T, ts *testShard, g *fakeRegistry, seed uint64) {
 	const messages = 1500
-	sub := w.share("news", model.Limits{MaxInFlight: 60})
-	u := newUnrest(t, w, seed)
+	sub := ts.subscribeShared("news", model.Limits{MaxInFlight: 60})
+	u := newFlakyNetwork(t, ts, seed)
 	defer u.close()
 	p := &publisher{router: "r1", total: messages}
 	p.dialer = u.hubs["r1"].Dial(1, p)
 	defer p.dialer.Close()
-	all := &ledger{t: t, sub: sub, rnd: rand.New(rand.NewPCG(seed, 5)), with: map[uint64]*slink{}, got: map[uint64]bool{}, done: map[uint64]bool{}}
-	routers := map[string]*competitors{}
-	start := func(name string, boot uint64) {
-		c := &competitors{ledger: all, router: name, boot: boot, links: map[uint64]*slink{}}
+	all := &ledger{t: t, sub: sub, rnd: rand.New(rand.NewPCG(seed, 5)), with: map[uint64]*sharedLink{}, got: map[uint64]bool{}, done: map[uint64]bool{}}
+	routers := map[string]*sharedRouter{}
+	start := func(name string, incarnation uint64) {
+		c := &sharedRouter{ledger: all, router: name, incarnation: incarnation, links: map[uint64]*sharedLink{}}
 		c.dialer = u.hubs[name].Dial(1, c)
 		routers[name] = c
 	}
@@ -48,9 +48,9 @@ func compete(t *testing.T, w *world, g *registry, seed uint64) {
 			c.dialer.Close()
 		}
 	}()
-	for round := 0; w.cursor(sub).Acked.Messages < messages; round++ {
+	for round := 0; ts.cursor(sub).Acked.Messages < messages; round++ {
 		if round > 8000 {
-			t.Fatalf("%+v", w.cursor(sub))
+			t.Fatalf("%+v", ts.cursor(sub))
 		}
 		u.disturb()
 		p.more(u.rnd.IntN(30))
@@ -62,11 +62,11 @@ func compete(t *testing.T, w *world, g *registry, seed uint64) {
 			old.die()
 			if u.rnd.IntN(2) == 0 { // its next process is late
 				g.mu.Lock()
-				g.gone = append(g.gone, rpc.RouterIncarnation{Router: "r3", Incarnation: old.boot})
+				g.dead = append(g.dead, rpc.RouterIncarnation{Router: "r3", Incarnation: old.incarnation})
 				g.mu.Unlock()
 				time.Sleep(time.Duration(u.rnd.IntN(2000)) * time.Millisecond)
 			}
-			start("r3", old.boot+1)
+			start("r3", old.incarnation+1)
 		}
 	}
 }
@@ -78,46 +78,46 @@ type ledger struct {
 	rnd *rand.Rand
 
 	mu   sync.Mutex
-	with map[uint64]*slink
+	with map[uint64]*sharedLink
 	got  map[uint64]bool
 	done map[uint64]bool
 }
 
-// competitors are a router with some links on the same subscription.
-type competitors struct {
+// sharedRouter are a router with some links on the same subscription.
+type sharedRouter struct {
 	*ledger
-	router string
-	boot   uint64
-	dialer *rpc.Dialer
+	router      string
+	incarnation uint64
+	dialer      *rpc.Dialer
 
 	// guarded by ledger.mu
 	dead    bool
 	session *rpc.Session
-	lane    uint64
+	stream  uint64
 	gen     uint64
-	links   map[uint64]*slink
+	links   map[uint64]*sharedLink
 }
 
-// slink is one of its links.
-type slink struct {
-	c        *competitors
+// sharedLink is one of its links.
+type sharedLink struct {
+	c        *sharedRouter
 	gen      uint64
 	used     uint64
-	held     map[uint64]*holding
+	held     map[uint64]*heldDelivery
 	leaving  bool
 	attached bool // in this session
 }
 
-func (c *competitors) Hello() *pb.Hello {
+func (c *sharedRouter) Hello() *pb.Hello {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return &pb.Hello{Router: c.router, Incarnation: c.boot, Stream: c.lane}
+	return &pb.Hello{Router: c.router, Incarnation: c.incarnation, Stream: c.stream}
 }
 
-func (c *competitors) Opened(s *rpc.Session, w *pb.Welcome) {
+func (c *sharedRouter) Opened(s *rpc.Session, w *pb.Welcome) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.session, c.lane = s, w.Stream
+	c.session, c.stream = s, w.Stream
 	s.Send(&pb.DeliveryWindow{Bytes: 1 << 40})
 	for _, k := range c.links {
 		k.attach()
@@ -126,7 +126,7 @@ func (c *competitors) Opened(s *rpc.Session, w *pb.Welcome) {
 	s.Flush()
 }
 
-func (k *slink) attach() {
+func (k *sharedLink) attach() {
 	k.used, k.attached = 0, true
 	a := &pb.Attach{Sub: k.c.sub, Gen: k.gen, Credit: 20}
 	outcomes := &rpc.Outcome{Sub: k.c.sub, Gen: k.gen}
@@ -144,7 +144,7 @@ func (k *slink) attach() {
 	}
 }
 
-func (c *competitors) Closed(*rpc.Session, error) {
+func (c *sharedRouter) Closed(*rpc.Session, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.session = nil
@@ -153,7 +153,7 @@ func (c *competitors) Closed(*rpc.Session, error) {
 	}
 }
 
-func (c *competitors) Received(_ *rpc.Session, list []rpc.Message) {
+func (c *sharedRouter) Received(_ *rpc.Session, list []rpc.Message) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, m := range list {
@@ -183,14 +183,14 @@ func (c *competitors) Received(_ *rpc.Session, list []rpc.Message) {
 	}
 }
 
-func (k *slink) drop(seq uint64) {
+func (k *sharedLink) drop(seq uint64) {
 	delete(k.held, seq)
 	if k.c.with[seq] == k {
 		delete(k.c.with, seq)
 	}
 }
 
-func (c *competitors) delivered(d *rpc.Deliver) {
+func (c *sharedRouter) delivered(d *rpc.Deliver) {
 	k := c.links[d.Gen]
 	if k == nil || c.dead {
 		return
@@ -202,7 +202,7 @@ func (c *competitors) delivered(d *rpc.Deliver) {
 	other := c.with[d.Seq]
 	switch {
 	case other != nil && !(other.held[d.Seq].outcome == rpc.Released || other.held[d.Seq].outcome == rpc.Modified):
-		c.t.Errorf("%d is with link %s %d.%d, and comes to %s %d.%d", d.Seq, other.c.router, other.c.boot, other.gen, c.router, c.boot, k.gen)
+		c.t.Errorf("%d is with link %s %d.%d, and comes to %s %d.%d", d.Seq, other.c.router, other.c.incarnation, other.gen, c.router, c.incarnation, k.gen)
 	case c.done[d.Seq]:
 		c.t.Errorf("%d is confirmed, and comes again", d.Seq)
 	case c.got[d.Seq] && !d.Redelivered:
@@ -212,11 +212,11 @@ func (c *competitors) delivered(d *rpc.Deliver) {
 	}
 	c.got[d.Seq] = true
 	c.with[d.Seq] = k
-	k.held[d.Seq] = &holding{count: d.Attempts}
+	k.held[d.Seq] = &heldDelivery{count: d.Attempts}
 }
 
 // act has links come, settle and go.
-func (c *competitors) act() {
+func (c *sharedRouter) act() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.session == nil {
@@ -224,7 +224,7 @@ func (c *competitors) act() {
 	}
 	if len(c.links) < 4 && c.rnd.IntN(5) == 0 {
 		c.gen++
-		k := &slink{c: c, gen: c.gen, held: map[uint64]*holding{}}
+		k := &sharedLink{c: c, gen: c.gen, held: map[uint64]*heldDelivery{}}
 		c.links[k.gen] = k
 		k.attach()
 	}
@@ -242,7 +242,7 @@ func (c *competitors) act() {
 	c.session.Flush()
 }
 
-func (k *slink) settle(n int) {
+func (k *sharedLink) settle(n int) {
 	m := &rpc.Outcome{Sub: k.c.sub, Gen: k.gen}
 	for _, seq := range slices.Sorted(maps.Keys(k.held)) {
 		h := k.held[seq]
@@ -264,7 +264,7 @@ func (k *slink) settle(n int) {
 }
 
 // die ends the router's process: what it had is seen by nobody any more.
-func (c *competitors) die() {
+func (c *sharedRouter) die() {
 	c.dialer.Close()
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -17,56 +17,56 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc/rpctest"
 )
 
-// TestG04SessionsBreakAndLeadersMove publishes and consumes over real sessions, whose network loses and cuts, while the leadership moves
+// TestG04ExclusiveOverFlakyNetwork publishes and consumes over real sessions, whose network loses and cuts, while the leadership moves
 // between two nodes: every message is kept once, in order, and handed out once, but for what says that it may be the
 // second time.
-func TestG04SessionsBreakAndLeadersMove(t *testing.T) {
+func TestG04ExclusiveOverFlakyNetwork(t *testing.T) {
 	for seed := range testenv.Seeds(*seeds) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
-			inWorld(t, nil, func(t *testing.T, w *world) { breakAndMove(t, w, seed) })
+			withShard(t, nil, func(t *testing.T, ts *testShard) { runFlakySessions(t, ts, seed) })
 		})
 	}
 }
 
-func breakAndMove(t *testing.T, w *world, seed uint64) {
+func runFlakySessions(t *testing.T, ts *testShard, seed uint64) {
 	const messages = 2000
-	sub := w.start("news", model.Limits{MaxInFlight: 100})
-	u := newUnrest(t, w, seed)
+	sub := ts.subscribe("news", model.Limits{MaxInFlight: 100})
+	u := newFlakyNetwork(t, ts, seed)
 	defer u.close()
 	p := &publisher{router: "r1", total: messages}
 	p.dialer = u.hubs["r1"].Dial(1, p)
 	defer p.dialer.Close()
-	c := &consumer{t: t, router: "r2", sub: sub, gen: 1, rnd: rand.New(rand.NewPCG(seed, 4)), held: map[uint64]*holding{}, got: map[uint64]bool{}}
+	c := &consumer{t: t, router: "r2", sub: sub, gen: 1, rnd: rand.New(rand.NewPCG(seed, 4)), held: map[uint64]*heldDelivery{}, got: map[uint64]bool{}}
 	c.dialer = u.hubs["r2"].Dial(1, c)
 	defer c.dialer.Close()
 
 	rnd := u.rnd
-	for round := 0; c.confirmed() < messages; round++ {
+	for round := 0; c.acked() < messages; round++ {
 		if round > 5000 {
-			t.Fatalf("%d of %d are confirmed, %d answered: %+v", c.confirmed(), messages, p.answeredUp(), w.cursor(sub))
+			t.Fatalf("%d of %d are confirmed, %d answered: %+v", c.acked(), messages, p.ackedThrough(), ts.cursor(sub))
 		}
 		u.disturb()
 		p.more(rnd.IntN(30))
 		c.settle(rnd.IntN(60))
 	}
-	cur := w.cursor(sub)
-	if cur.Acked.Messages != messages || cur.Backlog.Messages != 0 || w.machine.LastSeq() != messages {
-		t.Fatalf("cursor %+v, last %d", cur, w.machine.LastSeq())
+	cur := ts.cursor(sub)
+	if cur.Acked.Messages != messages || cur.Backlog.Messages != 0 || ts.machine.LastSeq() != messages {
+		t.Fatalf("cursor %+v, last %d", cur, ts.machine.LastSeq())
 	}
 }
 
-// unrest is two leaders of one state, a and b, and two routers, r1 and r2, with a network between them that can't be relied on.
-type unrest struct {
-	w       *world
+// flakyNetwork is two leaders of one state, a and b, and two routers, r1 and r2, with a network between them that can't be relied on.
+type flakyNetwork struct {
+	ts      *testShard
 	rnd     *rand.Rand
 	fabric  *rpctest.Fabric
 	hubs    map[string]*rpc.Hub
 	leaders map[string]*Leader
 }
 
-func newUnrest(t *testing.T, w *world, seed uint64) *unrest {
+func newFlakyNetwork(t *testing.T, ts *testShard, seed uint64) *flakyNetwork {
 	t.Helper()
-	u := &unrest{w: w, rnd: rand.New(rand.NewPCG(seed, 3)), fabric: rpctest.NewFabric(), hubs: map[string]*rpc.Hub{}, leaders: map[string]*Leader{}}
+	u := &flakyNetwork{ts: ts, rnd: rand.New(rand.NewPCG(seed, 3)), fabric: rpctest.NewFabric(), hubs: map[string]*rpc.Hub{}, leaders: map[string]*Leader{}}
 	for _, node := range []string{"a", "b", "r1", "r2", "r3"} {
 		hub, err := rpc.Open(rpc.Config{Network: u.fabric.Node(node), Logger: slog.New(slog.DiscardHandler)})
 		if err != nil {
@@ -74,10 +74,10 @@ func newUnrest(t *testing.T, w *world, seed uint64) *unrest {
 		}
 		u.hubs[node] = hub
 	}
-	w.depose()
-	w.raft.set(func(f *fakeRaft) { f.term = 10 })
+	ts.depose()
+	ts.raft.set(func(f *fakeRaft) { f.term = 10 })
 	for _, node := range []string{"a", "b"} {
-		cfg := w.config
+		cfg := ts.config
 		cfg.Serve = func(term uint64, s rpc.Server) func() { return u.hubs[node].Serve(1, term, s).Stop }
 		l, err := New(cfg)
 		if err != nil {
@@ -89,7 +89,7 @@ func newUnrest(t *testing.T, w *world, seed uint64) *unrest {
 	return u
 }
 
-func (u *unrest) close() {
+func (u *flakyNetwork) close() {
 	for _, l := range u.leaders {
 		l.Close()
 	}
@@ -100,10 +100,10 @@ func (u *unrest) close() {
 }
 
 // move has another node lead.
-func (u *unrest) move(to string) {
+func (u *flakyNetwork) move(to string) {
 	var lead raft.Leadership
-	u.w.raft.set(func(f *fakeRaft) {
-		f.turn++
+	u.ts.raft.set(func(f *fakeRaft) {
+		f.epoch++
 		f.term++
 		lead = raft.Leadership{Term: f.term, LeaderNode: to}
 	})
@@ -113,12 +113,12 @@ func (u *unrest) move(to string) {
 		}
 	}
 	synctest.Wait()
-	lead.Leader, lead.Epoch = true, u.w.raft.turn
+	lead.Leader, lead.Epoch = true, u.ts.raft.epoch
 	u.leaders[to].Lead(lead)
 }
 
 // disturb lets some time pass, in which something may happen.
-func (u *unrest) disturb() {
+func (u *flakyNetwork) disturb() {
 	rnd := u.rnd
 	router, node := []string{"r1", "r2"}[rnd.IntN(2)], []string{"a", "b"}[rnd.IntN(2)]
 	switch k := rnd.IntN(40); {
@@ -144,22 +144,22 @@ type publisher struct {
 
 	mu       sync.Mutex
 	session  *rpc.Session
-	lane     uint64
+	stream   uint64
 	numbered uint64 // how many have a number
-	answered uint64
+	acked    uint64
 	sent     uint64 // in this session
 }
 
 func (p *publisher) Hello() *pb.Hello {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return &pb.Hello{Router: p.router, Incarnation: 1, Stream: p.lane}
+	return &pb.Hello{Router: p.router, Incarnation: 1, Stream: p.stream}
 }
 
 func (p *publisher) Opened(s *rpc.Session, w *pb.Welcome) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.session, p.lane, p.answered, p.sent = s, w.Stream, w.LastSeq, w.LastSeq
+	p.session, p.stream, p.acked, p.sent = s, w.Stream, w.LastSeq, w.LastSeq
 	p.sendLocked()
 }
 
@@ -168,7 +168,7 @@ func (p *publisher) Received(_ *rpc.Session, list []rpc.Message) {
 	defer p.mu.Unlock()
 	for _, m := range list {
 		if a, ok := m.(*rpc.PublishAck); ok {
-			p.answered = max(p.answered, a.Through)
+			p.acked = max(p.acked, a.Through)
 		}
 	}
 }
@@ -179,10 +179,10 @@ func (p *publisher) Closed(*rpc.Session, error) {
 	p.session = nil
 }
 
-func (p *publisher) answeredUp() uint64 {
+func (p *publisher) ackedThrough() uint64 {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.answered
+	return p.acked
 }
 
 func (p *publisher) more(n int) {
@@ -219,15 +219,15 @@ type consumer struct {
 
 	mu      sync.Mutex
 	session *rpc.Session
-	lane    uint64
+	stream  uint64
 	used    uint64 // in this session
-	held    map[uint64]*holding
+	held    map[uint64]*heldDelivery
 	got     map[uint64]bool // seen at least once
 	next    uint64          // the highest one seen
 	done    uint64
 }
 
-type holding struct {
+type heldDelivery struct {
 	count   uint32
 	outcome rpc.OutcomeState // 0: none yet
 }
@@ -235,13 +235,13 @@ type holding struct {
 func (c *consumer) Hello() *pb.Hello {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return &pb.Hello{Router: c.router, Incarnation: 1, Stream: c.lane}
+	return &pb.Hello{Router: c.router, Incarnation: 1, Stream: c.stream}
 }
 
 func (c *consumer) Opened(s *rpc.Session, w *pb.Welcome) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.session, c.lane, c.used = s, w.Stream, 0
+	c.session, c.stream, c.used = s, w.Stream, 0
 	a := &pb.Attach{Sub: c.sub, Gen: c.gen, Credit: 50}
 	var outcomes rpc.Outcome
 	for seq, h := range c.held {
@@ -293,7 +293,7 @@ func (c *consumer) delivered(d *rpc.Deliver) {
 	}
 	c.got[d.Seq] = true
 	c.next = max(c.next, d.Seq)
-	c.held[d.Seq] = &holding{count: d.Attempts}
+	c.held[d.Seq] = &heldDelivery{count: d.Attempts}
 }
 
 func (c *consumer) Closed(*rpc.Session, error) {
@@ -302,7 +302,7 @@ func (c *consumer) Closed(*rpc.Session, error) {
 	c.session = nil
 }
 
-func (c *consumer) confirmed() uint64 {
+func (c *consumer) acked() uint64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.done

@@ -13,18 +13,18 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// TestG04LargeMessagesThroughUnrest is the same with large messages, several on their way at a time: each comes out as it went in.
-func TestG04LargeMessagesThroughUnrest(t *testing.T) {
+// TestG04LargeMessagesOverFlakyNetwork is the same with large messages, several on their way at a time: each comes out as it went in.
+func TestG04LargeMessagesOverFlakyNetwork(t *testing.T) {
 	for seed := range testenv.Seeds(*seeds) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
-			inWorld(t, nil, func(t *testing.T, w *world) { sendLarge(t, w, seed) })
+			withShard(t, nil, func(t *testing.T, ts *testShard) { runFlakyUploads(t, ts, seed) })
 		})
 	}
 }
 
-func sendLarge(t *testing.T, w *world, seed uint64) {
-	sub := w.start("news", model.Limits{MaxInFlight: 5})
-	u := newUnrest(t, w, seed)
+func runFlakyUploads(t *testing.T, ts *testShard, seed uint64) {
+	sub := ts.subscribe("news", model.Limits{MaxInFlight: 5})
+	u := newFlakyNetwork(t, ts, seed)
 	defer u.close()
 	rnd := rand.New(rand.NewPCG(seed, 5))
 	p := &uploader{t: t}
@@ -37,16 +37,16 @@ func sendLarge(t *testing.T, w *world, seed uint64) {
 	c := &fetcher{t: t, sub: sub, list: p.list, held: map[uint64]*fetched{}}
 	c.dialer = u.hubs["r2"].Dial(1, c)
 	defer c.dialer.Close()
-	for round := 0; c.confirmed() < len(p.list); round++ {
+	for round := 0; c.acked() < len(p.list); round++ {
 		if round > 5000 {
-			t.Fatalf("%d of %d are confirmed, %d answered: %+v", c.confirmed(), len(p.list), p.answered, w.cursor(sub))
+			t.Fatalf("%d of %d are confirmed, %d answered: %+v", c.acked(), len(p.list), p.acked, ts.cursor(sub))
 		}
 		u.disturb()
 	}
-	if n, bytes := w.machine.UploadUsage(); n != 0 {
+	if n, bytes := ts.machine.UploadUsage(); n != 0 {
 		t.Errorf("%d uploads of %d bytes are left", n, bytes)
 	}
-	if cur := w.cursor(sub); cur.Acked.Messages != uint64(len(p.list)) {
+	if cur := ts.cursor(sub); cur.Acked.Messages != uint64(len(p.list)) {
 		t.Errorf("cursor %+v", cur)
 	}
 }
@@ -63,9 +63,9 @@ type uploader struct {
 	dialer *rpc.Dialer
 
 	mu        sync.Mutex
-	lane      uint64
+	stream    uint64
 	list      []*largeMessage
-	answered  uint64
+	acked     uint64
 	published uint64 // in this session
 }
 
@@ -77,13 +77,13 @@ const (
 func (p *uploader) Hello() *pb.Hello {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return &pb.Hello{Router: "r1", Incarnation: 1, Stream: p.lane}
+	return &pb.Hello{Router: "r1", Incarnation: 1, Stream: p.stream}
 }
 
 func (p *uploader) Opened(s *rpc.Session, w *pb.Welcome) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.lane, p.answered, p.published = w.Stream, w.LastSeq, w.LastSeq
+	p.stream, p.acked, p.published = w.Stream, w.LastSeq, w.LastSeq
 	live := &pb.ActiveUploads{}
 	for i, m := range p.list {
 		m.sent = m.stored
@@ -104,7 +104,7 @@ func (p *uploader) Received(s *rpc.Session, list []rpc.Message) {
 			if len(m.Exceptions) > 0 {
 				p.t.Errorf("answers %+v", m.Exceptions)
 			}
-			p.answered = max(p.answered, m.Through)
+			p.acked = max(p.acked, m.Through)
 		case *pb.UploadAck:
 			x := p.list[m.Upload-1]
 			if m.Refusal != nil || m.Through < x.stored || m.Through > x.sent {
@@ -120,7 +120,7 @@ func (p *uploader) Closed(*rpc.Session, error) {}
 
 // send sends what may go now: parts of the next few messages, and the beginning of those that are whole, in order.
 func (p *uploader) send(s *rpc.Session) {
-	for i := p.answered; i < min(uint64(len(p.list)), p.answered+uploadsAtOnce); i++ {
+	for i := p.acked; i < min(uint64(len(p.list)), p.acked+uploadsAtOnce); i++ {
 		x := p.list[i]
 		part := min(x.size, testPartBytes)
 		if x.size > rpc.MaxPartBytes {
@@ -150,31 +150,31 @@ type fetcher struct {
 	sub    uint64
 	list   []*largeMessage
 
-	mu   sync.Mutex
-	lane uint64
-	used uint64
-	next int // the message that comes next
-	held map[uint64]*fetched
-	done int
+	mu     sync.Mutex
+	stream uint64
+	used   uint64
+	next   int // the message that comes next
+	held   map[uint64]*fetched
+	done   int
 }
 
 type fetched struct {
-	index int
-	rest  uint64
-	got   []byte
-	count uint32
+	index    int
+	tailSize uint64
+	got      []byte
+	count    uint32
 }
 
 func (c *fetcher) Hello() *pb.Hello {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return &pb.Hello{Router: "r2", Incarnation: 1, Stream: c.lane}
+	return &pb.Hello{Router: "r2", Incarnation: 1, Stream: c.stream}
 }
 
 func (c *fetcher) Opened(s *rpc.Session, w *pb.Welcome) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.lane, c.used = w.Stream, 0
+	c.stream, c.used = w.Stream, 0
 	a := &pb.Attach{Sub: c.sub, Gen: 1, Credit: 3}
 	for seq, h := range c.held {
 		a.Unacked = append(a.Unacked, &pb.UnackedDelivery{Seq: seq, Attempts: h.count})
@@ -182,7 +182,7 @@ func (c *fetcher) Opened(s *rpc.Session, w *pb.Welcome) {
 	s.Send(&pb.DeliveryWindow{Bytes: 1 << 40})
 	s.Send(a)
 	for seq, h := range c.held {
-		c.goOn(s, seq, h)
+		c.advance(s, seq, h)
 	}
 	s.Flush()
 }
@@ -194,22 +194,22 @@ func (c *fetcher) Received(s *rpc.Session, list []rpc.Message) {
 		switch m := m.(type) {
 		case *rpc.Deliver:
 			c.used++
-			h := &fetched{index: c.next, rest: m.TailSize, count: m.Attempts}
+			h := &fetched{index: c.next, tailSize: m.TailSize, count: m.Attempts}
 			if string(m.Payload) != fmt.Sprintf("message %d", c.next) || c.held[m.Seq] != nil || m.TailSize != c.list[c.next].size {
 				c.t.Errorf("%q of %d bytes more comes as message %d, of %d", m.Payload, m.TailSize, c.next, c.list[c.next].size)
 			}
 			c.next++
 			c.held[m.Seq] = h
-			c.goOn(s, m.Seq, h)
+			c.advance(s, m.Seq, h)
 		case *rpc.TailChunk:
 			h := c.held[m.Seq]
 			if h == nil || m.Gone || m.Offset != uint64(len(h.got)) || len(m.Payload) == 0 {
-				c.t.Errorf("piece %d+%d of %d, gone %t, held: %t", m.Offset, len(m.Payload), m.Seq, m.Gone, h != nil)
+				c.t.Errorf("chunk %d+%d of %d, gone %t, held: %t", m.Offset, len(m.Payload), m.Seq, m.Gone, h != nil)
 				continue
 			}
 			h.got = append(h.got, m.Payload...)
-			if len(h.got)%fetchBytes == 0 || uint64(len(h.got)) == h.rest {
-				c.goOn(s, m.Seq, h)
+			if len(h.got)%fetchBytes == 0 || uint64(len(h.got)) == h.tailSize {
+				c.advance(s, m.Seq, h)
 			}
 		case *rpc.OutcomeAck:
 			for _, x := range m.Items {
@@ -229,13 +229,13 @@ func (c *fetcher) Received(s *rpc.Session, list []rpc.Message) {
 // fetchBytes is what the client takes at a time: other pieces than the parts that were sent.
 const fetchBytes = 5000
 
-// goOn asks for more of a message, or accepts it.
-func (c *fetcher) goOn(s *rpc.Session, seq uint64, h *fetched) {
-	if at := uint64(len(h.got)); at < h.rest {
+// advance asks for more of a message, or accepts it.
+func (c *fetcher) advance(s *rpc.Session, seq uint64, h *fetched) {
+	if at := uint64(len(h.got)); at < h.tailSize {
 		s.Send(&pb.FetchTail{Sub: c.sub, Gen: 1, Seq: seq, Offset: at, Bytes: fetchBytes - at%fetchBytes})
 		return
 	}
-	if !bytes.Equal(h.got, partAt(uint64(h.index), int(h.rest))) {
+	if !bytes.Equal(h.got, partAt(uint64(h.index), int(h.tailSize))) {
 		c.t.Errorf("message %d is not as it was sent", h.index)
 	}
 	s.Send(&rpc.Outcome{Sub: c.sub, Gen: 1, Items: []rpc.OutcomeItem{{Seq: seq, Attempts: h.count, State: rpc.Accepted}}})
@@ -243,7 +243,7 @@ func (c *fetcher) goOn(s *rpc.Session, seq uint64, h *fetched) {
 
 func (c *fetcher) Closed(*rpc.Session, error) {}
 
-func (c *fetcher) confirmed() int {
+func (c *fetcher) acked() int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.done

@@ -16,85 +16,85 @@ import (
 
 // TestPublish shows a publisher's conversation: kept, and wanted by nobody.
 func TestPublish(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		a := w.agent("r1", 1)
-		a.want("welcome lane 1 last 0")
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		a := ts.connect("r1", 1)
+		a.want("welcome stream 1 last 0")
 		a.publish("news", "one", "two")
-		a.want("answers through 2 no-view 1 no-view 2")
-		sub := w.start("news", model.Limits{})
+		a.want("ack through 2 unmatched 1 unmatched 2")
+		sub := ts.subscribe("news", model.Limits{})
 		a.publish("news", "three")
 		a.publish("other", "four")
-		a.want("answers through 3", "answers through 4 no-view 4")
-		if b := w.cursor(sub).Backlog; b.Messages != 1 {
+		a.want("ack through 3", "ack through 4 unmatched 4")
+		if b := ts.cursor(sub).Backlog; b.Messages != 1 {
 			t.Fatalf("backlog %v", b)
 		}
 	})
 }
 
-// TestG01NothingIsAnsweredBeforeItIsApplied holds the command back: nobody hears anything, nothing goes out.
-func TestG01NothingIsAnsweredBeforeItIsApplied(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		a, c := w.agent("r1", 1), w.agent("r2", 1)
+// TestG01NoAckBeforeApply holds the command back: nobody hears anything, nothing goes out.
+func TestG01NoAckBeforeApply(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		a, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 10)
-		a.hear()
-		c.hear()
-		w.raft.set(func(f *fakeRaft) { f.hold = true })
+		a.receive()
+		c.receive()
+		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		a.publish("news", "one")
 		a.want()
 		c.want()
-		w.raft.release()
-		a.want("answers through 1")
+		ts.raft.release()
+		a.want("ack through 1")
 		c.want("deliver 1.1 #1 one")
 		// Confirming, too.
-		w.raft.set(func(f *fakeRaft) { f.hold = true })
+		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		c.accept(sub, 1, c.deliveries()...)
 		c.want()
-		w.raft.release()
+		ts.raft.release()
 		c.want("committed 1.1 1")
 	})
 }
 
 // TestOneCommandInFlight has what comes in meanwhile make up the next command.
 func TestOneCommandInFlight(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		w.start("news", model.Limits{})
-		a := w.agent("r1", 1)
-		a.hear()
-		before := w.raft.count()
-		w.raft.set(func(f *fakeRaft) { f.hold = true })
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		ts.subscribe("news", model.Limits{})
+		a := ts.connect("r1", 1)
+		a.receive()
+		before := ts.raft.count()
+		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		for range 50 {
 			a.publish("news", "x")
 		}
-		if w.raft.waiting() != 1 {
-			t.Fatalf("%d commands in flight", w.raft.waiting())
+		if ts.raft.waiting() != 1 {
+			t.Fatalf("%d commands in flight", ts.raft.waiting())
 		}
-		w.raft.release()
-		if got := w.raft.count() - before; got != 2 {
+		ts.raft.release()
+		if got := ts.raft.count() - before; got != 2 {
 			t.Fatalf("%d commands, want 2", got)
 		}
-		a.want("answers through 1", "answers through 50")
+		a.want("ack through 1", "ack through 50")
 	})
 }
 
-func TestLaneJumpResets(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		a := w.agent("r1", 1)
+func TestStreamGapResetsSession(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		a := ts.connect("r1", 1)
 		a.publish("news", "one")
 		a.n = 7
 		a.publish("news", "eight")
-		if why := a.why(); !strings.Contains(why, "gap in") {
-			t.Fatalf("ended: %q", why)
+		if reason := a.closeReason(); !strings.Contains(reason, "gap in") {
+			t.Fatalf("ended: %q", reason)
 		}
-		b := w.reopen(a)
-		b.want("welcome lane 1 last 1")
+		b := ts.reconnect(a)
+		b.want("welcome stream 1 last 1")
 	})
 }
 
-// TestG04LaneAcrossLeaderChange loses the leader at every point of a publish, and has the router send again what it has no
+// TestG04StreamAcrossLeaderChange loses the leader at every point of a publish, and has the router send again what it has no
 // answer for: nothing is doubled, lost or reordered.
-func TestG04LaneAcrossLeaderChange(t *testing.T) {
-	for name, fate := range map[string]struct {
+func TestG04StreamAcrossLeaderChange(t *testing.T) {
+	for name, proposalResult := range map[string]struct {
 		err     error
 		applied bool
 	}{
@@ -104,39 +104,39 @@ func TestG04LaneAcrossLeaderChange(t *testing.T) {
 	} {
 		for _, restart := range []bool{false, true} {
 			t.Run(fmt.Sprint(name, ", other replica: ", restart), func(t *testing.T) {
-				inWorld(t, nil, func(t *testing.T, w *world) {
-					sub := w.start("news", model.Limits{})
-					a := w.agent("r1", 1)
+				withShard(t, nil, func(t *testing.T, ts *testShard) {
+					sub := ts.subscribe("news", model.Limits{})
+					a := ts.connect("r1", 1)
 					a.publish("news", "one")
-					a.hear()
-					w.raft.set(func(f *fakeRaft) { f.fail = fate.err })
+					a.receive()
+					ts.raft.set(func(f *fakeRaft) { f.fail = proposalResult.err })
 					a.publish("news", "two", "three")
 					a.want() // no answer: nobody knows
-					if why := a.why(); why == "" {
+					if reason := a.closeReason(); reason == "" {
 						t.Fatal("the session goes on")
 					}
 					if restart {
-						w.restart()
+						ts.restart()
 					} else {
-						w.depose()
-						w.elect()
+						ts.depose()
+						ts.elect()
 					}
 					a.n = 1
-					b := w.reopen(a)
+					b := ts.reconnect(a)
 					last := uint64(1)
-					if fate.applied {
+					if proposalResult.applied {
 						last = 3
 					}
-					b.want(fmt.Sprintf("welcome lane 1 last %d", last))
+					b.want(fmt.Sprintf("welcome stream 1 last %d", last))
 					b.publish("news", "two", "three", "four")
-					if fate.applied {
-						b.want("answers through 3", "answers through 4")
+					if proposalResult.applied {
+						b.want("ack through 3", "ack through 4")
 					} else {
-						b.want("answers through 4")
+						b.want("ack through 4")
 					}
 					var got []string
-					for _, seq := range w.pending(sub) {
-						m, err := w.machine.Message(w.cursor(sub).Topic, seq)
+					for _, seq := range ts.pending(sub) {
+						m, err := ts.machine.Message(ts.cursor(sub).Topic, seq)
 						if err != nil {
 							t.Fatal(err)
 						}
@@ -153,130 +153,130 @@ func TestG04LaneAcrossLeaderChange(t *testing.T) {
 
 // TestRefusalsAreRemembered until the router has acknowledged them.
 func TestRefusalsAreRemembered(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		w.start("news", model.Limits{MaxMessages: 2, Overflow: model.OverflowReject})
-		a := w.agent("r1", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		ts.subscribe("news", model.Limits{MaxMessages: 2, Overflow: model.OverflowReject})
+		a := ts.connect("r1", 1)
 		a.publish("news", "1", "2", "3")
-		a.say(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: 4, Canceled: true}}})
-		a.want("welcome lane 1 last 0", "answers through 3 refused 3(limit s1 2/2)", "topics refusing news(s1 2/2)",
-			"answers through 4 refused 4(canceled)")
-		w.restart()
-		b := w.reopen(a)
-		b.want("welcome lane 1 last 4 refused 3(limit) refused 4(canceled)", "topics refusing news(s1 2/2)")
-		b.say(&pb.AckRefusals{Through: 3})
-		b.lost()
-		c := w.reopen(b)
-		c.want("welcome lane 1 last 4 refused 4(canceled)", "topics refusing news(s1 2/2)")
+		a.send(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: 4, Canceled: true}}})
+		a.want("welcome stream 1 last 0", "ack through 3 refused 3(limit s1 2/2)", "topics refusing news(s1 2/2)",
+			"ack through 4 refused 4(canceled)")
+		ts.restart()
+		b := ts.reconnect(a)
+		b.want("welcome stream 1 last 4 refused 3(limit) refused 4(canceled)", "topics refusing news(s1 2/2)")
+		b.send(&pb.AckRefusals{Through: 3})
+		b.disconnect()
+		c := ts.reconnect(b)
+		c.want("welcome stream 1 last 4 refused 4(canceled)", "topics refusing news(s1 2/2)")
 	})
 }
 
-// TestVoidOfWhatIsIn is answered as it was.
-func TestVoidOfWhatIsIn(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		a := w.agent("r1", 1)
+// TestCancelOfStoredPublish is answered as it was.
+func TestCancelOfStoredPublish(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		a := ts.connect("r1", 1)
 		a.publish("news", "one")
-		a.hear()
-		a.say(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: 1, Canceled: true}, {StreamSeq: 2, Canceled: true}}})
+		a.receive()
+		a.send(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: 1, Canceled: true}, {StreamSeq: 2, Canceled: true}}})
 		a.n = 2
 		a.publish("news", "three")
-		a.want("answers through 1", "answers through 2 refused 2(canceled)", "answers through 3")
-		if n := w.cursor(sub).Backlog.Messages; n != 2 {
+		a.want("ack through 1", "ack through 2 refused 2(canceled)", "ack through 3")
+		if n := ts.cursor(sub).Backlog.Messages; n != 2 {
 			t.Fatalf("backlog %d", n)
 		}
 	})
 }
 
-func TestLaneForgotten(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		gone, idle := w.agent("gone", 1), w.agent("idle", 1)
+func TestIdleStreamExpires(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		gone, idle := ts.connect("gone", 1), ts.connect("idle", 1)
 		gone.publish("news", "one")
-		gone.lost()
+		gone.disconnect()
 		time.Sleep(9 * time.Minute)
-		again := w.reopen(gone)
-		again.want("welcome lane 1 last 1")
-		again.lost()
+		again := ts.reconnect(gone)
+		again.want("welcome stream 1 last 1")
+		again.disconnect()
 		time.Sleep(11 * time.Minute)
-		w.settle()
-		if lanes := w.machine.Streams(); len(lanes) != 1 || lanes[0].Router != "idle" {
-			t.Fatalf("lanes %+v", lanes)
+		ts.wait()
+		if streams := ts.machine.Streams(); len(streams) != 1 || streams[0].Router != "idle" {
+			t.Fatalf("lanes %+v", streams)
 		}
-		late := w.reopen(again)
-		late.want("forgotten")
-		if late.why() == "" {
+		late := ts.reconnect(again)
+		late.want("stream expired")
+		if late.closeReason() == "" {
 			t.Fatal("the session goes on")
 		}
-		late.lane = 0
-		w.reopen(late).want("welcome lane 3 last 0") // an incarnation is used once
-		if idle.why() != "" {
+		late.stream = 0
+		ts.reconnect(late).want("welcome stream 3 last 0") // an incarnation is used once
+		if idle.closeReason() != "" {
 			t.Fatal("an idle router's session ended")
 		}
 	})
 }
 
-// TestLaneForgottenOnlyByWhoHasListened makes sure that a new leader waits for as long as anyone.
-func TestLaneForgottenOnlyByWhoHasListened(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		a := w.agent("r1", 1)
+// TestStreamTimeoutRestartsWithLeader makes sure that a new leader waits for as long as anyone.
+func TestStreamTimeoutRestartsWithLeader(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		a := ts.connect("r1", 1)
 		a.publish("news", "one")
 		time.Sleep(time.Hour) // its session is open all the time
-		w.restart()
+		ts.restart()
 		time.Sleep(9 * time.Minute)
-		w.reopen(a).want("welcome lane 1 last 1")
+		ts.reconnect(a).want("welcome stream 1 last 1")
 	})
 }
 
-// TestLaneOutlivesClockStep has the clocks of a majority set an hour ahead while a router has no session: it was silent for seconds, and gets
+// TestStreamSurvivesClockStep has the clocks of a majority set an hour ahead while a router has no session: it was silent for seconds, and gets
 // its lane back. Without it, it would not learn what became of what it had sent.
-func TestLaneOutlivesClockStep(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		a := w.agent("r1", 1)
+func TestStreamSurvivesClockStep(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		a := ts.connect("r1", 1)
 		a.publish("news", "one")
-		a.lost()
-		w.raft.set(func(f *fakeRaft) { f.ahead = time.Hour.Milliseconds() })
+		a.disconnect()
+		ts.raft.set(func(f *fakeRaft) { f.skew = time.Hour.Milliseconds() })
 		time.Sleep(time.Minute) // lanes are looked at several times
-		w.settle()
-		w.reopen(a).want("welcome lane 1 last 1")
+		ts.wait()
+		ts.reconnect(a).want("welcome stream 1 last 1")
 	})
 }
 
 func TestHello(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		first := w.agent("r1", 5)
-		older := &agent{w: w, name: "r1", boot: 4}
-		older.s = w.server.open(older, &pb.Hello{Router: "r1", Incarnation: 4})
-		if why := older.why(); !strings.Contains(why, "newer incarnation") {
-			t.Errorf("an older incarnation: %q", why)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		first := ts.connect("r1", 5)
+		older := &fakeClient{ts: ts, name: "r1", incarnation: 4}
+		older.s = ts.server.open(older, &pb.Hello{Router: "r1", Incarnation: 4})
+		if reason := older.closeReason(); !strings.Contains(reason, "newer incarnation") {
+			t.Errorf("an older incarnation: %q", reason)
 		}
-		newer := &agent{w: w, name: "r2", boot: 1}
-		newer.s = w.server.open(newer, &pb.Hello{Router: "r2", Incarnation: 1, Term: 9})
-		if why := newer.why(); !strings.HasPrefix(why, "refused") {
-			t.Errorf("who has seen a newer leader: %q", why)
+		newer := &fakeClient{ts: ts, name: "r2", incarnation: 1}
+		newer.s = ts.server.open(newer, &pb.Hello{Router: "r2", Incarnation: 1, Term: 9})
+		if reason := newer.closeReason(); !strings.HasPrefix(reason, "refused") {
+			t.Errorf("who has seen a newer leader: %q", reason)
 		}
-		again := w.reopen(first)
-		again.want("welcome lane 1 last 0")
-		if first.why() == "" {
+		again := ts.reconnect(first)
+		again.want("welcome stream 1 last 0")
+		if first.closeReason() == "" {
 			t.Error("the router's older session goes on")
 		}
-		other := w.agent("r1", 6)
-		other.want("welcome lane 2 last 0")
-		stranger := &agent{w: w, name: "r3", boot: 1, lane: 2}
-		w.reopen(stranger).want("forgotten")
+		other := ts.connect("r1", 6)
+		other.want("welcome stream 2 last 0")
+		stranger := &fakeClient{ts: ts, name: "r3", incarnation: 1, stream: 2}
+		ts.reconnect(stranger).want("stream expired")
 	})
 }
 
-func TestOverloadKeepsTheBatch(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		a := w.agent("r1", 1)
-		a.hear()
-		w.raft.set(func(f *fakeRaft) { f.overloaded = 3 })
+func TestOverloadRetriesBatch(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		a := ts.connect("r1", 1)
+		a.receive()
+		ts.raft.set(func(f *fakeRaft) { f.overloaded = 3 })
 		a.publish("news", "one")
 		a.publish("news", "two")
 		a.want()
 		time.Sleep(time.Second)
-		a.want("answers through 1", "answers through 2")
-		if n := w.cursor(sub).Backlog.Messages; n != 2 {
+		a.want("ack through 1", "ack through 2")
+		if n := ts.cursor(sub).Backlog.Messages; n != 2 {
 			t.Fatalf("backlog %d", n)
 		}
 	})
@@ -284,18 +284,18 @@ func TestOverloadKeepsTheBatch(t *testing.T) {
 
 // TestCommandsAreBounded publishes more than fits into one, from two routers: each gets its share of every command.
 func TestCommandsAreBounded(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		w.start("news", model.Limits{})
-		a, b := w.agent("r1", 1), w.agent("r2", 1)
-		w.raft.set(func(f *fakeRaft) { f.hold = true })
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		ts.subscribe("news", model.Limits{})
+		a, b := ts.connect("r1", 1), ts.connect("r2", 1)
+		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		a.publish("news", "first")
 		for range 30 {
 			a.publishN("news", 10, 10<<10)
 		}
 		b.publishN("news", 100, 10<<10)
-		before := w.raft.count()
-		w.raft.release()
-		for i, c := range w.raft.all()[before+1:] {
+		before := ts.raft.count()
+		ts.raft.release()
+		for i, c := range ts.raft.all()[before+1:] {
 			bytes, by := 0, map[uint64]int{}
 			for _, p := range c.Publish {
 				bytes += len(p.Payload)
@@ -308,25 +308,25 @@ func TestCommandsAreBounded(t *testing.T) {
 				t.Errorf("the first command has %v of each", by)
 			}
 		}
-		if last := w.machine.LastSeq(); last != 401 {
+		if last := ts.machine.LastSeq(); last != 401 {
 			t.Fatalf("%d kept", last)
 		}
 	})
 }
 
 func TestInboxIsBounded(t *testing.T) {
-	inWorld(t, func(c *Config) { c.InboxBytes = 100 << 10 }, func(t *testing.T, w *world) {
-		a := w.agent("r1", 1)
-		w.raft.set(func(f *fakeRaft) { f.hold = true })
+	withShard(t, func(c *Config) { c.InboxBytes = 100 << 10 }, func(t *testing.T, ts *testShard) {
+		a := ts.connect("r1", 1)
+		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		for range 30 {
 			a.publishN("news", 1, 10<<10)
 		}
-		if why := a.why(); !strings.Contains(why, "too many queued publishes") {
-			t.Fatalf("ended: %q", why)
+		if reason := a.closeReason(); !strings.Contains(reason, "too many queued publishes") {
+			t.Fatalf("ended: %q", reason)
 		}
-		w.raft.release()
-		b := w.reopen(a)
-		if got := b.hear(); !strings.HasPrefix(got, "welcome") {
+		ts.raft.release()
+		b := ts.reconnect(a)
+		if got := b.receive(); !strings.HasPrefix(got, "welcome") {
 			t.Fatal(got)
 		}
 	})
@@ -334,35 +334,35 @@ func TestInboxIsBounded(t *testing.T) {
 
 // TestStopsWithTheLeadership resets sessions and refuses requests.
 func TestStopsWithTheLeadership(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		a := w.agent("r1", 1)
-		w.depose()
-		if a.why() == "" || w.server != nil || w.stopped != 1 {
-			t.Fatalf("the session ended %q, server %v, stopped %d times", a.why(), w.server, w.stopped)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		a := ts.connect("r1", 1)
+		ts.depose()
+		if a.closeReason() == "" || ts.server != nil || ts.stopped != 1 {
+			t.Fatalf("the session ended %q, server %v, stopped %d times", a.closeReason(), ts.server, ts.stopped)
 		}
-		err := w.tryRequest(rpc.OpStats, rpc.StatsRequest{}, nil)
+		err := ts.tryRequest(rpc.OpStats, rpc.StatsRequest{}, nil)
 		if e, ok := err.(*rpc.NotLeaderError); !ok || e.Leader != "other" {
 			t.Fatalf("request: %v", err)
 		}
-		if s := w.leader.Status(); s.Leading {
+		if s := ts.leader.Status(); s.Leading {
 			t.Fatalf("status %+v", s)
 		}
-		w.elect()
-		w.reopen(a).want("welcome lane 1 last 0")
+		ts.elect()
+		ts.reconnect(a).want("welcome stream 1 last 0")
 	})
 }
 
-// TestRequestsInFlightAreAnswered when the leader changes under them.
-func TestRequestsInFlightAreAnswered(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		w.raft.set(func(f *fakeRaft) { f.hold = true })
+// TestRequestsFailWithEpoch when the leader changes under them.
+func TestRequestsFailWithEpoch(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		errs := make(chan error, 2)
 		for sub := range uint64(2) {
 			body := fmt.Sprintf(`{"start":[{"sub":%d,"address":"news"}]}`, sub+1)
-			w.leader.Handle("meta", rpc.OpCursors, []byte(body), func(_ []byte, err error) { errs <- err })
-			w.settle()
+			ts.leader.Handle("meta", rpc.OpCursors, []byte(body), func(_ []byte, err error) { errs <- err })
+			ts.wait()
 		}
-		w.raft.drop(raft.ErrUnknown)
+		ts.raft.drop(raft.ErrUnknown)
 		if _, ok := (<-errs).(*rpc.UnavailableError); !ok {
 			t.Error("the one in flight: its outcome is not known")
 		}
@@ -374,21 +374,21 @@ func TestRequestsInFlightAreAnswered(t *testing.T) {
 
 // TestMalformedRequests are refused for good.
 func TestMalformedRequests(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		for op, body := range map[string]string{"dance": `{}`, rpc.OpCursors: `{"start":7}`, rpc.OpStats: `[`} {
-			w.leader.Handle("meta", op, []byte(body), func(_ []byte, err error) {
+			ts.leader.Handle("meta", op, []byte(body), func(_ []byte, err error) {
 				if _, ok := err.(*rpc.Error); !ok {
 					t.Errorf("%s %s: %v", op, body, err)
 				}
 			})
 		}
-		sub := w.start("news", model.Limits{})
+		sub := ts.subscribe("news", model.Limits{})
 		var out rpc.UpdateCursorsResponse
-		w.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Start: []rpc.StartCursor{{Sub: sub, Address: "other"}, {Sub: sub, Address: "news"}}}, &out)
+		ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Start: []rpc.StartCursor{{Sub: sub, Address: "other"}, {Sub: sub, Address: "news"}}}, &out)
 		if len(out.Refused) != 1 || out.Refused[0].Sub != sub {
 			t.Fatalf("refused %+v", out.Refused)
 		}
-		if _, ok := w.machine.FindTopic(shard.Unfiltered("other")); ok {
+		if _, ok := ts.machine.FindTopic(shard.Unfiltered("other")); ok {
 			t.Error("a refused start made a topic")
 		}
 	})

@@ -12,27 +12,27 @@ import (
 )
 
 // What limits would cost is what they cost when they are set, and to ask costs nothing.
-func TestWhatLimitsWouldGiveUp(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
+func TestDryRunLimits(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		causes := ""
-		ask := func(sub uint64, l model.Limits) uint64 {
+		dryRun := func(sub uint64, l model.Limits) uint64 {
 			t.Helper()
 			var out rpc.DryRunLimitsResponse
-			w.request(rpc.OpWouldGiveUp, rpc.DryRunLimitsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Limits: l}}}, &out)
+			ts.request(rpc.OpWouldGiveUp, rpc.DryRunLimitsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Limits: l}}}, &out)
 			if len(out.Messages) != 1 {
 				t.Fatalf("%+v", out)
 			}
 			causes = fmt.Sprint(out.Causes[0])
 			return out.Messages[0]
 		}
-		sub := w.start("news", model.Limits{MaxInFlight: 10})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+		sub := ts.subscribe("news", model.Limits{MaxInFlight: 10})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		p.publishN("news", 50, 10)
 		time.Sleep(time.Minute)
 		p.publishN("news", 50, 10)
 		c.attach(sub, 1, 5)
 		c.accept(sub, 1, wantSeqs(t, c, "1 2 3 4 5")[1])
-		w.settle()
+		ts.wait()
 		for _, test := range []struct {
 			limits model.Limits
 			want   uint64
@@ -41,45 +41,45 @@ func TestWhatLimitsWouldGiveUp(t *testing.T) {
 			{model.Limits{MaxAgeMS: 30_000}, 49}, {model.Limits{MaxMessages: 80}, 19}, {model.Limits{MaxMessages: 80, MaxAgeMS: 30_000}, 49},
 			{model.Limits{MaxBytes: 40 * shard.MessageBytes(10), MaxAgeMS: 30_000}, 59 + 4}, {model.Limits{MaxMessages: 1}, 98},
 		} {
-			if got := ask(sub, test.limits); got != test.want {
+			if got := dryRun(sub, test.limits); got != test.want {
 				t.Errorf("%+v: would give up %d, want %d", test.limits, got, test.want)
 			}
 		}
 		size := shard.MessageBytes(10)
-		if ask(sub, model.Limits{MaxMessages: 80, MaxAgeMS: 30_000}); causes != fmt.Sprintf("map[limit-in-flight:{4 %d} max-age:{26 %d} max-messages:{19 %d}]", 4*size, 26*size, 19*size) {
+		if dryRun(sub, model.Limits{MaxMessages: 80, MaxAgeMS: 30_000}); causes != fmt.Sprintf("map[limit-in-flight:{4 %d} max-age:{26 %d} max-messages:{19 %d}]", 4*size, 26*size, 19*size) {
 			t.Errorf("by cause: %s", causes)
 		}
-		if ask(sub, model.Limits{MaxMessages: 80, Overflow: model.OverflowSuspend}); causes != fmt.Sprintf("map[max-messages:{19 %d}]", 19*size) {
+		if dryRun(sub, model.Limits{MaxMessages: 80, Overflow: model.OverflowSuspend}); causes != fmt.Sprintf("map[max-messages:{19 %d}]", 19*size) {
 			t.Errorf("of the newest, by cause: %s", causes)
 		}
-		if s := w.stats(sub); s.Messages != 99 || s.Dropped != 0 {
+		if s := ts.stats(sub); s.Messages != 99 || s.Dropped != 0 {
 			t.Errorf("asking has changed something: %+v", s)
 		}
-		w.setLimits(sub, model.Limits{MaxMessages: 80})
-		w.settle()
-		if s := w.stats(sub); s.Dropped != 19 {
+		ts.setLimits(sub, model.Limits{MaxMessages: 80})
+		ts.wait()
+		if s := ts.stats(sub); s.Dropped != 19 {
 			t.Errorf("%+v", s)
 		}
 		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed|rpc.FlagUndeliverable, rpc.Deliver{Seq: 3})
-		if got := ask(sub, model.Limits{MaxDeliveries: 1}); got != 1 || causes != fmt.Sprintf("map[max-deliveries:{1 %d}]", size) {
+		if got := dryRun(sub, model.Limits{MaxDeliveries: 1}); got != 1 || causes != fmt.Sprintf("map[max-deliveries:{1 %d}]", size) {
 			t.Errorf("would give up %d: %s", got, causes)
 		}
-		if got := ask(sub+1, model.Limits{MaxMessages: 1}); got != 0 {
+		if got := dryRun(sub+1, model.Limits{MaxMessages: 1}); got != 0 {
 			t.Errorf("who is not there would give up %d", got)
 		}
 	})
 }
 
 // What an operator would give up is what goes when it is done, and to ask changes nothing.
-func TestWhatAnOperatorWouldGiveUp(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+func TestDryRunDrop(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		p.publishN("news", 10, 10)
 		c.attach(sub, 1, 4)
 		c.accept(sub, 1, wantSeqs(t, c, "1 2 3 4")[1])
-		w.settle()
-		before := w.raft.count()
+		ts.wait()
+		before := ts.raft.count()
 		for _, test := range []struct {
 			name               string
 			in                 rpc.DropMessagesRequest
@@ -95,18 +95,18 @@ func TestWhatAnOperatorWouldGiveUp(t *testing.T) {
 			test.in.Sub = sub
 			want := rpc.DryRunDropResponse{Amount: rpc.Amount{Messages: test.messages, Bytes: test.messages * shard.MessageBytes(10)}, InFlight: test.inFlight, Gone: test.gone}
 			var got rpc.DryRunDropResponse
-			if w.request(rpc.OpTryGiveUp, test.in, &got); got != want {
+			if ts.request(rpc.OpTryGiveUp, test.in, &got); got != want {
 				t.Errorf("%s: %+v, want %+v", test.name, got, want)
 			}
 		}
-		w.settle()
-		if s := w.stats(sub); s.Messages != 9 || s.Dropped != 0 || w.raft.count() != before {
-			t.Errorf("asking has changed something: %+v, %d commands", s, w.raft.count()-before)
+		ts.wait()
+		if s := ts.stats(sub); s.Messages != 9 || s.Dropped != 0 || ts.raft.count() != before {
+			t.Errorf("asking has changed something: %+v, %d commands", s, ts.raft.count()-before)
 		}
-		if got := w.giveUp(rpc.DropMessagesRequest{Sub: sub, Through: 1 << 60}); got.Total != 9 {
+		if got := ts.dropMessages(rpc.DropMessagesRequest{Sub: sub, Through: 1 << 60}); got.Total != 9 {
 			t.Errorf("given up: %+v", got)
 		}
-		if err := w.tryRequest(rpc.OpTryGiveUp, rpc.DropMessagesRequest{Sub: 99, Seq: 1}, nil); err == nil || !strings.Contains(err.Error(), "no cursor") {
+		if err := ts.tryRequest(rpc.OpTryGiveUp, rpc.DropMessagesRequest{Sub: 99, Seq: 1}, nil); err == nil || !strings.Contains(err.Error(), "no cursor") {
 			t.Errorf("of nobody's backlog: %v", err)
 		}
 	})

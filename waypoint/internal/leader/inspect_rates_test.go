@@ -11,12 +11,12 @@ import (
 )
 
 // TestABacklogHasAnOutlook: how fast it grows, at which limit that ends, and when; anew for each leader, and without a command.
-func TestABacklogHasAnOutlook(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+func TestForecast(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		time.Sleep(10 * time.Second) // the leader has looked once
-		away, served := w.start("news", model.Limits{MaxMessages: 5000, MaxAgeMS: 3_600_000}), w.start("news", model.Limits{MaxMessages: 5000})
-		if o := w.stats(away).Forecast; o != nil {
+		away, served := ts.subscribe("news", model.Limits{MaxMessages: 5000, MaxAgeMS: 3_600_000}), ts.subscribe("news", model.Limits{MaxMessages: 5000})
+		if o := ts.stats(away).Forecast; o != nil {
 			t.Errorf("an outlook at once: %+v", o)
 		}
 		c.attach(served, 1, 1_000_000)
@@ -27,7 +27,7 @@ func TestABacklogHasAnOutlook(t *testing.T) {
 					p.publishN("news", each, 100)
 					c.accept(served, 1, c.deliveries()...)
 				}
-				w.settle()
+				ts.wait()
 			}
 		}
 		about := func(what string, got, want float64) {
@@ -38,46 +38,46 @@ func TestABacklogHasAnOutlook(t *testing.T) {
 		}
 		for _, seconds := range []int{10, 90} {
 			flow(seconds, 10)
-			entries := w.raft.count()
-			s := w.stats(away)
+			entries := ts.raft.count()
+			s := ts.stats(away)
 			if s.Forecast == nil || s.Forecast.Limit != "max-messages" || s.Forecast.Out != (rpc.Rate{}) || s.Forecast.WindowMs > 60_000 {
 				t.Fatalf("after %d s: %+v", seconds, s.Forecast)
 			}
 			about("messages in", s.Forecast.In.Messages, 10)
 			about("bytes in", s.Forecast.In.Bytes, 10*float64(shard.MessageBytes(100)))
 			about("time left", float64(s.Forecast.RemainingMs), float64(5000-s.Messages)*100)
-			if o := w.stats(served).Forecast; o == nil || o.Limit != "" {
+			if o := ts.stats(served).Forecast; o == nil || o.Limit != "" {
 				t.Errorf("one that is served: %+v", o)
 			} else {
 				about("messages out", o.Out.Messages, 10)
 			}
-			if w.raft.count() != entries {
+			if ts.raft.count() != entries {
 				t.Error("looking has cost an entry")
 			}
 		}
 		flow(61, 0)
-		if s := w.stats(away); s.Forecast.In.Messages > 0 || s.Forecast.Limit != "max-age" || s.Forecast.RemainingMs+s.OldestMs != 3_600_000 {
+		if s := ts.stats(away); s.Forecast.In.Messages > 0 || s.Forecast.Limit != "max-age" || s.Forecast.RemainingMs+s.OldestMs != 3_600_000 {
 			t.Errorf("nobody publishes, and after %d ms it has %+v", s.OldestMs, s.Forecast)
 		}
-		w.restart()
-		p = w.reopen(p)
+		ts.restart()
+		p = ts.reconnect(p)
 		time.Sleep(5 * time.Second)
 		p.publishN("news", 4000, 10)
-		if s := w.stats(away); s.Forecast == nil || s.Forecast.WindowMs > 10_000 || s.Forecast.In.Messages < 400 || s.Lost.Messages != 0 {
+		if s := ts.stats(away); s.Forecast == nil || s.Forecast.WindowMs > 10_000 || s.Forecast.In.Messages < 400 || s.Lost.Messages != 0 {
 			t.Errorf("of the next leader: %+v", s.Forecast)
 		}
 		p.publishN("news", 1000, 10)
-		if s := w.stats(away); s.Lost.Messages == 0 || s.Lost.Bytes == 0 || s.Lost.Messages != s.Dropped || s.LostSince == 0 {
+		if s := ts.stats(away); s.Lost.Messages == 0 || s.Lost.Bytes == 0 || s.Lost.Messages != s.Dropped || s.LostSince == 0 {
 			t.Errorf("%+v", s)
 		}
 	})
 }
 
 // TestAStuckMessageHasAnOutlook: a subscriber that goes on and never settles one message loses that one to max-age, however fast it is.
-func TestAStuckMessageHasAnOutlook(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
-		sub := w.start("news", model.Limits{MaxAgeMS: 3_600_000})
+func TestForecastOfStuckMessage(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
+		sub := ts.subscribe("news", model.Limits{MaxAgeMS: 3_600_000})
 		c.attach(sub, 1, 1_000_000)
 		p.publish("news", "stuck")
 		c.deliveries()
@@ -85,16 +85,16 @@ func TestAStuckMessageHasAnOutlook(t *testing.T) {
 			time.Sleep(time.Second)
 			p.publishN("news", 10, 100)
 			c.accept(sub, 1, c.deliveries()...)
-			w.settle()
+			ts.wait()
 		}
-		s := w.stats(sub)
+		s := ts.stats(sub)
 		if s.Messages != 1 || s.Forecast == nil || s.Forecast.Out.Messages < 9 || s.Forecast.Limit != "max-age" || s.Forecast.RemainingMs+s.OldestMs != 3_600_000 {
 			t.Errorf("%d messages, the oldest %d ms old: %+v", s.Messages, s.OldestMs, s.Forecast)
 		}
 	})
 }
 
-func TestWhichLimitComesFirst(t *testing.T) {
+func TestNextLimit(t *testing.T) {
 	limits := model.Limits{MaxMessages: 1000, MaxBytes: 100_000, MaxAgeMS: 3_600_000, MaxInFlight: 100}
 	for name, test := range map[string]struct {
 		messages, bytes uint64

@@ -23,47 +23,47 @@ func showStalls(list []rpc.Stall) string {
 	return strings.Join(out, ", ")
 }
 
-// TestWhy has every reason why nothing flows to a subscriber come about, and go. Metrics say the same.
-func TestWhy(t *testing.T) {
+// TestStalls has every reason why nothing flows to a subscriber come about, and go. Metrics say the same.
+func TestStalls(t *testing.T) {
 	registry := prometheus.NewRegistry()
-	inWorld(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{MaxInFlight: 3, MaxMessages: 10, Overflow: model.OverflowReject})
+	withShard(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxInFlight: 3, MaxMessages: 10, Overflow: model.OverflowReject})
 		want := func(want string) {
 			t.Helper()
-			got := w.stats(sub).Stalls
+			got := ts.stats(sub).Stalls
 			if showStalls(got) != want {
 				t.Fatalf("nothing flows because of [%s], want [%s]", showStalls(got), want)
 			}
 			time.Sleep(2 * stallInterval)
-			w.settle()
+			ts.wait()
 			for _, reason := range rpc.StallReasons {
-				is := 0.
+				found := 0.
 				if strings.Contains(want, string(reason)+" ") {
-					is = 1
+					found = 1
 				}
-				if got := metric(t, registry, "stalled_subscriptions", string(reason)); got != is {
+				if got := metric(t, registry, "stalled_subscriptions", string(reason)); got != found {
 					t.Fatalf("with [%s] metrics say %v of %s", want, got, reason)
 				}
-				if is == 1 {
+				if found == 1 {
 					metric(t, registry, "subscription_stalled", string(reason))
 				}
 			}
 		}
 		want("no-match #0 0/0")
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		p.publish("news", "1", "2")
 		want("no-link #0 0/0")
-		w.pause(sub, rpc.UntilResumed)
+		ts.pause(sub, rpc.UntilResumed)
 		want("paused #0 0/0, no-link #0 0/0")
-		w.pause(sub, 0)
+		ts.pause(sub, 0)
 		c.attach(sub, 1, 0)
 		want("no-credit #0 0/0")
-		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 1})
+		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 1})
 		d := c.deliveries()
 		want("no-credit #1 1/0")
-		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 100})
+		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 100})
 		d = append(d, c.deliveries()...)
-		since := w.stats(sub).Stalls[0].Since
+		since := ts.stats(sub).Stalls[0].Since
 		if since == 0 || since >= time.Now().UnixMilli() {
 			t.Fatalf("the oldest is unconfirmed since %d", since)
 		}
@@ -99,11 +99,11 @@ func TestWhy(t *testing.T) {
 	})
 }
 
-// TestWhyOutOfOrder has a subscriber settle everything but the first message, in pieces that can't be joined.
-func TestWhyOutOfOrder(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{MaxInFlight: 3})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+// TestStallOutOfOrder has a subscriber settle everything but the first message, in pieces that can't be joined.
+func TestStallOutOfOrder(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxInFlight: 3})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 100)
 		p.publishN("news", 50, 10)
 		for list := c.deliveries(); len(list) > 0; list = c.deliveries() {
@@ -117,41 +117,41 @@ func TestWhyOutOfOrder(t *testing.T) {
 				}
 			}
 		}
-		if got := showStalls(w.stats(sub).Stalls); got != "out-of-order #1 1/0" {
+		if got := showStalls(ts.stats(sub).Stalls); got != "out-of-order #1 1/0" {
 			t.Fatalf("nothing flows because of [%s]", got)
 		}
 	})
 }
 
-// TestWhySlowReader has a router take no more than it has room for.
-func TestWhySlowReader(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		p, c := w.agent("r1", 1), w.narrow("r2")
-		c.say(&pb.DeliveryWindow{Bytes: 15})
+// TestStallSlowReader has a router take no more than it has room for.
+func TestStallSlowReader(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connectWithoutWindow("r2")
+		c.send(&pb.DeliveryWindow{Bytes: 15})
 		c.attach(sub, 1, 100)
 		p.publishN("news", 5, 10)
 		if n := len(c.deliveries()); n != 2 {
 			t.Fatalf("%d deliveries", n)
 		}
-		if got := showStalls(w.stats(sub).Stalls); got != "slow-reader #0 0/0" {
+		if got := showStalls(ts.stats(sub).Stalls); got != "slow-reader #0 0/0" {
 			t.Fatalf("nothing flows because of [%s]", got)
 		}
-		c.say(&pb.DeliveryWindow{Bytes: 1000})
-		if got := showStalls(w.stats(sub).Stalls); got != "unconfirmed #1 5/0" {
+		c.send(&pb.DeliveryWindow{Bytes: 1000})
+		if got := showStalls(ts.stats(sub).Stalls); got != "unconfirmed #1 5/0" {
 			t.Fatalf("nothing flows because of [%s]", got)
 		}
 	})
 }
 
-// TestWhyShared asks of a cursor for which several links compete.
-func TestWhyShared(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.share("jobs", model.Limits{MaxInFlight: 100})
-		p, a, b := w.agent("p", 1), w.agent("a", 1), w.agent("b", 1)
+// TestStallsShared asks of a cursor for which several links compete.
+func TestStallsShared(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 100})
+		p, a, b := ts.connect("p", 1), ts.connect("a", 1), ts.connect("b", 1)
 		want := func(want string) {
 			t.Helper()
-			if got := showStalls(w.stats(sub).Stalls); got != want {
+			if got := showStalls(ts.stats(sub).Stalls); got != want {
 				t.Fatalf("nothing flows because of [%s], want [%s]", got, want)
 			}
 		}
@@ -162,7 +162,7 @@ func TestWhyShared(t *testing.T) {
 		b.attachAll(sub, 1, 2)
 		got := b.deliveries()
 		want("no-credit #1 2/0")
-		b.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
+		b.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
 		got = append(got, b.deliveries()...)
 		want("unconfirmed #1 3/0")
 		b.accept(sub, 1, got...)
@@ -170,22 +170,22 @@ func TestWhyShared(t *testing.T) {
 	})
 }
 
-// TestWhyDeadLettersWait is one reason, whatever dispatch waits for behind them.
-func TestWhyDeadLettersWait(t *testing.T) {
-	inMovingWorld(t, func(t *testing.T, w *world, o *otherShard) {
-		o.set(func(o *otherShard) { o.fail = errors.New("full") })
-		sub := w.start("jobs", model.Limits{MaxInFlight: 1})
-		p, a := w.agent("r1", 1), w.agent("r2", 1)
+// TestStallDeadLetters is one reason, whatever dispatch waits for behind them.
+func TestStallDeadLetters(t *testing.T) {
+	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
+		o.set(func(o *fakeMover) { o.fail = errors.New("full") })
+		sub := ts.subscribe("jobs", model.Limits{MaxInFlight: 1})
+		p, a := ts.connect("r1", 1), ts.connect("r2", 1)
 		a.attach(sub, 1, 10)
 		for _, want := range []string{"dead-letters #0 1/0", "dead-letters #0 2/0"} {
 			p.publishValues("jobs", "x")
 			a.outcome(sub, 1, rpc.Rejected, 0, a.deliveries()...)
-			if got := showStalls(w.stats(sub).Stalls); got != want {
+			if got := showStalls(ts.stats(sub).Stalls); got != want {
 				t.Errorf("got %s, want %s", got, want)
 			}
 		}
 		p.publishValues("jobs", "x")
-		if got := showStalls(w.stats(sub).Stalls); got != "dead-letters #0 2/0" {
+		if got := showStalls(ts.stats(sub).Stalls); got != "dead-letters #0 2/0" {
 			t.Errorf("behind too many of them: %s", got)
 		}
 	})

@@ -12,7 +12,7 @@ import (
 
 // However many subscriptions there are, few have series of their own: those nearest to a limit, those that come to one first, and those
 // that pin most, though they may be far from any.
-func TestFewSubscriptionsHaveSeriesOfTheirOwn(t *testing.T) {
+func TestRankTop(t *testing.T) {
 	var all []backlog
 	for i := range uint64(10_000) {
 		b := backlog{pinned: 1000}

@@ -43,22 +43,22 @@ func metric(t *testing.T, from prometheus.Gatherer, name, value string) float64 
 
 func TestMetrics(t *testing.T) {
 	registry := prometheus.NewRegistry()
-	inWorld(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{MaxMessages: 5, MaxInFlight: 5})
-		w.start("full", model.Limits{MaxMessages: 1, Overflow: model.OverflowReject})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+	withShard(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxMessages: 5, MaxInFlight: 5})
+		ts.subscribe("full", model.Limits{MaxMessages: 1, Overflow: model.OverflowReject})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 3)
-		w.raft.set(func(f *fakeRaft) { f.hold = true })
+		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		p.publishN("news", 7, 10)
 		time.Sleep(2 * time.Second)
-		w.raft.release()
+		ts.raft.release()
 		p.publish("full", "1", "2")
 		p.publish("nobody", "3")
-		p.say(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: 11, Canceled: true}}})
+		p.send(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: 11, Canceled: true}}})
 		d := wantSeqs(t, c, "3 4 5")
 		c.outcome(sub, 1, rpc.Released, 0, d[1])
 		c.accept(sub, 1, d[0])
-		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 4})
+		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 4})
 		time.Sleep(2 * tickInterval)
 		for _, x := range []struct {
 			name, value string
@@ -78,7 +78,7 @@ func TestMetrics(t *testing.T) {
 				t.Errorf("%s of news is %v, want %v", name, got, want)
 			}
 		}
-		w.depose()
+		ts.depose()
 		if got := metric(t, registry, "backlog_messages", ""); got != 0 {
 			t.Errorf("who does not lead tells of a backlog of %v", got)
 		}
@@ -92,13 +92,13 @@ func TestMetrics(t *testing.T) {
 // is known without reading them.
 func TestTimeToLimitByAge(t *testing.T) {
 	registry := prometheus.NewRegistry()
-	inWorld(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, w *world) {
+	withShard(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, ts *testShard) {
 		limits := model.Limits{MaxMessages: 1000, MaxAgeMS: 3_600_000}
 		for range 10 * topSubscriptions {
-			w.start("late", limits)
+			ts.subscribe("late", limits)
 		}
-		first := w.start("early", limits)
-		p := w.agent("r1", 1)
+		first := ts.subscribe("early", limits)
+		p := ts.connect("r1", 1)
 		time.Sleep(10 * time.Minute)
 		p.publish("early", "1")
 		time.Sleep(30 * time.Minute)
@@ -108,7 +108,7 @@ func TestTimeToLimitByAge(t *testing.T) {
 			metric(t, registry, "subscription_time_to_limit_seconds", "")
 		}
 		left := metric(t, registry, "subscription_time_to_limit_seconds", fmt.Sprint("s", first))
-		if o := w.stats(first).Forecast; left < 1199 || left > 1201 || o.Limit != "max-age" || o.RemainingMs/1000 != uint64(left) {
+		if o := ts.stats(first).Forecast; left < 1199 || left > 1201 || o.Limit != "max-age" || o.RemainingMs/1000 != uint64(left) {
 			t.Errorf("%v s are left, and %+v", left, o)
 		}
 		if left := metric(t, registry, "subscription_time_to_limit_seconds", ""); left < 1200+19*2999 || left > 1201+59*3001 {

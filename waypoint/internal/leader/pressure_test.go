@@ -9,51 +9,51 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// TestG10PressureIsTold tells routers how near the shard is to refusing, refuses what would have to be kept, and nothing else.
-func TestG10PressureIsTold(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		set := func(level rpc.Level) { w.pressure.Store(&rpc.Pressure{Level: level, Reason: model.ReasonDisk}) }
-		sub := w.start("news", model.Limits{})
-		a, c := w.agent("r1", 1), w.agent("r2", 1)
+// TestG10PressureIsBroadcast tells routers how near the shard is to refusing, refuses what would have to be kept, and nothing else.
+func TestG10PressureIsBroadcast(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		set := func(level rpc.Level) { ts.pressure.Store(&rpc.Pressure{Level: level, Reason: model.ReasonDisk}) }
+		sub := ts.subscribe("news", model.Limits{})
+		a, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 10)
-		a.want("welcome lane 1 last 0")
-		c.want("welcome lane 2 last 0", "attached 1.1 backlog 0")
+		a.want("welcome stream 1 last 0")
+		c.want("welcome stream 2 last 0", "attached 1.1 backlog 0")
 		// All routers know each step; who is warned, and who has little room, has all kept.
 		set(rpc.LevelWarn)
 		a.publish("news", "one")
-		a.want("topics pressure warn(disk, 1000 ms)", "answers through 1")
+		a.want("topics pressure warn(disk, 1000 ms)", "ack through 1")
 		c.want("topics pressure warn(disk, 1000 ms)", "deliver 1.1 #1 one")
 		set(rpc.LevelLow)
 		a.publish("news", "two")
-		a.want("topics pressure low(disk, 1000 ms)", "answers through 2")
+		a.want("topics pressure low(disk, 1000 ms)", "ack through 2")
 		c.want("topics pressure low(disk, 1000 ms)", "deliver 1.1 #2 two")
 		set(rpc.LevelFull)
 		a.publish("news", "three")
 		a.publish("other", "four")
-		a.want("topics pressure full(disk, 1000 ms)", "answers through 3 refused 3(disk)", "answers through 4 no-view 4")
+		a.want("topics pressure full(disk, 1000 ms)", "ack through 3 refused 3(disk)", "ack through 4 unmatched 4")
 		c.want("topics pressure full(disk, 1000 ms)")
-		c.say(&rpc.Outcome{Sub: sub, Gen: 1, Items: []rpc.OutcomeItem{{Seq: 1, State: rpc.Accepted}}})
+		c.send(&rpc.Outcome{Sub: sub, Gen: 1, Items: []rpc.OutcomeItem{{Seq: 1, State: rpc.Accepted}}})
 		c.want("committed 1.1 1") // confirming goes on
 		// Who comes now knows it from the start.
-		w.agent("r3", 1).want("welcome lane 3 last 0 pressure full(disk, 1000 ms)")
+		ts.connect("r3", 1).want("welcome stream 3 last 0 pressure full(disk, 1000 ms)")
 		// That there is room again is told when nobody publishes, too.
 		set(rpc.LevelOK)
-		pass(t, w)
+		waitForTick(t, ts)
 		a.want("topics")
 		c.want("topics")
 		a.publish("news", "five")
-		a.want("answers through 5")
+		a.want("ack through 5")
 	})
 }
 
 // TestPressureIsOfAReign: what an earlier leader has told is told again, if it is so.
-func TestPressureIsOfAReign(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		w.pressure.Store(&rpc.Pressure{Level: rpc.LevelLow, Reason: model.ReasonDisk})
-		pass(t, w)
-		w.depose()
-		w.elect()
-		if got := w.agent("r1", 1).hear(); !strings.Contains(got, "pressure low(disk") {
+func TestNewLeaderReportsPressure(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		ts.pressure.Store(&rpc.Pressure{Level: rpc.LevelLow, Reason: model.ReasonDisk})
+		waitForTick(t, ts)
+		ts.depose()
+		ts.elect()
+		if got := ts.connect("r1", 1).receive(); !strings.Contains(got, "pressure low(disk") {
 			t.Error(got)
 		}
 	})
@@ -61,51 +61,51 @@ func TestPressureIsOfAReign(t *testing.T) {
 
 // TestG07MemoryOfWaitingPublishesIsBounded: what waits at a leader that gets no majority counts, beside what waits at others of the node;
 // publishers have less credit, then they are refused, and all of it ends with the waiting.
-func TestG07MemoryOfWaitingPublishesIsBounded(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		w.start("news", model.Limits{})
-		w.memory.limit = 10_000
-		a := w.agent("r1", 1)
-		a.want("welcome lane 1 last 0")
-		w.raft.set(func(f *fakeRaft) { f.hold = true })
+func TestG07QueuedPublishMemoryIsBounded(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		ts.subscribe("news", model.Limits{})
+		ts.memory.limit = 10_000
+		a := ts.connect("r1", 1)
+		a.want("welcome stream 1 last 0")
+		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		for range 7 {
 			a.publish("news", strings.Repeat("x", 1000)) // the first one is in flight, the others wait
 		}
-		pass(t, w)
+		waitForTick(t, ts)
 		a.want("topics pressure low(memory, 1000 ms)")
-		if n := w.memory.Used(); n < 6*1000 || n > 8*1000 {
+		if n := ts.memory.Used(); n < 6*1000 || n > 8*1000 {
 			t.Errorf("%d bytes wait", n)
 		}
-		w.memory.used.Add(5000) // at another leader
-		pass(t, w)
+		ts.memory.used.Add(5000) // at another leader
+		waitForTick(t, ts)
 		a.want("topics pressure full(memory, 1000 ms)")
-		w.raft.release()
-		w.settle()
-		if got := a.hear(); !strings.Contains(got, "answers through 7 refused 2(memory)") || !strings.Contains(got, "7(memory)") {
+		ts.raft.release()
+		ts.wait()
+		if got := a.receive(); !strings.Contains(got, "ack through 7 refused 2(memory)") || !strings.Contains(got, "7(memory)") {
 			t.Error(got)
 		}
-		w.memory.used.Add(-5000)
-		pass(t, w)
-		if n := w.memory.Used(); n != 0 {
+		ts.memory.used.Add(-5000)
+		waitForTick(t, ts)
+		if n := ts.memory.Used(); n != 0 {
 			t.Errorf("%d bytes wait", n)
 		}
-		if got := a.hear(); !strings.HasSuffix(got, "topics") {
+		if got := a.receive(); !strings.HasSuffix(got, "topics") {
 			t.Error(got)
 		}
 		a.publish("news", "y")
-		a.want("answers through 8")
+		a.want("ack through 8")
 		// What waits when the leadership ends waits no more.
-		w.raft.set(func(f *fakeRaft) { f.hold = true })
+		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		a.publish("news", "z")
 		a.publish("news", strings.Repeat("x", 1000))
-		if n := w.memory.Used(); n < 1000 {
+		if n := ts.memory.Used(); n < 1000 {
 			t.Errorf("%d bytes wait", n)
 		}
-		w.depose()
-		if n := w.memory.Used(); n != 0 {
+		ts.depose()
+		if n := ts.memory.Used(); n != 0 {
 			t.Errorf("%d bytes wait where nobody leads", n)
 		}
-		w.raft.release()
+		ts.raft.release()
 	})
 }
 
@@ -124,9 +124,9 @@ func TestMemoryLevelsHaveHysteresis(t *testing.T) {
 	}
 }
 
-// pass lets the leader look after what nothing else wakes it for.
-func pass(t *testing.T, w *world) {
+// waitForTick lets the leader look after what nothing else wakes it for.
+func waitForTick(t *testing.T, ts *testShard) {
 	t.Helper()
 	time.Sleep(2 * tickInterval)
-	w.settle()
+	ts.wait()
 }

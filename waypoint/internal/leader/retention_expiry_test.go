@@ -11,8 +11,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
-// lived is a message with that time to live; 0: for ever.
-func lived(ttl time.Duration) string {
+// withTTL is a message with that time to live; 0: for ever.
+func withTTL(ttl time.Duration) string {
 	m := amqp.Message{Header: &amqp.Header{Durable: true, Priority: 4}, Value: "x"}
 	if ttl > 0 {
 		m.Header.TTL = amqp.Some(uint32(ttl.Milliseconds()))
@@ -20,7 +20,7 @@ func lived(ttl time.Duration) string {
 	return string(m.Append(nil))
 }
 
-func TestLifeOfAMessage(t *testing.T) {
+func TestParseExpiry(t *testing.T) {
 	header := func(ttl uint32) *amqp.Header { return &amqp.Header{TTL: amqp.Some(ttl)} }
 	until := func(ms int64) *amqp.Properties { return &amqp.Properties{AbsoluteExpiryTime: amqp.Some(ms)} }
 	for _, x := range []struct {
@@ -48,86 +48,86 @@ func TestLifeOfAMessage(t *testing.T) {
 	}
 }
 
-// TestTTLActsAlone gives up what has expired with no publish and no consumer, from the oldest on, and up to the first that has not.
-func TestTTLActsAlone(t *testing.T) {
-	for _, hot := range []int64{16 << 20, 1} { // found in memory, and on disk
-		inWorld(t, func(c *Config) { c.CacheBytes = hot }, func(t *testing.T, w *world) {
-			sub, same := w.start("news", model.Limits{}), w.start("news", model.Limits{})
-			p := w.agent("r1", 1)
-			p.publish("news", lived(10*time.Second), lived(10*time.Second), lived(5*time.Second), lived(time.Minute), lived(time.Second), lived(0))
+// TestTTLWithoutTraffic gives up what has expired with no publish and no consumer, from the oldest on, and up to the first that has not.
+func TestTTLWithoutTraffic(t *testing.T) {
+	for _, cacheBytes := range []int64{16 << 20, 1} { // found in memory, and on disk
+		withShard(t, func(c *Config) { c.CacheBytes = cacheBytes }, func(t *testing.T, ts *testShard) {
+			sub, same := ts.subscribe("news", model.Limits{}), ts.subscribe("news", model.Limits{})
+			p := ts.connect("r1", 1)
+			p.publish("news", withTTL(10*time.Second), withTTL(10*time.Second), withTTL(5*time.Second), withTTL(time.Minute), withTTL(time.Second), withTTL(0))
 			time.Sleep(9 * time.Second)
-			w.settle()
-			w.wantPending(sub, span(1, 6)) // 3 and 5 are not in front
+			ts.wait()
+			ts.wantPending(sub, span(1, 6)) // 3 and 5 are not in front
 			time.Sleep(1100 * time.Millisecond)
-			w.settle()
-			w.wantPending(sub, span(4, 6))
+			ts.wait()
+			ts.wantPending(sub, span(4, 6))
 			time.Sleep(50 * time.Second)
-			w.settle()
-			w.wantPending(sub, span(6, 6))
-			w.wantPending(same, span(6, 6))
-			if got := w.causes(sub); got != "expired:5" {
+			ts.wait()
+			ts.wantPending(sub, span(6, 6))
+			ts.wantPending(same, span(6, 6))
+			if got := ts.dropCauses(sub); got != "expired:5" {
 				t.Fatalf("given up: %s", got)
 			}
-			if cur := w.cursor(sub); cur.Gap.Messages != 5 {
+			if cur := ts.cursor(sub); cur.Gap.Messages != 5 {
 				t.Fatalf("gap: %+v", cur.Gap)
 			}
 			time.Sleep(time.Minute)
-			w.settle()
-			if st, _ := w.machine.FindTopic(shard.Unfiltered("news")); st.Stored.Messages != 1 {
+			ts.wait()
+			if st, _ := ts.machine.FindTopic(shard.Unfiltered("news")); st.Stored.Messages != 1 {
 				t.Fatalf("on disk are %v", st.Stored)
 			}
-			entries := w.raft.count()
+			entries := ts.raft.count()
 			time.Sleep(time.Hour)
-			w.settle()
-			if n := w.raft.count() - entries; n > 1 { // a lane may go
+			ts.wait()
+			if n := ts.raft.count() - entries; n > 1 { // a lane may go
 				t.Fatalf("%d entries while nothing happens", n)
 			}
-			p = w.agent("r2", 1) // behind one that stays, and then in front
-			p.publish("news", lived(time.Second))
+			p = ts.connect("r2", 1) // behind one that stays, and then in front
+			p.publish("news", withTTL(time.Second))
 			time.Sleep(time.Minute)
-			w.settle()
-			w.wantPending(sub, span(6, 7))
+			ts.wait()
+			ts.wantPending(sub, span(6, 7))
 			p.attach(sub, 1, 1)
 			p.accept(sub, 1, wantSeqs(t, p, "6")...)
 			time.Sleep(1100 * time.Millisecond)
-			w.settle()
-			w.wantPending(sub, nil)
-			w.wantPending(same, span(6, 7))
+			ts.wait()
+			ts.wantPending(sub, nil)
+			ts.wantPending(same, span(6, 7))
 		})
 	}
 }
 
-// TestTTLGoesByTheGroupsClock has that clock stand still, and jump.
-func TestTTLGoesByTheGroupsClock(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
-		p.publish("news", lived(10*time.Second))
-		w.raft.set(func(f *fakeRaft) { f.ahead = -20_000 })
+// TestTTLUsesGroupClock has that clock stand still, and jump.
+func TestTTLUsesGroupClock(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
+		p.publish("news", withTTL(10*time.Second))
+		ts.raft.set(func(f *fakeRaft) { f.skew = -20_000 })
 		time.Sleep(15 * time.Second)
-		w.settle()
-		w.wantPending(sub, span(1, 1))
+		ts.wait()
+		ts.wantPending(sub, span(1, 1))
 		c.attach(sub, 1, 1)
 		d := wantSeqs(t, c, "1")
 		c.outcome(sub, 1, rpc.Released, 0, d...)
 		time.Sleep(16 * time.Second)
-		w.settle()
-		w.wantPending(sub, nil)
+		ts.wait()
+		ts.wantPending(sub, nil)
 	})
 }
 
 // TestDispatchGivesUpWhatHasExpired: nothing expired goes out, wherever it lies.
-func TestDispatchGivesUpWhatHasExpired(t *testing.T) {
-	for _, hot := range []int64{16 << 20, 1} {
-		inWorld(t, func(c *Config) { c.CacheBytes = hot }, func(t *testing.T, w *world) {
-			sub := w.start("news", model.Limits{})
-			p, c := w.agent("r1", 1), w.agent("r2", 1)
+func TestDispatchDropsExpired(t *testing.T) {
+	for _, cacheBytes := range []int64{16 << 20, 1} {
+		withShard(t, func(c *Config) { c.CacheBytes = cacheBytes }, func(t *testing.T, ts *testShard) {
+			sub := ts.subscribe("news", model.Limits{})
+			p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 			c.attach(sub, 1, 0)
-			p.publish("news", lived(0), lived(time.Second), lived(time.Second), lived(time.Hour), lived(time.Second), lived(0))
+			p.publish("news", withTTL(0), withTTL(time.Second), withTTL(time.Second), withTTL(time.Hour), withTTL(time.Second), withTTL(0))
 			time.Sleep(time.Minute)
-			c.hear()
-			w.wantPending(sub, span(1, 6))
-			c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
+			c.receive()
+			ts.wantPending(sub, span(1, 6))
+			c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
 			d := wantSeqs(t, c, "1 4 6")
 			if d[0].AgeMS != 0 || d[1].AgeMS != 60_000 || d[2].AgeMS != 0 {
 				t.Fatalf("held %d, %d and %d ms", d[0].AgeMS, d[1].AgeMS, d[2].AgeMS)
@@ -139,16 +139,16 @@ func TestDispatchGivesUpWhatHasExpired(t *testing.T) {
 				t.Fatalf("the delivery behind them tells of %+v", g)
 			}
 			c.accept(sub, 1, d...)
-			w.wantPending(sub, nil)
-			if got := w.causes(sub); got != "expired:3" {
+			ts.wantPending(sub, nil)
+			if got := ts.dropCauses(sub); got != "expired:3" {
 				t.Fatalf("given up: %s", got)
 			}
 			// With a drain, the credit is given back when they are gone.
-			c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 3})
-			p.publish("news", lived(time.Second))
+			c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 3})
+			p.publish("news", withTTL(time.Second))
 			time.Sleep(time.Minute)
-			c.hear()
-			c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 5, Drain: true})
+			c.receive()
+			c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 5, Drain: true})
 			c.want("drained 1.1 limit 5")
 		})
 	}
@@ -156,75 +156,75 @@ func TestDispatchGivesUpWhatHasExpired(t *testing.T) {
 
 // TestExpiredInFlightStays: its outcome counts; what comes back goes.
 func TestExpiredInFlightStays(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 3)
-		p.publish("news", lived(time.Second), lived(time.Second), lived(time.Second), lived(time.Second), lived(0))
+		p.publish("news", withTTL(time.Second), withTTL(time.Second), withTTL(time.Second), withTTL(time.Second), withTTL(0))
 		d := wantSeqs(t, c, "1 2 3")
 		time.Sleep(time.Minute)
-		w.settle()
-		w.wantPending(sub, []uint64{1, 2, 3, 5}) // 4 is the oldest that was not handed out
+		ts.wait()
+		ts.wantPending(sub, []uint64{1, 2, 3, 5}) // 4 is the oldest that was not handed out
 		c.accept(sub, 1, d[0])
 		c.outcome(sub, 1, rpc.Released, 0, d[1])
 		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[2])
-		c.hear()
-		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
+		c.receive()
+		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
 		wantSeqs(t, c, "5")
-		w.wantPending(sub, []uint64{5})
-		if cur := w.cursor(sub); cur.Acked.Messages != 1 || w.causes(sub) != "expired:3" {
-			t.Fatalf("confirmed %v, given up %s", cur.Acked, w.causes(sub))
+		ts.wantPending(sub, []uint64{5})
+		if cur := ts.cursor(sub); cur.Acked.Messages != 1 || ts.dropCauses(sub) != "expired:3" {
+			t.Fatalf("confirmed %v, given up %s", cur.Acked, ts.dropCauses(sub))
 		}
 	})
 }
 
 // TestExpiredReleasedWithoutCredit goes by itself.
 func TestExpiredReleasedWithoutCredit(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 2)
-		p.publish("news", lived(time.Second), lived(time.Second))
+		p.publish("news", withTTL(time.Second), withTTL(time.Second))
 		d := wantSeqs(t, c, "1 2")
 		time.Sleep(time.Minute)
 		c.outcome(sub, 1, rpc.Released, 0, d[0])
 		time.Sleep(2 * time.Second)
-		w.settle()
-		w.wantPending(sub, span(2, 2))
-		c.say(&pb.Detach{Sub: sub, Gen: 1})
+		ts.wait()
+		ts.wantPending(sub, span(2, 2))
+		c.send(&pb.Detach{Sub: sub, Gen: 1})
 		time.Sleep(2 * time.Second)
-		w.settle()
-		w.wantPending(sub, nil)
+		ts.wait()
+		ts.wantPending(sub, nil)
 	})
 }
 
 // TestTTLAfterALeaderChange: the next leader, and one on another replica, know when messages expire; and what a router holds stays.
 func TestTTLAfterALeaderChange(t *testing.T) {
-	for name, change := range map[string]func(*world){"same replica": func(w *world) { w.depose(); w.elect() }, "another": (*world).restart} {
+	for name, change := range map[string]func(*testShard){"same replica": func(ts *testShard) { ts.depose(); ts.elect() }, "another": (*testShard).restart} {
 		t.Run(name, func(t *testing.T) {
-			inWorld(t, nil, func(t *testing.T, w *world) {
-				held, away := w.start("news", model.Limits{MaxInFlight: 2}), w.start("news", model.Limits{})
-				p, c := w.agent("r1", 1), w.agent("r2", 1)
+			withShard(t, nil, func(t *testing.T, ts *testShard) {
+				held, away := ts.subscribe("news", model.Limits{MaxInFlight: 2}), ts.subscribe("news", model.Limits{})
+				p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 				c.attach(held, 1, 2)
-				p.publish("news", lived(10*time.Second), lived(10*time.Second), lived(10*time.Second), lived(time.Hour))
+				p.publish("news", withTTL(10*time.Second), withTTL(10*time.Second), withTTL(10*time.Second), withTTL(time.Hour))
 				d := wantSeqs(t, c, "1 2")
-				change(w)
+				change(ts)
 				time.Sleep(9 * time.Second)
-				w.settle()
-				w.wantPending(away, span(1, 4))
-				change(w)
+				ts.wait()
+				ts.wantPending(away, span(1, 4))
+				change(ts)
 				time.Sleep(2 * time.Second)
-				w.settle()
-				w.wantPending(away, span(4, 4))
-				w.wantPending(held, span(1, 4)) // its router may come back, and does
-				c = w.reopen(c)
+				ts.wait()
+				ts.wantPending(away, span(4, 4))
+				ts.wantPending(held, span(1, 4)) // its router may come back, and does
+				c = ts.reconnect(c)
 				c.attach(held, 1, 0, &pb.UnackedDelivery{Seq: 1}, &pb.UnackedDelivery{Seq: 2})
 				time.Sleep(3 * time.Second)
-				w.settle()
-				w.wantPending(held, []uint64{1, 2, 4})
+				ts.wait()
+				ts.wantPending(held, []uint64{1, 2, 4})
 				c.accept(held, 1, d...)
-				w.wantPending(held, span(4, 4))
-				if got := w.causes(held) + " " + w.causes(away); got != "expired:1 expired:3" {
+				ts.wantPending(held, span(4, 4))
+				if got := ts.dropCauses(held) + " " + ts.dropCauses(away); got != "expired:1 expired:3" {
 					t.Fatalf("given up: %s", got)
 				}
 			})
@@ -234,23 +234,23 @@ func TestTTLAfterALeaderChange(t *testing.T) {
 
 // TestTTLOfARouterThatIsGone: what it may hold is given up after a while, as what may have been processed; also by a leader who knew,
 // when it led before, that all of it was in flight.
-func TestTTLOfARouterThatIsGone(t *testing.T) {
-	for name, change := range map[string]func(*world){"same replica": func(w *world) { w.depose(); w.elect() }, "another": (*world).restart} {
+func TestTTLWithAbsentRouter(t *testing.T) {
+	for name, change := range map[string]func(*testShard){"same replica": func(ts *testShard) { ts.depose(); ts.elect() }, "another": (*testShard).restart} {
 		t.Run(name, func(t *testing.T) {
-			inWorld(t, nil, func(t *testing.T, w *world) {
-				sub := w.start("news", model.Limits{})
-				p, c := w.agent("r1", 1), w.agent("r2", 1)
+			withShard(t, nil, func(t *testing.T, ts *testShard) {
+				sub := ts.subscribe("news", model.Limits{})
+				p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 				c.attach(sub, 1, 2)
-				p.publish("news", lived(time.Second), lived(time.Second))
+				p.publish("news", withTTL(time.Second), withTTL(time.Second))
 				wantSeqs(t, c, "1 2")
 				time.Sleep(10 * time.Second)
-				w.settle()
-				w.wantPending(sub, span(1, 2))
-				change(w)
+				ts.wait()
+				ts.wantPending(sub, span(1, 2))
+				change(ts)
 				time.Sleep(reattachGrace + 3*time.Second)
-				w.settle()
-				w.wantPending(sub, nil)
-				if got := w.causes(sub); got != "limit-in-flight:2" {
+				ts.wait()
+				ts.wantPending(sub, nil)
+				if got := ts.dropCauses(sub); got != "limit-in-flight:2" {
 					t.Fatalf("given up: %s", got)
 				}
 			})
@@ -260,24 +260,24 @@ func TestTTLOfARouterThatIsGone(t *testing.T) {
 
 // TestManyExpireAtOnce takes more than one look.
 func TestManyExpireAtOnce(t *testing.T) {
-	inWorld(t, func(c *Config) { c.CacheBytes = 1 }, func(t *testing.T, w *world) {
-		sub, attached := w.start("news", model.Limits{}), w.start("news", model.Limits{})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+	withShard(t, func(c *Config) { c.CacheBytes = 1 }, func(t *testing.T, ts *testShard) {
+		sub, attached := ts.subscribe("news", model.Limits{}), ts.subscribe("news", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		for range 10 {
 			var list []string
 			for range 1000 {
-				list = append(list, lived(time.Second))
+				list = append(list, withTTL(time.Second))
 			}
 			p.publish("news", list...)
 		}
-		p.publish("news", lived(0))
+		p.publish("news", withTTL(0))
 		time.Sleep(time.Second)
 		c.attach(attached, 1, 1)
 		wantSeqs(t, c, "10001")
 		time.Sleep(2 * time.Second)
-		w.settle()
-		w.wantPending(sub, span(10_001, 10_001))
-		if got := w.causes(sub) + " " + w.causes(attached); got != "expired:10000 expired:10000" {
+		ts.wait()
+		ts.wantPending(sub, span(10_001, 10_001))
+		if got := ts.dropCauses(sub) + " " + ts.dropCauses(attached); got != "expired:10000 expired:10000" {
 			t.Fatalf("given up: %s", got)
 		}
 	})

@@ -9,22 +9,22 @@ import (
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
-// TestFindAgainstWalking looks for all kinds of goals in a topic whose messages lie far apart, in memory and on disk, and compares
+// TestFinderAgainstScan looks for all kinds of goals in a topic whose messages lie far apart, in memory and on disk, and compares
 // with a walk over all of them.
-func TestFindAgainstWalking(t *testing.T) {
-	inWorld(t, func(c *Config) { c.CacheBytes = 100 * messageOverhead }, func(t *testing.T, w *world) {
+func TestFinderAgainstScan(t *testing.T) {
+	withShard(t, func(c *Config) { c.CacheBytes = 100 * messageOverhead }, func(t *testing.T, ts *testShard) {
 		rnd := testenv.Rand(6)
-		w.start("news", model.Limits{})
-		w.start("noise", model.Limits{})
-		p := w.agent("r1", 1)
+		ts.subscribe("news", model.Limits{})
+		ts.subscribe("noise", model.Limits{})
+		p := ts.connect("r1", 1)
 		for range 60 {
 			p.publishN("noise", rnd.IntN(30), 10)
 			p.publishN("news", rnd.IntN(20), rnd.IntN(200))
 			time.Sleep(time.Duration(rnd.IntN(100)) * time.Millisecond)
 		}
-		topic := w.topicOf("news")
+		topic := ts.topicOf("news")
 		var all []message
-		walk, err := w.machine.Messages(topic.ID, 0)
+		walk, err := ts.machine.Messages(topic.ID, 0)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -36,7 +36,7 @@ func TestFindAgainstWalking(t *testing.T) {
 			t.Fatal(err)
 		}
 		done := make(chan struct{})
-		w.onLoop(func(s *leaderState) {
+		ts.onLoop(func(s *leaderState) {
 			defer close(done)
 			for range 3000 {
 				from := all[rnd.IntN(len(all))]
@@ -49,15 +49,15 @@ func TestFindAgainstWalking(t *testing.T) {
 					f.recent = s.topics.recent(topic.ID)
 				}
 				got, ok := f.first(x, g)
-				want, is := message{}, false
+				want, found := message{}, false
 				for i := range all {
 					if all[i].seq >= x.From && g.reachedBy(&all[i]) {
-						want, is = all[i], true
+						want, found = all[i], true
 						break
 					}
 				}
-				if ok != is || got.seq != want.seq || got.before != want.before || got.after != want.after {
-					t.Errorf("from %d, %+v: found %+v (%v), want %+v (%v)", x.From, g, got, ok, want, is)
+				if ok != found || got.seq != want.seq || got.before != want.before || got.after != want.after {
+					t.Errorf("from %d, %+v: found %+v (%v), want %+v (%v)", x.From, g, got, ok, want, found)
 					return
 				}
 			}

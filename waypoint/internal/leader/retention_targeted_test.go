@@ -10,18 +10,18 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// publishOnly publishes in one message, and so in one command, a message for each of these subscriptions alone; 0: for all.
-func (a *agent) publishOnly(address string, subs ...uint64) {
+// publishTargeted publishes in one message, and so in one command, a message for each of these subscriptions alone; 0: for all.
+func (a *fakeClient) publishTargeted(address string, subs ...uint64) {
 	p := &rpc.PublishBatch{}
 	for _, sub := range subs {
 		a.n++
 		p.Items = append(p.Items, rpc.PublishItem{StreamSeq: a.n, Address: address, Payload: []byte("x"), TargetSub: sub})
 	}
-	a.say(p)
+	a.send(p)
 }
 
 // TestForOthersIsNoneOfItsLimits: what is for another subscription alone brings none to its limit, whatever it does there.
-func TestForOthersIsNoneOfItsLimits(t *testing.T) {
+func TestTargetedIgnoresOtherLimits(t *testing.T) {
 	for overflow, want := range map[model.Overflow]string{
 		model.OverflowDropOldest: "[7 8]",
 		model.OverflowDropNewest: "[4 5]",
@@ -29,18 +29,18 @@ func TestForOthersIsNoneOfItsLimits(t *testing.T) {
 		model.OverflowReject:     "[4 5]",
 	} {
 		t.Run(fmt.Sprint(overflow), func(t *testing.T) {
-			inWorld(t, nil, func(t *testing.T, w *world) {
-				one, near := w.start("jobs", model.Limits{}), w.start("jobs", model.Limits{MaxMessages: 2, Overflow: overflow})
-				p := w.agent("r1", 1)
-				p.hear()
-				p.publishOnly("jobs", one, one, one, 0, 0)
-				if s := p.hear(); strings.Contains(s, "refused") {
+			withShard(t, nil, func(t *testing.T, ts *testShard) {
+				one, near := ts.subscribe("jobs", model.Limits{}), ts.subscribe("jobs", model.Limits{MaxMessages: 2, Overflow: overflow})
+				p := ts.connect("r1", 1)
+				p.receive()
+				p.publishTargeted("jobs", one, one, one, 0, 0)
+				if s := p.receive(); strings.Contains(s, "refused") {
 					t.Errorf("it has room: %s", s)
 				}
-				w.wantPending(near, span(4, 5))
-				w.wantPending(one, span(1, 5))
-				p.publishOnly("jobs", one, 0, 0)
-				if got := fmt.Sprint(w.pending(near)); got != want {
+				ts.wantPending(near, span(4, 5))
+				ts.wantPending(one, span(1, 5))
+				p.publishTargeted("jobs", one, 0, 0)
+				if got := fmt.Sprint(ts.pending(near)); got != want {
 					t.Errorf("it has %s, want %s", got, want)
 				}
 			})
@@ -48,55 +48,55 @@ func TestForOthersIsNoneOfItsLimits(t *testing.T) {
 	}
 }
 
-// TestForOneThatHasNoRoom is refused, so that it stays where it comes from: it would be given up as it comes.
-func TestForOneThatHasNoRoom(t *testing.T) {
+// TestTargetedToFullSubscription is refused, so that it stays where it comes from: it would be given up as it comes.
+func TestTargetedToFullSubscription(t *testing.T) {
 	for _, overflow := range []model.Overflow{model.OverflowDropNewest, model.OverflowSuspend} {
 		t.Run(fmt.Sprint(overflow), func(t *testing.T) {
-			inWorld(t, nil, func(t *testing.T, w *world) {
-				one, near := w.start("jobs", model.Limits{}), w.start("jobs", model.Limits{MaxMessages: 2, Overflow: overflow})
-				p := w.agent("r1", 1)
-				p.hear()
-				p.publishOnly("jobs", one, near, near, near)
-				p.want("answers through 4 refused 4(limit s2 2/2)")
-				w.wantPending(near, span(2, 3))
+			withShard(t, nil, func(t *testing.T, ts *testShard) {
+				one, near := ts.subscribe("jobs", model.Limits{}), ts.subscribe("jobs", model.Limits{MaxMessages: 2, Overflow: overflow})
+				p := ts.connect("r1", 1)
+				p.receive()
+				p.publishTargeted("jobs", one, near, near, near)
+				p.want("ack through 4 refused 4(limit s2 2/2)")
+				ts.wantPending(near, span(2, 3))
 				p.publish("jobs", "for all")
-				if cur := w.cursor(near); cur.SuspendCause == 0 {
+				if cur := ts.cursor(near); cur.SuspendCause == 0 {
 					t.Fatal("it is not cut off")
 				}
-				p.hear()
-				p.publishOnly("jobs", near)
-				p.want("answers through 6 refused 6(limit s2 2/2)")
+				p.receive()
+				p.publishTargeted("jobs", near)
+				p.want("ack through 6 refused 6(limit s2 2/2)")
 			})
 		})
 	}
 }
 
-// TestForOneThatIsRemoved is refused, too, while it may still come back: what it has goes with it.
-func TestForOneThatIsRemoved(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("jobs", model.Limits{})
-		w.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Removed: true, Version: 1}}}, nil)
-		p := w.agent("r1", 1)
-		p.hear()
-		p.publishOnly("jobs", sub)
-		p.want("answers through 1 refused 1(removed)")
+// TestTargetedToRemovedSubscription is refused, too, while it may still come back: what it has goes with it.
+func TestTargetedToRemovedSubscription(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("jobs", model.Limits{})
+		ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Removed: true, Version: 1}}}, nil)
+		p := ts.connect("r1", 1)
+		p.receive()
+		p.publishTargeted("jobs", sub)
+		p.want("ack through 1 refused 1(removed)")
 	})
 }
 
 // TestForOthersIsNoNews: nobody is told that a subscription has lost, or will be full of, what is for another one alone.
-func TestForOthersIsNoNews(t *testing.T) {
-	var told []rpc.Event
-	inWorld(t, func(c *Config) { c.Events = func(e rpc.Event) { told = append(told, e) } }, func(t *testing.T, w *world) {
-		one, other := w.start("jobs", model.Limits{}), w.start("jobs", model.Limits{MaxMessages: 100})
-		p := w.agent("r1", 1)
-		w.rest(time.Minute)
-		p.publishOnly("jobs", one, one, one)
-		w.rest(20 * time.Second)
-		if o := w.stats(other).Forecast; o == nil || o.In.Messages != 0 {
+func TestTargetedCausesNoEvents(t *testing.T) {
+	var events []rpc.Event
+	withShard(t, func(c *Config) { c.Events = func(e rpc.Event) { events = append(events, e) } }, func(t *testing.T, ts *testShard) {
+		one, other := ts.subscribe("jobs", model.Limits{}), ts.subscribe("jobs", model.Limits{MaxMessages: 100})
+		p := ts.connect("r1", 1)
+		ts.sleep(time.Minute)
+		p.publishTargeted("jobs", one, one, one)
+		ts.sleep(20 * time.Second)
+		if o := ts.stats(other).Forecast; o == nil || o.In.Messages != 0 {
 			t.Errorf("its outlook is %+v", o)
 		}
-		if len(told) > 0 {
-			t.Errorf("operators are told %+v", told)
+		if len(events) > 0 {
+			t.Errorf("operators are told %+v", events)
 		}
 	})
 }

@@ -25,17 +25,17 @@ func span(a, b uint64) (list []uint64) {
 	return list
 }
 
-func (w *world) wantPending(sub uint64, want []uint64) {
-	w.t.Helper()
-	if got := w.pending(sub); !slices.Equal(got, want) {
-		w.t.Fatalf("subscription %d has %v, want %v", sub, got, want)
+func (ts *testShard) wantPending(sub uint64, want []uint64) {
+	ts.t.Helper()
+	if got := ts.pending(sub); !slices.Equal(got, want) {
+		ts.t.Fatalf("subscription %d has %v, want %v", sub, got, want)
 	}
 }
 
-// causes shows what a subscription gave up.
-func (w *world) causes(sub uint64) string {
+// dropCauses shows what a subscription gave up.
+func (ts *testShard) dropCauses(sub uint64) string {
 	var out []string
-	for cause, t := range w.cursor(sub).ByCause {
+	for cause, t := range ts.cursor(sub).ByCause {
 		if t.Messages > 0 {
 			out = append(out, fmt.Sprintf("%s:%d", model.Cause(cause), t.Messages))
 		}
@@ -44,43 +44,43 @@ func (w *world) causes(sub uint64) string {
 }
 
 func TestG06DropOldestByMessages(t *testing.T) {
-	for _, hot := range []int64{16 << 20, 1} { // found in memory, and on disk
-		inWorld(t, func(c *Config) { c.CacheBytes = hot }, func(t *testing.T, w *world) {
-			sub, other := w.start("news", model.Limits{MaxMessages: 10}), w.start("news", model.Limits{})
-			p := w.agent("r1", 1)
+	for _, cacheBytes := range []int64{16 << 20, 1} { // found in memory, and on disk
+		withShard(t, func(c *Config) { c.CacheBytes = cacheBytes }, func(t *testing.T, ts *testShard) {
+			sub, other := ts.subscribe("news", model.Limits{MaxMessages: 10}), ts.subscribe("news", model.Limits{})
+			p := ts.connect("r1", 1)
 			p.publishN("news", 10, 10)
-			w.wantPending(sub, span(1, 10))
+			ts.wantPending(sub, span(1, 10))
 			p.publishN("news", 1, 10)
-			w.wantPending(sub, span(2, 11))
+			ts.wantPending(sub, span(2, 11))
 			p.publishN("news", 3, 10)
-			w.wantPending(sub, span(5, 14))
+			ts.wantPending(sub, span(5, 14))
 			p.publishN("news", 500, 10) // most of what pushes out is pushed out itself
-			w.wantPending(sub, span(505, 514))
-			if got := w.causes(sub); got != "max-messages:504" {
+			ts.wantPending(sub, span(505, 514))
+			if got := ts.dropCauses(sub); got != "max-messages:504" {
 				t.Fatalf("given up: %s", got)
 			}
-			w.wantPending(other, span(1, 514))
+			ts.wantPending(other, span(1, 514))
 		})
 	}
 }
 
 func TestG06DropOldestByBytes(t *testing.T) {
-	for _, hot := range []int64{16 << 20, 1} {
-		inWorld(t, func(c *Config) { c.CacheBytes = hot }, func(t *testing.T, w *world) {
-			sub := w.start("news", model.Limits{MaxBytes: 10 * shard.MessageBytes(100)})
-			p := w.agent("r1", 1)
+	for _, cacheBytes := range []int64{16 << 20, 1} {
+		withShard(t, func(c *Config) { c.CacheBytes = cacheBytes }, func(t *testing.T, ts *testShard) {
+			sub := ts.subscribe("news", model.Limits{MaxBytes: 10 * shard.MessageBytes(100)})
+			p := ts.connect("r1", 1)
 			p.publishN("news", 10, 100)
-			w.wantPending(sub, span(1, 10))
+			ts.wantPending(sub, span(1, 10))
 			p.publishN("news", 1, 1) // one byte too many is one message too many
-			w.wantPending(sub, span(2, 11))
+			ts.wantPending(sub, span(2, 11))
 			p.publishN("news", 1, 400) // takes the room of three, of which there is some
-			w.wantPending(sub, span(5, 12))
-			if b := w.cursor(sub).Backlog.Bytes; b > 10*shard.MessageBytes(100) {
+			ts.wantPending(sub, span(5, 12))
+			if b := ts.cursor(sub).Backlog.Bytes; b > 10*shard.MessageBytes(100) {
 				t.Fatalf("%d bytes", b)
 			}
 			p.publishN("news", 1, 5000) // more than all of it: nothing stays
-			w.wantPending(sub, nil)
-			if got := w.causes(sub); got != "max-bytes:13" {
+			ts.wantPending(sub, nil)
+			if got := ts.dropCauses(sub); got != "max-bytes:13" {
 				t.Fatalf("given up: %s", got)
 			}
 		})
@@ -89,223 +89,223 @@ func TestG06DropOldestByBytes(t *testing.T) {
 
 // TestG06BothLimits names the cause that applies.
 func TestG06BothLimits(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{MaxMessages: 10, MaxBytes: 10 * shard.MessageBytes(100)})
-		p := w.agent("r1", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxMessages: 10, MaxBytes: 10 * shard.MessageBytes(100)})
+		p := ts.connect("r1", 1)
 		p.publishN("news", 12, 10)
-		if got := w.causes(sub); got != "max-messages:2" {
+		if got := ts.dropCauses(sub); got != "max-messages:2" {
 			t.Fatalf("given up: %s", got)
 		}
 		p.publishN("news", 1, 1000) // 7 more than the one that max-messages costs
-		cur := w.cursor(sub)
-		if got := w.causes(sub); got != "max-messages:3 max-bytes:2" || cur.Backlog.Messages != 8 {
+		cur := ts.cursor(sub)
+		if got := ts.dropCauses(sub); got != "max-messages:3 max-bytes:2" || cur.Backlog.Messages != 8 {
 			t.Fatalf("given up: %s, backlog %v", got, cur.Backlog)
 		}
 	})
 }
 
 func TestG06MaxAge(t *testing.T) {
-	for _, hot := range []int64{16 << 20, 1} {
-		inWorld(t, func(c *Config) { c.CacheBytes = hot }, func(t *testing.T, w *world) {
-			sub := w.start("news", model.Limits{MaxAgeMS: 10_000})
-			never := w.start("news", model.Limits{})
-			p := w.agent("r1", 1)
+	for _, cacheBytes := range []int64{16 << 20, 1} {
+		withShard(t, func(c *Config) { c.CacheBytes = cacheBytes }, func(t *testing.T, ts *testShard) {
+			sub := ts.subscribe("news", model.Limits{MaxAgeMS: 10_000})
+			never := ts.subscribe("news", model.Limits{})
+			p := ts.connect("r1", 1)
 			p.publishN("news", 100, 10)
 			time.Sleep(4 * time.Second)
 			p.publishN("news", 100, 10)
 			time.Sleep(5900 * time.Millisecond)
-			w.settle()
-			w.wantPending(sub, span(1, 200))
+			ts.wait()
+			ts.wantPending(sub, span(1, 200))
 			time.Sleep(200 * time.Millisecond) // no publish, no consumer
-			w.settle()
-			w.wantPending(sub, span(101, 200))
+			ts.wait()
+			ts.wantPending(sub, span(101, 200))
 			time.Sleep(4 * time.Second)
-			w.settle()
-			w.wantPending(sub, nil)
-			w.wantPending(never, span(1, 200))
-			if got := w.causes(sub); got != "max-age:200" {
+			ts.wait()
+			ts.wantPending(sub, nil)
+			ts.wantPending(never, span(1, 200))
+			if got := ts.dropCauses(sub); got != "max-age:200" {
 				t.Fatalf("given up: %s", got)
 			}
-			entries := w.raft.count()
+			entries := ts.raft.count()
 			time.Sleep(time.Hour)
-			w.settle()
-			if n := w.raft.count() - entries; n > 1 { // a lane may go
+			ts.wait()
+			if n := ts.raft.count() - entries; n > 1 { // a lane may go
 				t.Fatalf("%d entries while nothing happens", n)
 			}
 		})
 	}
 }
 
-// TestMaxAgeGoesByTheGroupsClock has that clock stand still, and jump.
-func TestMaxAgeGoesByTheGroupsClock(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{MaxAgeMS: 10_000})
-		p := w.agent("r1", 1)
+// TestMaxAgeUsesGroupClock has that clock stand still, and jump.
+func TestMaxAgeUsesGroupClock(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxAgeMS: 10_000})
+		p := ts.connect("r1", 1)
 		p.publishN("news", 5, 10)
-		w.raft.set(func(f *fakeRaft) { f.ahead = -20_000 })
+		ts.raft.set(func(f *fakeRaft) { f.skew = -20_000 })
 		time.Sleep(15 * time.Second)
-		w.settle()
-		w.wantPending(sub, span(1, 5))
+		ts.wait()
+		ts.wantPending(sub, span(1, 5))
 		time.Sleep(16 * time.Second)
-		w.settle()
-		w.wantPending(sub, nil)
+		ts.wait()
+		ts.wantPending(sub, nil)
 	})
 }
 
 // TestMaxAgeInFlight gives up what its subscriber holds, too, and says so.
 func TestMaxAgeInFlight(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{MaxAgeMS: 10_000})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxAgeMS: 10_000})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 2)
 		p.publishN("news", 4, 2)
 		d := wantSeqs(t, c, "1 2")
 		time.Sleep(11 * time.Second)
-		w.settle()
-		if got := w.causes(sub); got != "max-age:2 limit-in-flight:2" {
+		ts.wait()
+		if got := ts.dropCauses(sub); got != "max-age:2 limit-in-flight:2" {
 			t.Fatalf("given up: %s", got)
 		}
-		c.hear()
+		c.receive()
 		c.accept(sub, 1, d...)
 		c.want("committed 1.1 1 2")
 		p.publish("news", "5")
-		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 3})
+		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 3})
 		c.want("deliver 1.1 #5 5 gap 4 max-age:2 limit-in-flight:2")
 	})
 }
 
-// TestG06InFlightGoesLast gives up what is not dispatched first, from the oldest on.
-func TestG06InFlightGoesLast(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{MaxMessages: 10, MaxInFlight: 4})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+// TestG06InFlightIsDroppedLast gives up what is not dispatched first, from the oldest on.
+func TestG06InFlightIsDroppedLast(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxMessages: 10, MaxInFlight: 4})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 4)
 		p.publishN("news", 10, 2)
 		d := wantSeqs(t, c, "1 2 3 4")
 		p.publishN("news", 3, 2)
-		w.wantPending(sub, append(span(1, 4), span(8, 13)...))
+		ts.wantPending(sub, append(span(1, 4), span(8, 13)...))
 		p.publishN("news", 50, 2)
-		w.wantPending(sub, append(span(1, 4), span(58, 63)...))
-		if got := w.causes(sub); got != "max-messages:53" {
+		ts.wantPending(sub, append(span(1, 4), span(58, 63)...))
+		if got := ts.dropCauses(sub); got != "max-messages:53" {
 			t.Fatalf("given up: %s", got)
 		}
 		// What came back is not in flight any more: it is the oldest.
 		c.outcome(sub, 1, rpc.Released, 0, d[2])
 		p.publishN("news", 1, 2)
-		w.wantPending(sub, append([]uint64{1, 2, 4}, span(58, 64)...))
+		ts.wantPending(sub, append([]uint64{1, 2, 4}, span(58, 64)...))
 		// Limits that leave less than is in flight.
-		w.setLimits(sub, model.Limits{MaxMessages: 2, MaxInFlight: 4})
-		w.wantPending(sub, []uint64{2, 4})
-		if got := w.causes(sub); got != "max-messages:61 limit-in-flight:1" {
+		ts.setLimits(sub, model.Limits{MaxMessages: 2, MaxInFlight: 4})
+		ts.wantPending(sub, []uint64{2, 4})
+		if got := ts.dropCauses(sub); got != "max-messages:61 limit-in-flight:1" {
 			t.Fatalf("given up: %s", got)
 		}
 		c.deliveries()
 		c.accept(sub, 1, d[0], d[1])
 		c.want("committed 1.1 1", "committed 1.1 2")
-		if n := w.cursor(sub).Acked.Messages; n != 1 {
+		if n := ts.cursor(sub).Acked.Messages; n != 1 {
 			t.Fatalf("%d confirmed", n)
 		}
 	})
 }
 
-// TestConfirmedInTheSameCommandMakesRoom gives nothing up for which there is room.
-func TestConfirmedInTheSameCommandMakesRoom(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{MaxMessages: 10, MaxInFlight: 5})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+// TestAcksInSameBatchFreeCapacity gives nothing up for which there is room.
+func TestAcksInSameBatchFreeCapacity(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxMessages: 10, MaxInFlight: 5})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 5)
 		p.publishN("news", 10, 2)
 		d := wantSeqs(t, c, "1 2 3 4 5")
-		w.raft.set(func(f *fakeRaft) { f.hold = true })
+		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		p.publish("other", "x")
 		c.accept(sub, 1, d[:3]...)
 		p.publishN("news", 4, 2)
-		w.raft.release()
-		w.wantPending(sub, append([]uint64{4, 5}, span(7, 14)...))
-		if got := w.causes(sub); got != "max-messages:1" {
+		ts.raft.release()
+		ts.wantPending(sub, append([]uint64{4, 5}, span(7, 14)...))
+		if got := ts.dropCauses(sub); got != "max-messages:1" {
 			t.Fatalf("given up: %s", got)
 		}
 	})
 }
 
-// TestNothingGivenUpGoesOut evicts what was about to be dispatched.
-func TestNothingGivenUpGoesOut(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{MaxMessages: 10})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+// TestDroppedMessagesAreNotDispatched evicts what was about to be dispatched.
+func TestDroppedMessagesAreNotDispatched(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxMessages: 10})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 0)
 		p.publishN("news", 10, 2)
-		c.hear()
-		w.raft.set(func(f *fakeRaft) { f.hold = true })
+		c.receive()
+		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		p.publishN("news", 5, 2)
-		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 3})
+		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 3})
 		c.want() // which ones are left is being decided
-		w.raft.release()
+		ts.raft.release()
 		wantSeqs(t, c, "6 7 8")
 	})
 }
 
 func TestG06RejectUntilNinetyPercent(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{MaxMessages: 10, MaxInFlight: 10, Overflow: model.OverflowReject})
-		w.start("news", model.Limits{})
-		p, c, q := w.agent("r1", 1), w.agent("r2", 1), w.agent("r3", 1)
-		for _, a := range []*agent{p, c, q} {
-			a.hear()
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxMessages: 10, MaxInFlight: 10, Overflow: model.OverflowReject})
+		ts.subscribe("news", model.Limits{})
+		p, c, q := ts.connect("r1", 1), ts.connect("r2", 1), ts.connect("r3", 1)
+		for _, a := range []*fakeClient{p, c, q} {
+			a.receive()
 		}
 		c.attach(sub, 1, 100)
 		p.publishN("news", 9, 2)
-		p.want("answers through 9")
+		p.want("ack through 9")
 		p.publishN("news", 1, 2) // the last one that fits: from now on the topic refuses
-		p.want("answers through 10", "topics refusing news(s1 10/10)")
+		p.want("ack through 10", "topics refusing news(s1 10/10)")
 		q.want("topics refusing news(s1 10/10)")
 		p.publishN("news", 2, 2)
 		p.publish("other", "x")
-		p.want("answers through 12 refused 11(limit s1 10/10) refused 12(limit s1 10/10)", "answers through 13 no-view 13")
-		w.agent("r4", 1).want("welcome lane 4 last 0", "topics refusing news(s1 10/10)")
+		p.want("ack through 12 refused 11(limit s1 10/10) refused 12(limit s1 10/10)", "ack through 13 unmatched 13")
+		ts.connect("r4", 1).want("welcome stream 4 last 0", "topics refusing news(s1 10/10)")
 		d := c.deliveries()
 		c.accept(sub, 1, d[0])
 		q.want("topics cleared news")
 		p.publishN("news", 3, 2)
-		p.want("topics cleared news", "answers through 16 refused 15(limit s1 10/10) refused 16(limit s1 10/10)", "topics refusing news(s1 10/10)")
-		if got := w.causes(sub); got != "" {
+		p.want("topics cleared news", "ack through 16 refused 15(limit s1 10/10) refused 16(limit s1 10/10)", "topics refusing news(s1 10/10)")
+		if got := ts.dropCauses(sub); got != "" {
 			t.Fatalf("given up: %s", got)
 		}
 	})
 }
 
-// TestRejectHasALowMark of 90 %: in between it takes none.
-func TestRejectHasALowMark(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{MaxMessages: 100, MaxInFlight: 100, Overflow: model.OverflowReject})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+// TestRejectLowMark of 90 %: in between it takes none.
+func TestRejectLowMark(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxMessages: 100, MaxInFlight: 100, Overflow: model.OverflowReject})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 100)
 		p.publishN("news", 120, 2)
 		d := c.deliveries()
 		c.accept(sub, 1, d[:9]...)
-		p.hear()
+		p.receive()
 		p.publishN("news", 1, 2)
-		p.want("answers through 121 refused 121(limit s1 91/100)")
+		p.want("ack through 121 refused 121(limit s1 91/100)")
 		c.accept(sub, 1, d[9])
 		p.publishN("news", 11, 2)
-		p.want("topics cleared news", "answers through 132 refused 132(limit s1 100/100)", "topics refusing news(s1 100/100)")
+		p.want("topics cleared news", "ack through 132 refused 132(limit s1 100/100)", "topics refusing news(s1 100/100)")
 		// Bytes, and a message that alone is too large: nothing else is refused for it.
-		one := w.start("big", model.Limits{MaxBytes: 1000, Overflow: model.OverflowReject})
-		p.hear()
+		one := ts.subscribe("big", model.Limits{MaxBytes: 1000, Overflow: model.OverflowReject})
+		p.receive()
 		p.publishN("big", 1, 2000)
 		p.publishN("big", 1, 100)
-		p.want("answers through 133 refused 133(limit s2 0/1000)", "answers through 134")
+		p.want("ack through 133 refused 133(limit s2 0/1000)", "ack through 134")
 		// With its last subscriber gone, the topic refuses nobody.
 		p.publishN("big", 10, 100)
-		p.hear()
-		w.end(one)
+		p.receive()
+		ts.unsubscribe(one)
 		p.want("topics cleared big")
 	})
 }
 
 // TestANewLeaderRefusesWhatIsAtALimit, down to the low mark as the old one did, by messages and by bytes, also where there is room by now. Who never
 // was at its limit has none refused.
-func TestANewLeaderRefusesWhatIsAtALimit(t *testing.T) {
+func TestRefusalSurvivesFailover(t *testing.T) {
 	for name, limits := range map[string]model.Limits{
 		"messages": {MaxMessages: 100, Overflow: model.OverflowReject}, "bytes": {MaxBytes: 100 * shard.MessageBytes(10), Overflow: model.OverflowReject}} {
 		for _, x := range []struct {
@@ -319,30 +319,30 @@ func TestANewLeaderRefusesWhatIsAtALimit(t *testing.T) {
 			{"is 95, and never was 100", 95, 0, false},
 		} {
 			t.Run(name+": "+x.name, func(t *testing.T) {
-				inWorld(t, nil, func(t *testing.T, w *world) {
-					sub := w.start("news", limits)
-					p, c := w.agent("r1", 1), w.agent("r2", 1)
+				withShard(t, nil, func(t *testing.T, ts *testShard) {
+					sub := ts.subscribe("news", limits)
+					p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 					c.attach(sub, 1, 20)
 					p.publishN("news", x.published, 10)
 					time.Sleep(2 * alarmInterval)
 					d := c.deliveries()
 					c.accept(sub, 1, d[:x.taken]...)
-					w.restart()
-					p, c = w.reopen(p), w.reopen(c)
-					if got := p.hear(); strings.Contains(got, "refusing news") != x.refuses {
+					ts.restart()
+					p, c = ts.reconnect(p), ts.reconnect(c)
+					if got := p.receive(); strings.Contains(got, "refusing news") != x.refuses {
 						t.Fatalf("a router is told:\n%s", got)
 					}
-					c.attach(sub, 1, 0, held(d[x.taken:]...)...)
+					c.attach(sub, 1, 0, unackedOf(d[x.taken:]...)...)
 					if x.refuses {
 						c.accept(sub, 1, d[x.taken:9]...)
 						p.publishN("news", 1, 10)
-						if got := p.hear(); !strings.Contains(got, "refused 102(limit") {
+						if got := p.receive(); !strings.Contains(got, "refused 102(limit") {
 							t.Fatalf("at 91 of 100:\n%s", got)
 						}
 						c.accept(sub, 1, d[9])
 					}
 					p.publishN("news", 1, 10)
-					if got := p.hear(); strings.Contains(got, "cleared news") != x.refuses || strings.Contains(got, "refused") {
+					if got := p.receive(); strings.Contains(got, "cleared news") != x.refuses || strings.Contains(got, "refused") {
 						t.Fatalf("with room again:\n%s", got)
 					}
 				})
@@ -352,62 +352,62 @@ func TestANewLeaderRefusesWhatIsAtALimit(t *testing.T) {
 }
 
 // TestANewLeaderKnowsWhoHasLeftItsLimit, also if it was below the low mark for a moment alone.
-func TestANewLeaderKnowsWhoHasLeftItsLimit(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{MaxMessages: 100, MaxInFlight: 100, Overflow: model.OverflowReject})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+func TestClearedRefusalSurvivesFailover(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxMessages: 100, MaxInFlight: 100, Overflow: model.OverflowReject})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 100)
 		p.publishN("news", 100, 10)
 		time.Sleep(2 * alarmInterval)
 		c.accept(sub, 1, c.deliveries()[:10]...)
 		p.publishN("news", 5, 10)
 		time.Sleep(2 * alarmInterval)
-		w.restart()
-		w.reopen(p).want("welcome lane 1 last 105")
+		ts.restart()
+		ts.reconnect(p).want("welcome stream 1 last 105")
 	})
 }
 
 // TestRefusesWhenItsOverflowSaysSo: who is at a limit refuses from the change to `reject` on, as a new leader would have it.
-func TestRefusesWhenItsOverflowSaysSo(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{MaxMessages: 100, MaxInFlight: 100})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+func TestOverflowChangesToReject(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxMessages: 100, MaxInFlight: 100})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 100)
 		p.publishN("news", 100, 10)
 		time.Sleep(2 * alarmInterval)
 		c.accept(sub, 1, c.deliveries()[:5]...)
-		p.hear()
-		w.setLimits(sub, model.Limits{MaxMessages: 100, MaxInFlight: 100, Overflow: model.OverflowReject})
+		p.receive()
+		ts.setLimits(sub, model.Limits{MaxMessages: 100, MaxInFlight: 100, Overflow: model.OverflowReject})
 		p.want("topics refusing news(s1 95/100)")
-		w.restart()
-		w.reopen(p).want("welcome lane 1 last 100", "topics refusing news(s1 95/100)")
+		ts.restart()
+		ts.reconnect(p).want("welcome stream 1 last 100", "topics refusing news(s1 95/100)")
 	})
 }
 
 // TestLimitsChangeAtOnce downwards, upwards, and from one policy to the other.
 func TestLimitsChangeAtOnce(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		p := w.agent("r1", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		p := ts.connect("r1", 1)
 		p.publishN("news", 100, 10)
-		w.setLimits(sub, model.Limits{MaxMessages: 30})
-		w.wantPending(sub, span(71, 100))
-		w.setLimits(sub, model.Limits{MaxMessages: 30, MaxBytes: 10 * shard.MessageBytes(10)})
-		w.wantPending(sub, span(91, 100))
-		p.hear()
-		w.setLimits(sub, model.Limits{MaxMessages: 5, Overflow: model.OverflowReject})
-		w.wantPending(sub, span(91, 100)) // it keeps what it has accepted
+		ts.setLimits(sub, model.Limits{MaxMessages: 30})
+		ts.wantPending(sub, span(71, 100))
+		ts.setLimits(sub, model.Limits{MaxMessages: 30, MaxBytes: 10 * shard.MessageBytes(10)})
+		ts.wantPending(sub, span(91, 100))
+		p.receive()
+		ts.setLimits(sub, model.Limits{MaxMessages: 5, Overflow: model.OverflowReject})
+		ts.wantPending(sub, span(91, 100)) // it keeps what it has accepted
 		p.want("topics refusing news(s1 10/5)")
 		p.publishN("news", 1, 10)
-		p.want("answers through 101 refused 101(limit s1 10/5)")
-		w.setLimits(sub, model.Limits{MaxMessages: 20, Overflow: model.OverflowReject})
+		p.want("ack through 101 refused 101(limit s1 10/5)")
+		ts.setLimits(sub, model.Limits{MaxMessages: 20, Overflow: model.OverflowReject})
 		p.want("topics cleared news")
 		time.Sleep(time.Minute)
-		w.setLimits(sub, model.Limits{MaxAgeMS: 30_000})
+		ts.setLimits(sub, model.Limits{MaxAgeMS: 30_000})
 		time.Sleep(time.Second)
-		w.settle()
-		w.wantPending(sub, nil)
-		if got := w.causes(sub); got != "max-messages:70 max-bytes:20 max-age:10" {
+		ts.wait()
+		ts.wantPending(sub, nil)
+		if got := ts.dropCauses(sub); got != "max-messages:70 max-bytes:20 max-age:10" {
 			t.Fatalf("given up: %s", got)
 		}
 	})
@@ -415,126 +415,126 @@ func TestLimitsChangeAtOnce(t *testing.T) {
 
 // TestG06NewLeaderRechecks makes a new leader find limits overrun that an earlier one had no time to enforce.
 func TestG06NewLeaderRechecks(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		p := w.agent("r1", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		p := ts.connect("r1", 1)
 		p.publishN("news", 100, 10)
-		w.depose()
+		ts.depose()
 		// The limits are changed, and the leader dies before it gives anything up.
-		w.apply(shard.Command{SetLimits: []shard.SetLimits{{Sub: sub, Limits: model.Limits{MaxMessages: 10}}}})
-		w.elect()
-		w.wantPending(sub, span(91, 100))
-		if got := w.causes(sub); got != "max-messages:90" {
+		ts.apply(shard.Command{SetLimits: []shard.SetLimits{{Sub: sub, Limits: model.Limits{MaxMessages: 10}}}})
+		ts.elect()
+		ts.wantPending(sub, span(91, 100))
+		if got := ts.dropCauses(sub); got != "max-messages:90" {
 			t.Fatalf("given up: %s", got)
 		}
-		p = w.reopen(p)
+		p = ts.reconnect(p)
 		p.publishN("news", 1, 10)
-		w.wantPending(sub, span(92, 101))
+		ts.wantPending(sub, span(92, 101))
 	})
 }
 
-// TestGivenUpWhileAHolderIsUnknown says that it may have been processed: a router of an earlier leader's time may hold it.
-func TestGivenUpWhileAHolderIsUnknown(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{MaxMessages: 10})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+// TestDropBeforeReattach says that it may have been processed: a router of an earlier leader's time may hold it.
+func TestDropBeforeReattach(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxMessages: 10})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 3)
 		p.publishN("news", 10, 2)
 		d := wantSeqs(t, c, "1 2 3")
-		w.restart()
-		p = w.reopen(p)
+		ts.restart()
+		p = ts.reconnect(p)
 		p.publishN("news", 2, 2)
-		if got := w.causes(sub); got != "limit-in-flight:2" {
+		if got := ts.dropCauses(sub); got != "limit-in-flight:2" {
 			t.Fatalf("given up: %s", got)
 		}
-		c = w.reopen(c)
-		c.hear()
-		c.attach(sub, 1, 3, held(d...)...)
+		c = ts.reconnect(c)
+		c.receive()
+		c.attach(sub, 1, 3, unackedOf(d...)...)
 		c.accept(sub, 1, d[1], d[2])
 		c.want("attached 1.1 backlog 10", "deliver 1.1 #4 4. again gap 2 limit-in-flight:2", "deliver 1.1 #5 5. again", "deliver 1.1 #6 6. again",
 			"committed 1.1 2", "committed 1.1 3")
 		p.publishN("news", 2, 2)
-		if got := w.causes(sub); got != "max-messages:1 limit-in-flight:2" {
+		if got := ts.dropCauses(sub); got != "max-messages:1 limit-in-flight:2" {
 			t.Fatalf("given up: %s", got)
 		}
 	})
 }
 
-// TestGivenUpWhileWhatIsHeldIsRead is about a publish between an attach and the moment when the leader knows what its router holds: what is
+// TestDropWhileLinkLoads is about a publish between an attach and the moment when the leader knows what its router holds: what is
 // given up then may have been processed.
-func TestGivenUpWhileWhatIsHeldIsRead(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{MaxMessages: 10})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+func TestDropWhileLinkLoads(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxMessages: 10})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 3)
 		p.publishN("news", 10, 2)
 		d := wantSeqs(t, c, "1 2 3")
-		w.restart()
-		c = w.reopen(c)
-		c.hear()
-		c.say(&pb.Attach{Sub: sub, Gen: 1, Credit: 0, Unacked: held(d...)}, &rpc.PublishBatch{Items: []rpc.PublishItem{
+		ts.restart()
+		c = ts.reconnect(c)
+		c.receive()
+		c.send(&pb.Attach{Sub: sub, Gen: 1, Credit: 0, Unacked: unackedOf(d...)}, &rpc.PublishBatch{Items: []rpc.PublishItem{
 			{StreamSeq: 1, Address: "news", Payload: []byte("11")}, {StreamSeq: 2, Address: "news", Payload: []byte("12")}}})
-		if got := w.causes(sub); got != "limit-in-flight:2" {
+		if got := ts.dropCauses(sub); got != "limit-in-flight:2" {
 			t.Fatalf("given up: %s", got)
 		}
 		// From then on it is known, and goes last.
-		p = w.reopen(p)
+		p = ts.reconnect(p)
 		p.publishN("news", 2, 2)
-		w.wantPending(sub, append(span(3, 3), span(6, 14)...))
-		if got := w.causes(sub); got != "max-messages:2 limit-in-flight:2" {
+		ts.wantPending(sub, append(span(3, 3), span(6, 14)...))
+		if got := ts.dropCauses(sub); got != "max-messages:2 limit-in-flight:2" {
 			t.Fatalf("given up: %s", got)
 		}
 	})
 }
 
 // apply applies a command that this leader has not made.
-func (w *world) apply(c shard.Command) {
-	w.t.Helper()
-	w.raft.mu.Lock()
-	w.raft.applyLocked(proposal{c.Encode(nil), func(any, error) {}})
-	w.raft.mu.Unlock()
+func (ts *testShard) apply(c shard.Command) {
+	ts.t.Helper()
+	ts.raft.mu.Lock()
+	ts.raft.applyLocked(proposal{c.Encode(nil), func(any, error) {}})
+	ts.raft.mu.Unlock()
 }
 
-// TestG06GapIsToldUntilHeard follows one gap through deliveries that are confirmed, released and lost.
-func TestG06GapIsToldUntilHeard(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{MaxMessages: 4, MaxInFlight: 2})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
-		c.hear()
+// TestG06GapIsReportedUntilAcked follows one gap through deliveries that are confirmed, released and lost.
+func TestG06GapIsReportedUntilAcked(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxMessages: 4, MaxInFlight: 2})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
+		c.receive()
 		p.publish("news", "1", "2", "3", "4", "5", "6")
 		c.attach(sub, 1, 1)
 		c.want("attached 1.1 backlog 4", "deliver 1.1 #3 3 gap 2 max-messages:2")
 		d := c.deliveries()
 		// Released: not heard. It comes with the next one.
 		c.outcome(sub, 1, rpc.Released, 0, d[0])
-		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
+		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
 		c.want("committed 1.1 3", "deliver 1.1 #3 3 again gap 2 max-messages:2")
 		d = c.deliveries()
 		// It grows before it is heard: the next delivery tells all of it.
 		p.publish("news", "7")
-		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 3})
+		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 3})
 		c.want("deliver 1.1 #5 5 gap 3 max-messages:3")
 		newer := c.deliveries()
 		// Confirming the one that told of two leaves the third.
 		c.accept(sub, 1, d[0])
 		c.want("committed 1.1 3")
-		if n := w.stats(sub).Unreported; n != 1 {
+		if n := ts.stats(sub).Unreported; n != 1 {
 			t.Fatalf("%d not heard of", n)
 		}
 		// A new leader, and the same link: what it holds has told, but nothing is heard yet.
-		w.restart()
-		c = w.reopen(c)
-		c.hear()
-		c.attach(sub, 1, 1, held(newer...)...)
+		ts.restart()
+		c = ts.reconnect(c)
+		c.receive()
+		c.attach(sub, 1, 1, unackedOf(newer...)...)
 		c.want("attached 1.1 backlog 3", "deliver 1.1 #6 6 again gap 1 max-messages:1")
 		c.accept(sub, 1, newer...)
 		c.want("committed 1.1 5")
-		if n := w.stats(sub).Unreported; n != 0 {
+		if n := ts.stats(sub).Unreported; n != 0 {
 			t.Fatalf("%d not heard of", n)
 		}
-		c.say(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
+		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
 		c.want("deliver 1.1 #7 7 again") // below the mark of the leader before
-		if s := w.stats(sub); s.Dropped != 3 || s.Stored != 7 {
+		if s := ts.stats(sub); s.Dropped != 3 || s.Stored != 7 {
 			t.Fatalf("stats %+v", s)
 		}
 	})
@@ -542,9 +542,9 @@ func TestG06GapIsToldUntilHeard(t *testing.T) {
 
 // TestGapListsRanges bounds what travels with a delivery.
 func TestGapListsRanges(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{MaxAgeMS: 1000, MaxInFlight: 100})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxAgeMS: 1000, MaxInFlight: 100})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 100)
 		p.publishN("news", 80, 10)
 		for i, d := range c.deliveries() {
@@ -563,31 +563,31 @@ func TestGapListsRanges(t *testing.T) {
 		for _, x := range d[0].Gap.Ranges {
 			sum += x.Messages
 		}
-		if sum != d[0].Gap.Messages || sum != w.cursor(sub).Dropped.Messages {
-			t.Fatalf("the gap's ranges have %d messages, the gap %d, given up %d", sum, d[0].Gap.Messages, w.cursor(sub).Dropped.Messages)
+		if sum != d[0].Gap.Messages || sum != ts.cursor(sub).Dropped.Messages {
+			t.Fatalf("the gap's ranges have %d messages, the gap %d, given up %d", sum, d[0].Gap.Messages, ts.cursor(sub).Dropped.Messages)
 		}
 	})
 }
 
 var seeds = flag.Int("seeds", 4, "number of seeds for each randomized test")
 
-// TestG06LimitsHoldUnderChance publishes, consumes, changes limits and leaders at random, and after every step compares with a plain
+// TestG06LimitsRandomized publishes, consumes, changes limits and leaders at random, and after every step compares with a plain
 // model of what each subscription may hold.
-func TestG06LimitsHoldUnderChance(t *testing.T) {
+func TestG06LimitsRandomized(t *testing.T) {
 	for seed := range testenv.Seeds(*seeds) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
-			hot := int64(16 << 20)
+			cacheBytes := int64(16 << 20)
 			if seed%2 == 1 {
-				hot = 4000
+				cacheBytes = 4000
 			}
-			inWorld(t, func(c *Config) { c.CacheBytes = hot }, func(t *testing.T, w *world) { chance(t, w, seed) })
+			withShard(t, func(c *Config) { c.CacheBytes = cacheBytes }, func(t *testing.T, ts *testShard) { runRandomLimits(t, ts, seed) })
 		})
 	}
 }
 
-func chance(t *testing.T, w *world, seed uint64) {
+func runRandomLimits(t *testing.T, ts *testShard, seed uint64) {
 	rnd := rand.New(rand.NewPCG(seed, 7))
-	p, c := w.agent("r1", 1), w.agent("r2", 1)
+	p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 	type sub struct {
 		id, gen uint64
 		limits  model.Limits
@@ -618,7 +618,7 @@ func chance(t *testing.T, w *world, seed uint64) {
 	var subs []*sub
 	for range 6 {
 		l := limits()
-		subs = append(subs, &sub{id: w.start("news", l), limits: l, holds: map[uint64]rpc.Deliver{}})
+		subs = append(subs, &sub{id: ts.subscribe("news", l), limits: l, holds: map[uint64]rpc.Deliver{}})
 	}
 	take := func() {
 		for _, d := range c.deliveries() {
@@ -636,7 +636,7 @@ func chance(t *testing.T, w *world, seed uint64) {
 		s := subs[rnd.IntN(len(subs))]
 		before := map[uint64][]uint64{}
 		for _, s := range subs {
-			before[s.id] = w.pending(s.id)
+			before[s.id] = ts.pending(s.id)
 		}
 		published, changed := false, uint64(0)
 		switch k := rnd.IntN(21); {
@@ -660,47 +660,47 @@ func chance(t *testing.T, w *world, seed uint64) {
 			take()
 		case k < 16:
 			s.limits = limits()
-			w.setLimits(s.id, s.limits)
+			ts.setLimits(s.id, s.limits)
 			changed = s.id
 		case k < 18:
 			time.Sleep(time.Duration(rnd.IntN(2000)) * time.Millisecond)
 		case k < 19:
 			take()
-			w.restart()
-			p, c = w.reopen(p), w.reopen(c)
+			ts.restart()
+			p, c = ts.reconnect(p), ts.reconnect(c)
 			for _, s := range subs {
 				if s.gen > 0 {
 					var list []rpc.Deliver
 					for _, d := range s.holds {
 						list = append(list, d)
 					}
-					c.attach(s.id, s.gen, uint64(rnd.IntN(60)), held(list...)...)
+					c.attach(s.id, s.gen, uint64(rnd.IntN(60)), unackedOf(list...)...)
 				}
 			}
 		case k < 20:
-			w.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Resume: []uint64{s.id}}, nil)
+			ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Resume: []uint64{s.id}}, nil)
 		default:
 			if s.gen > 0 {
 				take()
-				c.say(&pb.Detach{Sub: s.id, Gen: s.gen})
+				c.send(&pb.Detach{Sub: s.id, Gen: s.gen})
 				s.gen++ // the next attach
 				s.holds = map[uint64]rpc.Deliver{}
 				c.attach(s.id, s.gen, 5)
 			}
 		}
-		w.settle()
+		ts.wait()
 		take()
-		if err := w.machine.Check(); err != nil {
+		if err := ts.machine.Check(); err != nil {
 			t.Fatal(err)
 		}
 		for _, s := range subs {
-			cur := w.cursor(s.id)
-			pending := w.pending(s.id)
+			cur := ts.cursor(s.id)
+			pending := ts.pending(s.id)
 			above := s.limits.MaxMessages > 0 && cur.Backlog.Messages > s.limits.MaxMessages || s.limits.MaxBytes > 0 && cur.Backlog.Bytes > s.limits.MaxBytes
 			if had := before[s.id]; above && (s.limits.Overflow != model.OverflowReject || len(pending) > 0 && !slices.Contains(had, pending[len(pending)-1])) {
 				t.Fatalf("subscription %d holds %v, limits %+v", s.id, cur.Backlog, s.limits)
 			}
-			if oldest := s.limits.Overflow == model.OverflowDropOldest || s.limits.Overflow == model.OverflowUnset; published && !oldest && s.limits.MaxAgeMS == 0 && !startsWith(pending, before[s.id]) {
+			if oldest := s.limits.Overflow == model.OverflowDropOldest || s.limits.Overflow == model.OverflowUnset; published && !oldest && s.limits.MaxAgeMS == 0 && !hasPrefix(pending, before[s.id]) {
 				t.Fatalf("subscription %d had %v, and has %v: its overflow keeps what it has", s.id, before[s.id], pending)
 			}
 			if lost := cur.ByCause[model.CauseMaxMessages].Messages + cur.ByCause[model.CauseMaxBytes].Messages; s.limits.Overflow == model.OverflowReject && lost > s.lost && changed != s.id {
@@ -713,7 +713,7 @@ func chance(t *testing.T, w *world, seed uint64) {
 			}
 			inFlight := 0
 			for _, seq := range pending {
-				if _, is := s.holds[seq]; is {
+				if _, found := s.holds[seq]; found {
 					inFlight++
 				}
 			}
@@ -725,11 +725,11 @@ func chance(t *testing.T, w *world, seed uint64) {
 	// In the end everything that is left can be had.
 	for _, s := range subs {
 		s.gen++
-		w.setLimits(s.id, model.Limits{MaxInFlight: 50})
+		ts.setLimits(s.id, model.Limits{MaxInFlight: 50})
 		c.attach(s.id, s.gen, 1<<40)
 		got := map[uint64]bool{}
 		for range 1000 {
-			want := w.pending(s.id)
+			want := ts.pending(s.id)
 			if len(want) == 0 {
 				break
 			}
@@ -741,28 +741,28 @@ func chance(t *testing.T, w *world, seed uint64) {
 				}
 			}
 		}
-		if left := w.pending(s.id); len(left) > 0 {
-			t.Fatalf("subscription %d keeps %v: %+v", s.id, left, w.stats(s.id))
+		if left := ts.pending(s.id); len(left) > 0 {
+			t.Fatalf("subscription %d keeps %v: %+v", s.id, left, ts.stats(s.id))
 		}
 	}
 }
 
-// startsWith says whether a list begins with another one.
-func startsWith(list, with []uint64) bool {
-	return len(list) >= len(with) && slices.Equal(list[:len(with)], with)
+// hasPrefix says whether a list begins with another one.
+func hasPrefix(list, prefix []uint64) bool {
+	return len(list) >= len(prefix) && slices.Equal(list[:len(prefix)], prefix)
 }
 
 // TestLimitsAreAnsweredWhenTheyHold: who asks for the figures after a change finds none above the new limits.
-func TestLimitsAreAnsweredWhenTheyHold(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
-		sub := w.start("news", model.Limits{})
-		a := w.agent("a", 1)
+func TestLimitsHoldWhenUpdateReturns(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		a := ts.connect("a", 1)
 		a.publishN("news", 100, 10)
-		w.settle()
+		ts.wait()
 		body, _ := json.Marshal(rpc.UpdateCursorsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Limits: model.Limits{MaxMessages: 10}}}})
 		left := uint64(0)
-		w.leader.Handle("op", rpc.OpCursors, body, func([]byte, error) { left = w.cursor(sub).Backlog.Messages })
-		w.settle()
+		ts.leader.Handle("op", rpc.OpCursors, body, func([]byte, error) { left = ts.cursor(sub).Backlog.Messages })
+		ts.wait()
 		if left != 10 {
 			t.Errorf("%d messages are left when it is answered", left)
 		}

@@ -36,8 +36,8 @@ func TestRingAgainstSlice(t *testing.T) {
 	}
 }
 
-// TestHotForgetsTheOldestFirst keeps within its limit, over all topics, and knows what it does not know.
-func TestHotForgetsTheOldestFirst(t *testing.T) {
+// TestCacheEvictsOldestFirst keeps within its limit, over all topics, and knows what it does not know.
+func TestCacheEvictsOldestFirst(t *testing.T) {
 	h := messageCache{limit: 10 * (messageOverhead + 100)}
 	var a, b recentMessages
 	for i := range uint64(30) {

@@ -18,7 +18,7 @@ func TestG06TenThousandSubscriptions(t *testing.T) {
 		size      = 100
 		published = 2000
 	)
-	inWorld(t, nil, func(t *testing.T, w *world) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		bytes := shard.MessageBytes(size)
 		var q rpc.UpdateCursorsRequest
 		for i := range uint64(all) {
@@ -33,109 +33,109 @@ func TestG06TenThousandSubscriptions(t *testing.T) {
 			}
 			q.Start = append(q.Start, rpc.StartCursor{Sub: i + 1, Address: "news", Owner: "me", Name: fmt.Sprint("s", i+1), Limits: l})
 		}
-		w.request(rpc.OpCursors, q, nil)
-		p := w.agent("r1", 1)
-		p.hear()
-		entries, before := w.raft.count(), w.raft.size()
+		ts.request(rpc.OpCursors, q, nil)
+		p := ts.connect("r1", 1)
+		p.receive()
+		entries, before := ts.raft.count(), ts.raft.size()
 		for range published / 50 {
 			p.publishN("news", 50, size)
 		}
-		if got := p.hear(); len(got) == 0 {
+		if got := p.receive(); len(got) == 0 {
 			t.Fatal("no answers")
 		}
 		// 10,000 idle subscriptions add nothing to the commands; the 200 that overflow add a range each.
-		spent := w.raft.size() - before - published*size
-		if n := w.raft.count() - entries; n != published/50 || spent > n*(200*64+50*32) {
+		spent := ts.raft.size() - before - published*size
+		if n := ts.raft.count() - entries; n != published/50 || spent > n*(200*64+50*32) {
 			t.Errorf("%d commands of %d bytes beyond the messages", n, spent)
 		}
 		for i := range uint64(2 * each) {
-			keeps := 10 + 15*(i%each)
+			retained := 10 + 15*(i%each)
 			cause := model.CauseMaxMessages
 			if i >= each {
 				cause = model.CauseMaxBytes
 			}
-			w.wantExactly(i+1, published, min(keeps, published), cause)
+			ts.wantCounts(i+1, published, min(retained, published), cause)
 		}
-		w.wantExactly(2*each+1, published, published, model.CauseMaxAge)
+		ts.wantCounts(2*each+1, published, published, model.CauseMaxAge)
 		time.Sleep(25 * time.Second) // half of the aging ones' time is over
-		w.settle()
+		ts.wait()
 		for i := range uint64(each) {
-			keeps := uint64(0)
+			retained := uint64(0)
 			if 20_000+100*i > 25_000 {
-				keeps = published
+				retained = published
 			}
-			w.wantExactly(2*each+i+1, published, keeps, model.CauseMaxAge)
+			ts.wantCounts(2*each+i+1, published, retained, model.CauseMaxAge)
 		}
 		for _, sub := range []uint64{3*each + 1, all / 2, all} {
-			w.wantExactly(sub, published, published, 0)
+			ts.wantCounts(sub, published, published, 0)
 		}
-		rejectAmongMany(t, w, p, 3*each, each, published)
-		if err := w.machine.Check(); err != nil {
+		rejectAmongMany(t, ts, p, 3*each, each, published)
+		if err := ts.machine.Check(); err != nil {
 			t.Fatal(err)
 		}
 	})
 }
 
-// wantExactly compares what a subscription holds, and what it is told to have lost, with what it must be.
-func (w *world) wantExactly(sub, captured, keeps uint64, cause model.Cause) {
-	w.t.Helper()
-	cur := w.cursor(sub)
-	lost := captured - keeps
-	if cur.Backlog.Messages != keeps || cur.Dropped.Messages != lost || cur.Gap.Messages != lost {
-		w.t.Fatalf("subscription %d keeps %v, has given up %v and tells of %d; want %d and %d", sub, cur.Backlog, cur.Dropped, cur.Gap.Messages,
-			keeps, lost)
+// wantCounts compares what a subscription holds, and what it is told to have lost, with what it must be.
+func (ts *testShard) wantCounts(sub, total, retained uint64, cause model.Cause) {
+	ts.t.Helper()
+	cur := ts.cursor(sub)
+	lost := total - retained
+	if cur.Backlog.Messages != retained || cur.Dropped.Messages != lost || cur.Gap.Messages != lost {
+		ts.t.Fatalf("subscription %d keeps %v, has given up %v and tells of %d; want %d and %d", sub, cur.Backlog, cur.Dropped, cur.Gap.Messages,
+			retained, lost)
 	}
 	if lost > 0 && (cur.ByCause[cause].Messages != lost || cur.Gap.Causes[cause] != lost || cur.Floor.Seq != lost) {
-		w.t.Fatalf("subscription %d: %d lost to %v, floor %d; %s", sub, lost, cause, cur.Floor.Seq, w.causes(sub))
+		ts.t.Fatalf("subscription %d: %d lost to %v, floor %d; %s", sub, lost, cause, cur.Floor.Seq, ts.dropCauses(sub))
 	}
 }
 
 // rejectAmongMany gives a hundred of the subscriptions limits that they come to one after the other. The topic refuses at each of
 // them, to the message, and takes more as soon as that one is below its low mark, where nobody else is at a limit.
-func rejectAmongMany(t *testing.T, w *world, p *agent, from, n, published uint64) {
+func rejectAmongMany(t *testing.T, ts *testShard, p *fakeClient, from, n, published uint64) {
 	t.Helper()
 	limit := func(i uint64) uint64 { return published + 2*(i+1) }
 	for i := range n {
-		w.setLimits(from+i+1, model.Limits{MaxMessages: limit(i), MaxInFlight: 5000, Overflow: model.OverflowReject})
+		ts.setLimits(from+i+1, model.Limits{MaxMessages: limit(i), MaxInFlight: 5000, Overflow: model.OverflowReject})
 	}
-	p.hear()
-	c := w.agent("r2", 1)
+	p.receive()
+	c := ts.connect("r2", 1)
 	for i := range n {
 		sub := from + i + 1
 		p.publishN("news", 3, 100) // there is room for two
 		reached := fmt.Sprintf("s%d %[2]d/%[2]d", sub, limit(i))
-		p.want(fmt.Sprintf("answers through %[1]d refused %[1]d(limit %[2]s)", p.n, reached), fmt.Sprintf("topics refusing news(%s)", reached))
-		confirmed := limit(i) - lowMark(limit(i))
-		c.attach(sub, 1, confirmed)
+		p.want(fmt.Sprintf("ack through %[1]d refused %[1]d(limit %[2]s)", p.n, reached), fmt.Sprintf("topics refusing news(%s)", reached))
+		acked := limit(i) - lowMark(limit(i))
+		c.attach(sub, 1, acked)
 		d := c.deliveries()
-		c.accept(sub, 1, d[:confirmed-1]...)
+		c.accept(sub, 1, d[:acked-1]...)
 		p.want() // one above the low mark
-		c.accept(sub, 1, d[confirmed-1])
+		c.accept(sub, 1, d[acked-1])
 		p.want("topics cleared news")
 	}
 	for i := range n {
-		cur := w.cursor(from + i + 1)
+		cur := ts.cursor(from + i + 1)
 		if want := limit(n-1) - (limit(i) - lowMark(limit(i))); cur.Dropped.Messages != 0 || cur.Backlog.Messages != want {
 			t.Fatalf("subscription %d holds %v of %d, has given up %v and has the limits %+v", cur.Sub, cur.Backlog, want, cur.Dropped, cur.Limits)
 		}
 	}
 	// What was refused is kept by nobody else either.
-	w.wantExactly(from+n+1, limit(n-1), limit(n-1), 0)
+	ts.wantCounts(from+n+1, limit(n-1), limit(n-1), 0)
 }
 
 // TestG06IdleSubscriptionsCostNothing compares what a publish writes for one subscription and for ten thousand.
 func TestG06IdleSubscriptionsCostNothing(t *testing.T) {
 	cost := func(n int) (bytes int) {
-		inWorld(t, nil, func(t *testing.T, w *world) {
+		withShard(t, nil, func(t *testing.T, ts *testShard) {
 			var q rpc.UpdateCursorsRequest
 			for i := range uint64(n) {
 				q.Start = append(q.Start, rpc.StartCursor{Sub: i + 1, Address: "news", Limits: model.Limits{MaxMessages: 1000 + i, MaxAgeMS: 1000_000 + i}})
 			}
-			w.request(rpc.OpCursors, q, nil)
-			p := w.agent("r1", 1)
-			before := w.raft.size()
+			ts.request(rpc.OpCursors, q, nil)
+			p := ts.connect("r1", 1)
+			before := ts.raft.size()
 			p.publishN("news", 500, 100)
-			bytes = w.raft.size() - before
+			bytes = ts.raft.size() - before
 		})
 		return bytes
 	}

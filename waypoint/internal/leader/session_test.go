@@ -11,14 +11,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
-// sizes keeps what a session is sent, and about how large the largest message is.
-type sizes struct {
+// sizeRecorder keeps what a session is sent, and about how large the largest message is.
+type sizeRecorder struct {
 	Session
 	largest int
 	list    []rpc.Message
 }
 
-func (s *sizes) Send(m rpc.Message) {
+func (s *sizeRecorder) Send(m rpc.Message) {
 	n := 0
 	switch m := m.(type) {
 	case *rpc.PublishAck:
@@ -45,8 +45,8 @@ func (s *sizes) Send(m rpc.Message) {
 
 // TestWhatIsListedIsSplit: thousands of refusals, each with the longest of names, of topics and of publishes. No message is larger than a body
 // may be, nothing is missing, and a session that begins with them is as good as any.
-func TestWhatIsListedIsSplit(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
+func TestLongListsAreSplit(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		const topics, each = 600, 10
 		name := strings.Repeat("n", 2049)
 		address := func(i int) string { return fmt.Sprintf("%s%04d", strings.Repeat("a", 1020), i) }
@@ -54,32 +54,32 @@ func TestWhatIsListedIsSplit(t *testing.T) {
 		for i := range topics {
 			q.Start = append(q.Start, rpc.StartCursor{Sub: uint64(i) + 1, Address: address(i), Owner: "me", Name: name, Limits: model.Limits{MaxMessages: 1, Overflow: model.OverflowReject}})
 		}
-		w.request(rpc.OpCursors, q, nil)
-		open := func(a *agent) (*agent, *sizes) {
-			v := &sizes{Session: a}
-			a.s = w.server.open(v, &pb.Hello{Router: a.name, Incarnation: a.boot, Stream: a.lane, Term: 1})
-			w.settle()
+		ts.request(rpc.OpCursors, q, nil)
+		open := func(a *fakeClient) (*fakeClient, *sizeRecorder) {
+			v := &sizeRecorder{Session: a}
+			a.s = ts.server.open(v, &pb.Hello{Router: a.name, Incarnation: a.incarnation, Stream: a.stream, Term: 1})
+			ts.wait()
 			return a, v
 		}
-		a, v := open(&agent{w: w, name: "r1", boot: 1})
+		a, v := open(&fakeClient{ts: ts, name: "r1", incarnation: 1})
 		p := &rpc.PublishBatch{}
 		for i := range topics * each {
 			a.n++
 			p.Items = append(p.Items, rpc.PublishItem{StreamSeq: a.n, Address: address(i / each), Payload: []byte("x")})
 		}
-		a.say(p)
-		check := func(v *sizes, refused, refusing int) {
+		a.send(p)
+		check := func(v *sizeRecorder, refused, refusing int) {
 			t.Helper()
 			var through uint64
-			answers, addresses := map[uint64]bool{}, map[string]bool{}
+			refusals, addresses := map[uint64]bool{}, map[string]bool{}
 			for _, m := range v.list {
 				switch m := m.(type) {
 				case *rpc.PublishAck:
 					for _, x := range m.Exceptions {
-						if answers[x.StreamSeq] || x.StreamSeq <= through || x.StreamSeq > m.Through || x.Refusal.Subscription != name {
+						if refusals[x.StreamSeq] || x.StreamSeq <= through || x.StreamSeq > m.Through || x.Refusal.Subscription != name {
 							t.Fatalf("%d is answered in a message through %d, after one through %d", x.StreamSeq, m.Through, through)
 						}
-						answers[x.StreamSeq] = true
+						refusals[x.StreamSeq] = true
 					}
 					through = m.Through
 				case *pb.TopicStatus:
@@ -88,49 +88,49 @@ func TestWhatIsListedIsSplit(t *testing.T) {
 					}
 				case *pb.Welcome:
 					for _, x := range m.Refused {
-						answers[x.StreamSeq] = true
+						refusals[x.StreamSeq] = true
 					}
 				}
 			}
-			if v.largest > rpc.MaxPacketBytes/2 || len(answers) != refused || len(addresses) != refusing {
-				t.Errorf("the largest message has %d bytes; %d refusals, %d topics; want %d and %d", v.largest, len(answers), len(addresses), refused, refusing)
+			if v.largest > rpc.MaxPacketBytes/2 || len(refusals) != refused || len(addresses) != refusing {
+				t.Errorf("the largest message has %d bytes; %d refusals, %d topics; want %d and %d", v.largest, len(refusals), len(addresses), refused, refusing)
 			}
 		}
 		check(v, topics*(each-1), topics)
 
-		w.restart()
-		_, v = open(&agent{w: w, name: a.name, boot: a.boot, lane: a.lane, n: a.n})
+		ts.restart()
+		_, v = open(&fakeClient{ts: ts, name: a.name, incarnation: a.incarnation, stream: a.stream, n: a.n})
 		check(v, topics*(each-1), topics)
 
 		// The same publishes again, to the same leader: the answers come from the state.
 		v.list, v.largest = nil, 0
-		w.server.receive(v.Session.(*agent).s, []rpc.Message{&rpc.PublishBatch{Items: p.Items[:1]}})
-		w.settle()
+		ts.server.receive(v.Session.(*fakeClient).s, []rpc.Message{&rpc.PublishBatch{Items: p.Items[:1]}})
+		ts.wait()
 		check(v, topics*(each-1), 0)
 	})
 }
 
 // TestMuchHeldIsTakenInParts: an Attach names the rest of what came before it.
-func TestMuchHeldIsTakenInParts(t *testing.T) {
-	inWorld(t, nil, func(t *testing.T, w *world) {
+func TestAttachPrefix(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		const n = 10_000
-		sub := w.start("news", model.Limits{MaxInFlight: n})
-		p, c := w.agent("r1", 1), w.agent("r2", 1)
+		sub := ts.subscribe("news", model.Limits{MaxInFlight: n})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, n)
 		p.publishN("news", n, 1)
 		d := c.deliveries()
 		c.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, d[:10]...)
-		c.lost()
-		w.restart()
-		v := &sizes{Session: &agent{w: w, name: "r2", boot: 1, lane: c.lane}}
-		c = v.Session.(*agent)
-		c.s = w.server.open(v, &pb.Hello{Router: "r2", Incarnation: 1, Stream: c.lane, Term: 1})
-		w.settle()
-		c.say(&pb.DeliveryWindow{Bytes: 1 << 40})
-		h := held(d[10:]...)
-		c.say(&pb.AttachPrefix{Sub: sub, Gen: 1, Unacked: h[:4000], Parked: []uint64{1, 2, 3, 4}}, &pb.AttachPrefix{Sub: sub, Gen: 1, Unacked: h[4000:9000]},
+		c.disconnect()
+		ts.restart()
+		v := &sizeRecorder{Session: &fakeClient{ts: ts, name: "r2", incarnation: 1, stream: c.stream}}
+		c = v.Session.(*fakeClient)
+		c.s = ts.server.open(v, &pb.Hello{Router: "r2", Incarnation: 1, Stream: c.stream, Term: 1})
+		ts.wait()
+		c.send(&pb.DeliveryWindow{Bytes: 1 << 40})
+		h := unackedOf(d[10:]...)
+		c.send(&pb.AttachPrefix{Sub: sub, Gen: 1, Unacked: h[:4000], Parked: []uint64{1, 2, 3, 4}}, &pb.AttachPrefix{Sub: sub, Gen: 1, Unacked: h[4000:9000]},
 			&pb.Attach{Sub: sub, Gen: 1, Credit: 100, Unacked: h[9000:], Parked: []uint64{5, 6, 7, 8, 9, 10}})
-		if s := w.stats(sub); s.InFlight != n-10 || s.Parked != 10 {
+		if s := ts.stats(sub); s.InFlight != n-10 || s.Parked != 10 {
 			t.Fatalf("stats %+v", s)
 		}
 		wantSeqs(t, c, "")
@@ -146,8 +146,8 @@ func TestMuchHeldIsTakenInParts(t *testing.T) {
 				}
 			}
 		}
-		if settled != n-10 || w.cursor(sub).Backlog != (shard.Totals{Messages: 10, Bytes: w.cursor(sub).Backlog.Bytes}) {
-			t.Errorf("%d are settled, the backlog is %v", settled, w.cursor(sub).Backlog)
+		if settled != n-10 || ts.cursor(sub).Backlog != (shard.Totals{Messages: 10, Bytes: ts.cursor(sub).Backlog.Bytes}) {
+			t.Errorf("%d are settled, the backlog is %v", settled, ts.cursor(sub).Backlog)
 		}
 	})
 }
