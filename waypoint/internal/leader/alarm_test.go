@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// eventLog writes down what operators are told.
+// eventLog records the leader's events.
 type eventLog struct {
 	mu   sync.Mutex
 	list []rpc.Event
@@ -24,7 +24,7 @@ func (h *eventLog) record(e rpc.Event) {
 	h.list = append(h.list, e)
 }
 
-// since lists what was told since the last time, after the leader has had time to look.
+// since sleeps for wait and returns the events since the last call.
 func (h *eventLog) since(ts *testShard, wait time.Duration) string {
 	time.Sleep(wait)
 	ts.wait()
@@ -45,8 +45,7 @@ func (h *eventLog) since(ts *testShard, wait time.Duration) string {
 	return strings.Join(out, ", ")
 }
 
-// TestNewsOfLimits: that a subscription has reached its limit is told once, however long it is there and whoever leads, and that it has left it
-// once; what was given up is summed up.
+// Reaching a limit and falling below it are each reported once, across leader changes. Drops are reported as sums.
 func TestLimitEvents(t *testing.T) {
 	var events eventLog
 	withShard(t, func(c *Config) { c.Events = events.record }, func(t *testing.T, ts *testShard) {
@@ -55,7 +54,7 @@ func TestLimitEvents(t *testing.T) {
 		want := func(wait time.Duration, want string) {
 			t.Helper()
 			if got := events.since(ts, wait); got != want {
-				t.Fatalf("told [%s], want [%s]", got, want)
+				t.Fatalf("got events [%s], want [%s]", got, want)
 			}
 		}
 		p.publishN("news", 99, 10)
@@ -73,7 +72,7 @@ func TestLimitEvents(t *testing.T) {
 		c.accept(sub, 1, d[:9]...)
 		want(3*time.Second, "")
 		p.publishN("news", 9, 10)
-		want(3*time.Second, "") // it has not left it
+		want(3*time.Second, "") // it never fell to the low mark
 		c.accept(sub, 1, d[9:19]...)
 		want(3*time.Second, "s1 limit-left max-messages 90/100")
 		ts.restart()
@@ -83,13 +82,13 @@ func TestLimitEvents(t *testing.T) {
 		ts.setLimits(sub, model.Limits{MaxMessages: 1000})
 		want(3*time.Second, "s1 limit-left max-messages 100/1000")
 		if n := len(ts.machine.AtLimit()); n != 0 {
-			t.Fatalf("%d are at their limit", n)
+			t.Fatalf("%d subscriptions are at their limit, want 0", n)
 		}
 	})
 }
 
-// TestNewsOfAge: that max-age costs a subscription messages is told once, however long it does and whoever leads, and that it no longer does once, when that
-// has been so for a tenth of it. How full the subscription is has nothing to do with it.
+// The max-age alarm is raised once, across leader changes, and clears after a tenth of max-age without a drop. It is
+// independent of the size of the backlog.
 func TestMaxAgeEvents(t *testing.T) {
 	var events eventLog
 	withShard(t, func(c *Config) { c.Events = events.record }, func(t *testing.T, ts *testShard) {
@@ -97,7 +96,7 @@ func TestMaxAgeEvents(t *testing.T) {
 		want := func(wait time.Duration, want string) {
 			t.Helper()
 			if got := events.since(ts, wait); got != want {
-				t.Fatalf("told [%s], want [%s]", got, want)
+				t.Fatalf("got events [%s], want [%s]", got, want)
 			}
 		}
 		p := ts.connect("r1", 1)
@@ -110,7 +109,7 @@ func TestMaxAgeEvents(t *testing.T) {
 		want(30*time.Minute, "s1 given-up 1 of 2 map[max-age:1]")
 		ts.restart()
 		if got := ts.connect("r2", 1).receive(); strings.Contains(got, "refusing") {
-			t.Fatalf("a topic refuses that was never full: %s", got)
+			t.Fatalf("a topic that was never full refuses publishes: %s", got)
 		}
 		ts.request(rpc.OpGiveUp, rpc.DropMessagesRequest{Sub: sub, Through: ts.machine.LastSeq()}, nil)
 		want(20*time.Second, "s1 given-up 93 of 95 map[operator:93]")
@@ -119,9 +118,9 @@ func TestMaxAgeEvents(t *testing.T) {
 		ts.restart()
 		want(time.Hour, "")
 		if n := len(ts.machine.AtMaxAge()); n != 0 {
-			t.Fatalf("%d lose messages to max-age", n)
+			t.Fatalf("%d subscriptions have a max-age alarm, want 0", n)
 		}
-		// Who has no max-age any more loses nothing to it.
+		// Removing max-age clears the alarm.
 		ts.connect("r1", 2).publishN("news", 1, 10)
 		want(10*time.Hour+20*time.Second, "s1 limit-reached max-age 0/36000, s1 given-up 1 of 96 map[max-age:1]")
 		ts.setLimits(sub, model.Limits{MaxMessages: 10})
@@ -129,7 +128,7 @@ func TestMaxAgeEvents(t *testing.T) {
 	})
 }
 
-// TestNewsOfAMoment: a limit that was reached between two looks is told, since somebody has felt it.
+// A limit that is reached and cleared between two checks is still reported.
 func TestBriefLimitIsReported(t *testing.T) {
 	var events eventLog
 	withShard(t, func(c *Config) { c.Events = events.record }, func(t *testing.T, ts *testShard) {
@@ -140,17 +139,17 @@ func TestBriefLimitIsReported(t *testing.T) {
 		p.publish("news", "1", "2", "3")
 		c.accept(sub, 1, c.deliveries()...)
 		if got := events.since(ts, 3*time.Second); got != "s1 limit-reached max-messages 0/2, s1 limit-left max-messages 0/2" {
-			t.Fatalf("told [%s]", got)
+			t.Fatalf("unexpected events [%s]", got)
 		}
-		// Who hears of events makes none: they would never end.
+		// A subscription to the events causes no events, which would never end.
 		p.publish("$events.subscription", "1", "2", "3")
 		if got := events.since(ts, 20*time.Second); got != "" || ts.cursor(own).Dropped.Messages != 2 {
-			t.Fatalf("told [%s] of what goes to those who are told", got)
+			t.Fatalf("got events [%s] for a subscription to events, want none", got)
 		}
 	})
 }
 
-// TestNewsOfWhoIsCutOff: who holds nothing new has not left its limit, however little is left to deliver.
+// A suspended subscription stays at its limit, even with an empty backlog.
 func TestSuspendedStaysAtLimit(t *testing.T) {
 	var events eventLog
 	withShard(t, func(c *Config) { c.Events = events.record }, func(t *testing.T, ts *testShard) {
@@ -158,26 +157,26 @@ func TestSuspendedStaysAtLimit(t *testing.T) {
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		p.publishN("news", 15, 10)
 		if got := events.since(ts, 3*time.Second); got != "s1 limit-reached max-messages 10/10" {
-			t.Fatalf("told [%s]", got)
+			t.Fatalf("unexpected events [%s]", got)
 		}
 		c.attach(sub, 1, 10)
 		c.accept(sub, 1, c.deliveries()...)
 		if got := events.since(ts, 20*time.Second); got != "" {
-			t.Fatalf("told [%s] while it is suspended", got)
+			t.Fatalf("got events [%s] while suspended, want none", got)
 		}
 		ts.restart()
 		if got := events.since(ts, 20*time.Second); got != "" {
-			t.Fatalf("the next leader tells [%s] while it is suspended", got)
+			t.Fatalf("got events [%s] from the next leader while suspended, want none", got)
 		}
 		ts.reconnect(p)
 		ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Resume: []uint64{sub}}, nil)
 		if got := events.since(ts, 20*time.Second); got != "s1 limit-left max-messages 0/10, s1 given-up 5 of 5 map[suspended:5]" {
-			t.Fatalf("told [%s] when it goes on", got)
+			t.Fatalf("got events [%s] after resuming", got)
 		}
 	})
 }
 
-// TestEventRepeatsAfterFailover takes the leadership away between telling and noting that it was told.
+// If the leader fails after emitting an event and before persisting the alarm, the next leader repeats the event.
 func TestEventRepeatsAfterFailover(t *testing.T) {
 	var events eventLog
 	withShard(t, func(c *Config) { c.Events = events.record }, func(t *testing.T, ts *testShard) {
@@ -186,17 +185,17 @@ func TestEventRepeatsAfterFailover(t *testing.T) {
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		const want = "s1 limit-reached max-messages 10/10"
 		if got := events.since(ts, 3*time.Second); got != want || ts.raft.waiting() == 0 {
-			t.Fatalf("told [%s]", got)
+			t.Fatalf("unexpected events [%s]", got)
 		}
 		ts.depose()
 		ts.raft.drop(raft.ErrNotLeader)
 		ts.elect()
 		if got := events.since(ts, 3*time.Second); got != want {
-			t.Fatalf("the next leader tells [%s]", got)
+			t.Fatalf("got events [%s] from the second leader, want a repeat", got)
 		}
 		ts.restart()
 		if got := events.since(ts, 3*time.Second); got != "" {
-			t.Fatalf("and the one after it [%s]", got)
+			t.Fatalf("got events [%s] from the third leader, want none", got)
 		}
 	})
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// modify gives deliveries back with annotations.
+// modify sends a modified outcome with annotations for each delivery.
 func (a *fakeClient) modify(sub, gen uint64, flags uint8, annotations map[amqp.Symbol]any, list ...rpc.Deliver) {
 	o := &rpc.Outcome{Sub: sub, Gen: gen}
 	extra := amqp.AppendState(nil, amqp.Modified{DeliveryFailed: flags&rpc.FlagFailed != 0, MessageAnnotations: annotations})
@@ -23,7 +23,7 @@ func (a *fakeClient) modify(sub, gen uint64, flags uint8, annotations map[amqp.S
 	a.send(o)
 }
 
-// showAnnotated lists deliveries with their notes.
+// showAnnotated formats deliveries with their annotations.
 func showAnnotated(list []rpc.Deliver) string {
 	var out []string
 	for _, d := range list {
@@ -48,12 +48,12 @@ func wantAnnotated(t *testing.T, a *fakeClient, want string) []rpc.Deliver {
 
 type annotationMap = map[amqp.Symbol]any
 
-// 3.4.5: what a subscriber puts into a message's annotations goes with each delivery of it from then on, whoever leads and whichever
-// link gets it, and whether its payload is remembered or read.
+// Annotations from a modified outcome (AMQP 3.4.5) go with every later delivery, across leaders and links, whether the
+// payload is cached or read.
 func TestAnnotationsPersist(t *testing.T) {
 	for _, cacheBytes := range []int64{1, 1 << 20} {
-		for name, change := range map[string]func(*testShard){"a new leader": (*testShard).restart, "a new turn": func(ts *testShard) { ts.depose(); ts.elect() }, "a new session": func(*testShard) {}} {
-			t.Run(fmt.Sprint(name, ", hot bytes ", cacheBytes), func(t *testing.T) {
+		for name, change := range map[string]func(*testShard){"new leader": (*testShard).restart, "new epoch": func(ts *testShard) { ts.depose(); ts.elect() }, "new session": func(*testShard) {}} {
+			t.Run(fmt.Sprint(name, ", cache bytes ", cacheBytes), func(t *testing.T) {
 				withShard(t, func(c *Config) { c.CacheBytes = cacheBytes }, func(t *testing.T, ts *testShard) {
 					sub, other := ts.subscribe("news", model.Limits{}), ts.subscribe("news", model.Limits{})
 					p, c := ts.connect("r1", 1), ts.connect("r2", 1)
@@ -68,8 +68,8 @@ func TestAnnotationsPersist(t *testing.T) {
 					d[0] = wantAnnotated(t, c, "1x1! a=1 b=2 c=2")[0]
 					c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[0])
 					d[0] = wantAnnotated(t, c, "1x2! a=1 b=2 c=2")[0]
-					c.modify(sub, 1, rpc.FlagUndeliverable, annotationMap{"here": "no"}, d[2]) // 2
-					c.accept(sub, 1, d[1])                                                     // 3
+					c.modify(sub, 1, rpc.FlagUndeliverable, annotationMap{"here": "no"}, d[2]) // message 2
+					c.accept(sub, 1, d[1])                                                     // message 3
 					wantAnnotated(t, c, "")
 					c.disconnect()
 					change(ts)
@@ -83,7 +83,7 @@ func TestAnnotationsPersist(t *testing.T) {
 					c.accept(sub, 2, d...)
 					c.receive()
 					if left := ts.machine.AnnotatedFrom(sub, 0); left != nil {
-						t.Errorf("%v have notes still", left)
+						t.Errorf("acknowledged messages %v still have annotations", left)
 					}
 					c.attach(other, 1, 100)
 					wantAnnotated(t, c, "1, 2, 3, 4")
@@ -93,7 +93,7 @@ func TestAnnotationsPersist(t *testing.T) {
 	}
 }
 
-// Of more than one outcome may say, those of the latest are kept alone.
+// If the merged annotations exceed the size of one outcome, only the latest outcome's are stored.
 func TestAnnotationsPerMessageAreBounded(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -108,12 +108,12 @@ func TestAnnotationsPerMessageAreBounded(t *testing.T) {
 		d = wantAnnotated(t, c, "1! a="+half+" b="+half)
 		c.modify(sub, 1, 0, annotationMap{"c": half}, d...)
 		d = wantAnnotated(t, c, "1! c="+half)
-		c.modify(sub, 1, 0, annotationMap{"d": half + half + half}, d...) // no agent sends that
+		c.modify(sub, 1, 0, annotationMap{"d": half + half + half}, d...) // too large; a real client never sends this
 		wantAnnotated(t, c, "1! c="+half)
 	})
 }
 
-// Outcomes that wait for a turn take bounded memory: a message whose annotations find none goes out again without them.
+// Queued annotations take bounded memory. A message whose annotations do not fit is redelivered without them.
 func TestQueuedAnnotationsAreBounded(t *testing.T) {
 	withShard(t, func(c *Config) { c.ReadBytes = 2500 }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -132,7 +132,7 @@ func TestQueuedAnnotationsAreBounded(t *testing.T) {
 	})
 }
 
-// However many come at once, a command has its size, and nothing overtakes those that wait for the next.
+// Many annotations are spread over several batches, and no message overtakes one whose outcome is still queued.
 func TestAnnotationsSpanBatches(t *testing.T) {
 	withShard(t, func(c *Config) { c.CommandBytes = 10_000 }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -144,16 +144,16 @@ func TestAnnotationsSpanBatches(t *testing.T) {
 		c.modify(sub, 1, 0, annotationMap{"a": strings.Repeat("x", 1000)}, d...)
 		for _, entry := range ts.raft.all()[before:] {
 			if n := len(entry.Encode(nil)); n > 7000 {
-				t.Errorf("a command of %d bytes", n)
+				t.Errorf("got a command of %d bytes, want at most 7000", n)
 			}
 		}
 		if n := len(ts.machine.AnnotatedFrom(sub, 0)); n != 21 {
-			t.Errorf("%d messages have notes", n)
+			t.Errorf("%d messages have annotations, want 21", n)
 		}
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 100})
 		for i, d := range c.deliveries() {
 			if d.Seq != uint64(i+1) || (d.Annotations != nil) != (i < 21) {
-				t.Errorf("delivery %d is of %d, with %d bytes of notes", i, d.Seq, len(d.Annotations))
+				t.Errorf("delivery %d has seq %d and %d bytes of annotations", i, d.Seq, len(d.Annotations))
 			}
 		}
 	})

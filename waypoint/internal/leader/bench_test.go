@@ -17,7 +17,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
-// benchRaft applies at once, on a goroutine of its own, as a group would: what a turn costs without fsync and network.
+// benchRaft applies commands on its own goroutine, like a Raft group without fsync and network.
 type benchRaft struct {
 	machine *shard.Machine
 	state   *storage.State
@@ -47,12 +47,12 @@ func (f *benchRaft) Timeline() *clustertime.Timeline    { return nil }
 func (f *benchRaft) Now() int64                         { return time.Now().UnixMilli() }
 func (f *benchRaft) VerifyLeader(context.Context) error { return nil }
 
-// benchSession counts what it hears.
+// benchSession counts the messages that it receives.
 type benchSession struct {
 	mu     sync.Mutex
 	moved  *sync.Cond
 	stream uint64
-	count  uint64 // publishes answered, or deliveries
+	count  uint64 // acknowledged publishes, or deliveries
 	list   []rpc.OutcomeItem
 }
 
@@ -83,7 +83,7 @@ func (s *benchSession) Send(m rpc.Message) {
 	}
 }
 
-// until waits until count is at least n and returns the deliveries since the last time.
+// until waits for ok and returns an outcome for each delivery since the last call.
 func (s *benchSession) until(ok func() bool) []rpc.OutcomeItem {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -144,7 +144,7 @@ func benchLeader(b *testing.B, subs int, limits model.Limits) *server {
 	return v
 }
 
-// openBench opens a session.
+// openBench opens a session and waits for its Welcome.
 func openBench(v *server, router string) (*benchSession, *session) {
 	bs := newBenchSession()
 	s := v.open(bs, &pb.Hello{Router: router, Incarnation: 1})
@@ -152,7 +152,7 @@ func openBench(v *server, router string) (*benchSession, *session) {
 	return bs, s
 }
 
-// publishAll publishes n messages within a window.
+// publishAll publishes n messages with at most window of them unacknowledged.
 func publishAll(v *server, bs *benchSession, s *session, n, size, window int) {
 	payload := bytes.Repeat([]byte("x"), size)
 	sent := uint64(0)
@@ -174,7 +174,7 @@ func publishAll(v *server, bs *benchSession, s *session, n, size, window int) {
 	bs.until(func() bool { return bs.count >= uint64(n) })
 }
 
-// BenchmarkPublish is one publisher with a window of 1000: what leader, machine and state cost a message.
+// BenchmarkPublish measures the cost of a message in the leader, the state machine and storage.
 func BenchmarkPublish(b *testing.B) {
 	for _, size := range []int{128, 1024} {
 		for _, subs := range []int{1, 10_000} {
@@ -191,7 +191,7 @@ func BenchmarkPublish(b *testing.B) {
 	}
 }
 
-// BenchmarkUpload sends the parts of a large message, eight ahead.
+// BenchmarkUpload sends the parts of a large message with eight outstanding.
 func BenchmarkUpload(b *testing.B) {
 	v := benchLeader(b, 1, model.Limits{})
 	bs, s := openBench(v, "r1")
@@ -205,7 +205,7 @@ func BenchmarkUpload(b *testing.B) {
 	bs.until(func() bool { return bs.count == uint64(b.N)*rpc.MaxPartBytes })
 }
 
-// BenchmarkPublishOverflowing has subscriptions at their limit: each gives up a message for each that is published.
+// BenchmarkPublishOverflowing publishes to full subscriptions, each of which drops one message per publish.
 func BenchmarkPublishOverflowing(b *testing.B) {
 	for _, subs := range []int{1, 100, 10_000} {
 		b.Run(fmt.Sprintf("subscriptions=%d", subs), func(b *testing.B) {
@@ -220,8 +220,7 @@ func BenchmarkPublishOverflowing(b *testing.B) {
 	}
 }
 
-// BenchmarkReplay delivers a backlog to one subscriber that confirms each message, with 1000 in flight; it is read from
-// storage.
+// BenchmarkReplay delivers a backlog from storage to a subscriber that acknowledges each message.
 func BenchmarkReplay(b *testing.B) {
 	for _, size := range []int{128, 1024} {
 		b.Run(fmt.Sprintf("size=%d", size), func(b *testing.B) {
@@ -239,7 +238,7 @@ func BenchmarkReplay(b *testing.B) {
 	}
 }
 
-// acceptAll accepts what comes, as it comes, until n have come.
+// acceptAll accepts deliveries as they arrive, until it has had n.
 func acceptAll(v *server, cs *benchSession, c *session, n uint64) {
 	for got := uint64(0); got < n; {
 		list := cs.until(func() bool { return len(cs.list) > 0 })
@@ -248,7 +247,7 @@ func acceptAll(v *server, cs *benchSession, c *session, n uint64) {
 	}
 }
 
-// BenchmarkPublishAndConsume has both at once: nothing is read from storage.
+// BenchmarkPublishAndConsume has a consumer that keeps up, so nothing is read from storage.
 func BenchmarkPublishAndConsume(b *testing.B) {
 	v := benchLeader(b, 1, model.Limits{MaxInFlight: 1000})
 	bs, s := openBench(v, "r1")

@@ -16,7 +16,7 @@ func (ts *testShard) pause(sub uint64, until int64) {
 	if until == rpc.UntilResumed {
 		request = rpc.PauseRequest{Sub: sub, For: rpc.UntilResumed}
 	}
-	for range 2 { // asked again
+	for range 2 { // the request is idempotent
 		ts.request(rpc.OpPause, request, &struct{}{})
 		got := int64(0)
 		for _, s := range ts.stats(sub).Stalls {
@@ -29,7 +29,7 @@ func (ts *testShard) pause(sub uint64, until int64) {
 	ts.wait()
 }
 
-// TestPause has a link get nothing for a while, and be told so. A new leader knows.
+// A paused link gets no messages and is notified. The pause survives a leader change.
 func TestPause(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -41,13 +41,13 @@ func TestPause(t *testing.T) {
 		c.receive()
 		ts.pause(sub, rpc.UntilResumed)
 		if got := showStalls(ts.stats(sub).Stalls); got != "paused #0 0/0" {
-			t.Fatalf("nothing flows because of [%s]", got)
+			t.Fatalf("got stalls [%s]", got)
 		}
 		p.publish("news", "2", "3")
 		time.Sleep(5 * time.Second)
 		c.want("status 1.1 backlog 3 gap 0 paused")
 		c.accept(sub, 1, d...)
-		c.want("committed 1.1 1") // what it has counts
+		c.want("committed 1.1 1") // outcomes still count
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 100, Drain: true})
 		c.want("drained 1.1 limit 100")
 
@@ -58,11 +58,11 @@ func TestPause(t *testing.T) {
 		p.publish("news", "4")
 		wantSeqs(t, c, "")
 		ts.pause(sub, 0)
-		wantSeqs(t, c, "2! 3! 4") // below the mark of the leader before
+		wantSeqs(t, c, "2! 3! 4") // below the previous leader's high-water mark
 	})
 }
 
-// TestPauseUntil has it go on by itself when its time has come, by the group's clock.
+// A timed pause ends by itself, by the group's clock.
 func TestPauseUntil(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -75,12 +75,12 @@ func TestPauseUntil(t *testing.T) {
 		time.Sleep(2 * time.Minute)
 		wantSeqs(t, c, "1")
 		if got := showStalls(ts.stats(sub).Stalls); got != "unconfirmed #1 1/0" {
-			t.Fatalf("nothing flows because of [%s]", got)
+			t.Fatalf("got stalls [%s]", got)
 		}
 	})
 }
 
-// TestPauseShared has several links get nothing, and drain all the same.
+// The links of a paused shared subscription get no messages but complete their drains.
 func TestPauseShared(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{})
@@ -91,16 +91,16 @@ func TestPauseShared(t *testing.T) {
 		p.publishN("jobs", 6, 10)
 		a.send(&pb.Credit{Sub: sub, Gen: 2, Limit: 10, Drain: true})
 		if got := a.receive(); got != "drained 1.2 limit 10" {
-			t.Fatalf("heard %s", got)
+			t.Fatalf("got %q", got)
 		}
 		ts.pause(sub, 0)
 		if got := byLink(a.deliveries()); len(got[1]) != 3 || len(got[3]) != 3 {
-			t.Fatalf("delivered %v", got)
+			t.Fatalf("got deliveries %v, want 3 each for links 1 and 3", got)
 		}
 	})
 }
 
-// TestRemoveAndRestore has a subscription be removed, with a link that still has something to say, and come back under another name.
+// A removed subscription ends its link, still commits that link's outcomes, and can be restored under another name.
 func TestRemoveAndRestore(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		limits := model.Limits{MaxMessages: 3, MaxInFlight: 3, Overflow: model.OverflowReject}
@@ -121,7 +121,7 @@ func TestRemoveAndRestore(t *testing.T) {
 		update(true, 10, "s1")
 		c.want("ended 1.1 amqp:resource-deleted", "topics cleared news")
 		c.accept(sub, 1, d[0])
-		c.want("committed 1.1 1") // it was settled before the link was over
+		c.want("committed 1.1 1") // the client settled it before the link ended
 		c.attach(sub, 1, 9)
 		c.want("ended 1.1 amqp:resource-deleted")
 		ts.restart()
@@ -131,20 +131,20 @@ func TestRemoveAndRestore(t *testing.T) {
 		c.want("ended 1.1 amqp:resource-deleted")
 		p = ts.reconnect(p)
 		p.receive()
-		p.publish("news", "4", "5", "6") // it stops nobody, and keeps to its limits
+		p.publish("news", "4", "5", "6") // it drops the oldest instead of refusing
 		if got := p.receive(); !strings.HasPrefix(got, "ack through 6") || strings.Contains(got, "refused") {
-			t.Fatalf("publishing for a removed subscription: %s", got)
+			t.Fatalf("publish to a removed subscription: got %q, want no refusal", got)
 		}
 
 		update(false, 20, "other")
-		update(true, 10, "s1") // late, by a leader of meta that is no more
+		update(true, 10, "s1") // a late request from a deposed meta leader
 		cur := ts.cursor(sub)
 		if cur.Name != "other" || cur.Status.Removed || cur.Limits.Overflow != model.OverflowReject {
-			t.Fatalf("cursor %+v", cur)
+			t.Fatalf("unexpected cursor %+v", cur)
 		}
 		c.attach(sub, 2, 9)
 		if got := c.deliveries(); len(got) != 3 || got[0].Seq != 4 || got[0].Gap.Messages != 2 {
-			t.Fatalf("deliveries %s", seqs(got))
+			t.Fatalf("got deliveries [%s], want 3 from seq 4 on, with a gap of 2", seqs(got))
 		}
 	})
 }

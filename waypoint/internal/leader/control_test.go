@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// peek shows the messages of a backlog, each as its position, state and failed deliveries.
+// peek formats the messages of a backlog as seq, state and number of failures.
 func (ts *testShard) peek(sub, from uint64, count int) string {
 	ts.t.Helper()
 	var out rpc.PeekResponse
@@ -38,7 +38,7 @@ func (ts *testShard) dropMessages(in rpc.DropMessagesRequest) rpc.DropMessagesRe
 	return out
 }
 
-// TestPeek shows a backlog without taking anything of it.
+// A peek shows a backlog without consuming it.
 func TestPeek(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -47,7 +47,7 @@ func TestPeek(t *testing.T) {
 		want := func(from uint64, count int, want string) {
 			t.Helper()
 			if got := ts.peek(sub, from, count); got != want {
-				t.Fatalf("peek from %d: %s, want %s", from, got, want)
+				t.Fatalf("peek from %d: got %s, want %s", from, got, want)
 			}
 		}
 		want(0, 2, "1:waiting 2:waiting ...")
@@ -63,17 +63,17 @@ func TestPeek(t *testing.T) {
 		var out rpc.PeekResponse
 		ts.request(rpc.OpPeek, rpc.PeekRequest{Sub: sub, From: 3, Count: 1}, &out)
 		if m := out.Messages[0]; m.Size != 20<<10 || len(m.Payload) != rpc.MaxPeekBytes || m.Time == 0 {
-			t.Fatalf("%d bytes of %d, kept at %d", len(m.Payload), m.Size, m.Time)
+			t.Fatalf("got %d of %d bytes, stored at %d", len(m.Payload), m.Size, m.Time)
 		}
 		ts.restart()
 		want(0, 3, "1:unsure 3:unsurex1 4:unsure ...")
 		if err := ts.tryRequest(rpc.OpPeek, rpc.PeekRequest{Sub: 99}, nil); err == nil || !strings.Contains(err.Error(), "no cursor") {
-			t.Fatalf("peek at nobody's backlog: %v", err)
+			t.Fatalf("peek at an unknown subscription: got error %v", err)
 		}
 	})
 }
 
-// TestSkip gives up single messages, wherever they are, and the subscriber is told of each.
+// An operator can drop a single message in any state, and the subscriber gets a gap for it.
 func TestSkip(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -87,32 +87,32 @@ func TestSkip(t *testing.T) {
 		skip := func(seq, total uint64, gone bool) {
 			t.Helper()
 			if got := ts.dropMessages(rpc.DropMessagesRequest{Sub: sub, Seq: seq}); got.Total != total || got.Gone != gone {
-				t.Fatalf("skip %d: %+v, want %d and %v", seq, got, total, gone)
+				t.Fatalf("skip %d: got %+v, want total %d and gone %v", seq, got, total, gone)
 			}
 		}
 		c.accept(sub, 1, d[0])
-		skip(1, 0, true) // confirmed
-		skip(4, 0, true) // another's
-		skip(9, 0, true) // not there yet
+		skip(1, 0, true) // acknowledged
+		skip(4, 0, true) // in another topic
+		skip(9, 0, true) // not yet published
 		skip(2, 1, false)
-		skip(2, 1, true) // asked again
+		skip(2, 1, true) // the request is idempotent
 		skip(6, 2, false)
 		c.receive()
-		c.accept(sub, 1, d[1]) // too late: answered, and nothing changes
+		c.accept(sub, 1, d[1]) // too late: acknowledged and ignored
 		c.want("committed 1.1 2")
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 100})
 		got := wantSeqs(t, c, "5 7 8")
 		if g := got[0].Gap; g == nil || g.Messages != 2 || g.Causes[model.CauseOperator] != g.Messages {
-			t.Fatalf("told of the gap %+v", g)
+			t.Fatalf("unexpected gap %+v", g)
 		}
 		c.accept(sub, 1, append(got, d[2])...)
 		if cur := ts.cursor(sub); cur.Backlog.Messages != 0 || cur.Acked.Messages != 5 || cur.Gap.Version != 0 {
-			t.Fatalf("cursor %+v", cur)
+			t.Fatalf("unexpected cursor %+v", cur)
 		}
 	})
 }
 
-// TestSkipPoison gives up a message that is failing at this very moment, in the command that counts it.
+// An operator can drop a message in the batch that commits its failure.
 func TestSkipPoison(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -121,7 +121,7 @@ func TestSkipPoison(t *testing.T) {
 		c.attach(sub, 1, 1)
 		d := wantSeqs(t, c, "1")
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
-		p.publish("news", "3") // both wait for the next command
+		p.publish("news", "3") // so that the outcome and the request wait for the same batch
 		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[0])
 		done := make(chan rpc.DropMessagesResponse, 1)
 		go func() {
@@ -132,14 +132,14 @@ func TestSkipPoison(t *testing.T) {
 		ts.wait()
 		ts.raft.release()
 		if got := <-done; got.Total != 1 || got.Gone {
-			t.Fatalf("skip: %+v", got)
+			t.Fatalf("skip: got %+v, want one message dropped", got)
 		}
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 100})
 		wantSeqs(t, c, "2 3")
 	})
 }
 
-// TestPurge gives up all that there was when it was asked for, and what comes later stays.
+// A purge drops the messages up to its seq and leaves later ones.
 func TestPurge(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 12})
@@ -150,38 +150,38 @@ func TestPurge(t *testing.T) {
 		c.accept(sub, 1, d[0], d[2])
 		c.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, d[3])
 		purge := rpc.DropMessagesRequest{Sub: sub, Through: 8}
-		for range 2 { // asked again
+		for range 2 { // the request is idempotent
 			if got := ts.dropMessages(purge); got.Total != 6 {
-				t.Fatalf("purge: %+v", got)
+				t.Fatalf("purge: got %+v, want a total of 6", got)
 			}
 		}
 		if got := fmt.Sprint(ts.pending(sub)); got != "[9 10]" {
-			t.Fatalf("left: %s", got)
+			t.Fatalf("got backlog %s, want [9 10]", got)
 		}
 		last := ts.raft.all()[ts.raft.count()-1].Drop
 		if len(last) != 1 || len(last[0].Ranges) != 2 {
-			t.Fatalf("given up in pieces: %+v", last)
+			t.Fatalf("got drops %+v, want one with two ranges", last)
 		}
-		p.publishN("news", 12, 10) // the limit counts what is left
+		p.publishN("news", 12, 10) // the limit applies to what is left
 		if got := ts.pending(sub); len(got) != 12 || got[0] != 11 {
-			t.Fatalf("left: %v", got)
+			t.Fatalf("got backlog %v, want 12 messages from 11 on", got)
 		}
 		c.receive()
 		c.accept(sub, 1, d[1], d[4])
 		c.want("committed 1.1 2 5")
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 7})
 		if got := wantSeqs(t, c, "11 12"); got[0].Gap == nil || got[0].Gap.Messages != 8 {
-			t.Fatalf("told of the gap %+v", got[0].Gap)
+			t.Fatalf("unexpected gap %+v", got[0].Gap)
 		}
 		if got := ts.dropMessages(rpc.DropMessagesRequest{Sub: sub, Through: 1 << 60}); got.Total != 18 || len(ts.pending(sub)) != 0 {
-			t.Fatalf("purge of all: %+v, left %v", got, ts.pending(sub))
+			t.Fatalf("purge of everything: got %+v and backlog %v", got, ts.pending(sub))
 		}
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 8})
 		p.publishN("news", 1, 10)
-		c.accept(sub, 1, wantSeqs(t, c, "23")...) // what comes after it goes out
+		c.accept(sub, 1, wantSeqs(t, c, "23")...) // later messages are delivered
 		time.Sleep(5 * time.Second)
 		if stored := ts.cursor(sub); stored.Ranges != 0 {
-			t.Fatalf("cursor %+v", stored)
+			t.Fatalf("unexpected cursor %+v", stored)
 		}
 	})
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// TestMaxDeliveries gives a message up with the failure that is its last, and tells its subscriber, whatever the leaders.
+// The failure that reaches max-deliveries drops the message, across leader changes, and the subscriber gets a gap.
 func TestMaxDeliveries(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub, other := ts.subscribe("jobs", model.Limits{MaxDeliveries: 3}), ts.subscribe("jobs", model.Limits{})
@@ -19,7 +19,7 @@ func TestMaxDeliveries(t *testing.T) {
 		d := wantSeqs(t, c, "1 2")
 		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[0])
 		d = wantSeqs(t, c, "1x1!")
-		c.outcome(sub, 1, rpc.Released, 0, d[0]) // says nothing of a failure
+		c.outcome(sub, 1, rpc.Released, 0, d[0]) // not a failure
 		d = wantSeqs(t, c, "1x1!")
 		ts.restart()
 		c = ts.reconnect(c)
@@ -31,7 +31,7 @@ func TestMaxDeliveries(t *testing.T) {
 		ts.wantPending(sub, span(2, 2))
 		ts.wantPending(other, span(1, 2))
 		if got := ts.dropCauses(sub); got != "max-deliveries:1" {
-			t.Fatalf("given up: %s", got)
+			t.Fatalf("unexpected drops: %s", got)
 		}
 		p = ts.reconnect(p)
 		p.publish("jobs", "3")
@@ -39,13 +39,14 @@ func TestMaxDeliveries(t *testing.T) {
 	})
 }
 
-// TestMaxDeliveriesLowered acts at once on what nobody has, and on the rest when it comes back or its turn comes.
+// Lowering max-deliveries drops a message at once if the subscription has no link, and otherwise when it is returned or
+// dispatch reaches it.
 func TestMaxDeliveriesLowered(t *testing.T) {
 	for _, c := range []struct {
 		name string
 		then func(ts *testShard, a *fakeClient, sub uint64, d []rpc.Deliver)
 	}{
-		{"nobody attached", func(ts *testShard, a *fakeClient, sub uint64, d []rpc.Deliver) {
+		{"no link", func(ts *testShard, a *fakeClient, sub uint64, d []rpc.Deliver) {
 			a.outcome(sub, 1, rpc.Released, 0, d...)
 			a.send(&pb.Detach{Sub: sub, Gen: 1})
 			ts.setLimits(sub, model.Limits{MaxDeliveries: 2})
@@ -68,7 +69,7 @@ func TestMaxDeliveriesLowered(t *testing.T) {
 			go ts.tryRequest(rpc.OpCursors, rpc.UpdateCursorsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Limits: model.Limits{MaxDeliveries: 2}}}}, nil)
 			ts.wait()
 			ts.depose()
-			ts.raft.release() // the limits are the last that the old leader did
+			ts.raft.release() // the change of limits is the old leader's last command
 			ts.elect()
 		}},
 		{"a new link", func(ts *testShard, a *fakeClient, sub uint64, d []rpc.Deliver) {
@@ -93,7 +94,7 @@ func TestMaxDeliveriesLowered(t *testing.T) {
 				ts.wait()
 				ts.wantPending(sub, []uint64{1, 3})
 				if got := ts.dropCauses(sub); got != "max-deliveries:1" {
-					t.Fatalf("given up: %s", got)
+					t.Fatalf("unexpected drops: %s", got)
 				}
 			})
 		})

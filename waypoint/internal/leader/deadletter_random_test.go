@@ -17,8 +17,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// TestDeadLettersRandomized rejects, fails, expires and sends back at random, while limits, leaders and the dead letters come and go. What is dead
-// is never delivered again, and is among the dead letters once.
+// Random rejections, failures, expiry and requeues, with changing limits and leaders and a failing destination. A dead
+// message is never delivered again and becomes exactly one dead letter.
 func TestDeadLettersRandomized(t *testing.T) {
 	for seed := range testenv.Seeds(*seeds) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
@@ -27,7 +27,7 @@ func TestDeadLettersRandomized(t *testing.T) {
 	}
 }
 
-// randomSub is a subscription, with what it holds and has rejected.
+// randomSub is a subscription with the messages that it holds and has rejected.
 type randomSub struct {
 	id, gen uint64
 	shared  bool
@@ -68,17 +68,17 @@ func runRandomDeadLetters(t *testing.T, ts *testShard, o *fakeMover, seed uint64
 				continue
 			}
 			if s.dead[d.Seq] {
-				t.Fatalf("%d is delivered to %d again, which has rejected it", d.Seq, s.id)
+				t.Fatalf("message %d was redelivered to subscription %d after it was rejected", d.Seq, s.id)
 			}
 			if _, twice := s.holds[d.Seq]; twice {
-				t.Fatalf("%d is delivered to %d while it is held", d.Seq, s.id)
+				t.Fatalf("message %d was delivered to subscription %d while it was unacknowledged", d.Seq, s.id)
 			}
 			s.holds[d.Seq] = d
 		}
 	}
 	attach := func(s *randomSub, credit uint64) {
 		take()
-		if s.gen > 0 && (s.shared || rnd.IntN(2) == 0) { // else it is taken over
+		if s.gen > 0 && (s.shared || rnd.IntN(2) == 0) { // otherwise the new link takes over
 			c.send(&pb.Detach{Sub: s.id, Gen: s.gen})
 		}
 		s.gen++
@@ -155,7 +155,7 @@ func runRandomDeadLetters(t *testing.T, ts *testShard, o *fakeMover, seed uint64
 			t.Fatal(err)
 		}
 	}
-	// In the end everything that is left can be had, or is dead.
+	// Every remaining message must be deliverable or dead.
 	o.set(func(o *fakeMover) { o.fail = nil })
 	for _, s := range subs {
 		ts.setLimits(s.id, model.Limits{MaxInFlight: 50})
@@ -175,7 +175,7 @@ func runRandomDeadLetters(t *testing.T, ts *testShard, o *fakeMover, seed uint64
 		select {
 		case <-response:
 		default:
-			t.Error("who sends messages back has no answer")
+			t.Error("a requeue got no response")
 		}
 	}
 	type gone struct {
@@ -190,13 +190,14 @@ func runRandomDeadLetters(t *testing.T, ts *testShard, o *fakeMover, seed uint64
 	}
 	for _, s := range subs {
 		if left := ts.pending(s.id); len(left) > 0 {
-			t.Errorf("subscription %d keeps %v: %+v", s.id, left, ts.stats(s.id))
+			t.Errorf("subscription %d still has %v: %+v", s.id, left, ts.stats(s.id))
 		}
 		by := ts.cursor(s.id).ByCause
 		for _, cause := range []model.Cause{model.CauseRejected, model.CauseMaxDeliveries, model.CauseExpired} {
-			// What has expired has no mark: a limit of the next leader's may give it up first.
+			// Expired messages are not flagged in the state machine, so the next leader's limits may drop one that was
+			// moved.
 			if n := letters[gone{s.id, cause.String()}]; n < by[cause].Messages || n > by[cause].Messages && cause != model.CauseExpired {
-				t.Errorf("subscription %d has given up %d as %v, and there are %d dead letters: %s", s.id, by[cause].Messages, cause, n, ts.dropCauses(s.id))
+				t.Errorf("subscription %d dropped %d messages as %v, but has %d dead letters: %s", s.id, by[cause].Messages, cause, n, ts.dropCauses(s.id))
 			}
 		}
 	}

@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// gatedMover is another shard that answers when it is let.
+// gatedMover is a fakeMover that blocks until gate is closed.
 type gatedMover struct {
 	fakeMover
 	gate chan struct{}
@@ -26,7 +26,7 @@ func (g *gatedMover) Move(ctx context.Context, list []MovedMessage) []error {
 	return g.fakeMover.Move(ctx, list)
 }
 
-// requeue asks for messages to be sent elsewhere, and has the answer told to the result.
+// requeue starts a requeue and returns a channel for its formatted result.
 func (ts *testShard) requeue(in rpc.RequeueRequest) (response <-chan string) {
 	out := make(chan string, 1)
 	go func() {
@@ -46,21 +46,21 @@ func wantResponse(t *testing.T, response <-chan string, want string) {
 			t.Errorf("\n got %s\nwant %s", got, want)
 		}
 	default:
-		t.Error("nobody answers")
+		t.Error("got no response")
 	}
 }
 
-// TestRequeueRacesPurge is answered, whenever an operator gives up what another one sends back.
+// A requeue is answered even if its messages are purged while they are being moved.
 func TestRequeueRacesPurge(t *testing.T) {
 	for name, test := range map[string]struct {
 		purge func(ts *testShard, purge, arrive func())
 		want  string
 	}{
-		"before it is there": {
+		"before the move": {
 			func(ts *testShard, purge, arrive func()) { purge(); arrive() },
 			"{Requeued:0 Busy:0 Failed:[{Seq:1 Error:the message was dropped in the meantime} {Seq:2 Error:the message was dropped in the meantime}] Next:0} <nil>",
 		},
-		"as it gets there": {
+		"during the move": {
 			func(ts *testShard, purge, arrive func()) {
 				ts.raft.set(func(f *fakeRaft) { f.hold = true })
 				purge()
@@ -91,7 +91,7 @@ func TestRequeueRacesPurge(t *testing.T) {
 	}
 }
 
-// TestFailedRequeueRestoresMessage leaves a message as it was: as old, as often failed, and undeliverable to whom it was so.
+// A failed requeue preserves a message's age, its failure count and its undeliverable-here state.
 func TestFailedRequeueRestoresMessage(t *testing.T) {
 	const wants = "{Requeued:0 Busy:0 Failed:[{Seq:%d Error:gone}] Next:0} <nil>"
 	fails := func(t *testing.T, test func(t *testing.T, ts *testShard)) {
@@ -100,7 +100,7 @@ func TestFailedRequeueRestoresMessage(t *testing.T) {
 			test(t, ts)
 		})
 	}
-	t.Run("a new one", func(t *testing.T) {
+	t.Run("never delivered", func(t *testing.T) {
 		fails(t, func(t *testing.T, ts *testShard) {
 			sub := ts.subscribe("dead", model.Limits{MaxAgeMS: 60_000})
 			p, a := ts.connect("r1", 1), ts.connect("r2", 1)
@@ -114,7 +114,7 @@ func TestFailedRequeueRestoresMessage(t *testing.T) {
 			ts.wantPending(sub, []uint64{2})
 		})
 	})
-	t.Run("one that has failed", func(t *testing.T) {
+	t.Run("failed before", func(t *testing.T) {
 		fails(t, func(t *testing.T, ts *testShard) {
 			sub := ts.subscribe("dead", model.Limits{})
 			p, a := ts.connect("r1", 1), ts.connect("r2", 1)
@@ -128,8 +128,8 @@ func TestFailedRequeueRestoresMessage(t *testing.T) {
 		})
 	})
 	for name, start := range map[string]func(ts *testShard) uint64{
-		"undeliverable":           func(ts *testShard) uint64 { return ts.subscribe("dead", model.Limits{}) },
-		"undeliverable, of links": func(ts *testShard) uint64 { return ts.subscribeShared("dead", model.Limits{}) },
+		"undeliverable":         func(ts *testShard) uint64 { return ts.subscribe("dead", model.Limits{}) },
+		"undeliverable, shared": func(ts *testShard) uint64 { return ts.subscribeShared("dead", model.Limits{}) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			fails(t, func(t *testing.T, ts *testShard) {
@@ -156,7 +156,7 @@ func TestRequeueNamesAQueueByItsAddress(t *testing.T) {
 	}
 }
 
-// TestRequeueScanIsBounded messages at a time, and ends with the reign.
+// A requeue scans a bounded number of messages and stops when its context is canceled.
 func TestRequeueScanIsBounded(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 		sub := ts.subscribe("dead", model.Limits{})
@@ -168,12 +168,12 @@ func TestRequeueScanIsBounded(t *testing.T) {
 		over, end := context.WithCancel(context.Background())
 		end()
 		if _, _, err := findRequeueable(over, ts.machine, &in); !errors.Is(err, context.Canceled) {
-			t.Errorf("it goes on: %v", err)
+			t.Errorf("got error %v, want context.Canceled", err)
 		}
 	})
 }
 
-// TestRequeueAheadOfDispatch: what stays, or is given up, before dispatch has come there goes out once, or not at all.
+// A message whose requeue fails before dispatch has reached it is delivered once.
 func TestRequeueAheadOfDispatch(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 		o.set(func(o *fakeMover) { o.to, o.fail = "", errors.New("gone") })
@@ -191,7 +191,7 @@ func TestRequeueAheadOfDispatch(t *testing.T) {
 	})
 }
 
-// TestRequeueBeyondTheMark: what stays goes out only when it is committed that it may be with somebody, as anything else.
+// A message whose requeue fails is not delivered until the high-water mark covers it.
 func TestRequeueAboveHighWaterMark(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 		const last = 3 * minMarkReserve

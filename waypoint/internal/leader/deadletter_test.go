@@ -19,16 +19,16 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// fakeMover takes what is moved, once by its key.
+// fakeMover stores moved messages and deduplicates them by key.
 type fakeMover struct {
 	mu      sync.Mutex
-	to      string // dead letters go there; "": nowhere
-	expired bool   // ... and what has expired
+	to      string // the dead-letter address; "" if there is none
+	expired bool   // expired messages are moved too
 	fail    error
 	got     []MovedMessage
 	seen    map[model.DedupKey]bool
 	sent    int
-	lookups int // where dead letters go
+	lookups int // calls of DeadLetterAddress
 }
 
 func (o *fakeMover) DeadLetterAddress(_ string, cause model.Cause) string {
@@ -68,7 +68,7 @@ func (o *fakeMover) set(change func(*fakeMover)) {
 	change(o)
 }
 
-// show are those that have come, a word each.
+// show formats the stored messages.
 func (o *fakeMover) show(t *testing.T) string {
 	t.Helper()
 	o.mu.Lock()
@@ -104,7 +104,7 @@ func (a *fakeClient) publishValues(address string, values ...string) {
 	a.publish(address, bodies...)
 }
 
-// sleep lets some time pass, so that what waits is tried again.
+// sleep lets time pass and waits until the leader is idle.
 func (ts *testShard) sleep(d time.Duration) {
 	time.Sleep(d)
 	ts.wait()
@@ -118,7 +118,8 @@ func (ts *testShard) wantMoved(o *fakeMover, want string) {
 	}
 }
 
-// TestDeadLetters has what is rejected, or has failed too often, leave the backlog when it is kept among the dead letters; its subscriber is answered at once.
+// A message that is rejected or reaches max-deliveries leaves the backlog once its dead letter is stored. Its outcome
+// is acknowledged before that.
 func TestDeadLetters(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 		sub := ts.subscribe("jobs", model.Limits{MaxDeliveries: 2})
@@ -136,7 +137,7 @@ func TestDeadLetters(t *testing.T) {
 		ts.wantPending(sub, span(1, 4))
 		s := ts.stats(sub)
 		if stalledBy(s) != rpc.StallDeadLetters || s.Stalls[0].Detail != "full" || s.Stalls[0].Count != 2 {
-			t.Errorf("it does not say why: %+v", s.Stalls)
+			t.Errorf("got stalls %+v, want a dead-letter stall first", s.Stalls)
 		}
 		a.accept(sub, 1, d[0], d[3])
 		a.want("committed 1.1 1 4")
@@ -145,15 +146,15 @@ func TestDeadLetters(t *testing.T) {
 		ts.wantMoved(o, "dead:b(rejected jobs/1.2 of s1 x1) dead:c(max-deliveries jobs/1.3 of s1 x2)")
 		ts.wantPending(sub, nil)
 		if got := ts.dropCauses(sub); got != "rejected:1 max-deliveries:1" {
-			t.Errorf("given up: %s", got)
+			t.Errorf("unexpected drops: %s", got)
 		}
 		if s := ts.stats(sub); stalledBy(s) != rpc.StallEmpty {
-			t.Errorf("it still says why: %+v", s.Stalls)
+			t.Errorf("got stalls %+v, want an empty backlog", s.Stalls)
 		}
 	})
 }
 
-// TestDeadLettersOutliveLeaders: what a leader could not move any more its follower does, whoever is attached, and nobody gets it again.
+// A new leader completes the moves of the previous one, whatever links attach, and does not redeliver the messages.
 func TestDeadLettersSurviveFailover(t *testing.T) {
 	for name, then := range map[string]func(ts *testShard, a *fakeClient, sub uint64){
 		"the same link": func(ts *testShard, a *fakeClient, sub uint64) { ts.reconnect(a).attach(sub, 1, 10) },
@@ -161,7 +162,7 @@ func TestDeadLettersSurviveFailover(t *testing.T) {
 		"nobody": func(ts *testShard, a *fakeClient, sub uint64) {
 			ts.reconnect(a).send(&pb.Attach{Sub: sub, Gen: 1}, &pb.Detach{Sub: sub, Gen: 1})
 		},
-		"a router that is away": func(*testShard, *fakeClient, uint64) {},
+		"an absent router":      func(*testShard, *fakeClient, uint64) {},
 		"a link without credit": func(ts *testShard, a *fakeClient, sub uint64) { ts.reconnect(a).attach(sub, 1, 0) },
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -182,14 +183,14 @@ func TestDeadLettersSurviveFailover(t *testing.T) {
 				ts.wantMoved(o, "dead:a(rejected jobs/1.1 of s1 x1) dead:b(rejected jobs/1.2 of s1 x1)")
 				ts.wantPending(sub, nil)
 				if got := ts.dropCauses(sub); got != "rejected:2" {
-					t.Errorf("given up: %s", got)
+					t.Errorf("unexpected drops: %s", got)
 				}
 			})
 		})
 	}
 }
 
-// TestDeadLettersAreMovedOnce also if nobody has noted that they were.
+// A dead letter is stored once even if the leader fails before it commits the drop.
 func TestDeadLettersAreMovedOnce(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 		sub := ts.subscribe("jobs", model.Limits{})
@@ -212,12 +213,13 @@ func TestDeadLettersAreMovedOnce(t *testing.T) {
 		ts.wantMoved(o, "dead:a(rejected jobs/1.1 of s1 x1)")
 		ts.wantPending(sub, nil)
 		if o.sent < 2 {
-			t.Error("it was not sent again: this test shows nothing")
+			t.Error("the message was not moved twice, so the test proves nothing")
 		}
 	})
 }
 
-// TestExpiredDeadLetters go there, too, if the policy says so: a bounded number at a time, and what lives is delivered.
+// Expired messages become dead letters if the policy says so, a bounded number at a time. Later messages are then
+// delivered.
 func TestExpiredDeadLetters(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 		const n = 2*maxExpiring + 10
@@ -236,10 +238,10 @@ func TestExpiredDeadLetters(t *testing.T) {
 		a := ts.connect("r2", 1)
 		a.attach(sub, 1, 10)
 		if got := a.deliveries(); len(got) != 0 {
-			t.Fatalf("%d are delivered that have expired, or out of order", len(got))
+			t.Fatalf("got %d expired or reordered deliveries, want none", len(got))
 		}
 		if s := ts.stats(sub); stalledBy(s) != rpc.StallDeadLetters {
-			t.Errorf("it does not say why: %+v", s.Stalls)
+			t.Errorf("got stalls %+v, want a dead-letter stall first", s.Stalls)
 		}
 		o.set(func(o *fakeMover) { o.fail = nil })
 		ts.sleep(5 * time.Minute)
@@ -254,7 +256,7 @@ func TestExpiredDeadLetters(t *testing.T) {
 	})
 }
 
-// TestNoDeadLettersAnyMore: what waits is given up when the policy has none.
+// Pending dead letters are dropped when the policy no longer has a dead-letter address.
 func TestDeadLetterAddressRemoved(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 		sub := ts.subscribe("jobs", model.Limits{})
@@ -271,10 +273,10 @@ func TestDeadLetterAddressRemoved(t *testing.T) {
 	})
 }
 
-// TestRequeue sends dead letters back to the subscription that each comes from, and keeps those that can't go.
+// A requeue returns dead letters to their subscriptions and leaves those that cannot be moved.
 func TestRequeue(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
-		o.set(func(o *fakeMover) { o.to = "" }) // of dead letters
+		o.set(func(o *fakeMover) { o.to = "" }) // the dead-letter queue has no dead-letter address itself
 		sub := ts.subscribe("dead", model.Limits{})
 		p := ts.connect("r1", 1)
 		var bodies []string
@@ -306,22 +308,22 @@ func TestRequeue(t *testing.T) {
 		o.set(func(o *fakeMover) { o.fail = errors.New("gone") })
 		requeue(rpc.RequeueRequest{Count: 1, From: 4}, "{Requeued:0 Busy:0 Failed:[{Seq:4 Error:gone}] Next:5}")
 		o.set(func(o *fakeMover) { o.fail = nil })
-		requeue(rpc.RequeueRequest{Count: 1, From: 5}, "{Requeued:0 Busy:0 Failed:[{Seq:5 Error:it is no dead letter}] Next:0}")
+		requeue(rpc.RequeueRequest{Count: 1, From: 5}, "{Requeued:0 Busy:0 Failed:[{Seq:5 Error:the message is not a dead letter}] Next:0}")
 		requeue(rpc.RequeueRequest{Count: 10, To: "other"}, "{Requeued:3 Busy:1 Failed:[] Next:0}")
 		ts.wantMoved(o, "jobs:2>72 other:1 other:3 other:plain")
 		ts.wantPending(sub, span(1, 1))
 		a.accept(sub, 1, held...)
 		ts.wantPending(sub, nil)
 		if got := ts.dropCauses(sub); got != "requeued:4" {
-			t.Errorf("given up: %s", got)
+			t.Errorf("unexpected drops: %s", got)
 		}
 		if err := ts.tryRequest(rpc.OpRequeue, rpc.RequeueRequest{Sub: 99}, nil); err == nil {
-			t.Error("a subscription that is not there has dead letters")
+			t.Error("requeue from an unknown subscription succeeded")
 		}
 	})
 }
 
-// TestForOneAlone: a message that is for one subscription is none of the others', whoever leads.
+// A targeted message reaches only its subscription and causes no gap in the others, across leader changes.
 func TestTargetedMessage(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		one, live, idle, full := ts.subscribe("jobs", model.Limits{}), ts.subscribe("jobs", model.Limits{}), ts.subscribe("jobs", model.Limits{}), ts.subscribe("jobs", model.Limits{MaxMessages: 2})
@@ -344,12 +346,12 @@ func TestTargetedMessage(t *testing.T) {
 		}
 		slices.Sort(got)
 		if s := strings.Join(got, " "); s != "1:all 1:all again 1:one 2:all 2:all again" {
-			t.Errorf("delivered: %s", s)
+			t.Errorf("unexpected deliveries: %s", s)
 		}
 		ts.wantPending(idle, []uint64{1, 3})
 		ts.wantPending(full, []uint64{1, 3})
 		if cur := ts.cursor(idle); cur.Gap.Messages != 0 {
-			t.Errorf("it is told of a gap: %+v", cur.Gap)
+			t.Errorf("got gap %+v, want none", cur.Gap)
 		}
 		ts.restart()
 		b := ts.connect("r3", 1)
@@ -358,7 +360,7 @@ func TestTargetedMessage(t *testing.T) {
 	})
 }
 
-// TestTheRestIsReadWhole: who reads it takes less than there is room for to be all that is there yet.
+// storedTail must not return short reads, which would mean that more data is still to arrive.
 func TestStoredTailFillsBuffer(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -369,15 +371,15 @@ func TestStoredTailFillsBuffer(t *testing.T) {
 		tail := &storedTail{machine: ts.machine, topic: ts.cursor(sub).Topic, seq: 2}
 		b := make([]byte, rpc.MaxPartBytes)
 		if n, err := tail.Read(b[:1200]); n != 1200 || err != nil {
-			t.Errorf("read %d, %v", n, err)
+			t.Errorf("Read = %d, %v", n, err)
 		}
 		if n, err := tail.Read(b[1200:]); n != 300 || err != io.EOF || !bytes.Equal(b[:1500], partAt(0, 1500)) {
-			t.Errorf("read %d, %v", n, err)
+			t.Errorf("Read = %d, %v", n, err)
 		}
 	})
 }
 
-// TestDeadLettersThatWaitCostNothing: while none are taken the leader rests, whatever else has expired, and looks at them when it tries again.
+// While moves fail, pending dead letters cost nothing between retries, however many more messages have expired.
 func TestBlockedDeadLettersCostNothing(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 		o.set(func(o *fakeMover) { o.expired, o.fail = true, errors.New("full") })
@@ -393,7 +395,7 @@ func TestBlockedDeadLettersCostNothing(t *testing.T) {
 		d := wantSeqs(t, a, "1")
 		ts.sleep(time.Minute)
 		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
-		a.outcome(sub, 1, rpc.Released, 0, d...) // it has expired as well
+		a.outcome(sub, 1, rpc.Released, 0, d...) // it has expired too
 		ts.sleep(time.Minute)
 		o.set(func(o *fakeMover) { o.lookups = 0 })
 		other := ts.subscribe("other", model.Limits{})
@@ -402,7 +404,7 @@ func TestBlockedDeadLettersCostNothing(t *testing.T) {
 		}
 		ts.wantPending(other, span(uint64(len(bodies))+1, uint64(len(bodies))+1000))
 		if o.lookups > maxMoveMessages {
-			t.Errorf("it was asked %d times where dead letters go, for other messages", o.lookups)
+			t.Errorf("unrelated publishes caused %d lookups of the dead-letter address", o.lookups)
 		}
 		o.set(func(o *fakeMover) { o.fail = nil })
 		ts.sleep(5 * time.Minute)
@@ -410,7 +412,7 @@ func TestBlockedDeadLettersCostNothing(t *testing.T) {
 	})
 }
 
-// TestDeadLetterSurvivesRaisedLimit when the limit is raised that they have reached.
+// A pending dead letter stays one when max-deliveries is raised.
 func TestDeadLetterSurvivesRaisedLimit(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 		sub := ts.subscribe("jobs", model.Limits{MaxDeliveries: 1})
@@ -431,7 +433,7 @@ func TestDeadLetterSurvivesRaisedLimit(t *testing.T) {
 	})
 }
 
-// TestDeadLettersSayWhatTheSubscriberSaid, also with the last failure.
+// A dead letter carries the subscriber's annotations, including those of the last failure.
 func TestDeadLettersKeepAnnotations(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 		sub := ts.subscribe("jobs", model.Limits{MaxDeliveries: 2})
@@ -449,12 +451,12 @@ func TestDeadLettersKeepAnnotations(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got := fmt.Sprint(m.MessageAnnotations); !strings.Contains(got, "x-opt-first why") || !strings.Contains(got, "x-opt-last why") {
-			t.Errorf("its annotations are %s", got)
+			t.Errorf("got annotations %s, want both keys", got)
 		}
 	})
 }
 
-// TestDeadLettersAreMovedOnceAmongMany: a new leader moves those of many other subscriptions before it comes to what was there already.
+// Deduplication still works if a new leader first moves the dead letters of many other subscriptions.
 func TestDeadLettersAreMovedOnceAmongMany(t *testing.T) {
 	const subs = 120
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
@@ -464,7 +466,7 @@ func TestDeadLettersAreMovedOnceAmongMany(t *testing.T) {
 			ts.subscribe("jobs", model.Limits{})
 		}
 		p.publishN("jobs", maxMoveMessages, 10)
-		for sub := uint64(subs); sub > 0; sub-- { // the last one is the first to be moved
+		for sub := uint64(subs); sub > 0; sub-- { // so the last subscription is moved first
 			a.attach(sub, 1, maxMoveMessages)
 			a.outcome(sub, 1, rpc.Rejected, 0, a.deliveries()...)
 		}
@@ -472,7 +474,7 @@ func TestDeadLettersAreMovedOnceAmongMany(t *testing.T) {
 		o.set(func(o *fakeMover) { o.fail = nil })
 		ts.sleep(time.Minute)
 		if len(o.got) == 0 {
-			t.Fatal("none was moved: this test shows nothing")
+			t.Fatal("nothing was moved, so the test proves nothing")
 		}
 		ts.depose()
 		ts.raft.drop(errors.New("lost"))
@@ -484,7 +486,7 @@ func TestDeadLettersAreMovedOnceAmongMany(t *testing.T) {
 	})
 }
 
-// TestNoLimitTakesDeadLetters: what waits for them may be older, and more, than the limits allow, also to a new leader.
+// Limits do not drop pending dead letters, even after a leader change.
 func TestLimitsSparePendingDeadLetters(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 		o.set(func(o *fakeMover) { o.fail = errors.New("full") })

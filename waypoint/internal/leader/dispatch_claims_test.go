@@ -9,8 +9,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// What a client has decided about on a link that it lost is settled on the next, also if the attempt was counted as failed meanwhile; what
-// it is undecided about goes out again, and it is told which that is. What it can't have is nobody's.
+// A resuming client's outcomes for its lost link are committed, even if the attempt was counted as failed in between.
+// Messages in doubt are reported as pending and redelivered. Impossible claims are ignored.
 func TestG04ClaimsOfAnEarlierGeneration(t *testing.T) {
 	for _, restarted := range []bool{false, true} {
 		t.Run(fmt.Sprint("new leader: ", restarted), func(t *testing.T) {
@@ -21,7 +21,7 @@ func TestG04ClaimsOfAnEarlierGeneration(t *testing.T) {
 				p.publish("news", "1", "2", "3", "4", "5", "6", "7", "8")
 				d := wantSeqs(t, c, "1 2 3 4 5 6")
 				c.accept(sub, 1, d[0])
-				c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[1:]...) // its default outcome
+				c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[1:]...) // the lost link's default outcome
 				c.send(&pb.Detach{Sub: sub, Gen: 1})
 				if restarted {
 					ts.restart()
@@ -40,7 +40,8 @@ func TestG04ClaimsOfAnEarlierGeneration(t *testing.T) {
 	}
 }
 
-// The session that attaches may be lost before it is answered: the next one is told the same, and the message is not taken to be in anybody's hands.
+// If the attaching session is lost, the next one gets the same response, and the message in doubt is not treated as
+// held.
 func TestG01ClaimsRepeatInNewSession(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -61,14 +62,14 @@ func TestG01ClaimsRepeatInNewSession(t *testing.T) {
 	})
 }
 
-// However much a client claims, there are no more ranges above the floor than a cursor may have.
+// Claims cannot create more ranges above the floor than a cursor may have.
 func TestClaimsBoundRanges(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxInFlight: 5})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		c.attach(sub, 1, 100)
 		p.publishN("news", 100, 1)
-		ts.restart() // below the mark all may have been handed out
+		ts.restart() // everything below the high-water mark may now have been dispatched
 		c = ts.connect("r2", 2)
 		m, o := &pb.Attach{Sub: sub, Gen: 2}, &rpc.Outcome{Sub: sub, Gen: 2}
 		for seq := uint64(2); seq <= 100; seq += 2 {
@@ -77,7 +78,7 @@ func TestClaimsBoundRanges(t *testing.T) {
 		}
 		c.send(m, o)
 		if cur := ts.cursor(sub); cur.Ranges == 0 || cur.Ranges > 10 {
-			t.Errorf("%d ranges", cur.Ranges)
+			t.Errorf("got %d ranges, want 1 to 10", cur.Ranges)
 		}
 	})
 }

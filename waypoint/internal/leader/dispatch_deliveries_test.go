@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// TestDeliveryTableAgainstMap moves items about at random and compares with a plain map after every step.
+// Random operations on a deliveryTable, compared with a map after each step.
 func TestDeliveryTableAgainstMap(t *testing.T) {
 	for seed := range testenv.Seeds(40) {
 		rnd := rand.New(rand.NewPCG(seed, 1))
@@ -21,7 +21,7 @@ func TestDeliveryTableAgainstMap(t *testing.T) {
 				next += uint64(1 + rnd.IntN(3))
 				f.add(delivery{seq: next, stage: stageSent})
 				want[next] = stageSent
-			case k == 5: // one held from before, anywhere
+			case k == 5: // insert out of order, as reconciliation does
 				seq := uint64(rnd.IntN(int(next) + 1))
 				if _, there := want[seq]; there || seq == 0 {
 					continue
@@ -63,7 +63,7 @@ func compareTable(t *testing.T, f *deliveryTable, want map[uint64]stage) {
 			firstWaiting = seq
 		}
 		if it := f.find(seq); it == nil || it.stage != s {
-			t.Fatalf("item %d: got %+v, want stage %d", seq, it, s)
+			t.Fatalf("delivery %d: got %+v, want stage %d", seq, it, s)
 		}
 	}
 	slices.Sort(seqs)
@@ -73,17 +73,17 @@ func compareTable(t *testing.T, f *deliveryTable, want map[uint64]stage) {
 		t.Fatalf("order: got %v, want %v", got, seqs)
 	}
 	if f.len() != len(want) {
-		t.Fatalf("len %d, want %d", f.len(), len(want))
+		t.Fatalf("got length %d, want %d", f.len(), len(want))
 	}
 	for s := stageSent; s <= stageParked; s++ {
 		if f.count(s) != by[s] {
-			t.Fatalf("stage %d: %d items, want %d", s, f.count(s), by[s])
+			t.Fatalf("stage %d: got %d deliveries, want %d", s, f.count(s), by[s])
 		}
 	}
 	if it := f.firstWaiting(); firstWaiting == 0 && it != nil || firstWaiting != 0 && (it == nil || it.seq != firstWaiting) {
 		t.Fatalf("first waiting: got %+v, want %d", it, firstWaiting)
 	}
 	if f.find(1<<40) != nil || f.find(0) != nil {
-		t.Fatal("found what is not there")
+		t.Fatal("found an element that was never added")
 	}
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// uploadLarge keeps a message of n parts of the largest size, and returns how much follows its beginning.
+// uploadLarge publishes a message with n parts of the maximum size and returns the size of its tail.
 func (a *fakeClient) uploadLarge(upload uint64, n int) uint64 {
 	tailSize := uint64(0)
 	for range n {
@@ -21,7 +21,7 @@ func (a *fakeClient) uploadLarge(upload uint64, n int) uint64 {
 	return tailSize
 }
 
-// TestFetchReturnsChunks of a part's size at most, up to its end or the message's.
+// A fetch is answered in chunks of at most one part, up to the end of the range or of the message.
 func TestFetchReturnsChunks(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -33,12 +33,12 @@ func TestFetchReturnsChunks(t *testing.T) {
 		c.send(&pb.FetchTail{Sub: sub, Gen: 1, Seq: 2, Offset: 300_000, Bytes: 300_000})
 		c.want("chunk 1.1 #2 0+262144", "chunk 1.1 #2 262144+37856", "chunk 1.1 #2 300000+224288")
 		if !bytes.Equal(c.tail, partAt(0, int(tailSize))) {
-			t.Error("the pieces are not the message")
+			t.Error("the fetched tail differs from the uploaded one")
 		}
 	})
 }
 
-// TestFetchOfDroppedMessage once it is deleted; and neither what belongs to a link that this session does not have.
+// A fetch reports "gone" for a deleted message and for a link that the session does not have.
 func TestFetchOfDroppedMessage(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 2, MaxInFlight: 2})
@@ -58,7 +58,7 @@ func TestFetchOfDroppedMessage(t *testing.T) {
 		c.want("chunk 1.1 #2 gone")
 		c.accept(sub, 1, d...)
 		c.want("committed 1.1 2", "committed 1.1 3")
-		// Who takes the subscription over ends what the link before has asked for.
+		// After a takeover, the old link can fetch nothing.
 		other := ts.connect("r3", 1)
 		other.attach(sub, 2, 1)
 		c.want("ended 1.1 amqp:link:stolen")
@@ -67,7 +67,7 @@ func TestFetchOfDroppedMessage(t *testing.T) {
 	})
 }
 
-// TestFetchesShareTheMemoryForReading: with room for two reads, many links get all that they have asked for, and a replay beside them goes on.
+// With memory for only two reads, many fetching links and a replay all finish.
 func TestFetchesShareReadBudget(t *testing.T) {
 	withShard(t, func(c *Config) { c.ReadBytes, c.CacheBytes = 2*readChunkBytes, 1 }, func(t *testing.T, ts *testShard) {
 		p := ts.connect("r1", 1)
@@ -99,11 +99,11 @@ func TestFetchesShareReadBudget(t *testing.T) {
 		for i, a := range agents {
 			a.receive()
 			if !bytes.Equal(a.tail, partAt(0, int(tailSize))) {
-				t.Errorf("link %d got %d bytes, or others", i, len(a.tail))
+				t.Errorf("link %d got a wrong tail of %d bytes", i, len(a.tail))
 			}
 		}
 		if s := ts.leader.Status(); s.ReadBytes != 0 {
-			t.Errorf("%d bytes are counted as being read", s.ReadBytes)
+			t.Errorf("got %d reserved read bytes, want 0", s.ReadBytes)
 		}
 	})
 }

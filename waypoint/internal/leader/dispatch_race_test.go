@@ -8,8 +8,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
-// After a leader change, a read for dispatch that began before the outcomes of held deliveries were applied may end after
-// them: what is confirmed must not go out again.
+// After a leader change, a read for dispatch may begin before the outcomes of held deliveries are applied and end after
+// them. The acknowledged messages must not be redelivered.
 func TestG04ReadRacesAck(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -22,7 +22,7 @@ func TestG04ReadRacesAck(t *testing.T) {
 		c.receive()
 		c.attach(sub, 1, 0, unackedOf(d...)...)
 		c.receive()
-		// The two halves of readNew, with time in between.
+		// Run the two halves of readNew with the outcomes in between.
 		var id uint64
 		var list []message
 		var head uint64
@@ -42,13 +42,13 @@ func TestG04ReadRacesAck(t *testing.T) {
 		})
 		got := c.deliveries()
 		if s := seqs(got); s != "6! 7! 8!" {
-			t.Errorf("got %s, want only what is new", s)
+			t.Errorf("got deliveries [%s], want only the new messages", s)
 		}
 	})
 }
 
-// Outcomes of a link that the new leader knows nothing of are settled, not only answered, also if they come while it reads what those
-// before them are about.
+// A new leader commits the outcomes of a link that it does not know, even those that arrive while it reads the messages
+// of earlier ones.
 func TestG04OutcomeRacesRead(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -68,12 +68,12 @@ func TestG04OutcomeRacesRead(t *testing.T) {
 		close(gate)
 		ts.wait()
 		if n := ts.cursor(sub).Backlog.Messages; n != 1 {
-			t.Errorf("two of three were accepted, and the answers were %q; the backlog is %d", c.receive(), n)
+			t.Errorf("accepted two of three messages and received %q, but the backlog is %d", c.receive(), n)
 		}
 		c.attach(sub, 1, 5, unackedOf(d[2])...)
 		c.accept(sub, 1, d[2])
 		if n := ts.cursor(sub).Backlog.Messages; n != 0 {
-			t.Errorf("all were accepted; the backlog is %d", n)
+			t.Errorf("got backlog %d after accepting everything, want 0", n)
 		}
 	})
 }

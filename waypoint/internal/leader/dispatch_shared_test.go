@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// subscribeShared makes a cursor for whose messages links compete.
+// subscribeShared creates a shared cursor and returns its subscription ID.
 func (ts *testShard) subscribeShared(address string, limits model.Limits) uint64 {
 	ts.t.Helper()
 	ts.subs++
@@ -23,7 +23,7 @@ func (ts *testShard) subscribeShared(address string, limits model.Limits) uint64
 	return ts.subs
 }
 
-// byLink lists deliveries by the link that they went to.
+// byLink groups deliveries by link generation.
 func byLink(list []rpc.Deliver) map[uint64][]rpc.Deliver {
 	out := map[uint64][]rpc.Deliver{}
 	for _, d := range list {
@@ -32,7 +32,7 @@ func byLink(list []rpc.Deliver) map[uint64][]rpc.Deliver {
 	return out
 }
 
-// attachAll joins links, numbered from 1, and says that there are no others.
+// attachAll attaches links with generations from 1 on, and then sends ReattachDone.
 func (a *fakeClient) attachAll(sub uint64, links int, credit uint64) {
 	for i := range links {
 		a.attach(sub, uint64(i)+1, credit)
@@ -40,12 +40,12 @@ func (a *fakeClient) attachAll(sub uint64, links int, credit uint64) {
 	a.send(&pb.ReattachDone{})
 }
 
-// TestSharedAmongAll: each message goes to one link, whoever has least, at whichever router.
+// Each message goes to the one link with the fewest unsettled deliveries, on any router.
 func TestSharedBalancesLinks(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{})
 		p, a, b := ts.connect("p", 1), ts.connect("a", 1), ts.connect("b", 1)
-		p.publishN("jobs", 2, 10) // nobody is there
+		p.publishN("jobs", 2, 10) // before any link attaches
 		a.attachAll(sub, 2, 100)
 		b.attachAll(sub, 1, 100)
 		p.publishN("jobs", 28, 10)
@@ -53,36 +53,36 @@ func TestSharedBalancesLinks(t *testing.T) {
 		seen := map[uint64]bool{}
 		for _, d := range slices.Concat(fromA[1], fromA[2], fromB) {
 			if seen[d.Seq] || d.Redelivered {
-				t.Errorf("%d goes out again", d.Seq)
+				t.Errorf("message %d was redelivered", d.Seq)
 			}
 			seen[d.Seq] = true
 		}
 		if len(fromA[1]) != 10 || len(fromA[2]) != 10 || len(fromB) != 10 || len(seen) != 30 {
-			t.Fatalf("%d, %d and %d of 30", len(fromA[1]), len(fromA[2]), len(fromB))
+			t.Fatalf("got %d, %d and %d deliveries, want 10 each", len(fromA[1]), len(fromA[2]), len(fromB))
 		}
-		// Who settles gets more, who does not gets nothing while others have less.
+		// A link that settles gets the new messages.
 		for range 20 {
 			b.accept(sub, 1, fromB...)
 			p.publishN("jobs", 1, 10)
 			fromB = b.deliveries()
 			if len(fromB) != 1 {
-				t.Fatalf("it went to somebody who has ten")
+				t.Fatalf("the link with the fewest unsettled deliveries did not get the message")
 			}
 		}
 		if more := a.deliveries(); len(more) > 0 {
-			t.Errorf("%d went to who settles nothing", len(more))
+			t.Errorf("links that settle nothing got %d more messages", len(more))
 		}
 		b.accept(sub, 1, fromB...)
 		a.accept(sub, 1, fromA[1]...)
 		a.accept(sub, 2, fromA[2]...)
 		ts.wait()
 		if cur := ts.cursor(sub); cur.Backlog.Messages != 0 || cur.Acked.Messages != 50 {
-			t.Errorf("cursor %+v", cur)
+			t.Errorf("unexpected cursor %+v", cur)
 		}
 	})
 }
 
-// TestSharedOutcomeOfAnother: what a link says of a message that is another one's is answered, and changes nothing.
+// An outcome for another link's delivery is acknowledged and ignored.
 func TestSharedOutcomeFromWrongLink(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{})
@@ -94,17 +94,17 @@ func TestSharedOutcomeFromWrongLink(t *testing.T) {
 		a.accept(sub, other, got...)
 		a.want(fmt.Sprintf("committed 1.%d 1", other))
 		if cur := ts.cursor(sub); cur.Backlog.Messages != 1 {
-			t.Errorf("cursor %+v", cur)
+			t.Errorf("unexpected cursor %+v", cur)
 		}
 		a.accept(sub, got[0].Gen, got...)
 		ts.wait()
 		if cur := ts.cursor(sub); cur.Backlog.Messages != 0 {
-			t.Errorf("cursor %+v", cur)
+			t.Errorf("unexpected cursor %+v", cur)
 		}
 	})
 }
 
-// TestSharedIsNotHoarded: who is alone and settles nothing leaves something of max-in-flight to who comes next.
+// A single link that settles nothing leaves part of max-in-flight to the next link.
 func TestSharedFairShare(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 20})
@@ -113,18 +113,18 @@ func TestSharedFairShare(t *testing.T) {
 		a.publishN("jobs", 100, 10)
 		first := a.deliveries()
 		if len(first) < 10 || len(first) >= 20 {
-			t.Fatalf("%d went to the first, of 20", len(first))
+			t.Fatalf("the first link got %d deliveries, want 10 to 19", len(first))
 		}
 		a.attach(sub, 2, 1000)
 		second := a.deliveries()
 		if len(second) == 0 || len(first)+len(second) > 20 {
-			t.Fatalf("%d and %d, of 20", len(first), len(second))
+			t.Fatalf("the links got %d and %d deliveries, want some each and at most 20", len(first), len(second))
 		}
-		// The backlog goes out as they settle, and no more than that is ever in flight.
+		// The backlog drains without ever exceeding max-in-flight.
 		inFlight := append(first, second...)
 		for acked := 0; acked < 100; {
 			if len(inFlight) == 0 || len(inFlight) > 20 {
-				t.Fatalf("%d in flight, %d confirmed", len(inFlight), acked)
+				t.Fatalf("%d deliveries in flight after %d acknowledgements, want 1 to 20", len(inFlight), acked)
 			}
 			a.accept(sub, inFlight[0].Gen, inFlight[0])
 			acked++
@@ -133,7 +133,7 @@ func TestSharedFairShare(t *testing.T) {
 	})
 }
 
-// TestSharedReleased goes to the next one before anything new, and says so.
+// A released message goes to the next link before any new one, flagged as redelivered.
 func TestSharedReleased(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{})
@@ -150,7 +150,7 @@ func TestSharedReleased(t *testing.T) {
 	})
 }
 
-// TestSharedUndeliverableHere: it goes to the others, and if there are none, to who comes. What can't go to one holds up nothing.
+// An undeliverable-here message goes to another link, or waits for one, without blocking later messages.
 func TestSharedUndeliverableHere(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{})
@@ -169,13 +169,13 @@ func TestSharedUndeliverableHere(t *testing.T) {
 		b.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, got[0])
 		b.deliveries()
 		if s := ts.stats(sub); s.Parked != 1 || s.Links != 2 {
-			t.Errorf("stats %+v", s)
+			t.Errorf("unexpected stats %+v", s)
 		}
 		a.publish("jobs", "four")
 		if more := append(a.deliveries(), b.deliveries()...); len(more) != 1 || more[0].Seq != 4 {
 			t.Errorf("got %+v", more)
 		}
-		// A new leader is told by the routers.
+		// A new leader learns the parked messages from the routers.
 		ts.restart()
 		a, b = ts.reconnect(a), ts.reconnect(b)
 		a.send(&pb.Attach{Sub: sub, Gen: 1, Credit: 10, Unacked: []*pb.UnackedDelivery{{Seq: 3}}, Parked: []uint64{1, 2}}, &pb.ReattachDone{})
@@ -190,7 +190,7 @@ func TestSharedUndeliverableHere(t *testing.T) {
 	})
 }
 
-// TestSharedLeave: what a link has not settled goes to another one; it costs no entry, however many come and go.
+// A detaching link's unsettled deliveries go to another link. Links come and go without commands.
 func TestSharedDetach(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{})
@@ -205,20 +205,21 @@ func TestSharedDetach(t *testing.T) {
 			a.want(fmt.Sprintf("attached 1.%d backlog 1", gen), fmt.Sprintf("detached 1.%d", gen-1), fmt.Sprintf("deliver 1.%d #1 one again", gen))
 		}
 		if n := ts.raft.count() - before; n != 0 {
-			t.Errorf("links that come and go cost %d entries", n)
+			t.Errorf("attaching and detaching took %d commands, want 0", n)
 		}
-		// An outcome before it is committed first.
+		// A detach waits for the link's outcomes to be committed.
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		a.accept(sub, 99, rpc.Deliver{Seq: 1})
 		a.send(&pb.Detach{Sub: sub, Gen: 99})
 		a.want()
 		ts.raft.release()
 		a.want("committed 1.99 1", "detached 1.99")
-		// When nobody has been there for a while the router is none that may hold anything, and what comes then is new to everybody.
+		// A router without links stops being a holder, which lowers the high-water mark. Later messages are not
+		// flagged.
 		time.Sleep(2 * time.Second)
 		ts.wait()
 		if cur := ts.cursor(sub); len(cur.Holders) != 0 || cur.HighWaterMark != 1 {
-			t.Errorf("cursor %+v", cur)
+			t.Errorf("unexpected cursor %+v", cur)
 		}
 		a.publish("jobs", "two")
 		ts.restart()
@@ -226,7 +227,7 @@ func TestSharedDetach(t *testing.T) {
 		a.receive()
 		a.attachAll(sub, 1, 1)
 		a.want("attached 1.1 backlog 1", "deliver 1.1 #2 two")
-		// What somebody was there for is not.
+		// A message that was dispatched stays flagged.
 		a.send(&pb.Detach{Sub: sub, Gen: 1})
 		time.Sleep(2 * time.Second)
 		ts.restart()
@@ -237,7 +238,7 @@ func TestSharedDetach(t *testing.T) {
 	})
 }
 
-// TestSharedSessionLost: what a router has stays its own until it says that it has not, or never will.
+// After a lost session, a router retains its deliveries until it reattaches without them or is found dead.
 func TestSharedSessionLost(t *testing.T) {
 	g := &fakeRegistry{}
 	withShard(t, func(c *Config) { c.Registry = g }, func(t *testing.T, ts *testShard) {
@@ -252,7 +253,7 @@ func TestSharedSessionLost(t *testing.T) {
 		b.publish("jobs", "five")
 		time.Sleep(10 * time.Second)
 		wantSeqs(t, b, "5")
-		// Of one link it has both, of the other one was lost on its way; and one is settled.
+		// Link 1 has both messages. Link 2 lost one in transit and settles the other.
 		a = ts.reconnect(a)
 		a.attach(sub, 1, 0, unackedOf(got[1]...)...)
 		a.send(&pb.Attach{Sub: sub, Gen: 2, Unacked: unackedOf(got[2][1])})
@@ -262,7 +263,7 @@ func TestSharedSessionLost(t *testing.T) {
 		}
 		a.send(&pb.ReattachDone{})
 		wantSeqs(t, b, fmt.Sprint(got[2][0].Seq, "!"))
-		// The same router's next process knows of nothing.
+		// The router restarts and holds nothing.
 		a.disconnect()
 		c := ts.connect("a", 2)
 		c.send(&pb.ReattachDone{})
@@ -270,13 +271,13 @@ func TestSharedSessionLost(t *testing.T) {
 		wantSeqs(t, b, fmt.Sprint(got[1][0].Seq, "! ", got[1][1].Seq, "!"))
 		ts.wait()
 		if cur := ts.cursor(sub); len(cur.Holders) != 1 || cur.Holders[0].Router != "b" {
-			t.Errorf("holders %+v", cur.Holders)
+			t.Errorf("got holders %+v, want only b", cur.Holders)
 		}
 	})
 }
 
-// TestG04SharedLeaderChange: a new leader sends what came since at once. What may have been handed out before it waits for all routers: those that are back have said
-// what they have, and of the one that never comes meta says that it is gone.
+// A new leader dispatches new messages at once. Older ones wait until every holder has reattached or meta reports it
+// dead.
 func TestG04SharedLeaderChange(t *testing.T) {
 	g := &fakeRegistry{}
 	withShard(t, func(c *Config) { c.Registry = g }, func(t *testing.T, ts *testShard) {
@@ -287,7 +288,7 @@ func TestG04SharedLeaderChange(t *testing.T) {
 		a.publishN("jobs", 8, 10)
 		fromA, fromB := a.deliveries(), b.deliveries()
 		if len(fromA) != 3 || len(fromB) != 3 {
-			t.Fatalf("%d and %d", len(fromA), len(fromB))
+			t.Fatalf("got %d and %d deliveries, want 3 each", len(fromA), len(fromB))
 		}
 		ts.restart()
 		a = ts.reconnect(a)
@@ -296,7 +297,7 @@ func TestG04SharedLeaderChange(t *testing.T) {
 		a.accept(sub, 1, fromA[0])
 		a.publishN("jobs", 1, 10)
 		wantSeqs(t, a, "9")
-		time.Sleep(10 * time.Second) // b has a lease
+		time.Sleep(10 * time.Second) // b still has its lease
 		wantSeqs(t, a, "")
 		g.mu.Lock()
 		g.dead = []rpc.RouterIncarnation{{Router: "b", Incarnation: 7}}
@@ -307,7 +308,8 @@ func TestG04SharedLeaderChange(t *testing.T) {
 			want += fmt.Sprint(d.Seq, "! ")
 		}
 		rest := wantSeqs(t, a, want+"7! 8!")
-		// b comes back after all. What it says of what went to others is answered, and changes nothing; what nobody has yet stays its own.
+		// b returns after all. Its outcomes for messages that went to other links are ignored, but it retains the one
+		// that no link has.
 		b = ts.reconnect(b)
 		a.outcome(sub, 1, rpc.Released, 0, rest[2])
 		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 0})
@@ -315,12 +317,12 @@ func TestG04SharedLeaderChange(t *testing.T) {
 		b.accept(sub, 1, fromB...)
 		ts.wait()
 		if cur := ts.cursor(sub); cur.Acked.Messages > 2 {
-			t.Errorf("cursor %+v", cur)
+			t.Errorf("unexpected cursor %+v", cur)
 		}
 	})
 }
 
-// TestSharedWindow: a router that takes no more bytes holds up no other.
+// A router whose delivery window is closed does not block other routers.
 func TestSharedWindow(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{})
@@ -336,7 +338,7 @@ func TestSharedWindow(t *testing.T) {
 	})
 }
 
-// TestSharedDrain: each link that drains gets its share and then its answer, though others take everything.
+// A draining link gets its share and then its response, even if other links could take everything.
 func TestSharedDrain(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 6})
@@ -348,14 +350,14 @@ func TestSharedDrain(t *testing.T) {
 		a.publishN("jobs", 10, 3)
 		a.send(&pb.Credit{Sub: sub, Gen: 3, Limit: 100})
 		if got := a.deliveries(); len(got) != 5 {
-			t.Fatalf("got %d", len(got))
+			t.Fatalf("got %d deliveries, want 5", len(got))
 		}
 		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 7, Drain: true})
 		a.want("deliver 1.1 #6 6.x", "drained 1.1 limit 7")
 	})
 }
 
-// TestSharedEnded: the links of a subscription that is removed are told so.
+// Removing a shared subscription ends its links.
 func TestSharedRemoved(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{})
@@ -373,7 +375,7 @@ func TestSharedRemoved(t *testing.T) {
 	})
 }
 
-// TestSharedGivenUp: limits act on a shared cursor as on any, also on what may be with a router that has not said so.
+// Limits apply to a shared cursor, including messages that may be with a router that has not reattached.
 func TestSharedLimits(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{MaxMessages: 10, MaxInFlight: 4})
@@ -392,14 +394,14 @@ func TestSharedLimits(t *testing.T) {
 		a = ts.reconnect(a)
 		a.publishN("jobs", 5, 3)
 		if cur := ts.cursor(sub); cur.Backlog.Messages != 10 || cur.ByCause[4].Messages == 0 {
-			t.Errorf("cursor %+v", cur)
+			t.Errorf("unexpected cursor %+v", cur)
 		}
 		a.send(&pb.Attach{Sub: sub, Gen: 1, Credit: 100}, &pb.ReattachDone{})
 		wantSeqs(t, a, "11! 12! 13!")
 	})
 }
 
-// TestSharedMaxDeliveries: attempts count whoever made them.
+// Failures on all links count toward max-deliveries.
 func TestSharedMaxDeliveries(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{MaxDeliveries: 3})
@@ -415,12 +417,12 @@ func TestSharedMaxDeliveries(t *testing.T) {
 		}
 		wantSeqs(t, a, "")
 		if cur := ts.cursor(sub); cur.Backlog.Messages != 0 || cur.ByCause[model.CauseMaxDeliveries].Messages != 1 {
-			t.Errorf("cursor %+v", cur)
+			t.Errorf("unexpected cursor %+v", cur)
 		}
 	})
 }
 
-// TestSharedNewGoesOnBesideTheRefused: a message that nobody takes holds up nothing that comes behind it, though another link has enough.
+// A link gets new messages past one that is undeliverable to it, while the other link is at its fair share.
 func TestSharedUndeliverableDoesNotBlock(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 4})
@@ -434,12 +436,12 @@ func TestSharedUndeliverableDoesNotBlock(t *testing.T) {
 		a.receive()
 		a.publishN("jobs", 1, 10)
 		if got := wantSeqs(t, a, "5"); got[0].Gen != 2 {
-			t.Errorf("it went to link %d", got[0].Gen)
+			t.Errorf("the message went to link %d, want 2", got[0].Gen)
 		}
 	})
 }
 
-// TestSharedOneOfTwoIsGone: what a router held that will never say so goes on, whatever is not known of another one.
+// A dead router's deliveries are redelivered even while another router is absent.
 func TestSharedOneOfTwoRoutersDies(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{})
@@ -458,7 +460,7 @@ func TestSharedOneOfTwoRoutersDies(t *testing.T) {
 	})
 }
 
-// TestSharedExpiredElsewhere: what has expired is given up, and nothing behind it that a router may hold which has not said so yet.
+// Dropping an expired message spares the following ones, which a router that has not reattached may hold.
 func TestSharedExpirySparesAbsentRouter(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{})
@@ -482,12 +484,12 @@ func TestSharedExpirySparesAbsentRouter(t *testing.T) {
 		b.accept(sub, 1, second...)
 		ts.wait()
 		if cur := ts.cursor(sub); cur.Acked.Messages != 1 || cur.Dropped.Messages != 1 {
-			t.Errorf("confirmed %d, given up %v", cur.Acked.Messages, cur.Dropped)
+			t.Errorf("acknowledged %d and dropped %v, want 1 each", cur.Acked.Messages, cur.Dropped)
 		}
 	})
 }
 
-// TestSharedIdle: meta is told when nobody has used a subscription for as long as its limits allow, and it ends only if that is still so.
+// A subscription that is idle for expires-after is reported to meta, and is deleted only if it is still idle then.
 func TestSharedIdle(t *testing.T) {
 	g := &fakeRegistry{}
 	withShard(t, func(c *Config) { c.Registry = g }, func(t *testing.T, ts *testShard) {
@@ -502,7 +504,7 @@ func TestSharedIdle(t *testing.T) {
 			g.mu.Lock()
 			defer g.mu.Unlock()
 			if !slices.Equal(g.idle, want) {
-				t.Fatalf("idle are %v, want %v", g.idle, want)
+				t.Fatalf("got idle subscriptions %v, want %v", g.idle, want)
 			}
 			g.idle = nil
 		}
@@ -523,29 +525,29 @@ func TestSharedIdle(t *testing.T) {
 		var out rpc.UpdateCursorsResponse
 		ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{EndIdle: []uint64{used, unused, 77}}, &out)
 		if len(out.Refused) != 1 || out.Refused[0].Sub != unused {
-			t.Errorf("refused are %+v, want what has a backlog now", out.Refused)
+			t.Errorf("got refusals %+v, want only the subscription that has a backlog now", out.Refused)
 		}
-		// An operator's removal asks only whether something is kept: whoever is there loses nothing.
+		// EndEmpty, unlike EndIdle, ignores links.
 		a.attach(forever, 1, 1)
 		ts.wait()
 		ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{EndIdle: []uint64{forever}, EndEmpty: []uint64{backlog}}, &out)
 		if len(out.Refused) != 2 {
-			t.Errorf("refused are %+v, want what has a link, and what has a backlog", out.Refused)
+			t.Errorf("got refusals %+v, want the subscription with a link and the one with a backlog", out.Refused)
 		}
 		out = rpc.UpdateCursorsResponse{}
 		ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{EndEmpty: []uint64{forever, 77}}, &out)
 		if len(out.Refused) != 0 {
-			t.Errorf("refused are %+v", out.Refused)
+			t.Errorf("got refusals %+v, want none", out.Refused)
 		}
 		for sub, want := range map[uint64]bool{used: false, unused: true, backlog: true, forever: false} {
 			if _, found := ts.machine.Cursor(sub); found != want {
-				t.Errorf("subscription %d is there: %v, want %v", sub, found, want)
+				t.Errorf("subscription %d exists: got %v, want %v", sub, found, want)
 			}
 		}
 	})
 }
 
-// TestSharedCutOff: what one link refuses goes to another one, though the cursor holds nothing new.
+// Undeliverable messages go to another link while the cursor is suspended.
 func TestSharedSuspended(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{MaxMessages: 2, MaxInFlight: 20, Overflow: model.OverflowSuspend})
@@ -562,8 +564,7 @@ func TestSharedSuspended(t *testing.T) {
 	})
 }
 
-// TestG01NothingIsTakenForAQueueThatIsNotThere: a message to an address that the policy keeps is refused while nothing is kept of it for whoever comes, though another
-// subscription would take it; and a new leader says the same.
+// A publish to a queue is refused while the queue has no cursor, even if another subscription would store it.
 func TestG01PublishToMissingQueueIsRefused(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.subscribe("jobs", model.Limits{})
@@ -573,17 +574,17 @@ func TestG01PublishToMissingQueueIsRefused(t *testing.T) {
 		}
 		queued(1)
 		if got := a.receive(); !strings.Contains(got, "removed") {
-			t.Errorf("it is answered %q", got)
+			t.Errorf("unexpected response %q", got)
 		}
 		ts.subscribeShared("jobs", model.Limits{})
 		queued(2)
 		if got := a.receive(); strings.Contains(got, "removed") {
-			t.Errorf("it is answered %q", got)
+			t.Errorf("unexpected response %q", got)
 		}
 	})
 }
 
-// TestWhyWhileARouterIsAway: a new leader does not know what a router holds that has not come back. That is the reason, also where operators have made holes.
+// A router that has not reattached is reported as the stall, even if an operator's drops have left gaps in the backlog.
 func TestStallAwaitingRouter(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 1})
@@ -599,7 +600,7 @@ func TestStallAwaitingRouter(t *testing.T) {
 		b.attachAll(sub, 1, 10)
 		b.publishN("jobs", 1, 10)
 		if s := ts.stats(sub); stalledBy(s) != rpc.StallAwaitingRouter {
-			t.Errorf("stats %+v", s)
+			t.Errorf("unexpected stats %+v", s)
 		}
 	})
 }

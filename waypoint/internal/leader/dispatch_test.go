@@ -13,7 +13,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
-// seqs lists the positions of deliveries, flagged ones with '!', counts as 'xN'.
+// seqs formats deliveries as their seqs, with "xN" for N earlier attempts and "!" for a redelivery.
 func seqs(list []rpc.Deliver) string {
 	var out []string
 	for _, d := range list {
@@ -38,7 +38,7 @@ func wantSeqs(t *testing.T, a *fakeClient, want string) []rpc.Deliver {
 	return got
 }
 
-// unackedOf is what a router says to hold.
+// unackedOf converts deliveries to the list that a router reports when it reattaches.
 func unackedOf(list ...rpc.Deliver) (out []*pb.UnackedDelivery) {
 	for _, d := range list {
 		h := &pb.UnackedDelivery{Seq: d.Seq, Attempts: d.Attempts}
@@ -67,15 +67,15 @@ func TestDeliverBacklogThenLive(t *testing.T) {
 		c.accept(sub, 1, list...)
 		c.want("committed 1.1 1 2 4")
 		if cur := ts.cursor(sub); cur.Floor.Seq != 2 || cur.Ranges != 1 || cur.Backlog.Messages != 1 {
-			t.Fatalf("cursor %+v", cur)
+			t.Fatalf("unexpected cursor %+v", cur)
 		}
 		if s := ts.stats(sub); s.InFlight != 1 || s.Router != "r2" || stalledBy(s) != rpc.StallNoCredit || s.Acked != 3 || s.Stored != 4 {
-			t.Fatalf("stats %+v", s)
+			t.Fatalf("unexpected stats %+v", s)
 		}
 	})
 }
 
-// TestAcksMergeIntoRanges has one range in the command for deliveries with none between.
+// Acknowledgements of adjacent messages form one range in the command.
 func TestAcksMergeIntoRanges(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -93,7 +93,7 @@ func TestAcksMergeIntoRanges(t *testing.T) {
 		c.accept(sub, 1, append(list[5:10:10], list[0], list[1], list[3])...)
 		last := ts.raft.all()[ts.raft.count()-1]
 		if len(last.Ack) != 1 || len(last.Ack[0].Ranges) != 3 {
-			t.Fatalf("confirm %+v", last.Ack)
+			t.Fatalf("got acks %+v, want one with three ranges", last.Ack)
 		}
 	})
 }
@@ -107,42 +107,42 @@ func TestOutcomes(t *testing.T) {
 		d := wantSeqs(t, c, "1 2 3 4 5")
 		entries := ts.raft.count()
 		c.outcome(sub, 1, rpc.Released, 0, d[2])
-		c.want("committed 1.1 3") // no state changes: no entry
+		c.want("committed 1.1 3") // no command is needed
 		c.outcome(sub, 1, rpc.Modified, 0, d[1])
 		c.want("committed 1.1 2")
 		if ts.raft.count() != entries {
-			t.Fatal("a release made an entry")
+			t.Fatal("a release caused a command")
 		}
 		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[0])
 		c.want("committed 1.1 1")
 		c.outcome(sub, 1, rpc.Rejected, 0, d[3])
 		c.want("committed 1.1 4")
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 9})
-		// What goes out again goes before anything new, in its order, and says so.
+		// Redeliveries come first, in order and flagged.
 		again := wantSeqs(t, c, "1x1! 2! 3! 6")
-		// Of an attempt that is passed: answered and ignored.
+		// An outcome for an earlier attempt is acknowledged and ignored.
 		c.outcome(sub, 1, rpc.Accepted, 0, d[0])
 		c.want("committed 1.1 1")
 		if n := ts.stats(sub).InFlight; n != 5 {
-			t.Fatalf("%d in flight", n)
+			t.Fatalf("got %d in flight, want 5", n)
 		}
 		c.accept(sub, 1, again...)
 		c.accept(sub, 1, d[4])
 		c.receive()
 		cur := ts.cursor(sub)
 		if cur.Backlog.Messages != 0 || cur.Acked.Messages != 5 || cur.Dropped.Messages != 1 || cur.Gap.Version != 0 {
-			t.Fatalf("cursor %+v", cur)
+			t.Fatalf("unexpected cursor %+v", cur)
 		}
 		if s := ts.stats(sub); s.Causes["rejected"] != 1 || s.Floor != 6 {
-			t.Fatalf("stats %+v", s)
+			t.Fatalf("unexpected stats %+v", s)
 		}
-		// Of what is settled, and of what never was.
+		// So are outcomes for settled and unknown messages.
 		c.accept(sub, 1, d[4], rpc.Deliver{Seq: 77})
 		c.want("committed 1.1 5 77")
 	})
 }
 
-// TestG03FailedIsNotOvertaken has nothing go out while the failure of an earlier message is being committed.
+// Nothing is dispatched while the failure of an earlier message is being committed.
 func TestG03FailedIsNotOvertaken(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -161,7 +161,7 @@ func TestG03FailedIsNotOvertaken(t *testing.T) {
 	})
 }
 
-// TestUndeliverableHere parks a message until another link attaches.
+// An undeliverable-here message is parked until another link attaches.
 func TestUndeliverableHere(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -174,17 +174,17 @@ func TestUndeliverableHere(t *testing.T) {
 		c.accept(sub, 1, d[2])
 		wantSeqs(t, c, "")
 		if s := ts.stats(sub); s.Parked != 2 || s.InFlight != 0 {
-			t.Fatalf("stats %+v", s)
+			t.Fatalf("unexpected stats %+v", s)
 		}
 		c.attach(sub, 2, 100)
 		wantSeqs(t, c, "1! 2x1!")
 	})
 }
 
-// TestUndeliverableHereOutlivesTheLeader: the link does not get such a message from a new leader either, nor from this one in a new
-// session, whatever became of its outcome; another one does.
+// A parked message stays parked for its link across sessions and leaders, whether or not its outcome was acknowledged.
+// A new link gets it.
 func TestUndeliverableHereSurvivesFailover(t *testing.T) {
-	for name, change := range map[string]func(*testShard){"a new leader": (*testShard).restart, "a new turn": func(ts *testShard) { ts.depose(); ts.elect() }, "a new session": func(*testShard) {}} {
+	for name, change := range map[string]func(*testShard){"new leader": (*testShard).restart, "new epoch": func(ts *testShard) { ts.depose(); ts.elect() }, "new session": func(*testShard) {}} {
 		t.Run(name, func(t *testing.T) {
 			withShard(t, nil, func(t *testing.T, ts *testShard) {
 				sub := ts.subscribe("news", model.Limits{})
@@ -198,7 +198,7 @@ func TestUndeliverableHereSurvivesFailover(t *testing.T) {
 				c.receive()
 				c.disconnect()
 				change(ts)
-				// The router has not heard what became of 3, and settles it again; of 5 it settles nothing yet.
+				// The router has no acknowledgement for 3 and sends its outcome again. 5 is unsettled.
 				c = ts.reconnect(c)
 				c.receive()
 				c.send(&pb.Attach{Sub: sub, Gen: 1, Credit: 100, Unacked: unackedOf(d[2], d[4]), Parked: []uint64{1, 2, 3, 4, 99}})
@@ -207,7 +207,7 @@ func TestUndeliverableHereSurvivesFailover(t *testing.T) {
 				p.publish("news", "6")
 				wantSeqs(t, c, "6")
 				if s := ts.stats(sub); s.Parked != 3 || s.InFlight != 2 || s.Messages != 5 {
-					t.Fatalf("stats %+v", s)
+					t.Fatalf("unexpected stats %+v", s)
 				}
 				c.attach(sub, 2, 100)
 				wantSeqs(t, c, "1! 2x1! 3x1! 5! 6!")
@@ -224,9 +224,9 @@ func TestMaxInFlightAndTheFloor(t *testing.T) {
 		p.publishN("news", 20, 10)
 		d := wantSeqs(t, c, "1 2 3")
 		if s := ts.stats(sub); stalledBy(s) != rpc.StallUnacked {
-			t.Fatalf("why %q", stalledBy(s))
+			t.Fatalf("got stall %q, want unacknowledged deliveries", stalledBy(s))
 		}
-		// The first one stays; behind it everything is confirmed, until there are too many ranges.
+		// Acknowledge later messages while the first stays unsettled, until there are too many ranges.
 		total := 3
 		for range 20 {
 			c.accept(sub, 1, d[len(d)-1])
@@ -238,16 +238,16 @@ func TestMaxInFlightAndTheFloor(t *testing.T) {
 			d = append(d, more...)
 		}
 		if cur := ts.cursor(sub); cur.Ranges > 6 {
-			t.Fatalf("%d ranges above the floor", cur.Ranges)
+			t.Fatalf("got %d ranges above the floor, want at most 6", cur.Ranges)
 		}
-		// Parked ones count: else each could have a range behind it.
+		// Parked messages count too, because each could be followed by a range.
 		c.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, d[0], d[1])
 		c.deliveries()
 	})
 }
 
-// TestCausesBoundRanges leaves the first message unsettled, and confirms and rejects the others in turns: ranges that touch, and never merge.
-// Dispatch waits before there are more than twice max-in-flight of them, and goes on when the first is settled.
+// Alternating acknowledgements and rejections behind an unsettled message create ranges that never merge. Dispatch
+// stops at twice max-in-flight of them, and continues when the first message is settled.
 func TestCausesBoundRanges(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxInFlight: 5})
@@ -277,26 +277,26 @@ func TestCausesBoundRanges(t *testing.T) {
 		}
 		rounds()
 		if s := ts.stats(sub); peak > 10 || peak < 8 || stalledBy(s) != rpc.StallOutOfOrder {
-			t.Fatalf("%d ranges, stats %+v", peak, s)
+			t.Fatalf("got %d ranges and stats %+v", peak, s)
 		}
-		// A new leader knows no items, but all the ranges: it does not wait for what it has not sent.
+		// A new leader knows the ranges but no deliveries. It must still dispatch the first message.
 		ts.restart()
 		gen, first = 2, nil
 		c = ts.reconnect(c)
 		c.attach(sub, gen, 1000)
 		rounds()
 		if first == nil || peak > 10 {
-			t.Fatalf("the new leader: first %v, %d ranges, stats %+v", first, peak, ts.stats(sub))
+			t.Fatalf("after the leader change: got first delivery %v, %d ranges and stats %+v", first, peak, ts.stats(sub))
 		}
 		c.accept(sub, gen, *first)
 		rounds()
 		if cur := ts.cursor(sub); cur.Ranges != 0 || ts.stats(sub).Messages != 0 {
-			t.Fatalf("%d ranges, stats %+v", cur.Ranges, ts.stats(sub))
+			t.Fatalf("got %d ranges and stats %+v", cur.Ranges, ts.stats(sub))
 		}
 	})
 }
 
-// TestParkedBoundRanges parks every other message: dispatch stops before there are more than twice max-in-flight ranges.
+// With every other message parked, dispatch stops when parked messages and ranges add up to twice max-in-flight.
 func TestParkedBoundRanges(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxInFlight: 5})
@@ -318,7 +318,7 @@ func TestParkedBoundRanges(t *testing.T) {
 		}
 		cur, s := ts.cursor(sub), ts.stats(sub)
 		if cur.Ranges < 4 || cur.Ranges+int(s.Parked) != 10 || stalledBy(s) != rpc.StallOutOfOrder {
-			t.Fatalf("%d ranges, stats %+v", cur.Ranges, s)
+			t.Fatalf("got %d ranges and stats %+v", cur.Ranges, s)
 		}
 	})
 }
@@ -334,13 +334,13 @@ func TestDrain(t *testing.T) {
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 5, Drain: true})
 		c.want("deliver 1.1 #1 1", "deliver 1.1 #2 2", "drained 1.1 limit 5")
 		p.publish("news", "3", "4", "5")
-		c.want() // the credit is gone
+		c.want() // the drain has used up the credit
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 6, Drain: true})
-		c.want("deliver 1.1 #3 3") // used up: that says it
+		c.want("deliver 1.1 #3 3") // using up the credit needs no Drained
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10, Drain: true})
-		c.want("deliver 1.1 #4 4", "drained 1.1 limit 10") // max-in-flight: nothing more can be sent
+		c.want("deliver 1.1 #4 4", "drained 1.1 limit 10") // max-in-flight is reached
 		if len(ts.pending(sub)) != 5 {
-			t.Fatal("not all pending")
+			t.Fatal("the backlog does not have all 5 messages")
 		}
 	})
 }
@@ -355,14 +355,14 @@ func TestWindow(t *testing.T) {
 		c.attach(one, 1, 1000)
 		c.attach(two, 1, 1000)
 		if n := len(c.deliveries()); n != 0 {
-			t.Fatalf("%d deliveries without a window", n)
+			t.Fatalf("got %d deliveries without a window", n)
 		}
 		c.send(&pb.DeliveryWindow{Bytes: 4500})
 		list := c.deliveries()
-		if len(list) != 5 { // one may pass it
-			t.Fatalf("%d deliveries in a window of 4500", len(list))
+		if len(list) != 5 { // the last message may exceed the window
+			t.Fatalf("got %d deliveries in a window of 4500 bytes, want 5", len(list))
 		}
-		c.send(&pb.DeliveryWindow{Bytes: 1000}) // never backwards
+		c.send(&pb.DeliveryWindow{Bytes: 1000}) // a smaller window is ignored
 		by := map[uint64]int{}
 		for bytes := uint64(10_000); bytes <= 200_000; bytes += 10_000 {
 			c.send(&pb.DeliveryWindow{Bytes: bytes})
@@ -370,16 +370,16 @@ func TestWindow(t *testing.T) {
 				by[d.Sub]++
 			}
 			if bytes == 150_000 && (by[one] < 40 || by[two] < 40) {
-				t.Errorf("the window is not shared: %v", by)
+				t.Errorf("the window is not shared fairly: %v", by)
 			}
 		}
 		if by[one]+by[two]+len(list) != 200 {
-			t.Errorf("%v and %d delivered", by, len(list))
+			t.Errorf("got %v and %d deliveries, want 200 in total", by, len(list))
 		}
 	})
 }
 
-// TestG04Takeover fences the old link off; what it had goes out again, flagged.
+// A new generation ends the old link, whose deliveries are redelivered and flagged.
 func TestG04Takeover(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -391,7 +391,7 @@ func TestG04Takeover(t *testing.T) {
 		c.receive()
 		other := ts.connect("r3", 1)
 		other.receive()
-		// An outcome that comes when the new generation is already proposed is void.
+		// An outcome that arrives after the new generation is proposed is void.
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		other.attach(sub, 2, 10)
 		c.accept(sub, 1, d[0])
@@ -402,18 +402,18 @@ func TestG04Takeover(t *testing.T) {
 		c.accept(sub, 1, d[0])
 		c.want("committed 1.1 1")
 		if cur := ts.cursor(sub); cur.Acked.Messages != 1 {
-			t.Fatalf("a void outcome counted: %+v", cur)
+			t.Fatalf("a void outcome was committed: %+v", cur)
 		}
-		// An older generation that comes late.
+		// An older generation that attaches late is refused.
 		c.attach(sub, 1, 3)
 		c.want("ended 1.1 amqp:link:stolen")
 		if s := ts.stats(sub); s.Router != "r3" {
-			t.Fatalf("stats %+v", s)
+			t.Fatalf("unexpected stats %+v", s)
 		}
 	})
 }
 
-// TestG04LeaderChange is invisible on a link: what its router holds stays its own, what was lost on the way goes out again.
+// A leader change is invisible to a link: it retains what its router holds, and gets again what was lost in transit.
 func TestG04LeaderChange(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -428,20 +428,20 @@ func TestG04LeaderChange(t *testing.T) {
 		p.publish("news", "7")
 		c = ts.reconnect(c)
 		c.receive()
-		// It holds 3 and 5, and the outcome of 4, which it was not told to be committed. 1 was lost on the way.
+		// The router holds 3 and 5, and an unacknowledged outcome for 4. Message 1 was lost in transit.
 		c.attach(sub, 1, 10, unackedOf(d[2], d[3], d[4])...)
 		c.accept(sub, 1, d[3])
 		c.want("attached 1.1 backlog 6", "deliver 1.1 #1 1 again", "deliver 1.1 #6 6 again", "deliver 1.1 #7 7", "committed 1.1 4")
 		c.accept(sub, 1, d[2], d[4])
 		c.want("committed 1.1 3 5")
 		if cur := ts.cursor(sub); cur.Acked.Messages != 4 || cur.Gen != 1 {
-			t.Fatalf("cursor %+v", cur)
+			t.Fatalf("unexpected cursor %+v", cur)
 		}
 	})
 }
 
-// TestG04ManyUnackedAreNotRedelivered has a router come back to a new leader with more deliveries than are read at once when there are payloads: all that
-// it accepts then is confirmed, and nothing of it goes out again.
+// A router reattaches with more deliveries than one read for dispatch returns. All can be acknowledged, and none is
+// redelivered.
 func TestG04ManyUnackedAreNotRedelivered(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		const many = 4000
@@ -454,7 +454,7 @@ func TestG04ManyUnackedAreNotRedelivered(t *testing.T) {
 			d = append(d, c.deliveries()...)
 		}
 		if len(d) != many {
-			t.Fatalf("%d delivered", len(d))
+			t.Fatalf("got %d deliveries, want all", len(d))
 		}
 		ts.restart()
 		c = ts.reconnect(c)
@@ -462,16 +462,16 @@ func TestG04ManyUnackedAreNotRedelivered(t *testing.T) {
 		c.send(&pb.Attach{Sub: sub, Gen: 1, Credit: 2 * many, Unacked: unackedOf(d...)})
 		c.accept(sub, 1, d...)
 		if again := c.deliveries(); len(again) != 0 {
-			t.Errorf("%d of %d were delivered again", len(again), many)
+			t.Errorf("%d of %d messages were redelivered", len(again), many)
 		}
 		if n := ts.cursor(sub).Acked.Messages; n != many {
-			t.Errorf("%d of %d are confirmed", n, many)
+			t.Errorf("%d of %d messages were acknowledged", n, many)
 		}
 	})
 }
 
-// TestOutcomesOfPreviousGenerationCount comes back to a new leader with what an ended link has left, and the next link, at once: what the
-// first one has settled does not go out again to the second.
+// A router sends a new leader an ended link's outcomes and the next link's attach at once. The settled messages are not
+// redelivered.
 func TestOutcomesOfPreviousGenerationCount(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -491,12 +491,12 @@ func TestOutcomesOfPreviousGenerationCount(t *testing.T) {
 		c.want("attached 1.1 backlog 4", "committed 1.1 1 3", "ended 1.1 amqp:link:stolen", "attached 1.2 backlog 2",
 			"deliver 1.2 #2 2 again", "deliver 1.2 #4 4 again")
 		if n := ts.cursor(sub).Acked.Messages; n != 2 {
-			t.Fatalf("%d confirmed", n)
+			t.Fatalf("unexpected number of acknowledged messages: %d", n)
 		}
 	})
 }
 
-// TestGenerationBelongsToItsRouter waits for the router that may hold deliveries, or a later link.
+// After a leader change, another router can take a subscription over only with a higher generation.
 func TestGenerationBelongsToItsRouter(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -507,15 +507,15 @@ func TestGenerationBelongsToItsRouter(t *testing.T) {
 		ts.restart()
 		stranger := ts.connect("r3", 1)
 		stranger.receive()
-		stranger.attach(sub, 1, 10) // not its generation
+		stranger.attach(sub, 1, 10) // the generation belongs to r2
 		stranger.want("ended 1.1 amqp:link:stolen")
 		stranger.attach(sub, 2, 10)
 		wantSeqs(t, stranger, "1! 2! 3!")
 	})
 }
 
-// TestReattachInNewSession has the same link in another session of its router, under the same leader: nothing is sent twice, and what
-// was lost on the way was seen by nobody.
+// A link reattaches to the same leader in a new session. Nothing is sent twice, and what was lost in transit is not
+// flagged.
 func TestReattachInNewSession(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -527,7 +527,7 @@ func TestReattachInNewSession(t *testing.T) {
 		c.accept(sub, 1, d[0])
 		c.disconnect()
 		if s := ts.stats(sub); s.Router != "" || s.InFlight != 4 || stalledBy(s) != rpc.StallNoLink || ts.leader.Status().Attached != 0 {
-			t.Fatalf("stats %+v, status %+v", s, ts.leader.Status())
+			t.Fatalf("unexpected stats %+v or status %+v", s, ts.leader.Status())
 		}
 		c = ts.reconnect(c)
 		ts.raft.release()
@@ -541,7 +541,7 @@ func TestReattachInNewSession(t *testing.T) {
 	})
 }
 
-// TestOutcomeOfEndedLink comes from a router that did not attach it again.
+// A new leader commits the outcomes of a link that its router does not reattach.
 func TestOutcomeOfEndedLink(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -558,9 +558,9 @@ func TestOutcomeOfEndedLink(t *testing.T) {
 		c.want("detached 1.1")
 		cur := ts.cursor(sub)
 		if cur.Acked.Messages != 1 || len(cur.Holders) != 0 {
-			t.Fatalf("cursor %+v", cur)
+			t.Fatalf("unexpected cursor %+v", cur)
 		}
-		// What it has not settled waits for the next link.
+		// The unsettled messages go to the next link.
 		c.attach(sub, 2, 10)
 		wantSeqs(t, c, "1! 3!")
 	})
@@ -580,11 +580,11 @@ func TestDetach(t *testing.T) {
 		ts.raft.release()
 		c.want("committed 1.1 1", "detached 1.1")
 		if s := ts.stats(sub); s.InFlight != 0 || stalledBy(s) != rpc.StallNoLink || s.Messages != 3 {
-			t.Fatalf("stats %+v", s)
+			t.Fatalf("unexpected stats %+v", s)
 		}
 		p.publish("news", "5")
 		c.want()
-		// Twice is answered twice.
+		// A repeated detach is answered again.
 		c.send(&pb.Detach{Sub: sub, Gen: 1})
 		c.want("detached 1.1")
 		c.attach(sub, 2, 10)
@@ -592,8 +592,8 @@ func TestDetach(t *testing.T) {
 	})
 }
 
-// TestG04UnseenMessagesAreNotFlagged has messages come while the subscriber is away: they are not flagged, also by a leader that was not
-// there. Those that may have been seen are.
+// Messages that arrive while the subscription has no link are not flagged as redelivered, even by a new leader. Those
+// that may have been seen are.
 func TestG04UnseenMessagesAreNotFlagged(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -613,7 +613,7 @@ func TestG04UnseenMessagesAreNotFlagged(t *testing.T) {
 		c = ts.reconnect(c)
 		c.attach(sub, 3, 10)
 		wantSeqs(t, c, "1! 2! 3! 4 5")
-		// One who has got nothing leaves everything as it was.
+		// A link that got no deliveries causes no flags.
 		none := ts.subscribe("news", model.Limits{})
 		c.attach(none, 1, 0)
 		c.send(&pb.Detach{Sub: none, Gen: 1})
@@ -642,7 +642,7 @@ func TestRemoveWhileAttached(t *testing.T) {
 		ts.unsubscribe(stays)
 		p.publish("news", "2")
 		p.want("ack through 2 unmatched 2")
-		// A topic of the same address begins anew.
+		// A new subscription to the address gets a new topic.
 		again := ts.subscribe("news", model.Limits{})
 		c.attach(again, 1, 10)
 		p.publish("news", "3")
@@ -650,7 +650,7 @@ func TestRemoveWhileAttached(t *testing.T) {
 	})
 }
 
-// TestHighWaterMarkIsCommittedFirst never sees a delivery beyond the mark that is in the state, and few entries for nothing but marks.
+// No delivery exceeds the committed high-water mark, and raising it takes few extra commands.
 func TestHighWaterMarkIsCommittedFirst(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -664,12 +664,12 @@ func TestHighWaterMarkIsCommittedFirst(t *testing.T) {
 				t.Fatalf("%d deliveries", len(d))
 			}
 			if mark := ts.cursor(sub).HighWaterMark; d[49].Seq > mark {
-				t.Fatalf("delivered %d, the mark is %d", d[49].Seq, mark)
+				t.Fatalf("delivered %d, above the high-water mark %d", d[49].Seq, mark)
 			}
 			c.accept(sub, 1, d...)
 		}
 		if n := ts.raft.count() - entries; n != 200 {
-			t.Errorf("%d entries for 100 publishes and 100 confirmations: marks cost some of their own", n)
+			t.Errorf("got %d commands for 100 publishes and 100 acknowledgements, want 200", n)
 		}
 		late := ts.subscribe("news", model.Limits{})
 		p.publishN("news", 20_000, 10)
@@ -680,26 +680,26 @@ func TestHighWaterMarkIsCommittedFirst(t *testing.T) {
 		for next <= 25_000 {
 			d := o.deliveries()
 			if len(d) == 0 {
-				t.Fatalf("stopped at %d: %+v", next, ts.stats(late))
+				t.Fatalf("dispatch stopped at %d: %+v", next, ts.stats(late))
 			}
 			for _, x := range d {
 				if x.Seq != next || x.Redelivered {
-					t.Fatalf("got %+v, want %d", x, next)
+					t.Fatalf("got %+v, want seq %d", x, next)
 				}
 				next++
 			}
 			if mark := ts.cursor(late).HighWaterMark; next-1 > mark {
-				t.Fatalf("delivered %d, the mark is %d", next-1, mark)
+				t.Fatalf("delivered %d, above the high-water mark %d", next-1, mark)
 			}
 			o.accept(late, 1, d...)
 		}
 		if n := ts.raft.count() - entries; n > 30 {
-			t.Errorf("%d entries for 20 rounds of confirmations", n)
+			t.Errorf("got %d commands for 20 rounds of acknowledgements, want at most 30", n)
 		}
 	})
 }
 
-// TestHighWaterMarkNeedsNoTimer has dispatch stop for nothing but marks: no time passes until it goes on.
+// Dispatch that waits only for a high-water mark continues without any time passing.
 func TestHighWaterMarkNeedsNoTimer(t *testing.T) {
 	for _, cacheBytes := range []int64{16 << 20, 1} {
 		withShard(t, func(c *Config) { c.CacheBytes = cacheBytes }, func(t *testing.T, ts *testShard) {
@@ -710,14 +710,13 @@ func TestHighWaterMarkNeedsNoTimer(t *testing.T) {
 			began := time.Now()
 			c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 1 << 40})
 			if n := len(c.deliveries()); n != 5000 || time.Since(began) > 0 {
-				t.Fatalf("%d deliveries in %v: %+v", n, time.Since(began), ts.stats(sub))
+				t.Fatalf("got %d deliveries in %v, want 5000 at once: %+v", n, time.Since(began), ts.stats(sub))
 			}
 		})
 	}
 }
 
-// TestG03Order replays a large backlog with outcomes of all kinds: nothing new goes out before what goes out again, and
-// each of both in its order.
+// During a long replay with mixed outcomes, redeliveries precede new messages, and both are in order.
 func TestG03Order(t *testing.T) {
 	withShard(t, func(c *Config) { c.CacheBytes = 20_000 }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxInFlight: 200})
@@ -725,27 +724,27 @@ func TestG03Order(t *testing.T) {
 		p.publishN("news", 3000, 100)
 		c.attach(sub, 1, 1<<40)
 		high, acked := uint64(0), map[uint64]bool{}
-		released := map[uint64]uint32{} // by seq: the count that it must come with
+		released := map[uint64]uint32{} // by seq, the expected number of attempts
 		for len(acked) < 3000 {
 			list := c.deliveries()
 			if len(list) == 0 {
-				t.Fatalf("stopped after %d: %+v", len(acked), ts.stats(sub))
+				t.Fatalf("dispatch stopped after %d acknowledgements: %+v", len(acked), ts.stats(sub))
 			}
 			for _, d := range list {
 				if count, again := released[d.Seq]; again {
 					for other := range released {
 						if other < d.Seq {
-							t.Fatalf("%d goes out before %d", d.Seq, other)
+							t.Fatalf("message %d was redelivered before %d", d.Seq, other)
 						}
 					}
 					if !d.Redelivered || d.Attempts != count {
-						t.Fatalf("again: %+v, want count %d", d, count)
+						t.Fatalf("got redelivery %+v, want %d attempts", d, count)
 					}
 					delete(released, d.Seq)
 					continue
 				}
 				if len(released) > 0 || d.Seq != high+1 || d.Redelivered {
-					t.Fatalf("new: %+v after %d while %d wait", d, high, len(released))
+					t.Fatalf("got new message %+v after %d with %d redeliveries outstanding", d, high, len(released))
 				}
 				high = d.Seq
 			}
@@ -767,12 +766,12 @@ func TestG03Order(t *testing.T) {
 			c.send(o)
 		}
 		if cur := ts.cursor(sub); cur.Backlog.Messages != 0 || cur.Ranges != 0 {
-			t.Fatalf("cursor %+v", cur)
+			t.Fatalf("unexpected cursor %+v", cur)
 		}
 	})
 }
 
-// TestIdleCursorsCostNothing attaches many without credit: a publish wakes none of them.
+// A publish wakes no cursor that has no credit.
 func TestIdleCursorsCostNothing(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
@@ -785,22 +784,21 @@ func TestIdleCursorsCostNothing(t *testing.T) {
 		bytes := ts.raft.size()
 		p.publish("news", "1")
 		if got := c.deliveries(); len(got) != 1 || got[0].Sub != busy {
-			t.Fatalf("delivered %+v", got)
+			t.Fatalf("got deliveries %+v, want one for the link with credit", got)
 		}
 		if n := ts.raft.size() - bytes; n > 200 {
-			t.Fatalf("a publish of one byte takes a command of %d bytes", n)
+			t.Fatalf("a publish of one byte took a command of %d bytes", n)
 		}
 		woken := make(chan int, 1)
 		st, _ := ts.machine.FindTopic(shard.Unfiltered("news"))
 		ts.onLoop(func(s *leaderState) { woken <- len(s.topics.byID[st.ID].dispatch.waiters) })
 		if n := <-woken; n != 1 {
-			t.Fatalf("%d cursors wait for the next message", n)
+			t.Fatalf("%d cursors wait at the head, want 1", n)
 		}
 	})
 }
 
-// TestFairness has a long replay and a live consumer share the leader: the live one's messages go out between the
-// replay's.
+// A long replay does not delay a consumer that keeps up.
 func TestFairness(t *testing.T) {
 	withShard(t, func(c *Config) { c.CacheBytes = 1 << 20 }, func(t *testing.T, ts *testShard) {
 		replay := ts.subscribe("old", model.Limits{MaxInFlight: 100_000})
@@ -821,13 +819,13 @@ func TestFairness(t *testing.T) {
 		}
 		for i, d := range list {
 			if d.Sub == live && i > 3*maxStepMessages {
-				t.Fatalf("the live one's message goes out as number %d", i)
+				t.Fatalf("the live consumer's message was delivery number %d", i)
 			}
 		}
 	})
 }
 
-// TestReadsAreBounded replays to many at once: no more is read ahead than may be.
+// Many concurrent replays stay within Config.ReadBytes.
 func TestReadsAreBounded(t *testing.T) {
 	const limit = 600 << 10
 	withShard(t, func(c *Config) { c.CacheBytes, c.ReadBytes = 1, limit }, func(t *testing.T, ts *testShard) {
@@ -846,19 +844,19 @@ func TestReadsAreBounded(t *testing.T) {
 			c.send(&pb.DeliveryWindow{Bytes: window})
 			got += len(c.deliveries())
 			if n := ts.leader.Status().ReadBytes; n > limit+readChunkBytes {
-				t.Fatalf("%d bytes read ahead", n)
+				t.Fatalf("%d bytes are read ahead, above the limit", n)
 			}
 			if window > 100_000_000 {
-				t.Fatalf("stuck after %d", got)
+				t.Fatalf("dispatch stopped after %d deliveries", got)
 			}
 		}
 		if n := ts.leader.Status().ReadBytes; n > 4096 {
-			t.Fatalf("%d bytes are still counted as read ahead", n)
+			t.Fatalf("%d bytes are still read ahead after the replays", n)
 		}
 	})
 }
 
-// TestStatusUpdates on attach, when it changes materially, and at most once a second.
+// A link gets its status when it attaches, and then after significant changes, at most once a second.
 func TestStatusUpdates(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 100})
@@ -874,16 +872,16 @@ func TestStatusUpdates(t *testing.T) {
 		c.want("status 1.1 backlog 50 gap 0")
 		time.Sleep(10 * time.Second)
 		c.want()
-		for range 8 { // every time material: twice as much
+		for range 8 { // each change is significant
 			p.publishN("news", 5, 10)
 			time.Sleep(250 * time.Millisecond)
 		}
 		if got := strings.Split(c.receive(), "\n"); len(got) < 2 || len(got) > 3 {
-			t.Fatalf("in two seconds: %v", got)
+			t.Fatalf("got updates %v in two seconds, want 2 or 3", got)
 		}
 		time.Sleep(3 * time.Second)
 		c.receive()
-		p.publishN("news", 2, 10) // immaterial
+		p.publishN("news", 2, 10) // not significant
 		time.Sleep(3 * time.Second)
 		c.want()
 		p.publishN("news", 100, 10)
@@ -895,7 +893,7 @@ func TestStatusUpdates(t *testing.T) {
 	})
 }
 
-// TestErrNotLeaderEndsTheReign, and the next turn begins from what is applied.
+// A failed proposal ends the epoch, and the next epoch starts from the applied state.
 func TestFailedProposalEndsEpoch(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -905,10 +903,10 @@ func TestFailedProposalEndsEpoch(t *testing.T) {
 		c.attach(sub, 1, 10)
 		c.want()
 		if c.closeReason() == "" || ts.leader.Status().Leading {
-			t.Fatal("the reign goes on")
+			t.Fatal("the epoch has not ended")
 		}
 		ts.raft.set(func(f *fakeRaft) { f.epoch++ })
-		ts.lead() // the same term: another turn
+		ts.lead() // a new epoch in the same term
 		c = ts.reconnect(c)
 		c.receive()
 		c.attach(sub, 1, 10)

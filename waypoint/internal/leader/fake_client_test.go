@@ -11,22 +11,22 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// fakeClient is the other end of a session: it says what it is told to say and remembers what it hears.
+// fakeClient is the router's end of a session. It records what it receives as a transcript of lines; see show.
 type fakeClient struct {
 	ts          *testShard
 	name        string
 	incarnation uint64
 	stream      uint64
-	n           uint64 // the last number it has published
+	n           uint64 // the number of its last publish
 	s           *session
 
 	mu         sync.Mutex
-	unflushed  []string // said to it, and not flushed
+	unflushed  []string // received, but not yet flushed by the leader
 	transcript []string
 	got        []rpc.Deliver
-	tail       []byte // payloads of Pieces
+	tail       []byte // the payloads of all TailChunks
 	welcomed   bool
-	ended      string // why the session was reset or refused
+	ended      string // the reason why the leader closed or refused the session
 }
 
 func (a *fakeClient) Node() string { return a.name }
@@ -66,7 +66,7 @@ func (a *fakeClient) end(reason string) {
 	}
 }
 
-// closeReason waits for rest and returns why the session has ended, "" if it has not.
+// closeReason waits until the leader is idle and returns why the session has ended, or "" if it is open.
 func (a *fakeClient) closeReason() string {
 	a.ts.wait()
 	a.mu.Lock()
@@ -74,28 +74,28 @@ func (a *fakeClient) closeReason() string {
 	return a.ended
 }
 
-// receive waits for rest and returns what was heard since the last time, a line a message.
+// receive waits until the leader is idle and returns the transcript since the last call.
 func (a *fakeClient) receive() string {
 	a.ts.wait()
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if len(a.unflushed) > 0 {
-		a.ts.t.Errorf("never flushed: %v", a.unflushed)
+		a.ts.t.Errorf("messages were not flushed: %v", a.unflushed)
 	}
 	out := strings.Join(a.transcript, "\n")
 	a.transcript = nil
 	return out
 }
 
-// want compares what is heard with lines.
+// want checks that receive returns exactly lines.
 func (a *fakeClient) want(lines ...string) {
 	a.ts.t.Helper()
 	if got, want := a.receive(), strings.Join(lines, "\n"); got != want {
-		a.ts.t.Fatalf("%s heard\n\t%s\nwant\n\t%s", a.name, strings.ReplaceAll(got, "\n", "\n\t"), strings.ReplaceAll(want, "\n", "\n\t"))
+		a.ts.t.Fatalf("%s received\n\t%s\nwant\n\t%s", a.name, strings.ReplaceAll(got, "\n", "\n\t"), strings.ReplaceAll(want, "\n", "\n\t"))
 	}
 }
 
-// deliveries waits for rest and returns what was delivered since the last time.
+// deliveries waits until the leader is idle, returns the deliveries since the last call, and clears the transcript.
 func (a *fakeClient) deliveries() []rpc.Deliver {
 	a.ts.wait()
 	a.mu.Lock()
@@ -116,13 +116,13 @@ func (a *fakeClient) send(list ...rpc.Message) {
 	a.ts.wait()
 }
 
-// connect opens a session as a router's incarnation, with the lane that it has.
+// connect opens a router's first session.
 func (ts *testShard) connect(name string, incarnation uint64) *fakeClient {
 	ts.t.Helper()
 	return ts.reconnect(&fakeClient{ts: ts, name: name, incarnation: incarnation})
 }
 
-// reconnect opens a session as the same incarnation that old was.
+// reconnect opens a new session with the incarnation and publish stream of old.
 func (ts *testShard) reconnect(old *fakeClient) *fakeClient {
 	ts.t.Helper()
 	a := &fakeClient{ts: ts, name: old.name, incarnation: old.incarnation, stream: old.stream, n: old.n}
@@ -130,7 +130,7 @@ func (ts *testShard) reconnect(old *fakeClient) *fakeClient {
 	server := ts.server
 	ts.mu.Unlock()
 	if server == nil {
-		ts.t.Fatal("nobody leads")
+		ts.t.Fatal("the replica is not leading")
 	}
 	a.s = server.open(a, &pb.Hello{Router: a.name, Incarnation: a.incarnation, Stream: a.stream, Term: 1})
 	ts.wait()
@@ -140,7 +140,7 @@ func (ts *testShard) reconnect(old *fakeClient) *fakeClient {
 	return a
 }
 
-// connectWithoutWindow opens a session that takes no deliveries yet.
+// connectWithoutWindow opens a session whose delivery window is closed.
 func (ts *testShard) connectWithoutWindow(name string) *fakeClient {
 	a := &fakeClient{ts: ts, name: name, incarnation: 1}
 	a.s = ts.server.open(a, &pb.Hello{Router: name, Incarnation: 1})
@@ -159,7 +159,7 @@ func (a *fakeClient) disconnect() {
 	a.ts.wait()
 }
 
-// publish sends bodies, numbered on.
+// publish sends one PublishBatch with the next numbers.
 func (a *fakeClient) publish(address string, bodies ...string) {
 	p := &rpc.PublishBatch{}
 	for _, b := range bodies {
@@ -169,7 +169,7 @@ func (a *fakeClient) publish(address string, bodies ...string) {
 	a.send(p)
 }
 
-// publishN sends n bodies of that size, each beginning with its number.
+// publishN publishes n bodies of the given size, each starting with its number.
 func (a *fakeClient) publishN(address string, n, size int) {
 	var bodies []string
 	for i := range n {
@@ -183,7 +183,7 @@ func (a *fakeClient) attach(sub, gen, credit uint64, held ...*pb.UnackedDelivery
 	a.send(&pb.Attach{Sub: sub, Gen: gen, Credit: credit, Unacked: held})
 }
 
-// outcome tells the same outcome of several deliveries.
+// outcome sends the same outcome for each delivery.
 func (a *fakeClient) outcome(sub, gen uint64, state rpc.OutcomeState, flags uint8, list ...rpc.Deliver) {
 	o := &rpc.Outcome{Sub: sub, Gen: gen}
 	for _, d := range list {
@@ -207,7 +207,7 @@ func showPressure(p rpc.Pressure) string {
 	return fmt.Sprintf(" pressure %s(%s, %d ms)", p.Level, p.Reason, p.RetryAfterMS)
 }
 
-// show writes a message as a line.
+// show formats a message as one line of a transcript. A link is written as sub.gen and a message as #seq.
 func show(m rpc.Message) string {
 	switch m := m.(type) {
 	case *pb.Welcome:

@@ -28,8 +28,8 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// testShard is one replica of a shard with its leader, and agents that talk to it. Tests run under synctest: between two steps
-// everything has come to rest.
+// testShard is one replica of a shard with its Leader and a fake Raft group. Tests run under synctest, and the helpers
+// wait until the leader is idle.
 type testShard struct {
 	t       testing.TB
 	config  Config
@@ -40,15 +40,15 @@ type testShard struct {
 	leader  *Leader
 
 	mu      sync.Mutex
-	server  *server // of the present reign
+	server  *server // of the current epoch
 	stopped int
 
-	pressure atomic.Pointer[rpc.Pressure] // nil: the memory's
+	pressure atomic.Pointer[rpc.Pressure] // if nil, the pressure follows memory
 	memory   *Memory
 	subs     uint64
 }
 
-// newTestShard opens a store, in memory unless place says otherwise, and leads.
+// newTestShard opens a store, in memory unless configureStore changes that, and makes the replica the leader.
 func newTestShard(t testing.TB, configureStore func(*storage.Config), configure func(*Config)) *testShard {
 	t.Helper()
 	ts := &testShard{t: t, memory: NewMemory(1 << 30)}
@@ -91,7 +91,7 @@ func newTestShard(t testing.TB, configureStore func(*storage.Config), configure 
 	return ts
 }
 
-// withShard runs a test in a bubble of its own time.
+// withShard runs test in a synctest bubble with a new testShard. configure may be nil.
 func withShard(t *testing.T, configure func(*Config), test func(t *testing.T, ts *testShard)) {
 	withShardOn(t, nil, configure, test)
 }
@@ -107,14 +107,14 @@ func withShardOn(t *testing.T, configureStore func(*storage.Config), configure f
 func (ts *testShard) close() {
 	ts.leader.Close()
 	if err := ts.machine.Check(); err != nil {
-		ts.t.Errorf("the state does not add up: %v", err)
+		ts.t.Errorf("the state machine is inconsistent: %v", err)
 	}
 	if err := ts.store.Close(); err != nil {
 		ts.t.Error(err)
 	}
 }
 
-// wait waits until nothing happens any more without time passing.
+// wait blocks until all goroutines are idle.
 func (ts *testShard) wait() { synctest.Wait() }
 
 // onLoop queues f to run on the leader's goroutine.
@@ -139,7 +139,7 @@ func (ts *testShard) lead() {
 	ts.wait()
 }
 
-// depose takes the leadership away; elect gives it back, in a new term.
+// depose takes the leadership away. elect returns it in a new term.
 func (ts *testShard) depose() {
 	ts.raft.mu.Lock()
 	ts.raft.epoch++
@@ -151,7 +151,8 @@ func (ts *testShard) depose() {
 
 func (ts *testShard) elect() { ts.lead() }
 
-// restart makes a new leader of the state as it is, as on another replica: nothing is left of the old one's memory.
+// restart replaces the leader and the state machine with new ones on the same storage, as a failover to another replica
+// does.
 func (ts *testShard) restart() {
 	ts.t.Helper()
 	ts.depose()
@@ -168,7 +169,7 @@ func (ts *testShard) restart() {
 	ts.elect()
 }
 
-// request asks the leader and waits for its answer.
+// request sends a request to the leader and waits for a successful response.
 func (ts *testShard) request(op string, in, out any) {
 	ts.t.Helper()
 	if err := ts.tryRequest(op, in, out); err != nil {
@@ -197,13 +198,13 @@ func (ts *testShard) tryRequest(op string, in, out any) error {
 	return a.err
 }
 
-// subscribe makes a cursor and returns its subscription's id.
+// subscribe creates a cursor and returns its subscription ID.
 func (ts *testShard) subscribe(address string, limits model.Limits) uint64 {
 	ts.t.Helper()
 	return ts.subscribeSelector(address, "", limits)
 }
 
-// subscribeSelector makes a cursor on what a selector selects.
+// subscribeSelector is like subscribe, with a selector.
 func (ts *testShard) subscribeSelector(address, selector string, limits model.Limits) uint64 {
 	ts.t.Helper()
 	ts.subs++
@@ -211,7 +212,7 @@ func (ts *testShard) subscribeSelector(address, selector string, limits model.Li
 	ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Start: []rpc.StartCursor{{Sub: ts.subs, Address: address, Selector: selector, Owner: "me",
 		Name: fmt.Sprint("s", ts.subs), Limits: limits}}}, &out)
 	if len(out.Refused) > 0 {
-		ts.t.Fatalf("start: %+v", out)
+		ts.t.Fatalf("cannot create the cursor: %+v", out)
 	}
 	return ts.subs
 }
@@ -233,12 +234,12 @@ func (ts *testShard) stats(sub uint64) rpc.CursorStats {
 	var out rpc.StatsResponse
 	ts.request(rpc.OpStats, rpc.StatsRequest{Subs: []uint64{sub}}, &out)
 	if len(out.Stats) != 1 {
-		ts.t.Fatalf("stats of %d: %+v", sub, out)
+		ts.t.Fatalf("stats of subscription %d: got %+v, want one entry", sub, out)
 	}
 	return out.Stats[0]
 }
 
-// stalledBy is the first reason why nothing flows, "" if something does.
+// stalledBy returns the reason of the first stall, or "" if there is none.
 func stalledBy(s rpc.CursorStats) rpc.StallReason {
 	if len(s.Stalls) == 0 {
 		return ""
@@ -255,7 +256,7 @@ func (ts *testShard) cursor(sub uint64) shard.Cursor {
 	return cur
 }
 
-// pending lists the seqs of a backlog.
+// pending returns the seqs of a backlog.
 func (ts *testShard) pending(sub uint64) (seqs []uint64) {
 	ts.t.Helper()
 	walk, err := ts.machine.Pending(sub, 0)
@@ -271,18 +272,18 @@ func (ts *testShard) pending(sub uint64) (seqs []uint64) {
 	return seqs
 }
 
-// fakeRaft applies what is proposed: at once, or when it is let.
+// fakeRaft applies proposals at once, unless a test holds them back or makes them fail.
 type fakeRaft struct {
 	ts *testShard
 
 	mu          sync.Mutex
 	epoch, term uint64
 	index       uint64
-	skew        int64 // the group's clock is that far before the bubble's, in milliseconds
-	hold        bool  // keep proposals until release
+	skew        int64 // the group's clock minus the bubble's, in milliseconds
+	hold        bool  // hold proposals back until release or drop
 	held        []proposal
-	fail        error // tell this instead; the command is applied if it is ErrUnknown
-	overloaded  int   // refuse that many
+	fail        error // the next proposal's error; with raft.ErrUnknown the command is still applied
+	overloaded  int   // the number of proposals to refuse with raft.ErrOverloaded
 	verify      error
 	entries     []*shard.Command
 	bytes       int
@@ -309,7 +310,7 @@ func (f *fakeRaft) Propose(epoch uint64, data []byte, done func(any, error)) {
 	}
 }
 
-// release applies what was held.
+// release applies the held proposals.
 func (f *fakeRaft) release() {
 	f.mu.Lock()
 	held := f.held
@@ -321,7 +322,7 @@ func (f *fakeRaft) release() {
 	f.ts.wait()
 }
 
-// drop forgets what was held: it is never applied.
+// drop fails the held proposals without applying them.
 func (f *fakeRaft) drop(err error) {
 	f.mu.Lock()
 	held := f.held
@@ -342,7 +343,7 @@ func (f *fakeRaft) applyLocked(p proposal) {
 	}
 	c := new(shard.Command)
 	if err := c.Decode(append([]byte(nil), p.data...)); err != nil {
-		f.ts.t.Errorf("proposed: %v", err)
+		f.ts.t.Errorf("cannot decode the proposal: %v", err)
 	}
 	f.entries = append(f.entries, c)
 	f.bytes += len(p.data)
@@ -376,14 +377,14 @@ func (f *fakeRaft) VerifyLeader(context.Context) error {
 	return f.verify
 }
 
-// set changes how it behaves.
+// set calls change under the lock.
 func (f *fakeRaft) set(change func(*fakeRaft)) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	change(f)
 }
 
-// all is the entries so far, count their number, size their bytes, waiting what is held back.
+// all returns the commands applied so far.
 func (f *fakeRaft) all() []*shard.Command {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -404,7 +405,7 @@ func (f *fakeRaft) waiting() int {
 	return len(f.held)
 }
 
-// testLog shows the log with a test that fails.
+// testLog writes the leader's log to the test's log.
 type testLog struct{ t testing.TB }
 
 func (l testLog) Write(p []byte) (int, error) {

@@ -15,8 +15,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// TestG04SharedOverFlakyNetwork has links of two routers compete over real sessions, whose network loses and cuts, while links come and go, the leadership
-// moves, and one router starts anew: every message is confirmed, none is with two links at a time, and none comes again without saying so.
+// The links of two routers compete over real sessions on a lossy network, while links come and go, the leadership moves
+// and a router restarts. Every message is acknowledged, none is with two links at once, and every redelivery is
+// flagged.
 func TestG04SharedOverFlakyNetwork(t *testing.T) {
 	for seed := range testenv.Seeds(*seeds) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
@@ -60,7 +61,7 @@ func runCompetingLinks(t *testing.T, ts *testShard, g *fakeRegistry, seed uint64
 		if u.rnd.IntN(150) == 0 {
 			old := routers["r3"]
 			old.die()
-			if u.rnd.IntN(2) == 0 { // its next process is late
+			if u.rnd.IntN(2) == 0 { // the restart is slow, so the lease expires
 				g.mu.Lock()
 				g.dead = append(g.dead, rpc.RouterIncarnation{Router: "r3", Incarnation: old.incarnation})
 				g.mu.Unlock()
@@ -71,7 +72,7 @@ func runCompetingLinks(t *testing.T, ts *testShard, g *fakeRegistry, seed uint64
 	}
 }
 
-// ledger is what all links together have seen.
+// ledger records what all links together have seen.
 type ledger struct {
 	t   *testing.T
 	sub uint64
@@ -83,14 +84,14 @@ type ledger struct {
 	done map[uint64]bool
 }
 
-// sharedRouter are a router with some links on the same subscription.
+// sharedRouter is a router with several links to one shared subscription.
 type sharedRouter struct {
 	*ledger
 	router      string
 	incarnation uint64
 	dialer      *rpc.Dialer
 
-	// guarded by ledger.mu
+	// Guarded by ledger.mu.
 	dead    bool
 	session *rpc.Session
 	stream  uint64
@@ -98,14 +99,14 @@ type sharedRouter struct {
 	links   map[uint64]*sharedLink
 }
 
-// sharedLink is one of its links.
+// sharedLink is a link of a sharedRouter.
 type sharedLink struct {
 	c        *sharedRouter
 	gen      uint64
 	used     uint64
 	held     map[uint64]*heldDelivery
 	leaving  bool
-	attached bool // in this session
+	attached bool // in the current session
 }
 
 func (c *sharedRouter) Hello() *pb.Hello {
@@ -178,7 +179,7 @@ func (c *sharedRouter) Received(_ *rpc.Session, list []rpc.Message) {
 			}
 			delete(c.links, m.Gen)
 		case *pb.LinkEnded:
-			c.t.Errorf("ended: %+v", m)
+			c.t.Errorf("the link ended: %+v", m)
 		}
 	}
 }
@@ -197,25 +198,25 @@ func (c *sharedRouter) delivered(d *rpc.Deliver) {
 	}
 	k.used++
 	if k.leaving {
-		return // its client is never told
+		return // the client never sees it
 	}
 	other := c.with[d.Seq]
 	switch {
 	case other != nil && !(other.held[d.Seq].outcome == rpc.Released || other.held[d.Seq].outcome == rpc.Modified):
-		c.t.Errorf("%d is with link %s %d.%d, and comes to %s %d.%d", d.Seq, other.c.router, other.c.incarnation, other.gen, c.router, c.incarnation, k.gen)
+		c.t.Errorf("message %d is held by link %s %d.%d and was delivered to %s %d.%d", d.Seq, other.c.router, other.c.incarnation, other.gen, c.router, c.incarnation, k.gen)
 	case c.done[d.Seq]:
-		c.t.Errorf("%d is confirmed, and comes again", d.Seq)
+		c.t.Errorf("message %d was redelivered after its acknowledgement", d.Seq)
 	case c.got[d.Seq] && !d.Redelivered:
-		c.t.Errorf("%d comes again and does not say so", d.Seq)
+		c.t.Errorf("message %d was redelivered without the flag", d.Seq)
 	case string(d.Payload) != fmt.Sprintf("message %d", d.Seq):
-		c.t.Errorf("%d is %q", d.Seq, d.Payload)
+		c.t.Errorf("message %d has payload %q", d.Seq, d.Payload)
 	}
 	c.got[d.Seq] = true
 	c.with[d.Seq] = k
 	k.held[d.Seq] = &heldDelivery{count: d.Attempts}
 }
 
-// act has links come, settle and go.
+// act randomly attaches links, settles deliveries and detaches links.
 func (c *sharedRouter) act() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -263,7 +264,7 @@ func (k *sharedLink) settle(n int) {
 	k.c.session.Send(&pb.Credit{Sub: k.c.sub, Gen: k.gen, Limit: k.used + 20})
 }
 
-// die ends the router's process: what it had is seen by nobody any more.
+// die kills the router's process, which loses its deliveries.
 func (c *sharedRouter) die() {
 	c.dialer.Close()
 	c.mu.Lock()

@@ -17,9 +17,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc/rpctest"
 )
 
-// TestG04ExclusiveOverFlakyNetwork publishes and consumes over real sessions, whose network loses and cuts, while the leadership moves
-// between two nodes: every message is kept once, in order, and handed out once, but for what says that it may be the
-// second time.
+// A publisher and a consumer use real sessions on a lossy network while the leadership moves between two nodes. Every
+// message is stored once and in order, and every redelivery is flagged.
 func TestG04ExclusiveOverFlakyNetwork(t *testing.T) {
 	for seed := range testenv.Seeds(*seeds) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
@@ -43,7 +42,7 @@ func runFlakySessions(t *testing.T, ts *testShard, seed uint64) {
 	rnd := u.rnd
 	for round := 0; c.acked() < messages; round++ {
 		if round > 5000 {
-			t.Fatalf("%d of %d are confirmed, %d answered: %+v", c.acked(), messages, p.ackedThrough(), ts.cursor(sub))
+			t.Fatalf("%d of %d messages are consumed and %d published: %+v", c.acked(), messages, p.ackedThrough(), ts.cursor(sub))
 		}
 		u.disturb()
 		p.more(rnd.IntN(30))
@@ -51,11 +50,11 @@ func runFlakySessions(t *testing.T, ts *testShard, seed uint64) {
 	}
 	cur := ts.cursor(sub)
 	if cur.Acked.Messages != messages || cur.Backlog.Messages != 0 || ts.machine.LastSeq() != messages {
-		t.Fatalf("cursor %+v, last %d", cur, ts.machine.LastSeq())
+		t.Fatalf("unexpected cursor %+v or last seq %d", cur, ts.machine.LastSeq())
 	}
 }
 
-// flakyNetwork is two leaders of one state, a and b, and two routers, r1 and r2, with a network between them that can't be relied on.
+// flakyNetwork connects two Leaders of the same state machine, a and b, with routers r1 to r3 over a lossy network.
 type flakyNetwork struct {
 	ts      *testShard
 	rnd     *rand.Rand
@@ -99,7 +98,7 @@ func (u *flakyNetwork) close() {
 	u.fabric.Close()
 }
 
-// move has another node lead.
+// move transfers the leadership to a node.
 func (u *flakyNetwork) move(to string) {
 	var lead raft.Leadership
 	u.ts.raft.set(func(f *fakeRaft) {
@@ -117,7 +116,7 @@ func (u *flakyNetwork) move(to string) {
 	u.leaders[to].Lead(lead)
 }
 
-// disturb lets some time pass, in which something may happen.
+// disturb lets some time pass, and sometimes moves the leadership, drops packets or partitions the network.
 func (u *flakyNetwork) disturb() {
 	rnd := u.rnd
 	router, node := []string{"r1", "r2"}[rnd.IntN(2)], []string{"a", "b"}[rnd.IntN(2)]
@@ -136,7 +135,7 @@ func (u *flakyNetwork) disturb() {
 	time.Sleep(time.Duration(rnd.IntN(20)) * time.Millisecond)
 }
 
-// publisher is a router's lane, as small as can be.
+// publisher is a minimal implementation of a router's publish stream.
 type publisher struct {
 	router string
 	dialer *rpc.Dialer
@@ -145,9 +144,9 @@ type publisher struct {
 	mu       sync.Mutex
 	session  *rpc.Session
 	stream   uint64
-	numbered uint64 // how many have a number
+	numbered uint64 // the number of publishes created
 	acked    uint64
-	sent     uint64 // in this session
+	sent     uint64 // in the current session
 }
 
 func (p *publisher) Hello() *pb.Hello {
@@ -192,7 +191,7 @@ func (p *publisher) more(n int) {
 	p.sendLocked()
 }
 
-// sendLocked sends what is numbered and was not sent in this session; numbers are never given twice.
+// sendLocked sends the publishes that were not yet sent in this session.
 func (p *publisher) sendLocked() {
 	if p.session == nil {
 		return
@@ -208,7 +207,7 @@ func (p *publisher) sendLocked() {
 	}
 }
 
-// consumer is a router's link, with a client that settles when it is told to.
+// consumer is a minimal implementation of a router's link. It settles only when settle is called.
 type consumer struct {
 	t      *testing.T
 	router string
@@ -220,16 +219,16 @@ type consumer struct {
 	mu      sync.Mutex
 	session *rpc.Session
 	stream  uint64
-	used    uint64 // in this session
+	used    uint64 // in the current session
 	held    map[uint64]*heldDelivery
-	got     map[uint64]bool // seen at least once
-	next    uint64          // the highest one seen
+	got     map[uint64]bool // delivered at least once
+	next    uint64          // the highest seq delivered
 	done    uint64
 }
 
 type heldDelivery struct {
 	count   uint32
-	outcome rpc.OutcomeState // 0: none yet
+	outcome rpc.OutcomeState // 0 while it is unsettled
 }
 
 func (c *consumer) Hello() *pb.Hello {
@@ -274,7 +273,7 @@ func (c *consumer) Received(_ *rpc.Session, list []rpc.Message) {
 				}
 			}
 		case *pb.LinkEnded:
-			c.t.Errorf("ended: %+v", m)
+			c.t.Errorf("the link ended: %+v", m)
 		}
 	}
 }
@@ -283,13 +282,13 @@ func (c *consumer) delivered(d *rpc.Deliver) {
 	c.used++
 	switch {
 	case c.held[d.Seq] != nil:
-		c.t.Errorf("%d is delivered while it is held", d.Seq)
+		c.t.Errorf("message %d was delivered while it was unacknowledged", d.Seq)
 	case c.got[d.Seq] && !d.Redelivered:
-		c.t.Errorf("%d comes again and does not say so", d.Seq)
+		c.t.Errorf("message %d was redelivered without the flag", d.Seq)
 	case !c.got[d.Seq] && d.Seq != c.next+1:
-		c.t.Errorf("%d comes after %d", d.Seq, c.next)
+		c.t.Errorf("message %d was delivered after %d", d.Seq, c.next)
 	case string(d.Payload) != fmt.Sprintf("message %d", d.Seq):
-		c.t.Errorf("%d is %q", d.Seq, d.Payload)
+		c.t.Errorf("message %d has payload %q", d.Seq, d.Payload)
 	}
 	c.got[d.Seq] = true
 	c.next = max(c.next, d.Seq)
@@ -308,7 +307,7 @@ func (c *consumer) acked() uint64 {
 	return c.done
 }
 
-// settle gives up to n of what is held an outcome, mostly that it is accepted.
+// settle accepts, or occasionally releases, up to n deliveries.
 func (c *consumer) settle(n int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

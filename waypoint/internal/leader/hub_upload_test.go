@@ -13,7 +13,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// TestG04LargeMessagesOverFlakyNetwork is the same with large messages, several on their way at a time: each comes out as it went in.
+// Concurrent uploads and fetches of large messages on a lossy network deliver every message intact.
 func TestG04LargeMessagesOverFlakyNetwork(t *testing.T) {
 	for seed := range testenv.Seeds(*seeds) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
@@ -39,25 +39,26 @@ func runFlakyUploads(t *testing.T, ts *testShard, seed uint64) {
 	defer c.dialer.Close()
 	for round := 0; c.acked() < len(p.list); round++ {
 		if round > 5000 {
-			t.Fatalf("%d of %d are confirmed, %d answered: %+v", c.acked(), len(p.list), p.acked, ts.cursor(sub))
+			t.Fatalf("%d of %d messages are consumed and %d published: %+v", c.acked(), len(p.list), p.acked, ts.cursor(sub))
 		}
 		u.disturb()
 	}
 	if n, bytes := ts.machine.UploadUsage(); n != 0 {
-		t.Errorf("%d uploads of %d bytes are left", n, bytes)
+		t.Errorf("%d uploads of %d bytes remain, want none", n, bytes)
 	}
 	if cur := ts.cursor(sub); cur.Acked.Messages != uint64(len(p.list)) {
-		t.Errorf("cursor %+v", cur)
+		t.Errorf("unexpected cursor %+v", cur)
 	}
 }
 
 type largeMessage struct {
-	size   uint64 // of what follows its beginning; 0: it is a small one
+	size   uint64 // of its tail; 0 for a small message
 	stored uint64
-	sent   uint64 // in this session
+	sent   uint64 // in the current session
 }
 
-// uploader is a router's lane with large messages: message i is upload i, and has the number i. It keeps two parts of each on their way.
+// uploader is a publish stream of large messages, in which upload numbers equal publish numbers. Each upload has two
+// parts outstanding.
 type uploader struct {
 	t      *testing.T
 	dialer *rpc.Dialer
@@ -66,7 +67,7 @@ type uploader struct {
 	stream    uint64
 	list      []*largeMessage
 	acked     uint64
-	published uint64 // in this session
+	published uint64 // in the current session
 }
 
 const (
@@ -102,13 +103,13 @@ func (p *uploader) Received(s *rpc.Session, list []rpc.Message) {
 		switch m := m.(type) {
 		case *rpc.PublishAck:
 			if len(m.Exceptions) > 0 {
-				p.t.Errorf("answers %+v", m.Exceptions)
+				p.t.Errorf("unexpected exceptions %+v", m.Exceptions)
 			}
 			p.acked = max(p.acked, m.Through)
 		case *pb.UploadAck:
 			x := p.list[m.Upload-1]
 			if m.Refusal != nil || m.Through < x.stored || m.Through > x.sent {
-				p.t.Errorf("upload %d: stored %d, refusal %+v; %d were, %d are sent", m.Upload, m.Through, m.Refusal, x.stored, x.sent)
+				p.t.Errorf("upload %d: got ack through %d with refusal %+v, after %d acknowledged and %d sent", m.Upload, m.Through, m.Refusal, x.stored, x.sent)
 			}
 			x.stored = m.Through
 		}
@@ -118,7 +119,7 @@ func (p *uploader) Received(s *rpc.Session, list []rpc.Message) {
 
 func (p *uploader) Closed(*rpc.Session, error) {}
 
-// send sends what may go now: parts of the next few messages, and the beginning of those that are whole, in order.
+// send sends the parts of the next few messages, and publishes in order those that are completely uploaded.
 func (p *uploader) send(s *rpc.Session) {
 	for i := p.acked; i < min(uint64(len(p.list)), p.acked+uploadsAtOnce); i++ {
 		x := p.list[i]
@@ -143,7 +144,7 @@ func (p *uploader) send(s *rpc.Session) {
 	s.Flush()
 }
 
-// fetcher is a link whose client accepts a message when it has all of it.
+// fetcher is a link that accepts a message when it has fetched all of it.
 type fetcher struct {
 	t      *testing.T
 	dialer *rpc.Dialer
@@ -153,7 +154,7 @@ type fetcher struct {
 	mu     sync.Mutex
 	stream uint64
 	used   uint64
-	next   int // the message that comes next
+	next   int // the index of the next expected message
 	held   map[uint64]*fetched
 	done   int
 }
@@ -196,7 +197,7 @@ func (c *fetcher) Received(s *rpc.Session, list []rpc.Message) {
 			c.used++
 			h := &fetched{index: c.next, tailSize: m.TailSize, count: m.Attempts}
 			if string(m.Payload) != fmt.Sprintf("message %d", c.next) || c.held[m.Seq] != nil || m.TailSize != c.list[c.next].size {
-				c.t.Errorf("%q of %d bytes more comes as message %d, of %d", m.Payload, m.TailSize, c.next, c.list[c.next].size)
+				c.t.Errorf("got %q with a tail of %d bytes, want message %d with %d", m.Payload, m.TailSize, c.next, c.list[c.next].size)
 			}
 			c.next++
 			c.held[m.Seq] = h
@@ -220,23 +221,23 @@ func (c *fetcher) Received(s *rpc.Session, list []rpc.Message) {
 			}
 			s.Send(&pb.Credit{Sub: c.sub, Gen: 1, Limit: c.used + 3})
 		case *pb.LinkEnded:
-			c.t.Errorf("ended: %+v", m)
+			c.t.Errorf("the link ended: %+v", m)
 		}
 	}
 	s.Flush()
 }
 
-// fetchBytes is what the client takes at a time: other pieces than the parts that were sent.
+// fetchBytes is the size of a fetch. It differs from the size of the parts on purpose.
 const fetchBytes = 5000
 
-// advance asks for more of a message, or accepts it.
+// advance fetches more of a message, or accepts it if it is complete.
 func (c *fetcher) advance(s *rpc.Session, seq uint64, h *fetched) {
 	if at := uint64(len(h.got)); at < h.tailSize {
 		s.Send(&pb.FetchTail{Sub: c.sub, Gen: 1, Seq: seq, Offset: at, Bytes: fetchBytes - at%fetchBytes})
 		return
 	}
 	if !bytes.Equal(h.got, partAt(uint64(h.index), int(h.tailSize))) {
-		c.t.Errorf("message %d is not as it was sent", h.index)
+		c.t.Errorf("message %d differs from what was uploaded", h.index)
 	}
 	s.Send(&rpc.Outcome{Sub: c.sub, Gen: 1, Items: []rpc.OutcomeItem{{Seq: seq, Attempts: h.count, State: rpc.Accepted}}})
 }

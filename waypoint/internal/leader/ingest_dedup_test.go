@@ -13,7 +13,7 @@ import (
 
 var tenMinutes = model.DedupWindow{Millis: 600_000, Messages: 1000}
 
-// publishKeyed publishes messages that are called what they say.
+// publishKeyed publishes one message for each ID, with the ID as its body.
 func (a *fakeClient) publishKeyed(address, producer string, window model.DedupWindow, ids ...string) {
 	p := &rpc.PublishBatch{}
 	for _, id := range ids {
@@ -28,18 +28,18 @@ func (a *fakeClient) publishKeyed(address, producer string, window model.DedupWi
 
 func (ts *testShard) backlog(sub uint64) uint64 { return ts.cursor(sub).Backlog.Messages }
 
-// TestG04AProducersMessageIsKeptOnce: whichever way it comes again it is answered as kept, and adds nothing.
+// A duplicate is acknowledged as stored and adds nothing, however it arrives.
 func TestG04DuplicateIsStoredOnce(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		a, b := ts.connect("r1", 1), ts.connect("r2", 1)
 		a.receive()
 		b.receive()
-		a.publishKeyed("news", "p", tenMinutes, "1", "2", "1") // in one command
+		a.publishKeyed("news", "p", tenMinutes, "1", "2", "1") // in one batch
 		a.want("ack through 3")
 		b.publishKeyed("news", "p", tenMinutes, "2", "3") // through another router
 		b.want("ack through 2")
-		// While the first is on its way.
+		// While the first copy is in flight.
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		a.publishKeyed("news", "p", tenMinutes, "4")
 		b.publishKeyed("news", "p", tenMinutes, "4")
@@ -47,16 +47,16 @@ func TestG04DuplicateIsStoredOnce(t *testing.T) {
 		a.want("ack through 4")
 		b.want("ack through 3")
 		if got := ts.backlog(sub); got != 4 {
-			t.Errorf("%d messages are kept, want 4", got)
+			t.Errorf("got backlog %d, want 4", got)
 		}
 		b.publishKeyed("news", "q", tenMinutes, "1", "2", "3", "4")
 		if got := ts.backlog(sub); got != 8 {
-			t.Errorf("%d messages are kept, want those of two producers", got)
+			t.Errorf("got backlog %d, want 8 from two producers", got)
 		}
 	})
 }
 
-// TestNobodysMessageIsNotRemembered: a subscription that is made later gets what comes again.
+// A message that no subscription stored is not a duplicate when it is published again.
 func TestUnmatchedMessageIsNotRemembered(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		a := ts.connect("r1", 1)
@@ -67,12 +67,12 @@ func TestUnmatchedMessageIsNotRemembered(t *testing.T) {
 		a.publishKeyed("news", "p", tenMinutes, "1")
 		a.want("ack through 2")
 		if got := ts.backlog(sub); got != 1 {
-			t.Errorf("%d messages are kept", got)
+			t.Errorf("unexpected backlog %d", got)
 		}
 	})
 }
 
-// TestG04AProducersMessageIsKeptOnceAcrossLeaders: an answer is lost with the leader, and the publisher goes to another router.
+// A publisher loses its acknowledgement in a leader change and publishes again through another router.
 func TestG04DedupAcrossLeaderChange(t *testing.T) {
 	for name, proposalResult := range map[string]struct {
 		err  error
@@ -86,7 +86,7 @@ func TestG04DedupAcrossLeaderChange(t *testing.T) {
 				ts.raft.set(func(f *fakeRaft) { f.fail = proposalResult.err })
 				a.publishKeyed("news", "p", tenMinutes, "2", "3")
 				if got := ts.backlog(sub); got == 3 != proposalResult.kept {
-					t.Fatalf("%d messages are kept", got)
+					t.Fatalf("unexpected backlog %d", got)
 				}
 				ts.restart()
 				b := ts.connect("r2", 1)
@@ -94,14 +94,14 @@ func TestG04DedupAcrossLeaderChange(t *testing.T) {
 				b.publishKeyed("news", "p", tenMinutes, "1", "2", "3", "4")
 				b.want("ack through 4")
 				if got := ts.backlog(sub); got != 4 {
-					t.Errorf("%d messages are kept, want 4", got)
+					t.Errorf("got backlog %d, want 4", got)
 				}
 			})
 		})
 	}
 }
 
-// TestARefusedMessageIsNotRemembered, but one that was kept is known also where others are refused.
+// A refused message is not remembered. A duplicate of a stored one is acknowledged even while the topic refuses.
 func TestRefusedMessageIsNotRemembered(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 2, Overflow: model.OverflowReject})
@@ -113,12 +113,12 @@ func TestRefusedMessageIsNotRemembered(t *testing.T) {
 		ts.setLimits(sub, model.Limits{MaxMessages: 10})
 		a.publishKeyed("news", "p", tenMinutes, "3")
 		if got := ts.backlog(sub); got != 3 {
-			t.Errorf("%d messages are kept, want 3", got)
+			t.Errorf("got backlog %d, want 3", got)
 		}
 	})
 }
 
-// TestG03WhatWasRefusedIsNotKeptBehindItsSuccessor: an edge whose messages are numbered sends again what it has no answer for. One that was refused stays refused when a later one is kept.
+// An edge router resends numbered messages. One that was refused stays refused once a later one is stored.
 func TestG03RefusedMessageCannotFollowItsSuccessor(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 1, Overflow: model.OverflowReject})
@@ -128,27 +128,27 @@ func TestG03RefusedMessageCannotFollowItsSuccessor(t *testing.T) {
 		b.receive()
 		a.publishKeyed("news", "edge", tenMinutes, number(1), number(2))
 		if got := a.receive(); !strings.Contains(got, "refused 2(limit s1 1/1)") {
-			t.Errorf("heard %s", got)
+			t.Errorf("got %q", got)
 		}
 		ts.setLimits(sub, model.Limits{MaxMessages: 10})
 		a.publishKeyed("news", "edge", tenMinutes, number(3))
 		b.receive()
 		b.publishKeyed("news", "edge", tenMinutes, number(1), number(2), number(3), number(4))
 		b.want("ack through 4 refused 2(out-of-order)")
-		b.publishKeyed("news", "edge", tenMinutes, number(7), number(6)) // in one command
+		b.publishKeyed("news", "edge", tenMinutes, number(7), number(6)) // in one batch
 		b.want("ack through 6 refused 6(out-of-order)")
 		b.publishKeyed("news", "other", tenMinutes, number(2))
 		b.want("ack through 7")
 		if got := ts.backlog(sub); got != 5 {
-			t.Errorf("%d messages are kept, want 5", got)
+			t.Errorf("got backlog %d, want 5", got)
 		}
-		// Nobody is left who has got a later one.
+		// No remaining subscription has had a later message.
 		ts.unsubscribe(sub)
 		sub = ts.subscribe("news", model.Limits{})
 		b.publishKeyed("news", "edge", tenMinutes, number(5))
 		b.want("ack through 8")
 		if got := ts.backlog(sub); got != 1 {
-			t.Errorf("%d messages are kept for who came later", got)
+			t.Errorf("got backlog %d for the new subscription, want 1", got)
 		}
 	})
 }
@@ -163,15 +163,15 @@ func TestLargeDuplicateIsStoredOnce(t *testing.T) {
 			a.send(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: a.n, Address: "news", Payload: []byte("head"), Upload: a.n, TailSize: 4, Key: &model.DedupKey{Window: tenMinutes}}}})
 		}
 		if got := a.receive(); !strings.HasSuffix(got, "ack through 2") {
-			t.Errorf("heard %s", got)
+			t.Errorf("got %q", got)
 		}
 		if uploads, _ := ts.machine.UploadUsage(); ts.backlog(sub) != 1 || uploads != 0 {
-			t.Errorf("%d messages are kept, %d uploads are left", ts.backlog(sub), uploads)
+			t.Errorf("got backlog %d and %d uploads, want 1 and 0", ts.backlog(sub), uploads)
 		}
 	})
 }
 
-// TestDedupKeysExpire when their windows have passed, also where nobody publishes, and when they take too much.
+// Keys are deleted when their window has passed, even without publishes, and when they exceed Config.DedupBytes.
 func TestDedupKeysExpire(t *testing.T) {
 	const peak = 64 << 10
 	withShard(t, func(c *Config) { c.DedupBytes = peak }, func(t *testing.T, ts *testShard) {
@@ -183,26 +183,26 @@ func TestDedupKeysExpire(t *testing.T) {
 		}
 		a.publishKeyed("news", "p", tenMinutes, "1", "2") // 8 and 4 minutes old
 		if got := ts.backlog(sub); got != 3 {
-			t.Errorf("%d messages are kept, want 3", got)
+			t.Errorf("got backlog %d, want 3", got)
 		}
 		a.publishKeyed("news", "p", tenMinutes, "0") // 12 minutes old
 		if got := ts.backlog(sub); got != 4 {
-			t.Errorf("%d messages are kept, want 4", got)
+			t.Errorf("got backlog %d, want 4", got)
 		}
 		time.Sleep(12 * time.Minute)
 		ts.wait()
 		if n, bytes := ts.machine.Dedup.Usage(); n != 0 || bytes != 0 {
-			t.Errorf("%d messages of %d bytes are remembered after all windows", n, bytes)
+			t.Errorf("%d keys of %d bytes remain after their window", n, bytes)
 		}
 		for i := range 1000 {
 			a.publishKeyed("news", fmt.Sprint("p", i), tenMinutes, "m")
 		}
 		a.publishKeyed("news", "p999", tenMinutes, "m")
 		if _, bytes := ts.machine.Dedup.Usage(); bytes > peak {
-			t.Errorf("%d bytes are remembered, want at most %d", bytes, peak)
+			t.Errorf("keys take %d bytes, want at most %d", bytes, peak)
 		}
 		if got := ts.backlog(sub); got != 1004 {
-			t.Errorf("%d messages are kept, want 1004", got)
+			t.Errorf("got backlog %d, want 1004", got)
 		}
 	})
 }

@@ -18,7 +18,7 @@ func colored(color string, size int) string {
 	return string(m.Append(nil))
 }
 
-// TestSelectors has each subscription hold what it selects and nothing else, whoever leads.
+// Each subscription stores exactly what its selector matches, across leader changes.
 func TestSelectors(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		red, redToo := ts.subscribeSelector("news", "color = 'red'", model.Limits{}), ts.subscribeSelector("news", "color = 'red'", model.Limits{})
@@ -35,13 +35,13 @@ func TestSelectors(t *testing.T) {
 			t.Helper()
 			for sub, n := range want {
 				if got := ts.backlog(sub); got != n {
-					t.Errorf("subscription %d holds %d messages, want %d", sub, got, n)
+					t.Errorf("subscription %d has %d messages, want %d", sub, got, n)
 				}
 			}
 		}
 		check()
 		if s := ts.stats(green).Stalls; len(s) != 1 || s[0].Reason != rpc.StallNoMatch || s[0].Count != 6 {
-			t.Errorf("nothing flows to green because of %+v, want no match in 6 messages", s)
+			t.Errorf("got stalls %+v for green, want no match in 6 messages", s)
 		}
 		ts.restart()
 		check()
@@ -49,21 +49,21 @@ func TestSelectors(t *testing.T) {
 		c.attach(red, 1, 10)
 		got := c.deliveries()
 		if len(got) != 2 || string(got[0].Payload) != colored("red", 10) || string(got[1].Payload) != colored("red", 20) || got[0].Address != "news" {
-			t.Fatalf("red gets %+v", got)
+			t.Fatalf("unexpected deliveries for red: %+v", got)
 		}
 		c.accept(red, 1, got...)
 		want[red] = 0
 		p = ts.connect("r3", 1)
-		p.publish("news", colored("red", 40)) // while its subscriber waits
+		p.publish("news", colored("red", 40)) // delivered from the cache
 		if got = c.deliveries(); len(got) != 1 || string(got[0].Payload) != colored("red", 40) {
-			t.Fatalf("red gets %+v", got)
+			t.Fatalf("unexpected deliveries for red: %+v", got)
 		}
 		want[red], want[redToo], want[all] = 1, 3, 3
 		check()
 	})
 }
 
-// TestSelectedRefusals: at its limit a subscription refuses what it selects, and nothing else. All nodes are told.
+// A full subscription refuses only the messages that its selector matches, and all routers are notified.
 func TestSelectedRefusals(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		red := ts.subscribeSelector("news", "color = 'red'", model.Limits{MaxMessages: 2, Overflow: model.OverflowReject})
@@ -82,12 +82,12 @@ func TestSelectedRefusals(t *testing.T) {
 		p.attach(red, 1, 10)
 		p.accept(red, 1, p.deliveries()...)
 		if got := p.receive(); !strings.HasSuffix(got, "\nselectors of news") {
-			t.Errorf("when there is room again agents hear %q", got)
+			t.Errorf("got %q, want the refusal cleared", got)
 		}
 	})
 }
 
-// TestG04SelectedIsKeptOnce: a producer's message is known, whichever of the subscriptions it was kept for are left.
+// A duplicate is recognized as long as any topic that stored it exists.
 func TestG04DedupWithSelectors(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		all, red := ts.subscribe("news", model.Limits{}), ts.subscribeSelector("news", "color = 'red'", model.Limits{})
@@ -105,17 +105,17 @@ func TestG04DedupWithSelectors(t *testing.T) {
 		named("1", "2", "1")
 		named("2", "3")
 		if x, y := ts.backlog(all), ts.backlog(red); x != 3 || y != 3 {
-			t.Fatalf("%d and %d messages are kept, want 3 each", x, y)
+			t.Fatalf("got backlogs %d and %d, want 3 each", x, y)
 		}
 		ts.unsubscribe(all)
 		named("1", "3", "4")
 		if got := ts.backlog(red); got != 4 {
-			t.Errorf("%d messages are kept, want 4", got)
+			t.Errorf("got backlog %d, want 4", got)
 		}
 	})
 }
 
-// TestSelectedPayloadsLieOnce: what several topics keep of a message that is not small lies on disk once, and goes with the last of them.
+// The tail of a large payload that several topics store is on disk once, and is deleted with the last of them.
 func TestSelectorsShareTail(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		subs := []uint64{ts.subscribe("news", model.Limits{}), ts.subscribeSelector("news", "color = 'red'", model.Limits{}), ts.subscribeSelector("news", "color <> 'blue'", model.Limits{})}
@@ -126,15 +126,15 @@ func TestSelectorsShareTail(t *testing.T) {
 		c := ts.connect("r2", 1)
 		for i, sub := range subs {
 			if got := ts.cursor(sub).Backlog; got != shard.Size(len(payload)) {
-				t.Fatalf("a backlog of %v, want that of a message of %d bytes", got, len(payload))
+				t.Fatalf("got backlog %v, want one message of %d bytes", got, len(payload))
 			}
 			c.attach(sub, 1, 1)
 			d := c.deliveries()
 			if len(d) != 1 || string(d[0].Payload) != payload || d[0].TailSize != 0 {
-				t.Fatalf("subscription %d gets %d messages, want one as it was published", i, len(d))
+				t.Fatalf("subscription %d got %d messages, want one that equals the publish", i, len(d))
 			}
 			if m, err := ts.machine.Message(ts.cursor(sub).Topic, d[0].Seq); err != nil || len(m.Payload) != headBytes {
-				t.Errorf("subscription %d has %d bytes for itself, %v", i, len(m.Payload), err)
+				t.Errorf("subscription %d stores a head of %d bytes, error %v", i, len(m.Payload), err)
 			}
 			c.accept(sub, 1, d...)
 			ts.unsubscribe(sub)
@@ -146,12 +146,12 @@ func TestSelectorsShareTail(t *testing.T) {
 			return true
 		})
 		if err != nil || parts != 0 {
-			t.Errorf("%d parts are left, %v", parts, err)
+			t.Errorf("%d part records remain, error %v", parts, err)
 		}
 	})
 }
 
-// TestSelectedManyTimes: however many selectors select a message, what one command writes is bounded, and nothing is kept twice or out of order for it.
+// When many selectors match, the bytes that one command writes are bounded, and no message is duplicated or reordered.
 func TestSelectorCopiesAreBounded(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		const selectors, messages = 250, 300
@@ -167,7 +167,7 @@ func TestSelectorCopiesAreBounded(t *testing.T) {
 		}
 		p.publish("news", list...)
 		if got := p.receive(); !strings.HasSuffix(got, fmt.Sprintf("ack through %d", messages)) {
-			t.Errorf("the publisher hears %q", got)
+			t.Errorf("the publisher got %q, want all acknowledged", got)
 		}
 		stored := 0
 		for _, c := range ts.raft.all() {
@@ -176,18 +176,18 @@ func TestSelectorCopiesAreBounded(t *testing.T) {
 				copied += len(x.Payload) * len(x.SelectorTopics)
 			}
 			if stored += len(c.Publish); copied > maxCopiedBytes+selectors*2*headBytes {
-				t.Errorf("a command has %d bytes written", copied)
+				t.Errorf("a command writes %d bytes of copies", copied)
 			}
 		}
 		c := ts.connect("r2", 1)
 		c.attach(subs[7], 1, messages)
 		got := c.deliveries()
 		if stored != messages || len(got) != messages {
-			t.Fatalf("%d publishes are in commands and %d delivered, want %d", stored, len(got), messages)
+			t.Fatalf("got %d publishes in commands and %d deliveries, want %d", stored, len(got), messages)
 		}
 		for i, d := range got {
 			if string(d.Payload) != list[i] {
-				t.Fatalf("message %d is another one", i)
+				t.Fatalf("delivery %d has the wrong payload", i)
 			}
 		}
 	})

@@ -14,7 +14,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
-// TestPublish shows a publisher's conversation: kept, and wanted by nobody.
+// A publish is acknowledged as stored, or as unmatched if the address has no subscription.
 func TestPublish(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		a := ts.connect("r1", 1)
@@ -26,12 +26,12 @@ func TestPublish(t *testing.T) {
 		a.publish("other", "four")
 		a.want("ack through 3", "ack through 4 unmatched 4")
 		if b := ts.cursor(sub).Backlog; b.Messages != 1 {
-			t.Fatalf("backlog %v", b)
+			t.Fatalf("unexpected backlog %v", b)
 		}
 	})
 }
 
-// TestG01NoAckBeforeApply holds the command back: nobody hears anything, nothing goes out.
+// Nothing is acknowledged or dispatched until its command is applied.
 func TestG01NoAckBeforeApply(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -46,7 +46,7 @@ func TestG01NoAckBeforeApply(t *testing.T) {
 		ts.raft.release()
 		a.want("ack through 1")
 		c.want("deliver 1.1 #1 one")
-		// Confirming, too.
+		// The same holds for outcomes.
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		c.accept(sub, 1, c.deliveries()...)
 		c.want()
@@ -55,7 +55,7 @@ func TestG01NoAckBeforeApply(t *testing.T) {
 	})
 }
 
-// TestOneCommandInFlight has what comes in meanwhile make up the next command.
+// Publishes that arrive while a command is in flight form one batch.
 func TestOneCommandInFlight(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.subscribe("news", model.Limits{})
@@ -67,11 +67,11 @@ func TestOneCommandInFlight(t *testing.T) {
 			a.publish("news", "x")
 		}
 		if ts.raft.waiting() != 1 {
-			t.Fatalf("%d commands in flight", ts.raft.waiting())
+			t.Fatalf("got %d commands in flight, want 1", ts.raft.waiting())
 		}
 		ts.raft.release()
 		if got := ts.raft.count() - before; got != 2 {
-			t.Fatalf("%d commands, want 2", got)
+			t.Fatalf("got %d commands, want 2", got)
 		}
 		a.want("ack through 1", "ack through 50")
 	})
@@ -84,21 +84,21 @@ func TestStreamGapResetsSession(t *testing.T) {
 		a.n = 7
 		a.publish("news", "eight")
 		if reason := a.closeReason(); !strings.Contains(reason, "gap in") {
-			t.Fatalf("ended: %q", reason)
+			t.Fatalf("unexpected close reason %q", reason)
 		}
 		b := ts.reconnect(a)
 		b.want("welcome stream 1 last 1")
 	})
 }
 
-// TestG04StreamAcrossLeaderChange loses the leader at every point of a publish, and has the router send again what it has no
-// answer for: nothing is doubled, lost or reordered.
+// The leader fails at each stage of a publish, and the router resends what was not acknowledged. Nothing is duplicated,
+// lost or reordered.
 func TestG04StreamAcrossLeaderChange(t *testing.T) {
 	for name, proposalResult := range map[string]struct {
 		err     error
 		applied bool
 	}{
-		"applied, answer lost": {raft.ErrUnknown, true},
+		"applied, result lost": {raft.ErrUnknown, true},
 		"void":                 {raft.ErrVoid, false},
 		"never proposed":       {raft.ErrNotLeader, false},
 	} {
@@ -111,9 +111,9 @@ func TestG04StreamAcrossLeaderChange(t *testing.T) {
 					a.receive()
 					ts.raft.set(func(f *fakeRaft) { f.fail = proposalResult.err })
 					a.publish("news", "two", "three")
-					a.want() // no answer: nobody knows
+					a.want() // the outcome is unknown
 					if reason := a.closeReason(); reason == "" {
-						t.Fatal("the session goes on")
+						t.Fatal("the session is still open")
 					}
 					if restart {
 						ts.restart()
@@ -143,7 +143,7 @@ func TestG04StreamAcrossLeaderChange(t *testing.T) {
 						got = append(got, string(m.Payload))
 					}
 					if want := []string{"one", "two", "three", "four"}; !slices.Equal(got, want) {
-						t.Fatalf("kept %v, want %v", got, want)
+						t.Fatalf("stored %v, want %v", got, want)
 					}
 				})
 			})
@@ -151,7 +151,7 @@ func TestG04StreamAcrossLeaderChange(t *testing.T) {
 	}
 }
 
-// TestRefusalsAreRemembered until the router has acknowledged them.
+// Each Welcome repeats a refusal until the router acknowledges it.
 func TestRefusalsAreRemembered(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.subscribe("news", model.Limits{MaxMessages: 2, Overflow: model.OverflowReject})
@@ -170,7 +170,7 @@ func TestRefusalsAreRemembered(t *testing.T) {
 	})
 }
 
-// TestCancelOfStoredPublish is answered as it was.
+// Canceling a publish that is stored already has no effect.
 func TestCancelOfStoredPublish(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -182,7 +182,7 @@ func TestCancelOfStoredPublish(t *testing.T) {
 		a.publish("news", "three")
 		a.want("ack through 1", "ack through 2 refused 2(canceled)", "ack through 3")
 		if n := ts.cursor(sub).Backlog.Messages; n != 2 {
-			t.Fatalf("backlog %d", n)
+			t.Fatalf("got backlog %d, want 2", n)
 		}
 	})
 }
@@ -199,42 +199,42 @@ func TestIdleStreamExpires(t *testing.T) {
 		time.Sleep(11 * time.Minute)
 		ts.wait()
 		if streams := ts.machine.Streams(); len(streams) != 1 || streams[0].Router != "idle" {
-			t.Fatalf("lanes %+v", streams)
+			t.Fatalf("got streams %+v, want only the connected router's", streams)
 		}
 		late := ts.reconnect(again)
 		late.want("stream expired")
 		if late.closeReason() == "" {
-			t.Fatal("the session goes on")
+			t.Fatal("the session is still open")
 		}
 		late.stream = 0
-		ts.reconnect(late).want("welcome stream 3 last 0") // an incarnation is used once
+		ts.reconnect(late).want("welcome stream 3 last 0") // stream IDs are not reused
 		if idle.closeReason() != "" {
-			t.Fatal("an idle router's session ended")
+			t.Fatal("the session of an idle router was closed")
 		}
 	})
 }
 
-// TestStreamTimeoutRestartsWithLeader makes sure that a new leader waits for as long as anyone.
+// A new leader waits for the full timeout before it deletes a stream.
 func TestStreamTimeoutRestartsWithLeader(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		a := ts.connect("r1", 1)
 		a.publish("news", "one")
-		time.Sleep(time.Hour) // its session is open all the time
+		time.Sleep(time.Hour) // its session stays open
 		ts.restart()
 		time.Sleep(9 * time.Minute)
 		ts.reconnect(a).want("welcome stream 1 last 1")
 	})
 }
 
-// TestStreamSurvivesClockStep has the clocks of a majority set an hour ahead while a router has no session: it was silent for seconds, and gets
-// its lane back. Without it, it would not learn what became of what it had sent.
+// A forward step of the group's clock does not expire the stream of a briefly disconnected router, which would then
+// never learn the results of its publishes.
 func TestStreamSurvivesClockStep(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		a := ts.connect("r1", 1)
 		a.publish("news", "one")
 		a.disconnect()
 		ts.raft.set(func(f *fakeRaft) { f.skew = time.Hour.Milliseconds() })
-		time.Sleep(time.Minute) // lanes are looked at several times
+		time.Sleep(time.Minute) // long enough for several scans
 		ts.wait()
 		ts.reconnect(a).want("welcome stream 1 last 1")
 	})
@@ -246,17 +246,17 @@ func TestHello(t *testing.T) {
 		older := &fakeClient{ts: ts, name: "r1", incarnation: 4}
 		older.s = ts.server.open(older, &pb.Hello{Router: "r1", Incarnation: 4})
 		if reason := older.closeReason(); !strings.Contains(reason, "newer incarnation") {
-			t.Errorf("an older incarnation: %q", reason)
+			t.Errorf("older incarnation: got close reason %q", reason)
 		}
 		newer := &fakeClient{ts: ts, name: "r2", incarnation: 1}
 		newer.s = ts.server.open(newer, &pb.Hello{Router: "r2", Incarnation: 1, Term: 9})
 		if reason := newer.closeReason(); !strings.HasPrefix(reason, "refused") {
-			t.Errorf("who has seen a newer leader: %q", reason)
+			t.Errorf("client with a higher term: got close reason %q", reason)
 		}
 		again := ts.reconnect(first)
 		again.want("welcome stream 1 last 0")
 		if first.closeReason() == "" {
-			t.Error("the router's older session goes on")
+			t.Error("the router's older session is still open")
 		}
 		other := ts.connect("r1", 6)
 		other.want("welcome stream 2 last 0")
@@ -277,12 +277,12 @@ func TestOverloadRetriesBatch(t *testing.T) {
 		time.Sleep(time.Second)
 		a.want("ack through 1", "ack through 2")
 		if n := ts.cursor(sub).Backlog.Messages; n != 2 {
-			t.Fatalf("backlog %d", n)
+			t.Fatalf("got backlog %d, want 2", n)
 		}
 	})
 }
 
-// TestCommandsAreBounded publishes more than fits into one, from two routers: each gets its share of every command.
+// Two routers publish more than one command holds. Commands stay bounded, and each router gets a share.
 func TestCommandsAreBounded(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.subscribe("news", model.Limits{})
@@ -302,14 +302,14 @@ func TestCommandsAreBounded(t *testing.T) {
 				by[p.Stream]++
 			}
 			if bytes > 1<<20+10<<10 {
-				t.Errorf("command %d has %d bytes", i, bytes)
+				t.Errorf("command %d has %d bytes, above the limit", i, bytes)
 			}
 			if i == 0 && (by[1] < 40 || by[2] < 40) {
-				t.Errorf("the first command has %v of each", by)
+				t.Errorf("the first command has %v publishes by stream, want at least 40 each", by)
 			}
 		}
 		if last := ts.machine.LastSeq(); last != 401 {
-			t.Fatalf("%d kept", last)
+			t.Fatalf("stored %d messages, want 401", last)
 		}
 	})
 }
@@ -322,7 +322,7 @@ func TestInboxIsBounded(t *testing.T) {
 			a.publishN("news", 1, 10<<10)
 		}
 		if reason := a.closeReason(); !strings.Contains(reason, "too many queued publishes") {
-			t.Fatalf("ended: %q", reason)
+			t.Fatalf("unexpected close reason %q", reason)
 		}
 		ts.raft.release()
 		b := ts.reconnect(a)
@@ -332,27 +332,27 @@ func TestInboxIsBounded(t *testing.T) {
 	})
 }
 
-// TestStopsWithTheLeadership resets sessions and refuses requests.
+// Losing the leadership closes the sessions and refuses requests.
 func TestStopsWithTheLeadership(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		a := ts.connect("r1", 1)
 		ts.depose()
 		if a.closeReason() == "" || ts.server != nil || ts.stopped != 1 {
-			t.Fatalf("the session ended %q, server %v, stopped %d times", a.closeReason(), ts.server, ts.stopped)
+			t.Fatalf("got close reason %q, server %v and %d stops", a.closeReason(), ts.server, ts.stopped)
 		}
 		err := ts.tryRequest(rpc.OpStats, rpc.StatsRequest{}, nil)
 		if e, ok := err.(*rpc.NotLeaderError); !ok || e.Leader != "other" {
-			t.Fatalf("request: %v", err)
+			t.Fatalf("got error %v, want a NotLeaderError that names the leader", err)
 		}
 		if s := ts.leader.Status(); s.Leading {
-			t.Fatalf("status %+v", s)
+			t.Fatalf("got status %+v, want not leading", s)
 		}
 		ts.elect()
 		ts.reconnect(a).want("welcome stream 1 last 0")
 	})
 }
 
-// TestRequestsFailWithEpoch when the leader changes under them.
+// The end of an epoch fails both the request in flight and the queued one.
 func TestRequestsFailWithEpoch(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
@@ -364,15 +364,15 @@ func TestRequestsFailWithEpoch(t *testing.T) {
 		}
 		ts.raft.drop(raft.ErrUnknown)
 		if _, ok := (<-errs).(*rpc.UnavailableError); !ok {
-			t.Error("the one in flight: its outcome is not known")
+			t.Error("the request in flight did not get an UnavailableError")
 		}
 		if _, ok := (<-errs).(*rpc.NotLeaderError); !ok {
-			t.Error("the one that waited had no effect")
+			t.Error("the queued request did not get a NotLeaderError")
 		}
 	})
 }
 
-// TestMalformedRequests are refused for good.
+// A malformed request gets a permanent error.
 func TestMalformedRequests(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		for op, body := range map[string]string{"dance": `{}`, rpc.OpCursors: `{"start":7}`, rpc.OpStats: `[`} {
@@ -386,10 +386,10 @@ func TestMalformedRequests(t *testing.T) {
 		var out rpc.UpdateCursorsResponse
 		ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Start: []rpc.StartCursor{{Sub: sub, Address: "other"}, {Sub: sub, Address: "news"}}}, &out)
 		if len(out.Refused) != 1 || out.Refused[0].Sub != sub {
-			t.Fatalf("refused %+v", out.Refused)
+			t.Fatalf("got refusals %+v, want one", out.Refused)
 		}
 		if _, ok := ts.machine.FindTopic(shard.Unfiltered("other")); ok {
-			t.Error("a refused start made a topic")
+			t.Error("a refused cursor created a topic")
 		}
 	})
 }

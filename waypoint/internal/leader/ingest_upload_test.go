@@ -16,12 +16,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
-// sendPart uploads one part of that many bytes.
+// sendPart uploads one part of size bytes.
 func (a *fakeClient) sendPart(upload, offset uint64, size int) {
 	a.send(&rpc.UploadPart{Upload: upload, Offset: offset, Address: "news", Payload: partAt(offset, size)})
 }
 
-// partAt is what a large message has from an offset on: bytes that say where they belong.
+// partAt returns size bytes of the test tail from offset on. The bytes encode their own offsets.
 func partAt(offset uint64, size int) []byte {
 	b := make([]byte, 0, size+16)
 	for at := offset &^ 7; at <= offset+uint64(size); at += 8 {
@@ -30,13 +30,13 @@ func partAt(offset uint64, size int) []byte {
 	return b[offset%8:][:size]
 }
 
-// publishHead publishes the beginning of a message whose rest was uploaded.
+// publishHead publishes the head of a message whose tail was uploaded.
 func (a *fakeClient) publishHead(upload, tailSize uint64, head string) {
 	a.n++
 	a.send(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: a.n, Address: "news", Payload: []byte(head), Upload: upload, TailSize: tailSize}}})
 }
 
-// TestLargeMessage shows the conversation: parts ahead, then the beginning; the beginning out, and the rest as it is asked for.
+// A large message is uploaded in parts and then published. It is delivered as its head, and its tail is fetched.
 func TestLargeMessage(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -53,24 +53,24 @@ func TestLargeMessage(t *testing.T) {
 		p.want("ack through 1")
 		c.want("deliver 1.1 #2 head+1500")
 		if b := ts.cursor(sub).Backlog; b != shard.Size(1504) {
-			t.Errorf("backlog %v", b)
+			t.Errorf("unexpected backlog %v", b)
 		}
 		c.send(&pb.FetchTail{Sub: sub, Gen: 1, Seq: 2, Bytes: 1200})
 		c.send(&pb.FetchTail{Sub: sub, Gen: 1, Seq: 2, Offset: 1200, Bytes: 1200})
 		c.want("chunk 1.1 #2 0+1200", "chunk 1.1 #2 1200+300")
 		if !bytes.Equal(c.tail, partAt(0, 1500)) {
-			t.Error("the pieces are not the message")
+			t.Error("the fetched tail differs from the uploaded one")
 		}
 		c.send(&rpc.Outcome{Sub: sub, Gen: 1, Items: []rpc.OutcomeItem{{Seq: 2, State: rpc.Accepted}}})
 		time.Sleep(5 * time.Second)
 		ts.wait()
 		if stored := ts.topicOf("news").Stored; stored != (shard.Totals{}) {
-			t.Errorf("%v is kept that nobody needs", stored)
+			t.Errorf("%v is still stored after the acknowledgement", stored)
 		}
 	})
 }
 
-// TestG05AnUploadOutlivesItsLeader: the next one knows how far it is, answers what comes again, and takes the rest.
+// A new leader acknowledges repeated parts and continues the upload.
 func TestG05UploadSurvivesFailover(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -78,7 +78,7 @@ func TestG05UploadSurvivesFailover(t *testing.T) {
 		p.sendPart(1, 0, 100)
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		p.sendPart(1, 100, 100)
-		p.want("welcome stream 1 last 0", "upload 1 stored 100") // the second is not committed
+		p.want("welcome stream 1 last 0", "upload 1 stored 100") // the second part is not committed
 		ts.raft.release()
 		ts.restart()
 		p = ts.reconnect(p)
@@ -92,18 +92,18 @@ func TestG05UploadSurvivesFailover(t *testing.T) {
 		c := ts.connect("r2", 1)
 		c.attach(sub, 1, 10)
 		c.want("welcome stream 2 last 0", "attached 1.1 backlog 1", "deliver 1.1 #2 head+300")
-		// What a router holds it may ask for at any leader, and before that has looked up what it holds.
+		// A router may fetch from any leader, even before its link is reconciled.
 		ts.restart()
 		c = ts.reconnect(c)
 		c.send(&pb.Attach{Sub: sub, Gen: 1, Credit: 10, Unacked: []*pb.UnackedDelivery{{Seq: 2}}}, &pb.FetchTail{Sub: sub, Gen: 1, Seq: 2, Offset: 50, Bytes: 1000})
 		c.want("welcome stream 2 last 0", "attached 1.1 backlog 1", "chunk 1.1 #2 50+250")
 		if !bytes.Equal(c.tail, partAt(50, 250)) {
-			t.Error("the pieces are not the message")
+			t.Error("the fetched tail differs from the uploaded one")
 		}
 	})
 }
 
-// TestG07ALargeMessageIsAdmittedWithItsFirstPart, or refused with it; what is admitted no limit and no pressure refuses later.
+// A large message is admitted or refused with its first part. Limits and memory pressure do not refuse it later.
 func TestG07UploadIsAdmittedWithFirstPart(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.subscribe("news", model.Limits{MaxMessages: 1, Overflow: model.OverflowReject})
@@ -113,7 +113,7 @@ func TestG07UploadIsAdmittedWithFirstPart(t *testing.T) {
 		p.publish("news", "small")
 		p.want("ack through 1", "topics refusing news(s1 1/1)")
 		p.sendPart(2, 0, 100)
-		p.sendPart(2, 100, 100) // was on its way
+		p.sendPart(2, 100, 100) // sent before the refusal arrived
 		p.want("upload 2 refused(limit)", "upload 2 refused(canceled)")
 		set := func(level rpc.Level, reason model.Reason) {
 			ts.pressure.Store(&rpc.Pressure{Level: level, Reason: reason})
@@ -126,7 +126,7 @@ func TestG07UploadIsAdmittedWithFirstPart(t *testing.T) {
 		p.want("ack through 2")
 		set(rpc.LevelOK, 0)
 		ts.subscribe("other", model.Limits{})
-		// Only where the disk is full an upload goes no further, and gives back what it has taken.
+		// Only a full disk aborts an admitted upload, which frees its space.
 		p.receive()
 		p.send(&rpc.UploadPart{Upload: 4, Address: "other", Payload: make([]byte, 100)})
 		p.want("topics", "upload 4 stored 100")
@@ -134,12 +134,12 @@ func TestG07UploadIsAdmittedWithFirstPart(t *testing.T) {
 		p.sendPart(4, 100, 100)
 		p.want("topics pressure full(disk, 1000 ms)", "upload 4 refused(disk)")
 		if n, bytes := ts.machine.UploadUsage(); n != 0 {
-			t.Errorf("%d uploads of %d bytes are left", n, bytes)
+			t.Errorf("%d uploads of %d bytes remain, want none", n, bytes)
 		}
 	})
 }
 
-// TestALimitRefusesALargeMessageByItself: nobody has been refused before, and there is room for less than the first part.
+// A first part that does not fit is refused and makes the topic refuse.
 func TestFirstPartReachesLimit(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.subscribe("news", model.Limits{MaxBytes: 1000, Overflow: model.OverflowReject})
@@ -149,12 +149,12 @@ func TestFirstPartReachesLimit(t *testing.T) {
 		p.sendPart(1, 0, 1000)
 		p.want("topics refusing news(s1 994/1000)", "upload 1 refused(limit)")
 		if n := ts.raft.count(); ts.cursor(1).Backlog.Messages != 1 || len(ts.raft.all()[n-1].Part) != 0 {
-			t.Error("something of it was kept")
+			t.Error("the refused part was stored")
 		}
 	})
 }
 
-// TestUploadsThatNobodyWantsAreDropped, also those that are in the command in flight or wait for one when that is said.
+// ActiveUploads aborts all other uploads, including those with parts that are queued or in flight.
 func TestUnlistedUploadsAreAborted(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		p, other := ts.connect("r1", 1), ts.connect("r2", 1)
@@ -170,23 +170,23 @@ func TestUnlistedUploadsAreAborted(t *testing.T) {
 		p.sendPart(5, 0, 100)
 		ts.raft.release()
 		if got := fmt.Sprint(ts.machine.Uploads(p.stream), ts.machine.Uploads(other.stream)); got != "[{2 100} {4 100} {5 100}] [{1 7}]" {
-			t.Errorf("uploads %s", got)
+			t.Errorf("unexpected uploads %s", got)
 		}
 		p.want("upload 3 stored 100", "upload 4 stored 100", "upload 5 stored 100")
 		if s := ts.leader.Status(); s.QueuedBytes != 0 {
-			t.Errorf("%d bytes wait", s.QueuedBytes)
+			t.Errorf("unexpected queue size of %d bytes", s.QueuedBytes)
 		}
-		// In a session that begins with none, nothing is left of the last one.
+		// A new session that lists no uploads aborts those of the previous one.
 		p = ts.reconnect(p)
 		p.send(&pb.ActiveUploads{})
 		ts.wait()
 		if list := ts.machine.Uploads(p.stream); len(list) != 0 {
-			t.Errorf("uploads %v", list)
+			t.Errorf("got uploads %v, want none", list)
 		}
 	})
 }
 
-// TestUploadsExpireWithStream when its router does not come back.
+// The uploads of a router that never returns are deleted with its stream.
 func TestUploadsExpireWithStream(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		p := ts.connect("r1", 1)
@@ -195,18 +195,18 @@ func TestUploadsExpireWithStream(t *testing.T) {
 		time.Sleep(9 * time.Minute)
 		ts.wait()
 		if n, _ := ts.machine.UploadUsage(); n != 1 {
-			t.Errorf("%d uploads after 9 minutes", n)
+			t.Errorf("got %d uploads after 9 minutes, want 1", n)
 		}
 		time.Sleep(2 * time.Minute)
 		ts.wait()
 		if n, _ := ts.machine.UploadUsage(); n != 0 {
-			t.Errorf("%d uploads of a lane that is forgotten", n)
+			t.Errorf("got %d uploads after the stream expired, want 0", n)
 		}
 	})
 }
 
-// TestAPublishThatIsNotWholeIsRefused, never kept as if it were; and its router, which is wrong, is not reset for it: the next session would
-// begin with the same publish.
+// A publish that refers to an incomplete upload is refused. The session stays open, because the next one would start
+// with the same publish.
 func TestIncompleteUploadIsRefused(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 2})
@@ -227,29 +227,29 @@ func TestIncompleteUploadIsRefused(t *testing.T) {
 		p.publish("news", "6", "7", "8")
 		p.want("ack through 8")
 		if cur := ts.cursor(sub); cur.Backlog.Messages != 2 || cur.Dropped != shard.Size(104).Add(shard.Size(1)) {
-			t.Errorf("cursor %+v", cur)
+			t.Errorf("unexpected cursor %+v", cur)
 		}
 	})
 }
 
-// TestAMissingPartResetsTheSession: its agent says again what it has, in order.
+// A gap in an upload or an oversized part resets the session.
 func TestUploadGapResetsSession(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		p := ts.connect("r1", 1)
 		p.sendPart(1, 0, 100)
 		p.sendPart(1, 200, 100)
 		if reason := p.closeReason(); !strings.Contains(reason, "gap in") {
-			t.Errorf("ended with %q", reason)
+			t.Errorf("unexpected close reason %q", reason)
 		}
 		p = ts.connect("r2", 1)
 		p.sendPart(1, 0, rpc.MaxPartBytes+1)
 		if p.closeReason() == "" {
-			t.Error("a part may be as large as it likes")
+			t.Error("an oversized part did not close the session")
 		}
 	})
 }
 
-// TestPartsAndPublishesShareCommands: neither a large upload nor a flood of publishes holds up the other, and uploads take turns.
+// Uploads and publishes do not starve each other, and uploads are served round-robin.
 func TestPartsAndPublishesShareCommands(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.subscribe("news", model.Limits{})
@@ -266,10 +266,10 @@ func TestPartsAndPublishesShareCommands(t *testing.T) {
 		ts.raft.release()
 		list := ts.raft.all()[before+1:]
 		if first, second := list[0], list[1]; len(first.Publish) != 1 || len(first.Part) != 1 || len(second.Part) != 1 || first.Part[0].Stream == second.Part[0].Stream {
-			t.Errorf("the first command has %d publishes and %d parts, the next one %d", len(first.Publish), len(first.Part), len(second.Part))
+			t.Errorf("the first command has %d publishes and %d parts, and the second %d parts; want 1 each, from different uploads", len(first.Publish), len(first.Part), len(second.Part))
 		}
 		if n := len(list); n > parts+1 {
-			t.Errorf("%d commands for %d parts", n, parts+1)
+			t.Errorf("got %d commands for %d parts", n, parts+1)
 		}
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		x.publish("news", "second")
@@ -287,7 +287,7 @@ func TestPartsAndPublishesShareCommands(t *testing.T) {
 	})
 }
 
-// TestG07QueuedPartsAreCounted like publishes: to what a session may have waiting, and to the node's memory.
+// Queued parts count toward the session's limit and the node's memory, as publishes do.
 func TestG07QueuedPartsAreCounted(t *testing.T) {
 	withShard(t, func(c *Config) { c.InboxBytes = 4 * rpc.MaxPartBytes }, func(t *testing.T, ts *testShard) {
 		p := ts.connect("r1", 1)
@@ -298,29 +298,29 @@ func TestG07QueuedPartsAreCounted(t *testing.T) {
 		}
 		waitForTick(t, ts)
 		if waits := ts.leader.Status().QueuedBytes; waits < 3*rpc.MaxPartBytes || waits != ts.memory.Used() {
-			t.Errorf("%d bytes wait, the node counts %d", waits, ts.memory.Used())
+			t.Errorf("%d bytes are queued, and the node counts %d", waits, ts.memory.Used())
 		}
 		p.send(&pb.ActiveUploads{Uploads: []uint64{1, 4}})
 		if waits := ts.leader.Status().QueuedBytes; waits > rpc.MaxPartBytes+100 {
-			t.Errorf("%d bytes wait after two uploads were given up", waits)
+			t.Errorf("%d bytes are queued after two uploads were aborted", waits)
 		}
 		p.sendPart(4, rpc.MaxPartBytes, rpc.MaxPartBytes)
 		p.sendPart(4, 2*rpc.MaxPartBytes, rpc.MaxPartBytes)
 		if reason := p.closeReason(); reason != "" {
-			t.Fatalf("the session has ended: %s", reason)
+			t.Fatalf("the session was closed: %s", reason)
 		}
 		p.sendPart(4, 3*rpc.MaxPartBytes, rpc.MaxPartBytes)
 		if reason := p.closeReason(); !strings.Contains(reason, "too many queued publishes") {
-			t.Errorf("the session has ended: %q", reason)
+			t.Errorf("unexpected close reason %q", reason)
 		}
 		ts.raft.release()
 		if used := ts.memory.Used(); used != 0 {
-			t.Errorf("the node counts %d bytes of nobody", used)
+			t.Errorf("the node counts %d bytes after the session ended", used)
 		}
 	})
 }
 
-// TestG07ALargeMessageTakesLittleMemory: 100 MiB come in and go out through a leader, and little of it is there at any time.
+// A message of 100 MiB passes through the leader without ever being in memory.
 func TestG07LargeMessageUsesLittleMemory(t *testing.T) {
 	if testing.Short() {
 		t.Skip("writes 100 MiB")
@@ -328,7 +328,7 @@ func TestG07LargeMessageUsesLittleMemory(t *testing.T) {
 	const size, bound = 100 << 20, 16 << 20
 	onDisk := func(c *storage.Config) {
 		c.Dir, c.FS = t.TempDir(), storage.FS{}
-		c.LogMemory, c.StateMemory, c.Cache = 4<<20, 4<<20, 1<<20 // with the race detector the database's memory is on the heap, too
+		c.LogMemory, c.StateMemory, c.Cache = 4<<20, 4<<20, 1<<20 // with the race detector, Pebble's memory is on the Go heap
 	}
 	withShardOn(t, onDisk, nil, func(t *testing.T, ts *testShard) {
 		used := func() uint64 {
@@ -354,15 +354,15 @@ func TestG07LargeMessageUsesLittleMemory(t *testing.T) {
 			c.tail = nil
 			c.send(&pb.FetchTail{Sub: sub, Gen: 1, Seq: 2, Offset: at, Bytes: rpc.MaxFetchBytes})
 			if !bytes.Equal(c.tail, partAt(at, rpc.MaxFetchBytes)) {
-				t.Fatalf("the pieces from %d on are not the message", at)
+				t.Fatalf("the tail fetched from offset %d differs from the uploaded one", at)
 			}
 			if at%(8<<20) == 0 {
 				peak = max(peak, used())
 			}
 		}
-		t.Logf("%d KiB more than before", (int64(peak)-int64(before))>>10)
+		t.Logf("the heap grew by %d KiB", (int64(peak)-int64(before))>>10)
 		if peak > before+bound {
-			t.Errorf("%d MiB were in memory", (peak-before)>>20)
+			t.Errorf("the heap grew by %d MiB, want at most 16", (peak-before)>>20)
 		}
 	})
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
-// What limits would cost is what they cost when they are set, and to ask costs nothing.
+// A dry run of limits reports what setting them drops, and changes nothing.
 func TestDryRunLimits(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		causes := ""
@@ -42,18 +42,18 @@ func TestDryRunLimits(t *testing.T) {
 			{model.Limits{MaxBytes: 40 * shard.MessageBytes(10), MaxAgeMS: 30_000}, 59 + 4}, {model.Limits{MaxMessages: 1}, 98},
 		} {
 			if got := dryRun(sub, test.limits); got != test.want {
-				t.Errorf("%+v: would give up %d, want %d", test.limits, got, test.want)
+				t.Errorf("%+v: would drop %d, want %d", test.limits, got, test.want)
 			}
 		}
 		size := shard.MessageBytes(10)
 		if dryRun(sub, model.Limits{MaxMessages: 80, MaxAgeMS: 30_000}); causes != fmt.Sprintf("map[limit-in-flight:{4 %d} max-age:{26 %d} max-messages:{19 %d}]", 4*size, 26*size, 19*size) {
-			t.Errorf("by cause: %s", causes)
+			t.Errorf("unexpected causes: %s", causes)
 		}
 		if dryRun(sub, model.Limits{MaxMessages: 80, Overflow: model.OverflowSuspend}); causes != fmt.Sprintf("map[max-messages:{19 %d}]", 19*size) {
-			t.Errorf("of the newest, by cause: %s", causes)
+			t.Errorf("unexpected causes with overflow suspend: %s", causes)
 		}
 		if s := ts.stats(sub); s.Messages != 99 || s.Dropped != 0 {
-			t.Errorf("asking has changed something: %+v", s)
+			t.Errorf("the dry run changed the stats: %+v", s)
 		}
 		ts.setLimits(sub, model.Limits{MaxMessages: 80})
 		ts.wait()
@@ -62,15 +62,15 @@ func TestDryRunLimits(t *testing.T) {
 		}
 		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed|rpc.FlagUndeliverable, rpc.Deliver{Seq: 3})
 		if got := dryRun(sub, model.Limits{MaxDeliveries: 1}); got != 1 || causes != fmt.Sprintf("map[max-deliveries:{1 %d}]", size) {
-			t.Errorf("would give up %d: %s", got, causes)
+			t.Errorf("would drop %d with causes %s, want 1 for max-deliveries", got, causes)
 		}
 		if got := dryRun(sub+1, model.Limits{MaxMessages: 1}); got != 0 {
-			t.Errorf("who is not there would give up %d", got)
+			t.Errorf("an unknown subscription would drop %d, want 0", got)
 		}
 	})
 }
 
-// What an operator would give up is what goes when it is done, and to ask changes nothing.
+// A dry run of an operator's drop reports what the drop removes, and changes nothing.
 func TestDryRunDrop(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -87,27 +87,27 @@ func TestDryRunDrop(t *testing.T) {
 			gone               bool
 		}{
 			{"all", rpc.DropMessagesRequest{Through: 1 << 60}, 9, 3, false},
-			{"a part", rpc.DropMessagesRequest{Through: 3}, 2, 2, false},
+			{"prefix", rpc.DropMessagesRequest{Through: 3}, 2, 2, false},
 			{"one", rpc.DropMessagesRequest{Seq: 7}, 1, 0, false},
 			{"one in flight", rpc.DropMessagesRequest{Seq: 1}, 1, 1, false},
-			{"a confirmed one", rpc.DropMessagesRequest{Seq: 2}, 0, 0, true},
+			{"one acknowledged", rpc.DropMessagesRequest{Seq: 2}, 0, 0, true},
 		} {
 			test.in.Sub = sub
 			want := rpc.DryRunDropResponse{Amount: rpc.Amount{Messages: test.messages, Bytes: test.messages * shard.MessageBytes(10)}, InFlight: test.inFlight, Gone: test.gone}
 			var got rpc.DryRunDropResponse
 			if ts.request(rpc.OpTryGiveUp, test.in, &got); got != want {
-				t.Errorf("%s: %+v, want %+v", test.name, got, want)
+				t.Errorf("%s: got %+v, want %+v", test.name, got, want)
 			}
 		}
 		ts.wait()
 		if s := ts.stats(sub); s.Messages != 9 || s.Dropped != 0 || ts.raft.count() != before {
-			t.Errorf("asking has changed something: %+v, %d commands", s, ts.raft.count()-before)
+			t.Errorf("the dry run changed the stats to %+v with %d commands", s, ts.raft.count()-before)
 		}
 		if got := ts.dropMessages(rpc.DropMessagesRequest{Sub: sub, Through: 1 << 60}); got.Total != 9 {
-			t.Errorf("given up: %+v", got)
+			t.Errorf("got %+v, want a total of 9", got)
 		}
 		if err := ts.tryRequest(rpc.OpTryGiveUp, rpc.DropMessagesRequest{Sub: 99, Seq: 1}, nil); err == nil || !strings.Contains(err.Error(), "no cursor") {
-			t.Errorf("of nobody's backlog: %v", err)
+			t.Errorf("unknown subscription: got error %v", err)
 		}
 	})
 }

@@ -10,14 +10,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
-// TestABacklogHasAnOutlook: how fast it grows, at which limit that ends, and when; anew for each leader, and without a command.
+// A forecast has the backlog's rates and its next limit. Each leader measures anew, without commands.
 func TestForecast(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
-		time.Sleep(10 * time.Second) // the leader has looked once
+		time.Sleep(10 * time.Second) // until after the first sample
 		away, served := ts.subscribe("news", model.Limits{MaxMessages: 5000, MaxAgeMS: 3_600_000}), ts.subscribe("news", model.Limits{MaxMessages: 5000})
 		if o := ts.stats(away).Forecast; o != nil {
-			t.Errorf("an outlook at once: %+v", o)
+			t.Errorf("got forecast %+v for a new subscription, want none", o)
 		}
 		c.attach(served, 1, 1_000_000)
 		flow := func(seconds, each int) {
@@ -33,7 +33,7 @@ func TestForecast(t *testing.T) {
 		about := func(what string, got, want float64) {
 			t.Helper()
 			if math.Abs(got-want) > want/20 {
-				t.Errorf("%s is %.1f, want %.1f", what, got, want)
+				t.Errorf("%s: got %.1f, want %.1f", what, got, want)
 			}
 		}
 		for _, seconds := range []int{10, 90} {
@@ -45,26 +45,26 @@ func TestForecast(t *testing.T) {
 			}
 			about("messages in", s.Forecast.In.Messages, 10)
 			about("bytes in", s.Forecast.In.Bytes, 10*float64(shard.MessageBytes(100)))
-			about("time left", float64(s.Forecast.RemainingMs), float64(5000-s.Messages)*100)
+			about("time remaining", float64(s.Forecast.RemainingMs), float64(5000-s.Messages)*100)
 			if o := ts.stats(served).Forecast; o == nil || o.Limit != "" {
-				t.Errorf("one that is served: %+v", o)
+				t.Errorf("got forecast %+v for a subscriber that keeps up, want no limit", o)
 			} else {
 				about("messages out", o.Out.Messages, 10)
 			}
 			if ts.raft.count() != entries {
-				t.Error("looking has cost an entry")
+				t.Error("reading the stats caused a command")
 			}
 		}
 		flow(61, 0)
 		if s := ts.stats(away); s.Forecast.In.Messages > 0 || s.Forecast.Limit != "max-age" || s.Forecast.RemainingMs+s.OldestMs != 3_600_000 {
-			t.Errorf("nobody publishes, and after %d ms it has %+v", s.OldestMs, s.Forecast)
+			t.Errorf("without publishes and with an oldest message of %d ms: got %+v, want max-age", s.OldestMs, s.Forecast)
 		}
 		ts.restart()
 		p = ts.reconnect(p)
 		time.Sleep(5 * time.Second)
 		p.publishN("news", 4000, 10)
 		if s := ts.stats(away); s.Forecast == nil || s.Forecast.WindowMs > 10_000 || s.Forecast.In.Messages < 400 || s.Lost.Messages != 0 {
-			t.Errorf("of the next leader: %+v", s.Forecast)
+			t.Errorf("unexpected forecast from the next leader: %+v", s.Forecast)
 		}
 		p.publishN("news", 1000, 10)
 		if s := ts.stats(away); s.Lost.Messages == 0 || s.Lost.Bytes == 0 || s.Lost.Messages != s.Dropped || s.LostSince == 0 {
@@ -73,7 +73,7 @@ func TestForecast(t *testing.T) {
 	})
 }
 
-// TestAStuckMessageHasAnOutlook: a subscriber that goes on and never settles one message loses that one to max-age, however fast it is.
+// A subscriber that keeps up but never settles one message is forecast to reach max-age.
 func TestForecastOfStuckMessage(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
@@ -89,7 +89,7 @@ func TestForecastOfStuckMessage(t *testing.T) {
 		}
 		s := ts.stats(sub)
 		if s.Messages != 1 || s.Forecast == nil || s.Forecast.Out.Messages < 9 || s.Forecast.Limit != "max-age" || s.Forecast.RemainingMs+s.OldestMs != 3_600_000 {
-			t.Errorf("%d messages, the oldest %d ms old: %+v", s.Messages, s.OldestMs, s.Forecast)
+			t.Errorf("got %d messages, the oldest %d ms old, and forecast %+v", s.Messages, s.OldestMs, s.Forecast)
 		}
 	})
 }
@@ -105,24 +105,24 @@ func TestNextLimit(t *testing.T) {
 		limit           model.Cause
 		left            time.Duration
 	}{
-		"messages":             {messages: 500, bytes: 1000, in: rpc.Rate{Messages: 10, Bytes: 20}, limit: model.CauseMaxMessages, left: 50 * time.Second},
-		"bytes":                {messages: 500, bytes: 60_000, in: rpc.Rate{Messages: 10, Bytes: 4000}, limit: model.CauseMaxBytes, left: 10 * time.Second},
-		"slower than it comes": {messages: 500, bytes: 1000, in: rpc.Rate{Messages: 10}, out: rpc.Rate{Messages: 5}, limit: model.CauseMaxMessages, left: 100 * time.Second},
-		"as fast as it comes":  {messages: 500, bytes: 1000, in: rpc.Rate{Messages: 10}, out: rpc.Rate{Messages: 10}},
-		"on its way":           {messages: 100, bytes: 1000, in: rpc.Rate{Messages: 10}, out: rpc.Rate{Messages: 9}},
-		"age":                  {messages: 100, bytes: 1000, oldest: 20 * time.Minute, limit: model.CauseMaxAge, left: 40 * time.Minute},
-		"age, slowly":          {messages: 1200 / 2, bytes: 1000, in: rpc.Rate{Messages: .2}, out: rpc.Rate{Messages: .25}, oldest: 20 * time.Minute, limit: model.CauseMaxAge, left: 80 * time.Minute},
-		"age, never":           {messages: 600, bytes: 1000, in: rpc.Rate{Messages: .5}, out: rpc.Rate{Messages: .5}, oldest: 20 * time.Minute},
-		"age, stuck":           {messages: 600, bytes: 1000, in: rpc.Rate{Messages: .5}, out: rpc.Rate{Messages: .5}, oldest: 20 * time.Minute, stuck: true, limit: model.CauseMaxAge, left: 40 * time.Minute},
-		"age, the only one":    {messages: 1, bytes: 100, in: rpc.Rate{Messages: 10}, out: rpc.Rate{Messages: 10}, oldest: 20 * time.Minute, stuck: true, limit: model.CauseMaxAge, left: 40 * time.Minute},
-		"there already":        {messages: 1001, bytes: 1000, in: rpc.Rate{Messages: 1}, limit: model.CauseMaxMessages},
-		"cut off":              {messages: 10, cut: model.CauseSuspended, limit: model.CauseSuspended},
-		"in a hundred years":   {messages: 10, in: rpc.Rate{Messages: 1e-7}},
+		"messages":            {messages: 500, bytes: 1000, in: rpc.Rate{Messages: 10, Bytes: 20}, limit: model.CauseMaxMessages, left: 50 * time.Second},
+		"bytes":               {messages: 500, bytes: 60_000, in: rpc.Rate{Messages: 10, Bytes: 4000}, limit: model.CauseMaxBytes, left: 10 * time.Second},
+		"slow consumer":       {messages: 500, bytes: 1000, in: rpc.Rate{Messages: 10}, out: rpc.Rate{Messages: 5}, limit: model.CauseMaxMessages, left: 100 * time.Second},
+		"balanced":            {messages: 500, bytes: 1000, in: rpc.Rate{Messages: 10}, out: rpc.Rate{Messages: 10}},
+		"all in flight":       {messages: 100, bytes: 1000, in: rpc.Rate{Messages: 10}, out: rpc.Rate{Messages: 9}},
+		"age":                 {messages: 100, bytes: 1000, oldest: 20 * time.Minute, limit: model.CauseMaxAge, left: 40 * time.Minute},
+		"age, slow consumer":  {messages: 1200 / 2, bytes: 1000, in: rpc.Rate{Messages: .2}, out: rpc.Rate{Messages: .25}, oldest: 20 * time.Minute, limit: model.CauseMaxAge, left: 80 * time.Minute},
+		"age, steady":         {messages: 600, bytes: 1000, in: rpc.Rate{Messages: .5}, out: rpc.Rate{Messages: .5}, oldest: 20 * time.Minute},
+		"age, stuck":          {messages: 600, bytes: 1000, in: rpc.Rate{Messages: .5}, out: rpc.Rate{Messages: .5}, oldest: 20 * time.Minute, stuck: true, limit: model.CauseMaxAge, left: 40 * time.Minute},
+		"age, single message": {messages: 1, bytes: 100, in: rpc.Rate{Messages: 10}, out: rpc.Rate{Messages: 10}, oldest: 20 * time.Minute, stuck: true, limit: model.CauseMaxAge, left: 40 * time.Minute},
+		"at the limit":        {messages: 1001, bytes: 1000, in: rpc.Rate{Messages: 1}, limit: model.CauseMaxMessages},
+		"suspended":           {messages: 10, cut: model.CauseSuspended, limit: model.CauseSuspended},
+		"beyond the horizon":  {messages: 10, in: rpc.Rate{Messages: 1e-7}},
 	} {
 		cur := shard.Cursor{Limits: limits, Backlog: shard.Totals{Messages: test.messages, Bytes: test.bytes}, SuspendCause: test.cut}
 		limit, left := nextLimit(&cur, &rpc.Forecast{In: test.in, Out: test.out}, test.oldest, test.stuck)
 		if limit != test.limit || (left-test.left).Abs() > time.Second {
-			t.Errorf("%s: %v in %v, want %v in %v", name, limit, left, test.limit, test.left)
+			t.Errorf("%s: got %v in %v, want %v in %v", name, limit, left, test.limit, test.left)
 		}
 	}
 }

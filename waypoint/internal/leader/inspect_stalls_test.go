@@ -14,7 +14,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// showStalls lists reasons, with the message and the numbers that they name.
+// showStalls formats each stall as "reason #seq count/limit".
 func showStalls(list []rpc.Stall) string {
 	var out []string
 	for _, s := range list {
@@ -23,7 +23,7 @@ func showStalls(list []rpc.Stall) string {
 	return strings.Join(out, ", ")
 }
 
-// TestStalls has every reason why nothing flows to a subscriber come about, and go. Metrics say the same.
+// Each stall appears and disappears in the stats and in the metrics.
 func TestStalls(t *testing.T) {
 	registry := prometheus.NewRegistry()
 	withShard(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, ts *testShard) {
@@ -32,7 +32,7 @@ func TestStalls(t *testing.T) {
 			t.Helper()
 			got := ts.stats(sub).Stalls
 			if showStalls(got) != want {
-				t.Fatalf("nothing flows because of [%s], want [%s]", showStalls(got), want)
+				t.Fatalf("got stalls [%s], want [%s]", showStalls(got), want)
 			}
 			time.Sleep(2 * stallInterval)
 			ts.wait()
@@ -42,7 +42,7 @@ func TestStalls(t *testing.T) {
 					found = 1
 				}
 				if got := metric(t, registry, "stalled_subscriptions", string(reason)); got != found {
-					t.Fatalf("with [%s] metrics say %v of %s", want, got, reason)
+					t.Fatalf("with stalls [%s], the metric is %v for %s", want, got, reason)
 				}
 				if found == 1 {
 					metric(t, registry, "subscription_stalled", string(reason))
@@ -65,7 +65,7 @@ func TestStalls(t *testing.T) {
 		d = append(d, c.deliveries()...)
 		since := ts.stats(sub).Stalls[0].Since
 		if since == 0 || since >= time.Now().UnixMilli() {
-			t.Fatalf("the oldest is unconfirmed since %d", since)
+			t.Fatalf("got unacknowledged since %d, want a time in the past", since)
 		}
 		want("unconfirmed #1 2/0")
 		p.publish("news", "3", "4", "5")
@@ -77,7 +77,7 @@ func TestStalls(t *testing.T) {
 		d = append(d[:1], c.deliveries()...)
 		want("unconfirmed #1 3/3")
 
-		// It fails at the first one again and again, and takes the others.
+		// The subscriber keeps failing the first message.
 		for range poisonThreshold {
 			c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[0])
 			d[0] = c.deliveries()[0]
@@ -89,7 +89,7 @@ func TestStalls(t *testing.T) {
 		}
 		want("empty #0 0/0")
 
-		// Undeliverable to this link: both that there are.
+		// Both remaining messages are undeliverable to the link.
 		p.publish("news", "12", "13")
 		c.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, c.deliveries()...)
 		want("parked #0 2/0")
@@ -99,7 +99,7 @@ func TestStalls(t *testing.T) {
 	})
 }
 
-// TestStallOutOfOrder has a subscriber settle everything but the first message, in pieces that can't be joined.
+// A subscriber settles all but the first message, in ranges that cannot merge.
 func TestStallOutOfOrder(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxInFlight: 3})
@@ -118,12 +118,12 @@ func TestStallOutOfOrder(t *testing.T) {
 			}
 		}
 		if got := showStalls(ts.stats(sub).Stalls); got != "out-of-order #1 1/0" {
-			t.Fatalf("nothing flows because of [%s]", got)
+			t.Fatalf("got stalls [%s]", got)
 		}
 	})
 }
 
-// TestStallSlowReader has a router take no more than it has room for.
+// A router's delivery window is closed.
 func TestStallSlowReader(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -135,16 +135,16 @@ func TestStallSlowReader(t *testing.T) {
 			t.Fatalf("%d deliveries", n)
 		}
 		if got := showStalls(ts.stats(sub).Stalls); got != "slow-reader #0 0/0" {
-			t.Fatalf("nothing flows because of [%s]", got)
+			t.Fatalf("got stalls [%s]", got)
 		}
 		c.send(&pb.DeliveryWindow{Bytes: 1000})
 		if got := showStalls(ts.stats(sub).Stalls); got != "unconfirmed #1 5/0" {
-			t.Fatalf("nothing flows because of [%s]", got)
+			t.Fatalf("got stalls [%s]", got)
 		}
 	})
 }
 
-// TestStallsShared asks of a cursor for which several links compete.
+// The stalls of a shared subscription.
 func TestStallsShared(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 100})
@@ -152,7 +152,7 @@ func TestStallsShared(t *testing.T) {
 		want := func(want string) {
 			t.Helper()
 			if got := showStalls(ts.stats(sub).Stalls); got != want {
-				t.Fatalf("nothing flows because of [%s], want [%s]", got, want)
+				t.Fatalf("got stalls [%s], want [%s]", got, want)
 			}
 		}
 		p.publishN("jobs", 3, 10)
@@ -170,7 +170,7 @@ func TestStallsShared(t *testing.T) {
 	})
 }
 
-// TestStallDeadLetters is one reason, whatever dispatch waits for behind them.
+// Failing moves are the only stall, even if they also block dispatch.
 func TestStallDeadLetters(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 		o.set(func(o *fakeMover) { o.fail = errors.New("full") })
@@ -186,7 +186,7 @@ func TestStallDeadLetters(t *testing.T) {
 		}
 		p.publishValues("jobs", "x")
 		if got := showStalls(ts.stats(sub).Stalls); got != "dead-letters #0 2/0" {
-			t.Errorf("behind too many of them: %s", got)
+			t.Errorf("got stalls [%s] with dispatch blocked", got)
 		}
 	})
 }

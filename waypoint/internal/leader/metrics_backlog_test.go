@@ -10,8 +10,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
-// However many subscriptions there are, few have series of their own: those nearest to a limit, those that come to one first, and those
-// that pin most, though they may be far from any.
+// A bounded number of subscriptions get their own series: the fullest, the soonest to reach a limit, and those that pin
+// the most.
 func TestRankTop(t *testing.T) {
 	var all []backlog
 	for i := range uint64(10_000) {
@@ -23,25 +23,25 @@ func TestRankTop(t *testing.T) {
 	}
 	all[17].Backlog.Messages = 900
 	all[18].Backlog.Bytes = 1 << 20
-	all[19].pinned = 1 << 30 // and a backlog of 19 messages
+	all[19].pinned = 1 << 30 // with a backlog of only 19 messages
 	all[20].Limits, all[20].Backlog = model.Limits{}, shard.Totals{Messages: 1 << 40, Bytes: 1 << 50}
 	all[20].pinned = 1 << 50
 	all[21].approaching, all[21].timeToLimit = true, time.Hour
 	got := rankTop(all)
 	if len(got) > 3*topSubscriptions {
-		t.Errorf("%d have series", len(got))
+		t.Errorf("%d subscriptions were chosen, above the bound", len(got))
 	}
 	for _, i := range []int{17, 18, 19, 20, 21} {
 		if !got[i] {
-			t.Errorf("subscription %d has none", i)
+			t.Errorf("subscription %d was not chosen", i)
 		}
 	}
 	few := rankTop(all[:3])
 	if len(few) != 3 || len(rankTop(nil)) != 0 {
-		t.Errorf("of three, %v have series", few)
+		t.Errorf("chose %v of three subscriptions, want all", few)
 	}
 	again := rankTop(slices.Clone(all))
 	if fmt.Sprint(again) != fmt.Sprint(got) {
-		t.Error("others are chosen from the same ones")
+		t.Error("the choice is not deterministic")
 	}
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// metric sums a metric's series, or those with one label's value.
+// metric sums the series of a metric. If value is not empty, it sums only those that have it as a label value.
 func metric(t *testing.T, from prometheus.Gatherer, name, value string) float64 {
 	t.Helper()
 	families, err := from.Gather()
@@ -70,26 +70,26 @@ func TestMetrics(t *testing.T) {
 			{"in_flight", "", 2}, {"leading", "", 1}, {"batch_seconds", "", 2}, {"batch_messages", "", 11}, {"faults_total", "", 0},
 		} {
 			if got := metric(t, registry, x.name, x.value); got != x.want {
-				t.Errorf("%s{%s} is %v, want %v", x.name, x.value, got, x.want)
+				t.Errorf("%s{%s} = %v, want %v", x.name, x.value, got, x.want)
 			}
 		}
 		for name, want := range map[string]float64{"backlog_messages": 4, "limit_messages": 5, "dropped_messages_total": 2} {
 			if got := metric(t, registry, "subscription_"+name, "s1"); got != want {
-				t.Errorf("%s of news is %v, want %v", name, got, want)
+				t.Errorf("subscription_%s = %v, want %v", name, got, want)
 			}
 		}
 		ts.depose()
 		if got := metric(t, registry, "backlog_messages", ""); got != 0 {
-			t.Errorf("who does not lead tells of a backlog of %v", got)
+			t.Errorf("a follower reports a backlog of %v, want 0", got)
 		}
 	})
 	if families, err := registry.Gather(); err != nil || len(families) > 0 {
-		t.Errorf("closed, and %d metrics are registered (%v)", len(families), err)
+		t.Errorf("%d metrics are registered after Close, error %v", len(families), err)
 	}
 }
 
-// TestTimeToLimitByAge: who loses messages to max-age next has a series that says so, however many others have messages that are younger than
-// is known without reading them.
+// The subscription that reaches max-age first gets a series, even among many whose messages only seem older until they
+// are read.
 func TestTimeToLimitByAge(t *testing.T) {
 	registry := prometheus.NewRegistry()
 	withShard(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, ts *testShard) {
@@ -104,20 +104,20 @@ func TestTimeToLimitByAge(t *testing.T) {
 		time.Sleep(30 * time.Minute)
 		p.publish("late", "1")
 		time.Sleep(10 * time.Minute)
-		for range 2 { // each reads a few of them
+		for range 2 { // each scrape reads a few of them
 			metric(t, registry, "subscription_time_to_limit_seconds", "")
 		}
 		left := metric(t, registry, "subscription_time_to_limit_seconds", fmt.Sprint("s", first))
 		if o := ts.stats(first).Forecast; left < 1199 || left > 1201 || o.Limit != "max-age" || o.RemainingMs/1000 != uint64(left) {
-			t.Errorf("%v s are left, and %+v", left, o)
+			t.Errorf("got %v s to the limit and forecast %+v, want 1200 s", left, o)
 		}
 		if left := metric(t, registry, "subscription_time_to_limit_seconds", ""); left < 1200+19*2999 || left > 1201+59*3001 {
-			t.Errorf("%v s are left for all that have series", left)
+			t.Errorf("unexpected sum of %v s over all series", left)
 		}
 	})
 }
 
-// TestConfig names every field that is wrong.
+// Validate names every invalid field.
 func TestConfig(t *testing.T) {
 	err := Config{Shard: 0, CommandBytes: -1, StreamIdleTimeout: -1}.Validate()
 	want := "Shard 0 is the meta group\nMachine is required\nRaft is required\nServe is required\na size is negative\na duration is negative"
@@ -125,6 +125,6 @@ func TestConfig(t *testing.T) {
 		t.Fatalf("%v", err)
 	}
 	if _, err := New(Config{}); err == nil {
-		t.Fatal("an empty configuration is taken")
+		t.Fatal("New accepted an empty Config")
 	}
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// TestG10PressureIsBroadcast tells routers how near the shard is to refusing, refuses what would have to be kept, and nothing else.
+// Routers learn each pressure level. At the full level, only publishes that would be stored are refused.
 func TestG10PressureIsBroadcast(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		set := func(level rpc.Level) { ts.pressure.Store(&rpc.Pressure{Level: level, Reason: model.ReasonDisk}) }
@@ -18,7 +18,7 @@ func TestG10PressureIsBroadcast(t *testing.T) {
 		c.attach(sub, 1, 10)
 		a.want("welcome stream 1 last 0")
 		c.want("welcome stream 2 last 0", "attached 1.1 backlog 0")
-		// All routers know each step; who is warned, and who has little room, has all kept.
+		// The warn and low levels refuse nothing.
 		set(rpc.LevelWarn)
 		a.publish("news", "one")
 		a.want("topics pressure warn(disk, 1000 ms)", "ack through 1")
@@ -33,10 +33,10 @@ func TestG10PressureIsBroadcast(t *testing.T) {
 		a.want("topics pressure full(disk, 1000 ms)", "ack through 3 refused 3(disk)", "ack through 4 unmatched 4")
 		c.want("topics pressure full(disk, 1000 ms)")
 		c.send(&rpc.Outcome{Sub: sub, Gen: 1, Items: []rpc.OutcomeItem{{Seq: 1, State: rpc.Accepted}}})
-		c.want("committed 1.1 1") // confirming goes on
-		// Who comes now knows it from the start.
+		c.want("committed 1.1 1") // outcomes are still committed
+		// A new session gets the level in its Welcome.
 		ts.connect("r3", 1).want("welcome stream 3 last 0 pressure full(disk, 1000 ms)")
-		// That there is room again is told when nobody publishes, too.
+		// The end of the pressure is broadcast even without publishes.
 		set(rpc.LevelOK)
 		waitForTick(t, ts)
 		a.want("topics")
@@ -46,7 +46,7 @@ func TestG10PressureIsBroadcast(t *testing.T) {
 	})
 }
 
-// TestPressureIsOfAReign: what an earlier leader has told is told again, if it is so.
+// A new leader reports pressure that persists.
 func TestNewLeaderReportsPressure(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.pressure.Store(&rpc.Pressure{Level: rpc.LevelLow, Reason: model.ReasonDisk})
@@ -59,8 +59,8 @@ func TestNewLeaderReportsPressure(t *testing.T) {
 	})
 }
 
-// TestG07MemoryOfWaitingPublishesIsBounded: what waits at a leader that gets no majority counts, beside what waits at others of the node;
-// publishers have less credit, then they are refused, and all of it ends with the waiting.
+// Publishes that are queued at a leader without quorum count toward the node's memory, together with those of other
+// leaders. Publishers are throttled and then refused, until the queue drains.
 func TestG07QueuedPublishMemoryIsBounded(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.subscribe("news", model.Limits{})
@@ -69,14 +69,14 @@ func TestG07QueuedPublishMemoryIsBounded(t *testing.T) {
 		a.want("welcome stream 1 last 0")
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		for range 7 {
-			a.publish("news", strings.Repeat("x", 1000)) // the first one is in flight, the others wait
+			a.publish("news", strings.Repeat("x", 1000)) // the first is in flight and the others are queued
 		}
 		waitForTick(t, ts)
 		a.want("topics pressure low(memory, 1000 ms)")
 		if n := ts.memory.Used(); n < 6*1000 || n > 8*1000 {
-			t.Errorf("%d bytes wait", n)
+			t.Errorf("unexpected queue size of %d bytes", n)
 		}
-		ts.memory.used.Add(5000) // at another leader
+		ts.memory.used.Add(5000) // queued at another leader
 		waitForTick(t, ts)
 		a.want("topics pressure full(memory, 1000 ms)")
 		ts.raft.release()
@@ -87,23 +87,23 @@ func TestG07QueuedPublishMemoryIsBounded(t *testing.T) {
 		ts.memory.used.Add(-5000)
 		waitForTick(t, ts)
 		if n := ts.memory.Used(); n != 0 {
-			t.Errorf("%d bytes wait", n)
+			t.Errorf("unexpected queue size of %d bytes", n)
 		}
 		if got := a.receive(); !strings.HasSuffix(got, "topics") {
 			t.Error(got)
 		}
 		a.publish("news", "y")
 		a.want("ack through 8")
-		// What waits when the leadership ends waits no more.
+		// The end of the epoch releases the memory.
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		a.publish("news", "z")
 		a.publish("news", strings.Repeat("x", 1000))
 		if n := ts.memory.Used(); n < 1000 {
-			t.Errorf("%d bytes wait", n)
+			t.Errorf("unexpected queue size of %d bytes", n)
 		}
 		ts.depose()
 		if n := ts.memory.Used(); n != 0 {
-			t.Errorf("%d bytes wait where nobody leads", n)
+			t.Errorf("a follower counts %d queued bytes, want 0", n)
 		}
 		ts.raft.release()
 	})
@@ -119,12 +119,12 @@ func TestMemoryLevelsHaveHysteresis(t *testing.T) {
 		{700, rpc.LevelLow}, {800, rpc.LevelLow}, {801, rpc.LevelFull}, {0, rpc.LevelOK}} {
 		m.used.Store(step.used)
 		if got := m.Level(); got != step.want {
-			t.Errorf("at %d bytes %v, want %v", step.used, got, step.want)
+			t.Errorf("at %d bytes: got level %v, want %v", step.used, got, step.want)
 		}
 	}
 }
 
-// waitForTick lets the leader look after what nothing else wakes it for.
+// waitForTick lets the leader run its periodic work.
 func waitForTick(t *testing.T, ts *testShard) {
 	t.Helper()
 	time.Sleep(2 * tickInterval)

@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
-// withTTL is a message with that time to live; 0: for ever.
+// withTTL returns an encoded message with the given TTL, or without one if it is 0.
 func withTTL(ttl time.Duration) string {
 	m := amqp.Message{Header: &amqp.Header{Durable: true, Priority: 4}, Value: "x"}
 	if ttl > 0 {
@@ -34,30 +34,32 @@ func TestParseExpiry(t *testing.T) {
 		{amqp.Message{Properties: until(firstAMQP)}, shard.Expiry{Until: firstAMQP}},
 		{amqp.Message{Properties: until(firstAMQP - 1)}, shard.Expiry{}},
 		{amqp.Message{Properties: until(-9)}, shard.Expiry{}},
-		{amqp.Message{Header: header(60_000), Properties: until(3_600_000)}, shard.Expiry{TTL: 60_000}}, // up for an hour
+		// a monotonic clock one hour after boot
+		{amqp.Message{Header: header(60_000), Properties: until(3_600_000)}, shard.Expiry{TTL: 60_000}},
 		{amqp.Message{Header: header(1<<32 - 1), MessageAnnotations: amqp.Map{{Key: amqp.Symbol("a"), Value: "b"}}, Properties: until(firstAMQP)},
 			shard.Expiry{TTL: 1<<32 - 1, Until: firstAMQP}},
 	} {
 		x.m.Value = "x"
 		if got := parseExpiry(x.m.Append(nil)); got != x.want {
-			t.Errorf("%+v: %+v, want %+v", x.m, got, x.want)
+			t.Errorf("%+v: got %+v, want %+v", x.m, got, x.want)
 		}
 	}
 	if got := parseExpiry([]byte("nonsense")); got != (shard.Expiry{}) {
-		t.Errorf("nonsense: %+v", got)
+		t.Errorf("malformed message: got %+v, want no expiry", got)
 	}
 }
 
-// TestTTLWithoutTraffic gives up what has expired with no publish and no consumer, from the oldest on, and up to the first that has not.
+// Without publishers or consumers, expired messages are dropped from the oldest on, up to the first that has not
+// expired.
 func TestTTLWithoutTraffic(t *testing.T) {
-	for _, cacheBytes := range []int64{16 << 20, 1} { // found in memory, and on disk
+	for _, cacheBytes := range []int64{16 << 20, 1} { // with and without the cache
 		withShard(t, func(c *Config) { c.CacheBytes = cacheBytes }, func(t *testing.T, ts *testShard) {
 			sub, same := ts.subscribe("news", model.Limits{}), ts.subscribe("news", model.Limits{})
 			p := ts.connect("r1", 1)
 			p.publish("news", withTTL(10*time.Second), withTTL(10*time.Second), withTTL(5*time.Second), withTTL(time.Minute), withTTL(time.Second), withTTL(0))
 			time.Sleep(9 * time.Second)
 			ts.wait()
-			ts.wantPending(sub, span(1, 6)) // 3 and 5 are not in front
+			ts.wantPending(sub, span(1, 6)) // 3 and 5 have expired but are not at the front
 			time.Sleep(1100 * time.Millisecond)
 			ts.wait()
 			ts.wantPending(sub, span(4, 6))
@@ -66,23 +68,23 @@ func TestTTLWithoutTraffic(t *testing.T) {
 			ts.wantPending(sub, span(6, 6))
 			ts.wantPending(same, span(6, 6))
 			if got := ts.dropCauses(sub); got != "expired:5" {
-				t.Fatalf("given up: %s", got)
+				t.Fatalf("unexpected drops: %s", got)
 			}
 			if cur := ts.cursor(sub); cur.Gap.Messages != 5 {
-				t.Fatalf("gap: %+v", cur.Gap)
+				t.Fatalf("got gap %+v, want 5 messages", cur.Gap)
 			}
 			time.Sleep(time.Minute)
 			ts.wait()
 			if st, _ := ts.machine.FindTopic(shard.Unfiltered("news")); st.Stored.Messages != 1 {
-				t.Fatalf("on disk are %v", st.Stored)
+				t.Fatalf("%v is stored, want one message", st.Stored)
 			}
 			entries := ts.raft.count()
 			time.Sleep(time.Hour)
 			ts.wait()
-			if n := ts.raft.count() - entries; n > 1 { // a lane may go
-				t.Fatalf("%d entries while nothing happens", n)
+			if n := ts.raft.count() - entries; n > 1 { // an idle stream may be deleted
+				t.Fatalf("got %d commands while idle", n)
 			}
-			p = ts.connect("r2", 1) // behind one that stays, and then in front
+			p = ts.connect("r2", 1) // it expires behind a message without TTL, and later reaches the front
 			p.publish("news", withTTL(time.Second))
 			time.Sleep(time.Minute)
 			ts.wait()
@@ -97,7 +99,7 @@ func TestTTLWithoutTraffic(t *testing.T) {
 	}
 }
 
-// TestTTLUsesGroupClock has that clock stand still, and jump.
+// Setting the group's clock back delays the drop.
 func TestTTLUsesGroupClock(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -116,7 +118,7 @@ func TestTTLUsesGroupClock(t *testing.T) {
 	})
 }
 
-// TestDispatchGivesUpWhatHasExpired: nothing expired goes out, wherever it lies.
+// An expired message is never dispatched, wherever it lies in the backlog.
 func TestDispatchDropsExpired(t *testing.T) {
 	for _, cacheBytes := range []int64{16 << 20, 1} {
 		withShard(t, func(c *Config) { c.CacheBytes = cacheBytes }, func(t *testing.T, ts *testShard) {
@@ -130,20 +132,20 @@ func TestDispatchDropsExpired(t *testing.T) {
 			c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
 			d := wantSeqs(t, c, "1 4 6")
 			if d[0].AgeMS != 0 || d[1].AgeMS != 60_000 || d[2].AgeMS != 0 {
-				t.Fatalf("held %d, %d and %d ms", d[0].AgeMS, d[1].AgeMS, d[2].AgeMS)
+				t.Fatalf("got ages %d, %d and %d ms, want 0, 60000 and 0", d[0].AgeMS, d[1].AgeMS, d[2].AgeMS)
 			}
 			if g := d[1].Gap; g == nil || g.Messages != 2 || g.Causes[model.CauseExpired] != 2 {
-				t.Fatalf("the delivery behind them tells of %+v", g)
+				t.Fatalf("unexpected gap %+v after the expired messages", g)
 			}
 			if g := d[2].Gap; g == nil || g.Messages != 3 {
-				t.Fatalf("the delivery behind them tells of %+v", g)
+				t.Fatalf("unexpected gap %+v after the expired messages", g)
 			}
 			c.accept(sub, 1, d...)
 			ts.wantPending(sub, nil)
 			if got := ts.dropCauses(sub); got != "expired:3" {
-				t.Fatalf("given up: %s", got)
+				t.Fatalf("unexpected drops: %s", got)
 			}
-			// With a drain, the credit is given back when they are gone.
+			// A drain completes once the expired messages are dropped.
 			c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 3})
 			p.publish("news", withTTL(time.Second))
 			time.Sleep(time.Minute)
@@ -154,7 +156,7 @@ func TestDispatchDropsExpired(t *testing.T) {
 	}
 }
 
-// TestExpiredInFlightStays: its outcome counts; what comes back goes.
+// A message that expires in flight can still be acknowledged, and is dropped if it is returned.
 func TestExpiredInFlightStays(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -164,7 +166,7 @@ func TestExpiredInFlightStays(t *testing.T) {
 		d := wantSeqs(t, c, "1 2 3")
 		time.Sleep(time.Minute)
 		ts.wait()
-		ts.wantPending(sub, []uint64{1, 2, 3, 5}) // 4 is the oldest that was not handed out
+		ts.wantPending(sub, []uint64{1, 2, 3, 5}) // 4 was the oldest message not in flight
 		c.accept(sub, 1, d[0])
 		c.outcome(sub, 1, rpc.Released, 0, d[1])
 		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[2])
@@ -173,12 +175,12 @@ func TestExpiredInFlightStays(t *testing.T) {
 		wantSeqs(t, c, "5")
 		ts.wantPending(sub, []uint64{5})
 		if cur := ts.cursor(sub); cur.Acked.Messages != 1 || ts.dropCauses(sub) != "expired:3" {
-			t.Fatalf("confirmed %v, given up %s", cur.Acked, ts.dropCauses(sub))
+			t.Fatalf("acknowledged %v and dropped %s, want 1 and expired:3", cur.Acked, ts.dropCauses(sub))
 		}
 	})
 }
 
-// TestExpiredReleasedWithoutCredit goes by itself.
+// An expired message that is released is dropped even if the link has no credit.
 func TestExpiredReleasedWithoutCredit(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -198,7 +200,7 @@ func TestExpiredReleasedWithoutCredit(t *testing.T) {
 	})
 }
 
-// TestTTLAfterALeaderChange: the next leader, and one on another replica, know when messages expire; and what a router holds stays.
+// A new leader enforces TTLs, and spares the messages that a router holds.
 func TestTTLAfterALeaderChange(t *testing.T) {
 	for name, change := range map[string]func(*testShard){"same replica": func(ts *testShard) { ts.depose(); ts.elect() }, "another": (*testShard).restart} {
 		t.Run(name, func(t *testing.T) {
@@ -216,7 +218,7 @@ func TestTTLAfterALeaderChange(t *testing.T) {
 				time.Sleep(2 * time.Second)
 				ts.wait()
 				ts.wantPending(away, span(4, 4))
-				ts.wantPending(held, span(1, 4)) // its router may come back, and does
+				ts.wantPending(held, span(1, 4)) // its router may still reattach
 				c = ts.reconnect(c)
 				c.attach(held, 1, 0, &pb.UnackedDelivery{Seq: 1}, &pb.UnackedDelivery{Seq: 2})
 				time.Sleep(3 * time.Second)
@@ -225,15 +227,15 @@ func TestTTLAfterALeaderChange(t *testing.T) {
 				c.accept(held, 1, d...)
 				ts.wantPending(held, span(4, 4))
 				if got := ts.dropCauses(held) + " " + ts.dropCauses(away); got != "expired:1 expired:3" {
-					t.Fatalf("given up: %s", got)
+					t.Fatalf("unexpected drops: %s", got)
 				}
 			})
 		})
 	}
 }
 
-// TestTTLOfARouterThatIsGone: what it may hold is given up after a while, as what may have been processed; also by a leader who knew,
-// when it led before, that all of it was in flight.
+// Expired messages that an absent router may hold are dropped after reattachGrace, as possibly processed. That holds
+// even if the same replica knew in an earlier epoch that they were in flight.
 func TestTTLWithAbsentRouter(t *testing.T) {
 	for name, change := range map[string]func(*testShard){"same replica": func(ts *testShard) { ts.depose(); ts.elect() }, "another": (*testShard).restart} {
 		t.Run(name, func(t *testing.T) {
@@ -251,14 +253,14 @@ func TestTTLWithAbsentRouter(t *testing.T) {
 				ts.wait()
 				ts.wantPending(sub, nil)
 				if got := ts.dropCauses(sub); got != "limit-in-flight:2" {
-					t.Fatalf("given up: %s", got)
+					t.Fatalf("unexpected drops: %s", got)
 				}
 			})
 		})
 	}
 }
 
-// TestManyExpireAtOnce takes more than one look.
+// More messages expire than one scan examines.
 func TestManyExpireAtOnce(t *testing.T) {
 	withShard(t, func(c *Config) { c.CacheBytes = 1 }, func(t *testing.T, ts *testShard) {
 		sub, attached := ts.subscribe("news", model.Limits{}), ts.subscribe("news", model.Limits{})
@@ -278,7 +280,7 @@ func TestManyExpireAtOnce(t *testing.T) {
 		ts.wait()
 		ts.wantPending(sub, span(10_001, 10_001))
 		if got := ts.dropCauses(sub) + " " + ts.dropCauses(attached); got != "expired:10000 expired:10000" {
-			t.Fatalf("given up: %s", got)
+			t.Fatalf("unexpected drops: %s", got)
 		}
 	})
 }

@@ -9,8 +9,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
-// TestFinderAgainstScan looks for all kinds of goals in a topic whose messages lie far apart, in memory and on disk, and compares
-// with a walk over all of them.
+// Searches for random targets in a topic with sparse seqs, in the cache and on disk, compared with a linear scan.
 func TestFinderAgainstScan(t *testing.T) {
 	withShard(t, func(c *Config) { c.CacheBytes = 100 * messageOverhead }, func(t *testing.T, ts *testShard) {
 		rnd := testenv.Rand(6)
@@ -57,7 +56,7 @@ func TestFinderAgainstScan(t *testing.T) {
 					}
 				}
 				if ok != found || got.seq != want.seq || got.before != want.before || got.after != want.after {
-					t.Errorf("from %d, %+v: found %+v (%v), want %+v (%v)", x.From, g, got, ok, want, found)
+					t.Errorf("from %d, target %+v: got %+v (%v), want %+v (%v)", x.From, g, got, ok, want, found)
 					return
 				}
 			}

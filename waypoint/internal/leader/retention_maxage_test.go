@@ -10,15 +10,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// slowClock has everything that a leader bounds by its clock take long: each look at it is that much later than the one before.
+// slowClock makes scans seem slow: every reading of Config.Clock advances it by each.
 func slowClock(each time.Duration) func(*Config) {
 	var calls atomic.Int64
 	begin := time.Now()
 	return func(c *Config) { c.Clock = func() time.Time { return begin.Add(time.Duration(calls.Add(1)) * each) } }
 }
 
-// TestG06MaxAgeScanIsFair has 2000 subscriptions on a topic whose messages come to max-age all the time, on a machine that
-// gets through some fifty in a turn. Each has its turn, and what has expired by itself elsewhere does not wait for them.
+// 2000 subscriptions keep exceeding max-age, and one batch has time for about 50 of them. All are served, and the TTLs
+// of other subscriptions are not delayed.
 func TestG06MaxAgeScanIsFair(t *testing.T) {
 	const all, expiring = 2000, 200
 	withShard(t, slowClock(200*time.Microsecond), func(t *testing.T, ts *testShard) {
@@ -46,19 +46,19 @@ func TestG06MaxAgeScanIsFair(t *testing.T) {
 		publish(6*time.Second - 100*time.Millisecond)
 		for sub := uint64(all + 1); sub <= all+expiring; sub++ {
 			if ts.cursor(sub).Dropped.Messages != 0 {
-				t.Fatalf("subscription %d has given up %v too early", sub, ts.cursor(sub).Dropped)
+				t.Fatalf("subscription %d dropped %v too early", sub, ts.cursor(sub).Dropped)
 			}
 		}
 		publish(time.Second)
 		for sub := uint64(all + 1); sub <= all+expiring; sub++ {
 			if got := ts.dropCauses(sub); got != "expired:1" {
-				t.Fatalf("subscription %d has given up: %q", sub, got)
+				t.Fatalf("subscription %d dropped %q, want expired:1", sub, got)
 			}
 		}
-		// At 50 messages a second nobody is to hold more than a second's, and those that came in two rounds.
+		// At 50 messages per second, no backlog may exceed one second's messages plus those of two rounds of the scan.
 		for sub := uint64(1); sub <= all; sub++ {
 			if b := ts.cursor(sub).Backlog.Messages; b > 50+2*50*all/1000 {
-				t.Fatalf("subscription %d holds %d of %d messages", sub, b, published)
+				t.Fatalf("subscription %d still has %d of %d messages", sub, b, published)
 			}
 		}
 		time.Sleep(6 * time.Second)
@@ -69,8 +69,7 @@ func TestG06MaxAgeScanIsFair(t *testing.T) {
 	})
 }
 
-// TestALookAfterAChangeIsBounded: what a new leader has to read before it knows whose messages are too old does not keep its publishers
-// waiting.
+// A new leader spreads the reads for max-age over several batches, so that they do not delay publishers.
 func TestMaxAgeScanAfterFailoverIsBounded(t *testing.T) {
 	withShard(t, slowClock(time.Millisecond), func(t *testing.T, ts *testShard) {
 		p := ts.connect("r1", 1)
@@ -84,12 +83,12 @@ func TestMaxAgeScanAfterFailoverIsBounded(t *testing.T) {
 		ts.restart()
 		ts.connect("r1", 1)
 		if at, ok := ts.machine.Ages.NextDeadline(); !ok || at > time.Now().UnixMilli() {
-			t.Errorf("all was looked at in one step: the next deadline is %d", at)
+			t.Errorf("one step checked all subscriptions: the next deadline is %d", at)
 		}
 		time.Sleep(30 * time.Second)
 		ts.wait()
 		if at, ok := ts.machine.Ages.NextDeadline(); !ok || at <= time.Now().UnixMilli() {
-			t.Errorf("not all was looked at: the next deadline is %d", at)
+			t.Errorf("some subscriptions were not checked: the next deadline is %d", at)
 		}
 		time.Sleep(time.Minute)
 		ts.wait()
@@ -102,6 +101,6 @@ func TestMaxAgeScanAfterFailoverIsBounded(t *testing.T) {
 func wantAllAgedOut(ts *testShard, sub, total uint64) {
 	ts.t.Helper()
 	if cur := ts.cursor(sub); cur.Backlog.Messages != 0 || ts.dropCauses(sub) != fmt.Sprint("max-age:", total) {
-		ts.t.Fatalf("subscription %d holds %v and has given up: %s", sub, cur.Backlog, ts.dropCauses(sub))
+		ts.t.Fatalf("subscription %d has backlog %v and drops %s, want all dropped for max-age", sub, cur.Backlog, ts.dropCauses(sub))
 	}
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
-// publishTargeted publishes in one message, and so in one command, a message for each of these subscriptions alone; 0: for all.
+// publishTargeted publishes one message for each of subs in a single batch. 0 means all subscriptions.
 func (a *fakeClient) publishTargeted(address string, subs ...uint64) {
 	p := &rpc.PublishBatch{}
 	for _, sub := range subs {
@@ -20,7 +20,7 @@ func (a *fakeClient) publishTargeted(address string, subs ...uint64) {
 	a.send(p)
 }
 
-// TestForOthersIsNoneOfItsLimits: what is for another subscription alone brings none to its limit, whatever it does there.
+// A targeted message does not count toward the limits of other subscriptions, whatever their overflow.
 func TestTargetedIgnoresOtherLimits(t *testing.T) {
 	for overflow, want := range map[model.Overflow]string{
 		model.OverflowDropOldest: "[7 8]",
@@ -35,20 +35,20 @@ func TestTargetedIgnoresOtherLimits(t *testing.T) {
 				p.receive()
 				p.publishTargeted("jobs", one, one, one, 0, 0)
 				if s := p.receive(); strings.Contains(s, "refused") {
-					t.Errorf("it has room: %s", s)
+					t.Errorf("got %q, want no refusal", s)
 				}
 				ts.wantPending(near, span(4, 5))
 				ts.wantPending(one, span(1, 5))
 				p.publishTargeted("jobs", one, 0, 0)
 				if got := fmt.Sprint(ts.pending(near)); got != want {
-					t.Errorf("it has %s, want %s", got, want)
+					t.Errorf("got backlog %s, want %s", got, want)
 				}
 			})
 		})
 	}
 }
 
-// TestTargetedToFullSubscription is refused, so that it stays where it comes from: it would be given up as it comes.
+// A message for a full subscription that would skip it is refused, so that it stays at its source.
 func TestTargetedToFullSubscription(t *testing.T) {
 	for _, overflow := range []model.Overflow{model.OverflowDropNewest, model.OverflowSuspend} {
 		t.Run(fmt.Sprint(overflow), func(t *testing.T) {
@@ -61,7 +61,7 @@ func TestTargetedToFullSubscription(t *testing.T) {
 				ts.wantPending(near, span(2, 3))
 				p.publish("jobs", "for all")
 				if cur := ts.cursor(near); cur.SuspendCause == 0 {
-					t.Fatal("it is not cut off")
+					t.Fatal("the subscription is not suspended")
 				}
 				p.receive()
 				p.publishTargeted("jobs", near)
@@ -71,7 +71,7 @@ func TestTargetedToFullSubscription(t *testing.T) {
 	}
 }
 
-// TestTargetedToRemovedSubscription is refused, too, while it may still come back: what it has goes with it.
+// A message for a removed subscription is refused, even while the subscription can be restored.
 func TestTargetedToRemovedSubscription(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("jobs", model.Limits{})
@@ -83,7 +83,7 @@ func TestTargetedToRemovedSubscription(t *testing.T) {
 	})
 }
 
-// TestForOthersIsNoNews: nobody is told that a subscription has lost, or will be full of, what is for another one alone.
+// A targeted message causes no event or forecast for other subscriptions.
 func TestTargetedCausesNoEvents(t *testing.T) {
 	var events []rpc.Event
 	withShard(t, func(c *Config) { c.Events = func(e rpc.Event) { events = append(events, e) } }, func(t *testing.T, ts *testShard) {
@@ -93,10 +93,10 @@ func TestTargetedCausesNoEvents(t *testing.T) {
 		p.publishTargeted("jobs", one, one, one)
 		ts.sleep(20 * time.Second)
 		if o := ts.stats(other).Forecast; o == nil || o.In.Messages != 0 {
-			t.Errorf("its outlook is %+v", o)
+			t.Errorf("got forecast %+v, want no incoming messages", o)
 		}
 		if len(events) > 0 {
-			t.Errorf("operators are told %+v", events)
+			t.Errorf("got events %+v, want none", events)
 		}
 	})
 }

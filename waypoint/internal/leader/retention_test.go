@@ -17,7 +17,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
-// span lists the numbers from a through b.
+// span returns the numbers from a through b.
 func span(a, b uint64) (list []uint64) {
 	for ; a <= b; a++ {
 		list = append(list, a)
@@ -28,11 +28,11 @@ func span(a, b uint64) (list []uint64) {
 func (ts *testShard) wantPending(sub uint64, want []uint64) {
 	ts.t.Helper()
 	if got := ts.pending(sub); !slices.Equal(got, want) {
-		ts.t.Fatalf("subscription %d has %v, want %v", sub, got, want)
+		ts.t.Fatalf("subscription %d has backlog %v, want %v", sub, got, want)
 	}
 }
 
-// dropCauses shows what a subscription gave up.
+// dropCauses formats a subscription's dropped messages by cause.
 func (ts *testShard) dropCauses(sub uint64) string {
 	var out []string
 	for cause, t := range ts.cursor(sub).ByCause {
@@ -44,7 +44,7 @@ func (ts *testShard) dropCauses(sub uint64) string {
 }
 
 func TestG06DropOldestByMessages(t *testing.T) {
-	for _, cacheBytes := range []int64{16 << 20, 1} { // found in memory, and on disk
+	for _, cacheBytes := range []int64{16 << 20, 1} { // with and without the cache
 		withShard(t, func(c *Config) { c.CacheBytes = cacheBytes }, func(t *testing.T, ts *testShard) {
 			sub, other := ts.subscribe("news", model.Limits{MaxMessages: 10}), ts.subscribe("news", model.Limits{})
 			p := ts.connect("r1", 1)
@@ -54,10 +54,10 @@ func TestG06DropOldestByMessages(t *testing.T) {
 			ts.wantPending(sub, span(2, 11))
 			p.publishN("news", 3, 10)
 			ts.wantPending(sub, span(5, 14))
-			p.publishN("news", 500, 10) // most of what pushes out is pushed out itself
+			p.publishN("news", 500, 10) // most of these are dropped by their own batch
 			ts.wantPending(sub, span(505, 514))
 			if got := ts.dropCauses(sub); got != "max-messages:504" {
-				t.Fatalf("given up: %s", got)
+				t.Fatalf("unexpected drops: %s", got)
 			}
 			ts.wantPending(other, span(1, 514))
 		})
@@ -71,35 +71,35 @@ func TestG06DropOldestByBytes(t *testing.T) {
 			p := ts.connect("r1", 1)
 			p.publishN("news", 10, 100)
 			ts.wantPending(sub, span(1, 10))
-			p.publishN("news", 1, 1) // one byte too many is one message too many
+			p.publishN("news", 1, 1) // a single byte above the limit drops a message
 			ts.wantPending(sub, span(2, 11))
-			p.publishN("news", 1, 400) // takes the room of three, of which there is some
+			p.publishN("news", 1, 400) // about three times the size, but some space is free
 			ts.wantPending(sub, span(5, 12))
 			if b := ts.cursor(sub).Backlog.Bytes; b > 10*shard.MessageBytes(100) {
 				t.Fatalf("%d bytes", b)
 			}
-			p.publishN("news", 1, 5000) // more than all of it: nothing stays
+			p.publishN("news", 1, 5000) // larger than the limit, so nothing stays
 			ts.wantPending(sub, nil)
 			if got := ts.dropCauses(sub); got != "max-bytes:13" {
-				t.Fatalf("given up: %s", got)
+				t.Fatalf("unexpected drops: %s", got)
 			}
 		})
 	}
 }
 
-// TestG06BothLimits names the cause that applies.
+// With both limits set, each drop has the cause that required it.
 func TestG06BothLimits(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 10, MaxBytes: 10 * shard.MessageBytes(100)})
 		p := ts.connect("r1", 1)
 		p.publishN("news", 12, 10)
 		if got := ts.dropCauses(sub); got != "max-messages:2" {
-			t.Fatalf("given up: %s", got)
+			t.Fatalf("unexpected drops: %s", got)
 		}
-		p.publishN("news", 1, 1000) // 7 more than the one that max-messages costs
+		p.publishN("news", 1, 1000) // max-messages drops one message, and max-bytes two more
 		cur := ts.cursor(sub)
 		if got := ts.dropCauses(sub); got != "max-messages:3 max-bytes:2" || cur.Backlog.Messages != 8 {
-			t.Fatalf("given up: %s, backlog %v", got, cur.Backlog)
+			t.Fatalf("unexpected drops %s or backlog %v", got, cur.Backlog)
 		}
 	})
 }
@@ -116,7 +116,7 @@ func TestG06MaxAge(t *testing.T) {
 			time.Sleep(5900 * time.Millisecond)
 			ts.wait()
 			ts.wantPending(sub, span(1, 200))
-			time.Sleep(200 * time.Millisecond) // no publish, no consumer
+			time.Sleep(200 * time.Millisecond) // no publish or consumer triggers the drop
 			ts.wait()
 			ts.wantPending(sub, span(101, 200))
 			time.Sleep(4 * time.Second)
@@ -124,19 +124,19 @@ func TestG06MaxAge(t *testing.T) {
 			ts.wantPending(sub, nil)
 			ts.wantPending(never, span(1, 200))
 			if got := ts.dropCauses(sub); got != "max-age:200" {
-				t.Fatalf("given up: %s", got)
+				t.Fatalf("unexpected drops: %s", got)
 			}
 			entries := ts.raft.count()
 			time.Sleep(time.Hour)
 			ts.wait()
-			if n := ts.raft.count() - entries; n > 1 { // a lane may go
-				t.Fatalf("%d entries while nothing happens", n)
+			if n := ts.raft.count() - entries; n > 1 { // an idle stream may be deleted
+				t.Fatalf("got %d commands while idle", n)
 			}
 		})
 	}
 }
 
-// TestMaxAgeUsesGroupClock has that clock stand still, and jump.
+// Setting the group's clock back delays the drop.
 func TestMaxAgeUsesGroupClock(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxAgeMS: 10_000})
@@ -152,7 +152,7 @@ func TestMaxAgeUsesGroupClock(t *testing.T) {
 	})
 }
 
-// TestMaxAgeInFlight gives up what its subscriber holds, too, and says so.
+// max-age also drops messages in flight, with their own cause.
 func TestMaxAgeInFlight(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxAgeMS: 10_000})
@@ -163,7 +163,7 @@ func TestMaxAgeInFlight(t *testing.T) {
 		time.Sleep(11 * time.Second)
 		ts.wait()
 		if got := ts.dropCauses(sub); got != "max-age:2 limit-in-flight:2" {
-			t.Fatalf("given up: %s", got)
+			t.Fatalf("unexpected drops: %s", got)
 		}
 		c.receive()
 		c.accept(sub, 1, d...)
@@ -174,7 +174,7 @@ func TestMaxAgeInFlight(t *testing.T) {
 	})
 }
 
-// TestG06InFlightIsDroppedLast gives up what is not dispatched first, from the oldest on.
+// Limits drop the oldest undispatched messages before any in flight.
 func TestG06InFlightIsDroppedLast(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 10, MaxInFlight: 4})
@@ -187,28 +187,28 @@ func TestG06InFlightIsDroppedLast(t *testing.T) {
 		p.publishN("news", 50, 2)
 		ts.wantPending(sub, append(span(1, 4), span(58, 63)...))
 		if got := ts.dropCauses(sub); got != "max-messages:53" {
-			t.Fatalf("given up: %s", got)
+			t.Fatalf("unexpected drops: %s", got)
 		}
-		// What came back is not in flight any more: it is the oldest.
+		// A released message is no longer in flight, and is now the oldest.
 		c.outcome(sub, 1, rpc.Released, 0, d[2])
 		p.publishN("news", 1, 2)
 		ts.wantPending(sub, append([]uint64{1, 2, 4}, span(58, 64)...))
-		// Limits that leave less than is in flight.
+		// Lower the limit below the number in flight.
 		ts.setLimits(sub, model.Limits{MaxMessages: 2, MaxInFlight: 4})
 		ts.wantPending(sub, []uint64{2, 4})
 		if got := ts.dropCauses(sub); got != "max-messages:61 limit-in-flight:1" {
-			t.Fatalf("given up: %s", got)
+			t.Fatalf("unexpected drops: %s", got)
 		}
 		c.deliveries()
 		c.accept(sub, 1, d[0], d[1])
 		c.want("committed 1.1 1", "committed 1.1 2")
 		if n := ts.cursor(sub).Acked.Messages; n != 1 {
-			t.Fatalf("%d confirmed", n)
+			t.Fatalf("unexpected number of acknowledged messages: %d", n)
 		}
 	})
 }
 
-// TestAcksInSameBatchFreeCapacity gives nothing up for which there is room.
+// Acknowledgements make space for the publishes of the same batch.
 func TestAcksInSameBatchFreeCapacity(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 10, MaxInFlight: 5})
@@ -223,12 +223,12 @@ func TestAcksInSameBatchFreeCapacity(t *testing.T) {
 		ts.raft.release()
 		ts.wantPending(sub, append([]uint64{4, 5}, span(7, 14)...))
 		if got := ts.dropCauses(sub); got != "max-messages:1" {
-			t.Fatalf("given up: %s", got)
+			t.Fatalf("unexpected drops: %s", got)
 		}
 	})
 }
 
-// TestDroppedMessagesAreNotDispatched evicts what was about to be dispatched.
+// Messages are not dispatched while the batch that drops them is in flight.
 func TestDroppedMessagesAreNotDispatched(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 10})
@@ -239,7 +239,7 @@ func TestDroppedMessagesAreNotDispatched(t *testing.T) {
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		p.publishN("news", 5, 2)
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 3})
-		c.want() // which ones are left is being decided
+		c.want() // the drops are not applied yet
 		ts.raft.release()
 		wantSeqs(t, c, "6 7 8")
 	})
@@ -256,7 +256,7 @@ func TestG06RejectUntilNinetyPercent(t *testing.T) {
 		c.attach(sub, 1, 100)
 		p.publishN("news", 9, 2)
 		p.want("ack through 9")
-		p.publishN("news", 1, 2) // the last one that fits: from now on the topic refuses
+		p.publishN("news", 1, 2) // the last that fits; the topic refuses from now on
 		p.want("ack through 10", "topics refusing news(s1 10/10)")
 		q.want("topics refusing news(s1 10/10)")
 		p.publishN("news", 2, 2)
@@ -269,12 +269,12 @@ func TestG06RejectUntilNinetyPercent(t *testing.T) {
 		p.publishN("news", 3, 2)
 		p.want("topics cleared news", "ack through 16 refused 15(limit s1 10/10) refused 16(limit s1 10/10)", "topics refusing news(s1 10/10)")
 		if got := ts.dropCauses(sub); got != "" {
-			t.Fatalf("given up: %s", got)
+			t.Fatalf("unexpected drops: %s", got)
 		}
 	})
 }
 
-// TestRejectLowMark of 90 %: in between it takes none.
+// A topic refuses until the backlog has fallen to 90% of the limit.
 func TestRejectLowMark(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 100, MaxInFlight: 100, Overflow: model.OverflowReject})
@@ -289,13 +289,13 @@ func TestRejectLowMark(t *testing.T) {
 		c.accept(sub, 1, d[9])
 		p.publishN("news", 11, 2)
 		p.want("topics cleared news", "ack through 132 refused 132(limit s1 100/100)", "topics refusing news(s1 100/100)")
-		// Bytes, and a message that alone is too large: nothing else is refused for it.
+		// A message that alone exceeds max-bytes does not make the topic refuse others.
 		one := ts.subscribe("big", model.Limits{MaxBytes: 1000, Overflow: model.OverflowReject})
 		p.receive()
 		p.publishN("big", 1, 2000)
 		p.publishN("big", 1, 100)
 		p.want("ack through 133 refused 133(limit s2 0/1000)", "ack through 134")
-		// With its last subscriber gone, the topic refuses nobody.
+		// Removing the last subscription ends the refusal.
 		p.publishN("big", 10, 100)
 		p.receive()
 		ts.unsubscribe(one)
@@ -303,14 +303,13 @@ func TestRejectLowMark(t *testing.T) {
 	})
 }
 
-// TestANewLeaderRefusesWhatIsAtALimit, down to the low mark as the old one did, by messages and by bytes, also where there is room by now. Who never
-// was at its limit has none refused.
+// A new leader refuses down to the low mark if the subscription had reached its limit, and not at all if it had not.
 func TestRefusalSurvivesFailover(t *testing.T) {
 	for name, limits := range map[string]model.Limits{
 		"messages": {MaxMessages: 100, Overflow: model.OverflowReject}, "bytes": {MaxBytes: 100 * shard.MessageBytes(10), Overflow: model.OverflowReject}} {
 		for _, x := range []struct {
 			name             string
-			published, taken int // taken before the leader changes
+			published, taken int // taken are acknowledged before the leader changes
 			refuses          bool
 		}{
 			{"is 100", 101, 0, true},
@@ -330,7 +329,7 @@ func TestRefusalSurvivesFailover(t *testing.T) {
 					ts.restart()
 					p, c = ts.reconnect(p), ts.reconnect(c)
 					if got := p.receive(); strings.Contains(got, "refusing news") != x.refuses {
-						t.Fatalf("a router is told:\n%s", got)
+						t.Fatalf("unexpected welcome:\n%s", got)
 					}
 					c.attach(sub, 1, 0, unackedOf(d[x.taken:]...)...)
 					if x.refuses {
@@ -343,7 +342,7 @@ func TestRefusalSurvivesFailover(t *testing.T) {
 					}
 					p.publishN("news", 1, 10)
 					if got := p.receive(); strings.Contains(got, "cleared news") != x.refuses || strings.Contains(got, "refused") {
-						t.Fatalf("with room again:\n%s", got)
+						t.Fatalf("at the low mark:\n%s", got)
 					}
 				})
 			})
@@ -351,7 +350,7 @@ func TestRefusalSurvivesFailover(t *testing.T) {
 	}
 }
 
-// TestANewLeaderKnowsWhoHasLeftItsLimit, also if it was below the low mark for a moment alone.
+// A new leader does not refuse for a subscription that has fallen to the low mark, however briefly.
 func TestClearedRefusalSurvivesFailover(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 100, MaxInFlight: 100, Overflow: model.OverflowReject})
@@ -367,7 +366,7 @@ func TestClearedRefusalSurvivesFailover(t *testing.T) {
 	})
 }
 
-// TestRefusesWhenItsOverflowSaysSo: who is at a limit refuses from the change to `reject` on, as a new leader would have it.
+// A full subscription starts refusing when its overflow changes to reject, as it would under a new leader.
 func TestOverflowChangesToReject(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 100, MaxInFlight: 100})
@@ -384,7 +383,7 @@ func TestOverflowChangesToReject(t *testing.T) {
 	})
 }
 
-// TestLimitsChangeAtOnce downwards, upwards, and from one policy to the other.
+// Changes of limits and overflow take effect at once.
 func TestLimitsChangeAtOnce(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -396,7 +395,7 @@ func TestLimitsChangeAtOnce(t *testing.T) {
 		ts.wantPending(sub, span(91, 100))
 		p.receive()
 		ts.setLimits(sub, model.Limits{MaxMessages: 5, Overflow: model.OverflowReject})
-		ts.wantPending(sub, span(91, 100)) // it keeps what it has accepted
+		ts.wantPending(sub, span(91, 100)) // reject never drops accepted messages
 		p.want("topics refusing news(s1 10/5)")
 		p.publishN("news", 1, 10)
 		p.want("ack through 101 refused 101(limit s1 10/5)")
@@ -408,24 +407,24 @@ func TestLimitsChangeAtOnce(t *testing.T) {
 		ts.wait()
 		ts.wantPending(sub, nil)
 		if got := ts.dropCauses(sub); got != "max-messages:70 max-bytes:20 max-age:10" {
-			t.Fatalf("given up: %s", got)
+			t.Fatalf("unexpected drops: %s", got)
 		}
 	})
 }
 
-// TestG06NewLeaderRechecks makes a new leader find limits overrun that an earlier one had no time to enforce.
+// A new leader enforces limits that the previous one left exceeded.
 func TestG06NewLeaderRechecks(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
 		p := ts.connect("r1", 1)
 		p.publishN("news", 100, 10)
 		ts.depose()
-		// The limits are changed, and the leader dies before it gives anything up.
+		// The leader changes the limits and fails before it drops anything.
 		ts.apply(shard.Command{SetLimits: []shard.SetLimits{{Sub: sub, Limits: model.Limits{MaxMessages: 10}}}})
 		ts.elect()
 		ts.wantPending(sub, span(91, 100))
 		if got := ts.dropCauses(sub); got != "max-messages:90" {
-			t.Fatalf("given up: %s", got)
+			t.Fatalf("unexpected drops: %s", got)
 		}
 		p = ts.reconnect(p)
 		p.publishN("news", 1, 10)
@@ -433,7 +432,7 @@ func TestG06NewLeaderRechecks(t *testing.T) {
 	})
 }
 
-// TestDropBeforeReattach says that it may have been processed: a router of an earlier leader's time may hold it.
+// Messages that a router may hold from an earlier leader are dropped as possibly processed.
 func TestDropBeforeReattach(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 10})
@@ -445,7 +444,7 @@ func TestDropBeforeReattach(t *testing.T) {
 		p = ts.reconnect(p)
 		p.publishN("news", 2, 2)
 		if got := ts.dropCauses(sub); got != "limit-in-flight:2" {
-			t.Fatalf("given up: %s", got)
+			t.Fatalf("unexpected drops: %s", got)
 		}
 		c = ts.reconnect(c)
 		c.receive()
@@ -455,13 +454,12 @@ func TestDropBeforeReattach(t *testing.T) {
 			"committed 1.1 2", "committed 1.1 3")
 		p.publishN("news", 2, 2)
 		if got := ts.dropCauses(sub); got != "max-messages:1 limit-in-flight:2" {
-			t.Fatalf("given up: %s", got)
+			t.Fatalf("unexpected drops: %s", got)
 		}
 	})
 }
 
-// TestDropWhileLinkLoads is about a publish between an attach and the moment when the leader knows what its router holds: what is
-// given up then may have been processed.
+// Messages that are dropped while a reattaching link is being reconciled count as possibly processed.
 func TestDropWhileLinkLoads(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 10})
@@ -475,19 +473,19 @@ func TestDropWhileLinkLoads(t *testing.T) {
 		c.send(&pb.Attach{Sub: sub, Gen: 1, Credit: 0, Unacked: unackedOf(d...)}, &rpc.PublishBatch{Items: []rpc.PublishItem{
 			{StreamSeq: 1, Address: "news", Payload: []byte("11")}, {StreamSeq: 2, Address: "news", Payload: []byte("12")}}})
 		if got := ts.dropCauses(sub); got != "limit-in-flight:2" {
-			t.Fatalf("given up: %s", got)
+			t.Fatalf("unexpected drops: %s", got)
 		}
-		// From then on it is known, and goes last.
+		// Once it is reconciled, its deliveries are dropped last.
 		p = ts.reconnect(p)
 		p.publishN("news", 2, 2)
 		ts.wantPending(sub, append(span(3, 3), span(6, 14)...))
 		if got := ts.dropCauses(sub); got != "max-messages:2 limit-in-flight:2" {
-			t.Fatalf("given up: %s", got)
+			t.Fatalf("unexpected drops: %s", got)
 		}
 	})
 }
 
-// apply applies a command that this leader has not made.
+// apply applies a command behind the leader's back.
 func (ts *testShard) apply(c shard.Command) {
 	ts.t.Helper()
 	ts.raft.mu.Lock()
@@ -495,7 +493,7 @@ func (ts *testShard) apply(c shard.Command) {
 	ts.raft.mu.Unlock()
 }
 
-// TestG06GapIsReportedUntilAcked follows one gap through deliveries that are confirmed, released and lost.
+// A gap is reported with deliveries until one that carries it is acknowledged.
 func TestG06GapIsReportedUntilAcked(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 4, MaxInFlight: 2})
@@ -505,23 +503,23 @@ func TestG06GapIsReportedUntilAcked(t *testing.T) {
 		c.attach(sub, 1, 1)
 		c.want("attached 1.1 backlog 4", "deliver 1.1 #3 3 gap 2 max-messages:2")
 		d := c.deliveries()
-		// Released: not heard. It comes with the next one.
+		// A release does not acknowledge the gap.
 		c.outcome(sub, 1, rpc.Released, 0, d[0])
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
 		c.want("committed 1.1 3", "deliver 1.1 #3 3 again gap 2 max-messages:2")
 		d = c.deliveries()
-		// It grows before it is heard: the next delivery tells all of it.
+		// The gap grows, and the next delivery carries all of it.
 		p.publish("news", "7")
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 3})
 		c.want("deliver 1.1 #5 5 gap 3 max-messages:3")
 		newer := c.deliveries()
-		// Confirming the one that told of two leaves the third.
+		// Acknowledging the delivery with the older gap leaves one message unreported.
 		c.accept(sub, 1, d[0])
 		c.want("committed 1.1 3")
 		if n := ts.stats(sub).Unreported; n != 1 {
-			t.Fatalf("%d not heard of", n)
+			t.Fatalf("unexpected number of unreported drops: %d", n)
 		}
-		// A new leader, and the same link: what it holds has told, but nothing is heard yet.
+		// The link reattaches to a new leader, holding an unacknowledged delivery with the gap.
 		ts.restart()
 		c = ts.reconnect(c)
 		c.receive()
@@ -530,17 +528,17 @@ func TestG06GapIsReportedUntilAcked(t *testing.T) {
 		c.accept(sub, 1, newer...)
 		c.want("committed 1.1 5")
 		if n := ts.stats(sub).Unreported; n != 0 {
-			t.Fatalf("%d not heard of", n)
+			t.Fatalf("unexpected number of unreported drops: %d", n)
 		}
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
-		c.want("deliver 1.1 #7 7 again") // below the mark of the leader before
+		c.want("deliver 1.1 #7 7 again") // below the previous leader's high-water mark
 		if s := ts.stats(sub); s.Dropped != 3 || s.Stored != 7 {
-			t.Fatalf("stats %+v", s)
+			t.Fatalf("unexpected stats %+v", s)
 		}
 	})
 }
 
-// TestGapListsRanges bounds what travels with a delivery.
+// A gap has a bounded number of ranges, which add up to its messages.
 func TestGapListsRanges(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxAgeMS: 1000, MaxInFlight: 100})
@@ -557,22 +555,22 @@ func TestGapListsRanges(t *testing.T) {
 		p.publish("news", "z")
 		d := c.deliveries()
 		if len(d) != 1 || d[0].Gap == nil || len(d[0].Gap.Ranges) > model.MaxGapRanges || len(d[0].Gap.Ranges) == 0 {
-			t.Fatalf("deliveries %+v", d)
+			t.Fatalf("unexpected deliveries %+v", d)
 		}
 		sum := uint64(0)
 		for _, x := range d[0].Gap.Ranges {
 			sum += x.Messages
 		}
 		if sum != d[0].Gap.Messages || sum != ts.cursor(sub).Dropped.Messages {
-			t.Fatalf("the gap's ranges have %d messages, the gap %d, given up %d", sum, d[0].Gap.Messages, ts.cursor(sub).Dropped.Messages)
+			t.Fatalf("the gap's ranges have %d messages and the gap %d, want %d", sum, d[0].Gap.Messages, ts.cursor(sub).Dropped.Messages)
 		}
 	})
 }
 
 var seeds = flag.Int("seeds", 4, "number of seeds for each randomized test")
 
-// TestG06LimitsRandomized publishes, consumes, changes limits and leaders at random, and after every step compares with a plain
-// model of what each subscription may hold.
+// Random publishes, outcomes, and changes of limits and leaders. After each step every backlog must obey its limits and
+// its overflow.
 func TestG06LimitsRandomized(t *testing.T) {
 	for seed := range testenv.Seeds(*seeds) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
@@ -592,7 +590,7 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64) {
 		id, gen uint64
 		limits  model.Limits
 		holds   map[uint64]rpc.Deliver
-		lost    uint64 // to max-messages and max-bytes
+		lost    uint64 // dropped for max-messages and max-bytes
 	}
 	limits := func() model.Limits {
 		l := model.Limits{MaxInFlight: uint64(1 + rnd.IntN(20))}
@@ -610,7 +608,7 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64) {
 			l.Overflow = model.OverflowDropNewest
 		case k < 10:
 			l.Overflow = model.OverflowSuspend
-		case k < 11: // it stops the others, too
+		case k < 11: // rare, because it blocks the other subscriptions too
 			l.Overflow = model.OverflowReject
 		}
 		return l
@@ -627,7 +625,7 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64) {
 				continue
 			}
 			if _, twice := s.holds[d.Seq]; twice {
-				t.Fatalf("%d is delivered to %d while it is held", d.Seq, s.id)
+				t.Fatalf("message %d was delivered to subscription %d while it was unacknowledged", d.Seq, s.id)
 			}
 			s.holds[d.Seq] = d
 		}
@@ -683,7 +681,7 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64) {
 			if s.gen > 0 {
 				take()
 				c.send(&pb.Detach{Sub: s.id, Gen: s.gen})
-				s.gen++ // the next attach
+				s.gen++
 				s.holds = map[uint64]rpc.Deliver{}
 				c.attach(s.id, s.gen, 5)
 			}
@@ -698,18 +696,18 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64) {
 			pending := ts.pending(s.id)
 			above := s.limits.MaxMessages > 0 && cur.Backlog.Messages > s.limits.MaxMessages || s.limits.MaxBytes > 0 && cur.Backlog.Bytes > s.limits.MaxBytes
 			if had := before[s.id]; above && (s.limits.Overflow != model.OverflowReject || len(pending) > 0 && !slices.Contains(had, pending[len(pending)-1])) {
-				t.Fatalf("subscription %d holds %v, limits %+v", s.id, cur.Backlog, s.limits)
+				t.Fatalf("subscription %d has backlog %v, above its limits %+v", s.id, cur.Backlog, s.limits)
 			}
 			if oldest := s.limits.Overflow == model.OverflowDropOldest || s.limits.Overflow == model.OverflowUnset; published && !oldest && s.limits.MaxAgeMS == 0 && !hasPrefix(pending, before[s.id]) {
-				t.Fatalf("subscription %d had %v, and has %v: its overflow keeps what it has", s.id, before[s.id], pending)
+				t.Fatalf("subscription %d had %v and has %v, but its overflow must retain old messages", s.id, before[s.id], pending)
 			}
 			if lost := cur.ByCause[model.CauseMaxMessages].Messages + cur.ByCause[model.CauseMaxBytes].Messages; s.limits.Overflow == model.OverflowReject && lost > s.lost && changed != s.id {
-				t.Fatalf("subscription %d has lost %d more to its limits, and refuses what is above them", s.id, lost-s.lost)
+				t.Fatalf("subscription %d dropped %d messages although its overflow is reject", s.id, lost-s.lost)
 			} else {
 				s.lost = lost
 			}
 			if uint64(len(pending)) != cur.Backlog.Messages {
-				t.Fatalf("subscription %d holds %d messages and says %d", s.id, len(pending), cur.Backlog.Messages)
+				t.Fatalf("subscription %d has %d messages, but its totals say %d", s.id, len(pending), cur.Backlog.Messages)
 			}
 			inFlight := 0
 			for _, seq := range pending {
@@ -717,12 +715,12 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64) {
 					inFlight++
 				}
 			}
-			if inFlight > 20 { // the highest max-in-flight that there was
+			if inFlight > 20 { // the highest max-in-flight that the test sets
 				t.Fatalf("subscription %d has %d in flight", s.id, inFlight)
 			}
 		}
 	}
-	// In the end everything that is left can be had.
+	// Every remaining message must be deliverable.
 	for _, s := range subs {
 		s.gen++
 		ts.setLimits(s.id, model.Limits{MaxInFlight: 50})
@@ -742,17 +740,16 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64) {
 			}
 		}
 		if left := ts.pending(s.id); len(left) > 0 {
-			t.Fatalf("subscription %d keeps %v: %+v", s.id, left, ts.stats(s.id))
+			t.Fatalf("subscription %d still has %v: %+v", s.id, left, ts.stats(s.id))
 		}
 	}
 }
 
-// hasPrefix says whether a list begins with another one.
 func hasPrefix(list, prefix []uint64) bool {
 	return len(list) >= len(prefix) && slices.Equal(list[:len(prefix)], prefix)
 }
 
-// TestLimitsAreAnsweredWhenTheyHold: who asks for the figures after a change finds none above the new limits.
+// A change of limits is answered only after the backlog has been brought down to them.
 func TestLimitsHoldWhenUpdateReturns(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{})
@@ -764,7 +761,7 @@ func TestLimitsHoldWhenUpdateReturns(t *testing.T) {
 		ts.leader.Handle("op", rpc.OpCursors, body, func([]byte, error) { left = ts.cursor(sub).Backlog.Messages })
 		ts.wait()
 		if left != 10 {
-			t.Errorf("%d messages are left when it is answered", left)
+			t.Errorf("got backlog %d at the time of the response, want 10", left)
 		}
 	})
 }

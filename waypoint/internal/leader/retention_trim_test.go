@@ -23,7 +23,7 @@ func (ts *testShard) topicOf(address string) shard.Topic {
 	return topic
 }
 
-// TestTrimAtTheFloor deletes what everybody has confirmed: merged while it goes on, and to the last byte when idle.
+// Acknowledged messages are trimmed in large ranges under load, and completely when the topic is idle.
 func TestTrimAtTheFloor(t *testing.T) {
 	withShard(t, func(c *Config) { c.TrimBytes = 1 << 20 }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxInFlight: 100_000})
@@ -41,23 +41,23 @@ func TestTrimAtTheFloor(t *testing.T) {
 			trims += len(e.Trim)
 		}
 		if peak > 2<<20 || trims > 12 || trims < 5 {
-			t.Errorf("at most %d bytes were kept, with %d trims for 10 MB", peak, trims)
+			t.Errorf("up to %d bytes were stored, with %d trims for 10 MB", peak, trims)
 		}
 		time.Sleep(5 * time.Second)
 		ts.wait()
 		if stored := ts.topicOf("news").Stored; stored.Messages != 0 {
-			t.Errorf("idle, and %v are kept", stored)
+			t.Errorf("%v is stored while idle, want nothing", stored)
 		}
 		entries := ts.raft.count()
 		time.Sleep(time.Minute)
 		ts.wait()
 		if n := ts.raft.count() - entries; n > 0 {
-			t.Errorf("%d entries while nothing happens", n)
+			t.Errorf("got %d commands while idle", n)
 		}
 	})
 }
 
-// TestTrimInterior has one stuck delivery at the front: it pins itself, not the disk.
+// One unacknowledged message at the front does not pin the messages behind it.
 func TestTrimInterior(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		stuck, other := ts.subscribe("news", model.Limits{MaxInFlight: 5000}), ts.subscribe("news", model.Limits{MaxInFlight: 5000})
@@ -78,10 +78,10 @@ func TestTrimInterior(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		ts.wait()
 		if stored := ts.topicOf("news").Stored; stored.Messages != 1 {
-			t.Fatalf("%v are kept for one message", stored)
+			t.Fatalf("%v is stored, want one message", stored)
 		}
 		ts.wantPending(stuck, []uint64{1})
-		// It can still be had, and limits still count.
+		// It is still deliverable, and limits still work across the trimmed range.
 		ts.restart()
 		p, c = ts.reconnect(p), ts.reconnect(c)
 		c.attach(stuck, 2, 1)
@@ -92,8 +92,7 @@ func TestTrimInterior(t *testing.T) {
 	})
 }
 
-// TestTrimInteriorLargestFirst has a thousand single messages stuck, a confirmed one between any two, and thousands confirmed behind
-// them: these don't wait until all those between have gone.
+// A thousand tiny trimmable ranges do not delay the trim of a large one behind them.
 func TestTrimInteriorLargestFirst(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxInFlight: 10_000})
@@ -110,12 +109,12 @@ func TestTrimInteriorLargestFirst(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		ts.wait()
 		if stored := ts.topicOf("news").Stored; stored.Messages > 2*1000 {
-			t.Fatalf("%v are kept for 1000 messages", stored)
+			t.Fatalf("%v is stored for a backlog of 1000 messages", stored)
 		}
 	})
 }
 
-// TestTrimDropped shrinks the disk with no consumer and no publish, by age.
+// Messages that max-age drops are trimmed without any publisher or consumer.
 func TestTrimDropped(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		ts.subscribe("news", model.Limits{MaxAgeMS: 60_000})
@@ -124,17 +123,17 @@ func TestTrimDropped(t *testing.T) {
 		time.Sleep(2 * time.Minute)
 		ts.wait()
 		if stored := ts.topicOf("news").Stored; stored.Messages != 0 {
-			t.Fatalf("%v are kept", stored)
+			t.Fatalf("%v is stored, want nothing", stored)
 		}
 	})
 }
 
-// fakeRegistry is meta's word on subscriptions.
+// fakeRegistry implements Registry.
 type fakeRegistry struct {
 	mu    sync.Mutex
 	ended []uint64
 	dead  []rpc.RouterIncarnation
-	idle  []uint64 // told last
+	idle  []uint64 // from the last call of ReportIdle
 	fail  int
 	calls [][]uint64
 }
@@ -169,7 +168,7 @@ func (g *fakeRegistry) all() [][]uint64 {
 	return slices.Clone(g.calls)
 }
 
-// TestAuditDeletesOrphans once per reign, and again after a while.
+// The audit runs when an epoch begins, retries on errors, and repeats after Config.AuditInterval.
 func TestAuditDeletesOrphans(t *testing.T) {
 	g := &fakeRegistry{}
 	withShard(t, func(c *Config) { c.Registry = g }, func(t *testing.T, ts *testShard) {
@@ -181,26 +180,26 @@ func TestAuditDeletesOrphans(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		ts.wait()
 		if _, ok := ts.machine.Cursor(b); ok {
-			t.Error("a cursor of a subscription that is over is still there")
+			t.Error("the removed subscription still has a cursor")
 		}
 		if _, ok := ts.machine.FindTopic(shard.Unfiltered("old")); ok {
-			t.Error("so is its topic")
+			t.Error("the removed subscription's topic still exists")
 		}
 		if _, ok := ts.machine.Cursor(a); !ok {
-			t.Error("one that lives is gone")
+			t.Error("the cursor of a live subscription was deleted")
 		}
 		if calls := g.all(); len(calls) != 4 || !slices.Equal(calls[0], []uint64{a, b}) {
-			t.Errorf("asked %v", calls)
+			t.Errorf("got calls %v, want 4 with both subscriptions", calls)
 		}
 		time.Sleep(6 * time.Minute)
 		ts.wait()
 		if calls := g.all(); len(calls) != 5 {
-			t.Errorf("asked %d times", len(calls))
+			t.Errorf("got %d calls, want 5", len(calls))
 		}
 	})
 }
 
-// TestStats are only told by a leader that a majority confirms.
+// Stats need a quorum to confirm the leader, and omit unknown subscriptions.
 func TestStats(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 50, MaxInFlight: 4})
@@ -215,26 +214,26 @@ func TestStats(t *testing.T) {
 		var out rpc.StatsResponse
 		ts.request(rpc.OpStats, rpc.StatsRequest{}, &out)
 		if len(out.Stats) != 2 {
-			t.Fatalf("stats %+v", out)
+			t.Fatalf("unexpected stats %+v", out)
 		}
 		s := out.Stats[0]
 		if s.Messages != 48 || s.Stored != 60 || s.Acked != 1 || s.Dropped != 11 || s.Causes["max-messages"] != 10 ||
 			s.Causes["rejected"] != 1 || s.OldestMs != 30_000 || s.InFlight != 0 || s.Router != "r2" || s.Head != 60 || s.Floor != 12 {
-			t.Errorf("stats %+v", s)
+			t.Errorf("unexpected stats %+v", s)
 		}
 		if s.Pinned != 48*164 {
-			t.Errorf("%d bytes pinned", s.Pinned)
+			t.Errorf("got %d pinned bytes, want those of 48 messages", s.Pinned)
 		}
 		ts.raft.set(func(f *fakeRaft) { f.verify = errors.New("no quorum") })
 		if err := ts.tryRequest(rpc.OpStats, rpc.StatsRequest{Subs: []uint64{sub}}, nil); err == nil {
-			t.Error("told by a leader that nobody confirms")
+			t.Error("got stats from a leader without quorum")
 		} else if _, ok := err.(*rpc.UnavailableError); !ok {
 			t.Errorf("%v", err)
 		}
 		ts.raft.set(func(f *fakeRaft) { f.verify = nil })
 		ts.request(rpc.OpStats, rpc.StatsRequest{Subs: []uint64{sub, 99}}, &out)
 		if got := fmt.Sprint(len(out.Stats)); got != "1" {
-			t.Errorf("%s found", got)
+			t.Errorf("got stats for %s subscriptions, want 1", got)
 		}
 	})
 }

@@ -11,7 +11,7 @@ func TestRingAgainstSlice(t *testing.T) {
 	var q ring[int]
 	var want []int
 	for i := range 20_000 {
-		// It grows for a while, then shrinks.
+		// Alternate between phases of growing and shrinking.
 		if up := i/2000%2 == 0; rnd.IntN(10) < 3 != up || len(want) == 0 {
 			q.push(i)
 			want = append(want, i)
@@ -22,21 +22,21 @@ func TestRingAgainstSlice(t *testing.T) {
 			want = want[1:]
 		}
 		if q.len() != len(want) || len(q.buf) > max(minRingSize, 4*len(want)) {
-			t.Fatalf("%d of %d in memory for %d", q.len(), len(want), len(q.buf))
+			t.Fatalf("got length %d, want %d, with a buffer of %d", q.len(), len(want), len(q.buf))
 		}
 		if len(want) > 0 {
 			at := rnd.IntN(len(want))
 			if *q.at(at) != want[at] || q.search(func(v *int) bool { return *v >= want[at] }) != at {
-				t.Fatalf("at %d: %d, want %d", at, *q.at(at), want[at])
+				t.Fatalf("at(%d) = %d, want %d", at, *q.at(at), want[at])
 			}
 		}
 	}
 	if q.search(func(*int) bool { return false }) != q.len() {
-		t.Fatal("found what is not there")
+		t.Fatal("found an element that was never added")
 	}
 }
 
-// TestCacheEvictsOldestFirst keeps within its limit, over all topics, and knows what it does not know.
+// The cache stays within its limit over all topics, and covers reports what it has evicted.
 func TestCacheEvictsOldestFirst(t *testing.T) {
 	h := messageCache{limit: 10 * (messageOverhead + 100)}
 	var a, b recentMessages
@@ -48,18 +48,18 @@ func TestCacheEvictsOldestFirst(t *testing.T) {
 		h.push(r, message{seq: i + 1, payload: make([]byte, 100)})
 	}
 	if h.bytes > h.limit || a.list.len()+b.list.len() != 10 {
-		t.Fatalf("%d bytes, %d and %d places", h.bytes, a.list.len(), b.list.len())
+		t.Fatalf("got %d bytes with %d and %d messages, want 10 messages within the limit", h.bytes, a.list.len(), b.list.len())
 	}
 	if a.covers(19) || !a.covers(20) || a.at(20) != nil || a.at(21) == nil || a.at(22) != nil || b.at(22) == nil {
-		t.Fatalf("a knows above %d, b above %d", a.base, b.base)
+		t.Fatalf("unexpected cache contents: a covers above %d, b above %d", a.base, b.base)
 	}
 	if m := a.after(22); m == nil || m.seq != 23 {
-		t.Fatalf("after 22: %+v", m)
+		t.Fatalf("after(22) = %+v, want seq 23", m)
 	}
 	if a.after(30) != nil || a.at(0) != nil {
-		t.Fatal("found what is not there")
+		t.Fatal("found an element that was never added")
 	}
-	h.push(&b, message{seq: 31, payload: make([]byte, 5000)}) // alone too large
+	h.push(&b, message{seq: 31, payload: make([]byte, 5000)}) // larger than the whole cache
 	if h.bytes != 0 || a.covers(29) || !a.covers(30) || b.covers(30) {
 		t.Fatalf("%d bytes", h.bytes)
 	}

@@ -10,8 +10,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
-// TestG06TenThousandSubscriptions has them on one topic with different limits, and a hundred overflow by each policy: what each
-// holds and has lost is exact to the message, and the others cost nothing.
+// 10,000 subscriptions with different limits share a topic, and a hundred reach each kind of limit. Their backlogs and
+// drops are exact, and the others cost nothing.
 func TestG06TenThousandSubscriptions(t *testing.T) {
 	const (
 		all, each = 10_000, 100
@@ -41,12 +41,12 @@ func TestG06TenThousandSubscriptions(t *testing.T) {
 			p.publishN("news", 50, size)
 		}
 		if got := p.receive(); len(got) == 0 {
-			t.Fatal("no answers")
+			t.Fatal("the publishes were not acknowledged")
 		}
-		// 10,000 idle subscriptions add nothing to the commands; the 200 that overflow add a range each.
+		// Only the 200 overflowing subscriptions add to the commands, one range each.
 		spent := ts.raft.size() - before - published*size
 		if n := ts.raft.count() - entries; n != published/50 || spent > n*(200*64+50*32) {
-			t.Errorf("%d commands of %d bytes beyond the messages", n, spent)
+			t.Errorf("got %d commands with %d bytes of overhead", n, spent)
 		}
 		for i := range uint64(2 * each) {
 			retained := 10 + 15*(i%each)
@@ -57,7 +57,7 @@ func TestG06TenThousandSubscriptions(t *testing.T) {
 			ts.wantCounts(i+1, published, min(retained, published), cause)
 		}
 		ts.wantCounts(2*each+1, published, published, model.CauseMaxAge)
-		time.Sleep(25 * time.Second) // half of the aging ones' time is over
+		time.Sleep(25 * time.Second) // half of the subscriptions with a short max-age have reached it
 		ts.wait()
 		for i := range uint64(each) {
 			retained := uint64(0)
@@ -76,22 +76,23 @@ func TestG06TenThousandSubscriptions(t *testing.T) {
 	})
 }
 
-// wantCounts compares what a subscription holds, and what it is told to have lost, with what it must be.
+// wantCounts checks that a subscription has retained so many of total messages, and reports the others as a gap with
+// cause.
 func (ts *testShard) wantCounts(sub, total, retained uint64, cause model.Cause) {
 	ts.t.Helper()
 	cur := ts.cursor(sub)
 	lost := total - retained
 	if cur.Backlog.Messages != retained || cur.Dropped.Messages != lost || cur.Gap.Messages != lost {
-		ts.t.Fatalf("subscription %d keeps %v, has given up %v and tells of %d; want %d and %d", sub, cur.Backlog, cur.Dropped, cur.Gap.Messages,
+		ts.t.Fatalf("subscription %d has backlog %v, drops %v and a gap of %d; want %d retained and %d dropped", sub, cur.Backlog, cur.Dropped, cur.Gap.Messages,
 			retained, lost)
 	}
 	if lost > 0 && (cur.ByCause[cause].Messages != lost || cur.Gap.Causes[cause] != lost || cur.Floor.Seq != lost) {
-		ts.t.Fatalf("subscription %d: %d lost to %v, floor %d; %s", sub, lost, cause, cur.Floor.Seq, ts.dropCauses(sub))
+		ts.t.Fatalf("subscription %d: want %d dropped for %v, got floor %d and drops %s", sub, lost, cause, cur.Floor.Seq, ts.dropCauses(sub))
 	}
 }
 
-// rejectAmongMany gives a hundred of the subscriptions limits that they come to one after the other. The topic refuses at each of
-// them, to the message, and takes more as soon as that one is below its low mark, where nobody else is at a limit.
+// rejectAmongMany gives n subscriptions overflow reject, with limits that they reach one after another. The topic must
+// refuse exactly at each limit and accept again at that subscription's low mark.
 func rejectAmongMany(t *testing.T, ts *testShard, p *fakeClient, from, n, published uint64) {
 	t.Helper()
 	limit := func(i uint64) uint64 { return published + 2*(i+1) }
@@ -102,28 +103,28 @@ func rejectAmongMany(t *testing.T, ts *testShard, p *fakeClient, from, n, publis
 	c := ts.connect("r2", 1)
 	for i := range n {
 		sub := from + i + 1
-		p.publishN("news", 3, 100) // there is room for two
+		p.publishN("news", 3, 100) // only two fit
 		reached := fmt.Sprintf("s%d %[2]d/%[2]d", sub, limit(i))
 		p.want(fmt.Sprintf("ack through %[1]d refused %[1]d(limit %[2]s)", p.n, reached), fmt.Sprintf("topics refusing news(%s)", reached))
 		acked := limit(i) - lowMark(limit(i))
 		c.attach(sub, 1, acked)
 		d := c.deliveries()
 		c.accept(sub, 1, d[:acked-1]...)
-		p.want() // one above the low mark
+		p.want() // one message above the low mark
 		c.accept(sub, 1, d[acked-1])
 		p.want("topics cleared news")
 	}
 	for i := range n {
 		cur := ts.cursor(from + i + 1)
 		if want := limit(n-1) - (limit(i) - lowMark(limit(i))); cur.Dropped.Messages != 0 || cur.Backlog.Messages != want {
-			t.Fatalf("subscription %d holds %v of %d, has given up %v and has the limits %+v", cur.Sub, cur.Backlog, want, cur.Dropped, cur.Limits)
+			t.Fatalf("subscription %d has backlog %v, want %d; drops %v, limits %+v", cur.Sub, cur.Backlog, want, cur.Dropped, cur.Limits)
 		}
 	}
-	// What was refused is kept by nobody else either.
+	// No subscription has stored the refused messages.
 	ts.wantCounts(from+n+1, limit(n-1), limit(n-1), 0)
 }
 
-// TestG06IdleSubscriptionsCostNothing compares what a publish writes for one subscription and for ten thousand.
+// A publish takes the same command size with one subscription as with 10,000.
 func TestG06IdleSubscriptionsCostNothing(t *testing.T) {
 	cost := func(n int) (bytes int) {
 		withShard(t, nil, func(t *testing.T, ts *testShard) {
@@ -140,6 +141,6 @@ func TestG06IdleSubscriptionsCostNothing(t *testing.T) {
 		return bytes
 	}
 	if one, many := cost(1), cost(10_000); one != many {
-		t.Fatalf("500 messages take %d bytes of commands with one subscription, %d with ten thousand", one, many)
+		t.Fatalf("500 messages take %d bytes of commands with one subscription, and %d with 10,000", one, many)
 	}
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
-// sizeRecorder keeps what a session is sent, and about how large the largest message is.
+// sizeRecorder records the messages of a session and the approximate size of the largest.
 type sizeRecorder struct {
 	Session
 	largest int
@@ -43,8 +43,8 @@ func (s *sizeRecorder) Send(m rpc.Message) {
 	s.Session.Send(m)
 }
 
-// TestWhatIsListedIsSplit: thousands of refusals, each with the longest of names, of topics and of publishes. No message is larger than a body
-// may be, nothing is missing, and a session that begins with them is as good as any.
+// Thousands of refusals with long names are split so that every message fits in a packet and none is lost, also at the
+// start of a session.
 func TestLongListsAreSplit(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		const topics, each = 600, 10
@@ -77,7 +77,7 @@ func TestLongListsAreSplit(t *testing.T) {
 				case *rpc.PublishAck:
 					for _, x := range m.Exceptions {
 						if refusals[x.StreamSeq] || x.StreamSeq <= through || x.StreamSeq > m.Through || x.Refusal.Subscription != name {
-							t.Fatalf("%d is answered in a message through %d, after one through %d", x.StreamSeq, m.Through, through)
+							t.Fatalf("unexpected exception for %d in an ack through %d, after one through %d", x.StreamSeq, m.Through, through)
 						}
 						refusals[x.StreamSeq] = true
 					}
@@ -93,7 +93,7 @@ func TestLongListsAreSplit(t *testing.T) {
 				}
 			}
 			if v.largest > rpc.MaxPacketBytes/2 || len(refusals) != refused || len(addresses) != refusing {
-				t.Errorf("the largest message has %d bytes; %d refusals, %d topics; want %d and %d", v.largest, len(refusals), len(addresses), refused, refusing)
+				t.Errorf("the largest message has %d bytes; got %d refusals and %d topics, want %d and %d", v.largest, len(refusals), len(addresses), refused, refusing)
 			}
 		}
 		check(v, topics*(each-1), topics)
@@ -102,7 +102,7 @@ func TestLongListsAreSplit(t *testing.T) {
 		_, v = open(&fakeClient{ts: ts, name: a.name, incarnation: a.incarnation, stream: a.stream, n: a.n})
 		check(v, topics*(each-1), topics)
 
-		// The same publishes again, to the same leader: the answers come from the state.
+		// A repeated publish is acknowledged from the state machine, with all later refusals.
 		v.list, v.largest = nil, 0
 		ts.server.receive(v.Session.(*fakeClient).s, []rpc.Message{&rpc.PublishBatch{Items: p.Items[:1]}})
 		ts.wait()
@@ -110,7 +110,7 @@ func TestLongListsAreSplit(t *testing.T) {
 	})
 }
 
-// TestMuchHeldIsTakenInParts: an Attach names the rest of what came before it.
+// The delivery lists of AttachPrefix messages are joined with those of the Attach.
 func TestAttachPrefix(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		const n = 10_000
@@ -131,10 +131,10 @@ func TestAttachPrefix(t *testing.T) {
 		c.send(&pb.AttachPrefix{Sub: sub, Gen: 1, Unacked: h[:4000], Parked: []uint64{1, 2, 3, 4}}, &pb.AttachPrefix{Sub: sub, Gen: 1, Unacked: h[4000:9000]},
 			&pb.Attach{Sub: sub, Gen: 1, Credit: 100, Unacked: h[9000:], Parked: []uint64{5, 6, 7, 8, 9, 10}})
 		if s := ts.stats(sub); s.InFlight != n-10 || s.Parked != 10 {
-			t.Fatalf("stats %+v", s)
+			t.Fatalf("unexpected stats %+v", s)
 		}
 		wantSeqs(t, c, "")
-		// All are settled at once: the answers are as many as it takes.
+		// The acknowledgement of many outcomes is split.
 		v.list = nil
 		c.accept(sub, 1, d[10:]...)
 		settled := 0
@@ -142,12 +142,12 @@ func TestAttachPrefix(t *testing.T) {
 			if m, ok := m.(*rpc.OutcomeAck); ok {
 				settled += len(m.Items)
 				if len(m.Items) > maxOutcomeAckItems {
-					t.Errorf("%d in one message", len(m.Items))
+					t.Errorf("got %d items in one OutcomeAck, above the limit", len(m.Items))
 				}
 			}
 		}
 		if settled != n-10 || ts.cursor(sub).Backlog != (shard.Totals{Messages: 10, Bytes: ts.cursor(sub).Backlog.Bytes}) {
-			t.Errorf("%d are settled, the backlog is %v", settled, ts.cursor(sub).Backlog)
+			t.Errorf("got %d acknowledged outcomes and backlog %v", settled, ts.cursor(sub).Backlog)
 		}
 	})
 }
