@@ -85,36 +85,34 @@ var mutants = []mutant{
 	{
 		name: "lane-window-dropped", guarantee: "G4",
 		edits: []edit{
-			{"waypoint/internal/leader/publish.go", `case item.N < s.next:`, `case item.N < s.next && item.Void:`},
-			{"waypoint/internal/leader/publish.go", `		s.next++
-		bytes += int(size)`, `		s.next = max(s.next, item.N+1)
-		bytes += int(size)`},
-			{"waypoint/shard/apply_streams.go", `	case p.N <= l.last:
+			{"waypoint/internal/leader/ingest_publish.go", `case item.StreamSeq < stream.next:`,
+				`case item.StreamSeq < stream.next && item.Canceled:`},
+			{"waypoint/internal/leader/ingest_publish.go", `stream.next++`, `stream.next = max(stream.next, item.StreamSeq+1)`},
+			{"waypoint/shard/apply_streams.go", `	case p.Number <= s.last:
 		return PublishResult{Status: StatusRepeated}
-	case p.N != l.last+1:`, `	case p.N > l.last+1:`},
-			{"waypoint/shard/apply_streams.go", `	l.last = p.N
-	parts :=`, `	l.last = max(l.last, p.N)
-	parts :=`},
+	case p.Number != s.last+1:`, `	case p.Number > s.last+1:`},
+			{"waypoint/shard/apply_streams.go", `s.last = p.Number`, `s.last = max(s.last, p.Number)`},
 		},
 		pkg: "./waypoint/internal/leader", test: "TestG04StreamAcrossLeaderChange",
-		assertion: `r1 heard\s+answers through 4\s+want\s+answers through 3`,
+		assertion: `r1 received\s+ack through 4\s+want\s+ack through 3`,
 	},
 	{
 		name: "delivery-mark-dropped", guarantee: "G4",
-		edits: []edit{{"waypoint/internal/leader/dispatch.go", `if m.seq <= c.seen {`, `if m.seq <= 0*c.seen {`}},
+		edits: []edit{{"waypoint/internal/leader/dispatch.go", `if m.seq <= c.maybeSeen {`, `if m.seq <= 0*c.maybeSeen {`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG04LeaderChange",
 		assertion: `deliver 1.1 #1 1\n(.*\n)*?.*deliver 1.1 #1 1 again`,
 	},
 	{
 		name: "router-death-not-counted", guarantee: "G4",
-		edits: []edit{{"waypoint/internal/leader/interrupt.go", `through = c.seen //`, `through = 0 //`}},
+		edits: []edit{{"waypoint/internal/leader/dispatch_batch.go", `through = c.maybeSeen //`, `through = 0 //`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG04RouterDeathRaisesDeliveryCount",
 		assertion: `delivery counts \[0 0\], want \[1 1\]`,
 	},
 	{
 		name: "prefetch-counted-as-failure", guarantee: "G6",
-		edits: []edit{{"waypoint/internal/leader/outcome.go", `o.Flags&(peer.FlagFailed|peer.FlagUncounted)`, `o.Flags&peer.FlagFailed`}},
-		pkg:   "./waypoint/internal/leader", test: "TestG06OnlyCountedFailuresReachMaxDeliveries",
+		edits: []edit{{"waypoint/internal/leader/dispatch_outcomes.go",
+			`o.Flags&(rpc.FlagFailed|rpc.FlagUncounted)`, `o.Flags&rpc.FlagFailed`}},
+		pkg: "./waypoint/internal/leader", test: "TestG06OnlyCountedFailuresReachMaxDeliveries",
 		assertion: `want only the poison message dropped`,
 	},
 	{
@@ -132,11 +130,11 @@ var mutants = []mutant{
 	{
 		name: "keeps-and-does-not-remember", guarantee: "G4",
 		edits: []edit{{"waypoint/shard/apply_streams.go", `	if p.Key != nil {
-		t.remember(topic, p.Key, k.page)
+		ac.recordDedupKey(topic, p.Key, k.page)
 	}
 `, ``}},
 		pkg: "./waypoint/internal/leader", test: "TestG04DuplicateIsStoredOnce",
-		assertion: `answers through 3 refused 3\(void\)`,
+		assertion: `ack through 3 refused 3\(canceled\)`,
 	},
 	{
 		name: "refused-but-delivered", guarantee: "G6",

@@ -24,7 +24,7 @@ type fakeClient struct {
 	unflushed  []string // received, but not yet flushed by the leader
 	transcript []string
 	got        []rpc.Deliver
-	tail       []byte // the payloads of all TailChunks
+	tail       []byte // the payloads of all TailChunk messages
 	welcomed   bool
 	ended      string // the reason why the leader closed or refused the session
 }

@@ -205,7 +205,7 @@ func (c *fetcher) Received(s *rpc.Session, list []rpc.Message) {
 		case *rpc.TailChunk:
 			h := c.held[m.Seq]
 			if h == nil || m.Gone || m.Offset != uint64(len(h.got)) || len(m.Payload) == 0 {
-				c.t.Errorf("chunk %d+%d of %d, gone %t, held: %t", m.Offset, len(m.Payload), m.Seq, m.Gone, h != nil)
+				c.t.Errorf("unexpected chunk %d+%d of message %d: gone %t, held %t", m.Offset, len(m.Payload), m.Seq, m.Gone, h != nil)
 				continue
 			}
 			h.got = append(h.got, m.Payload...)

@@ -39,12 +39,12 @@ type batchTopic struct {
 
 	// Only for the topic without a selector.
 	selected              []*batchTopic  // the address's topics with a selector
-	self                  [1]*batchTopic // backs alone
+	self                  [1]*batchTopic // backs asSlice
 	queueChecked, isQueue bool
 }
 
-// alone returns a slice of only t, without allocating, or nil if t has no subscription.
-func (t *batchTopic) alone() []*batchTopic {
+// asSlice returns a slice of only t, without allocating, or nil if t has no subscription.
+func (t *batchTopic) asSlice() []*batchTopic {
 	if t.id == 0 {
 		return nil
 	}

@@ -17,7 +17,7 @@ type topicSelector struct {
 
 // match sets the topics that would store a publish: the one without a selector, and then those whose selector matches.
 func (in *ingest) match(p *publish) {
-	p.into = p.topic.alone()
+	p.into = p.topic.asSlice()
 	if len(p.topic.selected) > 0 {
 		p.into = in.appendSelected(slices.Clone(p.into), p)
 	}

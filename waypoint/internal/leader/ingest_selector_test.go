@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
-// colored is an encoded message with a color and a body of that many bytes.
+// colored returns an encoded message with a color property and a body of size bytes.
 func colored(color string, size int) string {
 	m := amqp.Message{ApplicationProperties: amqp.Map{{Key: "color", Value: color}}, Data: [][]byte{bytes.Repeat([]byte(color[:1]), size)}}
 	return string(m.Append(nil))

@@ -185,7 +185,7 @@ func (in *ingest) admitPart(b *batch, part *rpc.UploadPart, first bool) *pb.Refu
 	t := in.topicsOn(part.Address)
 	t.offered = shard.Size(len(part.Payload))
 	in.loadLimits(b, t)
-	refusal := in.checkLimits(t.alone(), 0, t.offered)
+	refusal := in.checkLimits(t.asSlice(), 0, t.offered)
 	in.reportQuotas(t)
 	return refusal
 }

@@ -175,7 +175,7 @@ func (b *backlogCollector) choose(all []backlog) (chosen map[int]bool) {
 func rankTop(all []backlog) map[int]bool {
 	out := map[int]bool{}
 	ranked := make([]int, len(all))
-	for _, order := range []func(*backlog) float64{fullness, urgency, func(b *backlog) float64 { return float64(b.pinned) }} {
+	for _, order := range []func(*backlog) float64{fullness, imminence, func(b *backlog) float64 { return float64(b.pinned) }} {
 		for i := range ranked {
 			ranked[i] = i
 		}
@@ -198,8 +198,8 @@ func fullness(b *backlog) float64 {
 	return max(share(b.Backlog.Messages, b.Limits.MaxMessages), share(b.Backlog.Bytes, b.Limits.MaxBytes))
 }
 
-// urgency returns a score that is higher the sooner a backlog reaches a limit.
-func urgency(b *backlog) float64 {
+// imminence returns a score that is higher the sooner a backlog reaches a limit.
+func imminence(b *backlog) float64 {
 	if !b.approaching {
 		return 0
 	}

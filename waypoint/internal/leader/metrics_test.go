@@ -128,3 +128,16 @@ func TestConfig(t *testing.T) {
 		t.Fatal("New accepted an empty Config")
 	}
 }
+
+// The messages that a suspended subscription has skipped are counted once when it resumes.
+func TestSkippedMessagesAreCountedOnce(t *testing.T) {
+	registry := prometheus.NewRegistry()
+	withShard(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxMessages: 5, Overflow: model.OverflowSuspend})
+		ts.connect("r1", 1).publishN("news", 8, 10)
+		ts.setLimits(sub, model.Limits{MaxMessages: 100})
+		if got := metric(t, registry, "dropped_total", "suspended"); got != 3 {
+			t.Errorf("dropped_total{suspended} = %v, want 3", got)
+		}
+	})
+}
