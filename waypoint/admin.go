@@ -7,8 +7,10 @@ import (
 	"log/slog"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/meta"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -21,7 +23,6 @@ import (
 // *admin.Error. Admin is safe for concurrent use.
 type Admin struct {
 	w     *Waypoint
-	meta  meta.Client
 	nodes NodeView
 	log   *slog.Logger
 }
@@ -39,7 +40,7 @@ type NodeView interface {
 
 // NewAdmin returns the admin operations of w.
 func NewAdmin(w *Waypoint, nodes NodeView) *Admin {
-	return &Admin{w: w, meta: w.Subscriptions(), nodes: nodes, log: w.cfg.Logger}
+	return &Admin{w: w, nodes: nodes, log: w.cfg.Logger}
 }
 
 // translate replaces *err with an *admin.Error. Each operation defers it. If no leader responded, the message names the
@@ -65,27 +66,47 @@ func (a *Admin) readContext(ctx context.Context) (context.Context, context.Cance
 	return context.WithTimeout(ctx, electionWait)
 }
 
-// metaRef converts the reference in a request.
-func metaRef(ref admin.SubscriptionRef) meta.Ref {
-	return meta.Ref{ID: ref.ID, Name: ref.Name, Owner: ref.Owner, AnyOwner: ref.Owner == ""}
+// callMeta calls meta's leader, and retries until it responds or ctx ends.
+func callMeta[Resp proto.Message](ctx context.Context, a *Admin, req proto.Message) (Resp, error) {
+	return rpc.Call[Resp](ctx, a.w.hub, rpc.MetaGroup, req)
 }
 
-func byID(id uint64) meta.Ref { return meta.Ref{ID: id, AnyOwner: true} }
+// listAll returns the subscriptions of all pages. It modifies req.
+func (a *Admin) listAll(ctx context.Context, req *pb.ListSubscriptionsRequest) ([]*pb.SubscriptionInfo, error) {
+	var all []*pb.SubscriptionInfo
+	for {
+		page, err := callMeta[*pb.ListSubscriptionsResponse](ctx, a, req)
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, page.Subscriptions...)
+		if req.After = page.Next; page.Next == 0 {
+			return all, nil
+		}
+	}
+}
+
+// metaRef converts the reference in a request.
+func metaRef(ref admin.SubscriptionRef) *pb.SubscriptionRef {
+	return &pb.SubscriptionRef{Id: ref.ID, Name: ref.Name, Owner: ref.Owner, AnyOwner: ref.Owner == ""}
+}
+
+func byID(id uint64) *pb.SubscriptionRef { return &pb.SubscriptionRef{Id: id, AnyOwner: true} }
 
 // find returns a subscription that is not deleted, with its shard's statistics.
-func (a *Admin) find(ctx context.Context, ref meta.Ref) (admin.Subscription, error) {
-	return a.findOne(ctx, meta.ListRequest{Ref: &ref, Stats: true, AnyOwner: true})
+func (a *Admin) find(ctx context.Context, ref *pb.SubscriptionRef) (admin.Subscription, error) {
+	return a.findOne(ctx, &pb.ListSubscriptionsRequest{Ref: ref, Stats: true, AnyOwner: true})
 }
 
-func (a *Admin) findOne(ctx context.Context, req meta.ListRequest) (admin.Subscription, error) {
-	page, err := a.meta.List(ctx, req)
+func (a *Admin) findOne(ctx context.Context, req *pb.ListSubscriptionsRequest) (admin.Subscription, error) {
+	page, err := callMeta[*pb.ListSubscriptionsResponse](ctx, a, req)
 	if err != nil {
 		return admin.Subscription{}, err
 	}
 	if len(page.Subscriptions) == 0 {
 		return admin.Subscription{}, admin.Errorf(admin.ErrNotFound, "subscription %q not found; see `posthouse subscription ls`", req.Ref.Name)
 	}
-	return subscriptionView(&page.Subscriptions[0]), nil
+	return subscriptionView(page.Subscriptions[0]), nil
 }
 
 func invalidf(format string, args ...any) error {

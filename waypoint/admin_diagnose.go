@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/meta"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -43,12 +43,12 @@ func (a *Admin) Diagnose(ctx context.Context, ref admin.SubscriptionRef) (d admi
 // diagnoseLocally diagnoses from this node's replica of meta when meta's leader is unavailable. The replica may be
 // behind, so a subscription that it lacks is reported as unavailable, not as missing.
 func (a *Admin) diagnoseLocally(ctx context.Context, ref admin.SubscriptionRef, problem string) (admin.Diagnosis, error) {
-	name, shard, ok := a.w.Known(metaRef(ref))
+	name, shard, ok := a.w.findLocally(metaRef(ref))
 	if !ok {
 		return admin.Diagnosis{}, admin.Errorf(admin.ErrUnavailable, "%s", problem)
 	}
 	problem = cmp.Or(a.leaderProblem(ctx, shard), problem)
-	return admin.Diagnosis{Name: name, Text: problem, Reasons: []admin.BlockedReason{{Reason: string(rpc.StallNoQuorum), Text: problem}}}, nil
+	return admin.Diagnosis{Name: name, Text: problem, Reasons: []admin.BlockedReason{{Reason: rpc.StallNoQuorum, Text: problem}}}, nil
 }
 
 // leaderProblem describes why a group has no leader. It returns "" if the group has one, or if this node cannot tell.
@@ -109,21 +109,21 @@ func diagnosisText(s *admin.Subscription, c *admin.ClientInfo) string {
 }
 
 // blockedReasons lists the reasons that meta and the shard's leader report for a subscription.
-func blockedReasons(i *meta.Info) (list []admin.BlockedReason) {
-	if i.Unkept {
-		list = append(list, admin.BlockedReason{Reason: string(rpc.StallNotQueue), Text: fmt.Sprintf(
+func blockedReasons(i *pb.SubscriptionInfo) (list []admin.BlockedReason) {
+	if i.QueueDisabled {
+		list = append(list, admin.BlockedReason{Reason: rpc.StallNotQueue, Text: fmt.Sprintf(
 			"%q is no longer a queue: make it one again (`posthouse policy`), or delete its backlog (`posthouse subscription rm --now`)",
 			i.Address)})
 	}
 	if i.Stats == nil {
-		if i.ShardLost {
+		if i.ShardUnreachable {
 			text := fmt.Sprintf("shard %d has no leader: %s", i.Shard, i.StatsError)
-			list = append(list, admin.BlockedReason{Reason: string(rpc.StallNoQuorum), Text: text})
+			list = append(list, admin.BlockedReason{Reason: rpc.StallNoQuorum, Text: text})
 		}
 		return list
 	}
 	for _, s := range i.Stats.Stalls {
-		r := admin.BlockedReason{Reason: string(s.Reason), Text: stallText(i, &s), Seq: s.Seq, Since: optionalTime(s.Since)}
+		r := admin.BlockedReason{Reason: s.Reason, Text: stallText(i, s), Seq: s.Seq, Since: optionalTime(s.Since)}
 		if s.Until != rpc.UntilResumed {
 			r.Until = optionalTime(s.Until)
 		}
@@ -133,7 +133,7 @@ func blockedReasons(i *meta.Info) (list []admin.BlockedReason) {
 }
 
 // stallText describes a stall to an operator, with the remedy if there is one.
-func stallText(i *meta.Info, s *rpc.Stall) string {
+func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 	count := countMessages(s.Count)
 	oldest := ""
 	if s.Seq != 0 {
@@ -159,7 +159,7 @@ func stallText(i *meta.Info, s *rpc.Stall) string {
 			return fmt.Sprintf("its selector matches nothing: %s recently published to %q, none matching %s", count, i.Address, i.Selector)
 		}
 		text := fmt.Sprintf("nothing has been published to %q since the subscription was created %s ago; check the address",
-			i.Address, elapsed(i.Created))
+			i.Address, elapsed(i.CreatedAt))
 		if strings.ContainsAny(i.Address, "*#") {
 			text += " (* and # are not wildcards in a subscription's address)"
 		}
@@ -193,7 +193,7 @@ func stallText(i *meta.Info, s *rpc.Stall) string {
 	case rpc.StallRefusing:
 		return fmt.Sprintf("publishes are rejected: the backlog is at its limit (%d of %d)", s.Count, s.Limit)
 	}
-	return string(s.Reason)
+	return s.Reason
 }
 
 func countMessages(n uint64) string {
@@ -206,4 +206,17 @@ func countMessages(n uint64) string {
 // elapsed formats the time since a Unix time in milliseconds.
 func elapsed(since int64) string {
 	return max(time.Since(time.UnixMilli(since)), 0).Round(time.Second).String()
+}
+
+// findLocally finds a subscription in this node's replica of meta, which may be stale.
+func (w *Waypoint) findLocally(ref *pb.SubscriptionRef) (name string, shard uint32, ok bool) {
+	if w.meta == nil {
+		return "", 0, false
+	}
+	s, ok := w.meta.machine.Named(ref)
+	if !ok {
+		return "", 0, false
+	}
+	slots := w.meta.machine.Slots()
+	return s.Name(), slots.Shard(s.Address), true
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp/transcript"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/deadletter"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/meta"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
@@ -23,9 +24,9 @@ func (a *Admin) Peek(ctx context.Context, req admin.PeekRequest) (page admin.Mes
 	if err != nil {
 		return page, err
 	}
-	var resp rpc.PeekResponse
-	peek := rpc.PeekRequest{Sub: s.ID, From: req.At, Count: int(min(cmp.Or(req.Count, 10), rpc.MaxPeekMessages))}
-	if err := a.w.AskShard(ctx, s.Shard, rpc.OpPeek, peek, &resp); err != nil {
+	peek := &pb.PeekRequest{Sub: s.ID, From: req.At, Count: uint32(min(cmp.Or(req.Count, 10), rpc.MaxPeekMessages))}
+	resp, err := rpc.Call[*pb.PeekResponse](ctx, a.w.hub, s.Shard, peek)
+	if err != nil {
 		return page, err
 	}
 	page.Messages = []admin.Message{}
@@ -37,7 +38,7 @@ func (a *Admin) Peek(ctx context.Context, req admin.PeekRequest) (page admin.Mes
 		}
 		page.Messages = append(page.Messages, admin.Message{
 			Seq: m.Seq, Stored: time.UnixMilli(m.Time).UTC(), Expires: optionalTime(m.Expires), Size: m.Size,
-			State: string(m.State), Since: optionalTime(m.Since), Failures: m.Failed,
+			State: m.State, Since: optionalTime(m.Since), Failures: m.Failed,
 			Message: encoded, Text: sections.String(), DeadLetter: deadLetterView(m.Payload),
 		})
 		if resp.More {
@@ -87,16 +88,15 @@ func (a *Admin) drop(ctx context.Context, ref admin.SubscriptionRef, seq, throug
 	if seq == 0 && through == 0 {
 		through = s.Head
 	}
-	req := rpc.DropMessagesRequest{Sub: s.ID, Seq: seq, Through: through}
+	req := &pb.DropMessagesRequest{Sub: s.ID, Seq: seq, Through: through}
 	if dryRun {
-		var resp rpc.DryRunDropResponse
-		err := a.w.AskShard(ctx, s.Shard, rpc.OpTryGiveUp, req, &resp)
+		resp, err := rpc.Call[*pb.DryRunDropResponse](ctx, a.w.hub, s.Shard, &pb.DryRunDropRequest{Drop: req})
 		return admin.DropResult{
-			Name: s.Name, Messages: resp.Messages, NotFound: resp.Gone, DryRun: true, Bytes: resp.Bytes, InFlight: resp.InFlight,
+			Name: s.Name, Messages: resp.GetMessages(), NotFound: resp.GetGone(), DryRun: true, Bytes: resp.GetBytes(), InFlight: resp.GetInFlight(),
 		}, err
 	}
-	var resp rpc.DropMessagesResponse
-	if err := a.w.AskShard(ctx, s.Shard, rpc.OpGiveUp, req, &resp); err != nil {
+	resp, err := rpc.Call[*pb.DropMessagesResponse](ctx, a.w.hub, s.Shard, req)
+	if err != nil {
 		return admin.DropResult{}, err
 	}
 	// The shard returns a running total, which stays correct if the request is repeated.
@@ -113,7 +113,7 @@ func (a *Admin) DeadLetterQueues(ctx context.Context) (_ []admin.DeadLetterQueue
 	}
 	queues := []admin.DeadLetterQueue{}
 	for _, address := range policy.DeadLetterAddresses() {
-		s, err := a.find(ctx, meta.Ref{Name: address, Owner: meta.Operator})
+		s, err := a.find(ctx, &pb.SubscriptionRef{Name: address, Owner: meta.Operator})
 		switch a.translate(ctx, &err); {
 		case err == nil:
 			queues = append(queues, admin.DeadLetterQueue{Address: address, Subscription: &s})
@@ -143,11 +143,11 @@ func (a *Admin) Requeue(ctx context.Context, req admin.RequeueRequest) (result a
 	case to == s.Address:
 		return result, invalidf("to: %q is the dead-letter queue itself", to)
 	}
-	requeue := rpc.RequeueRequest{
-		Sub: s.ID, From: req.At, Through: req.Through, Count: cmp.Or(req.Count, rpc.MaxPeekMessages), Subscription: req.Subscription, To: to,
+	requeue := &pb.RequeueRequest{
+		Sub: s.ID, From: req.At, Through: req.Through, Count: uint32(min(cmp.Or(req.Count, rpc.MaxPeekMessages), rpc.MaxPeekMessages)), Subscription: req.Subscription, To: to,
 	}
-	var resp rpc.RequeueResponse
-	if err := a.w.AskShard(ctx, s.Shard, rpc.OpRequeue, requeue, &resp); err != nil {
+	resp, err := rpc.Call[*pb.RequeueResponse](ctx, a.w.hub, s.Shard, requeue)
+	if err != nil {
 		return result, err
 	}
 	result = admin.RequeueResult{Requeued: resp.Requeued, Busy: resp.Busy, Next: resp.Next}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/meta"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
@@ -25,11 +26,15 @@ const (
 // Policy returns the policy in force, prepared for lookups.
 func (a *Admin) Policy(ctx context.Context) (p admin.PolicyDocument, err error) {
 	defer a.translate(ctx, &err)
-	resp, err := a.meta.Policy(ctx)
+	resp, err := callMeta[*pb.PolicyResponse](ctx, a, &pb.GetPolicyRequest{})
 	if err != nil {
 		return p, err
 	}
-	p = admin.PolicyDocument{Version: resp.Version, Policy: resp.Policy}
+	policy, err := model.DecodePolicy(resp.Policy)
+	if err != nil {
+		return p, err
+	}
+	p = admin.PolicyDocument{Version: resp.Version, Policy: *policy}
 	p.Prepare()
 	return p, nil
 }
@@ -42,11 +47,11 @@ func (a *Admin) SetPolicy(ctx context.Context, req admin.SetPolicyRequest) (chan
 		return change, err
 	}
 	// Always name a base version, so that the reported effect is the effect of the change that is made.
-	set := meta.PolicyRequest{Policy: req.Policy.Policy, Base: cmp.Or(req.Policy.Version, current.Version), DryRun: true}
-	if _, err := a.meta.SetPolicy(ctx, set); err != nil {
+	set := &pb.SetPolicyRequest{Policy: req.Policy.Policy.Encode(), Base: cmp.Or(req.Policy.Version, current.Version), DryRun: true}
+	if _, err := callMeta[*pb.PolicyResponse](ctx, a, set); err != nil {
 		return change, err
 	}
-	all, err := a.w.List(ctx)
+	all, err := a.listAll(ctx, &pb.ListSubscriptionsRequest{Stats: true, AnyOwner: true})
 	if err != nil {
 		return change, err
 	}
@@ -56,11 +61,11 @@ func (a *Admin) SetPolicy(ctx context.Context, req admin.SetPolicyRequest) (chan
 		Version: current.Version, DryRun: req.DryRun, Differences: admin.Differences(from, to), Subscriptions: a.limitsChanges(ctx, to, all),
 	}
 	for i := range all {
-		s := &all[i]
+		s := all[i]
 		if s.State == meta.Removing.String() {
 			continue
 		}
-		if rule := to.For(s.Address); s.Kept && !s.Unkept && !rule.IsQueue() && !(s.AutoCreated && rule.AllowsQueue()) {
+		if rule := to.For(s.Address); s.Queue && !s.QueueDisabled && !rule.IsQueue() && !(s.AutoCreated && rule.AllowsQueue()) {
 			q := admin.OrphanedQueue{Address: s.Address, Error: s.StatsError}
 			if s.Stats != nil {
 				q.Messages, q.Bytes, q.Consumers = s.Stats.Messages, s.Stats.Bytes, s.Stats.Links
@@ -75,7 +80,7 @@ func (a *Admin) SetPolicy(ctx context.Context, req admin.SetPolicyRequest) (chan
 		return change, nil
 	}
 	set.DryRun = false
-	resp, err := a.meta.SetPolicy(ctx, set)
+	resp, err := callMeta[*pb.PolicyResponse](ctx, a, set)
 	if err != nil {
 		return change, err
 	}
@@ -85,7 +90,7 @@ func (a *Admin) SetPolicy(ctx context.Context, req admin.SetPolicyRequest) (chan
 
 // deadLetterChange reports where the pending dead letters of s go under the next policy. Its Messages is 0 if there are
 // none or their destination stays the same.
-func deadLetterChange(s *meta.Info, current, next *model.Policy) (c admin.DeadLetterChange) {
+func deadLetterChange(s *pb.SubscriptionInfo, current, next *model.Policy) (c admin.DeadLetterChange) {
 	if s.Stats == nil {
 		return c
 	}
@@ -106,19 +111,20 @@ func deadLetterChange(s *meta.Info, current, next *model.Policy) (c admin.DeadLe
 }
 
 // limitsChanges lists the subscriptions whose limits policy would change, and what each would drop at once.
-func (a *Admin) limitsChanges(ctx context.Context, policy *model.Policy, all []meta.Info) []admin.LimitsChange {
+func (a *Admin) limitsChanges(ctx context.Context, policy *model.Policy, all []*pb.SubscriptionInfo) []admin.LimitsChange {
 	changes := []admin.LimitsChange{}
 	toCount := map[uint32][]dropQuery{} // by shard
 	for i, limits := range meta.PreviewLimits(policy, all) {
-		s := &all[i]
-		if limits == s.Limits || s.State == meta.Removing.String() {
+		s := all[i]
+		current := rpc.Limits(s.Limits)
+		if limits == current || s.State == meta.Removing.String() {
 			continue
 		}
-		c := admin.LimitsChange{Name: s.Name, Owner: s.Owner, Address: s.Address, Limits: diffLimits(&s.Limits, &limits)}
+		c := admin.LimitsChange{Name: s.Name, Owner: s.Owner, Address: s.Address, Limits: diffLimits(&current, &limits)}
 		if c.Expires = wouldExpire(s, limits); c.Expires && s.Stats != nil {
 			c.Drops = s.Stats.Messages
 		} else if !c.Expires && mayDrop(s, limits) {
-			toCount[s.Shard] = append(toCount[s.Shard], dropQuery{len(changes), s.ID, limits})
+			toCount[s.Shard] = append(toCount[s.Shard], dropQuery{len(changes), s.Id, limits})
 		}
 		changes = append(changes, c)
 	}
@@ -145,10 +151,10 @@ func diffLimits(before, after *model.Limits) (changes []admin.FieldChange) {
 }
 
 // mayDrop reports whether the limits l could drop messages from a subscription at once. Only its shard knows how many.
-func mayDrop(i *meta.Info, l model.Limits) bool {
+func mayDrop(i *pb.SubscriptionInfo, l model.Limits) bool {
 	s := i.Stats
 	return s == nil || s.Messages > l.MaxMessages || s.Bytes > l.MaxBytes || s.OldestMs > l.MaxAgeMS ||
-		s.Messages > 0 && l.MaxDeliveries < i.Limits.MaxDeliveries
+		s.Messages > 0 && l.MaxDeliveries < rpc.Limits(i.Limits).MaxDeliveries
 }
 
 // dropQuery asks what new limits would drop from one subscription.
@@ -162,14 +168,13 @@ type dropQuery struct {
 // only a prefix of a batch.
 func (a *Admin) countDrops(ctx context.Context, shard uint32, queries []dropQuery, changes []admin.LimitsChange) {
 	for len(queries) > 0 {
-		var req rpc.DryRunLimitsRequest
+		req := new(pb.DryRunLimitsRequest)
 		for _, q := range queries[:min(len(queries), previewBatch)] {
-			req.Limits = append(req.Limits, rpc.CursorLimits{Sub: q.sub, Limits: q.limits})
+			req.Limits = append(req.Limits, &pb.CursorLimits{Sub: q.sub, Limits: q.limits.Encode()})
 		}
-		var resp rpc.DryRunLimitsResponse
-		err := a.w.AskShard(ctx, shard, rpc.OpWouldGiveUp, &req, &resp)
-		if err == nil && (len(resp.Messages) == 0 || len(resp.Messages) > len(req.Limits)) {
-			err = fmt.Errorf("shard %d returned %d results for %d subscriptions", shard, len(resp.Messages), len(req.Limits))
+		resp, err := rpc.Call[*pb.DryRunLimitsResponse](ctx, a.w.hub, shard, req)
+		if err == nil && (len(resp.Results) == 0 || len(resp.Results) > len(req.Limits)) {
+			err = fmt.Errorf("shard %d returned %d results for %d subscriptions", shard, len(resp.Results), len(req.Limits))
 		}
 		if err != nil {
 			for _, q := range queries {
@@ -177,10 +182,10 @@ func (a *Admin) countDrops(ctx context.Context, shard uint32, queries []dropQuer
 			}
 			return
 		}
-		for i, messages := range resp.Messages {
-			changes[queries[i].change].Drops = messages
+		for i, result := range resp.Results {
+			changes[queries[i].change].Drops = result.Messages
 		}
-		queries = queries[len(resp.Messages):]
+		queries = queries[len(resp.Results):]
 	}
 }
 
@@ -191,7 +196,7 @@ func (a *Admin) Users(ctx context.Context) (_ []admin.User, err error) {
 	if err != nil {
 		return nil, err
 	}
-	all, err := a.w.list(ctx, meta.ListRequest{AnyOwner: true})
+	all, err := a.listAll(ctx, &pb.ListSubscriptionsRequest{AnyOwner: true})
 	if err != nil {
 		return nil, err
 	}
@@ -264,3 +269,6 @@ func explain(p *model.Policy, address string) admin.Explanation {
 	}
 	return e
 }
+
+// CheckPolicy returns the error with which the cluster would refuse p, whatever its subscriptions.
+func CheckPolicy(p *model.Policy) error { return meta.CheckPolicy(p) }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/meta"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
@@ -22,10 +23,10 @@ func (a *Admin) Subscriptions(ctx context.Context, req admin.ListSubscriptionsRe
 	defer a.translate(ctx, &err)
 	ctx, cancel := a.readContext(ctx)
 	defer cancel()
-	infos, err := a.w.list(ctx, meta.ListRequest{Stats: true, AnyOwner: true, Deleted: req.Deleted})
+	infos, err := a.listAll(ctx, &pb.ListSubscriptionsRequest{Stats: true, AnyOwner: true, Deleted: req.Deleted})
 	all := make([]admin.Subscription, len(infos))
 	for i := range infos {
-		all[i] = subscriptionView(&infos[i])
+		all[i] = subscriptionView(infos[i])
 	}
 	return all, err
 }
@@ -49,13 +50,13 @@ func (a *Admin) CreateSubscription(ctx context.Context, req admin.CreateSubscrip
 	if req.Name == "" || address == "" {
 		return s, invalidf("name and address are required")
 	}
-	info, err := a.meta.Create(ctx, meta.CreateRequest{
-		Owner: cmp.Or(req.Owner, anonymous), Name: req.Name, Address: address, Selector: req.Selector, Limits: limits,
+	info, err := callMeta[*pb.SubscriptionInfo](ctx, a, &pb.CreateSubscriptionRequest{
+		Owner: cmp.Or(req.Owner, anonymous), Name: req.Name, Address: address, Selector: req.Selector, Limits: limits.Encode(),
 	})
 	if err != nil {
 		return s, err
 	}
-	return a.find(ctx, byID(info.ID))
+	return a.find(ctx, byID(info.Id))
 }
 
 // SetLimits changes the limits of a subscription.
@@ -65,11 +66,11 @@ func (a *Admin) SetLimits(ctx context.Context, req admin.SetLimitsRequest) (s ad
 	if err != nil {
 		return s, err
 	}
-	info, err := a.meta.Set(ctx, meta.SetRequest{Ref: metaRef(req.SubscriptionRef), Limits: limits, Reset: req.Reset})
+	info, err := callMeta[*pb.SubscriptionInfo](ctx, a, &pb.SetLimitsRequest{Ref: metaRef(req.SubscriptionRef), Limits: limits.Encode(), Replace: req.Reset})
 	if err != nil {
 		return s, err
 	}
-	return a.find(ctx, byID(info.ID))
+	return a.find(ctx, byID(info.Id))
 }
 
 // PreviewLimits reports what SetLimits would do. It fails where SetLimits would.
@@ -83,32 +84,32 @@ func (a *Admin) PreviewLimits(ctx context.Context, req admin.SetLimitsRequest) (
 	if err != nil {
 		return p, err
 	}
-	after, err := a.meta.Set(ctx, meta.SetRequest{Ref: byID(before.ID), Limits: limits, Reset: req.Reset, DryRun: true})
+	after, err := callMeta[*pb.SubscriptionInfo](ctx, a, &pb.SetLimitsRequest{Ref: byID(before.ID), Limits: limits.Encode(), Replace: req.Reset, DryRun: true})
 	if err != nil {
 		return p, err
 	}
-	var resp rpc.DryRunLimitsResponse
-	dryRun := rpc.DryRunLimitsRequest{Limits: []rpc.CursorLimits{{Sub: after.ID, Limits: after.Limits}}}
-	if err := a.w.AskShard(ctx, after.Shard, rpc.OpWouldGiveUp, dryRun, &resp); err != nil {
+	dryRun := &pb.DryRunLimitsRequest{Limits: []*pb.CursorLimits{{Sub: after.Id, Limits: after.Limits}}}
+	resp, err := rpc.Call[*pb.DryRunLimitsResponse](ctx, a.w.hub, after.Shard, dryRun)
+	if err != nil {
 		return p, err
 	}
-	if len(resp.Causes) != 1 {
-		return p, fmt.Errorf("shard %d returned %d results for one subscription", after.Shard, len(resp.Causes))
+	if len(resp.Results) != 1 {
+		return p, fmt.Errorf("shard %d returned %d results for one subscription", after.Shard, len(resp.Results))
 	}
 	p = admin.LimitsPreview{
-		Name: before.Name, Before: before.Limits, After: limitsView(after.Limits),
-		Expires: wouldExpire(&after, after.Limits), Drops: map[string]admin.Amount{},
+		Name: before.Name, Before: before.Limits, After: limitsView(rpc.Limits(after.Limits)),
+		Expires: wouldExpire(after, rpc.Limits(after.Limits)), Drops: map[string]admin.Amount{},
 	}
-	for cause, amount := range resp.Causes[0] {
+	for cause, amount := range resp.Results[0].Causes {
 		p.Drops[cause] = admin.Amount{Messages: amount.Messages, Bytes: amount.Bytes}
 	}
 	return p, nil
 }
 
 // wouldExpire reports whether a subscription has had no subscriber for longer than l allows.
-func wouldExpire(i *meta.Info, l model.Limits) bool {
-	idle := time.Now().UnixMilli() - i.Left
-	return i.Left != 0 && idle > 0 && uint64(idle) >= l.ExpiresAfterMS
+func wouldExpire(i *pb.SubscriptionInfo, l model.Limits) bool {
+	idle := time.Now().UnixMilli() - i.DetachedAt
+	return i.DetachedAt != 0 && idle > 0 && uint64(idle) >= l.ExpiresAfterMS
 }
 
 // DeleteSubscription deletes a subscription and returns its last state.
@@ -118,7 +119,7 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 	s, err := a.find(ctx, ref)
 	if err != nil && req.Now {
 		// A permanent delete also applies to a subscription that is already deleted.
-		if deleted, e := a.findOne(ctx, meta.ListRequest{Ref: &ref, Stats: true, AnyOwner: true, Deleted: true}); e == nil {
+		if deleted, e := a.findOne(ctx, &pb.ListSubscriptionsRequest{Ref: ref, Stats: true, AnyOwner: true, Deleted: true}); e == nil {
 			s, err = deleted, nil
 		}
 	}
@@ -131,14 +132,13 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 			s.Name, countMessages(s.Messages))
 	case req.DryRun:
 		return s, nil
-	case req.Now:
-		return s, a.meta.DropNow(ctx, byID(s.ID))
 	}
-	if err := a.meta.Drop(ctx, byID(s.ID)); err != nil {
+	_, err = a.w.hub.CallLeader(ctx, rpc.MetaGroup, &pb.DeleteSubscriptionRequest{Ref: byID(s.ID), Now: req.Now})
+	if err != nil || req.Now {
 		return s, err
 	}
 	// The subscription is not among the deleted ones if it cannot be undeleted.
-	if deleted, err := a.findOne(ctx, meta.ListRequest{Ref: new(byID(s.ID)), AnyOwner: true, Deleted: true}); err == nil {
+	if deleted, err := a.findOne(ctx, &pb.ListSubscriptionsRequest{Ref: byID(s.ID), AnyOwner: true, Deleted: true}); err == nil {
 		s.Deleted, s.DeletedUntil = deleted.Deleted, deleted.DeletedUntil
 	}
 	return s, nil
@@ -147,17 +147,17 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 // Undelete restores a deleted subscription.
 func (a *Admin) Undelete(ctx context.Context, req admin.UndeleteRequest) (s admin.Subscription, err error) {
 	defer a.translate(ctx, &err)
-	info, err := a.meta.Undelete(ctx, meta.UndeleteRequest{Ref: metaRef(req.SubscriptionRef), As: req.As})
+	info, err := callMeta[*pb.SubscriptionInfo](ctx, a, &pb.UndeleteRequest{Ref: metaRef(req.SubscriptionRef), As: req.As})
 	if err != nil {
 		return s, err
 	}
-	return a.find(ctx, byID(info.ID))
+	return a.find(ctx, byID(info.Id))
 }
 
 // Pause stops deliveries from a subscription.
 func (a *Admin) Pause(ctx context.Context, req admin.PauseRequest) (s admin.Subscription, err error) {
 	defer a.translate(ctx, &err)
-	var pause rpc.PauseRequest
+	pause := new(pb.PauseRequest)
 	switch {
 	case req.Until != nil && req.For != "":
 		return s, invalidf("until and for are mutually exclusive")
@@ -180,7 +180,7 @@ func (a *Admin) Pause(ctx context.Context, req admin.PauseRequest) (s admin.Subs
 		return s, err
 	}
 	pause.Sub = s.ID
-	if err := a.w.AskShard(ctx, s.Shard, rpc.OpPause, pause, &struct{}{}); err != nil {
+	if _, err := a.w.hub.CallLeader(ctx, s.Shard, pause); err != nil {
 		return s, err
 	}
 	a.log.Info("operator paused a subscription", "subscription", s.Name, "address", s.Address)
@@ -194,10 +194,10 @@ func (a *Admin) Resume(ctx context.Context, ref admin.SubscriptionRef) (s admin.
 		return s, err
 	}
 	// A pause without an end time clears the pause.
-	if err := a.w.AskShard(ctx, s.Shard, rpc.OpPause, rpc.PauseRequest{Sub: s.ID}, &struct{}{}); err != nil {
+	if _, err := a.w.hub.CallLeader(ctx, s.Shard, &pb.PauseRequest{Sub: s.ID}); err != nil {
 		return s, err
 	}
-	if _, err := meta.RemoteShards(a.w.hub).Change(ctx, s.Shard, rpc.UpdateCursorsRequest{Resume: []uint64{s.ID}}); err != nil {
+	if _, err := a.w.hub.CallLeader(ctx, s.Shard, &pb.UpdateCursorsRequest{Resume: []uint64{s.ID}}); err != nil {
 		return s, err
 	}
 	a.log.Info("operator resumed a subscription", "subscription", s.Name, "address", s.Address)
@@ -205,20 +205,20 @@ func (a *Admin) Resume(ctx context.Context, ref admin.SubscriptionRef) (s admin.
 }
 
 // subscriptionView combines meta's record of a subscription and its shard's statistics into the API's form.
-func subscriptionView(i *meta.Info) admin.Subscription {
+func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	s := admin.Subscription{
-		ID: i.ID, Name: i.Name, Owner: i.Owner, Address: i.Address, Selector: i.Selector, State: i.State, Shard: i.Shard,
-		Generation: i.Generation, Created: time.UnixMilli(i.Created).UTC(), Limits: limitsView(i.Limits),
+		ID: i.Id, Name: i.Name, Owner: i.Owner, Address: i.Address, Selector: i.Selector, State: i.State, Shard: i.Shard,
+		Generation: i.Generation, Created: time.UnixMilli(i.CreatedAt).UTC(), Limits: limitsView(rpc.Limits(i.Limits)),
 		AttachedNode: i.Router, AutoCreated: i.AutoCreated, BlockedReasons: blockedReasons(i), Error: i.StatsError,
-		Reason: i.Reason, Deleted: optionalTime(i.Deleted), DeletedUntil: optionalTime(i.DeletedUntil),
+		Reason: i.Reason, Deleted: optionalTime(i.DeletedAt), DeletedUntil: optionalTime(i.DeletedUntil),
 	}
-	if i.Missed != (rpc.PartitionLoss{}) {
+	if loss := rpc.PartitionLossFromProto(i.Loss); loss != (rpc.PartitionLoss{}) {
 		s.PartitionLoss = &admin.PartitionLoss{
-			AtMost: i.Missed.AtMost, Unreported: i.Missed.AtMost - min(i.Missed.AtMost, i.Heard.AtMost), PendingNodes: i.Missed.Unknown,
+			AtMost: loss.AtMost, Unreported: loss.AtMost - min(loss.AtMost, i.AckedLoss.GetAtMost()), PendingNodes: loss.Unknown,
 		}
 	}
-	if i.Router == "" && !i.Kept && i.State == meta.Active.String() {
-		s.DetachedSince = optionalTime(i.Left)
+	if i.Router == "" && !i.Queue && i.State == meta.Active.String() {
+		s.DetachedSince = optionalTime(i.DetachedAt)
 	}
 	x := i.Stats
 	if x == nil {
@@ -229,13 +229,13 @@ func subscriptionView(i *meta.Info) admin.Subscription {
 	if x.Messages > 0 {
 		s.OldestAge = (time.Duration(x.OldestMs) * time.Millisecond).String()
 	}
-	if i.Kept {
+	if i.Queue {
 		s.Queue, s.Consumers = true, x.Links
 	}
 	if x.SuspendCause != "" {
 		s.Overflowing = &admin.OverflowState{Cause: x.SuspendCause, Since: time.UnixMilli(x.SuspendedAt).UTC(), Dropped: x.Skipped}
 	}
-	if x.Lost.Messages > 0 {
+	if x.Lost.GetMessages() > 0 {
 		s.LimitDrops = &admin.LimitDrops{Messages: x.Lost.Messages, Bytes: x.Lost.Bytes, Since: optionalTime(x.LostSince)}
 	}
 	if f := x.Forecast; f != nil {
@@ -251,8 +251,8 @@ func wholeSeconds(ms uint64) string {
 	return (time.Duration(ms) * time.Millisecond).Round(time.Second).String()
 }
 
-func rateView(r rpc.Rate) admin.Rate {
-	return admin.Rate{Messages: math.Round(r.Messages*100) / 100, Bytes: math.Round(r.Bytes*100) / 100}
+func rateView(r *pb.Rate) admin.Rate {
+	return admin.Rate{Messages: math.Round(r.GetMessages()*100) / 100, Bytes: math.Round(r.GetBytes()*100) / 100}
 }
 
 // publishEvent passes an event from one of this node's leaders to Config.Events.

@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/meta"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -30,12 +30,12 @@ func TestQuorumProblem(t *testing.T) {
 }
 
 func TestDiagnosisNamesLeaderlessShard(t *testing.T) {
-	s := subscriptionView(&meta.Info{Name: "billing", State: "active", Shard: 2, StatsError: "timeout", ShardLost: true})
-	want := admin.BlockedReason{Reason: string(rpc.StallNoQuorum), Text: "shard 2 has no leader: timeout"}
+	s := subscriptionView(&pb.SubscriptionInfo{Name: "billing", State: "active", Shard: 2, StatsError: "timeout", ShardUnreachable: true})
+	want := admin.BlockedReason{Reason: rpc.StallNoQuorum, Text: "shard 2 has no leader: timeout"}
 	if text := diagnosisText(&s, nil); len(s.BlockedReasons) != 1 || s.BlockedReasons[0] != want || text != want.Text {
 		t.Errorf("got %q and %+v, want %+v", text, s.BlockedReasons, want)
 	}
-	s = subscriptionView(&meta.Info{Name: "billing", State: "active", Shard: 2, StatsError: "no cursor"})
+	s = subscriptionView(&pb.SubscriptionInfo{Name: "billing", State: "active", Shard: 2, StatsError: "no cursor"})
 	if len(s.BlockedReasons) != 0 {
 		t.Errorf("a shard that responded with an error: got %+v, want no reasons", s.BlockedReasons)
 	}
@@ -43,7 +43,7 @@ func TestDiagnosisNamesLeaderlessShard(t *testing.T) {
 
 func TestDiagnosisWarnsAboutWildcards(t *testing.T) {
 	for address, want := range map[string]bool{"orders/#": true, "orders/*/eu": true, "orders/eu": false} {
-		text := stallText(&meta.Info{Address: address}, &rpc.Stall{Reason: rpc.StallNoMatch})
+		text := stallText(&pb.SubscriptionInfo{Address: address}, &pb.Stall{Reason: rpc.StallNoMatch})
 		if strings.Contains(text, "not wildcards") != want {
 			t.Errorf("%s: got %q, want a warning: %t", address, text, want)
 		}

@@ -4,7 +4,10 @@ import (
 	"context"
 	"errors"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -14,14 +17,19 @@ type NodeHandler func(op string, body []byte, reply func([]byte, error))
 
 // HandleNode sets the handler for requests to this node. The waypoint does not interpret their operations or bodies.
 func (w *Waypoint) HandleNode(h NodeHandler) {
-	w.hub.Handle(rpc.NodeGroup, func(_, op string, body []byte, reply func([]byte, error)) {
-		h(op, body, func(response []byte, err error) {
+	w.hub.Handle(rpc.NodeGroup, func(_ string, req proto.Message, reply func(proto.Message, error)) {
+		query, ok := req.(*pb.NodeQueryRequest)
+		if !ok {
+			reply(nil, rpc.Unsupported(req))
+			return
+		}
+		h(query.Op, query.Body, func(response []byte, err error) {
 			if e, ok := errors.AsType[*admin.Error](err); ok {
 				err = &rpc.Error{Condition: e.Condition, Description: e.Message}
 			} else if err != nil {
 				err = &rpc.UnavailableError{Text: err.Error()}
 			}
-			reply(response, err)
+			reply(&pb.NodeQueryResponse{Body: response}, err)
 		})
 	})
 }
@@ -29,12 +37,13 @@ func (w *Waypoint) HandleNode(h NodeHandler) {
 // CallNode sends one request to another node's NodeHandler, without retrying, and waits until it responds or ctx is done.
 // After an error that is not an *admin.Error, the request may or may not have taken effect.
 func (w *Waypoint) CallNode(ctx context.Context, node, op string, body []byte) ([]byte, error) {
-	response, err := w.hub.Call(ctx, node, rpc.NodeGroup, op, body)
+	result, err := w.hub.CallNode(ctx, node, rpc.NodeGroup, &pb.NodeQueryRequest{Op: op, Body: body})
 	if e, ok := errors.AsType[*rpc.Error](err); ok {
 		return nil, &admin.Error{Condition: e.Condition, Message: e.Description}
 	}
 	if _, ok := errors.AsType[*rpc.NotLeaderError](err); ok { // no handler is registered
 		return nil, errors.New("the node is still starting")
 	}
-	return response, err
+	response, _ := result.(*pb.NodeQueryResponse)
+	return response.GetBody(), err
 }

@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/client"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -43,6 +44,9 @@ func (w *Waypoint) Status() (s Status) {
 	}
 	return s
 }
+
+// ClientStatus describes the lease and the publish streams of this node's waypoint client.
+func (w *Waypoint) ClientStatus() client.Status { return w.client.Status() }
 
 // raftGroups returns this node's replicas, meta first.
 func (w *Waypoint) raftGroups() []*raft.Group {

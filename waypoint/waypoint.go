@@ -233,7 +233,7 @@ func (w *Waypoint) openShard(id uint32) error {
 	s.leader, err = leader.New(leader.Config{
 		Shard: id, Machine: s.machine, Raft: s.group,
 		Serve:    func(term uint64, server rpc.Server) func() { return w.hub.Serve(id, term, server).Stop },
-		Registry: meta.Client{Caller: w.hub}, Mover: deadLetterPublisher{w}, Pressure: s.pressure, Events: w.publishEvent, Memory: w.memory, Logger: log, Registerer: w.cfg.Registerer,
+		Registry: meta.Registry{Caller: w.hub}, Mover: deadLetterPublisher{w}, Pressure: s.pressure, Events: w.publishEvent, Memory: w.memory, Logger: log, Registerer: w.cfg.Registerer,
 		CacheBytes: w.budget.cache, DedupBytes: w.budget.dedup, ReadBytes: w.budget.readAhead, TestHook: w.testHook(id),
 	})
 	if err != nil {
@@ -289,7 +289,7 @@ func (w *Waypoint) close(ctx context.Context) (err error) {
 		// Its router lets nothing through any more: nobody needs to wait until its lease has run out.
 		withdraw, cancel := context.WithTimeout(ctx, time.Second)
 		defer cancel()
-		if e := w.Subscriptions().Withdraw(withdraw, w.cfg.Network.Node(), w.boot); e != nil {
+		if _, e := w.hub.CallLeader(withdraw, rpc.MetaGroup, &pb.WithdrawRequest{Router: w.cfg.Network.Node(), Incarnation: w.boot}); e != nil {
 			w.cfg.Logger.Debug("could not withdraw from meta; the lease will run out", "error", e)
 		}
 	}

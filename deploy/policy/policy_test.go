@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
-	"github.com/posthouse/posthouse/waypoint/meta"
+	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -20,7 +20,7 @@ func TestOpenStack(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := meta.CheckPolicy(&p.Policy); err != nil {
+	if err := waypoint.CheckPolicy(&p.Policy); err != nil {
 		t.Fatal(err)
 	}
 	for address, want := range map[string]model.Rule{

@@ -183,7 +183,7 @@ func TestEvents(t *testing.T) {
 	if e.Event == "limit-reached" {
 		e = next() // repeated, because the old leader died before it persisted the alarm
 	}
-	if e.Event != "limit-left" || e.Node == leader.Name || e.Used != 0 {
+	if e.Event != "limit-cleared" || e.Node == leader.Name || e.Used != 0 {
 		t.Errorf("got event %+v", e)
 	}
 	s.Step("done")

@@ -11,9 +11,7 @@ import (
 	"github.com/posthouse/posthouse/raft/rafttest"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
-	"github.com/posthouse/posthouse/waypoint/meta"
-	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // skew returns how far the group's wall clock is from the bubble's.
@@ -206,14 +204,15 @@ func (c *Cluster) startTimeLimits(prefix string, limit time.Duration) timeLimits
 		}
 	}
 	w, ms := c.Node("a").Waypoint(), limit.Milliseconds()
+	operator := c.Node("a").Admin()
 	created := map[string]time.Time{}
-	add := func(kind string, limits model.Limits, m amqp.Message) meta.Info {
+	add := func(kind string, limits admin.Limits, m amqp.Message) admin.SubscriptionRef {
 		start := time.Now().Add(today)
-		info, err := w.Subscriptions().Create(ctx, meta.CreateRequest{Name: prefix + kind, Address: prefix + kind, Limits: limits})
+		info, err := operator.CreateSubscription(ctx, admin.CreateSubscriptionRequest{Name: prefix + kind, Address: prefix + kind, Limits: limits})
 		must(err)
 		// A wrong clock shows in the creation time until it is corrected, so use the true time within the call.
 		created[kind] = start
-		if at := time.UnixMilli(info.Created); at.After(start) && at.Before(time.Now().Add(today)) {
+		if at := info.Created; at.After(start) && at.Before(time.Now().Add(today)) {
 			created[kind] = at
 		}
 		result := make(answerChan, 1)
@@ -222,14 +221,16 @@ func (c *Cluster) startTimeLimits(prefix string, limit time.Duration) timeLimits
 		if a := await(c.T, "a response", result); a.Kind != store.Committed {
 			c.T.Fatalf("publish to %s: %+v", info.Address, a)
 		}
-		return info
+		return admin.SubscriptionRef{ID: info.ID}
 	}
-	add("ttl", model.Limits{}, amqp.Message{Header: &amqp.Header{TTL: amqp.Some(uint32(ms))}})
-	add("absolute", model.Limits{}, amqp.Message{Properties: &amqp.Properties{AbsoluteExpiryTime: amqp.Some(time.Now().Add(today + limit).UnixMilli())}})
-	add("max-age", model.Limits{MaxAgeMS: uint64(ms)}, amqp.Message{})
-	paused := add("pause", model.Limits{}, amqp.Message{})
-	must(w.AskShard(ctx, paused.Shard, rpc.OpPause, rpc.PauseRequest{Sub: paused.ID, For: ms}, &struct{}{}))
-	must(w.Subscriptions().Drop(ctx, meta.Ref{ID: add("dropped", model.Limits{}, amqp.Message{}).ID}))
+	add("ttl", admin.Limits{}, amqp.Message{Header: &amqp.Header{TTL: amqp.Some(uint32(ms))}})
+	add("absolute", admin.Limits{}, amqp.Message{Properties: &amqp.Properties{AbsoluteExpiryTime: amqp.Some(time.Now().Add(today + limit).UnixMilli())}})
+	add("max-age", admin.Limits{MaxAge: limit.String()}, amqp.Message{})
+	paused := add("pause", admin.Limits{}, amqp.Message{})
+	_, err := operator.Pause(ctx, admin.PauseRequest{SubscriptionRef: paused, For: limit.String()})
+	must(err)
+	_, err = operator.DeleteSubscription(ctx, admin.DeleteSubscriptionRequest{SubscriptionRef: add("dropped", admin.Limits{}, amqp.Message{})})
+	must(err)
 	return timeLimits{c, prefix, limit, created}
 }
 
@@ -241,28 +242,27 @@ func (l timeLimits) want(when string, ended bool, late ...string) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	for _, kind := range []string{"ttl", "absolute", "max-age", "pause"} {
-		out, err := l.c.Node("a").Waypoint().Subscriptions().List(ctx, meta.ListRequest{Ref: &meta.Ref{Name: l.prefix + kind}, Stats: true})
-		if err != nil || out.Subscriptions[0].Stats == nil {
-			t.Fatalf("%s: %+v, %v", when, out, err)
+		s, err := l.c.Node("a").Admin().Subscription(ctx, admin.SubscriptionRef{Name: l.prefix + kind})
+		if err != nil || s.Error != "" {
+			t.Fatalf("%s: %+v, %v", when, s, err)
 		}
-		s := out.Subscriptions[0]
-		got := s.Stats.Messages == 0
+		got := s.Messages == 0
 		if kind == "pause" {
-			stall := s.Stats.Stalls[0]
-			got = stall.Reason != rpc.StallPaused
-			if off := time.UnixMilli(stall.Until).Sub(l.created[kind].Add(l.limit)); !got && off.Abs() > 2*time.Second {
-				t.Errorf("%s: the displayed end of %s is off by %v", when, s.Name, off)
+			stall := s.BlockedReasons[0]
+			got = stall.Reason != "paused"
+			if end := l.created[kind].Add(l.limit); !got && (stall.Until == nil || stall.Until.Sub(end).Abs() > 2*time.Second) {
+				t.Errorf("%s: the displayed end of %s is %v, want %v", when, s.Name, stall.Until, end)
 			}
 		}
 		if want := ended && !slices.Contains(late, kind); got != want {
 			t.Errorf("%s: %s has ended: %v, want %v", when, s.Name, got, want)
 		}
-		if off := time.UnixMilli(s.Created).Sub(l.created[kind]); off.Abs() > 2*time.Second {
+		if off := s.Created.Sub(l.created[kind]); off.Abs() > 2*time.Second {
 			t.Errorf("%s: the creation time of %s is off by %v", when, s.Name, off)
 		}
 	}
-	deleted, err := l.c.Node("a").Waypoint().ListDeleted(ctx)
-	gone := !slices.ContainsFunc(deleted, func(i meta.Info) bool { return i.Name == l.prefix+"dropped" })
+	deleted, err := l.c.Node("a").Admin().Subscriptions(ctx, admin.ListSubscriptionsRequest{Deleted: true})
+	gone := !slices.ContainsFunc(deleted, func(s admin.Subscription) bool { return s.Name == l.prefix+"dropped" })
 	if err != nil || l.limit == undeleteWindow && gone != ended {
 		t.Errorf("%s: the undelete window has ended: %v, want %v (error %v)", when, gone, ended, err)
 	}

@@ -7,7 +7,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/waypoint/meta"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // With default settings and a follower down, a small volume holds a useful backlog, and the space comes back when the
@@ -25,8 +25,9 @@ func TestG10SmallVolumeRecovers(t *testing.T) {
 		ctx, cancel := context.WithTimeout(context.Background(), 10*time.Minute)
 		defer cancel()
 		w := c.Node("a").Waypoint()
+		operator := c.Node("a").Admin()
 		subscribe := func(name string) {
-			if _, err := w.Subscriptions().Create(ctx, meta.CreateRequest{Name: name, Address: name}); err != nil {
+			if _, err := operator.CreateSubscription(ctx, admin.CreateSubscriptionRequest{Name: name, Address: name}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -51,7 +52,8 @@ func TestG10SmallVolumeRecovers(t *testing.T) {
 		if stored < volume/3 {
 			t.Errorf("refused after %d of %d bytes", stored, volume)
 		}
-		if err := w.Subscriptions().DropNow(ctx, meta.Ref{Name: "backlog"}); err != nil {
+		remove := admin.DeleteSubscriptionRequest{SubscriptionRef: admin.SubscriptionRef{Name: "backlog"}, Now: true}
+		if _, err := operator.DeleteSubscription(ctx, remove); err != nil {
 			t.Fatal(err)
 		}
 		// SpaceOK is out of reach: the simulated disk charges again for each reuse of a write-ahead log.

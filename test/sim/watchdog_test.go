@@ -10,8 +10,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint"
-	"github.com/posthouse/posthouse/waypoint/meta"
-	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -271,18 +270,19 @@ func TestG08BackpressureAndIdlenessAreNotStalls(t *testing.T) {
 
 		consumer.setCredit(0)
 		w := c.Node("a").Waypoint()
-		full, err := w.Subscriptions().Create(t.Context(), meta.CreateRequest{Owner: "o", Name: "full", Address: c.topic,
-			Limits: model.Limits{MaxMessages: 3, Overflow: model.OverflowReject}})
+		operator := c.Node("a").Admin()
+		full, err := operator.CreateSubscription(t.Context(), admin.CreateSubscriptionRequest{Owner: "o", Name: "full", Address: c.topic,
+			Limits: admin.Limits{MaxMessages: 3, Overflow: "reject"}})
 		if err != nil {
 			t.Fatal(err)
 		}
 		paused := c.consume("a", "paused")
-		subs, err := w.List(t.Context())
+		subs, err := operator.Subscriptions(t.Context(), admin.ListSubscriptionsRequest{})
 		if err != nil {
 			t.Fatal(err)
 		}
-		pause := rpc.PauseRequest{Sub: subs[len(subs)-1].ID, For: rpc.UntilResumed}
-		if err := w.AskShard(t.Context(), stalledShard, rpc.OpPause, pause, &struct{}{}); err != nil {
+		pause := admin.PauseRequest{SubscriptionRef: admin.SubscriptionRef{ID: subs[len(subs)-1].ID}}
+		if _, err := operator.Pause(t.Context(), pause); err != nil {
 			t.Fatal(err)
 		}
 		publisher := c.StartPublisher("a", c.topic)
@@ -293,7 +293,8 @@ func TestG08BackpressureAndIdlenessAreNotStalls(t *testing.T) {
 
 		c.Node("b").FS.SetFree(512 << 10)
 		c.Await("the disk is full", func() bool { return w.ClientStatus().Shards[0].Pressure.Level == rpc.LevelFull })
-		if err := w.Subscriptions().DropNow(t.Context(), meta.Ref{ID: full.ID, AnyOwner: true}); err != nil {
+		remove := admin.DeleteSubscriptionRequest{SubscriptionRef: admin.SubscriptionRef{ID: full.ID}, Now: true}
+		if _, err := operator.DeleteSubscription(t.Context(), remove); err != nil {
 			t.Fatal(err)
 		}
 		steady("the leader's disk is full")

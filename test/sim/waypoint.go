@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing/synctest"
@@ -17,6 +18,8 @@ import (
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/test/check"
 	"github.com/posthouse/posthouse/waypoint"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // waypointGroups holds the IDs of meta and the shards.
@@ -353,13 +356,14 @@ func (m *MetaLoad) Stop() {
 // Check compares the acknowledged operations with meta's state.
 func (m *MetaLoad) Check(ctx context.Context) {
 	m.c.T.Helper()
-	list, err := m.c.Node(m.c.Names()[0]).Waypoint().List(ctx)
+	list, err := m.c.Node(m.c.Names()[0]).Admin().Subscriptions(ctx, admin.ListSubscriptionsRequest{})
 	if err != nil {
 		m.c.T.Fatal(err)
 	}
 	has := map[string]bool{}
 	for _, s := range list {
-		has[s.LinkName] = has[s.LinkName] || s.State != "removing"
+		_, link, _ := strings.Cut(s.Name, "/")
+		has[link] = has[link] || s.State != "removing"
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -384,3 +388,13 @@ func (p *attachProbe) Settled([]store.Handle)          {}
 func (p *attachProbe) Drained()                        {}
 func (p *attachProbe) Overdue([]store.Handle)          {}
 func (p *attachProbe) State(store.SubscriptionState)   {}
+
+// Admin returns the admin operations of the node's waypoint.
+func (n *Node) Admin() *waypoint.Admin { return waypoint.NewAdmin(n.Waypoint(), noRouters{}) }
+
+// noRouters is the waypoint.NodeView of a simulated node, which has no router.
+type noRouters struct{}
+
+func (noRouters) Cluster(context.Context) (admin.Cluster, error)                    { return admin.Cluster{}, nil }
+func (noRouters) Subscriber(context.Context, *admin.Subscription) *admin.ClientInfo { return nil }
+func (noRouters) CachedPolicy() (*model.Policy, *time.Time, error)                  { return nil, nil, nil }

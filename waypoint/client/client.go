@@ -158,7 +158,7 @@ func (c *Client) Admit(address string) store.Admission {
 	// The table was loaded before the clock is read: if the table is outdated, the lease has expired.
 	if int64(c.cfg.Clock()) < l.expiry.Load() {
 		if needsQueue {
-			return c.admitMissingQueue(rpc.OpenQueueRequest{Address: address})
+			return c.admitMissingQueue(queueRequest{address: address})
 		}
 		return store.Admission{Kind: store.Direct}
 	}

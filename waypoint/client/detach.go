@@ -7,7 +7,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
 // Detach implements store.Subscription. A normal closing detach deletes the subscription, unless the link is on a queue
@@ -217,7 +217,7 @@ func (s *subscription) delete() {
 func (s *subscription) requestDelete() *amqp.Error {
 	ctx, cancel := context.WithTimeout(s.client.ctx, s.client.cfg.OpenTimeout)
 	defer cancel()
-	err := s.client.callMeta(ctx, rpc.OpRemove, &rpc.RemoveRequest{Sub: s.link.sub, Owner: s.req.Owner, Gen: s.link.gen}, nil)
+	err := s.client.callMeta(ctx, &pb.RemoveRequest{Sub: s.link.sub, Owner: s.req.Owner, Gen: s.link.gen})
 	if err == nil {
 		return nil
 	}

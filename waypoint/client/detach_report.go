@@ -4,6 +4,7 @@ import (
 	"sync"
 
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -58,7 +59,7 @@ func (c *Client) runDetachWorker() {
 		if !ok {
 			return
 		}
-		err := c.callMeta(c.ctx, rpc.OpLeave, &rpc.ReportDetachRequest{Sub: id.sub, Gen: id.gen, Event: eventNames[e]}, nil)
+		err := c.callMeta(c.ctx, &pb.ReportDetachRequest{Sub: id.sub, Gen: id.gen, Event: eventNames[e]})
 		if err != nil && c.ctx.Err() == nil {
 			c.log.Warn("meta refused a detach report", "subscription", id.sub, "error", err)
 		}

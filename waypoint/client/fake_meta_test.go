@@ -1,8 +1,6 @@
 package client
 
 import (
-	"encoding/json"
-	"fmt"
 	"slices"
 	"sync"
 
@@ -30,12 +28,12 @@ type fakeMeta struct {
 	sent        map[*rpc.Session]uint64 // the last epoch sent in each session
 	ackedEpochs []uint64                // from every renewal
 	subs        map[string]*fakeSub
-	removed     []rpc.RemoveRequest
-	left        []rpc.ReportDetachRequest
-	reports     []rpc.ReportLossRequest
+	removed     []*pb.RemoveRequest
+	left        []*pb.ReportDetachRequest
+	reports     []*pb.ReportLossRequest
 	loss        rpc.PartitionLoss // of every subscription
-	ackedLoss   []rpc.AckLossRequest
-	opened      []rpc.OpenRequest
+	ackedLoss   []*pb.AckLossRequest
+	opened      []*pb.OpenRequest
 	openErr     error
 	deleteErr   error
 	holdOpens   bool // do not answer opens
@@ -50,7 +48,7 @@ type fakeMeta struct {
 
 type fakeSub struct {
 	id, gen uint64
-	req     rpc.OpenRequest
+	req     *pb.OpenRequest
 }
 
 // lead makes a node meta's leader.
@@ -190,17 +188,12 @@ func (m *fakeMeta) set(f func()) {
 	f()
 }
 
-func (m *fakeMeta) handle(from, op string, body []byte, reply func([]byte, error)) {
+func (m *fakeMeta) handle(_ string, req proto.Message, reply func(proto.Message, error)) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	answer := func(v any) {
-		b, _ := json.Marshal(v)
-		reply(b, nil)
-	}
-	switch op {
-	case rpc.OpOpen:
-		var r rpc.OpenRequest
-		_ = json.Unmarshal(body, &r)
+	answer := func(resp proto.Message) { reply(resp, nil) }
+	switch r := req.(type) {
+	case *pb.OpenRequest:
 		m.opened = append(m.opened, r)
 		if m.holdOpens {
 			return
@@ -222,10 +215,8 @@ func (m *fakeMeta) handle(from, op string, body []byte, reply func([]byte, error
 		}
 		sub.gen++
 		limits := model.Limits{MaxMessages: 1000, MaxBytes: 1 << 20, MaxAgeMS: model.Unlimited, MaxInFlight: 100, Overflow: model.OverflowDropOldest}
-		answer(rpc.OpenResponse{Sub: sub.id, Gen: sub.gen, Name: "name", Address: r.Address, Terminus: r.Terminus, Limits: limits, Shards: []uint32{1}, Created: created, Loss: m.loss})
-	case rpc.OpKeep:
-		var r rpc.OpenQueueRequest
-		_ = json.Unmarshal(body, &r)
+		answer(&pb.OpenResponse{Sub: sub.id, Gen: sub.gen, Name: "name", Address: r.Address, Terminus: r.Terminus, Limits: limits.Encode(), Shards: []uint32{1}, Created: created, Loss: m.loss.Proto()})
+	case *pb.OpenQueueRequest:
 		m.queueRequests = append(m.queueRequests, r.Address)
 		switch {
 		case m.queueErr != nil:
@@ -241,37 +232,27 @@ func (m *fakeMeta) handle(from, op string, body []byte, reply func([]byte, error
 			m.w.shard.cursor(m.queues[r.Address])
 			m.push(&pb.LeaseUpdate{Queues: []string{r.Address}})
 		}
-		answer(rpc.OpenQueueResponse{Sub: m.queues[r.Address], Name: r.Address, Shard: 1})
-	case rpc.OpLookup:
-		var r rpc.LookupRequest
-		_ = json.Unmarshal(body, &r)
+		answer(&pb.OpenQueueResponse{Sub: m.queues[r.Address], Name: r.Address, Shard: 1})
+	case *pb.LookupRequest:
 		sub := m.subs[r.Identity.Owner+"|"+r.Identity.ContainerId+"|"+r.Identity.LinkName+"|"+r.Identity.Name]
 		if sub == nil {
 			reply(nil, rpc.Errorf("amqp:not-found", "no subscription"))
 			return
 		}
-		answer(rpc.LookupResponse{Sub: sub.id, Name: "name", Address: sub.req.Address, Terminus: sub.req.Terminus, Loss: m.loss})
-	case rpc.OpRemove:
-		var r rpc.RemoveRequest
-		_ = json.Unmarshal(body, &r)
+		answer(&pb.LookupResponse{Sub: sub.id, Name: "name", Address: sub.req.Address, Terminus: sub.req.Terminus, Loss: m.loss.Proto()})
+	case *pb.RemoveRequest:
 		m.removed = append(m.removed, r)
 		reply(nil, m.deleteErr)
-	case rpc.OpLeave:
-		var r rpc.ReportDetachRequest
-		_ = json.Unmarshal(body, &r)
+	case *pb.ReportDetachRequest:
 		m.left = append(m.left, r)
 		reply(nil, nil)
-	case rpc.OpIsolated:
-		var r rpc.ReportLossRequest
-		_ = json.Unmarshal(body, &r)
+	case *pb.ReportLossRequest:
 		m.reports = append(m.reports, r)
 		reply(nil, nil)
-	case rpc.OpHeard:
-		var r rpc.AckLossRequest
-		_ = json.Unmarshal(body, &r)
+	case *pb.AckLossRequest:
 		m.ackedLoss = append(m.ackedLoss, r)
 		reply(nil, nil)
 	default:
-		reply(nil, fmt.Errorf("op %s", op))
+		reply(nil, rpc.Unsupported(req))
 	}
 }

@@ -112,6 +112,6 @@ func (s *subscription) settleLossReport(d *delivery) {
 		ctx, cancel := context.WithTimeout(s.client.ctx, s.client.cfg.OpenTimeout)
 		defer cancel()
 		// If this fails, the next link gets the report again.
-		_ = s.client.callMeta(ctx, rpc.OpHeard, &rpc.AckLossRequest{Sub: s.link.sub, Loss: reported}, nil)
+		_ = s.client.callMeta(ctx, &pb.AckLossRequest{Sub: s.link.sub, Loss: reported.Proto()})
 	})
 }

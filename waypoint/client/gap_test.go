@@ -4,6 +4,8 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -73,7 +75,8 @@ func TestG02PartitionLossIsReported(t *testing.T) {
 			defer w.meta.mu.Unlock()
 			return len(w.meta.ackedLoss) == 2
 		})
-		if h := w.meta.ackedLoss; h[0] != (rpc.AckLossRequest{Sub: 100, Loss: rpc.PartitionLoss{Unknown: 1}}) || h[1] != (rpc.AckLossRequest{Sub: 100, Loss: rpc.PartitionLoss{AtMost: 7}}) {
+		if h := w.meta.ackedLoss; !proto.Equal(h[0], &pb.AckLossRequest{Sub: 100, Loss: rpc.PartitionLoss{Unknown: 1}.Proto()}) ||
+			!proto.Equal(h[1], &pb.AckLossRequest{Sub: 100, Loss: rpc.PartitionLoss{AtMost: 7}.Proto()}) {
 			t.Errorf("got acknowledged loss %+v", h)
 		}
 	})

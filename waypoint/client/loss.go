@@ -2,7 +2,6 @@ package client
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"io/fs"
 	"log/slog"
@@ -10,6 +9,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
@@ -32,18 +33,18 @@ type lossTracker struct {
 
 	mu struct {
 		sync.Mutex
-		period    *lossPeriod              // nil: not partitioned
-		reports   []*rpc.ReportLossRequest // not committed yet, oldest first
-		reporting bool                     // a goroutine is sending reports
-		requested uint64                   // version of the newest file update
-		written   uint64                   // version of the newest one that was attempted
-		total     uint64                   // publishes counted by this process
+		period    *lossPeriod             // nil: not partitioned
+		reports   []*pb.ReportLossRequest // not committed yet, oldest first
+		reporting bool                    // a goroutine is sending reports
+		requested uint64                  // version of the newest file update
+		written   uint64                  // version of the newest one that was attempted
+		total     uint64                  // publishes counted by this process
 	}
 }
 
 // lossPeriod is one partition.
 type lossPeriod struct {
-	report rpc.ReportLossRequest // without counts
+	report *pb.ReportLossRequest // without counts
 	counts map[string]*lossCount // by address; the key "" counts all addresses beyond Config.MaxLossAddresses
 }
 
@@ -66,11 +67,11 @@ const (
 func newLossTracker(cfg *Config, onSave func()) *lossTracker {
 	t := &lossTracker{cfg: cfg, file: newStateFile(cfg.Dir, lossFile, cfg.Logger), onSave: onSave}
 	t.ctx, t.cancel = context.WithCancel(context.Background())
-	var found []*rpc.ReportLossRequest
+	var found []*pb.ReportLossRequest
 	if err := t.file.load(&found); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		t.log().Error("cannot read the record of an earlier partition; all subscriptions get a gap of unknown size",
 			"path", t.file.path, "error", err)
-		found = []*rpc.ReportLossRequest{{Router: cfg.Router, Other: 1, Incomplete: true}}
+		found = []*pb.ReportLossRequest{{Router: cfg.Router, Other: 1, Incomplete: true}}
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -90,7 +91,7 @@ func (t *lossTracker) begin(period, epoch uint64, from time.Time) {
 	if t.mu.period != nil {
 		return
 	}
-	r := rpc.ReportLossRequest{Router: t.cfg.Router, Incarnation: t.cfg.Incarnation, Period: period, Epoch: epoch, From: from.UnixMilli()}
+	r := &pb.ReportLossRequest{Router: t.cfg.Router, Incarnation: t.cfg.Incarnation, Period: period, Epoch: epoch, From: from.UnixMilli()}
 	t.mu.period = &lossPeriod{report: r, counts: map[string]*lossCount{}}
 }
 
@@ -136,8 +137,8 @@ func (t *lossTracker) end() {
 
 // snapshot returns the period's report. In an incomplete one every address counts at least the message that is about
 // to pass.
-func (p *lossPeriod) snapshot(incomplete bool) *rpc.ReportLossRequest {
-	r := p.report
+func (p *lossPeriod) snapshot(incomplete bool) *pb.ReportLossRequest {
+	r := proto.CloneOf(p.report)
 	r.Until, r.Incomplete = time.Now().UnixMilli(), incomplete
 	for _, address := range slices.Sorted(maps.Keys(p.counts)) {
 		n := p.counts[address].messages
@@ -150,10 +151,10 @@ func (p *lossPeriod) snapshot(incomplete bool) *rpc.ReportLossRequest {
 			r.Counts = append(r.Counts, &pb.AddressCount{Address: address, Messages: n})
 		}
 	}
-	return &r
+	return r
 }
 
-func isEmpty(r *rpc.ReportLossRequest) bool { return len(r.Counts) == 0 && r.Other == 0 }
+func isEmpty(r *pb.ReportLossRequest) bool { return len(r.Counts) == 0 && r.Other == 0 }
 
 // saveLocked schedules a write of the file and returns its version.
 func (t *lossTracker) saveLocked() uint64 {
@@ -183,7 +184,7 @@ func (t *lossTracker) unreported() any {
 	return all
 }
 
-func (t *lossTracker) enqueueLocked(r *rpc.ReportLossRequest) {
+func (t *lossTracker) enqueueLocked(r *pb.ReportLossRequest) {
 	if n := len(t.mu.reports); n >= maxReports {
 		t.mu.reports[n-1] = merge(t.mu.reports[n-1], r) // not the first, which may be in flight
 	} else {
@@ -196,8 +197,8 @@ func (t *lossTracker) enqueueLocked(r *rpc.ReportLossRequest) {
 }
 
 // merge returns one report that covers a and the later b.
-func merge(a, b *rpc.ReportLossRequest) *rpc.ReportLossRequest {
-	out := *b
+func merge(a, b *pb.ReportLossRequest) *pb.ReportLossRequest {
+	out := proto.CloneOf(b)
 	out.From, out.Epoch = a.From, min(a.Epoch, b.Epoch)
 	out.Other, out.Incomplete = a.Other+b.Other, a.Incomplete || b.Incomplete
 	counts := map[string]uint64{}
@@ -208,7 +209,7 @@ func merge(a, b *rpc.ReportLossRequest) *rpc.ReportLossRequest {
 	for _, address := range slices.Sorted(maps.Keys(counts)) {
 		out.Counts = append(out.Counts, &pb.AddressCount{Address: address, Messages: counts[address]})
 	}
-	return &out
+	return out
 }
 
 // sendReports sends the reports in order until none is left or the tracker is closed.
@@ -235,8 +236,8 @@ func (t *lossTracker) sendReports() {
 const maxReportBytes = 128 << 10
 
 // send retries until meta has committed or refused the report. It returns false if the node stops first.
-func (t *lossTracker) send(report *rpc.ReportLossRequest) bool {
-	r := *report
+func (t *lossTracker) send(report *pb.ReportLossRequest) bool {
+	r := proto.CloneOf(report)
 	r.Counts = nil
 	size := 0
 	for _, c := range report.Counts {
@@ -246,11 +247,7 @@ func (t *lossTracker) send(report *rpc.ReportLossRequest) bool {
 			r.Other += c.Messages
 		}
 	}
-	body, err := json.Marshal(&r)
-	if err != nil {
-		panic("encode a partition report: " + err.Error()) // it has only strings and numbers
-	}
-	_, err = t.cfg.Hub.CallLeader(t.ctx, rpc.MetaGroup, rpc.OpIsolated, body)
+	_, err := t.cfg.Hub.CallLeader(t.ctx, rpc.MetaGroup, r)
 	var refused *rpc.Error
 	if errors.As(err, &refused) {
 		t.log().Error("meta refused a partition report", "period", r.Period, "error", err)

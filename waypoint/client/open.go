@@ -2,10 +2,11 @@ package client
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"slices"
 	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
@@ -56,24 +57,24 @@ func (s *subscription) identity() *pb.Identity {
 
 func (s *subscription) openLink(ctx context.Context) error {
 	src := s.req.Source
-	expression, hasSelector, err := selector.FromFilters(src.Filter)
-	if err != nil {
-		return err
+	expression, hasSelector, filterErr := selector.FromFilters(src.Filter)
+	if filterErr != nil {
+		return filterErr
 	}
-	req := rpc.OpenRequest{
+	req := &pb.OpenRequest{
 		Identity: s.identity(), Address: src.Address, Selector: expression, KeepSelector: !hasSelector && s.options.name != "",
 		Terminus: &pb.Terminus{Durable: uint32(src.Durable), ExpiryPolicy: string(src.ExpiryPolicy), Timeout: src.Timeout, Capabilities: symbolStrings(src.Capabilities)},
-		Limits:   s.options.limits, Router: s.client.cfg.Router, Incarnation: s.client.cfg.Incarnation,
+		Limits:   s.options.limits.Encode(), Router: s.client.cfg.Router, Incarnation: s.client.cfg.Incarnation,
 	}
-	var r rpc.OpenResponse
-	if err := s.client.callMeta(ctx, rpc.OpOpen, &req, &r); err != nil {
+	r, err := queryMeta[*pb.OpenResponse](ctx, s.client, req)
+	if err != nil {
 		return err
 	}
 	if len(r.Shards) != 1 {
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "the subscription spans %d shards", len(r.Shards))
 	}
 	s.info = store.SubscriptionInfo{Name: r.Name, Source: effectiveSource(src, r.Address, r.Selector, r.Terminus)}
-	s.loss, s.ackedLoss = r.Loss, r.AckedLoss
+	s.loss, s.ackedLoss = rpc.PartitionLossFromProto(r.Loss), rpc.PartitionLossFromProto(r.AckedLoss)
 	s.expires = r.Terminus.GetExpiryPolicy() != string(amqp.ExpireNever)
 	s.link = linkID{r.Sub, r.Gen}
 	s.join(s.client.shardOf(r.Shards[0]))
@@ -130,13 +131,13 @@ func (s *subscription) stopTimerLocked() {
 }
 
 func (s *subscription) lookup(ctx context.Context) error {
-	var r rpc.LookupResponse
-	if err := s.client.callMeta(ctx, rpc.OpLookup, &rpc.LookupRequest{Identity: s.identity()}, &r); err != nil {
+	r, err := queryMeta[*pb.LookupResponse](ctx, s.client, &pb.LookupRequest{Identity: s.identity()})
+	if err != nil {
 		return err
 	}
 	s.mu.Lock()
 	s.link = linkID{sub: r.Sub}
-	s.state, s.loss, s.ackedLoss = subscriptionState{Limits: r.Limits}, r.Loss, r.AckedLoss
+	s.state, s.loss, s.ackedLoss = subscriptionState{Limits: rpc.Limits(r.Limits)}, rpc.PartitionLossFromProto(r.Loss), rpc.PartitionLossFromProto(r.AckedLoss)
 	s.info = store.SubscriptionInfo{Name: r.Name, Source: effectiveSource(s.req.Source, r.Address, r.Selector, r.Terminus),
 		Properties: attachProperties(r.Name, s.currentState())}
 	detached := s.detached
@@ -175,12 +176,19 @@ func (s *subscription) refuse(err error) {
 }
 
 // callMeta calls meta's leader, retrying until ctx is done. The error is suitable for an AMQP peer.
-func (c *Client) callMeta(ctx context.Context, op string, req, resp any) error {
-	body, err := json.Marshal(req)
-	if err != nil {
-		return err
-	}
-	answer, err := c.cfg.Hub.CallLeader(ctx, rpc.MetaGroup, op, body)
+func (c *Client) callMeta(ctx context.Context, req proto.Message) error {
+	_, err := c.cfg.Hub.CallLeader(ctx, rpc.MetaGroup, req)
+	return c.amqpError(req, err)
+}
+
+// queryMeta is callMeta for an operation with a result.
+func queryMeta[Resp proto.Message](ctx context.Context, c *Client, req proto.Message) (Resp, error) {
+	resp, err := rpc.Call[Resp](ctx, c.cfg.Hub, rpc.MetaGroup, req)
+	return resp, c.amqpError(req, err)
+}
+
+// amqpError converts the error of a call to meta, which may be nil.
+func (c *Client) amqpError(req proto.Message, err error) error {
 	var refused *rpc.Error
 	switch {
 	case errors.As(err, &refused):
@@ -193,13 +201,8 @@ func (c *Client) callMeta(ctx context.Context, op string, req, resp any) error {
 		}
 		return e
 	case err != nil:
-		c.log.Warn("meta is not responding", "op", op, "error", err)
+		c.log.Warn("meta is not responding", "request", rpc.Name(req), "error", err)
 		return timeoutError{unavailable()}
-	case resp == nil:
-		return nil
-	}
-	if err := json.Unmarshal(answer, resp); err != nil {
-		return amqp.Errorf(amqp.ErrCondInternalError, "invalid response from meta to %s: %v", op, err)
 	}
 	return nil
 }

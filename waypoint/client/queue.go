@@ -9,6 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -18,18 +19,24 @@ import (
 // address. Receivers need the subscription's ID from the response.
 type queueOpener struct {
 	mu      sync.Mutex
-	calls   map[rpc.OpenQueueRequest]*queueCall
+	calls   map[queueRequest]*queueCall
 	waiting []*queueCall
 	workers int
 
 	onQueue atomic.Pointer[func(address string)]
 }
 
+// queueRequest identifies a request to open a queue.
+type queueRequest struct {
+	address    string
+	autoCreate bool
+}
+
 // queueCall is one request to open a queue, pending or completed.
 type queueCall struct {
-	request   rpc.OpenQueueRequest
+	request   queueRequest
 	done      chan struct{} // closed once the fields below are set
-	response  rpc.OpenQueueResponse
+	response  *pb.OpenQueueResponse
 	err       *amqp.Error // why the queue could not be opened
 	errExpiry time.Time   // err is cached until then
 }
@@ -54,7 +61,7 @@ func (call *queueCall) completed() bool {
 
 // openQueue returns the pending or cached call for a request, or starts one. With fresh set, it ignores a cached
 // success.
-func (c *Client) openQueue(request rpc.OpenQueueRequest, fresh bool) *queueCall {
+func (c *Client) openQueue(request queueRequest, fresh bool) *queueCall {
 	r := &c.queues
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -69,7 +76,7 @@ func (c *Client) openQueue(request rpc.OpenQueueRequest, fresh bool) *queueCall 
 		return call
 	}
 	if r.calls == nil {
-		r.calls = map[rpc.OpenQueueRequest]*queueCall{}
+		r.calls = map[queueRequest]*queueCall{}
 	}
 	r.calls[request] = call
 	r.waiting = append(r.waiting, call)
@@ -122,11 +129,13 @@ func (c *Client) runQueueWorker() {
 func (c *Client) requestQueue(call *queueCall) *amqp.Error {
 	for {
 		ctx, cancel := context.WithTimeout(c.ctx, c.cfg.OpenTimeout)
-		err := c.callMeta(ctx, rpc.OpKeep, &call.request, &call.response)
+		var err error
+		call.response, err = queryMeta[*pb.OpenQueueResponse](ctx, c,
+			&pb.OpenQueueRequest{Address: call.request.address, AutoCreate: call.request.autoCreate})
 		cancel()
 		switch e := (*amqp.Error)(nil); {
 		case err == nil:
-			c.awaitQueueInTable(call.request.Address)
+			c.awaitQueueInTable(call.request.address)
 			return nil
 		case errors.As(err, new(timeoutError)) && c.ctx.Err() == nil && c.lease.currentMode() != partitioned:
 		case errors.As(err, &e):
@@ -153,7 +162,7 @@ func (c *Client) awaitQueueInTable(address string) {
 }
 
 // admitMissingQueue requests a queue that is not in the address table, and makes the publish wait for it.
-func (c *Client) admitMissingQueue(request rpc.OpenQueueRequest) store.Admission {
+func (c *Client) admitMissingQueue(request queueRequest) store.Admission {
 	if call := c.openQueue(request, true); call.completed() && call.err != nil {
 		return store.Admission{Kind: store.Reject, Err: call.err}
 	}
@@ -178,7 +187,7 @@ func (c *Client) AdmitQueue(address string) store.Admission {
 			return admission
 		}
 	}
-	return c.admitMissingQueue(rpc.OpenQueueRequest{Address: address, AutoCreate: true})
+	return c.admitMissingQueue(queueRequest{address: address, autoCreate: true})
 }
 
 // ResolveQueue implements store.Store. The address table already lists every queue, so only creation needs a request.
@@ -192,7 +201,7 @@ func (c *Client) ResolveQueue(address string, create bool, done func(bool, *amqp
 // createQueue auto-creates the queue at an address. It calls done on another goroutine, within Config.OpenTimeout. After
 // a nil error, every router with a lease stores publishes to the address.
 func (c *Client) createQueue(address string, done func(*amqp.Error)) {
-	call := c.openQueue(rpc.OpenQueueRequest{Address: address, AutoCreate: true}, true)
+	call := c.openQueue(queueRequest{address: address, autoCreate: true}, true)
 	started := c.spawn(func() {
 		ctx, cancel := context.WithTimeout(c.ctx, c.createTimeout())
 		defer cancel()
@@ -229,7 +238,7 @@ func (s *subscription) openQueueLink(ctx context.Context) error {
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "%q is a queue, and one consumer cannot set its limits; "+
 			"remove the posthouse: link properties, and use a policy or `posthouse subscription set`", s.req.Source.Address)
 	}
-	call := s.client.openQueue(rpc.OpenQueueRequest{Address: s.req.Source.Address}, false)
+	call := s.client.openQueue(queueRequest{address: s.req.Source.Address}, false)
 	select {
 	case <-call.done:
 	case <-ctx.Done():
@@ -239,7 +248,7 @@ func (s *subscription) openQueueLink(ctx context.Context) error {
 		return call.err
 	}
 	s.info = store.SubscriptionInfo{Name: call.response.Name, Source: *s.req.Source}
-	s.loss, s.ackedLoss = call.response.Loss, call.response.AckedLoss // the answer may be old; join applies later notices
+	s.loss, s.ackedLoss = rpc.PartitionLossFromProto(call.response.Loss), rpc.PartitionLossFromProto(call.response.AckedLoss) // the answer may be old; join applies later notices
 	s.link = linkID{call.response.Sub, s.client.queueLinks.Add(1)}
 	s.join(s.client.shardOf(call.response.Shard))
 	return nil
@@ -256,7 +265,7 @@ func (s *subscription) reopenLocked() bool {
 	r := &s.client.queues
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if call := r.calls[rpc.OpenQueueRequest{Address: s.req.Source.Address}]; call != nil && call.completed() && call.response.Sub == s.link.sub {
+	if call := r.calls[queueRequest{address: s.req.Source.Address}]; call != nil && call.completed() && call.response.GetSub() == s.link.sub {
 		delete(r.calls, call.request)
 	}
 	return true

@@ -56,7 +56,7 @@ func TestSubscribe(t *testing.T) {
 		req.Source.Filter = amqp.FilterSet{{Name: "f"}}
 		s, c := w.subscribe(req)
 		want(t, c.take(), "attached")
-		if o := w.meta.opened[0]; o.Limits.MaxMessages != 5 || o.Limits.Overflow != model.OverflowReject || o.Identity.Owner != "alice" || o.Terminus.Durable != 2 ||
+		if o := w.meta.opened[0]; rpc.Limits(o.Limits).MaxMessages != 5 || rpc.Limits(o.Limits).Overflow != model.OverflowReject || o.Identity.Owner != "alice" || o.Terminus.Durable != 2 ||
 			o.Terminus.ExpiryPolicy != "never" || o.Router != "r" || o.Incarnation != 1 {
 			t.Errorf("%+v", o)
 		}
@@ -617,12 +617,12 @@ func TestDetach(t *testing.T) {
 				}
 				if test.removes != (len(w.meta.removed) == 1) {
 					t.Errorf("%+v", w.meta.removed)
-				} else if test.removes && w.meta.removed[0] != (rpc.RemoveRequest{Sub: 100, Owner: "alice", Gen: 1}) {
+				} else if test.removes && !proto.Equal(w.meta.removed[0], &pb.RemoveRequest{Sub: 100, Owner: "alice", Gen: 1}) {
 					t.Errorf("%+v", w.meta.removed)
 				}
 				if (test.event != "") != (len(w.meta.left) == 1) {
 					t.Errorf("%+v", w.meta.left)
-				} else if test.event != "" && w.meta.left[0] != (rpc.ReportDetachRequest{Sub: 100, Gen: 1, Event: test.event}) {
+				} else if test.event != "" && !proto.Equal(w.meta.left[0], &pb.ReportDetachRequest{Sub: 100, Gen: 1, Event: test.event}) {
 					t.Errorf("%+v", w.meta.left)
 				}
 				if st := w.client.Status(); st.Shards[0].Links != 0 || st.DeliveryBytes != 0 {
@@ -768,7 +768,7 @@ func TestFailedDeleteReportsDetach(t *testing.T) {
 				if failed == nil {
 					t.Error("the detach reported a successful deletion")
 				}
-				if want := []rpc.ReportDetachRequest{{Sub: 100, Gen: 1, Event: rpc.EventLinkDetach}}; !slices.Equal(w.meta.left, want) {
+				if want := (&pb.ReportDetachRequest{Sub: 100, Gen: 1, Event: rpc.EventLinkDetach}); len(w.meta.left) != 1 || !proto.Equal(w.meta.left[0], want) {
 					t.Errorf("got detach reports %+v", w.meta.left)
 				}
 			})
@@ -817,7 +817,7 @@ func TestLookup(t *testing.T) {
 		done := false
 		s.Detach(store.DetachInfo{Closed: true}, func(err *amqp.Error) { done = err == nil })
 		synctest.Wait()
-		if !done || len(w.meta.removed) != 1 || w.meta.removed[0] != (rpc.RemoveRequest{Sub: 100, Owner: "alice"}) {
+		if !done || len(w.meta.removed) != 1 || !proto.Equal(w.meta.removed[0], &pb.RemoveRequest{Sub: 100, Owner: "alice"}) {
 			t.Error(done, w.meta.removed)
 		}
 	})

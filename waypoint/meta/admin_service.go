@@ -3,10 +3,11 @@ package meta
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"fmt"
 	"slices"
 	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -26,7 +27,7 @@ type adminService struct {
 
 // create creates a subscription without a link. It also succeeds if the subscription exists with the same address and
 // selector.
-func (as *adminService) create(q *request, in *CreateRequest) {
+func (as *adminService) create(q *request, in *pb.CreateSubscriptionRequest) {
 	i := &pb.Identity{Owner: in.Owner, Name: in.Name}
 	terminus := in.Terminus
 	if terminus.GetDurable() == 0 && terminus.GetExpiryPolicy() == "" {
@@ -45,13 +46,13 @@ func (as *adminService) create(q *request, in *CreateRequest) {
 		q.fail(err)
 		return
 	}
-	limits, adjusted := policy.Resolve(in.Address, in.Limits)
+	limits, adjusted := policy.Resolve(in.Address, rpc.Limits(in.Limits))
 	if len(adjusted) > 0 {
 		q.fail(errOverCap(adjusted))
 		return
 	}
 	c := &pb.MetaCreate{
-		Identity: i, Address: in.Address, Selector: in.Selector, Terminus: terminus, OperatorLimits: in.Limits.Encode(),
+		Identity: i, Address: in.Address, Selector: in.Selector, Terminus: terminus, OperatorLimits: in.Limits,
 		Limits: limits.Encode(), CreatedBy: "operator",
 	}
 	as.continueCreate(q, c, 0)
@@ -93,12 +94,13 @@ func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, awaited uin
 }
 
 // resolve returns the one subscription that an operator's reference selects.
-func (as *adminService) resolve(ref Ref) (*Subscription, error) {
-	if ref.ID != 0 {
-		s := as.machine.sub(ref.ID)
+func (as *adminService) resolve(ref *pb.SubscriptionRef) (*Subscription, error) {
+	ref = cmp.Or(ref, new(pb.SubscriptionRef))
+	if ref.Id != 0 {
+		s := as.machine.sub(ref.Id)
 		switch {
 		case s == nil:
-			return nil, errNotFound(fmt.Sprintf("with ID %d", ref.ID))
+			return nil, errNotFound(fmt.Sprintf("with ID %d", ref.Id))
 		case !ref.AnyOwner && s.Identity.Owner != ref.Owner:
 			return nil, errNotOwner(s)
 		}
@@ -127,7 +129,7 @@ func (as *adminService) resolve(ref Ref) (*Subscription, error) {
 }
 
 // setLimits changes the operator's limits on a subscription, and responds when the shard has them.
-func (as *adminService) setLimits(q *request, in *SetRequest) {
+func (as *adminService) setLimits(q *request, in *pb.SetLimitsRequest) {
 	s, err := as.resolve(in.Ref)
 	if err != nil {
 		q.fail(err)
@@ -138,13 +140,13 @@ func (as *adminService) setLimits(q *request, in *SetRequest) {
 		return
 	}
 	policy, _ := as.machine.Policy()
-	operator := in.Limits
-	if !in.Reset {
-		operator = in.Limits.Or(s.OperatorLimits)
+	operator := rpc.Limits(in.Limits)
+	if !in.Replace {
+		operator = rpc.Limits(in.Limits).Or(s.OperatorLimits)
 	}
 	wanted, adjusted := resolveFor(policy, s.Address, operator.Or(s.ClientLimits), s.policyQueue())
 	// Limits that were requested earlier may stay capped. Only those in this request must be within the caps.
-	adjusted = slices.DeleteFunc(adjusted, func(a model.Adjustment) bool { return !in.Limits.IsSet(a.Limit) })
+	adjusted = slices.DeleteFunc(adjusted, func(a model.Adjustment) bool { return !rpc.Limits(in.Limits).IsSet(a.Limit) })
 	if len(adjusted) > 0 {
 		q.fail(errOverCap(adjusted))
 		return
@@ -153,13 +155,13 @@ func (as *adminService) setLimits(q *request, in *SetRequest) {
 	if !ok {
 		return
 	}
-	if limits.MaxBytes < wanted.MaxBytes && in.Limits.MaxBytes != 0 {
+	if limits.MaxBytes < wanted.MaxBytes && rpc.Limits(in.Limits).MaxBytes != 0 {
 		q.fail(as.quotas.errUserBytes(s.Identity.Owner, policy.CapsFor(s.Identity.Owner), limits.MaxBytes))
 		return
 	}
 	if in.DryRun {
 		info := as.info(s)
-		info.Limits = limits
+		info.Limits = limits.Encode()
 		q.respond(info)
 		return
 	}
@@ -187,7 +189,7 @@ func (as *adminService) awaitLimits(q *request, id uint64) {
 }
 
 // remove removes a subscription. Unless in.Now is set, it can be restored afterwards, and a queue must be empty.
-func (as *adminService) remove(q *request, in *DropRequest) {
+func (as *adminService) remove(q *request, in *pb.DeleteSubscriptionRequest) {
 	if in.Now {
 		as.removeNow(q, in)
 		return
@@ -212,27 +214,22 @@ const (
 	statsTimeout = 3 * time.Second
 )
 
-func jsonSize(i Info) int {
-	b, _ := json.Marshal(i)
-	return len(b)
-}
-
 // list responds with one subscription, or with one page of them.
-func (as *adminService) list(q *request, in *ListRequest) {
-	out := ListResponse{Subscriptions: []Info{}}
+func (as *adminService) list(q *request, in *pb.ListSubscriptionsRequest) {
+	out := &pb.ListSubscriptionsResponse{}
 	if in.Ref != nil {
 		resolve := as.resolve
 		if in.Deleted {
 			resolve = as.resolveDeleted
 		}
-		s, err := resolve(*in.Ref)
+		s, err := resolve(in.Ref)
 		if err != nil {
 			q.fail(err)
 			return
 		}
 		out.Subscriptions = append(out.Subscriptions, as.info(s))
 	} else {
-		limit := in.Limit
+		limit := int(in.Limit)
 		if limit <= 0 || limit > maxPage {
 			limit = maxPage
 		}
@@ -249,7 +246,7 @@ func (as *adminService) list(q *request, in *ListRequest) {
 			if (in.AnyOwner || s.Identity.Owner == in.Owner) && (s.State == Deleted) == in.Deleted {
 				info := as.info(s)
 				out.Subscriptions = append(out.Subscriptions, info)
-				bytes += statsBytes + jsonSize(info) // escaping can take six times the raw size
+				bytes += statsBytes + proto.Size(info) // escaping can take six times the raw size
 			}
 		}
 	}
@@ -264,16 +261,16 @@ func (as *adminService) list(q *request, in *ListRequest) {
 }
 
 // addStats fills in the cursor statistics, with one concurrent call per shard.
-func addStats(ctx context.Context, shards Shards, list []Info) {
+func addStats(ctx context.Context, shards Shards, list []*pb.SubscriptionInfo) {
 	ctx, cancel := context.WithTimeout(ctx, statsTimeout)
 	defer cancel()
 	byShard := map[uint32][]uint64{}
 	for _, i := range list {
-		byShard[i.Shard] = append(byShard[i.Shard], i.ID)
+		byShard[i.Shard] = append(byShard[i.Shard], i.Id)
 	}
 	type response struct {
 		shard uint32
-		stats []rpc.CursorStats
+		stats []*pb.CursorStats
 		err   error
 	}
 	responses := make(chan response, len(byShard))
@@ -283,39 +280,39 @@ func addStats(ctx context.Context, shards Shards, list []Info) {
 			responses <- response{shard, stats, err}
 		}()
 	}
-	stats, failed := map[uint64]*rpc.CursorStats{}, map[uint32]error{}
+	stats, failed := map[uint64]*pb.CursorStats{}, map[uint32]error{}
 	for range byShard {
 		a := <-responses
 		failed[a.shard] = a.err
 		for i := range a.stats {
-			stats[a.stats[i].Sub] = &a.stats[i]
+			stats[a.stats[i].Sub] = a.stats[i]
 		}
 	}
 	for i := range list {
-		if list[i].Stats = stats[list[i].ID]; list[i].Stats != nil {
+		if list[i].Stats = stats[list[i].Id]; list[i].Stats != nil {
 			// The shard learns of a link's end before meta does.
 			list[i].Router = list[i].Stats.Router
 		} else {
 			list[i].StatsError = "the shard has no cursor for this subscription"
 			if err := failed[list[i].Shard]; err != nil {
-				list[i].StatsError, list[i].ShardLost = err.Error(), true
+				list[i].StatsError, list[i].ShardUnreachable = err.Error(), true
 			}
 		}
 	}
 }
 
-func (as *adminService) info(s *Subscription) Info {
+func (as *adminService) info(s *Subscription) *pb.SubscriptionInfo {
 	timeline := as.cfg.Group.Timeline()
 	deletion := s.Deletion.wall(timeline)
-	i := Info{
-		ID: s.ID, Name: s.Name(), Owner: s.Identity.Owner, ContainerID: s.Identity.ContainerId, LinkName: s.Identity.LinkName,
+	i := &pb.SubscriptionInfo{
+		Id: s.ID, Name: s.Name(), Owner: s.Identity.Owner, ContainerId: s.Identity.ContainerId, LinkName: s.Identity.LinkName,
 		Address: s.Address, Selector: s.Selector, Shard: as.machine.shard(s.Address),
 		State: s.State.String(), Reason: s.Reason, Terminus: s.Terminus,
-		Limits: s.Limits, Asked: s.requested(), LimitsAt: s.ShardLimitsVersion == s.LimitsVersion,
-		Generation: s.Gen, Left: timeline.Wall(s.unlinkedSince()),
-		Created: timeline.Wall(s.CreatedAt), CreatedBy: s.CreatedBy, Missed: s.loss(), Heard: s.AckedLoss,
-		Kept: s.Identity.Queue, Unkept: s.isRetiring() && !as.machine.allowsQueue(s),
-		Deleted: deletion.At, DeletedUntil: deletion.Until, AutoCreated: s.autoCreated(),
+		Limits: s.Limits.Encode(), RequestedLimits: s.requested().Encode(), LimitsApplied: s.ShardLimitsVersion == s.LimitsVersion,
+		Generation: s.Gen, DetachedAt: timeline.Wall(s.unlinkedSince()),
+		CreatedAt: timeline.Wall(s.CreatedAt), CreatedBy: s.CreatedBy, Loss: s.loss().Proto(), AckedLoss: s.AckedLoss.Proto(),
+		Queue: s.Identity.Queue, QueueDisabled: s.isRetiring() && !as.machine.allowsQueue(s),
+		DeletedAt: deletion.At, DeletedUntil: deletion.Until, AutoCreated: s.autoCreated(),
 	}
 	if s.DetachedAt == 0 && !s.State.ended() {
 		i.Router = s.LinkRouter.Router
@@ -323,25 +320,13 @@ func (as *adminService) info(s *Subscription) Info {
 	return i
 }
 
-func (as *adminService) status() Status {
-	st := Status{
-		Term: as.loop.Term(), Epoch: as.machine.Epoch(), Captures: as.machine.interestCount(),
-		Subscriptions: map[string]int{}, Waiting: as.leases.waiterCount(),
-	}
-	st.IsolatedMessages, st.IsolatedReports = as.machine.lossTotals()
-	for state, n := range as.machine.countByState() {
-		st.Subscriptions[state.String()] = n
-	}
-	st.Routers = as.leases.routerStatus()
-	return st
-}
-
 // resolveDeleted returns the deleted subscription that an operator's reference selects, or the last deleted if it
 // selects several.
-func (as *adminService) resolveDeleted(ref Ref) (*Subscription, error) {
+func (as *adminService) resolveDeleted(ref *pb.SubscriptionRef) (*Subscription, error) {
+	ref = cmp.Or(ref, new(pb.SubscriptionRef))
 	var found *Subscription
 	for _, s := range as.machine.deletedSubs() {
-		if (ref.ID == s.ID || ref.ID == 0 && ref.Name == s.Name()) && (ref.AnyOwner || ref.Owner == s.Identity.Owner) {
+		if (ref.Id == s.ID || ref.Id == 0 && ref.Name == s.Name()) && (ref.AnyOwner || ref.Owner == s.Identity.Owner) {
 			found = s
 		}
 	}
@@ -352,7 +337,7 @@ func (as *adminService) resolveDeleted(ref Ref) (*Subscription, error) {
 }
 
 // undelete restores a deleted subscription, and responds when its shard has restored the cursor's limits.
-func (as *adminService) undelete(q *request, in *UndeleteRequest) {
+func (as *adminService) undelete(q *request, in *pb.UndeleteRequest) {
 	s, err := as.resolveDeleted(in.Ref)
 	if err != nil {
 		q.fail(err)
@@ -387,7 +372,7 @@ func (as *adminService) undelete(q *request, in *UndeleteRequest) {
 }
 
 // removeNow removes a subscription without an undelete window, or purges a deleted one.
-func (as *adminService) removeNow(q *request, in *DropRequest) {
+func (as *adminService) removeNow(q *request, in *pb.DeleteSubscriptionRequest) {
 	s, err := as.resolve(in.Ref)
 	if err != nil {
 		deleted, notDeleted := as.resolveDeleted(in.Ref)

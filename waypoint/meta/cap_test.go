@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
 // Concurrent creations, half of them by links, fill the cluster's limit exactly. A request for a subscription that is
@@ -25,9 +25,9 @@ func TestMaxSubscriptionsUnderConcurrentCreation(t *testing.T) {
 				}
 				var err error
 				if i%2 == 0 {
-					_, err = c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: name, Address: "a"})
+					_, err = c.meta.Create(c.ctx, &pb.CreateSubscriptionRequest{Owner: "anna", Name: name, Address: "a"})
 				} else {
-					_, err = callMeta[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, attachRequest(name, "a", c.routers[0]))
+					_, err = callMeta[*pb.OpenResponse](c.sim, c.client, attachRequest(name, "a", c.routers[0]))
 				}
 				switch {
 				case err != nil:

@@ -122,10 +122,10 @@ func subscriber(s *sim, w *observer, r *simRouter, i int, stop chan struct{}) {
 		}
 		time.Sleep(s.within(300 * time.Millisecond))
 		address := w.address(s)
-		in := rpc.OpenRequest{Identity: &pb.Identity{Owner: "anna", ContainerId: fmt.Sprint("c", i), LinkName: fmt.Sprint(n % 3)}, Address: address,
+		in := &pb.OpenRequest{Identity: &pb.Identity{Owner: "anna", ContainerId: fmt.Sprint("c", i), LinkName: fmt.Sprint(n % 3)}, Address: address,
 			Terminus: &pb.Terminus{Durable: 2, ExpiryPolicy: "never"}, Router: r.id.Router, Incarnation: r.id.Incarnation}
 		began := time.Now()
-		out, err := callMeta[rpc.OpenResponse](s, r.hub, rpc.OpOpen, in)
+		out, err := callMeta[*pb.OpenResponse](s, r.hub, in)
 		if err != nil {
 			s.t.Errorf("open %d.%d: %v", i, n, err)
 			continue
@@ -142,7 +142,7 @@ func subscriber(s *sim, w *observer, r *simRouter, i int, stop chan struct{}) {
 		if s.chance(2) {
 			checkLossReported(s, w, r.hub, out.Sub, missed)
 		}
-		if err := send(s, r.hub, rpc.OpRemove, rpc.RemoveRequest{Sub: out.Sub, Owner: "anna", Gen: out.Gen}); err != nil {
+		if err := send(s, r.hub, &pb.RemoveRequest{Sub: out.Sub, Owner: "anna", Gen: out.Gen}); err != nil {
 			s.t.Errorf("remove %d: %v", out.Sub, err)
 		}
 	}

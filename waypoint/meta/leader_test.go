@@ -1,6 +1,7 @@
 package meta
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -25,14 +26,14 @@ type cluster struct {
 	*sim
 	routers []*simRouter
 	client  *rpc.Hub
-	meta    Client
+	meta    adminClient
 }
 
 func inCluster(t *testing.T, routers int, config func(*Config), test func(*testing.T, *cluster)) {
 	testenv.Synctest(t, func(t *testing.T) {
 		s := newSim(t, 1, config)
 		c := &cluster{sim: s, client: s.hub("client")}
-		c.meta = Client{c.client}
+		c.meta = adminClient{Registry{c.client}}
 		defer func() {
 			for _, r := range c.routers {
 				r.stop()
@@ -69,14 +70,14 @@ func (c *cluster) allLeased() {
 
 func (c *cluster) machine() *Machine { return c.nodes[0].machine }
 
-func attachRequest(name, address string, r *simRouter) rpc.OpenRequest {
-	return rpc.OpenRequest{Identity: &pb.Identity{Owner: "anna", ContainerId: "c", LinkName: name}, Address: address,
+func attachRequest(name, address string, r *simRouter) *pb.OpenRequest {
+	return &pb.OpenRequest{Identity: &pb.Identity{Owner: "anna", ContainerId: "c", LinkName: name}, Address: address,
 		Terminus: &pb.Terminus{Durable: 2, ExpiryPolicy: "never"}, Router: r.id.Router, Incarnation: r.id.Incarnation}
 }
 
-func (c *cluster) open(in rpc.OpenRequest) *rpc.OpenResponse {
+func (c *cluster) open(in *pb.OpenRequest) *pb.OpenResponse {
 	c.t.Helper()
-	out, err := callMeta[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
+	out, err := callMeta[*pb.OpenResponse](c.sim, c.client, in)
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -118,7 +119,7 @@ func TestActivationTakesFourEntries(t *testing.T) {
 		if took > 10*c.commit {
 			t.Errorf("took %v, with at most %v per entry and %v per shard call; the activation waited for a renewal", took, c.commit, c.commit)
 		}
-		if !out.Created || out.Gen != 1 || out.Name != "c/l" || out.Limits.MaxMessages != 100_000 || out.Shards[0] != 1+uint32(rpc.Slot("a"))%3 {
+		if !out.Created || out.Gen != 1 || out.Name != "c/l" || rpc.Limits(out.Limits).MaxMessages != 100_000 || out.Shards[0] != 1+uint32(rpc.Slot("a"))%3 {
 			t.Errorf("%+v", out)
 		}
 		for _, r := range c.routers {
@@ -126,7 +127,7 @@ func TestActivationTakesFourEntries(t *testing.T) {
 				t.Errorf("%v does not know the interest", r.id)
 			}
 		}
-		if cur, ok := c.shards.cursor(out.Sub); !ok || cur.shard != out.Shards[0] || cur.limits != out.Limits {
+		if cur, ok := c.shards.cursor(out.Sub); !ok || cur.shard != out.Shards[0] || cur.limits != rpc.Limits(out.Limits) {
 			t.Errorf("%+v", cur)
 		}
 		again := c.open(attachRequest("l", "a", c.routers[0]))
@@ -180,7 +181,7 @@ func TestG02PartitionLossSurvivesLeaderChange(t *testing.T) {
 		paused, at := c.routers[2], c.routers[0]
 		paused.post(func() { paused.pausedUntil, paused.unstored["new"] = time.Now().Add(20*time.Second), 7 })
 		out := c.open(attachRequest("l", "new", at))
-		if out.Loss != (rpc.PartitionLoss{Unknown: 1}) || out.AckedLoss != (rpc.PartitionLoss{}) {
+		if rpc.PartitionLossFromProto(out.Loss) != (rpc.PartitionLoss{Unknown: 1}) || rpc.PartitionLossFromProto(out.AckedLoss) != (rpc.PartitionLoss{}) {
 			t.Errorf("attach response: loss %+v, acknowledged %+v", out.Loss, out.AckedLoss)
 		}
 		awaitUpdate := func(want *pb.PartitionLossUpdate) {
@@ -193,22 +194,22 @@ func TestG02PartitionLossSurvivesLeaderChange(t *testing.T) {
 		}
 		missed := rpc.PartitionLoss{AtMost: 7}
 		awaitUpdate(&pb.PartitionLossUpdate{Sub: out.Sub, Loss: missed.Proto()})
-		if err := send(c.sim, c.client, rpc.OpHeard, rpc.AckLossRequest{Sub: out.Sub, Loss: missed}); err != nil {
+		if err := send(c.sim, c.client, &pb.AckLossRequest{Sub: out.Sub, Loss: missed.Proto()}); err != nil {
 			t.Fatal(err)
 		}
 		awaitUpdate(&pb.PartitionLossUpdate{Sub: out.Sub, Loss: missed.Proto(), AckedLoss: missed.Proto()})
 		inspect(at, func() bool { at.lossUpdates = nil; return true }) // before the election, since the new leader sends at once
 		c.elect(c.nodes[1], 0)
 		awaitUpdate(&pb.PartitionLossUpdate{Sub: out.Sub, Loss: missed.Proto(), AckedLoss: missed.Proto()})
-		if again := c.open(attachRequest("l", "new", at)); again.Loss != missed || again.AckedLoss != missed {
+		if again := c.open(attachRequest("l", "new", at)); rpc.PartitionLossFromProto(again.Loss) != missed || rpc.PartitionLossFromProto(again.AckedLoss) != missed {
 			t.Errorf("new leader: loss %+v, acknowledged %+v", again.Loss, again.AckedLoss)
 		}
-		list, err := c.meta.List(c.ctx, ListRequest{AnyOwner: true})
-		if err != nil || len(list.Subscriptions) != 1 || list.Subscriptions[0].Missed != missed || list.Subscriptions[0].Heard != missed {
+		list, err := c.meta.List(c.ctx, &pb.ListSubscriptionsRequest{AnyOwner: true})
+		if err != nil || len(list.Subscriptions) != 1 || rpc.PartitionLossFromProto(list.Subscriptions[0].Loss) != missed || rpc.PartitionLossFromProto(list.Subscriptions[0].AckedLoss) != missed {
 			t.Errorf("%+v %v", list, err)
 		}
-		found, err := callMeta[rpc.LookupResponse](c.sim, c.client, rpc.OpLookup, rpc.LookupRequest{Identity: attachRequest("l", "new", at).Identity})
-		if err != nil || found.Loss != missed || found.AckedLoss != missed {
+		found, err := callMeta[*pb.LookupResponse](c.sim, c.client, &pb.LookupRequest{Identity: attachRequest("l", "new", at).Identity})
+		if err != nil || rpc.PartitionLossFromProto(found.Loss) != missed || rpc.PartitionLossFromProto(found.AckedLoss) != missed {
 			t.Errorf("%+v %v", found, err)
 		}
 	})
@@ -229,8 +230,11 @@ func TestNewLeaderWaitsForEarlierLeases(t *testing.T) {
 		}
 		c.elect(c.nodes[2], 0) // both routers can reach this node
 		c.until("both routers are connected", func() bool {
-			st, err := c.meta.Status(c.ctx)
-			return err == nil && len(st.Routers) == 2 && st.Routers[0].Connected && st.Routers[1].Connected && !st.Routers[1].Lost
+			connected := func(r *simRouter) bool {
+				return inspect(r, func() bool { return r.session != nil && r.session.Node() == "n2" })
+			}
+			routers := c.nodes[2].machine.listRouters()
+			return len(routers) == 2 && connected(c.routers[0]) && connected(c.routers[1]) && routers[1].LostIndex == 0
 		})
 		c.elect(c.nodes[0], 0)
 		c.fabric.Heal(partitioned.id.Router, "n0")
@@ -254,15 +258,15 @@ func TestSecondAttachStealsTheSubscription(t *testing.T) {
 		if n.Sub != first.Sub || n.Gen != first.Gen || n.Condition != string(amqp.ErrCondStolen) {
 			t.Errorf("%+v", n)
 		}
-		err := send(c.sim, c.client, rpc.OpRemove, rpc.RemoveRequest{Sub: first.Sub, Owner: "anna", Gen: first.Gen})
+		err := send(c.sim, c.client, &pb.RemoveRequest{Sub: first.Sub, Owner: "anna", Gen: first.Gen})
 		wantRefused(t, err, amqp.ErrCondStolen, "attached by another link")
-		if err := send(c.sim, c.client, rpc.OpLeave, rpc.ReportDetachRequest{Sub: first.Sub, Gen: first.Gen, Event: "link-detach"}); err != nil {
+		if err := send(c.sim, c.client, &pb.ReportDetachRequest{Sub: first.Sub, Gen: first.Gen, Event: "link-detach"}); err != nil {
 			t.Error(err)
 		}
 		if s, _ := c.machine().Subscription(first.Sub); s.DetachedAt != 0 || s.State != Active {
 			t.Errorf("the end of the first link affected the second: %+v", s)
 		}
-		if err := c.meta.Drop(c.ctx, Ref{ID: first.Sub, AnyOwner: true}); err != nil {
+		if err := c.meta.Drop(c.ctx, &pb.SubscriptionRef{Id: first.Sub, AnyOwner: true}); err != nil {
 			t.Fatal(err)
 		}
 		c.until("the second router is notified", func() bool {
@@ -280,19 +284,19 @@ func TestAnotherUserIsRefused(t *testing.T) {
 		mine := c.open(attachRequest("l", "a", c.routers[0]))
 		other := attachRequest("l", "a", c.routers[0])
 		other.Identity.Owner = "bert"
-		_, err := callMeta[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, other)
+		_, err := callMeta[*pb.OpenResponse](c.sim, c.client, other)
 		wantRefused(t, err, amqp.ErrCondUnauthorizedAccess, "another user")
-		_, err = callMeta[rpc.LookupResponse](c.sim, c.client, rpc.OpLookup, rpc.LookupRequest{Identity: other.Identity})
+		_, err = callMeta[*pb.LookupResponse](c.sim, c.client, &pb.LookupRequest{Identity: other.Identity})
 		wantRefused(t, err, amqp.ErrCondUnauthorizedAccess, "another user")
-		err = send(c.sim, c.client, rpc.OpRemove, rpc.RemoveRequest{Sub: mine.Sub, Owner: "bert"})
+		err = send(c.sim, c.client, &pb.RemoveRequest{Sub: mine.Sub, Owner: "bert"})
 		wantRefused(t, err, amqp.ErrCondUnauthorizedAccess, "another user")
-		_, err = c.meta.Set(c.ctx, SetRequest{Ref: Ref{ID: mine.Sub, Owner: "bert"}})
+		_, err = c.meta.Set(c.ctx, &pb.SetLimitsRequest{Ref: &pb.SubscriptionRef{Id: mine.Sub, Owner: "bert"}})
 		wantRefused(t, err, amqp.ErrCondUnauthorizedAccess, "another user")
-		_, err = c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: "named", Address: "a"})
+		_, err = c.meta.Create(c.ctx, &pb.CreateSubscriptionRequest{Owner: "anna", Name: "named", Address: "a"})
 		if err != nil {
 			t.Fatal(err)
 		}
-		_, err = c.meta.Create(c.ctx, CreateRequest{Owner: "bert", Name: "named", Address: "a"})
+		_, err = c.meta.Create(c.ctx, &pb.CreateSubscriptionRequest{Owner: "bert", Name: "named", Address: "a"})
 		wantRefused(t, err, amqp.ErrCondUnauthorizedAccess, "another user")
 		if s, _ := c.machine().Subscription(mine.Sub); s.Gen != 1 || s.State != Active {
 			t.Errorf("%+v", s)
@@ -303,11 +307,11 @@ func TestAnotherUserIsRefused(t *testing.T) {
 func TestLookup(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		in := attachRequest("l", "a", c.routers[0])
-		_, err := callMeta[rpc.LookupResponse](c.sim, c.client, rpc.OpLookup, rpc.LookupRequest{Identity: in.Identity})
+		_, err := callMeta[*pb.LookupResponse](c.sim, c.client, &pb.LookupRequest{Identity: in.Identity})
 		wantRefused(t, err, amqp.ErrCondNotFound, "c/l")
 		out := c.open(in)
-		got, err := callMeta[rpc.LookupResponse](c.sim, c.client, rpc.OpLookup, rpc.LookupRequest{Identity: in.Identity})
-		if err != nil || got.Sub != out.Sub || got.Address != "a" || got.Limits != out.Limits || got.Terminus.ExpiryPolicy != "never" {
+		got, err := callMeta[*pb.LookupResponse](c.sim, c.client, &pb.LookupRequest{Identity: in.Identity})
+		if err != nil || got.Sub != out.Sub || got.Address != "a" || !bytes.Equal(got.Limits, out.Limits) || got.Terminus.ExpiryPolicy != "never" {
 			t.Errorf("%+v %v", got, err)
 		}
 		if s, _ := c.machine().Subscription(out.Sub); s.Gen != 1 {
@@ -324,7 +328,7 @@ func TestChangingTheAddressReplacesTheSubscription(t *testing.T) {
 		c.shards.mu.Lock()
 		c.shards.refuse = "b"
 		c.shards.mu.Unlock()
-		_, err := callMeta[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, attachRequest("l", "b", c.routers[0]))
+		_, err := callMeta[*pb.OpenResponse](c.sim, c.client, attachRequest("l", "b", c.routers[0]))
 		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "no capacity")
 		if back := c.open(attachRequest("l", "a", c.routers[0])); back.Sub != old.Sub {
 			t.Errorf("the old subscription was removed although its replacement failed: %+v", back)
@@ -342,23 +346,23 @@ func TestChangingTheAddressReplacesTheSubscription(t *testing.T) {
 
 func TestG01NamedSubscriptionIsNotReplaced(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
-		created, err := c.meta.Create(c.ctx, CreateRequest{
-			Owner: "anna", Name: "s", Address: "orders", Selector: "x = 1", Limits: model.Limits{MaxMessages: 10}})
+		created, err := c.meta.Create(c.ctx, &pb.CreateSubscriptionRequest{
+			Owner: "anna", Name: "s", Address: "orders", Selector: "x = 1", Limits: model.Limits{MaxMessages: 10}.Encode()})
 		if err != nil {
 			t.Fatal(err)
 		}
 		in := attachRequest("l", "ordres", c.routers[0])
-		in.Identity.Name, in.Selector, in.Limits.MaxMessages = "s", "x = 1", 900
-		_, err = callMeta[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
+		in.Identity.Name, in.Selector, in.Limits = "s", "x = 1", model.Limits{MaxMessages: 900}.Encode()
+		_, err = callMeta[*pb.OpenResponse](c.sim, c.client, in)
 		wantRefused(t, err, amqp.ErrCondPreconditionFailed, `has the address "orders", not "ordres"`)
 
 		in.Address, in.Selector = "orders", "x = 2"
-		_, err = callMeta[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
+		_, err = callMeta[*pb.OpenResponse](c.sim, c.client, in)
 		wantRefused(t, err, amqp.ErrCondPreconditionFailed, `has the selector "x = 1", not "x = 2"`)
 
 		in.Selector, in.KeepSelector = "", true
-		if out := c.open(in); out.Sub != created.ID || out.Limits.MaxMessages != 10 {
-			t.Errorf("got %+v, want subscription %d with the operator's max-messages 10", out, created.ID)
+		if out := c.open(in); out.Sub != created.Id || rpc.Limits(out.Limits).MaxMessages != 10 {
+			t.Errorf("got %+v, want subscription %d with the operator's max-messages 10", out, created.Id)
 		}
 	})
 }
@@ -366,9 +370,9 @@ func TestG01NamedSubscriptionIsNotReplaced(t *testing.T) {
 func TestShardRefusalUndoesCreation(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		c.shards.refuse = "full"
-		_, err := callMeta[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, attachRequest("l", "full", c.routers[0]))
+		_, err := callMeta[*pb.OpenResponse](c.sim, c.client, attachRequest("l", "full", c.routers[0]))
 		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "no capacity")
-		_, err = c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: "n", Address: "full"})
+		_, err = c.meta.Create(c.ctx, &pb.CreateSubscriptionRequest{Owner: "anna", Name: "n", Address: "full"})
 		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "no capacity")
 		c.until("all subscriptions and interests are removed", func() bool { return c.machine().count() == 0 && len(c.machine().listInterests()) == 0 })
 	})
@@ -380,37 +384,37 @@ func TestLimitsOfLinksAndOperators(t *testing.T) {
 	}
 	inCluster(t, 1, seed, func(t *testing.T, c *cluster) {
 		in := attachRequest("l", "a", c.routers[0])
-		in.Limits.MaxMessages = 5000
+		in.Limits = model.Limits{MaxMessages: 5000}.Encode()
 		out := c.open(in)
-		if out.Limits.MaxMessages != 1000 {
+		if rpc.Limits(out.Limits).MaxMessages != 1000 {
 			t.Errorf("got %+v, want the link's limit reduced to the cap", out.Limits)
 		}
-		ref := Ref{Name: "c/l", Owner: "anna"}
-		_, err := c.meta.Set(c.ctx, SetRequest{Ref: ref, Limits: model.Limits{MaxMessages: 1001}})
+		ref := &pb.SubscriptionRef{Name: "c/l", Owner: "anna"}
+		_, err := c.meta.Set(c.ctx, &pb.SetLimitsRequest{Ref: ref, Limits: model.Limits{MaxMessages: 1001}.Encode()})
 		wantRefused(t, err, amqp.ErrCondInvalidField, `max-messages 1001 is not allowed: the policy of "a" caps it at 1000`)
-		info, err := c.meta.Set(c.ctx, SetRequest{Ref: ref, Limits: model.Limits{MaxMessages: 10}})
-		if err != nil || info.Limits.MaxMessages != 10 || info.Limits.MaxInFlight != 5 || !info.LimitsAt {
+		info, err := c.meta.Set(c.ctx, &pb.SetLimitsRequest{Ref: ref, Limits: model.Limits{MaxMessages: 10}.Encode()})
+		if err != nil || rpc.Limits(info.Limits).MaxMessages != 10 || rpc.Limits(info.Limits).MaxInFlight != 5 || !info.LimitsApplied {
 			t.Errorf("%+v %v", info, err)
 		}
-		if cur, _ := c.shards.cursor(out.Sub); cur.limits != info.Limits {
+		if cur, _ := c.shards.cursor(out.Sub); cur.limits != rpc.Limits(info.Limits) {
 			t.Errorf("responded before the shard had the limits: %+v", cur)
 		}
-		if again := c.open(in); again.Limits != info.Limits {
+		if again := c.open(in); !bytes.Equal(again.Limits, info.Limits) {
 			t.Errorf("repeating the link's request overrode the operator's limits: %+v", again.Limits)
 		}
-		in.Limits = model.Limits{MaxMessages: 20, MaxAgeMS: 7000}
-		if again := c.open(in); again.Limits.MaxMessages != 10 || again.Limits.MaxAgeMS != 7000 {
+		in.Limits = model.Limits{MaxMessages: 20, MaxAgeMS: 7000}.Encode()
+		if again := c.open(in); rpc.Limits(again.Limits).MaxMessages != 10 || rpc.Limits(again.Limits).MaxAgeMS != 7000 {
 			t.Errorf("want the operator's max-messages and the client's max-age, got %+v", again.Limits)
 		}
 		if cur, _ := c.shards.cursor(out.Sub); cur.limits.MaxAgeMS != 7000 {
 			t.Errorf("responded to the attach before the shard had its limits: %+v", cur)
 		}
-		if info, err = c.meta.Set(c.ctx, SetRequest{Ref: ref, Reset: true}); err != nil || info.Limits.MaxMessages != 20 {
+		if info, err = c.meta.Set(c.ctx, &pb.SetLimitsRequest{Ref: ref, Replace: true}); err != nil || rpc.Limits(info.Limits).MaxMessages != 20 {
 			t.Errorf("after a reset, want the client's max-messages 20, got %+v, %v", info, err)
 		}
-		_, err = c.meta.Set(c.ctx, SetRequest{Ref: Ref{Name: "nobody", AnyOwner: true}})
+		_, err = c.meta.Set(c.ctx, &pb.SetLimitsRequest{Ref: &pb.SubscriptionRef{Name: "nobody", AnyOwner: true}})
 		wantRefused(t, err, amqp.ErrCondNotFound, "nobody")
-		_, err = c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: "n", Address: "a", Limits: model.Limits{MaxMessages: model.Unlimited}})
+		_, err = c.meta.Create(c.ctx, &pb.CreateSubscriptionRequest{Owner: "anna", Name: "n", Address: "a", Limits: model.Limits{MaxMessages: model.Unlimited}.Encode()})
 		wantRefused(t, err, amqp.ErrCondInvalidField, "max-messages none is not allowed")
 	})
 }
@@ -425,13 +429,13 @@ func TestNewLeaderResumesSteps(t *testing.T) {
 			c.shards.mu.Unlock()
 		}
 		set(true)
-		if err := send(c.sim, c.client, rpc.OpRemove, rpc.RemoveRequest{Sub: out.Sub, Owner: "anna"}); err != nil {
+		if err := send(c.sim, c.client, &pb.RemoveRequest{Sub: out.Sub, Owner: "anna"}); err != nil {
 			t.Fatal(err) // committed, though not finished
 		}
 		var wg sync.WaitGroup
-		var created *rpc.OpenResponse
+		var created *pb.OpenResponse
 		wg.Go(func() { created = c.open(attachRequest("l", "a", c.routers[0])) }) // the same name again
-		var changed Info
+		var changed *pb.SubscriptionInfo
 		c.until("the new subscription exists", func() bool { return c.machine().count() == 2 })
 		for i := range 3 {
 			c.elect(c.nodes[(i+1)%3], time.Second)
@@ -449,7 +453,7 @@ func TestNewLeaderResumesSteps(t *testing.T) {
 		set(true)
 		wg.Go(func() {
 			var err error
-			if changed, err = c.meta.Set(c.ctx, SetRequest{Ref: Ref{ID: created.Sub, AnyOwner: true}, Limits: model.Limits{MaxMessages: 7}}); err != nil {
+			if changed, err = c.meta.Set(c.ctx, &pb.SetLimitsRequest{Ref: &pb.SubscriptionRef{Id: created.Sub, AnyOwner: true}, Limits: model.Limits{MaxMessages: 7}.Encode()}); err != nil {
 				t.Error(err)
 			}
 		})
@@ -461,7 +465,7 @@ func TestNewLeaderResumesSteps(t *testing.T) {
 		time.Sleep(time.Second)
 		set(false)
 		wg.Wait()
-		if cur, _ := c.shards.cursor(created.Sub); cur.limits.MaxMessages != 7 || changed.Limits.MaxMessages != 7 {
+		if cur, _ := c.shards.cursor(created.Sub); cur.limits.MaxMessages != 7 || rpc.Limits(changed.Limits).MaxMessages != 7 {
 			t.Errorf("%+v %+v", cur, changed)
 		}
 	})
@@ -476,7 +480,7 @@ func TestCreationFinishesWithoutItsRequester(t *testing.T) {
 		creator := c.hub("creator")
 		var wg sync.WaitGroup
 		wg.Go(func() {
-			if _, err := callMeta[rpc.OpenResponse](c.sim, creator, rpc.OpOpen, attachRequest("l", "a", c.routers[0])); err == nil {
+			if _, err := callMeta[*pb.OpenResponse](c.sim, creator, attachRequest("l", "a", c.routers[0])); err == nil {
 				t.Error("responded without a cursor")
 			}
 		})
@@ -505,7 +509,7 @@ func TestTenThousandSubscriptions(t *testing.T) {
 		var wg sync.WaitGroup
 		for i := range n {
 			wg.Go(func() {
-				if _, err := c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: fmt.Sprint("s", i), Address: fmt.Sprint("t/", i%1000)}); err != nil {
+				if _, err := c.meta.Create(c.ctx, &pb.CreateSubscriptionRequest{Owner: "anna", Name: fmt.Sprint("s", i), Address: fmt.Sprint("t/", i%1000)}); err != nil {
 					t.Error(err)
 				}
 			})
@@ -539,7 +543,7 @@ func TestTenThousandSubscriptions(t *testing.T) {
 		var after uint64
 		seen := 0
 		for {
-			page, err := c.meta.List(c.ctx, ListRequest{After: after, AnyOwner: true})
+			page, err := c.meta.List(c.ctx, &pb.ListSubscriptionsRequest{After: after, AnyOwner: true})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -564,8 +568,8 @@ func TestDetachedSubscriptionsExpire(t *testing.T) {
 		goes := c.open(in)
 		in.Identity.LinkName, in.Router = "n", c.routers[1].id.Router
 		dies := c.open(in)
-		for _, o := range []*rpc.OpenResponse{stays, goes} {
-			if err := send(c.sim, c.client, rpc.OpLeave, rpc.ReportDetachRequest{Sub: o.Sub, Gen: o.Gen, Event: "link-detach"}); err != nil {
+		for _, o := range []*pb.OpenResponse{stays, goes} {
+			if err := send(c.sim, c.client, &pb.ReportDetachRequest{Sub: o.Sub, Gen: o.Gen, Event: "link-detach"}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -601,12 +605,12 @@ func TestDetachedSubscriptionsExpire(t *testing.T) {
 func TestExpiresAfterAcrossLeaderChange(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		in := attachRequest("l", "a", c.routers[0])
-		in.Limits.ExpiresAfterMS = 60_000
+		in.Limits = model.Limits{ExpiresAfterMS: 60_000}.Encode()
 		goes := c.open(in)
-		in.Identity.LinkName, in.Limits = "m", model.Limits{}
+		in.Identity.LinkName, in.Limits = "m", model.Limits{}.Encode()
 		later := c.open(in)
-		for _, o := range []*rpc.OpenResponse{goes, later} {
-			if err := send(c.sim, c.client, rpc.OpLeave, rpc.ReportDetachRequest{Sub: o.Sub, Gen: o.Gen, Event: "link-detach"}); err != nil {
+		for _, o := range []*pb.OpenResponse{goes, later} {
+			if err := send(c.sim, c.client, &pb.ReportDetachRequest{Sub: o.Sub, Gen: o.Gen, Event: "link-detach"}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -625,7 +629,7 @@ func TestExpiresAfterAcrossLeaderChange(t *testing.T) {
 		if _, exists := c.machine().Subscription(later.Sub); !exists {
 			t.Error("a subscription without a limit expired")
 		}
-		if _, err := c.meta.Set(c.ctx, SetRequest{Ref: Ref{ID: later.Sub, AnyOwner: true}, Limits: model.Limits{ExpiresAfterMS: 60_000}}); err != nil {
+		if _, err := c.meta.Set(c.ctx, &pb.SetLimitsRequest{Ref: &pb.SubscriptionRef{Id: later.Sub, AnyOwner: true}, Limits: model.Limits{ExpiresAfterMS: 60_000}.Encode()}); err != nil {
 			t.Fatal(err)
 		}
 		set := time.Now()
@@ -640,11 +644,11 @@ func TestExpiresAfterAcrossLeaderChange(t *testing.T) {
 func TestNoExpiryWithoutALeader(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		limited, timed := attachRequest("l", "a", c.routers[0]), attachRequest("m", "a", c.routers[0])
-		limited.Limits.ExpiresAfterMS = 600_000
+		limited.Limits = model.Limits{ExpiresAfterMS: 600_000}.Encode()
 		timed.Terminus = &pb.Terminus{Durable: 1, ExpiryPolicy: "link-detach", Timeout: 600}
-		away := []*rpc.OpenResponse{c.open(limited), c.open(timed)}
+		away := []*pb.OpenResponse{c.open(limited), c.open(timed)}
 		for _, o := range away {
-			if err := send(c.sim, c.client, rpc.OpLeave, rpc.ReportDetachRequest{Sub: o.Sub, Gen: o.Gen, Event: "link-detach"}); err != nil {
+			if err := send(c.sim, c.client, &pb.ReportDetachRequest{Sub: o.Sub, Gen: o.Gen, Event: "link-detach"}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -666,7 +670,7 @@ func TestNoExpiryWithoutALeader(t *testing.T) {
 func TestNoExpiryWhileTheShardHasALink(t *testing.T) {
 	inCluster(t, 2, nil, func(t *testing.T, c *cluster) {
 		in := attachRequest("l", "a", c.routers[1])
-		in.Limits.ExpiresAfterMS = 60_000
+		in.Limits = model.Limits{ExpiresAfterMS: 60_000}.Encode()
 		works := c.open(in)
 		in.Identity.LinkName = "m"
 		gone := c.open(in)
@@ -689,7 +693,7 @@ func TestFindEndedSubscriptions(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		exists := c.open(attachRequest("l", "a", c.routers[0]))
 		removed := c.open(attachRequest("m", "a", c.routers[0]))
-		if err := c.meta.Drop(c.ctx, Ref{Name: "c/m", AnyOwner: true}); err != nil {
+		if err := c.meta.Drop(c.ctx, &pb.SubscriptionRef{Name: "c/m", AnyOwner: true}); err != nil {
 			t.Fatal(err)
 		}
 		c.awaitRemoved(removed.Sub)
@@ -707,7 +711,7 @@ func TestSetPolicyWaitsForRouters(t *testing.T) {
 		paused := c.routers[1]
 		lease := inspect(paused, func() time.Time { return paused.lease })
 		paused.post(func() { paused.pausedUntil = time.Now().Add(10 * time.Second) })
-		if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: refuse}); err != nil {
+		if _, err := c.meta.SetPolicy(c.ctx, &pb.SetPolicyRequest{Policy: refuse.Encode()}); err != nil {
 			t.Fatal(err)
 		}
 		if time.Now().Before(lease) {
@@ -719,7 +723,7 @@ func TestSetPolicyWaitsForRouters(t *testing.T) {
 		c.until("the paused router gets the policy when it resumes", func() bool {
 			return inspect(paused, func() bool { return paused.policy == string(refuse.Encode()) })
 		})
-		_, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: model.Policy{Default: model.Rule{Isolated: "perhaps"}}})
+		_, err := c.meta.SetPolicy(c.ctx, &pb.SetPolicyRequest{Policy: new(model.Policy{Default: model.Rule{Isolated: "perhaps"}}).Encode()})
 		wantRefused(t, err, amqp.ErrCondInvalidField, "perhaps")
 	})
 }
@@ -727,37 +731,37 @@ func TestSetPolicyWaitsForRouters(t *testing.T) {
 func TestAdminCreateAndList(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		out := c.open(attachRequest("l", "a", c.routers[0]))
-		created, err := c.meta.Create(c.ctx, CreateRequest{Owner: "bert", Name: "n", Address: "b"})
+		created, err := c.meta.Create(c.ctx, &pb.CreateSubscriptionRequest{Owner: "bert", Name: "n", Address: "b"})
 		if err != nil || created.State != "active" || created.CreatedBy != "operator" || created.Terminus.ExpiryPolicy != "never" || created.Router != "" {
 			t.Errorf("%+v %v", created, err)
 		}
-		if again, err := c.meta.Create(c.ctx, CreateRequest{Owner: "bert", Name: "n", Address: "b"}); err != nil || again.ID != created.ID {
+		if again, err := c.meta.Create(c.ctx, &pb.CreateSubscriptionRequest{Owner: "bert", Name: "n", Address: "b"}); err != nil || again.Id != created.Id {
 			t.Errorf("%+v %v", again, err)
 		}
-		_, err = c.meta.Create(c.ctx, CreateRequest{Owner: "bert", Name: "n", Address: "c"})
+		_, err = c.meta.Create(c.ctx, &pb.CreateSubscriptionRequest{Owner: "bert", Name: "n", Address: "c"})
 		wantRefused(t, err, amqp.ErrCondPreconditionFailed, `on the address "b"`)
 		c.shards.link(out.Sub, "by the shard")
-		list, err := c.meta.List(c.ctx, ListRequest{AnyOwner: true, Stats: true})
+		list, err := c.meta.List(c.ctx, &pb.ListSubscriptionsRequest{AnyOwner: true, Stats: true})
 		if err != nil || len(list.Subscriptions) != 2 || list.Subscriptions[0].Router != "by the shard" || list.Subscriptions[0].Stats.Messages != out.Sub {
 			t.Errorf("%+v %v", list, err)
 		}
-		mine, err := c.meta.List(c.ctx, ListRequest{Owner: "bert"})
+		mine, err := c.meta.List(c.ctx, &pb.ListSubscriptionsRequest{Owner: "bert"})
 		if err != nil || len(mine.Subscriptions) != 1 {
 			t.Errorf("%+v %v", mine, err)
 		}
 		c.shards.mu.Lock()
 		c.shards.down = true
 		c.shards.mu.Unlock()
-		one, err := c.meta.List(c.ctx, ListRequest{Ref: &Ref{Name: "n", AnyOwner: true}, Stats: true})
-		if err != nil || len(one.Subscriptions) != 1 || one.Subscriptions[0].Stats != nil || one.Subscriptions[0].StatsError == "" || !one.Subscriptions[0].ShardLost {
+		one, err := c.meta.List(c.ctx, &pb.ListSubscriptionsRequest{Ref: &pb.SubscriptionRef{Name: "n", AnyOwner: true}, Stats: true})
+		if err != nil || len(one.Subscriptions) != 1 || one.Subscriptions[0].Stats != nil || one.Subscriptions[0].StatsError == "" || !one.Subscriptions[0].ShardUnreachable {
 			t.Errorf("%+v %v", one, err)
 		}
-		_, err = c.meta.List(c.ctx, ListRequest{Ref: &Ref{Name: "x", AnyOwner: true}})
+		_, err = c.meta.List(c.ctx, &pb.ListSubscriptionsRequest{Ref: &pb.SubscriptionRef{Name: "x", AnyOwner: true}})
 		wantRefused(t, err, amqp.ErrCondNotFound, `"x"`)
-		err = send(c.sim, c.client, "dance", struct{}{})
-		wantRefused(t, err, amqp.ErrCondNotImplemented, "dance")
-		_, err = callMeta[Info](c.sim, c.client, opCreate, "not an object")
-		wantRefused(t, err, amqp.ErrCondDecodeError, opCreate)
+		err = send(c.sim, c.client, &pb.PeekRequest{})
+		wantRefused(t, err, amqp.ErrCondNotImplemented, "PeekRequest")
+		_, err = callMeta[*pb.SubscriptionInfo](c.sim, c.client, &pb.CreateSubscriptionRequest{Limits: []byte{0xff}})
+		wantRefused(t, err, amqp.ErrCondDecodeError, "CreateSubscriptionRequest")
 	})
 }
 
@@ -797,25 +801,25 @@ func TestRouterRestart(t *testing.T) {
 func TestInvalidOpenIsRefused(t *testing.T) {
 	inCluster(t, 1, func(c *Config) { c.MaxSubscriptions = 1 }, func(t *testing.T, c *cluster) {
 		for name, x := range map[string]struct {
-			change    func(*rpc.OpenRequest)
+			change    func(*pb.OpenRequest)
 			condition amqp.Symbol
 			text      string
 		}{
-			"no name":      {func(in *rpc.OpenRequest) { in.Identity.LinkName = "" }, amqp.ErrCondInvalidField, "no name"},
-			"no address":   {func(in *rpc.OpenRequest) { in.Address = "" }, amqp.ErrCondInvalidField, "no address"},
-			"ours":         {func(in *rpc.OpenRequest) { in.Address = "$waypoint/meta" }, amqp.ErrCondNotAllowed, "routers"},
-			"long address": {func(in *rpc.OpenRequest) { in.Address = strings.Repeat("x", 2000) }, amqp.ErrCondInvalidField, "2000 bytes"},
-			"policy":       {func(in *rpc.OpenRequest) { in.Terminus.ExpiryPolicy = "soon" }, amqp.ErrCondInvalidField, "soon"},
-			"no router":    {func(in *rpc.OpenRequest) { in.Router = "" }, amqp.ErrCondInvalidField, "router"},
+			"no name":      {func(in *pb.OpenRequest) { in.Identity.LinkName = "" }, amqp.ErrCondInvalidField, "no name"},
+			"no address":   {func(in *pb.OpenRequest) { in.Address = "" }, amqp.ErrCondInvalidField, "no address"},
+			"ours":         {func(in *pb.OpenRequest) { in.Address = "$waypoint/meta" }, amqp.ErrCondNotAllowed, "routers"},
+			"long address": {func(in *pb.OpenRequest) { in.Address = strings.Repeat("x", 2000) }, amqp.ErrCondInvalidField, "2000 bytes"},
+			"policy":       {func(in *pb.OpenRequest) { in.Terminus.ExpiryPolicy = "soon" }, amqp.ErrCondInvalidField, "soon"},
+			"no router":    {func(in *pb.OpenRequest) { in.Router = "" }, amqp.ErrCondInvalidField, "router"},
 		} {
 			in := attachRequest("l", "a", c.routers[0])
-			x.change(&in)
-			_, err := callMeta[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
+			x.change(in)
+			_, err := callMeta[*pb.OpenResponse](c.sim, c.client, in)
 			t.Logf("%s: %v", name, err)
 			wantRefused(t, err, x.condition, x.text)
 		}
 		c.open(attachRequest("l", "a", c.routers[0]))
-		_, err := callMeta[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, attachRequest("m", "a", c.routers[0]))
+		_, err := callMeta[*pb.OpenResponse](c.sim, c.client, attachRequest("m", "a", c.routers[0]))
 		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "limits.max-subscriptions")
 		c.open(attachRequest("l", "a", c.routers[0]))
 	})
@@ -828,7 +832,7 @@ func TestG07SubscriptionsAreCapped(t *testing.T) {
 		errs := make(chan error, requests)
 		for i := range requests {
 			go func() {
-				_, err := callMeta[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, attachRequest(fmt.Sprint("l", i), "a", c.routers[0]))
+				_, err := callMeta[*pb.OpenResponse](c.sim, c.client, attachRequest(fmt.Sprint("l", i), "a", c.routers[0]))
 				errs <- err
 			}()
 		}
@@ -855,7 +859,7 @@ func TestSelectorsAreCapped(t *testing.T) {
 				go func() {
 					in := attachRequest(fmt.Sprint("l", selector(i), i), "a", c.routers[0])
 					in.Selector = selector(i)
-					_, err := callMeta[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
+					_, err := callMeta[*pb.OpenResponse](c.sim, c.client, in)
 					errs <- err
 				}()
 			}

@@ -311,8 +311,8 @@ func (lt *leaseTable) expireLease(lease *routerLease) {
 
 // withdraw handles a router's clean shutdown. The router accepts no more publishes, so activations neither wait for it
 // nor record a loss for it.
-func (lt *leaseTable) withdraw(q *request, in *withdrawal) {
-	router := routerID{Router: in.Router, Incarnation: in.Boot}
+func (lt *leaseTable) withdraw(q *request, in *pb.WithdrawRequest) {
+	router := routerID{Router: in.Router, Incarnation: in.Incarnation}
 	lease := lt.routers[router]
 	if lease != nil {
 		lease.expiring = true
@@ -374,25 +374,6 @@ func (lt *leaseTable) notifyLinkEnded(to routerID, sub, gen uint64, condition am
 	lease.session.Send(&pb.LinkEnded{Sub: sub, Gen: gen, Condition: string(condition), Description: text})
 	lease.session.Flush()
 	lt.metrics.notices.Inc()
-}
-
-// waiterCount returns the number of callbacks that wait for an epoch to be acknowledged.
-func (lt *leaseTable) waiterCount() int { return len(lt.waits) }
-
-// routerStatus describes every router incarnation in the state.
-func (lt *leaseTable) routerStatus() (list []RouterStatus) {
-	now := time.Now()
-	for _, r := range lt.machine.listRouters() {
-		status := RouterStatus{
-			Name: r.Router, Boot: r.Incarnation, Lost: r.LostIndex != 0, IsolatedPeriods: r.LossPeriods, IsolatedMessages: r.LossMessages,
-		}
-		if lease := lt.routers[routerOf(r)]; lease != nil {
-			status.Connected, status.Confirmed = lease.session != nil, lease.ackedEpoch
-			status.LeaseMS = max(0, lease.expires.Sub(now).Milliseconds())
-		}
-		list = append(list, status)
-	}
-	return list
 }
 
 // notifyLoss sends a subscription's partition loss to the router of its latest link. Meta does not know where a queue's

@@ -133,11 +133,11 @@ func (lc *lifecycle) whenEpochAcked(t *task, s *Subscription, fn func()) {
 
 func (lc *lifecycle) startCursor(t *task, s *Subscription) {
 	version := s.LimitsVersion
-	start := rpc.StartCursor{
+	start := &pb.StartCursor{
 		Sub: s.ID, Address: s.Address, Selector: s.Selector, Owner: s.Identity.Owner,
-		Name: s.Name(), Limits: s.Limits, Shared: s.Identity.Queue,
+		Name: s.Name(), Limits: s.Limits.Encode(), Shared: s.Identity.Queue,
 	}
-	lc.callShard(t, s, shardOp{start: &start, done: func(refusal *rpc.Error) {
+	lc.callShard(t, s, shardOp{start: start, done: func(refusal *rpc.Error) {
 		if refusal != nil {
 			lc.log.Warn("shard refused a new subscription", "subscription", s.Name(), "id", s.ID, "error", refusal)
 			lc.startErrors[s.ID] = refusal
@@ -305,12 +305,12 @@ func (lc *lifecycle) resumeUnfinished() {
 }
 
 // cursorLimits returns the mutable settings of a subscription's cursor. A deleted subscription never blocks publishers.
-func cursorLimits(s *Subscription) *rpc.CursorLimits {
-	c := &rpc.CursorLimits{Sub: s.ID, Limits: s.Limits, Version: s.LimitsVersion, Name: s.Name()}
+func cursorLimits(s *Subscription) *pb.CursorLimits {
+	limits := s.Limits
 	if s.State == Deleted {
-		c.Removed, c.Limits.Overflow = true, model.OverflowDropOldest
+		limits.Overflow = model.OverflowDropOldest
 	}
-	return c
+	return &pb.CursorLimits{Sub: s.ID, Limits: limits.Encode(), Version: s.LimitsVersion, Name: s.Name(), Removed: s.State == Deleted}
 }
 
 const removedByOperator = "removed by an operator"

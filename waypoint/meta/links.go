@@ -27,7 +27,7 @@ const (
 
 // open attaches a link. It finds or creates the subscription, waits until it is active and its shard has the requested
 // limits, and commits a new generation.
-func (ls *linkService) open(q *request, in *rpc.OpenRequest) {
+func (ls *linkService) open(q *request, in *pb.OpenRequest) {
 	if err := checkOpen(in); err != nil {
 		q.fail(err)
 		return
@@ -47,13 +47,13 @@ func canonical(i *pb.Identity) *pb.Identity {
 
 // pendingOpen is the progress of an open request.
 type pendingOpen struct {
-	in             *rpc.OpenRequest
+	in             *pb.OpenRequest
 	created        bool
 	limitsRecorded bool   // the link's requested limits have been committed
 	awaited        uint64 // the subscription that the request last waited for
 }
 
-func checkOpen(in *rpc.OpenRequest) error {
+func checkOpen(in *pb.OpenRequest) error {
 	if err := checkSubscription(in.Identity, in.Address, in.Selector, in.Terminus); err != nil {
 		return err
 	}
@@ -136,7 +136,7 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 		// JMS: changing the topic or the selector of a durable subscription replaces it. The old backlog is removed
 		// only once the new subscription is active.
 		ls.create(q, o, current.ID)
-	case !o.limitsRecorded && current.ClientLimits != o.in.Limits.Or(current.ClientLimits):
+	case !o.limitsRecorded && current.ClientLimits != rpc.Limits(o.in.Limits).Or(current.ClientLimits):
 		ls.applyClientLimits(q, o, current)
 	case current.ShardLimitsVersion != current.LimitsVersion, ls.quotas.allowedLimits(current) != current.Limits:
 		ls.await(q, o, current.ID)
@@ -146,7 +146,7 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 }
 
 // errRedefined refuses a link that would replace a subscription named by posthouse:subscription, and drop its backlog.
-func errRedefined(s *Subscription, in *rpc.OpenRequest) *rpc.Error {
+func errRedefined(s *Subscription, in *pb.OpenRequest) *rpc.Error {
 	field, stored, requested := "address", s.Address, in.Address
 	if stored == requested {
 		field, stored, requested = "selector", s.Selector, in.Selector
@@ -173,13 +173,13 @@ func (ls *linkService) create(q *request, o *pendingOpen, replaces uint64) {
 		q.fail(err)
 		return
 	}
-	limits, _ := policy.Resolve(o.in.Address, o.in.Limits)
+	limits, _ := policy.Resolve(o.in.Address, rpc.Limits(o.in.Limits))
 	terminus := o.in.Terminus
 	if leavesLifetimeOpen(terminus) {
 		terminus = neverExpiring(terminus)
 	}
 	c := &pb.MetaCreate{
-		Identity: o.in.Identity, Address: o.in.Address, Selector: o.in.Selector, Terminus: terminus, ClientLimits: o.in.Limits.Encode(),
+		Identity: o.in.Identity, Address: o.in.Address, Selector: o.in.Selector, Terminus: terminus, ClientLimits: o.in.Limits,
 		Limits: limits.Encode(), CreatedBy: createdByLink, Replaces: replaces,
 	}
 	if !ls.quotas.admitSelector(q, c) || !ls.quotas.admitNew(q, c, false, func() { ls.continueOpen(q, o) }) {
@@ -201,7 +201,7 @@ func (ls *linkService) create(q *request, o *pendingOpen, replaces uint64) {
 // applyClientLimits records the limits that a link requests. They take effect except where the operator has set a limit.
 func (ls *linkService) applyClientLimits(q *request, o *pendingOpen, s *Subscription) {
 	policy, _ := ls.machine.Policy()
-	client := o.in.Limits.Or(s.ClientLimits)
+	client := rpc.Limits(o.in.Limits).Or(s.ClientLimits)
 	wanted, _ := policy.Resolve(s.Address, s.OperatorLimits.Or(client))
 	limits, ok := ls.lifecycle.planLimits(q, s, wanted, func() { ls.continueOpen(q, o) })
 	if !ok {
@@ -239,16 +239,16 @@ func (ls *linkService) attach(q *request, o *pendingOpen, s *Subscription) {
 		if current == nil {
 			current = s
 		}
-		q.respond(rpc.OpenResponse{
+		q.respond(&pb.OpenResponse{
 			Sub: s.ID, Gen: out.gen, Name: s.Name(), Address: s.Address, Selector: s.Selector,
-			Terminus: current.Terminus, Limits: current.Limits,
-			Shards: []uint32{ls.machine.shard(s.Address)}, Created: o.created, Loss: current.loss(), AckedLoss: current.AckedLoss,
+			Terminus: current.Terminus, Limits: current.Limits.Encode(),
+			Shards: []uint32{ls.machine.shard(s.Address)}, Created: o.created, Loss: current.loss().Proto(), AckedLoss: current.AckedLoss.Proto(),
 		})
 	})
 }
 
 // lookup finds a subscription without attaching to it, for a link with a null source.
-func (ls *linkService) lookup(q *request, in *rpc.LookupRequest) {
+func (ls *linkService) lookup(q *request, in *pb.LookupRequest) {
 	if q.answered {
 		return
 	}
@@ -262,16 +262,16 @@ func (ls *linkService) lookup(q *request, in *rpc.LookupRequest) {
 		ls.lifecycle.park(s.ID, q, func() { ls.lookup(q, in) })
 		ls.lifecycle.ensureTask(s.ID)
 	default:
-		q.respond(rpc.LookupResponse{
-			Sub: s.ID, Name: s.Name(), Address: s.Address, Selector: s.Selector, Terminus: s.Terminus, Limits: s.Limits,
-			Loss: s.loss(), AckedLoss: s.AckedLoss,
+		q.respond(&pb.LookupResponse{
+			Sub: s.ID, Name: s.Name(), Address: s.Address, Selector: s.Selector, Terminus: s.Terminus, Limits: s.Limits.Encode(),
+			Loss: s.loss().Proto(), AckedLoss: s.AckedLoss.Proto(),
 		})
 	}
 }
 
 // remove unsubscribes a link. It responds once the removal is committed and the name is free. The remaining steps
 // follow under whichever leader.
-func (ls *linkService) remove(q *request, in *rpc.RemoveRequest) {
+func (ls *linkService) remove(q *request, in *pb.RemoveRequest) {
 	s := ls.machine.sub(in.Sub)
 	switch {
 	case s == nil:
@@ -288,7 +288,7 @@ func (ls *linkService) remove(q *request, in *rpc.RemoveRequest) {
 var detachEvents = map[string]detachEvent{"link-detach": linkDetached, "session-end": sessionEnded, "connection-close": connectionClosed}
 
 // detach records that a link has ended.
-func (ls *linkService) detach(q *request, in *rpc.ReportDetachRequest) {
+func (ls *linkService) detach(q *request, in *pb.ReportDetachRequest) {
 	event, ok := detachEvents[in.Event]
 	if !ok {
 		q.fail(refusal(amqp.ErrCondInvalidField, "unknown detach event %q", in.Event))

@@ -21,8 +21,8 @@ type lossService struct {
 }
 
 // ack records how much of its partition loss a subscriber has acknowledged.
-func (lo *lossService) ack(q *request, in *rpc.AckLossRequest) {
-	lo.proposer.add(&pb.MetaAckLoss{Id: in.Sub, Loss: in.Loss.Proto()}, func(outcome) {
+func (lo *lossService) ack(q *request, in *pb.AckLossRequest) {
+	lo.proposer.add(&pb.MetaAckLoss{Id: in.Sub, Loss: in.Loss}, func(outcome) {
 		q.respond(nil)
 		if s := lo.machine.sub(in.Sub); s != nil {
 			lo.leases.notifyLoss(s)
@@ -31,7 +31,7 @@ func (lo *lossService) ack(q *request, in *rpc.AckLossRequest) {
 }
 
 // report records the publishes that a router accepted without storing them while it had no lease.
-func (lo *lossService) report(q *request, in *rpc.ReportLossRequest) {
+func (lo *lossService) report(q *request, in *pb.ReportLossRequest) {
 	o := &pb.MetaReportLoss{
 		Router: in.Router, Incarnation: in.Incarnation, Period: in.Period, Other: in.Other, Epoch: in.Epoch, Incomplete: in.Incomplete,
 	}
@@ -39,7 +39,7 @@ func (lo *lossService) report(q *request, in *rpc.ReportLossRequest) {
 	lo.queues.ensureDeclaredQueues(q, o.Counts, func() { lo.commitReport(q, in, o) })
 }
 
-func (lo *lossService) commitReport(q *request, in *rpc.ReportLossRequest, o *pb.MetaReportLoss) {
+func (lo *lossService) commitReport(q *request, in *pb.ReportLossRequest, o *pb.MetaReportLoss) {
 	lo.proposer.add(o, func(out outcome) {
 		if out.code == codeNotFound {
 			q.fail(&rpc.UnavailableError{Text: "the router is not registered"})

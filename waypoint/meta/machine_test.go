@@ -673,8 +673,8 @@ func TestDeadRouters(t *testing.T) {
 		l.apply(registerOp(router))
 	}
 	l.applyAll(expireLeaseOp(routerID{"partitioned", 1}), expireLeaseOp(routerID{"stopped", 1}), forgetOp(routerID{"stopped", 1}))
-	all := []rpc.RouterIncarnation{{Router: "live", Incarnation: 1}, {Router: "partitioned", Incarnation: 1}, {Router: "again", Incarnation: 1}, {Router: "again", Incarnation: 2}, {Router: "stopped", Incarnation: 1}}
-	if got, want := l.m.deadRouters(all), []rpc.RouterIncarnation{all[1], all[2], all[4]}; !slices.Equal(got, want) {
+	all := []*pb.RouterIncarnation{{Router: "live", Incarnation: 1}, {Router: "partitioned", Incarnation: 1}, {Router: "again", Incarnation: 1}, {Router: "again", Incarnation: 2}, {Router: "stopped", Incarnation: 1}}
+	if got, want := l.m.deadRouters(all), []*pb.RouterIncarnation{all[1], all[2], all[4]}; !slices.Equal(got, want) {
 		t.Errorf("got dead routers %v, want %v", got, want)
 	}
 }

@@ -1,11 +1,13 @@
 package meta
 
 import (
-	"encoding/json"
 	"fmt"
 	"strings"
 	"testing"
 
+	"google.golang.org/protobuf/proto"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -21,11 +23,11 @@ func TestListPageSizeIsBounded(t *testing.T) {
 		}
 		seen := 0
 		for after := uint64(0); ; {
-			page, err := callMeta[ListResponse](c.sim, c.client, opList, ListRequest{After: after, AnyOwner: true, Stats: true})
+			page, err := callMeta[*pb.ListSubscriptionsResponse](c.sim, c.client, &pb.ListSubscriptionsRequest{After: after, AnyOwner: true, Stats: true})
 			if err != nil {
 				t.Fatal(err)
 			}
-			b, err := json.Marshal(page)
+			b, err := proto.Marshal(page)
 			if err != nil || len(b) > rpc.MaxPacketBytes/2 {
 				t.Fatalf("a page of %d subscriptions has %d bytes, %v", len(page.Subscriptions), len(b), err)
 			}

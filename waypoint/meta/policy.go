@@ -20,8 +20,8 @@ func policyVersion(encoded []byte) string {
 
 // getPolicy responds with the policy in force.
 func (as *adminService) getPolicy(q *request) {
-	policy, encoded := as.machine.Policy()
-	q.respond(PolicyResponse{Version: policyVersion(encoded), Policy: *policy})
+	_, encoded := as.machine.Policy()
+	q.respond(&pb.PolicyResponse{Version: policyVersion(encoded), Policy: encoded})
 }
 
 // CheckPolicy validates a policy that is to be put in force. The error is an *rpc.Error.
@@ -69,16 +69,21 @@ func (as *adminService) checkStranded(policy *model.Policy) error {
 
 // setPolicy replaces the policy, and responds when every router with a lease has it. The limits of subscriptions are
 // adjusted afterwards.
-func (as *adminService) setPolicy(q *request, in *PolicyRequest) {
-	if err := CheckPolicy(&in.Policy); err != nil {
+func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
+	policy, err := model.DecodePolicy(in.Policy)
+	if err != nil {
+		q.fail(refusal(amqp.ErrCondInvalidField, "%v", err))
+		return
+	}
+	if err := CheckPolicy(policy); err != nil {
 		q.fail(err)
 		return
 	}
-	if err := as.checkStranded(&in.Policy); err != nil {
+	if err := as.checkStranded(policy); err != nil {
 		q.fail(err)
 		return
 	}
-	encoded := in.Policy.Encode()
+	encoded := policy.Encode()
 	_, current := as.machine.Policy()
 	if version := policyVersion(current); in.Base != "" && in.Base != version && !bytes.Equal(current, encoded) {
 		q.fail(PolicyConflict(version, in.Base)) // Apply checks this too, but by then queues would have been retired.
@@ -88,8 +93,8 @@ func (as *adminService) setPolicy(q *request, in *PolicyRequest) {
 		as.getPolicy(q)
 		return
 	}
-	in.Policy.Prepare()
-	as.lifecycle.retireUndeclaredQueues(&in.Policy)
+	policy.Prepare()
+	as.lifecycle.retireUndeclaredQueues(policy)
 	as.proposer.add(&pb.MetaSetPolicy{Policy: encoded, BaseVersion: in.Base}, func(out outcome) {
 		_, current := as.machine.Policy()
 		// If the policies are equal, this is a retry of a request that succeeded.
@@ -98,10 +103,10 @@ func (as *adminService) setPolicy(q *request, in *PolicyRequest) {
 			return
 		}
 		version := policyVersion(encoded)
-		as.log.Info("policy changed", "version", version, "rules", len(in.Policy.Rules))
+		as.log.Info("policy changed", "version", version, "rules", len(policy.Rules))
 		as.sweep.restart()
-		as.lifecycle.retireUndeclaredQueues(&in.Policy) // queues created or returned to service meanwhile
-		as.leases.whenAcked(as.machine.Epoch(), func() { q.respond(PolicyResponse{Version: version, Policy: in.Policy}) })
+		as.lifecycle.retireUndeclaredQueues(policy) // queues created or returned to service meanwhile
+		as.leases.whenAcked(as.machine.Epoch(), func() { q.respond(&pb.PolicyResponse{Version: version, Policy: encoded}) })
 	})
 }
 

@@ -1,6 +1,7 @@
 package meta
 
 import (
+	"bytes"
 	"fmt"
 	"sync"
 	"testing"
@@ -26,26 +27,26 @@ func TestPolicyCompareAndSet(t *testing.T) {
 		if err != nil || first.Version == "" {
 			t.Fatalf("%+v %v", first, err)
 		}
-		anna, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: capped(10), Base: first.Version})
+		anna, err := c.meta.SetPolicy(c.ctx, &pb.SetPolicyRequest{Policy: new(capped(10)).Encode(), Base: first.Version})
 		if err != nil || anna.Version == first.Version {
 			t.Fatalf("%+v %v", anna, err)
 		}
-		_, err = c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: capped(20), Base: first.Version})
+		_, err = c.meta.SetPolicy(c.ctx, &pb.SetPolicyRequest{Policy: new(capped(20)).Encode(), Base: first.Version})
 		wantRefused(t, err, amqp.ErrCondPreconditionFailed, anna.Version+" is in force, not "+first.Version)
-		if again, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: capped(10), Base: first.Version}); err != nil || again.Version != anna.Version {
+		if again, err := c.meta.SetPolicy(c.ctx, &pb.SetPolicyRequest{Policy: new(capped(10)).Encode(), Base: first.Version}); err != nil || again.Version != anna.Version {
 			t.Errorf("retry: %+v, %v", again, err)
 		}
-		if now, err := c.meta.Policy(c.ctx); err != nil || now.Version != anna.Version || now.Policy.Default.Caps.MaxMessages != 10 {
+		if now, err := c.meta.Policy(c.ctx); err != nil || now.Version != anna.Version || !bytes.Equal(now.Policy, new(capped(10)).Encode()) {
 			t.Errorf("%+v %v", now, err)
 		}
-		if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: capped(20)}); err != nil {
+		if _, err := c.meta.SetPolicy(c.ctx, &pb.SetPolicyRequest{Policy: new(capped(20)).Encode()}); err != nil {
 			t.Errorf("without a base version: %v", err)
 		}
 		tied := model.Policy{Rules: []model.Rule{{Pattern: "a/*"}, {Pattern: "*/b"}}}
-		_, err = c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: tied})
+		_, err = c.meta.SetPolicy(c.ctx, &pb.SetPolicyRequest{Policy: tied.Encode()})
 		wantRefused(t, err, amqp.ErrCondInvalidField, `add a rule for "a/b"`)
 		tied.Rules[1].Pattern = "a/*"
-		_, err = c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: tied})
+		_, err = c.meta.SetPolicy(c.ctx, &pb.SetPolicyRequest{Policy: tied.Encode()})
 		wantRefused(t, err, amqp.ErrCondInvalidField, "duplicate pattern")
 	})
 }
@@ -53,29 +54,29 @@ func TestPolicyCompareAndSet(t *testing.T) {
 // An address with a durable subscription cannot become anycast, because the subscription would receive nothing.
 func TestNoPolicyStrandsASubscription(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
-		info, err := c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: "billing", Address: "jobs/1"})
+		info, err := c.meta.Create(c.ctx, &pb.CreateSubscriptionRequest{Owner: "anna", Name: "billing", Address: "jobs/1"})
 		if err != nil {
 			t.Fatal(err)
 		}
 		jobs := model.Policy{Rules: []model.Rule{{Pattern: "jobs/#", Distribution: model.Balanced}}}
 		for _, dry := range []bool{true, false} {
-			_, err = c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: jobs, DryRun: dry})
+			_, err = c.meta.SetPolicy(c.ctx, &pb.SetPolicyRequest{Policy: jobs.Encode(), DryRun: dry})
 			wantRefused(t, err, amqp.ErrCondNotAllowed, `1, e.g. "billing" on "jobs/1"`)
 		}
-		if err := c.meta.Drop(c.ctx, Ref{ID: info.ID, AnyOwner: true}); err != nil {
+		if err := c.meta.Drop(c.ctx, &pb.SubscriptionRef{Id: info.Id, AnyOwner: true}); err != nil {
 			t.Fatal(err)
 		}
 		before, _ := c.meta.Policy(c.ctx)
-		if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: jobs, DryRun: true}); err != nil {
+		if _, err := c.meta.SetPolicy(c.ctx, &pb.SetPolicyRequest{Policy: jobs.Encode(), DryRun: true}); err != nil {
 			t.Error(err)
 		}
 		if now, _ := c.meta.Policy(c.ctx); now.Version != before.Version {
 			t.Error("a dry run changed the policy")
 		}
-		if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: jobs}); err != nil {
+		if _, err := c.meta.SetPolicy(c.ctx, &pb.SetPolicyRequest{Policy: jobs.Encode()}); err != nil {
 			t.Error(err)
 		}
-		_, err = c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: "billing", Address: "jobs/1"})
+		_, err = c.meta.Create(c.ctx, &pb.CreateSubscriptionRequest{Owner: "anna", Name: "billing", Address: "jobs/1"})
 		wantRefused(t, err, amqp.ErrCondNotAllowed, "distribution: balanced")
 	})
 }
@@ -88,21 +89,21 @@ func TestQueueMayBecomeAnycast(t *testing.T) {
 			t.Fatal(err)
 		}
 		rule := func(a model.Rule) model.Policy { return model.Policy{Rules: []model.Rule{a}} }
-		if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: rule(model.Rule{Pattern: "jobs", Type: model.Queue})}); err != nil {
+		if _, err := c.meta.SetPolicy(c.ctx, &pb.SetPolicyRequest{Policy: new(rule(model.Rule{Pattern: "jobs", Type: model.Queue})).Encode()}); err != nil {
 			t.Fatal(err)
 		}
-		opened, err := callMeta[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: "jobs"})
+		opened, err := callMeta[*pb.OpenQueueResponse](c.sim, c.client, &pb.OpenQueueRequest{Address: "jobs"})
 		if err != nil {
 			t.Fatal(err)
 		}
 		before := c.machine().Epoch()
 		balanced := rule(model.Rule{Pattern: "jobs", Distribution: model.Balanced})
-		_, err = c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: balanced, Base: first.Version})
+		_, err = c.meta.SetPolicy(c.ctx, &pb.SetPolicyRequest{Policy: balanced.Encode(), Base: first.Version})
 		wantRefused(t, err, amqp.ErrCondPreconditionFailed, "the policy has changed")
 		if s, _ := c.machine().Subscription(opened.Sub); !s.HasInterest || c.machine().Epoch() != before {
 			t.Errorf("a refused policy retired the queue: %+v", s)
 		}
-		if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: balanced}); err != nil {
+		if _, err := c.meta.SetPolicy(c.ctx, &pb.SetPolicyRequest{Policy: balanced.Encode()}); err != nil {
 			t.Error(err)
 		}
 	})
@@ -112,11 +113,11 @@ func TestQueueMayBecomeAnycast(t *testing.T) {
 func TestLimitsFollowThePolicy(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		create := func(name, address string, requested uint64) uint64 {
-			info, err := c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: name, Address: address, Limits: model.Limits{MaxMessages: requested}})
+			info, err := c.meta.Create(c.ctx, &pb.CreateSubscriptionRequest{Owner: "anna", Name: name, Address: address, Limits: model.Limits{MaxMessages: requested}.Encode()})
 			if err != nil {
 				t.Fatal(err)
 			}
-			return info.ID
+			return info.Id
 		}
 		subs := []uint64{create("named", "orders", 5000), create("unnamed", "orders", 0), create("low", "orders", 3), create("news", "news", 0)}
 		wants := func(when string, want ...uint64) {
@@ -137,7 +138,7 @@ func TestLimitsFollowThePolicy(t *testing.T) {
 			cap  uint64
 			want []uint64
 		}{{10, []uint64{10, 10, 3, 7}}, {6000, []uint64{5000, 6000, 3, 7}}} {
-			if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: capped(step.cap)}); err != nil {
+			if _, err := c.meta.SetPolicy(c.ctx, &pb.SetPolicyRequest{Policy: new(capped(step.cap)).Encode()}); err != nil {
 				t.Fatal(err)
 			}
 			wants(fmt.Sprint("capped at ", step.cap), step.want...)
@@ -155,7 +156,7 @@ func TestNewLeaderFinishesPolicySweep(t *testing.T) {
 		var wg sync.WaitGroup
 		for i := range n {
 			wg.Go(func() {
-				if _, err := c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: fmt.Sprint("s", i), Address: fmt.Sprint("t/", i%1000)}); err != nil {
+				if _, err := c.meta.Create(c.ctx, &pb.CreateSubscriptionRequest{Owner: "anna", Name: fmt.Sprint("s", i), Address: fmt.Sprint("t/", i%1000)}); err != nil {
 					t.Error(err)
 				}
 			})
@@ -180,7 +181,7 @@ func TestNewLeaderFinishesPolicySweep(t *testing.T) {
 		c.mu.Unlock()
 		change := func(limit uint64) {
 			wg.Go(func() {
-				if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: capped(limit)}); err != nil {
+				if _, err := c.meta.SetPolicy(c.ctx, &pb.SetPolicyRequest{Policy: new(capped(limit)).Encode()}); err != nil {
 					t.Error(err)
 				}
 			})
@@ -189,10 +190,10 @@ func TestNewLeaderFinishesPolicySweep(t *testing.T) {
 		change(10)
 		in := attachRequest("", "t/999", c.routers[0])
 		in.Identity = &pb.Identity{Owner: "anna", Name: fmt.Sprint("s", n-1)}
-		if out := c.open(in); out.Limits.MaxMessages != 10 {
+		if out := c.open(in); rpc.Limits(out.Limits).MaxMessages != 10 {
 			t.Errorf("an existing subscription attached with %+v", out.Limits)
 		}
-		if out := c.open(attachRequest("new", "t/1", c.routers[0])); out.Limits.MaxMessages != 10 {
+		if out := c.open(attachRequest("new", "t/1", c.routers[0])); rpc.Limits(out.Limits).MaxMessages != 10 {
 			t.Errorf("a new subscription attached with %+v", out.Limits)
 		}
 		c.until("all limits are adjusted", func() bool { _, atShard := countAdjusted(10); return atShard == n+1 })

@@ -56,7 +56,7 @@ func queueIdentity(address string) *pb.Identity {
 }
 
 // open finds or creates the queue at an address, and responds when every router with a lease knows of it.
-func (qs *queueService) open(q *request, in *rpc.OpenQueueRequest, awaited uint64) {
+func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, awaited uint64) {
 	if q.answered {
 		return
 	}
@@ -90,8 +90,8 @@ func (qs *queueService) open(q *request, in *rpc.OpenQueueRequest, awaited uint6
 	case s.Epoch > qs.leases.minAckedEpoch(): // its interest was removed and has been added again
 		qs.leases.whenAcked(s.Epoch, func() { qs.open(q, in, s.ID) })
 	default:
-		q.respond(rpc.OpenQueueResponse{
-			Sub: s.ID, Name: s.Name(), Limits: s.Limits, Shard: qs.machine.shard(address), Loss: s.loss(), AckedLoss: s.AckedLoss,
+		q.respond(&pb.OpenQueueResponse{
+			Sub: s.ID, Name: s.Name(), Limits: s.Limits.Encode(), Shard: qs.machine.shard(address), Loss: s.loss().Proto(), AckedLoss: s.AckedLoss.Proto(),
 		})
 	}
 }
@@ -133,7 +133,7 @@ func (qs *queueService) ensureDeclaredQueues(q *request, reported []*pb.AddressC
 }
 
 // checkQueue returns why the requested address is not a queue and cannot become one. s is its queue, or nil.
-func (qs *queueService) checkQueue(in *rpc.OpenQueueRequest, s *Subscription) *rpc.Error {
+func (qs *queueService) checkQueue(in *pb.OpenQueueRequest, s *Subscription) *rpc.Error {
 	policy, _ := qs.machine.Policy()
 	rule := policy.For(in.Address)
 	var reason string
@@ -192,7 +192,7 @@ func resolveFor(policy *model.Policy, address string, requested model.Limits, po
 
 // retireIdle starts to retire the queues that a shard reports as unused. Routers stop publishing to a queue before it
 // is removed, so no accepted message is removed with it.
-func (qs *queueService) retireIdle(q *request, in *rpc.ReportIdleRequest) {
+func (qs *queueService) retireIdle(q *request, in *pb.ReportIdleRequest) {
 	for _, id := range in.Subs {
 		if s := qs.machine.sub(id); s != nil && s.Identity.Queue && s.State == Active && !s.isRetiring() {
 			qs.proposer.add(beginRetiring(s), func(outcome) { qs.lifecycle.advance(s.ID) })

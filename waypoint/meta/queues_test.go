@@ -22,14 +22,14 @@ func inClusterWithQueues(t *testing.T, test func(*testing.T, *cluster)) {
 
 func (c *cluster) setPolicy(p model.Policy) {
 	c.t.Helper()
-	if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: p}); err != nil {
+	if _, err := c.meta.SetPolicy(c.ctx, &pb.SetPolicyRequest{Policy: p.Encode()}); err != nil {
 		c.t.Fatal(err)
 	}
 }
 
-func (c *cluster) openQueue(address string) *rpc.OpenQueueResponse {
+func (c *cluster) openQueue(address string) *pb.OpenQueueResponse {
 	c.t.Helper()
-	out, err := callMeta[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: address})
+	out, err := callMeta[*pb.OpenQueueResponse](c.sim, c.client, &pb.OpenQueueRequest{Address: address})
 	if err != nil {
 		c.t.Fatalf("open queue %s: %v", address, err)
 	}
@@ -71,12 +71,12 @@ func TestQueueIsCreatedOnce(t *testing.T) {
 			t.Errorf("%+v", s)
 		}
 		for address, condition := range map[string]amqp.Symbol{"other": amqp.ErrCondPreconditionFailed, "$notify.a": amqp.ErrCondNotAllowed, "": amqp.ErrCondInvalidField} {
-			_, err := callMeta[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: address})
+			_, err := callMeta[*pb.OpenQueueResponse](c.sim, c.client, &pb.OpenQueueRequest{Address: address})
 			wantRefused(t, err, condition, "")
 		}
-		err := c.meta.Drop(c.ctx, Ref{Name: "notify.a", AnyOwner: true})
+		err := c.meta.Drop(c.ctx, &pb.SubscriptionRef{Name: "notify.a", AnyOwner: true})
 		wantRefused(t, err, amqp.ErrCondPreconditionFailed, "2 subscriptions")
-		if err := c.meta.Drop(c.ctx, Ref{Name: "notify.a", Owner: Operator}); err != nil {
+		if err := c.meta.Drop(c.ctx, &pb.SubscriptionRef{Name: "notify.a", Owner: Operator}); err != nil {
 			t.Fatal(err)
 		}
 		c.awaitRemoved(subs[0])
@@ -126,7 +126,7 @@ func TestQueueIsRemovedOnlyIfEmpty(t *testing.T) {
 		}
 		c.shards.mu.Unlock()
 		c.shards.setBusy(id, true) // a message arrives
-		ref := Ref{Name: "notify.a", Owner: Operator}
+		ref := &pb.SubscriptionRef{Name: "notify.a", Owner: Operator}
 		wantRefused(t, c.meta.Drop(c.ctx, ref), amqp.ErrCondPreconditionFailed, "pass --now")
 		if again := c.openQueue("notify.a"); again.Sub != id {
 			t.Errorf("the backlog was lost: got ID %d, want %d", again.Sub, id)
@@ -160,7 +160,7 @@ func TestPolicyRetiresQueues(t *testing.T) {
 		c.wantQueue("notify.full", false)
 		c.wantQueue("notify.empty", false)
 		c.awaitRemoved(empty)
-		_, err := callMeta[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: "notify.full"})
+		_, err := callMeta[*pb.OpenQueueResponse](c.sim, c.client, &pb.OpenQueueRequest{Address: "notify.full"})
 		wantRefused(t, err, amqp.ErrCondPreconditionFailed, "not a queue")
 		c.setPolicy(notifyQueues)
 		if again := c.openQueue("notify.full"); again.Sub != full {
@@ -184,7 +184,7 @@ func TestPolicyChangesDuringQueueCreation(t *testing.T) {
 		down(true)
 		var wg sync.WaitGroup
 		wg.Go(func() {
-			if _, err := callMeta[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: "notify.a"}); err == nil {
+			if _, err := callMeta[*pb.OpenQueueResponse](c.sim, c.client, &pb.OpenQueueRequest{Address: "notify.a"}); err == nil {
 				t.Error("the request for the queue succeeded")
 			}
 		})
@@ -203,7 +203,7 @@ func TestQueueCountIsBounded(t *testing.T) {
 		c.setPolicy(notifyQueues)
 		c.openQueue("notify.a")
 		c.openQueue("notify.b")
-		_, err := callMeta[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: "notify.c"})
+		_, err := callMeta[*pb.OpenQueueResponse](c.sim, c.client, &pb.OpenQueueRequest{Address: "notify.c"})
 		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "half of limits.max-subscriptions")
 		c.open(attachRequest("l", "a", c.routers[0]))
 	})
@@ -227,15 +227,15 @@ func TestQueueExpiry(t *testing.T) {
 		awaitExpiry("the policy's value applies", days(3))
 		c.setPolicy(notifyQueues)
 		awaitExpiry("the default applies again", days(1))
-		if _, err := c.meta.Set(c.ctx, SetRequest{Ref: Ref{Name: "notify.a", AnyOwner: true}, Limits: model.Limits{ExpiresAfterMS: model.Unlimited}}); err != nil {
+		if _, err := c.meta.Set(c.ctx, &pb.SetLimitsRequest{Ref: &pb.SubscriptionRef{Name: "notify.a", AnyOwner: true}, Limits: model.Limits{ExpiresAfterMS: model.Unlimited}.Encode()}); err != nil {
 			t.Fatal(err)
 		}
 		awaitExpiry("the operator's value applies", model.Unlimited)
 	})
 }
 
-func (c *cluster) autoCreate(address string) (*rpc.OpenQueueResponse, error) {
-	return callMeta[rpc.OpenQueueResponse](c.sim, c.client, rpc.OpKeep, rpc.OpenQueueRequest{Address: address, AutoCreate: true})
+func (c *cluster) autoCreate(address string) (*pb.OpenQueueResponse, error) {
+	return callMeta[*pb.OpenQueueResponse](c.sim, c.client, &pb.OpenQueueRequest{Address: address, AutoCreate: true})
 }
 
 func TestAutoCreationRules(t *testing.T) {
@@ -255,8 +255,8 @@ func TestAutoCreationRules(t *testing.T) {
 			t.Fatal(err)
 		}
 		c.wantQueue("work", true)
-		if queue.Limits.ExpiresAfterMS != model.Unlimited {
-			t.Errorf("expires-after is %d ms, want none", queue.Limits.ExpiresAfterMS)
+		if rpc.Limits(queue.Limits).ExpiresAfterMS != model.Unlimited {
+			t.Errorf("expires-after is %d ms, want none", rpc.Limits(queue.Limits).ExpiresAfterMS)
 		}
 
 		// The queue outlives a leader change, a durable subscription and a policy that forbids further auto-creation.
@@ -282,7 +282,7 @@ func TestG01AutoCreatedQueueKeepsInterestUntilRemoved(t *testing.T) {
 		}
 		epoch := c.machine().Epoch()
 		c.shards.setBusy(queue.Sub, true)
-		ref := Ref{Name: "/work", AnyOwner: true}
+		ref := &pb.SubscriptionRef{Name: "/work", AnyOwner: true}
 		wantRefused(t, c.meta.Drop(c.ctx, ref), amqp.ErrCondPreconditionFailed, "--now")
 		c.openQueue("work")
 		if err := c.meta.ReportIdle(c.ctx, []uint64{queue.Sub}); err != nil {
@@ -320,8 +320,8 @@ func TestAutoCreationDoesNotTakeOverAnOldBacklog(t *testing.T) {
 func TestG02UnusedDeclaredQueueGetsItsGap(t *testing.T) {
 	inClusterWithQueues(t, func(t *testing.T, c *cluster) {
 		c.openQueue("notify.other") // waits for a leader
-		report := rpc.ReportLossRequest{Router: "edge", Incarnation: 1, Counts: []*pb.AddressCount{{Address: "notify.a", Messages: 3}}}
-		if err := send(c.sim, c.client, rpc.OpIsolated, report); err != nil {
+		report := &pb.ReportLossRequest{Router: "edge", Incarnation: 1, Counts: []*pb.AddressCount{{Address: "notify.a", Messages: 3}}}
+		if err := send(c.sim, c.client, report); err != nil {
 			t.Fatal(err)
 		}
 		if s, _ := c.machine().Subscription(c.openQueue("notify.a").Sub); s.loss().AtMost != 3 {

@@ -17,7 +17,7 @@ const mib = 1 << 20
 
 func (c *cluster) capUsers(u model.UserPolicy) {
 	c.t.Helper()
-	if _, err := c.meta.SetPolicy(c.ctx, PolicyRequest{Policy: model.Policy{UserPolicy: u}}); err != nil {
+	if _, err := c.meta.SetPolicy(c.ctx, &pb.SetPolicyRequest{Policy: new(model.Policy{UserPolicy: u}).Encode()}); err != nil {
 		c.t.Fatal(err)
 	}
 }
@@ -40,16 +40,16 @@ func TestUserCapsUnderConcurrentRequests(t *testing.T) {
 				rnd := rand.New(rand.NewPCG(uint64(i), 1))
 				for range 20 {
 					name, limits := fmt.Sprint("n", rnd.IntN(30)), model.Limits{MaxBytes: uint64(1+rnd.IntN(20)) * mib}
-					ref := Ref{Name: name, AnyOwner: true}
+					ref := &pb.SubscriptionRef{Name: name, AnyOwner: true}
 					switch rnd.IntN(5) {
 					case 0, 1:
 						in := attachRequest("l", "a", c.routers[0])
-						in.Identity, in.Limits = &pb.Identity{Owner: "anna", Name: name}, limits
-						callMeta[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
+						in.Identity, in.Limits = &pb.Identity{Owner: "anna", Name: name}, limits.Encode()
+						callMeta[*pb.OpenResponse](c.sim, c.client, in)
 					case 2:
-						c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: name, Address: "a", Limits: limits})
+						c.meta.Create(c.ctx, &pb.CreateSubscriptionRequest{Owner: "anna", Name: name, Address: "a", Limits: limits.Encode()})
 					case 3:
-						c.meta.Set(c.ctx, SetRequest{Ref: ref, Limits: limits})
+						c.meta.Set(c.ctx, &pb.SetLimitsRequest{Ref: ref, Limits: limits.Encode()})
 					case 4:
 						c.meta.Drop(c.ctx, ref)
 					}
@@ -58,8 +58,8 @@ func TestUserCapsUnderConcurrentRequests(t *testing.T) {
 		}
 		wg.Wait()
 		last := attachRequest("last", "a", c.routers[0])
-		last.Limits.MaxBytes = 100 * mib
-		_, err := callMeta[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, last)
+		last.Limits = model.Limits{MaxBytes: 100 * mib}.Encode()
+		_, err := callMeta[*pb.OpenResponse](c.sim, c.client, last)
 		if u := c.machine().usageOf("anna"); u.subs < 20 && u.low <= 99*mib {
 			t.Errorf("a request for all free quota left the user with %d subscriptions and %d bytes: %v", u.subs, u.low, err)
 		}
@@ -74,12 +74,12 @@ func TestUserCapsReduceLimits(t *testing.T) {
 		c.capUsers(model.UserPolicy{Users: []model.UserRule{rule}, DefaultUser: model.UserCaps{MaxSubscriptions: 3}})
 		open := func(name, address string, mibs uint64) (uint64, error) {
 			in := attachRequest(name, address, c.routers[0])
-			in.Limits.MaxBytes = mibs * mib
-			out, err := callMeta[rpc.OpenResponse](c.sim, c.client, rpc.OpOpen, in)
+			in.Limits = model.Limits{MaxBytes: mibs * mib}.Encode()
+			out, err := callMeta[*pb.OpenResponse](c.sim, c.client, in)
 			if err != nil {
 				return 0, err
 			}
-			return out.Limits.MaxBytes / mib, nil
+			return rpc.Limits(out.Limits).MaxBytes / mib, nil
 		}
 		wantGrant := func(name, address string, requested, want uint64) {
 			t.Helper()
@@ -88,15 +88,15 @@ func TestUserCapsReduceLimits(t *testing.T) {
 			}
 		}
 		wantGrant("one", "a", 7, 7)
-		_, err := c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: "op", Address: "a", Limits: model.Limits{MaxBytes: 4 * mib}})
+		_, err := c.meta.Create(c.ctx, &pb.CreateSubscriptionRequest{Owner: "anna", Name: "op", Address: "a", Limits: model.Limits{MaxBytes: 4 * mib}.Encode()})
 		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "10485760 bytes in total (max-bytes under users in the policy), of which 3145728 are left")
 		wantGrant("two", "a", 5, 3)
 		_, err = open("three", "a", 1)
 		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "of which 0 are left")
 		wantGrant("one", "b", 8, 7) // replaces the subscription on a
-		_, err = c.meta.Set(c.ctx, SetRequest{Ref: Ref{Name: "c/two", AnyOwner: true}, Limits: model.Limits{MaxBytes: 4 * mib}})
+		_, err = c.meta.Set(c.ctx, &pb.SetLimitsRequest{Ref: &pb.SubscriptionRef{Name: "c/two", AnyOwner: true}, Limits: model.Limits{MaxBytes: 4 * mib}.Encode()})
 		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "of which 3145728 are left")
-		if _, err := c.meta.Set(c.ctx, SetRequest{Ref: Ref{Name: "c/one", AnyOwner: true}, Limits: model.Limits{MaxBytes: 6 * mib}}); err != nil {
+		if _, err := c.meta.Set(c.ctx, &pb.SetLimitsRequest{Ref: &pb.SubscriptionRef{Name: "c/one", AnyOwner: true}, Limits: model.Limits{MaxBytes: 6 * mib}.Encode()}); err != nil {
 			t.Error(err)
 		}
 		wantGrant("two", "a", 5, 4)
@@ -104,7 +104,7 @@ func TestUserCapsReduceLimits(t *testing.T) {
 		for _, step := range []struct{ cap, one, two uint64 }{{1, 6, 4}, {20, 6, 5}} {
 			rule.MaxBytes = step.cap * mib
 			next := model.Policy{UserPolicy: model.UserPolicy{Users: []model.UserRule{rule}, DefaultUser: model.UserCaps{MaxSubscriptions: 3}}}
-			list, err := c.meta.List(c.ctx, ListRequest{AnyOwner: true})
+			list, err := c.meta.List(c.ctx, &pb.ListSubscriptionsRequest{AnyOwner: true})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -114,7 +114,7 @@ func TestUserCapsReduceLimits(t *testing.T) {
 				one, _ := c.machine().find(&pb.Identity{ContainerId: "c", LinkName: "one"})
 				two, _ := c.machine().find(&pb.Identity{ContainerId: "c", LinkName: "two"})
 				for i := range list.Subscriptions {
-					if s := c.machine().sub(list.Subscriptions[i].ID); s != nil && s.State == Active && s.Limits != preview[i] {
+					if s := c.machine().sub(list.Subscriptions[i].Id); s != nil && s.State == Active && s.Limits != preview[i] {
 						return false
 					}
 				}
@@ -122,7 +122,7 @@ func TestUserCapsReduceLimits(t *testing.T) {
 			})
 		}
 		for i := range 4 {
-			_, err := c.meta.Create(c.ctx, CreateRequest{Owner: "bela", Name: fmt.Sprint("b", i), Address: "a"})
+			_, err := c.meta.Create(c.ctx, &pb.CreateSubscriptionRequest{Owner: "bela", Name: fmt.Sprint("b", i), Address: "a"})
 			if i < 3 && err != nil {
 				t.Error(err)
 			} else if i == 3 {
@@ -139,13 +139,13 @@ func TestUserCapsPurgeDeletedSubscriptions(t *testing.T) {
 		c.capUsers(model.UserPolicy{DefaultUser: model.UserCaps{MaxBytes: 10 * mib}})
 		create := func(name string, mibs uint64) {
 			t.Helper()
-			if _, err := c.meta.Create(c.ctx, CreateRequest{Owner: "anna", Name: name, Address: "a", Limits: model.Limits{MaxBytes: mibs * mib}}); err != nil {
+			if _, err := c.meta.Create(c.ctx, &pb.CreateSubscriptionRequest{Owner: "anna", Name: name, Address: "a", Limits: model.Limits{MaxBytes: mibs * mib}.Encode()}); err != nil {
 				t.Fatal(err)
 			}
 		}
 		for _, name := range []string{"one", "two", "three"} {
 			create(name, 3)
-			if err := c.meta.Drop(c.ctx, Ref{Name: name, Owner: "anna"}); err != nil {
+			if err := c.meta.Drop(c.ctx, &pb.SubscriptionRef{Name: name, Owner: "anna"}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -157,11 +157,11 @@ func TestUserCapsPurgeDeletedSubscriptions(t *testing.T) {
 			return names
 		}
 		c.until("the oldest deleted subscription is purged", func() bool { return fmt.Sprint(deleted()) == "[two three]" })
-		if _, err := c.meta.Undelete(c.ctx, UndeleteRequest{Ref: Ref{Name: "two", Owner: "anna"}}); err != nil {
+		if _, err := c.meta.Undelete(c.ctx, &pb.UndeleteRequest{Ref: &pb.SubscriptionRef{Name: "two", Owner: "anna"}}); err != nil {
 			t.Error(err)
 		}
 		create("five", 3)
-		_, err := c.meta.Undelete(c.ctx, UndeleteRequest{Ref: Ref{Name: "three", Owner: "anna"}})
+		_, err := c.meta.Undelete(c.ctx, &pb.UndeleteRequest{Ref: &pb.SubscriptionRef{Name: "three", Owner: "anna"}})
 		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "0 are left")
 	})
 }

@@ -12,7 +12,6 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // Subscription returns a copy of the subscription with the given ID.
@@ -158,11 +157,11 @@ func (m *Machine) supersededLocked(h routerID) bool {
 }
 
 // deadRouters returns those of the incarnations that hold no lease and cannot get one without registering again.
-func (m *Machine) deadRouters(list []rpc.RouterIncarnation) (dead []rpc.RouterIncarnation) {
+func (m *Machine) deadRouters(list []*pb.RouterIncarnation) (dead []*pb.RouterIncarnation) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	for _, i := range list {
-		h := (routerID{i.Router, i.Incarnation})
+		h := routerID{i.Router, i.Incarnation}
 		if r := m.routers[h]; r == nil || r.LostIndex != 0 || m.supersededLocked(h) {
 			dead = append(dead, i)
 		}
@@ -265,9 +264,9 @@ func (m *Machine) expired(now int64, timeline *clustertime.Timeline) []uint64 {
 }
 
 // Named returns the subscription that an operator's reference selects, or the first if it selects several.
-func (m *Machine) Named(ref Ref) (Subscription, bool) {
-	if ref.ID != 0 {
-		return m.Subscription(ref.ID)
+func (m *Machine) Named(ref *pb.SubscriptionRef) (Subscription, bool) {
+	if ref.Id != 0 {
+		return m.Subscription(ref.Id)
 	}
 	for _, s := range m.findByName(ref.Name) {
 		if ref.AnyOwner || s.Identity.Owner == ref.Owner {

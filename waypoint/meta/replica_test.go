@@ -9,6 +9,7 @@ import (
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/rpc/rpctest"
@@ -23,7 +24,7 @@ type replica struct {
 	node    *raft.Node
 	machine *Machine
 	stop    func()
-	meta    Client
+	meta    adminClient
 }
 
 func openReplica(t *testing.T, fs *storagetest.FS) *replica {
@@ -49,7 +50,7 @@ func openReplica(t *testing.T, fs *storagetest.FS) *replica {
 	if r.hub, err = rpc.Open(rpc.Config{Network: r.fabric.Node("node"), Logger: log}); err != nil {
 		t.Fatal(err)
 	}
-	r.meta = Client{r.hub}
+	r.meta = adminClient{Registry{r.hub}}
 	l, err := NewLeader(Config{Machine: r.machine, Group: group, Hub: OnHub(r.hub), Shards: stubShards{}, Seed: Seed{Shards: 3}})
 	if err != nil {
 		t.Fatal(err)
@@ -79,10 +80,10 @@ func (r *replica) close() {
 // stubShards accepts every operation.
 type stubShards struct{}
 
-func (stubShards) Change(context.Context, uint32, rpc.UpdateCursorsRequest) ([]rpc.CursorRefusal, error) {
+func (stubShards) Change(context.Context, uint32, *pb.UpdateCursorsRequest) ([]*pb.CursorRefusal, error) {
 	return nil, nil
 }
-func (stubShards) Stats(context.Context, uint32, []uint64) ([]rpc.CursorStats, error) {
+func (stubShards) Stats(context.Context, uint32, []uint64) ([]*pb.CursorStats, error) {
 	return nil, nil
 }
 
@@ -95,13 +96,13 @@ func TestG01SubscriptionsSurvivePowerLoss(t *testing.T) {
 			ctx := t.Context()
 			var ids []uint64
 			for i := range 20 {
-				info, err := r.meta.Create(ctx, CreateRequest{Owner: "anna", Name: fmt.Sprint(i), Address: fmt.Sprint("t/", i%4), Limits: model.Limits{MaxMessages: 7}})
+				info, err := r.meta.Create(ctx, &pb.CreateSubscriptionRequest{Owner: "anna", Name: fmt.Sprint(i), Address: fmt.Sprint("t/", i%4), Limits: model.Limits{MaxMessages: 7}.Encode()})
 				if err != nil {
 					t.Fatal(err)
 				}
-				ids = append(ids, info.ID)
+				ids = append(ids, info.Id)
 			}
-			if err := r.meta.Drop(ctx, Ref{ID: ids[0], AnyOwner: true}); err != nil {
+			if err := r.meta.Drop(ctx, &pb.SubscriptionRef{Id: ids[0], AnyOwner: true}); err != nil {
 				t.Fatal(err)
 			}
 			if flushed {
@@ -118,13 +119,13 @@ func TestG01SubscriptionsSurvivePowerLoss(t *testing.T) {
 
 			again := openReplica(t, killed)
 			defer again.close()
-			list, err := again.meta.List(ctx, ListRequest{AnyOwner: true})
+			list, err := again.meta.List(ctx, &pb.ListSubscriptionsRequest{AnyOwner: true})
 			if err != nil {
 				t.Fatal(err)
 			}
 			active := 0
 			for _, s := range list.Subscriptions {
-				if s.State == "active" && s.Limits.MaxMessages == 7 && s.ID != ids[0] {
+				if s.State == "active" && rpc.Limits(s.Limits).MaxMessages == 7 && s.Id != ids[0] {
 					active++
 				}
 			}
@@ -134,7 +135,7 @@ func TestG01SubscriptionsSurvivePowerLoss(t *testing.T) {
 			if err := again.machine.checkInvariants(); err != nil {
 				t.Error(err)
 			}
-			if info, err := again.meta.Create(ctx, CreateRequest{Owner: "anna", Name: "1", Address: "t/1"}); err != nil || info.ID != ids[1] {
+			if info, err := again.meta.Create(ctx, &pb.CreateSubscriptionRequest{Owner: "anna", Name: "1", Address: "t/1"}); err != nil || info.Id != ids[1] {
 				t.Errorf("got %+v, %v, want subscription %d", info, err, ids[1])
 			}
 		})

@@ -1,49 +1,38 @@
 package meta
 
 import (
-	"encoding/json"
 	"sync/atomic"
 	"time"
 
-	"github.com/posthouse/posthouse/router/amqp"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // request is an RPC call to the meta leader. It gets exactly one response; a caller whose request times out retries.
 type request struct {
 	table    *requestTable
-	op       string
-	body     []byte
-	reply    func([]byte, error)
+	msg      proto.Message
+	reply    func(proto.Message, error)
 	deadline time.Time
 	answered bool
 }
 
 // respond completes the request with a response, which may be nil. It does nothing if the request is already complete.
-func (q *request) respond(response any) {
-	var body []byte
-	if response != nil {
-		b, err := json.Marshal(response)
-		if err != nil {
-			q.fail(&rpc.UnavailableError{Text: err.Error()})
-			return
-		}
-		body = b
-	}
-	q.finish(body, nil)
-}
+func (q *request) respond(response proto.Message) { q.finish(response, nil) }
 
 // fail completes the request with an error. It does nothing if the request is already complete.
 func (q *request) fail(err error) { q.finish(nil, err) }
 
-func (q *request) finish(body []byte, err error) {
+func (q *request) finish(response proto.Message, err error) {
 	if q.answered {
 		return
 	}
 	q.answered = true
 	delete(q.table.open, q)
 	q.table.admitted.Add(-1)
-	q.reply(body, err)
+	q.reply(response, err)
 }
 
 // requestTable tracks the requests in progress, to bound their number and their duration.
@@ -78,7 +67,7 @@ func (rt *requestTable) admit(q *request, start func()) {
 func (rt *requestTable) failOverdue(now time.Time) (failed bool) {
 	for q := range rt.open {
 		if now.After(q.deadline) {
-			q.fail(&rpc.UnavailableError{Text: q.op + " timed out; it may still take effect"})
+			q.fail(&rpc.UnavailableError{Text: rpc.Name(q.msg) + " timed out; it may still take effect"})
 			failed = true
 		}
 	}
@@ -93,66 +82,51 @@ func (rt *requestTable) failAll(err error) {
 
 // handle receives a request from the network. The leadership is verified before the request reads any state, so that no
 // response comes from a deposed leader.
-func (c *controller) handle(_, op string, body []byte, reply func([]byte, error)) {
-	q := &request{op: op, body: body, reply: reply}
+func (c *controller) handle(_ string, req proto.Message, reply func(proto.Message, error)) {
+	q := &request{msg: req, reply: reply}
 	c.requests.admit(q, func() { c.verifier.whenVerified(func() { c.dispatch(q) }) })
 }
 
 // dispatch passes a request to its handler.
 func (c *controller) dispatch(q *request) {
-	switch q.op {
-	case rpc.OpOpen:
-		decode(q, c.links.open)
-	case rpc.OpLookup:
-		decode(q, c.links.lookup)
-	case rpc.OpRemove:
-		decode(q, c.links.remove)
-	case rpc.OpLeave:
-		decode(q, c.links.detach)
-	case rpc.OpHeld:
-		decode(q, func(q *request, in *rpc.FindEndedRequest) {
-			q.respond(rpc.FindEndedResponse{Ended: c.machine.ended(in.Subs)})
-		})
-	case rpc.OpKeep:
-		decode(q, func(q *request, in *rpc.OpenQueueRequest) { c.queues.open(q, in, 0) })
-	case rpc.OpIdle:
-		decode(q, c.queues.retireIdle)
-	case rpc.OpGone:
-		decode(q, func(q *request, in *rpc.FindDeadRoutersRequest) {
-			q.respond(rpc.FindDeadRoutersResponse{Dead: c.machine.deadRouters(in.Routers)})
-		})
-	case rpc.OpIsolated:
-		decode(q, c.losses.report)
-	case rpc.OpHeard:
-		decode(q, c.losses.ack)
-	case opCreate:
-		decode(q, c.admin.create)
-	case opList:
-		decode(q, c.admin.list)
-	case opSet:
-		decode(q, c.admin.setLimits)
-	case opDrop:
-		decode(q, c.admin.remove)
-	case opUndelete:
-		decode(q, c.admin.undelete)
-	case opPolicy:
-		decode(q, c.admin.setPolicy)
-	case opTellPolicy:
+	switch in := q.msg.(type) {
+	case *pb.OpenRequest:
+		c.links.open(q, in)
+	case *pb.LookupRequest:
+		c.links.lookup(q, in)
+	case *pb.RemoveRequest:
+		c.links.remove(q, in)
+	case *pb.ReportDetachRequest:
+		c.links.detach(q, in)
+	case *pb.OpenQueueRequest:
+		c.queues.open(q, in, 0)
+	case *pb.ReportLossRequest:
+		c.losses.report(q, in)
+	case *pb.AckLossRequest:
+		c.losses.ack(q, in)
+	case *pb.WithdrawRequest:
+		c.leases.withdraw(q, in)
+	case *pb.FindEndedRequest:
+		q.respond(&pb.FindEndedResponse{Ended: c.machine.ended(in.Subs)})
+	case *pb.ReportIdleRequest:
+		c.queues.retireIdle(q, in)
+	case *pb.FindDeadRoutersRequest:
+		q.respond(&pb.FindDeadRoutersResponse{Dead: c.machine.deadRouters(in.Routers)})
+	case *pb.CreateSubscriptionRequest:
+		c.admin.create(q, in)
+	case *pb.ListSubscriptionsRequest:
+		c.admin.list(q, in)
+	case *pb.SetLimitsRequest:
+		c.admin.setLimits(q, in)
+	case *pb.DeleteSubscriptionRequest:
+		c.admin.remove(q, in)
+	case *pb.UndeleteRequest:
+		c.admin.undelete(q, in)
+	case *pb.GetPolicyRequest:
 		c.admin.getPolicy(q)
-	case opWithdraw:
-		decode(q, c.leases.withdraw)
-	case opStatus:
-		q.respond(c.admin.status())
+	case *pb.SetPolicyRequest:
+		c.admin.setPolicy(q, in)
 	default:
-		q.fail(refusal(amqp.ErrCondNotImplemented, "meta does not know the operation %q", q.op))
+		q.fail(rpc.Unsupported(in))
 	}
-}
-
-func decode[T any](q *request, fn func(*request, *T)) {
-	in := new(T)
-	if err := json.Unmarshal(q.body, in); err != nil {
-		q.fail(refusal(amqp.ErrCondDecodeError, "%s: %v", q.op, err))
-		return
-	}
-	fn(q, in)
 }

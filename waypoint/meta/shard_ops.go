@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -36,11 +37,11 @@ type shardQueue struct {
 // cursor has neither links nor a backlog, endIfEmpty only the latter. done is called when the shard has applied the
 // operation, or has refused it for good.
 type shardOp struct {
-	start      *rpc.StartCursor
+	start      *pb.StartCursor
 	end        uint64
 	endIfIdle  uint64
 	endIfEmpty uint64
-	limits     *rpc.CursorLimits
+	limits     *pb.CursorLimits
 	done       func(refusal *rpc.Error)
 }
 
@@ -122,14 +123,14 @@ func (sc *shardCaller) flush(now time.Time) (next time.Time) {
 }
 
 func (sc *shardCaller) call(queue *shardQueue) {
-	var request rpc.UpdateCursorsRequest
+	request := new(pb.UpdateCursorsRequest)
 	batch := queue.nextBatch()
 	for i := range batch {
 		switch o := &batch[i]; {
 		case o.start != nil:
-			request.Start = append(request.Start, *o.start)
+			request.Start = append(request.Start, o.start)
 		case o.limits != nil:
-			request.Limits = append(request.Limits, *o.limits)
+			request.Limits = append(request.Limits, o.limits)
 		case o.endIfIdle != 0:
 			request.EndIdle = append(request.EndIdle, o.endIfIdle)
 		case o.endIfEmpty != 0:
@@ -147,7 +148,7 @@ func (sc *shardCaller) call(queue *shardQueue) {
 	})
 }
 
-func (sc *shardCaller) callDone(queue *shardQueue, batch []shardOp, refused []rpc.CursorRefusal, err error) {
+func (sc *shardCaller) callDone(queue *shardQueue, batch []shardOp, refused []*pb.CursorRefusal, err error) {
 	queue.inFlight = false
 	if err != nil {
 		if queue.failures == 0 {
@@ -162,7 +163,7 @@ func (sc *shardCaller) callDone(queue *shardQueue, batch []shardOp, refused []rp
 	queue.failures = 0
 	refusals := make(map[uint64]*rpc.Error, len(refused))
 	for i := range refused {
-		refusals[refused[i].Sub] = &refused[i].Error
+		refusals[refused[i].Sub] = rpc.ErrorFromProto(refused[i].Error)
 	}
 	for _, o := range batch {
 		o.done(refusals[o.sub()])

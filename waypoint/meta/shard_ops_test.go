@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
@@ -13,12 +14,12 @@ import (
 func TestShardOpsFitIntoOneCall(t *testing.T) {
 	var e shardQueue
 	for range maxOpsPerCall {
-		e.add(shardOp{start: &rpc.StartCursor{Address: strings.Repeat("a", maxNameBytes), Selector: strings.Repeat("<", selector.MaxLength), Name: "n"}})
+		e.add(shardOp{start: &pb.StartCursor{Address: strings.Repeat("a", maxNameBytes), Selector: strings.Repeat("<", selector.MaxLength), Name: "n"}})
 	}
 	for len(e.ops) > 0 {
-		var c rpc.UpdateCursorsRequest
+		c := new(pb.UpdateCursorsRequest)
 		for _, x := range e.nextBatch() {
-			c.Start = append(c.Start, *x.start)
+			c.Start = append(c.Start, &*x.start)
 		}
 		if body, err := json.Marshal(c); err != nil || len(body) > rpc.MaxPacketBytes-1024 {
 			t.Fatalf("got a call of %d bytes, %v; the maximum is %d", len(body), err, rpc.MaxPacketBytes)

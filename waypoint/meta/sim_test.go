@@ -2,7 +2,6 @@ package meta
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -13,8 +12,11 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/rpc/rpctest"
@@ -313,7 +315,7 @@ type cursor struct {
 
 var errShard = errors.New("the shard has no leader")
 
-func (s *simShards) Change(ctx context.Context, shard uint32, c rpc.UpdateCursorsRequest) ([]rpc.CursorRefusal, error) {
+func (s *simShards) Change(ctx context.Context, shard uint32, c *pb.UpdateCursorsRequest) ([]*pb.CursorRefusal, error) {
 	time.Sleep(s.sim.within(8 * time.Millisecond))
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -324,14 +326,14 @@ func (s *simShards) Change(ctx context.Context, shard uint32, c rpc.UpdateCursor
 	if s.failOneIn > 0 && s.sim.chance(s.failOneIn) {
 		return nil, errShard
 	}
-	var refused []rpc.CursorRefusal
+	var refused []*pb.CursorRefusal
 	for _, x := range c.Start {
 		if s.refuse != "" && x.Address == s.refuse {
-			refused = append(refused, rpc.CursorRefusal{Sub: x.Sub, Error: rpc.Error{Condition: "amqp:resource-limit-exceeded", Description: "no capacity"}})
+			refused = append(refused, &pb.CursorRefusal{Sub: x.Sub, Error: &pb.RequestError{Condition: "amqp:resource-limit-exceeded", Description: "no capacity"}})
 			continue
 		}
 		if _, ok := s.cursors[x.Sub]; !ok {
-			s.cursors[x.Sub] = cursor{shard: shard, address: x.Address, limits: x.Limits, name: x.Name}
+			s.cursors[x.Sub] = cursor{shard: shard, address: x.Address, limits: rpc.Limits(x.Limits), name: x.Name}
 		}
 	}
 	for _, id := range c.End {
@@ -342,14 +344,14 @@ func (s *simShards) Change(ctx context.Context, shard uint32, c rpc.UpdateCursor
 	}
 	for _, id := range slices.Concat(c.EndIdle, c.EndEmpty) {
 		if _, is := s.cursors[id]; is && s.busy[id] {
-			refused = append(refused, rpc.CursorRefusal{Sub: id, Error: rpc.Error{Condition: "amqp:resource-locked"}})
+			refused = append(refused, &pb.CursorRefusal{Sub: id, Error: &pb.RequestError{Condition: "amqp:resource-locked"}})
 		} else {
 			delete(s.cursors, id)
 		}
 	}
 	for _, x := range c.Limits {
 		if cur, ok := s.cursors[x.Sub]; ok {
-			cur.limits, cur.removed, cur.name = x.Limits, x.Removed, x.Name
+			cur.limits, cur.removed, cur.name = rpc.Limits(x.Limits), x.Removed, x.Name
 			s.cursors[x.Sub] = cur
 		}
 	}
@@ -359,16 +361,16 @@ func (s *simShards) Change(ctx context.Context, shard uint32, c rpc.UpdateCursor
 	return refused, ctx.Err()
 }
 
-func (s *simShards) Stats(_ context.Context, shard uint32, subs []uint64) ([]rpc.CursorStats, error) {
+func (s *simShards) Stats(_ context.Context, shard uint32, subs []uint64) ([]*pb.CursorStats, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.down {
 		return nil, errShard
 	}
-	var list []rpc.CursorStats
+	var list []*pb.CursorStats
 	for _, id := range subs {
 		if c, ok := s.cursors[id]; ok && c.shard == shard {
-			list = append(list, rpc.CursorStats{Sub: id, Messages: id, Router: s.links[id]})
+			list = append(list, &pb.CursorStats{Sub: id, Messages: id, Router: s.links[id]})
 		}
 	}
 	return list, nil
@@ -398,23 +400,59 @@ func (s *simShards) cursor(id uint64) (cursor, bool) {
 }
 
 // callMeta sends a request to meta's leader.
-func callMeta[T any](s *sim, h *rpc.Hub, op string, in any) (*T, error) {
+func callMeta[Resp proto.Message](s *sim, h *rpc.Hub, req proto.Message) (Resp, error) {
 	ctx, cancel := context.WithTimeout(s.ctx, 30*time.Second)
 	defer cancel()
-	out := new(T)
-	err := call(ctx, h, rpc.MetaGroup, op, in, out)
-	return out, err
+	return rpc.Call[Resp](ctx, h, rpc.MetaGroup, req)
 }
 
-// send is callMeta for operations without a response body.
-func send(s *sim, h *rpc.Hub, op string, in any) error {
+// send is callMeta for operations without a result.
+func send(s *sim, h *rpc.Hub, req proto.Message) error {
 	ctx, cancel := context.WithTimeout(s.ctx, 30*time.Second)
 	defer cancel()
-	body, err := json.Marshal(in)
-	if err != nil {
-		return err
-	}
-	_, err = h.CallLeader(ctx, rpc.MetaGroup, op, body)
+	_, err := h.CallLeader(ctx, rpc.MetaGroup, req)
+	return err
+}
+
+// adminClient has a shorthand for each request that the tests send as an operator or a shard leader.
+type adminClient struct{ Registry }
+
+func (c adminClient) Create(ctx context.Context, req *pb.CreateSubscriptionRequest) (*pb.SubscriptionInfo, error) {
+	return rpc.Call[*pb.SubscriptionInfo](ctx, c.Caller, rpc.MetaGroup, req)
+}
+
+func (c adminClient) List(ctx context.Context, req *pb.ListSubscriptionsRequest) (*pb.ListSubscriptionsResponse, error) {
+	return rpc.Call[*pb.ListSubscriptionsResponse](ctx, c.Caller, rpc.MetaGroup, req)
+}
+
+func (c adminClient) Set(ctx context.Context, req *pb.SetLimitsRequest) (*pb.SubscriptionInfo, error) {
+	return rpc.Call[*pb.SubscriptionInfo](ctx, c.Caller, rpc.MetaGroup, req)
+}
+
+func (c adminClient) Undelete(ctx context.Context, req *pb.UndeleteRequest) (*pb.SubscriptionInfo, error) {
+	return rpc.Call[*pb.SubscriptionInfo](ctx, c.Caller, rpc.MetaGroup, req)
+}
+
+func (c adminClient) SetPolicy(ctx context.Context, req *pb.SetPolicyRequest) (*pb.PolicyResponse, error) {
+	return rpc.Call[*pb.PolicyResponse](ctx, c.Caller, rpc.MetaGroup, req)
+}
+
+func (c adminClient) Policy(ctx context.Context) (*pb.PolicyResponse, error) {
+	return rpc.Call[*pb.PolicyResponse](ctx, c.Caller, rpc.MetaGroup, &pb.GetPolicyRequest{})
+}
+
+func (c adminClient) Drop(ctx context.Context, ref *pb.SubscriptionRef) error {
+	_, err := c.Caller.CallLeader(ctx, rpc.MetaGroup, &pb.DeleteSubscriptionRequest{Ref: ref})
+	return err
+}
+
+func (c adminClient) DropNow(ctx context.Context, ref *pb.SubscriptionRef) error {
+	_, err := c.Caller.CallLeader(ctx, rpc.MetaGroup, &pb.DeleteSubscriptionRequest{Ref: ref, Now: true})
+	return err
+}
+
+func (c adminClient) Withdraw(ctx context.Context, router string, incarnation uint64) error {
+	_, err := c.Caller.CallLeader(ctx, rpc.MetaGroup, &pb.WithdrawRequest{Router: router, Incarnation: incarnation})
 	return err
 }
 

@@ -176,7 +176,7 @@ func (r *simRouter) reportLoss() {
 		return
 	}
 	r.period++
-	report := rpc.ReportLossRequest{Router: r.id.Router, Incarnation: r.id.Incarnation, Period: r.period}
+	report := &pb.ReportLossRequest{Router: r.id.Router, Incarnation: r.id.Incarnation, Period: r.period}
 	for a, n := range r.unstored {
 		report.Counts = append(report.Counts, &pb.AddressCount{Address: a, Messages: n})
 	}
@@ -193,7 +193,7 @@ func (r *simRouter) reportLoss() {
 			<-before
 		}
 		for r.sim.ctx.Err() == nil {
-			err := send(r.sim, r.hub, rpc.OpIsolated, report)
+			err := send(r.sim, r.hub, report)
 			if err == nil && r.observer != nil {
 				r.observer.reportDelivered()
 			}

@@ -5,7 +5,6 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // A link that only names its subscription leaves the terminus unchanged. If it creates the subscription, that never
@@ -26,10 +25,10 @@ func TestLinkWithoutLifetimeKeepsTheTerminus(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			inCluster(t, 1, nil, func(t *testing.T, cl *cluster) {
-				in := rpc.OpenRequest{Identity: &pb.Identity{Owner: "anna", Name: "billing"}, Address: "orders", Terminus: c.first,
+				in := &pb.OpenRequest{Identity: &pb.Identity{Owner: "anna", Name: "billing"}, Address: "orders", Terminus: c.first,
 					Router: cl.routers[0].id.Router, Incarnation: cl.routers[0].id.Incarnation}
 				if c.name == "created by an operator" {
-					if _, err := cl.meta.Create(cl.ctx, CreateRequest{Owner: "anna", Name: "billing", Address: "orders"}); err != nil {
+					if _, err := cl.meta.Create(cl.ctx, &pb.CreateSubscriptionRequest{Owner: "anna", Name: "billing", Address: "orders"}); err != nil {
 						t.Fatal(err)
 					}
 				} else {
@@ -43,7 +42,7 @@ func TestLinkWithoutLifetimeKeepsTheTerminus(t *testing.T) {
 				if !same(out.Terminus, c.want) {
 					t.Errorf("got terminus %+v, want %+v", out.Terminus, c.want)
 				}
-				if err := send(cl.sim, cl.client, rpc.OpLeave, rpc.ReportDetachRequest{Sub: out.Sub, Gen: out.Gen, Event: "connection-close"}); err != nil {
+				if err := send(cl.sim, cl.client, &pb.ReportDetachRequest{Sub: out.Sub, Gen: out.Gen, Event: "connection-close"}); err != nil {
 					t.Fatal(err)
 				}
 				time.Sleep(30 * time.Second)

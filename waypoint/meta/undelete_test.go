@@ -82,18 +82,18 @@ func (c *cluster) awaitCursor(id uint64, want func(cursor) bool) {
 func TestUndelete(t *testing.T) {
 	inClusterWithUndelete(t, nil, func(t *testing.T, c *cluster) {
 		first := c.open(attachRequest("l", "a", c.routers[0]))
-		if err := send(c.sim, c.client, rpc.OpRemove, rpc.RemoveRequest{Sub: first.Sub, Owner: "anna", Gen: first.Gen}); err != nil {
+		if err := send(c.sim, c.client, &pb.RemoveRequest{Sub: first.Sub, Owner: "anna", Gen: first.Gen}); err != nil {
 			t.Fatal(err)
 		}
 		c.awaitCursor(first.Sub, func(x cursor) bool { return x.removed && x.limits.Overflow == model.OverflowDropOldest })
 		list := func(deleted bool, want ...uint64) {
 			t.Helper()
-			out, err := c.meta.List(c.ctx, ListRequest{AnyOwner: true, Deleted: deleted})
+			out, err := c.meta.List(c.ctx, &pb.ListSubscriptionsRequest{AnyOwner: true, Deleted: deleted})
 			if err != nil || len(out.Subscriptions) != len(want) {
 				t.Fatalf("list: %+v %v, want %d", out, err, want)
 			}
 			for i, s := range out.Subscriptions {
-				if s.ID != want[i] || deleted != (s.DeletedUntil > 0) {
+				if s.Id != want[i] || deleted != (s.DeletedUntil > 0) {
 					t.Errorf("list: %+v, want %d", s, want[i])
 				}
 			}
@@ -102,16 +102,16 @@ func TestUndelete(t *testing.T) {
 		list(true, first.Sub)
 
 		c.elect(c.nodes[1], 0) // the deletion survives a leader change
-		ref := Ref{Name: "c/l", AnyOwner: true}
-		back, err := c.meta.Undelete(c.ctx, UndeleteRequest{Ref: ref})
-		if err != nil || back.ID != first.Sub || back.State != "active" || !back.LimitsAt {
+		ref := &pb.SubscriptionRef{Name: "c/l", AnyOwner: true}
+		back, err := c.meta.Undelete(c.ctx, &pb.UndeleteRequest{Ref: ref})
+		if err != nil || back.Id != first.Sub || back.State != "active" || !back.LimitsApplied {
 			t.Fatalf("undelete: %+v %v", back, err)
 		}
 		c.awaitCursor(first.Sub, func(x cursor) bool { return !x.removed })
 		if again := c.open(attachRequest("l", "a", c.routers[0])); again.Sub != first.Sub || again.Created {
 			t.Errorf("attached to %+v", again)
 		}
-		_, err = c.meta.Undelete(c.ctx, UndeleteRequest{Ref: ref})
+		_, err = c.meta.Undelete(c.ctx, &pb.UndeleteRequest{Ref: ref})
 		wantRefused(t, err, amqp.ErrCondNotFound, `"c/l"`)
 
 		// If its name has been taken, it can be restored under another.
@@ -119,10 +119,10 @@ func TestUndelete(t *testing.T) {
 			t.Fatal(err)
 		}
 		second := c.open(attachRequest("l", "a", c.routers[0]))
-		_, err = c.meta.Undelete(c.ctx, UndeleteRequest{Ref: ref})
+		_, err = c.meta.Undelete(c.ctx, &pb.UndeleteRequest{Ref: ref})
 		wantRefused(t, err, amqp.ErrCondPreconditionFailed, "under another name")
-		back, err = c.meta.Undelete(c.ctx, UndeleteRequest{Ref: ref, As: "old"})
-		if err != nil || back.ID != first.Sub || back.Name != "old" {
+		back, err = c.meta.Undelete(c.ctx, &pb.UndeleteRequest{Ref: ref, As: "old"})
+		if err != nil || back.Id != first.Sub || back.Name != "old" {
 			t.Fatalf("undelete: %+v %v", back, err)
 		}
 		c.awaitCursor(first.Sub, func(x cursor) bool { return x.name == "old" })
@@ -136,7 +136,7 @@ func TestUndelete(t *testing.T) {
 		}
 		time.Sleep(11 * time.Minute)
 		c.awaitRemoved(second.Sub)
-		if err := c.meta.DropNow(c.ctx, Ref{Name: "old", AnyOwner: true}); err != nil {
+		if err := c.meta.DropNow(c.ctx, &pb.SubscriptionRef{Name: "old", AnyOwner: true}); err != nil {
 			t.Fatal(err)
 		}
 		c.awaitRemoved(first.Sub)
@@ -150,14 +150,14 @@ func TestUndeleteWindowClosesEarly(t *testing.T) {
 		deleted := func(name string) uint64 {
 			t.Helper()
 			out := c.open(attachRequest(name, "a", c.routers[0]))
-			if err := c.meta.Drop(c.ctx, Ref{ID: out.Sub, AnyOwner: true}); err != nil {
+			if err := c.meta.Drop(c.ctx, &pb.SubscriptionRef{Id: out.Sub, AnyOwner: true}); err != nil {
 				t.Fatal(err)
 			}
 			c.awaitCursor(out.Sub, func(x cursor) bool { return x.removed })
 			return out.Sub
 		}
 		one := deleted("one")
-		if err := c.meta.DropNow(c.ctx, Ref{Name: "c/one", AnyOwner: true}); err != nil {
+		if err := c.meta.DropNow(c.ctx, &pb.SubscriptionRef{Name: "c/one", AnyOwner: true}); err != nil {
 			t.Fatal(err)
 		}
 		c.awaitRemoved(one)
@@ -206,19 +206,19 @@ func TestSubscriptionEvents(t *testing.T) {
 		first := c.open(attachRequest("l", "a", c.routers[0]))
 		want(`c/l created on a by "link" because "", restorable false`)
 		for range 2 {
-			if err := send(c.sim, c.client, rpc.OpRemove, rpc.RemoveRequest{Sub: first.Sub, Owner: "anna"}); err != nil {
+			if err := send(c.sim, c.client, &pb.RemoveRequest{Sub: first.Sub, Owner: "anna"}); err != nil {
 				t.Fatal(err)
 			}
 		}
 		want(`c/l removed on a by "" because "unsubscribed", restorable true`)
-		if _, err := c.meta.Undelete(c.ctx, UndeleteRequest{Ref: Ref{Name: "c/l", AnyOwner: true}}); err != nil {
+		if _, err := c.meta.Undelete(c.ctx, &pb.UndeleteRequest{Ref: &pb.SubscriptionRef{Name: "c/l", AnyOwner: true}}); err != nil {
 			t.Fatal(err)
 		}
 		want(`c/l restored on a by "link" because "", restorable false`)
 		c.open(attachRequest("l", "b", c.routers[0]))
 		want(`c/l created on b by "link" because "", restorable false`,
 			`c/l removed on a by "" because "replaced: the same name was attached with another address or selector", restorable true`)
-		if err := c.meta.DropNow(c.ctx, Ref{Name: "c/l", AnyOwner: true}); err != nil {
+		if err := c.meta.DropNow(c.ctx, &pb.SubscriptionRef{Name: "c/l", AnyOwner: true}); err != nil {
 			t.Fatal(err)
 		}
 		want(`c/l removed on b by "" because "removed by an operator", restorable false`)

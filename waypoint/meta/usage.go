@@ -3,7 +3,9 @@ package meta
 import (
 	"math/bits"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // usage is what one user's subscriptions count against the user's caps. Removing and Deleted subscriptions do not
@@ -66,22 +68,22 @@ func (u usage) grant(caps model.UserCaps, current, wanted uint64) uint64 {
 
 // PreviewLimits returns the limits that each subscription in all would have under policy, if they were adjusted in that
 // order.
-func PreviewLimits(policy *model.Policy, all []Info) []model.Limits {
+func PreviewLimits(policy *model.Policy, all []*pb.SubscriptionInfo) []model.Limits {
 	used := map[string]usage{}
 	for i := range all {
-		if !ended(&all[i]) {
+		if !ended(all[i]) {
 			u := used[all[i].Owner]
-			u.add(all[i].Limits.MaxBytes)
+			u.add(rpc.Limits(all[i].Limits).MaxBytes)
 			used[all[i].Owner] = u
 		}
 	}
 	out := make([]model.Limits, len(all))
 	for i := range all {
-		out[i], _ = resolveFor(policy, all[i].Address, all[i].Asked, all[i].Kept && !all[i].AutoCreated)
-		if ended(&all[i]) {
+		out[i], _ = resolveFor(policy, all[i].Address, rpc.Limits(all[i].RequestedLimits), all[i].Queue && !all[i].AutoCreated)
+		if ended(all[i]) {
 			continue
 		}
-		u, current := used[all[i].Owner], all[i].Limits.MaxBytes
+		u, current := used[all[i].Owner], rpc.Limits(all[i].Limits).MaxBytes
 		out[i].MaxBytes = u.grant(policy.CapsFor(all[i].Owner), current, out[i].MaxBytes)
 		u.shrink(current)
 		u.grow(out[i].MaxBytes)
@@ -90,4 +92,6 @@ func PreviewLimits(policy *model.Policy, all []Info) []model.Limits {
 	return out
 }
 
-func ended(i *Info) bool { return i.State == Removing.String() || i.State == Deleted.String() }
+func ended(i *pb.SubscriptionInfo) bool {
+	return i.State == Removing.String() || i.State == Deleted.String()
+}

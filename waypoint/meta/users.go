@@ -8,7 +8,9 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
+	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // UserUsage is what a user's durable subscriptions count against the user's caps.
@@ -35,15 +37,15 @@ func (u *UserUsage) maxRatio() float64 {
 
 // UsageOf returns the usage of each owner in all, and of each user that the policy names. Those nearest to a cap come
 // first.
-func UsageOf(policy *model.Policy, all []Info) []UserUsage {
+func UsageOf(policy *model.Policy, all []*pb.SubscriptionInfo) []UserUsage {
 	used := map[string]usage{}
 	for i := range policy.UserPolicy.Users {
 		used[policy.UserPolicy.Users[i].Name] = usage{}
 	}
 	for i := range all {
-		if !ended(&all[i]) {
+		if !ended(all[i]) {
 			u := used[all[i].Owner]
-			u.add(all[i].Limits.MaxBytes)
+			u.add(rpc.Limits(all[i].Limits).MaxBytes)
 			used[all[i].Owner] = u
 		}
 	}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -17,14 +18,14 @@ func TestUserUsage(t *testing.T) {
 			Users: []model.UserRule{{Name: "anna", UserCaps: model.UserCaps{MaxBytes: 10 * mib}}, {Name: "idle"}, {Name: "free", UserCaps: model.UserCaps{MaxSubscriptions: model.Unlimited}}}}}
 		c.capUsers(policy.UserPolicy)
 		for i, owner := range []string{"anna", "anna", "anna", "bela", "free"} {
-			if _, err := c.meta.Create(c.ctx, CreateRequest{Owner: owner, Name: fmt.Sprint("s", i), Address: "a", Limits: model.Limits{MaxBytes: 3 * mib}}); err != nil {
+			if _, err := c.meta.Create(c.ctx, &pb.CreateSubscriptionRequest{Owner: owner, Name: fmt.Sprint("s", i), Address: "a", Limits: model.Limits{MaxBytes: 3 * mib}.Encode()}); err != nil {
 				t.Fatal(err)
 			}
 		}
-		if err := c.meta.Drop(c.ctx, Ref{Name: "s4", AnyOwner: true}); err != nil {
+		if err := c.meta.Drop(c.ctx, &pb.SubscriptionRef{Name: "s4", AnyOwner: true}); err != nil {
 			t.Fatal(err)
 		}
-		list, err := c.meta.List(c.ctx, ListRequest{AnyOwner: true})
+		list, err := c.meta.List(c.ctx, &pb.ListSubscriptionsRequest{AnyOwner: true})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -16,19 +16,19 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// PBHandler serves requests, typically with a type switch that ends in Unsupported. It must not block. It calls reply
+// Handler serves requests, typically with a type switch that ends in Unsupported. It must not block. It calls reply
 // once, from any goroutine, with a result (nil if the operation has none) or an error. The caller receives *Error and
 // *NotLeaderError as they are, and any other error as an *UnavailableError.
-type PBHandler func(from string, req proto.Message, reply func(proto.Message, error))
+type Handler func(from string, req proto.Message, reply func(proto.Message, error))
 
 // Caller sends requests to the leader of a group. Hub implements it.
 type Caller interface {
-	CallLeaderPB(ctx context.Context, group uint32, req proto.Message) (proto.Message, error)
+	CallLeader(ctx context.Context, group uint32, req proto.Message) (proto.Message, error)
 }
 
-// Call is Hub.CallLeaderPB for an operation whose result has type Resp.
+// Call is Hub.CallLeader for an operation whose result has type Resp.
 func Call[Resp proto.Message](ctx context.Context, c Caller, group uint32, req proto.Message) (Resp, error) {
-	result, err := c.CallLeaderPB(ctx, group, req)
+	result, err := c.CallLeader(ctx, group, req)
 	resp, ok := result.(Resp)
 	if err == nil && !ok {
 		err = fmt.Errorf("%s: unexpected response to %s", Address(group), Name(req))
@@ -49,9 +49,9 @@ type pendingCall struct {
 	response chan *pb.Response // capacity 1
 }
 
-// HandlePB sets this node's handler for requests to a group; nil removes it. Without a handler, requests fail with
+// Handle sets this node's handler for requests to a group; nil removes it. Without a handler, requests fail with
 // *NotLeaderError.
-func (h *Hub) HandlePB(group uint32, handler PBHandler) {
+func (h *Hub) Handle(group uint32, handler Handler) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if handler == nil {
@@ -94,9 +94,9 @@ func (h *Hub) CallNode(ctx context.Context, node string, group uint32, req proto
 	}
 }
 
-// CallLeaderPB sends req to the leader of a group, and retries until it succeeds, fails with an *Error, or ctx ends.
+// CallLeader sends req to the leader of a group, and retries until it succeeds, fails with an *Error, or ctx ends.
 // Requests must therefore be idempotent.
-func (h *Hub) CallLeaderPB(ctx context.Context, group uint32, req proto.Message) (proto.Message, error) {
+func (h *Hub) CallLeader(ctx context.Context, group uint32, req proto.Message) (proto.Message, error) {
 	var hint string
 	lastErr := ErrNoLeader
 	for failures := 0; ; failures++ {
@@ -226,7 +226,10 @@ func decodeBody(typeName string, body []byte) (proto.Message, error) {
 		return nil, err
 	}
 	m := t.New().Interface()
-	return m, proto.Unmarshal(body, m)
+	if err := proto.Unmarshal(body, m); err != nil {
+		return nil, err
+	}
+	return m, checkLimits(m.ProtoReflect())
 }
 
 func requestPacket(hd header, req proto.Message) ([]byte, error) {

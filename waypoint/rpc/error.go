@@ -24,9 +24,9 @@ var (
 
 // Error is the permanent failure of a request. Retrying does not help.
 type Error struct {
-	Condition   string            `json:"condition"` // AMQP error condition
-	Description string            `json:"description,omitempty"`
-	Info        map[string]string `json:"info,omitempty"`
+	Condition   string // AMQP error condition
+	Description string
+	Info        map[string]string
 }
 
 func (e *Error) Error() string {

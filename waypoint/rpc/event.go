@@ -35,8 +35,8 @@ type EventKind string
 
 const (
 	EventLimitReached EventKind = "limit-reached" // the backlog is at max-messages or max-bytes, or loses messages to max-age
-	EventLimitCleared EventKind = "limit-left"    // the backlog is below 90% of both again, or has lost none for a while
-	EventDropped      EventKind = "given-up"
+	EventLimitCleared EventKind = "limit-cleared" // the backlog is below 90% of both again, or has lost none for a while
+	EventDropped      EventKind = "dropped"
 	EventCreated      EventKind = "created"
 	EventRemoved      EventKind = "removed"
 	EventRestored     EventKind = "restored" // the subscription was undeleted

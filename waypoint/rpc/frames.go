@@ -73,7 +73,7 @@ func (m *PublishBatch) appendTo(b []byte) []byte {
 	for i := range m.Items {
 		v := &m.Items[i]
 		b = appendUint(b, v.StreamSeq)
-		b = appendFlags(b, v.Canceled, v.ToQueue, v.TargetSub != 0, v.Key != nil)
+		b = append(b, flag(v.Canceled, 1)|flag(v.ToQueue, 2)|flag(v.TargetSub != 0, 4)|flag(v.Key != nil, 8))
 		if v.TargetSub != 0 {
 			b = appendUint(b, v.TargetSub)
 		}
@@ -112,7 +112,7 @@ func (m *PublishAck) appendTo(b []byte) []byte {
 	b = appendUint(appendUint(b, m.Through), uint64(len(m.Exceptions)))
 	var refusal []byte
 	for _, v := range m.Exceptions {
-		b = appendFlags(appendUint(b, v.StreamSeq), v.Refusal != nil)
+		b = append(appendUint(b, v.StreamSeq), flag(v.Refusal != nil, 1))
 		if v.Refusal != nil {
 			var err error
 			if refusal, err = (proto.MarshalOptions{}).MarshalAppend(refusal[:0], v.Refusal); err != nil {
@@ -143,7 +143,7 @@ func (m *Deliver) appendTo(b []byte) []byte {
 	b = appendUint(appendUint(appendUint(b, m.Sub), m.Gen), m.Seq)
 	b = appendUint(appendUint(b, uint64(m.Attempts)), uint64(m.Interrupted))
 	b = appendUint(b, uint64(m.Time))
-	b = appendFlags(b, m.Redelivered, m.Gap != nil)
+	b = append(b, flag(m.Redelivered, 1)|flag(m.Gap != nil, 2))
 	if m.Gap != nil {
 		b = appendGap(b, m.Gap)
 	}
@@ -253,7 +253,7 @@ func (m *UploadPart) decode(r *reader) {
 func (m *TailChunk) appendTo(b []byte) []byte {
 	b = appendUint(appendUint(b, m.Sub), m.Gen)
 	b = appendUint(appendUint(b, m.Seq), m.Offset)
-	return appendFlags(appendBytes(b, m.Payload), m.Gone)
+	return append(appendBytes(b, m.Payload), flag(m.Gone, 1))
 }
 
 func (m *TailChunk) decode(r *reader) {

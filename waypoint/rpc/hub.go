@@ -77,7 +77,7 @@ type Hub struct {
 	served            map[servedKey]*Session // the leaders' ends
 	dialers           map[*Dialer]struct{}
 	dialed            map[uint64]*Session     // the client's ends, by ID
-	handlers          map[uint32]PBHandler    // by group
+	handlers          map[uint32]Handler      // by group
 	calls             map[uint64]*pendingCall // by ID
 	probed            map[string]bool         // by node passed to Probe: whether there was progress since that call
 }
@@ -101,7 +101,7 @@ func Open(cfg Config) (*Hub, error) {
 		changed:  make(chan struct{}),
 		services: map[uint32]*Service{}, served: map[servedKey]*Session{},
 		dialers: map[*Dialer]struct{}{}, dialed: map[uint64]*Session{},
-		handlers: map[uint32]PBHandler{}, calls: map[uint64]*pendingCall{}, probed: map[string]bool{},
+		handlers: map[uint32]Handler{}, calls: map[uint64]*pendingCall{}, probed: map[string]bool{},
 	}
 	h.net.Receive(h.receive)
 	h.net.OnChange(h.onNetworkChange)

@@ -402,11 +402,11 @@ func TestCallLeader(t *testing.T) {
 
 		// b advertises the group but redirects to c, which fails twice before it responds.
 		b.Serve(shard, 9, server{&recorder{}})
-		b.HandlePB(shard, func(from string, req proto.Message, reply func(proto.Message, error)) {
+		b.Handle(shard, func(from string, req proto.Message, reply func(proto.Message, error)) {
 			reply(nil, &rpc.NotLeaderError{Leader: "c"})
 		})
 		attempts := 0
-		c.HandlePB(shard, func(from string, req proto.Message, reply func(proto.Message, error)) {
+		c.Handle(shard, func(from string, req proto.Message, reply func(proto.Message, error)) {
 			switch attempts++; attempts {
 			case 1: // no response
 			case 2:
@@ -450,18 +450,18 @@ func TestCallErrors(t *testing.T) {
 				return errors.As(err, &e) && e.Text == "disk"
 			}},
 		} {
-			b.HandlePB(shard, func(from string, req proto.Message, reply func(proto.Message, error)) { reply(nil, test.reply) })
+			b.Handle(shard, func(from string, req proto.Message, reply func(proto.Message, error)) { reply(nil, test.reply) })
 			if _, err := a.CallNode(t.Context(), "b", shard, query); !test.check(err) {
 				t.Errorf("%s: %v", test.name, err)
 			}
 		}
-		b.HandlePB(shard, func(_ string, _ proto.Message, reply func(proto.Message, error)) {
+		b.Handle(shard, func(_ string, _ proto.Message, reply func(proto.Message, error)) {
 			reply(&pb.NodeQueryResponse{Body: make([]byte, rpc.MaxPacketBytes)}, nil)
 		})
 		if _, err := a.CallNode(t.Context(), "b", shard, query); !errors.As(err, new(*rpc.UnavailableError)) {
 			t.Errorf("oversized response: %v", err)
 		}
-		b.HandlePB(shard, nil)
+		b.Handle(shard, nil)
 		var notLeader *rpc.NotLeaderError
 		if _, err := a.CallNode(t.Context(), "b", shard, query); !errors.As(err, &notLeader) {
 			t.Errorf("no handler: %v", err)
@@ -471,7 +471,7 @@ func TestCallErrors(t *testing.T) {
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 		defer cancel()
-		if _, err := a.CallLeaderPB(ctx, shard, query); !errors.Is(err, context.DeadlineExceeded) || !errors.Is(err, rpc.ErrNoLeader) {
+		if _, err := a.CallLeader(ctx, shard, query); !errors.Is(err, context.DeadlineExceeded) || !errors.Is(err, rpc.ErrNoLeader) {
 			t.Errorf("no leader: %v", err)
 		}
 	})
@@ -482,14 +482,14 @@ func TestCallFollowsLeader(t *testing.T) {
 	withNetwork(t, func(t *testing.T, w *testNetwork) {
 		a, b, c := w.hub("a"), w.hub("b"), w.hub("c")
 		b.Serve(shard, 1, server{&recorder{}})
-		b.HandlePB(shard, func(from string, req proto.Message, reply func(proto.Message, error)) {})
+		b.Handle(shard, func(from string, req proto.Message, reply func(proto.Message, error)) {})
 		done := make(chan error)
 		go func() {
-			_, err := a.CallLeaderPB(t.Context(), shard, query)
+			_, err := a.CallLeader(t.Context(), shard, query)
 			done <- err
 		}()
 		time.Sleep(time.Second)
-		c.HandlePB(shard, func(from string, req proto.Message, reply func(proto.Message, error)) { reply(nil, nil) })
+		c.Handle(shard, func(from string, req proto.Message, reply func(proto.Message, error)) { reply(nil, nil) })
 		c.Serve(shard, 2, server{&recorder{}})
 		start := time.Now()
 		if err := <-done; err != nil {
@@ -583,7 +583,7 @@ func TestUnreadableRequestIsRefused(t *testing.T) {
 		{pb.FeatureLevel + 1, &pb.Request{Type: "posthouse.NodeQueryRequest"}, "amqp:not-implemented", "newer version"},
 	} {
 		withNetwork(t, func(t *testing.T, w *testNetwork) {
-			w.hub("b").HandlePB(shard, func(string, proto.Message, func(proto.Message, error)) { t.Error("the handler was called") })
+			w.hub("b").Handle(shard, func(string, proto.Message, func(proto.Message, error)) { t.Error("the handler was called") })
 			var reply pb.Packet
 			a := w.fabric.Node("a")
 			a.Receive(func(_ string, packet []byte) {

@@ -5,8 +5,8 @@ import "github.com/posthouse/posthouse/waypoint/internal/pb"
 // PartitionLoss counts the messages that bypassed a subscription because partitioned routers did not know of it yet. No
 // shard ever saw these messages, so meta stores the count, and the consumer receives it as part of its gap.
 type PartitionLoss struct {
-	AtMost  uint64 `json:"at_most,omitempty"` // upper bound on the messages, from the routers that have reported
-	Unknown uint64 `json:"unknown,omitempty"` // routers that have not reported
+	AtMost  uint64 // upper bound on the messages, from the routers that have reported
+	Unknown uint64 // routers that have not reported
 }
 
 // Exceeds reports whether l includes a loss that acked does not. A drop in Unknown alone is not a new loss.

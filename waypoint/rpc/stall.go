@@ -1,40 +1,28 @@
 package rpc
 
-// Stall is a reason why nothing flows to a subscriber, or from its publishers.
-type Stall struct {
-	Reason StallReason `json:"reason"`
-	Seq    uint64      `json:"seq,omitempty"`   // the message that it is about
-	Since  int64       `json:"since,omitempty"` // Unix milliseconds
-	Until  int64       `json:"until,omitempty"` // likewise, or UntilResumed
-	Count  uint64      `json:"count,omitempty"` // of messages, or of failed deliveries
-	Limit  uint64      `json:"limit,omitempty"` // that Count has come to
-	Size   uint64      `json:"size,omitempty"`  // of the message Seq, in bytes
-	Detail string      `json:"detail,omitempty"`
-}
-
-// StallReason is one of a few names, which are those of the API and of metrics.
-type StallReason string
-
+// Values of pb.Stall.Reason, with the fields that each one uses. They appear in the admin API and in metrics.
 const (
-	StallPaused         StallReason = "paused"       // by an operator, until Until
-	StallSuspended      StallReason = "suspended"    // by its limit: Count messages were not held since
-	StallPoison         StallReason = "poison"       // Seq has failed Count times
-	StallEmpty          StallReason = "empty"        // there is nothing to deliver
-	StallNoMatch        StallReason = "no-match"     // nothing that it selects has ever come; of late its selector has not selected Count messages to its address
-	StallNoLink         StallReason = "no-link"      // nobody is attached
-	StallNoCredit       StallReason = "no-credit"    // the client gives none; it has Count unconfirmed, the oldest is Seq
-	StallUnacked        StallReason = "unconfirmed"  // all Count that there are, or that it may have (Limit), are delivered; the oldest is Seq
-	StallOutOfOrder     StallReason = "out-of-order" // Seq is unconfirmed, and too much behind it is settled
-	StallParked         StallReason = "parked"       // Count messages are undeliverable to this link
-	StallTooLarge       StallReason = "too-large"    // Count messages exceed a max-message-size: the oldest, Seq, has Size > Limit
-	StallAwaitingRouter StallReason = "router-away"  // a router has not said yet, to a new leader, what it holds of them
-	StallSlowReader     StallReason = "slow-reader"  // the client's node has as much for its clients as it takes
-	StallRefusing       StallReason = "refuses"      // at its limit, and publishers are refused for it
-	StallDeadLetters    StallReason = "dead-letters" // Count messages wait since Since to be with the dead letters, which take none: Detail says why
-	StallNoQuorum       StallReason = "no-majority"  // its shard, or meta, has no leader
-	StallNotQueue       StallReason = "not-kept"     // the policy no longer keeps its address, as meta knows
+	StallPaused         = "paused"          // an operator has paused delivery until Until
+	StallSuspended      = "suspended"       // a limit has suspended the subscription, which has dropped Count messages since
+	StallPoison         = "poison"          // message Seq has failed Count times
+	StallEmpty          = "empty"           // there is nothing to deliver
+	StallNoMatch        = "no-match"        // no message has ever matched; the selector has recently rejected Count
+	StallNoLink         = "no-link"         // no consumer is attached
+	StallNoCredit       = "no-credit"       // the consumer grants no credit; Count messages are unacknowledged, the oldest is Seq
+	StallUnacked        = "unacknowledged"  // Count messages are in flight, the oldest is Seq; that is all, or max-in-flight (Limit)
+	StallOutOfOrder     = "out-of-order"    // Seq is unacknowledged, and too many later messages are settled
+	StallParked         = "parked"          // Count messages are undeliverable to this link
+	StallTooLarge       = "too-large"       // Count messages exceed a max-message-size: the oldest, Seq, has Size > Limit
+	StallAwaitingRouter = "awaiting-router" // a router has not yet reported its unacknowledged deliveries to a new leader
+	StallSlowReader     = "slow-reader"     // the delivery buffer of the consumer's node is full
+	StallRefusing       = "rejecting"       // the backlog is at its limit, so publishes are rejected
+	StallDeadLetters    = "dead-letters"    // the dead-letter address has refused Count messages since Since, because of Detail
+	StallNoQuorum       = "no-quorum"       // the shard or meta has no leader
+	StallNotQueue       = "not-a-queue"     // the policy no longer allows a queue at the address
 )
 
-// StallReasons are those that a shard's leader gives.
-var StallReasons = []StallReason{StallPaused, StallSuspended, StallPoison, StallEmpty, StallNoMatch, StallNoLink, StallNoCredit, StallUnacked, StallOutOfOrder, StallParked,
-	StallTooLarge, StallAwaitingRouter, StallSlowReader, StallRefusing, StallDeadLetters}
+// StallReasons lists the reasons that a shard leader can report.
+var StallReasons = []string{
+	StallPaused, StallSuspended, StallPoison, StallEmpty, StallNoMatch, StallNoLink, StallNoCredit, StallUnacked, StallOutOfOrder,
+	StallParked, StallTooLarge, StallAwaitingRouter, StallSlowReader, StallRefusing, StallDeadLetters,
+}

@@ -21,15 +21,12 @@ func appendBytes[T string | []byte](b []byte, s T) []byte {
 	return append(appendUint(b, uint64(len(s))), s...)
 }
 
-// appendFlags packs up to eight booleans into a byte, the first one in the lowest bit.
-func appendFlags(b []byte, flags ...bool) []byte {
-	var v byte
-	for i, set := range flags {
-		if set {
-			v |= 1 << i
-		}
+// flag returns bit if set is true, and 0 otherwise.
+func flag(set bool, bit byte) byte {
+	if set {
+		return bit
 	}
-	return append(b, v)
+	return 0
 }
 
 // reader decodes fields from a frame. After the first error every read returns zero.

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -62,11 +63,11 @@ func TestLimitEvents(t *testing.T) {
 		p.publishN("news", 1, 10)
 		want(3*time.Second, "s1 limit-reached max-messages 100/100")
 		p.publishN("news", 20, 10)
-		want(20*time.Second, "s1 given-up 20 of 20 map[max-messages:20]")
+		want(20*time.Second, "s1 dropped 20 of 20 map[max-messages:20]")
 		ts.restart()
 		p, c = ts.reconnect(p), ts.reconnect(c)
 		p.publishN("news", 5, 10)
-		want(20*time.Second, "s1 given-up 5 of 25 map[max-messages:5]")
+		want(20*time.Second, "s1 dropped 5 of 25 map[max-messages:5]")
 		c.attach(sub, 1, 100)
 		d := c.deliveries()
 		c.accept(sub, 1, d[:9]...)
@@ -74,13 +75,13 @@ func TestLimitEvents(t *testing.T) {
 		p.publishN("news", 9, 10)
 		want(3*time.Second, "") // it never fell to the low mark
 		c.accept(sub, 1, d[9:19]...)
-		want(3*time.Second, "s1 limit-left max-messages 90/100")
+		want(3*time.Second, "s1 limit-cleared max-messages 90/100")
 		ts.restart()
 		p = ts.reconnect(p)
 		p.publishN("news", 10, 10)
 		want(3*time.Second, "s1 limit-reached max-messages 100/100")
 		ts.setLimits(sub, model.Limits{MaxMessages: 1000})
-		want(3*time.Second, "s1 limit-left max-messages 100/1000")
+		want(3*time.Second, "s1 limit-cleared max-messages 100/1000")
 		if n := len(ts.machine.AtLimit()); n != 0 {
 			t.Fatalf("%d subscriptions are at their limit, want 0", n)
 		}
@@ -105,16 +106,16 @@ func TestMaxAgeEvents(t *testing.T) {
 			want(30*time.Minute, "")
 		}
 		want(510*time.Minute-time.Second, "")
-		want(20*time.Second, "s1 limit-reached max-age 0/36000, s1 given-up 1 of 1 map[max-age:1]")
-		want(30*time.Minute, "s1 given-up 1 of 2 map[max-age:1]")
+		want(20*time.Second, "s1 limit-reached max-age 0/36000, s1 dropped 1 of 1 map[max-age:1]")
+		want(30*time.Minute, "s1 dropped 1 of 2 map[max-age:1]")
 		ts.restart()
 		if got := ts.connect("r2", 1).receive(); strings.Contains(got, "refusing") {
 			t.Fatalf("a topic that was never full refuses publishes: %s", got)
 		}
-		ts.request(rpc.OpGiveUp, rpc.DropMessagesRequest{Sub: sub, Through: ts.machine.LastSeq()}, nil)
-		want(20*time.Second, "s1 given-up 93 of 95 map[operator:93]")
+		ts.request(&pb.DropMessagesRequest{Sub: sub, Through: ts.machine.LastSeq()}, nil)
+		want(20*time.Second, "s1 dropped 93 of 95 map[operator:93]")
 		want(59*time.Minute, "")
-		want(time.Minute, "s1 limit-left max-age 0/36000")
+		want(time.Minute, "s1 limit-cleared max-age 0/36000")
 		ts.restart()
 		want(time.Hour, "")
 		if n := len(ts.machine.AtMaxAge()); n != 0 {
@@ -122,9 +123,9 @@ func TestMaxAgeEvents(t *testing.T) {
 		}
 		// Removing max-age clears the alarm.
 		ts.connect("r1", 2).publishN("news", 1, 10)
-		want(10*time.Hour+20*time.Second, "s1 limit-reached max-age 0/36000, s1 given-up 1 of 96 map[max-age:1]")
+		want(10*time.Hour+20*time.Second, "s1 limit-reached max-age 0/36000, s1 dropped 1 of 96 map[max-age:1]")
 		ts.setLimits(sub, model.Limits{MaxMessages: 10})
-		want(3*time.Second, "s1 limit-left max-age 0/0")
+		want(3*time.Second, "s1 limit-cleared max-age 0/0")
 	})
 }
 
@@ -138,7 +139,7 @@ func TestBriefLimitIsReported(t *testing.T) {
 		c.attach(sub, 1, 10)
 		p.publish("news", "1", "2", "3")
 		c.accept(sub, 1, c.deliveries()...)
-		if got := events.since(ts, 3*time.Second); got != "s1 limit-reached max-messages 0/2, s1 limit-left max-messages 0/2" {
+		if got := events.since(ts, 3*time.Second); got != "s1 limit-reached max-messages 0/2, s1 limit-cleared max-messages 0/2" {
 			t.Fatalf("unexpected events [%s]", got)
 		}
 		// A subscription to the events causes no events, which would never end.
@@ -169,8 +170,8 @@ func TestSuspendedStaysAtLimit(t *testing.T) {
 			t.Fatalf("got events [%s] from the next leader while suspended, want none", got)
 		}
 		ts.reconnect(p)
-		ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Resume: []uint64{sub}}, nil)
-		if got := events.since(ts, 20*time.Second); got != "s1 limit-left max-messages 0/10, s1 given-up 5 of 5 map[suspended:5]" {
+		ts.request(&pb.UpdateCursorsRequest{Resume: []uint64{sub}}, nil)
+		if got := events.since(ts, 20*time.Second); got != "s1 limit-cleared max-messages 0/10, s1 dropped 5 of 5 map[suspended:5]" {
 			t.Fatalf("got events [%s] after resuming", got)
 		}
 	})

@@ -8,6 +8,8 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/storage"
@@ -132,12 +134,12 @@ func benchLeader(b *testing.B, subs int, limits model.Limits) *server {
 	})
 	l.Lead(raft.Leadership{Leader: true, Term: 1, Epoch: 1})
 	<-ready
-	var q []byte
+	req := new(pb.UpdateCursorsRequest)
 	for i := range subs {
-		q = fmt.Appendf(q, `,{"sub":%d,"address":"news","limits":{"MaxMessages":%d,"MaxInFlight":%d}}`, i+1, limits.MaxMessages, limits.MaxInFlight)
+		req.Start = append(req.Start, &pb.StartCursor{Sub: uint64(i + 1), Address: "news", Limits: limits.Encode()})
 	}
 	done := make(chan error, 1)
-	l.Handle("meta", rpc.OpCursors, fmt.Appendf(nil, `{"start":[%s]}`, q[1:]), func(_ []byte, err error) { done <- err })
+	l.Handle("meta", req, func(_ proto.Message, err error) { done <- err })
 	if err := <-done; err != nil {
 		b.Fatal(err)
 	}

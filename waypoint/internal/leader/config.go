@@ -11,6 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -48,7 +49,7 @@ type Registry interface {
 	// FindEnded returns the subscriptions among subs that meta has removed or never created.
 	FindEnded(ctx context.Context, subs []uint64) ([]uint64, error)
 	// FindDeadRouters returns the routers among routers whose lease has expired.
-	FindDeadRouters(ctx context.Context, routers []rpc.RouterIncarnation) ([]rpc.RouterIncarnation, error)
+	FindDeadRouters(ctx context.Context, routers []*pb.RouterIncarnation) ([]*pb.RouterIncarnation, error)
 	// ReportIdle reports shared subscriptions that have been unused for longer than their expires-after limit.
 	ReportIdle(ctx context.Context, subs []uint64) error
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
@@ -34,9 +35,9 @@ type control struct {
 
 // cursorUpdate is a request from meta to create, change or delete cursors.
 type cursorUpdate struct {
-	request     *rpc.UpdateCursorsRequest
+	request     *pb.UpdateCursorsRequest
 	reply       replyFunc
-	response    rpc.UpdateCursorsResponse
+	response    *pb.UpdateCursorsResponse
 	firstCreate int      // the index of its first CreateCursor in the command
 	busy        []uint64 // subscriptions that it could not delete because they are in use
 }
@@ -55,13 +56,13 @@ func errNoCursor(sub uint64) error {
 	return rpc.Errorf(condNotFound, "the shard has no cursor for subscription %d", sub)
 }
 
-// updateCursors handles rpc.OpCursors.
-func (c *control) updateCursors(req *rpc.UpdateCursorsRequest, reply replyFunc) {
-	c.updates = append(c.updates, &cursorUpdate{request: req, reply: reply})
+// updateCursors handles pb.UpdateCursorsRequest.
+func (c *control) updateCursors(req *pb.UpdateCursorsRequest, reply replyFunc) {
+	c.updates = append(c.updates, &cursorUpdate{request: req, reply: reply, response: new(pb.UpdateCursorsResponse)})
 }
 
-// dropMessages handles rpc.OpGiveUp.
-func (c *control) dropMessages(req *rpc.DropMessagesRequest, reply replyFunc) {
+// dropMessages handles pb.DropMessagesRequest.
+func (c *control) dropMessages(req *pb.DropMessagesRequest, reply replyFunc) {
 	var missing bool
 	c.operations = append(c.operations, &operation{
 		sub: req.Sub,
@@ -72,14 +73,14 @@ func (c *control) dropMessages(req *rpc.DropMessagesRequest, reply replyFunc) {
 			return len(drops) > 0
 		},
 		respond: func(cur *shard.Cursor) {
-			reply(&rpc.DropMessagesResponse{Total: cur.ByCause[model.CauseOperator].Messages, Gone: missing}, nil)
+			reply(&pb.DropMessagesResponse{Total: cur.ByCause[model.CauseOperator].Messages, Gone: missing}, nil)
 		},
 		fail: func(err error) { reply(nil, err) },
 	})
 }
 
-// pause handles rpc.OpPause, which also resumes.
-func (c *control) pause(req *rpc.PauseRequest, reply replyFunc) {
+// pause handles pb.PauseRequest, which also resumes.
+func (c *control) pause(req *pb.PauseRequest, reply replyFunc) {
 	c.operations = append(c.operations, &operation{
 		sub: req.Sub,
 		collect: func(b *batch, cur *shard.Cursor) bool {
@@ -97,7 +98,7 @@ func (c *control) pause(req *rpc.PauseRequest, reply replyFunc) {
 			status.Paused, status.PausedAt = duration, start
 			return true
 		},
-		respond: func(*shard.Cursor) { reply(struct{}{}, nil) },
+		respond: func(*shard.Cursor) { reply(nil, nil) },
 		fail:    func(err error) { reply(nil, err) },
 	})
 }
@@ -134,7 +135,7 @@ func (c *control) collectUpdate(b *batch, u *cursorUpdate) {
 	u.firstCreate = len(b.cmd.CreateCursor)
 	for _, s := range req.Start {
 		b.cmd.CreateCursor = append(b.cmd.CreateCursor, shard.CreateCursor{
-			Sub: s.Sub, Address: s.Address, Limits: s.Limits.Enforced(), Owner: s.Owner, Name: s.Name, Selector: s.Selector,
+			Sub: s.Sub, Address: s.Address, Limits: rpc.Limits(s.Limits).Enforced(), Owner: s.Owner, Name: s.Name, Selector: s.Selector,
 		})
 		if cur, exists := c.machine.Cursor(s.Sub); s.Shared && (!exists || cur.Shared) {
 			b.cmd.Share = append(b.cmd.Share, s.Sub)
@@ -152,8 +153,7 @@ func (c *control) collectUpdate(b *batch, u *cursorUpdate) {
 	}
 	deleteIf(req.EndIdle, func(cur *shard.Cursor) bool { return cur.Shared && cur.Backlog.Messages == 0 && len(cur.Holders) == 0 })
 	deleteIf(req.EndEmpty, func(cur *shard.Cursor) bool { return cur.Backlog.Messages == 0 })
-	for i := range req.Limits {
-		update := &req.Limits[i]
+	for _, update := range req.Limits {
 		b.cmd.SetLimits = append(b.cmd.SetLimits, shard.SetLimits{Sub: update.Sub, Limits: c.collectSettings(b, update)})
 	}
 	c.retention.resume(req.Resume)
@@ -161,8 +161,8 @@ func (c *control) collectUpdate(b *batch, u *cursorUpdate) {
 
 // collectSettings adds a subscription's new name and its removed flag to the batch, and returns the limits to set. An
 // update with an old version changes nothing.
-func (c *control) collectSettings(b *batch, update *rpc.CursorLimits) model.Limits {
-	limits := update.Limits.Enforced()
+func (c *control) collectSettings(b *batch, update *pb.CursorLimits) model.Limits {
+	limits := rpc.Limits(update.Limits).Enforced()
 	cur, ok := c.machine.Cursor(update.Sub)
 	switch {
 	case !ok:
@@ -206,7 +206,7 @@ func (c *control) applied(b *batch, res *shard.Result) {
 
 func (c *control) updateApplied(u *cursorUpdate, res *shard.Result) {
 	refuse := func(sub uint64, condition, format string) {
-		u.response.Refused = append(u.response.Refused, rpc.CursorRefusal{Sub: sub, Error: *rpc.Errorf(condition, format, sub)})
+		u.response.Refused = append(u.response.Refused, &pb.CursorRefusal{Sub: sub, Error: rpc.Errorf(condition, format, sub).Proto()})
 	}
 	for i := range u.request.Start {
 		created := res.Created[u.firstCreate+i]
@@ -221,11 +221,11 @@ func (c *control) updateApplied(u *cursorUpdate, res *shard.Result) {
 	}
 	if len(u.request.Limits) > 0 {
 		// The next batch drops what the new limits do not allow. Respond after that one.
-		u.request, u.busy = &rpc.UpdateCursorsRequest{}, nil
+		u.request, u.busy = &pb.UpdateCursorsRequest{}, nil
 		c.updates = append(c.updates, u)
 		return
 	}
-	u.reply(&u.response, nil)
+	u.reply(u.response, nil)
 }
 
 // failAll fails all requests at the end of the epoch. Those in the command in flight get the error unknown, because the

@@ -12,12 +12,12 @@ import (
 
 func (ts *testShard) pause(sub uint64, until int64) {
 	ts.t.Helper()
-	request := rpc.PauseRequest{Sub: sub, Until: until}
+	request := &pb.PauseRequest{Sub: sub, Until: until}
 	if until == rpc.UntilResumed {
-		request = rpc.PauseRequest{Sub: sub, For: rpc.UntilResumed}
+		request = &pb.PauseRequest{Sub: sub, For: rpc.UntilResumed}
 	}
 	for range 2 { // the request is idempotent
-		ts.request(rpc.OpPause, request, &struct{}{})
+		ts.request(request, nil)
 		got := int64(0)
 		for _, s := range ts.stats(sub).Stalls {
 			got = max(got, s.Until)
@@ -74,7 +74,7 @@ func TestPauseUntil(t *testing.T) {
 		wantSeqs(t, c, "")
 		time.Sleep(2 * time.Minute)
 		wantSeqs(t, c, "1")
-		if got := showStalls(ts.stats(sub).Stalls); got != "unconfirmed #1 1/0" {
+		if got := showStalls(ts.stats(sub).Stalls); got != "unacknowledged #1 1/0" {
 			t.Fatalf("got stalls [%s]", got)
 		}
 	})
@@ -111,11 +111,11 @@ func TestRemoveAndRestore(t *testing.T) {
 		d := wantSeqs(t, c, "1 2")
 		update := func(removed bool, version uint64, name string) {
 			t.Helper()
-			settings := rpc.CursorLimits{Sub: sub, Limits: limits, Removed: removed, Version: version, Name: name}
+			settings := &pb.CursorLimits{Sub: sub, Limits: limits.Encode(), Removed: removed, Version: version, Name: name}
 			if removed {
-				settings.Limits.Overflow = model.OverflowDropOldest
+				settings.Limits = model.Limits{Overflow: model.OverflowDropOldest}.Or(limits).Encode()
 			}
-			ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Limits: []rpc.CursorLimits{settings}}, nil)
+			ts.request(&pb.UpdateCursorsRequest{Limits: []*pb.CursorLimits{settings}}, nil)
 			ts.wait()
 		}
 		update(true, 10, "s1")

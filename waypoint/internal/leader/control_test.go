@@ -14,8 +14,8 @@ import (
 // peek formats the messages of a backlog as seq, state and number of failures.
 func (ts *testShard) peek(sub, from uint64, count int) string {
 	ts.t.Helper()
-	var out rpc.PeekResponse
-	ts.request(rpc.OpPeek, rpc.PeekRequest{Sub: sub, From: from, Count: count}, &out)
+	out := new(pb.PeekResponse)
+	ts.request(&pb.PeekRequest{Sub: sub, From: from, Count: uint32(count)}, out)
 	var list []string
 	for _, m := range out.Messages {
 		s := fmt.Sprintf("%d:%s", m.Seq, m.State)
@@ -30,10 +30,10 @@ func (ts *testShard) peek(sub, from uint64, count int) string {
 	return strings.Join(list, " ")
 }
 
-func (ts *testShard) dropMessages(in rpc.DropMessagesRequest) rpc.DropMessagesResponse {
+func (ts *testShard) dropMessages(in *pb.DropMessagesRequest) *pb.DropMessagesResponse {
 	ts.t.Helper()
-	var out rpc.DropMessagesResponse
-	ts.request(rpc.OpGiveUp, in, &out)
+	out := new(pb.DropMessagesResponse)
+	ts.request(in, out)
 	ts.wait()
 	return out
 }
@@ -60,14 +60,14 @@ func TestPeek(t *testing.T) {
 		want(7, 9, "")
 		wantSeqs(t, c, "")
 
-		var out rpc.PeekResponse
-		ts.request(rpc.OpPeek, rpc.PeekRequest{Sub: sub, From: 3, Count: 1}, &out)
+		out := new(pb.PeekResponse)
+		ts.request(&pb.PeekRequest{Sub: sub, From: 3, Count: 1}, out)
 		if m := out.Messages[0]; m.Size != 20<<10 || len(m.Payload) != rpc.MaxPeekBytes || m.Time == 0 {
 			t.Fatalf("got %d of %d bytes, stored at %d", len(m.Payload), m.Size, m.Time)
 		}
 		ts.restart()
-		want(0, 3, "1:unsure 3:unsurex1 4:unsure ...")
-		if err := ts.tryRequest(rpc.OpPeek, rpc.PeekRequest{Sub: 99}, nil); err == nil || !strings.Contains(err.Error(), "no cursor") {
+		want(0, 3, "1:in-doubt 3:in-doubtx1 4:in-doubt ...")
+		if err := ts.tryRequest(&pb.PeekRequest{Sub: 99}, nil); err == nil || !strings.Contains(err.Error(), "no cursor") {
 			t.Fatalf("peek at an unknown subscription: got error %v", err)
 		}
 	})
@@ -86,7 +86,7 @@ func TestSkip(t *testing.T) {
 		d := wantSeqs(t, c, "1 2 3")
 		skip := func(seq, total uint64, gone bool) {
 			t.Helper()
-			if got := ts.dropMessages(rpc.DropMessagesRequest{Sub: sub, Seq: seq}); got.Total != total || got.Gone != gone {
+			if got := ts.dropMessages(&pb.DropMessagesRequest{Sub: sub, Seq: seq}); got.Total != total || got.Gone != gone {
 				t.Fatalf("skip %d: got %+v, want total %d and gone %v", seq, got, total, gone)
 			}
 		}
@@ -123,10 +123,10 @@ func TestSkipPoison(t *testing.T) {
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		p.publish("news", "3") // so that the outcome and the request wait for the same batch
 		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[0])
-		done := make(chan rpc.DropMessagesResponse, 1)
+		done := make(chan *pb.DropMessagesResponse, 1)
 		go func() {
-			var out rpc.DropMessagesResponse
-			ts.request(rpc.OpGiveUp, rpc.DropMessagesRequest{Sub: sub, Seq: 1}, &out)
+			out := new(pb.DropMessagesResponse)
+			ts.request(&pb.DropMessagesRequest{Sub: sub, Seq: 1}, out)
 			done <- out
 		}()
 		ts.wait()
@@ -149,7 +149,7 @@ func TestPurge(t *testing.T) {
 		d := wantSeqs(t, c, "1 2 3 4 5")
 		c.accept(sub, 1, d[0], d[2])
 		c.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, d[3])
-		purge := rpc.DropMessagesRequest{Sub: sub, Through: 8}
+		purge := &pb.DropMessagesRequest{Sub: sub, Through: 8}
 		for range 2 { // the request is idempotent
 			if got := ts.dropMessages(purge); got.Total != 6 {
 				t.Fatalf("purge: got %+v, want a total of 6", got)
@@ -173,7 +173,7 @@ func TestPurge(t *testing.T) {
 		if got := wantSeqs(t, c, "11 12"); got[0].Gap == nil || got[0].Gap.Messages != 8 {
 			t.Fatalf("unexpected gap %+v", got[0].Gap)
 		}
-		if got := ts.dropMessages(rpc.DropMessagesRequest{Sub: sub, Through: 1 << 60}); got.Total != 18 || len(ts.pending(sub)) != 0 {
+		if got := ts.dropMessages(&pb.DropMessagesRequest{Sub: sub, Through: 1 << 60}); got.Total != 18 || len(ts.pending(sub)) != 0 {
 			t.Fatalf("purge of everything: got %+v and backlog %v", got, ts.pending(sub))
 		}
 		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 8})

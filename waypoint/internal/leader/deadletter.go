@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
@@ -322,12 +323,12 @@ func (d *deadLetters) jobDone(s *moveState, job *moveJob) {
 }
 
 // stall describes a subscription's failing moves, if there are any.
-func (d *deadLetters) stall(sub uint64) (rpc.Stall, bool) {
+func (d *deadLetters) stall(sub uint64) (*pb.Stall, bool) {
 	s := d.moves[sub]
 	if s == nil || s.lastError == "" || s.cursor.moving() == 0 {
-		return rpc.Stall{}, false
+		return nil, false
 	}
-	return rpc.Stall{Reason: rpc.StallDeadLetters, Count: uint64(s.cursor.moving()), Since: s.failingSince, Detail: s.lastError}, true
+	return &pb.Stall{Reason: rpc.StallDeadLetters, Count: uint64(s.cursor.moving()), Since: s.failingSince, Detail: s.lastError}, true
 }
 
 // failing yields the subscriptions whose last move has failed.

@@ -147,7 +147,7 @@ func runRandomDeadLetters(t *testing.T, ts *testShard, o *fakeMover, seed uint64
 			o.set(func(o *fakeMover) { o.fail = fail })
 		default:
 			last := ts.machine.LastSeq()
-			requeues = append(requeues, ts.requeue(rpc.RequeueRequest{Sub: s.id, Count: 1 + rnd.IntN(5), From: last - min(last, uint64(rnd.IntN(50))), To: "x"}))
+			requeues = append(requeues, ts.requeue(&pb.RequeueRequest{Sub: s.id, Count: uint32(1 + rnd.IntN(5)), From: last - min(last, uint64(rnd.IntN(50))), To: "x"}))
 		}
 		ts.wait()
 		take()

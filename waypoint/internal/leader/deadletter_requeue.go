@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/deadletter"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -16,19 +17,19 @@ type requeue struct {
 	to       string
 	reply    replyFunc
 	moving   int // messages without a result
-	response rpc.RequeueResponse
+	response *pb.RequeueResponse
 }
 
 // errDropped is the result for a message that was dropped while it was being requeued.
 var errDropped = errors.New("the message was dropped in the meantime")
 
-// requeue handles rpc.OpRequeue. The messages are found off the loop.
-func (d *deadLetters) requeue(req *rpc.RequeueRequest, reply replyFunc) {
+// requeue handles pb.RequeueRequest. The messages are found off the loop.
+func (d *deadLetters) requeue(req *pb.RequeueRequest, reply replyFunc) {
 	if _, ok := d.machine.Cursor(req.Sub); !ok {
 		reply(nil, errNoCursor(req.Sub))
 		return
 	}
-	r := &requeue{to: req.To, reply: reply}
+	r := &requeue{to: req.To, reply: reply, response: new(pb.RequeueResponse)}
 	d.requeues[r] = struct{}{}
 	d.epoch.Go(func() {
 		messages, next, err := findRequeueable(d.epoch.Context(), d.machine, req)
@@ -48,8 +49,8 @@ const maxRequeueScan = 10_000
 
 // findRequeueable returns the messages that match a request, without payloads, and the seq at which the next request
 // should continue, or 0 if the scan is complete.
-func findRequeueable(ctx context.Context, m *shard.Machine, req *rpc.RequeueRequest) (messages []message, next uint64, err error) {
-	limit, scanned, filtered := min(max(req.Count, 1), rpc.MaxPeekMessages), 0, req.Subscription != ""
+func findRequeueable(ctx context.Context, m *shard.Machine, req *pb.RequeueRequest) (messages []message, next uint64, err error) {
+	limit, scanned, filtered := int(min(max(req.Count, 1), rpc.MaxPeekMessages)), 0, req.Subscription != ""
 	_, err = scanBacklog(m, req.Sub, req.From, filtered, func(stored *shard.Message) bool {
 		if ctx.Err() != nil || req.Through != 0 && stored.Seq > req.Through {
 			return false
@@ -123,7 +124,7 @@ func (d *deadLetters) requeueResult(s *moveState, seq uint64, err error) bool {
 	if err == nil {
 		r.response.Requeued++
 	} else if len(r.response.Failed) < rpc.MaxPeekMessages {
-		r.response.Failed = append(r.response.Failed, rpc.RequeueFailure{Seq: seq, Error: err.Error()})
+		r.response.Failed = append(r.response.Failed, &pb.RequeueFailure{Seq: seq, Error: err.Error()})
 	}
 	switch {
 	case r.moving > 0:
@@ -153,7 +154,7 @@ func (d *deadLetters) finishRequeue(r *requeue, err error) {
 		r.reply(nil, err)
 		return
 	}
-	r.reply(&r.response, nil)
+	r.reply(r.response, nil)
 }
 
 // failAll fails the unanswered requeues at the end of the epoch.

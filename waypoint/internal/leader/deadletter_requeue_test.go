@@ -27,15 +27,24 @@ func (g *gatedMover) Move(ctx context.Context, list []MovedMessage) []error {
 }
 
 // requeue starts a requeue and returns a channel for its formatted result.
-func (ts *testShard) requeue(in rpc.RequeueRequest) (response <-chan string) {
+func (ts *testShard) requeue(in *pb.RequeueRequest) (response <-chan string) {
 	out := make(chan string, 1)
 	go func() {
-		var got rpc.RequeueResponse
-		err := ts.tryRequest(rpc.OpRequeue, in, &got)
-		out <- fmt.Sprintf("%+v %v", got, err)
+		got := new(pb.RequeueResponse)
+		err := ts.tryRequest(in, got)
+		out <- fmt.Sprint(showRequeue(got), " ", err)
 	}()
 	ts.wait()
 	return out
+}
+
+// showRequeue formats a response. Protobuf's own text format is deliberately unstable.
+func showRequeue(r *pb.RequeueResponse) string {
+	var failed []string
+	for _, f := range r.Failed {
+		failed = append(failed, fmt.Sprintf("{Seq:%d Error:%s}", f.Seq, f.Error))
+	}
+	return fmt.Sprintf("{Requeued:%d Busy:%d Failed:%v Next:%d}", r.Requeued, r.Busy, failed, r.Next)
 }
 
 func wantResponse(t *testing.T, response <-chan string, want string) {
@@ -76,9 +85,9 @@ func TestRequeueRacesPurge(t *testing.T) {
 				g.gate = make(chan struct{})
 				sub := ts.subscribe("dead", model.Limits{})
 				ts.connect("r1", 1).publishValues("dead", "a", "b")
-				answer := ts.requeue(rpc.RequeueRequest{Sub: sub, Count: 10, To: "x"})
+				answer := ts.requeue(&pb.RequeueRequest{Sub: sub, Count: 10, To: "x"})
 				test.purge(ts, func() {
-					go func() { _ = ts.tryRequest(rpc.OpGiveUp, rpc.DropMessagesRequest{Sub: sub, Through: 2}, nil) }()
+					go func() { _ = ts.tryRequest(&pb.DropMessagesRequest{Sub: sub, Through: 2}, nil) }()
 					ts.wait()
 				}, func() {
 					close(g.gate)
@@ -107,7 +116,7 @@ func TestFailedRequeueRestoresMessage(t *testing.T) {
 			p.publishValues("dead", "a")
 			ts.sleep(50 * time.Second)
 			p.publishValues("dead", "b")
-			wantResponse(t, ts.requeue(rpc.RequeueRequest{Sub: sub, Count: 10, From: 2, To: "x"}), fmt.Sprintf(wants, 2))
+			wantResponse(t, ts.requeue(&pb.RequeueRequest{Sub: sub, Count: 10, From: 2, To: "x"}), fmt.Sprintf(wants, 2))
 			a.attach(sub, 1, 10)
 			wantSeqs(t, a, "1 2")
 			ts.sleep(20 * time.Second)
@@ -122,7 +131,7 @@ func TestFailedRequeueRestoresMessage(t *testing.T) {
 			a.attach(sub, 1, 1)
 			a.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, wantSeqs(t, a, "1")...)
 			a.send(&pb.Detach{Sub: sub, Gen: 1})
-			wantResponse(t, ts.requeue(rpc.RequeueRequest{Sub: sub, Count: 10, To: "x"}), fmt.Sprintf(wants, 1))
+			wantResponse(t, ts.requeue(&pb.RequeueRequest{Sub: sub, Count: 10, To: "x"}), fmt.Sprintf(wants, 1))
 			a.attach(sub, 2, 1)
 			wantSeqs(t, a, "1x1!")
 		})
@@ -138,7 +147,7 @@ func TestFailedRequeueRestoresMessage(t *testing.T) {
 				p.publishValues("dead", "a")
 				a.attachAll(sub, 1, 10)
 				a.outcome(sub, 1, rpc.Modified, rpc.FlagUndeliverable, wantSeqs(t, a, "1")...)
-				wantResponse(t, ts.requeue(rpc.RequeueRequest{Sub: sub, Count: 10, To: "x"}), fmt.Sprintf(wants, 1))
+				wantResponse(t, ts.requeue(&pb.RequeueRequest{Sub: sub, Count: 10, To: "x"}), fmt.Sprintf(wants, 1))
 				wantSeqs(t, a, "")
 				a.attach(sub, 2, 10)
 				wantSeqs(t, a, "1!")
@@ -161,13 +170,13 @@ func TestRequeueScanIsBounded(t *testing.T) {
 	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
 		sub := ts.subscribe("dead", model.Limits{})
 		ts.connect("r1", 1).publishN("dead", maxRequeueScan+5, 1)
-		in := rpc.RequeueRequest{Sub: sub, Count: 10, Subscription: "billing"}
+		in := &pb.RequeueRequest{Sub: sub, Count: 10, Subscription: "billing"}
 		wantResponse(t, ts.requeue(in), fmt.Sprintf("{Requeued:0 Busy:0 Failed:[] Next:%d} <nil>", maxRequeueScan+1))
 		in.From = maxRequeueScan + 1
 		wantResponse(t, ts.requeue(in), "{Requeued:0 Busy:0 Failed:[] Next:0} <nil>")
 		over, end := context.WithCancel(context.Background())
 		end()
-		if _, _, err := findRequeueable(over, ts.machine, &in); !errors.Is(err, context.Canceled) {
+		if _, _, err := findRequeueable(over, ts.machine, in); !errors.Is(err, context.Canceled) {
 			t.Errorf("got error %v, want context.Canceled", err)
 		}
 	})
@@ -182,7 +191,7 @@ func TestRequeueAheadOfDispatch(t *testing.T) {
 		p.publishValues("dead", "a", "b", "c")
 		a.attach(sub, 1, 1)
 		first := wantSeqs(t, a, "1")
-		wantResponse(t, ts.requeue(rpc.RequeueRequest{Sub: sub, From: 3, Count: 1, To: "x"}), "{Requeued:0 Busy:0 Failed:[{Seq:3 Error:gone}] Next:0} <nil>")
+		wantResponse(t, ts.requeue(&pb.RequeueRequest{Sub: sub, From: 3, Count: 1, To: "x"}), "{Requeued:0 Busy:0 Failed:[{Seq:3 Error:gone}] Next:0} <nil>")
 		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
 		a.accept(sub, 1, wantSeqs(t, a, "3")...)
 		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
@@ -201,7 +210,7 @@ func TestRequeueAboveHighWaterMark(t *testing.T) {
 		p.publishN("dead", last, 5)
 		a.attach(sub, 1, 1)
 		wantSeqs(t, a, "1")
-		ts.requeue(rpc.RequeueRequest{Sub: sub, From: last, Count: 1, To: "x"})
+		ts.requeue(&pb.RequeueRequest{Sub: sub, From: last, Count: 1, To: "x"})
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
 		wantSeqs(t, a, "")

@@ -293,23 +293,23 @@ func TestRequeue(t *testing.T) {
 		a := ts.connect("r2", 1)
 		a.attach(sub, 1, 1)
 		held := wantSeqs(t, a, "1")
-		requeue := func(in rpc.RequeueRequest, want string) {
+		requeue := func(in *pb.RequeueRequest, want string) {
 			t.Helper()
 			in.Sub = sub
-			var out rpc.RequeueResponse
-			ts.request(rpc.OpRequeue, in, &out)
-			if got := fmt.Sprintf("%+v", out); got != want {
+			out := new(pb.RequeueResponse)
+			ts.request(in, out)
+			if got := showRequeue(out); got != want {
 				t.Errorf("\n got %s\nwant %s", got, want)
 			}
 		}
-		requeue(rpc.RequeueRequest{Count: 2, Subscription: "billing"}, "{Requeued:1 Busy:1 Failed:[] Next:4}")
+		requeue(&pb.RequeueRequest{Count: 2, Subscription: "billing"}, "{Requeued:1 Busy:1 Failed:[] Next:4}")
 		ts.wantMoved(o, "jobs:2>72")
 		ts.wantPending(sub, []uint64{1, 2, 4, 5})
 		o.set(func(o *fakeMover) { o.fail = errors.New("gone") })
-		requeue(rpc.RequeueRequest{Count: 1, From: 4}, "{Requeued:0 Busy:0 Failed:[{Seq:4 Error:gone}] Next:5}")
+		requeue(&pb.RequeueRequest{Count: 1, From: 4}, "{Requeued:0 Busy:0 Failed:[{Seq:4 Error:gone}] Next:5}")
 		o.set(func(o *fakeMover) { o.fail = nil })
-		requeue(rpc.RequeueRequest{Count: 1, From: 5}, "{Requeued:0 Busy:0 Failed:[{Seq:5 Error:the message is not a dead letter}] Next:0}")
-		requeue(rpc.RequeueRequest{Count: 10, To: "other"}, "{Requeued:3 Busy:1 Failed:[] Next:0}")
+		requeue(&pb.RequeueRequest{Count: 1, From: 5}, "{Requeued:0 Busy:0 Failed:[{Seq:5 Error:the message is not a dead letter}] Next:0}")
+		requeue(&pb.RequeueRequest{Count: 10, To: "other"}, "{Requeued:3 Busy:1 Failed:[] Next:0}")
 		ts.wantMoved(o, "jobs:2>72 other:1 other:3 other:plain")
 		ts.wantPending(sub, span(1, 1))
 		a.accept(sub, 1, held...)
@@ -317,7 +317,7 @@ func TestRequeue(t *testing.T) {
 		if got := ts.dropCauses(sub); got != "requeued:4" {
 			t.Errorf("unexpected drops: %s", got)
 		}
-		if err := ts.tryRequest(rpc.OpRequeue, rpc.RequeueRequest{Sub: 99}, nil); err == nil {
+		if err := ts.tryRequest(&pb.RequeueRequest{Sub: 99}, nil); err == nil {
 			t.Error("requeue from an unknown subscription succeeded")
 		}
 	})

@@ -1,6 +1,9 @@
 package leader
 
-import "github.com/posthouse/posthouse/waypoint/rpc"
+import (
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/rpc"
+)
 
 // This file has the queries with which the inspector looks at dispatch.
 
@@ -13,7 +16,7 @@ func (d *dispatcher) unacked() (n int) {
 }
 
 // addStats fills in the statistics that only dispatch knows. c may be nil.
-func (c *cursor) addStats(s *rpc.CursorStats) {
+func (c *cursor) addStats(s *pb.CursorStats) {
 	if c == nil {
 		return
 	}
@@ -62,15 +65,15 @@ func (c *cursor) hasStalledLink() bool {
 
 // stall explains why a cursor that has a subscriber and a backlog sends nothing. The result has no Reason if the cursor
 // is sending or is blocked only briefly. awaitingRouter is holderTracker.isAwaiting.
-func (d *dispatcher) stall(c *cursor, awaitingRouter bool) rpc.Stall {
+func (d *dispatcher) stall(c *cursor, awaitingRouter bool) *pb.Stall {
 	l := c.nextLink()
 	switch {
 	case l != nil && l.state != linkAttached:
-		return rpc.Stall{}
+		return &pb.Stall{}
 	case (l == nil || l.stalled) && c.hasStalledLink():
-		return rpc.Stall{Reason: rpc.StallSlowReader}
+		return &pb.Stall{Reason: rpc.StallSlowReader}
 	}
-	s := rpc.Stall{Count: uint64(c.deliveries.unacked())}
+	s := &pb.Stall{Count: uint64(c.deliveries.unacked())}
 	if dl := c.deliveries.firstUnacked(); dl != nil {
 		s.Seq, s.Since = dl.seq, dl.sentAt
 	}
@@ -81,11 +84,11 @@ func (d *dispatcher) stall(c *cursor, awaitingRouter bool) rpc.Stall {
 		s.Reason, s.Limit = rpc.StallUnacked, uint64(c.maxInFlight())
 	case blockedOutOfOrder:
 		if c.deliveries.len() == 0 {
-			return rpc.Stall{Reason: rpc.StallAwaitingRouter}
+			return &pb.Stall{Reason: rpc.StallAwaitingRouter}
 		}
 		switch first := c.deliveries.first(); first.stage {
 		case stageMoving:
-			return rpc.Stall{} // deadLetters reports a move that keeps failing
+			return &pb.Stall{} // deadLetters reports a move that keeps failing
 		case stageParked:
 			s.Seq, s.Since = first.seq, 0 // it holds back the floor, although no link has it
 		}
@@ -95,25 +98,25 @@ func (d *dispatcher) stall(c *cursor, awaitingRouter bool) rpc.Stall {
 		case s.Count > 0:
 			s.Reason = rpc.StallUnacked
 		case parked == 0 && awaitingRouter:
-			return rpc.Stall{Reason: rpc.StallAwaitingRouter}
+			return &pb.Stall{Reason: rpc.StallAwaitingRouter}
 		case parked == 0 && c.moving() > 0:
-			return rpc.Stall{}
+			return &pb.Stall{}
 		default:
-			return rpc.Stall{Reason: rpc.StallParked, Count: uint64(parked)}
+			return &pb.Stall{Reason: rpc.StallParked, Count: uint64(parked)}
 		}
 	default:
-		return rpc.Stall{}
+		return &pb.Stall{}
 	}
 	return s
 }
 
 // oversizedStall describes the messages that wait for a receiver with a higher limit, if there are any. c may be nil.
-func (d *dispatcher) oversizedStall(c *cursor) (rpc.Stall, bool) {
+func (d *dispatcher) oversizedStall(c *cursor) (*pb.Stall, bool) {
 	if c == nil {
-		return rpc.Stall{}, false
+		return nil, false
 	}
 	d.pruneOversized(c)
-	s := rpc.Stall{Reason: rpc.StallTooLarge, Count: uint64(len(c.oversized))}
+	s := &pb.Stall{Reason: rpc.StallTooLarge, Count: uint64(len(c.oversized))}
 	for seq, o := range c.oversized {
 		if s.Seq == 0 || seq < s.Seq {
 			s.Seq, s.Size, s.Limit = seq, o.size, o.limit

@@ -4,7 +4,7 @@ import (
 	"context"
 	"time"
 
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
@@ -268,9 +268,9 @@ const deadQueryTimeout = 5 * time.Second
 func (t *holderTracker) queryDead(absent map[routerID]struct{}) {
 	ctx, cancel := context.WithTimeout(t.epoch.Context(), deadQueryTimeout)
 	defer cancel()
-	routers := make([]rpc.RouterIncarnation, 0, len(absent))
+	routers := make([]*pb.RouterIncarnation, 0, len(absent))
 	for id := range absent {
-		routers = append(routers, rpc.RouterIncarnation{Router: id.router, Incarnation: id.incarnation})
+		routers = append(routers, &pb.RouterIncarnation{Router: id.router, Incarnation: id.incarnation})
 	}
 	dead, err := t.cfg.Registry.FindDeadRouters(ctx, routers)
 	t.epoch.Post(func() {

@@ -3,6 +3,9 @@ package leader
 import (
 	"testing"
 
+	"google.golang.org/protobuf/proto"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -41,8 +44,8 @@ func TestG01OversizedMessagesWaitForAnotherConsumer(t *testing.T) {
 		if accepted, returned := small.consumeSmall(sub, 1, 100); accepted != 20 || returned != 20 {
 			t.Fatalf("accepted %d and returned %d, want 20 each", accepted, returned)
 		}
-		want := rpc.Stall{Reason: rpc.StallTooLarge, Seq: 1, Count: 20, Size: 200, Limit: 100}
-		if got := ts.stats(sub).Stalls; len(got) != 1 || got[0] != want {
+		want := &pb.Stall{Reason: rpc.StallTooLarge, Seq: 1, Count: 20, Size: 200, Limit: 100}
+		if got := ts.stats(sub).Stalls; len(got) != 1 || !proto.Equal(got[0], want) {
 			t.Errorf("why: %+v, want %+v", got, want)
 		}
 		small.publishN("jobs", 20, 10) // the small consumer always has fewest, and new messages wait for it

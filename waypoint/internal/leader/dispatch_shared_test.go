@@ -16,7 +16,7 @@ import (
 func (ts *testShard) subscribeShared(address string, limits model.Limits) uint64 {
 	ts.t.Helper()
 	ts.subs++
-	ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Start: []rpc.StartCursor{{Sub: ts.subs, Address: address, Owner: "operator", Name: address, Limits: limits, Shared: true}}}, nil)
+	ts.request(&pb.UpdateCursorsRequest{Start: []*pb.StartCursor{{Sub: ts.subs, Address: address, Owner: "operator", Name: address, Limits: limits.Encode(), Shared: true}}}, nil)
 	if !ts.cursor(ts.subs).Shared {
 		ts.t.Fatal("the cursor is not shared")
 	}
@@ -300,7 +300,7 @@ func TestG04SharedLeaderChange(t *testing.T) {
 		time.Sleep(10 * time.Second) // b still has its lease
 		wantSeqs(t, a, "")
 		g.mu.Lock()
-		g.dead = []rpc.RouterIncarnation{{Router: "b", Incarnation: 7}}
+		g.dead = []*pb.RouterIncarnation{{Router: "b", Incarnation: 7}}
 		g.mu.Unlock()
 		time.Sleep(time.Second)
 		want := ""
@@ -522,20 +522,20 @@ func TestSharedIdle(t *testing.T) {
 		time.Sleep(time.Minute)
 		idle(used, unused)
 		a.publish("unused", "something after all")
-		var out rpc.UpdateCursorsResponse
-		ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{EndIdle: []uint64{used, unused, 77}}, &out)
+		out := new(pb.UpdateCursorsResponse)
+		ts.request(&pb.UpdateCursorsRequest{EndIdle: []uint64{used, unused, 77}}, out)
 		if len(out.Refused) != 1 || out.Refused[0].Sub != unused {
 			t.Errorf("got refusals %+v, want only the subscription that has a backlog now", out.Refused)
 		}
 		// EndEmpty, unlike EndIdle, ignores links.
 		a.attach(forever, 1, 1)
 		ts.wait()
-		ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{EndIdle: []uint64{forever}, EndEmpty: []uint64{backlog}}, &out)
+		ts.request(&pb.UpdateCursorsRequest{EndIdle: []uint64{forever}, EndEmpty: []uint64{backlog}}, out)
 		if len(out.Refused) != 2 {
 			t.Errorf("got refusals %+v, want the subscription with a link and the one with a backlog", out.Refused)
 		}
-		out = rpc.UpdateCursorsResponse{}
-		ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{EndEmpty: []uint64{forever, 77}}, &out)
+		out = &pb.UpdateCursorsResponse{}
+		ts.request(&pb.UpdateCursorsRequest{EndEmpty: []uint64{forever, 77}}, out)
 		if len(out.Refused) != 0 {
 			t.Errorf("got refusals %+v, want none", out.Refused)
 		}
@@ -593,7 +593,7 @@ func TestStallAwaitingRouter(t *testing.T) {
 		b.publishN("jobs", 6, 10)
 		wantSeqs(t, a, "1")
 		for _, seq := range []uint64{3, 5} {
-			ts.dropMessages(rpc.DropMessagesRequest{Sub: sub, Seq: seq})
+			ts.dropMessages(&pb.DropMessagesRequest{Sub: sub, Seq: seq})
 		}
 		ts.restart()
 		b = ts.reconnect(b)

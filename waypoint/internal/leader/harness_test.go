@@ -2,7 +2,6 @@ package leader
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -15,12 +14,14 @@ import (
 	"time"
 
 	"go.uber.org/goleak"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
@@ -170,32 +171,26 @@ func (ts *testShard) restart() {
 }
 
 // request sends a request to the leader and waits for a successful response.
-func (ts *testShard) request(op string, in, out any) {
+func (ts *testShard) request(in, out proto.Message) {
 	ts.t.Helper()
-	if err := ts.tryRequest(op, in, out); err != nil {
-		ts.t.Fatalf("request %s: %v", op, err)
+	if err := ts.tryRequest(in, out); err != nil {
+		ts.t.Fatalf("%s: %v", rpc.Name(in), err)
 	}
 }
 
-func (ts *testShard) tryRequest(op string, in, out any) error {
-	ts.t.Helper()
-	body, err := json.Marshal(in)
-	if err != nil {
-		ts.t.Fatal(err)
-	}
-	type answer struct {
-		body []byte
-		err  error
-	}
-	results := make(chan answer, 2)
-	ts.leader.Handle("meta", op, body, func(body []byte, err error) { results <- answer{body, err} })
-	a := <-results
-	if a.err == nil && out != nil {
-		if err := json.Unmarshal(a.body, out); err != nil {
-			ts.t.Fatal(err)
+// tryRequest sends a copy of in to the leader, and decodes the response into out unless that is nil.
+func (ts *testShard) tryRequest(in, out proto.Message) error {
+	errs := make(chan error, 2)
+	ts.leader.Handle("meta", proto.Clone(in), func(response proto.Message, err error) {
+		if err == nil && out != nil {
+			var encoded []byte
+			if encoded, err = proto.Marshal(response); err == nil {
+				err = proto.Unmarshal(encoded, out)
+			}
 		}
-	}
-	return a.err
+		errs <- err
+	})
+	return <-errs
 }
 
 // subscribe creates a cursor and returns its subscription ID.
@@ -208,9 +203,9 @@ func (ts *testShard) subscribe(address string, limits model.Limits) uint64 {
 func (ts *testShard) subscribeSelector(address, selector string, limits model.Limits) uint64 {
 	ts.t.Helper()
 	ts.subs++
-	var out rpc.UpdateCursorsResponse
-	ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Start: []rpc.StartCursor{{Sub: ts.subs, Address: address, Selector: selector, Owner: "me",
-		Name: fmt.Sprint("s", ts.subs), Limits: limits}}}, &out)
+	out := new(pb.UpdateCursorsResponse)
+	ts.request(&pb.UpdateCursorsRequest{Start: []*pb.StartCursor{{Sub: ts.subs, Address: address, Selector: selector, Owner: "me",
+		Name: fmt.Sprint("s", ts.subs), Limits: limits.Encode()}}}, out)
 	if len(out.Refused) > 0 {
 		ts.t.Fatalf("cannot create the cursor: %+v", out)
 	}
@@ -219,20 +214,20 @@ func (ts *testShard) subscribeSelector(address, selector string, limits model.Li
 
 func (ts *testShard) setLimits(sub uint64, limits model.Limits) {
 	ts.t.Helper()
-	ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Limits: limits}}}, nil)
+	ts.request(&pb.UpdateCursorsRequest{Limits: []*pb.CursorLimits{{Sub: sub, Limits: limits.Encode()}}}, nil)
 	ts.wait()
 }
 
 func (ts *testShard) unsubscribe(sub uint64) {
 	ts.t.Helper()
-	ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{End: []uint64{sub}}, nil)
+	ts.request(&pb.UpdateCursorsRequest{End: []uint64{sub}}, nil)
 	ts.wait()
 }
 
-func (ts *testShard) stats(sub uint64) rpc.CursorStats {
+func (ts *testShard) stats(sub uint64) *pb.CursorStats {
 	ts.t.Helper()
-	var out rpc.StatsResponse
-	ts.request(rpc.OpStats, rpc.StatsRequest{Subs: []uint64{sub}}, &out)
+	out := new(pb.StatsResponse)
+	ts.request(&pb.StatsRequest{Subs: []uint64{sub}}, out)
 	if len(out.Stats) != 1 {
 		ts.t.Fatalf("stats of subscription %d: got %+v, want one entry", sub, out)
 	}
@@ -240,7 +235,7 @@ func (ts *testShard) stats(sub uint64) rpc.CursorStats {
 }
 
 // stalledBy returns the reason of the first stall, or "" if there is none.
-func stalledBy(s rpc.CursorStats) rpc.StallReason {
+func stalledBy(s *pb.CursorStats) string {
 	if len(s.Stalls) == 0 {
 		return ""
 	}

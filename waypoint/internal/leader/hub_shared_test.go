@@ -63,7 +63,7 @@ func runCompetingLinks(t *testing.T, ts *testShard, g *fakeRegistry, seed uint64
 			old.die()
 			if u.rnd.IntN(2) == 0 { // the restart is slow, so the lease expires
 				g.mu.Lock()
-				g.dead = append(g.dead, rpc.RouterIncarnation{Router: "r3", Incarnation: old.incarnation})
+				g.dead = append(g.dead, &pb.RouterIncarnation{Router: "r3", Incarnation: old.incarnation})
 				g.mu.Unlock()
 				time.Sleep(time.Duration(u.rnd.IntN(2000)) * time.Millisecond)
 			}

@@ -1,11 +1,14 @@
 package leader
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
 	"testing"
 	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -340,7 +343,7 @@ func TestStopsWithTheLeadership(t *testing.T) {
 		if a.closeReason() == "" || ts.server != nil || ts.stopped != 1 {
 			t.Fatalf("got close reason %q, server %v and %d stops", a.closeReason(), ts.server, ts.stopped)
 		}
-		err := ts.tryRequest(rpc.OpStats, rpc.StatsRequest{}, nil)
+		err := ts.tryRequest(&pb.StatsRequest{}, nil)
 		if e, ok := err.(*rpc.NotLeaderError); !ok || e.Leader != "other" {
 			t.Fatalf("got error %v, want a NotLeaderError that names the leader", err)
 		}
@@ -358,8 +361,8 @@ func TestRequestsFailWithEpoch(t *testing.T) {
 		ts.raft.set(func(f *fakeRaft) { f.hold = true })
 		errs := make(chan error, 2)
 		for sub := range uint64(2) {
-			body := fmt.Sprintf(`{"start":[{"sub":%d,"address":"news"}]}`, sub+1)
-			ts.leader.Handle("meta", rpc.OpCursors, []byte(body), func(_ []byte, err error) { errs <- err })
+			req := &pb.UpdateCursorsRequest{Start: []*pb.StartCursor{{Sub: sub + 1, Address: "news"}}}
+			ts.leader.Handle("meta", req, func(_ proto.Message, err error) { errs <- err })
 			ts.wait()
 		}
 		ts.raft.drop(raft.ErrUnknown)
@@ -375,16 +378,14 @@ func TestRequestsFailWithEpoch(t *testing.T) {
 // A malformed request gets a permanent error.
 func TestMalformedRequests(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		for op, body := range map[string]string{"dance": `{}`, rpc.OpCursors: `{"start":7}`, rpc.OpStats: `[`} {
-			ts.leader.Handle("meta", op, []byte(body), func(_ []byte, err error) {
-				if _, ok := err.(*rpc.Error); !ok {
-					t.Errorf("%s %s: %v", op, body, err)
-				}
-			})
+		for _, req := range []proto.Message{&pb.OpenRequest{}, &pb.DryRunDropRequest{}} {
+			if err := ts.tryRequest(req, nil); !errors.As(err, new(*rpc.Error)) {
+				t.Errorf("%s: got %v, want an *rpc.Error", rpc.Name(req), err)
+			}
 		}
 		sub := ts.subscribe("news", model.Limits{})
-		var out rpc.UpdateCursorsResponse
-		ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Start: []rpc.StartCursor{{Sub: sub, Address: "other"}, {Sub: sub, Address: "news"}}}, &out)
+		out := new(pb.UpdateCursorsResponse)
+		ts.request(&pb.UpdateCursorsRequest{Start: []*pb.StartCursor{{Sub: sub, Address: "other"}, {Sub: sub, Address: "news"}}}, out)
 		if len(out.Refused) != 1 || out.Refused[0].Sub != sub {
 			t.Fatalf("got refusals %+v, want one", out.Refused)
 		}

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
@@ -54,37 +55,37 @@ func (in *inspector) readVerified(reply replyFunc, read func() error) {
 	})
 }
 
-// stats handles rpc.OpStats.
-func (in *inspector) stats(req *rpc.StatsRequest, reply replyFunc) {
+// stats handles pb.StatsRequest.
+func (in *inspector) stats(req *pb.StatsRequest, reply replyFunc) {
 	subs := req.Subs
 	if len(subs) == 0 {
 		subs = in.machine.Subs()
 	}
-	stats := make([]rpc.CursorStats, len(subs))
+	stats := make([]*pb.CursorStats, len(subs))
 	for i, sub := range subs {
-		stats[i].Sub = sub
+		stats[i] = &pb.CursorStats{Sub: sub}
 		if cur, ok := in.machine.Cursor(sub); ok {
 			stats[i].Stalls = in.stalls(&cur)
 		}
-		in.dispatcher.find(sub).addStats(&stats[i])
+		in.dispatcher.find(sub).addStats(stats[i])
 	}
 	in.readVerified(reply, func() error {
-		var response rpc.StatsResponse
+		response := new(pb.StatsResponse)
 		for i := range stats {
 			if cur, ok := in.machine.Cursor(stats[i].Sub); ok {
-				if err := in.addStoredStats(&stats[i], &cur); err != nil {
+				if err := in.addStoredStats(stats[i], &cur); err != nil {
 					return err
 				}
 				response.Stats = append(response.Stats, stats[i])
 			}
 		}
-		reply(&response, nil)
+		reply(response, nil)
 		return nil
 	})
 }
 
 // addStoredStats fills in the statistics that come from the state machine. It runs off the loop.
-func (in *inspector) addStoredStats(s *rpc.CursorStats, cur *shard.Cursor) error {
+func (in *inspector) addStoredStats(s *pb.CursorStats, cur *shard.Cursor) error {
 	clock := in.cfg.Raft
 	s.Messages, s.Bytes = cur.Backlog.Messages, cur.Backlog.Bytes
 	s.Acked, s.Dropped = cur.Acked.Messages, cur.Dropped.Messages
@@ -110,13 +111,14 @@ func (in *inspector) addStoredStats(s *rpc.CursorStats, cur *shard.Cursor) error
 		s.OldestMs = uint64(age(clock, old.time))
 	}
 	s.LostSince = clock.Timeline().Wall(cur.LostSince)
-	s.Lost = rpc.Amount(lostToLimits(cur))
+	lost := lostToLimits(cur)
+	s.Lost = &pb.Amount{Messages: lost.Messages, Bytes: lost.Bytes}
 	s.Forecast = in.rates.forecast(cur, time.Now(), time.Duration(s.OldestMs)*time.Millisecond)
 	return err
 }
 
-// peek handles rpc.OpPeek.
-func (in *inspector) peek(req *rpc.PeekRequest, reply replyFunc) {
+// peek handles pb.PeekRequest.
+func (in *inspector) peek(req *pb.PeekRequest, reply replyFunc) {
 	if _, ok := in.machine.Cursor(req.Sub); !ok {
 		reply(nil, errNoCursor(req.Sub))
 		return
@@ -135,14 +137,14 @@ func (in *inspector) peek(req *rpc.PeekRequest, reply replyFunc) {
 }
 
 // readPeek reads the messages for a peek. It runs off the loop.
-func (in *inspector) readPeek(req *rpc.PeekRequest) (*rpc.PeekResponse, error) {
-	response, timeline := new(rpc.PeekResponse), in.cfg.Raft.Timeline()
+func (in *inspector) readPeek(req *pb.PeekRequest) (*pb.PeekResponse, error) {
+	response, timeline := new(pb.PeekResponse), in.cfg.Raft.Timeline()
 	atEnd, err := scanBacklog(in.machine, req.Sub, req.From, false, func(m *shard.Message) bool {
-		if len(response.Messages) == min(max(req.Count, 1), rpc.MaxPeekMessages) {
+		if len(response.Messages) == int(min(max(req.Count, 1), rpc.MaxPeekMessages)) {
 			return false
 		}
 		stored := timeline.Wall(m.Time)
-		response.Messages = append(response.Messages, rpc.PeekedMessage{
+		response.Messages = append(response.Messages, &pb.PeekedMessage{
 			Seq: m.Seq, Time: stored, Size: uint64(len(m.Payload)) + m.TailSize, Failed: in.machine.Failures(req.Sub, m.Seq),
 			Expires: m.Expiry.Deadline(stored, nil), // without a timeline, the result is a wall-clock time like the argument
 			Payload: slices.Clone(m.Payload[:min(len(m.Payload), rpc.MaxPeekBytes)]),
@@ -154,12 +156,11 @@ func (in *inspector) readPeek(req *rpc.PeekRequest) (*rpc.PeekResponse, error) {
 }
 
 // addMessageStates fills in where each peeked message is.
-func (in *inspector) addMessageStates(sub uint64, response *rpc.PeekResponse) {
+func (in *inspector) addMessageStates(sub uint64, response *pb.PeekResponse) {
 	c := in.dispatcher.find(sub)
 	cur, _ := in.machine.Cursor(sub)
 	inDoubt := in.dispatcher.inDoubtThrough(&cur)
-	for i := range response.Messages {
-		m := &response.Messages[i]
+	for _, m := range response.Messages {
 		switch dl := c.findDelivery(m.Seq); {
 		case dl != nil && dl.unacked():
 			m.State, m.Since = rpc.MessageInFlight, dl.sentAt
@@ -175,29 +176,29 @@ func (in *inspector) addMessageStates(sub uint64, response *rpc.PeekResponse) {
 	}
 }
 
-// dryRunLimits handles rpc.OpWouldGiveUp: it reports what the proposed limits would drop. It stops after maxScanTime, and
+// dryRunLimits handles pb.DryRunLimitsRequest: it reports what the proposed limits would drop. It stops after maxScanTime, and
 // the caller asks again for the remaining subscriptions.
-func (in *inspector) dryRunLimits(req *rpc.DryRunLimitsRequest, reply replyFunc) {
-	var response rpc.DryRunLimitsResponse
+func (in *inspector) dryRunLimits(req *pb.DryRunLimitsRequest, reply replyFunc) {
+	response := new(pb.DryRunLimitsResponse)
 	budget := newScanBudget(in.cfg)
 	for _, proposed := range req.Limits {
-		messages, causes := uint64(0), map[string]rpc.Amount{}
-		for _, drop := range in.retention.dryRun(proposed.Sub, proposed.Limits.Enforced()) {
+		result := &pb.DryRunResult{Causes: map[string]*pb.Amount{}}
+		for _, drop := range in.retention.dryRun(proposed.Sub, rpc.Limits(proposed.Limits).Enforced()) {
 			totals, cause := drop.Totals(), drop.Cause.String()
-			messages += totals.Messages
-			causes[cause] = rpc.Amount(totals.Add(shard.Totals(causes[cause])))
+			result.Messages += totals.Messages
+			sum := result.Causes[cause]
+			result.Causes[cause] = &pb.Amount{Messages: sum.GetMessages() + totals.Messages, Bytes: sum.GetBytes() + totals.Bytes}
 		}
-		response.Messages = append(response.Messages, messages)
-		response.Causes = append(response.Causes, causes)
+		response.Results = append(response.Results, result)
 		if budget.exhausted() {
 			break
 		}
 	}
-	reply(&response, nil)
+	reply(response, nil)
 }
 
-// dryRunDrop handles rpc.OpTryGiveUp: it reports what an operator's request would drop.
-func (in *inspector) dryRunDrop(req *rpc.DropMessagesRequest, reply replyFunc) {
+// dryRunDrop handles pb.DryRunDropRequest: it reports what an operator's request would drop.
+func (in *inspector) dryRunDrop(req *pb.DropMessagesRequest, reply replyFunc) {
 	cur, ok := in.machine.Cursor(req.Sub)
 	if !ok {
 		reply(nil, errNoCursor(req.Sub))
@@ -206,7 +207,7 @@ func (in *inspector) dryRunDrop(req *rpc.DropMessagesRequest, reply replyFunc) {
 	b := new(batch)
 	_, missing := in.retention.dropRequested(b, &cur, req)
 	change := b.change(req.Sub)
-	response := &rpc.DryRunDropResponse{Gone: missing}
+	response := &pb.DryRunDropResponse{Gone: missing}
 	response.Messages, response.Bytes = change.settled.Messages, change.settled.Bytes
 	in.dispatcher.find(req.Sub).eachDelivery(func(dl *delivery) {
 		if dl.unacked() && change.drops(dl.seq) {
@@ -218,7 +219,7 @@ func (in *inspector) dryRunDrop(req *rpc.DropMessagesRequest, reply replyFunc) {
 
 // stalls returns the reasons why a subscription gets no messages or refuses publishers, the most specific first. It
 // returns none if messages flow or are about to.
-func (in *inspector) stalls(cur *shard.Cursor) (stalls []rpc.Stall) {
+func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 	c, unmatched := in.dispatcher.find(cur.Sub), in.ingest.unmatched(cur.Topic)
 	if !c.hasSubscriber() {
 		stalls = detachedStalls(in.machine, cur, in.cfg.Raft, unmatched)
@@ -231,7 +232,7 @@ func (in *inspector) stalls(cur *shard.Cursor) (stalls []rpc.Stall) {
 		}
 	}
 	if s, ok := in.dispatcher.oversizedStall(c); ok {
-		stalls = slices.DeleteFunc(stalls, func(other rpc.Stall) bool {
+		stalls = slices.DeleteFunc(stalls, func(other *pb.Stall) bool {
 			return other.Reason == rpc.StallParked && other.Count <= s.Count // the same messages
 		})
 		stalls = slices.Insert(stalls, 0, s)
@@ -247,7 +248,7 @@ func (in *inspector) stalls(cur *shard.Cursor) (stalls []rpc.Stall) {
 
 // publishStalls gives the metrics the stalls that a scrape cannot derive from the state machine.
 func (in *inspector) publishStalls() {
-	all := map[uint64][]rpc.Stall{}
+	all := map[uint64][]*pb.Stall{}
 	for _, subs := range [...]iter.Seq[uint64]{in.dispatcher.diagnosable, in.deadLetters.failing, in.backpressure.refusingSubs} {
 		for sub := range subs {
 			if cur, ok := in.machine.Cursor(sub); ok {
@@ -259,22 +260,22 @@ func (in *inspector) publishStalls() {
 }
 
 // detachedStalls returns the stalls of a subscription without a link. It is safe to call off the loop.
-func detachedStalls(m *shard.Machine, cur *shard.Cursor, clock Clock, unmatched uint64) []rpc.Stall {
+func detachedStalls(m *shard.Machine, cur *shard.Cursor, clock Clock, unmatched uint64) []*pb.Stall {
 	stalls := operatorStalls(cur, clock)
 	if cur.Backlog.Messages == 0 {
 		return append(stalls, emptyStall(cur, unmatched))
 	}
-	return append(append(stalls, poisonStalls(m, cur)...), rpc.Stall{Reason: rpc.StallNoLink})
+	return append(append(stalls, poisonStalls(m, cur)...), &pb.Stall{Reason: rpc.StallNoLink})
 }
 
 // operatorStalls returns the stalls that hold with or without a link: a pause and a suspension.
-func operatorStalls(cur *shard.Cursor, clock Clock) (stalls []rpc.Stall) {
+func operatorStalls(cur *shard.Cursor, clock Clock) (stalls []*pb.Stall) {
 	if until := pauseEnd(clock, cur.Status); until != 0 {
-		stalls = append(stalls, rpc.Stall{Reason: rpc.StallPaused, Until: until})
+		stalls = append(stalls, &pb.Stall{Reason: rpc.StallPaused, Until: until})
 	}
 	if cur.SuspendCause == model.CauseSuspended {
 		since := clock.Timeline().Wall(cur.SuspendedAt)
-		stalls = append(stalls, rpc.Stall{Reason: rpc.StallSuspended, Since: since, Count: cur.Missed.Messages})
+		stalls = append(stalls, &pb.Stall{Reason: rpc.StallSuspended, Since: since, Count: cur.Missed.Messages})
 	}
 	return stalls
 }
@@ -283,18 +284,18 @@ func operatorStalls(cur *shard.Cursor, clock Clock) (stalls []rpc.Stall) {
 const poisonThreshold = 3
 
 // poisonStalls returns a stall for the first poison message, if there is one.
-func poisonStalls(m *shard.Machine, cur *shard.Cursor) []rpc.Stall {
+func poisonStalls(m *shard.Machine, cur *shard.Cursor) []*pb.Stall {
 	if seq, failures := m.FirstFailing(cur.Sub, poisonThreshold); failures > 0 {
-		return []rpc.Stall{{Reason: rpc.StallPoison, Seq: seq, Count: uint64(failures)}}
+		return []*pb.Stall{{Reason: rpc.StallPoison, Seq: seq, Count: uint64(failures)}}
 	}
 	return nil
 }
 
 // emptyStall distinguishes a subscription that has consumed everything from one that has never had a message, whose
 // address or selector may be wrong. unmatched is how many messages its selector has rejected lately.
-func emptyStall(cur *shard.Cursor, unmatched uint64) rpc.Stall {
+func emptyStall(cur *shard.Cursor, unmatched uint64) *pb.Stall {
 	if cur.Acked.Messages == 0 && cur.Dropped.Messages == 0 {
-		return rpc.Stall{Reason: rpc.StallNoMatch, Count: unmatched}
+		return &pb.Stall{Reason: rpc.StallNoMatch, Count: unmatched}
 	}
-	return rpc.Stall{Reason: rpc.StallEmpty}
+	return &pb.Stall{Reason: rpc.StallEmpty}
 }

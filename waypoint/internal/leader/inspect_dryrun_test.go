@@ -6,6 +6,9 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
@@ -17,13 +20,17 @@ func TestDryRunLimits(t *testing.T) {
 		causes := ""
 		dryRun := func(sub uint64, l model.Limits) uint64 {
 			t.Helper()
-			var out rpc.DryRunLimitsResponse
-			ts.request(rpc.OpWouldGiveUp, rpc.DryRunLimitsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Limits: l}}}, &out)
-			if len(out.Messages) != 1 {
+			out := new(pb.DryRunLimitsResponse)
+			ts.request(&pb.DryRunLimitsRequest{Limits: []*pb.CursorLimits{{Sub: sub, Limits: l.Encode()}}}, out)
+			if len(out.Results) != 1 {
 				t.Fatalf("%+v", out)
 			}
-			causes = fmt.Sprint(out.Causes[0])
-			return out.Messages[0]
+			totals := map[string]string{}
+			for cause, a := range out.Results[0].Causes {
+				totals[cause] = fmt.Sprintf("{%d %d}", a.Messages, a.Bytes)
+			}
+			causes = fmt.Sprint(totals)
+			return out.Results[0].Messages
 		}
 		sub := ts.subscribe("news", model.Limits{MaxInFlight: 10})
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
@@ -82,20 +89,20 @@ func TestDryRunDrop(t *testing.T) {
 		before := ts.raft.count()
 		for _, test := range []struct {
 			name               string
-			in                 rpc.DropMessagesRequest
+			in                 *pb.DropMessagesRequest
 			messages, inFlight uint64
 			gone               bool
 		}{
-			{"all", rpc.DropMessagesRequest{Through: 1 << 60}, 9, 3, false},
-			{"prefix", rpc.DropMessagesRequest{Through: 3}, 2, 2, false},
-			{"one", rpc.DropMessagesRequest{Seq: 7}, 1, 0, false},
-			{"one in flight", rpc.DropMessagesRequest{Seq: 1}, 1, 1, false},
-			{"one acknowledged", rpc.DropMessagesRequest{Seq: 2}, 0, 0, true},
+			{"all", &pb.DropMessagesRequest{Through: 1 << 60}, 9, 3, false},
+			{"prefix", &pb.DropMessagesRequest{Through: 3}, 2, 2, false},
+			{"one", &pb.DropMessagesRequest{Seq: 7}, 1, 0, false},
+			{"one in flight", &pb.DropMessagesRequest{Seq: 1}, 1, 1, false},
+			{"one acknowledged", &pb.DropMessagesRequest{Seq: 2}, 0, 0, true},
 		} {
 			test.in.Sub = sub
-			want := rpc.DryRunDropResponse{Amount: rpc.Amount{Messages: test.messages, Bytes: test.messages * shard.MessageBytes(10)}, InFlight: test.inFlight, Gone: test.gone}
-			var got rpc.DryRunDropResponse
-			if ts.request(rpc.OpTryGiveUp, test.in, &got); got != want {
+			want := &pb.DryRunDropResponse{Messages: test.messages, Bytes: test.messages * shard.MessageBytes(10), InFlight: test.inFlight, Gone: test.gone}
+			got := new(pb.DryRunDropResponse)
+			if ts.request(&pb.DryRunDropRequest{Drop: test.in}, got); !proto.Equal(got, want) {
 				t.Errorf("%s: got %+v, want %+v", test.name, got, want)
 			}
 		}
@@ -103,10 +110,10 @@ func TestDryRunDrop(t *testing.T) {
 		if s := ts.stats(sub); s.Messages != 9 || s.Dropped != 0 || ts.raft.count() != before {
 			t.Errorf("the dry run changed the stats to %+v with %d commands", s, ts.raft.count()-before)
 		}
-		if got := ts.dropMessages(rpc.DropMessagesRequest{Sub: sub, Through: 1 << 60}); got.Total != 9 {
+		if got := ts.dropMessages(&pb.DropMessagesRequest{Sub: sub, Through: 1 << 60}); got.Total != 9 {
 			t.Errorf("got %+v, want a total of 9", got)
 		}
-		if err := ts.tryRequest(rpc.OpTryGiveUp, rpc.DropMessagesRequest{Sub: 99, Seq: 1}, nil); err == nil || !strings.Contains(err.Error(), "no cursor") {
+		if err := ts.tryRequest(&pb.DryRunDropRequest{Drop: &pb.DropMessagesRequest{Sub: 99, Seq: 1}}, nil); err == nil || !strings.Contains(err.Error(), "no cursor") {
 			t.Errorf("unknown subscription: got error %v", err)
 		}
 	})

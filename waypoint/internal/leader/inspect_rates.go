@@ -4,8 +4,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
@@ -66,7 +66,7 @@ func (x *rates) sampleAll(m *shard.Machine, now time.Time) {
 
 // forecast returns a subscription's recent rates and the time until it reaches a limit at those rates, or nil if there
 // is no usable sample yet. oldest is the age of the oldest message in the backlog, or 0 if it is unknown.
-func (x *rates) forecast(cur *shard.Cursor, now time.Time, oldest time.Duration) *rpc.Forecast {
+func (x *rates) forecast(cur *shard.Cursor, now time.Time, oldest time.Duration) *pb.Forecast {
 	x.mu.Lock()
 	s := x.samples[cur.Sub]
 	if s == nil || now.Sub(s[0].at) < minRateWindow || !cur.Throughput.In.Covers(s[0].In) || !cur.Throughput.Out.Covers(s[0].Out) {
@@ -76,10 +76,10 @@ func (x *rates) forecast(cur *shard.Cursor, now time.Time, oldest time.Duration)
 	since := s[0]
 	x.mu.Unlock()
 	window := now.Sub(since.at)
-	rate := func(t shard.Totals) rpc.Rate {
-		return rpc.Rate{Messages: float64(t.Messages) / window.Seconds(), Bytes: float64(t.Bytes) / window.Seconds()}
+	rate := func(t shard.Totals) *pb.Rate {
+		return &pb.Rate{Messages: float64(t.Messages) / window.Seconds(), Bytes: float64(t.Bytes) / window.Seconds()}
 	}
-	f := &rpc.Forecast{WindowMs: uint64(window.Milliseconds()),
+	f := &pb.Forecast{WindowMs: uint64(window.Milliseconds()),
 		In: rate(cur.Throughput.In.Sub(since.In)), Out: rate(cur.Throughput.Out.Sub(since.Out))}
 	stuck := oldest >= window && cur.Throughput.Through == since.Through
 	if limit, remaining := nextLimit(cur, f, oldest, stuck); limit != 0 {
@@ -90,7 +90,7 @@ func (x *rates) forecast(cur *shard.Cursor, now time.Time, oldest time.Duration)
 
 // nextLimit returns the limit that a backlog reaches first and the time until then, or 0 if it is not approaching any.
 // stuck means that the oldest message stays while others are acknowledged.
-func nextLimit(cur *shard.Cursor, f *rpc.Forecast, oldest time.Duration, stuck bool) (limit model.Cause, remaining time.Duration) {
+func nextLimit(cur *shard.Cursor, f *pb.Forecast, oldest time.Duration, stuck bool) (limit model.Cause, remaining time.Duration) {
 	if cur.SuspendCause != 0 {
 		return cur.SuspendCause, 0
 	}

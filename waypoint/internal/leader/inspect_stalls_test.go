@@ -15,7 +15,7 @@ import (
 )
 
 // showStalls formats each stall as "reason #seq count/limit".
-func showStalls(list []rpc.Stall) string {
+func showStalls(list []*pb.Stall) string {
 	var out []string
 	for _, s := range list {
 		out = append(out, fmt.Sprintf("%s #%d %d/%d", s.Reason, s.Seq, s.Count, s.Limit))
@@ -67,22 +67,22 @@ func TestStalls(t *testing.T) {
 		if since == 0 || since >= time.Now().UnixMilli() {
 			t.Fatalf("got unacknowledged since %d, want a time in the past", since)
 		}
-		want("unconfirmed #1 2/0")
+		want("unacknowledged #1 2/0")
 		p.publish("news", "3", "4", "5")
 		d = append(d, c.deliveries()...)
-		want("unconfirmed #1 3/3")
+		want("unacknowledged #1 3/3")
 		p.publish("news", "6", "7", "8", "9", "10", "11")
-		want("unconfirmed #1 3/3, refuses #0 10/10")
+		want("unacknowledged #1 3/3, rejecting #0 10/10")
 		c.accept(sub, 1, d[1:]...)
 		d = append(d[:1], c.deliveries()...)
-		want("unconfirmed #1 3/3")
+		want("unacknowledged #1 3/3")
 
 		// The subscriber keeps failing the first message.
 		for range poisonThreshold {
 			c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[0])
 			d[0] = c.deliveries()[0]
 		}
-		want("poison #1 3/0, unconfirmed #1 3/3")
+		want("poison #1 3/0, unacknowledged #1 3/3")
 		c.accept(sub, 1, d...)
 		for list := c.deliveries(); len(list) > 0; list = c.deliveries() {
 			c.accept(sub, 1, list...)
@@ -138,7 +138,7 @@ func TestStallSlowReader(t *testing.T) {
 			t.Fatalf("got stalls [%s]", got)
 		}
 		c.send(&pb.DeliveryWindow{Bytes: 1000})
-		if got := showStalls(ts.stats(sub).Stalls); got != "unconfirmed #1 5/0" {
+		if got := showStalls(ts.stats(sub).Stalls); got != "unacknowledged #1 5/0" {
 			t.Fatalf("got stalls [%s]", got)
 		}
 	})
@@ -164,7 +164,7 @@ func TestStallsShared(t *testing.T) {
 		want("no-credit #1 2/0")
 		b.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})
 		got = append(got, b.deliveries()...)
-		want("unconfirmed #1 3/0")
+		want("unacknowledged #1 3/0")
 		b.accept(sub, 1, got...)
 		want("empty #0 0/0")
 	})

@@ -7,6 +7,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
@@ -18,7 +19,7 @@ type metrics struct {
 	l          *Leader
 	leading    atomic.Bool
 	status     atomic.Pointer[Status] // as of the last tick, so that a scrape never waits for the loop
-	stalls     atomic.Pointer[map[uint64][]rpc.Stall]
+	stalls     atomic.Pointer[map[uint64][]*pb.Stall]
 	registered []prometheus.Collector
 	registerer prometheus.Registerer
 

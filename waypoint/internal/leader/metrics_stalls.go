@@ -6,6 +6,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
@@ -15,15 +16,15 @@ import (
 type stallMetrics struct {
 	machine         *shard.Machine
 	clock           Clock
-	diagnosed       *atomic.Pointer[map[uint64][]rpc.Stall] // the inspector's latest diagnoses
+	diagnosed       *atomic.Pointer[map[uint64][]*pb.Stall] // the inspector's latest diagnoses
 	total           *prometheus.Desc
 	perSubscription *prometheus.Desc
 
-	counts map[rpc.StallReason]int // set only in the copy that newScrape returns
+	counts map[string]int // set only in the copy that newScrape returns
 }
 
 func newStallMetrics(
-	m *shard.Machine, clock Clock, diagnosed *atomic.Pointer[map[uint64][]rpc.Stall], labels prometheus.Labels,
+	m *shard.Machine, clock Clock, diagnosed *atomic.Pointer[map[uint64][]*pb.Stall], labels prometheus.Labels,
 ) *stallMetrics {
 	return &stallMetrics{machine: m, clock: clock, diagnosed: diagnosed,
 		total: prometheus.NewDesc("posthouse_leader_stalled_subscriptions",
@@ -41,7 +42,7 @@ func (s *stallMetrics) describe(ch chan<- *prometheus.Desc) {
 // newScrape returns a copy for one scrape. The caller passes every subscription to its count method.
 func (s *stallMetrics) newScrape() *stallMetrics {
 	scrape := *s
-	scrape.counts = map[rpc.StallReason]int{}
+	scrape.counts = map[string]int{}
 	return &scrape
 }
 
@@ -53,7 +54,7 @@ func (s *stallMetrics) count(cur *shard.Cursor) {
 
 // stallsOf returns a subscription's stalls. If the inspector has not diagnosed it, they follow from the state machine
 // alone.
-func (s *stallMetrics) stallsOf(cur *shard.Cursor) []rpc.Stall {
+func (s *stallMetrics) stallsOf(cur *shard.Cursor) []*pb.Stall {
 	if cur.Status.Removed {
 		return nil
 	}

@@ -232,16 +232,16 @@ func (p *backpressure) welcome(s *session, w *pb.Welcome) {
 }
 
 // stall describes the refusal that a subscription causes, if there is one.
-func (p *backpressure) stall(cur *shard.Cursor) (rpc.Stall, bool) {
+func (p *backpressure) stall(cur *shard.Cursor) (*pb.Stall, bool) {
 	t := p.byTopic[cur.Topic]
 	if t == nil {
-		return rpc.Stall{}, false
+		return nil, false
 	}
 	refusal, ok := t.refusals[cur.Sub]
 	if !ok {
-		return rpc.Stall{}, false
+		return nil, false
 	}
-	return rpc.Stall{Reason: rpc.StallRefusing, Count: refusal.Used, Limit: refusal.Limit}, true
+	return &pb.Stall{Reason: rpc.StallRefusing, Count: refusal.Used, Limit: refusal.Limit}, true
 }
 
 // refusingSubs yields the subscriptions that make their topic refuse.

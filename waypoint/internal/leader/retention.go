@@ -5,8 +5,8 @@ import (
 	"sort"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
@@ -370,7 +370,7 @@ func (r *retention) suspendApplied(sub uint64, cause model.Cause) {
 
 // dropRequested returns the drops for an operator's request. They include messages in flight, whose outcomes are then
 // acknowledged and ignored. missing reports that the request names one message and it is not in the backlog.
-func (r *retention) dropRequested(b *batch, cur *shard.Cursor, req *rpc.DropMessagesRequest) (drops []shard.Drop, missing bool) {
+func (r *retention) dropRequested(b *batch, cur *shard.Cursor, req *pb.DropMessagesRequest) (drops []shard.Drop, missing bool) {
 	topic, ok := r.machine.Topic(cur.Topic)
 	if !ok {
 		return nil, false

@@ -6,8 +6,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // slowClock makes scans seem slow: every reading of Config.Clock advances it by each.
@@ -22,14 +22,14 @@ func slowClock(each time.Duration) func(*Config) {
 func TestG06MaxAgeScanIsFair(t *testing.T) {
 	const all, expiring = 2000, 200
 	withShard(t, slowClock(200*time.Microsecond), func(t *testing.T, ts *testShard) {
-		var q rpc.UpdateCursorsRequest
+		q := new(pb.UpdateCursorsRequest)
 		for i := range uint64(all) {
-			q.Start = append(q.Start, rpc.StartCursor{Sub: i + 1, Address: "news", Owner: "me", Name: fmt.Sprint("s", i+1), Limits: model.Limits{MaxAgeMS: 1000}})
+			q.Start = append(q.Start, &pb.StartCursor{Sub: i + 1, Address: "news", Owner: "me", Name: fmt.Sprint("s", i+1), Limits: model.Limits{MaxAgeMS: 1000}.Encode()})
 		}
 		for i := range uint64(expiring) {
-			q.Start = append(q.Start, rpc.StartCursor{Sub: all + i + 1, Address: fmt.Sprint("live", i%20), Owner: "me", Name: fmt.Sprint("l", i+1)})
+			q.Start = append(q.Start, &pb.StartCursor{Sub: all + i + 1, Address: fmt.Sprint("live", i%20), Owner: "me", Name: fmt.Sprint("l", i+1)})
 		}
-		ts.request(rpc.OpCursors, q, nil)
+		ts.request(q, nil)
 		p := ts.connect("r1", 1)
 		for i := range 20 {
 			p.publish(fmt.Sprint("live", i), withTTL(6*time.Second))

@@ -115,7 +115,7 @@ func TestG06Suspend(t *testing.T) {
 		}
 		p = ts.connect("r3", 1)
 		for range 2 { // the request is idempotent
-			ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Resume: []uint64{sub}}, nil)
+			ts.request(&pb.UpdateCursorsRequest{Resume: []uint64{sub}}, nil)
 		}
 		p.publishN("news", 2, 10)
 		d := wantSeqs(t, c, "113 114")

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 )
@@ -75,7 +76,7 @@ func TestTargetedToFullSubscription(t *testing.T) {
 func TestTargetedToRemovedSubscription(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("jobs", model.Limits{})
-		ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Removed: true, Version: 1}}}, nil)
+		ts.request(&pb.UpdateCursorsRequest{Limits: []*pb.CursorLimits{{Sub: sub, Removed: true, Version: 1}}}, nil)
 		p := ts.connect("r1", 1)
 		p.receive()
 		p.publishTargeted("jobs", sub)

@@ -1,7 +1,6 @@
 package leader
 
 import (
-	"encoding/json"
 	"flag"
 	"fmt"
 	"math/rand/v2"
@@ -9,6 +8,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -676,7 +677,7 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64) {
 				}
 			}
 		case k < 20:
-			ts.request(rpc.OpCursors, rpc.UpdateCursorsRequest{Resume: []uint64{s.id}}, nil)
+			ts.request(&pb.UpdateCursorsRequest{Resume: []uint64{s.id}}, nil)
 		default:
 			if s.gen > 0 {
 				take()
@@ -756,9 +757,9 @@ func TestLimitsHoldWhenUpdateReturns(t *testing.T) {
 		a := ts.connect("a", 1)
 		a.publishN("news", 100, 10)
 		ts.wait()
-		body, _ := json.Marshal(rpc.UpdateCursorsRequest{Limits: []rpc.CursorLimits{{Sub: sub, Limits: model.Limits{MaxMessages: 10}}}})
+		req := &pb.UpdateCursorsRequest{Limits: []*pb.CursorLimits{{Sub: sub, Limits: model.Limits{MaxMessages: 10}.Encode()}}}
 		left := uint64(0)
-		ts.leader.Handle("op", rpc.OpCursors, body, func([]byte, error) { left = ts.cursor(sub).Backlog.Messages })
+		ts.leader.Handle("op", req, func(proto.Message, error) { left = ts.cursor(sub).Backlog.Messages })
 		ts.wait()
 		if left != 10 {
 			t.Errorf("got backlog %d at the time of the response, want 10", left)

@@ -9,6 +9,9 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
@@ -132,7 +135,7 @@ func TestTrimDropped(t *testing.T) {
 type fakeRegistry struct {
 	mu    sync.Mutex
 	ended []uint64
-	dead  []rpc.RouterIncarnation
+	dead  []*pb.RouterIncarnation
 	idle  []uint64 // from the last call of ReportIdle
 	fail  int
 	calls [][]uint64
@@ -145,10 +148,12 @@ func (g *fakeRegistry) ReportIdle(_ context.Context, subs []uint64) error {
 	return nil
 }
 
-func (g *fakeRegistry) FindDeadRouters(_ context.Context, routers []rpc.RouterIncarnation) ([]rpc.RouterIncarnation, error) {
+func (g *fakeRegistry) FindDeadRouters(_ context.Context, routers []*pb.RouterIncarnation) ([]*pb.RouterIncarnation, error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	return slices.DeleteFunc(slices.Clone(routers), func(i rpc.RouterIncarnation) bool { return !slices.Contains(g.dead, i) }), nil
+	return slices.DeleteFunc(slices.Clone(routers), func(i *pb.RouterIncarnation) bool {
+		return !slices.ContainsFunc(g.dead, func(dead *pb.RouterIncarnation) bool { return proto.Equal(dead, i) })
+	}), nil
 }
 
 func (g *fakeRegistry) FindEnded(_ context.Context, subs []uint64) ([]uint64, error) {
@@ -211,8 +216,8 @@ func TestStats(t *testing.T) {
 		c.accept(sub, 3, d[0])
 		c.outcome(sub, 3, rpc.Rejected, 0, d[1])
 		time.Sleep(30 * time.Second)
-		var out rpc.StatsResponse
-		ts.request(rpc.OpStats, rpc.StatsRequest{}, &out)
+		out := new(pb.StatsResponse)
+		ts.request(&pb.StatsRequest{}, out)
 		if len(out.Stats) != 2 {
 			t.Fatalf("unexpected stats %+v", out)
 		}
@@ -225,13 +230,13 @@ func TestStats(t *testing.T) {
 			t.Errorf("got %d pinned bytes, want those of 48 messages", s.Pinned)
 		}
 		ts.raft.set(func(f *fakeRaft) { f.verify = errors.New("no quorum") })
-		if err := ts.tryRequest(rpc.OpStats, rpc.StatsRequest{Subs: []uint64{sub}}, nil); err == nil {
+		if err := ts.tryRequest(&pb.StatsRequest{Subs: []uint64{sub}}, nil); err == nil {
 			t.Error("got stats from a leader without quorum")
 		} else if _, ok := err.(*rpc.UnavailableError); !ok {
 			t.Errorf("%v", err)
 		}
 		ts.raft.set(func(f *fakeRaft) { f.verify = nil })
-		ts.request(rpc.OpStats, rpc.StatsRequest{Subs: []uint64{sub, 99}}, &out)
+		ts.request(&pb.StatsRequest{Subs: []uint64{sub, 99}}, out)
 		if got := fmt.Sprint(len(out.Stats)); got != "1" {
 			t.Errorf("got stats for %s subscriptions, want 1", got)
 		}

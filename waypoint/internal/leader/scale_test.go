@@ -5,8 +5,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
@@ -20,7 +20,7 @@ func TestG06TenThousandSubscriptions(t *testing.T) {
 	)
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		bytes := shard.MessageBytes(size)
-		var q rpc.UpdateCursorsRequest
+		q := new(pb.UpdateCursorsRequest)
 		for i := range uint64(all) {
 			l := model.Limits{MaxMessages: 100_000 + i, MaxBytes: 1<<30 + i, MaxAgeMS: 3_600_000 + i}
 			switch {
@@ -31,9 +31,9 @@ func TestG06TenThousandSubscriptions(t *testing.T) {
 			case i < 3*each:
 				l.MaxAgeMS = 20_000 + 100*(i-2*each)
 			}
-			q.Start = append(q.Start, rpc.StartCursor{Sub: i + 1, Address: "news", Owner: "me", Name: fmt.Sprint("s", i+1), Limits: l})
+			q.Start = append(q.Start, &pb.StartCursor{Sub: i + 1, Address: "news", Owner: "me", Name: fmt.Sprint("s", i+1), Limits: l.Encode()})
 		}
-		ts.request(rpc.OpCursors, q, nil)
+		ts.request(q, nil)
 		p := ts.connect("r1", 1)
 		p.receive()
 		entries, before := ts.raft.count(), ts.raft.size()
@@ -128,11 +128,11 @@ func rejectAmongMany(t *testing.T, ts *testShard, p *fakeClient, from, n, publis
 func TestG06IdleSubscriptionsCostNothing(t *testing.T) {
 	cost := func(n int) (bytes int) {
 		withShard(t, nil, func(t *testing.T, ts *testShard) {
-			var q rpc.UpdateCursorsRequest
+			q := new(pb.UpdateCursorsRequest)
 			for i := range uint64(n) {
-				q.Start = append(q.Start, rpc.StartCursor{Sub: i + 1, Address: "news", Limits: model.Limits{MaxMessages: 1000 + i, MaxAgeMS: 1000_000 + i}})
+				q.Start = append(q.Start, &pb.StartCursor{Sub: i + 1, Address: "news", Limits: model.Limits{MaxMessages: 1000 + i, MaxAgeMS: 1000_000 + i}.Encode()})
 			}
-			ts.request(rpc.OpCursors, q, nil)
+			ts.request(q, nil)
 			p := ts.connect("r1", 1)
 			before := ts.raft.size()
 			p.publishN("news", 500, 100)

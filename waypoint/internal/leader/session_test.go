@@ -50,11 +50,11 @@ func TestLongListsAreSplit(t *testing.T) {
 		const topics, each = 600, 10
 		name := strings.Repeat("n", 2049)
 		address := func(i int) string { return fmt.Sprintf("%s%04d", strings.Repeat("a", 1020), i) }
-		var q rpc.UpdateCursorsRequest
+		q := new(pb.UpdateCursorsRequest)
 		for i := range topics {
-			q.Start = append(q.Start, rpc.StartCursor{Sub: uint64(i) + 1, Address: address(i), Owner: "me", Name: name, Limits: model.Limits{MaxMessages: 1, Overflow: model.OverflowReject}})
+			q.Start = append(q.Start, &pb.StartCursor{Sub: uint64(i) + 1, Address: address(i), Owner: "me", Name: name, Limits: model.Limits{MaxMessages: 1, Overflow: model.OverflowReject}.Encode()})
 		}
-		ts.request(rpc.OpCursors, q, nil)
+		ts.request(q, nil)
 		open := func(a *fakeClient) (*fakeClient, *sizeRecorder) {
 			v := &sizeRecorder{Session: a}
 			a.s = ts.server.open(v, &pb.Hello{Router: a.name, Incarnation: a.incarnation, Stream: a.stream, Term: 1})

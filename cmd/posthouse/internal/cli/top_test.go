@@ -23,7 +23,7 @@ func topAPI(t *testing.T, without string) string {
 	var subs []admin.Subscription
 	for i := range 60 {
 		subs = append(subs, admin.Subscription{Name: fmt.Sprintf("billing-%d-%s", i, strings.Repeat("x", i)), Address: "orders", Messages: uint64(i * 1000), Bytes: 5 << 20, LimitDrops: &admin.LimitDrops{Messages: 1_234_567}, AttachedNode: "post-1",
-			Limits: admin.Limits{MaxMessages: 60_000}, BlockedReasons: []admin.BlockedReason{{Reason: "no-credit"}, {Reason: "refuses"}}})
+			Limits: admin.Limits{MaxMessages: 60_000}, BlockedReasons: []admin.BlockedReason{{Reason: "no-credit"}, {Reason: "rejecting"}}})
 	}
 	subs[7].Forecast = &admin.Forecast{Limit: "max-bytes", LimitIn: "13m42s"}
 	subs[8].Forecast = &admin.Forecast{Limit: "max-messages", LimitIn: "0s"}

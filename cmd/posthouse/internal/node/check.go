@@ -6,7 +6,7 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
-	"github.com/posthouse/posthouse/waypoint/meta"
+	"github.com/posthouse/posthouse/waypoint"
 )
 
 // Check makes the checks of Open that need neither the node's ports nor its data. It returns a summary of the
@@ -20,7 +20,7 @@ func Check(cfg *config.Config) ([]string, error) {
 		return nil, err
 	}
 	p := initialPolicy(cfg)
-	if err := meta.CheckPolicy(&p); err != nil {
+	if err := waypoint.CheckPolicy(&p); err != nil {
 		return nil, fmt.Errorf("policies: %w", err)
 	}
 	return n.summary(), nil

@@ -61,7 +61,7 @@ func TestDiagnoseOrphanedQueue(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, test := range []struct{ policy, reasons string }{
-		{`{"addresses": []}`, "not-kept no-link"},
+		{`{"addresses": []}`, "not-a-queue no-link"},
 		{`{"addresses": [{"pattern": "jobs", "type": "queue"}]}`, "no-link"},
 	} {
 		if code := n.call("PUT", admin.PathPolicy, test.policy, nil); code != 200 {
@@ -84,7 +84,7 @@ func TestDiagnoseOrphanedQueue(t *testing.T) {
 			t.Fatal(err)
 		}
 		i := slices.IndexFunc(families, func(f *dto.MetricFamily) bool { return f.GetName() == "posthouse_meta_orphaned_queues" })
-		if got, want := families[i].Metric[0].GetGauge().GetValue(), float64(strings.Count(test.reasons, "not-kept")); got != want {
+		if got, want := families[i].Metric[0].GetGauge().GetValue(), float64(strings.Count(test.reasons, "not-a-queue")); got != want {
 			t.Errorf("%s: got %v orphaned queues, want %v", test.policy, got, want)
 		}
 	}

@@ -69,7 +69,7 @@ func TestEvents(t *testing.T) {
 	if code := n.call("DELETE", admin.PathSubscriptions+"/billing/messages", "", nil); code != 200 {
 		t.Fatalf("purge: %d", code)
 	}
-	want("billing", "limit-left", func(e *admin.Event) bool { return e.Used == 0 })
+	want("billing", "limit-cleared", func(e *admin.Event) bool { return e.Used == 0 })
 	if code := n.call("DELETE", admin.PathSubscriptions+"/billing", "", nil); code != 200 {
 		t.Fatalf("remove: %d", code)
 	}

@@ -245,7 +245,7 @@ func TestDiagnose(t *testing.T) {
 	credit(1)
 	wantReason("after one delivery", "no-credit", "and has 1 message unacknowledged, the oldest (", " at node ")
 	credit(5)
-	wantReason("with two deliveries in flight", "unconfirmed", "max-in-flight is reached, with 2 messages unacknowledged, the oldest (")
+	wantReason("with two deliveries in flight", "unacknowledged", "max-in-flight is reached, with 2 messages unacknowledged, the oldest (")
 	for range 3 {
 		m, err := receiver.Receive(ctx, nil)
 		if err != nil {
@@ -257,7 +257,7 @@ func TestDiagnose(t *testing.T) {
 	}
 	wantReason("after all deliveries", "empty", "there is nothing to deliver")
 	publish(1)
-	wantReason("with one delivery in flight", "unconfirmed", "everything is delivered, with 1 message unacknowledged")
+	wantReason("with one delivery in flight", "unacknowledged", "everything is delivered, with 1 message unacknowledged")
 }
 
 func TestBadRequests(t *testing.T) {
