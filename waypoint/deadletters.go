@@ -26,7 +26,7 @@ func (m deadLetterPublisher) DeadLetterAddress(address string, cause model.Cause
 		}
 	}
 	select {
-	case <-m.w.opened:
+	case <-m.w.clientReady:
 		return m.w.client.DeadLetterAddress(address, expired)
 	default:
 		return ""
@@ -46,7 +46,7 @@ func (m deadLetterPublisher) Move(ctx context.Context, letters []leader.MovedMes
 		errs[i] = errOutcomeUnknown
 	}
 	select {
-	case <-m.w.opened:
+	case <-m.w.clientReady:
 	case <-ctx.Done():
 		return errs
 	}

@@ -23,7 +23,14 @@ type memoryBudget struct {
 func divideMemory(memory int64, shards uint32) memoryBudget {
 	eighth := memory / 8
 	perShard := eighth / int64(shards)
-	b := memoryBudget{publishes: 3*eighth - eighth/2, buffered: 2 * eighth, dedup: perShard / 2, window: min(perShard, 8<<20), cache: min(perShard, 16<<20), readAhead: min(perShard, 16<<20)}
+	b := memoryBudget{
+		publishes: 3*eighth - eighth/2,
+		buffered:  2 * eighth,
+		dedup:     perShard / 2,
+		window:    min(perShard, 8<<20),
+		cache:     min(perShard, 16<<20),
+		readAhead: min(perShard, 16<<20),
+	}
 	b.uploads = min(max(eighth/2, 1<<20), 2<<20)
 	b.buffered -= b.uploads
 	b.bufferedPerLink = min(b.buffered/8, 4<<20)

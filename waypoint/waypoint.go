@@ -23,79 +23,86 @@ import (
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
-// Config is what Open needs. Zero fields other than Store, Raft, Network and Fatal take the defaults named.
+// Network carries packets between waypoints. The router provides one.
+type Network = rpc.Network
+
+// Config configures a Waypoint. Network and Fatal are required.
 type Config struct {
-	// Store and Raft are nil for a node that keeps nothing itself: it has an agent, which finds the cluster by the network. Then it needs an Incarnation, higher at
-	// each of its starts.
+	// Store and Raft are nil on a node without replicas, whose client finds the leaders through the network. Such a
+	// node must set Incarnation, to a higher value at every start.
 	Store       *storage.Store
 	Raft        *raft.Node
 	Incarnation uint64
-	// Edge is for a node whose router has its memory from the node above: it has no agent, and only asks.
+	// Edge is set on an edge router, which reaches the store through its interior router. It has no replicas and no
+	// client, and uses the waypoint only for admin operations and its EdgeState.
 	Edge    bool
-	Network rpc.Network
+	Network Network
 	// Dir is the node's data directory, in which its router persists addresses and policies; default: none.
 	Dir string
 
-	Shards uint32       // of a new cluster, and what each node replicates; default 3
-	Policy model.Policy // of a new cluster; compared afterwards
-	// MaxSubscriptions in the whole cluster, as counted by the node that leads meta; above, new ones are refused. Default 100,000.
+	// Shards is the number of shards of a new cluster. Every node with a store replicates all of them. The default is
+	// 3.
+	Shards uint32
+	Policy model.Policy // Policy is the policy of a new cluster. An existing cluster logs how its own differs.
+	// MaxSubscriptions bounds the subscriptions in the cluster. The value of meta's current leader applies. The default
+	// is 100,000.
 	MaxSubscriptions int
-	// Undelete is for how long a subscription that was removed can come back with its backlog, as the node that leads meta has it; default: not at all.
-	Undelete time.Duration
-	// Memory bounds what the waypoint holds of messages: what waits at this node's leaders and what they keep at hand, and what is on
-	// its way to this node's subscribers (memory.go); default 256 MiB.
+	// UndeleteWindow is how long a deleted subscription can be restored with its backlog. The value of meta's current
+	// leader applies. Zero makes deletion permanent.
+	UndeleteWindow time.Duration
+	// Memory bounds the bytes of messages that the waypoint buffers and caches; see memoryBudget. The default is 256
+	// MiB.
 	Memory int64
-	// Clock is what this node's router holds its leases by; default agent.BootClock.
+	// Clock measures this node's leases. The default is client.BootClock.
 	Clock client.Clock
 	// TimeScale divides the lease duration, the session timeouts and the time a publish waits for a leader. It is for
 	// tests, and must be the same on every node. Zero means 1.
 	TimeScale int
 
-	// Events is told what happens to subscriptions, where meta or their shard is led by this node. It must not block. Default: nobody is told.
+	// Events, if set, receives the subscription events of the groups that this node leads. It must not block.
 	Events func(admin.Event)
 
 	// TestHook is called before each step of a group's leader: "loop", and for shards "read". Tests block in it.
 	TestHook func(group uint32, step string)
 
-	Logger     *slog.Logger          // default: discards
+	Logger     *slog.Logger          // default: discards all records
 	Registerer prometheus.Registerer // default: no metrics
-	// Fatal ends the process: a replica can't go on without becoming another than the others. It must not return.
+	// Fatal is called when a replica cannot continue without diverging from the others. It must not return.
 	Fatal func(msg string, err error)
 }
 
-// Validate says what is wrong with c.
+// Validate reports the first invalid field of c.
 func (c Config) Validate() error {
 	switch {
 	case c.Network == nil, c.Fatal == nil:
-		return errors.New("waypoint: Config needs Network and Fatal")
+		return errors.New("waypoint: Config.Network and Config.Fatal are required")
 	case c.Edge && (c.Store != nil || c.Raft != nil):
-		return errors.New("waypoint: an edge has neither Store nor Raft")
+		return errors.New("waypoint: Config.Store and Config.Raft must be nil on an edge")
 	case (c.Store == nil) != (c.Raft == nil), (c.Store == nil) == (c.Incarnation == 0):
-		return errors.New("waypoint: Config needs Store and Raft, or else an Incarnation")
-	case c.Undelete < 0:
-		return fmt.Errorf("waypoint: Config.Undelete is %v", c.Undelete)
+		return errors.New("waypoint: Config needs either Store and Raft, or an Incarnation")
+	case c.UndeleteWindow < 0:
+		return fmt.Errorf("waypoint: Config.UndeleteWindow is negative: %v", c.UndeleteWindow)
 	case c.MaxSubscriptions < 0:
-		return fmt.Errorf("waypoint: Config.MaxSubscriptions is %d", c.MaxSubscriptions)
+		return fmt.Errorf("waypoint: Config.MaxSubscriptions is negative: %d", c.MaxSubscriptions)
 	case c.Memory < 0:
-		return fmt.Errorf("waypoint: Config.Memory is %d", c.Memory)
+		return fmt.Errorf("waypoint: Config.Memory is negative: %d", c.Memory)
 	case c.Shards > rpc.Slots:
-		return fmt.Errorf("waypoint: Config.Shards is %d; at most %d", c.Shards, rpc.Slots)
+		return fmt.Errorf("waypoint: Config.Shards is %d; the maximum is %d", c.Shards, rpc.Slots)
 	}
 	return nil
 }
 
-// Waypoint is one node's: its replicas, if it has any, and its agent. All methods may be called from any goroutine.
+// Waypoint is a node's part of the store: its replicas, if it has any, and its client. It is safe for concurrent use.
 type Waypoint struct {
-	cfg    Config
-	budget memoryBudget
-	boot   uint64 // this router's incarnation
-	hub    *rpc.Hub
-	client *client.Client
-	edge   *client.EdgeState
-	meta   *metaReplica
-	shards []*shardReplica
-	memory *leader.Memory
-	opened chan struct{} // closed when there is an agent
+	cfg         Config
+	budget      memoryBudget
+	hub         *rpc.Hub
+	client      *client.Client
+	edge        *client.EdgeState
+	meta        *metaReplica
+	shards      []*shardReplica
+	memory      *leader.Memory
+	clientReady chan struct{} // closed once client is set
 
 	stopMonitor func() // nil on a node without replicas
 	closeOnce   sync.Once
@@ -109,7 +116,7 @@ type metaReplica struct {
 	machine *meta.Machine
 	group   *raft.Group
 	leader  *meta.Leader
-	stop    func() // ends its leader
+	stop    func() // stops the leader and waits for it
 }
 
 // shardReplica is this node's replica of a shard.
@@ -118,19 +125,19 @@ type shardReplica struct {
 	machine *shard.Machine
 	group   *raft.Group
 	leader  *leader.Leader
-	memory  *leader.Memory // the node's
+	memory  *leader.Memory // shared by the node's shards
 	unwatch func()
 }
 
-// machine makes a shard.Machine what raft applies to.
-type machine struct{ *shard.Machine }
+// shardMachine adapts a shard.Machine to the state machine interface of package raft.
+type shardMachine struct{ *shard.Machine }
 
-func (m machine) Apply(b *storage.Batch, e raft.Entry) any {
+func (m shardMachine) Apply(b *storage.Batch, e raft.Entry) any {
 	return m.Machine.Apply(b, shard.Entry{Index: e.Index, Time: e.Time, Data: e.Data})
 }
 
-// Open starts this node's replicas and its agent. The Raft node forms its cluster by itself; until then publishes to
-// captured addresses wait.
+// Open starts the node's replicas and its client. It does not wait for the Raft cluster to form; until that has
+// happened, publishes to durable addresses wait.
 func Open(cfg Config) (*Waypoint, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -147,7 +154,7 @@ func Open(cfg Config) (*Waypoint, error) {
 	if cfg.Store != nil {
 		cfg.Incarnation = cfg.Store.Identity().Incarnation
 	}
-	w := &Waypoint{cfg: cfg, boot: cfg.Incarnation, budget: divideMemory(cfg.Memory, cfg.Shards), opened: make(chan struct{})}
+	w := &Waypoint{cfg: cfg, budget: divideMemory(cfg.Memory, cfg.Shards), clientReady: make(chan struct{})}
 	w.memory = leader.NewMemory(w.budget.publishes)
 	if err := w.open(); err != nil {
 		w.Close(context.Background())
@@ -158,8 +165,9 @@ func Open(cfg Config) (*Waypoint, error) {
 
 func (w *Waypoint) open() (err error) {
 	cfg := &w.cfg
-	if w.hub, err = rpc.Open(rpc.Config{Network: cfg.Network, TimeScale: cfg.TimeScale, Logger: cfg.Logger.With("part", "peer")}); err != nil {
-		return fmt.Errorf("open the waypoint's side of the network: %w", err)
+	w.hub, err = rpc.Open(rpc.Config{Network: cfg.Network, TimeScale: cfg.TimeScale, Logger: cfg.Logger.With("part", "rpc")})
+	if err != nil {
+		return fmt.Errorf("start RPC: %w", err)
 	}
 	if cfg.Store != nil {
 		cfg.Raft.SetFeatureLevel(pb.FeatureLevel)
@@ -172,17 +180,32 @@ func (w *Waypoint) open() (err error) {
 			}
 		}
 	}
+	log := cfg.Logger.With("part", "client")
 	if cfg.Edge {
-		w.edge = client.OpenEdgeState(client.Config{Hub: w.hub, Incarnation: w.boot, Dir: cfg.Dir, Logger: cfg.Logger.With("part", "agent")})
+		w.edge = client.OpenEdgeState(client.Config{Hub: w.hub, Incarnation: cfg.Incarnation, Dir: cfg.Dir, Logger: log})
 		return nil
 	}
-	w.client, err = client.New(client.Config{Hub: w.hub, Incarnation: w.boot, Logger: cfg.Logger.With("part", "agent"), Registerer: cfg.Registerer, Shards: cfg.Shards, Policy: cfg.Policy, Clock: cfg.Clock,
-		TimeScale: cfg.TimeScale, Dir: cfg.Dir,
-		StreamBytes: w.budget.publishStream, UploadBytes: w.budget.uploads, DeliveryWindow: w.budget.window, LinkDeliveryBytes: w.budget.bufferedPerLink, DeliveryBytes: w.budget.buffered, MaxDedupMessages: w.budget.dedupMessages()})
+	w.client, err = client.New(client.Config{
+		Hub:               w.hub,
+		Incarnation:       cfg.Incarnation,
+		Dir:               cfg.Dir,
+		Shards:            cfg.Shards,
+		Policy:            cfg.Policy,
+		StreamBytes:       w.budget.publishStream,
+		UploadBytes:       w.budget.uploads,
+		DeliveryWindow:    w.budget.window,
+		LinkDeliveryBytes: w.budget.bufferedPerLink,
+		DeliveryBytes:     w.budget.buffered,
+		MaxDedupMessages:  w.budget.dedupMessages(),
+		Clock:             cfg.Clock,
+		TimeScale:         cfg.TimeScale,
+		Logger:            log,
+		Registerer:        cfg.Registerer,
+	})
 	if err != nil {
-		return fmt.Errorf("open the agent: %w", err)
+		return fmt.Errorf("start the waypoint client: %w", err)
 	}
-	close(w.opened)
+	close(w.clientReady)
 	if w.meta != nil {
 		w.stopMonitor = w.startMonitor()
 	}
@@ -199,10 +222,21 @@ func (w *Waypoint) openMeta() error {
 	if m.group, err = w.cfg.Raft.Group(rpc.MetaGroup, m.machine); err != nil {
 		return err
 	}
-	seed := meta.Seed{Policy: w.cfg.Policy, Shards: w.cfg.Shards}
-	l, err := meta.NewLeader(meta.Config{Machine: m.machine, Group: m.group, Hub: meta.OnHub(w.hub), Shards: meta.RemoteShards(w.hub), Seed: seed, TimeScale: w.cfg.TimeScale,
+	l, err := meta.NewLeader(meta.Config{
+		Machine:          m.machine,
+		Group:            m.group,
+		Hub:              meta.OnHub(w.hub),
+		Shards:           meta.RemoteShards(w.hub),
+		Seed:             meta.Seed{Policy: w.cfg.Policy, Shards: w.cfg.Shards},
+		MaxSubscriptions: w.cfg.MaxSubscriptions,
+		UndeleteWindow:   w.cfg.UndeleteWindow,
+		DiskPressure:     func() bool { return diskPressure(m.group) > rpc.LevelOK },
+		Events:           w.publishEvent,
+		TimeScale:        w.cfg.TimeScale,
 		TestHook:         w.testHook(rpc.MetaGroup),
-		MaxSubscriptions: w.cfg.MaxSubscriptions, Events: w.publishEvent, UndeleteWindow: w.cfg.Undelete, DiskPressure: func() bool { return diskPressure(m.group) > rpc.LevelOK }, Logger: log, Registerer: w.cfg.Registerer})
+		Logger:           log,
+		Registerer:       w.cfg.Registerer,
+	})
 	if err != nil {
 		return err
 	}
@@ -211,7 +245,7 @@ func (w *Waypoint) openMeta() error {
 	go func() {
 		defer close(done)
 		if err := l.Run(ctx); err != nil && ctx.Err() == nil {
-			log.Error("meta's leader has ended", "error", err)
+			log.Error("meta's leader stopped", "error", err)
 		}
 	}()
 	m.leader = l
@@ -227,14 +261,25 @@ func (w *Waypoint) openShard(id uint32) error {
 		return err
 	}
 	s := &shardReplica{id: id, memory: w.memory, machine: shard.New(shard.Config{State: state, Logger: log, Fatal: w.cfg.Fatal})}
-	if s.group, err = w.cfg.Raft.Group(id, machine{s.machine}); err != nil {
+	if s.group, err = w.cfg.Raft.Group(id, shardMachine{s.machine}); err != nil {
 		return err
 	}
 	s.leader, err = leader.New(leader.Config{
-		Shard: id, Machine: s.machine, Raft: s.group,
-		Serve:    func(term uint64, server rpc.Server) func() { return w.hub.Serve(id, term, server).Stop },
-		Registry: meta.Registry{Caller: w.hub}, Mover: deadLetterPublisher{w}, Pressure: s.pressure, Events: w.publishEvent, Memory: w.memory, Logger: log, Registerer: w.cfg.Registerer,
-		CacheBytes: w.budget.cache, DedupBytes: w.budget.dedup, ReadBytes: w.budget.readAhead, TestHook: w.testHook(id),
+		Shard:      id,
+		Machine:    s.machine,
+		Raft:       s.group,
+		Serve:      func(term uint64, server rpc.Server) func() { return w.hub.Serve(id, term, server).Stop },
+		Registry:   meta.Registry{Caller: w.hub},
+		Mover:      deadLetterPublisher{w},
+		Pressure:   s.pressure,
+		Memory:     w.memory,
+		CacheBytes: w.budget.cache,
+		DedupBytes: w.budget.dedup,
+		ReadBytes:  w.budget.readAhead,
+		Events:     w.publishEvent,
+		TestHook:   w.testHook(id),
+		Logger:     log,
+		Registerer: w.cfg.Registerer,
 	})
 	if err != nil {
 		return err
@@ -269,8 +314,8 @@ func (w *Waypoint) Locate(address string) (shard uint32, leader string, stored b
 // EdgeState is the persistent state of an edge; other nodes have none.
 func (w *Waypoint) EdgeState() *client.EdgeState { return w.edge }
 
-// Close ends the agent, the leaders and the sessions. ctx bounds the wait for outcomes that are not committed yet. The
-// Raft node and the store are the caller's to close, in this order. A second Close does nothing.
+// Close stops the client, the leaders and all sessions. ctx bounds the wait for outcomes that are not committed yet.
+// The caller then closes the Raft node and the store, in that order. Further calls do nothing.
 func (w *Waypoint) Close(ctx context.Context) error {
 	var err error
 	w.closeOnce.Do(func() { err = w.close(ctx) })
@@ -283,14 +328,15 @@ func (w *Waypoint) close(ctx context.Context) (err error) {
 	}
 	if w.client != nil {
 		if err = w.client.Drain(ctx); err != nil {
-			err = fmt.Errorf("some outcomes may not be committed; their messages are delivered again: %w", err)
+			err = fmt.Errorf("some outcomes may not be committed, so their messages will be redelivered: %w", err)
 		}
 		w.client.Close()
-		// Its router lets nothing through any more: nobody needs to wait until its lease has run out.
-		withdraw, cancel := context.WithTimeout(ctx, time.Second)
+		// The router accepts no more publishes, so new subscriptions need not wait for its lease to expire.
+		withdrawCtx, cancel := context.WithTimeout(ctx, time.Second)
 		defer cancel()
-		if _, e := w.hub.CallLeader(withdraw, rpc.MetaGroup, &pb.WithdrawRequest{Router: w.cfg.Network.Node(), Incarnation: w.boot}); e != nil {
-			w.cfg.Logger.Debug("could not withdraw from meta; the lease will run out", "error", e)
+		req := &pb.WithdrawRequest{Router: w.cfg.Network.Node(), Incarnation: w.cfg.Incarnation}
+		if _, e := w.hub.CallLeader(withdrawCtx, rpc.MetaGroup, req); e != nil {
+			w.cfg.Logger.Debug("cannot withdraw from meta; the lease will expire instead", "error", e)
 		}
 	}
 	if w.edge != nil {

@@ -33,7 +33,7 @@ func (c *Cluster) openWaypoint(name string, store *storage.Store, node *raft.Nod
 	start := time.Now()
 	cfg := waypoint.Config{
 		Store: store, Raft: node, Network: c.Peers.Node(name), Shards: uint32(len(waypointGroups) - 1), Logger: logger, Fatal: fatal,
-		Clock: func() time.Duration { return time.Since(start) }, Undelete: undeleteWindow,
+		Clock: func() time.Duration { return time.Since(start) }, UndeleteWindow: undeleteWindow,
 	}
 	if c.opts.TuneWaypoint != nil {
 		c.opts.TuneWaypoint(name, &cfg)

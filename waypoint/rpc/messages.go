@@ -10,9 +10,9 @@ import (
 // This file defines the session messages that are framed by hand; see framed. All others are in pb/session.proto.
 //
 // A message larger than MaxInlineBytes is split into a head, which has everything that the waypoint must inspect, and a
-// tail. The router first uploads the tail in UploadParts, which are committed one by one. It then publishes the head like
+// tail. The router first uploads the tail in parts (UploadPart), which are committed one by one. It then publishes the head like
 // any other message, with a reference to the upload. On the way out, Deliver carries the head, and the router fetches the
-// tail in TailChunks as its consumer reads it.
+// tail in chunks (TailChunk) as its consumer reads it.
 
 // Size limits of session messages.
 const (

@@ -48,9 +48,6 @@ func newSession(h *Hub, node string, group uint32, id uint64, dir pb.Direction) 
 // Node returns the name of the node at the other end.
 func (s *Session) Node() string { return s.node }
 
-// Group returns the group whose leader is at one end of the session.
-func (s *Session) Group() uint32 { return s.group }
-
 // ID returns the session's ID, which the client chose at random.
 func (s *Session) ID() uint64 { return s.id }
 

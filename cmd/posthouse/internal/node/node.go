@@ -115,7 +115,7 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 		Store: n.store, Raft: n.raft, Incarnation: incarnation, Edge: n.cfg.Edge(), Network: n.router.Network(),
 		Dir:       n.cfg.Data,
 		TimeScale: n.cfg.TimeScale, Shards: shards, Policy: initialPolicy(n.cfg),
-		MaxSubscriptions: n.cfg.Subscriptions.MaxSubscriptions, Undelete: n.cfg.Subscriptions.Undelete,
+		MaxSubscriptions: n.cfg.Subscriptions.MaxSubscriptions, UndeleteWindow: n.cfg.Subscriptions.Undelete,
 		Events: n.events.enqueue, Memory: waypointMemory(n.cfg.Memory), Logger: n.log, Registerer: registry, Fatal: fatal,
 	})
 	if err != nil {
