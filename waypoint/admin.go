@@ -55,7 +55,8 @@ func (a *Admin) translate(ctx context.Context, err *error) {
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second) // ctx has usually expired
 	defer cancel()
-	*err = admin.Errorf(admin.ErrUnavailable, "%s", cmp.Or(a.leaderProblem(ctx, rpc.MetaGroup), "no response from the leader: "+(*err).Error()))
+	*err = admin.Errorf(admin.ErrUnavailable, "%s",
+		cmp.Or(a.leaderProblem(ctx, rpc.MetaGroup), "no response from the leader: "+(*err).Error()))
 }
 
 // readContext shortens the deadline of a read-only operation to electionWait while meta has no leader.
@@ -104,7 +105,8 @@ func (a *Admin) findOne(ctx context.Context, req *pb.ListSubscriptionsRequest) (
 		return admin.Subscription{}, err
 	}
 	if len(page.Subscriptions) == 0 {
-		return admin.Subscription{}, admin.Errorf(admin.ErrNotFound, "subscription %q not found; see `posthouse subscription ls`", req.Ref.Name)
+		return admin.Subscription{}, admin.Errorf(admin.ErrNotFound, "subscription %q not found; see `posthouse subscription ls`",
+			req.Ref.Name)
 	}
 	return subscriptionView(page.Subscriptions[0]), nil
 }

@@ -92,7 +92,8 @@ func (a *Admin) drop(ctx context.Context, ref admin.SubscriptionRef, seq, throug
 	if dryRun {
 		resp, err := rpc.Call[*pb.DryRunDropResponse](ctx, a.w.hub, s.Shard, &pb.DryRunDropRequest{Drop: req})
 		return admin.DropResult{
-			Name: s.Name, Messages: resp.GetMessages(), NotFound: resp.GetGone(), DryRun: true, Bytes: resp.GetBytes(), InFlight: resp.GetInFlight(),
+			Name: s.Name, Messages: resp.GetMessages(), NotFound: resp.GetGone(), DryRun: true, Bytes: resp.GetBytes(),
+			InFlight: resp.GetInFlight(),
 		}, err
 	}
 	resp, err := rpc.Call[*pb.DropMessagesResponse](ctx, a.w.hub, s.Shard, req)
@@ -101,7 +102,8 @@ func (a *Admin) drop(ctx context.Context, ref admin.SubscriptionRef, seq, throug
 	}
 	// The shard returns a running total, which stays correct if the request is repeated.
 	dropped := resp.Total - min(resp.Total, s.Causes[model.CauseOperator.String()])
-	a.log.Info("operator dropped messages", "subscription", s.Name, "address", s.Address, "messages", dropped, "seq", seq, "through", through)
+	a.log.Info("operator dropped messages", "subscription", s.Name, "address", s.Address, "messages", dropped, "seq", seq,
+		"through", through)
 	return admin.DropResult{Name: s.Name, Messages: dropped, NotFound: resp.Gone}, nil
 }
 
@@ -144,7 +146,8 @@ func (a *Admin) Requeue(ctx context.Context, req admin.RequeueRequest) (result a
 		return result, invalidf("to: %q is the dead-letter queue itself", to)
 	}
 	requeue := &pb.RequeueRequest{
-		Sub: s.ID, From: req.At, Through: req.Through, Count: uint32(min(cmp.Or(req.Count, rpc.MaxPeekMessages), rpc.MaxPeekMessages)), Subscription: req.Subscription, To: to,
+		Sub: s.ID, From: req.At, Through: req.Through,
+		Count: uint32(min(cmp.Or(req.Count, rpc.MaxPeekMessages), rpc.MaxPeekMessages)), Subscription: req.Subscription, To: to,
 	}
 	resp, err := rpc.Call[*pb.RequeueResponse](ctx, a.w.hub, s.Shard, requeue)
 	if err != nil {

@@ -58,7 +58,8 @@ func (a *Admin) SetPolicy(ctx context.Context, req admin.SetPolicyRequest) (chan
 	from, to := &current.Policy, &req.Policy.Policy
 	to.Prepare()
 	change = admin.PolicyChange{
-		Version: current.Version, DryRun: req.DryRun, Differences: admin.Differences(from, to), Subscriptions: a.limitsChanges(ctx, to, all),
+		Version: current.Version, DryRun: req.DryRun, Differences: admin.Differences(from, to),
+		Subscriptions: a.limitsChanges(ctx, to, all),
 	}
 	for i := range all {
 		s := all[i]

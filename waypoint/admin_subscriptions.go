@@ -66,7 +66,8 @@ func (a *Admin) SetLimits(ctx context.Context, req admin.SetLimitsRequest) (s ad
 	if err != nil {
 		return s, err
 	}
-	info, err := callMeta[*pb.SubscriptionInfo](ctx, a, &pb.SetLimitsRequest{Ref: metaRef(req.SubscriptionRef), Limits: limits.Encode(), Replace: req.Reset})
+	info, err := callMeta[*pb.SubscriptionInfo](ctx, a,
+		&pb.SetLimitsRequest{Ref: metaRef(req.SubscriptionRef), Limits: limits.Encode(), Replace: req.Reset})
 	if err != nil {
 		return s, err
 	}
@@ -84,7 +85,8 @@ func (a *Admin) PreviewLimits(ctx context.Context, req admin.SetLimitsRequest) (
 	if err != nil {
 		return p, err
 	}
-	after, err := callMeta[*pb.SubscriptionInfo](ctx, a, &pb.SetLimitsRequest{Ref: byID(before.ID), Limits: limits.Encode(), Replace: req.Reset, DryRun: true})
+	after, err := callMeta[*pb.SubscriptionInfo](ctx, a,
+		&pb.SetLimitsRequest{Ref: byID(before.ID), Limits: limits.Encode(), Replace: req.Reset, DryRun: true})
 	if err != nil {
 		return p, err
 	}

@@ -103,7 +103,8 @@ func (w *Waypoint) DescribeCluster(c *admin.Cluster) {
 func groupView(g Group) admin.Group {
 	s := &g.Status
 	out := admin.Group{
-		ID: g.ID, Name: groupName(g.ID), Leader: s.LeaderNode, Term: s.Term, Applied: s.Applied, Commit: s.CommitIndex, LogBytes: s.LogBytes,
+		ID: g.ID, Name: groupName(g.ID), Leader: s.LeaderNode, Term: s.Term, Applied: s.Applied, Commit: s.CommitIndex,
+		LogBytes: s.LogBytes,
 	}
 	last := s.CommitIndex
 	for _, r := range g.Reports {

@@ -51,7 +51,8 @@ func (l *detachReports) next() (id linkID, e store.EndEvent, ok bool) {
 	return id, e, false
 }
 
-var eventNames = map[store.EndEvent]string{store.LinkDetach: rpc.EventLinkDetach, store.SessionEnd: rpc.EventSessionEnd, store.ConnectionClose: rpc.EventConnectionClose}
+var eventNames = map[store.EndEvent]string{store.LinkDetach: rpc.EventLinkDetach, store.SessionEnd: rpc.EventSessionEnd,
+	store.ConnectionClose: rpc.EventConnectionClose}
 
 func (c *Client) runDetachWorker() {
 	for {

@@ -63,8 +63,9 @@ func (s *subscription) openLink(ctx context.Context) error {
 	}
 	req := &pb.OpenRequest{
 		Identity: s.identity(), Address: src.Address, Selector: expression, KeepSelector: !hasSelector && s.options.name != "",
-		Terminus: &pb.Terminus{Durable: uint32(src.Durable), ExpiryPolicy: string(src.ExpiryPolicy), Timeout: src.Timeout, Capabilities: symbolStrings(src.Capabilities)},
-		Limits:   s.options.limits.Encode(), Router: s.client.cfg.Router, Incarnation: s.client.cfg.Incarnation,
+		Terminus: &pb.Terminus{Durable: uint32(src.Durable), ExpiryPolicy: string(src.ExpiryPolicy), Timeout: src.Timeout,
+			Capabilities: symbolStrings(src.Capabilities)},
+		Limits: s.options.limits.Encode(), Router: s.client.cfg.Router, Incarnation: s.client.cfg.Incarnation,
 	}
 	r, err := queryMeta[*pb.OpenResponse](ctx, s.client, req)
 	if err != nil {
@@ -137,7 +138,8 @@ func (s *subscription) lookup(ctx context.Context) error {
 	}
 	s.mu.Lock()
 	s.link = linkID{sub: r.Sub}
-	s.state, s.loss, s.ackedLoss = subscriptionState{Limits: rpc.Limits(r.Limits)}, rpc.PartitionLossFromProto(r.Loss), rpc.PartitionLossFromProto(r.AckedLoss)
+	s.state, s.loss, s.ackedLoss = subscriptionState{Limits: rpc.Limits(r.Limits)}, rpc.PartitionLossFromProto(r.Loss),
+		rpc.PartitionLossFromProto(r.AckedLoss)
 	s.info = store.SubscriptionInfo{Name: r.Name, Source: effectiveSource(s.req.Source, r.Address, r.Selector, r.Terminus),
 		Properties: attachProperties(r.Name, s.currentState())}
 	detached := s.detached
@@ -222,7 +224,8 @@ var outcomes = []amqp.Symbol{amqp.OutcomeAccepted, amqp.OutcomeRejected, amqp.Ou
 func effectiveSource(requested *amqp.Source, address, expression string, t *pb.Terminus) amqp.Source {
 	src := amqp.Source{
 		Address: address, Durable: amqp.Durability(t.Durable), ExpiryPolicy: amqp.ExpiryPolicy(t.ExpiryPolicy), Timeout: t.Timeout,
-		Filter: selector.ResponseFilters(requested.Filter, expression), DistributionMode: amqp.DistributionCopy, DefaultOutcome: requested.DefaultOutcome, Outcomes: slices.Clone(outcomes),
+		Filter: selector.ResponseFilters(requested.Filter, expression), DistributionMode: amqp.DistributionCopy,
+		DefaultOutcome: requested.DefaultOutcome, Outcomes: slices.Clone(outcomes),
 	}
 	for _, c := range t.Capabilities {
 		src.Capabilities = append(src.Capabilities, amqp.Symbol(c))

@@ -248,7 +248,8 @@ func (s *subscription) openQueueLink(ctx context.Context) error {
 		return call.err
 	}
 	s.info = store.SubscriptionInfo{Name: call.response.Name, Source: *s.req.Source}
-	s.loss, s.ackedLoss = rpc.PartitionLossFromProto(call.response.Loss), rpc.PartitionLossFromProto(call.response.AckedLoss) // the answer may be old; join applies later notices
+	// The response may be cached; join applies later updates.
+	s.loss, s.ackedLoss = rpc.PartitionLossFromProto(call.response.Loss), rpc.PartitionLossFromProto(call.response.AckedLoss)
 	s.link = linkID{call.response.Sub, s.client.queueLinks.Add(1)}
 	s.join(s.client.shardOf(call.response.Shard))
 	return nil
@@ -265,7 +266,8 @@ func (s *subscription) reopenLocked() bool {
 	r := &s.client.queues
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if call := r.calls[queueRequest{address: s.req.Source.Address}]; call != nil && call.completed() && call.response.GetSub() == s.link.sub {
+	if call := r.calls[queueRequest{address: s.req.Source.Address}]; call != nil && call.completed() &&
+		call.response.GetSub() == s.link.sub {
 		delete(r.calls, call.request)
 	}
 	return true

@@ -62,7 +62,8 @@ func (s *subscription) attachTo(session *rpc.Session) {
 		session.Send(&pb.AttachPrefix{Sub: s.link.sub, Gen: s.link.gen, Unacked: unacked[:h], Parked: parked[:p]})
 		unacked, parked = unacked[h:], parked[p:]
 	}
-	session.Send(&pb.Attach{Sub: s.link.sub, Gen: s.link.gen, Name: s.info.Name, Credit: credit, Drain: s.draining, Unacked: unacked, Parked: parked, InDoubt: s.undecided})
+	session.Send(&pb.Attach{Sub: s.link.sub, Gen: s.link.gen, Name: s.info.Name, Credit: credit, Drain: s.draining,
+		Unacked: unacked, Parked: parked, InDoubt: s.undecided})
 }
 
 func (s *subscription) sendOutcomes(session *rpc.Session) {

@@ -130,7 +130,8 @@ func (ps *publishStream) handleWelcome(w *pb.Welcome) error {
 		return nil
 	}
 	if w.LastSeq > ps.last || w.LastSeq+1 < ps.first() {
-		err := fmt.Errorf("shard %d has committed %d publishes of stream %d, but %d to %d are unanswered", ps.shard, w.LastSeq, ps.id, ps.first(), ps.last)
+		err := fmt.Errorf("shard %d has committed %d publishes of stream %d, but %d to %d are unanswered", ps.shard, w.LastSeq,
+			ps.id, ps.first(), ps.last)
 		ps.reset()
 		return err
 	}
@@ -160,7 +161,8 @@ func (ps *publishStream) complete(r *pb.Refusal) {
 func (ps *publishStream) handleAck(m *rpc.PublishAck) error {
 	first := ps.first()
 	if m.Through >= first+uint64(ps.sent) {
-		return fmt.Errorf("shard %d acknowledged publishes up to %d, but only %d to %d were sent", ps.shard, m.Through, first, first+uint64(ps.sent)-1)
+		return fmt.Errorf("shard %d acknowledged publishes up to %d, but only %d to %d were sent", ps.shard, m.Through, first,
+			first+uint64(ps.sent)-1)
 	}
 	if m.Through < first {
 		return nil // already completed by a Welcome

@@ -173,7 +173,8 @@ func (s *subscription) handleTailChunk(session *rpc.Session, m *rpc.TailChunk) {
 		case m.Gone:
 			f.end()
 		case m.Offset != f.received || n == 0 || n > f.requested-f.received:
-			s.client.log.Error("received a message chunk that was not requested", "subscription", s.info.Name, "position", m.Seq, "offset", m.Offset, "bytes", n)
+			s.client.log.Error("received a message chunk that was not requested", "subscription", s.info.Name, "position", m.Seq,
+				"offset", m.Offset, "bytes", n)
 			f.end()
 		default:
 			f.chunks = append(f.chunks, m.Payload)

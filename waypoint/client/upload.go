@@ -235,7 +235,8 @@ func (s *shard) handleUploadAck(session *rpc.Session, m *pb.UploadAck) error {
 	}
 	u := s.uploads[i]
 	if m.Refusal != nil {
-		s.stream.results = append(s.stream.results, completion{u.receipt, store.Result{Kind: store.Rejected, Err: refusalError(s.id, m.Refusal)}, model.Reason(m.Refusal.Reason)})
+		s.stream.results = append(s.stream.results,
+			completion{u.receipt, store.Result{Kind: store.Rejected, Err: refusalError(s.id, m.Refusal)}, model.Reason(m.Refusal.Reason)})
 		s.abortUpload(u)
 		return nil
 	}
@@ -271,7 +272,9 @@ func (s *shard) resumeUploads() {
 
 // rejectUpload rejects an upload for lack of a leader. The caller holds s.mu.
 func (s *shard) rejectUpload(u *upload) {
-	s.stream.results = append(s.stream.results, completion{u.receipt, store.Result{Kind: store.Rejected, Err: localRefusal(s.id, model.ReasonNoQuorum, retryAfter)}, model.ReasonNoQuorum})
+	s.stream.results = append(s.stream.results,
+		completion{u.receipt, store.Result{Kind: store.Rejected, Err: localRefusal(s.id, model.ReasonNoQuorum, retryAfter)},
+			model.ReasonNoQuorum})
 	s.abortUpload(u)
 }
 
@@ -307,7 +310,8 @@ func (ps *publishStream) rejectUploaded() {
 			return false
 		}
 		ps.bytes -= e.bytes()
-		ps.results = append(ps.results, completion{e.receipt, store.Result{Kind: store.Rejected, Err: localRefusal(ps.shard, model.ReasonNoQuorum, retryAfter)}, model.ReasonNoQuorum})
+		ps.results = append(ps.results, completion{e.receipt,
+			store.Result{Kind: store.Rejected, Err: localRefusal(ps.shard, model.ReasonNoQuorum, retryAfter)}, model.ReasonNoQuorum})
 		return true
 	})
 	ps.queue = ps.queue[:ps.head+len(left)]

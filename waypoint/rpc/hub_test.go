@@ -233,7 +233,8 @@ func TestSessionFollowsLeader(t *testing.T) {
 		synctest.Wait()
 		w.hub("c").Serve(shard, 4, next)
 		synctest.Wait()
-		expectEvents(t, "client", cl.drain(), "welcome by b term 3 stream 7 last 3", "closed: "+rpc.ErrMoved.Error(), "welcome by c term 4 stream 7 last 3")
+		expectEvents(t, "client", cl.drain(), "welcome by b term 3 stream 7 last 3", "closed: "+rpc.ErrMoved.Error(),
+			"welcome by c term 4 stream 7 last 3")
 		expectEvents(t, "old", old.drain(), "opened by a", "closed: "+rpc.ErrReset.Error())
 		if h := next.hellos[0]; h.Term != 3 {
 			t.Fatalf("got Hello.Term %d, want the highest term seen, 3", h.Term)
@@ -540,13 +541,15 @@ func TestMalformedPacketEndsSession(t *testing.T) {
 		sv.drain()
 		cl.drain()
 		packet := func(dir pb.Direction, id uint64, messages ...byte) []byte {
-			return append(marshalPacket(t, &pb.Packet{MinVersion: pb.BaseVersion, Direction: dir, Group: shard, Session: id, Seq: 2}), messages...)
+			return append(marshalPacket(t, &pb.Packet{MinVersion: pb.BaseVersion, Direction: dir, Group: shard, Session: id,
+				Seq: 2}), messages...)
 		}
 		const toLeader, toClient = pb.Direction_DIRECTION_TO_LEADER, pb.Direction_DIRECTION_TO_CLIENT
 		const unknownField, deliverField = 15<<3 | 2, 7<<3 | 2
 		a, id := w.fabric.Node("a"), sv.current().ID()
 		for _, bad := range [][]byte{
-			nil, {1, 2, 3}, packet(9, id), packet(toLeader, 12345, unknownField, 0), packet(toLeader, 12345), packet(toClient, id, deliverField, 0),
+			nil, {1, 2, 3}, packet(9, id), packet(toLeader, 12345, unknownField, 0), packet(toLeader, 12345),
+			packet(toClient, id, deliverField, 0),
 		} {
 			a.Send("b", bad)
 		}
@@ -578,7 +581,8 @@ func TestUnreadableRequestIsRefused(t *testing.T) {
 		request         *pb.Request
 		condition, text string
 	}{
-		{pb.BaseVersion, &pb.Request{Type: "posthouse.DanceRequest"}, "amqp:not-implemented", `unsupported request "posthouse.DanceRequest"`},
+		{pb.BaseVersion, &pb.Request{Type: "posthouse.DanceRequest"}, "amqp:not-implemented",
+			`unsupported request "posthouse.DanceRequest"`},
 		{pb.BaseVersion, &pb.Request{Type: "posthouse.NodeQueryRequest", Body: []byte{0xff}}, "amqp:decode-error", "malformed request"},
 		{pb.FeatureLevel + 1, &pb.Request{Type: "posthouse.NodeQueryRequest"}, "amqp:not-implemented", "newer version"},
 	} {
@@ -592,10 +596,12 @@ func TestUnreadableRequestIsRefused(t *testing.T) {
 				}
 			})
 			a.Send("b", marshalPacket(t, &pb.Packet{
-				MinVersion: test.minVersion, Direction: pb.Direction_DIRECTION_CALL, Group: shard, Session: 1, Seq: 1, Request: test.request,
+				MinVersion: test.minVersion, Direction: pb.Direction_DIRECTION_CALL, Group: shard, Session: 1, Seq: 1,
+				Request: test.request,
 			}))
 			synctest.Wait()
-			if e := reply.GetResponse().GetRefused(); e.GetCondition() != test.condition || !strings.Contains(e.GetDescription(), test.text) {
+			if e := reply.GetResponse().GetRefused(); e.GetCondition() != test.condition ||
+				!strings.Contains(e.GetDescription(), test.text) {
 				t.Errorf("got %v, want %s with %q", e, test.condition, test.text)
 			}
 		})

@@ -4,7 +4,8 @@ import "testing"
 
 func TestPartitionLoss(t *testing.T) {
 	unreported, partly, reported := PartitionLoss{Unknown: 2}, PartitionLoss{AtMost: 5, Unknown: 1}, PartitionLoss{AtMost: 5}
-	for _, order := range [][]PartitionLoss{{unreported, partly, reported}, {reported, partly, unreported}, {partly, unreported, reported}} {
+	for _, order := range [][]PartitionLoss{{unreported, partly, reported}, {reported, partly, unreported},
+		{partly, unreported, reported}} {
 		var m PartitionLoss
 		if m = order[0].Latest(order[1]).Latest(order[2]); m != reported {
 			t.Errorf("Latest of %v = %v", order, m)
@@ -14,7 +15,8 @@ func TestPartitionLoss(t *testing.T) {
 		now, acked PartitionLoss
 		exceeds    bool
 	}{
-		{PartitionLoss{}, PartitionLoss{}, false}, {unreported, PartitionLoss{}, true}, {partly, unreported, true}, {reported, partly, false}, {PartitionLoss{AtMost: 6}, reported, true},
+		{PartitionLoss{}, PartitionLoss{}, false}, {unreported, PartitionLoss{}, true}, {partly, unreported, true},
+		{reported, partly, false}, {PartitionLoss{AtMost: 6}, reported, true},
 		{PartitionLoss{}, unreported, false},
 	} {
 		if got := test.now.Exceeds(test.acked); got != test.exceeds {
