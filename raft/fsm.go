@@ -136,7 +136,7 @@ func (f *fsm) applyOne(l *hraft.Log) applyResult {
 
 // run writes the effects of an entry to the batch, and returns the new position.
 func (f *fsm) run(l *hraft.Log, pos position) (applyResult, position) {
-	f.batch.Reset()
+	f.batch.Close()
 	if l.Type != hraft.LogCommand {
 		return applyResult{}, pos
 	}

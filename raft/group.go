@@ -76,7 +76,7 @@ func newGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 		reopening:    make(chan string, 1),
 		epochEnded:   make(chan struct{}, 1),
 		transferring: make(chan struct{}, 1),
-		replica:      serverID(n.self, log.Life()),
+		replica:      serverID(n.self, log.Generation()),
 		watchers:     map[*watcher]struct{}{},
 		applyTime:    n.metrics.apply.WithLabelValues(strconv.FormatUint(uint64(id), 10)),
 	}

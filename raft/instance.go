@@ -144,7 +144,7 @@ func (g *Group) raftConfig(id string) *hraft.Config {
 // entry.
 func (g *Group) bootstrap() error {
 	m := g.node.record().Membership
-	if !m.founder(g.node.self) || g.log.Life() != 0 || g.log.Last() != 0 || g.state.Applied() != 0 {
+	if !m.founder(g.node.self) || g.log.Generation() != 0 || g.log.Last() != 0 || g.state.Applied() != 0 {
 		return nil
 	}
 	if metas, err := g.snapshots.List(); err != nil || len(metas) > 0 {
@@ -220,7 +220,7 @@ func (g *Group) awaitReseed(damage error) bool {
 		g.fail(fmt.Errorf("discard the log: %w", err))
 		return false
 	}
-	id := serverID(g.node.self, g.log.Life())
+	id := serverID(g.node.self, g.log.Generation())
 	g.mu.Lock()
 	g.replica = id
 	g.mu.Unlock()

@@ -178,7 +178,7 @@ func (in *snapshotReceiver) removeStaleChunks() {
 	if in.clean {
 		return
 	}
-	left, err := in.group.state.TidyImport()
+	left, err := in.group.state.RemoveObsoleteImport()
 	if err != nil && in.group.ctx.Err() == nil {
 		in.group.logger.Warn("cannot remove the files of an interrupted snapshot transfer", "error", err)
 	}

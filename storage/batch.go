@@ -8,40 +8,40 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// Batch gathers writes to one group's state. It belongs to one goroutine. Writes in it are seen by no reader
-// before Commit. The bytes given are copied.
+// Batch collects writes to one group's state, which become visible at Commit. It copies keys and values, and is not
+// safe for concurrent use.
 type Batch struct {
 	st *State
 	b  *pebble.Batch // nil while empty
 }
 
-// Set writes a key.
+// Set sets the value of a key.
 func (b *Batch) Set(key, value []byte) {
 	op := b.batch().SetDeferred(prefixLen+len(key), len(value))
 	b.putKey(op.Key, stateUser, key)
 	copy(op.Value, value)
-	b.st.s.fail("batch cannot be built", op.Finish())
+	b.st.s.fail("cannot build batch", op.Finish())
 }
 
-// Delete removes a key, if it is there.
+// Delete deletes a key if it exists.
 func (b *Batch) Delete(key []byte) {
 	op := b.batch().DeleteDeferred(prefixLen + len(key))
 	b.putKey(op.Key, stateUser, key)
-	b.st.s.fail("batch cannot be built", op.Finish())
+	b.st.s.fail("cannot build batch", op.Finish())
 }
 
-// DeleteRange removes lower <= key < upper; nil means no bound.
+// DeleteRange deletes the keys in [lower, upper). A nil bound is unbounded.
 func (b *Batch) DeleteRange(lower, upper []byte) {
 	end := stateKey(b.st.group, stateEnd, nil)
 	if upper != nil {
 		end = stateKey(b.st.group, stateUser, upper)
 	}
 	start := stateKey(b.st.group, stateUser, lower)
-	b.st.s.fail("batch cannot be built", b.batch().DeleteRange(start, end, nil))
+	b.st.s.fail("cannot build batch", b.batch().DeleteRange(start, end, nil))
 	b.st.s.deleted.add(start, end)
 }
 
-// Len is the size of the batch in bytes, Count its number of writes.
+// Len returns the size of the batch in bytes.
 func (b *Batch) Len() int {
 	if b.b == nil {
 		return 0
@@ -49,17 +49,10 @@ func (b *Batch) Len() int {
 	return b.b.Len()
 }
 
-func (b *Batch) Count() int {
-	if b.b == nil {
-		return 0
-	}
-	return int(b.b.Count())
-}
-
-// Commit makes the writes visible together with the applied index, atomically, and returns; nothing is
-// synced. It blocks when the disk cannot keep up with flushing. applied may repeat, and never run backwards
-// (ErrAppliedBackwards). An empty batch may be committed to move the index alone. After Commit the batch is
-// empty and may be used again; after an error it is as it was.
+// Commit atomically applies the writes and sets the applied index, without syncing. It blocks if flushing falls behind.
+// An empty batch only sets the index. The index may repeat, but a lower one fails with ErrAppliedBackwards.
+//
+// After a successful Commit the batch is empty and can be reused. After an error it is unchanged.
 func (b *Batch) Commit(applied uint64) error {
 	st := b.st
 	leave, err := st.s.enter()
@@ -81,22 +74,19 @@ func (b *Batch) Commit(applied uint64) error {
 	return nil
 }
 
-// commit adds the applied index to a batch and commits it. st.mu is held.
+// commit adds the applied index to b and commits it. st.mu must be held.
 func (st *State) commit(b *pebble.Batch, applied uint64) {
-	st.s.fail("batch cannot be built", b.Set(metaKey(st.group, metaApplied), fixed(applied), nil))
+	st.s.fail("cannot build batch", b.Set(metaKey(st.group, metaApplied), encodeFixed(applied), nil))
 	st.s.metrics.stateBytes.Add(float64(b.Len()))
-	st.s.fail("batch cannot be committed", b.Commit(pebble.NoSync))
-	st.s.fail("batch cannot be committed", b.Close())
+	st.s.fail("cannot commit batch", b.Commit(pebble.NoSync))
+	st.s.fail("cannot commit batch", b.Close())
 	st.applied.Store(applied)
 }
 
-// Reset empties the batch; Close gives it back. Neither writes.
-func (b *Batch) Reset() { b.Close() }
-
-// Close gives the batch's memory back. It may be used again afterwards.
+// Close discards the writes and releases the batch's memory. The batch can be reused.
 func (b *Batch) Close() {
 	if b.b != nil {
-		b.st.s.fail("batch cannot be closed", b.b.Close())
+		b.st.s.fail("cannot close batch", b.b.Close())
 		b.b = nil
 	}
 }

@@ -77,7 +77,7 @@ func TestUnknownSpaceIsNoSpace(t *testing.T) {
 	fs.SetFree(500 << 10)
 	await(storage.SpaceFull)
 	remove := fs.Inject(storagetest.Fault{Op: storagetest.Usage, Err: syscall.EIO})
-	for struck := fs.Struck(); fs.Struck() < struck+20; time.Sleep(time.Millisecond) {
+	for hits := fs.Hits(); fs.Hits() < hits+20; time.Sleep(time.Millisecond) {
 		if sp := s.Space(); sp.Level != storage.SpaceFull {
 			t.Fatalf("%+v", sp)
 		}

@@ -7,33 +7,33 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// A dump of a group's keys travels in chunks that check themselves:
+// An export is a sequence of checksummed chunks with this layout (sizes in bytes):
 //
-//	version 1 | export id 16 | number 8 | flags 1 | chain 8 | count 4
+//	version 1 | export ID 16 | number 8 | flags 1 | chain 8 | count 4
 //	count times: key length, key, value length, value (lengths are uvarints)
-//	if last: keys 8, bytes 8 of the whole dump
+//	last chunk only: total keys 8, total bytes 8
 //	checksum 8
 //
-// chain is a checksum over the checksums of all chunks before this one, so that a chunk can only follow those
-// that it was made behind. Keys are without the group's prefix and ascend.
+// chain is a hash of the checksums of all earlier chunks, so a chunk is valid only after its original predecessors.
+// Keys are in ascending order and omit the group's prefix.
 const (
 	chunkHeaderLen = 1 + 16 + 8 + 1 + 8 + 4
 	chunkTrailer   = 8 + 8
-	chunkBytes     = 1 << 20 // size that a chunk is closed at
+	chunkBytes     = 1 << 20 // target size of a chunk
 	chunkLast      = 1 << 0
 )
 
-// Header describes an Export: all that an Import must know before the first chunk. It has no secrets and no
-// pointers into the sender's files.
+// Header describes an Export, and is all that an Import needs before the first chunk. It contains no secrets and no
+// references to the sender's files.
 type Header struct {
 	Version uint32
-	ID      [16]byte // random; names the export, so that chunks of two are never mixed
-	Index   uint64   // the applied index of every chunk
+	ID      [16]byte // random, so that chunks of different exports are never mixed
+	Index   uint64   // applied index of the exported state
 }
 
 const headerLen = 4 + 16 + 8
 
-// Append encodes h behind b.
+// Append appends the encoding of h to b.
 func (h Header) Append(b []byte) []byte {
 	p := binary.BigEndian.AppendUint32(make([]byte, 0, headerLen+8), h.Version)
 	p = append(p, h.ID[:]...)
@@ -41,11 +41,11 @@ func (h Header) Append(b []byte) []byte {
 	return append(b, seal(p)...)
 }
 
-// ParseHeader decodes what Append wrote; it refuses other versions and damaged bytes with ErrChunk.
+// ParseHeader decodes a Header. It returns ErrChunk for damaged bytes or an unknown version.
 func ParseHeader(b []byte) (h Header, err error) {
 	p, err := unseal(b)
 	if err != nil || len(p) != headerLen {
-		return h, fmt.Errorf("%w: header is damaged", ErrChunk)
+		return h, fmt.Errorf("%w: damaged header", ErrChunk)
 	}
 	r := reader{b: p}
 	h.Version = r.uint32()
@@ -56,26 +56,26 @@ func ParseHeader(b []byte) (h Header, err error) {
 
 func (h Header) validate() error {
 	if h.Version != layoutVersion {
-		return fmt.Errorf("%w: export has version %d, this program knows %d", ErrChunk, h.Version, layoutVersion)
+		return fmt.Errorf("%w: export has version %d, want %d", ErrChunk, h.Version, layoutVersion)
 	}
 	return nil
 }
 
-// dumpPosition is where in a dump a chunk begins.
-type dumpPosition struct {
+// exportPosition is the position at which a chunk starts.
+type exportPosition struct {
 	number uint64
 	chain  uint64
-	keys   uint64 // keys before
-	bytes  uint64 // bytes of keys and values before
-	key    []byte // where to go on: the first key of the chunk, or the last one before it
+	keys   uint64 // number of earlier keys
+	bytes  uint64 // size of the earlier keys and values
+	key    []byte // the chunk's first key when exporting; the previous key when importing
 }
 
-// after is the position behind a chunk with this checksum.
-func (p dumpPosition) after(sum, keys, bytes uint64, key []byte) dumpPosition {
+// after returns the position that follows a chunk with the given checksum and totals.
+func (p exportPosition) after(sum, keys, bytes uint64, key []byte) exportPosition {
 	var b [16]byte
 	binary.BigEndian.PutUint64(b[:], p.chain)
 	binary.BigEndian.PutUint64(b[8:], sum)
-	return dumpPosition{
+	return exportPosition{
 		number: p.number + 1, chain: xxhash.Sum64(b[:]),
 		keys: p.keys + keys, bytes: p.bytes + bytes, key: key,
 	}
@@ -88,7 +88,7 @@ type chunkWriter struct {
 	bytes uint64
 }
 
-func newChunk(h Header, p dumpPosition) *chunkWriter {
+func newChunk(h Header, p exportPosition) *chunkWriter {
 	b := make([]byte, 0, chunkBytes+chunkBytes/8)
 	b = append(b, layoutVersion)
 	b = append(b, h.ID[:]...)
@@ -108,8 +108,8 @@ func (c *chunkWriter) add(key, value []byte) {
 	c.bytes += uint64(len(key) + len(value))
 }
 
-// finish seals the chunk and says what its checksum is.
-func (c *chunkWriter) finish(p dumpPosition, last bool) (chunk []byte, sum uint64) {
+// finish seals the chunk and returns it with its checksum.
+func (c *chunkWriter) finish(p exportPosition, last bool) (chunk []byte, sum uint64) {
 	binary.BigEndian.PutUint32(c.b[chunkHeaderLen-4:], c.count)
 	if last {
 		c.b[1+16+8] = chunkLast
@@ -120,16 +120,16 @@ func (c *chunkWriter) finish(p dumpPosition, last bool) (chunk []byte, sum uint6
 	return c.b, binary.BigEndian.Uint64(c.b[len(c.b)-8:])
 }
 
-// chunkReader is a chunk whose checksum and place have been checked.
+// chunkReader reads a chunk whose checksum and position have been verified.
 type chunkReader struct {
-	r     reader
-	left  uint32
-	last  bool
-	sum   uint64
-	bytes uint64
+	r         reader
+	remaining uint32
+	last      bool
+	sum       uint64
+	bytes     uint64
 }
 
-func openChunk(chunk []byte, h Header, p dumpPosition) (*chunkReader, error) {
+func openChunk(chunk []byte, h Header, p exportPosition) (*chunkReader, error) {
 	b, err := unseal(chunk)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrChunk, err)
@@ -140,51 +140,51 @@ func openChunk(chunk []byte, h Header, p dumpPosition) (*chunkReader, error) {
 	number := c.r.uint64()
 	c.last = c.r.byte()&chunkLast != 0
 	chain := c.r.uint64()
-	c.left = c.r.uint32()
+	c.remaining = c.r.uint32()
 	switch {
 	case c.r.err != nil || version != layoutVersion:
-		return nil, fmt.Errorf("%w: header is damaged", ErrChunk)
+		return nil, fmt.Errorf("%w: damaged header", ErrChunk)
 	case string(id) != string(h.ID[:]):
-		return nil, fmt.Errorf("%w: it is of another export", ErrChunk)
+		return nil, fmt.Errorf("%w: it belongs to another export", ErrChunk)
 	case number != p.number:
-		return nil, fmt.Errorf("%w: number %d, wanted %d", ErrChunk, number, p.number)
+		return nil, fmt.Errorf("%w: got number %d, want %d", ErrChunk, number, p.number)
 	case chain != p.chain:
-		return nil, fmt.Errorf("%w: chunk %d does not follow the one before", ErrChunk, number)
+		return nil, fmt.Errorf("%w: chunk %d does not follow the previous chunk", ErrChunk, number)
 	}
 	return c, nil
 }
 
-// next returns key and value, subslices of the chunk; false at the end or on an error.
+// next returns the next key and value, which alias the chunk. It returns false at the end or on an error.
 func (c *chunkReader) next() (key, value []byte, ok bool) {
-	if c.left == 0 || c.r.err != nil {
+	if c.remaining == 0 || c.r.err != nil {
 		return nil, nil, false
 	}
-	c.left--
+	c.remaining--
 	key = c.r.take(int(c.r.uvarint()))
 	value = c.r.take(int(c.r.uvarint()))
 	c.bytes += uint64(len(key) + len(value))
 	return key, value, c.r.err == nil
 }
 
-// verify walks over the whole chunk before anything of it is used: its keys ascend, nothing is left over, and
-// the totals of a last chunk are those of all chunks. It returns the position behind it.
-func (c chunkReader) verify(p dumpPosition) (dumpPosition, error) {
-	count, before := uint64(0), p.key
+// verify checks the whole chunk before any of it is used: the keys ascend, no bytes are left over, and a last chunk has
+// the right totals. It returns the position after the chunk.
+func (c chunkReader) verify(p exportPosition) (exportPosition, error) {
+	count, prev := uint64(0), p.key
 	for key, _, ok := c.next(); ok; key, _, ok = c.next() {
-		if p.keys+count > 0 && string(key) <= string(before) {
-			return p, fmt.Errorf("%w: keys do not ascend", ErrChunk)
+		if p.keys+count > 0 && string(key) <= string(prev) {
+			return p, fmt.Errorf("%w: keys are out of order", ErrChunk)
 		}
-		before = key
+		prev = key
 		count++
 	}
-	next := p.after(c.sum, count, c.bytes, append([]byte(nil), before...))
+	next := p.after(c.sum, count, c.bytes, append([]byte(nil), prev...))
 	if c.last {
 		if keys, bytes := c.r.uint64(), c.r.uint64(); keys != next.keys || bytes != next.bytes {
-			return p, fmt.Errorf("%w: %d keys of %d bytes came, %d of %d were sent", ErrChunk, next.keys, next.bytes, keys, bytes)
+			return p, fmt.Errorf("%w: received %d keys of %d bytes, but the export has %d keys of %d bytes", ErrChunk, next.keys, next.bytes, keys, bytes)
 		}
 	}
 	if c.r.err != nil || len(c.r.b) > 0 {
-		return p, fmt.Errorf("%w: records are damaged", ErrChunk)
+		return p, fmt.Errorf("%w: damaged records", ErrChunk)
 	}
 	return next, nil
 }

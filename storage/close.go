@@ -8,13 +8,14 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 )
 
-// Close flushes the state, so that little is replayed at the next start, refreshes the tail marks and closes
-// all files. Every Iter, Snapshot, Export and Import must be closed; later calls return ErrClosed. Close waits
-// for calls in flight and for the flush, but not for a full or a failed disk: then it leaves everything as a
-// crash would, says so in its error, and the directory stays locked until the process ends. A second Close
-// returns the same.
+// Close flushes the state so that the next start replays little, updates the watermarks, and closes all files. Every
+// Iter, Export and Import must be closed first. Later calls on the Store return ErrClosed.
+//
+// Close waits for calls in progress and for the flush, but not for a full or failed disk. In that case it leaves the
+// files as a crash would and returns an error, and the directory stays locked until the process exits. Repeated calls
+// return the same result.
 func (s *Store) Close() error {
-	s.closed.Do(func() {
+	s.closeOnce.Do(func() {
 		s.closing.Store(true)
 		done := make(chan error, 1)
 		if s.Err() == nil {
@@ -24,34 +25,35 @@ func (s *Store) Close() error {
 		defer tick.Stop()
 		for {
 			select {
-			case s.result = <-done:
+			case s.closeErr = <-done:
 				return
 			case <-s.failed:
-				s.result = fmt.Errorf("storage is left as it is: %w", s.Err())
+				s.closeErr = fmt.Errorf("storage was not closed cleanly: %w", s.Err())
 				return
 			case <-tick.C:
-				if s.space.blocks() {
-					s.result = errors.New("storage is left as it is: disk is full")
+				if s.space.hasWaiters() {
+					s.closeErr = errors.New("storage was not closed cleanly: disk is full")
 					return
 				}
 			}
 		}
 	})
-	return s.result
+	return s.closeErr
 }
 
 func (s *Store) shutdown() error {
-	s.gate.Lock() // every call in flight is over; later ones see closing
+	s.gate.Lock() // wait for calls in progress; later ones see closing
 	defer s.gate.Unlock()
 	s.metrics.unregister(s.cfg.Registerer)
 	close(s.stop)
 	s.closeExports()
 	s.wg.Wait()
 	err := s.stateDB.Flush()
-	// The databases may write until they are closed, but after that their durable state cannot be read.
-	err = errors.Join(err, s.votes.double(), s.updateMarks())
+	// The durable state can be read only before the databases are closed, but they may extend their manifests until
+	// then.
+	err = errors.Join(err, s.votes.mirror(), s.updateWatermarks())
 	err = errors.Join(err, s.closeDatabases())
-	err = errors.Join(err, s.updateManifestMarks(), s.marks.close(), s.votes.close())
+	err = errors.Join(err, s.updateManifestWatermarks(), s.watermarks.close(), s.votes.close())
 	return errors.Join(err, s.closeDirectory())
 }
 
@@ -67,7 +69,7 @@ func (s *Store) closeDatabases() (err error) {
 	return err
 }
 
-// closeDirectory ends what works on the directory itself.
+// closeDirectory stops the background goroutines and unlocks the directory.
 func (s *Store) closeDirectory() (err error) {
 	select {
 	case <-s.stop:
@@ -82,18 +84,18 @@ func (s *Store) closeDirectory() (err error) {
 	return errors.Join(err, s.health.Close())
 }
 
-// releaseAll gives back what a failed open has acquired.
+// releaseAll releases whatever a failed open has acquired.
 func (s *Store) releaseAll() {
 	s.closing.Store(true)
 	s.metrics.unregister(s.cfg.Registerer)
 	err := s.closeDatabases()
-	if s.marks != nil {
-		err = errors.Join(err, s.marks.close())
+	if s.watermarks != nil {
+		err = errors.Join(err, s.watermarks.close())
 	}
 	if s.votes != nil {
 		err = errors.Join(err, s.votes.close())
 	}
 	if err = errors.Join(err, s.closeDirectory()); err != nil {
-		s.cfg.Logger.Warn("what was opened could not be closed", reason(err))
+		s.cfg.Logger.Warn("cannot clean up after a failed open", errAttr(err))
 	}
 }

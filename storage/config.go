@@ -12,47 +12,45 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 )
 
-// FS is an opaque handle of a file system: Disk(), or one that storagetest makes. Every durable byte of a
-// Store goes through it.
+// FS is an opaque handle to a file system, from Disk or from package storagetest. All of a Store's I/O goes through it.
 type FS = disk.FS
 
-// Config is what Open needs. Zero fields other than Dir, Cluster, Node and Fatal take the defaults named.
+// Config configures a Store. Dir, Cluster, Node and Fatal are required.
 type Config struct {
-	Dir     string // data directory; made if missing
+	Dir     string // data directory; created if missing
 	FS      FS     // default: Disk()
-	Cluster string // cluster id; written at the first Open of an empty directory, compared afterwards
-	Node    string // node name; likewise
+	Cluster string // cluster ID; recorded when the directory is created, and verified afterwards
+	Node    string // node name; recorded and verified like Cluster
 
-	Logger     *slog.Logger          // default: discards
+	Logger     *slog.Logger          // default: discard
 	Registerer prometheus.Registerer // default: no metrics
 
-	// Fatal ends the process: the log could not be synced, or bytes are corrupt. It is called with the
-	// database's locks held, so it must not call back into the Store, and it must not return: a write that
-	// failed would count as done. It should flush the logger and exit. If it does return, the calling
-	// goroutine stops for ever. Required.
+	// Fatal terminates the process after a failed write or on corrupt data. It should flush the logger and exit. It is
+	// called with Pebble's locks held, so it must not call the Store. If it returns, the calling goroutine blocks
+	// forever, because the failed write would otherwise count as successful.
 	Fatal func(msg string, err error)
 
-	LogMemory   int64 // one memtable of the log database; default 16 MiB (up to two, touched as they fill)
-	StateMemory int64 // one memtable of the state database; default 16 MiB (up to three, touched as they fill)
-	Cache       int64 // block cache shared by both databases; default 16 MiB
-	EntryCache  int64 // recent entries kept in memory, per group, in bytes; default 4 MiB
+	LogMemory   int64 // bytes per memtable of the log database, which has up to two; default 16 MiB
+	StateMemory int64 // bytes per memtable of the state database, which has up to three; default 16 MiB
+	Cache       int64 // bytes of block cache, shared by both databases; default 16 MiB
+	EntryCache  int64 // bytes of recent log entries cached per group; default 4 MiB
 
-	// OpenFiles is about how many files the Store keeps open at most. Default 1024; it needs 168 however low this is.
+	// OpenFiles is the approximate limit on open files. The default is 1024, and the effective minimum is 168.
 	OpenFiles int
 
 	// On a small volume Open lowers these defaults and the memtable sizes; see fitVolume.
-	Reserve   int64 // reserve file, freed when the disk is full; default 64 MiB, < 0: none
+	Reserve   int64 // size of the reserve file, which is deleted when the disk fills; default 64 MiB, negative for none
 	WarnSpace int64 // free bytes below which the level is SpaceWarn; default twice LowSpace
 	LowSpace  int64 // free bytes below which the level is SpaceLow; default 1 GiB
 	FullSpace int64 // free bytes below which the level is SpaceFull; default 256 MiB
 
-	SpaceInterval time.Duration // how often free space is looked at; default 1 s
-	MarkInterval  time.Duration // how often the tail marks are refreshed; default 100 ms
-	SlowDisk      time.Duration // a sync that took longer is reported; one that hangs is, after 2 s at least; default 500 ms
-	ExportIdle    time.Duration // an Export not asked for that long is given up; default 1 min
+	SpaceInterval     time.Duration // how often free space is polled; default 1 s
+	WatermarkInterval time.Duration // how often the watermarks are updated; default 100 ms
+	SlowDisk          time.Duration // syncs that take longer are logged, and hung operations after at least 2 s; default 500 ms
+	ExportIdle        time.Duration // an unused Export is closed after this time; default 1 min
 
-	ScrubInterval time.Duration // all tables are read at the start and then so often, to find damage while others are whole; default: never
-	ScrubRate     int64         // bytes a second that a scrub reads at most; default 64 MiB
+	ScrubInterval time.Duration // ScrubInterval is how often all tables are verified, starting at Open. Zero disables scrubbing.
+	ScrubRate     int64         // maximum bytes per second that a scrub reads; default 64 MiB
 }
 
 // fitVolume limits whatever takes a fixed amount of disk space to a share of the volume. It keeps the thresholds that
@@ -91,7 +89,7 @@ func (c Config) withDefaults() Config {
 			*v = d
 		}
 	}
-	defD := func(v *time.Duration, d time.Duration) {
+	defDuration := func(v *time.Duration, d time.Duration) {
 		if *v == 0 {
 			*v = d
 		}
@@ -104,10 +102,10 @@ func (c Config) withDefaults() Config {
 	def(&c.LowSpace, 1<<30)
 	def(&c.WarnSpace, 2*c.LowSpace)
 	def(&c.FullSpace, 256<<20)
-	defD(&c.SpaceInterval, time.Second)
-	defD(&c.MarkInterval, 100*time.Millisecond)
-	defD(&c.SlowDisk, 500*time.Millisecond)
-	defD(&c.ExportIdle, time.Minute)
+	defDuration(&c.SpaceInterval, time.Second)
+	defDuration(&c.WatermarkInterval, 100*time.Millisecond)
+	defDuration(&c.SlowDisk, 500*time.Millisecond)
+	defDuration(&c.ExportIdle, time.Minute)
 	def(&c.ScrubRate, 64<<20)
 	if c.OpenFiles == 0 {
 		c.OpenFiles = 1024
@@ -121,27 +119,27 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// Validate says what is wrong with c, naming every field at fault. Open calls it.
+// Validate returns an error that names every invalid field. Open calls it.
 func (c Config) Validate() error {
 	c = c.withDefaults()
 	var errs []error
-	bad := func(wrong bool, format string, args ...any) {
-		if wrong {
+	check := func(invalid bool, format string, args ...any) {
+		if invalid {
 			errs = append(errs, fmt.Errorf(format, args...))
 		}
 	}
-	bad(c.Dir == "", "Dir is empty")
-	bad(c.Cluster == "", "Cluster is empty")
-	bad(c.Node == "", "Node is empty")
-	bad(c.Fatal == nil, "Fatal is missing")
-	// Batches above half a memtable become flushables of their own; entries are up to 1 MiB each.
-	bad(c.LogMemory < 1<<20, "LogMemory %d is below 1 MiB", c.LogMemory)
-	bad(c.StateMemory < 1<<18, "StateMemory %d is below 256 KiB", c.StateMemory)
-	bad(c.Cache < 0, "Cache is negative")
-	bad(c.EntryCache < 0, "EntryCache is negative")
-	bad(c.FullSpace < 0 || c.LowSpace < c.FullSpace, "LowSpace %d is below FullSpace %d", c.LowSpace, c.FullSpace)
-	bad(c.WarnSpace < c.LowSpace, "WarnSpace %d is below LowSpace %d", c.WarnSpace, c.LowSpace)
-	bad(c.SpaceInterval < 0 || c.MarkInterval < 0 || c.SlowDisk < 0 || c.ExportIdle < 0 || c.ScrubInterval < 0, "an interval is negative")
-	bad(c.ScrubRate < 0, "ScrubRate is negative")
+	check(c.Dir == "", "Dir is empty")
+	check(c.Cluster == "", "Cluster is empty")
+	check(c.Node == "", "Node is empty")
+	check(c.Fatal == nil, "Fatal is missing")
+	// Pebble flushes a batch larger than half a memtable separately, and an entry can have 1 MiB.
+	check(c.LogMemory < 1<<20, "LogMemory %d is below 1 MiB", c.LogMemory)
+	check(c.StateMemory < 1<<18, "StateMemory %d is below 256 KiB", c.StateMemory)
+	check(c.Cache < 0, "Cache is negative")
+	check(c.EntryCache < 0, "EntryCache is negative")
+	check(c.FullSpace < 0 || c.LowSpace < c.FullSpace, "LowSpace %d is below FullSpace %d", c.LowSpace, c.FullSpace)
+	check(c.WarnSpace < c.LowSpace, "WarnSpace %d is below LowSpace %d", c.WarnSpace, c.LowSpace)
+	check(c.SpaceInterval < 0 || c.WatermarkInterval < 0 || c.SlowDisk < 0 || c.ExportIdle < 0 || c.ScrubInterval < 0, "an interval is negative")
+	check(c.ScrubRate < 0, "ScrubRate is negative")
 	return errors.Join(errs...)
 }

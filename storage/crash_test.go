@@ -37,13 +37,13 @@ func stateOf(t testing.TB, s *storage.Store, group uint32) *storage.State {
 
 // model is what one group should hold, as far as its user was told.
 type model struct {
-	group    uint32
-	entries  []storage.Entry // since the log was empty; those before first may or may not be there
-	first    uint64
-	term     uint64
-	voteTerm uint64
-	vote     string
-	life     uint32
+	group      uint32
+	entries    []storage.Entry // since the log was empty; those before first may or may not be there
+	first      uint64
+	term       uint64
+	voteTerm   uint64
+	vote       string
+	generation uint32
 
 	commits []uint64 // applied indexes, in order
 	durable uint64   // at least that one survives
@@ -157,7 +157,7 @@ func (p *player) step() (before model, m *model) {
 		m.durable = max(m.durable, m.record)
 	case 16:
 		m.entries, m.first, m.term, m.voteTerm, m.vote = nil, 0, 0, 0, ""
-		m.life++
+		m.generation++
 		must(t, l.Reseed())
 	default:
 		for range 1 + p.rng.IntN(8) {
@@ -209,8 +209,8 @@ func verifyLog(l *storage.Log, m *model) error {
 		return fmt.Errorf("log ends at %d, not at %d", l.Last(), m.last())
 	case l.First() > m.first || len(m.entries) > 0 && l.First() < m.entries[0].Index:
 		return fmt.Errorf("log begins at %d, not at %d", l.First(), m.first)
-	case l.Life() != m.life || l.Term() != m.term || term != m.voteTerm || vote != m.vote:
-		return fmt.Errorf("life %d term %d vote %d %s, want %d %d %d %s", l.Life(), l.Term(), term, vote, m.life, m.term, m.voteTerm, m.vote)
+	case l.Generation() != m.generation || l.Term() != m.term || term != m.voteTerm || vote != m.vote:
+		return fmt.Errorf("life %d term %d vote %d %s, want %d %d %d %s", l.Generation(), l.Term(), term, vote, m.generation, m.term, m.voteTerm, m.vote)
 	}
 	for _, want := range m.entries {
 		e, err := l.Entry(want.Index)
@@ -294,11 +294,11 @@ func playCrashes(t *testing.T, point string, seed uint64) {
 	fs := storagetest.New()
 	word, _, _ := strings.Cut(point, ".")
 	p := &player{t: t, rng: rand.New(rand.NewPCG(seed, 99)), groups: []*model{{group: 0}, {group: 7}, {group: 1<<32 - 1}}, prefer: kinds[word]}
-	for life := range uint64(3) {
+	for generation := range uint64(3) {
 		p.s = open(t, storagetest.Config(t, fs, "data"))
 		for _, m := range p.groups {
 			if err := verify(p.s, m); err != nil {
-				t.Fatalf("life %d, group %d (%d..%d, term %d): %v", life, m.group, m.first, m.last(), m.term, err)
+				t.Fatalf("life %d, group %d (%d..%d, term %d): %v", generation, m.group, m.first, m.last(), m.term, err)
 			}
 			settle(p.s, stateOf(t, p.s, m.group), m)
 		}
@@ -325,7 +325,7 @@ func playCrashes(t *testing.T, point string, seed uint64) {
 		p.s = open(t, storagetest.Config(t, fs, "data"))
 		if err := verify(p.s, m); err != nil {
 			if err2 := verify(p.s, &before); err2 != nil {
-				t.Fatalf("life %d, group %d: neither as after the step: %v\nnor as before it: %v", life, m.group, err, err2)
+				t.Fatalf("life %d, group %d: neither as after the step: %v\nnor as before it: %v", generation, m.group, err, err2)
 			}
 			*m = before
 		}

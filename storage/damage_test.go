@@ -122,7 +122,7 @@ func TestFlippedBitsAreNeverServed(t *testing.T) {
 			}
 			for i := range int64(4) {
 				at := i * (size - 1) / 3
-				if strings.HasSuffix(path, "/marks") || strings.HasSuffix(path, "/votes") {
+				if strings.HasSuffix(path, "/watermarks") || strings.HasSuffix(path, "/votes") {
 					at = i * 90 // the rest of the slots is padding
 				}
 				copy := fs.Kill()
@@ -162,14 +162,14 @@ func TestCutAndMissingFilesAreRefused(t *testing.T) {
 				if how == "deleted" {
 					copy.Delete(t, path)
 				} else if size := copy.Size(t, path); size > 0 {
-					copy.Cut(t, path, size/2)
+					copy.Truncate(t, path, size/2)
 				} else {
 					continue
 				}
 				err := read(t, copy, "data")
 				if err == nil {
 					if harmless := strings.Contains(path, "OPTIONS-") || strings.Contains(path, "MANIFEST-") || strings.HasSuffix(path, ".log") ||
-						how == "cut" && (strings.HasSuffix(path, "/marks") || strings.HasSuffix(path, "/votes")); !harmless {
+						how == "cut" && (strings.HasSuffix(path, "/watermarks") || strings.HasSuffix(path, "/votes")); !harmless {
 						t.Errorf("%s is %s and nobody notices", path, how)
 					}
 					continue
@@ -236,7 +236,7 @@ func short(t *testing.T, fs *storagetest.FS) *storagetest.FS {
 		must(t, l.Append([]storage.Entry{{Index: i, Term: 3, Data: []byte("x")}}))
 	}
 	must(t, l.SetTerm(4))
-	must(t, storage.RefreshMarks(s))
+	must(t, storage.UpdateWatermarks(s))
 	killed := fs.Crash(0, 0)
 	must(t, s.Close())
 	return killed
@@ -247,8 +247,8 @@ func short(t *testing.T, fs *storagetest.FS) *storagetest.FS {
 func TestMarksTellADamagedLogFromAShortOne(t *testing.T) {
 	for name, damage := range map[string]func(fs *storagetest.FS, wal string){
 		"bit flipped": func(fs *storagetest.FS, wal string) { fs.FlipBit(t, wal, fs.Size(t, wal)*3/4) },
-		"cut":         func(fs *storagetest.FS, wal string) { fs.Cut(t, wal, fs.Size(t, wal)*3/4) },
-		"emptied":     func(fs *storagetest.FS, wal string) { fs.Cut(t, wal, 0) },
+		"cut":         func(fs *storagetest.FS, wal string) { fs.Truncate(t, wal, fs.Size(t, wal)*3/4) },
+		"emptied":     func(fs *storagetest.FS, wal string) { fs.Truncate(t, wal, 0) },
 		"deleted":     func(fs *storagetest.FS, wal string) { fs.Delete(t, wal) },
 		"directory moved away": func(fs *storagetest.FS, _ string) {
 			fs.Delete(t, "data/log")
@@ -292,8 +292,8 @@ func TestMarksTellADamagedLogFromAShortOne(t *testing.T) {
 			check := func(l *storage.Log) {
 				t.Helper()
 				_, _, voted := l.Vote()
-				if l.Damage() != nil || l.Last() != 0 || l.Term() != 0 || voted || l.Life() != 1 {
-					t.Fatalf("after reseed: %v last %d term %d voted %v life %d", l.Damage(), l.Last(), l.Term(), voted, l.Life())
+				if l.Damage() != nil || l.Last() != 0 || l.Term() != 0 || voted || l.Generation() != 1 {
+					t.Fatalf("after reseed: %v last %d term %d voted %v life %d", l.Damage(), l.Last(), l.Term(), voted, l.Generation())
 				}
 			}
 			check(l)
@@ -360,8 +360,8 @@ func TestReseedIsFinishedAfterACrash(t *testing.T) {
 			s = open(t, storagetest.Config(t, await(t, "the crash point", crashed), "data"))
 			defer func() { must(t, s.Close()) }()
 			l := s.Log(1)
-			if _, _, voted := l.Vote(); l.Life() != 1 || l.Last() != 0 || voted || l.Damage() != nil {
-				t.Fatalf("life %d last %d voted %v %v", l.Life(), l.Last(), voted, l.Damage())
+			if _, _, voted := l.Vote(); l.Generation() != 1 || l.Last() != 0 || voted || l.Damage() != nil {
+				t.Fatalf("life %d last %d voted %v %v", l.Generation(), l.Last(), voted, l.Damage())
 			}
 		})
 	}
@@ -412,11 +412,11 @@ func TestMissingStateIsMadeAnew(t *testing.T) {
 }
 
 func TestCorruptErrorsSayWhatToDo(t *testing.T) {
-	err := error(&storage.CorruptError{Path: "d/marks", Remedy: "do this", Err: errors.New("cause")})
-	if text := err.Error(); !strings.Contains(text, "d/marks") || !strings.Contains(text, "do this") || !strings.Contains(text, "cause") {
+	err := error(&storage.CorruptError{Path: "d/watermarks", Remedy: "do this", Err: errors.New("cause")})
+	if text := err.Error(); !strings.Contains(text, "d/watermarks") || !strings.Contains(text, "do this") || !strings.Contains(text, "cause") {
 		t.Fatal(text)
 	}
-	if text := (&storage.CorruptError{Path: "d/marks", Remedy: "do this"}).Error(); !strings.Contains(text, "do this") {
+	if text := (&storage.CorruptError{Path: "d/watermarks", Remedy: "do this"}).Error(); !strings.Contains(text, "do this") {
 		t.Fatal(text)
 	}
 }

@@ -18,50 +18,51 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// format is explicit, and recorded in each database. It is raised only when all nodes of a cluster run a
-// program that knows it.
+// format is the Pebble format version of both databases. Raise it only when every node of a cluster can read it.
 const format = pebble.FormatNewest
 
 const (
-	// Not the log directory alone: what this node knows of its place in the cluster is in there, too.
-	remedyLog   = "keep a copy, " + remedyNewReplica
-	remedyState = "keep a copy, move the state directory away and start again: the state is then fetched from the other replicas (a node that is alone needs a copy of its data directory)"
+	// Moving only the log directory is not enough, because the log also holds the node's Raft membership.
+	remedyLog   = "make a backup, then " + remedyNewReplica
+	remedyState = "make a backup, then move the state directory away and start again; " +
+		"the node fetches the state from the other replicas (a single node must be restored from a backup)"
 )
 
-// memtables of each database that may be in memory at once. More than two for the state: it has no other place
-// for what is not flushed yet, and a stall of its commits holds back its group.
+// The maximum number of memtables of each database. The state needs a third because it has no write-ahead log, and a
+// write stall would block its Raft group.
 const (
 	logMemtables   = 2
 	stateMemtables = 3
 )
 
-// firstLevel is what the first level of tables may have before it is merged into the next one, which rewrites that. Each flush adds a table
-// to it, and small ones should not have it merged more often; but a merge reads all of them at once, a block of each, and a block may be an entry of 1 MiB.
+// Pebble compacts L0 when it reaches about l0TargetBytes. The threshold is in tables, and each flush adds one, so it is
+// higher for small memtables. It is capped because a compaction holds one block of every table in memory, and a block
+// can be an entry of 1 MiB.
 const (
-	firstLevel      = 64 << 20
-	firstLevelLeast = 4 // tables on top of each other
-	firstLevelMost  = 8
+	l0TargetBytes = 64 << 20
+	minL0Tables   = 4 // overlapping tables
+	maxL0Tables   = 8
 )
 
 // otherFiles is the share of Config.OpenFiles for files outside the two databases.
 const otherFiles = 20
 
-// MemoryBudget is the most memory that the Store's caches and memtables take, in bytes: a number to count,
-// not memory in use. It does not count what groups add: EntryCache each.
+// MemoryBudget returns the maximum memory in bytes that the block cache and the memtables can use. It excludes the
+// EntryCache of each group.
 func (s *Store) MemoryBudget() int64 {
-	// One memtable may be kept for reuse.
+	// Pebble may keep one more memtable for reuse.
 	return s.cfg.Cache + (logMemtables+1)*s.cfg.LogMemory + (stateMemtables+1)*s.cfg.StateMemory
 }
 
-// databaseOptions is what both databases have in common; memtable is the size of one. Each adds how long the deletion of a range stays in
-// memory at most: its space comes back only after that.
+// databaseOptions returns the options that both databases share. Each caller also sets FlushDelayDeleteRange, which
+// bounds how long a range deletion stays in memory before its space can be reclaimed.
 func (s *Store) databaseOptions(dir string, memtable int64) *pebble.Options {
-	tables := int(min(max(min(firstLevel, s.volume/32)/memtable, firstLevelLeast), firstLevelMost))
+	tables := int(min(max(min(l0TargetBytes, s.volume/32)/memtable, minL0Tables), maxL0Tables))
 	o := &pebble.Options{
 		MemTableSize:          uint64(memtable),
 		L0CompactionThreshold: tables,
 		L0StopWritesThreshold: 3 * tables,
-		LBaseMaxBytes:         min(firstLevel, s.volume/32), // merging the first level needs room for a copy of the next
+		LBaseMaxBytes:         min(l0TargetBytes, s.volume/32), // merging the first level needs room for a copy of the next
 		FS:                    s.fs,
 		Cache:                 s.cache,
 		FormatMajorVersion:    format,
@@ -71,7 +72,7 @@ func (s *Store) databaseOptions(dir string, memtable int64) *pebble.Options {
 		ErrorIfNotExists:      true,
 	}
 	o.Experimental.FileCacheShards = 2
-	// An import is done when it is durable, not when it is queued behind memtables that no log backs.
+	// An import must be durable when the ingestion returns, not queued behind memtables that have no write-ahead log.
 	o.Experimental.DisableIngestAsFlushable = func() bool { return true }
 	for i := range o.Levels {
 		o.Levels[i].BlockSize = 16 << 10
@@ -85,9 +86,9 @@ func (s *Store) databaseOptions(dir string, memtable int64) *pebble.Options {
 func (s *Store) logOptions() *pebble.Options {
 	o := s.databaseOptions(disk.LogDir, s.cfg.LogMemory)
 	o.MemTableStopWritesThreshold = logMemtables
-	o.FlushDelayDeleteRange = 10 * time.Second // entries that wait are often gone before they are written a second time
+	o.FlushDelayDeleteRange = 10 * time.Second // with a delay, many entries are deleted before they are flushed
 	for i := range o.Levels {
-		// Entries live shortly: the second copy is made fast rather than small.
+		// Entries are short-lived, so speed matters more than size.
 		o.Levels[i].Compression = func() *sstable.CompressionProfile { return sstable.NoCompression }
 	}
 	return o
@@ -104,9 +105,9 @@ func (s *Store) stateOptions() *pebble.Options {
 	return o
 }
 
-// createDatabase makes a database that is not there. It is made under another name, closed and renamed: the
-// first write-ahead log of a new database is begun before its format is raised, and has none of the offsets
-// that tell a damaged one from a torn one, so nothing must ever be written to it.
+// createDatabase creates a database under a temporary name, closes it and renames it. Pebble starts the first
+// write-ahead log before it raises the format version, so that log lacks the sync offsets that distinguish damage from
+// a torn write. It must never be used.
 func (s *Store) createDatabase(name string, o *pebble.Options) error {
 	final, tmp := s.path(name), s.path(name+disk.Temporary)
 	if err := s.fs.RemoveAll(tmp); err != nil && !isNotExist(err) {
@@ -128,7 +129,7 @@ func (s *Store) createDatabase(name string, o *pebble.Options) error {
 	return syncDir(s.fs, s.cfg.Dir)
 }
 
-// openDatabase opens a database; what it would panic for is an error here, since the bytes come from a disk.
+// openDatabase opens a database. It converts a panic to an error, because damaged files can cause one.
 func openDatabase(dir string, o *pebble.Options) (db *pebble.DB, err error) {
 	defer func() {
 		if r := recover(); r != nil {
@@ -138,25 +139,25 @@ func openDatabase(dir string, o *pebble.Options) (db *pebble.DB, err error) {
 	return pebble.Open(dir, o)
 }
 
-// openChecked opens a database that has been created, if need be by making it anew after an operator has moved
-// it away, and turns what is wrong with it into an error that says what to do.
+// openChecked verifies and opens a database, or recreates it if an operator has moved it away. It reports damage as a
+// *CorruptError with the given remedy.
 func (s *Store) openChecked(name, remedy string, options func() *pebble.Options) (*pebble.DB, error) {
 	dir := s.path(name)
-	there, err := exists(s.fs, dir)
+	found, err := exists(s.fs, dir)
 	if err != nil {
 		return nil, err
 	}
-	if !there {
-		s.cfg.Logger.Warn("database is missing and made anew: what it held has to come from the other replicas", "dir", dir)
-		if err := s.forgetDatabase(name); err != nil {
+	if !found {
+		s.cfg.Logger.Warn("database is missing; creating an empty one, to be filled from the other replicas", "dir", dir)
+		if err := s.resetWatermarks(name); err != nil {
 			return nil, err
 		}
 		if err := s.createDatabase(name, options()); err != nil {
 			return nil, err
 		}
-	} else if err := s.refuseNoted(dir, remedy); err != nil {
+	} else if err := s.checkDamageRecord(dir, remedy); err != nil {
 		return nil, err
-	} else if m, ok := s.marks.last.manifests[name]; ok {
+	} else if m, ok := s.watermarks.last.manifests[name]; ok {
 		if err := verifyManifest(s.fs, dir, m); IsDenied(err) {
 			return nil, err
 		} else if err != nil {
@@ -172,7 +173,7 @@ func (s *Store) openChecked(name, remedy string, options func() *pebble.Options)
 	case err == nil:
 		return db, nil
 	case errors.As(err, &errno) && errno != syscall.ENOENT:
-		// The disk, or its owner, says no; that is no damage.
+		// An operating system error does not imply damage.
 		return nil, fmt.Errorf("open %s: %w", dir, err)
 	}
 	path := dir
@@ -182,31 +183,30 @@ func (s *Store) openChecked(name, remedy string, options func() *pebble.Options)
 	return nil, &CorruptError{Path: path, Remedy: remedy, Err: err}
 }
 
-// checkFormat refuses a database of a program that is newer than this one: its files are sound, and nobody
-// should be told to move them away.
+// checkFormat rejects a database from a newer version. Its files are intact, so it must not be reported as damaged.
 func checkFormat(fs vfs.FS, dir string) error {
 	names, err := fs.List(dir)
 	if err != nil {
 		return err
 	}
 	for _, name := range names {
-		rest, ok := strings.CutPrefix(name, "marker.format-version.")
+		suffix, ok := strings.CutPrefix(name, "marker.format-version.")
 		if !ok {
 			continue
 		}
-		_, value, _ := strings.Cut(rest, ".")
+		_, value, _ := strings.Cut(suffix, ".")
 		if n, err := strconv.ParseUint(value, 10, 64); err == nil && pebble.FormatMajorVersion(n) > format {
-			return fmt.Errorf("%s was written by a newer program: format %d, this one knows %d", dir, n, format)
+			return fmt.Errorf("%s was written by a newer version of Posthouse: it has format %d, and this version reads up to %d", dir, n, format)
 		}
 	}
 	return nil
 }
 
-// forgetDatabase takes out of the marks what they say of the files of a database that is gone, and of a state
-// that is gone. What they say of logs stays: that is how a group learns that its log was lost.
-func (s *Store) forgetDatabase(name string) error {
-	return s.marks.update(func(before markSet) (markSet, error) {
-		next := markSet{groups: maps.Clone(before.groups), manifests: maps.Clone(before.manifests)}
+// resetWatermarks removes the watermarks of a missing database's manifest and, for the state database, of the applied
+// indexes. The watermarks of the logs remain, so that a group can detect that its log was lost.
+func (s *Store) resetWatermarks(name string) error {
+	return s.watermarks.update(func(before watermarkSet) (watermarkSet, error) {
+		next := watermarkSet{groups: maps.Clone(before.groups), manifests: maps.Clone(before.manifests)}
 		delete(next.manifests, name)
 		if name == disk.StateDir {
 			for g, m := range next.groups {
@@ -218,7 +218,7 @@ func (s *Store) forgetDatabase(name string) error {
 	})
 }
 
-// databaseLogger hands what a database says to slog. A database's own chatter is for debugging only.
+// databaseLogger adapts Pebble's logger to slog. Informational messages are logged at debug level.
 type databaseLogger struct {
 	s    *Store
 	name string
@@ -226,15 +226,15 @@ type databaseLogger struct {
 
 func (l databaseLogger) Infof(format string, args ...any) {
 	if log := l.s.cfg.Logger; log.Enabled(context.Background(), slog.LevelDebug) {
-		log.Debug("database", "db", l.name, "said", fmt.Sprintf(format, args...))
+		log.Debug("pebble", "db", l.name, "message", fmt.Sprintf(format, args...))
 	}
 }
 
 func (l databaseLogger) Errorf(format string, args ...any) {
-	l.s.cfg.Logger.Error("database", "db", l.name, "said", fmt.Sprintf(format, args...))
+	l.s.cfg.Logger.Error("pebble", "db", l.name, "message", fmt.Sprintf(format, args...))
 }
 
-// Fatalf never returns: the database would go on and report the write that has just failed as done.
+// Fatalf never returns, because Pebble would continue and report the failed write as successful.
 func (l databaseLogger) Fatalf(format string, args ...any) {
 	err := error(databaseError{text: fmt.Sprintf(format, args...)})
 	for _, arg := range args {
@@ -242,10 +242,10 @@ func (l databaseLogger) Fatalf(format string, args ...any) {
 			err = databaseError{text: err.Error(), cause: cause}
 		}
 	}
-	l.s.fatal("database "+l.name+" has failed", err)
+	l.s.fatal("database "+l.name+" failed", err)
 }
 
-// databaseError is what a database said when it gave up; its format does not wrap the cause.
+// databaseError is a fatal message from Pebble, with the cause that its format string does not wrap.
 type databaseError struct {
 	text  string
 	cause error
@@ -254,8 +254,7 @@ type databaseError struct {
 func (e databaseError) Error() string { return e.text }
 func (e databaseError) Unwrap() error { return e.cause }
 
-// listener reports what happens inside a database. Its functions are called with the database's locks held:
-// they neither block nor call back.
+// listener returns a database's event handlers. Pebble calls them with locks held, so they must not block or call it.
 func (s *Store) listener(name string) *pebble.EventListener {
 	m := s.metrics
 	return &pebble.EventListener{
@@ -271,32 +270,32 @@ func (s *Store) listener(name string) *pebble.EventListener {
 		},
 		WriteStallBegin: func(info pebble.WriteStallBeginInfo) {
 			m.stalls.WithLabelValues(name).Inc()
-			s.cfg.Logger.Debug("writes are held back", "db", name, "reason", info.Reason)
+			s.cfg.Logger.Debug("write stall", "db", name, "reason", info.Reason)
 		},
 		ManifestCreated: func(pebble.ManifestCreateInfo) { s.dirty.Store(true) },
 	}
 }
 
-// backgroundError decides what a failed flush or compaction means. One that found no space is tried again by
-// the database, after the file system has waited for some, and so is one that was in the way. Any other one ends the process: the database would
-// try again at once, for ever, and an I/O error or damage does not heal.
+// backgroundError handles a failed flush or compaction. Pebble retries one that was canceled or ran out of space; guard
+// makes the retry wait for space. Any other error is fatal, because it will not go away and Pebble would retry in a
+// tight loop.
 func (s *Store) backgroundError(name string, err error) {
 	switch {
-	case errors.Is(err, pebble.ErrCancelledCompaction): // a range of it was replaced meanwhile (State.replace)
-		s.cfg.Logger.Debug("flush or compaction makes way and is tried again", "db", name)
+	case errors.Is(err, pebble.ErrCancelledCompaction): // State.replace excised part of its range
+		s.cfg.Logger.Debug("flush or compaction was canceled; retrying", "db", name)
 	case isNoSpace(err):
-		s.cfg.Logger.Warn("flush or compaction found no space and is tried again", "db", name, reason(err))
+		s.cfg.Logger.Warn("flush or compaction ran out of disk space; retrying", "db", name, errAttr(err))
 	case pebble.IsCorruptionError(err):
 		s.corrupt(&CorruptError{Path: s.path(name), Remedy: s.remedy(name), Err: err})
 	default:
-		s.fatal("flush or compaction of "+name+" has failed", err)
+		s.fatal("flush or compaction of "+name+" failed", err)
 	}
 }
 
-// corrupt ends the process, or makes the Open that is going on refuse.
+// corrupt terminates the process or, during Open, makes Open fail.
 func (s *Store) corrupt(c *CorruptError) {
 	if !s.fs.armed.Load() {
-		s.refused.CompareAndSwap(nil, c)
+		s.openErr.CompareAndSwap(nil, c)
 		return
 	}
 	s.fatal("corrupt data", c)

@@ -51,8 +51,8 @@ func TestG07StoreWaitsForDescriptors(t *testing.T) {
 		case <-fatal.Done():
 			t.Fatal(fatal.Err())
 		}
-		if fs.Struck() != 3 {
-			t.Errorf("%v: %d operations failed, want 3", errno, fs.Struck())
+		if fs.Hits() != 3 {
+			t.Errorf("%v: %d operations failed, want 3", errno, fs.Hits())
 		}
 		must(t, s.Close())
 	}

@@ -114,13 +114,13 @@ func TestNewerFormatIsRefused(t *testing.T) {
 		}
 	}
 	_, err := storage.Open(t.Context(), storagetest.Config(t, fs, "data"))
-	if err == nil || !strings.Contains(err.Error(), "newer program") || errors.Is(err, storage.ErrCorrupt) {
+	if err == nil || !strings.Contains(err.Error(), "newer version") || errors.Is(err, storage.ErrCorrupt) {
 		t.Fatal(err)
 	}
 }
 
 func TestConfigSaysAllThatIsWrong(t *testing.T) {
-	err := storage.Config{LogMemory: 5, StateMemory: 5, Cache: -1, EntryCache: -1, FullSpace: 3 << 30, MarkInterval: -1}.Validate()
+	err := storage.Config{LogMemory: 5, StateMemory: 5, Cache: -1, EntryCache: -1, FullSpace: 3 << 30, WatermarkInterval: -1}.Validate()
 	if err == nil {
 		t.Fatal("valid")
 	}
@@ -155,7 +155,7 @@ func TestAllFilesHaveAClass(t *testing.T) {
 	must(t, s.Log(1).Append(entry(1)))
 	until(t, "the reserve is made", func() bool { return s.Space().Reserve > 0 })
 	must(t, s.Close())
-	for _, class := range []storagetest.Class{storagetest.LogWAL, storagetest.StateTable, storagetest.Manifest, storagetest.Small, storagetest.Ballast} {
+	for _, class := range []storagetest.Class{storagetest.LogWAL, storagetest.StateTable, storagetest.Manifest, storagetest.Small, storagetest.ReserveFile} {
 		if len(fs.Files(t, dir, class)) == 0 {
 			t.Errorf("no file of class %s", class)
 		}

@@ -18,8 +18,8 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/faultfs"
 )
 
-// FaultsEnv names the unix socket on which another process may drive this one's disk and clock. This file
-// is only in builds with the tag posthouse_faults, for tests with real processes.
+// FaultsEnv is the environment variable that names a Unix socket, on which a test can inject disk and clock faults into
+// this process. It exists only with the build tag posthouse_faults.
 const FaultsEnv = "POSTHOUSE_TEST_FAULTS"
 
 var faulty = sync.OnceValue(func() FS {
@@ -33,19 +33,19 @@ var faulty = sync.OnceValue(func() FS {
 	return disk.New(fs, crash.reached)
 })
 
-// Disk is the real file system, with faults. All callers share them.
+// Disk returns the real file system with fault injection. All callers share the same faults.
 func Disk() FS { return faulty() }
 
-// clockOff is how far Now is off, in nanoseconds.
-var clockOff atomic.Int64
+// clockOffset is the injected error of Now, in nanoseconds.
+var clockOffset atomic.Int64
 
-// Now is the time of this machine's clock, or of one that is off.
-func Now() time.Time { return time.Now().Add(time.Duration(clockOff.Load())) }
+// Now returns the wall clock time plus any injected offset.
+func Now() time.Time { return time.Now().Add(time.Duration(clockOffset.Load())) }
 
-// faultsAtStart, behind the name of the socket, names a file of commands that are obeyed before the disk is used.
-const faultsAtStart = ".start"
+// startupFaultsSuffix, appended to the socket's path, names a file of commands to run before the disk is first used.
+const startupFaultsSuffix = ".start"
 
-// serveFaults takes commands, one a line, and answers each with a line (faultfs.Controller says which).
+// serveFaults serves the line-based protocol of faultfs.Controller on a Unix socket.
 func serveFaults(path string, fs *faultfs.FS, crash *crashPoints) error {
 	if err := os.Remove(path); err != nil && !os.IsNotExist(err) {
 		return err
@@ -54,11 +54,11 @@ func serveFaults(path string, fs *faultfs.FS, crash *crashPoints) error {
 	if err != nil {
 		return err
 	}
-	c := faultfs.NewController(fs, crash.arm, func(off time.Duration) { clockOff.Store(int64(off)) })
-	if err := obeyAtStart(path+faultsAtStart, c); err != nil {
+	c := faultfs.NewController(fs, crash.arm, func(off time.Duration) { clockOffset.Store(int64(off)) })
+	if err := runStartupFaults(path+startupFaultsSuffix, c); err != nil {
 		return err
 	}
-	var one sync.Mutex
+	var mu sync.Mutex
 	go func() {
 		for {
 			conn, err := l.Accept()
@@ -69,10 +69,10 @@ func serveFaults(path string, fs *faultfs.FS, crash *crashPoints) error {
 				defer conn.Close()
 				lines := bufio.NewScanner(conn)
 				for lines.Scan() {
-					one.Lock()
-					answer := c.Do(lines.Text())
-					one.Unlock()
-					if _, err := fmt.Fprintln(conn, answer); err != nil {
+					mu.Lock()
+					response := c.Do(lines.Text())
+					mu.Unlock()
+					if _, err := fmt.Fprintln(conn, response); err != nil {
 						return
 					}
 				}
@@ -82,8 +82,8 @@ func serveFaults(path string, fs *faultfs.FS, crash *crashPoints) error {
 	return nil
 }
 
-// obeyAtStart runs the commands in a file, if it is there.
-func obeyAtStart(path string, c *faultfs.Controller) error {
+// runStartupFaults runs the commands in a file, if it exists.
+func runStartupFaults(path string, c *faultfs.Controller) error {
 	text, err := os.ReadFile(path)
 	if os.IsNotExist(err) {
 		return nil
@@ -92,17 +92,17 @@ func obeyAtStart(path string, c *faultfs.Controller) error {
 		return err
 	}
 	for line := range strings.Lines(string(text)) {
-		if answer := c.Do(line); strings.HasPrefix(answer, "error") {
-			return fmt.Errorf("%s: %s: %s", path, strings.TrimSpace(line), answer)
+		if response := c.Do(line); strings.HasPrefix(response, "error") {
+			return fmt.Errorf("%s: %s: %s", path, strings.TrimSpace(line), response)
 		}
 	}
 	return nil
 }
 
-// crashPoints ends the process at a named point, as kill -9 would.
+// crashPoints kills the process with SIGKILL at named points.
 type crashPoints struct {
 	mu    sync.Mutex
-	armed map[string]int // how often the point may pass
+	armed map[string]int // number of times that each point is still skipped
 }
 
 func (c *crashPoints) arm(point string, skip int) {
@@ -125,5 +125,5 @@ func (c *crashPoints) reached(point string) {
 	if err := syscall.Kill(syscall.Getpid(), syscall.SIGKILL); err != nil {
 		panic(err)
 	}
-	select {} // until the signal arrives
+	select {} // wait for the signal
 }

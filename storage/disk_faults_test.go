@@ -105,8 +105,8 @@ func (d *driven) do(command string) {
 	d.t.Helper()
 	_, err := fmt.Fprintln(d.conn, command)
 	must(d.t, err)
-	if answer, err := d.reply.ReadString('\n'); err != nil || answer != "ok\n" {
-		d.t.Fatalf("%s: %q %v", command, answer, err)
+	if response, err := d.reply.ReadString('\n'); err != nil || response != "ok\n" {
+		d.t.Fatalf("%s: %q %v", command, response, err)
 	}
 }
 
@@ -117,7 +117,7 @@ func TestAnotherProcessDrivesTheDisk(t *testing.T) {
 	d.do("free 0")
 	d.line("disk is full")
 	d.do("free off")
-	d.line("there is space again")
+	d.line("disk space is available again")
 	d.line("kept")
 
 	d.do("hang class=log-wal op=sync for=200ms")

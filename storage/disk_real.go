@@ -4,8 +4,8 @@ package storage
 
 import "time"
 
-// Disk is the real file system.
+// Disk returns the real file system.
 func Disk() FS { return FS{} }
 
-// Now is the time of this machine's clock. (A build for tests has one that can be driven from outside, as its disk.)
+// Now returns the wall clock time. With the build tag posthouse_faults, tests can offset it.
 func Now() time.Time { return time.Now() }

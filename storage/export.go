@@ -11,27 +11,26 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 )
 
-// Export is a dump of a group's keys as they were at one index, in chunks that check themselves. Commits go
-// on meanwhile. It is given up when nobody asks for Config.ExportIdle, or when the disk is full.
+// Export is a copy of a group's keys at one applied index, read in checksummed chunks while commits continue. It is
+// closed automatically after Config.ExportIdle without use, or when the disk is full.
 //
-// It reads from an "eventually file-only" snapshot: once what was in memory is flushed, that is a set of
-// tables and nothing else. Unlike a plain snapshot it keeps no deleted key alive in later compactions, and
-// unlike a checkpoint it leaves no directory behind that a crash would leak. What it costs is the space of
-// tables that are replaced meanwhile.
+// It reads from Pebble's eventually file-only snapshot, which after a flush only pins a set of tables. A plain snapshot
+// would keep deleted keys alive through compactions, and a checkpoint would leak a directory after a crash. The cost is
+// the space of the tables that are replaced during the export.
 type Export struct {
 	s      *Store
 	group  uint32
 	header Header
 
-	mu     sync.Mutex
-	snap   *pebble.EventuallyFileOnlySnapshot
-	starts []dumpPosition // where chunk n begins, as far as is known
-	ended  bool           // the last of starts is behind the last chunk
-	used   time.Time
-	gone   error
+	mu       sync.Mutex
+	snap     *pebble.EventuallyFileOnlySnapshot
+	starts   []exportPosition // start of each chunk known so far
+	ended    bool             // the last element of starts is the end of the export
+	lastUsed time.Time
+	err      error
 }
 
-// Export begins a dump. It blocks for a flush.
+// Export starts an export of the state. It waits for a flush.
 func (st *State) Export(ctx context.Context) (*Export, error) {
 	leave, err := st.s.enter()
 	if err != nil {
@@ -40,7 +39,7 @@ func (st *State) Export(ctx context.Context) (*Export, error) {
 	defer leave()
 	lower, upper := stateSpan(st.group)
 	e := &Export{
-		s: st.s, group: st.group, used: time.Now(), starts: make([]dumpPosition, 1),
+		s: st.s, group: st.group, lastUsed: time.Now(), starts: make([]exportPosition, 1),
 		header: Header{Version: layoutVersion},
 		snap:   st.s.stateDB.NewEventuallyFileOnlySnapshot([]pebble.KeyRange{{Start: lower, End: upper}}),
 	}
@@ -58,13 +57,14 @@ func (st *State) Export(ctx context.Context) (*Export, error) {
 	return e, nil
 }
 
-// Header says which export this is and at which index.
+// Header returns the export's ID and index.
 func (e *Export) Header() Header { return e.header }
 
-// Chunk returns chunk n, 0 <= n, of about 1 MiB (more if one value is larger); last says that there is none
-// behind it. Chunks up to the furthest one asked for plus one may be asked for, in any order, any number of
-// times; the bytes are the same each time and the caller's to keep. It reads from disk. ErrExportGone: begin
-// again.
+// Chunk reads chunk n, counting from 0, and reports whether it is the last. A chunk has about 1 MiB, or more if one
+// value is larger. The caller owns the result.
+//
+// n may be at most one more than the highest chunk read so far. Reading a chunk again returns the same bytes. After the
+// export is closed, the error is ErrExportGone.
 func (e *Export) Chunk(n uint64) (chunk []byte, last bool, err error) {
 	leave, err := e.s.enter()
 	if err != nil {
@@ -73,8 +73,8 @@ func (e *Export) Chunk(n uint64) (chunk []byte, last bool, err error) {
 	defer leave()
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	if e.gone != nil {
-		return nil, false, e.gone
+	if e.err != nil {
+		return nil, false, e.err
 	}
 	known := uint64(len(e.starts))
 	if e.ended {
@@ -83,7 +83,7 @@ func (e *Export) Chunk(n uint64) (chunk []byte, last bool, err error) {
 	if n >= known {
 		return nil, false, fmt.Errorf("%w: chunk %d of %d", ErrNotFound, n, known)
 	}
-	e.used = time.Now()
+	e.lastUsed = time.Now()
 	chunk, next, last := e.build(e.starts[n])
 	if n+1 == uint64(len(e.starts)) {
 		e.starts = append(e.starts, next)
@@ -92,7 +92,7 @@ func (e *Export) Chunk(n uint64) (chunk []byte, last bool, err error) {
 	return chunk, last, nil
 }
 
-func (e *Export) build(p dumpPosition) (chunk []byte, next dumpPosition, last bool) {
+func (e *Export) build(p exportPosition) (chunk []byte, next exportPosition, last bool) {
 	it := e.s.newIter(e.snap, e.group, p.key, nil)
 	c := newChunk(e.header, p)
 	ok := it.First()
@@ -103,19 +103,19 @@ func (e *Export) build(p dumpPosition) (chunk []byte, next dumpPosition, last bo
 	if ok {
 		key = append(key, it.Key()...)
 	}
-	e.s.fail("state cannot be read", it.Close())
+	e.s.fail("cannot read state", it.Close())
 	chunk, sum := c.finish(p, !ok)
 	return chunk, p.after(sum, uint64(c.count), c.bytes, key), !ok
 }
 
-// Err is nil until the export is closed or given up; then it is ErrExportGone. It waits for a Chunk that is being made.
+// Err returns ErrExportGone if the export is closed, and nil otherwise. It waits for a concurrent Chunk.
 func (e *Export) Err() error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	return e.gone
+	return e.err
 }
 
-// Close ends the export. A second Close returns nil.
+// Close releases the export. It is idempotent.
 func (e *Export) Close() error {
 	e.s.mu.Lock()
 	delete(e.s.exports, e)
@@ -123,24 +123,23 @@ func (e *Export) Close() error {
 	return e.end(ErrExportGone)
 }
 
-func (e *Export) end(why error) error {
+func (e *Export) end(err error) error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	if e.gone != nil {
+	if e.err != nil {
 		return nil
 	}
-	e.gone = why
+	e.err = err
 	return e.snap.Close()
 }
 
 func (e *Export) idle(now time.Time) time.Duration {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	return now.Sub(e.used)
+	return now.Sub(e.lastUsed)
 }
 
-// exportLoop gives up exports that nobody asks for, and all of them when the disk is full: they hold space
-// that could come back.
+// exportLoop closes idle exports, and all exports when the disk is full, to free the tables that they pin.
 func (s *Store) exportLoop() {
 	defer s.wg.Done()
 	tick := time.NewTicker(min(s.cfg.SpaceInterval, s.cfg.ExportIdle))
@@ -153,8 +152,9 @@ func (s *Store) exportLoop() {
 			full := s.Space().Level == SpaceFull
 			for _, e := range s.openExports() {
 				if idle := e.idle(now); full || idle > s.cfg.ExportIdle {
-					s.cfg.Logger.Warn("export is given up", "group", e.group, "index", e.header.Index, "idle", idle, "diskFull", full)
-					s.fail("export cannot be closed", e.Close())
+					s.cfg.Logger.Warn("closing an export that is idle or holds needed disk space",
+						"group", e.group, "index", e.header.Index, "idle", idle, "disk_full", full)
+					s.fail("cannot close export", e.Close())
 				}
 			}
 		}

@@ -111,11 +111,11 @@ func TestFailedDiskIsFatalAndAnswersNothing(t *testing.T) {
 			storagetest.Fault{Classes: []storagetest.Class{storagetest.Manifest}, Op: storagetest.Sync},
 			func(_ *storage.Log, st *storage.State) { flush(st) },
 		},
-		"marks write": {
+		"watermark write": {
 			storagetest.Fault{Classes: []storagetest.Class{storagetest.Small}, Op: storagetest.Write, Times: 1},
 			func(l *storage.Log, _ *storage.State) { l.TruncateFrom(1) },
 		},
-		"marks sync": {
+		"watermark sync": {
 			storagetest.Fault{Classes: []storagetest.Class{storagetest.Small}, Op: storagetest.Sync, Times: 1},
 			func(l *storage.Log, _ *storage.State) { l.TruncateFrom(1) },
 		},
@@ -124,11 +124,11 @@ func TestFailedDiskIsFatalAndAnswersNothing(t *testing.T) {
 			fs, fatal := storagetest.New(), storagetest.NewFatal()
 			cfg := storagetest.Config(t, fs, "data")
 			cfg.Fatal = fatal.Func
-			cfg.MarkInterval = time.Hour // the fault is for the call, not for what goes on beside it
+			cfg.WatermarkInterval = time.Hour // the fault is for the call, not for what goes on beside it
 			s := open(t, cfg)
 			l, st := s.Log(1), stateOf(t, s, 1)
 			must(t, l.Append(entry(1)))
-			must(t, storage.RefreshMarks(s)) // else there may be nothing to lower
+			must(t, storage.UpdateWatermarks(s)) // else there may be nothing to lower
 			c.fault.Err = syscall.EIO
 			fs.Inject(c.fault)
 			answered := started(func() { c.act(l, st) })
@@ -175,13 +175,13 @@ func TestFailedMarksAreNotTriedAgain(t *testing.T) {
 		t.Run(op.String(), func(t *testing.T) {
 			fs, fatal := storagetest.New(), storagetest.NewFatal()
 			cfg := storagetest.Config(t, fs, "data")
-			cfg.Fatal, cfg.MarkInterval = fatal.Func, time.Hour
+			cfg.Fatal, cfg.WatermarkInterval = fatal.Func, time.Hour
 			s := open(t, cfg)
 			must(t, s.Log(1).Append(entry(1)))
-			must(t, storage.RefreshMarks(s))
+			must(t, storage.UpdateWatermarks(s))
 			must(t, s.Log(1).Append(entry(2)))
 			fs.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.Small}, Op: op, Times: 1, Err: syscall.EIO})
-			if err := storage.RefreshMarks(s); !errors.Is(err, syscall.EIO) {
+			if err := storage.UpdateWatermarks(s); !errors.Is(err, syscall.EIO) {
 				t.Fatal(err)
 			}
 			answered := started(func() { s.Log(1).TruncateFrom(1) })
@@ -236,7 +236,7 @@ func TestFullDiskIsWaitedFor(t *testing.T) {
 		done <- err
 	}()
 	var sp storage.Space
-	until(t, "writes wait", func() bool { sp = s.Space(); return sp.Waiting })
+	until(t, "writes are waiting", func() bool { sp = s.Space(); return sp.Waiting })
 	if sp.Level != storage.SpaceFull {
 		t.Fatalf("%+v", sp)
 	}
@@ -266,7 +266,7 @@ func TestFullDiskIsWaitedFor(t *testing.T) {
 		return seen[len(seen)-1] == storage.SpaceOK
 	})
 	stop()
-	if !log.contain("disk is full") || !log.contain("there is space again") {
+	if !log.contain("disk is full") || !log.contain("disk space is available again") {
 		t.Error("the log does not say so")
 	}
 	must(t, s.Close())
@@ -289,13 +289,13 @@ func TestFlushWithoutSpaceDoesNotSpin(t *testing.T) {
 			b := st.NewBatch()
 			b.Set([]byte("k"), []byte("v"))
 			must(t, b.Commit(1))
-			before := fs.Struck()
+			before := fs.Hits()
 			remove := fs.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.StateTable}, Op: op, Err: syscall.ENOSPC})
 			flushed := started(func() { must(t, st.Flush(context.Background())) })
-			until(t, "a few looks at the disk", func() bool { return fs.Struck()-before >= 3 })
-			begun, struck := time.Now(), fs.Struck()
+			until(t, "a few looks at the disk", func() bool { return fs.Hits()-before >= 3 })
+			begun, hits := time.Now(), fs.Hits()
 			time.Sleep(5 * cfg.SpaceInterval)
-			n := fs.Struck() - struck
+			n := fs.Hits() - hits
 			if looks := int(time.Since(begun)/cfg.SpaceInterval) + 2; n > looks {
 				t.Errorf("%d attempts in the time of %d looks at the disk", n, looks)
 			}
@@ -321,13 +321,13 @@ func TestReserveIsFreedAndMadeAgain(t *testing.T) {
 	fs.SetFree(100 << 20)
 	s := open(t, cfg)
 	until(t, "the reserve is made", func() bool { return s.Space().Reserve == cfg.Reserve })
-	if files := fs.Files(t, "data", storagetest.Ballast); len(files) != 1 || fs.Size(t, files[0]) != cfg.Reserve {
+	if files := fs.Files(t, "data", storagetest.ReserveFile); len(files) != 1 || fs.Size(t, files[0]) != cfg.Reserve {
 		t.Fatalf("files %v", files)
 	}
 	fs.SetFree(10) // an entry fits only into what the reserve gives back
 	must(t, s.Log(1).Append(entry(1)))
 	until(t, "the reserve is known to be gone", func() bool { return s.Space().Reserve == 0 })
-	if len(fs.Files(t, "data", storagetest.Ballast)) != 0 || !log.contain("the reserve is freed") {
+	if len(fs.Files(t, "data", storagetest.ReserveFile)) != 0 || !log.contain("released the reserve file") {
 		t.Fatal("the reserve is there, or nobody said that it is not")
 	}
 	// Not before there is room for it and for the margin above the low level.
@@ -342,8 +342,8 @@ func TestReserveIsFreedAndMadeAgain(t *testing.T) {
 	s = open(t, cfg)
 	until(t, "it is taken over", func() bool { return s.Space().Reserve == cfg.Reserve })
 	must(t, s.Close())
-	reserve := fs.Files(t, "data", storagetest.Ballast)[0]
-	fs.Cut(t, reserve, cfg.Reserve/2)
+	reserve := fs.Files(t, "data", storagetest.ReserveFile)[0]
+	fs.Truncate(t, reserve, cfg.Reserve/2)
 	s = open(t, cfg)
 	until(t, "one that is too short is made anew", func() bool { return s.Space().Reserve == cfg.Reserve })
 	if size := fs.Size(t, reserve); size != cfg.Reserve {
@@ -365,18 +365,18 @@ func TestReserveUnderAQuotaIsPutOff(t *testing.T) {
 	fs.Inject(quota)
 	must(t, s.Log(1).Append(entry(1)))
 	for range 20 {
-		struck := fs.Struck()
-		until(t, "a look at the disk", func() bool { return fs.Struck() > struck })
+		hits := fs.Hits()
+		until(t, "a look at the disk", func() bool { return fs.Hits() > hits })
 	}
-	if files := fs.Files(t, "data", storagetest.Ballast); len(files) != 0 {
+	if files := fs.Files(t, "data", storagetest.ReserveFile); len(files) != 0 {
 		t.Errorf("%s is there again at once", files)
 	}
-	rest := storage.ReserveRest(s)
+	rest := storage.ReserveBackoff(s)
 	quota.Times = 2
 	fs.Inject(quota)
 	must(t, s.Log(1).Append(entry(2)))
-	until(t, "it is put off for longer after writes have waited", func() bool { return storage.ReserveRest(s) == 2*rest })
-	storage.SetReserveRest(s, time.Millisecond)
+	until(t, "it is put off for longer after writes have waited", func() bool { return storage.ReserveBackoff(s) == 2*rest })
+	storage.SetReserveBackoff(s, time.Millisecond)
 	until(t, "the reserve is made again in the end", func() bool { return s.Space().Reserve == cfg.Reserve })
 	must(t, s.Close())
 }
@@ -454,7 +454,7 @@ func TestHangingDiskHoldsBackOnlySyncs(t *testing.T) {
 	fs := storagetest.New()
 	cfg := storagetest.Config(t, fs, "data")
 	cfg.SlowDisk = 5 * time.Millisecond
-	cfg.MarkInterval = time.Hour
+	cfg.WatermarkInterval = time.Hour
 	log := &lines{}
 	cfg.Logger = log.logger()
 	s := open(t, cfg)
@@ -462,7 +462,7 @@ func TestHangingDiskHoldsBackOnlySyncs(t *testing.T) {
 	release := make(chan struct{})
 	fs.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.LogWAL}, Op: storagetest.Sync, Hang: release})
 	done := started(func() { must(t, s.Log(1).Append(entry(2))) })
-	until(t, "the hanging disk is reported", func() bool { return log.contain("disk hangs") })
+	until(t, "the hanging disk is reported", func() bool { return log.contain("disk operation is blocked") })
 	if isDone(done) || s.Log(1).Last() != 1 {
 		t.Fatal("an append is answered before it is synced")
 	}
@@ -479,7 +479,7 @@ func TestHangingDiskHoldsBackOnlySyncs(t *testing.T) {
 	fs.Clear()
 	close(release)
 	await(t, "the append", done)
-	if !log.contain("disk is slow") {
+	if !log.contain("slow disk") {
 		t.Error("the slow sync is not reported")
 	}
 	must(t, s.Close())
@@ -490,7 +490,7 @@ func TestQuotaIsAFullDisk(t *testing.T) {
 	s := open(t, storagetest.Config(t, fs, "data"))
 	remove := fs.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.LogWAL}, Op: storagetest.Write, Err: syscall.EDQUOT})
 	done := started(func() { must(t, s.Log(1).Append(entry(1))) })
-	until(t, "writes wait", func() bool { return s.Space().Waiting })
+	until(t, "writes are waiting", func() bool { return s.Space().Waiting })
 	remove()
 	await(t, "the append", done)
 	must(t, s.Close())

@@ -11,36 +11,36 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// guard is the file system that everything in a Store goes through: it waits for space, times what is synced,
-// and knows how far each manifest has been synced.
+// guard wraps the file system of a Store. It retries operations when the disk is full, times syncs, and tracks how much
+// of each manifest has been synced.
 //
-// It is not vfs.OnDiskFull: that one tries a write again only once, so that a second writer's ENOSPC (which
-// took the room that the first one's waiting had found) ends the process, and it does not know quotas.
+// vfs.OnDiskFull is not enough. It retries only once, so with two writers competing for a little free space one of them
+// fails fatally. It also does not recognize quota errors.
 type guard struct {
 	vfs.FS
-	space  *space
+	space  *spaceMonitor
 	synced func(path string, class disk.Class, took time.Duration)
-	failed func(path string, err error) // ends the process; never returns
-	armed  atomic.Bool                  // the Store is open: a write that cannot be taken back is fatal
+	failed func(path string, err error) // terminates the process
+	armed  atomic.Bool                  // Open has finished, so unrecoverable write errors are fatal
 
 	compactionFailed atomic.Bool // a compaction ran out of space, so the next one waits before it starts
 
-	mu        sync.Mutex
-	opened    string                  // file that was opened last for reading: the suspect when an open fails
-	manifests map[string]manifestMark // by directory: the manifest written to last
+	mu         sync.Mutex
+	lastOpened string                       // the file last opened for reading, which is blamed if Open fails
+	manifests  map[string]manifestWatermark // the most recently synced manifest in each directory
 }
 
-// manifestMark says how much of which manifest has been synced.
-type manifestMark struct {
+// manifestWatermark is the name and synced length of a manifest.
+type manifestWatermark struct {
 	name string
 	size int64
 }
 
-func newGuard(fs vfs.FS, sp *space, synced func(string, disk.Class, time.Duration), failed func(string, error)) *guard {
-	return &guard{FS: fs, space: sp, synced: synced, failed: failed, manifests: make(map[string]manifestMark)}
+func newGuard(fs vfs.FS, sp *spaceMonitor, synced func(string, disk.Class, time.Duration), failed func(string, error)) *guard {
+	return &guard{FS: fs, space: sp, synced: synced, failed: failed, manifests: make(map[string]manifestWatermark)}
 }
 
-// Unwrap lets the database find the file system beneath.
+// Unwrap implements vfs.FS.
 func (g *guard) Unwrap() vfs.FS { return g.FS }
 
 // descriptorWait is how long an open Store waits for a free file descriptor before it ends the process. It is below
@@ -66,8 +66,8 @@ func (g *guard) retry(path string, op func() error) error {
 	}
 }
 
-// check ends the process when a write to what a database cannot do without has failed. The database would end
-// it, too, but some ways there are a panic with locks held, whose message says nothing of the disk.
+// check terminates the process if a write to the write-ahead log or a manifest failed. Pebble would stop too, but on
+// some paths by panicking with locks held and a message that does not mention the disk.
 func (g *guard) check(path string, err error) error {
 	if err != nil && g.armed.Load() {
 		switch disk.ClassOf(path) {
@@ -96,7 +96,7 @@ func (g *guard) Create(name string, category vfs.DiskWriteCategory) (f vfs.File,
 
 func (g *guard) Open(name string, opts ...vfs.OpenOption) (f vfs.File, err error) {
 	g.mu.Lock()
-	g.opened = name
+	g.lastOpened = name
 	g.mu.Unlock()
 	err = g.retry(name, func() (err error) { f, err = g.FS.Open(name, opts...); return err })
 	return f, err
@@ -155,40 +155,40 @@ func (g *guard) Lock(name string) (c io.Closer, err error) {
 	return c, err
 }
 
-func (g *guard) wrap(name string, f vfs.File, fresh bool) vfs.File {
+func (g *guard) wrap(name string, f vfs.File, created bool) vfs.File {
 	if f == nil {
 		return nil
 	}
 	gf := &guardFile{File: f, g: g, name: name, class: disk.ClassOf(name)}
-	if fresh && isManifest(g.PathBase(name)) {
+	if created && isManifest(g.PathBase(name)) {
 		gf.manifest = true
 	}
 	return gf
 }
 
-// suspect is the file that was opened last.
+// suspect returns the file that was last opened for reading.
 func (g *guard) suspect() string {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	return g.opened
+	return g.lastOpened
 }
 
-// manifestOf says how far the newest manifest in dir has been synced, as far as this guard has seen it.
-func (g *guard) manifestOf(dir string) (manifestMark, bool) {
+// manifestOf returns the watermark of the manifest in dir that was last synced through this guard.
+func (g *guard) manifestOf(dir string) (manifestWatermark, bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	m, ok := g.manifests[dir]
 	return m, ok
 }
 
-// guardFile is a file of a guard.
+// guardFile is a file opened through a guard.
 type guardFile struct {
 	vfs.File
 	g        *guard
 	name     string
 	class    disk.Class
 	manifest bool
-	written  int64 // of a manifest; its only writer writes and syncs in turn
+	written  int64 // bytes written to a manifest, which has a single writer
 
 	compaction bool // the file is the output of a compaction
 }
@@ -233,9 +233,8 @@ func (f *guardFile) WriteAt(p []byte, off int64) (n int, err error) {
 	}
 }
 
-// Sync is never tried again: after one that failed, a second one that succeeds means nothing. When it failed
-// for want of space the error is held back until there is some, so that a flush that starts over with a new
-// file does not spin.
+// Sync never retries, because a successful sync after a failed one guarantees nothing. After ENOSPC it waits for space
+// before it returns the error, so that a flush that restarts with a new file does not spin.
 func (f *guardFile) Sync() error     { return f.sync(f.File.Sync) }
 func (f *guardFile) SyncData() error { return f.sync(f.File.SyncData) }
 
@@ -251,7 +250,7 @@ func (f *guardFile) sync(op func() error) error {
 	if f.manifest {
 		dir, base := f.g.PathDir(f.name), f.g.PathBase(f.name)
 		f.g.mu.Lock()
-		f.g.manifests[dir] = manifestMark{name: base, size: f.written}
+		f.g.manifests[dir] = manifestWatermark{name: base, size: f.written}
 		f.g.mu.Unlock()
 	}
 	return nil

@@ -15,24 +15,24 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// Identity names a data directory. A replica is its data directory: an empty one under an old name is a new
-// replica, since it has forgotten its votes and its acknowledgements.
+// Identity identifies a data directory. An empty directory is a new replica even under an old node name, because it has
+// lost the old replica's votes and acknowledged entries.
 type Identity struct {
 	Cluster string
 	Node    string
-	// Replica is random, made with the directory, and never changes.
+	// Replica is a random ID that is chosen when the directory is created.
 	Replica string
-	// Epoch is raised and synced at each Open. A directory restored from a copy comes back with an epoch that
-	// its peers have seen already: such a replica has forgotten what it acknowledged since.
+	// Epoch is incremented and synced at each Open. A directory that was restored from a backup reuses an epoch that
+	// its peers have already seen, which reveals that it has lost acknowledged writes.
 	Epoch uint64
-	// Incarnation numbers the starts of the node: it rises at each Open, also if the clock was set back since, and as far as clocks can
-	// tell also from a directory to the one that takes its place.
+	// Incarnation increases at each Open, even if the clock was set back. It is derived from the clock, so it normally
+	// also increases when the directory is replaced by a new one.
 	Incarnation uint64
 	Created     time.Time
 }
 
-// identityFile is the identity as it is kept: a line of JSON and a line with its checksum, so that an operator
-// can read it.
+// identityFile is the stored form of Identity. The file has one line of JSON, readable by operators, and one line with
+// its checksum.
 type identityFile struct {
 	Version  int       `json:"version"`
 	Cluster  string    `json:"cluster"`
@@ -41,13 +41,14 @@ type identityFile struct {
 	Epoch    uint64    `json:"epoch"`
 	Started  uint64    `json:"started"` // Identity.Incarnation
 	Created  time.Time `json:"created"`
-	Complete bool      `json:"complete"` // the databases have been made
+	Complete bool      `json:"complete"` // the databases and other files have been created
 }
 
-// identityVersion is of the whole directory: since 2 there is a votes file.
-const identityVersion = 2
+// identityVersion is the format version of the whole data directory.
+const identityVersion = 3
 
-const remedyNewReplica = "move the whole data directory away and start again: the node comes back as a new replica and is filled by the others"
+const remedyNewReplica = "move the whole data directory away and start again; " +
+	"the node rejoins as a new replica and copies the data from its peers"
 
 func newIdentity(cfg Config) identityFile {
 	var id [16]byte
@@ -62,7 +63,7 @@ func (f identityFile) identity() Identity {
 	return Identity{Cluster: f.Cluster, Node: f.Node, Replica: f.Replica, Epoch: f.Epoch, Incarnation: f.Started, Created: f.Created}
 }
 
-// start makes the identity that of another start.
+// start advances the epoch and the incarnation.
 func (f *identityFile) start(now time.Time) {
 	f.Epoch++
 	f.Started = max(uint64(now.UnixNano()), f.Started+1)
@@ -76,7 +77,7 @@ func (f identityFile) write(fs vfs.FS, dir string) error {
 	return replaceFile(fs, dir, disk.Identity, fmt.Appendf(line, "\n%016x\n", xxhash.Sum64(line)))
 }
 
-// readIdentity returns ErrNotFound if there is none.
+// readIdentity returns ErrNotFound if the file does not exist.
 func readIdentity(fs vfs.FS, dir string) (f identityFile, err error) {
 	path := fs.PathJoin(dir, disk.Identity)
 	b, err := readFile(fs, path)
@@ -93,16 +94,17 @@ func readIdentity(fs vfs.FS, dir string) (f identityFile, err error) {
 	if err := json.Unmarshal(line, &f); err != nil {
 		return f, &CorruptError{Path: path, Remedy: remedyNewReplica, Err: err}
 	}
-	if f.Version < 1 || f.Version > identityVersion {
-		return f, fmt.Errorf("%s has format version %d, but this program reads only up to %d; run the version that wrote it", path, f.Version, identityVersion)
+	if f.Version != identityVersion {
+		return f, fmt.Errorf("%s has format version %d, but this program reads only version %d; run the version that wrote it",
+			path, f.Version, identityVersion)
 	}
 	return f, nil
 }
 
-// matches says whether the directory is the one that cfg means.
+// matches returns ErrIdentity unless the directory belongs to the node in cfg.
 func (f identityFile) matches(cfg Config) error {
 	if f.Cluster != cfg.Cluster || f.Node != cfg.Node {
-		return fmt.Errorf("%w: %s is of node %q in cluster %q, not of %q in %q",
+		return fmt.Errorf("%w: %s belongs to node %q of cluster %q, not to node %q of cluster %q",
 			ErrIdentity, cfg.Dir, f.Node, f.Cluster, cfg.Node, cfg.Cluster)
 	}
 	return nil

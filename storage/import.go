@@ -14,35 +14,35 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// tableBytes is the size at which a staged table is closed and the progress made durable.
+// tableBytes is the size at which an import closes a staged table and saves its progress.
 const tableBytes = 32 << 20
 
-// Restored marks a state that came from an Import.
+// Restored identifies the export that a state was imported from.
 type Restored struct {
 	ID    [16]byte
 	Index uint64
 }
 
-// Import gathers the chunks of one Export on disk and puts them in the place of the group's state. Nothing of
-// it is seen before Finish, and all of it after. It belongs to one goroutine.
+// Import stages the chunks of one Export on disk, and then atomically replaces the group's state with them. It is not
+// safe for concurrent use.
 //
-// Chunks go straight into tables of the database's own format, so that each byte is written once. A table is
-// synced when it is closed, then the progress file says so, with its size and checksum: after a crash an Import goes on behind the
-// last such table, if all of them are as they were written; else it begins anew.
+// Chunks are written directly into Pebble tables, so each byte is written once. When a table is closed it is synced,
+// and its size and checksum are added to the progress file. After a crash the import resumes after the last recorded
+// table if all of them are intact, and restarts otherwise.
 type Import struct {
-	st       *State
-	dir      string
-	table    int64 // size at which a table is closed
-	progress progress
-	at       dumpPosition // behind the last chunk taken
-	w        *sstable.Writer
-	file     *summedFile // beneath w
-	err      error       // sticky: the staged part is in an unknown state
-	closed   bool
+	st         *State
+	dir        string
+	tableBytes int64
+	progress   progress
+	pos        exportPosition // after the last accepted chunk
+	w          *sstable.Writer
+	file       *summedFile // the file that w writes to
+	err        error       // sticky, because the staged files are in an unknown state
+	closed     bool
 }
 
-// Import begins, or goes on with, the import of the export that h describes; the staged part of another one
-// is removed. A group has one Import at a time.
+// Import starts or resumes the import of the export that h describes. It removes the staged files of any other export.
+// A group can have only one open Import.
 func (st *State) Import(h Header) (*Import, error) {
 	if err := h.validate(); err != nil {
 		return nil, err
@@ -52,11 +52,11 @@ func (st *State) Import(h Header) (*Import, error) {
 		return nil, err
 	}
 	defer leave()
-	im := &Import{st: st, dir: st.s.stagingOf(st.group), table: st.s.tableBytes}
+	im := &Import{st: st, dir: st.s.stagingDir(st.group), tableBytes: st.s.tableBytes}
 	st.s.mu.Lock()
 	if st.importer != nil {
 		st.s.mu.Unlock()
-		return nil, fmt.Errorf("group %d: an import is going on", st.group)
+		return nil, fmt.Errorf("group %d: an import is already in progress", st.group)
 	}
 	st.importer = im
 	st.s.mu.Unlock()
@@ -73,19 +73,20 @@ func (im *Import) open(h Header) error {
 	switch {
 	case isNotExist(err):
 	case err != nil:
-		im.st.s.cfg.Logger.Warn(stagedRemoved, "dir", im.dir, reason(err))
+		im.st.s.cfg.Logger.Warn(stagedRemoved, "dir", im.dir, errAttr(err))
 	case p.header != h:
-		im.st.s.cfg.Logger.Info(stagedRemoved, "dir", im.dir, "reason", "another state is offered")
+		im.st.s.cfg.Logger.Info(stagedRemoved, "dir", im.dir, "reason", "a different export was offered")
 	default:
-		// What this process has written or verified before is not read again: a sender does not wait for it every time.
-		known := im.st.sound.id == h.ID && len(p.tables) <= im.st.sound.tables
-		err := p.verifyTables(fs, im.dir, known)
+		// Skip the checksums of tables that this process has written or verified, so that the sender does not wait for
+		// them on every retry.
+		verified := im.st.verified.id == h.ID && len(p.tables) <= im.st.verified.tables
+		err := p.verifyTables(fs, im.dir, verified)
 		if err == nil {
-			im.progress, im.at = p, p.at
-			im.noteSound()
+			im.progress, im.pos = p, p.pos
+			im.markVerified()
 			return im.removeTablesFrom(uint32(len(p.tables)))
 		}
-		im.st.s.cfg.Logger.Warn(stagedRemoved, "dir", im.dir, reason(err))
+		im.st.s.cfg.Logger.Warn(stagedRemoved, "dir", im.dir, errAttr(err))
 	}
 	if err := fs.RemoveAll(im.dir); err != nil && !isNotExist(err) {
 		return err
@@ -97,12 +98,12 @@ func (im *Import) open(h Header) error {
 	return im.progress.write(fs, im.dir)
 }
 
-// noteSound remembers that all tables of the progress are as they should be.
-func (im *Import) noteSound() {
-	im.st.sound = soundTables{im.progress.header.ID, len(im.progress.tables)}
+// markVerified records that all tables in the progress are intact.
+func (im *Import) markVerified() {
+	im.st.verified = verifiedTables{im.progress.header.ID, len(im.progress.tables)}
 }
 
-// removeTablesFrom removes what was begun after the last durable progress.
+// removeTablesFrom removes all staged files except the progress file and the first n tables.
 func (im *Import) removeTablesFrom(n uint32) error {
 	fs := im.st.s.fs
 	names, err := fs.List(im.dir)
@@ -123,15 +124,14 @@ func (im *Import) removeTablesFrom(n uint32) error {
 	return nil
 }
 
-// Next is the number of the chunk that comes next: 0, or more when staged chunks have survived a crash.
-func (im *Import) Next() uint64 { return im.at.number }
+// Next returns the number of the chunk to pass to Put. It starts above zero if the import was resumed.
+func (im *Import) Next() uint64 { return im.pos.number }
 
-// Done says whether the last chunk is staged, perhaps since before a crash: Finish.
+// Done reports whether the last chunk has been staged, so that Finish can be called.
 func (im *Import) Done() bool { return im.progress.complete }
 
-// Put takes chunk Next. A chunk that is damaged or not the next one is refused with ErrChunk and changes
-// nothing; after another error the Import must be closed and begun again. It blocks for the disk. done says
-// that this was the last chunk: Finish.
+// Put stages chunk Next, and reports whether it was the last. It blocks for disk I/O. A damaged or out-of-order chunk
+// fails with ErrChunk and changes nothing. After any other error the Import must be closed.
 func (im *Import) Put(chunk []byte) (done bool, err error) {
 	leave, err := im.st.s.enter()
 	if err != nil {
@@ -144,13 +144,13 @@ func (im *Import) Put(chunk []byte) (done bool, err error) {
 	case im.closed:
 		return false, ErrClosed
 	case im.progress.complete:
-		return false, fmt.Errorf("%w: the last chunk has come already", ErrChunk)
+		return false, fmt.Errorf("%w: the last chunk was already received", ErrChunk)
 	}
-	c, err := openChunk(chunk, im.progress.header, im.at)
+	c, err := openChunk(chunk, im.progress.header, im.pos)
 	if err != nil {
 		return false, err
 	}
-	next, err := c.verify(im.at)
+	next, err := c.verify(im.pos)
 	if err != nil {
 		return false, err
 	}
@@ -161,7 +161,7 @@ func (im *Import) Put(chunk []byte) (done bool, err error) {
 	return last && im.err == nil, im.err
 }
 
-func (im *Import) stage(c *chunkReader, next dumpPosition) error {
+func (im *Import) stage(c *chunkReader, next exportPosition) error {
 	for key, value, ok := c.next(); ok; key, value, ok = c.next() {
 		if im.w == nil {
 			if err := im.beginTable(tableName(uint32(len(im.progress.tables)))); err != nil {
@@ -172,8 +172,8 @@ func (im *Import) stage(c *chunkReader, next dumpPosition) error {
 			return err
 		}
 	}
-	im.at = next
-	if c.last || im.w != nil && int64(im.w.Raw().EstimatedSize()) >= im.table {
+	im.pos = next
+	if c.last || im.w != nil && int64(im.w.Raw().EstimatedSize()) >= im.tableBytes {
 		return im.checkpoint(c.last)
 	}
 	return nil
@@ -186,21 +186,20 @@ func (im *Import) beginTable(name string) error {
 	}
 	o := im.st.s.stateOptions()
 	o.EnsureDefaults()
-	const lowest = 6 // the level where it will be, most likely
+	const lowest = 6 // the level that will most likely hold the table
 	im.file = &summedFile{File: f, sum: xxhash.New()}
 	im.w = sstable.NewWriter(objstorageprovider.NewFileWritable(im.file), o.MakeWriterOptions(lowest, im.st.s.stateDB.TableFormat()))
 	return nil
 }
 
-// endTable syncs and closes the table that is being written. Its name is synced with the progress file, which
-// lies beside it.
+// endTable syncs and closes the current table. Its directory entry is synced with the progress file.
 func (im *Import) endTable() error {
 	w := im.w
 	im.w = nil
 	return w.Close()
 }
 
-// checkpoint makes everything taken so far durable.
+// checkpoint makes all accepted chunks durable.
 func (im *Import) checkpoint(complete bool) error {
 	next := im.progress
 	if im.w != nil {
@@ -210,20 +209,21 @@ func (im *Import) checkpoint(complete bool) error {
 		next.tables = append(slices.Clip(next.tables), im.file.table())
 	}
 	im.point("import.table")
-	next.at, next.complete = im.at, complete
+	next.pos, next.complete = im.pos, complete
 	if err := next.write(im.st.s.fs, im.dir); err != nil {
 		return err
 	}
 	im.progress = next
-	im.noteSound()
+	im.markVerified()
 	im.point("import.progress")
 	return nil
 }
 
-// Finish replaces the group's state by the import, atomically and durably: its keys, the applied index, the
-// snapshot record r (r.Index <= Header.Index) and the mark of Restored. Staged files that cannot be taken are removed: begin again. No commit may run meanwhile; Snapshots,
-// Exports and Iters of the group must be closed, and whatever was read before is stale after. It blocks for
-// the disk. The Import is closed, unless an error is returned.
+// Finish atomically and durably replaces the group's keys, applied index, snapshot record and Restored marker. r.Index
+// must not exceed the export's index. It blocks for disk I/O, and closes the Import on success. If the staged files are
+// damaged, it removes them and the import must restart.
+//
+// No commit may run concurrently, and the group's Exports and Iters must be closed.
 func (im *Import) Finish(ctx context.Context, r SnapshotRecord) error {
 	leave, err := im.st.s.enter()
 	if err != nil {
@@ -237,9 +237,9 @@ func (im *Import) Finish(ctx context.Context, r SnapshotRecord) error {
 	case im.closed:
 		return ErrClosed
 	case !im.progress.complete:
-		return fmt.Errorf("import of group %d: chunk %d has not come", im.st.group, im.at.number)
+		return fmt.Errorf("import of group %d: chunk %d is missing", im.st.group, im.pos.number)
 	case r.Index > h.Index:
-		return fmt.Errorf("import of group %d: snapshot record at %d is above the state at %d", im.st.group, r.Index, h.Index)
+		return fmt.Errorf("import of group %d: snapshot record index %d exceeds the state's index %d", im.st.group, r.Index, h.Index)
 	}
 	if err := im.stageMeta(r); err != nil {
 		im.err = fmt.Errorf("import of group %d: %w", im.st.group, err)
@@ -251,10 +251,10 @@ func (im *Import) Finish(ctx context.Context, r SnapshotRecord) error {
 	}
 	switch err := im.st.replace(ctx, paths, h.Index, &Restored{ID: h.ID, Index: h.Index}); {
 	case errors.Is(err, errStaged):
-		// Nothing depends on it yet: what is staged goes, and the next Import begins anew.
+		// The state is unchanged. Remove the staged files so that the next Import starts over.
 		im.err = fmt.Errorf("import of group %d: %w", im.st.group, err)
-		im.st.sound = soundTables{}
-		im.st.s.cfg.Logger.Warn(stagedRemoved, "dir", im.dir, reason(err))
+		im.st.verified = verifiedTables{}
+		im.st.s.cfg.Logger.Warn(stagedRemoved, "dir", im.dir, errAttr(err))
 		return errors.Join(im.err, im.st.s.fs.RemoveAll(im.dir))
 	case err != nil:
 		return err
@@ -262,42 +262,41 @@ func (im *Import) Finish(ctx context.Context, r SnapshotRecord) error {
 	im.point("import.replaced")
 	im.st.s.metrics.restores.Inc()
 	if err := im.st.s.fs.RemoveAll(im.dir); err != nil {
-		im.st.s.cfg.Logger.Warn("staged files of an import are left behind", "dir", im.dir, reason(err))
+		im.st.s.cfg.Logger.Warn("cannot remove the staged files of a finished import", "dir", im.dir, errAttr(err))
 	}
 	im.point("import.cleaned")
 	im.end()
 	return nil
 }
 
-// stageMeta writes the table of what storage keeps beside the keys. It is part of the ingestion, so that the
-// keys are never there without it.
+// stageMeta writes the group's metadata as one more table, so that it is ingested atomically with the keys.
 func (im *Import) stageMeta(r SnapshotRecord) error {
 	h := im.progress.header
 	if err := im.beginTable(metaName); err != nil {
 		return err
 	}
 	group := im.st.group
-	err := errors.Join( // in the order of their names
-		im.w.Set(metaKey(group, metaApplied), fixed(h.Index)),
+	err := errors.Join( // in key order
+		im.w.Set(metaKey(group, metaApplied), encodeFixed(h.Index)),
 		im.w.Set(metaKey(group, metaRecord), r.encode()),
 		im.w.Set(metaKey(group, metaRestored), Restored{ID: h.ID, Index: h.Index}.encode()),
 	)
 	return errors.Join(err, im.endTable())
 }
 
-// errStaged says that staged tables cannot be taken into the database. The state is as it was.
-var errStaged = errors.New("what is staged is damaged")
+// errStaged indicates that Pebble rejected the staged tables. The state is unchanged.
+var errStaged = errors.New("staged files are damaged")
 
-// replace puts tables in the place of everything that the group has, in one change of the database's manifest.
+// replace replaces all of the group's data with tables, in one manifest update.
 func (st *State) replace(ctx context.Context, tables []string, applied uint64, restored *Restored) error {
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	if err := ctx.Err(); err != nil {
 		return context.Cause(ctx)
 	}
-	// The marks must never speak of a state that is no longer there.
-	st.markCap.Store(applied)
-	st.s.fail("marks cannot be kept", st.s.updateMarks())
+	// Lower the watermark first, so that it never exceeds the stored state.
+	st.watermarkLimit.Store(applied)
+	st.s.fail("cannot write watermarks", st.s.updateWatermarks())
 	disk.Point(st.s.cfg.FS, "import.before")
 	lower, upper := stateSpan(st.group)
 	span := pebble.KeyRange{Start: lower, End: upper}
@@ -308,29 +307,28 @@ func (st *State) replace(ctx context.Context, tables []string, applied uint64, r
 		err = st.s.stateDB.Excise(context.WithoutCancel(ctx), span)
 	}
 	if err != nil && len(tables) > 0 {
-		// The database takes all tables or none; the manifest's own failures end the process before (guard).
+		// Ingestion is atomic, and guard has already terminated the process if the manifest failed.
 		m, e := st.durableMeta()
 		if e == nil && (!m.hasRestored || m.restored.ID != restored.ID) {
-			st.markCap.Store(^uint64(0))
+			st.watermarkLimit.Store(^uint64(0))
 			return fmt.Errorf("%w: %w", errStaged, err)
 		}
 	}
-	st.s.fail("state cannot be replaced", err)
+	st.s.fail("cannot replace state", err)
 	disk.Point(st.s.cfg.FS, "import.ingested")
 	m, err := st.durableMeta()
 	if err == nil && (m.applied != applied || m.hasRestored != (restored != nil)) {
-		err = fmt.Errorf("state of group %d: replaced up to %d, but %d is durable", st.group, applied, m.applied)
+		err = fmt.Errorf("state of group %d: replaced with index %d, but the durable index is %d", st.group, applied, m.applied)
 	}
-	st.s.fail("state cannot be replaced", err)
+	st.s.fail("cannot replace state", err)
 	st.applied.Store(applied)
 	st.restored.Store(restored)
-	st.markCap.Store(^uint64(0))
+	st.watermarkLimit.Store(^uint64(0))
 	st.s.dirty.Store(true)
 	return nil
 }
 
-// Clear removes everything that the group has, keys, applied index, snapshot record and mark of Restored,
-// atomically and durably. The rules of Finish apply.
+// Clear atomically and durably deletes the group's keys and metadata. It has the same restrictions as Import.Finish.
 func (st *State) Clear(ctx context.Context) error {
 	leave, err := st.s.enter()
 	if err != nil {
@@ -340,7 +338,7 @@ func (st *State) Clear(ctx context.Context) error {
 	return st.replace(ctx, nil, 0, nil)
 }
 
-// Close leaves the staged part for a later Import of the same export. A second Close returns nil.
+// Close closes the Import and keeps its staged files, so that it can be resumed. It is idempotent.
 func (im *Import) Close() error {
 	if im.closed {
 		return nil
@@ -355,12 +353,12 @@ func (im *Import) Close() error {
 		return nil
 	}
 	if im.err != nil {
-		return im.endTable() // it is not in the progress, so it will be removed
+		return im.endTable() // the table is not in the progress file, so it will be removed
 	}
 	return im.checkpoint(im.progress.complete)
 }
 
-// Abort closes the Import and removes the staged part.
+// Abort closes the Import and removes its staged files.
 func (im *Import) Abort() error {
 	if im.closed {
 		return nil

@@ -167,7 +167,7 @@ func TestImportRefusesBadChunks(t *testing.T) {
 		}
 		for name, bad := range map[string][]byte{
 			"first byte": flip(0), "middle": flip(len(good) / 2), "last byte": flip(len(good) - 1),
-			"cut": good[:len(good)-9], "empty": nil, "of another export": other.chunks[i],
+			"cut": good[:len(good)-9], "empty": nil, "belongs to another export": other.chunks[i],
 			"the one before": d.chunks[(i+len(d.chunks)-1)%len(d.chunks)],
 		} {
 			if _, err := im.Put(bad); !errors.Is(err, storage.ErrChunk) {
@@ -406,8 +406,8 @@ func TestDamagedStagingBeginsAnew(t *testing.T) {
 			"first byte": func(fs *storagetest.FS) { fs.FlipBit(t, path, 0) },
 			"middle":     func(fs *storagetest.FS) { fs.FlipBit(t, path, size/2) },
 			"last byte":  func(fs *storagetest.FS) { fs.FlipBit(t, path, size-1) },
-			"cut":        func(fs *storagetest.FS) { fs.Cut(t, path, size/2) },
-			"emptied":    func(fs *storagetest.FS) { fs.Cut(t, path, 0) },
+			"cut":        func(fs *storagetest.FS) { fs.Truncate(t, path, size/2) },
+			"emptied":    func(fs *storagetest.FS) { fs.Truncate(t, path, 0) },
 			"deleted":    func(fs *storagetest.FS) { fs.Delete(t, path) },
 		} {
 			copy := fs.Kill()
@@ -435,8 +435,8 @@ func TestDamagedStagingBeginsAnew(t *testing.T) {
 func TestDamagedStagingFailsTheImportOnly(t *testing.T) {
 	d := makeDump(t, 3)
 	for name, damage := range map[string]func(fs *storagetest.FS, path string){
-		"cut":     func(fs *storagetest.FS, path string) { fs.Cut(t, path, fs.Size(t, path)/2) },
-		"emptied": func(fs *storagetest.FS, path string) { fs.Cut(t, path, 0) },
+		"cut":     func(fs *storagetest.FS, path string) { fs.Truncate(t, path, fs.Size(t, path)/2) },
+		"emptied": func(fs *storagetest.FS, path string) { fs.Truncate(t, path, 0) },
 		"deleted": func(fs *storagetest.FS, path string) { fs.Delete(t, path) },
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -460,7 +460,7 @@ func TestDamagedStagingFailsTheImportOnly(t *testing.T) {
 			if got := contents(t, stateOf(t, s, 1)); !maps.Equal(got, before) || stateOf(t, s, 1).Applied() != applied {
 				t.Errorf("the state has changed: %d keys at %d", len(got), stateOf(t, s, 1).Applied())
 			}
-			must(t, storage.RefreshMarks(s))
+			must(t, storage.UpdateWatermarks(s))
 			if im, err = stateOf(t, s, 1).Import(d.header); err != nil || im.Next() != 0 {
 				t.Fatalf("goes on at chunk %d: %v", im.Next(), err)
 			}

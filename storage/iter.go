@@ -6,11 +6,11 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 )
 
-// Iter moves over keys in order. It starts nowhere: position it first. It belongs to one goroutine.
+// Iter iterates over keys in order. It must be positioned before use, and is not safe for concurrent use.
 type Iter struct {
 	s   *Store
 	it  *pebble.Iterator
-	buf []byte // prefix and sought key
+	buf []byte // the group's prefix, followed by the last seek key
 }
 
 func (s *Store) newIter(r pebble.Reader, group uint32, lower, upper []byte) *Iter {
@@ -21,42 +21,38 @@ func (s *Store) newIter(r pebble.Reader, group uint32, lower, upper []byte) *Ite
 		o.UpperBound = stateKey(group, stateEnd, nil)
 	}
 	it, err := r.NewIter(o)
-	s.fail("state cannot be read", err)
+	s.fail("cannot read state", err)
 	return &Iter{s: s, it: it, buf: stateKey(group, stateUser, nil)}
 }
 
-// First, Last, SeekGE, SeekLT, Next and Prev move and say whether there is a key. False means the end or an
-// error: Close tells which.
+// First, Last, SeekGE, SeekLT and Next move the iterator and report whether it is at a key. They return false at the
+// end or on an error, which Close returns.
 func (it *Iter) First() bool            { return it.it.First() }
 func (it *Iter) Last() bool             { return it.it.Last() }
 func (it *Iter) SeekGE(key []byte) bool { return it.it.SeekGE(it.prefixed(key)) }
 func (it *Iter) SeekLT(key []byte) bool { return it.it.SeekLT(it.prefixed(key)) }
 func (it *Iter) Next() bool             { return it.it.Next() }
-func (it *Iter) Prev() bool             { return it.it.Prev() }
 
 func (it *Iter) prefixed(key []byte) []byte {
 	it.buf = append(it.buf[:prefixLen], key...)
 	return it.buf
 }
 
-// Valid says whether the iterator is on a key.
-func (it *Iter) Valid() bool { return it.it.Valid() }
-
-// Key and Value are valid until the next move.
+// Key and Value return bytes that are valid until the iterator moves.
 func (it *Iter) Key() []byte   { return it.it.Key()[prefixLen:] }
 func (it *Iter) Value() []byte { return it.it.Value() }
 
-// Error is nil, or why the iteration stopped early. An unchecked one is silent loss.
+// Error returns the error that ended the iteration, if any. Ignoring it would silently skip data.
 func (it *Iter) Error() error { return it.it.Error() }
 
-// Close releases the iterator and returns Error.
+// Close releases the iterator and returns any iteration error.
 func (it *Iter) Close() error {
 	err := it.it.Error()
 	return errors.Join(err, it.it.Close())
 }
 
-// scan calls fn until it returns false, and closes the iterator. An iteration that stops early for an error
-// ends the process: what it has not shown would be taken for not there.
+// scan calls fn for each key until it returns false, and closes the iterator. An iteration error is fatal, because the
+// caller would treat the skipped keys as absent.
 func (it *Iter) scan(fn func(key, value []byte) bool) error {
 	for ok := it.First(); ok; ok = it.Next() {
 		if !fn(it.Key(), it.Value()) {
@@ -64,6 +60,6 @@ func (it *Iter) scan(fn func(key, value []byte) bool) error {
 		}
 	}
 	err := it.Close()
-	it.s.fail("state cannot be read", err)
+	it.s.fail("cannot read state", err)
 	return err
 }

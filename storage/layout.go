@@ -8,17 +8,15 @@ import (
 	"time"
 )
 
-// The keys and records that storage itself writes. Every key begins with its group, big-endian, so that a
-// group is one span; every record begins with a version.
+// The keys that package storage writes. Each starts with the 4-byte big-endian group number, so a group's keys are
+// contiguous. Each value starts with a version byte.
 //
-//	log database:    group 4 | logHard                    life, term, vote, of directories before version 2; see openVotes
-//	                 group 4 | logTail                    last index, its term, bytes up to it
-//	                 group 4 | logHead                    first index, bytes before it
-//	                 group 4 | logEntry | index 8         entry
-//	state database:  group 4 | stateMeta | name           applied index, snapshot record, restored mark
-//	                 group 4 | stateUser | key            the user's keys
+//	log database:    group | logTail             last index, its term, cumulative bytes
+//	                 group | logHead             first index, cumulative bytes before it
+//	                 group | logEntry | index    entry
+//	state database:  group | stateMeta | name    applied index, snapshot record, Restored marker
+//	                 group | stateUser | key     the caller's keys
 const (
-	logHard  = 0x01
 	logTail  = 0x02
 	logHead  = 0x03
 	logEntry = 0x10
@@ -37,7 +35,7 @@ const (
 	prefixLen = groupLen + 1 // of a state key
 )
 
-var errRecord = errors.New("record cannot be decoded")
+var errRecord = errors.New("malformed record")
 
 func logKey(group uint32, kind byte) []byte {
 	return append(binary.BigEndian.AppendUint32(make([]byte, 0, groupLen+1), group), kind)
@@ -49,7 +47,7 @@ func entryKey(b []byte, group uint32, index uint64) []byte {
 	return binary.BigEndian.AppendUint64(b, index)
 }
 
-// entriesEnd is above all entries of the group.
+// entriesEnd returns the exclusive upper bound of a group's entry keys.
 func entriesEnd(group uint32) []byte { return logKey(group, logEntry+1) }
 
 const entryKeyLen = groupLen + 1 + 8
@@ -68,13 +66,13 @@ func stateKey(group uint32, kind byte, key []byte) []byte {
 
 func metaKey(group uint32, name byte) []byte { return stateKey(group, stateMeta, []byte{name}) }
 
-// stateSpan is everything of a group in the state database.
+// stateSpan returns the bounds of a group's keys in the state database.
 func stateSpan(group uint32) (lower, upper []byte) {
 	return stateKey(group, stateMeta, nil), stateKey(group, stateEnd, nil)
 }
 
-// storedEntry is an entry as it is kept: cum counts the bytes of the log from its beginning up to and with
-// this entry, so that the size of any run is one subtraction.
+// storedEntry is an entry with the log's cumulative size up to and including it. The size of any run of entries is then
+// a subtraction.
 type storedEntry struct {
 	Entry
 	cum uint64
@@ -82,7 +80,7 @@ type storedEntry struct {
 
 const entryHeaderLen = 1 + 1 + 8 + 8 + 8 + 4
 
-// entrySize is what an entry counts in Log.Bytes.
+// entrySize returns what an entry contributes to Log.Bytes.
 func entrySize(e *Entry) uint64 {
 	return uint64(entryKeyLen + entryHeaderLen + len(e.Extensions) + len(e.Data))
 }
@@ -102,7 +100,7 @@ func putEntry(b []byte, e *Entry, cum uint64) {
 	copy(b[entryHeaderLen+n:], e.Data)
 }
 
-// parseEntryHeader decodes all but the bytes of an entry.
+// parseEntryHeader decodes an entry without its data, and returns the length of its extensions.
 func parseEntryHeader(key, b []byte) (e storedEntry, extensions int, err error) {
 	if len(key) != entryKeyLen || len(b) < entryHeaderLen {
 		return e, 0, errRecord
@@ -124,30 +122,30 @@ func parseEntryHeader(key, b []byte) (e storedEntry, extensions int, err error) 
 	return e, extensions, nil
 }
 
-// parseEntry decodes an entry; its bytes are copied.
+// parseEntry decodes an entry and copies its data.
 func parseEntry(key, b []byte) (storedEntry, error) {
 	e, n, err := parseEntryHeader(key, b)
 	if err != nil {
 		return e, err
 	}
-	rest := append([]byte(nil), b[entryHeaderLen:]...)
+	data := append([]byte(nil), b[entryHeaderLen:]...)
 	if n > 0 {
-		e.Extensions = rest[:n:n]
+		e.Extensions = data[:n:n]
 	}
-	if len(rest) > n {
-		e.Data = rest[n:]
+	if len(data) > n {
+		e.Data = data[n:]
 	}
 	return e, nil
 }
 
-// parseEntryCount decodes what is in front of an entry's bytes.
-func parseEntryCount(key, b []byte) (storedEntry, error) {
+// parseEntryMeta decodes an entry without its data.
+func parseEntryMeta(key, b []byte) (storedEntry, error) {
 	e, _, err := parseEntryHeader(key, b)
 	return e, err
 }
 
-// fixed is a record of a version and some numbers.
-func fixed(numbers ...uint64) []byte {
+// encodeFixed encodes a version byte followed by 64-bit numbers.
+func encodeFixed(numbers ...uint64) []byte {
 	b := make([]byte, 1, 1+8*len(numbers))
 	b[0] = layoutVersion
 	for _, n := range numbers {
@@ -166,17 +164,17 @@ func parseFixed(b []byte, numbers ...*uint64) error {
 	return nil
 }
 
-// hardState is what a group must never forget: that it voted, in which term, and which life it is in.
+// hardState is a group's generation, current term and vote, which must never be lost.
 type hardState struct {
-	life      uint64
-	term      uint64
-	voteTerm  uint64
-	voted     bool
-	candidate string
+	generation uint64
+	term       uint64
+	voteTerm   uint64
+	voted      bool
+	candidate  string
 }
 
 func (h hardState) encode() []byte {
-	b := fixed(h.life, h.term, h.voteTerm)
+	b := encodeFixed(h.generation, h.term, h.voteTerm)
 	if h.voted {
 		b = append(b, 1)
 	} else {
@@ -190,14 +188,14 @@ func parseHardState(b []byte) (h hardState, err error) {
 	if len(b) < n+1 {
 		return h, errRecord
 	}
-	err = parseFixed(b[:n], &h.life, &h.term, &h.voteTerm)
+	err = parseFixed(b[:n], &h.generation, &h.term, &h.voteTerm)
 	h.voted = b[n] == 1
 	h.candidate = string(b[n+1:])
 	return h, err
 }
 
 func (r SnapshotRecord) encode() []byte {
-	return append(fixed(r.Index, r.Term, uint64(r.Version)), r.Configuration...)
+	return append(encodeFixed(r.Index, r.Term, uint64(r.Version)), r.Configuration...)
 }
 
 func parseSnapshotRecord(b []byte) (r SnapshotRecord, err error) {
@@ -212,7 +210,7 @@ func parseSnapshotRecord(b []byte) (r SnapshotRecord, err error) {
 	return r, err
 }
 
-func (r Restored) encode() []byte { return append(fixed(r.Index), r.ID[:]...) }
+func (r Restored) encode() []byte { return append(encodeFixed(r.Index), r.ID[:]...) }
 
 func parseRestored(b []byte) (r Restored, err error) {
 	if len(b) != 1+8+len(r.ID) {

@@ -10,59 +10,59 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// Entry is one entry of a log.
+// Entry is a Raft log entry.
 type Entry struct {
 	Index      uint64
 	Term       uint64
 	Type       uint8
 	Data       []byte
 	Extensions []byte
-	AppendedAt time.Time // zero, or wall time to the nanosecond
+	AppendedAt time.Time // wall time with nanosecond precision, or zero
 }
 
-// Log is the log, the term and the vote of one group. Its methods may be called from any goroutine; those that
-// write wait for each other, but terms and votes never for entries, and those that read do not wait for them.
+// Log holds one group's Raft log, term and vote. It is safe for concurrent use. Writers of entries serialize, and so do
+// writers of the term and vote, but the two kinds do not wait for each other. Readers normally wait for neither.
 //
-// A log is one unbroken run of indexes (hashicorp/raft: a monotonic log store). An empty log may begin at any
-// index. What it says in memory is always what is synced.
+// The indexes are contiguous, as in hashicorp/raft's MonotonicLogStore. An empty log can start at any index. The
+// in-memory state always matches what has been synced.
 type Log struct {
 	s     *Store
 	group uint32
 
-	wmu sync.Mutex // held by the one that writes entries, across its fsync
-	vmu sync.Mutex // held by the one that writes hard, across its fsync; taken after wmu
+	wmu sync.Mutex // held while writing and syncing entries
+	vmu sync.Mutex // held while writing and syncing hard; acquired after wmu
 
-	mu       sync.RWMutex // guards all below; what is written only with wmu held too:
-	bounds   logBounds
-	released logHeadRecord // what has been handed back to the disk
-	marked   mark          // the most that the marks file may say; see mark
-	recent   recentEntries
-	hard     hardState // written only with vmu held too
-	damage   error     // written only with both held too
+	mu             sync.RWMutex // guards the fields below; writers also hold wmu
+	bounds         logBounds
+	released       logHeadRecord // entries before this are deleted from the database
+	watermarkLimit watermark     // upper bound for the watermark file
+	recent         recentEntries
+	hard           hardState // written with vmu held instead of wmu
+	damage         error     // written with wmu and vmu held
 }
 
-// logBounds is what a log holds. All zero: nothing.
+// logBounds describes the entries of a log. It is zero for an empty log.
 type logBounds struct {
 	first, last uint64
 	lastTerm    uint64
-	before      uint64 // bytes counted before first
-	cum         uint64 // bytes counted up to and with last
+	before      uint64 // cumulative bytes before first
+	cum         uint64 // cumulative bytes including last
 }
 
 func (b logBounds) empty() bool { return b.last == 0 }
 
-// logHeadRecord is the first entry that was not handed back, and the bytes before it.
+// logHeadRecord is the first entry in the database, and the cumulative bytes before it.
 type logHeadRecord struct{ first, before uint64 }
 
 func newLog(s *Store, group uint32) *Log {
 	return &Log{s: s, group: group, recent: recentEntries{limit: s.cfg.EntryCache}}
 }
 
-// First and Last are the bounds of the log, 0 and 0 when it is empty. They never block.
+// First and Last return the bounds of the log, or 0 if it is empty. They do not block.
 func (l *Log) First() uint64 { return l.snapshot().first }
 func (l *Log) Last() uint64  { return l.snapshot().last }
 
-// Tail is the last index with its term, 0 and 0 when the log is empty. It never blocks.
+// Tail returns the last index and its term, or zeros if the log is empty. It does not block.
 func (l *Log) Tail() (index, term uint64) {
 	b := l.snapshot()
 	return b.last, b.lastTerm
@@ -74,8 +74,8 @@ func (l *Log) snapshot() logBounds {
 	return l.bounds
 }
 
-// Entry returns the entry at index i, or ErrNotFound outside First..Last. Its bytes are the caller's to keep
-// and nobody's to change: they may be shared with the cache of recent entries.
+// Entry returns the entry at index i, or ErrNotFound. The caller may retain its bytes but must not modify them, because
+// the cache may share them.
 func (l *Log) Entry(i uint64) (Entry, error) {
 	l.mu.RLock()
 	inside := !l.bounds.empty() && i >= l.bounds.first && i <= l.bounds.last
@@ -96,14 +96,14 @@ func (l *Log) Entry(i uint64) (Entry, error) {
 	return stored.Entry, err
 }
 
-// read fetches an entry from the database, for who holds wmu.
+// read reads an entry from the database. wmu must be held.
 func (l *Log) read(i uint64) (storedEntry, error) {
 	e, err := l.get(i, parseEntry)
 	return e, l.missing(i, err)
 }
 
-// seek fetches an entry from the database, for who does not hold wmu. What a writer removes is gone from the database before its
-// removal is synced, and only then from the bounds: so an entry is missed only when no writer is under way.
+// seek reads an entry without holding wmu. A truncation deletes entries from the database before it updates the bounds,
+// so a miss is retried with wmu held.
 func (l *Log) seek(i uint64, parse func(key, value []byte) (storedEntry, error)) (storedEntry, error) {
 	e, err := l.get(i, parse)
 	if err == ErrNotFound {
@@ -114,7 +114,7 @@ func (l *Log) seek(i uint64, parse func(key, value []byte) (storedEntry, error))
 	return e, l.missing(i, err)
 }
 
-// missing ends the process when an entry was not found that must be there. The caller holds wmu if err is ErrNotFound.
+// missing terminates the process if err is ErrNotFound for an index within the bounds. wmu must be held in that case.
 func (l *Log) missing(i uint64, err error) error {
 	if err != ErrNotFound {
 		return err
@@ -132,21 +132,19 @@ func (l *Log) get(i uint64, parse func(key, value []byte) (storedEntry, error)) 
 	if err == pebble.ErrNotFound {
 		return storedEntry{}, ErrNotFound
 	}
-	l.s.fail("log cannot be read", err)
+	l.s.fail("cannot read log", err)
 	e, err := parse(key, value)
 	if err != nil {
 		err = fmt.Errorf("log of group %d: entry %d: %w", l.group, i, err)
 		l.s.fail("corrupt data", &CorruptError{Path: l.s.path(disk.LogDir), Remedy: remedyLog, Err: err})
 	}
-	l.s.fail("log cannot be read", closer.Close())
+	l.s.fail("cannot read log", closer.Close())
 	return e, nil
 }
 
-// Append adds entries, in order, and returns when they are synced. It blocks for the fsync, and on a full
-// disk until there is space. Entries whose index the log has already replace everything from the first of
-// them on, in the same atomic write; nothing above the last of them stays. Entries that leave a gap are
-// refused with ErrGap, entries of a term below that of the entry before them with ErrTermBackwards. The bytes
-// are copied.
+// Append copies and appends entries, and returns when they are synced. On a full disk it waits for space. If the log
+// already has the first entry's index, everything from there on is replaced atomically. It returns ErrGap if the
+// entries are not contiguous with the log, and ErrTermBackwards if a term decreases.
 func (l *Log) Append(entries []Entry) error {
 	if len(entries) == 0 {
 		return nil
@@ -161,15 +159,15 @@ func (l *Log) Append(entries []Entry) error {
 	if l.damage != nil {
 		return l.damage
 	}
-	at, err := l.placeOf(entries)
+	at, err := l.planAppend(entries)
 	if err != nil {
 		return err
 	}
 	start := time.Now()
 	last := &entries[len(entries)-1]
-	if at.replaces && l.marked.before(last.Index, last.Term) {
-		// What is there is older and longer, as far as the marks know: they are lowered first.
-		if err := l.lowerMark(last.Index, last.Term); err != nil {
+	if at.replaces && l.watermarkLimit.exceeds(last.Index, last.Term) {
+		// The new tail ends below the watermark, so lower the watermark first.
+		if err := l.lowerWatermark(last.Index, last.Term); err != nil {
 			return err
 		}
 	}
@@ -178,7 +176,7 @@ func (l *Log) Append(entries []Entry) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if at.replaces {
-		l.recent.cutFrom(entries[0].Index)
+		l.recent.truncateFrom(entries[0].Index)
 	}
 	if at.begins {
 		l.released = logHeadRecord{first: next.first, before: next.before}
@@ -189,23 +187,23 @@ func (l *Log) Append(entries []Entry) error {
 		e.Data, e.Extensions = slices.Clone(e.Data), slices.Clone(e.Extensions)
 		l.recent.add(e)
 	}
-	l.marked.index, l.marked.term = next.last, next.lastTerm
+	l.watermarkLimit.index, l.watermarkLimit.term = next.last, next.lastTerm
 	l.s.dirty.Store(true)
 	l.s.metrics.append.Observe(time.Since(start).Seconds())
 	return nil
 }
 
-// place says how new entries join a log.
-type place struct {
-	begins   bool   // the log is empty, or replaced as a whole
-	replaces bool   // there are entries from the first new one on
-	cum      uint64 // bytes counted before the first new one
+// appendPlan describes how new entries join a log.
+type appendPlan struct {
+	begins   bool   // the log is empty or is replaced entirely
+	replaces bool   // existing entries are overwritten
+	cum      uint64 // cumulative bytes before the first new entry
 }
 
-func (l *Log) placeOf(entries []Entry) (at place, err error) {
+func (l *Log) planAppend(entries []Entry) (at appendPlan, err error) {
 	b := l.bounds
 	first := &entries[0]
-	before := storedEntry{cum: b.cum} // what stays in front of the new entries
+	before := storedEntry{cum: b.cum} // the entry that precedes the new ones
 	before.Index, before.Term = b.last, b.lastTerm
 	switch {
 	case first.Index == 0:
@@ -214,7 +212,7 @@ func (l *Log) placeOf(entries []Entry) (at place, err error) {
 		at.begins = true
 		before.Index = first.Index - 1
 	case first.Index > b.last+1:
-		return at, fmt.Errorf("%w: log of group %d ends at %d, entry %d", ErrGap, l.group, b.last, first.Index)
+		return at, fmt.Errorf("%w: log of group %d ends at %d, got entry %d", ErrGap, l.group, b.last, first.Index)
 	case first.Index <= b.first:
 		at.begins, at.replaces = true, true
 		before = storedEntry{cum: b.before}
@@ -239,8 +237,8 @@ func (l *Log) placeOf(entries []Entry) (at place, err error) {
 	return at, nil
 }
 
-// commitEntries writes entries and the new last index in one synced batch.
-func (l *Log) commitEntries(entries []Entry, at place) logBounds {
+// commitEntries writes the entries and the new tail record in one synced batch.
+func (l *Log) commitEntries(entries []Entry, at appendPlan) logBounds {
 	next := l.bounds
 	size := 256
 	for i := range entries {
@@ -252,11 +250,11 @@ func (l *Log) commitEntries(entries []Entry, at place) logBounds {
 		if !at.begins {
 			from = entries[0].Index
 		}
-		l.s.fail("log cannot be written", b.DeleteRange(entryKey(nil, l.group, from), entriesEnd(l.group), nil))
+		l.s.fail("cannot write log", b.DeleteRange(entryKey(nil, l.group, from), entriesEnd(l.group), nil))
 	}
 	if at.begins {
 		next.first, next.before = entries[0].Index, at.cum
-		l.s.fail("log cannot be written", b.Set(logKey(l.group, logHead), fixed(next.first, next.before), nil))
+		l.s.fail("cannot write log", b.Set(logKey(l.group, logHead), encodeFixed(next.first, next.before), nil))
 	}
 	cum := at.cum
 	for i := range entries {
@@ -266,36 +264,36 @@ func (l *Log) commitEntries(entries []Entry, at place) logBounds {
 		op := b.SetDeferred(entryKeyLen, int(n)-entryKeyLen)
 		entryKey(op.Key, l.group, e.Index)
 		putEntry(op.Value, e, cum)
-		l.s.fail("log cannot be written", op.Finish())
+		l.s.fail("cannot write log", op.Finish())
 	}
 	last := &entries[len(entries)-1]
 	next.last, next.lastTerm, next.cum = last.Index, last.Term, cum
-	l.s.fail("log cannot be written", b.Set(logKey(l.group, logTail), fixed(next.last, next.lastTerm, next.cum), nil))
+	l.s.fail("cannot write log", b.Set(logKey(l.group, logTail), encodeFixed(next.last, next.lastTerm, next.cum), nil))
 	l.commit("append", b)
 	return next
 }
 
-// commit syncs a batch. It returns only when that has been done: any error is the end of the process.
-func (l *Log) commit(what string, b *pebble.Batch) {
-	disk.Point(l.s.cfg.FS, what+".before")
+// commit commits and syncs a batch. Any error is fatal.
+func (l *Log) commit(point string, b *pebble.Batch) {
+	disk.Point(l.s.cfg.FS, point+".before")
 	l.s.metrics.logBytes.Add(float64(b.Len()))
-	l.s.fail("log cannot be written", b.Commit(pebble.Sync))
-	l.s.fail("log cannot be written", b.Close())
-	disk.Point(l.s.cfg.FS, what+".synced")
+	l.s.fail("cannot write log", b.Commit(pebble.Sync))
+	l.s.fail("cannot write log", b.Close())
+	disk.Point(l.s.cfg.FS, point+".synced")
 }
 
-// Term is the current term, 0 if none was ever set. It never blocks.
+// Term returns the current term, or 0 if none was set. It does not block.
 func (l *Log) Term() uint64 { return l.hardState().term }
 
-// Vote is the last vote, false if there was none. It never blocks.
+// Vote returns the last vote, if any. It does not block.
 func (l *Log) Vote() (term uint64, candidate string, ok bool) {
 	h := l.hardState()
 	return h.voteTerm, h.candidate, h.voted
 }
 
-// Life counts how often this group has been reseeded in this data directory. A reseeded replica is a new
-// member, so its server id has to include it: Identity().Replica and Life. It never blocks.
-func (l *Log) Life() uint32 { return uint32(l.hardState().life) }
+// Generation returns how many times the group has been reseeded in this data directory. A reseeded replica is a new
+// Raft member, so its server ID must include both Identity.Replica and the generation. It does not block.
+func (l *Log) Generation() uint32 { return uint32(l.hardState().generation) }
 
 func (l *Log) hardState() hardState {
 	l.mu.RLock()
@@ -303,8 +301,7 @@ func (l *Log) hardState() hardState {
 	return l.hard
 }
 
-// SetTerm keeps the current term and returns when it is synced (at once, if it is kept already). A lower term
-// is refused with ErrTermBackwards.
+// SetTerm stores the current term and returns when it is synced. A lower term fails with ErrTermBackwards.
 func (l *Log) SetTerm(term uint64) error {
 	return l.updateHard("term", func(h *hardState) error {
 		if term < h.term {
@@ -315,9 +312,8 @@ func (l *Log) SetTerm(term uint64) error {
 	})
 }
 
-// SetVote keeps a vote, term and candidate in one atomic write that also raises the current term to at least
-// term, and returns when it is synced. A vote in a lower term than the last one is refused with
-// ErrTermBackwards.
+// SetVote atomically stores a vote and raises the current term to at least term. It returns when that is synced. A term
+// below that of the last vote fails with ErrTermBackwards.
 func (l *Log) SetVote(term uint64, candidate string) error {
 	return l.updateHard("vote", func(h *hardState) error {
 		if h.voted && term < h.voteTerm {
@@ -329,7 +325,7 @@ func (l *Log) SetVote(term uint64, candidate string) error {
 	})
 }
 
-func (l *Log) updateHard(what string, change func(*hardState) error) error {
+func (l *Log) updateHard(point string, change func(*hardState) error) error {
 	leave, err := l.s.enter()
 	if err != nil {
 		return err
@@ -345,19 +341,19 @@ func (l *Log) updateHard(what string, change func(*hardState) error) error {
 	if err := change(&next); err != nil || next == before {
 		return err
 	}
-	disk.Point(l.s.cfg.FS, what+".before")
-	l.keepHard(next)
-	disk.Point(l.s.cfg.FS, what+".synced")
+	disk.Point(l.s.cfg.FS, point+".before")
+	l.storeHard(next)
+	disk.Point(l.s.cfg.FS, point+".synced")
 	if before.term == 0 {
-		// A group without a mark has never voted: so it is marked before anything comes of its first term.
-		l.s.fail("marks cannot be kept", l.s.updateMarks())
+		// A group without a watermark is assumed never to have voted, so write one before the first term is used.
+		l.s.fail("cannot write watermarks", l.s.updateWatermarks())
 	}
 	return nil
 }
 
-// keepHard makes h the hard state, synced. The caller holds vmu.
-func (l *Log) keepHard(h hardState) {
-	l.s.fail("votes cannot be kept", l.s.votes.keep(l.group, h))
+// storeHard syncs h as the hard state. vmu must be held.
+func (l *Log) storeHard(h hardState) {
+	l.s.fail("cannot write votes", l.s.votes.store(l.group, h))
 	l.mu.Lock()
 	l.hard = h
 	l.mu.Unlock()

@@ -2,13 +2,13 @@ package storage
 
 import "sort"
 
-// Bytes is what the entries of the log take, keys and values before compression. It never blocks.
+// Bytes returns the uncompressed size of the log's entries. It does not block.
 func (l *Log) Bytes() int64 {
 	b := l.snapshot()
 	return int64(b.cum - b.before)
 }
 
-// BytesAfter is what the entries above index i take, counted as Bytes counts. It reads one entry.
+// BytesAfter returns the size of the entries after index i. It reads one entry.
 func (l *Log) BytesAfter(i uint64) (int64, error) {
 	leave, err := l.s.enter()
 	if err != nil {
@@ -26,14 +26,14 @@ func (l *Log) bytesAfter(i uint64) (int64, error) {
 	case i < b.first:
 		return int64(b.cum - b.before), nil
 	}
-	cum, err := l.counted(i)
+	cum, err := l.cumulativeBytes(i)
 	if err != nil {
 		return 0, err
 	}
-	return int64(b.cum - min(cum, b.cum)), nil // the tail may have been replaced since
+	return int64(b.cum - min(cum, b.cum)), nil // the tail may have been replaced concurrently
 }
 
-// EntriesWithin is how many entries at the end of the log take at most so many bytes. It reads a few entries.
+// EntriesWithin returns how many entries at the end of the log fit in the given size. It does a binary search on disk.
 func (l *Log) EntriesWithin(bytes int64) (uint64, error) {
 	leave, err := l.s.enter()
 	if err != nil {
@@ -44,19 +44,19 @@ func (l *Log) EntriesWithin(bytes int64) (uint64, error) {
 	if b.empty() {
 		return 0, nil
 	}
-	var failed error
-	n := sort.Search(int(b.last-b.first)+1, func(n int) bool { // the first n that is too many, but for one
+	var searchErr error
+	n := sort.Search(int(b.last-b.first)+1, func(n int) bool { // the first n for which n+1 entries do not fit
 		after, err := l.bytesAfter(b.last - uint64(n) - 1)
 		if err != nil {
-			failed = err
+			searchErr = err
 		}
 		return after > bytes
 	})
-	return uint64(n), failed
+	return uint64(n), searchErr
 }
 
-// counted is how many bytes there are up to and with entry i.
-func (l *Log) counted(i uint64) (uint64, error) {
-	e, err := l.seek(i, parseEntryCount)
+// cumulativeBytes returns the log's cumulative size including entry i.
+func (l *Log) cumulativeBytes(i uint64) (uint64, error) {
+	e, err := l.seek(i, parseEntryMeta)
 	return e.cum, err
 }

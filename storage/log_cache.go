@@ -1,23 +1,22 @@
 package storage
 
-// recentEntries keeps the newest entries of a log, one unbroken run up to its last index, within a number of
-// bytes. It is guarded by the log's mutex.
+// recentEntries caches a contiguous suffix of a log, up to a size in bytes. Log.mu guards it.
 type recentEntries struct {
 	limit   int64
 	bytes   int64
-	entries []Entry // entries[skip:] are kept
+	entries []Entry // entries[skip:] are valid
 	skip    int
 }
 
 func (c *recentEntries) get(i uint64) (Entry, bool) {
-	kept := c.entries[c.skip:]
-	if len(kept) == 0 || i < kept[0].Index || i > kept[len(kept)-1].Index {
+	cached := c.entries[c.skip:]
+	if len(cached) == 0 || i < cached[0].Index || i > cached[len(cached)-1].Index {
 		return Entry{}, false
 	}
-	return kept[i-kept[0].Index], true
+	return cached[i-cached[0].Index], true
 }
 
-// add appends e, whose bytes the cache owns from now on, and drops what is too much at the front.
+// add takes ownership of e's bytes, appends it, and evicts the oldest entries as needed.
 func (c *recentEntries) add(e Entry) {
 	c.entries = append(c.entries, e)
 	c.bytes += int64(entrySize(&e))
@@ -40,8 +39,8 @@ func (c *recentEntries) dropFirst() {
 	}
 }
 
-// cutFrom drops the entries from i on, cutBefore those below i.
-func (c *recentEntries) cutFrom(i uint64) {
+// truncateFrom removes the entries from index i on.
+func (c *recentEntries) truncateFrom(i uint64) {
 	for n := len(c.entries); n > c.skip && c.entries[n-1].Index >= i; n = len(c.entries) {
 		c.bytes -= int64(entrySize(&c.entries[n-1]))
 		c.entries[n-1] = Entry{}
@@ -49,7 +48,7 @@ func (c *recentEntries) cutFrom(i uint64) {
 	}
 }
 
-func (c *recentEntries) cutBefore(i uint64) {
+func (c *recentEntries) truncateBefore(i uint64) {
 	for len(c.entries) > c.skip && c.entries[c.skip].Index < i {
 		c.dropFirst()
 	}

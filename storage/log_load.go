@@ -9,14 +9,14 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// loadLogs reads every log once: a hole, which a lost file would leave in the middle, must be found before
-// anybody votes with the log, and whoever uses the log reads it now anyway.
+// loadLogs reads and verifies every log. A lost file can leave a hole in the middle of a log, which must be found
+// before the replica votes. Raft is about to read the same entries anyway.
 func (s *Store) loadLogs() error {
 	groups, err := s.groupsInLog()
 	if err != nil {
 		return err
 	}
-	for g := range s.marks.last.groups {
+	for g := range s.watermarks.last.groups {
 		groups[g] = struct{}{}
 	}
 	for g := range s.votes.groups {
@@ -29,15 +29,15 @@ func (s *Store) loadLogs() error {
 		}
 		s.logs[g] = l
 	}
-	for g, m := range s.marks.last.groups {
-		if err := s.logs[g].compare(m); err != nil {
+	for g, m := range s.watermarks.last.groups {
+		if err := s.logs[g].checkWatermark(m); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// groupsInLog steps from group to group.
+// groupsInLog returns the groups that have keys in the log database.
 func (s *Store) groupsInLog() (groups map[uint32]struct{}, err error) {
 	it, err := s.logDB.NewIter(nil)
 	if err != nil {
@@ -52,7 +52,7 @@ func (s *Store) groupsInLog() (groups map[uint32]struct{}, err error) {
 	return groups, errors.Join(it.Error(), it.Close())
 }
 
-// load reads a log. Only the record of its last index is believed: entries above it are removed.
+// load reads and verifies a log. The tail record is authoritative: entries after it are deleted.
 func (l *Log) load() error {
 	corrupt := func(err error) error {
 		return &CorruptError{Path: l.s.path(disk.LogDir), Remedy: remedyLog, Err: fmt.Errorf("log of group %d: %w", l.group, err)}
@@ -68,7 +68,7 @@ func (l *Log) load() error {
 	}
 	if !b.empty() {
 		if head.first == 0 || head.first > b.last {
-			return corrupt(fmt.Errorf("it begins at %d and ends at %d", head.first, b.last))
+			return corrupt(fmt.Errorf("invalid bounds: first index %d, last index %d", head.first, b.last))
 		}
 		b.first, b.before = head.first, head.before
 		if err := l.verify(b); err != nil {
@@ -82,7 +82,7 @@ func (l *Log) load() error {
 	}
 	l.bounds, l.released = b, head
 	l.hard = l.s.votes.groups[l.group]
-	l.marked = mark{life: l.hard.life, index: b.last, term: b.lastTerm}
+	l.watermarkLimit = watermark{generation: l.hard.generation, index: b.last, term: b.lastTerm}
 	return nil
 }
 
@@ -97,7 +97,7 @@ func (l *Log) record(kind byte, parse func([]byte) error) error {
 	return errors.Join(parse(v), closer.Close())
 }
 
-// verify reads all entries: every index is there, terms do not run backwards, and the bytes add up.
+// verify checks that all entries are present, that terms do not decrease, and that the cumulative sizes add up.
 func (l *Log) verify(b logBounds) error {
 	it, err := l.s.logDB.NewIter(&pebble.IterOptions{
 		LowerBound: entryKey(nil, l.group, b.first), UpperBound: entryKey(nil, l.group, b.last+1),
@@ -120,7 +120,7 @@ func (l *Log) verify(b logBounds) error {
 		case e.Term < prev.Term:
 			err = fmt.Errorf("entry %d has term %d after %d", e.Index, e.Term, prev.Term)
 		case e.cum != prev.cum+entryKeyLen+uint64(len(value)):
-			err = fmt.Errorf("entry %d does not follow the one before it", e.Index)
+			err = fmt.Errorf("entry %d has the wrong cumulative size", e.Index)
 		}
 		if err != nil {
 			return errors.Join(err, it.Close())
@@ -131,13 +131,13 @@ func (l *Log) verify(b logBounds) error {
 		return err
 	}
 	if prev.Index != b.last || prev.Term != b.lastTerm || prev.cum != b.cum {
-		return fmt.Errorf("it should end at entry %d of term %d, the last one found is %d of term %d",
+		return fmt.Errorf("expected the last entry to be %d of term %d, found %d of term %d",
 			b.last, b.lastTerm, prev.Index, prev.Term)
 	}
 	return nil
 }
 
-// removeAbove removes entries that the last index does not cover.
+// removeAbove deletes any entries after last.
 func (l *Log) removeAbove(last uint64) error {
 	it, err := l.s.logDB.NewIter(&pebble.IterOptions{
 		LowerBound: entryKey(nil, l.group, last+1), UpperBound: entriesEnd(l.group),
@@ -145,25 +145,25 @@ func (l *Log) removeAbove(last uint64) error {
 	if err != nil {
 		return err
 	}
-	left := it.First()
-	if err := errors.Join(it.Error(), it.Close()); err != nil || !left {
+	found := it.First()
+	if err := errors.Join(it.Error(), it.Close()); err != nil || !found {
 		return err
 	}
-	l.s.cfg.Logger.Warn("entries above the last index are removed", "group", l.group, "last", last)
+	l.s.cfg.Logger.Warn("deleting log entries after the last index", "group", l.group, "last", last)
 	return l.s.logDB.DeleteRange(entryKey(nil, l.group, last+1), entriesEnd(l.group), pebble.Sync)
 }
 
-// compare holds the log, its term and its life against what was once synced.
-func (l *Log) compare(m mark) error {
-	if m.life < l.hard.life {
-		return nil // the slot with the newer mark was lost; this one speaks of an earlier life
+// checkWatermark marks the log as damaged if its entries, term or generation are below m.
+func (l *Log) checkWatermark(m watermark) error {
+	if m.generation < l.hard.generation {
+		return nil // the newer watermark slot was lost, and m is from an earlier generation
 	}
-	if m.life > l.hard.life && m == (mark{life: m.life, applied: m.applied}) {
-		l.reborn(m.life) // a crash has cut off a Reseed
+	if m.generation > l.hard.generation && m == (watermark{generation: m.generation, applied: m.applied}) {
+		l.startGeneration(m.generation) // finish a Reseed that a crash interrupted
 		return nil
 	}
-	short := m.before(l.bounds.last, l.bounds.lastTerm)
-	if !short && l.hard.term >= m.current && l.hard.life == m.life {
+	short := m.exceeds(l.bounds.last, l.bounds.lastTerm)
+	if !short && l.hard.term >= m.current && l.hard.generation == m.generation {
 		return nil
 	}
 	file := disk.LogDir
@@ -174,7 +174,7 @@ func (l *Log) compare(m mark) error {
 		Path: l.s.path(file), Group: l.group, MarkIndex: m.index, MarkTerm: m.term, MarkCurrent: m.current,
 		LastIndex: l.bounds.last, LastTerm: l.bounds.lastTerm, Current: l.hard.term,
 	}
-	l.marked, l.hard.life = m, m.life
-	l.s.cfg.Logger.Error("log is damaged: this replica must not vote", "group", l.group, reason(l.damage))
+	l.watermarkLimit, l.hard.generation = m, m.generation
+	l.s.cfg.Logger.Error("log is damaged; this replica must not vote", "group", l.group, errAttr(l.damage))
 	return nil
 }

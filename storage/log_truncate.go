@@ -5,13 +5,13 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// releaseBytes is how much TruncateBefore gathers before it deletes a range: every deletion is a tombstone
-// that later reads step over, and the space comes back by compaction, not at once.
+// releaseBytes is how much TruncateBefore accumulates before it issues a range deletion. Each deletion is a tombstone
+// that slows later reads.
 const releaseBytes = 16 << 20
 
-// TruncateBefore removes the entries below i, at most all of them. It is not synced: after a crash some of
-// them may be back, always as one run with the rest. (When it removes all of them it is synced.) The space
-// comes back later: removals are gathered until they are worth 16 MiB, or until ReleaseSpace.
+// TruncateBefore removes the entries below index i. It syncs only if the log becomes empty. Otherwise some entries may
+// reappear after a crash, contiguous with the others. Their space is reclaimed once 16 MiB have accumulated, or after
+// ReleaseSpace.
 func (l *Log) TruncateBefore(i uint64) error {
 	leave, err := l.s.enter()
 	if err != nil {
@@ -33,7 +33,7 @@ func (l *Log) TruncateBefore(i uint64) error {
 	}
 	l.mu.Lock()
 	l.bounds.first, l.bounds.before = i, before.cum
-	l.recent.cutBefore(i)
+	l.recent.truncateBefore(i)
 	l.mu.Unlock()
 	if before.cum-l.released.before >= l.s.releaseBytes {
 		l.release()
@@ -41,7 +41,7 @@ func (l *Log) TruncateBefore(i uint64) error {
 	return nil
 }
 
-// ReleaseSpace hands the entries removed by TruncateBefore back to the disk now. It does not wait for it.
+// ReleaseSpace starts reclaiming the space of the entries that TruncateBefore has removed. It does not wait.
 func (l *Log) ReleaseSpace() error {
 	leave, err := l.s.enter()
 	if err != nil {
@@ -55,29 +55,28 @@ func (l *Log) ReleaseSpace() error {
 	}
 	l.release()
 	_, err = l.s.logDB.AsyncFlush()
-	l.s.fail("log cannot be flushed", err)
+	l.s.fail("cannot flush log", err)
 	return nil
 }
 
-// release deletes what lies before first, and remembers first: later reads never start in front of the
+// release deletes the entries before the first index, and records that index so that later reads start after the
 // tombstones.
 func (l *Log) release() {
 	next := logHeadRecord{first: l.bounds.first, before: l.bounds.before}
 	b := l.s.logDB.NewBatch()
 	from, to := entryKey(nil, l.group, l.released.first), entryKey(nil, l.group, next.first)
-	l.s.fail("log cannot be written", b.DeleteRange(from, to, nil))
-	l.s.fail("log cannot be written", b.Set(logKey(l.group, logHead), fixed(next.first, next.before), nil))
+	l.s.fail("cannot write log", b.DeleteRange(from, to, nil))
+	l.s.fail("cannot write log", b.Set(logKey(l.group, logHead), encodeFixed(next.first, next.before), nil))
 	disk.Point(l.s.cfg.FS, "release.before")
-	l.s.fail("log cannot be written", b.Commit(pebble.NoSync))
-	l.s.fail("log cannot be written", b.Close())
+	l.s.fail("cannot write log", b.Commit(pebble.NoSync))
+	l.s.fail("cannot write log", b.Close())
 	disk.Point(l.s.cfg.FS, "release.done")
 	l.mu.Lock()
 	l.released = next
 	l.mu.Unlock()
 }
 
-// TruncateFrom removes the entries from i on and returns when that is synced. The tail mark is lowered,
-// synced, before.
+// TruncateFrom removes the entries from index i on, and returns when that is synced. It lowers the watermark first.
 func (l *Log) TruncateFrom(i uint64) error {
 	leave, err := l.s.enter()
 	if err != nil {
@@ -99,86 +98,86 @@ func (l *Log) TruncateFrom(i uint64) error {
 	if err != nil {
 		return err
 	}
-	if err := l.lowerMark(last.Index, last.Term); err != nil {
+	if err := l.lowerWatermark(last.Index, last.Term); err != nil {
 		return err
 	}
 	next := b
 	next.last, next.lastTerm, next.cum = last.Index, last.Term, last.cum
 	batch := l.s.logDB.NewBatch()
-	l.s.fail("log cannot be written", batch.DeleteRange(entryKey(nil, l.group, i), entriesEnd(l.group), nil))
-	l.s.fail("log cannot be written", batch.Set(logKey(l.group, logTail), fixed(next.last, next.lastTerm, next.cum), nil))
+	l.s.fail("cannot write log", batch.DeleteRange(entryKey(nil, l.group, i), entriesEnd(l.group), nil))
+	l.s.fail("cannot write log", batch.Set(logKey(l.group, logTail), encodeFixed(next.last, next.lastTerm, next.cum), nil))
 	l.commit("truncate", batch)
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.bounds = next
-	l.recent.cutFrom(i)
+	l.recent.truncateFrom(i)
 	return nil
 }
 
-// clear empties the log, synced, with its mark lowered before.
+// clear lowers the watermark and then durably empties the log.
 func (l *Log) clear() error {
 	if l.damage != nil {
 		return l.damage
 	}
-	if err := l.lowerMark(0, 0); err != nil {
+	if err := l.lowerWatermark(0, 0); err != nil {
 		return err
 	}
 	l.commit("truncate", l.clearBatch())
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.forget()
+	l.resetBounds()
 	return nil
 }
 
 func (l *Log) clearBatch() *pebble.Batch {
 	b := l.s.logDB.NewBatch()
-	l.s.fail("log cannot be written", b.DeleteRange(entryKey(nil, l.group, 0), entriesEnd(l.group), nil))
+	l.s.fail("cannot write log", b.DeleteRange(entryKey(nil, l.group, 0), entriesEnd(l.group), nil))
 	for _, kind := range []byte{logTail, logHead} {
-		l.s.fail("log cannot be written", b.Delete(logKey(l.group, kind), nil))
+		l.s.fail("cannot write log", b.Delete(logKey(l.group, kind), nil))
 	}
 	return b
 }
 
-// forget is what clear means in memory.
-func (l *Log) forget() {
+// resetBounds empties the in-memory state of the log.
+func (l *Log) resetBounds() {
 	l.bounds, l.released = logBounds{}, logHeadRecord{}
 	l.recent = recentEntries{limit: l.recent.limit}
 }
 
-// lowerMark makes the marks file say no more than (index, term) of this log, synced.
-func (l *Log) lowerMark(index, term uint64) error {
+// lowerWatermark durably lowers the log's watermark to the given entry.
+func (l *Log) lowerWatermark(index, term uint64) error {
 	l.mu.Lock()
-	l.marked.index, l.marked.term = index, term
+	l.watermarkLimit.index, l.watermarkLimit.term = index, term
 	l.mu.Unlock()
-	if err := l.s.updateMarks(); err != nil {
-		l.s.fail("marks cannot be kept", err)
+	if err := l.s.updateWatermarks(); err != nil {
+		l.s.fail("cannot write watermarks", err)
 	}
 	disk.Point(l.s.cfg.FS, "truncate.marked")
 	return nil
 }
 
-// mark is the most that the marks file may say now.
-func (l *Log) mark() mark {
+// watermark returns the highest watermark that may be written now.
+func (l *Log) watermark() watermark {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
-	m := l.marked
-	if m.life == l.hard.life { // else it is being reseeded
+	m := l.watermarkLimit
+	if m.generation == l.hard.generation { // otherwise a Reseed is in progress
 		m.current = max(m.current, l.hard.term)
 	}
 	return m
 }
 
-// Damage is nil, or says that this log has lost entries, or votes, that were once synced (*DamagedError). The replica must
-// then neither vote nor stand for election until Reseed; Append, TruncateFrom, SetTerm and SetVote return the
-// same error. It never blocks.
+// Damage returns a *DamagedError if the log has lost synced entries or votes, and nil otherwise. A damaged replica must
+// not vote or campaign until Reseed. Append, TruncateFrom, SetTerm and SetVote return the same error. It does not
+// block.
 func (l *Log) Damage() error {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	return l.damage
 }
 
-// Reseed forgets entries, term, vote, tail mark and damage, synced, and raises Life before. The state is left
-// as it is.
+// Reseed durably increments the generation and discards the entries, term, vote, watermark and damage. It does not
+// change the State.
 func (l *Log) Reseed() error {
 	leave, err := l.s.enter()
 	if err != nil {
@@ -189,25 +188,26 @@ func (l *Log) Reseed() error {
 	defer l.wmu.Unlock()
 	l.vmu.Lock()
 	defer l.vmu.Unlock()
-	life := max(l.hard.life, l.marked.life) + 1
-	// The new life is durable before the old one is forgotten: a crash between the two is finished at Open.
+	generation := max(l.hard.generation, l.watermarkLimit.generation) + 1
+	// Write the new generation to the watermark first, so that Open can finish the job after a crash.
 	l.mu.Lock()
-	l.marked = mark{life: life}
+	l.watermarkLimit = watermark{generation: generation}
 	l.mu.Unlock()
-	l.s.fail("marks cannot be kept", l.s.updateMarks())
+	l.s.fail("cannot write watermarks", l.s.updateWatermarks())
 	disk.Point(l.s.cfg.FS, "reseed.marked")
-	l.reborn(life)
+	l.startGeneration(generation)
 	return nil
 }
 
-// reborn forgets everything but the number of the life that begins. That is written last: until then Open begins again.
-func (l *Log) reborn(life uint64) {
+// startGeneration empties the log and resets the hard state. The hard state is written last, so Open repeats this until
+// it has completed.
+func (l *Log) startGeneration(generation uint64) {
 	l.commit("reseed", l.clearBatch())
 	l.mu.Lock()
-	l.forget()
-	l.marked = mark{life: life}
+	l.resetBounds()
+	l.watermarkLimit = watermark{generation: generation}
 	l.mu.Unlock()
-	l.keepHard(hardState{life: life})
+	l.storeHard(hardState{generation: generation})
 	disk.Point(l.s.cfg.FS, "reseed.done")
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -15,10 +15,9 @@ const manifestPrefix = "MANIFEST-"
 
 func isManifest(base string) bool { return strings.HasPrefix(base, manifestPrefix) }
 
-// verifyManifest refuses a manifest that has lost what was once synced to it. The database itself reads a
-// manifest up to the first damaged record and takes that for the whole: it would come back as it was long ago
-// and remove the tables that it no longer knows.
-func verifyManifest(fs vfs.FS, dir string, m manifestMark) error {
+// verifyManifest rejects a manifest that has lost synced data. Pebble reads a manifest only up to the first damaged
+// record, so it would silently revert to an old version and delete the newer tables.
+func verifyManifest(fs vfs.FS, dir string, m manifestWatermark) error {
 	name, err := currentManifest(fs, dir)
 	if err != nil {
 		return err
@@ -26,9 +25,9 @@ func verifyManifest(fs vfs.FS, dir string, m manifestMark) error {
 	path := fs.PathJoin(dir, name)
 	if name != m.name {
 		if manifestNumber(name) < manifestNumber(m.name) {
-			return fmt.Errorf("%s is older than %s, which was once in use", path, m.name)
+			return fmt.Errorf("%s is older than %s, which was in use before", path, m.name)
 		}
-		return nil // made after the last mark
+		return nil // created after the last watermark
 	}
 	f, err := fs.Open(path)
 	if err != nil {
@@ -41,10 +40,10 @@ func verifyManifest(fs vfs.FS, dir string, m manifestMark) error {
 	return errors.Join(err, f.Close())
 }
 
-// recordPadding is the most that a writer leaves unused at the end of a block.
+// recordPadding is the maximum padding at the end of a block in Pebble's record format.
 const recordPadding = 6
 
-// readRecords reads whole records until they cover the first size bytes.
+// readRecords verifies that the first size bytes consist of complete records.
 func readRecords(f io.Reader, size int64) error {
 	r := dbrecord.NewReader(f, 0)
 	for whole := int64(0); whole+recordPadding < size; whole = r.Offset() {
@@ -53,13 +52,13 @@ func readRecords(f io.Reader, size int64) error {
 			_, err = io.Copy(io.Discard, rec)
 		}
 		if err != nil {
-			return fmt.Errorf("damaged behind byte %d, %d bytes were synced: %w", whole, size, err)
+			return fmt.Errorf("damaged after byte %d of %d synced bytes: %w", whole, size, err)
 		}
 	}
 	return nil
 }
 
-// currentManifest finds the manifest that the database's marker names: marker.manifest.<iteration>.<name>.
+// currentManifest returns the manifest named by the newest marker file, marker.manifest.<iteration>.<name>.
 func currentManifest(fs vfs.FS, dir string) (string, error) {
 	names, err := fs.List(dir)
 	if err != nil {
@@ -67,17 +66,17 @@ func currentManifest(fs vfs.FS, dir string) (string, error) {
 	}
 	current, newest := "", uint64(0)
 	for _, name := range names {
-		rest, ok := strings.CutPrefix(name, "marker.manifest.")
+		suffix, ok := strings.CutPrefix(name, "marker.manifest.")
 		if !ok {
 			continue
 		}
-		iteration, value, _ := strings.Cut(rest, ".")
+		iteration, value, _ := strings.Cut(suffix, ".")
 		if n, err := strconv.ParseUint(iteration, 10, 64); err == nil && (current == "" || n > newest) {
 			current, newest = value, n
 		}
 	}
 	if current == "" {
-		return "", fmt.Errorf("%s: the marker file of its manifest is missing", dir)
+		return "", fmt.Errorf("%s: the manifest marker file is missing", dir)
 	}
 	return current, nil
 }

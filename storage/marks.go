@@ -12,41 +12,40 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// The marks file says what was once synced, outside of the databases, so that a damaged database can be told
-// from a short one. A write-ahead log ends where it stops making sense: damage in its last block looks like
-// the torn end that a power loss leaves, and a manifest that is cut is simply an older one. A mark is a lower
-// bound, written after what it speaks of, so a sound database is never below it. It is lowered, synced, before
-// anything that it speaks of is removed.
+// The watermark file records, outside the databases, how much data has been synced. That distinguishes damage from a
+// crash. Without it, damage in the last block of a write-ahead log would look like a torn write, and a truncated
+// manifest would look like an older one.
 //
-// An update costs one sync, and a torn one leaves the marks before it.
-var marksFormat = slotFormat{name: disk.Marks, magic: "PHMARKS1", size: 64 << 10}
+// A watermark is a lower bound. It is raised after the data is synced, and durably lowered before data is removed, so
+// an intact database is never below it. An update takes one sync, and a torn update leaves the previous watermarks.
+var watermarkFormat = slotFormat{name: disk.Watermarks, magic: "PHMARKS1", size: 64 << 10}
 
-// mark is what was synced of one group.
-type mark struct {
-	life    uint64 // how often the log has been reseeded
-	index   uint64 // last entry
-	term    uint64 // its term
-	current uint64 // current term
-	applied uint64 // durable applied index of the state
+// watermark records what one group has synced.
+type watermark struct {
+	generation uint64 // number of times that the log has been reseeded
+	index      uint64 // last entry
+	term       uint64 // its term
+	current    uint64 // current term
+	applied    uint64 // durable applied index of the state
 }
 
-// before says whether a log that ends at (index, term) is shorter than the mark. Terms come first: a tail
-// that was replaced by a shorter one of a newer term is not short.
-func (m mark) before(index, term uint64) bool {
+// exceeds reports whether a log that ends at (index, term) is below the watermark. Terms are compared first, because a
+// tail may be replaced by a shorter one with a newer term.
+func (m watermark) exceeds(index, term uint64) bool {
 	return term < m.term || term == m.term && index < m.index
 }
 
-// markSet is the content of the file.
-type markSet struct {
-	groups    map[uint32]mark
-	manifests map[string]manifestMark // by database directory name
+// watermarkSet is the content of the watermark file.
+type watermarkSet struct {
+	groups    map[uint32]watermark
+	manifests map[string]manifestWatermark // by database directory name
 }
 
-func (s markSet) equal(o markSet) bool {
+func (s watermarkSet) equal(o watermarkSet) bool {
 	return maps.Equal(s.groups, o.groups) && maps.Equal(s.manifests, o.manifests)
 }
 
-func (s markSet) encode() []byte {
+func (s watermarkSet) encode() []byte {
 	b := make([]byte, 0, 1024)
 	b = append(b, byte(len(s.manifests)))
 	for _, db := range slices.Sorted(maps.Keys(s.manifests)) {
@@ -59,58 +58,58 @@ func (s markSet) encode() []byte {
 	for _, g := range slices.Sorted(maps.Keys(s.groups)) {
 		m := s.groups[g]
 		b = binary.BigEndian.AppendUint32(b, g)
-		for _, n := range []uint64{m.life, m.index, m.term, m.current, m.applied} {
+		for _, n := range []uint64{m.generation, m.index, m.term, m.current, m.applied} {
 			b = binary.BigEndian.AppendUint64(b, n)
 		}
 	}
 	return b
 }
 
-func decodeMarks(b []byte) (markSet, error) {
+func decodeWatermarks(b []byte) (watermarkSet, error) {
 	r := reader{b: b}
-	s := markSet{groups: make(map[uint32]mark), manifests: make(map[string]manifestMark)}
+	s := watermarkSet{groups: make(map[uint32]watermark), manifests: make(map[string]manifestWatermark)}
 	for range r.byte() {
 		db := string(r.take(int(r.byte())))
 		name := string(r.take(int(r.byte())))
-		s.manifests[db] = manifestMark{name: name, size: int64(r.uint64())}
+		s.manifests[db] = manifestWatermark{name: name, size: int64(r.uint64())}
 	}
 	for range r.uint32() {
 		if r.err != nil {
 			break
 		}
 		g := r.uint32()
-		s.groups[g] = mark{life: r.uint64(), index: r.uint64(), term: r.uint64(), current: r.uint64(), applied: r.uint64()}
+		s.groups[g] = watermark{generation: r.uint64(), index: r.uint64(), term: r.uint64(), current: r.uint64(), applied: r.uint64()}
 	}
 	return s, r.err
 }
 
-// marks keeps the marks file. Its file is written by one goroutine at a time.
-type marks struct {
-	io    sync.Mutex // guards all below
+// watermarkFile is the open watermark file.
+type watermarkFile struct {
+	io    sync.Mutex // guards the fields below
 	slots *slotFile
-	last  markSet
+	last  watermarkSet
 }
 
-// createMarks makes an empty marks file.
-func createMarks(fs vfs.FS, dir string) error {
-	return marksFormat.create(fs, dir, 1, markSet{}.encode())
+// createWatermarks creates an empty watermark file.
+func createWatermarks(fs vfs.FS, dir string) error {
+	return watermarkFormat.create(fs, dir, 1, watermarkSet{}.encode())
 }
 
-func openMarks(fs vfs.FS, dir string) (*marks, error) {
-	slots, content, err := marksFormat.open(fs, dir)
+func openWatermarks(fs vfs.FS, dir string) (*watermarkFile, error) {
+	slots, content, err := watermarkFormat.open(fs, dir)
 	if err != nil {
 		return nil, err
 	}
-	m := &marks{slots: slots}
-	if m.last, err = decodeMarks(content); err != nil {
+	m := &watermarkFile{slots: slots}
+	if m.last, err = decodeWatermarks(content); err != nil {
 		return nil, errors.Join(&CorruptError{Path: slots.path, Remedy: remedyNewReplica, Err: err}, slots.close())
 	}
 	return m, nil
 }
 
-// update asks gather for the present marks and makes them durable, if they differ from the last ones. gather
-// is called with the file's lock held, so that an older set never overwrites a newer one.
-func (m *marks) update(gather func(before markSet) (markSet, error)) error {
+// update syncs the watermarks that gather returns, if they have changed. It calls gather with the lock held, so that an
+// older set never overwrites a newer one.
+func (m *watermarkFile) update(gather func(before watermarkSet) (watermarkSet, error)) error {
 	m.io.Lock()
 	defer m.io.Unlock()
 	if m.slots.err != nil {
@@ -127,24 +126,24 @@ func (m *marks) update(gather func(before markSet) (markSet, error)) error {
 	return nil
 }
 
-// groups is what the file says of one group.
-func (m *marks) groups(group uint32) mark {
+// get returns the stored watermark of a group.
+func (m *watermarkFile) get(group uint32) watermark {
 	m.io.Lock()
 	defer m.io.Unlock()
 	return m.last.groups[group]
 }
 
-func (m *marks) close() error {
+func (m *watermarkFile) close() error {
 	m.io.Lock()
 	defer m.io.Unlock()
 	return m.slots.close()
 }
 
-// markLoop refreshes the marks while something changes. A slow disk is not burdened further: the pause is at
-// least ten times what the last refresh took.
-func (s *Store) markLoop() {
+// watermarkLoop updates the watermarks while data changes. To spare a slow disk, it pauses for at least ten times the
+// duration of the last update.
+func (s *Store) watermarkLoop() {
 	defer s.wg.Done()
-	pause := s.cfg.MarkInterval
+	pause := s.cfg.WatermarkInterval
 	for {
 		timer := time.NewTimer(pause)
 		select {
@@ -153,37 +152,37 @@ func (s *Store) markLoop() {
 			return
 		case <-timer.C:
 		}
-		pause = s.cfg.MarkInterval
+		pause = s.cfg.WatermarkInterval
 		if !s.dirty.Swap(false) {
 			continue
 		}
 		start := time.Now()
-		if err := s.votes.double(); err != nil {
-			s.fatal("votes cannot be kept", err)
+		if err := s.votes.mirror(); err != nil {
+			s.fatal("cannot write votes", err)
 		}
-		if err := s.updateMarks(); err != nil {
-			s.fatal("marks cannot be kept", err)
+		if err := s.updateWatermarks(); err != nil {
+			s.fatal("cannot write watermarks", err)
 		}
 		pause = max(pause, 10*time.Since(start))
 	}
 }
 
-// updateMarks makes what is synced now durable as marks.
-func (s *Store) updateMarks() error {
-	return s.marks.update(func(before markSet) (markSet, error) {
-		next := s.markManifests(before)
+// updateWatermarks writes the current watermarks.
+func (s *Store) updateWatermarks() error {
+	return s.watermarks.update(func(before watermarkSet) (watermarkSet, error) {
+		next := s.withCurrentManifests(before)
 		s.mu.Lock()
 		logs, states := maps.Clone(s.logs), maps.Clone(s.states)
 		s.mu.Unlock()
 		for g, l := range logs {
-			m := l.mark()
+			m := l.watermark()
 			m.applied = next.groups[g].applied
-			if _, was := next.groups[g]; was || m != (mark{}) {
+			if _, existed := next.groups[g]; existed || m != (watermark{}) {
 				next.groups[g] = m
 			}
 		}
 		for g, st := range states {
-			applied, err := st.markable()
+			applied, err := st.watermark()
 			if err != nil {
 				return next, err
 			}
@@ -196,13 +195,13 @@ func (s *Store) updateMarks() error {
 	})
 }
 
-// updateManifestMarks is updateMarks after the databases are closed: only their manifests can still have grown.
-func (s *Store) updateManifestMarks() error {
-	return s.marks.update(func(before markSet) (markSet, error) { return s.markManifests(before), nil })
+// updateManifestWatermarks updates only the manifests' watermarks, for use after the databases are closed.
+func (s *Store) updateManifestWatermarks() error {
+	return s.watermarks.update(func(before watermarkSet) (watermarkSet, error) { return s.withCurrentManifests(before), nil })
 }
 
-func (s *Store) markManifests(before markSet) markSet {
-	next := markSet{groups: maps.Clone(before.groups), manifests: maps.Clone(before.manifests)}
+func (s *Store) withCurrentManifests(before watermarkSet) watermarkSet {
+	next := watermarkSet{groups: maps.Clone(before.groups), manifests: maps.Clone(before.manifests)}
 	for _, db := range []string{disk.LogDir, disk.StateDir} {
 		if m, ok := s.fs.manifestOf(s.path(db)); ok {
 			next.manifests[db] = m

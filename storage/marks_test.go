@@ -7,31 +7,31 @@ import (
 )
 
 func TestMarksComeBack(t *testing.T) {
-	want := markSet{
-		groups: map[uint32]mark{
-			0:         {life: 1, index: 2, term: 3, current: 4, applied: 5},
+	want := watermarkSet{
+		groups: map[uint32]watermark{
+			0:         {generation: 1, index: 2, term: 3, current: 4, applied: 5},
 			1<<32 - 1: {index: 1 << 63},
 		},
-		manifests: map[string]manifestMark{"log": {name: "MANIFEST-000012", size: 345}},
+		manifests: map[string]manifestWatermark{"log": {name: "MANIFEST-000012", size: 345}},
 	}
 	b := want.encode()
-	if got, err := decodeMarks(b); err != nil || !got.equal(want) {
+	if got, err := decodeWatermarks(b); err != nil || !got.equal(want) {
 		t.Fatalf("%+v %v", got, err)
 	}
 	for i := range b {
-		if _, err := decodeMarks(b[:i]); err == nil {
+		if _, err := decodeWatermarks(b[:i]); err == nil {
 			t.Fatalf("cut at %d is not noticed", i)
 		}
 	}
 }
 
 func TestMarkOrder(t *testing.T) {
-	m := mark{index: 10, term: 5}
+	m := watermark{index: 10, term: 5}
 	for _, c := range []struct {
 		index, term uint64
 		short       bool
 	}{{10, 5, false}, {11, 5, false}, {9, 5, true}, {3, 6, false}, {99, 4, true}, {0, 0, true}} {
-		if m.before(c.index, c.term) != c.short {
+		if m.exceeds(c.index, c.term) != c.short {
 			t.Errorf("%+v against %+v: %v", c, m, !c.short)
 		}
 	}
@@ -42,9 +42,9 @@ func TestMarkOfAnEmptiedLogIsLowered(t *testing.T) {
 	cfg := testConfig(vfs.NewCrashableMem(), "d")
 	s := openTest(t, cfg)
 	must(t, s.Log(1).Append(run(1, 9, 0)))
-	must(t, s.updateMarks())
+	must(t, s.updateWatermarks())
 	must(t, s.Log(1).TruncateBefore(10))
-	if m := s.marks.groups(1); m != (mark{}) {
+	if m := s.watermarks.get(1); m != (watermark{}) {
 		t.Fatalf("%+v", m)
 	}
 	must(t, s.Close())

@@ -8,11 +8,11 @@ import (
 
 var diskBuckets = prometheus.ExponentialBuckets(50e-6, 2, 18) // 50 us to 6.5 s
 
-// metrics are the Store's own counters. Labels are bounded: the two databases, the classes of files.
+// metrics holds the Store's counters. Their labels are bounded: a database or a file class.
 type metrics struct {
-	fsync    *prometheus.HistogramVec // by class
-	commit   *prometheus.HistogramVec // by database: a synced append, an unsynced commit
-	bytes    *prometheus.CounterVec   // by database: of the batches committed
+	fsync    *prometheus.HistogramVec // by file class
+	commit   *prometheus.HistogramVec // by database
+	bytes    *prometheus.CounterVec   // by database
 	flushes  *prometheus.CounterVec
 	stalls   *prometheus.CounterVec
 	slow     prometheus.Counter
@@ -20,7 +20,7 @@ type metrics struct {
 	restores prometheus.Counter
 
 	scrubBytes prometheus.Counter
-	scrubbed   prometheus.Gauge // when the last scrub ended
+	scrubbed   prometheus.Gauge // time of the last successful scrub
 
 	registered []prometheus.Collector
 
@@ -35,34 +35,35 @@ type metrics struct {
 func newMetrics() *metrics {
 	m := &metrics{
 		fsync: prometheus.NewHistogramVec(prometheus.HistogramOpts{
-			Name: "posthouse_storage_fsync_seconds", Help: "Time of one fsync, by class of file.", Buckets: diskBuckets,
+			Name: "posthouse_storage_fsync_seconds", Help: "Duration of an fsync, by file class.", Buckets: diskBuckets,
 		}, []string{"class"}),
 		commit: prometheus.NewHistogramVec(prometheus.HistogramOpts{
-			Name: "posthouse_storage_commit_seconds", Help: "Time of one commit: a synced append to a log, an unsynced batch of a state.", Buckets: diskBuckets,
+			Name: "posthouse_storage_commit_seconds",
+			Help: "Duration of a synced log append or an unsynced state commit.", Buckets: diskBuckets,
 		}, []string{"db"}),
 		bytes: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "posthouse_storage_committed_bytes_total", Help: "Bytes of the batches committed, by database: what was asked to be kept, whatever the database writes for it.",
+			Name: "posthouse_storage_committed_bytes_total", Help: "Bytes of committed batches, before write amplification.",
 		}, []string{"db"}),
 		flushes: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "posthouse_storage_flushes_total", Help: "Memtables flushed.",
 		}, []string{"db"}),
 		stalls: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "posthouse_storage_write_stalls_total", Help: "Times that commits were held back because flushing could not keep up.",
+			Name: "posthouse_storage_write_stalls_total", Help: "Times that commits were stalled because flushing fell behind.",
 		}, []string{"db"}),
 		slow: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "posthouse_storage_disk_slow_total", Help: "Syncs that took longer than the configured time.",
+			Name: "posthouse_storage_disk_slow_total", Help: "Syncs that exceeded the slow-disk threshold.",
 		}),
 		hanging: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "posthouse_storage_disk_hanging_total", Help: "Disk operations seen to last for seconds, while they did.",
+			Name: "posthouse_storage_disk_hanging_total", Help: "Reports of a disk operation that was still blocked after several seconds.",
 		}),
 		restores: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "posthouse_storage_restores_total", Help: "States replaced by an import.",
+			Name: "posthouse_storage_restores_total", Help: "Replica states replaced by a snapshot.",
 		}),
 		scrubBytes: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "posthouse_storage_scrub_bytes_total", Help: "Bytes of tables read to see whether they are sound.",
+			Name: "posthouse_storage_scrub_bytes_total", Help: "Bytes of tables read to verify their checksums.",
 		}),
 		scrubbed: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "posthouse_storage_scrub_timestamp_seconds", Help: "When all tables were last found sound; 0: not since the start.",
+			Name: "posthouse_storage_scrub_timestamp_seconds", Help: "Unix time of the last successful scrub, or 0 if there was none since startup.",
 		}),
 	}
 	for _, c := range disk.Classes() {
@@ -76,10 +77,11 @@ func newMetrics() *metrics {
 }
 
 func (m *metrics) collectors(s *Store) []prometheus.Collector {
-	return []prometheus.Collector{m.fsync, m.commit, m.bytes, m.flushes, m.stalls, m.slow, m.hanging, m.restores, m.scrubBytes, m.scrubbed, sizes{s}}
+	return []prometheus.Collector{m.fsync, m.commit, m.bytes, m.flushes, m.stalls, m.slow, m.hanging, m.restores,
+		m.scrubBytes, m.scrubbed, sizeCollector{s}}
 }
 
-// register adds the metrics to the Registerer, all or none.
+// register registers either all metrics or none.
 func (m *metrics) register(r prometheus.Registerer, s *Store) error {
 	if r == nil {
 		return nil
@@ -94,7 +96,7 @@ func (m *metrics) register(r prometheus.Registerer, s *Store) error {
 	return nil
 }
 
-// unregister takes away what register has added: another Store's metrics have the same names.
+// unregister removes only the collectors that register added, because another Store uses the same metric names.
 func (m *metrics) unregister(r prometheus.Registerer) {
 	for _, c := range m.registered {
 		r.Unregister(c)
@@ -107,34 +109,34 @@ func describe(name, help string, labels ...string) *prometheus.Desc {
 }
 
 var (
-	descDisk      = describe("disk_bytes", "Bytes on disk of a database.", "db")
-	descMemtable  = describe("memtable_bytes", "Bytes of memtables in use.", "db")
-	descReadAmp   = describe("read_amplification", "Tables that a read may have to look at.", "db")
-	descCompact   = describe("compacted_bytes_total", "Bytes written by compactions.", "db")
-	descFlushed   = describe("flushed_bytes_total", "Bytes written by flushes.", "db")
-	descWAL       = describe("wal_bytes_total", "Bytes written to the write-ahead log.")
-	descCache     = describe("cache_bytes", "Bytes in the block cache.")
-	descBudget    = describe("memory_budget_bytes", "Most memory that caches and memtables take.")
-	descLog       = describe("log_bytes", "Bytes of all groups' log entries.")
-	descFree      = describe("disk_free_bytes", "Free bytes of the disk.")
-	descTotal     = describe("disk_total_bytes", "Size of the disk.")
-	descLevel     = describe("space_level", "0 ok, 1 warn, 2 low, 3 full.")
-	descReserve   = describe("reserve_bytes", "Bytes of the reserve file that are there.")
-	descWaiting   = describe("space_waiting", "1 while writes wait for space.")
-	allSizesDescs = []*prometheus.Desc{descDisk, descMemtable, descReadAmp, descCompact, descFlushed, descWAL, descCache,
+	descDisk     = describe("disk_bytes", "Disk space used by a database, in bytes.", "db")
+	descMemtable = describe("memtable_bytes", "Bytes of memtables in use.", "db")
+	descReadAmp  = describe("read_amplification", "Maximum number of tables that a read must consult.", "db")
+	descCompact  = describe("compacted_bytes_total", "Bytes written by compactions.", "db")
+	descFlushed  = describe("flushed_bytes_total", "Bytes written by flushes.", "db")
+	descWAL      = describe("wal_bytes_total", "Bytes written to the write-ahead log.")
+	descCache    = describe("cache_bytes", "Bytes in the block cache.")
+	descBudget   = describe("memory_budget_bytes", "Maximum memory use of the block cache and memtables, in bytes.")
+	descLog      = describe("log_bytes", "Size of the Raft logs of all groups, in bytes.")
+	descFree     = describe("disk_free_bytes", "Free space on the data volume, in bytes.")
+	descTotal    = describe("disk_total_bytes", "Size of the data volume, in bytes.")
+	descLevel    = describe("space_level", "Disk space level: 0 ok, 1 warn, 2 low, 3 full.")
+	descReserve  = describe("reserve_bytes", "Current size of the reserve file, in bytes.")
+	descWaiting  = describe("space_waiting", "1 while writes are waiting for disk space.")
+	sizeDescs    = []*prometheus.Desc{descDisk, descMemtable, descReadAmp, descCompact, descFlushed, descWAL, descCache,
 		descBudget, descLog, descFree, descTotal, descLevel, descReserve, descWaiting}
 )
 
-// sizes reads what is known when it is asked.
-type sizes struct{ s *Store }
+// sizeCollector collects the metrics that are computed at scrape time.
+type sizeCollector struct{ s *Store }
 
-func (c sizes) Describe(ch chan<- *prometheus.Desc) {
-	for _, d := range allSizesDescs {
+func (c sizeCollector) Describe(ch chan<- *prometheus.Desc) {
+	for _, d := range sizeDescs {
 		ch <- d
 	}
 }
 
-func (c sizes) Collect(ch chan<- prometheus.Metric) {
+func (c sizeCollector) Collect(ch chan<- prometheus.Metric) {
 	gauge := func(d *prometheus.Desc, v float64, labels ...string) {
 		ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, v, labels...)
 	}

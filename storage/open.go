@@ -12,11 +12,12 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// Open opens the data directory, making and naming it when it is empty. It reads logs that were not flushed,
-// and every log once, so it takes a while after a crash. On a full disk it says so to Config.Logger and waits
-// until there is space or ctx is done; then it returns the cause, and the directory stays locked until there
-// is space or the process ends. It refuses damaged files with a *CorruptError that names the file and the
-// remedy, a directory in use with ErrLocked and one of another node with ErrIdentity.
+// Open opens a data directory, and initializes it if it is empty. It replays the write-ahead log and verifies every
+// Raft log, so it can take a while.
+//
+// On a full disk it logs that and waits for space until ctx is done. The directory then stays locked until space
+// appears or the process exits. Open returns a *CorruptError for damaged files, ErrLocked for a directory in use, and
+// ErrIdentity for one that belongs to another node.
 func Open(ctx context.Context, cfg Config) (*Store, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("storage: %w", err)
@@ -27,7 +28,7 @@ func Open(ctx context.Context, cfg Config) (*Store, error) {
 	abandoned := make(chan struct{})
 	go func() {
 		err := s.open()
-		if c := s.refused.Load(); c != nil {
+		if c := s.openErr.Load(); c != nil {
 			err = c
 		}
 		if err != nil {
@@ -37,7 +38,7 @@ func Open(ctx context.Context, cfg Config) (*Store, error) {
 		case opened <- err:
 		case <-abandoned:
 			if err == nil {
-				s.cfg.Logger.Info("opening was given up and is done only now: closing", reason(s.Close()))
+				s.cfg.Logger.Info("storage opened after the caller stopped waiting; closing it", errAttr(s.Close()))
 			}
 		}
 	}()
@@ -74,11 +75,11 @@ func newStore(cfg Config, volume int64) *Store {
 		tableBytes:   tableBytes,
 		releaseBytes: uint64(min(releaseBytes, volume/256)),
 	}
-	checked, health := vfs.WithDiskHealthChecks(disk.VFS(cfg.FS), max(cfg.SlowDisk, hangingDisk), nil, s.diskHangs)
+	checked, health := vfs.WithDiskHealthChecks(disk.VFS(cfg.FS), max(cfg.SlowDisk, minHangThreshold), nil, s.onDiskHang)
 	s.health = health
-	s.space = newSpace(checked, cfg)
-	s.fs = newGuard(checked, s.space, s.synced, func(path string, err error) {
-		msg := "disk has failed"
+	s.space = newSpaceMonitor(checked, cfg)
+	s.fs = newGuard(checked, s.space, s.onSync, func(path string, err error) {
+		msg := "disk failure"
 		if IsDenied(err) {
 			msg = "cannot open a file"
 		}
@@ -87,20 +88,20 @@ func newStore(cfg Config, volume int64) *Store {
 	return s
 }
 
-// open does the work of Open. What it has acquired before an error is released by releaseAll.
+// open implements Open. After an error the caller must call releaseAll.
 func (s *Store) open() error {
 	s.space.start()
 	s.wg.Add(1)
-	go s.reportHanging()
+	go s.reportHangs()
 	if err := s.lockDirectory(); err != nil {
 		return err
 	}
 	s.space.own()
-	if err := s.findIdentity(); err != nil {
+	if err := s.loadIdentity(); err != nil {
 		return err
 	}
 	var err error
-	if s.marks, err = openMarks(s.fs, s.cfg.Dir); err != nil {
+	if s.watermarks, err = openWatermarks(s.fs, s.cfg.Dir); err != nil {
 		return err
 	}
 	s.cache = pebble.NewCache(s.cfg.Cache)
@@ -127,14 +128,14 @@ func (s *Store) open() error {
 		return err
 	}
 	s.fs.armed.Store(true)
-	if c := s.refused.Load(); c != nil {
+	if c := s.openErr.Load(); c != nil {
 		return c
 	}
 	s.dirty.Store(true)
 	s.wg.Add(3)
-	go s.markLoop()
+	go s.watermarkLoop()
 	go s.exportLoop()
-	go s.tidyLoop()
+	go s.reclaimLoop()
 	if s.cfg.ScrubInterval > 0 {
 		s.wg.Add(1)
 		go s.scrubLoop()
@@ -160,16 +161,16 @@ func (s *Store) lockDirectory() error {
 	return nil
 }
 
-// makeDirectory makes dir, and syncs the entry of every directory that it made. The entry of dir itself is
-// synced even when dir is there: a crash may have come between making and syncing.
+// makeDirectory creates dir and its parents, and syncs their directory entries. It syncs the entry of dir even if dir
+// exists, because an earlier process may have crashed before doing so.
 func (s *Store) makeDirectory(dir string) error {
 	parent := s.fs.PathDir(dir)
 	if parent == dir {
 		return nil
 	}
-	if there, err := exists(s.fs, parent); err != nil {
+	if found, err := exists(s.fs, parent); err != nil {
 		return err
-	} else if !there {
+	} else if !found {
 		if err := s.makeDirectory(parent); err != nil {
 			return err
 		}
@@ -183,17 +184,16 @@ func (s *Store) makeDirectory(dir string) error {
 	return nil
 }
 
-// findIdentity reads who this directory is, or makes it someone. The identity is written first, incomplete,
-// and completed when everything else is there: so an identity that is missing beside databases was lost, and
-// nothing is ever made anew over them.
-func (s *Store) findIdentity() error {
+// loadIdentity reads the directory's identity, or creates one. The identity is written first, marked incomplete, and
+// completed once everything else exists. So databases without an identity indicate damage, and are never overwritten.
+func (s *Store) loadIdentity() error {
 	id, err := readIdentity(s.fs, s.cfg.Dir)
 	switch {
 	case errors.Is(err, ErrNotFound):
-		for _, name := range []string{disk.LogDir, disk.StateDir, disk.Marks, disk.Votes} {
-			if there, err := exists(s.fs, s.path(name)); err != nil {
+		for _, name := range []string{disk.LogDir, disk.StateDir, disk.Watermarks, disk.Votes} {
+			if found, err := exists(s.fs, s.path(name)); err != nil {
 				return err
-			} else if there {
+			} else if found {
 				return &CorruptError{Path: s.path(disk.Identity), Remedy: remedyNewReplica, Err: errors.New("file is missing")}
 			}
 		}
@@ -214,8 +214,8 @@ func (s *Store) findIdentity() error {
 	return s.create()
 }
 
-// create makes everything in a directory whose identity is incomplete. Whatever is there was made by a
-// creation that a crash has cut off, and was never used.
+// create initializes a directory whose identity is incomplete. Any existing files are from an interrupted creation and
+// were never used.
 func (s *Store) create() error {
 	for _, name := range []string{disk.LogDir, disk.StateDir} {
 		if err := s.fs.RemoveAll(s.path(name)); err != nil && !isNotExist(err) {
@@ -233,14 +233,14 @@ func (s *Store) create() error {
 	if err := s.createDatabase(disk.StateDir, s.stateOptions()); err != nil {
 		return err
 	}
-	if err := createMarks(s.fs, s.cfg.Dir); err != nil {
+	if err := createWatermarks(s.fs, s.cfg.Dir); err != nil {
 		return err
 	}
-	if err := createVotes(s.fs, s.cfg.Dir, nil); err != nil {
+	if err := createVotes(s.fs, s.cfg.Dir); err != nil {
 		return err
 	}
 	disk.Point(s.cfg.FS, "create.votes")
 	disk.Point(s.cfg.FS, "create.complete")
-	s.identity.Complete, s.identity.Version = true, identityVersion
+	s.identity.Complete = true
 	return s.identity.write(s.fs, s.cfg.Dir)
 }

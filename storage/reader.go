@@ -2,7 +2,7 @@ package storage
 
 import "encoding/binary"
 
-// reader decodes a slice. Its error is sticky: after the end everything is zero.
+// reader decodes fields from a byte slice. Its error is sticky, and later reads return zero values.
 type reader struct {
 	b   []byte
 	err error

@@ -13,11 +13,11 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// scrubPace is how many bytes a scrub reads before it sees whether it is ahead of its rate.
+// scrubPace is the number of bytes that a scrub reads between checks of its rate.
 const scrubPace = 256 << 10
 
-// scrubLoop reads every table of both databases soon after the start and then once an interval. A table may lie unread for weeks: what a
-// disk did to it would be found when its replica is the only one left.
+// scrubLoop verifies all tables at startup and then once per ScrubInterval. A table can go unread for weeks, and its
+// damage would otherwise be found only when this replica is the last one left.
 func (s *Store) scrubLoop() {
 	defer s.wg.Done()
 	timer := time.NewTimer(0)
@@ -33,16 +33,16 @@ func (s *Store) scrubLoop() {
 		switch {
 		case err == nil:
 			s.metrics.scrubbed.SetToCurrentTime()
-			s.cfg.Logger.Info("all tables were read and are sound", "bytes", n, "took", time.Since(start).Round(time.Millisecond))
+			s.cfg.Logger.Info("scrub found no damage", "bytes", n, "took", time.Since(start).Round(time.Millisecond))
 		case !errors.Is(err, ErrClosed):
-			s.cfg.Logger.Warn("tables could not be read to see whether they are sound: tried again at the next scrub", reason(err))
+			s.cfg.Logger.Warn("scrub failed; retrying at the next interval", errAttr(err))
 		}
 		timer.Reset(s.cfg.ScrubInterval)
 	}
 }
 
-// scrub reads every block of every table there is and verifies its checksum, no faster than ScrubRate and beside the block cache. Damage
-// ends the process as it would if somebody had asked for the block. It returns how many bytes were read.
+// scrub verifies the checksum of every block of every table, bypassing the block cache and limited to ScrubRate. Damage
+// is fatal, as it is for a normal read. It returns the number of bytes read.
 func (s *Store) scrub() (int64, error) {
 	p := &scrubPacer{s: s, start: time.Now()}
 	for name, db := range map[string]*pebble.DB{disk.LogDir: s.logDB, disk.StateDir: s.stateDB} {
@@ -68,18 +68,18 @@ func (s *Store) scrubDatabase(p *scrubPacer, name string, db *pebble.DB) error {
 		case errors.Is(err, ErrClosed):
 			return err
 		case !isNotExist(err) && errors.As(err, &errno) && errno != syscall.EIO:
-			// The system says no; that is no damage.
+			// An operating system error other than EIO does not imply damage.
 			return fmt.Errorf("%s: %w", path, err)
 		}
 		if now, err := backingTables(db); err != nil || !now[table] {
-			continue // a compaction has replaced it meanwhile
+			continue // a compaction has replaced the table
 		}
 		s.corrupt(&CorruptError{Path: path, Remedy: s.remedy(name), Err: err})
 	}
 	return nil
 }
 
-// backingTables are the names of the files that hold a database's tables.
+// backingTables returns the file numbers of a database's tables.
 func backingTables(db *pebble.DB) (map[string]bool, error) {
 	levels, err := db.SSTables()
 	if err != nil {
@@ -105,7 +105,7 @@ func (s *Store) scrubTable(p *scrubPacer, path string) (err error) {
 		return errors.Join(err, f.Close())
 	}
 	defer func() {
-		if r := recover(); r != nil { // what is read comes from a disk
+		if r := recover(); r != nil { // damaged files can cause a panic
 			err = fmt.Errorf("%w: %v", pebble.ErrCorruption, r)
 		}
 	}()
@@ -116,12 +116,12 @@ func (s *Store) scrubTable(p *scrubPacer, path string) (err error) {
 	return errors.Join(r.ValidateBlockChecksums(), r.Close())
 }
 
-// scrubPacer holds reads back to the rate of a scrub, and ends them when the Store stops.
+// scrubPacer limits the read rate of a scrub, and aborts the scrub when the Store stops.
 type scrubPacer struct {
 	s     *Store
 	start time.Time
 	read  int64
-	paced int64 // of read, when it was last seen whether that is too much
+	paced int64 // value of read at the last rate check
 }
 
 func (p *scrubPacer) take(n int) error {
@@ -141,7 +141,7 @@ func (p *scrubPacer) take(n int) error {
 	}
 }
 
-// pacedFile is a table that is read for a scrub.
+// pacedFile is a table file whose reads are rate limited.
 type pacedFile struct {
 	vfs.File
 	p *scrubPacer

@@ -31,7 +31,7 @@ func (h *hear) Write(b []byte) (int, error) {
 
 func scrubbing(t *testing.T, fs *storagetest.FS) (storage.Config, *storagetest.Fatal, <-chan struct{}) {
 	cfg, fatal := storagetest.Config(t, fs, "data"), storagetest.NewFatal()
-	h := &hear{word: "all tables were read and are sound", told: make(chan struct{})}
+	h := &hear{word: "scrub found no damage", told: make(chan struct{})}
 	cfg.Fatal, cfg.ScrubInterval = fatal.Func, time.Hour
 	cfg.Logger = slog.New(slog.NewTextHandler(h, nil))
 	return cfg, fatal, h.told

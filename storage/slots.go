@@ -8,19 +8,19 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// slotFormat describes a small file that is changed in place: two slots, written in turn, of which the newest that is whole
-// counts. An overwrite needs one sync, no change of metadata and no room on the disk, and a torn one leaves the other slot.
+// slotFormat describes a small file with two slots that are overwritten alternately. The newest intact slot is current.
+// An update takes one sync and needs no metadata change or free space, and a torn write leaves the other slot intact.
 type slotFormat struct {
-	name  string // in the data directory
+	name  string // file name in the data directory
 	magic string
 	size  int // of a slot, in bytes
 }
 
-// frame is a slot's bytes: magic, number, length, content, checksum.
+// frame encodes a slot: magic, sequence number, length, content and checksum.
 func (f slotFormat) frame(number uint64, content []byte) ([]byte, error) {
 	n := f.header() + len(content)
 	if n+8 > f.size {
-		return nil, fmt.Errorf("%s has room for %d bytes, and there are %d: too many groups", f.name, f.size, n+8)
+		return nil, fmt.Errorf("too many Raft groups: %s holds %d bytes, but %d are needed", f.name, f.size, n+8)
 	}
 	b := append(make([]byte, 0, n+8), f.magic...)
 	b = binary.BigEndian.AppendUint64(b, number)
@@ -30,7 +30,7 @@ func (f slotFormat) frame(number uint64, content []byte) ([]byte, error) {
 
 func (f slotFormat) header() int { return len(f.magic) + 8 + 4 }
 
-// parse is the inverse of frame; what follows the checksum is padding.
+// parse decodes a slot, and ignores the padding after the checksum.
 func (f slotFormat) parse(b []byte) (number uint64, content []byte, err error) {
 	header := f.header()
 	if len(b) < header || string(b[:len(f.magic)]) != f.magic {
@@ -47,31 +47,32 @@ func (f slotFormat) parse(b []byte) (number uint64, content []byte, err error) {
 	return number, b[header:], nil
 }
 
-// create puts a file with this content in both slots in the place of the one that may be there. Its whole length is written, and
-// synced, so that the room for all later content is taken now.
+// create creates or replaces the file, with content in both slots. It writes the full length, to allocate the space for
+// all later updates.
 func (f slotFormat) create(fs vfs.FS, dir string, number uint64, content []byte) error {
 	b, err := f.frame(number, content)
 	if err != nil {
 		return err
 	}
-	whole := make([]byte, 2*f.size)
-	copy(whole, b)
-	copy(whole[f.size:], b)
-	return replaceFile(fs, dir, f.name, whole)
+	file := make([]byte, 2*f.size)
+	copy(file, b)
+	copy(file[f.size:], b)
+	return replaceFile(fs, dir, f.name, file)
 }
 
-// slotFile is an open file of two slots. One goroutine at a time uses it.
+// slotFile is an open two-slot file. It is not safe for concurrent use.
 type slotFile struct {
 	slotFormat
 	path    string
 	file    vfs.File
-	number  uint64 // of the newest content
-	newest  int    // the slot that has it
-	err     error  // of a failed write or sync: what another one says after it means nothing
-	written func() // called between write and sync; may be nil
+	number  uint64 // sequence number of the newest slot
+	newest  int    // index of the newest slot
+	err     error  // sticky, because a sync after a failed one guarantees nothing
+	written func() // optional test hook, called between write and sync
 }
 
-// open returns the file and its newest content. Without a slot that is whole, or without the file, it returns a *CorruptError.
+// open returns the file and its newest content. It returns a *CorruptError if the file is missing or has no intact
+// slot.
 func (f slotFormat) open(fs vfs.FS, dir string) (*slotFile, []byte, error) {
 	sf := &slotFile{slotFormat: f, path: fs.PathJoin(dir, f.name)}
 	b, err := readFile(fs, sf.path)
@@ -82,19 +83,19 @@ func (f slotFormat) open(fs vfs.FS, dir string) (*slotFile, []byte, error) {
 		return nil, nil, err
 	}
 	var content []byte
-	var reasons []error
+	var errs []error
 	for slot := range 2 {
 		number, c, err := f.parse(b[min(len(b), slot*f.size):min(len(b), (slot+1)*f.size)])
 		if err != nil {
-			reasons = append(reasons, err)
+			errs = append(errs, err)
 		} else if number > sf.number {
 			sf.number, sf.newest, content = number, slot, c
 		}
 	}
 	if sf.number == 0 {
-		return nil, nil, &CorruptError{Path: sf.path, Remedy: remedyNewReplica, Err: errors.Join(reasons...)}
+		return nil, nil, &CorruptError{Path: sf.path, Remedy: remedyNewReplica, Err: errors.Join(errs...)}
 	}
-	if len(b) < 2*f.size { // it was cut, and has lost its room
+	if len(b) < 2*f.size { // truncated; allocate its space again
 		if err := f.create(fs, dir, sf.number, content); err != nil {
 			return nil, nil, err
 		}
@@ -102,15 +103,14 @@ func (f slotFormat) open(fs vfs.FS, dir string) (*slotFile, []byte, error) {
 	if sf.file, err = fs.OpenReadWrite(sf.path, vfs.WriteCategoryUnspecified); err != nil {
 		return nil, nil, err
 	}
-	// What was read may be in no more than the system's cache, left there by a process that was killed. It is
-	// taken for durable from here on, so it has to be.
+	// A killed process may have left this content in the page cache only. Sync it before relying on it.
 	if err := sf.file.Sync(); err != nil {
 		return nil, nil, errors.Join(err, sf.file.Close())
 	}
 	return sf, content, nil
 }
 
-// write makes content the newest, synced.
+// write durably replaces the content.
 func (sf *slotFile) write(content []byte) error {
 	if sf.err != nil {
 		return sf.err
@@ -127,7 +127,7 @@ func (sf *slotFile) write(content []byte) error {
 	return nil
 }
 
-// put overwrites the slot that is not the newest, synced.
+// put overwrites and syncs the older slot.
 func (sf *slotFile) put(b []byte) error {
 	for {
 		if _, err := sf.file.WriteAt(b, int64(1-sf.newest)*int64(sf.size)); err != nil {
@@ -140,8 +140,8 @@ func (sf *slotFile) put(b []byte) error {
 		if err == nil {
 			return nil
 		}
-		// A file system that never overwrites can want room even so. A sync that found none has waited for some, and counts for
-		// nothing: what it was for is written again before the next one.
+		// A copy-on-write file system can need space even for an overwrite. The failed sync has already waited for
+		// space, but the data must be written again.
 		if !isNoSpace(err) {
 			return fmt.Errorf("sync %s: %w", sf.path, err)
 		}

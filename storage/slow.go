@@ -7,19 +7,19 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// hangingDisk is how often the health checks look, at most: an operation that is not over by then is reported
-// while it hangs, one that was slow when it is over.
-const hangingDisk = 2 * time.Second
+// minHangThreshold is the minimum time after which an operation that is still blocked is reported. Shorter delays are
+// reported when the sync completes.
+const minHangThreshold = 2 * time.Second
 
-// diskHangs is called from the monitor of the disk: no I/O, no waiting.
-func (s *Store) diskHangs(info vfs.DiskSlowInfo) {
+// onDiskHang is called by Pebble's disk health monitor, and must not block.
+func (s *Store) onDiskHang(info vfs.DiskSlowInfo) {
 	select {
 	case s.slow <- info:
 	default:
 	}
 }
 
-func (s *Store) reportHanging() {
+func (s *Store) reportHangs() {
 	defer s.wg.Done()
 	for {
 		select {
@@ -27,16 +27,16 @@ func (s *Store) reportHanging() {
 			return
 		case info := <-s.slow:
 			s.metrics.hanging.Inc()
-			s.cfg.Logger.Warn("disk hangs", "op", info.OpType.String(), "file", info.Path, "since", info.Duration)
+			s.cfg.Logger.Warn("disk operation is blocked", "op", info.OpType.String(), "file", info.Path, "since", info.Duration)
 		}
 	}
 }
 
-// synced is told of every fsync.
-func (s *Store) synced(path string, class disk.Class, took time.Duration) {
+// onSync records the duration of an fsync.
+func (s *Store) onSync(path string, class disk.Class, took time.Duration) {
 	s.metrics.byClass[class].Observe(took.Seconds())
 	if took > s.cfg.SlowDisk {
 		s.metrics.slow.Inc()
-		s.cfg.Logger.Warn("disk is slow", "op", "sync", "file", path, "took", took)
+		s.cfg.Logger.Warn("slow disk", "op", "sync", "file", path, "took", took)
 	}
 }

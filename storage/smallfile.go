@@ -10,9 +10,9 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-var errChecksum = errors.New("checksum is wrong")
+var errChecksum = errors.New("checksum mismatch")
 
-// seal appends a checksum; unseal checks and removes it.
+// seal appends a checksum, which unseal verifies and removes.
 func seal(b []byte) []byte { return binary.BigEndian.AppendUint64(b, xxhash.Sum64(b)) }
 
 func unseal(b []byte) ([]byte, error) {
@@ -23,12 +23,11 @@ func unseal(b []byte) ([]byte, error) {
 	return b[:n], nil
 }
 
-// replaceFile puts content in the place of a small file: after a crash there is either the old or the new
-// one, whole; after a return without error there is the new one.
+// replaceFile atomically and durably replaces a small file.
 func replaceFile(fs vfs.FS, dir, name string, content []byte) error {
 	for {
 		err := replaceFileOnce(fs, dir, name, content)
-		// A sync that failed for want of space has waited for some; its file is given up, never synced again.
+		// A sync that failed with ENOSPC has already waited for space. Start over with a new file.
 		if err == nil || !isNoSpace(err) {
 			return err
 		}

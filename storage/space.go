@@ -12,14 +12,14 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// SpaceLevel is how much room the disk has.
+// SpaceLevel classifies the free space on the disk.
 type SpaceLevel int
 
 const (
 	SpaceOK   SpaceLevel = iota
-	SpaceWarn            // below Config.WarnSpace: tell people, while there is time to make room
-	SpaceLow             // below Config.LowSpace: take durable publishes more slowly
-	SpaceFull            // below Config.FullSpace, or writes wait for space: take none
+	SpaceWarn            // below Config.WarnSpace: alert the operator
+	SpaceLow             // below Config.LowSpace: throttle durable publishes
+	SpaceFull            // below Config.FullSpace, or writes are waiting: refuse durable publishes
 )
 
 func (l SpaceLevel) String() string {
@@ -36,86 +36,85 @@ func (l SpaceLevel) String() string {
 	return "unknown"
 }
 
-// Space is what is known of the disk under the data directory.
+// Space describes the volume of the data directory.
 type Space struct {
-	Free    int64 // bytes, to this user; 0 with Total 0: unknown
+	Free    int64 // bytes available to this user; unknown if Total is 0
 	Total   int64
 	Level   SpaceLevel
-	Reserve int64 // bytes of the reserve file that are there now: 0 when it has been freed
-	Waiting bool  // writes are waiting for space right now
+	Reserve int64 // size of the reserve file; 0 after it has been released
+	Waiting bool  // writes are waiting for space
 }
 
-// Space returns what the last look has found. It never blocks.
+// Space returns the result of the last poll. It does not block.
 func (s *Store) Space() Space { return s.space.current() }
 
 // VolumeSize returns the size in bytes that the volume had at Open, or math.MaxInt64 if it is unknown.
 func (s *Store) VolumeSize() int64 { return s.volume }
 
-// WatchSpace calls fn with the present Space and then whenever Level, Waiting or the reserve changes, in
-// order, on one goroutine; changes in quick succession may come as one. fn must not block for long, nor call
-// Close or its own stop. stop waits for a running fn.
+// WatchSpace calls fn with the current Space, and again whenever Level, Waiting or Reserve changes. Calls are made from
+// one goroutine, and rapid changes may be coalesced. fn must not block for long, or call Close or stop. stop waits for
+// a running call to return.
 func (s *Store) WatchSpace(fn func(Space)) (stop func()) { return s.space.watch(fn) }
 
 func isNoSpace(err error) bool {
 	return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
 }
 
-// space watches the room on the disk and lets writers wait for it. A full disk must never become an error to
-// a database: its write-ahead log would have to end the process, and its flushes would be tried again in a
-// hot loop.
-type space struct {
-	fs       vfs.FS // not guarded by this space
+// spaceMonitor polls the free disk space, manages the reserve file, and lets writers wait for space. Pebble must never
+// see a full disk as an error: a failed write-ahead log is fatal, and failed flushes are retried in a tight loop.
+type spaceMonitor struct {
+	fs       vfs.FS // not wrapped by guard
 	dir      string
 	cfg      Config
 	log      *slog.Logger
 	interval time.Duration
 
-	now atomic.Pointer[Space]
+	latest atomic.Pointer[Space]
 
-	mu         sync.Mutex
-	wake       chan struct{} // closed, and made anew, to let the waiters try again
-	waiters    int           // writers in wait
-	since      int           // writers that came to wait since the last look
-	full       bool          // from the first waiter until a look finds none
-	owned      bool          // the directory is ours
-	ended      bool          // no more waiting: the Store is closed
-	reserve    int64         // bytes of the reserve file
-	unknown    bool          // free space could not be asked for the last time
-	struck     bool          // a writer has found no space, and the disk was not asked since that was over
-	making     bool          // the reserve file is being made
-	made       time.Time     // when the reserve was made; zero in an earlier life
-	rest       time.Duration // how long the reserve was put off the last time
-	firstRest  time.Duration // see the constant
-	retryAfter time.Time     // when to try to make the reserve again
-	watchers   map[*spaceWatcher]struct{}
+	mu             sync.Mutex
+	wake           chan struct{} // closed and replaced to let the waiters retry
+	waiters        int           // writers blocked in wait
+	newWaiters     int           // writers that have entered wait since the last tick
+	full           bool          // set from the first waiter until a tick without any
+	owned          bool          // the directory is locked by this Store
+	closed         bool          // the Store is closed
+	reserve        int64         // size of the reserve file
+	pollFailed     bool          // the last poll failed
+	hitFull        bool          // a write has hit ENOSPC, and no poll has run since it recovered
+	creating       bool          // the reserve file is being created
+	created        time.Time     // when this process created the reserve file; zero if it did not
+	backoff        time.Duration // the last delay before recreating the reserve
+	initialBackoff time.Duration // initialReserveBackoff, except in tests
+	retryAfter     time.Time     // when to try creating the reserve again
+	watchers       map[*spaceWatcher]struct{}
 
-	poke chan struct{} // have a look now
-	stop chan struct{}
-	wg   sync.WaitGroup
+	pollNow chan struct{} // requests an immediate poll
+	stop    chan struct{}
+	wg      sync.WaitGroup
 }
 
-// How long the reserve is put off, first and at most, where free bytes do not tell whether there is room for it. It doubles.
+// Bounds of the exponential backoff for recreating the reserve file, when the reported free space is not reliable.
 const (
-	firstRest = 30 * time.Second
-	mostRest  = 16 * time.Minute
+	initialReserveBackoff = 30 * time.Second
+	maxReserveBackoff     = 16 * time.Minute
 )
 
-func newSpace(fs vfs.FS, cfg Config) *space {
-	sp := &space{
-		firstRest: firstRest,
+func newSpaceMonitor(fs vfs.FS, cfg Config) *spaceMonitor {
+	sp := &spaceMonitor{
+		initialBackoff: initialReserveBackoff,
 
 		fs: fs, dir: cfg.Dir, cfg: cfg, log: cfg.Logger, interval: cfg.SpaceInterval,
 		wake:     make(chan struct{}),
 		watchers: make(map[*spaceWatcher]struct{}),
-		poke:     make(chan struct{}, 1),
+		pollNow:  make(chan struct{}, 1),
 		stop:     make(chan struct{}),
 	}
-	sp.now.Store(&Space{})
+	sp.latest.Store(&Space{})
 	return sp
 }
 
-// start lets those who wait try again now and then, until close.
-func (sp *space) start() {
+// start starts the goroutine that polls the disk and wakes waiting writers.
+func (sp *spaceMonitor) start() {
 	sp.wg.Add(1)
 	go func() {
 		defer sp.wg.Done()
@@ -125,29 +124,28 @@ func (sp *space) start() {
 			select {
 			case <-sp.stop:
 				return
-			case <-sp.poke:
+			case <-sp.pollNow:
 			case <-tick.C:
-				sp.release()
+				sp.wakeWaiters()
 			}
-			sp.look()
+			sp.poll()
 		}
 	}()
 }
 
-// own is called when the directory is there and belongs to this Store. Only then is the disk looked at, and the
-// reserve, which may be another Store's before.
-func (sp *space) own() {
+// own enables polling once the directory is locked. Until then the reserve file may belong to another process.
+func (sp *spaceMonitor) own() {
 	sp.mu.Lock()
 	sp.findReserveLocked()
 	sp.owned = true
 	sp.mu.Unlock()
-	sp.look()
+	sp.poll()
 }
 
-// close ends all waiting; waiters get their error. It is called once.
-func (sp *space) close() {
+// close makes all waiting writers fail. It must be called only once.
+func (sp *spaceMonitor) close() {
 	sp.mu.Lock()
-	sp.ended = true
+	sp.closed = true
 	close(sp.wake)
 	sp.wake = make(chan struct{})
 	watchers := sp.watchers
@@ -155,35 +153,35 @@ func (sp *space) close() {
 	sp.mu.Unlock()
 	close(sp.stop)
 	for w := range watchers {
-		w.end()
+		w.stop()
 	}
 	sp.wg.Wait()
 }
 
-func (sp *space) current() Space { return *sp.now.Load() }
+func (sp *spaceMonitor) current() Space { return *sp.latest.Load() }
 
-// wait is called by a writer that has found no space. It frees the reserve, or waits until it is worth
-// trying again. False: give up, the Store is closed.
-func (sp *space) wait(path string) bool {
+// wait is called after a write failed with ENOSPC. It deletes the reserve file or waits for the next tick, and reports
+// whether to retry. It returns false once the Store is closed.
+func (sp *spaceMonitor) wait(path string) bool {
 	sp.mu.Lock()
-	if sp.ended {
+	if sp.closed {
 		sp.mu.Unlock()
 		return false
 	}
-	sp.struck = true
+	sp.hitFull = true
 	if sp.reserve > 0 {
 		freed := sp.reserve
 		sp.reserve = 0
-		if time.Since(sp.made) > mostRest {
-			sp.rest = 0
+		if time.Since(sp.created) > maxReserveBackoff {
+			sp.backoff = 0
 		}
 		err := sp.fs.Remove(sp.reservePath())
 		next := sp.current()
 		next.Reserve = 0
 		sp.publishLocked(next)
 		sp.mu.Unlock()
-		sp.log.Error("disk is full: the reserve is freed", "file", path, "bytes", freed, reason(err))
-		sp.lookSoon()
+		sp.log.Error("disk is full; released the reserve file", "file", path, "bytes", freed, errAttr(err))
+		sp.pollSoon()
 		return true
 	}
 	if !sp.full {
@@ -191,11 +189,11 @@ func (sp *space) wait(path string) bool {
 		next := sp.current()
 		next.Waiting = true
 		sp.publishLocked(next)
-		sp.log.Error("disk is full: writes wait for space, nothing is lost", "file", path, "free", next.Free)
-		sp.lookSoon()
+		sp.log.Error("disk is full; writes are waiting for space, and no data is lost", "file", path, "free", next.Free)
+		sp.pollSoon()
 	}
 	sp.waiters++
-	sp.since++
+	sp.newWaiters++
 	wake := sp.wake
 	sp.mu.Unlock()
 
@@ -203,43 +201,43 @@ func (sp *space) wait(path string) bool {
 
 	sp.mu.Lock()
 	sp.waiters--
-	ended := sp.ended
+	closed := sp.closed
 	sp.mu.Unlock()
-	return !ended
+	return !closed
 }
 
-// blocks says whether somebody waits for space at this moment. (Space.Waiting lasts a little longer.)
-func (sp *space) blocks() bool {
+// hasWaiters reports whether a writer is blocked right now. Space.Waiting stays set a little longer.
+func (sp *spaceMonitor) hasWaiters() bool {
 	sp.mu.Lock()
 	defer sp.mu.Unlock()
 	return sp.waiters > 0
 }
 
-// release lets the waiters try again. Trying is the only honest test for space: quotas and reserved blocks do
-// not show in the free bytes.
-func (sp *space) release() {
+// wakeWaiters lets the waiting writers retry. Only a write can tell whether there is space, because quotas and reserved
+// blocks do not show in the free bytes.
+func (sp *spaceMonitor) wakeWaiters() {
 	sp.mu.Lock()
 	defer sp.mu.Unlock()
-	if sp.full && sp.waiters == 0 && sp.since == 0 {
+	if sp.full && sp.waiters == 0 && sp.newWaiters == 0 {
 		sp.full = false
-		sp.log.Info("there is space again: writes go on")
+		sp.log.Info("disk space is available again; writes resumed")
 	}
-	sp.since = 0
+	sp.newWaiters = 0
 	if sp.waiters > 0 {
 		close(sp.wake)
 		sp.wake = make(chan struct{})
 	}
 }
 
-func (sp *space) lookSoon() {
+func (sp *spaceMonitor) pollSoon() {
 	select {
-	case sp.poke <- struct{}{}:
+	case sp.pollNow <- struct{}{}:
 	default:
 	}
 }
 
-// look asks the disk, and makes the reserve when there is room for it.
-func (sp *space) look() {
+// poll reads the free space, and creates the reserve file if it fits.
+func (sp *spaceMonitor) poll() {
 	sp.mu.Lock()
 	owned := sp.owned
 	sp.mu.Unlock()
@@ -250,61 +248,61 @@ func (sp *space) look() {
 	sp.mu.Lock()
 	defer sp.mu.Unlock()
 	if err != nil && !errors.Is(err, vfs.ErrUnsupported) {
-		// What was known is believed on: a disk that was full is not empty because it can't be asked.
-		if !sp.unknown {
-			sp.log.Warn("free space can't be asked for; the last that was known counts", "dir", sp.dir, reason(err))
+		// Keep the last known values, so that a failed poll does not make a full disk look empty.
+		if !sp.pollFailed {
+			sp.log.Warn("cannot read free disk space; using the last known value", "dir", sp.dir, errAttr(err))
 		}
-		sp.unknown = true
+		sp.pollFailed = true
 		next := sp.current()
 		next.Reserve, next.Waiting = sp.reserve, sp.full
 		sp.publishLocked(next)
 		return
 	}
-	sp.unknown = false
+	sp.pollFailed = false
 	next := Space{
 		Free: int64(usage.AvailBytes), Total: int64(usage.TotalBytes),
 		Reserve: sp.reserve, Waiting: sp.full,
 	}
 	sp.publishLocked(next)
-	// What was freed is for those who found no space, not for the next reserve. Where the free bytes say that there was some all
-	// the time (quotas, reserved blocks), only time can tell.
-	if sp.struck && !sp.full {
-		sp.struck = false
-		if sp.roomForReserve(next) {
-			sp.putOffLocked()
+	// The released space is for the blocked writers, not for a new reserve. If the disk reports enough free space
+	// anyway, as with quotas or reserved blocks, fall back on a delay.
+	if sp.hitFull && !sp.full {
+		sp.hitFull = false
+		if sp.reserveFits(next) {
+			sp.backOffLocked()
 		}
 	}
-	sp.maybeMakeReserveLocked(next)
+	sp.maybeCreateReserveLocked(next)
 }
 
-// roomForReserve says whether the disk would not be low with the reserve, as far as its free bytes tell.
-func (sp *space) roomForReserve(now Space) bool {
+// reserveFits reports whether the disk would stay above LowSpace with the reserve file, judging by its free bytes.
+func (sp *spaceMonitor) reserveFits(now Space) bool {
 	return now.Total == 0 || now.Free >= sp.cfg.LowSpace+sp.cfg.LowSpace/8+sp.cfg.Reserve
 }
 
-// putOffLocked puts the next reserve off, longer each time.
-func (sp *space) putOffLocked() {
-	sp.rest = min(max(2*sp.rest, sp.firstRest), mostRest)
-	sp.retryAfter = time.Now().Add(sp.rest)
+// backOffLocked delays the next attempt to create the reserve file.
+func (sp *spaceMonitor) backOffLocked() {
+	sp.backoff = min(max(2*sp.backoff, sp.initialBackoff), maxReserveBackoff)
+	sp.retryAfter = time.Now().Add(sp.backoff)
 }
 
-// publishLocked makes next what is known, and tells the watchers if they care.
-func (sp *space) publishLocked(next Space) {
+// publishLocked stores next and notifies the watchers of relevant changes.
+func (sp *spaceMonitor) publishLocked(next Space) {
 	before := sp.current()
 	next.Level = sp.level(before.Level, next)
-	sp.now.Store(&next)
+	sp.latest.Store(&next)
 	if next.Level != before.Level {
-		sp.log.Warn("disk space level changes", "from", before.Level.String(), "to", next.Level.String(), "free", next.Free)
+		sp.log.Warn("disk space level changed", "from", before.Level.String(), "to", next.Level.String(), "free", next.Free)
 	}
 	if next.Level != before.Level || next.Waiting != before.Waiting || next.Reserve != before.Reserve {
 		for w := range sp.watchers {
-			w.tell()
+			w.notify()
 		}
 	}
 }
 
-// level has a way back that is an eighth wider than the way there, so that it does not flap.
-func (sp *space) level(before SpaceLevel, now Space) SpaceLevel {
+// level classifies the free space. To avoid flapping, leaving a level takes an eighth more than its threshold.
+func (sp *spaceMonitor) level(before SpaceLevel, now Space) SpaceLevel {
 	if now.Waiting {
 		return SpaceFull
 	}
@@ -332,57 +330,56 @@ func (sp *space) level(before SpaceLevel, now Space) SpaceLevel {
 	return SpaceOK
 }
 
-func (sp *space) reservePath() string { return sp.fs.PathJoin(sp.dir, disk.Reserve) }
+func (sp *spaceMonitor) reservePath() string { return sp.fs.PathJoin(sp.dir, disk.Reserve) }
 
-// findReserveLocked takes over the reserve file of an earlier life.
-func (sp *space) findReserveLocked() {
+// findReserveLocked adopts the reserve file of an earlier process.
+func (sp *spaceMonitor) findReserveLocked() {
 	if err := sp.fs.Remove(sp.reservePath() + disk.Temporary); err == nil {
-		sp.log.Debug("an unfinished reserve file is removed")
+		sp.log.Debug("removed an incomplete reserve file")
 	}
 	if info, err := sp.fs.Stat(sp.reservePath()); err == nil {
 		sp.reserve = info.Size()
 	}
 }
 
-// maybeMakeReserveLocked makes the reserve file, on its own goroutine, when the disk would still have room
-// afterwards. One that is there and too short (damaged, or of a smaller configuration) stays until then.
-func (sp *space) maybeMakeReserveLocked(now Space) {
+// maybeCreateReserveLocked creates the reserve file in the background if it fits. An existing file that is too short
+// remains until it is replaced.
+func (sp *spaceMonitor) maybeCreateReserveLocked(now Space) {
 	switch {
-	case sp.cfg.Reserve <= 0, sp.reserve >= sp.cfg.Reserve, sp.making, sp.full, sp.ended:
+	case sp.cfg.Reserve <= 0, sp.reserve >= sp.cfg.Reserve, sp.creating, sp.full, sp.closed:
 		return
-	case !sp.roomForReserve(now):
+	case !sp.reserveFits(now):
 		return
 	case time.Now().Before(sp.retryAfter):
 		return
 	}
-	sp.making = true
+	sp.creating = true
 	sp.wg.Add(1)
 	go func() {
 		defer sp.wg.Done()
-		err := sp.makeReserve()
+		err := sp.createReserve()
 		sp.mu.Lock()
 		defer sp.mu.Unlock()
-		sp.making = false
+		sp.creating = false
 		if err == nil {
 			err = sp.fs.Rename(sp.reservePath()+disk.Temporary, sp.reservePath())
 		}
 		if err != nil {
-			sp.putOffLocked()
-			sp.log.Warn("the reserve file cannot be made", "again", sp.rest, reason(err))
+			sp.backOffLocked()
+			sp.log.Warn("cannot create the reserve file", "retry_in", sp.backoff, errAttr(err))
 			return
 		}
 		if sp.reserve > 0 {
-			sp.log.Info("the reserve file was too short and is made anew", "bytes", sp.cfg.Reserve, "before", sp.reserve)
+			sp.log.Info("replaced a reserve file that was too short", "bytes", sp.cfg.Reserve, "before", sp.reserve)
 		}
-		sp.reserve, sp.made = sp.cfg.Reserve, time.Now()
-		sp.lookSoon()
+		sp.reserve, sp.created = sp.cfg.Reserve, time.Now()
+		sp.pollSoon()
 	}()
 }
 
-// makeReserve makes the reserve file under its temporary name. It writes bytes that do not compress, synced now
-// and then: blocks that are only promised (fallocate, sparse files, compressing file systems) would not be there
-// when they are needed.
-func (sp *space) makeReserve() (err error) {
+// createReserve writes the reserve file under its temporary name. It writes and syncs incompressible data, because
+// fallocate, sparse files and compressing file systems do not guarantee that the blocks exist.
+func (sp *spaceMonitor) createReserve() (err error) {
 	tmp := sp.reservePath() + disk.Temporary
 	f, err := sp.fs.Create(tmp, vfs.WriteCategoryUnspecified)
 	if err != nil {
@@ -399,7 +396,7 @@ func (sp *space) makeReserve() (err error) {
 	return f.Close()
 }
 
-func (sp *space) fill(f vfs.File) error {
+func (sp *spaceMonitor) fill(f vfs.File) error {
 	buf := make([]byte, 256<<10)
 	x := uint64(0x9E3779B97F4A7C15)
 	for left := sp.cfg.Reserve; left > 0; {

@@ -9,7 +9,7 @@ import (
 
 // The way back up is an eighth wider than the way down, so that a level does not flap.
 func TestSpaceLevels(t *testing.T) {
-	sp := newSpace(vfs.NewMem(), Config{WarnSpace: 1600, LowSpace: 800, FullSpace: 80, Logger: slog.New(slog.DiscardHandler)})
+	sp := newSpaceMonitor(vfs.NewMem(), Config{WarnSpace: 1600, LowSpace: 800, FullSpace: 80, Logger: slog.New(slog.DiscardHandler)})
 	const unknown = -1
 	level := SpaceOK
 	for i, c := range []struct {

@@ -2,34 +2,34 @@ package storage
 
 import "sync"
 
-// spaceWatcher hands the latest Space to one function, on its own goroutine, so that a slow one holds back
-// neither the disk's writers nor the other watchers.
+// spaceWatcher passes the latest Space to one callback on its own goroutine, so that a slow callback delays neither
+// writers nor other watchers.
 type spaceWatcher struct {
-	told chan struct{} // one place: more news meanwhile are the same news
-	quit chan struct{}
-	once sync.Once
-	done chan struct{}
+	changed chan struct{} // capacity 1, so notifications coalesce
+	quit    chan struct{}
+	once    sync.Once
+	done    chan struct{}
 }
 
-func (sp *space) watch(fn func(Space)) (stop func()) {
+func (sp *spaceMonitor) watch(fn func(Space)) (stop func()) {
 	w := &spaceWatcher{
-		told: make(chan struct{}, 1),
-		quit: make(chan struct{}),
-		done: make(chan struct{}),
+		changed: make(chan struct{}, 1),
+		quit:    make(chan struct{}),
+		done:    make(chan struct{}),
 	}
 	sp.mu.Lock()
 	if sp.watchers != nil {
 		sp.watchers[w] = struct{}{}
 	}
 	sp.mu.Unlock()
-	w.tell()
+	w.notify()
 	go func() {
 		defer close(w.done)
 		for {
 			select {
 			case <-w.quit:
 				return
-			case <-w.told:
+			case <-w.changed:
 				fn(sp.current())
 			}
 		}
@@ -38,18 +38,18 @@ func (sp *space) watch(fn func(Space)) (stop func()) {
 		sp.mu.Lock()
 		delete(sp.watchers, w)
 		sp.mu.Unlock()
-		w.end()
+		w.stop()
 	}
 }
 
-func (w *spaceWatcher) tell() {
+func (w *spaceWatcher) notify() {
 	select {
-	case w.told <- struct{}{}:
+	case w.changed <- struct{}{}:
 	default:
 	}
 }
 
-func (w *spaceWatcher) end() {
+func (w *spaceWatcher) stop() {
 	w.once.Do(func() { close(w.quit) })
 	<-w.done
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// Names in the staging directory of a group: staging/<group in hex>/.
+// File names in a group's staging directory, staging/<group in hex>/.
 const (
 	progressName = "progress"
 	metaName     = "meta.sst"
@@ -20,30 +20,31 @@ const (
 
 func tableName(n uint32) string { return fmt.Sprintf("%08d.sst", n) }
 
-func (s *Store) stagingOf(group uint32) string {
+func (s *Store) stagingDir(group uint32) string {
 	return s.fs.PathJoin(s.cfg.Dir, disk.StagingDir, fmt.Sprintf("%08x", group))
 }
 
-// progress is how far an import has come, durably.
+// progress is the durable state of an import.
 type progress struct {
 	header   Header
-	at       dumpPosition // behind the last chunk that is in a table
+	pos      exportPosition // after the last chunk in a closed table
 	tables   []stagedTable
 	complete bool
 }
 
-// stagedTable is what a table that is closed must be when an import goes on: nobody reads it before it is part of the state.
+// stagedTable is the size and checksum of a closed table. They are verified when an import resumes, because nothing
+// else reads the table before it becomes part of the state.
 type stagedTable struct {
 	size int64
 	sum  uint64
 }
 
-// progressVersion: 2 has size and checksum of each table. What another version staged is begun anew.
-const progressVersion = 2
+// progressVersion is the format version of the progress file. An import with another version is restarted.
+const progressVersion = 1
 
 func (p progress) write(fs vfs.FS, dir string) error {
 	b := p.header.Append([]byte{progressVersion})
-	for _, n := range []uint64{p.at.number, p.at.chain, p.at.keys, p.at.bytes} {
+	for _, n := range []uint64{p.pos.number, p.pos.chain, p.pos.keys, p.pos.bytes} {
 		b = binary.BigEndian.AppendUint64(b, n)
 	}
 	b = binary.BigEndian.AppendUint32(b, uint32(len(p.tables)))
@@ -56,7 +57,7 @@ func (p progress) write(fs vfs.FS, dir string) error {
 	} else {
 		b = append(b, 0)
 	}
-	return replaceFile(fs, dir, progressName, seal(append(b, p.at.key...)))
+	return replaceFile(fs, dir, progressName, seal(append(b, p.pos.key...)))
 }
 
 func readProgress(fs vfs.FS, dir string) (p progress, err error) {
@@ -74,7 +75,7 @@ func readProgress(fs vfs.FS, dir string) (p progress, err error) {
 	if p.header, err = ParseHeader(r.take(headerLen + 8)); err != nil {
 		return p, err
 	}
-	p.at = dumpPosition{number: r.uint64(), chain: r.uint64(), keys: r.uint64(), bytes: r.uint64()}
+	p.pos = exportPosition{number: r.uint64(), chain: r.uint64(), keys: r.uint64(), bytes: r.uint64()}
 	for range r.uint32() {
 		if r.err != nil {
 			return p, r.err
@@ -82,12 +83,11 @@ func readProgress(fs vfs.FS, dir string) (p progress, err error) {
 		p.tables = append(p.tables, stagedTable{size: int64(r.uint64()), sum: r.uint64()})
 	}
 	p.complete = r.byte() == 1
-	p.at.key = append([]byte(nil), r.b...)
+	p.pos.key = append([]byte(nil), r.b...)
 	return p, r.err
 }
 
-// verifyTables says what is wrong with the tables that a progress speaks of: their sizes, and, unless only those are asked for, their
-// checksums.
+// verifyTables checks the sizes of the staged tables and, unless sizesOnly is set, their checksums.
 func (p progress) verifyTables(fs vfs.FS, dir string, sizesOnly bool) error {
 	for i, want := range p.tables {
 		path := fs.PathJoin(dir, tableName(uint32(i)))
@@ -120,14 +120,14 @@ func sumFile(fs vfs.FS, path string) (uint64, error) {
 	return h.Sum64(), errors.Join(err, f.Close())
 }
 
-// summedFile notes what is written to a staged table.
+// summedFile computes the size and checksum of a staged table as it is written.
 type summedFile struct {
 	vfs.File
 	size int64
 	sum  *xxhash.Digest
 }
 
-// Write sums before it writes: a vfs.File may change what it is given. (What is not written whole fails the import.)
+// Write hashes p first, because a vfs.File may modify it. A short write fails the import anyway.
 func (f *summedFile) Write(p []byte) (int, error) {
 	_, _ = f.sum.Write(p) // never fails
 	n, err := f.File.Write(p)
@@ -137,9 +137,9 @@ func (f *summedFile) Write(p []byte) (int, error) {
 
 func (f *summedFile) table() stagedTable { return stagedTable{size: f.size, sum: f.sum.Sum64()} }
 
-const stagedRemoved = "staged files of a finished, damaged or older import are removed"
+const stagedRemoved = "removing the staged files of a finished, damaged or obsolete import"
 
-// cleanStaging removes what an Import that was finished, or whose progress cannot be read, has left behind.
+// cleanStaging removes the staged files of imports that have finished or whose progress file is unreadable.
 func (s *Store) cleanStaging() error {
 	root := s.path(disk.StagingDir)
 	names, err := s.fs.List(root)
@@ -151,7 +151,7 @@ func (s *Store) cleanStaging() error {
 	}
 	for _, name := range names {
 		dir := s.fs.PathJoin(root, name)
-		if s.stagingIsUseful(name, dir) {
+		if s.isResumable(name, dir) {
 			continue
 		}
 		s.cfg.Logger.Info(stagedRemoved, "dir", dir)
@@ -162,7 +162,7 @@ func (s *Store) cleanStaging() error {
 	return nil
 }
 
-func (s *Store) stagingIsUseful(name, dir string) bool {
+func (s *Store) isResumable(name, dir string) bool {
 	group, err := strconv.ParseUint(name, 16, 32)
 	if err != nil {
 		return false
@@ -175,9 +175,10 @@ func (s *Store) stagingIsUseful(name, dir string) bool {
 	return err == nil && !(m.hasRestored && m.restored.ID == p.header.ID)
 }
 
-// TidyImport removes what an Import that was broken off has staged, once the state has got as far by other means: nobody will go on with
-// it. It says whether something is left for a later call. An open Import is left alone; none may begin meanwhile. It blocks for the disk.
-func (st *State) TidyImport() (left bool, err error) {
+// RemoveObsoleteImport removes the staged files of an interrupted import once the state has reached its index by other
+// means. It reports whether files remain for a later call. It skips an open Import, and none may start concurrently. It
+// blocks for disk I/O.
+func (st *State) RemoveObsoleteImport() (remaining bool, err error) {
 	leave, err := st.s.enter()
 	if err != nil {
 		return false, err
@@ -189,7 +190,7 @@ func (st *State) TidyImport() (left bool, err error) {
 	if open {
 		return true, nil
 	}
-	dir := st.s.stagingOf(st.group)
+	dir := st.s.stagingDir(st.group)
 	switch p, err := readProgress(st.s.fs, dir); {
 	case isNotExist(err):
 		return false, nil

@@ -2,61 +2,42 @@ package storage
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"sync"
 	"sync/atomic"
 
 	"github.com/cockroachdb/pebble/v2"
+
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// Reader reads a group's keys: a State as it is now, or a Snapshot as it was. Keys are compared as bytes and
-// are the caller's own: the group's prefix is added and removed here.
-type Reader interface {
-	// Get returns a copy of the value, or ErrNotFound.
-	Get(key []byte) ([]byte, error)
-	// View calls fn with the value, which is valid until fn returns; ErrNotFound if there is none. It returns
-	// fn's error.
-	View(key []byte, fn func(value []byte) error) error
-	// Iter iterates over lower <= key < upper; nil means no bound. It must be closed.
-	Iter(lower, upper []byte) (*Iter, error)
-	// Scan calls fn for each key in order, until fn returns false. Key and value are valid until fn returns.
-	// fn may read and write the State.
-	Scan(lower, upper []byte, fn func(key, value []byte) bool) error
-}
-
-var (
-	_ Reader = (*State)(nil)
-	_ Reader = (*Snapshot)(nil)
-)
-
-// State is the replicated state of one group: ordered keys, and the index up to which the log has been
-// applied to them. It is not synced at each commit: after a crash it is as it was at some earlier commit,
-// whole, and the log replays the rest. Its methods may be called from any goroutine; commits wait for each
-// other.
+// State is the replicated state of one group: an ordered key space, and the index of the last applied entry. Keys are
+// compared bytewise, and the group's prefix is added and removed internally.
+//
+// Commits are not synced. After a crash the State is at some earlier commit, and Raft replays the log from there. It is
+// safe for concurrent use, and commits are serialized.
 type State struct {
 	s     *Store
 	group uint32
 
-	mu       sync.Mutex // held by the one that commits or imports
-	applied  atomic.Uint64
-	restored atomic.Pointer[Restored]
-	markCap  atomic.Uint64 // the most that the marks file may say of the durable applied index
-	importer *Import       // guarded by Store.mu
-	sound    soundTables   // the importer's
+	mu             sync.Mutex // held while committing or replacing the state
+	applied        atomic.Uint64
+	restored       atomic.Pointer[Restored]
+	watermarkLimit atomic.Uint64  // upper bound for the watermark of the applied index
+	importer       *Import        // guarded by Store.mu
+	verified       verifiedTables // owned by importer
 }
 
-// soundTables are the first tables of an import that this process has written or verified itself.
-type soundTables struct {
+// verifiedTables is the number of leading tables of an import that this process has written or verified.
+type verifiedTables struct {
 	id     [16]byte
 	tables int
 }
 
-// loadState reads what storage keeps of a group's state.
+// loadState reads and validates a group's metadata.
 func (s *Store) loadState(group uint32) (*State, error) {
 	st := &State{s: s, group: group}
-	st.markCap.Store(^uint64(0))
+	st.watermarkLimit.Store(^uint64(0))
 	durable, err := st.durableMeta()
 	if err != nil {
 		return nil, err
@@ -70,18 +51,18 @@ func (s *Store) loadState(group uint32) (*State, error) {
 			Err: fmt.Errorf("state of group %d: %w", group, fmt.Errorf(format, args...))}
 	}
 	if durable.hasRecord && durable.applied < durable.record.Index {
-		return nil, refuse("applied index %d is below its snapshot record at %d", durable.applied, durable.record.Index)
+		return nil, refuse("applied index %d is below the snapshot record's index %d", durable.applied, durable.record.Index)
 	}
-	if marked := s.marks.groups(group).applied; durable.applied < marked {
-		return nil, refuse("it was flushed up to index %d once and is at %d now", marked, durable.applied)
+	if marked := s.watermarks.get(group).applied; durable.applied < marked {
+		return nil, refuse("it was flushed up to index %d, but is now at %d", marked, durable.applied)
 	}
 	return st, nil
 }
 
-// NewBatch returns an empty batch. Batches hold memory that is reused: Close them.
+// NewBatch returns an empty batch. Close it to release its memory.
 func (st *State) NewBatch() *Batch { return &Batch{st: st} }
 
-// Get implements Reader.
+// Get returns a copy of a key's value, or ErrNotFound.
 func (st *State) Get(key []byte) (value []byte, err error) {
 	err = st.View(key, func(v []byte) error {
 		value = append([]byte{}, v...)
@@ -90,7 +71,8 @@ func (st *State) Get(key []byte) (value []byte, err error) {
 	return value, err
 }
 
-// View implements Reader. fn must not call the Store's Close.
+// View calls fn with a key's value, which is valid only during the call. It returns fn's error or ErrNotFound. fn must
+// not close the Store.
 func (st *State) View(key []byte, fn func(value []byte) error) error {
 	leave, err := st.s.enter()
 	if err != nil {
@@ -100,19 +82,19 @@ func (st *State) View(key []byte, fn func(value []byte) error) error {
 	return st.s.view(st.s.stateDB, stateKey(st.group, stateUser, key), fn)
 }
 
-// view reads one key. Errors other than ErrNotFound and fn's own end the process.
+// view calls fn with a key's value. Errors other than ErrNotFound and fn's own are fatal.
 func (s *Store) view(r pebble.Reader, key []byte, fn func(value []byte) error) error {
 	value, closer, err := r.Get(key)
 	if err == pebble.ErrNotFound {
 		return ErrNotFound
 	}
-	s.fail("state cannot be read", err)
+	s.fail("cannot read state", err)
 	err = fn(value)
-	s.fail("state cannot be read", closer.Close())
+	s.fail("cannot read state", closer.Close())
 	return err
 }
 
-// Iter implements Reader.
+// Iter returns an iterator over the keys in [lower, upper). A nil bound is unbounded. The iterator must be closed.
 func (st *State) Iter(lower, upper []byte) (*Iter, error) {
 	leave, err := st.s.enter()
 	if err != nil {
@@ -122,7 +104,8 @@ func (st *State) Iter(lower, upper []byte) (*Iter, error) {
 	return st.s.newIter(st.s.stateDB, st.group, lower, upper), nil
 }
 
-// Scan implements Reader.
+// Scan calls fn for each key in [lower, upper), in order, until fn returns false. The key and value are valid only
+// during the call. fn may read and write the State.
 func (st *State) Scan(lower, upper []byte, fn func(key, value []byte) bool) error {
 	it, err := st.Iter(lower, upper)
 	if err != nil {
@@ -131,26 +114,10 @@ func (st *State) Scan(lower, upper []byte, fn func(key, value []byte) bool) erro
 	return it.scan(fn)
 }
 
-// Snapshot is a consistent Reader of this moment. It must be closed, soon: while it is open, what is deleted
-// takes space.
-func (st *State) Snapshot() (*Snapshot, error) {
-	leave, err := st.s.enter()
-	if err != nil {
-		return nil, err
-	}
-	defer leave()
-	sn := &Snapshot{s: st.s, group: st.group, snap: st.s.stateDB.NewSnapshot()}
-	err = st.s.view(sn.snap, metaKey(st.group, metaApplied), func(v []byte) error { return parseFixed(v, &sn.applied) })
-	if err != nil && err != ErrNotFound {
-		return nil, errors.Join(err, sn.snap.Close())
-	}
-	return sn, nil
-}
-
-// Applied is the index of the last commit. It never blocks.
+// Applied returns the index of the last commit. It does not block.
 func (st *State) Applied() uint64 { return st.applied.Load() }
 
-// DurableApplied is the index that the state would have after a power loss now. It reads from disk.
+// DurableApplied returns the applied index that would survive a power loss. It reads from disk.
 func (st *State) DurableApplied() (uint64, error) {
 	leave, err := st.s.enter()
 	if err != nil {
@@ -161,7 +128,7 @@ func (st *State) DurableApplied() (uint64, error) {
 	return m.applied, err
 }
 
-// Restored says which Import this state comes from, false if none. It never blocks.
+// Restored returns the export that the state was imported from, if any. It does not block.
 func (st *State) Restored() (Restored, bool) {
 	if r := st.restored.Load(); r != nil {
 		return *r, true
@@ -169,8 +136,7 @@ func (st *State) Restored() (Restored, bool) {
 	return Restored{}, false
 }
 
-// Flush makes everything committed before the call durable. It blocks for the disk; ctx ends the wait, not
-// the flush. It flushes the states of all groups of the Store.
+// Flush makes all earlier commits durable, for every group of the Store. Canceling ctx ends the wait but not the flush.
 func (st *State) Flush(ctx context.Context) error {
 	leave, err := st.s.enter()
 	if err != nil {
@@ -183,7 +149,7 @@ func (st *State) Flush(ctx context.Context) error {
 func (s *Store) flushState(ctx context.Context) error {
 	disk.Point(s.cfg.FS, "flush.before")
 	flushed, err := s.stateDB.AsyncFlush()
-	s.fail("state cannot be flushed", err)
+	s.fail("cannot flush state", err)
 	select {
 	case <-flushed:
 		disk.Point(s.cfg.FS, "flush.done")
@@ -194,55 +160,3 @@ func (s *Store) flushState(ctx context.Context) error {
 		return context.Cause(ctx)
 	}
 }
-
-// Snapshot is a Reader of one moment. It implements Reader.
-type Snapshot struct {
-	s       *Store
-	group   uint32
-	snap    *pebble.Snapshot
-	applied uint64
-}
-
-// Applied is the index of the last commit that the snapshot sees.
-func (sn *Snapshot) Applied() uint64 { return sn.applied }
-
-// Get implements Reader.
-func (sn *Snapshot) Get(key []byte) (value []byte, err error) {
-	err = sn.View(key, func(v []byte) error {
-		value = append([]byte{}, v...)
-		return nil
-	})
-	return value, err
-}
-
-// View implements Reader.
-func (sn *Snapshot) View(key []byte, fn func(value []byte) error) error {
-	leave, err := sn.s.enter()
-	if err != nil {
-		return err
-	}
-	defer leave()
-	return sn.s.view(sn.snap, stateKey(sn.group, stateUser, key), fn)
-}
-
-// Iter implements Reader.
-func (sn *Snapshot) Iter(lower, upper []byte) (*Iter, error) {
-	leave, err := sn.s.enter()
-	if err != nil {
-		return nil, err
-	}
-	defer leave()
-	return sn.s.newIter(sn.snap, sn.group, lower, upper), nil
-}
-
-// Scan implements Reader.
-func (sn *Snapshot) Scan(lower, upper []byte, fn func(key, value []byte) bool) error {
-	it, err := sn.Iter(lower, upper)
-	if err != nil {
-		return err
-	}
-	return it.scan(fn)
-}
-
-// Close releases the snapshot. Its iterators must be closed before.
-func (sn *Snapshot) Close() error { return sn.snap.Close() }

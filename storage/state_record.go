@@ -9,18 +9,18 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// SnapshotRecord says up to where the log may be cut: the state holds everything up to Index.
+// SnapshotRecord records that the durable state includes every entry up to Index, so the log can be truncated there.
 type SnapshotRecord struct {
 	Index         uint64
 	Term          uint64
-	Version       uint32 // of the record's user
+	Version       uint32 // defined by the caller
 	Configuration []byte
 }
 
-// PutSnapshotRecord keeps r instead of the record before, raises the applied index to at least r.Index
-// (a log's no-op entries are never applied), flushes, and returns when all of it is durable. It may run
-// beside commits. It blocks for the flush; after an error of ctx the record may or may not become durable.
-// A record below the one before is refused.
+// PutSnapshotRecord replaces the snapshot record, flushes the state, and returns when both are durable. It raises the
+// applied index to at least r.Index, because Raft's no-op entries are never applied. It can run concurrently with
+// commits. If ctx ends first, the record may still become durable. A record with a lower index than the previous one
+// fails with ErrAppliedBackwards.
 func (st *State) PutSnapshotRecord(ctx context.Context, r SnapshotRecord) error {
 	leave, err := st.s.enter()
 	if err != nil {
@@ -53,13 +53,13 @@ func (st *State) commitRecord(r SnapshotRecord) error {
 		return fmt.Errorf("%w: group %d: snapshot record at %d after %d", ErrAppliedBackwards, st.group, r.Index, before.Index)
 	}
 	b := st.s.stateDB.NewBatch()
-	st.s.fail("batch cannot be built", b.Set(metaKey(st.group, metaRecord), r.encode(), nil))
+	st.s.fail("cannot build batch", b.Set(metaKey(st.group, metaRecord), r.encode(), nil))
 	st.commit(b, max(st.applied.Load(), r.Index))
 	return nil
 }
 
-// SnapshotRecord returns the record that would be there after a power loss now, or ErrNotFound. It reads
-// from disk. The configuration is the caller's to keep.
+// SnapshotRecord returns the record that would survive a power loss, or ErrNotFound. It reads from disk. The caller
+// owns the result.
 func (st *State) SnapshotRecord() (SnapshotRecord, error) {
 	leave, err := st.s.enter()
 	if err != nil {
@@ -73,7 +73,7 @@ func (st *State) SnapshotRecord() (SnapshotRecord, error) {
 	return m.record, err
 }
 
-// stateMetadata is what storage keeps of a group's state beside its keys.
+// stateMetadata is what package storage records about a group's state.
 type stateMetadata struct {
 	applied     uint64
 	record      SnapshotRecord
@@ -82,14 +82,14 @@ type stateMetadata struct {
 	hasRestored bool
 }
 
-// durableMeta reads what has been flushed: a read that ignores the memtables is the only one that knows.
+// durableMeta reads the flushed metadata, ignoring the memtables.
 func (st *State) durableMeta() (m stateMetadata, err error) {
 	it, err := st.s.stateDB.NewIter(&pebble.IterOptions{
 		LowerBound:                stateKey(st.group, stateMeta, nil),
 		UpperBound:                stateKey(st.group, stateUser, nil),
 		OnlyReadGuaranteedDurable: true,
 	})
-	st.s.fail("state cannot be read", err)
+	st.s.fail("cannot read state", err)
 	for ok := it.First(); ok && err == nil; ok = it.Next() {
 		var value []byte
 		if value, err = it.ValueAndErr(); err == nil {
@@ -98,7 +98,8 @@ func (st *State) durableMeta() (m stateMetadata, err error) {
 	}
 	err = errors.Join(err, it.Error(), it.Close())
 	if err != nil {
-		err = &CorruptError{Path: st.s.path(disk.StateDir), Remedy: remedyState, Err: fmt.Errorf("state of group %d: %w", st.group, err)}
+		err = &CorruptError{Path: st.s.path(disk.StateDir), Remedy: remedyState,
+			Err: fmt.Errorf("state of group %d: %w", st.group, err)}
 	}
 	return m, err
 }
@@ -120,9 +121,8 @@ func (m *stateMetadata) parse(name, value []byte) (err error) {
 	return err
 }
 
-// markable is what the marks file may say of the state: its durable applied index, but nothing that an import
-// is about to replace.
-func (st *State) markable() (uint64, error) {
+// watermark returns the durable applied index, capped while an import is about to lower it.
+func (st *State) watermark() (uint64, error) {
 	m, err := st.durableMeta()
-	return min(m.applied, st.markCap.Load()), err
+	return min(m.applied, st.watermarkLimit.Load()), err
 }

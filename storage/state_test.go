@@ -21,11 +21,11 @@ func TestStateKeysAreOneGroups(t *testing.T) {
 		for _, k := range []string{"", "a", "b", "\x00", "\xff\xff"} {
 			b.Set([]byte(k), fmt.Append(nil, g))
 		}
-		if b.Count() != 5 || b.Len() == 0 {
-			t.Fatalf("batch of %d writes in %d bytes", b.Count(), b.Len())
+		if b.Len() == 0 {
+			t.Fatalf("Len() = %d for a batch with writes", b.Len())
 		}
 		must(t, b.Commit(uint64(g)))
-		if b.Count() != 0 || b.Len() != 0 {
+		if b.Len() != 0 {
 			t.Fatal("the batch is not empty after Commit")
 		}
 	}
@@ -42,7 +42,7 @@ func TestStateKeysAreOneGroups(t *testing.T) {
 	b.DeleteRange([]byte("a"), []byte("b"))
 	b.Delete([]byte("\x00"))
 	b.Set([]byte("forgotten"), nil)
-	b.Reset()
+	b.Close()
 	must(t, b.Commit(2))
 	if len(contents(t, st)) != 5 {
 		t.Fatal("a batch that was reset has written")
@@ -77,14 +77,13 @@ func TestIterMoves(t *testing.T) {
 		if ok {
 			got = string(it.Key()) + string(it.Value())
 		}
-		if got != want || it.Valid() != (want != "") || it.Error() != nil {
+		if got != want || it.Error() != nil {
 			t.Fatalf("at %q, want %q", got, want)
 		}
 	}
 	at(it.First(), "k2v2")
-	at(it.Prev(), "")
 	at(it.Last(), "k7v7")
-	at(it.Prev(), "k6v6")
+	at(it.SeekGE([]byte("k6")), "k6v6")
 	at(it.Next(), "k7v7")
 	at(it.Next(), "")
 	at(it.SeekGE([]byte("k45")), "k5v5")
@@ -95,26 +94,13 @@ func TestIterMoves(t *testing.T) {
 	must(t, it.Close())
 }
 
-func TestSnapshotSeesOneMoment(t *testing.T) {
+func TestViewReturnsCallbackError(t *testing.T) {
 	s := openTest(t, testConfig(vfs.NewMem(), "d"))
 	defer func() { must(t, s.Close()) }()
 	st := stateOf(t, s, 1)
 	b := st.NewBatch()
-	b.Set([]byte("a"), []byte("1"))
-	must(t, b.Commit(5))
-	sn, err := st.Snapshot()
-	must(t, err)
-	b.Delete([]byte("a"))
 	b.Set([]byte("b"), []byte("2"))
 	must(t, b.Commit(6))
-	v, err := sn.Get([]byte("a"))
-	if err != nil || string(v) != "1" || sn.Applied() != 5 || len(contents(t, sn)) != 1 {
-		t.Fatalf("%q %v applied %d", v, err, sn.Applied())
-	}
-	if _, err := sn.Get([]byte("b")); err != ErrNotFound {
-		t.Fatal(err)
-	}
-	must(t, sn.Close())
 	if got := contents(t, st); len(got) != 1 || got["b"] != "2" {
 		t.Fatal(got)
 	}
@@ -131,10 +117,11 @@ func TestAppliedNeverRunsBackwards(t *testing.T) {
 	b := st.NewBatch()
 	must(t, b.Commit(5))
 	b.Set([]byte("k"), nil)
+	size := b.Len()
 	if err := b.Commit(4); !errors.Is(err, ErrAppliedBackwards) {
 		t.Fatal(err)
 	}
-	if b.Count() != 1 {
+	if b.Len() != size {
 		t.Fatal("a refused batch is not as it was")
 	}
 	must(t, b.Commit(5))
@@ -188,10 +175,10 @@ func TestStateBelowItsMarkIsRefused(t *testing.T) {
 	must(t, b.Commit(5))
 	must(t, s.Close())
 	fs := disk.VFS(cfg.FS)
-	m, err := openMarks(fs, "d")
+	m, err := openWatermarks(fs, "d")
 	must(t, err)
-	must(t, m.update(func(before markSet) (markSet, error) {
-		next := markSet{groups: maps.Clone(before.groups), manifests: before.manifests}
+	must(t, m.update(func(before watermarkSet) (watermarkSet, error) {
+		next := watermarkSet{groups: maps.Clone(before.groups), manifests: before.manifests}
 		marked := next.groups[1]
 		if marked.applied != 5 {
 			t.Errorf("Close has marked %+v", marked)
@@ -239,11 +226,16 @@ func TestCommitIsAtomic(t *testing.T) {
 		runtime.Gosched()
 	}
 	for range 300 { // each finds more versions to skip than the one before
-		sn, err := st.Snapshot()
-		must(t, err)
-		want := fmt.Sprint(sn.Applied())
-		if got := contents(t, sn); got["a"] != want || got["b"] != want {
-			t.Fatalf("%v at %s", got, want)
+		sn := s.stateDB.NewSnapshot()
+		var applied uint64
+		must(t, s.view(sn, metaKey(st.group, metaApplied), func(v []byte) error { return parseFixed(v, &applied) }))
+		for _, key := range []string{"a", "b"} {
+			must(t, s.view(sn, stateKey(st.group, stateUser, []byte(key)), func(v []byte) error {
+				if string(v) != fmt.Sprint(applied) {
+					return fmt.Errorf("%s = %s at applied index %d", key, v, applied)
+				}
+				return nil
+			}))
 		}
 		must(t, sn.Close())
 	}

@@ -10,40 +10,40 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// Store is one open data directory. All methods may be called from any goroutine.
+// Store is an open data directory. It is safe for concurrent use.
 type Store struct {
 	cfg     Config
 	volume  int64 // see VolumeSize
 	fs      *guard
-	space   *space
+	space   *spaceMonitor
 	metrics *metrics
-	health  interface{ Close() error } // of the disk health checks
+	health  interface{ Close() error } // stops the disk health checks
 	lock    *pebble.Lock
 	cache   *pebble.Cache
 
-	identity identityFile
-	marks    *marks
-	votes    *votes
-	logDB    *pebble.DB
-	stateDB  *pebble.DB
-	deleted  deletions // of stateDB
+	identity   identityFile
+	watermarks *watermarkFile
+	votes      *votesFile
+	logDB      *pebble.DB
+	stateDB    *pebble.DB
+	deleted    deletions // recent range deletions in stateDB
 
-	// gate is held shared by every call that uses a database, so that Close can wait for them.
-	gate    sync.RWMutex
-	closing atomic.Bool
-	failure atomic.Pointer[error]
-	failed  chan struct{}                // closed with failure
-	once    sync.Once                    // of failure
-	dirty   atomic.Bool                  // the marks are behind
-	refused atomic.Pointer[CorruptError] // first damage that was met before the Store was open
-	stop    chan struct{}
-	wg      sync.WaitGroup
-	slow    chan vfs.DiskSlowInfo
+	// gate is read-locked by every call that uses a database, so that Close can wait for them.
+	gate     sync.RWMutex
+	closing  atomic.Bool
+	failure  atomic.Pointer[error]
+	failed   chan struct{}                // closed when failure is set
+	failOnce sync.Once                    // guards setting failure
+	dirty    atomic.Bool                  // the watermarks are out of date
+	openErr  atomic.Pointer[CorruptError] // first corruption found during Open
+	stop     chan struct{}
+	wg       sync.WaitGroup
+	slow     chan vfs.DiskSlowInfo
 
-	tableBytes   int64  // of staged tables
-	releaseBytes uint64 // see the constant
-	closed       sync.Once
-	result       error // of Close
+	tableBytes   int64  // the constant, except in tests
+	releaseBytes uint64 // the constant, or less on a small volume
+	closeOnce    sync.Once
+	closeErr     error // of Close
 
 	mu      sync.Mutex
 	logs    map[uint32]*Log
@@ -53,8 +53,8 @@ type Store struct {
 
 func (s *Store) path(name string) string { return s.fs.PathJoin(s.cfg.Dir, name) }
 
-// enter begins a call that uses a database; leave ends it. Calls never nest: a Close that waits between the
-// two would wait for ever.
+// enter starts a call that uses a database, and leave ends it. Calls must not nest, because a concurrent Close would
+// deadlock.
 func (s *Store) enter() (leave func(), err error) {
 	if err := s.Err(); err != nil {
 		return nil, err
@@ -67,10 +67,10 @@ func (s *Store) enter() (leave func(), err error) {
 	return s.gate.RUnlock, nil
 }
 
-// Identity says what this data directory is. It never blocks.
+// Identity returns the identity of the data directory. It does not block.
 func (s *Store) Identity() Identity { return s.identity.identity() }
 
-// Err is nil until the Store has failed; then it is the error that every call returns. It never blocks.
+// Err returns the fatal error that has stopped the Store, or nil. It does not block.
 func (s *Store) Err() error {
 	if err := s.failure.Load(); err != nil {
 		return *err
@@ -78,14 +78,14 @@ func (s *Store) Err() error {
 	return nil
 }
 
-// fatal ends the process and never returns. It may be called with a database's locks held.
+// fatal terminates the process and never returns. It may be called with Pebble's locks held.
 func (s *Store) fatal(msg string, err error) {
-	s.once.Do(func() {
+	s.failOnce.Do(func() {
 		all := fmt.Errorf("%s: %w", msg, err)
-		s.cfg.Logger.Error("storage has failed: the process ends", reason(all))
+		s.cfg.Logger.Error("storage failed; terminating", errAttr(all))
 		var damage *CorruptError
 		if errors.As(err, &damage) {
-			s.leaveNote(damage) // before anybody learns of the failure, who may end the process
+			s.recordDamage(damage) // before publishing the failure, which may make another goroutine exit the process
 		}
 		s.failure.Store(&all)
 		close(s.failed)
@@ -94,15 +94,14 @@ func (s *Store) fatal(msg string, err error) {
 	select {}
 }
 
-// fail turns an unexpected error of a database into the end of the process. It returns only for nil.
+// fail calls fatal if err is not nil.
 func (s *Store) fail(msg string, err error) {
 	if err != nil {
 		s.fatal(msg, err)
 	}
 }
 
-// Log returns the log of one group, always the same *Log for the same group. It reads nothing; a damaged log
-// is told by Log.Damage.
+// Log returns a group's log, the same one on every call. It does no I/O. Use Log.Damage to check for damage.
 func (s *Store) Log(group uint32) *Log {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -124,8 +123,8 @@ func (s *Store) openLogs() []*Log {
 	return all
 }
 
-// State returns the replicated state of one group, always the same *State for the same group. A state that is
-// older than what was once flushed, or below its own snapshot record, is refused with a *CorruptError.
+// State returns a group's state, the same one on every call. It returns a *CorruptError if the state is below its
+// watermark or its snapshot record.
 func (s *Store) State(group uint32) (*State, error) {
 	leave, err := s.enter()
 	if err != nil {
@@ -144,20 +143,9 @@ func (s *Store) State(group uint32) (*State, error) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if again := s.states[group]; again != nil {
-		return again, nil
+	if existing := s.states[group]; existing != nil {
+		return existing, nil
 	}
 	s.states[group] = st
 	return st, nil
-}
-
-// Groups are the groups that this directory has a log, a vote or a mark of, in no particular order.
-func (s *Store) Groups() []uint32 {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	all := make([]uint32, 0, len(s.logs))
-	for g := range s.logs {
-		all = append(all, g)
-	}
-	return all
 }

@@ -23,7 +23,7 @@ func testConfig(fs vfs.FS, dir string) Config {
 		Dir: dir, FS: disk.New(fs, nil), Cluster: "c1", Node: "n1",
 		LogMemory: 1 << 20, StateMemory: 1 << 18, Cache: 1 << 20, Reserve: -1,
 		LowSpace: 2 << 20, FullSpace: 1 << 20,
-		SpaceInterval: 2 * time.Millisecond, MarkInterval: 2 * time.Millisecond,
+		SpaceInterval: 2 * time.Millisecond, WatermarkInterval: 2 * time.Millisecond,
 		Fatal: func(msg string, err error) { panic(fmt.Sprint("fatal: ", msg, ": ", err)) },
 	}
 }

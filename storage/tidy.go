@@ -11,19 +11,19 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 )
 
-// The database merges its first level when enough tables lie on top of each other. While little is written none are added, and what was deleted last stays
-// on disk for as long: up to a whole first level of messages that nobody needs. And tables that lie side by side, as those of a log may, stay until there
-// are 500, however much is written. So ranges that were deleted a while ago, and still take space, are merged.
+// Pebble compacts L0 only when enough tables overlap. With few writes that does not happen, and up to a whole L0 of
+// deleted messages stays on disk. Tables that do not overlap, like those of a log, stay until there are 500. So the
+// Store compacts recently deleted ranges itself if they still take up space.
 const (
-	tidyInterval = 3 * time.Second // longer than the database waits before it writes a deletion to a table (FlushDelayDeleteRange)
-	tidyLogs     = 64 << 20        // cut entries take less while the database gets rid of them by itself
-	tidyRanges   = 64              // remembered at most: of more, each has little
+	reclaimInterval    = 3 * time.Second // longer than the state's FlushDelayDeleteRange
+	minLogReclaimBytes = 64 << 20        // truncated entries stay below this while Pebble keeps up by itself
+	maxTrackedRanges   = 64              // if there are more ranges, each one is small
 )
 
-// deletions are the ranges of the state that were deleted lately.
+// deletions tracks the recently deleted ranges of the state database.
 type deletions struct {
 	mu     sync.Mutex
-	ranges []pebble.KeyRange // those of a queue, each of which begins where the one before ends, are one
+	ranges []pebble.KeyRange // adjacent ranges are merged
 }
 
 func (d *deletions) add(start, end []byte) {
@@ -35,7 +35,7 @@ func (d *deletions) add(start, end []byte) {
 			return
 		}
 	}
-	if len(d.ranges) < tidyRanges {
+	if len(d.ranges) < maxTrackedRanges {
 		d.ranges = append(d.ranges, pebble.KeyRange{Start: start, End: end})
 	}
 }
@@ -48,8 +48,8 @@ func (d *deletions) take() []pebble.KeyRange {
 	return r
 }
 
-// cutEntries are the ranges in front of the logs.
-func (s *Store) cutEntries() (ranges []pebble.KeyRange) {
+// truncatedRanges returns the key range before the first entry of each log.
+func (s *Store) truncatedRanges() (ranges []pebble.KeyRange) {
 	for _, l := range s.openLogs() {
 		r := pebble.KeyRange{Start: entryKey(nil, l.group, 0), End: entriesEnd(l.group)}
 		l.mu.RLock()
@@ -62,46 +62,46 @@ func (s *Store) cutEntries() (ranges []pebble.KeyRange) {
 	return ranges
 }
 
-// tidyLoop merges what was deleted before the last look.
-func (s *Store) tidyLoop() {
+// reclaimLoop periodically compacts the ranges that were deleted before the previous tick.
+func (s *Store) reclaimLoop() {
 	defer s.wg.Done()
 	ctx, cancel := context.WithCancel(context.Background())
 	s.wg.Go(func() {
 		<-s.stop
 		cancel()
 	})
-	t := time.NewTicker(tidyInterval)
+	t := time.NewTicker(reclaimInterval)
 	defer t.Stop()
-	var messages, entries []pebble.KeyRange
+	var stateRanges, logRanges []pebble.KeyRange
 	for {
 		select {
 		case <-s.stop:
 			return
 		case <-t.C:
 		}
-		leastMessages, leastEntries := s.cfg.StateMemory, min(tidyLogs, s.volume/32)
+		minState, minLog := s.cfg.StateMemory, min(minLogReclaimBytes, s.volume/32)
 		if s.Space().Level >= SpaceLow {
-			leastMessages, leastEntries = leastMessages/8, leastEntries/8
+			minState, minLog = minState/8, minLog/8
 		}
-		err := errors.Join(tidy(ctx, s.stateDB, messages, leastMessages), tidy(ctx, s.logDB, entries, leastEntries))
+		err := errors.Join(compactRanges(ctx, s.stateDB, stateRanges, minState), compactRanges(ctx, s.logDB, logRanges, minLog))
 		if err != nil && ctx.Err() == nil {
-			s.cfg.Logger.Warn("deleted messages take space until the database merges them by itself", reason(err))
+			s.cfg.Logger.Warn("cannot compact deleted data; its disk space will be reclaimed later", errAttr(err))
 		}
-		messages, entries = s.deleted.take(), s.cutEntries()
+		stateRanges, logRanges = s.deleted.take(), s.truncatedRanges()
 	}
 }
 
-// tidy merges ranges that were deleted, if they take so many bytes at least.
-func tidy(ctx context.Context, db *pebble.DB, ranges []pebble.KeyRange, least int64) error {
-	var all int64
+// compactRanges compacts the ranges if together they take at least minBytes on disk.
+func compactRanges(ctx context.Context, db *pebble.DB, ranges []pebble.KeyRange, minBytes int64) error {
+	var total int64
 	for _, r := range ranges {
 		n, err := db.EstimateDiskUsage(r.Start, r.End)
 		if err != nil {
 			return err
 		}
-		all += int64(n)
+		total += int64(n)
 	}
-	if all < least {
+	if total < minBytes {
 		return nil
 	}
 	var errs error

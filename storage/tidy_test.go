@@ -44,7 +44,7 @@ func TestDeletedRangesLeaveTheDisk(t *testing.T) {
 	if len(ranges) != 1 {
 		t.Errorf("%d ranges were deleted, not one", len(ranges))
 	}
-	must(t, tidy(context.Background(), s.stateDB, ranges, s.cfg.StateMemory))
+	must(t, compactRanges(context.Background(), s.stateDB, ranges, s.cfg.StateMemory))
 	if n := used(); n > 64<<10 {
 		t.Errorf("%d bytes are still there", n)
 	}
@@ -60,7 +60,7 @@ func TestCutEntriesLeaveTheDisk(t *testing.T) {
 		t.Run(fmt.Sprint(kept, " kept"), func(t *testing.T) {
 			testenv.Synctest(t, func(t *testing.T) {
 				cfg := testConfig(vfs.NewMem(), "d")
-				cfg.SpaceInterval, cfg.MarkInterval = time.Second, time.Second
+				cfg.SpaceInterval, cfg.WatermarkInterval = time.Second, time.Second
 				s := openTest(t, cfg)
 				defer func() { must(t, s.Close()) }()
 				l, data := s.Log(1), bytesOf(1<<20, 1)

@@ -35,7 +35,7 @@ func fill(t *testing.T, st *State, n int, applied uint64) map[string]string {
 	return want
 }
 
-func contents(t *testing.T, r Reader) map[string]string {
+func contents(t *testing.T, r *State) map[string]string {
 	t.Helper()
 	got := make(map[string]string)
 	must(t, r.Scan(nil, nil, func(k, v []byte) bool {
@@ -155,7 +155,7 @@ func TestTransferMovesOneStateWhole(t *testing.T) {
 // A chunk follows the chunks that it was made behind, and no others of the same number.
 func TestChunksFollowEachOther(t *testing.T) {
 	h := Header{Version: layoutVersion, ID: [16]byte{1}}
-	var start dumpPosition
+	var start exportPosition
 	first := newChunk(h, start)
 	first.add([]byte("a"), []byte("1"))
 	chunk, sum := first.finish(start, false)
@@ -166,7 +166,7 @@ func TestChunksFollowEachOther(t *testing.T) {
 		key  string
 		last bool
 		lie  uint64 // about the number of keys
-		made dumpPosition
+		made exportPosition
 		ok   bool
 	}{
 		"as it should be":    {"b", true, 0, next, true},
@@ -197,20 +197,20 @@ func TestChunksFollowEachOther(t *testing.T) {
 
 func FuzzChunk(f *testing.F) {
 	h := Header{Version: layoutVersion}
-	w := newChunk(h, dumpPosition{})
+	w := newChunk(h, exportPosition{})
 	w.add([]byte("a"), []byte("1"))
-	b, _ := w.finish(dumpPosition{}, true)
+	b, _ := w.finish(exportPosition{}, true)
 	f.Add(b[:len(b)-8])
 	f.Add(h.Append(nil))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		// With a checksum that is right, so that what lies behind it is reached.
-		if r, err := openChunk(seal(append([]byte(nil), b...)), h, dumpPosition{}); err == nil {
-			if _, err := r.verify(dumpPosition{}); err != nil && !errors.Is(err, ErrChunk) {
+		if r, err := openChunk(seal(append([]byte(nil), b...)), h, exportPosition{}); err == nil {
+			if _, err := r.verify(exportPosition{}); err != nil && !errors.Is(err, ErrChunk) {
 				t.Fatal(err)
 			}
 		}
 		ParseHeader(b)
-		decodeMarks(b)
+		decodeWatermarks(b)
 		parseHardState(b)
 		parseSnapshotRecord(b)
 		parseRestored(b)

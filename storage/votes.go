@@ -3,17 +3,17 @@ package storage
 import (
 	"encoding/binary"
 	"errors"
-	"fmt"
 	"maps"
 	"slices"
 	"sync"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// The votes file has the hard state of all groups: life, term and vote. It is overwritten in place, so that a node whose disk is
-// full to the last byte still votes, whatever else waits for space. There is room for as many groups as in the marks file.
+// The votes file holds the hard state of all groups. It is overwritten in place, so a node can still vote when its disk
+// is completely full and other writes are blocked. It fits as many groups as the watermark file.
 var votesFormat = slotFormat{name: disk.Votes, magic: "PHVOTES1", size: 256 << 10}
 
 func encodeVotes(groups map[uint32]hardState) []byte {
@@ -45,53 +45,42 @@ func decodeVotes(b []byte) (map[uint32]hardState, error) {
 	return groups, r.err
 }
 
-// votes keeps the votes file.
-type votes struct {
-	mu     sync.Mutex // never held across I/O; guards:
-	groups map[uint32]hardState
-	asked  uint64 // how many changes there are in groups
+// votesFile is the open votes file.
+type votesFile struct {
+	mu      sync.Mutex // guards the next two fields; never held during I/O
+	groups  map[uint32]hardState
+	version uint64 // number of changes made to groups
 
-	io     sync.Mutex // held by the one that writes; taken before mu; guards:
-	slots  *slotFile
-	synced uint64 // how many changes are in the file
-	single bool   // the newest content is in one slot only, as far as is known
+	io            sync.Mutex // guards the fields below; acquired before mu
+	slots         *slotFile
+	syncedVersion uint64 // number of changes in the file
+	single        bool   // the newest content may be in only one slot
 }
 
-func createVotes(fs vfs.FS, dir string, groups map[uint32]hardState) error {
-	return votesFormat.create(fs, dir, 1, encodeVotes(groups))
+func createVotes(fs vfs.FS, dir string) error {
+	return votesFormat.create(fs, dir, 1, encodeVotes(nil))
 }
 
-func openVotes(fs vfs.FS, dir string) (*votes, error) {
+func openVotes(fs vfs.FS, dir string) (*votesFile, error) {
 	slots, content, err := votesFormat.open(fs, dir)
 	if err != nil {
 		return nil, err
 	}
-	v := &votes{slots: slots, single: true}
+	v := &votesFile{slots: slots, single: true}
 	if v.groups, err = decodeVotes(content); err != nil {
 		return nil, errors.Join(&CorruptError{Path: slots.path, Remedy: remedyNewReplica, Err: err}, slots.close())
 	}
 	return v, nil
 }
 
-// openVotes opens the votes file, and makes it if the directory is of a program that kept terms and votes in the log database.
-// A file that is lost, or whole in neither slot, is made anew, empty: the marks then tell the groups that have voted.
-func (s *Store) openVotes() error {
-	there, err := exists(s.fs, s.path(disk.Votes))
-	if err != nil {
-		return err
-	}
-	if !there && s.identity.Version < 2 {
-		// One that is there is newer than the records, which stay: a crash came before the identity had its new version.
-		if err := s.takeVotesOver(); err != nil {
-			return err
-		}
-	}
-	s.identity.Version = identityVersion // written at the end of Open, before anybody can vote
+// openVotes opens the votes file. If it is missing or has no intact slot, it is recreated empty, and the watermarks
+// then identify the groups that have lost a vote.
+func (s *Store) openVotes() (err error) {
 	s.votes, err = openVotes(s.fs, s.cfg.Dir)
 	var damage *CorruptError
 	if errors.As(err, &damage) {
-		s.cfg.Logger.Error("terms and votes are lost: replicas that had any are damaged", "file", damage.Path, reason(damage.Err))
-		if err := createVotes(s.fs, s.cfg.Dir, nil); err != nil {
+		s.cfg.Logger.Error("the votes file is lost; replicas that had a term or vote are damaged", "file", damage.Path, errAttr(damage.Err))
+		if err := createVotes(s.fs, s.cfg.Dir); err != nil {
 			return err
 		}
 		s.votes, err = openVotes(s.fs, s.cfg.Dir)
@@ -103,45 +92,25 @@ func (s *Store) openVotes() error {
 	return nil
 }
 
-func (s *Store) takeVotesOver() error {
-	groups, err := s.groupsInLog()
-	if err != nil {
-		return err
-	}
-	all := make(map[uint32]hardState)
-	for g := range groups {
-		err := newLog(s, g).record(logHard, func(v []byte) (err error) { all[g], err = parseHardState(v); return err })
-		if err != nil {
-			return &CorruptError{Path: s.path(disk.LogDir), Remedy: remedyLog, Err: fmt.Errorf("vote of group %d: %w", g, err)}
-		}
-	}
-	if err := createVotes(s.fs, s.cfg.Dir, all); err != nil {
-		return err
-	}
-	disk.Point(s.cfg.FS, "create.votes")
-	return nil
-}
-
-// keep makes h the hard state of a group and returns when it is synced. What several groups change at the same time, as when a
-// node dies that led them, is written at once.
-func (v *votes) keep(group uint32, h hardState) error {
+// store sets a group's hard state and returns when it is synced. Concurrent changes share one write, as when several
+// groups lose the same leader.
+func (v *votesFile) store(group uint32, h hardState) error {
 	v.mu.Lock()
 	v.groups[group] = h
-	v.asked++
-	mine := v.asked
+	v.version++
+	version := v.version
 	v.mu.Unlock()
 
 	v.io.Lock()
 	defer v.io.Unlock()
-	if v.synced >= mine {
-		return nil // another group's write has taken it along
+	if v.syncedVersion >= version {
+		return nil // another group's write included this change
 	}
 	return v.writeLocked()
 }
 
-// double writes the newest content once more, into the other slot, unless it is there: from then on damage of one slot costs no
-// vote.
-func (v *votes) double() error {
+// mirror copies the newest content to the other slot if necessary, so that damage to one slot loses no vote.
+func (v *votesFile) mirror() error {
 	v.io.Lock()
 	defer v.io.Unlock()
 	if !v.single {
@@ -150,19 +119,19 @@ func (v *votes) double() error {
 	return v.writeLocked()
 }
 
-func (v *votes) writeLocked() error {
+func (v *votesFile) writeLocked() error {
 	v.mu.Lock()
-	content, asked := encodeVotes(v.groups), v.asked
+	content, version := encodeVotes(v.groups), v.version
 	v.mu.Unlock()
 	if err := v.slots.write(content); err != nil {
 		return err
 	}
-	v.single = asked != v.synced // else both slots have it now
-	v.synced = asked
+	v.single = version != v.syncedVersion // a write without new changes fills the second slot
+	v.syncedVersion = version
 	return nil
 }
 
-func (v *votes) close() error {
+func (v *votesFile) close() error {
 	v.io.Lock()
 	defer v.io.Unlock()
 	return v.slots.close()

@@ -11,7 +11,7 @@ import (
 
 func TestVotesComeBack(t *testing.T) {
 	want := map[uint32]hardState{
-		0:         {life: 1, term: 2, voteTerm: 3, voted: true, candidate: "n1/abc.1"},
+		0:         {generation: 1, term: 2, voteTerm: 3, voted: true, candidate: "n1/abc.1"},
 		7:         {term: 4},
 		1<<32 - 1: {term: 1 << 63, voted: true},
 	}
@@ -28,11 +28,11 @@ func TestVotesComeBack(t *testing.T) {
 
 // There is room for the votes of every group that the marks file has room for, with node names as long as a host's label.
 func TestVotesHaveRoomForAllGroups(t *testing.T) {
-	set := markSet{groups: make(map[uint32]mark)}
+	set := watermarkSet{groups: make(map[uint32]watermark)}
 	all := make(map[uint32]hardState)
 	for g := uint32(0); ; g++ {
-		set.groups[g] = mark{}
-		if _, err := marksFormat.frame(1, set.encode()); err != nil {
+		set.groups[g] = watermark{}
+		if _, err := watermarkFormat.frame(1, set.encode()); err != nil {
 			break
 		}
 		all[g] = hardState{voted: true, candidate: fmt.Sprintf("%063d/%032d.%d", g, g, 1<<32-1)}
@@ -46,7 +46,7 @@ func TestVotesHaveRoomForAllGroups(t *testing.T) {
 // under way.
 func TestVotesOfManyGroupsShareASync(t *testing.T) {
 	mem := vfs.NewCrashableMem()
-	must(t, createVotes(mem, "", nil))
+	must(t, createVotes(mem, ""))
 	v, err := openVotes(mem, "")
 	must(t, err)
 	writes, entered, release := 0, make(chan struct{}), make(chan struct{})
@@ -60,7 +60,7 @@ func TestVotesOfManyGroupsShareASync(t *testing.T) {
 	var wg sync.WaitGroup
 	vote := func(g uint32) {
 		wg.Go(func() {
-			if err := v.keep(g, hardState{term: uint64(g) + 1}); err != nil {
+			if err := v.store(g, hardState{term: uint64(g) + 1}); err != nil {
 				t.Error(err)
 			}
 		})
@@ -73,7 +73,7 @@ func TestVotesOfManyGroupsShareASync(t *testing.T) {
 	Until(t, "all have asked", func() bool {
 		v.mu.Lock()
 		defer v.mu.Unlock()
-		return v.asked == groups
+		return v.version == groups
 	})
 	close(release)
 	wg.Wait()

@@ -11,16 +11,16 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Config is a small and quick one: tiny memtables, so that flushes and compactions happen, no reserve file,
-// looks at the disk every few milliseconds. Fatal fails the test and ends the goroutine that has met it; a test
-// that expects it takes a Fatal.
+// Config returns a configuration for tests. It has tiny memtables so that flushes and compactions occur, no reserve
+// file, and polling intervals of a few milliseconds. Its Fatal fails the test and exits the calling goroutine. A test
+// that expects a fatal error should use NewFatal.
 func Config(t testing.TB, fs *FS, dir string) storage.Config {
 	return storage.Config{
 		Dir: dir, FS: fs.Handle(), Cluster: "cluster", Node: "node",
 		Logger:    slog.New(slog.NewTextHandler(testWriter{t}, &slog.HandlerOptions{Level: slog.LevelInfo})),
 		LogMemory: 1 << 20, StateMemory: 256 << 10, Cache: 1 << 20, Reserve: -1,
 		LowSpace: 2 << 20, FullSpace: 1 << 20,
-		SpaceInterval: 2 * time.Millisecond, MarkInterval: 2 * time.Millisecond,
+		SpaceInterval: 2 * time.Millisecond, WatermarkInterval: 2 * time.Millisecond,
 		Fatal: func(msg string, err error) {
 			t.Errorf("fatal: %s: %v", msg, err)
 			runtime.Goexit()
@@ -28,8 +28,8 @@ func Config(t testing.TB, fs *FS, dir string) storage.Config {
 	}
 }
 
-// testWriter writes log lines to a test. Lines that come after its end are dropped: a Store whose disk hangs
-// cannot be closed.
+// testWriter writes to the test log. It drops lines after the test ends, because a Store with a hung disk cannot be
+// closed.
 type testWriter struct{ t testing.TB }
 
 func (w testWriter) Write(p []byte) (int, error) {
@@ -39,18 +39,18 @@ func (w testWriter) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// Fatal records the end of a process. Its Func is a storage.Config.Fatal; the goroutine that calls it never
-// gets back from the Store, so what it was doing is never answered.
+// Fatal records a call to storage.Config.Fatal. The goroutine that triggered it never returns from the Store, as if the
+// process had exited.
 type Fatal struct {
 	once sync.Once
 	done chan struct{}
 	err  error
 }
 
-// NewFatal returns a Fatal that has not happened.
+// NewFatal returns a Fatal that has not been triggered.
 func NewFatal() *Fatal { return &Fatal{done: make(chan struct{})} }
 
-// Func is to be called by the Store.
+// Func is the function to use as storage.Config.Fatal.
 func (f *Fatal) Func(msg string, err error) {
 	f.once.Do(func() {
 		f.err = fmt.Errorf("%s: %w", msg, err)
@@ -58,10 +58,10 @@ func (f *Fatal) Func(msg string, err error) {
 	})
 }
 
-// Done is closed when it has happened; Err then says why.
+// Done returns a channel that is closed when Func is called.
 func (f *Fatal) Done() <-chan struct{} { return f.done }
 
-// Err is nil before Done is closed.
+// Err returns the fatal error, or nil if there has been none.
 func (f *Fatal) Err() error {
 	select {
 	case <-f.done:

@@ -9,14 +9,14 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// Files lists the files of a class below a data directory, oldest first, as far as their names say.
+// Files returns the sorted paths of the files of a class in a data directory. For numbered files that is oldest first.
 func (fs *FS) Files(t testing.TB, dir string, class Class) []string {
 	t.Helper()
 	var found []string
 	for _, sub := range []string{dir, fs.base.PathJoin(dir, disk.LogDir), fs.base.PathJoin(dir, disk.StateDir)} {
 		names, err := fs.base.List(sub)
 		if err != nil {
-			continue // not every directory is there
+			continue // the directory may not exist
 		}
 		for _, name := range names {
 			if path := fs.base.PathJoin(sub, name); disk.ClassOf(path) == class {
@@ -28,7 +28,7 @@ func (fs *FS) Files(t testing.TB, dir string, class Class) []string {
 	return found
 }
 
-// Size is the size of a file.
+// Size returns the size of a file.
 func (fs *FS) Size(t testing.TB, path string) int64 {
 	t.Helper()
 	info, err := fs.base.Stat(path)
@@ -38,7 +38,7 @@ func (fs *FS) Size(t testing.TB, path string) int64 {
 	return info.Size()
 }
 
-// Bytes is the content of a file.
+// Bytes returns the content of a file.
 func (fs *FS) Bytes(t testing.TB, path string) []byte {
 	t.Helper()
 	f, err := fs.base.Open(path)
@@ -53,7 +53,7 @@ func (fs *FS) Bytes(t testing.TB, path string) []byte {
 	return b
 }
 
-// FlipBit flips one bit of a file that no Store has open.
+// FlipBit flips one bit of a file, which must not be open.
 func (fs *FS) FlipBit(t testing.TB, path string, offset int64) {
 	t.Helper()
 	b := fs.Bytes(t, path)
@@ -61,13 +61,13 @@ func (fs *FS) FlipBit(t testing.TB, path string, offset int64) {
 	fs.rewrite(t, path, b)
 }
 
-// Cut shortens a file that no Store has open.
-func (fs *FS) Cut(t testing.TB, path string, size int64) {
+// Truncate shortens a file, which must not be open.
+func (fs *FS) Truncate(t testing.TB, path string, size int64) {
 	t.Helper()
 	fs.rewrite(t, path, fs.Bytes(t, path)[:size])
 }
 
-// Delete removes a file, or a directory with all that is in it.
+// Delete removes a file or a directory tree.
 func (fs *FS) Delete(t testing.TB, path string) {
 	t.Helper()
 	if err := fs.base.RemoveAll(path); err != nil {
@@ -76,7 +76,7 @@ func (fs *FS) Delete(t testing.TB, path string) {
 	fs.syncDir(t, path)
 }
 
-// Replace puts content in the place of a file that no Store has open.
+// Replace replaces the content of a file, which must not be open.
 func (fs *FS) Replace(t testing.TB, path string, content []byte) {
 	t.Helper()
 	fs.rewrite(t, path, content)

@@ -1,3 +1,3 @@
-// Package storagetest is for tests of everything that keeps something: a file system in memory that loses power,
-// faults by class of file, room that runs out, crash points, and damage. Nothing of it is in a normal build.
+// Package storagetest helps test code that uses package storage. It provides an in-memory file system with simulated
+// power loss, injected faults, limited space, crash points and corruption.
 package storagetest

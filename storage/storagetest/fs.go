@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/faultfs"
 )
 
-// Class, Op and Fault say which operations go wrong, and how.
+// Class, Op and Fault describe which operations fail, and how.
 type (
 	Class = disk.Class
 	Op    = faultfs.Op
@@ -19,14 +19,14 @@ type (
 )
 
 const (
-	Other      = disk.Other
-	LogWAL     = disk.LogWAL
-	LogTable   = disk.LogTable
-	StateTable = disk.StateTable
-	Manifest   = disk.Manifest
-	Small      = disk.Small
-	Staging    = disk.Staging
-	Ballast    = disk.Ballast
+	Other       = disk.Other
+	LogWAL      = disk.LogWAL
+	LogTable    = disk.LogTable
+	StateTable  = disk.StateTable
+	Manifest    = disk.Manifest
+	Small       = disk.Small
+	Staging     = disk.Staging
+	ReserveFile = disk.ReserveFile
 
 	AnyOp  = faultfs.AnyOp
 	Read   = faultfs.Read
@@ -37,7 +37,7 @@ const (
 	Usage  = faultfs.Usage
 )
 
-// FS is a file system whose faults a test controls. It may be used from any goroutine.
+// FS is a file system with fault injection. It is safe for concurrent use.
 type FS struct {
 	base   vfs.FS
 	mem    *vfs.MemFS // nil on a real disk
@@ -53,20 +53,20 @@ type armed struct {
 	fn    func()
 }
 
-// New returns an empty file system in memory.
+// New returns an empty in-memory file system.
 func New() *FS { return newMemory(vfs.NewCrashableMem()) }
 
 func newMemory(mem *vfs.MemFS) *FS { return &FS{base: mem, mem: mem, faults: faultfs.New(mem)} }
 
-// OnDisk returns the real file system, with faults. It has no power to lose.
+// OnDisk returns the real file system with fault injection. It does not support Crash.
 func OnDisk() *FS { return &FS{base: vfs.Default, faults: faultfs.New(vfs.Default)} }
 
-// Handle is what storage.Config.FS wants.
+// Handle returns the value for storage.Config.FS.
 func (fs *FS) Handle() storage.FS { return disk.New(fs.faults, fs.reached) }
 
-// Crash returns the file system as a power loss now would leave it: what was synced, and of the rest each
-// block and each directory entry with a probability of that many percent. It has no faults. The old one goes
-// on, unseen by the new one, so that the Store on it can be closed or left.
+// Crash returns a copy of the file system as a power loss would leave it. It has everything that was synced, and each
+// other block and directory entry with the given probability. The copy has no faults. The original keeps working, so
+// its Store can still be closed.
 func (fs *FS) Crash(unsyncedPercent int, seed uint64) *FS {
 	return newMemory(fs.mem.CrashClone(vfs.CrashCloneCfg{
 		UnsyncedDataPercent: unsyncedPercent,
@@ -74,28 +74,27 @@ func (fs *FS) Crash(unsyncedPercent int, seed uint64) *FS {
 	}))
 }
 
-// Kill returns the file system as a killed process would leave it: everything that was written.
+// Kill returns a copy of the file system as a killed process would leave it, with everything that was written.
 func (fs *FS) Kill() *FS { return fs.Crash(100, 0) }
 
-// Inject adds a fault; remove ends it.
+// Inject adds a fault, and remove removes it.
 func (fs *FS) Inject(f Fault) (remove func()) { return fs.faults.Inject(f) }
 
-// Clear ends all faults. What hangs still waits for its channel.
+// Clear removes all faults. Operations that already hang stay blocked on their channel.
 func (fs *FS) Clear() { fs.faults.Clear() }
 
-// Struck counts the operations that faults have hit.
-func (fs *FS) Struck() int { return fs.faults.Struck() }
+// Hits returns the number of operations that faults have affected.
+func (fs *FS) Hits() int { return fs.faults.Hits() }
 
-// SetFree limits the free bytes, enforced and reported, from now on; -1 takes the limit away. Without one a
-// file system in memory does not report its usage at all.
+// SetFree sets the reported and enforced free bytes. -1 removes the limit, and an in-memory file system then reports no
+// usage at all.
 func (fs *FS) SetFree(bytes int64) { fs.faults.SetFree(bytes) }
 
-// Free is what is left of it; -1 without a limit.
+// Free returns the number of free bytes, or -1 if there is no limit.
 func (fs *FS) Free() int64 { return fs.faults.Free() }
 
-// At calls fn, once, when the named crash point is reached for the skip+1st time; it panics for a point that
-// does not exist. fn is called on the goroutine that has got there, with locks held: it may take a Crash and
-// must not call the Store.
+// At calls fn once, when the crash point is reached after being skipped skip times. It panics if the point does not
+// exist. fn runs on the goroutine that reached the point, with locks held. It may call Crash, but not the Store.
 func (fs *FS) At(point string, skip int, fn func()) {
 	if !isPoint(point) {
 		panic(fmt.Sprintf("storagetest: no crash point %q", point))
@@ -108,27 +107,26 @@ func (fs *FS) At(point string, skip int, fn func()) {
 func (fs *FS) reached(point string) {
 	fs.mu.Lock()
 	var fire []func()
-	kept := fs.points[:0]
+	remaining := fs.points[:0]
 	for _, a := range fs.points {
 		switch {
 		case a.point != point:
-			kept = append(kept, a)
+			remaining = append(remaining, a)
 		case a.skip > 0:
 			a.skip--
-			kept = append(kept, a)
+			remaining = append(remaining, a)
 		default:
 			fire = append(fire, a.fn)
 		}
 	}
-	fs.points = kept
+	fs.points = remaining
 	fs.mu.Unlock()
 	for _, fn := range fire {
 		fn()
 	}
 }
 
-// CrashAt takes a Crash when the point is reached for the skip+1st time. The channel gets it then; it is
-// empty for ever if the point is never reached.
+// CrashAt calls Crash when the point is reached after being skipped skip times, and sends the result on the channel.
 func (fs *FS) CrashAt(point string, skip, unsyncedPercent int, seed uint64) <-chan *FS {
 	ch := make(chan *FS, 1)
 	fs.At(point, skip, func() { ch <- fs.Crash(unsyncedPercent, seed) })

@@ -9,12 +9,12 @@ import (
 	"path/filepath"
 )
 
-// UncheckedIterators looks through the Go sources of a directory for iterators whose end nobody looks at: an
-// iteration that stops for an error looks like one that is through, so an unchecked one is silent loss.
+// UncheckedIterators finds iterators whose error is ignored in the Go files of a directory. An iteration that fails
+// looks like one that has finished, so ignoring the error silently skips data.
 //
-// An iterator is what a call of NewIter, NewIterWithContext or Iter (with two arguments) returns. It is checked
-// if the function uses the result of its Error or Close, or hands the iterator on: returns it, stores it,
-// passes it. A deferred Close, or one on a line by itself, drops the result.
+// An iterator is the result of NewIter, NewIterWithContext, or Iter with two arguments. It counts as checked if the
+// function uses the result of its Error or Close, or returns, stores or passes the iterator. A deferred or bare Close
+// does not count.
 func UncheckedIterators(dir string) (found []string, err error) {
 	files, err := filepath.Glob(filepath.Join(dir, "*.go"))
 	if err != nil {
@@ -65,7 +65,7 @@ func bodyOf(n ast.Node) *ast.BlockStmt {
 	return nil
 }
 
-// iteratorsIn finds the variables of this function, not of functions inside it, that an iterator is assigned to.
+// iteratorsIn returns the variables that are assigned an iterator in body, excluding nested functions.
 func iteratorsIn(body *ast.BlockStmt) (vars []*ast.Ident) {
 	ast.Inspect(body, func(n ast.Node) bool {
 		switch s := n.(type) {
@@ -101,7 +101,7 @@ func makesIterator(e ast.Expr) bool {
 	return false
 }
 
-// isChecked says whether some use of the variable in the function looks at its end or hands it on.
+// isChecked reports whether body checks the iterator's error or passes the iterator on.
 func isChecked(body *ast.BlockStmt, it *ast.Ident) bool {
 	checked := false
 	var parents []ast.Node
@@ -141,7 +141,7 @@ func isCheck(parents []ast.Node, id *ast.Ident) bool {
 		}
 		return false
 	case *ast.CallExpr, *ast.ReturnStmt, *ast.CompositeLit, *ast.KeyValueExpr, *ast.UnaryExpr:
-		return true // handed on
+		return true // passed on
 	case *ast.AssignStmt:
 		for _, rhs := range parent.Rhs {
 			if rhs == id {
@@ -152,9 +152,9 @@ func isCheck(parents []ast.Node, id *ast.Ident) bool {
 	return false
 }
 
-// isUsed says whether the statement or expression around a call does something with its result.
-func isUsed(around ast.Node) bool {
-	switch s := around.(type) {
+// isUsed reports whether the node that contains a call uses its result.
+func isUsed(parent ast.Node) bool {
+	switch s := parent.(type) {
 	case *ast.ExprStmt, *ast.DeferStmt, *ast.GoStmt:
 		return false
 	case *ast.AssignStmt:

@@ -6,21 +6,19 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 )
 
-// Pebble is the database beneath a Store with nothing of ours around it, on the real disk: what a benchmark compares a Store
-// with. It belongs to one goroutine.
+// Pebble is a bare Pebble database on the real disk, as a baseline for benchmarks. It is not safe for concurrent use.
 type Pebble struct {
 	db   *pebble.DB
 	next uint64
 }
 
-// OpenPebble makes a database in dir, with memtables as large as a Store's.
+// OpenPebble creates a database in dir, with the default memtable size of a Store.
 func OpenPebble(dir string) (*Pebble, error) {
 	db, err := pebble.Open(dir, &pebble.Options{MemTableSize: 16 << 20, FormatMajorVersion: pebble.FormatNewest, Logger: quiet{}})
 	return &Pebble{db: db}, err
 }
 
-// Commit commits a batch of one value under a key of its own, above all before it. If synced, it is on the disk when Commit
-// returns.
+// Commit writes value under the next sequential key, and syncs if synced is set.
 func (p *Pebble) Commit(value []byte, synced bool) error {
 	p.next++
 	b := p.db.NewBatch()

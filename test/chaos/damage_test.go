@@ -41,9 +41,9 @@ var classes = []struct {
 	{"state manifest", "state/MANIFEST-*", [3][]reaction{{refuses}, {refuses}, {refuses}}},
 	{"state marker", "state/marker.manifest.*", [3][]reaction{{none}, {none}, {refuses}}},
 	{"identity", "identity", [3][]reaction{{refuses}, {refuses}, {refuses}}},
-	{"marks", "marks", [3][]reaction{{harmless}, {harmless}, {refuses}}},  // holds two copies
-	{"votes", "votes", [3][]reaction{{harmless}, {harmless}, {heals}}},    // holds two copies
-	{"reserve", "reserve", [3][]reaction{{none}, {harmless}, {harmless}}}, // never read
+	{"watermarks", "watermarks", [3][]reaction{{harmless}, {harmless}, {refuses}}}, // holds two copies
+	{"votes", "votes", [3][]reaction{{harmless}, {harmless}, {heals}}},             // holds two copies
+	{"reserve", "reserve", [3][]reaction{{none}, {harmless}, {harmless}}},          // never read
 	{"staging", "staging/*/progress", [3][]reaction{{heals}, {heals}, {heals}}},
 	{"staged table", stagedTables, [3][]reaction{{heals}, {heals}, {heals}}},
 }
@@ -319,7 +319,7 @@ func (b *backlogged) reactionOf(n *proc.Node, logged func() string, path string)
 		if reason = missing(b.Cluster, n); reason != "" {
 			return false
 		}
-		if !strings.Contains(logged(), "all tables were read and are sound") {
+		if !strings.Contains(logged(), "scrub found no damage") {
 			reason = "it has not read all tables"
 			return false
 		}

@@ -156,7 +156,7 @@ func (c *Cluster) TryUp(name string) error {
 	fatal := func(msg string, err error) { c.fatal(name, msg, err) }
 	sc := storagetest.Config(c.T, n.FS, "data")
 	sc.Node, sc.Logger, sc.Fatal = name, logger.With("in", "storage"), fatal
-	sc.MarkInterval, sc.SpaceInterval = 50*time.Millisecond, 50*time.Millisecond
+	sc.WatermarkInterval, sc.SpaceInterval = 50*time.Millisecond, 50*time.Millisecond
 	if c.opts.Store != nil {
 		c.opts.Store(name, &sc)
 	}

@@ -256,7 +256,7 @@ func TestCloseDoesNotWaitForAFullDisk(t *testing.T) {
 			select {
 			case err := <-closed:
 				// A follower's Raft may have had nothing to write, and then closes cleanly.
-				if err == nil || !strings.Contains(err.Error(), "storage is left as it is") || role == "leader" && !strings.Contains(err.Error(), "raft did not stop cleanly because the disk is full") {
+				if err == nil || !strings.Contains(err.Error(), "storage was not closed cleanly") || role == "leader" && !strings.Contains(err.Error(), "raft did not stop cleanly because the disk is full") {
 					t.Errorf("Close returned %v, want an error about the full disk", err)
 				}
 			case <-time.After(10 * timeout):
@@ -431,7 +431,7 @@ func damage(t testing.TB, fs *storagetest.FS) {
 	if size < 4096 {
 		t.Fatalf("%s has %d bytes only", last, size)
 	}
-	fs.Cut(t, last, size-size/3)
+	fs.Truncate(t, last, size-size/3)
 }
 
 // Leaders are rebalanced when a node leaves or returns.

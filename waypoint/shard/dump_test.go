@@ -3,7 +3,6 @@ package shard
 import (
 	"bufio"
 	"crypto/sha256"
-	"errors"
 	"fmt"
 	"io"
 
@@ -15,15 +14,10 @@ var keyKinds = []keyKind{keyHeader, keyTopic, keyHole, keyMessage, keyCursor, ke
 
 // Dump writes the stored state as text, with payloads as hashes. Two replicas that run the same build
 // have the same state if and only if their dumps are equal.
-func (m *Machine) Dump(w io.Writer) (err error) {
-	s, err := m.config.State.Snapshot()
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, s.Close()) }()
+func (m *Machine) Dump(w io.Writer) error {
 	out := bufio.NewWriter(w)
 	for _, kind := range keyKinds {
-		err := scan(s, kind, func(first, second uint64, value []byte) error {
+		err := scan(m.config.State, kind, func(first, second uint64, value []byte) error {
 			text, err := formatRecord(kind, value)
 			if err != nil {
 				return err

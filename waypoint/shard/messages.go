@@ -85,7 +85,7 @@ func (m *Machine) timeAfter(topic, seq uint64) (int64, bool, error) {
 }
 
 // lastMessage reads the last message of a topic, without its payload.
-func lastMessage(state storage.Reader, topic uint64) (last Message, found bool, err error) {
+func lastMessage(state *storage.State, topic uint64) (last Message, found bool, err error) {
 	it, err := state.Iter(appendKey(nil, keyMessage, topic), appendKeyAfter(nil, keyMessage, topic))
 	if err != nil {
 		return Message{}, false, err

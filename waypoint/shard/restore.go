@@ -83,7 +83,7 @@ func (r *restorer) run() error {
 }
 
 // scan calls fn for each key of a kind, in order.
-func scan(state storage.Reader, kind keyKind, fn recordFunc) error {
+func scan(state *storage.State, kind keyKind, fn recordFunc) error {
 	var fnErr error
 	err := state.Scan(appendKey(nil, kind), appendKeyAfter(nil, kind), func(key, value []byte) bool {
 		_, first, second, ok := parseKey(key)

@@ -1,5 +1,5 @@
-// Package disk holds the handle of a file system, so that storage and storagetest can share what is inside
-// it while nobody else sees the database library's types.
+// Package disk defines the file system handle that storage and storagetest share, without exposing Pebble's types to
+// other packages.
 package disk
 
 import "github.com/cockroachdb/pebble/v2/vfs"
@@ -10,14 +10,13 @@ type FS struct {
 	point func(name string)
 }
 
-// New wraps a file system. point, if not nil, is called at the named crash points; it may block.
+// New wraps a file system. If point is not nil, it is called at each named crash point, and may block.
 func New(fs vfs.FS, point func(name string)) FS { return FS{vfs: fs, point: point} }
 
-// IsZero says whether fs is the zero value.
+// IsZero reports whether fs is the zero value.
 func IsZero(fs FS) bool { return fs.vfs == nil && fs.point == nil }
 
-// VFS returns the file system inside fs. It is a function, and this package internal, so that the handle
-// stays opaque to everybody outside storage.
+// VFS returns the wrapped file system. It is not a method, so that the handle stays opaque outside storage.
 func VFS(fs FS) vfs.FS {
 	if fs.vfs == nil {
 		return vfs.Default
@@ -25,7 +24,7 @@ func VFS(fs FS) vfs.FS {
 	return fs.vfs
 }
 
-// Point tells the harness, if any, that the named crash point has been reached.
+// Point notifies the test harness, if any, that a crash point has been reached.
 func Point(fs FS, name string) {
 	if fs.point != nil {
 		fs.point(name)

@@ -5,37 +5,37 @@ import (
 	"strings"
 )
 
-// Names inside a data directory.
+// Names of the files and directories in a data directory.
 const (
-	LogDir     = "log"      // database of all groups' logs
-	StateDir   = "state"    // database of all groups' states
-	StagingDir = "staging"  // imports that are not finished
-	Identity   = "identity" // who this directory is
-	Marks      = "marks"    // what was once synced
-	Votes      = "votes"    // terms and votes of all groups
-	Reserve    = "reserve"  // room that is freed when the disk is full
-	Damaged    = "damaged"  // in the directory of a database: damage that ended a process
-	Temporary  = ".tmp"     // suffix of files and directories that are not complete yet
+	LogDir     = "log"        // database of all groups' logs
+	StateDir   = "state"      // database of all groups' states
+	StagingDir = "staging"    // unfinished imports
+	Identity   = "identity"   // the directory's cluster, node and replica
+	Watermarks = "watermarks" // lower bounds on what has been synced
+	Votes      = "votes"      // terms and votes of all groups
+	Reserve    = "reserve"    // deleted to free space when the disk is full
+	Damaged    = "damaged"    // in a database's directory: a record of fatal corruption
+	Temporary  = ".tmp"       // suffix of incomplete files and directories
 )
 
-// Class says what a file is for. Faults are injected, and times measured, by class.
+// Class is the purpose of a file. Faults are injected and syncs are timed by class.
 type Class int
 
 const (
-	Other      Class = iota // directories, locks, whatever has no class of its own
-	LogWAL                  // write-ahead log of the log database
-	LogTable                // tables of the log database
-	StateTable              // tables of the state database
-	Manifest                // what describes a database: manifest, markers, options
-	Small                   // identity, tail marks, votes, note on damage
-	Staging                 // unfinished imports
-	Ballast                 // the reserve file
+	Other       Class = iota // directories, locks and everything else
+	LogWAL                   // write-ahead log of the log database
+	LogTable                 // tables of the log database
+	StateTable               // tables of the state database
+	Manifest                 // a database's manifest, markers and options
+	Small                    // identity, watermarks, votes and damage record
+	Staging                  // unfinished imports
+	ReserveFile              // the reserve file
 	numClasses
 )
 
 var classNames = [numClasses]string{"other", "log-wal", "log-table", "state-table", "manifest", "small", "staging", "reserve"}
 
-// Classes are all classes.
+// Classes returns all classes.
 func Classes() []Class {
 	all := make([]Class, numClasses)
 	for i := range all {
@@ -73,10 +73,10 @@ func ClassOf(p string) Class {
 		return Small
 	case in(LogDir) || in(StateDir):
 		return classInDatabase(base, in(LogDir))
-	case named(base, Identity), named(base, Marks), named(base, Votes):
+	case named(base, Identity), named(base, Watermarks), named(base, Votes):
 		return Small
 	case named(base, Reserve):
-		return Ballast
+		return ReserveFile
 	}
 	return Other
 }

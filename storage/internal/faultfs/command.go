@@ -10,17 +10,17 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// Controller takes commands, one a line, from a test that drives another process's disk and clock:
+// Controller executes the line-based commands with which a test injects disk and clock faults into another process:
 //
 //	fail class=log-wal op=sync err=EIO [skip=N] [times=N]
-//	hang class=log-wal,small op=sync [for=3s]   without `for`: until `release`
+//	hang class=log-wal,small op=sync [for=3s]   without "for", until "release"
 //	slow class=log-wal op=sync by=200ms [times=N]
-//	free 1000000 | free off                     reported and enforced free bytes
-//	crash at=append.synced [skip=N]             end the process at a crash point
-//	clock 1h | clock -3s | clock 0s             how far the wall clock is off
-//	release | clear | struck
+//	free 1000000 | free off                     set the reported and enforced free bytes
+//	crash at=append.synced [skip=N]             kill the process at a crash point
+//	clock 1h | clock -3s | clock 0s             offset the wall clock
+//	release | clear | hits
 //
-// class may be a list, or missing: all classes; op likewise. The answer is one line: "ok", a number, or
+// class is a comma-separated list. Omitting class or op matches all. The response is one line: "ok", a number, or
 // "error: ...".
 type Controller struct {
 	fs    *FS
@@ -29,7 +29,7 @@ type Controller struct {
 	hangs []func()
 }
 
-// NewController drives fs. It belongs to one goroutine.
+// NewController returns a Controller for fs. It is not safe for concurrent use.
 func NewController(fs *FS, crash func(point string, skip int), clock func(off time.Duration)) *Controller {
 	return &Controller{fs: fs, Crash: crash, Clock: clock}
 }
@@ -38,17 +38,17 @@ var errnos = map[string]error{
 	"EIO": syscall.EIO, "ENOSPC": syscall.ENOSPC, "EDQUOT": syscall.EDQUOT, "EROFS": syscall.EROFS,
 }
 
-// Do runs one command and returns the answer.
+// Do runs one command and returns the response.
 func (c *Controller) Do(line string) string {
 	words := strings.Fields(line)
 	if len(words) == 0 {
 		return "error: empty command"
 	}
-	answer, err := c.do(words[0], words[1:])
+	response, err := c.do(words[0], words[1:])
 	if err != nil {
 		return "error: " + err.Error()
 	}
-	return answer
+	return response
 }
 
 func (c *Controller) do(verb string, words []string) (string, error) {
@@ -64,8 +64,8 @@ func (c *Controller) do(verb string, words []string) (string, error) {
 		c.fs.Clear()
 		c.release()
 		return "ok", nil
-	case "struck":
-		return strconv.Itoa(c.fs.Struck()), nil
+	case "hits":
+		return strconv.Itoa(c.fs.Hits()), nil
 	}
 	o, err := parseOptions(words)
 	if err != nil {
@@ -79,14 +79,14 @@ func (c *Controller) do(verb string, words []string) (string, error) {
 	case verb == "hang":
 		c.hang(o)
 	default:
-		return "", fmt.Errorf("%s %s: unknown, or something is missing", verb, strings.Join(words, " "))
+		return "", fmt.Errorf("%s %s: unknown command or missing option", verb, strings.Join(words, " "))
 	}
 	return "ok", nil
 }
 
 func (c *Controller) free(words []string) error {
 	if len(words) != 1 {
-		return fmt.Errorf("free wants a number of bytes, or off")
+		return fmt.Errorf("free takes a number of bytes, or off")
 	}
 	if words[0] == "off" {
 		c.fs.SetFree(-1)
@@ -101,7 +101,7 @@ func (c *Controller) free(words []string) error {
 
 func (c *Controller) clock(words []string) error {
 	if len(words) != 1 {
-		return fmt.Errorf("clock wants how far it is off")
+		return fmt.Errorf("clock takes an offset")
 	}
 	off, err := time.ParseDuration(words[0])
 	if err == nil {
@@ -148,7 +148,7 @@ func parseOptions(words []string) (o options, err error) {
 			o.fault.Op, err = parseOp(value)
 		case "err":
 			if o.fault.Err = errnos[value]; o.fault.Err == nil {
-				err = fmt.Errorf("error %q is not known", value)
+				err = fmt.Errorf("unknown error %q", value)
 			}
 		case "skip":
 			o.fault.Skip, err = strconv.Atoi(value)
@@ -161,7 +161,7 @@ func parseOptions(words []string) (o options, err error) {
 		case "at":
 			o.at = value
 		default:
-			err = fmt.Errorf("option %q is not known", name)
+			err = fmt.Errorf("unknown option %q", name)
 		}
 		if err != nil {
 			return o, err
@@ -174,7 +174,7 @@ func parseClasses(list string) (classes []disk.Class, err error) {
 	for name := range strings.SplitSeq(list, ",") {
 		c, ok := disk.ParseClass(name)
 		if !ok {
-			return nil, fmt.Errorf("class %q is not known", name)
+			return nil, fmt.Errorf("unknown class %q", name)
 		}
 		classes = append(classes, c)
 	}
@@ -187,5 +187,5 @@ func parseOp(name string) (Op, error) {
 			return Op(i), nil
 		}
 	}
-	return 0, fmt.Errorf("operation %q is not known", name)
+	return 0, fmt.Errorf("unknown operation %q", name)
 }

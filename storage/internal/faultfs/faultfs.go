@@ -1,5 +1,5 @@
-// Package faultfs is a file system that fails on demand: by class of file and by operation, with an error,
-// slowly, or not at all until it is released; and that has only as much room as it is told.
+// Package faultfs is a file system with fault injection. It can fail, delay or block operations by file class and kind,
+// and can limit the free space.
 package faultfs
 
 import (
@@ -23,7 +23,7 @@ const (
 	Sync      // syncing a file or a directory
 	Create    // creating, linking, renaming, making a directory
 	Remove    // removing
-	Usage     // asking for free space
+	Usage     // querying free space
 	numOps
 )
 
@@ -31,14 +31,14 @@ var opNames = [numOps]string{"any", "read", "write", "sync", "create", "remove",
 
 func (op Op) String() string { return opNames[op] }
 
-// Fault is what happens to operations that match.
+// Fault describes which operations to affect, and how.
 type Fault struct {
-	Classes []disk.Class // none: all
+	Classes []disk.Class // empty matches all classes
 	Op      Op
-	Skip    int           // let that many matching operations pass first
-	Times   int           // then strike that often; 0: always
-	Err     error         // what the operation returns instead of being done
-	Delay   time.Duration // the operation takes that much longer
+	Skip    int           // number of matching operations to let through first
+	Times   int           // number of operations to affect after that; 0 for all
+	Err     error         // returned instead of performing the operation
+	Delay   time.Duration // added to the operation
 	Hang    <-chan struct{}
 }
 
@@ -58,21 +58,22 @@ func (f *Fault) matches(class disk.Class, op Op) bool {
 type FS struct {
 	vfs.FS
 
-	mu     sync.Mutex
-	faults []*active
-	struck int
-	room   room
+	mu       sync.Mutex
+	faults   []*active
+	hits     int
+	capacity capacity
 }
 
 type active struct {
 	Fault
-	seen, struck int
+	seen, hits int
 }
 
-// New returns a file system that works until it is told otherwise.
-func New(fs vfs.FS) *FS { return &FS{FS: fs, room: room{free: -1}} }
+// New wraps fs, initially without faults.
+func New(fs vfs.FS) *FS { return &FS{FS: fs, capacity: capacity{free: -1}} }
 
-// Inject adds a fault. remove ends it; operations that hang in it hang until its channel is closed.
+// Inject adds a fault, and remove removes it. Operations that already hang stay blocked until the Hang channel is
+// closed.
 func (fs *FS) Inject(f Fault) (remove func()) {
 	a := &active{Fault: f}
 	fs.mu.Lock()
@@ -90,22 +91,22 @@ func (fs *FS) Inject(f Fault) (remove func()) {
 	}
 }
 
-// Clear ends all faults, but not the limit of room.
+// Clear removes all faults, but not the space limit.
 func (fs *FS) Clear() {
 	fs.mu.Lock()
 	defer fs.mu.Unlock()
 	fs.faults = nil
 }
 
-// Struck counts the operations that any fault has hit.
-func (fs *FS) Struck() int {
+// Hits returns the number of operations that faults have affected.
+func (fs *FS) Hits() int {
 	fs.mu.Lock()
 	defer fs.mu.Unlock()
-	return fs.struck
+	return fs.hits
 }
 
-// strike applies the faults that match one operation.
-func (fs *FS) strike(name string, op Op) error {
+// inject applies the faults that match an operation.
+func (fs *FS) inject(name string, op Op) error {
 	class := disk.ClassOf(name)
 	fs.mu.Lock()
 	var hit []Fault
@@ -114,11 +115,11 @@ func (fs *FS) strike(name string, op Op) error {
 			continue
 		}
 		a.seen++
-		if a.seen <= a.Skip || a.Times > 0 && a.struck >= a.Times {
+		if a.seen <= a.Skip || a.Times > 0 && a.hits >= a.Times {
 			continue
 		}
-		a.struck++
-		fs.struck++
+		a.hits++
+		fs.hits++
 		hit = append(hit, a.Fault)
 	}
 	fs.mu.Unlock()
@@ -139,19 +140,19 @@ func (fs *FS) strike(name string, op Op) error {
 func (fs *FS) Unwrap() vfs.FS { return fs.FS }
 
 func (fs *FS) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
-	if err := fs.strike(name, Create); err != nil {
+	if err := fs.inject(name, Create); err != nil {
 		return nil, err
 	}
 	old := fs.sizeOf(name)
 	f, err := fs.FS.Create(name, category)
 	if err == nil {
-		fs.giveBack(old)
+		fs.release(old)
 	}
 	return fs.wrap(name, f), err
 }
 
 func (fs *FS) Open(name string, opts ...vfs.OpenOption) (vfs.File, error) {
-	if err := fs.strike(name, Read); err != nil {
+	if err := fs.inject(name, Read); err != nil {
 		return nil, err
 	}
 	f, err := fs.FS.Open(name, opts...)
@@ -169,26 +170,26 @@ func (fs *FS) OpenDir(name string) (vfs.File, error) {
 }
 
 func (fs *FS) Link(oldname, newname string) error {
-	if err := fs.strike(newname, Create); err != nil {
+	if err := fs.inject(newname, Create); err != nil {
 		return err
 	}
 	return fs.FS.Link(oldname, newname)
 }
 
 func (fs *FS) Rename(oldname, newname string) error {
-	if err := fs.strike(newname, Create); err != nil {
+	if err := fs.inject(newname, Create); err != nil {
 		return err
 	}
 	old := fs.sizeOf(newname)
 	err := fs.FS.Rename(oldname, newname)
 	if err == nil {
-		fs.giveBack(old)
+		fs.release(old)
 	}
 	return err
 }
 
 func (fs *FS) ReuseForWrite(oldname, newname string, category vfs.DiskWriteCategory) (vfs.File, error) {
-	if err := fs.strike(newname, Create); err != nil {
+	if err := fs.inject(newname, Create); err != nil {
 		return nil, err
 	}
 	f, err := fs.FS.ReuseForWrite(oldname, newname, category)
@@ -196,47 +197,47 @@ func (fs *FS) ReuseForWrite(oldname, newname string, category vfs.DiskWriteCateg
 }
 
 func (fs *FS) MkdirAll(dir string, perm os.FileMode) error {
-	if err := fs.strike(dir, Create); err != nil {
+	if err := fs.inject(dir, Create); err != nil {
 		return err
 	}
 	return fs.FS.MkdirAll(dir, perm)
 }
 
 func (fs *FS) Remove(name string) error {
-	if err := fs.strike(name, Remove); err != nil {
+	if err := fs.inject(name, Remove); err != nil {
 		return err
 	}
 	old := fs.sizeOf(name)
 	err := fs.FS.Remove(name)
 	if err == nil {
-		fs.giveBack(old)
+		fs.release(old)
 	}
 	return err
 }
 
 func (fs *FS) RemoveAll(name string) error {
-	if err := fs.strike(name, Remove); err != nil {
+	if err := fs.inject(name, Remove); err != nil {
 		return err
 	}
 	return fs.FS.RemoveAll(name)
 }
 
 func (fs *FS) Lock(name string) (io.Closer, error) {
-	if err := fs.strike(name, Create); err != nil {
+	if err := fs.inject(name, Create); err != nil {
 		return nil, err
 	}
 	return fs.FS.Lock(name)
 }
 
 func (fs *FS) List(dir string) ([]string, error) {
-	if err := fs.strike(dir, Read); err != nil {
+	if err := fs.inject(dir, Read); err != nil {
 		return nil, err
 	}
 	return fs.FS.List(dir)
 }
 
 func (fs *FS) GetDiskUsage(path string) (vfs.DiskUsage, error) {
-	if err := fs.strike(path, Usage); err != nil {
+	if err := fs.inject(path, Usage); err != nil {
 		return vfs.DiskUsage{}, err
 	}
 	if u, ok := fs.limited(); ok {
@@ -252,34 +253,34 @@ func (fs *FS) wrap(name string, f vfs.File) vfs.File {
 	return &file{File: f, fs: fs, name: name}
 }
 
-// file is a file of an FS.
+// file is a file opened through an FS.
 type file struct {
 	vfs.File
 	fs   *FS
 	name string
-	end  int64 // furthest byte written through this handle by offset
+	end  int64 // known size of the file, for WriteAt
 }
 
 func (f *file) Read(p []byte) (int, error) {
-	if err := f.fs.strike(f.name, Read); err != nil {
+	if err := f.fs.inject(f.name, Read); err != nil {
 		return 0, err
 	}
 	return f.File.Read(p)
 }
 
 func (f *file) ReadAt(p []byte, off int64) (int, error) {
-	if err := f.fs.strike(f.name, Read); err != nil {
+	if err := f.fs.inject(f.name, Read); err != nil {
 		return 0, err
 	}
 	return f.File.ReadAt(p, off)
 }
 
-// Write writes what there is room for, like a disk that fills up in the middle of a write.
+// Write writes as much as fits, like a disk that fills up during a write.
 func (f *file) Write(p []byte) (int, error) {
-	if err := f.fs.strike(f.name, Write); err != nil {
+	if err := f.fs.inject(f.name, Write); err != nil {
 		return 0, err
 	}
-	fits := f.fs.take(len(p))
+	fits := f.fs.allocate(len(p))
 	n, err := f.File.Write(p[:fits])
 	if err == nil && n < len(p) {
 		err = &os.PathError{Op: "write", Path: f.name, Err: syscall.ENOSPC}
@@ -287,16 +288,16 @@ func (f *file) Write(p []byte) (int, error) {
 	return n, err
 }
 
-// WriteAt takes no room for bytes that are there already.
+// WriteAt needs free space only to extend the file.
 func (f *file) WriteAt(p []byte, off int64) (int, error) {
-	if err := f.fs.strike(f.name, Write); err != nil {
+	if err := f.fs.inject(f.name, Write); err != nil {
 		return 0, err
 	}
 	if f.end == 0 {
 		f.end = f.fs.sizeOf(f.name)
 	}
 	if grow := off + int64(len(p)) - f.end; grow > 0 {
-		if f.fs.take(int(grow)) < int(grow) {
+		if f.fs.allocate(int(grow)) < int(grow) {
 			return 0, &os.PathError{Op: "write", Path: f.name, Err: syscall.ENOSPC}
 		}
 		f.end += grow
@@ -305,14 +306,14 @@ func (f *file) WriteAt(p []byte, off int64) (int, error) {
 }
 
 func (f *file) Sync() error {
-	if err := f.fs.strike(f.name, Sync); err != nil {
+	if err := f.fs.inject(f.name, Sync); err != nil {
 		return err
 	}
 	return f.File.Sync()
 }
 
 func (f *file) SyncData() error {
-	if err := f.fs.strike(f.name, Sync); err != nil {
+	if err := f.fs.inject(f.name, Sync); err != nil {
 		return err
 	}
 	return f.File.SyncData()

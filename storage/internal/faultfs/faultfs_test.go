@@ -41,8 +41,8 @@ func TestFaultsStrikeTheirClassAndCount(t *testing.T) {
 			got = append(got, "ok")
 		}
 	}
-	if s := strings.Join(got, " "); s != "ok EIO EIO ok ok" || fs.Struck() != 2 {
-		t.Fatal(s, fs.Struck())
+	if s := strings.Join(got, " "); s != "ok EIO EIO ok ok" || fs.Hits() != 2 {
+		t.Fatal(s, fs.Hits())
 	}
 	remove()
 }
@@ -87,7 +87,7 @@ func TestControllerRunsCommands(t *testing.T) {
 	if err := f.Sync(); !errors.Is(err, syscall.EIO) {
 		t.Fatal(err)
 	}
-	if got := c.Do("struck"); got != "1" {
+	if got := c.Do("hits"); got != "1" {
 		t.Fatal(got)
 	}
 	if got := c.Do("hang op=sync"); got != "ok" {
@@ -95,7 +95,7 @@ func TestControllerRunsCommands(t *testing.T) {
 	}
 	done := make(chan error)
 	go func() { done <- f.Sync() }()
-	for fs.Struck() < 2 {
+	for fs.Hits() < 2 {
 		time.Sleep(time.Millisecond)
 	}
 	select {

@@ -422,7 +422,7 @@ func TestDamagedDistinguishesMisconfiguration(t *testing.T) {
 	if err := open("--node", "b"); err == nil || Damaged(err) {
 		t.Errorf("another node's data: got %v, want an error that is not Damaged", err)
 	}
-	if err := os.WriteFile(filepath.Join(data, "marks"), []byte("?"), 0o600); err != nil {
+	if err := os.WriteFile(filepath.Join(data, "watermarks"), []byte("?"), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	if err := open("--node", "a"); !Damaged(err) {

@@ -1,0 +1,67 @@
+package faultfs
+
+import "github.com/cockroachdb/pebble/v2/vfs"
+
+// capacity limits the free space. It counts what is written and removed through this file system after the limit is
+// set. A hard link counts once per name.
+type capacity struct {
+	free  int64 // -1: no limit
+	total int64
+}
+
+// SetFree sets the number of free bytes. -1 removes the limit.
+func (fs *FS) SetFree(bytes int64) {
+	fs.mu.Lock()
+	defer fs.mu.Unlock()
+	fs.capacity.free = bytes
+	fs.capacity.total = max(fs.capacity.total, bytes, 1)
+}
+
+// Free returns the number of free bytes, or -1 if there is no limit.
+func (fs *FS) Free() int64 {
+	fs.mu.Lock()
+	defer fs.mu.Unlock()
+	return fs.capacity.free
+}
+
+// allocate takes up to n free bytes and returns how many it got.
+func (fs *FS) allocate(n int) int {
+	fs.mu.Lock()
+	defer fs.mu.Unlock()
+	if fs.capacity.free < 0 {
+		return n
+	}
+	fits := min(int64(n), fs.capacity.free)
+	fs.capacity.free -= fits
+	return int(fits)
+}
+
+func (fs *FS) release(n int64) {
+	fs.mu.Lock()
+	defer fs.mu.Unlock()
+	if fs.capacity.free >= 0 {
+		fs.capacity.free += n
+		fs.capacity.total = max(fs.capacity.total, fs.capacity.free)
+	}
+}
+
+func (fs *FS) sizeOf(name string) int64 {
+	info, err := fs.FS.Stat(name)
+	if err != nil || info.IsDir() {
+		return 0
+	}
+	return info.Size()
+}
+
+func (fs *FS) limited() (u vfs.DiskUsage, ok bool) {
+	fs.mu.Lock()
+	defer fs.mu.Unlock()
+	if fs.capacity.free < 0 {
+		return u, false
+	}
+	return vfs.DiskUsage{
+		AvailBytes: uint64(fs.capacity.free),
+		TotalBytes: uint64(fs.capacity.total),
+		UsedBytes:  uint64(fs.capacity.total - fs.capacity.free),
+	}, true
+}
