@@ -8,13 +8,11 @@ import (
 
 const patience = storage.Patience
 
-// until is storage.Until.
 func until(t testing.TB, what string, ok func() bool) {
 	t.Helper()
 	storage.Until(t, what, ok)
 }
 
-// await is storage.Await.
 func await[T any](t testing.TB, what string, ch <-chan T) T {
 	t.Helper()
 	return storage.Await(t, what, ch)

@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// The benchmarks run on the disk under TMPDIR. BenchmarkFsync says what that disk can do.
+// The benchmarks use the disk under TMPDIR. BenchmarkFsync gives its baseline.
 
 func benchStore(b *testing.B) *storage.Store {
 	b.Helper()
@@ -40,7 +40,7 @@ func BenchmarkFsync(b *testing.B) {
 	}
 }
 
-// One operation is one synced append of one entry to one of the groups, which append at the same time.
+// Each operation is a synced append of one entry. The groups append concurrently.
 func BenchmarkAppend(b *testing.B) {
 	for _, groups := range []int{1, 4} {
 		for _, size := range []int{1 << 10, 64 << 10} {
@@ -72,7 +72,7 @@ func BenchmarkAppend(b *testing.B) {
 	}
 }
 
-// One operation is one batch of ten messages of 1 KiB with an index entry each, and ten deletions.
+// Each operation commits ten messages of 1 KiB, ten index entries and ten deletions.
 func BenchmarkCommit(b *testing.B) {
 	s := benchStore(b)
 	st, err := s.State(1)

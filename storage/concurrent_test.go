@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/storage/storagetest"
 )
 
-// Who reads where a tail is being cut finds the entry, or finds that it is gone; nobody takes it for damage.
+// A read that races with a truncation returns the entry or ErrNotFound. It must not report corruption.
 func TestReadsBesideACut(t *testing.T) {
 	fs := storagetest.New()
 	fatal := storagetest.NewFatal()
@@ -25,9 +25,9 @@ func TestReadsBesideACut(t *testing.T) {
 	}
 	cut := make(chan struct{})
 	reads := make(chan error, 3)
-	fs.At("truncate.synced", 0, func() { // the entries are gone, and nothing else says so
+	fs.At("truncate.synced", 0, func() { // the entries are deleted, but the bounds are not yet updated
 		close(cut)
-		time.Sleep(50 * time.Millisecond) // the readers get as far as they can
+		time.Sleep(50 * time.Millisecond) // let the readers run
 	})
 	go func() {
 		<-cut
@@ -58,7 +58,7 @@ func TestReadsBesideACut(t *testing.T) {
 	must(t, s.Close())
 }
 
-// A disk that was full and can't be asked any more is still full, as far as anybody knows.
+// A full disk stays full while polling its free space fails.
 func TestUnknownSpaceIsNoSpace(t *testing.T) {
 	fs := storagetest.New()
 	cfg := storagetest.Config(t, fs, "data")
@@ -88,7 +88,7 @@ func TestUnknownSpaceIsNoSpace(t *testing.T) {
 	must(t, s.Close())
 }
 
-// Pebble tells of a flush that makes way for a table put in the place of a range as of a failure; it begins it again by itself.
+// Pebble reports a flush that was canceled by an excise as an error, and retries it.
 func TestAFlushThatMakesWayIsNoFailure(t *testing.T) {
 	fatal := storagetest.NewFatal()
 	cfg := storagetest.Config(t, storagetest.New(), "data")
@@ -96,15 +96,15 @@ func TestAFlushThatMakesWayIsNoFailure(t *testing.T) {
 	s := open(t, cfg)
 	storage.BackgroundError(s, fmt.Errorf("flush: %w", pebble.ErrCancelledCompaction))
 	if err := fatal.Err(); err != nil {
-		t.Fatalf("the process would have ended: %v", err)
+		t.Fatalf("a canceled flush was fatal: %v", err)
 	}
-	go storage.BackgroundError(s, errors.New("another")) // which does not come back
+	go storage.BackgroundError(s, errors.New("another")) // never returns
 	select {
 	case <-fatal.Done():
 	case <-time.After(20 * time.Second):
-		t.Fatal("the process would have gone on with what nobody knows")
+		t.Fatal("an unknown background error was not fatal")
 	}
 	if err := s.Close(); err == nil {
-		t.Error("closed as if nothing were wrong")
+		t.Error("Close succeeded after a fatal error")
 	}
 }

@@ -35,10 +35,10 @@ func stateOf(t testing.TB, s *storage.Store, group uint32) *storage.State {
 	return st
 }
 
-// model is what one group should hold, as far as its user was told.
+// model is the expected content of one group, according to the calls that have returned.
 type model struct {
 	group      uint32
-	entries    []storage.Entry // since the log was empty; those before first may or may not be there
+	entries    []storage.Entry // since the log was last empty; those before first may reappear after a crash
 	first      uint64
 	term       uint64
 	voteTerm   uint64
@@ -46,7 +46,7 @@ type model struct {
 	generation uint32
 
 	commits []uint64 // applied indexes, in order
-	durable uint64   // at least that one survives
+	durable uint64   // the applied index after a crash is at least this
 	record  uint64   // index of the snapshot record
 }
 
@@ -72,8 +72,8 @@ func (m *model) cutFrom(i uint64) {
 	}
 }
 
-// contents is the state after the commits up to index: each writes its number under one of ten keys, and now
-// and then removes some.
+// contents returns the state after the commits up to index. Each commit writes one of ten keys, and some delete a
+// range.
 func (m *model) contents(index uint64) map[string]string {
 	all := make(map[string]string)
 	for _, n := range m.commits {
@@ -94,21 +94,22 @@ func write(n uint64, set func(k, v string), remove func(lo, hi string)) {
 	set(fmt.Sprint("k", n%10), fmt.Sprintf("%04096d", n))
 }
 
-// player plays random steps on a Store and keeps the models.
+// driver runs random operations on a Store and updates the models.
 type player struct {
 	t      *testing.T
 	rng    *rand.Rand
 	s      *storage.Store
 	groups []*model
-	prefer int // kind of step that comes more often
+	prefer int // the kind of step to choose more often
 }
 
-// kinds are the steps that reach a crash point, by its first word.
+// stepKinds maps the first word of a crash point to the kind of step that reaches it.
 var kinds = map[string]int{
 	"term": 0, "vote": 2, "append": 3, "truncate": 10, "release": 13, "flush": 14, "record": 15, "reseed": 16, "commit": 19,
 }
 
-// step does one thing. before is the model as it was: when the power fails within the step, either will do.
+// step runs one operation, and returns the group's model before and after it. If the power fails during the step,
+// either is valid.
 func (p *player) step() (before model, m *model) {
 	m = p.groups[p.rng.IntN(len(p.groups))]
 	before = m.clone()
@@ -127,11 +128,11 @@ func (p *player) step() (before model, m *model) {
 		must(t, l.SetVote(m.voteTerm, m.vote))
 	case 3, 4, 5, 6, 7, 8:
 		p.append(m, m.last()+1)
-	case 9: // conflict, replaced in one write
+	case 9: // replace a conflicting tail in one write
 		if len(m.entries) > 0 {
 			p.append(m, m.last()-uint64(p.rng.IntN(len(m.entries))))
 		}
-	case 10: // conflict, cut first
+	case 10: // truncate a conflicting tail
 		if len(m.entries) > 0 {
 			i := m.last() + 1 - uint64(p.rng.IntN(len(m.entries)+1))
 			m.cutFrom(i)
@@ -192,7 +193,7 @@ func (p *player) commit(m *model, st *storage.State) {
 	must(p.t, b.Commit(n))
 }
 
-// verify holds a reopened Store against a model.
+// verify compares a reopened Store with a model.
 func verify(s *storage.Store, m *model) error {
 	if err := verifyLog(s.Log(m.group), m); err != nil {
 		return err
@@ -206,25 +207,26 @@ func verifyLog(l *storage.Log, m *model) error {
 	case l.Damage() != nil:
 		return l.Damage()
 	case l.Last() != m.last():
-		return fmt.Errorf("log ends at %d, not at %d", l.Last(), m.last())
+		return fmt.Errorf("Last() = %d, want %d", l.Last(), m.last())
 	case l.First() > m.first || len(m.entries) > 0 && l.First() < m.entries[0].Index:
-		return fmt.Errorf("log begins at %d, not at %d", l.First(), m.first)
+		return fmt.Errorf("First() = %d, want %d", l.First(), m.first)
 	case l.Generation() != m.generation || l.Term() != m.term || term != m.voteTerm || vote != m.vote:
-		return fmt.Errorf("life %d term %d vote %d %s, want %d %d %d %s", l.Generation(), l.Term(), term, vote, m.generation, m.term, m.voteTerm, m.vote)
+		return fmt.Errorf("got generation %d, term %d, vote %d %s; want %d, %d, %d %s",
+			l.Generation(), l.Term(), term, vote, m.generation, m.term, m.voteTerm, m.vote)
 	}
 	for _, want := range m.entries {
 		e, err := l.Entry(want.Index)
 		switch {
 		case want.Index < l.First():
 			if err != storage.ErrNotFound {
-				return fmt.Errorf("entry %d below the first: %v", want.Index, err)
+				return fmt.Errorf("entry %d before the first index: got %v, want ErrNotFound", want.Index, err)
 			}
 		case err != nil || e.Term != want.Term || string(e.Data) != string(want.Data):
 			return fmt.Errorf("entry %d: term %d %.20q %v, want term %d %.20q", want.Index, e.Term, e.Data, err, want.Term, want.Data)
 		}
 	}
 	if _, err := l.Entry(m.last() + 1); err != storage.ErrNotFound {
-		return fmt.Errorf("an entry above the last: %v", err)
+		return fmt.Errorf("entry after the last index: got %v, want ErrNotFound", err)
 	}
 	return nil
 }
@@ -242,7 +244,7 @@ func verifyState(s *storage.Store, m *model) error {
 		return err
 	}
 	if !maps.Equal(got, m.contents(st.Applied())) {
-		return fmt.Errorf("state at %d is not what was committed up to there", st.Applied())
+		return fmt.Errorf("the state at index %d differs from the model", st.Applied())
 	}
 	r, err := st.SnapshotRecord()
 	if errors.Is(err, storage.ErrNotFound) {
@@ -254,7 +256,7 @@ func verifyState(s *storage.Store, m *model) error {
 	return err
 }
 
-// settle makes the model what the Store holds after a crash: what was not synced is gone.
+// syncModel removes from the model what the crash has legitimately lost.
 func settle(s *storage.Store, st *storage.State, m *model) {
 	for len(m.commits) > 0 && m.commits[len(m.commits)-1] > st.Applied() {
 		m.commits = m.commits[:len(m.commits)-1]
@@ -267,8 +269,8 @@ func settle(s *storage.Store, st *storage.State, m *model) {
 	m.first = l.First()
 }
 
-// The power fails at every kind of point, within whatever was going on, three times in a row. What was
-// answered is there, what was not is there whole or not at all, and nothing else ever comes to light.
+// The power fails at each crash point, three times in a row. Every operation that returned must survive, and the
+// interrupted one must be atomic.
 func TestPowerLossKeepsWhatWasAnswered(t *testing.T) {
 	points := []string{
 		"append.before", "append.synced", "term.before", "term.synced", "vote.before", "vote.written", "vote.synced",
@@ -293,12 +295,13 @@ func TestPowerLossKeepsWhatWasAnswered(t *testing.T) {
 func playCrashes(t *testing.T, point string, seed uint64) {
 	fs := storagetest.New()
 	word, _, _ := strings.Cut(point, ".")
-	p := &player{t: t, rng: rand.New(rand.NewPCG(seed, 99)), groups: []*model{{group: 0}, {group: 7}, {group: 1<<32 - 1}}, prefer: kinds[word]}
+	p := &player{t: t, rng: rand.New(rand.NewPCG(seed, 99)), groups: []*model{{group: 0}, {group: 7}, {group: 1<<32 - 1}},
+		prefer: kinds[word]}
 	for generation := range uint64(3) {
 		p.s = open(t, storagetest.Config(t, fs, "data"))
 		for _, m := range p.groups {
 			if err := verify(p.s, m); err != nil {
-				t.Fatalf("life %d, group %d (%d..%d, term %d): %v", generation, m.group, m.first, m.last(), m.term, err)
+				t.Fatalf("round %d, group %d (%d..%d, term %d): %v", generation, m.group, m.first, m.last(), m.term, err)
 			}
 			settle(p.s, stateOf(t, p.s, m.group), m)
 		}
@@ -321,15 +324,15 @@ func playCrashes(t *testing.T, point string, seed uint64) {
 		}
 		must(t, p.s.Close())
 		fs = next
-		// The step that was cut off has happened or not, so one of the two models holds.
+		// The interrupted step either happened or did not, so one of the two models must match.
 		p.s = open(t, storagetest.Config(t, fs, "data"))
 		if err := verify(p.s, m); err != nil {
 			if err2 := verify(p.s, &before); err2 != nil {
-				t.Fatalf("life %d, group %d: neither as after the step: %v\nnor as before it: %v", generation, m.group, err, err2)
+				t.Fatalf("round %d, group %d matches neither model\nafter the step: %v\nbefore the step: %v", generation, m.group, err, err2)
 			}
 			*m = before
 		}
-		fs = fs.Crash(0, seed) // what was found is durable
+		fs = fs.Crash(0, seed) // the recovered state must be durable
 		must(t, p.s.Close())
 	}
 }

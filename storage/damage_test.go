@@ -11,14 +11,14 @@ import (
 	"github.com/posthouse/posthouse/storage/storagetest"
 )
 
-// What filled writes: enough for a flush of each database, and some entries behind it.
+// The amounts that populate writes: enough to flush each database and leave some entries unflushed.
 const (
 	entries = 110
 	keys    = 40
 )
 
-// filled makes a data directory with some of everything: flushed tables of both databases, entries that are
-// only in the write-ahead log, several groups.
+// populate creates a data directory with several groups, tables in both databases, and entries that are only in the
+// write-ahead log.
 func filled(t *testing.T, fs *storagetest.FS, dir string) {
 	t.Helper()
 	s := open(t, storagetest.Config(t, fs, dir))
@@ -38,8 +38,8 @@ func filled(t *testing.T, fs *storagetest.FS, dir string) {
 	must(t, s.Close())
 }
 
-// read opens a damaged directory and reads everything in it. What comes back is an error of Open, or a fatal
-// one of a read, or the damage that the logs report; nil if everything is as it was.
+// openAndRead opens a directory and reads everything in it. It returns the error from Open, a fatal error, a log's
+// damage, or nil if all data is intact.
 func read(t *testing.T, fs *storagetest.FS, dir string) error {
 	t.Helper()
 	fatal := storagetest.NewFatal()
@@ -47,9 +47,9 @@ func read(t *testing.T, fs *storagetest.FS, dir string) error {
 	cfg.Fatal = fatal.Func
 	s, err := storage.Open(t.Context(), cfg)
 	if err != nil {
-		// A state's tables may be looked at in the background while Open returns; all logs are read by Open itself.
+		// Pebble may read the state's tables in the background, but Open reads all logs itself.
 		if fatal.Err() != nil && strings.Contains(err.Error(), "data/log") {
-			t.Errorf("Open does not return its error but ends the process: %v", fatal.Err())
+			t.Errorf("Open called Fatal instead of returning the error: %v", fatal.Err())
 		}
 		return err
 	}
@@ -59,7 +59,7 @@ func read(t *testing.T, fs *storagetest.FS, dir string) error {
 	case <-fatal.Done():
 		return fatal.Err()
 	case <-done:
-		// A table that was looked at in the background may be found damaged only now: Close may say so before Fatal does.
+		// A background read may have found damage, which Close can report before Fatal is called.
 		return errors.Join(damage, s.Close(), fatal.Err())
 	}
 }
@@ -105,8 +105,7 @@ func readAll(s *storage.Store) error {
 	return nil
 }
 
-// One bit flips, anywhere in any file: what is served is what was written, or nothing. Bits that matter are
-// told with the file (or the database) that they were in.
+// A bit flips anywhere in any file. Reads must return the original data or a corruption error.
 func TestFlippedBitsAreNeverServed(t *testing.T) {
 	fs := storagetest.New()
 	filled(t, fs, "data")
@@ -118,19 +117,19 @@ func TestFlippedBitsAreNeverServed(t *testing.T) {
 		for _, path := range fs.Files(t, "data", class) {
 			size := fs.Size(t, path)
 			if strings.Contains(path, "OPTIONS-") || size == 0 {
-				continue // a description for people; the marker of a name has no content
+				continue // OPTIONS is informational, and marker files are empty
 			}
 			for i := range int64(4) {
 				at := i * (size - 1) / 3
 				if strings.HasSuffix(path, "/watermarks") || strings.HasSuffix(path, "/votes") {
-					at = i * 90 // the rest of the slots is padding
+					at = i * 90 // the remainder of the slots is padding
 				}
 				copy := fs.Kill()
 				copy.FlipBit(t, path, at)
 				err := read(t, copy, "data")
 				flips++
 				if err == nil {
-					continue // in a part that nothing depends on, or the newest of two copies is the other one
+					continue // the bit was unused, or the file has a second copy
 				}
 				found++
 				if strings.Contains(err.Error(), "SERVED") || !errors.Is(err, storage.ErrCorrupt) {
@@ -140,13 +139,13 @@ func TestFlippedBitsAreNeverServed(t *testing.T) {
 		}
 		t.Logf("%s: %d of %d flips found", class, found, flips)
 		if found == 0 {
-			t.Errorf("no flip in any %s was found: nothing is tested", class)
+			t.Errorf("no flipped bit in a %s file was detected", class)
 		}
 	}
 }
 
-// A file is cut in half, or is gone. Either Open refuses and names what is wrong and what to do, or the groups
-// whose log has become short say so, or it was a file that nothing depends on.
+// A file is truncated or deleted. Open must name the file and a remedy, or the affected logs must report damage, unless
+// nothing depends on the file.
 func TestCutAndMissingFilesAreRefused(t *testing.T) {
 	fs := storagetest.New()
 	filled(t, fs, "data")
@@ -168,9 +167,10 @@ func TestCutAndMissingFilesAreRefused(t *testing.T) {
 				}
 				err := read(t, copy, "data")
 				if err == nil {
-					if harmless := strings.Contains(path, "OPTIONS-") || strings.Contains(path, "MANIFEST-") || strings.HasSuffix(path, ".log") ||
+					if harmless := strings.Contains(path, "OPTIONS-") || strings.Contains(path, "MANIFEST-") ||
+						strings.HasSuffix(path, ".log") ||
 						how == "cut" && (strings.HasSuffix(path, "/watermarks") || strings.HasSuffix(path, "/votes")); !harmless {
-						t.Errorf("%s is %s and nobody notices", path, how)
+						t.Errorf("%s was %s without any error", path, how)
 					}
 					continue
 				}
@@ -188,13 +188,12 @@ func TestCutAndMissingFilesAreRefused(t *testing.T) {
 			}
 		}
 		if found == 0 {
-			t.Errorf("nothing of class %s was found missing", class)
+			t.Errorf("no missing %s file was detected", class)
 		}
 	}
 }
 
-// The database would take a manifest that is damaged in the middle for a shorter one, come back as it was long
-// ago, and remove the tables that it no longer knows. It must be refused before that.
+// Pebble would treat a damaged manifest as a shorter one and delete the newer tables. Open must fail before that.
 func TestDamagedManifestCostsNoTable(t *testing.T) {
 	fs := storagetest.New()
 	filled(t, fs, "data")
@@ -209,7 +208,7 @@ func TestDamagedManifestCostsNoTable(t *testing.T) {
 				copy.FlipBit(t, path, i*(copy.Size(t, path)-1)/7)
 				s, err := storage.Open(t.Context(), storagetest.Config(t, copy, "data"))
 				if err == nil {
-					must(t, s.Close()) // an older manifest, or behind what was synced
+					must(t, s.Close()) // an old manifest, or an unsynced part
 					continue
 				}
 				var corrupt *storage.CorruptError
@@ -217,15 +216,15 @@ func TestDamagedManifestCostsNoTable(t *testing.T) {
 					t.Errorf("%s: %v", path, err)
 				}
 				if after := fmt.Sprint(copy.Files(t, "data", class)); after != before {
-					t.Errorf("%s was refused, but tables are gone: %s, before %s", path, after, before)
+					t.Errorf("%s was rejected, but tables were deleted: got %s, want %s", path, after, before)
 				}
 			}
 		}
 	}
 }
 
-// short leaves entries of one group in the write-ahead log only, and closes it as a crash does. The marks were
-// refreshed behind the last entry.
+// crashWithUnflushedLog returns a crashed file system in which one group's entries are only in the write-ahead log, and
+// are covered by the watermarks.
 func short(t *testing.T, fs *storagetest.FS) *storagetest.FS {
 	t.Helper()
 	cfg := storagetest.Config(t, fs, "data")
@@ -242,8 +241,7 @@ func short(t *testing.T, fs *storagetest.FS) *storagetest.FS {
 	return killed
 }
 
-// Damage in the last block of the write-ahead log looks like the torn end that a power loss leaves. Only the
-// marks know better.
+// Damage in the last block of the write-ahead log looks like a torn write. Only the watermarks reveal it.
 func TestMarksTellADamagedLogFromAShortOne(t *testing.T) {
 	for name, damage := range map[string]func(fs *storagetest.FS, wal string){
 		"bit flipped": func(fs *storagetest.FS, wal string) { fs.FlipBit(t, wal, fs.Size(t, wal)*3/4) },
@@ -283,7 +281,7 @@ func TestMarksTellADamagedLogFromAShortOne(t *testing.T) {
 			s = open(t, storagetest.Config(t, fs, "data"))
 			l = s.Log(1)
 			if l.Damage() == nil {
-				t.Fatal("the damage is forgotten")
+				t.Fatal("Damage() = nil after reopening")
 			}
 			if err := s.Log(2).SetVote(1, "n1"); err != nil {
 				t.Errorf("another group: %v", err)
@@ -293,7 +291,7 @@ func TestMarksTellADamagedLogFromAShortOne(t *testing.T) {
 				t.Helper()
 				_, _, voted := l.Vote()
 				if l.Damage() != nil || l.Last() != 0 || l.Term() != 0 || voted || l.Generation() != 1 {
-					t.Fatalf("after reseed: %v last %d term %d voted %v life %d", l.Damage(), l.Last(), l.Term(), voted, l.Generation())
+					t.Fatalf("after Reseed: damage %v, last %d, term %d, voted %v, generation %d", l.Damage(), l.Last(), l.Term(), voted, l.Generation())
 				}
 			}
 			check(l)
@@ -307,8 +305,7 @@ func TestMarksTellADamagedLogFromAShortOne(t *testing.T) {
 	}
 }
 
-// The other way round: no crash, at any point of any change, makes a sound log look damaged. (The long test of
-// crashes looks at this, too; here the tail is cut and replaced again and again.)
+// No crash makes an intact log look damaged, even while its tail is repeatedly truncated and replaced.
 func TestSoundLogsNeverLookDamaged(t *testing.T) {
 	for _, point := range []string{"truncate.marked", "truncate.before", "truncate.synced", "append.before", "append.synced"} {
 		for skip := range 8 {
@@ -327,7 +324,7 @@ func TestSoundLogsNeverLookDamaged(t *testing.T) {
 					add = append(add, storage.Entry{Index: i, Term: term})
 				}
 				must(t, l.Append(add))
-				must(t, l.Append(add[:2])) // shorter, of the same term
+				must(t, l.Append(add[:2])) // a shorter tail of the same term
 				time.Sleep(3 * time.Millisecond)
 			}
 			must(t, s.Close())
@@ -361,13 +358,13 @@ func TestReseedIsFinishedAfterACrash(t *testing.T) {
 			defer func() { must(t, s.Close()) }()
 			l := s.Log(1)
 			if _, _, voted := l.Vote(); l.Generation() != 1 || l.Last() != 0 || voted || l.Damage() != nil {
-				t.Fatalf("life %d last %d voted %v %v", l.Generation(), l.Last(), voted, l.Damage())
+				t.Fatalf("generation %d, last %d, voted %v, damage %v", l.Generation(), l.Last(), voted, l.Damage())
 			}
 		})
 	}
 }
 
-// A state that was flushed further once has lost something, even if it opens.
+// A state below its watermark has lost data, even if Pebble can open it.
 func TestStateOlderThanItsMarkIsRefused(t *testing.T) {
 	fs := storagetest.New()
 	cfg := storagetest.Config(t, fs, "data")
@@ -383,7 +380,7 @@ func TestStateOlderThanItsMarkIsRefused(t *testing.T) {
 	s = open(t, cfg)
 	commit(s, 9)
 	must(t, s.Close())
-	// Somebody puts back the state directory of yesterday.
+	// Simulate restoring an old copy of the databases.
 	for _, path := range fs.Files(t, "data", storagetest.Small) {
 		older.Replace(t, path, fs.Bytes(t, path))
 	}

@@ -20,10 +20,10 @@ func TestDirectoryHasOneOwner(t *testing.T) {
 			cfg := storagetest.Config(t, fs, dir)
 			s := open(t, cfg)
 			if _, err := storage.Open(t.Context(), cfg); !errors.Is(err, storage.ErrLocked) {
-				t.Fatalf("opened twice: %v", err)
+				t.Fatalf("second Open: got %v, want ErrLocked", err)
 			}
 			must(t, s.Close())
-			must(t, s.Close()) // a second time
+			must(t, s.Close()) // Close is idempotent
 			for what, change := range map[string]func(*storage.Config){
 				"node":    func(c *storage.Config) { c.Node = "other" },
 				"cluster": func(c *storage.Config) { c.Cluster = "other" },
@@ -31,10 +31,10 @@ func TestDirectoryHasOneOwner(t *testing.T) {
 				foreign := cfg
 				change(&foreign)
 				if _, err := storage.Open(t.Context(), foreign); !errors.Is(err, storage.ErrIdentity) {
-					t.Errorf("another %s: %v", what, err)
+					t.Errorf("different %s: got %v, want ErrIdentity", what, err)
 				}
 			}
-			s = open(t, cfg) // refusing has let go of the lock
+			s = open(t, cfg) // a failed Open releases the lock
 			must(t, s.Close())
 		})
 	}
@@ -47,7 +47,7 @@ func TestEmptyDirectoryIsANewReplica(t *testing.T) {
 	if one.Identity().Replica == two.Identity().Replica || one.Identity().Epoch != 1 {
 		t.Fatalf("%+v %+v", one.Identity(), two.Identity())
 	}
-	// A directory that comes back from a copy has an epoch that was seen before.
+	// A directory that is restored from a copy repeats an epoch.
 	copied := a.Crash(0, 0)
 	for want := uint64(2); want < 4; want++ {
 		must(t, one.Close())
@@ -65,7 +65,7 @@ func TestEmptyDirectoryIsANewReplica(t *testing.T) {
 	}
 }
 
-// The power fails while a directory is made: the next Open makes it, and nothing is refused.
+// After a power loss during initialization, the next Open completes it.
 func TestCreationSurvivesAPowerLoss(t *testing.T) {
 	for _, point := range []string{"create.log", "create.state", "create.votes", "create.complete"} {
 		for _, percent := range []int{0, 40, 90} {
@@ -88,7 +88,7 @@ func TestCreationSurvivesAPowerLoss(t *testing.T) {
 	}
 }
 
-// Databases whose identity is missing are somebody's: nothing is made anew over them.
+// Databases without an identity file are never overwritten.
 func TestLostIdentityIsNotMadeAnew(t *testing.T) {
 	fs := storagetest.New()
 	filled(t, fs, "data")
@@ -100,11 +100,11 @@ func TestLostIdentityIsNotMadeAnew(t *testing.T) {
 		t.Fatal(err)
 	}
 	if n := len(fs.Files(t, "data", storagetest.LogTable)); n != before {
-		t.Fatalf("%d tables are left of %d", n, before)
+		t.Fatalf("got %d tables, want %d", n, before)
 	}
 }
 
-// A database of a newer program is refused, and nobody is told to move it away.
+// A database from a newer version is rejected, but not as corrupt.
 func TestNewerFormatIsRefused(t *testing.T) {
 	fs := storagetest.New()
 	must(t, open(t, storagetest.Config(t, fs, "data")).Close())
@@ -124,9 +124,11 @@ func TestConfigSaysAllThatIsWrong(t *testing.T) {
 	if err == nil {
 		t.Fatal("valid")
 	}
-	for _, field := range []string{"Dir", "Cluster", "Node", "Fatal", "LogMemory", "StateMemory", "Cache", "EntryCache", "LowSpace", "interval"} {
+	for _, field := range []string{
+		"Dir", "Cluster", "Node", "Fatal", "LogMemory", "StateMemory", "Cache", "EntryCache", "LowSpace", "interval",
+	} {
 		if !strings.Contains(err.Error(), field) {
-			t.Errorf("%q says nothing of %s", err, field)
+			t.Errorf("%q does not mention %s", err, field)
 		}
 	}
 	if _, err := storage.Open(t.Context(), storage.Config{}); err == nil {
@@ -144,7 +146,7 @@ func TestMemoryBudgetFollowsTheConfig(t *testing.T) {
 	}
 }
 
-// One row of each class of file on a real disk, so that the names in use are the names that faults go by.
+// Every file that a Store creates on a real disk has a class, so faults can target it.
 func TestAllFilesHaveAClass(t *testing.T) {
 	fs := storagetest.OnDisk()
 	dir := filepath.Join(t.TempDir(), "data")
@@ -153,9 +155,11 @@ func TestAllFilesHaveAClass(t *testing.T) {
 	s := open(t, cfg)
 	old(t, s, 1)
 	must(t, s.Log(1).Append(entry(1)))
-	until(t, "the reserve is made", func() bool { return s.Space().Reserve > 0 })
+	until(t, "the reserve file exists", func() bool { return s.Space().Reserve > 0 })
 	must(t, s.Close())
-	for _, class := range []storagetest.Class{storagetest.LogWAL, storagetest.StateTable, storagetest.Manifest, storagetest.Small, storagetest.ReserveFile} {
+	for _, class := range []storagetest.Class{
+		storagetest.LogWAL, storagetest.StateTable, storagetest.Manifest, storagetest.Small, storagetest.ReserveFile,
+	} {
 		if len(fs.Files(t, dir, class)) == 0 {
 			t.Errorf("no file of class %s", class)
 		}
@@ -168,7 +172,8 @@ func TestAllFilesHaveAClass(t *testing.T) {
 	if _, err := os.Stat(filepath.Join(dir, "identity")); err != nil {
 		t.Error(err)
 	}
-	if sp := fmt.Sprint(storage.SpaceOK, storage.SpaceWarn, storage.SpaceLow, storage.SpaceFull, storage.SpaceLevel(9)); sp != "ok warn low full unknown" {
+	sp := fmt.Sprint(storage.SpaceOK, storage.SpaceWarn, storage.SpaceLow, storage.SpaceFull, storage.SpaceLevel(9))
+	if sp != "ok warn low full unknown" {
 		t.Error(sp)
 	}
 }

@@ -19,16 +19,15 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// The test binary is also the process whose disk is driven: it appends entries, says so on its standard
-// output, and ends as Fatal demands.
+// The test binary doubles as the child process. The child appends entries, prints each one, and exits on a fatal error.
 func TestMain(m *testing.M) {
 	if dir := os.Getenv("FAULTS_TEST_DIR"); dir != "" {
-		appendForEver(dir)
+		appendForever(dir)
 	}
 	os.Exit(m.Run())
 }
 
-func appendForEver(dir string) {
+func appendForever(dir string) {
 	s, err := storage.Open(context.Background(), storage.Config{
 		Dir: dir, Cluster: "c", Node: "n", Reserve: -1, LowSpace: 2, FullSpace: 1,
 		SpaceInterval: 5 * time.Millisecond,
@@ -47,11 +46,11 @@ func appendForEver(dir string) {
 			fmt.Println("append", err)
 			os.Exit(9)
 		}
-		fmt.Println("kept", i, s.Space().Level)
+		fmt.Println("acked", i, s.Space().Level)
 	}
 }
 
-type driven struct {
+type child struct {
 	t      *testing.T
 	cmd    *exec.Cmd
 	out    *bufio.Scanner
@@ -60,16 +59,16 @@ type driven struct {
 	reply  *bufio.Reader
 }
 
-func start(t *testing.T, dir string, first ...string) *driven {
+func start(t *testing.T, dir string, first ...string) *child {
 	t.Helper()
 	d := run(t, dir, first...)
-	d.line("kept")
+	d.line("acked")
 	d.connect()
 	return d
 }
 
-// run starts the process, whose disk obeys first before it is used.
-func run(t *testing.T, dir string, first ...string) *driven {
+// run starts the child process with the given startup fault commands.
+func run(t *testing.T, dir string, first ...string) *child {
 	t.Helper()
 	socket := filepath.Join(t.TempDir(), "faults")
 	must(t, os.WriteFile(socket+".start", []byte(strings.Join(first, "\n")), 0o600))
@@ -79,29 +78,29 @@ func run(t *testing.T, dir string, first ...string) *driven {
 	must(t, err)
 	must(t, cmd.Start())
 	t.Cleanup(func() { cmd.Process.Kill(); cmd.Wait() })
-	return &driven{t: t, cmd: cmd, out: bufio.NewScanner(out), socket: socket}
+	return &child{t: t, cmd: cmd, out: bufio.NewScanner(out), socket: socket}
 }
 
-func (d *driven) connect() {
+func (d *child) connect() {
 	d.t.Helper()
 	conn, err := net.Dial("unix", d.socket)
 	must(d.t, err)
 	d.conn, d.reply = conn, bufio.NewReader(conn)
 }
 
-// line reads until a line with that text.
-func (d *driven) line(text string) string {
+// line reads the child's output up to a line that contains text.
+func (d *child) line(text string) string {
 	d.t.Helper()
 	for d.out.Scan() {
 		if strings.Contains(d.out.Text(), text) {
 			return d.out.Text()
 		}
 	}
-	d.t.Fatalf("the process has ended without %q: %v", text, d.out.Err())
+	d.t.Fatalf("the process exited without printing %q: %v", text, d.out.Err())
 	return ""
 }
 
-func (d *driven) do(command string) {
+func (d *child) do(command string) {
 	d.t.Helper()
 	_, err := fmt.Fprintln(d.conn, command)
 	must(d.t, err)
@@ -110,7 +109,7 @@ func (d *driven) do(command string) {
 	}
 }
 
-func TestAnotherProcessDrivesTheDisk(t *testing.T) {
+func TestFaultSocket(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "data")
 	d := start(t, dir)
 
@@ -118,10 +117,10 @@ func TestAnotherProcessDrivesTheDisk(t *testing.T) {
 	d.line("disk is full")
 	d.do("free off")
 	d.line("disk space is available again")
-	d.line("kept")
+	d.line("acked")
 
 	d.do("hang class=log-wal op=sync for=200ms")
-	d.line("kept")
+	d.line("acked")
 
 	d.do("fail class=log-wal op=sync err=EIO times=1")
 	if got := d.line("fatal"); !strings.Contains(got, "input/output error") {
@@ -135,7 +134,7 @@ func TestAnotherProcessDrivesTheDisk(t *testing.T) {
 	d.do("crash at=append.before skip=3")
 	last := ""
 	for d.out.Scan() {
-		if strings.HasPrefix(d.out.Text(), "kept") {
+		if strings.HasPrefix(d.out.Text(), "acked") {
 			last = d.out.Text()
 		}
 	}
@@ -144,18 +143,18 @@ func TestAnotherProcessDrivesTheDisk(t *testing.T) {
 	if err == nil || status.Signal() != syscall.SIGKILL {
 		t.Fatalf("exit: %v", err)
 	}
-	var kept uint64
-	fmt.Sscanf(last, "kept %d", &kept)
+	var acked uint64
+	fmt.Sscanf(last, "acked %d", &acked)
 	s, err := storage.Open(t.Context(), storage.Config{Dir: dir, Cluster: "c", Node: "n", Fatal: func(string, error) {}})
 	must(t, err)
-	if s.Log(1).Last() < kept || kept == 0 {
-		t.Fatalf("the log ends at %d, %d was kept", s.Log(1).Last(), kept)
+	if s.Log(1).Last() < acked || acked == 0 {
+		t.Fatalf("the log ends at %d, but entry %d was acknowledged", s.Log(1).Last(), acked)
 	}
 	must(t, s.Close())
 }
 
-// A disk that is full from the first operation on is waited for, and used when there is space.
-func TestADiskIsDrivenFromItsStart(t *testing.T) {
+// Faults can be active from the first disk operation.
+func TestStartupFaults(t *testing.T) {
 	d := run(t, filepath.Join(t.TempDir(), "data"), "fail class=small err=EIO times=1")
 	if got := d.line("open"); !strings.Contains(got, "input/output error") {
 		t.Fatal(got)
@@ -164,5 +163,5 @@ func TestADiskIsDrivenFromItsStart(t *testing.T) {
 	d.line("disk is full")
 	d.connect()
 	d.do("free off")
-	d.line("kept")
+	d.line("acked")
 }

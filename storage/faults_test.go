@@ -22,7 +22,7 @@ func entry(i uint64) []storage.Entry {
 	return []storage.Entry{{Index: i, Term: 1, Data: fmt.Appendf(nil, "entry %d", i)}}
 }
 
-// lines collects what is logged.
+// logBuffer collects log output.
 type lines struct {
 	mu  sync.Mutex
 	buf bytes.Buffer
@@ -42,7 +42,7 @@ func (l *lines) contain(what string) bool {
 
 func (l *lines) logger() *slog.Logger { return slog.New(slog.NewTextHandler(l, nil)) }
 
-// started runs fn and returns a channel that is closed when it is through.
+// started runs fn in a goroutine, and returns a channel that is closed when it returns.
 func started(fn func()) <-chan struct{} {
 	done := make(chan struct{})
 	go func() {
@@ -61,8 +61,8 @@ func isDone(done <-chan struct{}) bool {
 	}
 }
 
-// A write or a sync that fails ends the process, and what it was for is never answered: not the append that
-// failed, nor any after it. What was answered before is there after a power loss.
+// A failed write or sync is fatal. The failing call never returns, later calls fail, and earlier writes survive a power
+// loss.
 func TestFailedDiskIsFatalAndAnswersNothing(t *testing.T) {
 	flush := func(st *storage.State) {
 		b := st.NewBatch()
@@ -73,7 +73,7 @@ func TestFailedDiskIsFatalAndAnswersNothing(t *testing.T) {
 	}
 	for name, c := range map[string]struct {
 		fault storagetest.Fault
-		act   func(l *storage.Log, st *storage.State) // returns only if it has been answered
+		act   func(l *storage.Log, st *storage.State)
 	}{
 		"wal sync": {
 			storagetest.Fault{Classes: []storagetest.Class{storagetest.LogWAL}, Op: storagetest.Sync, Times: 1},
@@ -124,16 +124,16 @@ func TestFailedDiskIsFatalAndAnswersNothing(t *testing.T) {
 			fs, fatal := storagetest.New(), storagetest.NewFatal()
 			cfg := storagetest.Config(t, fs, "data")
 			cfg.Fatal = fatal.Func
-			cfg.WatermarkInterval = time.Hour // the fault is for the call, not for what goes on beside it
+			cfg.WatermarkInterval = time.Hour // so that the fault hits the call, not a background update
 			s := open(t, cfg)
 			l, st := s.Log(1), stateOf(t, s, 1)
 			must(t, l.Append(entry(1)))
-			must(t, storage.UpdateWatermarks(s)) // else there may be nothing to lower
+			must(t, storage.UpdateWatermarks(s)) // so that there is a watermark to lower
 			c.fault.Err = syscall.EIO
 			fs.Inject(c.fault)
 			answered := started(func() { c.act(l, st) })
-			await(t, "the end of the process", fatal.Done())
-			until(t, "the failure is known", func() bool { return s.Err() != nil })
+			await(t, "a fatal error", fatal.Done())
+			until(t, "Err is set", func() bool { return s.Err() != nil })
 			if !errors.Is(fatal.Err(), syscall.EIO) || !errors.Is(s.Err(), syscall.EIO) {
 				t.Errorf("fatal %v, store %v", fatal.Err(), s.Err())
 			}
@@ -151,10 +151,10 @@ func TestFailedDiskIsFatalAndAnswersNothing(t *testing.T) {
 				}
 			}
 			if err := s.Close(); err == nil {
-				t.Error("a failed store closes as if nothing were wrong")
+				t.Error("Close succeeded after a fatal error")
 			}
 			if name != "state table write" && name != "state table sync" && !strings.HasPrefix(name, "manifest") && isDone(answered) {
-				t.Error("the call that failed was answered")
+				t.Error("the failing call returned")
 			}
 			after := open(t, storagetest.Config(t, fs.Crash(0, 0), "data"))
 			defer func() { must(t, after.Close()) }()
@@ -168,8 +168,8 @@ func TestFailedDiskIsFatalAndAnswersNothing(t *testing.T) {
 	}
 }
 
-// Marks are written by whoever needs them and now and then beside. One whose write has failed, and who is about to end the process, is
-// not overtaken by another whose write to the same file succeeds: after a failed sync that would mean nothing.
+// After one write to the watermark file has failed, no later write may succeed: a sync after a failed sync guarantees
+// nothing.
 func TestFailedMarksAreNotTriedAgain(t *testing.T) {
 	for _, op := range []storagetest.Op{storagetest.Write, storagetest.Sync} {
 		t.Run(op.String(), func(t *testing.T) {
@@ -188,9 +188,9 @@ func TestFailedMarksAreNotTriedAgain(t *testing.T) {
 			select {
 			case <-fatal.Done():
 			case <-answered:
-				t.Fatal("answered, with its marks in a file that has failed")
+				t.Fatal("TruncateFrom returned after the watermark file had failed")
 			case <-time.After(patience):
-				t.Fatal("neither answered nor ended")
+				t.Fatal("TruncateFrom neither returned nor called Fatal")
 			}
 			if err := fatal.Err(); !errors.Is(err, syscall.EIO) {
 				t.Error(err)
@@ -199,7 +199,7 @@ func TestFailedMarksAreNotTriedAgain(t *testing.T) {
 	}
 }
 
-// The disk fills up under everything that writes. Nobody sees an error; when there is space, all go on.
+// The disk fills up under concurrent writers. None of them gets an error, and all continue when there is space.
 func TestFullDiskIsWaitedFor(t *testing.T) {
 	fs := storagetest.New()
 	cfg := storagetest.Config(t, fs, "data")
@@ -240,13 +240,13 @@ func TestFullDiskIsWaitedFor(t *testing.T) {
 	if sp.Level != storage.SpaceFull {
 		t.Fatalf("%+v", sp)
 	}
-	// Nobody makes room before the watcher has been told. Which levels it sees on the way up again is a matter of timing.
-	until(t, "the watcher knows that the disk is full", func() bool {
+	// Wait for the watcher before freeing space. Which levels it sees afterwards depends on timing.
+	until(t, "the watcher sees SpaceFull", func() bool {
 		mu.Lock()
 		defer mu.Unlock()
 		return slices.Contains(seen, storage.SpaceFull)
 	})
-	// A little space at a time: every writer is turned away again and again.
+	// Free a little at a time, so that each writer hits ENOSPC repeatedly.
 	for range 20 {
 		fs.SetFree(fs.Free() + 100<<10)
 		time.Sleep(2 * cfg.SpaceInterval)
@@ -260,14 +260,14 @@ func TestFullDiskIsWaitedFor(t *testing.T) {
 	}
 	must(t, st.Flush(t.Context()))
 	until(t, "the level is ok again", func() bool { return s.Space().Level == storage.SpaceOK && !s.Space().Waiting })
-	until(t, "the watcher knows that too", func() bool {
+	until(t, "the watcher sees SpaceOK", func() bool {
 		mu.Lock()
 		defer mu.Unlock()
 		return seen[len(seen)-1] == storage.SpaceOK
 	})
 	stop()
 	if !log.contain("disk is full") || !log.contain("disk space is available again") {
-		t.Error("the log does not say so")
+		t.Error("the full disk or the recovery was not logged")
 	}
 	must(t, s.Close())
 	s = open(t, storagetest.Config(t, fs.Crash(0, 0), "data"))
@@ -277,7 +277,7 @@ func TestFullDiskIsWaitedFor(t *testing.T) {
 	}
 }
 
-// A flush that finds no space is tried again by the database at once: it must not do so in a hot loop.
+// Pebble immediately retries a flush that ran out of space. That must not become a busy loop.
 func TestFlushWithoutSpaceDoesNotSpin(t *testing.T) {
 	for _, op := range []storagetest.Op{storagetest.Write, storagetest.Sync, storagetest.Create} {
 		t.Run(op.String(), func(t *testing.T) {
@@ -292,18 +292,18 @@ func TestFlushWithoutSpaceDoesNotSpin(t *testing.T) {
 			before := fs.Hits()
 			remove := fs.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.StateTable}, Op: op, Err: syscall.ENOSPC})
 			flushed := started(func() { must(t, st.Flush(context.Background())) })
-			until(t, "a few looks at the disk", func() bool { return fs.Hits()-before >= 3 })
+			until(t, "a few retries", func() bool { return fs.Hits()-before >= 3 })
 			begun, hits := time.Now(), fs.Hits()
 			time.Sleep(5 * cfg.SpaceInterval)
 			n := fs.Hits() - hits
 			if looks := int(time.Since(begun)/cfg.SpaceInterval) + 2; n > looks {
-				t.Errorf("%d attempts in the time of %d looks at the disk", n, looks)
+				t.Errorf("%d attempts in %d poll intervals", n, looks)
 			}
 			if isDone(flushed) {
 				t.Error("flushed without space")
 			}
 			if err := s.Log(1).Append(entry(1)); err != nil {
-				t.Errorf("the log has space: %v", err)
+				t.Errorf("Append during the blocked flush: %v", err)
 			}
 			remove()
 			await(t, "the flush", flushed)
@@ -320,64 +320,64 @@ func TestReserveIsFreedAndMadeAgain(t *testing.T) {
 	cfg.Logger = log.logger()
 	fs.SetFree(100 << 20)
 	s := open(t, cfg)
-	until(t, "the reserve is made", func() bool { return s.Space().Reserve == cfg.Reserve })
+	until(t, "the reserve file exists", func() bool { return s.Space().Reserve == cfg.Reserve })
 	if files := fs.Files(t, "data", storagetest.ReserveFile); len(files) != 1 || fs.Size(t, files[0]) != cfg.Reserve {
 		t.Fatalf("files %v", files)
 	}
-	fs.SetFree(10) // an entry fits only into what the reserve gives back
+	fs.SetFree(10) // the entry fits only after the reserve is released
 	must(t, s.Log(1).Append(entry(1)))
-	until(t, "the reserve is known to be gone", func() bool { return s.Space().Reserve == 0 })
+	until(t, "the reserve is released", func() bool { return s.Space().Reserve == 0 })
 	if len(fs.Files(t, "data", storagetest.ReserveFile)) != 0 || !log.contain("released the reserve file") {
-		t.Fatal("the reserve is there, or nobody said that it is not")
+		t.Fatal("the reserve file still exists, or its release was not logged")
 	}
-	// Not before there is room for it and for the margin above the low level.
+	// The reserve is not recreated until it fits with a margin above LowSpace.
 	fs.SetFree(cfg.LowSpace + cfg.Reserve)
 	time.Sleep(20 * cfg.SpaceInterval)
 	if s.Space().Reserve != 0 {
-		t.Fatal("the reserve was made again although the disk is low with it")
+		t.Fatal("the reserve was recreated although that makes the disk low")
 	}
 	fs.SetFree(100 << 20)
-	until(t, "the reserve is made again", func() bool { return s.Space().Reserve == cfg.Reserve })
+	until(t, "the reserve is recreated", func() bool { return s.Space().Reserve == cfg.Reserve })
 	must(t, s.Close())
 	s = open(t, cfg)
-	until(t, "it is taken over", func() bool { return s.Space().Reserve == cfg.Reserve })
+	until(t, "the existing reserve is adopted", func() bool { return s.Space().Reserve == cfg.Reserve })
 	must(t, s.Close())
 	reserve := fs.Files(t, "data", storagetest.ReserveFile)[0]
 	fs.Truncate(t, reserve, cfg.Reserve/2)
 	s = open(t, cfg)
-	until(t, "one that is too short is made anew", func() bool { return s.Space().Reserve == cfg.Reserve })
+	until(t, "a short reserve is replaced", func() bool { return s.Space().Reserve == cfg.Reserve })
 	if size := fs.Size(t, reserve); size != cfg.Reserve {
 		t.Errorf("the reserve has %d bytes", size)
 	}
 	must(t, s.Close())
 }
 
-// Under a quota the free bytes do not tell that there is no room: the space of the reserve is for the work that needed it, and not for
-// another reserve at once.
+// Under a quota the reported free space is unreliable. The released space must go to the blocked writes, not straight
+// into a new reserve.
 func TestReserveUnderAQuotaIsPutOff(t *testing.T) {
 	fs := storagetest.New()
 	cfg := storagetest.Config(t, fs, "data")
 	cfg.Reserve = 3 << 20
 	fs.Inject(storagetest.Fault{Op: storagetest.Usage, Err: vfs.ErrUnsupported})
 	s := open(t, cfg)
-	until(t, "the reserve is made", func() bool { return s.Space().Reserve == cfg.Reserve })
+	until(t, "the reserve file exists", func() bool { return s.Space().Reserve == cfg.Reserve })
 	quota := storagetest.Fault{Classes: []storagetest.Class{storagetest.LogWAL}, Op: storagetest.Write, Err: syscall.EDQUOT, Times: 1}
 	fs.Inject(quota)
 	must(t, s.Log(1).Append(entry(1)))
 	for range 20 {
 		hits := fs.Hits()
-		until(t, "a look at the disk", func() bool { return fs.Hits() > hits })
+		until(t, "a poll", func() bool { return fs.Hits() > hits })
 	}
 	if files := fs.Files(t, "data", storagetest.ReserveFile); len(files) != 0 {
-		t.Errorf("%s is there again at once", files)
+		t.Errorf("%s was recreated immediately", files)
 	}
 	rest := storage.ReserveBackoff(s)
 	quota.Times = 2
 	fs.Inject(quota)
 	must(t, s.Log(1).Append(entry(2)))
-	until(t, "it is put off for longer after writes have waited", func() bool { return storage.ReserveBackoff(s) == 2*rest })
+	until(t, "the backoff doubles", func() bool { return storage.ReserveBackoff(s) == 2*rest })
 	storage.SetReserveBackoff(s, time.Millisecond)
-	until(t, "the reserve is made again in the end", func() bool { return s.Space().Reserve == cfg.Reserve })
+	until(t, "the reserve is recreated", func() bool { return s.Space().Reserve == cfg.Reserve })
 	must(t, s.Close())
 }
 
@@ -388,7 +388,7 @@ func TestOpenOnAFullDiskSaysSoAndWaits(t *testing.T) {
 	killed := fs.Kill()
 	must(t, s.Close())
 
-	// Not a limit of room: files that are no longer needed are removed meanwhile, which would give some back.
+	// SetFree would not work here, because Open deletes obsolete files and so frees space.
 	remove := killed.Inject(storagetest.Fault{Op: storagetest.Write, Err: syscall.ENOSPC})
 	cfg := storagetest.Config(t, killed, "data")
 	log := &lines{}
@@ -399,20 +399,20 @@ func TestOpenOnAFullDiskSaysSoAndWaits(t *testing.T) {
 		_, err := storage.Open(ctx, cfg)
 		opened <- err
 	}()
-	until(t, "it says that the disk is full", func() bool { return log.contain("disk is full") })
+	until(t, "the full disk is logged", func() bool { return log.contain("disk is full") })
 	select {
 	case err := <-opened:
 		t.Fatalf("open returned without space: %v", err)
 	default:
 	}
-	gone := errors.New("operator has lost patience")
+	gone := errors.New("canceled by the operator")
 	cancel(gone)
-	if err := await(t, "Open gives up", opened); !errors.Is(err, gone) || !strings.Contains(err.Error(), "disk is full") {
+	if err := await(t, "Open returns", opened); !errors.Is(err, gone) || !strings.Contains(err.Error(), "disk is full") {
 		t.Fatal(err)
 	}
-	// What was given up is done when there is space, and lets go of the directory.
+	// The abandoned Open finishes once there is space, and unlocks the directory.
 	remove()
-	until(t, "the directory is free again", func() bool {
+	until(t, "the directory is unlocked", func() bool {
 		s, err := storage.Open(t.Context(), storagetest.Config(t, killed, "data"))
 		if err != nil {
 			if !errors.Is(err, storage.ErrLocked) {
@@ -433,23 +433,23 @@ func TestCloseDoesNotWaitForAFullDisk(t *testing.T) {
 	b.Set([]byte("k"), []byte("v"))
 	must(t, b.Commit(1))
 	remove := fs.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.LogWAL}, Op: storagetest.Write, Err: syscall.ENOSPC})
-	waiting := started(func() { must(t, s.Log(1).Append(entry(2))) }) // a call in flight
-	until(t, "it waits", func() bool { return s.Space().Waiting })
+	waiting := started(func() { must(t, s.Log(1).Append(entry(2))) }) // a call in progress
+	until(t, "a write is waiting", func() bool { return s.Space().Waiting })
 	if err := s.Close(); err == nil || !strings.Contains(err.Error(), "full") {
 		t.Fatal(err)
 	}
 	defer func() {
 		remove()
-		await(t, "the call in flight ends with the disk's fullness", waiting)
+		await(t, "the blocked append", waiting)
 	}()
 	s = open(t, storagetest.Config(t, fs.Crash(0, 0), "data"))
 	defer func() { must(t, s.Close()) }()
 	if s.Log(1).Last() != 1 {
-		t.Fatal("what was synced is gone")
+		t.Fatal("a synced entry was lost")
 	}
 }
 
-// A disk that hangs holds back what must be synced, and nothing else; it is reported.
+// A hung disk is reported, and blocks only the calls that sync.
 func TestHangingDiskHoldsBackOnlySyncs(t *testing.T) {
 	fs := storagetest.New()
 	cfg := storagetest.Config(t, fs, "data")
@@ -464,7 +464,7 @@ func TestHangingDiskHoldsBackOnlySyncs(t *testing.T) {
 	done := started(func() { must(t, s.Log(1).Append(entry(2))) })
 	until(t, "the hanging disk is reported", func() bool { return log.contain("disk operation is blocked") })
 	if isDone(done) || s.Log(1).Last() != 1 {
-		t.Fatal("an append is answered before it is synced")
+		t.Fatal("Append took effect before its sync")
 	}
 	if _, err := s.Log(1).Entry(2); err != storage.ErrNotFound {
 		t.Fatalf("an entry can be read before it is synced: %v", err)

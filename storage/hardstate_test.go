@@ -11,18 +11,17 @@ import (
 	"github.com/posthouse/posthouse/storage/storagetest"
 )
 
-// votesFile are the term and the vote of each group, and the life of its log.
-func votesFile(s *storage.Store, groups ...uint32) (all string) {
+// describeVotes formats the generation, term and vote of each group.
+func describeVotes(s *storage.Store, groups ...uint32) (all string) {
 	for _, g := range groups {
 		l := s.Log(g)
 		term, vote, _ := l.Vote()
-		all += fmt.Sprintf("%d: life %d term %d vote %d %s\n", g, l.Generation(), l.Term(), term, vote)
+		all += fmt.Sprintf("%d: generation %d term %d vote %d %s\n", g, l.Generation(), l.Term(), term, vote)
 	}
 	return all
 }
 
-// The disk is full to the last byte, with no reserve: what writes entries waits, of this group or of another one. A term and a vote
-// need no room, and are there after a power loss.
+// On a completely full disk with no reserve, other writes block. Terms and votes must still succeed and be durable.
 func TestVotesDoNotWaitForAFullDisk(t *testing.T) {
 	for name, act := range map[string]func(s *storage.Store) error{
 		"append":   func(s *storage.Store) error { return s.Log(1).Append(entry(3)) },
@@ -39,39 +38,39 @@ func TestVotesDoNotWaitForAFullDisk(t *testing.T) {
 			b.Set([]byte("k"), []byte("v"))
 			must(t, b.Commit(1))
 			fs.SetFree(0)
-			// Files that are no longer needed are removed meanwhile, which gives some room back.
+			// SetFree is not enough, because deleting obsolete files frees space.
 			remove := fs.Inject(storagetest.Fault{
 				Classes: []storagetest.Class{storagetest.LogWAL, storagetest.StateTable}, Op: storagetest.Write, Err: syscall.ENOSPC,
 			})
 			waiting := started(func() { must(t, act(s)) })
-			until(t, "it waits", func() bool { return s.Space().Waiting })
+			until(t, "a write is waiting", func() bool { return s.Space().Waiting })
 			fs.SetFree(0)
-			for g := range uint32(4) { // of which only group 1 was there before
+			for g := range uint32(4) { // only group 1 existed before
 				await(t, "a term and a vote", started(func() {
 					must(t, s.Log(g).SetTerm(5))
 					must(t, s.Log(g).SetVote(6, "n1"))
 				}))
 			}
 			if isDone(waiting) {
-				t.Fatal("there was room")
+				t.Fatal("the write did not block")
 			}
-			want := votesFile(s, 0, 1, 2, 3)
+			want := describeVotes(s, 0, 1, 2, 3)
 			crashed := fs.Crash(0, 0)
 			remove()
 			fs.SetFree(1 << 30)
-			await(t, "what has waited", waiting)
+			await(t, "the blocked write", waiting)
 			must(t, s.Close())
 			s = open(t, storagetest.Config(t, crashed, "data"))
 			defer func() { must(t, s.Close()) }()
-			if got := votesFile(s, 0, 1, 2, 3); got != want {
+			if got := describeVotes(s, 0, 1, 2, 3); got != want {
 				t.Errorf("after a power loss:\n%swant:\n%s", got, want)
 			}
 		})
 	}
 }
 
-// One copy of the votes is enough. Without any, the replicas that have voted are damaged, and come back as new members; the others are
-// not.
+// One intact copy of the votes is enough. Without any, exactly the replicas that have voted are damaged, and they
+// rejoin as new members.
 func TestLostVotesAreDamage(t *testing.T) {
 	flip := func(slots ...int64) func(fs *storagetest.FS) {
 		return func(fs *storagetest.FS) {
@@ -100,13 +99,13 @@ func TestLostVotesAreDamage(t *testing.T) {
 			must(t, s.Log(2).Reseed())
 			must(t, s.Log(2).SetVote(4, "n1")) // with no entry
 			must(t, s.Log(3).Append(entry(1))) // with no term
-			want := votesFile(s, 1, 2, 3)
+			want := describeVotes(s, 1, 2, 3)
 			must(t, s.Close())
 			c.damage(fs)
 			for range 2 {
 				s = open(t, storagetest.Config(t, fs, "data"))
 				if fs.Size(t, "data/votes") != size {
-					t.Errorf("%d bytes are left for votes", fs.Size(t, "data/votes"))
+					t.Errorf("the votes file has only %d bytes", fs.Size(t, "data/votes"))
 				}
 				var damaged *storage.DamagedError
 				for g := uint32(1); g <= 2; g++ {
@@ -115,7 +114,7 @@ func TestLostVotesAreDamage(t *testing.T) {
 					}
 				}
 				must(t, s.Log(3).Damage())
-				if got := votesFile(s, 1, 2, 3); !c.lost && got != want {
+				if got := describeVotes(s, 1, 2, 3); !c.lost && got != want {
 					t.Errorf("%swant:\n%s", got, want)
 				}
 				must(t, s.Close())
@@ -127,11 +126,11 @@ func TestLostVotesAreDamage(t *testing.T) {
 			defer func() { must(t, s.Close()) }()
 			for g := uint32(1); g <= 2; g++ {
 				if l := s.Log(g); l.Generation() != g-1 || !errors.As(l.SetVote(9, "n2"), new(*storage.DamagedError)) {
-					t.Errorf("group %d: life %d, and it votes", g, l.Generation())
+					t.Errorf("group %d: wrong generation %d, or a vote was allowed", g, l.Generation())
 				}
 				must(t, s.Log(g).Reseed())
 				if l := s.Log(g); l.Generation() != g {
-					t.Errorf("group %d comes back in life %d", g, l.Generation())
+					t.Errorf("group %d: wrong generation %d after Reseed", g, l.Generation())
 				}
 				must(t, s.Log(g).SetVote(9, "n2"))
 			}
@@ -139,14 +138,14 @@ func TestLostVotesAreDamage(t *testing.T) {
 	}
 }
 
-// A vote is in both slots soon: from then on damage of either costs nothing, also if the process was killed.
+// A vote soon reaches both slots, even without a clean Close, and then survives damage to either.
 func TestVotesAreDoubledWhileTheStoreRuns(t *testing.T) {
 	fs := storagetest.New()
 	s := open(t, storagetest.Config(t, fs, "data"))
 	defer func() { must(t, s.Close()) }()
 	must(t, s.Log(1).SetTerm(3))
 	must(t, s.Log(1).SetVote(3, "n1"))
-	want := votesFile(s, 1)
+	want := describeVotes(s, 1)
 	until(t, "either copy is enough", func() bool {
 		for slot := range int64(2) {
 			killed := fs.Kill()
@@ -154,7 +153,7 @@ func TestVotesAreDoubledWhileTheStoreRuns(t *testing.T) {
 			cfg := storagetest.Config(t, killed, "data")
 			cfg.WatermarkInterval = time.Hour
 			after := open(t, cfg)
-			got := votesFile(after, 1)
+			got := describeVotes(after, 1)
 			must(t, after.Close())
 			if got != want {
 				return false

@@ -5,7 +5,6 @@ import (
 	"time"
 )
 
-// A later start of a node has a higher number, whatever became of its clock.
 func TestIncarnationRisesThoughTheClockIsSetBack(t *testing.T) {
 	ahead := time.Date(2030, 1, 1, 1, 0, 0, 0, time.UTC)
 	var f identityFile
@@ -15,7 +14,7 @@ func TestIncarnationRisesThoughTheClockIsSetBack(t *testing.T) {
 	if second := f.identity(); second.Incarnation <= first.Incarnation || second.Epoch != first.Epoch+1 {
 		t.Errorf("%+v after %+v", second, first)
 	}
-	// The directory that takes its place knows nothing of it, but the time.
+	// A replacement directory has only the clock to go by.
 	var other identityFile
 	if other.start(ahead.Add(time.Minute)); other.Started <= f.Started {
 		t.Errorf("%d after %d", other.Started, f.Started)

@@ -13,7 +13,7 @@ import (
 	"github.com/posthouse/posthouse/storage/storagetest"
 )
 
-// dump is a source state of some MiB, exported: header and chunks.
+// dump is an exported state of a few MiB.
 type dump struct {
 	header storage.Header
 	chunks [][]byte
@@ -54,7 +54,7 @@ func contents(t testing.TB, st *storage.State) map[string]string {
 	return got
 }
 
-// old gives a group a state of its own, durable.
+// seedState gives a group a durable state, and returns its contents.
 func old(t testing.TB, s *storage.Store, group uint32) map[string]string {
 	t.Helper()
 	st := stateOf(t, s, group)
@@ -67,8 +67,8 @@ func old(t testing.TB, s *storage.Store, group uint32) map[string]string {
 	return contents(t, st)
 }
 
-// The power fails at every step of an import. Before Finish has done its one write the old state is there,
-// whole; after it the new one, with its marks; and an import that was cut off goes on where it was durable.
+// The power fails at each step of an import. The old state is intact before the ingestion, and the new one after it. An
+// interrupted import resumes at its last checkpoint.
 func TestImportSurvivesAPowerLossAtEveryStep(t *testing.T) {
 	d := makeDump(t, 4)
 	for _, point := range []string{"import.table", "import.progress", "import.before", "import.ingested", "import.replaced", "import.cleaned"} {
@@ -109,38 +109,38 @@ func crashImport(t *testing.T, d dump, point string, skip, percent int) {
 	switch {
 	case restored && mark.ID == d.header.ID && mark.Index == 500 && st.Applied() == 500 && maps.Equal(got, d.want):
 		if point == "import.table" || point == "import.progress" || point == "import.before" {
-			t.Errorf("the import shows before its time")
+			t.Errorf("the import is visible before the ingestion")
 		}
 		if r, err := st.SnapshotRecord(); err != nil || r.Index != 499 {
 			t.Errorf("record %+v %v", r, err)
 		}
 	case !restored && st.Applied() == 20 && maps.Equal(got, before):
 		if point != "import.table" && point != "import.progress" && point != "import.before" {
-			t.Errorf("the import is gone")
+			t.Errorf("the import was lost after the ingestion")
 		}
 		least := uint64(0)
 		if point == "import.progress" {
-			least = uint64(skip + 1) // a table, and so a chunk at least, for each time that the point went by
+			least = uint64(skip + 1) // each checkpoint covers at least one chunk
 		}
 		finish(t, s, d, least)
 		if !maps.Equal(contents(t, st), d.want) || st.Applied() != 500 {
-			t.Error("going on with the import gives something else")
+			t.Error("the resumed import produced a different state")
 		}
 	default:
-		t.Errorf("half an import: restored %v at %d, applied %d, %d keys", restored, mark.Index, st.Applied(), len(got))
+		t.Errorf("partial import: restored %v at %d, applied %d, %d keys", restored, mark.Index, st.Applied(), len(got))
 	}
 	if !maps.Equal(contents(t, stateOf(t, s, 0)), neighbour) {
 		t.Error("another group has changed")
 	}
 }
 
-// finish imports what is left of a dump into group 1; at least that many chunks have survived.
+// finish imports the remaining chunks into group 1. It checks that at least minimum chunks were already staged.
 func finish(t *testing.T, s *storage.Store, d dump, least uint64) {
 	t.Helper()
 	im, err := stateOf(t, s, 1).Import(d.header)
 	must(t, err)
 	if im.Next() < least {
-		t.Errorf("only %d chunks have survived, %d were durable", im.Next(), least)
+		t.Errorf("the import resumes at chunk %d, want at least %d", im.Next(), least)
 	}
 	for !im.Done() {
 		_, err := im.Put(d.chunks[im.Next()])
@@ -148,7 +148,7 @@ func finish(t *testing.T, s *storage.Store, d dump, least uint64) {
 	}
 	must(t, im.Finish(context.Background(), storage.SnapshotRecord{Index: 499, Term: 8, Configuration: []byte("c")}))
 	if im.Close() != nil || im.Abort() != nil {
-		t.Error("closing after Finish")
+		t.Error("Close or Abort failed after Finish")
 	}
 }
 
@@ -167,8 +167,8 @@ func TestImportRefusesBadChunks(t *testing.T) {
 		}
 		for name, bad := range map[string][]byte{
 			"first byte": flip(0), "middle": flip(len(good) / 2), "last byte": flip(len(good) - 1),
-			"cut": good[:len(good)-9], "empty": nil, "belongs to another export": other.chunks[i],
-			"the one before": d.chunks[(i+len(d.chunks)-1)%len(d.chunks)],
+			"cut": good[:len(good)-9], "empty": nil, "from another export": other.chunks[i],
+			"previous chunk": d.chunks[(i+len(d.chunks)-1)%len(d.chunks)],
 		} {
 			if _, err := im.Put(bad); !errors.Is(err, storage.ErrChunk) {
 				t.Fatalf("chunk %d, %s: %v", i, name, err)
@@ -181,14 +181,14 @@ func TestImportRefusesBadChunks(t *testing.T) {
 		must(t, err)
 	}
 	if _, err := im.Put(d.chunks[0]); !errors.Is(err, storage.ErrChunk) {
-		t.Fatalf("a chunk behind the last: %v", err)
+		t.Fatalf("chunk after the last: %v", err)
 	}
 	must(t, im.Abort())
 	if err := im.Finish(t.Context(), storage.SnapshotRecord{}); !errors.Is(err, storage.ErrClosed) {
 		t.Fatalf("finish after abort: %v", err)
 	}
 	if !maps.Equal(contents(t, stateOf(t, s, 1)), before) {
-		t.Fatal("an aborted import has left something")
+		t.Fatal("an aborted import changed the state")
 	}
 	bad := d.header
 	bad.Version = 9
@@ -202,7 +202,7 @@ func TestImportRefusesBadChunks(t *testing.T) {
 	}
 }
 
-// A disk that fails while chunks are staged fails the import, not the process: nothing depends on it yet.
+// A disk error while staging fails only the import, because nothing depends on the staged files yet.
 func TestImportWithAFailingDiskBeginsAgain(t *testing.T) {
 	d := makeDump(t, 3)
 	fs := storagetest.New()
@@ -224,9 +224,9 @@ func TestImportWithAFailingDiskBeginsAgain(t *testing.T) {
 			t.Fatalf("%s: finish: %v", op, err)
 		}
 		remove()
-		im.Close() // its error is the same once more
+		im.Close() // may return the same error again
 		if im, err = stateOf(t, s, 1).Import(d.header); err != nil || im.Next() < from {
-			t.Fatalf("%s: goes on at %d, was at %d: %v", op, im.Next(), from, err)
+			t.Fatalf("%s: resumes at %d, was at %d: %v", op, im.Next(), from, err)
 		}
 		must(t, im.Close())
 	}
@@ -235,7 +235,7 @@ func TestImportWithAFailingDiskBeginsAgain(t *testing.T) {
 	}
 	finish(t, s, d, 0)
 	if !maps.Equal(contents(t, stateOf(t, s, 1)), d.want) {
-		t.Fatal("not the whole state")
+		t.Fatal("the imported state is incomplete")
 	}
 }
 
@@ -254,11 +254,11 @@ func TestClosedImportGoesOnAndAnotherOneReplacesIt(t *testing.T) {
 	s = open(t, storagetest.Config(t, fs, "data"))
 	defer func() { must(t, s.Close()) }()
 	if im, err = stateOf(t, s, 1).Import(d.header); err != nil || im.Next() != 3 {
-		t.Fatalf("goes on at %d: %v", im.Next(), err)
+		t.Fatalf("resumes at %d: %v", im.Next(), err)
 	}
 	must(t, im.Close())
 	if im, err = stateOf(t, s, 1).Import(other.header); err != nil || im.Next() != 0 {
-		t.Fatalf("another export goes on at %d: %v", im.Next(), err)
+		t.Fatalf("a different export starts at %d: %v", im.Next(), err)
 	}
 	must(t, im.Close())
 	finish(t, s, other, 0)
@@ -287,7 +287,7 @@ func TestExportOfNothing(t *testing.T) {
 	}
 }
 
-// An export that nobody asks for, and one that holds space on a full disk, is given up.
+// An export is closed when it is idle or the disk is full.
 func TestExportsDoNotPinForEver(t *testing.T) {
 	for name, act := range map[string]func(fs *storagetest.FS, cfg *storage.Config) func(){
 		"idle": func(_ *storagetest.FS, cfg *storage.Config) func() {
@@ -310,7 +310,7 @@ func TestExportsDoNotPinForEver(t *testing.T) {
 			must(t, err)
 			then()
 			until(t, "the export is gone", func() bool {
-				// Asking keeps an idle one alive, so ask seldom.
+				// Reading keeps the export alive, so read rarely.
 				if name == "idle" {
 					time.Sleep(5 * cfg.ExportIdle)
 				}
@@ -323,8 +323,7 @@ func TestExportsDoNotPinForEver(t *testing.T) {
 	}
 }
 
-// While an export is open, commits are not held back, and what they delete is compacted away: only the
-// export's own tables stay.
+// An open export neither blocks commits nor sees them.
 func TestExportHoldsNothingBack(t *testing.T) {
 	s := open(t, storagetest.Config(t, storagetest.New(), "data"))
 	defer func() { must(t, s.Close()) }()
@@ -379,8 +378,7 @@ func TestClearRemovesOneGroup(t *testing.T) {
 	must(t, s.Close())
 }
 
-// What is staged is nobody's data yet. When a file of it is damaged between two lives of a process, the import begins anew, as it does
-// without a progress that can be read.
+// If any staged file is damaged between two runs, the import restarts.
 func TestDamagedStagingBeginsAnew(t *testing.T) {
 	const staging = "data/staging/00000001"
 	d := makeDump(t, 6)
@@ -415,12 +413,12 @@ func TestDamagedStagingBeginsAnew(t *testing.T) {
 			s := open(t, storagetest.Config(t, copy, "data"))
 			im, err := stateOf(t, s, 1).Import(d.header)
 			if err != nil || im.Next() != 0 {
-				t.Errorf("%s, %s: goes on at chunk %d: %v", path, name, im.Next(), err)
+				t.Errorf("%s, %s: resumes at chunk %d: %v", path, name, im.Next(), err)
 			}
 			must(t, im.Close())
 			finish(t, s, d, 0)
 			if !maps.Equal(contents(t, stateOf(t, s, 1)), d.want) {
-				t.Errorf("%s, %s: not the whole state", path, name)
+				t.Errorf("%s, %s: the imported state is incomplete", path, name)
 			}
 			must(t, s.Close())
 		}
@@ -430,8 +428,8 @@ func TestDamagedStagingBeginsAnew(t *testing.T) {
 	finish(t, s, d, uint64(len(d.chunks)-1))
 }
 
-// Damage that comes while the process runs is met when the tables are to be taken: that fails the import, not the process, and the state
-// is as it was.
+// Damage to a staged table in a running process is found at ingestion. That fails only the import, and leaves the state
+// unchanged.
 func TestDamagedStagingFailsTheImportOnly(t *testing.T) {
 	d := makeDump(t, 3)
 	for name, damage := range map[string]func(fs *storagetest.FS, path string){
@@ -462,12 +460,12 @@ func TestDamagedStagingFailsTheImportOnly(t *testing.T) {
 			}
 			must(t, storage.UpdateWatermarks(s))
 			if im, err = stateOf(t, s, 1).Import(d.header); err != nil || im.Next() != 0 {
-				t.Fatalf("goes on at chunk %d: %v", im.Next(), err)
+				t.Fatalf("resumes at chunk %d: %v", im.Next(), err)
 			}
 			must(t, im.Close())
 			finish(t, s, d, 0)
 			if !maps.Equal(contents(t, stateOf(t, s, 1)), d.want) {
-				t.Error("not the whole state")
+				t.Error("the imported state is incomplete")
 			}
 		})
 	}

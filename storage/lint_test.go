@@ -11,8 +11,7 @@ import (
 	"github.com/posthouse/posthouse/storage/storagetest"
 )
 
-// An iterator that stops for an error looks like one that is through: what it has not shown is taken for not
-// there.
+// An iteration that fails looks like one that has finished, so every iterator's error must be checked.
 func TestNoIteratorGoesUnchecked(t *testing.T) {
 	for _, dir := range []string{".", "storagetest", "internal/disk", "internal/faultfs"} {
 		found, err := storagetest.UncheckedIterators(dir)
@@ -25,7 +24,7 @@ func TestNoIteratorGoesUnchecked(t *testing.T) {
 	}
 }
 
-// What makes disks fail is not in a normal build.
+// Fault injection is compiled only with its build tag.
 func TestFaultsAreNotInNormalBuilds(t *testing.T) {
 	files, err := filepath.Glob("*.go")
 	if err != nil {
@@ -50,7 +49,7 @@ func TestFaultsAreNotInNormalBuilds(t *testing.T) {
 	}
 }
 
-// The list of crash points that harnesses choose from is the list of those that exist.
+// storagetest.Points matches the crash points in the source.
 func TestCrashPointsAreListed(t *testing.T) {
 	files, err := filepath.Glob("*.go")
 	if err != nil {

@@ -12,7 +12,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// checkLog compares a log with what it should hold, entry by entry.
+// checkLog compares a log with the expected entries.
 func checkLog(t *testing.T, l *Log, want []Entry) {
 	t.Helper()
 	var first, last, term uint64
@@ -35,7 +35,7 @@ func checkLog(t *testing.T, l *Log, want []Entry) {
 		t.Fatalf("log has %d bytes, want %d", l.Bytes(), bytes)
 	}
 	var after int64
-	for i := len(want); i >= 0; i-- { // of which the last are i and above
+	for i := len(want); i >= 0; i-- { // i is the first entry counted in after
 		index := last - uint64(len(want)-i)
 		if got, err := l.BytesAfter(index); err != nil || got != after {
 			t.Fatalf("%d bytes after entry %d, %v, want %d", got, index, err, after)
@@ -63,7 +63,7 @@ func checkLog(t *testing.T, l *Log, want []Entry) {
 	}
 }
 
-// storedIndexes is what the database holds of a group, seen or unseen.
+// storedIndexes returns the indexes of a group's entries in the database, including those outside the log's bounds.
 func storedIndexes(t *testing.T, s *Store, group uint32) (all []uint64) {
 	t.Helper()
 	it, err := s.logDB.NewIter(&pebble.IterOptions{LowerBound: entryKey(nil, group, 0), UpperBound: entriesEnd(group)})
@@ -75,7 +75,7 @@ func storedIndexes(t *testing.T, s *Store, group uint32) (all []uint64) {
 	return all
 }
 
-// Each step is checked three times: in memory, without the cache of recent entries, and opened again.
+// Each case is checked three times: with the entry cache, without it, and after reopening.
 func TestLogSteps(t *testing.T) {
 	type step func(t *testing.T, l *Log)
 	app := func(first, last, term uint64) step {
@@ -88,26 +88,26 @@ func TestLogSteps(t *testing.T) {
 		steps []step
 		want  []Entry
 	}{
-		"append":                      {[]step{app(1, 3, 1), app(4, 6, 2)}, append(run(1, 3, 1), run(4, 6, 2)...)},
-		"begin anywhere":              {[]step{app(100, 103, 7)}, run(100, 103, 7)},
-		"replace a tail":              {[]step{app(1, 9, 1), app(5, 6, 2)}, append(run(1, 4, 1), run(5, 6, 2)...)},
-		"replace a tail and go on":    {[]step{app(1, 9, 1), app(5, 6, 2), app(7, 12, 2)}, append(run(1, 4, 1), run(5, 12, 2)...)},
-		"the last one again":          {[]step{app(1, 9, 1), app(9, 9, 1)}, run(1, 9, 1)},
-		"replace all":                 {[]step{app(3, 9, 1), app(3, 4, 2)}, run(3, 4, 2)},
-		"replace from below":          {[]step{app(3, 9, 1), app(2, 4, 2)}, run(2, 4, 2)},
-		"cut the tail":                {[]step{app(1, 9, 1), from(5)}, run(1, 4, 1)},
-		"cut the tail, append":        {[]step{app(1, 9, 1), from(5), app(5, 5, 3)}, append(run(1, 4, 1), run(5, 5, 3)...)},
-		"cut above":                   {[]step{app(1, 4, 1), from(5)}, run(1, 4, 1)},
-		"cut all":                     {[]step{app(1, 4, 1), from(1)}, nil},
-		"cut all, begin elsewhere":    {[]step{app(1, 4, 1), from(1), app(50, 51, 2)}, run(50, 51, 2)},
-		"cut the head":                {[]step{app(1, 9, 1), before(4), released}, run(4, 9, 1)},
-		"cut the head twice":          {[]step{app(1, 9, 1), before(4), released, before(6), released, app(10, 11, 1)}, run(6, 11, 1)},
-		"cut the head of nothing":     {[]step{before(4)}, nil},
-		"cut the head beyond the end": {[]step{app(1, 9, 1), before(10)}, nil},
-		"cut all by the head, go on":  {[]step{app(1, 9, 1), before(10), app(21, 22, 3)}, run(21, 22, 3)},
-		"cut both ends":               {[]step{app(1, 9, 1), before(4), released, from(7)}, run(4, 6, 1)},
-		"cut the head, replace all":   {[]step{app(1, 9, 1), before(4), app(4, 5, 2)}, run(4, 5, 2)},
-		"cut the head, cut all":       {[]step{app(1, 9, 1), before(4), from(2), app(2, 3, 2)}, run(2, 3, 2)},
+		"append":                   {[]step{app(1, 3, 1), app(4, 6, 2)}, append(run(1, 3, 1), run(4, 6, 2)...)},
+		"start at any index":       {[]step{app(100, 103, 7)}, run(100, 103, 7)},
+		"replace a tail":           {[]step{app(1, 9, 1), app(5, 6, 2)}, append(run(1, 4, 1), run(5, 6, 2)...)},
+		"replace a tail, append":   {[]step{app(1, 9, 1), app(5, 6, 2), app(7, 12, 2)}, append(run(1, 4, 1), run(5, 12, 2)...)},
+		"rewrite the last entry":   {[]step{app(1, 9, 1), app(9, 9, 1)}, run(1, 9, 1)},
+		"replace all":              {[]step{app(3, 9, 1), app(3, 4, 2)}, run(3, 4, 2)},
+		"replace from below":       {[]step{app(3, 9, 1), app(2, 4, 2)}, run(2, 4, 2)},
+		"truncate tail":            {[]step{app(1, 9, 1), from(5)}, run(1, 4, 1)},
+		"truncate tail, append":    {[]step{app(1, 9, 1), from(5), app(5, 5, 3)}, append(run(1, 4, 1), run(5, 5, 3)...)},
+		"truncate past the end":    {[]step{app(1, 4, 1), from(5)}, run(1, 4, 1)},
+		"truncate all":             {[]step{app(1, 4, 1), from(1)}, nil},
+		"truncate all, restart":    {[]step{app(1, 4, 1), from(1), app(50, 51, 2)}, run(50, 51, 2)},
+		"trim head":                {[]step{app(1, 9, 1), before(4), released}, run(4, 9, 1)},
+		"trim head twice":          {[]step{app(1, 9, 1), before(4), released, before(6), released, app(10, 11, 1)}, run(6, 11, 1)},
+		"trim empty log":           {[]step{before(4)}, nil},
+		"trim past the end":        {[]step{app(1, 9, 1), before(10)}, nil},
+		"trim all, restart":        {[]step{app(1, 9, 1), before(10), app(21, 22, 3)}, run(21, 22, 3)},
+		"trim head, truncate tail": {[]step{app(1, 9, 1), before(4), released, from(7)}, run(4, 6, 1)},
+		"trim head, replace all":   {[]step{app(1, 9, 1), before(4), app(4, 5, 2)}, run(4, 5, 2)},
+		"trim head, truncate all":  {[]step{app(1, 9, 1), before(4), from(2), app(2, 3, 2)}, run(2, 3, 2)},
 	} {
 		t.Run(name, func(t *testing.T) {
 			cfg := testConfig(vfs.NewMem(), "d")
@@ -143,14 +143,14 @@ func TestAppendRefuses(t *testing.T) {
 		entries []Entry
 		want    error
 	}{
-		"a gap":                          {run(10, 11, 3), ErrGap},
-		"a gap inside":                   {append(run(9, 9, 3), run(11, 11, 3)...), ErrGap},
-		"index 0":                        {run(0, 0, 3), ErrGap},
-		"a lower term":                   {run(9, 9, 2), ErrTermBackwards},
-		"a lower term inside":            {append(run(9, 9, 4), run(10, 10, 3)...), ErrTermBackwards},
-		"a lower term in the middle":     {run(7, 7, 2), ErrTermBackwards},
-		"nothing":                        {nil, nil},
-		"the first one, with lower term": {run(5, 8, 2), nil},
+		"a gap":                         {run(10, 11, 3), ErrGap},
+		"a gap inside":                  {append(run(9, 9, 3), run(11, 11, 3)...), ErrGap},
+		"index 0":                       {run(0, 0, 3), ErrGap},
+		"a lower term":                  {run(9, 9, 2), ErrTermBackwards},
+		"a lower term inside":           {append(run(9, 9, 4), run(10, 10, 3)...), ErrTermBackwards},
+		"a lower term in the middle":    {run(7, 7, 2), ErrTermBackwards},
+		"nothing":                       {nil, nil},
+		"replace all with a lower term": {run(5, 8, 2), nil},
 	} {
 		t.Run(name, func(t *testing.T) {
 			if err := l.Append(c.entries); !errors.Is(err, c.want) {
@@ -164,7 +164,7 @@ func TestAppendRefuses(t *testing.T) {
 		})
 	}
 	if err := s.Err(); err != nil {
-		t.Fatalf("a refusal is sticky: %v", err)
+		t.Fatalf("a rejected Append failed the Store: %v", err)
 	}
 }
 
@@ -193,7 +193,7 @@ func TestEntryKeepsAllFields(t *testing.T) {
 			must(t, err)
 			if e.Type != w.Type || !bytes.Equal(e.Data, w.Data) || !bytes.Equal(e.Extensions, w.Extensions) ||
 				!e.AppendedAt.Equal(w.AppendedAt) || e.AppendedAt.IsZero() != w.AppendedAt.IsZero() {
-				t.Fatalf("opened again %v: entry %d came back as %+v", again, w.Index, e)
+				t.Fatalf("reopened %v: entry %d is %+v", again, w.Index, e)
 			}
 		}
 	}
@@ -228,7 +228,7 @@ func TestVoteAndTerm(t *testing.T) {
 	}
 }
 
-// "not found" is compared with ==, so it must come back bare.
+// Callers compare ErrNotFound with ==, so it must not be wrapped.
 func TestNotFoundIsBare(t *testing.T) {
 	s := openTest(t, testConfig(vfs.NewMem(), "d"))
 	defer func() { must(t, s.Close()) }()
@@ -251,13 +251,13 @@ func TestNotFoundIsBare(t *testing.T) {
 	}
 }
 
-// Only the record of the last index is believed: whatever lies above it in the database is not there.
+// The tail record is authoritative: entries after it are invisible.
 func TestNothingAboveTheLastIndexIsVisible(t *testing.T) {
 	cfg := testConfig(vfs.NewMem(), "d")
 	s := openTest(t, cfg)
 	l := s.Log(1)
 	must(t, l.Append(run(1, 4, 5)))
-	for _, e := range run(5, 9, 3) { // an older tail, which some bug or half a repair has left
+	for _, e := range run(5, 9, 3) { // a stale tail, as a bug might leave it
 		value := make([]byte, int(entrySize(&e))-entryKeyLen)
 		putEntry(value, &e, 0)
 		must(t, s.logDB.Set(entryKey(nil, 1, e.Index), value, pebble.Sync))
@@ -276,7 +276,7 @@ func TestNothingAboveTheLastIndexIsVisible(t *testing.T) {
 	must(t, s.Close())
 }
 
-// A hole, as a lost file would leave it, must not be found out by a reader in the middle of its work.
+// Open detects a hole in a log, as a lost file would leave.
 func TestOpenRefusesAHole(t *testing.T) {
 	cfg := testConfig(vfs.NewMem(), "d")
 	s := openTest(t, cfg)
@@ -334,11 +334,11 @@ func TestRecentEntriesStayWithinTheirBytes(t *testing.T) {
 		}
 	}
 	if len(l.recent.entries) > 400 {
-		t.Fatalf("%d slots for few entries", len(l.recent.entries))
+		t.Fatalf("the cache has grown to %d slots", len(l.recent.entries))
 	}
 	must(t, l.Append([]Entry{{Index: 501, Term: 1, Data: make([]byte, cfg.EntryCache)}}))
 	if _, ok := l.recent.get(501); ok || l.recent.bytes != 0 {
-		t.Fatalf("an entry above the limit is kept: %d bytes", l.recent.bytes)
+		t.Fatalf("an entry larger than the limit is cached: %d bytes", l.recent.bytes)
 	}
 	if e, err := l.Entry(501); err != nil || len(e.Data) != int(cfg.EntryCache) {
 		t.Fatal(err)
@@ -373,7 +373,7 @@ func wantCorrupt(t *testing.T, cfg Config, path string) {
 	s, err := Open(t.Context(), cfg)
 	if err == nil {
 		must(t, s.Close())
-		t.Fatal("it was opened")
+		t.Fatal("Open succeeded, want a CorruptError")
 	}
 	var c *CorruptError
 	if !errors.As(err, &c) || !errors.Is(err, ErrCorrupt) || c.Path != path || c.Remedy == "" {

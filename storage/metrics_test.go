@@ -21,7 +21,8 @@ func TestMetricsAreThereAndGoWithTheStore(t *testing.T) {
 	old(t, s, 1)
 	got := gather(t, reg)
 	for _, want := range []string{
-		"posthouse_storage_fsync_seconds{class=log-wal}", "posthouse_storage_commit_seconds{db=log}", "posthouse_storage_commit_seconds{db=state}",
+		"posthouse_storage_fsync_seconds{class=log-wal}", "posthouse_storage_commit_seconds{db=log}",
+		"posthouse_storage_commit_seconds{db=state}",
 		"posthouse_storage_flushes_total{db=state}", "posthouse_storage_disk_bytes{db=log}", "posthouse_storage_log_bytes",
 		"posthouse_storage_disk_free_bytes", "posthouse_storage_memory_budget_bytes", "posthouse_storage_wal_bytes_total",
 	} {
@@ -29,9 +30,11 @@ func TestMetricsAreThereAndGoWithTheStore(t *testing.T) {
 			t.Errorf("%s is %v", want, got[want])
 		}
 	}
-	for _, want := range []string{"posthouse_storage_write_stalls_total{db=log}", "posthouse_storage_space_level", "posthouse_storage_reserve_bytes"} {
+	for _, want := range []string{
+		"posthouse_storage_write_stalls_total{db=log}", "posthouse_storage_space_level", "posthouse_storage_reserve_bytes",
+	} {
 		if _, ok := got[want]; !ok && !strings.Contains(want, "stalls") {
-			t.Errorf("%s is not there", want)
+			t.Errorf("%s is missing", want)
 		}
 	}
 	if _, err := storage.Open(t.Context(), func() storage.Config {
@@ -39,18 +42,18 @@ func TestMetricsAreThereAndGoWithTheStore(t *testing.T) {
 		other.Registerer = reg
 		return other
 	}()); err == nil {
-		t.Error("two stores with one registerer")
+		t.Error("a second Store registered the same metrics")
 	}
 	if len(gather(t, reg)) < len(got) {
-		t.Error("the store that was refused has taken the metrics of the first one along")
+		t.Error("the failed Open unregistered the first Store's metrics")
 	}
 	must(t, s.Close())
 	if left := gather(t, reg); len(left) != 0 {
-		t.Errorf("left behind: %v", left)
+		t.Errorf("still registered after Close: %v", left)
 	}
 }
 
-// Committed bytes are those of the batches: what a message costs can be told from them, whenever its tables are written.
+// The committed bytes reflect the batches, regardless of when tables are written.
 func TestMetricsCountCommittedBytes(t *testing.T) {
 	reg := prometheus.NewPedanticRegistry()
 	cfg := storagetest.Config(t, storagetest.New(), "data")
@@ -58,7 +61,7 @@ func TestMetricsCountCommittedBytes(t *testing.T) {
 	s := open(t, cfg)
 	st, err := s.State(1)
 	must(t, err)
-	const size, around = 10_000, 200 // keys, and what a batch adds
+	const size, around = 10_000, 200 // allowance for keys and batch overhead
 	grown := func(db string, commit func()) {
 		t.Helper()
 		name := "posthouse_storage_committed_bytes_total{db=" + db + "}"
@@ -77,7 +80,7 @@ func TestMetricsCountCommittedBytes(t *testing.T) {
 	must(t, s.Close())
 }
 
-// gather flattens all metrics; of histograms it takes the count.
+// gather returns all metric values by name. For a histogram it returns the count.
 func gather(t *testing.T, reg *prometheus.Registry) map[string]float64 {
 	t.Helper()
 	families, err := reg.Gather()

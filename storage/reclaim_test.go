@@ -10,23 +10,23 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// What is deleted leaves the disk, also when nothing is written any more, and nothing else does.
+// Deleted data leaves the disk even without further writes, and live data stays.
 func TestDeletedRangesLeaveTheDisk(t *testing.T) {
 	s := openTest(t, testConfig(vfs.NewMem(), "d"))
 	defer func() { must(t, s.Close()) }()
 	st := stateOf(t, s, 1)
 	b := st.NewBatch()
 	key := func(i int) []byte { return fmt.Appendf(nil, "m%03d", i) }
-	const queue = 12 // in two tables: the database leaves those alone
+	const queue = 12 // two tables, too few for Pebble to compact
 	for i := range queue {
 		b.Set(key(i), bytesOf(32<<10, byte(i)))
-		b.Set([]byte("topic"), key(i)) // each table has something that stays
+		b.Set([]byte("topic"), key(i)) // a live key in each table
 		must(t, b.Commit(uint64(i)))
 		if i%6 == 5 {
 			must(t, st.Flush(context.Background()))
 		}
 	}
-	for i := range queue - 1 { // one after the other, as messages are confirmed
+	for i := range queue - 1 { // one at a time, as messages are acknowledged
 		b.DeleteRange(key(i), key(i+1))
 	}
 	must(t, b.Commit(queue))
@@ -38,11 +38,11 @@ func TestDeletedRangesLeaveTheDisk(t *testing.T) {
 		return int64(n)
 	}
 	if used() < s.cfg.StateMemory {
-		t.Fatalf("only %d bytes are left by themselves: the test shows nothing", used())
+		t.Fatalf("only %d bytes remain before the compaction, so the test proves nothing", used())
 	}
 	ranges := s.deleted.take()
 	if len(ranges) != 1 {
-		t.Errorf("%d ranges were deleted, not one", len(ranges))
+		t.Errorf("got %d deleted ranges, want 1", len(ranges))
 	}
 	must(t, compactRanges(context.Background(), s.stateDB, ranges, s.cfg.StateMemory))
 	if n := used(); n > 64<<10 {
@@ -53,11 +53,11 @@ func TestDeletedRangesLeaveTheDisk(t *testing.T) {
 	}
 }
 
-// So do entries that were cut from a log, though their tables lie side by side in the first level, where the database leaves hundreds alone.
+// Truncated log entries leave the disk too, although Pebble does not compact their non-overlapping L0 tables.
 func TestCutEntriesLeaveTheDisk(t *testing.T) {
 	const count = 70
 	for _, kept := range []uint64{2, 0} {
-		t.Run(fmt.Sprint(kept, " kept"), func(t *testing.T) {
+		t.Run(fmt.Sprint(kept, " retained"), func(t *testing.T) {
 			testenv.Synctest(t, func(t *testing.T) {
 				cfg := testConfig(vfs.NewMem(), "d")
 				cfg.SpaceInterval, cfg.WatermarkInterval = time.Second, time.Second
@@ -71,9 +71,9 @@ func TestCutEntriesLeaveTheDisk(t *testing.T) {
 				must(t, l.Append(entries))
 				must(t, s.logDB.Flush())
 				must(t, l.TruncateBefore(count+1-kept))
-				time.Sleep(time.Minute) // of the bubble's
+				time.Sleep(time.Minute) // virtual time
 				if mib := s.logDB.Metrics().Table.Local.LiveSize >> 20; mib != kept {
-					t.Errorf("tables have %d MiB, of which %d are kept", mib, kept)
+					t.Errorf("tables use %d MiB, want %d", mib, kept)
 				}
 				for i := count + 1 - kept; i <= count; i++ {
 					if e, err := l.Entry(i); err != nil || len(e.Data) != len(data) {
@@ -85,7 +85,7 @@ func TestCutEntriesLeaveTheDisk(t *testing.T) {
 	}
 }
 
-// bytesOf gives n bytes that do not compress.
+// bytesOf returns n incompressible bytes.
 func bytesOf(n int, seed byte) []byte {
 	b := make([]byte, n)
 	x := uint64(seed) + 0x9E3779B97F4A7C15

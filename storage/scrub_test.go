@@ -15,7 +15,7 @@ import (
 	"github.com/posthouse/posthouse/storage/storagetest"
 )
 
-// hear is a slog.Handler's place to write: it tells when a line with a word was written.
+// logWatcher is a log destination that closes seen when a line contains word.
 type hear struct {
 	word string
 	once sync.Once
@@ -37,14 +37,14 @@ func scrubbing(t *testing.T, fs *storagetest.FS) (storage.Config, *storagetest.F
 	return cfg, fatal, h.told
 }
 
-// Nobody asks for anything, and a bit that has flipped in a table is found all the same: the process ends, and names the file.
+// A scrub finds a flipped bit in a table that nothing reads, and the fatal error names the file.
 func TestScrubFindsWhatNobodyReads(t *testing.T) {
 	fs := storagetest.New()
 	filled(t, fs, "data")
 	for _, class := range []storagetest.Class{storagetest.LogTable, storagetest.StateTable} {
 		for _, table := range fs.Files(t, "data", class) {
 			size := fs.Size(t, table)
-			for _, at := range []int64{0, size / 3, size / 2} { // in a block each; the footer is read at the start
+			for _, at := range []int64{0, size / 3, size / 2} { // in data blocks; Open reads the footer anyway
 				copy := fs.Kill()
 				copy.FlipBit(t, table, at)
 				cfg, fatal, sound := scrubbing(t, copy)
@@ -58,7 +58,8 @@ func TestScrubFindsWhatNobodyReads(t *testing.T) {
 					}
 				}
 				var corrupt *storage.CorruptError
-				if !errors.As(err, &corrupt) || path.Base(corrupt.Path) != path.Base(table) && class == storagetest.StateTable || corrupt.Remedy == "" {
+				if !errors.As(err, &corrupt) || path.Base(corrupt.Path) != path.Base(table) && class == storagetest.StateTable ||
+					corrupt.Remedy == "" {
 					t.Errorf("%s, byte %d of %d: %v", table, at, size, err)
 				}
 			}
@@ -66,7 +67,7 @@ func TestScrubFindsWhatNobodyReads(t *testing.T) {
 	}
 }
 
-// A table that vanishes while the process runs is damage, too.
+// A table that disappears while the process runs counts as damage.
 func TestScrubFindsWhatIsGone(t *testing.T) {
 	fs := storagetest.New()
 	filled(t, fs, "data")
@@ -75,16 +76,16 @@ func TestScrubFindsWhatIsGone(t *testing.T) {
 	s := open(t, cfg)
 	await(t, "a scrub", sound)
 	fs.Delete(t, fs.Files(t, "data", storagetest.StateTable)[0])
-	await(t, "the end of the process", fatal.Done())
+	await(t, "a fatal error", fatal.Done())
 	if err := fatal.Err(); !errors.Is(err, storage.ErrCorrupt) || !strings.Contains(err.Error(), "data/state") {
 		t.Error(err)
 	}
 	if err := s.Close(); err == nil {
-		t.Error("closed as if nothing were wrong")
+		t.Error("Close succeeded after a fatal error")
 	}
 }
 
-// Scrubs without a pause beside writes, flushes and compactions take nothing for damage, and end when the Store is closed.
+// Continuous scrubbing during writes, flushes and compactions reports no damage, and stops at Close.
 func TestScrubBesideCompactions(t *testing.T) {
 	fs := storagetest.New()
 	cfg, fatal, _ := scrubbing(t, fs)
@@ -107,7 +108,7 @@ func TestScrubBesideCompactions(t *testing.T) {
 	}
 }
 
-// A scrub that is far from its end does not hold up Close.
+// Close does not wait for a scrub to finish.
 func TestCloseEndsScrub(t *testing.T) {
 	fs := storagetest.New()
 	filled(t, fs, "data")
@@ -122,7 +123,7 @@ func TestCloseEndsScrub(t *testing.T) {
 	}
 }
 
-// What a scrub has found is not forgotten: no later start needs to find it again, until the operator has done what he was told to do.
+// Damage that a scrub has found blocks every later Open, until the operator applies the remedy.
 func TestDamageFoundIsNoted(t *testing.T) {
 	for db, class := range map[string]storagetest.Class{"data/log": storagetest.LogTable, "data/state": storagetest.StateTable} {
 		t.Run(path.Base(db), func(t *testing.T) {
@@ -135,23 +136,23 @@ func TestDamageFoundIsNoted(t *testing.T) {
 			table := fs.Files(t, "data", class)[0]
 			whole := fs.Bytes(t, table)
 			fs.FlipBit(t, table, int64(len(whole)/2))
-			await(t, "the end of the process", fatal.Done())
+			await(t, "a fatal error", fatal.Done())
 			if err := s.Close(); err == nil {
-				t.Error("closed as if nothing were wrong")
+				t.Error("Close succeeded after a fatal error")
 			}
 			after := fs.Crash(0, 0)
-			after.Replace(t, table, whole) // nobody would find it again
+			after.Replace(t, table, whole) // repair the table, so that only the record remains
 			for range 2 {
 				_, err := storage.Open(t.Context(), storagetest.Config(t, after, "data"))
 				var c *storage.CorruptError
-				if !errors.As(err, &c) || c.Path != table || c.Remedy == "" || !strings.Contains(err.Error(), "noted in "+db+"/damaged") {
+				if !errors.As(err, &c) || c.Path != table || c.Remedy == "" || !strings.Contains(err.Error(), "recorded in "+db+"/damaged") {
 					t.Errorf("%s: %v", table, err)
 				}
 			}
 			after.Replace(t, db+"/damaged", []byte("{"))
 			_, err := storage.Open(t.Context(), storagetest.Config(t, after, "data"))
 			if !errors.Is(err, storage.ErrCorrupt) {
-				t.Errorf("with a note that can't be read: %v", err)
+				t.Errorf("with an unreadable damage record: %v", err)
 			}
 			away := db
 			if class == storagetest.LogTable {
@@ -163,7 +164,7 @@ func TestDamageFoundIsNoted(t *testing.T) {
 	}
 }
 
-// A process whose disk has no room for the note ends all the same, with the damage as the reason.
+// Damage is fatal even if the damage record cannot be written.
 func TestDamageEndsTheProcessWithoutANote(t *testing.T) {
 	fs := storagetest.New()
 	filled(t, fs, "data")
@@ -173,7 +174,7 @@ func TestDamageEndsTheProcessWithoutANote(t *testing.T) {
 	await(t, "a scrub", sound)
 	fs.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.Small}, Op: storagetest.Write, Err: syscall.ENOSPC})
 	fs.Delete(t, fs.Files(t, "data", storagetest.StateTable)[0])
-	await(t, "the end of the process", fatal.Done())
+	await(t, "a fatal error", fatal.Done())
 	if err := fatal.Err(); !errors.Is(err, storage.ErrCorrupt) {
 		t.Error(err)
 	}

@@ -22,19 +22,18 @@ func TestSlotsTellDamage(t *testing.T) {
 		bad := append([]byte(nil), b...)
 		bad[i] ^= 4
 		if _, _, err := testSlots.parse(bad); err == nil {
-			t.Fatalf("a flip in byte %d is not noticed", i)
+			t.Fatalf("a flipped bit in byte %d was not detected", i)
 		}
 		if _, _, err := testSlots.parse(b[:i]); err == nil {
-			t.Fatalf("cut at %d is not noticed", i)
+			t.Fatalf("truncation at %d was not detected", i)
 		}
 	}
 	if _, err := testSlots.frame(1, make([]byte, testSlots.size)); err == nil {
-		t.Fatal("more than fits")
+		t.Fatal("frame accepted oversized content")
 	}
 }
 
-// The two slots are written in turn; whichever of them is damaged, the other one still says something, the newest that is whole
-// counts, and what is written next never takes its place.
+// If either slot is damaged, the other one is used, and the next write does not overwrite it.
 func TestSlotsSurviveATornOne(t *testing.T) {
 	mem := vfs.NewCrashableMem()
 	must(t, testSlots.create(mem, "", 1, []byte("1")))
@@ -74,7 +73,7 @@ func TestSlotsSurviveATornOne(t *testing.T) {
 	}
 }
 
-// A file that was cut has its whole length again before anything is written in place.
+// A truncated file is restored to its full length when it is opened.
 func TestSlotsThatWereCutGetTheirRoomBack(t *testing.T) {
 	mem := vfs.NewCrashableMem()
 	must(t, replaceFile(mem, "", "slots", func() []byte {
@@ -92,7 +91,7 @@ func TestSlotsThatWereCutGetTheirRoomBack(t *testing.T) {
 	}
 }
 
-// syncs is a file whose syncs fail with the errors given, one after another.
+// failingSyncs is a file whose syncs return the given errors in turn.
 type syncs struct {
 	vfs.File
 	errs []error
@@ -107,7 +106,8 @@ func (f *syncs) SyncData() error {
 	return err
 }
 
-// A file system that never overwrites may find only at the sync that it has no room: then all is written again. Any other error is final.
+// A copy-on-write file system may report ENOSPC only at the sync, and the slot is then rewritten. Any other error is
+// final.
 func TestSlotsAreWrittenAgainWhenTheirSyncFoundNoRoom(t *testing.T) {
 	mem := vfs.NewCrashableMem()
 	must(t, testSlots.create(mem, "", 1, nil))

@@ -7,7 +7,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// The way back up is an eighth wider than the way down, so that a level does not flap.
+// Leaving a level takes an eighth more than its threshold, so that it does not flap.
 func TestSpaceLevels(t *testing.T) {
 	sp := newSpaceMonitor(vfs.NewMem(), Config{WarnSpace: 1600, LowSpace: 800, FullSpace: 80, Logger: slog.New(slog.DiscardHandler)})
 	const unknown = -1

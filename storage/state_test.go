@@ -45,7 +45,7 @@ func TestStateKeysAreOneGroups(t *testing.T) {
 	b.Close()
 	must(t, b.Commit(2))
 	if len(contents(t, st)) != 5 {
-		t.Fatal("a batch that was reset has written")
+		t.Fatal("writes from before Close were committed")
 	}
 	b.DeleteRange([]byte("a"), []byte("b"))
 	b.Delete([]byte("\x00"))
@@ -56,7 +56,7 @@ func TestStateKeysAreOneGroups(t *testing.T) {
 	b.DeleteRange(nil, nil)
 	must(t, b.Commit(4))
 	if len(contents(t, st)) != 0 || len(contents(t, stateOf(t, s, 2))) != 5 || len(contents(t, stateOf(t, s, 0))) != 5 {
-		t.Fatal("a range without bounds is not the group")
+		t.Fatal("an unbounded DeleteRange did not delete exactly the group's keys")
 	}
 }
 
@@ -104,7 +104,7 @@ func TestViewReturnsCallbackError(t *testing.T) {
 	if got := contents(t, st); len(got) != 1 || got["b"] != "2" {
 		t.Fatal(got)
 	}
-	own := errors.New("of the caller")
+	own := errors.New("callback error")
 	if err := st.View([]byte("b"), func([]byte) error { return own }); err != own {
 		t.Fatal(err)
 	}
@@ -122,10 +122,10 @@ func TestAppliedNeverRunsBackwards(t *testing.T) {
 		t.Fatal(err)
 	}
 	if b.Len() != size {
-		t.Fatal("a refused batch is not as it was")
+		t.Fatal("a failed Commit changed the batch")
 	}
 	must(t, b.Commit(5))
-	// A record above what was applied counts the log's no-ops in.
+	// A snapshot record raises the applied index, to account for Raft's no-op entries.
 	must(t, st.PutSnapshotRecord(t.Context(), SnapshotRecord{Index: 8, Term: 2}))
 	if st.Applied() != 8 {
 		t.Fatalf("applied %d", st.Applied())
@@ -144,14 +144,14 @@ func TestAppliedNeverRunsBackwards(t *testing.T) {
 	}
 }
 
-// The record is not listed before it is durable, however long that takes.
+// SnapshotRecord returns a record only once it is durable.
 func TestSnapshotRecordIsListedWhenItIsDurable(t *testing.T) {
 	s := openTest(t, testConfig(vfs.NewMem(), "d"))
 	defer func() { must(t, s.Close()) }()
 	st := stateOf(t, s, 1)
 	must(t, st.commitRecord(SnapshotRecord{Index: 7}))
 	if _, err := st.SnapshotRecord(); err != ErrNotFound {
-		t.Fatalf("listed before the flush: %v", err)
+		t.Fatalf("before the flush: got %v, want ErrNotFound", err)
 	}
 	if d, err := st.DurableApplied(); err != nil || d != 0 {
 		t.Fatal(d, err)
@@ -167,7 +167,7 @@ func TestSnapshotRecordIsListedWhenItIsDurable(t *testing.T) {
 	}
 }
 
-// A state that was flushed further once has lost something, even if its database has nothing to complain of.
+// A state below its watermark has lost data, even if Pebble finds nothing wrong.
 func TestStateBelowItsMarkIsRefused(t *testing.T) {
 	cfg := testConfig(vfs.NewMem(), "d")
 	s := openTest(t, cfg)
@@ -181,7 +181,7 @@ func TestStateBelowItsMarkIsRefused(t *testing.T) {
 		next := watermarkSet{groups: maps.Clone(before.groups), manifests: before.manifests}
 		marked := next.groups[1]
 		if marked.applied != 5 {
-			t.Errorf("Close has marked %+v", marked)
+			t.Errorf("watermark after Close is %+v, want applied index 5", marked)
 		}
 		marked.applied = 6
 		next.groups[1] = marked
@@ -199,7 +199,7 @@ func TestStateBelowItsMarkIsRefused(t *testing.T) {
 	}
 }
 
-// Whoever looks at any moment sees the writes of a batch together with its applied index.
+// A batch's writes and its applied index become visible together.
 func TestCommitIsAtomic(t *testing.T) {
 	s := openTest(t, testConfig(vfs.NewMem(), "d"))
 	defer func() { must(t, s.Close()) }()
@@ -225,7 +225,7 @@ func TestCommitIsAtomic(t *testing.T) {
 	for st.Applied() == 0 {
 		runtime.Gosched()
 	}
-	for range 300 { // each finds more versions to skip than the one before
+	for range 300 { // bounded, because each read has more versions to skip
 		sn := s.stateDB.NewSnapshot()
 		var applied uint64
 		must(t, s.view(sn, metaKey(st.group, metaApplied), func(v []byte) error { return parseFixed(v, &applied) }))
@@ -243,7 +243,7 @@ func TestCommitIsAtomic(t *testing.T) {
 	must(t, Await(t, "the commits", done))
 }
 
-// A state whose applied index is below its own record cannot have been written by this program.
+// An applied index below the snapshot record indicates corruption.
 func TestStateBelowItsRecordIsRefused(t *testing.T) {
 	cfg := testConfig(vfs.NewMem(), "d")
 	s := openTest(t, cfg)

@@ -17,7 +17,7 @@ import (
 	"go.uber.org/goleak"
 )
 
-// testConfig is small and quick.
+// testConfig returns a configuration with small sizes and short intervals.
 func testConfig(fs vfs.FS, dir string) Config {
 	return Config{
 		Dir: dir, FS: disk.New(fs, nil), Cluster: "c1", Node: "n1",
@@ -61,7 +61,7 @@ func stateOf(t *testing.T, s *Store, group uint32) *State {
 	return st
 }
 
-// run makes entries first..last of a term.
+// run returns the entries first through last, all with the given term.
 func run(first, last, term uint64) []Entry {
 	var all []Entry
 	for i := first; i <= last; i++ {
@@ -121,7 +121,7 @@ func TestOpenAgainFindsWhatWasKept(t *testing.T) {
 	}
 }
 
-// A database's Fatalf that returned would have the write that has just failed reported as done.
+// If Fatalf returned, Pebble would report the failed write as successful.
 func TestFatalfNeverReturns(t *testing.T) {
 	cfg := testConfig(vfs.NewMem(), "d")
 	called := make(chan error, 1)
@@ -138,12 +138,12 @@ func TestFatalfNeverReturns(t *testing.T) {
 			t.Fatal(err)
 		}
 	case <-returned:
-		t.Fatal("it returned, and nobody was told")
+		t.Fatal("Fatalf returned without calling Fatal")
 	}
 	select {
 	case <-returned:
-		t.Fatal("it returned")
-	case <-time.After(20 * time.Millisecond): // time enough to return, and no harm if it is not
+		t.Fatal("Fatalf returned")
+	case <-time.After(20 * time.Millisecond): // a longer delay could only hide a failure
 	}
 	if err := s.Log(1).Append(run(1, 1, 1)); !errors.Is(err, syscall.EIO) {
 		t.Fatal(err)
@@ -160,7 +160,7 @@ func TestCloseEndsEveryGoroutine(t *testing.T) {
 	fill(t, st, 100, 1)
 	e, err := st.Export(t.Context())
 	must(t, err)
-	s.WatchSpace(func(Space) {}) // neither is stopped by its user
+	s.WatchSpace(func(Space) {}) // Close must stop both the export and the watcher
 	must(t, s.Close())
 	if _, _, err := e.Chunk(0); !errors.Is(err, ErrClosed) {
 		t.Fatal(err)
@@ -168,8 +168,7 @@ func TestCloseEndsEveryGoroutine(t *testing.T) {
 	goleak.VerifyNone(t, before)
 }
 
-// The goal for a node that does nothing is a resident set below 40 MB; what the defaults of storage may take of it
-// before anything is written is little: memtables start small and grow as they fill.
+// An idle node should stay below 40 MB of RSS, so memtables must start small with the default configuration.
 func TestIdleStoreIsSmall(t *testing.T) {
 	cfg := testConfig(vfs.Default, filepath.Join(t.TempDir(), "d"))
 	cfg.LogMemory, cfg.StateMemory, cfg.Cache = 0, 0, 0

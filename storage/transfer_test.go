@@ -12,7 +12,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// fill commits n keys with values of some KiB, and returns what the state should hold.
+// fill commits n keys with values of a few KiB, and returns them.
 func fill(t *testing.T, st *State, n int, applied uint64) map[string]string {
 	t.Helper()
 	want := make(map[string]string)
@@ -64,27 +64,27 @@ func TestTransferMovesOneStateWhole(t *testing.T) {
 	defer func() { must(t, from.Close()) }()
 	src := stateOf(t, from, 1)
 	want := fill(t, src, 1500, 77)
-	fill(t, stateOf(t, from, 2), 10, 5) // a neighbour that must not come along
+	fill(t, stateOf(t, from, 2), 10, 5) // another group, which must not be exported
 
 	e, err := src.Export(context.Background())
 	must(t, err)
-	// Commits go on, and are not seen by the export.
+	// The export does not see later commits.
 	b := src.NewBatch()
 	b.DeleteRange(nil, nil)
 	b.Set([]byte("later"), nil)
 	must(t, b.Commit(78))
 	chunks := chunksOf(t, e)
 	if len(chunks) < 5 {
-		t.Fatalf("%d chunks: too few to say anything", len(chunks))
+		t.Fatalf("only %d chunks; the test needs more", len(chunks))
 	}
 	for _, n := range []uint64{3, 0, uint64(len(chunks) - 1)} {
 		again, _, err := e.Chunk(n)
 		if err != nil || !bytes.Equal(again, chunks[n]) {
-			t.Fatalf("chunk %d is not the same again: %v", n, err)
+			t.Fatalf("chunk %d differs when read again: %v", n, err)
 		}
 	}
 	if _, _, err := e.Chunk(uint64(len(chunks))); !errors.Is(err, ErrNotFound) {
-		t.Fatalf("chunk behind the last: %v", err)
+		t.Fatalf("chunk after the last: %v", err)
 	}
 	must(t, e.Close())
 	if _, _, err := e.Chunk(0); err != ErrExportGone {
@@ -93,7 +93,7 @@ func TestTransferMovesOneStateWhole(t *testing.T) {
 
 	to := openTest(t, testConfig(fs, "to"))
 	dst := stateOf(t, to, 9)
-	fill(t, dst, 40, 100) // is replaced, though it is ahead
+	fill(t, dst, 40, 100) // replaced, although its index is higher
 	must(t, dst.Flush(context.Background()))
 	neighbour := fill(t, stateOf(t, to, 8), 20, 3)
 	header, err := ParseHeader(e.Header().Append(nil))
@@ -101,7 +101,7 @@ func TestTransferMovesOneStateWhole(t *testing.T) {
 	im, err := dst.Import(header)
 	must(t, err)
 	if _, err := dst.Import(header); err == nil {
-		t.Fatal("two imports of one group")
+		t.Fatal("a second concurrent Import succeeded")
 	}
 	for i, c := range chunks {
 		if err := im.Finish(context.Background(), SnapshotRecord{}); err == nil {
@@ -117,7 +117,7 @@ func TestTransferMovesOneStateWhole(t *testing.T) {
 		t.Fatal("a part of the import is visible before it is finished")
 	}
 	if err := im.Finish(context.Background(), SnapshotRecord{Index: 78}); err == nil {
-		t.Fatal("a record above the state was taken")
+		t.Fatal("Finish accepted a record above the state's index")
 	}
 	record := SnapshotRecord{Index: 70, Term: 4, Version: 2, Configuration: []byte("conf")}
 	must(t, im.Finish(context.Background(), record))
@@ -126,10 +126,10 @@ func TestTransferMovesOneStateWhole(t *testing.T) {
 		t.Helper()
 		dst := stateOf(t, to, 9)
 		if got := contents(t, dst); !maps.Equal(got, want) {
-			t.Fatalf("%d keys came, %d were sent", len(got), len(want))
+			t.Fatalf("got %d keys, want %d", len(got), len(want))
 		}
 		if !maps.Equal(contents(t, stateOf(t, to, 8)), neighbour) {
-			t.Fatal("the neighbour has changed")
+			t.Fatal("another group has changed")
 		}
 		durable, err := dst.DurableApplied()
 		must(t, err)
@@ -145,14 +145,14 @@ func TestTransferMovesOneStateWhole(t *testing.T) {
 	}
 	check(to)
 	must(t, stateOf(t, to, 8).Flush(context.Background()))
-	// The power fails: the import was durable when Finish returned.
+	// The import is durable once Finish has returned.
 	crashed := openTest(t, testConfig(fs.CrashClone(vfs.CrashCloneCfg{}), "to"))
 	check(crashed)
 	must(t, crashed.Close())
 	must(t, to.Close())
 }
 
-// A chunk follows the chunks that it was made behind, and no others of the same number.
+// A chunk is valid only after its original predecessors.
 func TestChunksFollowEachOther(t *testing.T) {
 	h := Header{Version: layoutVersion, ID: [16]byte{1}}
 	var start exportPosition
@@ -160,20 +160,20 @@ func TestChunksFollowEachOther(t *testing.T) {
 	first.add([]byte("a"), []byte("1"))
 	chunk, sum := first.finish(start, false)
 	next := start.after(sum, 1, first.bytes, []byte("a"))
-	other := start.after(sum+1, 1, first.bytes, []byte("a")) // behind a first chunk of another content
+	other := start.after(sum+1, 1, first.bytes, []byte("a")) // after a different first chunk
 
 	for name, c := range map[string]struct {
 		key  string
 		last bool
-		lie  uint64 // about the number of keys
+		lie  uint64 // added to the key total
 		made exportPosition
 		ok   bool
 	}{
-		"as it should be":    {"b", true, 0, next, true},
-		"behind another one": {"b", true, 0, other, false},
-		"keys go back":       {"a", true, 0, next, false},
-		"wrong totals":       {"b", true, 1, next, false},
-		"not the last":       {"b", false, 1, next, true},
+		"valid":                 {"b", true, 0, next, true},
+		"different predecessor": {"b", true, 0, other, false},
+		"keys out of order":     {"a", true, 0, next, false},
+		"wrong totals":          {"b", true, 1, next, false},
+		"not the last":          {"b", false, 1, next, true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := newChunk(h, c.made)
@@ -203,7 +203,7 @@ func FuzzChunk(f *testing.F) {
 	f.Add(b[:len(b)-8])
 	f.Add(h.Append(nil))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		// With a checksum that is right, so that what lies behind it is reached.
+		// Add a valid checksum, so that the decoder gets past it.
 		if r, err := openChunk(seal(append([]byte(nil), b...)), h, exportPosition{}); err == nil {
 			if _, err := r.verify(exportPosition{}); err != nil && !errors.Is(err, ErrChunk) {
 				t.Fatal(err)

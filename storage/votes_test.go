@@ -21,12 +21,12 @@ func TestVotesComeBack(t *testing.T) {
 	}
 	for i := range b {
 		if _, err := decodeVotes(b[:i]); err == nil {
-			t.Fatalf("cut at %d is not noticed", i)
+			t.Fatalf("truncation at %d was not detected", i)
 		}
 	}
 }
 
-// There is room for the votes of every group that the marks file has room for, with node names as long as a host's label.
+// The votes file fits as many groups as the watermark file, with node names of 63 bytes.
 func TestVotesHaveRoomForAllGroups(t *testing.T) {
 	set := watermarkSet{groups: make(map[uint32]watermark)}
 	all := make(map[uint32]hardState)
@@ -42,8 +42,7 @@ func TestVotesHaveRoomForAllGroups(t *testing.T) {
 	}
 }
 
-// When a node dies that led many groups, all vote at the same time: one sync is enough for those that came while another one was
-// under way.
+// When a node that led many groups dies, they all vote at once. The votes that arrive during one sync share the next.
 func TestVotesOfManyGroupsShareASync(t *testing.T) {
 	mem := vfs.NewCrashableMem()
 	must(t, createVotes(mem, ""))
@@ -70,7 +69,7 @@ func TestVotesOfManyGroupsShareASync(t *testing.T) {
 	for g := uint32(1); g < groups; g++ {
 		vote(g)
 	}
-	Until(t, "all have asked", func() bool {
+	Until(t, "all votes are queued", func() bool {
 		v.mu.Lock()
 		defer v.mu.Unlock()
 		return v.version == groups

@@ -20,7 +20,7 @@ func TestMarksComeBack(t *testing.T) {
 	}
 	for i := range b {
 		if _, err := decodeWatermarks(b[:i]); err == nil {
-			t.Fatalf("cut at %d is not noticed", i)
+			t.Fatalf("truncation at %d was not detected", i)
 		}
 	}
 }
@@ -37,7 +37,7 @@ func TestMarkOrder(t *testing.T) {
 	}
 }
 
-// A mark that goes down to nothing must not leave the old one in its place.
+// Emptying a log resets its watermark.
 func TestMarkOfAnEmptiedLogIsLowered(t *testing.T) {
 	cfg := testConfig(vfs.NewCrashableMem(), "d")
 	s := openTest(t, cfg)

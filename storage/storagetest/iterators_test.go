@@ -12,7 +12,7 @@ func TestUncheckedIteratorsFindsThem(t *testing.T) {
 		"close by itself":      {`it, _ := st.Iter(nil, nil); it.First(); it.Close()`, 1},
 		"close given to blank": {`it, _ := st.Iter(nil, nil); it.First(); _ = it.Close()`, 1},
 		"inside a literal":     {`f := func() { it, _ := st.Iter(nil, nil); it.First() }; f()`, 1},
-		"error looked at":      {`it, _ := st.Iter(nil, nil); if err := it.Error(); err != nil { panic(err) }; it.Close()`, 0},
+		"error checked":        {`it, _ := st.Iter(nil, nil); if err := it.Error(); err != nil { panic(err) }; it.Close()`, 0},
 		"close joined":         {`it, _ := st.Iter(nil, nil); it.First(); return errors.Join(err, it.Close())`, 0},
 		"close in a defer":     {`it, _ := st.Iter(nil, nil); defer func() { err = errors.Join(err, it.Close()) }()`, 0},
 		"returned":             {`it, err := st.Iter(nil, nil); return it, err`, 0},

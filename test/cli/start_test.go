@@ -86,7 +86,7 @@ func TestHangupAndFailedStarts(t *testing.T) {
 	must(node.Process.Signal(syscall.SIGTERM))
 	must(node.Wait())
 
-	refused(":", path("data"), []string{"--node", "b"}, `is of node "a"`, "set node and cluster.id")
+	refused(":", path("data"), []string{"--node", "b"}, `belongs to node "a"`, "set node and cluster.id")
 	refused(":", path("log"), nil, "not a directory", "set data to a directory")
 	refused("ulimit -n 64", path("new"), nil, "open file limit is 64", "ulimit -n")
 	refused(":", path("new"), []string{"--amqp.listen", "192.0.2.1:5672"}, "amqp.listen", "does not belong to this machine")

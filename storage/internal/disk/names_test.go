@@ -32,7 +32,7 @@ func TestClassOf(t *testing.T) {
 	}
 	for _, c := range Classes() {
 		if back, ok := ParseClass(c.String()); !ok || back != c {
-			t.Errorf("%s comes back as %s", c, back)
+			t.Errorf("%s was parsed as %s", c, back)
 		}
 	}
 	if _, ok := ParseClass("unknown"); ok || Class(99).String() != "unknown" {

@@ -60,7 +60,7 @@ func TestRoom(t *testing.T) {
 	if u, err := fs.GetDiskUsage("a"); err != nil || u.AvailBytes != 0 {
 		t.Fatal(u, err)
 	}
-	if n, err := f.WriteAt(make([]byte, 50), 0); n != 50 || err != nil { // there already
+	if n, err := f.WriteAt(make([]byte, 50), 0); n != 50 || err != nil { // overwriting needs no space
 		t.Fatal(n, err)
 	}
 	if _, err := f.WriteAt(make([]byte, 50), 230); !errors.Is(err, syscall.ENOSPC) {
@@ -71,7 +71,7 @@ func TestRoom(t *testing.T) {
 	}
 	fs.SetFree(-1)
 	if _, err := fs.GetDiskUsage("a"); err == nil {
-		t.Fatal("memory without a limit has a usage")
+		t.Fatal("GetDiskUsage succeeded in memory without a limit")
 	}
 }
 
@@ -100,7 +100,7 @@ func TestControllerRunsCommands(t *testing.T) {
 	}
 	select {
 	case <-done:
-		t.Fatal("it does not hang")
+		t.Fatal("Sync did not hang")
 	default:
 	}
 	if got := c.Do("release"); got != "ok" {
@@ -121,7 +121,10 @@ func TestControllerRunsCommands(t *testing.T) {
 	if got := c.Do("clock -90s"); got != "ok" || off != -90*time.Second {
 		t.Fatal(got, off)
 	}
-	for _, bad := range []string{"", "clock", "clock wrong", "fail", "fail err=EWHAT", "fail class=nothing err=EIO", "hang op=walk", "free", "free x", "crash", "slow", "do it", "fail err=EIO skip=x", "fail x=y"} {
+	for _, bad := range []string{
+		"", "clock", "clock wrong", "fail", "fail err=EWHAT", "fail class=nothing err=EIO", "hang op=walk",
+		"free", "free x", "crash", "slow", "do it", "fail err=EIO skip=x", "fail x=y",
+	} {
 		if got := c.Do(bad); !strings.HasPrefix(got, "error: ") {
 			t.Errorf("%q: %s", bad, got)
 		}
