@@ -6,7 +6,7 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-const patience = storage.Patience
+const waitTimeout = storage.WaitTimeout
 
 func until(t testing.TB, what string, ok func() bool) {
 	t.Helper()

@@ -13,7 +13,7 @@ import (
 )
 
 // A read that races with a truncation returns the entry or ErrNotFound. It must not report corruption.
-func TestReadsBesideACut(t *testing.T) {
+func TestReadsDuringTruncation(t *testing.T) {
 	fs := storagetest.New()
 	fatal := storagetest.NewFatal()
 	cfg := storagetest.Config(t, fs, "data")
@@ -23,24 +23,24 @@ func TestReadsBesideACut(t *testing.T) {
 	for i := uint64(1); i <= 100; i++ {
 		must(t, l.Append([]storage.Entry{{Index: i, Term: 1, Data: make([]byte, 100)}}))
 	}
-	cut := make(chan struct{})
+	truncated := make(chan struct{})
 	reads := make(chan error, 3)
 	fs.At("truncate.synced", 0, func() { // the entries are deleted, but the bounds are not yet updated
-		close(cut)
+		close(truncated)
 		time.Sleep(50 * time.Millisecond) // let the readers run
 	})
 	go func() {
-		<-cut
+		<-truncated
 		_, err := l.BytesAfter(74)
 		reads <- err
 	}()
 	go func() {
-		<-cut
+		<-truncated
 		_, err := l.EntriesWithin(1000)
 		reads <- err
 	}()
 	go func() {
-		<-cut
+		<-truncated
 		_, err := l.Entry(60)
 		reads <- err
 	}()
@@ -59,7 +59,7 @@ func TestReadsBesideACut(t *testing.T) {
 }
 
 // A full disk stays full while polling its free space fails.
-func TestUnknownSpaceIsNoSpace(t *testing.T) {
+func TestFailedPollKeepsSpaceLevel(t *testing.T) {
 	fs := storagetest.New()
 	cfg := storagetest.Config(t, fs, "data")
 	cfg.LowSpace, cfg.FullSpace, cfg.Reserve, cfg.SpaceInterval = 8<<20, 1<<20, -1, time.Millisecond
@@ -89,7 +89,7 @@ func TestUnknownSpaceIsNoSpace(t *testing.T) {
 }
 
 // Pebble reports a flush that was canceled by an excise as an error, and retries it.
-func TestAFlushThatMakesWayIsNoFailure(t *testing.T) {
+func TestCanceledFlushIsNotFatal(t *testing.T) {
 	fatal := storagetest.NewFatal()
 	cfg := storagetest.Config(t, storagetest.New(), "data")
 	cfg.Fatal = fatal.Func

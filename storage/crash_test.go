@@ -63,7 +63,7 @@ func (m *model) last() uint64 {
 	return m.entries[len(m.entries)-1].Index
 }
 
-func (m *model) cutFrom(i uint64) {
+func (m *model) truncateFrom(i uint64) {
 	for len(m.entries) > 0 && m.last() >= i {
 		m.entries = m.entries[:len(m.entries)-1]
 	}
@@ -95,7 +95,7 @@ func write(n uint64, set func(k, v string), remove func(lo, hi string)) {
 }
 
 // driver runs random operations on a Store and updates the models.
-type player struct {
+type driver struct {
 	t      *testing.T
 	rng    *rand.Rand
 	s      *storage.Store
@@ -104,13 +104,13 @@ type player struct {
 }
 
 // stepKinds maps the first word of a crash point to the kind of step that reaches it.
-var kinds = map[string]int{
+var stepKinds = map[string]int{
 	"term": 0, "vote": 2, "append": 3, "truncate": 10, "release": 13, "flush": 14, "record": 15, "reseed": 16, "commit": 19,
 }
 
 // step runs one operation, and returns the group's model before and after it. If the power fails during the step,
 // either is valid.
-func (p *player) step() (before model, m *model) {
+func (p *driver) step() (before model, m *model) {
 	m = p.groups[p.rng.IntN(len(p.groups))]
 	before = m.clone()
 	t, l, st := p.t, p.s.Log(m.group), stateOf(p.t, p.s, m.group)
@@ -135,7 +135,7 @@ func (p *player) step() (before model, m *model) {
 	case 10: // truncate a conflicting tail
 		if len(m.entries) > 0 {
 			i := m.last() + 1 - uint64(p.rng.IntN(len(m.entries)+1))
-			m.cutFrom(i)
+			m.truncateFrom(i)
 			must(t, l.TruncateFrom(i))
 		}
 	case 11, 12:
@@ -168,11 +168,11 @@ func (p *player) step() (before model, m *model) {
 	return before, m
 }
 
-func (p *player) append(m *model, from uint64) {
+func (p *driver) append(m *model, from uint64) {
 	if len(m.entries) == 0 {
 		from = 1 + uint64(p.rng.IntN(100))
 	}
-	m.cutFrom(from)
+	m.truncateFrom(from)
 	if len(m.entries) == 0 {
 		m.first = from
 	}
@@ -184,7 +184,7 @@ func (p *player) append(m *model, from uint64) {
 	must(p.t, p.s.Log(m.group).Append(add))
 }
 
-func (p *player) commit(m *model, st *storage.State) {
+func (p *driver) commit(m *model, st *storage.State) {
 	n := st.Applied() + 1 + uint64(p.rng.IntN(2))
 	b := st.NewBatch()
 	defer b.Close()
@@ -257,7 +257,7 @@ func verifyState(s *storage.Store, m *model) error {
 }
 
 // syncModel removes from the model what the crash has legitimately lost.
-func settle(s *storage.Store, st *storage.State, m *model) {
+func syncModel(s *storage.Store, st *storage.State, m *model) {
 	for len(m.commits) > 0 && m.commits[len(m.commits)-1] > st.Applied() {
 		m.commits = m.commits[:len(m.commits)-1]
 	}
@@ -271,7 +271,7 @@ func settle(s *storage.Store, st *storage.State, m *model) {
 
 // The power fails at each crash point, three times in a row. Every operation that returned must survive, and the
 // interrupted one must be atomic.
-func TestPowerLossKeepsWhatWasAnswered(t *testing.T) {
+func TestPowerLossPreservesCompletedWrites(t *testing.T) {
 	points := []string{
 		"append.before", "append.synced", "term.before", "term.synced", "vote.before", "vote.written", "vote.synced",
 		"truncate.marked", "truncate.before", "truncate.synced", "release.before", "release.done",
@@ -286,24 +286,24 @@ func TestPowerLossKeepsWhatWasAnswered(t *testing.T) {
 		for seed := range testenv.Seeds(seeds) {
 			t.Run(fmt.Sprintf("%s/%d", point, seed), func(t *testing.T) {
 				t.Parallel()
-				playCrashes(t, point, seed)
+				runCrashes(t, point, seed)
 			})
 		}
 	}
 }
 
-func playCrashes(t *testing.T, point string, seed uint64) {
+func runCrashes(t *testing.T, point string, seed uint64) {
 	fs := storagetest.New()
 	word, _, _ := strings.Cut(point, ".")
-	p := &player{t: t, rng: rand.New(rand.NewPCG(seed, 99)), groups: []*model{{group: 0}, {group: 7}, {group: 1<<32 - 1}},
-		prefer: kinds[word]}
-	for generation := range uint64(3) {
+	p := &driver{t: t, rng: rand.New(rand.NewPCG(seed, 99)), groups: []*model{{group: 0}, {group: 7}, {group: 1<<32 - 1}},
+		prefer: stepKinds[word]}
+	for round := range uint64(3) {
 		p.s = open(t, storagetest.Config(t, fs, "data"))
 		for _, m := range p.groups {
 			if err := verify(p.s, m); err != nil {
-				t.Fatalf("round %d, group %d (%d..%d, term %d): %v", generation, m.group, m.first, m.last(), m.term, err)
+				t.Fatalf("round %d, group %d (%d..%d, term %d): %v", round, m.group, m.first, m.last(), m.term, err)
 			}
-			settle(p.s, stateOf(t, p.s, m.group), m)
+			syncModel(p.s, stateOf(t, p.s, m.group), m)
 		}
 		for range p.rng.IntN(60) {
 			p.step()
@@ -328,7 +328,7 @@ func playCrashes(t *testing.T, point string, seed uint64) {
 		p.s = open(t, storagetest.Config(t, fs, "data"))
 		if err := verify(p.s, m); err != nil {
 			if err2 := verify(p.s, &before); err2 != nil {
-				t.Fatalf("round %d, group %d matches neither model\nafter the step: %v\nbefore the step: %v", generation, m.group, err, err2)
+				t.Fatalf("round %d, group %d matches neither model\nafter the step: %v\nbefore the step: %v", round, m.group, err, err2)
 			}
 			*m = before
 		}
@@ -337,7 +337,7 @@ func playCrashes(t *testing.T, point string, seed uint64) {
 	}
 }
 
-func TestKilledProcessLosesOnlyWhatWasNotFlushed(t *testing.T) {
+func TestKillLosesOnlyUnflushedState(t *testing.T) {
 	fs := storagetest.New()
 	s := open(t, storagetest.Config(t, fs, "data"))
 	must(t, s.Log(1).Append([]storage.Entry{{Index: 1, Term: 1, Data: []byte("x")}}))

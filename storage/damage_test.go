@@ -19,7 +19,7 @@ const (
 
 // populate creates a data directory with several groups, tables in both databases, and entries that are only in the
 // write-ahead log.
-func filled(t *testing.T, fs *storagetest.FS, dir string) {
+func populate(t *testing.T, fs *storagetest.FS, dir string) {
 	t.Helper()
 	s := open(t, storagetest.Config(t, fs, dir))
 	for g := range uint32(3) {
@@ -40,7 +40,7 @@ func filled(t *testing.T, fs *storagetest.FS, dir string) {
 
 // openAndRead opens a directory and reads everything in it. It returns the error from Open, a fatal error, a log's
 // damage, or nil if all data is intact.
-func read(t *testing.T, fs *storagetest.FS, dir string) error {
+func openAndRead(t *testing.T, fs *storagetest.FS, dir string) error {
 	t.Helper()
 	fatal := storagetest.NewFatal()
 	cfg := storagetest.Config(t, fs, dir)
@@ -108,7 +108,7 @@ func readAll(s *storage.Store) error {
 // A bit flips anywhere in any file. Reads must return the original data or a corruption error.
 func TestFlippedBitsAreNeverServed(t *testing.T) {
 	fs := storagetest.New()
-	filled(t, fs, "data")
+	populate(t, fs, "data")
 	classes := []storagetest.Class{
 		storagetest.LogWAL, storagetest.LogTable, storagetest.StateTable, storagetest.Manifest, storagetest.Small,
 	}
@@ -124,9 +124,9 @@ func TestFlippedBitsAreNeverServed(t *testing.T) {
 				if strings.HasSuffix(path, "/watermarks") || strings.HasSuffix(path, "/votes") {
 					at = i * 90 // the remainder of the slots is padding
 				}
-				copy := fs.Kill()
-				copy.FlipBit(t, path, at)
-				err := read(t, copy, "data")
+				clone := fs.Kill()
+				clone.FlipBit(t, path, at)
+				err := openAndRead(t, clone, "data")
 				flips++
 				if err == nil {
 					continue // the bit was unused, or the file has a second copy
@@ -146,9 +146,9 @@ func TestFlippedBitsAreNeverServed(t *testing.T) {
 
 // A file is truncated or deleted. Open must name the file and a remedy, or the affected logs must report damage, unless
 // nothing depends on the file.
-func TestCutAndMissingFilesAreRefused(t *testing.T) {
+func TestTruncatedAndMissingFilesAreDetected(t *testing.T) {
 	fs := storagetest.New()
-	filled(t, fs, "data")
+	populate(t, fs, "data")
 	wants := map[storagetest.Class]string{
 		storagetest.LogWAL: "data/log", storagetest.LogTable: "data/log", storagetest.StateTable: "data/state",
 		storagetest.Manifest: "data/", storagetest.Small: "data/",
@@ -157,15 +157,15 @@ func TestCutAndMissingFilesAreRefused(t *testing.T) {
 		found := 0
 		for _, path := range fs.Files(t, "data", class) {
 			for _, how := range []string{"cut", "deleted"} {
-				copy := fs.Kill()
+				clone := fs.Kill()
 				if how == "deleted" {
-					copy.Delete(t, path)
-				} else if size := copy.Size(t, path); size > 0 {
-					copy.Truncate(t, path, size/2)
+					clone.Delete(t, path)
+				} else if size := clone.Size(t, path); size > 0 {
+					clone.Truncate(t, path, size/2)
 				} else {
 					continue
 				}
-				err := read(t, copy, "data")
+				err := openAndRead(t, clone, "data")
 				if err == nil {
 					if harmless := strings.Contains(path, "OPTIONS-") || strings.Contains(path, "MANIFEST-") ||
 						strings.HasSuffix(path, ".log") ||
@@ -194,19 +194,19 @@ func TestCutAndMissingFilesAreRefused(t *testing.T) {
 }
 
 // Pebble would treat a damaged manifest as a shorter one and delete the newer tables. Open must fail before that.
-func TestDamagedManifestCostsNoTable(t *testing.T) {
+func TestDamagedManifestDeletesNoTables(t *testing.T) {
 	fs := storagetest.New()
-	filled(t, fs, "data")
+	populate(t, fs, "data")
 	for class, db := range map[storagetest.Class]string{storagetest.LogTable: "data/log", storagetest.StateTable: "data/state"} {
 		for _, path := range fs.Files(t, "data", storagetest.Manifest) {
 			if !strings.HasPrefix(path, db+"/MANIFEST-") {
 				continue
 			}
 			for i := range int64(8) {
-				copy := fs.Kill()
-				before := fmt.Sprint(copy.Files(t, "data", class))
-				copy.FlipBit(t, path, i*(copy.Size(t, path)-1)/7)
-				s, err := storage.Open(t.Context(), storagetest.Config(t, copy, "data"))
+				clone := fs.Kill()
+				before := fmt.Sprint(clone.Files(t, "data", class))
+				clone.FlipBit(t, path, i*(clone.Size(t, path)-1)/7)
+				s, err := storage.Open(t.Context(), storagetest.Config(t, clone, "data"))
 				if err == nil {
 					must(t, s.Close()) // an old manifest, or an unsynced part
 					continue
@@ -215,7 +215,7 @@ func TestDamagedManifestCostsNoTable(t *testing.T) {
 				if !errors.As(err, &corrupt) {
 					t.Errorf("%s: %v", path, err)
 				}
-				if after := fmt.Sprint(copy.Files(t, "data", class)); after != before {
+				if after := fmt.Sprint(clone.Files(t, "data", class)); after != before {
 					t.Errorf("%s was rejected, but tables were deleted: got %s, want %s", path, after, before)
 				}
 			}
@@ -225,7 +225,7 @@ func TestDamagedManifestCostsNoTable(t *testing.T) {
 
 // crashWithUnflushedLog returns a crashed file system in which one group's entries are only in the write-ahead log, and
 // are covered by the watermarks.
-func short(t *testing.T, fs *storagetest.FS) *storagetest.FS {
+func crashWithUnflushedLog(t *testing.T, fs *storagetest.FS) *storagetest.FS {
 	t.Helper()
 	cfg := storagetest.Config(t, fs, "data")
 	s := open(t, cfg)
@@ -242,7 +242,7 @@ func short(t *testing.T, fs *storagetest.FS) *storagetest.FS {
 }
 
 // Damage in the last block of the write-ahead log looks like a torn write. Only the watermarks reveal it.
-func TestMarksTellADamagedLogFromAShortOne(t *testing.T) {
+func TestWatermarksDetectDamagedLogTail(t *testing.T) {
 	for name, damage := range map[string]func(fs *storagetest.FS, wal string){
 		"bit flipped": func(fs *storagetest.FS, wal string) { fs.FlipBit(t, wal, fs.Size(t, wal)*3/4) },
 		"cut":         func(fs *storagetest.FS, wal string) { fs.Truncate(t, wal, fs.Size(t, wal)*3/4) },
@@ -253,7 +253,7 @@ func TestMarksTellADamagedLogFromAShortOne(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			fs := short(t, storagetest.New())
+			fs := crashWithUnflushedLog(t, storagetest.New())
 			largest := ""
 			for _, wal := range fs.Files(t, "data", storagetest.LogWAL) {
 				if largest == "" || fs.Size(t, wal) > fs.Size(t, largest) {
@@ -306,7 +306,7 @@ func TestMarksTellADamagedLogFromAShortOne(t *testing.T) {
 }
 
 // No crash makes an intact log look damaged, even while its tail is repeatedly truncated and replaced.
-func TestSoundLogsNeverLookDamaged(t *testing.T) {
+func TestIntactLogNeverReportsDamage(t *testing.T) {
 	for _, point := range []string{"truncate.marked", "truncate.before", "truncate.synced", "append.before", "append.synced"} {
 		for skip := range 8 {
 			fs := storagetest.New()
@@ -365,7 +365,7 @@ func TestReseedIsFinishedAfterACrash(t *testing.T) {
 }
 
 // A state below its watermark has lost data, even if Pebble can open it.
-func TestStateOlderThanItsMarkIsRefused(t *testing.T) {
+func TestRestoredOldStateIsRejected(t *testing.T) {
 	fs := storagetest.New()
 	cfg := storagetest.Config(t, fs, "data")
 	commit := func(s *storage.Store, n uint64) {
@@ -395,9 +395,9 @@ func TestStateOlderThanItsMarkIsRefused(t *testing.T) {
 	}
 }
 
-func TestMissingStateIsMadeAnew(t *testing.T) {
+func TestMissingStateIsRecreated(t *testing.T) {
 	fs := storagetest.New()
-	filled(t, fs, "data")
+	populate(t, fs, "data")
 	fs.Delete(t, "data/state")
 	for range 2 {
 		s := open(t, storagetest.Config(t, fs, "data"))
@@ -408,7 +408,7 @@ func TestMissingStateIsMadeAnew(t *testing.T) {
 	}
 }
 
-func TestCorruptErrorsSayWhatToDo(t *testing.T) {
+func TestCorruptErrorIncludesRemedy(t *testing.T) {
 	err := error(&storage.CorruptError{Path: "d/watermarks", Remedy: "do this", Err: errors.New("cause")})
 	if text := err.Error(); !strings.Contains(text, "d/watermarks") || !strings.Contains(text, "do this") || !strings.Contains(text, "cause") {
 		t.Fatal(text)

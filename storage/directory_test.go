@@ -89,9 +89,9 @@ func TestCreationSurvivesAPowerLoss(t *testing.T) {
 }
 
 // Databases without an identity file are never overwritten.
-func TestLostIdentityIsNotMadeAnew(t *testing.T) {
+func TestMissingIdentityIsCorruption(t *testing.T) {
 	fs := storagetest.New()
-	filled(t, fs, "data")
+	populate(t, fs, "data")
 	before := len(fs.Files(t, "data", storagetest.LogTable))
 	fs.Delete(t, "data/identity")
 	_, err := storage.Open(t.Context(), storagetest.Config(t, fs, "data"))
@@ -105,7 +105,7 @@ func TestLostIdentityIsNotMadeAnew(t *testing.T) {
 }
 
 // A database from a newer version is rejected, but not as corrupt.
-func TestNewerFormatIsRefused(t *testing.T) {
+func TestNewerFormatIsRejected(t *testing.T) {
 	fs := storagetest.New()
 	must(t, open(t, storagetest.Config(t, fs, "data")).Close())
 	for _, path := range fs.Files(t, "data", storagetest.Manifest) {
@@ -119,7 +119,7 @@ func TestNewerFormatIsRefused(t *testing.T) {
 	}
 }
 
-func TestConfigSaysAllThatIsWrong(t *testing.T) {
+func TestValidateReportsEveryField(t *testing.T) {
 	err := storage.Config{LogMemory: 5, StateMemory: 5, Cache: -1, EntryCache: -1, FullSpace: 3 << 30, WatermarkInterval: -1}.Validate()
 	if err == nil {
 		t.Fatal("valid")
@@ -141,8 +141,8 @@ func TestMemoryBudgetFollowsTheConfig(t *testing.T) {
 	cfg := storagetest.Config(t, storagetest.New(), "data")
 	s := open(t, cfg)
 	defer func() { must(t, s.Close()) }()
-	if got, least := s.MemoryBudget(), 2*cfg.LogMemory+4*cfg.StateMemory+cfg.Cache; got < least || got > 2*least {
-		t.Fatalf("budget %d, memtables and cache %d", got, least)
+	if got, minimum := s.MemoryBudget(), 2*cfg.LogMemory+4*cfg.StateMemory+cfg.Cache; got < minimum || got > 2*minimum {
+		t.Fatalf("budget %d, memtables and cache %d", got, minimum)
 	}
 }
 
@@ -153,7 +153,7 @@ func TestAllFilesHaveAClass(t *testing.T) {
 	cfg := storagetest.Config(t, fs, dir)
 	cfg.Reserve = 1 << 20
 	s := open(t, cfg)
-	old(t, s, 1)
+	seedState(t, s, 1)
 	must(t, s.Log(1).Append(entry(1)))
 	until(t, "the reserve file exists", func() bool { return s.Space().Reserve > 0 })
 	must(t, s.Close())

@@ -23,24 +23,24 @@ func entry(i uint64) []storage.Entry {
 }
 
 // logBuffer collects log output.
-type lines struct {
+type logBuffer struct {
 	mu  sync.Mutex
 	buf bytes.Buffer
 }
 
-func (l *lines) Write(p []byte) (int, error) {
+func (l *logBuffer) Write(p []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.buf.Write(p)
 }
 
-func (l *lines) contain(what string) bool {
+func (l *logBuffer) contains(what string) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return strings.Contains(l.buf.String(), what)
 }
 
-func (l *lines) logger() *slog.Logger { return slog.New(slog.NewTextHandler(l, nil)) }
+func (l *logBuffer) logger() *slog.Logger { return slog.New(slog.NewTextHandler(l, nil)) }
 
 // started runs fn in a goroutine, and returns a channel that is closed when it returns.
 func started(fn func()) <-chan struct{} {
@@ -63,7 +63,7 @@ func isDone(done <-chan struct{}) bool {
 
 // A failed write or sync is fatal. The failing call never returns, later calls fail, and earlier writes survive a power
 // loss.
-func TestFailedDiskIsFatalAndAnswersNothing(t *testing.T) {
+func TestFailedWriteIsFatal(t *testing.T) {
 	flush := func(st *storage.State) {
 		b := st.NewBatch()
 		b.Set([]byte("k"), []byte("v"))
@@ -131,7 +131,7 @@ func TestFailedDiskIsFatalAndAnswersNothing(t *testing.T) {
 			must(t, storage.UpdateWatermarks(s)) // so that there is a watermark to lower
 			c.fault.Err = syscall.EIO
 			fs.Inject(c.fault)
-			answered := started(func() { c.act(l, st) })
+			returned := started(func() { c.act(l, st) })
 			await(t, "a fatal error", fatal.Done())
 			until(t, "Err is set", func() bool { return s.Err() != nil })
 			if !errors.Is(fatal.Err(), syscall.EIO) || !errors.Is(s.Err(), syscall.EIO) {
@@ -153,7 +153,7 @@ func TestFailedDiskIsFatalAndAnswersNothing(t *testing.T) {
 			if err := s.Close(); err == nil {
 				t.Error("Close succeeded after a fatal error")
 			}
-			if name != "state table write" && name != "state table sync" && !strings.HasPrefix(name, "manifest") && isDone(answered) {
+			if name != "state table write" && name != "state table sync" && !strings.HasPrefix(name, "manifest") && isDone(returned) {
 				t.Error("the failing call returned")
 			}
 			after := open(t, storagetest.Config(t, fs.Crash(0, 0), "data"))
@@ -170,7 +170,7 @@ func TestFailedDiskIsFatalAndAnswersNothing(t *testing.T) {
 
 // After one write to the watermark file has failed, no later write may succeed: a sync after a failed sync guarantees
 // nothing.
-func TestFailedMarksAreNotTriedAgain(t *testing.T) {
+func TestFailedWatermarkWriteIsNotRetried(t *testing.T) {
 	for _, op := range []storagetest.Op{storagetest.Write, storagetest.Sync} {
 		t.Run(op.String(), func(t *testing.T) {
 			fs, fatal := storagetest.New(), storagetest.NewFatal()
@@ -184,12 +184,12 @@ func TestFailedMarksAreNotTriedAgain(t *testing.T) {
 			if err := storage.UpdateWatermarks(s); !errors.Is(err, syscall.EIO) {
 				t.Fatal(err)
 			}
-			answered := started(func() { s.Log(1).TruncateFrom(1) })
+			returned := started(func() { s.Log(1).TruncateFrom(1) })
 			select {
 			case <-fatal.Done():
-			case <-answered:
+			case <-returned:
 				t.Fatal("TruncateFrom returned after the watermark file had failed")
-			case <-time.After(patience):
+			case <-time.After(waitTimeout):
 				t.Fatal("TruncateFrom neither returned nor called Fatal")
 			}
 			if err := fatal.Err(); !errors.Is(err, syscall.EIO) {
@@ -200,10 +200,10 @@ func TestFailedMarksAreNotTriedAgain(t *testing.T) {
 }
 
 // The disk fills up under concurrent writers. None of them gets an error, and all continue when there is space.
-func TestFullDiskIsWaitedFor(t *testing.T) {
+func TestWritesWaitOnFullDisk(t *testing.T) {
 	fs := storagetest.New()
 	cfg := storagetest.Config(t, fs, "data")
-	log := &lines{}
+	log := &logBuffer{}
 	cfg.Logger = log.logger()
 	fs.SetFree(8 << 20)
 	s := open(t, cfg)
@@ -266,7 +266,7 @@ func TestFullDiskIsWaitedFor(t *testing.T) {
 		return seen[len(seen)-1] == storage.SpaceOK
 	})
 	stop()
-	if !log.contain("disk is full") || !log.contain("disk space is available again") {
+	if !log.contains("disk is full") || !log.contains("disk space is available again") {
 		t.Error("the full disk or the recovery was not logged")
 	}
 	must(t, s.Close())
@@ -296,8 +296,8 @@ func TestFlushWithoutSpaceDoesNotSpin(t *testing.T) {
 			begun, hits := time.Now(), fs.Hits()
 			time.Sleep(5 * cfg.SpaceInterval)
 			n := fs.Hits() - hits
-			if looks := int(time.Since(begun)/cfg.SpaceInterval) + 2; n > looks {
-				t.Errorf("%d attempts in %d poll intervals", n, looks)
+			if polls := int(time.Since(begun)/cfg.SpaceInterval) + 2; n > polls {
+				t.Errorf("%d attempts in %d poll intervals", n, polls)
 			}
 			if isDone(flushed) {
 				t.Error("flushed without space")
@@ -312,11 +312,11 @@ func TestFlushWithoutSpaceDoesNotSpin(t *testing.T) {
 	}
 }
 
-func TestReserveIsFreedAndMadeAgain(t *testing.T) {
+func TestReserveIsReleasedAndRecreated(t *testing.T) {
 	fs := storagetest.New()
 	cfg := storagetest.Config(t, fs, "data")
 	cfg.Reserve = 3 << 20
-	log := &lines{}
+	log := &logBuffer{}
 	cfg.Logger = log.logger()
 	fs.SetFree(100 << 20)
 	s := open(t, cfg)
@@ -327,7 +327,7 @@ func TestReserveIsFreedAndMadeAgain(t *testing.T) {
 	fs.SetFree(10) // the entry fits only after the reserve is released
 	must(t, s.Log(1).Append(entry(1)))
 	until(t, "the reserve is released", func() bool { return s.Space().Reserve == 0 })
-	if len(fs.Files(t, "data", storagetest.ReserveFile)) != 0 || !log.contain("released the reserve file") {
+	if len(fs.Files(t, "data", storagetest.ReserveFile)) != 0 || !log.contains("released the reserve file") {
 		t.Fatal("the reserve file still exists, or its release was not logged")
 	}
 	// The reserve is not recreated until it fits with a margin above LowSpace.
@@ -354,7 +354,7 @@ func TestReserveIsFreedAndMadeAgain(t *testing.T) {
 
 // Under a quota the reported free space is unreliable. The released space must go to the blocked writes, not straight
 // into a new reserve.
-func TestReserveUnderAQuotaIsPutOff(t *testing.T) {
+func TestReserveBacksOffUnderQuota(t *testing.T) {
 	fs := storagetest.New()
 	cfg := storagetest.Config(t, fs, "data")
 	cfg.Reserve = 3 << 20
@@ -371,17 +371,17 @@ func TestReserveUnderAQuotaIsPutOff(t *testing.T) {
 	if files := fs.Files(t, "data", storagetest.ReserveFile); len(files) != 0 {
 		t.Errorf("%s was recreated immediately", files)
 	}
-	rest := storage.ReserveBackoff(s)
+	backoff := storage.ReserveBackoff(s)
 	quota.Times = 2
 	fs.Inject(quota)
 	must(t, s.Log(1).Append(entry(2)))
-	until(t, "the backoff doubles", func() bool { return storage.ReserveBackoff(s) == 2*rest })
+	until(t, "the backoff doubles", func() bool { return storage.ReserveBackoff(s) == 2*backoff })
 	storage.SetReserveBackoff(s, time.Millisecond)
 	until(t, "the reserve is recreated", func() bool { return s.Space().Reserve == cfg.Reserve })
 	must(t, s.Close())
 }
 
-func TestOpenOnAFullDiskSaysSoAndWaits(t *testing.T) {
+func TestOpenWaitsOnFullDisk(t *testing.T) {
 	fs := storagetest.New()
 	s := open(t, storagetest.Config(t, fs, "data"))
 	must(t, s.Log(1).Append(entry(1)))
@@ -391,7 +391,7 @@ func TestOpenOnAFullDiskSaysSoAndWaits(t *testing.T) {
 	// SetFree would not work here, because Open deletes obsolete files and so frees space.
 	remove := killed.Inject(storagetest.Fault{Op: storagetest.Write, Err: syscall.ENOSPC})
 	cfg := storagetest.Config(t, killed, "data")
-	log := &lines{}
+	log := &logBuffer{}
 	cfg.Logger = log.logger()
 	ctx, cancel := context.WithCancelCause(t.Context())
 	opened := make(chan error, 1)
@@ -399,15 +399,15 @@ func TestOpenOnAFullDiskSaysSoAndWaits(t *testing.T) {
 		_, err := storage.Open(ctx, cfg)
 		opened <- err
 	}()
-	until(t, "the full disk is logged", func() bool { return log.contain("disk is full") })
+	until(t, "the full disk is logged", func() bool { return log.contains("disk is full") })
 	select {
 	case err := <-opened:
 		t.Fatalf("open returned without space: %v", err)
 	default:
 	}
-	gone := errors.New("canceled by the operator")
-	cancel(gone)
-	if err := await(t, "Open returns", opened); !errors.Is(err, gone) || !strings.Contains(err.Error(), "disk is full") {
+	cause := errors.New("canceled by the operator")
+	cancel(cause)
+	if err := await(t, "Open returns", opened); !errors.Is(err, cause) || !strings.Contains(err.Error(), "disk is full") {
 		t.Fatal(err)
 	}
 	// The abandoned Open finishes once there is space, and unlocks the directory.
@@ -450,19 +450,19 @@ func TestCloseDoesNotWaitForAFullDisk(t *testing.T) {
 }
 
 // A hung disk is reported, and blocks only the calls that sync.
-func TestHangingDiskHoldsBackOnlySyncs(t *testing.T) {
+func TestHungDiskBlocksOnlySyncs(t *testing.T) {
 	fs := storagetest.New()
 	cfg := storagetest.Config(t, fs, "data")
 	cfg.SlowDisk = 5 * time.Millisecond
 	cfg.WatermarkInterval = time.Hour
-	log := &lines{}
+	log := &logBuffer{}
 	cfg.Logger = log.logger()
 	s := open(t, cfg)
 	must(t, s.Log(1).Append(entry(1)))
 	release := make(chan struct{})
 	fs.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.LogWAL}, Op: storagetest.Sync, Hang: release})
 	done := started(func() { must(t, s.Log(1).Append(entry(2))) })
-	until(t, "the hanging disk is reported", func() bool { return log.contain("disk operation is blocked") })
+	until(t, "the hanging disk is reported", func() bool { return log.contains("disk operation is blocked") })
 	if isDone(done) || s.Log(1).Last() != 1 {
 		t.Fatal("Append took effect before its sync")
 	}
@@ -479,7 +479,7 @@ func TestHangingDiskHoldsBackOnlySyncs(t *testing.T) {
 	fs.Clear()
 	close(release)
 	await(t, "the append", done)
-	if !log.contain("slow disk") {
+	if !log.contains("slow disk") {
 		t.Error("the slow sync is not reported")
 	}
 	must(t, s.Close())

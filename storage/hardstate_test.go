@@ -139,7 +139,7 @@ func TestLostVotesAreDamage(t *testing.T) {
 }
 
 // A vote soon reaches both slots, even without a clean Close, and then survives damage to either.
-func TestVotesAreDoubledWhileTheStoreRuns(t *testing.T) {
+func TestVotesAreMirroredInBackground(t *testing.T) {
 	fs := storagetest.New()
 	s := open(t, storagetest.Config(t, fs, "data"))
 	defer func() { must(t, s.Close()) }()

@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-func TestIncarnationRisesThoughTheClockIsSetBack(t *testing.T) {
+func TestIncarnationIncreasesWhenClockGoesBack(t *testing.T) {
 	ahead := time.Date(2030, 1, 1, 1, 0, 0, 0, time.UTC)
 	var f identityFile
 	f.start(ahead)

@@ -55,7 +55,7 @@ func contents(t testing.TB, st *storage.State) map[string]string {
 }
 
 // seedState gives a group a durable state, and returns its contents.
-func old(t testing.TB, s *storage.Store, group uint32) map[string]string {
+func seedState(t testing.TB, s *storage.Store, group uint32) map[string]string {
 	t.Helper()
 	st := stateOf(t, s, group)
 	b := st.NewBatch()
@@ -85,8 +85,8 @@ func TestImportSurvivesAPowerLossAtEveryStep(t *testing.T) {
 func crashImport(t *testing.T, d dump, point string, skip, percent int) {
 	fs := storagetest.New()
 	s := open(t, storagetest.Config(t, fs, "data"))
-	before := old(t, s, 1)
-	neighbour := old(t, s, 0)
+	before := seedState(t, s, 1)
+	neighbor := seedState(t, s, 0)
 	s.SetTableBytes(1 << 20)
 	crashed := fs.CrashAt(point, skip, percent, uint64(skip))
 	finish(t, s, d, 0)
@@ -105,9 +105,9 @@ func crashImport(t *testing.T, d dump, point string, skip, percent int) {
 	defer func() { must(t, s.Close()) }()
 	st := stateOf(t, s, 1)
 	got := contents(t, st)
-	mark, restored := st.Restored()
+	marker, restored := st.Restored()
 	switch {
-	case restored && mark.ID == d.header.ID && mark.Index == 500 && st.Applied() == 500 && maps.Equal(got, d.want):
+	case restored && marker.ID == d.header.ID && marker.Index == 500 && st.Applied() == 500 && maps.Equal(got, d.want):
 		if point == "import.table" || point == "import.progress" || point == "import.before" {
 			t.Errorf("the import is visible before the ingestion")
 		}
@@ -118,29 +118,29 @@ func crashImport(t *testing.T, d dump, point string, skip, percent int) {
 		if point != "import.table" && point != "import.progress" && point != "import.before" {
 			t.Errorf("the import was lost after the ingestion")
 		}
-		least := uint64(0)
+		minimum := uint64(0)
 		if point == "import.progress" {
-			least = uint64(skip + 1) // each checkpoint covers at least one chunk
+			minimum = uint64(skip + 1) // each checkpoint covers at least one chunk
 		}
-		finish(t, s, d, least)
+		finish(t, s, d, minimum)
 		if !maps.Equal(contents(t, st), d.want) || st.Applied() != 500 {
 			t.Error("the resumed import produced a different state")
 		}
 	default:
-		t.Errorf("partial import: restored %v at %d, applied %d, %d keys", restored, mark.Index, st.Applied(), len(got))
+		t.Errorf("partial import: restored %v at %d, applied %d, %d keys", restored, marker.Index, st.Applied(), len(got))
 	}
-	if !maps.Equal(contents(t, stateOf(t, s, 0)), neighbour) {
+	if !maps.Equal(contents(t, stateOf(t, s, 0)), neighbor) {
 		t.Error("another group has changed")
 	}
 }
 
 // finish imports the remaining chunks into group 1. It checks that at least minimum chunks were already staged.
-func finish(t *testing.T, s *storage.Store, d dump, least uint64) {
+func finish(t *testing.T, s *storage.Store, d dump, minimum uint64) {
 	t.Helper()
 	im, err := stateOf(t, s, 1).Import(d.header)
 	must(t, err)
-	if im.Next() < least {
-		t.Errorf("the import resumes at chunk %d, want at least %d", im.Next(), least)
+	if im.Next() < minimum {
+		t.Errorf("the import resumes at chunk %d, want at least %d", im.Next(), minimum)
 	}
 	for !im.Done() {
 		_, err := im.Put(d.chunks[im.Next()])
@@ -152,11 +152,11 @@ func finish(t *testing.T, s *storage.Store, d dump, least uint64) {
 	}
 }
 
-func TestImportRefusesBadChunks(t *testing.T) {
+func TestImportRejectsBadChunks(t *testing.T) {
 	d, other := makeDump(t, 3), makeDump(t, 3)
 	s := open(t, storagetest.Config(t, storagetest.New(), "data"))
 	defer func() { must(t, s.Close()) }()
-	before := old(t, s, 1)
+	before := seedState(t, s, 1)
 	im, err := stateOf(t, s, 1).Import(d.header)
 	must(t, err)
 	for i, good := range d.chunks {
@@ -203,7 +203,7 @@ func TestImportRefusesBadChunks(t *testing.T) {
 }
 
 // A disk error while staging fails only the import, because nothing depends on the staged files yet.
-func TestImportWithAFailingDiskBeginsAgain(t *testing.T) {
+func TestImportResumesAfterDiskError(t *testing.T) {
 	d := makeDump(t, 3)
 	fs := storagetest.New()
 	s := open(t, storagetest.Config(t, fs, "data"))
@@ -239,7 +239,7 @@ func TestImportWithAFailingDiskBeginsAgain(t *testing.T) {
 	}
 }
 
-func TestClosedImportGoesOnAndAnotherOneReplacesIt(t *testing.T) {
+func TestImportResumesOnlySameExport(t *testing.T) {
 	d, other := makeDump(t, 4), makeDump(t, 2)
 	fs := storagetest.New()
 	s := open(t, storagetest.Config(t, fs, "data"))
@@ -264,7 +264,7 @@ func TestClosedImportGoesOnAndAnotherOneReplacesIt(t *testing.T) {
 	finish(t, s, other, 0)
 }
 
-func TestExportOfNothing(t *testing.T) {
+func TestExportOfEmptyState(t *testing.T) {
 	s := open(t, storagetest.Config(t, storagetest.New(), "data"))
 	defer func() { must(t, s.Close()) }()
 	e, err := stateOf(t, s, 3).Export(t.Context())
@@ -274,7 +274,7 @@ func TestExportOfNothing(t *testing.T) {
 		t.Fatal(last, err)
 	}
 	must(t, e.Close())
-	old(t, s, 1)
+	seedState(t, s, 1)
 	im, err := stateOf(t, s, 1).Import(e.Header())
 	must(t, err)
 	done, err := im.Put(c)
@@ -288,7 +288,7 @@ func TestExportOfNothing(t *testing.T) {
 }
 
 // An export is closed when it is idle or the disk is full.
-func TestExportsDoNotPinForEver(t *testing.T) {
+func TestExportClosesWhenIdleOrDiskFull(t *testing.T) {
 	for name, act := range map[string]func(fs *storagetest.FS, cfg *storage.Config) func(){
 		"idle": func(_ *storagetest.FS, cfg *storage.Config) func() {
 			cfg.ExportIdle = 20 * time.Millisecond
@@ -305,7 +305,7 @@ func TestExportsDoNotPinForEver(t *testing.T) {
 			then := act(fs, &cfg)
 			s := open(t, cfg)
 			defer func() { must(t, s.Close()) }()
-			old(t, s, 1)
+			seedState(t, s, 1)
 			e, err := stateOf(t, s, 1).Export(t.Context())
 			must(t, err)
 			then()
@@ -324,11 +324,11 @@ func TestExportsDoNotPinForEver(t *testing.T) {
 }
 
 // An open export neither blocks commits nor sees them.
-func TestExportHoldsNothingBack(t *testing.T) {
+func TestExportIsIsolatedFromCommits(t *testing.T) {
 	s := open(t, storagetest.Config(t, storagetest.New(), "data"))
 	defer func() { must(t, s.Close()) }()
 	st := stateOf(t, s, 1)
-	before := old(t, s, 1)
+	before := seedState(t, s, 1)
 	e, err := st.Export(t.Context())
 	must(t, err)
 	b := st.NewBatch()
@@ -358,8 +358,8 @@ func TestExportHoldsNothingBack(t *testing.T) {
 func TestClearRemovesOneGroup(t *testing.T) {
 	fs := storagetest.New()
 	s := open(t, storagetest.Config(t, fs, "data"))
-	old(t, s, 1)
-	neighbour := old(t, s, 2)
+	seedState(t, s, 1)
+	neighbor := seedState(t, s, 2)
 	must(t, stateOf(t, s, 1).PutSnapshotRecord(t.Context(), storage.SnapshotRecord{Index: 20}))
 	must(t, stateOf(t, s, 1).Clear(t.Context()))
 	for range 2 {
@@ -367,7 +367,7 @@ func TestClearRemovesOneGroup(t *testing.T) {
 		if _, err := st.SnapshotRecord(); st.Applied() != 0 || len(contents(t, st)) != 0 || err != storage.ErrNotFound {
 			t.Fatalf("applied %d, %v", st.Applied(), err)
 		}
-		if !maps.Equal(contents(t, stateOf(t, s, 2)), neighbour) {
+		if !maps.Equal(contents(t, stateOf(t, s, 2)), neighbor) {
 			t.Fatal("another group has changed")
 		}
 		crashed := fs.Crash(0, 0)
@@ -379,13 +379,13 @@ func TestClearRemovesOneGroup(t *testing.T) {
 }
 
 // If any staged file is damaged between two runs, the import restarts.
-func TestDamagedStagingBeginsAnew(t *testing.T) {
+func TestDamagedStagingRestartsImport(t *testing.T) {
 	const staging = "data/staging/00000001"
 	d := makeDump(t, 6)
 	fs := storagetest.New()
 	s := open(t, storagetest.Config(t, fs, "data"))
 	s.SetTableBytes(1) // one for each chunk
-	old(t, s, 1)
+	seedState(t, s, 1)
 	im, err := stateOf(t, s, 1).Import(d.header)
 	must(t, err)
 	for im.Next() < uint64(len(d.chunks)-1) {
@@ -408,9 +408,9 @@ func TestDamagedStagingBeginsAnew(t *testing.T) {
 			"emptied":    func(fs *storagetest.FS) { fs.Truncate(t, path, 0) },
 			"deleted":    func(fs *storagetest.FS) { fs.Delete(t, path) },
 		} {
-			copy := fs.Kill()
-			damage(copy)
-			s := open(t, storagetest.Config(t, copy, "data"))
+			clone := fs.Kill()
+			damage(clone)
+			s := open(t, storagetest.Config(t, clone, "data"))
 			im, err := stateOf(t, s, 1).Import(d.header)
 			if err != nil || im.Next() != 0 {
 				t.Errorf("%s, %s: resumes at chunk %d: %v", path, name, im.Next(), err)
@@ -442,7 +442,7 @@ func TestDamagedStagingFailsTheImportOnly(t *testing.T) {
 			s := open(t, storagetest.Config(t, fs, "data"))
 			defer func() { must(t, s.Close()) }()
 			s.SetTableBytes(1) // one for each chunk
-			before := old(t, s, 1)
+			before := seedState(t, s, 1)
 			applied := stateOf(t, s, 1).Applied()
 			im, err := stateOf(t, s, 1).Import(d.header)
 			must(t, err)

@@ -134,7 +134,7 @@ func TestLogSteps(t *testing.T) {
 	}
 }
 
-func TestAppendRefuses(t *testing.T) {
+func TestAppendRejectsInvalidEntries(t *testing.T) {
 	s := openTest(t, testConfig(vfs.NewMem(), "d"))
 	defer func() { must(t, s.Close()) }()
 	l := s.Log(1)
@@ -168,7 +168,7 @@ func TestAppendRefuses(t *testing.T) {
 	}
 }
 
-func TestEntryKeepsAllFields(t *testing.T) {
+func TestEntryRoundTrip(t *testing.T) {
 	cfg := testConfig(vfs.NewMem(), "d")
 	s := openTest(t, cfg)
 	at := time.Now()
@@ -222,14 +222,14 @@ func TestVoteAndTerm(t *testing.T) {
 	must(t, s.Close())
 	s = openTest(t, cfg)
 	defer func() { must(t, s.Close()) }()
-	term, who, ok := s.Log(1).Vote()
-	if s.Log(1).Term() != 9 || term != 7 || who != "n2" || !ok {
-		t.Fatalf("term %d vote %d %q %v", s.Log(1).Term(), term, who, ok)
+	term, candidate, ok := s.Log(1).Vote()
+	if s.Log(1).Term() != 9 || term != 7 || candidate != "n2" || !ok {
+		t.Fatalf("term %d vote %d %q %v", s.Log(1).Term(), term, candidate, ok)
 	}
 }
 
 // Callers compare ErrNotFound with ==, so it must not be wrapped.
-func TestNotFoundIsBare(t *testing.T) {
+func TestNotFoundIsNotWrapped(t *testing.T) {
 	s := openTest(t, testConfig(vfs.NewMem(), "d"))
 	defer func() { must(t, s.Close()) }()
 	if _, err := s.Log(1).Entry(1); err != ErrNotFound {
@@ -277,7 +277,7 @@ func TestNothingAboveTheLastIndexIsVisible(t *testing.T) {
 }
 
 // Open detects a hole in a log, as a lost file would leave.
-func TestOpenRefusesAHole(t *testing.T) {
+func TestOpenDetectsMissingEntry(t *testing.T) {
 	cfg := testConfig(vfs.NewMem(), "d")
 	s := openTest(t, cfg)
 	must(t, s.Log(1).Append(run(1, 9, 1)))
@@ -286,7 +286,7 @@ func TestOpenRefusesAHole(t *testing.T) {
 	wantCorrupt(t, cfg, "d/log")
 }
 
-func TestTruncationIsMerged(t *testing.T) {
+func TestTruncationsAreBatched(t *testing.T) {
 	s := openTest(t, testConfig(vfs.NewMem(), "d"))
 	defer func() { must(t, s.Close()) }()
 	s.releaseBytes = 1 << 20

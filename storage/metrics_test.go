@@ -10,7 +10,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 )
 
-func TestMetricsAreThereAndGoWithTheStore(t *testing.T) {
+func TestMetricsRegistration(t *testing.T) {
 	reg := prometheus.NewPedanticRegistry()
 	fs := storagetest.New()
 	fs.SetFree(100 << 20)
@@ -18,7 +18,7 @@ func TestMetricsAreThereAndGoWithTheStore(t *testing.T) {
 	cfg.Registerer = reg
 	s := open(t, cfg)
 	must(t, s.Log(1).Append(entry(1)))
-	old(t, s, 1)
+	seedState(t, s, 1)
 	got := gather(t, reg)
 	for _, want := range []string{
 		"posthouse_storage_fsync_seconds{class=log-wal}", "posthouse_storage_commit_seconds{db=log}",
@@ -61,13 +61,13 @@ func TestMetricsCountCommittedBytes(t *testing.T) {
 	s := open(t, cfg)
 	st, err := s.State(1)
 	must(t, err)
-	const size, around = 10_000, 200 // allowance for keys and batch overhead
+	const size, overhead = 10_000, 200 // allowance for keys and batch overhead
 	grown := func(db string, commit func()) {
 		t.Helper()
 		name := "posthouse_storage_committed_bytes_total{db=" + db + "}"
 		before := gather(t, reg)[name]
 		commit()
-		if n := gather(t, reg)[name] - before; n < size || n > size+around {
+		if n := gather(t, reg)[name] - before; n < size || n > size+overhead {
 			t.Errorf("a commit of %d bytes to the %s counts as %v", size, db, n)
 		}
 	}

@@ -54,10 +54,10 @@ func TestDeletedRangesLeaveTheDisk(t *testing.T) {
 }
 
 // Truncated log entries leave the disk too, although Pebble does not compact their non-overlapping L0 tables.
-func TestCutEntriesLeaveTheDisk(t *testing.T) {
+func TestTruncatedEntriesLeaveTheDisk(t *testing.T) {
 	const count = 70
-	for _, kept := range []uint64{2, 0} {
-		t.Run(fmt.Sprint(kept, " retained"), func(t *testing.T) {
+	for _, retained := range []uint64{2, 0} {
+		t.Run(fmt.Sprint(retained, " retained"), func(t *testing.T) {
 			testenv.Synctest(t, func(t *testing.T) {
 				cfg := testConfig(vfs.NewMem(), "d")
 				cfg.SpaceInterval, cfg.WatermarkInterval = time.Second, time.Second
@@ -70,12 +70,12 @@ func TestCutEntriesLeaveTheDisk(t *testing.T) {
 				}
 				must(t, l.Append(entries))
 				must(t, s.logDB.Flush())
-				must(t, l.TruncateBefore(count+1-kept))
+				must(t, l.TruncateBefore(count+1-retained))
 				time.Sleep(time.Minute) // virtual time
-				if mib := s.logDB.Metrics().Table.Local.LiveSize >> 20; mib != kept {
-					t.Errorf("tables use %d MiB, want %d", mib, kept)
+				if mib := s.logDB.Metrics().Table.Local.LiveSize >> 20; mib != retained {
+					t.Errorf("tables use %d MiB, want %d", mib, retained)
 				}
-				for i := count + 1 - kept; i <= count; i++ {
+				for i := count + 1 - retained; i <= count; i++ {
 					if e, err := l.Entry(i); err != nil || len(e.Data) != len(data) {
 						t.Errorf("entry %d: %d bytes, %v", i, len(e.Data), err)
 					}

@@ -16,44 +16,44 @@ import (
 )
 
 // logWatcher is a log destination that closes seen when a line contains word.
-type hear struct {
+type logWatcher struct {
 	word string
 	once sync.Once
-	told chan struct{}
+	seen chan struct{}
 }
 
-func (h *hear) Write(b []byte) (int, error) {
+func (h *logWatcher) Write(b []byte) (int, error) {
 	if strings.Contains(string(b), h.word) {
-		h.once.Do(func() { close(h.told) })
+		h.once.Do(func() { close(h.seen) })
 	}
 	return len(b), nil
 }
 
-func scrubbing(t *testing.T, fs *storagetest.FS) (storage.Config, *storagetest.Fatal, <-chan struct{}) {
+func scrubConfig(t *testing.T, fs *storagetest.FS) (storage.Config, *storagetest.Fatal, <-chan struct{}) {
 	cfg, fatal := storagetest.Config(t, fs, "data"), storagetest.NewFatal()
-	h := &hear{word: "scrub found no damage", told: make(chan struct{})}
+	h := &logWatcher{word: "scrub found no damage", seen: make(chan struct{})}
 	cfg.Fatal, cfg.ScrubInterval = fatal.Func, time.Hour
 	cfg.Logger = slog.New(slog.NewTextHandler(h, nil))
-	return cfg, fatal, h.told
+	return cfg, fatal, h.seen
 }
 
 // A scrub finds a flipped bit in a table that nothing reads, and the fatal error names the file.
-func TestScrubFindsWhatNobodyReads(t *testing.T) {
+func TestScrubFindsFlippedBit(t *testing.T) {
 	fs := storagetest.New()
-	filled(t, fs, "data")
+	populate(t, fs, "data")
 	for _, class := range []storagetest.Class{storagetest.LogTable, storagetest.StateTable} {
 		for _, table := range fs.Files(t, "data", class) {
 			size := fs.Size(t, table)
 			for _, at := range []int64{0, size / 3, size / 2} { // in data blocks; Open reads the footer anyway
-				copy := fs.Kill()
-				copy.FlipBit(t, table, at)
-				cfg, fatal, sound := scrubbing(t, copy)
+				clone := fs.Kill()
+				clone.FlipBit(t, table, at)
+				cfg, fatal, clean := scrubConfig(t, clone)
 				s, err := storage.Open(t.Context(), cfg)
 				if err == nil {
 					select {
 					case <-fatal.Done():
 						err = fatal.Err()
-					case <-sound:
+					case <-clean:
 						must(t, s.Close())
 					}
 				}
@@ -68,13 +68,13 @@ func TestScrubFindsWhatNobodyReads(t *testing.T) {
 }
 
 // A table that disappears while the process runs counts as damage.
-func TestScrubFindsWhatIsGone(t *testing.T) {
+func TestScrubFindsMissingTable(t *testing.T) {
 	fs := storagetest.New()
-	filled(t, fs, "data")
-	cfg, fatal, sound := scrubbing(t, fs)
+	populate(t, fs, "data")
+	cfg, fatal, clean := scrubConfig(t, fs)
 	cfg.ScrubInterval = time.Millisecond
 	s := open(t, cfg)
-	await(t, "a scrub", sound)
+	await(t, "a scrub", clean)
 	fs.Delete(t, fs.Files(t, "data", storagetest.StateTable)[0])
 	await(t, "a fatal error", fatal.Done())
 	if err := fatal.Err(); !errors.Is(err, storage.ErrCorrupt) || !strings.Contains(err.Error(), "data/state") {
@@ -86,9 +86,9 @@ func TestScrubFindsWhatIsGone(t *testing.T) {
 }
 
 // Continuous scrubbing during writes, flushes and compactions reports no damage, and stops at Close.
-func TestScrubBesideCompactions(t *testing.T) {
+func TestScrubDuringCompactions(t *testing.T) {
 	fs := storagetest.New()
-	cfg, fatal, _ := scrubbing(t, fs)
+	cfg, fatal, _ := scrubConfig(t, fs)
 	cfg.ScrubInterval = time.Microsecond
 	s := open(t, cfg)
 	st := stateOf(t, s, 1)
@@ -111,8 +111,8 @@ func TestScrubBesideCompactions(t *testing.T) {
 // Close does not wait for a scrub to finish.
 func TestCloseEndsScrub(t *testing.T) {
 	fs := storagetest.New()
-	filled(t, fs, "data")
-	cfg, _, _ := scrubbing(t, fs)
+	populate(t, fs, "data")
+	cfg, _, _ := scrubConfig(t, fs)
 	cfg.ScrubRate = 1
 	s := open(t, cfg)
 	closed := started(func() { must(t, s.Close()) })
@@ -124,24 +124,24 @@ func TestCloseEndsScrub(t *testing.T) {
 }
 
 // Damage that a scrub has found blocks every later Open, until the operator applies the remedy.
-func TestDamageFoundIsNoted(t *testing.T) {
+func TestDamageIsRecorded(t *testing.T) {
 	for db, class := range map[string]storagetest.Class{"data/log": storagetest.LogTable, "data/state": storagetest.StateTable} {
 		t.Run(path.Base(db), func(t *testing.T) {
 			fs := storagetest.New()
-			filled(t, fs, "data")
-			cfg, fatal, sound := scrubbing(t, fs)
+			populate(t, fs, "data")
+			cfg, fatal, clean := scrubConfig(t, fs)
 			cfg.ScrubInterval = time.Millisecond
 			s := open(t, cfg)
-			await(t, "a scrub", sound)
+			await(t, "a scrub", clean)
 			table := fs.Files(t, "data", class)[0]
-			whole := fs.Bytes(t, table)
-			fs.FlipBit(t, table, int64(len(whole)/2))
+			intact := fs.Bytes(t, table)
+			fs.FlipBit(t, table, int64(len(intact)/2))
 			await(t, "a fatal error", fatal.Done())
 			if err := s.Close(); err == nil {
 				t.Error("Close succeeded after a fatal error")
 			}
 			after := fs.Crash(0, 0)
-			after.Replace(t, table, whole) // repair the table, so that only the record remains
+			after.Replace(t, table, intact) // repair the table, so that only the record remains
 			for range 2 {
 				_, err := storage.Open(t.Context(), storagetest.Config(t, after, "data"))
 				var c *storage.CorruptError
@@ -165,13 +165,13 @@ func TestDamageFoundIsNoted(t *testing.T) {
 }
 
 // Damage is fatal even if the damage record cannot be written.
-func TestDamageEndsTheProcessWithoutANote(t *testing.T) {
+func TestDamageIsFatalWithoutRecord(t *testing.T) {
 	fs := storagetest.New()
-	filled(t, fs, "data")
-	cfg, fatal, sound := scrubbing(t, fs)
+	populate(t, fs, "data")
+	cfg, fatal, clean := scrubConfig(t, fs)
 	cfg.ScrubInterval = time.Millisecond
 	open(t, cfg)
-	await(t, "a scrub", sound)
+	await(t, "a scrub", clean)
 	fs.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.Small}, Op: storagetest.Write, Err: syscall.ENOSPC})
 	fs.Delete(t, fs.Files(t, "data", storagetest.StateTable)[0])
 	await(t, "a fatal error", fatal.Done())

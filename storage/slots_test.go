@@ -11,7 +11,7 @@ import (
 
 var testSlots = slotFormat{name: "slots", magic: "PHTESTS1", size: 8 << 10}
 
-func TestSlotsTellDamage(t *testing.T) {
+func TestSlotsDetectDamage(t *testing.T) {
 	b, err := testSlots.frame(77, []byte("content"))
 	must(t, err)
 	number, content, err := testSlots.parse(append(b, make([]byte, 100)...))
@@ -34,7 +34,7 @@ func TestSlotsTellDamage(t *testing.T) {
 }
 
 // If either slot is damaged, the other one is used, and the next write does not overwrite it.
-func TestSlotsSurviveATornOne(t *testing.T) {
+func TestSlotsSurviveTornWrite(t *testing.T) {
 	mem := vfs.NewCrashableMem()
 	must(t, testSlots.create(mem, "", 1, []byte("1")))
 	sf, _, err := testSlots.open(mem, "")
@@ -74,7 +74,7 @@ func TestSlotsSurviveATornOne(t *testing.T) {
 }
 
 // A truncated file is restored to its full length when it is opened.
-func TestSlotsThatWereCutGetTheirRoomBack(t *testing.T) {
+func TestTruncatedSlotFileIsExtended(t *testing.T) {
 	mem := vfs.NewCrashableMem()
 	must(t, replaceFile(mem, "", "slots", func() []byte {
 		b, err := testSlots.frame(9, []byte("x"))
@@ -92,12 +92,12 @@ func TestSlotsThatWereCutGetTheirRoomBack(t *testing.T) {
 }
 
 // failingSyncs is a file whose syncs return the given errors in turn.
-type syncs struct {
+type failingSyncs struct {
 	vfs.File
 	errs []error
 }
 
-func (f *syncs) SyncData() error {
+func (f *failingSyncs) SyncData() error {
 	if len(f.errs) == 0 {
 		return f.File.SyncData()
 	}
@@ -108,14 +108,14 @@ func (f *syncs) SyncData() error {
 
 // A copy-on-write file system may report ENOSPC only at the sync, and the slot is then rewritten. Any other error is
 // final.
-func TestSlotsAreWrittenAgainWhenTheirSyncFoundNoRoom(t *testing.T) {
+func TestSlotIsRewrittenAfterSyncENOSPC(t *testing.T) {
 	mem := vfs.NewCrashableMem()
 	must(t, testSlots.create(mem, "", 1, nil))
 	sf, _, err := testSlots.open(mem, "")
 	must(t, err)
 	writes := 0
 	sf.written = func() { writes++ }
-	sf.file = &syncs{File: sf.file, errs: []error{syscall.ENOSPC, syscall.ENOSPC}}
+	sf.file = &failingSyncs{File: sf.file, errs: []error{syscall.ENOSPC, syscall.ENOSPC}}
 	must(t, sf.write([]byte("kept")))
 	if writes != 3 {
 		t.Errorf("written %d times", writes)
@@ -124,7 +124,7 @@ func TestSlotsAreWrittenAgainWhenTheirSyncFoundNoRoom(t *testing.T) {
 	if err != nil || string(content) != "kept" {
 		t.Errorf("after a power loss: %q %v", content, err)
 	}
-	sf.file = &syncs{File: sf.file, errs: []error{syscall.EIO}}
+	sf.file = &failingSyncs{File: sf.file, errs: []error{syscall.EIO}}
 	for range 2 {
 		if err := sf.write([]byte("lost")); !errors.Is(err, syscall.EIO) {
 			t.Error(err)

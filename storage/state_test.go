@@ -13,7 +13,7 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-func TestStateKeysAreOneGroups(t *testing.T) {
+func TestGroupsHaveSeparateKeys(t *testing.T) {
 	s := openTest(t, testConfig(vfs.NewMem(), "d"))
 	defer func() { must(t, s.Close()) }()
 	for _, g := range []uint32{0, 1, 2, 1<<32 - 1} {
@@ -104,13 +104,13 @@ func TestViewReturnsCallbackError(t *testing.T) {
 	if got := contents(t, st); len(got) != 1 || got["b"] != "2" {
 		t.Fatal(got)
 	}
-	own := errors.New("callback error")
-	if err := st.View([]byte("b"), func([]byte) error { return own }); err != own {
+	want := errors.New("callback error")
+	if err := st.View([]byte("b"), func([]byte) error { return want }); err != want {
 		t.Fatal(err)
 	}
 }
 
-func TestAppliedNeverRunsBackwards(t *testing.T) {
+func TestAppliedIndexNeverDecreases(t *testing.T) {
 	s := openTest(t, testConfig(vfs.NewMem(), "d"))
 	defer func() { must(t, s.Close()) }()
 	st := stateOf(t, s, 1)
@@ -145,7 +145,7 @@ func TestAppliedNeverRunsBackwards(t *testing.T) {
 }
 
 // SnapshotRecord returns a record only once it is durable.
-func TestSnapshotRecordIsListedWhenItIsDurable(t *testing.T) {
+func TestSnapshotRecordVisibleOnlyWhenDurable(t *testing.T) {
 	s := openTest(t, testConfig(vfs.NewMem(), "d"))
 	defer func() { must(t, s.Close()) }()
 	st := stateOf(t, s, 1)
@@ -168,7 +168,7 @@ func TestSnapshotRecordIsListedWhenItIsDurable(t *testing.T) {
 }
 
 // A state below its watermark has lost data, even if Pebble finds nothing wrong.
-func TestStateBelowItsMarkIsRefused(t *testing.T) {
+func TestStateBelowWatermarkIsRejected(t *testing.T) {
 	cfg := testConfig(vfs.NewMem(), "d")
 	s := openTest(t, cfg)
 	b := stateOf(t, s, 1).NewBatch()
@@ -244,7 +244,7 @@ func TestCommitIsAtomic(t *testing.T) {
 }
 
 // An applied index below the snapshot record indicates corruption.
-func TestStateBelowItsRecordIsRefused(t *testing.T) {
+func TestStateBelowSnapshotRecordIsRejected(t *testing.T) {
 	cfg := testConfig(vfs.NewMem(), "d")
 	s := openTest(t, cfg)
 	st := stateOf(t, s, 1)

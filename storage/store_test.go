@@ -70,7 +70,7 @@ func run(first, last, term uint64) []Entry {
 	return all
 }
 
-func TestOpenAgainFindsWhatWasKept(t *testing.T) {
+func TestReopen(t *testing.T) {
 	for name, fs := range map[string]vfs.FS{"disk": vfs.Default, "memory": vfs.NewCrashableMem()} {
 		t.Run(name, func(t *testing.T) {
 			cfg := testConfig(fs, filepath.Join(t.TempDir(), "a", "b"))
@@ -99,8 +99,8 @@ func TestOpenAgainFindsWhatWasKept(t *testing.T) {
 			if l.First() != 1 || l.Last() != 10 || l.Term() != 4 {
 				t.Fatalf("log %d..%d term %d", l.First(), l.Last(), l.Term())
 			}
-			if term, who, ok := l.Vote(); term != 4 || who != "n2" || !ok {
-				t.Fatalf("vote %d %s %v", term, who, ok)
+			if term, candidate, ok := l.Vote(); term != 4 || candidate != "n2" || !ok {
+				t.Fatalf("vote %d %s %v", term, candidate, ok)
 			}
 			e, err := l.Entry(5)
 			must(t, err)

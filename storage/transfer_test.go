@@ -58,7 +58,7 @@ func chunksOf(t *testing.T, e *Export) [][]byte {
 	}
 }
 
-func TestTransferMovesOneStateWhole(t *testing.T) {
+func TestExportImportRoundTrip(t *testing.T) {
 	fs := vfs.NewCrashableMem()
 	from := openTest(t, testConfig(fs, "from"))
 	defer func() { must(t, from.Close()) }()
@@ -95,7 +95,7 @@ func TestTransferMovesOneStateWhole(t *testing.T) {
 	dst := stateOf(t, to, 9)
 	fill(t, dst, 40, 100) // replaced, although its index is higher
 	must(t, dst.Flush(context.Background()))
-	neighbour := fill(t, stateOf(t, to, 8), 20, 3)
+	neighbor := fill(t, stateOf(t, to, 8), 20, 3)
 	header, err := ParseHeader(e.Header().Append(nil))
 	must(t, err)
 	im, err := dst.Import(header)
@@ -128,7 +128,7 @@ func TestTransferMovesOneStateWhole(t *testing.T) {
 		if got := contents(t, dst); !maps.Equal(got, want) {
 			t.Fatalf("got %d keys, want %d", len(got), len(want))
 		}
-		if !maps.Equal(contents(t, stateOf(t, to, 8)), neighbour) {
+		if !maps.Equal(contents(t, stateOf(t, to, 8)), neighbor) {
 			t.Fatal("another group has changed")
 		}
 		durable, err := dst.DurableApplied()
@@ -153,7 +153,7 @@ func TestTransferMovesOneStateWhole(t *testing.T) {
 }
 
 // A chunk is valid only after its original predecessors.
-func TestChunksFollowEachOther(t *testing.T) {
+func TestChunkChain(t *testing.T) {
 	h := Header{Version: layoutVersion, ID: [16]byte{1}}
 	var start exportPosition
 	first := newChunk(h, start)

@@ -9,7 +9,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-func TestVotesComeBack(t *testing.T) {
+func TestVotesRoundTrip(t *testing.T) {
 	want := map[uint32]hardState{
 		0:         {generation: 1, term: 2, voteTerm: 3, voted: true, candidate: "n1/abc.1"},
 		7:         {term: 4},
@@ -27,7 +27,7 @@ func TestVotesComeBack(t *testing.T) {
 }
 
 // The votes file fits as many groups as the watermark file, with node names of 63 bytes.
-func TestVotesHaveRoomForAllGroups(t *testing.T) {
+func TestVotesFileFitsAllGroups(t *testing.T) {
 	set := watermarkSet{groups: make(map[uint32]watermark)}
 	all := make(map[uint32]hardState)
 	for g := uint32(0); ; g++ {

@@ -6,7 +6,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-func TestMarksComeBack(t *testing.T) {
+func TestWatermarksRoundTrip(t *testing.T) {
 	want := watermarkSet{
 		groups: map[uint32]watermark{
 			0:         {generation: 1, index: 2, term: 3, current: 4, applied: 5},
@@ -25,7 +25,7 @@ func TestMarksComeBack(t *testing.T) {
 	}
 }
 
-func TestMarkOrder(t *testing.T) {
+func TestWatermarkOrder(t *testing.T) {
 	m := watermark{index: 10, term: 5}
 	for _, c := range []struct {
 		index, term uint64
@@ -38,7 +38,7 @@ func TestMarkOrder(t *testing.T) {
 }
 
 // Emptying a log resets its watermark.
-func TestMarkOfAnEmptiedLogIsLowered(t *testing.T) {
+func TestEmptiedLogResetsWatermark(t *testing.T) {
 	cfg := testConfig(vfs.NewCrashableMem(), "d")
 	s := openTest(t, cfg)
 	must(t, s.Log(1).Append(run(1, 9, 0)))

@@ -1,7 +1,5 @@
 package main
 
-
-
 // edit replaces old with new in a source file, which must contain old exactly once.
 type edit struct{ file, old, new string }
 

@@ -20,7 +20,7 @@ func create(t *testing.T, fs *FS, name string) vfs.File {
 	return f
 }
 
-func TestFaultsStrikeTheirClassAndCount(t *testing.T) {
+func TestFaultMatchesClassAndCount(t *testing.T) {
 	fs := New(vfs.NewMem())
 	if err := fs.MkdirAll("d/log", 0o755); err != nil {
 		t.Fatal(err)
@@ -47,7 +47,7 @@ func TestFaultsStrikeTheirClassAndCount(t *testing.T) {
 	remove()
 }
 
-func TestRoom(t *testing.T) {
+func TestFreeSpaceLimit(t *testing.T) {
 	fs := New(vfs.NewMem())
 	f := create(t, fs, "a")
 	if n, err := f.Write(make([]byte, 100)); n != 100 || err != nil {
