@@ -12,58 +12,63 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// anycast hands each message of an address to one who takes it now, and keeps it while nobody does. It drops nothing: publishers have
-// credit only while somebody is there, and what waits when the last one leaves is released. The outcome is the consumer's.
+// balancer is the balancer of one address. It gives each message to one consumer that can take it now, and queues the
+// message while none can. It drops nothing: publishers have credit only while the address has consumers, and the queued
+// messages are released when the last one leaves.
 //
-// What waits does so at the node where it was published, so that whoever has credit first has it, at any node: seek.go.
-// A message that has come from another node goes to clients of this one, and no further.
-type anycast struct {
+// Messages wait at the router where they were published, so the first consumer with credit gets them, wherever it is
+// (remote.go). A message from another router goes only to local consumers.
+//
+// The balancer's lock is taken before those of send queues and deliveries.
+type balancer struct {
 	group    *Group
 	address  *forward.Address
 	balanced bool
 
 	mu           sync.Mutex
-	closed       bool                       // the address's distribution is another now
-	waiting      backlog                    // of this node's publishers
-	lastSeq      uint64                     // of these, how many have come
-	unsettled    map[*forward.SendQueue]int // copies that are not settled
-	next         int                        // whose turn it is
+	closed       bool                       // the address's distribution has changed
+	waiting      backlog                    // messages from local publishers
+	lastSeq      uint64                     // numbers them in order of arrival
+	unsettled    map[*forward.SendQueue]int // copies without an outcome, by queue
+	next         int                        // round-robin position
 	publishers   map[*forward.Publisher]struct{}
-	remotes      map[*forward.SendQueue]*remoteState // other nodes, as consumers of what waits here
-	requests     map[string]pendingRequest           // other nodes, with messages that wait there for consumers here
-	reservations map[string]reservation              // what they were told that consumers here take
-	drains       map[*forward.SendQueue]struct{}     // consumers who want an answer when these are kept
+	remotes      map[*forward.SendQueue]*remoteState // other routers as consumers of local messages
+	requests     map[string]pendingRequest           // other routers with messages for local consumers
+	reservations map[string]reservation              // local credit that was granted to other routers
+	drains       map[*forward.SendQueue]struct{}     // consumers whose drain waits for the reservations to end
 }
 
 // NewBalancer returns the balancer of an address whose distribution is Closest or Balanced.
-func (w *Group) NewBalancer(a *forward.Address, d store.Distribution) forward.Balancer {
-	return &anycast{
-		group: w, address: a, balanced: d == store.Balanced, unsettled: map[*forward.SendQueue]int{}, publishers: map[*forward.Publisher]struct{}{},
-		remotes: map[*forward.SendQueue]*remoteState{}, requests: map[string]pendingRequest{}, reservations: map[string]reservation{}, drains: map[*forward.SendQueue]struct{}{},
+func (g *Group) NewBalancer(a *forward.Address, d store.Distribution) forward.Balancer {
+	return &balancer{
+		group: g, address: a, balanced: d == store.Balanced, unsettled: map[*forward.SendQueue]int{},
+		publishers: map[*forward.Publisher]struct{}{},
+		remotes:    map[*forward.SendQueue]*remoteState{}, requests: map[string]pendingRequest{},
+		reservations: map[string]reservation{}, drains: map[*forward.SendQueue]struct{}{},
 	}
 }
 
 // At returns the balancer of an address. It returns nil if a is nil or not anycast.
-func At(a *forward.Address) *anycast {
+func At(a *forward.Address) *balancer {
 	if a == nil {
 		return nil
 	}
-	x, _ := a.Balancer().(*anycast)
+	x, _ := a.Balancer().(*balancer)
 	return x
 }
 
 // Distribution returns Closest or Balanced.
-func (x *anycast) Distribution() store.Distribution {
-	if x.balanced {
+func (bl *balancer) Distribution() store.Distribution {
+	if bl.balanced {
 		return store.Balanced
 	}
 	return store.Closest
 }
 
 // Wake dispatches the waiting messages, and has the group retry those that remain.
-func (x *anycast) Wake() { x.group.add(x) }
+func (bl *balancer) Wake() { bl.group.add(bl) }
 
-// backlog is a queue of deliveries, by their turns.
+// backlog is a queue of deliveries, ordered by Delivery.Seq.
 type backlog struct {
 	list []waitingMessage
 	head int
@@ -91,247 +96,251 @@ func (q *backlog) pop() {
 	}
 }
 
-// putBack puts one in its place that was popped before, or had not to wait.
+// putBack inserts a delivery that has come back at its original position.
 func (q *backlog) putBack(d *forward.Delivery) {
-	i, _ := slices.BinarySearchFunc(q.list[q.head:], d.Seq, func(w waitingMessage, turn uint64) int { return cmp.Compare(w.d.Seq, turn) })
-	w := waitingMessage{d: d, since: time.Now()}
+	i, _ := slices.BinarySearchFunc(q.list[q.head:], d.Seq, func(g waitingMessage, seq uint64) int { return cmp.Compare(g.d.Seq, seq) })
+	g := waitingMessage{d: d, since: time.Now()}
 	if i += q.head; i < len(q.list) {
-		w.since = q.list[i].since // it has waited for longer than the next
+		g.since = q.list[i].since // it has waited at least as long as its successor
 	}
 	if i == q.head && i > 0 {
 		q.head--
-		q.list[q.head] = w
+		q.list[q.head] = g
 		return
 	}
-	q.list = slices.Insert(q.list, i, w)
+	q.list = slices.Insert(q.list, i, g)
 }
 
-// Offer takes a message of this node's publishers.
-func (x *anycast) Offer(d *forward.Delivery, b *endpoint.Batch) {
-	d.Assign(x)
-	x.mu.Lock()
-	x.lastSeq++
-	d.Seq = x.lastSeq
+// Offer implements forward.Balancer.
+func (bl *balancer) Offer(d *forward.Delivery, b *endpoint.Batch) {
+	d.Assign(bl)
+	bl.mu.Lock()
+	bl.lastSeq++
+	d.Seq = bl.lastSeq
 	switch {
-	case x.closed || !x.address.HasConsumers():
-		x.mu.Unlock()
+	case bl.closed || !bl.address.HasConsumers():
+		bl.mu.Unlock()
 		d.Undeliverable(b)
-	case x.waiting.len() == 0 && x.sendLocked(d, false, b):
-		x.mu.Unlock()
+	case bl.waiting.len() == 0 && bl.sendLocked(d, false, b):
+		bl.mu.Unlock()
 		d.Distributed(b)
 	default:
-		x.waiting.push(d)
-		x.mu.Unlock()
-		x.Wake()
+		bl.waiting.push(d)
+		bl.mu.Unlock()
+		bl.Wake()
 	}
 }
 
-// sendLocked finds one who takes the message now. local: it has come from another node.
-func (x *anycast) sendLocked(d *forward.Delivery, local bool, b *endpoint.Batch) bool {
-	targets := x.address.Targets()
-	x.next++
-	for least := 0; ; {
-		asked := false // whoever is tried now may take it, but has not said so yet
-		higher := -1   // the least that speaks against those who are not tried yet
+// sendLocked tries the consumers in order of their score, round-robin among equals, and reports whether one took the
+// message. localOnly excludes other routers.
+func (bl *balancer) sendLocked(d *forward.Delivery, localOnly bool, b *endpoint.Batch) bool {
+	targets := bl.address.Targets()
+	bl.next++
+	for score := 0; ; {
+		awaiting := false // a router with this score may still grant credit
+		nextScore := -1   // the next higher score
 		for i := range targets.Queues {
-			i = (x.next + i) % len(targets.Queues)
-			o := targets.Queues[i]
-			switch n := x.scoreLocked(o, targets.Location(i)); {
-			case local && o.Remote() || n < least:
-			case n > least:
-				if higher < 0 || n < higher {
-					higher = n
+			i = (bl.next + i) % len(targets.Queues)
+			q := targets.Queues[i]
+			switch n := bl.scoreLocked(q, targets.Location(i)); {
+			case localOnly && q.Remote() || n < score:
+			case n > score:
+				if nextScore < 0 || n < nextScore {
+					nextScore = n
 				}
-			case x.trySendLocked(o, d, local, b):
+			case bl.trySendLocked(q, d, localOnly, b):
 				return true
 			default:
-				asked = asked || x.awaitingGrantLocked(o)
+				awaiting = awaiting || bl.awaitingGrantLocked(q)
 			}
 		}
-		if higher < 0 || asked {
+		if nextScore < 0 || awaiting {
 			return false
 		}
-		least = higher
+		score = nextScore
 	}
 }
 
-// scoreLocked is what speaks against giving a message to one: the cost of the way, and where it is to be balanced what each consumer there has to do. There
-// neighbours are no further away than this node itself, or whoever has always one message at a time would never get to them; a node that is a step further away gets one
-// when all nearer ones have one more.
-func (x *anycast) scoreLocked(o *forward.SendQueue, at forward.Location) int {
-	if !x.balanced {
+// scoreLocked ranks a queue; lower is better. For a closest address the score is the path cost. For a balanced one it
+// is the number of unsettled messages per consumer, plus one for each unit of cost beyond the first. Neighbors count as
+// local, because otherwise a publisher with one message in flight at a time would never reach them.
+func (bl *balancer) scoreLocked(q *forward.SendQueue, at forward.Location) int {
+	if !bl.balanced {
 		return at.Cost
 	}
-	return max(at.Cost-1, 0) + x.unsettled[o]/at.Consumers
+	return max(at.Cost-1, 0) + bl.unsettled[q]/at.Consumers
 }
 
-// trySendLocked gives a message to one, if it takes it now.
-func (x *anycast) trySendLocked(o *forward.SendQueue, d *forward.Delivery, local bool, b *endpoint.Batch) bool {
+// trySendLocked sends d on q if q can take it now.
+func (bl *balancer) trySendLocked(q *forward.SendQueue, d *forward.Delivery, localOnly bool, b *endpoint.Batch) bool {
 	switch {
-	case o.Remote() && (!x.mayLendLocked(o) || d.EncodeForPeer(x.address) != nil):
+	case q.Remote() && (!bl.mayLendLocked(q) || d.EncodeForPeer(bl.address) != nil):
 		return false
-	case !o.Remote() && !local && x.allReservedLocked():
+	case !q.Remote() && !localOnly && bl.allReservedLocked():
 		return false
 	}
-	x.unsettled[o]++ // its outcome may be here before it is known that it went
-	if o.Remote() {
-		x.lendLocked(o, d)
+	bl.unsettled[q]++ // before sending, since the outcome may arrive at once
+	if q.Remote() {
+		bl.lendLocked(q, d)
 	}
-	sent, open := o.TrySend(d, b)
-	if !open {
-		x.finishLocked(o, d)
+	sent, unsettled := q.TrySend(d, b)
+	if !unsettled {
+		bl.finishLocked(q, d)
 	}
-	if !sent && o.Remote() {
-		x.remotes[o].credit++
+	if !sent && q.Remote() {
+		bl.remotes[q].credit++
 	}
 	return sent
 }
 
-// finishLocked notes that one has a copy no longer, which will not come back.
-func (x *anycast) finishLocked(o *forward.SendQueue, d *forward.Delivery) {
-	x.decUnsettledLocked(o)
-	x.releaseLoanLocked(o, d)
+// finishLocked accounts for a copy that has ended and will not come back.
+func (bl *balancer) finishLocked(q *forward.SendQueue, d *forward.Delivery) {
+	bl.decUnsettledLocked(q)
+	bl.releaseLoanLocked(q, d)
 }
 
-func (x *anycast) decUnsettledLocked(o *forward.SendQueue) {
-	if x.unsettled[o]--; x.unsettled[o] <= 0 {
-		delete(x.unsettled, o)
+func (bl *balancer) decUnsettledLocked(q *forward.SendQueue) {
+	if bl.unsettled[q]--; bl.unsettled[q] <= 0 {
+		delete(bl.unsettled, q)
 	}
 }
 
-// Finished is told when a copy has its outcome.
-func (x *anycast) Finished(o *forward.SendQueue, d *forward.Delivery, b *endpoint.Batch) {
-	x.mu.Lock()
-	x.finishLocked(o, d)
-	x.mu.Unlock()
-	x.Credit(o, b)
+// Finished implements forward.Balancer.
+func (bl *balancer) Finished(q *forward.SendQueue, d *forward.Delivery, b *endpoint.Batch) {
+	bl.mu.Lock()
+	bl.finishLocked(q, d)
+	bl.mu.Unlock()
+	bl.Credit(q, b)
 }
 
-// Credit gives one what waits, oldest first, as far as it takes it.
-func (x *anycast) Credit(o *forward.SendQueue, b *endpoint.Batch) {
+// Credit sends waiting messages on q, oldest first, while it takes them. It must be called when a local consumer grants
+// credit.
+func (bl *balancer) Credit(q *forward.SendQueue, b *endpoint.Batch) {
 	for {
-		x.mu.Lock()
-		if !o.Remote() {
-			x.grantLocked()
+		bl.mu.Lock()
+		if !q.Remote() {
+			bl.grantLocked()
 		}
-		if x.waiting.len() == 0 {
-			x.mu.Unlock()
+		if bl.waiting.len() == 0 {
+			bl.mu.Unlock()
 			return
 		}
-		d := x.waiting.first().d
-		if x.preferNearerLocked(o) || !x.trySendLocked(o, d, false, b) {
-			x.mu.Unlock()
+		d := bl.waiting.first().d
+		if bl.preferNearerLocked(q) || !bl.trySendLocked(q, d, false, b) {
+			bl.mu.Unlock()
 			return
 		}
-		x.waiting.pop()
-		x.mu.Unlock()
+		bl.waiting.pop()
+		bl.mu.Unlock()
 		d.Distributed(b)
 	}
 }
 
-// ConsumersChanged is told when somebody came or left. What waits for nobody is released, and publishers have credit, or not.
-func (x *anycast) ConsumersChanged() {
-	x.mu.Lock()
-	x.pruneLocked()
-	publishers := slices.Collect(maps.Keys(x.publishers))
-	x.mu.Unlock()
-	x.dispatch()
+// ConsumersChanged implements forward.Balancer.
+func (bl *balancer) ConsumersChanged() {
+	bl.mu.Lock()
+	bl.pruneLocked()
+	publishers := slices.Collect(maps.Keys(bl.publishers))
+	bl.mu.Unlock()
+	bl.dispatch()
 	for _, p := range publishers {
 		p.UpdateCredit()
 	}
 }
 
-// dispatch gives away what waits, to whoever takes it, and returns whether something still waits. If there is nobody it is released.
-func (x *anycast) dispatch() bool {
-	if !x.address.HasConsumers() {
-		x.releaseWaiting()
+// dispatch offers the waiting messages to all consumers, local ones first, or releases them if there are none. It
+// reports whether work remains.
+func (bl *balancer) dispatch() bool {
+	if !bl.address.HasConsumers() {
+		bl.releaseWaiting()
 	}
-	all := x.address.Targets().Queues
+	all := bl.address.Targets().Queues
 	for _, remote := range []bool{false, true} {
-		for _, o := range all {
-			if o.Remote() == remote {
-				x.Credit(o, nil)
+		for _, q := range all {
+			if q.Remote() == remote {
+				bl.Credit(q, nil)
 			}
 		}
 	}
-	x.completeDrains()
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	return x.busyLocked()
+	bl.completeDrains()
+	bl.mu.Lock()
+	defer bl.mu.Unlock()
+	return bl.busyLocked()
 }
 
-// busyLocked tells whether there is something to look after.
-func (x *anycast) busyLocked() bool { return x.waiting.len() > 0 || len(x.drains) > 0 }
+// busyLocked reports whether messages or drains are waiting.
+func (bl *balancer) busyLocked() bool { return bl.waiting.len() > 0 || len(bl.drains) > 0 }
 
-// releaseWaiting gives back all that waits.
-func (x *anycast) releaseWaiting() {
-	var late []*forward.Delivery
-	x.mu.Lock()
-	for ; x.waiting.len() > 0; x.waiting.pop() {
-		late = append(late, x.waiting.first().d)
+// releaseWaiting releases all waiting messages to their publishers.
+func (bl *balancer) releaseWaiting() {
+	var released []*forward.Delivery
+	bl.mu.Lock()
+	for ; bl.waiting.len() > 0; bl.waiting.pop() {
+		released = append(released, bl.waiting.first().d)
 	}
-	x.mu.Unlock()
-	for _, d := range late {
+	bl.mu.Unlock()
+	for _, d := range released {
 		d.Undeliverable(nil)
 	}
 }
 
-// Watch has a publisher's window follow whether anybody is there; false: no longer.
-func (x *anycast) Watch(p *forward.Publisher, begin bool) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	if begin {
-		x.publishers[p] = struct{}{}
+// Watch implements forward.Balancer.
+func (bl *balancer) Watch(p *forward.Publisher, on bool) {
+	bl.mu.Lock()
+	defer bl.mu.Unlock()
+	if on {
+		bl.publishers[p] = struct{}{}
 	} else {
-		delete(x.publishers, p)
+		delete(bl.publishers, p)
 	}
 }
 
-// Close releases what waits: the address's distribution is another now.
-func (x *anycast) Close() (publishers []*forward.Publisher) {
-	x.mu.Lock()
-	x.closed = true
-	publishers = slices.Collect(maps.Keys(x.publishers))
-	clear(x.publishers)
-	clear(x.reservations)
-	x.mu.Unlock()
-	x.releaseWaiting()
-	x.completeDrains()
+// Close implements forward.Balancer.
+func (bl *balancer) Close() (publishers []*forward.Publisher) {
+	bl.mu.Lock()
+	bl.closed = true
+	publishers = slices.Collect(maps.Keys(bl.publishers))
+	clear(bl.publishers)
+	clear(bl.reservations)
+	bl.mu.Unlock()
+	bl.releaseWaiting()
+	bl.completeDrains()
 	return publishers
 }
 
 // IsLent reports whether d's copy is at another node that may send it back.
-func (x *anycast) IsLent(d *forward.Delivery) bool {
-	x.mu.Lock()
-	defer x.mu.Unlock()
+func (bl *balancer) IsLent(d *forward.Delivery) bool {
+	bl.mu.Lock()
+	defer bl.mu.Unlock()
 	return d.Lent
 }
 
 // Discard removes d from the messages that wait for a consumer.
-func (x *anycast) Discard(d *forward.Delivery, b *endpoint.Batch) {
-	x.mu.Lock()
-	q := &x.waiting
-	i := slices.IndexFunc(q.list[q.head:], func(w waitingMessage) bool { return w.d == d })
+func (bl *balancer) Discard(d *forward.Delivery, b *endpoint.Batch) {
+	bl.mu.Lock()
+	q := &bl.waiting
+	i := slices.IndexFunc(q.list[q.head:], func(g waitingMessage) bool { return g.d == d })
 	if i >= 0 {
 		copy(q.list[q.head+1:], q.list[q.head:q.head+i])
 		q.pop()
 	}
-	x.mu.Unlock()
+	bl.mu.Unlock()
 	if i >= 0 {
 		d.Undeliverable(b)
 	}
 }
 
-// Backlog is how many messages wait for somebody who takes them, here and for consumers here at other nodes, and since when the first does.
-func (x *anycast) Backlog() (n int, since time.Time) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	if n = x.waiting.len(); n > 0 {
-		since = x.waiting.first().since
+// Backlog returns how many messages wait for the local consumers, here and at other routers, and since when the oldest
+// has.
+func (bl *balancer) Backlog() (n int, since time.Time) {
+	bl.mu.Lock()
+	defer bl.mu.Unlock()
+	if n = bl.waiting.len(); n > 0 {
+		since = bl.waiting.first().since
 	}
-	for _, s := range x.requests {
+	for _, s := range bl.requests {
 		if time.Since(s.receivedAt) > 2*requestInterval {
-			continue // it has none any more, or it would have said so again
+			continue // stale: the router would have repeated its request
 		}
 		if since.IsZero() || s.since.Before(since) {
 			since = s.since

@@ -21,43 +21,45 @@ type Group struct {
 	nearTimeout time.Duration
 
 	mu  sync.Mutex // taken before a balancer's lock
-	all map[*anycast]struct{}
+	all map[*balancer]struct{}
 }
 
-// NewGroup returns an empty group. nearTimeout is normally nearPatience.
+// NewGroup returns an empty group. nearTimeout is normally NearTimeout.
 func NewGroup(peers Peers, nearTimeout time.Duration) *Group {
-	return &Group{peers: peers, nearTimeout: nearTimeout, all: map[*anycast]struct{}{}}
+	return &Group{peers: peers, nearTimeout: nearTimeout, all: map[*balancer]struct{}{}}
 }
 
-func (w *Group) add(x *anycast) {
-	w.mu.Lock()
-	w.all[x] = struct{}{}
-	w.mu.Unlock()
-	if !x.dispatch() { // somebody may have come, or have got credit, in between
-		w.removeIfIdle(x)
+func (g *Group) add(x *balancer) {
+	g.mu.Lock()
+	g.all[x] = struct{}{}
+	g.mu.Unlock()
+	if !x.dispatch() { // a consumer may have gained credit since x last tried
+		g.removeIfIdle(x)
 	}
 }
 
-func (w *Group) Dispatch() {
-	w.mu.Lock()
-	list := make([]*anycast, 0, len(w.all))
-	for x := range w.all {
+// Dispatch retries all balancers that have waiting messages. It must be called when a link to another router gains
+// credit, and periodically.
+func (g *Group) Dispatch() {
+	g.mu.Lock()
+	list := make([]*balancer, 0, len(g.all))
+	for x := range g.all {
 		list = append(list, x)
 	}
-	w.mu.Unlock()
+	g.mu.Unlock()
 	for _, x := range list {
 		if !x.dispatch() {
-			w.removeIfIdle(x)
+			g.removeIfIdle(x)
 		}
 	}
 }
 
-func (w *Group) removeIfIdle(x *anycast) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
+func (g *Group) removeIfIdle(x *balancer) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	if !x.busyLocked() {
-		delete(w.all, x)
+		delete(g.all, x)
 	}
 }

@@ -8,223 +8,225 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward"
 )
 
-// Messages of an anycast address wait where they were published, until somebody takes them, here or at another node. Who that is no node
-// knows of the others, so it asks: the first message is the question itself, and comes back if nobody there takes it now. From then
-// on, as long as something waits, it seeks (it has so many, of which the first has waited for so long), is told when consumers there have
-// credit, and how much, and sends no more than that. Where messages of several nodes wait for the same consumers the oldest comes first:
-// the credit that it is told of is promised to it, and kept for a moment.
+// Anycast between routers. A router does not know the credit of remote consumers, so it lends the first message as a
+// probe. The other router gives it to a consumer, or sends it back if none can take it now. While messages then wait,
+// the sender requests credit, stating their number and the age of the oldest. The other router grants credit when its
+// consumers have some, and reserves it briefly. If several routers compete for the same consumers, the oldest message
+// wins.
 //
-// What a node tells is true of a moment only, and may be lost. So a copy that finds no consumer always comes back, into its place, and who seeks
-// says so again after a second. Until the other node says that a consumer has the copy, its bytes are kept here.
+// Requests and grants can be stale or lost. So a lent message that finds no consumer always comes back to its place in
+// the backlog, requests are repeated every second, and the sender keeps the bytes until it learns that a consumer has
+// the message.
 
-// CreditRequest is what a node tells another of messages that wait for its consumers.
+// CreditRequest tells another router about the messages that wait for its consumers.
 type CreditRequest struct {
-	Waiting int   `json:"n,omitempty"`  // 0: none any more
-	Age     int64 `json:"ms,omitempty"` // of the first, in milliseconds
+	Waiting int   `json:"n,omitempty"`  // 0 cancels the request
+	Age     int64 `json:"ms,omitempty"` // of the oldest message, in milliseconds
 }
 
 const (
-	maxGrant        = 1000                   // of consumers' credit is told at a time
-	requestInterval = time.Second            // what was told may be lost
-	reservationTTL  = 500 * time.Millisecond // for as long credit is kept for another node's messages
+	maxGrant        = 1000                   // bounds one grant
+	requestInterval = time.Second            // how often a request is repeated
+	reservationTTL  = 500 * time.Millisecond // how long granted credit is reserved
 )
 
-// remoteState is another node, to what waits here.
+// remoteState is what a balancer knows about the consumers at another router.
 type remoteState struct {
-	credit      int       // copies that consumers there take, as it has told
-	lent        int       // copies that no consumer there has, as far as is known
-	requestedAt time.Time // since when it is to tell when they take more; else zero
-	requested   int       // how many waited then
-	awaitLoans  bool      // it was told while copies were lent: the next go when it is known what became of these, which may come back
-	full        bool      // consumers there take nothing now: one has come back, or it did not tell for a while
+	credit      int       // granted and not yet used
+	lent        int       // messages that may still come back
+	requestedAt time.Time // time of the outstanding request; zero if there is none
+	requested   int       // messages that were waiting then
+	awaitLoans  bool      // the grant arrived during loans; to keep order, sending waits until they have ended
+	full        bool      // its consumers take nothing: a message came back, or a request timed out
 }
 
-// NearTimeout is how long the nearest is waited for, to tell whether consumers there take more, before the next gets it. A message that has waited for so long goes to whoever takes it: the
-// nearest may always answer in time, and each time take one.
+// NearTimeout is how long a closest address waits for a nearer router to grant credit before it uses a farther one. A
+// message that has waited this long goes to any router, because the nearer one might always respond in time yet take
+// only one message each time.
 const NearTimeout = 200 * time.Millisecond
 
-// awaitingGrantLocked tells whether a node may be about to take more, where the nearest who takes a message is to have it.
-func (x *anycast) awaitingGrantLocked(o *forward.SendQueue) bool {
-	e := x.remotes[o]
-	if x.balanced || e == nil || e.full {
+// awaitingGrantLocked reports whether a closest address should wait for q's router to grant credit.
+func (bl *balancer) awaitingGrantLocked(q *forward.SendQueue) bool {
+	remote := bl.remotes[q]
+	if bl.balanced || remote == nil || remote.full {
 		return false
 	}
-	e.full = !e.requestedAt.IsZero() && time.Since(e.requestedAt) >= x.group.nearTimeout
-	return !e.full
+	remote.full = !remote.requestedAt.IsZero() && time.Since(remote.requestedAt) >= bl.group.nearTimeout
+	return !remote.full
 }
 
-// preferNearerLocked tells whether the first that waits is to wait on for one who is nearer.
-func (x *anycast) preferNearerLocked(o *forward.SendQueue) bool {
-	targets := x.address.Targets()
-	if x.balanced || !o.Remote() || targets.Locations == nil || time.Since(x.waiting.first().since) >= x.group.nearTimeout {
+// preferNearerLocked reports whether the oldest message should wait for a router that is nearer than q's.
+func (bl *balancer) preferNearerLocked(q *forward.SendQueue) bool {
+	targets := bl.address.Targets()
+	if bl.balanced || !q.Remote() || targets.Locations == nil || time.Since(bl.waiting.first().since) >= bl.group.nearTimeout {
 		return false
 	}
-	at := slices.Index(targets.Queues, o)
+	at := slices.Index(targets.Queues, q)
 	for i, other := range targets.Queues[:max(at, 0)] {
-		if other.Remote() && targets.Location(i).Cost < targets.Location(at).Cost && x.awaitingGrantLocked(other) {
+		if other.Remote() && targets.Location(i).Cost < targets.Location(at).Cost && bl.awaitingGrantLocked(other) {
 			return true
 		}
 	}
 	return false
 }
 
-// pendingRequest is another node, with messages that wait there.
+// pendingRequest is a CreditRequest from another router that has not been granted yet.
 type pendingRequest struct {
 	waiting    int
-	since      time.Time // when the first of them came
-	receivedAt time.Time // when it said so
+	since      time.Time // when its oldest message arrived
+	receivedAt time.Time
 }
 
-// reservation is what another node was told that it may send, and has not.
+// reservation is credit that another router was granted and has not used.
 type reservation struct {
 	copies int
 	since  time.Time
 }
 
-// mayLendLocked tells whether another node may take one more now. If not it is asked to tell when.
-func (x *anycast) mayLendLocked(o *forward.SendQueue) bool {
-	e := x.remotes[o]
-	if e == nil {
-		e = &remoteState{}
-		x.remotes[o] = e
+// mayLendLocked reports whether another message may be sent to q's router. If it lacks credit, it requests some.
+func (bl *balancer) mayLendLocked(q *forward.SendQueue) bool {
+	remote := bl.remotes[q]
+	if remote == nil {
+		remote = &remoteState{}
+		bl.remotes[q] = remote
 	}
 	switch {
-	case e.awaitLoans:
+	case remote.awaitLoans:
 		return false
-	case e.credit > 0 || e.requestedAt.IsZero() && e.lent == 0:
+	case remote.credit > 0 || remote.requestedAt.IsZero() && remote.lent == 0:
 		return true
 	}
-	x.requestCreditLocked(o, e)
+	bl.requestCreditLocked(q, remote)
 	return false
 }
 
-func (x *anycast) requestCreditLocked(o *forward.SendQueue, e *remoteState) {
+func (bl *balancer) requestCreditLocked(q *forward.SendQueue, remote *remoteState) {
 	now := time.Now()
-	if !e.requestedAt.IsZero() && now.Sub(e.requestedAt) < requestInterval {
+	if !remote.requestedAt.IsZero() && now.Sub(remote.requestedAt) < requestInterval {
 		return
 	}
-	s := CreditRequest{Waiting: max(x.waiting.len(), 1)}
-	if x.waiting.len() > 0 {
-		s.Age = now.Sub(x.waiting.first().since).Milliseconds()
+	s := CreditRequest{Waiting: max(bl.waiting.len(), 1)}
+	if bl.waiting.len() > 0 {
+		s.Age = now.Sub(bl.waiting.first().since).Milliseconds()
 	}
-	e.requestedAt, e.requested = now, s.Waiting
-	x.group.peers.RequestCredit(o.Node, x.address.Name, s)
+	remote.requestedAt, remote.requested = now, s.Waiting
+	bl.group.peers.RequestCredit(q.Node, bl.address.Name, s)
 }
 
-// lendLocked notes a copy that is on its way to another node.
-func (x *anycast) lendLocked(o *forward.SendQueue, d *forward.Delivery) {
+// lendLocked records that d is being sent to another router, and retains its bytes.
+func (bl *balancer) lendLocked(q *forward.SendQueue, d *forward.Delivery) {
 	d.Retain()
 	d.Lent = true
-	e := x.remotes[o]
-	e.lent++
-	e.credit = max(e.credit-1, 0)
+	remote := bl.remotes[q]
+	remote.lent++
+	remote.credit = max(remote.credit-1, 0)
 }
 
-// releaseLoanLocked notes that a copy will not come back.
-func (x *anycast) releaseLoanLocked(o *forward.SendQueue, d *forward.Delivery) {
+// releaseLoanLocked ends the loan of a message that will not come back.
+func (bl *balancer) releaseLoanLocked(q *forward.SendQueue, d *forward.Delivery) {
 	if d.Lent {
-		x.endLoanLocked(o, d)
+		bl.endLoanLocked(q, d)
 		d.Release()
 	}
 }
 
-// endLoanLocked notes that it is known what became of a copy. It returns false if others wait for nothing else.
-func (x *anycast) endLoanLocked(o *forward.SendQueue, d *forward.Delivery) (wait bool) {
+// endLoanLocked ends the loan of d. It returns false if sending to q was waiting only for that.
+func (bl *balancer) endLoanLocked(q *forward.SendQueue, d *forward.Delivery) (wait bool) {
 	d.Lent = false
-	e := x.remotes[o]
-	if e == nil {
+	remote := bl.remotes[q]
+	if remote == nil {
 		return true
 	}
-	e.lent--
-	wait = !e.awaitLoans || e.lent > 0
-	e.awaitLoans = e.awaitLoans && e.lent > 0
+	remote.lent--
+	wait = !remote.awaitLoans || remote.lent > 0
+	remote.awaitLoans = remote.awaitLoans && remote.lent > 0
 	return wait
 }
 
-// Placed is told when a consumer at the other node has the copy.
-func (x *anycast) Placed(o *forward.SendQueue, d *forward.Delivery, b *endpoint.Batch) {
-	x.mu.Lock()
+// Placed implements forward.Balancer.
+func (bl *balancer) Placed(q *forward.SendQueue, d *forward.Delivery, b *endpoint.Batch) {
+	bl.mu.Lock()
 	next := false
 	if d.Lent {
-		next = !x.endLoanLocked(o, d)
+		next = !bl.endLoanLocked(q, d)
 		d.Release()
 	}
-	x.mu.Unlock()
+	bl.mu.Unlock()
 	if next {
-		x.Credit(o, b)
+		bl.Credit(q, b)
 	}
 }
 
-// TakeBack puts a copy back in its place that nobody at the other node took, unless it is too late for that.
-func (x *anycast) TakeBack(o *forward.SendQueue, d *forward.Delivery) bool {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	if !d.Lent || x.closed {
+// TakeBack implements forward.Balancer. It fails if the loan has ended or the balancer is closed.
+func (bl *balancer) TakeBack(q *forward.SendQueue, d *forward.Delivery) bool {
+	bl.mu.Lock()
+	defer bl.mu.Unlock()
+	if !d.Lent || bl.closed {
 		return false
 	}
-	x.endLoanLocked(o, d)   // the bytes are held by what waits now
-	x.decUnsettledLocked(o) // here, since it may go to another one as soon as it waits
+	bl.endLoanLocked(q, d)   // the loan's reference passes to the backlog
+	bl.decUnsettledLocked(q) // now, because d may be sent elsewhere as soon as it is queued
 	d.AddPending()
-	x.waiting.putBack(d)
-	if e := x.remotes[o]; e != nil {
-		e.credit, e.full = 0, true
-		x.requestCreditLocked(o, e)
+	bl.waiting.putBack(d)
+	if remote := bl.remotes[q]; remote != nil {
+		remote.credit, remote.full = 0, true
+		bl.requestCreditLocked(q, remote)
 	}
 	return true
 }
 
-// HandleGrant takes in what consumers at another node take.
-func (x *anycast) HandleGrant(o *forward.SendQueue, room int) {
-	x.mu.Lock()
-	e := x.remotes[o]
-	if e == nil {
-		x.mu.Unlock()
-		return // it was not asked by this one
+// HandleGrant handles credit from q's router, and sends as many messages as it allows.
+func (bl *balancer) HandleGrant(q *forward.SendQueue, credit int) {
+	bl.mu.Lock()
+	remote := bl.remotes[q]
+	if remote == nil {
+		bl.mu.Unlock()
+		return // this balancer has requested none
 	}
-	wanted := min(e.requested, room)
-	e.credit, e.requestedAt, e.requested, e.awaitLoans, e.full = room, time.Time{}, 0, e.lent > 0, false
-	x.mu.Unlock()
-	x.Credit(o, nil)
-	x.mu.Lock()
-	over := room-e.credit < wanted && x.waiting.len() == 0
-	x.mu.Unlock()
-	if over { // others have had the rest: nothing is to be kept for it
-		x.group.peers.RequestCredit(o.Node, x.address.Name, CreditRequest{})
+	wanted := min(remote.requested, credit)
+	remote.credit, remote.requestedAt, remote.requested, remote.awaitLoans, remote.full = credit, time.Time{}, 0, remote.lent > 0, false
+	bl.mu.Unlock()
+	bl.Credit(q, nil)
+	bl.mu.Lock()
+	unused := credit-remote.credit < wanted && bl.waiting.len() == 0
+	bl.mu.Unlock()
+	if unused { // other consumers took the rest, so cancel the reservation
+		bl.group.peers.RequestCredit(q.Node, bl.address.Name, CreditRequest{})
 	}
 }
 
-// pruneLocked forgets what was told of and by those who are not there any more.
-func (x *anycast) pruneLocked() {
-	there := x.address.Targets().Queues
-	for o, e := range x.remotes {
-		if slices.Contains(there, o) {
+// pruneLocked drops the state of consumers and routers that have left.
+func (bl *balancer) pruneLocked() {
+	queues := bl.address.Targets().Queues
+	for q, remote := range bl.remotes {
+		if slices.Contains(queues, q) {
 			continue
 		}
-		e.credit, e.requestedAt, e.awaitLoans = 0, time.Time{}, false
-		if e.lent == 0 {
-			delete(x.remotes, o)
+		remote.credit, remote.requestedAt, remote.awaitLoans = 0, time.Time{}, false
+		if remote.lent == 0 {
+			delete(bl.remotes, q)
 		}
 	}
-	for o := range x.drains {
-		if !slices.Contains(there, o) {
-			delete(x.drains, o)
+	for q := range bl.drains {
+		if !slices.Contains(queues, q) {
+			delete(bl.drains, q)
 		}
 	}
 }
 
-// OfferRemote takes a copy from another node. If no client of this one takes it now it goes back.
-func (x *anycast) OfferRemote(n string, d *forward.Delivery, b *endpoint.Batch) {
-	d.Assign(x)
-	x.mu.Lock()
-	sent := x.sendLocked(d, true, b)
-	p, last := x.reservations[n], false
+// OfferRemote implements forward.Balancer. The message is sent back unless a local consumer takes it now.
+func (bl *balancer) OfferRemote(node string, d *forward.Delivery, b *endpoint.Batch) {
+	d.Assign(bl)
+	bl.mu.Lock()
+	sent := bl.sendLocked(d, true, b)
+	p, last := bl.reservations[node], false
 	if p.copies--; p.copies > 0 {
-		x.reservations[n] = p
+		bl.reservations[node] = p
 	} else if p.copies == 0 {
-		delete(x.reservations, n)
-		last = x.busyLocked()
+		delete(bl.reservations, node)
+		last = bl.busyLocked()
 	}
-	x.mu.Unlock()
+	bl.mu.Unlock()
 	if sent {
 		d.ReportPlaced(b)
 		d.Distributed(b)
@@ -232,66 +234,68 @@ func (x *anycast) OfferRemote(n string, d *forward.Delivery, b *endpoint.Batch) 
 		d.SendBack(b)
 	}
 	if last {
-		x.dispatch()
+		bl.dispatch()
 	}
 }
 
-// HandleRequest takes in what waits at another node for consumers here. What it was promised before it does not want any more.
-func (x *anycast) HandleRequest(n string, s CreditRequest) {
-	x.mu.Lock()
-	_, promised := x.reservations[n]
-	delete(x.reservations, n)
-	if s.Waiting > 0 {
+// HandleRequest handles a credit request from another router. It replaces that router's earlier request and
+// reservation.
+func (bl *balancer) HandleRequest(node string, request CreditRequest) {
+	bl.mu.Lock()
+	_, reserved := bl.reservations[node]
+	delete(bl.reservations, node)
+	if request.Waiting > 0 {
 		now := time.Now()
-		x.requests[n] = pendingRequest{s.Waiting, now.Add(-time.Duration(s.Age) * time.Millisecond), now}
-		x.grantLocked()
+		bl.requests[node] = pendingRequest{request.Waiting, now.Add(-time.Duration(request.Age) * time.Millisecond), now}
+		bl.grantLocked()
 	} else {
-		delete(x.requests, n)
+		delete(bl.requests, node)
 	}
-	x.mu.Unlock()
-	if promised {
-		x.dispatch()
+	bl.mu.Unlock()
+	if reserved {
+		bl.dispatch()
 	}
 }
 
-// grantLocked tells other nodes what consumers here take, the one with the oldest messages first, as long as those are older than what
-// waits here.
-func (x *anycast) grantLocked() {
-	for len(x.requests) > 0 {
+// grantLocked grants the local consumers' credit to other routers, oldest message first, as long as their messages are
+// older than the local ones.
+func (bl *balancer) grantLocked() {
+	for len(bl.requests) > 0 {
 		var first string
-		for n, s := range x.requests {
-			if first == "" || s.since.Before(x.requests[first].since) {
+		for n, s := range bl.requests {
+			if first == "" || s.since.Before(bl.requests[first].since) {
 				first = n
 			}
 		}
-		s := x.requests[first]
-		if x.waiting.len() > 0 && x.waiting.first().since.Before(s.since) {
+		s := bl.requests[first]
+		if bl.waiting.len() > 0 && bl.waiting.first().since.Before(s.since) {
 			return
 		}
-		free := x.freeLocked()
+		free := bl.freeLocked()
 		if free <= 0 {
 			return
 		}
-		delete(x.requests, first)
-		if x.group.peers.GrantCredit(first, x.address.Name, free) {
-			x.reservations[first] = reservation{min(free, s.waiting), time.Now()}
+		delete(bl.requests, first)
+		if bl.group.peers.GrantCredit(first, bl.address.Name, free) {
+			bl.reservations[first] = reservation{min(free, s.waiting), time.Now()}
 		}
 	}
 }
 
-// allReservedLocked tells whether all that consumers here take is promised to other nodes.
-func (x *anycast) allReservedLocked() bool { return len(x.reservations) > 0 && x.freeLocked() <= 0 }
+// allReservedLocked reports whether all local credit is reserved for other routers.
+func (bl *balancer) allReservedLocked() bool { return len(bl.reservations) > 0 && bl.freeLocked() <= 0 }
 
-// freeLocked is how many copies more consumers here take, up to mostRoom, without what is promised.
-func (x *anycast) freeLocked() (free int) {
-	for _, o := range x.address.Targets().Queues {
-		if !o.Remote() && free < maxGrant {
-			free = min(free+o.Capacity(maxGrant), maxGrant)
+// freeLocked returns the local consumers' credit, up to maxGrant, minus the reservations. It drops expired
+// reservations.
+func (bl *balancer) freeLocked() (free int) {
+	for _, q := range bl.address.Targets().Queues {
+		if !q.Remote() && free < maxGrant {
+			free = min(free+q.Capacity(maxGrant), maxGrant)
 		}
 	}
-	for n, p := range x.reservations {
+	for n, p := range bl.reservations {
 		if time.Since(p.since) >= reservationTTL {
-			delete(x.reservations, n)
+			delete(bl.reservations, n)
 		} else {
 			free -= p.copies
 		}
@@ -299,35 +303,35 @@ func (x *anycast) freeLocked() (free int) {
 	return free
 }
 
-// Drain tells whether a client that wants its credit used at once (2.6.7) may be told that this is so: not while another node was just told of
-// that credit. Then it is told later.
-func (x *anycast) Drain(o *forward.SendQueue) bool {
-	x.mu.Lock()
-	wait := len(x.reservations) > 0
+// Drain reports whether a consumer's drain request (2.6.7) may be completed now. If credit is reserved for another
+// router, it returns false and completes the drain later.
+func (bl *balancer) Drain(q *forward.SendQueue) bool {
+	bl.mu.Lock()
+	wait := len(bl.reservations) > 0
 	if wait {
-		x.drains[o] = struct{}{}
+		bl.drains[q] = struct{}{}
 	}
-	x.mu.Unlock()
+	bl.mu.Unlock()
 	if wait {
-		x.Wake()
+		bl.Wake()
 	}
 	return !wait
 }
 
-// completeDrains tells those who wait for that.
-func (x *anycast) completeDrains() {
-	x.mu.Lock()
+// completeDrains completes the deferred drains once no reservations remain.
+func (bl *balancer) completeDrains() {
+	bl.mu.Lock()
 	var all []*forward.SendQueue
-	if len(x.drains) > 0 {
-		if x.freeLocked(); len(x.reservations) == 0 {
-			for o := range x.drains {
-				all = append(all, o)
+	if len(bl.drains) > 0 {
+		if bl.freeLocked(); len(bl.reservations) == 0 {
+			for q := range bl.drains {
+				all = append(all, q)
 			}
-			clear(x.drains)
+			clear(bl.drains)
 		}
 	}
-	x.mu.Unlock()
-	for _, o := range all {
-		o.Link.Drained(nil)
+	bl.mu.Unlock()
+	for _, q := range all {
+		q.Link.Drained(nil)
 	}
 }

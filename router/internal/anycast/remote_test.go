@@ -11,11 +11,11 @@ import (
 
 // A copy comes back from a node that was forgotten meanwhile.
 func TestAJobComesBackFromAForgottenNode(t *testing.T) {
-	x, o := newTestBalancer("forgotten")
-	x.unsettled[o], x.remotes[o] = 1, &remoteState{lent: 1}
+	x, q := newTestBalancer("forgotten")
+	x.unsettled[q], x.remotes[q] = 1, &remoteState{lent: 1}
 	d := &forward.Delivery{Lent: true, Seq: 1}
 	d.Assign(x)
-	o.Outcome(&endpoint.Outcome{Cookie: d, Final: true}, nil)
+	q.Outcome(&endpoint.Outcome{Cookie: d, Final: true}, nil)
 	if x.waiting.len() != 1 {
 		t.Errorf("%d wait", x.waiting.len())
 	}
@@ -23,13 +23,13 @@ func TestAJobComesBackFromAForgottenNode(t *testing.T) {
 
 // A copy that comes back may go to the next one as soon as it waits: by then it must not count as being where it was, and never twice.
 func TestAJobThatComesBackIsCountedOnce(t *testing.T) {
-	x, o := newTestBalancer("elsewhere")
-	x.unsettled[o], x.remotes[o] = 2, &remoteState{lent: 2, requestedAt: time.Now()}
+	x, q := newTestBalancer("elsewhere")
+	x.unsettled[q], x.remotes[q] = 2, &remoteState{lent: 2, requestedAt: time.Now()}
 	d := &forward.Delivery{Lent: true, Seq: 1}
 	d.Assign(x)
-	o.Outcome(&endpoint.Outcome{Cookie: d, Final: true}, nil)
-	if x.unsettled[o] != 1 || x.remotes[o].lent != 1 || d.Lent || x.waiting.len() != 1 {
-		t.Errorf("%d are away, %d lent, %d wait", x.unsettled[o], x.remotes[o].lent, x.waiting.len())
+	q.Outcome(&endpoint.Outcome{Cookie: d, Final: true}, nil)
+	if x.unsettled[q] != 1 || x.remotes[q].lent != 1 || d.Lent || x.waiting.len() != 1 {
+		t.Errorf("%d are away, %d lent, %d wait", x.unsettled[q], x.remotes[q].lent, x.waiting.len())
 	}
 }
 
@@ -41,12 +41,12 @@ func (unreachable) GrantCredit(_, _ string, _ int) bool        { return false }
 func (unreachable) SetInterest(string, uint64)                 {}
 
 // newTestBalancer returns the balancer of an address whose only consumer is the returned queue to another router.
-func newTestBalancer(node string) (*anycast, *forward.SendQueue) {
+func newTestBalancer(node string) (*balancer, *forward.SendQueue) {
 	f := forward.New(forward.Config{Node: "a", Memory: 1 << 20})
 	f.Connect(forward.Hooks{Upstream: unreachable{}})
 	f.SetStore(store.NoStore{})
 	q := f.NewEdgeQueue(nil, node, new(forward.StreamLinks))
 	q.SetPaused(true) // it has no link to send on
 	a := f.Table.AddConsumer("jobs", q)
-	return NewGroup(unreachable{}, NearTimeout).NewBalancer(a, store.Balanced).(*anycast), q
+	return NewGroup(unreachable{}, NearTimeout).NewBalancer(a, store.Balanced).(*balancer), q
 }

@@ -10,15 +10,15 @@ type TestingState struct {
 	Credit []int
 }
 
-// TestingState returns a snapshot of x.
-func (x *anycast) TestingState() TestingState {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	s := TestingState{Waiting: x.waiting.len()}
-	for _, n := range x.unsettled {
+// TestingState returns a snapshot of the balancer.
+func (bl *balancer) TestingState() TestingState {
+	bl.mu.Lock()
+	defer bl.mu.Unlock()
+	s := TestingState{Waiting: bl.waiting.len()}
+	for _, n := range bl.unsettled {
 		s.Unsettled += n
 	}
-	for _, remote := range x.remotes {
+	for _, remote := range bl.remotes {
 		s.Lent += remote.lent
 		s.Credit = append(s.Credit, remote.credit)
 	}

@@ -72,9 +72,7 @@ func (q *queueLookups) flush(a *uplinkConn, b *endpoint.Batch) {
 		if !a.sendControl(&wire.FromEdge{Resolve: batch}, b) {
 			return
 		}
-		for address := range batch {
-			delete(q.unsent, address)
-		}
+		wire.DeleteChunk(q.unsent, batch)
 	}
 }
 

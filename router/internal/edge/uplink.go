@@ -205,15 +205,9 @@ func (u *Uplink) flush(b *endpoint.Batch) {
 		if !a.sendControl(&c, b) {
 			return
 		}
-		for name := range c.Interest {
-			delete(u.interestUpdates, name)
-		}
-		for who := range c.Ended {
-			delete(u.endedUpdates, who)
-		}
-		for name := range c.Deleted {
-			delete(gone, name)
-		}
+		wire.DeleteChunk(u.interestUpdates, c.Interest)
+		wire.DeleteChunk(u.endedUpdates, c.Ended)
+		wire.DeleteChunk(gone, c.Deleted)
 	}
 }
 

@@ -322,15 +322,9 @@ func (h *Conn) flushLocked(b *endpoint.Batch) {
 			return
 		}
 		h.policiesDirty, h.viewDirty, h.leave, h.duplicateSent, h.partitionedSent = false, false, false, h.duplicateAt, h.partitioned
-		for name := range c.Addresses {
-			delete(h.statusUpdates, name)
-		}
-		for name := range c.Linked {
-			delete(h.linkedUpdates, name)
-		}
-		for name := range c.Queues {
-			delete(h.queueUpdates, name)
-		}
+		wire.DeleteChunk(h.statusUpdates, c.Addresses)
+		wire.DeleteChunk(h.linkedUpdates, c.Linked)
+		wire.DeleteChunk(h.queueUpdates, c.Queues)
 	}
 }
 

@@ -16,48 +16,48 @@ type containers struct {
 	changed func(c wire.Digest, connected bool)
 }
 
-func (n *containers) enter(c wire.Digest) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if n.connections[c]++; n.connections[c] == 1 {
-		n.changed(c, true)
+func (cs *containers) enter(c wire.Digest) {
+	cs.mu.Lock()
+	defer cs.mu.Unlock()
+	if cs.connections[c]++; cs.connections[c] == 1 {
+		cs.changed(c, true)
 	}
 }
 
-func (n *containers) leave(c wire.Digest) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if n.connections[c]--; n.connections[c] == 0 {
-		delete(n.connections, c)
-		n.changed(c, false)
+func (cs *containers) leave(c wire.Digest) {
+	cs.mu.Lock()
+	defer cs.mu.Unlock()
+	if cs.connections[c]--; cs.connections[c] == 0 {
+		delete(cs.connections, c)
+		cs.changed(c, false)
 	}
 }
 
 // all calls f with the connected containers. The set does not change until f returns.
-func (n *containers) all(f func(all []wire.Digest)) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	f(slices.Collect(maps.Keys(n.connections)))
+func (cs *containers) all(f func(all []wire.Digest)) {
+	cs.mu.Lock()
+	defer cs.mu.Unlock()
+	f(slices.Collect(maps.Keys(cs.connections)))
 }
 
-// missed: another node was not heard for a while, or is not heard any more, and can't tell which containers have come to it and gone. It is counted in silences
-// by then, since the moment at which it was so.
-func (m *Peers) contactChanged() {
-	m.containerEpoch.Add(1)
-	m.fwd.DiscardResumeState()
+// contactChanged discards resume state after contact with a router was lost or established, because clients may have
+// used that router unnoticed. The caller has already incremented contactEpoch.
+func (ps *Peers) contactChanged() {
+	ps.containerEpoch.Add(1)
+	ps.fwd.DiscardResumeState()
 }
 
-// MayHaveContainer tells whether another node has the container, or is not heard and may have it. That is so of those that clients know by themselves, the configuration's,
-// and of those that there is a way to. Any other one may be gone for good, and clients that have come since then were not told of it (openProperties); whoever has come before
-// is told by the silences.
-func (m *Peers) MayHaveContainer(c wire.Digest) bool {
-	table := m.routing.table.Load()
-	for name, n := range m.all() {
+// MayHaveContainer reports whether the container is connected to another router, or could be connected to one that is
+// out of contact. Only configured and reachable routers count. Any other may be gone for good and is not in the
+// failover list of newer clients; ContactEpoch covers the clients that connected earlier.
+func (ps *Peers) MayHaveContainer(c wire.Digest) bool {
+	table := ps.routing.table.Load()
+	for name, n := range ps.all() {
 		n.mu.Lock()
-		_, held := n.containers[c]
-		deaf := n.source == nil
+		_, connected := n.containers[c]
+		outOfContact := n.source == nil
 		n.mu.Unlock()
-		if held || deaf && (n.cfg.Address != "" || table.Reaches(name)) {
+		if connected || outOfContact && (n.cfg.Address != "" || table.Reaches(name)) {
 			return true
 		}
 	}
@@ -65,12 +65,12 @@ func (m *Peers) MayHaveContainer(c wire.Digest) bool {
 }
 
 // HasContainer reports whether the container is known to be connected to another node.
-func (m *Peers) HasContainer(c wire.Digest) bool {
-	for _, n := range m.all() {
+func (ps *Peers) HasContainer(c wire.Digest) bool {
+	for _, n := range ps.all() {
 		n.mu.Lock()
-		_, held := n.containers[c]
+		_, connected := n.containers[c]
 		n.mu.Unlock()
-		if held {
+		if connected {
 			return true
 		}
 	}
@@ -78,13 +78,13 @@ func (m *Peers) HasContainer(c wire.Digest) bool {
 }
 
 // ClientConnected counts a connection of a client container to this router.
-func (m *Peers) ClientConnected(container wire.Digest) { m.containers.enter(container) }
+func (ps *Peers) ClientConnected(container wire.Digest) { ps.containers.enter(container) }
 
 // ClientDisconnected undoes ClientConnected.
-func (m *Peers) ClientDisconnected(container wire.Digest) { m.containers.leave(container) }
+func (ps *Peers) ClientDisconnected(container wire.Digest) { ps.containers.leave(container) }
 
-// ContainerEpoch implements peersHook.
-func (m *Peers) ContainerEpoch() uint64 { return m.containerEpoch.Load() }
+// ContainerEpoch implements forward.Peers.
+func (ps *Peers) ContainerEpoch() uint64 { return ps.containerEpoch.Load() }
 
-// ContactEpoch implements peersHook.
-func (m *Peers) ContactEpoch() uint64 { return m.contactEpoch.Load() }
+// ContactEpoch implements forward.Peers.
+func (ps *Peers) ContactEpoch() uint64 { return ps.contactEpoch.Load() }

@@ -10,147 +10,148 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// What another node tells this one, and what comes of it.
-
-// handleControl takes in what the other node tells on its connection. It returns false if that is no longer the newest on which it has said anything.
-func (n *peer) handleControl(from *inbound, c *control) bool {
-	n.mu.Lock()
-	begins := c.Full && n.source != from && (n.source == nil || n.source.seq < from.seq)
-	n.mu.Unlock()
-	if begins && !n.setSource(from) {
+// handleControl applies a control message. It ignores the message and returns false if a newer connection has already
+// sent the router's state.
+func (p *peer) handleControl(from *inbound, c *control) bool {
+	p.mu.Lock()
+	takesOver := c.Full && p.source != from && (p.source == nil || p.source.seq < from.seq)
+	p.mu.Unlock()
+	if takesOver && !p.setSource(from) {
 		from.conn.Abort()
 		return false
 	}
-	n.mu.Lock()
-	if n.source != from {
-		n.mu.Unlock()
+	p.mu.Lock()
+	if p.source != from {
+		p.mu.Unlock()
 		return false
 	}
 	if c.Full {
-		clear(n.services)
-		n.clientAddresses = nil
-		clear(n.containers)
+		clear(p.services)
+		p.clientAddresses = nil
+		clear(p.containers)
 	}
 	var arrived []wire.Digest
 	for id, connected := range c.Containers {
 		if connected {
-			n.containers[id] = struct{}{}
+			p.containers[id] = struct{}{}
 			arrived = append(arrived, id)
 		} else {
-			delete(n.containers, id)
+			delete(p.containers, id)
 		}
 	}
 	if c.Serve != nil {
-		n.services = maps.Clone(c.Serve)
+		p.services = maps.Clone(c.Serve)
 	}
 	if c.ClientAddresses != nil {
-		n.clientAddresses = c.ClientAddresses
+		p.clientAddresses = c.ClientAddresses
 	}
-	ways := len(c.Mesh) > 0 && n.meshLink != 0
-	if ways {
-		n.peers.routing.receive(n.meshLink, c.Mesh)
+	hasMesh := len(c.Mesh) > 0 && p.meshLink != 0
+	if hasMesh {
+		p.peers.routing.receive(p.meshLink, c.Mesh)
 	}
-	n.mu.Unlock()
-	if ways {
-		n.peers.Sync()
+	p.mu.Unlock()
+	if hasMesh {
+		p.peers.Sync()
 	}
 	if len(arrived) > 0 {
-		n.peers.containerEpoch.Add(1)
+		p.peers.containerEpoch.Add(1)
 	}
 	if c.Full || c.Serve != nil {
-		n.peers.changed()
+		p.peers.changed()
 	}
 	for _, id := range arrived {
-		n.peers.fwd.ContainerMoved(id)
+		p.peers.fwd.ContainerMoved(id)
 	}
-	n.handleAnycast(c)
-	n.handleTemporaries(c)
+	p.handleAnycast(c)
+	p.handleTemporaries(c)
 	return true
 }
 
-// handleTemporaries takes in which temporary addresses the other node has links to, and which of its own have ended.
-func (n *peer) handleTemporaries(c *control) {
-	t := n.peers.fwd.Temporaries
+// handleTemporaries applies the updates about temporary addresses.
+func (p *peer) handleTemporaries(c *control) {
+	t := p.peers.fwd.Temporaries
 	if c.Full {
-		t.MarkStale(n.cfg.Name, time.Now())
+		t.MarkStale(p.cfg.Name, time.Now())
 	}
-	for name, begin := range c.Linked {
-		t.SetRemoteLinked(n.cfg.Name, name, begin)
+	for name, linked := range c.Linked {
+		t.SetRemoteLinked(p.cfg.Name, name, linked)
 	}
 	for name := range c.Deleted {
 		t.RemoteDeleted(name)
 	}
 }
 
-// handleAnycast takes in who has messages for whom of the anycast addresses.
-func (n *peer) handleAnycast(c *control) {
+// handleAnycast passes credit requests and grants to the balancers.
+func (p *peer) handleAnycast(c *control) {
 	if len(c.CreditRequests) == 0 && len(c.CreditGrants) == 0 {
 		return
 	}
-	n.mu.Lock()
-	direct := n.direct
-	n.mu.Unlock()
+	p.mu.Lock()
+	direct := p.direct
+	p.mu.Unlock()
 	for name, s := range c.CreditRequests {
-		if x := anycast.At(n.peers.fwd.Table.Find(name)); x != nil {
-			x.HandleRequest(n.cfg.Name, s)
+		if x := anycast.At(p.peers.fwd.Table.Find(name)); x != nil {
+			x.HandleRequest(p.cfg.Name, s)
 		}
 	}
 	for name, copies := range c.CreditGrants {
-		if x := anycast.At(n.peers.fwd.Table.Find(name)); x != nil && direct != nil {
+		if x := anycast.At(p.peers.fwd.Table.Find(name)); x != nil && direct != nil {
 			x.HandleGrant(direct, copies)
 		}
 	}
 }
 
-// addInbound notes a connection that the other node has dialled.
-func (n *peer) addInbound(in *inbound) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	n.inboundSeq++
-	in.seq, in.unblocked = n.inboundSeq, len(n.inbounds) == 0
-	n.inbounds = append(n.inbounds, in)
+// addInbound registers a connection from the router.
+func (p *peer) addInbound(in *inbound) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.inboundSeq++
+	in.seq, in.unblocked = p.inboundSeq, len(p.inbounds) == 0
+	p.inbounds = append(p.inbounds, in)
 }
 
-// afterEarlierInbounds takes a link into use when all is dealt with that has come on earlier connections, which the other node has given up: nothing is to overtake it. Those that
-// bring nothing for holdAtMost have nothing more to bring, though their end does not come either; but for those of another start of the node, whose end comes soon if
-// it is over, and else it is another node (twins.go).
-func (n *peer) afterEarlierInbounds(in *inbound, accept func()) {
-	n.mu.Lock()
+// afterEarlierInbounds calls accept once the router's earlier connections have been read to their end, so that nothing
+// on the new one overtakes them. An earlier connection that delivers nothing for forward.FlushTimeout counts as ended.
+// The exception is one with a different start time: either the router has restarted and it will close soon, or two
+// routers have the same name (duplicate.go).
+func (p *peer) afterEarlierInbounds(in *inbound, accept func()) {
+	p.mu.Lock()
 	first := in.unblocked
 	if !first {
 		if in.deferred = append(in.deferred, accept); len(in.deferred) == 1 {
-			n.waitLocked(in, n.earlierBytesLocked(in))
+			p.waitLocked(in, p.earlierBytesLocked(in))
 		}
 	}
-	n.mu.Unlock()
+	p.mu.Unlock()
 	if first {
 		accept()
 	}
 }
 
-// waitLocked looks again later whether connections earlier than one have brought more than that.
-func (n *peer) waitLocked(in *inbound, brought uint64) {
+// waitLocked checks after forward.FlushTimeout whether the connections before in have delivered more than received
+// bytes.
+func (p *peer) waitLocked(in *inbound, received uint64) {
 	time.AfterFunc(forward.FlushTimeout, func() {
-		n.mu.Lock()
-		now := n.earlierBytesLocked(in)
-		switch waits, twin := len(in.deferred) > 0, n.hasDuplicateLocked(in); {
-		case waits && twin && time.Since(in.openedAt) >= n.peers.duplicateTimeout:
-			n.mu.Unlock()
+		p.mu.Lock()
+		now := p.earlierBytesLocked(in)
+		switch waiting, duplicate := len(in.deferred) > 0, p.hasDuplicateLocked(in); {
+		case waiting && duplicate && time.Since(in.openedAt) >= p.peers.duplicateTimeout:
+			p.mu.Unlock()
 			in.refuseDuplicate()
 			return
-		case waits && (twin || now != brought):
-			n.waitLocked(in, now)
-			n.mu.Unlock()
+		case waiting && (duplicate || now != received):
+			p.waitLocked(in, now)
+			p.mu.Unlock()
 			return
 		}
-		n.unblock(in)
+		p.unblock(in)
 	})
 }
 
-// earlierBytesLocked is how many bytes have come on earlier connections, but for heartbeats, which say nothing.
-func (n *peer) earlierBytesLocked(in *inbound) (bytes uint64) {
+// earlierBytesLocked returns the bytes received on the connections before in, not counting heartbeats.
+func (p *peer) earlierBytesLocked(in *inbound) (bytes uint64) {
 	const heartbeat = 8
-	for _, x := range n.inbounds {
+	for _, x := range p.inbounds {
 		if x.seq < in.seq {
 			s := x.conn.Stats()
 			bytes += s.BytesIn - heartbeat*s.FramesIn
@@ -159,89 +160,89 @@ func (n *peer) earlierBytesLocked(in *inbound) (bytes uint64) {
 	return bytes
 }
 
-// unblock has a connection wait for nothing any more. It is called with mu and gives it back.
-func (n *peer) unblock(in *inbound) {
-	then := in.deferred
+// unblock accepts the deferred links of a connection. It is called with mu held and unlocks it.
+func (p *peer) unblock(in *inbound) {
+	accepts := in.deferred
 	in.unblocked, in.deferred = true, nil
-	n.mu.Unlock()
-	for _, accept := range then {
+	p.mu.Unlock()
+	for _, accept := range accepts {
 		accept()
 	}
 }
 
-// removeInbound notes that nothing more comes on a connection that others must not overtake. It waits for no other either: a link for a large message may still come on it.
-func (n *peer) removeInbound(in *inbound) {
-	n.mu.Lock()
+// removeInbound records that later connections need not wait for in any more. in itself is unblocked, because a link
+// for a large message may still be attached on it.
+func (p *peer) removeInbound(in *inbound) {
+	p.mu.Lock()
 	in.unblocked, in.deferred = true, nil
-	n.inbounds = slices.DeleteFunc(n.inbounds, func(x *inbound) bool { return x == in })
-	if len(n.inbounds) == 0 {
-		n.mu.Unlock()
+	p.inbounds = slices.DeleteFunc(p.inbounds, func(x *inbound) bool { return x == in })
+	if len(p.inbounds) == 0 {
+		p.mu.Unlock()
 		return
 	}
-	n.unblock(n.inbounds[0])
+	p.unblock(p.inbounds[0])
 }
 
-// setSource makes a connection the one whose word counts. False: the node was forgotten just now, and is to come again.
-func (n *peer) setSource(in *inbound) bool {
-	n.peers.contactEpoch.Add(1) // clients may have come to it and gone before
-	n.peers.contactChanged()    // before it counts as heard: from then on what is remembered is believed
-	n.mu.Lock()
-	if n.removed {
-		n.mu.Unlock()
+// setSource makes in the connection whose state counts. It returns false if the peer has just been removed; the router
+// must then reconnect.
+func (p *peer) setSource(in *inbound) bool {
+	p.peers.contactEpoch.Add(1) // clients may have used it while it was out of contact
+	p.peers.contactChanged()    // before source is set, after which resume state is trusted
+	p.mu.Lock()
+	if p.removed {
+		p.mu.Unlock()
 		return false
 	}
-	n.source = in
-	n.mu.Unlock()
-	n.updateNeighbor()
-	n.redial() // it is there
+	p.source = in
+	p.mu.Unlock()
+	p.updateNeighbor()
+	p.redial() // the router is evidently up
 	return true
 }
 
-// sourceClosed forgets what the other node told: its connection is gone.
-func (n *peer) sourceClosed(in *inbound) {
-	n.mu.Lock()
-	if n.source != in {
-		n.mu.Unlock()
+// sourceClosed drops the router's state if it came from in, which has closed.
+func (p *peer) sourceClosed(in *inbound) {
+	p.mu.Lock()
+	if p.source != in {
+		p.mu.Unlock()
 		return
 	}
-	n.peers.contactEpoch.Add(1)
-	n.source, n.clientAddresses = nil, nil
-	clear(n.services)
-	clear(n.containers)
-	clear(n.deletedUpdates)
-	n.mu.Unlock()
-	n.updateNeighbor()
-	n.peers.contactChanged()
-	n.peers.fwd.Temporaries.MarkStale(n.cfg.Name, time.Now())
-	n.peers.changed()
+	p.peers.contactEpoch.Add(1)
+	p.source, p.clientAddresses = nil, nil
+	clear(p.services)
+	clear(p.containers)
+	clear(p.deletedUpdates)
+	p.mu.Unlock()
+	p.updateNeighbor()
+	p.peers.contactChanged()
+	p.peers.fwd.Temporaries.MarkStale(p.cfg.Name, time.Now())
+	p.peers.changed()
 }
 
-// updateRoute makes the table agree with the link that leads to the other node.
-func (n *peer) updateRoute() {
-	n.peers.routeMu.Lock()
-	defer n.peers.routeMu.Unlock()
-	n.mu.Lock()
-	direct, over := n.direct, n.removed
-	n.mu.Unlock()
-	switch {
-	case over: // there may be another one of its name
-	case direct == nil:
-		n.peers.fwd.Table.SetPeerQueue(n.cfg.Name, nil)
-	default:
-		n.peers.fwd.Table.SetPeerQueue(n.cfg.Name, direct)
+// updateRoute sets the router's current send queue in the address table.
+func (p *peer) updateRoute() {
+	p.peers.routeMu.Lock()
+	defer p.peers.routeMu.Unlock()
+	p.mu.Lock()
+	direct, removed := p.direct, p.removed
+	p.mu.Unlock()
+	if !removed { // a new peer may have the same name
+
+		p.peers.fwd.Table.SetPeerQueue(p.cfg.Name, direct)
 	}
 }
 
-// tryRemove has nothing begin with the other node any more, and nothing lead to it. False: there is a connection, so it is there.
-func (n *peer) tryRemove() bool {
-	n.peers.routeMu.Lock()
-	defer n.peers.routeMu.Unlock()
-	n.mu.Lock()
-	n.removed = n.source == nil && n.control == nil && !n.packets.HasLink() && n.direct == nil
-	over := n.removed
-	n.mu.Unlock()
-	if over {
-		n.peers.fwd.Table.SetPeerQueue(n.cfg.Name, nil) // its last connection may be gone so short a time that route is still to be called
+// tryRemove marks the peer as removed and takes it out of the address table. It fails if there is a connection in
+// either direction.
+func (p *peer) tryRemove() bool {
+	p.peers.routeMu.Lock()
+	defer p.peers.routeMu.Unlock()
+	p.mu.Lock()
+	p.removed = p.source == nil && p.control == nil && !p.packets.HasLink() && p.direct == nil
+	removed := p.removed
+	p.mu.Unlock()
+	if removed {
+		p.peers.fwd.Table.SetPeerQueue(p.cfg.Name, nil) // updateRoute may not have run yet for its last connection
 	}
-	return over
+	return removed
 }

@@ -7,160 +7,159 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// What this node tells another: the state of the moment, and bodies of the waypoints.
+// Control state is sent as differences. Each change is recorded in one of the peer's update maps, and flushLocked sends
+// those as credit allows, so a value that changes twice in between is sent once. A new control link starts with the
+// full state.
 
-// resetControl takes the control link into use: all that this node wants and has is to be told.
-func (n *peer) resetControl(control *endpoint.Sender) {
-	n.peers.containers.all(func(containers []wire.Digest) {
-		n.mu.Lock()
-		defer n.mu.Unlock()
-		if n.removed {
+// resetControl starts to use a control link, and queues the full state for it.
+func (p *peer) resetControl(control *endpoint.Sender) {
+	p.peers.containers.all(func(containers []wire.Digest) {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		if p.removed {
 			return
 		}
-		n.control, n.sentFull = control, false
-		clear(n.containerUpdates)
-		clear(n.creditRequests)
-		clear(n.creditGrants)
+		p.control, p.sentFull = control, false
+		clear(p.containerUpdates)
+		clear(p.creditRequests)
+		clear(p.creditGrants)
 		for _, c := range containers {
-			n.containerUpdates[c] = true
+			p.containerUpdates[c] = true
 		}
 	})
-	n.peers.fwd.Temporaries.WithLinksTo(n.cfg.Name, func(names []string) {
-		n.mu.Lock()
-		defer n.mu.Unlock()
-		clear(n.linkedUpdates)
+	p.peers.fwd.Temporaries.WithLinksTo(p.cfg.Name, func(names []string) {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		clear(p.linkedUpdates)
 		for _, name := range names {
-			n.linkedUpdates[name] = true
+			p.linkedUpdates[name] = true
 		}
 	})
 }
 
-// sendContainer notes that a container is connected to this node, or no longer, and tells when it can.
-func (n *peer) sendContainer(c wire.Digest, begin bool) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if n.control == nil {
-		return // all is told when there is one
+// sendContainer sends whether a client container is connected to this router.
+func (p *peer) sendContainer(c wire.Digest, connected bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.control == nil {
+		return // resetControl will send the full state
 	}
-	n.containerUpdates[c] = begin
-	n.flushLocked(nil)
+	p.containerUpdates[c] = connected
+	p.flushLocked(nil)
 }
 
-// sendLinked notes that there are links here to a temporary address of the other node, or none any more, and tells when it can.
-func (n *peer) sendLinked(name string, begin bool) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if n.control == nil {
-		return // all is told when there is one
+// sendLinked sends whether this router has links to a temporary address of the peer.
+func (p *peer) sendLinked(name string, linked bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.control == nil {
+		return // resetControl will send the full state
 	}
-	n.linkedUpdates[name] = begin
-	n.flushLocked(nil)
+	p.linkedUpdates[name] = linked
+	p.flushLocked(nil)
 }
 
-// sendDeleted notes that a temporary address of this node has ended, to which the other one has links, and tells when it can. If the other is not there any
-// more it says again when it is back what it has links to.
-func (n *peer) sendDeleted(name string) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	n.deletedUpdates[name] = true
-	n.flushLocked(nil)
+// sendDeleted sends that a temporary address to which the peer has links is gone. If the peer disconnects first, it
+// reports its links again when it returns.
+func (p *peer) sendDeleted(name string) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.deletedUpdates[name] = true
+	p.flushLocked(nil)
 }
 
-// sendCreditRequest tells the other node what waits here for its clients.
-func (n *peer) sendCreditRequest(address string, s anycast.CreditRequest) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if n.control != nil {
-		n.creditRequests[address] = s
-		n.flushLocked(nil)
+// sendCreditRequest sends an anycast credit request, if the peer is connected.
+func (p *peer) sendCreditRequest(address string, s anycast.CreditRequest) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.control != nil {
+		p.creditRequests[address] = s
+		p.flushLocked(nil)
 	}
 }
 
-// sendCreditGrant tells the other node how many of its messages clients of this one take now. False: it can't be told.
-func (n *peer) sendCreditGrant(address string, copies int) bool {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if n.control == nil {
+// sendCreditGrant sends an anycast credit grant. It returns false if the peer is not connected.
+func (p *peer) sendCreditGrant(address string, copies int) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.control == nil {
 		return false
 	}
-	n.creditGrants[address] = copies
-	n.flushLocked(nil)
+	p.creditGrants[address] = copies
+	p.flushLocked(nil)
 	return true
 }
 
-// maxMeshMessages bounds what waits to be said about ways. A neighbour that has missed something is told with the next greeting.
+// maxMeshMessages bounds the queued routing messages. A neighbor that misses some catches up after its next hello.
 const maxMeshMessages = 1 << 10
 
-// meshBatch is as much of that as is said in one message: few enough that the other node has time for copies in between.
-func meshBatch(guides []*mesh.Message) []*mesh.Message {
-	const mostMessages = 30
+// meshBatch returns the routing messages for one control message: few enough that the receiver has time for direct
+// messages in between.
+func meshBatch(messages []*mesh.Message) []*mesh.Message {
+	const maxMessages = 30
 	size := 0
-	for i, x := range guides {
+	for i, x := range messages {
 		for j := range x.Interest {
 			for address := range x.Interest[j].Set {
 				size += len(address)
 			}
 		}
-		if i == mostMessages || i > 0 && size > wire.MaxNameBytes {
-			return guides[:i]
+		if i == maxMessages || i > 0 && size > wire.MaxNameBytes {
+			return messages[:i]
 		}
 	}
-	return guides
+	return messages
 }
 
-// sendMesh tells a neighbour of ways.
-func (n *peer) sendMesh(l mesh.Link, x *mesh.Message) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if n.meshLink != l || n.control == nil || len(n.meshMessages) == maxMeshMessages {
+// sendMesh queues a routing message for a neighbor.
+func (p *peer) sendMesh(l mesh.Link, x *mesh.Message) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.meshLink != l || p.control == nil || len(p.meshMessages) == maxMeshMessages {
 		return
 	}
-	n.meshMessages = append(n.meshMessages, x)
-	n.flushLocked(nil)
+	p.meshMessages = append(p.meshMessages, x)
+	p.flushLocked(nil)
 }
 
-// flushLocked sends the state of the moment, as far as there is credit: so what changes often is told once.
-func (n *peer) flushLocked(b *endpoint.Batch) {
-	for n.control != nil && (!n.sentFull || n.servesDirty || n.addressesDirty || len(n.containerUpdates) > 0 || len(n.linkedUpdates) > 0 || len(n.deletedUpdates) > 0 || len(n.creditRequests) > 0 || len(n.creditGrants) > 0 || len(n.meshMessages) > 0) {
-		c := &control{Full: !n.sentFull}
-		if !n.sentFull || n.servesDirty {
-			c.Serve = n.peers.served()
+// flushLocked sends the pending updates and packets while the links have credit.
+func (p *peer) flushLocked(b *endpoint.Batch) {
+	for p.control != nil && p.hasUpdatesLocked() {
+		c := &control{Full: !p.sentFull}
+		if !p.sentFull || p.servesDirty {
+			c.Serve = p.peers.served()
 		}
-		if !n.sentFull || n.addressesDirty {
-			c.ClientAddresses = n.peers.clientAddresses()
+		if !p.sentFull || p.addressesDirty {
+			c.ClientAddresses = p.peers.clientAddresses()
 		}
-		const most = 500 // of each in a message
-		c.Containers = wire.Chunk(n.containerUpdates, most)
-		c.Linked, c.Deleted = wire.Chunk(n.linkedUpdates, most), wire.Chunk(n.deletedUpdates, most)
-		c.CreditRequests, c.CreditGrants = wire.Chunk(n.creditRequests, most), wire.Chunk(n.creditGrants, most)
-		c.Mesh = meshBatch(n.meshMessages)
-		if _, err := n.control.Send(&endpoint.Outgoing{Tail: wire.EncodeControl(c), Settled: true}, b); !n.peers.local.SentOrDropped(n.control, err) {
+		const limit = 500 // entries of each map per message
+		c.Containers = wire.Chunk(p.containerUpdates, limit)
+		c.Linked, c.Deleted = wire.Chunk(p.linkedUpdates, limit), wire.Chunk(p.deletedUpdates, limit)
+		c.CreditRequests, c.CreditGrants = wire.Chunk(p.creditRequests, limit), wire.Chunk(p.creditGrants, limit)
+		c.Mesh = meshBatch(p.meshMessages)
+		if _, err := p.control.Send(&endpoint.Outgoing{Tail: wire.EncodeControl(c), Settled: true},
+			b); !p.peers.local.SentOrDropped(p.control, err) {
 			break
 		}
-		for id := range c.Containers {
-			delete(n.containerUpdates, id)
-		}
-		n.meshMessages = n.meshMessages[len(c.Mesh):]
-		for name := range c.Linked {
-			delete(n.linkedUpdates, name)
-		}
-		for name := range c.Deleted {
-			delete(n.deletedUpdates, name)
-		}
-		for name := range c.CreditRequests {
-			delete(n.creditRequests, name)
-		}
-		for name := range c.CreditGrants {
-			delete(n.creditGrants, name)
-		}
-		n.sentFull, n.servesDirty, n.addressesDirty = true, false, false
+		wire.DeleteChunk(p.containerUpdates, c.Containers)
+		p.meshMessages = p.meshMessages[len(c.Mesh):]
+		wire.DeleteChunk(p.linkedUpdates, c.Linked)
+		wire.DeleteChunk(p.deletedUpdates, c.Deleted)
+		wire.DeleteChunk(p.creditRequests, c.CreditRequests)
+		wire.DeleteChunk(p.creditGrants, c.CreditGrants)
+		p.sentFull, p.servesDirty, p.addressesDirty = true, false, false
 	}
-	n.packets.Flush(n.peers.local, b)
+	p.packets.Flush(p.peers.local, b)
 }
 
-// sendPacket hands a body to the other node's waypoint. way: it is of an edge, or for one (behind).
-func (n *peer) sendPacket(way, body []byte) bool {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	return n.packets.Send(n.peers.local, way, body)
+func (p *peer) hasUpdatesLocked() bool {
+	return !p.sentFull || p.servesDirty || p.addressesDirty || len(p.containerUpdates) > 0 || len(p.linkedUpdates) > 0 ||
+		len(p.deletedUpdates) > 0 || len(p.creditRequests) > 0 || len(p.creditGrants) > 0 || len(p.meshMessages) > 0
+}
+
+// sendPacket queues a waypoint packet. header is nil or a wire.PacketHeader.
+func (p *peer) sendPacket(header, packet []byte) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.packets.Send(p.peers.local, header, packet)
 }

@@ -18,17 +18,18 @@ func TestWhatNodesTellFits(t *testing.T) {
 	m := newTestPeers()
 	long := strings.Repeat("<", 60_000)
 	linked, seeks := map[string]bool{}, map[string]anycast.CreditRequest{}
-	var guides []*mesh.Message
+	var messages []*mesh.Message
 	for i := range 500 {
 		name := fmt.Sprint(long, i)
 		linked[name], seeks[name] = true, anycast.CreditRequest{Waiting: 1}
-		guides = append(guides, &mesh.Message{Interest: []mesh.InterestUpdate{{Set: map[string]uint64{name: 1, name + "0": 1}}}})
+		messages = append(messages, &mesh.Message{Interest: []mesh.InterestUpdate{{Set: map[string]uint64{name: 1, name + "0": 1}}}})
 	}
-	said := &control{Linked: wire.Chunk(linked, 500), Deleted: wire.Chunk(linked, 500), CreditRequests: wire.Chunk(seeks, 500), Mesh: meshBatch(guides)}
-	if len(said.Linked) == 0 || len(said.CreditRequests) == 0 || len(said.Mesh) == 0 {
+	peerErr := &control{Linked: wire.Chunk(linked, 500), Deleted: wire.Chunk(linked, 500),
+		CreditRequests: wire.Chunk(seeks, 500), Mesh: meshBatch(messages)}
+	if len(peerErr.Linked) == 0 || len(peerErr.CreditRequests) == 0 || len(peerErr.Mesh) == 0 {
 		t.Error("nothing is told")
 	}
-	if size := len(wire.EncodeControl(said)); uint64(size) > m.local.MaxMessageSize() {
+	if size := len(wire.EncodeControl(peerErr)); uint64(size) > m.local.MaxMessageSize() {
 		t.Errorf("it has %d bytes, and %d are the most", size, m.local.MaxMessageSize())
 	}
 }
@@ -39,7 +40,7 @@ func TestContainersInJSON(t *testing.T) {
 	if err := wire.DecodeControl(wire.EncodeControl(&in), &out); err != nil || !maps.Equal(out.Containers, in.Containers) {
 		t.Errorf("decoded %+v: %v", out, err)
 	}
-	for _, bad := range []string{`{"hold":{"AA":true}}`, `{"hold":{"!":true}}`} {
+	for _, bad := range []string{`{"containers":{"AA":true}}`, `{"containers":{"!":true}}`} {
 		if json.Unmarshal([]byte(bad), &out) == nil {
 			t.Errorf("%s is accepted", bad)
 		}
@@ -50,14 +51,14 @@ func TestContainersInJSON(t *testing.T) {
 func FuzzControl(f *testing.F) {
 	f.Add([]byte(`{"full":true,"serve":{"$waypoint/1":3}}`))
 	f.Add([]byte(`{"serve":{"x":-1}}`))
-	f.Add([]byte(`{"ways":[null,{"hello":{"router":"b","boot":1,"has":{"a":{"v":{"b":9,"s":9}}}},"states":[{"router":"b","v":{"b":1,"s":1},"to":{"a":1,"c":0}},{"router":"a","v":{"b":9}}],"wants":[{"router":"b","boot":1,"seq":1,"set":{"x":1}}]}]}`))
-	f.Fuzz(func(t *testing.T, body []byte) {
+	f.Add([]byte(`{"mesh":[null,{"hello":{"router":"b","boot":1,"has":{"a":{"v":{"b":9,"s":9}}}},"states":[{"router":"b","v":{"b":1,"s":1},"to":{"a":1,"c":0}},{"router":"a","v":{"b":9}}],"wants":[{"router":"b","boot":1,"seq":1,"set":{"x":1}}]}]}`))
+	f.Fuzz(func(t *testing.T, packet []byte) {
 		var c control
-		if json.Unmarshal(body, &c) != nil {
+		if json.Unmarshal(packet, &c) != nil {
 			return
 		}
 		m := newTestPeers()
-		ways := m.routing
+		hasMesh := m.routing
 		other := m.find("b")
 		in := &inbound{peers: m, from: other}
 		other.setSource(in)
@@ -67,11 +68,11 @@ func FuzzControl(f *testing.F) {
 		again := c
 		again.Full = true
 		other.handleControl(in, &again)
-		link, now := ways.up(other, 1), time.Now()
+		link, now := hasMesh.up(other, 1), time.Now()
 		for range 2 {
-			ways.receive(link, c.Mesh)
+			hasMesh.receive(link, c.Mesh)
 			now = now.Add(time.Minute)
-			ways.step(now, true)
+			hasMesh.step(now, true)
 		}
 	})
 }

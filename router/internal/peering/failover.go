@@ -9,11 +9,11 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// FailoverList lists the other nodes that are connected now and that clients can reach in the same way. There is no hostname in it: a client
-// would ask each node for it as its virtual host, and there are none here.
-func (m *Peers) FailoverList(scheme string) []any {
+// FailoverList returns the value of the failover-server-list property: the connected routers that accept clients with
+// the given scheme. It omits the hostname field, which clients would send as a virtual host.
+func (ps *Peers) FailoverList(scheme string) []any {
 	var list []any
-	all := m.all() // one may be forgotten meanwhile
+	all := ps.all() // one snapshot, since a peer may be removed concurrently
 	for _, name := range slices.Sorted(maps.Keys(all)) {
 		host, port, err := net.SplitHostPort(all[name].clientAddress(scheme))
 		n, numErr := strconv.ParseUint(port, 10, 16)
@@ -25,32 +25,32 @@ func (m *Peers) FailoverList(scheme string) []any {
 	return list
 }
 
-// clientAddress is where clients reach the other node in a way, "" if they can't now.
-func (n *peer) clientAddress(scheme string) string {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if !n.upLocked() {
+// clientAddress returns the peer's host:port for a scheme, or "" if it has none or is not connected.
+func (p *peer) clientAddress(scheme string) string {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if !p.upLocked() {
 		return ""
 	}
-	return n.clientAddresses[scheme]
+	return p.clientAddresses[scheme]
 }
 
-// clientAddresses is where clients reach this node, by scheme: nowhere once it is stopping.
-func (m *Peers) clientAddresses() map[string]string {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if m.draining || m.cfg.ClientAddresses == nil {
+// clientAddresses returns the addresses to advertise for this router, which are none once it is stopping.
+func (ps *Peers) clientAddresses() map[string]string {
+	ps.mu.Lock()
+	defer ps.mu.Unlock()
+	if ps.draining || ps.cfg.ClientAddresses == nil {
 		return map[string]string{}
 	}
-	return m.cfg.ClientAddresses
+	return ps.cfg.ClientAddresses
 }
 
-// WithdrawClientAddresses has the other nodes send no clients here any more.
-func (m *Peers) WithdrawClientAddresses() {
-	m.mu.Lock()
-	m.draining = true
-	m.mu.Unlock()
-	for _, n := range m.all() {
+// WithdrawClientAddresses removes this router from the failover lists of the others.
+func (ps *Peers) WithdrawClientAddresses() {
+	ps.mu.Lock()
+	ps.draining = true
+	ps.mu.Unlock()
+	for _, n := range ps.all() {
 		n.mu.Lock()
 		n.addressesDirty = true
 		n.flushLocked(nil)

@@ -12,32 +12,34 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward"
 )
 
-// A connection that goes through other nodes is left for a better one as soon as there is one. What was sent on it before is still on its way, perhaps by a poor line, and nothing may be
-// lost of that or come behind what is sent later. So the new one is opened beside it, and takes over when the old one is empty:
+// A connection that is tunneled through other routers is replaced as soon as a direct one is possible. Messages on the
+// old connection may still be in flight, perhaps on a slow link, and must be neither lost nor overtaken. So the new
+// connection is opened alongside, and takes over when the old one has drained:
 //
-//	old  copies ... the last bulk, the last usual, the last urgent copy, the last body | detach of the control link |           outcomes, the rest of large messages | close
-//	new  open, attach                                                                  |                            | copies ...
+//	old  last copies of each priority, last packet | detach control link | outcomes, streams | close
+//	new  open, attach                              |                     | copies ...
 //
-// The other node answers the detach when it has dealt with all that was in front, and then takes the new links into use (node.behind). Meanwhile what is published waits in the outlets; since they are
-// emptied one after the other, urgent copies wait least.
+// The other router responds to the detach after it has processed everything before it, and then accepts the new links
+// (peer.afterEarlierInbounds). Meanwhile new messages wait in the send queues. The queues are paused from the lowest
+// priority to the highest, so high-priority messages wait least.
 
-// redialInterval is how long it takes, about, until a better way is looked for again to a node that is reached by others.
+// redialInterval is the average time between attempts to replace a tunneled connection with a direct one.
 const redialInterval = time.Second
 
-// runOutbound returns when a connection is over, and any that has taken over from it.
-func (n *peer) runOutbound(ctx context.Context, x *outbound, conns *sync.WaitGroup) error {
+// runOutbound waits until a connection and all its successors have ended, and returns the last one's error.
+func (p *peer) runOutbound(ctx context.Context, x *outbound, conns *sync.WaitGroup) error {
 	for x.cost == 0 {
-		next := n.dialBetter(ctx, x, conns)
+		next := p.dialBetter(ctx, x, conns)
 		if next == nil {
 			break
 		}
-		if !n.handOver(x, next) {
+		if !p.handOver(x, next) {
 			continue
 		}
-		if n.draining != nil {
-			n.draining.conn.Close(nil) // so that there are never many of them
+		if p.draining != nil {
+			p.draining.conn.Close(nil) // keep at most one old connection
 		}
-		n.draining = x
+		p.draining = x
 		conns.Go(x.closeWhenIdle)
 		x = next
 	}
@@ -45,31 +47,32 @@ func (n *peer) runOutbound(ctx context.Context, x *outbound, conns *sync.WaitGro
 	return x.err
 }
 
-// dialBetter opens a connection that does not go through others. nil: x is over, and there is none.
-func (n *peer) dialBetter(ctx context.Context, x *outbound, conns *sync.WaitGroup) *outbound {
+// dialBetter retries until it has a direct connection on which the router has identified itself. It returns nil if x
+// ends first.
+func (p *peer) dialBetter(ctx context.Context, x *outbound, conns *sync.WaitGroup) *outbound {
 	for {
 		select {
 		case <-x.done:
 			return nil
 		case <-time.After(redialInterval/2 + rand.N(redialInterval)):
-		case <-n.wake:
+		case <-p.wake:
 		}
-		n.mu.Lock()
-		using := n.out == x && !x.detached
-		n.mu.Unlock()
+		p.mu.Lock()
+		using := p.out == x && !x.detached
+		p.mu.Unlock()
 		if !using {
 			continue
 		}
-		nc, cost := n.dialDirect(x.ctx)
+		nc, cost := p.dialDirect(x.ctx)
 		if nc == nil {
 			continue
 		}
-		// Something may take connections and say nothing, as what stands in front of a node may: that is not worth leaving a way that works for.
-		next := n.startOutbound(ctx, nc, cost, conns)
+		// A proxy may accept connections and then stay silent, so the working path is kept until the router responds.
+		next := p.startOutbound(ctx, nc, cost, conns)
 		select {
 		case <-next.identified:
 		case <-next.done:
-		case <-x.done: // there may be another way by others by the time that silence has lasted too long
+		case <-x.done: // stop waiting: another tunneled path may be available
 		}
 		select {
 		case <-next.identified:
@@ -80,44 +83,44 @@ func (n *peer) dialBetter(ctx context.Context, x *outbound, conns *sync.WaitGrou
 	}
 }
 
-// dialDirect dials the other node itself; nil: it can't be reached but through others.
-func (n *peer) dialDirect(ctx context.Context) (net.Conn, uint32) {
-	if n.cfg.Address != "" {
-		if nc, err := n.dialAddress(ctx, n.peers.local.IdleTimeout); err == nil {
+// dialDirect connects to the router without passing through others, and returns the cost. It returns nil if that fails.
+func (p *peer) dialDirect(ctx context.Context) (net.Conn, uint32) {
+	if p.cfg.Address != "" {
+		if nc, err := p.dialAddress(ctx, p.peers.local.IdleTimeout); err == nil {
 			return nc, 1
 		}
 	}
-	if cost := n.peers.tunnels.Cost(n.cfg.Name); cost > 0 {
-		if nc, err := n.peers.tunnels.Dial(ctx, n.cfg.Name); err == nil {
+	if cost := p.peers.tunnels.Cost(p.cfg.Name); cost > 0 {
+		if nc, err := p.peers.tunnels.Dial(ctx, p.cfg.Name); err == nil {
 			return nc, cost
 		}
 	}
 	return nil, 0
 }
 
-// handOver has a connection send what it has to, and then the next one take over. False: the next one is over before that, and x goes on.
-func (n *peer) handOver(x, next *outbound) bool {
-	n.mu.Lock()
+// handOver drains x and lets next take over. It returns false, and keeps using x, if next ends first.
+func (p *peer) handOver(x, next *outbound) bool {
+	p.mu.Lock()
 	control, waypoint, direct := x.control, x.waypoint, x.direct
-	n.mu.Unlock()
+	p.mu.Unlock()
 	written := func(s *endpoint.Sender) func() bool {
-		return func() bool { n, _ := s.Queued(); return n == 0 }
+		return func() bool { p, _ := s.Queued(); return p == 0 }
 	}
-	moves := true
+	progressing := true
 	for _, o := range direct.ByPriority() {
 		o.SetPaused(true)
-		moves = moves && x.wait(next, written(o.Link))
+		progressing = progressing && x.wait(next, written(o.Link))
 	}
-	n.mu.Lock()
-	n.packets.SetPaused(n.out == x && !x.detached) // one that is broken is left already, and nobody would let go what is held for another
-	n.mu.Unlock()
-	moves = moves && x.wait(next, written(waypoint))
+	p.mu.Lock()
+	p.packets.SetPaused(p.out == x && !x.detached) // if x is already out of use, nothing would end the pause
+	p.mu.Unlock()
+	progressing = progressing && x.wait(next, written(waypoint))
 	select {
 	case <-next.done:
-		n.mu.Lock()
-		n.packets.SetPaused(false)
-		n.flushLocked(nil)
-		n.mu.Unlock()
+		p.mu.Lock()
+		p.packets.SetPaused(false)
+		p.flushLocked(nil)
+		p.mu.Unlock()
 		for _, o := range direct.ByPriority() {
 			o.SetPaused(false)
 		}
@@ -125,34 +128,34 @@ func (n *peer) handOver(x, next *outbound) bool {
 	default:
 	}
 	control.Detach(true, nil)
-	moves = moves && x.wait(next, func() bool {
-		n.mu.Lock()
-		defer n.mu.Unlock()
+	progressing = progressing && x.wait(next, func() bool {
+		p.mu.Lock()
+		defer p.mu.Unlock()
 		return x.detached
 	})
-	if !moves {
-		x.conn.Abort() // or what is still on it would come behind the next
+	if !progressing {
+		x.conn.Abort() // otherwise its remaining data could arrive after next's
 	}
 	return true
 }
 
-// handoverPoll is how often a connection that is being left is looked at.
+// handoverPoll is how often a draining connection is checked.
 const handoverPoll = 5 * time.Millisecond
 
-// wait waits for something, for as long as the connection gets on, and there is another one. It returns false
-// when that has taken nothing for as long as a copy may wait.
-func (x *outbound) wait(next *outbound, done func() bool) bool {
-	passed, since := uint64(0), time.Now()
+// wait polls until done returns true or either connection ends. It returns false if out makes no progress for
+// Config.DrainTimeout.
+func (out *outbound) wait(next *outbound, done func() bool) bool {
+	acked, since := uint64(0), time.Now()
 	for !done() {
 		now := time.Now()
-		if n := x.conn.BytesAcked(); forward.Progressed(passed, n) {
-			passed, since = n, now
+		if n := out.conn.BytesAcked(); forward.Progressed(acked, n) {
+			acked, since = n, now
 		}
-		if now.Sub(since) >= x.peer.peers.cfg.DrainTimeout {
+		if now.Sub(since) >= out.peer.peers.cfg.DrainTimeout {
 			return false
 		}
 		select {
-		case <-x.done:
+		case <-out.done:
 			return true
 		case <-next.done:
 			return true
@@ -162,18 +165,18 @@ func (x *outbound) wait(next *outbound, done func() bool) bool {
 	return true
 }
 
-// closeWhenIdle closes a connection from which another one has taken over, when there is an outcome of all that has gone out on it, and large messages are through.
-func (x *outbound) closeWhenIdle() {
-	for x.busy() {
+// closeWhenIdle closes a replaced connection once all its copies have outcomes and its streams have finished.
+func (out *outbound) closeWhenIdle() {
+	for out.busy() {
 		select {
-		case <-x.done:
+		case <-out.done:
 			return
 		case <-time.After(20 * handoverPoll):
 		}
 	}
-	x.conn.Close(nil)
+	out.conn.Close(nil)
 }
 
-func (x *outbound) busy() bool {
-	return slices.ContainsFunc(x.direct.ByPriority(), (*forward.SendQueue).HasUnsettled) || x.streams.Busy()
+func (out *outbound) busy() bool {
+	return slices.ContainsFunc(out.direct.ByPriority(), (*forward.SendQueue).HasUnsettled) || out.streams.Busy()
 }

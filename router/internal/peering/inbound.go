@@ -10,34 +10,34 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// inbound is a connection that another node has dialled: what it tells, what it asks of the waypoint, and copies for
-// the clients of this node.
+// inbound handles a connection that another router has dialed. It receives control messages, waypoint packets and
+// direct messages.
 type inbound struct {
 	endpoint.BaseHandler
 	peers    *Peers
-	expected *peer // who it is said to be; nil: it says so itself
+	expected *peer // the router at the other end of the tunnel; nil without a tunnel
 	from     *peer
 	conn     *endpoint.Conn
-	start    uint64    // of the node
-	openedAt time.Time // this connection
+	start    uint64 // the router's wire.PropStart
+	openedAt time.Time
 
 	// Guarded by from.mu.
-	seq       uint64   // counts the connections from there
-	deferred  []func() // what waits for earlier ones (node.behind)
-	unblocked bool     // there are none that it has to wait for
+	seq       uint64   // orders the router's connections
+	deferred  []func() // link accepts that wait for earlier connections
+	unblocked bool     // no earlier connection is left to wait for
 }
 
-// Opened finds out who it is.
+// Opened identifies and admits the router.
 func (in *inbound) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	n, err := in.peers.identify(remote)
 	if err == nil && in.expected == nil {
 		err = in.peers.Admit(c.NetConn(), n.cfg.Name)
 	}
 	if err == nil && in.expected != nil && in.expected != n {
-		err = amqp.Errorf(amqp.ErrCondNotAllowed, "node %q has come as node %q", n.cfg.Name, in.expected.cfg.Name)
+		err = amqp.Errorf(amqp.ErrCondNotAllowed, "node %q connected through the tunnel of node %q", n.cfg.Name, in.expected.cfg.Name)
 	}
 	if err != nil {
-		in.peers.local.Logger.Warn("refused a connection at the nodes' port", "remote", c.NetConn().RemoteAddr().String(), "error", err)
+		in.peers.local.Logger.Warn("refused a connection on the cluster port", "remote", c.NetConn().RemoteAddr().String(), "error", err)
 		c.Close(err)
 		return
 	}
@@ -46,11 +46,11 @@ func (in *inbound) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	n.addInbound(in)
 }
 
-// Attached takes the links that there are between nodes.
+// Attached accepts the links that routers use, once earlier connections have drained.
 func (in *inbound) Attached(l endpoint.Link) {
 	r, ok := l.(*endpoint.Receiver)
 	if !ok || in.from == nil || l.Remote().Target == nil {
-		l.Refuse(amqp.Errorf(amqp.ErrCondNotAllowed, "there is no such link between nodes"))
+		l.Refuse(amqp.Errorf(amqp.ErrCondNotAllowed, "this link is not supported between nodes"))
 		return
 	}
 	switch name := l.Remote().Target.Address; name {
@@ -62,15 +62,15 @@ func (in *inbound) Attached(l endpoint.Link) {
 	case wire.LinkStream:
 		l.SetData(in.peers.fwd.NewStreamInbound(r, in.from.cfg.Name))
 	default:
-		l.Refuse(amqp.Errorf(amqp.ErrCondNotFound, "there is no link %q between nodes", name))
+		l.Refuse(amqp.Errorf(amqp.ErrCondNotFound, "unknown link %q between nodes", name))
 		return
 	}
-	answer := l.AttachResponse()
-	answer.MaxMessageSize = in.peers.local.MaxMessageSize()
-	in.from.afterEarlierInbounds(in, func() { r.Accept(answer, wire.InboundCredit) })
+	response := l.AttachResponse()
+	response.MaxMessageSize = in.peers.local.MaxMessageSize()
+	in.from.afterEarlierInbounds(in, func() { r.Accept(response, wire.InboundCredit) })
 }
 
-// Delivered takes in what came.
+// Delivered dispatches a message by its link, and returns the credit at once.
 func (in *inbound) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 	b := r.Conn().Batch()
 	switch x := r.Data().(type) {
@@ -93,7 +93,7 @@ func (in *inbound) message(link string, d *endpoint.Delivery, c *endpoint.Conn) 
 		}
 	}
 	if err != nil {
-		in.peers.local.Logger.Error("node sent what can't be read", "node", in.from.cfg.Name, "link", link, "error", err)
+		in.peers.local.Logger.Error("malformed message from node", "node", in.from.cfg.Name, "link", link, "error", err)
 		c.Close(amqp.Errorf(amqp.ErrCondInvalidField, "%s: %v", link, err))
 	}
 }
@@ -105,14 +105,14 @@ func (in *inbound) SenderState(r *endpoint.Receiver, ref endpoint.DeliveryRef, s
 	}
 }
 
-// Detached notes that the other node goes on by another connection, when all is dealt with that was in front of that word.
+// Detached handles the detach of the control link, which ends a handover: everything before it has been processed.
 func (in *inbound) Detached(l endpoint.Link, d endpoint.Detached) {
 	if l.Data() == wire.LinkControl && !d.Lost {
 		in.from.removeInbound(in)
 	}
 }
 
-// Closed forgets what the other node told.
+// Closed drops the state that the router sent on this connection.
 func (in *inbound) Closed(*endpoint.Conn, error) {
 	if in.from != nil {
 		in.from.sourceClosed(in)
@@ -120,7 +120,7 @@ func (in *inbound) Closed(*endpoint.Conn, error) {
 	}
 }
 
-// StreamEnded tells a copy from another node of its end.
+// StreamEnded handles the end of a streamed copy.
 func (in *inbound) StreamEnded(r *endpoint.Receiver, st *endpoint.Stream, whole bool) {
 	if d, ok := st.Data().(*forward.Delivery); ok {
 		d.StreamEnded(whole, r.Conn().Batch())

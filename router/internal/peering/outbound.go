@@ -12,32 +12,32 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// outbound is a connection that this node has dialled to another one. Mostly that has one of these, and two while a better one takes over (succession.go).
+// outbound handles a connection that this router has dialed. A peer has one, or two during a handover (handover.go).
 type outbound struct {
 	endpoint.BaseHandler
 	peer       *peer
 	conn       *endpoint.Conn
-	cost       uint32          // 0: it goes through other nodes
-	identified chan struct{}   // closed when the other node has said who it is
-	done       chan struct{}   // closed when the connection is, for err
-	ctx        context.Context // for what is to end with the connection
+	cost       uint32          // 0 if it passes through other routers
+	identified chan struct{}   // closed when the other router has identified itself
+	done       chan struct{}   // closed when the connection has ended and err is set
+	ctx        context.Context // canceled when the connection ends
 	err        error
-	streams    forward.StreamLinks // for large messages
+	streams    forward.StreamLinks
 
-	// Guarded by node.mu: its links, which are in use when all are attached.
+	// Guarded by peer.mu. The links are used once all are attached.
 	control  *endpoint.Sender
 	waypoint *endpoint.Sender
 	direct   *forward.SendQueue
-	missing  int  // how many are not attached
-	detached bool // one of them is gone, so it takes nothing any more
+	missing  int  // links not attached yet
+	detached bool // a link is gone, so the connection takes no new messages
 }
 
-// startOutbound begins to speak on a connection.
-func (n *peer) startOutbound(ctx context.Context, nc net.Conn, cost uint32, conns *sync.WaitGroup) *outbound {
-	x := &outbound{peer: n, cost: cost, identified: make(chan struct{}), done: make(chan struct{})}
-	cfg := n.peers.local.PeerConfig()
+// startOutbound starts an AMQP connection on nc, on a goroutine of conns.
+func (p *peer) startOutbound(ctx context.Context, nc net.Conn, cost uint32, conns *sync.WaitGroup) *outbound {
+	x := &outbound{peer: p, cost: cost, identified: make(chan struct{}), done: make(chan struct{})}
+	cfg := p.peers.local.PeerConfig()
 	if tunnel.IsStream(nc) {
-		cfg = n.peers.tunneledConfig()
+		cfg = p.peers.tunneledConfig()
 	}
 	x.conn = endpoint.Client(nc, cfg, x)
 	var end context.CancelFunc
@@ -50,14 +50,14 @@ func (n *peer) startOutbound(ctx context.Context, nc net.Conn, cost uint32, conn
 	return x
 }
 
-// Opened begins what this node has to say.
-func (x *outbound) Opened(c *endpoint.Conn, remote *amqp.Open) {
-	n := x.peer
+// Opened checks the other router's identity and attaches the links.
+func (out *outbound) Opened(c *endpoint.Conn, remote *amqp.Open) {
+	n := out.peer
 	if other, err := n.peers.identify(remote); err != nil || other != n {
 		if err == nil {
-			err = amqp.Errorf(amqp.ErrCondNotAllowed, "node %q answers at the address of node %q", other.cfg.Name, n.cfg.Name)
+			err = amqp.Errorf(amqp.ErrCondNotAllowed, "node %q responded at the address of node %q", other.cfg.Name, n.cfg.Name)
 		}
-		n.peers.local.Logger.Error("wrong node at the other end", "node", n.cfg.Name, "address", n.cfg.Address, "error", err)
+		n.peers.local.Logger.Error("unexpected node at peer address", "node", n.cfg.Name, "address", n.cfg.Address, "error", err)
 		c.Close(err)
 		return
 	}
@@ -65,61 +65,62 @@ func (x *outbound) Opened(c *endpoint.Conn, remote *amqp.Open) {
 		c.Close(errDuplicateName(n.cfg.Name))
 		return
 	}
-	if err := x.attach(c); err != nil {
+	if err := out.attach(c); err != nil {
 		c.Abort()
-		return // Closed follows
+		return // Closed cleans up
 	}
-	close(x.identified)
+	close(out.identified)
 }
 
-// attach asks for the links.
-func (x *outbound) attach(c *endpoint.Conn) error {
-	n := x.peer
+// attach requests the links, and makes out the peer's next connection.
+func (out *outbound) attach(c *endpoint.Conn) error {
+	n := out.peer
 	n.mu.Lock()
-	n.next, x.missing = x, 2+forward.NumPriorities
+	n.next, out.missing = out, 2+forward.NumPriorities
 	n.mu.Unlock()
 	s, err := c.Begin()
 	if err != nil {
 		return err
 	}
 	for _, name := range []string{wire.LinkControl, wire.LinkWaypoint} {
-		attach := amqp.Attach{Name: name, SndSettleMode: amqp.SenderSettled, Source: &amqp.Source{Address: n.peers.local.Node}, Target: &amqp.Target{Address: name}}
+		attach := amqp.Attach{Name: name, SndSettleMode: amqp.SenderSettled,
+			Source: &amqp.Source{Address: n.peers.local.Node}, Target: &amqp.Target{Address: name}}
 		if _, err := s.NewSender(attach, name); err != nil {
 			return err
 		}
 	}
-	direct, err := n.peers.fwd.OpenPeerQueues(s, n.cfg.Name, &x.streams)
+	direct, err := n.peers.fwd.OpenPeerQueues(s, n.cfg.Name, &out.streams)
 	n.mu.Lock()
-	x.direct = direct
+	out.direct = direct
 	n.mu.Unlock()
 	return err
 }
 
-// Attached notes a link, and takes them into use when all are there.
-func (x *outbound) Attached(l endpoint.Link) {
+// Attached records a link, and activates the connection when all are attached.
+func (out *outbound) Attached(l endpoint.Link) {
 	s, ok := l.(*endpoint.Sender)
 	if !ok {
-		x.BaseHandler.Attached(l)
+		out.BaseHandler.Attached(l)
 		return
 	}
 	if _, ok := l.Data().(*forward.StreamQueue); ok {
 		return
 	}
-	x.peer.mu.Lock()
+	out.peer.mu.Lock()
 	switch l.Data() {
 	case wire.LinkControl:
-		x.control = s
+		out.control = s
 	case wire.LinkWaypoint:
-		x.waypoint = s
+		out.waypoint = s
 	}
-	x.missing--
-	x.peer.mu.Unlock()
-	x.peer.switchOutbound()
+	out.missing--
+	out.peer.mu.Unlock()
+	out.peer.switchOutbound()
 }
 
-// Credit sends what has waited for it.
-func (x *outbound) Credit(s *endpoint.Sender) {
-	b, n := s.Conn().Batch(), x.peer
+// Credit sends the messages that were waiting for credit.
+func (out *outbound) Credit(s *endpoint.Sender) {
+	b, n := s.Conn().Batch(), out.peer
 	switch o := s.Data().(type) {
 	case *forward.SendQueue:
 		o.Flush(b)
@@ -134,8 +135,8 @@ func (x *outbound) Credit(s *endpoint.Sender) {
 	}
 }
 
-// Outcome hands on what became of a direct copy.
-func (x *outbound) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
+// Outcome passes the outcome of a copy to its send queue.
+func (out *outbound) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
 	switch out := s.Data().(type) {
 	case *forward.SendQueue:
 		out.Outcome(o, s.Conn().Batch())
@@ -144,104 +145,108 @@ func (x *outbound) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
 	}
 }
 
-// Detached gives the connection up: its links live and die together, but that the control link goes first when another connection takes over.
-func (x *outbound) Detached(l endpoint.Link, d endpoint.Detached) {
+// Detached closes the connection, because its links work only together. The exceptions are stream links, and the
+// control link during a handover.
+func (out *outbound) Detached(l endpoint.Link, d endpoint.Detached) {
 	if o, ok := l.Data().(*forward.StreamQueue); ok {
-		x.streams.Remove(o, l.Conn().Batch())
+		out.streams.Remove(o, l.Conn().Batch())
 		l.Session().End(nil)
 		return
 	}
-	x.markDetached()
+	out.markDetached()
 	if !d.Lost && !(l.Data() == wire.LinkControl && d.Response) {
 		l.Conn().Close(nil)
 	}
 }
 
-// Closed notes that there will be no more of it.
-func (x *outbound) Closed(*endpoint.Conn, error) {
-	x.streams.SetPrimary(nil)
-	x.markDetached()
+// Closed takes the connection out of use.
+func (out *outbound) Closed(*endpoint.Conn, error) {
+	out.streams.SetPrimary(nil)
+	out.markDetached()
 }
 
-func (x *outbound) markDetached() {
-	n := x.peer
+func (out *outbound) markDetached() {
+	n := out.peer
 	n.mu.Lock()
-	x.detached = true
-	if n.next == x {
+	out.detached = true
+	if n.next == out {
 		n.next = nil
 	}
 	n.mu.Unlock()
 	n.switchOutbound()
 }
 
-// switchOutbound takes the connection into use that is ready for it, or notes that there is none any more.
-func (n *peer) switchOutbound() {
-	n.switchMu.Lock()
-	defer n.switchMu.Unlock()
-	n.mu.Lock()
-	out, next := n.out, n.next
+// switchOutbound activates the next connection if the current one has ended and the next is ready. If there is no next
+// one, it deactivates the peer.
+func (p *peer) switchOutbound() {
+	p.switchMu.Lock()
+	defer p.switchMu.Unlock()
+	p.mu.Lock()
+	out, next := p.out, p.next
 	switch {
-	case out != nil && !out.detached: // it is in use
-	case next != nil && next.missing > 0: // what there is to say waits for it
+	case out != nil && !out.detached: // still in use
+	case next != nil && next.missing > 0: // messages wait until next is ready
 	case next != nil:
-		n.out, n.next = next, nil
-		n.mu.Unlock()
-		n.activate(next)
+		p.out, p.next = next, nil
+		p.mu.Unlock()
+		p.activate(next)
 		return
 	case out != nil:
-		n.out = nil
-		n.mu.Unlock()
-		n.deactivate()
+		p.out = nil
+		p.mu.Unlock()
+		p.deactivate()
 		return
 	}
-	n.mu.Unlock()
+	p.mu.Unlock()
 }
 
-// activate takes a connection into use. What has waited for it goes first.
-func (n *peer) activate(x *outbound) {
-	n.resetControl(x.control)
-	n.mu.Lock()
-	if n.removed {
-		n.mu.Unlock()
+// activate starts to send on x, beginning with the messages that were waiting.
+func (p *peer) activate(x *outbound) {
+	p.resetControl(x.control)
+	p.mu.Lock()
+	if p.removed {
+		p.mu.Unlock()
 		x.conn.Abort()
 		return
 	}
-	before := n.direct
-	n.direct, n.cost = x.direct, x.cost
-	n.packets.SetLink(x.waypoint)
-	n.flushLocked(nil)
-	n.mu.Unlock()
+	before := p.direct
+	p.direct, p.cost = x.direct, x.cost
+	p.packets.SetLink(x.waypoint)
+	p.flushLocked(nil)
+	p.mu.Unlock()
 	if before != nil {
 		for i, o := range before.ByPriority() {
 			o.HandOver(x.direct.ByPriority()[i])
 		}
 	}
-	n.updateRoute() // before it is a way for others
-	n.updateNeighbor()
-	n.peers.local.Logger.Info("node is connected", "node", n.cfg.Name)
-	n.peers.changed()
+	p.updateRoute() // before the routing protocol uses it as a hop
+	p.updateNeighbor()
+	p.peers.local.Logger.Info("node is connected", "node", p.cfg.Name)
+	p.peers.changed()
 }
 
-// deactivate gives up what was to go to the other node: there is no connection any more.
-func (n *peer) deactivate() {
-	n.mu.Lock()
-	was := n.upLocked()
-	direct := n.direct
-	n.control, n.direct = nil, nil
-	n.packets.Close()
-	n.mu.Unlock()
-	n.updateNeighbor()
-	n.updateRoute()
+// deactivate releases the messages for the router, because there is no connection to it any more.
+func (p *peer) deactivate() {
+	p.mu.Lock()
+	wasUp := p.upLocked()
+	direct := p.direct
+	p.control, p.direct = nil, nil
+	p.packets.Close()
+	p.mu.Unlock()
+	p.updateNeighbor()
+	p.updateRoute()
 	if direct != nil {
 		for _, o := range direct.ByPriority() {
 			o.Close(nil)
 		}
 	}
-	if was {
-		n.peers.local.Logger.Warn("node is not connected", "node", n.cfg.Name)
-		n.peers.changed()
+	if wasUp {
+		p.peers.local.Logger.Warn("node is not connected", "node", p.cfg.Name)
+		p.peers.changed()
 	}
 }
 
-// Dropped counts what is lost with a link to another node.
-func (x *outbound) Dropped(l *endpoint.Sender, copies int) { x.peer.peers.fwd.CountUnsent(l, copies) }
+// Dropped counts the copies that were lost with a link.
+func (out *outbound) Dropped(l *endpoint.Sender, copies int) {
+	out.peer.peers.fwd.CountUnsent(l, copies)
+}

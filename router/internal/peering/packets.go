@@ -6,73 +6,76 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// SendPacket hands a body on, that is this node's own or comes from an edge below it. False: there is no path now.
-func (m *Peers) SendPacket(from, to string, body []byte) bool {
-	if to == m.local.Node {
-		m.cfg.Deliver(from, body)
+// SendPacket routes a waypoint packet from this router or one of its edges, and takes ownership of it. It returns false
+// if there is no path.
+func (ps *Peers) SendPacket(from, to string, packet []byte) bool {
+	if to == ps.local.Node {
+		ps.cfg.Deliver(from, packet)
 		return true
 	}
-	if sent, attached := m.edges.SendPacket(from, to, body); attached {
+	if sent, attached := ps.edges.SendPacket(from, to, packet); attached {
 		return sent
 	}
-	var way []byte
-	n := m.find(to)
+	var header []byte
+	n := ps.find(to)
 	if n == nil {
-		n = m.find(m.fwd.Table.ParentOf(to))
+		n = ps.find(ps.fwd.Table.ParentOf(to))
 	}
 	if n == nil {
 		return false
 	}
-	if n.cfg.Name != to || from != m.local.Node {
-		way = wire.PacketHeader(from, to)
+	if n.cfg.Name != to || from != ps.local.Node {
+		header = wire.PacketHeader(from, to)
 	}
-	return n.sendPacket(way, body)
+	return n.sendPacket(header, packet)
 }
 
-// handlePacket hands on a body that another node has sent, or an edge below it. One for an edge that has left this node is lost: nobody sends it round.
-func (m *Peers) handlePacket(by string, payload []byte) error {
-	body, from, to, err := wire.DecodePacket(payload)
+// handlePacket delivers a packet received from the router named sender. A packet for an edge that has left this router
+// is dropped, not rerouted.
+func (ps *Peers) handlePacket(sender string, payload []byte) error {
+	packet, from, to, err := wire.DecodePacket(payload)
 	switch {
 	case err != nil:
 		return err
 	case to == "":
-		m.cfg.Deliver(by, body)
-	case to == m.local.Node:
-		m.cfg.Deliver(from, body)
+		ps.cfg.Deliver(sender, packet)
+	case to == ps.local.Node:
+		ps.cfg.Deliver(from, packet)
 	default:
-		m.edges.SendPacket(from, to, body)
+		ps.edges.SendPacket(from, to, packet)
 	}
 	return nil
 }
 
-func (m *Peers) Advertise(address string, term uint64) {
-	m.mu.Lock()
+// Advertise announces that this router serves an address in the given term. Term 0 withdraws it.
+func (ps *Peers) Advertise(address string, term uint64) {
+	ps.mu.Lock()
 	if term == 0 {
-		delete(m.serves, address)
+		delete(ps.serves, address)
 	} else {
-		m.serves[address] = term
+		ps.serves[address] = term
 	}
-	m.mu.Unlock()
-	for _, n := range m.all() {
+	ps.mu.Unlock()
+	for _, n := range ps.all() {
 		n.mu.Lock()
 		n.servesDirty = true
 		n.flushLocked(nil)
 		n.mu.Unlock()
 	}
-	m.changed()
+	ps.changed()
 }
 
-// served is what this node serves now.
-func (m *Peers) served() map[string]uint64 {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return maps.Clone(m.serves)
+// served returns a copy of the addresses that this router advertises.
+func (ps *Peers) served() map[string]uint64 {
+	ps.mu.Lock()
+	defer ps.mu.Unlock()
+	return maps.Clone(ps.serves)
 }
 
-// services is who serves what, for edges.
-func (m *Peers) services() map[string]string {
-	all := m.served()
-	for _, n := range m.all() {
+// services resolves all advertised addresses.
+func (ps *Peers) services() map[string]string {
+	all := ps.served()
+	for _, n := range ps.all() {
 		n.mu.Lock()
 		for address := range n.services {
 			all[address] = 0
@@ -81,22 +84,23 @@ func (m *Peers) services() map[string]string {
 	}
 	by := map[string]string{}
 	for address := range all {
-		if node, ok := m.Resolve(address); ok {
+		if node, ok := ps.Resolve(address); ok {
 			by[address] = node
 		}
 	}
 	return by
 }
 
-func (m *Peers) Resolve(address string) (node string, ok bool) {
+// Resolve returns the router that advertises an address with the highest term.
+func (ps *Peers) Resolve(address string) (node string, ok bool) {
 
-	m.mu.Lock()
-	newest := m.serves[address]
-	m.mu.Unlock()
+	ps.mu.Lock()
+	newest := ps.serves[address]
+	ps.mu.Unlock()
 	if newest > 0 {
-		node = m.local.Node
+		node = ps.local.Node
 	}
-	for name, n := range m.all() {
+	for name, n := range ps.all() {
 		n.mu.Lock()
 		if term := n.services[address]; term > newest {
 			newest, node = term, name
@@ -106,10 +110,10 @@ func (m *Peers) Resolve(address string) (node string, ok bool) {
 	return node, newest > 0
 }
 
-// View is what edges below this node are to know of the network.
-func (m *Peers) View() *wire.NetworkView {
-	x := &wire.NetworkView{Serves: m.services(), Nodes: []string{m.local.Node}}
-	for name, up := range m.Connected() {
+// View returns the view of the network for this router's edges.
+func (ps *Peers) View() *wire.NetworkView {
+	x := &wire.NetworkView{Serves: ps.services(), Nodes: []string{ps.local.Node}}
+	for name, up := range ps.Connected() {
 		if up {
 			x.Nodes = append(x.Nodes, name)
 		}

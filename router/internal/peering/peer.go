@@ -16,154 +16,161 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// peer is another node: the connection that this one has dialled to it, and what it has told on its own.
+// peer is another interior router: the outbound connection to it, and the state received on its inbound connections.
 type peer struct {
 	peers   *Peers
-	cfg     Peer               // without an address: it was met in the network
-	stop    context.CancelFunc // ends dial; guarded by nodes.mu
-	wake    chan struct{}      // there may be a way now, or a better one
+	cfg     Peer               // Address is empty if the router was discovered
+	stop    context.CancelFunc // ends dial; guarded by Peers.mu
+	wake    chan struct{}      // signals that a path, or a better one, may exist
 	addedAt time.Time
-	guards  [forward.NumPriorities]forward.OrderGuard // of the copies that clients publish there
+	guards  [forward.NumPriorities]forward.OrderGuard // for copies that originate at this peer
 
-	switchMu sync.Mutex // held while a connection is taken into use or given up; to be taken with no other lock held
+	switchMu sync.Mutex // serializes activate and deactivate; taken with no other lock held
 
-	draining *outbound // the last connection that was left for a better one; owned by dial
+	draining *outbound // the last replaced connection; owned by dial
 
 	mu      sync.Mutex
-	removed bool // it is forgotten: there is never a connection any more
-	// Of the dialled connection; nil while there is none.
+	removed bool // the peer has been forgotten, and never connects again
+	// The outbound side. The connection and its links are nil while there is none.
 	out              *outbound
-	next             *outbound // is to take over from out
+	next             *outbound // will take over from out
 	control          *endpoint.Sender
 	direct           *forward.SendQueue
-	sentFull         bool                             // the full state is sent
-	servesDirty      bool                             // what this node serves is to be sent
-	addressesDirty   bool                             // likewise, where clients reach this node
-	containerUpdates map[wire.Digest]bool             // containers connected to this node, or not any more, to be sent
-	linkedUpdates    map[string]bool                  // its temporary addresses that there are links to here, or not any more, to be sent
-	deletedUpdates   map[string]bool                  // temporary addresses of this node that have ended, to be sent
-	creditRequests   map[string]anycast.CreditRequest // likewise
-	creditGrants     map[string]int                   // likewise
-	packets          wire.PacketQueue                 // to its waypoint
-	cost             uint32                           // of the connection; 0: it goes through other nodes
-	meshLink         mesh.Link                        // of a neighbour that is heard, too; else 0
-	meshMessages     []*mesh.Message                  // for it
-	// Of the connection that the other node has dialled.
-	inbounds        []*inbound               // that are not over, the oldest first
-	inboundSeq      uint64                   // how many there were
-	source          *inbound                 // the newest that has said anything: its word counts
-	services        map[string]uint64        // addresses that it serves, with the term
-	containers      map[wire.Digest]struct{} // containers that are connected to it
-	clientAddresses map[string]string        // where clients reach it, by scheme
+	sentFull         bool                             // the full state has been sent on control
+	servesDirty      bool                             // control.Serve must be sent
+	addressesDirty   bool                             // control.ClientAddresses must be sent
+	containerUpdates map[wire.Digest]bool             // unsent control.Containers
+	linkedUpdates    map[string]bool                  // unsent control.Linked
+	deletedUpdates   map[string]bool                  // unsent control.Deleted
+	creditRequests   map[string]anycast.CreditRequest // unsent, by address
+	creditGrants     map[string]int                   // unsent, by address
+	packets          wire.PacketQueue
+	cost             uint32          // of out; 0 if it passes through other routers
+	meshLink         mesh.Link       // 0 unless the peer is a neighbor
+	meshMessages     []*mesh.Message // unsent control.Mesh
+	// The inbound side.
+	inbounds        []*inbound               // open connections, oldest first
+	inboundSeq      uint64                   // counts inbound connections
+	source          *inbound                 // the newest one that has sent the full state, which the fields below hold
+	services        map[string]uint64        // advertised address -> term
+	containers      map[wire.Digest]struct{} // its clients' containers
+	clientAddresses map[string]string        // by scheme
 }
 
 func newPeer(m *Peers, p Peer) *peer {
-	return &peer{peers: m, cfg: p, wake: make(chan struct{}, 1), addedAt: time.Now(), containerUpdates: map[wire.Digest]bool{}, linkedUpdates: map[string]bool{}, deletedUpdates: map[string]bool{}, creditRequests: map[string]anycast.CreditRequest{}, creditGrants: map[string]int{}, containers: map[wire.Digest]struct{}{}, services: map[string]uint64{}}
+	return &peer{peers: m, cfg: p, wake: make(chan struct{}, 1), addedAt: time.Now(),
+		containerUpdates: map[wire.Digest]bool{}, linkedUpdates: map[string]bool{},
+		deletedUpdates: map[string]bool{}, creditRequests: map[string]anycast.CreditRequest{},
+		creditGrants: map[string]int{}, containers: map[wire.Digest]struct{}{}, services: map[string]uint64{}}
 }
 
-// dial keeps a connection to the other node until ctx is done.
-func (n *peer) dial(ctx context.Context) {
-	const least, most = 50 * time.Millisecond, time.Second
+// dial keeps an outbound connection to the router, with exponential backoff, until ctx is done.
+func (p *peer) dial(ctx context.Context) {
+	const minBackoff, maxBackoff = 50 * time.Millisecond, time.Second
 	var conns sync.WaitGroup
 	defer conns.Wait()
-	refusal := "" // as it was told last
-	for pause := least; ctx.Err() == nil; {
-		began := time.Now()
-		nc, cost, err := n.connect(ctx)
+	refusal := "" // the last one logged
+	for backoff := minBackoff; ctx.Err() == nil; {
+		start := time.Now()
+		nc, cost, err := p.connect(ctx)
 		if err == nil {
-			err = n.runOutbound(ctx, n.startOutbound(ctx, nc, cost, &conns), &conns)
+			err = p.runOutbound(ctx, p.startOutbound(ctx, nc, cost, &conns), &conns)
 		}
 		if ctx.Err() != nil {
 			return
 		}
-		n.peers.local.Logger.Debug("connection to node ended", "node", n.cfg.Name, "error", err)
-		if said := new(endpoint.PeerError); errors.As(err, &said) && said.Err.Condition == amqp.ErrCondNotAllowed && said.Error() != refusal {
-			refusal = said.Error()
-			n.peers.local.Logger.Error("a node does not take this one", "node", n.cfg.Name, "error", err)
+		p.peers.local.Logger.Debug("connection to node ended", "node", p.cfg.Name, "error", err)
+		if peerErr := new(endpoint.PeerError); errors.As(err, &peerErr) &&
+			peerErr.Err.Condition == amqp.ErrCondNotAllowed && peerErr.Error() != refusal {
+			refusal = peerErr.Error()
+			p.peers.local.Logger.Error("node refused the connection", "node", p.cfg.Name, "error", err)
 		}
-		if time.Since(began) > 5*time.Second {
-			pause = least
+		if time.Since(start) > 5*time.Second {
+			backoff = minBackoff
 		}
 		select {
 		case <-ctx.Done():
-		case <-time.After(pause/2 + rand.N(pause)):
-		case <-n.wake:
+		case <-time.After(backoff/2 + rand.N(backoff)):
+		case <-p.wake:
 		}
-		pause = min(2*pause, most)
+		backoff = min(2*backoff, maxBackoff)
 	}
 }
 
-// connect opens a connection to the other node: to its address, if it is known, or else by a carrier. It returns what the way costs, and 0 if it goes through others.
-func (n *peer) connect(ctx context.Context) (nc net.Conn, cost uint32, err error) {
-	if n.cfg.Address != "" {
-		patience := n.peers.local.IdleTimeout
-		if _, others := n.peers.routing.next(n.cfg.Name); others {
-			patience /= 3
+// connect dials the router's configured address, or else through a tunnel. It returns the cost of the connection, which
+// is 0 if it passes through other routers.
+func (p *peer) connect(ctx context.Context) (nc net.Conn, cost uint32, err error) {
+	if p.cfg.Address != "" {
+		timeout := p.peers.local.IdleTimeout
+		if _, tunneled := p.peers.routing.next(p.cfg.Name); tunneled {
+			timeout /= 3
 		}
-		if nc, err = n.dialAddress(ctx, patience); err == nil {
+		if nc, err = p.dialAddress(ctx, timeout); err == nil {
 			return nc, 1, nil
 		}
 	}
-	cost = n.peers.tunnels.Cost(n.cfg.Name)
-	nc, e := n.peers.tunnels.Dial(ctx, n.cfg.Name)
+	cost = p.peers.tunnels.Cost(p.cfg.Name)
+	nc, e := p.peers.tunnels.Dial(ctx, p.cfg.Name)
 	if e != nil {
 		return nil, 0, errors.Join(err, e)
 	}
 	return nc, cost, nil
 }
 
-// dialAddress dials the other node's address.
-func (n *peer) dialAddress(ctx context.Context, patience time.Duration) (net.Conn, error) {
-	ctx, cancel := context.WithTimeout(ctx, patience)
+// dialAddress dials the router's configured address.
+func (p *peer) dialAddress(ctx context.Context, timeout time.Duration) (net.Conn, error) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	return n.peers.cfg.Dial(ctx, n.cfg)
+	return p.peers.cfg.Dial(ctx, p.cfg)
 }
 
-// redial has the other node dialled at once, if it is not connected or only through others: there may be a way now.
-func (n *peer) redial() {
+// redial skips the current backoff if the router is disconnected or connected only through others.
+func (p *peer) redial() {
 	select {
-	case n.wake <- struct{}{}:
+	case p.wake <- struct{}{}:
 	default:
 	}
 }
 
-// updateNeighbor notes whether the other node is a neighbour now: one that can be spoken to and is heard.
-func (n *peer) updateNeighbor() {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	switch is := n.upLocked() && n.source != nil && n.cost > 0; {
-	case is && n.meshLink == 0:
-		n.meshMessages = nil
-		n.meshLink = n.peers.routing.up(n, n.cost)
-	case !is && n.meshLink != 0:
-		n.peers.routing.down(n.meshLink)
-		n.meshLink = 0
+// updateNeighbor tells the routing protocol whether the router is a neighbor: it has a direct outbound connection, and
+// its state has been received.
+func (p *peer) updateNeighbor() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	switch isNeighbor := p.upLocked() && p.source != nil && p.cost > 0; {
+	case isNeighbor && p.meshLink == 0:
+		p.meshMessages = nil
+		p.meshLink = p.peers.routing.up(p, p.cost)
+	case !isNeighbor && p.meshLink != 0:
+		p.peers.routing.down(p.meshLink)
+		p.meshLink = 0
 	}
 }
 
-func (n *peer) upLocked() bool { return n.control != nil && n.packets.HasLink() && n.direct != nil }
+func (p *peer) upLocked() bool { return p.control != nil && p.packets.HasLink() && p.direct != nil }
 
-func (n *peer) isUp() bool {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	return n.upLocked()
+func (p *peer) isUp() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.upLocked()
 }
 
-// isAlive tells whether there is any connection with the other node, be it that only one of the two can speak.
-func (n *peer) isAlive() bool {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	return n.source != nil || n.upLocked()
+// isAlive reports whether there is a connection in at least one direction.
+func (p *peer) isAlive() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.source != nil || p.upLocked()
 }
 
-// traffic is what has gone to another node, if it is a neighbour. The bytes are all that its connections with this one took, for whatever node; the messages are
-// direct ones, for it or for it to hand on: what it carries unread for others counts where it ends.
-func (n *peer) traffic() (messages, bytes uint64) {
-	n.mu.Lock()
-	control, direct, source, others, out := n.control, n.direct, n.source, n.cost == 0, n.out
-	n.mu.Unlock()
-	bytes = n.peers.tunnels.Written(n.cfg.Name)
-	if control != nil && n.cfg.Address != "" && !others { // else that is on its way to a neighbour, and counts there
+// traffic returns what has been sent to a neighbor. bytes counts everything on the connections with it, including
+// tunneled data for other routers. messages counts the direct messages for it to deliver or forward; tunneled ones
+// count for their destination.
+func (p *peer) traffic() (messages, bytes uint64) {
+	p.mu.Lock()
+	control, direct, source, tunneled, out := p.control, p.direct, p.source, p.cost == 0, p.out
+	p.mu.Unlock()
+	bytes = p.peers.tunnels.Written(p.cfg.Name)
+	if control != nil && p.cfg.Address != "" && !tunneled { // a tunneled connection counts for the neighbor that carries it
 		bytes += control.Conn().Stats().BytesOut
 	}
 	if source != nil && source.expected == nil {

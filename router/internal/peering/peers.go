@@ -16,22 +16,25 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// control is a message on a control link. The first on each link is Full.
+// control is a message on a control link. The first one on each link is Full, and later ones hold changes.
 type control struct {
-	Full           bool                             `json:"full,omitempty"`   // forget what you knew of me
-	Serve          map[string]uint64                `json:"serve"`            // all addresses that I serve, with the term; null: as before
-	Linked         map[string]bool                  `json:"linked,omitempty"` // temporary addresses of yours, to which clients of mine have links, or no longer
-	Deleted        map[string]bool                  `json:"gone,omitempty"`   // temporary addresses of mine, to which they had
-	Containers     map[wire.Digest]bool             `json:"hold,omitempty"`   // containers that are connected to me, or no longer
-	CreditRequests map[string]anycast.CreditRequest `json:"seek,omitempty"`   // messages of mine that wait for your clients, by address (seek.go)
-	CreditGrants   map[string]int                   `json:"take,omitempty"`   // how many of yours my clients take now, likewise
-	// ClientAddresses is where clients reach me, host:port by scheme; null: as before.
-	ClientAddresses map[string]string `json:"entrance"`
-	// Mesh is what neighbours tell each other of the network: who is there, and what clients there receive from.
-	Mesh []*mesh.Message `json:"ways,omitempty"`
+	Full bool `json:"full,omitempty"` // replaces the sender's earlier state
+	// all addresses that the sender advertises, with terms; nil if unchanged
+	Serve map[string]uint64 `json:"serve"`
+	// whether the sender has links to the receiver's temporary addresses
+	Linked  map[string]bool `json:"linked,omitempty"`
+	Deleted map[string]bool `json:"deleted,omitempty"` // the sender's temporary addresses that are gone
+	// whether each client container is connected to the sender
+	Containers     map[wire.Digest]bool             `json:"containers,omitempty"`
+	CreditRequests map[string]anycast.CreditRequest `json:"credit_requests,omitempty"` // by anycast address
+	CreditGrants   map[string]int                   `json:"credit_grants,omitempty"`   // by anycast address
+	// ClientAddresses is the sender's Config.ClientAddresses, or nil if unchanged.
+	ClientAddresses map[string]string `json:"client_addresses"`
+	// Mesh holds messages of the routing protocol, between neighbors only.
+	Mesh []*mesh.Message `json:"mesh,omitempty"`
 }
 
-// Config configures a router's peering. All fields except Peers, Connectors and Entrance are required.
+// Config configures a router's peering. All fields except Peers, Connectors and ClientAddresses are required.
 type Config struct {
 	Local     *wire.Local
 	Forwarder *forward.Forwarder
@@ -52,7 +55,8 @@ type Config struct {
 	ServeEdge func(ctx context.Context, nc net.Conn)
 	// Deliver receives the packets for this router's waypoint. It must not block.
 	Deliver func(from string, packet []byte)
-	// OnChange is called when the set of reachable routers, or the result of resolve, may have changed. It must not block.
+	// OnChange is called when the set of reachable routers, or the result of Resolve, may have changed. It must not
+	// block.
 	OnChange func()
 }
 
@@ -66,7 +70,8 @@ type Edges interface {
 	NetworkChanged()
 }
 
-// Peers is all that this node knows of the others, near and far.
+// Peers is the set of the other interior routers, whether neighbors or not. It implements forward.Peers,
+// forward.Upstream, anycast.Peers and the interior network of package edgeserver.
 type Peers struct {
 	cfg     Config
 	local   *wire.Local
@@ -75,24 +80,24 @@ type Peers struct {
 	edges   Edges
 
 	containers       containers
-	routeMu          sync.Mutex // orders the updates of the table's links; see node.route
+	routeMu          sync.Mutex // serializes peer.updateRoute and peer.tryRemove
 	duplicateLog     wire.LogLimiter
 	tunnels          *tunnel.Manager
 	routing          *routing
-	known            atomic.Pointer[map[string]*peer] // replaced when one more is known, or one is forgotten
-	duplicateTimeout time.Duration                    // set before run
-	contactEpoch     atomic.Uint64                    // how often one of them was not heard any more, or is heard again; counted with its mu
-	containerEpoch   atomic.Uint64                    // ... or had another container
+	known            atomic.Pointer[map[string]*peer] // copy-on-write, under mu
+	duplicateTimeout time.Duration                    // set before Run
+	contactEpoch     atomic.Uint64                    // see forward.Peers; changes with a peer's source
+	containerEpoch   atomic.Uint64                    // see forward.Peers
 
 	mu       sync.Mutex
-	running  context.Context // of run; nil before and after
+	running  context.Context // set while Run is running
 	dials    sync.WaitGroup
-	serves   map[string]uint64 // by this node: address -> term
-	draining bool              // clients are not to come here any more
+	serves   map[string]uint64 // advertised address -> term
+	draining bool              // see WithdrawClientAddresses
 
 }
 
-// New returns the peering of a router. Call Connect, then run.
+// New returns the peering of a router. Call Connect, then Run.
 func New(cfg Config) *Peers {
 	m := &Peers{cfg: cfg, local: cfg.Local, fwd: cfg.Forwarder, duplicateTimeout: wire.DuplicateNameTimeout, serves: map[string]uint64{}}
 	m.containers = containers{connections: map[wire.Digest]int{}, changed: m.announceContainer}
@@ -106,193 +111,194 @@ func New(cfg Config) *Peers {
 	return m
 }
 
-// Connect attaches the components that were built on top of m.
-func (m *Peers) Connect(group *anycast.Group, edges Edges) {
-	m.anycast, m.edges = group, edges
+// Connect attaches the components that were built on top of ps.
+func (ps *Peers) Connect(group *anycast.Group, edges Edges) {
+	ps.anycast, ps.edges = group, edges
 }
 
 // Knows reports whether name is an interior router, connected or not.
-func (m *Peers) Knows(name string) bool { return m.find(name) != nil }
+func (ps *Peers) Knows(name string) bool { return ps.find(name) != nil }
 
-// all is the other nodes by name. It is not to be changed.
-func (m *Peers) all() map[string]*peer { return *m.known.Load() }
+// all returns the peers by name. The map must not be modified.
+func (ps *Peers) all() map[string]*peer { return *ps.known.Load() }
 
-// find finds another node; nil: there is none of that name, as far as is known.
-func (m *Peers) find(name string) *peer { return m.all()[name] }
+// find returns the peer of that name, or nil.
+func (ps *Peers) find(name string) *peer { return ps.all()[name] }
 
-// OrderGuards is what is known of the copies that another node's clients publish; nil: there is no such node.
-func (m *Peers) OrderGuards(name string) *[forward.NumPriorities]forward.OrderGuard {
-	if n := m.find(name); n != nil {
+// OrderGuards implements forward.Peers.
+func (ps *Peers) OrderGuards(name string) *[forward.NumPriorities]forward.OrderGuard {
+	if n := ps.find(name); n != nil {
 		return &n.guards
 	}
 	return nil
 }
 
-// findOrAdd finds another node, or gets to know it.
-func (m *Peers) findOrAdd(name string) *peer {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if n := m.find(name); n != nil {
+// findOrAdd returns the peer of that name, adding and dialing it if it is new.
+func (ps *Peers) findOrAdd(name string) *peer {
+	ps.mu.Lock()
+	defer ps.mu.Unlock()
+	if n := ps.find(name); n != nil {
 		return n
 	}
-	n := newPeer(m, Peer{Name: name})
-	known := maps.Clone(m.all())
+	n := newPeer(ps, Peer{Name: name})
+	known := maps.Clone(ps.all())
 	known[name] = n
-	m.known.Store(&known)
-	m.containerEpoch.Add(1)
-	m.local.Logger.Info("a node has joined the network", "node", name)
-	m.edges.Evict(name)
-	m.dialLocked(n)
+	ps.known.Store(&known)
+	ps.containerEpoch.Add(1)
+	ps.local.Logger.Info("node joined the network", "node", name)
+	ps.edges.Evict(name)
+	ps.dialLocked(n)
 	return n
 }
 
-// forget ends what there is with another node that is not there any more, unless it is one of the configuration's. It may come back at this very moment: what it
-// is connected to is not forgotten, and what is forgotten is connected to nothing and leaves nothing behind, before there can be another one of its name.
-func (m *Peers) forget(name string) {
-	n := m.find(name)
+// forget removes a discovered router that has gone. The router may be reconnecting at this moment, so a peer with a
+// connection is not removed, and a removed peer has left nothing in the address table by the time another one of its
+// name can be added.
+func (ps *Peers) forget(name string) {
+	n := ps.find(name)
 	if n == nil || n.cfg.Address != "" || !n.tryRemove() {
 		return
 	}
-	m.mu.Lock()
-	known := maps.Clone(m.all())
+	ps.mu.Lock()
+	known := maps.Clone(ps.all())
 	delete(known, name)
-	m.known.Store(&known)
+	ps.known.Store(&known)
 	if n.stop != nil {
 		n.stop()
 	}
-	m.mu.Unlock()
-	if m.tunnels.Cost(name) > 0 { // its carrier has come meanwhile, and met the one that is forgotten
-		m.findOrAdd(name)
+	ps.mu.Unlock()
+	if ps.tunnels.Cost(name) > 0 { // its tunnel came up meanwhile, and found the removed peer
+		ps.findOrAdd(name)
 	}
 }
 
-// forgetUnknown forgets who has said once that it is there, and has never become a part of the network.
-func (m *Peers) forgetUnknown(known *mesh.Table, now time.Time) {
-	for name, n := range m.all() {
+// forgetUnknown removes the peers that connected once but never appeared in the topology.
+func (ps *Peers) forgetUnknown(known *mesh.Table, now time.Time) {
+	for name, n := range ps.all() {
 		if now.Sub(n.addedAt) > forgetAfter && !known.Knows(name) && !n.isUp() {
-			m.forget(name)
+			ps.forget(name)
 		}
 	}
 }
 
-func (m *Peers) dialLocked(n *peer) {
-	if m.running != nil {
-		ctx, stop := context.WithCancel(m.running)
+func (ps *Peers) dialLocked(n *peer) {
+	if ps.running != nil {
+		ctx, stop := context.WithCancel(ps.running)
 		n.stop = stop
-		m.dials.Go(func() { n.dial(ctx) })
+		ps.dials.Go(func() { n.dial(ctx) })
 	}
 }
 
-// Run keeps the connections to the others until ctx is done.
-func (m *Peers) Run(ctx context.Context) {
+// Run maintains the connections and the routing protocol until ctx is done.
+func (ps *Peers) Run(ctx context.Context) {
 	var wg sync.WaitGroup
-	wg.Go(func() { m.tunnels.Run(ctx) })
-	wg.Go(func() { m.routing.run(ctx) })
+	wg.Go(func() { ps.tunnels.Run(ctx) })
+	wg.Go(func() { ps.routing.run(ctx) })
 
-	for _, c := range m.cfg.Connectors {
-		wg.Go(func() { m.runConnector(ctx, c) })
+	for _, c := range ps.cfg.Connectors {
+		wg.Go(func() { ps.runConnector(ctx, c) })
 	}
-	m.mu.Lock()
-	m.running = ctx
-	for _, n := range m.all() {
-		m.dialLocked(n)
+	ps.mu.Lock()
+	ps.running = ctx
+	for _, n := range ps.all() {
+		ps.dialLocked(n)
 	}
-	m.mu.Unlock()
+	ps.mu.Unlock()
 	<-ctx.Done()
-	m.mu.Lock()
-	m.running = nil // whoever is met now is not dialled any more
-	m.mu.Unlock()
-	m.dials.Wait()
+	ps.mu.Lock()
+	ps.running = nil // peers added from now on are not dialed
+	ps.mu.Unlock()
+	ps.dials.Wait()
 	wg.Wait()
 }
 
-// SetTemporaryLinked implements upstream. The state of an edge's address goes to the edge's interior router.
-func (m *Peers) SetTemporaryLinked(owner, address string, linked bool) (localEdge bool) {
-	if m.find(owner) == nil {
-		owner = m.fwd.Table.ParentOf(owner)
+// SetTemporaryLinked implements forward.Upstream. The state of an edge's address goes to the edge's interior router.
+func (ps *Peers) SetTemporaryLinked(owner, address string, linked bool) (localEdge bool) {
+	if ps.find(owner) == nil {
+		owner = ps.fwd.Table.ParentOf(owner)
 	}
-	if n := m.find(owner); n != nil {
+	if n := ps.find(owner); n != nil {
 		n.sendLinked(address, linked)
 		return false
 	}
-	return owner == m.local.Node
+	return owner == ps.local.Node
 }
 
-// GrantCredit implements Peers.
-func (m *Peers) GrantCredit(node, address string, copies int) bool {
-	n := m.find(node)
+// GrantCredit implements anycast.Peers.
+func (ps *Peers) GrantCredit(node, address string, copies int) bool {
+	n := ps.find(node)
 	return n != nil && n.sendCreditGrant(address, copies)
 }
 
-// RequestCredit tells another node what waits here for its clients, if it is still there.
-func (m *Peers) RequestCredit(node, address string, s anycast.CreditRequest) {
-	if n := m.find(node); n != nil {
+// RequestCredit implements anycast.Peers.
+func (ps *Peers) RequestCredit(node, address string, s anycast.CreditRequest) {
+	if n := ps.find(node); n != nil {
 		n.sendCreditRequest(address, s)
 	}
 }
 
-// TemporaryDeleted tells another node that a temporary address of this one has ended.
-func (m *Peers) TemporaryDeleted(node, name string) {
-	if n := m.find(node); n != nil {
+// TemporaryDeleted implements forward.Upstream.
+func (ps *Peers) TemporaryDeleted(node, name string) {
+	if n := ps.find(node); n != nil {
 		n.sendDeleted(name)
 	}
 }
 
-// announceContainer tells the others that a container is, or is no longer, connected to this node.
-func (m *Peers) announceContainer(c wire.Digest, begin bool) {
-	for _, n := range m.all() {
-		n.sendContainer(c, begin)
+// announceContainer tells all peers whether a client container is connected to this router.
+func (ps *Peers) announceContainer(c wire.Digest, connected bool) {
+	for _, n := range ps.all() {
+		n.sendContainer(c, connected)
 	}
 }
 
-func (m *Peers) changed() {
-	m.edges.NetworkChanged()
-	m.cfg.OnChange()
+func (ps *Peers) changed() {
+	ps.edges.NetworkChanged()
+	ps.cfg.OnChange()
 }
 
-// identify tells which node the other end is, or why it is none of ours.
-func (m *Peers) identify(remote *amqp.Open) (*peer, *amqp.Error) {
-	name, err := m.local.CheckOpen(remote)
+// identify returns the peer that sent an open frame, or the reason to refuse it.
+func (ps *Peers) identify(remote *amqp.Open) (*peer, *amqp.Error) {
+	name, err := ps.local.CheckOpen(remote)
 	if err != nil {
 		return nil, err
 	}
-	n := m.find(name)
+	n := ps.find(name)
 	if n == nil {
 		return nil, amqp.Errorf(amqp.ErrCondNotAllowed, "node %q is not in this node's configuration", name)
 	}
 	return n, nil
 }
 
-// Connected tells which other nodes can be reached now.
-func (m *Peers) Connected() map[string]bool {
+// Connected returns all peers by name, and whether each has a working outbound connection.
+func (ps *Peers) Connected() map[string]bool {
 	up := map[string]bool{}
 
-	for name, n := range m.all() {
+	for name, n := range ps.all() {
 		up[name] = n.isUp()
 	}
 	return up
 }
 
-// Peer is another node.
+// Peer is the configured name and address of another interior router.
 type Peer struct {
 	Name    string
-	Address string // host:port of its listener for nodes
+	Address string // host:port of its listener for routers
 }
 
-// Connector is a way to another node.
+// Connector is the configured address of another interior router whose name is not known in advance.
 type Connector struct {
-	Address string // host:port of its listener for nodes
-	Cost    uint32 // of using it, 1 or more: messages take the cheapest way. If the listener there says more, that holds
+	Address string // host:port of its listener for routers
+	Cost    uint32 // routing cost, at least 1; the other end's listener may raise it
 }
 
 // Admit checks that the router or edge that has identified itself as name may use the connection.
-func (m *Peers) Admit(nc net.Conn, name string) *amqp.Error {
+func (ps *Peers) Admit(nc net.Conn, name string) *amqp.Error {
 	if err := wire.VerifyName(nc, name); err != nil {
-		return amqp.Errorf(amqp.ErrCondUnauthorizedAccess, "node %q has shown another one's certificate: %v", name, err)
+		return amqp.Errorf(amqp.ErrCondUnauthorizedAccess, "the certificate is not valid for node %q: %v", name, err)
 	}
-	if n := m.find(name); !m.cfg.Admit(nc, n != nil && n.cfg.Address != "") {
+	if n := ps.find(name); !ps.cfg.Admit(nc, n != nil && n.cfg.Address != "") {
 		return amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
-			"node %s has no file descriptors left for routers and edges; raise its open file limit", m.local.Node)
+			"node %s has no file descriptors left for routers and edges; raise its open file limit", ps.local.Node)
 	}
 	return nil
 }

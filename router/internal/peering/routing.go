@@ -11,7 +11,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/mesh"
 )
 
-// routing has the routing protocol run between neighbours: it knows which nodes there are, and by whom each is reached.
+// routing runs the link-state protocol of package mesh, and applies its results to the peers and the address table.
+// Events are posted from any goroutine, with any lock held. They are processed in order by run, or earlier by a caller
+// of Peers.Sync.
 type routing struct {
 	peers *Peers
 	table atomic.Pointer[mesh.Table]
@@ -21,92 +23,93 @@ type routing struct {
 	events []func(*mesh.Mesh, time.Time)
 	wake   chan struct{}
 
-	stepMu sync.Mutex // held by who does what is in events; to be taken with no other lock held
+	stepMu sync.Mutex // held while events are processed; taken with no other lock held
 
-	// Guarded by turning.
+	// Guarded by stepMu.
 	core  *mesh.Mesh
 	links map[mesh.Link]*peer
 }
 
-// forgetAfter is how long a node is remembered that can't be reached.
+// forgetAfter is how long an unreachable router is remembered.
 const forgetAfter = 10 * time.Minute
 
 func newRouting(m *Peers) *routing {
 	now := time.Now()
 	core, err := mesh.New(mesh.Config{Router: m.local.Node, Incarnation: uint64(now.UnixMicro()), ForgetAfter: forgetAfter}, now)
 	if err != nil {
-		panic(err) // Config.Validate has seen to it
+		panic(err) // unreachable: the router has validated its name
 	}
 	w := &routing{peers: m, core: core, links: map[mesh.Link]*peer{}, wake: make(chan struct{}, 1)}
 	w.table.Store(core.Table())
 	return w
 }
 
-// SetInterest implements upstream.
-func (m *Peers) SetInterest(address string, consumers uint64) {
-	m.routing.post(func(core *mesh.Mesh, _ time.Time) { core.Set(address, consumers) })
+// SetInterest implements forward.Upstream.
+func (ps *Peers) SetInterest(address string, consumers uint64) {
+	ps.routing.post(func(core *mesh.Mesh, _ time.Time) { core.Set(address, consumers) })
 }
 
 // AdvertiseEdge announces that an edge attached to this router at since, by the edge's clock. 0 withdraws the announcement.
-func (m *Peers) AdvertiseEdge(edge string, since uint64) { m.SetInterest(edgePrefix+edge, since) }
+func (ps *Peers) AdvertiseEdge(edge string, since uint64) { ps.SetInterest(edgePrefix+edge, since) }
 
-// Spread says by what ways copies for some nodes go, and to whom there is none.
-func (m *Peers) Spread(to []string) ([]mesh.Branch, []string) {
-	return m.routing.table.Load().MulticastTree(to)
+// Spread implements forward.Peers.
+func (ps *Peers) Spread(to []string) ([]mesh.Branch, []string) {
+	return ps.routing.table.Load().MulticastTree(to)
 }
 
-// Cost is that of the way to another node.
-func (m *Peers) Cost(node string) int {
-	_, cost, _ := m.routing.table.Load().Next(node)
+// Cost implements forward.Peers.
+func (ps *Peers) Cost(node string) int {
+	_, cost, _ := ps.routing.table.Load().Next(node)
 	return int(cost)
 }
 
-// next names the neighbour by whom another node is reached.
-func (w *routing) next(node string) (neighbour string, ok bool) {
-	neighbour, _, ok = w.table.Load().Next(node)
-	return neighbour, ok
+// next returns the first hop to a router.
+func (r *routing) next(node string) (neighbor string, ok bool) {
+	neighbor, _, ok = r.table.Load().Next(node)
+	return neighbor, ok
 }
 
-// Sync does all that was posted before. A client's subscription is on its way to the neighbours before the client is told of it, and one that a neighbour tells
-// of is known before what comes behind it: so whoever subscribes and then asks, at any node, gets the answer.
-func (m *Peers) Sync() { m.routing.step(time.Now(), false) }
+// Sync processes all posted events. The caller must hold no lock. A subscription is thus sent to the neighbors before
+// its client gets the attach response, and a neighbor's update is applied before the messages that follow it. So a
+// client that subscribes and then sends a request gets the reply, at any router.
+func (ps *Peers) Sync() { ps.routing.step(time.Now(), false) }
 
-// post has something done soon, by run or settle. Calls are done in order.
-func (w *routing) post(f func(*mesh.Mesh, time.Time)) {
-	w.mu.Lock()
-	w.events = append(w.events, f)
-	w.mu.Unlock()
+// post queues an event.
+func (r *routing) post(f func(*mesh.Mesh, time.Time)) {
+	r.mu.Lock()
+	r.events = append(r.events, f)
+	r.mu.Unlock()
 	select {
-	case w.wake <- struct{}{}:
+	case r.wake <- struct{}{}:
 	default:
 	}
 }
 
-// Defer has something done that has nothing to do with the protocol.
-func (m *Peers) Defer(f func()) { m.routing.post(func(*mesh.Mesh, time.Time) { f() }) }
+// Defer implements forward.Peers.
+func (ps *Peers) Defer(f func()) { ps.routing.post(func(*mesh.Mesh, time.Time) { f() }) }
 
-// up tells of a neighbour with whom this node can speak both ways, and returns what to call that.
-func (w *routing) up(n *peer, cost uint32) mesh.Link {
-	w.mu.Lock()
-	w.last++
-	l := w.last
-	w.mu.Unlock()
-	w.post(func(m *mesh.Mesh, now time.Time) {
-		w.links[l] = n
+// up reports a new neighbor to the protocol, and returns the ID of the link to it.
+func (r *routing) up(n *peer, cost uint32) mesh.Link {
+	r.mu.Lock()
+	r.last++
+	l := r.last
+	r.mu.Unlock()
+	r.post(func(m *mesh.Mesh, now time.Time) {
+		r.links[l] = n
 		m.Up(l, cost, now)
 	})
 	return l
 }
 
-func (w *routing) down(l mesh.Link) {
-	w.post(func(m *mesh.Mesh, now time.Time) {
-		delete(w.links, l)
+func (r *routing) down(l mesh.Link) {
+	r.post(func(m *mesh.Mesh, now time.Time) {
+		delete(r.links, l)
 		m.Down(l, now)
 	})
 }
 
-func (w *routing) receive(l mesh.Link, all []*mesh.Message) {
-	w.post(func(m *mesh.Mesh, now time.Time) {
+func (r *routing) receive(l mesh.Link, all []*mesh.Message) {
+	r.post(func(m *mesh.Mesh, now time.Time) {
 		for _, x := range all {
 			if x != nil {
 				m.Receive(l, x, now)
@@ -115,82 +118,85 @@ func (w *routing) receive(l mesh.Link, all []*mesh.Message) {
 	})
 }
 
-func (w *routing) run(ctx context.Context) {
+func (r *routing) run(ctx context.Context) {
 	tick := time.NewTicker(time.Second)
 	defer tick.Stop()
 	for {
-		now, ticks := time.Time{}, false
+		now, isTick := time.Time{}, false
 		select {
 		case <-ctx.Done():
 			return
 		case now = <-tick.C:
-			ticks = true
-		case <-w.wake:
+			isTick = true
+		case <-r.wake:
 			now = time.Now()
 		}
-		w.step(now, ticks)
+		r.step(now, isTick)
 	}
 }
 
-func (w *routing) step(now time.Time, ticks bool) {
-	w.stepMu.Lock()
-	defer w.stepMu.Unlock()
-	w.mu.Lock()
-	events := w.events
-	w.events = nil
-	w.mu.Unlock()
+// step processes the posted events and, if tick is set, the protocol's timers.
+func (r *routing) step(now time.Time, isTick bool) {
+	r.stepMu.Lock()
+	defer r.stepMu.Unlock()
+	r.mu.Lock()
+	events := r.events
+	r.events = nil
+	r.mu.Unlock()
 	for _, f := range events {
-		f(w.core, now)
+		f(r.core, now)
 	}
-	if ticks {
-		for name, n := range w.peers.all() {
+	if isTick {
+		for name, n := range r.peers.all() {
 			if n.isAlive() {
-				w.core.MarkAlive(name, now)
+				r.core.MarkAlive(name, now)
 			}
 		}
-		w.core.Tick(now)
+		r.core.Tick(now)
 	}
-	w.applyOutput()
-	if ticks {
-		w.peers.forgetUnknown(w.table.Load(), now)
+	r.applyOutput()
+	if isTick {
+		r.peers.forgetUnknown(r.table.Load(), now)
 	}
 }
 
-// applyOutput hands out what is to be said, and what is new.
-func (w *routing) applyOutput() {
-	out, news := w.core.Take()
+// applyOutput sends the protocol's messages, and applies its changes of topology and interest.
+func (r *routing) applyOutput() {
+	out, changes := r.core.Take()
 	for _, x := range out {
-		if n := w.links[x.Link]; n != nil {
+		if n := r.links[x.Link]; n != nil {
 			n.sendMesh(x.Link, x.Message)
 		}
 	}
-	for _, who := range news.Conflicts {
-		w.peers.local.Logger.Error("another node has this one's name: names must be unique in a network", "node", w.peers.local.Node, "heard-from", who)
+	for _, reporter := range changes.Conflicts {
+		r.peers.local.Logger.Error("another node has this node's name: names must be unique in a network",
+			"node", r.peers.local.Node, "heard-from", reporter)
 	}
-	for _, name := range news.Forgotten {
-		w.peers.forget(name)
+	for _, name := range changes.Forgotten {
+		r.peers.forget(name)
 	}
-	if news.Table {
-		table := w.core.Table()
-		w.table.Store(table)
+	if changes.Table {
+		table := r.core.Table()
+		r.table.Store(table)
 		for _, name := range table.Reachable() {
-			w.peers.findOrAdd(name).redial()
+			r.peers.findOrAdd(name).redial()
 		}
-		w.peers.fwd.Table.Reroute()
+		r.peers.fwd.Table.Reroute()
 	}
-	for _, x := range news.Interest {
+	for _, x := range changes.Interest {
 		if edge, ok := strings.CutPrefix(x.Address, edgePrefix); ok {
-			w.peers.fwd.Table.SetParent(edge, x.Router, x.Value)
-			w.peers.fwd.Temporaries.EdgeAttached(edge)
+			r.peers.fwd.Table.SetParent(edge, x.Router, x.Value)
+			r.peers.fwd.Temporaries.EdgeAttached(edge)
 			continue
 		}
 		if address, ok := strings.CutPrefix(x.Address, forward.DurablePrefix); ok {
-			w.peers.fwd.Table.SetRemoteDurable(x.Router, address, x.Value > 0)
+			r.peers.fwd.Table.SetRemoteDurable(x.Router, address, x.Value > 0)
 			continue
 		}
-		w.peers.fwd.Table.SetRemoteInterest(x.Router, x.Address, x.Value)
+		r.peers.fwd.Table.SetRemoteInterest(x.Router, x.Address, x.Value)
 	}
 }
 
-// edgePrefix begins an address that a node wants if an edge of that name is below it: so all others know the way to temporary addresses that were made there.
+// edgePrefix plus an edge's name is the address in which an interior router announces interest to claim that edge. The
+// value is the attach time. Other routers use it to route to the edge's temporary addresses.
 const edgePrefix = "$edge/"

@@ -18,8 +18,8 @@ const TestingForgetAfter = forgetAfter
 // TestHooks inspects and manipulates a Peers. A method that names a router requires it to be known.
 type TestHooks struct{ m *Peers }
 
-// Testing returns the hooks of m.
-func (m *Peers) Testing() TestHooks { return TestHooks{m} }
+// Testing returns the hooks of ps.
+func (ps *Peers) Testing() TestHooks { return TestHooks{ps} }
 
 // Add makes a router known, as if the routing protocol had reported it.
 func (h TestHooks) Add(name string) { h.m.findOrAdd(name) }
@@ -125,19 +125,19 @@ func (h TestHooks) DialTunnel(ctx context.Context, name string) (accepted bool, 
 type TestingConn = outbound
 
 // TestingAbort breaks the connection.
-func (x *outbound) TestingAbort() { x.conn.Abort() }
+func (out *outbound) TestingAbort() { out.conn.Abort() }
 
 // TestingHandOver replaces the connection with next.
-func (x *outbound) TestingHandOver(next *outbound) { x.peer.handOver(x, next) }
+func (out *outbound) TestingHandOver(next *outbound) { out.peer.handOver(out, next) }
 
 // TestingBusy reports whether outcomes or large messages are outstanding.
-func (x *outbound) TestingBusy() bool { return x.busy() }
+func (out *outbound) TestingBusy() bool { return out.busy() }
 
 // TestingClosed reports whether the connection has ended.
-func (x *outbound) TestingClosed() bool { return x.ctx.Err() != nil }
+func (out *outbound) TestingClosed() bool { return out.ctx.Err() != nil }
 
 // TestingCost returns the cost of the connection, which is 0 if it passes through other routers.
-func (x *outbound) TestingCost() uint32 { return x.cost }
+func (out *outbound) TestingCost() uint32 { return out.cost }
 
 // TestingStreamLinks returns the number of links for large messages.
-func (x *outbound) TestingStreamLinks() int { return x.streams.TestingLen() }
+func (out *outbound) TestingStreamLinks() int { return out.streams.TestingLen() }

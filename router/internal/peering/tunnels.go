@@ -13,112 +13,113 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Neighbours are nodes with a connection that goes through no other: those that this one has the address of, and those at the other end of a
-// carrier. All others are reached by them.
+// newTunnels returns the tunnel manager. A router's neighbors are those that it reaches directly, at a configured
+// address or through a connector. It reaches all others through tunnels that start at a neighbor.
 
-func (m *Peers) newTunnels() *tunnel.Manager {
-	cfg := m.local
+func (ps *Peers) newTunnels() *tunnel.Manager {
+	cfg := ps.local
 	return tunnel.New(tunnel.Config{
 		Router: cfg.Node, Incarnation: cfg.Start, Network: cfg.Cluster, Timeout: cfg.IdleTimeout, Logger: cfg.Logger,
 		Check: func(nc net.Conn, name string) error {
-			if err := m.Admit(nc, name); err != nil {
+			if err := ps.Admit(nc, name); err != nil {
 				return err
 			}
 			return nil
 		},
-		Prepare: endpoint.LimitUnsent, BytesAcked: endpoint.BytesAcked, Next: m.routing.next,
-		Connect: func(ctx context.Context, neighbour string) (net.Conn, bool, error) {
-			n := m.find(neighbour)
+		Prepare: endpoint.LimitUnsent, BytesAcked: endpoint.BytesAcked, Next: ps.routing.next,
+		Connect: func(ctx context.Context, neighbor string) (net.Conn, bool, error) {
+			n := ps.find(neighbor)
 			if n == nil || n.cfg.Address == "" {
 				return nil, false, nil
 			}
-			nc, err := m.cfg.Dial(ctx, n.cfg)
+			nc, err := ps.cfg.Dial(ctx, n.cfg)
 			return nc, true, err
 		},
-		Accept:   func(ctx context.Context, nc net.Conn, from string) { m.serveTunneled(ctx, nc, m.findOrAdd(from)) },
-		OnChange: func(neighbour string, _ bool) { m.findOrAdd(neighbour).redial() },
+		Accept:   func(ctx context.Context, nc net.Conn, from string) { ps.serveTunneled(ctx, nc, ps.findOrAdd(from)) },
+		OnChange: func(neighbor string, _ bool) { ps.findOrAdd(neighbor).redial() },
 		Memory:   cfg.Budget.Limit() / 8,
 		Count: func(bytes int64) {
 			if bytes > 0 {
-				m.fwd.Budget.Charge(bytes)
+				ps.fwd.Budget.Charge(bytes)
 			} else {
-				m.fwd.Budget.Release(-bytes)
+				ps.fwd.Budget.Release(-bytes)
 			}
 		},
 	})
 }
 
-// runConnector keeps a carrier to who answers at an address.
-func (m *Peers) runConnector(ctx context.Context, c Connector) {
-	const least, most = 50 * time.Millisecond, 2 * time.Second
-	cfg := m.local
+// runConnector keeps a tunnel connection to a connector's address, with exponential backoff, until ctx is done.
+func (ps *Peers) runConnector(ctx context.Context, c Connector) {
+	const minBackoff, maxBackoff = 50 * time.Millisecond, 2 * time.Second
+	cfg := ps.local
 	failed := false
-	for pause := least; ctx.Err() == nil; {
-		began := time.Now()
+	for backoff := minBackoff; ctx.Err() == nil; {
+		start := time.Now()
 		dial, cancel := context.WithTimeout(ctx, cfg.IdleTimeout)
-		nc, err := m.cfg.Dial(dial, Peer{Address: c.Address})
+		nc, err := ps.cfg.Dial(dial, Peer{Address: c.Address})
 		cancel()
 		if err == nil {
-			err = m.tunnels.Serve(ctx, nc, true, c.Cost)
+			err = ps.tunnels.Serve(ctx, nc, true, c.Cost)
 		}
 		if ctx.Err() != nil {
 			return
 		}
-		if lasted := time.Since(began) > 5*time.Second; lasted || !failed {
+		if lasted := time.Since(start) > 5*time.Second; lasted || !failed {
 			failed = true
-			cfg.Logger.Warn("a connector has no connection", "address", c.Address, "error", err)
+			cfg.Logger.Warn("connector is not connected", "address", c.Address, "error", err)
 			if lasted {
-				pause = least
+				backoff = minBackoff
 			}
 		}
 		select {
 		case <-ctx.Done():
-		case <-time.After(pause/2 + rand.N(pause)):
+		case <-time.After(backoff/2 + rand.N(backoff)):
 		}
-		pause = min(2*pause, most)
+		backoff = min(2*backoff, maxBackoff)
 	}
 }
 
-// Accept serves what has come to the nodes' port: another node's connection to this one, a carrier, which costs so much at least, or an edge.
-func (m *Peers) Accept(ctx context.Context, nc net.Conn, cost uint32) {
-	first, ok := m.readPreface(ctx, nc)
+// Accept serves a connection to the listener for routers until it ends. The preface says whether it is a tunnel
+// connection, an edge, or a plain inbound connection. cost is the minimum routing cost of a tunnel connection.
+func (ps *Peers) Accept(ctx context.Context, nc net.Conn, cost uint32) {
+	first, ok := ps.readPreface(ctx, nc)
 	if !ok {
 		return
 	}
 	switch string(first) {
 	case tunnel.Preface:
 	case wire.EdgePreface:
-		m.cfg.ServeEdge(ctx, nc)
+		ps.cfg.ServeEdge(ctx, nc)
 		return
 	default:
-		in := &inbound{peers: m}
-		endpoint.Accept(&prefixedConn{Conn: nc, first: *bytes.NewReader(first)}, m.local.PeerConfig(), in).Run(ctx)
+		in := &inbound{peers: ps}
+		endpoint.Accept(&prefixedConn{Conn: nc, first: *bytes.NewReader(first)}, ps.local.PeerConfig(), in).Run(ctx)
 		return
 	}
-	if err := m.tunnels.Serve(ctx, nc, false, cost); err != nil && ctx.Err() == nil {
-		m.local.Logger.Info("a carrier has ended", "remote", nc.RemoteAddr().String(), "error", err)
+	if err := ps.tunnels.Serve(ctx, nc, false, cost); err != nil && ctx.Err() == nil {
+		ps.local.Logger.Info("tunnel connection ended", "remote", nc.RemoteAddr().String(), "error", err)
 	}
 }
 
-// AcceptEdge serves what has come to a port for edges.
-func (m *Peers) AcceptEdge(ctx context.Context, nc net.Conn) {
-	first, ok := m.readPreface(ctx, nc)
+// AcceptEdge serves a connection to a listener that is only for edges, until it ends.
+func (ps *Peers) AcceptEdge(ctx context.Context, nc net.Conn) {
+	first, ok := ps.readPreface(ctx, nc)
 	if !ok {
 		return
 	}
 	if string(first) != wire.EdgePreface {
-		m.local.Logger.Warn("refused a connection at a port for edges", "remote", nc.RemoteAddr().String())
+		ps.local.Logger.Warn("refused a connection on the edge port: not an edge", "remote", nc.RemoteAddr().String())
 		nc.Close()
 		return
 	}
-	m.cfg.ServeEdge(ctx, nc)
+	ps.cfg.ServeEdge(ctx, nc)
 }
 
-// readPreface reads the first bytes, which say what it is. False: there are none, and the connection is closed.
-func (m *Peers) readPreface(ctx context.Context, nc net.Conn) (first []byte, ok bool) {
+// readPreface reads the first bytes of a connection. If that fails, it closes the connection and returns false.
+func (ps *Peers) readPreface(ctx context.Context, nc net.Conn) (first []byte, ok bool) {
 	first = make([]byte, len(tunnel.Preface))
 	stop := context.AfterFunc(ctx, func() { nc.Close() })
-	err := nc.SetReadDeadline(time.Now().Add(m.local.IdleTimeout))
+	err := nc.SetReadDeadline(time.Now().Add(ps.local.IdleTimeout))
 	if err == nil {
 		_, err = io.ReadFull(nc, first)
 	}
@@ -130,21 +131,22 @@ func (m *Peers) readPreface(ctx context.Context, nc net.Conn) (first []byte, ok 
 	return first, true
 }
 
-// serveTunneled serves a connection that another node has dialled by a carrier.
-func (m *Peers) serveTunneled(ctx context.Context, nc net.Conn, from *peer) {
-	endpoint.Accept(nc, m.tunneledConfig(), &inbound{peers: m, expected: from}).Run(ctx)
+// serveTunneled serves an inbound connection that arrived through a tunnel.
+func (ps *Peers) serveTunneled(ctx context.Context, nc net.Conn, from *peer) {
+	endpoint.Accept(nc, ps.tunneledConfig(), &inbound{peers: ps, expected: from}).Run(ctx)
 }
 
-// tunneledConfig is the configuration of a connection that goes by carriers. These notice when anybody on the way, or at its end, is gone, and it ends with them. What it says itself may be late: a heartbeat
-// waits behind all that others have sent by a poor line.
-func (m *Peers) tunneledConfig() endpoint.Config {
-	cfg := m.local.PeerConfig()
+// tunneledConfig returns the configuration of a tunneled connection. Its timeouts are long, because its heartbeats can
+// queue behind other traffic on a slow link. The tunnel itself detects the failure of any router on the path, and then
+// ends the connection.
+func (ps *Peers) tunneledConfig() endpoint.Config {
+	cfg := ps.local.PeerConfig()
 	cfg.IdleTimeout *= 20
 	cfg.HandshakeTimeout *= 10
 	return cfg
 }
 
-// prefixedConn is a connection of which the beginning was read.
+// prefixedConn is a connection whose first bytes have already been read.
 type prefixedConn struct {
 	net.Conn
 	first bytes.Reader
@@ -157,5 +159,5 @@ func (c *prefixedConn) Read(b []byte) (int, error) {
 	return c.Conn.Read(b)
 }
 
-// NetConn is what is beneath.
+// NetConn returns the underlying connection.
 func (c *prefixedConn) NetConn() net.Conn { return c.Conn }

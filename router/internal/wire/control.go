@@ -43,3 +43,10 @@ func Chunk[K comparable, V any](all map[K]V, limit int) map[K]V {
 	}
 	return part
 }
+
+// DeleteChunk removes the entries of a chunk from all, after the chunk has been sent.
+func DeleteChunk[K comparable, V any](all, chunk map[K]V) {
+	for k := range chunk {
+		delete(all, k)
+	}
+}
