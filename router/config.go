@@ -184,11 +184,11 @@ type (
 	// Window bounds the copies of direct messages that may wait for one receiver.
 	Window = forward.Window
 	// Edge makes a router an edge router.
-	Edge = edge.Edge
+	Edge = edge.Options
 	// Policies are the address policies that an edge applies itself.
 	Policies = edge.Policies
 	// EdgeState persists what an edge needs while it is disconnected.
-	EdgeState = edge.EdgeState
+	EdgeState = edge.State
 	// NodeInfo describes an interior router.
 	NodeInfo = peering.NodeInfo
 )

@@ -364,8 +364,8 @@ func TestAnEdgeSaysWhyItHasNoNode(t *testing.T) {
 			defer running.Wait()
 			defer cancel()
 			running.Go(func() { _ = e.Run(ctx) })
-			eventually(t, "it is cut off", func() bool { return strings.Contains(log.text(), "this edge is cut off") }) // by then it has tried often
-			if n := strings.Count(log.text(), "does not take this edge"); n != 1 || !strings.Contains(log.text(), x.want) || strings.Contains(log.text(), "ERROR") {
+			eventually(t, "it is cut off", func() bool { return strings.Contains(log.text(), "edge is disconnected") }) // by then it has tried often
+			if n := strings.Count(log.text(), "cannot connect to interior router"); n != 1 || !strings.Contains(log.text(), x.want) || strings.Contains(log.text(), "ERROR") {
 				t.Errorf("it says so %d times:\n%s", n, log.text())
 			}
 		})

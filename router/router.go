@@ -76,7 +76,7 @@ func New(cfg Config) (*Router, error) {
 		r.SetStore(cfg.Store, nil)
 	} else {
 		r.uplink = edge.New(edge.Config{
-			Edge: *cfg.Edge, Local: local, Forwarder: r.fwd, Deliver: r.inbox.deliver, OnChange: r.inbox.changed,
+			Options: *cfg.Edge, Local: local, Forwarder: r.fwd, Deliver: r.inbox.deliver, OnChange: r.inbox.changed,
 			Dial: func(ctx context.Context, address string) (net.Conn, error) {
 				return r.cfg.DialNode(ctx, Peer{Address: address})
 			},
@@ -98,7 +98,7 @@ func (r *Router) SetStore(s store.Store, drain func()) {
 }
 
 // SetEdgeState gives an edge its persistent state and loads the policies from it. Call it before Run.
-func (r *Router) SetEdgeState(s EdgeState) error { return r.uplink.SetEdgeState(s) }
+func (r *Router) SetEdgeState(s EdgeState) error { return r.uplink.SetState(s) }
 
 // Announce publishes an encoded message to an address that begins with EventsPrefix. The message goes to the current
 // receivers at all routers, and to the store if the address has a durable subscription. Announce returns false and sends

@@ -11,92 +11,98 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// partitionState is what an edge does while there is no node above it. For a moment all waits for the next one. Then direct traffic between its own clients flows on, what is known to be
-// kept waits on, and for the rest the address's policy decides.
+// partitionState tracks how long the edge has had no interior router, and what interior routers have said about
+// addresses.
+//
+// For disconnectTimeout after losing its connection, the edge expects another one and lets publishes wait. After that
+// it is disconnected: topics work among its own clients unless their policy says otherwise, while publishes to durable
+// addresses keep waiting, and are rejected after requestTimeout.
 type partitionState struct {
-	timeout      time.Duration // how long a node above is waited for; set before run
-	disconnected atomic.Bool   // nobody is waited for any more
-	expired      atomic.Bool   // ... and has not been for a while
-	statuses     sync.Map      // address -> heard: of those that are published to
+	timeout      time.Duration // disconnectTimeout, except in tests; set before Run
+	disconnected atomic.Bool   // no connection for timeout
+	expired      atomic.Bool   // no connection for requestTimeout
+	statuses     sync.Map      // address -> addressState, for addresses with a publisher
 
 	mu    sync.Mutex
-	since time.Time // that there is no node above; zero: there is one
+	since time.Time // when the connection was lost; zero while there is one
 }
 
-// addressState is what a node above has said of an address.
+// addressState is an interior router's admission for an address.
 type addressState struct {
-	conn    uint64 // ascent.number: others may say something else. 0: nobody has said anything yet, or it is to be asked again
+	conn    uint64 // the uplinkConn.number for which it holds; 0 if it must be requested again
 	durable bool
 	refusal *amqp.Error
 }
 
-func (x *partitionState) status(address string) addressState {
-	said, _ := x.statuses.Load(address)
-	h, _ := said.(addressState)
+func (ps *partitionState) status(address string) addressState {
+	stored, _ := ps.statuses.Load(address)
+	h, _ := stored.(addressState)
 	return h
 }
 
-// disconnectTimeout is how long a node above is waited for before all else goes on without.
+// disconnectTimeout is how long the edge waits for an interior router before it serves its clients alone.
 const disconnectTimeout = 3 * time.Second
 
-// setStatus takes in what the node above says of an address, and tells whether that is its first word.
-func (x *partitionState) setStatus(address string, w wire.AddressStatus, by uint64) bool {
-	h := addressState{conn: by, durable: w.Durable}
-	if state, _, err := amqp.DecodeState(w.Refusal); err == nil && w.Refusal != nil {
+// setStatus records the status of an address received on connection conn, and reports whether it is the first there.
+func (ps *partitionState) setStatus(address string, up wire.AddressStatus, conn uint64) bool {
+	h := addressState{conn: conn, durable: up.Durable}
+	if state, _, err := amqp.DecodeState(up.Refusal); err == nil && up.Refusal != nil {
 		if r, ok := state.(amqp.Rejected); ok {
 			h.refusal = r.Error
 		}
 	}
-	first := x.status(address).conn != by
-	x.statuses.Store(address, h)
+	first := ps.status(address).conn != conn
+	ps.statuses.Store(address, h)
 	return first
 }
 
-// setRefused notes that a node above takes no link for an address.
-func (x *partitionState) setRefused(address string, err *amqp.Error, by uint64) {
-	x.statuses.Store(address, addressState{conn: by, durable: x.status(address).durable, refusal: err})
+// setRefused records that the interior router on connection conn has refused the link for an address.
+func (ps *partitionState) setRefused(address string, err *amqp.Error, conn uint64) {
+	ps.statuses.Store(address, addressState{conn: conn, durable: ps.status(address).durable, refusal: err})
 }
 
-// invalidate has the node above asked again about an address before anybody gets a copy.
-func (x *partitionState) invalidate(address string) {
-	if h := x.status(address); h.conn != 0 {
-		x.statuses.Store(address, addressState{durable: h.durable})
+// invalidate makes the next publish to an address request its status before local clients get a copy.
+func (ps *partitionState) invalidate(address string) {
+	if h := ps.status(address); h.conn != 0 {
+		ps.statuses.Store(address, addressState{durable: h.durable})
 	}
 }
 
-// begin: there is no node above.
-func (x *partitionState) begin(now time.Time) {
-	x.mu.Lock()
-	x.since = now
-	x.mu.Unlock()
+// begin records that the edge has no connection.
+func (ps *partitionState) begin(now time.Time) {
+	ps.mu.Lock()
+	ps.since = now
+	ps.mu.Unlock()
 }
 
-// end: there is one.
-func (x *partitionState) end() {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	x.since = time.Time{}
-	x.disconnected.Store(false)
-	x.expired.Store(false)
+// end records that the edge has a connection.
+func (ps *partitionState) end() {
+	ps.mu.Lock()
+	defer ps.mu.Unlock()
+	ps.since = time.Time{}
+	ps.disconnected.Store(false)
+	ps.expired.Store(false)
 }
 
-// update tells whether nobody is waited for any more.
-func (x *partitionState) update(now time.Time) bool {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	x.disconnected.Store(!x.since.IsZero() && now.Sub(x.since) >= x.timeout)
-	x.expired.Store(!x.since.IsZero() && now.Sub(x.since) >= requestTimeout)
-	return x.disconnected.Load()
+// update applies the timeouts, and reports whether the edge is disconnected.
+func (ps *partitionState) update(now time.Time) bool {
+	ps.mu.Lock()
+	defer ps.mu.Unlock()
+	ps.disconnected.Store(!ps.since.IsZero() && now.Sub(ps.since) >= ps.timeout)
+	ps.expired.Store(!ps.since.IsZero() && now.Sub(ps.since) >= requestTimeout)
+	return ps.disconnected.Load()
 }
 
-var errIsolated = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded, Description: "this edge has no connection to the network, and the address's policy refuses what only its own clients would get (isolated: refuse)",
-	Info: map[amqp.Symbol]any{"reason": "isolated", "retry-after-ms": uint32(1000)}}
+var errIsolated = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded,
+	Description: "this edge is disconnected from the network, and the address's policy forbids local-only delivery (isolated: refuse)",
+	Info:        map[amqp.Symbol]any{"reason": "isolated", "retry-after-ms": uint32(1000)}}
 
-// Admit has all go to the node above, who knows who wants it. This node's clients get their copies at once, so before they get the first one of an address the node above is asked
-// whether it refuses what is published there.
+// Admit implements store.Store. While the edge is connected, every publish is passed to the interior router, which
+// knows who needs it. Local clients get their copies at once, and a rejected message must reach no one. So before the
+// first local copy for an address, the edge asks whether the interior router would reject it.
 //
-// While there is none, a publish to an address that may be durable waits and is then rejected. Any other follows the
-// address's policy (isolated) and route.admitPartitioned.
+// While the edge is disconnected, a publish to an address that may be durable waits and is then rejected. Any other
+// follows the address's policy (isolated) and the partition rules of package forward.
 func (u *Uplink) Admit(address string) store.Admission {
 	h := u.partition.status(address)
 	if a := u.conn.Load(); a != nil && !a.quiescing.Load() {
@@ -111,19 +117,19 @@ func (u *Uplink) Admit(address string) store.Admission {
 		}
 		return store.Admission{Kind: store.Durable}
 	}
-	alone, refuses := u.partition.disconnected.Load(), u.refuses(address)
-	switch kept := u.needsInterior(address); {
+	disconnected, rejects := u.partition.disconnected.Load(), u.rejectsIsolated(address)
+	switch needsInterior := u.needsInterior(address); {
 	case u.anycast.serves(address):
 		return store.Admission{Kind: store.Durable}
-	case kept && u.partition.expired.Load():
+	case needsInterior && u.partition.expired.Load():
 		return store.Admission{Kind: store.Reject, Err: errDisconnected}
-	case !kept && refuses && alone:
+	case !needsInterior && rejects && disconnected:
 		return store.Admission{Kind: store.Reject, Err: errIsolated}
-	case kept || refuses:
+	case needsInterior || rejects:
 		return store.Admission{Kind: store.Wait, Err: errDisconnected, Timeout: requestTimeout}
-	case !alone && (u.hasLocalReceivers(address) || forward.TemporaryOwner(address) != ""):
+	case !disconnected && (u.hasLocalReceivers(address) || forward.TemporaryOwner(address) != ""):
 		return store.Admission{Kind: store.Durable}
-	case !alone:
+	case !disconnected:
 		return store.Admission{Kind: store.Wait}
 	case forward.TemporaryOwner(address) != "":
 		return store.Admission{Kind: store.Direct}
@@ -149,7 +155,8 @@ const partitionedTimeout = 10 * time.Second
 // needsInterior reports whether the edge's own clients cannot stand in for the network: the address is or may be
 // durable, or its consumers compete at the interior router.
 func (u *Uplink) needsInterior(address string) bool {
-	return u.durable(address) || u.Distribution(address) != store.Multicast || !u.hasPolicies.Load() && forward.TemporaryOwner(address) == ""
+	return u.durable(address) || u.Distribution(address) != store.Multicast ||
+		!u.hasPolicies.Load() && forward.TemporaryOwner(address) == ""
 }
 
 // durable reports whether the address is known to be durable.
@@ -162,7 +169,8 @@ func (u *Uplink) CountPartitioned(address string) bool {
 	return forward.TemporaryOwner(address) != "" || u.state.CountPartitioned(address)
 }
 
-// hasLocalReceivers tells whether clients of this node get copies of what others of it publish to an address, that a node above may refuse.
+// hasLocalReceivers reports whether local clients get copies of local publishes to an address that the interior router
+// might reject.
 func (u *Uplink) hasLocalReceivers(address string) bool {
 	if forward.TemporaryOwner(address) != "" || u.Distribution(address) != store.Multicast {
 		return false
@@ -172,70 +180,75 @@ func (u *Uplink) hasLocalReceivers(address string) bool {
 	return u.interest[address]
 }
 
-// timeoutResult is what publishers hear whose messages have waited for a node above for too long.
+// timeoutResult is the result for a publish that has waited too long for an interior router.
 type timeoutResult struct {
 	store.Result
-	now bool // it has been long enough: nobody there is to keep them
+	now bool // it applies now, without waiting for requestTimeout
 	// count says that the publisher may still see accepted, if a client of the edge has received the message. It must
-	// be counted with Pass first.
+	// be counted with CountPartitioned first.
 	count bool
 }
 
-// timeoutResults finds that for an address, of messages that a node above may have got, and of others.
-func (u *Uplink) timeoutResults(address string, alone bool) (seen, unseen timeoutResult) {
-	kept := u.needsInterior(address)
-	seen = timeoutResult{store.Result{Kind: store.Forwarded, State: amqp.Modified{DeliveryFailed: true}}, alone && !kept, u.Distribution(address) == store.Multicast}
+// timeoutResults returns the results for messages that an interior router may have received, and for those never sent.
+func (u *Uplink) timeoutResults(address string, disconnected bool) (seen, unseen timeoutResult) {
+	needsInterior := u.needsInterior(address)
+	seen = timeoutResult{store.Result{Kind: store.Forwarded, State: amqp.Modified{DeliveryFailed: true}}, disconnected &&
+		!needsInterior, u.Distribution(address) == store.Multicast}
 	if u.durable(address) {
 		seen.Result, seen.count = store.Result{Kind: store.Unknown}, false
 	}
 	switch {
-	case kept:
+	case needsInterior:
 		unseen = timeoutResult{Result: store.Result{Kind: store.Rejected, Err: errDisconnected}}
-	case u.refuses(address):
-		unseen = timeoutResult{Result: store.Result{Kind: store.Rejected, Err: errIsolated}, now: alone}
+	case u.rejectsIsolated(address):
+		unseen = timeoutResult{Result: store.Result{Kind: store.Rejected, Err: errIsolated}, now: disconnected}
 	case forward.TemporaryOwner(address) != "":
-		unseen = timeoutResult{Result: store.Result{Kind: store.Unmatched}, now: alone}
+		unseen = timeoutResult{Result: store.Result{Kind: store.Unmatched}, now: disconnected}
 	default:
-		unseen = timeoutResult{store.Result{Kind: store.Forwarded, State: amqp.Rejected{Error: errDisconnected}}, alone, true}
+		unseen = timeoutResult{store.Result{Kind: store.Forwarded, State: amqp.Rejected{Error: errDisconnected}}, disconnected, true}
 	}
 	return seen, unseen
 }
 
-// noCreditResult is what publishers hear whose messages a node above gives no credit for.
+// noCreditResult returns the result for a publish for which the interior router has given no credit.
 func (u *Uplink) noCreditResult(address string) store.Result {
 	if p := u.policies.Load(); p != nil && (*p).Distribution(address).Anycast() {
-		return store.Result{Kind: store.Forwarded, State: amqp.Released{}, Exclusive: true} // as one that comes when nobody is there
+		// as at an interior router without consumers
+		return store.Result{Kind: store.Forwarded, State: amqp.Released{}, Exclusive: true}
 	}
 	return store.Result{Kind: store.Rejected, Err: errNoCredit}
 }
 
-var errNoCredit = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded, Description: "not kept: the node above this edge has taken nothing more for the address for a while",
-	Info: map[amqp.Symbol]any{"reason": "no-room", "retry-after-ms": uint32(1000)}}
+var errNoCredit = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded,
+	Description: "not stored: the interior router of this edge has stopped accepting messages for the address",
+	Info:        map[amqp.Symbol]any{"reason": "no-credit", "retry-after-ms": uint32(1000)}}
 
-var errDisconnected = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded, Description: "not kept: this edge has no connection to the network",
-	Info: map[amqp.Symbol]any{"reason": "no-quorum", "retry-after-ms": uint32(1000)}}
+var errDisconnected = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded,
+	Description: "not stored: this edge is disconnected from the network",
+	Info:        map[amqp.Symbol]any{"reason": "no-quorum", "retry-after-ms": uint32(1000)}}
 
 var errInteriorPartitioned = &amqp.Error{Condition: amqp.ErrCondInternalError, Info: errDisconnected.Info,
 	Description: "not stored: the interior router of this edge cannot reach a quorum"}
 
-func (u *Uplink) refuses(address string) bool {
+func (u *Uplink) rejectsIsolated(address string) bool {
 	p := u.policies.Load()
 	return p != nil && (*p).RejectsIsolated(address)
 }
 
-// OnAdmissionChange notes what is called when Admit may answer differently.
+// OnAdmissionChange implements store.Store.
 func (u *Uplink) OnAdmissionChange(f func()) {
 	u.onChange = f
 	u.state.OnChange(f)
 }
 
-// Pressure is none: whoever is to be held back above gives this node's links less credit, and answers later.
+// Pressure implements store.Store. It reports none: the interior router applies backpressure through the credit of the
+// edge's links.
 func (u *Uplink) Pressure(string) store.Pressure { return store.Pressure{} }
 
-// OnPressure does nothing.
+// OnPressure implements store.Store.
 func (u *Uplink) OnPressure(func()) {}
 
-// Unrouted says what the policies do.
+// Unrouted implements store.Store from the policies.
 func (u *Uplink) Unrouted(address string) store.Unrouted {
 	if p := u.policies.Load(); p != nil {
 		return (*p).Unrouted(address)
@@ -249,7 +262,8 @@ func (u *Uplink) EndToEnd(address string) bool {
 	return p != nil && ((*p).EndToEnd(address) || forward.TemporaryOwner(address) == "" && (*p).Distribution(address) != store.Multicast)
 }
 
-// Distribution says Shared of all that goes to one consumer each: those of the whole network compete for it, and this node's by links of their own.
+// Distribution implements store.Store. It reports anycast addresses as queues too, because their local consumers
+// compete with the rest of the network through links of their own to the interior router.
 func (u *Uplink) Distribution(address string) store.Distribution {
 	if p := u.policies.Load(); p != nil && (*p).Distribution(address) != store.Multicast {
 		return store.Queue
@@ -257,10 +271,10 @@ func (u *Uplink) Distribution(address string) store.Distribution {
 	return store.Multicast
 }
 
-// Priority is each message's own: the node above knows better.
+// Priority implements store.Store. The interior router applies the policy's priority.
 func (u *Uplink) Priority(string) (uint8, bool) { return 0, false }
 
-// Deduplication says what the policies do.
+// Deduplication implements store.Store from the policies.
 func (u *Uplink) Deduplication(address string) store.Deduplication {
 	if p := u.policies.Load(); p != nil {
 		return (*p).Deduplication(address)
@@ -268,11 +282,11 @@ func (u *Uplink) Deduplication(address string) store.Deduplication {
 	return store.Deduplication{}
 }
 
-// PartitionedFor is never asked: there are no edges below an edge.
+// PartitionedFor implements store.Store. It is only needed for serving edges, which an edge does not do.
 func (u *Uplink) PartitionedFor() time.Duration { return 0 }
 
-// OnPolicy notes what is called when there are other policies.
+// OnPolicy implements store.Store.
 func (u *Uplink) OnPolicy(f func()) { u.onPolicy = f }
 
-// Policies is nothing: there are no edges below an edge.
+// Policies implements store.Store. It is only needed for serving edges, which an edge does not do.
 func (u *Uplink) Policies() []byte { return nil }

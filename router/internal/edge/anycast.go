@@ -9,7 +9,7 @@ import (
 )
 
 // localAnycast serves balanced and closest addresses among the clients of a disconnected edge. Normally the interior
-// router chooses the consumer. Here the same consumer links (upSubscription) get the messages locally, so they stay
+// router chooses the consumer. Here the same subscriptions get the messages locally, so they stay
 // attached when the edge loses or regains its connection. Large messages are not handled: they wait for the interior
 // router.
 type localAnycast struct {
@@ -95,14 +95,14 @@ func (l *localAnycast) refresh(subs []*subscription, disconnected bool) {
 }
 
 // attachLocally answers the client's attach if that is still due. It returns false if the link has ended.
-func (x *subscription) attachLocally() bool {
-	x.mu.Lock()
-	live := x.ending == nil && !x.closed && x.conn == nil
-	first := live && !x.attached
-	x.attached = x.attached || first
-	x.mu.Unlock()
+func (sub *subscription) attachLocally() bool {
+	sub.mu.Lock()
+	live := sub.ending == nil && !sub.closed && sub.conn == nil
+	first := live && !sub.attached
+	sub.attached = sub.attached || first
+	sub.mu.Unlock()
 	if first {
-		x.consumer.Attached(store.SubscriptionInfo{Source: *x.request.Source})
+		sub.consumer.Attached(store.SubscriptionInfo{Source: *sub.request.Source})
 	}
 	return live
 }
@@ -153,14 +153,14 @@ func (l *localAnycast) next() (localDelivery, *pendingPublish) {
 }
 
 // takeCredit uses one of the client's credits for a local delivery.
-func (x *subscription) takeCredit() (store.Handle, bool) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	if x.delivered >= x.allowed || x.conn != nil || x.ending != nil || x.closed {
+func (sub *subscription) takeCredit() (store.Handle, bool) {
+	sub.mu.Lock()
+	defer sub.mu.Unlock()
+	if sub.delivered >= sub.allowed || sub.conn != nil || sub.ending != nil || sub.closed {
 		return store.Handle{}, false
 	}
-	x.delivered++
-	return store.Handle{Shard: noShard, Seq: x.delivered}, true
+	sub.delivered++
+	return store.Handle{Shard: noShard, Seq: sub.delivered}, true
 }
 
 // outcome passes a consumer's outcome to the publisher, if the delivery was a local one.

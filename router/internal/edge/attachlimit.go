@@ -7,78 +7,77 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// attachLimiter bounds the links of an edge that the node above has not answered, since one that is short of memory refuses each, and ends the session of an edge that has too many
-// refused at once (endpoint.Config.MaxRefused): that of all who publish. The others wait for their turn.
+// attachLimiter bounds the outstanding attaches of a connection. An interior router that is short of memory refuses
+// each one, and ends a session with too many refused links (endpoint.Config.MaxRefusedLinks). That would be the session
+// of all publishers.
 type attachLimiter struct {
 	mu      sync.Mutex
-	pending map[uplinkUser]time.Time // since when they ask
+	pending map[uplinkUser]time.Time // when each attach was sent
 	waiters map[uplinkUser]struct{}
 }
 
-// uplinkUser is one of what an edge has a link for.
+// uplinkUser is a publisher or subscription that needs its own link to the interior router.
 type uplinkUser interface {
-	// attach makes the link, if it is still wanted.
+	// attach attaches the link, if it is still needed.
 	attach()
 }
 
-const (
+// attachSlotTTL is how long an attach counts as outstanding. A refusal comes at once, whereas a subscription may
+// wait for the store, and must not hold up other attaches.
+const attachSlotTTL = time.Second
 
-	// attachSlotTTL is for how long one counts: a refusal comes at once, but a subscription may wait for its store, and is not to keep others waiting.
-	attachSlotTTL = time.Second
-)
-
-// tryAcquire tells whether x may ask for a link now. Else its ascend is called when it may, or Router.tick looks again.
-func (q *attachLimiter) tryAcquire(x uplinkUser) bool {
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	if len(q.pending) >= wire.MaxPendingAttaches {
-		if q.waiters == nil {
-			q.waiters = map[uplinkUser]struct{}{}
+// tryAcquire reports whether x may attach now. If not, its attach method is called again later.
+func (l *attachLimiter) tryAcquire(x uplinkUser) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if len(l.pending) >= wire.MaxPendingAttaches {
+		if l.waiters == nil {
+			l.waiters = map[uplinkUser]struct{}{}
 		}
-		q.waiters[x] = struct{}{}
+		l.waiters[x] = struct{}{}
 		return false
 	}
-	if q.pending == nil {
-		q.pending = map[uplinkUser]time.Time{}
+	if l.pending == nil {
+		l.pending = map[uplinkUser]time.Time{}
 	}
-	q.pending[x] = time.Now()
+	l.pending[x] = time.Now()
 	return true
 }
 
-// release notes that x has an answer, or could not ask.
-func (q *attachLimiter) release(x uplinkUser) {
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	delete(q.pending, x)
+// release frees the slot of x, whose attach has been answered or has failed.
+func (l *attachLimiter) release(x uplinkUser) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	delete(l.pending, x)
 }
 
-// wakeWaiters has others ask for whom there is room now. Call it without a lock.
-func (q *attachLimiter) wakeWaiters() {
-	for x := q.pop(); x != nil; x = q.pop() {
+// wakeWaiters lets waiters attach while slots are free. The caller must hold no lock.
+func (l *attachLimiter) wakeWaiters() {
+	for x := l.pop(); x != nil; x = l.pop() {
 		x.attach()
 	}
 }
 
-func (q *attachLimiter) pop() uplinkUser {
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	if len(q.pending) < wire.MaxPendingAttaches {
-		for x := range q.waiters {
-			delete(q.waiters, x)
+func (l *attachLimiter) pop() uplinkUser {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if len(l.pending) < wire.MaxPendingAttaches {
+		for x := range l.waiters {
+			delete(l.waiters, x)
 			return x
 		}
 	}
 	return nil
 }
 
-// expire has those not count any more who have asked for long.
-func (q *attachLimiter) expire(now time.Time) {
-	q.mu.Lock()
-	for x, since := range q.pending {
+// expire frees the slots that are older than attachSlotTTL.
+func (l *attachLimiter) expire(now time.Time) {
+	l.mu.Lock()
+	for x, since := range l.pending {
 		if now.Sub(since) > attachSlotTTL {
-			delete(q.pending, x)
+			delete(l.pending, x)
 		}
 	}
-	q.mu.Unlock()
-	q.wakeWaiters()
+	l.mu.Unlock()
+	l.wakeWaiters()
 }

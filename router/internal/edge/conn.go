@@ -12,67 +12,71 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// uplinkConn is one connection to a node above.
+// uplinkConn handles one connection to an interior router.
 type uplinkConn struct {
 	endpoint.BaseHandler
 	uplink        *Uplink
-	number        uint64 // no other has it
+	number        uint64 // unique within the Uplink
 	address       string
-	index         int // among the uplinks
+	index         int // in Options.Uplinks
 	conn          *endpoint.Conn
-	ready         chan struct{}     // closed when it may be taken into use
-	done          chan struct{}     // closed when it has ended
-	leave         chan struct{}     // closed when the node above has asked for that
-	quiescing     atomic.Bool       // nothing more is published by it
-	closed        atomic.Bool       // it is closed
-	aborted       atomic.Bool       // it was given up before it was ready, since another one was, or time
-	session       *endpoint.Session // of all links but those that have one each
-	name          string            // of the other node
+	ready         chan struct{} // closed when the handshake is complete
+	done          chan struct{} // closed when the connection has ended
+	leave         chan struct{} // closed when the interior router asks the edge to leave
+	quiescing     atomic.Bool   // no new publishes are sent
+	closed        atomic.Bool
+	aborted       atomic.Bool       // the edge abandoned the handshake
+	session       *endpoint.Session // for all links that do not need their own session
+	name          string            // of the interior router
 	view          atomic.Pointer[wire.NetworkView]
-	partitionedAt atomic.Int64 // since when the node above is cut off from the cluster, in Unix milliseconds; 0: it is not
-	duplicateAt   string       // what it has said of another edge of this name; owned by the reader goroutine
+	partitionedAt atomic.Int64 // when the interior router lost its quorum, in Unix milliseconds; 0 if it has one
+	lastDuplicate string       // the last ToEdge.DuplicateAt; owned by the reader goroutine
 
 	attaches attachLimiter
 
 	mu      sync.Mutex
-	control *endpoint.Sender // of fromEdge
+	control *endpoint.Sender // sends wire.FromEdge
 	packets wire.PacketQueue
 }
 
-// Opened attaches what an edge needs: the last link of these says that it is there.
-func (a *uplinkConn) Opened(c *endpoint.Conn, remote *amqp.Open) {
-	local := a.uplink.local
+// Opened checks the interior router's identity and attaches the standard links. The control receiver comes last, and
+// tells the interior router that the edge is complete.
+func (uc *uplinkConn) Opened(c *endpoint.Conn, remote *amqp.Open) {
+	local := uc.uplink.local
 	name, err := local.CheckOpen(remote)
 	if err == nil {
 		if e := wire.VerifyName(c.NetConn(), name); e != nil {
-			err = amqp.Errorf(amqp.ErrCondUnauthorizedAccess, "node %q has shown another one's certificate: %v", name, e)
+			err = amqp.Errorf(amqp.ErrCondUnauthorizedAccess, "the certificate is not valid for node %q: %v", name, e)
 		}
 	}
 	if err != nil {
 		c.Close(err)
 		return
 	}
-	a.name = name
-	a.uplink.mu.Lock()
-	a.uplink.deletedUpdates[a.key()] = map[string]bool{}
-	a.uplink.mu.Unlock()
+	uc.name = name
+	uc.uplink.mu.Lock()
+	uc.uplink.deletedUpdates[uc.key()] = map[string]bool{}
+	uc.uplink.mu.Unlock()
 	s, e := c.Begin()
-	a.session = s
+	uc.session = s
 	for _, link := range []string{wire.LinkWaypoint, wire.LinkEdge} {
 		if e == nil {
-			_, e = s.NewSender(amqp.Attach{Name: link, SndSettleMode: amqp.SenderSettled, Source: &amqp.Source{Address: local.Node}, Target: &amqp.Target{Address: link}}, link)
+			_, e = s.NewSender(amqp.Attach{Name: link, SndSettleMode: amqp.SenderSettled,
+				Source: &amqp.Source{Address: local.Node}, Target: &amqp.Target{Address: link}}, link)
 		}
 	}
 	if e == nil {
 		var link *endpoint.Receiver
-		link, e = s.NewReceiver(amqp.Attach{Name: wire.LinkDirect, SndSettleMode: amqp.SenderMixed, Source: &amqp.Source{Address: wire.LinkDirect}, Target: &amqp.Target{Address: local.Node}}, wire.InboundCredit, nil)
+		link, e = s.NewReceiver(amqp.Attach{Name: wire.LinkDirect, SndSettleMode: amqp.SenderMixed,
+			Source: &amqp.Source{Address: wire.LinkDirect}, Target: &amqp.Target{Address: local.Node}}, wire.InboundCredit, nil)
 		if e == nil {
-			link.SetData(a.uplink.fwd.NewInbound(link, "", endpoint.PriorityNormal))
+			link.SetData(uc.uplink.fwd.NewInbound(link, "", endpoint.PriorityNormal))
 		}
 	}
 	for _, link := range []string{wire.LinkWaypoint, wire.LinkEdge} {
 		if e == nil {
-			_, e = s.NewReceiver(amqp.Attach{Name: link, SndSettleMode: amqp.SenderSettled, Source: &amqp.Source{Address: link}, Target: &amqp.Target{Address: local.Node}}, wire.InboundCredit, link)
+			_, e = s.NewReceiver(amqp.Attach{Name: link, SndSettleMode: amqp.SenderSettled,
+				Source: &amqp.Source{Address: link}, Target: &amqp.Target{Address: local.Node}}, wire.InboundCredit, link)
 		}
 	}
 	if e != nil {
@@ -80,39 +84,39 @@ func (a *uplinkConn) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	}
 }
 
-// Attached takes a link into use, or one of the node above's own for large copies.
-func (a *uplinkConn) Attached(l endpoint.Link) {
+// Attached passes a link to its user, or accepts a link that the interior router opens for large messages.
+func (uc *uplinkConn) Attached(l endpoint.Link) {
 	if r, ok := l.(*endpoint.Receiver); ok && l.Pending() && l.Remote().Target != nil && l.Remote().Target.Address == wire.LinkStream {
-		l.SetData(a.uplink.fwd.NewStreamInbound(r, ""))
+		l.SetData(uc.uplink.fwd.NewStreamInbound(r, ""))
 		r.Accept(l.AttachResponse(), wire.InboundCredit)
 		return
 	}
 	if x, ok := l.Data().(uplinkUser); ok {
-		a.attaches.release(x)
-		defer a.attaches.wakeWaiters()
+		uc.attaches.release(x)
+		defer uc.attaches.wakeWaiters()
 	}
 	switch x := l.Data().(type) {
 	case string:
 		if s, ok := l.(*endpoint.Sender); ok {
-			a.mu.Lock()
+			uc.mu.Lock()
 			if x == wire.LinkEdge {
-				a.control = s
+				uc.control = s
 			} else {
-				a.packets.SetLink(s)
+				uc.packets.SetLink(s)
 			}
-			a.mu.Unlock()
+			uc.mu.Unlock()
 		}
 	case *uplinkPublisher:
 		x.attached(l.(*endpoint.Sender))
 	case *largePublish:
-		x.credit(a, l.(*endpoint.Sender))
+		x.credit(uc, l.(*endpoint.Sender))
 	case *subscription:
 		x.accepted(l.(*endpoint.Receiver))
 	}
 }
 
-// Delivered takes in what the node above tells, copies for clients, and what is kept for them.
-func (a *uplinkConn) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
+// Delivered dispatches control messages, packets, direct messages and stored messages.
+func (uc *uplinkConn) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 	b := r.Conn().Batch()
 	switch x := r.Data().(type) {
 	case *forward.Inbound:
@@ -121,12 +125,12 @@ func (a *uplinkConn) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 	case string:
 		var err error
 		if x == wire.LinkEdge {
-			err = a.handleControl(d)
+			err = uc.handleControl(d)
 		} else {
-			err = a.handlePacket(d)
+			err = uc.handlePacket(d)
 		}
 		if err != nil {
-			a.conn.Close(amqp.Errorf(amqp.ErrCondInvalidField, "%s: %v", x, err))
+			uc.conn.Close(amqp.Errorf(amqp.ErrCondInvalidField, "%s: %v", x, err))
 			return
 		}
 		r.Grant(1, b)
@@ -135,43 +139,44 @@ func (a *uplinkConn) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 	}
 }
 
-// handleControl takes in what the node above tells. It is ready when it has told its policies.
-func (a *uplinkConn) handleControl(d *endpoint.Delivery) error {
+// handleControl applies a control message. The connection is ready once the policies have arrived.
+func (uc *uplinkConn) handleControl(d *endpoint.Delivery) error {
 	var msg wire.ToEdge
 	if err := wire.DecodeControl(d.Message.Bytes(), &msg); err != nil {
 		return err
 	}
-	u := a.uplink
+	u := uc.uplink
 	if msg.Leave {
 		select {
-		case <-a.leave:
+		case <-uc.leave:
 		default:
-			close(a.leave)
+			close(uc.leave)
 		}
 	}
-	if msg.DuplicateAt != "" && msg.DuplicateAt != a.duplicateAt {
-		u.local.Logger.Error("another edge has this one's name: "+wire.DuplicateNameHint, "edge", u.local.Node, "other-below", msg.DuplicateAt)
+	if msg.DuplicateAt != "" && msg.DuplicateAt != uc.lastDuplicate {
+		u.local.Logger.Error("another edge has this edge's name: "+wire.DuplicateNameHint,
+			"edge", u.local.Node, "other-parent", msg.DuplicateAt)
 	}
-	a.duplicateAt = msg.DuplicateAt
+	uc.lastDuplicate = msg.DuplicateAt
 	if msg.Network != nil {
-		a.view.Store(msg.Network)
+		uc.view.Store(msg.Network)
 	}
-	a.setPartitioned(msg.PartitionedFor)
+	uc.setPartitioned(msg.PartitionedFor)
 	if msg.Policies != nil {
 		if err := u.setPolicies(msg.Policies, msg.PartitionedFor == 0); err != nil {
 			return err
 		}
 		select {
-		case <-a.ready:
+		case <-uc.ready:
 		default:
-			close(a.ready)
+			close(uc.ready)
 		}
 	}
 	if msg.Network != nil {
 		u.cfg.OnChange()
 	}
-	for name, begin := range msg.Linked {
-		u.fwd.Temporaries.SetRemoteLinked(a.key(), name, begin)
+	for name, linked := range msg.Linked {
+		u.fwd.Temporaries.SetRemoteLinked(uc.key(), name, linked)
 	}
 	for address, status := range msg.Queues {
 		u.queues.complete(address, status)
@@ -181,70 +186,70 @@ func (a *uplinkConn) handleControl(d *endpoint.Delivery) error {
 	}
 	first := false
 	u.mu.Lock()
-	for address, w := range msg.Addresses {
-		if u.publishers[address] != nil { // else nothing is published there any more, and nobody would take it back
-			first = u.partition.setStatus(address, w, a.number) || first
-			if w.Durable || msg.PartitionedFor == 0 {
-				u.state.SetDurable(address, w.Durable)
+	for address, up := range msg.Addresses {
+		if u.publishers[address] != nil { // without a publisher, the status would never be updated or removed
+			first = u.partition.setStatus(address, up, uc.number) || first
+			if up.Durable || msg.PartitionedFor == 0 {
+				u.state.SetDurable(address, up.Durable)
 			}
 		}
 	}
 	u.mu.Unlock()
 	if first {
-		u.onChange() // what has waited for that
+		u.onChange() // publishes were waiting for the status
 	}
 	return nil
 }
 
-// setPartitioned notes for how long the node above has been cut off from the cluster.
-func (a *uplinkConn) setPartitioned(cut time.Duration) {
-	log := a.uplink.local.Logger
-	switch was := a.partitionedAt.Load() > 0; {
-	case cut > 0 && !was:
-		a.partitionedAt.Store(time.Now().Add(-cut).UnixMilli())
-		log.Warn("the node above is cut off from the cluster", "node", a.name)
-	case cut == 0 && was:
-		a.partitionedAt.Store(0)
-		log.Info("the node above has found the cluster again", "node", a.name)
+// setPartitioned records for how long the interior router has had no quorum.
+func (uc *uplinkConn) setPartitioned(partitioned time.Duration) {
+	log := uc.uplink.local.Logger
+	switch was := uc.partitionedAt.Load() > 0; {
+	case partitioned > 0 && !was:
+		uc.partitionedAt.Store(time.Now().Add(-partitioned).UnixMilli())
+		log.Warn("interior router has lost its quorum", "node", uc.name)
+	case partitioned == 0 && was:
+		uc.partitionedAt.Store(0)
+		log.Info("interior router has regained its quorum", "node", uc.name)
 	}
 }
 
-// handlePacket hands a body to this node's waypoint.
-func (a *uplinkConn) handlePacket(d *endpoint.Delivery) error {
+// handlePacket delivers a packet to the local waypoint.
+func (uc *uplinkConn) handlePacket(d *endpoint.Delivery) error {
 	content, from, _, err := wire.DecodePacket(d.Message.Bytes())
 	if err == nil {
-		a.uplink.cfg.Deliver(from, content)
+		uc.uplink.cfg.Deliver(from, content)
 	}
 	return err
 }
 
-func (a *uplinkConn) sendControl(c *wire.FromEdge, b *endpoint.Batch) bool {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if a.control == nil {
+func (uc *uplinkConn) sendControl(c *wire.FromEdge, b *endpoint.Batch) bool {
+	uc.mu.Lock()
+	defer uc.mu.Unlock()
+	if uc.control == nil {
 		return false
 	}
-	_, err := a.control.Send(&endpoint.Outgoing{Tail: wire.EncodeControl(c), Settled: true}, b)
+	_, err := uc.control.Send(&endpoint.Outgoing{Tail: wire.EncodeControl(c), Settled: true}, b)
 	return err == nil
 }
 
-// Credit sends what has waited for it.
-func (a *uplinkConn) Credit(s *endpoint.Sender) {
+// Credit sends the messages that were waiting for credit.
+func (uc *uplinkConn) Credit(s *endpoint.Sender) {
 	switch x := s.Data().(type) {
 	case string:
-		a.mu.Lock()
-		a.packets.Flush(a.uplink.local, s.Conn().Batch())
-		a.mu.Unlock()
-		a.uplink.flush(s.Conn().Batch())
+		uc.mu.Lock()
+		uc.packets.Flush(uc.uplink.local, s.Conn().Batch())
+		uc.mu.Unlock()
+		uc.uplink.flush(s.Conn().Batch())
 	case *uplinkPublisher:
 		x.credit(s.Conn().Batch())
 	case *largePublish:
-		x.credit(a, s)
+		x.credit(uc, s)
 	}
 }
 
-// Outcome hands on what became of a publish.
-func (a *uplinkConn) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
+// Outcome passes the outcome of a publish to its publisher.
+func (uc *uplinkConn) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
 	switch x := s.Data().(type) {
 	case *uplinkPublisher:
 		x.outcome(o)
@@ -253,8 +258,8 @@ func (a *uplinkConn) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
 	}
 }
 
-// SenderState tells that the outcome of a stored delivery is committed, or that the delivery is taken back.
-func (a *uplinkConn) SenderState(r *endpoint.Receiver, ref endpoint.DeliveryRef, state amqp.DeliveryState, settled bool) {
+// SenderState handles a delivery that the interior router has settled.
+func (uc *uplinkConn) SenderState(r *endpoint.Receiver, ref endpoint.DeliveryRef, state amqp.DeliveryState, settled bool) {
 	if !settled {
 		return
 	}
@@ -266,29 +271,29 @@ func (a *uplinkConn) SenderState(r *endpoint.Receiver, ref endpoint.DeliveryRef,
 	}
 }
 
-// Resumed: a delivery goes on that a client has had before.
-func (a *uplinkConn) Resumed(r *endpoint.Receiver, d *endpoint.Delivery) {
+// Resumed handles a stored delivery that continues from an earlier link.
+func (uc *uplinkConn) Resumed(r *endpoint.Receiver, d *endpoint.Delivery) {
 	if x, ok := r.Data().(*subscription); ok {
 		x.resumed(d)
 	}
 }
 
-// SenderFlow hands on what a durable subscriber is told of its backlog.
-func (a *uplinkConn) SenderFlow(r *endpoint.Receiver, properties map[amqp.Symbol]any) {
+// SenderFlow passes a subscription's backlog and properties to its client.
+func (uc *uplinkConn) SenderFlow(r *endpoint.Receiver, properties map[amqp.Symbol]any) {
 	if x, ok := r.Data().(*subscription); ok {
 		x.consumer.State(store.SubscriptionState{Backlog: uint64(r.Available()), Properties: properties})
 	}
 }
 
-// Drained hands it on.
-func (a *uplinkConn) Drained(r *endpoint.Receiver) {
+// Drained completes a subscription's drain.
+func (uc *uplinkConn) Drained(r *endpoint.Receiver) {
 	if x, ok := r.Data().(*subscription); ok {
 		x.drained()
 	}
 }
 
-// StreamEnded grants the credit of a large copy.
-func (a *uplinkConn) StreamEnded(r *endpoint.Receiver, st *endpoint.Stream, whole bool) {
+// StreamEnded handles the end of a large message.
+func (uc *uplinkConn) StreamEnded(r *endpoint.Receiver, st *endpoint.Stream, whole bool) {
 	if sub, ok := r.Data().(*subscription); ok {
 		if ref, given := st.Data().(endpoint.DeliveryRef); !whole {
 			sub.aborted(ref, given)
@@ -298,18 +303,18 @@ func (a *uplinkConn) StreamEnded(r *endpoint.Receiver, st *endpoint.Stream, whol
 	}
 }
 
-// Detached tells whoever had the link.
-func (a *uplinkConn) Detached(l endpoint.Link, d endpoint.Detached) {
+// Detached notifies the link's user.
+func (uc *uplinkConn) Detached(l endpoint.Link, d endpoint.Detached) {
 	if x, ok := l.Data().(uplinkUser); ok {
-		a.attaches.release(x) // before it may ask again
-		defer a.attaches.wakeWaiters()
+		uc.attaches.release(x) // first, because the user may attach again
+		defer uc.attaches.wakeWaiters()
 	}
 	switch x := l.Data().(type) {
 	case *uplinkPublisher:
 		x.detached(d)
-		a.uplink.attachSuccessor(x)
-		if !d.Lost && isGone(d.Err) {
-			a.uplink.fwd.Temporaries.RemoteDeleted(x.name)
+		uc.uplink.attachSuccessor(x)
+		if !d.Lost && isAddressGone(d.Err) {
+			uc.uplink.fwd.Temporaries.RemoteDeleted(x.address)
 		}
 	case *largePublish:
 		x.detached(d)
@@ -317,39 +322,39 @@ func (a *uplinkConn) Detached(l endpoint.Link, d endpoint.Detached) {
 	case *subscription:
 		x.detached(d)
 		l.Session().End(nil)
-	default: // one that an edge needs, or one for large copies, of which there may be others
+	default: // the connection needs all its standard links, except those for large messages
 		if in, ok := x.(*forward.Inbound); !d.Lost && !(ok && in.IsStream()) {
-			a.conn.Close(nil)
+			uc.conn.Close(nil)
 		}
 	}
 }
 
-// Ended gives the connection up with the session that nearly all is in. The next one makes it anew.
-func (a *uplinkConn) Ended(s *endpoint.Session, err *amqp.Error) {
-	if s == a.session {
-		a.uplink.local.Logger.Debug("the node above has ended the session", "node", a.name, "error", err)
-		a.conn.Close(nil)
+// Ended closes the connection if its main session has ended. Run then reconnects.
+func (uc *uplinkConn) Ended(s *endpoint.Session, err *amqp.Error) {
+	if s == uc.session {
+		uc.uplink.local.Logger.Debug("interior router ended the session", "node", uc.name, "error", err)
+		uc.conn.Close(nil)
 	}
 }
 
-// Closed notes that there is none above now.
-func (a *uplinkConn) Closed(_ *endpoint.Conn, err error) {
-	u := a.uplink
-	a.mu.Lock()
-	a.packets.Close()
-	a.mu.Unlock()
-	a.closed.Store(true)
+// Closed takes the connection out of use.
+func (uc *uplinkConn) Closed(_ *endpoint.Conn, err error) {
+	u := uc.uplink
+	uc.mu.Lock()
+	uc.packets.Close()
+	uc.mu.Unlock()
+	uc.closed.Store(true)
 	u.mu.Lock()
-	delete(u.deletedUpdates, a.key())
+	delete(u.deletedUpdates, uc.key())
 	u.mu.Unlock()
-	u.fwd.Temporaries.MarkStale(a.key(), time.Now())
-	if u.conn.CompareAndSwap(a, nil) {
+	u.fwd.Temporaries.MarkStale(uc.key(), time.Now())
+	if u.conn.CompareAndSwap(uc, nil) {
 		u.mu.Lock()
 		clear(u.endedUpdates)
 		u.mu.Unlock()
 		u.cfg.OnChange()
-		u.local.Logger.Warn("the node above is not connected", "node", a.name, "error", err)
+		u.local.Logger.Warn("disconnected from interior router", "node", uc.name, "error", err)
 		u.partition.begin(time.Now())
-		u.onChange() // what has waited for its word
+		u.onChange() // publishes may be waiting for a status
 	}
 }

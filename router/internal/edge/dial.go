@@ -13,77 +13,77 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// How an edge finds a node to be below, keeps the connection, and goes to a better one.
+// An edge connects to the first of its uplinks that responds, and keeps looking for a better one.
 
 const (
-	// failbackInterval is how often an edge looks whether a better node than the one above it is back.
+	// failbackInterval is the average time between attempts to reach a better interior router.
 	failbackInterval = 15 * time.Second
-	// dialStagger is how long one node is waited for before the next is tried beside it.
+	// dialStagger is the delay before the next uplink is dialed in parallel.
 	dialStagger = 300 * time.Millisecond
 )
 
-// Run keeps a connection to a node above until ctx is done.
+// Run keeps a connection to an interior router until ctx is done, and returns when all connections have ended.
 func (u *Uplink) Run(ctx context.Context) {
 	defer u.wg.Wait()
-	const least, most = 50 * time.Millisecond, time.Second
-	for pause := least; ctx.Err() == nil; {
-		began := time.Now()
+	const minBackoff, limit = 50 * time.Millisecond, time.Second
+	for backoff := minBackoff; ctx.Err() == nil; {
+		start := time.Now()
 		for a := u.dialAny(ctx, ctx, u.candidates(nil)); a != nil; {
 			u.activate(a)
 			a = u.keepConn(ctx, a)
 		}
-		if time.Since(began) > 5*time.Second {
-			pause = least
+		if time.Since(start) > 5*time.Second {
+			backoff = minBackoff
 		}
 		select {
 		case <-ctx.Done():
-		case <-time.After(pause/2 + rand.N(pause)):
+		case <-time.After(backoff/2 + rand.N(backoff)):
 		}
-		pause = min(2*pause, most)
+		backoff = min(2*backoff, limit)
 	}
 }
 
-// keepConn returns when a connection has ended: with the one to a better node for which it was, or nil.
+// keepConn waits until the connection has ended. If it closed the connection in favor of a better one, it returns that.
 func (u *Uplink) keepConn(ctx context.Context, a *uplinkConn) (better *uplinkConn) {
-	every, leave := u.failbackInterval, a.leave
+	interval, leave := u.failbackInterval, a.leave
 	for better == nil {
-		again := time.NewTimer(every/2 + rand.N(every))
+		timer := time.NewTimer(interval/2 + rand.N(interval))
 		select {
 		case <-a.done:
-			again.Stop()
+			timer.Stop()
 			return nil
 		case <-leave:
-			again.Stop()
-			every, leave = 100*time.Millisecond, nil // any other will do, and this one does not let anybody in any more
-		case <-again.C:
+			timer.Stop()
+			interval, leave = 100*time.Millisecond, nil // any other router will do, and this one refuses new connections
+		case <-timer.C:
 		}
-		rungs := u.candidates(a)
+		candidates := u.candidates(a)
 		if leave == nil {
-			rungs = u.candidates(nil)
+			candidates = u.candidates(nil)
 		}
-		if len(rungs) > 0 {
-			trying, stop := context.WithCancel(ctx)
+		if len(candidates) > 0 {
+			search, stop := context.WithCancel(ctx)
 			u.wg.Go(func() {
 				select {
 				case <-a.done:
-					stop() // any node will do
-				case <-trying.Done():
+					stop() // Run now searches among all uplinks
+				case <-search.Done():
 				}
 			})
-			better = u.dialAny(ctx, trying, rungs)
+			better = u.dialAny(ctx, search, candidates)
 			stop()
 		}
 	}
 	u.quiesce(a)
-	a.conn.Close(nil) // the other one takes over when nothing more comes by this one: so nothing comes twice
+	a.conn.Close(nil) // the new connection is activated only afterwards, so that no message arrives twice
 	<-a.done
 	return better
 }
 
-// quiesceTimeout is how long what is published waits for a better node, so that there are answers for what is on its way by the one before.
+// quiesceTimeout is how long new publishes wait, before a switch, for the outcomes of those sent on the old connection.
 const quiesceTimeout = time.Second
 
-// quiesce has nothing more published by a connection that is given up, and waits for the answers.
+// quiesce stops publishing on a connection, and waits for the outstanding outcomes.
 func (u *Uplink) quiesce(a *uplinkConn) {
 	a.quiescing.Store(true)
 	for end := time.Now().Add(quiesceTimeout); u.awaitsOutcomes() && time.Now().Before(end); {
@@ -95,77 +95,80 @@ func (u *Uplink) quiesce(a *uplinkConn) {
 	}
 }
 
-// awaitsOutcomes tells whether answers from the node above are still to come.
+// awaitsOutcomes reports whether any publish has been sent and has no outcome.
 func (u *Uplink) awaitsOutcomes() bool {
 	u.mu.Lock()
-	addresses, busy := slices.Collect(maps.Values(u.publishers)), false
+	publishers, busy := slices.Collect(maps.Values(u.publishers)), false
 	for x := range u.large {
 		busy = busy || x.begun
 	}
 	u.mu.Unlock()
-	for _, w := range addresses {
-		w.mu.Lock()
-		busy = busy || w.head < w.next
-		w.mu.Unlock()
+	for _, up := range publishers {
+		up.mu.Lock()
+		busy = busy || up.head < up.next
+		up.mu.Unlock()
 	}
 	return busy
 }
 
-// candidate is an uplink that is tried.
+// candidate is an uplink to dial.
 type candidate struct {
 	index       int
-	needsQuorum bool // only a node that is in touch with the cluster will do
+	needsQuorum bool // a partitioned interior router will not do
 }
 
-// candidates are the uplinks that are better than the one in use, the best first. If the node there is cut off from the cluster, any other that is not is better, too. nil: any will do.
-func (u *Uplink) candidates(used *uplinkConn) (all []candidate) {
-	cut := used != nil && used.partitionedAt.Load() > 0
+// candidates returns the uplinks that are better than current, best first, or all uplinks if current is nil. If
+// current's router is partitioned, any router with a quorum is better.
+func (u *Uplink) candidates(current *uplinkConn) (all []candidate) {
+	partitioned := current != nil && current.partitionedAt.Load() > 0
 	for i := range u.cfg.Uplinks {
 		switch {
-		case used == nil:
+		case current == nil:
 			all = append(all, candidate{index: i})
-		case i < used.index:
-			all = append(all, candidate{i, !cut})
-		case i > used.index && cut:
+		case i < current.index:
+			all = append(all, candidate{i, !partitioned})
+		case i > current.index && partitioned:
 			all = append(all, candidate{i, true})
 		}
 	}
 	return all
 }
 
-// dialAny connects to the first node that is there at some of them. The connection lasts until ctx is done; trying bounds the search. nil: there is none.
-func (u *Uplink) dialAny(ctx, trying context.Context, rungs []candidate) *uplinkConn {
-	trying, stop := context.WithCancel(trying)
+// dialAny returns a connection to the first candidate that becomes ready, or nil. search bounds the attempt, and ctx
+// the connection's lifetime.
+func (u *Uplink) dialAny(ctx, search context.Context, candidates []candidate) *uplinkConn {
+	search, stop := context.WithCancel(search)
 	defer stop()
-	found := make(chan *uplinkConn, len(rungs))
-	for i, x := range rungs {
+	found := make(chan *uplinkConn, len(candidates))
+	for i, x := range candidates {
 		u.wg.Go(func() {
 			select {
-			case <-trying.Done():
+			case <-search.Done():
 			case <-time.After(time.Duration(i) * dialStagger):
 			}
-			found <- u.dial(ctx, trying, x)
+			found <- u.dial(ctx, search, x)
 		})
 	}
 	var first *uplinkConn
-	for range rungs {
+	for range candidates {
 		a := <-found
 		switch {
 		case a == nil:
 		case first == nil:
 			first = a
 			stop()
-		default: // both were there at once
+		default: // both became ready at once
 			a.conn.Close(nil)
 		}
 	}
 	return first
 }
 
-// dial connects to a node above, which is not in use before begin; see find.
-func (u *Uplink) dial(ctx, trying context.Context, x candidate) *uplinkConn {
+// dial connects to one candidate and waits until the connection is ready. It returns nil on failure. See dialAny for
+// the contexts.
+func (u *Uplink) dial(ctx, search context.Context, x candidate) *uplinkConn {
 	cfg := u.local
-	timed, cancel := context.WithTimeout(trying, cfg.IdleTimeout)
+	timed, cancel := context.WithTimeout(search, cfg.IdleTimeout)
 	defer cancel()
 	address := u.cfg.Uplinks[x.index]
 	nc, err := u.cfg.Dial(timed, address)
@@ -175,12 +178,13 @@ func (u *Uplink) dial(ctx, trying context.Context, x candidate) *uplinkConn {
 		}
 	}
 	if err != nil {
-		if trying.Err() == nil {
+		if search.Err() == nil {
 			u.logFailure(address, "", err)
 		}
 		return nil
 	}
-	a := &uplinkConn{uplink: u, number: u.connSeq.Add(1), address: address, index: x.index, ready: make(chan struct{}), done: make(chan struct{}), leave: make(chan struct{})}
+	a := &uplinkConn{uplink: u, number: u.connSeq.Add(1), address: address, index: x.index,
+		ready: make(chan struct{}), done: make(chan struct{}), leave: make(chan struct{})}
 	c := u.local.EdgeConfig()
 	c.Properties[wire.PropEdgeSince], c.Properties[wire.PropEdgeIncarnation] = uint64(time.Now().UnixMicro()), u.cfg.Incarnation
 	if x.needsQuorum {
@@ -190,7 +194,7 @@ func (u *Uplink) dial(ctx, trying context.Context, x candidate) *uplinkConn {
 	u.wg.Go(func() {
 		defer close(a.done)
 		err := a.conn.Run(ctx)
-		cfg.Logger.Debug("connection to a node above ended", "address", address, "error", err)
+		cfg.Logger.Debug("uplink connection ended", "address", address, "error", err)
 		if ctx.Err() == nil {
 			u.handshakeFailed(a, err)
 		}
@@ -203,8 +207,8 @@ func (u *Uplink) dial(ctx, trying context.Context, x candidate) *uplinkConn {
 		return a
 	case <-a.done:
 	case <-timed.Done():
-		if trying.Err() == nil {
-			u.logFailure(address, "", errors.New("it does not answer as a node does"))
+		if search.Err() == nil {
+			u.logFailure(address, "", errors.New("handshake timed out; check that the address is a node's cluster or edge port"))
 		}
 		a.aborted.Store(true)
 		a.conn.Abort()
@@ -213,30 +217,31 @@ func (u *Uplink) dial(ctx, trying context.Context, x candidate) *uplinkConn {
 	return nil
 }
 
-// handshakeFailed notes why there was no connection, if it was never ready.
+// handshakeFailed logs why a connection ended, if it never became ready.
 func (u *Uplink) handshakeFailed(a *uplinkConn, err error) {
-	var theirs *endpoint.PeerError
-	var ours *endpoint.LocalError
+	var peerErr *endpoint.PeerError
+	var localErr *endpoint.LocalError
 	select {
 	case <-a.ready:
 		return
 	default:
 	}
 	switch {
-	case errors.As(err, &theirs), errors.As(err, &ours):
+	case errors.As(err, &peerErr), errors.As(err, &localErr):
 		u.logFailure(a.address, err.Error(), err)
 	case err != nil && !a.aborted.Load():
 		u.logFailure(a.address, "", err)
 	}
 }
 
-// logFailure tells operators why a node does not take this edge, which is most likely theirs to mend: once, and not with each attempt. Of what the network says, which is never twice the same, kind is "".
+// logFailure logs a failed attempt to connect, but only the first of each kind per address. kind is "" for network
+// errors, whose text varies.
 func (u *Uplink) logFailure(address, kind string, err error) {
 	u.mu.Lock()
-	before, again := u.failures[address]
+	before, failedBefore := u.failures[address]
 	u.failures[address] = kind
 	u.mu.Unlock()
-	if !again || kind != "" && kind != before {
-		u.local.Logger.Warn("a node does not take this edge", "address", address, "error", err)
+	if !failedBefore || kind != "" && kind != before {
+		u.local.Logger.Warn("cannot connect to interior router", "address", address, "error", err)
 	}
 }

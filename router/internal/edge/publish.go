@@ -13,56 +13,57 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// uplinkPublisher is what an edge's clients publish to one address, on its way to the node above: numbered, in order, on one link. What has no answer is kept, and sent again
-// when the link is lost.
+// uplinkPublisher sends the messages that the edge's clients publish to one address: numbered, in order, on one link.
+// It keeps each message until its outcome arrives, and resends it if the link is lost.
 type uplinkPublisher struct {
-	uplink *Uplink
-	name   string
+	uplink  *Uplink
+	address string
 
 	mu           sync.Mutex
-	conn         *uplinkConn       // that the link is, or will be, on; nil: there is none
-	link         *endpoint.Sender  // nil until it is attached
-	all          []*pendingPublish // those from head on have no answer, or stand behind one that has none
+	conn         *uplinkConn       // the connection of the link, attached or not; may be nil
+	link         *endpoint.Sender  // nil until attached
+	all          []*pendingPublish // in order; all[head] is the oldest without a result
 	head         int
-	next         int       // the first that is to be sent
-	lastUsed     time.Time // when the last one was answered, or came
-	lastProgress time.Time // when the node above has last taken or answered one
-	lostAt       time.Time // when the last link was
-	retryAt      time.Time // no link before that: the node above has ended one
-	needsStatus  bool      // the node above is to say whether it refuses what is published
-	pinned       bool      // for links of clients here to a temporary address elsewhere
-	closed       bool      // it is given up: there may be another
+	next         int       // index of the next message to send
+	lastUsed     time.Time // time of the last publish or result
+	lastProgress time.Time // time of the last attach or outcome
+	lostAt       time.Time // when the last link ended
+	retryAt      time.Time // earliest next attach, after the interior router detached the link
+	needsStatus  bool      // publishes wait for the address's status
+	pinned       bool      // the link represents local links to another router's temporary address
+	closed       bool      // removed as idle; a new publisher may replace it
 }
 
-// pendingPublish is one message.
+// pendingPublish is a message without a result.
 type pendingPublish struct {
 	store.Publish
 	number uint64
 	since  time.Time
 
-	// guarded by upward.mu
-	sent      bool // on a link that was lost
-	answered  bool
+	// Guarded by uplinkPublisher.mu.
+	sent      bool // it was sent on a link that was lost
+	completed bool
 	ref       endpoint.SendRef // on the current link
 	abandoned forward.Abandonment
 
 	tag       [binary.MaxVarintLen64 + 2]byte
-	lent      atomic.Int32 // links whose connections may still read its bytes
-	result    store.Result // set before known
+	lent      atomic.Int32 // connections that may still read the payload
+	result    store.Result // set before hasResult
 	hasResult atomic.Bool
 	reported  atomic.Bool
 }
 
-// Release notes that a connection is done with the bytes (endpoint.Releaser).
+// Release implements endpoint.Releaser: a connection no longer needs the payload.
 func (p *pendingPublish) Release() {
 	if p.lent.Add(-1) == 0 && p.hasResult.Load() {
 		go p.report()
 	}
 }
 
-// Done tells the publisher, whose bytes may be used again then: so not before all connections are done with them.
-func (p *pendingPublish) Done(a store.Result) {
-	p.result = a
+// Done reports the result to the publisher. That returns ownership of the payload, so it is deferred until no
+// connection needs the bytes.
+func (p *pendingPublish) Done(result store.Result) {
+	p.result = result
 	p.hasResult.Store(true)
 	if p.lent.Load() == 0 {
 		p.report()
@@ -76,16 +77,16 @@ func (p *pendingPublish) report() {
 }
 
 const (
-	// idleTimeout is for how long a link is kept that nobody publishes on, and idleMany while there are more than manyUpward: who answers requests publishes to an
-	// address for each of them.
+	// idleTimeout is how long an unused link stays attached. idleTimeoutMany applies beyond manyPublishers links,
+	// because a responder publishes to a new address for each request.
 	idleTimeout     = 30 * time.Second
 	idleTimeoutMany = 2 * time.Second
 	manyPublishers  = 1000
-	// requestTimeout is how long a publish waits for a node above that is not there, or takes nothing.
+	// requestTimeout is how long a publish or an attach waits for an interior router, or for credit.
 	requestTimeout = 30 * time.Second
 )
 
-// Publish sends a message to the node above.
+// Publish implements store.Store by sending the message to the interior router.
 func (u *Uplink) Publish(p store.Publish) {
 	if p.Tail != nil {
 		u.publishLarge(p)
@@ -98,141 +99,144 @@ func (u *Uplink) Publish(p store.Publish) {
 	}
 }
 
-// publisher finds, or makes, the way of an address.
+// publisher returns the publisher of an address, creating it if necessary.
 func (u *Uplink) publisher(address string) *uplinkPublisher {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	w := u.publishers[address]
-	if w == nil {
-		w = &uplinkPublisher{uplink: u, name: address, lastUsed: time.Now()}
-		u.publishers[address] = w
+	up := u.publishers[address]
+	if up == nil {
+		up = &uplinkPublisher{uplink: u, address: address, lastUsed: time.Now()}
+		u.publishers[address] = up
 	}
-	return w
+	return up
 }
 
-// add takes a message. False: the way was given up.
-func (w *uplinkPublisher) add(p store.Publish) bool {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if w.closed {
+// add queues a message. It returns false if the publisher has been closed.
+func (up *uplinkPublisher) add(p store.Publish) bool {
+	up.mu.Lock()
+	defer up.mu.Unlock()
+	if up.closed {
 		return false
 	}
 	now := time.Now()
-	w.lastUsed = now
-	w.all = append(w.all, &pendingPublish{Publish: p, number: w.uplink.number.Add(1), since: now})
-	if w.conn == nil {
-		w.attachLocked(now)
+	up.lastUsed = now
+	up.all = append(up.all, &pendingPublish{Publish: p, number: up.uplink.number.Add(1), since: now})
+	if up.conn == nil {
+		up.attachLocked(now)
 	}
-	w.sendLocked(nil)
+	up.sendLocked(nil)
 	return true
 }
 
-// requestStatus has the node above say what it thinks of an address: it does so when a link is attached that publishes there.
+// requestStatus requests the status of an address. The interior router sends it when a publisher's link is attached.
 func (u *Uplink) requestStatus(address string) {
 	for !u.publisher(address).requestStatus() {
 	}
 }
 
-func (w *uplinkPublisher) requestStatus() bool {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if w.closed {
+func (up *uplinkPublisher) requestStatus() bool {
+	up.mu.Lock()
+	defer up.mu.Unlock()
+	if up.closed {
 		return false
 	}
 	now := time.Now()
-	w.lastUsed, w.needsStatus = now, true
-	w.attachLocked(now)
+	up.lastUsed, up.needsStatus = now, true
+	up.attachLocked(now)
 	return true
 }
 
-// busyLocked tells whether something is to be sent to the node above, or to be heard of it.
-func (w *uplinkPublisher) busyLocked() bool {
-	if w.needsStatus {
-		a := w.uplink.conn.Load()
-		w.needsStatus = a != nil && w.uplink.partition.status(w.name).conn != a.number // who still waits asks the next one himself
+// busyLocked reports whether the publisher needs a link.
+func (up *uplinkPublisher) busyLocked() bool {
+	if up.needsStatus {
+		a := up.uplink.conn.Load()
+		// publishes that still wait request it again on the next connection
+		up.needsStatus = a != nil && up.uplink.partition.status(up.address).conn != a.number
 	}
-	return w.needsStatus || w.pinned || w.head < len(w.all)
+	return up.needsStatus || up.pinned || up.head < len(up.all)
 }
 
-// attachSuccessor has the way go on that has taken the place of one that was given up: its link could not have the same name as long as the other was there.
+// attachSuccessor attaches the publisher that has replaced a closed one. It had to wait for the old link, whose name it
+// reuses, to be detached.
 func (u *Uplink) attachSuccessor(before *uplinkPublisher) {
 	u.mu.Lock()
-	w := u.publishers[before.name]
+	up := u.publishers[before.address]
 	u.mu.Unlock()
-	if w != nil && w != before {
-		w.attach()
+	if up != nil && up != before {
+		up.attach()
 	}
 }
 
-// touch notes that something is published to the address in another way.
-func (w *uplinkPublisher) touch() {
-	w.mu.Lock()
-	w.lastUsed = time.Now()
-	w.mu.Unlock()
+// touch keeps the publisher from expiring.
+func (up *uplinkPublisher) touch() {
+	up.mu.Lock()
+	up.lastUsed = time.Now()
+	up.mu.Unlock()
 }
 
-// attach makes a link to the node above, if there is something to be sent.
-func (w *uplinkPublisher) attach() {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.attachLocked(time.Now())
+// attach implements uplinkUser.
+func (up *uplinkPublisher) attach() {
+	up.mu.Lock()
+	defer up.mu.Unlock()
+	up.attachLocked(time.Now())
 }
 
-func (w *uplinkPublisher) attachLocked(now time.Time) {
-	a := w.uplink.conn.Load()
-	if a == nil || w.conn == a || !w.busyLocked() || now.Before(w.retryAt) || !a.attaches.tryAcquire(w) {
+func (up *uplinkPublisher) attachLocked(now time.Time) {
+	a := up.uplink.conn.Load()
+	if a == nil || up.conn == a || !up.busyLocked() || now.Before(up.retryAt) || !a.attaches.tryAcquire(up) {
 		return
 	}
-	w.next = w.head
-	again := uint64(0)
-	for _, p := range w.all[w.head:] {
-		if p.sent && !p.answered {
-			again = p.number
+	up.next = up.head
+	resentUpTo := uint64(0)
+	for _, p := range up.all[up.head:] {
+		if p.sent && !p.completed {
+			resentUpTo = p.number
 		}
 	}
 	_, err := a.session.NewSender(amqp.Attach{
-		Name: wire.LinkPrefixPublish + w.name, SndSettleMode: amqp.SenderMixed, Source: &amqp.Source{Address: w.uplink.local.Node}, Target: &amqp.Target{Address: w.name},
-		Properties: map[amqp.Symbol]any{wire.PropEdgeProducer: w.uplink.producer[:], wire.PropEdgeResent: again},
-	}, w)
+		Name: wire.LinkPrefixPublish + up.address, SndSettleMode: amqp.SenderMixed,
+		Source: &amqp.Source{Address: up.uplink.local.Node}, Target: &amqp.Target{Address: up.address},
+		Properties: map[amqp.Symbol]any{wire.PropEdgeProducer: up.uplink.producer[:], wire.PropEdgeResent: resentUpTo},
+	}, up)
 	if err != nil {
-		a.attaches.release(w)
+		a.attaches.release(up)
 		return
 	}
-	w.conn = a
+	up.conn = a
 }
 
-func (w *uplinkPublisher) attached(l *endpoint.Sender) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if w.closed {
+func (up *uplinkPublisher) attached(l *endpoint.Sender) {
+	up.mu.Lock()
+	defer up.mu.Unlock()
+	if up.closed {
 		l.Detach(true, nil)
 		return
 	}
-	w.link, w.lastProgress = l, time.Now()
-	w.sendLocked(l.Conn().Batch())
+	up.link, up.lastProgress = l, time.Now()
+	up.sendLocked(l.Conn().Batch())
 }
 
-func (w *uplinkPublisher) credit(b *endpoint.Batch) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.sendLocked(b)
+func (up *uplinkPublisher) credit(b *endpoint.Batch) {
+	up.mu.Lock()
+	defer up.mu.Unlock()
+	up.sendLocked(b)
 }
 
-// sendLocked sends what there is credit for.
-func (w *uplinkPublisher) sendLocked(b *endpoint.Batch) {
-	for w.link != nil && w.next < len(w.all) && !w.conn.quiescing.Load() {
-		p := w.all[w.next]
-		if !p.answered && !w.sendOneLocked(p, b) {
+// sendLocked sends queued messages while the link has credit.
+func (up *uplinkPublisher) sendLocked(b *endpoint.Batch) {
+	for up.link != nil && up.next < len(up.all) && !up.conn.quiescing.Load() {
+		p := up.all[up.next]
+		if !p.completed && !up.sendOneLocked(p, b) {
 			return
 		}
-		w.next++
-		if !p.answered && p.abandoned != forward.NotAbandoned && w.forgetLocked(p) {
-			w.completeLocked([]*pendingPublish{p}, store.Result{Kind: store.Unmatched})
+		up.next++
+		if !p.completed && p.abandoned != forward.NotAbandoned && up.forgetLocked(p) {
+			up.completeLocked([]*pendingPublish{p}, store.Result{Kind: store.Unmatched})
 		}
 	}
 }
 
-func (w *uplinkPublisher) sendOneLocked(p *pendingPublish, b *endpoint.Batch) bool {
+func (up *uplinkPublisher) sendOneLocked(p *pendingPublish, b *endpoint.Batch) bool {
 	out := endpoint.Outgoing{Tag: wire.AppendPublishTag(p.tag[:0], p.number, p.Type), Cookie: p}
 	if d, ok := p.Receipt.(*forward.Delivery); ok && d.Taken() {
 		out.Tag = append(out.Tag, wire.TagTaken)
@@ -241,12 +245,12 @@ func (w *uplinkPublisher) sendOneLocked(p *pendingPublish, b *endpoint.Batch) bo
 	p.lent.Add(1)
 	out.Message = endpoint.NewBorrowedMessage(out.Tail, p)
 	var err error
-	p.ref, err = w.link.Send(&out, b)
+	p.ref, err = up.link.Send(&out, b)
 	out.Message.Release()
-	return err == nil // it is never too large: nodes take more of each other than a store does in one piece
+	return err == nil // never too large: routers accept more than forward.MaxInline from each other
 }
 
-// withDedupKey is a message that says by which key its producer knows it; nil: it is nobody's, and is as it was.
+// withDedupKey returns payload as head and tail, with k in a delivery annotation. If k is nil, so is head.
 func withDedupKey(k *store.Key, payload []byte) (head, tail []byte) {
 	if k == nil {
 		return nil, payload
@@ -258,78 +262,79 @@ func withDedupKey(k *store.Key, payload []byte) (head, tail []byte) {
 		head, err = edit.AppendHead(nil, &s)
 	}
 	if err != nil {
-		panic("router: name a message: " + err.Error()) // it was read when it came in
+		panic("edge: annotate message: " + err.Error()) // unreachable: the message was validated on arrival
 	}
 	return head, s.Tail()
 }
 
-// completeLocked tells publishers, on another goroutine: they may be publishing at this moment.
-func (w *uplinkPublisher) completeLocked(all []*pendingPublish, a store.Result) {
+// completeLocked gives messages a result. It reports it on another goroutine, because the caller may be inside their
+// publisher's call.
+func (up *uplinkPublisher) completeLocked(all []*pendingPublish, result store.Result) {
 	if len(all) == 0 {
 		return
 	}
 	for _, p := range all {
-		w.doneLocked(p)
+		up.doneLocked(p)
 	}
 	go func() {
 		for _, p := range all {
-			p.Done(a)
+			p.Done(result)
 		}
 	}()
 }
 
-// pendingLocked is all that have no answer and are so.
-func (w *uplinkPublisher) pendingLocked(so func(*pendingPublish) bool) (all []*pendingPublish) {
-	for _, p := range w.all[w.head:] {
-		if !p.answered && so(p) {
+// pendingLocked returns the messages without a result that match.
+func (up *uplinkPublisher) pendingLocked(match func(*pendingPublish) bool) (all []*pendingPublish) {
+	for _, p := range up.all[up.head:] {
+		if !p.completed && match(p) {
 			all = append(all, p)
 		}
 	}
 	return all
 }
 
-// doneLocked forgets a message.
-func (w *uplinkPublisher) doneLocked(p *pendingPublish) {
-	p.answered = true
-	for w.head < len(w.all) && w.all[w.head].answered {
-		w.all[w.head] = nil
-		w.head++
+// doneLocked removes a message from the queue.
+func (up *uplinkPublisher) doneLocked(p *pendingPublish) {
+	p.completed = true
+	for up.head < len(up.all) && up.all[up.head].completed {
+		up.all[up.head] = nil
+		up.head++
 	}
-	w.next = max(w.next, w.head)
-	if w.head == len(w.all) {
-		w.all, w.head, w.next = w.all[:0], 0, 0
-	} else if w.head > 1024 && w.head > len(w.all)/2 {
-		w.next -= w.head
-		w.all = append(w.all[:0], w.all[w.head:]...)
-		w.head = 0
+	up.next = max(up.next, up.head)
+	if up.head == len(up.all) {
+		up.all, up.head, up.next = up.all[:0], 0, 0
+	} else if up.head > 1024 && up.head > len(up.all)/2 {
+		up.next -= up.head
+		up.all = append(up.all[:0], up.all[up.head:]...)
+		up.head = 0
 	}
-	w.lastUsed = time.Now()
+	up.lastUsed = time.Now()
 }
 
-// outcome answers the publisher, unless the link was lost: then it is sent again.
-func (w *uplinkPublisher) outcome(o *endpoint.Outcome) {
+// outcome reports a message's outcome. If the link was lost, the message stays queued for resending.
+func (up *uplinkPublisher) outcome(o *endpoint.Outcome) {
 	p := o.Cookie.(*pendingPublish)
 	if !o.Final {
 		return
 	}
-	w.mu.Lock()
+	up.mu.Lock()
 	if o.Lost {
 		p.sent = p.sent || o.Sent
-		w.mu.Unlock()
+		up.mu.Unlock()
 		return
 	}
-	before := p.answered
+	before := p.completed
 	if !before {
-		w.doneLocked(p)
+		up.doneLocked(p)
 	}
-	w.lastProgress = w.lastUsed
-	w.mu.Unlock()
+	up.lastProgress = up.lastUsed
+	up.mu.Unlock()
 	if !before {
-		p.Done(w.uplink.resultOf(w.name, o.State))
+		p.Done(up.uplink.resultOf(up.address, o.State))
 	}
 }
 
-// resultOf is what the node above says, as a store does.
+// resultOf converts the interior router's outcome to a store result.
 func (u *Uplink) resultOf(address string, state amqp.DeliveryState) store.Result {
 	switch s := state.(type) {
 	case nil:
@@ -348,35 +353,38 @@ func (u *Uplink) resultOf(address string, state amqp.DeliveryState) store.Result
 	return store.Result{Kind: store.Forwarded, State: state, Exclusive: u.Distribution(address) != store.Multicast}
 }
 
-// detached has a new link made, or tells publishers why there can be none.
-func (w *uplinkPublisher) detached(d endpoint.Detached) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	now, was, above := time.Now(), w.link != nil, w.conn
-	w.link, w.conn, w.lostAt = nil, nil, now
-	if d.Lost || w.closed {
+// detached schedules a new attach, or fails the queued messages if the interior router has refused the link.
+func (up *uplinkPublisher) detached(d endpoint.Detached) {
+	up.mu.Lock()
+	defer up.mu.Unlock()
+	now, was, conn := time.Now(), up.link != nil, up.conn
+	up.link, up.conn, up.lostAt = nil, nil, now
+	if d.Lost || up.closed {
 		return
 	}
-	w.pinned = w.pinned && !isGone(d.Err)
-	w.uplink.partition.invalidate(w.name) // without a link it is not told of changes
+	up.pinned = up.pinned && !isAddressGone(d.Err)
+	up.uplink.partition.invalidate(up.address) // without a link, status changes are not reported
 	// Another router's temporary address turns out to be gone only after the attach, and a new link would end the same way.
-	if was && !isGone(d.Err) || d.Err == nil {
-		w.retryAt = now.Add(200 * time.Millisecond)
-		if d.Err != nil && d.Err.Info[wire.InfoOutcomeUnknown] != nil { // of one of them nobody could say in time what became of it: most likely of the oldest
-			w.completeLocked(w.pendingLocked(func(p *pendingPublish) bool { return p.sent && now.Sub(p.since) > requestTimeout }), store.Result{Kind: store.Unknown})
+	if was && !isAddressGone(d.Err) || d.Err == nil {
+		up.retryAt = now.Add(200 * time.Millisecond)
+		// some message's outcome is unknown, most likely the oldest's
+		if d.Err != nil && d.Err.Info[wire.InfoOutcomeUnknown] != nil {
+			up.completeLocked(up.pendingLocked(func(p *pendingPublish) bool { return p.sent && now.Sub(p.since) > requestTimeout }),
+				store.Result{Kind: store.Unknown})
 		}
 		return
 	}
 	refusal := resultOfDetach(d.Err)
-	if w.needsStatus = false; refusal.Kind == store.Rejected {
-		w.uplink.partition.setRefused(w.name, d.Err, above.number)
-		w.uplink.onChange() // what has waited for its word
+	if up.needsStatus = false; refusal.Kind == store.Rejected {
+		up.uplink.partition.setRefused(up.address, d.Err, conn.number)
+		up.uplink.onChange() // publishes may be waiting for the status
 	}
-	w.rejectLocked(w.pendingLocked(func(*pendingPublish) bool { return true }), refusal)
+	up.rejectLocked(up.pendingLocked(func(*pendingPublish) bool { return true }), refusal)
 }
 
-// rejectLocked answers what the node above does not take. Of what one before it may have got that says nothing: it may be kept.
-func (w *uplinkPublisher) rejectLocked(all []*pendingPublish, a store.Result) {
+// rejectLocked fails messages with result. Those that were sent on an earlier link may have been stored, and get an
+// uncertain result instead.
+func (up *uplinkPublisher) rejectLocked(all []*pendingPublish, result store.Result) {
 	var sent, others []*pendingPublish
 	for _, p := range all {
 		if p.sent {
@@ -385,86 +393,87 @@ func (w *uplinkPublisher) rejectLocked(all []*pendingPublish, a store.Result) {
 			others = append(others, p)
 		}
 	}
-	seen, _ := w.uplink.timeoutResults(w.name, false)
-	w.completeLocked(sent, seen.Result)
-	w.completeLocked(others, a)
+	seen, _ := up.uplink.timeoutResults(up.address, false)
+	up.completeLocked(sent, seen.Result)
+	up.completeLocked(others, result)
 }
 
-// resultOfDetach is what publishers hear when the node above takes nothing for their address.
+// resultOfDetach returns the result for messages whose link the interior router has refused.
 func resultOfDetach(err *amqp.Error) store.Result {
-	if isGone(err) {
-		return store.Result{Kind: store.Forwarded, State: amqp.Released{}} // a temporary address that is gone
+	if isAddressGone(err) {
+		return store.Result{Kind: store.Forwarded, State: amqp.Released{}} // a deleted temporary address
 	}
 	return store.Result{Kind: store.Rejected, Err: err}
 }
 
-// tick gives up what has waited for too long, and the link if it was idle for so long. alone: there is no node above, and none is waited for any more. held: messages wait for
-// the node above's word on the address.
-func (w *uplinkPublisher) tick(now time.Time, alone, held bool, idle time.Duration) (closed bool) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if w.link == nil && w.conn == nil && !held { // else these would ask again and again, and never hear
-		w.uplink.partition.invalidate(w.name) // it may take a link now
+// tick applies the timeouts, and closes the publisher if it has been idle. blocked says that publishes are waiting for
+// the address's status.
+func (up *uplinkPublisher) tick(now time.Time, disconnected, blocked bool, idle time.Duration) (closed bool) {
+	up.mu.Lock()
+	defer up.mu.Unlock()
+	if up.link == nil && up.conn == nil && !blocked { // blocked publishes must get to see the refusal
+		up.uplink.partition.invalidate(up.address) // the interior router may accept the link by now
 	}
-	if w.busyLocked() {
-		if w.link == nil {
-			w.expireLocked(now, alone)
-			w.attachLocked(now)
-		} else if now.Sub(w.lastProgress) > requestTimeout {
-			w.expireUnsentLocked(now)
+	if up.busyLocked() {
+		if up.link == nil {
+			up.expireLocked(now, disconnected)
+			up.attachLocked(now)
+		} else if now.Sub(up.lastProgress) > requestTimeout {
+			up.expireUnsentLocked(now)
 		}
 		return false
 	}
-	if now.Sub(w.lastUsed) < idle {
+	if now.Sub(up.lastUsed) < idle {
 		return false
 	}
-	w.closed = true
-	if w.link != nil {
-		w.link.Detach(true, nil)
+	up.closed = true
+	if up.link != nil {
+		up.link.Detach(true, nil)
 	}
 	return true
 }
 
-// expireUnsentLocked gives back what the node above has given no credit for. What it has got it answers, however long its consumers take.
-func (w *uplinkPublisher) expireUnsentLocked(now time.Time) {
+// expireUnsentLocked fails the messages that have waited too long for credit. Sent messages never time out: their
+// consumers may take any time.
+func (up *uplinkPublisher) expireUnsentLocked(now time.Time) {
 	var late []*pendingPublish
-	for _, p := range w.all[w.next:] {
-		if !p.answered && now.Sub(p.since) > requestTimeout {
+	for _, p := range up.all[up.next:] {
+		if !p.completed && now.Sub(p.since) > requestTimeout {
 			late = append(late, p)
 		}
 	}
-	w.rejectLocked(late, w.uplink.noCreditResult(w.name))
+	up.rejectLocked(late, up.uplink.noCreditResult(up.address))
 }
 
-// expireLocked answers what has waited for a link for too long.
-func (w *uplinkPublisher) expireLocked(now time.Time, alone bool) {
-	seen, unseen := w.uplink.timeoutResults(w.name, alone)
+// expireLocked fails the messages that have waited too long for a link.
+func (up *uplinkPublisher) expireLocked(now time.Time, disconnected bool) {
+	seen, unseen := up.uplink.timeoutResults(up.address, disconnected)
 	late := func(p *pendingPublish) bool {
-		return now.Sub(p.since) > requestTimeout && now.Sub(w.lostAt) > requestTimeout
+		return now.Sub(p.since) > requestTimeout && now.Sub(up.lostAt) > requestTimeout
 	}
 	due := func(p *pendingPublish, f timeoutResult) bool {
-		return (f.now || late(p)) && (!f.count || w.uplink.CountPartitioned(w.name))
+		return (f.now || late(p)) && (!f.count || up.uplink.CountPartitioned(up.address))
 	}
-	w.completeLocked(w.pendingLocked(func(p *pendingPublish) bool { return p.sent && due(p, seen) }), seen.Result)
-	w.completeLocked(w.pendingLocked(func(p *pendingPublish) bool { return !p.sent && due(p, unseen) }), unseen.Result)
+	up.completeLocked(up.pendingLocked(func(p *pendingPublish) bool { return p.sent && due(p, seen) }), seen.Result)
+	up.completeLocked(up.pendingLocked(func(p *pendingPublish) bool { return !p.sent && due(p, unseen) }), unseen.Result)
 }
 
 // Abandon passes on to the interior router that the publisher of d has settled it.
 func (u *Uplink) Abandon(address string, d *forward.Delivery, how forward.Abandonment) {
 	u.mu.Lock()
-	w := u.publishers[address]
+	up := u.publishers[address]
 	u.mu.Unlock()
-	if w == nil {
+	if up == nil {
 		return
 	}
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	for i := w.head; i < len(w.all); i++ {
-		if p := w.all[i]; p.Receipt == store.Receipt(d) && !p.answered {
+	up.mu.Lock()
+	defer up.mu.Unlock()
+	for i := up.head; i < len(up.all); i++ {
+		if p := up.all[i]; p.Receipt == store.Receipt(d) && !p.completed {
 			p.abandoned = how
-			if sent := w.link != nil && i < w.next; sent || how == forward.Canceled {
-				if !sent || w.forgetLocked(p) {
-					w.completeLocked([]*pendingPublish{p}, store.Result{Kind: store.Unmatched})
+			if sent := up.link != nil && i < up.next; sent || how == forward.Canceled {
+				if !sent || up.forgetLocked(p) {
+					up.completeLocked([]*pendingPublish{p}, store.Result{Kind: store.Unmatched})
 				}
 			}
 			return
@@ -473,10 +482,10 @@ func (u *Uplink) Abandon(address string, d *forward.Delivery, how forward.Abando
 }
 
 // forgetLocked settles an abandoned message on the link to the interior router.
-func (w *uplinkPublisher) forgetLocked(p *pendingPublish) bool {
+func (up *uplinkPublisher) forgetLocked(p *pendingPublish) bool {
 	var state amqp.DeliveryState
 	if p.abandoned == forward.Canceled {
 		state = amqp.Released{}
 	}
-	return w.link.Forget(p.ref, state, nil)
+	return up.link.Forget(p.ref, state, nil)
 }

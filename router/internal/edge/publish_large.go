@@ -12,17 +12,18 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// largePublish is a large message on its way to the node above: on a link and in a session of its own, since it takes long. What follows from the same publisher to the
-// same address waits for it (route.large). Its rest is read once, so it can be sent again only if that has not begun.
+// largePublish sends one large message to the interior router, on its own link and session so that it does not block
+// others. Package forward holds back the publisher's later messages to the address meanwhile. The tail can be read only
+// once, so the message is retried only if sending has not begun.
 type largePublish struct {
 	store.Publish
 	uplink *Uplink
 	since  time.Time
 
-	aborted atomic.Bool // by its publisher, who wants no answer
-	sent    atomic.Bool // all of it went out
+	aborted atomic.Bool // by the publisher, which then gets no outcome
+	sent    atomic.Bool // the last byte has been sent
 
-	// guarded by uplink.mu
+	// Guarded by Uplink.mu.
 	link  *endpoint.Sender
 	begun bool
 	done  bool
@@ -30,146 +31,150 @@ type largePublish struct {
 
 func (u *Uplink) publishLarge(p store.Publish) {
 	x := &largePublish{Publish: p, uplink: u, since: time.Now()}
-	u.publisher(p.Address).touch() // it is published to
+	u.publisher(p.Address).touch() // keep the address's status
 	u.mu.Lock()
 	u.large[x] = struct{}{}
 	u.mu.Unlock()
 	x.attach()
 }
 
-// attach makes a link to the node above.
-func (x *largePublish) attach() {
-	u := x.uplink
+// attach implements uplinkUser.
+func (lp *largePublish) attach() {
+	u := lp.uplink
 	a := u.conn.Load()
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if a == nil || x.link != nil || x.begun || x.done || !a.attaches.tryAcquire(x) {
+	if a == nil || lp.link != nil || lp.begun || lp.done || !a.attaches.tryAcquire(lp) {
 		return
 	}
 	s, err := a.conn.Begin()
 	if err != nil {
-		a.attaches.release(x)
+		a.attaches.release(lp)
 		return
 	}
 	u.links++
-	x.link, _ = s.NewSender(amqp.Attach{
-		Name: fmt.Sprint(wire.LinkPrefixLarge, u.links), SndSettleMode: amqp.SenderMixed, Source: &amqp.Source{Address: u.local.Node}, Target: &amqp.Target{Address: x.Address},
+	lp.link, _ = s.NewSender(amqp.Attach{
+		Name: fmt.Sprint(wire.LinkPrefixLarge, u.links), SndSettleMode: amqp.SenderMixed,
+		Source: &amqp.Source{Address: u.local.Node}, Target: &amqp.Target{Address: lp.Address},
 		Properties: map[amqp.Symbol]any{wire.PropEdgeProducer: u.producer[:], wire.PropEdgeLarge: true},
-	}, x)
+	}, lp)
 }
 
-// credit sends the message, when there is some.
-func (x *largePublish) credit(above *uplinkConn, l *endpoint.Sender) {
-	u := x.uplink
+// credit starts sending the message once the link has credit.
+func (lp *largePublish) credit(conn *uplinkConn, l *endpoint.Sender) {
+	u := lp.uplink
 	u.mu.Lock()
-	if x.begun || x.done || l.Credit() == 0 || above.quiescing.Load() {
+	if lp.begun || lp.done || l.Credit() == 0 || conn.quiescing.Load() {
 		u.mu.Unlock()
 		return
 	}
-	x.begun = true
+	lp.begun = true
 	u.mu.Unlock()
-	beginning := x.Payload
-	if head, tail := withDedupKey(x.Key, x.Payload); head != nil {
-		beginning = append(head, tail...)
+	payload := lp.Payload
+	if head, tail := withDedupKey(lp.Key, lp.Payload); head != nil {
+		payload = append(head, tail...)
 	}
-	msg := endpoint.NewBorrowedMessage(beginning, x)
-	feed := endpoint.NewFeed(msg, beginning, x, func(whole bool) {
-		x.sent.Store(whole)
-		x.Tail.Close()
+	msg := endpoint.NewBorrowedMessage(payload, lp)
+	feed := endpoint.NewFeed(msg, payload, lp, func(whole bool) {
+		lp.sent.Store(whole)
+		lp.Tail.Close()
 	})
 	msg.Release()
-	x.Tail.OnReadable(feed.Fill)
-	if _, err := l.Send(&endpoint.Outgoing{Tap: feed.Tap, Tag: wire.AppendPublishTag(nil, u.number.Add(1), x.Type), Cookie: x}, l.Conn().Batch()); err != nil {
+	lp.Tail.OnReadable(feed.Fill)
+	if _, err := l.Send(&endpoint.Outgoing{Tap: feed.Tap, Tag: wire.AppendPublishTag(nil, u.number.Add(1), lp.Type), Cookie: lp},
+		l.Conn().Batch()); err != nil {
 		feed.Close()
-		x.Tail.Close()
-		x.end(&store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondMessageSizeExceeded, "the message can't be sent to the node above: %v", err)})
+		lp.Tail.Close()
+		lp.end(&store.Result{Kind: store.Rejected,
+			Err: amqp.Errorf(amqp.ErrCondMessageSizeExceeded, "cannot send the message to the interior router: %v", err)})
 	}
 }
 
-// Release does nothing: the beginning is the store's own (endpoint.Releaser).
-func (x *largePublish) Release() {}
+// Release implements endpoint.Releaser. The payload is a copy, and needs no release.
+func (lp *largePublish) Release() {}
 
-// Read reads what follows the beginning (endpoint.Source).
-func (x *largePublish) Read(b []byte) (int, error) {
-	n, err := x.Tail.Read(b)
+// Read implements endpoint.FeedSource by reading the tail.
+func (lp *largePublish) Read(b []byte) (int, error) {
+	n, err := lp.Tail.Read(b)
 	if err != nil && err != io.EOF {
-		x.aborted.Store(true)
+		lp.aborted.Store(true)
 	}
 	return n, err
 }
 
-// Written does nothing: what was read is counted where it came in.
-func (x *largePublish) Written(int) {}
+// Written implements endpoint.FeedSource. The bytes are accounted for on the publisher's connection.
+func (lp *largePublish) Written(int) {}
 
-// outcome answers the publisher.
-func (x *largePublish) outcome(o *endpoint.Outcome) {
-	var a store.Result
+// outcome reports the message's result.
+func (lp *largePublish) outcome(o *endpoint.Outcome) {
+	var result store.Result
 	switch {
 	case !o.Final:
 		return
 	case !o.Lost:
-		a = x.uplink.resultOf(x.Address, o.State)
-	case x.aborted.Load():
-		x.end(nil)
+		result = lp.uplink.resultOf(lp.Address, o.State)
+	case lp.aborted.Load():
+		lp.end(nil)
 		return
-	case x.sent.Load():
-		a = store.Result{Kind: store.Unknown}
+	case lp.sent.Load():
+		result = store.Result{Kind: store.Unknown}
 	default:
-		a = store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondIllegalState, "the connection to the node above was lost while the message was on its way: send it again")}
+		result = store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondIllegalState,
+			"the connection to the interior router was lost during the transfer; send the message again")}
 	}
-	x.end(&a)
+	lp.end(&result)
 }
 
-func (x *largePublish) detached(d endpoint.Detached) {
-	x.uplink.mu.Lock()
-	x.link = nil
-	x.uplink.mu.Unlock()
+func (lp *largePublish) detached(d endpoint.Detached) {
+	lp.uplink.mu.Lock()
+	lp.link = nil
+	lp.uplink.mu.Unlock()
 	if !d.Lost && d.Err != nil {
 		a := resultOfDetach(d.Err)
-		x.end(&a)
+		lp.end(&a)
 	}
 }
 
-// tick gives up what has waited for too long, as upward.look does. What has begun has its outcome by its link.
-func (x *largePublish) tick(now time.Time, alone bool) {
-	u := x.uplink
+// tick applies the timeouts like uplinkPublisher.tick. Once sending has begun, only the link provides a result.
+func (lp *largePublish) tick(now time.Time, disconnected bool) {
+	u := lp.uplink
 	u.mu.Lock()
-	begun, linked := x.begun, x.link != nil
+	begun, linked := lp.begun, lp.link != nil
 	u.mu.Unlock()
-	late := now.Sub(x.since) > requestTimeout
-	switch _, unseen := u.timeoutResults(x.Address, alone); {
+	late := now.Sub(lp.since) > requestTimeout
+	switch _, unseen := u.timeoutResults(lp.Address, disconnected); {
 	case begun:
 	case linked && late:
-		a := u.noCreditResult(x.Address)
-		x.end(&a)
+		a := u.noCreditResult(lp.Address)
+		lp.end(&a)
 	case linked:
 	case unseen.now || late:
-		if !unseen.count || u.CountPartitioned(x.Address) {
-			x.end(&unseen.Result)
+		if !unseen.count || u.CountPartitioned(lp.Address) {
+			lp.end(&unseen.Result)
 		}
 	default:
-		x.attach()
+		lp.attach()
 	}
 }
 
-// end answers the publisher, if he wants an answer, and lets the link go.
-func (x *largePublish) end(a *store.Result) {
-	u := x.uplink
+// end reports result, unless it is nil, and detaches the link.
+func (lp *largePublish) end(result *store.Result) {
+	u := lp.uplink
 	u.mu.Lock()
-	over, link, begun := x.done, x.link, x.begun
-	x.done = true
-	delete(u.large, x)
+	closed, link, begun := lp.done, lp.link, lp.begun
+	lp.done = true
+	delete(u.large, lp)
 	u.mu.Unlock()
-	if over {
+	if closed {
 		return
 	}
 	if !begun {
-		x.Tail.Close() // else it may be read at this moment: its feed does so
+		lp.Tail.Close() // otherwise the feed may be reading it, and closes it
 	}
 	if link != nil {
 		link.Detach(true, nil)
 	}
-	if a != nil {
-		x.Receipt.Done(*a)
+	if result != nil {
+		lp.Receipt.Done(*result)
 	}
 }

@@ -1,7 +1,7 @@
 package edge
 
-// EdgeState persists what an edge needs while it is disconnected. No method blocks.
-type EdgeState interface {
+// State persists what an edge needs while it is disconnected. No method blocks.
+type State interface {
 	// Policies returns the last document given to SetPolicies, or nil. An edge without one cannot tell topics from
 	// queues, so it rejects publishes to both while it is disconnected.
 	Policies() []byte
@@ -9,15 +9,17 @@ type EdgeState interface {
 	// Durable returns the last value given to SetDurable for the address.
 	Durable(address string) bool
 	SetDurable(address string, durable bool)
-	// CountPartitioned is Store.Pass. The function given to OnChange is called when Pass may succeed for more addresses.
+	// CountPartitioned is store.Store.CountPartitioned. The function given to OnChange is called when it may succeed
+	// for more addresses.
 	CountPartitioned(address string) bool
 	OnChange(func())
-	// Report sends what Pass has counted to the cluster. It is called periodically while the edge is connected.
+	// Report sends the counts of CountPartitioned to the cluster. It is called periodically while the edge is
+	// connected.
 	Report()
 }
 
-// SetEdgeState gives an edge its persistent state and loads the policies from it. Call it before Run.
-func (u *Uplink) SetEdgeState(s EdgeState) error {
+// SetState gives an edge its persistent state and loads the policies from it. Call it before Run.
+func (u *Uplink) SetState(s State) error {
 	document := s.Policies()
 	u.state = s
 	u.hasPolicies.Store(document != nil)

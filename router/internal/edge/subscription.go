@@ -15,9 +15,9 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// subscription is what an edge has of a client's link on a durable subscription, or on an address of which each message goes to one consumer: a link to the node above, in a
-// session of its own, that says whose it is. When the connection is lost it is attached to the next one, with what the client has not decided about, and
-// what it has decided and is not committed (2.6.13).
+// subscription proxies a client's receiver on a durable subscription, a queue or an anycast address. It has its own
+// link and session to the interior router. After a failover it attaches again, and lists the deliveries that are
+// undecided or whose outcome is not committed (2.6.13).
 type subscription struct {
 	uplink   *Uplink
 	request  store.SubscribeRequest
@@ -25,41 +25,42 @@ type subscription struct {
 	since    time.Time
 
 	mu           sync.Mutex
-	previous     *subscription      // has the same subscription until it is over; nil: there is none
-	conn         *uplinkConn        // that the link is, or will be, on; nil: there is none
-	link         *endpoint.Receiver // nil until it is attached
-	attached     bool               // the consumer has been told
-	resumable    bool               // deliveries go on with another link
-	delivered    uint64             // deliveries that the consumer was given
-	allowed      uint64             // ... and may be given, in all
+	previous     *subscription      // an earlier link on the same subscription that must end first; may be nil
+	conn         *uplinkConn        // the connection of the link, attached or not; may be nil
+	link         *endpoint.Receiver // nil until attached
+	attached     bool               // consumer.Attached has been called
+	resumable    bool               // deliveries survive the loss of the link
+	delivered    uint64             // deliveries given to the consumer
+	allowed      uint64             // the value that delivered may reach with the client's credit
 	drain        bool
-	received     uint64                         // deliveries of this link that were dealt with, be it that they are still coming in
-	drainPending bool                           // the drain is over with what has come and is not dealt with
-	open         map[store.Handle]*openDelivery // the client has them, or what it has decided is not committed
+	received     uint64                         // deliveries processed on this link, including any still arriving
+	drainPending bool                           // the drain completes once the arrived deliveries are processed
+	open         map[store.Handle]*openDelivery // undecided, or with an uncommitted outcome
 	refs         map[endpoint.DeliveryRef]store.Handle
-	due          map[store.Handle]struct{} // the client has had them on an earlier link, and they are still to go on with this one: that takes credit which is not the client's
-	ending       *store.DetachInfo         // the client's link has ended so
+	due          map[store.Handle]struct{} // yet to be resumed on this link; they need credit in addition to the client's
+	ending       *store.DetachInfo         // set once the client's link has ended
 	done         func(*amqp.Error)
-	ended        time.Time
-	parentEnded  store.EndEvent // its session or connection has ended, too, and that is to be told when it is over
+	endedAt      time.Time
+	parentEnded  store.EndEvent // to be reported after the link has been detached
 	closed       bool
 }
 
-// openDelivery is a delivery from the node above.
+// openDelivery is an unsettled delivery from the interior router.
 type openDelivery struct {
-	ref     endpoint.DeliveryRef // void while its link is lost
+	ref     endpoint.DeliveryRef // invalid while there is no link
 	tag     []byte
-	state   amqp.DeliveryState // what the client has decided; nil: nothing yet
-	size    int64              // of that, as counted in the node's memory
-	claimed bool               // the client had it on an earlier link, and it is still to be given to this one
+	state   amqp.DeliveryState // the client's outcome; nil while undecided
+	size    int64              // bytes charged for state
+	claimed bool               // the client listed it in its attach, and it is yet to be resumed there
 }
 
-// Subscribe attaches to the node above, now or when there is one.
+// Subscribe implements store.Store. It attaches to the interior router now, or when there is one.
 func (u *Uplink) Subscribe(r store.SubscribeRequest, c store.Consumer) store.Subscription {
-	x := &subscription{uplink: u, request: r, consumer: c, since: time.Now(), resumable: !r.Queue, open: map[store.Handle]*openDelivery{}, due: map[store.Handle]struct{}{}, refs: map[endpoint.DeliveryRef]store.Handle{}}
+	x := &subscription{uplink: u, request: r, consumer: c, since: time.Now(), resumable: !r.Queue,
+		open: map[store.Handle]*openDelivery{}, due: map[store.Handle]struct{}{}, refs: map[endpoint.DeliveryRef]store.Handle{}}
 	for i, claim := range r.Unsettled {
 		d := &openDelivery{tag: wire.AppendDeliveryTag(nil, claim.Handle, uint64(i)), claimed: claim.State == nil}
-		x.forgetLocked(claim.Handle) // it may be named twice
+		x.forgetLocked(claim.Handle) // the client may list it twice
 		x.open[claim.Handle] = d
 		x.setOutcomeLocked(d, claim.State)
 	}
@@ -70,12 +71,13 @@ func (u *Uplink) Subscribe(r store.SubscribeRequest, c store.Consumer) store.Sub
 	return x
 }
 
-// outcomeMemoryShare is the part of the node's memory that outcomes may take which the node above has not committed. What comes then says the least that it means.
+// outcomeMemoryShare divides the memory budget to bound uncommitted outcomes. Beyond that, outcomes lose their error
+// details and annotations.
 const outcomeMemoryShare = 32
 
-// setOutcomeLocked notes what the client has decided about a delivery, until that is committed.
-func (x *subscription) setOutcomeLocked(d *openDelivery, state amqp.DeliveryState) {
-	u := x.uplink
+// setOutcomeLocked stores the client's outcome until it is committed.
+func (sub *subscription) setOutcomeLocked(d *openDelivery, state amqp.DeliveryState) {
+	u := sub.uplink
 	if u.outcomeBytes.Load() > u.fwd.Budget.Limit()/outcomeMemoryShare {
 		state = endpoint.CompactState(state)
 	}
@@ -84,80 +86,83 @@ func (x *subscription) setOutcomeLocked(d *openDelivery, state amqp.DeliveryStat
 	u.fwd.Budget.Charge(d.size)
 }
 
-// forgetLocked forgets a delivery, if it is there.
-func (x *subscription) forgetLocked(h store.Handle) {
-	d := x.open[h]
+// forgetLocked removes a delivery, if it is open.
+func (sub *subscription) forgetLocked(h store.Handle) {
+	d := sub.open[h]
 	if d == nil {
 		return
 	}
-	delete(x.open, h)
+	delete(sub.open, h)
 	if d.size != 0 {
-		x.uplink.outcomeBytes.Add(-d.size)
-		x.uplink.fwd.Budget.Release(d.size)
+		sub.uplink.outcomeBytes.Add(-d.size)
+		sub.uplink.fwd.Budget.Release(d.size)
 	}
 }
 
-// attach makes a link to the node above, if there is one.
-func (x *subscription) attach() {
-	if x.awaitsPrevious() {
+// attach implements uplinkUser.
+func (sub *subscription) attach() {
+	if sub.awaitsPrevious() {
 		return
 	}
-	u := x.uplink
+	u := sub.uplink
 	a := u.conn.Load()
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	if a == nil || x.conn == a || x.closed || !a.attaches.tryAcquire(x) {
+	sub.mu.Lock()
+	defer sub.mu.Unlock()
+	if a == nil || sub.conn == a || sub.closed || !a.attaches.tryAcquire(sub) {
 		return
 	}
 	s, err := a.conn.Begin()
 	if err != nil {
-		a.attaches.release(x)
+		a.attaches.release(sub)
 		return
 	}
 	u.mu.Lock()
 	u.links++
 	number := u.links
 	u.mu.Unlock()
-	properties := maps.Clone(x.request.Properties)
+	properties := maps.Clone(sub.request.Properties)
 	if properties == nil {
 		properties = map[amqp.Symbol]any{}
 	}
-	properties[wire.PropEdgeOwner], properties[wire.PropEdgeContainer], properties[wire.PropEdgeLink] = x.request.Owner, x.request.ContainerID, x.request.LinkName
+	properties[wire.PropEdgeOwner], properties[wire.PropEdgeContainer],
+		properties[wire.PropEdgeLink] = sub.request.Owner, sub.request.ContainerID, sub.request.LinkName
 	attach := amqp.Attach{
-		Name: fmt.Sprint(wire.LinkPrefixSubscribe, number), Source: x.request.Source, Target: &amqp.Target{Address: u.local.Node},
-		SndSettleMode: amqp.SenderUnsettled, RcvSettleMode: amqp.ReceiverSecond, // so it is known what is committed
-		Properties: properties, DesiredCapabilities: x.request.Capabilities,
-		MaxMessageSize: min(x.request.MaxMessageSize, u.local.MaxMessageSize()),
+		Name: fmt.Sprint(wire.LinkPrefixSubscribe, number), Source: sub.request.Source, Target: &amqp.Target{Address: u.local.Node},
+		SndSettleMode: amqp.SenderUnsettled, RcvSettleMode: amqp.ReceiverSecond, // settlement then confirms the commit
+		Properties: properties, DesiredCapabilities: sub.request.Capabilities,
+		MaxMessageSize: min(sub.request.MaxMessageSize, u.local.MaxMessageSize()),
 	}
-	if x.resumable && (len(x.open) > 0 || len(x.request.Unsettled) > 0) {
-		attach.Unsettled = x.unsettledLocked(a.conn.MaxAttachSize() - attachOverhead)
+	if sub.resumable && (len(sub.open) > 0 || len(sub.request.Unsettled) > 0) {
+		attach.Unsettled = sub.unsettledLocked(a.conn.MaxAttachSize() - attachOverhead)
 	}
-	if _, err := s.NewReceiver(attach, 0, x); err != nil {
-		a.attaches.release(x)
+	if _, err := s.NewReceiver(attach, 0, sub); err != nil {
+		a.attaches.release(sub)
 		s.End(nil)
 		return
 	}
-	x.conn = a
+	sub.conn = a
 }
 
-// attachOverhead is how many bytes the attach says beside deliveries, at most: of one that does not fit the engine leaves out the properties, which say whose subscription it is.
-// A client's own attach, which it repeats, is mostly no larger than 64 KiB.
+// attachOverhead is the space in an attach for everything but the unsettled map. The client's own attach, which it
+// repeats, is normally below 64 KiB. If an attach is too large, package endpoint omits its properties, which identify
+// the subscriber.
 const attachOverhead = 72 << 10
 
-// unsettledLocked is what the attach says of deliveries, in so many bytes. That is enough for 10,000. Where there are more outcomes have no reasons and annotations, and then the last
-// that are undecided are left out: they are taken back from the client, and come again. An incomplete map (2.7.3) would not help: nothing new may come until it is complete, and that is
-// when the client has decided.
-func (x *subscription) unsettledLocked(most int) []amqp.UnsettledDelivery {
-	all, size := make([]amqp.UnsettledDelivery, 0, len(x.open)), 0
-	for _, d := range x.open {
+// unsettledLocked returns the unsettled map in at most limit bytes, normally enough for 10,000 deliveries. If it does
+// not fit, the outcomes lose their details, and then the newest undecided deliveries are left out. Those are revoked
+// from the client and delivered again. An incomplete map (2.7.3) would not help, because no new delivery may be sent
+// until the client has settled enough to complete it.
+func (sub *subscription) unsettledLocked(limit int) []amqp.UnsettledDelivery {
+	all, size := make([]amqp.UnsettledDelivery, 0, len(sub.open)), 0
+	for _, d := range sub.open {
 		all = append(all, amqp.UnsettledDelivery{Tag: d.tag, State: d.state})
 		size += unsettledSize(d.tag, d.state)
 	}
-	if size <= most {
+	if size <= limit {
 		return all
 	}
 	decided, undecided := []store.Handle{}, []store.Handle{}
-	for h, d := range x.open {
+	for h, d := range sub.open {
 		if d.state != nil {
 			decided = append(decided, h)
 		} else {
@@ -167,7 +172,7 @@ func (x *subscription) unsettledLocked(most int) []amqp.UnsettledDelivery {
 	slices.SortFunc(undecided, func(a, b store.Handle) int { return cmp.Compare(a.Seq, b.Seq) })
 	all, size = all[:0], 0
 	for _, h := range append(decided, undecided...) {
-		d := x.open[h]
+		d := sub.open[h]
 		state := d.state
 		switch s := state.(type) {
 		case amqp.Rejected:
@@ -175,7 +180,7 @@ func (x *subscription) unsettledLocked(most int) []amqp.UnsettledDelivery {
 		case amqp.Modified:
 			state = amqp.Modified{DeliveryFailed: s.DeliveryFailed, UndeliverableHere: s.UndeliverableHere}
 		}
-		if size += unsettledSize(d.tag, state); size > most {
+		if size += unsettledSize(d.tag, state); size > limit {
 			break
 		}
 		all = append(all, amqp.UnsettledDelivery{Tag: d.tag, State: state})
@@ -187,214 +192,216 @@ func unsettledSize(tag []byte, state amqp.DeliveryState) int {
 	return 2 + len(tag) + len(amqp.AppendState(nil, state))
 }
 
-// accepted takes the link into use: it goes on for a client that has one already.
-func (x *subscription) accepted(l *endpoint.Receiver) {
-	answer := l.Remote()
-	x.mu.Lock()
-	if x.closed { // it took too long
-		x.mu.Unlock()
-		x.detachLink(l, store.DetachInfo{Abnormal: true, Event: store.LinkDetach})
+// accepted handles the attach response. It answers the client's attach, or reconciles the open deliveries after a
+// failover.
+func (sub *subscription) accepted(l *endpoint.Receiver) {
+	response := l.Remote()
+	sub.mu.Lock()
+	if sub.closed { // the attach has timed out
+		sub.mu.Unlock()
+		sub.detachLink(l, store.DetachInfo{Abnormal: true, Event: store.LinkDetach})
 		return
 	}
-	x.link, x.received, x.drainPending = l, 0, false
-	clear(x.due)
+	sub.link, sub.received, sub.drainPending = l, 0, false
+	clear(sub.due)
 	var undecided, settled, gone []store.Handle
-	still := map[store.Handle]bool{}
-	for _, d := range answer.Unsettled {
-		if h, ok := wire.ParseDeliveryTag(d.Tag); ok && x.open[h] != nil {
-			if still[h] = true; !x.open[h].claimed {
-				x.due[h] = struct{}{}
+	resumed := map[store.Handle]bool{}
+	for _, d := range response.Unsettled {
+		if h, ok := wire.ParseDeliveryTag(d.Tag); ok && sub.open[h] != nil {
+			if resumed[h] = true; !sub.open[h].claimed {
+				sub.due[h] = struct{}{}
 			}
 			undecided = append(undecided, h)
 		}
 	}
-	for h, d := range x.open {
+	for h, d := range sub.open {
 		switch {
-		case still[h]:
+		case resumed[h]:
 		case d.state != nil:
-			settled = append(settled, h) // committed, or too late
-			x.forgetLocked(h)
+			settled = append(settled, h) // committed, or too late to matter
+			sub.forgetLocked(h)
 		default:
 			gone = append(gone, h)
-			x.forgetLocked(h)
+			sub.forgetLocked(h)
 		}
 	}
-	first := !x.attached
-	x.attached, x.request.Unsettled = true, nil
-	ending := x.ending
-	x.mu.Unlock()
+	first := !sub.attached
+	sub.attached, sub.request.Unsettled = true, nil
+	ending := sub.ending
+	sub.mu.Unlock()
 	if ending != nil {
-		x.detachLink(l, *ending)
+		sub.detachLink(l, *ending)
 		return
 	}
 	switch {
 	case first:
-		info := store.SubscriptionInfo{Name: wire.PropertyText(answer.Properties[wire.PropSubscription]), Properties: answer.Properties, Undecided: undecided}
-		if answer.Source != nil {
-			info.Source = *answer.Source
-			if x.resumable {
-				x.uplink.state.SetDurable(info.Source.Address, true)
+		info := store.SubscriptionInfo{Name: wire.PropertyText(response.Properties[wire.PropSubscription]),
+			Properties: response.Properties, Undecided: undecided}
+		if response.Source != nil {
+			info.Source = *response.Source
+			if sub.resumable {
+				sub.uplink.state.SetDurable(info.Source.Address, true)
 			}
 		}
-		x.consumer.Attached(info)
+		sub.consumer.Attached(info)
 	case len(gone) > 0:
-		x.consumer.Overdue(gone)
+		sub.consumer.Overdue(gone)
 	}
 	if len(settled) > 0 {
-		x.consumer.Settled(settled)
+		sub.consumer.Settled(settled)
 	}
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	x.creditLocked()
+	sub.mu.Lock()
+	defer sub.mu.Unlock()
+	sub.creditLocked()
 }
 
-// Credit says how much more the client takes.
-func (x *subscription) Credit(seen uint64, n uint32, drain bool) {
-	defer x.uplink.anycast.wake()
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	x.allowed, x.drain = seen+uint64(n), drain
-	x.creditLocked()
+// Credit implements store.Subscription.
+func (sub *subscription) Credit(seen uint64, n uint32, drain bool) {
+	defer sub.uplink.anycast.wake()
+	sub.mu.Lock()
+	defer sub.mu.Unlock()
+	sub.allowed, sub.drain = seen+uint64(n), drain
+	sub.creditLocked()
 }
 
-func (x *subscription) creditLocked() {
-	if x.attached && x.link == nil && x.drain { // there is none to be had
-		x.allowed, x.drain = x.delivered, false
-		go x.consumer.Drained()
+func (sub *subscription) creditLocked() {
+	if sub.attached && sub.link == nil && sub.drain { // nothing can arrive without a link
+		sub.allowed, sub.drain = sub.delivered, false
+		go sub.consumer.Drained()
 	}
-	if x.link == nil || !x.attached {
+	if sub.link == nil || !sub.attached {
 		return
 	}
-	credit := int64(len(x.due))
-	if x.allowed > x.delivered {
-		credit += int64(x.allowed - x.delivered)
+	credit := int64(len(sub.due))
+	if sub.allowed > sub.delivered {
+		credit += int64(sub.allowed - sub.delivered)
 	}
-	// What has come and is not dealt with has used some of it, and what is still coming in will: the link's credit counts from the last that is in.
-	ahead := int64(x.link.Deliveries()) - int64(x.received)
-	x.link.SetCredit(uint32(max(credit-ahead, 0)), nil)
+	// Link credit counts from the last delivery that has arrived, so subtract those that are not processed yet.
+	ahead := int64(sub.link.Deliveries()) - int64(sub.received)
+	sub.link.SetCredit(uint32(max(credit-ahead, 0)), nil)
 	switch {
-	case !x.drain || x.link.Drain(nil):
+	case !sub.drain || sub.link.Drain(nil):
 	case ahead > 0:
-		x.drainPending = true
+		sub.drainPending = true
 	default:
-		go x.consumer.Drained() // it has none there
+		go sub.consumer.Drained() // the link has no credit to drain
 	}
 }
 
-// drained: what the client has not used of its credit is gone.
-func (x *subscription) drained() {
-	x.mu.Lock()
-	x.allowed, x.drain = x.delivered, false
-	if len(x.due) > 0 {
-		x.creditLocked()
+// drained completes a drain, which uses up the client's remaining credit.
+func (sub *subscription) drained() {
+	sub.mu.Lock()
+	sub.allowed, sub.drain = sub.delivered, false
+	if len(sub.due) > 0 {
+		sub.creditLocked()
 	}
-	x.mu.Unlock()
-	x.consumer.Drained()
+	sub.mu.Unlock()
+	sub.consumer.Drained()
 }
 
-// deliver gives a message to the client.
-func (x *subscription) deliver(d *endpoint.Delivery) {
+// deliver passes a message to the client.
+func (sub *subscription) deliver(d *endpoint.Delivery) {
 	m := store.Delivery{Payload: d.Message.Bytes(), Encoded: true, Format: d.Format}
 	if d.Stream != nil {
 		tap := d.Stream.Tap(int64(len(m.Payload)), forward.StreamBuffer)
 		if tap == nil {
-			return // it is aborted, and takes none of the client's credit
+			return // already aborted, so it uses none of the client's credit
 		}
 		m.Tail = streamTail{tap}
 	}
-	x.mu.Lock()
-	if x.closed || x.ending != nil {
-		x.mu.Unlock()
+	sub.mu.Lock()
+	if sub.closed || sub.ending != nil {
+		sub.mu.Unlock()
 		m.Discard()
-		return // the detach that is on its way gives it back
+		return // the pending detach returns it
 	}
 	if d.Stream != nil {
 		d.Stream.SetData(d.Ref)
 	}
-	x.received++
-	x.delivered++
+	sub.received++
+	sub.delivered++
 	h, ok := wire.ParseDeliveryTag(d.Tag)
-	if !ok || !x.resumable {
-		h = store.Handle{Shard: noShard, Seq: x.delivered}
+	if !ok || !sub.resumable {
+		h = store.Handle{Shard: noShard, Seq: sub.delivered}
 	}
 	if !d.Settled {
-		if before := x.open[h]; before != nil {
-			delete(x.refs, before.ref)
-			x.forgetLocked(h)
+		if before := sub.open[h]; before != nil {
+			delete(sub.refs, before.ref)
+			sub.forgetLocked(h)
 		}
-		x.open[h] = &openDelivery{ref: d.Ref, tag: append([]byte(nil), d.Tag...)}
-		x.refs[d.Ref] = h
+		sub.open[h] = &openDelivery{ref: d.Ref, tag: append([]byte(nil), d.Tag...)}
+		sub.refs[d.Ref] = h
 	}
-	drained := x.drainPending && x.received >= x.link.Deliveries()
-	x.drainPending = x.drainPending && !drained
-	x.mu.Unlock()
+	drained := sub.drainPending && sub.received >= sub.link.Deliveries()
+	sub.drainPending = sub.drainPending && !drained
+	sub.mu.Unlock()
 	m.Handle, m.Buffer = h, d.Message.Retain()
-	if x.request.Source != nil {
-		m.Address = x.request.Source.Address
+	if sub.request.Source != nil {
+		m.Address = sub.request.Source.Address
 	}
-	x.consumer.Deliver(m)
+	sub.consumer.Deliver(m)
 	if drained {
-		x.drained()
+		sub.drained()
 	}
 }
 
-// noShard is that of messages which are in none.
+// noShard is the shard in the handle of a delivery that cannot be resumed.
 const noShard = 1<<32 - 1
 
-// streamTail is the rest of a large message that still comes in.
+// streamTail is the store.DeliveryTail of a large message that is still arriving.
 type streamTail struct{ *endpoint.Tap }
 
-// Written does nothing: the bytes are counted where they came in.
+// Written does nothing: the bytes are accounted for on the uplink connection.
 func (streamTail) Written(int) {}
 
-// aborted: the rest of a large message won't come. given: the client was given its beginning.
-func (x *subscription) aborted(ref endpoint.DeliveryRef, given bool) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
+// aborted handles an aborted large message. given says that the client had received its head.
+func (sub *subscription) aborted(ref endpoint.DeliveryRef, given bool) {
+	sub.mu.Lock()
+	defer sub.mu.Unlock()
 	if given {
-		x.received--
+		sub.received--
 	}
-	if h, ok := x.refs[ref]; ok {
-		delete(x.refs, ref)
-		x.forgetLocked(h)
+	if h, ok := sub.refs[ref]; ok {
+		delete(sub.refs, ref)
+		sub.forgetLocked(h)
 	}
-	x.creditLocked()
+	sub.creditLocked()
 }
 
-// resumed: a delivery goes on that the client has had before.
-func (x *subscription) resumed(d *endpoint.Delivery) {
+// resumed handles a delivery that continues from an earlier link.
+func (sub *subscription) resumed(d *endpoint.Delivery) {
 	h, ok := wire.ParseDeliveryTag(d.Tag)
-	x.mu.Lock()
-	o := x.open[h]
-	delete(x.due, h)
+	sub.mu.Lock()
+	o := sub.open[h]
+	delete(sub.due, h)
 	if !ok || o == nil || d.Settled || d.Aborted {
-		x.forgetLocked(h)
-		link := x.link
-		x.mu.Unlock()
+		sub.forgetLocked(h)
+		link := sub.link
+		sub.mu.Unlock()
 		switch {
 		case o != nil && o.state != nil:
-			x.consumer.Settled([]store.Handle{h}) // it was decided too late, and who settles second waits for an answer
+			sub.consumer.Settled([]store.Handle{h}) // the outcome came too late, but a client in mode second waits for settlement
 		case o != nil:
-			x.consumer.Overdue([]store.Handle{h})
+			sub.consumer.Overdue([]store.Handle{h})
 		case link != nil:
-			link.Settle(d.Ref, nil, nil) // as the client has done meanwhile, without a word on how
+			link.Settle(d.Ref, nil, nil) // the client has settled it meanwhile, without an outcome
 		}
 		return
 	}
 	o.ref = d.Ref
-	x.refs[d.Ref] = h
-	claimed, link := o.claimed, x.link
+	sub.refs[d.Ref] = h
+	claimed, link := o.claimed, sub.link
 	o.claimed = false
 	if claimed {
-		x.delivered++
+		sub.delivered++
 	}
 	state := o.state
-	x.mu.Unlock()
+	sub.mu.Unlock()
 	if claimed {
-		x.consumer.Deliver(store.Delivery{Handle: h, Buffer: noBuffer{}, Encoded: true})
+		sub.consumer.Deliver(store.Delivery{Handle: h, Buffer: noBuffer{}, Encoded: true})
 	}
 	if state != nil && link != nil {
-		link.Settle(d.Ref, state, nil) // it was decided while there was no link
+		link.Settle(d.Ref, state, nil) // decided while there was no link
 	}
 }
 
@@ -402,50 +409,51 @@ type noBuffer struct{}
 
 func (noBuffer) Release() {}
 
-// Outcome hands on what the client made of a delivery. What has no link now goes with the next one.
-func (x *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
-	x.uplink.anycast.outcome(x, h, state)
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	if x.closed {
+// Outcome implements store.Subscription. Without a link, the outcome is sent with the next attach.
+func (sub *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
+	sub.uplink.anycast.outcome(sub, h, state)
+	sub.mu.Lock()
+	defer sub.mu.Unlock()
+	if sub.closed {
 		return
 	}
-	d := x.open[h]
+	d := sub.open[h]
 	if d == nil && state != nil {
-		go x.consumer.Settled([]store.Handle{h}) // it is too late, and who settles second waits for an answer
+		go sub.consumer.Settled([]store.Handle{h}) // too late, but a client in mode second waits for settlement
 	}
 	if d == nil || d.state != nil {
 		return
 	}
-	if x.setOutcomeLocked(d, state); state == nil {
-		x.forgetLocked(h) // it is settled at once, without a word on how: the default is known above
-		delete(x.refs, d.ref)
+	if sub.setOutcomeLocked(d, state); state == nil {
+		sub.forgetLocked(h) // settled at once; the interior router applies the default outcome
+		delete(sub.refs, d.ref)
 	}
-	if x.link != nil {
-		x.link.Settle(d.ref, state, nil)
+	if sub.link != nil {
+		sub.link.Settle(d.ref, state, nil)
 	}
 }
 
 // Oversized leaves the message to other links. The interior router normally does that itself: it knows the limit.
-func (x *subscription) Oversized(h store.Handle, _, _ uint64) {
-	x.Outcome(h, amqp.Modified{UndeliverableHere: true})
+func (sub *subscription) Oversized(h store.Handle, _, _ uint64) {
+	sub.Outcome(h, amqp.Modified{UndeliverableHere: true})
 }
 
-// settled: what the client has decided is committed; or, if it has not, the delivery is taken back.
-func (x *subscription) settled(ref endpoint.DeliveryRef) {
-	x.mu.Lock()
-	h, ok := x.refs[ref]
-	delete(x.refs, ref)
-	d := x.open[h]
+// settled handles a settlement by the interior router: the client's outcome is committed, or, if there is none, the
+// delivery is revoked.
+func (sub *subscription) settled(ref endpoint.DeliveryRef) {
+	sub.mu.Lock()
+	h, ok := sub.refs[ref]
+	delete(sub.refs, ref)
+	d := sub.open[h]
 	if !ok || d == nil || d.ref != ref {
-		x.mu.Unlock()
+		sub.mu.Unlock()
 		return
 	}
-	x.forgetLocked(h)
-	x.mu.Unlock()
+	sub.forgetLocked(h)
+	sub.mu.Unlock()
 	if d.state != nil {
-		x.consumer.Settled([]store.Handle{h})
+		sub.consumer.Settled([]store.Handle{h})
 	} else {
-		x.consumer.Overdue([]store.Handle{h})
+		sub.consumer.Overdue([]store.Handle{h})
 	}
 }

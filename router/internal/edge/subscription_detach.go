@@ -9,117 +9,121 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// How links on durable subscriptions end, and make way for others, when there may be no node above to hear of that.
+// A client may detach, and another link may take over its subscription, while the edge has no connection. The interior
+// router must learn of these events in order, so each subscription waits for its predecessors to end before it
+// attaches.
 
-// register notes a link, and returns the one that has had its subscription. Who looks a subscription up leaves it to whoever has it.
+// register adds x, and returns the subscription that it takes over from, if any. A lookup takes over only from a link
+// that has ended.
 func (u *Uplink) register(x *subscription) (before *subscription) {
-	who := wire.SubscriptionID(&x.request)
+	id := wire.SubscriptionID(&x.request)
 	u.mu.Lock()
-	before = u.holders[who]
+	before = u.holders[id]
 	u.mu.Unlock()
-	takes := !x.request.Queue && (before == nil || !x.request.Lookup && !x.misaddressed(before) || before.isEnding())
+	takesOver := !x.request.Queue && (before == nil || !x.request.Lookup && !x.misaddressed(before) || before.isEnding())
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.subs[x] = struct{}{}
-	if !takes {
+	if !takesOver {
 		return nil
 	}
-	before = u.holders[who]
-	x.previous, u.holders[who] = before, x
+	before = u.holders[id]
+	x.previous, u.holders[id] = before, x
 	return before
 }
 
-// misaddressed reports whether x uses the posthouse:subscription name of an attached link with another address. The
-// interior router will refuse x, so x must not steal the subscription from that link.
-func (x *subscription) misaddressed(holder *subscription) bool {
-	_, named := x.request.Properties[wire.PropSubscription]
-	return named && holder.request.Source != nil && holder.request.Source.Address != x.request.Source.Address
+// misaddressed reports whether sub uses the posthouse:subscription name of an attached link with another address. The
+// interior router will refuse sub, so sub must not steal the subscription from that link.
+func (sub *subscription) misaddressed(holder *subscription) bool {
+	_, named := sub.request.Properties[wire.PropSubscription]
+	return named && holder.request.Source != nil && holder.request.Source.Address != sub.request.Source.Address
 }
 
-// isEnding tells whether the client's link has ended.
-func (x *subscription) isEnding() bool {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	return x.ending != nil || x.closed
+// isEnding reports whether the client's link has ended.
+func (sub *subscription) isEnding() bool {
+	sub.mu.Lock()
+	defer sub.mu.Unlock()
+	return sub.ending != nil || sub.closed
 }
 
-// stolen ends a link whose subscription another one of this edge's has now, before that asks for it: else the node above would hear of both in any order, if it was away.
-func (x *subscription) stolen() {
-	x.mu.Lock()
-	live, attached := x.ending == nil && !x.closed, x.attached
-	x.mu.Unlock()
+// stolen ends a link because another local link has taken over its subscription.
+func (sub *subscription) stolen() {
+	sub.mu.Lock()
+	live, attached := sub.ending == nil && !sub.closed, sub.attached
+	sub.mu.Unlock()
 	if !live {
 		return
 	}
-	err := amqp.Errorf(amqp.ErrCondStolen, "the subscription was attached elsewhere")
-	x.Detach(store.DetachInfo{Abnormal: true, Event: store.LinkDetach}, func(*amqp.Error) {})
+	err := amqp.Errorf(amqp.ErrCondStolen, "the subscription was attached by another link")
+	sub.Detach(store.DetachInfo{Abnormal: true, Event: store.LinkDetach}, func(*amqp.Error) {})
 	go func() {
 		if attached {
-			x.consumer.Ended(err)
+			sub.consumer.Ended(err)
 		} else {
-			x.consumer.Refused(err)
+			sub.consumer.Refused(err)
 		}
 	}()
 }
 
-// awaitsPrevious tells whether one that has had the subscription is still to be done with. The last of these may be over before those that it has waited for itself.
-func (x *subscription) awaitsPrevious() bool {
-	x.mu.Lock()
-	before := x.previous
-	x.mu.Unlock()
+// awaitsPrevious reports whether any predecessor has not ended yet. They can end in any order.
+func (sub *subscription) awaitsPrevious() bool {
+	sub.mu.Lock()
+	before := sub.previous
+	sub.mu.Unlock()
 	for before != nil {
 		before.mu.Lock()
-		over, next := before.closed, before.previous
+		closed, next := before.closed, before.previous
 		before.mu.Unlock()
-		if !over {
+		if !closed {
 			return true
 		}
 		before = next
-		x.mu.Lock()
-		x.previous = before
-		x.mu.Unlock()
+		sub.mu.Lock()
+		sub.previous = before
+		sub.mu.Unlock()
 	}
 	return false
 }
 
-// predecessors are those that have had the subscription, the last one first.
-func (x *subscription) predecessors() (all []*subscription) {
+// predecessors returns the earlier links on the subscription, newest first.
+func (sub *subscription) predecessors() (all []*subscription) {
 	for {
-		x.mu.Lock()
-		before := x.previous
-		x.mu.Unlock()
+		sub.mu.Lock()
+		before := sub.previous
+		sub.mu.Unlock()
 		if before == nil {
 			return all
 		}
-		all, x = append(all, before), before
+		all, sub = append(all, before), before
 	}
 }
 
-// Detach ends the link to the node above as the client's has ended.
-func (x *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
-	x.mu.Lock()
-	if x.ending != nil || x.closed {
-		x.mu.Unlock()
+// Detach implements store.Subscription. It detaches the link to the interior router in the same way as the client's.
+func (sub *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
+	sub.mu.Lock()
+	if sub.ending != nil || sub.closed {
+		sub.mu.Unlock()
 		done(nil)
 		return
 	}
-	x.ending, x.done, x.ended = &e, done, time.Now()
-	link, needless := x.link, x.conn == nil && x.nothingToReportLocked()
-	x.mu.Unlock()
+	sub.ending, sub.done, sub.endedAt = &e, done, time.Now()
+	link, needless := sub.link, sub.conn == nil && sub.nothingToReportLocked()
+	sub.mu.Unlock()
 	switch {
 	case link != nil:
-		x.detachLink(link, e)
+		sub.detachLink(link, e)
 	case needless:
-		x.end(endpoint.Detached{Lost: true})
+		sub.end(endpoint.Detached{Lost: true})
 	}
 }
 
-// nothingToReportLocked tells whether no node above needs to hear how the client's link has ended, beside the one that has lost its own.
-func (x *subscription) nothingToReportLocked() bool {
-	if x.ending.Closed && !x.ending.Abnormal && x.resumable {
-		return false // the subscription may be to go
+// nothingToReportLocked reports whether an ending subscription without a link can end without contacting an interior
+// router.
+func (sub *subscription) nothingToReportLocked() bool {
+	if sub.ending.Closed && !sub.ending.Abnormal && sub.resumable {
+		return false // closing may delete the subscription
 	}
-	for _, d := range x.open {
+	for _, d := range sub.open {
 		if d.state != nil {
 			return false
 		}
@@ -127,7 +131,7 @@ func (x *subscription) nothingToReportLocked() bool {
 	return true
 }
 
-func (x *subscription) detachLink(l *endpoint.Receiver, e store.DetachInfo) {
+func (sub *subscription) detachLink(l *endpoint.Receiver, e store.DetachInfo) {
 	var err *amqp.Error
 	if e.Abnormal {
 		err = &amqp.Error{Condition: wire.CondLinkEnded, Info: map[amqp.Symbol]any{"event": uint32(e.Event)}}
@@ -135,116 +139,117 @@ func (x *subscription) detachLink(l *endpoint.Receiver, e store.DetachInfo) {
 	l.Detach(e.Closed, err)
 }
 
-// ParentEnded tells that the client's session or connection has ended, too, when the node above knows that the link has.
-func (x *subscription) ParentEnded(e store.EndEvent) {
-	x.mu.Lock()
-	x.parentEnded = max(x.parentEnded, e)
-	over := x.closed
-	x.mu.Unlock()
-	if over {
-		x.uplink.sendEnded(wire.SubscriptionID(&x.request), e)
+// ParentEnded implements store.Subscription. The event is sent once the link has been detached.
+func (sub *subscription) ParentEnded(e store.EndEvent) {
+	sub.mu.Lock()
+	sub.parentEnded = max(sub.parentEnded, e)
+	closed := sub.closed
+	sub.mu.Unlock()
+	if closed {
+		sub.uplink.sendEnded(wire.SubscriptionID(&sub.request), e)
 	}
 }
 
-// sendEnded tells the node above. One that has lost the connection to this edge takes all of its clients' for ended.
-func (u *Uplink) sendEnded(who wire.Digest, e store.EndEvent) {
+// sendEnded reports the end of a subscriber's session or connection. Without a connection it sends nothing: an interior
+// router that has lost the edge assumes that all its clients are gone.
+func (u *Uplink) sendEnded(id wire.Digest, e store.EndEvent) {
 	u.mu.Lock()
 	if u.conn.Load() != nil {
-		u.endedUpdates[who] = max(u.endedUpdates[who], e)
+		u.endedUpdates[id] = max(u.endedUpdates[id], e)
 	}
 	u.mu.Unlock()
 	u.flush(nil)
 }
 
-// detached: the link to the node above is gone.
-func (x *subscription) detached(d endpoint.Detached) {
-	x.mu.Lock()
-	x.link, x.conn = nil, nil
-	x.creditLocked()
-	clear(x.refs)
-	var answered, taken []store.Handle
-	for h, o := range x.open {
+// detached handles the end of the link to the interior router.
+func (sub *subscription) detached(d endpoint.Detached) {
+	sub.mu.Lock()
+	sub.link, sub.conn = nil, nil
+	sub.creditLocked()
+	clear(sub.refs)
+	var answered, revoked []store.Handle
+	for h, o := range sub.open {
 		o.ref = endpoint.DeliveryRef{}
-		if !x.resumable {
-			x.forgetLocked(h) // the node above gives it to somebody else, unless it has read the outcome
+		if !sub.resumable {
+			sub.forgetLocked(h) // the interior router redelivers it elsewhere, unless it has read the outcome
 			if o.state != nil {
 				answered = append(answered, h)
 			} else {
-				taken = append(taken, h)
+				revoked = append(revoked, h)
 			}
 		}
 	}
-	next := d.Lost && (x.ending == nil || !x.nothingToReportLocked()) // the next node above takes it, or is told what is not done yet
-	over := x.closed
-	x.mu.Unlock()
-	if !over && len(answered) > 0 {
-		x.consumer.Settled(answered)
+	reattach := d.Lost && (sub.ending == nil || !sub.nothingToReportLocked()) // attach again at the next interior router
+	closed := sub.closed
+	sub.mu.Unlock()
+	if !closed && len(answered) > 0 {
+		sub.consumer.Settled(answered)
 	}
-	if !over && next && len(taken) > 0 {
-		x.consumer.Overdue(taken) // else the client would do what somebody else does
+	if !closed && reattach && len(revoked) > 0 {
+		sub.consumer.Overdue(revoked) // otherwise two consumers would process them
 	}
-	if !over && !next {
+	if !closed && !reattach {
 		if d.Lost {
 			d.Err = nil // the client has detached and nothing is pending, so the uplink's failure does not concern it
 		}
-		x.end(d)
+		sub.end(d)
 	}
 }
 
-// end tells the client's link what has become of it.
-func (x *subscription) end(d endpoint.Detached) {
-	x.mu.Lock()
-	over, attached, done, later := x.closed, x.attached, x.done, x.parentEnded
-	x.closed = true
-	for h := range x.open {
-		x.forgetLocked(h)
+// end finishes the subscription, notifies the client's link, and lets the successor attach.
+func (sub *subscription) end(d endpoint.Detached) {
+	sub.mu.Lock()
+	closed, attached, done, parentEnded := sub.closed, sub.attached, sub.done, sub.parentEnded
+	sub.closed = true
+	for h := range sub.open {
+		sub.forgetLocked(h)
 	}
-	x.mu.Unlock()
-	if over {
+	sub.mu.Unlock()
+	if closed {
 		return
 	}
-	u, who := x.uplink, wire.SubscriptionID(&x.request)
-	earlier := x.predecessors()
+	u, id := sub.uplink, wire.SubscriptionID(&sub.request)
+	earlier := sub.predecessors()
 	u.mu.Lock()
-	delete(u.subs, x)
-	next := u.holders[who]
-	if next == x {
-		delete(u.holders, who)
+	delete(u.subs, sub)
+	next := u.holders[id]
+	if next == sub {
+		delete(u.holders, id)
 		for _, y := range earlier {
-			if _, lives := u.subs[y]; lives {
-				u.holders[who] = y // the next link has still to wait for it
+			if _, live := u.subs[y]; live {
+				u.holders[id] = y // the next link must still wait for it
 				break
 			}
 		}
 	}
 	u.mu.Unlock()
-	if next != nil && next != x {
+	if next != nil && next != sub {
 		defer next.attach()
 	}
-	if later != 0 && !d.Lost {
-		u.sendEnded(who, later)
+	if parentEnded != 0 && !d.Lost {
+		u.sendEnded(id, parentEnded)
 	}
 	err := d.Err
 	switch {
 	case done != nil && err != nil && err.Condition == amqp.ErrCondNotFound:
-		done(nil) // it was removed, but the answer was lost
+		done(nil) // it was deleted, but the response was lost
 	case done != nil:
 		done(err)
 	case !attached:
-		x.consumer.Refused(orForced(err))
+		sub.consumer.Refused(orForced(err))
 	default:
-		x.consumer.Ended(orForced(err))
+		sub.consumer.Ended(orForced(err))
 	}
 }
 
 func orForced(err *amqp.Error) *amqp.Error {
 	if err == nil {
-		return amqp.Errorf(amqp.ErrCondDetachForced, "the node above has ended the link: attach again")
+		return amqp.Errorf(amqp.ErrCondDetachForced, "the interior router ended the link; attach again")
 	}
 	return err
 }
 
-// Close lets go of what was never told a node above, when the edge has stopped.
+// Close frees the outcomes and messages that were never sent. It must be called after Run has returned.
 func (u *Uplink) Close() {
 	_, subs, _ := u.snapshot()
 	for _, x := range subs {
@@ -258,15 +263,15 @@ func (u *Uplink) Close() {
 	u.anycast.refresh(nil, false)
 }
 
-// tick gives up what has waited for a node above for too long.
-func (x *subscription) tick(now time.Time) {
-	x.mu.Lock()
-	connected := x.link != nil
-	late := !x.attached && now.Sub(x.since) > requestTimeout || x.ending != nil && now.Sub(x.ended) > requestTimeout
-	x.mu.Unlock()
+// tick fails an attach or detach that has waited too long for an interior router, and otherwise retries the attach.
+func (sub *subscription) tick(now time.Time) {
+	sub.mu.Lock()
+	connected := sub.link != nil
+	late := !sub.attached && now.Sub(sub.since) > requestTimeout || sub.ending != nil && now.Sub(sub.endedAt) > requestTimeout
+	sub.mu.Unlock()
 	if late && !connected {
-		x.end(endpoint.Detached{Err: errDisconnected})
+		sub.end(endpoint.Detached{Err: errDisconnected})
 		return
 	}
-	x.attach()
+	sub.attach()
 }

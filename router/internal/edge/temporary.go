@@ -7,8 +7,9 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// The lifetimes of temporary addresses, where edges are in between (3.5.10 to 3.5.13). For links that clients of an edge have to an address elsewhere stands one of the edge's own to the node above.
-// And for links elsewhere to an address of an edge stands the node above, which others tell of theirs as they tell any node of links to its own addresses.
+// Lifetimes of temporary addresses across an uplink (3.5.10 to 3.5.13). One publisher link to the interior router
+// represents all links that local clients have to another router's address. In the other direction, the interior router
+// represents all links elsewhere to an address of this edge.
 
 // SetTemporaryLinked keeps a link to the interior router attached for as long as local clients have links to another router's
 // temporary address.
@@ -18,33 +19,35 @@ func (u *Uplink) SetTemporaryLinked(_, address string, linked bool) (localEdge b
 	return false
 }
 
-func (w *uplinkPublisher) setPinned(begin bool) bool {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if w.closed {
+func (up *uplinkPublisher) setPinned(pinned bool) bool {
+	up.mu.Lock()
+	defer up.mu.Unlock()
+	if up.closed {
 		return false
 	}
 	now := time.Now()
-	w.pinned = begin
-	if w.lastUsed = now; !begin {
-		w.lastUsed = time.Time{} // it is not needed any longer
+	up.pinned = pinned
+	if up.lastUsed = now; !pinned {
+		up.lastUsed = time.Time{} // expire at the next tick
 	}
-	w.attachLocked(now)
+	up.attachLocked(now)
 	return true
 }
 
-// isGone says that there is no such address any more, in a detach of the node above.
-func isGone(err *amqp.Error) bool {
+// isAddressGone reports whether a detach error says that the address does not exist.
+func isAddressGone(err *amqp.Error) bool {
 	return err != nil && (err.Condition == amqp.ErrCondNotFound || err.Condition == amqp.ErrCondResourceDeleted)
 }
 
-// key is the node above among those that have links to an address of an edge. It is each connection's own: while the edge moves both tell of links.
-func (a *uplinkConn) key() string { return strconv.FormatUint(a.number, 10) }
+// key names the interior router in forward.Temporaries. Each connection has its own, because during a switch both
+// report links.
+func (uc *uplinkConn) key() string { return strconv.FormatUint(uc.number, 10) }
 
-// TemporaryDeleted tells a node above that an address of this edge has ended, to which it knew of links elsewhere (temporaries.gone). One whose connection is not in use yet hears it then.
-func (u *Uplink) TemporaryDeleted(above, address string) {
+// TemporaryDeleted implements forward.Upstream. connKey is a uplinkConn.key. If that connection is not active yet, the
+// update is sent when it is.
+func (u *Uplink) TemporaryDeleted(connKey, address string) {
 	u.mu.Lock()
-	if gone := u.deletedUpdates[above]; gone != nil { // else the connection is closed
+	if gone := u.deletedUpdates[connKey]; gone != nil { // otherwise the connection has closed
 		gone[address] = true
 	}
 	u.mu.Unlock()

@@ -77,7 +77,7 @@ func (h TestHooks) Publishers() map[string]PublisherState {
 	publishers, _, _ := h.u.snapshot()
 	for _, p := range publishers {
 		p.mu.Lock()
-		all[p.name] = PublisherState{Link: p.link, InFlight: p.next - p.head, NeedsStatus: p.needsStatus}
+		all[p.address] = PublisherState{Link: p.link, InFlight: p.next - p.head, NeedsStatus: p.needsStatus}
 		p.mu.Unlock()
 	}
 	return all
@@ -107,13 +107,13 @@ type SubscriptionState struct {
 	Attaching, Draining, Ending, AwaitsPrevious bool
 }
 
-// TestingState returns a snapshot of x.
-func (x *subscription) TestingState() SubscriptionState {
-	s := SubscriptionState{Ending: x.isEnding(), AwaitsPrevious: x.awaitsPrevious()}
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	s.Request, s.Open, s.Attaching, s.Draining = x.request, len(x.open), x.conn != nil, x.drain
-	for _, d := range x.open {
+// TestingState returns a snapshot of sub.
+func (sub *subscription) TestingState() SubscriptionState {
+	s := SubscriptionState{Ending: sub.isEnding(), AwaitsPrevious: sub.awaitsPrevious()}
+	sub.mu.Lock()
+	defer sub.mu.Unlock()
+	s.Request, s.Open, s.Attaching, s.Draining = sub.request, len(sub.open), sub.conn != nil, sub.drain
+	for _, d := range sub.open {
 		if d.state != nil {
 			s.Decided++
 		}
@@ -121,13 +121,13 @@ func (x *subscription) TestingState() SubscriptionState {
 	return s
 }
 
-// TestingLocked calls f with x locked, so that arriving deliveries are not processed. grant recomputes the link's credit
+// TestingLocked calls f with sub locked, so that arriving deliveries are not processed. grant recomputes the link's credit
 // as if the client allowed that many deliveries in total.
-func (x *subscription) TestingLocked(f func(link *endpoint.Receiver, grant func(allowed uint64, drain bool))) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	f(x.link, func(allowed uint64, drain bool) {
-		x.allowed, x.drain = allowed, drain
-		x.creditLocked()
+func (sub *subscription) TestingLocked(f func(link *endpoint.Receiver, grant func(allowed uint64, drain bool))) {
+	sub.mu.Lock()
+	defer sub.mu.Unlock()
+	f(sub.link, func(allowed uint64, drain bool) {
+		sub.allowed, sub.drain = allowed, drain
+		sub.creditLocked()
 	})
 }

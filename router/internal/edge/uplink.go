@@ -16,19 +16,20 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// Edge makes a router an edge: it hangs below another node, and knows nothing of the network behind that.
-type Edge struct {
-	// Uplinks are where nodes listen that it may hang below, host:port, the best first. It has a connection to one at a time, and goes back to a better one.
+// Options holds the settings of an edge router, which attaches to one interior router and takes no part in routing.
+type Options struct {
+	// Uplinks are the host:port addresses of interior routers, in order of preference. The edge is connected to one at
+	// a time, and fails back to a preferred one.
 	Uplinks []string
-	// Incarnation is higher at each start of the node.
+	// Incarnation must increase with each start of the node.
 	Incarnation uint64
-	// DecodePolicies reads what the other side's Store.Policies gave.
+	// DecodePolicies decodes the result of the interior router's store.Store.Policies.
 	DecodePolicies func(policies []byte) (Policies, error)
 }
 
 // Config configures an uplink. All fields are required.
 type Config struct {
-	Edge
+	Options
 	Local     *wire.Local
 	Forwarder *forward.Forwarder
 	// Dial connects to an interior router at host:port.
@@ -39,58 +40,61 @@ type Config struct {
 	OnChange func()
 }
 
-// Policies are what an edge knows of addresses by itself. See Store.
+// Policies are the address policies that an edge applies itself. The first four methods are as in store.Store.
 type Policies interface {
 	Unrouted(address string) store.Unrouted
 	EndToEnd(address string) bool
 	Distribution(address string) store.Distribution
 	Deduplication(address string) store.Deduplication
-	// RejectsIsolated says that an edge which is cut off refuses what is published to address, in place of giving it to its own clients alone.
+	// RejectsIsolated reports whether a disconnected edge rejects publishes to address, instead of delivering them only
+	// to its own clients.
 	RejectsIsolated(address string) bool
 }
 
-// Uplink is what an edge has in place of other nodes and of a memory: the node above it. What its clients receive from, publish and subscribe to durably is told there, by
-// links that stand for theirs (edgelinks.go). When the connection is lost the same is told to the next one, and clients notice nothing: what has no answer yet is sent
-// again, by its number, and durable subscribers go on with what they have (2.6.13).
+// Uplink connects an edge router to the network. It implements store.Store, forward.Upstream and forward.Uplink. The
+// lock of a publisher or a subscription is taken before the uplink's.
 type Uplink struct {
 	cfg          Config
 	local        *wire.Local
 	fwd          *forward.Forwarder
 	producer     [16]byte
-	conn         atomic.Pointer[uplinkConn] // the connection; nil: there is none
-	policies     atomic.Pointer[Policies]   // nil: not told yet
-	number       atomic.Uint64              // of the last publish
-	connSeq      atomic.Uint64              // so many connections were made, or tried
-	outcomeBytes atomic.Int64               // bytes of what clients have decided and is not committed
+	conn         atomic.Pointer[uplinkConn] // the active connection, or nil
+	policies     atomic.Pointer[Policies]   // nil until received or loaded
+	number       atomic.Uint64              // sequence number of the last publish
+	connSeq      atomic.Uint64              // counts connections
+	outcomeBytes atomic.Int64               // memory used by uncommitted outcomes
 	partition    partitionState
-	state        EdgeState
+	state        State
 	anycast      *localAnycast
 	hasPolicies  atomic.Bool // the policies are the cluster's, although perhaps old
 	queues       queueLookups
-	wg           sync.WaitGroup // connections, and those who try to make some
+	wg           sync.WaitGroup // goroutines of connections and dials
 
 	onPolicy, onChange func()
 	onQueue            func(address string)
-	failbackInterval   time.Duration // set before run
+	failbackInterval   time.Duration // set before Run
 
 	mu              sync.Mutex
-	interest        map[string]bool   // of all clients
-	interestUpdates map[string]bool   // of these, and of those no longer, what is to be told
-	failures        map[string]string // why each uplink does not do, as far as it was tried (uplink.failed)
+	interest        map[string]bool   // the addresses that local clients receive from
+	interestUpdates map[string]bool   // unsent changes of interest
+	failures        map[string]string // the last kind of failure by uplink address; see logFailure
 	endedUpdates    map[wire.Digest]store.EndEvent
-	deletedUpdates  map[string]map[string]bool // ascent.key -> temporary addresses that have ended, of which it is to be told
+	deletedUpdates  map[string]map[string]bool // unsent deleted temporary addresses, by uplinkConn.key
 	publishers      map[string]*uplinkPublisher
 	large           map[*largePublish]struct{}
 	subs            map[*subscription]struct{}
-	holders         map[wire.Digest]*subscription // of these, the last that has asked for each subscription that is one link's
-	links           uint64                        // made so far
+	holders         map[wire.Digest]*subscription // the newest link on each durable subscription
+	links           uint64                        // counts links, for unique names
 }
 
-// New returns an uplink that is disconnected until run is called.
+// New returns an uplink that is disconnected until Run is called.
 func New(cfg Config) *Uplink {
-	u := &Uplink{cfg: cfg, local: cfg.Local, fwd: cfg.Forwarder, producer: wire.DigestOf("edge", cfg.Local.Node, fmt.Sprint(cfg.Incarnation)),
-		interest: map[string]bool{}, interestUpdates: map[string]bool{}, endedUpdates: map[wire.Digest]store.EndEvent{}, deletedUpdates: map[string]map[string]bool{},
-		publishers: map[string]*uplinkPublisher{}, large: map[*largePublish]struct{}{}, failures: map[string]string{}, subs: map[*subscription]struct{}{}, holders: map[wire.Digest]*subscription{}}
+	u := &Uplink{cfg: cfg, local: cfg.Local, fwd: cfg.Forwarder,
+		producer: wire.DigestOf("edge", cfg.Local.Node, fmt.Sprint(cfg.Incarnation)),
+		interest: map[string]bool{}, interestUpdates: map[string]bool{},
+		endedUpdates: map[wire.Digest]store.EndEvent{}, deletedUpdates: map[string]map[string]bool{},
+		publishers: map[string]*uplinkPublisher{}, large: map[*largePublish]struct{}{},
+		failures: map[string]string{}, subs: map[*subscription]struct{}{}, holders: map[wire.Digest]*subscription{}}
 	u.state, u.anycast = noState{}, newLocalAnycast(u)
 	u.hasPolicies.Store(true)
 	u.partition.timeout = disconnectTimeout
@@ -99,7 +103,8 @@ func New(cfg Config) *Uplink {
 	return u
 }
 
-// SendPacket hands a body to the waypoint of another node.
+// SendPacket takes ownership of a waypoint packet and queues it for another node. It returns false if there is no
+// connection or the queue is full.
 func (u *Uplink) SendPacket(to string, content []byte) bool {
 	a := u.conn.Load()
 	if a == nil {
@@ -110,7 +115,7 @@ func (u *Uplink) SendPacket(to string, content []byte) bool {
 	return a.packets.Send(u.local, wire.PacketHeader(u.local.Node, to), content)
 }
 
-// view is what the node above has told of the network.
+// view returns the interior router's view of the network, which is empty while there is no connection.
 func (u *Uplink) view() *wire.NetworkView {
 	if a := u.conn.Load(); a != nil {
 		if x := a.view.Load(); x != nil {
@@ -120,8 +125,9 @@ func (u *Uplink) view() *wire.NetworkView {
 	return &wire.NetworkView{}
 }
 
-// setPolicies takes in policies; a network without a memory has none. A partitioned interior router may have old policies,
-// or only those of its configuration file, so the edge uses them only if it has no others and never persists them.
+// setPolicies applies a policy document, which is empty in a network without a store. A partitioned interior router may
+// have old policies, or only those of its configuration file, so the edge uses them only if it has no others and never
+// persists them.
 func (u *Uplink) setPolicies(document []byte, current bool) error {
 	if len(document) == 0 || !current && u.hasPolicies.Load() && u.policies.Load() != nil {
 		return nil
@@ -139,21 +145,21 @@ func (u *Uplink) setPolicies(document []byte, current bool) error {
 	return u.state.SetPolicies(document)
 }
 
-// activate takes a connection into use: all that clients have under way goes on by it.
+// activate makes a connection the current one, and moves all publishers and subscriptions to it.
 func (u *Uplink) activate(a *uplinkConn) {
-	u.local.Logger.Info("a node above is connected", "node", a.name, "address", a.address)
+	u.local.Logger.Info("connected to interior router", "node", a.name, "address", a.address)
 	u.mu.Lock()
 	clear(u.interestUpdates)
 	for name := range u.interest {
 		u.interestUpdates[name] = true
 	}
 	u.mu.Unlock()
-	u.conn.Store(a) // from now on whoever has something to say attaches by himself
+	u.conn.Store(a) // from here on, new publishers and subscriptions attach themselves
 	u.queues.resend()
 	u.flush(nil)
 	u.cfg.OnChange()
-	addresses, subs, large := u.snapshot()
-	for _, x := range addresses {
+	publishers, subs, large := u.snapshot()
+	for _, x := range publishers {
 		x.attach()
 	}
 	for _, x := range subs {
@@ -163,34 +169,34 @@ func (u *Uplink) activate(a *uplinkConn) {
 		x.attach()
 	}
 	u.partition.end()
-	u.onChange()         // what was withheld may go
-	if a.closed.Load() { // perhaps before it was taken into use
+	u.onChange()         // blocked publishes may proceed
+	if a.closed.Load() { // it may have closed before it was stored
 		u.conn.CompareAndSwap(a, nil)
 		u.partition.begin(time.Now())
 	}
 }
 
-// snapshot is all that clients have there.
+// snapshot returns all current users of the uplink.
 func (u *Uplink) snapshot() ([]*uplinkPublisher, []*subscription, []*largePublish) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	return slices.Collect(maps.Values(u.publishers)), slices.Collect(maps.Keys(u.subs)), slices.Collect(maps.Keys(u.large))
 }
 
-// SetInterest tells that clients begin or end to receive from an address.
+// SetInterest implements forward.Upstream.
 func (u *Uplink) SetInterest(name string, clients uint64) {
-	begin := clients > 0
+	interested := clients > 0
 	u.mu.Lock()
-	if u.interestUpdates[name] = begin; begin {
+	if u.interestUpdates[name] = interested; interested {
 		u.interest[name] = true
 	} else if delete(u.interest, name); u.conn.Load() == nil {
-		delete(u.interestUpdates, name) // the next node above knows of none
+		delete(u.interestUpdates, name) // the next interior router starts with no interest
 	}
 	u.mu.Unlock()
 	u.flush(nil)
 }
 
-// flush tells the state of the moment, as far as there is credit.
+// flush sends the pending control updates while the link has credit.
 func (u *Uplink) flush(b *endpoint.Batch) {
 	a := u.conn.Load()
 	if a == nil {
@@ -201,7 +207,8 @@ func (u *Uplink) flush(b *endpoint.Batch) {
 	defer u.mu.Unlock()
 	gone := u.deletedUpdates[a.key()]
 	for len(u.interestUpdates) > 0 || len(u.endedUpdates) > 0 || len(gone) > 0 {
-		c := wire.FromEdge{Interest: wire.Chunk(u.interestUpdates, 500), Ended: wire.Chunk(u.endedUpdates, 500), Deleted: wire.Chunk(gone, 500)}
+		c := wire.FromEdge{Interest: wire.Chunk(u.interestUpdates, 500), Ended: wire.Chunk(u.endedUpdates, 500),
+			Deleted: wire.Chunk(gone, 500)}
 		if !a.sendControl(&c, b) {
 			return
 		}
@@ -211,37 +218,37 @@ func (u *Uplink) flush(b *endpoint.Batch) {
 	}
 }
 
-// Tick has what waits looked at. Router.tick calls it.
+// Tick applies all timeouts. It must be called periodically.
 func (u *Uplink) Tick(now time.Time) {
-	was, long := u.partition.disconnected.Load(), u.partition.expired.Load()
-	alone := u.partition.update(now)
-	if alone != was || long != u.partition.expired.Load() {
-		u.onChange() // what waits may be refused now
+	was, expired := u.partition.disconnected.Load(), u.partition.expired.Load()
+	disconnected := u.partition.update(now)
+	if disconnected != was || expired != u.partition.expired.Load() {
+		u.onChange() // blocked publishes may now be admitted or rejected
 	}
-	if alone && !was {
-		u.local.Logger.Warn("this edge is cut off: its clients have only each other", "uplinks", u.cfg.Uplinks)
+	if disconnected && !was {
+		u.local.Logger.Warn("edge is disconnected: its clients can reach only each other", "uplinks", u.cfg.Uplinks)
 	}
 	u.queues.expire(now)
-	addresses, subs, large := u.snapshot()
+	publishers, subs, large := u.snapshot()
 	idle := idleTimeout
-	if len(addresses) > manyPublishers {
+	if len(publishers) > manyPublishers {
 		idle = idleTimeoutMany
 	}
-	held := u.fwd.BlockedAddresses()
-	for _, w := range addresses {
-		if w.tick(now, alone, held[w.name], idle) {
+	blocked := u.fwd.BlockedAddresses()
+	for _, up := range publishers {
+		if up.tick(now, disconnected, blocked[up.address], idle) {
 			u.mu.Lock()
-			delete(u.publishers, w.name)
-			u.partition.statuses.Delete(w.name)
+			delete(u.publishers, up.address)
+			u.partition.statuses.Delete(up.address)
 			u.mu.Unlock()
 		}
 	}
-	u.anycast.refresh(subs, alone)
+	u.anycast.refresh(subs, disconnected)
 	for _, x := range subs {
 		x.tick(now)
 	}
 	for _, x := range large {
-		x.tick(now, alone)
+		x.tick(now, disconnected)
 	}
 	if a := u.conn.Load(); a != nil {
 		a.attaches.expire(now)
@@ -249,18 +256,19 @@ func (u *Uplink) Tick(now time.Time) {
 	}
 }
 
-// Drain waits until all is said, when the clients have left.
+// Drain waits up to five seconds for the outstanding publishes and detaches, after the clients have left. It returns at
+// once if there is no connection.
 func (u *Uplink) Drain() {
 	for end := time.Now().Add(5 * time.Second); time.Now().Before(end); time.Sleep(5 * time.Millisecond) {
-		addresses, subs, large := u.snapshot()
+		publishers, subs, large := u.snapshot()
 		u.mu.Lock()
 		busy := len(subs) > 0 || len(large) > 0 || len(u.endedUpdates) > 0
 		u.mu.Unlock()
-		busy = busy || u.fwd.BlockedRoutes() > 0 // presettled ones: their publishers need not be there
-		for _, w := range addresses {
-			w.mu.Lock()
-			busy = busy || w.head < len(w.all)
-			w.mu.Unlock()
+		busy = busy || u.fwd.BlockedRoutes() > 0 // presettled messages outlive their publishers
+		for _, up := range publishers {
+			up.mu.Lock()
+			busy = busy || up.head < len(up.all)
+			up.mu.Unlock()
 		}
 		if !busy || u.conn.Load() == nil {
 			return

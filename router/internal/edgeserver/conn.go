@@ -11,91 +11,93 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// Conn is an edge's connection. What its links are for is told as of a client's; this has what an edge's have on top.
+// Conn handles the connection of one edge. It serves the control, packet and direct links itself, and passes all other
+// events to the embedded client handler.
 type Conn struct {
 	endpoint.Handler // serves the links of the edge's clients
 
 	server      *Server
 	name        string
-	incarnation uint64             // Edge.Incarnation
-	out         *forward.SendQueue // copies for its clients
+	incarnation uint64             // from wire.PropEdgeIncarnation
+	out         *forward.SendQueue // direct messages for the edge's clients
 
 	conn *endpoint.Conn
 
 	mu              sync.Mutex
-	control         *endpoint.Sender              // of toEdge
-	policiesDirty   bool                          // are to be told
-	viewDirty       bool                          // is to be told
-	leave           bool                          // likewise
-	statusUpdates   map[string]wire.AddressStatus // likewise
-	linkedUpdates   map[string]bool               // likewise
-	partitioned     bool                          // this node is cut off from the cluster
+	control         *endpoint.Sender              // sends wire.ToEdge; nil until the edge is registered
+	policiesDirty   bool                          // must be sent
+	viewDirty       bool                          // must be sent
+	leave           bool                          // unsent
+	statusUpdates   map[string]wire.AddressStatus // unsent
+	linkedUpdates   map[string]bool               // unsent
+	partitioned     bool                          // this router has no quorum
 	partitionedSent bool
 	published       map[string]*publishedAddress
 	packets         wire.PacketQueue
 
 	queueUpdates map[string]wire.QueueStatus // not sent yet
 
-	duplicateSince time.Time // since when an edge of its name is below another node, too
-	duplicateAt    string    // ... which ones, when that has lasted
-	duplicateSent  string    // what the edge knows of that
+	duplicateSince time.Time // since when another router has claimed an edge of this name
+	duplicateAt    string    // those routers, once that has lasted
+	duplicateSent  string    // the last duplicateAt sent
 
 	streams forward.StreamLinks
 
-	interestMu sync.Mutex      // guards the next two, and is held while the table follows them
-	interest   map[string]bool // what its clients receive from
-	stopped    bool            // nothing more is to go there
+	interestMu sync.Mutex      // guards interest and stopped, and is held while the table is updated
+	interest   map[string]bool // the addresses that its clients receive from
+	stopped    bool            // it gets no more direct messages
 
-	detached map[wire.Digest]store.Subscription // whose links are detached, until their clients' connections have ended; owned by the reader goroutine
+	detached map[wire.Digest]store.Subscription // see SubscriberDetached; owned by the reader goroutine
 }
 
-// requestLeave asks the edge to go.
-func (h *Conn) requestLeave() {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	h.leave = true
-	h.flushLocked(nil)
+// requestLeave asks the edge to move to another interior router.
+func (ec *Conn) requestLeave() {
+	ec.mu.Lock()
+	defer ec.mu.Unlock()
+	ec.leave = true
+	ec.flushLocked(nil)
 }
 
-// Opened finds out which edge it is.
-func (h *Conn) Opened(c *endpoint.Conn, remote *amqp.Open) {
-	m := h.server.peers
-	name, err := h.server.local.CheckOpen(remote)
+// Opened identifies the edge, and refuses it if it may not attach.
+func (ec *Conn) Opened(c *endpoint.Conn, remote *amqp.Open) {
+	m := ec.server.peers
+	name, err := ec.server.local.CheckOpen(remote)
 	if err == nil {
 		err = m.Admit(c.NetConn(), name)
 	}
-	if err == nil && (name == h.server.local.Node || m.Knows(name)) {
+	if err == nil && (name == ec.server.local.Node || m.Knows(name)) {
 		err = errNameTaken(name)
 	}
-	if choice, _ := remote.Properties[wire.PropEdgeNeedsQuorum].(bool); choice && err == nil && h.server.store.PartitionedFor() > 0 {
+	if needsQuorum, _ := remote.Properties[wire.PropEdgeNeedsQuorum].(bool); needsQuorum &&
+		err == nil && ec.server.store.PartitionedFor() > 0 {
 		c.Close(errPartitioned)
 		return
 	}
-	start, _ := remote.Properties[wire.PropEdgeIncarnation].(uint64)
+	incarnation, _ := remote.Properties[wire.PropEdgeIncarnation].(uint64)
 	if err == nil {
-		err = h.server.checkSuperseded(name, start)
+		err = ec.server.checkSuperseded(name, incarnation)
 	}
 	if err != nil {
-		if h.server.refusalLog.Allow(err.Error(), time.Now()) {
-			h.server.local.Logger.Warn("refused an edge", "remote", c.NetConn().RemoteAddr().String(), "error", err)
+		if ec.server.refusalLog.Allow(err.Error(), time.Now()) {
+			ec.server.local.Logger.Warn("refused an edge", "remote", c.NetConn().RemoteAddr().String(), "error", err)
 		}
 		c.Close(err)
 		return
 	}
-	h.name, h.incarnation, h.conn = name, start, c
-	h.Handler.Opened(c, remote)
+	ec.name, ec.incarnation, ec.conn = name, incarnation, c
+	ec.Handler.Opened(c, remote)
 }
 
-// Attached takes the links that there are to an edge beside those of its clients.
-func (h *Conn) Attached(l endpoint.Link) {
-	if h.conn == nil { // the edge was refused
-		h.Handler.Attached(l)
+// Attached accepts the edge's standard links, and passes the others to the client handler.
+func (ec *Conn) Attached(l endpoint.Link) {
+	if ec.conn == nil { // the edge was refused
+		ec.Handler.Attached(l)
 		return
 	}
-	if _, ours := l.Data().(*forward.StreamQueue); ours {
+	if _, isStream := l.Data().(*forward.StreamQueue); isStream {
 		return
 	}
-	name := l.Name() // not its address, which is a client's word if the link stands for one's
+	name := l.Name() // not the address, which clients choose
 	switch l := l.(type) {
 	case *endpoint.Receiver:
 		if name == wire.LinkEdge || name == wire.LinkWaypoint {
@@ -108,142 +110,145 @@ func (h *Conn) Attached(l endpoint.Link) {
 		case wire.LinkEdge:
 			l.SetData(name)
 			if l.Accept(l.AttachResponse()) {
-				h.activate(l)
+				ec.activate(l)
 			}
 			return
 		case wire.LinkWaypoint:
 			l.SetData(name)
 			if l.Accept(l.AttachResponse()) {
-				h.mu.Lock()
-				h.packets.SetLink(l)
-				h.mu.Unlock()
+				ec.mu.Lock()
+				ec.packets.SetLink(l)
+				ec.mu.Unlock()
 			}
 			return
 		case wire.LinkDirect:
-			h.out = h.server.fwd.NewEdgeQueue(l, h.name, &h.streams)
-			l.SetData(h.out)
+			ec.out = ec.server.fwd.NewEdgeQueue(l, ec.name, &ec.streams)
+			l.SetData(ec.out)
 			l.Accept(l.AttachResponse())
 			return
 		}
-		if _, says := l.Remote().Properties[wire.PropEdgeOwner]; !says { // it was too large for a frame, and is not to be somebody else's
-			l.Refuse(amqp.Errorf(amqp.ErrCondFrameSizeTooSmall, "the link can't say whose subscription it is for: its properties, source and unsettled deliveries are too large for a frame"))
+		// the properties did not fit into the attach, so the subscriber is unknown
+		if _, identified := l.Remote().Properties[wire.PropEdgeOwner]; !identified {
+			l.Refuse(amqp.Errorf(amqp.ErrCondFrameSizeTooSmall,
+				"the subscriber cannot be identified: the link's properties, source and unsettled deliveries exceed the frame size"))
 			return
 		}
 	}
-	if h.out == nil {
-		l.Refuse(amqp.Errorf(amqp.ErrCondNotAllowed, "an edge attaches %s first", wire.LinkDirect))
+	if ec.out == nil {
+		l.Refuse(amqp.Errorf(amqp.ErrCondNotAllowed, "an edge must attach %s first", wire.LinkDirect))
 		return
 	}
-	h.Handler.Attached(l)
+	ec.Handler.Attached(l)
 }
 
-var errPartitioned = &amqp.Error{Condition: amqp.ErrCondNotAllowed, Description: "the node is cut off from the cluster itself"}
+var errPartitioned = &amqp.Error{Condition: amqp.ErrCondNotAllowed, Description: "this node has no quorum"}
 
-// activate takes the edge in: it has all the links that it needs.
-func (h *Conn) activate(tell *endpoint.Sender) {
-	if h.out == nil {
-		h.conn.Close(amqp.Errorf(amqp.ErrCondInvalidField, "an edge attaches %s first", wire.LinkDirect))
+// activate registers the edge, which has attached all its standard links, and sends it the initial state.
+func (ec *Conn) activate(control *endpoint.Sender) {
+	if ec.out == nil {
+		ec.conn.Close(amqp.Errorf(amqp.ErrCondInvalidField, "an edge must attach %s first", wire.LinkDirect))
 		return
 	}
-	if !h.register() {
+	if !ec.register() {
 		return
 	}
-	h.server.peers.Sync()
-	h.server.local.Logger.Info("an edge is connected", "edge", h.name)
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	h.control, h.policiesDirty, h.viewDirty, h.partitioned = tell, true, true, h.server.store.PartitionedFor() > 0
-	h.flushLocked(nil)
+	ec.server.peers.Sync()
+	ec.server.local.Logger.Info("edge connected", "edge", ec.name)
+	ec.mu.Lock()
+	defer ec.mu.Unlock()
+	ec.control, ec.policiesDirty, ec.viewDirty, ec.partitioned = control, true, true, ec.server.store.PartitionedFor() > 0
+	ec.flushLocked(nil)
 }
 
-// handleControl takes in what the edge tells.
-func (h *Conn) handleControl(c *wire.FromEdge) {
+// handleControl applies a control message.
+func (ec *Conn) handleControl(c *wire.FromEdge) {
 	if len(c.Interest) > 0 {
-		h.updateInterest(c.Interest)
-		h.server.peers.Sync()
+		ec.updateInterest(c.Interest)
+		ec.server.peers.Sync()
 	}
-	h.resolveQueues(c)
+	ec.resolveQueues(c)
 	for name := range c.Deleted {
-		if forward.TemporaryOwner(name) == h.name {
-			h.server.fwd.Temporaries.EdgeDeleted(name)
+		if forward.TemporaryOwner(name) == ec.name {
+			ec.server.fwd.Temporaries.EdgeDeleted(name)
 		}
 	}
 	for key, event := range c.Ended {
-		if s := h.detached[key]; s != nil {
+		if s := ec.detached[key]; s != nil {
 			s.ParentEnded(event)
 			if event == store.ConnectionClose {
-				delete(h.detached, key)
+				delete(ec.detached, key)
 			}
 		}
 	}
 }
 
-func (h *Conn) updateInterest(changes map[string]bool) {
-	h.interestMu.Lock()
-	defer h.interestMu.Unlock()
-	for name, begin := range changes {
+func (ec *Conn) updateInterest(changes map[string]bool) {
+	ec.interestMu.Lock()
+	defer ec.interestMu.Unlock()
+	for name, interested := range changes {
 		switch {
-		case begin == h.interest[name] || h.stopped:
-		case !begin:
-			delete(h.interest, name)
-			h.server.fwd.Table.RemoveConsumer(name, h.out)
-		case forward.CheckAddress(name) == nil && h.server.store.Distribution(name) == store.Multicast: // else its policies are old, and new ones on their way
-			h.interest[name] = true
-			h.server.fwd.Table.AddConsumer(name, h.out)
+		case interested == ec.interest[name] || ec.stopped:
+		case !interested:
+			delete(ec.interest, name)
+			ec.server.fwd.Table.RemoveConsumer(name, ec.out)
+		// otherwise the edge's policies are stale, and it is about to get new ones
+		case forward.CheckAddress(name) == nil && ec.server.store.Distribution(name) == store.Multicast:
+			ec.interest[name] = true
+			ec.server.fwd.Table.AddConsumer(name, ec.out)
 		}
 	}
 }
 
-// stopCopies has no more copies go to the edge. It may be called again.
-func (h *Conn) stopCopies() {
-	h.interestMu.Lock()
-	defer h.interestMu.Unlock()
-	if h.stopped || h.out == nil {
+// stopCopies removes the edge from all addresses and closes its send queue. It is idempotent.
+func (ec *Conn) stopCopies() {
+	ec.interestMu.Lock()
+	defer ec.interestMu.Unlock()
+	if ec.stopped || ec.out == nil {
 		return
 	}
-	h.stopped = true
-	h.streams.SetPrimary(nil)
-	for name := range h.interest {
-		h.server.fwd.Table.RemoveConsumer(name, h.out)
+	ec.stopped = true
+	ec.streams.SetPrimary(nil)
+	for name := range ec.interest {
+		ec.server.fwd.Table.RemoveConsumer(name, ec.out)
 	}
-	h.out.Close(nil)
+	ec.out.Close(nil)
 }
 
-// Closed forgets the edge.
-func (h *Conn) Closed(c *endpoint.Conn, err error) {
-	h.stopCopies()
-	h.mu.Lock()
-	h.control = nil
-	h.packets.Close()
-	h.mu.Unlock()
-	h.unregister()
-	if len(h.detached) > 0 {
+// Closed unregisters the edge. Its detached subscriptions start to expire after reattachTimeout.
+func (ec *Conn) Closed(c *endpoint.Conn, err error) {
+	ec.stopCopies()
+	ec.mu.Lock()
+	ec.control = nil
+	ec.packets.Close()
+	ec.mu.Unlock()
+	ec.unregister()
+	if len(ec.detached) > 0 {
 		time.AfterFunc(reattachTimeout, func() {
-			for _, s := range h.detached {
-				s.ParentEnded(store.ConnectionClose) // one that was attached again meanwhile does not mind
+			for _, s := range ec.detached {
+				s.ParentEnded(store.ConnectionClose) // no effect if the subscription has been attached again
 			}
 		})
 	}
-	h.Handler.Closed(c, err)
+	ec.Handler.Closed(c, err)
 }
 
-// Delivered takes in what the edge tells, and what its clients publish.
-func (h *Conn) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
+// Delivered handles control messages and packets, and passes publishes to the client handler.
+func (ec *Conn) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 	var err error
 	switch r.Data() {
 	case wire.LinkEdge:
 		var msg wire.FromEdge
-		if err = wire.DecodeControl(d.Message.Bytes(), &msg); err == nil && h.out != nil {
-			h.handleControl(&msg)
+		if err = wire.DecodeControl(d.Message.Bytes(), &msg); err == nil && ec.out != nil {
+			ec.handleControl(&msg)
 		}
 	case wire.LinkWaypoint:
 		var to string
-		var body []byte
-		if body, _, to, err = wire.DecodePacket(d.Message.Bytes()); err == nil {
-			h.server.peers.SendPacket(h.name, to, body)
+		var packet []byte
+		if packet, _, to, err = wire.DecodePacket(d.Message.Bytes()); err == nil {
+			ec.server.peers.SendPacket(ec.name, to, packet)
 		}
 	default:
-		h.Handler.Delivered(r, d)
+		ec.Handler.Delivered(r, d)
 		return
 	}
 	if err != nil {
@@ -253,80 +258,86 @@ func (h *Conn) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 	r.Grant(1, r.Conn().Batch())
 }
 
-// sendPacket hands a body to the edge.
-func (h *Conn) sendPacket(way, content []byte) bool {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	return h.packets.Send(h.server.local, way, content)
+// sendPacket queues a waypoint packet for the edge.
+func (ec *Conn) sendPacket(header, content []byte) bool {
+	ec.mu.Lock()
+	defer ec.mu.Unlock()
+	return ec.packets.Send(ec.server.local, header, content)
 }
 
-// Credit sends what has waited for it.
-func (h *Conn) Credit(s *endpoint.Sender) {
+// Credit sends the messages that were waiting for credit.
+func (ec *Conn) Credit(s *endpoint.Sender) {
 	switch x := s.Data().(type) {
 	case *forward.SendQueue:
 		x.Flush(s.Conn().Batch())
 	case *forward.StreamQueue:
 		x.Flush(s.Conn().Batch())
 	case string:
-		h.mu.Lock()
-		h.flushLocked(s.Conn().Batch())
-		h.mu.Unlock()
+		ec.mu.Lock()
+		ec.flushLocked(s.Conn().Batch())
+		ec.mu.Unlock()
 	default:
-		h.Handler.Credit(s)
+		ec.Handler.Credit(s)
 	}
 }
 
-// Outcome hands on what became of a copy.
-func (h *Conn) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
+// Outcome passes the outcome of a copy to its send queue, or to the client handler.
+func (ec *Conn) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
 	switch x := s.Data().(type) {
 	case *forward.SendQueue:
 		x.Outcome(o, s.Conn().Batch())
 	case *forward.StreamQueue:
 		x.Outcome(o, s.Conn().Batch())
 	default:
-		h.Handler.Outcome(s, o)
+		ec.Handler.Outcome(s, o)
 	}
 }
 
-// Detached gives the connection up where it is one of the links that an edge needs.
-func (h *Conn) Detached(l endpoint.Link, d endpoint.Detached) {
+// Detached closes the connection if a standard link has ended.
+func (ec *Conn) Detached(l endpoint.Link, d endpoint.Detached) {
 	switch x := l.Data().(type) {
 	case *forward.StreamQueue:
-		h.streams.Remove(x, l.Conn().Batch())
+		ec.streams.Remove(x, l.Conn().Batch())
 		l.Session().End(nil)
 	case *forward.SendQueue, string:
-		h.stopCopies()
+		ec.stopCopies()
 		if !d.Lost {
 			l.Conn().Close(nil)
 		}
 	default:
-		h.Handler.Detached(l, d)
+		ec.Handler.Detached(l, d)
 	}
 }
 
-// flushLocked tells the edge the state of the moment, as far as there is credit.
-func (h *Conn) flushLocked(b *endpoint.Batch) {
-	h.packets.Flush(h.server.local, b)
-	for h.control != nil && (h.policiesDirty || h.viewDirty || h.leave || h.duplicateAt != h.duplicateSent || h.partitioned != h.partitionedSent || len(h.statusUpdates) > 0 || len(h.linkedUpdates) > 0 || len(h.queueUpdates) > 0) {
-		c := wire.ToEdge{Addresses: wire.Chunk(h.statusUpdates, 500), Linked: wire.Chunk(h.linkedUpdates, 500), Queues: wire.Chunk(h.queueUpdates, 500), Leave: h.leave, DuplicateAt: h.duplicateAt}
-		if h.partitioned {
-			c.PartitionedFor = max(h.server.store.PartitionedFor(), 1)
+// flushLocked sends the pending packets and control updates while the links have credit.
+func (ec *Conn) flushLocked(b *endpoint.Batch) {
+	ec.packets.Flush(ec.server.local, b)
+	for ec.control != nil && ec.hasUpdatesLocked() {
+		c := wire.ToEdge{Addresses: wire.Chunk(ec.statusUpdates, 500), Linked: wire.Chunk(ec.linkedUpdates, 500),
+			Queues: wire.Chunk(ec.queueUpdates, 500), Leave: ec.leave, DuplicateAt: ec.duplicateAt}
+		if ec.partitioned {
+			c.PartitionedFor = max(ec.server.store.PartitionedFor(), 1)
 		}
-		if h.policiesDirty {
-			c.Policies = append([]byte{}, h.server.store.Policies()...)
+		if ec.policiesDirty {
+			c.Policies = append([]byte{}, ec.server.store.Policies()...)
 		}
-		if h.viewDirty {
-			c.Network = h.server.peers.View()
+		if ec.viewDirty {
+			c.Network = ec.server.peers.View()
 		}
-		if _, err := h.control.Send(&endpoint.Outgoing{Tail: wire.EncodeControl(&c), Settled: true}, b); err != nil {
+		if _, err := ec.control.Send(&endpoint.Outgoing{Tail: wire.EncodeControl(&c), Settled: true}, b); err != nil {
 			return
 		}
-		h.policiesDirty, h.viewDirty, h.leave, h.duplicateSent, h.partitionedSent = false, false, false, h.duplicateAt, h.partitioned
-		wire.DeleteChunk(h.statusUpdates, c.Addresses)
-		wire.DeleteChunk(h.linkedUpdates, c.Linked)
-		wire.DeleteChunk(h.queueUpdates, c.Queues)
+		ec.policiesDirty, ec.viewDirty, ec.leave, ec.duplicateSent, ec.partitionedSent = false, false, false, ec.duplicateAt, ec.partitioned
+		wire.DeleteChunk(ec.statusUpdates, c.Addresses)
+		wire.DeleteChunk(ec.linkedUpdates, c.Linked)
+		wire.DeleteChunk(ec.queueUpdates, c.Queues)
 	}
 }
 
-// Dropped counts what is lost with a link to an edge.
-func (h *Conn) Dropped(l *endpoint.Sender, copies int) { h.server.fwd.CountUnsent(l, copies) }
+func (ec *Conn) hasUpdatesLocked() bool {
+	return ec.policiesDirty || ec.viewDirty || ec.leave || ec.duplicateAt != ec.duplicateSent || ec.partitioned != ec.partitionedSent ||
+		len(ec.statusUpdates) > 0 || len(ec.linkedUpdates) > 0 || len(ec.queueUpdates) > 0
+}
+
+// Dropped counts the copies that were lost with a link.
+func (ec *Conn) Dropped(l *endpoint.Sender, copies int) { ec.server.fwd.CountUnsent(l, copies) }

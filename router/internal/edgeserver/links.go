@@ -9,9 +9,10 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// RewriteRequest reads whose subscription a link is. nil does nothing: it is a client's own.
-func (h *Conn) RewriteRequest(r *store.SubscribeRequest) {
-	if h == nil {
+// RewriteRequest replaces the edge's identity in r with that of its client, from the link properties. It does nothing
+// on a nil *Conn, which stands for a client's own connection.
+func (ec *Conn) RewriteRequest(r *store.SubscribeRequest) {
+	if ec == nil {
 		return
 	}
 	r.Owner, _ = r.Properties[wire.PropEdgeOwner].(string)
@@ -21,67 +22,68 @@ func (h *Conn) RewriteRequest(r *store.SubscribeRequest) {
 	for _, p := range []amqp.Symbol{wire.PropEdgeOwner, wire.PropEdgeContainer, wire.PropEdgeLink} {
 		delete(r.Properties, p)
 	}
-	delete(h.detached, wire.SubscriptionID(r))
+	delete(ec.detached, wire.SubscriptionID(r))
 }
 
-func (h *Conn) ReportAdmission(address string, a store.Admission) {
+// ReportAdmission implements forward.EdgeConn.
+func (ec *Conn) ReportAdmission(address string, a store.Admission) {
 	w := wire.AddressStatus{Durable: a.Kind == store.Durable}
 	if a.Kind == store.Reject {
 		w = wire.AddressStatus{Durable: true, Refusal: amqp.AppendState(nil, amqp.Rejected{Error: a.Err})}
 	}
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	t := h.published[address]
+	ec.mu.Lock()
+	defer ec.mu.Unlock()
+	t := ec.published[address]
 	if t == nil || !t.unreported && t.Durable == w.Durable && string(t.Refusal) == string(w.Refusal) {
 		return
 	}
-	t.AddressStatus, t.unreported, h.statusUpdates[address] = w, false, w
-	h.flushLocked(nil)
+	t.AddressStatus, t.unreported, ec.statusUpdates[address] = w, false, w
+	ec.flushLocked(nil)
 }
 
-// publishedAddress is what an edge was told last of an address, and how many of its links publish there.
+// publishedAddress is an address that the edge publishes to, with the last status sent.
 type publishedAddress struct {
 	wire.AddressStatus
-	unreported bool // it has attached one and heard nothing since: it may have publishers wait for that
+	unreported bool // a link was attached since then, and the edge may be waiting for the status
 	links      int
 }
 
-// AddPublisher notes a link that publishes to an address.
-func (h *Conn) AddPublisher(address string) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if h.published[address] == nil {
-		h.published[address] = &publishedAddress{}
+// AddPublisher implements forward.EdgeConn.
+func (ec *Conn) AddPublisher(address string) {
+	ec.mu.Lock()
+	defer ec.mu.Unlock()
+	if ec.published[address] == nil {
+		ec.published[address] = &publishedAddress{}
 	}
-	t := h.published[address]
+	t := ec.published[address]
 	t.links++
 	t.unreported = forward.TemporaryOwner(address) == ""
 }
 
-// RemovePublisher undoes publishes. With the last link the edge has forgotten, too, what it was told.
-func (h *Conn) RemovePublisher(address string) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	t := h.published[address]
+// RemovePublisher implements forward.EdgeConn. The edge forgets the address's status with its last link.
+func (ec *Conn) RemovePublisher(address string) {
+	ec.mu.Lock()
+	defer ec.mu.Unlock()
+	t := ec.published[address]
 	if t == nil {
 		return
 	}
 	if t.links--; t.links == 0 {
-		delete(h.published, address)
-		delete(h.statusUpdates, address)
+		delete(ec.published, address)
+		delete(ec.statusUpdates, address)
 	}
 }
 
 // resolveQueues answers an edge router's lookups, and reports the queues among the addresses that it newly wants.
-func (h *Conn) resolveQueues(c *wire.FromEdge) {
-	st := h.server.store
+func (ec *Conn) resolveQueues(c *wire.FromEdge) {
+	st := ec.server.store
 	for address, wanted := range c.Interest {
 		if wanted && st.Distribution(address) == store.Queue {
-			h.sendQueueStatus(address, true, nil)
+			ec.sendQueueStatus(address, true, nil)
 		}
 	}
 	for address, create := range c.Resolve {
-		respond := func(queue bool, err *amqp.Error) { h.sendQueueStatus(address, queue, err) }
+		respond := func(queue bool, err *amqp.Error) { ec.sendQueueStatus(address, queue, err) }
 		if st.Distribution(address) != store.Multicast {
 			respond(true, nil)
 		} else if !st.ResolveQueue(address, create, respond) {
@@ -90,23 +92,23 @@ func (h *Conn) resolveQueues(c *wire.FromEdge) {
 	}
 }
 
-func (h *Conn) sendQueueStatus(address string, queue bool, refusal *amqp.Error) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	status := h.queueUpdates[address] // a refusal that is still unsent must not be overwritten
+func (ec *Conn) sendQueueStatus(address string, queue bool, refusal *amqp.Error) {
+	ec.mu.Lock()
+	defer ec.mu.Unlock()
+	status := ec.queueUpdates[address] // a refusal that is still unsent must not be overwritten
 	status.Queue = queue
 	if refusal != nil {
 		status.Refusal = amqp.AppendState(nil, amqp.Rejected{Error: refusal})
 	}
-	h.queueUpdates[address] = status
-	h.flushLocked(nil)
+	ec.queueUpdates[address] = status
+	ec.flushLocked(nil)
 }
 
 // SubscriberDetached remembers a subscription until the edge reports that its client's session or connection has ended,
 // which may start its expiry. It must be called on the connection's reader goroutine.
-func (h *Conn) SubscriberDetached(r *store.SubscribeRequest, sub store.Subscription) {
-	h.detached[wire.SubscriptionID(r)] = sub
+func (ec *Conn) SubscriberDetached(r *store.SubscribeRequest, sub store.Subscription) {
+	ec.detached[wire.SubscriptionID(r)] = sub
 }
 
 // Queue returns the send queue for the edge's clients.
-func (h *Conn) Queue() *forward.SendQueue { return h.out }
+func (ec *Conn) Queue() *forward.SendQueue { return ec.out }

@@ -15,11 +15,11 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// Edges are nodes that hang below others, by one connection each. The network knows of an edge only by the node above it: what its clients receive from counts as
-// wanted there, what they publish is published there, and what they subscribe to durably is subscribed to there. So thousands of edges cost the other
-// nodes nothing, and an edge may go to another node above it and go on.
+// The network knows an edge only through its interior router: the interest, publishes and subscriptions of the edge's
+// clients all count as that router's. So thousands of edges cost the other routers almost nothing, and an edge can move
+// to another interior router and continue.
 
-// Config configures an edges. All fields are required.
+// Config configures a Server. All fields are required.
 type Config struct {
 	Local     *wire.Local
 	Forwarder *forward.Forwarder
@@ -62,70 +62,72 @@ type Server struct {
 	all map[string]*Conn // by name
 }
 
-// New returns a server without edges. Call SetStore before serveEdge.
+// New returns a server without edges. Call SetStore before Serve.
 func New(cfg Config) *Server {
 	return &Server{local: cfg.Local, fwd: cfg.Forwarder, peers: cfg.Peers, newClientHandler: cfg.NewClientHandler, all: map[string]*Conn{}}
 }
 
 // SetStore sets the store whose policies and admissions the edges are sent.
-func (e *Server) SetStore(s store.Store) { e.store = s }
+func (srv *Server) SetStore(s store.Store) { srv.store = s }
 
 // PolicyChanged sends the store's policies to all edges.
-func (e *Server) PolicyChanged() { e.broadcast(func(h *Conn) { h.policiesDirty = true }) }
+func (srv *Server) PolicyChanged() { srv.broadcast(func(ec *Conn) { ec.policiesDirty = true }) }
 
 // NetworkChanged sends a new view of the network to all edges.
-func (e *Server) NetworkChanged() { e.broadcast(func(h *Conn) { h.viewDirty = true }) }
+func (srv *Server) NetworkChanged() { srv.broadcast(func(ec *Conn) { ec.viewDirty = true }) }
 
 // SendPacket queues a waypoint packet for an edge. attached is false if the edge is not attached to this router.
-func (e *Server) SendPacket(from, edge string, packet []byte) (sent, attached bool) {
-	h := e.find(edge)
-	return h != nil && h.sendPacket(wire.PacketHeader(from, edge), packet), h != nil
+func (srv *Server) SendPacket(from, edge string, packet []byte) (sent, attached bool) {
+	ec := srv.find(edge)
+	return ec != nil && ec.sendPacket(wire.PacketHeader(from, edge), packet), ec != nil
 }
 
 // Tick sends the edges what has changed without a notification. It must be called periodically.
-func (e *Server) Tick(now time.Time) {
-	e.pollStore(e.store)
-	e.checkDuplicates(now)
+func (srv *Server) Tick(now time.Time) {
+	srv.pollStore(srv.store)
+	srv.checkDuplicates(now)
 }
 
 // Serve serves the connection of an edge until it ends or ctx is done. When drain is done, the edge is asked to move to
-// another router, and is disconnected after leaveWithin.
-func (e *Server) Serve(ctx, drain context.Context, nc net.Conn) {
-	h := &Conn{
-		server: e, statusUpdates: map[string]wire.AddressStatus{}, linkedUpdates: map[string]bool{}, published: map[string]*publishedAddress{}, interest: map[string]bool{},
+// another router, and is disconnected after leaveTimeout.
+func (srv *Server) Serve(ctx, drain context.Context, nc net.Conn) {
+	ec := &Conn{
+		server: srv, statusUpdates: map[string]wire.AddressStatus{}, linkedUpdates: map[string]bool{},
+		published: map[string]*publishedAddress{}, interest: map[string]bool{},
 		queueUpdates: map[string]wire.QueueStatus{}, detached: map[wire.Digest]store.Subscription{},
 	}
-	h.Handler = e.newClientHandler(h)
+	ec.Handler = srv.newClientHandler(ec)
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 	defer context.AfterFunc(drain, func() {
-		h.requestLeave()
+		ec.requestLeave()
 		time.AfterFunc(leaveTimeout, stop)
 	})()
-	err := endpoint.Accept(nc, e.local.EdgeConfig(), h).Run(ctx)
-	e.local.Logger.Debug("edge connection ended", "edge", h.name, "error", err)
+	err := endpoint.Accept(nc, srv.local.EdgeConfig(), ec).Run(ctx)
+	srv.local.Logger.Debug("edge connection ended", "edge", ec.name, "error", err)
 }
 
-// reattachTimeout is how long an edge has to come to another node, and bring its clients' durable subscriptions there, before they count as gone and their time-outs begin.
+// reattachTimeout is how long a disconnected edge has to attach its durable subscriptions at another router before they
+// start to expire.
 const reattachTimeout = 30 * time.Second
 
-// leaveTimeout is how long an edge has to go to another node when this one stops: there it hears of nothing that it has sent here.
+// leaveTimeout is how long an edge has to collect its outcomes and leave when this router stops.
 const leaveTimeout = 2 * time.Second
 
-// broadcast has something told to all edges.
-func (e *Server) broadcast(note func(*Conn)) {
-	for _, h := range e.list() {
-		h.mu.Lock()
-		note(h)
-		h.flushLocked(nil)
-		h.mu.Unlock()
+// broadcast calls update for each edge, with its lock held, and sends the result.
+func (srv *Server) broadcast(update func(*Conn)) {
+	for _, ec := range srv.list() {
+		ec.mu.Lock()
+		update(ec)
+		ec.flushLocked(nil)
+		ec.mu.Unlock()
 	}
 }
 
-// Evict ends the connection of an edge whose name a node of the network has: when it comes again it is told so.
-func (e *Server) Evict(name string) {
-	if h := e.find(name); h != nil {
-		h.conn.Close(errNameTaken(name))
+// Evict disconnects the edge of that name, if there is one, because an interior router has the same name.
+func (srv *Server) Evict(name string) {
+	if ec := srv.find(name); ec != nil {
+		ec.conn.Close(errNameTaken(name))
 	}
 }
 
@@ -133,151 +135,156 @@ func errNameTaken(edge string) *amqp.Error {
 	return amqp.Errorf(amqp.ErrCondNotAllowed, "edge %q has the name of another node: names must be unique in a network", edge)
 }
 
-// find finds an edge; nil: there is none of that name below this node.
-func (e *Server) find(name string) *Conn {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	return e.all[name]
+// find returns the attached edge of that name, or nil.
+func (srv *Server) find(name string) *Conn {
+	srv.mu.Lock()
+	defer srv.mu.Unlock()
+	return srv.all[name]
 }
 
-func (e *Server) list() []*Conn {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	all := make([]*Conn, 0, len(e.all))
-	for _, h := range e.all {
-		all = append(all, h)
+func (srv *Server) list() []*Conn {
+	srv.mu.Lock()
+	defer srv.mu.Unlock()
+	all := make([]*Conn, 0, len(srv.all))
+	for _, ec := range srv.all {
+		all = append(all, ec)
 	}
 	return all
 }
 
-// SetTemporaryLinked tells an edge that there are links elsewhere to an address of its own, or none any more. False: it is not below this node.
-func (e *Server) SetTemporaryLinked(edge, address string, begin bool) bool {
-	h := e.find(edge)
-	if h == nil {
+// SetTemporaryLinked implements forward.Edges.
+func (srv *Server) SetTemporaryLinked(edge, address string, linked bool) bool {
+	ec := srv.find(edge)
+	if ec == nil {
 		return false
 	}
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	h.linkedUpdates[address] = begin
-	h.flushLocked(nil)
+	ec.mu.Lock()
+	defer ec.mu.Unlock()
+	ec.linkedUpdates[address] = linked
+	ec.flushLocked(nil)
 	return true
 }
 
 // NotifyQueue notifies an edge router that address is a queue.
-func (e *Server) NotifyQueue(edge, address string) {
-	if h := e.find(edge); h != nil {
-		h.sendQueueStatus(address, true, nil)
+func (srv *Server) NotifyQueue(edge, address string) {
+	if ec := srv.find(edge); ec != nil {
+		ec.sendQueueStatus(address, true, nil)
 	}
 }
 
-// pollStore tells edges whether this node is cut off from the cluster; and what is not refused any more, or was not known when they asked: they send nothing there, by which that would be seen.
-func (e *Server) pollStore(st store.Store) {
-	cut := st.PartitionedFor() > 0
-	for _, h := range e.list() {
+// pollStore tells the edges whether this router has a quorum. It also refreshes the statuses that are rejections or
+// still unreported, because an edge sends no message to those addresses that would trigger an update.
+func (srv *Server) pollStore(st store.Store) {
+	partitioned := st.PartitionedFor() > 0
+	for _, ec := range srv.list() {
 		var due []string
-		h.mu.Lock()
-		if h.partitioned != cut {
-			h.partitioned, h.policiesDirty = cut, h.policiesDirty || !cut // an edge does not trust the policies of a partitioned router
-			h.flushLocked(nil)
+		ec.mu.Lock()
+		if ec.partitioned != partitioned {
+			// an edge does not trust the policies of a partitioned router
+			ec.partitioned, ec.policiesDirty = partitioned, ec.policiesDirty || !partitioned
+			ec.flushLocked(nil)
 		}
-		for address, t := range h.published {
+		for address, t := range ec.published {
 			if t.Refusal != nil || t.unreported {
 				due = append(due, address)
 			}
 		}
-		h.mu.Unlock()
+		ec.mu.Unlock()
 		for _, address := range due {
 			if a := st.Admit(address); a.Kind != store.Wait {
-				h.ReportAdmission(address, a)
+				ec.ReportAdmission(address, a)
 			}
 		}
 	}
 }
 
-// register has all that leads to the edge lead to this connection. False: it is not let in.
-func (h *Conn) register() bool {
-	all := h.server
-	all.registerMu.Lock()
-	defer all.registerMu.Unlock()
-	if err := all.checkSuperseded(h.name, h.incarnation); err != nil { // by one that has come since it opened
-		h.conn.Close(err)
+// register makes this the edge's connection, and closes any earlier one. It returns false if the edge is refused.
+func (ec *Conn) register() bool {
+	server := ec.server
+	server.registerMu.Lock()
+	defer server.registerMu.Unlock()
+	if err := server.checkSuperseded(ec.name, ec.incarnation); err != nil { // by an edge that registered after this one opened
+		ec.conn.Close(err)
 		return false
 	}
-	all.mu.Lock()
-	before := all.all[h.name]
+	server.mu.Lock()
+	before := server.all[ec.name]
 
-	all.all[h.name] = h
-	all.mu.Unlock()
+	server.all[ec.name] = ec
+	server.mu.Unlock()
 	if before != nil {
-		if before.incarnation != h.incarnation { // it has been started again, or there are two
-			before.conn.Close(h.errSuperseded())
+		if before.incarnation != ec.incarnation { // the edge has restarted, or two edges have this name
+			before.conn.Close(ec.errSuperseded())
 			time.AfterFunc(time.Second, before.conn.Abort)
 		} else {
-			before.conn.Abort() // nobody may have noticed that it is dead
+			before.conn.Abort() // the old connection may be dead without having timed out
 		}
 		before.stopCopies()
 	}
-	since, _ := h.conn.Remote().Properties[wire.PropEdgeSince].(uint64)
+	since, _ := ec.conn.Remote().Properties[wire.PropEdgeSince].(uint64)
 	since = max(since, 1)
-	h.server.fwd.Table.SetEdgeQueue(h.name, h.out, since)
-	h.server.fwd.Temporaries.EdgeAttached(h.name)
-	h.server.peers.AdvertiseEdge(h.name, since)
+	ec.server.fwd.Table.SetEdgeQueue(ec.name, ec.out, since)
+	ec.server.fwd.Temporaries.EdgeAttached(ec.name)
+	ec.server.peers.AdvertiseEdge(ec.name, since)
 	return true
 }
 
-// unregister undoes that, unless the edge has come back by another connection.
-func (h *Conn) unregister() {
-	all := h.server
-	all.registerMu.Lock()
-	defer all.registerMu.Unlock()
-	all.mu.Lock()
-	last := h.name != "" && all.all[h.name] == h
+// unregister undoes register, unless a newer connection has replaced this one.
+func (ec *Conn) unregister() {
+	server := ec.server
+	server.registerMu.Lock()
+	defer server.registerMu.Unlock()
+	server.mu.Lock()
+	last := ec.name != "" && server.all[ec.name] == ec
 	if last {
-		delete(all.all, h.name)
+		delete(server.all, ec.name)
 	}
-	all.mu.Unlock()
+	server.mu.Unlock()
 	if last {
-		h.server.fwd.Table.SetEdgeQueue(h.name, h.out, 0)
-		h.server.peers.AdvertiseEdge(h.name, 0)
-		h.server.fwd.Temporaries.EdgeDetached(h.name)
-		h.server.local.Logger.Warn("an edge is not connected", "edge", h.name)
+		ec.server.fwd.Table.SetEdgeQueue(ec.name, ec.out, 0)
+		ec.server.peers.AdvertiseEdge(ec.name, 0)
+		ec.server.fwd.Temporaries.EdgeDetached(ec.name)
+		ec.server.local.Logger.Warn("edge disconnected", "edge", ec.name)
 	}
 }
 
-// checkSuperseded says that an edge is not let in, since a younger one has its name; nil: there is none.
-func (e *Server) checkSuperseded(name string, start uint64) *amqp.Error {
-	h := e.find(name)
-	if h == nil || h.incarnation <= start {
+// checkSuperseded returns an error if an edge of that name with a later incarnation is attached. Only one edge of a
+// name can attach to a router, because routes go by name.
+func (srv *Server) checkSuperseded(name string, incarnation uint64) *amqp.Error {
+	ec := srv.find(name)
+	if ec == nil || ec.incarnation <= incarnation {
 		return nil
 	}
-	return h.errSuperseded()
+	return ec.errSuperseded()
 }
 
-// errSuperseded is what the edge is told that had the name before.
-func (h *Conn) errSuperseded() *amqp.Error {
-	return amqp.Errorf(amqp.ErrCondNotAllowed, "another edge %q, started later, is connected from %s: %s", h.name, h.conn.NetConn().RemoteAddr(), wire.DuplicateNameHint)
+// errSuperseded returns the error for an older edge with the same name as this one.
+func (ec *Conn) errSuperseded() *amqp.Error {
+	return amqp.Errorf(amqp.ErrCondNotAllowed, "another edge named %q, started later, is connected from %s: %s",
+		ec.name, ec.conn.NetConn().RemoteAddr(), wire.DuplicateNameHint)
 }
 
-// checkDuplicates tells operators, and the edges below this node, of others with their names.
-func (e *Server) checkDuplicates(now time.Time) {
-	edges := e.list()
+// checkDuplicates reports edges whose name is also attached to another router, in the log and to the edge. Both edges
+// stay connected, but replies and requests reach only one of them, which only an operator can fix.
+func (srv *Server) checkDuplicates(now time.Time) {
+	edges := srv.list()
 	if len(edges) == 0 {
 		return
 	}
-	twins := e.fwd.Table.DuplicateEdges()
-	for _, h := range edges {
-		nodes := twins[h.name]
-		h.mu.Lock()
+	duplicates := srv.fwd.Table.DuplicateEdges()
+	for _, ec := range edges {
+		nodes := duplicates[ec.name]
+		ec.mu.Lock()
 		switch {
 		case nodes == nil:
-			h.duplicateSince, h.duplicateAt = time.Time{}, ""
-		case h.duplicateSince.IsZero():
-			h.duplicateSince = now
-		case h.duplicateAt == "" && now.Sub(h.duplicateSince) >= wire.DuplicateNameTimeout:
-			h.duplicateAt = strings.Join(slices.DeleteFunc(nodes, func(n string) bool { return n == e.local.Node }), ", ")
-			h.flushLocked(nil)
-			e.local.Logger.Error("two edges have one name: "+wire.DuplicateNameHint, "edge", h.name, "other-below", h.duplicateAt)
+			ec.duplicateSince, ec.duplicateAt = time.Time{}, ""
+		case ec.duplicateSince.IsZero():
+			ec.duplicateSince = now
+		case ec.duplicateAt == "" && now.Sub(ec.duplicateSince) >= wire.DuplicateNameTimeout:
+			ec.duplicateAt = strings.Join(slices.DeleteFunc(nodes, func(n string) bool { return n == srv.local.Node }), ", ")
+			ec.flushLocked(nil)
+			srv.local.Logger.Error("two edges have the same name: "+wire.DuplicateNameHint, "edge", ec.name, "other-parent", ec.duplicateAt)
 		}
-		h.mu.Unlock()
+		ec.mu.Unlock()
 	}
 }
