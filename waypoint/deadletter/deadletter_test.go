@@ -14,11 +14,13 @@ func TestWrapUnwrap(t *testing.T) {
 	for name, m := range map[string]amqp.Message{
 		"plain":     {Data: [][]byte{[]byte("body")}},
 		"annotated": {MessageAnnotations: amqp.Map{{Key: amqp.Symbol("x-opt-a"), Value: "b"}}, Data: [][]byte{[]byte("body")}},
-		"with a ttl": {Header: &amqp.Header{Durable: true, Priority: 7, TTL: amqp.Optional[uint32]{Value: 5000, Set: true}, DeliveryCount: 3},
+		"with a ttl": {Header: &amqp.Header{Durable: true, Priority: 7,
+			TTL: amqp.Optional[uint32]{Value: 5000, Set: true}, DeliveryCount: 3},
 			Properties: &amqp.Properties{MessageID: "id"}, Data: [][]byte{[]byte("body")}},
 	} {
 		before := m.Append(nil)
-		origin := Origin{Reason: "rejected", Error: "no such customer", Address: "orders", Shard: 2, Sequence: 77, Subscription: "billing", Owner: "anna", ID: 1 << 40, Deliveries: 3,
+		origin := Origin{Reason: "rejected", Error: "no such customer", Address: "orders",
+			Shard: 2, Sequence: 77, Subscription: "billing", Owner: "anna", ID: 1 << 40, Deliveries: 3,
 			Time: time.UnixMilli(1_800_000_000_000).UTC()}
 		head, body, err := Wrap(nil, before, []amqp.Change{amqp.Set("x-opt-note", "seen")}, origin)
 		if err != nil {

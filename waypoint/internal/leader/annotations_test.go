@@ -52,7 +52,8 @@ type annotationMap = map[amqp.Symbol]any
 // payload is cached or read.
 func TestAnnotationsPersist(t *testing.T) {
 	for _, cacheBytes := range []int64{1, 1 << 20} {
-		for name, change := range map[string]func(*testShard){"new leader": (*testShard).restart, "new epoch": func(ts *testShard) { ts.depose(); ts.elect() }, "new session": func(*testShard) {}} {
+		for name, change := range map[string]func(*testShard){"new leader": (*testShard).restart,
+			"new epoch": func(ts *testShard) { ts.depose(); ts.elect() }, "new session": func(*testShard) {}} {
 			t.Run(fmt.Sprint(name, ", cache bytes ", cacheBytes), func(t *testing.T) {
 				withShard(t, func(c *Config) { c.CacheBytes = cacheBytes }, func(t *testing.T, ts *testShard) {
 					sub, other := ts.subscribe("news", model.Limits{}), ts.subscribe("news", model.Limits{})

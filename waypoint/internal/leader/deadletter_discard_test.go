@@ -66,7 +66,8 @@ func TestMaxDeliveriesLowered(t *testing.T) {
 			a.outcome(sub, 1, rpc.Released, 0, d...)
 			a.send(&pb.Detach{Sub: sub, Gen: 1})
 			ts.raft.set(func(f *fakeRaft) { f.hold = true })
-			go ts.tryRequest(&pb.UpdateCursorsRequest{Limits: []*pb.CursorLimits{{Sub: sub, Limits: model.Limits{MaxDeliveries: 2}.Encode()}}}, nil)
+			go ts.tryRequest(&pb.UpdateCursorsRequest{Limits: []*pb.CursorLimits{{Sub: sub,
+				Limits: model.Limits{MaxDeliveries: 2}.Encode()}}}, nil)
 			ts.wait()
 			ts.depose()
 			ts.raft.release() // the change of limits is the old leader's last command

@@ -147,7 +147,8 @@ func runRandomDeadLetters(t *testing.T, ts *testShard, o *fakeMover, seed uint64
 			o.set(func(o *fakeMover) { o.fail = fail })
 		default:
 			last := ts.machine.LastSeq()
-			requeues = append(requeues, ts.requeue(&pb.RequeueRequest{Sub: s.id, Count: uint32(1 + rnd.IntN(5)), From: last - min(last, uint64(rnd.IntN(50))), To: "x"}))
+			requeues = append(requeues, ts.requeue(&pb.RequeueRequest{Sub: s.id,
+				Count: uint32(1 + rnd.IntN(5)), From: last - min(last, uint64(rnd.IntN(50))), To: "x"}))
 		}
 		ts.wait()
 		take()
@@ -197,7 +198,8 @@ func runRandomDeadLetters(t *testing.T, ts *testShard, o *fakeMover, seed uint64
 			// Expired messages are not flagged in the state machine, so the next leader's limits may drop one that was
 			// moved.
 			if n := letters[gone{s.id, cause.String()}]; n < by[cause].Messages || n > by[cause].Messages && cause != model.CauseExpired {
-				t.Errorf("subscription %d dropped %d messages as %v, but has %d dead letters: %s", s.id, by[cause].Messages, cause, n, ts.dropCauses(s.id))
+				t.Errorf("subscription %d dropped %d messages as %v, but has %d dead letters: %s",
+					s.id, by[cause].Messages, cause, n, ts.dropCauses(s.id))
 			}
 		}
 	}

@@ -67,7 +67,8 @@ func TestRequeueRacesPurge(t *testing.T) {
 	}{
 		"before the move": {
 			func(ts *testShard, purge, arrive func()) { purge(); arrive() },
-			"{Requeued:0 Busy:0 Failed:[{Seq:1 Error:the message was dropped in the meantime} {Seq:2 Error:the message was dropped in the meantime}] Next:0} <nil>",
+			"{Requeued:0 Busy:0 Failed:[{Seq:1 Error:the message was dropped in the meantime} " +
+				"{Seq:2 Error:the message was dropped in the meantime}] Next:0} <nil>",
 		},
 		"during the move": {
 			func(ts *testShard, purge, arrive func()) {
@@ -191,7 +192,8 @@ func TestRequeueAheadOfDispatch(t *testing.T) {
 		p.publishValues("dead", "a", "b", "c")
 		a.attach(sub, 1, 1)
 		first := wantSeqs(t, a, "1")
-		wantResponse(t, ts.requeue(&pb.RequeueRequest{Sub: sub, From: 3, Count: 1, To: "x"}), "{Requeued:0 Busy:0 Failed:[{Seq:3 Error:gone}] Next:0} <nil>")
+		wantResponse(t, ts.requeue(&pb.RequeueRequest{Sub: sub, From: 3, Count: 1, To: "x"}),
+			"{Requeued:0 Busy:0 Failed:[{Seq:3 Error:gone}] Next:0} <nil>")
 		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 2})
 		a.accept(sub, 1, wantSeqs(t, a, "3")...)
 		a.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 10})

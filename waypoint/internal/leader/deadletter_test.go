@@ -282,7 +282,8 @@ func TestRequeue(t *testing.T) {
 		var bodies []string
 		for i, name := range []string{"billing", "audit", "billing", "billing"} {
 			plain := amqp.Message{Value: fmt.Sprint(i)}
-			head, tail, err := deadletter.Wrap(nil, plain.Append(nil), nil, deadletter.Origin{Reason: "rejected", Address: "jobs", Subscription: name, ID: uint64(70 + i)})
+			head, tail, err := deadletter.Wrap(nil, plain.Append(nil), nil,
+				deadletter.Origin{Reason: "rejected", Address: "jobs", Subscription: name, ID: uint64(70 + i)})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -326,7 +327,8 @@ func TestRequeue(t *testing.T) {
 // A targeted message reaches only its subscription and causes no gap in the others, across leader changes.
 func TestTargetedMessage(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		one, live, idle, full := ts.subscribe("jobs", model.Limits{}), ts.subscribe("jobs", model.Limits{}), ts.subscribe("jobs", model.Limits{}), ts.subscribe("jobs", model.Limits{MaxMessages: 2})
+		one, live, idle, full := ts.subscribe("jobs", model.Limits{}), ts.subscribe("jobs", model.Limits{}),
+			ts.subscribe("jobs", model.Limits{}), ts.subscribe("jobs", model.Limits{MaxMessages: 2})
 		p, a := ts.connect("r1", 1), ts.connect("r2", 1)
 		a.attach(live, 1, 10)
 		a.attach(one, 1, 10)
@@ -443,7 +445,8 @@ func TestDeadLettersKeepAnnotations(t *testing.T) {
 		for _, key := range []amqp.Symbol{"x-opt-first", "x-opt-last"} {
 			d := a.deliveries()[0]
 			reason := amqp.AppendState(nil, amqp.Modified{DeliveryFailed: true, MessageAnnotations: map[amqp.Symbol]any{key: "why"}})
-			a.send(&rpc.Outcome{Sub: sub, Gen: 1, Items: []rpc.OutcomeItem{{Seq: d.Seq, Attempts: d.Attempts, State: rpc.Modified, Flags: rpc.FlagFailed, Encoded: reason}}})
+			a.send(&rpc.Outcome{Sub: sub, Gen: 1, Items: []rpc.OutcomeItem{{Seq: d.Seq,
+				Attempts: d.Attempts, State: rpc.Modified, Flags: rpc.FlagFailed, Encoded: reason}}})
 		}
 		ts.wantMoved(o, "dead:a(max-deliveries jobs/1.1 of s1 x2)")
 		m, err := amqp.DecodeMessage(o.got[0].Payload)

@@ -29,12 +29,16 @@ func TestG04ClaimsOfAnEarlierGeneration(t *testing.T) {
 				other := ts.connect("r3", 1)
 				other.receive()
 				other.send(
-					&pb.Attach{Sub: sub, Gen: 2, Unacked: []*pb.UnackedDelivery{{Seq: 2}, {Seq: 4, Attempts: 1}, {Seq: 5}, {Seq: 6, Attempts: 7}, {Seq: 7}, {Seq: 99}}, InDoubt: []uint64{1, 3, 8, 99}},
-					&rpc.Outcome{Sub: sub, Gen: 2, Items: []rpc.OutcomeItem{{Seq: 2, State: rpc.Accepted}, {Seq: 4, Attempts: 1, State: rpc.Accepted},
-						{Seq: 5, State: rpc.Modified, Flags: rpc.FlagFailed}, {Seq: 6, Attempts: 7, State: rpc.Accepted}, {Seq: 7, State: rpc.Accepted}, {Seq: 99, State: rpc.Accepted}}})
+					&pb.Attach{Sub: sub, Gen: 2, Unacked: []*pb.UnackedDelivery{{Seq: 2},
+						{Seq: 4, Attempts: 1}, {Seq: 5}, {Seq: 6, Attempts: 7}, {Seq: 7}, {Seq: 99}}, InDoubt: []uint64{1, 3, 8, 99}},
+					&rpc.Outcome{Sub: sub, Gen: 2,
+						Items: []rpc.OutcomeItem{{Seq: 2, State: rpc.Accepted}, {Seq: 4, Attempts: 1, State: rpc.Accepted},
+							{Seq: 5, State: rpc.Modified, Flags: rpc.FlagFailed},
+							{Seq: 6, Attempts: 7, State: rpc.Accepted}, {Seq: 7, State: rpc.Accepted}, {Seq: 99, State: rpc.Accepted}}})
 				other.want("attached 1.2 backlog 7 pending [3]", "committed 1.2 6 7 99", "committed 1.2 2 4 5")
 				other.send(&pb.Credit{Sub: sub, Gen: 2, Limit: 10})
-				other.want("deliver 1.2 #5 5 count 1 again", "deliver 1.2 #3 3 count 1 again", "deliver 1.2 #6 6 count 1 again", "deliver 1.2 #7 7", "deliver 1.2 #8 8")
+				other.want("deliver 1.2 #5 5 count 1 again", "deliver 1.2 #3 3 count 1 again",
+					"deliver 1.2 #6 6 count 1 again", "deliver 1.2 #7 7", "deliver 1.2 #8 8")
 			})
 		})
 	}

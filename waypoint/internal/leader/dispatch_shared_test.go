@@ -16,7 +16,8 @@ import (
 func (ts *testShard) subscribeShared(address string, limits model.Limits) uint64 {
 	ts.t.Helper()
 	ts.subs++
-	ts.request(&pb.UpdateCursorsRequest{Start: []*pb.StartCursor{{Sub: ts.subs, Address: address, Owner: "operator", Name: address, Limits: limits.Encode(), Shared: true}}}, nil)
+	ts.request(&pb.UpdateCursorsRequest{Start: []*pb.StartCursor{{Sub: ts.subs, Address: address,
+		Owner: "operator", Name: address, Limits: limits.Encode(), Shared: true}}}, nil)
 	if !ts.cursor(ts.subs).Shared {
 		ts.t.Fatal("the cursor is not shared")
 	}
@@ -178,8 +179,10 @@ func TestSharedUndeliverableHere(t *testing.T) {
 		// A new leader learns the parked messages from the routers.
 		ts.restart()
 		a, b = ts.reconnect(a), ts.reconnect(b)
-		a.send(&pb.Attach{Sub: sub, Gen: 1, Credit: 10, Unacked: []*pb.UnackedDelivery{{Seq: 3}}, Parked: []uint64{1, 2}}, &pb.ReattachDone{})
-		b.send(&pb.Attach{Sub: sub, Gen: 1, Credit: 10, Unacked: []*pb.UnackedDelivery{{Seq: 2, Attempts: 1}, {Seq: 4}}, Parked: []uint64{1}}, &pb.ReattachDone{})
+		a.send(&pb.Attach{Sub: sub, Gen: 1, Credit: 10, Unacked: []*pb.UnackedDelivery{{Seq: 3}}, Parked: []uint64{1, 2}},
+			&pb.ReattachDone{})
+		b.send(&pb.Attach{Sub: sub, Gen: 1, Credit: 10, Unacked: []*pb.UnackedDelivery{{Seq: 2, Attempts: 1}, {Seq: 4}},
+			Parked: []uint64{1}}, &pb.ReattachDone{})
 		if more := append(a.deliveries(), b.deliveries()...); len(more) > 0 {
 			t.Errorf("got %+v", more)
 		}
@@ -202,7 +205,8 @@ func TestSharedDetach(t *testing.T) {
 		for gen := uint64(2); gen < 100; gen++ {
 			a.attach(sub, gen, 1)
 			a.send(&pb.Detach{Sub: sub, Gen: gen - 1})
-			a.want(fmt.Sprintf("attached 1.%d backlog 1", gen), fmt.Sprintf("detached 1.%d", gen-1), fmt.Sprintf("deliver 1.%d #1 one again", gen))
+			a.want(fmt.Sprintf("attached 1.%d backlog 1", gen), fmt.Sprintf("detached 1.%d", gen-1),
+				fmt.Sprintf("deliver 1.%d #1 one again", gen))
 		}
 		if n := ts.raft.count() - before; n != 0 {
 			t.Errorf("attaching and detaching took %d commands, want 0", n)
@@ -494,7 +498,8 @@ func TestSharedIdle(t *testing.T) {
 	g := &fakeRegistry{}
 	withShard(t, func(c *Config) { c.Registry = g }, func(t *testing.T, ts *testShard) {
 		limits := model.Limits{ExpiresAfterMS: 60_000}
-		used, unused, backlog, forever := ts.subscribeShared("used", limits), ts.subscribeShared("unused", limits), ts.subscribeShared("backlog", limits), ts.subscribeShared("forever", model.Limits{})
+		used, unused, backlog, forever := ts.subscribeShared("used", limits),
+			ts.subscribeShared("unused", limits), ts.subscribeShared("backlog", limits), ts.subscribeShared("forever", model.Limits{})
 		a := ts.connect("a", 1)
 		a.send(&pb.ReattachDone{})
 		a.publish("backlog", "one")

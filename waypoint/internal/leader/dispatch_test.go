@@ -184,7 +184,8 @@ func TestUndeliverableHere(t *testing.T) {
 // A parked message stays parked for its link across sessions and leaders, whether or not its outcome was acknowledged.
 // A new link gets it.
 func TestUndeliverableHereSurvivesFailover(t *testing.T) {
-	for name, change := range map[string]func(*testShard){"new leader": (*testShard).restart, "new epoch": func(ts *testShard) { ts.depose(); ts.elect() }, "new session": func(*testShard) {}} {
+	for name, change := range map[string]func(*testShard){"new leader": (*testShard).restart,
+		"new epoch": func(ts *testShard) { ts.depose(); ts.elect() }, "new session": func(*testShard) {}} {
 		t.Run(name, func(t *testing.T) {
 			withShard(t, nil, func(t *testing.T, ts *testShard) {
 				sub := ts.subscribe("news", model.Limits{})

@@ -91,7 +91,8 @@ func (a *fakeClient) receive() string {
 func (a *fakeClient) want(lines ...string) {
 	a.ts.t.Helper()
 	if got, want := a.receive(), strings.Join(lines, "\n"); got != want {
-		a.ts.t.Fatalf("%s received\n\t%s\nwant\n\t%s", a.name, strings.ReplaceAll(got, "\n", "\n\t"), strings.ReplaceAll(want, "\n", "\n\t"))
+		a.ts.t.Fatalf("%s received\n\t%s\nwant\n\t%s", a.name, strings.ReplaceAll(got, "\n", "\n\t"),
+			strings.ReplaceAll(want, "\n", "\n\t"))
 	}
 }
 

@@ -35,7 +35,8 @@ func runCompetingLinks(t *testing.T, ts *testShard, g *fakeRegistry, seed uint64
 	p := &publisher{router: "r1", total: messages}
 	p.dialer = u.hubs["r1"].Dial(1, p)
 	defer p.dialer.Close()
-	all := &ledger{t: t, sub: sub, rnd: rand.New(rand.NewPCG(seed, 5)), with: map[uint64]*sharedLink{}, got: map[uint64]bool{}, done: map[uint64]bool{}}
+	all := &ledger{t: t, sub: sub, rnd: rand.New(rand.NewPCG(seed, 5)), with: map[uint64]*sharedLink{},
+		got: map[uint64]bool{}, done: map[uint64]bool{}}
 	routers := map[string]*sharedRouter{}
 	start := func(name string, incarnation uint64) {
 		c := &sharedRouter{ledger: all, router: name, incarnation: incarnation, links: map[uint64]*sharedLink{}}
@@ -203,7 +204,8 @@ func (c *sharedRouter) delivered(d *rpc.Deliver) {
 	other := c.with[d.Seq]
 	switch {
 	case other != nil && !(other.held[d.Seq].outcome == rpc.Released || other.held[d.Seq].outcome == rpc.Modified):
-		c.t.Errorf("message %d is held by link %s %d.%d and was delivered to %s %d.%d", d.Seq, other.c.router, other.c.incarnation, other.gen, c.router, c.incarnation, k.gen)
+		c.t.Errorf("message %d is held by link %s %d.%d and was delivered to %s %d.%d", d.Seq,
+			other.c.router, other.c.incarnation, other.gen, c.router, c.incarnation, k.gen)
 	case c.done[d.Seq]:
 		c.t.Errorf("message %d was redelivered after its acknowledgement", d.Seq)
 	case c.got[d.Seq] && !d.Redelivered:

@@ -35,7 +35,8 @@ func runFlakySessions(t *testing.T, ts *testShard, seed uint64) {
 	p := &publisher{router: "r1", total: messages}
 	p.dialer = u.hubs["r1"].Dial(1, p)
 	defer p.dialer.Close()
-	c := &consumer{t: t, router: "r2", sub: sub, gen: 1, rnd: rand.New(rand.NewPCG(seed, 4)), held: map[uint64]*heldDelivery{}, got: map[uint64]bool{}}
+	c := &consumer{t: t, router: "r2", sub: sub, gen: 1, rnd: rand.New(rand.NewPCG(seed, 4)),
+		held: map[uint64]*heldDelivery{}, got: map[uint64]bool{}}
 	c.dialer = u.hubs["r2"].Dial(1, c)
 	defer c.dialer.Close()
 
@@ -65,7 +66,8 @@ type flakyNetwork struct {
 
 func newFlakyNetwork(t *testing.T, ts *testShard, seed uint64) *flakyNetwork {
 	t.Helper()
-	u := &flakyNetwork{ts: ts, rnd: rand.New(rand.NewPCG(seed, 3)), fabric: rpctest.NewFabric(), hubs: map[string]*rpc.Hub{}, leaders: map[string]*Leader{}}
+	u := &flakyNetwork{ts: ts, rnd: rand.New(rand.NewPCG(seed, 3)), fabric: rpctest.NewFabric(),
+		hubs: map[string]*rpc.Hub{}, leaders: map[string]*Leader{}}
 	for _, node := range []string{"a", "b", "r1", "r2", "r3"} {
 		hub, err := rpc.Open(rpc.Config{Network: u.fabric.Node(node), Logger: slog.New(slog.DiscardHandler)})
 		if err != nil {

@@ -109,7 +109,8 @@ func (p *uploader) Received(s *rpc.Session, list []rpc.Message) {
 		case *pb.UploadAck:
 			x := p.list[m.Upload-1]
 			if m.Refusal != nil || m.Through < x.stored || m.Through > x.sent {
-				p.t.Errorf("upload %d: got ack through %d with refusal %+v, after %d acknowledged and %d sent", m.Upload, m.Through, m.Refusal, x.stored, x.sent)
+				p.t.Errorf("upload %d: got ack through %d with refusal %+v, after %d acknowledged and %d sent",
+					m.Upload, m.Through, m.Refusal, x.stored, x.sent)
 			}
 			x.stored = m.Through
 		}

@@ -160,7 +160,8 @@ func TestLargeDuplicateIsStoredOnce(t *testing.T) {
 		for range 2 {
 			a.n++
 			a.send(&rpc.UploadPart{Upload: a.n, Address: "news", Payload: []byte("rest")})
-			a.send(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: a.n, Address: "news", Payload: []byte("head"), Upload: a.n, TailSize: 4, Key: &model.DedupKey{Window: tenMinutes}}}})
+			a.send(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: a.n, Address: "news",
+				Payload: []byte("head"), Upload: a.n, TailSize: 4, Key: &model.DedupKey{Window: tenMinutes}}}})
 		}
 		if got := a.receive(); !strings.HasSuffix(got, "ack through 2") {
 			t.Errorf("got %q", got)

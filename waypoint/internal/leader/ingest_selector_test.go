@@ -21,8 +21,10 @@ func colored(color string, size int) string {
 // Each subscription stores exactly what its selector matches, across leader changes.
 func TestSelectors(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		red, redToo := ts.subscribeSelector("news", "color = 'red'", model.Limits{}), ts.subscribeSelector("news", "color = 'red'", model.Limits{})
-		blue, green := ts.subscribeSelector("news", "color = 'blue'", model.Limits{}), ts.subscribeSelector("news", "color = 'green'", model.Limits{})
+		red, redToo := ts.subscribeSelector("news", "color = 'red'", model.Limits{}),
+			ts.subscribeSelector("news", "color = 'red'", model.Limits{})
+		blue, green := ts.subscribeSelector("news", "color = 'blue'", model.Limits{}),
+			ts.subscribeSelector("news", "color = 'green'", model.Limits{})
 		p := ts.connect("r1", 1)
 		p.receive()
 		p.publish("news", colored("red", 10), colored("white", 10), colored("blue", 10), colored("red", 20))
@@ -48,7 +50,8 @@ func TestSelectors(t *testing.T) {
 		c := ts.connect("r2", 1)
 		c.attach(red, 1, 10)
 		got := c.deliveries()
-		if len(got) != 2 || string(got[0].Payload) != colored("red", 10) || string(got[1].Payload) != colored("red", 20) || got[0].Address != "news" {
+		if len(got) != 2 || string(got[0].Payload) != colored("red", 10) ||
+			string(got[1].Payload) != colored("red", 20) || got[0].Address != "news" {
 			t.Fatalf("unexpected deliveries for red: %+v", got)
 		}
 		c.accept(red, 1, got...)
@@ -118,7 +121,8 @@ func TestG04DedupWithSelectors(t *testing.T) {
 // The tail of a large payload that several topics store is on disk once, and is deleted with the last of them.
 func TestSelectorsShareTail(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		subs := []uint64{ts.subscribe("news", model.Limits{}), ts.subscribeSelector("news", "color = 'red'", model.Limits{}), ts.subscribeSelector("news", "color <> 'blue'", model.Limits{})}
+		subs := []uint64{ts.subscribe("news", model.Limits{}), ts.subscribeSelector("news", "color = 'red'", model.Limits{}),
+			ts.subscribeSelector("news", "color <> 'blue'", model.Limits{})}
 		p := ts.connect("r1", 1)
 		payload := colored("red", 500_000)
 		p.publish("news", payload)

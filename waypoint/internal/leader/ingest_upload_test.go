@@ -33,7 +33,8 @@ func partAt(offset uint64, size int) []byte {
 // publishHead publishes the head of a message whose tail was uploaded.
 func (a *fakeClient) publishHead(upload, tailSize uint64, head string) {
 	a.n++
-	a.send(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: a.n, Address: "news", Payload: []byte(head), Upload: upload, TailSize: tailSize}}})
+	a.send(&rpc.PublishBatch{Items: []rpc.PublishItem{{StreamSeq: a.n, Address: "news",
+		Payload: []byte(head), Upload: upload, TailSize: tailSize}}})
 }
 
 // A large message is uploaded in parts and then published. It is delivered as its head, and its tail is fetched.
@@ -95,7 +96,8 @@ func TestG05UploadSurvivesFailover(t *testing.T) {
 		// A router may fetch from any leader, even before its link is reconciled.
 		ts.restart()
 		c = ts.reconnect(c)
-		c.send(&pb.Attach{Sub: sub, Gen: 1, Credit: 10, Unacked: []*pb.UnackedDelivery{{Seq: 2}}}, &pb.FetchTail{Sub: sub, Gen: 1, Seq: 2, Offset: 50, Bytes: 1000})
+		c.send(&pb.Attach{Sub: sub, Gen: 1, Credit: 10, Unacked: []*pb.UnackedDelivery{{Seq: 2}}},
+			&pb.FetchTail{Sub: sub, Gen: 1, Seq: 2, Offset: 50, Bytes: 1000})
 		c.want("welcome stream 2 last 0", "attached 1.1 backlog 1", "chunk 1.1 #2 50+250")
 		if !bytes.Equal(c.tail, partAt(50, 250)) {
 			t.Error("the fetched tail differs from the uploaded one")
@@ -265,8 +267,10 @@ func TestPartsAndPublishesShareCommands(t *testing.T) {
 		before := ts.raft.count()
 		ts.raft.release()
 		list := ts.raft.all()[before+1:]
-		if first, second := list[0], list[1]; len(first.Publish) != 1 || len(first.Part) != 1 || len(second.Part) != 1 || first.Part[0].Stream == second.Part[0].Stream {
-			t.Errorf("the first command has %d publishes and %d parts, and the second %d parts; want 1 each, from different uploads", len(first.Publish), len(first.Part), len(second.Part))
+		if first, second := list[0], list[1]; len(first.Publish) != 1 || len(first.Part) != 1 ||
+			len(second.Part) != 1 || first.Part[0].Stream == second.Part[0].Stream {
+			t.Errorf("the first command has %d publishes and %d parts, and the second %d parts; want 1 each, from different uploads",
+				len(first.Publish), len(first.Part), len(second.Part))
 		}
 		if n := len(list); n > parts+1 {
 			t.Errorf("got %d commands for %d parts", n, parts+1)

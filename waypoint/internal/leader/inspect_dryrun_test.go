@@ -45,7 +45,8 @@ func TestDryRunLimits(t *testing.T) {
 			want   uint64
 		}{
 			{model.Limits{MaxMessages: 99}, 0}, {model.Limits{MaxMessages: 1, Overflow: model.OverflowReject}, 0},
-			{model.Limits{MaxAgeMS: 30_000}, 49}, {model.Limits{MaxMessages: 80}, 19}, {model.Limits{MaxMessages: 80, MaxAgeMS: 30_000}, 49},
+			{model.Limits{MaxAgeMS: 30_000}, 49}, {model.Limits{MaxMessages: 80}, 19},
+			{model.Limits{MaxMessages: 80, MaxAgeMS: 30_000}, 49},
 			{model.Limits{MaxBytes: 40 * shard.MessageBytes(10), MaxAgeMS: 30_000}, 59 + 4}, {model.Limits{MaxMessages: 1}, 98},
 		} {
 			if got := dryRun(sub, test.limits); got != test.want {
@@ -53,10 +54,14 @@ func TestDryRunLimits(t *testing.T) {
 			}
 		}
 		size := shard.MessageBytes(10)
-		if dryRun(sub, model.Limits{MaxMessages: 80, MaxAgeMS: 30_000}); causes != fmt.Sprintf("map[limit-in-flight:{4 %d} max-age:{26 %d} max-messages:{19 %d}]", 4*size, 26*size, 19*size) {
+		if dryRun(sub,
+			model.Limits{MaxMessages: 80,
+				MaxAgeMS: 30_000}); causes != fmt.Sprintf("map[limit-in-flight:{4 %d} max-age:{26 %d} max-messages:{19 %d}]",
+			4*size, 26*size, 19*size) {
 			t.Errorf("unexpected causes: %s", causes)
 		}
-		if dryRun(sub, model.Limits{MaxMessages: 80, Overflow: model.OverflowSuspend}); causes != fmt.Sprintf("map[max-messages:{19 %d}]", 19*size) {
+		if dryRun(sub, model.Limits{MaxMessages: 80,
+			Overflow: model.OverflowSuspend}); causes != fmt.Sprintf("map[max-messages:{19 %d}]", 19*size) {
 			t.Errorf("unexpected causes with overflow suspend: %s", causes)
 		}
 		if s := ts.stats(sub); s.Messages != 99 || s.Dropped != 0 {
@@ -100,7 +105,8 @@ func TestDryRunDrop(t *testing.T) {
 			{"one acknowledged", &pb.DropMessagesRequest{Seq: 2}, 0, 0, true},
 		} {
 			test.in.Sub = sub
-			want := &pb.DryRunDropResponse{Messages: test.messages, Bytes: test.messages * shard.MessageBytes(10), InFlight: test.inFlight, Gone: test.gone}
+			want := &pb.DryRunDropResponse{Messages: test.messages, Bytes: test.messages * shard.MessageBytes(10),
+				InFlight: test.inFlight, Gone: test.gone}
 			got := new(pb.DryRunDropResponse)
 			if ts.request(&pb.DryRunDropRequest{Drop: test.in}, got); !proto.Equal(got, want) {
 				t.Errorf("%s: got %+v, want %+v", test.name, got, want)
@@ -113,7 +119,8 @@ func TestDryRunDrop(t *testing.T) {
 		if got := ts.dropMessages(&pb.DropMessagesRequest{Sub: sub, Through: 1 << 60}); got.Total != 9 {
 			t.Errorf("got %+v, want a total of 9", got)
 		}
-		if err := ts.tryRequest(&pb.DryRunDropRequest{Drop: &pb.DropMessagesRequest{Sub: 99, Seq: 1}}, nil); err == nil || !strings.Contains(err.Error(), "no cursor") {
+		if err := ts.tryRequest(&pb.DryRunDropRequest{Drop: &pb.DropMessagesRequest{Sub: 99, Seq: 1}}, nil); err == nil ||
+			!strings.Contains(err.Error(), "no cursor") {
 			t.Errorf("unknown subscription: got error %v", err)
 		}
 	})

@@ -18,7 +18,8 @@ func TestForecast(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
 		time.Sleep(10 * time.Second) // until after the first sample
-		away, served := ts.subscribe("news", model.Limits{MaxMessages: 5000, MaxAgeMS: 3_600_000}), ts.subscribe("news", model.Limits{MaxMessages: 5000})
+		away, served := ts.subscribe("news", model.Limits{MaxMessages: 5000, MaxAgeMS: 3_600_000}),
+			ts.subscribe("news", model.Limits{MaxMessages: 5000})
 		if o := ts.stats(away).Forecast; o != nil {
 			t.Errorf("got forecast %+v for a new subscription, want none", o)
 		}
@@ -43,7 +44,8 @@ func TestForecast(t *testing.T) {
 			flow(seconds, 10)
 			entries := ts.raft.count()
 			s := ts.stats(away)
-			if s.Forecast == nil || s.Forecast.Limit != "max-messages" || !proto.Equal(s.Forecast.Out, &pb.Rate{}) || s.Forecast.WindowMs > 60_000 {
+			if s.Forecast == nil || s.Forecast.Limit != "max-messages" ||
+				!proto.Equal(s.Forecast.Out, &pb.Rate{}) || s.Forecast.WindowMs > 60_000 {
 				t.Fatalf("after %d s: %+v", seconds, s.Forecast)
 			}
 			about("messages in", s.Forecast.In.Messages, 10)
@@ -59,7 +61,8 @@ func TestForecast(t *testing.T) {
 			}
 		}
 		flow(61, 0)
-		if s := ts.stats(away); s.Forecast.In.Messages > 0 || s.Forecast.Limit != "max-age" || s.Forecast.RemainingMs+s.OldestMs != 3_600_000 {
+		if s := ts.stats(away); s.Forecast.In.Messages > 0 || s.Forecast.Limit != "max-age" ||
+			s.Forecast.RemainingMs+s.OldestMs != 3_600_000 {
 			t.Errorf("without publishes and with an oldest message of %d ms: got %+v, want max-age", s.OldestMs, s.Forecast)
 		}
 		ts.restart()
@@ -91,7 +94,8 @@ func TestForecastOfStuckMessage(t *testing.T) {
 			ts.wait()
 		}
 		s := ts.stats(sub)
-		if s.Messages != 1 || s.Forecast == nil || s.Forecast.Out.Messages < 9 || s.Forecast.Limit != "max-age" || s.Forecast.RemainingMs+s.OldestMs != 3_600_000 {
+		if s.Messages != 1 || s.Forecast == nil || s.Forecast.Out.Messages < 9 ||
+			s.Forecast.Limit != "max-age" || s.Forecast.RemainingMs+s.OldestMs != 3_600_000 {
 			t.Errorf("got %d messages, the oldest %d ms old, and forecast %+v", s.Messages, s.OldestMs, s.Forecast)
 		}
 	})
@@ -108,22 +112,30 @@ func TestNextLimit(t *testing.T) {
 		limit           model.Cause
 		left            time.Duration
 	}{
-		"messages":            {messages: 500, bytes: 1000, in: &pb.Rate{Messages: 10, Bytes: 20}, limit: model.CauseMaxMessages, left: 50 * time.Second},
-		"bytes":               {messages: 500, bytes: 60_000, in: &pb.Rate{Messages: 10, Bytes: 4000}, limit: model.CauseMaxBytes, left: 10 * time.Second},
-		"slow consumer":       {messages: 500, bytes: 1000, in: &pb.Rate{Messages: 10}, out: &pb.Rate{Messages: 5}, limit: model.CauseMaxMessages, left: 100 * time.Second},
-		"balanced":            {messages: 500, bytes: 1000, in: &pb.Rate{Messages: 10}, out: &pb.Rate{Messages: 10}},
-		"all in flight":       {messages: 100, bytes: 1000, in: &pb.Rate{Messages: 10}, out: &pb.Rate{Messages: 9}},
-		"age":                 {messages: 100, bytes: 1000, oldest: 20 * time.Minute, limit: model.CauseMaxAge, left: 40 * time.Minute},
-		"age, slow consumer":  {messages: 1200 / 2, bytes: 1000, in: &pb.Rate{Messages: .2}, out: &pb.Rate{Messages: .25}, oldest: 20 * time.Minute, limit: model.CauseMaxAge, left: 80 * time.Minute},
-		"age, steady":         {messages: 600, bytes: 1000, in: &pb.Rate{Messages: .5}, out: &pb.Rate{Messages: .5}, oldest: 20 * time.Minute},
-		"age, stuck":          {messages: 600, bytes: 1000, in: &pb.Rate{Messages: .5}, out: &pb.Rate{Messages: .5}, oldest: 20 * time.Minute, stuck: true, limit: model.CauseMaxAge, left: 40 * time.Minute},
-		"age, single message": {messages: 1, bytes: 100, in: &pb.Rate{Messages: 10}, out: &pb.Rate{Messages: 10}, oldest: 20 * time.Minute, stuck: true, limit: model.CauseMaxAge, left: 40 * time.Minute},
-		"at the limit":        {messages: 1001, bytes: 1000, in: &pb.Rate{Messages: 1}, limit: model.CauseMaxMessages},
-		"suspended":           {messages: 10, cut: model.CauseSuspended, limit: model.CauseSuspended},
-		"beyond the horizon":  {messages: 10, in: &pb.Rate{Messages: 1e-7}},
+		"messages": {messages: 500, bytes: 1000, in: &pb.Rate{Messages: 10, Bytes: 20},
+			limit: model.CauseMaxMessages, left: 50 * time.Second},
+		"bytes": {messages: 500, bytes: 60_000, in: &pb.Rate{Messages: 10, Bytes: 4000},
+			limit: model.CauseMaxBytes, left: 10 * time.Second},
+		"slow consumer": {messages: 500, bytes: 1000, in: &pb.Rate{Messages: 10},
+			out: &pb.Rate{Messages: 5}, limit: model.CauseMaxMessages, left: 100 * time.Second},
+		"balanced":      {messages: 500, bytes: 1000, in: &pb.Rate{Messages: 10}, out: &pb.Rate{Messages: 10}},
+		"all in flight": {messages: 100, bytes: 1000, in: &pb.Rate{Messages: 10}, out: &pb.Rate{Messages: 9}},
+		"age":           {messages: 100, bytes: 1000, oldest: 20 * time.Minute, limit: model.CauseMaxAge, left: 40 * time.Minute},
+		"age, slow consumer": {messages: 1200 / 2, bytes: 1000, in: &pb.Rate{Messages: .2},
+			out: &pb.Rate{Messages: .25}, oldest: 20 * time.Minute, limit: model.CauseMaxAge, left: 80 * time.Minute},
+		"age, steady": {messages: 600, bytes: 1000, in: &pb.Rate{Messages: .5},
+			out: &pb.Rate{Messages: .5}, oldest: 20 * time.Minute},
+		"age, stuck": {messages: 600, bytes: 1000, in: &pb.Rate{Messages: .5},
+			out: &pb.Rate{Messages: .5}, oldest: 20 * time.Minute, stuck: true, limit: model.CauseMaxAge, left: 40 * time.Minute},
+		"age, single message": {messages: 1, bytes: 100, in: &pb.Rate{Messages: 10},
+			out: &pb.Rate{Messages: 10}, oldest: 20 * time.Minute, stuck: true, limit: model.CauseMaxAge, left: 40 * time.Minute},
+		"at the limit":       {messages: 1001, bytes: 1000, in: &pb.Rate{Messages: 1}, limit: model.CauseMaxMessages},
+		"suspended":          {messages: 10, cut: model.CauseSuspended, limit: model.CauseSuspended},
+		"beyond the horizon": {messages: 10, in: &pb.Rate{Messages: 1e-7}},
 	} {
 		cur := shard.Cursor{Limits: limits, Backlog: shard.Totals{Messages: test.messages, Bytes: test.bytes}, SuspendCause: test.cut}
-		limit, left := nextLimit(&cur, &pb.Forecast{In: cmp.Or(test.in, new(pb.Rate)), Out: cmp.Or(test.out, new(pb.Rate))}, test.oldest, test.stuck)
+		limit, left := nextLimit(&cur, &pb.Forecast{In: cmp.Or(test.in, new(pb.Rate)), Out: cmp.Or(test.out, new(pb.Rate))},
+			test.oldest, test.stuck)
 		if limit != test.limit || (left-test.left).Abs() > time.Second {
 			t.Errorf("%s: got %v in %v, want %v in %v", name, limit, left, test.limit, test.left)
 		}

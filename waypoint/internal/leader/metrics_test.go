@@ -64,9 +64,12 @@ func TestMetrics(t *testing.T) {
 			name, value string
 			want        float64
 		}{
-			{"publishes_total", "stored", 8}, {"publishes_total", "refused", 1}, {"publishes_total", "unmatched", 1}, {"publishes_total", "canceled", 1},
-			{"deliveries_total", "", 4}, {"redeliveries_total", "", 1}, {"outcomes_total", "released", 1}, {"outcomes_total", "accepted", 1},
-			{"dropped_total", "max-messages", 2}, {"backlog_messages", "", 5}, {"publish_streams", "", 2}, {"sessions", "", 2}, {"attached", "", 1},
+			{"publishes_total", "stored", 8}, {"publishes_total", "refused", 1},
+			{"publishes_total", "unmatched", 1}, {"publishes_total", "canceled", 1},
+			{"deliveries_total", "", 4}, {"redeliveries_total", "", 1}, {"outcomes_total", "released", 1},
+			{"outcomes_total", "accepted", 1},
+			{"dropped_total", "max-messages", 2}, {"backlog_messages", "", 5}, {"publish_streams", "", 2},
+			{"sessions", "", 2}, {"attached", "", 1},
 			{"in_flight", "", 2}, {"leading", "", 1}, {"batch_seconds", "", 2}, {"batch_messages", "", 11}, {"faults_total", "", 0},
 		} {
 			if got := metric(t, registry, x.name, x.value); got != x.want {
@@ -120,7 +123,8 @@ func TestTimeToLimitByAge(t *testing.T) {
 // Validate names every invalid field.
 func TestConfig(t *testing.T) {
 	err := Config{Shard: 0, CommandBytes: -1, StreamIdleTimeout: -1}.Validate()
-	want := "Shard 0 is the meta group\nMachine is required\nRaft is required\nServe is required\na size is negative\na duration is negative"
+	want := "Shard 0 is the meta group\nMachine is required\nRaft is required\nServe is required\n" +
+		"a size is negative\na duration is negative"
 	if fmt.Sprint(err) != want {
 		t.Fatalf("%v", err)
 	}

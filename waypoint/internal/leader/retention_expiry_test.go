@@ -36,7 +36,8 @@ func TestParseExpiry(t *testing.T) {
 		{amqp.Message{Properties: until(-9)}, shard.Expiry{}},
 		// a monotonic clock one hour after boot
 		{amqp.Message{Header: header(60_000), Properties: until(3_600_000)}, shard.Expiry{TTL: 60_000}},
-		{amqp.Message{Header: header(1<<32 - 1), MessageAnnotations: amqp.Map{{Key: amqp.Symbol("a"), Value: "b"}}, Properties: until(firstAMQP)},
+		{amqp.Message{Header: header(1<<32 - 1), MessageAnnotations: amqp.Map{{Key: amqp.Symbol("a"), Value: "b"}},
+			Properties: until(firstAMQP)},
 			shard.Expiry{TTL: 1<<32 - 1, Until: firstAMQP}},
 	} {
 		x.m.Value = "x"
@@ -56,7 +57,8 @@ func TestTTLWithoutTraffic(t *testing.T) {
 		withShard(t, func(c *Config) { c.CacheBytes = cacheBytes }, func(t *testing.T, ts *testShard) {
 			sub, same := ts.subscribe("news", model.Limits{}), ts.subscribe("news", model.Limits{})
 			p := ts.connect("r1", 1)
-			p.publish("news", withTTL(10*time.Second), withTTL(10*time.Second), withTTL(5*time.Second), withTTL(time.Minute), withTTL(time.Second), withTTL(0))
+			p.publish("news", withTTL(10*time.Second), withTTL(10*time.Second), withTTL(5*time.Second),
+				withTTL(time.Minute), withTTL(time.Second), withTTL(0))
 			time.Sleep(9 * time.Second)
 			ts.wait()
 			ts.wantPending(sub, span(1, 6)) // 3 and 5 have expired but are not at the front
@@ -202,7 +204,8 @@ func TestExpiredReleasedWithoutCredit(t *testing.T) {
 
 // A new leader enforces TTLs, and spares the messages that a router holds.
 func TestTTLAfterALeaderChange(t *testing.T) {
-	for name, change := range map[string]func(*testShard){"same replica": func(ts *testShard) { ts.depose(); ts.elect() }, "another": (*testShard).restart} {
+	for name, change := range map[string]func(*testShard){"same replica": func(ts *testShard) { ts.depose(); ts.elect() },
+		"another": (*testShard).restart} {
 		t.Run(name, func(t *testing.T) {
 			withShard(t, nil, func(t *testing.T, ts *testShard) {
 				held, away := ts.subscribe("news", model.Limits{MaxInFlight: 2}), ts.subscribe("news", model.Limits{})
@@ -237,7 +240,8 @@ func TestTTLAfterALeaderChange(t *testing.T) {
 // Expired messages that an absent router may hold are dropped after reattachGrace, as possibly processed. That holds
 // even if the same replica knew in an earlier epoch that they were in flight.
 func TestTTLWithAbsentRouter(t *testing.T) {
-	for name, change := range map[string]func(*testShard){"same replica": func(ts *testShard) { ts.depose(); ts.elect() }, "another": (*testShard).restart} {
+	for name, change := range map[string]func(*testShard){"same replica": func(ts *testShard) { ts.depose(); ts.elect() },
+		"another": (*testShard).restart} {
 		t.Run(name, func(t *testing.T) {
 			withShard(t, nil, func(t *testing.T, ts *testShard) {
 				sub := ts.subscribe("news", model.Limits{})

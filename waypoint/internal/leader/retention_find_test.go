@@ -39,7 +39,8 @@ func TestFinderAgainstScan(t *testing.T) {
 			defer close(done)
 			for range 3000 {
 				from := all[rnd.IntN(len(all))]
-				x := shard.Range{From: from.seq - uint64(rnd.IntN(2)), Through: topic.Head.Seq, Before: from.before, After: topic.Head.Totals}
+				x := shard.Range{From: from.seq - uint64(rnd.IntN(2)), Through: topic.Head.Seq,
+					Before: from.before, After: topic.Head.Totals}
 				to := all[rnd.IntN(len(all))]
 				g := [...]target{{messages: to.after.Messages}, {bytes: to.after.Bytes - 1}, {storedAfter: to.time - 1}, {seqAbove: to.seq},
 					{messages: to.after.Messages, bytes: from.after.Bytes + 3000}}[rnd.IntN(5)]

@@ -24,10 +24,12 @@ func TestG06MaxAgeScanIsFair(t *testing.T) {
 	withShard(t, slowClock(200*time.Microsecond), func(t *testing.T, ts *testShard) {
 		q := new(pb.UpdateCursorsRequest)
 		for i := range uint64(all) {
-			q.Start = append(q.Start, &pb.StartCursor{Sub: i + 1, Address: "news", Owner: "me", Name: fmt.Sprint("s", i+1), Limits: model.Limits{MaxAgeMS: 1000}.Encode()})
+			q.Start = append(q.Start, &pb.StartCursor{Sub: i + 1, Address: "news", Owner: "me",
+				Name: fmt.Sprint("s", i+1), Limits: model.Limits{MaxAgeMS: 1000}.Encode()})
 		}
 		for i := range uint64(expiring) {
-			q.Start = append(q.Start, &pb.StartCursor{Sub: all + i + 1, Address: fmt.Sprint("live", i%20), Owner: "me", Name: fmt.Sprint("l", i+1)})
+			q.Start = append(q.Start,
+				&pb.StartCursor{Sub: all + i + 1, Address: fmt.Sprint("live", i%20), Owner: "me", Name: fmt.Sprint("l", i+1)})
 		}
 		ts.request(q, nil)
 		p := ts.connect("r1", 1)

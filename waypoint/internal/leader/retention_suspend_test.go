@@ -15,14 +15,16 @@ import (
 // reports them as one gap.
 func TestG06DropNewest(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
-		sub, other := ts.subscribe("news", model.Limits{MaxMessages: 20, MaxInFlight: 100, Overflow: model.OverflowDropNewest}), ts.subscribe("news", model.Limits{})
+		sub, other := ts.subscribe("news", model.Limits{MaxMessages: 20, MaxInFlight: 100, Overflow: model.OverflowDropNewest}),
+			ts.subscribe("news", model.Limits{})
 		p := ts.connect("r1", 1)
 		p.publishN("news", 15, 10)
 		p.publishN("news", 15, 10)
 		ts.wantPending(sub, span(1, 20))
 		entries, size := ts.raft.count(), ts.raft.size()
 		p.publishN("news", 10, 10)
-		if cmd := ts.raft.all()[entries]; ts.raft.count() != entries+1 || len(cmd.SuspendCursor)+len(cmd.Evict)+len(cmd.Drop) > 0 || ts.raft.size()-size > 400 {
+		if cmd := ts.raft.all()[entries]; ts.raft.count() != entries+1 ||
+			len(cmd.SuspendCursor)+len(cmd.Evict)+len(cmd.Drop) > 0 || ts.raft.size()-size > 400 {
 			t.Fatalf("a skipped publish took %d commands of %d bytes; the first is %+v", ts.raft.count()-entries, ts.raft.size()-size, cmd)
 		}
 		ts.wantPending(sub, span(1, 20))
@@ -95,7 +97,8 @@ func TestG06Suspend(t *testing.T) {
 		p.publishN("news", 4, 10)
 		time.Sleep(2 * time.Second)
 		c.want("committed 1.1 1 2 3 4 5", "status 1.1 backlog 0 gap 7") // the status reports the skipped messages
-		if s := ts.stats(sub); stalledBy(s) != rpc.StallSuspended || s.Messages != 0 || s.Stored != 12 || s.Dropped != 7 || s.Causes["suspended"] != 7 {
+		if s := ts.stats(sub); stalledBy(s) != rpc.StallSuspended || s.Messages != 0 ||
+			s.Stored != 12 || s.Dropped != 7 || s.Causes["suspended"] != 7 {
 			t.Fatalf("%+v", s)
 		}
 		ts.restart()
@@ -135,11 +138,14 @@ func TestOverflowChanges(t *testing.T) {
 		causes string
 	}{
 		{"drop-oldest", model.Limits{MaxMessages: 10}, append(span(3, 10), 13, 14), "max-messages:2 suspended:2"},
-		{"higher limit, drop-newest", model.Limits{MaxMessages: 100, Overflow: model.OverflowDropNewest}, append(span(1, 10), 13, 14), "suspended:2"},
+		{"higher limit, drop-newest", model.Limits{MaxMessages: 100, Overflow: model.OverflowDropNewest},
+			append(span(1, 10), 13, 14), "suspended:2"},
 		{"higher limit, suspend", model.Limits{MaxMessages: 100, Overflow: model.OverflowSuspend}, span(1, 10), "suspended:4"},
 		{"lower limit", model.Limits{MaxMessages: 4, Overflow: model.OverflowSuspend}, span(1, 4), "max-messages:6 suspended:4"},
-		{"lower byte limit", model.Limits{MaxBytes: 4*shard.MessageBytes(10) + 9, Overflow: model.OverflowSuspend}, span(1, 4), "max-bytes:6 suspended:4"},
-		{"lower limit, drop-newest", model.Limits{MaxMessages: 4, Overflow: model.OverflowDropNewest}, span(1, 4), "max-messages:6 suspended:4"},
+		{"lower byte limit", model.Limits{MaxBytes: 4*shard.MessageBytes(10) + 9, Overflow: model.OverflowSuspend}, span(1, 4),
+			"max-bytes:6 suspended:4"},
+		{"lower limit, drop-newest", model.Limits{MaxMessages: 4, Overflow: model.OverflowDropNewest}, span(1, 4),
+			"max-messages:6 suspended:4"},
 	} {
 		for _, cacheBytes := range []int64{16 << 20, 1} {
 			t.Run(c.name, func(t *testing.T) {

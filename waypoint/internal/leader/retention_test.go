@@ -268,7 +268,8 @@ func TestG06RejectUntilNinetyPercent(t *testing.T) {
 		c.accept(sub, 1, d[0])
 		q.want("topics cleared news")
 		p.publishN("news", 3, 2)
-		p.want("topics cleared news", "ack through 16 refused 15(limit s1 10/10) refused 16(limit s1 10/10)", "topics refusing news(s1 10/10)")
+		p.want("topics cleared news", "ack through 16 refused 15(limit s1 10/10) refused 16(limit s1 10/10)",
+			"topics refusing news(s1 10/10)")
 		if got := ts.dropCauses(sub); got != "" {
 			t.Fatalf("unexpected drops: %s", got)
 		}
@@ -307,7 +308,8 @@ func TestRejectLowMark(t *testing.T) {
 // A new leader refuses down to the low mark if the subscription had reached its limit, and not at all if it had not.
 func TestRefusalSurvivesFailover(t *testing.T) {
 	for name, limits := range map[string]model.Limits{
-		"messages": {MaxMessages: 100, Overflow: model.OverflowReject}, "bytes": {MaxBytes: 100 * shard.MessageBytes(10), Overflow: model.OverflowReject}} {
+		"messages": {MaxMessages: 100, Overflow: model.OverflowReject},
+		"bytes":    {MaxBytes: 100 * shard.MessageBytes(10), Overflow: model.OverflowReject}} {
 		for _, x := range []struct {
 			name             string
 			published, taken int // taken are acknowledged before the leader changes
@@ -451,7 +453,8 @@ func TestDropBeforeReattach(t *testing.T) {
 		c.receive()
 		c.attach(sub, 1, 3, unackedOf(d...)...)
 		c.accept(sub, 1, d[1], d[2])
-		c.want("attached 1.1 backlog 10", "deliver 1.1 #4 4. again gap 2 limit-in-flight:2", "deliver 1.1 #5 5. again", "deliver 1.1 #6 6. again",
+		c.want("attached 1.1 backlog 10", "deliver 1.1 #4 4. again gap 2 limit-in-flight:2",
+			"deliver 1.1 #5 5. again", "deliver 1.1 #6 6. again",
 			"committed 1.1 2", "committed 1.1 3")
 		p.publishN("news", 2, 2)
 		if got := ts.dropCauses(sub); got != "max-messages:1 limit-in-flight:2" {
@@ -695,18 +698,21 @@ func runRandomLimits(t *testing.T, ts *testShard, seed uint64) {
 		for _, s := range subs {
 			cur := ts.cursor(s.id)
 			pending := ts.pending(s.id)
-			above := s.limits.MaxMessages > 0 && cur.Backlog.Messages > s.limits.MaxMessages || s.limits.MaxBytes > 0 && cur.Backlog.Bytes > s.limits.MaxBytes
-			if had := before[s.id]; above && (s.limits.Overflow != model.OverflowReject || len(pending) > 0 && !slices.Contains(had, pending[len(pending)-1])) {
+			above := s.limits.MaxMessages > 0 && cur.Backlog.Messages > s.limits.MaxMessages ||
+				s.limits.MaxBytes > 0 && cur.Backlog.Bytes > s.limits.MaxBytes
+			if had := before[s.id]; above &&
+				(s.limits.Overflow != model.OverflowReject || len(pending) > 0 && !slices.Contains(had, pending[len(pending)-1])) {
 				t.Fatalf("subscription %d has backlog %v, above its limits %+v", s.id, cur.Backlog, s.limits)
 			}
-			if oldest := s.limits.Overflow == model.OverflowDropOldest || s.limits.Overflow == model.OverflowUnset; published && !oldest && s.limits.MaxAgeMS == 0 && !hasPrefix(pending, before[s.id]) {
+			if oldest := s.limits.Overflow == model.OverflowDropOldest || s.limits.Overflow == model.OverflowUnset; published &&
+				!oldest && s.limits.MaxAgeMS == 0 && !hasPrefix(pending, before[s.id]) {
 				t.Fatalf("subscription %d had %v and has %v, but its overflow must retain old messages", s.id, before[s.id], pending)
 			}
-			if lost := cur.ByCause[model.CauseMaxMessages].Messages + cur.ByCause[model.CauseMaxBytes].Messages; s.limits.Overflow == model.OverflowReject && lost > s.lost && changed != s.id {
+			lost := cur.ByCause[model.CauseMaxMessages].Messages + cur.ByCause[model.CauseMaxBytes].Messages
+			if s.limits.Overflow == model.OverflowReject && lost > s.lost && changed != s.id {
 				t.Fatalf("subscription %d dropped %d messages although its overflow is reject", s.id, lost-s.lost)
-			} else {
-				s.lost = lost
 			}
+			s.lost = lost
 			if uint64(len(pending)) != cur.Backlog.Messages {
 				t.Fatalf("subscription %d has %d messages, but its totals say %d", s.id, len(pending), cur.Backlog.Messages)
 			}

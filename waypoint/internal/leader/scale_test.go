@@ -31,7 +31,8 @@ func TestG06TenThousandSubscriptions(t *testing.T) {
 			case i < 3*each:
 				l.MaxAgeMS = 20_000 + 100*(i-2*each)
 			}
-			q.Start = append(q.Start, &pb.StartCursor{Sub: i + 1, Address: "news", Owner: "me", Name: fmt.Sprint("s", i+1), Limits: l.Encode()})
+			q.Start = append(q.Start,
+				&pb.StartCursor{Sub: i + 1, Address: "news", Owner: "me", Name: fmt.Sprint("s", i+1), Limits: l.Encode()})
 		}
 		ts.request(q, nil)
 		p := ts.connect("r1", 1)
@@ -83,11 +84,13 @@ func (ts *testShard) wantCounts(sub, total, retained uint64, cause model.Cause) 
 	cur := ts.cursor(sub)
 	lost := total - retained
 	if cur.Backlog.Messages != retained || cur.Dropped.Messages != lost || cur.Gap.Messages != lost {
-		ts.t.Fatalf("subscription %d has backlog %v, drops %v and a gap of %d; want %d retained and %d dropped", sub, cur.Backlog, cur.Dropped, cur.Gap.Messages,
+		ts.t.Fatalf("subscription %d has backlog %v, drops %v and a gap of %d; want %d retained and %d dropped",
+			sub, cur.Backlog, cur.Dropped, cur.Gap.Messages,
 			retained, lost)
 	}
 	if lost > 0 && (cur.ByCause[cause].Messages != lost || cur.Gap.Causes[cause] != lost || cur.Floor.Seq != lost) {
-		ts.t.Fatalf("subscription %d: want %d dropped for %v, got floor %d and drops %s", sub, lost, cause, cur.Floor.Seq, ts.dropCauses(sub))
+		ts.t.Fatalf("subscription %d: want %d dropped for %v, got floor %d and drops %s", sub,
+			lost, cause, cur.Floor.Seq, ts.dropCauses(sub))
 	}
 }
 
@@ -130,7 +133,8 @@ func TestG06IdleSubscriptionsCostNothing(t *testing.T) {
 		withShard(t, nil, func(t *testing.T, ts *testShard) {
 			q := new(pb.UpdateCursorsRequest)
 			for i := range uint64(n) {
-				q.Start = append(q.Start, &pb.StartCursor{Sub: i + 1, Address: "news", Limits: model.Limits{MaxMessages: 1000 + i, MaxAgeMS: 1000_000 + i}.Encode()})
+				q.Start = append(q.Start, &pb.StartCursor{Sub: i + 1, Address: "news",
+					Limits: model.Limits{MaxMessages: 1000 + i, MaxAgeMS: 1000_000 + i}.Encode()})
 			}
 			ts.request(q, nil)
 			p := ts.connect("r1", 1)

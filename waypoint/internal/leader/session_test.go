@@ -52,7 +52,8 @@ func TestLongListsAreSplit(t *testing.T) {
 		address := func(i int) string { return fmt.Sprintf("%s%04d", strings.Repeat("a", 1020), i) }
 		q := new(pb.UpdateCursorsRequest)
 		for i := range topics {
-			q.Start = append(q.Start, &pb.StartCursor{Sub: uint64(i) + 1, Address: address(i), Owner: "me", Name: name, Limits: model.Limits{MaxMessages: 1, Overflow: model.OverflowReject}.Encode()})
+			q.Start = append(q.Start, &pb.StartCursor{Sub: uint64(i) + 1, Address: address(i),
+				Owner: "me", Name: name, Limits: model.Limits{MaxMessages: 1, Overflow: model.OverflowReject}.Encode()})
 		}
 		ts.request(q, nil)
 		open := func(a *fakeClient) (*fakeClient, *sizeRecorder) {
@@ -77,7 +78,8 @@ func TestLongListsAreSplit(t *testing.T) {
 				case *rpc.PublishAck:
 					for _, x := range m.Exceptions {
 						if refusals[x.StreamSeq] || x.StreamSeq <= through || x.StreamSeq > m.Through || x.Refusal.Subscription != name {
-							t.Fatalf("unexpected exception for %d in an ack through %d, after one through %d", x.StreamSeq, m.Through, through)
+							t.Fatalf("unexpected exception for %d in an ack through %d, after one through %d",
+								x.StreamSeq, m.Through, through)
 						}
 						refusals[x.StreamSeq] = true
 					}
@@ -93,7 +95,8 @@ func TestLongListsAreSplit(t *testing.T) {
 				}
 			}
 			if v.largest > rpc.MaxPacketBytes/2 || len(refusals) != refused || len(addresses) != refusing {
-				t.Errorf("the largest message has %d bytes; got %d refusals and %d topics, want %d and %d", v.largest, len(refusals), len(addresses), refused, refusing)
+				t.Errorf("the largest message has %d bytes; got %d refusals and %d topics, want %d and %d",
+					v.largest, len(refusals), len(addresses), refused, refusing)
 			}
 		}
 		check(v, topics*(each-1), topics)
@@ -128,7 +131,8 @@ func TestAttachPrefix(t *testing.T) {
 		ts.wait()
 		c.send(&pb.DeliveryWindow{Bytes: 1 << 40})
 		h := unackedOf(d[10:]...)
-		c.send(&pb.AttachPrefix{Sub: sub, Gen: 1, Unacked: h[:4000], Parked: []uint64{1, 2, 3, 4}}, &pb.AttachPrefix{Sub: sub, Gen: 1, Unacked: h[4000:9000]},
+		c.send(&pb.AttachPrefix{Sub: sub, Gen: 1, Unacked: h[:4000], Parked: []uint64{1, 2, 3, 4}},
+			&pb.AttachPrefix{Sub: sub, Gen: 1, Unacked: h[4000:9000]},
 			&pb.Attach{Sub: sub, Gen: 1, Credit: 100, Unacked: h[9000:], Parked: []uint64{5, 6, 7, 8, 9, 10}})
 		if s := ts.stats(sub); s.InFlight != n-10 || s.Parked != 10 {
 			t.Fatalf("unexpected stats %+v", s)
