@@ -23,6 +23,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
+// MetaGroup is the ID of meta's Raft group. The shards are numbered from 1.
+const MetaGroup = rpc.MetaGroup
+
+// Slot returns the slot that an address hashes to. A new cluster with n shards assigns slot s to shard s%n + 1.
+func Slot(address string) int { return rpc.Slot(address) }
+
 // Network carries packets between waypoints. The router provides one.
 type Network = rpc.Network
 

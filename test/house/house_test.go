@@ -53,6 +53,8 @@ var allowedImports = map[string][]string{
 
 	"waypoint/admin": {"waypoint/model"},
 
+	"waypoint/rpctest": {"waypoint/rpc"},
+
 	"waypoint/rpc": {"waypoint/model", "waypoint/internal/pb", "router/amqp"},
 
 	"waypoint/client": {"waypoint/model", "router/store", "waypoint/rpc", "waypoint/internal/pb", "router/amqp"},

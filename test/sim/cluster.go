@@ -15,7 +15,7 @@ import (
 	"github.com/posthouse/posthouse/storage/storagetest"
 	"github.com/posthouse/posthouse/test/check"
 	"github.com/posthouse/posthouse/waypoint"
-	"github.com/posthouse/posthouse/waypoint/rpc/rpctest"
+	"github.com/posthouse/posthouse/waypoint/rpctest"
 )
 
 // Options configures a Cluster. Zero fields take their defaults.

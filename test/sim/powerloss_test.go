@@ -11,7 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint"
 )
 
 // Crash points at which one node is when all lose power: during writes, and during a snapshot installation.
@@ -90,7 +90,7 @@ func TestG01PowerLossOfAllReplicas(t *testing.T) {
 var topics = func() []string {
 	var list []string
 	for i := 0; len(list) < 3; i++ {
-		if topic := fmt.Sprint("topic ", i); rpc.Slot(topic)%3 == len(list) {
+		if topic := fmt.Sprint("topic ", i); waypoint.Slot(topic)%3 == len(list) {
 			list = append(list, topic)
 		}
 	}

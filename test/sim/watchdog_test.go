@@ -11,7 +11,6 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // resumeWithin is G8's bound for a degraded node. All times in this file are simulated.
@@ -53,7 +52,7 @@ func startStallCluster(t *testing.T) *stallCluster {
 		}})
 	t.Cleanup(func() { close(c.released) })
 	c.Await("leaders are spread", func() bool { return c.leaders() == "abca" })
-	for c.topic = "orders"; rpc.Slot(c.topic)%3+1 != stalledShard; {
+	for c.topic = "orders"; waypoint.Slot(c.topic)%3+1 != stalledShard; {
 		c.topic += "x"
 	}
 	return c
@@ -217,7 +216,7 @@ func TestG08StalledDeliveryHandsOver(t *testing.T) {
 func TestG08StalledMetaLeaderHandsOver(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := startStallCluster(t)
-		c.block(step{"a", rpc.MetaGroup, "loop"})
+		c.block(step{"a", waypoint.MetaGroup, "loop"})
 		fault := time.Now()
 		time.Sleep(time.Second)
 		c.consume("c", "billing")
@@ -226,7 +225,7 @@ func TestG08StalledMetaLeaderHandsOver(t *testing.T) {
 		}
 		leaders := c.leaders()
 		c.stay("after the handover", leaders, 11*time.Second) // until the handover itself is no longer reported
-		if !c.reportsStall("a", rpc.MetaGroup) || c.reportsStall("b", rpc.MetaGroup) {
+		if !c.reportsStall("a", waypoint.MetaGroup) || c.reportsStall("b", waypoint.MetaGroup) {
 			t.Error("the node whose loop is still stuck, and only that node, must report a stall")
 		}
 	})
@@ -292,7 +291,7 @@ func TestG08BackpressureAndIdlenessAreNotStalls(t *testing.T) {
 		}
 
 		c.Node("b").FS.SetFree(512 << 10)
-		c.Await("the disk is full", func() bool { return w.ClientStatus().Shards[0].Pressure.Level == rpc.LevelFull })
+		c.Await("the disk is full", func() bool { return w.ClientStatus().Shards[0].Pressure.Level.String() == "full" })
 		remove := admin.DeleteSubscriptionRequest{SubscriptionRef: admin.SubscriptionRef{ID: full.ID}, Now: true}
 		if _, err := operator.DeleteSubscription(t.Context(), remove); err != nil {
 			t.Fatal(err)

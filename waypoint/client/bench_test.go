@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
-	"github.com/posthouse/posthouse/waypoint/rpc/rpctest"
+	"github.com/posthouse/posthouse/waypoint/rpctest"
 )
 
 // acceptor is a leader that commits every publish immediately.

@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
-	"github.com/posthouse/posthouse/waypoint/rpc/rpctest"
+	"github.com/posthouse/posthouse/waypoint/rpctest"
 )
 
 // replica is a one-node cluster with a real log and state, on an in-memory disk.

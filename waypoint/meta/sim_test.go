@@ -19,7 +19,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 	"github.com/posthouse/posthouse/waypoint/rpc"
-	"github.com/posthouse/posthouse/waypoint/rpc/rpctest"
+	"github.com/posthouse/posthouse/waypoint/rpctest"
 )
 
 // sim is a simulated cluster in a synctest bubble. Consensus is a mutex and random delays, the shards are maps, and the

@@ -8,8 +8,8 @@
 //
 // A client opens a session to the leader of a group with Hello, and the leader responds with Welcome or NotLeader.
 // Messages are batched into packets, which each side numbers from 1. A gap in the numbers, an unknown session, a broken
-// route or a timeout ends the session, and the client's Dialer opens another. What a side receives is therefore always
-// a prefix of what was sent, so both sides can use absolute counters for credit and windows.
+// route or a timeout ends the session, and the client's Dialer opens another. Each side therefore receives
+// a prefix of the peer's messages, so both sides can use absolute counters for credit and windows.
 //
 // # Calls
 //

@@ -18,7 +18,7 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/rpc"
-	"github.com/posthouse/posthouse/waypoint/rpc/rpctest"
+	"github.com/posthouse/posthouse/waypoint/rpctest"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }

@@ -1,11 +1,6 @@
 package rpc
 
-import (
-	"sync/atomic"
-	"time"
-
-	"github.com/posthouse/posthouse/waypoint/internal/pb"
-)
+import "github.com/posthouse/posthouse/waypoint/internal/pb"
 
 // probeGroup addresses probes. It has no handler, so every node answers NotLeader at once.
 const probeGroup = NodeGroup - 1
@@ -32,27 +27,4 @@ func (h *Hub) recordProgressLocked(node string, m Message) {
 			h.probed[node] = true
 		}
 	}
-}
-
-// Stopwatch times a step of a leader's work, so that another goroutine can see that the step is stuck. The zero value
-// is stopped.
-type Stopwatch struct {
-	started atomic.Int64 // nanoseconds since stopwatchEpoch; 0 if stopped
-}
-
-var stopwatchEpoch = time.Now()
-
-// Start starts timing from zero.
-func (s *Stopwatch) Start() { s.started.Store(int64(time.Since(stopwatchEpoch)) | 1) }
-
-// Stop ends the step.
-func (s *Stopwatch) Stop() { s.started.Store(0) }
-
-// Elapsed returns the duration of the current step, or 0 if there is none.
-func (s *Stopwatch) Elapsed() time.Duration {
-	started := s.started.Load()
-	if started == 0 {
-		return 0
-	}
-	return max(time.Since(stopwatchEpoch)-time.Duration(started), 0)
 }

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
@@ -21,8 +21,8 @@ const readerGoroutines = 2
 // reader is a pool of goroutines that read from disk, so that dispatch never blocks the loop.
 type reader struct {
 	machine *shard.Machine
-	hook    func(step string)               // Config.TestHook
-	running [readerGoroutines]rpc.Stopwatch // times each goroutine's job
+	hook    func(step string)                // Config.TestHook
+	running [readerGoroutines]loop.Stopwatch // times each goroutine's job
 	wg      sync.WaitGroup
 
 	mu       sync.Mutex
@@ -66,7 +66,7 @@ func (r *reader) close() {
 	r.wg.Wait()
 }
 
-func (r *reader) run(running *rpc.Stopwatch) {
+func (r *reader) run(running *loop.Stopwatch) {
 	for {
 		r.mu.Lock()
 		for len(r.jobs) == 0 && !r.closed {

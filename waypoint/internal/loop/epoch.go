@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // Epoch is one uninterrupted period of leadership. It ends when the replica loses the leadership, and also when a
@@ -18,7 +17,7 @@ import (
 type Epoch struct {
 	loop      owner
 	inbox     *inbox
-	stopwatch *rpc.Stopwatch // times the proposal in flight
+	stopwatch *Stopwatch // times the proposal in flight
 	term      uint64
 	id        uint64 // Leadership.Epoch
 	started   time.Time
@@ -44,7 +43,7 @@ type owner interface {
 	notLeaderError() error
 }
 
-func newEpoch(loop owner, inbox *inbox, stopwatch *rpc.Stopwatch, leadership raft.Leadership) *Epoch {
+func newEpoch(loop owner, inbox *inbox, stopwatch *Stopwatch, leadership raft.Leadership) *Epoch {
 	now := time.Now()
 	e := &Epoch{loop: loop, inbox: inbox, stopwatch: stopwatch, term: leadership.Term, id: leadership.Epoch, started: now, now: now}
 	e.ctx, e.cancel = context.WithCancel(context.Background())

@@ -51,7 +51,7 @@ type Loop[S State] struct {
 	stopped   chan struct{} // closed when the goroutine has exited
 	closeOnce sync.Once
 
-	iteration, proposal rpc.Stopwatch // for Busy
+	iteration, proposal Stopwatch // for Busy
 
 	mu struct {
 		sync.Mutex
