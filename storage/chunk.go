@@ -180,7 +180,8 @@ func (c chunkReader) verify(p exportPosition) (exportPosition, error) {
 	next := p.after(c.sum, count, c.bytes, append([]byte(nil), prev...))
 	if c.last {
 		if keys, bytes := c.r.uint64(), c.r.uint64(); keys != next.keys || bytes != next.bytes {
-			return p, fmt.Errorf("%w: received %d keys of %d bytes, but the export has %d keys of %d bytes", ErrChunk, next.keys, next.bytes, keys, bytes)
+			return p, fmt.Errorf("%w: received %d keys of %d bytes, but the export has %d keys of %d bytes", ErrChunk,
+				next.keys, next.bytes, keys, bytes)
 		}
 	}
 	if c.r.err != nil || len(c.r.b) > 0 {

@@ -139,7 +139,8 @@ func (c Config) Validate() error {
 	check(c.EntryCache < 0, "EntryCache is negative")
 	check(c.FullSpace < 0 || c.LowSpace < c.FullSpace, "LowSpace %d is below FullSpace %d", c.LowSpace, c.FullSpace)
 	check(c.WarnSpace < c.LowSpace, "WarnSpace %d is below LowSpace %d", c.WarnSpace, c.LowSpace)
-	check(c.SpaceInterval < 0 || c.WatermarkInterval < 0 || c.SlowDisk < 0 || c.ExportIdle < 0 || c.ScrubInterval < 0, "an interval is negative")
+	check(c.SpaceInterval < 0 || c.WatermarkInterval < 0 || c.SlowDisk < 0 || c.ExportIdle < 0 ||
+		c.ScrubInterval < 0, "an interval is negative")
 	check(c.ScrubRate < 0, "ScrubRate is negative")
 	return errors.Join(errs...)
 }

@@ -71,7 +71,8 @@ func readAll(s *storage.Store) error {
 			return err
 		}
 		if term, vote, _ := l.Vote(); l.Last() != entries || l.Term() != 3 || term != 3 || vote != "n1" {
-			return fmt.Errorf("SERVED: log of group %d ends at %d in term %d, with a vote for %q in term %d", g, l.Last(), l.Term(), vote, term)
+			return fmt.Errorf("SERVED: log of group %d ends at %d in term %d, with a vote for %q in term %d", g, l.Last(),
+				l.Term(), vote, term)
 		}
 		for i := uint64(1); i <= entries; i++ {
 			e, err := l.Entry(i)
@@ -291,7 +292,8 @@ func TestWatermarksDetectDamagedLogTail(t *testing.T) {
 				t.Helper()
 				_, _, voted := l.Vote()
 				if l.Damage() != nil || l.Last() != 0 || l.Term() != 0 || voted || l.Generation() != 1 {
-					t.Fatalf("after Reseed: damage %v, last %d, term %d, voted %v, generation %d", l.Damage(), l.Last(), l.Term(), voted, l.Generation())
+					t.Fatalf("after Reseed: damage %v, last %d, term %d, voted %v, generation %d", l.Damage(), l.Last(),
+						l.Term(), voted, l.Generation())
 				}
 			}
 			check(l)
@@ -410,7 +412,8 @@ func TestMissingStateIsRecreated(t *testing.T) {
 
 func TestCorruptErrorIncludesRemedy(t *testing.T) {
 	err := error(&storage.CorruptError{Path: "d/watermarks", Remedy: "do this", Err: errors.New("cause")})
-	if text := err.Error(); !strings.Contains(text, "d/watermarks") || !strings.Contains(text, "do this") || !strings.Contains(text, "cause") {
+	if text := err.Error(); !strings.Contains(text, "d/watermarks") || !strings.Contains(text, "do this") ||
+		!strings.Contains(text, "cause") {
 		t.Fatal(text)
 	}
 	if text := (&storage.CorruptError{Path: "d/watermarks", Remedy: "do this"}).Error(); !strings.Contains(text, "do this") {

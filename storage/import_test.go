@@ -71,7 +71,8 @@ func seedState(t testing.TB, s *storage.Store, group uint32) map[string]string {
 // interrupted import resumes at its last checkpoint.
 func TestImportSurvivesAPowerLossAtEveryStep(t *testing.T) {
 	d := makeDump(t, 4)
-	for _, point := range []string{"import.table", "import.progress", "import.before", "import.ingested", "import.replaced", "import.cleaned"} {
+	for _, point := range []string{"import.table", "import.progress", "import.before", "import.ingested", "import.replaced",
+		"import.cleaned"} {
 		for skip := range 3 {
 			for _, percent := range []int{0, 60} {
 				t.Run(fmt.Sprintf("%s/%d/%d%%", point, skip, percent), func(t *testing.T) {

@@ -145,7 +145,8 @@ func TestDamageIsRecorded(t *testing.T) {
 			for range 2 {
 				_, err := storage.Open(t.Context(), storagetest.Config(t, after, "data"))
 				var c *storage.CorruptError
-				if !errors.As(err, &c) || c.Path != table || c.Remedy == "" || !strings.Contains(err.Error(), "recorded in "+db+"/damaged") {
+				if !errors.As(err, &c) || c.Path != table || c.Remedy == "" ||
+					!strings.Contains(err.Error(), "recorded in "+db+"/damaged") {
 					t.Errorf("%s: %v", table, err)
 				}
 			}

@@ -48,9 +48,9 @@ func BenchmarkDecode(b *testing.B) {
 // BenchmarkApplySingle measures the fixed cost of a command: each one holds a single publish.
 func BenchmarkApplySingle(b *testing.B) {
 	r := newReplica(b, openStore(b), 1)
-	c := publishes(r.lane(), 0, 1, 128, "a")
-	r.start(1, "a", model.Limits{})
-	var to null
+	c := publishes(r.openStream(), 0, 1, 128, "a")
+	r.createCursor(1, "a", model.Limits{})
+	var to discardBatch
 	var data []byte
 	b.ReportAllocs()
 	for b.Loop() {
@@ -65,13 +65,13 @@ func BenchmarkApplySingle(b *testing.B) {
 func BenchmarkApplyEvict(b *testing.B) {
 	const cursors = 100
 	r := newReplica(b, openStore(b), 1)
-	c := publishes(r.lane(), 0, 1, 128, "a")
-	r.crowd(cursors, "a")
+	c := publishes(r.openStream(), 0, 1, 128, "a")
+	r.createMany(cursors, "a")
 	ranges := make([]Range, 1)
 	for sub := range uint64(cursors) {
 		c.Evict = append(c.Evict, Drop{Sub: sub + 1, Cause: model.CauseMaxMessages, Ranges: ranges})
 	}
-	var to null
+	var to discardBatch
 	var data []byte
 	var head Totals
 	b.ReportAllocs()

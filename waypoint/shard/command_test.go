@@ -18,49 +18,54 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// fullCommand has every part, and in it values at the ends of what is possible.
+// fullCommand returns a command with every kind of operation, including extreme values.
 func fullCommand() Command {
 	limits := model.Limits{MaxMessages: 5, MaxBytes: math.MaxUint64, MaxAgeMS: 3_600_000, MaxDeliveries: 3, MaxInFlight: 4,
 		AckTimeoutMS: 1000, ExpiresAfterMS: 60_000, Overflow: model.OverflowReject}
 	ranges := []Range{
 		{From: 1, Through: 9, Before: totals(1, 100), After: totals(4, 900)},
-		{From: 9, Through: 1, Before: totals(4, 900), After: totals(1, 100)}, // makes no sense, and passes
+		{From: 9, Through: 1, Before: totals(4, 900), After: totals(1, 100)}, // invalid, but must survive encoding
 		{From: math.MaxUint64, Through: 0, Before: totals(math.MaxUint64, 0), After: totals(0, math.MaxUint64)},
 	}
 	refusal := &pb.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: 1, Limit: 2, Used: 3, RetryAfterMs: 4}
 	c := Command{
-		OpenStream:         []*OpenStream{{Router: "router", Incarnation: 7}, {Router: "", Incarnation: math.MaxUint64}},
-		DeleteStream:       []uint64{1, math.MaxUint64},
-		CreateCursor:       []CreateCursor{{Sub: 1, Address: "a", Limits: limits, Owner: "o", Name: "not UTF-8: \xff", Selector: "x = 1"}, {}},
-		DeleteCursor:       []uint64{0, 3},
-		SetLimits:          []SetLimits{{Sub: 4, Limits: limits}, {}},
-		Attach:             []*Attach{{Sub: 5, Gen: 6, Router: "r", Incarnation: 7, HighWaterMark: 8}},
-		Detach:             []*Detach{{Sub: 5, Gen: 6, HighWaterMark: 7}},
-		Share:              []uint64{1, math.MaxUint64},
-		JoinShared:         []*JoinShared{{Sub: 5, Router: "r", Incarnation: 7, HighWaterMark: 8}, {}},
-		LeaveShared:        []*LeaveShared{{Sub: 5, Router: "r", Incarnation: 7, HighWaterMark: 8}},
-		AckRefusals:        []*AckRefusals{{Stream: 1, Through: 2}},
-		Ack:                []Ack{{Sub: 1, Ranges: ranges}, {Sub: 2, Ranges: ranges[:1]}},
-		FailDelivery:       []FailDelivery{{Sub: 1, Seq: 2, Count: math.MaxUint32, Failures: 3}},
-		Interrupt:          []*Interrupt{{Sub: 1, Through: 7}},
-		Annotate:           []*Annotate{{Sub: 1, Seq: 2, Annotations: []byte("notes")}, {Sub: math.MaxUint64, Seq: math.MaxUint64, Annotations: nil}},
-		Rejected:           []Ack{{Sub: 1, Ranges: ranges[:1]}},
-		Drop:               []Drop{{Sub: 1, Cause: model.CauseMaxAge, Ranges: ranges}, {Sub: 1, Cause: model.CauseOperator, Ranges: ranges[1:]}},
+		OpenStream:   []*OpenStream{{Router: "router", Incarnation: 7}, {Router: "", Incarnation: math.MaxUint64}},
+		DeleteStream: []uint64{1, math.MaxUint64},
+		CreateCursor: []CreateCursor{{Sub: 1, Address: "a", Limits: limits, Owner: "o", Name: "not UTF-8: \xff",
+			Selector: "x = 1"}, {}},
+		DeleteCursor: []uint64{0, 3},
+		SetLimits:    []SetLimits{{Sub: 4, Limits: limits}, {}},
+		Attach:       []*Attach{{Sub: 5, Gen: 6, Router: "r", Incarnation: 7, HighWaterMark: 8}},
+		Detach:       []*Detach{{Sub: 5, Gen: 6, HighWaterMark: 7}},
+		Share:        []uint64{1, math.MaxUint64},
+		JoinShared:   []*JoinShared{{Sub: 5, Router: "r", Incarnation: 7, HighWaterMark: 8}, {}},
+		LeaveShared:  []*LeaveShared{{Sub: 5, Router: "r", Incarnation: 7, HighWaterMark: 8}},
+		AckRefusals:  []*AckRefusals{{Stream: 1, Through: 2}},
+		Ack:          []Ack{{Sub: 1, Ranges: ranges}, {Sub: 2, Ranges: ranges[:1]}},
+		FailDelivery: []FailDelivery{{Sub: 1, Seq: 2, Count: math.MaxUint32, Failures: 3}},
+		Interrupt:    []*Interrupt{{Sub: 1, Through: 7}},
+		Annotate: []*Annotate{{Sub: 1, Seq: 2, Annotations: []byte("notes")},
+			{Sub: math.MaxUint64, Seq: math.MaxUint64, Annotations: nil}},
+		Rejected: []Ack{{Sub: 1, Ranges: ranges[:1]}},
+		Drop: []Drop{{Sub: 1, Cause: model.CauseMaxAge, Ranges: ranges},
+			{Sub: 1, Cause: model.CauseOperator, Ranges: ranges[1:]}},
 		AckGap:             []*AckGap{{Sub: 1, Version: 2}},
 		RaiseHighWaterMark: []*RaiseHighWaterMark{{Sub: 1, HighWaterMark: 2}},
 		Trim:               []Trim{{Topic: 1, Range: ranges[0]}},
 		AbortUpload:        []AbortUpload{{Stream: 1, Upload: 2}, {math.MaxUint64, math.MaxUint64}},
 		DeleteDedupPage:    []uint64{1, math.MaxUint64},
 		Evict:              []Drop{{Sub: 9, Cause: model.CauseMaxMessages, Ranges: ranges[:1]}},
-		Part:               []Part{{Stream: 1, Upload: 2, Offset: 3, Payload: []byte("part")}, {Stream: math.MaxUint64, Upload: math.MaxUint64, Offset: math.MaxUint64, Payload: []byte{}}},
+		Part: []Part{{Stream: 1, Upload: 2, Offset: 3, Payload: []byte("part")},
+			{Stream: math.MaxUint64, Upload: math.MaxUint64, Offset: math.MaxUint64, Payload: []byte{}}},
 		SetStatus: []SetStatus{{Sub: math.MaxUint64, Status: SubscriptionStatus{Paused: math.MaxInt64, PausedAt: 1,
 			Removed: true, Version: 2, AtLimit: true, AtMaxAge: true}}, {}},
 		Rename:        []*Rename{{Sub: 1, Name: []byte("n")}, {}},
 		ResumeCursor:  []uint64{1, math.MaxUint64},
 		SuspendCursor: []SuspendCursor{{Sub: 1, Cause: model.CauseSuspended, At: Position{Seq: 2, Totals: totals(3, 400)}}, {}},
 	}
-	for i := range 20 { // more addresses than a look along a list is good for
-		c.Publish = append(c.Publish, StreamPublish{Stream: 1, Number: uint64(i), Address: fmt.Sprint("address-", i%12), Payload: []byte{byte(i)}})
+	for i := range 20 { // more addresses than addressTable.first holds
+		c.Publish = append(c.Publish, StreamPublish{Stream: 1, Number: uint64(i), Address: fmt.Sprint("address-", i%12),
+			Payload: []byte{byte(i)}})
 	}
 	c.Publish[3].Expiry = Expiry{TTL: math.MaxUint32}
 	c.Publish[4].Expiry = Expiry{Until: math.MaxInt64}
@@ -69,9 +74,11 @@ func fullCommand() Command {
 	c.Publish[19].Upload = 2
 	c.Publish[5].Key = &DedupKey{Producer: model.Digest{1}, ID: model.Digest{15: 2}, Page: DedupWindow{Millis: 3, Messages: math.MaxUint64}}
 	c.Publish[19].Key = &DedupKey{}
-	c.Publish[6].Decision, c.Publish[6].SelectorTopics, c.Publish[6].SharedTailSize = DecisionStoreSelected, []SelectorTopic{{Topic: 1, Page: DedupWindow{Millis: 2, Messages: 3}}, {Topic: math.MaxUint64}}, 1
+	c.Publish[6].Decision, c.Publish[6].SharedTailSize = DecisionStoreSelected, 1
+	c.Publish[6].SelectorTopics = []SelectorTopic{{Topic: 1, Page: DedupWindow{Millis: 2, Messages: 3}}, {Topic: math.MaxUint64}}
 	c.Publish[19].SelectorTopics = []SelectorTopic{{}}
-	c.Publish = append(c.Publish, StreamPublish{Stream: 1, Number: math.MaxUint64, Decision: DecisionRefuse, Refusal: refusal, Address: "x"},
+	c.Publish = append(c.Publish, StreamPublish{Stream: 1, Number: math.MaxUint64, Decision: DecisionRefuse,
+		Refusal: refusal, Address: "x"},
 		StreamPublish{Decision: DecisionNoSubscribers, Payload: []byte{}}, StreamPublish{Decision: DecisionVoid, Payload: []byte{}})
 	return c
 }
@@ -241,16 +248,16 @@ func FuzzCommand(f *testing.F) {
 		var c, again Command
 		if err := c.Decode(data); err != nil {
 			if !errors.Is(err, pb.ErrNewer) && !errors.Is(err, errMalformed) {
-				t.Fatalf("error %v of no kind", err)
+				t.Fatalf("got %v, want ErrNewer or errMalformed", err)
 			}
 			return
 		}
 		b := c.Encode(nil)
 		if err := again.Decode(b); err != nil {
-			t.Fatalf("%+v can't be read again: %v", c, err)
+			t.Fatalf("cannot decode the encoding of %+v: %v", c, err)
 		}
 		if !bytes.Equal(again.Encode(nil), b) {
-			t.Fatalf("%+v came back as %+v", c, again)
+			t.Fatalf("%+v decoded as %+v", c, again)
 		}
 	})
 }

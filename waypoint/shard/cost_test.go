@@ -7,50 +7,51 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// null is a batch that writes nowhere.
-type null struct{ bytes int }
+// discardBatch counts the bytes written to it and discards them.
+type discardBatch struct{ bytes int }
 
-func (n *null) Set(key, value []byte)           { n.bytes += len(key) + len(value) }
-func (n *null) Delete(key []byte)               { n.bytes += len(key) }
-func (n *null) DeleteRange(lower, upper []byte) { n.bytes += len(lower) + len(upper) }
+func (n *discardBatch) Set(key, value []byte)           { n.bytes += len(key) + len(value) }
+func (n *discardBatch) Delete(key []byte)               { n.bytes += len(key) }
+func (n *discardBatch) DeleteRange(lower, upper []byte) { n.bytes += len(lower) + len(upper) }
 
-// crowd makes cursors on one address, with limits, in few commands.
-func (r *replica) crowd(n int, address string) {
+// createMany creates n cursors with limits on one address.
+func (r *replica) createMany(n int, address string) {
 	r.t.Helper()
 	for sub := 1; sub <= n; {
 		var c Command
 		for ; sub <= n && len(c.CreateCursor) < 1000; sub++ {
-			c.CreateCursor = append(c.CreateCursor, CreateCursor{Sub: uint64(sub), Address: address, Owner: "owner", Name: fmt.Sprint("name-", sub),
-				Limits: model.Limits{MaxMessages: uint64(1_000_000_000 + sub), MaxBytes: 1 << 50, MaxAgeMS: 3_600_000}})
+			c.CreateCursor = append(c.CreateCursor,
+				CreateCursor{Sub: uint64(sub), Address: address, Owner: "owner", Name: fmt.Sprint("name-", sub),
+					Limits: model.Limits{MaxMessages: uint64(1_000_000_000 + sub), MaxBytes: 1 << 50, MaxAgeMS: 3_600_000}})
 		}
-		r.fits(c)
+		r.mustApply(c)
 	}
 }
 
-// publishes is a command with publishes from number first on.
+// publishes returns a command with count publishes, numbered from first.
 func publishes(stream, first uint64, count, size int, addresses ...string) Command {
 	var c Command
 	payload := make([]byte, size)
 	for i := range count {
-		c.Publish = append(c.Publish, StreamPublish{Stream: stream, Number: first + uint64(i), Address: addresses[i%len(addresses)], Payload: payload})
+		c.Publish = append(c.Publish, StreamPublish{Stream: stream, Number: first + uint64(i),
+			Address: addresses[i%len(addresses)], Payload: payload})
 	}
 	return c
 }
 
-func TestAPublishCostsTheSameHoweverManySubscribe(t *testing.T) {
+func TestPublishCostIsIndependentOfCursors(t *testing.T) {
 	s := openStore(t)
 	var bytes [2]int
 	for i, cursors := range []int{1, 3000} {
 		r := newReplica(t, s, uint32(i))
-		stream := r.lane()
-		r.crowd(cursors, "a")
-		r.fits(publishes(stream, 1, 100, 128, "a"))
-		bytes[i] = r.put.bytes
-		if w := r.put.writes; len(w) != 3 || w[keyMessage] != 100 || w[keyStream] != 1 || w[keyHeader] != 1 {
-			t.Errorf("%d cursors: wrote %v, want messages, lane and header", cursors, w)
+		stream := r.openStream()
+		r.createMany(cursors, "a")
+		r.mustApply(publishes(stream, 1, 100, 128, "a"))
+		bytes[i] = r.written.bytes
+		if w := r.written.writes; len(w) != 3 || w[keyMessage] != 100 || w[keyStream] != 1 || w[keyHeader] != 1 {
+			t.Errorf("%d cursors: wrote %v, want only messages, the stream and the header", cursors, w)
 		}
 	}
-	// The seqs and totals are the same; what differs may only be the length of a counter.
 	if bytes[0] != bytes[1] {
 		t.Errorf("wrote %d bytes with one cursor, %d with 3000", bytes[0], bytes[1])
 	}
@@ -58,9 +59,9 @@ func TestAPublishCostsTheSameHoweverManySubscribe(t *testing.T) {
 
 func TestApplyAllocatesLittle(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{MaxMessages: 10})
-	r.start(2, "b", model.Limits{MaxAgeMS: 1000})
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{MaxMessages: 10})
+	r.createCursor(2, "b", model.Limits{MaxAgeMS: 1000})
 	next := uint64(1)
 	var data [12][]byte
 	for i := range data {
@@ -69,7 +70,7 @@ func TestApplyAllocatesLittle(t *testing.T) {
 		data[i] = c.Encode(nil)
 	}
 	i := 0
-	var to null
+	var to discardBatch
 	if got := testing.AllocsPerRun(len(data)-2, func() {
 		r.apply(&to, Entry{Index: uint64(i + 10), Time: r.now, Data: data[i]})
 		i++
@@ -77,24 +78,24 @@ func TestApplyAllocatesLittle(t *testing.T) {
 		t.Errorf("%v allocations for 1000 publishes, want at most 20", got)
 	}
 	if l, _ := r.Stream(stream); l.Last != uint64(i)*1000 {
-		t.Errorf("the lane is at %d, want %d", l.Last, i*1000)
+		t.Errorf("the stream's last number is %d, want %d", l.Last, i*1000)
 	}
 }
 
-// Bytes written a message, and time, must not depend on the number of cursors.
+// The time and the bytes written per message must not depend on the number of cursors.
 func BenchmarkPublish(b *testing.B) {
 	for _, cursors := range []int{1, 10_000} {
 		b.Run(fmt.Sprintf("cursors=%d", cursors), func(b *testing.B) {
 			r := newReplica(b, openStore(b), 1)
-			stream := r.lane()
-			r.crowd(cursors, "a")
+			stream := r.openStream()
+			r.createMany(cursors, "a")
 			benchmarkPublishes(b, r, stream)
 		})
 	}
 }
 
 func benchmarkPublishes(b *testing.B, r *replica, stream uint64) {
-	var to null
+	var to discardBatch
 	var data []byte
 	next := uint64(1)
 	b.ReportAllocs()
@@ -108,18 +109,18 @@ func benchmarkPublishes(b *testing.B, r *replica, stream uint64) {
 		r.index++
 		r.apply(&to, Entry{Index: r.index, Time: r.now, Data: data})
 		if t := r.Overflowing(r.topicID("a"), r.topics[Unfiltered("a")].head.Totals); len(t) != 0 {
-			b.Fatal("limits are passed")
+			b.Fatal("a limit was exceeded")
 		}
 	}
 	b.ReportMetric(float64(to.bytes)/float64(next-1), "written-B/msg")
 	b.ReportMetric(b.Elapsed().Seconds()*1e9/float64(next-1), "ns/msg")
 }
 
-// With a real batch, committed.
+// BenchmarkPublishCommit includes committing the batch to storage.
 func BenchmarkPublishCommit(b *testing.B) {
 	r := newReplica(b, openStore(b), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{})
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
 	var data []byte
 	next := uint64(1)
 	b.ReportAllocs()
@@ -141,14 +142,14 @@ func BenchmarkPublishCommit(b *testing.B) {
 	b.ReportMetric(b.Elapsed().Seconds()*1e9/float64(next-1), "ns/msg")
 }
 
-// One message of each of many cursors, confirmed in order, in one command: what a leader does in a turn.
-func BenchmarkConfirm(b *testing.B) {
+// Each command acknowledges one message, in order, for each of many cursors.
+func BenchmarkAck(b *testing.B) {
 	for _, cursors := range []int{1, 1000, 10_000} {
 		b.Run(fmt.Sprintf("cursors=%d", cursors), func(b *testing.B) {
 			r := newReplica(b, openStore(b), 1)
-			stream := r.lane()
-			r.crowd(cursors, "a")
-			var to null
+			stream := r.openStream()
+			r.createMany(cursors, "a")
+			var to discardBatch
 			n := uint64(0)
 			b.ReportAllocs()
 			for b.Loop() {
@@ -166,19 +167,19 @@ func BenchmarkConfirm(b *testing.B) {
 					b.Fatal(result.Faults)
 				}
 			}
-			b.ReportMetric(float64(to.bytes)/float64(n)/float64(cursors), "written-B/confirm")
-			b.ReportMetric(b.Elapsed().Seconds()*1e9/float64(n)/float64(cursors), "ns/confirm")
+			b.ReportMetric(float64(to.bytes)/float64(n)/float64(cursors), "written-B/ack")
+			b.ReportMetric(b.Elapsed().Seconds()*1e9/float64(n)/float64(cursors), "ns/ack")
 		})
 	}
 }
 
 func BenchmarkRestore(b *testing.B) {
 	r := newReplica(b, openStore(b), 1)
-	stream := r.lane()
-	r.crowd(10_000, "a")
+	stream := r.openStream()
+	r.createMany(10_000, "a")
 	m := r.publish(stream, "a", make([]int, 1000)...)
 	for sub := range 1000 {
-		r.confirm(uint64(sub+1), m[sub])
+		r.ack(uint64(sub+1), m[sub])
 	}
 	b.ReportAllocs()
 	for b.Loop() {

@@ -9,15 +9,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-func TestInOrderConfirmMovesTheFloorAndWritesOneRecord(t *testing.T) {
+func TestInOrderAckWritesOneRecord(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{})
-	r.start(2, "a", model.Limits{})
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
+	r.createCursor(2, "a", model.Limits{})
 	m := r.publish(stream, "a", 10, 20, 30, 40)
-	r.fits(Command{Ack: []Ack{{Sub: 1, Ranges: m[:2]}, {Sub: 2, Ranges: []Range{over(m[0], m[3])}}}})
-	if len(r.put.writes) != 1 || r.put.writes[keyProgress] != 2 {
-		t.Errorf("wrote %v, want two places", r.put.writes)
+	r.mustApply(Command{Ack: []Ack{{Sub: 1, Ranges: m[:2]}, {Sub: 2, Ranges: []Range{over(m[0], m[3])}}}})
+	if len(r.written.writes) != 1 || r.written.writes[keyProgress] != 2 {
+		t.Errorf("wrote %v, want two progress records", r.written.writes)
 	}
 	c := r.cursor(1)
 	if c.Floor.Seq != m[1].Through || c.Backlog != totals(2, 70+2*Overhead) || c.Acked != totals(2, 30+2*Overhead) {
@@ -26,14 +26,14 @@ func TestInOrderConfirmMovesTheFloorAndWritesOneRecord(t *testing.T) {
 	if c := r.cursor(2); c.Floor.Seq != m[3].Through || c.Backlog != totals(0, 0) {
 		t.Errorf("cursor %+v", c)
 	}
-	r.sameAfterRestore()
+	r.checkRestore()
 }
 
-func TestOutOfOrderConfirmsBecomeRangesThatMerge(t *testing.T) {
+func TestOutOfOrderAcksMerge(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{})
-	r.start(2, "b", model.Limits{}) // so that the topic's seqs have holes
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
+	r.createCursor(2, "b", model.Limits{}) // so that the seqs of topic a are not consecutive
 	var m []Range
 	for range 6 {
 		m = append(m, r.publish(stream, "a", 5)...)
@@ -41,7 +41,7 @@ func TestOutOfOrderConfirmsBecomeRangesThatMerge(t *testing.T) {
 	}
 	steps := []struct {
 		name    string
-		confirm []Range
+		ack     []Range
 		ranges  int
 		floor   uint64
 		pending []uint64
@@ -54,7 +54,7 @@ func TestOutOfOrderConfirmsBecomeRangesThatMerge(t *testing.T) {
 		{"all", []Range{over(m[0], m[5])}, 0, m[5].From, nil},
 	}
 	for _, s := range steps {
-		r.confirm(1, s.confirm...)
+		r.ack(1, s.ack...)
 		c := r.cursor(1)
 		if c.Ranges != s.ranges || s.floor != 0 && c.Floor.Seq != s.floor {
 			t.Fatalf("%s: %d ranges, floor %d, want %d and %d", s.name, c.Ranges, c.Floor.Seq, s.ranges, s.floor)
@@ -62,53 +62,53 @@ func TestOutOfOrderConfirmsBecomeRangesThatMerge(t *testing.T) {
 		if got := r.pending(1, 0); !slices.Equal(got, s.pending) {
 			t.Fatalf("%s: pending %v, want %v", s.name, got, s.pending)
 		}
-		r.sameAfterRestore()
+		r.checkRestore()
 	}
 	if c := r.cursor(1); c.Acked.Messages != 6 {
-		t.Errorf("confirmed %v, want 6", c.Acked)
+		t.Errorf("acked %v, want 6 messages", c.Acked)
 	}
 }
 
-func TestConfirmAndGiveUpOverlap(t *testing.T) {
+func TestAckAndDropOverlap(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{})
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
 	m := r.publish(stream, "a", 1, 2, 3, 4, 5, 6, 7, 8)
-	r.confirm(1, m[3])
-	// A give-up over what was confirmed takes only the rest.
-	r.fits(Command{Drop: []Drop{{Sub: 1, Cause: model.CauseMaxMessages, Ranges: []Range{over(m[2], m[4])}}}})
+	r.ack(1, m[3])
+	// A drop skips messages that are already acknowledged.
+	r.mustApply(Command{Drop: []Drop{{Sub: 1, Cause: model.CauseMaxMessages, Ranges: []Range{over(m[2], m[4])}}}})
 	c := r.cursor(1)
 	if c.Acked.Messages != 1 || c.ByCause[model.CauseMaxMessages] != totals(2, 3+5+2*Overhead) || c.Ranges != 3 {
 		t.Fatalf("cursor %+v", c)
 	}
-	// A confirm of what was given up is ignored.
-	r.confirm(1, m[2], over(m[1], m[5]))
+	// An acknowledgement skips messages that are already dropped.
+	r.ack(1, m[2], over(m[1], m[5]))
 	c = r.cursor(1)
 	if c.Acked.Messages != 3 || c.Dropped.Messages != 2 || c.Backlog.Messages != 3 {
 		t.Fatalf("cursor %+v", c)
 	}
 	// The floor moves over ranges of every cause.
-	r.confirm(1, m[0])
+	r.ack(1, m[0])
 	c = r.cursor(1)
 	if c.Floor.Seq != m[5].From || c.Ranges != 0 {
 		t.Fatalf("cursor %+v", c)
 	}
-	// Rejected counts as given up, and is no gap: its subscriber knows.
+	// A rejected message counts as dropped, but is not part of the gap.
 	before := c.Gap
-	r.fits(Command{Rejected: []Ack{{Sub: 1, Ranges: m[6:7]}}})
+	r.mustApply(Command{Rejected: []Ack{{Sub: 1, Ranges: m[6:7]}}})
 	c = r.cursor(1)
 	if c.ByCause[model.CauseRejected].Messages != 1 || c.Gap.Messages != before.Messages || c.Gap.Messages != 2 {
 		t.Fatalf("cursor %+v", c)
 	}
-	r.sameAfterRestore()
+	r.checkRestore()
 }
 
-func TestRangesThatCantBeRightAreLeftOut(t *testing.T) {
+func TestInconsistentRangesAreFaults(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{})
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
 	m := r.publish(stream, "a", 10, 10, 10, 10, 10)
-	r.confirm(1, m[0], m[2])
+	r.ack(1, m[0], m[2])
 	before := r.memory()
 	bad := func(change func(*Range)) Range {
 		x := m[3]
@@ -116,14 +116,14 @@ func TestRangesThatCantBeRightAreLeftOut(t *testing.T) {
 		return x
 	}
 	for name, x := range map[string]Range{
-		"backwards":         bad(func(x *Range) { x.From, x.Through = x.Through+1, x.From }),
-		"negative":          bad(func(x *Range) { x.Before, x.After = x.After, x.Before }),
-		"beyond the head":   bad(func(x *Range) { x.Through = m[4].Through + 1 }),
-		"more than there":   bad(func(x *Range) { x.After = totals(100, 100000) }),
-		"before its place":  bad(func(x *Range) { x.Before = totals(0, 0) }),
-		"bytes of nothing":  bad(func(x *Range) { x.After.Messages = x.Before.Messages }),
-		"messages of none":  bad(func(x *Range) { x.After.Bytes = x.Before.Bytes }),
-		"not its neighbour": over(m[1], bad(func(x *Range) { x.After = m[1].After })),
+		"backwards":                   bad(func(x *Range) { x.From, x.Through = x.Through+1, x.From }),
+		"negative":                    bad(func(x *Range) { x.Before, x.After = x.After, x.Before }),
+		"beyond the head":             bad(func(x *Range) { x.Through = m[4].Through + 1 }),
+		"totals past the head":        bad(func(x *Range) { x.After = totals(100, 100000) }),
+		"totals before the floor":     bad(func(x *Range) { x.Before = totals(0, 0) }),
+		"bytes without messages":      bad(func(x *Range) { x.After.Messages = x.Before.Messages }),
+		"messages without bytes":      bad(func(x *Range) { x.After.Bytes = x.Before.Bytes }),
+		"contradicts a settled range": over(m[1], bad(func(x *Range) { x.After = m[1].After })),
 	} {
 		result := r.do(Command{Ack: []Ack{{Sub: 1, Ranges: []Range{x}}}})
 		if len(result.Faults) != 1 || result.Faults[0].Op != "Ack" || result.Faults[0].Sub != 1 {
@@ -134,99 +134,102 @@ func TestRangesThatCantBeRightAreLeftOut(t *testing.T) {
 		}
 	}
 	if result := r.do(Command{Drop: []Drop{{Sub: 1, Ranges: m[3:4]}}}); len(result.Faults) != 1 {
-		t.Errorf("giving up without a cause: faults %v, want one", result.Faults)
+		t.Errorf("drop without a cause: got faults %v, want one", result.Faults)
 	}
 }
 
-func TestAttachTakesOnlyHigherGenerations(t *testing.T) {
+func TestAttachRequiresHigherGeneration(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	r.start(1, "a", model.Limits{})
+	r.createCursor(1, "a", model.Limits{})
 	attach := func(gen, mark uint64, router string) bool {
-		return r.fits(Command{Attach: []*Attach{{Sub: 1, Gen: gen, Router: router, Incarnation: gen, HighWaterMark: mark}}}).Attached[0]
+		return r.mustApply(Command{Attach: []*Attach{{Sub: 1, Gen: gen, Router: router, Incarnation: gen,
+			HighWaterMark: mark}}}).Attached[0]
 	}
 	if !attach(5, 100, "x") || attach(5, 200, "y") || attach(4, 200, "y") {
-		t.Error("generations were not taken in order")
+		t.Error("Attach must accept only a higher generation")
 	}
 	c := r.cursor(1)
 	if c.Gen != 5 || c.HighWaterMark != 100 || len(c.Holders) != 1 || c.Holders[0] != (Holder{"x", 5, 5}) {
 		t.Errorf("cursor %+v", c)
 	}
 	if !attach(6, 50, "y") {
-		t.Error("a higher generation was not taken")
+		t.Error("a higher generation was ignored")
 	}
 	if c := r.cursor(1); c.HighWaterMark != 100 || len(c.Holders) != 1 || c.Holders[0].Router != "y" {
 		t.Errorf("cursor %+v", c)
 	}
-	r.sameAfterRestore()
-	r.fits(Command{Detach: []*Detach{{Sub: 1, Gen: 5}}})
+	r.checkRestore()
+	r.mustApply(Command{Detach: []*Detach{{Sub: 1, Gen: 5}}})
 	if c := r.cursor(1); len(c.Holders) != 1 {
-		t.Error("a link that is no longer there left")
+		t.Error("detaching a replaced link removed the current holder")
 	}
-	r.fits(Command{Detach: []*Detach{{Sub: 1, Gen: 6}}, RaiseHighWaterMark: []*RaiseHighWaterMark{{Sub: 1, HighWaterMark: 120}}})
+	r.mustApply(Command{Detach: []*Detach{{Sub: 1, Gen: 6}}, RaiseHighWaterMark: []*RaiseHighWaterMark{{Sub: 1, HighWaterMark: 120}}})
 	if c := r.cursor(1); len(c.Holders) != 0 || c.HighWaterMark != 120 || c.Gen != 6 {
 		t.Errorf("cursor %+v", c)
 	}
-	// The last holder says how far positions were really handed out; one that has been replaced does not.
+	// Only the current holder can lower the high-water mark.
 	attach(7, 500, "z")
 	attach(8, 600, "z")
-	r.fits(Command{Detach: []*Detach{{Sub: 1, Gen: 7, HighWaterMark: 130}}})
+	r.mustApply(Command{Detach: []*Detach{{Sub: 1, Gen: 7, HighWaterMark: 130}}})
 	if c := r.cursor(1); c.HighWaterMark != 600 {
 		t.Errorf("cursor %+v", c)
 	}
-	r.fits(Command{Detach: []*Detach{{Sub: 1, Gen: 8, HighWaterMark: 130}}})
+	r.mustApply(Command{Detach: []*Detach{{Sub: 1, Gen: 8, HighWaterMark: 130}}})
 	if c := r.cursor(1); c.HighWaterMark != 130 || len(c.Holders) != 0 {
 		t.Errorf("cursor %+v", c)
 	}
-	stream := r.lane()
+	stream := r.openStream()
 	m := r.publish(stream, "a", 1, 1, 1)
-	r.confirm(1, over(m[0], m[1]))
+	r.ack(1, over(m[0], m[1]))
 	attach(9, 700, "z")
-	r.fits(Command{Detach: []*Detach{{Sub: 1, Gen: 9, HighWaterMark: m[0].From}}})
+	r.mustApply(Command{Detach: []*Detach{{Sub: 1, Gen: 9, HighWaterMark: m[0].From}}})
 	if c := r.cursor(1); c.HighWaterMark != m[1].From {
 		t.Errorf("mark %d, want the floor, %d", c.HighWaterMark, m[1].From)
 	}
 	if r.do(Command{Attach: []*Attach{{Sub: 2, Gen: 1}}}).Attached[0] {
 		t.Error("an unknown subscription was attached")
 	}
-	r.sameAfterRestore()
+	r.checkRestore()
 }
 
-func TestFailedDeliveriesAreForgottenWithTheirMessage(t *testing.T) {
+func TestSettlingDeletesDeliveryCounts(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{})
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
 	m := r.publish(stream, "a", 1, 1, 1, 1)
-	r.fits(Command{FailDelivery: []FailDelivery{{1, m[0].From, 1, 1}, {1, m[1].From, 3, 3}, {1, m[2].From, 1, 1}, {1, m[3].From, 1, 1}}})
-	r.fits(Command{FailDelivery: []FailDelivery{{1, m[1].From, 2, 2}, {1, m[3].From + 1, 9, 9}, {2, m[1].From, 9, 9}, {1, m[2].From, 2, 2}}})
+	r.mustApply(Command{FailDelivery: []FailDelivery{{1, m[0].From, 1, 1}, {1, m[1].From, 3, 3}, {1, m[2].From, 1, 1},
+		{1, m[3].From, 1, 1}}})
+	r.mustApply(Command{FailDelivery: []FailDelivery{{1, m[1].From, 2, 2}, {1, m[3].From + 1, 9, 9}, {2, m[1].From, 9, 9},
+		{1, m[2].From, 2, 2}}})
 	for i, want := range []uint32{1, 3, 2, 1} {
 		if got := r.Failures(1, m[i].From); got != want {
 			t.Errorf("message %d failed %d times, want %d", i, got, want)
 		}
 	}
-	r.sameAfterRestore()
-	r.confirm(1, m[1])
-	r.fits(Command{Drop: []Drop{{Sub: 1, Cause: model.CauseMaxDeliveries, Ranges: []Range{over(m[2], m[3])}}}})
-	r.fits(Command{FailDelivery: []FailDelivery{{1, m[1].From, 7, 7}}})
+	r.checkRestore()
+	r.ack(1, m[1])
+	r.mustApply(Command{Drop: []Drop{{Sub: 1, Cause: model.CauseMaxDeliveries, Ranges: []Range{over(m[2], m[3])}}}})
+	r.mustApply(Command{FailDelivery: []FailDelivery{{1, m[1].From, 7, 7}}})
 	for i, want := range []uint32{1, 0, 0, 0} {
 		if got := r.Failures(1, m[i].From); got != want {
 			t.Errorf("message %d failed %d times, want %d", i, got, want)
 		}
 	}
-	r.sameAfterRestore()
-	r.confirm(1, m[0])
+	r.checkRestore()
+	r.ack(1, m[0])
 	if c := r.cursors[1]; len(c.failed) != 0 {
-		t.Errorf("counts are left: %v", c.failed)
+		t.Errorf("delivery counts remain: %v", c.failed)
 	}
-	r.sameAfterRestore()
+	r.checkRestore()
 }
 
-// What a subscriber has given a message stays, whatever the message's failures, for as long as the subscription needs it. What it gives another, or what
-// another subscriber gives, has nothing to do with it.
-func TestNotesAreForgottenWithTheirMessage(t *testing.T) {
+// Annotations belong to one message and one subscription. They survive failures and are deleted when the message is
+// settled.
+func TestSettlingDeletesAnnotations(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{})
-	r.start(2, "a", model.Limits{})
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
+	r.createCursor(2, "a", model.Limits{})
 	m := r.publish(stream, "a", 1, 1, 1, 1)
 	annotations := func(sub uint64, want ...string) {
 		t.Helper()
@@ -234,116 +237,123 @@ func TestNotesAreForgottenWithTheirMessage(t *testing.T) {
 			seq := m[i].From
 			got, version, err := r.Annotations(sub, seq)
 			if err != nil || string(got) != want || version != r.AnnotationVersion(sub, seq) || (version > 0) != (want != "") {
-				t.Errorf("subscription %d: message %d has notes %q %d (%d), %v, want %q", sub, i, got, version, r.AnnotationVersion(sub, seq), err, want)
+				t.Errorf("subscription %d: message %d has annotations %q, version %d (%d), %v; want %q", sub, i, got,
+					version, r.AnnotationVersion(sub, seq), err, want)
 			}
 		}
 	}
-	note := func(sub uint64, i int, text string) *Annotate {
+	annotate := func(sub uint64, i int, text string) *Annotate {
 		return &Annotate{Sub: sub, Seq: m[i].From, Annotations: []byte(text)}
 	}
-	r.fits(Command{Annotate: []*Annotate{note(1, 0, "first"), note(1, 1, "x"), note(1, 1, "second"), note(2, 1, "other"), note(3, 1, "of nobody")}})
-	r.fits(Command{FailDelivery: []FailDelivery{{1, m[1].From, 1, 1}, {1, m[2].From, 1, 1}}, Annotate: []*Annotate{note(1, 2, "third")}})
+	r.mustApply(Command{Annotate: []*Annotate{annotate(1, 0, "first"), annotate(1, 1, "x"), annotate(1, 1, "second"),
+		annotate(2, 1, "other"), annotate(3, 1, "unknown subscription")}})
+	r.mustApply(Command{FailDelivery: []FailDelivery{{1, m[1].From, 1, 1}, {1, m[2].From, 1, 1}},
+		Annotate: []*Annotate{annotate(1, 2, "third")}})
 	annotations(1, "first", "second", "third", "")
 	annotations(2, "", "other", "", "")
 	if got := r.Failures(1, m[1].From); got != 1 {
 		t.Errorf("failed %d times", got)
 	}
-	r.sameAfterRestore()
-	r.confirm(1, m[1])
-	r.fits(Command{Drop: []Drop{{Sub: 1, Cause: model.CauseMaxAge, Ranges: []Range{m[2]}}}, Annotate: []*Annotate{note(1, 1, "too late")}})
+	r.checkRestore()
+	r.ack(1, m[1])
+	r.mustApply(Command{Drop: []Drop{{Sub: 1, Cause: model.CauseMaxAge, Ranges: []Range{m[2]}}},
+		Annotate: []*Annotate{annotate(1, 1, "too late")}})
 	annotations(1, "first", "", "", "")
 	annotations(2, "", "other", "", "")
-	r.sameAfterRestore()
+	r.checkRestore()
 	r.do(Command{DeleteCursor: []uint64{1, 2}})
 	if strings.Contains(r.dump(), "\nn ") {
-		t.Errorf("notes are left:\n%s", r.dump())
+		t.Errorf("annotations remain:\n%s", r.dump())
 	}
 }
 
-// A count for a position that is not a message of the topic can't be told from a right one, and goes like one.
-func TestFailedDeliveriesOfNoMessageGoToo(t *testing.T) {
+// Apply cannot tell that a seq belongs to another topic. Its counts are deleted like any others.
+func TestDeliveryCountsOfForeignSeqsAreDeleted(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{})
-	r.start(2, "b", model.Limits{})
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
+	r.createCursor(2, "b", model.Limits{})
 	var m []Range
 	for range 3 {
 		m = append(m, r.publish(stream, "a", 1)...)
 		r.publish(stream, "b", 1)
 	}
-	r.fits(Command{FailDelivery: []FailDelivery{{1, m[0].From + 1, 1, 1}, {1, m[1].From + 1, 1, 1}}})
-	r.confirm(1, m[1], m[2])
-	r.confirm(1, m[0])
+	r.mustApply(Command{FailDelivery: []FailDelivery{{1, m[0].From + 1, 1, 1}, {1, m[1].From + 1, 1, 1}}})
+	r.ack(1, m[1], m[2])
+	r.ack(1, m[0])
 	if c := r.cursors[1]; len(c.failed) != 0 {
-		t.Errorf("counts are left: %v", c.failed)
+		t.Errorf("delivery counts remain: %v", c.failed)
 	}
-	r.sameAfterRestore()
+	r.checkRestore()
 }
 
-func TestStartIsIdempotentAndEndTakesAllAway(t *testing.T) {
+func TestCreateAndDeleteCursor(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	empty := r.dump()
-	stream := r.lane()
+	stream := r.openStream()
 	before := r.dump()
-	first := r.fits(Command{CreateCursor: []CreateCursor{{Sub: 7, Address: "a", Limits: model.Limits{MaxMessages: 3}}}}).Created[0]
+	first := r.mustApply(Command{CreateCursor: []CreateCursor{{Sub: 7, Address: "a", Limits: model.Limits{MaxMessages: 3}}}}).Created[0]
 	if first.Found || first.Refused || first.Topic == 0 {
-		t.Errorf("started %+v", first)
+		t.Errorf("created %+v", first)
 	}
 	m := r.publish(stream, "a", 1, 1, 1, 1)
-	again := r.fits(Command{CreateCursor: []CreateCursor{{Sub: 7, Address: "a", Limits: model.Limits{MaxMessages: 9}}, {Sub: 7, Address: "b"}}}).Created
+	again := r.mustApply(Command{CreateCursor: []CreateCursor{{Sub: 7, Address: "a", Limits: model.Limits{MaxMessages: 9}},
+		{Sub: 7, Address: "b"}}}).Created
 	if !again[0].Found || again[0].Start != first.Start || again[0].Refused || !again[1].Refused {
-		t.Errorf("started again %+v", again)
+		t.Errorf("created again: %+v", again)
 	}
 	if c := r.cursor(7); c.Backlog.Messages != 4 || c.Limits.MaxMessages != 3 {
 		t.Errorf("cursor %+v", c)
 	}
-	// A second cursor begins at the end of the topic.
-	r.start(8, "a", model.Limits{})
+	// A second cursor starts at the head of the topic.
+	r.createCursor(8, "a", model.Limits{})
 	if c := r.cursor(8); c.Start.Seq != m[3].From || c.Backlog.Messages != 0 {
 		t.Errorf("cursor %+v", c)
 	}
-	r.confirm(7, m[1])
-	r.fits(Command{FailDelivery: []FailDelivery{{7, m[2].From, 1, 1}}, Drop: []Drop{{Sub: 7, Cause: model.CauseMaxAge, Ranges: m[3:4]}}})
-	r.fits(Command{DeleteCursor: []uint64{7, 99}})
+	r.ack(7, m[1])
+	r.mustApply(Command{FailDelivery: []FailDelivery{{7, m[2].From, 1, 1}},
+		Drop: []Drop{{Sub: 7, Cause: model.CauseMaxAge, Ranges: m[3:4]}}})
+	r.mustApply(Command{DeleteCursor: []uint64{7, 99}})
 	if _, ok := r.Cursor(7); ok {
-		t.Error("the cursor is still there")
+		t.Error("the cursor still exists")
 	}
 	if topic, ok := r.FindTopic(Unfiltered("a")); !ok || topic.Stored.Messages != 4 {
 		t.Errorf("topic %+v %v: another cursor is on it", topic, ok)
 	}
-	r.fits(Command{DeleteCursor: []uint64{8}})
+	r.mustApply(Command{DeleteCursor: []uint64{8}})
 	if _, ok := r.FindTopic(Unfiltered("a")); ok {
-		t.Error("the topic is still there")
+		t.Error("the topic still exists")
 	}
-	if status := r.do(Command{Publish: []StreamPublish{{Stream: stream, Number: 5, Address: "a"}}}).Publish[0].Status; status != StatusNoSubscribers {
-		t.Errorf("a publish that nobody wants: status %d, want NoView", status)
+	if status := r.do(Command{Publish: []StreamPublish{{Stream: stream, Number: 5,
+		Address: "a"}}}).Publish[0].Status; status != StatusNoSubscribers {
+		t.Errorf("publish without subscribers: got status %d, want StatusNoSubscribers", status)
 	}
-	r.fits(Command{DeleteStream: []uint64{stream, stream}})
+	r.mustApply(Command{DeleteStream: []uint64{stream, stream}})
 	for _, line := range []string{before, r.dump()} {
 		if len(line) < len(empty) {
 			t.Error("a dump is too short")
 		}
 	}
-	// Nothing but the counters is left.
+	// Only the header remains.
 	if got := r.dump(); len(got) == 0 || got[0] != byte(keyHeader) || slices.Contains([]byte(got[:len(got)-1]), '\n') {
 		t.Errorf("left:\n%s", got)
 	}
-	r.sameAfterRestore()
+	r.checkRestore()
 }
 
-func TestATopicsSecondLifeIsAnother(t *testing.T) {
+func TestRecreatedTopicStartsEmpty(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{})
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
 	r.publish(stream, "a", 1, 1)
 	first, _ := r.FindTopic(Unfiltered("a"))
-	r.fits(Command{DeleteCursor: []uint64{1}, CreateCursor: []CreateCursor{{Sub: 2, Address: "b"}}})
-	r.start(3, "a", model.Limits{})
+	r.mustApply(Command{DeleteCursor: []uint64{1}, CreateCursor: []CreateCursor{{Sub: 2, Address: "b"}}})
+	r.createCursor(3, "a", model.Limits{})
 	second, _ := r.FindTopic(Unfiltered("a"))
 	if first.ID == second.ID || second.Head.Totals != totals(0, 0) || second.Stored != totals(0, 0) {
 		t.Errorf("first %+v, second %+v", first, second)
 	}
-	r.sameAfterRestore()
+	r.checkRestore()
 	if got := r.pending(3, 0); got != nil {
 		t.Errorf("pending %v, want nothing", got)
 	}
@@ -351,8 +361,8 @@ func TestATopicsSecondLifeIsAnother(t *testing.T) {
 
 func TestOldest(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{})
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
 	if _, ok, err := r.Oldest(1); ok || err != nil {
 		t.Errorf("an empty backlog has an oldest message: %v %v", ok, err)
 	}
@@ -360,11 +370,11 @@ func TestOldest(t *testing.T) {
 	m := r.publish(stream, "a", 1)
 	r.now += time.Minute.Milliseconds()
 	m = append(m, r.publish(stream, "a", 1, 1)...)
-	r.confirm(1, m[1])
+	r.ack(1, m[1])
 	if o, ok, err := r.Oldest(1); !ok || err != nil || o.Seq != m[0].From || o.Time != first {
 		t.Errorf("oldest %+v %v %v", o, ok, err)
 	}
-	r.confirm(1, m[0])
+	r.ack(1, m[0])
 	if o, ok, err := r.Oldest(1); !ok || err != nil || o.Seq != m[2].From || o.Time != r.now || o.Range() != m[2] {
 		t.Errorf("oldest %+v %v %v", o, ok, err)
 	}

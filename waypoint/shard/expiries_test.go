@@ -8,10 +8,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-func TestLifeExpires(t *testing.T) {
+func TestExpiryDeadline(t *testing.T) {
 	for _, x := range []struct {
-		life Expiry
-		want int64
+		expiry Expiry
+		want   int64
 	}{
 		{Expiry{}, 0},
 		{Expiry{TTL: 5}, 1005},
@@ -19,27 +19,28 @@ func TestLifeExpires(t *testing.T) {
 		{Expiry{TTL: 5, Until: 1004}, 1004},
 		{Expiry{TTL: 5, Until: 1006}, 1005},
 	} {
-		if got := x.life.Deadline(1000, nil); got != x.want {
-			t.Errorf("%+v at 1000 expires at %d, want %d", x.life, got, x.want)
+		if got := x.expiry.Deadline(1000, nil); got != x.want {
+			t.Errorf("%+v at 1000 expires at %d, want %d", x.expiry, got, x.want)
 		}
 	}
 }
 
-// publishFor keeps a message with that time to live, 0: for ever.
-func (r *replica) publishFor(stream uint64, address string, ttl uint32) Range {
+// publishWithTTL stores a message with the given TTL, or none if it is 0.
+func (r *replica) publishWithTTL(stream uint64, address string, ttl uint32) Range {
 	r.t.Helper()
 	l, _ := r.Stream(stream)
-	p := r.fits(Command{Publish: []StreamPublish{{Stream: stream, Number: l.Last + 1, Address: address, Expiry: Expiry{TTL: ttl}}}}).Publish[0]
+	p := r.mustApply(Command{Publish: []StreamPublish{{Stream: stream, Number: l.Last + 1, Address: address,
+		Expiry: Expiry{TTL: ttl}}}}).Publish[0]
 	return SingleRange(p.At.Seq, p.At.Totals, 0)
 }
 
-// TestTheRecordHoldsTheExpiry by the entry's time, also after a restart.
-func TestTheRecordHoldsTheExpiry(t *testing.T) {
+// A TTL counts from the entry's time, and survives a restart.
+func TestExpiryIsStored(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{})
-	r.publishFor(stream, "a", 0)
-	r.publishFor(stream, "a", 1500)
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
+	r.publishWithTTL(stream, "a", 0)
+	r.publishWithTTL(stream, "a", 1500)
 	for range 2 {
 		w, err := r.Messages(1, 0)
 		if err != nil {
@@ -55,75 +56,75 @@ func TestTheRecordHoldsTheExpiry(t *testing.T) {
 		if !slices.Equal(got, []int64{0, r.now + 1500}) {
 			t.Errorf("the messages expire at %v", got)
 		}
-		r.sameAfterRestore()
+		r.checkRestore()
 	}
 }
 
-// TestLooks plays the leader, who looks for expired messages.
-func TestLooks(t *testing.T) {
+// The test plays the leader's part in checking for expired messages.
+func TestExpiryChecks(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{})
-	r.start(2, "a", model.Limits{})
-	r.start(3, "b", model.Limits{})
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
+	r.createCursor(2, "a", model.Limits{})
+	r.createCursor(3, "b", model.Limits{})
 	begin := r.now
 	check := func(at int64, subs ...uint64) {
 		t.Helper()
 		next, ok := r.Expiries.Next()
 		if ok != (at != 0) || ok && next != begin+at {
-			t.Errorf("the next look is at %d %v, want %d", next-begin, ok, at)
+			t.Errorf("Next() = %d, %v; want %d", next-begin, ok, at)
 		}
 		if got := r.Expiries.Due(r.now, 100); fmt.Sprint(got) != fmt.Sprint(subs) {
-			t.Errorf("to be looked at: %v, want %v", got, subs)
+			t.Errorf("Due() = %v, want %v", got, subs)
 		}
 	}
 	check(0)
-	m1 := r.publishFor(stream, "a", 0)
-	check(0) // nothing expires: it costs nothing
-	r.publishFor(stream, "a", 5000)
-	r.publishFor(stream, "a", 3000)
+	m1 := r.publishWithTTL(stream, "a", 0)
+	check(0) // no check is scheduled for a message that never expires
+	r.publishWithTTL(stream, "a", 5000)
+	r.publishWithTTL(stream, "a", 3000)
 	check(3000)
 	r.now += 3000
 	check(3000, 1, 2)
-	// The message in front never expires: until it has gone, nothing is to be done.
+	// The front message never expires, so no check is needed until it is settled.
 	r.Expiries.Checked(1, r.now, Never)
 	r.Expiries.Checked(2, r.now, Never)
 	check(0)
-	r.publishFor(stream, "a", 1)
+	r.publishWithTTL(stream, "a", 1)
 	check(0)
-	r.confirm(1, m1)
+	r.ack(1, m1)
 	check(4000)
 	r.Expiries.FrontMoved(2)
 	r.now += 1000
 	check(4000, 2, 1)
 	r.Expiries.Checked(1, r.now, begin+5000)
-	r.Expiries.Checked(2, r.now, 0) // all is in flight
+	r.Expiries.Checked(2, r.now, 0) // everything is in flight
 	check(5000)
-	r.publishFor(stream, "a", 10_000) // rouses
+	r.publishWithTTL(stream, "a", 10_000) // wakes the idle cursor
 	r.Expiries.Checked(1, r.now, Never)
 	check(14_000)
-	// Another leader, or a restart, begins anew: only with those whose backlog may expire.
+	// A new leader or a restart rechecks only the cursors whose backlog may expire.
 	r.Reschedule(nil)
 	if got := r.Expiries.Due(r.now, 100); fmt.Sprint(got) != "[2 1]" {
-		t.Errorf("to be looked at: %v", got)
+		t.Errorf("Due() = %v", got)
 	}
-	r.sameAfterRestore()
+	r.checkRestore()
 	if got := r.Expiries.Due(r.now, 100); fmt.Sprint(got) != "[2 1]" {
-		t.Errorf("to be looked at: %v", got)
+		t.Errorf("Due() = %v", got)
 	}
-	// What has confirmed all that may expire is left alone.
+	// A cursor that has acknowledged all expiring messages needs no check.
 	head := r.topic("a").Head
-	r.confirm(1, Range{From: 1, Through: head.Seq, After: head.Totals})
+	r.ack(1, Range{From: 1, Through: head.Seq, After: head.Totals})
 	if got := r.Expiries.Due(r.now, 100); fmt.Sprint(got) != "[2]" {
-		t.Errorf("to be looked at: %v", got)
+		t.Errorf("Due() = %v", got)
 	}
-	r.fits(Command{DeleteCursor: []uint64{2}})
+	r.mustApply(Command{DeleteCursor: []uint64{2}})
 	if got := r.Expiries.Due(r.now, 100); len(got) != 0 {
-		t.Errorf("to be looked at: %v", got)
+		t.Errorf("Due() = %v", got)
 	}
-	r.publishFor(stream, "b", 1000)
-	r.fits(Command{DeleteCursor: []uint64{3}}) // roused, and gone
+	r.publishWithTTL(stream, "b", 1000)
+	r.mustApply(Command{DeleteCursor: []uint64{3}}) // deleted while its topic is awake
 	if got := r.Expiries.Due(r.now+1_000_000, 100); len(got) != 0 {
-		t.Errorf("to be looked at: %v", got)
+		t.Errorf("Due() = %v", got)
 	}
 }

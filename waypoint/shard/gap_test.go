@@ -6,100 +6,101 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// giveUp gives ranges up at the next index, which becomes the gap's version.
-func (r *replica) giveUp(sub uint64, cause model.Cause, ranges ...Range) uint64 {
+// drop drops ranges in a new entry, and returns its index, which is the gap's new version.
+func (r *replica) drop(sub uint64, cause model.Cause, ranges ...Range) uint64 {
 	r.t.Helper()
-	r.fits(Command{Drop: []Drop{{Sub: sub, Cause: cause, Ranges: ranges}}})
+	r.mustApply(Command{Drop: []Drop{{Sub: sub, Cause: cause, Ranges: ranges}}})
 	return r.index
 }
 
-func TestHeardClearsOnlyWhatThatVersionHad(t *testing.T) {
+func TestAckGapClearsOnlyThatVersion(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{})
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
 	m := r.publish(stream, "a", 1, 2, 3, 4, 5, 6)
-	v1 := r.giveUp(1, model.CauseMaxMessages, m[0], m[1])
-	if page := r.cursor(1).Gap; page.Version != v1 || page.Messages != 2 || page.Bytes != 3+2*Overhead || len(page.Ranges) != 1 ||
-		page.Ranges[0] != (model.GapRange{Version: v1, Topic: 1, From: m[0].From, Through: m[1].From, Messages: 2, Bytes: 3 + 2*Overhead,
+	v1 := r.drop(1, model.CauseMaxMessages, m[0], m[1])
+	if g := r.cursor(1).Gap; g.Version != v1 || g.Messages != 2 || g.Bytes != 3+2*Overhead || len(g.Ranges) != 1 ||
+		g.Ranges[0] != (model.GapRange{Version: v1, Topic: 1, From: m[0].From, Through: m[1].From, Messages: 2, Bytes: 3 + 2*Overhead,
 			Cause: model.CauseMaxMessages}) {
-		t.Errorf("gap %+v", page)
+		t.Errorf("gap %+v", g)
 	}
-	v2 := r.giveUp(1, model.CauseMaxAge, m[2], m[4])
-	r.sameAfterRestore()
-	if page := r.cursor(1).Gap; page.Version != v2 || page.Messages != 4 || page.Causes[model.CauseMaxMessages] != 2 || page.Causes[model.CauseMaxAge] != 2 || len(page.Ranges) != 3 {
-		t.Errorf("gap %+v", page)
+	v2 := r.drop(1, model.CauseMaxAge, m[2], m[4])
+	r.checkRestore()
+	if g := r.cursor(1).Gap; g.Version != v2 || g.Messages != 4 || g.Causes[model.CauseMaxMessages] != 2 ||
+		g.Causes[model.CauseMaxAge] != 2 || len(g.Ranges) != 3 {
+		t.Errorf("gap %+v", g)
 	}
-	r.fits(Command{AckGap: []*AckGap{{Sub: 1, Version: v1 - 1}, {Sub: 9, Version: v2}}})
-	if page := r.cursor(1).Gap; page.Messages != 4 {
-		t.Errorf("gap %+v", page)
+	r.mustApply(Command{AckGap: []*AckGap{{Sub: 1, Version: v1 - 1}, {Sub: 9, Version: v2}}})
+	if g := r.cursor(1).Gap; g.Messages != 4 {
+		t.Errorf("gap %+v", g)
 	}
-	r.fits(Command{AckGap: []*AckGap{{Sub: 1, Version: v1}}})
-	if page := r.cursor(1).Gap; page.Version != v2 || page.Messages != 2 || page.Causes[model.CauseMaxMessages] != 0 || page.Causes[model.CauseMaxAge] != 2 {
-		t.Errorf("gap %+v", page)
+	r.mustApply(Command{AckGap: []*AckGap{{Sub: 1, Version: v1}}})
+	if g := r.cursor(1).Gap; g.Version != v2 || g.Messages != 2 || g.Causes[model.CauseMaxMessages] != 0 ||
+		g.Causes[model.CauseMaxAge] != 2 {
+		t.Errorf("gap %+v", g)
 	}
-	r.sameAfterRestore()
-	r.fits(Command{AckGap: []*AckGap{{Sub: 1, Version: v2}}})
-	if page := r.cursor(1).Gap; page.Version != 0 || page.Messages != 0 || len(page.Ranges) != 0 {
-		t.Errorf("gap %+v", page)
+	r.checkRestore()
+	r.mustApply(Command{AckGap: []*AckGap{{Sub: 1, Version: v2}}})
+	if g := r.cursor(1).Gap; g.Version != 0 || g.Messages != 0 || len(g.Ranges) != 0 {
+		t.Errorf("gap %+v", g)
 	}
-	if r.put.writes[keyGap] != 1 {
-		t.Errorf("wrote %v", r.put.writes)
+	if r.written.writes[keyGap] != 1 {
+		t.Errorf("wrote %v", r.written.writes)
 	}
-	r.sameAfterRestore()
-	// What is counted as given up stays.
+	r.checkRestore()
+	// The drop counters are not reset.
 	if c := r.cursor(1); c.Dropped.Messages != 4 {
 		t.Errorf("cursor %+v", c)
 	}
 }
 
-// With a limit that is passed all the time, a gap grows at each entry and is told with each delivery; the subscriber
-// confirms a while later. What it has confirmed goes, but for a small part.
-func TestAGapThatGrowsAllTheTimeIsHeard(t *testing.T) {
-	const late, rounds = 200, 3000
-	var page gap
+// A gap grows with every entry while the subscriber's acknowledgements lag. Only a small part of it is reported twice.
+func TestGrowingGapIsReportedOnce(t *testing.T) {
+	const lag, rounds = 200, 3000
+	var g gap
 	var at uint64
 	for version := uint64(1); version <= rounds; version++ {
 		r := Range{From: version * 10, Through: version*10 + 3, Before: totals(at, at*100), After: totals(at+2, (at+2)*100)}
 		at += 2
-		page = page.add(version, 1, r, model.CauseMaxMessages)
-		if version > late {
-			page = page.ack(version - late)
+		g = g.add(version, 1, r, model.CauseMaxMessages)
+		if version > lag {
+			g = g.ack(version - lag)
 		}
-		if len(page) > model.MaxGapRanges {
-			t.Fatalf("%d ranges", len(page))
+		if len(g) > model.MaxGapRanges {
+			t.Fatalf("%d ranges", len(g))
 		}
-		told := page.describe()
-		since := 2 * min(version, late)
-		if told.Version != version || told.Messages < since || told.Causes[model.CauseMaxMessages] != told.Messages {
-			t.Fatalf("version %d: told %+v, want at least %d messages", version, told, since)
+		reported := g.describe()
+		since := 2 * min(version, lag)
+		if reported.Version != version || reported.Messages < since || reported.Causes[model.CauseMaxMessages] != reported.Messages {
+			t.Fatalf("version %d: reported %+v, want at least %d messages", version, reported, since)
 		}
-		if told.Messages > since+since/4+4 {
-			t.Fatalf("version %d: told %d messages, of which only %d were not confirmed as heard", version, told.Messages, since)
+		if reported.Messages > since+since/4+4 {
+			t.Fatalf("version %d: reported %d messages, but only %d are unacknowledged", version, reported.Messages, since)
 		}
 	}
 }
 
-func TestAGapsRangesEncloseWhatWasGivenUp(t *testing.T) {
+func TestGapRangesEncloseDrops(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{})
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
 	sizes := make([]int, 100)
 	m := r.publish(stream, "a", sizes...)
 	want := uint64(0)
 	for i := 1; i < 100; i += 2 {
-		r.giveUp(1, model.CauseExpired, m[i])
+		r.drop(1, model.CauseExpired, m[i])
 		want++
-		page := r.cursor(1).Gap
-		if page.Messages != want || len(page.Ranges) > model.MaxGapRanges {
-			t.Fatalf("gap %+v, want %d messages", page, want)
+		g := r.cursor(1).Gap
+		if g.Messages != want || len(g.Ranges) > model.MaxGapRanges {
+			t.Fatalf("gap %+v, want %d messages", g, want)
 		}
 		sum := uint64(0)
-		for _, x := range page.Ranges {
+		for _, x := range g.Ranges {
 			sum += x.Messages
 		}
-		if sum != want || page.Ranges[0].From != m[1].From || page.Ranges[len(page.Ranges)-1].Through != m[i].From {
-			t.Fatalf("gap %+v", page)
+		if sum != want || g.Ranges[0].From != m[1].From || g.Ranges[len(g.Ranges)-1].Through != m[i].From {
+			t.Fatalf("gap %+v", g)
 		}
-		r.sameAfterRestore()
+		r.checkRestore()
 	}
 }

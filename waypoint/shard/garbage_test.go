@@ -12,9 +12,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// TestGarbageBreaksNothing applies commands that no leader would make: every number is any, from a few. Whatever gets
-// in, replicas agree, memory is what is stored, and what must always hold (Check, after each command) does.
-func TestGarbageBreaksNothing(t *testing.T) {
+// The test applies commands with random small values, which no leader would build. Replicas must still agree, memory
+// must match storage, and Check must pass.
+func TestInvalidCommandsPreserveInvariants(t *testing.T) {
 	s := openStore(t)
 	for n := range testenv.Seeds(*rounds) {
 		rng, group := rand.New(rand.NewPCG(n, 7)), 2*uint32(n-testenv.Seed())
@@ -26,7 +26,7 @@ func TestGarbageBreaksNothing(t *testing.T) {
 				t.Fatalf("seed %d: results differ: %+v, %+v", n, ra, rb)
 			}
 			if step%10 == 0 {
-				b.sameAfterRestore()
+				b.checkRestore()
 			}
 		}
 		if x, y := a.dump(), b.dump(); x != y {
@@ -37,7 +37,7 @@ func TestGarbageBreaksNothing(t *testing.T) {
 
 func garbage(rng *rand.Rand, a *replica) Command {
 	num := func() uint64 { return rng.Uint64N(7) * rng.Uint64N(4) }
-	// Nearly right, if topic a has every seq and its messages are empty.
+	// Mostly valid totals, if topic a has every seq and its messages are empty.
 	amount := func(n uint64) Totals {
 		if rng.IntN(8) == 0 {
 			n += rng.Uint64N(3) - min(n, 1)
@@ -91,7 +91,8 @@ func garbage(rng *rand.Rand, a *replica) Command {
 					Decision: Decision(max(0, rng.IntN(14)-9)), Address: address(), Payload: make([]byte, rng.IntN(10)/9),
 					Upload: num() * rng.Uint64N(2), TailSize: rng.Uint64N(10) / 8})
 				if rng.IntN(3) == 0 {
-					c.Publish[len(c.Publish)-1].Key = &DedupKey{model.Digest{byte(num())}, model.Digest{byte(num())}, DedupWindow{Millis: num(), Messages: num()}}
+					c.Publish[len(c.Publish)-1].Key = &DedupKey{model.Digest{byte(num())}, model.Digest{byte(num())},
+						DedupWindow{Millis: num(), Messages: num()}}
 				}
 			}
 		},
@@ -114,12 +115,12 @@ func garbage(rng *rand.Rand, a *replica) Command {
 	return c
 }
 
-// TestReadersBesideApply: with -race, what is read is read under the lock; without, nothing tears.
-func TestReadersBesideApply(t *testing.T) {
+// Readers run concurrently with Apply. This is most useful with -race.
+func TestConcurrentReads(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
+	stream := r.openStream()
 	for sub := uint64(1); sub <= 5; sub++ {
-		r.start(sub, "a", model.Limits{MaxMessages: 50, MaxAgeMS: 1000})
+		r.createCursor(sub, "a", model.Limits{MaxMessages: 50, MaxAgeMS: 1000})
 	}
 	m := r.Machine
 	stop := make(chan struct{})
@@ -179,7 +180,7 @@ func TestReadersBesideApply(t *testing.T) {
 	for i := range 200 {
 		x := r.publish(stream, "a", i%7, i%5)
 		for sub := uint64(1); sub <= 5; sub++ {
-			r.confirm(sub, x[1], x[0])
+			r.ack(sub, x[1], x[0])
 		}
 		if front, ok := r.TrimmableFront(1); ok && i%9 == 0 {
 			r.trim("a", front)

@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// openStore opens a store for one test. Its groups are replicas.
+// openStore opens a store for one test. Each replica uses one of its groups.
 func openStore(t testing.TB) *storage.Store {
 	t.Helper()
 	s, err := storage.Open(t.Context(), storage.Config{Dir: t.TempDir(), Cluster: "c", Node: "n", Reserve: -1,
@@ -28,14 +28,14 @@ func openStore(t testing.TB) *storage.Store {
 	return s
 }
 
-// replica is a Machine and what raft would do around it.
+// replica is a Machine with the parts of Raft that drive it.
 type replica struct {
 	*Machine
-	t     testing.TB
-	state *storage.State
-	index uint64
-	now   int64
-	put   counter // what commands wrote
+	t       testing.TB
+	state   *storage.State
+	index   uint64
+	now     int64
+	written countingBatch // the writes of the last command
 }
 
 func newReplica(t testing.TB, s *storage.Store, group uint32) *replica {
@@ -49,7 +49,7 @@ func newReplica(t testing.TB, s *storage.Store, group uint32) *replica {
 	return r
 }
 
-// restart forgets memory.
+// restart replaces the Machine with one restored from storage.
 func (r *replica) restart() {
 	r.t.Helper()
 	r.Machine = New(Config{State: r.state, Fatal: func(msg string, err error) { panic(fmt.Sprint(msg, ": ", err)) }})
@@ -58,14 +58,14 @@ func (r *replica) restart() {
 	}
 }
 
-// counter passes writes on and counts them by the kind of their key.
-type counter struct {
+// countingBatch forwards writes, and counts them by kind of key.
+type countingBatch struct {
 	to     *storage.Batch
 	writes map[keyKind]int
 	bytes  int
 }
 
-func (c *counter) count(key, value []byte) {
+func (c *countingBatch) count(key, value []byte) {
 	if c.writes == nil {
 		c.writes = make(map[keyKind]int)
 	}
@@ -73,22 +73,22 @@ func (c *counter) count(key, value []byte) {
 	c.bytes += len(key) + len(value)
 }
 
-func (c *counter) Set(key, value []byte) {
+func (c *countingBatch) Set(key, value []byte) {
 	c.count(key, value)
 	c.to.Set(key, value)
 }
 
-func (c *counter) Delete(key []byte) {
+func (c *countingBatch) Delete(key []byte) {
 	c.count(key, nil)
 	c.to.Delete(key)
 }
 
-func (c *counter) DeleteRange(lower, upper []byte) {
+func (c *countingBatch) DeleteRange(lower, upper []byte) {
 	c.count(lower, upper)
 	c.to.DeleteRange(lower, upper)
 }
 
-// do applies a command, at the next index, and verifies what must always hold.
+// do applies a command at the next index and runs Check.
 func (r *replica) do(c Command) *Result {
 	r.t.Helper()
 	return r.doBytes(c.Encode(nil))
@@ -99,8 +99,8 @@ func (r *replica) doBytes(data []byte) *Result {
 	r.index++
 	b := r.state.NewBatch()
 	defer b.Close()
-	r.put = counter{to: b}
-	result := r.apply(&r.put, Entry{Index: r.index, Time: r.now, Data: data})
+	r.written = countingBatch{to: b}
+	result := r.apply(&r.written, Entry{Index: r.index, Time: r.now, Data: data})
 	if err := b.Commit(r.index); err != nil {
 		r.t.Fatal(err)
 	}
@@ -111,8 +111,8 @@ func (r *replica) doBytes(data []byte) *Result {
 	return result
 }
 
-// fits is do, for a command that must fit wholly.
-func (r *replica) fits(c Command) *Result {
+// mustApply is like do, but fails the test on an error or a fault.
+func (r *replica) mustApply(c Command) *Result {
 	r.t.Helper()
 	result := r.do(c)
 	if result.Err != nil || len(result.Faults) > 0 {
@@ -130,18 +130,19 @@ func (r *replica) dump() string {
 	return b.String()
 }
 
-// memory is what the Machine keeps in memory of the state, as text; what only speeds up reading is not in it.
+// memory formats the Machine's in-memory state, excluding derived indexes.
 func (r *replica) memory() string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "%+v\n", r.last)
 	for _, t := range r.Topics() {
-		t.Floor.Totals = Totals{} // not a part of the state
-		fmt.Fprintf(&b, "%+v holes %+v large %+v\n", t, r.topics[t.View].holes, r.topics[t.View].tails)
+		t.Floor.Totals = Totals{} // not deterministic
+		fmt.Fprintf(&b, "%+v holes %+v tails %+v\n", t, r.topics[t.View].holes, r.topics[t.View].tails)
 	}
-	fmt.Fprintf(&b, "sharers %v\n", r.partRefs)
+	fmt.Fprintf(&b, "part references %v\n", r.partRefs)
 	for _, number := range slices.Sorted(maps.Keys(r.Dedup.pages)) {
 		page := r.Dedup.pages[number]
-		fmt.Fprintf(&b, "page %d of %x in topic %d: window %v, from %d to %d: %v\n", number, page.producer.id, page.producer.topic.id, page.window, page.first, page.last, page.seqs)
+		fmt.Fprintf(&b, "page %d of %x in topic %d: window %v, from %d to %d: %v\n", number, page.producer.id,
+			page.producer.topic.id, page.window, page.first, page.last, page.seqs)
 	}
 	for _, c := range r.Cursors() {
 		fmt.Fprintf(&b, "%+v ranges %+v failed %v interruptions %v\n", c, r.Ranges(c.Sub), r.cursors[c.Sub].failed,
@@ -153,17 +154,17 @@ func (r *replica) memory() string {
 	return b.String()
 }
 
-// sameAfterRestore restarts, and compares memory before and after.
-func (r *replica) sameAfterRestore() {
+// checkRestore restarts the replica and checks that its memory is unchanged.
+func (r *replica) checkRestore() {
 	r.t.Helper()
 	before := r.memory()
 	r.restart()
 	if after := r.memory(); after != before {
-		r.t.Fatalf("memory is not what was restored:\n%s", difference(before, after))
+		r.t.Fatalf("memory differs after Restore:\n%s", difference(before, after))
 	}
 }
 
-// difference shows the lines that differ.
+// difference returns the lines that differ.
 func difference(a, b string) string {
 	as, bs := strings.Split(a, "\n"), strings.Split(b, "\n")
 	var out strings.Builder
@@ -182,24 +183,25 @@ func difference(a, b string) string {
 	return out.String()
 }
 
-// lane opens a lane.
-func (r *replica) lane() uint64 {
+// openStream opens a publish stream and returns its ID.
+func (r *replica) openStream() uint64 {
 	r.t.Helper()
-	return r.fits(Command{OpenStream: []*OpenStream{{Router: "router", Incarnation: 1}}}).Streams[0].ID
+	return r.mustApply(Command{OpenStream: []*OpenStream{{Router: "router", Incarnation: 1}}}).Streams[0].ID
 }
 
-// topicID is the id of an address's own topic, 0 if it has none.
+// topicID returns the ID of an address's unfiltered topic, or 0.
 func (r *replica) topicID(address string) uint64 {
 	t, _ := r.FindTopic(Unfiltered(address))
 	return t.ID
 }
 
-func (r *replica) start(sub uint64, address string, limits model.Limits) {
+func (r *replica) createCursor(sub uint64, address string, limits model.Limits) {
 	r.t.Helper()
-	r.fits(Command{CreateCursor: []CreateCursor{{Sub: sub, Address: address, Limits: limits, Owner: "me", Name: fmt.Sprint("s", sub)}}})
+	r.mustApply(Command{CreateCursor: []CreateCursor{{Sub: sub, Address: address, Limits: limits, Owner: "me",
+		Name: fmt.Sprint("s", sub)}}})
 }
 
-// publish keeps messages of that many bytes, in one command, and returns them as ranges.
+// publish stores messages of the given sizes in one command, and returns their ranges.
 func (r *replica) publish(stream uint64, address string, sizes ...int) []Range {
 	r.t.Helper()
 	l, _ := r.Stream(stream)
@@ -209,7 +211,7 @@ func (r *replica) publish(stream uint64, address string, sizes ...int) []Range {
 			Payload: bytes.Repeat([]byte{byte(i)}, size)})
 	}
 	var out []Range
-	for i, p := range r.fits(c).Publish {
+	for i, p := range r.mustApply(c).Publish {
 		if p.Status != StatusStored {
 			r.t.Fatalf("publish %d: status %d", i, p.Status)
 		}
@@ -218,9 +220,9 @@ func (r *replica) publish(stream uint64, address string, sizes ...int) []Range {
 	return out
 }
 
-func (r *replica) confirm(sub uint64, ranges ...Range) {
+func (r *replica) ack(sub uint64, ranges ...Range) {
 	r.t.Helper()
-	r.fits(Command{Ack: []Ack{{Sub: sub, Ranges: ranges}}})
+	r.mustApply(Command{Ack: []Ack{{Sub: sub, Ranges: ranges}}})
 }
 
 func (r *replica) cursor(sub uint64) Cursor {
@@ -232,7 +234,7 @@ func (r *replica) cursor(sub uint64) Cursor {
 	return c
 }
 
-// pending lists the seqs that a subscription has not settled, from storage.
+// pending reads the seqs of a subscription's backlog from storage.
 func (r *replica) pending(sub, from uint64) []uint64 {
 	r.t.Helper()
 	w, err := r.Pending(sub, from)
@@ -249,7 +251,7 @@ func (r *replica) pending(sub, from uint64) []uint64 {
 	return seqs
 }
 
-// parts lists the sizes of the parts that are on disk, by their id, and verifies that none is missing between them.
+// parts returns the sizes of the stored part records by parts ID, and checks that they are contiguous.
 func (r *replica) parts() map[uint64][]int {
 	r.t.Helper()
 	all := make(map[uint64][]int)
@@ -259,7 +261,7 @@ func (r *replica) parts() map[uint64][]int {
 		err := record.decode(value)
 		payload := record.payload
 		if offset != next[id] {
-			r.t.Errorf("parts %d: one is at %d, want %d", id, offset, next[id])
+			r.t.Errorf("parts %d: record at offset %d, want %d", id, offset, next[id])
 		}
 		next[id] += uint64(len(payload))
 		all[id] = append(all[id], len(payload))
@@ -271,7 +273,7 @@ func (r *replica) parts() map[uint64][]int {
 	return all
 }
 
-// over is the range from a to b.
+// over returns the range from the start of a to the end of b.
 func over(a, b Range) Range {
 	return Range{From: a.From, Through: b.Through, Before: a.Before, After: b.After}
 }

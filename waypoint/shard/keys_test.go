@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-func TestKeysLieInTheOrderOfTheirNumbers(t *testing.T) {
+func TestKeyOrder(t *testing.T) {
 	values := []uint64{0, 1, 255, 256, math.MaxUint64 - 1, math.MaxUint64}
 	for _, kind := range keyKinds {
 		var keys [][]byte
@@ -49,7 +49,7 @@ func TestKeysLieInTheOrderOfTheirNumbers(t *testing.T) {
 	}
 }
 
-func TestKeyAfterEndsItsNumbers(t *testing.T) {
+func TestAppendKeyAfter(t *testing.T) {
 	for _, a := range []uint64{0, 254, 255, 1 << 20, math.MaxUint64 - 1, math.MaxUint64} {
 		after := appendKeyAfter(nil, keyMessage, a)
 		if last := appendKey(nil, keyMessage, a, math.MaxUint64); bytes.Compare(last, after) >= 0 {
@@ -64,7 +64,7 @@ func TestKeyAfterEndsItsNumbers(t *testing.T) {
 	}
 }
 
-func TestParseKeyRefusesWhatIsNoKey(t *testing.T) {
+func TestParseKeyRejectsInvalidKeys(t *testing.T) {
 	for _, key := range []string{"", "z", "h1", "t", "t1234567", "m12345678", "m1234567812345678x"} {
 		if kind, _, _, ok := parseKey([]byte(key)); ok {
 			t.Errorf("%q was parsed as a key of kind %c", key, kind)

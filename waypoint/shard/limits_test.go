@@ -10,13 +10,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-func TestOverflowingFindsWhoIsOverTheLimit(t *testing.T) {
+func TestOverflowing(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{MaxMessages: 3})
-	r.start(2, "a", model.Limits{MaxBytes: 4 * Overhead})
-	r.start(3, "a", model.Limits{})
-	r.start(4, "a", model.Limits{MaxMessages: 100, MaxBytes: 1})
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{MaxMessages: 3})
+	r.createCursor(2, "a", model.Limits{MaxBytes: 4 * Overhead})
+	r.createCursor(3, "a", model.Limits{})
+	r.createCursor(4, "a", model.Limits{MaxMessages: 100, MaxBytes: 1})
 	head := func(add ...int) Totals {
 		at := r.topic("a").Head.Totals
 		for _, size := range add {
@@ -37,20 +37,21 @@ func TestOverflowingFindsWhoIsOverTheLimit(t *testing.T) {
 	check(head(0), 1, 4)
 	check(head(0, 0), 1, 2, 4)
 	check(head(Overhead+1), 1, 2, 4)
-	r.confirm(1, m[2]) // also out of order
+	r.ack(1, m[2]) // an out-of-order acknowledgement counts too
 	check(head(0), 4)
 	check(head(0, 0), 1, 2, 4)
-	r.giveUp(4, model.CauseMaxBytes, over(m[0], m[2]))
+	r.drop(4, model.CauseMaxBytes, over(m[0], m[2]))
 	check(head())
-	r.fits(Command{SetLimits: []SetLimits{{Sub: 1, Limits: model.Limits{MaxMessages: 1}}, {Sub: 3, Limits: model.Limits{MaxMessages: 2}},
+	r.mustApply(Command{SetLimits: []SetLimits{{Sub: 1, Limits: model.Limits{MaxMessages: 1}},
+		{Sub: 3, Limits: model.Limits{MaxMessages: 2}},
 		{Sub: 2, Limits: model.Limits{}}, {Sub: 99}}})
 	check(head(), 1, 3)
-	r.sameAfterRestore()
+	r.checkRestore()
 	check(head(), 1, 3)
 	if r.Overflowing(r.topicID("b"), head()) != nil {
 		t.Error("an unknown topic overflows")
 	}
-	r.fits(Command{DeleteCursor: []uint64{1}})
+	r.mustApply(Command{DeleteCursor: []uint64{1}})
 	check(head(), 3)
 }
 
@@ -98,7 +99,7 @@ func TestHeapAgainstSorting(t *testing.T) {
 	}
 }
 
-// expiredAt lists all that Expired tells of, so many at a time.
+// expiredAt returns all subscriptions that Scan reports, scanning limit at a time.
 func expiredAt(m *Machine, now int64, limit int) (all []uint64, err error) {
 	err = m.Ages.Scan(now, limit, func(subs []uint64) (int, bool) {
 		all = append(all, subs...)
@@ -125,13 +126,13 @@ func (r *replica) deadline(want int64) {
 
 func TestAges(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
+	stream := r.openStream()
 	if _, ok := r.Ages.NextDeadline(); ok {
 		t.Error("a deadline without cursors")
 	}
-	r.start(1, "a", model.Limits{MaxAgeMS: 10000})
-	r.start(2, "a", model.Limits{MaxAgeMS: 20000})
-	r.start(3, "a", model.Limits{})
+	r.createCursor(1, "a", model.Limits{MaxAgeMS: 10000})
+	r.createCursor(2, "a", model.Limits{MaxAgeMS: 20000})
+	r.createCursor(3, "a", model.Limits{})
 	begin := r.now
 	r.deadline(begin + 10_000)
 	m := r.publish(stream, "a", 1)
@@ -142,19 +143,19 @@ func TestAges(t *testing.T) {
 	r.expired()
 	r.now = begin + 10_000
 	r.expired(1)
-	r.expired(1) // until it is given up
-	r.giveUp(1, model.CauseMaxAge, m[0])
+	r.expired(1) // reported until the message is dropped
+	r.drop(1, model.CauseMaxAge, m[0])
 	r.expired()
 	r.deadline(begin + 14_000)
-	r.confirm(1, m[1])
+	r.ack(1, m[1])
 	r.now = begin + 14_000
-	r.expired() // 1 has nothing left and is parked
+	r.expired() // subscription 1 has no backlog and is parked
 	r.deadline(begin + 20_000)
 	r.now = begin + 25_000
-	r.confirm(2, m[0], m[1])
+	r.ack(2, m[0], m[1])
 	r.expired()
 	if at, ok := r.Ages.NextDeadline(); ok {
-		t.Errorf("a deadline at %d, though nobody has a backlog", at)
+		t.Errorf("got deadline %d, but no cursor has a backlog", at)
 	}
 	// The next message wakes both.
 	r.publish(stream, "a", 1)
@@ -162,52 +163,54 @@ func TestAges(t *testing.T) {
 	r.now = begin + 35_000
 	r.expired(1)
 	// Shorter and longer limits.
-	r.fits(Command{SetLimits: []SetLimits{{Sub: 1, Limits: model.Limits{MaxAgeMS: 3_600_000}}, {Sub: 2, Limits: model.Limits{MaxAgeMS: 1000}},
+	r.mustApply(Command{SetLimits: []SetLimits{{Sub: 1, Limits: model.Limits{MaxAgeMS: 3_600_000}},
+		{Sub: 2, Limits: model.Limits{MaxAgeMS: 1000}},
 		{Sub: 3, Limits: model.Limits{MaxAgeMS: 1000}}}})
 	r.expired(2, 3)
 	r.restart()
 	r.expired(2, 3)
-	r.fits(Command{SetLimits: []SetLimits{{Sub: 2}, {Sub: 3}}})
+	r.mustApply(Command{SetLimits: []SetLimits{{Sub: 2}, {Sub: 3}}})
 	r.deadline(begin + 25_000 + time.Hour.Milliseconds())
-	r.fits(Command{DeleteCursor: []uint64{1}})
+	r.mustApply(Command{DeleteCursor: []uint64{1}})
 	if at, ok := r.Ages.NextDeadline(); ok {
-		t.Errorf("a deadline at %d, though nobody has a max-age", at)
+		t.Errorf("got deadline %d, but no cursor has a max-age", at)
 	}
 }
 
-func TestParkedCursorsMayEndAndChange(t *testing.T) {
+func TestParkedCursorsCanBeDeletedAndChanged(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
+	stream := r.openStream()
 	for sub := uint64(1); sub <= 4; sub++ {
-		r.start(sub, "a", model.Limits{MaxAgeMS: 1000})
+		r.createCursor(sub, "a", model.Limits{MaxAgeMS: 1000})
 	}
 	r.now += 5_000
 	r.expired()
 	if n := len(r.topics[Unfiltered("a")].parked); n != 4 {
 		t.Fatalf("%d parked, want 4", n)
 	}
-	r.fits(Command{DeleteCursor: []uint64{2}, SetLimits: []SetLimits{{Sub: 3, Limits: model.Limits{MaxAgeMS: 2000}}, {Sub: 4}}})
+	r.mustApply(Command{DeleteCursor: []uint64{2}, SetLimits: []SetLimits{{Sub: 3, Limits: model.Limits{MaxAgeMS: 2000}}, {Sub: 4}}})
 	r.publish(stream, "a", 1)
 	r.deadline(r.now + 1_000)
 	r.now += 1_000
 	r.expired(1)
 	r.now += 1_000
 	r.expired(1, 3)
-	// A topic that goes with its parked cursors leaves nothing behind.
-	r.fits(Command{DeleteCursor: []uint64{1, 3, 4}})
+	// Deleting a topic removes its parked cursors.
+	r.mustApply(Command{DeleteCursor: []uint64{1, 3, 4}})
 	if _, ok := r.Ages.NextDeadline(); ok {
-		t.Error("a deadline of cursors that are gone")
+		t.Error("got a deadline for deleted cursors")
 	}
 }
 
-func TestForecastIsWhatApplyDoes(t *testing.T) {
+func TestProjectionMatchesApply(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{})
-	r.start(2, "b", model.Limits{})
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
+	r.createCursor(2, "b", model.Limits{})
 	r.publish(stream, "a", 1, 2)
 	last, _ := r.Stream(stream)
-	c := Command{CreateCursor: []CreateCursor{{Sub: 3, Address: "c"}, {Sub: 2, Address: "x"}, {Sub: 4, Address: "d"}}, DeleteCursor: []uint64{2, 4, 99}}
+	c := Command{CreateCursor: []CreateCursor{{Sub: 3, Address: "c"}, {Sub: 2, Address: "x"}, {Sub: 4, Address: "d"}},
+		DeleteCursor: []uint64{2, 4, 99}}
 	f := r.NewProjection()
 	for _, x := range c.CreateCursor {
 		f.CreateCursor(x.Sub, x.view())
@@ -215,36 +218,36 @@ func TestForecastIsWhatApplyDoes(t *testing.T) {
 	for _, sub := range c.DeleteCursor {
 		f.DeleteCursor(sub)
 	}
-	type kept struct {
+	type projected struct {
 		at Position
 		ok bool
 	}
-	var want []kept
+	var want []projected
 	for i, address := range []string{"a", "b", "c", "a", "d", "c", "x", "none"} {
 		p := StreamPublish{Stream: stream, Number: last.Last + 1 + uint64(i), Address: address, Payload: make([]byte, 10*i)}
 		at, ok := f.Append(Unfiltered(p.Address), len(p.Payload))
-		want = append(want, kept{at, ok})
+		want = append(want, projected{at, ok})
 		c.Publish = append(c.Publish, p)
 	}
-	for i, got := range r.fits(c).Publish {
+	for i, got := range r.mustApply(c).Publish {
 		if (got.Status == StatusStored) != want[i].ok || got.At != want[i].at {
-			t.Errorf("publish %d to %s: %+v, forecast %+v", i, c.Publish[i].Address, got, want[i])
+			t.Errorf("publish %d to %s: got %+v, projected %+v", i, c.Publish[i].Address, got, want[i])
 		}
 	}
 	for _, address := range []string{"a", "b", "c", "d", "x"} {
 		at, ok := f.Head(Unfiltered(address))
 		if topic, found := r.FindTopic(Unfiltered(address)); found != ok || found && topic.Head != at {
-			t.Errorf("topic %s: %+v %v, forecast %+v %v", address, topic, found, at, ok)
+			t.Errorf("topic %s: got %+v %v, projected %+v %v", address, topic, found, at, ok)
 		}
 	}
 }
 
-// What a publish pushes out goes in the same command, even if it is the publish itself.
+// A command can evict the messages that its own publishes push over a limit, including those publishes.
 func TestEvictInTheSameCommand(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{MaxMessages: 2})
-	r.start(2, "a", model.Limits{})
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{MaxMessages: 2})
+	r.createCursor(2, "a", model.Limits{})
 	m := r.publish(stream, "a", 1, 1)
 	f := r.NewProjection()
 	c := Command{}
@@ -258,34 +261,34 @@ func TestEvictInTheSameCommand(t *testing.T) {
 		t.Fatalf("overflowing %v", got)
 	}
 	c.Evict = []Drop{{Sub: 1, Cause: model.CauseMaxMessages, Ranges: []Range{over(m[0], m[3])}}}
-	r.fits(c)
+	r.mustApply(c)
 	if got := r.pending(1, 0); !slices.Equal(got, seqs(m[4:]...)) {
 		t.Errorf("pending %v, want %v", got, seqs(m[4:]...))
 	}
 	if got := r.pending(2, 0); len(got) != 6 {
 		t.Errorf("pending %v, want all six", got)
 	}
-	if page := r.cursor(1).Gap; page.Messages != 4 || len(page.Ranges) != 1 {
-		t.Errorf("gap %+v", page)
+	if g := r.cursor(1).Gap; g.Messages != 4 || len(g.Ranges) != 1 {
+		t.Errorf("gap %+v", g)
 	}
-	r.sameAfterRestore()
+	r.checkRestore()
 }
 
-// A leader that foresees wrong must not get its totals into a cursor: they would contradict the messages for ever.
-func TestEvictionsThatWereForeseenWrong(t *testing.T) {
+// An eviction with wrongly projected totals is a fault, because it would corrupt the cursor permanently.
+func TestWrongProjectionIsFault(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{})
-	r.start(2, "b", model.Limits{})
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
+	r.createCursor(2, "b", model.Limits{})
 	m := r.publish(stream, "a", 1, 1)
-	right := Command{Publish: []StreamPublish{
+	c := Command{Publish: []StreamPublish{
 		{Stream: stream, Number: 3, Address: "a", Payload: make([]byte, 5)},
 		{Stream: stream, Number: 4, Address: "b", Payload: make([]byte, 5)},
 		{Stream: stream, Number: 5, Address: "a", Payload: make([]byte, 5)},
 		{Stream: stream, Number: 6, Address: "a", Payload: make([]byte, 5)},
 	}}
 	f := r.NewProjection()
-	for _, p := range right.Publish {
+	for _, p := range c.Publish {
 		at, _ := f.Append(Unfiltered(p.Address), len(p.Payload))
 		m = append(m, SingleRange(at.Seq, at.Totals, len(p.Payload)))
 	}
@@ -294,13 +297,15 @@ func TestEvictionsThatWereForeseenWrong(t *testing.T) {
 		x.After.Bytes += d
 		return x
 	}
-	right.Evict = []Drop{
+	c.Evict = []Drop{
 		{Sub: 1, Cause: model.CauseMaxMessages, Ranges: []Range{change(over(m[2], m[4]), 1)}},
-		{Sub: 1, Cause: model.CauseMaxMessages, Ranges: []Range{{From: m[3].From, Through: m[4].From, Before: m[1].After, After: m[4].After}}},
-		{Sub: 1, Cause: model.CauseMaxMessages, Ranges: []Range{{From: m[0].From, Through: m[5].From, Before: m[0].Before, After: m[4].After}}},
+		{Sub: 1, Cause: model.CauseMaxMessages,
+			Ranges: []Range{{From: m[3].From, Through: m[4].From, Before: m[1].After, After: m[4].After}}},
+		{Sub: 1, Cause: model.CauseMaxMessages,
+			Ranges: []Range{{From: m[0].From, Through: m[5].From, Before: m[0].Before, After: m[4].After}}},
 		{Sub: 1, Cause: model.CauseMaxMessages, Ranges: []Range{over(m[0], m[4])}},
 	}
-	if got := r.do(right).Faults; len(got) != 3 || got[2].Item != 2 {
+	if got := r.do(c).Faults; len(got) != 3 || got[2].Item != 2 {
 		t.Errorf("faults %+v, want one for each of the first three", got)
 	}
 	if got := r.pending(1, 0); !slices.Equal(got, seqs(m[5])) {

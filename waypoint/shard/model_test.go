@@ -8,21 +8,21 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// reference is a shard as simple as can be: for each cursor it knows of each message what became of it, one by one.
+// reference is a naive model of a shard. It records the outcome of every message for every cursor.
 type reference struct {
-	seq     uint64
-	topicID uint64
-	laneID  uint64
-	topics  map[View]*modelTopic
-	cursors map[uint64]*modelCursor
-	lanes   map[uint64]*modelLane
-	pages   map[uint64]*modelPage
+	seq      uint64
+	topicID  uint64
+	streamID uint64
+	topics   map[View]*modelTopic
+	cursors  map[uint64]*modelCursor
+	streams  map[uint64]*modelStream
+	pages    map[uint64]*modelPage
 }
 
 type modelTopic struct {
 	id       uint64
 	view     View
-	begin    uint64 // the shard's seq when it was made
+	begin    uint64 // the shard's last seq when the topic was created
 	messages []modelMessage
 }
 
@@ -31,45 +31,45 @@ type modelMessage struct {
 	time    int64
 	expires int64
 	size    int
-	parts   *modelUpload // of a large message
+	parts   *modelUpload // the tail, if any
 	at      Totals
 	deleted bool
 }
 
 type modelCursor struct {
-	sub     uint64
-	topic   *modelTopic
-	limits  model.Limits
-	gen     uint64
-	holders []Holder
-	shared  bool
-	mark    uint64
-	start   int // messages of the topic before it
-	settled map[uint64]model.Cause
-	failed  map[uint64]uint32
-	notes   map[uint64]modelNotes
-	unheard []modelGiven
-	stands  SubscriptionStatus
-	name    string
-	cut     model.Cause // 0: it holds all
-	cutAt   uint64      // ... behind this it holds nothing
+	sub          uint64
+	topic        *modelTopic
+	limits       model.Limits
+	gen          uint64
+	holders      []Holder
+	shared       bool
+	mark         uint64
+	start        int // number of the topic's messages before the cursor was created
+	settled      map[uint64]model.Cause
+	failed       map[uint64]uint32
+	annotations  map[uint64]modelAnnotations
+	unacked      []modelDrop
+	status       SubscriptionStatus
+	name         string
+	suspendCause model.Cause // 0 if not suspended
+	suspendedAt  uint64      // the last seq received before the suspension
 }
 
-// misses says whether a message lies where the cursor holds nothing.
-func (k *modelCursor) misses(seq uint64) bool { return k.cut != 0 && seq > k.cutAt }
+// misses reports whether a message follows the cursor's suspension.
+func (k *modelCursor) misses(seq uint64) bool { return k.suspendCause != 0 && seq > k.suspendedAt }
 
-type modelNotes struct {
-	version uint32
-	notes   string
+type modelAnnotations struct {
+	version     uint32
+	annotations string
 }
 
-type modelGiven struct {
+type modelDrop struct {
 	version, seq uint64
 	cause        model.Cause
 	size         int
 }
 
-type modelLane struct {
+type modelStream struct {
 	id      uint64
 	owner   streamOwner
 	last    uint64
@@ -78,7 +78,7 @@ type modelLane struct {
 	uploads map[uint64]*modelUpload
 }
 
-// modelUpload is what lies in parts: by what id, and the parts' sizes.
+// modelUpload is an upload or a tail: its parts ID and the sizes of its parts.
 type modelUpload struct {
 	id    uint64
 	parts []int
@@ -94,20 +94,20 @@ func (u *modelUpload) bytes() (n int) {
 }
 
 func newModel() *reference {
-	return &reference{topics: make(map[View]*modelTopic), cursors: make(map[uint64]*modelCursor), lanes: make(map[uint64]*modelLane),
+	return &reference{topics: make(map[View]*modelTopic), cursors: make(map[uint64]*modelCursor), streams: make(map[uint64]*modelStream),
 		pages: make(map[uint64]*modelPage)}
 }
 
-// apply does what a command says, for an entry at index and now. Ranges must be right; they may overlap what is settled.
+// apply applies a command. Its ranges must be consistent, but may overlap settled messages.
 func (m *reference) apply(c *Command, index uint64, now int64) {
 	for _, x := range c.OpenStream {
-		m.lane(streamOwner{x.Router, x.Incarnation}).active = now
+		m.stream(streamOwner{x.Router, x.Incarnation}).active = now
 	}
 	for _, id := range c.DeleteStream {
-		delete(m.lanes, id)
+		delete(m.streams, id)
 	}
 	for _, x := range c.CreateCursor {
-		m.start(x)
+		m.createCursor(x)
 	}
 	for _, sub := range c.Share {
 		if k := m.cursors[sub]; k != nil && !k.shared {
@@ -115,7 +115,7 @@ func (m *reference) apply(c *Command, index uint64, now int64) {
 		}
 	}
 	for _, sub := range c.DeleteCursor {
-		m.end(sub)
+		m.deleteCursor(sub)
 	}
 	for _, x := range c.SetLimits {
 		if k := m.cursors[x.Sub]; k != nil {
@@ -134,12 +134,13 @@ func (m *reference) apply(c *Command, index uint64, now int64) {
 		}
 		k.holders = nil // there is one at most
 		if x.HighWaterMark != 0 {
-			k.mark = min(k.mark, x.HighWaterMark) // which is not below the floor
+			k.mark = min(k.mark, x.HighWaterMark) // the generator never goes below the floor
 		}
 	}
 	for _, x := range c.JoinShared {
 		if k := m.cursors[x.Sub]; k != nil && k.shared {
-			k.holders, k.mark = append(without(k.holders, x), Holder{Router: x.Router, Incarnation: x.Incarnation}), max(k.mark, x.HighWaterMark)
+			k.holders, k.mark = append(without(k.holders, x),
+				Holder{Router: x.Router, Incarnation: x.Incarnation}), max(k.mark, x.HighWaterMark)
 		}
 	}
 	for _, x := range c.LeaveShared {
@@ -152,7 +153,7 @@ func (m *reference) apply(c *Command, index uint64, now int64) {
 		}
 	}
 	for _, x := range c.AckRefusals {
-		if l := m.lanes[x.Stream]; l != nil {
+		if l := m.streams[x.Stream]; l != nil {
 			l.active = now
 			maps.DeleteFunc(l.refused, func(n uint64, _ *pb.Refusal) bool { return n <= x.Through })
 		}
@@ -167,7 +168,7 @@ func (m *reference) apply(c *Command, index uint64, now int64) {
 	}
 	for _, x := range c.Annotate {
 		if k := m.cursors[x.Sub]; k != nil && slices.Contains(k.pending(), x.Seq) {
-			k.notes[x.Seq] = modelNotes{k.notes[x.Seq].version + 1, string(x.Annotations)}
+			k.annotations[x.Seq] = modelAnnotations{k.annotations[x.Seq].version + 1, string(x.Annotations)}
 		}
 	}
 	for _, x := range c.Rejected {
@@ -178,13 +179,13 @@ func (m *reference) apply(c *Command, index uint64, now int64) {
 	}
 	for _, x := range c.AckGap {
 		if k := m.cursors[x.Sub]; k != nil {
-			k.unheard = slices.DeleteFunc(k.unheard, func(page modelGiven) bool { return page.version <= x.Version })
+			k.unacked = slices.DeleteFunc(k.unacked, func(drop modelDrop) bool { return drop.version <= x.Version })
 		}
 	}
 	for _, sub := range c.ResumeCursor {
-		if k := m.cursors[sub]; k != nil && k.cut != 0 {
-			cause, from := k.cut, k.cutAt+1
-			k.cut = 0
+		if k := m.cursors[sub]; k != nil && k.suspendCause != 0 {
+			cause, from := k.suspendCause, k.suspendedAt+1
+			k.suspendCause = 0
 			m.settle(sub, []Range{{From: from, Through: m.seq}}, cause, index)
 		}
 	}
@@ -197,7 +198,7 @@ func (m *reference) apply(c *Command, index uint64, now int64) {
 		m.trim(x)
 	}
 	for _, x := range c.AbortUpload {
-		if l := m.lanes[x.Stream]; l != nil {
+		if l := m.streams[x.Stream]; l != nil {
 			l.active = now
 			delete(l.uploads, x.Upload)
 		}
@@ -212,10 +213,10 @@ func (m *reference) apply(c *Command, index uint64, now int64) {
 		m.settle(x.Sub, x.Ranges, x.Cause, index)
 	}
 	for _, x := range c.SuspendCursor {
-		if k := m.cursors[x.Sub]; k != nil && k.cut == 0 {
-			k.cut, k.cutAt = x.Cause, x.At.Seq
+		if k := m.cursors[x.Sub]; k != nil && k.suspendCause == 0 {
+			k.suspendCause, k.suspendedAt = x.Cause, x.At.Seq
 			maps.DeleteFunc(k.failed, func(seq uint64, _ uint32) bool { return k.misses(seq) })
-			maps.DeleteFunc(k.notes, func(seq uint64, _ modelNotes) bool { return k.misses(seq) })
+			maps.DeleteFunc(k.annotations, func(seq uint64, _ modelAnnotations) bool { return k.misses(seq) })
 		}
 	}
 	for _, x := range c.Part {
@@ -223,7 +224,7 @@ func (m *reference) apply(c *Command, index uint64, now int64) {
 	}
 	for _, x := range c.SetStatus {
 		if k := m.cursors[x.Sub]; k != nil {
-			k.stands = x.Status
+			k.status = x.Status
 		}
 	}
 	for _, x := range c.Rename {
@@ -233,24 +234,24 @@ func (m *reference) apply(c *Command, index uint64, now int64) {
 	}
 }
 
-// without is the holders but for a router.
+// without returns the holders other than x's router.
 func without(holders []Holder, x *JoinShared) []Holder {
 	return slices.DeleteFunc(slices.Clone(holders), func(h Holder) bool { return h.Router == x.Router && h.Incarnation == x.Incarnation })
 }
 
-func (m *reference) lane(owner streamOwner) *modelLane {
-	for _, l := range m.lanes {
+func (m *reference) stream(owner streamOwner) *modelStream {
+	for _, l := range m.streams {
 		if l.owner == owner {
 			return l
 		}
 	}
-	m.laneID++
-	l := &modelLane{id: m.laneID, owner: owner, refused: make(map[uint64]*pb.Refusal), uploads: make(map[uint64]*modelUpload)}
-	m.lanes[l.id] = l
+	m.streamID++
+	l := &modelStream{id: m.streamID, owner: owner, refused: make(map[uint64]*pb.Refusal), uploads: make(map[uint64]*modelUpload)}
+	m.streams[l.id] = l
 	return l
 }
 
-func (m *reference) start(x CreateCursor) {
+func (m *reference) createCursor(x CreateCursor) {
 	if m.cursors[x.Sub] != nil {
 		return
 	}
@@ -261,23 +262,23 @@ func (m *reference) start(x CreateCursor) {
 		m.topics[x.view()] = t
 	}
 	m.cursors[x.Sub] = &modelCursor{sub: x.Sub, topic: t, name: x.Name, limits: x.Limits, start: len(t.messages),
-		settled: make(map[uint64]model.Cause), failed: make(map[uint64]uint32), notes: make(map[uint64]modelNotes)}
+		settled: make(map[uint64]model.Cause), failed: make(map[uint64]uint32), annotations: make(map[uint64]modelAnnotations)}
 }
 
-func (m *reference) end(sub uint64) {
+func (m *reference) deleteCursor(sub uint64) {
 	k := m.cursors[sub]
 	if k == nil {
 		return
 	}
 	delete(m.cursors, sub)
-	if len(m.on(k.topic)) == 0 {
+	if len(m.cursorsOf(k.topic)) == 0 {
 		delete(m.topics, k.topic.view)
 		maps.DeleteFunc(m.pages, func(_ uint64, page *modelPage) bool { return page.topic == k.topic })
 	}
 }
 
-// on lists the cursors on a topic, by id.
-func (m *reference) on(t *modelTopic) []*modelCursor {
+// cursorsOf returns a topic's cursors, sorted by ID.
+func (m *reference) cursorsOf(t *modelTopic) []*modelCursor {
 	var list []*modelCursor
 	for _, sub := range slices.Sorted(maps.Keys(m.cursors)) {
 		if m.cursors[sub].topic == t {
@@ -299,9 +300,9 @@ func (m *reference) settle(sub uint64, ranges []Range, cause model.Cause, index 
 			}
 			k.settled[x.seq] = cause
 			delete(k.failed, x.seq)
-			delete(k.notes, x.seq)
+			delete(k.annotations, x.seq)
 			if cause != 0 && cause.Reported() {
-				k.unheard = append(k.unheard, modelGiven{index, x.seq, cause, x.size})
+				k.unacked = append(k.unacked, modelDrop{index, x.seq, cause, x.size})
 			}
 		}
 	}
@@ -317,7 +318,7 @@ func (m *reference) trim(x Trim) {
 			if y.seq < x.Range.From || y.seq > x.Range.Through {
 				continue
 			}
-			needed := slices.ContainsFunc(m.on(t), func(k *modelCursor) bool {
+			needed := slices.ContainsFunc(m.cursorsOf(t), func(k *modelCursor) bool {
 				_, done := k.settled[y.seq]
 				return i >= k.start && !done && !k.misses(y.seq)
 			})
@@ -327,7 +328,7 @@ func (m *reference) trim(x Trim) {
 }
 
 func (m *reference) part(x Part, now int64) {
-	l := m.lanes[x.Stream]
+	l := m.streams[x.Stream]
 	if l == nil {
 		return
 	}
@@ -344,10 +345,10 @@ func (m *reference) part(x Part, now int64) {
 	u.parts = append(u.parts, len(x.Payload))
 }
 
-// parts lists what lies in parts and belongs to something, by id.
+// parts returns the live uploads and tails by parts ID.
 func (m *reference) parts() map[uint64]*modelUpload {
 	all := make(map[uint64]*modelUpload)
-	for _, l := range m.lanes {
+	for _, l := range m.streams {
 		for _, u := range l.uploads {
 			all[u.id] = u
 		}
@@ -363,7 +364,7 @@ func (m *reference) parts() map[uint64]*modelUpload {
 }
 
 func (m *reference) publish(p StreamPublish, now int64) {
-	l := m.lanes[p.Stream]
+	l := m.streams[p.Stream]
 	if l == nil {
 		return
 	}
@@ -383,33 +384,35 @@ func (m *reference) publish(p StreamPublish, now int64) {
 	case DecisionVoid:
 		l.refused[p.Number] = &pb.Refusal{Reason: uint32(model.ReasonCanceled)}
 	case DecisionDuplicate:
-		if !slices.ContainsFunc(slices.Collect(maps.Values(m.topics)), func(t *modelTopic) bool { return t.view.Address == p.Address && m.knows(t, p.Key) }) {
+		if !slices.ContainsFunc(slices.Collect(maps.Values(m.topics)),
+			func(t *modelTopic) bool { return t.view.Address == p.Address && m.isDuplicate(t, p.Key) }) {
 			l.refused[p.Number] = &pb.Refusal{Reason: uint32(model.ReasonCanceled)}
 		}
 	case DecisionStore, DecisionStoreSelected:
-		keepers := m.keepers(p)
+		targets := m.targets(p)
 		size := len(p.Payload) + u.bytes()
-		if u == nil && len(keepers) > 1 && p.SharedTailSize > 0 && p.SharedTailSize < uint64(size) {
+		if u == nil && len(targets) > 1 && p.SharedTailSize > 0 && p.SharedTailSize < uint64(size) {
 			u = &modelUpload{id: m.seq + 1, parts: []int{int(p.SharedTailSize)}}
 		}
-		for _, k := range keepers {
+		for _, k := range targets {
 			m.seq++
 			t := k.topic
-			t.messages = append(t.messages, modelMessage{seq: m.seq, time: now, expires: p.Expiry.Deadline(now, nil), size: size, parts: u, at: t.total().Add(Size(size))})
+			t.messages = append(t.messages, modelMessage{seq: m.seq, time: now, expires: p.Expiry.Deadline(now, nil),
+				size: size, parts: u, at: t.total().Add(Size(size))})
 			m.remember(t, p.Key, k.page, now)
 		}
 	}
 }
 
-type modelKeeper struct {
+type modelTarget struct {
 	topic *modelTopic
 	page  DedupWindow
 }
 
-// keepers lists the topics that keep a publish, in their order.
-func (m *reference) keepers(p StreamPublish) (list []modelKeeper) {
+// targets returns the topics that store a publish, in order.
+func (m *reference) targets(p StreamPublish) (list []modelTarget) {
 	if t := m.topics[Unfiltered(p.Address)]; t != nil && p.Decision == DecisionStore {
-		list = append(list, modelKeeper{topic: t})
+		list = append(list, modelTarget{topic: t})
 		if p.Key != nil {
 			list[0].page = p.Key.Page
 		}
@@ -417,7 +420,7 @@ func (m *reference) keepers(p StreamPublish) (list []modelKeeper) {
 	for _, x := range p.SelectorTopics {
 		for _, t := range m.topics {
 			if t.id == x.Topic && t.view.Address == p.Address && t.view.Selector != "" {
-				list = append(list, modelKeeper{t, x.Page})
+				list = append(list, modelTarget{t, x.Page})
 			}
 		}
 	}
@@ -431,7 +434,7 @@ func (t *modelTopic) total() Totals {
 	return t.messages[len(t.messages)-1].at
 }
 
-// head is the seq of the last message, or where the topic began.
+// head returns the seq of the last message, or the topic's start.
 func (t *modelTopic) head() uint64 {
 	if len(t.messages) == 0 {
 		return t.begin
@@ -439,7 +442,7 @@ func (t *modelTopic) head() uint64 {
 	return t.messages[len(t.messages)-1].seq
 }
 
-// span is the range from message i through j, counted from zero.
+// span returns the range from the message with index i through that with index j.
 func (t *modelTopic) span(i, j int) Range {
 	r := Range{From: t.messages[i].seq, Through: t.messages[j].seq, After: t.messages[j].at}
 	if i > 0 {
@@ -448,7 +451,7 @@ func (t *modelTopic) span(i, j int) Range {
 	return r
 }
 
-// pending lists what is not settled, in order.
+// pending returns the seqs of the backlog.
 func (k *modelCursor) pending() []uint64 {
 	var seqs []uint64
 	for _, x := range k.topic.messages[k.start:] {
@@ -459,13 +462,13 @@ func (k *modelCursor) pending() []uint64 {
 	return seqs
 }
 
-// counts sums up what became of the messages: by cause, zero is confirmed.
+// counts returns the totals by cause, with acknowledged messages at index 0, and the backlog.
 func (k *modelCursor) counts() (by [model.NumCauses]Totals, backlog Totals) {
 	for _, x := range k.topic.messages[k.start:] {
 		if cause, done := k.settled[x.seq]; done {
 			by[cause] = by[cause].Add(Size(x.size))
 		} else if k.misses(x.seq) {
-			by[k.cut] = by[k.cut].Add(Size(x.size))
+			by[k.suspendCause] = by[k.suspendCause].Add(Size(x.size))
 		} else {
 			backlog = backlog.Add(Size(x.size))
 		}

@@ -15,12 +15,12 @@ import (
 
 func (r *replica) part(stream, upload, offset uint64, payload string) uint64 {
 	r.t.Helper()
-	r.fits(Command{Part: []Part{{Stream: stream, Upload: upload, Offset: offset, Payload: []byte(payload)}}})
+	r.mustApply(Command{Part: []Part{{Stream: stream, Upload: upload, Offset: offset, Payload: []byte(payload)}}})
 	return r.UploadedBytes(stream, upload)
 }
 
-// subtract reads all that follows a message's payload, from offset on.
-func (r *replica) subtract(topic, seq, offset uint64) string {
+// readTail reads a message's whole tail from offset on.
+func (r *replica) readTail(topic, seq, offset uint64) string {
 	r.t.Helper()
 	var all []byte
 	for {
@@ -34,23 +34,24 @@ func (r *replica) subtract(topic, seq, offset uint64) string {
 	}
 }
 
-// large keeps a message of two parts, and returns its range.
-func (r *replica) large(stream uint64, address string) Range {
+// publishLarge stores a message with a tail of two parts, and returns its range.
+func (r *replica) publishLarge(stream uint64, address string) Range {
 	r.t.Helper()
 	l, _ := r.Stream(stream)
 	upload := l.Last + 100
 	r.part(stream, upload, 0, "12345")
 	r.part(stream, upload, 5, "678")
-	p := r.fits(Command{Publish: []StreamPublish{{Stream: stream, Number: l.Last + 1, Address: address, Payload: []byte("head"), Upload: upload, TailSize: 8}}}).Publish[0]
+	p := r.mustApply(Command{Publish: []StreamPublish{{Stream: stream, Number: l.Last + 1, Address: address,
+		Payload: []byte("head"), Upload: upload, TailSize: 8}}}).Publish[0]
 	if p.Status != StatusStored {
 		r.t.Fatalf("status %d", p.Status)
 	}
 	return SingleRange(p.At.Seq, p.At.Totals, 12)
 }
 
-func TestAnUploadTakesOnlyItsNextPart(t *testing.T) {
+func TestUploadAcceptsOnlyNextPart(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
+	stream := r.openStream()
 	for _, s := range []struct {
 		name    string
 		upload  uint64
@@ -58,22 +59,22 @@ func TestAnUploadTakesOnlyItsNextPart(t *testing.T) {
 		payload string
 		has     uint64
 	}{
-		{"not the beginning", 1, 3, "x", 0},
+		{"not at offset 0", 1, 3, "x", 0},
 		{"the first", 1, 0, "abc", 3},
 		{"again", 1, 0, "abc", 3},
-		{"a jump", 1, 4, "x", 3},
+		{"skips ahead", 1, 4, "x", 3},
 		{"an empty one", 1, 3, "", 3},
 		{"another upload's", 2, 0, "other", 5},
 		{"the second", 1, 3, "de", 5},
-		{"no upload's", 0, 0, "x", 0},
+		{"upload 0", 0, 0, "x", 0},
 	} {
 		if got := r.part(stream, s.upload, s.offset, s.payload); got != s.has {
-			t.Errorf("%s: %d bytes are kept, want %d", s.name, got, s.has)
+			t.Errorf("%s: the upload has %d bytes, want %d", s.name, got, s.has)
 		}
-		r.sameAfterRestore()
+		r.checkRestore()
 	}
 	if got := r.part(stream+1, 1, 0, "x"); got != 0 {
-		t.Errorf("a lane that is not known has %d bytes of an upload", got)
+		t.Errorf("an unknown stream has an upload of %d bytes", got)
 	}
 	if got, want := r.Uploads(stream), []Upload{{1, 5}, {2, 5}}; !slices.Equal(got, want) {
 		t.Errorf("uploads %v, want %v", got, want)
@@ -81,18 +82,18 @@ func TestAnUploadTakesOnlyItsNextPart(t *testing.T) {
 	if n, bytes := r.UploadUsage(); n != 2 || bytes != 10 {
 		t.Errorf("%d uploads of %d bytes", n, bytes)
 	}
-	r.fits(Command{AbortUpload: []AbortUpload{{stream, 2}, {stream, 3}, {stream + 1, 1}}})
+	r.mustApply(Command{AbortUpload: []AbortUpload{{stream, 2}, {stream, 3}, {stream + 1, 1}}})
 	if got := slices.Collect(maps.Values(r.parts())); len(got) != 1 || !slices.Equal(got[0], []int{3, 2}) {
 		t.Errorf("parts on disk: %v, want those of the first upload", got)
 	}
 }
 
-func TestALargeMessageIsKeptWhole(t *testing.T) {
+func TestLargeMessageRoundTrip(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{})
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
 	before := r.publish(stream, "a", 10)[0]
-	x := r.large(stream, "a")
+	x := r.publishLarge(stream, "a")
 	after := r.publish(stream, "a", 10)[0]
 	if x.Before != before.After || after.Before != x.After || x.Totals() != Size(12) {
 		t.Errorf("totals %v, %v, %v don't count the whole message", before, x, after)
@@ -107,61 +108,65 @@ func TestALargeMessageIsKeptWhole(t *testing.T) {
 			t.Errorf("message %+v, %v", m, err)
 		}
 		for offset := range uint64(10) {
-			if got, want := r.subtract(topic, x.From, offset), "12345678"[min(offset, 8):]; got != want {
+			if got, want := r.readTail(topic, x.From, offset), "12345678"[min(offset, 8):]; got != want {
 				t.Errorf("from %d on: %q, want %q", offset, got, want)
 			}
 		}
-		r.sameAfterRestore()
+		r.checkRestore()
 	}
 	if len(r.Uploads(stream)) != 0 {
-		t.Error("the upload is still there")
+		t.Error("the upload still exists")
 	}
 	for _, seq := range []uint64{before.From, x.From + 100} {
 		if _, _, err := r.ReadTail(topic, seq, 0); !errors.Is(err, storage.ErrNotFound) {
-			t.Errorf("the rest of message %d: error %v, want ErrNotFound", seq, err)
+			t.Errorf("ReadTail of message %d: got %v, want ErrNotFound", seq, err)
 		}
 	}
 }
 
-// Large parts lie in small records, and are read in large pieces, from wherever the reader stands.
-func TestPartsAreCutAndJoined(t *testing.T) {
+// Large parts are split into small records, and read in large chunks from any offset.
+func TestPartsAreSplitAndJoined(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{})
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
 	body := make([]byte, 2*maxTailReadBytes+maxPartRecordBytes+100)
 	for i := range body {
 		body[i] = byte(i % 251)
 	}
-	var kept uint64
+	var uploaded uint64
 	for _, n := range []uint64{maxTailReadBytes, maxPartRecordBytes + 100, maxTailReadBytes} {
-		kept = r.part(stream, 1, kept, string(body[kept:kept+n]))
+		uploaded = r.part(stream, 1, uploaded, string(body[uploaded:uploaded+n]))
 	}
 	for _, sizes := range r.parts() {
 		if len(sizes) != 18 || slices.Max(sizes) != maxPartRecordBytes {
 			t.Errorf("records of %v bytes", sizes)
 		}
 	}
-	seq := r.fits(Command{Publish: []StreamPublish{{Stream: stream, Number: 1, Address: "a", Payload: []byte("head"), Upload: 1, TailSize: kept}}}).Publish[0].At.Seq
+	seq := r.mustApply(Command{Publish: []StreamPublish{{Stream: stream, Number: 1, Address: "a", Payload: []byte("head"),
+		Upload: 1, TailSize: uploaded}}}).Publish[0].At.Seq
 	topic := r.topic("a").ID
-	for offset, want := range map[uint64]int{0: maxTailReadBytes, 1: maxTailReadBytes - 1, maxTailReadBytes: maxTailReadBytes - maxPartRecordBytes + 100, kept - 1: 1} {
+	for offset, want := range map[uint64]int{0: maxTailReadBytes, 1: maxTailReadBytes - 1,
+		maxTailReadBytes: maxTailReadBytes - maxPartRecordBytes + 100, uploaded - 1: 1} {
 		if chunk, _, err := r.ReadTail(topic, seq, offset); err != nil || len(chunk) != want {
-			t.Errorf("from %d on: a piece of %d bytes, want %d; %v", offset, len(chunk), want, err)
+			t.Errorf("offset %d: got a chunk of %d bytes, want %d; %v", offset, len(chunk), want, err)
 		}
-		if r.subtract(topic, seq, offset) != string(body[offset:]) {
-			t.Errorf("from %d on it is not what was uploaded", offset)
+		if r.readTail(topic, seq, offset) != string(body[offset:]) {
+			t.Errorf("offset %d: the tail differs from the upload", offset)
 		}
 	}
-	r.sameAfterRestore()
+	r.checkRestore()
 }
 
-// A record of a whole part, as earlier programs wrote it, is read as it is. One that is missing is damage: its neighbours are not joined over the hole.
-func TestG10PartsAreReadAsTheyLie(t *testing.T) {
+// An oversized part record, like that of a shared tail, is read whole. A missing record is corruption, and must not be
+// skipped.
+func TestG10MissingPartIsCorruption(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{})
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
 	body := strings.Repeat("0123456", maxTailReadBytes)[:2*maxTailReadBytes]
-	kept := r.part(stream, 1, r.part(stream, 1, 0, body[:maxTailReadBytes]), body[maxTailReadBytes:])
-	seq := r.fits(Command{Publish: []StreamPublish{{Stream: stream, Number: 1, Address: "a", Payload: []byte("head"), Upload: 1, TailSize: kept}}}).Publish[0].At.Seq
+	uploaded := r.part(stream, 1, r.part(stream, 1, 0, body[:maxTailReadBytes]), body[maxTailReadBytes:])
+	seq := r.mustApply(Command{Publish: []StreamPublish{{Stream: stream, Number: 1, Address: "a", Payload: []byte("head"),
+		Upload: 1, TailSize: uploaded}}}).Publish[0].At.Seq
 	topic := r.topic("a").ID
 	parts, _ := r.tailOf(topic, seq)
 	key := func(offset uint64) []byte { return appendKey(nil, keyPart, parts.id, offset) }
@@ -175,73 +180,73 @@ func TestG10PartsAreReadAsTheyLie(t *testing.T) {
 		t.Fatal(err)
 	}
 	if chunk, last, err := r.ReadTail(topic, seq, 1); err != nil || last || string(chunk) != body[1:maxTailReadBytes] {
-		t.Errorf("of a whole part %d bytes are read, last %t, %v", len(chunk), last, err)
+		t.Errorf("oversized record: got %d bytes, last %t, %v", len(chunk), last, err)
 	}
 	for _, offset := range []uint64{maxTailReadBytes, maxTailReadBytes + maxPartRecordBytes} {
 		if chunk, _, err := r.ReadTail(topic, seq, offset); !errors.Is(err, storage.ErrCorrupt) {
-			t.Errorf("from %d on: %d bytes and error %v, want ErrCorrupt", offset, len(chunk), err)
+			t.Errorf("offset %d: got %d bytes and %v, want ErrCorrupt", offset, len(chunk), err)
 		}
 	}
 }
 
-// Whatever becomes of a publish, its upload is over, and what nobody kept is deleted.
-func TestAPublishEndsItsUpload(t *testing.T) {
+// A publish ends its upload whatever its outcome, and parts that no message takes are deleted.
+func TestPublishEndsUpload(t *testing.T) {
 	for _, s := range []struct {
 		name   string
 		p      StreamPublish
 		status PublishStatus
 		parts  int
 	}{
-		{"kept", StreamPublish{Address: "a", Upload: 1, TailSize: 3}, StatusStored, 1},
+		{"stored", StreamPublish{Address: "a", Upload: 1, TailSize: 3}, StatusStored, 1},
 		{"refused", StreamPublish{Address: "a", Upload: 1, TailSize: 3, Decision: DecisionRefuse}, StatusRefused, 0},
 		{"void", StreamPublish{Upload: 1, Decision: DecisionVoid}, StatusRefused, 0},
-		{"no view", StreamPublish{Address: "a", Upload: 1, TailSize: 3, Decision: DecisionNoSubscribers}, StatusNoSubscribers, 0},
+		{"no subscribers", StreamPublish{Address: "a", Upload: 1, TailSize: 3, Decision: DecisionNoSubscribers}, StatusNoSubscribers, 0},
 		{"no topic", StreamPublish{Address: "nobody", Upload: 1, TailSize: 3}, StatusNoSubscribers, 0},
-		{"less than it says", StreamPublish{Address: "a", Upload: 1, TailSize: 4}, StatusRefused, 0},
-		{"more than it says", StreamPublish{Address: "a", Upload: 1, TailSize: 2}, StatusRefused, 0},
-		{"another's", StreamPublish{Address: "a", Upload: 2, TailSize: 3}, StatusRefused, 1},
+		{"upload too short", StreamPublish{Address: "a", Upload: 1, TailSize: 4}, StatusRefused, 0},
+		{"upload too long", StreamPublish{Address: "a", Upload: 1, TailSize: 2}, StatusRefused, 0},
+		{"wrong upload", StreamPublish{Address: "a", Upload: 2, TailSize: 3}, StatusRefused, 1},
 		{"a repeat", StreamPublish{Address: "a", Upload: 1, TailSize: 3, Number: 1}, StatusRepeated, 1},
-		{"a jump", StreamPublish{Address: "a", Upload: 1, TailSize: 3, Number: 9}, StatusOutOfOrder, 1},
+		{"skips ahead", StreamPublish{Address: "a", Upload: 1, TailSize: 3, Number: 9}, StatusOutOfOrder, 1},
 	} {
 		t.Run(s.name, func(t *testing.T) {
 			r := newReplica(t, openStore(t), 1)
-			stream := r.lane()
-			r.start(1, "a", model.Limits{})
+			stream := r.openStream()
+			r.createCursor(1, "a", model.Limits{})
 			r.publish(stream, "a", 1)
 			r.part(stream, 1, 0, "abc")
 			if s.p.Stream = stream; s.p.Number == 0 {
 				s.p.Number = 2
 			}
-			if got := r.fits(Command{Publish: []StreamPublish{s.p}}).Publish[0].Status; got != s.status {
+			if got := r.mustApply(Command{Publish: []StreamPublish{s.p}}).Publish[0].Status; got != s.status {
 				t.Errorf("status %d, want %d", got, s.status)
 			}
 			if got := r.parts(); len(got) != s.parts {
 				t.Errorf("parts on disk: %v, want %d", got, s.parts)
 			}
-			r.sameAfterRestore()
+			r.checkRestore()
 		})
 	}
 }
 
-// Parts go with whatever they belong to.
-func TestNothingIsLeftOfPartsThatNobodyNeeds(t *testing.T) {
+// Parts are deleted with their owner.
+func TestPartsAreDeletedWithOwner(t *testing.T) {
 	for name, end := range map[string]func(r *replica, stream uint64, m []Range){
 		"trimmed at the front": func(r *replica, _ uint64, m []Range) {
-			r.confirm(1, over(m[0], m[1]))
+			r.ack(1, over(m[0], m[1]))
 			r.trim("a", over(m[0], m[1]))
 		},
 		"trimmed inside": func(r *replica, _ uint64, m []Range) {
-			r.confirm(1, m[1])
+			r.ack(1, m[1])
 			r.trim("a", m[1])
 		},
-		"the topic ends": func(r *replica, _ uint64, _ []Range) { r.fits(Command{DeleteCursor: []uint64{1}}) },
+		"topic deleted": func(r *replica, _ uint64, _ []Range) { r.mustApply(Command{DeleteCursor: []uint64{1}}) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := newReplica(t, openStore(t), 1)
-			stream := r.lane()
-			r.start(1, "a", model.Limits{})
-			m := []Range{r.publish(stream, "a", 1)[0], r.large(stream, "a"), r.publish(stream, "a", 1)[0]}
-			r.trim("a", over(m[0], m[2])) // all is needed
+			stream := r.openStream()
+			r.createCursor(1, "a", model.Limits{})
+			m := []Range{r.publish(stream, "a", 1)[0], r.publishLarge(stream, "a"), r.publish(stream, "a", 1)[0]}
+			r.trim("a", over(m[0], m[2])) // deletes nothing, because all messages are needed
 			if len(r.parts()) != 1 {
 				t.Fatal("the parts of a message in a backlog are gone")
 			}
@@ -250,59 +255,59 @@ func TestNothingIsLeftOfPartsThatNobodyNeeds(t *testing.T) {
 				t.Errorf("parts on disk: %v", got)
 			}
 			if dump := r.dump(); strings.Contains(dump, "\nw ") {
-				t.Errorf("a message is listed that is not there:\n%s", dump)
+				t.Errorf("a tail record remains:\n%s", dump)
 			}
-			r.sameAfterRestore()
+			r.checkRestore()
 		})
 	}
-	t.Run("the lane is forgotten", func(t *testing.T) {
+	t.Run("stream deleted", func(t *testing.T) {
 		r := newReplica(t, openStore(t), 1)
-		stream := r.lane()
-		r.start(1, "a", model.Limits{})
-		m := r.large(stream, "a")
+		stream := r.openStream()
+		r.createCursor(1, "a", model.Limits{})
+		m := r.publishLarge(stream, "a")
 		r.part(stream, 1, 0, "abc")
 		r.part(stream, 2, 0, "abc")
-		r.fits(Command{DeleteStream: []uint64{stream}})
+		r.mustApply(Command{DeleteStream: []uint64{stream}})
 		if got := r.parts(); len(got) != 1 {
 			t.Errorf("parts on disk: %v, want those of the message", got)
 		}
-		if got := r.subtract(1, m.From, 0); got != "12345678" {
+		if got := r.readTail(1, m.From, 0); got != "12345678" {
 			t.Errorf("the message has %q", got)
 		}
 		if strings.Contains(r.dump(), "\nu ") {
-			t.Error("an upload is listed that is not there")
+			t.Error("an upload record remains")
 		}
-		r.sameAfterRestore()
+		r.checkRestore()
 	})
 }
 
-// A first part takes a seq. What the leader foresaw of the same command's publishes is right nevertheless.
-func TestPartsComeAfterWhatWasForeseen(t *testing.T) {
+// A first part takes a seq, which must not shift the projected positions of the same command's publishes.
+func TestPartsDoNotShiftProjection(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{})
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
 	f := r.NewProjection()
 	at, _ := f.Append(Unfiltered("a"), 5)
-	r.fits(Command{
+	r.mustApply(Command{
 		Part:    []Part{{Stream: stream, Upload: 1, Payload: []byte("part")}},
 		Publish: []StreamPublish{{Stream: stream, Number: 1, Address: "a", Payload: []byte("12345")}},
 		Evict:   []Drop{{Sub: 1, Cause: model.CauseMaxMessages, Ranges: []Range{SingleRange(at.Seq, at.Totals, 5)}}},
 	})
 	if c := r.cursor(1); c.Dropped != Size(5) || c.Floor != at {
-		t.Errorf("cursor %+v, want everything up to %v given up", c, at)
+		t.Errorf("cursor %+v, want everything up to %v dropped", c, at)
 	}
 }
 
-func TestCheckFindsPartsOfTwo(t *testing.T) {
+func TestCheckFindsInvalidParts(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{})
-	r.large(stream, "a")
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
+	r.publishLarge(stream, "a")
 	r.part(stream, 1, 0, "abc")
 	for name, damage := range map[string]func(){
-		"an upload that is a message's": func() { r.streams[stream].uploads[0].id = r.topics[Unfiltered("a")].tails[0].id },
-		"an upload of nothing":          func() { r.streams[stream].uploads[0].size = 0 },
-		"a message that is not there":   func() { r.topics[Unfiltered("a")].tails[0].number = 1000 },
+		"upload shares a message's parts": func() { r.streams[stream].uploads[0].id = r.topics[Unfiltered("a")].tails[0].id },
+		"empty upload":                    func() { r.streams[stream].uploads[0].size = 0 },
+		"tail of a missing message":       func() { r.topics[Unfiltered("a")].tails[0].number = 1000 },
 	} {
 		damage()
 		if err := r.Check(); !errors.Is(err, storage.ErrCorrupt) {
@@ -312,17 +317,18 @@ func TestCheckFindsPartsOfTwo(t *testing.T) {
 	}
 }
 
-// A part is written once: the publish that takes an upload over moves none of its bytes.
-func TestAPublishMovesNoParts(t *testing.T) {
+// A part is written once: the publish that takes over an upload copies none of its bytes.
+func TestPublishCopiesNoParts(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{})
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
 	part := string(bytes.Repeat([]byte("x"), 100_000))
 	for i := range uint64(5) {
 		r.part(stream, 1, i*100_000, part)
 	}
-	r.fits(Command{Publish: []StreamPublish{{Stream: stream, Number: 1, Address: "a", Payload: []byte("head"), Upload: 1, TailSize: 500_000}}})
-	if r.put.bytes > 1000 {
-		t.Errorf("the publish has written %s", fmt.Sprint(r.put.bytes, " bytes"))
+	r.mustApply(Command{Publish: []StreamPublish{{Stream: stream, Number: 1, Address: "a", Payload: []byte("head"),
+		Upload: 1, TailSize: 500_000}}})
+	if r.written.bytes > 1000 {
+		t.Errorf("the publish has written %s", fmt.Sprint(r.written.bytes, " bytes"))
 	}
 }

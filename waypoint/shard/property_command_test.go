@@ -9,7 +9,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// command makes a random command. It knows the model, as a leader knows its state: its ranges are right, if often late.
+// command generates a random command from the model. Like a leader's, its ranges are consistent, but often stale.
 func (h *history) command() Command {
 	var c Command
 	often := func(n int, part func(*Command)) {
@@ -17,12 +17,12 @@ func (h *history) command() Command {
 			part(&c)
 		}
 	}
-	often(10, h.laneOpen)
-	often(60, func(c *Command) { c.DeleteStream = append(c.DeleteStream, h.anyLane()) })
+	often(10, h.openStream)
+	often(60, func(c *Command) { c.DeleteStream = append(c.DeleteStream, h.anyStream()) })
 	before := len(c.CreateCursor)
-	often(6, h.start)
+	often(6, h.createCursor)
 	if len(h.model.cursors) == 0 && len(c.CreateCursor) == before {
-		h.start(&c)
+		h.createCursor(&c)
 	}
 	often(25, func(c *Command) { c.DeleteCursor = append(c.DeleteCursor, h.anySub()) })
 	often(8, func(c *Command) { c.SetLimits = append(c.SetLimits, SetLimits{h.anySub(), h.limits()}) })
@@ -31,19 +31,22 @@ func (h *history) command() Command {
 			Incarnation: h.rng.Uint64N(3), HighWaterMark: h.rng.Uint64N(h.model.seq + 100)})
 	})
 	often(10, func(c *Command) {
-		c.Detach = append(c.Detach, &Detach{Sub: h.anySub(), Gen: h.rng.Uint64N(30), HighWaterMark: (h.model.seq + h.rng.Uint64N(100)) * h.rng.Uint64N(2)})
+		c.Detach = append(c.Detach, &Detach{Sub: h.anySub(), Gen: h.rng.Uint64N(30),
+			HighWaterMark: (h.model.seq + h.rng.Uint64N(100)) * h.rng.Uint64N(2)})
 	})
 	often(25, func(c *Command) { c.Share = append(c.Share, h.anySub()) })
 	often(5, func(c *Command) {
-		c.JoinShared = append(c.JoinShared, &JoinShared{Sub: h.anySub(), Router: fmt.Sprint("r", h.rng.IntN(3)), Incarnation: h.rng.Uint64N(3), HighWaterMark: h.rng.Uint64N(h.model.seq + 100)})
+		c.JoinShared = append(c.JoinShared, &JoinShared{Sub: h.anySub(), Router: fmt.Sprint("r", h.rng.IntN(3)),
+			Incarnation: h.rng.Uint64N(3), HighWaterMark: h.rng.Uint64N(h.model.seq + 100)})
 	})
 	often(6, func(c *Command) {
-		c.LeaveShared = append(c.LeaveShared, &LeaveShared{Sub: h.anySub(), Router: fmt.Sprint("r", h.rng.IntN(3)), Incarnation: h.rng.Uint64N(3), HighWaterMark: (h.model.seq + h.rng.Uint64N(100)) * h.rng.Uint64N(2)})
+		c.LeaveShared = append(c.LeaveShared, &LeaveShared{Sub: h.anySub(), Router: fmt.Sprint("r", h.rng.IntN(3)),
+			Incarnation: h.rng.Uint64N(3), HighWaterMark: (h.model.seq + h.rng.Uint64N(100)) * h.rng.Uint64N(2)})
 	})
 	often(6, func(c *Command) {
-		c.AckRefusals = append(c.AckRefusals, &AckRefusals{Stream: h.anyLane(), Through: h.rng.Uint64N(60)})
+		c.AckRefusals = append(c.AckRefusals, &AckRefusals{Stream: h.anyStream(), Through: h.rng.Uint64N(60)})
 	})
-	often(2, func(c *Command) { c.Ack = append(c.Ack, h.confirm()) })
+	often(2, func(c *Command) { c.Ack = append(c.Ack, h.ack()) })
 	often(3, func(c *Command) {
 		sub := h.anySub()
 		if seqs := h.positions(sub); len(seqs) > 0 {
@@ -54,24 +57,26 @@ func (h *history) command() Command {
 	often(4, func(c *Command) {
 		sub := h.anySub()
 		if seqs := h.positions(sub); len(seqs) > 0 {
-			c.Annotate = append(c.Annotate, &Annotate{Sub: sub, Seq: seqs[h.rng.IntN(len(seqs))], Annotations: fmt.Append(nil, h.rng.IntN(1000))})
+			c.Annotate = append(c.Annotate, &Annotate{Sub: sub, Seq: seqs[h.rng.IntN(len(seqs))],
+				Annotations: fmt.Append(nil, h.rng.IntN(1000))})
 		}
 	})
-	often(5, func(c *Command) { c.Rejected = append(c.Rejected, h.confirm()) })
-	often(4, func(c *Command) { c.Drop = append(c.Drop, h.giveUp()) })
+	often(5, func(c *Command) { c.Rejected = append(c.Rejected, h.ack()) })
+	often(4, func(c *Command) { c.Drop = append(c.Drop, h.drop()) })
 	often(3, func(c *Command) {
 		c.AckGap = append(c.AckGap, &AckGap{Sub: h.anySub(), Version: h.a.index - min(h.a.index, h.rng.Uint64N(12))})
 	})
 	often(4, func(c *Command) { c.ResumeCursor = append(c.ResumeCursor, h.anySub()) })
 	often(5, func(c *Command) {
-		c.RaiseHighWaterMark = append(c.RaiseHighWaterMark, &RaiseHighWaterMark{Sub: h.anySub(), HighWaterMark: h.rng.Uint64N(h.model.seq + 100)})
+		c.RaiseHighWaterMark = append(c.RaiseHighWaterMark,
+			&RaiseHighWaterMark{Sub: h.anySub(), HighWaterMark: h.rng.Uint64N(h.model.seq + 100)})
 	})
 	often(3, h.trim)
 	often(10, func(c *Command) {
-		c.AbortUpload = append(c.AbortUpload, AbortUpload{h.anyLane(), 1 + h.rng.Uint64N(5)})
+		c.AbortUpload = append(c.AbortUpload, AbortUpload{h.anyStream(), 1 + h.rng.Uint64N(5)})
 	})
-	often(6, h.forget)
-	often(8, func(c *Command) { c.SetStatus = append(c.SetStatus, SetStatus{h.anySub(), h.standing()}) })
+	often(6, h.deletePages)
+	often(8, func(c *Command) { c.SetStatus = append(c.SetStatus, SetStatus{h.anySub(), h.status()}) })
 	often(20, func(c *Command) {
 		c.Rename = append(c.Rename, &Rename{Sub: h.anySub(), Name: fmt.Append(nil, "m", h.rng.IntN(9))})
 	})
@@ -82,11 +87,11 @@ func (h *history) command() Command {
 	return c
 }
 
-// part uploads: mostly what is next, now and then again, or too early. A number is used again, as no router does.
+// part adds a part, usually the upload's next one. Unlike a router, it reuses upload numbers.
 func (h *history) part(c *Command) {
-	p := Part{Stream: h.anyLane(), Upload: 1 + h.rng.Uint64N(5), Payload: make([]byte, 1+h.rng.IntN(100))}
+	p := Part{Stream: h.anyStream(), Upload: 1 + h.rng.Uint64N(5), Payload: make([]byte, 1+h.rng.IntN(100))}
 	p.Payload[0] = byte(h.rng.IntN(256))
-	if l := h.model.lanes[p.Stream]; l != nil {
+	if l := h.model.streams[p.Stream]; l != nil {
 		p.Offset = uint64(l.uploads[p.Upload].bytes())
 	}
 	if i := len(c.Part) - 1; i >= 0 && h.rng.IntN(3) == 0 {
@@ -98,9 +103,9 @@ func (h *history) part(c *Command) {
 	c.Part = append(c.Part, p)
 }
 
-// upload has a publish name an upload of its lane, mostly a whole one; false if it does not fit as it is said to.
+// upload may attach an upload to p, usually with the right size. It returns false if the size is wrong.
 func (h *history) upload(c *Command, p *StreamPublish) bool {
-	l := h.model.lanes[p.Stream]
+	l := h.model.streams[p.Stream]
 	if l == nil || h.rng.IntN(2) == 0 {
 		return true
 	}
@@ -108,7 +113,7 @@ func (h *history) upload(c *Command, p *StreamPublish) bool {
 	bytes := uint64(l.uploads[p.Upload].bytes())
 	if slices.ContainsFunc(c.AbortUpload, func(x AbortUpload) bool { return x.Stream == p.Stream && x.Upload == p.Upload }) ||
 		slices.ContainsFunc(c.Publish, func(x StreamPublish) bool { return x.Stream == p.Stream && x.Upload == p.Upload }) {
-		bytes = 0 // gone by then, or not if that publish jumps
+		bytes = 0 // the upload may be gone by the time that p is applied
 		p.Upload = 0
 	}
 	p.TailSize = bytes
@@ -126,30 +131,31 @@ func (h *history) anySub() uint64 {
 	return subs[h.rng.IntN(len(subs))]
 }
 
-func (h *history) anyLane() uint64 { return 1 + h.rng.Uint64N(h.model.laneID+1) }
+func (h *history) anyStream() uint64 { return 1 + h.rng.Uint64N(h.model.streamID+1) }
 
-func (h *history) laneOpen(c *Command) {
+func (h *history) openStream(c *Command) {
 	c.OpenStream = append(c.OpenStream, &OpenStream{Router: fmt.Sprint("r", h.rng.IntN(3)), Incarnation: h.rng.Uint64N(2)})
 }
 
-func (h *history) start(c *Command) {
-	sub := h.anySub() // now and then one that is there, perhaps elsewhere
+func (h *history) createCursor(c *Command) {
+	sub := h.anySub() // sometimes an existing subscription, possibly with another view
 	if h.rng.IntN(5) != 0 {
 		h.subs++
 		sub = h.subs
 	}
 	if k := h.model.cursors[sub]; k == nil && sub != h.subs {
-		return // ended: never used again
+		return // IDs of deleted subscriptions are never reused
 	}
-	c.CreateCursor = append(c.CreateCursor, CreateCursor{Sub: sub, Address: h.address(), Selector: h.selector(), Limits: h.limits(), Owner: "o", Name: fmt.Sprint("n", sub)})
+	c.CreateCursor = append(c.CreateCursor, CreateCursor{Sub: sub, Address: h.address(), Selector: h.selector(),
+		Limits: h.limits(), Owner: "o", Name: fmt.Sprint("n", sub)})
 }
 
 func (h *history) address() string { return fmt.Sprint("t", h.rng.IntN(3)) }
 
 func (h *history) selector() string { return [...]string{"", "", "x = 1", "y = 2"}[h.rng.IntN(4)] }
 
-// select has topics with a selector keep a publish, too, and now and then one that can't.
-func (h *history) sel(p *StreamPublish) {
+// addSelectorTopics adds matching selector topics to p, and sometimes an invalid one.
+func (h *history) addSelectorTopics(p *StreamPublish) {
 	for _, t := range h.a.SelectorTopics(p.Address) {
 		if h.rng.IntN(2) == 0 {
 			p.SelectorTopics = append(p.SelectorTopics, SelectorTopic{Topic: t.ID})
@@ -163,7 +169,7 @@ func (h *history) sel(p *StreamPublish) {
 	}
 }
 
-// spans picks ranges of a subscription's topic: single messages mostly, in no order, near its floor.
+// spans picks unordered ranges of a subscription's topic, mostly single messages near its floor.
 func (h *history) spans(sub uint64) []Range {
 	k := h.model.cursors[sub]
 	if k == nil || len(k.topic.messages) == k.start {
@@ -186,7 +192,7 @@ func (h *history) spans(sub uint64) []Range {
 	return out
 }
 
-// stretch is the range of messages from through, whose ends may lie between messages.
+// stretch returns the range of the given messages, with bounds that may lie between messages.
 func (h *history) stretch(t *modelTopic, from, through int) Range {
 	r := t.span(from, through)
 	low, high := t.begin+1, r.Through
@@ -203,21 +209,22 @@ func (h *history) stretch(t *modelTopic, from, through int) Range {
 	return r
 }
 
-func (h *history) standing() SubscriptionStatus {
-	return SubscriptionStatus{Paused: h.rng.Int64N(2) * h.rng.Int64N(1000), Version: h.rng.Uint64N(2) * h.rng.Uint64N(9), Removed: h.rng.IntN(3) == 0, AtLimit: h.rng.IntN(2) == 0, AtMaxAge: h.rng.IntN(4) == 0}
+func (h *history) status() SubscriptionStatus {
+	return SubscriptionStatus{Paused: h.rng.Int64N(2) * h.rng.Int64N(1000), Version: h.rng.Uint64N(2) * h.rng.Uint64N(9),
+		Removed: h.rng.IntN(3) == 0, AtLimit: h.rng.IntN(2) == 0, AtMaxAge: h.rng.IntN(4) == 0}
 }
 
-func (h *history) confirm() Ack {
+func (h *history) ack() Ack {
 	sub := h.anySub()
 	return Ack{Sub: sub, Ranges: h.spans(sub)}
 }
 
-func (h *history) giveUp() Drop {
+func (h *history) drop() Drop {
 	sub := h.anySub()
 	return Drop{Sub: sub, Cause: 1 + model.Cause(h.rng.IntN(int(model.NumCauses)-1)), Ranges: h.spans(sub)}
 }
 
-// positions are messages of a subscription's topic, from its start on.
+// positions returns the seqs of the messages that a subscription has received.
 func (h *history) positions(sub uint64) []uint64 {
 	k := h.model.cursors[sub]
 	if k == nil {
@@ -230,7 +237,7 @@ func (h *history) positions(sub uint64) []uint64 {
 	return seqs
 }
 
-// trim asks for what may be deleted, or for anything.
+// trim adds trims of trimmable or arbitrary ranges.
 func (h *history) trim(c *Command) {
 	t := h.model.topics[View{h.address(), h.selector()}]
 	if t == nil || len(t.messages) == 0 {
@@ -249,7 +256,7 @@ func (h *history) trim(c *Command) {
 	}
 }
 
-// publish makes publishes with jumps and repeats, and evictions of what they bring.
+// publish adds publishes, some out of order or repeated, and evictions of the stored ones.
 func (h *history) publish(c *Command) {
 	f := h.a.NewProjection()
 	for _, x := range c.CreateCursor {
@@ -259,29 +266,29 @@ func (h *history) publish(c *Command) {
 		f.DeleteCursor(sub)
 	}
 	next := make(map[uint64]uint64)
-	gone := make(map[uint64]bool)
+	deleted := make(map[uint64]bool)
 	for _, id := range c.DeleteStream {
-		gone[id] = true
+		deleted[id] = true
 	}
-	kept := make(map[View][]Range)
+	stored := make(map[View][]Range)
 	for range h.rng.IntN(6) {
-		stream := h.anyLane()
-		if stream > h.model.laneID && len(c.OpenStream) > 0 {
-			continue // it may be there by then
+		stream := h.anyStream()
+		if stream > h.model.streamID && len(c.OpenStream) > 0 {
+			continue // this command may open it
 		}
-		l := h.model.lanes[stream]
+		l := h.model.streams[stream]
 		p := StreamPublish{Stream: stream, Number: h.rng.Uint64N(10), Address: h.address(), Payload: make([]byte, h.rng.IntN(200))}
 		if h.rng.IntN(3) == 0 {
 			p.Expiry = Expiry{TTL: h.rng.Uint32N(5000)}
 		}
-		right := l != nil && !gone[stream]
-		if right {
+		valid := l != nil && !deleted[stream]
+		if valid {
 			last := max(l.last, next[stream])
 			p.Number = last + 1
 			if h.rng.IntN(8) == 0 {
 				p.Number = last + h.rng.Uint64N(4) - min(last, h.rng.Uint64N(3))
 			}
-			if right = p.Number == last+1; right {
+			if valid = p.Number == last+1; valid {
 				next[stream] = p.Number
 			}
 		}
@@ -297,11 +304,12 @@ func (h *history) publish(c *Command) {
 		case 4:
 			p.Decision = DecisionStoreSelected
 		}
-		h.name(&p)
-		h.sel(&p)
-		whole := h.upload(c, &p)
+		h.maybeAddKey(&p)
+		h.addSelectorTopics(&p)
+		complete := h.upload(c, &p)
 		c.Publish = append(c.Publish, p)
-		if size := len(p.Payload) + int(p.TailSize); right && (p.Decision == DecisionStore || p.Decision == DecisionStoreSelected) && whole {
+		if size := len(p.Payload) + int(p.TailSize); valid &&
+			(p.Decision == DecisionStore || p.Decision == DecisionStoreSelected) && complete {
 			views := []View{Unfiltered(p.Address)}
 			if p.Decision == DecisionStoreSelected {
 				views = nil
@@ -315,26 +323,27 @@ func (h *history) publish(c *Command) {
 			}
 			for _, v := range views {
 				if at, ok := f.Append(v, size); ok {
-					kept[v] = append(kept[v], SingleRange(at.Seq, at.Totals, size))
+					stored[v] = append(stored[v], SingleRange(at.Seq, at.Totals, size))
 				}
 			}
 		}
 	}
 	for _, k := range h.model.cursors {
-		if list := kept[k.topic.view]; len(list) > 0 && h.rng.IntN(4) == 0 && !slices.Contains(c.DeleteCursor, k.sub) {
-			c.Evict = append(c.Evict, Drop{Sub: k.sub, Cause: model.CauseMaxMessages, Ranges: []Range{over(list[0], list[h.rng.IntN(len(list))])}})
+		if list := stored[k.topic.view]; len(list) > 0 && h.rng.IntN(4) == 0 && !slices.Contains(c.DeleteCursor, k.sub) {
+			c.Evict = append(c.Evict, Drop{Sub: k.sub, Cause: model.CauseMaxMessages,
+				Ranges: []Range{over(list[0], list[h.rng.IntN(len(list))])}})
 		}
 	}
 	for _, sub := range slices.Sorted(maps.Keys(h.model.cursors)) {
 		if h.rng.IntN(12) == 0 {
-			h.cut(c, h.model.cursors[sub], kept[h.model.cursors[sub].topic.view])
+			h.suspend(c, h.model.cursors[sub], stored[h.model.cursors[sub].topic.view])
 		}
 	}
 }
 
-// cut has a cursor cut off somewhere behind all that it has settled then.
-func (h *history) cut(c *Command, k *modelCursor, kept []Range) {
-	last := k.cutAt // if it goes on in this command
+// suspend suspends a cursor at a position after everything that it will have settled.
+func (h *history) suspend(c *Command, k *modelCursor, stored []Range) {
+	last := k.suspendedAt // in case this command resumes it
 	for seq := range k.settled {
 		last = max(last, seq)
 	}
@@ -350,19 +359,21 @@ func (h *history) cut(c *Command, k *modelCursor, kept []Range) {
 			last = max(last, r.Through)
 		}
 	}
-	places := []Position{{Seq: k.topic.head(), Totals: k.topic.total()}}
+	positions := []Position{{Seq: k.topic.head(), Totals: k.topic.total()}}
 	for i := range k.topic.messages[k.start:] {
 		x := k.topic.span(k.start+i, k.start+i)
-		places = append(places, x.end())
+		positions = append(positions, x.end())
 	}
-	for _, x := range kept {
-		places = append(places, x.end())
+	for _, x := range stored {
+		positions = append(positions, x.end())
 	}
 	if slices.Contains(c.ResumeCursor, k.sub) {
 		last = max(last, k.topic.head())
 	}
-	places = slices.DeleteFunc(places, func(p Position) bool { return p.Seq < last })
-	if len(places) > 0 {
-		c.SuspendCursor = append(c.SuspendCursor, SuspendCursor{Sub: k.sub, Cause: model.CauseMaxMessages + model.Cause(h.rng.IntN(2)), At: places[h.rng.IntN(len(places))]})
+	positions = slices.DeleteFunc(positions, func(p Position) bool { return p.Seq < last })
+	if len(positions) > 0 {
+		c.SuspendCursor = append(c.SuspendCursor,
+			SuspendCursor{Sub: k.sub, Cause: model.CauseMaxMessages + model.Cause(h.rng.IntN(2)),
+				At: positions[h.rng.IntN(len(positions))]})
 	}
 }

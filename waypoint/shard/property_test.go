@@ -17,8 +17,8 @@ import (
 
 var rounds = flag.Int("rounds", 8, "random histories to try")
 
-// TestRandomHistories feeds random commands to two replicas and to the model. The replicas forget their memory, or are
-// replaced by a copy of the other, at random points. All three must agree after each command.
+// TestRandomHistories applies random commands to two replicas and the model, which must agree after each one. At random
+// points a replica is restarted, or replaced by a snapshot of the other.
 func TestRandomHistories(t *testing.T) {
 	s := openStore(t)
 	group := uint32(0)
@@ -40,14 +40,14 @@ type history struct {
 	model *reference
 	a, b  *replica
 
-	late   *replica // a copy that was left behind, as after a crash
-	missed []missed // what it has to catch up on
+	late   *replica // a copy that lags behind, as after a crash
+	missed []missed // the commands that it has not applied
 
-	subs      uint64 // given out
+	subs      uint64 // last subscription ID
 	collapsed map[uint64]bool
 }
 
-// missed is a command that a replica applies later than others.
+// missed is a command that the lagging replica applies later.
 type missed struct {
 	command Command
 	now     int64
@@ -64,8 +64,8 @@ func (h *history) run(steps int) {
 		now := h.a.now + h.rng.Int64N(400)
 		h.a.now, h.b.now = now, now
 		c := h.command()
-		h.a.fits(c)
-		h.b.fits(c)
+		h.a.mustApply(c)
+		h.b.mustApply(c)
 		h.missed = append(h.missed, missed{c, now})
 		h.model.apply(&c, h.a.index, now)
 		h.compare()
@@ -77,13 +77,13 @@ func (h *history) run(steps int) {
 	h.catchUp()
 }
 
-// disturb does to the replicas what must not matter.
+// disturb randomly restarts, compares or replaces a replica.
 func (h *history) disturb() {
 	switch h.rng.IntN(24) {
 	case 0:
-		h.a.sameAfterRestore()
+		h.a.checkRestore()
 	case 1:
-		h.b.sameAfterRestore()
+		h.b.checkRestore()
 	case 2:
 		if a, b := h.a.dump(), h.b.dump(); a != b {
 			h.t.Fatalf("replicas differ:\n%s", difference(a, b))
@@ -96,7 +96,7 @@ func (h *history) disturb() {
 	}
 }
 
-// catchUp replays what a copy has missed. It must end where the others are.
+// catchUp applies the missed commands to the lagging replica, which must then match the others.
 func (h *history) catchUp() {
 	h.t.Helper()
 	if h.late == nil {
@@ -104,17 +104,17 @@ func (h *history) catchUp() {
 	}
 	for _, x := range h.missed {
 		h.late.now = x.now
-		h.late.fits(x.command)
+		h.late.mustApply(x.command)
 		if h.rng.IntN(20) == 0 {
-			h.late.sameAfterRestore()
+			h.late.checkRestore()
 		}
 	}
-	if a, late := h.a.dump(), h.late.dump(); a != late {
-		h.t.Fatalf("a replica that was behind differs:\n%s", difference(a, late))
+	if a, lag := h.a.dump(), h.late.dump(); a != lag {
+		h.t.Fatalf("the lagging replica differs:\n%s", difference(a, lag))
 	}
 }
 
-// transfer makes a replica from another's dump in chunks.
+// transfer creates a replica from a snapshot of another.
 func (h *history) transfer(from *replica) *replica {
 	h.t.Helper()
 	to := h.newReplica()
@@ -150,9 +150,9 @@ func (h *history) compare() {
 	if r.LastSeq() != m.seq {
 		h.t.Fatalf("last seq %d, want %d", r.LastSeq(), m.seq)
 	}
-	if len(r.Cursors()) != len(m.cursors) || len(r.Topics()) != len(m.topics) || len(r.Streams()) != len(m.lanes) {
-		h.t.Fatalf("%d cursors, %d topics, %d lanes, want %d, %d, %d", len(r.Cursors()), len(r.Topics()), len(r.Streams()),
-			len(m.cursors), len(m.topics), len(m.lanes))
+	if len(r.Cursors()) != len(m.cursors) || len(r.Topics()) != len(m.topics) || len(r.Streams()) != len(m.streams) {
+		h.t.Fatalf("%d cursors, %d topics, %d streams; want %d, %d, %d", len(r.Cursors()), len(r.Topics()), len(r.Streams()),
+			len(m.cursors), len(m.topics), len(m.streams))
 	}
 	for _, t := range m.topics {
 		h.compareTopic(t)
@@ -160,15 +160,16 @@ func (h *history) compare() {
 	for _, k := range m.cursors {
 		h.compareCursor(k)
 	}
-	for _, l := range m.lanes {
+	for _, l := range m.streams {
 		got, ok := r.Stream(l.id)
-		want := PublishStream{ID: l.id, Router: l.owner.router, Incarnation: l.owner.incarnation, Last: l.last, LastActive: l.active, Refused: len(l.refused)}
+		want := PublishStream{ID: l.id, Router: l.owner.router, Incarnation: l.owner.incarnation, Last: l.last,
+			LastActive: l.active, Refused: len(l.refused)}
 		if !ok || got != want {
-			h.t.Fatalf("lane %+v %v, want %+v", got, ok, want)
+			h.t.Fatalf("stream %+v %v, want %+v", got, ok, want)
 		}
 		for _, x := range r.Refusals(l.id) {
 			if !proto.Equal(l.refused[x.Number], x.Refusal) {
-				h.t.Fatalf("lane %d: refusal %+v, want %+v", l.id, x, l.refused[x.Number])
+				h.t.Fatalf("stream %d: refusal %+v, want %+v", l.id, x, l.refused[x.Number])
 			}
 		}
 	}
@@ -177,7 +178,7 @@ func (h *history) compare() {
 	h.compareAges()
 }
 
-// compareParts: on disk there is what belongs to an upload or a message, and nothing else.
+// compareParts checks that storage has exactly the parts of live uploads and messages.
 func (h *history) compareParts() {
 	h.t.Helper()
 	want := h.model.parts()
@@ -190,14 +191,14 @@ func (h *history) compareParts() {
 	for id, u := range want {
 		h.t.Fatalf("parts %d, %v, are not on disk", id, u.parts)
 	}
-	for _, l := range h.model.lanes {
+	for _, l := range h.model.streams {
 		for number, u := range l.uploads {
 			if got := h.a.UploadedBytes(l.id, number); got != uint64(u.bytes()) {
-				h.t.Fatalf("lane %d: %d bytes of upload %d, want %d", l.id, got, number, u.bytes())
+				h.t.Fatalf("stream %d: %d bytes of upload %d, want %d", l.id, got, number, u.bytes())
 			}
 		}
 		if got := h.a.Uploads(l.id); len(got) != len(l.uploads) {
-			h.t.Fatalf("lane %d: uploads %v, want %d", l.id, got, len(l.uploads))
+			h.t.Fatalf("stream %d: uploads %v, want %d", l.id, got, len(l.uploads))
 		}
 	}
 }
@@ -206,29 +207,30 @@ func (h *history) compareTopic(t *modelTopic) {
 	h.t.Helper()
 	r := h.a
 	got, ok := r.FindTopic(t.view)
-	if !ok || got.ID != t.id || got.Head != (Position{t.head(), t.total()}) || got.Cursors != len(h.model.on(t)) {
+	if !ok || got.ID != t.id || got.Head != (Position{t.head(), t.total()}) || got.Cursors != len(h.model.cursorsOf(t)) {
 		h.t.Fatalf("topic %+v %v, want %+v", got, ok, t)
 	}
-	var kept Totals
+	var want Totals
 	var stored []uint64
 	for _, x := range t.messages {
 		if !x.deleted {
-			kept = kept.Add(Size(x.size))
+			want = want.Add(Size(x.size))
 			stored = append(stored, x.seq)
 		}
 	}
-	if got.Stored != kept {
-		h.t.Fatalf("topic %v keeps %v, want %v", t.view, got.Stored, kept)
+	if got.Stored != want {
+		h.t.Fatalf("topic %v stores %v, want %v", t.view, got.Stored, want)
 	}
 	if got := r.stored(t.view); !slices.Equal(got, stored) {
 		h.t.Fatalf("topic %v has %v on disk, want %v", t.view, got, stored)
 	}
 	var over []uint64
 	at := got.Head.Totals.Add(totals(h.rng.Uint64N(20), h.rng.Uint64N(2000)))
-	for _, k := range h.model.on(t) {
+	for _, k := range h.model.cursorsOf(t) {
 		_, backlog := k.counts()
-		would := backlog.Add(at.Sub(t.total()))
-		if l := k.limits; k.cut == 0 && (l.MaxMessages != 0 && would.Messages > l.MaxMessages || l.MaxBytes != 0 && would.Bytes > l.MaxBytes) {
+		projected := backlog.Add(at.Sub(t.total()))
+		if l := k.limits; k.suspendCause == 0 &&
+			(l.MaxMessages != 0 && projected.Messages > l.MaxMessages || l.MaxBytes != 0 && projected.Bytes > l.MaxBytes) {
 			over = append(over, k.sub)
 		}
 	}
@@ -242,7 +244,7 @@ func (h *history) compareTrimmable(t *modelTopic) {
 	h.t.Helper()
 	var want []uint64
 	for i, x := range t.messages {
-		needed := slices.ContainsFunc(h.model.on(t), func(k *modelCursor) bool {
+		needed := slices.ContainsFunc(h.model.cursorsOf(t), func(k *modelCursor) bool {
 			_, done := k.settled[x.seq]
 			return i >= k.start && !done && !k.misses(x.seq)
 		})
@@ -273,14 +275,15 @@ func (h *history) compareCursor(k *modelCursor) {
 	r := h.a
 	c, ok := r.Cursor(k.sub)
 	by, backlog := k.counts()
-	confirmed := by[0]
+	acked := by[0]
 	by[0] = Totals{}
-	if !ok || c.View != k.topic.view || c.Limits != k.limits || c.Gen != k.gen || c.HighWaterMark != k.mark || c.Shared != k.shared || !sameHolders(c.Holders, k.holders) ||
-		c.Status != k.stands || c.Name != k.name {
+	if !ok || c.View != k.topic.view || c.Limits != k.limits || c.Gen != k.gen || c.HighWaterMark != k.mark ||
+		c.Shared != k.shared || !sameHolders(c.Holders, k.holders) ||
+		c.Status != k.status || c.Name != k.name {
 		h.t.Fatalf("cursor %+v %v, want %+v", c, ok, k)
 	}
-	if c.Backlog != backlog || c.Acked != confirmed || c.ByCause != by || c.SuspendCause != k.cut {
-		h.t.Fatalf("cursor %+v, want backlog %v, confirmed %v, given up %v", c, backlog, confirmed, by)
+	if c.Backlog != backlog || c.Acked != acked || c.ByCause != by || c.SuspendCause != k.suspendCause {
+		h.t.Fatalf("cursor %+v, want backlog %v, acked %v, dropped %v", c, backlog, acked, by)
 	}
 	pending := k.pending()
 	if got := r.pending(k.sub, 0); !slices.Equal(got, pending) {
@@ -294,7 +297,7 @@ func (h *history) compareCursor(k *modelCursor) {
 			floor = k.topic.messages[i-1].seq
 		}
 	}
-	if c.Floor.Seq < floor && k.cut == 0 || len(pending) > 0 && c.Floor.Seq >= pending[0] {
+	if c.Floor.Seq < floor && k.suspendCause == 0 || len(pending) > 0 && c.Floor.Seq >= pending[0] {
 		h.t.Fatalf("subscription %d: floor %v, want from %d to below %v", k.sub, c.Floor, floor, pending)
 	}
 	for _, x := range k.topic.messages {
@@ -305,20 +308,22 @@ func (h *history) compareCursor(k *modelCursor) {
 			h.t.Fatalf("subscription %d: message %d settled %v, want %v", k.sub, x.seq, !done, done)
 		}
 	}
-	h.compareDoomed(k)
-	if got, want := r.AnnotatedFrom(k.sub, 0), slices.Sorted(maps.Keys(k.notes)); !slices.Equal(got, want) {
-		h.t.Fatalf("subscription %d: %v have notes, want %v", k.sub, got, want)
+	h.compareDeadLetters(k)
+	if got, want := r.AnnotatedFrom(k.sub, 0), slices.Sorted(maps.Keys(k.annotations)); !slices.Equal(got, want) {
+		h.t.Fatalf("subscription %d: %v have annotations, want %v", k.sub, got, want)
 	}
-	for seq, want := range k.notes {
-		if annotations, version, err := r.Annotations(k.sub, seq); err != nil || (modelNotes{version, string(annotations)}) != want || r.AnnotationVersion(k.sub, seq) != version {
-			h.t.Fatalf("subscription %d: message %d has notes %q %d %v, want %+v", k.sub, seq, annotations, version, err, want)
+	for seq, want := range k.annotations {
+		if annotations, version, err := r.Annotations(k.sub, seq); err != nil ||
+			(modelAnnotations{version, string(annotations)}) != want || r.AnnotationVersion(k.sub, seq) != version {
+			h.t.Fatalf("subscription %d: message %d has annotations %q %d %v, want %+v", k.sub, seq, annotations, version, err, want)
 		}
 	}
 	h.compareGap(k, c.Gap)
 }
 
-// compareDoomed compares which messages nobody is to get any more, and why: as they were marked, or as max-deliveries says now.
-func (h *history) compareDoomed(k *modelCursor) {
+// compareDeadLetters checks which messages must not be delivered again, by their flags or by the current
+// max-deliveries.
+func (h *history) compareDeadLetters(k *modelCursor) {
 	var marked, all []uint64
 	for _, seq := range slices.Sorted(maps.Keys(k.failed)) {
 		count, want := k.failed[seq], model.Cause(0)
@@ -329,7 +334,7 @@ func (h *history) compareDoomed(k *modelCursor) {
 			want = model.CauseMaxDeliveries
 		}
 		if got := h.a.DeadLetterCause(k.sub, seq); got != want {
-			h.t.Fatalf("subscription %d: message %d is doomed by %v, want %v", k.sub, seq, got, want)
+			h.t.Fatalf("subscription %d: message %d has dead-letter cause %v, want %v", k.sub, seq, got, want)
 		}
 		if want != 0 {
 			all = append(all, seq)
@@ -339,53 +344,54 @@ func (h *history) compareDoomed(k *modelCursor) {
 		}
 	}
 	if got := h.a.PendingDeadLetters(k.sub, false); !slices.Equal(got, marked) {
-		h.t.Fatalf("subscription %d: %v wait to be with the dead letters, want %v", k.sub, got, marked)
+		h.t.Fatalf("subscription %d: flagged dead letters are %v, want %v", k.sub, got, marked)
 	}
-	if got := h.a.PendingDeadLetters(k.sub, true); !slices.Equal(got, all) || slices.Contains(h.a.WithPendingDeadLetters(), k.sub) != (len(all) > 0) {
-		h.t.Fatalf("subscription %d: %v are doomed, want %v", k.sub, got, all)
+	if got := h.a.PendingDeadLetters(k.sub, true); !slices.Equal(got, all) ||
+		slices.Contains(h.a.WithPendingDeadLetters(), k.sub) != (len(all) > 0) {
+		h.t.Fatalf("subscription %d: pending dead letters are %v, want %v", k.sub, got, all)
 	}
 }
 
-// sameHolders compares them in any order.
+// sameHolders compares two lists of holders, ignoring their order.
 func sameHolders(a, b []Holder) bool {
 	return len(a) == len(b) && !slices.ContainsFunc(a, func(h Holder) bool { return !slices.Contains(b, h) })
 }
 
-// compareGap: exactly what was not heard, or more if ranges had to collapse since the gap began.
-func (h *history) compareGap(k *modelCursor, page model.Gap) {
+// compareGap checks that the gap has exactly the unacknowledged drops, or at least those if ranges were merged.
+func (h *history) compareGap(k *modelCursor, g model.Gap) {
 	h.t.Helper()
 	var want model.Gap
-	for _, x := range k.unheard {
+	for _, x := range k.unacked {
 		want.Version = x.version
 		want.Messages++
 		want.Bytes += Size(x.size).Bytes
 		want.Causes[x.cause]++
 	}
-	if len(page.Ranges) == model.MaxGapRanges {
+	if len(g.Ranges) == model.MaxGapRanges {
 		h.collapsed[k.sub] = true
 	}
-	ranges := page.Ranges
-	page.Ranges = nil
+	ranges := g.Ranges
+	g.Ranges = nil
 	switch {
 	case len(ranges) == 0 && want.Messages == 0:
 		h.collapsed[k.sub] = false
 	case h.collapsed[k.sub]:
-		if page.Messages < want.Messages || page.Bytes < want.Bytes || page.Version < want.Version {
-			h.t.Fatalf("subscription %d: gap %+v, want at least %+v", k.sub, page, want)
+		if g.Messages < want.Messages || g.Bytes < want.Bytes || g.Version < want.Version {
+			h.t.Fatalf("subscription %d: gap %+v, want at least %+v", k.sub, g, want)
 		}
 	default:
-		if fmt.Sprint(page) != fmt.Sprint(want) {
-			h.t.Fatalf("subscription %d: gap %+v, want %+v", k.sub, page, want)
+		if fmt.Sprint(g) != fmt.Sprint(want) {
+			h.t.Fatalf("subscription %d: gap %+v, want %+v", k.sub, g, want)
 		}
 	}
-	for _, x := range k.unheard {
+	for _, x := range k.unacked {
 		if !slices.ContainsFunc(ranges, func(r model.GapRange) bool { return r.From <= x.seq && x.seq <= r.Through }) {
 			h.t.Fatalf("subscription %d: message %d is in no range of the gap %+v", k.sub, x.seq, ranges)
 		}
 	}
 }
 
-// compareAges: only one replica is asked, as only one leads.
+// compareAges checks only one replica, because only the leader scans.
 func (h *history) compareAges() {
 	h.t.Helper()
 	now := h.a.now

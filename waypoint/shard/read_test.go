@@ -8,12 +8,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// Whoever lists all cursors, or topics, lets commands in between: they may end some of those that are still to come.
-func TestCommandsDoNotWaitForAList(t *testing.T) {
+// Listing cursors releases the lock between chunks, so a command can run and delete cursors that are still to come.
+func TestListingDoesNotBlockApply(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	const all = 3*readChunkSize + 10
 	for sub := uint64(1); sub <= all; sub++ {
-		r.start(sub, fmt.Sprint("topic", sub%700), model.Limits{})
+		r.createCursor(sub, fmt.Sprint("topic", sub%700), model.Limits{})
 	}
 	var seen []uint64
 	calls := 0
@@ -25,11 +25,11 @@ func TestCommandsDoNotWaitForAList(t *testing.T) {
 			seen = append(seen, c.Sub)
 		}
 		if calls == 1 {
-			r.fits(Command{DeleteCursor: []uint64{5, readChunkSize + 1, readChunkSize + 2}}) // would wait for ever
+			r.mustApply(Command{DeleteCursor: []uint64{5, readChunkSize + 1, readChunkSize + 2}}) // deadlocks if the lock is held
 		}
 	})
 	if len(seen) != all-2 || calls != 4 {
-		t.Errorf("%d cursors in %d slices", len(seen), calls)
+		t.Errorf("%d cursors in %d chunks", len(seen), calls)
 	}
 	if n := len(r.Cursors()); n != all-3 {
 		t.Errorf("%d cursors", n)

@@ -115,11 +115,13 @@ type storedRecord struct{ key, value []byte }
 // replicaWithEveryRecord returns a replica whose state has a record of each kind, and those records.
 func replicaWithEveryRecord(t testing.TB) (*replica, []storedRecord) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.fits(Command{CreateCursor: []CreateCursor{{Sub: 1, Address: "a", Owner: "owner", Name: "name", Limits: model.Limits{MaxMessages: 9}}}})
+	stream := r.openStream()
+	r.mustApply(Command{CreateCursor: []CreateCursor{{Sub: 1, Address: "a", Owner: "owner", Name: "name",
+		Limits: model.Limits{MaxMessages: 9}}}})
 	m := r.publish(stream, "a", 1, 2, 3, 4)
-	r.fits(Command{Part: []Part{{Stream: stream, Upload: 1, Payload: []byte("tail")}, {Stream: stream, Upload: 2, Payload: []byte("x")}}})
-	r.fits(Command{
+	r.mustApply(Command{Part: []Part{{Stream: stream, Upload: 1, Payload: []byte("tail")},
+		{Stream: stream, Upload: 2, Payload: []byte("x")}}})
+	r.mustApply(Command{
 		Attach:       []*Attach{{Sub: 1, Gen: 2, Router: "router", Incarnation: 3, HighWaterMark: 4}},
 		FailDelivery: []FailDelivery{{Sub: 1, Seq: m[0].From, Count: 2, Failures: 1}},
 		Interrupt:    []*Interrupt{{Sub: 1, Through: m[0].From}},
@@ -127,7 +129,8 @@ func replicaWithEveryRecord(t testing.TB) (*replica, []storedRecord) {
 		Drop:         []Drop{{Sub: 1, Cause: model.CauseMaxMessages, Ranges: m[1:3]}},
 		Trim:         []Trim{{Topic: 1, Range: m[1]}},
 		Publish: []StreamPublish{
-			{Stream: stream, Number: 5, Address: "a", Upload: 1, TailSize: 4, Key: &DedupKey{model.Digest{1}, model.Digest{2}, DedupWindow{3, 4}}},
+			{Stream: stream, Number: 5, Address: "a", Upload: 1, TailSize: 4,
+				Key: &DedupKey{model.Digest{1}, model.Digest{2}, DedupWindow{3, 4}}},
 			{Stream: stream, Number: 6, Decision: DecisionRefuse, Refusal: &pb.Refusal{Condition: "condition", Subscription: "name",
 				Reason: 1, Limit: 2, Used: 3, RetryAfterMs: 4}},
 		},
@@ -165,7 +168,7 @@ func (r *replica) restoreWith(record storedRecord, value []byte) error {
 
 func TestRestoreRejectsNewerAndTruncatedProtoRecords(t *testing.T) {
 	r, records := replicaWithEveryRecord(t)
-	r.sameAfterRestore()
+	r.checkRestore()
 	for _, record := range records {
 		if newProtoRecord(keyKind(record.key[0])) == nil {
 			continue

@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// stored lists the seqs of a topic's messages on disk.
+// stored returns the seqs of a topic's stored messages.
 func (r *replica) stored(view View) []uint64 {
 	r.t.Helper()
 	topic, _ := r.FindTopic(view)
@@ -37,7 +37,7 @@ func (r *replica) topic(address string) Topic {
 
 func (r *replica) trim(address string, x Range) Totals {
 	r.t.Helper()
-	return r.fits(Command{Trim: []Trim{{Topic: r.topic(address).ID, Range: x}}}).Trimmed
+	return r.mustApply(Command{Trim: []Trim{{Topic: r.topic(address).ID, Range: x}}}).Trimmed
 }
 
 func seqs(ranges ...Range) []uint64 {
@@ -50,20 +50,20 @@ func seqs(ranges ...Range) []uint64 {
 
 func TestTrimAtTheFront(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{})
-	r.start(2, "a", model.Limits{})
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
+	r.createCursor(2, "a", model.Limits{})
 	m := r.publish(stream, "a", 1, 2, 3, 4, 5)
 	if _, ok := r.TrimmableFront(1); ok || len(r.Trimmable(1)) != 0 {
-		t.Error("something may be trimmed that nobody has confirmed")
+		t.Error("unacknowledged messages are trimmable")
 	}
-	r.confirm(1, over(m[0], m[3]))
-	r.confirm(2, over(m[0], m[1]))
+	r.ack(1, over(m[0], m[3]))
+	r.ack(2, over(m[0], m[1]))
 	front, ok := r.TrimmableFront(1)
 	if !ok || front.Before != m[0].Before || front.After != m[1].After {
 		t.Errorf("trimmable %+v %v", front, ok)
 	}
-	// More than may be: only what nobody needs goes.
+	// An oversized trim deletes only what no cursor needs.
 	if got := r.trim("a", over(m[0], m[4])); got != front.Totals() {
 		t.Errorf("trimmed %v, want %v", got, front.Totals())
 	}
@@ -73,35 +73,35 @@ func TestTrimAtTheFront(t *testing.T) {
 	if topic := r.topic("a"); topic.Trimmed.Totals != m[1].After || topic.Stored.Messages != 3 || topic.Floor.Totals != m[1].After {
 		t.Errorf("topic %+v", topic)
 	}
-	r.sameAfterRestore()
-	r.confirm(2, over(m[2], m[4]))
-	r.confirm(1, m[4])
+	r.checkRestore()
+	r.ack(2, over(m[2], m[4]))
+	r.ack(1, m[4])
 	r.trim("a", over(m[0], m[4]))
 	if topic := r.topic("a"); topic.Stored != totals(0, 0) || topic.Trimmed != topic.Head || topic.Head.Totals.Messages != 5 {
 		t.Errorf("topic %+v", topic)
 	}
-	// With nothing left on disk the topic still knows where it ends.
-	r.sameAfterRestore()
+	// The head survives a restart even if no message is stored.
+	r.checkRestore()
 	m = append(m, r.publish(stream, "a", 6)...)
 	if m[5].Before != m[4].After {
-		t.Errorf("totals begin again: %+v", m[5])
+		t.Errorf("the totals were reset: %+v", m[5])
 	}
-	r.sameAfterRestore()
+	r.checkRestore()
 }
 
 func TestTrimInsideLeavesAHole(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{})
-	r.start(2, "a", model.Limits{})
-	r.start(3, "b", model.Limits{})
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
+	r.createCursor(2, "a", model.Limits{})
+	r.createCursor(3, "b", model.Limits{})
 	var m []Range
 	for range 8 {
 		m = append(m, r.publish(stream, "a", 10)...)
 		r.publish(stream, "b", 1)
 	}
-	r.confirm(1, over(m[1], m[4])) // 0 and 5.. are stuck
-	r.confirm(2, over(m[2], m[6]), m[0])
+	r.ack(1, over(m[1], m[4])) // message 0 and those from 5 on remain
+	r.ack(2, over(m[2], m[6]), m[0])
 	if got := r.Trimmable(1); len(got) != 1 || got[0].Before != m[2].Before || got[0].After != m[4].After {
 		t.Errorf("trimmable %+v", got)
 	}
@@ -111,23 +111,23 @@ func TestTrimInsideLeavesAHole(t *testing.T) {
 	if len(r.Trimmable(1)) != 0 {
 		t.Errorf("trimmable again: %+v", r.Trimmable(1))
 	}
-	check := func(kept ...Range) {
+	check := func(want ...Range) {
 		t.Helper()
-		if got := r.stored(Unfiltered("a")); !slices.Equal(got, seqs(kept...)) {
-			t.Errorf("stored %v, want %v", got, seqs(kept...))
+		if got := r.stored(Unfiltered("a")); !slices.Equal(got, seqs(want...)) {
+			t.Errorf("stored %v, want %v", got, seqs(want...))
 		}
-		if topic := r.topic("a"); topic.Stored.Messages != uint64(len(kept)) {
-			t.Errorf("topic %+v, want %d messages kept", topic, len(kept))
+		if topic := r.topic("a"); topic.Stored.Messages != uint64(len(want)) {
+			t.Errorf("topic %+v, want %d stored messages", topic, len(want))
 		}
-		r.sameAfterRestore()
+		r.checkRestore()
 	}
 	check(m[0], m[1], m[5], m[6], m[7])
 	if got := r.pending(1, 0); !slices.Equal(got, seqs(m[0], m[5], m[6], m[7])) {
 		t.Errorf("pending %v", got)
 	}
-	// Holes join, and go when the tail comes to them.
-	r.confirm(1, m[5])
-	r.confirm(2, m[1])
+	// Holes merge, and disappear when the trimmed position reaches them.
+	r.ack(1, m[5])
+	r.ack(2, m[1])
 	if got := r.trim("a", over(m[5], m[5])); got.Messages != 1 {
 		t.Errorf("trimmed %v", got)
 	}
@@ -135,7 +135,7 @@ func TestTrimInsideLeavesAHole(t *testing.T) {
 	if n := len(r.topics[Unfiltered("a")].holes); n != 1 {
 		t.Errorf("%d holes, want 1", n)
 	}
-	r.confirm(1, m[0])
+	r.ack(1, m[0])
 	front, _ := r.TrimmableFront(1)
 	if got := r.trim("a", front); got.Messages != 2 {
 		t.Errorf("trimmed %v, want the 2 that were on disk", got)
@@ -146,38 +146,39 @@ func TestTrimInsideLeavesAHole(t *testing.T) {
 	}
 }
 
-func TestAHoleAtTheEnd(t *testing.T) {
+func TestHoleAtHead(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{})
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
 	m := r.publish(stream, "a", 1, 2, 3)
-	r.confirm(1, over(m[1], m[2]))
+	r.ack(1, over(m[1], m[2]))
 	r.trim("a", over(m[0], m[2]))
 	if topic := r.topic("a"); topic.Head.Totals != m[2].After || topic.Stored.Messages != 1 {
 		t.Errorf("topic %+v", topic)
 	}
-	r.sameAfterRestore()
+	r.checkRestore()
 	next := r.publish(stream, "a", 4)
 	if next[0].Before != m[2].After {
 		t.Errorf("totals after the hole: %+v", next[0])
 	}
-	r.sameAfterRestore()
+	r.checkRestore()
 }
 
-func TestTrimsThatCantBeRightAreLeftOut(t *testing.T) {
+func TestInconsistentTrimsAreFaults(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{})
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
 	m := r.publish(stream, "a", 10, 10, 10, 10)
-	r.confirm(1, over(m[1], m[2]))
+	r.ack(1, over(m[1], m[2]))
 	before := r.memory()
 	for name, x := range map[string]Range{
-		"backwards":       {From: m[2].From, Through: m[1].From, Before: m[1].Before, After: m[2].After},
-		"negative":        {From: m[1].From, Through: m[2].From, Before: m[2].After, After: m[1].Before},
-		"beyond the head": {From: m[1].From, Through: m[3].From + 1, Before: m[1].Before, After: m[2].After},
-		"more than there": {From: m[1].From, Through: m[2].From, Before: m[1].Before, After: totals(9, 9000)},
-		"wrong inside":    {From: m[1].From, Through: m[2].From, Before: m[1].Before, After: totals(m[2].After.Messages, m[1].After.Bytes)},
-		"ends early":      {From: m[1].From, Through: m[3].From, Before: m[1].Before, After: m[1].After},
+		"backwards":            {From: m[2].From, Through: m[1].From, Before: m[1].Before, After: m[2].After},
+		"negative":             {From: m[1].From, Through: m[2].From, Before: m[2].After, After: m[1].Before},
+		"beyond the head":      {From: m[1].From, Through: m[3].From + 1, Before: m[1].Before, After: m[2].After},
+		"totals past the head": {From: m[1].From, Through: m[2].From, Before: m[1].Before, After: totals(9, 9000)},
+		"wrong inside": {From: m[1].From, Through: m[2].From, Before: m[1].Before,
+			After: totals(m[2].After.Messages, m[1].After.Bytes)},
+		"ends early": {From: m[1].From, Through: m[3].From, Before: m[1].Before, After: m[1].After},
 	} {
 		if result := r.do(Command{Trim: []Trim{{Topic: 1, Range: x}}}); len(result.Faults) != 1 {
 			t.Errorf("%s: faults %v, want one", name, result.Faults)
@@ -186,20 +187,20 @@ func TestTrimsThatCantBeRightAreLeftOut(t *testing.T) {
 			t.Errorf("%s changed the state:\n%s", name, difference(before, got))
 		}
 	}
-	r.fits(Command{Trim: []Trim{{Topic: 99, Range: m[1]}}}) // the topic may be gone by then
+	r.mustApply(Command{Trim: []Trim{{Topic: 99, Range: m[1]}}}) // a deleted topic is not a fault
 }
 
-func TestAWalkSeesWhatWasThereAtItsStart(t *testing.T) {
+func TestIteratorIsSnapshot(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
-	stream := r.lane()
-	r.start(1, "a", model.Limits{})
+	stream := r.openStream()
+	r.createCursor(1, "a", model.Limits{})
 	m := r.publish(stream, "a", 1, 1, 1, 1)
 	w, err := r.Pending(1, m[1].From)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer w.Close()
-	r.confirm(1, over(m[0], m[3]))
+	r.ack(1, over(m[0], m[3]))
 	r.trim("a", over(m[0], m[3]))
 	r.publish(stream, "a", 1)
 	for _, x := range m[1:] {
