@@ -196,7 +196,8 @@ func checkFormat(fs vfs.FS, dir string) error {
 		}
 		_, value, _ := strings.Cut(suffix, ".")
 		if n, err := strconv.ParseUint(value, 10, 64); err == nil && pebble.FormatMajorVersion(n) > format {
-			return fmt.Errorf("%s was written by a newer version of Posthouse: it has format %d, and this version reads up to %d", dir, n, format)
+			return fmt.Errorf("%s was written by a newer version of Posthouse: it has format %d, and this version reads up to %d",
+				dir, n, format)
 		}
 	}
 	return nil

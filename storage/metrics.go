@@ -63,7 +63,8 @@ func newMetrics() *metrics {
 			Name: "posthouse_storage_scrub_bytes_total", Help: "Bytes of tables read to verify their checksums.",
 		}),
 		scrubbed: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "posthouse_storage_scrub_timestamp_seconds", Help: "Unix time of the last successful scrub, or 0 if there was none since startup.",
+			Name: "posthouse_storage_scrub_timestamp_seconds",
+			Help: "Unix time of the last successful scrub, or 0 if there was none since startup.",
 		}),
 	}
 	for _, c := range disk.Classes() {
