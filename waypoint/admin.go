@@ -11,8 +11,8 @@ import (
 
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // Admin implements the admin API's operations on subscriptions, messages and the policy. Its methods take and return the

@@ -10,7 +10,7 @@ import (
 
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
 // electionWait bounds the wait for a group that may have no quorum, after which this node reports what it knows itself.

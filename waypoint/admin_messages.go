@@ -10,11 +10,11 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/transcript"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/deadletter"
+	"github.com/posthouse/posthouse/waypoint/internal/deadletter"
+	"github.com/posthouse/posthouse/waypoint/internal/meta"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/meta"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // Peek returns a page of a backlog.

@@ -9,10 +9,10 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/internal/meta"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/meta"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // anonymous is the user name of a client that does not authenticate.

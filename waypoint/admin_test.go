@@ -6,8 +6,8 @@ import (
 
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 func TestQuorumProblem(t *testing.T) {

@@ -1,8 +1,8 @@
 package waypoint
 
 import (
-	"github.com/posthouse/posthouse/waypoint/rpc"
-	"github.com/posthouse/posthouse/waypoint/shard"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // memoryBudget is the division of Config.Memory among the waypoint's buffers, in bytes.

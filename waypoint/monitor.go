@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
-	"github.com/posthouse/posthouse/waypoint/client"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/client"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
 // sampleInterval is how often the monitor measures progress.

@@ -8,7 +8,7 @@ import (
 
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
 // NodeHandler serves a request that another node sent with CallNode. It must not block, and must call reply exactly

@@ -3,8 +3,8 @@ package waypoint
 import (
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // pressure returns the worse of the shard's disk pressure and this node's memory pressure. Only the leader calls it.

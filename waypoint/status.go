@@ -6,8 +6,8 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/client"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/client"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
 // Status is the part of a node's health that its waypoint determines.

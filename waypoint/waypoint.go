@@ -14,13 +14,13 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/client"
+	"github.com/posthouse/posthouse/waypoint/internal/client"
 	"github.com/posthouse/posthouse/waypoint/internal/leader"
+	"github.com/posthouse/posthouse/waypoint/internal/meta"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/meta"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
-	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // MetaGroup is the ID of meta's Raft group. The shards are numbered from 1.

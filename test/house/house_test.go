@@ -53,24 +53,24 @@ var allowedImports = map[string][]string{
 
 	"waypoint/admin": {"waypoint/model"},
 
-	"waypoint/rpctest": {"waypoint/rpc"},
+	"waypoint/rpctest": {"waypoint/internal/rpc"},
 
-	"waypoint/rpc": {"waypoint/model", "waypoint/internal/pb", "router/amqp"},
+	"waypoint/internal/rpc": {"waypoint/model", "waypoint/internal/pb", "router/amqp"},
 
-	"waypoint/client": {"waypoint/model", "router/store", "waypoint/rpc", "waypoint/internal/pb", "router/amqp"},
+	"waypoint/internal/client": {"waypoint/model", "router/store", "waypoint/internal/rpc", "waypoint/internal/pb", "router/amqp"},
 
-	"waypoint/shard": {"waypoint/model", "waypoint/internal/pb", "raft/clustertime", "storage"},
+	"waypoint/internal/shard": {"waypoint/model", "waypoint/internal/pb", "raft/clustertime", "storage"},
 
-	"waypoint/deadletter": {"router/amqp"},
+	"waypoint/internal/deadletter": {"router/amqp"},
 
-	"waypoint/internal/loop": {"waypoint/model", "waypoint/rpc", "raft"},
+	"waypoint/internal/loop": {"waypoint/model", "waypoint/internal/rpc", "raft"},
 
 	"waypoint/internal/leader": {
 		"waypoint/internal/loop", "router/store", "waypoint/model",
-		"waypoint/deadletter", "waypoint/shard", "waypoint/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp",
+		"waypoint/internal/deadletter", "waypoint/internal/shard", "waypoint/internal/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp",
 	},
 
-	"waypoint/meta": {"waypoint/model", "waypoint/internal/loop", "waypoint/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp"},
+	"waypoint/internal/meta": {"waypoint/model", "waypoint/internal/loop", "waypoint/internal/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp"},
 
 	"waypoint": {"router/store", "raft", "storage", "router/amqp"},
 

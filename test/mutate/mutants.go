@@ -32,8 +32,8 @@ var mutants = []mutant{
 	},
 	{
 		name: "addresses-forgotten-at-restart", guarantee: "G1",
-		edits: []edit{{"waypoint/client/persist.go", `fromDisk, s.Addresses, len(s.Addresses)`, `fromDisk, nil, 0`}},
-		pkg:   "./waypoint/client", test: "TestG01RestartWithoutQuorum",
+		edits: []edit{{"waypoint/internal/client/persist.go", `fromDisk, s.Addresses, len(s.Addresses)`, `fromDisk, nil, 0`}},
+		pkg:   "./waypoint/internal/client", test: "TestG01RestartWithoutQuorum",
 		assertion: `orders: admitted without a quorum`,
 	},
 	{
@@ -78,8 +78,8 @@ var mutants = []mutant{
 	},
 	{
 		name: "lease-ignored", guarantee: "G2",
-		edits: []edit{{"waypoint/client/client.go", `if int64(c.cfg.Clock()) < l.expiry.Load() {`, `if l.expiry.Load() > 0 {`}},
-		pkg:   "./waypoint/client", test: "TestG02PublishesWaitAfterSuspension",
+		edits: []edit{{"waypoint/internal/client/client.go", `if int64(c.cfg.Clock()) < l.expiry.Load() {`, `if l.expiry.Load() > 0 {`}},
+		pkg:   "./waypoint/internal/client", test: "TestG02PublishesWaitAfterSuspension",
 		assertion: `with an expired lease: got direct`,
 	},
 	{
@@ -88,10 +88,10 @@ var mutants = []mutant{
 			{"waypoint/internal/leader/ingest_publish.go", `case item.StreamSeq < stream.next:`,
 				`case item.StreamSeq < stream.next && item.Canceled:`},
 			{"waypoint/internal/leader/ingest_publish.go", `stream.next++`, `stream.next = max(stream.next, item.StreamSeq+1)`},
-			{"waypoint/shard/apply_streams.go", `	case p.Number <= s.last:
+			{"waypoint/internal/shard/apply_streams.go", `	case p.Number <= s.last:
 		return PublishResult{Status: StatusRepeated}
 	case p.Number != s.last+1:`, `	case p.Number > s.last+1:`},
-			{"waypoint/shard/apply_streams.go", `s.last = p.Number`, `s.last = max(s.last, p.Number)`},
+			{"waypoint/internal/shard/apply_streams.go", `s.last = p.Number`, `s.last = max(s.last, p.Number)`},
 		},
 		pkg: "./waypoint/internal/leader", test: "TestG04StreamAcrossLeaderChange",
 		assertion: `r1 received\s+ack through 4\s+want\s+ack through 3`,
@@ -129,7 +129,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "keeps-and-does-not-remember", guarantee: "G4",
-		edits: []edit{{"waypoint/shard/apply_streams.go", `	if p.Key != nil {
+		edits: []edit{{"waypoint/internal/shard/apply_streams.go", `	if p.Key != nil {
 		ac.recordDedupKey(topic, p.Key, k.page)
 	}
 `, ``}},
@@ -183,7 +183,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "direct-needs-a-quorum", guarantee: "G9",
-		edits: []edit{{"waypoint/client/client.go", `if l.currentMode() != partitioned {`, `if l.currentMode() != leased {`}},
+		edits: []edit{{"waypoint/internal/client/client.go", `if l.currentMode() != partitioned {`, `if l.currentMode() != leased {`}},
 		pkg:   "./test/failover", test: "TestG09DirectStaysDirect",
 		assertion: `\d+ settled messages have arrived, \d+ before`,
 	},

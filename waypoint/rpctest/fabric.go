@@ -5,7 +5,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
 // Fabric connects nodes in memory. Initially every node can reach every other. It works under testing/synctest.

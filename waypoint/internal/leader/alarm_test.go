@@ -9,8 +9,8 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // eventLog records the leader's events.

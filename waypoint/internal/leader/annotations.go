@@ -4,8 +4,8 @@ import (
 	"maps"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/rpc"
-	"github.com/posthouse/posthouse/waypoint/shard"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // annotations are the message annotations that a subscriber has set with modified outcomes (AMQP 3.4.5). They are stored

@@ -5,8 +5,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // batch is one command while it is built and until it is applied, together with what the components must know about each

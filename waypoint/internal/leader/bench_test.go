@@ -14,9 +14,9 @@ import (
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
-	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // benchRaft applies commands on its own goroutine, like a Raft group without fsync and network.

@@ -12,8 +12,8 @@ import (
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/rpc"
-	"github.com/posthouse/posthouse/waypoint/shard"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // Proposer is the part of the replica's raft.Group that a Leader uses. The methods are documented there.

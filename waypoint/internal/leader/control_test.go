@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // peek formats the messages of a backlog as seq, state and number of failures.

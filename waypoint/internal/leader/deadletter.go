@@ -6,9 +6,9 @@ import (
 
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
-	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // Mover publishes messages to other addresses on a Leader's behalf.

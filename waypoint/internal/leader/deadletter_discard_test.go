@@ -5,8 +5,8 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // The failure that reaches max-deliveries drops the message, across leader changes, and the subscriber gets a gap.

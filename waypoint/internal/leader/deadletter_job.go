@@ -13,9 +13,9 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/storage"
-	"github.com/posthouse/posthouse/waypoint/deadletter"
+	"github.com/posthouse/posthouse/waypoint/internal/deadletter"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // moveJob moves some messages of one subscription. It runs off the loop, because it reads from disk and waits for other

@@ -5,10 +5,10 @@ import (
 	"errors"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/deadletter"
+	"github.com/posthouse/posthouse/waypoint/internal/deadletter"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/rpc"
-	"github.com/posthouse/posthouse/waypoint/shard"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // requeue is an operator's request to move messages of a subscription back to their origin or to another address. It is

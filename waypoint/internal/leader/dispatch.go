@@ -4,8 +4,8 @@ import (
 	"maps"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/rpc"
-	"github.com/posthouse/posthouse/waypoint/shard"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // Dispatch delivers each subscription's backlog to its links and tracks the deliveries until their outcomes are

@@ -3,8 +3,8 @@ package leader
 import (
 	"math"
 
-	"github.com/posthouse/posthouse/waypoint/rpc"
-	"github.com/posthouse/posthouse/waypoint/shard"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // This file has the dispatcher's share of a batch, and the methods with which other components change a backlog.

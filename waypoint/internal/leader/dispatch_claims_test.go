@@ -5,8 +5,8 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // A resuming client's outcomes for its lost link are committed, even if the attempt was counted as failed in between.

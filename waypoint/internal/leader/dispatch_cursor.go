@@ -3,8 +3,8 @@ package leader
 import (
 	"math"
 
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // cursor is the dispatch state of a subscription. It is created when the first link of the epoch attaches, or when a

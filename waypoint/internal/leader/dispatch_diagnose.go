@@ -2,7 +2,7 @@ package leader
 
 import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
 // This file has the queries with which the inspector looks at dispatch.

@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // uploadLarge publishes a message with n parts of the maximum size and returns the size of its tail.

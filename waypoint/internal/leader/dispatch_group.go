@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
 // consumerGroup is the set of links that compete for the messages of a shared cursor.

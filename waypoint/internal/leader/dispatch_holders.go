@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/shard"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // holderTracker tracks the routers that may hold deliveries of shared cursors.

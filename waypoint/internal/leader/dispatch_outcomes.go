@@ -3,9 +3,9 @@ package leader
 import (
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
-	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // outcomeQueue commits the outcomes of deliveries. An outcome that changes replicated state moves its delivery from

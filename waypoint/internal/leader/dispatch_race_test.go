@@ -4,8 +4,8 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // After a leader change, a read for dispatch may begin before the outcomes of held deliveries are applied and end after

@@ -5,8 +5,8 @@ import (
 
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/rpc"
-	"github.com/posthouse/posthouse/waypoint/shard"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // One read returns enough that the number of reads does not limit a replay, and little enough that many cursors can read

@@ -4,7 +4,7 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/shard"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // When a link attaches, its report is reconciled with the cursor's deliveries in two steps. Deliveries that this leader

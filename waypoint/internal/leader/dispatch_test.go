@@ -8,9 +8,9 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
-	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // seqs formats deliveries as their seqs, with "xN" for N earlier attempts and "!" for a redelivery.

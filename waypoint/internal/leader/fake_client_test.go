@@ -7,8 +7,8 @@ import (
 	"sync"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // fakeClient is the router's end of a session. It records what it receives as a transcript of lines; see show.

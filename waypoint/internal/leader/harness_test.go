@@ -22,9 +22,9 @@ import (
 	"github.com/posthouse/posthouse/storage/storagetest"
 	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
-	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }

@@ -11,8 +11,8 @@ import (
 
 	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // The links of two routers compete over real sessions on a lossy network, while links come and go, the leadership moves

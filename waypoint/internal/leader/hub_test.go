@@ -12,8 +12,8 @@ import (
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 	"github.com/posthouse/posthouse/waypoint/rpctest"
 )
 

@@ -9,8 +9,8 @@ import (
 
 	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // Concurrent uploads and fetches of large messages on a lossy network deliver every message intact.

@@ -3,8 +3,8 @@ package leader
 import (
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // A publish with a key (producer and message ID) is a duplicate if one of its topics has stored that key before, either

@@ -5,9 +5,9 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
-	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 const (

@@ -5,7 +5,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
-	"github.com/posthouse/posthouse/waypoint/shard"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // topicSelector is the parsed selector of a topic. All subscriptions with the same address and selector share one topic,

@@ -4,9 +4,9 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
-	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // A router uploads the tail of a large message in parts, and then publishes the head with a reference to the upload.

@@ -5,8 +5,8 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // rates estimates how fast each backlog grows, from samples of its running totals that are 30 to 60 seconds old. It

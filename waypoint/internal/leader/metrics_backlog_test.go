@@ -6,8 +6,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // A bounded number of subscriptions get their own series: the fullest, the soonest to reach a limit, and those that pin

@@ -7,8 +7,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/rpc"
-	"github.com/posthouse/posthouse/waypoint/shard"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // stallMetrics exports why subscriptions get no messages: a count per reason, and the reasons of each subscription that

@@ -9,7 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
-	"github.com/posthouse/posthouse/waypoint/shard"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // This file is the only one that reads payloads from the state machine, and the only one that knows how a stored payload

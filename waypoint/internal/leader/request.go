@@ -6,7 +6,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
 // replyFunc completes a request with a response or an error. It must be called exactly once, on any goroutine.

@@ -3,8 +3,8 @@ package leader
 import (
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // eviction selects the messages that one subscription drops in a batch. It splits the backlog into free ranges, which no

@@ -5,9 +5,9 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/deadletter"
+	"github.com/posthouse/posthouse/waypoint/internal/deadletter"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 const (

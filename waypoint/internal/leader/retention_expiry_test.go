@@ -6,9 +6,9 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
-	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // withTTL returns an encoded message with the given TTL, or without one if it is 0.

@@ -4,7 +4,7 @@ import (
 	"math"
 	"sort"
 
-	"github.com/posthouse/posthouse/waypoint/shard"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // target is a condition on a message that, once met, is met by all later messages of the topic. Zero fields always match.

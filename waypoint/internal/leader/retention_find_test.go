@@ -5,8 +5,8 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/shard"
 )
 
 // Searches for random targets in a topic with sparse seqs, in the cache and on disk, compared with a linear scan.

@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
-	"github.com/posthouse/posthouse/waypoint/rpc"
 )
 
 // publishTargeted publishes one message for each of subs in a single batch. 0 means all subscriptions.

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/posthouse/posthouse/waypoint/shard"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 const (

@@ -5,7 +5,7 @@ import (
 	"maps"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
 // server implements rpc.Server. It runs on the sessions' goroutines and posts each event to the loop.

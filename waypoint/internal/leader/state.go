@@ -7,8 +7,8 @@ import (
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/rpc"
-	"github.com/posthouse/posthouse/waypoint/shard"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
 // env is what all components of one epoch share. Its fields never change.

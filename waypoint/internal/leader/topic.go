@@ -1,6 +1,6 @@
 package leader
 
-import "github.com/posthouse/posthouse/waypoint/shard"
+import "github.com/posthouse/posthouse/waypoint/internal/shard"
 
 // topic is the leader's record of a topic that has had a publish or a link in this epoch.
 type topic struct {

@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
 // Proposer is the part of raft.Group that a Loop uses.

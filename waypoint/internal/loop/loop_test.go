@@ -11,7 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/test/testenv"
-	"github.com/posthouse/posthouse/waypoint/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
 // harness is a loop with a fake Raft group. It records what happens as a list of events.

@@ -1,0 +1,297 @@
+package client
+
+import (
+	"context"
+	"log/slog"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// Client is a node's store.Store. All methods are safe for concurrent use, and only Drain and Close block.
+type Client struct {
+	cfg           Config
+	log           *slog.Logger
+	ctx           context.Context // canceled by Close
+	cancel        context.CancelFunc
+	lease         *lease
+	counters      counters
+	memory        deliveryMemory
+	detachReports detachReports
+	queues        queueOpener
+	queueLinks    atomic.Uint64 // number of queue links so far; it supplies their generations
+	uploadBudget  uploadBudget
+	onChange      atomic.Pointer[func()]
+	pressure      pressureWatch
+	onPolicy      atomic.Pointer[func()]
+
+	mu        sync.Mutex // acquired after all other locks
+	closed    bool
+	shards    map[uint32]*shard
+	earlyLoss map[uint64]*pb.PartitionLossUpdate // the latest update for each subscription; see updateLoss
+	wg        sync.WaitGroup
+}
+
+var _ store.Store = (*Client)(nil)
+
+// New starts a client, which immediately dials the leaders of meta and the shards. Close it before closing the hub.
+func New(cfg Config) (*Client, error) {
+	if err := cfg.Validate(); err != nil {
+		return nil, err
+	}
+	cfg.setDefaults()
+	c := &Client{cfg: cfg, log: cfg.Logger, shards: map[uint32]*shard{}}
+	c.ctx, c.cancel = context.WithCancel(context.Background())
+	c.lease = newLease(c)
+	c.memory.total, c.memory.onAvailable = cfg.DeliveryBytes, c.wakeShards
+	c.uploadBudget.total, c.uploadBudget.onAvailable = cfg.UploadBytes/rpc.MaxPartBytes, c.wakeShards
+	policy := cfg.Policy
+	policy.Prepare()
+	first := &addressTable{shards: new([rpc.Slots]*shard)}
+	first.setPolicy(&policy)
+	c.lease.restore(first)
+	for i := range first.shards {
+		first.shards[i] = c.shardOf(1 + uint32(i)%cfg.Shards)
+	}
+	c.lease.table.Store(first)
+	if cfg.Registerer != nil {
+		if err := cfg.Registerer.Register(collector{c}); err != nil {
+			c.Close()
+			return nil, err
+		}
+	}
+	c.spawn(c.lease.run)
+	c.spawn(c.endStuckLinks)
+	c.lease.dialer = cfg.Hub.Dial(rpc.MetaGroup, c.lease)
+	return c, nil
+}
+
+// Close stops the client. Publishes that were sent but not answered complete as store.Unknown, unsent ones are
+// rejected, and pending detaches complete. Uncommitted outcomes are lost, so call Drain first.
+func (c *Client) Close() {
+	c.mu.Lock()
+	if c.closed {
+		c.mu.Unlock()
+		c.wg.Wait()
+		return
+	}
+	c.closed = true
+	shards := c.shardList()
+	c.mu.Unlock()
+	if c.lease.dialer != nil {
+		c.lease.dialer.Close()
+	}
+	for _, s := range shards {
+		s.dialer.Close()
+	}
+	c.cancel()
+	c.wg.Wait()
+	c.lease.file.close()
+	c.lease.loss.close()
+	for _, s := range shards {
+		s.close()
+	}
+	if c.cfg.Registerer != nil {
+		c.cfg.Registerer.Unregister(collector{c})
+	}
+}
+
+// Drain waits until every publish is answered and every detach is committed, or until ctx is done.
+func (c *Client) Drain(ctx context.Context) error {
+	t := time.NewTicker(20 * time.Millisecond)
+	defer t.Stop()
+	for {
+		if c.idle() {
+			return nil
+		}
+		select {
+		case <-t.C:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+}
+
+func (c *Client) idle() bool {
+	c.mu.Lock()
+	shards := c.shardList()
+	c.mu.Unlock()
+	for _, s := range shards {
+		if !s.idle() {
+			return false
+		}
+	}
+	return true
+}
+
+// OnAdmissionChange implements store.Store.
+func (c *Client) OnAdmissionChange(f func()) { c.onChange.Store(&f) }
+
+func (c *Client) admissionChanged() {
+	if f := c.onChange.Load(); f != nil {
+		(*f)()
+	}
+}
+
+// Admit implements store.Store. It takes no lock, except to request a missing queue.
+func (c *Client) Admit(address string) store.Admission {
+	l := c.lease
+	t := l.table.Load()
+	in := t.interest(address)
+	needsQueue := in != queueInterest && t.declaresQueue(address)
+	if t.origin == fromConfig || t.origin == fromDisk && (in != noInterest || needsQueue) {
+		// The address is or may be durable, and meta has not sent the shard map yet.
+		if l.currentMode() == partitioned {
+			return store.Admission{Kind: store.Wait, Err: errNoQuorum, Timeout: c.cfg.LeaderTimeout}
+		}
+		return store.Admission{Kind: store.Wait}
+	}
+	if in != noInterest && !needsQueue {
+		return t.admit(address)
+	}
+	// The table was loaded before the clock is read: if the table is outdated, the lease has expired.
+	if int64(c.cfg.Clock()) < l.expiry.Load() {
+		if needsQueue {
+			return c.admitMissingQueue(queueRequest{address: address})
+		}
+		return store.Admission{Kind: store.Direct}
+	}
+	if l.currentMode() != partitioned {
+		return store.Admission{Kind: store.Wait}
+	}
+	if needsQueue {
+		return t.admit(address) // meta is unreachable, but the shard knows whether the queue exists
+	}
+	grace := max(time.Duration(l.graceEnd.Load())-c.cfg.Clock(), 0)
+	switch {
+	case t.policy.For(address).Isolated != model.IsolatedRefuse:
+		return store.Admission{Kind: store.Direct, Partitioned: true, Err: errNoSubscriber, Timeout: grace}
+	case grace > 0:
+		return store.Admission{Kind: store.Wait}
+	}
+	return store.Admission{Kind: store.Reject, Err: l.errIsolated}
+}
+
+// CountPartitioned implements store.Store.
+func (c *Client) CountPartitioned(address string) bool { return c.lease.loss.pass(address) }
+
+// admit admits a publish to a durable address.
+func (t *addressTable) admit(address string) store.Admission {
+	a := t.shardOf(address).admit(address)
+	a.Queue = a.Kind == store.Durable && t.isQueue(address)
+	return a
+}
+
+// admit applies the shard's refusals and the bounds of its publish stream.
+func (s *shard) admit(address string) store.Admission {
+	var selected refusedSelectors
+	if r := s.refusals.Load(); r != nil {
+		if err := r.errorFor(address); err != nil {
+			return store.Admission{Kind: store.Reject, Err: err}
+		}
+		selected = r.selected[address]
+	}
+	if !s.full.Load() {
+		a := store.Admission{Kind: store.Durable}
+		if len(selected) > 0 {
+			a.Check = selected.check
+		}
+		if s.disconnected.Load() {
+			a.Partitioned, a.Err, a.Timeout = true, s.errNoLeader, s.client.cfg.LeaderTimeout
+		}
+		return a
+	}
+	if s.leaderless.Load() {
+		return store.Admission{Kind: store.Reject, Err: s.errNoLeader}
+	}
+	return store.Admission{Kind: store.Wait}
+}
+
+// Publish implements store.Store.
+func (c *Client) Publish(p store.Publish) {
+	t := c.lease.table.Load()
+	if t.isQueue(p.Address) {
+		p.Type = store.QueueType
+	}
+	t.shardOf(p.Address).publish(&p)
+}
+
+// shardOf returns the shard with the given ID, and starts it on first use.
+func (c *Client) shardOf(id uint32) *shard {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	s := c.shards[id]
+	if s == nil {
+		s = newShard(c, id)
+		c.shards[id] = s
+		if c.closed {
+			s.closed = true
+			return s
+		}
+		c.wg.Go(s.run)
+		s.dialer = c.cfg.Hub.Dial(id, s)
+	}
+	return s
+}
+
+// wakeShards makes every shard's goroutine run a step.
+func (c *Client) wakeShards() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, s := range c.shards {
+		s.wakeUp()
+	}
+}
+
+// shardList returns the started shards. The caller holds c.mu.
+func (c *Client) shardList() []*shard {
+	list := make([]*shard, 0, len(c.shards))
+	for _, s := range c.shards {
+		if s.dialer != nil {
+			list = append(list, s)
+		}
+	}
+	return list
+}
+
+// spawn runs f on a goroutine that Close waits for. It returns false if the client is closed.
+func (c *Client) spawn(f func()) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.closed {
+		return false
+	}
+	c.wg.Go(f)
+	return true
+}
+
+// handleNotice ends the links that meta reports as stolen or deleted.
+func (c *Client) handleNotice(n *pb.LinkEnded) {
+	c.mu.Lock()
+	shards := c.shardList()
+	c.mu.Unlock()
+	for _, s := range shards {
+		for _, sub := range s.linksOf(n.Sub, n.Gen) {
+			sub.terminate(n.Condition, n.Description)
+		}
+	}
+}
+
+// timeoutError marks an error caused by a missing response, as opposed to a refusal.
+type timeoutError struct{ err *amqp.Error }
+
+func (n timeoutError) Error() string { return n.err.Error() }
+func (n timeoutError) Unwrap() error { return n.err }
+
+// unavailable returns the error for a subscriber whose request the cluster did not answer.
+func unavailable() *amqp.Error {
+	e := localRefusal(0, model.ReasonNoQuorum, retryAfter)
+	e.Description = "the waypoint cluster is not responding"
+	return e
+}

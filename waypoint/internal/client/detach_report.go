@@ -1,0 +1,68 @@
+package client
+
+import (
+	"sync"
+
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// detachReports queues the detaches to be reported to meta. A report is retried indefinitely, because meta would
+// otherwise consider the subscription attached forever and never expire it. The workers are bounded, since a node can
+// lose all its clients while meta has no leader.
+type detachReports struct {
+	mu      sync.Mutex
+	waiting map[linkID]store.EndEvent
+	workers int
+}
+
+const maxDetachWorkers = 16
+
+// reportDetach queues a report that the link has ended with the given event.
+func (s *subscription) reportDetach(e store.EndEvent) {
+	if s.req.Queue {
+		return // meta does not track the links of queues
+	}
+	a, l := s.client, &s.client.detachReports
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.waiting == nil {
+		l.waiting = map[linkID]store.EndEvent{}
+	}
+	if e == 0 {
+		e = store.ConnectionClose
+	}
+	l.waiting[s.link] = max(l.waiting[s.link], e)
+	if l.workers < maxDetachWorkers && a.spawn(a.runDetachWorker) {
+		l.workers++
+	}
+}
+
+// next removes and returns a report. If there is none, the calling worker must exit.
+func (l *detachReports) next() (id linkID, e store.EndEvent, ok bool) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for id, e = range l.waiting {
+		delete(l.waiting, id)
+		return id, e, true
+	}
+	l.workers--
+	return id, e, false
+}
+
+var eventNames = map[store.EndEvent]string{store.LinkDetach: rpc.EventLinkDetach, store.SessionEnd: rpc.EventSessionEnd,
+	store.ConnectionClose: rpc.EventConnectionClose}
+
+func (c *Client) runDetachWorker() {
+	for {
+		id, e, ok := c.detachReports.next()
+		if !ok {
+			return
+		}
+		err := c.callMeta(c.ctx, &pb.ReportDetachRequest{Sub: id.sub, Gen: id.gen, Event: eventNames[e]})
+		if err != nil && c.ctx.Err() == nil {
+			c.log.Warn("meta refused a detach report", "subscription", id.sub, "error", err)
+		}
+	}
+}

@@ -1,0 +1,99 @@
+package client
+
+import (
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// notify makes all pending consumer callbacks. Only the shard's goroutine calls it.
+func (s *subscription) notify() {
+	for s.notifyNext() {
+	}
+}
+
+// notifyNext makes the most urgent callback, without the lock. It returns false if there is none.
+func (s *subscription) notifyNext() bool {
+	s.mu.Lock()
+	o := &s.pending
+	switch {
+	case s.detached:
+		s.mu.Unlock()
+		return false
+	case o.attached:
+		o.attached = false
+		s.attachAnswered = true
+		s.stopTimerLocked()
+		info := s.info
+		s.mu.Unlock()
+		s.consumer.Attached(info)
+	case o.ended != nil:
+		err := o.ended
+		s.detached = true // this is the last callback
+		answered := s.attachAnswered
+		s.mu.Unlock()
+		if !answered {
+			s.consumer.Refused(err)
+		} else {
+			s.consumer.Ended(err)
+		}
+	case s.phase != attached || !s.attachAnswered:
+		s.mu.Unlock()
+		return false
+	case len(s.waiting) > 0 && s.delivered < s.limit:
+		d := s.waiting[0]
+		s.waiting[0] = nil
+		s.waiting = s.waiting[1:]
+		s.delivered++
+		d.delivered = true
+		s.startAckTimeout(d)
+		stored := s.toDelivery(d)
+		s.mu.Unlock()
+		s.consumer.Deliver(stored)
+	case len(o.readable) > 0:
+		more := o.readable[0]
+		o.readable = o.readable[1:]
+		s.mu.Unlock()
+		more()
+	case len(o.settled) > 0:
+		handles := o.settled
+		o.settled = nil
+		s.mu.Unlock()
+		s.consumer.Settled(handles)
+	case len(o.overdue) > 0:
+		handles := o.overdue
+		o.overdue = nil
+		s.mu.Unlock()
+		s.consumer.Overdue(handles)
+	case o.state:
+		state := s.currentState()
+		o.state = false
+		s.mu.Unlock()
+		s.consumer.State(store.SubscriptionState{Backlog: state.Messages, Properties: state.flowProperties()})
+	case o.drained:
+		o.drained = false
+		s.mu.Unlock()
+		s.consumer.Drained()
+	default:
+		s.mu.Unlock()
+		return false
+	}
+	return true
+}
+
+func (s *subscription) toDelivery(d *delivery) store.Delivery {
+	m := d.msg
+	st := store.Delivery{
+		Handle: s.handle(d), Address: m.Address, Payload: m.Payload, DeliveryCount: m.Attempts + m.Interrupted, Redelivered: m.Redelivered,
+		Annotations: m.Annotations, StoredAt: d.storedAt, Buffer: d,
+	}
+	if m.Gap != nil {
+		st.Gap = &store.GapReport{Gap: *m.Gap, Address: m.Address, Shard: s.shard.id}
+	}
+	if d.tail != nil {
+		st.Tail, st.TailSize = d.tail, d.tail.size
+	}
+	s.reportLoss(&st)
+	// The consumer owns the payload now; retain only what the outcome needs.
+	d.msg = &rpc.Deliver{Seq: m.Seq, Attempts: m.Attempts}
+	return st
+}

@@ -1,0 +1,94 @@
+package client
+
+import (
+	"cmp"
+	"fmt"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// Keys in the info map of a rejection.
+const (
+	infoSubscription amqp.Symbol = "subscription"
+	infoReason       amqp.Symbol = "reason"
+	infoLimit        amqp.Symbol = "limit"
+	infoUsed         amqp.Symbol = "used"
+	infoRetryAfter   amqp.Symbol = "retry-after-ms"
+	infoShard        amqp.Symbol = "shard"
+)
+
+// refusalError converts a shard's refusal into the error for the publisher.
+func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
+	r = cmp.Or(r, new(pb.Refusal))
+	reason := model.Reason(r.Reason)
+	e := &amqp.Error{Condition: amqp.Symbol(r.Condition), Info: map[amqp.Symbol]any{infoReason: reason.String(), infoShard: shard}}
+	if e.Condition == "" {
+		e.Condition = amqp.ErrCondResourceLimitExceeded
+	}
+	if r.Subscription != "" {
+		e.Info[infoSubscription] = r.Subscription
+	}
+	if r.Limit != 0 || r.Used != 0 {
+		e.Info[infoLimit] = r.Limit
+		e.Info[infoUsed] = r.Used
+	}
+	if r.RetryAfterMs != 0 {
+		e.Info[infoRetryAfter] = r.RetryAfterMs
+	}
+	switch {
+	case reason == model.ReasonLimit && r.Subscription != "":
+		e.Description = fmt.Sprintf("subscription %s is at its limit (%d of %d)", r.Subscription, r.Used, r.Limit)
+	case reason == model.ReasonRemoved:
+		e.Description = "not stored: the queue or subscription was just deleted; publish the message again"
+	case reason == model.ReasonOutOfOrder:
+		e.Description = "not stored: an earlier attempt was not stored, and a later message from this producer has been; " +
+			"publish it as a new message"
+	default:
+		e.Description = "not stored: " + reason.String()
+	}
+	return e
+}
+
+// localRefusal returns the error for a publish that the client rejects without sending it.
+//
+// A fault of the network is amqp:internal-error (AMQP 2.8.15), because amqp:resource-limit-exceeded would blame the
+// publisher.
+func localRefusal(shard uint32, reason model.Reason, retryAfter time.Duration) *amqp.Error {
+	condition, text := amqp.ErrCondInternalError, "not stored: "+reason.String()
+	switch reason {
+	case model.ReasonNoQuorum:
+		text = "not stored: the cluster has no quorum, or this router cannot reach it"
+	case model.ReasonStreamFull:
+		condition, text = amqp.ErrCondResourceLimitExceeded, "not stored: too many messages are waiting to be stored"
+	case model.ReasonSize:
+		condition, text = amqp.ErrCondMessageSizeExceeded, fmt.Sprintf("a stored message may have at most %d bytes", rpc.MaxInlineBytes)
+	case model.ReasonPartitioned:
+		text = "not delivered: this router is partitioned and cannot tell whether the message must be stored"
+	}
+	e := &amqp.Error{Condition: condition, Description: text, Info: map[amqp.Symbol]any{infoReason: reason.String()}}
+	if shard != 0 {
+		e.Info[infoShard] = shard
+	}
+	if retryAfter > 0 {
+		e.Info[infoRetryAfter] = uint32(retryAfter.Milliseconds())
+	}
+	return e
+}
+
+var (
+	// errNoQuorum rejects a publish to an address that is or may be durable before the router has reached meta.
+	errNoQuorum = localRefusal(0, model.ReasonNoQuorum, retryAfter)
+	// errNoSubscriber rejects a topic publish that a partitioned router can neither store nor deliver.
+	errNoSubscriber = &amqp.Error{Condition: errNoQuorum.Condition, Info: errNoQuorum.Info,
+		Description: "not delivered: the address has no live subscriber, and this router cannot reach a quorum to store the message"}
+)
+
+// unknownError returns the error that accompanies store.Unknown.
+func unknownError(shard uint32) *amqp.Error {
+	return &amqp.Error{Condition: amqp.ErrCondDetachForced, Description: "it is unknown whether the message was stored",
+		Info: map[amqp.Symbol]any{infoReason: "outcome-unknown", infoShard: shard}}
+}

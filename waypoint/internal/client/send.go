@@ -1,0 +1,82 @@
+package client
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// maxOutcomeItems bounds the items in one Outcome message.
+const maxOutcomeItems = 1000
+
+// send sends the link's pending attach, outcomes, detach, fetches and credit. Only the shard's goroutine calls it.
+func (s *subscription) send(session *rpc.Session) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.phase == opening || s.phase == finished {
+		return
+	}
+	if s.session != session {
+		s.attachTo(session)
+	}
+	s.sendOutcomes(session)
+	if s.phase == detaching && !s.detachSent {
+		s.detachSent = true
+		session.Send(&pb.Detach{Sub: s.link.sub, Gen: s.link.gen})
+	}
+	if s.phase == detaching {
+		return
+	}
+	s.fetchTails(session)
+	credit := s.credit()
+	limit, drain := s.used+credit, s.drain && credit > 0
+	if limit != s.allowed || drain != s.draining {
+		s.allowed, s.draining = limit, drain
+		session.Send(&pb.Credit{Sub: s.link.sub, Gen: s.link.gen, Limit: limit, Drain: drain})
+	}
+}
+
+// attachTo attaches the link in a new session, listing its unacknowledged deliveries and its credit. It requeues the
+// uncommitted outcomes, which may have been lost with the previous session.
+func (s *subscription) attachTo(session *rpc.Session) {
+	s.session, s.attachSent = session, true
+	s.used, s.detachSent = 0, false
+	s.cancelFetches()
+	credit := s.credit()
+	s.allowed, s.draining = credit, s.drain && credit > 0
+	unacked := make([]*pb.UnackedDelivery, 0, len(s.unacked))
+	s.unsent = s.unsent[:0]
+	for _, d := range s.unacked {
+		unacked = append(unacked, &pb.UnackedDelivery{Seq: d.seq, Attempts: d.msg.Attempts, GapVersion: d.gap})
+		if d.outcome != nil {
+			s.unsent = append(s.unsent, d)
+		}
+	}
+	slices.SortFunc(unacked, func(a, b *pb.UnackedDelivery) int { return cmp.Compare(a.Seq, b.Seq) })
+	slices.SortFunc(s.unsent, func(a, b *delivery) int { return cmp.Compare(a.seq, b.seq) })
+	parked := s.parkedPositions()
+	for len(unacked) > rpc.MaxUnackedPerMessage || len(parked) > rpc.MaxUnackedPerMessage {
+		h, p := min(len(unacked), rpc.MaxUnackedPerMessage), min(len(parked), rpc.MaxUnackedPerMessage)
+		session.Send(&pb.AttachPrefix{Sub: s.link.sub, Gen: s.link.gen, Unacked: unacked[:h], Parked: parked[:p]})
+		unacked, parked = unacked[h:], parked[p:]
+	}
+	session.Send(&pb.Attach{Sub: s.link.sub, Gen: s.link.gen, Name: s.info.Name, Credit: credit, Drain: s.draining,
+		Unacked: unacked, Parked: parked, InDoubt: s.undecided})
+}
+
+func (s *subscription) sendOutcomes(session *rpc.Session) {
+	for unsent := s.unsent; len(unsent) > 0; {
+		n := min(len(unsent), maxOutcomeItems)
+		m := &rpc.Outcome{Sub: s.link.sub, Gen: s.link.gen, Items: make([]rpc.OutcomeItem, n)}
+		for i, d := range unsent[:n] {
+			m.Items[i] = *d.outcome
+		}
+		session.Send(m)
+		s.shard.progress.outcomesSent.Store(true)
+		unsent = unsent[n:]
+	}
+	clear(s.unsent)
+	s.unsent = s.unsent[:0]
+}

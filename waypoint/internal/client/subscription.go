@@ -1,0 +1,358 @@
+package client
+
+import (
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// subscription is the router's end of one link to a durable subscription or queue. It implements store.Subscription.
+// Its methods never block and never call the consumer, so the consumer may call them from its callbacks.
+//
+// A delivery enters unacked and waiting when it arrives, leaves waiting when the consumer gets it, gets an outcome, and
+// leaves unacked when the leader reports that outcome as committed. Each new leader is sent all of unacked, which makes
+// a leader change invisible to the consumer.
+type subscription struct {
+	client   *Client
+	req      store.SubscribeRequest
+	options  linkOptions
+	consumer store.Consumer
+
+	// Set while opening, before the link joins its shard.
+	shard   *shard
+	link    linkID
+	info    store.SubscriptionInfo
+	expires bool // the terminus can expire, so meta must also learn when the session and connection end
+
+	// Guarded by shard.mu.
+	isDirty, isReady bool
+
+	mu             sync.Mutex
+	phase          phase
+	attachAnswered bool // Consumer.Attached has been called
+
+	// The consumer's credit, in deliveries since the link began. The leader may send limit - received more.
+	limit     uint64
+	received  uint64 // deliveries received from the leader
+	delivered uint64 // deliveries given to the consumer
+	drain     bool
+
+	waiting    []*delivery     // received, and not yet given to the consumer
+	tails      []*deliveryTail // tails that are not fully fetched
+	unacked    map[uint64]*delivery
+	bytes      int64  // unreleased payload bytes
+	avgSize    int64  // moving average of the payload size
+	capped     bool   // memory allowed less credit than the consumer gave
+	freed      uint64 // number of releases, which shows progress
+	lastSample memorySample
+
+	// State of the session with the leader. The counts restart with each session.
+	session    *rpc.Session
+	used       uint64
+	allowed    uint64 // the credit limit that was sent
+	draining   bool   // the drain flag that was sent
+	detachSent bool
+	unsent     []*delivery // deliveries whose outcome has not been sent in this session
+
+	// parked holds the sorted positions that the consumer declared undeliverable here, so that a new leader can be
+	// told. It may include messages that have been dropped since.
+	parked []uint64
+
+	// With an ack-timeout, timed holds the consumer's deliveries in order, including some that have been settled.
+	timed    []timedDelivery
+	ackTimer *time.Timer
+
+	pending notifications
+	state   subscriptionState // as reported by the shard
+
+	// The partition loss: the total, the part that the subscriber has acknowledged, and the part reported on this link.
+	loss, ackedLoss, reportedLoss rpc.PartitionLoss
+	lossReports                   map[uint64]rpc.PartitionLoss // the deliveries that carry a loss report, by position
+
+	attachSent bool // an attach has been sent to some leader
+	reopened   bool // see reopenLocked
+
+	// Link resumption; see resume.
+	undecided      []uint64
+	resumedPending int // resumed outcomes that are not committed yet
+
+	// Detaching.
+	detached   bool // the consumer must not be called again
+	detachInfo store.DetachInfo
+	done       func(*amqp.Error) // nil once it has been called
+	timer      *time.Timer       // bounds the wait for the shard: first for the attach, then for the detach
+}
+
+// phase is the lifecycle stage of a link. It only advances, except in reopenLocked.
+type phase uint8
+
+const (
+	opening   phase = iota // waiting for meta
+	joining                // waiting for the shard
+	attached               // the consumer may be called
+	deleting               // waiting for meta to delete the subscription; outcomes are still sent
+	detaching              // waiting for the leader to commit the outcomes
+	finished
+)
+
+// notifications holds the pending consumer callbacks other than deliveries.
+type notifications struct {
+	attached bool
+	settled  []store.Handle
+	overdue  []store.Handle
+	state    bool
+	drained  bool
+	readable []func() // OnReadable callbacks of tails
+	ended    *amqp.Error
+}
+
+// delivery is a message that the leader has sent and whose outcome is not committed yet.
+type delivery struct {
+	sub *subscription
+	seq uint64
+	gap uint64 // version of the gap that it carries, or 0
+	msg *rpc.Deliver
+	// storedAt is store.Delivery.StoredAt.
+	storedAt time.Time
+	size     atomic.Int64  // payload bytes; 0 once released
+	tail     *deliveryTail // nil unless the message is large
+
+	// Guarded by sub.mu.
+	delivered bool // the consumer has got it
+	resumed   bool // it arrived on an earlier link; see resume
+	outcome   *rpc.OutcomeItem
+}
+
+// handleDeliver queues a delivery from the leader for the consumer.
+func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.session != session || s.phase == finished {
+		return
+	}
+	s.used++
+	if d := s.unacked[m.Seq]; d != nil && d.msg.Attempts >= m.Attempts {
+		s.client.counters.duplicates.Add(1)
+		s.shard.markDirty(s) // the duplicate used the leader's credit but not the consumer's, so replace it
+		return
+	}
+	d := &delivery{sub: s, seq: m.Seq, msg: m}
+	if m.AgeMS > 0 {
+		d.storedAt = time.Now().Add(-time.Duration(m.AgeMS) * time.Millisecond)
+	}
+	if m.Gap != nil {
+		d.gap = m.Gap.Version
+	}
+	s.unacked[m.Seq] = d
+	s.unpark(m.Seq)
+	if s.phase >= deleting {
+		s.releaseUndelivered(d)
+		s.shard.markDirty(s)
+		return
+	}
+	if m.TailSize > 0 {
+		d.tail = &deliveryTail{delivery: d, size: m.TailSize}
+		s.tails = append(s.tails, d.tail)
+	}
+	size := int64(len(m.Payload) + len(m.Annotations))
+	d.size.Store(size)
+	s.bytes += size
+	s.client.memory.acquire(size)
+	s.avgSize += (size - s.avgSize) / 8
+	s.received++
+	s.waiting = append(s.waiting, d)
+	s.shard.markReady(s)
+	if s.drain && s.limit <= s.received {
+		s.endDrain()
+	}
+	if s.bytes >= s.client.cfg.LinkDeliveryBytes {
+		s.shard.markDirty(s) // withdraw the leader's remaining credit
+	}
+	s.refill()
+}
+
+// Release stops counting the payload against the memory budget. It is the store.Delivery.Buffer of the delivery.
+func (d *delivery) Release() {
+	s := d.sub
+	n := d.size.Swap(0)
+	if n == 0 {
+		return
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.free(n)
+}
+
+func (s *subscription) free(n int64) {
+	s.client.memory.release(n)
+	s.bytes -= n
+	s.freed++
+	s.refill()
+}
+
+// refill passes on withheld credit once the leader has used half of what memory allows, which avoids a message per
+// delivery.
+func (s *subscription) refill() {
+	if s.capped && s.phase < deleting && s.capacity() >= 2*(s.allowed-min(s.used, s.allowed)) {
+		s.shard.markDirty(s)
+	}
+}
+
+// capacity returns how many more deliveries fit in the link's memory. It is at least 1 while the link holds nothing.
+func (s *subscription) capacity() uint64 {
+	cfg := &s.client.cfg
+	switch {
+	case s.bytes >= cfg.LinkDeliveryBytes:
+		return 0
+	case !s.client.memory.scarce():
+		return uint64(max((cfg.LinkDeliveryBytes-s.bytes)/max(s.avgSize, minAvgSize), 1))
+	case s.bytes > 0:
+		return 0
+	}
+	return 1
+}
+
+// initialAvgSize is the assumed payload size before the first delivery, and minAvgSize the lowest that is ever assumed.
+const (
+	initialAvgSize = 16 << 10
+	minAvgSize     = 64
+)
+
+// credit returns how many more deliveries the leader may send.
+func (s *subscription) credit() uint64 {
+	s.capped = false
+	if s.phase >= deleting || s.limit <= s.received {
+		return 0
+	}
+	n, capacity := s.limit-s.received, s.capacity()
+	s.capped = n > capacity
+	return min(n, capacity)
+}
+
+// Credit implements store.Subscription.
+func (s *subscription) Credit(seen uint64, n uint32, drain bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.phase >= deleting {
+		return
+	}
+	s.limit = seen + uint64(n)
+	s.drain = drain
+	s.pending.drained = false
+	if drain && s.limit <= s.received {
+		// The received deliveries already use up the credit.
+		s.drain = false
+		s.pending.drained = true
+	}
+	if s.shard != nil && s.phase >= joining {
+		s.shard.markReady(s)
+		s.shard.markDirty(s)
+	} else if drain && s.req.Lookup && s.phase == attached {
+		s.client.spawn(s.consumer.Drained) // a lookup has no shard and never delivers
+	}
+}
+
+// abandonDrain answers a drain while the shard has no leader: no message is available, so the credit is used up.
+func (s *subscription) abandonDrain() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.drain && s.phase == attached {
+		s.limit = s.received
+		s.endDrain()
+	}
+}
+
+// handleAttached processes the leader's attach response. The first one answers the consumer's attach.
+func (s *subscription) handleAttached(st *pb.SubscriptionStatus, undecided []uint64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	switch s.phase {
+	case joining:
+		s.phase = attached
+		s.state = stateOf(st)
+		s.info.Properties = attachProperties(s.info.Name, s.currentState())
+		s.setUndecided(undecided)
+		s.maybeAnswerAttach()
+	case attached:
+		s.setState(st)
+	default:
+		return
+	}
+	s.shard.markReady(s)
+}
+
+func (s *subscription) handleStatus(st *pb.SubscriptionStatus) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.phase != attached {
+		return
+	}
+	s.setState(st)
+	s.shard.markReady(s)
+}
+
+func (s *subscription) setState(st *pb.SubscriptionStatus) {
+	before := s.state.Limits.AckTimeout()
+	s.state = stateOf(st)
+	s.pending.state = true
+	s.updateAckTimeout(before)
+}
+
+// handleDrained processes the leader's report that it has nothing more to send, which uses up the credit through limit.
+func (s *subscription) handleDrained(session *rpc.Session, limit uint64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.session != session || s.phase >= deleting {
+		return
+	}
+	idle := s.used < limit
+	s.used = max(s.used, limit)
+	if s.drain && s.draining && limit == s.allowed && idle {
+		s.limit = s.received
+		s.endDrain()
+		return
+	}
+	// The report is for an earlier limit, or for only part of the consumer's credit.
+	s.shard.markDirty(s)
+}
+
+// endDrain schedules Consumer.Drained.
+func (s *subscription) endDrain() {
+	s.drain, s.draining = false, false
+	s.pending.drained = true
+	s.shard.markReady(s)
+}
+
+// handleOutcomeAck forgets the deliveries whose outcomes are committed.
+func (s *subscription) handleOutcomeAck(items []rpc.DeliveryID) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, i := range items {
+		d := s.unacked[i.Seq]
+		if d == nil || d.outcome == nil || d.msg.Attempts != i.Attempts {
+			continue
+		}
+		delete(s.unacked, i.Seq)
+		if d.resumed {
+			s.resumedPending--
+			s.maybeAnswerAttach()
+		}
+		s.park(d)
+		s.settleLossReport(d)
+		if s.phase == attached && d.delivered {
+			s.pending.settled = append(s.pending.settled, s.handle(d))
+		}
+	}
+	if len(s.pending.settled) > 0 || s.pending.state || s.pending.attached {
+		s.shard.markReady(s)
+	}
+}
+
+func (s *subscription) handle(d *delivery) store.Handle {
+	return store.Handle{Shard: s.shard.id, Seq: d.seq, Count: d.msg.Attempts}
+}

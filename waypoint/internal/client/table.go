@@ -1,0 +1,204 @@
+package client
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// addressTable is an immutable snapshot of the durable addresses, the policy and the shard map at one epoch of meta.
+//
+// The addresses are a base map plus a small map of changes, so that one new subscription copies only the changes. They
+// are merged into a new base once they exceed mergeThreshold.
+type addressTable struct {
+	origin        origin
+	epoch         uint64
+	base          map[string]interest
+	changes       map[string]interest
+	count         int
+	queues        []string // that the change to this epoch added; nil after a full update
+	policy        *model.Policy
+	hasQueueRules bool // the policy declares at least one queue
+	shards        *[rpc.Slots]*shard
+}
+
+// interest is the reason why publishes to an address go to its shard. The values are persisted.
+type interest uint8
+
+const (
+	noInterest           interest = iota
+	subscriptionInterest          // the address has a durable subscription
+	queueInterest                 // the address has a queue
+)
+
+func (t *addressTable) interest(address string) interest {
+	if len(t.changes) > 0 {
+		if in, changed := t.changes[address]; changed {
+			return in
+		}
+	}
+	return t.base[address]
+}
+
+// declaresQueue reports whether the policy declares the address a queue, which may not have been created yet.
+func (t *addressTable) declaresQueue(address string) bool {
+	return t.hasQueueRules && t.policy.For(address).IsQueue()
+}
+
+// isQueue reports whether an address is a queue: the policy declares it, or it was auto-created.
+func (t *addressTable) isQueue(address string) bool {
+	return t.interest(address) == queueInterest || t.declaresQueue(address)
+}
+
+func (t *addressTable) setPolicy(p *model.Policy) {
+	t.policy, t.hasQueueRules = p, slices.ContainsFunc(p.Rules, func(a model.Rule) bool { return a.IsQueue() })
+}
+
+func (t *addressTable) shardOf(address string) *shard { return t.shards[rpc.Slot(address)] }
+
+// withSnapshot returns a table whose addresses are replaced by a full update.
+func (t *addressTable) withSnapshot(u *tableUpdate) *addressTable {
+	n := *t
+	n.origin, n.epoch, n.queues = fromMeta, u.epoch, nil
+	n.base = make(map[string]interest, len(u.add)+len(u.queues))
+	for _, address := range u.add {
+		n.base[address] = subscriptionInterest
+	}
+	for _, address := range u.queues {
+		n.base[address] = queueInterest
+	}
+	for _, address := range u.del {
+		delete(n.base, address)
+	}
+	n.changes, n.count = nil, len(n.base)
+	return &n
+}
+
+// withDelta returns a table with an incremental update applied.
+func (t *addressTable) withDelta(u *tableUpdate) *addressTable {
+	n := *t
+	n.epoch, n.queues = u.epoch, u.queues
+	if len(u.add)+len(u.queues)+len(u.del) == 0 {
+		return &n
+	}
+	n.changes = make(map[string]interest, len(t.changes)+len(u.add)+len(u.queues)+len(u.del))
+	maps.Copy(n.changes, t.changes)
+	set := func(address string, in interest) {
+		before := n.interest(address)
+		switch {
+		case before == in:
+			return
+		case before == noInterest:
+			n.count++
+		case in == noInterest:
+			n.count--
+		}
+		if n.base[address] == in {
+			delete(n.changes, address)
+		} else {
+			n.changes[address] = in
+		}
+	}
+	for _, address := range u.del {
+		set(address, noInterest)
+	}
+	for _, address := range u.add {
+		set(address, subscriptionInterest)
+	}
+	for _, address := range u.queues {
+		set(address, queueInterest)
+	}
+	if len(n.changes) > mergeThreshold+len(n.base)/16 {
+		n.merge()
+	}
+	return &n
+}
+
+// mergeThreshold, plus a sixteenth of the base's size, is the number of changes at which they are merged into the base.
+const mergeThreshold = 64
+
+func (n *addressTable) merge() {
+	base := make(map[string]interest, n.count)
+	for address, in := range n.base {
+		if _, changed := n.changes[address]; !changed {
+			base[address] = in
+		}
+	}
+	for address, in := range n.changes {
+		if in != noInterest {
+			base[address] = in
+		}
+	}
+	n.base, n.changes = base, nil
+}
+
+// tableUpdate is an update of the address table, assembled from one or more LeaseUpdate messages.
+type tableUpdate struct {
+	epoch  uint64
+	since  uint64
+	full   bool
+	add    []string
+	queues []string
+	del    []string
+	policy []byte
+	slots  []uint32
+}
+
+// collect adds a message to the update and reports whether the update is complete. continued is true for all but the
+// first message.
+func (c *tableUpdate) collect(continued bool, m *pb.LeaseUpdate) (complete bool, err error) {
+	if continued && (c.epoch != m.Epoch || c.full != m.Full || c.since != m.Since) {
+		return false, fmt.Errorf("an update to epoch %d continued as one to epoch %d", c.epoch, m.Epoch)
+	}
+	c.epoch, c.full, c.since = m.Epoch, m.Full, m.Since
+	c.add = append(c.add, m.Add...)
+	c.queues = append(c.queues, m.Queues...)
+	c.del = append(c.del, m.Remove...)
+	if len(m.Policy) > 0 {
+		c.policy = m.Policy
+	}
+	if len(m.Slots) > 0 {
+		if len(m.Slots) != rpc.Slots {
+			return false, fmt.Errorf("the shard map has %d slots", len(m.Slots))
+		}
+		c.slots = m.Slots
+	}
+	return !m.More, nil
+}
+
+// apply returns the table that results from the update.
+func (c *tableUpdate) apply(t *addressTable, shardOf func(uint32) *shard) (*addressTable, error) {
+	var n *addressTable
+	switch {
+	case c.epoch < t.epoch:
+		return nil, fmt.Errorf("received epoch %d after epoch %d", c.epoch, t.epoch)
+	case c.full:
+		n = t.withSnapshot(c)
+	case c.since != t.epoch:
+		return nil, fmt.Errorf("received changes since epoch %d at epoch %d", c.since, t.epoch)
+	default:
+		n = t.withDelta(c)
+	}
+	if len(c.policy) > 0 {
+		p, err := model.DecodePolicy(c.policy)
+		if err != nil {
+			return nil, err
+		}
+		n.setPolicy(p)
+	}
+	if len(c.slots) > 0 {
+		shards := new([rpc.Slots]*shard)
+		for i, id := range c.slots {
+			if id < 1 || id > rpc.Slots {
+				return nil, fmt.Errorf("slot %d maps to invalid shard %d", i, id)
+			}
+			shards[i] = shardOf(id)
+		}
+		n.shards = shards
+	}
+	return n, nil
+}

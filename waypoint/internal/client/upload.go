@@ -1,0 +1,318 @@
+package client
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// upload is a large publish whose tail is being sent to the shard, in parts, as the publisher supplies it. Once all
+// parts are committed, its head enters the publish stream like any other publish. Until then it has no sequence number,
+// so a failure always means that the message is not stored.
+//
+// The shard's lock guards all fields. Only the shard's goroutine reads and closes the tail, without the lock.
+type upload struct {
+	entry
+	tail         store.Tail
+	stream       uint64        // the stream in which its ID was assigned; 0 until a part is sent
+	parts        []*uploadPart // read and not yet committed
+	sent         int           // how many parts the current leader has been sent
+	committed    uint64        // bytes committed, which precede parts
+	size         uint64        // bytes read
+	idle         bool          // waiting for the tail's OnReadable callback
+	eof          bool          // the tail has been read to its end
+	ended        bool
+	lastProgress time.Time // the last commit, or the last send with nothing outstanding
+}
+
+// uploadPart is a buffered piece of a tail. A closed part takes no more bytes and can be sent.
+type uploadPart struct {
+	offset uint64
+	n      int
+	closed bool
+	b      *[rpc.MaxPartBytes]byte
+}
+
+const (
+	// maxUploadParts bounds the uncommitted parts of one upload.
+	maxUploadParts = 8
+	// minPartBytes is the smallest part sent for a slow publisher, because each part costs a log entry. It does not
+	// apply while memory is scarce.
+	minPartBytes = 64 << 10
+)
+
+// newUpload returns the upload for a publish with a tail.
+func (s *shard) newUpload(p *store.Publish) *upload {
+	u := &upload{entry: newEntry(p), tail: p.Tail}
+	p.Tail.OnReadable(func() {
+		s.mu.Lock()
+		u.idle = false
+		s.mu.Unlock()
+		s.wakeUp()
+	})
+	return u
+}
+
+// addUpload registers an upload. The caller holds s.mu.
+func (s *shard) addUpload(u *upload) {
+	s.uploads = append(s.uploads, u)
+	s.uploadHeadBytes += u.bytes()
+}
+
+// expireUploads rejects the uploads that have waited too long for a leader, sends the list of active uploads if it has
+// shrunk, and returns the next deadline. It must precede everything else that a step sends. The caller holds s.mu.
+func (s *shard) expireUploads(session *rpc.Session, now time.Time) (next time.Time) {
+	for _, u := range slices.Clone(s.uploads) {
+		since, timeout := u.lastProgress, s.client.cfg.PublishTimeout
+		switch {
+		case session != nil && u.sent == 0:
+			continue // waiting for its publisher or for memory, not for the leader
+		case u.stream == 0:
+			since, timeout = u.since, s.client.cfg.LeaderTimeout
+		}
+		if session == nil && s.disconnectedAt.After(since) {
+			since = s.disconnectedAt
+		}
+		if at := since.Add(timeout); !at.After(now) {
+			s.rejectUpload(u)
+		} else if next.IsZero() || at.Before(next) {
+			next = at
+		}
+	}
+	if session != nil && s.stream.uploadsChanged {
+		s.stream.uploadsChanged = false
+		session.Send(&pb.ActiveUploads{Uploads: s.activeUploads()})
+	}
+	return next
+}
+
+// activeUploads returns the IDs of the uploads that the shard must retain: the unfinished ones, and those of unanswered
+// publishes.
+func (s *shard) activeUploads() (live []uint64) {
+	for _, u := range s.uploads {
+		if u.stream != 0 {
+			live = append(live, u.upload)
+		}
+	}
+	for i := range s.stream.len() {
+		if id := s.stream.at(i).upload; id != 0 {
+			live = append(live, id)
+		}
+	}
+	slices.Sort(live)
+	return live
+}
+
+// pumpUploads releases ended uploads and advances each other upload by at most one part. It reports whether more work
+// is ready. The caller must not hold s.mu, because reading a tail takes connection locks.
+func (s *shard) pumpUploads(session *rpc.Session) (more bool) {
+	s.mu.Lock()
+	list, ended := slices.Clone(s.uploads), s.endedUploads
+	s.endedUploads = nil
+	s.mu.Unlock()
+	for _, u := range ended {
+		u.release(&s.client.uploadBudget)
+	}
+	if session == nil {
+		return false
+	}
+	for _, u := range list {
+		more = s.read(u) || more
+		s.mu.Lock()
+		if s.session == session && !u.ended {
+			more = s.sendParts(u, session) || more
+		}
+		s.mu.Unlock()
+	}
+	return more
+}
+
+// read reads from the tail into the open part, or into a new one if the budget allows. It reports whether more may be
+// readable.
+func (s *shard) read(u *upload) (more bool) {
+	s.mu.Lock()
+	p := u.openPart(&s.client.uploadBudget)
+	if p == nil {
+		s.mu.Unlock()
+		return false
+	}
+	u.idle = true // set first, because OnReadable may fire during Read
+	s.mu.Unlock()
+	n, err := u.tail.Read(p.b[p.n:])
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if u.ended {
+		return false
+	}
+	p.n += n
+	u.size += uint64(n)
+	if p.n == len(p.b) {
+		u.idle = false
+	}
+	if p.n == 0 {
+		u.parts = u.parts[:len(u.parts)-1]
+		p.free(&s.client.uploadBudget)
+	}
+	switch {
+	case errors.Is(err, io.EOF):
+		u.eof = true
+	case err != nil: // the publisher aborted the message and expects no result
+		s.abortUpload(u)
+		return false
+	}
+	return !u.idle
+}
+
+// openPart returns the part to read into, or nil if there is nothing to read or no memory.
+func (u *upload) openPart(budget *uploadBudget) *uploadPart {
+	if u.idle || u.eof || u.ended {
+		return nil
+	}
+	n := len(u.parts)
+	if n > 0 && !u.parts[n-1].closed {
+		return u.parts[n-1]
+	}
+	if n >= maxUploadParts || n > 0 && budget.scarce() || !budget.acquire() {
+		return nil
+	}
+	p := &uploadPart{offset: u.size, b: partBuffers.Get().(*[rpc.MaxPartBytes]byte)}
+	u.parts = append(u.parts, p)
+	return p
+}
+
+func (p *uploadPart) free(budget *uploadBudget) {
+	partBuffers.Put(p.b)
+	p.b = nil
+	budget.release(1)
+}
+
+// sendParts sends the closed parts. Once all are committed, it moves the publish to the stream and returns true. The
+// caller holds s.mu.
+func (s *shard) sendParts(u *upload, session *rpc.Session) (done bool) {
+	if n := len(u.parts); n > 0 {
+		p := u.parts[n-1]
+		flush := n == 1 && (p.n >= minPartBytes || s.client.uploadBudget.scarce())
+		p.closed = p.closed || p.n == len(p.b) || u.eof || flush
+	}
+	for u.sent < len(u.parts) && u.parts[u.sent].closed {
+		if u.stream == 0 {
+			s.stream.lastUpload++
+			u.stream, u.upload = s.stream.id, s.stream.lastUpload
+		}
+		if u.sent == 0 {
+			u.lastProgress = time.Now()
+		}
+		p := u.parts[u.sent]
+		session.Send(&rpc.UploadPart{Upload: u.upload, Offset: p.offset, Address: u.address, Payload: p.b[:p.n]})
+		u.sent++
+	}
+	if !u.eof || len(u.parts) > 0 {
+		return false
+	}
+	s.removeUpload(u)
+	u.tailSize, u.since = u.size, time.Now()
+	s.stream.push(u.entry)
+	return true
+}
+
+// handleUploadAck releases the committed parts of an upload, or rejects it if the leader has refused it.
+func (s *shard) handleUploadAck(session *rpc.Session, m *pb.UploadAck) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.session != session {
+		return nil
+	}
+	i := slices.IndexFunc(s.uploads, func(u *upload) bool { return u.stream != 0 && u.upload == m.Upload })
+	if i < 0 {
+		return nil // the upload has ended meanwhile
+	}
+	u := s.uploads[i]
+	if m.Refusal != nil {
+		s.stream.results = append(s.stream.results,
+			completion{u.receipt, store.Result{Kind: store.Rejected, Err: refusalError(s.id, m.Refusal)}, model.Reason(m.Refusal.Reason)})
+		s.abortUpload(u)
+		return nil
+	}
+	for u.sent > 0 && u.parts[0].offset+uint64(u.parts[0].n) <= m.Through {
+		p := u.parts[0]
+		u.committed = p.offset + uint64(p.n)
+		u.parts = slices.Delete(u.parts, 0, 1)
+		u.sent--
+		u.lastProgress = time.Now()
+		p.free(&s.client.uploadBudget)
+	}
+	if m.Through > u.committed {
+		return fmt.Errorf("shard %d acknowledged %d bytes of upload %d, but only %d were sent", s.id, m.Through, m.Upload, u.committed)
+	}
+	return nil
+}
+
+// resumeUploads continues the uploads in a new session, from their first uncommitted part. If the stream has expired,
+// an upload restarts if all its bytes are still in memory, and is rejected otherwise. The caller holds s.mu.
+func (s *shard) resumeUploads() {
+	for _, u := range slices.Clone(s.uploads) {
+		u.sent, u.lastProgress = 0, time.Now()
+		switch {
+		case u.stream == 0 || u.stream == s.stream.id:
+		case u.committed == 0:
+			u.stream, u.upload = 0, 0
+		default:
+			s.rejectUpload(u)
+		}
+	}
+	s.stream.uploadsChanged = s.stream.lastUpload > 0
+}
+
+// rejectUpload rejects an upload for lack of a leader. The caller holds s.mu.
+func (s *shard) rejectUpload(u *upload) {
+	s.stream.results = append(s.stream.results,
+		completion{u.receipt, store.Result{Kind: store.Rejected, Err: localRefusal(s.id, model.ReasonNoQuorum, retryAfter)},
+			model.ReasonNoQuorum})
+	s.abortUpload(u)
+}
+
+// abortUpload ends an upload and has the shard discard its parts. The caller holds s.mu.
+func (s *shard) abortUpload(u *upload) {
+	s.removeUpload(u)
+	s.stream.uploadsChanged = s.stream.uploadsChanged || u.stream != 0 && u.stream == s.stream.id
+	s.wakeUp()
+}
+
+// removeUpload unregisters an upload. The shard's goroutine, which may be reading from it, releases it later. The
+// caller holds s.mu.
+func (s *shard) removeUpload(u *upload) {
+	s.uploads = slices.DeleteFunc(s.uploads, func(o *upload) bool { return o == u })
+	s.uploadHeadBytes -= u.bytes()
+	u.ended = true
+	s.endedUploads = append(s.endedUploads, u)
+}
+
+func (u *upload) release(budget *uploadBudget) {
+	for _, p := range u.parts {
+		p.free(budget)
+	}
+	u.parts = nil
+	u.tail.Close()
+}
+
+// rejectUploaded rejects the unnumbered entries whose tails were uploaded in an expired stream.
+func (ps *publishStream) rejectUploaded() {
+	queue := ps.queue[ps.head:]
+	left := slices.DeleteFunc(queue, func(e entry) bool {
+		if e.upload == 0 {
+			return false
+		}
+		ps.bytes -= e.bytes()
+		ps.results = append(ps.results, completion{e.receipt,
+			store.Result{Kind: store.Rejected, Err: localRefusal(ps.shard, model.ReasonNoQuorum, retryAfter)}, model.ReasonNoQuorum})
+		return true
+	})
+	ps.queue = ps.queue[:ps.head+len(left)]
+}

@@ -1,0 +1,390 @@
+package meta
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// adminService handles the requests of operators.
+type adminService struct {
+	*env
+	leases    *leaseTable
+	quotas    *quotaLedger
+	lifecycle *lifecycle
+	sweep     *policySweep
+	expirer   *expirer
+}
+
+// create creates a subscription without a link. It also succeeds if the subscription exists with the same address and
+// selector.
+func (as *adminService) create(q *request, in *pb.CreateSubscriptionRequest) {
+	i := &pb.Identity{Owner: in.Owner, Name: in.Name}
+	terminus := in.Terminus
+	if terminus.GetDurable() == 0 && terminus.GetExpiryPolicy() == "" {
+		terminus = neverExpiring(terminus)
+	}
+	if in.Name == "" {
+		q.fail(refusal(amqp.ErrCondInvalidField, "the subscription has no name"))
+		return
+	}
+	if err := checkSubscription(i, in.Address, in.Selector, terminus); err != nil {
+		q.fail(err)
+		return
+	}
+	policy, _ := as.machine.Policy()
+	if err := checkStorable(policy, in.Address); err != nil {
+		q.fail(err)
+		return
+	}
+	limits, adjusted := policy.Resolve(in.Address, rpc.Limits(in.Limits))
+	if len(adjusted) > 0 {
+		q.fail(errOverCap(adjusted))
+		return
+	}
+	c := &pb.MetaCreate{
+		Identity: i, Address: in.Address, Selector: in.Selector, Terminus: terminus, OperatorLimits: in.Limits,
+		Limits: limits.Encode(), CreatedBy: "operator",
+	}
+	as.continueCreate(q, c, 0)
+}
+
+// continueCreate takes the next step of a create request. awaited is the subscription that the request last waited for.
+func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, awaited uint64) {
+	if q.answered {
+		return
+	}
+	if err := as.lifecycle.startError(awaited); err != nil {
+		q.fail(err)
+		return
+	}
+	current, replacement := as.machine.find(c.Identity)
+	if replacement != nil {
+		current = replacement
+	}
+	switch {
+	case current == nil:
+		retry := func() { as.continueCreate(q, c, awaited) }
+		strict := limitsOf(c.OperatorLimits).MaxBytes != 0 // an explicit max-bytes is granted in full or refused
+		if as.quotas.admitToCluster(q, retry) && as.quotas.admitSelector(q, c) && as.quotas.admitNew(q, c, strict, retry) {
+			as.lifecycle.create(c, func(out outcome) { as.continueCreate(q, c, out.id) })
+		}
+	case current.Identity.Owner != c.Identity.Owner:
+		q.fail(errNotOwner(current))
+	case current.Address != c.Address:
+		q.fail(refusal(amqp.ErrCondPreconditionFailed, "subscription %q already exists on the address %q", current.Name(), current.Address))
+	case current.Selector != c.Selector:
+		q.fail(refusal(amqp.ErrCondPreconditionFailed, "subscription %q already exists with the selector %q",
+			current.Name(), current.Selector))
+	case current.State == Creating:
+		as.lifecycle.park(current.ID, q, func() { as.continueCreate(q, c, current.ID) })
+		as.lifecycle.ensureTask(current.ID)
+	default:
+		q.respond(as.info(current))
+	}
+}
+
+// resolve returns the one subscription that an operator's reference selects.
+func (as *adminService) resolve(ref *pb.SubscriptionRef) (*Subscription, error) {
+	ref = cmp.Or(ref, new(pb.SubscriptionRef))
+	if ref.Id != 0 {
+		s := as.machine.sub(ref.Id)
+		switch {
+		case s == nil:
+			return nil, errNotFound(fmt.Sprintf("with ID %d", ref.Id))
+		case !ref.AnyOwner && s.Identity.Owner != ref.Owner:
+			return nil, errNotOwner(s)
+		}
+		return s, nil
+	}
+	list := as.machine.findByName(ref.Name)
+	if len(list) == 0 {
+		return nil, errNotFound(fmt.Sprintf("named %q", ref.Name))
+	}
+	if !ref.AnyOwner {
+		owned := slices.DeleteFunc(slices.Clone(list), func(s *Subscription) bool { return s.Identity.Owner != ref.Owner })
+		if len(owned) == 0 {
+			return nil, errNotOwner(list[0])
+		}
+		list = owned
+	}
+	if len(list) > 1 {
+		ids := make([]uint64, len(list))
+		for i, s := range list {
+			ids[i] = s.ID
+		}
+		return nil, refusal(amqp.ErrCondPreconditionFailed, "%d subscriptions are named %q; select one by its ID: %v",
+			len(list), ref.Name, ids)
+	}
+	return list[0], nil
+}
+
+// setLimits changes the operator's limits on a subscription, and responds when the shard has them.
+func (as *adminService) setLimits(q *request, in *pb.SetLimitsRequest) {
+	s, err := as.resolve(in.Ref)
+	if err != nil {
+		q.fail(err)
+		return
+	}
+	if s.State.ended() {
+		q.fail(refusal(amqp.ErrCondResourceDeleted, "subscription %q is being removed", s.Name()))
+		return
+	}
+	policy, _ := as.machine.Policy()
+	operator := rpc.Limits(in.Limits)
+	if !in.Replace {
+		operator = rpc.Limits(in.Limits).Or(s.OperatorLimits)
+	}
+	wanted, adjusted := resolveFor(policy, s.Address, operator.Or(s.ClientLimits), s.policyQueue())
+	// Limits that were requested earlier may stay capped. Only those in this request must be within the caps.
+	adjusted = slices.DeleteFunc(adjusted, func(a model.Adjustment) bool { return !rpc.Limits(in.Limits).IsSet(a.Limit) })
+	if len(adjusted) > 0 {
+		q.fail(errOverCap(adjusted))
+		return
+	}
+	limits, ok := as.lifecycle.planLimits(q, s, wanted, func() { as.setLimits(q, in) })
+	if !ok {
+		return
+	}
+	if limits.MaxBytes < wanted.MaxBytes && rpc.Limits(in.Limits).MaxBytes != 0 {
+		q.fail(as.quotas.errUserBytes(s.Identity.Owner, policy.CapsFor(s.Identity.Owner), limits.MaxBytes))
+		return
+	}
+	if in.DryRun {
+		info := as.info(s)
+		info.Limits = limits.Encode()
+		q.respond(info)
+		return
+	}
+	set := &pb.MetaSetLimits{Id: s.ID, OperatorLimits: operator.Encode(), ClientLimits: s.ClientLimits.Encode(), Limits: limits.Encode()}
+	as.lifecycle.changeLimits(s, limits, set, func(out outcome) {
+		if out.code != codeOK {
+			q.fail(refusal(amqp.ErrCondResourceDeleted, "subscription %q is being removed", s.Name()))
+			return
+		}
+		as.awaitLimits(q, s.ID)
+	})
+}
+
+// awaitLimits responds once the subscription is active and its shard has the current limits.
+func (as *adminService) awaitLimits(q *request, id uint64) {
+	s := as.machine.sub(id)
+	switch {
+	case s == nil:
+		q.fail(refusal(amqp.ErrCondResourceDeleted, "the subscription was removed"))
+	case s.State == Active && s.ShardLimitsVersion == s.LimitsVersion:
+		q.respond(as.info(s))
+	default:
+		as.lifecycle.park(id, q, func() { as.awaitLimits(q, id) })
+	}
+}
+
+// remove removes a subscription. Unless in.Now is set, it can be restored afterwards, and a queue must be empty.
+func (as *adminService) remove(q *request, in *pb.DeleteSubscriptionRequest) {
+	if in.Now {
+		as.removeNow(q, in)
+		return
+	}
+	s, err := as.resolve(in.Ref)
+	if err != nil {
+		q.fail(err)
+		return
+	}
+	if s.Identity.Queue {
+		as.lifecycle.removeQueueIfEmpty(q, s)
+		return
+	}
+	as.lifecycle.commitRemoval(q, s, &pb.MetaRemove{Id: s.ID, Reason: removedByOperator, UndeleteMs: as.cfg.UndeleteWindow.Milliseconds()})
+}
+
+// Bounds of one page of a list.
+const (
+	maxPage      = 500
+	maxPageBytes = 1 << 20
+	statsBytes   = 1024 // approximate size of one subscription's stats
+	statsTimeout = 3 * time.Second
+)
+
+// list responds with one subscription, or with one page of them.
+func (as *adminService) list(q *request, in *pb.ListSubscriptionsRequest) {
+	out := &pb.ListSubscriptionsResponse{}
+	if in.Ref != nil {
+		resolve := as.resolve
+		if in.Deleted {
+			resolve = as.resolveDeleted
+		}
+		s, err := resolve(in.Ref)
+		if err != nil {
+			q.fail(err)
+			return
+		}
+		out.Subscriptions = append(out.Subscriptions, as.info(s))
+	} else {
+		limit := int(in.Limit)
+		if limit <= 0 || limit > maxPage {
+			limit = maxPage
+		}
+		page := as.machine.listSubscriptions(in.After, limit)
+		if len(page) == limit {
+			out.Next = page[limit-1].ID
+		}
+		for i, bytes := 0, 0; i < len(page); i++ {
+			s := &page[i]
+			if bytes > maxPageBytes {
+				out.Next = page[i-1].ID
+				break
+			}
+			if (in.AnyOwner || s.Identity.Owner == in.Owner) && (s.State == Deleted) == in.Deleted {
+				info := as.info(s)
+				out.Subscriptions = append(out.Subscriptions, info)
+				bytes += statsBytes + proto.Size(info) // escaping can take six times the raw size
+			}
+		}
+	}
+	if !in.Stats || len(out.Subscriptions) == 0 {
+		q.respond(out)
+		return
+	}
+	as.loop.Go(func() {
+		addStats(as.loop.Context(), as.cfg.Shards, out.Subscriptions)
+		as.loop.Post(func() { q.respond(out) })
+	})
+}
+
+// addStats fills in the cursor statistics, with one concurrent call per shard.
+func addStats(ctx context.Context, shards Shards, list []*pb.SubscriptionInfo) {
+	ctx, cancel := context.WithTimeout(ctx, statsTimeout)
+	defer cancel()
+	byShard := map[uint32][]uint64{}
+	for _, i := range list {
+		byShard[i.Shard] = append(byShard[i.Shard], i.Id)
+	}
+	type response struct {
+		shard uint32
+		stats []*pb.CursorStats
+		err   error
+	}
+	responses := make(chan response, len(byShard))
+	for shard, ids := range byShard {
+		go func() {
+			stats, err := shards.Stats(ctx, shard, ids)
+			responses <- response{shard, stats, err}
+		}()
+	}
+	stats, failed := map[uint64]*pb.CursorStats{}, map[uint32]error{}
+	for range byShard {
+		a := <-responses
+		failed[a.shard] = a.err
+		for i := range a.stats {
+			stats[a.stats[i].Sub] = a.stats[i]
+		}
+	}
+	for i := range list {
+		if list[i].Stats = stats[list[i].Id]; list[i].Stats != nil {
+			// The shard learns of a link's end before meta does.
+			list[i].Router = list[i].Stats.Router
+		} else {
+			list[i].StatsError = "the shard has no cursor for this subscription"
+			if err := failed[list[i].Shard]; err != nil {
+				list[i].StatsError, list[i].ShardUnreachable = err.Error(), true
+			}
+		}
+	}
+}
+
+func (as *adminService) info(s *Subscription) *pb.SubscriptionInfo {
+	timeline := as.cfg.Group.Timeline()
+	deletion := s.Deletion.wall(timeline)
+	i := &pb.SubscriptionInfo{
+		Id: s.ID, Name: s.Name(), Owner: s.Identity.Owner, ContainerId: s.Identity.ContainerId, LinkName: s.Identity.LinkName,
+		Address: s.Address, Selector: s.Selector, Shard: as.machine.shard(s.Address),
+		State: s.State.String(), Reason: s.Reason, Terminus: s.Terminus,
+		Limits: s.Limits.Encode(), RequestedLimits: s.requested().Encode(), LimitsApplied: s.ShardLimitsVersion == s.LimitsVersion,
+		Generation: s.Gen, DetachedAt: timeline.Wall(s.unlinkedSince()),
+		CreatedAt: timeline.Wall(s.CreatedAt), CreatedBy: s.CreatedBy, Loss: s.loss().Proto(), AckedLoss: s.AckedLoss.Proto(),
+		Queue: s.Identity.Queue, QueueDisabled: s.isRetiring() && !as.machine.allowsQueue(s),
+		DeletedAt: deletion.At, DeletedUntil: deletion.Until, AutoCreated: s.autoCreated(),
+	}
+	if s.DetachedAt == 0 && !s.State.ended() {
+		i.Router = s.LinkRouter.Router
+	}
+	return i
+}
+
+// resolveDeleted returns the deleted subscription that an operator's reference selects, or the last deleted if it
+// selects several.
+func (as *adminService) resolveDeleted(ref *pb.SubscriptionRef) (*Subscription, error) {
+	ref = cmp.Or(ref, new(pb.SubscriptionRef))
+	var found *Subscription
+	for _, s := range as.machine.deletedSubs() {
+		if (ref.Id == s.ID || ref.Id == 0 && ref.Name == s.Name()) && (ref.AnyOwner || ref.Owner == s.Identity.Owner) {
+			found = s
+		}
+	}
+	if found == nil {
+		return nil, refusal(amqp.ErrCondNotFound, "no deleted subscription %q can be restored", cmp.Or(ref.Name, "with that ID"))
+	}
+	return found, nil
+}
+
+// undelete restores a deleted subscription, and responds when its shard has restored the cursor's limits.
+func (as *adminService) undelete(q *request, in *pb.UndeleteRequest) {
+	s, err := as.resolveDeleted(in.Ref)
+	if err != nil {
+		q.fail(err)
+		return
+	}
+	identity := s.Identity
+	if in.As != "" {
+		identity = &pb.Identity{Owner: s.Identity.Owner, Name: in.As}
+	}
+	if len(in.As) > maxNameBytes {
+		q.fail(refusal(amqp.ErrCondInvalidField, "the name has %d bytes; at most %d are allowed", len(in.As), maxNameBytes))
+		return
+	}
+	if !as.quotas.admitNew(q, &pb.MetaCreate{Identity: s.Identity, Limits: s.Limits.Encode()}, true, func() { as.undelete(q, in) }) {
+		return
+	}
+	release := as.quotas.reserve(s.Identity.Owner, 1, s.Limits.MaxBytes)
+	as.proposer.add(&pb.MetaUndelete{Id: s.ID, Identity: identity}, func(out outcome) {
+		defer release()
+		switch out.code {
+		case codeOK:
+			as.log.Info("restored a deleted subscription", "subscription", displayName(identity), "id", s.ID, "address", s.Address)
+			as.awaitLimits(q, s.ID)
+			as.lifecycle.advance(s.ID)
+		case codeNameTaken:
+			q.fail(refusal(amqp.ErrCondPreconditionFailed, "another subscription is now named %q; restore this one under another name",
+				displayName(identity)))
+		default:
+			q.fail(refusal(amqp.ErrCondNotFound, "subscription %q has been purged", s.Name()))
+		}
+	})
+}
+
+// removeNow removes a subscription without an undelete window, or purges a deleted one.
+func (as *adminService) removeNow(q *request, in *pb.DeleteSubscriptionRequest) {
+	s, err := as.resolve(in.Ref)
+	if err != nil {
+		deleted, notDeleted := as.resolveDeleted(in.Ref)
+		if notDeleted != nil {
+			q.fail(err)
+			return
+		}
+		s = deleted
+	}
+	if s.State == Deleted {
+		as.expirer.purge(s, "purged by an operator", func() { q.respond(nil) })
+		return
+	}
+	as.lifecycle.commitRemoval(q, s, &pb.MetaRemove{Id: s.ID, Reason: removedByOperator})
+}

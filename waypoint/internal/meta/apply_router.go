@@ -1,0 +1,174 @@
+package meta
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// registerRouter adds or readmits a router. Links that were presumed detached when it was lost count as attached again.
+func (a *applyContext) registerRouter(router routerID) outcome {
+	r := a.routers[router]
+	if r == nil {
+		r = &pb.MetaRouterRecord{MinVersion: pb.BaseVersion, Router: router.Router, Incarnation: router.Incarnation}
+		a.routers[router] = r
+	} else if r.LostIndex == 0 {
+		return outcome{}
+	}
+	r.RegisteredIndex, r.LostIndex, r.ChangedAt = a.index, 0, a.time
+	a.changedRouters.add(router)
+	for _, id := range a.subscriptionsAt(router) {
+		if a.subs[id].DetachEvent == routerLost {
+			a.update(id, func(s *Subscription) { s.DetachedAt, s.DetachEvent = 0, 0 })
+		}
+	}
+	return outcome{}
+}
+
+// expireLease marks a router as lost, and presumes that its links are detached.
+func (a *applyContext) expireLease(router routerID) outcome {
+	r := a.routers[router]
+	if r == nil {
+		return outcome{code: codeNotFound}
+	}
+	if r.LostIndex != 0 {
+		return outcome{}
+	}
+	r.LostIndex, r.ChangedAt = a.index, a.time
+	a.changedRouters.add(router)
+	for _, id := range a.subscriptionsAt(router) {
+		if a.subs[id].DetachedAt == 0 {
+			a.update(id, func(s *Subscription) { s.DetachedAt, s.DetachEvent = a.time, routerLost })
+		}
+	}
+	return outcome{}
+}
+
+// subscriptionsAt lists the subscriptions whose latest link is or was on a router. It returns a copy, because update
+// modifies the index.
+func (a *applyContext) subscriptionsAt(router routerID) []uint64 {
+	return slices.Sorted(maps.Keys(a.byLinkRouter[router]))
+}
+
+func (a *applyContext) forgetRouter(router routerID) outcome {
+	r := a.routers[router]
+	if r == nil {
+		return outcome{}
+	}
+	if r.LostIndex == 0 {
+		return outcome{code: codeStale}
+	}
+	delete(a.routers, router)
+	a.changedRouters.add(router)
+	return outcome{}
+}
+
+// reportLoss adds a router's report of the publishes that it did not store during a partition to the losses of these
+// subscriptions:
+//
+//   - those that became active without this router, whose loss was unknown until now;
+//   - those on a reported address, because meta does not know edges or routers that started during the partition;
+//   - if some publishes were counted without their address, those on every address that the router did not know.
+//
+// A report cannot say whether a publish preceded a subscription, so a loss is an upper bound.
+func (a *applyContext) reportLoss(o *pb.MetaReportLoss) outcome {
+	router := routerOf(o)
+	total, counts := o.Other, make(map[string]uint64, len(o.Counts))
+	for _, c := range o.Counts {
+		total += c.Messages
+		counts[c.Address] += c.Messages
+	}
+	final := !o.Incomplete
+	if o.Period != 0 {
+		r := a.routers[router]
+		if r == nil {
+			return outcome{code: codeNotFound}
+		}
+		if o.Period <= r.LossPeriods {
+			return outcome{code: codeStale} // a repeated report
+		}
+		r.LossPeriods = o.Period
+		r.LossMessages += total
+		a.changedRouters.add(router)
+		final = final && r.LostIndex == 0
+	}
+	a.header.LossMessages += total
+	a.header.LossReports++
+	a.headerChanged = true
+
+	missed := map[uint64]uint64{} // messages by subscription
+	for id := range a.byLossRouter[router] {
+		missed[id] = o.Other
+	}
+	if o.Other > 0 {
+		for address, interest := range a.interests {
+			if interest.Since > o.Epoch {
+				for id := range a.byAddress[address] {
+					missed[id] = o.Other
+				}
+			}
+		}
+	}
+	for address, n := range counts {
+		for id := range a.byAddress[address] {
+			missed[id] += n
+		}
+	}
+	for _, id := range slices.Sorted(maps.Keys(missed)) {
+		// An incomplete report makes a loss unknown again. It also raises the count, which is how rpc.PartitionLoss.Latest
+		// recognizes the newer state.
+		reopen := o.Incomplete && missed[id] > 0
+		a.update(id, func(s *Subscription) { s.Losses = addLoss(s.Losses, router, missed[id], final, reopen) })
+	}
+	return outcome{}
+}
+
+// ackLoss records a subscriber's acknowledgement, capped at the loss that has been reported so far.
+func (a *applyContext) ackLoss(o *pb.MetaAckLoss) outcome {
+	s := a.subs[o.Id]
+	if s == nil || s.State == Removing {
+		return outcome{code: codeNotFound}
+	}
+	acked := s.AckedLoss.Latest(rpc.PartitionLoss{AtMost: min(o.Loss.GetAtMost(), s.loss().AtMost), Unknown: o.Loss.GetUnknown()})
+	if acked != s.AckedLoss {
+		a.update(o.Id, func(s *Subscription) { s.AckedLoss = acked })
+	}
+	return outcome{}
+}
+
+// maxLosses bounds Subscription.Losses. Beyond it, the oldest known losses are merged into one entry without a router.
+const maxLosses = 32
+
+// addLoss returns a copy of losses with a router's report added. A final report makes the router's loss known; reopen
+// makes it unknown.
+func addLoss(losses []routerLoss, router routerID, messages uint64, final, reopen bool) []routerLoss {
+	losses = slices.Clone(losses)
+	i := slices.IndexFunc(losses, func(l routerLoss) bool { return l.routerID == router })
+	if i < 0 && reopen {
+		// One unknown loss covers all crashed incarnations of a router, so that a crash loop does not grow the record.
+		i = slices.IndexFunc(losses, func(l routerLoss) bool {
+			return l.Router == router.Router && l.Incarnation < router.Incarnation && !l.Known
+		})
+	}
+	if i < 0 {
+		i, losses = len(losses), append(losses, routerLoss{routerID: router})
+	}
+	losses[i].AtMost += messages
+	losses[i].Known = (losses[i].Known || final) && !reopen
+	for len(losses) > maxLosses {
+		oldest := slices.IndexFunc(losses, func(l routerLoss) bool { return l.Known && l.routerID != routerID{} })
+		if oldest < 0 {
+			return losses // the rest are still partitioned, so the cluster's size bounds them
+		}
+		sum := losses[oldest].AtMost
+		losses = slices.Delete(losses, oldest, oldest+1)
+		if len(losses) > 0 && losses[0].routerID == (routerID{}) {
+			losses[0].AtMost += sum
+		} else {
+			losses = slices.Insert(losses, 0, routerLoss{Known: true, AtMost: sum})
+		}
+	}
+	return losses
+}

@@ -1,0 +1,153 @@
+package meta
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// Group is the part of *raft.Group that a Leader uses.
+type Group interface {
+	Propose(turn uint64, data []byte, done func(result any, err error))
+	VerifyLeader(ctx context.Context) error
+	Watch(fn func(raft.Leadership)) (stop func())
+	Now() int64
+	Timeline() *clustertime.Timeline
+}
+
+var (
+	_ Group   = (*raft.Group)(nil)
+	_ Scanner = (*storage.State)(nil)
+)
+
+// Hub is the part of the node's *rpc.Hub that a Leader uses, bound to the meta group.
+type Hub interface {
+	Serve(term uint64, s rpc.Server) (stop func())
+	Handle(h rpc.Handler)
+}
+
+// OnHub adapts an *rpc.Hub to Hub.
+func OnHub(h *rpc.Hub) Hub { return onHub{h} }
+
+type onHub struct{ *rpc.Hub }
+
+func (h onHub) Serve(term uint64, s rpc.Server) func() {
+	return h.Hub.Serve(rpc.MetaGroup, term, s).Stop
+}
+func (h onHub) Handle(f rpc.Handler) { h.Hub.Handle(rpc.MetaGroup, f) }
+
+// Config configures a Leader. Machine, Group, Hub, Shards and Seed are required.
+type Config struct {
+	Machine *Machine
+	Group   Group
+	Hub     Hub
+	Shards  Shards
+
+	// Seed initializes a new cluster. In an existing cluster it is only compared with the state, and differences are
+	// logged as warnings.
+	Seed Seed
+
+	// TestHook is called before each iteration of the loop ("loop"). Tests block in it.
+	TestHook func(step string)
+
+	Logger     *slog.Logger          // default: discard
+	Registerer prometheus.Registerer // default: no metrics
+
+	// Lease is how long a router may go without hearing from the leader. Routers renew it after a third of that. The
+	// default and maximum is 2 s, so that most routers keep a valid lease across a change of leader.
+	Lease time.Duration
+	// LeaseSlack is how much longer than Lease the leader assumes a lease to last, to allow for clock drift. Default: a
+	// tenth of Lease.
+	LeaseSlack time.Duration
+	// TimeScale divides the default of Lease. It is for tests. Zero means 1.
+	TimeScale int
+	// ForgetAfter is how long a lost router stays in the state. Default: 10 minutes.
+	ForgetAfter time.Duration
+	// RequestTimeout is how long a request may take before it fails as unavailable. Default: 10 s.
+	RequestTimeout time.Duration
+	// MaxSubscriptions bounds the subscriptions in the cluster, including queues. Default: 100,000.
+	MaxSubscriptions int
+
+	// UndeleteWindow is how long a removed subscription can be restored with its backlog. Zero disables undelete.
+	UndeleteWindow time.Duration
+	// DiskPressure, if set, reports whether the disks need the space that deleted subscriptions take. It must not
+	// block.
+	DiskPressure func() bool
+
+	// Events, if set, is called when a subscription is created, removed or restored. It must not block.
+	Events func(rpc.Event)
+
+	// Unsafe is for tests only.
+	Unsafe Unsafe
+}
+
+// Unsafe disables safety mechanisms, so that tests can show that they are needed.
+type Unsafe struct {
+	// IgnoreLeases activates subscriptions without waiting for the routers, which breaks G2.
+	IgnoreLeases bool
+}
+
+// Seed is the initial state of a new cluster.
+type Seed struct {
+	Policy model.Policy
+	Shards uint32 // groups 1 to Shards store messages
+}
+
+func (c Config) withDefaults() Config {
+	setDefault(&c.Lease, 2*time.Second/time.Duration(max(c.TimeScale, 1)))
+	setDefault(&c.LeaseSlack, c.Lease/10)
+	setDefault(&c.ForgetAfter, 10*time.Minute)
+	setDefault(&c.RequestTimeout, 10*time.Second)
+	setDefault(&c.MaxSubscriptions, 100_000)
+	if c.Events == nil {
+		c.Events = func(rpc.Event) {}
+	}
+	if c.DiskPressure == nil {
+		c.DiskPressure = func() bool { return false }
+	}
+	if c.Logger == nil {
+		c.Logger = slog.New(slog.DiscardHandler)
+	}
+	return c
+}
+
+func setDefault[T comparable](v *T, d T) {
+	var zero T
+	if *v == zero {
+		*v = d
+	}
+}
+
+// Validate returns an error that names every invalid field. NewLeader calls it.
+func (c Config) Validate() error {
+	c = c.withDefaults()
+	var errs []error
+	check := func(invalid bool, format string, args ...any) {
+		if invalid {
+			errs = append(errs, fmt.Errorf("meta: "+format, args...))
+		}
+	}
+	check(c.Machine == nil, "Machine is missing")
+	check(c.Group == nil, "Group is missing")
+	check(c.Hub == nil, "Hub is missing")
+	check(c.Shards == nil, "Shards is missing")
+	check(c.Seed.Shards == 0, "Seed.Shards is 0")
+	if _, err := model.DecodePolicy(c.Seed.Policy.Encode()); err != nil {
+		check(true, "Seed.Policy: %v", err)
+	}
+	check(len(c.Seed.Policy.Encode()) > maxPolicyBytes, "Seed.Policy has more than %d bytes when encoded", maxPolicyBytes)
+	check(c.Lease < 30*time.Millisecond || c.Lease > 2*time.Second, "Lease %v is not between 30 ms and 2 s", c.Lease)
+	check(c.LeaseSlack < 0 || c.ForgetAfter < 0 || c.RequestTimeout < 0, "a duration is negative")
+	check(c.MaxSubscriptions < 0, "MaxSubscriptions is negative")
+	return errors.Join(errs...)
+}

@@ -1,0 +1,425 @@
+package meta
+
+import (
+	"math"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// leaseTable grants leases to routers and tracks which epoch each router has acknowledged. A router with a lease trusts
+// that it knows every address whose publishes must be stored. A subscription therefore becomes active only when every
+// router that may hold a lease has acknowledged the epoch of its interest (G2). These rules make that safe:
+//
+//   - A router counts its lease from sending the renewal. The leader counts it from receiving the renewal, and adds
+//     LeaseSlack. So the leader never considers a lease expired while the router still trusts it.
+//   - A lease is granted only after a quorum has verified the leadership since the renewal arrived, and a new leader
+//     assumes that every registered router got a lease at its election. So no lease of a deposed leader outlasts what
+//     its successor assumes.
+//   - A router is registered, and gets its first lease, only when it has acknowledged the newest epoch. Earlier
+//     activations did not wait for it, and a router that connects and then hangs delays none.
+//   - A lease is not renewed while the router has not acknowledged an epoch that is older than one lease. So an
+//     activation waits for at most two leases.
+//   - The expiry of a lease is committed before any subscription becomes active without that router. So every later
+//     leader knows which routers may have bypassed the subscription.
+type leaseTable struct {
+	*env
+	routers  map[routerID]*routerLease
+	sessions map[*rpc.Session]*routerLease
+	epochs   []epochAt // when this leader first saw each recent epoch, oldest first
+	waits    []epochWait
+}
+
+// newLeaseTable assumes that the previous leader has just granted a lease to every router that is not lost.
+func newLeaseTable(e *env) *leaseTable {
+	lt := &leaseTable{env: e, routers: map[routerID]*routerLease{}, sessions: map[*rpc.Session]*routerLease{}}
+	started := e.loop.Started()
+	lt.epochs = []epochAt{{e.machine.Epoch(), started}}
+	for _, r := range e.machine.listRouters() {
+		if r.LostIndex == 0 {
+			lt.routers[routerOf(r)] = &routerLease{id: routerOf(r), registered: true, leased: true, expires: lt.leaseEnd(started)}
+		}
+	}
+	return lt
+}
+
+// sessionServer implements rpc.Server. It forwards the events of the routers' sessions to the loop.
+type sessionServer struct{ leases *leaseTable }
+
+func (s sessionServer) Opened(session *rpc.Session, hello *pb.Hello) {
+	s.leases.loop.Post(func() { s.leases.sessionOpened(session, hello) })
+}
+
+func (s sessionServer) Received(session *rpc.Session, messages []rpc.Message) {
+	at := time.Now()
+	s.leases.loop.Post(func() {
+		for _, m := range messages {
+			s.leases.receive(session, m, at)
+		}
+	})
+}
+
+func (s sessionServer) Closed(session *rpc.Session, _ error) {
+	s.leases.loop.Post(func() { s.leases.sessionClosed(session) })
+}
+
+// routerLease is the leader's state for one incarnation of a router.
+type routerLease struct {
+	id      routerID
+	session *rpc.Session // nil while disconnected
+	// registered means that the applied state has the router and does not mark it as lost, so activations wait for it.
+	registered bool
+	leased     bool      // it may have held a lease since it was registered
+	expires    time.Time // when its lease has certainly ended
+	expiring   bool      // the expiry is being committed; no lease is granted meanwhile
+
+	registering    bool // the registration is being committed
+	ackedEpoch     uint64
+	sentEpoch      uint64 // the router's epoch once it has processed everything sent on the session
+	sentEpochKnown bool   // the session's first renewal has arrived
+}
+
+type epochAt struct {
+	epoch uint64
+	at    time.Time
+}
+
+type epochWait struct {
+	epoch uint64
+	fn    func()
+}
+
+// leaseEnd returns the time by which a lease has certainly ended if its renewal arrived at the given time.
+func (lt *leaseTable) leaseEnd(at time.Time) time.Time {
+	return at.Add(lt.cfg.Lease + lt.cfg.LeaseSlack)
+}
+
+// sessionOpened accepts a router's session, which replaces any earlier one of the same incarnation.
+func (lt *leaseTable) sessionOpened(s *rpc.Session, hello *pb.Hello) {
+	if hello.Term > lt.loop.Term() {
+		s.Refuse("")
+		return
+	}
+	router := routerID{Router: hello.Router, Incarnation: hello.Incarnation}
+	if router.Router == "" || router.Router != s.Node() {
+		lt.log.Error("refused a session whose router name differs from its node name", "node", s.Node(), "router", router.Router)
+		s.Close("router name does not match node name")
+		return
+	}
+	lease := lt.routers[router]
+	if lease == nil {
+		lease = &routerLease{id: router}
+		lt.routers[router] = lease
+	}
+	if lease.session != nil {
+		delete(lt.sessions, lease.session)
+		lease.session.Close("replaced by a new session")
+	}
+	lease.session, lease.sentEpoch, lease.sentEpochKnown = s, 0, false
+	lt.sessions[s] = lease
+	s.Send(&pb.Welcome{Term: lt.loop.Term()})
+	s.Flush()
+	for _, sub := range lt.machine.withLossFor(router) { // Notices from the previous session or leader may have been lost.
+		lease.sendLoss(sub)
+	}
+}
+
+func (lt *leaseTable) sessionClosed(s *rpc.Session) {
+	if lease := lt.sessions[s]; lease != nil {
+		delete(lt.sessions, s)
+		lease.session, lease.sentEpochKnown = nil, false
+	}
+}
+
+// receive handles a message that arrived on a router's session at the given time. Routers send only renewals.
+func (lt *leaseTable) receive(s *rpc.Session, m rpc.Message, at time.Time) {
+	lease := lt.sessions[s]
+	renew, ok := m.(*pb.RenewLease)
+	if lease == nil || !ok {
+		return
+	}
+	if renew.AckedEpoch > lt.machine.Epoch() {
+		// The router has heard from a newer leader, so this one is deposed and must not respond.
+		lt.disconnect(lease, "acknowledged an epoch that this leader does not know")
+		return
+	}
+	lease.ackedEpoch = max(lease.ackedEpoch, renew.AckedEpoch)
+	if !lease.sentEpochKnown || renew.AckedEpoch == 0 { // 0 requests the full state
+		lease.sentEpoch, lease.sentEpochKnown = renew.AckedEpoch, true
+	}
+	respond := func() {
+		lt.verifier.whenVerified(func() {
+			if lease.session == s {
+				lt.grant(lease, renew.Id, at)
+			}
+		})
+	}
+	switch {
+	case lease.registered && !lease.expiring:
+		respond()
+	case lease.ackedEpoch < lt.machine.Epoch():
+		lt.sendLease(lease, renew.Id, 0)
+	case !lease.registering:
+		lt.register(lease, respond)
+	}
+}
+
+// register commits a router's registration and then calls done. Activations wait for the router for one lease from then
+// on, so that it is not treated as partitioned just before it gets its first lease.
+func (lt *leaseTable) register(lease *routerLease, done func()) {
+	lease.registering = true
+	// This is applied after any pending expiry, so the router's state starts afresh.
+	lt.proposer.add(registerOp(lease.id), func(outcome) {
+		lease.registered, lease.leased, lease.expiring, lease.registering = true, false, false, false
+		lease.expires = lt.leaseEnd(time.Now())
+		lt.routers[lease.id] = lease
+		done()
+	})
+}
+
+func (lt *leaseTable) disconnect(lease *routerLease, reason string) {
+	if lease.session != nil {
+		delete(lt.sessions, lease.session)
+		lease.session.Close(reason)
+		lease.session, lease.sentEpochKnown = nil, false
+	}
+}
+
+// grant responds to a renewal that arrived at the given time. The caller has verified the leadership since then.
+func (lt *leaseTable) grant(lease *routerLease, renewalID uint64, at time.Time) {
+	if lease.expiring || !lease.registered {
+		return
+	}
+	needed := lt.machine.Epoch()
+	if lease.leased {
+		needed = lt.epochBefore(at.Add(-lt.cfg.Lease))
+	}
+	var durationMS uint32
+	if lease.ackedEpoch >= needed {
+		lease.leased = true
+		if until := lt.leaseEnd(at); until.After(lease.expires) {
+			lease.expires = until
+		}
+		durationMS = uint32(lt.cfg.Lease / time.Millisecond)
+		lt.metrics.leases.Inc()
+	} else {
+		lt.metrics.withheld.Inc()
+	}
+	lt.sendLease(lease, renewalID, durationMS)
+}
+
+// sendLease sends a router the changes that it needs to reach the current epoch. If durationMS is not 0, it also grants
+// the renewal.
+func (lt *leaseTable) sendLease(lease *routerLease, renewalID uint64, durationMS uint32) {
+	delta := lt.machine.deltaSince(lease.sentEpoch)
+	since := lease.sentEpoch
+	if delta.full {
+		since = 0
+	}
+	for {
+		update := &pb.LeaseUpdate{Epoch: delta.epoch, Full: delta.full, Since: since}
+		update.Add, delta.add = split(delta.add, rpc.MaxLeaseAddresses)
+		update.Queues, delta.queues = split(delta.queues, rpc.MaxLeaseAddresses-len(update.Add))
+		update.Remove, delta.remove = split(delta.remove, rpc.MaxLeaseAddresses-len(update.Add)-len(update.Queues))
+		update.More = len(delta.add)+len(delta.queues)+len(delta.remove) > 0
+		if !update.More {
+			// The router applies all parts, and the lease, when the last part arrives.
+			update.Id, update.DurationMs, update.Policy = renewalID, durationMS, delta.policy
+			if delta.full {
+				slots := lt.machine.Slots()
+				update.Slots = slots[:]
+			}
+		}
+		lease.session.Send(update)
+		if !update.More {
+			break
+		}
+	}
+	lease.sentEpoch = delta.epoch
+	lease.session.Flush()
+}
+
+func split(list []string, n int) (head, tail []string) {
+	n = min(n, len(list))
+	return list[:n:n], list[n:]
+}
+
+// announceEpoch sends a new epoch to all routers at once, so that an activation need not wait for their next renewals.
+func (lt *leaseTable) announceEpoch(epoch uint64) {
+	if epoch <= lt.epochs[len(lt.epochs)-1].epoch {
+		return
+	}
+	now := time.Now()
+	lt.epochs = append(lt.epochs, epochAt{epoch, now})
+	// grant never looks back this far, except at the newest such entry.
+	for len(lt.epochs) > 1 && now.Sub(lt.epochs[1].at) > 2*lt.cfg.Lease {
+		lt.epochs = lt.epochs[1:]
+	}
+	for _, lease := range lt.sessions {
+		if lease.sentEpochKnown && lease.sentEpoch < epoch {
+			lt.sendLease(lease, 0, 0)
+		}
+	}
+}
+
+// epochBefore returns the epoch that was current at the given time, or 0 if that was before this leader's election.
+func (lt *leaseTable) epochBefore(at time.Time) uint64 {
+	for i := len(lt.epochs) - 1; i >= 0; i-- {
+		if !lt.epochs[i].at.After(at) {
+			return lt.epochs[i].epoch
+		}
+	}
+	return 0
+}
+
+// expireLeases proposes the expiry of the leases that have ended. It returns the time of the next expiry, or zero.
+func (lt *leaseTable) expireLeases(now time.Time) (next time.Time) {
+	for router, lease := range lt.routers {
+		switch {
+		case !lease.registered || lease.expiring:
+			if !lease.registered && !lease.registering && lease.session == nil {
+				delete(lt.routers, router)
+			}
+		case !lease.expires.After(now):
+			lt.expireLease(lease)
+		case next.IsZero() || lease.expires.Before(next):
+			next = lease.expires
+		}
+	}
+	return next
+}
+
+func (lt *leaseTable) expireLease(lease *routerLease) {
+	lease.expiring = true
+	s := lease.session
+	lt.proposer.add(expireLeaseOp(lease.id), func(outcome) {
+		if lt.machine.superseded(lease.id) {
+			lt.log.Info("lease of a router's previous incarnation expired", "router", lease.id.Router, "incarnation", lease.id.Incarnation)
+		} else {
+			lt.log.Warn("router lease expired; subscriptions no longer wait for this router",
+				"router", lease.id.Router, "incarnation", lease.id.Incarnation)
+		}
+		lt.metrics.lost.Inc()
+		lease.registered, lease.expiring, lease.leased, lease.ackedEpoch = false, false, false, 0
+		if lease.session == s {
+			lt.disconnect(lease, "lease expired") // a live router reconnects
+		}
+	})
+}
+
+// withdraw handles a router's clean shutdown. The router accepts no more publishes, so activations neither wait for it
+// nor record a loss for it.
+func (lt *leaseTable) withdraw(q *request, in *pb.WithdrawRequest) {
+	router := routerID{Router: in.Router, Incarnation: in.Incarnation}
+	lease := lt.routers[router]
+	if lease != nil {
+		lease.expiring = true
+	}
+	lt.proposer.add(expireLeaseOp(router), nil)
+	lt.proposer.add(forgetOp(router), func(outcome) {
+		if lease != nil {
+			lease.registered, lease.expiring, lease.leased, lease.ackedEpoch = false, false, false, 0
+			lt.disconnect(lease, "withdrawn")
+		}
+		q.respond(nil)
+	})
+}
+
+// minAckedEpoch returns the newest epoch that all routers that may hold a lease have acknowledged.
+func (lt *leaseTable) minAckedEpoch() uint64 {
+	if lt.cfg.Unsafe.IgnoreLeases {
+		return math.MaxUint64
+	}
+	oldest := uint64(math.MaxUint64)
+	for _, lease := range lt.routers {
+		if lease.registered {
+			oldest = min(oldest, lease.ackedEpoch)
+		}
+	}
+	return oldest
+}
+
+// whenAcked calls fn once all routers that may hold a lease have acknowledged the epoch. The state may have changed by
+// then.
+func (lt *leaseTable) whenAcked(epoch uint64, fn func()) {
+	lt.waits = append(lt.waits, epochWait{epoch, fn})
+}
+
+// releaseWaiters runs the whenAcked callbacks that are due.
+func (lt *leaseTable) releaseWaiters() {
+	if len(lt.waits) == 0 {
+		return
+	}
+	acked := lt.minAckedEpoch()
+	waits := lt.waits
+	lt.waits = nil
+	for _, w := range waits {
+		if w.epoch <= acked {
+			w.fn()
+		} else {
+			lt.waits = append(lt.waits, w)
+		}
+	}
+}
+
+// notifyLinkEnded tells a router, if it is connected, to detach a link. This is best effort: the shard notifies the
+// router too.
+func (lt *leaseTable) notifyLinkEnded(to routerID, sub, gen uint64, condition amqp.Symbol, text string) {
+	lease := lt.routers[to]
+	if lease == nil || lease.session == nil {
+		return
+	}
+	lease.session.Send(&pb.LinkEnded{Sub: sub, Gen: gen, Condition: string(condition), Description: text})
+	lease.session.Flush()
+	lt.metrics.notices.Inc()
+}
+
+// notifyLoss sends a subscription's partition loss to the router of its latest link. Meta does not know where a queue's
+// consumers are, so for a queue it notifies every router.
+func (lt *leaseTable) notifyLoss(s *Subscription) {
+	if !s.Identity.Queue {
+		lt.routers[s.LinkRouter].sendLoss(s)
+		return
+	}
+	for _, lease := range lt.routers {
+		lease.sendLoss(s)
+	}
+}
+
+// sendLoss sends a subscription's partition loss, if it has any, to a connected router. lease may be nil.
+func (lease *routerLease) sendLoss(s *Subscription) {
+	if lease == nil || lease.session == nil || len(s.Losses) == 0 {
+		return
+	}
+	lease.session.Send(&pb.PartitionLossUpdate{Sub: s.ID, Loss: s.loss().Proto(), AckedLoss: s.AckedLoss.Proto()})
+	lease.session.Flush()
+}
+
+// notifyRemoved tells the router that had a removed subscription's link to detach it.
+func (lt *leaseTable) notifyRemoved(id uint64, out outcome, reason string) {
+	if out.previous != (routerID{}) {
+		lt.notifyLinkEnded(out.previous, id, out.gen, amqp.ErrCondResourceDeleted, reason)
+	}
+}
+
+// forgetRouters proposes to delete the routers that have been lost for longer than Config.ForgetAfter.
+func (lt *leaseTable) forgetRouters() {
+	cutoff := lt.cfg.Group.Now() - lt.cfg.ForgetAfter.Milliseconds()
+	for _, r := range lt.machine.listRouters() {
+		if r.LostIndex != 0 && r.ChangedAt < cutoff {
+			lt.proposer.add(forgetOp(routerOf(r)), nil)
+		}
+	}
+}
+
+func registerOp(id routerID) op {
+	return &pb.MetaRegisterRouter{Router: id.Router, Incarnation: id.Incarnation}
+}
+func expireLeaseOp(id routerID) op {
+	return &pb.MetaExpireLease{Router: id.Router, Incarnation: id.Incarnation}
+}
+func forgetOp(id routerID) op {
+	return &pb.MetaForgetRouter{Router: id.Router, Incarnation: id.Incarnation}
+}

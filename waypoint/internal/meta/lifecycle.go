@@ -1,0 +1,316 @@
+package meta
+
+import (
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// lifecycle takes each subscription through its steps:
+//
+//	creating:    start cursor (shard), add interest (meta), wait for routers, activate (meta)
+//	removing:    remove interest (meta), wait for routers, end cursor (shard), delete record (meta)
+//	idle queue:  remove interest (meta), wait for routers, end cursor if idle (shard), then removing
+//
+// "Wait for routers" lasts until every router that may hold a lease has acknowledged the change of interest.
+//
+// Every step is idempotent and the next one is derived from the state, so a new leader continues where the last one
+// stopped. A creation is finished even if no request waits for it any more: an attach without a response may have
+// succeeded, and the client finds the subscription when it retries. Only a removal, or a refusal by the shard, undoes a
+// creation.
+type lifecycle struct {
+	*env
+	leases   *leaseTable
+	shardOps *shardCaller
+	quotas   *quotaLedger
+
+	// All maps are keyed by subscription ID.
+	tasks       map[uint64]*task
+	parked      map[uint64][]parked   // requests that wait for the subscription's next step
+	changing    map[uint64]struct{}   // a change of limits is being committed
+	startErrors map[uint64]*rpc.Error // the shard refused the cursor; the waiting requests get this error
+	createdAt   map[uint64]time.Time  // when this leader proposed the creation, for the activation metric
+	orphans     map[uint64]struct{}   // queues that the policy no longer declares, but that are still in use
+}
+
+func newLifecycle(e *env, leases *leaseTable, shardOps *shardCaller, quotas *quotaLedger) *lifecycle {
+	return &lifecycle{
+		env: e, leases: leases, shardOps: shardOps, quotas: quotas,
+		tasks: map[uint64]*task{}, parked: map[uint64][]parked{}, changing: map[uint64]struct{}{},
+		startErrors: map[uint64]*rpc.Error{}, createdAt: map[uint64]time.Time{}, orphans: map[uint64]struct{}{},
+	}
+}
+
+// startError returns the error with which the shard refused a new subscription's cursor, or nil.
+func (lc *lifecycle) startError(id uint64) *rpc.Error { return lc.startErrors[id] }
+
+// isOrphan reports whether a queue was found to be in use after the policy had stopped declaring it.
+func (lc *lifecycle) isOrphan(id uint64) bool {
+	_, ok := lc.orphans[id]
+	return ok
+}
+
+// task exists while a subscription has steps left. It is busy while a step is in progress.
+type task struct{ busy bool }
+
+// advance starts a subscription's next step, unless one is in progress, and retries the requests that are parked on it.
+func (lc *lifecycle) advance(id uint64) {
+	s := lc.machine.sub(id)
+	if s == nil {
+		delete(lc.tasks, id)
+		delete(lc.createdAt, id)
+		delete(lc.orphans, id)
+		lc.unpark(id)
+		delete(lc.startErrors, id)
+		return
+	}
+	t := lc.tasks[id]
+	if t == nil {
+		t = &task{}
+		lc.tasks[id] = t
+	}
+	if _, changing := lc.changing[id]; t.busy || changing {
+		return
+	}
+	switch {
+	case s.State == Creating && !s.HasInterest:
+		lc.startCursor(t, s)
+	case s.State == Creating:
+		lc.whenEpochAcked(t, s, func() {
+			lc.commitStep(t, id, &pb.MetaActivate{Id: id, UndeleteMs: lc.cfg.UndeleteWindow.Milliseconds()})
+		})
+	case s.State == Active && lc.quotas.allowedLimits(s) != s.Limits:
+		limits := lc.quotas.allowedLimits(s) // the policy or the owner's free quota has changed
+		lc.changeLimits(s, limits, &pb.MetaAdjustLimits{Id: id, Limits: limits.Encode()}, func(outcome) {})
+	case (s.State == Active || s.State == Deleted) && s.ShardLimitsVersion != s.LimitsVersion:
+		lc.sendLimits(t, s)
+	case s.State == Deleted:
+		delete(lc.tasks, id)
+	case s.State == Active && s.Identity.Queue && s.HasInterest && !lc.machine.allowsQueue(s):
+		lc.commitStep(t, id, &pb.MetaRemoveInterest{Id: id}) // the policy changed during the creation
+	case s.isRetiring():
+		lc.retire(t, s)
+	case s.State == Active:
+		delete(lc.tasks, id)
+		lc.observeActive(s)
+		if s.Replaces != 0 && lc.machine.sub(s.Replaces) != nil {
+			lc.advance(s.Replaces)
+		}
+	case s.HasInterest:
+		lc.commitStep(t, id, &pb.MetaRemoveInterest{Id: id})
+	default:
+		lc.whenEpochAcked(t, s, func() { lc.endCursor(t, s) })
+	}
+	lc.unpark(id)
+}
+
+// commitStep commits an operation and then advances the subscription.
+func (lc *lifecycle) commitStep(t *task, id uint64, o op) {
+	t.busy = true
+	lc.proposer.add(o, func(outcome) {
+		t.busy = false
+		lc.advance(id)
+	})
+}
+
+// whenEpochAcked calls fn at once if the routers have acknowledged s.Epoch. Otherwise it waits for them and advances
+// the subscription again instead, because its state may have changed meanwhile.
+func (lc *lifecycle) whenEpochAcked(t *task, s *Subscription, fn func()) {
+	if s.Epoch <= lc.leases.minAckedEpoch() {
+		fn()
+		return
+	}
+	t.busy = true
+	lc.leases.whenAcked(s.Epoch, func() {
+		t.busy = false
+		lc.advance(s.ID)
+	})
+}
+
+func (lc *lifecycle) startCursor(t *task, s *Subscription) {
+	version := s.LimitsVersion
+	start := &pb.StartCursor{
+		Sub: s.ID, Address: s.Address, Selector: s.Selector, Owner: s.Identity.Owner,
+		Name: s.Name(), Limits: s.Limits.Encode(), Shared: s.Identity.Queue,
+	}
+	lc.callShard(t, s, shardOp{start: start, done: func(refusal *rpc.Error) {
+		if refusal != nil {
+			lc.log.Warn("shard refused a new subscription", "subscription", s.Name(), "id", s.ID, "error", refusal)
+			lc.startErrors[s.ID] = refusal
+			lc.commitStep(t, s.ID, &pb.MetaRemove{Id: s.ID, Reason: "refused by the shard: " + refusal.Error()})
+			return
+		}
+		lc.commitStep(t, s.ID, &pb.MetaAddInterest{Id: s.ID, ShardLimitsVersion: version})
+	}})
+}
+
+func (lc *lifecycle) sendLimits(t *task, s *Subscription) {
+	version := s.LimitsVersion
+	lc.callShard(t, s, shardOp{limits: cursorLimits(s), done: func(refusal *rpc.Error) {
+		if refusal != nil {
+			// The limits were checked against the policy, so the nodes' versions must disagree. Retrying would not
+			// help.
+			lc.log.Error("shard refused a subscription's limits", "subscription", s.Name(), "id", s.ID, "error", refusal)
+		}
+		lc.commitStep(t, s.ID, &pb.MetaLimitsApplied{Id: s.ID, Version: version})
+	}})
+}
+
+func (lc *lifecycle) endCursor(t *task, s *Subscription) {
+	lc.callShard(t, s, shardOp{end: s.ID, done: func(*rpc.Error) { lc.commitStep(t, s.ID, &pb.MetaFinishRemoval{Id: s.ID}) }})
+}
+
+// callShard sends an operation to the subscription's shard, and keeps the task busy until it is done.
+func (lc *lifecycle) callShard(t *task, s *Subscription, o shardOp) {
+	t.busy = true
+	done := o.done
+	o.done = func(refusal *rpc.Error) {
+		t.busy = false
+		done(refusal)
+	}
+	lc.shardOps.add(lc.machine.shard(s.Address), o)
+}
+
+// observeActive logs and measures the activation of a subscription that this leader created.
+func (lc *lifecycle) observeActive(s *Subscription) {
+	if started, ok := lc.createdAt[s.ID]; ok {
+		delete(lc.createdAt, s.ID)
+		lc.metrics.activation.Observe(time.Since(started).Seconds())
+		lc.log.Info("durable subscription is active", "subscription", s.Name(), "id", s.ID, "address", s.Address, "owner", s.Identity.Owner)
+	}
+}
+
+// parked is a request that waits for a subscription's next step.
+type parked struct {
+	q     *request
+	retry func()
+}
+
+// park calls retry after the subscription's next step, unless the request is complete by then.
+func (lc *lifecycle) park(id uint64, q *request, retry func()) {
+	lc.parked[id] = append(lc.parked[id], parked{q, retry})
+}
+
+func (lc *lifecycle) unpark(id uint64) {
+	list := lc.parked[id]
+	if len(list) == 0 {
+		return
+	}
+	delete(lc.parked, id)
+	for _, p := range list {
+		if !p.q.answered {
+			p.retry()
+		}
+	}
+}
+
+// dropFinishedWaiters forgets the parked requests that have timed out.
+func (lc *lifecycle) dropFinishedWaiters() {
+	for id, list := range lc.parked {
+		if list = slices.DeleteFunc(list, func(p parked) bool { return p.q.answered }); len(list) == 0 {
+			delete(lc.parked, id)
+		} else {
+			lc.parked[id] = list
+		}
+	}
+}
+
+// planLimits returns the wanted limits, reduced to the owner's quota. If that depends on pending operations, it returns
+// false and calls retry later.
+func (lc *lifecycle) planLimits(q *request, s *Subscription, wanted model.Limits, retry func()) (limits model.Limits, ok bool) {
+	if _, changing := lc.changing[s.ID]; changing {
+		lc.park(s.ID, q, retry)
+		return limits, false
+	}
+	return lc.quotas.admitLimits(q, s, wanted, retry)
+}
+
+// changeLimits commits o, which sets the subscription's limits to limits. Each change is computed from the previous
+// one, so further changes and steps wait until it has been applied.
+func (lc *lifecycle) changeLimits(s *Subscription, limits model.Limits, o op, done func(outcome)) {
+	lc.changing[s.ID] = struct{}{}
+	release := lc.quotas.reserve(s.Identity.Owner, 0, limits.MaxBytes-min(limits.MaxBytes, s.Limits.MaxBytes))
+	lc.proposer.add(o, func(out outcome) {
+		delete(lc.changing, s.ID)
+		lc.advance(s.ID)
+		done(out)
+		release()
+	})
+}
+
+// ensureTask makes sure that a subscription advances, so that the requests parked on it are retried.
+func (lc *lifecycle) ensureTask(id uint64) {
+	if lc.tasks[id] == nil {
+		lc.loop.Post(func() { lc.advance(id) })
+	}
+}
+
+// create commits a new subscription and starts its first step.
+func (lc *lifecycle) create(c *pb.MetaCreate, done func(outcome)) {
+	started := time.Now()
+	release := lc.quotas.reserveCreation(c)
+	lc.proposer.add(c, func(out outcome) {
+		lc.quotas.creationApplied(c)
+		defer release()
+		if out.code == codeOK {
+			lc.createdAt[out.id] = started
+			lc.advance(out.id)
+		}
+		done(out)
+	})
+}
+
+// commitRemoval commits the removal of a subscription and responds to the request.
+func (lc *lifecycle) commitRemoval(q *request, s *Subscription, o *pb.MetaRemove) {
+	reason := o.Reason
+	lc.proposer.add(o, func(out outcome) {
+		if out.code == codeStale {
+			q.fail(refusal(amqp.ErrCondStolen, "subscription %q has since been attached by another link", s.Name()))
+			return
+		}
+		if reason == removedByOperator { // a link that unsubscribes needs no notice
+			lc.leases.notifyRemoved(s.ID, out, reason)
+		}
+		lc.log.Info("removing a durable subscription", "subscription", s.Name(), "id", s.ID, "address", s.Address, "reason", reason)
+		if s.Identity.Queue {
+			lc.respondWhenRemoved(q, s.ID)
+		} else {
+			q.respond(nil)
+		}
+		lc.advance(s.ID)
+	})
+}
+
+// respondWhenRemoved responds once a queue's record is gone. Until then routers may still store publishes in the queue,
+// which would be removed with it.
+func (lc *lifecycle) respondWhenRemoved(q *request, id uint64) {
+	if lc.machine.sub(id) == nil {
+		q.respond(nil)
+		return
+	}
+	lc.park(id, q, func() { lc.respondWhenRemoved(q, id) })
+}
+
+// resumeUnfinished advances every subscription that has steps left but no task.
+func (lc *lifecycle) resumeUnfinished() {
+	for _, id := range lc.machine.listUnfinished() {
+		if lc.tasks[id] == nil {
+			lc.advance(id)
+		}
+	}
+}
+
+// cursorLimits returns the mutable settings of a subscription's cursor. A deleted subscription never blocks publishers.
+func cursorLimits(s *Subscription) *pb.CursorLimits {
+	limits := s.Limits
+	if s.State == Deleted {
+		limits.Overflow = model.OverflowDropOldest
+	}
+	return &pb.CursorLimits{Sub: s.ID, Limits: limits.Encode(), Version: s.LimitsVersion, Name: s.Name(), Removed: s.State == Deleted}
+}
+
+const removedByOperator = "removed by an operator"

@@ -1,0 +1,92 @@
+package meta
+
+import (
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// beginRetiring returns the first step in removing a queue if it is empty. Without an interest, routers withhold
+// publishes to a queue that the policy declares, but would treat an auto-created one as a topic. So that one keeps its
+// interest, and its shard refuses the publishes that arrive after it has ended the cursor.
+func beginRetiring(s *Subscription) op {
+	if s.autoCreated() {
+		return &pb.MetaRetireQueue{Id: s.ID}
+	}
+	return &pb.MetaRemoveInterest{Id: s.ID}
+}
+
+// retireUndeclaredQueues removes the interest of the queues that policy does not allow. Called just before a policy is
+// proposed, it takes effect no later than the policy, so no router stores messages that cannot be consumed.
+func (lc *lifecycle) retireUndeclaredQueues(policy *model.Policy) {
+	for _, s := range lc.machine.queuesNotAllowedBy(policy) {
+		lc.proposer.add(&pb.MetaRemoveInterest{Id: s.ID}, func(outcome) { lc.advance(s.ID) })
+	}
+}
+
+// retire removes a retiring queue if its shard finds neither links nor a backlog. Otherwise the queue returns to
+// service if the policy allows it. If not, it stays as an orphan until it is empty, removed or declared again.
+func (lc *lifecycle) retire(t *task, s *Subscription) {
+	lc.whenEpochAcked(t, s, func() {
+		lc.callShard(t, s, shardOp{endIfIdle: s.ID, done: func(busy *rpc.Error) {
+			switch {
+			case busy == nil:
+				lc.log.Info("removing an unused queue", "address", s.Address, "id", s.ID)
+				lc.commitStep(t, s.ID, &pb.MetaRemove{Id: s.ID, Reason: "unused"})
+			case lc.machine.allowsQueue(s):
+				delete(lc.orphans, s.ID)
+				lc.commitStep(t, s.ID, &pb.MetaAddInterest{Id: s.ID, ShardLimitsVersion: s.ShardLimitsVersion})
+			default:
+				lc.warnOrphan(s)
+				delete(lc.tasks, s.ID) // the next tick checks again
+				lc.unpark(s.ID)
+			}
+		}})
+	})
+}
+
+// removeQueueIfEmpty removes a queue at an operator's request, unless it has a backlog: a queue cannot be undeleted. As
+// in retire, routers stop publishing before the shard checks, so the check sees every accepted message.
+func (lc *lifecycle) removeQueueIfEmpty(q *request, s *Subscription) {
+	if s.State == Creating || lc.tasks[s.ID] != nil {
+		lc.park(s.ID, q, func() {
+			if current := lc.machine.sub(s.ID); current == nil || current.State == Removing {
+				lc.respondWhenRemoved(q, s.ID)
+			} else {
+				lc.removeQueueIfEmpty(q, current)
+			}
+		})
+		lc.ensureTask(s.ID)
+		return
+	}
+	t := &task{busy: true} // blocks other steps
+	lc.tasks[s.ID] = t
+	lc.proposer.add(beginRetiring(s), func(outcome) {
+		lc.leases.whenAcked(lc.machine.Epoch(), func() {
+			lc.callShard(t, s, shardOp{endIfEmpty: s.ID, done: func(notEmpty *rpc.Error) { lc.finishQueueRemoval(q, t, s, notEmpty) }})
+		})
+	})
+}
+
+func (lc *lifecycle) finishQueueRemoval(q *request, t *task, s *Subscription, notEmpty *rpc.Error) {
+	if notEmpty != nil {
+		q.fail(refusal(amqp.ErrCondPreconditionFailed,
+			"queue %q has a backlog, and a removed queue cannot be restored; pass --now to remove it with its messages", s.Address))
+		lc.advance(s.ID) // retire returns it to service
+		return
+	}
+	lc.log.Info("removing a queue", "address", s.Address, "id", s.ID, "reason", removedByOperator)
+	lc.respondWhenRemoved(q, s.ID)
+	lc.commitStep(t, s.ID, &pb.MetaRemove{Id: s.ID, Reason: removedByOperator})
+}
+
+func (lc *lifecycle) warnOrphan(s *Subscription) {
+	if _, warned := lc.orphans[s.ID]; warned {
+		return
+	}
+	lc.orphans[s.ID] = struct{}{}
+	lc.log.Warn("the policy no longer declares this queue, but it still has messages or consumers; declare it again, "+
+		"or remove it with posthouse subscription rm --now",
+		"address", s.Address, "id", s.ID)
+}

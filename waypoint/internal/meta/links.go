@@ -1,0 +1,309 @@
+package meta
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// linkService handles the requests that routers make for their subscriber links.
+type linkService struct {
+	*env
+	leases    *leaseTable
+	quotas    *quotaLedger
+	lifecycle *lifecycle
+}
+
+// Bounds on names, addresses and capabilities, so that hundreds of subscriptions fit into one message.
+const (
+	maxNameBytes    = 1024
+	maxCapabilities = 16
+)
+
+// open attaches a link. It finds or creates the subscription, waits until it is active and its shard has the requested
+// limits, and commits a new generation.
+func (ls *linkService) open(q *request, in *pb.OpenRequest) {
+	if err := checkOpen(in); err != nil {
+		q.fail(err)
+		return
+	}
+	in.Identity = canonical(in.Identity)
+	ls.continueOpen(q, &pendingOpen{in: in})
+}
+
+// canonical drops the container-id and link name from an identity that has a name, since they then only describe the
+// requesting link.
+func canonical(i *pb.Identity) *pb.Identity {
+	if i.Name != "" {
+		return &pb.Identity{Owner: i.Owner, Name: i.Name, Queue: i.Queue}
+	}
+	return i
+}
+
+// pendingOpen is the progress of an open request.
+type pendingOpen struct {
+	in             *pb.OpenRequest
+	created        bool
+	limitsRecorded bool   // the link's requested limits have been committed
+	awaited        uint64 // the subscription that the request last waited for
+}
+
+func checkOpen(in *pb.OpenRequest) error {
+	if err := checkSubscription(in.Identity, in.Address, in.Selector, in.Terminus); err != nil {
+		return err
+	}
+	if in.Router == "" {
+		return refusal(amqp.ErrCondInvalidField, "the request names no router")
+	}
+	return nil
+}
+
+func checkSubscription(identity *pb.Identity, address, selector string, terminus *pb.Terminus) error {
+	switch {
+	case identity.GetName() == "" && identity.GetLinkName() == "":
+		return refusal(amqp.ErrCondInvalidField, "the subscription has no name")
+	case address == "":
+		return refusal(amqp.ErrCondInvalidField, "the source has no address")
+	case strings.HasPrefix(address, "$") && !strings.HasPrefix(address, rpc.EventsPrefix):
+		return refusal(amqp.ErrCondNotAllowed, "cannot subscribe durably to %q: addresses that begin with $ belong to the routers", address)
+	}
+	fields := map[string]string{
+		"owner": identity.Owner, "subscription": identity.Name, "container-id": identity.ContainerId, "link name": identity.LinkName,
+		"address": address,
+	}
+	for field, text := range fields {
+		if len(text) > maxNameBytes {
+			return refusal(amqp.ErrCondInvalidField, "the %s has %d bytes; at most %d are allowed", field, len(text), maxNameBytes)
+		}
+	}
+	if err := checkSelector(selector); err != nil {
+		return err
+	}
+	capabilities := terminus.GetCapabilities()
+	if len(capabilities) > maxCapabilities || slices.ContainsFunc(capabilities, func(c string) bool { return len(c) > maxNameBytes }) {
+		return refusal(amqp.ErrCondInvalidField, "the source has too many capabilities, or one that is too long")
+	}
+	switch terminus.GetExpiryPolicy() {
+	case "", "link-detach", "session-end", "connection-close", "never":
+		return nil
+	}
+	return refusal(amqp.ErrCondInvalidField, "unknown expiry-policy %q", terminus.GetExpiryPolicy())
+}
+
+// checkStorable refuses an address whose messages are never stored.
+func checkStorable(policy *model.Policy, address string) *rpc.Error {
+	if d := policy.For(address).Distribution; d.Anycast() {
+		return refusal(amqp.ErrCondNotAllowed,
+			"cannot subscribe durably to %q: each of its messages goes to one consumer (distribution: %s in its policy)", address, d)
+	}
+	return nil
+}
+
+// continueOpen takes the next step of an open request. It reads the state afresh each time, because anything may have
+// changed since the last step.
+func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
+	if q.answered {
+		return
+	}
+	if err := ls.lifecycle.startError(o.awaited); err != nil {
+		q.fail(err)
+		return
+	}
+	current, replacement := ls.machine.find(o.in.Identity)
+	for _, s := range []*Subscription{current, replacement} {
+		if s != nil && s.Identity.Owner != o.in.Identity.Owner {
+			q.fail(errNotOwner(s))
+			return
+		}
+	}
+	switch {
+	case replacement != nil:
+		ls.await(q, o, replacement.ID) // decide once the replacement is active or has failed
+	case current == nil:
+		ls.create(q, o, 0)
+	case current.State == Creating:
+		ls.await(q, o, current.ID)
+	case current.Address != o.in.Address, current.Selector != o.in.Selector && !o.in.KeepSelector:
+		if current.Identity.Name != "" {
+			q.fail(errRedefined(current, o.in))
+			return
+		}
+		// JMS: changing the topic or the selector of a durable subscription replaces it. The old backlog is removed
+		// only once the new subscription is active.
+		ls.create(q, o, current.ID)
+	case !o.limitsRecorded && current.ClientLimits != rpc.Limits(o.in.Limits).Or(current.ClientLimits):
+		ls.applyClientLimits(q, o, current)
+	case current.ShardLimitsVersion != current.LimitsVersion, ls.quotas.allowedLimits(current) != current.Limits:
+		ls.await(q, o, current.ID)
+	default:
+		ls.attach(q, o, current)
+	}
+}
+
+// errRedefined refuses a link that would replace a subscription named by posthouse:subscription, and drop its backlog.
+func errRedefined(s *Subscription, in *pb.OpenRequest) *rpc.Error {
+	field, stored, requested := "address", s.Address, in.Address
+	if stored == requested {
+		field, stored, requested = "selector", s.Selector, in.Selector
+	}
+	return refusal(amqp.ErrCondPreconditionFailed,
+		"subscription %q has the %s %q, not %q; correct the %s, use another name, or remove the subscription first",
+		s.Name(), field, stored, requested, field)
+}
+
+// await continues an open request after the next step of subscription id.
+func (ls *linkService) await(q *request, o *pendingOpen, id uint64) {
+	o.awaited = id
+	ls.lifecycle.park(id, q, func() { ls.continueOpen(q, o) })
+	ls.lifecycle.ensureTask(id)
+}
+
+// create creates the subscription for an open request. replaces is the subscription that has the name now, or 0.
+func (ls *linkService) create(q *request, o *pendingOpen, replaces uint64) {
+	if !ls.quotas.admitToCluster(q, func() { ls.continueOpen(q, o) }) {
+		return
+	}
+	policy, _ := ls.machine.Policy()
+	if err := checkStorable(policy, o.in.Address); err != nil {
+		q.fail(err)
+		return
+	}
+	limits, _ := policy.Resolve(o.in.Address, rpc.Limits(o.in.Limits))
+	terminus := o.in.Terminus
+	if leavesLifetimeOpen(terminus) {
+		terminus = neverExpiring(terminus)
+	}
+	c := &pb.MetaCreate{
+		Identity: o.in.Identity, Address: o.in.Address, Selector: o.in.Selector, Terminus: terminus, ClientLimits: o.in.Limits,
+		Limits: limits.Encode(), CreatedBy: createdByLink, Replaces: replaces,
+	}
+	if !ls.quotas.admitSelector(q, c) || !ls.quotas.admitNew(q, c, false, func() { ls.continueOpen(q, o) }) {
+		return
+	}
+	ls.lifecycle.create(c, func(out outcome) {
+		if out.code == codeOK {
+			o.created, o.limitsRecorded, o.awaited = true, true, out.id
+			if old := ls.machine.sub(replaces); old != nil {
+				ls.log.Warn("a link is replacing a durable subscription; the old backlog will be removed",
+					"subscription", old.Name(), "id", old.ID, "new-id", out.id,
+					"address", old.Address, "new-address", c.Address, "selector", old.Selector, "new-selector", c.Selector)
+			}
+		}
+		ls.continueOpen(q, o)
+	})
+}
+
+// applyClientLimits records the limits that a link requests. They take effect except where the operator has set a limit.
+func (ls *linkService) applyClientLimits(q *request, o *pendingOpen, s *Subscription) {
+	policy, _ := ls.machine.Policy()
+	client := rpc.Limits(o.in.Limits).Or(s.ClientLimits)
+	wanted, _ := policy.Resolve(s.Address, s.OperatorLimits.Or(client))
+	limits, ok := ls.lifecycle.planLimits(q, s, wanted, func() { ls.continueOpen(q, o) })
+	if !ok {
+		return
+	}
+	set := &pb.MetaSetLimits{Id: s.ID, OperatorLimits: s.OperatorLimits.Encode(), ClientLimits: client.Encode(), Limits: limits.Encode()}
+	ls.lifecycle.changeLimits(s, limits, set, func(outcome) {
+		o.limitsRecorded = true
+		ls.continueOpen(q, o)
+	})
+}
+
+// leavesLifetimeOpen reports whether a link says nothing about its subscription's lifetime, like one that only sets
+// posthouse:subscription. Its source has the defaults, by which it would end with the session (3.5.3). Taking that
+// literally would remove the backlog that the name is meant to preserve.
+func leavesLifetimeOpen(t *pb.Terminus) bool {
+	return t.GetDurable() == 0 && t.GetTimeout() == 0 && (t.GetExpiryPolicy() == "" || t.GetExpiryPolicy() == "session-end")
+}
+
+// attach commits a new generation for the link, notifies the router of the previous link, and responds.
+func (ls *linkService) attach(q *request, o *pendingOpen, s *Subscription) {
+	attach := &pb.MetaAttach{Id: s.ID, Router: o.in.Router, Incarnation: o.in.Incarnation}
+	if !leavesLifetimeOpen(o.in.Terminus) {
+		attach.Terminus = o.in.Terminus
+	}
+	ls.proposer.add(attach, func(out outcome) {
+		if out.code != codeOK {
+			ls.continueOpen(q, o)
+			return
+		}
+		if out.previous != (routerID{}) {
+			ls.leases.notifyLinkEnded(out.previous, s.ID, out.gen-1, amqp.ErrCondStolen, "the subscription was attached by another link")
+		}
+		current := ls.machine.sub(s.ID)
+		if current == nil {
+			current = s
+		}
+		q.respond(&pb.OpenResponse{
+			Sub: s.ID, Gen: out.gen, Name: s.Name(), Address: s.Address, Selector: s.Selector,
+			Terminus: current.Terminus, Limits: current.Limits.Encode(),
+			Shards: []uint32{ls.machine.shard(s.Address)}, Created: o.created, Loss: current.loss().Proto(),
+			AckedLoss: current.AckedLoss.Proto(),
+		})
+	})
+}
+
+// lookup finds a subscription without attaching to it, for a link with a null source.
+func (ls *linkService) lookup(q *request, in *pb.LookupRequest) {
+	if q.answered {
+		return
+	}
+	s, _ := ls.machine.find(in.Identity)
+	switch {
+	case s == nil:
+		q.fail(errNotFound(displayName(in.Identity)))
+	case s.Identity.Owner != in.Identity.GetOwner():
+		q.fail(errNotOwner(s))
+	case s.State == Creating:
+		ls.lifecycle.park(s.ID, q, func() { ls.lookup(q, in) })
+		ls.lifecycle.ensureTask(s.ID)
+	default:
+		q.respond(&pb.LookupResponse{
+			Sub: s.ID, Name: s.Name(), Address: s.Address, Selector: s.Selector, Terminus: s.Terminus, Limits: s.Limits.Encode(),
+			Loss: s.loss().Proto(), AckedLoss: s.AckedLoss.Proto(),
+		})
+	}
+}
+
+// remove unsubscribes a link. It responds once the removal is committed and the name is free. The remaining steps
+// follow under whichever leader.
+func (ls *linkService) remove(q *request, in *pb.RemoveRequest) {
+	s := ls.machine.sub(in.Sub)
+	switch {
+	case s == nil:
+		q.respond(nil)
+	case s.Identity.Owner != in.Owner:
+		q.fail(errNotOwner(s))
+	default:
+		ls.lifecycle.commitRemoval(q, s, &pb.MetaRemove{
+			Id: s.ID, Gen: in.Gen, Reason: "unsubscribed", UndeleteMs: ls.cfg.UndeleteWindow.Milliseconds(),
+		})
+	}
+}
+
+var detachEvents = map[string]detachEvent{"link-detach": linkDetached, "session-end": sessionEnded, "connection-close": connectionClosed}
+
+// detach records that a link has ended.
+func (ls *linkService) detach(q *request, in *pb.ReportDetachRequest) {
+	event, ok := detachEvents[in.Event]
+	if !ok {
+		q.fail(refusal(amqp.ErrCondInvalidField, "unknown detach event %q", in.Event))
+		return
+	}
+	ls.proposer.add(&pb.MetaDetach{Id: in.Sub, Gen: in.Gen, Event: uint32(event)}, func(outcome) { q.respond(nil) })
+}
+
+func checkSelector(text string) error {
+	if text == "" {
+		return nil
+	}
+	if _, err := selector.Parse(text); err != nil {
+		return refusal(amqp.ErrCondInvalidField, "invalid selector %q: %v", text, err)
+	}
+	return nil
+}

@@ -1,0 +1,78 @@
+package meta
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// lossService records the publishes that partitioned routers did not store, and which of these losses the subscribers
+// have acknowledged.
+//
+// A subscriber learns of its loss from the response to its attach, and from a notice to its router whenever the loss
+// changes. Notices are sent again when a router opens a session, so a lost notice is harmless.
+type lossService struct {
+	*env
+	leases *leaseTable
+	queues *queueService
+}
+
+// ack records how much of its partition loss a subscriber has acknowledged.
+func (lo *lossService) ack(q *request, in *pb.AckLossRequest) {
+	lo.proposer.add(&pb.MetaAckLoss{Id: in.Sub, Loss: in.Loss}, func(outcome) {
+		q.respond(nil)
+		if s := lo.machine.sub(in.Sub); s != nil {
+			lo.leases.notifyLoss(s)
+		}
+	})
+}
+
+// report records the publishes that a router accepted without storing them while it had no lease.
+func (lo *lossService) report(q *request, in *pb.ReportLossRequest) {
+	o := &pb.MetaReportLoss{
+		Router: in.Router, Incarnation: in.Incarnation, Period: in.Period, Other: in.Other, Epoch: in.Epoch, Incomplete: in.Incomplete,
+	}
+	o.Counts = boundReport(in.Counts, &o.Other)
+	lo.queues.ensureDeclaredQueues(q, o.Counts, func() { lo.commitReport(q, in, o) })
+}
+
+func (lo *lossService) commitReport(q *request, in *pb.ReportLossRequest, o *pb.MetaReportLoss) {
+	lo.proposer.add(o, func(out outcome) {
+		if out.code == codeNotFound {
+			q.fail(&rpc.UnavailableError{Text: "the router is not registered"})
+			return
+		}
+		lo.log.Warn("router reported publishes that were not stored during a partition",
+			"router", in.Router, "incarnation", in.Incarnation, "period", in.Period,
+			"from", time.UnixMilli(in.From), "until", time.UnixMilli(in.Until), "addresses", len(in.Counts), "others", in.Other,
+			"incomplete", in.Incomplete)
+		q.respond(nil)
+		for _, s := range lo.machine.withLossFrom(o.Router) {
+			lo.leases.notifyLoss(s)
+		}
+	})
+}
+
+// maxReportBytes bounds the addresses of one report in the log.
+const maxReportBytes = 256 << 10
+
+// boundReport returns the counts that fit into maxReportBytes, and adds the remainder to other. It keeps the highest
+// counts, because other is charged to many subscriptions.
+func boundReport(counts []*pb.AddressCount, other *uint64) []*pb.AddressCount {
+	counts = slices.Clone(counts)
+	slices.SortStableFunc(counts, func(a, b *pb.AddressCount) int { return cmp.Compare(b.Messages, a.Messages) })
+	var bounded []*pb.AddressCount
+	bytes := 0
+	for _, c := range counts {
+		if size := len(c.Address) + 16; len(c.Address) > maxNameBytes || bytes+size > maxReportBytes {
+			*other += c.Messages
+		} else {
+			bounded = append(bounded, c)
+			bytes += size
+		}
+	}
+	return bounded
+}

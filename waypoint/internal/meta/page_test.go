@@ -1,0 +1,43 @@
+package meta
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// Long names make a page shorter, not larger.
+func TestListPageSizeIsBounded(t *testing.T) {
+	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
+		const all = 200
+		long := strings.Repeat("\x01", maxNameBytes-3)
+		for i := range all {
+			in := attachRequest(fmt.Sprintf("%s%03d", long, i), long, c.routers[0])
+			in.Identity.ContainerId, in.Terminus.Capabilities = long, []string{long, long}
+			c.open(in)
+		}
+		seen := 0
+		for after := uint64(0); ; {
+			page, err := callMeta[*pb.ListSubscriptionsResponse](c.sim, c.client, &pb.ListSubscriptionsRequest{After: after, AnyOwner: true, Stats: true})
+			if err != nil {
+				t.Fatal(err)
+			}
+			b, err := proto.Marshal(page)
+			if err != nil || len(b) > rpc.MaxPacketBytes/2 {
+				t.Fatalf("a page of %d subscriptions has %d bytes, %v", len(page.Subscriptions), len(b), err)
+			}
+			seen += len(page.Subscriptions)
+			if after = page.Next; after == 0 {
+				break
+			}
+		}
+		if seen != all {
+			t.Errorf("listed %d subscriptions", seen)
+		}
+	})
+}

@@ -1,0 +1,145 @@
+package meta
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"encoding/hex"
+	"fmt"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// policyVersion returns a hash of an encoded policy. Operators use it for compare-and-set.
+func policyVersion(encoded []byte) string {
+	sum := sha256.Sum256(encoded)
+	return hex.EncodeToString(sum[:6])
+}
+
+// getPolicy responds with the policy in force.
+func (as *adminService) getPolicy(q *request) {
+	_, encoded := as.machine.Policy()
+	q.respond(&pb.PolicyResponse{Version: policyVersion(encoded), Policy: encoded})
+}
+
+// CheckPolicy validates a policy that is to be put in force. The error is an *rpc.Error.
+func CheckPolicy(p *model.Policy) error {
+	if n := len(p.Encode()); n > maxPolicyBytes {
+		return refusal(amqp.ErrCondInvalidField, "the policy has %d bytes; at most %d are allowed", n, maxPolicyBytes)
+	}
+	if err := p.Check(); err != nil {
+		return refusal(amqp.ErrCondInvalidField, "%v", err)
+	}
+	return nil
+}
+
+// PolicyConflict returns the error for a policy change that is based on a version other than the one in force.
+func PolicyConflict(inForce, base string) *rpc.Error {
+	return refusal(amqp.ErrCondPreconditionFailed, "the policy has changed: version %s is in force, not %s; review the difference, "+
+		"then apply again with the current version or without one", inForce, base)
+}
+
+// checkStranded refuses a policy that makes an address anycast while it has durable subscriptions, which would silently
+// stop receiving messages. Queues are exempt, because retireUndeclaredQueues handles them.
+func (as *adminService) checkStranded(policy *model.Policy) error {
+	current, _ := as.machine.Policy()
+	policy.Prepare()
+	var first *Subscription
+	n := 0
+	for _, id := range as.machine.ids() {
+		s := as.machine.sub(id)
+		if s == nil || s.State == Removing || s.Identity.Queue || checkStorable(policy, s.Address) == nil ||
+			checkStorable(current, s.Address) != nil {
+			continue
+		}
+		if n++; first == nil {
+			first = s
+		}
+	}
+	if n == 0 {
+		return nil
+	}
+	return refusal(amqp.ErrCondNotAllowed,
+		"durable subscriptions would stop receiving messages: %d, e.g. %q on %q, where each message would go to one consumer "+
+			"(distribution: %s); remove them first",
+		n, first.Name(), first.Address, policy.For(first.Address).Distribution)
+}
+
+// setPolicy replaces the policy, and responds when every router with a lease has it. The limits of subscriptions are
+// adjusted afterwards.
+func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
+	policy, err := model.DecodePolicy(in.Policy)
+	if err != nil {
+		q.fail(refusal(amqp.ErrCondInvalidField, "%v", err))
+		return
+	}
+	if err := CheckPolicy(policy); err != nil {
+		q.fail(err)
+		return
+	}
+	if err := as.checkStranded(policy); err != nil {
+		q.fail(err)
+		return
+	}
+	encoded := policy.Encode()
+	_, current := as.machine.Policy()
+	if version := policyVersion(current); in.Base != "" && in.Base != version && !bytes.Equal(current, encoded) {
+		q.fail(PolicyConflict(version, in.Base)) // Apply checks this too, but by then queues would have been retired.
+		return
+	}
+	if in.DryRun {
+		as.getPolicy(q)
+		return
+	}
+	policy.Prepare()
+	as.lifecycle.retireUndeclaredQueues(policy)
+	as.proposer.add(&pb.MetaSetPolicy{Policy: encoded, BaseVersion: in.Base}, func(out outcome) {
+		_, current := as.machine.Policy()
+		// If the policies are equal, this is a retry of a request that succeeded.
+		if out.code == codeStale && !bytes.Equal(current, encoded) {
+			q.fail(PolicyConflict(policyVersion(current), in.Base))
+			return
+		}
+		version := policyVersion(encoded)
+		as.log.Info("policy changed", "version", version, "rules", len(policy.Rules))
+		as.sweep.restart()
+		as.lifecycle.retireUndeclaredQueues(policy) // queues created or returned to service meanwhile
+		as.leases.whenAcked(as.machine.Epoch(), func() { q.respond(&pb.PolicyResponse{Version: version, Policy: encoded}) })
+	})
+}
+
+// maxPolicyBytes bounds an encoded policy, which must fit into one packet (rpc.MaxPacketBytes) and one log entry. It
+// allows for more than ten thousand rules.
+const maxPolicyBytes = 2 << 20
+
+// maxDifferences bounds the result of policyDifferences.
+const maxDifferences = 20
+
+// policyDifferences lists the fields, by pattern, in which a node's configured policy differs from the cluster's.
+func policyDifferences(own, cluster *model.Policy) []string {
+	var list []string
+	a, b := *cluster, *own
+	a.Default, b.Default = a.Default.WithoutBuiltinLimits(), b.Default.WithoutBuiltinLimits()
+	b.UserPolicy = a.UserPolicy // a node's configuration has no user caps
+	for _, d := range model.Diff(&a, &b) {
+		where := "default"
+		if d.Pattern != "" {
+			where = fmt.Sprintf("%q", d.Pattern)
+		}
+		switch {
+		case len(list) == maxDifferences:
+			return append(list, "and more")
+		case d.Added:
+			list = append(list, where+" is only in this node's configuration")
+		case d.Removed:
+			list = append(list, where+" is only in the cluster")
+		default:
+			for _, f := range d.Fields {
+				list = append(list, where+" "+f.Name)
+			}
+		}
+	}
+	return list
+}

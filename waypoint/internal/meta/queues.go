@@ -1,0 +1,203 @@
+package meta
+
+import (
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// queueService handles the requests for queues.
+//
+// A queue is an ordinary subscription that Operator owns and that all consumers of the address share. It is created on
+// first use: when the policy declares the address as a queue, or when a client expects a queue at an address whose policy
+// leaves the type open. Routers learn of such an auto-created queue only through its interest, so it keeps the interest
+// until it is really removed.
+type queueService struct {
+	*env
+	leases    *leaseTable
+	quotas    *quotaLedger
+	lifecycle *lifecycle
+}
+
+// createdByLink is Subscription.CreatedBy of a subscription or queue that a client's link created.
+const createdByLink = "link"
+
+// autoCreated reports whether s is an auto-created queue.
+func (s *Subscription) autoCreated() bool { return s.Identity.Queue && s.CreatedBy == createdByLink }
+
+// isRetiring reports whether s is a queue that will be removed, or put back into service if it is still in use.
+func (s *Subscription) isRetiring() bool {
+	return s.Identity.Queue && s.State == Active && (!s.HasInterest || s.Retiring)
+}
+
+// policyQueue reports whether s is a queue that was created because the policy declared it.
+func (s *Subscription) policyQueue() bool { return s.Identity.Queue && !s.autoCreated() }
+
+// queueAllowedBy reports whether the queue s may stay in service under policy.
+func (s *Subscription) queueAllowedBy(policy *model.Policy) bool {
+	rule := policy.For(s.Address)
+	return rule.IsQueue() || s.autoCreated() && rule.AllowsQueue()
+}
+
+// Operator is the owner of all queues. No user name begins with $.
+const Operator = "$operator"
+
+// defaultQueueExpiry is how long a declared queue may stay unused if the policy sets no expires-after. It keeps
+// addresses with random names from filling the cluster.
+const defaultQueueExpiry = 24 * time.Hour
+
+func queueIdentity(address string) *pb.Identity {
+	return &pb.Identity{Owner: Operator, Name: address, Queue: true}
+}
+
+// open finds or creates the queue at an address, and responds when every router with a lease knows of it.
+func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, awaited uint64) {
+	if q.answered {
+		return
+	}
+	if err := qs.lifecycle.startError(awaited); err != nil {
+		q.fail(err)
+		return
+	}
+	address := in.Address
+	if err := checkSubscription(queueIdentity(address), address, "", nil); err != nil {
+		q.fail(err)
+		return
+	}
+	s, _ := qs.machine.find(queueIdentity(address))
+	if err := qs.checkQueue(in, s); err != nil {
+		q.fail(err)
+		return
+	}
+	switch {
+	case s == nil:
+		if err := qs.quotas.checkQueueCount(); err != nil {
+			q.fail(err)
+			return
+		}
+		if qs.quotas.admitToCluster(q, func() { qs.open(q, in, 0) }) {
+			policy, _ := qs.machine.Policy()
+			qs.lifecycle.create(newQueue(policy, address), func(out outcome) { qs.open(q, in, out.id) })
+		}
+	case s.State == Creating || s.isRetiring() || !qs.machine.allowsQueue(s):
+		qs.lifecycle.park(s.ID, q, func() { qs.open(q, in, s.ID) })
+		qs.lifecycle.ensureTask(s.ID)
+	case s.Epoch > qs.leases.minAckedEpoch(): // its interest was removed and has been added again
+		qs.leases.whenAcked(s.Epoch, func() { qs.open(q, in, s.ID) })
+	default:
+		q.respond(&pb.OpenQueueResponse{
+			Sub: s.ID, Name: s.Name(), Limits: s.Limits.Encode(), Shard: qs.machine.shard(address), Loss: s.loss().Proto(),
+			AckedLoss: s.AckedLoss.Proto(),
+		})
+	}
+}
+
+// ensureDeclaredQueues calls then once the queues that the policy declares at the addresses of a partition report are
+// active. A declared queue exists only from its first use, and the report needs it to record the loss. A queue that cannot
+// be created is skipped.
+func (qs *queueService) ensureDeclaredQueues(q *request, reported []*pb.AddressCount, then func()) {
+	policy, _ := qs.machine.Policy()
+	pending := 1
+	done := func() {
+		if pending--; pending == 0 {
+			then()
+		}
+	}
+	var await func(id uint64)
+	await = func(id uint64) {
+		if s := qs.machine.sub(id); s == nil || s.State != Creating {
+			done()
+			return
+		}
+		qs.lifecycle.park(id, q, func() { await(id) })
+		qs.lifecycle.ensureTask(id)
+	}
+	for _, c := range reported {
+		identity := queueIdentity(c.Address)
+		if !policy.For(c.Address).IsQueue() || checkSubscription(identity, c.Address, "", nil) != nil {
+			continue
+		}
+		if s, _ := qs.machine.find(identity); s != nil {
+			pending++
+			await(s.ID)
+		} else if qs.quotas.checkQueueCount() == nil && qs.quotas.hasFreeSlot() {
+			pending++
+			qs.lifecycle.create(newQueue(policy, c.Address), func(out outcome) { await(out.id) })
+		}
+	}
+	done()
+}
+
+// checkQueue returns why the requested address is not a queue and cannot become one. s is its queue, or nil.
+func (qs *queueService) checkQueue(in *pb.OpenQueueRequest, s *Subscription) *rpc.Error {
+	policy, _ := qs.machine.Policy()
+	rule := policy.For(in.Address)
+	var reason string
+	switch {
+	case rule.IsQueue() || s != nil && s.queueAllowedBy(policy):
+		return nil
+	case !in.AutoCreate:
+		return refusal(amqp.ErrCondPreconditionFailed, "%q is not a queue under the current policy", in.Address)
+	case strings.HasPrefix(in.Address, "$"):
+		reason = "addresses that begin with $ are topics of the routers; use it as a topic"
+	case !rule.AllowsQueue():
+		reason = fmt.Sprintf("its policy sets distribution: %s; use it as a topic, or change the policy", rule.Distribution)
+	case !rule.MayAutoCreate():
+		reason = "its policy has auto-create-queues: false; declare the queue in the policy with type: queue"
+	case s != nil:
+		if !qs.lifecycle.isOrphan(s.ID) {
+			return nil // the old queue is about to be removed
+		}
+		reason = "the policy stopped declaring it while it was in use; restore type: queue, or remove the old queue"
+	case qs.machine.hasSubscribers(in.Address):
+		reason = "it is a topic with durable subscriptions; use it as a topic, or set type: queue in the policy"
+	default:
+		return nil
+	}
+	return refusal(amqp.ErrCondNotAllowed, "%q is not a queue: %s", in.Address, reason)
+}
+
+// newQueue returns the operation that creates the queue at an address.
+func newQueue(policy *model.Policy, address string) *pb.MetaCreate {
+	c := &pb.MetaCreate{Identity: queueIdentity(address), Address: address, CreatedBy: createdByLink}
+	c.Terminus = neverExpiring(nil)
+	declared := policy.For(address).IsQueue()
+	if declared {
+		c.CreatedBy = "policy"
+	}
+	limits, _ := resolveFor(policy, address, model.Limits{}, declared)
+	c.Limits = limits.Encode()
+	return c
+}
+
+// ResolveQueue returns the limits that the policy gives a declared queue.
+func ResolveQueue(policy *model.Policy, address string) model.Limits {
+	limits, _ := resolveFor(policy, address, model.Limits{}, true)
+	return limits
+}
+
+// resolveFor is model.Policy.Resolve with a default expiry for a queue that the policy declares, which its next use
+// creates again. An auto-created queue has no default expiry: its address would silently turn into a topic.
+func resolveFor(policy *model.Policy, address string, requested model.Limits, policyQueue bool) (model.Limits, []model.Adjustment) {
+	limits, adjusted := policy.Resolve(address, requested)
+	if policyQueue && limits.ExpiresAfterMS == model.Unlimited && requested.ExpiresAfterMS == 0 {
+		limits.ExpiresAfterMS = uint64(defaultQueueExpiry.Milliseconds())
+	}
+	return limits, adjusted
+}
+
+// retireIdle starts to retire the queues that a shard reports as unused. Routers stop publishing to a queue before it
+// is removed, so no accepted message is removed with it.
+func (qs *queueService) retireIdle(q *request, in *pb.ReportIdleRequest) {
+	for _, id := range in.Subs {
+		if s := qs.machine.sub(id); s != nil && s.Identity.Queue && s.State == Active && !s.isRetiring() {
+			qs.proposer.add(beginRetiring(s), func(outcome) { qs.lifecycle.advance(s.ID) })
+		}
+	}
+	q.respond(nil)
+}

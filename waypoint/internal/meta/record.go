@@ -1,0 +1,152 @@
+package meta
+
+import (
+	"bytes"
+	"encoding/binary"
+	"errors"
+	"fmt"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// The meta group stores one protobuf record per key:
+//
+//	H                     pb.MetaHeaderRecord
+//	P                     pb.MetaPolicyRecord
+//	L                     pb.MetaSlotsRecord
+//	S id                  pb.MetaSubscriptionRecord
+//	C address             pb.MetaInterestRecord
+//	R incarnation name    pb.MetaRouterRecord
+//
+// Numbers are big-endian uint64. The prefixes are part of the format and must never be reused. They are capitals, unlike
+// a shard's, so that a dump of the wrong group is obvious. Keys that start with a zero byte belong to package storage.
+const (
+	prefixHeader       = 'H'
+	prefixPolicy       = 'P'
+	prefixSlots        = 'L'
+	prefixSubscription = 'S'
+	prefixInterest     = 'C'
+	prefixRouter       = 'R'
+)
+
+func subscriptionKey(id uint64) []byte {
+	return binary.BigEndian.AppendUint64([]byte{prefixSubscription}, id)
+}
+
+func interestKey(address string) []byte { return append([]byte{prefixInterest}, address...) }
+
+func routerKey(id routerID) []byte {
+	return append(binary.BigEndian.AppendUint64([]byte{prefixRouter}, id.Incarnation), id.Router...)
+}
+
+// encodeRecord encodes a record. No record has a map field, so equal records have equal encodings.
+func encodeRecord(record pb.Versioned) []byte {
+	b, err := proto.Marshal(record)
+	if err != nil {
+		// Only invalid UTF-8 fails, and every string in the state has come from a decoded command or record.
+		panic("meta: encode record: " + err.Error())
+	}
+	return b
+}
+
+// loadRecord validates a stored record and adds it to the state, but not to the indexes.
+func (m *Machine) loadRecord(key, value []byte) error {
+	wantKey := key[:1]
+	var err error
+	switch key[0] {
+	case prefixHeader:
+		err = unmarshal(value, m.header)
+	case prefixPolicy:
+		var record pb.MetaPolicyRecord
+		if err = unmarshal(value, &record); err == nil {
+			m.encodedPolicy = record.Policy
+			m.policy, err = model.DecodePolicy(record.Policy)
+		}
+	case prefixSlots:
+		var record pb.MetaSlotsRecord
+		if err = unmarshal(value, &record); err == nil {
+			copy(m.slots[:], record.Slots)
+			err = validateSlots(record.Slots)
+		}
+	case prefixSubscription:
+		var s *Subscription
+		if s, err = decodeSubscription(value); err == nil {
+			m.subs[s.ID], wantKey = s, subscriptionKey(s.ID)
+		}
+	case prefixInterest:
+		record := new(pb.MetaInterestRecord)
+		if err = unmarshal(value, record); err == nil {
+			m.interests[string(key[1:])], wantKey = record, key
+			err = validateInterest(record)
+		}
+	case prefixRouter:
+		record := new(pb.MetaRouterRecord)
+		if err = unmarshal(value, record); err == nil {
+			m.routers[routerOf(record)], wantKey = record, routerKey(routerOf(record))
+		}
+	default:
+		return errors.New("unknown kind of key")
+	}
+	if err == nil && !bytes.Equal(key, wantKey) {
+		return fmt.Errorf("the record belongs under key %q", wantKey)
+	}
+	return err
+}
+
+func validateInterest(r *pb.MetaInterestRecord) error {
+	if r.Count == 0 || r.Queues > r.Count || (r.Queues == 0) != (r.QueueSince == 0) {
+		return fmt.Errorf("inconsistent interest: %v", r)
+	}
+	return nil
+}
+
+// record converts s to its stored form. Subscriptions are not held in that form, because the controller compares their
+// limits, uses their routers as map keys and copies them on every change.
+func (s *Subscription) record() *pb.MetaSubscriptionRecord {
+	r := &pb.MetaSubscriptionRecord{
+		MinVersion: pb.BaseVersion,
+		Id:         s.ID, Identity: s.Identity, Address: s.Address, Selector: s.Selector, Terminus: s.Terminus,
+		OperatorLimits: s.OperatorLimits.Encode(), ClientLimits: s.ClientLimits.Encode(), Limits: s.Limits.Encode(),
+		LimitsVersion: s.LimitsVersion, ShardLimitsVersion: s.ShardLimitsVersion,
+		State: uint32(s.State), HasInterest: s.HasInterest, Epoch: s.Epoch, ActivatedIndex: s.ActivatedIndex, Retiring: s.Retiring,
+		Gen: s.Gen, Router: s.LinkRouter.Router, Incarnation: s.LinkRouter.Incarnation,
+		DetachedAt: s.DetachedAt, DetachEvent: uint32(s.DetachEvent), FirstDetachedAt: s.FirstDetachedAt,
+		CreatedAt: s.CreatedAt, CreatedBy: s.CreatedBy, Replaces: s.Replaces, Reason: s.Reason,
+		AckedLoss: s.AckedLoss.Proto(), DeletedAt: s.Deletion.At, DeletedUntil: s.Deletion.Until,
+	}
+	for _, l := range s.Losses {
+		r.Losses = append(r.Losses, &pb.MetaRouterLoss{Router: l.Router, Incarnation: l.Incarnation, Known: l.Known, AtMost: l.AtMost})
+	}
+	return r
+}
+
+func decodeSubscription(b []byte) (*Subscription, error) {
+	r := new(pb.MetaSubscriptionRecord)
+	if err := unmarshal(b, r); err != nil {
+		return nil, err
+	}
+	if err := errors.Join(validateIdentity(r.Identity), validateLimits(r.OperatorLimits, r.ClientLimits, r.Limits)); err != nil {
+		return nil, err
+	}
+	if r.State < uint32(Creating) || r.State > uint32(Deleted) {
+		return nil, fmt.Errorf("unknown state %d", r.State)
+	}
+	s := &Subscription{
+		ID: r.Id, Identity: r.Identity, Address: r.Address, Selector: r.Selector, Terminus: r.Terminus,
+		OperatorLimits: limitsOf(r.OperatorLimits), ClientLimits: limitsOf(r.ClientLimits), Limits: limitsOf(r.Limits),
+		LimitsVersion: r.LimitsVersion, ShardLimitsVersion: r.ShardLimitsVersion,
+		State: State(r.State), HasInterest: r.HasInterest, Epoch: r.Epoch, ActivatedIndex: r.ActivatedIndex, Retiring: r.Retiring,
+		Gen: r.Gen, LinkRouter: routerOf(r),
+		DetachedAt: r.DetachedAt, DetachEvent: detachEvent(r.DetachEvent), FirstDetachedAt: r.FirstDetachedAt,
+		CreatedAt: r.CreatedAt, CreatedBy: r.CreatedBy, Replaces: r.Replaces, Reason: r.Reason,
+		AckedLoss: rpc.PartitionLossFromProto(r.AckedLoss), Deletion: deletion{r.DeletedAt, r.DeletedUntil},
+	}
+	for _, l := range r.Losses {
+		s.Losses = append(s.Losses, routerLoss{routerID: routerOf(l), Known: l.Known, AtMost: l.AtMost})
+	}
+	return s, nil
+}

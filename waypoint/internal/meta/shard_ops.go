@@ -1,0 +1,171 @@
+package meta
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// shardCaller sends cursor operations to the shard leaders. It batches them per shard and retries until they succeed.
+type shardCaller struct {
+	*env
+	queues map[uint32]*shardQueue
+}
+
+func newShardCaller(queue *env) *shardCaller {
+	return &shardCaller{env: queue, queues: map[uint32]*shardQueue{}}
+}
+
+// shardQueue holds the operations for one shard. One call is in flight at a time and carries everything queued before
+// it, so that the shard commits many cursors in one entry.
+//
+// Changes of limits are queued separately, and each call takes only a few. A policy change may affect every cursor and
+// trim every backlog, and other operations must not wait behind that.
+type shardQueue struct {
+	shard    uint32
+	ops      []shardOp
+	limits   []shardOp
+	inFlight bool
+	failures int
+	retryAt  time.Time
+}
+
+// shardOp is one operation on a cursor; exactly one of the fields before done is set. endIfIdle requires that the
+// cursor has neither links nor a backlog, endIfEmpty only the latter. done is called when the shard has applied the
+// operation, or has refused it for good.
+type shardOp struct {
+	start      *pb.StartCursor
+	end        uint64
+	endIfIdle  uint64
+	endIfEmpty uint64
+	limits     *pb.CursorLimits
+	done       func(refusal *rpc.Error)
+}
+
+// Bounds of one call to a shard.
+const (
+	maxOpsPerCall    = 1000
+	maxLimitsPerCall = 100
+	maxCallBytes     = 512 << 10
+	callTimeout      = 10 * time.Second
+)
+
+// add queues an operation for a shard.
+func (sc *shardCaller) add(shard uint32, op shardOp) {
+	queue := sc.queues[shard]
+	if queue == nil {
+		queue = &shardQueue{shard: shard}
+		sc.queues[shard] = queue
+	}
+	queue.add(op)
+}
+
+func (queue *shardQueue) add(list ...shardOp) {
+	for _, o := range list {
+		if o.limits != nil {
+			queue.limits = append(queue.limits, o)
+		} else {
+			queue.ops = append(queue.ops, o)
+		}
+	}
+}
+
+// nextBatch removes and returns the operations for the next call.
+func (queue *shardQueue) nextBatch() []shardOp {
+	n, size := 0, 0
+	for n < len(queue.ops) && n < maxOpsPerCall && size < maxCallBytes {
+		size += queue.ops[n].size()
+		n++
+	}
+	m := min(len(queue.limits), maxLimitsPerCall)
+	batch := slices.Concat(queue.ops[:n], queue.limits[:m])
+	queue.ops, queue.limits = queue.ops[n:], queue.limits[m:]
+	return batch
+}
+
+func (o *shardOp) sub() uint64 {
+	switch {
+	case o.start != nil:
+		return o.start.Sub
+	case o.limits != nil:
+		return o.limits.Sub
+	}
+	return o.end + o.endIfIdle + o.endIfEmpty
+}
+
+// size estimates the operation's encoded size in bytes.
+func (o *shardOp) size() int {
+	if o.limits != nil {
+		return 256 + len(o.limits.Name)
+	}
+	if o.start == nil {
+		return 128
+	}
+	return 256 + len(o.start.Address) + len(o.start.Selector) + len(o.start.Owner) + len(o.start.Name)
+}
+
+// flush starts a call to every shard that has operations queued and no call in flight. It returns the time of the next
+// retry, or zero.
+func (sc *shardCaller) flush(now time.Time) (next time.Time) {
+	for _, queue := range sc.queues {
+		switch {
+		case queue.inFlight || len(queue.ops)+len(queue.limits) == 0:
+		case now.Before(queue.retryAt):
+			next = earlier(next, queue.retryAt)
+		default:
+			sc.call(queue)
+		}
+	}
+	return next
+}
+
+func (sc *shardCaller) call(queue *shardQueue) {
+	request := new(pb.UpdateCursorsRequest)
+	batch := queue.nextBatch()
+	for i := range batch {
+		switch o := &batch[i]; {
+		case o.start != nil:
+			request.Start = append(request.Start, o.start)
+		case o.limits != nil:
+			request.Limits = append(request.Limits, o.limits)
+		case o.endIfIdle != 0:
+			request.EndIdle = append(request.EndIdle, o.endIfIdle)
+		case o.endIfEmpty != 0:
+			request.EndEmpty = append(request.EndEmpty, o.endIfEmpty)
+		default:
+			request.End = append(request.End, o.end)
+		}
+	}
+	queue.inFlight = true
+	sc.loop.Go(func() {
+		ctx, cancel := context.WithTimeout(sc.loop.Context(), callTimeout)
+		defer cancel()
+		refused, err := sc.cfg.Shards.Change(ctx, queue.shard, request)
+		sc.loop.Post(func() { sc.callDone(queue, batch, refused, err) })
+	})
+}
+
+func (sc *shardCaller) callDone(queue *shardQueue, batch []shardOp, refused []*pb.CursorRefusal, err error) {
+	queue.inFlight = false
+	if err != nil {
+		if queue.failures == 0 {
+			sc.log.Warn("cannot reach a shard to update subscriptions; retrying", "shard", queue.shard, "error", err)
+		}
+		backoff := min(time.Second, 50*time.Millisecond<<min(queue.failures, 5))
+		queue.failures++
+		queue.add(batch...) // order is irrelevant, since a subscription has one operation at a time
+		queue.retryAt = time.Now().Add(backoff)
+		return
+	}
+	queue.failures = 0
+	refusals := make(map[uint64]*rpc.Error, len(refused))
+	for i := range refused {
+		refusals[refused[i].Sub] = rpc.ErrorFromProto(refused[i].Error)
+	}
+	for _, o := range batch {
+		o.done(refusals[o.sub()])
+	}
+}

@@ -1,0 +1,253 @@
+package meta
+
+import (
+	"cmp"
+	"fmt"
+
+	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// State is a subscription's stage in its lifecycle. The values are part of the storage format.
+type State uint8
+
+// A subscription is Creating until every router knows its address's interest, then Active, and finally Removing until
+// its record is deleted. Between Active and Removing it may be Deleted, from which it can return to Active.
+const (
+	Creating State = 1
+	Active   State = 2
+	Removing State = 3
+	Deleted  State = 4
+)
+
+// ended reports whether the subscription has released its name and accepts no more links.
+func (s State) ended() bool { return s == Removing || s == Deleted }
+
+func (s State) String() string {
+	switch s {
+	case Creating:
+		return "creating"
+	case Active:
+		return "active"
+	case Removing:
+		return "removing"
+	case Deleted:
+		return "deleted"
+	}
+	return fmt.Sprintf("state-%d", uint8(s))
+}
+
+// Subscription is a durable subscription or a queue. Copies share Identity, Terminus and Losses, which must not be
+// modified. Times are the cluster's elapsed time in milliseconds.
+type Subscription struct {
+	// ID is never reused. See subscriptionID.
+	ID       uint64
+	Identity *pb.Identity
+	Address  string
+	Selector string       // empty selects all messages
+	Terminus *pb.Terminus // from the last link that specified a lifetime; may be nil
+
+	OperatorLimits model.Limits // set by the operator; 0 means unset
+	ClientLimits   model.Limits // requested by the subscriber's links; 0 means unset
+	Limits         model.Limits // in force
+
+	// LimitsVersion is the index of the entry that last changed Limits. ShardLimitsVersion is the version that the
+	// shard is known to have.
+	LimitsVersion, ShardLimitsVersion uint64
+
+	State State
+	// HasInterest means that the subscription counts in its address's interest. Every Active subscription does, except
+	// for a queue that is being retired. Epoch is what the routers must acknowledge before the next step: the epoch at
+	// which the interest appeared or disappeared, or 0.
+	HasInterest    bool
+	Epoch          uint64
+	ActivatedIndex uint64 // the entry that made it Active, or 0
+
+	// Retiring marks an auto-created queue that is to be removed if its shard finds it unused. It keeps its interest.
+	Retiring bool
+
+	Gen        uint64   // generation of the latest link, or 0
+	LinkRouter routerID // the router that has or had that link
+	// DetachedAt is the time of DetachEvent, the widest scope around the latest link that has ended. It is 0 while a
+	// link is attached. A subscription that has had no link yet counts as detached by a closed connection.
+	DetachedAt  int64
+	DetachEvent detachEvent
+	// FirstDetachedAt is when the link itself ended, if a later event has overwritten DetachedAt. Otherwise it is 0.
+	FirstDetachedAt int64
+
+	CreatedAt int64
+	CreatedBy string // "link", "operator" or "policy"
+	Replaces  uint64 // the subscription to remove when this one becomes active, or 0
+	Reason    string // why it is Removing or Deleted
+
+	// Losses bounds, for each router, the publishes that bypassed the subscription during a partition. AckedLoss is how
+	// much of their sum the subscriber has acknowledged.
+	Losses    []routerLoss
+	AckedLoss rpc.PartitionLoss
+
+	Deletion deletion // set if Deleted
+}
+
+// requested returns the limits before policy defaults and caps apply. The operator's settings override the client's.
+func (s *Subscription) requested() model.Limits { return s.OperatorLimits.Or(s.ClientLimits) }
+
+// loss returns the sum of s.Losses.
+func (s *Subscription) loss() (m rpc.PartitionLoss) {
+	for _, g := range s.Losses {
+		m.AtMost += g.AtMost
+		if !g.Known {
+			m.Unknown++
+		}
+	}
+	return m
+}
+
+// routerID identifies one incarnation of a router.
+type routerID struct {
+	Router      string
+	Incarnation uint64
+}
+
+// routerOf returns the router that a message names.
+func routerOf(m interface {
+	GetRouter() string
+	GetIncarnation() uint64
+}) routerID {
+	return routerID{m.GetRouter(), m.GetIncarnation()}
+}
+
+func compareRouters(a, b routerID) int {
+	return cmp.Or(cmp.Compare(a.Router, b.Router), cmp.Compare(a.Incarnation, b.Incarnation))
+}
+
+// routerLoss bounds the publishes that one partitioned router accepted without storing them for a subscription.
+type routerLoss struct {
+	routerID
+	Known  bool   // the router has rejoined and made its final report
+	AtMost uint64 // messages reported so far
+}
+
+// detachEvent is what ended a link. The events are ordered like the terminus expiry policies (3.5.3).
+type detachEvent uint8
+
+// The values are part of the storage format.
+const (
+	linkDetached     detachEvent = 1
+	sessionEnded     detachEvent = 2
+	connectionClosed detachEvent = 3
+	routerLost       detachEvent = 4 // counts as a closed connection until the router registers again
+)
+
+// positionBits is the width of the position within its entry in a subscription ID.
+const positionBits = 12
+
+// maxCreatesPerEntry is how many subscriptions one entry can create.
+const maxCreatesPerEntry = 1 << positionBits
+
+// subscriptionID returns the ID of the nth subscription, counted from 0, that the entry at index creates.
+func subscriptionID(index uint64, n int) uint64 { return index<<positionBits | uint64(n) }
+
+// creationIndex returns the index of the entry that created a subscription.
+func creationIndex(id uint64) uint64 { return id >> positionBits }
+
+// Name returns the subscription's name in logs, metrics and the CLI.
+func (s *Subscription) Name() string { return displayName(s.Identity) }
+
+func displayName(i *pb.Identity) string {
+	if i.GetName() != "" {
+		return i.GetName()
+	}
+	return i.GetContainerId() + "/" + i.GetLinkName()
+}
+
+// unlinkedSince returns when the latest link ended, or 0 if it is attached.
+func (s *Subscription) unlinkedSince() int64 { return cmp.Or(s.FirstDetachedAt, s.DetachedAt) }
+
+// attachedRouter returns the router that has or may still have the link, or the zero value if the link has ended.
+func (s *Subscription) attachedRouter() routerID {
+	if s.DetachedAt == 0 || s.DetachEvent == routerLost {
+		return s.LinkRouter
+	}
+	return routerID{}
+}
+
+// terminusTimeout returns how many milliseconds the terminus lets the subscription outlive its link, or false if it
+// never expires.
+func (s *Subscription) terminusTimeout() (int64, bool) {
+	if s.Terminus.GetExpiryPolicy() == "never" {
+		return 0, false
+	}
+	return int64(s.Terminus.GetTimeout()) * 1000, true
+}
+
+// expiresAt returns when the subscription expires if no link attaches: by its terminus or by expires-after, whichever
+// is earlier. It returns false if neither applies.
+func (s *Subscription) expiresAt(timeline *clustertime.Timeline) (int64, bool) {
+	// Only the shard knows a queue's links, and it reports when the queue is idle.
+	if s.DetachedAt == 0 || s.State != Active || s.Identity.Queue {
+		return 0, false
+	}
+	at, expires := s.terminusDeadline(timeline)
+	if after := s.Limits.ExpiresAfterMS; after != 0 && after < 1<<62 {
+		if byLimit := timeline.Deadline(s.unlinkedSince(), int64(after)); !expires || byLimit < at {
+			return byLimit, true
+		}
+	}
+	return at, expires
+}
+
+// terminusDeadline returns when the terminus expires, or false if its timer has not started. The timer starts with the
+// event that the expiry policy names, and the default policy is session-end (3.5.3).
+func (s *Subscription) terminusDeadline(timeline *clustertime.Timeline) (int64, bool) {
+	after, ends := s.terminusTimeout()
+	if !ends {
+		return 0, false
+	}
+	starts := sessionEnded
+	switch s.Terminus.GetExpiryPolicy() {
+	case "link-detach":
+		starts = linkDetached
+	case "connection-close":
+		starts = connectionClosed
+	}
+	if s.DetachEvent < starts {
+		return 0, false
+	}
+	return timeline.Deadline(s.DetachedAt, after), true
+}
+
+// nameKey is what must be unique among subscriptions: the name, or the container-id and link name. Queues have a
+// namespace of their own. The owner is not part of the key, so that a second user with the same name is refused instead
+// of silently getting a separate backlog.
+type nameKey struct {
+	name, container, link string
+	queue                 bool
+}
+
+func nameKeyOf(i *pb.Identity) nameKey {
+	if i.GetName() != "" {
+		return nameKey{name: i.GetName(), queue: i.GetQueue()}
+	}
+	return nameKey{container: i.GetContainerId(), link: i.GetLinkName()}
+}
+
+// neverExpiring returns a copy of t, which may be nil, that is durable and never expires.
+func neverExpiring(t *pb.Terminus) *pb.Terminus {
+	return &pb.Terminus{Durable: 2, ExpiryPolicy: "never", Timeout: t.GetTimeout(), Capabilities: t.GetCapabilities()}
+}
+
+// deletion holds when a subscription was deleted and until when it can be restored, in elapsed time.
+type deletion struct{ At, Until int64 }
+
+// deadline returns the elapsed time at which the undelete window closes.
+func (d deletion) deadline(timeline *clustertime.Timeline) int64 {
+	return timeline.Deadline(d.At, d.Until-d.At)
+}
+
+// wall converts both times to Unix milliseconds.
+func (d deletion) wall(timeline *clustertime.Timeline) deletion {
+	at := timeline.Wall(d.At)
+	return deletion{At: at, Until: at + d.Until - d.At}
+}

@@ -1,0 +1,113 @@
+package meta
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// UserUsage is what a user's durable subscriptions count against the user's caps.
+type UserUsage struct {
+	Name          string
+	Subscriptions uint64
+	MaxBytes      uint64 // sum of their max-bytes; model.Unlimited if any is unlimited
+	Caps          model.UserCaps
+}
+
+// usedRatio returns the fraction of a cap that is used, or 0 if there is no cap. It exceeds 1 if the cap was lowered
+// below the usage.
+func usedRatio(used, limit uint64) float64 {
+	if limit == model.Unlimited {
+		return 0
+	}
+	return float64(used) / float64(limit)
+}
+
+// maxRatio returns the highest usedRatio among the user's caps.
+func (u *UserUsage) maxRatio() float64 {
+	return max(usedRatio(u.Subscriptions, u.Caps.MaxSubscriptions), usedRatio(u.MaxBytes, u.Caps.MaxBytes))
+}
+
+// UsageOf returns the usage of each owner in all, and of each user that the policy names. Those nearest to a cap come
+// first.
+func UsageOf(policy *model.Policy, all []*pb.SubscriptionInfo) []UserUsage {
+	used := map[string]usage{}
+	for i := range policy.UserPolicy.Users {
+		used[policy.UserPolicy.Users[i].Name] = usage{}
+	}
+	for i := range all {
+		if !ended(all[i]) {
+			u := used[all[i].Owner]
+			u.add(rpc.Limits(all[i].Limits).MaxBytes)
+			used[all[i].Owner] = u
+		}
+	}
+	return sortedUsage(policy, used)
+}
+
+func sortedUsage(policy *model.Policy, used map[string]usage) (list []UserUsage) {
+	for name, u := range used {
+		if strings.HasPrefix(name, "$") {
+			continue // Operator is not a user and has no caps
+		}
+		x := UserUsage{Name: name, Subscriptions: u.subs, MaxBytes: u.low, Caps: policy.CapsFor(name)}
+		if u.high > 0 {
+			x.MaxBytes = model.Unlimited
+		}
+		list = append(list, x)
+	}
+	slices.SortFunc(list, func(a, b UserUsage) int {
+		return cmp.Or(cmp.Compare(b.maxRatio(), a.maxRatio()), cmp.Compare(b.Subscriptions, a.Subscriptions), cmp.Compare(a.Name, b.Name))
+	})
+	return list
+}
+
+// topUsers bounds the users that have metric series.
+const topUsers = 20
+
+// userMetrics is a Prometheus collector for the users that are nearest to a cap. Every replica reports the same values.
+type userMetrics struct {
+	m     *Machine
+	ratio *prometheus.Desc
+}
+
+func newUserMetrics(m *Machine) *userMetrics {
+	return &userMetrics{m, prometheus.NewDesc("posthouse_meta_user_cap_used_ratio",
+		"Fraction of a cap that a user's durable subscriptions use; at 1 the user gets no more. Only for the users nearest to a cap.", []string{"user", "cap"}, nil)}
+}
+
+// Describe implements prometheus.Collector.
+func (u *userMetrics) Describe(ch chan<- *prometheus.Desc) { ch <- u.ratio }
+
+// Collect implements prometheus.Collector.
+func (u *userMetrics) Collect(ch chan<- prometheus.Metric) {
+	u.m.mu.RLock()
+	policy, used := u.m.policy, maps.Clone(u.m.usage)
+	u.m.mu.RUnlock()
+	if policy == nil {
+		return // the cluster is not seeded yet
+	}
+	list := sortedUsage(policy, used)
+	seen := map[string]bool{}
+	for _, x := range list[:min(topUsers, len(list))] {
+		name := strings.ToValidUTF8(x.Name, "?")
+		if seen[name] {
+			continue // Names that differ only in invalid UTF-8 would give duplicate series and fail the whole scrape.
+		}
+		seen[name] = true
+		if x.Caps.MaxSubscriptions != model.Unlimited {
+			ch <- prometheus.MustNewConstMetric(u.ratio, prometheus.GaugeValue,
+				usedRatio(x.Subscriptions, x.Caps.MaxSubscriptions), name, "max-subscriptions")
+		}
+		if x.Caps.MaxBytes != model.Unlimited {
+			ch <- prometheus.MustNewConstMetric(u.ratio, prometheus.GaugeValue, usedRatio(x.MaxBytes, x.Caps.MaxBytes), name, "max-bytes")
+		}
+	}
+}
