@@ -110,10 +110,10 @@ func TestTheOldestJobIsNext(t *testing.T) {
 // A consumer that asks now and then, and wants its credit back at once if there is nothing, gets what waits at another node.
 func TestDrainGetsWhatWaitsElsewhere(t *testing.T) {
 	routers := start(t, distributes(store.Balanced), distributes(store.Balanced))
-	w := dialWire(t, routers[1], amqp.RoleReceiver, "jobs", 1000)
+	w := dialRaw(t, routers[1], amqp.RoleReceiver, "jobs", 1000)
 	count := uint32(10)
 	drain := func(credit uint32) {
-		w.say(&amqp.Flow{NextIncomingID: amqp.Some(uint32(0)), IncomingWindow: 1000, OutgoingWindow: 1000, Handle: amqp.Some(uint32(0)),
+		w.write(&amqp.Flow{NextIncomingID: amqp.Some(uint32(0)), IncomingWindow: 1000, OutgoingWindow: 1000, Handle: amqp.Some(uint32(0)),
 			DeliveryCount: amqp.Some(count), LinkCredit: amqp.Some(credit), Drain: true})
 		count += credit
 	}
@@ -133,7 +133,7 @@ func TestDrainGetsWhatWaitsElsewhere(t *testing.T) {
 		if f, _ := next[*amqp.Flow](w); f.DeliveryCount.Value != count || f.LinkCredit.Value != 0 {
 			t.Fatalf("after %d: %+v", i, f)
 		}
-		w.say(&amqp.Disposition{Role: amqp.RoleReceiver, First: uint32(i), Last: uint32(i), Settled: true, State: amqp.Accepted{}})
+		w.write(&amqp.Disposition{Role: amqp.RoleReceiver, First: uint32(i), Last: uint32(i), Settled: true, State: amqp.Accepted{}})
 	}
 	drain(1)
 	if f, _ := next[*amqp.Flow](w); f.DeliveryCount.Value != count || f.LinkCredit.Value != 0 {
@@ -223,7 +223,7 @@ func TestALargeJobComesBack(t *testing.T) {
 		}
 		reaches(t, routers[0], "jobs", 1)
 	}
-	idle(t, routers...)
+	awaitIdle(t, routers...)
 }
 
 // A consumer that gives no credit is shown with what waits for it at other nodes, until others have had that.

@@ -311,7 +311,7 @@ func TestAnycastOutcomes(t *testing.T) {
 func TestDistributionModeIsTheOneInForce(t *testing.T) {
 	r := start(t, distributes(store.Closest))[0]
 	for address, want := range map[string]amqp.Symbol{"jobs": amqp.DistributionMove, "news": amqp.DistributionCopy} {
-		w := dialWire(t, r, amqp.RoleReceiver, address, 10)
+		w := dialRaw(t, r, amqp.RoleReceiver, address, 10)
 		if a, _ := next[*amqp.Attach](w); a.Source.DistributionMode != want {
 			t.Errorf("%s: %q", address, a.Source.DistributionMode)
 		}
@@ -337,7 +337,7 @@ func TestDefaultOutcome(t *testing.T) {
 				"released, lost": {amqp.Released{}, true, &goamqp.StateReleased{}},
 				"rejected":       {amqp.Rejected{}, false, &goamqp.StateRejected{}},
 			} {
-				w := dialWireWith(t, r, amqp.RoleReceiver, &amqp.Source{Address: address, DefaultOutcome: test.def}, 10)
+				w := dialRawSource(t, r, amqp.RoleReceiver, &amqp.Source{Address: address, DefaultOutcome: test.def}, 10)
 				if a, _ := next[*amqp.Attach](w); a.Source.DefaultOutcome != test.def {
 					t.Errorf("%s: the answer says %v", name, a.Source.DefaultOutcome)
 				}
@@ -345,7 +345,7 @@ func TestDefaultOutcome(t *testing.T) {
 				receipt := publishJobs(t, sender(t, routers[0], address, nil), 0, 1)[0]
 				next[*amqp.Transfer](w)
 				if !test.lost {
-					w.say(&amqp.Disposition{Role: amqp.RoleReceiver, Settled: true})
+					w.write(&amqp.Disposition{Role: amqp.RoleReceiver, Settled: true})
 				} else {
 					w.nc.Close()
 				}
@@ -384,7 +384,7 @@ func TestPolicyChanges(t *testing.T) {
 		st.mu.Lock()
 		st.distribution["jobs"] = x.d
 		st.mu.Unlock()
-		st.policed()
+		st.policyChanged()
 		publishAll(t, s, 10, 1)
 		eventually(t, fmt.Sprint(x.want, " copies"), func() bool { return total() == x.want })
 	}
@@ -405,7 +405,7 @@ func TestAPolicyThatChangesToOneOfMany(t *testing.T) {
 		stores[i].mu.Lock()
 		stores[i].distribution = map[string]store.Distribution{"jobs": store.Balanced}
 		stores[i].mu.Unlock()
-		stores[i].policed()
+		stores[i].policyChanged()
 	}
 	count := func() (n int) {
 		for _, w := range workers {

@@ -33,12 +33,12 @@ func hereAndAtAnEdge(t *testing.T, attach func(*amqp.Attach), test func(*testing
 
 // attachStored attaches a raw client of r to sub, with a credit of 10.
 func attachStored(t *testing.T, r *Router, sub *fakeSubscription, attach func(*amqp.Attach)) storedLink {
-	w := dialWire(t, r, amqp.RoleReceiver, "other", 1<<20)
+	w := dialRaw(t, r, amqp.RoleReceiver, "other", 1<<20)
 	a := &amqp.Attach{Name: "stored", Handle: 1, Role: amqp.RoleReceiver, Target: &amqp.Target{},
 		Source: &amqp.Source{Address: "a", ExpiryPolicy: amqp.ExpireNever}}
 	attach(a)
-	w.say(a)
-	w.say(durableFlow(false))
+	w.write(a)
+	w.write(durableFlow(false))
 	sub.has(t, "credit", "10", func() string { return fmt.Sprint(sub.credit) })
 	return storedLink{w, sub, r}
 }
@@ -63,9 +63,9 @@ func (l storedLink) wantOutcomes(t *testing.T, want string) {
 // does not apply the default outcome, which might remove the messages.
 func TestG06LinkEndFailsOnlyTheOldestDelivery(t *testing.T) {
 	drop := func(l storedLink) { l.nc.Close() }
-	detach := func(l storedLink) { l.say(&amqp.Detach{Handle: 1}) }
+	detach := func(l storedLink) { l.write(&amqp.Detach{Handle: 1}) }
 	failFirstAndDetach := func(l storedLink) {
-		l.say(&amqp.Disposition{Role: amqp.RoleReceiver, Settled: true, State: amqp.Modified{DeliveryFailed: true}})
+		l.write(&amqp.Disposition{Role: amqp.RoleReceiver, Settled: true, State: amqp.Modified{DeliveryFailed: true}})
 		detach(l)
 	}
 	shutDown := func(l storedLink) {
@@ -116,11 +116,11 @@ func TestG04EndedLinkWithdrawsCreditBeforeItsOutcomes(t *testing.T) {
 // A pre-settled delivery that never left the router is not acknowledged.
 func TestG01UnsentPresettledMessagesStayStored(t *testing.T) {
 	st, sub := durableStore()
-	w := dialWire(t, start(t, withStore(st))[0], amqp.RoleReceiver, "other", 1<<20)
+	w := dialRaw(t, start(t, withStore(st))[0], amqp.RoleReceiver, "other", 1<<20)
 	attachDurable(w, sub, amqp.SenderSettled, 0)
 	narrow := durableFlow(false)
 	narrow.IncomingWindow, narrow.LinkCredit = 1, amqp.Some(uint32(9))
-	w.say(narrow)
+	w.write(narrow)
 	sub.has(t, "credit", "9", func() string { return fmt.Sprint(sub.credit) })
 	l := storedLink{rawConn: w, sub: sub}
 	l.deliver("1", "2", "3")

@@ -67,7 +67,7 @@ func TestOverdueDeliveriesAreTakenBack(t *testing.T) {
 func durableWire(t *testing.T, r *Router, mode amqp.ReceiverSettleMode, window uint32) *rawConn {
 	t.Helper()
 	source := &amqp.Source{Address: "a", Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever}
-	return dialWireAs(t, r, &amqp.Attach{Role: amqp.RoleReceiver, Source: source, Target: &amqp.Target{}, RcvSettleMode: mode}, window)
+	return dialRawAttach(t, r, &amqp.Attach{Role: amqp.RoleReceiver, Source: source, Target: &amqp.Target{}, RcvSettleMode: mode}, window)
 }
 
 // Credit for which the session had no window is the client's again when the deliveries are taken back: it has no reason to give any anew.
@@ -101,7 +101,7 @@ func TestG07WhatIsTakenBackIsNotKept(t *testing.T) {
 			t.Cleanup(func() { r.fwd.Budget.Release(most) })
 			eventually(t, "memory is short", r.fwd.Testing().MemoryLow)
 			w := durableWire(t, r, mode, 1<<20)
-			w.say(&amqp.Flow{NextIncomingID: amqp.Some(uint32(0)), IncomingWindow: 1 << 20, OutgoingWindow: 1, Handle: amqp.Some(uint32(0)),
+			w.write(&amqp.Flow{NextIncomingID: amqp.Some(uint32(0)), IncomingWindow: 1 << 20, OutgoingWindow: 1, Handle: amqp.Some(uint32(0)),
 				DeliveryCount: amqp.Some(uint32(0)), LinkCredit: amqp.Some(uint32(1 << 20))})
 			eventually(t, "the store hears of the credit", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit > 10) }) == "true" })
 			var all []store.Handle

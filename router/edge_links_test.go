@@ -97,7 +97,7 @@ func linkUp(e *Router, address string) (l interface{ Name() string }) {
 // An ordinary client that says what edges say says nothing.
 func TestClientsAreNoEdges(t *testing.T) {
 	asked := make(chan store.SubscribeRequest, 1)
-	st := &fakeStore{answer: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }, admission: store.Admission{Kind: store.Durable}, subscribe: func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
+	st := &fakeStore{onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }, admission: store.Admission{Kind: store.Durable}, subscribe: func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
 		asked <- r
 		go c.Attached(store.SubscriptionInfo{Source: *r.Source})
 		return &fakeSubscription{consumer: c}

@@ -28,7 +28,7 @@ func (c joiners) next(t *testing.T) (j joiner) {
 	t.Helper()
 	select {
 	case j = <-c:
-	case <-time.After(hangs):
+	case <-time.After(testTimeout):
 		t.Fatal("nobody subscribes")
 	}
 	return j
@@ -306,7 +306,7 @@ func TestUnsubscribingGoesOnBelowAnother(t *testing.T) {
 	routers, e, c, joins := joining(t)
 	var first joiner
 	r := first.attach(t, session(t, e), joins, goamqp.ReceiverOptions{})
-	first.sub.hold = true
+	first.sub.delayDetach = true
 	closed := make(chan error)
 	go func() { closed <- r.Close(background(t)) }()
 	want := fmt.Sprintf("%+v", store.DetachInfo{Closed: true, Event: store.LinkDetach})
@@ -318,7 +318,7 @@ func TestUnsubscribingGoesOnBelowAnother(t *testing.T) {
 	if err := <-closed; err != nil {
 		t.Error(err)
 	}
-	first.sub.held(nil)
+	first.sub.detachDone(nil)
 }
 
 // A client that has gone while there was no node above is gone for the next one, too: first its link, then its connection.
@@ -359,7 +359,7 @@ func TestWhoLeavesAnEdgeAloneHasLeft(t *testing.T) {
 	second := joins.next(t)
 	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source})
 	second.sub.has(t, "ending", fmt.Sprintf("%+v", store.DetachInfo{Abnormal: true, Event: store.SessionEnd}), func() string { return second.sub.detached })
-	eventually(t, "the store hears that its connection has ended", func() bool { return second.sub.later.Load() > 0 })
+	eventually(t, "the store hears that its connection has ended", func() bool { return second.sub.parentEnds.Load() > 0 })
 }
 
 func subsOf(e *Router) []*edge.TestingSubscription { return e.uplink.Testing().Subscriptions() }
@@ -483,7 +483,7 @@ func TestAnEdgesClientsStay(t *testing.T) {
 	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source})
 	first.sub.has(t, "ending", fmt.Sprintf("%+v", store.DetachInfo{Abnormal: true, Event: store.LinkDetach}), func() string { return first.sub.detached })
 	eventually(t, "the first node knows", func() bool { return routers[0].edges.TestingLen() == 0 })
-	if first.sub.later.Load() != 0 {
+	if first.sub.parentEnds.Load() != 0 {
 		t.Error("the store is told that the client's connection has ended")
 	}
 }

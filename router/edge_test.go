@@ -216,7 +216,7 @@ func TestAnEdgeGoesOnBelowAnother(t *testing.T) {
 		p.Receipt.Done(store.Result{Kind: store.Committed})
 	}
 	stores[1].mu.Lock()
-	stores[1].answer = func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }
+	stores[1].onPublish = func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }
 	stores[1].mu.Unlock()
 	if state := send(t, s, "last"); !is[*goamqp.StateAccepted](state) {
 		t.Errorf("%T", state)
@@ -266,7 +266,7 @@ func TestAnEdgeRefusesToAll(t *testing.T) {
 
 // While an edge looks for a node above, its clients get nothing of what may be refused there, or here when there is none. All else goes on at once.
 func TestAnEdgeRefusesToAllWhileItMoves(t *testing.T) {
-	st := &tellingStore{fakeStore{distribution: map[string]store.Distribution{}, answer: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}}
+	st := &tellingStore{fakeStore{distribution: map[string]store.Distribution{}, onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}}
 	a := start(t, func(c *Config) { c.Store = st })[0]
 	c := newCutter()
 	e := buildEdge(t, "e", c, a)
@@ -515,7 +515,7 @@ func TestLargeMessagesThroughEdges(t *testing.T) {
 // An edge that is cut off goes on: its clients have each other, what is known to be kept waits, and the policy may refuse the rest. What it has let through is told.
 func TestAnEdgeAlone(t *testing.T) {
 	mostlyWaits(t)
-	st := &tellingStore{fakeStore{distribution: map[string]store.Distribution{}, answer: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}}
+	st := &tellingStore{fakeStore{distribution: map[string]store.Distribution{}, onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}}
 	a := start(t, func(c *Config) { c.Store = st })[0]
 	c := newCutter()
 	e, state := buildEdge(t, "e", c, a), newFakeEdgeState()

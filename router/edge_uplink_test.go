@@ -23,7 +23,7 @@ import (
 // A node that stops lets its edges go before its store is closed, which would refuse what they publish.
 func TestEdgesLeaveBeforeTheStoreIsClosed(t *testing.T) {
 	kept := func() *fakeStore {
-		return &fakeStore{admission: store.Admission{Kind: store.Durable}, answer: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
+		return &fakeStore{admission: store.Admission{Kind: store.Durable}, onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
 	}
 	a := build(t, plain)[0]
 	b := start(t, func(c *Config) { c.Node, c.Store = "b", kept() })[0]
@@ -329,16 +329,16 @@ func TestAnEdgeLeavesWhoIsCutOff(t *testing.T) {
 		eventually(t, fmt.Sprintf("the edge is below %s, and cut off: %t", name, alone), func() bool { return e.Parent() == name && !e.PartitionedSince().IsZero() == alone })
 	}
 	isBelow("a", false)
-	stores[0].cut.Store(true)
+	stores[0].partitioned.Store(true)
 	isBelow("b", false)
-	stores[1].cut.Store(true)
+	stores[1].partitioned.Store(true)
 	isBelow("a", true) // as it would rather be, since neither is better
-	if since := time.Since(e.PartitionedSince()); since < time.Minute || since > time.Minute+hangs {
+	if since := time.Since(e.PartitionedSince()); since < time.Minute || since > time.Minute+testTimeout {
 		t.Errorf("it is cut off for %v", since)
 	}
-	stores[1].cut.Store(false)
+	stores[1].partitioned.Store(false)
 	isBelow("b", false)
-	stores[0].cut.Store(false)
+	stores[0].partitioned.Store(false)
 	isBelow("a", false)
 }
 
@@ -390,7 +390,7 @@ func TestEdgesNeedNoPlace(t *testing.T) {
 func TestAnEdgeAsksAgain(t *testing.T) {
 	mostlyWaits(t)
 	var asked atomic.Int64
-	st := &fakeStore{admission: store.Admission{Kind: store.Durable}, answer: func(p store.Publish) {
+	st := &fakeStore{admission: store.Admission{Kind: store.Durable}, onPublish: func(p store.Publish) {
 		if asked.Add(1) < 3 {
 			p.Receipt.Done(store.Result{Kind: store.Unknown})
 		} else {

@@ -68,7 +68,7 @@ func (r *rawSender) Outcome(_ *endpoint.Sender, o *endpoint.Outcome) { c := *o; 
 // send returns the outcome of one message.
 func (r *rawSender) send(t *testing.T, payload []byte) amqp.DeliveryState {
 	t.Helper()
-	timeout := time.After(hangs)
+	timeout := time.After(testTimeout)
 	var s *endpoint.Sender
 	select {
 	case s = <-r.credit:
@@ -162,7 +162,7 @@ func TestG11MalformedMessages(t *testing.T) {
 		made   func([]byte) []byte
 	}{
 		{"direct", &fakeStore{}, client, asItIs},
-		{"captured", &fakeStore{admission: store.Admission{Kind: store.Durable}, answer: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}, client, asItIs},
+		{"captured", &fakeStore{admission: store.Admission{Kind: store.Durable}, onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}, client, asItIs},
 		{"from another node", &fakeStore{}, node, to},
 	} {
 		t.Run(where.name, func(t *testing.T) {

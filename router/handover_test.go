@@ -42,7 +42,7 @@ func TestWhatWaitsForABetterWayIsNotLate(t *testing.T) {
 	reaches(t, a, "news", 1)
 	link := peerOf(a, "b").Direct.ByPriority()[normalPriority]
 	link.SetPaused(true)
-	if err := tell(sender(t, a, "news", nil), "hello", true); err != nil {
+	if err := sendAsync(sender(t, a, "news", nil), "hello", true); err != nil {
 		t.Fatal(err)
 	}
 	eventually(t, "it waits", func() bool { return link.Pending() == 1 })
@@ -91,7 +91,7 @@ func TestNobodyWaitsForADeadAddress(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			mostlyWaits(t)
 			var cut, dying atomic.Bool
-			patient := func(c *Config) { c.PeerIdleTimeout = 10 * hangs }
+			patient := func(c *Config) { c.PeerIdleTimeout = 10 * testTimeout }
 			routers := start(t, func(c *Config) {
 				patient(c)
 				c.DialNode = func(ctx context.Context, p Peer) (net.Conn, error) {

@@ -88,13 +88,13 @@ func TestG07AFarConsumerHoldsBackThePublisher(t *testing.T) {
 // A large message goes through a line of nodes as it comes in, and small ones pass it on each of their links.
 func TestLargeMessagesHoldNobodyUpOnTheWay(t *testing.T) {
 	routers, _ := network(t, 3, line(3), plain)
-	film, news := dialWire(t, routers[2], amqp.RoleReceiver, "films", 1<<20), receiver(t, routers[2], "news", 10)
+	film, news := dialRaw(t, routers[2], amqp.RoleReceiver, "films", 1<<20), receiver(t, routers[2], "news", 10)
 	reaches(t, routers[0], "films", 1)
 	reaches(t, routers[0], "news", 1)
-	pub, small := dialWire(t, routers[0], amqp.RoleSender, "films", 1<<20), sender(t, routers[0], "news", nil)
-	pub.credit()
+	pub, small := dialRaw(t, routers[0], amqp.RoleSender, "films", 1<<20), sender(t, routers[0], "news", nil)
+	pub.awaitCredit()
 	message := large(5 << 20)
-	rest := pub.most(message, 100)
+	rest := pub.sendAllBut(message, 100)
 	got := 0
 	for got < forward.MaxInline { // its beginning has come through, and its end is not sent
 		tr, payload := next[*amqp.Transfer](film)
@@ -103,7 +103,7 @@ func TestLargeMessagesHoldNobodyUpOnTheWay(t *testing.T) {
 		}
 	}
 	for i := range 10 {
-		if err := tell(small, fmt.Sprint(i), true); err != nil {
+		if err := sendAsync(small, fmt.Sprint(i), true); err != nil {
 			t.Fatal(err)
 		}
 		if m := receive(t, news); text(m) != fmt.Sprint(i) {
@@ -125,7 +125,7 @@ func TestG03KeptMessagesDoNotOvertakeEachOther(t *testing.T) {
 	for _, below := range []bool{false, true} {
 		t.Run(fmt.Sprint("below an edge: ", below), func(t *testing.T) {
 			var kept []string
-			st := &fakeStore{admission: store.Admission{Kind: store.Durable}, answer: func(p store.Publish) { // by one goroutine
+			st := &fakeStore{admission: store.Admission{Kind: store.Durable}, onPublish: func(p store.Publish) { // by one goroutine
 				var m goamqp.Message
 				if err := m.UnmarshalBinary(p.Payload); err != nil {
 					t.Error(err)
@@ -179,7 +179,7 @@ func TestAnEdgesClientsAreOneConnection(t *testing.T) {
 	if nodes := routers[0].Nodes(); len(nodes) != 2 {
 		t.Errorf("the other one knows %+v", nodes)
 	}
-	if err := tell(sender(t, routers[0], "news", nil), "x", true); err != nil {
+	if err := sendAsync(sender(t, routers[0], "news", nil), "x", true); err != nil {
 		t.Fatal(err)
 	}
 	for _, r := range receivers {

@@ -163,12 +163,12 @@ func TestAPublisherThatStallsIsShown(t *testing.T) {
 		p.Receipt.Done(store.Result{Kind: store.Committed})
 	}
 	isStalled(t, r, "a", "")
-	st.press(store.PressureLow, "disk", kept)
+	st.setPressure(store.PressureLow, "disk", kept)
 	isStalled(t, r, "a", "disk is low: it has less credit")
 	if l := linkOn(t, r, "a"); l.Withheld != 1 {
 		t.Errorf("withheld: %+v", l)
 	}
-	st.press(store.PressureNone, "", kept)
+	st.setPressure(store.PressureNone, "", kept)
 	isStalled(t, r, "a", "")
 }
 
@@ -280,7 +280,7 @@ func TestLinksAreListedWhileTheyChange(t *testing.T) {
 		}
 		select {
 		case <-trace.Ready():
-		case <-time.After(hangs):
+		case <-time.After(testTimeout):
 			t.Fatal("nothing is traced")
 		}
 		frames, _, _ := trace.Next(100)

@@ -26,7 +26,7 @@ type keptPublish struct {
 // keeping is a store that captures everything, reads it and leaves the answer to the test.
 func keeping() (*fakeStore, chan keptPublish) {
 	kept := make(chan keptPublish, 100)
-	return &fakeStore{admission: store.Admission{Kind: store.Durable}, answer: func(p store.Publish) {
+	return &fakeStore{admission: store.Admission{Kind: store.Durable}, onPublish: func(p store.Publish) {
 		if p.Tail == nil {
 			kept <- keptPublish{p, p.Payload, nil}
 			return
@@ -77,10 +77,10 @@ func TestLargeMessagesAreKept(t *testing.T) {
 			r := start(t, withStore(st))[0]
 			rcv := receiver(t, r, "films", 10)
 			reaches(t, r, "films", 1)
-			pub := dialWire(t, r, amqp.RoleSender, "films", 1<<20)
-			pub.credit()
-			pub.part(pub.most(x.sent, 1000), false)
-			pub.say(&amqp.Transfer{DeliveryID: amqp.Some(uint32(1)), DeliveryTag: []byte{9}}, payload("behind")...)
+			pub := dialRaw(t, r, amqp.RoleSender, "films", 1<<20)
+			pub.awaitCredit()
+			pub.part(pub.sendAllBut(x.sent, 1000), false)
+			pub.write(&amqp.Transfer{DeliveryID: amqp.Some(uint32(1)), DeliveryTag: []byte{9}}, payload("behind")...)
 			first := <-kept
 			if !bytes.Equal(first.bytes, x.kept) || first.err != nil {
 				t.Errorf("%d bytes are kept of %d, %v", len(first.bytes), len(x.kept), first.err)
@@ -108,7 +108,7 @@ func TestLargeMessagesAreKept(t *testing.T) {
 			if m := receive(t, rcv); text(m) != "behind" {
 				t.Errorf("got %q", text(m))
 			}
-			idle(t, r)
+			awaitIdle(t, r)
 		})
 	}
 }
@@ -118,20 +118,20 @@ func TestLargeMessagesThatAreKeptAreAborted(t *testing.T) {
 	st, kept := keeping()
 	r := start(t, withStore(st))[0]
 	for _, leave := range []bool{false, true} {
-		pub := dialWire(t, r, amqp.RoleSender, "films", 1<<20)
-		pub.credit()
-		pub.most(large(3<<20), 1000)
+		pub := dialRaw(t, r, amqp.RoleSender, "films", 1<<20)
+		pub.awaitCredit()
+		pub.sendAllBut(large(3<<20), 1000)
 		eventually(t, "the store reads it", func() bool { return st.len() > 0 })
 		if leave {
 			pub.nc.Close()
 		} else {
-			pub.say(&amqp.Transfer{Aborted: true})
+			pub.write(&amqp.Transfer{Aborted: true})
 		}
 		if k := <-kept; !errors.Is(k.err, endpoint.ErrAborted) {
 			t.Errorf("the store has read %d bytes, %v", len(k.bytes), k.err)
 		}
 		if !leave {
-			pub.say(&amqp.Transfer{DeliveryID: amqp.Some(uint32(1)), DeliveryTag: []byte{9}}, payload("behind")...)
+			pub.write(&amqp.Transfer{DeliveryID: amqp.Some(uint32(1)), DeliveryTag: []byte{9}}, payload("behind")...)
 			(<-kept).Receipt.Done(store.Result{Kind: store.Committed})
 			if d, _ := next[*amqp.Disposition](pub); d.First != 1 || d.State != (amqp.Accepted{}) {
 				t.Errorf("answered %+v", d)
@@ -140,13 +140,13 @@ func TestLargeMessagesThatAreKeptAreAborted(t *testing.T) {
 		st.mu.Lock()
 		st.published = nil
 		st.mu.Unlock()
-		idle(t, r)
+		awaitIdle(t, r)
 	}
 }
 
 // A message that the store refuses at its first part is answered at its end, when go-amqp looks for an answer, and the link goes on.
 func TestALargeMessageIsRefusedAtItsEnd(t *testing.T) {
-	st := &fakeStore{admission: store.Admission{Kind: store.Durable}, answer: func(p store.Publish) {
+	st := &fakeStore{admission: store.Admission{Kind: store.Durable}, onPublish: func(p store.Publish) {
 		if p.Tail != nil {
 			p.Tail.Close()
 		}
@@ -163,26 +163,26 @@ func TestALargeMessageIsRefusedAtItsEnd(t *testing.T) {
 	if state := send(t, s, "x"); !is[*goamqp.StateAccepted](state) {
 		t.Errorf("answered %T", state)
 	}
-	idle(t, r)
+	awaitIdle(t, r)
 }
 
 // A refused message that its publisher aborts has no answer, and gives its place in the window back.
 func TestARefusedLargeMessageIsAborted(t *testing.T) {
-	st := &fakeStore{admission: store.Admission{Kind: store.Durable}, answer: func(p store.Publish) {
+	st := &fakeStore{admission: store.Admission{Kind: store.Durable}, onPublish: func(p store.Publish) {
 		if p.Tail != nil {
 			p.Tail.Close()
 		}
 		p.Receipt.Done(store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")})
 	}}
 	r := start(t, func(c *Config) { withStore(st)(c); c.LinkCredit = 1 })[0]
-	pub := dialWireAs(t, r, &amqp.Attach{Role: amqp.RoleSender, RcvSettleMode: amqp.ReceiverSecond, Source: &amqp.Source{}, Target: &amqp.Target{Address: "films"}}, 1<<20)
+	pub := dialRawAttach(t, r, &amqp.Attach{Role: amqp.RoleSender, RcvSettleMode: amqp.ReceiverSecond, Source: &amqp.Source{}, Target: &amqp.Target{Address: "films"}}, 1<<20)
 	for range 3 {
-		pub.credit()
-		pub.most(large(3<<20), 1000)
-		pub.say(&amqp.Transfer{Aborted: true})
+		pub.awaitCredit()
+		pub.sendAllBut(large(3<<20), 1000)
+		pub.write(&amqp.Transfer{Aborted: true})
 	}
-	pub.credit()
-	idle(t, r)
+	pub.awaitCredit()
+	awaitIdle(t, r)
 }
 
 // What a memory must know of a message has to fit into one piece.
@@ -200,7 +200,7 @@ func TestALargeHeadIsNotKept(t *testing.T) {
 	if x, ok := state.(*goamqp.StateRejected); !ok || x.Error.Condition != goamqp.ErrCondMessageSizeExceeded {
 		t.Errorf("got %T %v", state, err)
 	}
-	idle(t, r)
+	awaitIdle(t, r)
 }
 
 // tape is the rest of a large delivery, as a store has it.
@@ -288,15 +288,15 @@ func TestALargeDelivery(t *testing.T) {
 	if !x.isClosed() {
 		t.Error("the rest is not closed")
 	}
-	idle(t, r)
+	awaitIdle(t, r)
 }
 
 // attachDurable attaches a link on a durable subscription, with handle 1 and a credit of 10, and waits until the store knows.
 func attachDurable(w *rawConn, sub *fakeSubscription, mode amqp.SenderSettleMode, most uint64) {
 	w.t.Helper()
-	w.say(&amqp.Attach{Name: "durable", Handle: 1, Role: amqp.RoleReceiver, SndSettleMode: mode, MaxMessageSize: most, Target: &amqp.Target{Address: "a"},
+	w.write(&amqp.Attach{Name: "durable", Handle: 1, Role: amqp.RoleReceiver, SndSettleMode: mode, MaxMessageSize: most, Target: &amqp.Target{Address: "a"},
 		Source: &amqp.Source{Address: "a", Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever}})
-	w.say(durableFlow(false))
+	w.write(durableFlow(false))
 	eventually(w.t, "credit is told", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "10" })
 }
 
@@ -309,13 +309,13 @@ func durableFlow(drain bool) *amqp.Flow {
 func TestADrainInALargeDelivery(t *testing.T) {
 	st, sub := durableStore()
 	r := start(t, withStore(st))[0]
-	w := dialWire(t, r, amqp.RoleReceiver, "other", 1<<20)
+	w := dialRaw(t, r, amqp.RoleReceiver, "other", 1<<20)
 	attachDurable(w, sub, amqp.SenderUnsettled, 0)
 	message := large(3 << 20)
 	d, x := stored(1, message)
 	sub.consumer.Deliver(d)
 	_, first := next[*amqp.Transfer](w)
-	w.say(durableFlow(true))
+	w.write(durableFlow(true))
 	eventually(t, "the drain is told", func() bool { return sub.get(func() string { return fmt.Sprint(sub.drain) }) == "true" })
 	sub.consumer.Drained()
 	x.put(message[len(d.Payload):], io.EOF)
@@ -352,7 +352,7 @@ func TestALargeDeliveryEnds(t *testing.T) {
 		t.Run(x.name, func(t *testing.T) {
 			st, sub := durableStore()
 			r := start(t, withStore(st))[0]
-			w := dialWire(t, r, amqp.RoleReceiver, "other", 1<<20)
+			w := dialRaw(t, r, amqp.RoleReceiver, "other", 1<<20)
 			attachDurable(w, sub, x.mode, x.most)
 			d, rest := stored(1, large(3<<20))
 			sub.consumer.Deliver(d)
@@ -366,7 +366,7 @@ func TestALargeDeliveryEnds(t *testing.T) {
 			if got := sub.get(func() string { return fmt.Sprint(sub.outcomes) }); got != x.want {
 				t.Errorf("got %s, want %s", got, x.want)
 			}
-			idle(t, r)
+			awaitIdle(t, r)
 		})
 	}
 }
@@ -378,11 +378,11 @@ func TestALargeMessageOfAnotherFormat(t *testing.T) {
 	for _, size := range []int{forward.MaxInline + 1, 4 << 20} {
 		message := large(size)
 		message[0] = 77
-		pub := dialWire(t, r, amqp.RoleSender, "films", 1<<20)
-		pub.credit()
-		pub.say(&amqp.Transfer{DeliveryID: amqp.Some(uint32(0)), DeliveryTag: []byte{1}, MessageFormat: amqp.Some(uint32(5)), More: true}, message[:piece]...)
-		for at := piece; at < len(message); at += piece {
-			pub.part(message[at:min(at+piece, len(message))], at+piece < len(message))
+		pub := dialRaw(t, r, amqp.RoleSender, "films", 1<<20)
+		pub.awaitCredit()
+		pub.write(&amqp.Transfer{DeliveryID: amqp.Some(uint32(0)), DeliveryTag: []byte{1}, MessageFormat: amqp.Some(uint32(5)), More: true}, message[:frameBytes]...)
+		for at := frameBytes; at < len(message); at += frameBytes {
+			pub.part(message[at:min(at+frameBytes, len(message))], at+frameBytes < len(message))
 		}
 		k := <-kept
 		k.Receipt.Done(store.Result{Kind: store.Committed})
@@ -392,5 +392,5 @@ func TestALargeMessageOfAnotherFormat(t *testing.T) {
 			t.Errorf("%d bytes come back of %d, format %d, %v", len(got), len(message), format, err)
 		}
 	}
-	idle(t, r)
+	awaitIdle(t, r)
 }

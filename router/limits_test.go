@@ -87,7 +87,7 @@ func TestG07ConnectionsAreCappedWhenTheyOpen(t *testing.T) {
 	if _, err := sockets[1].Write(b); err != nil {
 		t.Fatal(err)
 	}
-	_ = sockets[1].SetReadDeadline(time.Now().Add(hangs))
+	_ = sockets[1].SetReadDeadline(time.Now().Add(testTimeout))
 	var response []byte
 	for reported := []byte("(amqp.max-connections)"); !bytes.Contains(response, reported); {
 		b := make([]byte, 1024)

@@ -71,7 +71,7 @@ func TestNobodyAcceptsWhatCantBeSent(t *testing.T) {
 	reaches(t, a, "news", 1)
 	reaches(t, b, "weather", 1)
 	x.set(true)
-	eventually(t, "it is cut", func() bool { return !a.Connected()["b"] && outletsOf(a, "news") == 0 })
+	eventually(t, "it is cut", func() bool { return !a.Connected()["b"] && destinationCount(a, "news") == 0 })
 	later := time.Now()
 	for range 3 {
 		if nodes, _ := a.Receivers("news"); len(nodes) != 1 {
@@ -118,7 +118,7 @@ func TestAClusterNodeIsReachedByAThird(t *testing.T) {
 	go func() {
 		n := 0
 		for ; stop.Err() == nil; time.Sleep(time.Millisecond) {
-			if err := tell(s, fmt.Sprint(n), n%2 == 0); err != nil {
+			if err := sendAsync(s, fmt.Sprint(n), n%2 == 0); err != nil {
 				t.Error(err)
 				break
 			}
@@ -130,7 +130,7 @@ func TestAClusterNodeIsReachedByAThird(t *testing.T) {
 		x.reroute(t, routers, cut)
 		reaches(t, a, "news", 1)
 		reply := temporaryReceiver(t, session(t, b))
-		if err := tell(sender(t, a, reply.Address(), nil), "answer", true); err != nil {
+		if err := sendAsync(sender(t, a, reply.Address(), nil), "answer", true); err != nil {
 			t.Fatal(err)
 		}
 		if m := receive(t, reply); text(m) != "answer" {
@@ -202,7 +202,7 @@ func TestWhoIsGoneIsMissedForAWhile(t *testing.T) {
 	cuts.set(routers[1], a, true)
 	eventually(t, "it is gone", func() bool {
 		b := peerOf(a, "b")
-		return !b.Heard && b.Out == nil && outletsOf(a, "news") == 0
+		return !b.Heard && b.Out == nil && destinationCount(a, "news") == 0
 	})
 	if state := send(t, s, "hello"); !is[*goamqp.StateReleased](state) {
 		t.Errorf("the publisher is told %T", state)
@@ -224,7 +224,7 @@ func TestTrafficByAThird(t *testing.T) {
 	s := sender(t, a, reply.Address(), nil)
 	reaches(t, a, reply.Address(), 1)
 	const size = 500_000
-	if err := tell(s, strings.Repeat("x", size), true); err != nil {
+	if err := sendAsync(s, strings.Repeat("x", size), true); err != nil {
 		t.Fatal(err)
 	}
 	receive(t, reply)
@@ -245,7 +245,7 @@ func TestG03WhatWaitsForADetourComesFirst(t *testing.T) {
 		c.DialNode = func(ctx context.Context, p Peer) (net.Conn, error) {
 			nc, err := dial(ctx, p)
 			if err == nil && p.Name == "c" {
-				nc = slow.between(nc)
+				nc = slow.wrap(nc)
 			}
 			return nc, err
 		}
@@ -259,11 +259,11 @@ func TestG03WhatWaitsForADetourComesFirst(t *testing.T) {
 	s := sender(t, a, reply.Address(), nil)
 	reaches(t, a, reply.Address(), 1)
 
-	slow.shut.Store(true)
-	defer slow.shut.Store(false)
+	slow.closed.Store(true)
+	defer slow.closed.Store(false)
 	const before, after = 3000, 100
 	for i := range before {
-		if err := tell(s, fmt.Sprint(i), true); err != nil {
+		if err := sendAsync(s, fmt.Sprint(i), true); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -274,11 +274,11 @@ func TestG03WhatWaitsForADetourComesFirst(t *testing.T) {
 		return b.Switching || b.Cost > 0
 	})
 	for i := range after {
-		if err := tell(s, fmt.Sprint(before+i), true); err != nil {
+		if err := sendAsync(s, fmt.Sprint(before+i), true); err != nil {
 			t.Fatal(err)
 		}
 	}
-	slow.shut.Store(false)
+	slow.closed.Store(false)
 	for i := range before + after {
 		if m := receive(t, reply); text(m) != fmt.Sprint(i) {
 			t.Fatalf("%s comes in place of %d", text(m), i)
@@ -302,7 +302,7 @@ func TestWhatABrokenLinkHadTakenIsCounted(t *testing.T) {
 			if err != nil {
 				return nil, err
 			}
-			return x.between(nc), nil
+			return x.wrap(nc), nil
 		}
 	}, patient)
 	a := routers[0]
@@ -310,11 +310,11 @@ func TestWhatABrokenLinkHadTakenIsCounted(t *testing.T) {
 	reaches(t, a, "news", 1)
 	s := sender(t, a, "news", nil)
 	link := peerOf(a, "b").Direct.ByPriority()[normalPriority]
-	x.shut.Store(true)
-	defer x.shut.Store(false)
+	x.closed.Store(true)
+	defer x.closed.Store(false)
 	const many = 5000
 	for range many {
-		if err := tell(s, "hello", true); err != nil {
+		if err := sendAsync(s, "hello", true); err != nil {
 			t.Fatal(err)
 		}
 	}

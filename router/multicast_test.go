@@ -99,7 +99,7 @@ func TestG05NoCopyTooManyWhereThereAreManyWays(t *testing.T) {
 			for i, r := range routers {
 				s := sender(t, r, "news", nil)
 				for n := range count {
-					if err := tell(s, fmt.Sprint(i, n), true); err != nil {
+					if err := sendAsync(s, fmt.Sprint(i, n), true); err != nil {
 						t.Fatal(err)
 					}
 				}

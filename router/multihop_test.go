@@ -191,7 +191,7 @@ func TestARingHeals(t *testing.T) {
 		address := fmt.Sprint("news", round)
 		neighbours := func() bool {
 			next, _, _ := topology(from).Next(to.cfg.Node)
-			return next == to.cfg.Node && outletsOf(from, address) == 1
+			return next == to.cfg.Node && destinationCount(from, address) == 1
 		}
 		r := receiver(t, to, address, 1000)
 		eventually(t, "they are neighbours", neighbours)
@@ -307,7 +307,7 @@ func TestANodeComesBackWhileItIsForgotten(t *testing.T) {
 func TestOneOfManyAcrossANetwork(t *testing.T) {
 	routers, _ := network(t, 3, line(3), func(c *Config) {
 		c.Store = &fakeStore{distribution: map[string]store.Distribution{"near": store.Closest, "even": store.Balanced}}
-		c.nearTimeout = hangs
+		c.nearTimeout = testTimeout
 	})
 	a, b, c := routers[0], routers[1], routers[2]
 	far, near := receiver(t, c, "near", 100), receiver(t, b, "near", 100)
@@ -418,7 +418,7 @@ func TestAPoorLineLasts(t *testing.T) {
 				c.DialNode = func(ctx context.Context, p Peer) (net.Conn, error) {
 					nc, err := dial(ctx, p)
 					if err == nil {
-						nc = narrow{20}.between(nc)
+						nc = throttle{20}.wrap(nc)
 					}
 					return nc, err
 				}
@@ -432,7 +432,7 @@ func TestAPoorLineLasts(t *testing.T) {
 			s := sender(t, a, "news", nil)
 			const count = 3
 			for i := range count {
-				if err := tell(s, fmt.Sprintf("%d %s", i, make([]byte, 100_000)), true); err != nil {
+				if err := sendAsync(s, fmt.Sprintf("%d %s", i, make([]byte, 100_000)), true); err != nil {
 					t.Fatal(err)
 				}
 			}

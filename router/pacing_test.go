@@ -57,18 +57,18 @@ func (n smallNetwork) subscribe(t *testing.T, at byte, address string, credit in
 
 func (n smallNetwork) routed(t *testing.T, at byte, address string) {
 	t.Helper()
-	home, other := n['a'], n['b']
+	parent, other := n['a'], n['b']
 	if at == 'b' || at == 'f' {
-		home, other = other, home
+		parent, other = other, parent
 	}
 	eventually(t, "the subscriber is known", func() bool {
-		open, there := home.fwd.Table.Find(address), other.fwd.Table.Find(address)
-		if open == nil || there == nil {
+		local, remote := parent.fwd.Table.Find(address), other.fwd.Table.Find(address)
+		if local == nil || remote == nil {
 			return false
 		}
-		known := n[at] == home
-		for _, o := range open.Targets().Queues {
-			known = known || o.Node == string(at) || open.Balancer() != nil // an edge's anycast consumer is a link at home
+		known := n[at] == parent
+		for _, o := range local.Targets().Queues {
+			known = known || o.Node == string(at) || local.Balancer() != nil // an edge's anycast consumer is a link at its parent
 		}
 		return known && other.fwd.Testing().Address(address).Remote
 	})
@@ -155,7 +155,8 @@ func TestG09ClosedSubscriberNeverFailsAPublisher(t *testing.T) {
 func TestG09FastestSubscriberLosesNothing(t *testing.T) {
 	const total = 10 * smallCredit
 	stored := func() *fakeStore {
-		return &fakeStore{admission: store.Admission{Kind: store.Durable}, answer: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
+		return &fakeStore{admission: store.Admission{Kind: store.Durable},
+			onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
 	}
 	for name, st := range map[string]func() *fakeStore{"topic": noPolicy, "stored": stored} {
 		t.Run(name, func(t *testing.T) {
@@ -210,7 +211,8 @@ func TestG09CreditFollowsTheFastestSubscriber(t *testing.T) {
 func TestG09DurableSubscriberSetsThePace(t *testing.T) {
 	n := startSmall(t, func() *fakeStore {
 		s, _ := durableStore()
-		s.admission, s.answer = store.Admission{Kind: store.Durable}, func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }
+		s.admission, s.onPublish = store.Admission{Kind: store.Durable},
+			func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }
 		return s
 	}, neverIdle)
 	slow, s := n.subscribe(t, 'a', "a", 1), sender(t, n['a'], "a", nil)
@@ -327,13 +329,13 @@ func TestSenderSettlesItsOwnDeliveries(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			n := startSmall(t, st, plain)
 			for _, p := range placements {
-				consumer := dialWire(t, n[p[1]], amqp.RoleReceiver, "a", 1000)
-				consumer.say(&amqp.Flow{
+				consumer := dialRaw(t, n[p[1]], amqp.RoleReceiver, "a", 1000)
+				consumer.write(&amqp.Flow{
 					NextIncomingID: amqp.Some(uint32(0)), IncomingWindow: 1000, OutgoingWindow: 1000,
 					Handle: amqp.Some(uint32(0)), DeliveryCount: amqp.Some(uint32(0)), LinkCredit: amqp.Some(uint32(1000)),
 				})
 				n.routed(t, p[1], "a")
-				x := comes(t, n[p[0]], amqp.ReceiverFirst)
+				x := connectPublisher(t, n[p[0]], amqp.ReceiverFirst)
 				l, _ := x.attached()
 				for i := range 2 * smallCredit {
 					ref := x.sendWithCredit(l, fmt.Sprint(i))
@@ -353,10 +355,10 @@ func TestSenderSettlesItsOwnDeliveries(t *testing.T) {
 	}
 	for name, admission := range map[string]store.AdmissionKind{"not yet stored": store.Durable, "withheld": store.Wait} {
 		t.Run(name, func(t *testing.T) {
-			s := newCapturing()
+			s := newManualStore()
 			s.admission.Kind = admission
 			r := start(t, func(c *Config) { c.Store, c.LinkCredit = s, 1 })[0]
-			x := comes(t, r, amqp.ReceiverFirst)
+			x := connectPublisher(t, r, amqp.ReceiverFirst)
 			l, _ := x.attached()
 			for i := range 3 {
 				ref := x.sendWithCredit(l, fmt.Sprint(i))

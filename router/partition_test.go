@@ -42,7 +42,7 @@ func wantDelivered(t *testing.T, s *goamqp.Sender, r *goamqp.Receiver, body stri
 	}
 }
 
-// countingStore counts the calls of Pass.
+// countingStore counts the calls of CountPartitioned.
 type countingStore struct {
 	fakeStore
 	passed atomic.Int64
@@ -143,7 +143,7 @@ func (s *fakeEdgeState) Report() {
 
 func TestG01EdgeRestartsDisconnected(t *testing.T) {
 	st := &tellingStore{fakeStore{distribution: map[string]store.Distribution{"jobs": store.Queue},
-		answer: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}}
+		onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}}
 	a := start(t, func(c *Config) { c.Store = st })[0]
 	build := func(state EdgeState) *Router {
 		e := buildEdge(t, "e", nil, a)
@@ -180,7 +180,7 @@ func TestG01EdgeRestartsDisconnected(t *testing.T) {
 // An interior router that has lost its disk knows only its configured policies until it reaches the cluster.
 func TestG01EdgeKeepsPoliciesUnderPartitionedInterior(t *testing.T) {
 	st := &fakeStore{distribution: map[string]store.Distribution{"new": store.Queue}}
-	st.cut.Store(true)
+	st.partitioned.Store(true)
 	e, state := buildEdge(t, "e", nil, start(t, withStore(st))[0]), newFakeEdgeState()
 	state.policies = (&fakeStore{distribution: map[string]store.Distribution{"jobs": store.Queue}}).Policies()
 	if err := e.SetEdgeState(state); err != nil {
@@ -190,7 +190,7 @@ func TestG01EdgeKeepsPoliciesUnderPartitionedInterior(t *testing.T) {
 	if e.store.Distribution("jobs") != store.Queue {
 		t.Error("the edge forgot a queue")
 	}
-	st.cut.Store(false)
+	st.partitioned.Store(false)
 	eventually(t, "the edge gets the current policies", func() bool { return e.store.Distribution("new") == store.Queue })
 }
 
@@ -201,7 +201,7 @@ func TestUncommittedOutcomeEndsLinkInModeSecond(t *testing.T) {
 	eventually(t, "the store has credit", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "10" })
 	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: payload("x")})
 	next[*amqp.Transfer](w)
-	w.say(&amqp.Disposition{Role: amqp.RoleReceiver, State: amqp.Accepted{}})
+	w.write(&amqp.Disposition{Role: amqp.RoleReceiver, State: amqp.Accepted{}})
 	if d, _ := next[*amqp.Detach](w); d.Error == nil || d.Error.Condition != amqp.ErrCondDetachForced {
 		t.Errorf("the link ended with %+v", d)
 	}

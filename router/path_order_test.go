@@ -13,16 +13,16 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 )
 
-// lag is how long a cable takes to either side, which may change.
-type lag struct {
+// latency is an adjustable one-way delay, in nanoseconds.
+type latency struct {
 	atomic.Int64
-	over chan struct{}
+	stopped chan struct{}
 }
 
-// between hands on what comes on nc, late.
-func (l *lag) between(nc net.Conn) net.Conn {
+// wrap returns a connection that delays the traffic of nc in both directions.
+func (l *latency) wrap(nc net.Conn) net.Conn {
 	near, far := net.Pipe()
-	for _, way := range [][2]net.Conn{{nc, far}, {far, nc}} {
+	for _, pipe := range [][2]net.Conn{{nc, far}, {far, nc}} {
 		type piece struct {
 			b  []byte
 			at time.Time
@@ -32,7 +32,7 @@ func (l *lag) between(nc net.Conn) net.Conn {
 			defer close(pieces)
 			for {
 				b := make([]byte, 64<<10)
-				n, err := way[0].Read(b)
+				n, err := pipe[0].Read(b)
 				if err != nil {
 					return
 				}
@@ -40,14 +40,14 @@ func (l *lag) between(nc net.Conn) net.Conn {
 			}
 		}()
 		go func() {
-			defer way[0].Close()
-			defer way[1].Close()
+			defer pipe[0].Close()
+			defer pipe[1].Close()
 			for p := range pieces {
 				select {
 				case <-time.After(time.Until(p.at)):
-				case <-l.over:
+				case <-l.stopped:
 				}
-				if _, err := way[1].Write(p.b); err != nil {
+				if _, err := pipe[1].Write(p.b); err != nil {
 					for range pieces {
 					}
 				}
@@ -57,22 +57,22 @@ func (l *lag) between(nc net.Conn) net.Conn {
 	return near
 }
 
-// narrow is a cable that takes a little at a time, to either side, and holds little.
-type narrow struct{ bytes int } // in a millisecond
+// throttle limits the bandwidth of a connection in both directions, with small buffers.
+type throttle struct{ bytesPerMS int }
 
-func (x narrow) between(nc net.Conn) net.Conn {
+func (x throttle) wrap(nc net.Conn) net.Conn {
 	_ = nc.(*net.TCPConn).SetReadBuffer(64 << 10)
 	near, far := net.Pipe()
-	for _, way := range [][2]net.Conn{{nc, far}, {far, nc}} {
+	for _, pipe := range [][2]net.Conn{{nc, far}, {far, nc}} {
 		go func() {
-			defer way[0].Close()
-			defer way[1].Close()
-			for b := make([]byte, 10*x.bytes); ; time.Sleep(10 * time.Millisecond) {
-				n, err := way[0].Read(b)
+			defer pipe[0].Close()
+			defer pipe[1].Close()
+			for b := make([]byte, 10*x.bytesPerMS); ; time.Sleep(10 * time.Millisecond) {
+				n, err := pipe[0].Read(b)
 				if err != nil {
 					return
 				}
-				if _, err := way[1].Write(b[:n]); err != nil {
+				if _, err := pipe[1].Write(b[:n]); err != nil {
 					return
 				}
 			}
@@ -81,17 +81,18 @@ func (x narrow) between(nc net.Conn) net.Conn {
 	return near
 }
 
-// twoWays is a network in which d is reached from a by b, or by c with a lag. The connection of a and b is cut.
-func twoWays(t *testing.T) (a, d *Router, join func(), slow *lag) {
+// twoRoutes starts a network in which a reaches d through c, with the returned latency. Calling join adds a shorter
+// route through b.
+func twoRoutes(t *testing.T) (a, d *Router, join func(), slow *latency) {
 	t.Helper()
-	slow = &lag{over: make(chan struct{})}
-	a, d, join = twoWaysBy(t, slow.between)
-	t.Cleanup(func() { close(slow.over) })
+	slow = &latency{stopped: make(chan struct{})}
+	a, d, join = twoRoutesWith(t, slow.wrap)
+	t.Cleanup(func() { close(slow.stopped) })
 	return a, d, join, slow
 }
 
-// twoWaysBy is one with another kind of cable from a to c and from c to d.
-func twoWaysBy(t *testing.T, between func(net.Conn) net.Conn) (a, d *Router, join func()) {
+// twoRoutesWith is like twoRoutes, with wrap applied to the connections that c dials.
+func twoRoutesWith(t *testing.T, wrap func(net.Conn) net.Conn) (a, d *Router, join func()) {
 	t.Helper()
 	routers, cuts := network(t, 4, [][2]int{{1, 0}, {2, 0}, {3, 1}, {3, 2}}, func(cfg *Config) {
 		cfg.PeerIdleTimeout = 20 * time.Second
@@ -102,27 +103,27 @@ func twoWaysBy(t *testing.T, between func(net.Conn) net.Conn) (a, d *Router, joi
 				if err != nil {
 					return nil, err
 				}
-				return between(nc), nil
+				return wrap(nc), nil
 			}
 		}
 	})
 	a, d = routers[0], routers[3]
 	cuts.set(routers[1], a, true)
-	by := func(node string) func() bool {
+	via := func(node string) func() bool {
 		return func() bool { next, _, ok := topology(a).Next("d"); return ok && next == node }
 	}
-	eventually(t, "the way is by c", by("c"))
+	eventually(t, "the route is through c", via("c"))
 	return a, d, func() {
 		cuts.set(routers[1], a, false)
-		eventually(t, "the way is by b", by("b"))
+		eventually(t, "the route is through b", via("b"))
 	}
 }
 
-// waits sets how long a node waits for the old way.
-func waits(r *Router, d time.Duration) { r.fwd.Testing().SetFlushTimeout(d) }
+// setFlushTimeout sets how long r waits for the old route after a route change.
+func setFlushTimeout(r *Router, d time.Duration) { r.fwd.Testing().SetFlushTimeout(d) }
 
-// tell does not wait for an answer.
-func tell(s *goamqp.Sender, body string, settled bool) (err error) {
+// sendAsync sends a message without waiting for its outcome.
+func sendAsync(s *goamqp.Sender, body string, settled bool) (err error) {
 	if m := goamqp.NewMessage([]byte(body)); settled {
 		err = s.Send(context.Background(), m, &goamqp.SendOptions{Settled: true})
 	} else {
@@ -131,12 +132,12 @@ func tell(s *goamqp.Sender, body string, settled bool) (err error) {
 	return err
 }
 
-// When there is a shorter way, what has gone the long way before comes first, and nothing is lost.
-func TestG03AShorterWay(t *testing.T) {
-	a, d, join, slow := twoWays(t)
+// When a shorter route appears, the messages on the old route arrive first, and none is lost.
+func TestG03OrderAcrossShorterRoute(t *testing.T) {
+	a, d, join, slow := twoRoutes(t)
 	r := receiver(t, d, "news", 10_000)
 	reaches(t, a, "news", 1)
-	waits(a, time.Minute)
+	setFlushTimeout(a, time.Minute)
 	slow.Store(int64(100 * time.Millisecond))
 	stop, publishers := make(chan struct{}), sync.WaitGroup{}
 	sent := make([]int, 2)
@@ -149,7 +150,7 @@ func TestG03AShorterWay(t *testing.T) {
 					return
 				default:
 				}
-				if err := tell(s, fmt.Sprint(i, " ", sent[i]), settled); err != nil {
+				if err := sendAsync(s, fmt.Sprint(i, " ", sent[i]), settled); err != nil {
 					t.Error(err)
 				}
 				time.Sleep(100 * time.Microsecond)
@@ -157,11 +158,11 @@ func TestG03AShorterWay(t *testing.T) {
 		})
 	}
 	next := make([]int, 2)
-	take := func() {
+	receiveNext := func() {
 		var i, n int
 		m := receive(t, r)
 		if _, err := fmt.Sscan(text(m), &i, &n); err != nil || n != next[i] {
-			t.Fatalf("%q comes in place of %d", text(m), next[i])
+			t.Fatalf("got %q out of order, want %d", text(m), next[i])
 		}
 		next[i]++
 		if err := r.AcceptMessage(background(t), m); err != nil {
@@ -170,12 +171,12 @@ func TestG03AShorterWay(t *testing.T) {
 	}
 	const some = 500
 	for range some {
-		take()
+		receiveNext()
 	}
 	joined := make(chan struct{})
 	go func() { defer close(joined); join() }()
 	for more := some; more > 0; {
-		take()
+		receiveNext()
 		select {
 		case <-joined:
 			more--
@@ -185,27 +186,28 @@ func TestG03AShorterWay(t *testing.T) {
 	close(stop)
 	publishers.Wait()
 	for next[0] < sent[0] || next[1] < sent[1] {
-		take()
+		receiveNext()
 	}
 }
 
-// What still waits for a poor line when there is a better way comes first, however long that takes, if only something moves; but urgent messages wait for no others.
-func TestG03APoorWayIsEmptiedFirst(t *testing.T) {
-	a, d, join := twoWaysBy(t, narrow{1000}.between)
-	usual, urgent := receiver(t, d, "news", 10_000), receiver(t, d, "alarms", 10_000)
+// After a route change, messages queued on a slow route still arrive first, for as long as that route makes progress.
+// High-priority messages do not wait for them.
+func TestG03SlowRouteIsFlushedFirst(t *testing.T) {
+	a, d, join := twoRoutesWith(t, throttle{1000}.wrap)
+	normal, urgent := receiver(t, d, "news", 10_000), receiver(t, d, "alarms", 10_000)
 	reaches(t, a, "news", 1)
 	reaches(t, a, "alarms", 1)
 	s, alarms := sender(t, a, "news", nil), sender(t, a, "alarms", nil)
 	const before, after = 400, 50
 	big := make([]byte, 10_000)
 	for i := range before {
-		if err := tell(s, fmt.Sprint(i, " ", string(big)), true); err != nil {
+		if err := sendAsync(s, fmt.Sprint(i, " ", string(big)), true); err != nil {
 			t.Fatal(err)
 		}
 	}
 	join()
 	for i := range after {
-		if err := tell(s, fmt.Sprint(before+i, " "), true); err != nil {
+		if err := sendAsync(s, fmt.Sprint(before+i, " "), true); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -217,31 +219,32 @@ func TestG03APoorWayIsEmptiedFirst(t *testing.T) {
 	receive(t, urgent)
 	early := true
 	for i := range before + after {
-		m := usual.Prefetched()
+		m := normal.Prefetched()
 		if m == nil {
 			if early && i > before/2 {
-				t.Errorf("%d usual messages have come before the alarm", i)
+				t.Errorf("%d normal messages arrived before the alarm", i)
 			}
-			m, early = receive(t, usual), false
+			m, early = receive(t, normal), false
 		}
 		var n int
 		if _, err := fmt.Sscan(text(m), &n); err != nil || n != i {
-			t.Fatalf("%d comes in place of %d", n, i)
+			t.Fatalf("got message %d, want %d", n, i)
 		}
 	}
 	if n := counter(t, d.fwd.Testing().Dropped("late")); n != 0 {
-		t.Errorf("%v copies were too late", n)
+		t.Errorf("%v copies were dropped as late", n)
 	}
 }
 
-// The old way may say nothing for long. Then others are waited for no longer, and what still comes by it comes too late.
-func TestG03AWayThatSaysNothing(t *testing.T) {
+// If the old route makes no progress, the new one takes over after the flush timeout. Messages that arrive on the old
+// route afterwards are dropped.
+func TestG03OldRouteTimesOut(t *testing.T) {
 	mostlyWaits(t)
-	a, d, join, slow := twoWays(t)
+	a, d, join, slow := twoRoutes(t)
 	r := receiver(t, d, "news", 10_000)
 	reaches(t, a, "news", 1)
 	s := sender(t, a, "news", nil)
-	waits(a, 100*time.Millisecond)
+	setFlushTimeout(a, 100*time.Millisecond)
 	slow.Store(int64(500 * time.Millisecond))
 	old, joined := routedConn(a, "c"), make(chan struct{})
 	go func() {
@@ -262,14 +265,14 @@ func TestG03AWayThatSaysNothing(t *testing.T) {
 		}
 		receipts = append(receipts, receipt)
 	}
-	came := map[int]bool{}
+	received := map[int]bool{}
 	for last := -1; last < len(receipts)-1; {
 		m := receive(t, r)
 		n, err := strconv.Atoi(text(m))
 		if err != nil || n <= last {
 			t.Fatalf("%q arrived out of order, after %d", text(m), last)
 		}
-		last, came[n] = n, true
+		last, received[n] = n, true
 		if err := r.AcceptMessage(background(t), m); err != nil {
 			t.Fatal(err)
 		}
@@ -277,15 +280,15 @@ func TestG03AWayThatSaysNothing(t *testing.T) {
 	stop := acceptInBackground(t, r)
 	for i, receipt := range receipts {
 		state, err := receipt.Wait(background(t))
-		if err != nil || is[*goamqp.StateAccepted](state) != came[i] {
-			t.Errorf("message %d came: %t, and its publisher is told %T, %v", i, came[i], state, err)
+		if err != nil || is[*goamqp.StateAccepted](state) != received[i] {
+			t.Errorf("message %d: received %t, but its outcome is %T, %v", i, received[i], state, err)
 			break
 		}
 	}
 	if late := stop(); len(late) > 0 {
 		t.Fatalf("%q arrived out of order, after the last message", late)
 	}
-	if n := counter(t, d.fwd.Testing().Dropped("late")); n == 0 || int(n) != len(receipts)-len(came) {
-		t.Errorf("%v copies were too late, of %d that did not come", n, len(receipts)-len(came))
+	if n := counter(t, d.fwd.Testing().Dropped("late")); n == 0 || int(n) != len(receipts)-len(received) {
+		t.Errorf("%v copies were dropped as late, want the %d that were not received", n, len(receipts)-len(received))
 	}
 }

@@ -8,11 +8,14 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// A node goes on by another connection, and still attaches a link on the one before, as for a large message. It need not wait for anything.
-func TestALinkOnAConnectionThatIsLeft(t *testing.T) {
+// A peer that has switched to another connection may still attach a link on the old one, e.g. for a large message. The
+// attach is accepted immediately.
+func TestAttachOnSupersededPeerConnection(t *testing.T) {
 	a := start(t, plain)[0]
 	a.peers.Testing().Add("z")
-	conn, err := goamqp.Dial(background(t), "amqp://"+a.cfg.Nodes.Addr().String(), &goamqp.ConnOptions{ContainerID: "z", Properties: map[string]any{string(wire.PropCluster): "test", string(wire.PropNode): "z", string(wire.PropVersion): uint32(wire.ProtocolVersion)}})
+	conn, err := goamqp.Dial(background(t), "amqp://"+a.cfg.Nodes.Addr().String(),
+		&goamqp.ConnOptions{ContainerID: "z", Properties: map[string]any{string(wire.PropCluster): "test",
+			string(wire.PropNode): "z", string(wire.PropVersion): uint32(wire.ProtocolVersion)}})
 	if err != nil {
 		t.Fatal(err)
 	}

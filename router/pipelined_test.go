@@ -16,7 +16,8 @@ import (
 
 // storingAll returns a store that stores every message at once.
 func storingAll() *fakeStore {
-	return &fakeStore{admission: store.Admission{Kind: store.Durable}, answer: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
+	return &fakeStore{admission: store.Admission{Kind: store.Durable},
+		onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
 }
 
 // pipeline writes a whole conversation with n settled messages in one write (2.4.2), ending with the given frames.
@@ -125,19 +126,19 @@ func TestQpidJMSWritesLargeMessagesAtOnce(t *testing.T) {
 		t.Fatal(err)
 	}
 	w := &rawConn{t: t, nc: nc}
-	w.say(&amqp.Open{ContainerID: "jms", MaxFrameSize: 1 << 20, Properties: map[amqp.Symbol]any{"product": "QpidJMS"}})
-	w.say(&amqp.Begin{IncomingWindow: 1, OutgoingWindow: 1 << 30, HandleMax: 1})
+	w.write(&amqp.Open{ContainerID: "jms", MaxFrameSize: 1 << 20, Properties: map[amqp.Symbol]any{"product": "QpidJMS"}})
+	w.write(&amqp.Begin{IncomingWindow: 1, OutgoingWindow: 1 << 30, HandleMax: 1})
 	if begin, _ := next[*amqp.Begin](w); begin.IncomingWindow < 1<<30 {
 		t.Fatalf("incoming-window is %d", begin.IncomingWindow)
 	}
-	w.say(&amqp.Attach{Name: "in", Handle: 1, Role: amqp.RoleReceiver, Source: &amqp.Source{Address: "a"}, Target: &amqp.Target{}})
-	w.say(&amqp.Flow{IncomingWindow: 1, Handle: amqp.Some(uint32(1)), LinkCredit: amqp.Some(uint32(1))})
-	w.say(&amqp.Attach{Name: "out", Role: amqp.RoleSender, SndSettleMode: amqp.SenderMixed, Source: &amqp.Source{},
+	w.write(&amqp.Attach{Name: "in", Handle: 1, Role: amqp.RoleReceiver, Source: &amqp.Source{Address: "a"}, Target: &amqp.Target{}})
+	w.write(&amqp.Flow{IncomingWindow: 1, Handle: amqp.Some(uint32(1)), LinkCredit: amqp.Some(uint32(1))})
+	w.write(&amqp.Attach{Name: "out", Role: amqp.RoleSender, SndSettleMode: amqp.SenderMixed, Source: &amqp.Source{},
 		Target: &amqp.Target{Address: "a"}, InitialDeliveryCount: amqp.Some(uint32(0))})
-	w.credit()
+	w.awaitCredit()
 	message := large(16 << 20)
-	w.part(w.most(message, piece), false)
-	w.say(&amqp.Flow{NextIncomingID: amqp.Some(uint32(1)), IncomingWindow: 1 << 20})
+	w.part(w.sendAllBut(message, frameBytes), false)
+	w.write(&amqp.Flow{NextIncomingID: amqp.Some(uint32(1)), IncomingWindow: 1 << 20})
 	var got []byte
 	for more := true; more; {
 		transfer, payload := next[*amqp.Transfer](w)

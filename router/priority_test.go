@@ -12,10 +12,10 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 )
 
-// valve is a cable that takes nothing to its other end while it is shut, and holds nothing.
-type valve struct{ shut atomic.Bool }
+// valve blocks the outgoing traffic of a connection while it is closed, without buffering it.
+type valve struct{ closed atomic.Bool }
 
-func (v *valve) between(nc net.Conn) net.Conn {
+func (v *valve) wrap(nc net.Conn) net.Conn {
 	near, far := net.Pipe()
 	go func() {
 		defer near.Close()
@@ -25,7 +25,7 @@ func (v *valve) between(nc net.Conn) net.Conn {
 		defer nc.Close()
 		for b := make([]byte, 64<<10); ; {
 			n, err := far.Read(b)
-			for v.shut.Load() {
+			for v.closed.Load() {
 				time.Sleep(time.Millisecond)
 			}
 			if err != nil {
@@ -39,9 +39,10 @@ func (v *valve) between(nc net.Conn) net.Conn {
 	return near
 }
 
-// Urgent messages overtake bulk that waits for a cable between nodes, usual ones do so behind them, and each kind stays in order.
-func TestUrgentMessagesGoFirst(t *testing.T) {
-	var cable valve
+// High and normal priorities overtake low-priority bulk that is queued for a peer connection. Each priority stays in
+// order.
+func TestHighPriorityOvertakes(t *testing.T) {
+	var gate valve
 	routers := start(t, func(c *Config) {
 		c.PeerIdleTimeout = time.Minute
 		c.Store = &fakeStore{priority: map[string]uint8{"alarms": 9}}
@@ -52,7 +53,7 @@ func TestUrgentMessagesGoFirst(t *testing.T) {
 			if err != nil {
 				return nil, err
 			}
-			return cable.between(nc), nil
+			return gate.wrap(nc), nil
 		}
 	}, func(c *Config) { c.PeerIdleTimeout = time.Minute })
 	r, alarms := receiver(t, routers[1], "news", 10_000), receiver(t, routers[1], "alarms", 10)
@@ -69,22 +70,22 @@ func TestUrgentMessagesGoFirst(t *testing.T) {
 			}
 		}
 	}
-	cable.shut.Store(true)
-	defer cable.shut.Store(false)
+	gate.closed.Store(true)
+	defer gate.closed.Store(false)
 	publish(1, 10_000, bulk)
 	publish(4, 10, few)
 	publish(9, 10, few)
-	// The address's policy says so, whatever the message does.
-	if err := tell(sender(t, routers[0], "alarms", nil), "fire", true); err != nil {
+	// The address's policy sets the priority, whatever the message's header says.
+	if err := sendAsync(sender(t, routers[0], "alarms", nil), "fire", true); err != nil {
 		t.Fatal(err)
 	}
 	links := peerOf(routers[0], "b").Direct.ByPriority()
-	eventually(t, "all wait for the cable, the alarm with the urgent ones", func() bool {
-		usual, _ := links[normalPriority].Link.Queued()
+	eventually(t, "all messages are queued, the alarm with high priority", func() bool {
+		normal, _ := links[normalPriority].Link.Queued()
 		urgent, _ := links[highPriority].Link.Queued()
-		return usual == few && urgent == few+1
+		return normal == few && urgent == few+1
 	})
-	cable.shut.Store(false)
+	gate.closed.Store(false)
 	receive(t, alarms)
 	next, last := map[int]int{}, map[int]int{}
 	for n := range bulk + 2*few {
@@ -93,18 +94,18 @@ func TestUrgentMessagesGoFirst(t *testing.T) {
 			t.Fatal(err)
 		}
 		if i != next[priority] {
-			t.Fatalf("of priority %d, %d comes in place of %d", priority, i, next[priority])
+			t.Fatalf("priority %d: got message %d, want %d", priority, i, next[priority])
 		}
 		next[priority], last[priority] = i+1, n
 	}
 	if last[9] > bulk/2 || last[4] > bulk/2 {
-		t.Errorf("the last urgent one came in place %d, and the last usual one in place %d", last[9], last[4])
+		t.Errorf("the last high-priority message arrived at position %d, and the last normal one at %d", last[9], last[4])
 	}
 }
 
-// So it is at each node on the way: what waits at one in the middle is overtaken there.
-func TestUrgentMessagesGoFirstOnTheWay(t *testing.T) {
-	var cable valve
+// Priorities also apply to the queues of a transit router.
+func TestHighPriorityOvertakesInTransit(t *testing.T) {
+	var gate valve
 	routers, _ := network(t, 3, [][2]int{{0, 1}, {1, 2}}, func(c *Config) {
 		c.PeerIdleTimeout, c.LinkCredit = time.Minute, 10_000
 		if dial := c.DialNode; c.Node == "b" {
@@ -113,7 +114,7 @@ func TestUrgentMessagesGoFirstOnTheWay(t *testing.T) {
 				if err != nil {
 					return nil, err
 				}
-				return cable.between(nc), nil
+				return gate.wrap(nc), nil
 			}
 		}
 	})
@@ -130,16 +131,16 @@ func TestUrgentMessagesGoFirstOnTheWay(t *testing.T) {
 			}
 		}
 	}
-	cable.shut.Store(true)
-	defer cable.shut.Store(false)
+	gate.closed.Store(true)
+	defer gate.closed.Store(false)
 	publish(1, 10_000, bulk)
 	publish(9, 10, few)
 	links := peerOf(routers[1], "c").Direct.ByPriority()
-	eventually(t, "the urgent ones wait in the middle", func() bool {
+	eventually(t, "the high-priority messages are queued at the transit router", func() bool {
 		urgent, _ := links[highPriority].Link.Queued()
 		return urgent == few
 	})
-	cable.shut.Store(false)
+	gate.closed.Store(false)
 	last := 0
 	for n := range bulk + few {
 		if text(receive(t, r))[0] == '9' {
@@ -147,6 +148,6 @@ func TestUrgentMessagesGoFirstOnTheWay(t *testing.T) {
 		}
 	}
 	if last > bulk/2 {
-		t.Errorf("the last urgent one came in place %d", last)
+		t.Errorf("the last high-priority message arrived at position %d", last)
 	}
 }

@@ -15,27 +15,27 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// naming is a store that keeps all, and says whose messages have a name.
-type naming struct {
+// dedupStore commits every publish and has an adjustable deduplication policy.
+type dedupStore struct {
 	*fakeStore
-	of store.Deduplication
+	dedup store.Deduplication
 }
 
-func (s *naming) Deduplication(string) store.Deduplication {
+func (s *dedupStore) Deduplication(string) store.Deduplication {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.of
+	return s.dedup
 }
 
-func (s *naming) set(all bool) {
+func (s *dedupStore) setAll(all bool) {
 	s.mu.Lock()
-	s.of.All = all
+	s.dedup.All = all
 	s.mu.Unlock()
-	s.policed()
+	s.policyChanged()
 }
 
-// keys are those of what was published since the last time.
-func (s *naming) keys() (keys []*store.Key) {
+// keys returns the keys of the publishes since the previous call.
+func (s *dedupStore) keys() (keys []*store.Key) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, p := range s.published {
@@ -45,31 +45,32 @@ func (s *naming) keys() (keys []*store.Key) {
 	return keys
 }
 
-func newNaming(t *testing.T) *naming {
-	st, kept := keeping()
-	t.Cleanup(func() { close(kept) })
+func newDedupStore(t *testing.T) *dedupStore {
+	st, publishes := keeping()
+	t.Cleanup(func() { close(publishes) })
 	go func() {
-		for p := range kept {
+		for p := range publishes {
 			p.Receipt.Done(store.Result{Kind: store.Committed})
 		}
 	}()
-	return &naming{st, store.Deduplication{Window: store.KeyWindow{Millis: 5000, Messages: 70}}}
+	return &dedupStore{st, store.Deduplication{Window: store.KeyWindow{Millis: 5000, Messages: 70}}}
 }
 
-// startNaming makes a router where clients log in with any name.
-func startNaming(t *testing.T, s *naming) *Router {
+// startWithLogin starts a router that accepts any user name and password.
+func startWithLogin(t *testing.T, s *dedupStore) *Router {
 	return start(t, func(c *Config) {
 		c.Store = s
-		c.Authenticate = &endpoint.Authentication{Anonymous: true, AllowNoSASL: true, Check: func(_, user, _ string) (string, error) { return user, nil }}
+		c.Authenticate = &endpoint.Authentication{Anonymous: true, AllowNoSASL: true,
+			Check: func(_, user, _ string) (string, error) { return user, nil }}
 	})[0]
 }
 
-func producing(name any) *goamqp.SenderOptions {
+func producerOptions(name any) *goamqp.SenderOptions {
 	return &goamqp.SenderOptions{Properties: map[string]any{"posthouse:producer": name}}
 }
 
-// senderOf attaches as a user and container.
-func senderOf(t *testing.T, r *Router, user, container, address string, o *goamqp.SenderOptions) *goamqp.Sender {
+// senderAs attaches a sender with the given user and container-id.
+func senderAs(t *testing.T, r *Router, user, container, address string, o *goamqp.SenderOptions) *goamqp.Sender {
 	t.Helper()
 	options := &goamqp.ConnOptions{ContainerID: container}
 	if user != "" {
@@ -106,18 +107,19 @@ func sendAll(t *testing.T, s *goamqp.Sender, ids ...any) {
 	}
 }
 
-// The same message has the same key over any link, and no two others have.
-func TestAProducersMessagesHaveKeys(t *testing.T) {
-	st := newNaming(t)
-	r := startNaming(t, st)
+// A message has the same key on every link, and different messages have different keys.
+func TestProducerKeys(t *testing.T) {
+	st := newDedupStore(t)
+	r := startWithLogin(t, st)
 	ids := []any{uint64(1), uint64(1000), "1", []byte("1"), "", goamqp.UUID{15: 1}, strings.Repeat("long", 1000)}
 	seen := map[store.Key]string{}
-	for _, who := range []struct{ user, name string }{{"", "p"}, {"", "q"}, {"me", "p"}, {"m", "ep"}} {
+	for _, producer := range []struct{ user, name string }{{"", "p"}, {"", "q"}, {"me", "p"}, {"m", "ep"}} {
 		var first []*store.Key
 		for i := range 2 {
-			s := senderOf(t, r, who.user, fmt.Sprint("container", i), "a", producing(who.name))
-			if p := s.Properties(); p["posthouse:producer"] != who.name || p["posthouse:producer-window"] != uint64(5000) || p["posthouse:producer-messages"] != uint64(70) {
-				t.Errorf("the attach was answered with %v", p)
+			s := senderAs(t, r, producer.user, fmt.Sprint("container", i), "a", producerOptions(producer.name))
+			if p := s.Properties(); p["posthouse:producer"] != producer.name || p["posthouse:producer-window"] != uint64(5000) ||
+				p["posthouse:producer-messages"] != uint64(70) {
+				t.Errorf("got attach properties %v", p)
 			}
 			sendAll(t, s, ids...)
 			keys := st.keys()
@@ -125,13 +127,13 @@ func TestAProducersMessagesHaveKeys(t *testing.T) {
 				first = keys
 			}
 			for j, k := range keys {
-				if k == nil || *k != *first[j] || k.Window != st.of.Window {
-					t.Fatalf("%v: %v is %v, and was %v", who, ids[j], k, first[j])
+				if k == nil || *k != *first[j] || k.Window != st.dedup.Window {
+					t.Fatalf("%v: the key of %v is %v, want %v", producer, ids[j], k, first[j])
 				}
 			}
 		}
 		for j, k := range first {
-			name := fmt.Sprint(who, j)
+			name := fmt.Sprint(producer, j)
 			if other := seen[*k]; other != "" {
 				t.Errorf("%s has the key of %s", name, other)
 			}
@@ -141,16 +143,16 @@ func TestAProducersMessagesHaveKeys(t *testing.T) {
 	sendAll(t, sender(t, r, "a", nil), ids...)
 	for _, k := range st.keys() {
 		if k != nil {
-			t.Error("a message of nobody has a key")
+			t.Error("a message without a producer has a key")
 		}
 	}
 }
 
-// A relay names its producer, too, and so does who sends large messages.
+// Relayed and large messages get the same key as ordinary ones.
 func TestKeysOfRelaysAndLargeMessages(t *testing.T) {
-	st := newNaming(t)
-	r := startNaming(t, st)
-	relay, direct := senderOf(t, r, "", "c", "", producing("p")), senderOf(t, r, "", "c", "a", producing("p"))
+	st := newDedupStore(t)
+	r := startWithLogin(t, st)
+	relay, direct := senderAs(t, r, "", "c", "", producerOptions("p")), senderAs(t, r, "", "c", "a", producerOptions("p"))
 	sendAll(t, direct, "1")
 	m, address := withID("1"), "a"
 	m.Properties.To = &address
@@ -172,10 +174,10 @@ func TestKeysOfRelaysAndLargeMessages(t *testing.T) {
 	}
 }
 
-func TestWhoIsNoProducerIsRefused(t *testing.T) {
-	st := newNaming(t)
+func TestInvalidProducerIsRefused(t *testing.T) {
+	st := newDedupStore(t)
 	st.distribution = map[string]store.Distribution{"jobs": store.Balanced}
-	r := startNaming(t, st)
+	r := startWithLogin(t, st)
 	for _, test := range []struct {
 		name    any
 		address string
@@ -185,35 +187,37 @@ func TestWhoIsNoProducerIsRefused(t *testing.T) {
 		{int64(1), "a", "must be a string"},
 		{"p", "jobs", "anycast address"},
 	} {
-		_, err := session(t, r).NewSender(background(t), test.address, producing(test.name))
+		_, err := session(t, r).NewSender(background(t), test.address, producerOptions(test.name))
 		var e *goamqp.Error
-		if !errors.As(err, &e) || e.Condition != goamqp.ErrCondInvalidField || !strings.Contains(e.Description, test.want) || e.Info["property"] != "posthouse:producer" {
+		if !errors.As(err, &e) || e.Condition != goamqp.ErrCondInvalidField || !strings.Contains(e.Description, test.want) ||
+			e.Info["property"] != "posthouse:producer" {
 			t.Errorf("%v at %s: got %v", test.name, test.address, err)
 		}
 	}
-	_, err := session(t, r).NewSender(background(t), "", &goamqp.SenderOptions{DynamicAddress: true, Properties: producing("p").Properties})
+	_, err := session(t, r).NewSender(background(t), "",
+		&goamqp.SenderOptions{DynamicAddress: true, Properties: producerOptions("p").Properties})
 	if err == nil || !strings.Contains(err.Error(), "temporary") {
 		t.Errorf("a temporary address: got %v", err)
 	}
 }
 
-// What is kept for whoever comes is known again like anything that is kept.
-func TestAQueuesProducersHaveKeys(t *testing.T) {
-	st := newNaming(t)
+// Publishes to a queue are deduplicated like those to a durable subscription.
+func TestProducerKeysOnQueue(t *testing.T) {
+	st := newDedupStore(t)
 	st.distribution = map[string]store.Distribution{"jobs": store.Queue}
-	sendAll(t, senderOf(t, startNaming(t, st), "anna", "c", "jobs", producing("p")), "1")
+	sendAll(t, senderAs(t, startWithLogin(t, st), "anna", "c", "jobs", producerOptions("p")), "1")
 	if keys := st.keys(); len(keys) != 1 || keys[0] == nil {
 		t.Errorf("got %v", keys)
 	}
 }
 
-// A producer's message without an id is rejected, with the remedy, and reaches nobody: also where nothing is kept.
-func TestAProducersMessageNeedsAnID(t *testing.T) {
-	st := newNaming(t)
-	r := startNaming(t, st)
+// A producer's message without a message-id is rejected with a hint and delivered to no one, even on a direct address.
+func TestProducerRequiresMessageID(t *testing.T) {
+	st := newDedupStore(t)
+	r := startWithLogin(t, st)
 	rcv := receiver(t, r, "a", 10)
 	reaches(t, r, "a", 1)
-	s := senderOf(t, r, "", "c", "a", producing("p"))
+	s := senderAs(t, r, "", "c", "a", producerOptions("p"))
 	for _, kind := range []store.AdmissionKind{store.Direct, store.Durable} {
 		st.mu.Lock()
 		st.admission = store.Admission{Kind: kind}
@@ -230,36 +234,36 @@ func TestAProducersMessageNeedsAnID(t *testing.T) {
 	}
 }
 
-// An address's policy makes producers of all, by their container-ids, from one message to the next.
+// A policy can make every publisher a producer, named by its container-id. A change applies from the next message.
 func TestContainersAreProducers(t *testing.T) {
-	st := newNaming(t)
-	r := startNaming(t, st)
-	a, b, named := senderOf(t, r, "", "a", "x", nil), senderOf(t, r, "", "b", "x", nil), senderOf(t, r, "", "a", "x", producing("a"))
+	st := newDedupStore(t)
+	r := startWithLogin(t, st)
+	a, b, named := senderAs(t, r, "", "a", "x", nil), senderAs(t, r, "", "b", "x", nil), senderAs(t, r, "", "a", "x", producerOptions("a"))
 	sendAll(t, a, "1")
-	st.set(true)
-	for _, s := range []*goamqp.Sender{a, b, named, senderOf(t, r, "", "a", "x", nil)} {
+	st.setAll(true)
+	for _, s := range []*goamqp.Sender{a, b, named, senderAs(t, r, "", "a", "x", nil)} {
 		sendAll(t, s, "1")
 	}
-	st.set(false)
+	st.setAll(false)
 	sendAll(t, a, "1")
 	k := st.keys()
 	if k[0] != nil || k[5] != nil || *k[1] == *k[2] || *k[1] == *k[3] || *k[1] != *k[4] {
 		t.Errorf("keys %v", k)
 	}
-	st.set(true)
-	if p := senderOf(t, r, "", "a", "x", nil).Properties(); p["posthouse:producer-window"] != uint64(5000) {
-		t.Errorf("the attach was answered with %v", p)
+	st.setAll(true)
+	if p := senderAs(t, r, "", "a", "x", nil).Properties(); p["posthouse:producer-window"] != uint64(5000) {
+		t.Errorf("got attach properties %v", p)
 	}
 	if err := a.Send(background(t), goamqp.NewMessage(nil), nil); err == nil || !strings.Contains(err.Error(), "deduplicate: container") {
 		t.Errorf("got %v", err)
 	}
 }
 
-// Where container-ids count, a client without one is told so when it attaches.
-func TestNoContainerIsNoProducer(t *testing.T) {
-	st := newNaming(t)
-	st.of.All = true
-	r := startNaming(t, st)
+// If container-ids name the producers, the attach of a client without one is refused.
+func TestEmptyContainerIDIsRefused(t *testing.T) {
+	st := newDedupStore(t)
+	st.dedup.All = true
+	r := startWithLogin(t, st)
 	nc, err := net.Dial("tcp", r.cfg.Clients.Addr().String())
 	if err != nil {
 		t.Fatal(err)
@@ -269,9 +273,10 @@ func TestNoContainerIsNoProducer(t *testing.T) {
 	if _, err := nc.Write(amqp.HeaderAMQP.Append(nil)); err != nil {
 		t.Fatal(err)
 	}
-	w.say(&amqp.Open{MaxFrameSize: 64 << 10})
-	w.say(&amqp.Begin{IncomingWindow: 10, OutgoingWindow: 10, HandleMax: 10})
-	w.say(&amqp.Attach{Name: "wire", Role: amqp.RoleSender, InitialDeliveryCount: amqp.Some(uint32(0)), Source: &amqp.Source{}, Target: &amqp.Target{Address: "a"}})
+	w.write(&amqp.Open{MaxFrameSize: 64 << 10})
+	w.write(&amqp.Begin{IncomingWindow: 10, OutgoingWindow: 10, HandleMax: 10})
+	w.write(&amqp.Attach{Name: "wire", Role: amqp.RoleSender, InitialDeliveryCount: amqp.Some(uint32(0)), Source: &amqp.Source{},
+		Target: &amqp.Target{Address: "a"}})
 	if d, _ := next[*amqp.Detach](w); d.Error == nil || !strings.Contains(d.Error.Description, "container-id") {
 		t.Errorf("got %+v", d)
 	}

@@ -14,40 +14,40 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// sharingStore notes who subscribes.
-type sharingStore struct {
+// queueStore records its subscriptions.
+type queueStore struct {
 	fakeStore
-	mu   sync.Mutex
-	asks []store.SubscribeRequest
-	subs []*fakeSubscription
+	mu       sync.Mutex
+	requests []store.SubscribeRequest
+	subs     []*fakeSubscription
 }
 
-func newSharingStore(distribution store.Distribution) *sharingStore {
-	s := &sharingStore{}
+func newQueueStore(distribution store.Distribution) *queueStore {
+	s := &queueStore{}
 	s.distribution = map[string]store.Distribution{"a": distribution}
 	s.subscribe = func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
 		sub := &fakeSubscription{consumer: c}
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		s.asks, s.subs = append(s.asks, r), append(s.subs, sub)
+		s.requests, s.subs = append(s.requests, r), append(s.subs, sub)
 		go c.Attached(store.SubscriptionInfo{Name: "a", Source: *r.Source})
 		return sub
 	}
 	return s
 }
 
-func (s *sharingStore) subscribed() int {
+func (s *queueStore) subscribed() int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return len(s.asks)
+	return len(s.requests)
 }
 
-// police changes who gets the messages to the address.
-func (s *sharingStore) police(d store.Distribution) {
+// setDistribution changes the distribution of address "a".
+func (s *queueStore) setDistribution(d store.Distribution) {
 	s.fakeStore.mu.Lock()
 	s.distribution["a"] = d
 	s.fakeStore.mu.Unlock()
-	s.policed()
+	s.policyChanged()
 }
 
 func receiverOf(t *testing.T, r *Router, o *goamqp.ReceiverOptions) (*goamqp.Receiver, error) {
@@ -55,39 +55,42 @@ func receiverOf(t *testing.T, r *Router, o *goamqp.ReceiverOptions) (*goamqp.Rec
 	return session(t, r).NewReceiver(background(t), "a", o)
 }
 
-// wantForced waits until the link is ended so that its client comes again.
+// wantForced waits until the link is detached with amqp:link:detach-forced, which makes clients reattach.
 func wantForced(t *testing.T, rcv *goamqp.Receiver) {
 	t.Helper()
 	_, err := rcv.Receive(background(t), nil)
-	var gone *goamqp.LinkError
-	if !errors.As(err, &gone) || gone.RemoteErr == nil || gone.RemoteErr.Condition != goamqp.ErrCondDetachForced {
-		t.Errorf("%v, want amqp:link:detach-forced", err)
+	var linkErr *goamqp.LinkError
+	if !errors.As(err, &linkErr) || linkErr.RemoteErr == nil || linkErr.RemoteErr.Condition != goamqp.ErrCondDetachForced {
+		t.Errorf("got %v, want amqp:link:detach-forced", err)
 	}
 }
 
-// An ordinary receiver on an address that is shared is the store's, and gets no copy of what is published here. It has the source that it asked for, but that
-// messages move.
-func TestAnOrdinaryReceiverShares(t *testing.T) {
-	st := newSharingStore(store.Queue)
+// A non-durable receiver on a queue subscribes through the store and gets no direct copies. Its source has
+// distribution-mode move.
+func TestPlainReceiverConsumesFromQueue(t *testing.T) {
+	st := newQueueStore(store.Queue)
 	r := start(t, func(c *Config) { c.Store = st })[0]
 	settled := goamqp.SenderSettleModeSettled
-	rcv, err := receiverOf(t, r, &goamqp.ReceiverOptions{Credit: 3, Name: "random", SourceCapabilities: []string{"queue", "other"}, RequestedSenderSettleMode: &settled})
+	rcv, err := receiverOf(t, r, &goamqp.ReceiverOptions{Credit: 3, Name: "random",
+		SourceCapabilities: []string{"queue", "other"}, RequestedSenderSettleMode: &settled})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if ask := st.asks[0]; !ask.Queue || ask.Lookup || ask.Source.DistributionMode != amqp.DistributionMove || !slices.Equal(ask.Source.Capabilities, []amqp.Symbol{"queue"}) {
-		t.Errorf("%+v, source %+v", ask, ask.Source)
+	if req := st.requests[0]; !req.Queue || req.Lookup || req.Source.DistributionMode != amqp.DistributionMove ||
+		!slices.Equal(req.Source.Capabilities, []amqp.Symbol{"queue"}) {
+		t.Errorf("got request %+v with source %+v", req, req.Source)
 	}
-	if n := outletsOf(r, "a"); n != 0 {
-		t.Errorf("%d get copies", n)
+	if n := destinationCount(r, "a"); n != 0 {
+		t.Errorf("got %d direct destinations, want 0", n)
 	}
 	sub := st.subs[0]
-	eventually(t, "credit is told", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "3" })
+	eventually(t, "the store has the credit", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "3" })
 	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: payload("x")})
 	if m := receive(t, rcv); text(m) != "x" {
 		t.Errorf("got %s", text(m))
 	}
-	eventually(t, "what was sent settled is confirmed", func() bool { return sub.get(func() string { return fmt.Sprint(sub.outcomes) }) == "[1 amqp.Accepted]" })
+	eventually(t, "the presettled delivery is acknowledged",
+		func() bool { return sub.get(func() string { return fmt.Sprint(sub.outcomes) }) == "[1 amqp.Accepted]" })
 	for name, o := range map[string]goamqp.ReceiverOptions{
 		"browsing": {SourceDistributionMode: goamqp.SourceDistributionModeCopy},
 		"a filter": {Filters: []goamqp.LinkFilter{goamqp.NewSelectorFilter("x = 1")}},
@@ -95,43 +98,44 @@ func TestAnOrdinaryReceiverShares(t *testing.T) {
 		_, err := receiverOf(t, r, &o)
 		var refused *goamqp.Error
 		if !errors.As(err, &refused) || refused.Condition != goamqp.ErrCondNotImplemented {
-			t.Errorf("%s: %v, want amqp:not-implemented", name, err)
+			t.Errorf("%s: got %v, want amqp:not-implemented", name, err)
 		}
 	}
 	if n := st.subscribed(); n != 1 {
-		t.Errorf("%d have subscribed", n)
+		t.Errorf("got %d subscriptions, want 1", n)
 	}
 }
 
-// When the policy of an address changes between copies for all and one for whoever comes, its receivers are told to come again, and nobody receives in the old way.
+// When an address changes between topic and queue, its receivers are detached so that they reattach under the new
+// policy.
 func TestReceiversFollowThePolicy(t *testing.T) {
-	st := newSharingStore(store.Multicast)
+	st := newQueueStore(store.Multicast)
 	r := start(t, func(c *Config) { c.Store = st })[0]
 	direct, err := receiverOf(t, r, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	reaches(t, r, "a", 1)
-	st.police(store.Queue)
+	st.setDistribution(store.Queue)
 	wantForced(t, direct)
 	reaches(t, r, "a", 0)
 	shared, err := receiverOf(t, r, nil)
 	if err != nil || st.subscribed() != 1 {
-		t.Fatalf("%v, %d have subscribed", err, st.subscribed())
+		t.Fatalf("got error %v and %d subscriptions, want 1", err, st.subscribed())
 	}
-	st.police(store.Queue) // another policy, which changes nothing here
-	st.police(store.Multicast)
+	st.setDistribution(store.Queue) // a policy change that does not affect this address
+	st.setDistribution(store.Multicast)
 	wantForced(t, shared)
-	eventually(t, "the store knows", func() bool { return st.subs[0].get(func() string { return st.subs[0].detached }) != "" })
+	eventually(t, "the store has the detach", func() bool { return st.subs[0].get(func() string { return st.subs[0].detached }) != "" })
 	if _, err := receiverOf(t, r, nil); err != nil || st.subscribed() != 1 {
-		t.Errorf("%v, %d have subscribed", err, st.subscribed())
+		t.Errorf("got error %v and %d subscriptions, want 1", err, st.subscribed())
 	}
 	reaches(t, r, "a", 1)
 }
 
 // Queue consumers with the same container-id and link name do not evict each other.
 func TestQueueConsumersWithEqualNamesCoexist(t *testing.T) {
-	st := newSharingStore(store.Queue)
+	st := newQueueStore(store.Queue)
 	r := start(t, func(c *Config) { c.Store = st })[0]
 	attach := func() *goamqp.Receiver {
 		t.Helper()
@@ -160,7 +164,7 @@ func TestQueueConsumersWithEqualNamesCoexist(t *testing.T) {
 			t.Errorf("the link ended as %q, want a close by its client", got)
 		}
 	}
-	eventually(t, "nothing is remembered", func() bool {
+	eventually(t, "no queue link is left", func() bool {
 		r.queueLinks.mu.Lock()
 		defer r.queueLinks.mu.Unlock()
 		return len(r.queueLinks.all) == 0

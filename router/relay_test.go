@@ -18,7 +18,7 @@ func to(address, body string) *goamqp.Message {
 	return m
 }
 
-// A link without an address takes each message where its properties say, at this node and at others, in order.
+// An anonymous link routes each message by its "to" property, in order, to local and remote receivers.
 func TestRelay(t *testing.T) {
 	routers := start(t, plain, plain)
 	const addresses, each = 3, 100
@@ -34,7 +34,7 @@ func TestRelay(t *testing.T) {
 						t.Fatal(err)
 					}
 					if got := string(m.GetData()); got != fmt.Sprint(name, " ", n) {
-						t.Fatalf("%s at %s: %q is message %d", name, r.cfg.Node, got, n)
+						t.Fatalf("%s at %s: got %q, want message %d", name, r.cfg.Node, got, n)
 					}
 					if err := rcv.AcceptMessage(background(t), m); err != nil {
 						t.Fatal(err)
@@ -58,21 +58,22 @@ func TestRelay(t *testing.T) {
 	}
 }
 
-// A message whose address can't be published to is rejected with what an attach to it would have been refused with, and ends the link if it
-// can't be rejected.
+// A relayed message with an invalid address is rejected with the error that an attach would get. If it is presettled,
+// the link is detached instead.
 func TestRelayRefuses(t *testing.T) {
 	r := start(t, plain)[0]
-	accepts(t, receiver(t, r, "news", 10))
+	acceptAll(t, receiver(t, r, "news", 10))
 	for name, test := range map[string]struct {
 		m    *goamqp.Message
 		want goamqp.ErrCond
 	}{
-		"no properties":             {goamqp.NewMessage([]byte("x")), goamqp.ErrCondInvalidField},
-		"no address":                {&goamqp.Message{Data: [][]byte{nil}, Properties: &goamqp.MessageProperties{MessageID: "1"}}, goamqp.ErrCondInvalidField},
+		"no properties": {goamqp.NewMessage([]byte("x")), goamqp.ErrCondInvalidField},
+		"no address": {&goamqp.Message{Data: [][]byte{nil}, Properties: &goamqp.MessageProperties{MessageID: "1"}},
+			goamqp.ErrCondInvalidField},
 		"reserved address":          {to("$waypoint/1", "x"), goamqp.ErrCondNotFound},
-		"temporary address of late": {to("_temp/a/gone", "x"), goamqp.ErrCondNotFound},
-		"temporary address of none": {to("_temp/", "x"), ""},
-		"an address":                {to("news", "x"), ""},
+		"deleted temporary address": {to("_temp/a/gone", "x"), goamqp.ErrCondNotFound},
+		"temporary prefix alone":    {to("_temp/", "x"), ""},
+		"valid address":             {to("news", "x"), ""},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := sender(t, r, "", nil)
@@ -82,11 +83,11 @@ func TestRelayRefuses(t *testing.T) {
 				t.Errorf("got %v, want %q", err, test.want)
 			}
 			if err := s.Send(background(t), to("news", "y"), nil); err != nil {
-				t.Errorf("the link is gone: %v", err)
+				t.Errorf("the link has ended: %v", err)
 			}
 			settled := sender(t, r, "", &goamqp.SenderOptions{SettlementMode: goamqp.SenderSettleModeSettled.Ptr()})
 			err = settled.Send(background(t), test.m, nil)
-			eventually(t, "the link's end", func() bool {
+			eventually(t, "the link ends if the address is invalid", func() bool {
 				if test.want == "" {
 					return err == nil
 				}
@@ -97,27 +98,27 @@ func TestRelayRefuses(t *testing.T) {
 	}
 }
 
-// One address that answers nothing costs the others a quarter of the window.
-func TestRelayIsNotHeldBack(t *testing.T) {
+// An address whose consumer settles nothing takes only a quarter of the link's window from the other addresses.
+func TestRelayIsNotBlockedByOneAddress(t *testing.T) {
 	mostlyWaits(t)
 	r := start(t, func(c *Config) { endToEnd(c); c.LinkCredit = 20 })[0]
 	stuck := receiver(t, r, "stuck", 1000)
-	accepts(t, receiver(t, r, "news", 1000))
+	acceptAll(t, receiver(t, r, "news", 1000))
 	s := sender(t, r, "", nil)
-	var open, refused atomic.Int64
+	var unsettled, refused atomic.Int64
 	wait := func(receipt goamqp.SendReceipt) {
 		state, err := receipt.Wait(t.Context())
 		if _, released := state.(*goamqp.StateReleased); err == nil && released {
 			refused.Add(1)
 		}
-		open.Add(-1)
+		unsettled.Add(-1)
 	}
-	for range 20 { // all the credit that there is
+	for range 20 { // all the link's credit
 		receipt, err := s.SendWithReceipt(background(t), to("stuck", "x"), nil)
 		if err != nil {
 			t.Fatal(err)
 		}
-		open.Add(1)
+		unsettled.Add(1)
 		go wait(receipt)
 	}
 	began := time.Now()
@@ -127,10 +128,10 @@ func TestRelayIsNotHeldBack(t *testing.T) {
 		}
 	}
 	if time.Since(began) < forward.TestingStuckTimeout/2 {
-		t.Error("the other address had not to wait: the test tests nothing")
+		t.Error("the other address was never blocked, so the test is ineffective")
 	}
-	if open.Load() != 20 || refused.Load() != 0 {
-		t.Errorf("of 20 messages %d are open, and %d were refused", open.Load(), refused.Load())
+	if unsettled.Load() != 20 || refused.Load() != 0 {
+		t.Errorf("of 20 messages %d are unsettled and %d released, want 20 and 0", unsettled.Load(), refused.Load())
 	}
 	for range 3 {
 		receipt, err := s.SendWithReceipt(background(t), to("stuck", "x"), nil)
@@ -140,10 +141,10 @@ func TestRelayIsNotHeldBack(t *testing.T) {
 		if state, err := receipt.Wait(background(t)); err != nil || state == nil {
 			t.Fatal(err)
 		} else if _, ok := state.(*goamqp.StateReleased); !ok {
-			t.Errorf("one more is %T", state)
+			t.Errorf("got %T for a further message, want released", state)
 		}
 	}
-	// What was taken is answered when it is, and then the address takes again.
+	// Once the consumer settles its messages, the address accepts new ones.
 	for range 20 {
 		m, err := stuck.Receive(background(t), nil)
 		if err != nil {
@@ -153,22 +154,22 @@ func TestRelayIsNotHeldBack(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	eventually(t, "all are answered", func() bool { return open.Load() == 0 })
-	accepts(t, stuck)
+	eventually(t, "all messages are settled", func() bool { return unsettled.Load() == 0 })
+	acceptAll(t, stuck)
 	for range 100 {
 		if err := s.Send(background(t), to("stuck", "z"), nil); err != nil {
 			t.Fatal(err)
 		}
 	}
 	if refused.Load() != 0 {
-		t.Errorf("%d of those that were taken were released", refused.Load())
+		t.Errorf("%d of the first 20 messages were released", refused.Load())
 	}
 	p := anyPublisher(r)
-	eventually(t, "the whole window", func() bool { return p.Link.Credit() == 20 })
+	eventually(t, "the publisher has its full credit", func() bool { return p.Link.Credit() == 20 })
 }
 
-// A relay forgets addresses, and gives them back.
-func TestRelayForgetsAddresses(t *testing.T) {
+// A relay caches a bounded number of addresses, and releases them when it closes.
+func TestRelayEvictsAddresses(t *testing.T) {
 	r := start(t, plain)[0]
 	s := sender(t, r, "", nil)
 	for i := range 3 * forward.TestingMaxRoutes {
@@ -180,10 +181,10 @@ func TestRelayForgetsAddresses(t *testing.T) {
 		return len(r.fwd.Testing().Addresses())
 	}
 	if n := addresses(); n > forward.TestingMaxRoutes {
-		t.Errorf("%d addresses are known", n)
+		t.Errorf("%d addresses are cached", n)
 	}
 	if err := s.Close(background(t)); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "no address is known", func() bool { return addresses() == 0 })
+	eventually(t, "no address is left", func() bool { return addresses() == 0 })
 }

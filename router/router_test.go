@@ -23,7 +23,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	flag.Set("test.parallel", "6") // unless the command line says otherwise: the parallel tests mostly wait
+	flag.Set("test.parallel", "6") // the parallel tests mostly wait; the command line overrides this
 	goleak.VerifyTestMain(m)
 }
 
@@ -36,7 +36,7 @@ func listen(t testing.TB) net.Listener {
 	return l
 }
 
-// start runs one router for each change of the configuration; they are all of one network.
+// start runs a fully connected network with one router for each function, which adjusts that router's configuration.
 func start(t testing.TB, change ...func(*Config)) []*Router {
 	t.Helper()
 	routers := build(t, change...)
@@ -44,34 +44,36 @@ func start(t testing.TB, change ...func(*Config)) []*Router {
 	return routers
 }
 
-// checked are the tests at whose end no goroutine may be left.
-var checked sync.Map
+// leakChecked holds the tests that already have a goroutine leak check, or that must not get one.
+var leakChecked sync.Map
 
 // mostlyWaits marks a test as parallel. Use it only for tests that need little CPU, even under the race detector: some
 // parallel tests have short peer timeouts. TestMain finds the goroutines that parallel tests leak.
 func mostlyWaits(t *testing.T) {
-	checked.Store(t, true)
+	leakChecked.Store(t, true)
 	t.Parallel()
 }
 
-// build makes routers that run is to run.
+// build is like start, but leaves it to the caller to run the routers.
 func build(t testing.TB, change ...func(*Config)) []*Router {
 	t.Helper()
-	if _, known := checked.LoadOrStore(t, true); !known { // of a test's routers the first are gone last; and those that are there when others come may still be starting
+	// Check once per test. Its first routers are stopped last, and may still be starting when others are built.
+	if _, known := leakChecked.LoadOrStore(t, true); !known {
 		before := goleak.IgnoreCurrent()
 		t.Cleanup(func() { goleak.VerifyNone(t, before) })
 	}
 	var routers []*Router
-	t.Cleanup(func() { // behind all others: the test has left nothing
+	t.Cleanup(func() { // runs after the routers have stopped
 		for _, r := range routers {
 			if n := r.fwd.Budget.Used(); n != 0 {
-				t.Errorf("%d bytes are left in the budget of node %s", n, r.cfg.Node)
+				t.Errorf("%d bytes of the budget of node %s are leaked", n, r.cfg.Node)
 			}
 		}
 	})
 	configs := make([]Config, len(change))
 	for i := range configs {
-		configs[i] = Config{Node: string(rune('a' + i)), Cluster: "test", Clients: listen(t), Nodes: listen(t), StreamThreshold: forward.MaxInline}
+		configs[i] = Config{Node: string(rune('a' + i)), Cluster: "test", Clients: listen(t), Nodes: listen(t),
+			StreamThreshold: forward.MaxInline}
 	}
 	for i := range configs {
 		for j := range configs {
@@ -150,14 +152,14 @@ func topology(r *Router) *mesh.Table { return r.peers.Testing().Topology() }
 
 func plain(*Config) {}
 
-// hangs is how long a test waits for what will never come. A busy machine with the race detector takes many seconds for what takes one.
-const hangs = 90 * time.Second
+// testTimeout bounds every wait. It is long because a busy machine with the race detector is many times slower.
+const testTimeout = 90 * time.Second
 
 func eventually(t testing.TB, what string, condition func() bool) {
 	t.Helper()
-	for deadline := time.Now().Add(hangs); !condition(); time.Sleep(time.Millisecond) {
+	for deadline := time.Now().Add(testTimeout); !condition(); time.Sleep(time.Millisecond) {
 		if time.Now().After(deadline) {
-			t.Fatalf("not in time: %s", what)
+			t.Fatalf("timed out waiting until %s", what)
 		}
 	}
 }
@@ -165,7 +167,7 @@ func eventually(t testing.TB, what string, condition func() bool) {
 func (r *Router) url() string { return "amqp://" + r.cfg.Clients.Addr().String() }
 
 func background(t testing.TB) context.Context {
-	ctx, cancel := context.WithTimeout(context.Background(), hangs)
+	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
 	t.Cleanup(cancel)
 	return ctx
 }
@@ -202,12 +204,15 @@ func receiver(t testing.TB, r *Router, address string, credit int32) *goamqp.Rec
 	return rcv
 }
 
-func outletsOf(r *Router, address string) int { return r.fwd.Testing().Address(address).Destinations }
+func destinationCount(r *Router, address string) int {
+	return r.fwd.Testing().Address(address).Destinations
+}
 
-// reaches waits until a publisher at one router reaches that many outlets of an address.
+// reaches waits until r has n destinations for an address.
 func reaches(t testing.TB, r *Router, address string, n int) {
 	t.Helper()
-	eventually(t, fmt.Sprintf("%s reaches %d outlets of %s", r.cfg.Node, n, address), func() bool { return outletsOf(r, address) == n })
+	eventually(t, fmt.Sprintf("%s has %d destinations for %s", r.cfg.Node, n, address),
+		func() bool { return destinationCount(r, address) == n })
 }
 
 func text(m *goamqp.Message) string { return string(m.GetData()) }
@@ -241,7 +246,7 @@ func TestMulticastReachesEverySubscriberOnceAtEveryNode(t *testing.T) {
 		receivers = append(receivers, receiver(t, routers[i%3], "news", 100))
 	}
 	for _, r := range routers {
-		reaches(t, r, "news", 4) // two of its own, and two nodes
+		reaches(t, r, "news", 4) // two local subscribers and two nodes
 	}
 	publishers := []*goamqp.Sender{sender(t, routers[0], "news", nil), sender(t, routers[2], "news", nil)}
 	const each = 20
@@ -275,19 +280,19 @@ func TestMulticastReachesEverySubscriberOnceAtEveryNode(t *testing.T) {
 	wg.Wait()
 	for i, r := range receivers {
 		if m := r.Prefetched(); m != nil {
-			t.Errorf("receiver %d got %s too much", i, text(m))
+			t.Errorf("receiver %d got the extra message %s", i, text(m))
 		}
 	}
 }
 
 func TestEndToEndOutcomes(t *testing.T) {
-	for _, where := range []struct {
+	for _, placement := range []struct {
 		name string
 		at   int // the subscriber's router
 	}{{"here", 0}, {"at another node", 1}} {
-		t.Run(where.name, func(t *testing.T) {
+		t.Run(placement.name, func(t *testing.T) {
 			routers := start(t, endToEnd, endToEnd)
-			r := receiver(t, routers[where.at], "a", 10)
+			r := receiver(t, routers[placement.at], "a", 10)
 			reaches(t, routers[0], "a", 1)
 			s := sender(t, routers[0], "a", nil)
 			for name, test := range map[string]struct {
@@ -329,15 +334,15 @@ func TestEndToEndOutcomes(t *testing.T) {
 	}
 }
 
-// What nobody wants is answered as the policy of its address says, and counted; what somebody wants is not.
-func TestNobodyThere(t *testing.T) {
+// A publish without subscribers gets the outcome that the policy sets, and counts as unrouted.
+func TestUnroutedOutcomes(t *testing.T) {
 	r := start(t, withStore(&fakeStore{release: map[string]bool{"b": true}}))[0]
 	if state := send(t, sender(t, r, "a", nil), "x"); !is[*goamqp.StateAccepted](state) {
-		t.Errorf("to an address without a policy: %T", state)
+		t.Errorf("default policy: got %T, want accepted", state)
 	}
 	b := sender(t, r, "b", nil)
 	if state := send(t, b, "x"); !is[*goamqp.StateReleased](state) {
-		t.Errorf("to an address whose policy is release: %T", state)
+		t.Errorf("policy release: got %T, want released", state)
 	}
 	rcv := receiver(t, r, "b", 1)
 	reaches(t, r, "b", 1)
@@ -349,22 +354,23 @@ func TestNobodyThere(t *testing.T) {
 		t.Fatal(err)
 	}
 	if state, err := receipt.Wait(background(t)); err != nil || !is[*goamqp.StateAccepted](state) {
-		t.Errorf("with a subscriber there: %T, %v", state, err)
+		t.Errorf("with a subscriber: got %T, %v, want accepted", state, err)
 	}
 	if n := counter(t, r.fwd.Testing().Counters().Unrouted); n != 2 {
-		t.Errorf("%v messages are counted as unrouted, not 2", n)
+		t.Errorf("got %v unrouted messages, want 2", n)
 	}
 }
 
 func is[T goamqp.DeliveryState](s goamqp.DeliveryState) bool { _, ok := s.(T); return ok }
 
-// A subscriber that takes nothing costs another one nothing, and its publisher only what its own window holds.
-func TestASlowSubscriberSlowsNobody(t *testing.T) {
+// A subscriber without credit does not delay another subscriber, and receives only the messages that fit into its
+// window.
+func TestSlowSubscriberDoesNotBlockOthers(t *testing.T) {
 	r := start(t, func(c *Config) {
 		c.SubscriberWindow = Window{Copies: 10, Bytes: 1 << 20, Timeout: time.Minute}
 		c.LinkCredit = 5
 	})[0]
-	slow := receiver(t, r, "a", -1) // credit by hand: none
+	slow := receiver(t, r, "a", -1) // manual credit, none yet
 	fast := receiver(t, r, "a", 100)
 	reaches(t, r, "a", 2)
 	s := sender(t, r, "a", nil)
@@ -387,14 +393,14 @@ func TestASlowSubscriberSlowsNobody(t *testing.T) {
 	if err := slow.IssueCredit(100); err != nil {
 		t.Fatal(err)
 	}
-	for i := range 10 { // what its window held
+	for i := range 10 { // the size of its window
 		if m := receive(t, slow); text(m) != fmt.Sprint(i) {
 			t.Errorf("slow got %s, want %d", text(m), i)
 		}
 	}
 }
 
-func TestWhatWaitsTooLongIsReleased(t *testing.T) {
+func TestQueuedCopyTimesOut(t *testing.T) {
 	r := start(t, func(c *Config) {
 		endToEnd(c)
 		c.SubscriberWindow = Window{Copies: 10, Bytes: 1 << 20, Timeout: 100 * time.Millisecond}
@@ -405,7 +411,7 @@ func TestWhatWaitsTooLongIsReleased(t *testing.T) {
 	}
 }
 
-func TestASubscriberThatLeavesGivesBack(t *testing.T) {
+func TestDetachReleasesQueuedCopies(t *testing.T) {
 	for name, leave := range map[string]func(*goamqp.Receiver, *goamqp.Session){
 		"detach": func(r *goamqp.Receiver, _ *goamqp.Session) { r.Close(context.Background()) },
 		"end":    func(_ *goamqp.Receiver, s *goamqp.Session) { s.Close(context.Background()) },
@@ -421,7 +427,7 @@ func TestASubscriberThatLeavesGivesBack(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			eventually(t, "it waits", func() bool {
+			eventually(t, "the copy is queued", func() bool {
 				all := r.fwd.Table.Find("a").Targets().Queues
 				return len(all) == 1 && all[0].Pending() == 1
 			})
@@ -437,9 +443,9 @@ func TestASubscriberThatLeavesGivesBack(t *testing.T) {
 
 func TestPresettled(t *testing.T) {
 	const n = 3000 // more than the link's credit
-	roomy := func(c *Config) { c.SubscriberWindow = Window{Copies: n, Bytes: 1 << 20, Timeout: time.Minute} }
-	routers := start(t, roomy, roomy)
-	open, there := receiver(t, routers[0], "a", 100), receiver(t, routers[1], "a", 100)
+	largeWindow := func(c *Config) { c.SubscriberWindow = Window{Copies: n, Bytes: 1 << 20, Timeout: time.Minute} }
+	routers := start(t, largeWindow, largeWindow)
+	local, remote := receiver(t, routers[0], "a", 100), receiver(t, routers[1], "a", 100)
 	reaches(t, routers[0], "a", 2)
 	settled := goamqp.SenderSettleModeSettled
 	s := sender(t, routers[0], "a", &goamqp.SenderOptions{SettlementMode: &settled})
@@ -451,7 +457,7 @@ func TestPresettled(t *testing.T) {
 			}
 		}
 	}()
-	for _, r := range []*goamqp.Receiver{open, there} {
+	for _, r := range []*goamqp.Receiver{local, remote} {
 		for i := range n {
 			m := receive(t, r)
 			if text(m) != fmt.Sprint(i) {
@@ -495,10 +501,16 @@ func TestBadAttachesAreRefused(t *testing.T) {
 		attach func(s *goamqp.Session) error
 		want   goamqp.ErrCond
 	}{
-		"reserved address": {func(s *goamqp.Session) error { _, err := s.NewSender(background(t), "$waypoint/1", nil); return err }, goamqp.ErrCondNotFound},
-		"no address":       {func(s *goamqp.Session) error { _, err := s.NewReceiver(background(t), "", nil); return err }, goamqp.ErrCondInvalidField},
+		"reserved address": {func(s *goamqp.Session) error {
+			_,
+				err := s.NewSender(background(t), "$waypoint/1", nil)
+			return err
+		}, goamqp.ErrCondNotFound},
+		"no address": {func(s *goamqp.Session) error { _, err := s.NewReceiver(background(t), "", nil); return err },
+			goamqp.ErrCondInvalidField},
 		"durable without a waypoint": {func(s *goamqp.Session) error {
-			_, err := s.NewReceiver(background(t), "a", &goamqp.ReceiverOptions{SourceExpiryPolicy: goamqp.ExpiryPolicyNever, SourceDurability: goamqp.DurabilityUnsettledState})
+			_, err := s.NewReceiver(background(t), "a",
+				&goamqp.ReceiverOptions{SourceExpiryPolicy: goamqp.ExpiryPolicyNever, SourceDurability: goamqp.DurabilityUnsettledState})
 			return err
 		}, goamqp.ErrCondNotImplemented},
 	} {
@@ -511,8 +523,8 @@ func TestBadAttachesAreRefused(t *testing.T) {
 	}
 }
 
-// Nobody gets in at the nodes' port who is not a node of this cluster.
-func TestStrangersAtTheNodesPort(t *testing.T) {
+// The node port accepts only members of this cluster.
+func TestNodePortRefusesNonMembers(t *testing.T) {
 	r := start(t, plain, plain)[0]
 	for name, properties := range map[string]map[string]any{
 		"a client":        nil,
@@ -527,24 +539,24 @@ func TestStrangersAtTheNodesPort(t *testing.T) {
 				_, err = conn.NewSession(background(t), nil)
 			}
 			if err == nil {
-				t.Error("was let in")
+				t.Error("the connection was accepted")
 			}
 		})
 	}
 }
 
-// Bodies between waypoints fit, however small the messages are that clients may send.
-func TestBodiesBetweenNodesAlwaysFit(t *testing.T) {
+// The clients' max-message-size does not apply to packets between waypoints.
+func TestPacketsIgnoreMaxMessageSize(t *testing.T) {
 	var got atomic.Int64
 	routers := build(t, plain, func(c *Config) { c.MaxMessageSize = 64 << 10 })
 	routers[1].Network().Receive(func(string, []byte) { got.Add(1) })
 	run(t, routers)
 	for _, size := range []int{1000, 1 << 20, 4 << 20, 1000} {
 		if !routers[0].Network().Send("b", make([]byte, size)) {
-			t.Fatal("no path")
+			t.Fatal("no route")
 		}
 	}
-	eventually(t, "all bodies arrive", func() bool { return got.Load() == 4 })
+	eventually(t, "all packets have arrived", func() bool { return got.Load() == 4 })
 }
 
 // annotationGap is the annotation that reports dropped messages to a subscriber.

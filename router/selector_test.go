@@ -10,18 +10,20 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// Each subscriber gets what it selects, at any node; of what nobody selects it is as if nobody were there.
+// Each subscriber, on any node, gets the messages that match its selector. A message that matches none counts as
+// unrouted.
 func TestSelectors(t *testing.T) {
 	routers := start(t, plain, plain)
 	const address = "paint"
 	selecting := func(r *Router, text string) *goamqp.Receiver {
 		t.Helper()
-		rcv, err := session(t, r).NewReceiver(background(t), address, &goamqp.ReceiverOptions{Credit: 100, Filters: []goamqp.LinkFilter{goamqp.NewSelectorFilter(text)}})
+		rcv, err := session(t, r).NewReceiver(background(t), address,
+			&goamqp.ReceiverOptions{Credit: 100, Filters: []goamqp.LinkFilter{goamqp.NewSelectorFilter(text)}})
 		if err != nil {
 			t.Fatal(err)
 		}
 		if got := rcv.LinkSourceFilterValue("apache.org:selector-filter:string"); got != text {
-			t.Fatalf("the selector in force is %v", got)
+			t.Fatalf("got selector %v in the attach response", got)
 		}
 		return rcv
 	}
@@ -29,17 +31,18 @@ func TestSelectors(t *testing.T) {
 		"red":  {selecting(routers[0], "colour = 'red'"), selecting(routers[1], "colour = 'red'")},
 		"blue": {selecting(routers[1], "colour = 'blue'")},
 	}
-	reaches(t, routers[0], address, 2) // its own, and the other node
+	reaches(t, routers[0], address, 2) // the local subscriber and the other node
 	s := sender(t, routers[0], address, nil)
-	var nobodys []goamqp.SendReceipt
+	var unmatched []goamqp.SendReceipt
 	for i := range 30 {
 		colour := [...]string{"red", "blue", "green"}[i%3]
-		receipt, err := s.SendWithReceipt(background(t), &goamqp.Message{ApplicationProperties: map[string]any{"colour": colour}, Data: [][]byte{[]byte(strconv.Itoa(i))}}, nil)
+		receipt, err := s.SendWithReceipt(background(t),
+			&goamqp.Message{ApplicationProperties: map[string]any{"colour": colour}, Data: [][]byte{[]byte(strconv.Itoa(i))}}, nil)
 		if err != nil {
 			t.Fatalf("message %d: %v", i, err)
 		}
 		if colour == "green" {
-			nobodys = append(nobodys, receipt)
+			unmatched = append(unmatched, receipt)
 		}
 	}
 	for first, colour := range []string{"red", "blue"} {
@@ -51,31 +54,33 @@ func TestSelectors(t *testing.T) {
 			}
 		}
 	}
-	for _, receipt := range nobodys {
+	for _, receipt := range unmatched {
 		if state, err := receipt.Wait(background(t)); err != nil || !is[*goamqp.StateAccepted](state) {
-			t.Errorf("what nobody selects ends as %T, %v", state, err)
+			t.Errorf("unmatched message: got %T, %v, want accepted", state, err)
 		}
 	}
 	if got := counter(t, routers[0].fwd.Testing().Counters().Unrouted); got != 10 {
-		t.Errorf("%v messages are counted as wanted by nobody, want 10", got)
+		t.Errorf("got %v unrouted messages, want 10", got)
 	}
 }
 
-// What the store refuses of an address no direct subscriber gets, however often it is sent; the rest goes on.
-func TestG06SelectedRefusalsReachNobody(t *testing.T) {
+// Direct subscribers get no copy of a message that the store refuses by its selector, however often it is retried.
+// Other messages pass.
+func TestG06RefusedSelectionIsNotDelivered(t *testing.T) {
 	st := &fakeStore{admission: store.Admission{Kind: store.Durable, Check: func(head *amqp.Sections) *amqp.Error {
 		if colour, _ := head.ApplicationProperty("colour"); colour.Is("red") {
 			return amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "enough red")
 		}
 		return nil
 	}}}
-	st.answer = func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }
+	st.onPublish = func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }
 	r := start(t, func(c *Config) { c.Store = st })[0]
 	rcv, s := receiver(t, r, "paint", 10), sender(t, r, "paint", nil)
 	for _, colour := range []string{"red", "blue", "red", "white"} {
-		err := s.Send(background(t), &goamqp.Message{ApplicationProperties: map[string]any{"colour": colour}, Data: [][]byte{[]byte(colour)}}, nil)
+		err := s.Send(background(t), &goamqp.Message{ApplicationProperties: map[string]any{"colour": colour},
+			Data: [][]byte{[]byte(colour)}}, nil)
 		if (err != nil) != (colour == "red") {
-			t.Errorf("%s is answered with %v", colour, err)
+			t.Errorf("publish %s: got error %v", colour, err)
 		}
 	}
 	for _, want := range []string{"blue", "white"} {

@@ -23,29 +23,29 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// fakeStore is a Store under a test's hand.
+// fakeStore is a store.Store that the test controls.
 type fakeStore struct {
 	store.NoStore
-	mu        sync.Mutex
-	admission store.Admission
-	changed   func()
-	published []store.Publish
-	answer    func(p store.Publish) // called for each publish, if set
-	subscribe func(r store.SubscribeRequest, c store.Consumer) store.Subscription
-	pressure  store.Pressure
-	release   map[string]bool // addresses whose unrouted messages are released
-	endToEnd  bool
-	pressed   func()
+	mu               sync.Mutex
+	admission        store.Admission
+	admissionChanged func()
+	published        []store.Publish
+	onPublish        func(p store.Publish) // called for each publish, if set
+	subscribe        func(r store.SubscribeRequest, c store.Consumer) store.Subscription
+	pressure         store.Pressure
+	release          map[string]bool // addresses whose unrouted messages are released
+	endToEnd         bool
+	pressureChanged  func()
 
-	distribution map[string]store.Distribution
-	priority     map[string]uint8
-	policed      func()
+	distribution  map[string]store.Distribution
+	priority      map[string]uint8
+	policyChanged func()
 
-	cut atomic.Bool
+	partitioned atomic.Bool
 }
 
 func (s *fakeStore) PartitionedFor() time.Duration {
-	if s.cut.Load() {
+	if s.partitioned.Load() {
 		return time.Minute
 	}
 	return 0
@@ -80,17 +80,17 @@ func (s *fakeStore) Priority(address string) (uint8, bool) {
 	return priority, all
 }
 
-func (s *fakeStore) OnPolicy(f func()) { s.policed = f }
+func (s *fakeStore) OnPolicy(f func()) { s.policyChanged = f }
 
-func (s *fakeStore) OnPressure(f func()) { s.pressed = f }
+func (s *fakeStore) OnPressure(f func()) { s.pressureChanged = f }
 
-// press changes the pressure, and what is admitted with it.
-func (s *fakeStore) press(level store.PressureLevel, reason string, a store.Admission) {
+// setPressure changes the pressure and the admission together.
+func (s *fakeStore) setPressure(level store.PressureLevel, reason string, a store.Admission) {
 	s.mu.Lock()
 	s.pressure, s.admission = store.Pressure{level, reason}, a
 	s.mu.Unlock()
-	s.pressed()
-	s.changed()
+	s.pressureChanged()
+	s.admissionChanged()
 }
 
 func (s *fakeStore) Admit(string) store.Admission {
@@ -103,19 +103,19 @@ func (s *fakeStore) admit(a store.Admission) {
 	s.mu.Lock()
 	s.admission = a
 	s.mu.Unlock()
-	s.changed()
+	s.admissionChanged()
 }
 
-func (s *fakeStore) OnAdmissionChange(f func()) { s.changed = f }
+func (s *fakeStore) OnAdmissionChange(f func()) { s.admissionChanged = f }
 
 func (s *fakeStore) Publish(p store.Publish) {
 	s.mu.Lock()
 	p.Payload = append([]byte(nil), p.Payload...)
 	s.published = append(s.published, p)
-	response := s.answer
+	onPublish := s.onPublish
 	s.mu.Unlock()
-	if response != nil {
-		response(p)
+	if onPublish != nil {
+		onPublish(p)
 	}
 }
 
@@ -131,29 +131,32 @@ func (s *fakeStore) Subscribe(r store.SubscribeRequest, c store.Consumer) store.
 
 func withStore(s *fakeStore) func(*Config) { return func(c *Config) { c.Store = s } }
 
-// A captured publish is answered by the store alone, whatever direct subscribers say.
-func TestACapturedPublishIsAnsweredByTheStore(t *testing.T) {
+// The store's result decides the outcome of a durable publish. Direct subscribers decide only if no subscription
+// matched.
+func TestStoreDecidesDurableOutcome(t *testing.T) {
 	limit := amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")
 	for name, test := range map[string]struct {
 		answer store.Result
-		direct func(r *goamqp.Receiver, m *goamqp.Message) error // nil: the subscriber says nothing before
+		direct func(r *goamqp.Receiver, m *goamqp.Message) error // nil: the subscriber does not settle
 		check  func(goamqp.DeliveryState, error) bool
 	}{
-		"kept, and the subscriber rejects": {store.Result{Kind: store.Committed}, func(r *goamqp.Receiver, m *goamqp.Message) error {
+		"stored, and the subscriber rejects": {store.Result{Kind: store.Committed}, func(r *goamqp.Receiver, m *goamqp.Message) error {
 			return r.RejectMessage(background(t), m, nil)
 		}, func(s goamqp.DeliveryState, err error) bool { _, ok := s.(*goamqp.StateAccepted); return ok }},
-		"refused, and the subscriber accepts": {store.Result{Kind: store.Rejected, Err: limit}, func(r *goamqp.Receiver, m *goamqp.Message) error {
-			return r.AcceptMessage(background(t), m)
-		}, func(s goamqp.DeliveryState, err error) bool {
-			x, ok := s.(*goamqp.StateRejected)
-			return ok && x.Error.Condition == goamqp.ErrCondResourceLimitExceeded
-		}},
-		"nobody wants it, and the subscriber rejects": {store.Result{Kind: store.Unmatched}, func(r *goamqp.Receiver, m *goamqp.Message) error {
+		"refused, and the subscriber accepts": {store.Result{Kind: store.Rejected, Err: limit},
+			func(r *goamqp.Receiver, m *goamqp.Message) error {
+				return r.AcceptMessage(background(t), m)
+			}, func(s goamqp.DeliveryState, err error) bool {
+				x, ok := s.(*goamqp.StateRejected)
+				return ok && x.Error.Condition == goamqp.ErrCondResourceLimitExceeded
+			}},
+		"unmatched, and the subscriber rejects": {store.Result{Kind: store.Unmatched}, func(r *goamqp.Receiver, m *goamqp.Message) error {
 			return r.RejectMessage(background(t), m, nil)
 		}, func(s goamqp.DeliveryState, err error) bool { _, ok := s.(*goamqp.StateRejected); return ok }},
 		"unknown": {store.Result{Kind: store.Unknown}, nil, func(_ goamqp.DeliveryState, err error) bool {
 			var e *goamqp.LinkError
-			return errors.As(err, &e) && e.RemoteErr != nil && e.RemoteErr.Condition == goamqp.ErrCondDetachForced && e.RemoteErr.Info["outcome-unknown"] == uint32(1)
+			return errors.As(err, &e) && e.RemoteErr != nil && e.RemoteErr.Condition == goamqp.ErrCondDetachForced &&
+				e.RemoteErr.Info["outcome-unknown"] == uint32(1)
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -165,13 +168,13 @@ func TestACapturedPublishIsAnsweredByTheStore(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			m := receive(t, rcv) // direct subscribers get theirs before the store's answer
+			m := receive(t, rcv) // direct subscribers do not wait for the store
 			if test.direct != nil {
 				if err := test.direct(rcv, m); err != nil {
 					t.Fatal(err)
 				}
 			}
-			eventually(t, "the store has it", func() bool { return st.len() == 1 })
+			eventually(t, "the store has the publish", func() bool { return st.len() == 1 })
 			st.published[0].Receipt.Done(test.answer)
 			if state, err := receipt.Wait(background(t)); !test.check(state, err) {
 				t.Errorf("got %T %v", state, err)
@@ -180,9 +183,10 @@ func TestACapturedPublishIsAnsweredByTheStore(t *testing.T) {
 	}
 }
 
-// What the store withholds waits in order, and with it everything behind it; the publisher's credit runs out.
+// Publishes that wait for admission stay in order with those that follow them.
 func TestWithheldPublishesKeepTheirOrder(t *testing.T) {
-	st := &fakeStore{admission: store.Admission{Kind: store.Wait}, answer: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
+	st := &fakeStore{admission: store.Admission{Kind: store.Wait},
+		onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
 	r := start(t, withStore(st))[0]
 	s := sender(t, r, "a", nil)
 	const n = 500
@@ -208,13 +212,13 @@ func TestWithheldPublishesKeepTheirOrder(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got := string(m.AppendData(nil)); got != fmt.Sprint(i) {
-			t.Fatalf("number %d is %s", i, got)
+			t.Fatalf("position %d: got message %s", i, got)
 		}
 	}
 }
 
-// What was withheld reaches the subscribers that there are when it goes on, at other nodes too.
-func TestWithheldPublishesReachWhoCameMeanwhile(t *testing.T) {
+// A withheld publish goes to the subscribers that exist when it is admitted, including those on other nodes.
+func TestWithheldPublishesReachNewSubscribers(t *testing.T) {
 	st := &fakeStore{admission: store.Admission{Kind: store.Wait}}
 	routers := start(t, withStore(st), plain)
 	s := sender(t, routers[0], "a", nil)
@@ -222,7 +226,7 @@ func TestWithheldPublishesReachWhoCameMeanwhile(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "it is withheld", func() bool { return counter(t, routers[0].fwd.Testing().Counters().Withheld) == 1 })
+	eventually(t, "the publish is withheld", func() bool { return counter(t, routers[0].fwd.Testing().Counters().Withheld) == 1 })
 	rcv := receiver(t, routers[1], "a", 10)
 	reaches(t, routers[0], "a", 1)
 	st.admit(store.Admission{})
@@ -236,7 +240,7 @@ func TestWithheldPublishesReachWhoCameMeanwhile(t *testing.T) {
 	}
 }
 
-// Refused means refused to all: no direct subscriber gets a copy.
+// Direct subscribers get no copy of a rejected publish.
 func TestG06RejectedPublishIsNotDelivered(t *testing.T) {
 	st := &fakeStore{admission: store.Admission{Kind: store.Reject, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")}}
 	r := start(t, withStore(st))[0]
@@ -275,18 +279,18 @@ func acceptInBackground(t *testing.T, rcv *goamqp.Receiver) (stop func() []strin
 	}
 }
 
-// fakeSubscription writes down what a client's link says.
+// fakeSubscription records the calls that a router makes for a client's link.
 type fakeSubscription struct {
-	mu       sync.Mutex
-	consumer store.Consumer
-	seen     uint64 // deliveries, when it told its credit
-	credit   uint32
-	drain    bool
-	outcomes []string
-	detached string
-	held     func(*amqp.Error)
-	hold     bool
-	later    atomic.Int64
+	mu          sync.Mutex
+	consumer    store.Consumer
+	seen        uint64 // the delivery count of the latest Credit call
+	credit      uint32
+	drain       bool
+	outcomes    []string
+	detached    string
+	detachDone  func(*amqp.Error)
+	delayDetach bool
+	parentEnds  atomic.Int64
 
 	creditAtOutcome uint32 // the link's credit when the latest outcome arrived
 }
@@ -310,15 +314,15 @@ func (s *fakeSubscription) Oversized(h store.Handle, _, limit uint64) {
 	s.outcomes = append(s.outcomes, fmt.Sprintf("%d exceeds %d", h.Seq, limit))
 }
 
-func (s *fakeSubscription) ParentEnded(store.EndEvent) { s.later.Add(1) }
+func (s *fakeSubscription) ParentEnded(store.EndEvent) { s.parentEnds.Add(1) }
 
 func (s *fakeSubscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	s.mu.Lock()
 	s.detached = fmt.Sprintf("%+v", e)
-	hold := s.hold
-	s.held = done
+	delay := s.delayDetach
+	s.detachDone = done
 	s.mu.Unlock()
-	if !hold {
+	if !delay {
 		done(nil)
 	}
 }
@@ -347,7 +351,9 @@ func durableStore() (*fakeStore, *fakeSubscription) {
 func durableReceiver(t *testing.T, r *Router, credit int32) (*goamqp.Session, *goamqp.Receiver) {
 	t.Helper()
 	s := session(t, r)
-	rcv, err := s.NewReceiver(background(t), "a", &goamqp.ReceiverOptions{Name: "n", Credit: credit, SourceDurability: goamqp.DurabilityUnsettledState, SourceExpiryPolicy: goamqp.ExpiryPolicyNever})
+	rcv, err := s.NewReceiver(background(t), "a",
+		&goamqp.ReceiverOptions{Name: "n", Credit: credit, SourceDurability: goamqp.DurabilityUnsettledState,
+			SourceExpiryPolicy: goamqp.ExpiryPolicyNever})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -359,38 +365,40 @@ func payload(body string) []byte {
 	return m.Append(nil)
 }
 
-// A message whose header says nothing has first-acquirer=false by default: a first delivery says that it is one.
-func TestAFirstDeliverySaysSo(t *testing.T) {
+// first-acquirer defaults to false, so the router must add a header to a first delivery that has none.
+func TestFirstAcquirer(t *testing.T) {
 	st, sub := durableStore()
 	r := start(t, withStore(st))[0]
 	_, rcv := durableReceiver(t, r, 5)
-	eventually(t, "credit is told", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "5" })
+	eventually(t, "the store has the credit", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "5" })
 	bare := amqp.Message{Data: [][]byte{[]byte("x")}}
 	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: bare.Append(nil)})
 	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 2}, Payload: bare.Append(nil), Redelivered: true})
 	if m := receive(t, rcv); m.Header == nil || !m.Header.FirstAcquirer {
-		t.Errorf("first: %+v", m.Header)
+		t.Errorf("first delivery: got header %+v", m.Header)
 	}
 	if m := receive(t, rcv); m.Header != nil && m.Header.FirstAcquirer {
-		t.Errorf("again: %+v", m.Header)
+		t.Errorf("redelivery: got header %+v", m.Header)
 	}
 }
 
-// A delivery's ttl is what is left of it: at least a millisecond, since it was handed out alive. All behind the header stays as it is.
-func TestADeliverysTTLIsWhatIsLeft(t *testing.T) {
-	held := func(d time.Duration) time.Time { return time.Now().Add(-d) }
+// A delivery carries the remaining TTL, which is at least 1ms because the message had not expired when it was
+// dispatched. The sections after the header are unchanged.
+func TestDeliveryHasRemainingTTL(t *testing.T) {
+	ago := func(d time.Duration) time.Time { return time.Now().Add(-d) }
 	for _, x := range []struct {
 		ttl      amqp.Optional[uint32]
 		since    time.Time
-		min, max uint32 // 0: none
+		min, max uint32 // 0: no TTL
 	}{
-		{amqp.Some(uint32(3_600_000)), held(time.Minute), 1, 3_540_000},
-		{amqp.Some(uint32(3_600_000)), held(2 * time.Hour), 1, 1},
-		{amqp.Some(uint32(3_600_000)), held(-time.Hour), 3_600_000, 3_600_000},
+		{amqp.Some(uint32(3_600_000)), ago(time.Minute), 1, 3_540_000},
+		{amqp.Some(uint32(3_600_000)), ago(2 * time.Hour), 1, 1},
+		{amqp.Some(uint32(3_600_000)), ago(-time.Hour), 3_600_000, 3_600_000},
 		{amqp.Some(uint32(7)), time.Time{}, 7, 7},
-		{amqp.Optional[uint32]{}, held(time.Minute), 0, 0},
+		{amqp.Optional[uint32]{}, ago(time.Minute), 0, 0},
 	} {
-		m := amqp.Message{Header: &amqp.Header{Durable: true, Priority: 4, TTL: x.ttl}, Properties: &amqp.Properties{Subject: "s"}, Value: "x"}
+		m := amqp.Message{Header: &amqp.Header{Durable: true, Priority: 4, TTL: x.ttl},
+			Properties: &amqp.Properties{Subject: "s"}, Value: "x"}
 		stored := store.Delivery{Payload: m.Append(nil), StoredAt: x.since}
 		head, tail, _, err := forward.StoredHead(nil, &stored)
 		if err != nil {
@@ -400,26 +408,26 @@ func TestADeliverysTTLIsWhatIsLeft(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		done := got.Header.TTL
-		if done.Set != x.ttl.Set || done.Value < x.min || done.Value > x.max {
-			t.Errorf("%+v: %+v is left", x, done)
+		ttl := got.Header.TTL
+		if ttl.Set != x.ttl.Set || ttl.Value < x.min || ttl.Value > x.max {
+			t.Errorf("%+v: got TTL %+v", x, ttl)
 		}
 		got.Header.TTL, got.Header.FirstAcquirer = x.ttl, false
 		if !bytes.Equal(got.Append(nil), stored.Payload) {
-			t.Errorf("%+v: more than the ttl has changed: %+v", x, got)
+			t.Errorf("%+v: more than the TTL has changed: %+v", x, got)
 		}
 	}
 }
 
-// What the store sends on credit that the client has used up otherwise waits for more, in order.
-func TestADeliveryWaitsForCredit(t *testing.T) {
+// Deliveries beyond the client's credit wait for more credit, in order.
+func TestDeliveryWaitsForCredit(t *testing.T) {
 	st, sub := durableStore()
 	r := start(t, withStore(st))[0]
 	_, rcv := durableReceiver(t, r, -1)
 	if err := rcv.IssueCredit(1); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "credit is told", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "1" })
+	eventually(t, "the store has the credit", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "1" })
 	for i := range 3 {
 		sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: uint64(i)}, Payload: payload(fmt.Sprint(i))})
 	}
@@ -432,23 +440,25 @@ func TestADeliveryWaitsForCredit(t *testing.T) {
 		}
 	}
 	if got := sub.get(func() string { return fmt.Sprint(sub.outcomes) }); got != "[]" {
-		t.Errorf("outcomes that nobody has told: %s", got)
+		t.Errorf("got outcomes %s, want none", got)
 	}
 }
 
-func TestADurableLink(t *testing.T) {
+func TestDurableLink(t *testing.T) {
 	st, sub := durableStore()
 	r := start(t, withStore(st))[0]
 	_, rcv := durableReceiver(t, r, 5)
 	if got := fmt.Sprint(rcv.Properties()["posthouse:max-messages"]); got != "7" {
-		t.Errorf("limits in the attach answer: %v", rcv.Properties())
+		t.Errorf("got attach properties %v", rcv.Properties())
 	}
-	eventually(t, "credit is told", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "5" })
+	eventually(t, "the store has the credit", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "5" })
 
-	gap := &store.GapReport{Unknown: 2, Address: "a", Gap: model.Gap{Messages: 12, Causes: [model.NumCauses]uint64{model.CauseMaxMessages: 12},
-		Ranges: []model.GapRange{{From: 3, Through: 14, Messages: 12, Cause: model.CauseMaxMessages}}}}
+	gap := &store.GapReport{Unknown: 2, Address: "a",
+		Gap: model.Gap{Messages: 12, Causes: [model.NumCauses]uint64{model.CauseMaxMessages: 12},
+			Ranges: []model.GapRange{{From: 3, Through: 14, Messages: 12, Cause: model.CauseMaxMessages}}}}
 	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 15}, Payload: payload("one")})
-	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 16, Count: 2}, DeliveryCount: 2, Payload: payload("two"), Redelivered: true, Gap: gap})
+	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 16, Count: 2}, DeliveryCount: 2, Payload: payload("two"),
+		Redelivered: true, Gap: gap})
 	one, two := receive(t, rcv), receive(t, rcv)
 	if text(one) != "one" || one.Header.DeliveryCount != 0 || !one.Header.FirstAcquirer || len(one.Annotations) != 0 {
 		t.Errorf("first: %q %+v %v", text(one), one.Header, one.Annotations)
@@ -457,7 +467,8 @@ func TestADurableLink(t *testing.T) {
 		t.Errorf("second: %q %+v", text(two), two.Header)
 	}
 	reported, _ := two.Annotations["x-opt-posthouse-gap"].(map[string]any)
-	if reported["messages"] != uint64(12) || fmt.Sprint(reported["causes"]) != "map[max-messages:12]" || reported["partitioned-unknown"] != uint64(2) {
+	if reported["messages"] != uint64(12) || fmt.Sprint(reported["causes"]) != "map[max-messages:12]" ||
+		reported["partitioned-unknown"] != uint64(2) {
 		t.Errorf("gap: %v", two.Annotations)
 	}
 	if err := rcv.AcceptMessage(background(t), two); err != nil {
@@ -466,62 +477,66 @@ func TestADurableLink(t *testing.T) {
 	if err := rcv.ReleaseMessage(background(t), one); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "both outcomes are told", func() bool {
+	eventually(t, "the store has both outcomes", func() bool {
 		return sub.get(func() string { return fmt.Sprint(sub.outcomes) }) == "[16 amqp.Accepted 15 amqp.Released]"
 	})
 }
 
-// A client's detach is answered when its outcomes are safe; the oldest unsettled delivery has failed.
-func TestADurableLinksEnd(t *testing.T) {
+// The router answers a detach only after the outcomes are committed. The oldest unsettled delivery counts as failed.
+func TestDurableDetachWaitsForStore(t *testing.T) {
 	for name, test := range map[string]struct {
 		leave func(rcv *goamqp.Receiver, s *goamqp.Session) error
 		want  string
 	}{
-		"close the receiver": {func(rcv *goamqp.Receiver, _ *goamqp.Session) error { return rcv.Close(background(t)) }, "{Closed:true Abnormal:false Event:1}"},
-		"end the session":    {func(_ *goamqp.Receiver, s *goamqp.Session) error { return s.Close(background(t)) }, "{Closed:false Abnormal:true Event:2}"},
+		"close the receiver": {func(rcv *goamqp.Receiver, _ *goamqp.Session) error { return rcv.Close(background(t)) },
+			"{Closed:true Abnormal:false Event:1}"},
+		"end the session": {func(_ *goamqp.Receiver, s *goamqp.Session) error { return s.Close(background(t)) },
+			"{Closed:false Abnormal:true Event:2}"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			st, sub := durableStore()
-			sub.hold = true
+			sub.delayDetach = true
 			r := start(t, withStore(st))[0]
 			s, rcv := durableReceiver(t, r, 5)
-			eventually(t, "credit is told", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "5" })
+			eventually(t, "the store has the credit",
+				func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "5" })
 			sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 15}, Payload: payload("one")})
 			receive(t, rcv)
 			done := make(chan error, 1)
 			go func() { done <- test.leave(rcv, s) }()
-			eventually(t, "the detach is told", func() bool { return sub.get(func() string { return sub.detached }) == test.want })
+			eventually(t, "the store has the detach", func() bool { return sub.get(func() string { return sub.detached }) == test.want })
 			if got := sub.get(func() string { return fmt.Sprint(sub.outcomes) }); got != "[15 amqp.Modified]" {
 				t.Errorf("outcomes before the detach: %s", got)
 			}
 			select {
 			case err := <-done:
-				t.Errorf("it was answered too early: %v", err)
+				t.Errorf("the detach was answered before the commit: %v", err)
 			case <-time.After(20 * time.Millisecond):
 			}
-			sub.held(nil)
+			sub.detachDone(nil)
 			if err := <-done; err != nil {
 				t.Error(err)
 			}
 			if err := s.Close(background(t)); err != nil {
-				t.Errorf("the session is still held: %v", err)
+				t.Errorf("close the session: %v", err)
 			}
 		})
 	}
 }
 
-// So is a close, with which Proton's programs leave. (go-amqp does not wait for that answer.)
-func TestADurableSubscribersClose(t *testing.T) {
-	for name, leave := range map[string][]amqp.Performative{"alone": {&amqp.Close{}}, "behind a detach": {&amqp.Detach{}, &amqp.Close{}}} {
+// A close also waits for the commit. Proton clients leave with a close; the test uses raw frames because go-amqp does
+// not wait for the response.
+func TestDurableCloseWaitsForStore(t *testing.T) {
+	for name, leave := range map[string][]amqp.Performative{"alone": {&amqp.Close{}}, "after a detach": {&amqp.Detach{}, &amqp.Close{}}} {
 		t.Run(name, func(t *testing.T) {
 			st, sub := durableStore()
-			sub.hold = true
+			sub.delayDetach = true
 			nc, err := net.Dial("tcp", start(t, withStore(st))[0].cfg.Clients.Addr().String())
 			if err != nil {
 				t.Fatal(err)
 			}
 			defer nc.Close()
-			say := func(b []byte, frames ...amqp.Performative) {
+			write := func(b []byte, frames ...amqp.Performative) {
 				for _, p := range frames {
 					b = amqp.AppendFrame(b, 0, p)
 				}
@@ -534,39 +549,42 @@ func TestADurableSubscribersClose(t *testing.T) {
 				b, _ := io.ReadAll(nc)
 				return bytes.HasSuffix(b, amqp.AppendFrame(nil, 0, &amqp.Close{}))
 			}
-			say(amqp.HeaderAMQP.Append(nil), &amqp.Open{ContainerID: "c", MaxFrameSize: 4096}, &amqp.Begin{IncomingWindow: 10},
-				&amqp.Attach{Name: "n", Role: amqp.RoleReceiver, Source: &amqp.Source{Address: "a", Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever}, Target: &amqp.Target{}},
+			write(amqp.HeaderAMQP.Append(nil), &amqp.Open{ContainerID: "c", MaxFrameSize: 4096}, &amqp.Begin{IncomingWindow: 10},
+				&amqp.Attach{Name: "n", Role: amqp.RoleReceiver,
+					Source: &amqp.Source{Address: "a", Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever},
+					Target: &amqp.Target{}},
 				&amqp.Flow{IncomingWindow: 10, Handle: amqp.Some(uint32(0)), LinkCredit: amqp.Some(uint32(5))})
-			eventually(t, "credit is told", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "5" })
-			say(nil, leave...)
-			eventually(t, "the detach is told", func() bool { return sub.get(func() string { return sub.detached }) != "" })
+			eventually(t, "the store has the credit",
+				func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "5" })
+			write(nil, leave...)
+			eventually(t, "the store has the detach", func() bool { return sub.get(func() string { return sub.detached }) != "" })
 			if closes(20 * time.Millisecond) {
-				t.Fatal("it was answered too early")
+				t.Fatal("the close was answered before the commit")
 			}
-			sub.held(nil)
+			sub.detachDone(nil)
 			if !closes(time.Minute) {
-				t.Error("it is not answered")
+				t.Error("the close was not answered")
 			}
 		})
 	}
 }
 
-func TestADurableLinkThatIsStolen(t *testing.T) {
+func TestDurableLinkStolen(t *testing.T) {
 	st, sub := durableStore()
 	r := start(t, withStore(st))[0]
 	_, rcv := durableReceiver(t, r, 5)
-	sub.consumer.Ended(amqp.Errorf(amqp.ErrCondStolen, "somebody else"))
+	sub.consumer.Ended(amqp.Errorf(amqp.ErrCondStolen, "stolen"))
 	_, err := rcv.Receive(background(t), nil)
 	var e *goamqp.LinkError
 	if !errors.As(err, &e) || e.RemoteErr == nil || e.RemoteErr.Condition != goamqp.ErrCondStolen {
 		t.Errorf("got %v", err)
 	}
 	if got := sub.get(func() string { return sub.detached }); got != "" {
-		t.Errorf("the store was told of a detach that it had made itself: %s", got)
+		t.Errorf("got Detach %s for a link that the store ended itself", got)
 	}
 }
 
-func TestADrainOfADurableLink(t *testing.T) {
+func TestDurableLinkDrain(t *testing.T) {
 	st, sub := durableStore()
 	r := start(t, withStore(st))[0]
 	_, rcv := durableReceiver(t, r, -1)
@@ -575,20 +593,21 @@ func TestADrainOfADurableLink(t *testing.T) {
 	}
 	done := make(chan error, 1)
 	go func() { done <- rcv.DrainCredit(background(t), nil) }()
-	eventually(t, "the drain is told", func() bool { return sub.get(func() string { return fmt.Sprint(sub.drain) }) == "true" })
+	eventually(t, "the store has the drain request",
+		func() bool { return sub.get(func() string { return fmt.Sprint(sub.drain) }) == "true" })
 	sub.consumer.Drained()
 	if err := <-done; err != nil {
 		t.Error(err)
 	}
 }
 
-// lent counts payloads that a store has lent and not got back.
-type lent struct{ *atomic.Int64 }
+// bufferCount counts the delivery buffers that have not been released.
+type bufferCount struct{ *atomic.Int64 }
 
-func (l lent) Release() { l.Add(-1) }
+func (l bufferCount) Release() { l.Add(-1) }
 
-// What a client has no credit for is let go once, whoever ends its link: an edge's memory is short of it until then.
-func TestWhatWaitsForCreditIsLetGo(t *testing.T) {
+// Deliveries that wait for credit are released exactly once, however they end. Otherwise an edge would leak memory.
+func TestQueuedDeliveriesAreReleased(t *testing.T) {
 	for end, f := range map[string]func(*testing.T, *fakeSubscription, *goamqp.Receiver){
 		"by the client": func(t *testing.T, _ *fakeSubscription, r *goamqp.Receiver) { r.Close(background(t)) },
 		"by the store": func(_ *testing.T, sub *fakeSubscription, _ *goamqp.Receiver) {
@@ -601,23 +620,24 @@ func TestWhatWaitsForCreditIsLetGo(t *testing.T) {
 		t.Run(end, func(t *testing.T) {
 			st, sub := durableStore()
 			_, rcv := durableReceiver(t, start(t, withStore(st))[0], -1)
-			out := lent{&atomic.Int64{}}
+			out := bufferCount{&atomic.Int64{}}
 			for i := range 2 {
 				out.Add(1)
 				sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: uint64(i) + 1}, Payload: payload("x"), Buffer: out})
 			}
 			if n := out.Load(); n != 2 {
-				t.Fatalf("%d wait", n)
+				t.Fatalf("got %d queued deliveries, want 2", n)
 			}
 			f(t, sub, rcv)
-			eventually(t, "nothing is lent", func() bool { return out.Load() == 0 })
+			eventually(t, "all buffers are released", func() bool { return out.Load() == 0 })
 		})
 	}
 }
 
-// What came presettled is not lost because its link has gone while the store withheld it.
+// Presettled publishes that wait for admission survive the end of their link.
 func TestPresettledPublishesOutliveTheirLink(t *testing.T) {
-	st := &fakeStore{admission: store.Admission{Kind: store.Wait}, answer: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
+	st := &fakeStore{admission: store.Admission{Kind: store.Wait},
+		onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
 	r := start(t, withStore(st))[0]
 	settled := goamqp.SenderSettleModeSettled
 	s := sender(t, r, "a", &goamqp.SenderOptions{SettlementMode: &settled})
@@ -631,17 +651,17 @@ func TestPresettledPublishesOutliveTheirLink(t *testing.T) {
 	}
 	st.admit(store.Admission{Kind: store.Durable})
 	eventually(t, "all are published", func() bool { return st.len() == 3 })
-	eventually(t, "the address is forgotten", func() bool {
+	eventually(t, "the address is removed", func() bool {
 		return len(r.fwd.Testing().Addresses()) == 0
 	})
 }
 
-// A session remembers a subscription once, however often its links come and go, and not one that was removed.
-func TestLinksThatLeaveAreRememberedOnce(t *testing.T) {
+// A session tracks a detached subscription once, however often its link reattaches, and does not track a removed one.
+func TestDetachedLinksAreTrackedOnce(t *testing.T) {
 	for name, test := range map[string]struct {
 		properties map[string]any
 		want       int64
-	}{"removed": {nil, 0}, "kept on close": {map[string]any{"posthouse:on-close": "keep"}, 2}} {
+	}{"removed": {nil, 0}, "on-close keep": {map[string]any{"posthouse:on-close": "keep"}, 2}} {
 		t.Run(name, func(t *testing.T) {
 			st, sub := durableStore()
 			r := start(t, withStore(st))[0]
@@ -653,10 +673,11 @@ func TestLinksThatLeaveAreRememberedOnce(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			o := &goamqp.ReceiverOptions{Name: "one", SourceDurability: goamqp.DurabilityUnsettledState, SourceExpiryTimeout: 60, Properties: test.properties}
+			o := &goamqp.ReceiverOptions{Name: "one", SourceDurability: goamqp.DurabilityUnsettledState, SourceExpiryTimeout: 60,
+				Properties: test.properties}
 			for range 20 {
 				var l *goamqp.Receiver
-				eventually(t, "the client has forgotten the link before", func() bool { // it does so behind its Close
+				eventually(t, "the client has released the previous link name", func() bool { // go-amqp does so after Close returns
 					l, err = s.NewReceiver(background(t), "news", o)
 					return err == nil || !strings.Contains(err.Error(), "already exists")
 				})
@@ -671,8 +692,8 @@ func TestLinksThatLeaveAreRememberedOnce(t *testing.T) {
 				t.Fatal(err)
 			}
 			eventually(t, "the connection is gone", func() bool { return gauge(t, r.metrics.connections) == 0 })
-			if got := sub.later.Load(); got != test.want {
-				t.Errorf("told later %d times, want %d", got, test.want)
+			if got := sub.parentEnds.Load(); got != test.want {
+				t.Errorf("got %d calls of ParentEnded, want %d", got, test.want)
 			}
 		})
 	}

@@ -17,7 +17,7 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// rawConn is a client that says what the test says, frame by frame, with one session.
+// rawConn is a client connection with one session, which the test drives frame by frame.
 type rawConn struct {
 	t  *testing.T
 	nc net.Conn
@@ -25,24 +25,24 @@ type rawConn struct {
 	id uint32 // of the next delivery
 }
 
-// dialWire begins a session and attaches a link: handle 0, that sends or receives. The peer may send so many frames.
-func dialWire(t *testing.T, r *Router, role amqp.Role, address string, window uint32) *rawConn {
+// dialRaw connects, begins a session with the given incoming window, and attaches a link with handle 0.
+func dialRaw(t *testing.T, r *Router, role amqp.Role, address string, window uint32) *rawConn {
 	t.Helper()
-	return dialWireWith(t, r, role, &amqp.Source{Address: address}, window)
+	return dialRawSource(t, r, role, &amqp.Source{Address: address}, window)
 }
 
-func dialWireWith(t *testing.T, r *Router, role amqp.Role, source *amqp.Source, window uint32) *rawConn {
+func dialRawSource(t *testing.T, r *Router, role amqp.Role, source *amqp.Source, window uint32) *rawConn {
 	t.Helper()
-	return dialWireAs(t, r, &amqp.Attach{Role: role, Source: source, Target: &amqp.Target{Address: source.Address}}, window)
+	return dialRawAttach(t, r, &amqp.Attach{Role: role, Source: source, Target: &amqp.Target{Address: source.Address}}, window)
 }
 
-func dialWireAs(t *testing.T, r *Router, a *amqp.Attach, window uint32) *rawConn {
+func dialRawAttach(t *testing.T, r *Router, a *amqp.Attach, window uint32) *rawConn {
 	t.Helper()
-	return dialWireFrom(t, r, func(address net.Addr) string { return fmt.Sprint("wire", address) }, a, window)
+	return dialRawContainer(t, r, func(address net.Addr) string { return fmt.Sprint("wire", address) }, a, window)
 }
 
-// dialWireFrom says which container-id the client has that is at an address.
-func dialWireFrom(t *testing.T, r *Router, container func(net.Addr) string, a *amqp.Attach, window uint32) *rawConn {
+// dialRawContainer is like dialRawAttach, with a container-id derived from the client's local address.
+func dialRawContainer(t *testing.T, r *Router, container func(net.Addr) string, a *amqp.Attach, window uint32) *rawConn {
 	t.Helper()
 	nc, err := net.Dial("tcp", r.cfg.Clients.Addr().String())
 	if err != nil {
@@ -53,33 +53,34 @@ func dialWireFrom(t *testing.T, r *Router, container func(net.Addr) string, a *a
 	if _, err := nc.Write(amqp.HeaderAMQP.Append(nil)); err != nil {
 		t.Fatal(err)
 	}
-	w.say(&amqp.Open{ContainerID: container(nc.LocalAddr()), MaxFrameSize: 64 << 10, ChannelMax: 1})
-	w.say(&amqp.Begin{IncomingWindow: window, OutgoingWindow: 1 << 30, HandleMax: 10})
+	w.write(&amqp.Open{ContainerID: container(nc.LocalAddr()), MaxFrameSize: 64 << 10, ChannelMax: 1})
+	w.write(&amqp.Begin{IncomingWindow: window, OutgoingWindow: 1 << 30, HandleMax: 10})
 	a.Name, a.SndSettleMode = "wire", amqp.SenderMixed
 	if a.Role == amqp.RoleSender {
 		a.InitialDeliveryCount = amqp.Some(uint32(0))
 	}
-	w.say(a)
+	w.write(a)
 	if a.Role == amqp.RoleReceiver {
-		w.say(&amqp.Flow{NextIncomingID: amqp.Some(uint32(0)), IncomingWindow: window, OutgoingWindow: 1 << 30, Handle: amqp.Some(uint32(0)), DeliveryCount: amqp.Some(uint32(0)), LinkCredit: amqp.Some(uint32(10))})
+		w.write(&amqp.Flow{NextIncomingID: amqp.Some(uint32(0)), IncomingWindow: window, OutgoingWindow: 1 << 30,
+			Handle: amqp.Some(uint32(0)), DeliveryCount: amqp.Some(uint32(0)), LinkCredit: amqp.Some(uint32(10))})
 	}
 	return w
 }
 
-func (w *rawConn) say(p amqp.Performative, payload ...byte) {
+func (w *rawConn) write(p amqp.Performative, payload ...byte) {
 	w.t.Helper()
 	b := amqp.BeginFrame(nil, amqp.FrameAMQP, 0)
 	b = append(p.Append(b), payload...)
-	_ = w.nc.SetWriteDeadline(time.Now().Add(hangs))
+	_ = w.nc.SetWriteDeadline(time.Now().Add(testTimeout))
 	if _, err := w.nc.Write(amqp.EndFrame(b, 0, 0)); err != nil {
 		w.t.Fatal(err)
 	}
 }
 
-// next reads the next frame of that type, whatever is before it.
+// next returns the next frame of type T and its payload, skipping all others.
 func next[T amqp.Performative](w *rawConn) (T, []byte) {
 	w.t.Helper()
-	_ = w.nc.SetReadDeadline(time.Now().Add(hangs))
+	_ = w.nc.SetReadDeadline(time.Now().Add(testTimeout))
 	buf := make([]byte, 64<<10)
 	if len(w.in) == 0 {
 		w.in = make([]byte, 0, 1<<17)
@@ -116,8 +117,8 @@ func next[T amqp.Performative](w *rawConn) (T, []byte) {
 	}
 }
 
-// credit waits until there is some.
-func (w *rawConn) credit() {
+// awaitCredit waits for a flow that grants credit.
+func (w *rawConn) awaitCredit() {
 	w.t.Helper()
 	for {
 		if f, _ := next[*amqp.Flow](w); f.LinkCredit.Or(0) > 0 {
@@ -126,15 +127,16 @@ func (w *rawConn) credit() {
 	}
 }
 
-// begin sends the first frame of a delivery, part the others.
+// begin sends the first frame of a delivery; part sends the others.
 func (w *rawConn) begin(payload []byte) {
-	w.say(&amqp.Transfer{DeliveryID: amqp.Some(w.id), DeliveryTag: []byte{byte(w.id)}, MessageFormat: amqp.Some(uint32(0)), More: true}, payload...)
+	w.write(&amqp.Transfer{DeliveryID: amqp.Some(w.id), DeliveryTag: []byte{byte(w.id)}, MessageFormat: amqp.Some(uint32(0)),
+		More: true}, payload...)
 	w.id++
 }
 
-func (w *rawConn) part(payload []byte, more bool) { w.say(&amqp.Transfer{More: more}, payload...) }
+func (w *rawConn) part(payload []byte, more bool) { w.write(&amqp.Transfer{More: more}, payload...) }
 
-// large is a message with a body of so many bytes, and frames is it in pieces.
+// large returns an encoded message with a body of size bytes.
 func large(size int) []byte {
 	body := make([]byte, size)
 	for i := range body {
@@ -144,51 +146,53 @@ func large(size int) []byte {
 	return m.Append(nil)
 }
 
-const piece = 32 << 10
+const frameBytes = 32 << 10
 
-func (w *rawConn) most(message []byte, but int) (rest []byte) {
-	w.begin(message[:piece])
-	for message = message[piece:]; len(message) > but; message = message[min(piece, len(message)):] {
-		w.part(message[:min(piece, len(message))], true)
+// sendAllBut starts a delivery and sends message up to its last remaining bytes or fewer, which it returns.
+func (w *rawConn) sendAllBut(message []byte, remaining int) (tail []byte) {
+	w.begin(message[:frameBytes])
+	for message = message[frameBytes:]; len(message) > remaining; message = message[min(frameBytes, len(message)):] {
+		w.part(message[:min(frameBytes, len(message))], true)
 	}
 	return message
 }
 
-// idle waits until a router holds no payloads, and has nothing to do with streams any more.
-func idle(t *testing.T, routers ...*Router) {
+// awaitIdle waits until the routers have released all large payloads and incoming streams.
+func awaitIdle(t *testing.T, routers ...*Router) {
 	t.Helper()
 	for _, r := range routers {
-		eventually(t, "nothing is left of a message at "+r.cfg.Node, func() bool {
+		eventually(t, "no large message is left at "+r.cfg.Node, func() bool {
 			n := r.fwd.Testing().IncomingStreams()
 			return r.fwd.Budget.Used() < 1<<20 && n == 0
 		})
 	}
 }
 
-// The first bytes of a large message are out, here and at other nodes, before the last are in; it is answered when it is whole.
-func TestLargeMessagesGoOutAsTheyComeIn(t *testing.T) {
+// Local and remote receivers get the start of a large message before the publisher has sent its end. The publisher gets
+// its outcome when the message is complete.
+func TestLargeMessagesAreStreamed(t *testing.T) {
 	routers := start(t, plain, plain, plain)
-	near, far := dialWire(t, routers[0], amqp.RoleReceiver, "films", 1<<20), dialWire(t, routers[1], amqp.RoleReceiver, "films", 1<<20)
+	near, far := dialRaw(t, routers[0], amqp.RoleReceiver, "films", 1<<20), dialRaw(t, routers[1], amqp.RoleReceiver, "films", 1<<20)
 	whole := receiver(t, routers[2], "films", 10)
 	reaches(t, routers[0], "films", 3)
-	pub := dialWire(t, routers[0], amqp.RoleSender, "films", 1<<20)
-	pub.credit()
+	pub := dialRaw(t, routers[0], amqp.RoleSender, "films", 1<<20)
+	pub.awaitCredit()
 	for round := range uint32(3) {
 		message := large(3<<20 + int(round))
-		rest := pub.most(message, 100)
+		tail := pub.sendAllBut(message, 100)
 		got := [2][]byte{}
 		for i, w := range []*rawConn{near, far} {
 			for len(got[i]) < forward.MaxInline {
 				tr, payload := next[*amqp.Transfer](w)
 				got[i] = append(got[i], payload...)
 				if !tr.More {
-					t.Fatalf("the end is there after %d bytes", len(got[i]))
+					t.Fatalf("the delivery ended after %d bytes", len(got[i]))
 				}
 			}
-			// An early outcome is none before all is in.
-			w.say(&amqp.Disposition{Role: amqp.RoleReceiver, First: round, Last: round, Settled: true, State: amqp.Accepted{}})
+			// An outcome takes effect only once the message is complete.
+			w.write(&amqp.Disposition{Role: amqp.RoleReceiver, First: round, Last: round, Settled: true, State: amqp.Accepted{}})
 		}
-		pub.part(rest, false)
+		pub.part(tail, false)
 		for i, w := range []*rawConn{near, far} {
 			for {
 				tr, payload := next[*amqp.Transfer](w)
@@ -198,97 +202,98 @@ func TestLargeMessagesGoOutAsTheyComeIn(t *testing.T) {
 				}
 			}
 			if sha256.Sum256(got[i]) != sha256.Sum256(message) {
-				t.Errorf("receiver %d got %d bytes of %d, or others", i, len(got[i]), len(message))
+				t.Errorf("receiver %d got %d bytes that differ from the %d sent", i, len(got[i]), len(message))
 			}
 		}
 		if m := receive(t, whole); len(m.GetData()) != 3<<20+int(round) {
-			t.Errorf("%d bytes came", len(m.GetData()))
+			t.Errorf("received %d bytes", len(m.GetData()))
 		}
 		if d, _ := next[*amqp.Disposition](pub); d.First != round || d.State != (amqp.Accepted{}) {
-			t.Errorf("answered %+v", d)
+			t.Errorf("got disposition %+v", d)
 		}
 	}
-	idle(t, routers...)
+	awaitIdle(t, routers...)
 	if n := peerOf(routers[0], "b").Out.TestingStreamLinks(); n != 1 {
-		t.Errorf("%d links for streams", n)
+		t.Errorf("got %d stream links, want 1", n)
 	}
 }
 
-// A publisher that aborts has all copies aborted, and no answer; one that leaves as well.
+// If a publisher aborts or disconnects, all copies are aborted, and it gets no outcome.
 func TestAbortedLargeMessages(t *testing.T) {
 	routers := start(t, plain, plain)
-	near, far := dialWire(t, routers[0], amqp.RoleReceiver, "films", 1<<20), dialWire(t, routers[1], amqp.RoleReceiver, "films", 1<<20)
+	near, far := dialRaw(t, routers[0], amqp.RoleReceiver, "films", 1<<20), dialRaw(t, routers[1], amqp.RoleReceiver, "films", 1<<20)
 	reaches(t, routers[0], "films", 2)
 	for _, leave := range []bool{false, true} {
-		pub := dialWire(t, routers[0], amqp.RoleSender, "films", 1<<20)
-		pub.credit()
-		pub.most(large(2<<20), 1000)
+		pub := dialRaw(t, routers[0], amqp.RoleSender, "films", 1<<20)
+		pub.awaitCredit()
+		pub.sendAllBut(large(2<<20), 1000)
 		for _, w := range []*rawConn{near, far} {
 			next[*amqp.Transfer](w)
 		}
 		if leave {
 			pub.nc.Close()
 		} else {
-			pub.say(&amqp.Transfer{Aborted: true})
+			pub.write(&amqp.Transfer{Aborted: true})
 		}
 		for _, w := range []*rawConn{near, far} {
 			for {
 				if tr, _ := next[*amqp.Transfer](w); tr.Aborted {
 					break
 				} else if !tr.More {
-					t.Fatal("it came to its end")
+					t.Fatal("the delivery completed, want aborted")
 				}
 			}
 		}
-		idle(t, routers...)
+		awaitIdle(t, routers...)
 		if !leave {
-			// The link goes on, and the credit is there again.
-			pub.say(&amqp.Transfer{DeliveryID: amqp.Some(pub.id), DeliveryTag: []byte{9}}, large(10)...)
+			// The link stays usable, and its credit is returned.
+			pub.write(&amqp.Transfer{DeliveryID: amqp.Some(pub.id), DeliveryTag: []byte{9}}, large(10)...)
 			for _, w := range []*rawConn{near, far} {
 				tr, _ := next[*amqp.Transfer](w)
-				w.say(&amqp.Disposition{Role: amqp.RoleReceiver, First: tr.DeliveryID.Value, Last: tr.DeliveryID.Value, Settled: true, State: amqp.Accepted{}})
+				w.write(&amqp.Disposition{Role: amqp.RoleReceiver, First: tr.DeliveryID.Value, Last: tr.DeliveryID.Value,
+					Settled: true, State: amqp.Accepted{}})
 			}
 			if d, _ := next[*amqp.Disposition](pub); d.First != pub.id || d.State != (amqp.Accepted{}) {
-				t.Errorf("answered %+v", d)
+				t.Errorf("got disposition %+v", d)
 			}
 		}
 	}
 }
 
-// What can't be read is refused, too.
-func TestALargeMessageThatCannotBeRead(t *testing.T) {
+// A large message that cannot be decoded is rejected.
+func TestMalformedLargeMessage(t *testing.T) {
 	r := start(t, plain)[0]
-	pub := dialWire(t, r, amqp.RoleSender, "films", 1<<20)
-	pub.credit()
+	pub := dialRaw(t, r, amqp.RoleSender, "films", 1<<20)
+	pub.awaitCredit()
 	message := large(2 << 20)
 	message[2] = 0x10
-	pub.part(pub.most(message, 1000), false)
+	pub.part(pub.sendAllBut(message, 1000), false)
 	d, _ := next[*amqp.Disposition](pub)
 	if s, ok := d.State.(amqp.Rejected); !ok || s.Error.Condition != amqp.ErrCondDecodeError {
-		t.Errorf("answered %+v", d)
+		t.Errorf("got disposition %+v", d)
 	}
 }
 
-// What the store withholds is routed when it says so, as far as it has come by then.
+// A withheld large message is routed when it is admitted, even if it is incomplete.
 func TestWithheldLargeMessages(t *testing.T) {
 	for _, then := range []store.AdmissionKind{store.Direct, store.Durable} {
-		st, kept := keeping()
+		st, publishes := keeping()
 		st.admission = store.Admission{Kind: store.Wait}
 		r := start(t, withStore(st))[0]
-		rcv := dialWire(t, r, amqp.RoleReceiver, "films", 1<<20)
+		rcv := dialRaw(t, r, amqp.RoleReceiver, "films", 1<<20)
 		reaches(t, r, "films", 1)
-		pub := dialWire(t, r, amqp.RoleSender, "films", 1<<20)
-		pub.credit()
+		pub := dialRaw(t, r, amqp.RoleSender, "films", 1<<20)
+		pub.awaitCredit()
 		message := large(2 << 20)
-		rest := pub.most(message, 1000)
-		eventually(t, "it is held", func() bool { return r.fwd.Budget.Used() > 1<<20 })
+		tail := pub.sendAllBut(message, 1000)
+		eventually(t, "the message is buffered", func() bool { return r.fwd.Budget.Used() > 1<<20 })
 		st.admit(store.Admission{Kind: then})
-		st.changed()
-		pub.part(rest, false)
+		st.admissionChanged()
+		pub.part(tail, false)
 		if then == store.Durable {
-			k := <-kept
+			k := <-publishes
 			if !bytes.Equal(k.bytes, message) {
-				t.Errorf("%d bytes are kept of %d", len(k.bytes), len(message))
+				t.Errorf("stored %d bytes of %d", len(k.bytes), len(message))
 			}
 			k.Receipt.Done(store.Result{Kind: store.Committed})
 		}
@@ -300,21 +305,22 @@ func TestWithheldLargeMessages(t *testing.T) {
 			}
 		}
 		if got != len(message) {
-			t.Errorf("%d bytes came of %d", got, len(message))
+			t.Errorf("received %d bytes of %d", got, len(message))
 		}
-		rcv.say(&amqp.Disposition{Role: amqp.RoleReceiver, Settled: true, State: amqp.Accepted{}})
+		rcv.write(&amqp.Disposition{Role: amqp.RoleReceiver, Settled: true, State: amqp.Accepted{}})
 		if d, _ := next[*amqp.Disposition](pub); d.State != (amqp.Accepted{}) {
-			t.Errorf("answered %+v", d)
+			t.Errorf("got disposition %+v", d)
 		}
-		idle(t, r)
+		awaitIdle(t, r)
 	}
 }
 
-// A receiver that takes nothing is given up for the message, which goes on to the others; and while it takes nothing it holds up no further one.
-func TestADeadReceiverOfLargeMessages(t *testing.T) {
-	const patience = 5 * time.Second
-	r := start(t, func(c *Config) { c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: patience} })[0]
-	dead := dialWire(t, r, amqp.RoleReceiver, "films", 3) // frames, and then none
+// A receiver that stops reading loses the message, which continues to the others. It delays no further message while it
+// is stalled.
+func TestStalledReceiverOfLargeMessages(t *testing.T) {
+	const timeout = 5 * time.Second
+	r := start(t, func(c *Config) { c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: timeout} })[0]
+	stalled := dialRaw(t, r, amqp.RoleReceiver, "films", 3) // a session window of three frames
 	quick := receiver(t, r, "films", 10)
 	reaches(t, r, "films", 2)
 	s := sender(t, r, "films", nil)
@@ -333,21 +339,21 @@ func TestADeadReceiverOfLargeMessages(t *testing.T) {
 			got <- m
 		}()
 		if state := send(t, s, body); !is[*goamqp.StateAccepted](state) {
-			t.Errorf("answered %T", state)
+			t.Errorf("got %T, want accepted", state)
 		}
 		if m := <-got; text(m) != body {
-			t.Error("another message came")
+			t.Error("received a different message")
 		}
-		if counted := time.Since(began); (i == 0) != (counted >= patience) {
-			t.Errorf("message %d took %v: the first alone waits for the dead one", i, counted)
+		if elapsed := time.Since(began); (i == 0) != (elapsed >= timeout) {
+			t.Errorf("message %d took %v; only the first should wait for the stalled receiver", i, elapsed)
 		}
 	}
-	// It lives, and gets what is sent from now on.
+	// The receiver recovers, and gets new messages.
 	for range 3 {
-		next[*amqp.Transfer](dead)
+		next[*amqp.Transfer](stalled)
 	}
-	dead.say(&amqp.Flow{NextIncomingID: amqp.Some(uint32(3)), IncomingWindow: 1 << 20, OutgoingWindow: 1 << 30})
-	if tr, _ := next[*amqp.Transfer](dead); !tr.Aborted {
+	stalled.write(&amqp.Flow{NextIncomingID: amqp.Some(uint32(3)), IncomingWindow: 1 << 20, OutgoingWindow: 1 << 30})
+	if tr, _ := next[*amqp.Transfer](stalled); !tr.Aborted {
 		t.Errorf("got %+v", tr)
 	}
 	send(t, s, "small")
@@ -356,22 +362,22 @@ func TestADeadReceiverOfLargeMessages(t *testing.T) {
 	} else if err := quick.AcceptMessage(background(t), m); err != nil {
 		t.Error(err)
 	}
-	if tr, _ := next[*amqp.Transfer](dead); tr.More {
+	if tr, _ := next[*amqp.Transfer](stalled); tr.More {
 		t.Errorf("got %+v", tr)
 	}
-	idle(t, r)
+	awaitIdle(t, r)
 }
 
-// A publisher that stops in the middle of a message is detached, since it holds up all others.
-func TestAPublisherThatStopsInTheMiddle(t *testing.T) {
+// A publisher that stalls in the middle of a message is detached, because it blocks its receivers.
+func TestStalledPublisherIsDetached(t *testing.T) {
 	r := start(t, func(c *Config) {
 		c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: time.Second}
 	})[0]
-	rcv := dialWire(t, r, amqp.RoleReceiver, "films", 1<<20)
+	rcv := dialRaw(t, r, amqp.RoleReceiver, "films", 1<<20)
 	reaches(t, r, "films", 1)
-	pub := dialWire(t, r, amqp.RoleSender, "films", 1<<20)
-	pub.credit()
-	pub.most(large(2<<20), 1000)
+	pub := dialRaw(t, r, amqp.RoleSender, "films", 1<<20)
+	pub.awaitCredit()
+	pub.sendAllBut(large(2<<20), 1000)
 	if d, _ := next[*amqp.Detach](pub); d.Error == nil || d.Error.Condition != amqp.ErrCondResourceLimitExceeded {
 		t.Errorf("got %+v", d)
 	}
@@ -380,10 +386,11 @@ func TestAPublisherThatStopsInTheMiddle(t *testing.T) {
 			break
 		}
 	}
-	idle(t, r)
+	awaitIdle(t, r)
 }
 
-// A receiver without credit gets it when it gives some, and the publisher is not stopped for as long as little has come.
+// A receiver without credit gets the message once it grants some. The publisher is not blocked while the message fits
+// into the buffer.
 func TestLargeMessagesWaitForCredit(t *testing.T) {
 	r := start(t, plain)[0]
 	late := receiver(t, r, "films", -1)
@@ -396,25 +403,25 @@ func TestLargeMessagesWaitForCredit(t *testing.T) {
 		t.Fatal(err)
 	}
 	if m := receive(t, quick); text(m) != body {
-		t.Error("another message came")
+		t.Error("received a different message")
 	}
 	if err := late.IssueCredit(1); err != nil {
 		t.Fatal(err)
 	}
 	m := receive(t, late)
 	if text(m) != body {
-		t.Error("another message came")
+		t.Error("received a different message")
 	}
 	if err := late.AcceptMessage(background(t), m); err != nil {
 		t.Fatal(err)
 	}
 	if state, err := receipt.Wait(background(t)); err != nil || !is[*goamqp.StateAccepted](state) {
-		t.Errorf("answered %T, %v", state, err)
+		t.Errorf("got %T, %v, want accepted", state, err)
 	}
-	idle(t, r)
+	awaitIdle(t, r)
 }
 
-// Large messages of another format, to one of many, by a relay and presettled go the same way.
+// Streaming also works for other message formats, anycast, relays and presettled messages.
 func TestLargeMessagesOfAllKinds(t *testing.T) {
 	routers := start(t, distributes(store.Balanced), distributes(store.Balanced))
 	body := string(large(2 << 20))
@@ -429,7 +436,7 @@ func TestLargeMessagesOfAllKinds(t *testing.T) {
 		}
 		for _, rcv := range []*goamqp.Receiver{near, far} {
 			if m := receive(t, rcv); m.Format != 0x4d594601 || text(m) != body {
-				t.Errorf("came as %#x", m.Format)
+				t.Errorf("got format %#x or a different body", m.Format)
 			}
 		}
 	})
@@ -441,7 +448,7 @@ func TestLargeMessagesOfAllKinds(t *testing.T) {
 		reaches(t, routers[0], "jobs", 2)
 		s := sender(t, routers[0], "jobs", nil)
 		var receipts []goamqp.SendReceipt
-		for range 10 { // more than the near one takes at once
+		for range 10 { // more than the local consumer's credit
 			receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte(body)), nil)
 			if err != nil {
 				t.Fatal(err)
@@ -450,10 +457,10 @@ func TestLargeMessagesOfAllKinds(t *testing.T) {
 		}
 		allAccepted(t, receipts)
 		if a, b := all[0].count(), all[1].count(); a+b != 10 || a == 0 || b == 0 {
-			t.Errorf("%d and %d came", a, b)
+			t.Errorf("the consumers got %d and %d messages", a, b)
 		}
 		x := anycast.At(routers[0].fwd.Table.Find("jobs"))
-		eventually(t, "nothing is away", func() bool {
+		eventually(t, "no delivery is unsettled", func() bool {
 			return x.TestingState().Unsettled == 0
 		})
 	})
@@ -465,7 +472,7 @@ func TestLargeMessagesOfAllKinds(t *testing.T) {
 			sent := make(chan error, 1)
 			go func() { sent <- s.Send(background(t), to("films", body), nil) }()
 			if m := receive(t, rcv); text(m) != body {
-				t.Error("another message came")
+				t.Error("received a different message")
 			} else if err := rcv.AcceptMessage(background(t), m); err != nil {
 				t.Fatal(err)
 			}
@@ -474,11 +481,11 @@ func TestLargeMessagesOfAllKinds(t *testing.T) {
 			}
 		}
 	})
-	idle(t, routers...)
+	awaitIdle(t, routers...)
 }
 
-// Messages of several publishers to several receivers, each larger than what is held of one, wait for nobody in vain.
-func TestLargeMessagesComeInOneOrder(t *testing.T) {
+// Several publishers stream messages that exceed the buffer to several receivers, without deadlock or timeouts.
+func TestConcurrentLargeMessagesDoNotDeadlock(t *testing.T) {
 	r := start(t, plain)[0]
 	const publishers, each = 4, 3
 	body := string(large(3 << 20))
@@ -492,7 +499,7 @@ func TestLargeMessagesComeInOneOrder(t *testing.T) {
 					err = rcv.AcceptMessage(background(t), m)
 				}
 				if err != nil || text(m) != body {
-					t.Errorf("a message did not come: %v", err)
+					t.Errorf("missing or wrong message: %v", err)
 					return
 				}
 			}
@@ -512,7 +519,7 @@ func TestLargeMessagesComeInOneOrder(t *testing.T) {
 	}
 	wg.Wait()
 	if n := counter(t, r.fwd.Testing().Dropped("time")); n != 0 {
-		t.Errorf("%v copies were given up", n)
+		t.Errorf("%v copies were dropped", n)
 	}
 }
 
@@ -521,16 +528,16 @@ func TestG09FrozenSubscriberOfLargeMessages(t *testing.T) {
 	r := start(t, func(c *Config) {
 		c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: time.Second}
 	})[0]
-	dialWire(t, r, amqp.RoleReceiver, "films", 1<<20)
+	dialRaw(t, r, amqp.RoleReceiver, "films", 1<<20)
 	reaches(t, r, "films", 1)
 	if state := send(t, sender(t, r, "films", nil), string(make([]byte, 24<<20))); !is[*goamqp.StateAccepted](state) {
-		t.Errorf("answered %T", state)
+		t.Errorf("got %T, want accepted", state)
 	}
 }
 
 // A large reply waits for the requester's credit like a small one, within the temporary queue's byte limit.
 func TestTemporaryQueueBuffersLargeMessages(t *testing.T) {
-	r := start(t, func(c *Config) { c.SubscriberWindow = Window{Copies: 1000, Bytes: 8 << 20, Timeout: 2 * hangs} })[0]
+	r := start(t, func(c *Config) { c.SubscriberWindow = Window{Copies: 1000, Bytes: 8 << 20, Timeout: 2 * testTimeout} })[0]
 	rcv, err := session(t, r).NewReceiver(background(t), "", &goamqp.ReceiverOptions{DynamicAddress: true, Credit: -1})
 	if err != nil {
 		t.Fatal(err)
@@ -538,7 +545,7 @@ func TestTemporaryQueueBuffersLargeMessages(t *testing.T) {
 	s, body := sender(t, r, rcv.Address(), nil), string(large(6<<20))
 	for range 2 {
 		if state := send(t, s, body); !is[*goamqp.StateAccepted](state) {
-			t.Errorf("answered %T", state)
+			t.Errorf("got %T, want accepted", state)
 		}
 	}
 	eventually(t, "the second message is dropped", func() bool { return counter(t, r.fwd.Testing().Dropped("window")) == 1 })

@@ -23,7 +23,7 @@ func temporaryReceiver(t *testing.T, s *goamqp.Session) *goamqp.Receiver {
 	return rcv
 }
 
-// Each node finds the way to a temporary address of each other, by its name alone, and nobody is told of it.
+// Every node routes to a temporary address by its name alone. No interest is advertised for it.
 func TestTemporaryAddress(t *testing.T) {
 	routers := start(t, endToEnd, endToEnd, endToEnd)
 	rcv := temporaryReceiver(t, session(t, routers[0]))
@@ -51,20 +51,20 @@ func TestTemporaryAddress(t *testing.T) {
 			if state, err := receipt.Wait(background(t)); err != nil {
 				t.Fatal(err)
 			} else if _, ok := state.(*goamqp.StateRejected); !ok {
-				t.Errorf("the publisher is told %T", state)
+				t.Errorf("the publisher got %T, want rejected", state)
 			}
 		}
 		if i > 0 {
 			for _, name := range r.fwd.Testing().Addresses() {
 				if r.fwd.Testing().Address(name).RemoteInterest {
-					t.Errorf("%s was told of %s", r.cfg.Node, name)
+					t.Errorf("%s has remote interest in %s", r.cfg.Node, name)
 				}
 			}
 		}
 	}
 }
 
-// With its link a temporary address is gone, and the links to it end, at whichever node.
+// A temporary address is deleted with the link that created it, which ends the links to it on all nodes.
 func TestTemporaryAddressEnds(t *testing.T) {
 	routers := start(t, plain, plain)
 	rcv := temporaryReceiver(t, session(t, routers[0]))
@@ -74,12 +74,12 @@ func TestTemporaryAddressEnds(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, s := range all {
-		eventually(t, "the publisher is told", func() bool { return isDeleted(s.Send(background(t), to(name, "x"), nil)) })
+		eventually(t, "the publisher is detached", func() bool { return isDeleted(s.Send(background(t), to(name, "x"), nil)) })
 	}
 	var refused *goamqp.Error
 	for what, err := range map[string]error{
-		"publisher":  second(session(t, routers[0]).NewSender(background(t), name, nil)),
-		"subscriber": second(session(t, routers[0]).NewReceiver(background(t), name, nil)),
+		"publisher":  errOf(session(t, routers[0]).NewSender(background(t), name, nil)),
+		"subscriber": errOf(session(t, routers[0]).NewReceiver(background(t), name, nil)),
 	} {
 		if !errors.As(err, &refused) || refused.Condition != goamqp.ErrCondNotFound {
 			t.Errorf("a new %s: %v", what, err)
@@ -95,87 +95,93 @@ func isDeleted(err error) bool {
 	return errors.As(err, &e) && e.RemoteErr != nil && e.RemoteErr.Condition == goamqp.ErrCondResourceDeleted
 }
 
-// Each lifetime policy holds (3.5.10 to 3.5.13), wherever the links are. No message is ever at a node, so those that ask for that mean what the others do.
+// The lifetime policies (3.5.10 to 3.5.13) count links on all nodes. Those that depend on messages behave as if there
+// were none.
 func TestLifetimePolicies(t *testing.T) {
 	routers := start(t, plain, plain, plain)
 	for policy, stays := range map[uint64]bool{
-		amqp.CodeDeleteOnClose: false, amqp.CodeDeleteOnNoMessages: false, amqp.CodeDeleteOnNoLinks: true, amqp.CodeDeleteOnNoLinksOrMessages: true,
+		amqp.CodeDeleteOnClose: false, amqp.CodeDeleteOnNoMessages: false, amqp.CodeDeleteOnNoLinks: true,
+		amqp.CodeDeleteOnNoLinksOrMessages: true,
 	} {
 		t.Run(fmt.Sprintf("%#x", policy), func(t *testing.T) {
 			lifetime := map[amqp.Symbol]any{"lifetime-policy": amqp.Described{Descriptor: policy, Value: []any{}}}
-			creator := dialWireWith(t, routers[0], amqp.RoleReceiver, &amqp.Source{Dynamic: true, DynamicNodeProperties: lifetime}, 10)
+			creator := dialRawSource(t, routers[0], amqp.RoleReceiver, &amqp.Source{Dynamic: true, DynamicNodeProperties: lifetime}, 10)
 			response, _ := next[*amqp.Attach](creator)
 			if !reflect.DeepEqual(response.Source.DynamicNodeProperties, lifetime) {
-				t.Errorf("the answer has %v", response.Source.DynamicNodeProperties)
+				t.Errorf("got dynamic-node-properties %v", response.Source.DynamicNodeProperties)
 			}
 			name := response.Source.Address
 			rcv, publisher := receiver(t, routers[1], name, 10), sender(t, routers[2], name, nil)
-			linkedFrom(t, routers[0], name, 2)
+			awaitLinkingNodes(t, routers[0], name, 2)
 			creator.nc.Close()
 			if !stays {
 				if _, err := rcv.Receive(background(t), nil); !isDeleted(err) {
-					t.Errorf("the subscriber is told %v", err)
+					t.Errorf("the subscriber got %v, want amqp:resource-deleted", err)
 				}
-				eventually(t, "the publisher is told", func() bool { return isDeleted(publisher.Send(background(t), to(name, "x"), nil)) })
+				eventually(t, "the publisher is detached",
+					func() bool { return isDeleted(publisher.Send(background(t), to(name, "x"), nil)) })
 				return
 			}
 			reaches(t, routers[0], name, 1)
-			accepts(t, rcv)
+			acceptAll(t, rcv)
 			if err := publisher.Send(background(t), to(name, "x"), nil); err != nil {
 				t.Fatal(err)
 			}
 			if err := publisher.Close(background(t)); err != nil {
 				t.Fatal(err)
 			}
-			linkedFrom(t, routers[0], name, 1)
+			awaitLinkingNodes(t, routers[0], name, 1)
 			if err := rcv.Close(background(t)); err != nil {
 				t.Fatal(err)
 			}
-			eventually(t, "the address is gone", func() bool { return !routers[0].fwd.Temporaries.Exists(name) })
+			eventually(t, "the address is deleted", func() bool { return !routers[0].fwd.Temporaries.Exists(name) })
 		})
 	}
 }
 
-// So it is where there are edges in between, also when these move.
+// The lifetime policies also hold across edges, including edges that fail over.
 func TestLifetimePoliciesAcrossEdges(t *testing.T) {
 	mostlyWaits(t)
-	const e, f = 3, 4 // edges, below a and b, or b and c
+	const e, f = 3, 4 // edges; e connects to a or b, and f to b or c
 	for name, at := range map[string]struct{ creator, subscriber, publisher int }{
-		"of an edge, linked from a node and another edge": {e, 2, f},
-		"of an edge, linked from below and beside it":     {f, e, 1},
-		"of a node, linked from two edges":                {2, e, f},
+		"on an edge, linked from an interior router and another edge": {e, 2, f},
+		"on an edge, linked from its parent and another edge":         {f, e, 1},
+		"on an interior router, linked from two edges":                {2, e, f},
 	} {
 		for policy, stays := range map[uint64]bool{amqp.CodeDeleteOnClose: false, amqp.CodeDeleteOnNoLinks: true} {
 			for _, moves := range []bool{false, true} {
-				t.Run(fmt.Sprint(name, ", it stays: ", stays, ", they move: ", moves), func(t *testing.T) {
+				t.Run(fmt.Sprint(name, ", survives: ", stays, ", failover: ", moves), func(t *testing.T) {
 					mostlyWaits(t)
 					c, all := newCutter(), start(t, plain, plain, plain)
 					all = append(all, startEdge(t, "e", c, all[0], all[1]), startEdge(t, "f", c, all[1], all[2]))
 					lifetime := map[amqp.Symbol]any{"lifetime-policy": amqp.Described{Descriptor: policy, Value: []any{}}}
-					creator := dialWireWith(t, all[at.creator], amqp.RoleReceiver, &amqp.Source{Dynamic: true, DynamicNodeProperties: lifetime}, 10)
+					creator := dialRawSource(t, all[at.creator], amqp.RoleReceiver,
+						&amqp.Source{Dynamic: true, DynamicNodeProperties: lifetime}, 10)
 					response, _ := next[*amqp.Attach](creator)
 					name := response.Source.Address
 					rcv, publisher := receiver(t, all[at.subscriber], name, 10), sender(t, all[at.publisher], name, nil)
-					linkedElsewhere(t, all[at.creator], name)
+					awaitRemoteLinks(t, all[at.creator], name)
 					if moves {
 						c.set(all[e], all[0], true)
 						c.set(all[f], all[1], true)
-						eventually(t, "both have moved", func() bool { return all[e].Parent() == "b" && all[f].Parent() == "c" })
-						linkedElsewhere(t, all[at.creator], name)
+						eventually(t, "both edges have failed over",
+							func() bool { return all[e].Parent() == "b" && all[f].Parent() == "c" })
+						awaitRemoteLinks(t, all[at.creator], name)
 					}
 					creator.nc.Close()
 					if !stays {
 						if _, err := rcv.Receive(background(t), nil); !isDeleted(err) {
-							t.Errorf("the subscriber is told %v", err)
+							t.Errorf("the subscriber got %v, want amqp:resource-deleted", err)
 						}
-						eventually(t, "the publisher is told", func() bool { return isDeleted(publisher.Send(background(t), to(name, "x"), nil)) })
+						eventually(t, "the publisher is detached",
+							func() bool { return isDeleted(publisher.Send(background(t), to(name, "x"), nil)) })
 						return
 					}
-					open := all[at.creator].fwd.Temporaries
-					eventually(t, "only others have links", func() bool {
+					temporaries := all[at.creator].fwd.Temporaries
+					eventually(t, "the creator's link is gone", func() bool {
 						x := all[at.creator].fwd.Testing().Temporaries()[name]
 						if x == nil {
-							t.Fatal("the address is gone")
+							t.Fatal("the address is deleted")
 						}
 						return !x.CreatorLinked
 					})
@@ -185,8 +191,8 @@ func TestLifetimePoliciesAcrossEdges(t *testing.T) {
 					if err := publisher.Close(background(t)); err != nil {
 						t.Fatal(err)
 					}
-					if !moves { // else the links of the edges' lost connections count for a while
-						eventually(t, "the address is gone", func() bool { return !open.Exists(name) })
+					if !moves { // After a failover, the links of the lost connections still count for a while.
+						eventually(t, "the address is deleted", func() bool { return !temporaries.Exists(name) })
 					}
 				})
 			}
@@ -214,59 +220,62 @@ func TestEdgeAnswersPublishesToDeletedAddresses(t *testing.T) {
 	}
 }
 
-// An address to which only clients of an edge have links stays while the edge goes to another node.
-func TestAnEdgeThatMovesKeepsAnAddress(t *testing.T) {
+// An address whose only links are at an edge survives the edge's failover.
+func TestTemporaryAddressSurvivesEdgeFailover(t *testing.T) {
 	c, routers := newCutter(), start(t, plain, plain, plain)
 	e := startEdge(t, "e", c, routers[0], routers[1])
 	lifetime := map[amqp.Symbol]any{"lifetime-policy": amqp.Described{Descriptor: amqp.CodeDeleteOnNoLinks, Value: []any{}}}
-	creator := dialWireWith(t, routers[2], amqp.RoleReceiver, &amqp.Source{Dynamic: true, DynamicNodeProperties: lifetime}, 10)
+	creator := dialRawSource(t, routers[2], amqp.RoleReceiver, &amqp.Source{Dynamic: true, DynamicNodeProperties: lifetime}, 10)
 	response, _ := next[*amqp.Attach](creator)
 	name := response.Source.Address
 	s := sender(t, e, name, nil)
-	linkedFrom(t, routers[2], name, 1)
+	awaitLinkingNodes(t, routers[2], name, 1)
 	creator.nc.Close()
-	eventually(t, "its creator is gone", func() bool { return len(routers[2].connections.from(0)) == 0 })
+	eventually(t, "the creator has disconnected", func() bool { return len(routers[2].connections.from(0)) == 0 })
 	c.set(e, routers[0], true)
-	linkedFrom(t, routers[2], name, 2) // the one before counts for a while
+	awaitLinkingNodes(t, routers[2], name, 2) // the lost connection still counts for a while
 	if err := s.Close(background(t)); err != nil {
 		t.Fatal(err)
 	}
-	linkedFrom(t, routers[2], name, 1)
+	awaitLinkingNodes(t, routers[2], name, 1)
 }
 
-// An address of an edge that goes to a better node stays for those who have links to it elsewhere, and ends with the last of these.
-func TestAnAddressStaysWhileItsEdgeGoesInOrder(t *testing.T) {
+// An edge's temporary address survives the edge's return to its preferred parent if it has remote links, and is deleted
+// with the last of them.
+func TestTemporaryAddressSurvivesEdgeFailback(t *testing.T) {
 	c, a := newCutter(), build(t, plain)[0]
-	b := start(t, func(c *Config) { c.Node = "b" })[0] // a does not hear from it that the edge has left, and has no reason to say again what links it has
+	// b is not connected to a, so nothing but the edge's return prompts a to report its links
+	b := start(t, func(c *Config) { c.Node = "b" })[0]
 	run(t, []*Router{a})
 	e := buildEdge(t, "e", c, a, b)
 	e.uplink.Testing().SetFailbackInterval(100 * time.Millisecond)
 	c.set(e, a, true)
 	runEdge(t, e)
 	lifetime := map[amqp.Symbol]any{"lifetime-policy": amqp.Described{Descriptor: amqp.CodeDeleteOnNoLinks, Value: []any{}}}
-	creator := dialWireWith(t, e, amqp.RoleReceiver, &amqp.Source{Dynamic: true, DynamicNodeProperties: lifetime}, 10)
+	creator := dialRawSource(t, e, amqp.RoleReceiver, &amqp.Source{Dynamic: true, DynamicNodeProperties: lifetime}, 10)
 	response, _ := next[*amqp.Attach](creator)
 	name := response.Source.Address
 	r := receiver(t, a, name, 10)
 	receiver(t, b, name, 10)
-	linkedElsewhere(t, e, name)
+	awaitRemoteLinks(t, e, name)
 	creator.nc.Close()
-	eventually(t, "its creator is gone", func() bool { return len(e.connections.from(0)) == 0 })
+	eventually(t, "the creator has disconnected", func() bool { return len(e.connections.from(0)) == 0 })
 	c.set(e, a, false)
-	eventually(t, "the edge has moved", func() bool { return e.Parent() == "a" })
-	linkedElsewhere(t, e, name)
+	eventually(t, "the edge has failed back", func() bool { return e.Parent() == "a" })
+	awaitRemoteLinks(t, e, name)
 	e.fwd.Testing().ExpireTemporaries(time.Now().Add(time.Hour))
 	if !e.fwd.Temporaries.Exists(name) {
-		t.Fatal("the address is gone, though there is a link to it")
+		t.Fatal("the address was deleted although it has a link")
 	}
 	if err := r.Close(background(t)); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the address is gone", func() bool { return !e.fwd.Temporaries.Exists(name) })
+	eventually(t, "the address is deleted", func() bool { return !e.fwd.Temporaries.Exists(name) })
 }
 
-// An address ends while its edge has no node above: who has links to it elsewhere hears of that when there is one.
-func TestAnAddressEndsWhileItsEdgeIsAlone(t *testing.T) {
+// If a temporary address is deleted while its edge is disconnected, the remote links to it end when the edge
+// reconnects.
+func TestTemporaryAddressEndsOnDisconnectedEdge(t *testing.T) {
 	c, routers := newCutter(), start(t, plain, plain)
 	e := startEdge(t, "e", c, routers[0])
 	creator, err := goamqp.Dial(background(t), e.url(), nil)
@@ -282,28 +291,28 @@ func TestAnAddressEndsWhileItsEdgeIsAlone(t *testing.T) {
 	for _, r := range routers {
 		elsewhere = append(elsewhere, receiver(t, r, name, 10))
 	}
-	linkedElsewhere(t, e, name)
+	awaitRemoteLinks(t, e, name)
 	c.set(e, routers[0], true)
-	eventually(t, "nobody is above", func() bool { return e.Parent() == "" })
+	eventually(t, "the edge is disconnected", func() bool { return e.Parent() == "" })
 	creator.Close()
-	eventually(t, "the address is gone", func() bool { return !e.fwd.Temporaries.Exists(name) })
+	eventually(t, "the address is deleted", func() bool { return !e.fwd.Temporaries.Exists(name) })
 	c.set(e, routers[0], false)
 	for i, r := range elsewhere {
 		if _, err := r.Receive(background(t), nil); !isDeleted(err) {
-			t.Errorf("who receives at node %d is told %v", i, err)
+			t.Errorf("the receiver at node %d got %v, want amqp:resource-deleted", i, err)
 		}
 	}
 }
 
-// linkedElsewhere waits until a temporary address has links from elsewhere, and nothing is left to be told of that.
-func linkedElsewhere(t *testing.T, r *Router, name string) {
+// awaitRemoteLinks waits until a temporary address has links on other nodes, and the record of them is not stale.
+func awaitRemoteLinks(t *testing.T, r *Router, name string) {
 	t.Helper()
-	eventually(t, "there are links elsewhere", func() bool {
+	eventually(t, "the address has remote links", func() bool {
 		x := r.fwd.Testing().Temporaries()[name]
 		if x == nil || len(x.Nodes) == 0 {
 			return false
 		}
-		if r.uplink != nil { // those that it has left count for a while
+		if r.uplink != nil { // previous parents still count for a while
 			since, has := x.Nodes[r.uplink.Testing().ConnID()]
 			return has && since.IsZero()
 		}
@@ -316,8 +325,8 @@ func linkedElsewhere(t *testing.T, r *Router, name string) {
 	})
 }
 
-// linkedFrom waits until a temporary address has links from so many other nodes.
-func linkedFrom(t *testing.T, r *Router, name string, nodes int) {
+// awaitLinkingNodes waits until a temporary address has links on the given number of other nodes.
+func awaitLinkingNodes(t *testing.T, r *Router, name string, nodes int) {
 	t.Helper()
 	eventually(t, fmt.Sprint(nodes, " nodes have links"), func() bool {
 		x := r.fwd.Testing().Temporaries()[name]
@@ -325,51 +334,52 @@ func linkedFrom(t *testing.T, r *Router, name string, nodes int) {
 	})
 }
 
-// A node that is away for a moment keeps the addresses that its clients have links to; one that stays away does not, and is told when it is back.
-func TestTemporaryAddressOfANodeThatIsAway(t *testing.T) {
+// The links of a node that disconnects briefly keep an address alive. After the timeout the address is deleted, and the
+// node's links end when it reconnects.
+func TestTemporaryAddressLinkedFromDisconnectedNode(t *testing.T) {
 	routers := start(t, plain, plain)
 	lifetime := map[amqp.Symbol]any{"lifetime-policy": amqp.Described{Descriptor: amqp.CodeDeleteOnNoLinks, Value: []any{}}}
-	creator := dialWireWith(t, routers[0], amqp.RoleReceiver, &amqp.Source{Dynamic: true, DynamicNodeProperties: lifetime}, 10)
+	creator := dialRawSource(t, routers[0], amqp.RoleReceiver, &amqp.Source{Dynamic: true, DynamicNodeProperties: lifetime}, 10)
 	response, _ := next[*amqp.Attach](creator)
 	name := response.Source.Address
 	rcv := receiver(t, routers[1], name, 10)
-	linkedFrom(t, routers[0], name, 1)
+	awaitLinkingNodes(t, routers[0], name, 1)
 	creator.nc.Close()
-	open := routers[0].fwd.Temporaries
-	away := func() { // it comes back at once, and says what it has
+	temporaries := routers[0].fwd.Temporaries
+	reconnect := func() { // the node reconnects immediately and reports its links
 		control := peerOf(routers[1], "a").Control
 		control.Conn().Abort()
-		eventually(t, "the node is back", func() bool {
+		eventually(t, "the node has reconnected", func() bool {
 			a := peerOf(routers[1], "a")
 			return a.Control != nil && a.Control != control && a.Synced
 		})
 	}
-	away()
-	eventually(t, "it has said what it has", func() bool {
+	reconnect()
+	eventually(t, "the node has reported its links", func() bool {
 		x := routers[0].fwd.Testing().Temporaries()[name]
 		return x != nil && x.Nodes["b"].IsZero() && x.Links == 0
 	})
 	routers[0].fwd.Testing().ExpireTemporaries(time.Now().Add(time.Hour))
-	if !open.Exists(name) {
-		t.Fatal("the address is gone, though a node has links to it")
+	if !temporaries.Exists(name) {
+		t.Fatal("the address was deleted although a node has links to it")
 	}
 	now := time.Now()
-	open.MarkStale("b", now)
-	if routers[0].fwd.Testing().ExpireTemporaries(now.Add(forward.TestingStaleLinkTimeout - 1)); !open.Exists(name) {
-		t.Fatal("the address is gone too early")
+	temporaries.MarkStale("b", now)
+	if routers[0].fwd.Testing().ExpireTemporaries(now.Add(forward.TestingStaleLinkTimeout - 1)); !temporaries.Exists(name) {
+		t.Fatal("the address was deleted before the timeout")
 	}
-	if routers[0].fwd.Testing().ExpireTemporaries(now.Add(forward.TestingStaleLinkTimeout)); open.Exists(name) {
-		t.Fatal("the address is still there")
+	if routers[0].fwd.Testing().ExpireTemporaries(now.Add(forward.TestingStaleLinkTimeout)); temporaries.Exists(name) {
+		t.Fatal("the address was not deleted after the timeout")
 	}
-	away()
+	reconnect()
 	if _, err := rcv.Receive(background(t), nil); !isDeleted(err) {
-		t.Errorf("the subscriber is told %v", err)
+		t.Errorf("the subscriber got %v, want amqp:resource-deleted", err)
 	}
 }
 
-func second[T any](_ T, err error) error { return err }
+func errOf[T any](_ T, err error) error { return err }
 
-// A publisher may have the address made, as JMS does, and any link receive from it, at other nodes too.
+// A sender may create a temporary address, as JMS does, and receivers on any node may attach to it.
 func TestTemporaryTarget(t *testing.T) {
 	routers := start(t, plain, plain)
 	for _, last := range []bool{false, true} {
@@ -383,8 +393,8 @@ func TestTemporaryTarget(t *testing.T) {
 		}
 		name := s.Address()
 		near, far := receiver(t, routers[0], name, 10), receiver(t, routers[1], name, 10)
-		accepts(t, near)
-		accepts(t, far)
+		acceptAll(t, near)
+		acceptAll(t, far)
 		reaches(t, routers[0], name, 2)
 		for range 3 {
 			if err := s.Send(background(t), goamqp.NewMessage([]byte("x")), nil); err != nil {
@@ -394,7 +404,7 @@ func TestTemporaryTarget(t *testing.T) {
 	}
 }
 
-// Nothing is kept of a temporary address, and a terminus has no address before one is made for it.
+// A temporary address cannot have a durable subscription, whether it exists or is requested by the same attach.
 func TestTemporaryRefusals(t *testing.T) {
 	r := start(t, plain)[0]
 	var e *goamqp.Error
@@ -402,8 +412,8 @@ func TestTemporaryRefusals(t *testing.T) {
 	dynamic := durable
 	dynamic.DynamicAddress = true
 	for what, err := range map[string]error{
-		"durable":           second(session(t, r).NewReceiver(background(t), "_temp/b/x", &durable)),
-		"durable, and made": second(session(t, r).NewReceiver(background(t), "", &dynamic)),
+		"durable":             errOf(session(t, r).NewReceiver(background(t), "_temp/b/x", &durable)),
+		"durable and dynamic": errOf(session(t, r).NewReceiver(background(t), "", &dynamic)),
 	} {
 		if !errors.As(err, &e) || e.Condition != goamqp.ErrCondNotAllowed {
 			t.Errorf("%s: %v", what, err)

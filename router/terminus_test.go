@@ -12,12 +12,15 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// What a link asks for that direct links don't have is not in the answer (2.6.3).
-func TestADirectLinksTerminusIsWhatItHas(t *testing.T) {
-	source := amqp.Source{Address: "news", Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireLinkDetach, Timeout: 60, DistributionMode: "move",
-		DynamicNodeProperties: map[amqp.Symbol]any{"lifetime-policy": 1}, Filter: amqp.FilterSet{{}}, DefaultOutcome: amqp.Released{}, Outcomes: []amqp.Symbol{"amqp:accepted:list"},
+// The attach response omits the terminus features that direct links do not support (2.6.3).
+func TestDirectTerminus(t *testing.T) {
+	source := amqp.Source{Address: "news", Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireLinkDetach,
+		Timeout: 60, DistributionMode: "move",
+		DynamicNodeProperties: map[amqp.Symbol]any{"lifetime-policy": 1}, Filter: amqp.FilterSet{{}},
+		DefaultOutcome: amqp.Released{}, Outcomes: []amqp.Symbol{"amqp:accepted:list"},
 		Capabilities: []amqp.Symbol{"topic"}}
-	want := amqp.Source{Address: "news", ExpiryPolicy: amqp.ExpireLinkDetach, DistributionMode: "copy", DefaultOutcome: amqp.Released{}, Outcomes: []amqp.Symbol{"amqp:accepted:list"}, Capabilities: []amqp.Symbol{"topic"}}
+	want := amqp.Source{Address: "news", ExpiryPolicy: amqp.ExpireLinkDetach, DistributionMode: "copy",
+		DefaultOutcome: amqp.Released{}, Outcomes: []amqp.Symbol{"amqp:accepted:list"}, Capabilities: []amqp.Symbol{"topic"}}
 	if got, filter, err := directSource(&source); err != nil || filter != nil || !reflect.DeepEqual(*got, want) {
 		t.Errorf("source %+v, selector %v, %v", got, filter, err)
 	}
@@ -29,17 +32,20 @@ func TestADirectLinksTerminusIsWhatItHas(t *testing.T) {
 		return amqp.FilterSet{{Name: "other"}, {Name: "mine", Described: amqp.Described{Descriptor: amqp.FilterSelectorName, Value: v}}}
 	}
 	source.Filter = selector("a = 1")
-	if got, filter, err := directSource(&source); err != nil || filter.String() != "a = 1" || !reflect.DeepEqual(got.Filter, source.Filter[1:]) {
+	if got, filter, err := directSource(&source); err != nil || filter.String() != "a = 1" ||
+		!reflect.DeepEqual(got.Filter, source.Filter[1:]) {
 		t.Errorf("filters %v, selector %v, %v", got.Filter, filter, err)
 	}
-	for _, parseErr := range []any{"a =", 1} {
-		source.Filter = selector(parseErr)
+	for _, invalid := range []any{"a =", 1} {
+		source.Filter = selector(invalid)
 		if _, _, err := directSource(&source); err == nil || err.Condition != amqp.ErrCondInvalidField {
-			t.Errorf("the selector %v is answered with %v", parseErr, err)
+			t.Errorf("selector %v: got %v, want amqp:invalid-field", invalid, err)
 		}
 	}
-	target := amqp.Target{Address: "news", Durable: amqp.DurabilityConfiguration, ExpiryPolicy: amqp.ExpireNever, Timeout: 60, Capabilities: []amqp.Symbol{"topic"}}
-	if got := directTarget(&target); !reflect.DeepEqual(*got, amqp.Target{Address: "news", ExpiryPolicy: amqp.ExpireLinkDetach, Capabilities: []amqp.Symbol{"topic"}}) {
+	target := amqp.Target{Address: "news", Durable: amqp.DurabilityConfiguration, ExpiryPolicy: amqp.ExpireNever, Timeout: 60,
+		Capabilities: []amqp.Symbol{"topic"}}
+	if got := directTarget(&target); !reflect.DeepEqual(*got,
+		amqp.Target{Address: "news", ExpiryPolicy: amqp.ExpireLinkDetach, Capabilities: []amqp.Symbol{"topic"}}) {
 		t.Errorf("target %+v", *got)
 	}
 }
@@ -70,7 +76,7 @@ func TestG11UnsupportedSourceFeaturesAreRefused(t *testing.T) {
 
 // The response has the client's spelling of the address, and only the capabilities that apply to it.
 func TestG11AttachResponseReportsWhatIsInForce(t *testing.T) {
-	st := newSharingStore(store.Queue)
+	st := newQueueStore(store.Queue)
 	st.distribution["jobs"] = store.Balanced
 	r := start(t, func(c *Config) { c.Store = st })[0]
 	for _, test := range []struct {

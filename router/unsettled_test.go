@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward"
 )
 
-// publishAll sends bodies of so many bytes with a window, and returns when all are answered.
+// publishAll sends n messages of size bytes, 50 at a time, and checks that all are accepted.
 func publishAll(t *testing.T, s *goamqp.Sender, n, size int) {
 	t.Helper()
 	ctx := background(t)
@@ -41,8 +41,8 @@ func publishAll(t *testing.T, s *goamqp.Sender, n, size int) {
 	}
 }
 
-// accepts settles all that comes.
-func accepts(t *testing.T, r *goamqp.Receiver) {
+// acceptAll accepts every message that r receives, until the test ends.
+func acceptAll(t *testing.T, r *goamqp.Receiver) {
 	t.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan struct{})
@@ -58,8 +58,8 @@ func accepts(t *testing.T, r *goamqp.Receiver) {
 	t.Cleanup(func() { cancel(); <-done })
 }
 
-// takes reads all that comes and settles none of it.
-func takes(t *testing.T, r *goamqp.Receiver) {
+// receiveWithoutSettling receives every message and settles none, until the test ends.
+func receiveWithoutSettling(t *testing.T, r *goamqp.Receiver) {
 	t.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan struct{})
@@ -74,23 +74,23 @@ func takes(t *testing.T, r *goamqp.Receiver) {
 	t.Cleanup(func() { cancel(); <-done })
 }
 
-// A subscriber that takes everything and settles nothing pins no payload: neither publishers nor other subscribers notice it, at its node or
-// at another.
-func TestG07WhoSettlesNothingHoldsNothing(t *testing.T) {
+// A subscriber that receives everything and settles nothing pins no payloads, so it affects neither publishers nor
+// other subscribers, on any node.
+func TestG07UnsettledCopiesPinNoPayload(t *testing.T) {
 	small := func(c *Config) { c.Memory = 8 << 20 }
 	routers := start(t, small, small)
-	takes(t, receiver(t, routers[0], "news", 100_000))
-	takes(t, receiver(t, routers[1], "news", 100_000))
-	accepts(t, receiver(t, routers[0], "news", 100))
+	receiveWithoutSettling(t, receiver(t, routers[0], "news", 100_000))
+	receiveWithoutSettling(t, receiver(t, routers[1], "news", 100_000))
+	acceptAll(t, receiver(t, routers[0], "news", 100))
 	reaches(t, routers[0], "news", 3)
 	publishAll(t, sender(t, routers[0], "news", nil), 3000, 10_000)
 	for _, r := range routers {
-		eventually(t, "the payloads are let go at "+r.cfg.Node, func() bool { return r.fwd.Budget.Used() < 2<<20 })
+		eventually(t, "the payloads are released at "+r.cfg.Node, func() bool { return r.fwd.Budget.Used() < 2<<20 })
 	}
 }
 
-// One connection that publishes and receives what it publishes does not stop itself.
-func TestG07OneConnectionBothWays(t *testing.T) {
+// A connection that receives its own publishes does not deadlock.
+func TestG07LoopbackOnOneConnection(t *testing.T) {
 	r := start(t, func(c *Config) { c.Memory = 4 << 20 })[0]
 	s := session(t, r)
 	rcv, err := s.NewReceiver(background(t), "loop", &goamqp.ReceiverOptions{Credit: 500})
@@ -101,15 +101,15 @@ func TestG07OneConnectionBothWays(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	accepts(t, rcv)
+	acceptAll(t, rcv)
 	publishAll(t, snd, 1000, 50_000)
 }
 
-// A subscriber that settles nothing gets so many copies and no more, until it settles one.
+// A subscriber that settles nothing gets a bounded number of copies, and one more for each that it settles.
 func TestG07UnsettledCopiesAreBounded(t *testing.T) {
 	r := start(t, func(c *Config) { c.SubscriberWindow = Window{Copies: 100, Bytes: 1 << 20, Timeout: time.Hour} })[0]
 	lazy := receiver(t, r, "news", 100_000)
-	accepts(t, receiver(t, r, "news", 100_000))
+	acceptAll(t, receiver(t, r, "news", 100_000))
 	reaches(t, r, "news", 2)
 	var got atomic.Int64
 	var first *goamqp.Message
@@ -128,24 +128,24 @@ func TestG07UnsettledCopiesAreBounded(t *testing.T) {
 		}
 	}()
 	publishAll(t, sender(t, r, "news", nil), forward.TestingMaxUnsettled+500, 1)
-	eventually(t, "as many as may be have come", func() bool { return got.Load() == forward.TestingMaxUnsettled })
+	eventually(t, "the maximum number of copies has arrived", func() bool { return got.Load() == forward.TestingMaxUnsettled })
 	eventually(t, "100 of 500 copies wait and the rest is dropped", func() bool {
 		return counter(t, r.fwd.Testing().Dropped("window")) == 400
 	})
 	if err := lazy.AcceptMessage(background(t), first); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "one more has come", func() bool { return got.Load() == forward.TestingMaxUnsettled+1 })
+	eventually(t, "one more copy has arrived", func() bool { return got.Load() == forward.TestingMaxUnsettled+1 })
 	cancel()
 	<-done
 }
 
-// Delivery annotations, which many routers add, do not have each subscriber get a copy of the bytes of its own.
+// Subscribers share one payload even if the message has delivery annotations, which many routers add.
 func TestDeliveryAnnotationsCostNoCopies(t *testing.T) {
 	r := start(t, plain)[0]
 	const subscribers, size = 20, 1 << 20
 	for range subscribers {
-		receiver(t, r, "news", -1) // no credit: what is sent waits here
+		receiver(t, r, "news", -1) // no credit, so the copies stay queued
 	}
 	reaches(t, r, "news", subscribers)
 	snd := sender(t, r, "news", &goamqp.SenderOptions{SettlementMode: goamqp.SenderSettleModeSettled.Ptr()})
@@ -154,16 +154,16 @@ func TestDeliveryAnnotationsCostNoCopies(t *testing.T) {
 	if err := snd.Send(background(t), m, nil); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the message waits", func() bool { return r.fwd.Budget.Used() > size/2 })
+	eventually(t, "the message is queued", func() bool { return r.fwd.Budget.Used() > size/2 })
 	if used := r.fwd.Budget.Used(); used > 3*size {
 		t.Errorf("%d bytes are used for one message of %d", used, size)
 	}
 }
 
-// A publisher in mode second has its window until it settles, whatever it was answered.
-func TestModeSecondTakesItsWindow(t *testing.T) {
+// In settle mode second, a delivery uses the publisher's window until the publisher settles it.
+func TestModeSecondUsesWindowUntilSettled(t *testing.T) {
 	r := start(t, func(c *Config) { c.LinkCredit = 10 })[0]
-	accepts(t, receiver(t, r, "news", 100))
+	acceptAll(t, receiver(t, r, "news", 100))
 	reaches(t, r, "news", 1)
 	second := &goamqp.SenderOptions{RequestedReceiverSettleMode: goamqp.ReceiverSettleModeSecond.Ptr()}
 	publishAll(t, sender(t, r, "news", second), 100, 10) // go-amqp settles, so its window opens again

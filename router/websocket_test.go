@@ -14,7 +14,7 @@ import (
 	"github.com/posthouse/posthouse/router/websocket"
 )
 
-// withWebSockets has clients come to a router by WebSocket, too. It returns where.
+// withWebSockets starts a WebSocket listener, and returns its URL and the option that gives it to a router.
 func withWebSockets(t *testing.T) (url string, change func(*Config)) {
 	t.Helper()
 	var l *websocket.Listener
@@ -22,7 +22,7 @@ func withWebSockets(t *testing.T) (url string, change func(*Config)) {
 	l = websocket.New(s.Listener.Addr(), nil)
 	s.Config.Handler = l
 	s.Start()
-	t.Cleanup(func() { // when the router has stopped
+	t.Cleanup(func() { // runs after the router has stopped
 		s.Close()
 		l.Wait()
 	})
@@ -39,7 +39,7 @@ func dialWebSocket(t *testing.T, url string) *wslib.Conn {
 	return ws
 }
 
-// overWebSocket is a client that has come by WebSocket.
+// overWebSocket opens an AMQP connection over a WebSocket.
 func overWebSocket(t *testing.T, url string, o *goamqp.ConnOptions) (*goamqp.Conn, error) {
 	t.Helper()
 	conn, err := goamqp.NewConn(background(t), wslib.NetConn(context.Background(), dialWebSocket(t, url), wslib.MessageBinary), o)
@@ -49,7 +49,7 @@ func overWebSocket(t *testing.T, url string, o *goamqp.ConnOptions) (*goamqp.Con
 	return conn, err
 }
 
-// A client by WebSocket is a client like others: it exchanges large and small messages with one by TCP.
+// A WebSocket client exchanges small and large messages with a TCP client.
 func TestWebSocketClient(t *testing.T) {
 	url, change := withWebSockets(t)
 	r := start(t, change)[0]
@@ -61,23 +61,23 @@ func TestWebSocketClient(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	there, err := s.NewReceiver(background(t), "there", &goamqp.ReceiverOptions{Credit: 10})
+	wsReceiver, err := s.NewReceiver(background(t), "there", &goamqp.ReceiverOptions{Credit: 10})
 	if err != nil {
 		t.Fatal(err)
 	}
-	back, err := s.NewSender(background(t), "back", nil)
+	wsSender, err := s.NewSender(background(t), "back", nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	open, out := receiver(t, r, "back", 10), sender(t, r, "there", nil)
+	tcpReceiver, tcpSender := receiver(t, r, "back", 10), sender(t, r, "there", nil)
 	for i, size := range []int{0, 1, 4095, 64 << 10, 3 << 20} {
 		body := strings.Repeat(string(rune('a'+i)), size)
-		for to, from := range map[*goamqp.Receiver]*goamqp.Sender{there: out, open: back} {
+		for to, from := range map[*goamqp.Receiver]*goamqp.Sender{wsReceiver: tcpSender, tcpReceiver: wsSender} {
 			sent := make(chan error, 1)
 			go func() { sent <- from.Send(background(t), goamqp.NewMessage([]byte(body)), nil) }()
 			m := receive(t, to)
 			if text(m) != body {
-				t.Errorf("%d bytes have come, not %d", len(text(m)), size)
+				t.Errorf("received %d bytes, want %d", len(text(m)), size)
 			}
 			if err := to.AcceptMessage(background(t), m); err != nil {
 				t.Fatal(err)
@@ -89,7 +89,7 @@ func TestWebSocketClient(t *testing.T) {
 	}
 }
 
-// The caps are those of all clients, and who is one too many is told.
+// WebSocket clients count against the connection limit, and get the reason when they are refused.
 func TestG07WebSocketsAreCapped(t *testing.T) {
 	url, change := withWebSockets(t)
 	r := start(t, func(c *Config) { change(c); c.MaxConnections = 1 })[0]
@@ -101,18 +101,19 @@ func TestG07WebSocketsAreCapped(t *testing.T) {
 	if err == nil {
 		_, err = second.NewSession(background(t), nil)
 	}
-	if e := remoteError(err); e == nil || e.Condition != goamqp.ErrCondResourceLimitExceeded || !strings.Contains(e.Description, "amqp.max-connections") {
-		t.Errorf("one connection too many: %v", err)
+	if e := remoteError(err); e == nil || e.Condition != goamqp.ErrCondResourceLimitExceeded ||
+		!strings.Contains(e.Description, "amqp.max-connections") {
+		t.Errorf("connection above the limit: got %v", err)
 	}
 	if _, err := conn.NewSession(background(t), nil); err != nil {
-		t.Errorf("the one that was taken: %v", err)
+		t.Errorf("connection within the limit: %v", err)
 	}
 	conn.Close()
-	eventually(t, "there is a place again", func() bool { return r.limits.connections.used.Load() == 0 })
+	eventually(t, "the slot is released", func() bool { return r.limits.connections.used.Load() == 0 })
 }
 
-// A router that stops lets clients by WebSocket go as it does others; their WebSockets are closed behind AMQP's connection.
-func TestWebSocketsAreLetGo(t *testing.T) {
+// A router that stops closes the AMQP connections of WebSocket clients, and then their WebSockets.
+func TestShutdownClosesWebSockets(t *testing.T) {
 	url, change := withWebSockets(t)
 	r := build(t, change)[0]
 	ctx, stop := context.WithCancel(context.Background())
@@ -122,22 +123,22 @@ func TestWebSocketsAreLetGo(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	silent := dialWebSocket(t, url) // says nothing
-	eventually(t, "both are here", func() bool { return r.limits.connections.used.Load() == 1 && r.drainer.count() == 2 })
+	silent := dialWebSocket(t, url) // sends nothing
+	eventually(t, "both clients are connected", func() bool { return r.limits.connections.used.Load() == 1 && r.drainer.count() == 2 })
 	stop()
 	<-conn.Done()
 	if e := remoteError(conn.Err()); e == nil || e.Condition != goamqp.ErrCondConnectionForced {
-		t.Errorf("a client is told %v", conn.Err())
+		t.Errorf("the client got %v, want amqp:connection:forced", conn.Err())
 	}
 	if _, _, err := silent.Read(background(t)); wslib.CloseStatus(err) != wslib.StatusNormalClosure {
-		t.Errorf("one that has said nothing is told %v", err)
+		t.Errorf("the silent client got %v, want a normal closure", err)
 	}
 	if err := <-done; err != nil {
 		t.Error(err)
 	}
 }
 
-// AMQP's own TLS is not for WebSockets (WSB 5).
+// AMQP's own TLS negotiation is not allowed over WebSockets (WSB 5).
 func TestNoTLSHeaderInWebSockets(t *testing.T) {
 	url, change := withWebSockets(t)
 	start(t, change)
@@ -150,32 +151,35 @@ func TestNoTLSHeaderInWebSockets(t *testing.T) {
 		t.Fatal(err)
 	}
 	if h, err := amqp.ParseProtocolHeader(b); err != nil || h != amqp.HeaderAMQP {
-		t.Errorf("answered by %v %v", h, err)
+		t.Errorf("got header %v, %v, want the AMQP header", h, err)
 	}
 	if _, _, err := ws.Read(background(t)); wslib.CloseStatus(err) != wslib.StatusNormalClosure {
-		t.Errorf("and then %v", err)
+		t.Errorf("got %v, want a normal closure", err)
 	}
 }
 
-// frames of a publisher: up to where it waits for credit, and from there on.
-func publishing(body string) (first, second []byte) {
+// publisherFrames returns the bytes that a publisher sends before and after it waits for credit.
+func publisherFrames(body string) (first, second []byte) {
 	first = amqp.HeaderSASL.Append(nil)
 	first = amqp.AppendSASLFrame(first, &amqp.SASLInit{Mechanism: "ANONYMOUS"})
 	first = amqp.HeaderAMQP.Append(first)
 	first = amqp.AppendFrame(first, 0, &amqp.Open{ContainerID: "them"})
 	first = amqp.AppendFrame(first, 0, &amqp.Begin{IncomingWindow: 100, OutgoingWindow: 100, HandleMax: 10})
-	first = amqp.AppendFrame(first, 0, &amqp.Attach{Name: "out", Role: amqp.RoleSender, InitialDeliveryCount: amqp.Some[uint32](0), Source: &amqp.Source{}, Target: &amqp.Target{Address: "split"}})
+	first = amqp.AppendFrame(first, 0, &amqp.Attach{Name: "out", Role: amqp.RoleSender,
+		InitialDeliveryCount: amqp.Some[uint32](0), Source: &amqp.Source{}, Target: &amqp.Target{Address: "split"}})
 	m := amqp.Message{Data: [][]byte{[]byte(body)}}
 	payload := m.Append(nil)
-	second = append(amqp.AppendTransferFrame(nil, 0, &amqp.Transfer{DeliveryID: amqp.Some[uint32](0), DeliveryTag: []byte{1}}, len(payload)), payload...)
+	second = append(amqp.AppendTransferFrame(nil, 0, &amqp.Transfer{DeliveryID: amqp.Some[uint32](0), DeliveryTag: []byte{1}},
+		len(payload)), payload...)
 	second = amqp.AppendFrame(second, 0, &amqp.Close{})
 	return first, second
 }
 
-// publish plays a publisher to a router, whose bytes are in the given messages, and returns when it has been answered to the end.
-func publish(t *testing.T, url, name string, write func(ws *wslib.Conn, b []byte)) {
+// publishOverWebSocket publishes one message, using write to frame the bytes, and returns when the router has answered
+// the close.
+func publishOverWebSocket(t *testing.T, url, name string, write func(ws *wslib.Conn, b []byte)) {
 	t.Helper()
-	first, second := publishing("x")
+	first, second := publisherFrames("x")
 	ws := dialWebSocket(t, url)
 	defer ws.CloseNow()
 	write(ws, first)
@@ -185,7 +189,7 @@ func publish(t *testing.T, url, name string, write func(ws *wslib.Conn, b []byte
 	for {
 		_, b, err := ws.Read(background(t))
 		if err != nil {
-			t.Fatalf("%s: before it was answered to the end: %v", name, err)
+			t.Fatalf("%s: read before the close: %v", name, err)
 		}
 		have = append(have, b...)
 		for {
@@ -223,8 +227,8 @@ func publish(t *testing.T, url, name string, write func(ws *wslib.Conn, b []byte
 	}
 }
 
-// AMQP's bytes may be cut anywhere: into messages, and into fragments of a message.
-func TestWebSocketMessagesCutAnywhere(t *testing.T) {
+// The AMQP byte stream may be split anywhere, into WebSocket messages and into fragments.
+func TestWebSocketMessagesSplitAnywhere(t *testing.T) {
 	url, change := withWebSockets(t)
 	r := start(t, change)[0]
 	got := receiver(t, r, "split", 1000)
@@ -255,7 +259,7 @@ func TestWebSocketMessagesCutAnywhere(t *testing.T) {
 		if t.Failed() {
 			return
 		}
-		publish(t, url, name, write)
+		publishOverWebSocket(t, url, name, write)
 		published++
 		if m := receive(t, got); text(m) != "x" {
 			t.Fatalf("%s: received %q", name, text(m))
@@ -263,15 +267,15 @@ func TestWebSocketMessagesCutAnywhere(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	first, second := publishing("x")
+	first, second := publisherFrames("x")
 	for i := 1; i < max(len(first), len(second)); i++ {
-		cut := func(b []byte) int { return min(i, len(b)-1) }
-		play(fmt.Sprint("messages cut at ", i), func(ws *wslib.Conn, b []byte) {
-			one(ws, b[:cut(b)])
-			one(ws, b[cut(b):])
+		split := func(b []byte) int { return min(i, len(b)-1) }
+		play(fmt.Sprint("messages split at ", i), func(ws *wslib.Conn, b []byte) {
+			one(ws, b[:split(b)])
+			one(ws, b[split(b):])
 		})
-		play(fmt.Sprint("fragments cut at ", i), func(ws *wslib.Conn, b []byte) {
-			fragments(ws, b[:cut(b)], nil, b[cut(b):])
+		play(fmt.Sprint("fragments split at ", i), func(ws *wslib.Conn, b []byte) {
+			fragments(ws, b[:split(b)], nil, b[split(b):])
 		})
 	}
 	play("single bytes", func(ws *wslib.Conn, b []byte) {
@@ -286,6 +290,6 @@ func TestWebSocketMessagesCutAnywhere(t *testing.T) {
 		one(ws, b[10:])
 	})
 	if published < 2*len(first) {
-		t.Errorf("only %d were played", published)
+		t.Errorf("only %d cases ran", published)
 	}
 }

@@ -147,13 +147,13 @@ var mutants = []mutant{
 	{
 		name: "new-way-at-once", guarantee: "G3",
 		edits: []edit{{"router/internal/forward/path.go", `case c.path == "" || c.path == way:`, `case way != "":`}},
-		pkg:   "./router", test: "TestG03AShorterWay",
-		assertion: `comes in place of`,
+		pkg:   "./router", test: "TestG03OrderAcrossShorterRoute",
+		assertion: `out of order, want`,
 	},
 	{
 		name: "late-copies-delivered", guarantee: "G3",
 		edits: []edit{{"router/internal/forward/path.go", `if s.incarnation == l.incarnation && s.number < l.number {`, `if s.incarnation == "" && s.number < l.number {`}},
-		pkg:   "./router", test: "TestG03AWayThatSaysNothing",
+		pkg:   "./router", test: "TestG03OldRouteTimesOut",
 		assertion: `arrived out of order`,
 	},
 	{
