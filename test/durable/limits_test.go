@@ -117,7 +117,7 @@ func TestG06DropNewestAndSuspend(t *testing.T) {
 	s.Publish("second", others[0], orders, actor.Load{Count: 50}).Wait()
 	newest.CatchUp()
 	wantGaps(t, newest, 2900)
-	command(t, others[0], "its limit has suspended it", "subscription", "why", suspended.Name())
+	command(t, others[0], "suspended by its limit", "subscription", "why", suspended.Name())
 	command(t, others[0], suspended.Name(), "subscription", "resume", suspended.Name())
 	s.Publish("third", others[0], orders, actor.Load{Count: 50}).Wait()
 	newest.CatchUp()

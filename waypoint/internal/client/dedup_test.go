@@ -36,7 +36,8 @@ func TestDedupKeysReachEveryLeader(t *testing.T) {
 }
 
 func TestDeduplication(t *testing.T) {
-	policy := model.Policy{Rules: []model.Rule{{Pattern: "jobs/#", Deduplicate: model.DeduplicateContainer, DedupWindowMS: 5, DedupMessages: 2000}}}
+	policy := model.Policy{Rules: []model.Rule{{Pattern: "jobs/#", Deduplicate: model.DeduplicateContainer, DedupWindowMS: 5,
+		DedupMessages: 2000}}}
 	run(t, Config{Policy: policy, MaxDedupMessages: 1000}, func(t *testing.T, w *harness) {
 		for address, want := range map[string]string{"jobs/a": "true {5 1000}", "news": "false {600000 1000}"} {
 			if d := w.client.Deduplication(address); fmt.Sprint(d.All, " ", d.Window) != want {

@@ -45,7 +45,9 @@ func (l *fakeLeader) part(m *rpc.UploadPart) {
 		return
 	case f == refuse:
 		delete(sh.parts.uploads[l.lane], m.Upload)
-		l.session.Send(&pb.UploadAck{Upload: m.Upload, Refusal: &pb.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: uint32(model.ReasonLimit), Limit: 10, Used: 11}})
+		l.session.Send(&pb.UploadAck{Upload: m.Upload,
+			Refusal: &pb.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: uint32(model.ReasonLimit),
+				Limit: 10, Used: 11}})
 		return
 	case m.Offset > uint64(len(have)) || len(m.Payload) > rpc.MaxPartBytes || len(m.Payload) == 0:
 		sh.w.t.Errorf("part of %d bytes at %d, after %d", len(m.Payload), m.Offset, len(have))

@@ -214,8 +214,10 @@ func (m *fakeMeta) handle(_ string, req proto.Message, reply func(proto.Message,
 			m.w.shard.cursor(sub.id)
 		}
 		sub.gen++
-		limits := model.Limits{MaxMessages: 1000, MaxBytes: 1 << 20, MaxAgeMS: model.Unlimited, MaxInFlight: 100, Overflow: model.OverflowDropOldest}
-		answer(&pb.OpenResponse{Sub: sub.id, Gen: sub.gen, Name: "name", Address: r.Address, Terminus: r.Terminus, Limits: limits.Encode(), Shards: []uint32{1}, Created: created, Loss: m.loss.Proto()})
+		limits := model.Limits{MaxMessages: 1000, MaxBytes: 1 << 20, MaxAgeMS: model.Unlimited, MaxInFlight: 100,
+			Overflow: model.OverflowDropOldest}
+		answer(&pb.OpenResponse{Sub: sub.id, Gen: sub.gen, Name: "name", Address: r.Address, Terminus: r.Terminus,
+			Limits: limits.Encode(), Shards: []uint32{1}, Created: created, Loss: m.loss.Proto()})
 	case *pb.OpenQueueRequest:
 		m.queueRequests = append(m.queueRequests, r.Address)
 		switch {

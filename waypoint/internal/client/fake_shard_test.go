@@ -269,7 +269,8 @@ func (l *fakeLeader) published(m *rpc.PublishBatch) {
 		case keep, keepSilent:
 			sh.log = append(sh.log, fakeMessage{l.lane, item.StreamSeq, l.whole(item), item.Key})
 		case refuse:
-			r := &pb.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: uint32(model.ReasonLimit), Limit: 10, Used: 11}
+			r := &pb.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: uint32(model.ReasonLimit),
+				Limit: 10, Used: 11}
 			stream.refused[item.StreamSeq] = r
 			a.Exceptions = append(a.Exceptions, rpc.PublishException{StreamSeq: item.StreamSeq, Refusal: r})
 		case noView:
@@ -324,7 +325,8 @@ func (l *fakeLeader) attach(m *pb.Attach) {
 		}
 	}
 	l.links[m.Sub] = &fakeLink{gen: m.Gen, limit: m.Credit, drain: m.Drain}
-	l.session.Send(&pb.Attached{Sub: m.Sub, Gen: m.Gen, Status: &pb.SubscriptionStatus{Messages: uint64(len(c.open)), Limits: l.shard.limits.Encode()}, Pending: known})
+	l.session.Send(&pb.Attached{Sub: m.Sub, Gen: m.Gen,
+		Status: &pb.SubscriptionStatus{Messages: uint64(len(c.open)), Limits: l.shard.limits.Encode()}, Pending: known})
 }
 
 func (l *fakeLeader) outcome(m *rpc.Outcome) {
@@ -392,7 +394,8 @@ func (l *fakeLeader) dispatchLocked() {
 			p.out = true
 			k.used++
 			k.delivers++
-			l.session.Send(&rpc.Deliver{Sub: id, Gen: k.gen, Seq: next, Attempts: p.count, Redelivered: p.seen, Time: 5, Address: "a", Payload: []byte(payload),
+			l.session.Send(&rpc.Deliver{Sub: id, Gen: k.gen, Seq: next, Attempts: p.count, Redelivered: p.seen, Time: 5,
+				Address: "a", Payload: []byte(payload),
 				TailSize: uint64(len(l.shard.parts.tails[next])), Annotations: p.notes})
 			p.seen = true
 		}

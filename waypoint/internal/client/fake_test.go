@@ -35,7 +35,8 @@ func run(t *testing.T, cfg Config, f func(t *testing.T, w *harness)) {
 	testenv.Synctest(t, func(t *testing.T) {
 		w := &harness{t: t, fabric: rpctest.NewFabric(), hubs: map[string]*rpc.Hub{}, start: time.Now()}
 		w.meta = &fakeMeta{w: w, lease: 1500, epoch: 1, durable: map[string]bool{}, sent: map[*rpc.Session]uint64{}, policy: model.Policy{}}
-		w.shard = &fakeShard{w: w, streams: map[uint64]*fakeStream{}, cursors: map[uint64]*fakeCursor{}, unmatched: map[string]bool{}, parts: fakeParts{map[uint64]map[uint64][]byte{}, map[uint64][]byte{}, false}}
+		w.shard = &fakeShard{w: w, streams: map[uint64]*fakeStream{}, cursors: map[uint64]*fakeCursor{},
+			unmatched: map[string]bool{}, parts: fakeParts{map[uint64]map[uint64][]byte{}, map[uint64][]byte{}, false}}
 		cfg.Hub = w.hub("r")
 		cfg.Logger = slog.New(slog.DiscardHandler)
 		cfg.Incarnation = 1

@@ -50,7 +50,8 @@ func TestG02PartitionLossIsReported(t *testing.T) {
 		}
 
 		w.sendLoss(&pb.PartitionLossUpdate{Sub: 100, Loss: rpc.PartitionLoss{AtMost: 7}.Proto()})
-		if st := c.last(); st.Properties[PropertyGapMessages] != uint64(7) || st.Properties[PropertyGapTotal] != uint64(7) || st.Properties[PropertyGapPartitioned] != uint64(7) || st.Properties[PropertyGapPartitionedUnknown] != uint64(0) {
+		if st := c.last(); st.Properties[PropertyGapMessages] != uint64(7) || st.Properties[PropertyGapTotal] != uint64(7) ||
+			st.Properties[PropertyGapPartitioned] != uint64(7) || st.Properties[PropertyGapPartitionedUnknown] != uint64(0) {
 			t.Errorf("after the router's report: got %+v", st)
 		}
 		accept(s, c.got...)

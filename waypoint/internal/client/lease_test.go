@@ -61,7 +61,8 @@ func TestG09StartWithoutACluster(t *testing.T) {
 		}
 		w.waitLeased()
 		w.wait("the report", func() bool { return len(w.meta.reports) == 1 })
-		if r := w.meta.reports[0]; r.Period != 1 || r.Router != "r" || r.Incarnation != 1 || len(r.Counts) != 1 || !proto.Equal(r.Counts[0], &pb.AddressCount{Address: "x", Messages: 1}) {
+		if r := w.meta.reports[0]; r.Period != 1 || r.Router != "r" || r.Incarnation != 1 || len(r.Counts) != 1 ||
+			!proto.Equal(r.Counts[0], &pb.AddressCount{Address: "x", Messages: 1}) {
 			t.Errorf("%+v", r)
 		}
 	})
@@ -195,12 +196,14 @@ func TestPartition(t *testing.T) {
 		}
 		since := w.client.Status().PartitionedFor
 		advance(time.Second)
-		if d := w.client.Status().PartitionedFor; d != since+time.Second || w.client.policyView().For("strict/x").Isolated != model.IsolatedRefuse {
+		if d := w.client.Status().PartitionedFor; d != since+time.Second ||
+			w.client.policyView().For("strict/x").Isolated != model.IsolatedRefuse {
 			t.Errorf("partitioned for %v, and a second earlier for %v; policy %+v", d, since, w.client.Policies())
 		}
 		before := w.admissionChanges.Load()
 		advance(w.client.cfg.LeaderTimeout)
-		if a := w.client.Admit("strict/x"); a.Kind != store.Reject || a.Err.Info[infoReason] != "isolated" || w.admissionChanges.Load() == before {
+		if a := w.client.Admit("strict/x"); a.Kind != store.Reject || a.Err.Info[infoReason] != "isolated" ||
+			w.admissionChanges.Load() == before {
 			t.Errorf("got %+v and %d admission callbacks", a, w.admissionChanges.Load()-before)
 		}
 		w.meta.setDurable([]string{"x"}, nil) // the router does not receive this
@@ -447,7 +450,8 @@ func TestSleepClock(t *testing.T) {
 }
 
 func BenchmarkAdmit(b *testing.B) {
-	t := &addressTable{base: map[string]interest{"orders/eu": subscriptionInterest}, policy: &model.Policy{}, shards: new([rpc.Slots]*shard)}
+	t := &addressTable{base: map[string]interest{"orders/eu": subscriptionInterest}, policy: &model.Policy{},
+		shards: new([rpc.Slots]*shard)}
 	a := &Client{cfg: Config{Clock: BootClock()}}
 	a.lease = &lease{client: a}
 	a.lease.table.Store(t)

@@ -145,7 +145,8 @@ func TestG02LossIsReportedAfterRestart(t *testing.T) {
 			w.waitLeased()
 			w.wait("the report", func() bool { return len(w.meta.reports) == 1 })
 			want := []*pb.AddressCount{{Address: "news", Messages: c.messages}}
-			if r := w.meta.reports[0]; !slices.EqualFunc(r.Counts, want, func(a, b *pb.AddressCount) bool { return proto.Equal(a, b) }) || r.Incomplete != c.incomplete || r.Period != 0 {
+			if r := w.meta.reports[0]; !slices.EqualFunc(r.Counts, want,
+				func(a, b *pb.AddressCount) bool { return proto.Equal(a, b) }) || r.Incomplete != c.incomplete || r.Period != 0 {
 				t.Errorf("reported %+v, want %v, incomplete: %t", r, want, c.incomplete)
 			}
 		})

@@ -48,7 +48,8 @@ func TestG10LowPressureShrinksStream(t *testing.T) {
 		w.client.OnPressure(func() { notified.Add(1) })
 		w.setPressure(l, lowDisk)
 		if notified.Load() != 1 || w.client.shardPressure("a") != lowDisk || w.client.shardPressure("other") != (rpc.Pressure{}) {
-			t.Fatalf("got %d pressure callbacks; a %+v, other %+v", notified.Load(), w.client.shardPressure("a"), w.client.shardPressure("other"))
+			t.Fatalf("got %d pressure callbacks; a %+v, other %+v", notified.Load(), w.client.shardPressure("a"),
+				w.client.shardPressure("other"))
 		}
 		r := newReceipts()
 		l.publish = func(uint64, *rpc.PublishItem) publishAction { return lost }
@@ -94,7 +95,8 @@ func TestG10FullPressureRejectsAtAdmission(t *testing.T) {
 		w.wait("admitted", func() bool { return w.client.Admit("a").Kind == store.Durable })
 		w.setPressure(l, fullDisk)
 		a := w.client.Admit("a")
-		if a.Kind != store.Reject || a.Err.Condition != amqp.ErrCondResourceLimitExceeded || a.Err.Info[infoReason] != "disk" || a.Err.Info[infoRetryAfter] != uint32(1000) {
+		if a.Kind != store.Reject || a.Err.Condition != amqp.ErrCondResourceLimitExceeded || a.Err.Info[infoReason] != "disk" ||
+			a.Err.Info[infoRetryAfter] != uint32(1000) {
 			t.Fatalf("%+v %+v", a, a.Err)
 		}
 		if a := w.client.Admit("other"); a.Kind != store.Direct {

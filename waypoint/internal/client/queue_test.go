@@ -78,7 +78,8 @@ func TestQueueRefusalIsCached(t *testing.T) {
 		w.admit("notify.a")
 		synctest.Wait()
 		for range 10 {
-			if a := w.client.Admit("notify.a"); a.Kind != store.Reject || a.Err.Condition != amqp.ErrCondResourceLimitExceeded || a.Err.Description != "too many subscriptions" {
+			if a := w.client.Admit("notify.a"); a.Kind != store.Reject || a.Err.Condition != amqp.ErrCondResourceLimitExceeded ||
+				a.Err.Description != "too many subscriptions" {
 				t.Fatalf("%+v", a)
 			}
 		}
@@ -151,7 +152,8 @@ func TestQueueReceivers(t *testing.T) {
 	withQueuePolicy(t, func(t *testing.T, w *harness) {
 		w.startLeaders()
 		receive := func() (*subscription, *consumer) {
-			s, c := w.subscribe(store.SubscribeRequest{Owner: "anna", ContainerID: "c", LinkName: "l", Queue: true, Source: &amqp.Source{Address: "notify.a"}})
+			s, c := w.subscribe(store.SubscribeRequest{Owner: "anna", ContainerID: "c", LinkName: "l", Queue: true,
+				Source: &amqp.Source{Address: "notify.a"}})
 			c.allow(s, 10, false)
 			return s, c
 		}

@@ -130,7 +130,8 @@ func TestG04StreamIsExactlyOnceInOrder(t *testing.T) {
 				if a.Kind == store.Unknown {
 					t.Errorf("%s is unknown", name)
 				}
-				if a.Kind == store.Rejected && a.Err.Condition != amqp.ErrCondResourceLimitExceeded && a.Err.Condition != amqp.ErrCondInternalError {
+				if a.Kind == store.Rejected && a.Err.Condition != amqp.ErrCondResourceLimitExceeded &&
+					a.Err.Condition != amqp.ErrCondInternalError {
 					t.Errorf("%s: %v", name, a.Err)
 				}
 			}
@@ -377,7 +378,8 @@ func TestRefusingTopics(t *testing.T) {
 			l.session.Flush()
 		}
 		w.wait("a session", func() bool { return w.client.Status().Shards[0].Leader == "b" })
-		send(&pb.TopicStatus{Refusing: []*pb.TopicRefusal{{Address: "a", Refusal: &pb.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: uint32(model.ReasonLimit)}}}})
+		send(&pb.TopicStatus{Refusing: []*pb.TopicRefusal{{Address: "a",
+			Refusal: &pb.Refusal{Condition: "amqp:resource-limit-exceeded", Subscription: "s", Reason: uint32(model.ReasonLimit)}}}})
 		synctest.Wait()
 		before := w.admissionChanges.Load()
 		a := w.client.Admit("a")
@@ -390,7 +392,8 @@ func TestRefusingTopics(t *testing.T) {
 			t.Fatalf("%+v, %d changes", a, w.admissionChanges.Load()-before)
 		}
 		// Selector refusals last until they are replaced, independently of refusals of the whole address.
-		send(&pb.SelectorStatus{Address: "a", Refusing: []*pb.SelectorRefusal{{Selector: "JMSPriority = 4", Refusal: &pb.Refusal{Subscription: "s"}}}})
+		send(&pb.SelectorStatus{Address: "a", Refusing: []*pb.SelectorRefusal{{Selector: "JMSPriority = 4",
+			Refusal: &pb.Refusal{Subscription: "s"}}}})
 		send(&pb.TopicStatus{Cleared: []string{"b"}})
 		synctest.Wait()
 		if a := w.client.Admit("a"); a.Kind != store.Durable || a.Check == nil || a.Check(new(amqp.Sections)) == nil {
@@ -506,7 +509,8 @@ func TestStreamQueue(t *testing.T) {
 			model = model[n:]
 		}
 		if l.len() != len(model) || l.bytes != size() || l.sent > l.numbered || l.numbered > l.len() {
-			t.Fatalf("%d entries, want %d; %d bytes, want %d; sent %d, numbered %d", l.len(), len(model), l.bytes, size(), l.sent, l.numbered)
+			t.Fatalf("%d entries, want %d; %d bytes, want %d; sent %d, numbered %d", l.len(), len(model), l.bytes, size(), l.sent,
+				l.numbered)
 		}
 	}
 }

@@ -56,12 +56,14 @@ func TestSubscribe(t *testing.T) {
 		req.Source.Filter = amqp.FilterSet{{Name: "f"}}
 		s, c := w.subscribe(req)
 		want(t, c.take(), "attached")
-		if o := w.meta.opened[0]; rpc.Limits(o.Limits).MaxMessages != 5 || rpc.Limits(o.Limits).Overflow != model.OverflowReject || o.Identity.Owner != "alice" || o.Terminus.Durable != 2 ||
+		if o := w.meta.opened[0]; rpc.Limits(o.Limits).MaxMessages != 5 ||
+			rpc.Limits(o.Limits).Overflow != model.OverflowReject || o.Identity.Owner != "alice" || o.Terminus.Durable != 2 ||
 			o.Terminus.ExpiryPolicy != "never" || o.Router != "r" || o.Incarnation != 1 {
 			t.Errorf("%+v", o)
 		}
 		i := c.info
-		if i.Name != "name" || i.Source.Address != "a" || i.Source.Durable != 2 || i.Source.ExpiryPolicy != "never" || len(i.Source.Filter) != 0 {
+		if i.Name != "name" || i.Source.Address != "a" || i.Source.Durable != 2 || i.Source.ExpiryPolicy != "never" ||
+			len(i.Source.Filter) != 0 {
 			t.Errorf("%+v", i)
 		}
 		if i.Properties["posthouse:max-messages"] != uint64(1000) || i.Properties["posthouse:max-age"] != nil {
@@ -95,7 +97,8 @@ func TestSubscribeRefused(t *testing.T) {
 	}{
 		{"unknown property", map[amqp.Symbol]any{"posthouse:max-msgs": 1}, nil, "refused amqp:invalid-field", "posthouse:max-msgs"},
 		{"bad value", map[amqp.Symbol]any{"posthouse:max-age": "soon"}, nil, "refused amqp:invalid-field", "7d"},
-		{"by meta", nil, &rpc.Error{Condition: "amqp:unauthorized-access", Description: "not yours", Info: map[string]string{"k": "v"}}, "refused amqp:unauthorized-access", "not yours"},
+		{"by meta", nil, &rpc.Error{Condition: "amqp:unauthorized-access", Description: "not yours",
+			Info: map[string]string{"k": "v"}}, "refused amqp:unauthorized-access", "not yours"},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			run(t, Config{}, func(t *testing.T, w *harness) {
@@ -346,7 +349,8 @@ func TestOutcomes(t *testing.T) {
 		c.take()
 		annotations := map[amqp.Symbol]any{"x-opt-a": "b"}
 		for i, state := range []amqp.DeliveryState{
-			amqp.Accepted{}, amqp.Released{}, amqp.Rejected{Error: &amqp.Error{Condition: "x:y"}}, amqp.Modified{DeliveryFailed: true, UndeliverableHere: true, MessageAnnotations: annotations},
+			amqp.Accepted{}, amqp.Released{}, amqp.Rejected{Error: &amqp.Error{Condition: "x:y"}},
+			amqp.Modified{DeliveryFailed: true, UndeliverableHere: true, MessageAnnotations: annotations},
 			nil, amqp.Received{}, amqp.Rejected{},
 		} {
 			s.Outcome(c.got[i].Handle, state)
@@ -363,13 +367,15 @@ func TestOutcomes(t *testing.T) {
 				extras[i.Seq] = i.Encoded
 			}
 		}
-		want(t, got, "1 accepted 0 false", "2 released 0 false", "3 rejected 0 true", "4 modified 3 true", "5 modified 5 false", "7 rejected 0 false")
+		want(t, got, "1 accepted 0 false", "2 released 0 false", "3 rejected 0 true", "4 modified 3 true", "5 modified 5 false",
+			"7 rejected 0 false")
 		if state, _, err := amqp.DecodeState(extras[4]); err != nil || state.(amqp.Modified).MessageAnnotations["x-opt-a"] != "b" {
 			t.Errorf("%v %v", state, err)
 		}
 		// The returned messages are redelivered.
 		c.allow(s, 10, false)
-		want(t, c.take(), "settled 1", "settled 2", "settled 3", "settled 4", "settled 5", "settled 7", "deliver 2", "deliver 4", "deliver 5")
+		want(t, c.take(), "settled 1", "settled 2", "settled 3", "settled 4", "settled 5", "settled 7", "deliver 2", "deliver 4",
+			"deliver 5")
 		if d := c.got[8]; !d.Redelivered || d.DeliveryCount != 1 || !bytes.Equal(d.Annotations, extras[4]) || c.got[9].Annotations != nil {
 			t.Errorf("%+v", d)
 		}
@@ -585,7 +591,8 @@ func TestDetach(t *testing.T) {
 		{"close", store.DetachInfo{Closed: true, Event: store.LinkDetach}, nil, amqp.ExpireNever, true, ""},
 		{"abnormal close", store.DetachInfo{Closed: true, Abnormal: true}, nil, amqp.ExpireNever, false, rpc.EventConnectionClose},
 		{"close, but keep", store.DetachInfo{Closed: true}, keep, amqp.ExpireNever, false, rpc.EventConnectionClose},
-		{"connection lost", store.DetachInfo{Abnormal: true, Event: store.ConnectionClose}, nil, amqp.ExpireNever, false, rpc.EventConnectionClose},
+		{"connection lost", store.DetachInfo{Abnormal: true, Event: store.ConnectionClose}, nil, amqp.ExpireNever, false,
+			rpc.EventConnectionClose},
 		{"detach, with a timeout", store.DetachInfo{Event: store.LinkDetach}, nil, amqp.ExpireSessionEnd, false, rpc.EventLinkDetach},
 		{"session end, with a timeout", store.DetachInfo{Event: store.SessionEnd}, nil, amqp.ExpireSessionEnd, false, rpc.EventSessionEnd},
 		{"connection lost, with a timeout", store.DetachInfo{Abnormal: true}, nil, amqp.ExpireSessionEnd, false, rpc.EventConnectionClose},
@@ -768,7 +775,8 @@ func TestFailedDeleteReportsDetach(t *testing.T) {
 				if failed == nil {
 					t.Error("the detach reported a successful deletion")
 				}
-				if want := (&pb.ReportDetachRequest{Sub: 100, Gen: 1, Event: rpc.EventLinkDetach}); len(w.meta.left) != 1 || !proto.Equal(w.meta.left[0], want) {
+				if want := (&pb.ReportDetachRequest{Sub: 100, Gen: 1, Event: rpc.EventLinkDetach}); len(w.meta.left) != 1 ||
+					!proto.Equal(w.meta.left[0], want) {
 					t.Errorf("got detach reports %+v", w.meta.left)
 				}
 			})
@@ -886,11 +894,13 @@ func TestGapIsDelivered(t *testing.T) {
 		c.take()
 		w.shard.mu.Lock()
 		l.session.Send(&rpc.Deliver{Sub: 100, Gen: 1, Seq: 9, Address: "a", Gap: &model.Gap{Version: 77, Messages: 8,
-			Causes: [model.NumCauses]uint64{model.CauseMaxAge: 8}, Ranges: []model.GapRange{{From: 1, Through: 8, Messages: 8, Cause: model.CauseMaxAge}}}})
+			Causes: [model.NumCauses]uint64{model.CauseMaxAge: 8}, Ranges: []model.GapRange{{From: 1, Through: 8, Messages: 8,
+				Cause: model.CauseMaxAge}}}})
 		l.session.Flush()
 		w.shard.mu.Unlock()
 		want(t, c.take(), "deliver 9")
-		if g := c.got[0].Gap; g == nil || g.Messages != 8 || g.Causes[model.CauseMaxAge] != 8 || len(g.Ranges) != 1 || g.Address != "a" || g.Shard != 1 {
+		if g := c.got[0].Gap; g == nil || g.Messages != 8 || g.Causes[model.CauseMaxAge] != 8 || len(g.Ranges) != 1 ||
+			g.Address != "a" || g.Shard != 1 {
 			t.Errorf("%+v", g)
 		}
 		accept(s, c.got[0])
