@@ -95,7 +95,7 @@ func TestKeyMetricsAreServed(t *testing.T) {
 	all := []string{
 		// publishes, deliveries, outcomes
 		"posthouse_router_published_total 6", "posthouse_router_outcomes_total{outcome=\"accepted\"} 5", "posthouse_router_outcomes_total{outcome=\"none\"} 1",
-		"posthouse_router_unrouted_total 1", "posthouse_router_delivered_durable_total ", "posthouse_leader_deliveries_total{", "posthouse_leader_publishes_total{*result=\"stored\"} 5",
+		"posthouse_router_unrouted_total 1", "posthouse_router_delivered_durable_total ", "posthouse_leader_deliveries_total{", "posthouse_leader_publishes_total{result=\"stored\"*} 5",
 		"posthouse_leader_outcomes_total{outcome=\"released\"*} 1",
 		// backlog and limits, gaps by cause
 		"posthouse_leader_subscription_backlog_messages{*owner=\"anonymous\"*subscription=\"billing\"} 2", "posthouse_leader_subscription_limit_messages{*subscription=\"billing\"} 2",
