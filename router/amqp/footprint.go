@@ -19,7 +19,8 @@ func (x *Begin) Footprint() int64 {
 
 // Footprint estimates the bytes of memory used by a's variable-size fields, which can far exceed its encoded size.
 func (a *Attach) Footprint() int64 {
-	n := int64(len(a.Name)) + symbolsFootprint(a.OfferedCapabilities) + symbolsFootprint(a.DesiredCapabilities) + fieldsFootprint(a.Properties)
+	n := int64(len(a.Name)) + fieldsFootprint(a.Properties)
+	n += symbolsFootprint(a.OfferedCapabilities) + symbolsFootprint(a.DesiredCapabilities)
 	if s := a.Source; s != nil {
 		n += int64(len(s.Address)+len(s.DistributionMode)+len(s.ExpiryPolicy)) + fieldsFootprint(s.DynamicNodeProperties)
 		n += StateFootprint(s.DefaultOutcome) + symbolsFootprint(s.Outcomes) + symbolsFootprint(s.Capabilities)

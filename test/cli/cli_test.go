@@ -1,4 +1,4 @@
-// Package cli runs the command line as a person or a script does: real processes against a real cluster.
+// Package cli tests the posthouse command as a user or script runs it, with real processes and a real cluster.
 package cli
 
 import (
@@ -21,8 +21,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// patience bounds every wait for something that must happen.
-const patience = 60 * time.Second
+// timeout bounds every wait for an expected event.
+const timeout = 60 * time.Second
 
 var shared = proc.Shared{Options: proc.Options{ShortTimeouts: true, Config: "policies:\n  - {pattern: strict/#, allow-reject: true}\n"}}
 
@@ -36,10 +36,10 @@ func TestMain(m *testing.M) {
 
 var counter atomic.Int64
 
-// unique gives names that no other test of the cluster uses.
+// unique returns name with a suffix that makes it unique on the shared cluster.
 func unique(name string) string { return fmt.Sprintf("%s.%d", name, counter.Add(1)) }
 
-// run runs a command that works.
+// run runs a command against n and returns its output. The command must succeed.
 func run(t *testing.T, n *proc.Node, args ...string) string {
 	t.Helper()
 	out, err := n.Command(args...)
@@ -49,23 +49,23 @@ func run(t *testing.T, n *proc.Node, args ...string) string {
 	return out
 }
 
-// fails runs a command that ends with an exit code, and with a message that has these words in it.
-func fails(t *testing.T, n *proc.Node, code int, words []string, args ...string) {
+// wantFailure runs a command and checks its exit code and that its error message contains all substrings.
+func wantFailure(t *testing.T, n *proc.Node, code int, substrings []string, args ...string) {
 	t.Helper()
 	out, err := n.Command(args...)
 	var exit *exec.ExitError
 	if !errors.As(err, &exit) || exit.ExitCode() != code {
-		t.Fatalf("posthouse %q prints %q and ends with %v, not with exit code %d", args, out, err, code)
+		t.Fatalf("posthouse %q: output %q, error %v; want exit code %d", args, out, err, code)
 	}
-	for _, word := range words {
-		if !strings.Contains(err.Error(), word) {
-			t.Errorf("posthouse %q does not say %q: %v", args, word, err)
+	for _, s := range substrings {
+		if !strings.Contains(err.Error(), s) {
+			t.Errorf("posthouse %q: error lacks %q: %v", args, s, err)
 		}
 	}
 }
 
-// show is a subscription as --output json has it.
-func show(t *testing.T, n *proc.Node, name string) (s admin.Subscription) {
+// showSubscription returns the decoded output of `subscription show --output json`.
+func showSubscription(t *testing.T, n *proc.Node, name string) (s admin.Subscription) {
 	t.Helper()
 	decode(t, run(t, n, "subscription", "show", name, "--output", "json"), &s)
 	return s
@@ -78,18 +78,18 @@ func decode(t *testing.T, text string, into any) {
 	}
 }
 
-// wants checks that a text has all words.
-func wants(t *testing.T, text string, words ...string) {
+// wantContains checks that text contains all substrings.
+func wantContains(t *testing.T, text string, substrings ...string) {
 	t.Helper()
-	for _, word := range words {
-		if !strings.Contains(text, word) {
-			t.Errorf("%q is missing in\n%s", word, text)
+	for _, s := range substrings {
+		if !strings.Contains(text, s) {
+			t.Errorf("%q is missing in\n%s", s, text)
 		}
 	}
 }
 
-// printed is a message as `sub --output json` prints it.
-type printed struct {
+// printedMessage is a line of `sub --output json`.
+type printedMessage struct {
 	Body       string
 	Subject    string
 	Properties map[string]any
@@ -99,31 +99,31 @@ type printed struct {
 	}
 }
 
-func messages(t *testing.T, out string) (all []printed) {
+func decodeMessages(t *testing.T, out string) (all []printedMessage) {
 	t.Helper()
 	for line := range strings.Lines(out) {
-		var m printed
+		var m printedMessage
 		decode(t, line, &m)
 		all = append(all, m)
 	}
 	return all
 }
 
-// A subscription's whole life from the command line: made by subscribing, filled, read in part at another node, narrowed, told what it has
-// lost, and deleted.
+// TestDurableSubscription follows a subscription through its life cycle: create it by subscribing, publish, consume
+// part at another node, lower its limit, receive the gap, and unsubscribe.
 func TestDurableSubscription(t *testing.T) {
 	t.Parallel()
 	nodes := shared.For(t).Nodes
 	a, b, c := nodes[0], nodes[1], nodes[2]
 	name, address := unique("billing"), unique("orders")
 	run(t, a, "sub", address, "--durable", name, "--max-messages", "100", "--max-age", "36h", "--idle", "1ms")
-	if s := show(t, b, name); s.Address != address || s.State != "active" || s.Limits.MaxMessages != 100 || s.Limits.MaxAge != "36h" && s.Limits.MaxAge != "1d12h" || s.Messages != 0 {
-		t.Errorf("after the first subscribe: %+v", s)
+	if s := showSubscription(t, b, name); s.Address != address || s.State != "active" || s.Limits.MaxMessages != 100 || s.Limits.MaxAge != "36h" && s.Limits.MaxAge != "1d12h" || s.Messages != 0 {
+		t.Errorf("subscription after the first sub = %+v", s)
 	}
 
 	run(t, b, "pub", address, "order 1", "--subject", "order", "--property", "type=new")
 	for i := 2; i <= 4; i++ {
-		wants(t, run(t, b, "pub", address, "order "+strconv.Itoa(i)), "1 accepted, 0 refused, 0 unknown")
+		wantContains(t, run(t, b, "pub", address, "order "+strconv.Itoa(i)), "1 accepted, 0 refused, 0 unknown")
 	}
 	var result struct{ Accepted, Refused, Unknown int }
 	decode(t, run(t, c, "pub", address, "--count", "6", "--size", "1KiB", "--output", "json"), &result)
@@ -137,84 +137,86 @@ func TestDurableSubscription(t *testing.T) {
 		found = found || s.Name == name && s.Messages == 10
 	}
 	if !found {
-		t.Errorf("ls does not have %s with 10 messages: %+v", name, all)
+		t.Errorf("ls does not list %s with 10 messages: %+v", name, all)
 	}
-	wants(t, run(t, c, "subscription", "ls"), "NAME", "BACKLOG", name, address)
-	wants(t, run(t, c, "subscription", "show", name), name+" on "+address, "10 messages", "max-messages 100,", "overflow drop-oldest")
+	wantContains(t, run(t, c, "subscription", "ls"), "NAME", "BACKLOG", name, address)
+	wantContains(t, run(t, c, "subscription", "show", name), name+" on "+address, "10 messages", "max-messages 100,", "overflow drop-oldest")
 
-	got := messages(t, run(t, c, "sub", address, "--durable", name, "--count", "2", "--output", "json"))
+	got := decodeMessages(t, run(t, c, "sub", address, "--durable", name, "--count", "2", "--output", "json"))
 	if len(got) != 2 || got[0].Body != "order 1" || got[0].Subject != "order" || got[0].Properties["type"] != "new" || got[1].Body != "order 2" {
-		t.Errorf("sub --count 2 prints %+v", got)
+		t.Errorf("sub --count 2 printed %+v", got)
 	}
-	proc.Eventually(t, patience, func() bool {
-		s := show(t, a, name)
+	proc.Eventually(t, timeout, func() bool {
+		s := showSubscription(t, a, name)
 		return s.Messages == 8 && s.Acknowledged == 2 && s.AttachedNode == ""
 	},
-		func() string { return fmt.Sprintf("two are not confirmed: %+v", show(t, a, name)) })
+		func() string { return fmt.Sprintf("want 2 acknowledged, got %+v", showSubscription(t, a, name)) })
 
-	wants(t, run(t, b, "subscription", "set", name, "--max-messages", "7", "--yes"), "max-messages 7,")
-	proc.Eventually(t, patience, func() bool {
-		s := show(t, a, name)
+	wantContains(t, run(t, b, "subscription", "set", name, "--max-messages", "7", "--yes"), "max-messages 7,")
+	proc.Eventually(t, timeout, func() bool {
+		s := showSubscription(t, a, name)
 		return s.Messages == 7 && s.Dropped == 1 && s.Causes["max-messages"] == 1 && s.Unreported == 1
 	},
-		func() string { return fmt.Sprintf("the limit does not hold: %+v", show(t, a, name)) })
-	wants(t, run(t, b, "subscription", "show", name), "10 = confirmed 2 + given up 1 + backlog 7", "1 (max-messages: 1); 1 not yet heard of")
-	got = messages(t, run(t, a, "sub", address, "--durable", name, "--count", "1", "--output", "json"))
+		func() string { return fmt.Sprintf("limit not enforced: %+v", showSubscription(t, a, name)) })
+	wantContains(t, run(t, b, "subscription", "show", name), "10 = confirmed 2 + given up 1 + backlog 7", "1 (max-messages: 1); 1 not yet heard of")
+	got = decodeMessages(t, run(t, a, "sub", address, "--durable", name, "--count", "1", "--output", "json"))
 	if len(got) != 1 || got[0].Body != "order 4" || got[0].Gap == nil || got[0].Gap.Messages != 1 || got[0].Gap.Causes["max-messages"] != 1 {
-		t.Errorf("after the loss sub prints %+v", got)
+		t.Errorf("sub after the drop printed %+v", got)
 	}
 
 	// The operator's limit overrides the client's until it is reset.
-	wants(t, run(t, b, "subscription", "set", name, "--reset"), "max-messages 100,")
+	wantContains(t, run(t, b, "subscription", "set", name, "--reset"), "max-messages 100,")
 
 	if out := run(t, a, "sub", address, "--durable", name, "--unsubscribe", "--count", "6"); strings.Count(out, "\n") < 6 {
-		t.Errorf("sub --unsubscribe prints %q", out)
+		t.Errorf("sub --unsubscribe printed %q", out)
 	}
-	fails(t, b, proc.ExitFailed, []string{name}, "subscription", "show", name)
+	wantFailure(t, b, proc.ExitFailed, []string{name}, "subscription", "show", name)
 }
 
-// What the operator makes with `create` is continued with `sub --durable`, and removed with its backlog by `rm`.
+// TestCreateAndRemove checks that `sub --durable` resumes a subscription made by `subscription create`, and that
+// `subscription rm` deletes it with its backlog.
 func TestCreateAndRemove(t *testing.T) {
 	t.Parallel()
 	nodes := shared.For(t).Nodes
 	a, b := nodes[0], nodes[1]
 	name, address := unique("audit"), unique("events")
-	wants(t, run(t, a, "subscription", "create", name, address, "--max-bytes", "1MiB"), name+" on "+address, "max-bytes 1MiB")
-	fails(t, b, proc.ExitFailed, []string{name}, "subscription", "create", name, address+".other")
+	wantContains(t, run(t, a, "subscription", "create", name, address, "--max-bytes", "1MiB"), name+" on "+address, "max-bytes 1MiB")
+	wantFailure(t, b, proc.ExitFailed, []string{name}, "subscription", "create", name, address+".other")
 	run(t, b, "pub", address, "one")
 	run(t, b, "pub", address, "two")
 	if out := run(t, b, "sub", address, "--durable", name, "--count", "1"); out != "one\n" {
-		t.Errorf("sub prints %q", out)
+		t.Errorf("sub printed %q", out)
 	}
-	proc.Eventually(t, patience, func() bool { return show(t, a, name).Messages == 1 }, func() string { return "one is not confirmed" })
-	wants(t, run(t, b, "subscription", "rm", name), "removed "+name+" on "+address, "its backlog was 1 messages")
-	fails(t, a, proc.ExitFailed, []string{name}, "subscription", "rm", name)
+	proc.Eventually(t, timeout, func() bool { return showSubscription(t, a, name).Messages == 1 }, func() string { return "first message not acknowledged" })
+	wantContains(t, run(t, b, "subscription", "rm", name), "removed "+name+" on "+address, "its backlog was 1 messages")
+	wantFailure(t, a, proc.ExitFailed, []string{name}, "subscription", "rm", name)
 }
 
-// Exit codes: 3 where a message was refused, 2 for a wrong command line, 1 where there is no node; the message says what and why.
+// TestExitCodes checks the exit code and error message for a rejected message, a usage error and an unreachable node.
 func TestExitCodes(t *testing.T) {
 	t.Parallel()
 	a := shared.For(t).Nodes[0]
 	name, address := unique("strict"), unique("strict/orders")
 	run(t, a, "subscription", "create", name, address, "--max-messages", "2", "--overflow", "reject")
-	fails(t, a, proc.ExitUnsent, []string{"not all were accepted", "limit"}, "pub", address, "x", "--count", "5")
-	if s := show(t, a, name); s.Messages != 2 {
-		t.Errorf("%d messages are kept, not 2", s.Messages)
+	wantFailure(t, a, proc.ExitUnsent, []string{"not all were accepted", "limit"}, "pub", address, "x", "--count", "5")
+	if s := showSubscription(t, a, name); s.Messages != 2 {
+		t.Errorf("%d messages stored, want 2", s.Messages)
 	}
-	fails(t, a, proc.ExitUsage, []string{"--bogus", "--help"}, "sub", address, "--bogus")
-	fails(t, a, proc.ExitUsage, []string{"--max-age", "yesterday"}, "sub", address, "--durable", name, "--max-age", "yesterday")
-	fails(t, a, proc.ExitUsage, []string{"--durable"}, "sub", address, "--unsubscribe")
-	fails(t, a, proc.ExitFailed, []string{"posthouse: attach to $waypoint/1: amqp:not-found: "}, "sub", "$waypoint/1")
-	nobody := proc.Address(t)
-	fails(t, a, proc.ExitFailed, []string{"connect to amqp://" + nobody}, "pub", address, "x", "--url", "amqp://"+nobody, "--timeout", "5s")
-	fails(t, a, proc.ExitFailed, []string{nobody}, "cluster", "status", "--api", "http://"+nobody)
+	wantFailure(t, a, proc.ExitUsage, []string{"--bogus", "--help"}, "sub", address, "--bogus")
+	wantFailure(t, a, proc.ExitUsage, []string{"--max-age", "yesterday"}, "sub", address, "--durable", name, "--max-age", "yesterday")
+	wantFailure(t, a, proc.ExitUsage, []string{"--durable"}, "sub", address, "--unsubscribe")
+	wantFailure(t, a, proc.ExitFailed, []string{"posthouse: attach to $waypoint/1: amqp:not-found: "}, "sub", "$waypoint/1")
+	unreachable := proc.Address(t)
+	wantFailure(t, a, proc.ExitFailed, []string{"connect to amqp://" + unreachable}, "pub", address, "x", "--url", "amqp://"+unreachable, "--timeout", "5s")
+	wantFailure(t, a, proc.ExitFailed, []string{unreachable}, "cluster", "status", "--api", "http://"+unreachable)
 }
 
-// `cluster status` and `top` show all nodes and groups from any node, and fail where a group has no leader.
+// TestClusterStatus checks that `cluster status` and `top` show all nodes and groups from any node, and fail if a group
+// has no leader.
 func TestClusterStatus(t *testing.T) {
 	c := shared.For(t)
 	for _, n := range c.Nodes {
-		wants(t, run(t, n, "cluster", "status"), "seen from node "+n.Name, "NODE", "FEATURE LEVEL", "GROUP", "meta", "shard 1", "shard 2", "shard 3")
+		wantContains(t, run(t, n, "cluster", "status"), "seen from node "+n.Name, "NODE", "FEATURE LEVEL", "GROUP", "meta", "shard 1", "shard 2", "shard 3")
 		var s admin.Cluster
 		decode(t, run(t, n, "cluster", "status", "--output", "json"), &s)
 		if len(s.Nodes) != 3 || len(s.Groups) != 4 {
@@ -225,34 +227,34 @@ func TestClusterStatus(t *testing.T) {
 				t.Errorf("node %s shows no feature level for live node %s", n.Name, m.Name)
 			}
 		}
-		wants(t, run(t, n, "top", "--once"), "seen from node "+n.Name, "meta", "shard 3", "SUBSCRIPTION", "STALLED")
+		wantContains(t, run(t, n, "top", "--once"), "seen from node "+n.Name, "meta", "shard 3", "SUBSCRIPTION", "STALLED")
 	}
 	c.Nodes[1].Kill()
 	c.Nodes[2].Kill()
-	proc.Eventually(t, patience, func() bool {
+	proc.Eventually(t, timeout, func() bool {
 		_, err := c.Nodes[0].Command("cluster", "status")
 		return err != nil
-	}, func() string { return "one node of three still has leaders" })
-	fails(t, c.Nodes[0], proc.ExitFailed, []string{"has no leader", "a majority of its nodes must be running"}, "cluster", "status")
+	}, func() string { return "cluster status succeeds without a quorum" })
+	wantFailure(t, c.Nodes[0], proc.ExitFailed, []string{"has no leader", "a majority of its nodes must be running"}, "cluster", "status")
 	out, err := c.Nodes[0].Command("top", "--once", "--timeout", "2s")
-	wants(t, out, "NO LEADER") // whatever else has no answer now
+	wantContains(t, out, "NO LEADER") // printed even though other requests time out
 	if err == nil {
-		t.Errorf("top has subscriptions without a leader: %s", out)
+		t.Errorf("top succeeded without a leader: %s", out)
 	}
 	c.Nodes[1].Restart()
 	c.Nodes[2].Restart()
-	c.WaitReady(patience)
-	proc.Eventually(t, patience, func() bool {
+	c.WaitReady(timeout)
+	proc.Eventually(t, timeout, func() bool {
 		_, err := c.Nodes[0].Command("cluster", "status")
 		return err == nil
-	}, func() string { return "there is no leader again" })
+	}, func() string { return "cluster status still fails after the restart" })
 }
 
-// inNamespace says to the test binary that it runs in a network namespace of its own.
+// inNamespace is the environment variable that is set when the test binary runs in its own network namespace.
 const inNamespace = "POSTHOUSE_TEST_IN_NAMESPACE"
 
-// `posthouse serve` without flags is a node that is useful at once, at the places that the README names. They are fixed, so the test has a
-// network of its own.
+// TestServeWithoutFlags checks that `posthouse serve` works without flags, on the ports and directory that the README
+// names. The ports are fixed, so the test runs in its own network namespace.
 func TestServeWithoutFlags(t *testing.T) {
 	t.Parallel()
 	if os.Getenv(inNamespace) != "" {
@@ -260,7 +262,7 @@ func TestServeWithoutFlags(t *testing.T) {
 		return
 	}
 	if out, err := exec.Command("unshare", "--map-root-user", "--net", "ip", "link", "set", "lo", "up").CombinedOutput(); err != nil {
-		t.Skipf("no network namespace can be made here (root, or user namespaces, and iproute2): %v: %s", err, out)
+		t.Skipf("cannot create a network namespace (needs iproute2, and root or user namespaces): %v: %s", err, out)
 	}
 	cmd := exec.Command("unshare", "--map-root-user", "--net", "sh", "-ec", `ip link set lo up; exec "$@"`, "sh", os.Args[0], "-test.run=^TestServeWithoutFlags$", "-test.count=1")
 	cmd.Env = append(os.Environ(), inNamespace+"=1", "POSTHOUSE_TEST_BINARY="+proc.Binary(t))
@@ -289,57 +291,57 @@ func serveWithoutFlags(t *testing.T) {
 	if err := serve.Start(); err != nil {
 		t.Fatal(err)
 	}
-	ended := make(chan error, 1)
-	go func() { ended <- serve.Wait() }()
+	exited := make(chan error, 1)
+	go func() { exited <- serve.Wait() }()
 	t.Cleanup(func() {
 		serve.Process.Kill()
 		if t.Failed() {
-			<-ended
-			t.Logf("the node's log:\n%s", log)
+			<-exited
+			t.Logf("node log:\n%s", log)
 		}
 	})
 	get := func(path string) int {
-		answer, err := http.Get("http://127.0.0.1:8672" + path)
+		resp, err := http.Get("http://127.0.0.1:8672" + path)
 		if err != nil {
 			return 0
 		}
-		answer.Body.Close()
-		return answer.StatusCode
+		resp.Body.Close()
+		return resp.StatusCode
 	}
-	proc.Eventually(t, patience, func() bool { return get(admin.PathReady) == http.StatusOK }, func() string { return "the node is not ready" })
+	proc.Eventually(t, timeout, func() bool { return get(admin.PathReady) == http.StatusOK }, func() string { return "node is not ready" })
 	if got := get(admin.PathMetrics); got != http.StatusOK {
 		t.Errorf("metrics: status %d", got)
 	}
 	if _, err := os.Stat(filepath.Join(dir, "posthouse-data", "identity")); err != nil {
 		t.Error(err)
 	}
-	tell := func(want string, args ...string) {
+	check := func(want string, args ...string) {
 		t.Helper()
 		out, err := command(args...).CombinedOutput()
 		if err != nil || !strings.Contains(string(out), want) {
 			t.Fatalf("posthouse %q: %v: %s", args, err, out)
 		}
 	}
-	tell("0 messages", "sub", "orders", "--durable", "billing", "--idle", "1ms")
-	tell("1 accepted", "pub", "orders", "order 4711")
-	tell("order 4711\n", "sub", "orders", "--durable", "billing", "--count", "1")
-	tell("billing", "subscription", "ls")
-	tell("shard 1", "cluster", "status")
-	// It listens for nobody else than this machine, and for no other nodes.
+	check("0 messages", "sub", "orders", "--durable", "billing", "--idle", "1ms")
+	check("1 accepted", "pub", "orders", "order 4711")
+	check("order 4711\n", "sub", "orders", "--durable", "billing", "--count", "1")
+	check("billing", "subscription", "ls")
+	check("shard 1", "cluster", "status")
+	// By default the node listens only on 127.0.0.1.
 	if c, err := net.Dial("tcp", "127.0.0.2:5672"); err == nil {
 		c.Close()
-		t.Error("it listens on more than 127.0.0.1")
+		t.Error("node accepts connections on 127.0.0.2")
 	}
 	if err := serve.Process.Signal(syscall.SIGTERM); err != nil {
 		t.Fatal(err)
 	}
 	select {
-	case err := <-ended:
-		ended <- err
+	case err := <-exited:
+		exited <- err
 		if err != nil {
-			t.Errorf("after SIGTERM: %v", err)
+			t.Errorf("exit after SIGTERM: %v", err)
 		}
-	case <-time.After(patience):
-		t.Fatal("it does not end")
+	case <-time.After(timeout):
+		t.Fatal("node did not exit")
 	}
 }

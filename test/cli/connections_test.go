@@ -17,7 +17,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// client is a go-amqp client at a node, with one session.
+// client is a go-amqp connection with one session.
 type client struct {
 	*goamqp.Conn
 	*goamqp.Session
@@ -37,8 +37,8 @@ func connect(t *testing.T, ctx context.Context, n *proc.Node, container string) 
 	return client{conn, s}
 }
 
-// connections are those with a link on an address, as a node lists them.
-func connections(t *testing.T, n *proc.Node, address string) (all []struct {
+// listConnections returns the connections that have a link to address, as listed by n.
+func listConnections(t *testing.T, n *proc.Node, address string) (all []struct {
 	admin.Connection
 	Rates *struct{ FramesIn, BytesOut float64 }
 }) {
@@ -47,18 +47,18 @@ func connections(t *testing.T, n *proc.Node, address string) (all []struct {
 	return all
 }
 
-func links(t *testing.T, n *proc.Node, address string) (all []admin.Link) {
+func listLinks(t *testing.T, n *proc.Node, address string) (all []admin.Link) {
 	t.Helper()
 	decode(t, run(t, n, "link", "ls", "--address", address, "--output", "json", "--rate", "0"), &all)
 	return all
 }
 
-// A publisher at node a and two subscribers at node b, one of them durable and without credit, are seen from node c: connections, links, and what
-// is stalled. One is traced and ended from there.
+// TestConnectionsOfAllNodes inspects, from node c, a publisher at node a and two subscribers at node b, one of which is
+// durable and stalled for lack of credit. It then traces and closes the subscribers' connection.
 func TestConnectionsOfAllNodes(t *testing.T) {
 	nodes := shared.For(t).Nodes
 	a, b, c := nodes[0], nodes[1], nodes[2]
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	address, name := unique("orders"), unique("billing")
 	shop, desk := connect(t, ctx, a, "shop"), connect(t, ctx, b, "desk")
@@ -74,11 +74,11 @@ func TestConnectionsOfAllNodes(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	all := connections(t, c, address)
+	all := listConnections(t, c, address)
 	if len(all) != 2 || all[0].Node != a.Name || all[0].ContainerID != "shop" || all[1].Node != b.Name || all[1].ContainerID != "desk" || all[1].Links != 2 || all[1].User != "anonymous" || all[1].Rates == nil {
 		t.Fatalf("node %s lists %+v", c.Name, all)
 	}
-	wants(t, run(t, c, "connection", "ls", "--rate", "0"), all[0].ID, all[1].ID, "shop", "desk")
+	wantContains(t, run(t, c, "connection", "ls", "--rate", "0"), all[0].ID, all[1].ID, "shop", "desk")
 	if out := run(t, c, "connection", "ls", "--node", b.Name, "--rate", "0"); strings.Contains(out, all[0].ID+" ") || !strings.Contains(out, all[1].ID+" ") {
 		t.Errorf("--node %s lists\n%s", b.Name, out)
 	}
@@ -100,43 +100,44 @@ func TestConnectionsOfAllNodes(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	trace.wants(t, "node", "transfer", "payload", "order 0")
-	trace.wants(t, "client", "disposition", "state=accepted")
+	trace.wantFrame(t, "node", "transfer", "payload", "order 0")
+	trace.wantFrame(t, "client", "disposition", "state=accepted")
 
-	proc.Eventually(t, patience, func() bool {
-		all := links(t, c, address)
+	proc.Eventually(t, timeout, func() bool {
+		all := listLinks(t, c, address)
 		return len(all) == 3 && all[0].Role == admin.Publisher && all[0].Deliveries == sent && all[0].Unsettled == 0 && all[0].Stalled == nil &&
 			all[1].Deliveries == sent && all[1].Credit > 0 && all[1].Stalled == nil &&
 			all[2].Subscription == name && all[2].Backlog == sent && all[2].Deliveries == 0 && all[2].Stalled != nil && all[2].Stalled.Reason == "the client gives no credit"
-	}, func() string { return fmt.Sprintf("node %s lists the links %+v", c.Name, links(t, c, address)) })
-	wants(t, run(t, c, "link", "ls", "--address", address, "--rate", "100ms"), "publisher", "subscriber", name, "the client gives no credit", "/s")
+	}, func() string { return fmt.Sprintf("node %s lists links %+v", c.Name, listLinks(t, c, address)) })
+	wantContains(t, run(t, c, "link", "ls", "--address", address, "--rate", "100ms"), "publisher", "subscriber", name, "the client gives no credit", "/s")
 	if out := run(t, c, "link", "ls", "--address", address, "--stalled", "--rate", "0"); strings.Contains(out, "publisher") || !strings.Contains(out, name) {
 		t.Errorf("--stalled lists\n%s", out)
 	}
-	wants(t, run(t, c, "connection", "show", all[1].ID), all[1].ID+" of anonymous", "container-id", "desk", name, "idle time-out")
+	wantContains(t, run(t, c, "connection", "show", all[1].ID), all[1].ID+" of anonymous", "container-id", "desk", name, "idle time-out")
 
-	wants(t, run(t, c, "connection", "close", all[1].ID, "--reason", "the desk moves"), "closed "+all[1].ID+" of anonymous, container desk")
+	wantContains(t, run(t, c, "connection", "close", all[1].ID, "--reason", "the desk moves"), "closed "+all[1].ID+" of anonymous, container desk")
 	<-desk.Done()
 	var closed *goamqp.ConnError
 	if err := desk.Err(); !errors.As(err, &closed) || closed.RemoteErr == nil || closed.RemoteErr.Condition != goamqp.ErrCondConnectionForced || closed.RemoteErr.Description != "the desk moves" {
-		t.Errorf("the client hears %v", err)
+		t.Errorf("client error = %v, want amqp:connection:forced with the reason", err)
 	}
-	trace.wants(t, "node", "close", "the desk moves")
-	trace.wants(t, "client", "close")
+	trace.wantFrame(t, "node", "close", "the desk moves")
+	trace.wantFrame(t, "client", "close")
 	trace.wantEnd(t)
-	fails(t, c, proc.ExitFailed, []string{all[1].ID}, "connection", "show", all[1].ID)
-	fails(t, c, proc.ExitFailed, []string{all[1].ID}, "connection", "close", all[1].ID)
-	fails(t, c, proc.ExitFailed, []string{all[1].ID}, "connection", "trace", all[1].ID)
+	wantFailure(t, c, proc.ExitFailed, []string{all[1].ID}, "connection", "show", all[1].ID)
+	wantFailure(t, c, proc.ExitFailed, []string{all[1].ID}, "connection", "close", all[1].ID)
+	wantFailure(t, c, proc.ExitFailed, []string{all[1].ID}, "connection", "trace", all[1].ID)
 	if _, err := c.Command("subscription", "rm", name); err != nil {
 		t.Error(err)
 	}
 }
 
-// A node that can't be asked is named, and the others' connections are listed all the same.
-func TestConnectionsWithoutANode(t *testing.T) {
+// TestConnectionsWithNodeDown checks that `connection ls` reports an unreachable node and still lists the connections
+// of the others.
+func TestConnectionsWithNodeDown(t *testing.T) {
 	nodes := shared.For(t).Nodes
 	a, b, c := nodes[0], nodes[1], nodes[2]
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	connect(t, ctx, a, "here-a")
 	connect(t, ctx, c, "here-c")
@@ -146,19 +147,19 @@ func TestConnectionsWithoutANode(t *testing.T) {
 	if !errors.As(err, &exit) || exit.ExitCode() != proc.ExitFailed || !strings.Contains(err.Error(), "node "+b.Name+" could not be asked") {
 		t.Errorf("with node %s down: %v", b.Name, err)
 	}
-	wants(t, out, "here-a", "here-c")
-	fails(t, c, proc.ExitFailed, []string{"node " + b.Name + " is unreachable"}, "connection", "show", b.Name+"/1")
+	wantContains(t, out, "here-a", "here-c")
+	wantFailure(t, c, proc.ExitFailed, []string{"node " + b.Name + " is unreachable"}, "connection", "show", b.Name+"/1")
 }
 
-// traced is a running `connection trace`.
-type traced struct {
+// traceCommand is a running `connection trace`.
+type traceCommand struct {
 	cmd    *exec.Cmd
 	frames *bufio.Scanner
-	notes  *bufio.Scanner
+	stderr *bufio.Scanner
 }
 
-// startTrace returns when the trace has begun.
-func startTrace(ctx context.Context, t *testing.T, n *proc.Node, id string) *traced {
+// startTrace starts `connection trace` and waits until it is tracing.
+func startTrace(ctx context.Context, t *testing.T, n *proc.Node, id string) *traceCommand {
 	t.Helper()
 	cmd := exec.CommandContext(ctx, proc.Binary(t), "connection", "trace", id, "--payload", "--output", "json")
 	cmd.Env = append(os.Environ(), "POSTHOUSE_API=http://"+n.Admin)
@@ -166,22 +167,22 @@ func startTrace(ctx context.Context, t *testing.T, n *proc.Node, id string) *tra
 	if err != nil {
 		t.Fatal(err)
 	}
-	notes, err := cmd.StderrPipe()
+	stderr, err := cmd.StderrPipe()
 	if err != nil {
 		t.Fatal(err)
 	}
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
-	tr := &traced{cmd, bufio.NewScanner(frames), bufio.NewScanner(notes)}
-	if !tr.notes.Scan() || tr.notes.Text() != "-- frames from now on" {
-		t.Fatalf("connection trace says %q", tr.notes.Text())
+	tr := &traceCommand{cmd, bufio.NewScanner(frames), bufio.NewScanner(stderr)}
+	if !tr.stderr.Scan() || tr.stderr.Text() != "-- frames from now on" {
+		t.Fatalf("connection trace printed %q", tr.stderr.Text())
 	}
 	return tr
 }
 
-// wants waits for a frame with these words in it, or in its payload.
-func (tr *traced) wants(t *testing.T, from, performative string, words ...string) {
+// wantFrame waits for a frame whose text or payload contains all substrings.
+func (tr *traceCommand) wantFrame(t *testing.T, from, performative string, substrings ...string) {
 	t.Helper()
 	var seen []string
 next:
@@ -195,18 +196,18 @@ next:
 			continue
 		}
 		text := f.Text + fmt.Sprintf(" payload %d ", f.Payload) + unhex(f.PayloadHead)
-		for _, word := range words {
-			if !strings.Contains(text, word) {
+		for _, s := range substrings {
+			if !strings.Contains(text, s) {
 				continue next
 			}
 		}
 		return
 	}
-	t.Fatalf("no %s of the %s with %q in\n%s\n%s", performative, from, words, strings.Join(seen, "\n"), tr.rest())
+	t.Fatalf("no %s from the %s contains %q:\n%s\n%s", performative, from, substrings, strings.Join(seen, "\n"), tr.readStderr())
 }
 
-// wantEnd waits for the end, which says that the connection is over.
-func (tr *traced) wantEnd(t *testing.T) {
+// wantEnd waits for the command to exit and checks that its last record reports the end of the connection.
+func (tr *traceCommand) wantEnd(t *testing.T) {
 	t.Helper()
 	var last admin.Frame
 	for tr.frames.Scan() {
@@ -214,17 +215,17 @@ func (tr *traced) wantEnd(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	notes := tr.rest()
+	stderr := tr.readStderr()
 	if err := tr.cmd.Wait(); err != nil || last.Ended == "" {
-		t.Errorf("the trace ends with %+v, %v: %s", last, err, notes)
+		t.Errorf("trace ended with %+v, %v: %s", last, err, stderr)
 	}
 }
 
-// rest is what else it says on standard error.
-func (tr *traced) rest() string {
+// readStderr returns the remaining standard error of the command.
+func (tr *traceCommand) readStderr() string {
 	var all []string
-	for tr.notes.Scan() {
-		all = append(all, tr.notes.Text())
+	for tr.stderr.Scan() {
+		all = append(all, tr.stderr.Text())
 	}
 	return strings.Join(all, "\n")
 }
@@ -235,8 +236,8 @@ func unhex(s string) string {
 	return string(b)
 }
 
-// `pub` and `sub` show what goes over their own wire, on standard error.
-func TestTraceOfTheCommandsThemselves(t *testing.T) {
+// TestPubAndSubTraceFrames checks that `pub` and `sub` with --trace frames print their own frames to standard error.
+func TestPubAndSubTraceFrames(t *testing.T) {
 	t.Parallel()
 	a := shared.For(t).Nodes[0]
 	address := unique("shown")
@@ -244,13 +245,13 @@ func TestTraceOfTheCommandsThemselves(t *testing.T) {
 		t.Helper()
 		cmd := exec.Command(proc.Binary(t), args...)
 		cmd.Env = append(os.Environ(), "POSTHOUSE_URL=amqp://"+a.AMQP)
-		var notes strings.Builder
-		cmd.Stderr = &notes
+		var stderr strings.Builder
+		cmd.Stderr = &stderr
 		if err := cmd.Run(); err != nil {
-			t.Fatalf("posthouse %q: %v: %s", args, err, notes.String())
+			t.Fatalf("posthouse %q: %v: %s", args, err, stderr.String())
 		}
-		return notes.String()
+		return stderr.String()
 	}
-	wants(t, frames("pub", address, "x", "--trace", "frames"), "client   0 AMQP 1.0.0", "node     0 open container-id=\"a\"", "client   0 attach name=", "target={address=\""+address+"\"", "client   0 transfer handle=0", "payload=(", "node     0 disposition role=receiver", "state=accepted", "client   0 close")
-	wants(t, frames("sub", address, "--idle", "1ms", "--trace", "frames"), "client   0 attach name=", "source={address=\""+address+"\"", "client   0 flow", "client   0 close")
+	wantContains(t, frames("pub", address, "x", "--trace", "frames"), "client   0 AMQP 1.0.0", "node     0 open container-id=\"a\"", "client   0 attach name=", "target={address=\""+address+"\"", "client   0 transfer handle=0", "payload=(", "node     0 disposition role=receiver", "state=accepted", "client   0 close")
+	wantContains(t, frames("sub", address, "--idle", "1ms", "--trace", "frames"), "client   0 attach name=", "source={address=\""+address+"\"", "client   0 flow", "client   0 close")
 }

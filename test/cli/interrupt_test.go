@@ -11,15 +11,16 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
-// Who presses Ctrl-C in `tail -f | posthouse pub --lines` wants the end of it, and to know what has been published.
-func TestPubEndsWhileItWaitsForALine(t *testing.T) {
+// TestPubInterruptedWhileReadingStdin checks that Ctrl-C stops `tail -f | posthouse pub --lines`, which then reports
+// what it has published.
+func TestPubInterruptedWhileReadingStdin(t *testing.T) {
 	t.Parallel()
 	n := shared.For(t).Nodes[0]
 	address, name := unique("cli.lines"), unique("lines")
 	run(t, n, "subscription", "create", name, address)
 	pub := exec.Command(proc.Binary(t), "pub", address, "--lines", "--url", "amqp://"+n.AMQP)
-	var out, complaints strings.Builder
-	pub.Stdout, pub.Stderr = &out, &complaints
+	var out, stderr strings.Builder
+	pub.Stdout, pub.Stderr = &out, &stderr
 	lines, err := pub.StdinPipe()
 	if err != nil {
 		t.Fatal(err)
@@ -29,22 +30,22 @@ func TestPubEndsWhileItWaitsForALine(t *testing.T) {
 		t.Fatal(err)
 	}
 	fmt.Fprint(lines, "one\ntwo\nhalf of a li")
-	proc.Eventually(t, patience, func() bool { return show(t, n, name).Messages == 2 }, func() string { return "two lines are not published" })
-	ended := make(chan error, 1)
-	go func() { ended <- pub.Wait() }()
+	proc.Eventually(t, timeout, func() bool { return showSubscription(t, n, name).Messages == 2 }, func() string { return "the two complete lines were not published" })
+	exited := make(chan error, 1)
+	go func() { exited <- pub.Wait() }()
 	if err := pub.Process.Signal(syscall.SIGINT); err != nil {
 		t.Fatal(err)
 	}
 	select {
-	case err := <-ended:
+	case err := <-exited:
 		if err != nil || !strings.Contains(out.String(), "2 accepted") {
-			t.Errorf("%v: %s%s", err, &out, &complaints)
+			t.Errorf("%v: %s%s", err, &out, &stderr)
 		}
-	case <-time.After(patience):
+	case <-time.After(timeout):
 		pub.Process.Kill()
-		t.Fatal("it waits for the next line")
+		t.Fatal("pub did not exit after SIGINT")
 	}
-	if got := show(t, n, name).Messages; got != 2 {
-		t.Errorf("%d messages are there: the line that was not ended is none", got)
+	if got := showSubscription(t, n, name).Messages; got != 2 {
+		t.Errorf("%d messages stored, want 2 without the incomplete line", got)
 	}
 }

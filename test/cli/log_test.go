@@ -46,7 +46,7 @@ func TestG08NodeDoesNotDependOnItsLogReader(t *testing.T) {
 			exited := make(chan error, 1)
 			go func() { exited <- node.Wait() }()
 
-			client := http.Client{Timeout: patience}
+			client := http.Client{Timeout: timeout}
 			get := func(path string) (status int, body string) {
 				resp, err := client.Get("http://" + adminAddr + path)
 				if err != nil {
@@ -56,7 +56,7 @@ func TestG08NodeDoesNotDependOnItsLogReader(t *testing.T) {
 				b, _ := io.ReadAll(resp.Body)
 				return resp.StatusCode, string(b)
 			}
-			proc.Eventually(t, patience, func() bool {
+			proc.Eventually(t, timeout, func() bool {
 				status, _ := get("/readyz")
 				return status == http.StatusOK
 			}, func() string { return "the node is not ready" })
@@ -73,7 +73,7 @@ func TestG08NodeDoesNotDependOnItsLogReader(t *testing.T) {
 				if err != nil {
 					t.Errorf("the node exited with %v", err)
 				}
-			case <-time.After(patience):
+			case <-time.After(timeout):
 				t.Error("the node does not exit")
 			}
 		})

@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-// The policy is read, changed in a file, compared, tried and applied, each at another node, and explained.
+// TestPolicy gets, edits, diffs, dry-runs, applies and explains a policy, using different nodes.
 func TestPolicy(t *testing.T) {
 	nodes := shared.For(t).Nodes
 	a, b, c := nodes[0], nodes[1], nodes[2]
@@ -16,7 +16,7 @@ func TestPolicy(t *testing.T) {
 	run(t, a, "pub", address, "x", "--count", "3")
 
 	before := run(t, a, "policy", "get")
-	wants(t, before, "version: ", `- pattern: "strict/#"`, "allow-reject: true")
+	wantContains(t, before, "version: ", `- pattern: "strict/#"`, "allow-reject: true")
 	file := filepath.Join(t.TempDir(), "policy.yaml")
 	write := func(text string) {
 		t.Helper()
@@ -26,44 +26,44 @@ func TestPolicy(t *testing.T) {
 	}
 	write(before)
 	if out := run(t, b, "policy", "diff", "-f", file); out != "" {
-		t.Errorf("what was read differs from what is in force:\n%s", out)
+		t.Errorf("diff of the unchanged policy:\n%s", out)
 	}
-	wants(t, run(t, b, "policy", "apply", "-f", file), "policy unchanged")
+	wantContains(t, run(t, b, "policy", "apply", "-f", file), "policy unchanged")
 	write(before + "  - pattern: \"" + address + "\"\n    max-messages: 2\n")
 	t.Cleanup(func() {
-		_, rest, _ := strings.Cut(before, "\n") // without its version
+		_, rest, _ := strings.Cut(before, "\n") // drop the version line
 		write(rest)
 		run(t, a, "policy", "apply", "-f", file)
 	})
 
 	out, err := b.Command("policy", "diff", "-f", file)
 	if err == nil || !strings.Contains(err.Error(), "exit status 1") {
-		t.Errorf("a difference ends with %v", err)
+		t.Errorf("diff of a changed policy: got %v, want exit status 1", err)
 	}
-	wants(t, out, "+++ "+file, " addresses:\n", `+  - pattern: "`+address+`"`, "+    max-messages: 2\n")
-	wants(t, run(t, c, "policy", "apply", "-f", file, "--dry-run"), "+    max-messages: 2\n", name, "max-messages", "100000", "messages given up at once: 1", "nothing has been changed (dry run)")
-	if s := show(t, a, name); s.Messages != 3 || s.Limits.MaxMessages != 100_000 {
-		t.Errorf("after a dry run: %+v", s)
+	wantContains(t, out, "+++ "+file, " addresses:\n", `+  - pattern: "`+address+`"`, "+    max-messages: 2\n")
+	wantContains(t, run(t, c, "policy", "apply", "-f", file, "--dry-run"), "+    max-messages: 2\n", name, "max-messages", "100000", "messages given up at once: 1", "nothing has been changed (dry run)")
+	if s := showSubscription(t, a, name); s.Messages != 3 || s.Limits.MaxMessages != 100_000 {
+		t.Errorf("subscription after a dry run = %+v", s)
 	}
-	fails(t, c, 2, []string{"gives up 1 messages", "--yes"}, "policy", "apply", "-f", file)
-	if s := show(t, a, name); s.Messages != 3 {
-		t.Errorf("nobody has said yes: %+v", s)
+	wantFailure(t, c, 2, []string{"gives up 1 messages", "--yes"}, "policy", "apply", "-f", file)
+	if s := showSubscription(t, a, name); s.Messages != 3 {
+		t.Errorf("subscription after apply without --yes = %+v", s)
 	}
-	wants(t, run(t, c, "policy", "apply", "-f", file, "--yes"), "+    max-messages: 2\n", "messages given up at once: 1", "policy applied, version ")
-	wants(t, run(t, a, "policy", "ls"), "PATTERN", address, "max-messages: 2", "strict/#")
-	wants(t, run(t, b, "policy", "explain", address), `the rule of "`+address+`" counts, the only one`, "max-messages", "rule", "built in", "max-messages 2,")
-	wants(t, run(t, b, "policy", "explain", "strict/x", "-o", "json"), `"rule": "strict/#"`, `"from": "rule"`)
-	wants(t, run(t, b, "policy", "get", "-o", "json"), `"pattern": "`+address+`"`)
+	wantContains(t, run(t, c, "policy", "apply", "-f", file, "--yes"), "+    max-messages: 2\n", "messages given up at once: 1", "policy applied, version ")
+	wantContains(t, run(t, a, "policy", "ls"), "PATTERN", address, "max-messages: 2", "strict/#")
+	wantContains(t, run(t, b, "policy", "explain", address), `the rule of "`+address+`" counts, the only one`, "max-messages", "rule", "built in", "max-messages 2,")
+	wantContains(t, run(t, b, "policy", "explain", "strict/x", "-o", "json"), `"rule": "strict/#"`, `"from": "rule"`)
+	wantContains(t, run(t, b, "policy", "get", "-o", "json"), `"pattern": "`+address+`"`)
 
 	write(before + "  - {pattern: x, max-messages: 9}\n")
-	fails(t, a, 1, []string{"the policy has changed"}, "policy", "apply", "-f", file) // made from the one before
+	wantFailure(t, a, 1, []string{"the policy has changed"}, "policy", "apply", "-f", file) // stale version
 	write("addresses:\n  - pattern: x\n    max-age: 5\n")
-	fails(t, a, 1, []string{file + ":3:14", "max-age", "not a duration"}, "policy", "apply", "-f", file)
-	fails(t, a, 2, []string{"max-age"}, "policy", "diff", "-f", file)
-	fails(t, a, 2, []string{"yaml"}, "policy", "ls", "-o", "yaml")
+	wantFailure(t, a, 1, []string{file + ":3:14", "max-age", "not a duration"}, "policy", "apply", "-f", file)
+	wantFailure(t, a, 2, []string{"max-age"}, "policy", "diff", "-f", file)
+	wantFailure(t, a, 2, []string{"yaml"}, "policy", "ls", "-o", "yaml")
 }
 
-// A configuration is checked without being used.
+// TestConfigCheck checks that `config check` validates a configuration file.
 func TestConfigCheck(t *testing.T) {
 	n := shared.For(t).Nodes[0]
 	file := filepath.Join(t.TempDir(), "node.yaml")
@@ -78,9 +78,9 @@ func TestConfigCheck(t *testing.T) {
 			t.Fatal(err)
 		}
 		if want == "" {
-			wants(t, run(t, n, "config", "check", file), "node x, alone", "AMQP at 127.0.0.1:5672")
+			wantContains(t, run(t, n, "config", "check", file), "node x, alone", "AMQP at 127.0.0.1:5672")
 		} else {
-			fails(t, n, 1, []string{want}, "config", "check", file)
+			wantFailure(t, n, 1, []string{want}, "config", "check", file)
 		}
 	}
 }

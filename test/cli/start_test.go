@@ -16,7 +16,7 @@ import (
 
 // serveCommand returns a command that runs a small node after the shell command setup.
 func serveCommand(t *testing.T, setup, data string, args ...string) *exec.Cmd {
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), timeout)
 	t.Cleanup(cancel)
 	return exec.CommandContext(ctx, "sh", append([]string{"-c", setup + `; exec "$@"`, "sh", proc.Binary(t), "serve",
 		"--data", data, "--amqp.listen", "127.0.0.1:0", "--admin.listen", "127.0.0.1:0", "--disk.reserve", "1MiB"},
@@ -48,20 +48,20 @@ func TestHangupAndFailedStarts(t *testing.T) {
 	log, err := os.Create(path("log"))
 	must(err)
 	defer log.Close()
-	logged := func(want string) {
+	waitForLog := func(want string) {
 		t.Helper()
 		read := func() string { text, _ := os.ReadFile(log.Name()); return string(text) }
-		proc.Eventually(t, patience, func() bool { return strings.Contains(read(), want) },
+		proc.Eventually(t, timeout, func() bool { return strings.Contains(read(), want) },
 			func() string { return "the log lacks " + want + ":\n" + read() })
 	}
-	refused := func(setup, data string, args []string, want ...string) {
+	wantStartFailure := func(setup, data string, args []string, want ...string) {
 		t.Helper()
 		cmd := serveCommand(t, setup, data, args...)
 		out, _ := cmd.CombinedOutput()
 		if code := cmd.ProcessState.ExitCode(); code != proc.ExitFailed {
 			t.Errorf("%s %v: exit code %d: %s", data, args, code, out)
 		}
-		wants(t, string(out), want...)
+		wantContains(t, string(out), want...)
 	}
 
 	// The node blocks on its configuration file, a pipe, so the first SIGHUP arrives during start-up.
@@ -75,21 +75,21 @@ func TestHangupAndFailedStarts(t *testing.T) {
 	_, err = config.WriteString("node: a\n")
 	must(err)
 	must(config.Close())
-	logged("the open file limit lowers amqp.max-connections")
-	logged(`msg="reloaded certificates" setting=amqp.tls changed=false`)
+	waitForLog("the open file limit lowers amqp.max-connections")
+	waitForLog(`msg="reloaded certificates" setting=amqp.tls changed=false`)
 
-	refused(":", path("data"), nil, "data directory is in use", path("data"), "stop the process")
+	wantStartFailure(":", path("data"), nil, "data directory is in use", path("data"), "stop the process")
 
 	must(os.WriteFile(path("a.key"), []byte("truncated"), 0o600))
 	must(node.Process.Signal(syscall.SIGHUP))
-	logged("cannot reload certificates; the previous ones stay in use")
+	waitForLog("cannot reload certificates; the previous ones stay in use")
 	must(node.Process.Signal(syscall.SIGTERM))
 	must(node.Wait())
 
-	refused(":", path("data"), []string{"--node", "b"}, `belongs to node "a"`, "set node and cluster.id")
-	refused(":", path("log"), nil, "not a directory", "set data to a directory")
-	refused("ulimit -n 64", path("new"), nil, "open file limit is 64", "ulimit -n")
-	refused(":", path("new"), []string{"--amqp.listen", "192.0.2.1:5672"}, "amqp.listen", "does not belong to this machine")
-	refused(":", path("new"), []string{"--amqp.tls.cert", path("a.crt"), "--amqp.tls.key", path("b.key")},
+	wantStartFailure(":", path("data"), []string{"--node", "b"}, `belongs to node "a"`, "set node and cluster.id")
+	wantStartFailure(":", path("log"), nil, "not a directory", "set data to a directory")
+	wantStartFailure("ulimit -n 64", path("new"), nil, "open file limit is 64", "ulimit -n")
+	wantStartFailure(":", path("new"), []string{"--amqp.listen", "192.0.2.1:5672"}, "amqp.listen", "does not belong to this machine")
+	wantStartFailure(":", path("new"), []string{"--amqp.tls.cert", path("a.crt"), "--amqp.tls.key", path("b.key")},
 		"amqp.tls", path("b.key"), "does not match")
 }

@@ -1,5 +1,5 @@
-// Package demo runs `posthouse demo` as a newcomer does, and looks at what it leaves behind. The demo's own run, to the end and
-// without flags, is the CI's.
+// Package demo tests how `posthouse demo` exits and what it leaves behind. A complete run without flags is a separate
+// CI step.
 package demo
 
 import (
@@ -20,7 +20,7 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-const patience = 90 * time.Second
+const timeout = 90 * time.Second
 
 func TestMain(m *testing.M) {
 	code := m.Run()
@@ -28,24 +28,24 @@ func TestMain(m *testing.M) {
 	os.Exit(code)
 }
 
-// running is a demo under way, whose temporary directory is the test's own.
-type running struct {
-	t     *testing.T
-	tmp   string
-	cmd   *exec.Cmd
-	lines chan string // of stdout; closed at its end
-	errs  *bytes.Buffer
+// demo is a running `posthouse demo` with its own temporary directory.
+type demo struct {
+	t      *testing.T
+	tmp    string
+	cmd    *exec.Cmd
+	lines  chan string // stdout; closed at EOF
+	stderr *bytes.Buffer
 }
 
-func start(t *testing.T, binary string, args ...string) *running {
+func start(t *testing.T, binary string, args ...string) *demo {
 	t.Helper()
 	if _, err := os.Stat("/proc/self/cmdline"); err != nil {
-		t.Skip("there is no /proc to look for processes in")
+		t.Skip("finding processes requires /proc")
 	}
 	tmp := t.TempDir()
-	d := &running{t: t, tmp: tmp, cmd: exec.Command(binary, append([]string{"demo"}, args...)...), lines: make(chan string, 1<<12), errs: &bytes.Buffer{}}
+	d := &demo{t: t, tmp: tmp, cmd: exec.Command(binary, append([]string{"demo"}, args...)...), lines: make(chan string, 1<<12), stderr: &bytes.Buffer{}}
 	d.cmd.Env = append(os.Environ(), "TMPDIR="+tmp)
-	d.cmd.Stderr = d.errs
+	d.cmd.Stderr = d.stderr
 	out, err := d.cmd.StdoutPipe()
 	if err != nil {
 		t.Fatal(err)
@@ -68,31 +68,31 @@ func start(t *testing.T, binary string, args ...string) *running {
 	return d
 }
 
-// until reads what the demo prints up to a line that begins with the text, and returns all of it.
-func (d *running) until(text string) string {
+// readUntil returns the demo's output up to and including the first line that starts with text.
+func (d *demo) readUntil(text string) string {
 	d.t.Helper()
 	var all strings.Builder
-	for deadline := time.After(patience); ; {
+	for deadline := time.After(timeout); ; {
 		select {
 		case line, ok := <-d.lines:
 			if !ok {
-				d.t.Fatalf("the demo has ended without saying %q:\n%s\n%s", text, all.String(), d.errs)
+				d.t.Fatalf("demo exited without printing %q:\n%s\n%s", text, all.String(), d.stderr)
 			}
 			all.WriteString(line + "\n")
 			if strings.HasPrefix(strings.TrimSpace(line), text) {
 				return all.String()
 			}
 		case <-deadline:
-			d.t.Fatalf("the demo does not say %q:\n%s", text, all.String())
+			d.t.Fatalf("timed out waiting for the demo to print %q:\n%s", text, all.String())
 		}
 	}
 }
 
-// wait waits for its end and returns the exit code, and what else it has printed.
-func (d *running) wait() (code int, out string) {
+// wait waits for the demo to exit and returns its exit code and remaining output.
+func (d *demo) wait() (code int, out string) {
 	d.t.Helper()
 	var all strings.Builder
-	for deadline := time.After(patience); ; {
+	for deadline := time.After(timeout); ; {
 		select {
 		case line, ok := <-d.lines:
 			if ok {
@@ -106,16 +106,16 @@ func (d *running) wait() (code int, out string) {
 			}
 			return d.cmd.ProcessState.ExitCode(), all.String()
 		case <-deadline:
-			d.t.Fatalf("the demo does not end:\n%s", all.String())
+			d.t.Fatalf("demo did not exit:\n%s", all.String())
 		}
 	}
 }
 
-// processes are those that have something in the demo's temporary directory on their command line.
-func (d *running) processes() []int { return processesWith(d.tmp) }
+// processes returns the IDs of the processes whose command line mentions the demo's temporary directory.
+func (d *demo) processes() []int { return processesWith(d.tmp) }
 
-// left is what is in the demo's temporary directory.
-func (d *running) left() []string {
+// files returns the names in the demo's temporary directory.
+func (d *demo) files() []string {
 	entries, err := os.ReadDir(d.tmp)
 	if err != nil {
 		d.t.Fatal(err)
@@ -127,14 +127,15 @@ func (d *running) left() []string {
 	return names
 }
 
-func (d *running) wantNothingLeft() {
+func (d *demo) wantCleanedUp() {
 	d.t.Helper()
-	if pids, names := d.processes(), d.left(); len(pids) > 0 || len(names) > 0 {
+	if pids, names := d.processes(), d.files(); len(pids) > 0 || len(names) > 0 {
 		d.t.Errorf("processes %v and files %v are left behind", pids, names)
 	}
 }
 
-// Ctrl-C at any point ends everything, leaves nothing behind, and is no success.
+// TestCtrlC checks that an interrupt at any stage stops all processes, removes all files, and yields a nonzero exit
+// code.
 func TestCtrlC(t *testing.T) {
 	for _, at := range []struct {
 		text string
@@ -146,21 +147,21 @@ func TestCtrlC(t *testing.T) {
 	}[:testenv.Size(2, 6)] {
 		t.Run(strings.Join(append(at.args, at.text), " "), func(t *testing.T) {
 			d := start(t, proc.Binary(t), append([]string{"--messages", "3000"}, at.args...)...)
-			d.until(at.text)
+			d.readUntil(at.text)
 			if err := d.cmd.Process.Signal(os.Interrupt); err != nil {
 				t.Fatal(err)
 			}
 			code, out := d.wait()
-			if code == 0 || !strings.Contains(d.errs.String(), "interrupted") {
-				t.Errorf("exit code %d, and it says %s%s", code, out, d.errs)
+			if code == 0 || !strings.Contains(d.stderr.String(), "interrupted") {
+				t.Errorf("exit code %d, output: %s%s", code, out, d.stderr)
 			}
-			d.wantNothingLeft()
+			d.wantCleanedUp()
 		})
 	}
 }
 
-// A cluster that is kept goes on, and the commands that are printed work, from anywhere, also when it was `go run` that has built the
-// program and has removed it. What it says to end it with ends it.
+// TestKeep checks that the cluster keeps running with --keep, and that the printed commands, including the one that
+// stops it, work from any directory. They must also work after `go run` has removed the binary.
 func TestKeep(t *testing.T) {
 	testenv.SoakOnly(t)
 	built := filepath.Join(t.TempDir(), "go-build4711", "b001", "exe")
@@ -172,46 +173,46 @@ func TestKeep(t *testing.T) {
 	d := start(t, binary, "--messages", "2000", "--keep")
 	code, out := d.wait()
 	if code != 0 {
-		t.Fatalf("exit code %d\n%s%s", code, out, d.errs)
+		t.Fatalf("exit code %d\n%s%s", code, out, d.stderr)
 	}
 	if err := os.RemoveAll(built); err != nil {
 		t.Fatal(err)
 	}
 	if n := len(d.processes()); n != 2 {
-		t.Errorf("%d nodes go on, not the 2 that were not killed", n)
+		t.Errorf("%d nodes running, want the 2 that were not killed", n)
 	}
 	if _, running, _ := strings.Cut(out, "is still running"); strings.Count(running, "   amqp://") != 2 {
-		t.Errorf("the endpoints are not those of the 2 nodes that run:%s", running)
+		t.Errorf("want the endpoints of 2 running nodes, got:%s", running)
 	}
 	_, commands, _ := strings.Cut(out, "Three commands to try:\n")
-	commands, end, found := strings.Cut(commands, "To end it: ")
+	commands, stop, found := strings.Cut(commands, "To end it: ")
 	list := strings.Split(strings.TrimSpace(commands), "\n")
 	if !found || len(list) != 3 {
-		t.Fatalf("there are not three commands in\n%s", out)
+		t.Fatalf("want three commands in:\n%s", out)
 	}
 	status, sub, pub := list[0], list[1], list[2]
 	if out := shell(t, status); !strings.Contains(out, "shard 1") {
-		t.Errorf("%s\nsays %s", status, out)
+		t.Errorf("%s\nprinted %s", status, out)
 	}
-	shell(t, sub+" --idle 1ms") // it subscribes and leaves
+	shell(t, sub+" --idle 1ms") // creates the subscription and detaches
 	shell(t, pub)
 	if out := shell(t, sub+" --count 1"); !strings.Contains(out, "hello") {
-		t.Errorf("%s\nsays %s", sub, out)
+		t.Errorf("%s\nprinted %s", sub, out)
 	}
-	shell(t, strings.TrimSpace(end))
-	proc.Eventually(t, patience, func() bool { return len(d.processes()) == 0 }, func() string { return "the nodes go on" })
-	d.wantNothingLeft()
+	shell(t, strings.TrimSpace(stop))
+	proc.Eventually(t, timeout, func() bool { return len(d.processes()) == 0 }, func() string { return "nodes are still running" })
+	d.wantCleanedUp()
 }
 
-// shell runs a command line as it was printed, in a directory that has nothing to do with it.
+// shell runs a command line in an empty directory and returns its output.
 func shell(t *testing.T, line string) string {
 	t.Helper()
 	cmd := exec.Command("sh", "-c", line)
 	cmd.Dir = t.TempDir()
-	var out, errs bytes.Buffer
-	cmd.Stdout, cmd.Stderr = &out, &errs
+	var out, stderr bytes.Buffer
+	cmd.Stdout, cmd.Stderr = &out, &stderr
 	if err := cmd.Run(); err != nil {
-		t.Fatalf("%s: %v\n%s%s", line, err, &out, &errs)
+		t.Fatalf("%s: %v\n%s%s", line, err, &out, &stderr)
 	}
 	return out.String()
 }
@@ -235,7 +236,7 @@ func copyFile(t *testing.T, to, from string) {
 	}
 }
 
-// processesWith finds processes by a part of their command line.
+// processesWith returns the IDs of the processes whose command line contains part.
 func processesWith(part string) []int {
 	entries, _ := os.ReadDir("/proc")
 	var pids []int

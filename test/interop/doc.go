@@ -1,9 +1,10 @@
-// Package interop holds tests with clients that others have written, against a real cluster of three nodes: Qpid Proton's
-// libraries for Python, C and C++ and go-amqp, with their plain defaults, and OpenStack's oslo.messaging.
+// Package interop tests third-party clients against a three-node cluster: Qpid Proton for Python, C and C++ and
+// go-amqp, all with default settings, and OpenStack's oslo.messaging.
 //
-// Each client is a peer: testdata/peer.py, peer.c, peer.cpp and a go-amqp client in the test process take the same
-// commands and tell the same events, so that one test is written once and played with each library. Whatever a test did
-// not ask for, such as a link that ends, a connection that is lost or an error that a library logs, fails it.
+// Each library is wrapped in a peer. The programs testdata/peer.py, peer.c and peer.cpp and an in-process go-amqp
+// client accept the same commands and report the same events, so a test is written once and runs with each library. Any
+// event that a test does not expect fails it, such as a detached link, a lost connection or an error that a library
+// logs.
 //
 // The tests need the build tag "external": go test -tags external ./test/interop.
 package interop

@@ -12,94 +12,97 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// subscription asks the API about a subscription, by container-id and link name.
+// subscription fetches a subscription from the admin API by container ID and link name.
 func subscription(n *proc.Node, container, link string) (admin.Subscription, error) {
-	return named(n, container+"/"+link)
+	return namedSubscription(n, container+"/"+link)
 }
 
-func named(n *proc.Node, name string) (admin.Subscription, error) {
+func namedSubscription(n *proc.Node, name string) (admin.Subscription, error) {
 	var s admin.Subscription
 	err := n.Get(admin.PathSubscriptions+"/"+url.PathEscape(name), &s)
 	return s, err
 }
 
-// until waits until the API's figures of a subscription are as they must be.
-func until(t *testing.T, n *proc.Node, container, link, what string, ok func(admin.Subscription) bool) {
+// waitSubscription polls the admin API until the subscription satisfies ok.
+func waitSubscription(t *testing.T, n *proc.Node, container, link, what string, ok func(admin.Subscription) bool) {
 	t.Helper()
-	untilNamed(t, n, container+"/"+link, what, ok)
+	waitNamedSubscription(t, n, container+"/"+link, what, ok)
 }
 
-func untilNamed(t *testing.T, n *proc.Node, name, what string, ok func(admin.Subscription) bool) {
+func waitNamedSubscription(t *testing.T, n *proc.Node, name, what string, ok func(admin.Subscription) bool) {
 	t.Helper()
 	var s admin.Subscription
 	var err error
-	proc.Eventually(t, patience, func() bool {
-		s, err = named(n, name)
+	proc.Eventually(t, timeout, func() bool {
+		s, err = namedSubscription(n, name)
 		return err == nil && ok(s)
-	}, func() string { return what + ": " + showSubscription(s, err) })
+	}, func() string { return what + ": " + formatSubscription(s, err) })
 }
 
-func showSubscription(s admin.Subscription, err error) string {
+func formatSubscription(s admin.Subscription, err error) string {
 	if err != nil {
 		return err.Error()
 	}
-	return fmt.Sprintf("captured %d, confirmed %d, given up %d %v, backlog %d, in flight %d, link at node %q", s.Enqueued, s.Acknowledged, s.Dropped, s.Causes, s.Messages, s.InFlight, s.AttachedNode)
+	return fmt.Sprintf("enqueued %d, acknowledged %d, dropped %d %v, backlog %d, in flight %d, attached at %q",
+		s.Enqueued, s.Acknowledged, s.Dropped, s.Causes, s.Messages, s.InFlight, s.AttachedNode)
 }
 
-// gone tells whether there is no such subscription.
-func gone(t *testing.T, n *proc.Node, container, link string) {
+// wantNoSubscription fails the test if the subscription exists.
+func wantNoSubscription(t *testing.T, n *proc.Node, container, link string) {
 	t.Helper()
 	s, err := subscription(n, container, link)
-	var answer *admin.Error
-	if !errors.As(err, &answer) || answer.Condition != "amqp:not-found" {
-		t.Errorf("subscription %s/%s is still there: %s", container, link, showSubscription(s, err))
+	var apiErr *admin.Error
+	if !errors.As(err, &apiErr) || apiErr.Condition != "amqp:not-found" {
+		t.Errorf("subscription %s/%s still exists: %s", container, link, formatSubscription(s, err))
 	}
 }
 
-func confirmed(n uint64) func(admin.Subscription) bool {
+// allAcked returns a predicate that holds when exactly n messages were enqueued and all are acknowledged.
+func allAcked(n uint64) func(admin.Subscription) bool {
 	return func(s admin.Subscription) bool { return s.Messages == 0 && s.Acknowledged == n && s.Enqueued == n }
 }
 
-// TestDurable: a durable subscription, made the standard way, is left, is there at another node, and ends when it is
-// closed. Nothing is missing, and nothing comes twice.
+// TestDurable checks that a standard durable subscription survives a detach, resumes at another node without loss or
+// duplicates, and is deleted when its link is closed.
 func TestDurable(t *testing.T) {
 	a, b, c := cluster(t)
-	each(t, func(t *testing.T, l library) {
+	forEachLibrary(t, func(t *testing.T, l library) {
 		container, address := unique("durable"), unique("durable.topic")
 		p := l.start(t, container)
 		p.connect("pub", b)
 		p.sender("pub", "to", address)
 
 		p.connect("1", a)
-		e := p.receiver("1", "news", address, "durable=1")
+		e := p.receiver("1", "sub", address, "durable=1")
 		if s := e.Terminus; s.Address != address || l.name != "go-amqp" && (s.Durable != 2 || s.Expiry != "never") {
-			t.Errorf("the node says that the source is %+v", s)
+			t.Errorf("attach response has source %+v", s)
 		}
 		p.publish("to", 1, 5)
-		p.new("news", 1, 5)
-		p.detach("news")
+		p.wantNew("sub", 1, 5)
+		p.detach("sub")
 
 		p.publish("to", 6, 40)
 		p.connect("2", c)
-		p.receiver("2", "news", address, "durable=1")
-		p.new("news", 6, 40)
-		until(t, a, container, "news", "40 messages confirmed", confirmed(40))
+		p.receiver("2", "sub", address, "durable=1")
+		p.wantNew("sub", 6, 40)
+		waitSubscription(t, a, container, "sub", "40 acknowledged", allAcked(40))
 
-		p.disconnect("2") // leaves, too
-		// What meets its link before the shard has heard of that may have been seen, and says so when it comes again.
-		until(t, a, container, "news", "nobody attached", func(s admin.Subscription) bool { return s.AttachedNode == "" })
+		p.disconnect("2") // also detaches
+		// A message that is published before the shard learns of the detach may be sent to the old link, and would then
+		// be marked as redelivered.
+		waitSubscription(t, a, container, "sub", "no consumer attached", func(s admin.Subscription) bool { return s.AttachedNode == "" })
 		p.publish("to", 41, 45)
-		p.receiver("1", "news", address, "durable=1")
-		p.new("news", 41, 45)
-		until(t, b, container, "news", "45 messages confirmed", confirmed(45))
+		p.receiver("1", "sub", address, "durable=1")
+		p.wantNew("sub", 41, 45)
+		waitSubscription(t, b, container, "sub", "45 acknowledged", allAcked(45))
 
-		p.close("news") // unsubscribes
-		gone(t, c, container, "news")
+		p.close("sub") // unsubscribes
+		wantNoSubscription(t, c, container, "sub")
 		p.publish("to", 46, 46)
-		p.receiver("1", "news", address, "durable=1")
+		p.receiver("1", "sub", address, "durable=1")
 		p.publish("to", 47, 47)
-		p.new("news", 47, 47)
-		p.close("news")
+		p.wantNew("sub", 47, 47)
+		p.close("sub")
 
 		p.disconnect("1")
 		p.disconnect("pub")
@@ -107,10 +110,11 @@ func TestDurable(t *testing.T) {
 	})
 }
 
-// TestSelector: a durable subscription holds what its selector selects, also while nobody is attached; who selects otherwise next time has another subscription.
+// TestSelector checks that a durable subscription stores only the messages that match its selector, also while
+// detached, and that attaching with a different selector replaces the subscription.
 func TestSelector(t *testing.T) {
 	a, b, c := cluster(t)
-	each(t, func(t *testing.T, l library) {
+	forEachLibrary(t, func(t *testing.T, l library) {
 		container, address := unique("selector"), unique("selector.topic")
 		p := l.start(t, container)
 		p.connect("pub", b)
@@ -120,26 +124,29 @@ func TestSelector(t *testing.T) {
 		const some = "amqp.message_id LIKE 'm_' OR amqp.message_id LIKE 'm2_'"
 		p.receiver("1", "some", address, "durable=1", "selector="+some)
 		p.publish("to", 1, 15)
-		p.new("some", 1, 9)
-		left := func() {
+		p.wantNew("some", 1, 9)
+		detach := func() {
 			t.Helper()
 			p.detach("some")
-			until(t, a, container, "some", "nobody attached", func(s admin.Subscription) bool { return s.AttachedNode == "" }) // else what comes may have been seen
+			// otherwise later messages may be marked as redelivered
+			waitSubscription(t, a, container, "some",
+				"no consumer attached", func(s admin.Subscription) bool { return s.AttachedNode == "" })
 		}
-		left()
+		detach()
 		p.publish("to", 16, 40)
-		until(t, c, container, "some", "10 messages for later", func(s admin.Subscription) bool { return s.Selector == some && s.Messages == 10 && s.Enqueued == 19 })
+		waitSubscription(t, c, container, "some",
+			"10 stored", func(s admin.Subscription) bool { return s.Selector == some && s.Messages == 10 && s.Enqueued == 19 })
 		p.connect("2", c)
 		p.receiver("2", "some", address, "durable=1", "selector="+some)
-		p.new("some", 20, 29)
-		until(t, a, container, "some", "19 messages confirmed", confirmed(19))
-		left()
+		p.wantNew("some", 20, 29)
+		waitSubscription(t, a, container, "some", "19 acknowledged", allAcked(19))
+		detach()
 
 		p.receiver("2", "some", address, "durable=1", "selector=amqp.message_id LIKE 'm4_'")
 		p.publish("to", 41, 52)
-		p.new("some", 41, 49)
+		p.wantNew("some", 41, 49)
 		p.close("some")
-		p.new("all", 1, 52)
+		p.wantNew("all", 1, 52)
 		p.close("all")
 		for _, conn := range []string{"1", "2", "pub"} {
 			p.disconnect(conn)
@@ -148,7 +155,8 @@ func TestSelector(t *testing.T) {
 	})
 }
 
-// TestDurableAcrossLibraries: a subscription belongs to container-id and link name, whatever client has them.
+// TestDurableAcrossLibraries checks that container ID and link name identify a subscription regardless of the client
+// library.
 func TestDurableAcrossLibraries(t *testing.T) {
 	a, b, c := cluster(t)
 	nodes := []*proc.Node{a, b, c}
@@ -156,52 +164,53 @@ func TestDurableAcrossLibraries(t *testing.T) {
 	publisher := startGo(t, unique("publisher"))
 	publisher.connect("pub", a)
 	publisher.sender("pub", "to", address)
-	next, played := 1, 0
+	next, rounds := 1, 0
 	for i, l := range libraries {
 		t.Run(l.name, func(t *testing.T) {
 			p := l.start(t, container)
 			p.connect("1", nodes[i%len(nodes)])
-			p.receiver("1", "news", address, "durable=1")
-			p.new("news", next-5*min(played, 1), next-1) // what was published after the one before had left
+			p.receiver("1", "sub", address, "durable=1")
+			p.wantNew("sub", next-5*min(rounds, 1), next-1) // published after the previous library detached
 			publisher.publish("to", next, next+4)
-			p.new("news", next, next+4)
-			p.detach("news")
+			p.wantNew("sub", next, next+4)
+			p.detach("sub")
 			p.disconnect("1")
 			p.finish()
 			publisher.publish("to", next+5, next+9)
-			next, played = next+10, played+1
+			next, rounds = next+10, rounds+1
 		})
 	}
-	until(t, a, container, "news", "the last 5 messages left", func(s admin.Subscription) bool { return s.Messages == 5 && s.Enqueued == uint64(10*played) })
+	waitSubscription(t, a, container, "sub",
+		"5 stored", func(s admin.Subscription) bool { return s.Messages == 5 && s.Enqueued == uint64(10*rounds) })
 	publisher.finish()
 }
 
-// TestTakeOver: the same subscription attached elsewhere goes there at once. The first client is told so, and its answer
-// to that does not delete anything.
-func TestTakeOver(t *testing.T) {
+// TestLinkStealing checks that a second attach takes over a subscription immediately. The first client gets
+// amqp:link:stolen, and its detach in response does not delete the subscription.
+func TestLinkStealing(t *testing.T) {
 	a, b, c := cluster(t)
-	each(t, func(t *testing.T, l library) {
+	forEachLibrary(t, func(t *testing.T, l library) {
 		container, address := unique("takeover"), unique("takeover.topic")
 		first, second := l.start(t, container), l.start(t, container)
 		first.connect("1", a)
-		first.receiver("1", "news", address, "durable=1")
+		first.receiver("1", "sub", address, "durable=1")
 		second.connect("pub", c)
 		second.sender("pub", "to", address)
 		second.publish("to", 1, 3)
-		first.new("news", 1, 3)
-		until(t, a, container, "news", "3 messages confirmed", confirmed(3))
+		first.wantNew("sub", 1, 3)
+		waitSubscription(t, a, container, "sub", "3 acknowledged", allAcked(3))
 
 		second.connect("2", b)
-		second.receiver("2", "news", address, "durable=1")
-		if e := first.awaitLink("error", "news"); e.Condition != "amqp:link:stolen" {
-			t.Errorf("the first client was told: %s", e)
+		second.receiver("2", "sub", address, "durable=1")
+		if e := first.awaitLink("error", "sub"); e.Condition != "amqp:link:stolen" {
+			t.Errorf("first client got %s, want amqp:link:stolen", e)
 		}
 		second.publish("to", 4, 9)
-		second.new("news", 4, 9)
+		second.wantNew("sub", 4, 9)
 		first.disconnect("1")
 		second.publish("to", 10, 12)
-		second.new("news", 10, 12)
-		until(t, a, container, "news", "12 messages confirmed", confirmed(12))
+		second.wantNew("sub", 10, 12)
+		waitSubscription(t, a, container, "sub", "12 acknowledged", allAcked(12))
 		second.disconnect("2")
 		second.disconnect("pub")
 		first.finish()

@@ -17,34 +17,34 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 )
 
-// gopher is a go-amqp client that takes the commands of peer.py and tells the same events.
-type gopher struct {
+// goClient is a go-amqp client with the same commands and events as testdata/peer.py.
+type goClient struct {
 	container string
 	ctx       context.Context
 	cancel    context.CancelFunc
-	running   sync.WaitGroup
-	heard     chan event
+	wg        sync.WaitGroup
+	events    chan event
 
 	mu        sync.Mutex
 	conns     map[string]*goamqp.Conn
-	sessions  map[string]*goamqp.Session // of links
+	sessions  map[string]*goamqp.Session // by link name
 	receivers map[string]*goamqp.Receiver
 	senders   map[string]*goamqp.Sender
-	held      map[string]*goamqp.Message // link, tab, message id
-	leaving   map[any]bool               // connections and receivers that are being ended
+	unsettled map[string]*goamqp.Message // by link name + "\t" + message ID
+	closing   map[any]bool               // connections and receivers that the test is closing
 }
 
 func startGo(t *testing.T, container string) *peer {
 	t.Helper()
-	g := &gopher{container: container, heard: make(chan event, 1<<12),
+	g := &goClient{container: container, events: make(chan event, 1<<12),
 		conns: map[string]*goamqp.Conn{}, sessions: map[string]*goamqp.Session{}, receivers: map[string]*goamqp.Receiver{},
-		senders: map[string]*goamqp.Sender{}, held: map[string]*goamqp.Message{}, leaving: map[any]bool{}}
-	g.ctx, g.cancel = context.WithTimeout(t.Context(), 5*patience)
+		senders: map[string]*goamqp.Sender{}, unsettled: map[string]*goamqp.Message{}, closing: map[any]bool{}}
+	g.ctx, g.cancel = context.WithTimeout(t.Context(), 5*timeout)
 	t.Cleanup(g.quit)
-	return &peer{t: t, name: "go-amqp " + container, command: g.command, heard: g.heard, end: func() string { return "" }}
+	return &peer{t: t, name: "go-amqp " + container, command: g.command, events: g.events, exitError: func() string { return "" }}
 }
 
-func (g *gopher) command(line string) error {
+func (g *goClient) command(line string) error {
 	words := strings.Split(line, "\t")
 	args := map[string]string{}
 	for _, w := range words[1:] {
@@ -68,22 +68,22 @@ func (g *gopher) command(line string) error {
 	case "settle":
 		return g.settle(args)
 	case "detach":
-		return g.leave(args["link"], false)
+		return g.detach(args["link"], false)
 	case "close":
-		return g.leave(args["link"], true)
+		return g.detach(args["link"], true)
 	case "disconnect":
 		return g.disconnect(args["conn"])
 	case "kinds":
-		g.heard <- event{Event: "kinds", Kinds: slices.Sorted(maps.Keys(goKinds))}
+		g.events <- event{Event: "kinds", Kinds: slices.Sorted(maps.Keys(goKinds))}
 		return nil
 	case "quit":
 		g.quit()
 		return nil
 	}
-	return errors.New("no such operation")
+	return errors.New("unknown operation")
 }
 
-func (g *gopher) connect(args map[string]string) error {
+func (g *goClient) connect(args map[string]string) error {
 	o := &goamqp.ConnOptions{ContainerID: g.container}
 	switch args["sasl"] {
 	case "anonymous":
@@ -96,23 +96,23 @@ func (g *gopher) connect(args map[string]string) error {
 	}
 	conn, err := goamqp.Dial(g.ctx, args["url"], o)
 	if err != nil {
-		g.heard <- event{Event: "error", Conn: args["conn"], What: "transport error", Condition: conditionOf(err), Text: fmt.Sprint(err)}
+		g.events <- event{Event: "error", Conn: args["conn"], What: "transport error", Condition: conditionOf(err), Text: fmt.Sprint(err)}
 		return nil
 	}
 	g.mu.Lock()
 	g.conns[args["conn"]] = conn
 	g.mu.Unlock()
-	g.running.Go(func() {
+	g.wg.Go(func() {
 		<-conn.Done()
-		g.ended(conn, event{Event: "error", Conn: args["conn"], What: "the connection is lost"}, conn.Err())
+		g.reportEnd(conn, event{Event: "error", Conn: args["conn"], What: "connection lost"}, conn.Err())
 	})
-	g.heard <- event{Event: "connected", Conn: args["conn"]}
+	g.events <- event{Event: "connected", Conn: args["conn"]}
 	return nil
 }
 
-// session begins a session for one link: leaving a subscription is ending its session, since closing the link would
-// delete it.
-func (g *gopher) session(args map[string]string) (*goamqp.Session, error) {
+// session begins a session for a single link. go-amqp can detach without closing only by ending the session, and
+// closing the link would delete the subscription.
+func (g *goClient) session(args map[string]string) (*goamqp.Session, error) {
 	s, err := g.conns[args["conn"]].NewSession(g.ctx, nil)
 	g.mu.Lock()
 	g.sessions[args["link"]] = s
@@ -120,11 +120,11 @@ func (g *gopher) session(args map[string]string) (*goamqp.Session, error) {
 	return s, err
 }
 
-// leave ends a link by ending its session, or closes it first.
-func (g *gopher) leave(link string, closed bool) error {
+// detach ends the session of link. If closed is set, it closes the link first.
+func (g *goClient) detach(link string, closed bool) error {
 	g.mu.Lock()
 	r, s, session := g.receivers[link], g.senders[link], g.sessions[link]
-	g.leaving[r] = true
+	g.closing[r] = true
 	g.mu.Unlock()
 	var err error
 	kind := "detached"
@@ -139,29 +139,29 @@ func (g *gopher) leave(link string, closed bool) error {
 	if err = errors.Join(err, session.Close(g.ctx)); err != nil {
 		return err
 	}
-	g.heard <- event{Event: kind, Link: link}
+	g.events <- event{Event: kind, Link: link}
 	return nil
 }
 
-func (g *gopher) disconnect(name string) error {
+func (g *goClient) disconnect(name string) error {
 	g.mu.Lock()
 	conn := g.conns[name]
-	g.leaving[conn] = true
+	g.closing[conn] = true
 	for link, r := range g.receivers {
 		if g.sessions[link] != nil {
-			g.leaving[r] = true
+			g.closing[r] = true
 		}
 	}
 	g.mu.Unlock()
 	if err := conn.Close(); err != nil {
 		return err
 	}
-	g.heard <- event{Event: "disconnected", Conn: name}
+	g.events <- event{Event: "disconnected", Conn: name}
 	return nil
 }
 
-// quit drops what is left, as the end of a process would, and ends the events.
-func (g *gopher) quit() {
+// quit closes all connections, as process exit would, and then the event channel.
+func (g *goClient) quit() {
 	g.mu.Lock()
 	if g.conns == nil {
 		g.mu.Unlock()
@@ -170,34 +170,34 @@ func (g *gopher) quit() {
 	conns := g.conns
 	g.conns = nil
 	for _, c := range conns {
-		g.leaving[c] = true
+		g.closing[c] = true
 	}
 	for _, r := range g.receivers {
-		g.leaving[r] = true
+		g.closing[r] = true
 	}
 	g.mu.Unlock()
 	g.cancel()
 	for _, c := range conns {
 		c.Close()
 	}
-	g.running.Wait()
-	close(g.heard)
+	g.wg.Wait()
+	close(g.events)
 }
 
-// ended tells of an end, unless it was asked for.
-func (g *gopher) ended(what any, e event, err error) {
+// reportEnd reports that a connection or receiver has ended, unless the test closed it.
+func (g *goClient) reportEnd(what any, e event, err error) {
 	g.mu.Lock()
-	asked := g.leaving[what]
+	expected := g.closing[what]
 	g.mu.Unlock()
-	if asked {
+	if expected {
 		return
 	}
 	e.Condition, e.Text = conditionOf(err), fmt.Sprint(err)
-	g.heard <- e
+	g.events <- e
 }
 
-func (g *gopher) failed(link, what string, err error) {
-	g.heard <- event{Event: "error", Link: link, What: what, Condition: conditionOf(err), Text: fmt.Sprint(err)}
+func (g *goClient) reportError(link, what string, err error) {
+	g.events <- event{Event: "error", Link: link, What: what, Condition: conditionOf(err), Text: fmt.Sprint(err)}
 }
 
 func conditionOf(err error) string {

@@ -14,7 +14,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 )
 
-func (g *gopher) receiver(args map[string]string) error {
+func (g *goClient) receiver(args map[string]string) error {
 	link := args["link"]
 	session, err := g.session(args)
 	if err != nil {
@@ -25,7 +25,8 @@ func (g *gopher) receiver(args map[string]string) error {
 		o.SourceDurability, o.SourceExpiryPolicy = goamqp.DurabilityUnsettledState, goamqp.ExpiryPolicyNever
 	}
 	if n, err := strconv.Atoi(args["timeout"]); err == nil {
-		o.SourceDurability, o.SourceExpiryPolicy, o.SourceExpiryTimeout = goamqp.DurabilityUnsettledState, goamqp.ExpiryPolicyLinkDetach, uint32(n)
+		o.SourceDurability, o.SourceExpiryPolicy, o.SourceExpiryTimeout = goamqp.DurabilityUnsettledState,
+			goamqp.ExpiryPolicyLinkDetach, uint32(n)
 	}
 	if selector, ok := args["selector"]; ok {
 		o.Filters = []goamqp.LinkFilter{goamqp.NewSelectorFilter(selector)}
@@ -36,7 +37,7 @@ func (g *gopher) receiver(args map[string]string) error {
 	if n, err := strconv.Atoi(args["credit"]); err == nil {
 		o.Credit = int32(n)
 		if n == 0 {
-			o.Credit = -1 // by hand
+			o.Credit = -1 // manual credit
 		}
 	}
 	for k, v := range args {
@@ -47,36 +48,36 @@ func (g *gopher) receiver(args map[string]string) error {
 			}
 		}
 	}
-	o.OnLinkStateProperties = func(p map[string]any) { g.heard <- event{Event: "state", Link: link, Properties: p} }
+	o.OnLinkStateProperties = func(p map[string]any) { g.events <- event{Event: "state", Link: link, Properties: p} }
 	r, err := session.NewReceiver(g.ctx, args["address"], o)
 	if err != nil {
-		g.heard <- event{Event: "attached", Link: link}
-		g.failed(link, "link error", err)
+		g.events <- event{Event: "attached", Link: link}
+		g.reportError(link, "link error", err)
 		return nil
 	}
 	g.mu.Lock()
 	g.receivers[link] = r
 	g.mu.Unlock()
-	// What the node has for a source is not to be had from this library.
-	g.heard <- event{Event: "attached", Link: link, Terminus: &terminus{Address: r.Address()}, Properties: r.Properties()}
+	// go-amqp does not expose the remote source beyond its address.
+	g.events <- event{Event: "attached", Link: link, Terminus: &terminus{Address: r.Address()}, Properties: r.Properties()}
 	_, manual := args["manual"]
-	g.running.Go(func() { g.receive(link, r, manual) })
+	g.wg.Go(func() { g.receive(link, r, manual) })
 	return nil
 }
 
-func (g *gopher) receive(link string, r *goamqp.Receiver, manual bool) {
+func (g *goClient) receive(link string, r *goamqp.Receiver, manual bool) {
 	for {
 		m, err := r.Receive(g.ctx, nil)
 		if err != nil {
-			g.ended(r, event{Event: "error", Link: link, What: "the link is lost"}, err)
+			g.reportEnd(r, event{Event: "error", Link: link, What: "link lost"}, err)
 			return
 		}
 		e := event{Event: "message", Link: link, ID: m.Properties.MessageID.(string)}
 		if h := m.Header; h != nil {
 			e.Count, e.First = h.DeliveryCount, h.FirstAcquirer
 		}
-		if told, ok := amqpclient.GapOf(m); ok {
-			e.Gap = &gap{Messages: told.Messages, Causes: told.Causes}
+		if reported, ok := amqpclient.GapOf(m); ok {
+			e.Gap = &gap{Messages: reported.Messages, Causes: reported.Causes}
 		}
 		if kind := goKind(m); kind != "" {
 			e.Kind, e.Intact = kind, sameBody(m, kind)
@@ -85,17 +86,17 @@ func (g *gopher) receive(link string, r *goamqp.Receiver, manual bool) {
 		}
 		if manual {
 			g.mu.Lock()
-			g.held[link+"\t"+e.ID] = m
+			g.unsettled[link+"\t"+e.ID] = m
 			g.mu.Unlock()
 		} else if err := r.AcceptMessage(g.ctx, m); err != nil {
-			g.ended(r, event{Event: "error", Link: link, What: "a message can't be accepted"}, err)
+			g.reportEnd(r, event{Event: "error", Link: link, What: "accept failed"}, err)
 			return
 		}
-		g.heard <- e // when it is accepted: the next command may end the session
+		g.events <- e // only after the accept, since the next command may end the session
 	}
 }
 
-func (g *gopher) sender(args map[string]string) error {
+func (g *goClient) sender(args map[string]string) error {
 	link := args["link"]
 	session, err := g.session(args)
 	if err != nil {
@@ -107,18 +108,18 @@ func (g *gopher) sender(args map[string]string) error {
 	}
 	s, err := session.NewSender(g.ctx, args["address"], o)
 	if err != nil {
-		g.heard <- event{Event: "attached", Link: link}
-		g.failed(link, "link error", err)
+		g.events <- event{Event: "attached", Link: link}
+		g.reportError(link, "link error", err)
 		return nil
 	}
 	g.mu.Lock()
 	g.senders[link] = s
 	g.mu.Unlock()
-	g.heard <- event{Event: "attached", Link: link, Terminus: &terminus{Address: s.Address()}}
+	g.events <- event{Event: "attached", Link: link, Terminus: &terminus{Address: s.Address()}}
 	return nil
 }
 
-func (g *gopher) send(args map[string]string) error {
+func (g *goClient) send(args map[string]string) error {
 	m := &goamqp.Message{}
 	e := event{Event: "sent", Link: args["link"], ID: args["id"]}
 	if kind, ok := args["kind"]; ok {
@@ -153,15 +154,15 @@ func (g *gopher) send(args map[string]string) error {
 	sender := g.senders[args["link"]]
 	if _, settled := args["settled"]; settled {
 		err := sender.Send(g.ctx, m, nil)
-		g.heard <- e
+		g.events <- e
 		return err
 	}
 	receipt, err := sender.SendWithReceipt(g.ctx, m, nil)
 	if err != nil {
 		return err
 	}
-	g.heard <- e
-	g.running.Go(func() {
+	g.events <- e
+	g.wg.Go(func() {
 		state, err := receipt.Wait(g.ctx)
 		o := event{Event: "outcome", Link: args["link"], ID: args["id"]}
 		switch s := state.(type) {
@@ -179,28 +180,28 @@ func (g *gopher) send(args map[string]string) error {
 		default:
 			o.State = fmt.Sprint(err)
 		}
-		g.heard <- o
+		g.events <- o
 	})
 	return nil
 }
 
-func (g *gopher) drain(link string) error {
+func (g *goClient) drain(link string) error {
 	r := g.receivers[link]
-	g.running.Go(func() {
+	g.wg.Go(func() {
 		if err := r.DrainCredit(g.ctx, nil); err != nil {
-			g.failed(link, "drain", err)
+			g.reportError(link, "drain", err)
 			return
 		}
-		g.heard <- event{Event: "drained", Link: link}
+		g.events <- event{Event: "drained", Link: link}
 	})
 	return nil
 }
 
-func (g *gopher) settle(args map[string]string) error {
+func (g *goClient) settle(args map[string]string) error {
 	key := args["link"] + "\t" + args["id"]
 	g.mu.Lock()
-	r, m := g.receivers[args["link"]], g.held[key]
-	delete(g.held, key)
+	r, m := g.receivers[args["link"]], g.unsettled[key]
+	delete(g.unsettled, key)
 	g.mu.Unlock()
 	switch args["outcome"] {
 	case "accepted":
@@ -210,10 +211,11 @@ func (g *gopher) settle(args map[string]string) error {
 	case "released":
 		return r.ReleaseMessage(g.ctx, m)
 	}
-	return r.ModifyMessage(g.ctx, m, &goamqp.ModifyMessageOptions{DeliveryFailed: true, UndeliverableHere: args["outcome"] == "undeliverable"})
+	return r.ModifyMessage(g.ctx, m,
+		&goamqp.ModifyMessageOptions{DeliveryFailed: true, UndeliverableHere: args["outcome"] == "undeliverable"})
 }
 
-// pattern is bytes of which each says where it belongs.
+// pattern returns size bytes whose values depend on their offsets.
 func pattern(size int) []byte {
 	b := make([]byte, size)
 	for i := range b {
@@ -222,15 +224,16 @@ func pattern(size int) []byte {
 	return b
 }
 
-// sameBody compares what a client can see of a message, but for its header, with what it sees of the same message when
-// nobody was between.
+// sameBody reports whether got equals a locally encoded and decoded message of the given kind, ignoring header and
+// properties.
 func sameBody(got *goamqp.Message, kind string) bool {
 	var want goamqp.Message
 	b, err := goKinds[kind]().MarshalBinary()
 	if err == nil {
 		err = want.UnmarshalBinary(b)
 	}
-	return err == nil && reflect.DeepEqual(got.Data, want.Data) && reflect.DeepEqual(got.Value, want.Value) && reflect.DeepEqual(got.Sequence, want.Sequence) &&
+	return err == nil && reflect.DeepEqual(got.Data, want.Data) && reflect.DeepEqual(got.Value, want.Value) &&
+		reflect.DeepEqual(got.Sequence, want.Sequence) &&
 		reflect.DeepEqual(got.ApplicationProperties, want.ApplicationProperties) && reflect.DeepEqual(got.Annotations, want.Annotations) &&
 		reflect.DeepEqual(got.Footer, want.Footer)
 }

@@ -15,13 +15,13 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
-// tap forwards one connection at a time and counts the empty frames on it, which are heart-beats (2.4.5).
+// tap is a TCP proxy that counts empty frames, which serve as heartbeats (section 2.4.5).
 type tap struct {
 	listener   net.Listener
-	to         string
+	target     string
 	fromClient atomic.Int64
 	fromNode   atomic.Int64
-	running    sync.WaitGroup
+	wg         sync.WaitGroup
 }
 
 func newTap(t *testing.T, n *proc.Node) *tap {
@@ -30,11 +30,11 @@ func newTap(t *testing.T, n *proc.Node) *tap {
 	if err != nil {
 		t.Fatal(err)
 	}
-	w := &tap{listener: l, to: n.AMQP}
-	w.running.Go(w.accept)
+	w := &tap{listener: l, target: n.AMQP}
+	w.wg.Go(w.accept)
 	t.Cleanup(func() {
 		l.Close()
-		w.running.Wait()
+		w.wg.Wait()
 	})
 	return w
 }
@@ -45,17 +45,17 @@ func (w *tap) accept() {
 		if err != nil {
 			return
 		}
-		node, err := net.Dial("tcp", w.to)
+		node, err := net.Dial("tcp", w.target)
 		if err != nil {
 			client.Close()
 			continue
 		}
-		w.running.Go(func() { copyFrames(node, client, &w.fromClient) })
-		w.running.Go(func() { copyFrames(client, node, &w.fromNode) })
+		w.wg.Go(func() { copyFrames(node, client, &w.fromClient) })
+		w.wg.Go(func() { copyFrames(client, node, &w.fromNode) })
 	}
 }
 
-// copyFrames copies protocol headers and frames until either side ends.
+// copyFrames copies protocol headers and frames until either connection closes, and counts the empty frames.
 func copyFrames(to, from net.Conn, empty *atomic.Int64) {
 	defer to.Close()
 	defer from.Close()
@@ -80,48 +80,49 @@ func copyFrames(to, from net.Conn, empty *atomic.Int64) {
 	}
 }
 
-// idler is a client on whose connection nothing happens.
-type idler struct {
+// idleClient is a peer with an idle connection through a tap.
+type idleClient struct {
 	*peer
 	*tap
-	wish string // how often it wishes to hear something, if it does
+	heartbeat string // the connect argument that requests heartbeats, or ""
 }
 
-// TestHeartbeats: a connection on which nothing happens lives on, for longer than either side would bear a silence:
-// the node's as the library's defaults have it, and the client's where it wishes to hear something every now and then.
+// TestHeartbeats checks that an idle connection outlives the idle timeouts of both sides. Each library must send
+// heartbeats by default, and the node must send them when the client asks.
 func TestHeartbeats(t *testing.T) {
 	a, _, _ := cluster(t)
-	var idle []idler // all at once, or each would take its time
-	for _, l := range present(t) {
-		for _, wish := range []string{"", "heartbeat=2"} {
-			w := newTap(t, a) // before its client, which has to end first
-			i := idler{l.start(t, unique("idle")), w, wish}
+	var idle []idleClient // all clients wait concurrently
+	for _, l := range installedLibraries(t) {
+		for _, heartbeat := range []string{"", "heartbeat=2"} {
+			w := newTap(t, a) // created first so that it is cleaned up after its client
+			i := idleClient{l.start(t, unique("idle")), w, heartbeat}
 			args := []string{"conn=1", "url=amqp://" + i.listener.Addr().String()}
-			if wish != "" {
-				args = append(args, wish)
+			if heartbeat != "" {
+				args = append(args, heartbeat)
 			}
 			i.do("connect", args...)
-			i.connected("1")
+			i.awaitConnected("1")
 			address := unique("idle.topic")
 			i.sender("1", "to", address)
-			i.receiver("1", "news", address)
+			i.receiver("1", "sub", address)
 			i.publish("to", 1, 1)
-			i.direct("news", 1, 1)
+			i.wantDirect("sub", 1, 1)
 			idle = append(idle, i)
 		}
 	}
-	began := time.Now()
+	start := time.Now()
 	for _, i := range idle {
-		proc.Eventually(t, patience, func() bool {
-			heard := i.fromClient.Load() >= 2 && (i.wish == "" || i.fromNode.Load() >= 2)
-			return heard && time.Since(began) > idleTimeout+idleTimeout/4
+		proc.Eventually(t, timeout, func() bool {
+			enough := i.fromClient.Load() >= 2 && (i.heartbeat == "" || i.fromNode.Load() >= 2)
+			return enough && time.Since(start) > idleTimeout+idleTimeout/4
 		}, func() string {
-			return fmt.Sprintf("%s %s: %d heart-beats of the client, %d of the node", i.name, i.wish, i.fromClient.Load(), i.fromNode.Load())
+			return fmt.Sprintf("%s %s: %d heartbeats from the client, %d from the node", i.name,
+				i.heartbeat, i.fromClient.Load(), i.fromNode.Load())
 		})
 	}
 	for _, i := range idle {
 		i.publish("to", 2, 2)
-		i.direct("news", 2, 2)
+		i.wantDirect("sub", 2, 2)
 		i.disconnect("1")
 		i.finish()
 	}

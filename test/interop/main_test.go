@@ -15,13 +15,11 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// patience bounds every wait for something that must happen.
-const patience = 60 * time.Second
+// timeout bounds every wait for an expected event.
+const timeout = 60 * time.Second
 
-// shared is the one cluster of this package. Its idle time-out is short enough to see heart-beats, and long enough for
-// a client that waits for its turn on a busy machine.
-//
-// Beside its nodes there are a router and an edge below that, for clients to be at.
+// shared is the cluster that the tests share: three nodes, a router, and an edge router attached to it. The idle
+// timeout is short enough to observe heartbeats and long enough for a client that is starved on a busy machine.
 var shared = proc.Shared{Options: proc.Options{
 	Routers: []proc.Router{{Name: "router", To: []string{"a", "b"}}, {Name: "edge", To: []string{"router", "c"}, Edge: true}},
 	Env:     map[string]string{"POSTHOUSE_AMQP_IDLE_TIMEOUT": idleTimeout.String(), "POSTHOUSE_AMQP_PLAIN_WITHOUT_TLS": "true"},
@@ -32,7 +30,7 @@ users:
   - {name: alice, password: open sesame}
 `
 
-// policies are those that are shipped for OpenStack, and a queue.
+// policies returns the shipped OpenStack policies plus one for queues.
 func policies() (string, error) {
 	openstack, err := os.ReadFile(filepath.Join(testenv.Root(), "deploy/policy/openstack.yaml"))
 	return strings.Replace(string(openstack), "\naddresses:\n", "\npolicies:\n  - {pattern: queue.#, type: queue}\n", 1), err
@@ -57,11 +55,11 @@ func TestMain(m *testing.M) {
 	os.Exit(code)
 }
 
-// cluster is the shared cluster, for this test and others at the same time: all leave it as it is.
+// cluster marks t as parallel and returns the nodes of the shared cluster, which t must not disturb.
 func cluster(t *testing.T) (a, b, c *proc.Node) {
 	t.Helper()
 	t.Parallel()
 	all := shared.For(t)
-	all.WaitBalanced(patience) // a new leader can't know of every message whether somebody has seen it, and says so
+	all.WaitBalanced(timeout) // a later leader change would mark messages as redelivered
 	return all.Nodes[0], all.Nodes[1], all.Nodes[2]
 }

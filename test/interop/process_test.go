@@ -16,19 +16,19 @@ import (
 	"github.com/posthouse/posthouse/test/proton"
 )
 
-// python is Debian's: python3-qpid-proton is not seen by others.
+// python is Debian's interpreter, the only one that sees python3-qpid-proton.
 const python = "/usr/bin/python3"
 
-var pythonIsThere = sync.OnceValue(func() error {
+var checkPython = sync.OnceValue(func() error {
 	if out, err := exec.Command(python, "-c", "import proton").CombinedOutput(); err != nil {
-		return fmt.Errorf("%s can't import proton (Debian: python3-qpid-proton): %v %s", python, err, lastLine(out))
+		return fmt.Errorf("%s cannot import proton (Debian: python3-qpid-proton): %v %s", python, err, lastLine(out))
 	}
 	return nil
 })
 
 func needPython(t *testing.T) {
 	t.Helper()
-	if err := pythonIsThere(); err != nil {
+	if err := checkPython(); err != nil {
 		t.Skip(err)
 	}
 }
@@ -49,7 +49,7 @@ func startCPP(t *testing.T, container string) *peer {
 	return startProcess(t, "cpp "+container, proton.CPP.Program(t, "testdata/peer.cpp"), container)
 }
 
-// startProcess starts a peer that takes commands on stdin and tells events on stdout.
+// startProcess starts a peer that reads commands from stdin and writes events to stdout.
 func startProcess(t *testing.T, name string, command ...string) *peer {
 	t.Helper()
 	cmd := exec.Command(command[0], command[1:]...)
@@ -67,26 +67,26 @@ func startProcess(t *testing.T, name string, command ...string) *peer {
 	if err := cmd.Start(); err != nil {
 		t.Fatalf("start %s: %v", name, err)
 	}
-	var wrong string
-	p := &peer{t: t, name: name, heard: make(chan event, 1<<12), end: func() string { return wrong },
+	var problem string
+	p := &peer{t: t, name: name, events: make(chan event, 1<<12), exitError: func() string { return problem },
 		command: func(line string) error { _, err := io.WriteString(in, line+"\n"); return err }}
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
-		err := decode(out, p.heard)
+		err := decode(out, p.events)
 		if waitErr := cmd.Wait(); err == nil {
 			err = waitErr
 		}
 		if err != nil || stderr.Len() > 0 {
-			wrong = fmt.Sprintf("%v; stderr: %q", err, stderr.String())
+			problem = fmt.Sprintf("%v; stderr: %q", err, stderr.String())
 		}
-		close(p.heard)
+		close(p.events)
 	}()
 	t.Cleanup(func() {
 		cmd.Process.Kill()
 		for {
 			select {
-			case <-p.heard: // so that its last words don't keep it from ending
+			case <-p.events: // unblocks decode
 			case <-ended:
 				if t.Failed() && stderr.Len() > 0 {
 					t.Logf("%s's stderr:\n%s", name, stderr.String())
@@ -98,7 +98,7 @@ func startProcess(t *testing.T, name string, command ...string) *peer {
 	return p
 }
 
-func decode(out io.Reader, heard chan<- event) error {
+func decode(out io.Reader, events chan<- event) error {
 	d := json.NewDecoder(out)
 	for {
 		var e event
@@ -106,9 +106,9 @@ func decode(out io.Reader, heard chan<- event) error {
 			return nil
 		} else if err != nil {
 			rest, _ := io.ReadAll(io.MultiReader(d.Buffered(), out))
-			return fmt.Errorf("read its events: %w: %.200q", err, rest)
+			return fmt.Errorf("decode events: %w: %.200q", err, rest)
 		}
-		heard <- e
+		events <- e
 	}
 }
 

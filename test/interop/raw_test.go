@@ -13,22 +13,23 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
-// raw is a receiver that looks at nothing: it hands on the bytes of each message as they came.
-type raw struct {
+// rawReceiver accepts every message and passes on its bytes without decoding them.
+type rawReceiver struct {
 	endpoint.BaseHandler
 	attach   amqp.Attach
 	attached chan struct{}
 	payloads chan []byte
 }
 
-// receiveRaw attaches a raw receiver.
-func receiveRaw(t *testing.T, n *proc.Node, container, link string, source amqp.Source) *raw {
+// receiveRaw connects to n and attaches a rawReceiver.
+func receiveRaw(t *testing.T, n *proc.Node, container, link string, source amqp.Source) *rawReceiver {
 	t.Helper()
 	socket, err := net.Dial("tcp", n.AMQP)
 	if err != nil {
 		t.Fatal(err)
 	}
-	r := &raw{attach: amqp.Attach{Name: link, Source: &source, Target: &amqp.Target{}}, attached: make(chan struct{}), payloads: make(chan []byte, 1<<10)}
+	r := &rawReceiver{attach: amqp.Attach{Name: link, Source: &source, Target: &amqp.Target{}},
+		attached: make(chan struct{}), payloads: make(chan []byte, 1<<10)}
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan error, 1)
 	go func() { ended <- endpoint.Client(socket, endpoint.Config{ContainerID: container}, r).Run(ctx) }()
@@ -40,14 +41,14 @@ func receiveRaw(t *testing.T, n *proc.Node, container, link string, source amqp.
 	case <-r.attached:
 	case err := <-ended:
 		ended <- err
-		t.Fatalf("the raw receiver's connection: %v", err)
-	case <-time.After(patience):
-		t.Fatal("the raw receiver is not attached")
+		t.Fatalf("raw receiver: connection ended: %v", err)
+	case <-time.After(timeout):
+		t.Fatal("raw receiver: timed out attaching")
 	}
 	return r
 }
 
-func (r *raw) Opened(c *endpoint.Conn, _ *amqp.Open) {
+func (r *rawReceiver) Opened(c *endpoint.Conn, _ *amqp.Open) {
 	session, err := c.Begin()
 	if err == nil {
 		_, err = session.NewReceiver(r.attach, 100, nil)
@@ -57,28 +58,28 @@ func (r *raw) Opened(c *endpoint.Conn, _ *amqp.Open) {
 	}
 }
 
-func (r *raw) Attached(endpoint.Link) { close(r.attached) }
+func (r *rawReceiver) Attached(endpoint.Link) { close(r.attached) }
 
-func (r *raw) Detached(l endpoint.Link, _ endpoint.Detached) { l.Conn().Abort() }
+func (r *rawReceiver) Detached(l endpoint.Link, _ endpoint.Detached) { l.Conn().Abort() }
 
-func (r *raw) Delivered(l *endpoint.Receiver, d *endpoint.Delivery) {
+func (r *rawReceiver) Delivered(l *endpoint.Receiver, d *endpoint.Delivery) {
 	r.payloads <- append([]byte(nil), d.Message.Bytes()...)
 	l.Settle(d.Ref, amqp.Accepted{}, nil)
 	l.Grant(1, nil)
 }
 
-// next waits for a message and finds its sections.
-func (r *raw) next(t *testing.T) *amqp.Sections {
+// next waits for a message and returns its sections.
+func (r *rawReceiver) next(t *testing.T) *amqp.Sections {
 	t.Helper()
 	select {
 	case p := <-r.payloads:
 		s := &amqp.Sections{}
 		if err := s.Scan(p); err != nil {
-			t.Fatalf("the raw receiver got no message: %v: %x", err, p)
+			t.Fatalf("raw receiver: invalid message: %v: %x", err, p)
 		}
 		return s
-	case <-time.After(patience):
-		t.Fatal("the raw receiver got nothing")
+	case <-time.After(timeout):
+		t.Fatal("raw receiver: timed out waiting for a message")
 	}
 	return nil
 }

@@ -8,13 +8,14 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
-// TestRing: clients of each library at different routers, of which one keeps messages and the others find it by each other, hear each other, settled and not, and answer
-// each other's requests.
+// TestRing connects each library to a different router in a ring of four, one of which stores messages. Each must
+// receive the settled and unsettled messages of every other, and request/reply must work across the ring.
 func TestRing(t *testing.T) {
 	t.Parallel()
-	c := proc.Start(t, proc.Options{Nodes: 1, Routers: []proc.Router{{Name: "b", To: []string{"a"}}, {Name: "c", To: []string{"b"}}, {Name: "d", To: []string{"c", "a"}}}})
+	c := proc.Start(t, proc.Options{Nodes: 1,
+		Routers: []proc.Router{{Name: "b", To: []string{"a"}}, {Name: "c", To: []string{"b"}}, {Name: "d", To: []string{"c", "a"}}}})
 	at := map[string]*proc.Node{"python": c.Named("b"), "c": c.Named("a"), "cpp": c.Named("c"), "go-amqp": c.Named("d")}
-	libraries := present(t)
+	libraries := installedLibraries(t)
 	for _, from := range libraries {
 		t.Run("from "+from.name, func(t *testing.T) {
 			address := unique("ring")
@@ -26,19 +27,19 @@ func TestRing(t *testing.T) {
 			for _, to := range libraries {
 				r := to.start(t, unique("reader"))
 				r.connect("1", at[to.name])
-				r.receiver("1", "news", address)
-				p.probe("to", r, "news")
+				r.receiver("1", "sub", address)
+				p.probe("to", r, "sub")
 				readers = append(readers, r)
 			}
 			p.publish("to", 1, 30)
 			for _, r := range readers {
-				r.direct("news", 1, 30)
+				r.wantDirect("sub", 1, 30)
 			}
 			for i := 31; i <= 60; i++ {
 				p.send("settled", id(i), "size=100", "settled=1")
 			}
 			for _, r := range readers {
-				r.direct("news", 31, 60)
+				r.wantDirect("sub", 31, 60)
 				r.disconnect("1")
 				r.finish()
 			}

@@ -18,10 +18,10 @@ import (
 	"github.com/posthouse/posthouse/test/proton"
 )
 
-// rpcClient is a program that makes requests and answers them: rpc.py and rpc.c take the same arguments.
+// rpcClient is a program that sends or serves requests. testdata/rpc.py and rpc.c take the same arguments.
 type rpcClient struct {
 	name    string
-	command func(t *testing.T) []string // skips the test when its library is missing
+	command func(t *testing.T) []string // skips the test if the library is missing
 }
 
 var rpcClients = []rpcClient{
@@ -34,8 +34,8 @@ func (p rpcClient) run(t *testing.T, ctx context.Context, args ...string) *exec.
 	return exec.CommandContext(ctx, command[0], command[1:]...)
 }
 
-// TestRequestsAndReplies: who asks has a temporary address made, who answers has one link for all of them, and they are at
-// different nodes, as Proton's own helper and examples do it, and go-amqp's users.
+// TestRequestsAndReplies runs the usual request/reply pattern of Proton and go-amqp across nodes. Each caller has a
+// dynamic reply address, and the server replies to all of them on one anonymous link.
 func TestRequestsAndReplies(t *testing.T) {
 	a, b, c := cluster(t)
 	requestsAndReplies(t, a, a, b, c)
@@ -43,7 +43,7 @@ func TestRequestsAndReplies(t *testing.T) {
 
 func requestsAndReplies(t *testing.T, at *proc.Node, callers ...*proc.Node) {
 	for _, server := range rpcClients {
-		t.Run("answered by "+server.name, func(t *testing.T) {
+		t.Run("server "+server.name, func(t *testing.T) {
 			address := unique("rpc")
 			serve(t, server, at, address)
 			for _, n := range callers {
@@ -55,26 +55,26 @@ func requestsAndReplies(t *testing.T, at *proc.Node, callers ...*proc.Node) {
 				}
 				t.Run("go-amqp at "+n.Name, func(t *testing.T) {
 					t.Parallel()
-					goCalls(t, n, address)
+					callWithGo(t, n, address)
 				})
 			}
 		})
 	}
 }
 
-// calls is how many requests each client makes.
-const calls = 200
+// callsPerClient is the number of requests that each client sends.
+const callsPerClient = 200
 
 func call(t *testing.T, p rpcClient, n *proc.Node, address string) {
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), timeout)
 	defer cancel()
-	out, err := p.run(t, ctx, "call", "amqp://"+n.AMQP, address, itoa(calls)).CombinedOutput()
-	if want := fmt.Sprintf("answered %d by _temp/%s/", calls, n.Name); err != nil || !strings.HasPrefix(string(out), want) {
-		t.Errorf("%v; %q, want %q", err, out, want)
+	out, err := p.run(t, ctx, "call", "amqp://"+n.AMQP, address, itoa(callsPerClient)).CombinedOutput()
+	if want := fmt.Sprintf("answered %d by _temp/%s/", callsPerClient, n.Name); err != nil || !strings.HasPrefix(string(out), want) {
+		t.Errorf("got %q, %v; want prefix %q", out, err, want)
 	}
 }
 
-// serve starts a server for an address, and returns when it has its links.
+// serve starts a server for address and waits until its links are attached.
 func serve(t *testing.T, p rpcClient, n *proc.Node, address string) {
 	t.Helper()
 	cmd := p.run(t, context.Background(), "serve", "amqp://"+n.AMQP, address)
@@ -91,7 +91,7 @@ func serve(t *testing.T, p rpcClient, n *proc.Node, address string) {
 		cmd.Process.Kill()
 		cmd.Wait()
 		if stderr.Len() > 0 {
-			t.Errorf("the server says %q", stderr.String())
+			t.Errorf("server wrote to stderr: %q", stderr.String())
 		}
 	})
 	ready := make(chan bool, 1)
@@ -99,15 +99,15 @@ func serve(t *testing.T, p rpcClient, n *proc.Node, address string) {
 	select {
 	case ok := <-ready:
 		if !ok {
-			t.Fatal("the server has ended")
+			t.Fatal("server exited")
 		}
-	case <-time.After(patience):
-		t.Fatal("the server does not come")
+	case <-time.After(timeout):
+		t.Fatal("timed out waiting for the server")
 	}
 }
 
-func goCalls(t *testing.T, n *proc.Node, address string) {
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+func callWithGo(t *testing.T, n *proc.Node, address string) {
+	ctx, cancel := context.WithTimeout(t.Context(), timeout)
 	defer cancel()
 	conn, err := goamqp.Dial(ctx, "amqp://"+n.AMQP, nil)
 	if err != nil {
@@ -127,7 +127,7 @@ func goCalls(t *testing.T, n *proc.Node, address string) {
 		t.Fatal(err)
 	}
 	replyTo := replies.Address()
-	for i := range calls {
+	for i := range callsPerClient {
 		body := fmt.Sprint("request ", i)
 		m := &goamqp.Message{Value: body, Properties: &goamqp.MessageProperties{ReplyTo: &replyTo, CorrelationID: uint64(i)}}
 		if err := requests.Send(ctx, m, nil); err != nil {
@@ -138,7 +138,7 @@ func goCalls(t *testing.T, n *proc.Node, address string) {
 			t.Fatal(err)
 		}
 		if reply.Value != strings.ToUpper(body) || reply.Properties == nil || reply.Properties.CorrelationID != uint64(i) {
-			t.Fatalf("request %d is answered %v, %+v", i, reply.Value, reply.Properties)
+			t.Fatalf("request %d: got reply %v, %+v", i, reply.Value, reply.Properties)
 		}
 		if err := replies.AcceptMessage(ctx, reply); err != nil {
 			t.Fatal(err)

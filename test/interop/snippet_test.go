@@ -19,18 +19,18 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// program is a snippet that runs.
+// program is a running example program.
 type program struct {
-	t     *testing.T
-	cmd   *exec.Cmd
-	lines chan string // of stdout
-	errs  *strings.Builder
+	t      *testing.T
+	cmd    *exec.Cmd
+	lines  chan string // stdout
+	stderr *strings.Builder
 }
 
 func runProgram(t *testing.T, command ...string) *program {
 	t.Helper()
-	p := &program{t: t, cmd: exec.Command(command[0], command[1:]...), lines: make(chan string, 1<<10), errs: &strings.Builder{}}
-	p.cmd.Stderr = p.errs
+	p := &program{t: t, cmd: exec.Command(command[0], command[1:]...), lines: make(chan string, 1<<10), stderr: &strings.Builder{}}
+	p.cmd.Stderr = p.stderr
 	out, err := p.cmd.StdoutPipe()
 	if err != nil {
 		t.Fatal(err)
@@ -48,24 +48,24 @@ func runProgram(t *testing.T, command ...string) *program {
 	return p
 }
 
-// prints waits until the program prints a line.
-func (p *program) prints(want string) {
+// wantLine checks the next line that the program prints.
+func (p *program) wantLine(want string) {
 	p.t.Helper()
 	select {
 	case got, ok := <-p.lines:
 		if !ok {
 			p.kill()
-			p.t.Fatalf("the program ended: %s", p.errs)
+			p.t.Fatalf("program exited: %s", p.stderr)
 		}
 		if got != want {
-			p.t.Errorf("the program printed %q, want %q", got, want)
+			p.t.Errorf("program printed %q, want %q", got, want)
 		}
-	case <-time.After(patience):
-		p.t.Fatalf("the program has not printed %q", want)
+	case <-time.After(timeout):
+		p.t.Fatalf("timed out waiting for the program to print %q", want)
 	}
 }
 
-// kill ends the program as Ctrl-C would, but with no chance to be polite.
+// kill kills the program without letting it close its connection.
 func (p *program) kill() {
 	if p.cmd.ProcessState != nil {
 		return
@@ -74,18 +74,18 @@ func (p *program) kill() {
 	for range p.lines {
 	}
 	p.cmd.Wait()
-	if p.errs.Len() > 0 {
-		p.t.Errorf("the program wrote to stderr: %s", p.errs)
+	if p.stderr.Len() > 0 {
+		p.t.Errorf("program wrote to stderr: %s", p.stderr)
 	}
 }
 
-// TestSnippets: what `posthouse sub --print` prints is a program that subscribes durably, with the limits and the selector that were
-// asked for, confirms, can be killed, and goes on where it was.
+// TestSnippets runs the programs that `posthouse sub --print` generates. Each must subscribe durably with the requested
+// limits and selector, acknowledge messages, and resume after being killed.
 func TestSnippets(t *testing.T) {
 	a, b, _ := cluster(t)
 	for _, l := range []struct {
 		language, file string
-		run            func(t *testing.T, path string) []string // the command that runs it
+		run            func(t *testing.T, path string) []string // returns the command line
 		url            string
 	}{
 		{"python", "subscribe.py", func(t *testing.T, path string) []string {
@@ -103,7 +103,8 @@ func TestSnippets(t *testing.T) {
 			name, address := unique("billing"), unique("orders")
 			language, _, _ := strings.Cut(l.language, " ")
 			const selector = `kind = 'order' AND "not-there" IS NULL`
-			source, err := a.Command("sub", address, "--url", l.url, "--durable", name, "--max-messages", "500", "--max-age", "36h", "--selector", selector, "--print", language)
+			source, err := a.Command("sub", address, "--url", l.url, "--durable", name,
+				"--max-messages", "500", "--max-age", "36h", "--selector", selector, "--print", language)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -113,47 +114,49 @@ func TestSnippets(t *testing.T) {
 			}
 			command := l.run(t, path)
 			program := runProgram(t, command...)
-			s := attached(t, a, name)
-			if s.Address != address || s.Limits.MaxMessages != 500 || !sameDuration(s.Limits.MaxAge, 36*time.Hour) || s.Owner != owner(l.url) || s.Selector != selector {
-				t.Errorf("the subscription is %+v", s)
+			s := waitAttached(t, a, name)
+			if s.Address != address || s.Limits.MaxMessages != 500 || !sameDuration(s.Limits.MaxAge, 36*time.Hour) ||
+				s.Owner != owner(l.url) || s.Selector != selector {
+				t.Errorf("subscription = %+v", s)
 			}
-			b.Command("pub", address, "an invoice", "--property", "kind=invoice") // nobody wants it
-			goesOn(t, a, b, program, command, name, address, func(body string) string { return body })
+			b.Command("pub", address, "an invoice", "--property", "kind=invoice") // does not match the selector
+			checkResumes(t, a, b, program, command, name, address, func(body string) string { return body })
 		})
 	}
 }
 
-// goesOn shows that a program that has attached confirms what it prints, can be killed, and started again goes on where it was.
-func goesOn(t *testing.T, a, b *proc.Node, program *program, command []string, name, address string, line func(body string) string) {
+// checkResumes checks that an attached program acknowledges the messages it prints, and resumes where it left off when
+// it is killed and restarted.
+func checkResumes(t *testing.T, a, b *proc.Node, program *program, command []string, name, address string, line func(body string) string) {
 	t.Helper()
-	publish := func(from, through int) {
+	publish := func(from, last int) {
 		t.Helper()
-		for i := from; i <= through; i++ {
+		for i := from; i <= last; i++ {
 			if out, err := b.Command("pub", address, "order "+strconv.Itoa(i), "--property", "kind=order"); err != nil {
 				t.Fatalf("publish: %v %s", err, out)
 			}
 		}
 	}
 	publish(1, 2)
-	program.prints(line("order 1"))
-	program.prints(line("order 2"))
-	confirmedAll(t, a, name, 2)
+	program.wantLine(line("order 1"))
+	program.wantLine(line("order 2"))
+	waitAcked(t, a, name, 2)
 	program.kill()
 	publish(3, 4)
 
 	program = runProgram(t, command...)
-	program.prints(line("order 3"))
-	program.prints(line("order 4"))
-	confirmedAll(t, a, name, 4)
+	program.wantLine(line("order 3"))
+	program.wantLine(line("order 4"))
+	waitAcked(t, a, name, 4)
 	program.kill()
-	if s := find(t, a, name); s == nil || s.Dropped != 0 {
-		t.Errorf("after the program was killed: %+v", s)
+	if s := findSubscription(t, a, name); s == nil || s.Dropped != 0 {
+		t.Errorf("subscription after the program was killed = %+v", s)
 	}
 }
 
-// A subscriber in Python connects again at once when its node has closed its connection, as it does when it stops, and not when its heart-beats fail: there are
-// none here while the test waits.
-func TestPythonConnectsAgain(t *testing.T) {
+// TestPythonReconnects checks that the Python snippet reconnects as soon as the node closes its connection, as a
+// stopping node does. The idle timeout is long enough that missed heartbeats cannot be the trigger.
+func TestPythonReconnects(t *testing.T) {
 	t.Parallel()
 	needPython(t)
 	n := proc.Start(t, proc.Options{Nodes: 1, Env: map[string]string{"POSTHOUSE_AMQP_IDLE_TIMEOUT": "1h"}}).Nodes[0]
@@ -166,7 +169,7 @@ func TestPythonConnectsAgain(t *testing.T) {
 		t.Fatal(err)
 	}
 	program := runProgram(t, python, "-u", path)
-	attached(t, n, "billing")
+	waitAttached(t, n, "billing")
 	connection := func() string {
 		var all []admin.Link
 		out, err := n.Command("link", "ls", "--rate", "0", "--output", "json")
@@ -185,36 +188,38 @@ func TestPythonConnectsAgain(t *testing.T) {
 	if _, err := n.Command("connection", "close", before); err != nil {
 		t.Fatal(err)
 	}
-	proc.Eventually(t, patience, func() bool { now := connection(); return now != "" && now != before }, func() string { return "the program does not connect again" })
+	proc.Eventually(t, timeout, func() bool { now := connection(); return now != "" && now != before },
+		func() string { return "program did not reconnect" })
 	if _, err := n.Command("pub", "orders", "order 1"); err != nil {
 		t.Fatal(err)
 	}
-	program.prints("order 1")
+	program.wantLine("order 1")
 }
 
-// The README's examples are programs that do what it says.
+// TestReadmePython runs the Python example in the README.
 func TestReadmePython(t *testing.T) {
 	needPython(t)
-	readme(t, "python", "readme.py", "", func(source string) string { return source },
+	runReadmeExample(t, "python", "readme.py", "", func(source string) string { return source },
 		func(_ *testing.T, path string) []string { return []string{python, "-u", path} },
 		func(body string) string { return "b'" + body + "'" })
 }
 
-// The README leaves out what every Go program has, and prints nothing.
+// TestReadmeGo runs the Go example in the README, after adding the package boilerplate and a print statement.
 func TestReadmeGo(t *testing.T) {
-	readme(t, "go", "main.go", "billing-1/", func(source string) string {
-		const confirm = "receiver.AcceptMessage(ctx, m)"
-		if !strings.Contains(source, confirm) {
-			t.Fatal("the example does not confirm")
+	runReadmeExample(t, "go", "main.go", "billing-1/", func(source string) string {
+		const accept = "receiver.AcceptMessage(ctx, m)"
+		if !strings.Contains(source, accept) {
+			t.Fatal("example does not call AcceptMessage")
 		}
 		return "package main\n\nimport (\n\"context\"\n\"fmt\"\n\"log\"\n\namqp \"github.com/Azure/go-amqp\"\n)\n\nfunc main() {\nctx := context.Background()\n" +
-			strings.Replace(source, confirm, confirm+"; fmt.Println(string(m.GetData()))", 1) + "}\n"
+			strings.Replace(source, accept, accept+"; fmt.Println(string(m.GetData()))", 1) + "}\n"
 	}, buildSnippet, func(body string) string { return body })
 }
 
-// readme runs the README's example in a language, with another name and address. Where the example leaves the name to the link, that of its container
-// goes in front.
-func readme(t *testing.T, language, file, container string, complete func(source string) string, command func(t *testing.T, path string) []string, line func(body string) string) {
+// runReadmeExample runs the README's example in the given language with a unique name and address. If the example's
+// subscription is scoped to its container, container is the prefix of the subscription name.
+func runReadmeExample(t *testing.T, language, file, container string, complete func(source string) string,
+	command func(t *testing.T, path string) []string, line func(body string) string) {
 	t.Helper()
 	a, b, _ := cluster(t)
 	text, err := os.ReadFile(filepath.Join(testenv.Root(), "deploy/docs/clients", language+".md"))
@@ -224,10 +229,11 @@ func readme(t *testing.T, language, file, container string, complete func(source
 	_, source, found := strings.Cut(string(text), "```"+language+"\n")
 	source, _, ended := strings.Cut(source, "```")
 	if !found || !ended {
-		t.Fatalf("the README has no example in %s", language)
+		t.Fatalf("README has no %s example", language)
 	}
 	name, address := unique("billing"), unique("orders")
-	source = strings.NewReplacer("127.0.0.1:5672", a.AMQP, `"orders"`, strconv.Quote(address), `"billing"`, strconv.Quote(name)).Replace(complete(source))
+	source = strings.NewReplacer("127.0.0.1:5672", a.AMQP, `"orders"`, strconv.Quote(address),
+		`"billing"`, strconv.Quote(name)).Replace(complete(source))
 	path := filepath.Join(t.TempDir(), file)
 	if err := os.WriteFile(path, []byte(source), 0o600); err != nil {
 		t.Fatal(err)
@@ -235,10 +241,10 @@ func readme(t *testing.T, language, file, container string, complete func(source
 	run := command(t, path)
 	name = container + name
 	program := runProgram(t, run...)
-	if s := attached(t, a, name); s.Address != address {
-		t.Errorf("the subscription is %+v", s)
+	if s := waitAttached(t, a, name); s.Address != address {
+		t.Errorf("subscription = %+v", s)
 	}
-	goesOn(t, a, b, program, run, name, address, line)
+	checkResumes(t, a, b, program, run, name, address, line)
 }
 
 func owner(url string) string {
@@ -253,7 +259,7 @@ func sameDuration(text string, want time.Duration) bool {
 	return err == nil && d == want || text == "1d12h"
 }
 
-// buildSnippet builds a Go program with the modules of this one.
+// buildSnippet builds a Go program against this module's dependencies and returns its command line.
 func buildSnippet(t *testing.T, path string) []string {
 	binary := strings.TrimSuffix(path, ".go")
 	build := exec.Command("go", "build", "-o", binary, path)
@@ -264,13 +270,13 @@ func buildSnippet(t *testing.T, path string) []string {
 	return []string{binary}
 }
 
-// find looks a subscription up by the name that the user gave to --durable.
-func find(t *testing.T, n *proc.Node, name string) *admin.Subscription {
+// findSubscription returns the subscription with the name given to --durable, or nil.
+func findSubscription(t *testing.T, n *proc.Node, name string) *admin.Subscription {
 	t.Helper()
 	var all []admin.Subscription
 	if err := n.Get(admin.PathSubscriptions, &all); err != nil {
-		var answer *admin.Error
-		if !errors.As(err, &answer) {
+		var apiErr *admin.Error
+		if !errors.As(err, &apiErr) {
 			t.Fatal(err)
 		}
 		return nil
@@ -283,23 +289,23 @@ func find(t *testing.T, n *proc.Node, name string) *admin.Subscription {
 	return nil
 }
 
-func attached(t *testing.T, n *proc.Node, name string) admin.Subscription {
+func waitAttached(t *testing.T, n *proc.Node, name string) admin.Subscription {
 	t.Helper()
 	var s *admin.Subscription
-	proc.Eventually(t, patience, func() bool {
-		s = find(t, n, name)
+	proc.Eventually(t, timeout, func() bool {
+		s = findSubscription(t, n, name)
 		return s != nil && s.State == "active" && s.AttachedNode != ""
-	}, func() string { return "the program's link on " + name + " is not there" })
+	}, func() string { return "subscription " + name + " has no attached link" })
 	return *s
 }
 
-func confirmedAll(t *testing.T, n *proc.Node, name string, confirmed uint64) {
+func waitAcked(t *testing.T, n *proc.Node, name string, want uint64) {
 	t.Helper()
 	var s *admin.Subscription
-	proc.Eventually(t, patience, func() bool {
-		s = find(t, n, name)
-		return s != nil && s.Messages == 0 && s.Acknowledged == confirmed
+	proc.Eventually(t, timeout, func() bool {
+		s = findSubscription(t, n, name)
+		return s != nil && s.Messages == 0 && s.Acknowledged == want
 	}, func() string {
-		return strconv.FormatUint(confirmed, 10) + " messages of " + name + " are not confirmed"
+		return strconv.FormatUint(want, 10) + " messages of " + name + " are not acknowledged"
 	})
 }

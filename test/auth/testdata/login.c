@@ -10,7 +10,7 @@
 #include <proton/session.h>
 #include <proton/ssl.h>
 #include <proton/transport.h>
-#include <tell.h>
+#include <report.h>
 
 #include <stdlib.h>
 
@@ -119,11 +119,11 @@ int main(int argc, char **argv) {
     }
     pn_proactor_free(p);
     pn_ssl_domain_free(domain);
-    tell("result");
+    begin_event("result");
     flag("in", in);
     flag("got", got);
     text("condition", name);
     text("text", description);
-    told();
+    end_event();
     return 0;
 }

@@ -1,4 +1,4 @@
-"""Messages of every kind that python3-qpid-proton can write, each made anew by a function without arguments."""
+"""Constructors for every kind of message that python3-qpid-proton can encode."""
 import uuid
 
 from proton import (UNDESCRIBED, Array, Data, Described, Message, byte, char, decimal32, decimal64, decimal128, float32,
@@ -32,7 +32,7 @@ VALUES = {
     "array-empty": Array(UNDESCRIBED, Data.UUID),
     "described": Described(symbol("example:point:list"), [1, 2]),
     "described-number": Described(ulong(0x0000468C00000004), "a selector"),
-    "described-nested": [Described("outer", Described(ulong(9), {"k": [None]}))],  # as the body itself, this library can't read it back
+    "described-nested": [Described("outer", Described(ulong(9), {"k": [None]}))],  # nested, because the library cannot decode it as the body itself
 }
 
 
@@ -45,7 +45,7 @@ def data(v):
 
 
 def everything():
-    """A message with all sections, and all fields of those."""
+    """Return a message with every section and field set."""
     m = Message("body", durable=True, priority=7, delivery_count=0)
     m.user_id, m.address, m.reply_to, m.correlation_id = b"user", "to", "reply", U
     m.content_type, m.content_encoding = symbol("text/plain"), symbol("identity")
@@ -63,7 +63,7 @@ KINDS.update({
 
 
 def same(m):
-    """Whether a message is what KINDS says, down to the types. Its id and subject are the test's."""
+    """Report whether a message matches its entry in KINDS, including types. The test sets its id and subject."""
     expected = KINDS[m.subject]()
     ours = {k: v for k, v in (m.annotations or {}).items() if not k.startswith("x-opt-posthouse-")}
     fields = ("durable", "priority", "inferred", "user_id", "address", "reply_to", "correlation_id", "content_type", "content_encoding",
@@ -72,7 +72,7 @@ def same(m):
 
 
 def typed(v):
-    """A value with the types of all its parts, to be compared."""
+    """Return a comparable form of a value that includes the types of all its parts."""
     if isinstance(v, dict):
         return type(v).__name__, [(typed(k), typed(x)) for k, x in v.items()]
     if isinstance(v, (list, tuple)):

@@ -1,4 +1,4 @@
-// Commands that a peer reads from stdin: one a line, the words separated by tabs, an operation and then key=value.
+// Reads a peer's commands from stdin. Each line is an operation followed by key=value arguments, separated by tabs.
 
 #include <proton/proactor.h>
 
@@ -10,7 +10,7 @@
 
 typedef struct command {
     struct command *next;
-    struct link *link; // which it is about, if it is
+    struct link *link; // the link that the command applies to, if any
     int count;
     char *words[16]; // an operation, then key=value
     char *line;
@@ -21,7 +21,7 @@ typedef struct queue {
 } queue;
 
 static pthread_mutex_t mutex = PTHREAD_MUTEX_INITIALIZER;
-static queue heard; // guarded by mutex
+static queue pending; // guarded by mutex
 
 static void *made(void *memory) {
     if (!memory) abort();
@@ -54,7 +54,7 @@ static void free_commands(command *c) {
     }
 }
 
-// listen_for_commands reads them in a thread of its own, and interrupts the proactor for each, until it is told to quit.
+// listen_for_commands is the thread that reads commands until "quit". It interrupts the proactor for each one.
 static void *listen_for_commands(void *proactor) {
     for (bool quit = false; !quit;) {
         command *c = made(calloc(1, sizeof *c));
@@ -64,18 +64,18 @@ static void *listen_for_commands(void *proactor) {
         for (char *w = strtok_r(c->line, "\t\n", &rest); w && c->count < 16; w = strtok_r(NULL, "\t\n", &rest)) c->words[c->count++] = w;
         quit = is(c, "quit");
         pthread_mutex_lock(&mutex);
-        push(&heard, c);
+        push(&pending, c);
         pthread_mutex_unlock(&mutex);
         pn_proactor_interrupt(proactor);
     }
     return NULL;
 }
 
-// take_commands returns those that have been read since, for the caller to free.
+// take_commands removes and returns the pending commands. The caller frees them.
 static command *take_commands(void) {
     pthread_mutex_lock(&mutex);
-    command *first = heard.first;
-    heard.first = NULL;
+    command *first = pending.first;
+    pending.first = NULL;
     pthread_mutex_unlock(&mutex);
     return first;
 }

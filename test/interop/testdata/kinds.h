@@ -1,4 +1,4 @@
-// Messages of every kind that Proton's C library can write, each made anew by its name.
+// Builds, by name, a message of every kind that Proton C can encode.
 
 #include <proton/codec.h>
 #include <proton/message.h>
@@ -14,7 +14,7 @@ static pn_bytes_t chars(const char *s) { return pn_bytes(strlen(s), s); }
 static const pn_uuid_t uuid = {{0x01, 0x23, 0x45, 0x67, (char)0x89, (char)0xab, (char)0xcd, (char)0xef,
                                 (char)0xfe, (char)0xdc, (char)0xba, (char)0x98, 0x76, 0x54, 0x32, 0x10}};
 
-// filler is as long as any kind needs it.
+// filler is long enough for every kind.
 static pn_bytes_t filler(size_t size) {
     static char s[1280];
     memset(s, 's', sizeof s);
@@ -42,7 +42,7 @@ static void put_long_list(pn_data_t *d) {
     pn_data_exit(d);
 }
 
-// put_map puts a map whose keys are of several types, with maps in it as deep as that.
+// put_map writes a map with keys of several types and nested maps to the given depth.
 static void put_map(pn_data_t *d, int depth) {
     pn_data_put_map(d);
     pn_data_enter(d);
@@ -92,7 +92,7 @@ static void put_described(pn_data_t *d) {
     pn_data_exit(d);
 }
 
-// All kinds, and how their bodies are put. Those called data and sequence are sections of these types, the others values.
+// The kinds and the functions that write their bodies. The "data" and "sequence" kinds use those sections; all others use amqp-value.
 #define ALL_KINDS                                                                  \
     KIND("null", pn_data_put_null(d))                                              \
     KIND("true", pn_data_put_bool(d, true))                                        \
@@ -160,8 +160,8 @@ static bool put_body(pn_data_t *d, const char *kind) {
     return false;
 }
 
-// set_everything fills all sections that this library knows, and all fields of those, but for delivery annotations: they are
-// for the next peer alone (3.2.2).
+// set_everything sets every section and field that the library supports, except delivery annotations, which apply only
+// to the next hop (section 3.2.2).
 static void set_everything(pn_message_t *m) {
     pn_message_set_durable(m, true);
     pn_message_set_priority(m, 7);
@@ -189,14 +189,14 @@ static void set_everything(pn_message_t *m) {
     d = pn_message_properties(m);
     pn_data_put_map(d);
     pn_data_enter(d);
-    for (size_t i = 0; strcmp(kinds[i], "list-empty"); i++) { // all that are simple, as the specification wants them
+    for (size_t i = 0; strcmp(kinds[i], "list-empty"); i++) { // simple types only, as the specification requires
         pn_data_put_string(d, chars(kinds[i]));
         put_body(d, kinds[i]);
     }
     pn_data_exit(d);
 }
 
-// new_message makes a message of a kind, for the caller to free; NULL if there is no such kind.
+// new_message returns a message of the given kind, or NULL if the kind is unknown. The caller frees it.
 static pn_message_t *new_message(const char *kind) {
     pn_message_t *m = pn_message();
     if (!put_body(pn_message_body(m), kind)) {
@@ -209,7 +209,7 @@ static pn_message_t *new_message(const char *kind) {
     return m;
 }
 
-// encode returns the message's bytes, for the caller to free.
+// encode returns the encoded message. The caller frees it.
 static pn_rwbytes_t encode(pn_message_t *m) {
     pn_rwbytes_t buffer = {0};
     ssize_t size = pn_message_encode2(m, &buffer);
@@ -221,8 +221,8 @@ static pn_rwbytes_t encode(pn_message_t *m) {
     return buffer;
 }
 
-// past_header is a message without its header, which nodes may change.
-static pn_bytes_t past_header(pn_bytes_t b) {
+// skip_header returns an encoded message without its header, which nodes may change.
+static pn_bytes_t skip_header(pn_bytes_t b) {
     pn_data_t *d = pn_data(0);
     ssize_t size = pn_data_decode(d, b.start, b.size);
     pn_data_rewind(d);
@@ -232,13 +232,13 @@ static pn_bytes_t past_header(pn_bytes_t b) {
     return b;
 }
 
-// same tells whether a message came as new_message makes it, byte for byte.
+// same reports whether a received message has the same encoding as the one that new_message builds.
 static bool same(pn_bytes_t came, const char *kind, const char *id) {
     pn_message_t *m = new_message(kind);
     pn_message_set_id(m, (pn_msgid_t){.type = PN_STRING, .u.as_bytes = chars(id)});
     pn_rwbytes_t buffer = encode(m);
-    pn_bytes_t sent = past_header(pn_bytes(buffer.size, buffer.start));
-    came = past_header(came);
+    pn_bytes_t sent = skip_header(pn_bytes(buffer.size, buffer.start));
+    came = skip_header(came);
     bool equal = came.size == sent.size && !memcmp(came.start, sent.start, sent.size);
     free(buffer.start);
     pn_message_free(m);

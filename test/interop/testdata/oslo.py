@@ -1,9 +1,9 @@
-"""oslo.messaging over its AMQP 1.0 driver: calls, casts, fan-outs and notifications, as OpenStack's services make them.
+"""Exercises the AMQP 1.0 driver of oslo.messaging with calls, casts, fanouts and notifications, as OpenStack services do.
 
-oslo.py serve URL TOPIC NAME   an RPC server and a listener for notifications, until it is killed; prints a line for each cast and notification
-oslo.py use URL TOPIC COUNT    calls, casts and notifies so often, and prints what came of the calls
-oslo.py notify URL TOPIC FROM THROUGH   sends notifications with these numbers
-oslo.py collect URL TOPIC  listens for notifications, until it is killed; puts each third back when it sees it first; prints a line for each
+oslo.py serve URL TOPIC NAME          run an RPC server and a notification listener; print each cast and notification
+oslo.py use URL TOPIC COUNT           call, cast and notify COUNT times; print a summary of the calls
+oslo.py notify URL TOPIC FIRST LAST   send the notifications numbered FIRST to LAST
+oslo.py collect URL TOPIC             listen for notifications; requeue every third one once; print each
 """
 import logging
 import sys
@@ -15,7 +15,7 @@ from oslo_config import cfg
 lock = threading.Lock()
 
 
-def tell(*words):
+def report(*words):
     with lock:
         print(*words, flush=True)
 
@@ -23,7 +23,7 @@ def tell(*words):
 def connect(url, make):
     cfg.CONF([], project="interop")
     transport = make(cfg.CONF, url)
-    # Nobody wants metrics, and a thread waits for them that would keep the process for 10 seconds.
+    # Disable metrics, whose thread would delay exit by 10 seconds.
     cfg.CONF.set_override("metrics_thread_stop_timeout", 0, group="oslo_messaging_metrics")
     return transport
 
@@ -38,19 +38,19 @@ class Endpoint:
         return {"text": text.upper(), "by": self.name}
 
     def fail(self, ctxt):
-        raise ValueError("as it was told to")
+        raise ValueError("requested failure")
 
-    def hear(self, ctxt, text):
-        tell("cast", text)
+    def record(self, ctxt, text):
+        report("cast", text)
 
 
 class Listener:
     def info(self, ctxt, publisher_id, event_type, payload, metadata):
-        tell("notification", payload["n"])
+        report("notification", payload["n"])
 
 
 class Collector:
-    """Puts back what it can't deal with now, as a service does whose database is away."""
+    """Requeues some notifications, as a service does while its database is unavailable."""
 
     def __init__(self):
         self.seen = set()
@@ -59,9 +59,9 @@ class Collector:
         n = payload["n"]
         if n % 3 == 0 and n not in self.seen:
             self.seen.add(n)
-            tell("requeued")
+            report("requeued")
             return oslo_messaging.NotificationResult.REQUEUE
-        tell("notification", n)
+        report("notification", n)
         return oslo_messaging.NotificationResult.HANDLED
 
 
@@ -70,7 +70,7 @@ def collect(url, topic):
     target = oslo_messaging.Target(topic=topic)
     listener = oslo_messaging.get_notification_listener(transport, [target], [Collector()], executor="threading", allow_requeue=True)
     listener.start()
-    tell("ready")
+    report("ready")
     threading.Event().wait()
 
 
@@ -81,7 +81,7 @@ def notify(url, topic, first, last):
     for i in range(first, last + 1):
         notifier.info({}, "event.%d" % i, {"n": i})
     transport.cleanup()
-    tell("done")
+    report("done")
 
 
 def serve(url, topic, name):
@@ -91,7 +91,7 @@ def serve(url, topic, name):
     transport = connect(url, oslo_messaging.get_notification_transport)
     listener = oslo_messaging.get_notification_listener(transport, [oslo_messaging.Target(topic=topic + "-events")], [Listener()], executor="threading")
     listener.start()
-    tell("ready")
+    report("ready")
     threading.Event().wait()
 
 
@@ -104,17 +104,17 @@ def use(url, topic, count):
         answer = anyone.call({}, "capitals", text="call %d" % i)
         assert answer["text"] == "CALL %d" % i, answer
         by[answer["by"]] = by.get(answer["by"], 0) + 1
-        anyone.prepare(fanout=True).cast({}, "hear", text="all-%d" % i)
-    tell("answered", sum(by.values()), "by", len(by))
+        anyone.prepare(fanout=True).cast({}, "record", text="all-%d" % i)
+    report("answered", sum(by.values()), "by", len(by))
     for name in sorted(by):
         answer = anyone.prepare(server=name).call({}, "capitals", text="x")
         assert answer["by"] == name, answer
     try:
         anyone.call({}, "fail")
     except (oslo_messaging.RemoteError, ValueError) as e:
-        assert "as it was told to" in str(e), e
-    for i in range(count):  # not between the calls: they take turns, and all calls would be one server's
-        anyone.cast({}, "hear", text="one-%d" % i)
+        assert "requested failure" in str(e), e
+    for i in range(count):  # not interleaved with the calls, or round-robin would send every call to one server
+        anyone.cast({}, "record", text="one-%d" % i)
     rpc.cleanup()
     notify(url, topic + "-events", 0, count - 1)
 

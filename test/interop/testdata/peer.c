@@ -1,6 +1,6 @@
-// A client on Proton's C library in the hands of a test: the same commands and the same answers as peer.py, which explains
-// them. Everything is the library's default unless a command says otherwise. The library has no default for credit and
-// outcomes: it leaves both to the application, which does here what its examples do.
+// A Proton C client that a test controls, with the commands and events described in peer.py. It uses the library's
+// defaults unless a command overrides them. The library leaves credit and outcomes to the application, so those follow
+// its examples.
 
 #include "commands.h"
 #include "kinds.h"
@@ -12,18 +12,18 @@
 #include <proton/sasl.h>
 #include <proton/session.h>
 #include <proton/transport.h>
-#include <tell.h>
+#include <report.h>
 
 typedef struct connection {
     struct connection *next;
     char *name;
-    pn_connection_t *engine; // NULL once it has ended: the proactor frees it
+    pn_connection_t *engine; // NULL after the connection ends; the proactor frees it
     pn_session_t *session;
     bool closing;
-    queue commands; // which wait until the proactor lends the connection
+    queue commands; // deferred until the proactor wakes the connection
 } connection;
 
-// A delivery that the test has yet to settle.
+// A delivery that the test has not settled yet.
 typedef struct held {
     struct held *next;
     char *id;
@@ -34,19 +34,19 @@ typedef struct link {
     struct link *next;
     char *name;
     connection *connection;
-    pn_link_t *engine; // NULL before it is opened, and once it has ended
-    int window;        // the credit to be kept up; 0: the test gives it
+    pn_link_t *engine; // NULL before the link opens and after it ends
+    int window;        // credit to maintain; 0 if the test grants credit
     bool manual, settled, draining, leaving;
     held *held;
 } link;
 
 static const char *container;
 static pn_proactor_t *proactor;
-static connection *connections; // the newest first: it has the name, if others had it before
+static connection *connections; // newest first, so a reused name finds the latest
 static link *links;             // likewise
 static bool done;
 
-// pattern is the byte that belongs there.
+// pattern returns the expected body byte at an offset.
 static char pattern(size_t i) { return (char)(i ^ i >> 8 ^ i >> 16); }
 
 static void put_pattern(pn_message_t *m, size_t size) {
@@ -75,7 +75,7 @@ static link *link_named(const char *name) {
     return l;
 }
 
-// What is done at a command.
+// Commands.
 
 static void connect_to(command *a) {
     connection *c = made(calloc(1, sizeof *c));
@@ -163,7 +163,7 @@ static pn_message_t *message_of(command *a) {
     pn_message_t *m = kind ? new_message(kind) : pn_message();
     pn_message_set_id(m, (pn_msgid_t){.type = PN_STRING, .u.as_bytes = chars(word(a, "id"))});
     if (word(a, "size")) put_pattern(m, number_of(a, "size", 0));
-    if (word(a, "total")) { // with everything around the body
+    if (word(a, "total")) { // size of the whole encoded message
         size_t total = number_of(a, "total", 0), size = total - 100;
         put_pattern(m, size);
         pn_rwbytes_t buffer = encode(m);
@@ -181,7 +181,7 @@ static void send_message(link *l, command *a) {
     pn_rwbytes_t buffer = encode(m);
     pn_link_send(l->engine, buffer.start, buffer.size);
     pn_link_advance(l->engine);
-    tell("sent");
+    begin_event("sent");
     text("link", l->name);
     text("id", word(a, "id"));
     number("size", buffer.size);
@@ -191,7 +191,7 @@ static void send_message(link *l, command *a) {
         for (size_t i = 0; i < buffer.size; i++) printf("%02x", (unsigned char)buffer.start[i]);
         putchar('"');
     }
-    told();
+    end_event();
     if (l->settled)
         pn_delivery_settle(d);
     else
@@ -205,7 +205,7 @@ static void settle(link *l, command *a) {
     while (*at && strcmp((*at)->id, word(a, "id"))) at = &(*at)->next;
     held *h = *at;
     if (!h) {
-        fault("link", l->name, "no such message is held", NULL);
+        report_error("link", l->name, "no such message is held", NULL);
         return;
     }
     *at = h->next;
@@ -226,7 +226,7 @@ static void leave(link *l, void (*how)(pn_link_t *)) {
     how(l->engine);
 }
 
-// on_connection does what a command says, while the proactor lends the connection.
+// on_connection executes a command. It must run in one of the connection's event batches.
 static void on_connection(connection *c, command *a) {
     link *l = a->link;
     if (is(a, "disconnect")) {
@@ -235,7 +235,7 @@ static void on_connection(connection *c, command *a) {
     } else if (is(a, "receiver") || is(a, "sender")) {
         open_link(l, a);
     } else if (!l->engine) {
-        fault("link", l->name, "the link has ended", NULL);
+        report_error("link", l->name, "the link has ended", NULL);
     } else if (is(a, "send")) {
         send_message(l, a);
     } else if (is(a, "credit")) {
@@ -250,12 +250,12 @@ static void on_connection(connection *c, command *a) {
     } else if (is(a, "close")) {
         leave(l, pn_link_close);
     } else {
-        fault("link", l->name, "no such operation", NULL);
+        report_error("link", l->name, "no such operation", NULL);
     }
 }
 
-// hand_on gives a command to the connection that it is about.
-static void hand_on(command *a) {
+// dispatch queues a command on the connection that it applies to.
+static void dispatch(command *a) {
     const char *name = word(a, "link"), *conn = word(a, "conn");
     if (is(a, "receiver") || is(a, "sender")) {
         link *l = made(calloc(1, sizeof *l));
@@ -267,7 +267,7 @@ static void hand_on(command *a) {
     a->link = name ? link_named(name) : NULL;
     connection *c = a->link ? a->link->connection : is(a, "disconnect") ? connection_named(conn) : NULL;
     if (!c || !c->engine) {
-        fault("id", a->words[0], "there is no such link or connection", NULL);
+        report_error("id", a->words[0], "there is no such link or connection", NULL);
         free_commands(a);
         return;
     }
@@ -275,12 +275,12 @@ static void hand_on(command *a) {
     pn_connection_wake(c->engine);
 }
 
-static void tell_kinds(void) {
-    tell("kinds");
+static void report_kinds(void) {
+    begin_event("kinds");
     key("kinds");
     for (size_t i = 0; i < sizeof kinds / sizeof *kinds; i++) printf("%c\"%s\"", i ? ',' : '[', kinds[i]);
     putchar(']');
-    told();
+    end_event();
 }
 
 static void on_commands(void) {
@@ -290,24 +290,24 @@ static void on_commands(void) {
         if (is(a, "connect")) {
             connect_to(a);
         } else if (is(a, "kinds")) {
-            tell_kinds();
+            report_kinds();
         } else if (is(a, "quit")) {
             done = true;
         } else {
-            hand_on(a);
+            dispatch(a);
             continue;
         }
         free_commands(a);
     }
 }
 
-// What happens to links.
+// Link events.
 
 static void on_attached(link *l) {
     static const char *const policies[] = {[PN_EXPIRE_WITH_LINK] = "link-detach", [PN_EXPIRE_WITH_SESSION] = "session-end",
                                            [PN_EXPIRE_WITH_CONNECTION] = "connection-close", [PN_EXPIRE_NEVER] = "never"};
     pn_terminus_t *t = pn_link_is_receiver(l->engine) ? pn_link_remote_source(l->engine) : pn_link_remote_target(l->engine);
-    tell("attached");
+    begin_event("attached");
     text("link", l->name);
     if (pn_terminus_get_type(t) != PN_UNSPECIFIED) {
         key("terminus");
@@ -318,40 +318,40 @@ static void on_attached(link *l) {
         number("timeout", pn_terminus_get_timeout(t));
         putchar('}');
     }
-    pn_data_t *properties = pn_link_remote_properties(l->engine); // NULL if the peer has sent none
+    pn_data_t *properties = pn_link_remote_properties(l->engine); // NULL if the peer sent none
     if (properties) pn_data_rewind(properties);
     if (properties && pn_data_next(properties)) {
         key("properties");
         json(properties);
     }
-    told();
+    end_event();
 }
 
-// on_ended answers the end of a link, and lets its name be used again.
+// on_ended responds to the end of a link and frees its name for reuse.
 static void on_ended(link *l, const char *expected, const char *otherwise, void (*answer)(pn_link_t *)) {
     pn_condition_t *c = pn_link_remote_condition(l->engine);
     if (l->leaving && !pn_condition_is_set(c)) {
-        tell(expected);
+        begin_event(expected);
         text("link", l->name);
-        told();
+        end_event();
     } else if (!l->connection->closing) {
-        fault("link", l->name, otherwise, c);
+        report_error("link", l->name, otherwise, c);
     }
     answer(l->engine);
     pn_link_free(l->engine);
     l->engine = NULL;
 }
 
-static void tell_drained(link *l) {
+static void report_drained(link *l) {
     if (!l->draining || pn_link_draining(l->engine)) return;
     l->draining = false;
-    tell("drained");
+    begin_event("drained");
     text("link", l->name);
-    number("credit", pn_link_credit(l->engine) - pn_link_queued(l->engine)); // without what has come and waits here
-    told();
+    number("credit", pn_link_credit(l->engine) - pn_link_queued(l->engine)); // excludes deliveries that are queued locally
+    end_event();
 }
 
-static void tell_gap(pn_message_t *m) {
+static void report_gap(pn_message_t *m) {
     pn_data_t *d = pn_message_annotations(m);
     pn_data_rewind(d);
     if (!pn_data_next(d)) return;
@@ -374,17 +374,17 @@ static void on_message(link *l, pn_delivery_t *d) {
     came.start = buffer;
     pn_link_advance(l->engine);
     pn_message_t *m = pn_message();
-    if (pn_message_decode(m, came.start, came.size)) fault("link", l->name, pn_error_text(pn_message_error(m)), NULL);
+    if (pn_message_decode(m, came.start, came.size)) report_error("link", l->name, pn_error_text(pn_message_error(m)), NULL);
 
     pn_msgid_t name = pn_message_get_id(m);
     char *id = made(strndup(name.type == PN_STRING ? name.u.as_bytes.start : "", name.type == PN_STRING ? name.u.as_bytes.size : 0));
-    tell("message");
+    begin_event("message");
     text("link", l->name);
     text("id", id);
     number("count", pn_message_get_delivery_count(m));
     flag("first", pn_message_is_first_acquirer(m));
     flag("settled", pn_delivery_settled(d));
-    tell_gap(m);
+    report_gap(m);
     pn_data_t *body = pn_message_body(m);
     pn_data_rewind(body);
     const char *subject = pn_message_get_subject(m);
@@ -395,7 +395,7 @@ static void on_message(link *l, pn_delivery_t *d) {
         number("size", pn_data_get_binary(body).size);
         flag("intact", has_pattern(pn_data_get_binary(body)));
     }
-    told();
+    end_event();
 
     if (l->manual) {
         held *h = made(calloc(1, sizeof *h));
@@ -417,13 +417,13 @@ static void on_outcome(link *l, pn_delivery_t *d) {
         const char *name;
     } states[] = {{PN_ACCEPTED, "accepted"}, {PN_REJECTED, "rejected"}, {PN_RELEASED, "released"}, {PN_MODIFIED, "modified"}};
     char *id = pn_delivery_get_context(d);
-    tell("outcome");
+    begin_event("outcome");
     text("link", l->name);
     text("id", id);
     for (int i = 0; i < 4; i++)
         if (pn_delivery_remote_state(d) == states[i].state) text("state", states[i].name);
     condition(pn_disposition_condition(pn_delivery_remote(d)));
-    told();
+    end_event();
     pn_delivery_settle(d);
     free(id);
 }
@@ -433,34 +433,34 @@ static void on_delivery(link *l, pn_delivery_t *d) {
         if (pn_delivery_settled(d)) on_outcome(l, d);
     } else if (pn_delivery_readable(d) && !pn_delivery_partial(d)) {
         on_message(l, d);
-        tell_drained(l);
+        report_drained(l);
     }
 }
 
 static void on_link_event(pn_event_t *e) {
     link *l = pn_link_get_context(pn_event_link(e));
-    if (!l || l->engine != pn_event_link(e)) return; // it has ended
+    if (!l || l->engine != pn_event_link(e)) return; // the link has ended
     switch (pn_event_type(e)) {
     case PN_LINK_REMOTE_OPEN: on_attached(l); break;
     case PN_LINK_REMOTE_DETACH: on_ended(l, "detached", "the peer detaches the link", pn_link_detach); break;
     case PN_LINK_REMOTE_CLOSE: on_ended(l, "closed", "the peer closes the link", pn_link_close); break;
     case PN_LINK_FLOW:
-        if (pn_link_is_receiver(l->engine)) tell_drained(l);
+        if (pn_link_is_receiver(l->engine)) report_drained(l);
         break;
     case PN_DELIVERY: on_delivery(l, pn_event_delivery(e)); break;
     default: break;
     }
 }
 
-// What happens to connections.
+// Connection events.
 
 static void on_connection_closed(connection *c) {
     if (c->closing) {
-        tell("disconnected");
+        begin_event("disconnected");
         text("conn", c->name);
-        told();
+        end_event();
     } else {
-        fault("conn", c->name, "the peer closes the connection", pn_connection_remote_condition(c->engine));
+        report_error("conn", c->name, "the peer closes the connection", pn_connection_remote_condition(c->engine));
         c->closing = true;
     }
     pn_connection_close(c->engine);
@@ -468,9 +468,9 @@ static void on_connection_closed(connection *c) {
 
 static void on_transport_closed(connection *c, pn_condition_t *why) {
     if (pn_condition_is_set(why))
-        fault("conn", c->name, "transport error", why);
+        report_error("conn", c->name, "transport error", why);
     else if (!c->closing)
-        fault("conn", c->name, "the connection is lost", NULL);
+        report_error("conn", c->name, "the connection is lost", NULL);
     for (link *l = links; l; l = l->next)
         if (l->connection == c) l->engine = NULL;
     c->engine = NULL;
@@ -480,10 +480,10 @@ static void on_connection_event(pn_event_t *e) {
     connection *c = pn_connection_get_context(pn_event_connection(e));
     switch (pn_event_type(e)) {
     case PN_CONNECTION_REMOTE_OPEN:
-        tell("connected");
+        begin_event("connected");
         text("conn", c->name);
         text("container", pn_connection_remote_container(c->engine));
-        told();
+        end_event();
         break;
     case PN_CONNECTION_WAKE:
         for (command *a; (a = c->commands.first);) {
@@ -495,7 +495,7 @@ static void on_connection_event(pn_event_t *e) {
         break;
     case PN_CONNECTION_REMOTE_CLOSE: on_connection_closed(c); break;
     case PN_SESSION_REMOTE_CLOSE:
-        if (!c->closing) fault("conn", c->name, "the peer ends the session", pn_session_remote_condition(pn_event_session(e)));
+        if (!c->closing) report_error("conn", c->name, "the peer ends the session", pn_session_remote_condition(pn_event_session(e)));
         break;
     case PN_TRANSPORT_CLOSED: on_transport_closed(c, pn_transport_condition(pn_event_transport(e))); break;
     default: break;

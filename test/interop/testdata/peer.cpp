@@ -1,5 +1,5 @@
-// A Proton C++ client in the hands of a test: the same commands and the same answers as peer.py, which explains them.
-// Everything is the library's default unless a command says otherwise.
+// A Proton C++ client that a test controls, with the commands and events described in peer.py.
+// It uses the library's defaults unless a command overrides them.
 
 #include <proton/annotation_key.hpp>
 #include <proton/binary.hpp>
@@ -50,7 +50,7 @@ typedef map<string, string> args_t;
 typedef std::vector<proton::value> list_t;
 typedef map<string, proton::value> map_t;
 
-// One line of what is told.
+// One event, printed as a line of JSON.
 class event {
   public:
     explicit event(const string& name) { text("event", name); }
@@ -87,14 +87,14 @@ class event {
     string out_;
 };
 
-// Bytes of which each says where it belongs.
+// Returns bytes whose values depend on their offsets.
 static proton::binary pattern(size_t size) {
     proton::binary b(size);
     for (size_t i = 0; i < size; i++) b[i] = uint8_t(i ^ i >> 8 ^ i >> 16);
     return b;
 }
 
-// Bodies of many kinds.
+// Message bodies by kind.
 static map<string, proton::value> bodies() {
     map<string, proton::value> k;
     proton::uuid u = proton::uuid::copy("\x01\x23\x45\x67\x89\xab\xcd\xef\xfe\xdc\xba\x98\x76\x54\x32\x10");
@@ -139,7 +139,7 @@ class peer : public proton::messaging_handler {
         started_.set_value();
     }
 
-    // What happens to connections.
+    // Connection events.
 
     void on_connection_open(proton::connection& c) override {
         event("connected").text("conn", name(c)).text("container", c.container_id()).emit();
@@ -169,7 +169,7 @@ class peer : public proton::messaging_handler {
     }
     void on_error(const proton::error_condition& c) override { event("error").text("what", "error").condition(c).emit(); }
 
-    // What happens to links.
+    // Link events.
 
     void on_receiver_open(proton::receiver& r) override {
         proton::source s = r.source();
@@ -184,7 +184,7 @@ class peer : public proton::messaging_handler {
           << ",\"timeout\":" << s.timeout().milliseconds() / 1000 << "}";
         event e("attached");
         e.text("link", r.name());
-        // A refusal has no source; this library shows it as an empty one.
+        // A refusal has no source, which the library presents as an empty one.
         e.raw("terminus", s.address().empty() ? "null" : t.str()).raw("properties", json(r.properties())).emit();
     }
     void on_sender_open(proton::sender& s) override {
@@ -220,7 +220,7 @@ class peer : public proton::messaging_handler {
     }
     void on_tracker_settle(proton::tracker& t) override {
         string tag = proton::to_string(t.tag());
-        // The reason of a rejection is not to be had from this library.
+        // The library does not expose the error of a rejected outcome.
         event("outcome").text("link", t.sender().name()).text("id", sent_[tag]).text("state", proton::to_string(t.state())).emit();
         sent_.erase(tag);
     }
@@ -241,7 +241,7 @@ class peer : public proton::messaging_handler {
         else if (operation == "quit") container_.stop();
         else if (operation == "kinds") kinds();
         else {
-            // What is done to a connection must be done from its own queue, or it is not woken up to write.
+            // Operations must run on the connection's work queue, or it is not woken to write.
             if (a.count("conn")) of_link_[a["link"]] = a["conn"];
             else a["conn"] = of_link_[a["link"]];
             connections_[a["conn"]].work_queue().add([=]() { on_connection(operation, a); });
@@ -361,7 +361,7 @@ class peer : public proton::messaging_handler {
     }
 
     template <class Link> void ended(Link& l, const string& expected, const string& what) {
-        if (!l.error().empty()) return; // told by failed
+        if (!l.error().empty()) return; // reported by failed
         if (leaving_[l.name()]) event(expected).text("link", l.name()).emit();
         else if (!closing_[name(l.connection())]) event("error").text("link", l.name()).text("what", what).emit();
     }
@@ -375,7 +375,7 @@ class peer : public proton::messaging_handler {
         return "";
     }
 
-    // Values are compared by their encoding: the library's own comparison throws where a list or map is followed by more.
+    // Compares encodings, because the library's comparison throws if more values follow a list or map.
     static std::vector<char> encoded(const proton::value& body) {
         proton::message m;
         m.body(body);
@@ -392,7 +392,7 @@ class peer : public proton::messaging_handler {
         return s;
     }
 
-    // A value as JSON, as far as Posthouse's own annotations and properties go.
+    // Formats a value as JSON. It supports only the types in the annotations and properties that Posthouse sets.
     static string json(const proton::value& v) {
         switch (v.type()) {
         case proton::MAP: {
@@ -425,7 +425,7 @@ class peer : public proton::messaging_handler {
     map<string, proton::connection> connections_;
     map<string, proton::receiver> receivers_;
     map<string, proton::sender> senders_;
-    map<string, proton::delivery> held_; // link, tab, message id
+    map<string, proton::delivery> held_; // by link name, tab, message ID
     map<string, string> sent_;           // delivery tag -> message id
     map<string, string> of_link_;        // link -> connection
     map<string, bool> manual_, leaving_, closing_;
@@ -433,5 +433,5 @@ class peer : public proton::messaging_handler {
 
 int main(int, char** argv) {
     (new peer(argv[1]))->run();
-    std::_Exit(0); // the thread that reads commands still waits for one: nothing may be destroyed
+    std::_Exit(0); // skip destructors: the command thread is still blocked on stdin
 }

@@ -1,9 +1,8 @@
-"""A qpid-proton client in the hands of a test.
+"""A python3-qpid-proton client that a test controls.
 
-It reads commands from stdin, one a line, the words separated by tabs: an operation, then key=value. It writes what
-happens to stdout as JSON, one object a line. What was not asked for (a link that ends, a connection that is lost, an
-error) is written too: the test decides whether it may be. Everything is the library's default unless a command says
-otherwise.
+It reads commands from stdin. Each line is an operation followed by key=value arguments, separated by tabs. It writes
+events to stdout, one JSON object per line. That includes unsolicited events, such as a detached link, a lost connection
+or an error; the test decides whether they are acceptable. It uses the library's defaults unless a command overrides them.
 """
 import json
 import sys
@@ -23,7 +22,7 @@ def emit(event, **fields):
 
 
 def pattern(size):
-    """Bytes of which each says where it belongs."""
+    """Return bytes whose values depend on their offsets."""
     blocks = [bytes(x ^ c for x in range(256)) for c in range(256)]
     return b"".join(blocks[(k ^ k >> 8) & 255] for k in range(size // 256 + 1))[:size]
 
@@ -33,7 +32,7 @@ def condition_of(c):
 
 
 class Settings(LinkOption):
-    """What a link is to say beyond its address."""
+    """Applies the link settings given in a command."""
 
     def __init__(self, args):
         self.properties = {symbol(k[5:]): int(v) if v.isdigit() else v for k, v in args.items() if k.startswith("prop:")}
@@ -52,7 +51,7 @@ class Settings(LinkOption):
 
 
 class OnConnection(MessagingHandler):
-    """Tells what happens to one connection."""
+    """Reports the events of one connection."""
 
     def __init__(self, peer, name):
         super().__init__()
@@ -81,11 +80,11 @@ class OnConnection(MessagingHandler):
 
     def on_transport_error(self, event):
         emit("error", conn=self.name, what="transport error", **condition_of(event.transport.condition))
-        event.connection.close()  # or it dials again, for ever
+        event.connection.close()  # otherwise it reconnects forever
 
 
 class OnLink(MessagingHandler):
-    """Tells what happens to one link."""
+    """Reports the events of one link."""
 
     def __init__(self, peer, name, **options):
         super().__init__(**options)
@@ -111,7 +110,7 @@ class OnLink(MessagingHandler):
             emit("error", link=self.name, what="the peer closes the link", **condition_of(c))
 
     def on_link_error(self, event):
-        pass  # told by on_link_remote_close; the default would close the connection
+        pass  # reported by on_link_remote_close; the default handler would close the connection
 
     def on_link_remote_detach(self, event):
         c = event.link.remote_condition
@@ -132,16 +131,16 @@ class OnLink(MessagingHandler):
             fields["size"], fields["intact"] = len(m.body), m.body == pattern(len(m.body))
         self.held[m.id] = d
         emit("message", link=self.name, **fields)
-        self.tell_drained(event.link)
+        self.report_drained(event.link)
 
     def on_link_flow(self, event):
         if event.link.is_receiver:
-            self.tell_drained(event.link)
+            self.report_drained(event.link)
 
-    def tell_drained(self, link):
+    def report_drained(self, link):
         if self.draining and not link.draining():
             self.draining = False
-            emit("drained", link=self.name, credit=link.credit - link.queued)  # without what has come and waits here
+            emit("drained", link=self.name, credit=link.credit - link.queued)  # excludes deliveries that are queued locally
 
     def on_settled(self, event):
         d = event.delivery
@@ -210,7 +209,7 @@ class Peer(MessagingHandler):
 
     def do_send(self, args):
         m = Message()
-        told = {}
+        extra = {}
         if "kind" in args:
             m = KINDS[args["kind"]]()
             m.subject = args["kind"]
@@ -224,11 +223,11 @@ class Peer(MessagingHandler):
             m.body = pattern(len(m.body) + int(args["total"]) - len(m.encode()))
         encoded = m.encode()
         if "kind" in args:
-            told["hex"] = encoded.hex()
+            extra["hex"] = encoded.hex()
         d = self.links[args["link"]].send(m)
         if "settled" not in args:
             self.handlers[args["link"]].sent[d.tag] = args["id"]
-        emit("sent", link=args["link"], id=args["id"], size=len(encoded), **told)
+        emit("sent", link=args["link"], id=args["id"], size=len(encoded), **extra)
 
     def do_kinds(self, args):
         emit("kinds", kinds=list(KINDS))

@@ -1,7 +1,7 @@
-// Requests and replies on Proton's C library, with the same arguments as rpc.py:
+// A request/reply client and server on Proton C, with the same arguments as rpc.py:
 //
-//     rpc serve URL ADDRESS         answers each request in capitals, on a link without an address, until it is killed
-//     rpc call URL ADDRESS COUNT    makes so many requests, each for the same temporary address, and prints how many were answered rightly
+//     rpc serve URL ADDRESS         replies to each request in uppercase, on an anonymous link, until killed
+//     rpc call URL ADDRESS COUNT    sends COUNT requests with one dynamic reply address and prints the number of correct replies
 
 #include <proton/condition.h>
 #include <proton/connection.h>
@@ -24,7 +24,7 @@ static int count, asked, answered;
 static pn_link_t *in, *out;
 static char reply_to[256];
 
-// start opens the links: a server's for requests and for replies to anywhere, a caller's for requests and for replies to a new address.
+// start opens the links for requests and replies. A server replies on an anonymous link; a caller receives at a dynamic address.
 static void start(pn_connection_t *c) {
     pn_connection_open(c);
     pn_session_t *s = pn_session(c);
@@ -42,7 +42,7 @@ static void start(pn_connection_t *c) {
     pn_link_flow(in, 10);
 }
 
-// send_text sends a message, which it frees.
+// send_text sends a message and frees it.
 static void send_text(pn_message_t *m, const char *body) {
     static uint64_t tag;
     tag++;
@@ -118,7 +118,7 @@ static void refuse(const char *what, pn_condition_t *c) {
     exit(1);
 }
 
-// on_event tells whether to go on.
+// on_event handles an event and reports whether to continue.
 static bool on_event(pn_event_t *e) {
     pn_delivery_t *d = pn_event_delivery(e);
     switch (pn_event_type(e)) {

@@ -1,7 +1,7 @@
-"""Requests and replies as python3-qpid-proton's own examples and helpers make them, with its plain defaults.
+"""A request/reply client and server modeled on the examples of python3-qpid-proton, with default settings.
 
-rpc.py serve URL ADDRESS         answers each request in capitals, on a link without an address, until it is killed
-rpc.py call URL ADDRESS COUNT    makes so many requests, each for the same temporary address, and prints how many were answered rightly
+rpc.py serve URL ADDRESS         replies to each request in uppercase, on an anonymous link, until killed
+rpc.py call URL ADDRESS COUNT    sends COUNT requests with one dynamic reply address and prints the number of correct replies
 """
 import sys
 

@@ -1,4 +1,5 @@
-// What a client in C tells its test, as one line of JSON: tell, then what it has to say, then told. Each writes a part of the line to stdout.
+// Reports events from a C test client as lines of JSON on stdout. Call begin_event, add fields with text, number, flag
+// and condition, then call end_event.
 
 #include <proton/codec.h>
 #include <proton/condition.h>
@@ -38,20 +39,20 @@ static inline void condition(pn_condition_t *c) {
     text("condition", pn_condition_get_name(c));
     text("text", pn_condition_get_description(c));
 }
-static inline void tell(const char *event) { printf("{\"event\":\"%s\"", event); }
-static inline void told(void) {
+static inline void begin_event(const char *event) { printf("{\"event\":\"%s\"", event); }
+static inline void end_event(void) {
     puts("}");
     fflush(stdout);
 }
-static inline void fault(const char *of, const char *name, const char *what, pn_condition_t *c) {
-    tell("error");
+static inline void report_error(const char *of, const char *name, const char *what, pn_condition_t *c) {
+    begin_event("error");
     text(of, name);
     text("what", what);
     if (c) condition(c);
-    told();
+    end_event();
 }
 
-// json writes the value that the data is at, as far as Posthouse's own annotations and properties go.
+// json prints the current value of d. It supports only the types in the annotations and properties that Posthouse sets.
 static inline void json(pn_data_t *d) {
     switch (pn_data_type(d)) {
     case PN_MAP: {
