@@ -117,7 +117,8 @@ func TestDurableSubscription(t *testing.T) {
 	a, b, c := nodes[0], nodes[1], nodes[2]
 	name, address := unique("billing"), unique("orders")
 	run(t, a, "sub", address, "--durable", name, "--max-messages", "100", "--max-age", "36h", "--idle", "1ms")
-	if s := showSubscription(t, b, name); s.Address != address || s.State != "active" || s.Limits.MaxMessages != 100 || s.Limits.MaxAge != "36h" && s.Limits.MaxAge != "1d12h" || s.Messages != 0 {
+	if s := showSubscription(t, b, name); s.Address != address || s.State != "active" ||
+		s.Limits.MaxMessages != 100 || s.Limits.MaxAge != "36h" && s.Limits.MaxAge != "1d12h" || s.Messages != 0 {
 		t.Errorf("subscription after the first sub = %+v", s)
 	}
 
@@ -140,10 +141,12 @@ func TestDurableSubscription(t *testing.T) {
 		t.Errorf("ls does not list %s with 10 messages: %+v", name, all)
 	}
 	wantContains(t, run(t, c, "subscription", "ls"), "NAME", "BACKLOG", name, address)
-	wantContains(t, run(t, c, "subscription", "show", name), name+" on "+address, "10 messages", "max-messages 100,", "overflow drop-oldest")
+	wantContains(t, run(t, c, "subscription", "show", name), name+" on "+address, "10 messages",
+		"max-messages 100,", "overflow drop-oldest")
 
 	got := decodeMessages(t, run(t, c, "sub", address, "--durable", name, "--count", "2", "--output", "json"))
-	if len(got) != 2 || got[0].Body != "order 1" || got[0].Subject != "order" || got[0].Properties["type"] != "new" || got[1].Body != "order 2" {
+	if len(got) != 2 || got[0].Body != "order 1" || got[0].Subject != "order" ||
+		got[0].Properties["type"] != "new" || got[1].Body != "order 2" {
 		t.Errorf("sub --count 2 printed %+v", got)
 	}
 	proc.Eventually(t, timeout, func() bool {
@@ -158,9 +161,11 @@ func TestDurableSubscription(t *testing.T) {
 		return s.Messages == 7 && s.Dropped == 1 && s.Causes["max-messages"] == 1 && s.Unreported == 1
 	},
 		func() string { return fmt.Sprintf("limit not enforced: %+v", showSubscription(t, a, name)) })
-	wantContains(t, run(t, b, "subscription", "show", name), "10 = confirmed 2 + given up 1 + backlog 7", "1 (max-messages: 1); 1 not yet heard of")
+	wantContains(t, run(t, b, "subscription", "show", name), "10 = confirmed 2 + given up 1 + backlog 7",
+		"1 (max-messages: 1); 1 not yet heard of")
 	got = decodeMessages(t, run(t, a, "sub", address, "--durable", name, "--count", "1", "--output", "json"))
-	if len(got) != 1 || got[0].Body != "order 4" || got[0].Gap == nil || got[0].Gap.Messages != 1 || got[0].Gap.Causes["max-messages"] != 1 {
+	if len(got) != 1 || got[0].Body != "order 4" || got[0].Gap == nil || got[0].Gap.Messages != 1 ||
+		got[0].Gap.Causes["max-messages"] != 1 {
 		t.Errorf("sub after the drop printed %+v", got)
 	}
 
@@ -187,7 +192,8 @@ func TestCreateAndRemove(t *testing.T) {
 	if out := run(t, b, "sub", address, "--durable", name, "--count", "1"); out != "one\n" {
 		t.Errorf("sub printed %q", out)
 	}
-	proc.Eventually(t, timeout, func() bool { return showSubscription(t, a, name).Messages == 1 }, func() string { return "first message not acknowledged" })
+	proc.Eventually(t, timeout, func() bool { return showSubscription(t, a, name).Messages == 1 },
+		func() string { return "first message not acknowledged" })
 	wantContains(t, run(t, b, "subscription", "rm", name), "removed "+name+" on "+address, "its backlog was 1 messages")
 	wantFailure(t, a, proc.ExitFailed, []string{name}, "subscription", "rm", name)
 }
@@ -207,7 +213,8 @@ func TestExitCodes(t *testing.T) {
 	wantFailure(t, a, proc.ExitUsage, []string{"--durable"}, "sub", address, "--unsubscribe")
 	wantFailure(t, a, proc.ExitFailed, []string{"posthouse: attach to $waypoint/1: amqp:not-found: "}, "sub", "$waypoint/1")
 	unreachable := proc.Address(t)
-	wantFailure(t, a, proc.ExitFailed, []string{"connect to amqp://" + unreachable}, "pub", address, "x", "--url", "amqp://"+unreachable, "--timeout", "5s")
+	wantFailure(t, a, proc.ExitFailed, []string{"connect to amqp://" + unreachable}, "pub", address,
+		"x", "--url", "amqp://"+unreachable, "--timeout", "5s")
 	wantFailure(t, a, proc.ExitFailed, []string{unreachable}, "cluster", "status", "--api", "http://"+unreachable)
 }
 
@@ -216,7 +223,8 @@ func TestExitCodes(t *testing.T) {
 func TestClusterStatus(t *testing.T) {
 	c := shared.For(t)
 	for _, n := range c.Nodes {
-		wantContains(t, run(t, n, "cluster", "status"), "seen from node "+n.Name, "NODE", "FEATURE LEVEL", "GROUP", "meta", "shard 1", "shard 2", "shard 3")
+		wantContains(t, run(t, n, "cluster", "status"), "seen from node "+n.Name, "NODE",
+			"FEATURE LEVEL", "GROUP", "meta", "shard 1", "shard 2", "shard 3")
 		var s admin.Cluster
 		decode(t, run(t, n, "cluster", "status", "--output", "json"), &s)
 		if len(s.Nodes) != 3 || len(s.Groups) != 4 {
@@ -264,7 +272,8 @@ func TestServeWithoutFlags(t *testing.T) {
 	if out, err := exec.Command("unshare", "--map-root-user", "--net", "ip", "link", "set", "lo", "up").CombinedOutput(); err != nil {
 		t.Skipf("cannot create a network namespace (needs iproute2, and root or user namespaces): %v: %s", err, out)
 	}
-	cmd := exec.Command("unshare", "--map-root-user", "--net", "sh", "-ec", `ip link set lo up; exec "$@"`, "sh", os.Args[0], "-test.run=^TestServeWithoutFlags$", "-test.count=1")
+	cmd := exec.Command("unshare", "--map-root-user", "--net", "sh", "-ec", `ip link set lo up; exec "$@"`,
+		"sh", os.Args[0], "-test.run=^TestServeWithoutFlags$", "-test.count=1")
 	cmd.Env = append(os.Environ(), inNamespace+"=1", "POSTHOUSE_TEST_BINARY="+proc.Binary(t))
 	if out, err := cmd.CombinedOutput(); err != nil {
 		t.Errorf("%v\n%s", err, out)

@@ -66,7 +66,8 @@ func TestConnectionsOfAllNodes(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := desk.NewReceiver(ctx, address, &goamqp.ReceiverOptions{Name: "kept", Credit: -1, SourceExpiryPolicy: goamqp.ExpiryPolicyNever, SourceDurability: goamqp.DurabilityUnsettledState,
+	if _, err := desk.NewReceiver(ctx, address, &goamqp.ReceiverOptions{Name: "kept", Credit: -1,
+		SourceExpiryPolicy: goamqp.ExpiryPolicyNever, SourceDurability: goamqp.DurabilityUnsettledState,
 		Properties: map[string]any{"posthouse:subscription": name}}); err != nil {
 		t.Fatal(err)
 	}
@@ -75,11 +76,13 @@ func TestConnectionsOfAllNodes(t *testing.T) {
 		t.Fatal(err)
 	}
 	all := listConnections(t, c, address)
-	if len(all) != 2 || all[0].Node != a.Name || all[0].ContainerID != "shop" || all[1].Node != b.Name || all[1].ContainerID != "desk" || all[1].Links != 2 || all[1].User != "anonymous" || all[1].Rates == nil {
+	if len(all) != 2 || all[0].Node != a.Name || all[0].ContainerID != "shop" || all[1].Node != b.Name ||
+		all[1].ContainerID != "desk" || all[1].Links != 2 || all[1].User != "anonymous" || all[1].Rates == nil {
 		t.Fatalf("node %s lists %+v", c.Name, all)
 	}
 	wantContains(t, run(t, c, "connection", "ls", "--rate", "0"), all[0].ID, all[1].ID, "shop", "desk")
-	if out := run(t, c, "connection", "ls", "--node", b.Name, "--rate", "0"); strings.Contains(out, all[0].ID+" ") || !strings.Contains(out, all[1].ID+" ") {
+	if out := run(t, c, "connection", "ls", "--node", b.Name, "--rate", "0"); strings.Contains(out, all[0].ID+" ") ||
+		!strings.Contains(out, all[1].ID+" ") {
 		t.Errorf("--node %s lists\n%s", b.Name, out)
 	}
 	if out := run(t, c, "connection", "ls", "--user", "nobody", "--rate", "0"); strings.Contains(out, all[1].ID+" ") {
@@ -105,20 +108,26 @@ func TestConnectionsOfAllNodes(t *testing.T) {
 
 	proc.Eventually(t, timeout, func() bool {
 		all := listLinks(t, c, address)
-		return len(all) == 3 && all[0].Role == admin.Publisher && all[0].Deliveries == sent && all[0].Unsettled == 0 && all[0].Stalled == nil &&
+		return len(all) == 3 && all[0].Role == admin.Publisher && all[0].Deliveries == sent &&
+			all[0].Unsettled == 0 && all[0].Stalled == nil &&
 			all[1].Deliveries == sent && all[1].Credit > 0 && all[1].Stalled == nil &&
-			all[2].Subscription == name && all[2].Backlog == sent && all[2].Deliveries == 0 && all[2].Stalled != nil && all[2].Stalled.Reason == "the client gives no credit"
+			all[2].Subscription == name && all[2].Backlog == sent && all[2].Deliveries == 0 &&
+			all[2].Stalled != nil && all[2].Stalled.Reason == "the client gives no credit"
 	}, func() string { return fmt.Sprintf("node %s lists links %+v", c.Name, listLinks(t, c, address)) })
-	wantContains(t, run(t, c, "link", "ls", "--address", address, "--rate", "100ms"), "publisher", "subscriber", name, "the client gives no credit", "/s")
-	if out := run(t, c, "link", "ls", "--address", address, "--stalled", "--rate", "0"); strings.Contains(out, "publisher") || !strings.Contains(out, name) {
+	wantContains(t, run(t, c, "link", "ls", "--address", address, "--rate", "100ms"), "publisher",
+		"subscriber", name, "the client gives no credit", "/s")
+	if out := run(t, c, "link", "ls", "--address", address, "--stalled", "--rate", "0"); strings.Contains(out, "publisher") ||
+		!strings.Contains(out, name) {
 		t.Errorf("--stalled lists\n%s", out)
 	}
 	wantContains(t, run(t, c, "connection", "show", all[1].ID), all[1].ID+" of anonymous", "container-id", "desk", name, "idle time-out")
 
-	wantContains(t, run(t, c, "connection", "close", all[1].ID, "--reason", "the desk moves"), "closed "+all[1].ID+" of anonymous, container desk")
+	wantContains(t, run(t, c, "connection", "close", all[1].ID, "--reason", "the desk moves"),
+		"closed "+all[1].ID+" of anonymous, container desk")
 	<-desk.Done()
 	var closed *goamqp.ConnError
-	if err := desk.Err(); !errors.As(err, &closed) || closed.RemoteErr == nil || closed.RemoteErr.Condition != goamqp.ErrCondConnectionForced || closed.RemoteErr.Description != "the desk moves" {
+	if err := desk.Err(); !errors.As(err, &closed) || closed.RemoteErr == nil ||
+		closed.RemoteErr.Condition != goamqp.ErrCondConnectionForced || closed.RemoteErr.Description != "the desk moves" {
 		t.Errorf("client error = %v, want amqp:connection:forced with the reason", err)
 	}
 	trace.wantFrame(t, "node", "close", "the desk moves")
@@ -144,7 +153,8 @@ func TestConnectionsWithNodeDown(t *testing.T) {
 	b.Kill()
 	out, err := c.Command("connection", "ls", "--rate", "0")
 	var exit *exec.ExitError
-	if !errors.As(err, &exit) || exit.ExitCode() != proc.ExitFailed || !strings.Contains(err.Error(), "node "+b.Name+" could not be asked") {
+	if !errors.As(err, &exit) || exit.ExitCode() != proc.ExitFailed ||
+		!strings.Contains(err.Error(), "node "+b.Name+" could not be asked") {
 		t.Errorf("with node %s down: %v", b.Name, err)
 	}
 	wantContains(t, out, "here-a", "here-c")
@@ -252,6 +262,9 @@ func TestPubAndSubTraceFrames(t *testing.T) {
 		}
 		return stderr.String()
 	}
-	wantContains(t, frames("pub", address, "x", "--trace", "frames"), "client   0 AMQP 1.0.0", "node     0 open container-id=\"a\"", "client   0 attach name=", "target={address=\""+address+"\"", "client   0 transfer handle=0", "payload=(", "node     0 disposition role=receiver", "state=accepted", "client   0 close")
-	wantContains(t, frames("sub", address, "--idle", "1ms", "--trace", "frames"), "client   0 attach name=", "source={address=\""+address+"\"", "client   0 flow", "client   0 close")
+	wantContains(t, frames("pub", address, "x", "--trace", "frames"), "client   0 AMQP 1.0.0",
+		"node     0 open container-id=\"a\"", "client   0 attach name=", "target={address=\""+address+"\"",
+		"client   0 transfer handle=0", "payload=(", "node     0 disposition role=receiver", "state=accepted", "client   0 close")
+	wantContains(t, frames("sub", address, "--idle", "1ms", "--trace", "frames"), "client   0 attach name=",
+		"source={address=\""+address+"\"", "client   0 flow", "client   0 close")
 }

@@ -30,7 +30,8 @@ func TestPubInterruptedWhileReadingStdin(t *testing.T) {
 		t.Fatal(err)
 	}
 	fmt.Fprint(lines, "one\ntwo\nhalf of a li")
-	proc.Eventually(t, timeout, func() bool { return showSubscription(t, n, name).Messages == 2 }, func() string { return "the two complete lines were not published" })
+	proc.Eventually(t, timeout, func() bool { return showSubscription(t, n, name).Messages == 2 },
+		func() string { return "the two complete lines were not published" })
 	exited := make(chan error, 1)
 	go func() { exited <- pub.Wait() }()
 	if err := pub.Process.Signal(syscall.SIGINT); err != nil {

@@ -41,7 +41,8 @@ func TestPolicy(t *testing.T) {
 		t.Errorf("diff of a changed policy: got %v, want exit status 1", err)
 	}
 	wantContains(t, out, "+++ "+file, " addresses:\n", `+  - pattern: "`+address+`"`, "+    max-messages: 2\n")
-	wantContains(t, run(t, c, "policy", "apply", "-f", file, "--dry-run"), "+    max-messages: 2\n", name, "max-messages", "100000", "messages given up at once: 1", "nothing has been changed (dry run)")
+	wantContains(t, run(t, c, "policy", "apply", "-f", file, "--dry-run"), "+    max-messages: 2\n", name,
+		"max-messages", "100000", "messages given up at once: 1", "nothing has been changed (dry run)")
 	if s := showSubscription(t, a, name); s.Messages != 3 || s.Limits.MaxMessages != 100_000 {
 		t.Errorf("subscription after a dry run = %+v", s)
 	}
@@ -49,9 +50,11 @@ func TestPolicy(t *testing.T) {
 	if s := showSubscription(t, a, name); s.Messages != 3 {
 		t.Errorf("subscription after apply without --yes = %+v", s)
 	}
-	wantContains(t, run(t, c, "policy", "apply", "-f", file, "--yes"), "+    max-messages: 2\n", "messages given up at once: 1", "policy applied, version ")
+	wantContains(t, run(t, c, "policy", "apply", "-f", file, "--yes"), "+    max-messages: 2\n",
+		"messages given up at once: 1", "policy applied, version ")
 	wantContains(t, run(t, a, "policy", "ls"), "PATTERN", address, "max-messages: 2", "strict/#")
-	wantContains(t, run(t, b, "policy", "explain", address), `the rule of "`+address+`" counts, the only one`, "max-messages", "rule", "built in", "max-messages 2,")
+	wantContains(t, run(t, b, "policy", "explain", address), `the rule of "`+address+`" counts, the only one`,
+		"max-messages", "rule", "built in", "max-messages 2,")
 	wantContains(t, run(t, b, "policy", "explain", "strict/x", "-o", "json"), `"rule": "strict/#"`, `"from": "rule"`)
 	wantContains(t, run(t, b, "policy", "get", "-o", "json"), `"pattern": "`+address+`"`)
 

@@ -25,7 +25,8 @@ func TestPubProducerDeduplicates(t *testing.T) {
 		t.Fatal(err)
 	}
 	for i := range 3 {
-		proc.Eventually(t, timeout, func() bool { return showSubscription(t, nodes[0], name).Messages > uint64(i*lines/5) }, func() string { return "pub makes no progress" })
+		proc.Eventually(t, timeout, func() bool { return showSubscription(t, nodes[0], name).Messages > uint64(i*lines/5) },
+			func() string { return "pub makes no progress" })
 		proxy.Break()
 	}
 	if err := pub.Wait(); err != nil {

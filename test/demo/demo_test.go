@@ -43,7 +43,8 @@ func start(t *testing.T, binary string, args ...string) *demo {
 		t.Skip("finding processes requires /proc")
 	}
 	tmp := t.TempDir()
-	d := &demo{t: t, tmp: tmp, cmd: exec.Command(binary, append([]string{"demo"}, args...)...), lines: make(chan string, 1<<12), stderr: &bytes.Buffer{}}
+	d := &demo{t: t, tmp: tmp, cmd: exec.Command(binary, append([]string{"demo"}, args...)...),
+		lines: make(chan string, 1<<12), stderr: &bytes.Buffer{}}
 	d.cmd.Env = append(os.Environ(), "TMPDIR="+tmp)
 	d.cmd.Stderr = d.stderr
 	out, err := d.cmd.StdoutPipe()
