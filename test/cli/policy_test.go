@@ -55,7 +55,7 @@ func TestPolicy(t *testing.T) {
 	wantContains(t, run(t, a, "policy", "ls"), "PATTERN", address, "max-messages: 2", "strict/#")
 	wantContains(t, run(t, b, "policy", "explain", address), `the rule of "`+address+`" counts, the only one`,
 		"max-messages", "rule", "built in", "max-messages 2,")
-	wantContains(t, run(t, b, "policy", "explain", "strict/x", "-o", "json"), `"rule": "strict/#"`, `"from": "rule"`)
+	wantContains(t, run(t, b, "policy", "explain", "strict/x", "-o", "json"), `"rule": "strict/#"`, `"source": "rule"`)
 	wantContains(t, run(t, b, "policy", "get", "-o", "json"), `"pattern": "`+address+`"`)
 
 	write(before + "  - {pattern: x, max-messages: 9}\n")
@@ -81,7 +81,7 @@ func TestConfigCheck(t *testing.T) {
 			t.Fatal(err)
 		}
 		if want == "" {
-			wantContains(t, run(t, n, "config", "check", file), "node x, alone", "AMQP at 127.0.0.1:5672")
+			wantContains(t, run(t, n, "config", "check", file), "node x, standalone", "AMQP at 127.0.0.1:5672")
 		} else {
 			wantFailure(t, n, 1, []string{want}, "config", "check", file)
 		}
