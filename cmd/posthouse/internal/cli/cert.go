@@ -14,10 +14,11 @@ import (
 func newCert(c *common) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "cert",
-		Short: "Make certificates for a cluster whose operator has no authority of his own",
-		Long: `Make certificates: an authority once, one for each node, and one for each user who logs in without a password. They are PEM files
-like any others; a cluster with an authority of its own needs none of this, only that a node's certificate has the node's
-name among its DNS names. A node reads a certificate again when its file changes.`,
+		Short: "Create a CA and issue certificates",
+		Long: `Create a CA, then issue one certificate per node and one per user who logs in without a password. All files are PEM.
+
+You can use your own CA instead: a node's certificate only needs the node's name among its DNS names. A node reloads
+a certificate when its file changes.`,
 		Example: `  posthouse cert init --dir certs --cluster orders
   posthouse cert issue --dir certs --node a --host 10.0.0.1 --host a.example.com
   posthouse cert issue --dir certs --user billing
@@ -32,13 +33,13 @@ func newCertInit(c *common) *cobra.Command {
 	var dir, cluster, valid string
 	cmd := &cobra.Command{
 		Use:   "init",
-		Short: "Make the cluster's authority: ca.crt and ca.key",
-		Long: `Make the cluster's authority: ca.crt, which every node and client may have, and ca.key, which signs and should be on no node.
-An authority that is there is left as it is.`,
+		Short: "Create the cluster's CA: ca.crt and ca.key",
+		Long: `Create the cluster's CA. Give ca.crt to every node and client. Keep ca.key, which signs certificates, off the nodes.
+An existing CA is never overwritten.`,
 		Example: "  posthouse cert init --dir certs --cluster orders",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			d, err := validity(valid)
+			d, err := parseValidity(valid)
 			if err != nil {
 				return err
 			}
@@ -46,12 +47,12 @@ An authority that is there is left as it is.`,
 			if err != nil {
 				return err
 			}
-			return c.printMade(cmd.OutOrStdout(), made)
+			return c.printCertificate(cmd.OutOrStdout(), made)
 		},
 	}
-	cmd.Flags().StringVar(&dir, "dir", "certs", "directory of the authority and of what it issues")
-	cmd.Flags().StringVar(&cluster, "cluster", "posthouse", "name of the cluster, for people who read the certificate")
-	cmd.Flags().StringVar(&valid, "valid", "3650d", "how long")
+	cmd.Flags().StringVar(&dir, "dir", "certs", "directory for the CA and its certificates")
+	cmd.Flags().StringVar(&cluster, "cluster", "posthouse", "cluster name, shown in the certificate's subject")
+	cmd.Flags().StringVar(&valid, "valid", "3650d", "validity period")
 	return cmd
 }
 
@@ -63,47 +64,47 @@ func newCertIssue(c *common) *cobra.Command {
 		Short: "Issue a certificate for a node or a user",
 		Example: `  posthouse cert issue --dir certs --node a --host 10.0.0.1 --host a.example.com
   posthouse cert issue --dir certs --user billing --valid 90d
-  posthouse cert issue --dir certs --node a --host 10.0.0.1 --force        a new one in its place; the node reads it by itself`,
+  posthouse cert issue --dir certs --node a --host 10.0.0.1 --force   # renew; the node reloads it`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) (err error) {
 			if (r.Node == "") == (r.User == "") {
-				return usage("a certificate is for a node or for a user: give --node or --user")
+				return usage("pass exactly one of --node and --user")
 			}
-			if r.Valid, err = validity(valid); err != nil {
+			if r.Valid, err = parseValidity(valid); err != nil {
 				return err
 			}
 			made, err := certs.Issue(dir, r)
 			if err != nil {
 				return err
 			}
-			return c.printMade(cmd.OutOrStdout(), made)
+			return c.printCertificate(cmd.OutOrStdout(), made)
 		},
 	}
 	f := cmd.Flags()
-	f.StringVar(&dir, "dir", "certs", "directory of the authority, and where the certificate goes")
-	f.StringVar(&r.Node, "node", "", "name of the node, as in its configuration")
-	f.StringArrayVar(&r.Hosts, "host", nil, "name or address by which clients reach the node, any number of times")
-	f.StringVar(&r.User, "user", "", "name of the user")
-	f.StringVar(&valid, "valid", "365d", "how long; not beyond the authority's own end")
-	f.BoolVar(&r.Overwrite, "force", false, "put it in the place of one that is there")
+	f.StringVar(&dir, "dir", "certs", "directory of the CA, where the certificate is written")
+	f.StringVar(&r.Node, "node", "", "node name, as in its configuration")
+	f.StringArrayVar(&r.Hosts, "host", nil, "host name or IP address by which clients reach the node (repeatable)")
+	f.StringVar(&r.User, "user", "", "user name")
+	f.StringVar(&valid, "valid", "365d", "validity period, capped at the CA's expiry")
+	f.BoolVar(&r.Overwrite, "force", false, "replace an existing certificate")
 	return cmd
 }
 
-func validity(s string) (time.Duration, error) {
+func parseValidity(s string) (time.Duration, error) {
 	d, err := model.ParseDuration(s)
 	if err != nil {
 		return 0, usage("--valid: %w", err)
 	}
 	if d <= 0 {
-		return 0, usage("--valid: %q is no time; write e.g. 365d", s)
+		return 0, usage("--valid: %q must be positive, for example 365d", s)
 	}
 	return d, nil
 }
 
-func (c *common) printMade(w io.Writer, m certs.Made) error {
+func (c *common) printCertificate(w io.Writer, m certs.Made) error {
 	if c.output == "json" {
 		return printJSON(w, map[string]any{"cert": m.Cert, "key": m.Key, "expires": m.Expires.UTC()})
 	}
-	_, err := fmt.Fprintf(w, "certificate  %s  until %s\nkey          %s  keep it secret\n", m.Cert, m.Expires.Format(time.DateOnly), m.Key)
+	_, err := fmt.Fprintf(w, "certificate  %s  expires %s\nkey          %s  keep it secret\n", m.Cert, m.Expires.Format(time.DateOnly), m.Key)
 	return err
 }

@@ -340,7 +340,7 @@ func TestErrorsOfANode(t *testing.T) {
 		"amqp:not-found": &goamqp.Error{Condition: "amqp:not-found"},
 		"rejected":       errors.New("rejected"),
 	} {
-		if got := words(err); got != want {
+		if got := errorText(err); got != want {
 			t.Errorf("%q, want %q", got, want)
 		}
 	}

@@ -12,11 +12,11 @@ import (
 )
 
 func newCluster(c *common) *cobra.Command {
-	cluster := &cobra.Command{Use: "cluster", Short: "Look at the cluster", Example: "  posthouse cluster status", RunE: OnlyHelp}
+	cluster := &cobra.Command{Use: "cluster", Short: "Inspect the cluster", Example: "  posthouse cluster status", RunE: OnlyHelp}
 	cluster.AddCommand(&cobra.Command{
 		Use:   "status",
 		Short: "Show nodes, shards, leaders and lag",
-		Long:  "Show the nodes and the replicated groups (meta and the shards), as the node that is asked sees them.\nExits with 1 if a group has no leader.",
+		Long:  "Show the nodes and the Raft groups (meta and the shards), as seen by the node at --api.\nExits with 1 if a group has no leader.",
 		Example: `  posthouse cluster status
   posthouse cluster status --api http://10.0.0.2:8672 --output json`,
 		Args: cobra.NoArgs,
@@ -34,7 +34,7 @@ func newCluster(c *common) *cobra.Command {
 			}
 			for _, g := range s.Groups {
 				if g.Leader == "" {
-					return fmt.Errorf("%s has no leader: a majority of its nodes must be running and reach each other", g.Name)
+					return fmt.Errorf("%s has no leader: a quorum of its nodes must be running and able to reach each other", g.Name)
 				}
 			}
 			return nil
@@ -63,7 +63,7 @@ func printCluster(w io.Writer, s *admin.Cluster) error {
 	fmt.Fprintln(w)
 	t = newTable(w, "GROUP", "LEADER", "TERM", "APPLIED", "LOG", "REPLICAS (LAG)")
 	for _, g := range s.Groups {
-		t.row(g.Name, g.Leader, g.Term, g.Applied, config.FormatSize(g.LogBytes), replicas(g.Replicas))
+		t.row(g.Name, g.Leader, g.Term, g.Applied, config.FormatSize(g.LogBytes), replicasText(g.Replicas))
 	}
 	return t.flush()
 }
@@ -75,7 +75,7 @@ func upDown(up bool) string {
 	return "down"
 }
 
-func replicas(all []admin.Replica) string {
+func replicasText(all []admin.Replica) string {
 	texts := make([]string, len(all))
 	for i, r := range all {
 		state := fmt.Sprint(r.Lag)

@@ -15,13 +15,13 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// clientTLS is what a client of amqps:// is told by flags.
+// clientTLS holds the --tls flags, which apply to amqps:// URLs.
 type clientTLS struct{ ca, cert, key string }
 
 func (t *clientTLS) addFlags(f *pflag.FlagSet) {
-	f.StringVar(&t.ca, "tls-ca", os.Getenv("POSTHOUSE_TLS_CA"), "PEM file of the authorities that may have signed the node's certificate, in place of the system's (amqps://) [$POSTHOUSE_TLS_CA]")
-	f.StringVar(&t.cert, "tls-cert", os.Getenv("POSTHOUSE_TLS_CERT"), "PEM file of a certificate to log in with (SASL EXTERNAL) [$POSTHOUSE_TLS_CERT]")
-	f.StringVar(&t.key, "tls-key", os.Getenv("POSTHOUSE_TLS_KEY"), "PEM file of its key [$POSTHOUSE_TLS_KEY]")
+	f.StringVar(&t.ca, "tls-ca", os.Getenv("POSTHOUSE_TLS_CA"), "PEM file of the CAs to trust instead of the system's [$POSTHOUSE_TLS_CA]")
+	f.StringVar(&t.cert, "tls-cert", os.Getenv("POSTHOUSE_TLS_CERT"), "PEM file of a client certificate, for SASL EXTERNAL [$POSTHOUSE_TLS_CERT]")
+	f.StringVar(&t.key, "tls-key", os.Getenv("POSTHOUSE_TLS_KEY"), "PEM file of the client certificate's key [$POSTHOUSE_TLS_KEY]")
 }
 
 func (t *clientTLS) config() (*tls.Config, error) {
@@ -33,11 +33,11 @@ func (t *clientTLS) config() (*tls.Config, error) {
 		}
 		c.RootCAs = x509.NewCertPool()
 		if !c.RootCAs.AppendCertsFromPEM(pem) {
-			return nil, usage("--tls-ca: %s holds no certificate in PEM", t.ca)
+			return nil, usage("--tls-ca: %s contains no PEM certificate", t.ca)
 		}
 	}
 	if (t.cert == "") != (t.key == "") {
-		return nil, usage("--tls-cert and --tls-key belong together")
+		return nil, usage("--tls-cert and --tls-key must be used together")
 	}
 	if t.cert != "" {
 		pair, err := tls.LoadX509KeyPair(t.cert, t.key)
@@ -49,7 +49,7 @@ func (t *clientTLS) config() (*tls.Config, error) {
 	return c, nil
 }
 
-// dial connects to the node of --url.
+// dial connects to the node at --url.
 func (c *common) dial(ctx context.Context, containerID string) (*goamqp.Conn, error) {
 	if err := c.checkURL(); err != nil {
 		return nil, err
@@ -57,7 +57,7 @@ func (c *common) dial(ctx context.Context, containerID string) (*goamqp.Conn, er
 	o := &goamqp.ConnOptions{ContainerID: containerID}
 	u, err := url.Parse(c.url)
 	if err != nil {
-		return nil, usage("--url: it can't be read; write amqp://HOST:PORT or amqps://HOST:PORT")
+		return nil, usage("--url: invalid URL; write amqp://HOST:PORT or amqps://HOST:PORT")
 	}
 	if u.Scheme == "amqps" {
 		if o.TLSConfig, err = c.tls.config(); err != nil {
@@ -67,43 +67,43 @@ func (c *common) dial(ctx context.Context, containerID string) (*goamqp.Conn, er
 			o.SASLType = goamqp.SASLTypeExternal("")
 		}
 	} else if c.tls.cert != "" {
-		return nil, usage("--tls-cert: a certificate is of use with TLS only: begin --url with amqps://")
+		return nil, usage("--tls-cert has no effect without TLS: begin --url with amqps://")
 	} else if c.tls.ca != os.Getenv("POSTHOUSE_TLS_CA") {
 		return nil, usage("--tls-ca has no effect without TLS: begin --url with amqps://")
 	}
 	dial := func() (*goamqp.Conn, error) { return goamqp.Dial(ctx, c.url, o) }
-	if c.frames.what != "" {
+	if c.frames.mode != "" {
 		dial = func() (*goamqp.Conn, error) { return c.frames.dial(ctx, u, o) }
 	}
 	conn, err := dial()
 	if err != nil {
-		return nil, fmt.Errorf("connect to %s: %w%s", u.Redacted(), err, hint(u, err))
+		return nil, fmt.Errorf("connect to %s: %w%s", u.Redacted(), err, dialHint(u, err))
 	}
 	return conn, nil
 }
 
-// hint says what to do where the error does not.
-func hint(u *url.URL, err error) string {
-	var refused *net.OpError
-	if errors.As(err, &refused) && refused.Op == "dial" {
-		return " (is it running? --url or $POSTHOUSE_URL names another)"
+// dialHint returns advice to append to a connection error, or "".
+func dialHint(u *url.URL, err error) string {
+	var opErr *net.OpError
+	if errors.As(err, &opErr) && opErr.Op == "dial" {
+		return " (is it running? --url or $POSTHOUSE_URL selects another node)"
 	}
 	if u.Scheme == "amqp" && u.User != nil && strings.Contains(err.Error(), "mechanism") {
-		return " (a node takes a password over amqps:// only, unless it is configured with amqp.plain-without-tls)"
+		return " (passwords require amqps://, unless the node sets amqp.plain-without-tls)"
 	}
 	return ""
 }
 
-// words is the text of an error; what a node has said in it is in the node's words, and not the struct that go-amqp prints.
-func words(err error) string {
+// errorText returns err's text, with any AMQP error in it as "condition: description" instead of go-amqp's struct dump.
+func errorText(err error) string {
 	text := err.Error()
-	var said *goamqp.Error
-	if !errors.As(err, &said) || said == nil {
+	var amqpErr *goamqp.Error
+	if !errors.As(err, &amqpErr) || amqpErr == nil {
 		return text
 	}
-	plain := string(said.Condition)
-	if said.Description != "" {
-		plain += ": " + said.Description
+	plain := string(amqpErr.Condition)
+	if amqpErr.Description != "" {
+		plain += ": " + amqpErr.Description
 	}
-	return strings.ReplaceAll(text, said.Error(), plain)
+	return strings.ReplaceAll(text, amqpErr.Error(), plain)
 }

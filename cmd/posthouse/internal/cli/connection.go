@@ -11,14 +11,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// ratedConnection is a connection with what it does in a second.
+// ratedConnection is a connection with its measured rates.
 type ratedConnection struct {
 	admin.Connection
 	Rates *connectionRates `json:"rates,omitempty"`
 }
 
+// connectionRates holds a connection's traffic per second.
 type connectionRates struct {
-	FramesIn  float64 `json:"framesIn"` // in a second, all of them
+	FramesIn  float64 `json:"framesIn"`
 	FramesOut float64 `json:"framesOut"`
 	BytesIn   float64 `json:"bytesIn"`
 	BytesOut  float64 `json:"bytesOut"`
@@ -28,7 +29,7 @@ func newConnection(c *common) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "connection",
 		Aliases: []string{"connections", "conn"},
-		Short:   "List, show, trace and close connections of clients",
+		Short:   "List, show, trace and close client connections",
 		Example: "  posthouse connection ls",
 		RunE:    OnlyHelp,
 	}
@@ -41,9 +42,9 @@ func newConnectionList(c *common) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "ls",
 		Aliases: []string{"list"},
-		Short:   "List connections of clients at all nodes",
-		Long: `List the connections of clients at all nodes, with what each does in a second (two looks, --rate apart).
-Exits with 1 if a node could not be asked; what the others have is printed all the same.`,
+		Short:   "List the client connections of all nodes",
+		Long: `List the client connections of all nodes, with their traffic per second, measured over --rate.
+If a node is unreachable, the command lists the others and exits with 1.`,
 		Example: `  posthouse connection ls
   posthouse connection ls --user alice --node a
   posthouse connection ls --address orders --rate 0
@@ -69,7 +70,7 @@ Exits with 1 if a node could not be asked; what the others have is printed all t
 	return cmd
 }
 
-// connections lists them twice, if rates are wanted.
+// connections lists the connections. It lists them a second time to compute rates, unless --rate is 0.
 func (l *listing) connections(cmd *cobra.Command) (all []ratedConnection, missing []admin.Unreachable, err error) {
 	all = []ratedConnection{}
 	first, began, missing, err := getConnections(cmd, l)
@@ -79,7 +80,7 @@ func (l *listing) connections(cmd *cobra.Command) (all []ratedConnection, missin
 	for _, c := range first {
 		all = append(all, ratedConnection{Connection: c})
 	}
-	if len(all) == 0 || !l.pause(cmd.Context()) {
+	if len(all) == 0 || !l.waitInterval(cmd.Context()) {
 		return all, missing, nil
 	}
 	second, again, _, err := getConnections(cmd, l)
@@ -130,7 +131,7 @@ func byteRate(r float64) string { return config.FormatSize(int64(r)) }
 // timeNow is the clock that ago reads. Tests replace it.
 var timeNow = time.Now
 
-// ago is how long ago something was, for people. The node's clock may be ahead.
+// ago formats the time since t. A time in the future, from a node whose clock is ahead, gives 0s.
 func ago(t time.Time) string { return age(max(timeNow().Sub(t), 0).Truncate(time.Second)) }
 
 func newConnectionShow(c *common) *cobra.Command {
@@ -173,17 +174,17 @@ func newConnectionShow(c *common) *cobra.Command {
 }
 
 func printConnection(w io.Writer, c *admin.Connection, links []ratedLink) error {
-	fmt.Fprintf(w, "%s of %s\n", c.ID, printable(c.User))
+	fmt.Fprintf(w, "connection %s, user %s\n", c.ID, printable(c.User))
 	t := newTable(w, "  container-id", printable(c.ContainerID))
 	t.row("  product", c.Product)
 	t.row("  remote address", c.Remote)
 	t.row("  TLS", none(c.TLS))
 	t.row("  SASL", none(c.SASL))
 	t.row("  since", fmt.Sprintf("%s (%s)", c.Since.Local().Format(time.DateTime), ago(c.Since)))
-	t.row("  idle time-out", fmt.Sprintf("%s of the client, %s of the node", none(c.IdleTimeout), none(c.ClientIdleTimeout)))
-	t.row("  in", traffic(&c.In))
-	t.row("  out", traffic(&c.Out))
-	t.row("  waits to be written", fmt.Sprintf("%s deliveries, %s", thousands(c.Queued), config.FormatSize(c.QueuedBytes)))
+	t.row("  idle timeout", fmt.Sprintf("%s for the client, %s for the node", none(c.IdleTimeout), none(c.ClientIdleTimeout)))
+	t.row("  in", trafficText(&c.In))
+	t.row("  out", trafficText(&c.Out))
+	t.row("  write queue", fmt.Sprintf("%s deliveries, %s", thousands(c.Queued), config.FormatSize(c.QueuedBytes)))
 	t.row("  sessions, links", fmt.Sprintf("%d, %d", c.Sessions, c.Links))
 	if err := t.flush(); err != nil || len(links) == 0 {
 		return err
@@ -192,17 +193,17 @@ func printConnection(w io.Writer, c *admin.Connection, links []ratedLink) error 
 	return printLinks(w, links)
 }
 
-func traffic(t *admin.Traffic) string {
-	return fmt.Sprintf("%s frames, %s, %s deliveries, %s of them unsettled", thousands(t.Frames), config.FormatSize(int64(t.Bytes)), thousands(t.Deliveries), thousands(t.Unsettled))
+func trafficText(t *admin.Traffic) string {
+	return fmt.Sprintf("%s frames, %s, %s deliveries, %s unsettled", thousands(t.Frames), config.FormatSize(int64(t.Bytes)), thousands(t.Deliveries), thousands(t.Unsettled))
 }
 
 func newConnectionClose(c *common) *cobra.Command {
 	reason := ""
 	cmd := &cobra.Command{
 		Use:   "close ID",
-		Short: "End a connection",
-		Long: `End a connection with amqp:connection:forced. Its client is told the reason, and most clients connect again: what is to stop them is
-their user's password or a firewall. Durable subscriptions are kept; what was not settled is delivered again.`,
+		Short: "Close a connection",
+		Long: `Close a connection with amqp:connection:forced and the given reason. Most clients reconnect; to keep one out, change
+its password or use a firewall. Durable subscriptions remain, and unsettled messages are redelivered.`,
 		Example: "  posthouse connection close a/17 --reason 'node a is being replaced'",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -210,18 +211,18 @@ their user's password or a firewall. Durable subscriptions are kept; what was no
 			if err != nil {
 				return err
 			}
-			was, err := c.admin.CloseConnection(cmd.Context(), admin.CloseConnectionRequest{ConnectionRef: ref, Reason: reason})
+			closed, err := c.admin.CloseConnection(cmd.Context(), admin.CloseConnectionRequest{ConnectionRef: ref, Reason: reason})
 			if err != nil {
 				return err
 			}
 			if c.output == "json" {
-				return printJSON(cmd.OutOrStdout(), was)
+				return printJSON(cmd.OutOrStdout(), closed)
 			}
-			_, err = fmt.Fprintf(cmd.OutOrStdout(), "closed %s of %s, container %s, from %s\n", was.ID, printable(was.User), printable(was.ContainerID), was.Remote)
+			_, err = fmt.Fprintf(cmd.OutOrStdout(), "closed connection %s (user %s, container %s, from %s)\n", closed.ID, printable(closed.User), printable(closed.ContainerID), closed.Remote)
 			return err
 		},
 	}
-	cmd.Flags().StringVar(&reason, "reason", "", "what the client is told (default: closed by an operator)")
+	cmd.Flags().StringVar(&reason, "reason", "", "reason sent to the client (default: closed by an operator)")
 	return cmd
 }
 
@@ -229,7 +230,7 @@ their user's password or a firewall. Durable subscriptions are kept; what was no
 func connectionRef(id string) (admin.ConnectionRef, error) {
 	ref, err := admin.ParseConnectionID(id)
 	if err != nil {
-		err = usage("%q is no connection's id; `posthouse connection ls` shows them, as NODE/NUMBER", id)
+		err = usage("invalid connection ID %q: write NODE/NUMBER, as `posthouse connection ls` shows it", id)
 	}
 	return ref, err
 }

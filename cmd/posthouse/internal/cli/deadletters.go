@@ -20,12 +20,12 @@ func newDeadLetters(c *common) *cobra.Command {
 	s := &cobra.Command{
 		Use:     "dlq",
 		Aliases: []string{"dead-letters"},
-		Short:   "List, show, send back and purge dead letters",
-		Long: `Dead letters are messages that a subscription has given up for their own sake: its subscriber has rejected them, or failed max-deliveries times, or (with
-dead-letter-expired) they have expired. They go to the address that the policy names as dead-letter-address, with a message annotation that says where they come from.
-It is a kept address like any other: any client can receive from it, and its limits are the policy's.
+		Short:   "List, show, requeue and purge dead letters",
+		Long: `A dead letter is a message that a subscriber rejected, that reached max-deliveries, or that expired (with
+dead-letter-expired). It moves to the policy's dead-letter-address, with an annotation that records its origin.
 
-ADDRESS may be left out where there is only one.`,
+That address is an ordinary queue: any client can consume it, and the policy sets its limits.
+You can omit ADDRESS if there is only one dead-letter queue.`,
 		Example: "  posthouse dlq ls\n  posthouse dlq show --count 3\n  posthouse dlq requeue --subscription billing",
 		RunE:    OnlyHelp,
 	}
@@ -33,9 +33,9 @@ ADDRESS may be left out where there is only one.`,
 	return s
 }
 
-// deadLetterAddress is the one that is meant; none: there has been no dead letter yet, and that is said. Another kept address than the policy names may be
-// one that it named before.
-func (c *common) deadLetterAddress(cmd *cobra.Command, args []string, other bool) (address string, none bool, err error) {
+// deadLetterAddress returns the dead-letter queue that args select, or the only one. If the queue has not been created
+// yet, it says so and returns unused. With anyQueue it also accepts a queue that the policy no longer names.
+func (c *common) deadLetterAddress(cmd *cobra.Command, args []string, anyQueue bool) (address string, unused bool, err error) {
 	all, err := c.admin.DeadLetterQueues(cmd.Context())
 	if err != nil {
 		return "", false, err
@@ -47,21 +47,21 @@ func (c *common) deadLetterAddress(cmd *cobra.Command, args []string, other bool
 	switch {
 	case len(args) > 0 && slices.Contains(names, amqp.CanonicalAddress(args[0])):
 		address = amqp.CanonicalAddress(args[0])
-	case len(args) > 0 && other && c.isQueue(cmd.Context(), args[0]):
+	case len(args) > 0 && anyQueue && c.isQueue(cmd.Context(), args[0]):
 		return args[0], false, nil
 	case len(all) == 0:
-		return "", false, fmt.Errorf("no policy has dead letters; `posthouse policy apply --help` says how to have some (dead-letter-address)")
+		return "", false, fmt.Errorf("no policy sets dead-letter-address; see `posthouse policy apply --help`")
 	case len(args) > 0:
-		return "", false, fmt.Errorf("no dead letters go to %s; they go to %s", printable(args[0]), printable(strings.Join(names, ", ")))
+		return "", false, fmt.Errorf("%s is not a dead-letter address; the policy names %s", printable(args[0]), printable(strings.Join(names, ", ")))
 	case len(all) > 1:
-		return "", false, usage("which? There are dead letters at %s", strings.Join(names, ", "))
+		return "", false, usage("there are several dead-letter queues; name one of %s", strings.Join(names, ", "))
 	default:
 		address = all[0].Address
 	}
-	if none = slices.ContainsFunc(all, func(d admin.DeadLetterQueue) bool { return d.Address == address && d.Subscription == nil }); none && c.output != "json" {
-		_, err = fmt.Fprintf(cmd.OutOrStdout(), "%s has had no dead letter yet\n", printable(address))
+	if unused = slices.ContainsFunc(all, func(d admin.DeadLetterQueue) bool { return d.Address == address && d.Subscription == nil }); unused && c.output != "json" {
+		_, err = fmt.Fprintf(cmd.OutOrStdout(), "%s has not received any dead letters\n", printable(address))
 	}
-	return address, none, err
+	return address, unused, err
 }
 
 func (c *common) isQueue(ctx context.Context, address string) bool {
@@ -73,7 +73,7 @@ func newDeadLettersList(c *common) *cobra.Command {
 	return &cobra.Command{
 		Use:     "ls",
 		Aliases: []string{"list"},
-		Short:   "List the addresses of dead letters, and how many there are",
+		Short:   "List dead-letter queues and their sizes",
 		Example: "  posthouse dlq ls",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -84,10 +84,10 @@ func newDeadLettersList(c *common) *cobra.Command {
 			if c.output == "json" {
 				return printJSON(cmd.OutOrStdout(), all)
 			}
-			t := newTable(cmd.OutOrStdout(), "ADDRESS", "MESSAGES", "LIMIT", "SIZE", "LIMIT", "OLDEST", "GIVEN UP", "RECEIVERS")
+			t := newTable(cmd.OutOrStdout(), "ADDRESS", "MESSAGES", "LIMIT", "SIZE", "LIMIT", "OLDEST", "DROPPED", "CONSUMERS")
 			for _, d := range all {
 				if s := d.Subscription; s != nil {
-					t.row(d.Address, thousands(s.Messages), limit(s.Limits.MaxMessages), config.FormatSize(int64(s.Bytes)), sizeLimit(s.Limits.MaxBytes), s.OldestAge, lost(s), s.Consumers)
+					t.row(d.Address, thousands(s.Messages), limit(s.Limits.MaxMessages), config.FormatSize(int64(s.Bytes)), sizeLimit(s.Limits.MaxBytes), s.OldestAge, lossText(s), s.Consumers)
 				} else {
 					t.row(d.Address, 0, "", "0B", "", "", "", 0)
 				}
@@ -101,18 +101,18 @@ func newDeadLettersShow(c *common) *cobra.Command {
 	at, count := uint64(0), 10
 	cmd := &cobra.Command{
 		Use:     "show [ADDRESS]",
-		Short:   "Show dead letters, where they come from and why",
+		Short:   "Show dead letters with their origin and reason",
 		Example: "  posthouse dlq show\n  posthouse dlq show failed.orders --at 4711 --count 1 --output json",
 		Args:    cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if count < 1 {
-				return usage("--count: %d is not 1 or more", count)
+				return usage("--count: must be at least 1, got %d", count)
 			}
-			address, none, err := c.deadLetterAddress(cmd, args, true)
-			if err != nil || none && c.output != "json" {
+			address, unused, err := c.deadLetterAddress(cmd, args, true)
+			if err != nil || unused && c.output != "json" {
 				return err
 			}
-			if none {
+			if unused {
 				return printJSON(cmd.OutOrStdout(), []admin.Message{})
 			}
 			all, err := c.peek(cmd.Context(), address, admin.QueueOwner, at, count)
@@ -125,21 +125,21 @@ func newDeadLettersShow(c *common) *cobra.Command {
 			return printDeadLetters(cmd.OutOrStdout(), address, all)
 		},
 	}
-	cmd.Flags().Uint64Var(&at, "at", 0, "position to begin at (0: the oldest)")
-	cmd.Flags().IntVar(&count, "count", count, "how many at most")
+	cmd.Flags().Uint64Var(&at, "at", 0, "position to start at (default: the oldest message)")
+	cmd.Flags().IntVar(&count, "count", count, "maximum number of messages")
 	return cmd
 }
 
 func printDeadLetters(w io.Writer, address string, all []admin.Message) error {
 	if len(all) == 0 {
-		_, err := fmt.Fprintf(w, "%s has no dead letter there\n", printable(address))
+		_, err := fmt.Fprintf(w, "no dead letters found in %s\n", printable(address))
 		return err
 	}
 	for i := range all {
 		m := &all[i]
 		line := fmt.Sprintf("%d  %s", m.Seq, m.Stored.Local().Format(time.DateTime))
 		if d := m.DeadLetter; d != nil {
-			line = fmt.Sprintf("%d  %s  %s by %s, from %s", m.Seq, d.Time.Local().Format(time.DateTime), deathOf(d), printable(d.Subscription), printable(d.Address))
+			line = fmt.Sprintf("%d  %s  %s, subscription %s, address %s", m.Seq, d.Time.Local().Format(time.DateTime), deadLetterReason(d), printable(d.Subscription), printable(d.Address))
 		}
 		if m.State != "waiting" {
 			line += "  (" + strings.ReplaceAll(m.State, "-", " ") + ")"
@@ -151,12 +151,12 @@ func printDeadLetters(w io.Writer, address string, all []admin.Message) error {
 	return nil
 }
 
-func deathOf(d *admin.DeadLetter) string {
+func deadLetterReason(d *admin.DeadLetter) string {
 	switch d.Reason {
 	case "max-deliveries":
 		return fmt.Sprintf("failed %d times", d.Deliveries)
 	case "expired":
-		return "expired, not taken"
+		return "expired"
 	}
 	if d.Error != "" {
 		return fmt.Sprintf("%s (%s)", d.Reason, printable(d.Error))
@@ -168,19 +168,24 @@ func newDeadLettersRequeue(c *common) *cobra.Command {
 	request, position := admin.RequeueRequest{}, uint64(0)
 	cmd := &cobra.Command{
 		Use:   "requeue [ADDRESS]",
-		Short: "Send dead letters back to where they come from",
-		Long: `Send dead letters back, each to the subscription that has given it up, and to no other one: behind what there is, and as they were published. All that are
-there when the command begins go, but for those that somebody is receiving. Each is kept there before it goes here; none is lost or doubled, whatever fails meanwhile.
+		Short: "Send dead letters back to their subscriptions",
+		Long: `Send each dead letter back to the subscription that dropped it, and to no other. It joins the end of the backlog as
+it was published. The command covers the dead letters that exist when it starts, except those in flight to a consumer.
+No failure during the command loses or duplicates a message.
 
-If its subscription is gone a dead letter stays. --to publishes them to an address like new messages, to whoever subscribes there.`,
-		Example: "  posthouse dlq requeue\n  posthouse dlq requeue --subscription billing\n  posthouse dlq requeue --at 4711\n  posthouse dlq requeue failed.orders --to orders.second-try",
-		Args:    cobra.MaximumNArgs(1),
+A dead letter whose subscription no longer exists stays in the queue. --to publishes dead letters to an address
+instead, as new messages for all its subscribers.`,
+		Example: `  posthouse dlq requeue
+  posthouse dlq requeue --subscription billing
+  posthouse dlq requeue --at 4711
+  posthouse dlq requeue failed.orders --to orders.retry`,
+		Args: cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			address, none, err := c.deadLetterAddress(cmd, args, true)
-			if err != nil || none && c.output != "json" {
+			address, unused, err := c.deadLetterAddress(cmd, args, true)
+			if err != nil || unused && c.output != "json" {
 				return err
 			}
-			if none {
+			if unused {
 				return printJSON(cmd.OutOrStdout(), admin.RequeueResult{})
 			}
 			s, err := c.admin.Subscription(cmd.Context(), subscriptionRef(address, admin.QueueOwner))
@@ -198,25 +203,25 @@ If its subscription is gone a dead letter stays. --to publishes them to an addre
 			return c.printRequeued(cmd.OutOrStdout(), address, position, all)
 		},
 	}
-	cmd.Flags().Uint64Var(&position, "at", 0, "only the one at this position, as \"show\" names it")
-	cmd.Flags().StringVar(&request.Subscription, "subscription", "", "only what this subscription has given up")
-	cmd.Flags().StringVar(&request.To, "to", "", "publish them to this address instead, to all who subscribe there")
+	cmd.Flags().Uint64Var(&position, "at", 0, "only the dead letter at this position, as listed by \"dlq show\"")
+	cmd.Flags().StringVar(&request.Subscription, "subscription", "", "only the dead letters of this subscription")
+	cmd.Flags().StringVar(&request.To, "to", "", "publish to this address instead")
 	return cmd
 }
 
-// requeue asks for one part after the other.
+// requeue requeues page by page, with a progress bar, and returns the totals.
 func (c *common) requeue(cmd *cobra.Command, s *admin.Subscription, request admin.RequeueRequest) (*admin.RequeueResult, error) {
 	all := &admin.RequeueResult{}
 	request.SubscriptionRef = subscriptionRef(s.Name, admin.QueueOwner)
 	if s.Head == 0 {
 		return all, nil
 	}
-	bar := progress(cmd.ErrOrStderr(), int(s.Messages), "sending back")
+	bar := progress(cmd.ErrOrStderr(), int(s.Messages), "requeuing")
 	defer func() { _ = bar.Finish() }()
 	for {
 		part, err := c.admin.Requeue(cmd.Context(), request)
 		if err != nil {
-			return nil, fmt.Errorf("%s were sent back before: %w", thousands(all.Requeued), err)
+			return nil, fmt.Errorf("failed after requeuing %s dead letters: %w", thousands(all.Requeued), err)
 		}
 		all.Requeued += part.Requeued
 		all.Busy += part.Busy
@@ -231,7 +236,7 @@ func (c *common) requeue(cmd *cobra.Command, s *admin.Subscription, request admi
 func (c *common) printRequeued(w io.Writer, address string, position uint64, all *admin.RequeueResult) error {
 	var failed error
 	if len(all.Failed) > 0 {
-		failed = Exit(ExitFailed, fmt.Errorf("%d stay at %s; the first, %d: %s", len(all.Failed), address, all.Failed[0].Seq, all.Failed[0].Error))
+		failed = Exit(ExitFailed, fmt.Errorf("%d dead letters remain in %s; the first, at position %d: %s", len(all.Failed), address, all.Failed[0].Seq, all.Failed[0].Error))
 	}
 	if c.output == "json" {
 		if err := printJSON(w, all); err != nil {
@@ -240,11 +245,11 @@ func (c *common) printRequeued(w io.Writer, address string, position uint64, all
 		return failed
 	}
 	if position != 0 && all.Requeued+all.Busy+uint64(len(all.Failed)) == 0 {
-		return fmt.Errorf("%s has no dead letter at %s; `posthouse dlq show` names their positions", address, strconv.FormatUint(position, 10))
+		return fmt.Errorf("%s has no dead letter at position %s; `posthouse dlq show` lists the positions", address, strconv.FormatUint(position, 10))
 	}
-	text := fmt.Sprintf("sent %s dead letters back from %s", thousands(all.Requeued), printable(address))
+	text := fmt.Sprintf("requeued %s dead letters from %s", thousands(all.Requeued), printable(address))
 	if all.Busy > 0 {
-		text += fmt.Sprintf("; somebody is receiving %s", thousands(all.Busy))
+		text += fmt.Sprintf("; skipped %s in flight", thousands(all.Busy))
 	}
 	if _, err := fmt.Fprintln(w, text); err != nil {
 		return err
@@ -253,24 +258,24 @@ func (c *common) printRequeued(w io.Writer, address string, position uint64, all
 }
 
 func newDeadLettersPurge(c *common) *cobra.Command {
-	var yes, dry bool
+	var yes, dryRun bool
 	cmd := &cobra.Command{
 		Use:     "purge [ADDRESS]",
-		Short:   "Give up all dead letters of an address",
-		Long:    "Give up all dead letters of an address to which the policy sends them. `posthouse subscription purge` gives up what any other holds.",
+		Short:   "Drop all dead letters in a queue",
+		Long:    "Drop all messages in a dead-letter queue. For other queues and subscriptions, use \"posthouse subscription purge\".",
 		Example: "  posthouse dlq purge --dry-run\n  posthouse dlq purge failed.orders --yes",
 		Args:    cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			address, none, err := c.deadLetterAddress(cmd, args, false)
-			if err != nil || none && c.output != "json" {
+			address, unused, err := c.deadLetterAddress(cmd, args, false)
+			if err != nil || unused && c.output != "json" {
 				return err
 			}
-			if none {
+			if unused {
 				return printJSON(cmd.OutOrStdout(), admin.DropResult{Name: address})
 			}
-			return c.purge(cmd, address, admin.QueueOwner, yes, dry)
+			return c.purge(cmd, address, admin.QueueOwner, yes, dryRun)
 		},
 	}
-	purgeFlags(cmd, &yes, &dry)
+	purgeFlags(cmd, &yes, &dryRun)
 	return cmd
 }

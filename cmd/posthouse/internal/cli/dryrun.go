@@ -31,13 +31,13 @@ func (c *common) confirmLimits(cmd *cobra.Command, change admin.SetLimitsRequest
 	default:
 		return nil
 	}
-	if ok, err := confirmed(cmd, false, "This change "+effect+". Continue?"); !ok {
+	if ok, err := confirm(cmd, false, "This change "+effect+". Continue?"); !ok {
 		return fmt.Errorf("this change %s: %w", effect, err)
 	}
 	return nil
 }
 
-// previewLimits says what a change of a subscription's limits would do.
+// previewLimits prints the effect of a change of limits without making it.
 func (c *common) previewLimits(cmd *cobra.Command, change admin.SetLimitsRequest) error {
 	p, err := c.admin.PreviewLimits(cmd.Context(), change)
 	if err != nil {
@@ -47,18 +47,18 @@ func (c *common) previewLimits(cmd *cobra.Command, change admin.SetLimitsRequest
 	if c.output == "json" {
 		return printJSON(w, p)
 	}
-	fmt.Fprintf(w, "%s would have\n", p.Name)
-	t := newTable(w, "  now", limitsText(p.Before))
-	t.row("  then", limitsText(p.After))
+	fmt.Fprintf(w, "%s (dry run)\n", p.Name)
+	t := newTable(w, "  current limits", limitsText(p.Before))
+	t.row("  new limits", limitsText(p.After))
 	if p.Expires {
-		t.row("  and end", "it is removed at once: nobody has been attached for "+p.After.ExpiresAfter)
+		t.row("  would remove", "the subscription, which has had no subscriber for "+p.After.ExpiresAfter)
 		return t.flush()
 	}
 	if len(p.Drops) == 0 {
-		t.row("  and give up", "nothing")
+		t.row("  would drop", "nothing")
 	}
 	for _, cause := range slices.Sorted(maps.Keys(p.Drops)) {
-		t.row("  and give up", fmt.Sprintf("%s messages, %s: %s", thousands(p.Drops[cause].Messages), config.FormatSize(int64(p.Drops[cause].Bytes)), cause))
+		t.row("  would drop", fmt.Sprintf("%s messages, %s: %s", thousands(p.Drops[cause].Messages), config.FormatSize(int64(p.Drops[cause].Bytes)), cause))
 	}
 	return t.flush()
 }

@@ -17,29 +17,29 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// frames prints the frames of this command's own connection, if it is asked for.
-type frames struct {
-	what string
+// frameTracer implements --trace frames: it prints the frames of the command's own connection.
+type frameTracer struct {
+	mode string
 	json bool
 	mu   sync.Mutex
 	out  io.Writer
 }
 
-func (f *frames) addFlags(set *pflag.FlagSet) {
-	set.StringVar(&f.what, "trace", "", "frames: print the decoded frames of the connection to standard error, payloads by their size and passwords not at all")
+func (f *frameTracer) addFlags(set *pflag.FlagSet) {
+	set.StringVar(&f.mode, "trace", "", "\"frames\" prints the connection's decoded frames to standard error, without payloads or passwords")
 }
 
-// begin checks the flag. out is where frames go.
-func (f *frames) begin(out io.Writer, output string) error {
-	if f.what != "" && f.what != "frames" {
-		return usage("--trace: %q is not frames", f.what)
+// start validates the flag and directs the trace to out.
+func (f *frameTracer) start(out io.Writer, output string) error {
+	if f.mode != "" && f.mode != "frames" {
+		return usage("--trace: unknown value %q; the only value is frames", f.mode)
 	}
 	f.out, f.json = out, output == "json"
 	return nil
 }
 
-// dial is goamqp.Dial, with a look at the bytes inside of TLS.
-func (f *frames) dial(ctx context.Context, u *url.URL, o *goamqp.ConnOptions) (*goamqp.Conn, error) {
+// dial works like goamqp.Dial, but traces the bytes inside the TLS layer.
+func (f *frameTracer) dial(ctx context.Context, u *url.URL, o *goamqp.ConnOptions) (*goamqp.Conn, error) {
 	port := u.Port()
 	if u.User != nil {
 		password, _ := u.User.Password()
@@ -56,7 +56,7 @@ func (f *frames) dial(ctx context.Context, u *url.URL, o *goamqp.ConnOptions) (*
 	if err != nil {
 		return nil, err
 	}
-	conn, err := goamqp.NewConn(ctx, f.watch(nc), o)
+	conn, err := goamqp.NewConn(ctx, f.wrap(nc), o)
 	if err != nil {
 		nc.Close()
 	}
@@ -70,39 +70,39 @@ func orDefault(s, otherwise string) string {
 	return s
 }
 
-// watched is a connection whose bytes are looked at. Reads are made by one goroutine, and so are writes.
-type watched struct {
+// tracedConn decodes the bytes that pass through it. It supports one reader and one writer goroutine.
+type tracedConn struct {
 	net.Conn
 	in, out transcript.Stream
 }
 
-func (f *frames) watch(nc net.Conn) net.Conn {
-	return &watched{nc, transcript.Stream{OnFrame: f.told("node")}, transcript.Stream{OnFrame: f.told("client")}}
+func (f *frameTracer) wrap(nc net.Conn) net.Conn {
+	return &tracedConn{nc, transcript.Stream{OnFrame: f.printer("node")}, transcript.Stream{OnFrame: f.printer("client")}}
 }
 
-func (w *watched) Read(b []byte) (int, error) {
+func (w *tracedConn) Read(b []byte) (int, error) {
 	n, err := w.Conn.Read(b)
 	w.in.Write(b[:n])
 	return n, err
 }
 
-func (w *watched) Write(b []byte) (int, error) {
-	w.out.Write(b) // before the answer can come
+func (w *tracedConn) Write(b []byte) (int, error) {
+	w.out.Write(b) // first, so that a frame is printed before its response
 	return w.Conn.Write(b)
 }
 
-// told prints frames of one direction.
-func (f *frames) told(from string) func(channel uint16, size int, said transcript.Frame) {
-	return func(channel uint16, size int, said transcript.Frame) {
-		line := admin.Frame{Time: time.Now().UTC(), From: from, Channel: channel, Size: size, Performative: said.Name, Text: said.String(), Payload: len(said.Payload)}
+// printer returns a function that prints the frames sent by one side.
+func (f *frameTracer) printer(from string) func(channel uint16, size int, frame transcript.Frame) {
+	return func(channel uint16, size int, frame transcript.Frame) {
+		line := admin.Frame{Time: time.Now().UTC(), From: from, Channel: channel, Size: size, Performative: frame.Name, Text: frame.String(), Payload: len(frame.Payload)}
 		f.mu.Lock()
 		defer f.mu.Unlock()
 		if !f.json {
 			_ = printFrame(f.out, f.out, &line)
 			return
 		}
-		if len(said.Fields.Members) > 0 {
-			line.Fields, _ = json.Marshal(said.Fields)
+		if len(frame.Fields.Members) > 0 {
+			line.Fields, _ = json.Marshal(frame.Fields)
 		}
 		_ = printJSONLine(f.out, line)
 	}

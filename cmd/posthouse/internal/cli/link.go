@@ -12,14 +12,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// ratedLink is a link with what it does in a second.
+// ratedLink is a link with its measured rate.
 type ratedLink struct {
 	admin.Link
-	Rate *float64 `json:"rate,omitempty"` // deliveries in a second
+	Rate *float64 `json:"rate,omitempty"` // deliveries per second
 }
 
 func newLink(c *common) *cobra.Command {
-	link := &cobra.Command{Use: "link", Aliases: []string{"links"}, Short: "List links of clients", Example: "  posthouse link ls", RunE: OnlyHelp}
+	link := &cobra.Command{Use: "link", Aliases: []string{"links"}, Short: "List client links", Example: "  posthouse link ls", RunE: OnlyHelp}
 	link.AddCommand(newLinkList(c))
 	return link
 }
@@ -30,10 +30,10 @@ func newLinkList(c *common) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "ls",
 		Aliases: []string{"list"},
-		Short:   "List links of clients at all nodes: credit, what waits, what is stalled",
-		Long: `List the links of clients at all nodes, with their deliveries in a second (two looks, --rate apart). A role is the client's: a publisher
-sends, a subscriber receives. STALLED says since when nothing moves that wants to, and why.
-Exits with 1 if a node could not be asked; what the others have is printed all the same.`,
+		Short:   "List the client links of all nodes, with credit and stalls",
+		Long: `List the client links of all nodes, with their deliveries per second, measured over --rate. ROLE is the client's role.
+STALLED shows how long a link has been unable to make progress, and why.
+If a node is unreachable, the command lists the others and exits with 1.`,
 		Example: `  posthouse link ls --address orders
   posthouse link ls --stalled --rate 0
   posthouse link ls --user alice --output json | jq '.[] | select(.credit == 0)'`,
@@ -58,22 +58,22 @@ Exits with 1 if a node could not be asked; what the others have is printed all t
 		},
 	}
 	l.addFlags(cmd.Flags())
-	cmd.Flags().StringVar(&l.connection, "connection", "", "links of this connection only, NODE/NUMBER")
-	cmd.Flags().BoolVar(&stalled, "stalled", false, "stalled links only")
+	cmd.Flags().StringVar(&l.connection, "connection", "", "only the links of this connection (NODE/NUMBER)")
+	cmd.Flags().BoolVar(&stalled, "stalled", false, "only stalled links")
 	return cmd
 }
 
-// place is what tells a link from all others for as long as it lives.
-type place struct {
+// linkKey identifies a link across listings.
+type linkKey struct {
 	connection string
 	session    uint16
 	handle     uint32
 	since      time.Time
 }
 
-func placeOf(l *admin.Link) place { return place{l.Connection, l.Session, l.Handle, l.Since} }
+func keyOf(l *admin.Link) linkKey { return linkKey{l.Connection, l.Session, l.Handle, l.Since} }
 
-// links lists them twice, if rates are wanted.
+// links lists the links. It lists them a second time to compute rates, unless --rate is 0.
 func (l *listing) links(cmd *cobra.Command) (all []ratedLink, missing []admin.Unreachable, err error) {
 	all = []ratedLink{}
 	first, began, missing, err := getLinks(cmd.Context(), l)
@@ -83,21 +83,21 @@ func (l *listing) links(cmd *cobra.Command) (all []ratedLink, missing []admin.Un
 	for _, link := range first {
 		all = append(all, ratedLink{Link: link})
 	}
-	if len(all) == 0 || !l.pause(cmd.Context()) {
+	if len(all) == 0 || !l.waitInterval(cmd.Context()) {
 		return all, missing, nil
 	}
 	second, again, _, err := getLinks(cmd.Context(), l)
 	if err != nil {
 		return nil, nil, err
 	}
-	now := map[place]*admin.Link{}
+	now := map[linkKey]*admin.Link{}
 	for i := range second {
-		now[placeOf(&second[i])] = &second[i]
+		now[keyOf(&second[i])] = &second[i]
 	}
 	seconds := again.Sub(began).Seconds()
 	for i := range all {
 		before := &all[i].Link
-		if link := now[placeOf(before)]; link != nil {
+		if link := now[keyOf(before)]; link != nil {
 			r := rate(before.Deliveries, link.Deliveries, seconds)
 			all[i] = ratedLink{*link, &r}
 		}

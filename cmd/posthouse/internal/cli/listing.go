@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// listing is which connections or links are listed, and how.
+// listing holds the flags that "connection ls" and "link ls" share.
 type listing struct {
 	*common
 	user, address, node, connection string
@@ -20,20 +20,21 @@ type listing struct {
 }
 
 func (l *listing) addFlags(f *pflag.FlagSet) {
-	f.StringVar(&l.user, "user", "", "those of this user only")
-	f.StringVar(&l.address, "address", "", "those on this address only")
-	f.StringVar(&l.node, "node", "", "those at this node only")
-	f.IntVar(&l.limit, "limit", 0, "so many at most (0: all)")
-	f.DurationVar(&l.rate, "rate", time.Second, "measure rates over this time; 0 does not")
+	f.StringVar(&l.user, "user", "", "filter by user")
+	f.StringVar(&l.address, "address", "", "filter by address")
+	f.StringVar(&l.node, "node", "", "filter by node")
+	f.IntVar(&l.limit, "limit", 0, "maximum number of rows (default: all)")
+	f.DurationVar(&l.rate, "rate", time.Second, "interval over which to measure rates; 0 omits them")
 }
 
-// pages gets one page after the other. get adds one, and says how many it had, where the next begins and which nodes could not be asked.
+// pages calls get for each page, up to --limit rows, and returns the unreachable nodes. get returns the number of rows,
+// the token of the next page and the nodes that the page lacks.
 func (l *listing) pages(get func(admin.ListConnectionsRequest) (int, string, []admin.Unreachable, error)) ([]admin.Unreachable, error) {
 	if l.limit < 0 {
-		return nil, usage("--limit: %d is not 1 or more (0: all)", l.limit)
+		return nil, usage("--limit: must not be negative, got %d", l.limit)
 	}
 	if l.rate < 0 {
-		return nil, usage("--rate: %v is not above 0 (0: no rates)", l.rate)
+		return nil, usage("--rate: must not be negative, got %v", l.rate)
 	}
 	request := admin.ListConnectionsRequest{User: l.user, Address: l.address, Node: l.node}
 	var missing []admin.Unreachable
@@ -53,8 +54,8 @@ func (l *listing) pages(get func(admin.ListConnectionsRequest) (int, string, []a
 	}
 }
 
-// pause waits between two looks. False: rates are not wanted, or not waited for.
-func (l *listing) pause(ctx context.Context) bool {
+// waitInterval waits for --rate between two samples. It returns false if rates are off or ctx is canceled.
+func (l *listing) waitInterval(ctx context.Context) bool {
 	if l.rate == 0 {
 		return false
 	}
@@ -66,7 +67,7 @@ func (l *listing) pause(ctx context.Context) bool {
 	}
 }
 
-// rate is how many there were in a second.
+// rate returns a counter's increase per second, or 0 if the counter was reset.
 func rate(before, after uint64, seconds float64) float64 {
 	if after < before || seconds <= 0 {
 		return 0
@@ -74,14 +75,14 @@ func rate(before, after uint64, seconds float64) float64 {
 	return float64(after-before) / seconds
 }
 
-// missingNodes is the error of a list that is not whole; nil if it is.
+// missingNodes returns an error that names the nodes that a listing lacks, or nil.
 func missingNodes(missing []admin.Unreachable) error {
 	if len(missing) == 0 {
 		return nil
 	}
 	var texts []string
 	for _, m := range missing {
-		texts = append(texts, fmt.Sprintf("node %s could not be asked, and what it has is not listed: %s", m.Node, m.Error))
+		texts = append(texts, fmt.Sprintf("the list is incomplete: node %s is unreachable: %s", m.Node, m.Error))
 	}
 	return fmt.Errorf("%s", strings.Join(texts, "; "))
 }

@@ -14,7 +14,7 @@ import (
 )
 
 func newNetwork(c *common) *cobra.Command {
-	network := &cobra.Command{Use: "network", Short: "Look at the network: its nodes, the ways between them, and what goes there",
+	network := &cobra.Command{Use: "network", Short: "Inspect the router network: nodes, paths and traffic",
 		Example: "  posthouse network status\n  posthouse network paths orders\n  posthouse network top", RunE: OnlyHelp}
 	network.AddCommand(newNetworkStatus(c), newNetworkPaths(c), newNetworkTop(c))
 	return network
@@ -23,8 +23,8 @@ func newNetwork(c *common) *cobra.Command {
 func newNetworkStatus(c *common) *cobra.Command {
 	return &cobra.Command{
 		Use:   "status",
-		Short: "Show all nodes, their neighbours, and how they are reached",
-		Long:  "Show all nodes of the network, the neighbours of each with the cost of the way there, and by whom each is reached from the node that is asked.\nExits with 1 if one can't be reached.",
+		Short: "Show all nodes, their neighbors and the paths to them",
+		Long:  "Show all nodes, their neighbors with link costs, and the path to each from the node at --api.\nExits with 1 if a node is unreachable.",
 		Example: `  posthouse network status
   posthouse network status --api http://10.7.0.1:8672 --output json`,
 		Args: cobra.NoArgs,
@@ -40,54 +40,54 @@ func newNetworkStatus(c *common) *cobra.Command {
 			} else if err := printNetwork(cmd.OutOrStdout(), &n); err != nil {
 				return err
 			}
-			return awayNodes(&n)
+			return unreachableError(&n)
 		},
 	}
 }
 
-// awayNodes names those that can't be reached, if there are any.
-func awayNodes(n *admin.Network) error {
-	var away []string
+// unreachableError returns an error that names the unreachable nodes, or nil.
+func unreachableError(n *admin.Network) error {
+	var names []string
 	for _, x := range n.Nodes {
 		if !x.Connected {
-			away = append(away, x.Name)
+			names = append(names, x.Name)
 		}
 	}
-	switch len(away) {
+	switch len(names) {
 	case 0:
 		return nil
 	case 1:
-		return fmt.Errorf("node %s can't be reached from node %s", away[0], n.Node)
+		return fmt.Errorf("node %s is unreachable from node %s", names[0], n.Node)
 	}
-	return fmt.Errorf("%d nodes can't be reached from node %s: %s", len(away), n.Node, strings.Join(away, ", "))
+	return fmt.Errorf("%d nodes are unreachable from node %s: %s", len(names), n.Node, strings.Join(names, ", "))
 }
 
 func printNetwork(w io.Writer, n *admin.Network) error {
 	fmt.Fprintf(w, "network %s, seen from node %s\n", n.ID, n.Node)
 	if n.StaleSince != nil {
-		fmt.Fprintf(w, "node %s has been cut off from the cluster for %s; the policies that it had then stay in force there\n", n.Node, ago(*n.StaleSince))
+		fmt.Fprintf(w, "node %s has been partitioned from the cluster for %s and still uses the last policy it received\n", n.Node, ago(*n.StaleSince))
 	}
 	fmt.Fprintln(w)
-	t := newTable(w, "NODE", "STATE", "COST", "PATH", "EDGES", "NEIGHBOURS (COST)")
+	t := newTable(w, "NODE", "STATE", "COST", "PATH", "EDGES", "NEIGHBORS (COST)")
 	for _, x := range n.Nodes {
-		var neighbours []string
+		var neighbors []string
 		for _, name := range slices.Sorted(maps.Keys(x.Neighbors)) {
-			neighbours = append(neighbours, fmt.Sprintf("%s (%d)", name, x.Neighbors[name]))
+			neighbors = append(neighbors, fmt.Sprintf("%s (%d)", name, x.Neighbors[name]))
 		}
-		t.row(x.Name, upDown(x.Connected), x.Cost, pathText(x.Path), len(x.Edges), strings.Join(neighbours, " "))
+		t.row(x.Name, upDown(x.Connected), x.Cost, pathText(x.Path), len(x.Edges), strings.Join(neighbors, " "))
 	}
 	if err := t.flush(); err != nil {
 		return err
 	}
 	for _, edge := range slices.Sorted(maps.Keys(n.DuplicateEdges)) {
-		fmt.Fprintf(w, "\nedge %s is below %s at once: if that lasts for more than a few seconds two edges have this name, and one of them must get another (node)\n", edge, strings.Join(n.DuplicateEdges[edge], " and "))
+		fmt.Fprintf(w, "\nedge %s is connected to both %s; if this lasts, two edges share the name: change the node setting of one\n", edge, strings.Join(n.DuplicateEdges[edge], " and "))
 	}
 	return nil
 }
 
 func pathText(path []string) string {
 	if len(path) == 0 {
-		return "no way"
+		return "no route"
 	}
 	return strings.Join(path, " > ")
 }
@@ -96,9 +96,9 @@ func newNetworkPaths(c *common) *cobra.Command {
 	var from string
 	cmd := &cobra.Command{
 		Use:   "paths ADDRESS",
-		Short: "Show where a message to an address goes, and by which nodes",
-		Long: `Show the nodes whose clients receive from an address now, where its messages are kept for durable subscriptions, and the way to each.
-Clients of an edge count as those of the node above it.`,
+		Short: "Show the paths that a message to an address takes",
+		Long: `Show the nodes that have subscribers of an address, the shard leader that stores its messages, and the path to each.
+The clients of an edge are listed under its interior router.`,
 		Example: `  posthouse network paths orders
   posthouse network paths orders --from plant-7`,
 		Args: cobra.ExactArgs(1),
@@ -113,7 +113,7 @@ Clients of an edge count as those of the node above it.`,
 			return printPaths(cmd.OutOrStdout(), &p)
 		},
 	}
-	cmd.Flags().StringVar(&from, "from", "", "node where the message is published (default: the one that is asked)")
+	cmd.Flags().StringVar(&from, "from", "", "node at which the message is published (default: the node at --api)")
 	return cmd
 }
 
@@ -121,9 +121,9 @@ func newTrace(c *common) *cobra.Command {
 	var from string
 	cmd := &cobra.Command{
 		Use:   "trace ADDRESS",
-		Short: "Show the way of a message to an address, and how long each step takes",
-		Long: `Show where a message to an address goes, as "posthouse network paths" does, and ask each node on the way. The times are those of a question and its answer,
-from the node where the message is published: what a node has more than the one before it is lost between them.`,
+		Short: "Show the paths to an address, with the round-trip time of each hop",
+		Long: `Show the same paths as "posthouse network paths", and measure the round-trip time from the publishing node to each node
+on them. The difference between two consecutive rows is the delay of that hop.`,
 		Example: `  posthouse trace orders
   posthouse trace orders --from plant-7`,
 		Args: cobra.ExactArgs(1),
@@ -138,72 +138,72 @@ from the node where the message is published: what a node has more than the one 
 			return printTrace(cmd.OutOrStdout(), &tr)
 		},
 	}
-	cmd.Flags().StringVar(&from, "from", "", "node where the message is published (default: the one that is asked)")
+	cmd.Flags().StringVar(&from, "from", "", "node at which the message is published (default: the node at --api)")
 	return cmd
 }
 
 func printTrace(w io.Writer, tr *admin.NetworkTrace) error {
 	if tr.Store == nil && len(tr.To) == 0 {
-		fmt.Fprintf(w, "%s: nobody receives from it, and nothing is kept\n", tr.Address)
+		fmt.Fprintf(w, "%s: no subscribers, and nothing is stored\n", tr.Address)
 		return nil
 	}
-	took := map[string]string{tr.From: "0s"}
+	rtt := map[string]string{tr.From: "0s"}
 	for _, h := range tr.Hops {
-		if took[h.Node] = (time.Duration(h.RTTMicros) * time.Microsecond).String(); h.Error != "" {
-			took[h.Node] = "no answer: " + h.Error
+		if rtt[h.Node] = (time.Duration(h.RTTMicros) * time.Microsecond).String(); h.Error != "" {
+			rtt[h.Node] = "no response: " + h.Error
 		}
 	}
-	show := func(what string, way admin.NetworkPath) error {
-		fmt.Fprintf(w, "%s %s\n", way.Node, what)
-		if len(way.Path) == 0 {
-			fmt.Fprintln(w, "  no way")
+	show := func(role string, path admin.NetworkPath) error {
+		fmt.Fprintf(w, "%s %s\n", path.Node, role)
+		if len(path.Path) == 0 {
+			fmt.Fprintln(w, "  no route")
 			return nil
 		}
-		t := newTable(w, "  HOP", "NODE", "THERE AND BACK")
-		for i, node := range way.Path {
-			t.row(fmt.Sprint("  ", i), node, took[node])
+		t := newTable(w, "  HOP", "NODE", "ROUND TRIP")
+		for i, node := range path.Path {
+			t.row(fmt.Sprint("  ", i), node, rtt[node])
 		}
 		return t.flush()
 	}
 	if k := tr.Store; k != nil {
-		way := k.NetworkPath
-		if way.Node == "" {
-			way.Node = nobody
+		path := k.NetworkPath
+		if path.Node == "" {
+			path.Node = noLeader
 		}
-		if err := show(fmt.Sprintf("leads shard %d, which keeps it", k.Shard), way); err != nil {
+		if err := show(fmt.Sprintf("leads shard %d, which stores it", k.Shard), path); err != nil {
 			return err
 		}
 	}
 	for _, x := range tr.To {
-		if err := show("has clients that receive", x); err != nil {
+		if err := show("has subscribers", x); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// nobody leads a shard of which no leader is known.
-const nobody = "nobody now"
+// noLeader is printed in place of a shard's leader while none is known.
+const noLeader = "(no leader)"
 
-// goes says to whom of those that receive a message goes.
-var goes = map[string]string{"multicast": "to everybody", "closest": "to one consumer, the nearest that takes it", "balanced": "to one consumer, the one with the least to do",
-	"shared": "to one consumer, now or later"}
+// distributionText describes the recipients of a message for each distribution.
+var distributionText = map[string]string{"multicast": "to every subscriber", "closest": "to the nearest available consumer", "balanced": "to the least loaded consumer",
+	"shared": "to one consumer of the queue"}
 
 func printPaths(w io.Writer, p *admin.NetworkPaths) error {
-	fmt.Fprintf(w, "%s goes %s\n\n", p.Address, goes[p.Distribution])
-	t := newTable(w, "TO", "COST", "PATH", "WHY")
+	fmt.Fprintf(w, "%s goes %s\n\n", p.Address, distributionText[p.Distribution])
+	t := newTable(w, "TO", "COST", "PATH", "REASON")
 	if k := p.Store; k != nil {
 		leader := k.Node
 		if leader == "" {
-			leader = nobody
+			leader = noLeader
 		}
-		t.row(leader, k.Cost, pathText(k.Path), fmt.Sprintf("leads shard %d, which keeps it", k.Shard))
+		t.row(leader, k.Cost, pathText(k.Path), fmt.Sprintf("leads shard %d, which stores it", k.Shard))
 	}
 	for _, x := range p.To {
-		t.row(x.Node, x.Cost, pathText(x.Path), "clients receive")
+		t.row(x.Node, x.Cost, pathText(x.Path), "has subscribers")
 	}
 	if p.Store == nil && len(p.To) == 0 {
-		fmt.Fprintln(w, "nobody receives from it, and nothing is kept")
+		fmt.Fprintln(w, "no subscribers, and nothing is stored")
 		return nil
 	}
 	return t.flush()

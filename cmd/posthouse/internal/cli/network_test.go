@@ -22,11 +22,11 @@ func TestTwoEdgesOfOneNameAreShown(t *testing.T) {
 
 func TestWhoIsAwayIsNamed(t *testing.T) {
 	n := admin.Network{Node: "a", Nodes: []admin.NetworkNode{{Name: "a", Connected: true}, {Name: "b"}, {Name: "c", Connected: true}}}
-	if err := awayNodes(&n); err == nil || err.Error() != "node b can't be reached from node a" {
+	if err := unreachableError(&n); err == nil || err.Error() != "node b can't be reached from node a" {
 		t.Errorf("%v", err)
 	}
 	n.Nodes[2].Connected = false
-	if err := awayNodes(&n); err == nil || err.Error() != "2 nodes can't be reached from node a: b, c" {
+	if err := unreachableError(&n); err == nil || err.Error() != "2 nodes can't be reached from node a: b, c" {
 		t.Errorf("%v", err)
 	}
 }

@@ -17,12 +17,14 @@ func newNetworkTop(c *common) *cobra.Command {
 	t := networkTop{common: c, interval: 2 * time.Second}
 	cmd := &cobra.Command{
 		Use:   "top",
-		Short: "Watch what goes through the nodes in a second, between them, and to which addresses",
-		Long: `Watch how many messages and bytes clients send and get at each node in a second, how many go from neighbour to neighbour, and the busiest addresses.
-An edge counts as a client of the node above it; what its clients get counts there, and not by address.
-Bytes between neighbours are all that goes there, for whatever node; the messages are those for everybody, and for consumers at the neighbour itself.
-On a terminal it is drawn again and again, until q or Ctrl-C. Elsewhere, and with --count, it is printed after each interval, with --output json as a line of JSON.
-With --count it exits with 1 if the last look missed a node.`,
+		Short: "Watch the traffic per node, between nodes and per address",
+		Long: `Show messages and bytes per second: from and to the clients of each node, between neighbors, and for the busiest addresses.
+
+An edge counts as one client of its interior router, and its deliveries are not broken down by address. Bytes between
+neighbors include transit traffic. Messages between neighbors include only multicasts and those for the neighbor's consumers.
+
+On a terminal the view refreshes until you press q or Ctrl-C. Otherwise, and with --count, one report is printed per interval
+(one line with --output json). With --count the command exits with 1 if the last sample missed a node.`,
 		Example: `  posthouse network top
   posthouse network top --count 1
   posthouse network top --interval 10s --output json | jq '.nodes[] | [.node, .in.messages]'`,
@@ -30,9 +32,9 @@ With --count it exits with 1 if the last look missed a node.`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			switch {
 			case t.interval <= 0:
-				return usage("--interval: %v is not above 0", t.interval)
+				return usage("--interval: must be positive, got %v", t.interval)
 			case t.count < 0:
-				return usage("--count: %d is not 1 or more (0: without end)", t.count)
+				return usage("--count: must not be negative, got %d", t.count)
 			}
 			out, isFile := cmd.OutOrStdout().(*os.File)
 			if c.output == "text" && t.count == 0 && isFile && term.IsTerminal(int(out.Fd())) {
@@ -42,45 +44,45 @@ With --count it exits with 1 if the last look missed a node.`,
 			return t.print(cmd)
 		},
 	}
-	cmd.Flags().DurationVar(&t.interval, "interval", t.interval, "time between two looks")
-	cmd.Flags().IntVar(&t.count, "count", 0, "print it so often, and end (0: without end)")
+	cmd.Flags().DurationVar(&t.interval, "interval", t.interval, "refresh interval")
+	cmd.Flags().IntVar(&t.count, "count", 0, "exit after this many reports (default: run until interrupted)")
 	return cmd
 }
 
-// networkTop looks at the network again and again.
+// networkTop samples the network's traffic counters periodically.
 type networkTop struct {
 	*common
 	interval time.Duration
 	count    int
-	before   *admin.NetworkTraffic // the last look; nil: there was none
+	previous *admin.NetworkTraffic // the previous sample, or nil
 }
 
-// look compares what the nodes have counted with the last time. The first look has no rates.
-func (t *networkTop) look(ctx context.Context) (*networkRates, error) {
+// sample returns the rates since the previous sample. The first call returns no rates.
+func (t *networkTop) sample(ctx context.Context) (*networkRates, error) {
 	now, err := t.admin.Traffic(ctx)
 	if err != nil {
 		return nil, err
 	}
-	before := t.before
-	if t.before = &now; before == nil {
+	before := t.previous
+	if t.previous = &now; before == nil {
 		before = &admin.NetworkTraffic{}
 	}
 	return newRates(before, &now, time.Now()), nil
 }
 
-// print prints what was seen in each interval.
+// print prints one report per interval.
 func (t *networkTop) print(cmd *cobra.Command) error {
 	ctx, out := cmd.Context(), cmd.OutOrStdout()
-	r, err := t.look(ctx)
-	clock := time.NewTicker(t.interval)
-	defer clock.Stop()
+	r, err := t.sample(ctx)
+	ticker := time.NewTicker(t.interval)
+	defer ticker.Stop()
 	for n := 0; err == nil && (t.count == 0 || n < t.count); n++ {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-clock.C:
+		case <-ticker.C:
 		}
-		if r, err = t.look(ctx); err != nil {
+		if r, err = t.sample(ctx); err != nil {
 			if ctx.Err() != nil {
 				return nil
 			}
@@ -98,7 +100,7 @@ func (t *networkTop) print(cmd *cobra.Command) error {
 	return missingNodes(r.Unreachable)
 }
 
-// watch draws it until it is told to end. A node that gives no answer may do so again.
+// watch redraws the screen until the user quits. An error is shown above the last good report.
 func (t *networkTop) watch(ctx context.Context, in, out *os.File) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -110,16 +112,16 @@ func (t *networkTop) watch(ctx context.Context, in, out *os.File) error {
 	go func() {
 		select {
 		case <-s.quit:
-			cancel() // also a look that is under way
+			cancel() // also interrupts a pending request
 		case <-ctx.Done():
 		}
 	}()
-	clock := time.NewTicker(t.interval)
-	defer clock.Stop()
+	ticker := time.NewTicker(t.interval)
+	defer ticker.Stop()
 	var last []string
 	for {
 		width, height := s.size()
-		r, err := t.look(ctx)
+		r, err := t.sample(ctx)
 		if ctx.Err() != nil {
 			return nil
 		}
@@ -127,7 +129,7 @@ func (t *networkTop) watch(ctx context.Context, in, out *os.File) error {
 			last = r.lines(width, height)
 			err = s.draw(last)
 		} else {
-			err = s.draw(append([]string{cut(printable(err.Error()), width)}, last[:min(len(last), height-1)]...))
+			err = s.draw(append([]string{truncate(printable(err.Error()), width)}, last[:min(len(last), height-1)]...))
 		}
 		if err != nil {
 			return err
@@ -135,7 +137,7 @@ func (t *networkTop) watch(ctx context.Context, in, out *os.File) error {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-clock.C:
+		case <-ticker.C:
 		}
 	}
 }

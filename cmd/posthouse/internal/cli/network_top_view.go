@@ -7,9 +7,9 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
 )
 
-// lines is the picture, no wider and no higher than that: all nodes, then neighbours and addresses, who share what is left.
+// lines renders the report within width and height. Nodes come first; neighbors and addresses share the remaining rows.
 func (r *networkRates) lines(width, height int) []string {
-	out := []string{cut(printable(fmt.Sprintf("%s  network %s, seen from node %s; in a second", r.Time.Local().Format(time.TimeOnly), r.ID, r.Node)), width), ""}
+	out := []string{truncate(printable(fmt.Sprintf("%s  network %s, seen from node %s; rates per second", r.Time.Local().Format(time.TimeOnly), r.ID, r.Node)), width), ""}
 	out = append(out, r.nodeLines(width)...)
 	left := max(height-len(out)-4, 0) // two blank lines, two headings
 	busy := 0
@@ -23,7 +23,7 @@ func (r *networkRates) lines(width, height int) []string {
 }
 
 func (r *networkRates) nodeLines(width int) []string {
-	t := fitted{{name: "NODE", least: 8}, {name: "CLIENTS", right: true}, {name: "LINKS", right: true}, {name: "MSG IN", right: true}, {name: "MSG OUT", right: true},
+	t := fittedTable{{name: "NODE", minWidth: 8}, {name: "CLIENTS", right: true}, {name: "LINKS", right: true}, {name: "MSG IN", right: true}, {name: "MSG OUT", right: true},
 		{name: "BYTES IN", right: true}, {name: "BYTES OUT", right: true}}
 	var rows [][]string
 	for _, n := range r.Nodes {
@@ -40,7 +40,7 @@ func (r *networkRates) nodeLines(width int) []string {
 }
 
 func betweenLines(width int, all []betweenRates) []string {
-	t := fitted{{name: "FROM", least: 8}, {name: "TO", least: 8}, {name: "MSG", right: true}, {name: "BYTES", right: true}}
+	t := fittedTable{{name: "FROM", minWidth: 8}, {name: "TO", minWidth: 8}, {name: "MSG", right: true}, {name: "BYTES", right: true}}
 	var rows [][]string
 	for i := range all {
 		rows = append(rows, []string{all[i].From, all[i].To, perSecond(all[i].Messages), bytesRate(&all[i].flowRate)})
@@ -49,7 +49,7 @@ func betweenLines(width int, all []betweenRates) []string {
 }
 
 func addressLines(width int, all []addressRates) []string {
-	t := fitted{{name: "ADDRESS", least: 10}, {name: "PUBLISHERS", right: true}, {name: "SUBSCRIBERS", right: true}, {name: "MSG IN", right: true}, {name: "MSG OUT", right: true}}
+	t := fittedTable{{name: "ADDRESS", minWidth: 10}, {name: "PUBLISHERS", right: true}, {name: "SUBSCRIBERS", right: true}, {name: "MSG IN", right: true}, {name: "MSG OUT", right: true}}
 	var rows [][]string
 	for _, a := range all {
 		name := a.Address

@@ -82,7 +82,7 @@ func TestOperateSubscriptions(t *testing.T) {
 
 func TestOnlyYesIsYes(t *testing.T) {
 	for answer, want := range map[string]bool{"y\n": true, " YES \n": true, "\n": false, "n\n": false, "": false, "yellow\n": false} {
-		if got := asked(strings.NewReader(answer), io.Discard, "Really?"); got != want {
+		if got := promptYesNo(strings.NewReader(answer), io.Discard, "Really?"); got != want {
 			t.Errorf("%q is taken for %v", answer, got)
 		}
 	}

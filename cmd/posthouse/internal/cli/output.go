@@ -47,7 +47,7 @@ func (t *table) row(cells ...any) {
 	fmt.Fprintln(t.w, strings.Join(texts, "\t"))
 }
 
-// printable escapes what could change a terminal or a table: names and texts of clients are theirs to choose.
+// printable escapes control characters, so that client-chosen text cannot corrupt the terminal or a table.
 func printable(s string) string {
 	if strings.IndexFunc(s, func(r rune) bool { return !unicode.IsPrint(r) }) < 0 {
 		return s
@@ -58,24 +58,24 @@ func printable(s string) string {
 
 func (t *table) flush() error { return t.w.Flush() }
 
-// thousands writes a number with a thin grouping that copies well: 50_000.
+// thousands formats n with separators, as in 50,000.
 func thousands[T int | int64 | uint64](n T) string {
 	s := fmt.Sprint(n)
 	for i := len(s) - 3; i > 0; i -= 3 {
-		s = s[:i] + "_" + s[i:]
+		s = s[:i] + "," + s[i:]
 	}
 	return s
 }
 
-// nodes counts nodes.
-func nodes(n uint64) string {
+// nodesText formats a number of nodes.
+func nodesText(n uint64) string {
 	if n == 1 {
 		return "1 node"
 	}
 	return fmt.Sprintf("%d nodes", n)
 }
 
-// age rounds a duration to what a person reads.
+// age formats a duration with a precision that suits its size.
 func age(d time.Duration) string {
 	switch {
 	case d < time.Second:

@@ -19,9 +19,9 @@ func newPolicy(c *common) *cobra.Command {
 	p := &cobra.Command{
 		Use:     "policy",
 		Aliases: []string{"policies"},
-		Short:   "Read, try, change and explain how the cluster treats addresses",
-		Long: `The policy says how addresses are treated, by pattern: who gets a message, what is kept and within which limits. It is the
-cluster's, the same at all nodes. Of the rules whose pattern matches an address the most specific one counts.`,
+		Short:   "Show, change and explain the address policy",
+		Long: `The policy sets the type, distribution and limits of addresses, by pattern. It is the same on all nodes.
+If several rules match an address, the most specific one applies.`,
 		Example: "  posthouse policy get > policy.yaml\n  posthouse policy apply -f policy.yaml --dry-run",
 		RunE:    OnlyHelp,
 	}
@@ -36,10 +36,11 @@ func (c *common) policy(ctx context.Context) (*config.Policy, error) {
 
 func newPolicyGet(c *common) *cobra.Command {
 	return &cobra.Command{
-		Use:         "get",
-		Short:       "Print the policy in force, as a file that can be applied",
-		Long:        "Print the policy in force. Its version has `apply` refuse the file if somebody else has changed the policy since; without that line it is\nput in place of whatever is in force.",
-		Example:     "  posthouse policy get > policy.yaml\n  posthouse policy get -o json | jq '.addresses[].pattern'",
+		Use:   "get",
+		Short: "Print the current policy as a file that can be applied",
+		Long: `Print the current policy. The output includes its version, so "apply" refuses the file if the policy has changed since.
+Remove the version line to overwrite any policy.`,
+		Example:     "  posthouse policy get > policy.yaml\n  posthouse policy get -o json | jq '.policies[].pattern'",
 		Annotations: map[string]string{hasYAML: "yes"},
 		Args:        cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -59,7 +60,7 @@ func newPolicyList(c *common) *cobra.Command {
 	return &cobra.Command{
 		Use:     "ls",
 		Aliases: []string{"list"},
-		Short:   "List the rules, one a line",
+		Short:   "List the rules, one per line",
 		Example: "  posthouse policy ls",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -70,30 +71,30 @@ func newPolicyList(c *common) *cobra.Command {
 			if c.output == "json" {
 				return printJSON(cmd.OutOrStdout(), p)
 			}
-			t := newTable(cmd.OutOrStdout(), "PATTERN", "SAYS")
+			t := newTable(cmd.OutOrStdout(), "PATTERN", "SETTINGS")
 			for i := range p.Rules {
-				t.row(p.Rules[i].Pattern, says(&p.Rules[i]))
+				t.row(p.Rules[i].Pattern, ruleText(&p.Rules[i]))
 			}
-			t.row("(default)", says(&p.Default))
+			t.row("(default)", ruleText(&p.Default))
 			if err := t.flush(); err != nil || len(p.UserPolicy.Users) == 0 && p.DefaultUser == (model.UserCaps{}) {
 				return err
 			}
 			fmt.Fprintln(cmd.OutOrStdout())
-			t = newTable(cmd.OutOrStdout(), "USER", "MAY HAVE")
+			t = newTable(cmd.OutOrStdout(), "USER", "CAPS")
 			for i := range p.UserPolicy.Users {
-				t.row(p.UserPolicy.Users[i].Name, join(config.SaidOfUser(&p.UserPolicy.Users[i].UserCaps)))
+				t.row(p.UserPolicy.Users[i].Name, statementsText(config.SaidOfUser(&p.UserPolicy.Users[i].UserCaps)))
 			}
-			t.row("(others)", join(config.SaidOfUser(&p.DefaultUser)))
+			t.row("(others)", statementsText(config.SaidOfUser(&p.DefaultUser)))
 			return t.flush()
 		},
 	}
 }
 
-func says(rule *model.Rule) string { return join(config.Said(rule)) }
+func ruleText(rule *model.Rule) string { return statementsText(config.Said(rule)) }
 
-func join(said []config.Statement) string {
+func statementsText(statements []config.Statement) string {
 	var parts []string
-	for _, s := range said {
+	for _, s := range statements {
 		if s.Field != "pattern" {
 			parts = append(parts, s.String())
 		}
@@ -101,9 +102,9 @@ func join(said []config.Statement) string {
 	return strings.Join(parts, ", ")
 }
 
-// policyFile is the flag for the file of a policy.
-func policyFile(cmd *cobra.Command) *string {
-	file := cmd.Flags().StringP("filename", "f", "", "file with the policy, YAML or JSON; - is standard input")
+// policyFileFlag declares the required --filename flag.
+func policyFileFlag(cmd *cobra.Command) *string {
+	file := cmd.Flags().StringP("filename", "f", "", "policy file, YAML or JSON; - reads standard input")
 	cmd.MarkFlagRequired("filename")
 	return file
 }
@@ -126,31 +127,30 @@ func readPolicy(cmd *cobra.Command, file string) (*config.Policy, error) {
 func newPolicyDiff(c *common) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "diff -f FILE",
-		Short: "Show what a file would change in the policy",
-		Long: `Show what a file would change in the policy in force. Nothing is changed.
-
-Exit codes: 0 there is no difference; 1 there is one; 2 they can't be compared.`,
+		Short: "Compare a file with the current policy",
+		Long: `Compare a file with the current policy, without changing anything.
+Exits with 0 if they are equal, 1 if they differ, and 2 on an error.`,
 		Example: "  posthouse policy diff -f policy.yaml",
 		Args:    cobra.NoArgs,
 	}
-	file := policyFile(cmd)
+	file := policyFileFlag(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		wanted, err := readPolicy(cmd, *file)
 		if err != nil {
 			return Exit(ExitUsage, err)
 		}
-		now, err := c.policy(cmd.Context())
+		current, err := c.policy(cmd.Context())
 		if err != nil {
 			return Exit(ExitUsage, err)
 		}
-		list := admin.Differences(&now.Policy, &wanted.Policy)
+		list := admin.Differences(&current.Policy, &wanted.Policy)
 		if len(list) == 0 {
 			return nil
 		}
-		if err := printDifference(cmd.OutOrStdout(), c.output, now.Version, *file, list); err != nil {
+		if err := printDifference(cmd.OutOrStdout(), c.output, current.Version, *file, list); err != nil {
 			return Exit(ExitUsage, err)
 		}
-		return Exit(ExitFailed, errors.New("")) // it has been said
+		return Exit(ExitFailed, errors.New("")) // the diff is the message
 	}
 	return cmd
 }
@@ -158,43 +158,43 @@ Exit codes: 0 there is no difference; 1 there is one; 2 they can't be compared.`
 func newPolicyApply(c *common) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "apply -f FILE",
-		Short: "Put a policy in force, and show what that changes",
-		Long: `Put the policy of a file in place of the one in force, the whole of it: a rule that is not in the file is gone. It holds at all nodes
-when the command returns. Durable subscriptions that exist get the limits that it gives them for what they had asked for, within
-seconds; the command shows which, and how many messages that costs them, and asks before it gives any up. --dry-run shows it and changes nothing.
+		Short: "Apply a policy and show what it changes",
+		Long: `Replace the whole policy with the one in a file; rules that the file lacks are removed. When the command returns, all
+nodes use the new policy. Existing subscriptions get their new limits within seconds. The command lists them, and asks
+before it drops messages. --dry-run shows the effect and changes nothing.
 
-A file looks like this. Each rule has a pattern, where * stands for one word between / or . and # at the end for any number:
+In a pattern, * matches one word between / or . separators, and a final # matches any number of words. Example:
 
 ` + policyExample() + `
-What a rule does not say, the default says, and then what is built in. All that can be said:
-
+A field that a rule omits comes from "default", and then from the built-in defaults. The fields of a rule are:
   ` + wrap(fieldList(), 110, "\n  ") + `
 
-and of a user, by its name: ` + strings.Join(config.UserFieldNames()[1:], ", ") + `. A subscription that would take its user above max-bytes gets what
-is left, or is refused if that is next to nothing; a lower cap takes nothing away from those that exist.`,
+The fields of a user are name, ` + strings.Join(config.UserFieldNames()[1:], ", ") + `.
+A new subscription that would exceed its user's max-bytes gets the remainder, or is refused if too little remains.
+Lowering a cap does not affect existing subscriptions.`,
 		Example: `  posthouse policy apply -f policy.yaml --dry-run
   posthouse policy apply -f policy.yaml
   posthouse policy get | sed 's/max-age: 7d/max-age: 3d/' | posthouse policy apply -f -`,
 		Args: cobra.NoArgs,
 	}
-	file := policyFile(cmd)
-	dry := cmd.Flags().Bool("dry-run", false, "only show what it would change")
-	yes := cmd.Flags().BoolP("yes", "y", false, "don't ask, also if messages are given up")
+	file := policyFileFlag(cmd)
+	dryRun := cmd.Flags().Bool("dry-run", false, "show the effect, and change nothing")
+	yes := cmd.Flags().BoolP("yes", "y", false, "do not ask before dropping messages")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		wanted, err := readPolicy(cmd, *file)
 		if err != nil {
 			return err
 		}
 		var change admin.PolicyChange
-		if !*yes || *dry {
+		if !*yes || *dryRun {
 			if change, err = c.admin.SetPolicy(cmd.Context(), admin.SetPolicyRequest{Policy: admin.PolicyDocument(*wanted), DryRun: true}); err != nil {
 				return err
 			}
 		}
-		if !*dry {
-			if cost := costOf(&change); cost != "" {
-				if ok, err := confirmed(cmd, false, "This gives up "+cost+" (--dry-run lists them). Apply it?"); !ok {
-					return fmt.Errorf("this gives up %s (--dry-run lists them): %w", cost, err)
+		if !*dryRun {
+			if drops := dropsText(&change); drops != "" {
+				if ok, err := confirm(cmd, false, "This policy drops "+drops+" (--dry-run lists them). Apply it?"); !ok {
+					return fmt.Errorf("this policy drops %s (--dry-run lists them): %w", drops, err)
 				}
 			}
 			if change, err = c.admin.SetPolicy(cmd.Context(), admin.SetPolicyRequest{Policy: admin.PolicyDocument(*wanted)}); err != nil {
@@ -209,40 +209,40 @@ is left, or is refused if that is next to nothing; a lower cap takes nothing awa
 	return cmd
 }
 
-// costOf is what a change of the policy gives up at once; empty: nothing.
-func costOf(change *admin.PolicyChange) string {
-	lost, unknown := uint64(0), 0
+// dropsText describes the messages that a policy change drops immediately, or returns "".
+func dropsText(change *admin.PolicyChange) string {
+	dropped, unknown := uint64(0), 0
 	for i := range change.Subscriptions {
 		s := &change.Subscriptions[i]
-		if lost += s.Drops; s.Error != "" {
+		if dropped += s.Drops; s.Error != "" {
 			unknown++
 		}
 	}
 	for i := range change.DeadLetters {
 		if w := &change.DeadLetters[i]; w.To == "" {
-			lost += w.Messages
+			dropped += w.Messages
 		}
 	}
 	switch {
 	case unknown > 0:
-		return fmt.Sprintf("%s messages, and of %d subscriptions nobody knows now how many", thousands(lost), unknown)
-	case lost > 0:
-		return thousands(lost) + " messages"
+		return fmt.Sprintf("%s messages, and an unknown number from %d subscriptions", thousands(dropped), unknown)
+	case dropped > 0:
+		return thousands(dropped) + " messages"
 	}
 	return ""
 }
 
-// policyExample is a policy that the tests read.
+// policyExample returns the example in the help text. A test checks that it is valid.
 func policyExample() string {
 	return `  default:
-    default-max-age: 3d          # of subscriptions that name none
+    default-max-age: 3d          # for subscriptions that request none
   addresses:
     - pattern: "orders/#"
-      max-messages: 1000000      # the most that a subscription may ask for
+      max-messages: 1000000      # the maximum that a subscription may request
       allow-reject: true
     - pattern: "jobs/*"
       distribution: balanced
-  default-user:                  # what a user's durable subscriptions may take together
+  default-user:                  # caps on all durable subscriptions of one user
     max-subscriptions: 1000
   users:
     - name: billing
@@ -279,9 +279,10 @@ func wrap(words []string, width int, newline string) string {
 
 func newPolicyExplain(c *common) *cobra.Command {
 	return &cobra.Command{
-		Use:     "explain ADDRESS",
-		Short:   "Say which rule counts for an address, and why",
-		Long:    "Say which rule counts for an address, where each thing that holds there comes from (that rule, the default, or what is built in), and which\nlimits a new subscription there would get.",
+		Use:   "explain ADDRESS",
+		Short: "Show which rule applies to an address, and why",
+		Long: `Show which rule applies to an address, the source of each setting (the rule, the default, or built in), and the limits
+that a new subscription would get.`,
 		Example: "  posthouse policy explain orders/eu/new",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -300,9 +301,9 @@ func newPolicyExplain(c *common) *cobra.Command {
 func newPolicyUsers(c *common) *cobra.Command {
 	return &cobra.Command{
 		Use:   "users",
-		Short: "List what users take of their caps",
-		Long: `List how many durable subscriptions each user has, and how much all their backlogs together may hold (the sum of their max-bytes), beside what the policy allows it
-(max-subscriptions and max-bytes, in users and default-user). Who is nearest to a cap comes first: the next subscription gets what is left, or is refused.`,
+		Short: "List each user's usage and caps",
+		Long: `List each user's number of durable subscriptions and the sum of their max-bytes, next to the user's caps
+(max-subscriptions and max-bytes in "users" and "default-user"). Users nearest to a cap come first.`,
 		Example: "  posthouse policy users\n  posthouse policy users --output json | jq '.[] | select(.subscriptions > 0)'",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -313,7 +314,7 @@ func newPolicyUsers(c *common) *cobra.Command {
 			if c.output == "json" {
 				return printJSON(cmd.OutOrStdout(), all)
 			}
-			t := newTable(cmd.OutOrStdout(), "USER", "SUBSCRIPTIONS", "OF", "BACKLOGS MAY HOLD", "OF")
+			t := newTable(cmd.OutOrStdout(), "USER", "SUBSCRIPTIONS", "CAP", "MAX-BYTES", "CAP")
 			for _, u := range all {
 				t.row(u.Name, thousands(u.Subscriptions), capText(u.Caps.MaxSubscriptions, thousands), sizeText(u.MaxBytes), capText(u.Caps.MaxBytes, config.FormatSize))
 			}
@@ -322,12 +323,12 @@ func newPolicyUsers(c *common) *cobra.Command {
 	}
 }
 
-// capText is a cap, which may be missing.
-func capText(most int64, text func(int64) string) string {
-	if most == 0 {
+// capText formats a cap; 0 means no cap.
+func capText(limit int64, text func(int64) string) string {
+	if limit == 0 {
 		return "any"
 	}
-	return text(most)
+	return text(limit)
 }
 
 func sizeText(n int64) string {

@@ -13,13 +13,13 @@ func printDifference(w io.Writer, output, version, file string, list []admin.Pol
 	if output == "json" {
 		return printJSON(w, list)
 	}
-	if _, err := fmt.Fprintf(w, "--- in force, version %s\n+++ %s\n", version, printable(file)); err != nil {
+	if _, err := fmt.Fprintf(w, "--- current policy, version %s\n+++ %s\n", version, printable(file)); err != nil {
 		return err
 	}
 	return writeDifference(w, list)
 }
 
-// writeDifference writes what changes as the lines of a file that come and go.
+// writeDifference writes the changes as a diff of the policy file.
 func writeDifference(w io.Writer, list []admin.PolicyDifference) error {
 	var b strings.Builder
 	for i, d := range list {
@@ -64,8 +64,8 @@ func writeDifference(w io.Writer, list []admin.PolicyDifference) error {
 	return err
 }
 
-// mostShown bounds the subscriptions that apply lists; --dry-run lists all.
-const mostShown = 20
+// maxShown limits the rows that apply prints. --dry-run prints all.
+const maxShown = 20
 
 func printPolicyChange(w io.Writer, change *admin.PolicyChange) error {
 	if len(change.Differences) == 0 {
@@ -78,15 +78,15 @@ func printPolicyChange(w io.Writer, change *admin.PolicyChange) error {
 	if err := printLimitsChanges(w, change); err != nil {
 		return err
 	}
-	if err := printUnkept(w, change); err != nil {
+	if err := printOrphanedQueues(w, change); err != nil {
 		return err
 	}
-	if err := printWaiting(w, change); err != nil {
+	if err := printPendingDeadLetters(w, change); err != nil {
 		return err
 	}
 	text := "policy applied, version %s\n"
 	if change.DryRun {
-		text = "nothing has been changed (dry run); version %s is in force\n"
+		text = "dry run: nothing was changed; the current version is %s\n"
 	}
 	_, err := fmt.Fprintf(w, text, change.Version)
 	return err
@@ -95,34 +95,34 @@ func printPolicyChange(w io.Writer, change *admin.PolicyChange) error {
 func printLimitsChanges(w io.Writer, change *admin.PolicyChange) error {
 	all := change.Subscriptions
 	if len(all) == 0 {
-		_, err := fmt.Fprintln(w, "\nno subscription gets other limits")
+		_, err := fmt.Fprintln(w, "\nno subscription's limits change")
 		return err
 	}
 	fmt.Fprintln(w)
-	shown, lost, ends := all, uint64(0), 0
+	shown, dropped, removed := all, uint64(0), 0
 	if !change.DryRun {
-		shown = all[:min(len(all), mostShown)]
+		shown = all[:min(len(all), maxShown)]
 	}
-	t := newTable(w, "SUBSCRIPTION", "OWNER", "ADDRESS", "LIMIT", "FROM", "TO", "GIVES UP")
+	t := newTable(w, "SUBSCRIPTION", "OWNER", "ADDRESS", "LIMIT", "FROM", "TO", "DROPS")
 	for i := range all {
-		if lost += all[i].Drops; all[i].Expires {
-			ends++
+		if dropped += all[i].Drops; all[i].Expires {
+			removed++
 		}
 	}
 	for i := range shown {
 		s := &shown[i]
 		for n, l := range s.Limits {
-			cost := ""
+			drops := ""
 			switch {
 			case n > 0:
 			case s.Error != "":
-				cost = "unknown: " + s.Error
+				drops = "unknown: " + s.Error
 			case s.Expires:
-				cost = fmt.Sprintf("%s, and ends: nobody was attached for so long", thousands(s.Drops))
+				drops = fmt.Sprintf("%s, and is removed by expires-after", thousands(s.Drops))
 			default:
-				cost = thousands(s.Drops)
+				drops = thousands(s.Drops)
 			}
-			t.row(s.Name, s.Owner, s.Address, l.Name, none(l.From), none(l.To), cost)
+			t.row(s.Name, s.Owner, s.Address, l.Name, none(l.From), none(l.To), drops)
 		}
 	}
 	if err := t.flush(); err != nil {
@@ -131,26 +131,26 @@ func printLimitsChanges(w io.Writer, change *admin.PolicyChange) error {
 	if more := len(all) - len(shown); more > 0 {
 		fmt.Fprintf(w, "and %s more\n", thousands(more))
 	}
-	text := fmt.Sprintf("subscriptions with other limits: %s; messages given up at once: %s", thousands(len(all)), thousands(lost))
-	if ends > 0 {
-		text += fmt.Sprintf("; subscriptions that end: %s", thousands(ends))
+	text := fmt.Sprintf("subscriptions with changed limits: %s; messages dropped: %s", thousands(len(all)), thousands(dropped))
+	if removed > 0 {
+		text += fmt.Sprintf("; subscriptions removed: %s", thousands(removed))
 	}
 	_, err := fmt.Fprintln(w, text)
 	return err
 }
 
-// printUnkept says which addresses are no longer kept, and what is left there.
-func printUnkept(w io.Writer, change *admin.PolicyChange) error {
+// printOrphanedQueues lists the queues that the new policy no longer declares, with their backlogs.
+func printOrphanedQueues(w io.Writer, change *admin.PolicyChange) error {
 	if len(change.OrphanedQueues) == 0 {
 		return nil
 	}
 	fmt.Fprintln(w)
-	t := newTable(w, "NO LONGER KEPT", "BACKLOG", "SIZE", "RECEIVERS")
+	t := newTable(w, "FORMER QUEUE", "BACKLOG", "SIZE", "CONSUMERS")
 	left := uint64(0)
 	for i, u := range change.OrphanedQueues {
 		left += u.Messages
 		switch {
-		case i >= mostShown && !change.DryRun:
+		case i >= maxShown && !change.DryRun:
 		case u.Error != "":
 			t.row(u.Address, "unknown: "+u.Error, "", "")
 		default:
@@ -160,63 +160,63 @@ func printUnkept(w io.Writer, change *admin.PolicyChange) error {
 	if err := t.flush(); err != nil {
 		return err
 	}
-	_, err := fmt.Fprintf(w, "addresses no longer kept: %s; their receivers' links end, and %s messages stay there that nobody gets until the address is kept again\n",
+	_, err := fmt.Fprintf(w, "addresses that are no longer queues: %s; their consumers are detached,\nand %s messages stay undeliverable until the address is a queue again\n",
 		thousands(len(change.OrphanedQueues)), thousands(left))
 	return err
 }
 
-// printWaiting says what becomes of messages that wait for dead letters.
-func printWaiting(w io.Writer, change *admin.PolicyChange) error {
+// printPendingDeadLetters lists the messages that wait for a dead-letter address that the new policy changes.
+func printPendingDeadLetters(w io.Writer, change *admin.PolicyChange) error {
 	if len(change.DeadLetters) == 0 {
 		return nil
 	}
 	fmt.Fprintln(w)
-	t := newTable(w, "SUBSCRIPTION", "OWNER", "ADDRESS", "WAIT FOR", "MESSAGES", "AND THEN")
+	t := newTable(w, "SUBSCRIPTION", "OWNER", "ADDRESS", "DEAD-LETTER ADDRESS", "MESSAGES", "EFFECT")
 	for i, c := range change.DeadLetters {
-		if i >= mostShown && !change.DryRun {
+		if i >= maxShown && !change.DryRun {
 			break
 		}
-		then := "go to " + c.To
+		effect := "moved to " + c.To
 		if c.To == "" {
-			then = "are given up"
+			effect = "dropped"
 		}
 		if c.Expired {
-			then = "those that have expired " + then
+			effect = "expired messages are " + effect
 		}
-		t.row(c.Name, c.Owner, c.Address, c.From, thousands(c.Messages), then)
+		t.row(c.Name, c.Owner, c.Address, c.From, thousands(c.Messages), effect)
 	}
 	if err := t.flush(); err != nil {
 		return err
 	}
-	_, err := fmt.Fprintf(w, "subscriptions whose messages wait for dead letters that change: %s\n", thousands(len(change.DeadLetters)))
+	_, err := fmt.Fprintf(w, "subscriptions with pending dead letters whose address changes: %s\n", thousands(len(change.DeadLetters)))
 	return err
 }
 
 func printExplanation(w io.Writer, e *admin.Explanation) error {
 	if e.StaleSince != nil {
-		fmt.Fprintf(w, "the node has been cut off from the cluster for %s; this is what it goes by, and the cluster may have changed it\n", ago(*e.StaleSince))
+		fmt.Fprintf(w, "this node has been partitioned from the cluster for %s; its policy may be out of date\n", ago(*e.StaleSince))
 	}
 	switch {
 	case e.Rule == "":
-		fmt.Fprintf(w, "%s: no rule matches, so the default counts\n\n", printable(e.Address))
+		fmt.Fprintf(w, "%s: no rule matches, so the default applies\n\n", printable(e.Address))
 	case len(e.Shadowed) == 0:
-		fmt.Fprintf(w, "%s: the rule of %q counts, the only one that matches\n\n", printable(e.Address), e.Rule)
+		fmt.Fprintf(w, "%s: rule %q applies; no other rule matches\n\n", printable(e.Address), e.Rule)
 	default:
-		fmt.Fprintf(w, "%s: the rule of %q counts; it is more specific than %q, which match, too\n\n", printable(e.Address), e.Rule, e.Shadowed)
+		fmt.Fprintf(w, "%s: rule %q applies; it is more specific than %q\n\n", printable(e.Address), e.Rule, e.Shadowed)
 	}
-	t := newTable(w, "FIELD", "SAYS", "FROM")
+	t := newTable(w, "FIELD", "VALUE", "SOURCE")
 	for _, f := range e.Fields {
 		t.row(f.Name, f.Value, f.Source)
 	}
 	if err := t.flush(); err != nil {
 		return err
 	}
-	text := "each message goes to one consumer, and nothing is kept"
+	text := "each message goes to one consumer, and nothing is stored"
 	if e.Limits != nil {
-		text = "a subscription that names no limits gets " + limitsText(*e.Limits)
+		text = "a subscription that requests no limits gets " + limitsText(*e.Limits)
 	}
 	if e.QueueLimits != nil {
-		text = "what is kept here, for all receivers, gets " + keptLimits(*e.QueueLimits) + "\n" + text
+		text = "the queue gets " + queueLimitsText(*e.QueueLimits) + "\n" + text
 	}
 	_, err := fmt.Fprintf(w, "\n%s\n", text)
 	return err

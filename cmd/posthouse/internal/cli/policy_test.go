@@ -24,15 +24,15 @@ func TestManyChangesAreSummedUp(t *testing.T) {
 	for range 10_000 {
 		change.Subscriptions = append(change.Subscriptions, admin.LimitsChange{Name: "s", Limits: []admin.FieldChange{{Name: "max-messages", From: "5", To: "3"}}, Drops: 2})
 	}
-	for _, dry := range []bool{true, false} {
-		change.DryRun = dry
+	for _, dryRun := range []bool{true, false} {
+		change.DryRun = dryRun
 		var b strings.Builder
 		if err := printPolicyChange(&b, &change); err != nil {
 			t.Fatal(err)
 		}
 		lines := strings.Count(b.String(), "\n")
-		if !strings.Contains(b.String(), "-  - pattern: \"a\"\n-    max-age: 1h\n") || !strings.Contains(b.String(), "limits: 10_000; messages given up at once: 20_000") || dry != (lines > 10_000) || !dry && lines > 40 {
-			t.Errorf("dry run %t: %d lines\n%.500s", dry, lines, b.String())
+		if !strings.Contains(b.String(), "-  - pattern: \"a\"\n-    max-age: 1h\n") || !strings.Contains(b.String(), "limits: 10_000; messages given up at once: 20_000") || dryRun != (lines > 10_000) || !dryRun && lines > 40 {
+			t.Errorf("dry run %t: %d lines\n%.500s", dryRun, lines, b.String())
 		}
 	}
 }

@@ -20,7 +20,7 @@ func TestMessageIDsAreOfTheCommand(t *testing.T) {
 		p.common, p.producer, p.lines, p.from = &common{}, "p", true, 1
 		next, _, err := p.source([]string{"orders"}, strings.NewReader(lines))
 		if err == nil {
-			next, err = p.named(next)
+			next, err = p.withMessageIDs(next)
 		}
 		if err != nil {
 			t.Fatal(err)

@@ -35,17 +35,17 @@ type pub struct {
 	producer   string
 	from       int
 
-	past past // of a producer
+	dedup dedupTracker // used with --producer
 }
 
-// pubResult is what pub prints.
+// pubResult is the summary that pub prints.
 type pubResult struct {
 	Accepted int64   `json:"accepted"`
 	Refused  int64   `json:"refused"`
 	Unknown  int64   `json:"unknown"`
-	Unsent   int64   `json:"unsent,omitempty"` // the node gave no credit for it
+	Unsent   int64   `json:"unsent,omitempty"` // not sent for lack of credit
 	Seconds  float64 `json:"seconds"`
-	Error    string  `json:"error,omitempty"` // of the first that was not accepted
+	Error    string  `json:"error,omitempty"` // the error of the first message that was not accepted
 }
 
 func newPub(c *common) *cobra.Command {
@@ -53,36 +53,37 @@ func newPub(c *common) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "pub ADDRESS [BODY]",
 		Short: "Publish messages",
-		Long: `Publish one message with BODY, or --count of them, or one for each line of standard input (--lines), or a file.
-Each message waits for its outcome: accepted means that every durable subscription to ADDRESS has it on a majority of
-disks. Exits with 3 if a message was refused or its outcome is unknown.
+		Long: `Publish BODY once or --count times, or publish a file, or each line of standard input.
 
-With --producer a message is kept once, however often it is published: what has no outcome when the connection is lost is published
-again, and so may be the whole command, at any node, within the window that the address's policy sets (10 minutes and 100,000 messages).
-Beyond that the first messages would be kept twice: a command that was longer goes on with --from, and says where.
-Its message-ids are made of the number and content of each message: take another name to publish the same again.`,
+The command waits for every outcome. "Accepted" means that each queue or durable subscription on ADDRESS has the message on a
+quorum of disks. Exits with 3 if a message was refused or its outcome is unknown.
+
+With --producer, duplicates are discarded within the address's deduplication window (by default 10 minutes and 100,000
+messages). The command then resends after a lost connection, and you can safely rerun it at any node. Beyond the window, it
+tells you which --from to rerun with. Message IDs derive from each message's number and content, so use another producer
+name to publish the same messages again.`,
 		Example: `  posthouse pub orders 'order 4711'
   posthouse pub orders --count 100000 --size 1KiB --window 1000
   tail -f app.log | posthouse pub logs --lines
   posthouse pub orders --file order.json --property type=new --subject order
-  posthouse pub orders --lines --producer import-7 < orders.txt     may be run again if it is cut off
-  posthouse pub orders 'order 4711' --trace frames     and what goes over the wire`,
+  posthouse pub orders --lines --producer import-7 < orders.txt   # safe to rerun
+  posthouse pub orders 'order 4711' --trace frames`,
 		Args: cobra.RangeArgs(1, 2),
 		RunE: func(cmd *cobra.Command, args []string) error { return p.run(cmd, args) },
 	}
 	f := cmd.Flags()
-	f.IntVarP(&p.count, "count", "n", 1, "how many times to publish the message")
-	f.StringVar(&p.size, "size", "", "publish random bytes of this size instead of BODY, e.g. 128B, 1KiB")
-	f.StringVarP(&p.file, "file", "f", "", "publish a file's content (- is standard input)")
+	f.IntVarP(&p.count, "count", "n", 1, "number of times to publish the message")
+	f.StringVar(&p.size, "size", "", "publish random bytes of this size, such as 128B or 1KiB")
+	f.StringVarP(&p.file, "file", "f", "", "publish the content of this file; - reads standard input")
 	f.BoolVar(&p.lines, "lines", false, "publish each line of standard input as a message")
-	f.IntVarP(&p.window, "window", "w", 100, "messages on their way without an answer")
+	f.IntVarP(&p.window, "window", "w", 100, "maximum number of unsettled messages")
 	f.BoolVar(&p.durable, "durable", true, "set the header's durable flag")
-	f.DurationVar(&p.ttl, "ttl", 0, "time to live: after that it is delivered to no durable subscription any more, e.g. 30s (0: none)")
-	f.StringVar(&p.subject, "subject", "", "the message's subject")
-	f.StringVar(&p.producer, "producer", "", "name of whoever publishes, or of this job: its messages are kept once, however often it is run")
-	f.IntVar(&p.from, "from", 1, "with --producer: the message to begin with, where an earlier run has got the first ones in")
+	f.DurationVar(&p.ttl, "ttl", 0, "time to live of a stored message, such as 30s (default: none)")
+	f.StringVar(&p.subject, "subject", "", "message subject")
+	f.StringVar(&p.producer, "producer", "", "producer name, which enables deduplication")
+	f.IntVar(&p.from, "from", 1, "with --producer, the number of the first message to publish")
 	p.frames.addFlags(f)
-	f.StringArrayVarP(&p.properties, "property", "p", nil, "application property KEY=VALUE, any number of times")
+	f.StringArrayVarP(&p.properties, "property", "p", nil, "application property as KEY=VALUE (repeatable)")
 	return cmd
 }
 
@@ -92,88 +93,89 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 		return err
 	}
 	if p.window < 1 {
-		return usage("--window: %d is not 1 or more", p.window)
+		return usage("--window: must be at least 1, got %d", p.window)
 	}
 	if cmd.Flags().Changed("producer") {
-		if next, err = p.named(next); err != nil {
+		if next, err = p.withMessageIDs(next); err != nil {
 			return err
 		}
 	} else if cmd.Flags().Changed("from") {
-		return usage("--from: it needs --producer, by which the messages are known")
+		return usage("--from requires --producer")
 	}
-	if err := p.frames.begin(cmd.ErrOrStderr(), p.output); err != nil {
+	if err := p.frames.start(cmd.ErrOrStderr(), p.output); err != nil {
 		return err
 	}
 	bar := progress(cmd.ErrOrStderr(), total, "publishing")
-	p.past.warn = func(text string) { fmt.Fprintln(cmd.ErrOrStderr(), text) }
+	p.dedup.warn = func(text string) { fmt.Fprintln(cmd.ErrOrStderr(), text) }
 	q := &queue{next: next}
 	result, err := p.publishAll(cmd.Context(), args[0], q, bar)
 	if err != nil {
 		return err
 	}
-	if err := p.print(cmd.OutOrStdout(), args[0], result, p.past.advice(q, result)); err != nil {
+	if err := p.print(cmd.OutOrStdout(), args[0], result, p.dedup.advice(q, result)); err != nil {
 		return err
 	}
 	if cmd.Context().Err() != nil && !p.lines {
-		return errors.New("interrupted before all were published")
+		return errors.New("interrupted before all messages were published")
 	}
 	return nil
 }
 
-// attach connects, and attaches a link to address.
+// attach connects and attaches a sender to address.
 func (p *pub) attach(ctx context.Context, address string) (*goamqp.Conn, *amqpclient.Publisher, error) {
-	soon, cancel := context.WithTimeout(ctx, p.timeout)
+	attachCtx, cancel := context.WithTimeout(ctx, p.timeout)
 	defer cancel()
-	conn, err := p.dial(soon, "")
+	conn, err := p.dial(attachCtx, "")
 	if err != nil {
 		return nil, nil, err
 	}
 	var publisher *amqpclient.Publisher
 	if p.producer != "" {
-		publisher, err = amqpclient.NewProducer(soon, conn, address, p.producer, p.window)
+		publisher, err = amqpclient.NewProducer(attachCtx, conn, address, p.producer, p.window)
 	} else {
-		publisher, err = amqpclient.NewPublisher(soon, conn, address, "", p.window)
+		publisher, err = amqpclient.NewPublisher(attachCtx, conn, address, "", p.window)
 	}
 	if err != nil {
 		conn.Close()
 		return nil, nil, err
 	}
-	p.past.window = publisher.Window()
+	p.dedup.window = publisher.Window()
 	return conn, publisher, nil
 }
 
-// lastAnswers is how long answers are waited for once somebody has asked to stop.
-const lastAnswers = 2 * time.Second
+// interruptGrace is how long pub waits for outstanding outcomes after an interrupt.
+const interruptGrace = 2 * time.Second
 
-// publish sends what is in the queue, until ctx ends, and waits for all answers. What has none is in the queue again.
+// publish sends the queue until it is empty or ctx is canceled, and waits for the outcomes. Messages without an outcome
+// go back into the queue.
 func (p *pub) publish(ctx context.Context, publisher *amqpclient.Publisher, q *queue, bar *progressbar.ProgressBar) (*pubResult, error) {
 	var counts [amqpclient.Unknown + 1]atomic.Int64
 	var firstError atomic.Pointer[string]
-	var unknown []*goamqp.Message // in order; read when all are answered
-	answered := func(m *goamqp.Message, o amqpclient.Outcome, err error) {
+	var unknown []*goamqp.Message // in order; read only after the flush
+	onOutcome := func(m *goamqp.Message, o amqpclient.Outcome, err error) {
 		if o == amqpclient.Unknown {
 			unknown = append(unknown, m)
 		}
 		counts[o].Add(1)
 		if err != nil {
-			text := words(err)
+			text := errorText(err)
 			firstError.CompareAndSwap(nil, &text)
 		}
 		bar.Add(1)
 	}
 	start := time.Now()
 	var sendErr error
-	var last *goamqp.Message // could not be sent, or not whole
+	var last *goamqp.Message // the message whose send failed
 	for {
 		m, err := q.front()
 		if errors.Is(err, io.EOF) || ctx.Err() != nil {
-			break // what is sent is still answered
+			break // still wait for the outcomes of sent messages
 		}
 		if err != nil {
 			return nil, err
 		}
 		sendCtx, cancel := context.WithTimeout(ctx, p.timeout)
-		sendErr = publisher.Publish(sendCtx, m, func(o amqpclient.Outcome, err error) { answered(m, o, err) })
+		sendErr = publisher.Publish(sendCtx, m, func(o amqpclient.Outcome, err error) { onOutcome(m, o, err) })
 		cancel()
 		if sendErr != nil {
 			last = m
@@ -188,8 +190,8 @@ func (p *pub) publish(ctx context.Context, publisher *amqpclient.Publisher, q *q
 	case <-ctx.Done():
 		select {
 		case <-flushed:
-		case <-time.After(lastAnswers):
-			return nil, errors.New("interrupted; not all that was sent is answered")
+		case <-time.After(interruptGrace):
+			return nil, errors.New("interrupted; some sent messages have no outcome")
 		}
 	}
 	r := &pubResult{Accepted: counts[amqpclient.Accepted].Load(), Refused: counts[amqpclient.Refused].Load(), Seconds: time.Since(start).Seconds()}
@@ -199,20 +201,20 @@ func (p *pub) publish(ctx context.Context, publisher *amqpclient.Publisher, q *q
 	if sendErr != nil {
 		var e *goamqp.Error
 		if errors.As(sendErr, &e) && e.Condition == goamqp.ErrCondTransferLimitExceeded {
-			if len(q.again) == 0 {
+			if len(q.resend) == 0 {
 				r.Unsent++
 			}
-			sendErr = fmt.Errorf("the node gave no credit for a message in %v (nobody is there, and the address gives each message to one who is; or it is short of disk or memory, or without a majority)", p.timeout)
+			sendErr = fmt.Errorf("the node gave no credit for %v: the address has no consumer, or the node lacks disk, memory or a quorum", p.timeout)
 		} else {
 			q.pop()
 			unknown = append(unknown, last)
 		}
 		if r.Error == "" {
-			r.Error = words(sendErr)
+			r.Error = errorText(sendErr)
 		}
 	}
-	q.again = append(unknown, q.again...)
-	r.Unknown = int64(len(q.again))
+	q.resend = append(unknown, q.resend...)
+	r.Unknown = int64(len(q.resend))
 	return r, nil
 }
 
@@ -228,17 +230,17 @@ func (p *pub) print(w io.Writer, address string, r *pubResult, advice string) er
 		}
 		unsent := ""
 		if r.Unsent > 0 {
-			unsent = ", the rest not sent"
+			unsent = ", the remainder not sent"
 		}
 		fmt.Fprintf(w, "%s: %s accepted, %s refused, %s unknown%s%s\n", address, thousands(r.Accepted), thousands(r.Refused), thousands(r.Unknown), unsent, rate)
 	}
 	if r.Refused+r.Unknown+r.Unsent > 0 {
-		return &exitError{ExitUnsent, fmt.Errorf("not all were accepted: %s%s", r.Error, advice)}
+		return &exitError{ExitUnsent, fmt.Errorf("not all messages were accepted: %s%s", r.Error, advice)}
 	}
 	return nil
 }
 
-// source returns what gives the messages (io.EOF after the last) and how many there will be, -1 if unknown.
+// source returns a function that yields the messages and then io.EOF, and their number, or -1 if it is unknown.
 func (p *pub) source(args []string, stdin io.Reader) (func() (*goamqp.Message, error), int, error) {
 	template, err := p.template()
 	if err != nil {
@@ -251,7 +253,7 @@ func (p *pub) source(args []string, stdin io.Reader) (func() (*goamqp.Message, e
 		}
 	}
 	if given != 1 {
-		return nil, 0, usage("say what to publish, in one way: BODY, --size, --file or --lines")
+		return nil, 0, usage("pass exactly one of BODY, --size, --file and --lines")
 	}
 	if p.lines {
 		return p.lineSource(template, stdin), -1, nil
@@ -261,7 +263,7 @@ func (p *pub) source(args []string, stdin io.Reader) (func() (*goamqp.Message, e
 		return nil, 0, err
 	}
 	if p.count < 1 {
-		return nil, 0, usage("--count: %d is not 1 or more", p.count)
+		return nil, 0, usage("--count: must be at least 1, got %d", p.count)
 	}
 	left := p.count
 	return func() (*goamqp.Message, error) {
@@ -302,7 +304,7 @@ func (p *pub) lineSource(template func([]byte) *goamqp.Message, stdin io.Reader)
 	}
 }
 
-// template returns what makes a message of a body.
+// template returns a function that builds a message from a body and the flags.
 func (p *pub) template() (func([]byte) *goamqp.Message, error) {
 	properties := map[string]any{}
 	for _, text := range p.properties {
@@ -325,12 +327,12 @@ func (p *pub) template() (func([]byte) *goamqp.Message, error) {
 	}, nil
 }
 
-// progress is a bar on a terminal, and nothing elsewhere or for a few messages.
-func progress(w io.Writer, total int, what string) *progressbar.ProgressBar {
+// progress returns a progress bar. It is silent unless w is a terminal and total is large or unknown (-1).
+func progress(w io.Writer, total int, label string) *progressbar.ProgressBar {
 	f, isFile := w.(*os.File)
 	if total < 1000 && total >= 0 || !isFile || !term.IsTerminal(int(f.Fd())) {
 		return progressbar.DefaultSilent(int64(total))
 	}
-	return progressbar.NewOptions(total, progressbar.OptionSetWriter(w), progressbar.OptionSetDescription(what),
+	return progressbar.NewOptions(total, progressbar.OptionSetWriter(w), progressbar.OptionSetDescription(label),
 		progressbar.OptionShowCount(), progressbar.OptionShowIts(), progressbar.OptionThrottle(100*time.Millisecond), progressbar.OptionClearOnFinish())
 }

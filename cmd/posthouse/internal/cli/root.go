@@ -1,5 +1,5 @@
-// Package cli is the command line: what a person or a script types, and what it prints. It talks to nodes as any
-// client does, by AMQP and by the admin API; only `serve` and `demo`, which start nodes, are given to it from outside.
+// Package cli implements the posthouse commands. It talks to nodes as any client does, over AMQP and the admin API. The
+// commands that start nodes, serve and demo, are defined elsewhere and passed to New.
 package cli
 
 import (
@@ -16,15 +16,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Exit codes, besides 0.
+// Exit codes.
 const (
-	ExitFailed = 1 // the command could not do what it was asked
-	ExitUsage  = 2 // the command line is wrong
+	ExitFailed = 1 // the command failed
+	ExitUsage  = 2 // the command line is invalid
 	ExitUnsent = 3 // pub: some messages were not accepted
-	ExitFatal  = 4 // serve: the node must not go on, or start: its disk has failed, or what is on it is damaged
+	ExitFatal  = 4 // serve: the disk has failed or its data is damaged
 )
 
-// exitError carries an exit code and says whether the message was printed already.
+// exitError is an error with an exit code. Main does not print it if its text is empty.
 type exitError struct {
 	code int
 	err  error
@@ -33,21 +33,21 @@ type exitError struct {
 func (e *exitError) Error() string { return e.err.Error() }
 func (e *exitError) Unwrap() error { return e.err }
 
-// Exit is an error that ends the program with a code.
+// Exit wraps err so that Main returns code.
 func Exit(code int, err error) error { return &exitError{code, err} }
 
 func usage(format string, args ...any) error {
 	return &exitError{ExitUsage, fmt.Errorf(format, args...)}
 }
 
-// common is what all commands that talk to a node share.
+// common holds the global flags and the admin client.
 type common struct {
 	url     string
 	api     string
 	output  string
 	timeout time.Duration
 	tls     clientTLS
-	frames  frames
+	frames  frameTracer
 	admin   *admin.Client // set for commands that use the admin API
 
 	urlSource, apiSource source
@@ -88,18 +88,18 @@ func (c *common) checkURL() error {
 	return nil
 }
 
-// New returns the whole command. serve and demo are the commands that start nodes; more are others that know them.
+// New returns the root command, with serve, demo and more as additional subcommands.
 func New(serve, demo *cobra.Command, more ...*cobra.Command) *cobra.Command {
 	c := &common{}
 	root := &cobra.Command{
 		Use:   "posthouse",
-		Short: "A network of AMQP 1.0 routers with a memory",
-		Long: `Posthouse routes AMQP 1.0 messages straight from publishers to subscribers, and keeps them, on a majority of a
-three-node cluster's disks, for the subscribers that must not miss any.`,
-		Example: `  posthouse demo                               three nodes, a killed leader, nothing lost
-  posthouse serve                              one node, useful at once
-  posthouse sub orders --durable billing       subscribe, and be able to come back
-  posthouse pub orders 'order 4711'            publish`,
+		Short: "A network of AMQP 1.0 routers with a replicated store",
+		Long: `Posthouse routes AMQP 1.0 messages directly from publishers to subscribers. It stores the messages of queues and
+durable subscriptions on a three-node cluster until they are acknowledged.`,
+		Example: `  posthouse demo                           # start three nodes, kill one, lose nothing
+  posthouse serve                          # start one node
+  posthouse sub orders --durable billing   # subscribe durably
+  posthouse pub orders 'order 4711'        # publish`,
 		SilenceUsage:  true,
 		SilenceErrors: true,
 		RunE:          OnlyHelp,
@@ -107,11 +107,11 @@ three-node cluster's disks, for the subscribers that must not miss any.`,
 	}
 	root.SetVersionTemplate(versionLine() + "\n")
 	flags := root.PersistentFlags()
-	flags.StringVar(&c.url, "url", environment("POSTHOUSE_URL", "amqp://127.0.0.1:5672"), "node for pub and sub, amqp[s]://[USER:PASSWORD@]HOST:PORT [$POSTHOUSE_URL]")
-	flags.StringVar(&c.api, "api", environment("POSTHOUSE_API", "http://127.0.0.1:8672"), "admin API of a node, for all other commands [$POSTHOUSE_API]")
-	flags.StringVarP(&c.output, "output", "o", "text", "text (tables) or json")
+	flags.StringVar(&c.url, "url", envOr("POSTHOUSE_URL", "amqp://127.0.0.1:5672"), "node for pub and sub, amqp[s]://[USER:PASSWORD@]HOST:PORT [$POSTHOUSE_URL]")
+	flags.StringVar(&c.api, "api", envOr("POSTHOUSE_API", "http://127.0.0.1:8672"), "admin API of a node, for all other commands [$POSTHOUSE_API]")
+	flags.StringVarP(&c.output, "output", "o", "text", "output format: text or json")
 	c.tls.addFlags(flags)
-	flags.DurationVar(&c.timeout, "timeout", 30*time.Second, "how long to wait for a node's answer")
+	flags.DurationVar(&c.timeout, "timeout", 30*time.Second, "how long to wait for a response")
 	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
 		c.urlSource, c.apiSource = sourceOf(cmd, "url", "POSTHOUSE_URL"), sourceOf(cmd, "api", "POSTHOUSE_API")
 		if c.api = strings.TrimRight(c.api, "/"); !strings.Contains(c.api, "://") {
@@ -139,34 +139,34 @@ three-node cluster's disks, for the subscribers that must not miss any.`,
 		root.AddCommand(cmd)
 	}
 	root.AddCommand(more...)
-	sayArguments(root)
+	explainArgErrors(root)
 	return root
 }
 
-// sayArguments has whoever gives a command too many or too few arguments told which it takes: cobra only counts them.
-func sayArguments(cmd *cobra.Command) {
+// explainArgErrors adds the usage line to the argument count errors of cmd and its subcommands.
+func explainArgErrors(cmd *cobra.Command) {
 	if check := cmd.Args; check != nil {
 		cmd.Args = func(cmd *cobra.Command, args []string) error {
 			if err := check(cmd, args); err != nil {
-				return usage("%w; it is called so: %s", err, cmd.UseLine())
+				return usage("%w; usage: %s", err, cmd.UseLine())
 			}
 			return nil
 		}
 	}
 	for _, sub := range cmd.Commands() {
-		sayArguments(sub)
+		explainArgErrors(sub)
 	}
 }
 
-// hasYAML marks commands that print YAML, too.
+// hasYAML is the annotation of commands that also accept --output yaml.
 const hasYAML = "yaml"
 
-// OnlyHelp is what a command does that is only the name of a group of commands.
+// OnlyHelp is the RunE of a command that only groups subcommands. It prints the help, or reports an unknown subcommand.
 func OnlyHelp(cmd *cobra.Command, args []string) error {
 	if len(args) == 0 {
 		return cmd.Help()
 	}
-	cmd.SuggestionsMinimumDistance = 2 // edits
+	cmd.SuggestionsMinimumDistance = 2 // edit distance
 	err := usage("unknown command %q for %q; `%s --help` lists them", args[0], cmd.CommandPath(), cmd.CommandPath())
 	if near := cmd.SuggestionsFor(args[0]); len(near) > 0 {
 		err = usage("unknown command %q for %q; did you mean %s?", args[0], cmd.CommandPath(), near[0])
@@ -174,14 +174,14 @@ func OnlyHelp(cmd *cobra.Command, args []string) error {
 	return err
 }
 
-func environment(name, otherwise string) string {
+func envOr(name, fallback string) string {
 	if v := os.Getenv(name); v != "" {
 		return v
 	}
-	return otherwise
+	return fallback
 }
 
-// Main runs the command and returns the exit code.
+// Main runs root with args, prints any error to stderr and returns the exit code.
 func Main(ctx context.Context, root *cobra.Command, args []string, stderr io.Writer) int {
 	root.SetArgs(args)
 	err := root.ExecuteContext(ctx)
@@ -195,16 +195,16 @@ func Main(ctx context.Context, root *cobra.Command, args []string, stderr io.Wri
 	} else if !errors.Is(err, context.Canceled) && isUsage(err) {
 		code = ExitUsage
 	}
-	if text := words(err); text != "" {
+	if text := errorText(err); text != "" {
 		fmt.Fprintln(stderr, "posthouse:", text)
 	}
 	return code
 }
 
-// isUsage recognizes what cobra says of a wrong command line, for which it has no type.
+// isUsage recognizes cobra's command-line errors by their text, because they have no type.
 func isUsage(err error) bool {
 	for _, prefix := range []string{"unknown command", "accepts ", "requires ", "required flag", "invalid argument"} {
-		if len(err.Error()) >= len(prefix) && err.Error()[:len(prefix)] == prefix {
+		if strings.HasPrefix(err.Error(), prefix) {
 			return true
 		}
 	}

@@ -8,32 +8,32 @@ import (
 	"golang.org/x/term"
 )
 
-// What a terminal is told, by ECMA-48 and the private modes that all of today's have.
+// Terminal control sequences: ECMA-48 and common private modes.
 const (
-	enterScreen = "\x1b[?1049h\x1b[?25l\x1b[?7l" // another screen, no cursor, no line goes on in the next
+	enterScreen = "\x1b[?1049h\x1b[?25l\x1b[?7l" // alternate screen, hide the cursor, no line wrap
 	leaveScreen = "\x1b[?7h\x1b[?25h\x1b[?1049l"
 	toTop       = "\x1b[H"
-	clearLine   = "\x1b[K" // from here on
+	clearLine   = "\x1b[K" // from the cursor to the end
 	clearRest   = "\x1b[J"
 )
 
-// screen is a terminal that is drawn on as a whole. close leaves it as it was.
+// screen is a full-screen view on a terminal. close restores the terminal.
 type screen struct {
 	in, out *os.File
-	before  *term.State
-	quit    chan struct{} // closed when somebody has pressed q or Ctrl-C
+	saved   *term.State
+	quit    chan struct{} // closed when the user presses q or Ctrl-C
 }
 
-// openScreen begins to draw on out. in is where keys come from, if it is a terminal.
+// openScreen takes over out. If in is a terminal, it reads keys from it.
 func openScreen(in, out *os.File) (*screen, error) {
 	s := &screen{in: in, out: out, quit: make(chan struct{})}
 	if in != nil && term.IsTerminal(int(in.Fd())) {
-		before, err := term.MakeRaw(int(in.Fd())) // else keys would be drawn, too
+		before, err := term.MakeRaw(int(in.Fd())) // so that keys are not echoed
 		if err != nil {
 			return nil, err
 		}
-		s.before = before
-		go s.readKeys() // it ends with the process, or with the terminal
+		s.saved = before
+		go s.readKeys() // runs until the process exits or the terminal closes
 	}
 	if _, err := io.WriteString(out, enterScreen); err != nil {
 		s.close()
@@ -46,7 +46,7 @@ func (s *screen) readKeys() {
 	keys := make([]byte, 64)
 	for {
 		n, err := s.in.Read(keys)
-		if err != nil || strings.ContainsAny(string(keys[:n]), "qQ\x03") { // a raw terminal sends Ctrl-C as a key
+		if err != nil || strings.ContainsAny(string(keys[:n]), "qQ\x03") { // in raw mode, Ctrl-C arrives as a byte
 			close(s.quit)
 			return
 		}
@@ -61,7 +61,7 @@ func (s *screen) size() (width, height int) {
 	return width, height
 }
 
-// draw replaces what is there, in one write, so that nothing flickers.
+// draw replaces the screen's content in one write, to avoid flicker.
 func (s *screen) draw(lines []string) error {
 	var b strings.Builder
 	b.WriteString(toTop)
@@ -78,7 +78,7 @@ func (s *screen) draw(lines []string) error {
 
 func (s *screen) close() {
 	_, _ = io.WriteString(s.out, leaveScreen)
-	if s.before != nil {
-		_ = term.Restore(int(s.in.Fd()), s.before)
+	if s.saved != nil {
+		_ = term.Restore(int(s.in.Fd()), s.saved)
 	}
 }

@@ -5,15 +5,15 @@ import (
 	"io"
 )
 
-// interruptible reads from r until ctx ends; then reads return its error. A read that waits for a terminal or a pipe can't be taken back: its
-// goroutine ends with the process, which ends soon.
+// interruptible is a reader that returns ctx's error once ctx is canceled. A blocked read from a terminal or pipe
+// cannot be canceled, so its goroutine remains until the process exits.
 type interruptible struct {
-	ctx  context.Context
-	r    io.Reader
-	buf  []byte // owned by the goroutine that reads, while one does
-	rest []byte
-	got  chan readResult
-	err  error
+	ctx     context.Context
+	r       io.Reader
+	buf     []byte // owned by the reading goroutine while a read is pending
+	unread  []byte
+	results chan readResult
+	err     error
 }
 
 type readResult struct {
@@ -22,29 +22,29 @@ type readResult struct {
 }
 
 func newInterruptible(ctx context.Context, r io.Reader) *interruptible {
-	return &interruptible{ctx: ctx, r: r, buf: make([]byte, 64<<10), got: make(chan readResult, 1)}
+	return &interruptible{ctx: ctx, r: r, buf: make([]byte, 64<<10), results: make(chan readResult, 1)}
 }
 
-// Read is an io.Reader's. It is called by one goroutine.
+// Read implements io.Reader. It is not safe for concurrent use.
 func (i *interruptible) Read(b []byte) (int, error) {
-	if len(i.rest) == 0 {
+	if len(i.unread) == 0 {
 		if i.err != nil {
 			return 0, i.err
 		}
 		go func() {
 			n, err := i.r.Read(i.buf)
-			i.got <- readResult{n, err}
+			i.results <- readResult{n, err}
 		}()
 		select {
 		case <-i.ctx.Done():
 			i.err = i.ctx.Err()
 			return 0, i.err
-		case x := <-i.got:
-			i.rest, i.err = i.buf[:x.n], x.err
+		case x := <-i.results:
+			i.unread, i.err = i.buf[:x.n], x.err
 		}
 	}
-	n := copy(b, i.rest)
-	i.rest = i.rest[n:]
+	n := copy(b, i.unread)
+	i.unread = i.unread[n:]
 	if n == 0 && i.err != nil {
 		return 0, i.err
 	}

@@ -33,7 +33,7 @@ type sub struct {
 	selector    string
 }
 
-// subMessage is a message as --output json prints it, one a line.
+// subMessage is one line of sub --output json.
 type subMessage struct {
 	Body          string                    `json:"body"`
 	BodyEncoding  string                    `json:"bodyEncoding,omitempty"` // "base64" if the body is not UTF-8
@@ -50,46 +50,47 @@ func newSub(c *common) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "sub ADDRESS",
 		Short: "Subscribe and print messages",
-		Long: `Subscribe to ADDRESS and print each message, confirming it. With --durable NAME the subscription outlives the command:
-what is published meanwhile is kept within its limits and delivered when the same NAME subscribes again, at any node.
-What was lost, to a limit or at a node that was cut off when the subscription was made, is said before the next message.
-Leaving (Ctrl-C, --count, --idle) keeps the subscription; --unsubscribe deletes it.`,
+		Long: `Subscribe to ADDRESS, and print and acknowledge each message.
+
+With --durable NAME the subscription outlives the command. Messages are stored within its limits, and delivered when NAME
+subscribes again at any node. Messages lost to a limit or a partition are reported before the next message.
+Exiting (Ctrl-C, --count, --idle) keeps the subscription, unless you pass --unsubscribe.`,
 		Example: `  posthouse sub orders
   posthouse sub orders --durable billing --max-messages 100000 --max-age 3d
   posthouse sub orders --durable billing --count 10 --output json
   posthouse sub orders --selector "priority = 'high'"
-  posthouse sub orders --count 1 --trace frames           and what goes over the wire
-  posthouse sub orders --durable billing --print jms      a ready snippet for Qpid JMS`,
+  posthouse sub orders --count 1 --trace frames
+  posthouse sub orders --durable billing --print jms   # print a Qpid JMS program`,
 		Args: cobra.ExactArgs(1),
 	}
 	f := cmd.Flags()
-	f.StringVar(&s.durable, "durable", "", "name of the durable subscription to continue, or to create")
+	f.StringVar(&s.durable, "durable", "", "name of the durable subscription to create or resume")
 	f.StringVar(&s.containerID, "container-id", "", "container-id of the connection (default: random)")
 	readLimits := limitFlags(f, &s.limits)
-	f.IntVarP(&s.count, "count", "n", 0, "leave after this many messages")
-	f.DurationVar(&s.idle, "idle", 0, "leave when no message has come for this long")
-	f.Int32Var(&s.credit, "credit", 100, "messages that may be on their way unconfirmed")
-	f.BoolVar(&s.unsubscribe, "unsubscribe", false, "delete the subscription when leaving")
+	f.IntVarP(&s.count, "count", "n", 0, "exit after this many messages")
+	f.DurationVar(&s.idle, "idle", 0, "exit after this long without a message")
+	f.Int32Var(&s.credit, "credit", 100, "link credit: how many messages to prefetch")
+	f.BoolVar(&s.unsubscribe, "unsubscribe", false, "delete the subscription on exit")
 	f.StringVar(&s.selector, "selector", "", selectorUsage)
 	s.frames.addFlags(f)
-	f.StringVar(&s.snippet, "print", "", "print a program that subscribes like this, instead: go, jms, python or rhea")
+	f.StringVar(&s.snippet, "print", "", "print an equivalent program instead of subscribing: go, jms, python or rhea")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if err := readLimits(); err != nil {
 			return err
 		}
 		if s.durable == "" && s.limits != (admin.Limits{}) {
-			return usage("limits are for durable subscriptions: add --durable NAME")
+			return usage("limits require --durable NAME")
 		}
 		if s.unsubscribe && s.durable == "" {
-			return usage("--unsubscribe deletes a durable subscription: add --durable NAME")
+			return usage("--unsubscribe requires --durable NAME")
 		}
 		if s.count < 0 {
-			return usage("--count: %d is not 1 or more (0: without end)", s.count)
+			return usage("--count: must not be negative, got %d", s.count)
 		}
 		if s.credit < 1 {
-			return usage("--credit: %d is not 1 or more", s.credit)
+			return usage("--credit: must be at least 1, got %d", s.credit)
 		}
-		if err := s.frames.begin(cmd.ErrOrStderr(), s.output); err != nil {
+		if err := s.frames.start(cmd.ErrOrStderr(), s.output); err != nil {
 			return err
 		}
 		if s.snippet != "" {
@@ -162,7 +163,7 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 		leave = subscriber.Unsubscribe
 	}
 	if leaveErr := leave(leaveCtx); err == nil && leaveErr != nil {
-		err = fmt.Errorf("leave: %w", leaveErr)
+		err = fmt.Errorf("detach: %w", leaveErr)
 	}
 	if s.output == "text" {
 		fmt.Fprintf(cmd.ErrOrStderr(), "%s messages\n", thousands(received))
@@ -170,7 +171,7 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 	return err
 }
 
-func (s *sub) receive(ctx context.Context, subscriber *amqpclient.Subscriber, out, notes io.Writer) (int, error) {
+func (s *sub) receive(ctx context.Context, subscriber *amqpclient.Subscriber, out, stderr io.Writer) (int, error) {
 	for received := 0; ; {
 		if s.count > 0 && received == s.count {
 			return received, nil
@@ -183,24 +184,24 @@ func (s *sub) receive(ctx context.Context, subscriber *amqpclient.Subscriber, ou
 		cancel()
 		if err != nil {
 			if ctx.Err() != nil || errors.Is(err, context.DeadlineExceeded) {
-				return received, nil // Ctrl-C, or idle long enough
+				return received, nil // interrupted, or --idle has passed
 			}
 			return received, fmt.Errorf("receive: %w", err)
 		}
-		if err := s.printMessage(m, out, notes); err != nil {
+		if err := s.printMessage(m, out, stderr); err != nil {
 			return received, err
 		}
 		acceptCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), s.timeout)
 		err = subscriber.AcceptMessage(acceptCtx, m)
 		cancel()
 		if err != nil {
-			return received, fmt.Errorf("confirm: %w", err)
+			return received, fmt.Errorf("acknowledge: %w", err)
 		}
 		received++
 	}
 }
 
-func (s *sub) printMessage(m *goamqp.Message, out, notes io.Writer) error {
+func (s *sub) printMessage(m *goamqp.Message, out, stderr io.Writer) error {
 	view := subMessage{Body: bodyText(m), Properties: m.ApplicationProperties}
 	if m.Properties != nil {
 		view.MessageID = m.Properties.MessageID
@@ -221,7 +222,7 @@ func (s *sub) printMessage(m *goamqp.Message, out, notes io.Writer) error {
 		return printJSONLine(out, view)
 	}
 	if view.Gap != nil {
-		printGap(notes, view.Gap)
+		printGap(stderr, view.Gap)
 	}
 	_, err := fmt.Fprintln(out, view.Body)
 	return err
@@ -248,19 +249,19 @@ func bodyText(m *goamqp.Message) string {
 	return fmt.Sprint(value)
 }
 
-// printGap says what was lost before a message. What nodes that were cut off let past the subscription is an upper bound, and may
-// not be known yet.
+// printGap reports the messages lost before a delivery. The loss at partitioned nodes is an upper bound, and may still
+// be unknown.
 func printGap(w io.Writer, g *amqpclient.GapAnnotation) {
-	isolated := g.Causes[amqpclient.CauseIsolated]
-	if known := g.Messages - min(g.Messages, isolated); known > 0 {
+	partitioned := g.Causes[amqpclient.CauseIsolated]
+	if known := g.Messages - min(g.Messages, partitioned); known > 0 {
 		limits := amqpclient.GapAnnotation{Causes: maps.Clone(g.Causes)}
 		delete(limits.Causes, amqpclient.CauseIsolated)
-		fmt.Fprintf(w, "-- %s messages before this one were given up: %s\n", thousands(known), limits.Reasons())
+		fmt.Fprintf(w, "-- %s messages before this one were dropped: %s\n", thousands(known), limits.Reasons())
 	}
-	if isolated > 0 {
-		fmt.Fprintf(w, "-- at most %s messages have passed the subscription by, at nodes that were cut off when it was made\n", thousands(isolated))
+	if partitioned > 0 {
+		fmt.Fprintf(w, "-- at most %s messages bypassed the subscription at nodes that were partitioned when it was created\n", thousands(partitioned))
 	}
 	if g.IsolatedUnknown > 0 {
-		fmt.Fprintf(w, "-- how many messages have passed it by at %s, cut off as well, is not known; one that was killed never says\n", nodes(g.IsolatedUnknown))
+		fmt.Fprintf(w, "-- an unknown number of messages bypassed the subscription at %s that crashed or are still partitioned\n", nodesText(g.IsolatedUnknown))
 	}
 }

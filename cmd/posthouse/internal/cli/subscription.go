@@ -22,12 +22,12 @@ func newSubscription(c *common) *cobra.Command {
 	s := &cobra.Command{
 		Use:     "subscription",
 		Aliases: []string{"subscriptions", "subs"},
-		Short:   "List, show, create, change and remove durable subscriptions",
+		Short:   "Manage durable subscriptions and queues",
 		Example: "  posthouse subscription ls",
 		RunE:    OnlyHelp,
 	}
 	owner := ""
-	s.PersistentFlags().StringVar(&owner, "owner", "", "user who owns it; needed where two users have one of the same name")
+	s.PersistentFlags().StringVar(&owner, "owner", "", "the subscription's owner, if several users have one of this name")
 	s.AddCommand(newSubscriptionList(c, &owner), newSubscriptionShow(c, &owner), newSubscriptionWhy(c, &owner), newSubscriptionCreate(c, &owner), newSubscriptionSet(c, &owner), newSubscriptionRemove(c, &owner),
 		newSubscriptionPeek(c, &owner), newSubscriptionSkip(c, &owner), newSubscriptionPurge(c, &owner),
 		newSubscriptionPause(c, &owner), newSubscriptionResume(c, &owner), newSubscriptionUndelete(c, &owner))
@@ -35,15 +35,19 @@ func newSubscription(c *common) *cobra.Command {
 }
 
 func newSubscriptionList(c *common, owner *string) *cobra.Command {
-	deleted, risk, away := false, false, ""
+	deleted, risk, idleFlag := false, false, ""
 	cmd := &cobra.Command{
 		Use:     "ls",
 		Aliases: []string{"list"},
-		Short:   "List durable subscriptions with backlog, limits and losses",
-		Example: "  posthouse subscription ls\n  posthouse subscription ls --owner alice\n  posthouse subscription ls --output json | jq '.[] | select(.unreported > 0)'\n  posthouse subscription ls --risk\n  posthouse subscription ls --idle=7d",
-		Args:    cobra.NoArgs,
+		Short:   "List durable subscriptions and queues with their backlogs and limits",
+		Example: `  posthouse subscription ls
+  posthouse subscription ls --owner alice
+  posthouse subscription ls --output json | jq '.[] | select(.unreported > 0)'
+  posthouse subscription ls --risk
+  posthouse subscription ls --idle=7d`,
+		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			least, err := model.ParseDuration(cmp.Or(away, "0s"))
+			minIdle, err := model.ParseDuration(cmp.Or(idleFlag, "0s"))
 			if err != nil {
 				return usage("--idle: %w", err)
 			}
@@ -55,8 +59,8 @@ func newSubscriptionList(c *common, owner *string) *cobra.Command {
 			if risk {
 				all = atRisk(all)
 			}
-			if away != "" {
-				all = idle(all, least, time.Now())
+			if idleFlag != "" {
+				all = idle(all, minIdle, time.Now())
 			}
 			if c.output == "json" {
 				return printJSON(cmd.OutOrStdout(), all)
@@ -66,19 +70,19 @@ func newSubscriptionList(c *common, owner *string) *cobra.Command {
 				return printDeleted(cmd.OutOrStdout(), all)
 			case risk:
 				return printRisk(cmd.OutOrStdout(), all)
-			case away != "":
+			case idleFlag != "":
 				return printIdle(cmd.OutOrStdout(), all)
 			}
-			t := newTable(cmd.OutOrStdout(), "NAME", "OWNER", "ADDRESS", "STATE", "BACKLOG", "LIMIT", "SIZE", "LIMIT", "OLDEST", "GIVEN UP", "LINK AT", "WHY")
+			t := newTable(cmd.OutOrStdout(), "NAME", "OWNER", "ADDRESS", "STATE", "BACKLOG", "LIMIT", "SIZE", "LIMIT", "OLDEST", "DROPPED", "ATTACHED", "BLOCKED")
 			for _, s := range all {
-				t.row(s.Name, s.Owner, s.Address, s.State, thousands(s.Messages), limit(s.Limits.MaxMessages), config.FormatSize(int64(s.Bytes)), sizeLimit(s.Limits.MaxBytes), s.OldestAge, lost(&s), linkAt(&s), reasons(s.BlockedReasons))
+				t.row(s.Name, s.Owner, s.Address, s.State, thousands(s.Messages), limit(s.Limits.MaxMessages), config.FormatSize(int64(s.Bytes)), sizeLimit(s.Limits.MaxBytes), s.OldestAge, lossText(&s), attachmentText(&s), reasonsText(s.BlockedReasons))
 			}
 			return t.flush()
 		},
 	}
-	cmd.Flags().BoolVar(&deleted, "deleted", false, "those that were removed and can come back (undelete)")
-	cmd.Flags().BoolVar(&risk, "risk", false, "those whose backlog comes to a limit, as fast as it grows now: the next first")
-	cmd.Flags().StringVar(&away, "idle", "", "those that nobody is attached to, `FOR` so long (--idle=7d), the longest first")
+	cmd.Flags().BoolVar(&deleted, "deleted", false, "list removed subscriptions that can be restored")
+	cmd.Flags().BoolVar(&risk, "risk", false, "list subscriptions that will reach a limit at the current rates, soonest first")
+	cmd.Flags().StringVar(&idleFlag, "idle", "", "list subscriptions without a subscriber for at least `DURATION` (--idle=7d), longest first")
 	cmd.Flags().Lookup("idle").NoOptDefVal = "0s"
 	cmd.MarkFlagsMutuallyExclusive("deleted", "risk", "idle")
 	return cmd
@@ -87,7 +91,7 @@ func newSubscriptionList(c *common, owner *string) *cobra.Command {
 func newSubscriptionShow(c *common, owner *string) *cobra.Command {
 	return &cobra.Command{
 		Use:     "show NAME",
-		Short:   "Show one durable subscription in full",
+		Short:   "Show the details of a subscription or queue",
 		Example: "  posthouse subscription show billing",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -100,17 +104,18 @@ func newSubscriptionShow(c *common, owner *string) *cobra.Command {
 	}
 }
 
-const selectorUsage = "only messages whose properties match (`EXPRESSION` as JMS message selectors, e.g. \"type = 'vm' AND region <> 'eu'\")"
+const selectorUsage = "only messages that match this JMS selector `EXPRESSION`, such as \"type = 'vm' AND region <> 'eu'\""
 
 func newSubscriptionCreate(c *common, owner *string) *cobra.Command {
 	var limits admin.Limits
 	cmd := &cobra.Command{
 		Use:   "create NAME ADDRESS",
-		Short: "Create a durable subscription before its subscriber comes",
-		Long: `Create a durable subscription. When the command returns, every publish that begins later is kept for it.
-A client continues it with the link property posthouse:subscription=NAME (posthouse sub ADDRESS --durable NAME).`,
-		Example: "  posthouse subscription create billing orders --max-messages 50000 --max-age 3d\n  posthouse subscription create urgent orders --selector \"priority = 'high' AND region = 'eu'\"",
-		Args:    cobra.ExactArgs(2),
+		Short: "Create a durable subscription ahead of its subscriber",
+		Long: `Create a durable subscription. It stores every message that is published after the command returns.
+A client attaches to it with the link property posthouse:subscription=NAME, as "posthouse sub ADDRESS --durable NAME" does.`,
+		Example: `  posthouse subscription create billing orders --max-messages 50000 --max-age 3d
+  posthouse subscription create urgent orders --selector "priority = 'high' AND region = 'eu'"`,
+		Args: cobra.ExactArgs(2),
 	}
 	readLimits := limitFlags(cmd.Flags(), &limits)
 	selector := cmd.Flags().String("selector", "", selectorUsage)
@@ -130,10 +135,10 @@ A client continues it with the link property posthouse:subscription=NAME (postho
 
 func newSubscriptionSet(c *common, owner *string) *cobra.Command {
 	var limits admin.Limits
-	var dry, yes, reset bool
+	var dryRun, yes, reset bool
 	cmd := &cobra.Command{
 		Use:   "set NAME",
-		Short: "Change the limits of a durable subscription, at once",
+		Short: "Change the limits of a subscription or queue",
 		Long: `Change the given limits and keep the others. The subscriber does not need to reconnect. A limit below the current
 backlog takes effect at once: with drop-oldest, the leader drops the oldest messages and notifies the subscriber.
 The command asks before it drops messages or removes the subscription. --dry-run shows the effect and changes nothing.
@@ -142,7 +147,7 @@ Limits set here override those that the subscriber requests, until --reset clear
 		Args:    cobra.ExactArgs(1),
 	}
 	readLimits := limitFlags(cmd.Flags(), &limits)
-	cmd.Flags().BoolVar(&dry, "dry-run", false, "change nothing, and say what the change would give up")
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show the effect, and change nothing")
 	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "do not ask before dropping messages")
 	cmd.Flags().BoolVar(&reset, "reset", false, "first clear all limits that an operator set earlier")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -150,10 +155,10 @@ Limits set here override those that the subscriber requests, until --reset clear
 			return err
 		}
 		if limits == (admin.Limits{}) && !reset {
-			return usage("nothing to change: name at least one of the limits, e.g. --max-messages 50000")
+			return usage("nothing to change: pass at least one limit, such as --max-messages 50000")
 		}
 		change := admin.SetLimitsRequest{SubscriptionRef: subscriptionRef(args[0], *owner), Limits: limits, Reset: reset}
-		if dry {
+		if dryRun {
 			return c.previewLimits(cmd, change)
 		}
 		if !yes {
@@ -231,10 +236,10 @@ func readLimit(to *int64, text string, size bool) (err error) {
 	return nil
 }
 
-// linkAt says where a subscription's link is, or how many share it.
-func linkAt(s *admin.Subscription) string {
+// attachmentText returns the node of a subscription's subscriber, or the number of a queue's consumers.
+func attachmentText(s *admin.Subscription) string {
 	if s.Queue {
-		return fmt.Sprintf("%d share it", s.Consumers)
+		return fmt.Sprintf("%d consumers", s.Consumers)
 	}
 	return s.AttachedNode
 }
@@ -254,37 +259,37 @@ func (c *common) printSubscription(w io.Writer, s *admin.Subscription) error {
 	t.row("  state", s.State)
 	t.row("  created", s.Created.Local().Format(time.DateTime))
 	t.row("  shard", s.Shard)
-	t.row("  link at node", linkAt(s))
+	t.row("  attached", attachmentText(s))
 	if s.DetachedSince != nil {
-		t.row("  nobody since", timeText(s.DetachedSince))
+		t.row("  idle since", timeText(s.DetachedSince))
 	}
 	if s.PartitionLoss != nil {
-		t.row("  passed it by", passedBy(s.PartitionLoss))
+		t.row("  partition loss", partitionLossText(s.PartitionLoss))
 	}
 	if s.Error != "" {
-		t.row("  figures", "not to be had: "+s.Error)
+		t.row("  statistics", "unavailable: "+s.Error)
 		return t.flush()
 	}
 	t.row("  backlog", fmt.Sprintf("%s messages, %s", thousands(s.Messages), config.FormatSize(int64(s.Bytes))))
 	t.row("  oldest", s.OldestAge)
 	t.row("  in flight", thousands(s.InFlight))
 	for i, w := range s.BlockedReasons {
-		t.row([2]string{"  why nothing flows", ""}[min(i, 1)], w.Text)
+		t.row([2]string{"  blocked", ""}[min(i, 1)], w.Text)
 	}
-	t.row("  captured", fmt.Sprintf("%s = confirmed %s + given up %s + backlog %s", thousands(s.Enqueued), thousands(s.Acknowledged), thousands(s.Dropped), thousands(s.Messages)))
-	t.row("  given up", givenUp(s))
+	t.row("  enqueued", fmt.Sprintf("%s = acknowledged %s + dropped %s + backlog %s", thousands(s.Enqueued), thousands(s.Acknowledged), thousands(s.Dropped), thousands(s.Messages)))
+	t.row("  dropped", droppedText(s))
 	if s.LimitDrops != nil {
-		t.row("  lost to limits", lostText(s.LimitDrops))
+		t.row("  dropped by limits", limitDropsText(s.LimitDrops))
 	}
 	if s.Forecast != nil {
 		t.row("  flow", flowText(s.Forecast))
-		t.row("  next limit", outlookText(s.Forecast))
+		t.row("  next limit", forecastText(s.Forecast))
 	}
 	if s.Overflowing != nil {
-		t.row("  holds nothing new", cutOff(s))
+		t.row("  overflowing", overflowText(s))
 	}
 	if s.Queue {
-		t.row("  limits", keptLimits(s.Limits))
+		t.row("  limits", queueLimitsText(s.Limits))
 	} else {
 		t.row("  limits", limitsText(s.Limits))
 	}
@@ -292,7 +297,7 @@ func (c *common) printSubscription(w io.Writer, s *admin.Subscription) error {
 	return t.flush()
 }
 
-func givenUp(s *admin.Subscription) string {
+func droppedText(s *admin.Subscription) string {
 	if s.Dropped == 0 {
 		return "nothing"
 	}
@@ -301,21 +306,20 @@ func givenUp(s *admin.Subscription) string {
 		parts = append(parts, fmt.Sprintf("%s: %s", cause, thousands(n)))
 	}
 	sort.Strings(parts)
-	return fmt.Sprintf("%s (%s); %s not yet heard of by the subscriber", thousands(s.Dropped), strings.Join(parts, ", "), thousands(s.Unreported))
+	return fmt.Sprintf("%s (%s); %s not yet reported to the subscriber", thousands(s.Dropped), strings.Join(parts, ", "), thousands(s.Unreported))
 }
 
-// cutOff says why a subscription holds nothing of what comes.
-func cutOff(s *admin.Subscription) string {
-	text := fmt.Sprintf("since %s, for %s; missed %s messages", s.Overflowing.Since.Local().Format(time.DateTime), s.Overflowing.Cause, thousands(s.Overflowing.Dropped))
+// overflowText describes why a subscription drops new messages.
+func overflowText(s *admin.Subscription) string {
+	text := fmt.Sprintf("since %s, at %s; %s new messages dropped", s.Overflowing.Since.Local().Format(time.DateTime), s.Overflowing.Cause, thousands(s.Overflowing.Dropped))
 	if s.Limits.Overflow == model.OverflowSuspend.String() {
-		text += "; `posthouse subscription resume " + s.Name + "`"
+		text += "; run `posthouse subscription resume " + s.Name + "`"
 	}
 	return text
 }
 
-// lost is what the subscriber has lost, in short: what was given up, and what nodes that were cut off let past it, which is an
-// upper bound and open while one of them is away.
-func lost(s *admin.Subscription) string {
+// lossText summarizes a subscription's losses: its dropped messages, plus the upper bound on its partition loss.
+func lossText(s *admin.Subscription) string {
 	text := thousands(s.Dropped)
 	switch i := s.PartitionLoss; {
 	case i == nil:
@@ -327,10 +331,10 @@ func lost(s *admin.Subscription) string {
 	return text
 }
 
-func passedBy(i *admin.PartitionLoss) string {
-	text := fmt.Sprintf("at most %s messages, at nodes that were cut off when it was made; %s not yet heard of by the subscriber", thousands(i.AtMost), thousands(i.Unreported))
+func partitionLossText(i *admin.PartitionLoss) string {
+	text := fmt.Sprintf("at most %s messages, at nodes that were partitioned when it was created; %s not yet reported to the subscriber", thousands(i.AtMost), thousands(i.Unreported))
 	if i.PendingNodes > 0 {
-		text += fmt.Sprintf("; how many at %s more is not known; one that was killed never says", nodes(i.PendingNodes))
+		text += fmt.Sprintf("; an unknown number at %s that crashed or are still partitioned", nodesText(i.PendingNodes))
 	}
 	return text
 }
@@ -340,11 +344,11 @@ func limitsText(l admin.Limits) string {
 		limit(l.MaxMessages), sizeLimit(l.MaxBytes), none(l.MaxAge), limit(l.MaxInFlight), none(l.Overflow), limit(l.MaxDeliveries), none(l.AckTimeout), none(l.ExpiresAfter))
 }
 
-// keptLimits are those of a kept address. It does not expire with a backlog, and who reads them in a hurry must not fear that.
-func keptLimits(l admin.Limits) string {
+// queueLimitsText is limitsText with a reminder that a queue never expires while it has a backlog.
+func queueLimitsText(l admin.Limits) string {
 	text := limitsText(l)
 	if l.ExpiresAfter != "" {
-		text += " (while it is empty and nobody uses it)"
+		text += " (only while empty and unused)"
 	}
 	return text
 }

@@ -12,13 +12,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// What top takes for the size of what is no terminal.
+// The size of the view when the output is not a terminal.
 const (
 	standardWidth  = 80
 	standardHeight = 50
 )
 
-// lines is the picture, no wider and no higher than that.
+// lines renders the view within width and height.
 func (t *top) lines(width, height int, now time.Time) []string {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -26,26 +26,26 @@ func (t *top) lines(width, height int, now time.Time) []string {
 	if t.cluster != nil {
 		out = append(out, fmt.Sprintf("%s  cluster %s, seen from node %s", now.Format(time.TimeOnly), t.cluster.ID, t.cluster.Node))
 	}
-	out = append(out, t.troubles()...)
+	out = append(out, t.errorLines()...)
 	if t.cluster != nil {
 		out = append(append(out, ""), nodeLines(width, t.cluster.Nodes, t.links)...)
 		out = append(append(out, ""), groupLines(width, t.cluster.Groups)...)
 	}
-	// Two blank lines, two headings; subscriptions get what links leave, but two thirds at least.
+	// Reserve two blank lines and two headings. Subscriptions get at least two thirds of the remaining rows.
 	left := max(height-len(out)-4, 0)
 	subs := min(len(t.subscriptions), max(left*2/3, left-len(t.links)))
 	out = append(append(out, ""), subscriptionLines(width, t.subscriptions[:subs])...)
 	out = append(append(out, ""), linkLines(width, t.links[:min(len(t.links), left-subs)])...)
 	out = out[:min(len(out), height)]
 	for i := range out {
-		out[i] = cut(printable(out[i]), width)
+		out[i] = truncate(printable(out[i]), width)
 	}
 	return out
 }
 
-// troubles says what could not be had.
-func (t *top) troubles() (out []string) {
-	for part, text := range t.trouble {
+// errorLines returns one line for each part that is unavailable.
+func (t *top) errorLines() (out []string) {
+	for part, text := range t.errors {
 		out = append(out, part+": "+text)
 	}
 	slices.Sort(out)
@@ -65,12 +65,12 @@ func nodeLines(width int, nodes []admin.Member, links []ratedLink) []string {
 		}
 		at[node].links++
 		if links[i].Role == admin.Publisher {
-			at[node].in += speed(&links[i])
+			at[node].in += linkRate(&links[i])
 		} else {
-			at[node].out += speed(&links[i])
+			at[node].out += linkRate(&links[i])
 		}
 	}
-	t := fitted{{name: "NODE", least: 8}, {name: "ROUTER"}, {name: "REPLICAS"}, {name: "LEADS", right: true}, {name: "DISK"}, {name: "FREE", right: true},
+	t := fittedTable{{name: "NODE", minWidth: 8}, {name: "ROUTER"}, {name: "REPLICAS"}, {name: "LEADS", right: true}, {name: "DISK"}, {name: "FREE", right: true},
 		{name: "LINKS", right: true}, {name: "IN/S", right: true}, {name: "OUT/S", right: true}}
 	rows := make([][]string, len(nodes))
 	for i, n := range nodes {
@@ -87,7 +87,7 @@ func nodeLines(width int, nodes []admin.Member, links []ratedLink) []string {
 	return t.lines(width, rows)
 }
 
-// groupLines has several groups in a line: there are many, and little to say of one that is well.
+// groupLines packs several groups into each line, because there are many and a healthy one needs little space.
 func groupLines(width int, groups []admin.Group) []string {
 	cells, widest := make([]string, len(groups)), 0
 	for i, g := range groups {
@@ -111,7 +111,7 @@ func groupLines(width int, groups []admin.Group) []string {
 		}
 		widest = max(widest, utf8.RuneCountInString(cells[i]))
 	}
-	out := []string{"SHARDS: leader, entries that a replica is behind, replicas that are down"}
+	out := []string{"SHARDS: leader, replica lag in entries, replicas down"}
 	for line := range slices.Chunk(cells, max((width+2)/(widest+2), 1)) {
 		for i := range line[:len(line)-1] {
 			line[i] = pad(line[i], widest, false)
@@ -122,26 +122,26 @@ func groupLines(width int, groups []admin.Group) []string {
 }
 
 func subscriptionLines(width int, subs []admin.Subscription) []string {
-	t := fitted{{name: "SUBSCRIPTION", least: 12}, {name: "ADDRESS", least: 7}, {name: "BACKLOG", right: true}, {name: "USED", right: true}, {name: "LIMIT", right: true},
-		{name: "LOST", right: true}, {name: "LINK AT", least: 7}, {name: "WHY", least: 9}}
+	t := fittedTable{{name: "SUBSCRIPTION", minWidth: 12}, {name: "ADDRESS", minWidth: 7}, {name: "BACKLOG", right: true}, {name: "USED", right: true}, {name: "LIMIT", right: true},
+		{name: "DROPPED", right: true}, {name: "ATTACHED", minWidth: 8}, {name: "BLOCKED", minWidth: 9}}
 	rows := make([][]string, len(subs))
 	for i := range subs {
 		s := &subs[i]
-		limit, lost := "", uint64(0)
+		limit, dropped := "", uint64(0)
 		if s.Forecast != nil && s.Forecast.Limit != "" {
-			limit = reached(s.Forecast)
+			limit = timeToLimitText(s.Forecast)
 		}
 		if s.LimitDrops != nil {
-			lost = s.LimitDrops.Messages
+			dropped = s.LimitDrops.Messages
 		}
-		rows[i] = []string{s.Name, s.Address, thousands(s.Messages), strconv.Itoa(int(used(s)*100)) + "%", limit, thousands(lost), linkAt(s), reasons(s.BlockedReasons)}
+		rows[i] = []string{s.Name, s.Address, thousands(s.Messages), strconv.Itoa(int(used(s)*100)) + "%", limit, thousands(dropped), attachmentText(s), reasonsText(s.BlockedReasons)}
 	}
 	return t.lines(width, rows)
 }
 
 func linkLines(width int, links []ratedLink) []string {
-	t := fitted{{name: "LINK OF", least: 7}, {name: "ROLE"}, {name: "ADDRESS", least: 10}, {name: "CREDIT", right: true}, {name: "WAITING", right: true},
-		{name: "MSG/S", right: true}, {name: "STALLED", least: 9}}
+	t := fittedTable{{name: "CONN", minWidth: 7}, {name: "ROLE"}, {name: "ADDRESS", minWidth: 10}, {name: "CREDIT", right: true}, {name: "WAITING", right: true},
+		{name: "MSG/S", right: true}, {name: "STALLED", minWidth: 9}}
 	rows := make([][]string, len(links))
 	for i := range links {
 		l := &links[i]
@@ -149,21 +149,21 @@ func linkLines(width int, links []ratedLink) []string {
 		if l.Stalled != nil {
 			stalled = ago(l.Stalled.Since) + ": " + l.Stalled.Reason
 		}
-		rows[i] = []string{l.Connection, l.Role, l.Address, thousands(uint64(l.Credit)), thousands(l.Waiting + l.Queued), perSecond(speed(l)), stalled}
+		rows[i] = []string{l.Connection, l.Role, l.Address, thousands(uint64(l.Credit)), thousands(l.Waiting + l.Queued), perSecond(linkRate(l)), stalled}
 	}
 	return t.lines(width, rows)
 }
 
-// fitted is a table that is cut to a width.
-type fitted []column
+// fittedTable is a table whose columns are truncated to fit a width.
+type fittedTable []column
 
 type column struct {
-	name  string
-	right bool // numbers
-	least int  // it may be cut down to this; 0: it is not cut
+	name     string
+	right    bool // right-aligned
+	minWidth int  // the column may be truncated to this width; 0 means never
 }
 
-func (t fitted) lines(width int, rows [][]string) []string {
+func (t fittedTable) lines(width int, rows [][]string) []string {
 	widths, sum := make([]int, len(t)), 2*(len(t)-1)
 	for i := range t {
 		widths[i] = len(t[i].name)
@@ -176,7 +176,7 @@ func (t fitted) lines(width int, rows [][]string) []string {
 	for ; sum > width; sum-- {
 		widest := -1
 		for i := range t {
-			if t[i].least > 0 && widths[i] > t[i].least && (widest < 0 || widths[i] > widths[widest]) {
+			if t[i].minWidth > 0 && widths[i] > t[i].minWidth && (widest < 0 || widths[i] > widths[widest]) {
 				widest = i
 			}
 		}
@@ -192,14 +192,14 @@ func (t fitted) lines(width int, rows [][]string) []string {
 	out := make([]string, 0, len(rows)+1)
 	for _, row := range append([][]string{heading}, rows...) {
 		for i := range row {
-			row[i] = pad(cut(row[i], widths[i]), widths[i], t[i].right)
+			row[i] = pad(truncate(row[i], widths[i]), widths[i], t[i].right)
 		}
 		out = append(out, strings.TrimRight(strings.Join(row, "  "), " "))
 	}
 	return out
 }
 
-func cut(s string, width int) string {
+func truncate(s string, width int) string {
 	if utf8.RuneCountInString(s) <= width {
 		return s
 	}

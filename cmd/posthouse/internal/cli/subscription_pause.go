@@ -14,9 +14,9 @@ func newSubscriptionPause(c *common, owner *string) *cobra.Command {
 	until := ""
 	cmd := &cobra.Command{
 		Use:   "pause NAME",
-		Short: "Have a subscriber get nothing, for a while or until it is resumed",
-		Long: `Have a subscriber get nothing. Its link stays, and is told (flow property posthouse:paused); what it has, it may still confirm. The backlog grows, and
-its limits act, as if nobody were there.`,
+		Short: "Pause delivery",
+		Long: `Pause delivery to a subscriber. Its link stays attached and receives the flow property posthouse:paused. It can still
+acknowledge the messages it has. The backlog grows, and its limits apply.`,
 		Example: "  posthouse subscription pause billing\n  posthouse subscription pause billing --until 30m\n  posthouse subscription pause billing --until '2026-03-01 06:00'",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -32,14 +32,14 @@ its limits act, as if nobody were there.`,
 			return c.printPauseState(cmd, &s)
 		},
 	}
-	cmd.Flags().StringVar(&until, "until", "", "when it goes on by itself: a time (2026-03-01 06:00, or RFC 3339), or from now on (30m, 2d)")
+	cmd.Flags().StringVar(&until, "until", "", "resume automatically at this time (2026-03-01 06:00, or RFC 3339) or after this duration (30m, 2d)")
 	return cmd
 }
 
 func newSubscriptionResume(c *common, owner *string) *cobra.Command {
 	return &cobra.Command{
 		Use:     "resume NAME",
-		Short:   "Have a paused subscriber get its messages again, or one that its limit has suspended hold new ones",
+		Short:   "Resume a paused or suspended subscription",
 		Example: "  posthouse subscription resume billing",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -52,7 +52,7 @@ func newSubscriptionResume(c *common, owner *string) *cobra.Command {
 	}
 }
 
-// pauseRequest reads when a pause ends.
+// pauseRequest parses --until.
 func pauseRequest(until string) (*admin.PauseRequest, error) {
 	if until == "" {
 		return &admin.PauseRequest{}, nil
@@ -72,7 +72,7 @@ func (c *common) printPauseState(cmd *cobra.Command, s *admin.Subscription) erro
 	if c.output == "json" {
 		return printJSON(cmd.OutOrStdout(), s)
 	}
-	text := "it gets its messages"
+	text := "not paused"
 	for _, w := range s.BlockedReasons {
 		if w.Reason == "paused" {
 			text = w.Text

@@ -20,9 +20,9 @@ func newConnectionTrace(c *common) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "trace ID",
 		Short: "Print the decoded frames of a running connection",
-		Long: `Print the frames of a running connection, decoded, until Ctrl-C, --count or --duration, or until the connection is over. Of payloads the
-size is told; --payload adds the first bytes. Nothing of SASL is shown. The connection never waits for this: of what goes by too fast,
-frames are left out and their number is printed. At any node, for a connection of any node.`,
+		Long: `Print the decoded frames of a connection on any node, until it closes or until Ctrl-C, --count or --duration.
+Payloads are shown by size; --payload adds their first bytes. SASL frames are never shown.
+Tracing never slows the connection: if frames arrive too fast, some are skipped and counted.`,
 		Example: `  posthouse connection trace a/17
   posthouse connection trace a/17 --count 100 --payload
   posthouse connection trace a/17 --duration 10s --output json | jq 'select(.performative == "flow") | .fields'`,
@@ -33,11 +33,11 @@ frames are left out and their number is printed. At any node, for a connection o
 			case err != nil:
 				return err
 			case count < 0:
-				return usage("--count: %d is not 1 or more (0: without end)", count)
+				return usage("--count: must not be negative, got %d", count)
 			case payload < 0:
-				return usage("--payload: %d is no number of bytes", payload)
+				return usage("--payload: must not be negative, got %d", payload)
 			case duration < 0:
-				return usage("--duration: %v is not above 0 (0: without end)", duration)
+				return usage("--duration: must not be negative, got %v", duration)
 			}
 			ctx := cmd.Context()
 			if duration > 0 {
@@ -49,38 +49,38 @@ frames are left out and their number is printed. At any node, for a connection o
 		},
 	}
 	f := cmd.Flags()
-	f.IntVarP(&count, "count", "n", 0, "end after this many frames")
-	f.DurationVar(&duration, "duration", 0, "end after this time")
-	f.IntVar(&payload, "payload", 0, "print this many of the first bytes of payloads (--payload alone: 64)")
+	f.IntVarP(&count, "count", "n", 0, "exit after this many frames")
+	f.DurationVar(&duration, "duration", 0, "exit after this long")
+	f.IntVar(&payload, "payload", 0, "print this many bytes of each payload (64 if no value is given)")
 	f.Lookup("payload").NoOptDefVal = "64"
 	return cmd
 }
 
-// trace prints what the node streams, until ctx is done.
-func (c *common) trace(ctx context.Context, request admin.TraceRequest, count int, out, notes io.Writer) error {
+// trace prints the frames that the node streams, until ctx is canceled or count frames are printed.
+func (c *common) trace(ctx context.Context, request admin.TraceRequest, count int, out, stderr io.Writer) error {
 	stream, err := c.admin.TraceConnection(ctx, request)
 	if err != nil {
 		return err
 	}
 	defer stream.Close()
 	encoder := json.NewEncoder(out)
-	fmt.Fprintln(notes, "-- frames from now on")
+	fmt.Fprintln(stderr, "-- frames from now on")
 	for seen := 0; ; {
 		f, err := stream.Next()
 		if ctx.Err() != nil {
-			return nil // Ctrl-C, or --duration
+			return nil // interrupted, or --duration has passed
 		}
 		if f.Error != "" {
 			return err
 		}
 		if err != nil {
-			return fmt.Errorf("the node at %s has ended the trace: %w", c.api, err)
+			return fmt.Errorf("the node at %s ended the trace: %w", c.api, err)
 		}
 		if c.output == "json" {
 			if err := encoder.Encode(f); err != nil {
 				return err
 			}
-		} else if err := printFrame(out, notes, &f); err != nil {
+		} else if err := printFrame(out, stderr, &f); err != nil {
 			return err
 		}
 		if f.Ended != "" {
@@ -94,13 +94,13 @@ func (c *common) trace(ctx context.Context, request admin.TraceRequest, count in
 	}
 }
 
-// printFrame prints a line of a trace for people.
-func printFrame(out, notes io.Writer, f *admin.Frame) error {
+// printFrame prints one trace entry as text.
+func printFrame(out, stderr io.Writer, f *admin.Frame) error {
 	if f.Dropped > 0 {
-		fmt.Fprintf(notes, "-- %s frames are left out here: more went by than could be told\n", thousands(f.Dropped))
+		fmt.Fprintf(stderr, "-- %s frames skipped: they arrived too fast\n", thousands(f.Dropped))
 	}
 	if f.Ended != "" {
-		fmt.Fprintf(notes, "-- %s\n", f.Ended)
+		fmt.Fprintf(stderr, "-- %s\n", f.Ended)
 	}
 	if f.Performative == "" {
 		return nil

@@ -9,14 +9,14 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// networkRates is what goes through a network in a second, found by two looks at what its nodes have counted.
+// networkRates is the network's traffic per second, computed from two samples.
 type networkRates struct {
 	Time        time.Time           `json:"time"`
 	ID          string              `json:"id"`
-	Node        string              `json:"node"` // that was asked
+	Node        string              `json:"node"` // the node that was queried
 	Nodes       []nodeRates         `json:"nodes"`
-	Between     []betweenRates      `json:"between"`   // neighbours, the busiest first
-	Addresses   []addressRates      `json:"addresses"` // likewise
+	Between     []betweenRates      `json:"between"`   // pairs of neighbors, busiest first
+	Addresses   []addressRates      `json:"addresses"` // busiest first
 	Unreachable []admin.Unreachable `json:"unreachable,omitempty"`
 }
 
@@ -29,7 +29,7 @@ type nodeRates struct {
 	Node        string    `json:"node"`
 	Connections int       `json:"connections"`
 	Links       int       `json:"links"`
-	In          *flowRate `json:"in,omitempty"` // missing: the node was not there before, or has started again
+	In          *flowRate `json:"in,omitempty"` // nil if the node is new or has restarted
 	Out         *flowRate `json:"out,omitempty"`
 }
 
@@ -47,20 +47,21 @@ type addressRates struct {
 	Out         float64 `json:"out"`
 }
 
-// newRates compares two looks. The time between them is each node's own, so that one that answers late is no slower for it.
+// newRates computes the rates between two samples. It uses each node's own timestamps, so a late response does not
+// distort them.
 func newRates(before, now *admin.NetworkTraffic, at time.Time) *networkRates {
 	r := &networkRates{Time: at.UTC(), ID: now.ID, Node: now.Node, Nodes: []nodeRates{}, Between: []betweenRates{}, Addresses: []addressRates{}, Unreachable: now.Unreachable}
 	addresses := map[string]*addressRates{}
 	for i := range now.Nodes {
 		x := &now.Nodes[i]
 		n := nodeRates{Node: x.Node, Connections: x.Connections, Links: x.Links}
-		if old := earlier(before, x); old != nil {
+		if old := previousSample(before, x); old != nil {
 			seconds := x.At.Sub(old.At).Seconds()
-			in, out := flowed(old.In, x.In, seconds), flowed(old.Out, x.Out, seconds)
+			in, out := flowRateOf(old.In, x.In, seconds), flowRateOf(old.Out, x.Out, seconds)
 			n.In, n.Out = &in, &out
 			for _, to := range slices.Sorted(maps.Keys(x.To)) {
 				if had, there := old.To[to]; there {
-					r.Between = append(r.Between, betweenRates{x.Node, to, flowed(had, x.To[to], seconds)})
+					r.Between = append(r.Between, betweenRates{x.Node, to, flowRateOf(had, x.To[to], seconds)})
 				}
 			}
 			addRates(addresses, old, x, seconds)
@@ -77,8 +78,8 @@ func newRates(before, now *admin.NetworkTraffic, at time.Time) *networkRates {
 	return r
 }
 
-// earlier is what a node has told before, in the same life; nil: nothing.
-func earlier(before *admin.NetworkTraffic, x *admin.NodeTraffic) *admin.NodeTraffic {
+// previousSample returns x's entry in the previous sample, or nil if it has none or has restarted since.
+func previousSample(before *admin.NetworkTraffic, x *admin.NodeTraffic) *admin.NodeTraffic {
 	i := slices.IndexFunc(before.Nodes, func(o admin.NodeTraffic) bool { return o.Node == x.Node && o.Started.Equal(x.Started) })
 	if i < 0 {
 		return nil
@@ -86,20 +87,20 @@ func earlier(before *admin.NetworkTraffic, x *admin.NodeTraffic) *admin.NodeTraf
 	return &before.Nodes[i]
 }
 
-func flowed(before, now admin.Flow, seconds float64) flowRate {
+func flowRateOf(before, now admin.Flow, seconds float64) flowRate {
 	return flowRate{rate(before.Messages, now.Messages, seconds), rate(before.Bytes, now.Bytes, seconds)}
 }
 
 func addRates(all map[string]*addressRates, before, now *admin.NodeTraffic, seconds float64) {
-	had := make(map[string]*admin.AddressTraffic, len(before.Addresses))
+	previous := make(map[string]*admin.AddressTraffic, len(before.Addresses))
 	for i := range before.Addresses {
-		had[before.Addresses[i].Address] = &before.Addresses[i]
+		previous[before.Addresses[i].Address] = &before.Addresses[i]
 	}
 	for _, x := range now.Addresses {
-		old := had[x.Address]
+		old := previous[x.Address]
 		if old == nil {
 			if old = new(admin.AddressTraffic); len(before.Addresses) >= admin.MaxTrafficAddresses {
-				*old = x // it may have been there, among those that are not told
+				*old = x // The previous list was truncated, so the earlier count is unknown.
 			}
 		}
 		a := all[x.Address]

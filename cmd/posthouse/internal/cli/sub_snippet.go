@@ -20,10 +20,10 @@ var snippets embed.FS
 
 var snippetFiles = map[string]string{"go": "go.tmpl", "jms": "jms.tmpl", "python": "python.tmpl", "rhea": "rhea.tmpl"}
 
-// snippet is what the templates are filled with.
+// snippet is the data for the templates of sub --print.
 type snippet struct {
 	URL, Host, Port, User, Password string
-	HostPort                        string // as a part of a URL
+	HostPort                        string // for use in a URL
 	TLS                             bool   // the URL's scheme is amqps
 	CA, Cert, Key                   string // PEM files from the --tls flags; empty if not given
 	Address, Name, Selector         string
@@ -33,8 +33,8 @@ type snippet struct {
 type property struct {
 	Key    string
 	Number int64
-	Text   string // if not empty, in place of Number
-	Flag   string // the same limit as a flag of the command line
+	Text   string // replaces Number if not empty
+	Flag   string // the same limit as a command-line flag
 }
 
 func printSnippet(w io.Writer, language, rawURL string, files clientTLS, address, name, selector string, limits admin.Limits) error {
@@ -48,7 +48,7 @@ func printSnippet(w io.Writer, language, rawURL string, files clientTLS, address
 		return usage("--print: %q is not one of %s", language, strings.Join(known, ", "))
 	}
 	if name == "" {
-		return usage("--print shows how to subscribe durably: add --durable NAME")
+		return usage("--print requires --durable NAME")
 	}
 	u, err := url.Parse(rawURL)
 	if err != nil || u.Hostname() == "" || u.Scheme != "amqp" && u.Scheme != "amqps" {
@@ -75,7 +75,7 @@ func printSnippet(w io.Writer, language, rawURL string, files clientTLS, address
 	return t.Execute(w, s)
 }
 
-// escapeQuery escapes a value of a URL's query so that those who don't read + as a space read it, too.
+// escapeQuery escapes a URL query value, with %20 for a space because some clients do not decode +.
 func escapeQuery(s string) string { return strings.ReplaceAll(url.QueryEscape(s), "+", "%20") }
 
 func limitProperties(l admin.Limits) ([]property, error) {

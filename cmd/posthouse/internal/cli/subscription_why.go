@@ -12,10 +12,10 @@ import (
 func newSubscriptionWhy(c *common, owner *string) *cobra.Command {
 	return &cobra.Command{
 		Use:   "why NAME",
-		Short: "Say in one line why nothing flows to a subscriber",
-		Long: `Say in one line why nothing flows to a subscriber, and at which client: nobody attached, no credit, all in flight and unconfirmed,
-a message that fails again and again, publishers refused at a limit, a shard without majority, an address that nobody publishes to,
-or simply nothing to deliver.`,
+		Short: "Explain why a subscriber is not receiving messages",
+		Long: `Explain in one line why a subscriber is not receiving messages, and name the client. The reasons include: no subscriber,
+no credit, too many unacknowledged messages, a message that keeps failing, publishers rejected at a limit, a shard without
+a quorum, no publishers, and an empty backlog.`,
 		Example: "  posthouse subscription why billing\n  posthouse subscription why billing --output json | jq -r '.reasons[].reason'",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -32,8 +32,8 @@ or simply nothing to deliver.`,
 	}
 }
 
-// reasons are the names of reasons.
-func reasons(list []admin.BlockedReason) string {
+// reasonsText joins the names of the blocked reasons.
+func reasonsText(list []admin.BlockedReason) string {
 	names := make([]string, len(list))
 	for i := range list {
 		names[i] = list[i].Reason

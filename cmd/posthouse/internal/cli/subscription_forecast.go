@@ -1,0 +1,113 @@
+package cli
+
+import (
+	"cmp"
+	"fmt"
+	"io"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// atRisk returns the subscriptions that will reach a limit at the current rates, soonest first.
+func atRisk(all []admin.Subscription) []admin.Subscription {
+	all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return s.Forecast == nil || s.Forecast.Limit == "" })
+	slices.SortStableFunc(all, func(a, b admin.Subscription) int { return cmp.Compare(limitIn(&a), limitIn(&b)) })
+	return all
+}
+
+func limitIn(s *admin.Subscription) time.Duration {
+	d, _ := time.ParseDuration(s.Forecast.LimitIn)
+	return d
+}
+
+func printRisk(w io.Writer, all []admin.Subscription) error {
+	if len(all) == 0 {
+		_, err := fmt.Fprintln(w, "no backlog will reach a limit at the current rates")
+		return err
+	}
+	t := newTable(w, "NAME", "OWNER", "ADDRESS", "LIMIT", "REACHED", "BACKLOG", "SIZE", "IN/S", "OUT/S", "DROPPED", "SINCE")
+	for i := range all {
+		s := &all[i]
+		dropped, since := "0", ""
+		if s.LimitDrops != nil {
+			dropped, since = thousands(s.LimitDrops.Messages), timeText(s.LimitDrops.Since)
+		}
+		t.row(s.Name, s.Owner, s.Address, s.Forecast.Limit, timeToLimitText(s.Forecast), thousands(s.Messages), config.FormatSize(int64(s.Bytes)),
+			perSecond(s.Forecast.In.Messages), perSecond(s.Forecast.Out.Messages), dropped, since)
+	}
+	return t.flush()
+}
+
+// timeToLimitText formats when the limit will be reached.
+func timeToLimitText(f *admin.Forecast) string {
+	if f.LimitIn == "0s" {
+		return "now"
+	}
+	return "in " + f.LimitIn
+}
+
+// perSecond formats a rate with at least three significant digits.
+func perSecond(v float64) string {
+	if v >= 100 {
+		return thousands(uint64(v + .5))
+	}
+	return strconv.FormatFloat(v, 'g', 3, 64)
+}
+
+// idle returns the subscriptions that have had no subscriber for at least minIdle, longest first.
+func idle(all []admin.Subscription, minIdle time.Duration, now time.Time) []admin.Subscription {
+	all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return s.DetachedSince == nil || now.Sub(*s.DetachedSince) < minIdle })
+	slices.SortStableFunc(all, func(a, b admin.Subscription) int { return a.DetachedSince.Compare(*b.DetachedSince) })
+	return all
+}
+
+func printIdle(w io.Writer, all []admin.Subscription) error {
+	t := newTable(w, "NAME", "OWNER", "ADDRESS", "IDLE SINCE", "EXPIRES AFTER", "BACKLOG", "SIZE", "PINNED", "DROPPED")
+	for i := range all {
+		s := &all[i]
+		dropped := uint64(0)
+		if s.LimitDrops != nil {
+			dropped = s.LimitDrops.Messages
+		}
+		t.row(s.Name, s.Owner, s.Address, timeText(s.DetachedSince), none(s.Limits.ExpiresAfter), thousands(s.Messages), config.FormatSize(int64(s.Bytes)), config.FormatSize(int64(s.PinnedBytes)), thousands(dropped))
+	}
+	return t.flush()
+}
+
+func timeText(at *time.Time) string {
+	if at == nil {
+		return ""
+	}
+	return at.Local().Format(time.DateTime)
+}
+
+// forecastText describes the next limit that a backlog will reach.
+func forecastText(f *admin.Forecast) string {
+	switch {
+	case f.Limit == "":
+		return "none at the current rates"
+	case f.LimitIn == "0s":
+		return f.Limit + ", reached"
+	}
+	return f.Limit + ", reached " + timeToLimitText(f) + " at the current rates"
+}
+
+// flowText describes the rates at which a backlog fills and drains.
+func flowText(f *admin.Forecast) string {
+	format := func(r admin.Rate) string {
+		return fmt.Sprintf("%s/s (%s/s)", perSecond(r.Messages), config.FormatSize(int64(r.Bytes)))
+	}
+	return fmt.Sprintf("in %s, out %s, over the last %s", format(f.In), format(f.Out), f.Window)
+}
+
+func limitDropsText(l *admin.LimitDrops) string {
+	text := fmt.Sprintf("%s messages, %s", thousands(l.Messages), config.FormatSize(int64(l.Bytes)))
+	if l.Since != nil {
+		text += ", the first at " + timeText(l.Since)
+	}
+	return text
+}

@@ -1,0 +1,102 @@
+package cli
+
+import (
+	"fmt"
+	"io"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+func newSubscriptionRemove(c *common, owner *string) *cobra.Command {
+	var now, dryRun bool
+	id := uint64(0)
+	cmd := &cobra.Command{
+		Use:     "rm NAME",
+		Aliases: []string{"remove", "delete"},
+		Short:   "Remove a durable subscription and its backlog",
+		Long: `Remove a durable subscription. Its name is free at once, but "undelete" can restore it for a while (limits.undelete, by
+default 10m). Until then its backlog remains and grows within its limits.
+
+--now deletes it permanently, even if it was already removed. A queue cannot be restored, so removing one that has a
+backlog requires --now.`,
+		Example: "  posthouse subscription rm billing --dry-run\n  posthouse subscription rm billing\n  posthouse subscription rm billing --now",
+		Args:    cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			ref := admin.SubscriptionRef{Name: args[0], Owner: *owner, ID: id}
+			s, err := c.admin.DeleteSubscription(cmd.Context(), admin.DeleteSubscriptionRequest{SubscriptionRef: ref, Now: now, DryRun: dryRun})
+			if err != nil {
+				return err
+			}
+			if c.output == "json" {
+				return printJSON(cmd.OutOrStdout(), s)
+			}
+			if dryRun {
+				_, err := fmt.Fprintf(cmd.OutOrStdout(), "would remove %s on %s, with a backlog of %s messages (%s)%s\n", s.Name, s.Address, thousands(s.Messages), config.FormatSize(int64(s.Bytes)), attachedText(&s))
+				return err
+			}
+			undo := ""
+			if s.DeletedUntil != nil && !now {
+				undo = fmt.Sprintf("; `posthouse subscription undelete` can restore it until %s", s.DeletedUntil.Local().Format(time.TimeOnly))
+			}
+			_, err = fmt.Fprintf(cmd.OutOrStdout(), "removed %s on %s; its backlog was %s messages%s\n", s.Name, s.Address, thousands(s.Messages), undo)
+			return err
+		},
+	}
+	cmd.Flags().BoolVar(&now, "now", false, "delete permanently")
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show what would be removed, and change nothing")
+	idFlag(cmd, &id)
+	return cmd
+}
+
+func attachedText(s *admin.Subscription) string {
+	if s.AttachedNode == "" {
+		return "; no subscriber is attached"
+	}
+	return "; its subscriber is attached at node " + s.AttachedNode
+}
+
+// idFlag declares --id, which selects among removed subscriptions of the same name.
+func idFlag(cmd *cobra.Command, id *uint64) {
+	cmd.Flags().Uint64Var(id, "id", 0, "subscription ID, if several have this name")
+}
+
+func newSubscriptionUndelete(c *common, owner *string) *cobra.Command {
+	as, id := "", uint64(0)
+	cmd := &cobra.Command{
+		Use:   "undelete NAME",
+		Short: "Restore a removed subscription with its backlog",
+		Long: `Restore a subscription that an operator removed, or that a client deleted by closing its link instead of detaching.
+The backlog is complete, except for what its limits dropped. If the name is in use again, choose another with --as.
+"ls --deleted" lists the subscriptions that can be restored.`,
+		Example: "  posthouse subscription ls --deleted\n  posthouse subscription undelete billing\n  posthouse subscription undelete billing --as billing-before",
+		Args:    cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			ref := admin.SubscriptionRef{Name: args[0], Owner: *owner, ID: id}
+			s, err := c.admin.Undelete(cmd.Context(), admin.UndeleteRequest{SubscriptionRef: ref, As: as})
+			if err != nil {
+				return err
+			}
+			if c.output == "json" {
+				return printJSON(cmd.OutOrStdout(), s)
+			}
+			_, err = fmt.Fprintf(cmd.OutOrStdout(), "restored %s on %s with %s messages\n", s.Name, s.Address, thousands(s.Messages))
+			return err
+		},
+	}
+	cmd.Flags().StringVar(&as, "as", "", "restore it under this name")
+	idFlag(cmd, &id)
+	return cmd
+}
+
+// printDeleted lists the subscriptions that can be restored.
+func printDeleted(w io.Writer, all []admin.Subscription) error {
+	t := newTable(w, "NAME", "ID", "OWNER", "ADDRESS", "BACKLOG", "SIZE", "REMOVED", "RESTORABLE UNTIL", "REASON")
+	for _, s := range all {
+		t.row(s.Name, s.ID, s.Owner, s.Address, thousands(s.Messages), config.FormatSize(int64(s.Bytes)), timeText(s.Deleted), timeText(s.DeletedUntil), s.Reason)
+	}
+	return t.flush()
+}
