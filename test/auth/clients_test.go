@@ -223,7 +223,7 @@ func TestCommandLine(t *testing.T) {
 		"amqp.plain-without-tls":        {"--url", "amqp://alice:open%20sesame@" + n.AMQP},
 		"begin --url with amqps://":     {"--url", "amqp://" + n.AMQP, "--tls-cert", carol.Cert, "--tls-key", carol.Key},
 		"unknown authority":             {"--url", "amqps://alice:open%20sesame@" + n.AMQPS},
-		"belong together":               {"--url", "amqps://" + n.AMQPS, "--tls-cert", carol.Cert},
+		"must be used together":         {"--url", "amqps://" + n.AMQPS, "--tls-cert", carol.Cert},
 		"alice:xxxxx@":                  {"--url", "amqps://alice:wrong@" + n.AMQPS, "--tls-ca", ca},
 		"unauthorized-access":           append([]string{"--durable", "billing"}, certificate...),
 		"holds no certificate in PEM":   {"--url", "amqps://" + n.AMQPS, "--tls-ca", carol.Key},

@@ -161,8 +161,8 @@ func TestDurableSubscription(t *testing.T) {
 		return s.Messages == 7 && s.Dropped == 1 && s.Causes["max-messages"] == 1 && s.Unreported == 1
 	},
 		func() string { return fmt.Sprintf("limit not enforced: %+v", showSubscription(t, a, name)) })
-	wantContains(t, run(t, b, "subscription", "show", name), "10 = confirmed 2 + given up 1 + backlog 7",
-		"1 (max-messages: 1); 1 not yet heard of")
+	wantContains(t, run(t, b, "subscription", "show", name), "10 = acknowledged 2 + dropped 1 + backlog 7",
+		"1 (max-messages: 1); 1 not yet reported")
 	got = decodeMessages(t, run(t, a, "sub", address, "--durable", name, "--count", "1", "--output", "json"))
 	if len(got) != 1 || got[0].Body != "order 4" || got[0].Gap == nil || got[0].Gap.Messages != 1 ||
 		got[0].Gap.Causes["max-messages"] != 1 {
@@ -204,7 +204,7 @@ func TestExitCodes(t *testing.T) {
 	a := shared.For(t).Nodes[0]
 	name, address := unique("strict"), unique("strict/orders")
 	run(t, a, "subscription", "create", name, address, "--max-messages", "2", "--overflow", "reject")
-	wantFailure(t, a, proc.ExitUnsent, []string{"not all were accepted", "limit"}, "pub", address, "x", "--count", "5")
+	wantFailure(t, a, proc.ExitUnsent, []string{"not all messages were accepted", "limit"}, "pub", address, "x", "--count", "5")
 	if s := showSubscription(t, a, name); s.Messages != 2 {
 		t.Errorf("%d messages stored, want 2", s.Messages)
 	}
@@ -243,7 +243,7 @@ func TestClusterStatus(t *testing.T) {
 		_, err := c.Nodes[0].Command("cluster", "status")
 		return err != nil
 	}, func() string { return "cluster status succeeds without a quorum" })
-	wantFailure(t, c.Nodes[0], proc.ExitFailed, []string{"has no leader", "a majority of its nodes must be running"}, "cluster", "status")
+	wantFailure(t, c.Nodes[0], proc.ExitFailed, []string{"has no leader", "a quorum of its nodes must be running"}, "cluster", "status")
 	out, err := c.Nodes[0].Command("top", "--once", "--timeout", "2s")
 	wantContains(t, out, "NO LEADER") // printed even though other requests time out
 	if err == nil {

@@ -120,7 +120,7 @@ func TestConnectionsOfAllNodes(t *testing.T) {
 		!strings.Contains(out, name) {
 		t.Errorf("--stalled lists\n%s", out)
 	}
-	wantContains(t, run(t, c, "connection", "show", all[1].ID), all[1].ID+" of anonymous", "container-id", "desk", name, "idle time-out")
+	wantContains(t, run(t, c, "connection", "show", all[1].ID), all[1].ID+" of anonymous", "container-id", "desk", name, "idle timeout")
 
 	wantContains(t, run(t, c, "connection", "close", all[1].ID, "--reason", "the desk moves"),
 		"closed "+all[1].ID+" of anonymous, container desk")
@@ -154,7 +154,7 @@ func TestConnectionsWithNodeDown(t *testing.T) {
 	out, err := c.Command("connection", "ls", "--rate", "0")
 	var exit *exec.ExitError
 	if !errors.As(err, &exit) || exit.ExitCode() != proc.ExitFailed ||
-		!strings.Contains(err.Error(), "node "+b.Name+" could not be asked") {
+		!strings.Contains(err.Error(), "node "+b.Name+" is unreachable") {
 		t.Errorf("with node %s down: %v", b.Name, err)
 	}
 	wantContains(t, out, "here-a", "here-c")

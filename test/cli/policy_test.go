@@ -42,7 +42,7 @@ func TestPolicy(t *testing.T) {
 	}
 	wantContains(t, out, "+++ "+file, " addresses:\n", `+  - pattern: "`+address+`"`, "+    max-messages: 2\n")
 	wantContains(t, run(t, c, "policy", "apply", "-f", file, "--dry-run"), "+    max-messages: 2\n", name,
-		"max-messages", "100000", "messages given up at once: 1", "nothing has been changed (dry run)")
+		"max-messages", "100000", "messages dropped: 1", "nothing was changed (dry run)")
 	if s := showSubscription(t, a, name); s.Messages != 3 || s.Limits.MaxMessages != 100_000 {
 		t.Errorf("subscription after a dry run = %+v", s)
 	}
@@ -51,7 +51,7 @@ func TestPolicy(t *testing.T) {
 		t.Errorf("subscription after apply without --yes = %+v", s)
 	}
 	wantContains(t, run(t, c, "policy", "apply", "-f", file, "--yes"), "+    max-messages: 2\n",
-		"messages given up at once: 1", "policy applied, version ")
+		"messages dropped: 1", "policy applied, version ")
 	wantContains(t, run(t, a, "policy", "ls"), "PATTERN", address, "max-messages: 2", "strict/#")
 	wantContains(t, run(t, b, "policy", "explain", address), `the rule of "`+address+`" counts, the only one`,
 		"max-messages", "rule", "built in", "max-messages 2,")

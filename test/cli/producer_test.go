@@ -32,7 +32,7 @@ func TestPubProducerDeduplicates(t *testing.T) {
 	if err := pub.Wait(); err != nil {
 		t.Fatalf("%v: %s%s", err, &out, &stderr)
 	}
-	wantContains(t, out.String(), "20_000 accepted, 0 refused, 0 unknown")
+	wantContains(t, out.String(), "20,000 accepted, 0 refused, 0 unknown")
 	again := exec.Command(proc.Binary(t), "pub", address, "--lines", "--producer", "import", "--url", "amqp://"+nodes[2].AMQP)
 	again.Stdin = strings.NewReader(strings.Repeat("order\n", lines+1))
 	if out, err := again.CombinedOutput(); err != nil {

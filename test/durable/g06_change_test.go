@@ -23,9 +23,9 @@ func TestG06LimitsChangeAtOnce(t *testing.T) {
 	sub.Until(10)
 
 	s.Step("lower max-messages")
-	command(t, nodes[2], "3_000", "subscription", "set", sub.Name(), "--max-messages", "2000", "--dry-run")
+	command(t, nodes[2], "3,000", "subscription", "set", sub.Name(), "--max-messages", "2000", "--dry-run")
 	wantCounts(t, s.MustShow(nodes[1], sub.Name()), 5000, 0, 0, 5000, nil)
-	if out, err := nodes[2].Command("subscription", "set", sub.Name(), "--max-messages", "2000", "--yes"); err != nil || !strings.Contains(out, "max-messages 2_000") {
+	if out, err := nodes[2].Command("subscription", "set", sub.Name(), "--max-messages", "2000", "--yes"); err != nil || !strings.Contains(out, "max-messages 2,000") {
 		t.Fatalf("%v: %s", err, out)
 	}
 	wantCounts(t, s.MustShow(nodes[1], sub.Name()), 5000, 0, 3000, 2000, map[string]uint64{"max-messages": 3000})

@@ -41,11 +41,11 @@ func TestPeekSkipPurge(t *testing.T) {
 		t.Errorf("peek: %+v, %+v", first, eleventh)
 	}
 	for _, n := range nodes { // a dry run at any node drops nothing
-		command(t, n, "would give up 2_000 messages", "subscription", "purge", sub.Name(), "--dry-run")
-		command(t, n, "would give up message", "subscription", "skip", sub.Name(), fmt.Sprint(eleventh.Seq), "--dry-run")
+		command(t, n, "would drop 2,000 messages", "subscription", "purge", sub.Name(), "--dry-run")
+		command(t, n, "would drop message", "subscription", "skip", sub.Name(), fmt.Sprint(eleventh.Seq), "--dry-run")
 		command(t, n, "would remove", "subscription", "rm", sub.Name(), "--now", "--dry-run")
 	}
-	command(t, nodes[2], "gave up message", "subscription", "skip", sub.Name(), fmt.Sprint(eleventh.Seq))
+	command(t, nodes[2], "dropped message", "subscription", "skip", sub.Name(), fmt.Sprint(eleventh.Seq))
 	wantCounts(t, s.MustShow(nodes[1], sub.Name()), 2000, 0, 1, 1999, map[string]uint64{"operator": 1})
 
 	leader := s.LeaderOf(sub.Name())
@@ -54,7 +54,7 @@ func TestPeekSkipPurge(t *testing.T) {
 	sub.Record.MayRepeat()
 	sub.Leave()
 	leader.Kill()
-	command(t, other, "gave up 1_999 messages", "subscription", "purge", sub.Name(), "--yes")
+	command(t, other, "dropped 1,999 messages", "subscription", "purge", sub.Name(), "--yes")
 	s.Step("purged")
 	wantCounts(t, s.MustShow(other, sub.Name()), 2000, 0, 2000, 0, map[string]uint64{"operator": 2000})
 	s.Publish("later", other, orders, actor.Load{Count: 100}).Wait()
@@ -93,7 +93,7 @@ func TestPause(t *testing.T) {
 		t.Errorf("the paused subscriber got %d messages", n-100)
 	}
 	s.Step("resume the subscription")
-	command(t, others[0], "it gets its messages", "subscription", "resume", sub.Name())
+	command(t, others[0], "not paused", "subscription", "resume", sub.Name())
 	paused(false)
 	sub.CatchUp()
 	s.End()
@@ -178,7 +178,7 @@ func TestEvents(t *testing.T) {
 	}
 	s.Step("node %s, which leads, is killed", leader.Name)
 	leader.Kill()
-	command(t, others[1], "gave up 100 messages", "subscription", "purge", name, "--yes")
+	command(t, others[1], "dropped 100 messages", "subscription", "purge", name, "--yes")
 	e := next()
 	if e.Event == "limit-reached" {
 		e = next() // repeated, because the old leader died before it persisted the alarm

@@ -43,7 +43,7 @@ func TestPolicyApplyAcrossMetaFailover(t *testing.T) {
 	}
 	args := apply(before, model.Rule{Pattern: "ruled.#", Unrouted: model.UnroutedRelease, Caps: model.Limits{MaxMessages: 100}})
 	out, err := nodes[0].Command(append(args, "--dry-run")...)
-	if err != nil || !strings.Contains(out, "messages given up at once: 900") {
+	if err != nil || !strings.Contains(out, "messages dropped: 900") {
 		t.Fatalf("%v: %s", err, out)
 	}
 	if show := s.MustShow(nodes[1], sub.Name()); show.Messages != 1000 {

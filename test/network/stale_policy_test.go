@@ -68,7 +68,7 @@ func TestPartitionedRouterKeepsPolicies(t *testing.T) {
 	if e := explained(t, far); e.StaleSince == nil || e.Rule != "strict/#" {
 		t.Errorf("unexpected explanation: %+v", e)
 	}
-	if out, _ := far.Command("network", "status"); !strings.Contains(out, "has been cut off from the cluster for") {
+	if out, _ := far.Command("network", "status"); !strings.Contains(out, "has been partitioned from the cluster for") {
 		t.Errorf("unexpected network status:\n%s", out)
 	}
 	age := func() float64 {

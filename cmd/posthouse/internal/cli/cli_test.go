@@ -42,14 +42,14 @@ func freezeTime(t *testing.T) time.Time {
 	return now
 }
 
-// invocation is what follows some first words, the exit code, and what is printed.
+// invocation is a test case: arguments, the expected exit code, and strings that the output must contain.
 type invocation struct {
 	args []string
 	code int
 	want []string
 }
 
-func (i invocation) try(t *testing.T, first ...string) (stdout string) {
+func (i invocation) check(t *testing.T, first ...string) (stdout string) {
 	t.Helper()
 	code, out, stderr := run(append(first, i.args...)...)
 	if code != i.code {
@@ -57,13 +57,12 @@ func (i invocation) try(t *testing.T, first ...string) (stdout string) {
 	}
 	for _, want := range i.want {
 		if !strings.Contains(out+stderr, want) {
-			t.Errorf("%q is not in:\n%s%s", want, out, stderr)
+			t.Errorf("output lacks %q:\n%s%s", want, out, stderr)
 		}
 	}
 	return out
 }
 
-// Every command has a help text with an example, and names its flags.
 func TestEveryCommandHasHelpWithExamples(t *testing.T) {
 	var visit func(c *cobra.Command)
 	visit = func(c *cobra.Command) {
@@ -92,11 +91,11 @@ func TestBadCommandLinesAreUsageErrors(t *testing.T) {
 		"unknown in group":   {[]string{"cluster", "statsu"}, "did you mean status?"},
 		"unknown flag":       {[]string{"sub", "orders", "--durabel", "x"}, "--durabel"},
 		"no address":         {[]string{"pub"}, "accepts"},
-		"no name":            {[]string{"subscription", "why"}, "accepts 1 arg(s), received 0; it is called so: posthouse subscription why NAME"},
-		"nothing to publish": {[]string{"pub", "orders"}, "BODY, --size, --file or --lines"},
-		"two bodies":         {[]string{"pub", "orders", "x", "--size", "1KiB"}, "in one way"},
-		"nobody produces":    {[]string{"pub", "orders", "x", "--producer", ""}, "--producer: it is empty"},
-		"random producer":    {[]string{"pub", "orders", "--size", "1KiB", "--producer", "p"}, "name a body"},
+		"no name":            {[]string{"subscription", "why"}, "accepts 1 arg(s), received 0; usage: posthouse subscription why NAME"},
+		"nothing to publish": {[]string{"pub", "orders"}, "BODY, --size, --file and --lines"},
+		"two bodies":         {[]string{"pub", "orders", "x", "--size", "1KiB"}, "exactly one of"},
+		"empty producer":     {[]string{"pub", "orders", "x", "--producer", ""}, "--producer: the name is empty"},
+		"random producer":    {[]string{"pub", "orders", "--size", "1KiB", "--producer", "p"}, "pass a body"},
 		"bad output":         {[]string{"version", "--output", "xml"}, "neither text nor json"},
 		"no host":            {[]string{"cluster", "status", "--api", "http://no de"}, "write http://HOST:PORT"},
 		"bad size":           {[]string{"pub", "orders", "--size", "big"}, "not a size"},
@@ -104,7 +103,7 @@ func TestBadCommandLinesAreUsageErrors(t *testing.T) {
 		"zero limit":         {[]string{"sub", "orders", "--durable", "x", "--max-messages", "0"}, "--max-messages"},
 		"bad age":            {[]string{"sub", "orders", "--durable", "x", "--max-age", "12"}, "--max-age"},
 		"bad overflow":       {[]string{"sub", "orders", "--durable", "x", "--overflow", "drop"}, "--overflow"},
-		"limit not durable":  {[]string{"sub", "orders", "--max-messages", "5"}, "add --durable NAME"},
+		"limit not durable":  {[]string{"sub", "orders", "--max-messages", "5"}, "require --durable NAME"},
 		"snippet language":   {[]string{"sub", "orders", "--durable", "x", "--print", "cobol"}, "go, jms, python, rhea"},
 		"url for admin":      {[]string{"subscription", "purge", "x", "--yes", "--url", "amqp://other"}, "pass --api"},
 		"api for pub":        {[]string{"pub", "orders", "x", "--api", "http://other:8672"}, "pass --url"},
@@ -129,11 +128,11 @@ func TestSnippets(t *testing.T) {
 			}
 			for _, want := range []string{`"orders"`, `"billing"`, "500", "86400000", "10.0.0.1"} {
 				if !strings.Contains(out, want) {
-					t.Errorf("%s is not in:\n%s", want, out)
+					t.Errorf("output lacks %s:\n%s", want, out)
 				}
 			}
-			if language != "jms" && !strings.Contains(out, "posthouse:subscription") { // JMS can't say it
-				t.Errorf("the subscription would not have the name that was given:\n%s", out)
+			if language != "jms" && !strings.Contains(out, "posthouse:subscription") { // JMS cannot set link properties
+				t.Errorf("the snippet does not set the subscription name:\n%s", out)
 			}
 			path := filepath.Join(t.TempDir(), "snippet")
 			if err := os.WriteFile(path, []byte(out), 0o600); err != nil {
@@ -158,15 +157,15 @@ func TestSnippets(t *testing.T) {
 
 func TestURLVariableDoesNotSelectTheAdminAPI(t *testing.T) {
 	t.Setenv("POSTHOUSE_URL", "amqp://production")
-	invocation{code: ExitUsage, want: []string{"pass --api"}}.try(t, "subscription", "ls")
+	invocation{code: ExitUsage, want: []string{"pass --api"}}.check(t, "subscription", "ls")
 	url, _ := fakeAPI(t, map[string]any{"GET /v1/subscriptions": []admin.Subscription{}})
 	t.Setenv("POSTHOUSE_API", url)
-	invocation{}.try(t, "subscription", "ls")
-	invocation{code: ExitUsage, want: []string{"pass --api"}}.try(t, "subscription", "ls", "--url", "amqp://staging")
+	invocation{}.check(t, "subscription", "ls")
+	invocation{code: ExitUsage, want: []string{"pass --api"}}.check(t, "subscription", "ls", "--url", "amqp://staging")
 }
 
 func TestVersionFlag(t *testing.T) {
-	invocation{want: []string{versionLine() + "\n"}}.try(t, "--version")
+	invocation{want: []string{versionLine() + "\n"}}.check(t, "--version")
 }
 
 func TestSnippetsUseTLS(t *testing.T) {
@@ -176,7 +175,7 @@ func TestSnippetsUseTLS(t *testing.T) {
 		"python": {`"amqps://node", ssl_domain=tls`, `set_trusted_ca_db("ca.crt")`, "VERIFY_PEER_NAME"},
 		"rhea":   {"port: 5671", "transport: 'tls'", `readFileSync("ca.crt")`},
 	} {
-		invocation{want: want}.try(t, "sub", "orders", "--durable", "billing", "--print", language,
+		invocation{want: want}.check(t, "sub", "orders", "--durable", "billing", "--print", language,
 			"--url", "amqps://node", "--tls-ca", "ca.crt", "--tls-cert", "me.crt", "--tls-key", "me.key")
 	}
 }
@@ -200,41 +199,41 @@ func TestBodiesArePrintedAsText(t *testing.T) {
 	}
 }
 
-// A small API: what is asked of it and what it answers.
-func fakeAPI(t *testing.T, answers map[string]any) (string, *[]string) {
+// fakeAPI serves fixed responses, keyed by "METHOD URI". It returns its URL and the requests that it has received.
+func fakeAPI(t *testing.T, responses map[string]any) (string, *[]string) {
 	t.Helper()
-	var asked []string
+	var requests []string
 	var mu sync.Mutex
 	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		key := r.Method + " " + r.URL.RequestURI()
 		mu.Lock()
-		asked = append(asked, key)
+		requests = append(requests, key)
 		mu.Unlock()
-		answer, ok := answers[key]
+		response, ok := responses[key]
 		if !ok {
 			w.WriteHeader(http.StatusNotFound)
-			answer = admin.Error{Condition: "amqp:not-found", Message: "no subscription of that name"}
+			response = admin.Error{Condition: "amqp:not-found", Message: "no subscription of that name"}
 		}
-		json.NewEncoder(w).Encode(answer)
+		json.NewEncoder(w).Encode(response)
 	}))
 	t.Cleanup(s.Close)
-	return s.URL, &asked
+	return s.URL, &requests
 }
 
 func TestSubscriptionCommands(t *testing.T) {
 	s := admin.Subscription{ID: 7, Name: "billing", Owner: "anonymous", Address: "orders", State: "active", Messages: 123456, Bytes: 3 << 20,
 		Enqueued: 200000, Acknowledged: 76000, Dropped: 544, Causes: map[string]uint64{"max-messages": 544}, Limits: admin.Limits{MaxMessages: 200000, MaxAge: "7d"}}
-	s.BlockedReasons = []admin.BlockedReason{{Reason: "poison", Text: "message 7 has failed 9 times"}, {Reason: "no-link", Text: "nobody is attached"}}
+	s.BlockedReasons = []admin.BlockedReason{{Reason: "poison", Text: "message 7 has failed 9 times"}, {Reason: "no-link", Text: "no subscriber is attached"}}
 	passed, open := s, s
 	passed.PartitionLoss = &admin.PartitionLoss{AtMost: 1200, Unreported: 200}
 	open.PartitionLoss = &admin.PartitionLoss{AtMost: 1200, PendingNodes: 1}
-	url, asked := fakeAPI(t, map[string]any{
+	url, requests := fakeAPI(t, map[string]any{
 		"GET /v1/subscriptions":                      []admin.Subscription{s, passed, open},
 		"GET /v1/subscriptions/a%2Fb?owner=bob":      s,
 		"GET /v1/subscriptions/passed":               passed,
 		"GET /v1/subscriptions/open":                 open,
 		"PATCH /v1/subscriptions/billing":            s,
-		"GET /v1/subscriptions/billing/why":          admin.Diagnosis{Name: "billing", Text: "nobody is attached; and more"},
+		"GET /v1/subscriptions/billing/why":          admin.Diagnosis{Name: "billing", Text: "no subscriber is attached; and more"},
 		"POST /v1/subscriptions":                     s,
 		"DELETE /v1/subscriptions/billing?owner=bob": s,
 		"PATCH /v1/subscriptions/billing?dry-run=true&owner=bob": admin.LimitsPreview{Name: "billing", Before: s.Limits, After: admin.Limits{MaxMessages: 5},
@@ -243,25 +242,25 @@ func TestSubscriptionCommands(t *testing.T) {
 		"POST /v1/subscriptions/billing/resume?owner=bob": s,
 	})
 	for name, test := range map[string]invocation{
-		"ls":        {[]string{"ls"}, 0, []string{"NAME     OWNER      ADDRESS", "billing  anonymous  orders", "123_456", "3MiB", "544  ", "544 + at most 1_200  ", "544 + unknown  ", "poison,no-link\n"}},
-		"show":      {[]string{"show", "a/b", "--owner", "bob"}, 0, []string{"200_000 = confirmed 76_000 + given up 544 + backlog 123_456", "max-messages: 544", "why nothing flows  message 7 has failed 9 times\n", "nobody is attached\n"}},
-		"why":       {[]string{"why", "billing"}, 0, []string{"billing: nobody is attached; and more\n"}},
-		"passed by": {[]string{"show", "passed"}, 0, []string{"at most 1_200 messages, at nodes that were cut off when it was made; 200 not yet heard of"}},
-		"unknown":   {[]string{"show", "open"}, 0, []string{"at most 1_200 messages", "; how many at 1 node more is not known; one that was killed never says"}},
+		"ls":        {[]string{"ls"}, 0, []string{"NAME     OWNER      ADDRESS", "billing  anonymous  orders", "123,456", "3MiB", "544  ", "544 + at most 1,200  ", "544 + unknown  ", "poison,no-link\n"}},
+		"show":      {[]string{"show", "a/b", "--owner", "bob"}, 0, []string{"200,000 = acknowledged 76,000 + dropped 544 + backlog 123,456", "max-messages: 544", "blocked         message 7 has failed 9 times\n", "no subscriber is attached\n"}},
+		"why":       {[]string{"why", "billing"}, 0, []string{"billing: no subscriber is attached; and more\n"}},
+		"passed by": {[]string{"show", "passed"}, 0, []string{"at most 1,200 messages, at nodes that were partitioned when it was created; 200 not yet reported"}},
+		"unknown":   {[]string{"show", "open"}, 0, []string{"at most 1,200 messages", "; an unknown number at 1 node that crashed or are still partitioned"}},
 		"set":       {[]string{"set", "billing", "--max-messages", "5", "--yes"}, 0, []string{"billing on orders"}},
-		"set drops": {[]string{"set", "billing", "--owner", "bob", "--max-messages", "5"}, ExitUsage, []string{"drops 123_458 messages", "pass --yes"}},
+		"set drops": {[]string{"set", "billing", "--owner", "bob", "--max-messages", "5"}, ExitUsage, []string{"drops 123,458 messages", "pass --yes"}},
 		"set ends":  {[]string{"set", "billing", "--expires-after", "30d"}, ExitUsage, []string{"removes billing", "pass --yes"}},
-		"dry run":   {[]string{"set", "billing", "--owner", "bob", "--max-messages", "5", "--dry-run"}, 0, []string{"max-messages 200_000", "then         max-messages 5,", "give up  123_451 messages, 3MiB: max-messages", "7 messages, 700B: limit-in-flight"}},
-		"would end": {[]string{"set", "billing", "--expires-after", "30d", "--dry-run"}, 0, []string{"removed at once: nobody has been attached for 30d"}},
-		"resume":    {[]string{"resume", "billing", "--owner", "bob"}, 0, []string{"billing: it gets its messages"}},
+		"dry run":   {[]string{"set", "billing", "--owner", "bob", "--max-messages", "5", "--dry-run"}, 0, []string{"max-messages 200,000", "new limits      max-messages 5,", "would drop      123,451 messages, 3MiB: max-messages", "7 messages, 700B: limit-in-flight"}},
+		"would end": {[]string{"set", "billing", "--expires-after", "30d", "--dry-run"}, 0, []string{"which has had no subscriber for 30d"}},
+		"resume":    {[]string{"resume", "billing", "--owner", "bob"}, 0, []string{"billing: not paused"}},
 		"create":    {[]string{"create", "billing", "orders", "--max-bytes", "1GiB"}, 0, []string{"billing on orders"}},
-		"rm":        {[]string{"rm", "billing", "--owner", "bob"}, 0, []string{"removed billing on orders; its backlog was 123_456 messages"}},
+		"rm":        {[]string{"rm", "billing", "--owner", "bob"}, 0, []string{"removed billing on orders; its backlog was 123,456 messages"}},
 		"missing":   {[]string{"show", "nobody"}, ExitFailed, []string{"no subscription of that name"}},
 	} {
-		t.Run(name, func(t *testing.T) { test.try(t, "subscription", "--api", url) })
+		t.Run(name, func(t *testing.T) { test.check(t, "subscription", "--api", url) })
 	}
-	if len(*asked) != 14 {
-		t.Errorf("asked %v", *asked)
+	if len(*requests) != 14 {
+		t.Errorf("got requests %v, want 14", *requests)
 	}
 	code, out, _ := run("subscription", "ls", "--output", "json", "--api", url)
 	var all []admin.Subscription
@@ -280,7 +279,7 @@ func TestClusterStatusFailsWithoutALeader(t *testing.T) {
 	}
 }
 
-func TestNoNodeThere(t *testing.T) {
+func TestUnreachableNode(t *testing.T) {
 	code, _, stderr := run("subscription", "ls", "--api", "http://127.0.0.1:1")
 	if code != ExitFailed || !strings.Contains(stderr, "is it running?") {
 		t.Errorf("exit %d: %s", code, stderr)
@@ -292,14 +291,14 @@ func TestNoNodeThere(t *testing.T) {
 }
 
 func TestThousands(t *testing.T) {
-	for n, want := range map[int]string{0: "0", 999: "999", 1000: "1_000", 1234567: "1_234_567"} {
+	for n, want := range map[int]string{0: "0", 999: "999", 1000: "1,000", 1234567: "1,234,567"} {
 		if got := thousands(n); got != want {
 			t.Errorf("thousands(%d) = %s", n, got)
 		}
 	}
 }
 
-// A name with characters that mean something in a URL or a string, and an address of IPv6, make a snippet that still means them.
+// Snippets must escape special characters in names, and bracket IPv6 addresses.
 func TestSnippetsEscape(t *testing.T) {
 	for language, want := range map[string]string{
 		"jms":    `new JmsConnectionFactory("amqp://[::1]:5672?jms.clientID=a%22b%20c%26d")`,
@@ -319,10 +318,10 @@ func TestSnippetsEscape(t *testing.T) {
 
 func TestGapsArePrinted(t *testing.T) {
 	for want, g := range map[string]amqpclient.GapAnnotation{
-		"-- 1_500 messages before this one were given up: max-age\n": {Messages: 1500, Causes: map[string]uint64{"max-age": 1500}},
-		"-- 2 messages before this one were given up: max-age\n-- at most 3 messages have passed the subscription by, at nodes that were cut off when it was made\n": {
+		"-- 1,500 messages before this one were dropped: max-age\n": {Messages: 1500, Causes: map[string]uint64{"max-age": 1500}},
+		"-- 2 messages before this one were dropped: max-age\n-- at most 3 messages bypassed the subscription at nodes that were partitioned when it was created\n": {
 			Messages: 5, Causes: map[string]uint64{"max-age": 2, "partitioned": 3}},
-		"-- how many messages have passed it by at 1 node, cut off as well, is not known; one that was killed never says\n": {IsolatedUnknown: 1},
+		"-- an unknown number of messages bypassed the subscription at 1 node that crashed or are still partitioned\n": {IsolatedUnknown: 1},
 	} {
 		var b strings.Builder
 		if printGap(&b, &g); b.String() != want {
@@ -331,12 +330,11 @@ func TestGapsArePrinted(t *testing.T) {
 	}
 }
 
-// What a node says is printed as it says it.
-func TestErrorsOfANode(t *testing.T) {
-	said := &goamqp.Error{Condition: "amqp:connection:forced", Description: "closed by an operator"}
+func TestErrorText(t *testing.T) {
+	amqpErr := &goamqp.Error{Condition: "amqp:connection:forced", Description: "closed by an operator"}
 	for want, err := range map[string]error{
-		"receive: amqp:connection:forced: closed by an operator":           fmt.Errorf("receive: %w", &goamqp.ConnError{RemoteErr: said}),
-		"attach to x: amqp:connection:forced: closed by an operator (why)": fmt.Errorf("attach to x: %w (why)", &goamqp.LinkError{RemoteErr: said}),
+		"receive: amqp:connection:forced: closed by an operator":           fmt.Errorf("receive: %w", &goamqp.ConnError{RemoteErr: amqpErr}),
+		"attach to x: amqp:connection:forced: closed by an operator (why)": fmt.Errorf("attach to x: %w (why)", &goamqp.LinkError{RemoteErr: amqpErr}),
 		"amqp:not-found": &goamqp.Error{Condition: "amqp:not-found"},
 		"rejected":       errors.New("rejected"),
 	} {

@@ -32,14 +32,14 @@ func TestConnectionCommands(t *testing.T) {
 		"DELETE /v1/connections/my%2Fnode/2":         plain,
 	})
 	for name, test := range map[string]invocation{
-		"ls":          {[]string{"connection", "ls", "--rate", "0"}, 0, []string{"ID    USER       CONTAINER", `a/17  alice      bill\x1b[31ming  10.0.0.9:5  TLS 1.3  EXTERNAL  1m30s  1`, "1_234", "3MiB", "b/1   anonymous  x                10.0.0.8:5  none     none"}},
+		"ls":          {[]string{"connection", "ls", "--rate", "0"}, 0, []string{"ID    USER       CONTAINER", `a/17  alice      bill\x1b[31ming  10.0.0.9:5  TLS 1.3  EXTERNAL  1m30s  1`, "1,234", "3MiB", "b/1   anonymous  x                10.0.0.8:5  none     none"}},
 		"limited":     {[]string{"connection", "ls", "--user", "alice", "--limit", "1", "--rate", "0", "--output", "table"}, 0, []string{"a/17"}},
-		"unreachable": {[]string{"connection", "ls", "--node", "c"}, ExitFailed, []string{"node c could not be asked", "no path"}},
-		"show":        {[]string{"connection", "show", "a/17"}, 0, []string{"a/17 of alice\n", `  container-id         bill\x1b[31ming`, "1m of the client, none of the node", "1_234 frames, 3MiB, 9 deliveries, 0 of them unsettled", "for 1m30s: the client gives no credit", "(any)"}},
-		"links":       {[]string{"link", "ls", "--address", "orders", "--rate", "1ms"}, 0, []string{"subscriber  orders   billing", "mixed, first", "5_000", "310", "4_711", "0/s", "(any)", "1_000"}},
+		"unreachable": {[]string{"connection", "ls", "--node", "c"}, ExitFailed, []string{"node c is unreachable", "no path"}},
+		"show":        {[]string{"connection", "show", "a/17"}, 0, []string{"connection a/17, user alice\n", `  container-id     bill\x1b[31ming`, "1m for the client, none for the node", "1,234 frames, 3MiB, 9 deliveries, 0 unsettled", "for 1m30s: the client gives no credit", "(any)"}},
+		"links":       {[]string{"link", "ls", "--address", "orders", "--rate", "1ms"}, 0, []string{"subscriber  orders   billing", "mixed, first", "5,000", "310", "4,711", "0/s", "(any)", "1,000"}},
 		"stalled":     {[]string{"link", "ls", "--address", "orders", "--stalled", "--rate", "0"}, 0, []string{"billing"}},
-		"close":       {[]string{"connection", "close", "a/17", "--reason", "go away"}, 0, []string{`closed a/17 of alice, container bill\x1b[31ming, from 10.0.0.9:5`}},
-		"odd node":    {[]string{"connection", "close", "my/node/2"}, 0, []string{"closed b/1"}},
+		"close":       {[]string{"connection", "close", "a/17", "--reason", "go away"}, 0, []string{`closed connection a/17 (user alice, container bill\x1b[31ming, from 10.0.0.9:5)`}},
+		"odd node":    {[]string{"connection", "close", "my/node/2"}, 0, []string{"closed connection b/1"}},
 		"no id":       {[]string{"connection", "show", "a17"}, ExitUsage, []string{"NODE/NUMBER"}},
 		"bad limit":   {[]string{"link", "ls", "--limit", "-1"}, ExitUsage, []string{"--limit"}},
 		"bad rate":    {[]string{"link", "ls", "--rate", "-1s"}, ExitUsage, []string{"--rate"}},
@@ -47,9 +47,9 @@ func TestConnectionCommands(t *testing.T) {
 		"bad trace":   {[]string{"pub", "orders", "x", "--trace", "everything"}, ExitUsage, []string{"--trace"}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			out := test.try(t, "--api", url)
+			out := test.check(t, "--api", url)
 			if name == "stalled" && strings.Contains(out, "(any)") {
-				t.Errorf("a link that moves is listed:\n%s", out)
+				t.Errorf("--stalled lists an active link:\n%s", out)
 			}
 		})
 	}
@@ -62,7 +62,7 @@ func TestConnectionCommands(t *testing.T) {
 	}
 }
 
-// A trace is printed line by line until it has enough, or the connection is over; what the node can't go on with fails.
+// A trace is printed line by line until it has enough, or the connection has closed; what the node can't go on with fails.
 func TestTraceCommand(t *testing.T) {
 	at := time.Now()
 	line := func(f admin.Frame) string {
@@ -75,9 +75,9 @@ func TestTraceCommand(t *testing.T) {
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch r.URL.Path {
 		case "/v1/connections/a/1/trace":
-			fmt.Fprint(w, transfer, flow, line(admin.Frame{Time: at, Ended: "the connection is over"}))
+			fmt.Fprint(w, transfer, flow, line(admin.Frame{Time: at, Ended: "the connection has closed"}))
 		case "/v1/connections/a/2/trace":
-			fmt.Fprint(w, transfer, line(admin.Frame{Time: at, Error: "node a can't be asked now"}))
+			fmt.Fprint(w, transfer, line(admin.Frame{Time: at, Error: "node a is unreachable"}))
 		case "/v1/connections/a/3/trace":
 			fmt.Fprint(w, transfer)
 		case "/v1/connections/a/4/trace":
@@ -100,12 +100,12 @@ func TestTraceCommand(t *testing.T) {
 		code     int
 		out, err string
 	}{
-		"whole":    {[]string{"a/1", "--payload"}, 0, first + at.Local().Format("15:04:05.000000") + " node     0 flow x=1\n", "-- 1_200 frames are left out here: more went by than could be told\n-- the connection is over\n"},
-		"count":    {[]string{"a/1", "--count", "1"}, 0, first, ""},
-		"failed":   {[]string{"a/2"}, ExitFailed, first, "posthouse: node a can't be asked now\n"},
-		"cut off":  {[]string{"a/3"}, ExitFailed, first, "posthouse: the node at " + server.URL + " has ended the trace: EOF\n"},
-		"duration": {[]string{"a/4", "--duration", "1s"}, 0, first, ""},
-		"json":     {[]string{"a/1", "--count", "1", "--output", "json"}, 0, transfer, ""},
+		"whole":     {[]string{"a/1", "--payload"}, 0, first + at.Local().Format("15:04:05.000000") + " node     0 flow x=1\n", "-- 1,200 frames skipped: they arrived too fast\n-- the connection has closed\n"},
+		"count":     {[]string{"a/1", "--count", "1"}, 0, first, ""},
+		"failed":    {[]string{"a/2"}, ExitFailed, first, "posthouse: node a is unreachable\n"},
+		"truncated": {[]string{"a/3"}, ExitFailed, first, "posthouse: the node at " + server.URL + " ended the trace: EOF\n"},
+		"duration":  {[]string{"a/4", "--duration", "1s"}, 0, first, ""},
+		"json":      {[]string{"a/1", "--count", "1", "--output", "json"}, 0, transfer, ""},
 	} {
 		t.Run(name, func(t *testing.T) {
 			code, out, stderr := run(append([]string{"connection", "trace", "--api", server.URL}, test.args...)...)

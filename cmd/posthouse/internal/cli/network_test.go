@@ -10,46 +10,45 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-func TestTwoEdgesOfOneNameAreShown(t *testing.T) {
+func TestDuplicateEdgesAreShown(t *testing.T) {
 	var out strings.Builder
 	if err := printNetwork(&out, &admin.Network{Nodes: []admin.NetworkNode{{Name: "a"}, {Name: "b"}}, DuplicateEdges: map[string][]string{"till-7": {"a", "b"}}}); err != nil {
 		t.Fatal(err)
 	}
-	if !strings.Contains(out.String(), "edge till-7 is below a and b at once") {
-		t.Errorf("it shows\n%s", &out)
+	if !strings.Contains(out.String(), "edge till-7 is connected to both a and b") {
+		t.Errorf("got\n%s", &out)
 	}
 }
 
-func TestWhoIsAwayIsNamed(t *testing.T) {
+func TestUnreachableNodesAreNamed(t *testing.T) {
 	n := admin.Network{Node: "a", Nodes: []admin.NetworkNode{{Name: "a", Connected: true}, {Name: "b"}, {Name: "c", Connected: true}}}
-	if err := unreachableError(&n); err == nil || err.Error() != "node b can't be reached from node a" {
+	if err := unreachableError(&n); err == nil || err.Error() != "node b is unreachable from node a" {
 		t.Errorf("%v", err)
 	}
 	n.Nodes[2].Connected = false
-	if err := unreachableError(&n); err == nil || err.Error() != "2 nodes can't be reached from node a: b, c" {
+	if err := unreachableError(&n); err == nil || err.Error() != "2 nodes are unreachable from node a: b, c" {
 		t.Errorf("%v", err)
 	}
 }
 
-// An address is kept by a shard that nobody leads: that is said, by both commands.
-func TestAShardWithoutALeaderOnTheWay(t *testing.T) {
+func TestPathsShowLeaderlessShard(t *testing.T) {
 	p := admin.NetworkPaths{Address: "orders", From: "a", Distribution: "multicast", Store: &admin.StorePath{Shard: 1}}
 	for name, show := range map[string]func(*strings.Builder) error{
 		"paths": func(out *strings.Builder) error { return printPaths(out, &p) },
 		"trace": func(out *strings.Builder) error { return printTrace(out, &admin.NetworkTrace{NetworkPaths: p}) },
 	} {
 		var out strings.Builder
-		if err := show(&out); err != nil || !strings.Contains(out.String(), "nobody now") || !strings.Contains(out.String(), "no way") {
+		if err := show(&out); err != nil || !strings.Contains(out.String(), "(no leader)") || !strings.Contains(out.String(), "no route") {
 			t.Errorf("%s shows\n%s%v", name, &out, err)
 		}
 	}
 }
 
-// A node's API is found by its address alone, as it stands in the node's log and configuration.
+// --api accepts a bare HOST:PORT, as it appears in a node's log and configuration.
 func TestAPIWithoutAScheme(t *testing.T) {
 	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path != admin.PathNetwork {
-			t.Errorf("asked for %s", r.URL.Path)
+			t.Errorf("unexpected request for %s", r.URL.Path)
 		}
 		io.WriteString(w, `{"id": "orders", "node": "a"}`)
 	}))

@@ -14,22 +14,22 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// trafficAPI answers as a network through which more goes with each look, two seconds apart by its nodes' clocks.
+// trafficAPI serves traffic counters that grow with each request, in samples two seconds apart.
 func trafficAPI(t *testing.T) string {
-	var looks atomic.Uint64
+	var samples atomic.Uint64
 	began := time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
 	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path != admin.PathTraffic {
-			t.Errorf("%s is asked for", r.URL.Path)
+			t.Errorf("unexpected request for %s", r.URL.Path)
 		}
-		n := looks.Add(1)
+		n := samples.Add(1)
 		at := began.Add(time.Duration(n) * 2 * time.Second)
 		flow := func(each uint64) admin.Flow { return admin.Flow{Messages: 1000 + n*each*2, Bytes: 1000 + n*each*2<<10} }
 		a := admin.NodeTraffic{Node: "a", Started: began, At: at, Connections: 3, Links: 5, In: flow(500), Out: flow(7), To: map[string]admin.Flow{"b": flow(70), "c": flow(1)},
 			Addresses: []admin.AddressTraffic{{Address: "jobs", Subscribers: 1, Out: 1 << 20}, {Address: "news", Publishers: 2, In: 1000 + 1000*n}}}
 		b := admin.NodeTraffic{Node: "b", Started: began, At: at, To: map[string]admin.Flow{"a": flow(90)}, Addresses: []admin.AddressTraffic{{Address: "news", Subscribers: 4, Out: 600 * n}}}
-		again := admin.NodeTraffic{Node: "c", Started: at, At: at, In: flow(3)} // it starts anew each time
-		json.NewEncoder(w).Encode(admin.NetworkTraffic{ID: "orders", Node: "a", Nodes: []admin.NodeTraffic{a, b, again}, Unreachable: []admin.Unreachable{{Node: "d", Error: "no way"}}})
+		restarted := admin.NodeTraffic{Node: "c", Started: at, At: at, In: flow(3)} // restarts before every sample
+		json.NewEncoder(w).Encode(admin.NetworkTraffic{ID: "orders", Node: "a", Nodes: []admin.NodeTraffic{a, b, restarted}, Unreachable: []admin.Unreachable{{Node: "d", Error: "no route"}}})
 	}))
 	t.Cleanup(s.Close)
 	return s.URL
@@ -37,7 +37,7 @@ func trafficAPI(t *testing.T) string {
 
 func TestNetworkTop(t *testing.T) {
 	code, out, stderr := run("network", "top", "--count", "2", "--interval", "1ms", "--api", trafficAPI(t))
-	if code != ExitFailed || !strings.Contains(stderr, "node d could not be asked") {
+	if code != ExitFailed || !strings.Contains(stderr, "node d is unreachable") {
 		t.Errorf("exit %d: %s", code, stderr)
 	}
 	picture := []string{"network orders, seen from node a", "MSG IN", "a  ", "3", "5", "500", "7", "500KiB", "7KiB", "c", "d", "down", "FROM", "b", "a", "90", "90KiB", "a", "b", "70", "a", "c", "ADDRESS", "news", "2", "4", "500", "300"}
@@ -52,7 +52,7 @@ func TestNetworkTop(t *testing.T) {
 	}
 }
 
-func TestNetworkTopForScripts(t *testing.T) {
+func TestNetworkTopJSON(t *testing.T) {
 	_, out, stderr := run("network", "top", "--count", "3", "--interval", "1ms", "--output", "json", "--api", trafficAPI(t))
 	lines := strings.Split(strings.TrimSpace(out), "\n")
 	if len(lines) != 3 {
@@ -77,7 +77,7 @@ func TestNetworkTopForScripts(t *testing.T) {
 	}
 }
 
-// However much there is, and however small the terminal, it fits.
+// The view fits the terminal regardless of the amount of data.
 func TestNetworkTopFits(t *testing.T) {
 	r := &networkRates{ID: strings.Repeat("orders", 20)}
 	for i := range 30 {
@@ -88,10 +88,10 @@ func TestNetworkTopFits(t *testing.T) {
 	for _, height := range []int{1, 2, 10, 33, 40, 50, 200} {
 		lines := r.lines(60, height)
 		if len(lines) > height || height == 200 && len(lines) != 97 {
-			t.Errorf("%d lines on %d", len(lines), height)
+			t.Errorf("got %d lines for height %d", len(lines), height)
 		}
 		for _, line := range lines {
-			if n := utf8.RuneCountInString(line); n > 70 { // numbers are not cut
+			if n := utf8.RuneCountInString(line); n > 70 { // numbers are never truncated
 				t.Errorf("a line has %d columns: %s", n, line)
 			}
 		}

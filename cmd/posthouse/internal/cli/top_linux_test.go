@@ -12,21 +12,21 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// terminal is a pseudo-terminal: what a program has, and what a person sees and types.
+// terminal is a pseudo-terminal, with the program's end and the user's end.
 type terminal struct {
-	program, person *os.File
-	mu              sync.Mutex
-	seen            strings.Builder
+	program, user *os.File
+	mu            sync.Mutex
+	seen          strings.Builder
 }
 
 func newTerminal(t *testing.T, width, height uint16) *terminal {
 	t.Helper()
-	person, err := os.OpenFile("/dev/ptmx", os.O_RDWR, 0)
+	user, err := os.OpenFile("/dev/ptmx", os.O_RDWR, 0)
 	if err != nil {
 		t.Skip(err)
 	}
-	t.Cleanup(func() { person.Close() })
-	fd := int(person.Fd())
+	t.Cleanup(func() { user.Close() })
+	fd := int(user.Fd())
 	if err := unix.IoctlSetPointerInt(fd, unix.TIOCSPTLCK, 0); err != nil {
 		t.Fatal(err)
 	}
@@ -42,11 +42,11 @@ func newTerminal(t *testing.T, width, height uint16) *terminal {
 		t.Skip(err)
 	}
 	t.Cleanup(func() { program.Close() })
-	x := &terminal{program: program, person: person}
+	x := &terminal{program: program, user: user}
 	go func() {
 		b := make([]byte, 4096)
 		for {
-			n, err := person.Read(b)
+			n, err := user.Read(b)
 			if err != nil {
 				return
 			}
@@ -58,7 +58,7 @@ func newTerminal(t *testing.T, width, height uint16) *terminal {
 	return x
 }
 
-// await waits until something was drawn.
+// await waits until the output contains what, and returns the output.
 func (x *terminal) await(t *testing.T, what string) string {
 	t.Helper()
 	for end := time.Now().Add(30 * time.Second); ; time.Sleep(time.Millisecond) {
@@ -74,7 +74,7 @@ func (x *terminal) await(t *testing.T, what string) string {
 	}
 }
 
-// top draws again and again, as high as the terminal is, and leaves it as it was.
+// top redraws within the terminal's height, and restores the terminal on exit.
 func TestTopOnATerminal(t *testing.T) {
 	for _, key := range []string{"q", "\x03"} {
 		x := newTerminal(t, 100, 24)
@@ -96,7 +96,7 @@ func TestTopOnATerminal(t *testing.T) {
 				t.Fatalf("%d lines on a terminal with 24: %q", n+1, picture)
 			}
 		}
-		if _, err := x.person.WriteString(key); err != nil {
+		if _, err := x.user.WriteString(key); err != nil {
 			t.Fatal(err)
 		}
 		if code := <-ended; code != 0 {
@@ -122,7 +122,7 @@ func TestNetworkTopOnATerminal(t *testing.T) {
 		ended <- Main(t.Context(), root, []string{"network", "top", "--interval", "1ms", "--api", url}, os.Stderr)
 	}()
 	x.await(t, "news")
-	if _, err := x.person.WriteString("q"); err != nil {
+	if _, err := x.user.WriteString("q"); err != nil {
 		t.Fatal(err)
 	}
 	if code := <-ended; code != 0 {

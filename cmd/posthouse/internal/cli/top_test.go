@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// topAPI answers as a cluster in trouble, with more of all than there is room for, and names that are too long.
+// topAPI serves a degraded cluster with more rows and longer names than fit. The request named by without fails.
 func topAPI(t *testing.T, without string) string {
 	cluster := admin.Cluster{ID: "0c5b1f0a-23a9-4e3c-9d41-58f0d1f6a001", Node: "post-1", Nodes: []admin.Member{
 		{Name: "post-1", Connected: true, Live: true, FreeDisk: 107 << 30, Disk: "ok", LeaderCount: 9},
@@ -39,14 +39,14 @@ func topAPI(t *testing.T, without string) string {
 	return url
 }
 
-// wantOrder fails unless the words are in a text, one after the other.
+// wantOrder fails unless text contains the words in order.
 func wantOrder(t *testing.T, text string, words ...string) {
 	t.Helper()
 	rest := text
 	for _, word := range words {
 		i := strings.Index(rest, word)
 		if i < 0 {
-			t.Fatalf("%q is missing, or not there, in\n%s", word, text)
+			t.Fatalf("%q is missing or out of order in\n%s", word, text)
 		}
 		rest = rest[i+len(word):]
 	}
@@ -57,8 +57,8 @@ func TestTopOnce(t *testing.T) {
 	if code != 0 {
 		t.Fatalf("exit %d: %s", code, stderr)
 	}
-	wantOrder(t, out, "seen from node post-1", "NODE", "post-1", "107GiB", "post-2", "low", "post-3", "down", "shard 0 post-1 -1_234 1 down", "shard 8 NO LEADER",
-		"SUBSCRIPTION", "billing-8-", "now", "1_234_567", "billing-7-", "in 13m42s", `big\x1b[2J`, "100%", "old", "99%", "billing-59-", "98%", "no-credit", "billing-58-", "96%", "post-2/19", "1h", "longer", "post-2/18", "the clie", "post-1/17")
+	wantOrder(t, out, "seen from node post-1", "NODE", "post-1", "107GiB", "post-2", "low", "post-3", "down", "shard 0 post-1 -1,234 1 down", "shard 8 NO LEADER",
+		"SUBSCRIPTION", "billing-8-", "now", "1,234,567", "billing-7-", "in 13m42s", `big\x1b[2J`, "100%", "old", "99%", "billing-59-", "98%", "no-credit", "billing-58-", "96%", "post-2/19", "1h", "longer", "post-2/18", "the clie", "post-1/17")
 	lines := strings.Split(strings.TrimSuffix(out, "\n"), "\n")
 	for _, line := range lines {
 		if n := utf8.RuneCountInString(line); n > 80 {
@@ -73,11 +73,11 @@ func TestTopOnce(t *testing.T) {
 	}
 }
 
-// What has no answer hides nothing else: top is looked at when a part of the cluster is away.
+// A part that is unavailable does not hide the others.
 func TestTopWithoutAPart(t *testing.T) {
 	for missing, want := range map[string][]string{
 		"GET /v1/subscriptions": {"subscriptions: no subscription of that name", "post-2", "SUBSCRIPTION", "post-2/19"},
-		"GET /v1/cluster":       {"the cluster: ", "billing-59", "post-2/19"},
+		"GET /v1/cluster":       {"cluster: ", "billing-59", "post-2/19"},
 		"GET /v1/links":         {"links: ", "post-2", "billing-59"},
 	} {
 		code, out, stderr := run("top", "--once", "--api", topAPI(t, missing))
@@ -88,7 +88,7 @@ func TestTopWithoutAPart(t *testing.T) {
 	}
 }
 
-func TestTopForScripts(t *testing.T) {
+func TestTopJSON(t *testing.T) {
 	code, out, stderr := run("top", "--once", "--output", "json", "--api", topAPI(t, ""))
 	var all struct {
 		Cluster       admin.Cluster
@@ -99,7 +99,7 @@ func TestTopForScripts(t *testing.T) {
 		t.Errorf("exit %d, %v: %s%s", code, err, stderr, out)
 	}
 	if code, _, stderr := run("top", "--api", topAPI(t, "")); code != ExitUsage || !strings.Contains(stderr, "--once") {
-		t.Errorf("to what is no terminal: exit %d: %s", code, stderr)
+		t.Errorf("without a terminal: exit %d: %s", code, stderr)
 	}
 	if code, _, stderr := run("top", "--once", "--interval", "0s"); code != ExitUsage || !strings.Contains(stderr, "--interval") {
 		t.Errorf("exit %d: %s", code, stderr)

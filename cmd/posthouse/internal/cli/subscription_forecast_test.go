@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Who loses something next stands first, and so does who has been away longest; the others are not shown.
+// --risk and --idle filter the subscriptions and list the most urgent first.
 func TestRiskAndIdleness(t *testing.T) {
 	now := time.Now()
 	ago := func(d time.Duration) *time.Time {
@@ -32,7 +32,7 @@ func TestRiskAndIdleness(t *testing.T) {
 	if err := printRisk(&b, atRisk(all())); err != nil {
 		t.Fatal(err)
 	}
-	if got := strings.Join(shown(b.String()), " "); got != "full soon later" || !strings.Contains(b.String(), "in 9m0s") || !strings.Contains(b.String(), "1_235") || !strings.Contains(b.String(), "0.25") {
+	if got := strings.Join(shown(b.String()), " "); got != "full soon later" || !strings.Contains(b.String(), "in 9m0s") || !strings.Contains(b.String(), "1,235") || !strings.Contains(b.String(), "0.25") {
 		t.Errorf("%s\n%s", got, b.String())
 	}
 	b.Reset()

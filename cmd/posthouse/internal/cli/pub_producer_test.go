@@ -13,8 +13,8 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// The ids of a command are the same each time that it is run, and others where it is another.
-func TestMessageIDsAreOfTheCommand(t *testing.T) {
+// A rerun produces the same message IDs, and different content produces different ones.
+func TestMessageIDsAreDeterministic(t *testing.T) {
 	ids := func(p *pub, lines string) (all []any) {
 		t.Helper()
 		p.common, p.producer, p.lines, p.from = &common{}, "p", true, 1
@@ -51,38 +51,39 @@ func TestMessageIDsAreOfTheCommand(t *testing.T) {
 	}
 }
 
-// A link that is lost while messages are sent again loses none of those that were not sent yet: the second takes 3 of 100, and the third all.
-func TestALinkIsLostWhileMessagesAreSentAgain(t *testing.T) {
-	url, got := moody(t, mood{takes: 100}, mood{takes: 3}, mood{takes: 1000, accepts: true})
+// Losing the link while resending loses no message. The second connection takes 3 of 100 messages, and the third takes
+// all.
+func TestLinkLostWhileResending(t *testing.T) {
+	url, got := scriptedNode(t, connScript{credit: 100}, connScript{credit: 3}, connScript{credit: 1000, accepts: true})
 	code, out, stderr := run("pub", "orders", "x", "--count", "120", "--producer", "p", "--url", url)
 	if ids := got(); code != 0 || len(ids) != 120 || !strings.Contains(out, "120 accepted, 0 refused, 0 unknown") {
 		t.Errorf("exit %d, %d messages were accepted: %s%s", code, len(ids), out, stderr)
 	}
 }
 
-// A message that got no credit is sent, too, if the link goes on after that with what has no outcome.
-func TestAMessageWithoutCreditWaitsItsTurn(t *testing.T) {
-	url, got := moody(t, mood{takes: 5, lingers: 1500 * time.Millisecond}, mood{takes: 1000, accepts: true})
+// A message that got no credit is sent after the resent ones.
+func TestMessageWithoutCreditIsSentLater(t *testing.T) {
+	url, got := scriptedNode(t, connScript{credit: 5, abortDelay: 1500 * time.Millisecond}, connScript{credit: 1000, accepts: true})
 	code, out, stderr := run("pub", "orders", "x", "--count", "20", "--producer", "p", "--timeout", "1s", "--url", url)
 	if ids := got(); code != 0 || len(ids) != 20 {
 		t.Errorf("exit %d, %d messages were accepted: %s%s", code, len(ids), out, stderr)
 	}
 }
 
-// A command that was cut off may be run again from its beginning if that is still known, and says where to go on if not.
-func TestHowToRunAgain(t *testing.T) {
+// An interrupted command advises a plain rerun within the deduplication window, and --from beyond it.
+func TestRerunAdvice(t *testing.T) {
 	for _, s := range []struct {
 		takes  uint32
 		advice string
 		warned bool
-	}{{40, "run it again as it is within 9m", false}, {55, "run it again with --from 56:", true}} {
-		url, got := moody(t, mood{takes: s.takes, accepts: true})
+	}{{40, "rerun the same command within 9m", false}, {55, "rerun with --from 56;", true}} {
+		url, got := scriptedNode(t, connScript{credit: s.takes, accepts: true})
 		code, _, stderr := run("pub", "orders", "x", "--count", "60", "--producer", "p", "--timeout", "1s", "--url", url)
-		if code != ExitUnsent || !strings.Contains(stderr, s.advice) || strings.Contains(stderr, "not known any more") != s.warned {
+		if code != ExitUnsent || !strings.Contains(stderr, s.advice) || strings.Contains(stderr, "left the deduplication window") != s.warned {
 			t.Errorf("exit %d after %d of 60 messages, want %q: %s", code, s.takes, s.advice, stderr)
 		}
 		first := got()
-		url, got = moody(t, mood{takes: 100, accepts: true})
+		url, got = scriptedNode(t, connScript{credit: 100, accepts: true})
 		if code, _, stderr := run("pub", "orders", "x", "--count", "60", "--producer", "p", "--from", fmt.Sprint(s.takes+1), "--url", url); code != 0 {
 			t.Errorf("exit %d: %s", code, stderr)
 		}
@@ -94,15 +95,15 @@ func TestHowToRunAgain(t *testing.T) {
 	}
 }
 
-// mood is what a node does with a connection.
-type mood struct {
-	takes   uint32 // gives so much credit
-	accepts bool   // else it answers nothing, and breaks the connection when it has them all
-	lingers time.Duration
+// connScript describes how the fake node treats one connection.
+type connScript struct {
+	credit     uint32 // link credit
+	accepts    bool   // if false, settle nothing and abort when the credit is used up
+	abortDelay time.Duration
 }
 
-// moody is a node that has a mood for each connection, one after the other. The second result lists the message-ids that it has accepted.
-func moody(t *testing.T, moods ...mood) (url string, accepted func() map[any]bool) {
+// scriptedNode serves one connection per script. accepted stops the node and returns the IDs of the accepted messages.
+func scriptedNode(t *testing.T, scripts ...connScript) (url string, accepted func() map[any]bool) {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -112,36 +113,36 @@ func moody(t *testing.T, moods ...mood) (url string, accepted func() map[any]boo
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		for _, m := range moods {
+		for _, m := range scripts {
 			nc, err := l.Accept()
 			if err != nil {
 				return
 			}
-			endpoint.Accept(nc, endpoint.Config{ContainerID: "moody", Budget: endpoint.NewBudget(1 << 30)}, &moodyLink{mood: m, ids: ids}).Run(context.Background())
+			endpoint.Accept(nc, endpoint.Config{ContainerID: "scripted", Budget: endpoint.NewBudget(1 << 30)}, &scriptedLink{connScript: m, ids: ids}).Run(context.Background())
 		}
 	}()
 	t.Cleanup(func() { l.Close(); <-done })
 	return "amqp://" + l.Addr().String(), func() map[any]bool { l.Close(); <-done; return ids }
 }
 
-type moodyLink struct {
+type scriptedLink struct {
 	endpoint.BaseHandler
-	mood
+	connScript
 	got uint32
 	ids map[any]bool
 }
 
-func (m *moodyLink) Attached(l endpoint.Link) {
+func (m *scriptedLink) Attached(l endpoint.Link) {
 	r := l.(*endpoint.Receiver)
 	answer := r.AttachResponse()
 	answer.Properties = map[amqp.Symbol]any{"posthouse:producer-window": uint64(600_000), "posthouse:producer-messages": uint64(50)}
-	r.Accept(answer, m.takes)
+	r.Accept(answer, m.credit)
 }
 
-func (m *moodyLink) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
+func (m *scriptedLink) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 	if m.got++; !m.accepts {
-		if m.got == m.takes {
-			time.AfterFunc(m.lingers, r.Conn().Abort)
+		if m.got == m.credit {
+			time.AfterFunc(m.abortDelay, r.Conn().Abort)
 		}
 		return
 	}
