@@ -46,14 +46,14 @@ func TestPolicy(t *testing.T) {
 	if s := showSubscription(t, a, name); s.Messages != 3 || s.Limits.MaxMessages != 100_000 {
 		t.Errorf("subscription after a dry run = %+v", s)
 	}
-	wantFailure(t, c, 2, []string{"gives up 1 messages", "--yes"}, "policy", "apply", "-f", file)
+	wantFailure(t, c, 2, []string{"drops 1 messages", "--yes"}, "policy", "apply", "-f", file)
 	if s := showSubscription(t, a, name); s.Messages != 3 {
 		t.Errorf("subscription after apply without --yes = %+v", s)
 	}
 	wantContains(t, run(t, c, "policy", "apply", "-f", file, "--yes"), "+    max-messages: 2\n",
 		"messages dropped: 1", "policy applied, version ")
 	wantContains(t, run(t, a, "policy", "ls"), "PATTERN", address, "max-messages: 2", "strict/#")
-	wantContains(t, run(t, b, "policy", "explain", address), `the rule of "`+address+`" counts, the only one`,
+	wantContains(t, run(t, b, "policy", "explain", address), `rule "`+address+`" applies; no other rule`,
 		"max-messages", "rule", "built in", "max-messages 2,")
 	wantContains(t, run(t, b, "policy", "explain", "strict/x", "-o", "json"), `"rule": "strict/#"`, `"source": "rule"`)
 	wantContains(t, run(t, b, "policy", "get", "-o", "json"), `"pattern": "`+address+`"`)

@@ -122,7 +122,7 @@ func TestUndelete(t *testing.T) {
 	s.Step("node %s, which leads, is killed", leader.Name)
 	leader.Kill()
 	s.Publish("after", others[1], orders, actor.Load{Count: 500}).Wait()
-	command(t, others[1], "is back, with ", "subscription", "undelete", sub.Name())
+	command(t, others[1], "restored ", "subscription", "undelete", sub.Name())
 	sub.Record.MayRepeat() // messages that were unsettled at the close
 	sub.Attach(others[0])
 	sub.CatchUp()

@@ -62,7 +62,7 @@ func TestConnectionCommands(t *testing.T) {
 	}
 }
 
-// A trace is printed line by line until it has enough, or the connection has closed; what the node can't go on with fails.
+// A trace prints frames until --count, --duration or the end of the connection, and fails if the node reports an error.
 func TestTraceCommand(t *testing.T) {
 	at := time.Now()
 	line := func(f admin.Frame) string {
