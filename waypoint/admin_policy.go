@@ -263,10 +263,10 @@ func explain(p *model.Policy, address string) admin.Explanation {
 	}
 	if !effective.Distribution.Anycast() {
 		limits, _ := p.Resolve(address, model.Limits{})
-		e.Limits = new(limitsView(limits))
+		e.Limits = new(limits.Bounds())
 	}
 	if effective.IsQueue() {
-		e.QueueLimits = new(limitsView(meta.ResolveQueue(p, address)))
+		e.QueueLimits = new(meta.ResolveQueue(p, address).Bounds())
 	}
 	return e
 }

@@ -42,16 +42,12 @@ func (a *Admin) Subscription(ctx context.Context, ref admin.SubscriptionRef) (_ 
 // CreateSubscription creates a durable subscription.
 func (a *Admin) CreateSubscription(ctx context.Context, req admin.CreateSubscriptionRequest) (s admin.Subscription, err error) {
 	defer a.translate(ctx, &err)
-	limits, err := limitsOf(req.Limits)
-	if err != nil {
-		return s, err
-	}
 	address := amqp.CanonicalAddress(req.Address)
 	if req.Name == "" || address == "" {
 		return s, invalidf("name and address are required")
 	}
 	info, err := callMeta[*pb.SubscriptionInfo](ctx, a, &pb.CreateSubscriptionRequest{
-		Owner: cmp.Or(req.Owner, anonymous), Name: req.Name, Address: address, Selector: req.Selector, Limits: limits.Encode(),
+		Owner: cmp.Or(req.Owner, anonymous), Name: req.Name, Address: address, Selector: req.Selector, Limits: req.Limits.Encode(),
 	})
 	if err != nil {
 		return s, err
@@ -62,12 +58,8 @@ func (a *Admin) CreateSubscription(ctx context.Context, req admin.CreateSubscrip
 // SetLimits changes the limits of a subscription.
 func (a *Admin) SetLimits(ctx context.Context, req admin.SetLimitsRequest) (s admin.Subscription, err error) {
 	defer a.translate(ctx, &err)
-	limits, err := limitsOf(req.Limits)
-	if err != nil {
-		return s, err
-	}
 	info, err := callMeta[*pb.SubscriptionInfo](ctx, a,
-		&pb.SetLimitsRequest{Ref: metaRef(req.SubscriptionRef), Limits: limits.Encode(), Replace: req.Reset})
+		&pb.SetLimitsRequest{Ref: metaRef(req.SubscriptionRef), Limits: req.Limits.Encode(), Replace: req.Reset})
 	if err != nil {
 		return s, err
 	}
@@ -77,16 +69,12 @@ func (a *Admin) SetLimits(ctx context.Context, req admin.SetLimitsRequest) (s ad
 // PreviewLimits reports what SetLimits would do. It fails where SetLimits would.
 func (a *Admin) PreviewLimits(ctx context.Context, req admin.SetLimitsRequest) (p admin.LimitsPreview, err error) {
 	defer a.translate(ctx, &err)
-	limits, err := limitsOf(req.Limits)
-	if err != nil {
-		return p, err
-	}
 	before, err := a.find(ctx, metaRef(req.SubscriptionRef))
 	if err != nil {
 		return p, err
 	}
 	after, err := callMeta[*pb.SubscriptionInfo](ctx, a,
-		&pb.SetLimitsRequest{Ref: byID(before.ID), Limits: limits.Encode(), Replace: req.Reset, DryRun: true})
+		&pb.SetLimitsRequest{Ref: byID(before.ID), Limits: req.Limits.Encode(), Replace: req.Reset, DryRun: true})
 	if err != nil {
 		return p, err
 	}
@@ -99,7 +87,7 @@ func (a *Admin) PreviewLimits(ctx context.Context, req admin.SetLimitsRequest) (
 		return p, fmt.Errorf("shard %d returned %d results for one subscription", after.Shard, len(resp.Results))
 	}
 	p = admin.LimitsPreview{
-		Name: before.Name, Before: before.Limits, After: limitsView(rpc.Limits(after.Limits)),
+		Name: before.Name, Before: before.Limits, After: rpc.Limits(after.Limits).Bounds(),
 		Expires: wouldExpire(after, rpc.Limits(after.Limits)), Drops: map[string]admin.Amount{},
 	}
 	for cause, amount := range resp.Results[0].Causes {
@@ -210,7 +198,7 @@ func (a *Admin) Resume(ctx context.Context, ref admin.SubscriptionRef) (s admin.
 func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	s := admin.Subscription{
 		ID: i.Id, Name: i.Name, Owner: i.Owner, Address: i.Address, Selector: i.Selector, State: i.State, Shard: i.Shard,
-		Generation: i.Generation, Created: time.UnixMilli(i.CreatedAt).UTC(), Limits: limitsView(rpc.Limits(i.Limits)),
+		Generation: i.Generation, Created: time.UnixMilli(i.CreatedAt).UTC(), Limits: rpc.Limits(i.Limits).Bounds(),
 		AttachedNode: i.Router, AutoCreated: i.AutoCreated, BlockedReasons: blockedReasons(i), Error: i.StatsError,
 		Reason: i.Reason, Deleted: optionalTime(i.DeletedAt), DeletedUntil: optionalTime(i.DeletedUntil),
 	}

@@ -3,6 +3,7 @@ package waypoint
 import (
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -55,7 +56,7 @@ func TestExplainQueueLimits(t *testing.T) {
 	p := &model.Policy{Rules: []model.Rule{{Pattern: "jobs", Type: model.Queue, Defaults: model.Limits{MaxMessages: 7}}}}
 	p.Prepare()
 	e := explain(p, "jobs")
-	if q := e.QueueLimits; q == nil || q.MaxMessages != 7 || q.ExpiresAfter != "1d" || e.Limits == nil || e.Limits.ExpiresAfter != "" {
+	if q := e.QueueLimits; q == nil || q.MaxMessages != 7 || q.ExpiresAfter() != 24*time.Hour || e.Limits == nil || e.Limits.ExpiresAfterMS != 0 {
 		t.Errorf("got queue limits %+v and subscription limits %+v", q, e.Limits)
 	}
 	if e := explain(p, "orders"); e.QueueLimits != nil {

@@ -1,7 +1,7 @@
 # How OpenStack's services (oslo.messaging with its AMQP 1.0 driver) want their addresses to be treated.
 #   posthouse policy apply -f deploy/policy/openstack.yaml --dry-run
 # A policy is put in force as a whole: if the cluster has other rules, put these among them (posthouse policy get).
-addresses:
+policies:
   # Notifications are published whether or not somebody listens, and listeners share them.
   - pattern: "openstack.org/om/notify/#"
     type: queue

@@ -9,10 +9,11 @@ import (
 
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Create creates a durable subscription through the admin API.
-func (s *Scenario) Create(n *proc.Node, name, address string, l admin.Limits) admin.Subscription {
+func (s *Scenario) Create(n *proc.Node, name, address string, l model.Limits) admin.Subscription {
 	s.T.Helper()
 	var out admin.Subscription
 	if err := call(n, http.MethodPost, admin.PathSubscriptions, admin.CreateSubscriptionRequest{Name: name, Address: address, Limits: l}, &out); err != nil {
@@ -47,7 +48,7 @@ func errorText(err error, s admin.Subscription) string {
 }
 
 // Set changes a subscription's limits.
-func (s *Scenario) Set(n *proc.Node, name string, l admin.Limits) admin.Subscription {
+func (s *Scenario) Set(n *proc.Node, name string, l model.Limits) admin.Subscription {
 	s.T.Helper()
 	var out admin.Subscription
 	if err := s.TrySet(n, name, l, &out); err != nil {
@@ -57,7 +58,7 @@ func (s *Scenario) Set(n *proc.Node, name string, l admin.Limits) admin.Subscrip
 }
 
 // TrySet is like Set, but returns the error.
-func (s *Scenario) TrySet(n *proc.Node, name string, l admin.Limits, out *admin.Subscription) error {
+func (s *Scenario) TrySet(n *proc.Node, name string, l model.Limits, out *admin.Subscription) error {
 	return call(n, http.MethodPatch, path(name), admin.SetLimitsRequest{Limits: l}, out)
 }
 
@@ -107,7 +108,7 @@ func (s *Scenario) AddressPerShard(name string, shards int) []string {
 			s.T.Fatalf("found no address for some shards: %v", found)
 		}
 		address := s.Name(fmt.Sprint(name, i))
-		probe := s.Create(s.running(), address+".probe", address, admin.Limits{})
+		probe := s.Create(s.running(), address+".probe", address, model.Limits{})
 		if found[probe.Shard] == "" {
 			found[probe.Shard] = address
 		}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // failoverOptions configures the failover benchmark.
@@ -70,7 +71,7 @@ func failover(t testing.TB, o failoverOptions) error {
 func oneFailover(c *proc.Cluster, topic string) (outage, error) {
 	const watched = 5 * time.Second // minimum observation time, which also catches a second pause
 	name := "sub-" + topic
-	s, err := makeSubscription(c.Nodes[0], name, topic, admin.Limits{})
+	s, err := makeSubscription(c.Nodes[0], name, topic, model.Limits{})
 	if err != nil {
 		return outage{}, err
 	}

@@ -11,16 +11,17 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 var (
-	highLimits = admin.Limits{MaxMessages: 3_000_000, MaxBytes: 10 << 30}
-	lowLimits  = admin.Limits{MaxMessages: 1000, MaxBytes: 10 << 30}
+	highLimits = model.Limits{MaxMessages: 3_000_000, MaxBytes: 10 << 30}
+	lowLimits  = model.Limits{MaxMessages: 1000, MaxBytes: 10 << 30}
 )
 
 // idle measures publishing to n detached durable subscriptions. Below their limits the cost does not depend on n. At
 // its limit, each drops one message per publish.
-func idle(size, n int, l admin.Limits) func(*environment) (result, error) {
+func idle(size, n int, l model.Limits) func(*environment) (result, error) {
 	return func(e *environment) (result, error) {
 		topic := e.newTopic()
 		if err := subscribeMany(e, topic, n, l); err != nil {
@@ -119,7 +120,7 @@ func (all readers) until(deliveries int) error {
 }
 
 // subscribeMany creates n subscriptions concurrently through the admin API. Each has slightly higher limits than l.
-func subscribeMany(e *environment, topic string, n int, l admin.Limits) error {
+func subscribeMany(e *environment, topic string, n int, l model.Limits) error {
 	const atOnce = 64
 	numbers, errs := make(chan int), make([]error, atOnce)
 	var wg sync.WaitGroup
@@ -127,7 +128,7 @@ func subscribeMany(e *environment, topic string, n int, l admin.Limits) error {
 		wg.Go(func() {
 			for i := range numbers {
 				if errs[w] == nil {
-					own := admin.Limits{MaxMessages: l.MaxMessages + int64(i%100), MaxBytes: l.MaxBytes + int64(i)}
+					own := model.Limits{MaxMessages: l.MaxMessages + uint64(i%100), MaxBytes: l.MaxBytes + uint64(i)}
 					_, errs[w] = makeSubscription(e.nodes[i%len(e.nodes)], nameOf(topic, i), topic, own)
 				}
 			}
@@ -150,7 +151,7 @@ func subscribeMany(e *environment, topic string, n int, l admin.Limits) error {
 func nameOf(topic string, i int) string { return fmt.Sprintf("sub-%s-%d", topic, i) }
 
 // makeSubscription creates a durable subscription through the admin API.
-func makeSubscription(n *proc.Node, name, topic string, l admin.Limits) (s admin.Subscription, err error) {
+func makeSubscription(n *proc.Node, name, topic string, l model.Limits) (s admin.Subscription, err error) {
 	body, err := json.Marshal(admin.CreateSubscriptionRequest{Name: name, Address: topic, Limits: l})
 	if err != nil {
 		return s, err

@@ -7,7 +7,7 @@ import (
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/test/testenv"
-	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // A clock that is an hour ahead ages no message, even on the leader, and time limits keep working. The same holds for
@@ -19,8 +19,8 @@ func TestWrongClockDropsNothing(t *testing.T) {
 	orders := s.Name("orders")
 	nodes := s.Cluster.Nodes
 	patient, hasty := s.Name("patient"), s.Name("hasty")
-	s.Create(nodes[0], patient, orders, admin.Limits{MaxAge: "10m"})
-	s.Create(nodes[0], hasty, orders, admin.Limits{MaxAge: "1s"})
+	s.Create(nodes[0], patient, orders, model.Limits{MaxAgeMS: 600_000})
+	s.Create(nodes[0], hasty, orders, model.Limits{MaxAgeMS: 1_000})
 	leader := s.LeaderOf(patient)
 	drive(t, leader, "clock 1h")
 	for round := range 4 {

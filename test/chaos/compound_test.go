@@ -16,6 +16,7 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // outage is a cluster in which one node, the victim, suffers several faults at once. Clients of the victim publish to a
@@ -48,7 +49,7 @@ func newOutage(t *testing.T, victim string) *outage {
 	o := &outage{Scenario: s, victim: s.Cluster.Named(victim), topic: s.Name("orders"), queue: s.Name("jobs")}
 	o.jobs = s.Ledger.Subscriber("jobs", o.queue)
 	a := s.Cluster.Nodes[0]
-	policy := fmt.Sprintf("addresses: [{pattern: %s, type: queue}]\n", o.queue)
+	policy := fmt.Sprintf("policies: [{pattern: %s, type: queue}]\n", o.queue)
 	if err := a.Call(http.MethodPut, admin.PathPolicy, strings.NewReader(policy), nil); err != nil {
 		t.Fatal(err)
 	}
@@ -280,7 +281,7 @@ func TestG02CrashBeforeTheLossIsReported(t *testing.T) {
 		o.victim.Restart()
 		o.awaitPartitioned()
 		news, a := o.Name("news"), o.Cluster.Nodes[0]
-		archive := o.Create(a, o.Name("archive"), news, admin.Limits{})
+		archive := o.Create(a, o.Name("archive"), news, model.Limits{})
 		reader := o.Receive("reader", o.victim, news, 0)
 		o.Publish("press", o.victim, news, actor.Load{Count: 20}).Wait()
 		reader.Until(20)

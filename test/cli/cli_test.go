@@ -118,7 +118,7 @@ func TestDurableSubscription(t *testing.T) {
 	name, address := unique("billing"), unique("orders")
 	run(t, a, "sub", address, "--durable", name, "--max-messages", "100", "--max-age", "36h", "--idle", "1ms")
 	if s := showSubscription(t, b, name); s.Address != address || s.State != "active" ||
-		s.Limits.MaxMessages != 100 || s.Limits.MaxAge != "36h" && s.Limits.MaxAge != "1d12h" || s.Messages != 0 {
+		s.Limits.MaxMessages != 100 || s.Limits.MaxAge() != 36*time.Hour || s.Messages != 0 {
 		t.Errorf("subscription after the first sub = %+v", s)
 	}
 

@@ -40,7 +40,7 @@ func TestPolicy(t *testing.T) {
 	if err == nil || !strings.Contains(err.Error(), "exit status 1") {
 		t.Errorf("diff of a changed policy: got %v, want exit status 1", err)
 	}
-	wantContains(t, out, "+++ "+file, " addresses:\n", `+  - pattern: "`+address+`"`, "+    max-messages: 2\n")
+	wantContains(t, out, "+++ "+file, " policies:\n", `+  - pattern: "`+address+`"`, "+    max-messages: 2\n")
 	wantContains(t, run(t, c, "policy", "apply", "-f", file, "--dry-run"), "+    max-messages: 2\n", name,
 		"max-messages", "100000", "messages dropped: 1", "nothing was changed (dry run)")
 	if s := showSubscription(t, a, name); s.Messages != 3 || s.Limits.MaxMessages != 100_000 {
@@ -60,7 +60,7 @@ func TestPolicy(t *testing.T) {
 
 	write(before + "  - {pattern: x, max-messages: 9}\n")
 	wantFailure(t, a, 1, []string{"the policy has changed"}, "policy", "apply", "-f", file) // stale version
-	write("addresses:\n  - pattern: x\n    max-age: 5\n")
+	write("policies:\n  - pattern: x\n    max-age: 5\n")
 	wantFailure(t, a, 1, []string{file + ":3:14", "max-age", "not a duration"}, "policy", "apply", "-f", file)
 	wantFailure(t, a, 2, []string{"max-age"}, "policy", "diff", "-f", file)
 	wantFailure(t, a, 2, []string{"yaml"}, "policy", "ls", "-o", "yaml")
@@ -74,7 +74,7 @@ func TestConfigCheck(t *testing.T) {
 		"node: x\namqp: {listen: \"127.0.0.1:5672\"}\n":                          "",
 		"amqp:\n  tls: {cert: nowhere.crt, key: nowhere.key}\n":                  "nowhere.crt",
 		"policies:\n  - {pattern: \"a/*\"}\n  - {pattern: \"*/b\"}\n":            `add a rule for "a/b"`,
-		"addresses:\n  - {pattern: jobs, type: queue}\n":                         "is a policy, not a node's configuration",
+		"default: {unrouted: release}\npolicies: []\n":                           "is a policy, not a node's configuration",
 		"node: x\ncluster: {nodes: [{name: a, raft: \"h:1\", router: \"h:2\"}]}": "not in cluster.nodes",
 	} {
 		if err := os.WriteFile(file, []byte(text), 0o600); err != nil {

@@ -7,6 +7,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // New limits from the CLI or the API take effect at once, even right after a leader failure, without detaching the
@@ -31,15 +32,15 @@ func TestG06LimitsChangeAtOnce(t *testing.T) {
 	wantCounts(t, s.MustShow(nodes[1], sub.Name()), 5000, 0, 3000, 2000, map[string]uint64{"max-messages": 3000})
 	s.Step("kill the leader, node %s, and lower max-bytes", leader.Name)
 	leader.Kill()
-	show := s.Set(others[1], sub.Name(), admin.Limits{MaxBytes: 100_000})
+	show := s.Set(others[1], sub.Name(), model.Limits{MaxBytes: 100_000})
 	if show.Bytes > 100_000 || show.Bytes < 99_000 || show.Dropped+show.Messages != 5000 {
 		t.Errorf("after max-bytes: %+v", show)
 	}
 	s.Step("lower max-age below the age of all messages")
-	s.Set(others[1], sub.Name(), admin.Limits{MaxAge: "10ms"})
+	s.Set(others[1], sub.Name(), model.Limits{MaxAgeMS: 10})
 	s.Eventually(func() bool { return s.MustShow(others[0], sub.Name()).Messages == 0 }, func() string { return "max-age has not dropped the messages" })
 	s.Step("raise the limits")
-	s.Set(others[0], sub.Name(), admin.Limits{MaxAge: "1h", MaxBytes: 1 << 30, MaxMessages: 100_000})
+	s.Set(others[0], sub.Name(), model.Limits{MaxAgeMS: 3_600_000, MaxBytes: 1 << 30, MaxMessages: 100_000})
 	s.Publish("second", others[1], orders, actor.Load{Count: 5000}).Wait()
 	show = s.MustShow(others[0], sub.Name())
 	if show.Enqueued != 10000 || show.Dropped != 5000 {
@@ -80,7 +81,7 @@ func TestG06Caps(t *testing.T) {
 	s.Publish("shop", others[0], orders, actor.Load{Count: 500}).Wait()
 	wantCounts(t, s.MustShow(others[1], sub.Name()), 500, 0, 400, 100, map[string]uint64{"max-messages": 400})
 
-	for _, limits := range []admin.Limits{{MaxMessages: 101}, {MaxBytes: 2 << 20}, {MaxAge: "2h"}, {MaxInFlight: 21}, {Overflow: "reject"}} {
+	for _, limits := range []model.Limits{{MaxMessages: 101}, {MaxBytes: 2 << 20}, {MaxAgeMS: 7_200_000}, {MaxInFlight: 21}, {Overflow: model.OverflowReject}} {
 		var out admin.Subscription
 		if err := s.TrySet(others[1], sub.Name(), limits, &out); err == nil {
 			t.Errorf("setting %+v above the cap succeeded with %+v", limits, out.Limits)

@@ -10,6 +10,7 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Five times max-messages are published while the subscriber is detached and the leader is killed. Exactly the newest
@@ -99,7 +100,7 @@ func TestG06DropOldestInFlightLast(t *testing.T) {
 	wantCounts(t, s.MustShow(nodes[2], limited.Name()), 1050, 0, 950, 100, map[string]uint64{"max-messages": 950})
 
 	s.Step("lower the limit below the number in flight")
-	s.Set(nodes[2], limited.Name(), admin.Limits{MaxMessages: 20}) // the shard drops the excess in its next batch
+	s.Set(nodes[2], limited.Name(), model.Limits{MaxMessages: 20}) // the shard drops the excess in its next batch
 	awaitCounts(t, s, limited.Name(), 1050, 0, 1030, 20, map[string]uint64{"max-messages": 1000, "limit-in-flight": 30})
 
 	limited.CatchUp() // settles all 50, of which 20 still count

@@ -9,7 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/actor"
-	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // At the limit of a subscription with overflow=reject, publishes at all nodes are rejected with the subscription's
@@ -88,7 +88,7 @@ func TestG06RejectIsLiftedByTheOperator(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := "strict." + s.Name("orders")
-	name := s.Create(nodes[0], s.Name("strict"), orders, admin.Limits{MaxBytes: 100_000, Overflow: "reject"}).Name
+	name := s.Create(nodes[0], s.Name("strict"), orders, model.Limits{MaxBytes: 100_000, Overflow: model.OverflowReject}).Name
 	leader := s.LeaderOf(name)
 	others := s.Cluster.Others(leader)
 	full := s.Publish("full", others[0], orders, actor.Load{Count: 200, Size: 1000, Every: 2 * time.Millisecond, MayBeRefused: true})

@@ -11,7 +11,7 @@ import (
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/test/testenv"
-	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 var backlogMiB = flag.Int("backlog", 128, "MiB that TestG07 publishes into backlogs")
@@ -26,7 +26,7 @@ func TestG07BoundedMemory(t *testing.T) {
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	orders, news := s.Name("orders"), s.Name("news")
-	for i, l := range []admin.Limits{{MaxBytes: 32 << 20}, {MaxMessages: 2000}, {MaxBytes: 16 << 20, MaxInFlight: 10_000}, {MaxBytes: 1 << 30}} {
+	for i, l := range []model.Limits{{MaxBytes: 32 << 20}, {MaxMessages: 2000}, {MaxBytes: 16 << 20, MaxInFlight: 10_000}, {MaxBytes: 1 << 30}} {
 		sub := s.Subscribe(fmt.Sprint("sub", i), nodes[i%3], actor.Subscription{Name: s.Create(nodes[0], s.Name(fmt.Sprint("limited", i)), orders, l).Name, Address: orders})
 		sub.Leave()
 		sub.Record.MayMiss()

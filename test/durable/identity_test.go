@@ -14,6 +14,7 @@ import (
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Qpid JMS leaves a durable subscription with a non-closing detach, and unsubscribes by attaching with a null source
@@ -73,7 +74,7 @@ func TestLookupAndUnsubscribeAsJMSDoes(t *testing.T) {
 func TestLookupDoesNotRemove(t *testing.T) {
 	t.Parallel()
 	s := begin(t)
-	name := s.Create(s.Cluster.Nodes[0], s.Name("billing"), s.Name("orders"), admin.Limits{}).Name
+	name := s.Create(s.Cluster.Nodes[0], s.Name("billing"), s.Name("orders"), model.Limits{}).Name
 	c := dialRaw(t, s.Cluster.Nodes[1], s.Name("client"))
 	l := c.attach(amqp.Attach{Name: "any", Target: &amqp.Target{}, Properties: map[amqp.Symbol]any{amqpclient.PropSubscription: name}}, 0)
 	c.wantAttached()
@@ -132,7 +133,7 @@ func TestSubscriptionByLinkProperty(t *testing.T) {
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
-	created := s.Create(nodes[0], s.Name("billing"), orders, admin.Limits{}).Name
+	created := s.Create(nodes[0], s.Name("billing"), orders, model.Limits{}).Name
 	s.Publish("shop", nodes[1], orders, actor.Load{Count: 5}).Wait()
 	for i, name := range []string{created, s.Name("new"), created} {
 		ctx, cancel := context.WithTimeout(t.Context(), actor.Timeout)

@@ -11,7 +11,6 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
-	files "github.com/posthouse/posthouse/cmd/posthouse/config"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -159,11 +158,11 @@ func TestUserCaps(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
-	var before files.Policy
+	var before admin.PolicyDocument
 	if err := nodes[0].Get(admin.PathPolicy, &before); err != nil {
 		t.Fatal(err)
 	}
-	apply := func(p files.Policy) {
+	apply := func(p admin.PolicyDocument) {
 		t.Helper()
 		p.Version = ""
 		body, err := json.Marshal(&p)

@@ -10,6 +10,7 @@ import (
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // command runs the CLI against a node, and checks that its output contains want.
@@ -141,7 +142,7 @@ func TestEvents(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")
-	name := s.Create(nodes[0], s.Name("billing"), orders, admin.Limits{MaxMessages: 100}).Name
+	name := s.Create(nodes[0], s.Name("billing"), orders, model.Limits{MaxMessages: 100}).Name
 	leader := s.LeaderOf(name)
 	others := s.Cluster.Others(leader)
 	ctx, cancel := context.WithTimeout(context.Background(), actor.Timeout)

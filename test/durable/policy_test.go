@@ -2,6 +2,7 @@ package durable
 
 import (
 	"bytes"
+	"encoding/json"
 	"fmt"
 	"net/http"
 	"os"
@@ -9,7 +10,6 @@ import (
 	"strings"
 	"testing"
 
-	files "github.com/posthouse/posthouse/cmd/posthouse/config"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -21,7 +21,7 @@ func TestPolicyApplyAcrossMetaFailover(t *testing.T) {
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders, unwanted := s.Name("ruled.orders"), s.Name("ruled.unwanted")
-	var before files.Policy
+	var before admin.PolicyDocument
 	if err := nodes[0].Get(admin.PathPolicy, &before); err != nil {
 		t.Fatal(err)
 	}
@@ -29,11 +29,11 @@ func TestPolicyApplyAcrossMetaFailover(t *testing.T) {
 	sub.Leave()
 	s.Publish("shop", nodes[1], orders, actor.Load{Count: 1000}).Wait()
 
-	file := filepath.Join(t.TempDir(), "policy.yaml")
-	apply := func(p files.Policy, rules ...model.Rule) []string {
+	file := filepath.Join(t.TempDir(), "policy.json")
+	apply := func(p admin.PolicyDocument, rules ...model.Rule) []string {
 		p.Rules = append(p.Rules[:len(p.Rules):len(p.Rules)], rules...)
 		var text bytes.Buffer
-		if err := p.WriteYAML(&text); err != nil {
+		if err := json.NewEncoder(&text).Encode(p); err != nil {
 			t.Fatal(err)
 		}
 		if err := os.WriteFile(file, text.Bytes(), 0o600); err != nil {

@@ -7,7 +7,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/test/actor"
-	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // A producer is identified by its user and name, or by its container-id if the policy says so. A resent message, even a
@@ -26,7 +26,7 @@ func TestProducers(t *testing.T) {
 		{s.Name("orders"), "", "", named, 100_000},
 		{s.Name("once"), "shop", "store", nil, 5000},
 	} {
-		sub := s.Create(nodes[0], kind.address, kind.address, admin.Limits{}).Name
+		sub := s.Create(nodes[0], kind.address, kind.address, model.Limits{}).Name
 		send := func(node int, u actor.User, container string, id any, size int) {
 			t.Helper()
 			ctx := context.Background()

@@ -33,7 +33,7 @@ users:
 // policies returns the shipped OpenStack policies plus one for queues.
 func policies() (string, error) {
 	openstack, err := os.ReadFile(filepath.Join(testenv.Root(), "deploy/policy/openstack.yaml"))
-	return strings.Replace(string(openstack), "\naddresses:\n", "\npolicies:\n  - {pattern: queue.#, type: queue}\n", 1), err
+	return strings.Replace(string(openstack), "\npolicies:\n", "\npolicies:\n  - {pattern: queue.#, type: queue}\n", 1), err
 }
 
 const idleTimeout = 8 * time.Second

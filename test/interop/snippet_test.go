@@ -115,7 +115,7 @@ func TestSnippets(t *testing.T) {
 			command := l.run(t, path)
 			program := runProgram(t, command...)
 			s := waitAttached(t, a, name)
-			if s.Address != address || s.Limits.MaxMessages != 500 || !sameDuration(s.Limits.MaxAge, 36*time.Hour) ||
+			if s.Address != address || s.Limits.MaxMessages != 500 || s.Limits.MaxAge() != 36*time.Hour ||
 				s.Owner != owner(l.url) || s.Selector != selector {
 				t.Errorf("subscription = %+v", s)
 			}
@@ -252,11 +252,6 @@ func owner(url string) string {
 		return "alice"
 	}
 	return "anonymous"
-}
-
-func sameDuration(text string, want time.Duration) bool {
-	d, err := time.ParseDuration(text)
-	return err == nil && d == want || text == "1d12h"
 }
 
 // buildSnippet builds a Go program against this module's dependencies and returns its command line.

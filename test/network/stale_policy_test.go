@@ -2,13 +2,13 @@ package network
 
 import (
 	"bytes"
+	"encoding/json"
 	"net/http"
 	"net/url"
 	"strings"
 	"testing"
 	"time"
 
-	files "github.com/posthouse/posthouse/cmd/posthouse/config"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -47,13 +47,13 @@ func TestPartitionedRouterKeepsPolicies(t *testing.T) {
 	s.Step("partition far, and change the policy")
 	s.Cluster.Connector("far", "near").Disconnect()
 	s.Eventually(func() bool { return s.Partitioned(far) }, func() string { return "far does not know that it is alone" })
-	var p files.Policy
+	var p admin.PolicyDocument
 	if err := a.Get(admin.PathPolicy, &p); err != nil {
 		t.Fatal(err)
 	}
 	p.Rules[0].Unrouted = model.UnroutedAccept
 	var text bytes.Buffer
-	if err := p.WriteYAML(&text); err != nil {
+	if err := json.NewEncoder(&text).Encode(p); err != nil {
 		t.Fatal(err)
 	}
 	if err := a.Call(http.MethodPut, admin.PathPolicy, &text, nil); err != nil {

@@ -11,7 +11,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/config"
 	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -43,7 +42,7 @@ func (o Options) environment(node string) []string {
 	if o.ShortTimeouts && !testenv.Soak() {
 		scale = timeScale
 	}
-	env := []string{fmt.Sprintf("%s=%d", config.TimeScaleEnv, scale)}
+	env := []string{fmt.Sprintf("POSTHOUSE_TEST_TIME_SCALE=%d", scale)}
 	for k, v := range o.Env {
 		env = append(env, k+"="+strings.ReplaceAll(v, "$NODE", node))
 	}

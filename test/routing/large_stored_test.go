@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/test/testenv"
-	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // storedSize returns the size of stored large messages, which every node writes more than once.
@@ -71,7 +71,7 @@ func TestG07LargeMessagesAreStored(t *testing.T) {
 func storeLarge(s *actor.Scenario, messages map[string]largeMessage, rate int64) {
 	nodes := s.Cluster.Nodes
 	for x := range messages {
-		s.Create(nodes[0], s.Name(x), s.Name(x), admin.Limits{MaxBytes: 4 << 30})
+		s.Create(nodes[0], s.Name(x), s.Name(x), model.Limits{MaxBytes: 4 << 30})
 	}
 	disk := nodes[1].DiskUsage("state")
 	var sent, received sync.WaitGroup
@@ -122,7 +122,7 @@ func TestG04LeaderDiesDuringLargeMessage(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t)
 	f, name := largeMessage{storedSize()}, s.Name("films")
-	s.Create(s.Cluster.Nodes[0], name, name, admin.Limits{MaxBytes: 4 << 30})
+	s.Create(s.Cluster.Nodes[0], name, name, model.Limits{MaxBytes: 4 << 30})
 	die := func(client *proc.Node) error {
 		leader := s.LeaderOf(name)
 		if leader == client {

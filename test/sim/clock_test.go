@@ -12,6 +12,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // skew returns how far the group's wall clock is from the bubble's.
@@ -206,7 +207,7 @@ func (c *Cluster) startTimeLimits(prefix string, limit time.Duration) timeLimits
 	w, ms := c.Node("a").Waypoint(), limit.Milliseconds()
 	operator := c.Node("a").Admin()
 	created := map[string]time.Time{}
-	add := func(kind string, limits admin.Limits, m amqp.Message) admin.SubscriptionRef {
+	add := func(kind string, limits model.Limits, m amqp.Message) admin.SubscriptionRef {
 		start := time.Now().Add(today)
 		info, err := operator.CreateSubscription(ctx, admin.CreateSubscriptionRequest{Name: prefix + kind, Address: prefix + kind, Limits: limits})
 		must(err)
@@ -223,13 +224,13 @@ func (c *Cluster) startTimeLimits(prefix string, limit time.Duration) timeLimits
 		}
 		return admin.SubscriptionRef{ID: info.ID}
 	}
-	add("ttl", admin.Limits{}, amqp.Message{Header: &amqp.Header{TTL: amqp.Some(uint32(ms))}})
-	add("absolute", admin.Limits{}, amqp.Message{Properties: &amqp.Properties{AbsoluteExpiryTime: amqp.Some(time.Now().Add(today + limit).UnixMilli())}})
-	add("max-age", admin.Limits{MaxAge: limit.String()}, amqp.Message{})
-	paused := add("pause", admin.Limits{}, amqp.Message{})
+	add("ttl", model.Limits{}, amqp.Message{Header: &amqp.Header{TTL: amqp.Some(uint32(ms))}})
+	add("absolute", model.Limits{}, amqp.Message{Properties: &amqp.Properties{AbsoluteExpiryTime: amqp.Some(time.Now().Add(today + limit).UnixMilli())}})
+	add("max-age", model.Limits{MaxAgeMS: uint64(ms)}, amqp.Message{})
+	paused := add("pause", model.Limits{}, amqp.Message{})
 	_, err := operator.Pause(ctx, admin.PauseRequest{SubscriptionRef: paused, For: limit.String()})
 	must(err)
-	_, err = operator.DeleteSubscription(ctx, admin.DeleteSubscriptionRequest{SubscriptionRef: add("dropped", admin.Limits{}, amqp.Message{})})
+	_, err = operator.DeleteSubscription(ctx, admin.DeleteSubscriptionRequest{SubscriptionRef: add("dropped", model.Limits{}, amqp.Message{})})
 	must(err)
 	return timeLimits{c, prefix, limit, created}
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // resumeWithin is G8's bound for a degraded node. All times in this file are simulated.
@@ -271,7 +272,7 @@ func TestG08BackpressureAndIdlenessAreNotStalls(t *testing.T) {
 		w := c.Node("a").Waypoint()
 		operator := c.Node("a").Admin()
 		full, err := operator.CreateSubscription(t.Context(), admin.CreateSubscriptionRequest{Owner: "o", Name: "full", Address: c.topic,
-			Limits: admin.Limits{MaxMessages: 3, Overflow: "reject"}})
+			Limits: model.Limits{MaxMessages: 3, Overflow: model.OverflowReject}})
 		if err != nil {
 			t.Fatal(err)
 		}

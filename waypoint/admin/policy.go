@@ -107,8 +107,8 @@ type Explanation struct {
 	Shadowed []string         `json:"shadowed,omitempty" doc:"Less specific patterns that also match."`
 	Fields   []ExplainedField `json:"fields" doc:"Every setting, with its source."`
 
-	Limits      *Limits `json:"limits,omitempty" doc:"Limits of a new subscription. Absent if the address allows none."`
-	QueueLimits *Limits `json:"queueLimits,omitempty" doc:"Limits of the queue, if the policy makes the address one."`
+	Limits      *model.Limits `json:"limits,omitempty" doc:"Limits of a new subscription. Absent if the address allows none."`
+	QueueLimits *model.Limits `json:"queueLimits,omitempty" doc:"Limits of the queue, if the policy makes the address one."`
 }
 
 // ExplainedField is an effective setting.

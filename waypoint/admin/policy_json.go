@@ -20,7 +20,7 @@ type PolicyDocument struct {
 type policyJSON struct {
 	Version     string     `json:"version,omitempty"`
 	Default     settings   `json:"default"`
-	Policies    []settings `json:"addresses"`
+	Policies    []settings `json:"policies"`
 	DefaultUser settings   `json:"default-user,omitempty"`
 	Users       []settings `json:"users,omitempty"`
 }

@@ -4,6 +4,8 @@ import (
 	"context"
 	"net/http"
 	"time"
+
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // PathSubscription is the path pattern of one subscription.
@@ -21,16 +23,16 @@ type SubscriptionRef struct {
 
 // Subscription is the state of a durable subscription or a queue. Enqueued = Acknowledged + Dropped + Messages.
 type Subscription struct {
-	ID         uint64    `json:"id" doc:"Unique in the cluster."`
-	Name       string    `json:"name" doc:"Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue."`
-	Owner      string    `json:"owner" doc:"The user that owns it; $operator for a queue."`
-	Address    string    `json:"address" doc:"The address that it subscribes to."`
-	Selector   string    `json:"selector,omitempty" doc:"JMS selector. Absent if it receives every message."`
-	State      string    `json:"state" doc:"active, except while it is being created or removed."`
-	Shard      uint32    `json:"shard" doc:"The shard that stores its backlog."`
-	Generation uint64    `json:"generation" doc:"Increases with each link that attaches to it."`
-	Created    time.Time `json:"created" doc:"Creation time."`
-	Limits     Limits    `json:"limits" doc:"The limits in force."`
+	ID         uint64       `json:"id" doc:"Unique in the cluster."`
+	Name       string       `json:"name" doc:"Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue."`
+	Owner      string       `json:"owner" doc:"The user that owns it; $operator for a queue."`
+	Address    string       `json:"address" doc:"The address that it subscribes to."`
+	Selector   string       `json:"selector,omitempty" doc:"JMS selector. Absent if it receives every message."`
+	State      string       `json:"state" doc:"active, except while it is being created or removed."`
+	Shard      uint32       `json:"shard" doc:"The shard that stores its backlog."`
+	Generation uint64       `json:"generation" doc:"Increases with each link that attaches to it."`
+	Created    time.Time    `json:"created" doc:"Creation time."`
+	Limits     model.Limits `json:"limits" doc:"The limits in force."`
 
 	Messages    uint64 `json:"messages" doc:"Number of messages in the backlog."`
 	Bytes       uint64 `json:"bytes" doc:"Size of the backlog."`
@@ -119,11 +121,11 @@ func (c *Client) Subscription(ctx context.Context, ref SubscriptionRef) (Subscri
 
 // CreateSubscriptionRequest is the request of Client.CreateSubscription.
 type CreateSubscriptionRequest struct {
-	Name     string `json:"name" doc:"The name that subscribers give in the link property posthouse:subscription."`
-	Address  string `json:"address" doc:"The address to subscribe to."`
-	Owner    string `json:"owner,omitempty" doc:"The user that may attach to it. Default: anonymous."`
-	Selector string `json:"selector,omitempty" doc:"JMS selector. Default: every message."`
-	Limits   Limits `json:"limits,omitzero" doc:"Limits that override the policy's defaults."`
+	Name     string       `json:"name" doc:"The name that subscribers give in the link property posthouse:subscription."`
+	Address  string       `json:"address" doc:"The address to subscribe to."`
+	Owner    string       `json:"owner,omitempty" doc:"The user that may attach to it. Default: anonymous."`
+	Selector string       `json:"selector,omitempty" doc:"JMS selector. Default: every message."`
+	Limits   model.Limits `json:"limits,omitzero" doc:"Limits that override the policy's defaults."`
 }
 
 // CreateSubscription creates a durable subscription. When it returns, every later publish is stored for the
@@ -135,8 +137,8 @@ func (c *Client) CreateSubscription(ctx context.Context, req CreateSubscriptionR
 // SetLimitsRequest is the request of Client.SetLimits and Client.PreviewLimits.
 type SetLimitsRequest struct {
 	SubscriptionRef
-	Limits Limits `json:"limits,omitzero" doc:"The limits to change. The others stay as they are."`
-	Reset  bool   `json:"reset,omitempty" doc:"First clear all limits that an operator set earlier."`
+	Limits model.Limits `json:"limits,omitzero" doc:"The limits to change. The others stay as they are."`
+	Reset  bool         `json:"reset,omitempty" doc:"First clear all limits that an operator set earlier."`
 }
 
 // SetLimits changes a subscription's limits, overriding those that its subscriber requests. They take effect at once.
@@ -155,8 +157,8 @@ func (c *Client) PreviewLimits(ctx context.Context, req SetLimitsRequest) (Limit
 // LimitsPreview is the effect that a change of limits would have.
 type LimitsPreview struct {
 	Name    string            `json:"name" doc:"Subscription name."`
-	Before  Limits            `json:"before" doc:"The limits in force."`
-	After   Limits            `json:"after" doc:"The limits after the change."`
+	Before  model.Limits      `json:"before" doc:"The limits in force."`
+	After   model.Limits      `json:"after" doc:"The limits after the change."`
 	Expires bool              `json:"expires,omitempty" doc:"It would be removed: it has been idle for expiresAfter."`
 	Drops   map[string]Amount `json:"drops" doc:"Messages that would be dropped at once, by cause."`
 }

@@ -114,7 +114,7 @@ func TestLimitsJSON(t *testing.T) {
 		}
 	}
 	for _, invalid := range []string{
-		`5`, `{"maxMessages":-2}`, `{"maxMessages":"5"}`, `{"maxAge":5}`, `{"maxAge":"0s"}`, `{"overflow":"x"}`, `{"maxMesages":5}`,
+		`5`, `{"maxMessages":-2}`, `{"maxMessages":"5"}`, `{"maxAge":5}`, `{"maxAge":"0s"}`, `{"overflow":"x"}`,
 	} {
 		if err := json.Unmarshal([]byte(invalid), &l); err == nil {
 			t.Errorf("%s was accepted", invalid)

@@ -34,8 +34,8 @@ func (l Limits) MarshalJSON() ([]byte, error) {
 	return []byte("{" + strings.Join(members, ",") + "}"), nil
 }
 
-// UnmarshalJSON is the inverse of MarshalJSON. It also treats 0, "" and null as unset. It rejects unknown keys, so that a
-// misspelled limit is not silently ignored.
+// UnmarshalJSON is the inverse of MarshalJSON. It also treats 0, "" and null as unset. It ignores unknown keys, so that a
+// client can read the responses of a newer node.
 func (l *Limits) UnmarshalJSON(data []byte) error {
 	var members map[string]json.RawMessage
 	if err := json.Unmarshal(data, &members); err != nil {
@@ -48,8 +48,6 @@ func (l *Limits) UnmarshalJSON(data []byte) error {
 			err = limitFields[i].setJSON(l, raw)
 		} else if name == "overflow" {
 			err = json.Unmarshal(raw, &l.Overflow)
-		} else {
-			err = errors.New("unknown field")
 		}
 		if err != nil {
 			return fmt.Errorf("limits.%s: %w", name, err)

@@ -233,7 +233,7 @@ func (c *Config) validate() *validationError {
 		return keys{"users", "amqp.anonymous"}.errorf("is empty and amqp.anonymous is false, so no client could connect; " +
 			"add a user, allow anonymous clients, or set amqp.tls.client-ca")
 	}
-	if invalid := validateRules("policies", c.Policies); invalid != nil {
+	if invalid := validateRules(c.Policies); invalid != nil {
 		return invalid
 	}
 	return c.validateTLS()
@@ -266,12 +266,12 @@ func (c *Config) validateNetwork() *validationError {
 }
 
 // validateRules reports the first pair of ambiguous patterns.
-func validateRules(key string, rules []model.Rule) *validationError {
+func validateRules(rules []model.Rule) *validationError {
 	conflicts := (&model.Policy{Rules: rules}).Conflicts(1)
 	if len(conflicts) == 0 {
 		return nil
 	}
-	invalid := keys{key}.errorf("%s", conflicts[0])
+	invalid := keys{"policies"}.errorf("%s", conflicts[0])
 	for i := range rules { // point at the later of the two rules
 		if slices.Contains(conflicts[0].Patterns[:], rules[i].Pattern) {
 			invalid.item = i

@@ -3,126 +3,149 @@ package config
 import (
 	"bytes"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
+	"slices"
+	"strings"
 
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// Policy is the policy of addresses as a file has it, in YAML, and the API, in JSON: what a node's own file says in limits and policies, for
-// the whole cluster.
-type Policy struct {
-	// Version is that of the policy in whose place it is to be put; "": of whichever is in force.
-	Version string
-	model.Policy
-}
-
-// ReadPolicy reads a policy strictly: what it does not know is an error, which says where it is. file is what errors call it.
-func ReadPolicy(file string, data []byte) (*Policy, error) {
-	p := &Policy{}
-	t := &table{byKey: map[string]*setting{}, help: "`posthouse policy apply --help` shows what a policy can say"}
+// ReadPolicy parses a policy file, in YAML or JSON. Its "policies" list has the same schema as that of a node's
+// configuration. Unknown keys are errors. An error starts with file and the position.
+func ReadPolicy(file string, data []byte) (*admin.PolicyDocument, error) {
+	p := new(admin.PolicyDocument)
+	t := &table{byKey: map[string]*setting{}, help: "see `posthouse policy apply --help`"}
 	t.value("version", "", "", text("", &p.Version))
 	for _, f := range model.Fields() {
 		t.value("default."+f.Name, "", "", value{set: func(text string) error {
 			if f.RuleOnly {
-				return fmt.Errorf("only a rule can say that; one for the pattern \"#\" counts where no other does")
+				return errors.New(`can only be set in a rule; use the pattern "#" to match every address`)
 			}
 			return f.Set(&p.Default, text)
 		}})
 	}
-	t.list("addresses", ruleFields(), "", func() { p.Rules = nil }, addRule(&p.Rules))
-	t.users(&p.UserPolicy)
+	t.list("policies", ruleFields(), "", func() { p.Rules = nil }, addRule(&p.Rules))
+	for _, f := range model.UserFields() {
+		t.value("default-user."+f.Name, "", "", value{set: func(text string) error { return f.Set(&p.DefaultUser, text) }})
+	}
+	t.list("users", UserFieldNames(), "", func() { p.Users = nil }, addUserRule(&p.Users))
+
 	if err := t.readYAML(file, data); err != nil {
 		return nil, err
 	}
-	if t.empty() {
-		return nil, fmt.Errorf("%s: it says nothing; a policy without rules is `addresses: []`", file)
+	if !slices.ContainsFunc(t.settings, func(s *setting) bool { return s.source != "" }) {
+		return nil, fmt.Errorf("%s: the policy is empty; use `policies: []` for a policy without rules", file)
 	}
-	if invalid := validateRules("addresses", p.Rules); invalid != nil {
+	if invalid := validateRules(p.Rules); invalid != nil {
 		return nil, t.locate(invalid)
 	}
 	return p, nil
 }
 
-// empty tells whether nothing has been set.
-func (t *table) empty() bool {
-	for _, s := range t.settings {
-		if s.source != "" {
-			return false
-		}
+// UserFieldNames returns the fields of a user rule, starting with "name".
+func UserFieldNames() []string {
+	names := []string{"name"}
+	for _, f := range model.UserFields() {
+		names = append(names, f.Name)
 	}
-	return true
+	return names
 }
 
-// WriteYAML writes the policy so that ReadPolicy reads it.
-func (p *Policy) WriteYAML(w io.Writer) error {
+// addUserRule returns a function that parses a record as a user rule and appends it to *to.
+func addUserRule(to *[]model.UserRule) func(map[string]string) error {
+	return func(r map[string]string) error {
+		rule := model.UserRule{Name: r["name"]}
+		if rule.Name == "" || strings.HasPrefix(rule.Name, "$") {
+			return fmt.Errorf("%q is not a user name; use default-user for all unlisted users", rule.Name)
+		}
+		if slices.ContainsFunc(*to, func(other model.UserRule) bool { return other.Name == rule.Name }) {
+			return fmt.Errorf("duplicate name %q; give each user one entry", rule.Name)
+		}
+		for _, f := range model.UserFields() {
+			if text, ok := r[f.Name]; ok {
+				if err := f.Set(&rule.UserCaps, text); err != nil {
+					return &fieldError{f.Name, err}
+				}
+			}
+		}
+		*to = append(*to, rule)
+		return nil
+	}
+}
+
+// WritePolicy writes a policy as YAML that ReadPolicy accepts.
+func WritePolicy(w io.Writer, p *admin.PolicyDocument) error {
 	var b bytes.Buffer
+	mapping := func(key string, entries []Entry) {
+		if len(entries) > 0 {
+			b.WriteString(key + ":\n")
+		}
+		for _, e := range entries {
+			fmt.Fprintf(&b, "  %s\n", e)
+		}
+	}
+	item := func(entries []Entry) {
+		for i, e := range entries {
+			fmt.Fprintf(&b, "  %c %s\n", "- "[min(i, 1)], e)
+		}
+	}
 	if p.Version != "" {
 		fmt.Fprintf(&b, "version: %q\n", p.Version)
 	}
-	if said := Said(&p.Default); len(said) > 0 {
-		b.WriteString("default:\n")
-		for _, s := range said {
-			fmt.Fprintf(&b, "  %s\n", s)
-		}
-	}
+	mapping("default", RuleEntries(&p.Default))
 	if len(p.Rules) == 0 {
-		b.WriteString("addresses: []\n")
+		b.WriteString("policies: []\n")
 	} else {
-		b.WriteString("addresses:\n")
+		b.WriteString("policies:\n")
 	}
 	for i := range p.Rules {
-		for n, s := range Said(&p.Rules[i]) {
-			fmt.Fprintf(&b, "  %c %s\n", "- "[min(n, 1)], s)
-		}
+		item(RuleEntries(&p.Rules[i]))
 	}
-	writeUsersYAML(&b, &p.UserPolicy)
+	mapping("default-user", UserEntries(&p.DefaultUser))
+	if len(p.Users) > 0 {
+		b.WriteString("users:\n")
+	}
+	for _, u := range p.Users {
+		item(append([]Entry{{"name", u.Name}}, UserEntries(&u.UserCaps)...))
+	}
 	_, err := b.WriteTo(w)
 	return err
 }
 
-// Statement is a field with what a rule says in it.
-type Statement struct{ Field, Text string }
+// Entry is a policy field with its value.
+type Entry struct{ Field, Text string }
 
-// Said lists what a rule says, its pattern first.
-func Said(rule *model.Rule) (list []Statement) {
+// RuleEntries returns the fields that a rule sets, starting with its pattern.
+func RuleEntries(rule *model.Rule) (list []Entry) {
 	for _, f := range model.Fields() {
 		if text := f.Get(rule); text != "" {
-			list = append(list, Statement{f.Name, text})
+			list = append(list, Entry{f.Name, text})
 		}
 	}
 	return list
 }
 
-// String is the statement as a line of YAML.
-func (s Statement) String() string {
-	if s.isName() {
-		return fmt.Sprintf("%s: %s", s.Field, quoted(s.Text))
+// UserEntries returns the caps that are set.
+func UserEntries(c *model.UserCaps) (list []Entry) {
+	for _, f := range model.UserFields() {
+		if text := f.Get(c); text != "" {
+			list = append(list, Entry{f.Name, text})
+		}
 	}
-	return s.Field + ": " + s.Text
+	return list
 }
 
-// isName tells whether it says which rule it is, in words that may look like anything.
-func (s Statement) isName() bool { return s.Field == "pattern" || s.Field == "name" }
-
-func quoted(s string) []byte {
-	var b bytes.Buffer
-	e := json.NewEncoder(&b)
-	e.SetEscapeHTML(false)
-	e.Encode(s) // YAML has JSON's strings
-	return bytes.TrimSpace(b.Bytes())
-}
-
-// MarshalJSON encodes the policy in the form of the admin API.
-func (p *Policy) MarshalJSON() ([]byte, error) { return admin.PolicyDocument(*p).MarshalJSON() }
-
-// UnmarshalJSON reads what MarshalJSON writes, and whatever else ReadPolicy does.
-func (p *Policy) UnmarshalJSON(b []byte) error {
-	read, err := ReadPolicy("policy", b)
-	if err != nil {
-		return err
+// String returns the entry as a line of YAML. Patterns and names are quoted, because they can contain any character.
+func (e Entry) String() string {
+	if e.Field != "pattern" && e.Field != "name" {
+		return e.Field + ": " + e.Text
 	}
-	*p = *read
-	return nil
+	var b strings.Builder
+	encoder := json.NewEncoder(&b) // a JSON string is also a YAML string
+	encoder.SetEscapeHTML(false)
+	encoder.Encode(e.Text)
+	return e.Field + ": " + strings.TrimSpace(b.String())
 }

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -15,7 +16,7 @@ default:
   max-age: 30d
   default-max-messages: 50000
   unrouted: release
-addresses:
+policies:
   - pattern: "orders/#"
     max-bytes: none
     default-max-bytes: 1536MiB
@@ -46,17 +47,17 @@ func TestPolicyRoundTrip(t *testing.T) {
 		t.Errorf("%+v %+v", anna, bela)
 	}
 	var b bytes.Buffer
-	if err := p.WriteYAML(&b); err != nil || b.String() != somePolicy {
+	if err := WritePolicy(&b, p); err != nil || b.String() != somePolicy {
 		t.Errorf("%v\n%s", err, b.String())
 	}
 	text, err := json.Marshal(p)
-	want := `{"version":"3f2a9c1e07bd","default":{"max-age":"30d","default-max-messages":50000,"unrouted":"release"},"addresses":[` +
+	want := `{"version":"3f2a9c1e07bd","default":{"max-age":"30d","default-max-messages":50000,"unrouted":"release"},"policies":[` +
 		`{"pattern":"orders/#","max-bytes":"none","default-max-bytes":"1536MiB","default-overflow":"reject","allow-reject":true},{"pattern":"*.jobs","distribution":"balanced"}],"default-user":{"max-subscriptions":100},` +
 		`"users":[{"name":"anna","max-bytes":"20GiB"},{"name":"CN=billing, O=x","max-subscriptions":"none","max-bytes":"1GiB"}]}`
 	if err != nil || string(text) != want {
 		t.Errorf("%v\ngot  %s\nwant %s", err, text, want)
 	}
-	var again Policy
+	var again admin.PolicyDocument
 	if err := json.Unmarshal(text, &again); err != nil || !reflect.DeepEqual(&again, p) {
 		t.Errorf("%v %+v", err, again)
 	}
@@ -64,19 +65,21 @@ func TestPolicyRoundTrip(t *testing.T) {
 
 func TestPolicyErrors(t *testing.T) {
 	for name, test := range map[string]struct{ text, want string }{
-		"unknown section": {"adresses: []\n", "policy.yaml:1:1: adresses: unknown setting; did you mean addresses?"},
-		"unknown key":     {"addresses:\n  - pattern: a\n    max-mesages: 5\n", `policy.yaml:3:5: addresses: unknown field "max-mesages"`},
+		"unknown section": {"polices: []\n", "policy.yaml:1:1: polices: unknown setting; did you mean policies?"},
+		"old list key":    {"addresses: []\n", "addresses: unknown setting"},
+		"old queue key":   {"policies: [{pattern: a, kept: true}]\n", `unknown field "kept"`},
+		"unknown key":     {"policies:\n  - pattern: a\n    max-mesages: 5\n", `policy.yaml:3:5: policies: unknown field "max-mesages"`},
 		"unknown default": {"default: {max-size: 5}\n", "policy.yaml:1:11: default.max-size: unknown setting; did you mean default.max-age?"},
-		"bad duration":    {"addresses:\n  - pattern: a\n    max-age: 5\n", `policy.yaml:3:14: addresses: max-age: "5" is not a duration; use`},
-		"bad word":        {"addresses:\n  - {pattern: a, unrouted: drop}\n", `policy.yaml:2:28: addresses: unrouted: "drop" is not one of accept, release`},
-		"no pattern":      {"addresses:\n  - type: queue\n", "policy.yaml:2:5: addresses: pattern is missing"},
-		"twice":           {"addresses:\n  - pattern: a\n  - pattern: a\n", `policy.yaml:3:5: addresses: duplicate pattern "a"; put all`},
-		"tie":             {"addresses:\n  - pattern: a/*\n  - pattern: '*/b'\n", `policy.yaml:3:5: addresses: the patterns "*/b" and "a/*" both match "a/b", and neither is more specific; add a rule for "a/b"`},
-		"kept by default": {"default:\n  type: queue\n", `policy.yaml:2:9: default.type: only a rule can say that; one for the pattern "#"`},
-		"nobody":          {"users:\n  - max-bytes: 1GiB\n", `policy.yaml:2:5: users: the name "" is nobody's; write`},
-		"user twice":      {"users:\n  - name: a\n  - name: a\n", `policy.yaml:3:5: users: the name "a" stands twice`},
+		"bad duration":    {"policies:\n  - pattern: a\n    max-age: 5\n", `policy.yaml:3:14: policies: max-age: "5" is not a duration; use`},
+		"bad word":        {"policies:\n  - {pattern: a, unrouted: drop}\n", `policy.yaml:2:28: policies: unrouted: "drop" is not one of accept, release`},
+		"no pattern":      {"policies:\n  - type: queue\n", "policy.yaml:2:5: policies: pattern is missing"},
+		"twice":           {"policies:\n  - pattern: a\n  - pattern: a\n", `policy.yaml:3:5: policies: duplicate pattern "a"; put all`},
+		"conflict":        {"policies:\n  - pattern: a/*\n  - pattern: '*/b'\n", `policy.yaml:3:5: policies: the patterns "*/b" and "a/*" both match "a/b", and neither is more specific; add a rule for "a/b"`},
+		"type in default": {"default:\n  type: queue\n", `policy.yaml:2:9: default.type: can only be set in a rule; use the pattern "#"`},
+		"no user name":    {"users:\n  - max-bytes: 1GiB\n", `policy.yaml:2:5: users: "" is not a user name`},
+		"user twice":      {"users:\n  - name: a\n  - name: a\n", `policy.yaml:3:5: users: duplicate name "a"`},
 		"no bytes":        {"default-user: {max-bytes: 0}\n", `default-user.max-bytes: "0" must be greater than zero`},
-		"nothing":         {"# nothing\n", "policy.yaml: it says nothing"},
+		"nothing":         {"# nothing\n", "policy.yaml: the policy is empty"},
 		"no map":          {"- a\n", "policy.yaml:1:1:"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -85,13 +88,13 @@ func TestPolicyErrors(t *testing.T) {
 			}
 		})
 	}
-	if p, err := ReadPolicy("x", []byte("addresses: []")); err != nil || len(p.Rules) != 0 {
+	if p, err := ReadPolicy("x", []byte("policies: []")); err != nil || len(p.Rules) != 0 {
 		t.Error(err)
 	}
 }
 
 func TestPolicyStripsOneLeadingSlash(t *testing.T) {
-	p, err := ReadPolicy("policy.yaml", []byte(`addresses: [{pattern: "/a/#", dead-letter-address: /dead}, {pattern: //b}]`))
+	p, err := ReadPolicy("policy.yaml", []byte(`policies: [{pattern: "/a/#", dead-letter-address: /dead}, {pattern: //b}]`))
 	for range 2 { // the CLI parses the file, and the node parses the CLI's JSON
 		if err != nil {
 			t.Fatal(err)
@@ -102,7 +105,7 @@ func TestPolicyStripsOneLeadingSlash(t *testing.T) {
 		text, _ := json.Marshal(p)
 		p, err = ReadPolicy("policy", text)
 	}
-	if _, err := ReadPolicy("policy.yaml", []byte(`addresses: [{pattern: /a}, {pattern: a}]`)); err == nil {
+	if _, err := ReadPolicy("policy.yaml", []byte(`policies: [{pattern: /a}, {pattern: a}]`)); err == nil {
 		t.Error("two spellings of one pattern were accepted")
 	}
 }

@@ -643,26 +643,40 @@ components:
         - bytes
       type: object
     Limits:
+      description: A subscription's limits. A request leaves omitted limits unchanged; a response omits those that are off.
       properties:
         ackTimeout:
+          description: "Limit: time to acknowledge before redelivery, such as \"36h\". In a request, \"none\" turns it off."
           type: string
         expiresAfter:
+          description: "Limit: time without a subscriber before deletion, such as \"36h\". In a request, \"none\" turns it off."
           type: string
         maxAge:
+          description: "Limit: age of the oldest message, such as \"36h\". In a request, \"none\" turns it off."
           type: string
         maxBytes:
+          description: "Limit: size of the backlog. In a request, -1 turns it off."
           format: int64
           type: integer
         maxDeliveries:
+          description: "Limit: failed deliveries per message. In a request, -1 turns it off."
           format: int64
           type: integer
         maxInFlight:
+          description: "Limit: unacknowledged deliveries. In a request, -1 turns it off."
           format: int64
           type: integer
         maxMessages:
+          description: "Limit: messages in the backlog. In a request, -1 turns it off."
           format: int64
           type: integer
         overflow:
+          description: What happens when the backlog reaches a limit.
+          enum:
+            - drop-oldest
+            - reject
+            - drop-newest
+            - suspend
           type: string
       type: object
     LimitsChange:
@@ -1372,17 +1386,17 @@ components:
     Policy:
       description: The cluster's policy, with the same keys as a policy file.
       properties:
-        addresses:
-          description: The most specific matching rule applies.
-          items:
-            $ref: "#/components/schemas/PolicyRule"
-          type: array
         default:
           $ref: "#/components/schemas/PolicyRule"
           description: Settings for all addresses.
         default-user:
           $ref: "#/components/schemas/PolicyUser"
           description: Caps for users without an entry.
+        policies:
+          description: The most specific matching rule applies.
+          items:
+            $ref: "#/components/schemas/PolicyRule"
+          type: array
         users:
           description: Caps for individual users.
           items:
@@ -1522,9 +1536,9 @@ components:
       description: Caps on all subscriptions of a user together.
       properties:
         max-bytes:
-          description: "Cap: bytes in all backlogs of a user: the sum of the max-bytes of its subscriptions."
+          description: "Cap: sum of max-bytes over a user's subscriptions."
         max-subscriptions:
-          description: "Cap: durable subscriptions of a user."
+          description: "Cap: durable subscriptions per user."
         name:
           description: User name.
           type: string

@@ -23,6 +23,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 func run(args ...string) (code int, stdout, stderr string) {
@@ -222,7 +223,7 @@ func fakeAPI(t *testing.T, responses map[string]any) (string, *[]string) {
 
 func TestSubscriptionCommands(t *testing.T) {
 	s := admin.Subscription{ID: 7, Name: "billing", Owner: "anonymous", Address: "orders", State: "active", Messages: 123456, Bytes: 3 << 20,
-		Enqueued: 200000, Acknowledged: 76000, Dropped: 544, Causes: map[string]uint64{"max-messages": 544}, Limits: admin.Limits{MaxMessages: 200000, MaxAge: "7d"}}
+		Enqueued: 200000, Acknowledged: 76000, Dropped: 544, Causes: map[string]uint64{"max-messages": 544}, Limits: model.Limits{MaxMessages: 200000, MaxAgeMS: 604_800_000}}
 	s.BlockedReasons = []admin.BlockedReason{{Reason: "poison", Text: "message 7 has failed 9 times"}, {Reason: "no-link", Text: "no subscriber is attached"}}
 	passed, open := s, s
 	passed.PartitionLoss = &admin.PartitionLoss{AtMost: 1200, Unreported: 200}
@@ -236,9 +237,9 @@ func TestSubscriptionCommands(t *testing.T) {
 		"GET /v1/subscriptions/billing/why":          admin.Diagnosis{Name: "billing", Text: "no subscriber is attached; and more"},
 		"POST /v1/subscriptions":                     s,
 		"DELETE /v1/subscriptions/billing?owner=bob": s,
-		"PATCH /v1/subscriptions/billing?dry-run=true&owner=bob": admin.LimitsPreview{Name: "billing", Before: s.Limits, After: admin.Limits{MaxMessages: 5},
+		"PATCH /v1/subscriptions/billing?dry-run=true&owner=bob": admin.LimitsPreview{Name: "billing", Before: s.Limits, After: model.Limits{MaxMessages: 5},
 			Drops: map[string]admin.Amount{"max-messages": {Messages: 123451, Bytes: 3 << 20}, "limit-in-flight": {Messages: 7, Bytes: 700}}},
-		"PATCH /v1/subscriptions/billing?dry-run=true":    admin.LimitsPreview{Name: "billing", After: admin.Limits{ExpiresAfter: "30d"}, Expires: true},
+		"PATCH /v1/subscriptions/billing?dry-run=true":    admin.LimitsPreview{Name: "billing", After: model.Limits{ExpiresAfterMS: 2_592_000_000}, Expires: true},
 		"POST /v1/subscriptions/billing/resume?owner=bob": s,
 	})
 	for name, test := range map[string]invocation{
@@ -307,7 +308,7 @@ func TestSnippetsEscape(t *testing.T) {
 		"go":     `ContainerID: "a\"b c&d"`,
 	} {
 		var out strings.Builder
-		if err := printSnippet(&out, language, "amqp://[::1]", clientTLS{}, "orders", `a"b c&d`, "", admin.Limits{}); err != nil {
+		if err := printSnippet(&out, language, "amqp://[::1]", clientTLS{}, "orders", `a"b c&d`, "", model.Limits{}); err != nil {
 			t.Fatal(err)
 		}
 		if !strings.Contains(out.String(), want) {

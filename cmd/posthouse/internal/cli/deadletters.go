@@ -14,6 +14,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 func newDeadLetters(c *common) *cobra.Command {
@@ -87,7 +88,7 @@ func newDeadLettersList(c *common) *cobra.Command {
 			t := newTable(cmd.OutOrStdout(), "ADDRESS", "MESSAGES", "LIMIT", "SIZE", "LIMIT", "OLDEST", "DROPPED", "CONSUMERS")
 			for _, d := range all {
 				if s := d.Subscription; s != nil {
-					t.row(d.Address, thousands(s.Messages), limit(s.Limits.MaxMessages), config.FormatSize(int64(s.Bytes)), sizeLimit(s.Limits.MaxBytes), s.OldestAge, lossText(s), s.Consumers)
+					t.row(d.Address, thousands(s.Messages), limitText(model.Count, s.Limits.MaxMessages), config.FormatSize(int64(s.Bytes)), limitText(model.Bytes, s.Limits.MaxBytes), s.OldestAge, lossText(s), s.Consumers)
 				} else {
 					t.row(d.Address, 0, "", "0B", "", "", "", 0)
 				}

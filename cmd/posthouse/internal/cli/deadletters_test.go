@@ -5,11 +5,12 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 func TestDeadLetters(t *testing.T) {
 	at := time.Date(2026, 2, 3, 4, 5, 6, 0, time.Local)
-	failed := admin.Subscription{Name: "failed", Owner: "$operator", Messages: 1234, Bytes: 3 << 20, Head: 99, Consumers: 2, Dropped: 7, Limits: admin.Limits{MaxMessages: 5000}}
+	failed := admin.Subscription{Name: "failed", Owner: "$operator", Messages: 1234, Bytes: 3 << 20, Head: 99, Consumers: 2, Dropped: 7, Limits: model.Limits{MaxMessages: 5000}}
 	messages := admin.Messages{Messages: []admin.Message{
 		{Seq: 7, Stored: at, State: "waiting", Text: `body="x"`, DeadLetter: &admin.DeadLetter{Reason: "max-deliveries", Address: "orders", Subscription: "billing", Deliveries: 5, Time: at}},
 		{Seq: 8, Stored: at, State: "in-flight", Text: `body="y"`, DeadLetter: &admin.DeadLetter{Reason: "rejected", Error: "who?", Address: "orders", Subscription: "bill\x1b", Deliveries: 1, Time: at}},

@@ -9,6 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // confirmLimits asks the user to confirm a change of limits that drops messages or removes the subscription.
@@ -25,7 +26,7 @@ func (c *common) confirmLimits(cmd *cobra.Command, change admin.SetLimitsRequest
 	var effect string
 	switch {
 	case p.Expires:
-		effect = fmt.Sprintf("removes %s, which has had no subscriber for %s", printable(p.Name), p.After.ExpiresAfter)
+		effect = fmt.Sprintf("removes %s, which has had no subscriber for %s", printable(p.Name), model.FormatDuration(p.After.ExpiresAfter()))
 	case messages > 0:
 		effect = fmt.Sprintf("drops %s messages (%s) of %s", thousands(messages), config.FormatSize(int64(bytes)), printable(p.Name))
 	default:
@@ -51,7 +52,7 @@ func (c *common) previewLimits(cmd *cobra.Command, change admin.SetLimitsRequest
 	t := newTable(w, "  current limits", limitsText(p.Before))
 	t.row("  new limits", limitsText(p.After))
 	if p.Expires {
-		t.row("  would remove", "the subscription, which has had no subscriber for "+p.After.ExpiresAfter)
+		t.row("  would remove", "the subscription, which has had no subscriber for "+model.FormatDuration(p.After.ExpiresAfter()))
 		return t.flush()
 	}
 	if len(p.Drops) == 0 {

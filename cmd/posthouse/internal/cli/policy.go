@@ -29,9 +29,9 @@ If several rules match an address, the most specific one applies.`,
 	return p
 }
 
-func (c *common) policy(ctx context.Context) (*config.Policy, error) {
+func (c *common) policy(ctx context.Context) (*admin.PolicyDocument, error) {
 	p, err := c.admin.Policy(ctx)
-	return (*config.Policy)(&p), err
+	return &p, err
 }
 
 func newPolicyGet(c *common) *cobra.Command {
@@ -51,7 +51,7 @@ Remove the version line to overwrite any policy.`,
 			if c.output == "json" {
 				return printJSON(cmd.OutOrStdout(), p)
 			}
-			return p.WriteYAML(cmd.OutOrStdout())
+			return config.WritePolicy(cmd.OutOrStdout(), p)
 		},
 	}
 }
@@ -82,17 +82,17 @@ func newPolicyList(c *common) *cobra.Command {
 			fmt.Fprintln(cmd.OutOrStdout())
 			t = newTable(cmd.OutOrStdout(), "USER", "CAPS")
 			for i := range p.UserPolicy.Users {
-				t.row(p.UserPolicy.Users[i].Name, statementsText(config.SaidOfUser(&p.UserPolicy.Users[i].UserCaps)))
+				t.row(p.UserPolicy.Users[i].Name, statementsText(config.UserEntries(&p.UserPolicy.Users[i].UserCaps)))
 			}
-			t.row("(others)", statementsText(config.SaidOfUser(&p.DefaultUser)))
+			t.row("(others)", statementsText(config.UserEntries(&p.DefaultUser)))
 			return t.flush()
 		},
 	}
 }
 
-func ruleText(rule *model.Rule) string { return statementsText(config.Said(rule)) }
+func ruleText(rule *model.Rule) string { return statementsText(config.RuleEntries(rule)) }
 
-func statementsText(statements []config.Statement) string {
+func statementsText(statements []config.Entry) string {
 	var parts []string
 	for _, s := range statements {
 		if s.Field != "pattern" {
@@ -109,7 +109,7 @@ func policyFileFlag(cmd *cobra.Command) *string {
 	return file
 }
 
-func readPolicy(cmd *cobra.Command, file string) (*config.Policy, error) {
+func readPolicy(cmd *cobra.Command, file string) (*admin.PolicyDocument, error) {
 	if file == "-" {
 		text, err := io.ReadAll(newInterruptible(cmd.Context(), cmd.InOrStdin()))
 		if err != nil {
@@ -187,7 +187,7 @@ Lowering a cap does not affect existing subscriptions.`,
 		}
 		var change admin.PolicyChange
 		if !*yes || *dryRun {
-			if change, err = c.admin.SetPolicy(cmd.Context(), admin.SetPolicyRequest{Policy: admin.PolicyDocument(*wanted), DryRun: true}); err != nil {
+			if change, err = c.admin.SetPolicy(cmd.Context(), admin.SetPolicyRequest{Policy: *wanted, DryRun: true}); err != nil {
 				return err
 			}
 		}
@@ -197,7 +197,7 @@ Lowering a cap does not affect existing subscriptions.`,
 					return fmt.Errorf("this policy drops %s (--dry-run lists them): %w", drops, err)
 				}
 			}
-			if change, err = c.admin.SetPolicy(cmd.Context(), admin.SetPolicyRequest{Policy: admin.PolicyDocument(*wanted)}); err != nil {
+			if change, err = c.admin.SetPolicy(cmd.Context(), admin.SetPolicyRequest{Policy: *wanted}); err != nil {
 				return err
 			}
 		}
@@ -235,8 +235,8 @@ func dropsText(change *admin.PolicyChange) string {
 // policyExample returns the example in the help text. A test checks that it is valid.
 func policyExample() string {
 	return `  default:
-    default-max-age: 3d          # for subscriptions that request none
-  addresses:
+ default-max-age: 3d # for subscriptions that request none
+ policies:
     - pattern: "orders/#"
       max-messages: 1000000      # the maximum that a subscription may request
       allow-reject: true
@@ -332,7 +332,7 @@ func capText(limit int64, text func(int64) string) string {
 }
 
 func sizeText(n int64) string {
-	if n == admin.NoLimit {
+	if n < 0 {
 		return "any"
 	}
 	return config.FormatSize(n)

@@ -27,14 +27,14 @@ func writeDifference(w io.Writer, list []admin.PolicyDifference) error {
 		switch {
 		case d.Pattern != "":
 			if i == 0 || list[i-1].Pattern == "" {
-				b.WriteString(" addresses:\n")
+				b.WriteString(" policies:\n")
 			}
-			begin = "  - " + config.Statement{Field: "pattern", Text: d.Pattern}.String()
+			begin = "  - " + config.Entry{Field: "pattern", Text: d.Pattern}.String()
 		case d.User != "":
 			if i == 0 || list[i-1].User == "" {
 				b.WriteString(" users:\n")
 			}
-			begin = "  - " + config.Statement{Field: "name", Text: d.User}.String()
+			begin = "  - " + config.Entry{Field: "name", Text: d.User}.String()
 		case d.UserRule:
 			begin, item = "default-user:", false
 		default:

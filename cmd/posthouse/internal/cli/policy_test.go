@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 func TestPolicyExampleInHelpIsValid(t *testing.T) {
@@ -38,15 +39,15 @@ func TestManyChangesAreSummarized(t *testing.T) {
 }
 
 func TestChangesForUsersAreShown(t *testing.T) {
-	read := func(text string) *config.Policy {
+	read := func(text string) *admin.PolicyDocument {
 		p, err := config.ReadPolicy("x", []byte(text))
 		if err != nil {
 			t.Fatal(err)
 		}
 		return p
 	}
-	from := read("addresses: []\ndefault-user: {max-bytes: 5GiB}\nusers:\n  - {name: anna, max-bytes: 1GiB}\n  - {name: carl}\n")
-	to := read("addresses: []\nusers:\n  - {name: bela, max-subscriptions: 3}\n  - {name: anna, max-bytes: 2GiB}\n  - {name: carl}\n")
+	from := read("policies: []\ndefault-user: {max-bytes: 5GiB}\nusers:\n  - {name: anna, max-bytes: 1GiB}\n  - {name: carl}\n")
+	to := read("policies: []\nusers:\n  - {name: bela, max-subscriptions: 3}\n  - {name: anna, max-bytes: 2GiB}\n  - {name: carl}\n")
 	var b strings.Builder
 	if err := writeDifference(&b, admin.Differences(&from.Policy, &to.Policy)); err != nil {
 		t.Fatal(err)
@@ -83,7 +84,7 @@ func TestOrphanedQueuesAreShown(t *testing.T) {
 }
 
 func TestPolicyUsers(t *testing.T) {
-	url, _ := fakeAPI(t, map[string]any{"GET " + admin.PathUsers: []admin.User{{Name: "bob", Subscriptions: 1234, MaxBytes: 3 << 30, Caps: admin.Caps{MaxSubscriptions: 2000, MaxBytes: 4 << 30}}, {Name: "eve", Subscriptions: 1, MaxBytes: admin.NoLimit}}})
+	url, _ := fakeAPI(t, map[string]any{"GET " + admin.PathUsers: []admin.User{{Name: "bob", Subscriptions: 1234, MaxBytes: 3 << 30, Caps: admin.Caps{MaxSubscriptions: 2000, MaxBytes: 4 << 30}}, {Name: "eve", Subscriptions: 1, MaxBytes: -1}}})
 	for name, test := range map[string]invocation{
 		"table": {[]string{"users"}, 0, []string{"USER  SUBSCRIPTIONS  CAP    MAX-BYTES  CAP\nbob   1,234          2,000  3GiB       4GiB\neve   1              any    any        any\n"}},
 		"JSON":  {[]string{"users", "-o", "json"}, 0, []string{`"maxSubscriptions": 2000`}},
@@ -95,7 +96,7 @@ func TestPolicyUsers(t *testing.T) {
 // The output says that a queue expires only while it is empty.
 func TestQueueLimitsAreExplained(t *testing.T) {
 	var out strings.Builder
-	if err := printExplanation(&out, &admin.Explanation{Address: "jobs", Limits: &admin.Limits{MaxMessages: 5}, QueueLimits: &admin.Limits{MaxMessages: 7, ExpiresAfter: "1d"}}); err != nil {
+	if err := printExplanation(&out, &admin.Explanation{Address: "jobs", Limits: &model.Limits{MaxMessages: 5}, QueueLimits: &model.Limits{MaxMessages: 7, ExpiresAfterMS: 86_400_000}}); err != nil {
 		t.Fatal(err)
 	}
 	for _, want := range []string{"the queue gets max-messages 7,", "expires-after 1d (only while empty and unused)\n", "requests no limits gets max-messages 5,", "expires-after none\n"} {

@@ -16,7 +16,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
-	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -24,7 +23,7 @@ type sub struct {
 	*common
 	durable     string
 	containerID string
-	limits      admin.Limits
+	limits      model.Limits
 	count       int
 	idle        time.Duration
 	credit      int32
@@ -78,7 +77,7 @@ Exiting (Ctrl-C, --count, --idle) keeps the subscription, unless you pass --unsu
 		if err := readLimits(); err != nil {
 			return err
 		}
-		if s.durable == "" && s.limits != (admin.Limits{}) {
+		if s.durable == "" && s.limits != (model.Limits{}) {
 			return usage("limits require --durable NAME")
 		}
 		if s.unsubscribe && s.durable == "" {
@@ -104,42 +103,8 @@ Exiting (Ctrl-C, --count, --idle) keeps the subscription, unless you pass --unsu
 	return cmd
 }
 
-// linkLimits turns limits into the link properties that the node reads.
-func linkLimits(l admin.Limits) (map[string]any, error) {
-	p := map[string]any{}
-	for key, n := range map[string]int64{amqpclient.PropMaxMessages: l.MaxMessages, amqpclient.PropMaxBytes: l.MaxBytes, amqpclient.PropMaxInFlight: l.MaxInFlight, amqpclient.PropMaxDeliveries: l.MaxDeliveries} {
-		switch n {
-		case 0:
-		case admin.NoLimit:
-			p[key] = admin.NoLimitText
-		default:
-			p[key] = n
-		}
-	}
-	for key, text := range map[string]string{amqpclient.PropMaxAge: l.MaxAge, amqpclient.PropAckTimeout: l.AckTimeout, amqpclient.PropExpiresAfter: l.ExpiresAfter} {
-		switch text {
-		case "":
-		case admin.NoLimitText:
-			p[key] = text
-		default:
-			d, err := model.ParseDuration(text)
-			if err != nil {
-				return nil, err
-			}
-			p[key] = d.Milliseconds()
-		}
-	}
-	if l.Overflow != "" {
-		p[amqpclient.PropOverflow] = l.Overflow
-	}
-	return p, nil
-}
-
 func (s *sub) run(cmd *cobra.Command, address string) error {
-	limits, err := linkLimits(s.limits)
-	if err != nil {
-		return err
-	}
+	limits := linkLimits(s.limits)
 	ctx, cancel := context.WithTimeout(cmd.Context(), s.timeout)
 	defer cancel()
 	conn, err := s.dial(ctx, s.containerID)

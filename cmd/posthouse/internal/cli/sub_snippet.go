@@ -11,8 +11,7 @@ import (
 	"strings"
 	"text/template"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
-	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 //go:embed snippets
@@ -37,7 +36,7 @@ type property struct {
 	Flag   string // the same limit as a command-line flag
 }
 
-func printSnippet(w io.Writer, language, rawURL string, files clientTLS, address, name, selector string, limits admin.Limits) error {
+func printSnippet(w io.Writer, language, rawURL string, files clientTLS, address, name, selector string, limits model.Limits) error {
 	file, ok := snippetFiles[language]
 	if !ok {
 		var known []string
@@ -65,9 +64,7 @@ func printSnippet(w io.Writer, language, rawURL string, files clientTLS, address
 		s.User = u.User.Username()
 		s.Password, _ = u.User.Password()
 	}
-	if s.Properties, err = limitProperties(limits); err != nil {
-		return err
-	}
+	s.Properties = limitProperties(limits)
 	t, err := template.New(file).Funcs(template.FuncMap{"quote": func(s string) string { return fmt.Sprintf("%q", s) }, "escape": escapeQuery}).ParseFS(snippets, "snippets/"+file)
 	if err != nil {
 		return err
@@ -77,27 +74,3 @@ func printSnippet(w io.Writer, language, rawURL string, files clientTLS, address
 
 // escapeQuery escapes a URL query value, with %20 for a space because some clients do not decode +.
 func escapeQuery(s string) string { return strings.ReplaceAll(url.QueryEscape(s), "+", "%20") }
-
-func limitProperties(l admin.Limits) ([]property, error) {
-	values, err := linkLimits(l)
-	if err != nil {
-		return nil, err
-	}
-	var out []property
-	for k, v := range values {
-		p := property{Key: k}
-		switch v := v.(type) {
-		case int64:
-			p.Number = v
-		case string:
-			p.Text = v
-		}
-		p.Flag = fmt.Sprintf("--%s %v", strings.TrimPrefix(k, "posthouse:"), v)
-		if p.Number != 0 && (k == amqpclient.PropMaxAge || k == amqpclient.PropAckTimeout || k == amqpclient.PropExpiresAfter) {
-			p.Flag += "ms"
-		}
-		out = append(out, p)
-	}
-	sort.Slice(out, func(i, j int) bool { return out[i].Key < out[j].Key })
-	return out, nil
-}

@@ -6,12 +6,10 @@ import (
 	"io"
 	"slices"
 	"sort"
-	"strconv"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
-	"github.com/spf13/pflag"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -75,7 +73,7 @@ func newSubscriptionList(c *common, owner *string) *cobra.Command {
 			}
 			t := newTable(cmd.OutOrStdout(), "NAME", "OWNER", "ADDRESS", "STATE", "BACKLOG", "LIMIT", "SIZE", "LIMIT", "OLDEST", "DROPPED", "ATTACHED", "BLOCKED")
 			for _, s := range all {
-				t.row(s.Name, s.Owner, s.Address, s.State, thousands(s.Messages), limit(s.Limits.MaxMessages), config.FormatSize(int64(s.Bytes)), sizeLimit(s.Limits.MaxBytes), s.OldestAge, lossText(&s), attachmentText(&s), reasonsText(s.BlockedReasons))
+				t.row(s.Name, s.Owner, s.Address, s.State, thousands(s.Messages), limitText(model.Count, s.Limits.MaxMessages), config.FormatSize(int64(s.Bytes)), limitText(model.Bytes, s.Limits.MaxBytes), s.OldestAge, lossText(&s), attachmentText(&s), reasonsText(s.BlockedReasons))
 			}
 			return t.flush()
 		},
@@ -107,7 +105,7 @@ func newSubscriptionShow(c *common, owner *string) *cobra.Command {
 const selectorUsage = "only messages that match this JMS selector `EXPRESSION`, such as \"type = 'vm' AND region <> 'eu'\""
 
 func newSubscriptionCreate(c *common, owner *string) *cobra.Command {
-	var limits admin.Limits
+	var limits model.Limits
 	cmd := &cobra.Command{
 		Use:   "create NAME ADDRESS",
 		Short: "Create a durable subscription ahead of its subscriber",
@@ -134,7 +132,7 @@ A client attaches to it with the link property posthouse:subscription=NAME, as "
 }
 
 func newSubscriptionSet(c *common, owner *string) *cobra.Command {
-	var limits admin.Limits
+	var limits model.Limits
 	var dryRun, yes, reset bool
 	cmd := &cobra.Command{
 		Use:   "set NAME",
@@ -154,7 +152,7 @@ Limits set here override those that the subscriber requests, until --reset clear
 		if err := readLimits(); err != nil {
 			return err
 		}
-		if limits == (admin.Limits{}) && !reset {
+		if limits == (model.Limits{}) && !reset {
 			return usage("nothing to change: pass at least one limit, such as --max-messages 50000")
 		}
 		change := admin.SetLimitsRequest{SubscriptionRef: subscriptionRef(args[0], *owner), Limits: limits, Reset: reset}
@@ -173,67 +171,6 @@ Limits set here override those that the subscriber requests, until --reset clear
 		return c.printSubscription(cmd.OutOrStdout(), &s)
 	}
 	return cmd
-}
-
-// limitFlags declares the limits as flags, and returns what reads them into l.
-func limitFlags(flags *pflag.FlagSet, l *admin.Limits) func() error {
-	text := map[string]*string{}
-	flag := func(name, usage string) { text[name] = flags.String(name, "", usage) }
-	flag("max-messages", "messages in the backlog (`N`, or none)")
-	flag("max-bytes", "size of the backlog (`SIZE`, e.g. 512MiB, or none)")
-	flag("max-age", "age of the oldest message (`TIME`, e.g. 36h or 7d, or none)")
-	flag("max-in-flight", "messages delivered and not yet confirmed (`N`)")
-	flag("max-deliveries", "failed deliveries after which a message is given up (`N`, or none)")
-	flag("ack-timeout", "how long a delivery may be unsettled before it is taken back and sent again (`TIME`, or none)")
-	flag("expires-after", "how long there may be no subscriber before the subscription is removed (`TIME`, or none)")
-	flag("overflow", "at a limit: `WHAT` is drop-oldest, drop-newest, suspend (hold nothing more until it is resumed), or reject where the operator's policy allows it")
-	return func() error {
-		counts := map[string]*int64{"max-messages": &l.MaxMessages, "max-in-flight": &l.MaxInFlight, "max-deliveries": &l.MaxDeliveries, "max-bytes": &l.MaxBytes}
-		for name, to := range counts {
-			if err := readLimit(to, *text[name], name == "max-bytes"); err != nil {
-				return usage("--%s: %w", name, err)
-			}
-			if flags.Changed(name) && *to == 0 {
-				return usage("--%s: %q is no limit", name, *text[name])
-			}
-		}
-		for name, to := range map[string]*string{"max-age": &l.MaxAge, "ack-timeout": &l.AckTimeout, "expires-after": &l.ExpiresAfter} {
-			if *to = *text[name]; *to == "" || *to == admin.NoLimitText {
-				continue
-			}
-			d, err := model.ParseDuration(*to)
-			if err != nil {
-				return usage("--%s: %w", name, err)
-			}
-			if d < time.Millisecond {
-				return usage("--%s: %s is no limit; it is 1ms or more", name, *to)
-			}
-		}
-		if l.Overflow = *text["overflow"]; l.Overflow != "" {
-			if _, err := model.ParseOverflow(l.Overflow); err != nil {
-				return usage("--overflow: %w", err)
-			}
-		}
-		return nil
-	}
-}
-
-// readLimit reads a number, or a size, or that there is to be none.
-func readLimit(to *int64, text string, size bool) (err error) {
-	switch {
-	case text == "":
-		return nil
-	case text == admin.NoLimitText:
-		*to = admin.NoLimit
-		return nil
-	case size:
-		*to, err = model.ParseSize(text)
-		return err
-	}
-	if *to, err = strconv.ParseInt(text, 10, 64); err != nil || *to < 1 {
-		return fmt.Errorf("%q is no limit; it is 1 or more, or none", text)
-	}
-	return nil
 }
 
 // attachmentText returns the node of a subscription's subscriber, or the number of a queue's consumers.
@@ -312,7 +249,7 @@ func droppedText(s *admin.Subscription) string {
 // overflowText describes why a subscription drops new messages.
 func overflowText(s *admin.Subscription) string {
 	text := fmt.Sprintf("since %s, at %s; %s new messages dropped", s.Overflowing.Since.Local().Format(time.DateTime), s.Overflowing.Cause, thousands(s.Overflowing.Dropped))
-	if s.Limits.Overflow == model.OverflowSuspend.String() {
+	if s.Limits.Overflow == model.OverflowSuspend {
 		text += "; run `posthouse subscription resume " + s.Name + "`"
 	}
 	return text
@@ -337,34 +274,6 @@ func partitionLossText(i *admin.PartitionLoss) string {
 		text += fmt.Sprintf("; an unknown number at %s that crashed or are still partitioned", nodesText(i.PendingNodes))
 	}
 	return text
-}
-
-func limitsText(l admin.Limits) string {
-	return fmt.Sprintf("max-messages %s, max-bytes %s, max-age %s, max-in-flight %s, overflow %s, max-deliveries %s, ack-timeout %s, expires-after %s",
-		limit(l.MaxMessages), sizeLimit(l.MaxBytes), none(l.MaxAge), limit(l.MaxInFlight), none(l.Overflow), limit(l.MaxDeliveries), none(l.AckTimeout), none(l.ExpiresAfter))
-}
-
-// queueLimitsText is limitsText with a reminder that a queue never expires while it has a backlog.
-func queueLimitsText(l admin.Limits) string {
-	text := limitsText(l)
-	if l.ExpiresAfter != "" {
-		text += " (only while empty and unused)"
-	}
-	return text
-}
-
-func limit(n int64) string {
-	if n == 0 {
-		return "none"
-	}
-	return thousands(n)
-}
-
-func sizeLimit(n int64) string {
-	if n == 0 {
-		return "none"
-	}
-	return config.FormatSize(n)
 }
 
 func none(s string) string {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // atRisk returns the subscriptions that will reach a limit at the current rates, soonest first.
@@ -73,7 +74,7 @@ func printIdle(w io.Writer, all []admin.Subscription) error {
 		if s.LimitDrops != nil {
 			dropped = s.LimitDrops.Messages
 		}
-		t.row(s.Name, s.Owner, s.Address, timeText(s.DetachedSince), none(s.Limits.ExpiresAfter), thousands(s.Messages), config.FormatSize(int64(s.Bytes)), config.FormatSize(int64(s.PinnedBytes)), thousands(dropped))
+		t.row(s.Name, s.Owner, s.Address, timeText(s.DetachedSince), limitText(model.Millis, s.Limits.ExpiresAfterMS), thousands(s.Messages), config.FormatSize(int64(s.Bytes)), config.FormatSize(int64(s.PinnedBytes)), thousands(dropped))
 	}
 	return t.flush()
 }

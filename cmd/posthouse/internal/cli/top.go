@@ -14,7 +14,6 @@ import (
 	"golang.org/x/term"
 
 	"github.com/posthouse/posthouse/waypoint/admin"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 func newTop(c *common) *cobra.Command {
@@ -126,7 +125,7 @@ func used(s *admin.Subscription) float64 {
 		share = max(share, float64(s.Bytes)/float64(s.Limits.MaxBytes))
 	}
 	oldest, _ := time.ParseDuration(s.OldestAge)
-	if maxAge, err := model.ParseDuration(s.Limits.MaxAge); err == nil && maxAge > 0 {
+	if maxAge := s.Limits.MaxAge(); maxAge > 0 {
 		share = max(share, float64(oldest)/float64(maxAge))
 	}
 	return share

@@ -9,6 +9,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // topAPI serves a degraded cluster with more rows and longer names than fit. The request named by without fails.
@@ -23,13 +24,13 @@ func topAPI(t *testing.T, without string) string {
 	var subs []admin.Subscription
 	for i := range 60 {
 		subs = append(subs, admin.Subscription{Name: fmt.Sprintf("billing-%d-%s", i, strings.Repeat("x", i)), Address: "orders", Messages: uint64(i * 1000), Bytes: 5 << 20, LimitDrops: &admin.LimitDrops{Messages: 1_234_567}, AttachedNode: "post-1",
-			Limits: admin.Limits{MaxMessages: 60_000}, BlockedReasons: []admin.BlockedReason{{Reason: "no-credit"}, {Reason: "rejecting"}}})
+			Limits: model.Limits{MaxMessages: 60_000}, BlockedReasons: []admin.BlockedReason{{Reason: "no-credit"}, {Reason: "rejecting"}}})
 	}
 	subs[7].Forecast = &admin.Forecast{Limit: "max-bytes", LimitIn: "13m42s"}
 	subs[8].Forecast = &admin.Forecast{Limit: "max-messages", LimitIn: "0s"}
 	subs[9].Forecast = &admin.Forecast{}
-	subs = append(subs, admin.Subscription{Name: "old", Limits: admin.Limits{MaxMessages: 60_000, MaxAge: "2d"}, Messages: 1, OldestAge: "47h45m0s"},
-		admin.Subscription{Name: "big\x1b[2J", Limits: admin.Limits{MaxMessages: 60_000, MaxBytes: 1000}, Messages: 1, Bytes: 1000})
+	subs = append(subs, admin.Subscription{Name: "old", Limits: model.Limits{MaxMessages: 60_000, MaxAgeMS: 172_800_000}, Messages: 1, OldestAge: "47h45m0s"},
+		admin.Subscription{Name: "big\x1b[2J", Limits: model.Limits{MaxMessages: 60_000, MaxBytes: 1000}, Messages: 1, Bytes: 1000})
 	links := []admin.Link{{Connection: "post-1/17", Role: admin.Subscriber, Address: "orders", Deliveries: 1_000_000, Credit: 10},
 		{Connection: "post-2/18", User: "alice", Role: admin.Publisher, Address: "orders/with/a/long/address", Stalled: &admin.LinkStall{Since: time.Now().Add(-time.Minute), Reason: "the client gives no credit"}},
 		{Connection: "post-2/19", User: "bob", Role: admin.Subscriber, Stalled: &admin.LinkStall{Since: time.Now().Add(-time.Hour), Reason: "longer"}}}

@@ -13,7 +13,6 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"github.com/prometheus/client_golang/prometheus/promhttp"
 	"io"
 	"net/http"
 	"net/url"
@@ -27,11 +26,13 @@ import (
 	"github.com/danielgtaylor/huma/v2"
 	"github.com/danielgtaylor/huma/v2/adapters/humago"
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/inspect"
 	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 const (
@@ -209,11 +210,30 @@ func decodeBody(ctx context.Context, req any, fields []string) error {
 	d := json.NewDecoder(bytes.NewReader(body))
 	d.DisallowUnknownFields()
 	switch err := d.Decode(req); {
-	case err == nil, err == io.EOF:
+	case err == nil:
+		return checkLimitNames(body)
+	case err == io.EOF:
 		return nil
 	case strings.HasPrefix(err.Error(), "json: unknown field"): // encoding/json has no type for this error
 		return admin.Errorf(admin.ErrInvalid, "request body: %s; %s", strings.TrimPrefix(err.Error(), "json: "), accepted(fields))
 	default:
 		return admin.Errorf(admin.ErrInvalid, "request body: %v", err)
 	}
+}
+
+// checkLimitNames rejects a misspelled limit in a request body. Decoding a model.Limits ignores unknown keys, for the sake
+// of clients that are older than the node.
+func checkLimitNames(body []byte) error {
+	var req struct{ Limits map[string]json.RawMessage }
+	_ = json.NewDecoder(bytes.NewReader(body)).Decode(&req) // the body has been decoded once already
+	names := []string{"overflow"}
+	for _, f := range model.LimitFields() {
+		names = append(names, f.JSONName())
+	}
+	for name := range req.Limits {
+		if !slices.Contains(names, name) {
+			return admin.Errorf(admin.ErrInvalid, "request body: unknown field %q in limits; %s", name, accepted(names))
+		}
+	}
+	return nil
 }

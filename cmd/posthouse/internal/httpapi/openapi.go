@@ -45,11 +45,30 @@ func newDocument() *huma.OpenAPI {
 func finishDocument(doc *huma.OpenAPI) {
 	schemas := doc.Components.Schemas
 	schemas.Schema(reflect.TypeFor[admin.Event](), true, "")
+	schemas.Map()["Limits"] = limitsSchema()
 	for name, s := range schemas.Map() {
 		if !strings.HasSuffix(name, "Request") {
 			s.AdditionalProperties = nil
 		}
 	}
+}
+
+// limitsSchema describes the JSON form of model.Limits.
+func limitsSchema() *huma.Schema {
+	overflow := &huma.Schema{Type: huma.TypeString, Description: "What happens when the backlog reaches a limit."}
+	for _, name := range model.OverflowNames() {
+		overflow.Enum = append(overflow.Enum, name)
+	}
+	properties := map[string]*huma.Schema{"overflow": overflow}
+	for _, f := range model.LimitFields() {
+		s := &huma.Schema{Type: huma.TypeInteger, Format: "int64", Description: "Limit: " + f.Usage + ". In a request, -1 turns it off."}
+		if f.Unit == model.Millis {
+			s = &huma.Schema{Type: huma.TypeString, Description: "Limit: " + f.Usage + `, such as "36h". In a request, "none" turns it off.`}
+		}
+		properties[f.JSONName()] = s
+	}
+	description := "A subscription's limits. A request leaves omitted limits unchanged; a response omits those that are off."
+	return &huma.Schema{Type: huma.TypeObject, Description: description, Properties: properties}
 }
 
 // documentOperation adds the request body and the responses to a registered operation.
@@ -107,7 +126,7 @@ func policySchema(api huma.API) *huma.Schema {
 	schemas["Policy"] = object("The cluster's policy, with the same keys as a policy file.", map[string]*huma.Schema{
 		"version":      {Type: huma.TypeString, Description: "The version in force. In a request, the version to replace."},
 		"default":      ref("PolicyRule", "Settings for all addresses."),
-		"addresses":    {Type: huma.TypeArray, Items: ref("PolicyRule", ""), Description: "The most specific matching rule applies."},
+		"policies":     {Type: huma.TypeArray, Items: ref("PolicyRule", ""), Description: "The most specific matching rule applies."},
 		"default-user": ref("PolicyUser", "Caps for users without an entry."),
 		"users":        {Type: huma.TypeArray, Items: ref("PolicyUser", ""), Description: "Caps for individual users."},
 	})

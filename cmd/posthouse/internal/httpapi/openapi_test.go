@@ -50,7 +50,7 @@ func TestOpenAPIDescribesEverything(t *testing.T) {
 	}
 	for name, schema := range doc.Components.Schemas.Map() {
 		for field, s := range schema.Properties {
-			if s.Description == "" && name != "PolicyRule" && name != "Limits" {
+			if s.Description == "" && name != "PolicyRule" {
 				t.Errorf("%s.%s has no doc tag", name, field)
 			}
 		}

@@ -9,6 +9,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 func (r *testNode) client() *admin.Client {
@@ -36,7 +37,7 @@ func TestClientCallsEveryOperation(t *testing.T) {
 	check(c.Subscriptions(ctx, admin.ListSubscriptionsRequest{Deleted: true}))
 	check(c.Subscription(ctx, ref))
 	check(c.PreviewLimits(ctx, admin.SetLimitsRequest{SubscriptionRef: ref, Reset: true}))
-	check(c.SetLimits(ctx, admin.SetLimitsRequest{SubscriptionRef: ref, Limits: admin.Limits{MaxMessages: 5}}))
+	check(c.SetLimits(ctx, admin.SetLimitsRequest{SubscriptionRef: ref, Limits: model.Limits{MaxMessages: 5}}))
 	check(c.Pause(ctx, admin.PauseRequest{SubscriptionRef: ref, For: "1h"}))
 	check(c.Resume(ctx, ref))
 	check(c.Diagnose(ctx, ref))

@@ -61,8 +61,8 @@ func TestDiagnoseOrphanedQueue(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, test := range []struct{ policy, reasons string }{
-		{`{"addresses": []}`, "not-a-queue no-link"},
-		{`{"addresses": [{"pattern": "jobs", "type": "queue"}]}`, "no-link"},
+		{`{"policies": []}`, "not-a-queue no-link"},
+		{`{"policies": [{"pattern": "jobs", "type": "queue"}]}`, "no-link"},
 	} {
 		if code := n.call("PUT", admin.PathPolicy, test.policy, nil); code != 200 {
 			t.Fatal(code)

@@ -113,7 +113,7 @@ func TestDryRunCountsFailedMessages(t *testing.T) {
 		t.Errorf("subscription limit: got %d %+v, want 1 drop", code, own)
 	}
 	var change admin.PolicyChange
-	if code := n.call("PUT", admin.PathPolicy+"?dry-run=true", `{"addresses": [{"pattern": "orders", "default-max-deliveries": 1}]}`, &change); code != 200 || len(change.Subscriptions) != 1 || change.Subscriptions[0].Drops != 1 {
+	if code := n.call("PUT", admin.PathPolicy+"?dry-run=true", `{"policies": [{"pattern": "orders", "default-max-deliveries": 1}]}`, &change); code != 200 || len(change.Subscriptions) != 1 || change.Subscriptions[0].Drops != 1 {
 		t.Errorf("policy limit: got %d %+v, want 1 drop", code, change)
 	}
 }
@@ -157,9 +157,9 @@ func TestDryRunReportsOrphanedQueues(t *testing.T) {
 		}
 	}
 	for _, test := range []struct{ name, policy, unkept, waiting string }{
-		{"no queues", `{"addresses": []}`, "[{dead 1 messages, 0 receivers}]", "[{billing anonymous orders 2 dead  false}]"},
-		{"another dead-letter address", `{"addresses": [{"pattern": "orders", "dead-letter-address": "crypt"}, {"pattern": "crypt", "type": "queue"}, {"pattern": "dead", "type": "queue"}]}`, "[]", "[{billing anonymous orders 2 dead crypt false}]"},
-		{"unchanged", `{"addresses": [{"pattern": "orders", "dead-letter-address": "dead"}, {"pattern": "dead", "type": "queue"}]}`, "[]", "[]"},
+		{"no queues", `{"policies": []}`, "[{dead 1 messages, 0 receivers}]", "[{billing anonymous orders 2 dead  false}]"},
+		{"another dead-letter address", `{"policies": [{"pattern": "orders", "dead-letter-address": "crypt"}, {"pattern": "crypt", "type": "queue"}, {"pattern": "dead", "type": "queue"}]}`, "[]", "[{billing anonymous orders 2 dead crypt false}]"},
+		{"unchanged", `{"policies": [{"pattern": "orders", "dead-letter-address": "dead"}, {"pattern": "dead", "type": "queue"}]}`, "[]", "[]"},
 	} {
 		var change admin.PolicyChange
 		code := n.call("PUT", admin.PathPolicy+"?dry-run=true", test.policy, &change)

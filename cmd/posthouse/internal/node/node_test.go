@@ -134,7 +134,7 @@ func TestSubscriptionLifecycle(t *testing.T) {
 	if code := n.call("POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders", "limits": {"maxMessages": 500, "maxAge": "2d"}}`, &s); code != 200 {
 		t.Fatalf("create: %d", code)
 	}
-	if s.Name != "billing" || s.Address != "orders" || s.State != "active" || s.Limits.MaxMessages != 500 || s.Limits.MaxAge != "2d" || s.Limits.MaxInFlight != 250 || s.Limits.Overflow != "drop-oldest" {
+	if s.Name != "billing" || s.Address != "orders" || s.State != "active" || s.Limits.MaxMessages != 500 || s.Limits.MaxAge() != 48*time.Hour || s.Limits.MaxInFlight != 250 || s.Limits.Overflow != model.OverflowDropOldest {
 		t.Errorf("created: %+v", s)
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
@@ -165,11 +165,11 @@ func TestSubscriptionLifecycle(t *testing.T) {
 	}
 	var preview admin.LimitsPreview
 	if code := n.call("PATCH", admin.PathSubscriptions+"/billing?owner=anonymous&dry-run=true", `{"limits": {"maxMessages": 50, "expiresAfter": "1ms"}}`, &preview); code != 200 ||
-		preview.Before.MaxMessages != 500 || preview.After.MaxMessages != 50 || preview.After.MaxAge != "2d" || !preview.Expires || preview.Drops["max-messages"].Messages != 450 || preview.Drops["max-messages"].Bytes == 0 {
+		preview.Before.MaxMessages != 500 || preview.After.MaxMessages != 50 || preview.After.MaxAge() != 48*time.Hour || !preview.Expires || preview.Drops["max-messages"].Messages != 450 || preview.Drops["max-messages"].Bytes == 0 {
 		t.Errorf("dry run: %d %+v", code, preview)
 	}
 	// A lower limit takes effect at once.
-	if code := n.call("PATCH", admin.PathSubscriptions+"/billing?owner=anonymous", `{"limits": {"maxMessages": 50}}`, &s); code != 200 || s.Limits.MaxMessages != 50 || s.Limits.MaxAge != "2d" {
+	if code := n.call("PATCH", admin.PathSubscriptions+"/billing?owner=anonymous", `{"limits": {"maxMessages": 50}}`, &s); code != 200 || s.Limits.MaxMessages != 50 || s.Limits.MaxAge() != 48*time.Hour {
 		t.Errorf("set: %d %+v", code, s)
 	}
 	deadline := time.Now().Add(20 * time.Second)

@@ -13,7 +13,7 @@ func TestG01RouterStateIsInTheDataDirectory(t *testing.T) {
 	dir := t.TempDir()
 	t.Run("with a quorum", func(t *testing.T) {
 		n := start(t, "--data", dir)
-		if code := n.call(http.MethodPut, admin.PathPolicy, "addresses: [{pattern: jobs, type: queue}]\n", nil); code != http.StatusOK {
+		if code := n.call(http.MethodPut, admin.PathPolicy, "policies: [{pattern: jobs, type: queue}]\n", nil); code != http.StatusOK {
 			t.Fatalf("apply the policy: status %d", code)
 		}
 		if code := n.call(http.MethodPost, admin.PathSubscriptions, `{"name": "billing", "address": "orders"}`, nil); code != http.StatusOK {

@@ -10,7 +10,6 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/config"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -37,12 +36,12 @@ func TestPolicyOperations(t *testing.T) {
 		}
 	}
 
-	var seen config.Policy
+	var seen admin.PolicyDocument
 	if code := n.call("GET", admin.PathPolicy, "", &seen); code != 200 || seen.Version == "" || len(seen.Rules) != 1 || seen.Rules[0].Caps.MaxMessages != 5000 {
 		t.Fatalf("%d %+v", code, seen)
 	}
 	text := func(version string, maxMessages int) string {
-		return fmt.Sprintf("version: %q\naddresses:\n  - pattern: \"orders/#\"\n    max-messages: 4\n  - {pattern: orders/audit, max-messages: %d}\n", version, maxMessages)
+		return fmt.Sprintf("version: %q\npolicies:\n  - pattern: \"orders/#\"\n    max-messages: 4\n  - {pattern: orders/audit, max-messages: %d}\n", version, maxMessages)
 	}
 	check := func(c *admin.PolicyChange) {
 		t.Helper()
@@ -58,7 +57,7 @@ func TestPolicyOperations(t *testing.T) {
 		}
 	}
 	var change admin.PolicyChange
-	n.call("PUT", admin.PathPolicy+"?dry-run=true", `{"addresses": [{"pattern": "orders/billing", "default-expires-after": "1ms"}]}`, &change)
+	n.call("PUT", admin.PathPolicy+"?dry-run=true", `{"policies": [{"pattern": "orders/billing", "default-expires-after": "1ms"}]}`, &change)
 	if all := change.Subscriptions; len(all) != 2 || !all[0].Expires || all[0].Drops != 10 || all[1].Expires {
 		t.Errorf("idle subscription with expires-after 1ms: got %+v, want it to expire", change.Subscriptions)
 	}
@@ -101,10 +100,10 @@ func TestBadPolicyRequests(t *testing.T) {
 	t.Parallel()
 	n := start(t)
 	for name, test := range map[string]struct{ method, path, body, want string }{
-		"unknown key": {"PUT", admin.PathPolicy, "addresses:\n  - {pattern: a, max-size: 5}", "body:2:18: addresses: unknown field \"max-size\""},
-		"tie":         {"PUT", admin.PathPolicy, `{"addresses": [{"pattern": "a/*"}, {"pattern": "*/b"}]}`, "add a rule for \"a/b\""},
+		"unknown key": {"PUT", admin.PathPolicy, "policies:\n  - {pattern: a, max-size: 5}", "body:2:18: policies: unknown field \"max-size\""},
+		"tie":         {"PUT", admin.PathPolicy, `{"policies": [{"pattern": "a/*"}, {"pattern": "*/b"}]}`, "add a rule for \"a/b\""},
 		"nothing":     {"PUT", admin.PathPolicy, "", "it says nothing"},
-		"perhaps":     {"PUT", admin.PathPolicy + "?dry-run=perhaps", "addresses: []", "dry-run"},
+		"perhaps":     {"PUT", admin.PathPolicy + "?dry-run=perhaps", "policies: []", "dry-run"},
 		"no address":  {"GET", admin.PathExplain, "", "address is required"},
 		"too large":   {"PUT", admin.PathPolicy, strings.Repeat("#", 8<<20+1), "8MiB"},
 	} {
@@ -121,7 +120,7 @@ func TestBadPolicyRequests(t *testing.T) {
 func TestUserUsage(t *testing.T) {
 	t.Parallel()
 	n := start(t)
-	if code := n.call("PUT", admin.PathPolicy, `{"addresses": [], "users": [{"name": "bob", "max-subscriptions": 4, "max-bytes": "10MiB"}]}`, nil); code != 200 {
+	if code := n.call("PUT", admin.PathPolicy, `{"policies": [], "users": [{"name": "bob", "max-subscriptions": 4, "max-bytes": "10MiB"}]}`, nil); code != 200 {
 		t.Fatal(code)
 	}
 	for _, body := range []string{`{"name": "a", "address": "orders", "owner": "bob", "limits": {"maxBytes": 3145728}}`, `{"name": "b", "address": "orders", "owner": "eve", "limits": {"maxBytes": 1048576}}`} {

@@ -1,26 +1,25 @@
-// Package policy checks the policies that are shipped as examples.
-package policy
+package config
 
 import (
 	"os"
+	"path/filepath"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/config"
-	"github.com/posthouse/posthouse/waypoint"
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // The addresses are those that oslo.messaging makes (amqp1_driver/addressing.py) with its defaults, with and without a virtual host.
 func TestOpenStack(t *testing.T) {
-	text, err := os.ReadFile("openstack.yaml")
+	text, err := os.ReadFile(filepath.Join(testenv.Root(), "deploy/policy/openstack.yaml"))
 	if err != nil {
 		t.Fatal(err)
 	}
-	p, err := config.ReadPolicy("openstack.yaml", text)
+	p, err := ReadPolicy("openstack.yaml", text)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := waypoint.CheckPolicy(&p.Policy); err != nil {
+	if err := p.Check(); err != nil {
 		t.Fatal(err)
 	}
 	for address, want := range map[string]model.Rule{

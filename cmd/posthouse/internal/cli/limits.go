@@ -1,0 +1,104 @@
+package cli
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/spf13/pflag"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
+	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// limitFlags declares a flag for each limit. It returns a function that parses the flags into l.
+func limitFlags(flags *pflag.FlagSet, l *model.Limits) func() error {
+	text := map[string]*string{}
+	for _, f := range model.LimitFields() {
+		text[f.Name] = flags.String(f.Name, "", fmt.Sprintf("%s (`%s` or none)", f.Usage, f.Unit))
+	}
+	overflow := flags.String("overflow", "", "`MODE` at a limit: drop-oldest, drop-newest, suspend, or reject if the policy allows it")
+	return func() (err error) {
+		for _, f := range model.LimitFields() {
+			if !flags.Changed(f.Name) {
+				continue
+			}
+			if err := f.Set(l, *text[f.Name]); err != nil {
+				return usage("--%s: %w", f.Name, err)
+			}
+		}
+		if *overflow != "" {
+			if l.Overflow, err = model.ParseOverflow(*overflow); err != nil {
+				return usage("--overflow: %w", err)
+			}
+		}
+		return nil
+	}
+}
+
+// linkLimits returns the link properties that request the limits.
+func linkLimits(l model.Limits) map[string]any {
+	properties := map[string]any{}
+	for _, p := range limitProperties(l) {
+		if properties[p.Key] = p.Number; p.Text != "" {
+			properties[p.Key] = p.Text
+		}
+	}
+	return properties
+}
+
+// limitProperties returns a link property for each limit that is set, sorted by key.
+func limitProperties(l model.Limits) (list []property) {
+	for _, f := range model.LimitFields() {
+		p := property{Key: "posthouse:" + f.Name, Flag: "--" + f.Name + " " + f.Get(&l)}
+		switch n := *f.At(&l); n {
+		case 0:
+			continue
+		case model.Unlimited:
+			p.Text = "none"
+		default:
+			p.Number = int64(n)
+		}
+		list = append(list, p)
+	}
+	if name := l.Overflow.String(); name != "" {
+		list = append(list, property{Key: amqpclient.PropOverflow, Text: name, Flag: "--overflow " + name})
+	}
+	slices.SortFunc(list, func(a, b property) int { return strings.Compare(a.Key, b.Key) })
+	return list
+}
+
+// limitsText lists all limits on one line.
+func limitsText(l model.Limits) string {
+	var parts []string
+	for _, f := range model.LimitFields() {
+		parts = append(parts, f.Name+" "+limitText(f.Unit, *f.At(&l)))
+		if f.Name == "max-in-flight" { // the last of the backlog's limits
+			parts = append(parts, "overflow "+none(l.Overflow.String()))
+		}
+	}
+	return strings.Join(parts, ", ")
+}
+
+// queueLimitsText is limitsText for a queue. It points out that a queue with a backlog never expires.
+func queueLimitsText(l model.Limits) string {
+	text := limitsText(l)
+	if l.ExpiresAfter() > 0 {
+		text += " (only while empty and unused)"
+	}
+	return text
+}
+
+// limitText formats one limit for people.
+func limitText(unit model.Unit, n uint64) string {
+	switch {
+	case model.Bound(n) == 0:
+		return "none"
+	case unit == model.Count:
+		return thousands(n)
+	case unit == model.Bytes:
+		return config.FormatSize(int64(n))
+	}
+	return unit.Format(n)
+}
