@@ -5,7 +5,7 @@ import (
 	"io"
 	"strings"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 

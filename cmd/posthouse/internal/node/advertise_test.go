@@ -5,7 +5,7 @@ import (
 	"net"
 	"testing"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 )
 
 func TestAdvertisedAddress(t *testing.T) {

@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 )
 
 const (

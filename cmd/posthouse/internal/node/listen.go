@@ -10,7 +10,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/router"
 )
 

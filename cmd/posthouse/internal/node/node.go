@@ -17,7 +17,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/collectors"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/certs"
-	"github.com/posthouse/posthouse/cmd/posthouse/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/httpapi"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/inspect"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/logqueue"
