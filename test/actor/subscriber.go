@@ -338,7 +338,7 @@ func (b *Subscriber) recordLoss(properties map[string]any) {
 	record := b.Record
 	b.mu.Unlock()
 	total, ok := properties[amqpclient.PropGapTotal].(uint64)
-	partitionLoss, _ := properties[amqpclient.PropGapIsolated].(uint64)
+	partitionLoss, _ := properties[amqpclient.PropGapPartitioned].(uint64)
 	if ok && record != nil {
 		record.SetGapTotal(int(total - partitionLoss))
 		record.SetPartitionLoss(int(partitionLoss))

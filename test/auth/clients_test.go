@@ -20,14 +20,15 @@ import (
 	"github.com/posthouse/posthouse/test/proton"
 )
 
-// python is Debian's.
+// python is Debian's interpreter, which sees the python3-* packages.
 const python = "/usr/bin/python3"
 
-// Proton's libraries log in with each mechanism that Debian has built them for, over TLS and without, and are kept out when they should be.
+// Proton logs in with each mechanism that Debian's build supports, and is refused without valid credentials or without
+// TLS.
 func TestProtonLogsIn(t *testing.T) {
 	t.Run("python", func(t *testing.T) {
 		if out, err := exec.Command(python, "-c", "import proton").CombinedOutput(); err != nil {
-			t.Skipf("%s can't import proton (Debian: python3-qpid-proton): %v %s", python, err, out)
+			t.Skipf("%s cannot import proton (Debian: python3-qpid-proton): %v %s", python, err, out)
 		}
 		protonLogsIn(t, python, "testdata/login.py")
 	})
@@ -37,8 +38,8 @@ func TestProtonLogsIn(t *testing.T) {
 func protonLogsIn(t *testing.T, client ...string) {
 	n := cluster.For(t).Nodes[0]
 	plain, secure := "amqp://"+n.AMQP, "amqps://"+n.AMQPS
-	ca, alien := filepath.Join(dir, "ca.crt"), t.TempDir()
-	authority(alien)
+	ca, otherCA := filepath.Join(dir, "ca.crt"), t.TempDir()
+	initCA(otherCA)
 	bob := user(t, "bob")
 	for _, x := range []struct {
 		name, url, ca, mechanism, user, password, cert, key string
@@ -50,7 +51,8 @@ func protonLogsIn(t *testing.T, client ...string) {
 		{"EXTERNAL", secure, ca, "EXTERNAL", "-", "-", bob.Cert, bob.Key, true},
 		{"EXTERNAL without a certificate", secure, ca, "EXTERNAL", "-", "-", "-", "-", false},
 		{"anonymous", secure, ca, "ANONYMOUS", "-", "-", "-", "-", false},
-		{"an authority that the client does not know", secure, filepath.Join(alien, "ca.crt"), "PLAIN", "alice", "open sesame", "-", "-", false},
+		{"server certificate from an untrusted CA", secure, filepath.Join(otherCA, "ca.crt"),
+			"PLAIN", "alice", "open sesame", "-", "-", false},
 	} {
 		t.Run(x.name, func(t *testing.T) {
 			out, err := exec.Command(client[0], append(client[1:], x.url, x.ca, x.mechanism, x.user, x.password, x.cert, x.key)...).Output()
@@ -65,13 +67,13 @@ func protonLogsIn(t *testing.T, client ...string) {
 				t.Fatalf("%v: %s", err, out)
 			}
 			if r.In != x.in || r.Got != x.in {
-				t.Errorf("let in: %t, message received: %t, want %t (%s %s)", r.In, r.Got, x.in, r.Condition, r.Text)
+				t.Errorf("logged in: %t, message received: %t, want %t (%s %s)", r.In, r.Got, x.in, r.Condition, r.Text)
 			}
 		})
 	}
 }
 
-// roots trusts the cluster's authority.
+// roots returns a client configuration that trusts the cluster's CA.
 func roots(t *testing.T) *tls.Config {
 	t.Helper()
 	pem, err := os.ReadFile(filepath.Join(dir, "ca.crt"))
@@ -83,7 +85,7 @@ func roots(t *testing.T) *tls.Config {
 	return c
 }
 
-// exchange sends a protocol header and reads the answer.
+// exchange sends a protocol header and returns the peer's.
 func exchange(t *testing.T, c net.Conn, h amqp.ProtocolHeader) amqp.ProtocolHeader {
 	t.Helper()
 	if _, err := c.Write(h.Append(nil)); err != nil {
@@ -112,7 +114,7 @@ func readFull(c net.Conn, b []byte) (n int, err error) {
 	return n, err
 }
 
-// A client may begin TLS on the plain port with AMQP's header for it (5.2.1), and is inside then as on the other port.
+// A client can start TLS on the plain port with the TLS protocol header (5.2.1), but not inside TLS.
 func TestTLSHeader(t *testing.T) {
 	n := cluster.For(t).Nodes[1]
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
@@ -124,7 +126,7 @@ func TestTLSHeader(t *testing.T) {
 	}
 	defer raw.Close()
 	if got := exchange(t, raw, amqp.HeaderTLS); got != amqp.HeaderTLS {
-		t.Fatalf("the TLS header is answered with %v", got)
+		t.Fatalf("got header %v in response to the TLS header", got)
 	}
 	c := tls.Client(raw, roots(t))
 	conn, err := goamqp.NewConn(ctx, c, &goamqp.ConnOptions{SASLType: goamqp.SASLTypePlain("alice", "open sesame")})
@@ -140,7 +142,7 @@ func TestTLSHeader(t *testing.T) {
 	}
 	defer again.Close()
 	if got := exchange(t, again, amqp.HeaderTLS); got == amqp.HeaderTLS {
-		t.Error("TLS inside TLS is offered")
+		t.Error("the node offered TLS inside TLS")
 	}
 }
 
@@ -167,7 +169,7 @@ func roundTrip(t *testing.T, ctx context.Context, conn *goamqp.Conn, address str
 		t.Fatal(err)
 	}
 	if len(m.GetData()) != len(big) {
-		t.Errorf("%d bytes have come of %d", len(m.GetData()), len(big))
+		t.Errorf("received %d of %d bytes", len(m.GetData()), len(big))
 	}
 	if err := receiver.AcceptMessage(ctx, m); err != nil {
 		t.Fatal(err)
@@ -177,7 +179,7 @@ func roundTrip(t *testing.T, ctx context.Context, conn *goamqp.Conn, address str
 	}
 }
 
-// The certificate that a node shows names the host that the client asks for, in the handshake too.
+// A node's certificate is valid for its own names only.
 func TestHostNames(t *testing.T) {
 	n := cluster.For(t).Nodes[2]
 	for name, good := range map[string]bool{"127.0.0.1": true, "c.example.com": true, "c": true, "a": false, "example.com": false} {
@@ -193,14 +195,14 @@ func TestHostNames(t *testing.T) {
 	}
 }
 
-// The command line logs in with a password and with a certificate, and says what is wrong with either.
+// The CLI logs in with a password or a certificate, and explains what is wrong with either.
 func TestCommandLine(t *testing.T) {
 	n := cluster.For(t).Nodes[0]
 	ca := filepath.Join(dir, "ca.crt")
 	carol := user(t, "carol")
 	password := []string{"--url", "amqps://alice:open%20sesame@" + n.AMQPS, "--tls-ca", ca}
 	certificate := []string{"--url", "amqps://" + n.AMQPS, "--tls-ca", ca, "--tls-cert", carol.Cert, "--tls-key", carol.Key}
-	runs := func(args ...string) string {
+	mustRun := func(args ...string) string {
 		t.Helper()
 		out, err := n.Command(args...)
 		if err != nil {
@@ -208,17 +210,19 @@ func TestCommandLine(t *testing.T) {
 		}
 		return out
 	}
-	runs(append([]string{"sub", "orders", "--durable", "billing", "--idle", "10ms"}, password...)...)
-	runs(append([]string{"pub", "orders", "order 4711"}, certificate...)...)
-	if out := runs(append([]string{"sub", "orders", "--durable", "billing", "--count", "1"}, password...)...); !strings.Contains(out, "order 4711") {
+	mustRun(append([]string{"sub", "orders", "--durable", "billing", "--idle", "10ms"}, password...)...)
+	mustRun(append([]string{"pub", "orders", "order 4711"}, certificate...)...)
+	if out := mustRun(append([]string{"sub", "orders", "--durable", "billing", "--count", "1"}, password...)...); !strings.Contains(out,
+		"order 4711") {
 		t.Errorf("received %q", out)
 	}
-	if out := runs("subscription", "show", "billing"); !strings.Contains(out, "alice") {
-		t.Errorf("the owner is not the one who logged in: %s", out)
+	if out := mustRun("subscription", "show", "billing"); !strings.Contains(out, "alice") {
+		t.Errorf("the owner is not the authenticated user: %s", out)
 	}
-	// A user of the same name owns it, however he has logged in.
+	// Ownership follows the user name, whatever the mechanism.
 	alice := user(t, "alice")
-	runs("sub", "orders", "--durable", "billing", "--idle", "10ms", "--url", "amqps://"+n.AMQPS, "--tls-ca", ca, "--tls-cert", alice.Cert, "--tls-key", alice.Key)
+	mustRun("sub", "orders", "--durable", "billing", "--idle", "10ms", "--url", "amqps://"+n.AMQPS,
+		"--tls-ca", ca, "--tls-cert", alice.Cert, "--tls-key", alice.Key)
 	for want, args := range map[string][]string{
 		"amqp.plain-without-tls":        {"--url", "amqp://alice:open%20sesame@" + n.AMQP},
 		"begin --url with amqps://":     {"--url", "amqp://" + n.AMQP, "--tls-cert", carol.Cert, "--tls-key", carol.Key},
@@ -230,8 +234,9 @@ func TestCommandLine(t *testing.T) {
 		"no such file":                  {"--url", "amqps://" + n.AMQPS, "--tls-ca", filepath.Join(dir, "none")},
 		fmt.Sprintf("%s: ", "--tls-ca"): {"--url", "amqps://" + n.AMQPS, "--tls-ca", filepath.Join(dir, "none")},
 	} {
-		if _, err := n.Command(append([]string{"sub", "orders", "--idle", "10ms"}, args...)...); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("%q does not say %q: %v", args, want, err)
+		if _, err := n.Command(append([]string{"sub", "orders", "--idle", "10ms"}, args...)...); err == nil ||
+			!strings.Contains(err.Error(), want) {
+			t.Errorf("%q: want an error containing %q, got %v", args, want, err)
 		}
 	}
 }

@@ -1,4 +1,4 @@
-// Package auth has a real cluster speak TLS: nodes with each other, and clients that log in in every way with them.
+// Package auth tests TLS and authentication on a real cluster: between the nodes, and for clients with every mechanism.
 package auth
 
 import (
@@ -14,20 +14,20 @@ import (
 )
 
 var (
-	dir     string // of the certificates
+	dir     string // holds the certificates
 	cluster proc.Shared
 )
 
-// names of the nodes.
-var names = []string{"a", "b", "c"}
+// nodeNames lists the cluster's nodes.
+var nodeNames = []string{"a", "b", "c"}
 
 func TestMain(m *testing.M) {
 	var err error
 	if dir, err = os.MkdirTemp("", "posthouse-secure-"); err != nil {
 		panic(err)
 	}
-	authority(dir)
-	for _, node := range names {
+	initCA(dir)
+	for _, node := range nodeNames {
 		issue(dir, node)
 	}
 	file := func(name string) string { return filepath.Join(dir, name) }
@@ -38,9 +38,11 @@ policies:
   - {pattern: "amqps://127.0.0.1/uamqp.direct", settlement: end-to-end}
 `
 	cluster.Options = proc.Options{AMQPS: true, WebSocket: true, Config: config, Env: map[string]string{
-		"POSTHOUSE_CLUSTER_TLS_CERT": file("$NODE.crt"), "POSTHOUSE_CLUSTER_TLS_KEY": file("$NODE.key"), "POSTHOUSE_CLUSTER_TLS_CA": file("ca.crt"),
-		"POSTHOUSE_AMQP_TLS_CERT": file("$NODE.crt"), "POSTHOUSE_AMQP_TLS_KEY": file("$NODE.key"), "POSTHOUSE_AMQP_TLS_CLIENT_CA": file("ca.crt"),
-		"POSTHOUSE_AMQP_ANONYMOUS": "false",
+		"POSTHOUSE_CLUSTER_TLS_CERT": file("$NODE.crt"), "POSTHOUSE_CLUSTER_TLS_KEY": file("$NODE.key"),
+		"POSTHOUSE_CLUSTER_TLS_CA": file("ca.crt"),
+		"POSTHOUSE_AMQP_TLS_CERT":  file("$NODE.crt"), "POSTHOUSE_AMQP_TLS_KEY": file("$NODE.key"),
+		"POSTHOUSE_AMQP_TLS_CLIENT_CA": file("ca.crt"),
+		"POSTHOUSE_AMQP_ANONYMOUS":     "false",
 	}}
 	code := m.Run()
 	cluster.End()
@@ -50,23 +52,24 @@ policies:
 	os.Exit(code)
 }
 
-func authority(dir string) {
-	if _, err := certs.InitAuthority(dir, "test", 24*time.Hour); err != nil {
+func initCA(dir string) {
+	if _, err := certs.InitCA(dir, "test", 24*time.Hour); err != nil {
 		panic(err)
 	}
 }
 
-// issue makes a node's certificate, in place of one that it has.
+// issue creates or replaces a node's certificate.
 func issue(dir, node string) {
-	if _, err := certs.Issue(dir, certs.Request{Node: node, Hosts: []string{"127.0.0.1", node + ".example.com"}, Valid: time.Hour, Overwrite: true}); err != nil {
+	if _, err := certs.Issue(dir,
+		certs.Request{Node: node, Hosts: []string{"127.0.0.1", node + ".example.com"}, Validity: time.Hour, Overwrite: true}); err != nil {
 		panic(err)
 	}
 }
 
-// user makes a user's certificate.
-func user(t *testing.T, name string) certs.Made {
+// user creates a user's certificate.
+func user(t *testing.T, name string) certs.Issued {
 	t.Helper()
-	made, err := certs.Issue(dir, certs.Request{User: name, Valid: time.Hour, Overwrite: true})
+	made, err := certs.Issue(dir, certs.Request{User: name, Validity: time.Hour, Overwrite: true})
 	if err != nil {
 		t.Fatal(err)
 	}

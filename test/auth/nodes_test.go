@@ -17,12 +17,12 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
-// The ports between nodes are for nodes: without a certificate, with a user's, with that of another authority, nobody gets a word in.
-func TestPortsBetweenNodesAreShut(t *testing.T) {
+// The ports between nodes refuse peers without a certificate, with a user's certificate, or with one from another CA.
+func TestNodePortsRequireANodeCertificate(t *testing.T) {
 	n := cluster.For(t).Nodes[0]
-	alien := t.TempDir()
-	authority(alien)
-	issue(alien, "b")
+	otherCA := t.TempDir()
+	initCA(otherCA)
+	issue(otherCA, "b")
 	eve := user(t, "eve")
 	pair := func(cert, key string) []tls.Certificate {
 		p, err := tls.LoadX509KeyPair(cert, key)
@@ -35,27 +35,27 @@ func TestPortsBetweenNodesAreShut(t *testing.T) {
 		certificates []tls.Certificate
 		good         bool
 	}{
-		"no certificate":    {nil, false},
-		"a user's":          {pair(eve.Cert, eve.Key), false},
-		"another authority": {pair(filepath.Join(alien, "b.crt"), filepath.Join(alien, "b.key")), false},
-		"a node's":          {pair(filepath.Join(dir, "b.crt"), filepath.Join(dir, "b.key")), true},
+		"no certificate":   {nil, false},
+		"user certificate": {pair(eve.Cert, eve.Key), false},
+		"another CA":       {pair(filepath.Join(otherCA, "b.crt"), filepath.Join(otherCA, "b.key")), false},
+		"node certificate": {pair(filepath.Join(dir, "b.crt"), filepath.Join(dir, "b.key")), true},
 	} {
 		for port, address := range map[string]string{"raft": n.RaftAddress(), "router": n.RouterAddress()} {
 			t.Run(name+" to "+port, func(t *testing.T) {
 				cfg := roots(t)
 				cfg.ServerName, cfg.Certificates = "a", x.certificates
-				if got := talks(t, address, cfg); got != x.good {
-					t.Errorf("is let in: %t", got)
+				if got := handshakeSucceeds(t, address, cfg); got != x.good {
+					t.Errorf("handshake succeeded: %t", got)
 				}
 			})
 		}
 	}
 }
 
-// talks tells whether the other side goes on after the handshake. With TLS 1.3 the client learns only then that its certificate was refused.
-func talks(t *testing.T, address string, cfg *tls.Config) bool {
+// handshakeSucceeds reports whether the peer accepts the client's certificate.
+func handshakeSucceeds(t *testing.T, address string, cfg *tls.Config) bool {
 	t.Helper()
-	cfg.MaxVersion = tls.VersionTLS12 // where it learns it in the handshake
+	cfg.MaxVersion = tls.VersionTLS12 // with TLS 1.3 the refusal arrives only after the handshake
 	c, err := tls.Dial("tcp", address, cfg)
 	if err != nil {
 		return false
@@ -64,9 +64,9 @@ func talks(t *testing.T, address string, cfg *tls.Config) bool {
 	return true
 }
 
-// Certificates are put in the place of others under load: who is connected stays, who connects sees the new ones, and nothing is lost. A
-// file that is no certificate changes nothing.
-func TestCertificatesAreReadAgain(t *testing.T) {
+// Replacing certificates on a running cluster keeps existing connections, and new connections get the new certificates.
+// An invalid file is ignored.
+func TestCertificatesAreReloaded(t *testing.T) {
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	address := s.Name("orders")
@@ -77,7 +77,8 @@ func TestCertificatesAreReadAgain(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), actor.Timeout)
 	defer cancel()
 	dial := func(n *proc.Node) *goamqp.Conn {
-		conn, err := goamqp.Dial(ctx, "amqps://"+n.AMQPS, &goamqp.ConnOptions{TLSConfig: roots(t), SASLType: goamqp.SASLTypePlain("alice", "open sesame")})
+		conn, err := goamqp.Dial(ctx, "amqps://"+n.AMQPS,
+			&goamqp.ConnOptions{TLSConfig: roots(t), SASLType: goamqp.SASLTypePlain("alice", "open sesame")})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -87,18 +88,20 @@ func TestCertificatesAreReadAgain(t *testing.T) {
 	defer conn.Close()
 	roundTrip(t, ctx, conn, address)
 
-	s.Step("a file that is no certificate")
+	s.Step("an invalid certificate file")
 	key := filepath.Join(dir, "a.crt")
 	whole, err := os.ReadFile(key)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := os.WriteFile(key, []byte("half of it"), 0o644); err != nil {
+	if err := os.WriteFile(key, []byte("truncated"), 0o644); err != nil {
 		t.Fatal(err)
 	}
-	s.Eventually(func() bool { return strings.Contains(nodes[0].Log(), "the old one stays") }, func() string { return "it is not said" })
+	s.Eventually(func() bool { return strings.Contains(nodes[0].Log(), "the previous one stays in use") }, func() string {
+		return "the failed reload was not logged"
+	})
 	if serial(t, nodes[0]).Cmp(before[nodes[0]]) != 0 {
-		t.Error("another certificate is shown")
+		t.Error("the node presents a different certificate")
 	}
 	if err := os.WriteFile(key, whole, 0o644); err != nil {
 		t.Fatal(err)
@@ -113,7 +116,9 @@ func TestCertificatesAreReadAgain(t *testing.T) {
 		issue(dir, n.Name)
 	}
 	for _, n := range nodes {
-		s.Eventually(func() bool { return serial(t, n).Cmp(before[n]) != 0 }, func() string { return "node " + n.Name + " shows its old certificate" })
+		s.Eventually(func() bool { return serial(t, n).Cmp(before[n]) != 0 }, func() string {
+			return "node " + n.Name + " still presents its old certificate"
+		})
 	}
 	roundTrip(t, ctx, conn, address+".old")
 	again := dial(nodes[1])
@@ -122,19 +127,19 @@ func TestCertificatesAreReadAgain(t *testing.T) {
 	for _, n := range nodes {
 		for _, lost := range []string{"node is not connected", "peer is unreachable"} {
 			if strings.Contains(n.Log()[logged[n]:], lost) {
-				t.Errorf("node %s has lost another one: %s", n.Name, lost)
+				t.Errorf("node %s lost a peer: %s", n.Name, lost)
 			}
 		}
 	}
 
-	s.Step("a node starts anew among those that have never stopped")
+	s.Step("one node restarts while the others keep running")
 	nodes[2].Terminate()
 	nodes[2].Restart()
 	s.Cluster.WaitReady(actor.Timeout)
 	roundTrip(t, ctx, conn, address+".after")
 }
 
-// serial is that of the certificate which a node shows.
+// serial returns the serial number of the certificate that a node presents.
 func serial(t *testing.T, n *proc.Node) *big.Int {
 	t.Helper()
 	c, err := tls.Dial("tcp", n.AMQPS, roots(t))
@@ -145,12 +150,12 @@ func serial(t *testing.T, n *proc.Node) *big.Int {
 	return c.ConnectionState().PeerCertificates[0].SerialNumber
 }
 
-// A node whose certificate has expired does not start, and says why.
+// A node with an expired certificate refuses to start and reports the reason.
 func TestExpiredCertificate(t *testing.T) {
 	n := cluster.For(t).Nodes[0]
 	old := t.TempDir()
-	authority(old)
-	if _, err := certs.Issue(old, certs.Request{Node: "x", Valid: time.Nanosecond}); err != nil {
+	initCA(old)
+	if _, err := certs.Issue(old, certs.Request{Node: "x", Validity: time.Nanosecond}); err != nil {
 		t.Fatal(err)
 	}
 	_, err := n.Command("serve", "--data", t.TempDir(), "--amqp.listen", "127.0.0.1:0", "--admin.listen", "127.0.0.1:0",

@@ -13,24 +13,25 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// GNU SASL proves that it knows a password, and checks that the node does, too.
+// GNU SASL authenticates with SCRAM-SHA-256, and verifies the node's proof.
 func TestGNUSASLLogsIn(t *testing.T) {
 	if _, err := exec.LookPath("gsasl"); err != nil {
 		t.Skip("gsasl is missing (Debian: gsasl)")
 	}
-	strangersLogIn(t, "SCRAM-SHA-256", func(user, password string) []string {
-		return []string{"gsasl", "--client", "--mechanism", "SCRAM-SHA-256", "--no-cb", "--authentication-id", user, "--authorization-id", "", "--password", password}
+	testSCRAMClient(t, "SCRAM-SHA-256", func(user, password string) []string {
+		return []string{"gsasl", "--client", "--mechanism", "SCRAM-SHA-256", "--no-cb", "--authentication-id",
+			user, "--authorization-id", "", "--password", password}
 	})
 }
 
-// So does Python's standard library with the longer hash, which GNU SASL does not have.
+// A Python client does the same with SCRAM-SHA-512, which GNU SASL lacks.
 func TestPythonLogsInWithSHA512(t *testing.T) {
-	strangersLogIn(t, "SCRAM-SHA-512", func(user, password string) []string {
+	testSCRAMClient(t, "SCRAM-SHA-512", func(user, password string) []string {
 		return []string{"python3", "testdata/scram.py", "sha512", user, password}
 	})
 }
 
-func strangersLogIn(t *testing.T, mechanism amqp.Symbol, command func(user, password string) []string) {
+func testSCRAMClient(t *testing.T, mechanism amqp.Symbol, command func(user, password string) []string) {
 	n := cluster.For(t).Nodes[0]
 	for name, x := range map[string]struct {
 		user, password string
@@ -41,40 +42,41 @@ func strangersLogIn(t *testing.T, mechanism amqp.Symbol, command func(user, pass
 		"no such user":   {"eve", "open sesame", amqp.SASLAuth},
 	} {
 		t.Run(name, func(t *testing.T) {
-			client := startStranger(t, command(x.user, x.password))
+			client := startSASLProcess(t, command(x.user, x.password))
 			c := dialSASL(t, n.AMQP)
 			mechanisms, ok := c.read().(*amqp.SASLMechanisms)
-			if !ok || len(mechanisms.Mechanisms) != 2 || mechanisms.Mechanisms[0] != "SCRAM-SHA-512" || mechanisms.Mechanisms[1] != "SCRAM-SHA-256" {
-				t.Fatalf("offered without TLS: %+v", mechanisms)
+			if !ok || len(mechanisms.Mechanisms) != 2 || mechanisms.Mechanisms[0] != "SCRAM-SHA-512" ||
+				mechanisms.Mechanisms[1] != "SCRAM-SHA-256" {
+				t.Fatalf("mechanisms offered without TLS: %+v", mechanisms)
 			}
-			c.write(&amqp.SASLInit{Mechanism: mechanism, InitialResponse: client.says()})
+			c.write(&amqp.SASLInit{Mechanism: mechanism, InitialResponse: client.read()})
 			challenge, ok := c.read().(*amqp.SASLChallenge)
 			if !ok {
 				t.Fatal("no challenge")
 			}
-			client.hears(challenge.Challenge)
-			c.write(&amqp.SASLResponse{Response: client.says()})
+			client.write(challenge.Challenge)
+			c.write(&amqp.SASLResponse{Response: client.read()})
 			outcome, ok := c.read().(*amqp.SASLOutcome)
 			if !ok || outcome.Code != x.code {
 				t.Fatalf("outcome %+v, want code %d", outcome, x.code)
 			}
 			if x.code == amqp.SASLOK {
-				client.hears(outcome.AdditionalData)
-				client.isContent()
+				client.write(outcome.AdditionalData)
+				client.wantServerTrusted()
 			}
 		})
 	}
 }
 
-// stranger is a client of SASL that is none of ours. It speaks base64 in lines.
-type stranger struct {
+// saslProcess is an external SASL client that exchanges base64 lines over its standard streams.
+type saslProcess struct {
 	t           *testing.T
 	in          io.WriteCloser
 	out         *bufio.Reader
 	diagnostics io.Reader
 }
 
-func startStranger(t *testing.T, command []string) *stranger {
+func startSASLProcess(t *testing.T, command []string) *saslProcess {
 	t.Helper()
 	cmd := exec.Command(command[0], command[1:]...)
 	in, err := cmd.StdinPipe()
@@ -92,21 +94,21 @@ func startStranger(t *testing.T, command []string) *stranger {
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
-	g := &stranger{t: t, in: in, out: bufio.NewReader(out), diagnostics: diagnostics}
+	p := &saslProcess{t: t, in: in, out: bufio.NewReader(out), diagnostics: diagnostics}
 	t.Cleanup(func() {
 		in.Close()
 		cmd.Process.Kill()
 		cmd.Wait()
 	})
-	return g
+	return p
 }
 
-func (g *stranger) says() []byte {
-	g.t.Helper()
+func (p *saslProcess) read() []byte {
+	p.t.Helper()
 	for {
-		line, err := g.out.ReadString('\n')
+		line, err := p.out.ReadString('\n')
 		if err != nil {
-			g.t.Fatalf("the client: %v", err)
+			p.t.Fatalf("read from the client: %v", err)
 		}
 		if b, err := base64.StdEncoding.DecodeString(strings.TrimSpace(line)); err == nil && len(b) > 0 {
 			return b
@@ -114,29 +116,29 @@ func (g *stranger) says() []byte {
 	}
 }
 
-func (g *stranger) hears(b []byte) {
-	g.t.Helper()
-	if _, err := io.WriteString(g.in, base64.StdEncoding.EncodeToString(b)+"\n"); err != nil {
-		g.t.Fatal(err)
+func (p *saslProcess) write(b []byte) {
+	p.t.Helper()
+	if _, err := io.WriteString(p.in, base64.StdEncoding.EncodeToString(b)+"\n"); err != nil {
+		p.t.Fatal(err)
 	}
 }
 
-// isContent fails if the client does not say that it trusts the node.
-func (g *stranger) isContent() {
-	g.t.Helper()
-	g.hears(nil)
-	g.in.Close()
-	said, err := io.ReadAll(io.MultiReader(g.out, g.diagnostics))
-	if err != nil || !strings.Contains(string(said), "server trusted") {
-		g.t.Errorf("the client is not convinced: %v %s", err, said)
+// wantServerTrusted checks that the client has accepted the node's proof.
+func (p *saslProcess) wantServerTrusted() {
+	p.t.Helper()
+	p.write(nil)
+	p.in.Close()
+	output, err := io.ReadAll(io.MultiReader(p.out, p.diagnostics))
+	if err != nil || !strings.Contains(string(output), "server trusted") {
+		p.t.Errorf("the client did not trust the server: %v %s", err, output)
 	}
 }
 
-// saslConn speaks SASL frames by hand.
+// saslConn exchanges raw SASL frames.
 type saslConn struct {
-	t    *testing.T
-	c    net.Conn
-	have []byte
+	t        *testing.T
+	c        net.Conn
+	buffered []byte
 }
 
 func dialSASL(t *testing.T, address string) *saslConn {
@@ -150,7 +152,7 @@ func dialSASL(t *testing.T, address string) *saslConn {
 		t.Fatal(err)
 	}
 	if got := exchange(t, c, amqp.HeaderSASL); got != amqp.HeaderSASL {
-		t.Fatalf("the SASL header is answered with %v", got)
+		t.Fatalf("got header %v in response to the SASL header", got)
 	}
 	return &saslConn{t: t, c: c}
 }
@@ -165,7 +167,7 @@ func (s *saslConn) write(b amqp.SASLBody) {
 func (s *saslConn) read() amqp.SASLBody {
 	s.t.Helper()
 	for {
-		f, rest, ok, err := amqp.NextFrame(s.have, 4096)
+		f, rest, ok, err := amqp.NextFrame(s.buffered, 4096)
 		if err != nil {
 			s.t.Fatal(err)
 		}
@@ -174,7 +176,7 @@ func (s *saslConn) read() amqp.SASLBody {
 			if err != nil {
 				s.t.Fatal(err)
 			}
-			s.have = append([]byte(nil), rest...)
+			s.buffered = append([]byte(nil), rest...)
 			return body
 		}
 		b := make([]byte, 4096)
@@ -182,6 +184,6 @@ func (s *saslConn) read() amqp.SASLBody {
 		if err != nil {
 			s.t.Fatal(err)
 		}
-		s.have = append(s.have, b[:n]...)
+		s.buffered = append(s.buffered, b[:n]...)
 	}
 }

@@ -9,33 +9,36 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// What goes over a connection is shown inside of TLS, and the password is not, in whatever form.
+// A trace shows the frames inside TLS, but never the password.
 func TestTraceShowsNoPassword(t *testing.T) {
 	n := cluster.For(t).Nodes[0]
-	out, err := n.Command("pub", "orders", "x", "--trace", "frames", "--url", "amqps://alice:wrong%20sesame@"+n.AMQPS, "--tls-ca", filepath.Join(dir, "ca.crt"))
+	out, err := n.Command("pub", "orders", "x", "--trace", "frames", "--url",
+		"amqps://alice:wrong%20sesame@"+n.AMQPS, "--tls-ca", filepath.Join(dir, "ca.crt"))
 	if err == nil || out != "" {
 		t.Fatalf("with a wrong password: %q %v", out, err)
 	}
 	text := err.Error()
-	text = text[strings.Index(text, "exit status"):] // in front of it is the command line
-	for _, want := range []string{"SASL for AMQP 1.0.0", "sasl-mechanisms sasl-server-mechanisms=[", "client   0 sasl-init mechanism=PLAIN initial-response=(19-bytes-hidden)", "node     0 sasl-outcome code=auth"} {
+	text = text[strings.Index(text, "exit status"):] // skip the command line, which has the password
+	for _, want := range []string{"SASL for AMQP 1.0.0", "sasl-mechanisms sasl-server-mechanisms=[",
+		"client   0 sasl-init mechanism=PLAIN initial-response=(19-bytes-hidden)", "node     0 sasl-outcome code=auth"} {
 		if !strings.Contains(text, want) {
 			t.Errorf("%q is missing in\n%s", want, text)
 		}
 	}
 	if strings.Contains(text, "sesame") {
-		t.Errorf("the password is shown:\n%s", text)
+		t.Errorf("the trace contains the password:\n%s", text)
 	}
 }
 
-// A connection is listed with the user, the version of TLS and the mechanism.
+// A connection is listed with its user, TLS version and SASL mechanism.
 func TestConnectionsAreListedWithTheirUsers(t *testing.T) {
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	bob := user(t, "bob")
 	done := make(chan error, 1)
 	go func() {
-		_, err := nodes[0].Command("sub", "listed", "--count", "1", "--url", "amqps://"+nodes[0].AMQPS, "--tls-ca", filepath.Join(dir, "ca.crt"), "--tls-cert", bob.Cert, "--tls-key", bob.Key)
+		_, err := nodes[0].Command("sub", "listed", "--count", "1", "--url", "amqps://"+nodes[0].AMQPS, "--tls-ca",
+			filepath.Join(dir, "ca.crt"), "--tls-cert", bob.Cert, "--tls-key", bob.Key)
 		done <- err
 	}()
 	var all []admin.Connection
@@ -50,6 +53,6 @@ func TestConnectionsAreListedWithTheirUsers(t *testing.T) {
 		t.Error(err)
 	}
 	if err := <-done; err == nil || !strings.Contains(err.Error(), "closed by an operator") {
-		t.Errorf("the client hears %v", err)
+		t.Errorf("the client got %v, want it closed by an operator", err)
 	}
 }

@@ -7,10 +7,11 @@ import (
 	"testing"
 )
 
-// Microsoft's uAMQP, a stack of its own that speaks over TLS alone, publishes and subscribes, directly and durably, and hears and gives outcomes.
+// Microsoft's uAMQP, an independent stack that requires TLS, publishes and subscribes, both directly and durably, and
+// exchanges outcomes.
 func TestUAMQP(t *testing.T) {
 	if out, err := exec.Command(python, "-c", "import uamqp").CombinedOutput(); err != nil {
-		t.Skipf("%s can't import uamqp (Debian: python3-uamqp): %v %s", python, err, out)
+		t.Skipf("%s cannot import uamqp (Debian: python3-uamqp): %v %s", python, err, out)
 	}
 	host, port, err := net.SplitHostPort(cluster.For(t).Nodes[1].AMQPS)
 	if err != nil {
@@ -19,7 +20,7 @@ func TestUAMQP(t *testing.T) {
 	cmd := exec.Command(python, "testdata/uamqp_client.py", host, port, filepath.Join(dir, "ca.crt"), "alice", "open sesame")
 	cmd.Env = append(cmd.Environ(), "PYTHONDONTWRITEBYTECODE=1")
 	out, err := cmd.Output()
-	// A message is seen as its size, the size that its publisher has told, and its delivery-count.
+	// Each received message is shown as its size, the size that its publisher declared, and its delivery-count.
 	const want = `{"what": "direct", "seen": [1, 1, 0]}
 {"what": "direct", "seen": [200000, 200000, 0]}
 {"what": "direct", "seen": [0, 0, 0]}
@@ -30,6 +31,6 @@ func TestUAMQP(t *testing.T) {
 {"what": "again", "seen": [[2, 2, 0], [3, 3, 1]]}
 `
 	if err != nil || string(out) != want {
-		t.Errorf("%v: it says\n%s\nwant\n%s", err, out, want)
+		t.Errorf("%v: got\n%s\nwant\n%s", err, out, want)
 	}
 }

@@ -21,29 +21,31 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// comeBy connects by WebSocket; t is told of nothing.
-func comeBy(ctx context.Context, url string, trust *tls.Config, protocols ...string) (*websocket.Conn, *http.Response, error) {
-	return websocket.Dial(ctx, url, &websocket.DialOptions{Subprotocols: protocols, HTTPClient: &http.Client{Transport: &http.Transport{TLSClientConfig: trust, DisableKeepAlives: true}}})
+// dialWebSocket opens a WebSocket with the given subprotocols.
+func dialWebSocket(ctx context.Context, url string, trust *tls.Config, protocols ...string) (*websocket.Conn, *http.Response, error) {
+	return websocket.Dial(ctx, url, &websocket.DialOptions{Subprotocols: protocols,
+		HTTPClient: &http.Client{Transport: &http.Transport{TLSClientConfig: trust, DisableKeepAlives: true}}})
 }
 
-// logIn is a client that comes by WebSocket, and writes what it writes in messages of any sizes.
+// logIn opens an AMQP connection over a WebSocket, and splits its output into messages of random sizes.
 func logIn(t *testing.T, ctx context.Context, url string, trust *tls.Config, sasl goamqp.SASLType) (*goamqp.Conn, error) {
 	t.Helper()
-	ws, _, err := comeBy(ctx, url, trust, "amqp")
+	ws, _, err := dialWebSocket(ctx, url, trust, "amqp")
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { ws.CloseNow() })
-	return goamqp.NewConn(ctx, cutter{websocket.NetConn(context.Background(), ws, websocket.MessageBinary), testenv.Rand(0)}, &goamqp.ConnOptions{SASLType: sasl})
+	return goamqp.NewConn(ctx, splittingConn{websocket.NetConn(context.Background(), ws, websocket.MessageBinary), testenv.Rand(0)},
+		&goamqp.ConnOptions{SASLType: sasl})
 }
 
-// cutter cuts what is written anywhere.
-type cutter struct {
+// splittingConn splits each write at random offsets.
+type splittingConn struct {
 	net.Conn
 	rng *rand.Rand
 }
 
-func (c cutter) Write(b []byte) (int, error) {
+func (c splittingConn) Write(b []byte) (int, error) {
 	for done := 0; ; {
 		n := min(len(b)-done, 1+c.rng.IntN(1<<(4+c.rng.IntN(14))))
 		if _, err := c.Conn.Write(b[done : done+n]); err != nil {
@@ -55,7 +57,7 @@ func (c cutter) Write(b []byte) (int, error) {
 	}
 }
 
-// By WebSocket clients log in as they do elsewhere: a password needs TLS, and a certificate is one.
+// Authentication over WebSocket follows the usual rules: PLAIN needs TLS, and EXTERNAL needs a client certificate.
 func TestWebSocketLogsIn(t *testing.T) {
 	n := cluster.For(t).Nodes[0]
 	ctx, cancel := context.WithTimeout(t.Context(), 60*time.Second)
@@ -66,8 +68,8 @@ func TestWebSocketLogsIn(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	with := roots(t)
-	with.Certificates = []tls.Certificate{pair}
+	withCert := roots(t)
+	withCert.Certificates = []tls.Certificate{pair}
 	for _, x := range []struct {
 		name, url string
 		trust     *tls.Config
@@ -76,7 +78,7 @@ func TestWebSocketLogsIn(t *testing.T) {
 	}{
 		{"PLAIN over TLS", own, roots(t), goamqp.SASLTypePlain("alice", "open sesame"), true},
 		{"wrong password", own, roots(t), goamqp.SASLTypePlain("alice", "sesame"), false},
-		{"EXTERNAL", own, with, goamqp.SASLTypeExternal(""), true},
+		{"EXTERNAL", own, withCert, goamqp.SASLTypeExternal(""), true},
 		{"EXTERNAL without a certificate", own, roots(t), goamqp.SASLTypeExternal(""), false},
 		{"anonymous", own, roots(t), goamqp.SASLTypeAnonymous(), false},
 		{"without SASL", own, roots(t), nil, false},
@@ -86,7 +88,7 @@ func TestWebSocketLogsIn(t *testing.T) {
 		t.Run(x.name, func(t *testing.T) {
 			conn, err := logIn(t, ctx, x.url, x.trust, x.sasl)
 			if (err == nil) != x.in {
-				t.Fatalf("let in: %v", err)
+				t.Fatalf("unexpected login result: %v", err)
 			}
 			if err == nil {
 				defer conn.Close()
@@ -96,19 +98,19 @@ func TestWebSocketLogsIn(t *testing.T) {
 	}
 }
 
-// The certificate is checked by the client, and what is no WebSocket of ours is refused with a word.
+// The listener presents the node's certificate, and refuses other subprotocols and text messages with a reason.
 func TestWebSocketListener(t *testing.T) {
 	n := cluster.For(t).Nodes[1]
 	ctx, cancel := context.WithTimeout(t.Context(), 60*time.Second)
 	defer cancel()
-	if _, _, err := comeBy(ctx, "wss://"+n.WS, nil, "amqp"); err == nil || !strings.Contains(err.Error(), "authority") {
-		t.Errorf("a client that does not know the authority: %v", err)
+	if _, _, err := dialWebSocket(ctx, "wss://"+n.WS, nil, "amqp"); err == nil || !strings.Contains(err.Error(), "authority") {
+		t.Errorf("a client that does not trust the CA: %v", err)
 	}
-	if _, _, err := comeBy(ctx, "ws://"+n.WS, nil, "amqp"); err == nil {
-		t.Error("a client without TLS is let in")
+	if _, _, err := dialWebSocket(ctx, "ws://"+n.WS, nil, "amqp"); err == nil {
+		t.Error("a client without TLS was accepted")
 	}
 	for _, protocols := range [][]string{nil, {"mqtt"}, {"AMQP"}} {
-		_, resp, err := comeBy(ctx, "wss://"+n.WS+"/amqp", roots(t), protocols...)
+		_, resp, err := dialWebSocket(ctx, "wss://"+n.WS+"/amqp", roots(t), protocols...)
 		if err == nil || resp.StatusCode != http.StatusBadRequest {
 			t.Fatalf("subprotocol %q: %v", protocols, err)
 		}
@@ -116,7 +118,7 @@ func TestWebSocketListener(t *testing.T) {
 			t.Errorf("subprotocol %q: %s", protocols, body)
 		}
 	}
-	ws, _, err := comeBy(ctx, "wss://"+n.WS, roots(t), "amqp")
+	ws, _, err := dialWebSocket(ctx, "wss://"+n.WS, roots(t), "amqp")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -129,8 +131,8 @@ func TestWebSocketListener(t *testing.T) {
 	}
 }
 
-// Clients of each way are told where the other nodes are to be reached in the same.
-func TestFailoverListByWay(t *testing.T) {
+// The failover list gives the other nodes' addresses for the transport that the client uses.
+func TestFailoverListByTransport(t *testing.T) {
 	s := begin(t)
 	ctx, cancel := context.WithTimeout(t.Context(), 60*time.Second)
 	defer cancel()
@@ -156,20 +158,22 @@ func TestFailoverListByWay(t *testing.T) {
 	}
 	web := listed(logIn(t, ctx, "wss://"+nodes[0].WS, roots(t), alice))
 	if len(web) != 2 || web[nodes[1].WS] != "amqpwss" || web[nodes[2].WS] != "amqpwss" {
-		t.Errorf("by WebSocket: %v", web)
+		t.Errorf("over WebSocket: %v", web)
 	}
 }
 
-// Proton has no WebSocket, but an engine that takes bytes from anywhere: here from Python's most used library for it, a client that no Go is in.
-func TestProtonByWebSocket(t *testing.T) {
+// Proton has no WebSocket transport, so its engine is driven over Python's websocket-client. This client contains no Go
+// code.
+func TestProtonOverWebSocket(t *testing.T) {
 	if out, err := exec.Command(python, "-c", "import proton, websocket").CombinedOutput(); err != nil {
-		t.Skipf("%s can't import proton and websocket (Debian: python3-qpid-proton, python3-websocket): %v %s", python, err, out)
+		t.Skipf("%s cannot import proton and websocket (Debian: python3-qpid-proton, python3-websocket): %v %s", python, err, out)
 	}
 	n := cluster.For(t).Nodes[2]
 	for _, size := range []string{"1", "200000"} {
 		ctx, cancel := context.WithTimeout(t.Context(), 60*time.Second)
 		defer cancel()
-		cmd := exec.CommandContext(ctx, python, "testdata/overweb.py", "wss://"+n.WS, filepath.Join(dir, "ca.crt"), "alice", "open sesame", "websocket."+size, size)
+		cmd := exec.CommandContext(ctx, python, "testdata/overweb.py", "wss://"+n.WS, filepath.Join(dir, "ca.crt"),
+			"alice", "open sesame", "websocket."+size, size)
 		out, err := cmd.Output()
 		if err != nil {
 			var failed *exec.ExitError

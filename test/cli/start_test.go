@@ -25,7 +25,7 @@ func serveCommand(t *testing.T, setup, data string, args ...string) *exec.Cmd {
 
 func issueCertificate(t *testing.T, dir, node string) {
 	t.Helper()
-	if _, err := certs.Issue(dir, certs.Request{Node: node, Valid: time.Hour, Overwrite: true}); err != nil {
+	if _, err := certs.Issue(dir, certs.Request{Node: node, Validity: time.Hour, Overwrite: true}); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -40,7 +40,7 @@ func TestHangupAndFailedStarts(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	_, err := certs.InitAuthority(dir, "test", time.Hour)
+	_, err := certs.InitCA(dir, "test", time.Hour)
 	must(err)
 	issueCertificate(t, dir, "a")
 	issueCertificate(t, dir, "b")

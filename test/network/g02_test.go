@@ -64,9 +64,9 @@ func TestG02PartitionedRouterReportsLoss(t *testing.T) {
 	gaps := billing.Gaps()
 	var bound uint64
 	for _, g := range gaps {
-		bound = max(bound, g.Causes[amqpclient.CauseIsolated])
+		bound = max(bound, g.Causes[amqpclient.CausePartitioned])
 	}
-	if len(gaps) == 0 || gaps[0].IsolatedUnknown != 1 || gaps[0].Messages != 0 || bound != reported.AtMost {
+	if len(gaps) == 0 || gaps[0].PartitionedUnknown != 1 || gaps[0].Messages != 0 || bound != reported.AtMost {
 		t.Errorf("got gaps %+v, want an unknown loss and then %d", gaps, reported.AtMost)
 	}
 	if v := s.End(); v.PartitionLoss == 0 {

@@ -56,7 +56,7 @@ func TestG02PartitionLossIsReported(t *testing.T) {
 	if peak := uint64(after - before + window); reported.AtMost < 200 || reported.AtMost > peak {
 		t.Errorf("the reported bound is %d, want between 200 and %d", reported.AtMost, peak)
 	}
-	s.Eventually(func() bool { return billing.State()[amqpclient.PropGapIsolated] == reported.AtMost }, func() string {
+	s.Eventually(func() bool { return billing.State()[amqpclient.PropGapPartitioned] == reported.AtMost }, func() string {
 		return fmt.Sprintf("the flow properties are %v, want a loss of %d", billing.State(), reported.AtMost)
 	})
 	screen.Leave()
@@ -165,7 +165,7 @@ func wantPartitionLoss(t *testing.T, s *actor.Scenario, b *actor.Subscriber, whe
 
 func wantLossProperties(t *testing.T, source string, properties map[string]any, atMost, unknown uint64) {
 	t.Helper()
-	if properties[amqpclient.PropGapIsolated] != atMost || properties[amqpclient.PropGapIsolatedUnknown] != unknown {
+	if properties[amqpclient.PropGapPartitioned] != atMost || properties[amqpclient.PropGapPartitionedUnknown] != unknown {
 		t.Errorf("%s has %v, want at most %d messages and %d pending nodes", source, properties, atMost, unknown)
 	}
 }
@@ -175,9 +175,9 @@ func wantGaps(t *testing.T, gaps []amqpclient.GapAnnotation, atMost uint64) {
 	t.Helper()
 	var reported uint64
 	for _, g := range gaps {
-		reported = max(reported, g.Causes[amqpclient.CauseIsolated])
+		reported = max(reported, g.Causes[amqpclient.CausePartitioned])
 	}
-	if len(gaps) == 0 || gaps[0].IsolatedUnknown != 1 || gaps[0].Messages != 0 || reported != atMost {
+	if len(gaps) == 0 || gaps[0].PartitionedUnknown != 1 || gaps[0].Messages != 0 || reported != atMost {
 		t.Errorf("got gaps %+v, want an unknown loss and then %d", gaps, atMost)
 	}
 }

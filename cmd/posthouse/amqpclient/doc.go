@@ -1,6 +1,5 @@
-// Package amqpclient is the little that the command line, the demo and the tests add to go-amqp: a publisher that keeps a
-// window of messages on their way and tells accepted, refused and unknown apart, and a durable subscriber that
-// leaves without deleting.
+// Package amqpclient holds the helpers on top of go-amqp that the CLI, the demo and the tests share: a publisher with a
+// window of unsettled messages, and a durable subscriber that can disconnect without unsubscribing.
 //
-// It is an ordinary AMQP 1.0 client: nothing in it is known only to Posthouse's own nodes.
+// It is an ordinary AMQP 1.0 client and uses no private protocol.
 package amqpclient

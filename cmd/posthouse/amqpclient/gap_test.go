@@ -9,7 +9,7 @@ func TestGapReasons(t *testing.T) {
 		"40 max-age, 2 rejected": {"rejected": 2, "max-age": 40},
 	} {
 		if got := (GapAnnotation{Causes: causes}).Reasons(); got != want {
-			t.Errorf("%v: %q, want %q", causes, got, want)
+			t.Errorf("%v: got %q, want %q", causes, got, want)
 		}
 	}
 }

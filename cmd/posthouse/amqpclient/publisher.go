@@ -10,13 +10,13 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 )
 
-// Outcome is what a publisher learns of a message.
+// Outcome is the result of a publish.
 type Outcome uint8
 
 const (
-	Accepted Outcome = iota + 1 // by the durable subscriptions' shard, or by a direct subscriber
-	Refused                     // rejected, released or modified: it is not kept
-	Unknown                     // the link or connection ended first
+	Accepted Outcome = iota + 1 // stored, or passed to the live subscribers
+	Refused                     // rejected, released or modified; not stored
+	Unknown                     // the link or connection ended before the message was settled
 )
 
 func (o Outcome) String() string {
@@ -29,26 +29,27 @@ func (o Outcome) String() string {
 	return "unknown"
 }
 
-// Publisher sends to one address over one link, with at most a window of messages unanswered.
+// Publisher sends to one address over one link, with a bounded number of unsettled messages.
 type Publisher struct {
 	session *goamqp.Session
 	sender  *goamqp.Sender
-	window  chan struct{} // one for each that is sent and not answered
+	window  chan struct{} // semaphore with one token for each unsettled message
 	pending chan pending
 	done    chan struct{}
 }
 
 type pending struct {
-	receipt  goamqp.SendReceipt
-	answered func(Outcome, error)
+	receipt goamqp.SendReceipt
+	done    func(Outcome, error)
 }
 
-// NewPublisher attaches a sending link to address on a session of its own. An empty name is a random one.
+// NewPublisher attaches a sending link to address on a new session. An empty name selects a random link name.
 func NewPublisher(ctx context.Context, conn *goamqp.Conn, address, name string, window int) (*Publisher, error) {
 	return newPublisher(ctx, conn, address, window, &goamqp.SenderOptions{Name: name})
 }
 
-// NewProducer does so for a producer, whose messages have message-ids: one that it publishes again, over whatever link, is kept once.
+// NewProducer is like NewPublisher, but names a producer. The node deduplicates a producer's messages by message-id,
+// across links.
 func NewProducer(ctx context.Context, conn *goamqp.Conn, address, producer string, window int) (*Publisher, error) {
 	return newPublisher(ctx, conn, address, window, &goamqp.SenderOptions{Properties: map[string]any{"posthouse:producer": producer}})
 }
@@ -65,30 +66,37 @@ func newPublisher(ctx context.Context, conn *goamqp.Conn, address string, window
 		session.Close(ctx)
 		return nil, fmt.Errorf("attach to %s: %w", address, err)
 	}
-	p := &Publisher{session: session, sender: sender, window: make(chan struct{}, window), pending: make(chan pending, window), done: make(chan struct{})}
-	go p.wait()
+	p := &Publisher{
+		session: session, sender: sender, window: make(chan struct{}, window),
+		pending: make(chan pending, window), done: make(chan struct{}),
+	}
+	go p.awaitOutcomes()
 	return p, nil
 }
 
-// Window is for how long a producer's message is known, and by how many later ones to the same address it is forgotten.
-type Window struct {
+// DedupWindow bounds how long the node remembers a producer's message: by time, and by the number of later messages to
+// the same address.
+type DedupWindow struct {
 	Time     time.Duration
 	Messages uint64
 }
 
-// Window is what the node has told a producer; zero: nothing, so that no message is known.
-func (p *Publisher) Window() Window {
+// DedupWindow returns the window that the node announced. It is zero if the node does not deduplicate the link's
+// messages.
+func (p *Publisher) DedupWindow() DedupWindow {
 	properties := p.sender.Properties()
 	ms, _ := properties["posthouse:producer-window"].(uint64)
 	messages, _ := properties["posthouse:producer-messages"].(uint64)
-	return Window{time.Duration(min(ms, uint64(math.MaxInt64/time.Millisecond))) * time.Millisecond, messages}
+	return DedupWindow{time.Duration(min(ms, uint64(math.MaxInt64/time.Millisecond))) * time.Millisecond, messages}
 }
 
-// Publish sends a message and returns when it is on its way; it blocks while the window is full or the node gives
-// no credit. answered is called once, in the order of Publish, from a goroutine of the publisher; a non-nil error
-// says why the outcome is not Accepted. When Publish itself returns an error, answered is not called: the message
-// was not sent, except if ctx ended in the middle, where its outcome is unknown.
-func (p *Publisher) Publish(ctx context.Context, m *goamqp.Message, answered func(Outcome, error)) error {
+// Publish sends a message without waiting for its outcome. It blocks while the window is full or the link has no
+// credit.
+//
+// done is called once, on the publisher's goroutine and in the order of the calls to Publish. Its error explains an
+// outcome other than Accepted. If Publish returns an error, done is not called. The message was then not sent, unless
+// ctx ended during the transfer, in which case its outcome is unknown.
+func (p *Publisher) Publish(ctx context.Context, m *goamqp.Message, done func(Outcome, error)) error {
 	select {
 	case p.window <- struct{}{}:
 	case <-ctx.Done():
@@ -99,15 +107,15 @@ func (p *Publisher) Publish(ctx context.Context, m *goamqp.Message, answered fun
 		<-p.window
 		return err
 	}
-	p.pending <- pending{receipt, answered}
+	p.pending <- pending{receipt, done}
 	return nil
 }
 
-func (p *Publisher) wait() {
+func (p *Publisher) awaitOutcomes() {
 	defer close(p.done)
 	for q := range p.pending {
 		state, err := q.receipt.Wait(context.Background())
-		q.answered(outcome(state, err))
+		q.done(outcome(state, err))
 		<-p.window
 	}
 }
@@ -125,11 +133,11 @@ func outcome(state goamqp.DeliveryState, err error) (Outcome, error) {
 		}
 		return Refused, errors.New("rejected")
 	default:
-		return Refused, fmt.Errorf("not taken: %T", state)
+		return Refused, fmt.Errorf("not accepted: %T", state)
 	}
 }
 
-// Flush waits until all that was published is answered. Call it from one goroutine at a time.
+// Flush waits until every published message has its outcome. It must not be called concurrently with itself.
 func (p *Publisher) Flush() {
 	for range cap(p.window) {
 		p.window <- struct{}{}
@@ -139,7 +147,7 @@ func (p *Publisher) Flush() {
 	}
 }
 
-// Close flushes and ends the link. Call it once, after the last Publish has returned.
+// Close waits for the outstanding outcomes and closes the link. Call it once, after the last Publish has returned.
 func (p *Publisher) Close(ctx context.Context) error {
 	close(p.pending)
 	<-p.done

@@ -10,18 +10,19 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 )
 
-// Subscription says what to subscribe to, and how.
+// Subscription holds the options of Subscribe.
 type Subscription struct {
 	Address  string
-	Durable  string         // subscription name; empty: an ordinary receiver that keeps nothing
-	Selector *string        // JMS message selector; nil: none, or as the durable subscription has it
-	Limits   map[string]any // link properties posthouse:max-messages, posthouse:max-bytes, ... of a durable one
-	Credit   int32          // default 100
-	// Changed is told of backlog and gap totals (flow properties), from a goroutine of go-amqp.
+	Durable  string         // subscription name; empty for a non-durable receiver
+	Selector *string        // JMS message selector; nil for none, or to keep a durable subscription's
+	Limits   map[string]any // link properties such as PropMaxMessages; durable subscriptions only
+	Credit   int32          // default: 100
+	// Changed, if set, receives the backlog and gap totals from the link's flow properties. It runs on a goroutine of
+	// go-amqp.
 	Changed func(map[string]any)
 }
 
-// Names of the link properties that Posthouse reads and answers.
+// Names of Posthouse's link properties and message annotations.
 const (
 	PropSubscription = "posthouse:subscription"
 	PropMaxMessages  = "posthouse:max-messages"
@@ -36,24 +37,24 @@ const (
 	PropAckTimeout    = "posthouse:ack-timeout"   // milliseconds
 	PropExpiresAfter  = "posthouse:expires-after" // milliseconds
 
-	// Of the attach answer and of flows: what was given up ever; of that, what nodes that were cut off when the subscription was
-	// made let past it at most; and how many of them have not said yet how much.
-	PropGapTotal           = "posthouse:gap-total"
-	PropGapIsolated        = "posthouse:gap-partitioned"
-	PropGapIsolatedUnknown = "posthouse:gap-partitioned-unknown"
+	// Properties of the attach response and of flows: the total of dropped messages; the upper bound on those that
+	// bypassed the subscription at partitioned nodes; and the number of such nodes that have not reported yet.
+	PropGapTotal              = "posthouse:gap-total"
+	PropGapPartitioned        = "posthouse:gap-partitioned"
+	PropGapPartitionedUnknown = "posthouse:gap-partitioned-unknown"
 
-	// CauseIsolated is the cause of a gap that is an upper bound.
-	CauseIsolated = "partitioned"
+	// CausePartitioned is the cause of a gap whose count is an upper bound.
+	CausePartitioned = "partitioned"
 )
 
-// Subscriber is one receiving link on a session of its own.
+// Subscriber is one receiving link on its own session.
 type Subscriber struct {
 	*goamqp.Receiver
 	session *goamqp.Session
 }
 
-// Subscribe attaches the link. A durable subscription is named by the property posthouse:subscription, so that it
-// can be continued from any client, with any container-id.
+// Subscribe attaches a receiving link. It names a durable subscription by the property posthouse:subscription, so that
+// any client can resume it, with any container-id.
 func Subscribe(ctx context.Context, conn *goamqp.Conn, s Subscription) (*Subscriber, error) {
 	session, err := conn.NewSession(ctx, nil)
 	if err != nil {
@@ -83,8 +84,8 @@ func Subscribe(ctx context.Context, conn *goamqp.Conn, s Subscription) (*Subscri
 	return &Subscriber{receiver, session}, nil
 }
 
-// Leave ends the link and keeps the subscription: go-amqp's Receiver.Close would detach with closed=true, which
-// deletes it, so the session is ended instead.
+// Leave ends the link and keeps the subscription. It ends the session, because go-amqp's Receiver.Close detaches with
+// closed=true, which deletes the subscription.
 func (s *Subscriber) Leave(ctx context.Context) error { return s.session.Close(ctx) }
 
 // Unsubscribe ends the link and deletes the subscription.
@@ -96,21 +97,25 @@ func (s *Subscriber) Unsubscribe(ctx context.Context) error {
 	return err
 }
 
-// GapAnnotation is what a delivery tells of messages given up since the last one that was confirmed. Of the cause `isolated` the number
-// is an upper bound.
+// GapAnnotation describes the messages that were dropped since the last acknowledged delivery. The count for
+// CausePartitioned is an upper bound.
 type GapAnnotation struct {
-	Messages        uint64            `json:"messages"`
-	Causes          map[string]uint64 `json:"causes"`
-	IsolatedUnknown uint64            `json:"partitionedUnknown,omitempty"` // nodes that were cut off and have not said how much they let past the subscription
+	Messages uint64            `json:"messages"`
+	Causes   map[string]uint64 `json:"causes"`
+	// partitioned nodes that have not reported their loss yet
+	PartitionedUnknown uint64 `json:"partitionedUnknown,omitempty"`
 }
 
-// GapOf reads the gap that a message carries, if any.
+// GapOf returns a message's gap annotation, if it has one.
 func GapOf(m *goamqp.Message) (GapAnnotation, bool) {
 	annotation, ok := m.Annotations[AnnotationGap].(map[string]any)
 	if !ok {
 		return GapAnnotation{}, false
 	}
-	g := GapAnnotation{Messages: number(annotation["messages"]), Causes: map[string]uint64{}, IsolatedUnknown: number(annotation["partitioned-unknown"])}
+	g := GapAnnotation{
+		Messages: number(annotation["messages"]), Causes: map[string]uint64{},
+		PartitionedUnknown: number(annotation["partitioned-unknown"]),
+	}
 	causes, _ := annotation["causes"].(map[string]any)
 	for cause, n := range causes {
 		g.Causes[cause] = number(n)
@@ -118,7 +123,7 @@ func GapOf(m *goamqp.Message) (GapAnnotation, bool) {
 	return g, true
 }
 
-// Reasons lists the causes for people: "40 max-age, 2 rejected", or "max-age" if there is one only.
+// Reasons formats the causes for display: "40 max-age, 2 rejected", or "max-age" if there is only one.
 func (g GapAnnotation) Reasons() string {
 	causes := slices.Sorted(maps.Keys(g.Causes))
 	if len(causes) == 1 {

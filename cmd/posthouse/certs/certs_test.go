@@ -17,14 +17,15 @@ import (
 	"time"
 )
 
-// made is an authority in a directory, with a node's and a user's certificate.
-func made(t *testing.T) string {
+// newCADir returns a directory with a CA, a node's certificate and a user's certificate.
+func newCADir(t *testing.T) string {
 	t.Helper()
 	dir := t.TempDir()
-	if _, err := InitAuthority(dir, "test", time.Hour); err != nil {
+	if _, err := InitCA(dir, "test", time.Hour); err != nil {
 		t.Fatal(err)
 	}
-	for _, r := range []Request{{Node: "a", Hosts: []string{"10.0.0.1", "::1", "a.example.com"}, Valid: time.Hour}, {User: "bob", Valid: time.Hour}} {
+	for _, r := range []Request{{Node: "a", Hosts: []string{"10.0.0.1", "::1", "a.example.com"}, Validity: time.Hour},
+		{User: "bob", Validity: time.Hour}} {
 		if _, err := Issue(dir, r); err != nil {
 			t.Fatal(err)
 		}
@@ -45,10 +46,10 @@ func load(t *testing.T, f Files) *Set {
 	return s
 }
 
-// A node's certificate serves both sides and names the node and its hosts; a user's is for a client and names no host.
+// A node's certificate is valid for the node's name and hosts. A user's is a client certificate without hosts.
 func TestIssue(t *testing.T) {
-	dir := made(t)
-	roots := load(t, files(dir, "a")).now.Load().ca
+	dir := newCADir(t)
+	roots := load(t, files(dir, "a")).current.Load().ca
 	for name, x := range map[string]struct {
 		usage x509.ExtKeyUsage
 		hosts map[string]bool
@@ -56,7 +57,7 @@ func TestIssue(t *testing.T) {
 		"a":   {x509.ExtKeyUsageServerAuth, map[string]bool{"a": true, "10.0.0.1": true, "::1": true, "a.example.com": true, "b": false}},
 		"bob": {x509.ExtKeyUsageClientAuth, map[string]bool{"bob": false, "a": false}},
 	} {
-		leaf := load(t, files(dir, name)).now.Load().cert.Leaf
+		leaf := load(t, files(dir, name)).current.Load().cert.Leaf
 		if _, err := leaf.Verify(x509.VerifyOptions{Roots: roots, KeyUsages: []x509.ExtKeyUsage{x.usage}}); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}
@@ -66,59 +67,63 @@ func TestIssue(t *testing.T) {
 			}
 		}
 		if user, err := User(leaf); user != name || err != nil {
-			t.Errorf("%s is %q: %v", name, user, err)
+			t.Errorf("%s: got user %q, %v", name, user, err)
 		}
 	}
-	if names := load(t, files(dir, "a")).now.Load().cert.Leaf.DNSNames; !slices.Equal(names, []string{"a", "10.0.0.1", "a.example.com"}) {
-		t.Errorf("Qpid Proton, which looks at DNS names alone, finds %q", names)
+	if names := load(t, files(dir, "a")).current.Load().cert.Leaf.DNSNames; !slices.Equal(names,
+		[]string{"a", "10.0.0.1", "a.example.com"}) {
+		t.Errorf("got DNS names %q; Qpid Proton needs the IPv4 address among them", names)
 	}
 	info, err := os.Stat(filepath.Join(dir, "a.key"))
 	if err != nil || info.Mode().Perm() != 0o600 {
-		t.Errorf("the key can be read by others: %v %v", info.Mode(), err)
+		t.Errorf("got key mode %v, %v, want 0600", info.Mode(), err)
 	}
 	if _, err := User(&x509.Certificate{}); err == nil {
-		t.Error("a certificate of nobody is somebody's")
+		t.Error("User accepted a certificate without a common name")
 	}
 }
 
-func TestWhatIsNotIssued(t *testing.T) {
-	dir := made(t)
+func TestIssueErrors(t *testing.T) {
+	dir := newCADir(t)
 	for want, r := range map[string]Request{
-		"for a node or for a user":      {Valid: time.Hour},
-		"a node or for a user":          {Node: "a", User: "b", Valid: time.Hour},
-		"authority's own name":          {Node: "ca", Valid: time.Hour},
-		"can't be the name of a file":   {User: "../bob", Valid: time.Hour},
-		"hosts are for the certificate": {User: "eve", Hosts: []string{"x"}, Valid: time.Hour},
-		"can't be valid for":            {User: "eve"},
+		"either a node or a user": {Validity: time.Hour},
+		"a node or a user":        {Node: "a", User: "b", Validity: time.Hour},
+		"reserved for the CA":     {Node: "ca", Validity: time.Hour},
+		"not a valid file name":   {User: "../bob", Validity: time.Hour},
+		"can have hosts":          {User: "eve", Hosts: []string{"x"}, Validity: time.Hour},
+		"invalid validity period": {User: "eve"},
 	} {
 		if _, err := Issue(dir, r); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%+v: %v, want %q", r, err, want)
 		}
 	}
-	if _, err := Issue(dir, Request{Node: "a", Valid: time.Hour}); !errors.Is(err, fs.ErrExist) || !strings.Contains(err.Error(), "--force") {
-		t.Errorf("written over: %v", err)
+	if _, err := Issue(dir, Request{Node: "a", Validity: time.Hour}); !errors.Is(err, fs.ErrExist) ||
+		!strings.Contains(err.Error(), "--force") {
+		t.Errorf("issuing over an existing certificate: %v", err)
 	}
-	if _, err := InitAuthority(dir, "test", time.Hour); !errors.Is(err, fs.ErrExist) || !strings.Contains(err.Error(), "left as it is") {
-		t.Errorf("the authority was written over: %v", err)
+	if _, err := InitCA(dir, "test", time.Hour); !errors.Is(err, fs.ErrExist) || !strings.Contains(err.Error(), "left unchanged") {
+		t.Errorf("creating a second CA: %v", err)
 	}
-	if _, err := Issue(t.TempDir(), Request{Node: "a", Valid: time.Hour}); err == nil || !strings.Contains(err.Error(), "posthouse cert init") {
-		t.Errorf("without an authority: %v", err)
+	if _, err := Issue(t.TempDir(), Request{Node: "a", Validity: time.Hour}); err == nil ||
+		!strings.Contains(err.Error(), "posthouse cert init") {
+		t.Errorf("without a CA: %v", err)
 	}
-	m, err := Issue(dir, Request{User: "long", Valid: 100 * time.Hour})
+	m, err := Issue(dir, Request{User: "long", Validity: 100 * time.Hour})
 	if err != nil || time.Until(m.Expires) > time.Hour {
-		t.Errorf("it is valid until %v, longer than its authority: %v", m.Expires, err)
+		t.Errorf("the certificate expires at %v, after its CA: %v", m.Expires, err)
 	}
 }
 
-// Keys are kept elsewhere: the authority's in a safe, a node's at the node. The certificates without them are not made worthless by new keys.
-func TestKeysThatAreElsewhere(t *testing.T) {
-	dir := made(t)
+// Keys are often moved elsewhere. A certificate whose key is missing must not get a new key that does not match it.
+func TestMissingKeyIsNotReplaced(t *testing.T) {
+	dir := newCADir(t)
 	for _, x := range []struct {
 		name  string
 		again func() error
 	}{
-		{"a", func() error { _, err := Issue(dir, Request{Node: "a", Valid: time.Hour}); return err }}, // by the authority, whose key is still there
-		{CAName, func() error { _, err := InitAuthority(dir, "test", time.Hour); return err }},
+		// first, while the CA's key still exists
+		{"a", func() error { _, err := Issue(dir, Request{Node: "a", Validity: time.Hour}); return err }},
+		{CAName, func() error { _, err := InitCA(dir, "test", time.Hour); return err }},
 	} {
 		key := files(dir, x.name).Key
 		if err := os.Remove(key); err != nil {
@@ -128,15 +133,15 @@ func TestKeysThatAreElsewhere(t *testing.T) {
 			t.Errorf("%s: %v", x.name, err)
 		}
 		if _, err := os.Stat(key); err == nil {
-			t.Errorf("%s has a key that is not its certificate's", x.name)
+			t.Errorf("%s got a key that does not match its certificate", x.name)
 		}
 	}
 }
 
-func TestWhatCanNotBeLoaded(t *testing.T) {
-	dir, other := made(t), made(t)
+func TestLoadErrors(t *testing.T) {
+	dir, other := newCADir(t), newCADir(t)
 	expired := filepath.Join(dir, "old")
-	if _, err := Issue(dir, Request{User: "old", Valid: time.Nanosecond}); err != nil {
+	if _, err := Issue(dir, Request{User: "old", Validity: time.Nanosecond}); err != nil {
 		t.Fatal(err)
 	}
 	good := files(dir, "a")
@@ -153,17 +158,17 @@ func TestWhatCanNotBeLoaded(t *testing.T) {
 			continue
 		}
 		if _, err := Load(good, slog.New(slog.DiscardHandler), Pair{f.Cert, f.Key}); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("%+v as a further one: %v, want %q", f, err, want)
+			t.Errorf("%+v as an extra certificate: got %v, want %q", f, err, want)
 		}
 	}
 }
 
-// A file that has changed is read again; one that is no certificate changes nothing.
+// A changed file is reloaded, and an invalid one is ignored.
 func TestWatch(t *testing.T) {
-	dir := made(t)
+	dir := newCADir(t)
 	f := files(dir, "a")
 	s := load(t, f)
-	first := s.now.Load()
+	first := s.current.Load()
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan struct{})
 	go func() { s.Watch(ctx, time.Millisecond); close(done) }()
@@ -172,29 +177,31 @@ func TestWatch(t *testing.T) {
 		t.Helper()
 		for deadline := time.Now().Add(20 * time.Second); !ok(); time.Sleep(time.Millisecond) {
 			if time.Now().After(deadline) {
-				t.Fatal("not in time: " + what)
+				t.Fatal("timed out waiting until " + what)
 			}
 		}
 	}
 	if err := os.WriteFile(f.Cert, []byte("half"), 0o644); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := Issue(dir, Request{Node: "a", Valid: time.Hour, Overwrite: true}); err != nil {
+	if _, err := Issue(dir, Request{Node: "a", Validity: time.Hour, Overwrite: true}); err != nil {
 		t.Fatal(err)
 	}
-	until("the new one is in use", func() bool { return s.now.Load() != first })
+	until("the new certificate is in use", func() bool { return s.current.Load() != first })
 	cfg, err := s.Server().GetConfigForClient(nil)
-	if err != nil || cfg.Certificates[0].Leaf.SerialNumber.Cmp(first.cert.Leaf.SerialNumber) == 0 || cfg.ClientAuth != tls.VerifyClientCertIfGiven {
-		t.Errorf("the old one is shown: %v", err)
+	if err != nil || cfg.Certificates[0].Leaf.SerialNumber.Cmp(first.cert.Leaf.SerialNumber) == 0 ||
+		cfg.ClientAuth != tls.VerifyClientCertIfGiven {
+		t.Errorf("the server still presents the old certificate: %v", err)
 	}
 }
 
-// Who asks for a name gets the certificate that has it, also one that was put in its place since; all others get the first.
+// A client gets the certificate that matches the requested name, also after a reload. Other clients get the main one.
 func TestCertificateByServerName(t *testing.T) {
-	dir := made(t)
+	dir := newCADir(t)
 	issue := func(overwrite bool) {
 		t.Helper()
-		if _, err := Issue(dir, Request{Node: "shop", Hosts: []string{"shop.example.org"}, Valid: time.Hour, Overwrite: overwrite}); err != nil {
+		if _, err := Issue(dir,
+			Request{Node: "shop", Hosts: []string{"shop.example.org"}, Validity: time.Hour, Overwrite: overwrite}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -204,7 +211,7 @@ func TestCertificateByServerName(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	shown := func(name string) *x509.Certificate {
+	presented := func(name string) *x509.Certificate {
 		t.Helper()
 		ours, theirs := net.Pipe()
 		defer ours.Close()
@@ -217,19 +224,19 @@ func TestCertificateByServerName(t *testing.T) {
 		return c.ConnectionState().PeerCertificates[0]
 	}
 	for name, want := range map[string]string{"a.example.com": "a", "shop.example.org": "shop", "other.example.net": "a", "": "a"} {
-		if got := shown(name).Subject.CommonName; got != want {
-			t.Errorf("who asks for %q gets the certificate of %q, not %q", name, got, want)
+		if got := presented(name).Subject.CommonName; got != want {
+			t.Errorf("server name %q: got the certificate of %q, want %q", name, got, want)
 		}
 	}
-	old := shown("shop.example.org").SerialNumber
+	old := presented("shop.example.org").SerialNumber
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan struct{})
 	go func() { s.Watch(ctx, time.Millisecond); close(done) }()
 	defer func() { cancel(); <-done }()
 	issue(true)
-	for deadline := time.Now().Add(20 * time.Second); shown("shop.example.org").SerialNumber.Cmp(old) == 0; {
+	for deadline := time.Now().Add(20 * time.Second); presented("shop.example.org").SerialNumber.Cmp(old) == 0; {
 		if time.Now().After(deadline) {
-			t.Fatal("the new certificate is not shown in time")
+			t.Fatal("timed out waiting for the new certificate")
 		}
 	}
 }
@@ -244,7 +251,7 @@ func TestUser(t *testing.T) {
 }
 
 func TestVerifyNode(t *testing.T) {
-	dir, other := made(t), made(t)
+	dir, other := newCADir(t), newCADir(t)
 	f := files(dir, "a")
 	if err := load(t, f).VerifyNode("a"); err != nil {
 		t.Error(err)

@@ -1,6 +1,6 @@
-// Package certs has the certificates of a node: it reads them from files, and again when these change, and it makes a small
-// authority for a cluster whose operator has none. It knows nothing of what is said inside TLS.
+// Package certs loads a node's TLS certificates from files and reloads them when the files change. It also provides a
+// small certificate authority (CA) for clusters that have none.
 //
-// A node's certificate names the node as a DNS name beside its hosts. That is how nodes know each other, whatever their addresses are, and
-// it is what tells a node's certificate from a user's, which has no DNS name: the user is in its common name.
+// A node's certificate has the node's name as a DNS name, besides its hosts. Nodes authenticate each other by that
+// name, regardless of their addresses. A user's certificate has no DNS name; its common name is the user name.
 package certs

@@ -43,7 +43,7 @@ An existing CA is never overwritten.`,
 			if err != nil {
 				return err
 			}
-			made, err := certs.InitAuthority(dir, cluster, d)
+			made, err := certs.InitCA(dir, cluster, d)
 			if err != nil {
 				return err
 			}
@@ -70,7 +70,7 @@ func newCertIssue(c *common) *cobra.Command {
 			if (r.Node == "") == (r.User == "") {
 				return usage("pass exactly one of --node and --user")
 			}
-			if r.Valid, err = parseValidity(valid); err != nil {
+			if r.Validity, err = parseValidity(valid); err != nil {
 				return err
 			}
 			made, err := certs.Issue(dir, r)
@@ -101,10 +101,11 @@ func parseValidity(s string) (time.Duration, error) {
 	return d, nil
 }
 
-func (c *common) printCertificate(w io.Writer, m certs.Made) error {
+func (c *common) printCertificate(w io.Writer, m certs.Issued) error {
 	if c.output == "json" {
 		return printJSON(w, map[string]any{"cert": m.Cert, "key": m.Key, "expires": m.Expires.UTC()})
 	}
-	_, err := fmt.Fprintf(w, "certificate  %s  expires %s\nkey          %s  keep it secret\n", m.Cert, m.Expires.Format(time.DateOnly), m.Key)
+	_, err := fmt.Fprintf(w, "certificate  %s  expires %s\nkey          %s  keep it secret\n", m.Cert,
+		m.Expires.Format(time.DateOnly), m.Key)
 	return err
 }

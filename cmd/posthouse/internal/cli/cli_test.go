@@ -28,7 +28,8 @@ import (
 
 func run(args ...string) (code int, stdout, stderr string) {
 	var out, errs bytes.Buffer
-	root := New(&cobra.Command{Use: "serve", RunE: func(*cobra.Command, []string) error { return nil }}, &cobra.Command{Use: "demo", Run: func(*cobra.Command, []string) {}})
+	root := New(&cobra.Command{Use: "serve", RunE: func(*cobra.Command, []string) error { return nil }},
+		&cobra.Command{Use: "demo", Run: func(*cobra.Command, []string) {}})
 	root.SetOut(&out)
 	root.SetErr(&errs)
 	code = Main(context.Background(), root, args, &errs)
@@ -122,7 +123,8 @@ func TestBadCommandLinesAreUsageErrors(t *testing.T) {
 func TestSnippets(t *testing.T) {
 	for _, language := range []string{"go", "jms", "python", "rhea"} {
 		t.Run(language, func(t *testing.T) {
-			code, out, stderr := run("sub", "orders", "--durable", "billing", "--max-messages", "500", "--max-age", "1d", "--overflow", "reject",
+			code, out, stderr := run("sub", "orders", "--durable", "billing", "--max-messages", "500", "--max-age", "1d",
+				"--overflow", "reject",
 				"--url", "amqp://bob:secret@10.0.0.1:5673", "--print", language)
 			if code != 0 {
 				t.Fatal(stderr)
@@ -148,7 +150,8 @@ func TestSnippets(t *testing.T) {
 				if _, err := exec.LookPath("python3"); err != nil {
 					t.Skip("python3 is not installed")
 				}
-				if msg, err := exec.Command("python3", "-c", "import ast,sys; ast.parse(open(sys.argv[1]).read())", path).CombinedOutput(); err != nil {
+				if msg, err := exec.Command("python3", "-c", "import ast,sys; ast.parse(open(sys.argv[1]).read())",
+					path).CombinedOutput(); err != nil {
 					t.Errorf("does not parse: %s", msg)
 				}
 			}
@@ -195,7 +198,8 @@ func TestBodiesArePrintedAsText(t *testing.T) {
 	}
 	var out strings.Builder
 	s := &sub{common: &common{output: "json"}}
-	if err := s.printMessage(goamqp.NewMessage([]byte{0xff}), &out, &out); err != nil || out.String() != `{"body":"/w==","bodyEncoding":"base64"}`+"\n" {
+	if err := s.printMessage(goamqp.NewMessage([]byte{0xff}), &out, &out); err != nil ||
+		out.String() != `{"body":"/w==","bodyEncoding":"base64"}`+"\n" {
 		t.Errorf("binary body: %s, %v", &out, err)
 	}
 }
@@ -222,9 +226,11 @@ func fakeAPI(t *testing.T, responses map[string]any) (string, *[]string) {
 }
 
 func TestSubscriptionCommands(t *testing.T) {
-	s := admin.Subscription{ID: 7, Name: "billing", Owner: "anonymous", Address: "orders", State: "active", Messages: 123456, Bytes: 3 << 20,
+	s := admin.Subscription{ID: 7, Name: "billing", Owner: "anonymous", Address: "orders", State: "active", Messages: 123456,
+		Bytes:    3 << 20,
 		Enqueued: 200000, Acknowledged: 76000, Dropped: 544, Causes: map[string]uint64{"max-messages": 544}, Limits: model.Limits{MaxMessages: 200000, MaxAgeMS: 604_800_000}}
-	s.BlockedReasons = []admin.BlockedReason{{Reason: "poison", Text: "message 7 has failed 9 times"}, {Reason: "no-link", Text: "no subscriber is attached"}}
+	s.BlockedReasons = []admin.BlockedReason{{Reason: "poison", Text: "message 7 has failed 9 times"},
+		{Reason: "no-link", Text: "no subscriber is attached"}}
 	passed, open := s, s
 	passed.PartitionLoss = &admin.PartitionLoss{AtMost: 1200, Unreported: 200}
 	open.PartitionLoss = &admin.PartitionLoss{AtMost: 1200, PendingNodes: 1}
@@ -237,26 +243,39 @@ func TestSubscriptionCommands(t *testing.T) {
 		"GET /v1/subscriptions/billing/why":          admin.Diagnosis{Name: "billing", Text: "no subscriber is attached; and more"},
 		"POST /v1/subscriptions":                     s,
 		"DELETE /v1/subscriptions/billing?owner=bob": s,
-		"PATCH /v1/subscriptions/billing?dry-run=true&owner=bob": admin.LimitsPreview{Name: "billing", Before: s.Limits, After: model.Limits{MaxMessages: 5},
-			Drops: map[string]admin.Amount{"max-messages": {Messages: 123451, Bytes: 3 << 20}, "limit-in-flight": {Messages: 7, Bytes: 700}}},
-		"PATCH /v1/subscriptions/billing?dry-run=true":    admin.LimitsPreview{Name: "billing", After: model.Limits{ExpiresAfterMS: 2_592_000_000}, Expires: true},
+		"PATCH /v1/subscriptions/billing?dry-run=true&owner=bob": admin.LimitsPreview{Name: "billing", Before: s.Limits,
+			After: model.Limits{MaxMessages: 5},
+			Drops: map[string]admin.Amount{"max-messages": {Messages: 123451, Bytes: 3 << 20},
+				"limit-in-flight": {Messages: 7, Bytes: 700}}},
+		"PATCH /v1/subscriptions/billing?dry-run=true": admin.LimitsPreview{Name: "billing",
+			After: model.Limits{ExpiresAfterMS: 2_592_000_000}, Expires: true},
 		"POST /v1/subscriptions/billing/resume?owner=bob": s,
 	})
 	for name, test := range map[string]invocation{
-		"ls":        {[]string{"ls"}, 0, []string{"NAME     OWNER      ADDRESS", "billing  anonymous  orders", "123,456", "3MiB", "544  ", "544 + at most 1,200  ", "544 + unknown  ", "poison,no-link\n"}},
-		"show":      {[]string{"show", "a/b", "--owner", "bob"}, 0, []string{"200,000 = acknowledged 76,000 + dropped 544 + backlog 123,456", "max-messages: 544", "blocked         message 7 has failed 9 times\n", "no subscriber is attached\n"}},
-		"why":       {[]string{"why", "billing"}, 0, []string{"billing: no subscriber is attached; and more\n"}},
-		"passed by": {[]string{"show", "passed"}, 0, []string{"at most 1,200 messages, at nodes that were partitioned when it was created; 200 not yet reported"}},
-		"unknown":   {[]string{"show", "open"}, 0, []string{"at most 1,200 messages", "; an unknown number at 1 node that crashed or are still partitioned"}},
-		"set":       {[]string{"set", "billing", "--max-messages", "5", "--yes"}, 0, []string{"billing on orders"}},
-		"set drops": {[]string{"set", "billing", "--owner", "bob", "--max-messages", "5"}, ExitUsage, []string{"drops 123,458 messages", "pass --yes"}},
-		"set ends":  {[]string{"set", "billing", "--expires-after", "30d"}, ExitUsage, []string{"removes billing", "pass --yes"}},
-		"dry run":   {[]string{"set", "billing", "--owner", "bob", "--max-messages", "5", "--dry-run"}, 0, []string{"max-messages 200,000", "new limits      max-messages 5,", "would drop      123,451 messages, 3MiB: max-messages", "7 messages, 700B: limit-in-flight"}},
-		"would end": {[]string{"set", "billing", "--expires-after", "30d", "--dry-run"}, 0, []string{"which has had no subscriber for 30d"}},
-		"resume":    {[]string{"resume", "billing", "--owner", "bob"}, 0, []string{"billing: not paused"}},
-		"create":    {[]string{"create", "billing", "orders", "--max-bytes", "1GiB"}, 0, []string{"billing on orders"}},
-		"rm":        {[]string{"rm", "billing", "--owner", "bob"}, 0, []string{"removed billing on orders; its backlog was 123,456 messages"}},
-		"missing":   {[]string{"show", "nobody"}, ExitFailed, []string{"no subscription of that name"}},
+		"ls": {[]string{"ls"}, 0, []string{"NAME     OWNER      ADDRESS", "billing  anonymous  orders", "123,456", "3MiB",
+			"544  ", "544 + at most 1,200  ", "544 + unknown  ", "poison,no-link\n"}},
+		"show": {[]string{"show", "a/b", "--owner", "bob"}, 0,
+			[]string{"200,000 = acknowledged 76,000 + dropped 544 + backlog 123,456", "max-messages: 544",
+				"blocked         message 7 has failed 9 times\n", "no subscriber is attached\n"}},
+		"why": {[]string{"why", "billing"}, 0, []string{"billing: no subscriber is attached; and more\n"}},
+		"passed by": {[]string{"show", "passed"}, 0,
+			[]string{"at most 1,200 messages, at nodes that were partitioned when it was created; 200 not yet reported"}},
+		"unknown": {[]string{"show", "open"}, 0,
+			[]string{"at most 1,200 messages", "; an unknown number at 1 node that crashed or are still partitioned"}},
+		"set": {[]string{"set", "billing", "--max-messages", "5", "--yes"}, 0, []string{"billing on orders"}},
+		"set drops": {[]string{"set", "billing", "--owner", "bob", "--max-messages", "5"}, ExitUsage,
+			[]string{"drops 123,458 messages", "pass --yes"}},
+		"set ends": {[]string{"set", "billing", "--expires-after", "30d"}, ExitUsage, []string{"removes billing", "pass --yes"}},
+		"dry run": {[]string{"set", "billing", "--owner", "bob", "--max-messages", "5", "--dry-run"}, 0,
+			[]string{"max-messages 200,000", "new limits      max-messages 5,",
+				"would drop      123,451 messages, 3MiB: max-messages", "7 messages, 700B: limit-in-flight"}},
+		"would end": {[]string{"set", "billing", "--expires-after", "30d", "--dry-run"}, 0,
+			[]string{"which has had no subscriber for 30d"}},
+		"resume": {[]string{"resume", "billing", "--owner", "bob"}, 0, []string{"billing: not paused"}},
+		"create": {[]string{"create", "billing", "orders", "--max-bytes", "1GiB"}, 0, []string{"billing on orders"}},
+		"rm": {[]string{"rm", "billing", "--owner", "bob"}, 0,
+			[]string{"removed billing on orders; its backlog was 123,456 messages"}},
+		"missing": {[]string{"show", "nobody"}, ExitFailed, []string{"no subscription of that name"}},
 	} {
 		t.Run(name, func(t *testing.T) { test.check(t, "subscription", "--api", url) })
 	}
@@ -265,14 +284,16 @@ func TestSubscriptionCommands(t *testing.T) {
 	}
 	code, out, _ := run("subscription", "ls", "--output", "json", "--api", url)
 	var all []admin.Subscription
-	if code != 0 || json.Unmarshal([]byte(out), &all) != nil || len(all) != 3 || all[0].ID != 7 || *all[2].PartitionLoss != *open.PartitionLoss {
+	if code != 0 || json.Unmarshal([]byte(out), &all) != nil || len(all) != 3 || all[0].ID != 7 ||
+		*all[2].PartitionLoss != *open.PartitionLoss {
 		t.Errorf("json: %d %s", code, out)
 	}
 }
 
 func TestClusterStatusFailsWithoutALeader(t *testing.T) {
 	c := admin.Cluster{ID: "c", Node: "a", Nodes: []admin.Member{{Name: "a", Connected: true, Live: true}, {Name: "b"}},
-		Groups: []admin.Group{{ID: 0, Name: "meta", Leader: "a"}, {ID: 1, Name: "shard 1", Replicas: []admin.Replica{{Node: "a", Voter: true, Live: true, Lag: 3}, {Node: "b"}}}}}
+		Groups: []admin.Group{{ID: 0, Name: "meta", Leader: "a"},
+			{ID: 1, Name: "shard 1", Replicas: []admin.Replica{{Node: "a", Voter: true, Live: true, Lag: 3}, {Node: "b"}}}}}
 	url, _ := fakeAPI(t, map[string]any{"GET /v1/cluster": c})
 	code, out, stderr := run("cluster", "status", "--api", url)
 	if code != ExitFailed || !strings.Contains(stderr, "shard 1 has no leader") || !strings.Contains(out, "a (3) b (down, catching up)") {
@@ -322,7 +343,7 @@ func TestGapsArePrinted(t *testing.T) {
 		"-- 1,500 messages before this one were dropped: max-age\n": {Messages: 1500, Causes: map[string]uint64{"max-age": 1500}},
 		"-- 2 messages before this one were dropped: max-age\n-- at most 3 messages bypassed the subscription at nodes that were partitioned when it was created\n": {
 			Messages: 5, Causes: map[string]uint64{"max-age": 2, "partitioned": 3}},
-		"-- an unknown number of messages bypassed the subscription at 1 node that crashed or are still partitioned\n": {IsolatedUnknown: 1},
+		"-- an unknown number of messages bypassed the subscription at 1 node that crashed or are still partitioned\n": {PartitionedUnknown: 1},
 	} {
 		var b strings.Builder
 		if printGap(&b, &g); b.String() != want {
@@ -334,8 +355,10 @@ func TestGapsArePrinted(t *testing.T) {
 func TestErrorText(t *testing.T) {
 	amqpErr := &goamqp.Error{Condition: "amqp:connection:forced", Description: "closed by an operator"}
 	for want, err := range map[string]error{
-		"receive: amqp:connection:forced: closed by an operator":           fmt.Errorf("receive: %w", &goamqp.ConnError{RemoteErr: amqpErr}),
-		"attach to x: amqp:connection:forced: closed by an operator (why)": fmt.Errorf("attach to x: %w (why)", &goamqp.LinkError{RemoteErr: amqpErr}),
+		"receive: amqp:connection:forced: closed by an operator": fmt.Errorf("receive: %w",
+			&goamqp.ConnError{RemoteErr: amqpErr}),
+		"attach to x: amqp:connection:forced: closed by an operator (why)": fmt.Errorf("attach to x: %w (why)",
+			&goamqp.LinkError{RemoteErr: amqpErr}),
 		"amqp:not-found": &goamqp.Error{Condition: "amqp:not-found"},
 		"rejected":       errors.New("rejected"),
 	} {

@@ -20,7 +20,8 @@ type clientTLS struct{ ca, cert, key string }
 
 func (t *clientTLS) addFlags(f *pflag.FlagSet) {
 	f.StringVar(&t.ca, "tls-ca", os.Getenv("POSTHOUSE_TLS_CA"), "PEM file of the CAs to trust instead of the system's [$POSTHOUSE_TLS_CA]")
-	f.StringVar(&t.cert, "tls-cert", os.Getenv("POSTHOUSE_TLS_CERT"), "PEM file of a client certificate, for SASL EXTERNAL [$POSTHOUSE_TLS_CERT]")
+	f.StringVar(&t.cert, "tls-cert", os.Getenv("POSTHOUSE_TLS_CERT"),
+		"PEM file of a client certificate, for SASL EXTERNAL [$POSTHOUSE_TLS_CERT]")
 	f.StringVar(&t.key, "tls-key", os.Getenv("POSTHOUSE_TLS_KEY"), "PEM file of the client certificate's key [$POSTHOUSE_TLS_KEY]")
 }
 

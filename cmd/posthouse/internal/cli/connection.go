@@ -114,13 +114,15 @@ func getConnections(cmd *cobra.Command, l *listing) (all []admin.Connection, at 
 }
 
 func printConnections(w io.Writer, all []ratedConnection) error {
-	t := newTable(w, "ID", "USER", "CONTAINER", "REMOTE", "TLS", "SASL", "SINCE", "SESSIONS", "LINKS", "FRAMES IN", "OUT", "BYTES IN", "OUT", "IN/S", "OUT/S")
+	t := newTable(w, "ID", "USER", "CONTAINER", "REMOTE", "TLS", "SASL", "SINCE", "SESSIONS", "LINKS", "FRAMES IN", "OUT",
+		"BYTES IN", "OUT", "IN/S", "OUT/S")
 	for _, c := range all {
 		in, out := "", ""
 		if c.Rates != nil {
 			in, out = byteRate(c.Rates.BytesIn), byteRate(c.Rates.BytesOut)
 		}
-		t.row(c.ID, c.User, c.ContainerID, c.Remote, none(c.TLS), none(c.SASL), ago(c.Since), c.Sessions, c.Links, thousands(c.In.Frames), thousands(c.Out.Frames),
+		t.row(c.ID, c.User, c.ContainerID, c.Remote, none(c.TLS), none(c.SASL), ago(c.Since), c.Sessions, c.Links,
+			thousands(c.In.Frames), thousands(c.Out.Frames),
 			config.FormatSize(int64(c.In.Bytes)), config.FormatSize(int64(c.Out.Bytes)), in, out)
 	}
 	return t.flush()
@@ -194,7 +196,8 @@ func printConnection(w io.Writer, c *admin.Connection, links []ratedLink) error 
 }
 
 func trafficText(t *admin.Traffic) string {
-	return fmt.Sprintf("%s frames, %s, %s deliveries, %s unsettled", thousands(t.Frames), config.FormatSize(int64(t.Bytes)), thousands(t.Deliveries), thousands(t.Unsettled))
+	return fmt.Sprintf("%s frames, %s, %s deliveries, %s unsettled", thousands(t.Frames), config.FormatSize(int64(t.Bytes)),
+		thousands(t.Deliveries), thousands(t.Unsettled))
 }
 
 func newConnectionClose(c *common) *cobra.Command {
@@ -218,7 +221,8 @@ its password or use a firewall. Durable subscriptions remain, and unsettled mess
 			if c.output == "json" {
 				return printJSON(cmd.OutOrStdout(), closed)
 			}
-			_, err = fmt.Fprintf(cmd.OutOrStdout(), "closed connection %s (user %s, container %s, from %s)\n", closed.ID, printable(closed.User), printable(closed.ContainerID), closed.Remote)
+			_, err = fmt.Fprintf(cmd.OutOrStdout(), "closed connection %s (user %s, container %s, from %s)\n", closed.ID,
+				printable(closed.User), printable(closed.ContainerID), closed.Remote)
 			return err
 		},
 	}

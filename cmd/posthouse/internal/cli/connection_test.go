@@ -14,12 +14,16 @@ import (
 
 func TestConnectionCommands(t *testing.T) {
 	since := freezeTime(t).Add(-90 * time.Second)
-	c := admin.Connection{ID: "a/17", Node: "a", User: "alice", ContainerID: "bill\x1b[31ming", Remote: "10.0.0.9:5", TLS: "TLS 1.3", SASL: "EXTERNAL", Since: since, IdleTimeout: "1m",
+	c := admin.Connection{ID: "a/17", Node: "a", User: "alice", ContainerID: "bill\x1b[31ming", Remote: "10.0.0.9:5",
+		TLS: "TLS 1.3", SASL: "EXTERNAL", Since: since, IdleTimeout: "1m",
 		Sessions: 1, Links: 2, In: admin.Traffic{Frames: 1234, Bytes: 3 << 20, Deliveries: 9}, Out: admin.Traffic{Unsettled: 4}}
 	plain := admin.Connection{ID: "b/1", Node: "b", User: "anonymous", ContainerID: "x", Remote: "10.0.0.8:5", Since: since}
-	stuck := admin.Link{Connection: "a/17", Name: "in", User: "alice", Role: admin.Subscriber, Address: "orders", Subscription: "billing", Since: since, SndSettleMode: "mixed", RcvSettleMode: "first",
-		Window: 5000, Backlog: 310, Unsettled: 100, Deliveries: 4711, Stalled: &admin.LinkStall{Since: since, Reason: "the client gives no credit"}}
-	relay := admin.Link{Connection: "a/17", Handle: 1, Name: "out", User: "alice", Role: admin.Publisher, Since: since, Credit: 1000, Deliveries: 5}
+	stuck := admin.Link{Connection: "a/17", Name: "in", User: "alice", Role: admin.Subscriber, Address: "orders",
+		Subscription: "billing", Since: since, SndSettleMode: "mixed", RcvSettleMode: "first",
+		Window: 5000, Backlog: 310, Unsettled: 100, Deliveries: 4711, Stalled: &admin.LinkStall{Since: since,
+			Reason: "the client gives no credit"}}
+	relay := admin.Link{Connection: "a/17", Handle: 1, Name: "out", User: "alice", Role: admin.Publisher, Since: since,
+		Credit: 1000, Deliveries: 5}
 	url, _ := fakeAPI(t, map[string]any{
 		"GET /v1/connections":                        admin.Connections{Connections: []admin.Connection{c}, Next: "b/0/0/0"},
 		"GET /v1/connections?after=b%2F0%2F0%2F0":    admin.Connections{Connections: []admin.Connection{plain}},
@@ -32,19 +36,27 @@ func TestConnectionCommands(t *testing.T) {
 		"DELETE /v1/connections/my%2Fnode/2":         plain,
 	})
 	for name, test := range map[string]invocation{
-		"ls":          {[]string{"connection", "ls", "--rate", "0"}, 0, []string{"ID    USER       CONTAINER", `a/17  alice      bill\x1b[31ming  10.0.0.9:5  TLS 1.3  EXTERNAL  1m30s  1`, "1,234", "3MiB", "b/1   anonymous  x                10.0.0.8:5  none     none"}},
-		"limited":     {[]string{"connection", "ls", "--user", "alice", "--limit", "1", "--rate", "0", "--output", "table"}, 0, []string{"a/17"}},
+		"ls": {[]string{"connection", "ls", "--rate", "0"}, 0,
+			[]string{"ID    USER       CONTAINER", `a/17  alice      bill\x1b[31ming  10.0.0.9:5  TLS 1.3  EXTERNAL  1m30s  1`,
+				"1,234", "3MiB", "b/1   anonymous  x                10.0.0.8:5  none     none"}},
+		"limited": {[]string{"connection", "ls", "--user", "alice", "--limit", "1", "--rate", "0", "--output", "table"}, 0,
+			[]string{"a/17"}},
 		"unreachable": {[]string{"connection", "ls", "--node", "c"}, ExitFailed, []string{"node c is unreachable", "no path"}},
-		"show":        {[]string{"connection", "show", "a/17"}, 0, []string{"connection a/17, user alice\n", `  container-id     bill\x1b[31ming`, "1m for the client, none for the node", "1,234 frames, 3MiB, 9 deliveries, 0 unsettled", "for 1m30s: the client gives no credit", "(any)"}},
-		"links":       {[]string{"link", "ls", "--address", "orders", "--rate", "1ms"}, 0, []string{"subscriber  orders   billing", "mixed, first", "5,000", "310", "4,711", "0/s", "(any)", "1,000"}},
-		"stalled":     {[]string{"link", "ls", "--address", "orders", "--stalled", "--rate", "0"}, 0, []string{"billing"}},
-		"close":       {[]string{"connection", "close", "a/17", "--reason", "go away"}, 0, []string{`closed connection a/17 (user alice, container bill\x1b[31ming, from 10.0.0.9:5)`}},
-		"odd node":    {[]string{"connection", "close", "my/node/2"}, 0, []string{"closed connection b/1"}},
-		"no id":       {[]string{"connection", "show", "a17"}, ExitUsage, []string{"NODE/NUMBER"}},
-		"bad limit":   {[]string{"link", "ls", "--limit", "-1"}, ExitUsage, []string{"--limit"}},
-		"bad rate":    {[]string{"link", "ls", "--rate", "-1s"}, ExitUsage, []string{"--rate"}},
-		"bad count":   {[]string{"connection", "trace", "a/17", "--count", "-1"}, ExitUsage, []string{"--count"}},
-		"bad trace":   {[]string{"pub", "orders", "x", "--trace", "everything"}, ExitUsage, []string{"--trace"}},
+		"show": {[]string{"connection", "show", "a/17"}, 0,
+			[]string{"connection a/17, user alice\n", `  container-id     bill\x1b[31ming`,
+				"1m for the client, none for the node", "1,234 frames, 3MiB, 9 deliveries, 0 unsettled",
+				"for 1m30s: the client gives no credit", "(any)"}},
+		"links": {[]string{"link", "ls", "--address", "orders", "--rate", "1ms"}, 0,
+			[]string{"subscriber  orders   billing", "mixed, first", "5,000", "310", "4,711", "0/s", "(any)", "1,000"}},
+		"stalled": {[]string{"link", "ls", "--address", "orders", "--stalled", "--rate", "0"}, 0, []string{"billing"}},
+		"close": {[]string{"connection", "close", "a/17", "--reason", "go away"}, 0,
+			[]string{`closed connection a/17 (user alice, container bill\x1b[31ming, from 10.0.0.9:5)`}},
+		"odd node":  {[]string{"connection", "close", "my/node/2"}, 0, []string{"closed connection b/1"}},
+		"no id":     {[]string{"connection", "show", "a17"}, ExitUsage, []string{"NODE/NUMBER"}},
+		"bad limit": {[]string{"link", "ls", "--limit", "-1"}, ExitUsage, []string{"--limit"}},
+		"bad rate":  {[]string{"link", "ls", "--rate", "-1s"}, ExitUsage, []string{"--rate"}},
+		"bad count": {[]string{"connection", "trace", "a/17", "--count", "-1"}, ExitUsage, []string{"--count"}},
+		"bad trace": {[]string{"pub", "orders", "x", "--trace", "everything"}, ExitUsage, []string{"--trace"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			out := test.check(t, "--api", url)
@@ -57,7 +69,8 @@ func TestConnectionCommands(t *testing.T) {
 		ID    string
 		Rates *connectionRates
 	}
-	if code, out, _ := run("connection", "ls", "--output", "json", "--rate", "1ms", "--api", url); code != 0 || json.Unmarshal([]byte(out), &all) != nil || len(all) != 2 || all[0].ID != "a/17" || all[0].Rates == nil {
+	if code, out, _ := run("connection", "ls", "--output", "json", "--rate", "1ms", "--api", url); code != 0 ||
+		json.Unmarshal([]byte(out), &all) != nil || len(all) != 2 || all[0].ID != "a/17" || all[0].Rates == nil {
 		t.Errorf("json: %d %s", code, out)
 	}
 }
@@ -69,7 +82,8 @@ func TestTraceCommand(t *testing.T) {
 		b, _ := json.Marshal(f)
 		return string(b) + "\n"
 	}
-	transfer := line(admin.Frame{Time: at, From: "client", Channel: 1, Performative: "transfer", Text: "transfer handle=0", Payload: 5, PayloadHead: "6162"})
+	transfer := line(admin.Frame{Time: at, From: "client", Channel: 1, Performative: "transfer", Text: "transfer handle=0",
+		Payload: 5, PayloadHead: "6162"})
 	flow := line(admin.Frame{Time: at, From: "node", Performative: "flow", Text: "flow x=1", Dropped: 1200})
 	hang := make(chan struct{})
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -100,7 +114,8 @@ func TestTraceCommand(t *testing.T) {
 		code     int
 		out, err string
 	}{
-		"whole":     {[]string{"a/1", "--payload"}, 0, first + at.Local().Format("15:04:05.000000") + " node     0 flow x=1\n", "-- 1,200 frames skipped: they arrived too fast\n-- the connection has closed\n"},
+		"whole": {[]string{"a/1", "--payload"}, 0, first + at.Local().Format("15:04:05.000000") + " node     0 flow x=1\n",
+			"-- 1,200 frames skipped: they arrived too fast\n-- the connection has closed\n"},
 		"count":     {[]string{"a/1", "--count", "1"}, 0, first, ""},
 		"failed":    {[]string{"a/2"}, ExitFailed, first, "posthouse: node a is unreachable\n"},
 		"truncated": {[]string{"a/3"}, ExitFailed, first, "posthouse: the node at " + server.URL + " ended the trace: EOF\n"},

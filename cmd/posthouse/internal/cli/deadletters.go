@@ -53,13 +53,17 @@ func (c *common) deadLetterAddress(cmd *cobra.Command, args []string, anyQueue b
 	case len(all) == 0:
 		return "", false, fmt.Errorf("no policy sets dead-letter-address; see `posthouse policy apply --help`")
 	case len(args) > 0:
-		return "", false, fmt.Errorf("%s is not a dead-letter address; the policy names %s", printable(args[0]), printable(strings.Join(names, ", ")))
+		return "", false, fmt.Errorf("%s is not a dead-letter address; the policy names %s", printable(args[0]),
+			printable(strings.Join(names, ", ")))
 	case len(all) > 1:
 		return "", false, usage("there are several dead-letter queues; name one of %s", strings.Join(names, ", "))
 	default:
 		address = all[0].Address
 	}
-	if unused = slices.ContainsFunc(all, func(d admin.DeadLetterQueue) bool { return d.Address == address && d.Subscription == nil }); unused && c.output != "json" {
+	if unused = slices.ContainsFunc(all, func(d admin.DeadLetterQueue) bool {
+		return d.Address == address &&
+			d.Subscription == nil
+	}); unused && c.output != "json" {
 		_, err = fmt.Fprintf(cmd.OutOrStdout(), "%s has not received any dead letters\n", printable(address))
 	}
 	return address, unused, err
@@ -88,7 +92,8 @@ func newDeadLettersList(c *common) *cobra.Command {
 			t := newTable(cmd.OutOrStdout(), "ADDRESS", "MESSAGES", "LIMIT", "SIZE", "LIMIT", "OLDEST", "DROPPED", "CONSUMERS")
 			for _, d := range all {
 				if s := d.Subscription; s != nil {
-					t.row(d.Address, thousands(s.Messages), limitText(model.Count, s.Limits.MaxMessages), config.FormatSize(int64(s.Bytes)), limitText(model.Bytes, s.Limits.MaxBytes), s.OldestAge, lossText(s), s.Consumers)
+					t.row(d.Address, thousands(s.Messages), limitText(model.Count, s.Limits.MaxMessages),
+						config.FormatSize(int64(s.Bytes)), limitText(model.Bytes, s.Limits.MaxBytes), s.OldestAge, lossText(s), s.Consumers)
 				} else {
 					t.row(d.Address, 0, "", "0B", "", "", "", 0)
 				}
@@ -140,7 +145,8 @@ func printDeadLetters(w io.Writer, address string, all []admin.Message) error {
 		m := &all[i]
 		line := fmt.Sprintf("%d  %s", m.Seq, m.Stored.Local().Format(time.DateTime))
 		if d := m.DeadLetter; d != nil {
-			line = fmt.Sprintf("%d  %s  %s, subscription %s, address %s", m.Seq, d.Time.Local().Format(time.DateTime), deadLetterReason(d), printable(d.Subscription), printable(d.Address))
+			line = fmt.Sprintf("%d  %s  %s, subscription %s, address %s", m.Seq, d.Time.Local().Format(time.DateTime),
+				deadLetterReason(d), printable(d.Subscription), printable(d.Address))
 		}
 		if m.State != "waiting" {
 			line += "  (" + strings.ReplaceAll(m.State, "-", " ") + ")"
@@ -237,7 +243,8 @@ func (c *common) requeue(cmd *cobra.Command, s *admin.Subscription, request admi
 func (c *common) printRequeued(w io.Writer, address string, position uint64, all *admin.RequeueResult) error {
 	var failed error
 	if len(all.Failed) > 0 {
-		failed = Exit(ExitFailed, fmt.Errorf("%d dead letters remain in %s; the first, at position %d: %s", len(all.Failed), address, all.Failed[0].Seq, all.Failed[0].Error))
+		failed = Exit(ExitFailed, fmt.Errorf("%d dead letters remain in %s; the first, at position %d: %s", len(all.Failed),
+			address, all.Failed[0].Seq, all.Failed[0].Error))
 	}
 	if c.output == "json" {
 		if err := printJSON(w, all); err != nil {
@@ -246,7 +253,8 @@ func (c *common) printRequeued(w io.Writer, address string, position uint64, all
 		return failed
 	}
 	if position != 0 && all.Requeued+all.Busy+uint64(len(all.Failed)) == 0 {
-		return fmt.Errorf("%s has no dead letter at position %s; `posthouse dlq show` lists the positions", address, strconv.FormatUint(position, 10))
+		return fmt.Errorf("%s has no dead letter at position %s; `posthouse dlq show` lists the positions", address,
+			strconv.FormatUint(position, 10))
 	}
 	text := fmt.Sprintf("requeued %s dead letters from %s", thousands(all.Requeued), printable(address))
 	if all.Busy > 0 {

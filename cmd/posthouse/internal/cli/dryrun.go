@@ -26,7 +26,8 @@ func (c *common) confirmLimits(cmd *cobra.Command, change admin.SetLimitsRequest
 	var effect string
 	switch {
 	case p.Expires:
-		effect = fmt.Sprintf("removes %s, which has had no subscriber for %s", printable(p.Name), model.FormatDuration(p.After.ExpiresAfter()))
+		effect = fmt.Sprintf("removes %s, which has had no subscriber for %s", printable(p.Name),
+			model.FormatDuration(p.After.ExpiresAfter()))
 	case messages > 0:
 		effect = fmt.Sprintf("drops %s messages (%s) of %s", thousands(messages), config.FormatSize(int64(bytes)), printable(p.Name))
 	default:
@@ -59,7 +60,8 @@ func (c *common) previewLimits(cmd *cobra.Command, change admin.SetLimitsRequest
 		t.row("  would drop", "nothing")
 	}
 	for _, cause := range slices.Sorted(maps.Keys(p.Drops)) {
-		t.row("  would drop", fmt.Sprintf("%s messages, %s: %s", thousands(p.Drops[cause].Messages), config.FormatSize(int64(p.Drops[cause].Bytes)), cause))
+		t.row("  would drop", fmt.Sprintf("%s messages, %s: %s", thousands(p.Drops[cause].Messages),
+			config.FormatSize(int64(p.Drops[cause].Bytes)), cause))
 	}
 	return t.flush()
 }

@@ -94,7 +94,8 @@ func (w *tracedConn) Write(b []byte) (int, error) {
 // printer returns a function that prints the frames sent by one side.
 func (f *frameTracer) printer(from string) func(channel uint16, size int, frame transcript.Frame) {
 	return func(channel uint16, size int, frame transcript.Frame) {
-		line := admin.Frame{Time: time.Now().UTC(), From: from, Channel: channel, Size: size, Performative: frame.Name, Text: frame.String(), Payload: len(frame.Payload)}
+		line := admin.Frame{Time: time.Now().UTC(), From: from, Channel: channel, Size: size, Performative: frame.Name,
+			Text: frame.String(), Payload: len(frame.Payload)}
 		f.mu.Lock()
 		defer f.mu.Unlock()
 		if !f.json {

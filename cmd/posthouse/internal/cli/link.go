@@ -19,7 +19,8 @@ type ratedLink struct {
 }
 
 func newLink(c *common) *cobra.Command {
-	link := &cobra.Command{Use: "link", Aliases: []string{"links"}, Short: "List client links", Example: "  posthouse link ls", RunE: OnlyHelp}
+	link := &cobra.Command{Use: "link", Aliases: []string{"links"}, Short: "List client links", Example: "  posthouse link ls",
+		RunE: OnlyHelp}
 	link.AddCommand(newLinkList(c))
 	return link
 }
@@ -116,7 +117,8 @@ func getLinks(ctx context.Context, l *listing) (all []admin.Link, at time.Time, 
 }
 
 func printLinks(w io.Writer, all []ratedLink) error {
-	t := newTable(w, "CONNECTION", "USER", "ROLE", "ADDRESS", "SUBSCRIPTION", "NAME", "SETTLES", "CREDIT", "WINDOW", "WAITING", "BACKLOG", "UNSETTLED", "DELIVERIES", "RATE", "DROPPED", "STALLED")
+	t := newTable(w, "CONNECTION", "USER", "ROLE", "ADDRESS", "SUBSCRIPTION", "NAME", "SETTLES", "CREDIT", "WINDOW", "WAITING",
+		"BACKLOG", "UNSETTLED", "DELIVERIES", "RATE", "DROPPED", "STALLED")
 	for _, l := range all {
 		address, rate, stalled := l.Address, "", ""
 		if address == "" {
@@ -128,7 +130,8 @@ func printLinks(w io.Writer, all []ratedLink) error {
 		if l.Stalled != nil {
 			stalled = "for " + ago(l.Stalled.Since) + ": " + l.Stalled.Reason
 		}
-		t.row(l.Connection, l.User, l.Role, address, l.Subscription, l.Name, l.SndSettleMode+", "+l.RcvSettleMode, thousands(uint64(l.Credit)), thousands(uint64(l.Window)),
+		t.row(l.Connection, l.User, l.Role, address, l.Subscription, l.Name, l.SndSettleMode+", "+l.RcvSettleMode,
+			thousands(uint64(l.Credit)), thousands(uint64(l.Window)),
 			thousands(l.Waiting+l.Queued), thousands(l.Backlog), thousands(l.Unsettled), thousands(l.Deliveries), rate, thousands(l.Dropped), stalled)
 	}
 	return t.flush()

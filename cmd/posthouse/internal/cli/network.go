@@ -65,7 +65,8 @@ func unreachableError(n *admin.Network) error {
 func printNetwork(w io.Writer, n *admin.Network) error {
 	fmt.Fprintf(w, "network %s, seen from node %s\n", n.ID, n.Node)
 	if n.StaleSince != nil {
-		fmt.Fprintf(w, "node %s has been partitioned from the cluster for %s and still uses the last policy it received\n", n.Node, ago(*n.StaleSince))
+		fmt.Fprintf(w, "node %s has been partitioned from the cluster for %s and still uses the last policy it received\n",
+			n.Node, ago(*n.StaleSince))
 	}
 	fmt.Fprintln(w)
 	t := newTable(w, "NODE", "STATE", "COST", "PATH", "EDGES", "NEIGHBORS (COST)")
@@ -186,8 +187,9 @@ func printTrace(w io.Writer, tr *admin.NetworkTrace) error {
 const noLeader = "(no leader)"
 
 // distributionText describes the recipients of a message for each distribution.
-var distributionText = map[string]string{"multicast": "to every subscriber", "closest": "to the nearest available consumer", "balanced": "to the least loaded consumer",
-	"shared": "to one consumer of the queue"}
+var distributionText = map[string]string{"multicast": "to every subscriber", "closest": "to the nearest available consumer",
+	"balanced": "to the least loaded consumer",
+	"shared":   "to one consumer of the queue"}
 
 func printPaths(w io.Writer, p *admin.NetworkPaths) error {
 	fmt.Fprintf(w, "%s goes %s\n\n", p.Address, distributionText[p.Distribution])

@@ -12,7 +12,8 @@ import (
 
 func TestDuplicateEdgesAreShown(t *testing.T) {
 	var out strings.Builder
-	if err := printNetwork(&out, &admin.Network{Nodes: []admin.NetworkNode{{Name: "a"}, {Name: "b"}}, DuplicateEdges: map[string][]string{"till-7": {"a", "b"}}}); err != nil {
+	if err := printNetwork(&out, &admin.Network{Nodes: []admin.NetworkNode{{Name: "a"}, {Name: "b"}},
+		DuplicateEdges: map[string][]string{"till-7": {"a", "b"}}}); err != nil {
 		t.Fatal(err)
 	}
 	if !strings.Contains(out.String(), "edge till-7 is connected to both a and b") {

@@ -50,7 +50,8 @@ type addressRates struct {
 // newRates computes the rates between two samples. It uses each node's own timestamps, so a late response does not
 // distort them.
 func newRates(before, now *admin.NetworkTraffic, at time.Time) *networkRates {
-	r := &networkRates{Time: at.UTC(), ID: now.ID, Node: now.Node, Nodes: []nodeRates{}, Between: []betweenRates{}, Addresses: []addressRates{}, Unreachable: now.Unreachable}
+	r := &networkRates{Time: at.UTC(), ID: now.ID, Node: now.Node, Nodes: []nodeRates{}, Between: []betweenRates{},
+		Addresses: []addressRates{}, Unreachable: now.Unreachable}
 	addresses := map[string]*addressRates{}
 	for i := range now.Nodes {
 		x := &now.Nodes[i]

@@ -25,11 +25,15 @@ func trafficAPI(t *testing.T) string {
 		n := samples.Add(1)
 		at := began.Add(time.Duration(n) * 2 * time.Second)
 		flow := func(each uint64) admin.Flow { return admin.Flow{Messages: 1000 + n*each*2, Bytes: 1000 + n*each*2<<10} }
-		a := admin.NodeTraffic{Node: "a", Started: began, At: at, Connections: 3, Links: 5, In: flow(500), Out: flow(7), To: map[string]admin.Flow{"b": flow(70), "c": flow(1)},
-			Addresses: []admin.AddressTraffic{{Address: "jobs", Subscribers: 1, Out: 1 << 20}, {Address: "news", Publishers: 2, In: 1000 + 1000*n}}}
-		b := admin.NodeTraffic{Node: "b", Started: began, At: at, To: map[string]admin.Flow{"a": flow(90)}, Addresses: []admin.AddressTraffic{{Address: "news", Subscribers: 4, Out: 600 * n}}}
+		a := admin.NodeTraffic{Node: "a", Started: began, At: at, Connections: 3, Links: 5, In: flow(500), Out: flow(7),
+			To: map[string]admin.Flow{"b": flow(70), "c": flow(1)},
+			Addresses: []admin.AddressTraffic{{Address: "jobs", Subscribers: 1, Out: 1 << 20},
+				{Address: "news", Publishers: 2, In: 1000 + 1000*n}}}
+		b := admin.NodeTraffic{Node: "b", Started: began, At: at, To: map[string]admin.Flow{"a": flow(90)},
+			Addresses: []admin.AddressTraffic{{Address: "news", Subscribers: 4, Out: 600 * n}}}
 		restarted := admin.NodeTraffic{Node: "c", Started: at, At: at, In: flow(3)} // restarts before every sample
-		json.NewEncoder(w).Encode(admin.NetworkTraffic{ID: "orders", Node: "a", Nodes: []admin.NodeTraffic{a, b, restarted}, Unreachable: []admin.Unreachable{{Node: "d", Error: "no route"}}})
+		json.NewEncoder(w).Encode(admin.NetworkTraffic{ID: "orders", Node: "a", Nodes: []admin.NodeTraffic{a, b, restarted},
+			Unreachable: []admin.Unreachable{{Node: "d", Error: "no route"}}})
 	}))
 	t.Cleanup(s.Close)
 	return s.URL
@@ -40,7 +44,8 @@ func TestNetworkTop(t *testing.T) {
 	if code != ExitFailed || !strings.Contains(stderr, "node d is unreachable") {
 		t.Errorf("exit %d: %s", code, stderr)
 	}
-	picture := []string{"network orders, seen from node a", "MSG IN", "a  ", "3", "5", "500", "7", "500KiB", "7KiB", "c", "d", "down", "FROM", "b", "a", "90", "90KiB", "a", "b", "70", "a", "c", "ADDRESS", "news", "2", "4", "500", "300"}
+	picture := []string{"network orders, seen from node a", "MSG IN", "a  ", "3", "5", "500", "7", "500KiB", "7KiB", "c", "d",
+		"down", "FROM", "b", "a", "90", "90KiB", "a", "b", "70", "a", "c", "ADDRESS", "news", "2", "4", "500", "300"}
 	wantOrder(t, out, append(picture, picture...)...)
 	if strings.Contains(out, "jobs") {
 		t.Errorf("an idle address is shown:\n%s", out)
@@ -63,7 +68,8 @@ func TestNetworkTopJSON(t *testing.T) {
 		if err := json.Unmarshal([]byte(line), &r); err != nil {
 			t.Fatal(err)
 		}
-		if len(r.Nodes) != 3 || *r.Nodes[0].In != (flowRate{500, 500 << 10}) || r.Nodes[2].In != nil || len(r.Between) != 3 || r.Between[0].From != "b" || r.Between[0].Messages != 90 || len(r.Unreachable) != 1 {
+		if len(r.Nodes) != 3 || *r.Nodes[0].In != (flowRate{500, 500 << 10}) || r.Nodes[2].In != nil || len(r.Between) != 3 ||
+			r.Between[0].From != "b" || r.Between[0].Messages != 90 || len(r.Unreachable) != 1 {
 			t.Errorf("%s", line)
 		}
 		if len(r.Addresses) != 2 || fmt.Sprint(r.Addresses[0]) != "{news 2 4 500 300}" || r.Addresses[1].Out != 0 {
@@ -81,7 +87,8 @@ func TestNetworkTopJSON(t *testing.T) {
 func TestNetworkTopFits(t *testing.T) {
 	r := &networkRates{ID: strings.Repeat("orders", 20)}
 	for i := range 30 {
-		r.Nodes = append(r.Nodes, nodeRates{Node: fmt.Sprint("node-", i, strings.Repeat("x", i)), In: &flowRate{1e6, 1e9}, Out: &flowRate{1e6, 1e9}})
+		r.Nodes = append(r.Nodes, nodeRates{Node: fmt.Sprint("node-", i, strings.Repeat("x", i)), In: &flowRate{1e6, 1e9},
+			Out: &flowRate{1e6, 1e9}})
 		r.Between = append(r.Between, betweenRates{From: fmt.Sprint("node-", i), To: "node"})
 		r.Addresses = append(r.Addresses, addressRates{Address: strings.Repeat("x", 10*i), In: 1})
 	}

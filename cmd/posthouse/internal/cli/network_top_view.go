@@ -9,7 +9,8 @@ import (
 
 // lines renders the report within width and height. Nodes come first; neighbors and addresses share the remaining rows.
 func (r *networkRates) lines(width, height int) []string {
-	out := []string{truncate(printable(fmt.Sprintf("%s  network %s, seen from node %s; rates per second", r.Time.Local().Format(time.TimeOnly), r.ID, r.Node)), width), ""}
+	out := []string{truncate(printable(fmt.Sprintf("%s  network %s, seen from node %s; rates per second",
+		r.Time.Local().Format(time.TimeOnly), r.ID, r.Node)), width), ""}
 	out = append(out, r.nodeLines(width)...)
 	left := max(height-len(out)-4, 0) // two blank lines, two headings
 	busy := 0
@@ -23,7 +24,8 @@ func (r *networkRates) lines(width, height int) []string {
 }
 
 func (r *networkRates) nodeLines(width int) []string {
-	t := fittedTable{{name: "NODE", minWidth: 8}, {name: "CLIENTS", right: true}, {name: "LINKS", right: true}, {name: "MSG IN", right: true}, {name: "MSG OUT", right: true},
+	t := fittedTable{{name: "NODE", minWidth: 8}, {name: "CLIENTS", right: true}, {name: "LINKS", right: true},
+		{name: "MSG IN", right: true}, {name: "MSG OUT", right: true},
 		{name: "BYTES IN", right: true}, {name: "BYTES OUT", right: true}}
 	var rows [][]string
 	for _, n := range r.Nodes {
@@ -49,7 +51,8 @@ func betweenLines(width int, all []betweenRates) []string {
 }
 
 func addressLines(width int, all []addressRates) []string {
-	t := fittedTable{{name: "ADDRESS", minWidth: 10}, {name: "PUBLISHERS", right: true}, {name: "SUBSCRIBERS", right: true}, {name: "MSG IN", right: true}, {name: "MSG OUT", right: true}}
+	t := fittedTable{{name: "ADDRESS", minWidth: 10}, {name: "PUBLISHERS", right: true}, {name: "SUBSCRIBERS", right: true},
+		{name: "MSG IN", right: true}, {name: "MSG OUT", right: true}}
 	var rows [][]string
 	for _, a := range all {
 		name := a.Address

@@ -316,7 +316,8 @@ func newPolicyUsers(c *common) *cobra.Command {
 			}
 			t := newTable(cmd.OutOrStdout(), "USER", "SUBSCRIPTIONS", "CAP", "MAX-BYTES", "CAP")
 			for _, u := range all {
-				t.row(u.Name, thousands(u.Subscriptions), capText(u.Caps.MaxSubscriptions, thousands), sizeText(u.MaxBytes), capText(u.Caps.MaxBytes, config.FormatSize))
+				t.row(u.Name, thousands(u.Subscriptions), capText(u.Caps.MaxSubscriptions, thousands), sizeText(u.MaxBytes),
+					capText(u.Caps.MaxBytes, config.FormatSize))
 			}
 			return t.flush()
 		},

@@ -21,9 +21,12 @@ func TestPolicyExampleInHelpIsValid(t *testing.T) {
 
 // A dry run lists all affected subscriptions, while apply lists a few and a summary.
 func TestManyChangesAreSummarized(t *testing.T) {
-	change := admin.PolicyChange{Version: "v", Differences: []admin.PolicyDifference{{Pattern: "a", Change: "removed", Fields: []admin.FieldChange{{Name: "max-age", From: "1h"}}}}}
+	change := admin.PolicyChange{Version: "v",
+		Differences: []admin.PolicyDifference{{Pattern: "a", Change: "removed",
+			Fields: []admin.FieldChange{{Name: "max-age", From: "1h"}}}}}
 	for range 10_000 {
-		change.Subscriptions = append(change.Subscriptions, admin.LimitsChange{Name: "s", Limits: []admin.FieldChange{{Name: "max-messages", From: "5", To: "3"}}, Drops: 2})
+		change.Subscriptions = append(change.Subscriptions,
+			admin.LimitsChange{Name: "s", Limits: []admin.FieldChange{{Name: "max-messages", From: "5", To: "3"}}, Drops: 2})
 	}
 	for _, dryRun := range []bool{true, false} {
 		change.DryRun = dryRun
@@ -32,7 +35,9 @@ func TestManyChangesAreSummarized(t *testing.T) {
 			t.Fatal(err)
 		}
 		lines := strings.Count(b.String(), "\n")
-		if !strings.Contains(b.String(), "-  - pattern: \"a\"\n-    max-age: 1h\n") || !strings.Contains(b.String(), "limits: 10,000; messages dropped: 20,000") || dryRun != (lines > 10_000) || !dryRun && lines > 40 {
+		if !strings.Contains(b.String(), "-  - pattern: \"a\"\n-    max-age: 1h\n") ||
+			!strings.Contains(b.String(), "limits: 10,000; messages dropped: 20,000") || dryRun != (lines > 10_000) || !dryRun &&
+			lines > 40 {
 			t.Errorf("dry run %t: %d lines\n%.500s", dryRun, lines, b.String())
 		}
 	}
@@ -69,13 +74,17 @@ func TestChangesForUsersAreShown(t *testing.T) {
 // A policy change lists former queues and the effect on pending dead letters.
 func TestOrphanedQueuesAreShown(t *testing.T) {
 	change := admin.PolicyChange{Version: "v", DryRun: true, Differences: []admin.PolicyDifference{{Pattern: "jobs", Change: "removed"}},
-		OrphanedQueues: []admin.OrphanedQueue{{Address: "jobs", Messages: 1234, Bytes: 3 << 20, Consumers: 2}, {Address: "lost", Error: "no leader"}},
-		DeadLetters:    []admin.DeadLetterChange{{Name: "billing", Owner: "bob", Address: "orders", Messages: 7, From: "dead"}, {Name: "audit", Owner: "bob", Address: "orders", Messages: 5, From: "dead", To: "other"}, {Name: "shop", Owner: "eve", Address: "orders", Messages: 3, From: "dead", Expired: true}}}
+		OrphanedQueues: []admin.OrphanedQueue{{Address: "jobs", Messages: 1234, Bytes: 3 << 20, Consumers: 2},
+			{Address: "lost", Error: "no leader"}},
+		DeadLetters: []admin.DeadLetterChange{{Name: "billing", Owner: "bob", Address: "orders", Messages: 7, From: "dead"},
+			{Name: "audit", Owner: "bob", Address: "orders", Messages: 5, From: "dead", To: "other"}, {Name: "shop", Owner: "eve",
+				Address: "orders", Messages: 3, From: "dead", Expired: true}}}
 	var b strings.Builder
 	if err := printPolicyChange(&b, &change); err != nil {
 		t.Fatal(err)
 	}
-	for _, want := range []string{"jobs          1,234               3MiB  2\n", "lost          unknown: no leader  -     -\n", "no longer queues: 2; their consumers are detached,\nand 1,234 messages stay",
+	for _, want := range []string{"jobs          1,234               3MiB  2\n", "lost          unknown: no leader  -     -\n",
+		"no longer queues: 2; their consumers are detached,\nand 1,234 messages stay",
 		"billing       bob    orders   dead                 7         dropped\n", " 5         moved to other\n", "expired messages are dropped\n", "whose address changes: 3\n"} {
 		if !strings.Contains(b.String(), want) {
 			t.Errorf("%q is missing in\n%s", want, b.String())
@@ -84,7 +93,8 @@ func TestOrphanedQueuesAreShown(t *testing.T) {
 }
 
 func TestPolicyUsers(t *testing.T) {
-	url, _ := fakeAPI(t, map[string]any{"GET " + admin.PathUsers: []admin.User{{Name: "bob", Subscriptions: 1234, MaxBytes: 3 << 30, Caps: admin.Caps{MaxSubscriptions: 2000, MaxBytes: 4 << 30}}, {Name: "eve", Subscriptions: 1, MaxBytes: -1}}})
+	url, _ := fakeAPI(t, map[string]any{"GET " + admin.PathUsers: []admin.User{{Name: "bob", Subscriptions: 1234,
+		MaxBytes: 3 << 30, Caps: admin.Caps{MaxSubscriptions: 2000, MaxBytes: 4 << 30}}, {Name: "eve", Subscriptions: 1, MaxBytes: -1}}})
 	for name, test := range map[string]invocation{
 		"table": {[]string{"users"}, 0, []string{"USER  SUBSCRIPTIONS  CAP    MAX-BYTES  CAP\nbob   1,234          2,000  3GiB       4GiB\neve   1              any    any        any\n"}},
 		"JSON":  {[]string{"users", "-o", "json"}, 0, []string{`"maxSubscriptions": 2000`}},
@@ -96,10 +106,12 @@ func TestPolicyUsers(t *testing.T) {
 // The output says that a queue expires only while it is empty.
 func TestQueueLimitsAreExplained(t *testing.T) {
 	var out strings.Builder
-	if err := printExplanation(&out, &admin.Explanation{Address: "jobs", Limits: &model.Limits{MaxMessages: 5}, QueueLimits: &model.Limits{MaxMessages: 7, ExpiresAfterMS: 86_400_000}}); err != nil {
+	if err := printExplanation(&out, &admin.Explanation{Address: "jobs", Limits: &model.Limits{MaxMessages: 5},
+		QueueLimits: &model.Limits{MaxMessages: 7, ExpiresAfterMS: 86_400_000}}); err != nil {
 		t.Fatal(err)
 	}
-	for _, want := range []string{"the queue gets max-messages 7,", "expires-after 1d (only while empty and unused)\n", "requests no limits gets max-messages 5,", "expires-after none\n"} {
+	for _, want := range []string{"the queue gets max-messages 7,", "expires-after 1d (only while empty and unused)\n",
+		"requests no limits gets max-messages 5,", "expires-after none\n"} {
 		if !strings.Contains(out.String(), want) {
 			t.Errorf("%q is not in:\n%s", want, out.String())
 		}

@@ -139,7 +139,7 @@ func (p *pub) attach(ctx context.Context, address string) (*goamqp.Conn, *amqpcl
 		conn.Close()
 		return nil, nil, err
 	}
-	p.dedup.window = publisher.Window()
+	p.dedup.window = publisher.DedupWindow()
 	return conn, publisher, nil
 }
 
@@ -194,7 +194,8 @@ func (p *pub) publish(ctx context.Context, publisher *amqpclient.Publisher, q *q
 			return nil, errors.New("interrupted; some sent messages have no outcome")
 		}
 	}
-	r := &pubResult{Accepted: counts[amqpclient.Accepted].Load(), Refused: counts[amqpclient.Refused].Load(), Seconds: time.Since(start).Seconds()}
+	r := &pubResult{Accepted: counts[amqpclient.Accepted].Load(), Refused: counts[amqpclient.Refused].Load(),
+		Seconds: time.Since(start).Seconds()}
 	if text := firstError.Load(); text != nil {
 		r.Error = *text
 	}
@@ -232,7 +233,8 @@ func (p *pub) print(w io.Writer, address string, r *pubResult, advice string) er
 		if r.Unsent > 0 {
 			unsent = ", the remainder not sent"
 		}
-		fmt.Fprintf(w, "%s: %s accepted, %s refused, %s unknown%s%s\n", address, thousands(r.Accepted), thousands(r.Refused), thousands(r.Unknown), unsent, rate)
+		fmt.Fprintf(w, "%s: %s accepted, %s refused, %s unknown%s%s\n", address, thousands(r.Accepted), thousands(r.Refused),
+			thousands(r.Unknown), unsent, rate)
 	}
 	if r.Refused+r.Unknown+r.Unsent > 0 {
 		return &exitError{ExitUnsent, fmt.Errorf("not all messages were accepted: %s%s", r.Error, advice)}

@@ -49,7 +49,7 @@ func (p *pub) withMessageIDs(next func() (*goamqp.Message, error)) (func() (*goa
 // dedupTracker tracks whether a producer's first message is still in the deduplication window, which makes it safe to
 // rerun the command from the start.
 type dedupTracker struct {
-	window   amqpclient.Window
+	window   amqpclient.DedupWindow
 	messages uint64
 	start    time.Time
 	warn     func(string)
@@ -62,7 +62,7 @@ func (p *dedupTracker) count() {
 	if p.messages++; p.messages == 1 {
 		p.start = time.Now()
 	}
-	if p.window != (amqpclient.Window{}) && !p.warned && p.outsideWindow() {
+	if p.window != (amqpclient.DedupWindow{}) && !p.warned && p.outsideWindow() {
 		p.warned = true
 		p.warn(fmt.Sprintf("The first messages have left the deduplication window (%s messages or %v). If interrupted, rerun only with --from.", thousands(int64(p.window.Messages)), p.window.Time))
 	}
@@ -75,7 +75,7 @@ func (p *dedupTracker) outsideWindow() bool {
 // advice tells the user how to safely publish the messages that were not accepted.
 func (p *dedupTracker) advice(q *queue, r *pubResult) string {
 	switch {
-	case p.window == (amqpclient.Window{}):
+	case p.window == (amqpclient.DedupWindow{}):
 		return ""
 	case !p.outsideWindow():
 		return fmt.Sprintf(" (rerun the same command within %s; duplicates are discarded)", age(p.window.Time-time.Since(p.start)))

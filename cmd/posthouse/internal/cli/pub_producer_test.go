@@ -79,12 +79,14 @@ func TestRerunAdvice(t *testing.T) {
 	}{{40, "rerun the same command within 9m", false}, {55, "rerun with --from 56;", true}} {
 		url, got := scriptedNode(t, connScript{credit: s.takes, accepts: true})
 		code, _, stderr := run("pub", "orders", "x", "--count", "60", "--producer", "p", "--timeout", "1s", "--url", url)
-		if code != ExitUnsent || !strings.Contains(stderr, s.advice) || strings.Contains(stderr, "left the deduplication window") != s.warned {
+		if code != ExitUnsent || !strings.Contains(stderr, s.advice) ||
+			strings.Contains(stderr, "left the deduplication window") != s.warned {
 			t.Errorf("exit %d after %d of 60 messages, want %q: %s", code, s.takes, s.advice, stderr)
 		}
 		first := got()
 		url, got = scriptedNode(t, connScript{credit: 100, accepts: true})
-		if code, _, stderr := run("pub", "orders", "x", "--count", "60", "--producer", "p", "--from", fmt.Sprint(s.takes+1), "--url", url); code != 0 {
+		if code, _, stderr := run("pub", "orders", "x", "--count", "60", "--producer", "p", "--from", fmt.Sprint(s.takes+1),
+			"--url", url); code != 0 {
 			t.Errorf("exit %d: %s", code, stderr)
 		}
 		rest := got()
@@ -118,7 +120,8 @@ func scriptedNode(t *testing.T, scripts ...connScript) (url string, accepted fun
 			if err != nil {
 				return
 			}
-			endpoint.Accept(nc, endpoint.Config{ContainerID: "scripted", Budget: endpoint.NewBudget(1 << 30)}, &scriptedLink{connScript: m, ids: ids}).Run(context.Background())
+			endpoint.Accept(nc, endpoint.Config{ContainerID: "scripted", Budget: endpoint.NewBudget(1 << 30)},
+				&scriptedLink{connScript: m, ids: ids}).Run(context.Background())
 		}
 	}()
 	t.Cleanup(func() { l.Close(); <-done })

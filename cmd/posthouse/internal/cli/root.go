@@ -107,8 +107,10 @@ durable subscriptions on a three-node cluster until they are acknowledged.`,
 	}
 	root.SetVersionTemplate(versionLine() + "\n")
 	flags := root.PersistentFlags()
-	flags.StringVar(&c.url, "url", envOr("POSTHOUSE_URL", "amqp://127.0.0.1:5672"), "node for pub and sub, amqp[s]://[USER:PASSWORD@]HOST:PORT [$POSTHOUSE_URL]")
-	flags.StringVar(&c.api, "api", envOr("POSTHOUSE_API", "http://127.0.0.1:8672"), "admin API of a node, for all other commands [$POSTHOUSE_API]")
+	flags.StringVar(&c.url, "url", envOr("POSTHOUSE_URL", "amqp://127.0.0.1:5672"),
+		"node for pub and sub, amqp[s]://[USER:PASSWORD@]HOST:PORT [$POSTHOUSE_URL]")
+	flags.StringVar(&c.api, "api", envOr("POSTHOUSE_API", "http://127.0.0.1:8672"),
+		"admin API of a node, for all other commands [$POSTHOUSE_API]")
 	flags.StringVarP(&c.output, "output", "o", "text", "output format: text or json")
 	c.tls.addFlags(flags)
 	flags.DurationVar(&c.timeout, "timeout", 30*time.Second, "how long to wait for a response")
@@ -133,7 +135,8 @@ durable subscriptions on a three-node cluster until they are acknowledged.`,
 	})
 	root.AddCommand(serve, demo, newPub(c), newSub(c), newCert(c), newVersion(c))
 	for _, cmd := range []*cobra.Command{
-		newSubscription(c), newConnection(c), newLink(c), newCluster(c), newNetwork(c), newTrace(c), newTop(c), newPolicy(c), newDeadLetters(c),
+		newSubscription(c), newConnection(c), newLink(c), newCluster(c), newNetwork(c), newTrace(c), newTop(c), newPolicy(c),
+		newDeadLetters(c),
 	} {
 		cmd.Annotations = map[string]string{usesAPI: "yes"}
 		root.AddCommand(cmd)

@@ -217,16 +217,18 @@ func bodyText(m *goamqp.Message) string {
 // printGap reports the messages lost before a delivery. The loss at partitioned nodes is an upper bound, and may still
 // be unknown.
 func printGap(w io.Writer, g *amqpclient.GapAnnotation) {
-	partitioned := g.Causes[amqpclient.CauseIsolated]
+	partitioned := g.Causes[amqpclient.CausePartitioned]
 	if known := g.Messages - min(g.Messages, partitioned); known > 0 {
 		limits := amqpclient.GapAnnotation{Causes: maps.Clone(g.Causes)}
-		delete(limits.Causes, amqpclient.CauseIsolated)
+		delete(limits.Causes, amqpclient.CausePartitioned)
 		fmt.Fprintf(w, "-- %s messages before this one were dropped: %s\n", thousands(known), limits.Reasons())
 	}
 	if partitioned > 0 {
-		fmt.Fprintf(w, "-- at most %s messages bypassed the subscription at nodes that were partitioned when it was created\n", thousands(partitioned))
+		fmt.Fprintf(w, "-- at most %s messages bypassed the subscription at nodes that were partitioned when it was created\n",
+			thousands(partitioned))
 	}
-	if g.IsolatedUnknown > 0 {
-		fmt.Fprintf(w, "-- an unknown number of messages bypassed the subscription at %s that crashed or are still partitioned\n", nodesText(g.IsolatedUnknown))
+	if g.PartitionedUnknown > 0 {
+		fmt.Fprintf(w, "-- an unknown number of messages bypassed the subscription at %s that crashed or are still partitioned\n",
+			nodesText(g.PartitionedUnknown))
 	}
 }

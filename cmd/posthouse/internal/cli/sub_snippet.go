@@ -65,7 +65,8 @@ func printSnippet(w io.Writer, language, rawURL string, files clientTLS, address
 		s.Password, _ = u.User.Password()
 	}
 	s.Properties = limitProperties(limits)
-	t, err := template.New(file).Funcs(template.FuncMap{"quote": func(s string) string { return fmt.Sprintf("%q", s) }, "escape": escapeQuery}).ParseFS(snippets, "snippets/"+file)
+	t, err := template.New(file).Funcs(template.FuncMap{"quote": func(s string) string { return fmt.Sprintf("%q", s) },
+		"escape": escapeQuery}).ParseFS(snippets, "snippets/"+file)
 	if err != nil {
 		return err
 	}

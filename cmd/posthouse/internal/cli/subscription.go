@@ -26,7 +26,8 @@ func newSubscription(c *common) *cobra.Command {
 	}
 	owner := ""
 	s.PersistentFlags().StringVar(&owner, "owner", "", "the subscription's owner, if several users have one of this name")
-	s.AddCommand(newSubscriptionList(c, &owner), newSubscriptionShow(c, &owner), newSubscriptionWhy(c, &owner), newSubscriptionCreate(c, &owner), newSubscriptionSet(c, &owner), newSubscriptionRemove(c, &owner),
+	s.AddCommand(newSubscriptionList(c, &owner), newSubscriptionShow(c, &owner), newSubscriptionWhy(c, &owner),
+		newSubscriptionCreate(c, &owner), newSubscriptionSet(c, &owner), newSubscriptionRemove(c, &owner),
 		newSubscriptionPeek(c, &owner), newSubscriptionSkip(c, &owner), newSubscriptionPurge(c, &owner),
 		newSubscriptionPause(c, &owner), newSubscriptionResume(c, &owner), newSubscriptionUndelete(c, &owner))
 	return s
@@ -71,16 +72,20 @@ func newSubscriptionList(c *common, owner *string) *cobra.Command {
 			case idleFlag != "":
 				return printIdle(cmd.OutOrStdout(), all)
 			}
-			t := newTable(cmd.OutOrStdout(), "NAME", "OWNER", "ADDRESS", "STATE", "BACKLOG", "LIMIT", "SIZE", "LIMIT", "OLDEST", "DROPPED", "ATTACHED", "BLOCKED")
+			t := newTable(cmd.OutOrStdout(), "NAME", "OWNER", "ADDRESS", "STATE", "BACKLOG", "LIMIT", "SIZE", "LIMIT", "OLDEST",
+				"DROPPED", "ATTACHED", "BLOCKED")
 			for _, s := range all {
-				t.row(s.Name, s.Owner, s.Address, s.State, thousands(s.Messages), limitText(model.Count, s.Limits.MaxMessages), config.FormatSize(int64(s.Bytes)), limitText(model.Bytes, s.Limits.MaxBytes), s.OldestAge, lossText(&s), attachmentText(&s), reasonsText(s.BlockedReasons))
+				t.row(s.Name, s.Owner, s.Address, s.State, thousands(s.Messages), limitText(model.Count, s.Limits.MaxMessages),
+					config.FormatSize(int64(s.Bytes)), limitText(model.Bytes,
+						s.Limits.MaxBytes), s.OldestAge, lossText(&s), attachmentText(&s), reasonsText(s.BlockedReasons))
 			}
 			return t.flush()
 		},
 	}
 	cmd.Flags().BoolVar(&deleted, "deleted", false, "list removed subscriptions that can be restored")
 	cmd.Flags().BoolVar(&risk, "risk", false, "list subscriptions that will reach a limit at the current rates, soonest first")
-	cmd.Flags().StringVar(&idleFlag, "idle", "", "list subscriptions without a subscriber for at least `DURATION` (--idle=7d), longest first")
+	cmd.Flags().StringVar(&idleFlag, "idle", "",
+		"list subscriptions without a subscriber for at least `DURATION` (--idle=7d), longest first")
 	cmd.Flags().Lookup("idle").NoOptDefVal = "0s"
 	cmd.MarkFlagsMutuallyExclusive("deleted", "risk", "idle")
 	return cmd
@@ -213,7 +218,8 @@ func (c *common) printSubscription(w io.Writer, s *admin.Subscription) error {
 	for i, w := range s.BlockedReasons {
 		t.row([2]string{"  blocked", ""}[min(i, 1)], w.Text)
 	}
-	t.row("  enqueued", fmt.Sprintf("%s = acknowledged %s + dropped %s + backlog %s", thousands(s.Enqueued), thousands(s.Acknowledged), thousands(s.Dropped), thousands(s.Messages)))
+	t.row("  enqueued", fmt.Sprintf("%s = acknowledged %s + dropped %s + backlog %s", thousands(s.Enqueued),
+		thousands(s.Acknowledged), thousands(s.Dropped), thousands(s.Messages)))
 	t.row("  dropped", droppedText(s))
 	if s.LimitDrops != nil {
 		t.row("  dropped by limits", limitDropsText(s.LimitDrops))
@@ -243,12 +249,14 @@ func droppedText(s *admin.Subscription) string {
 		parts = append(parts, fmt.Sprintf("%s: %s", cause, thousands(n)))
 	}
 	sort.Strings(parts)
-	return fmt.Sprintf("%s (%s); %s not yet reported to the subscriber", thousands(s.Dropped), strings.Join(parts, ", "), thousands(s.Unreported))
+	return fmt.Sprintf("%s (%s); %s not yet reported to the subscriber", thousands(s.Dropped), strings.Join(parts, ", "),
+		thousands(s.Unreported))
 }
 
 // overflowText describes why a subscription drops new messages.
 func overflowText(s *admin.Subscription) string {
-	text := fmt.Sprintf("since %s, at %s; %s new messages dropped", s.Overflowing.Since.Local().Format(time.DateTime), s.Overflowing.Cause, thousands(s.Overflowing.Dropped))
+	text := fmt.Sprintf("since %s, at %s; %s new messages dropped", s.Overflowing.Since.Local().Format(time.DateTime),
+		s.Overflowing.Cause, thousands(s.Overflowing.Dropped))
 	if s.Limits.Overflow == model.OverflowSuspend {
 		text += "; run `posthouse subscription resume " + s.Name + "`"
 	}

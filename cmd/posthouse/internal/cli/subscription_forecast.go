@@ -37,7 +37,8 @@ func printRisk(w io.Writer, all []admin.Subscription) error {
 		if s.LimitDrops != nil {
 			dropped, since = thousands(s.LimitDrops.Messages), timeText(s.LimitDrops.Since)
 		}
-		t.row(s.Name, s.Owner, s.Address, s.Forecast.Limit, timeToLimitText(s.Forecast), thousands(s.Messages), config.FormatSize(int64(s.Bytes)),
+		t.row(s.Name, s.Owner, s.Address, s.Forecast.Limit, timeToLimitText(s.Forecast), thousands(s.Messages),
+			config.FormatSize(int64(s.Bytes)),
 			perSecond(s.Forecast.In.Messages), perSecond(s.Forecast.Out.Messages), dropped, since)
 	}
 	return t.flush()
@@ -74,7 +75,8 @@ func printIdle(w io.Writer, all []admin.Subscription) error {
 		if s.LimitDrops != nil {
 			dropped = s.LimitDrops.Messages
 		}
-		t.row(s.Name, s.Owner, s.Address, timeText(s.DetachedSince), limitText(model.Millis, s.Limits.ExpiresAfterMS), thousands(s.Messages), config.FormatSize(int64(s.Bytes)), config.FormatSize(int64(s.PinnedBytes)), thousands(dropped))
+		t.row(s.Name, s.Owner, s.Address, timeText(s.DetachedSince), limitText(model.Millis, s.Limits.ExpiresAfterMS),
+			thousands(s.Messages), config.FormatSize(int64(s.Bytes)), config.FormatSize(int64(s.PinnedBytes)), thousands(dropped))
 	}
 	return t.flush()
 }

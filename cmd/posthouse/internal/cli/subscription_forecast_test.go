@@ -16,10 +16,12 @@ func TestRiskAndIdleness(t *testing.T) {
 		return &at
 	}
 	sub := func(name, limit, in string, left *time.Time) admin.Subscription {
-		return admin.Subscription{Name: name, DetachedSince: left, Forecast: &admin.Forecast{Limit: limit, LimitIn: in, In: admin.Rate{Messages: 1234.5}, Out: admin.Rate{Messages: 0.25}}}
+		return admin.Subscription{Name: name, DetachedSince: left,
+			Forecast: &admin.Forecast{Limit: limit, LimitIn: in, In: admin.Rate{Messages: 1234.5}, Out: admin.Rate{Messages: 0.25}}}
 	}
 	all := func() []admin.Subscription {
-		return []admin.Subscription{sub("later", "max-age", "26h0m0s", ago(time.Hour)), sub("never", "", "", ago(50*time.Hour)), sub("soon", "max-bytes", "9m0s", nil),
+		return []admin.Subscription{sub("later", "max-age", "26h0m0s", ago(time.Hour)), sub("never", "", "", ago(50*time.Hour)),
+			sub("soon", "max-bytes", "9m0s", nil),
 			sub("full", "max-messages", "0s", ago(30*time.Hour)), {Name: "unknown"}}
 	}
 	shown := func(text string) (names []string) {
@@ -32,7 +34,8 @@ func TestRiskAndIdleness(t *testing.T) {
 	if err := printRisk(&b, atRisk(all())); err != nil {
 		t.Fatal(err)
 	}
-	if got := strings.Join(shown(b.String()), " "); got != "full soon later" || !strings.Contains(b.String(), "in 9m0s") || !strings.Contains(b.String(), "1,235") || !strings.Contains(b.String(), "0.25") {
+	if got := strings.Join(shown(b.String()), " "); got != "full soon later" || !strings.Contains(b.String(), "in 9m0s") ||
+		!strings.Contains(b.String(), "1,235") || !strings.Contains(b.String(), "0.25") {
 		t.Errorf("%s\n%s", got, b.String())
 	}
 	b.Reset()

@@ -68,7 +68,8 @@ func printMessages(w io.Writer, name string, all []admin.Message) error {
 	}
 	for i := range all {
 		m := &all[i]
-		line := fmt.Sprintf("%d  %s  %s  %s", m.Seq, m.Stored.Local().Format(time.DateTime), config.FormatSize(int64(m.Size)), strings.ReplaceAll(m.State, "-", " "))
+		line := fmt.Sprintf("%d  %s  %s  %s", m.Seq, m.Stored.Local().Format(time.DateTime), config.FormatSize(int64(m.Size)),
+			strings.ReplaceAll(m.State, "-", " "))
 		if m.Since != nil {
 			line += " for " + ago(*m.Since)
 		}
@@ -99,7 +100,8 @@ cause "operator". "peek" and "why" show positions.`,
 			if err != nil || seq == 0 {
 				return usage("invalid position %q: must be a positive integer", args[1])
 			}
-			done, err := c.admin.Skip(cmd.Context(), admin.SkipRequest{SubscriptionRef: subscriptionRef(args[0], *owner), Seq: seq, DryRun: dryRun})
+			done, err := c.admin.Skip(cmd.Context(),
+				admin.SkipRequest{SubscriptionRef: subscriptionRef(args[0], *owner), Seq: seq, DryRun: dryRun})
 			if err != nil {
 				return err
 			}
@@ -162,7 +164,8 @@ func (c *common) purge(cmd *cobra.Command, name, owner string, yes, dryRun bool)
 	}
 	done := admin.DropResult{Name: s.Name}
 	if s.Head > 0 {
-		if done, err = c.admin.Purge(cmd.Context(), admin.PurgeRequest{SubscriptionRef: subscriptionRef(name, owner), Through: s.Head}); err != nil {
+		if done, err = c.admin.Purge(cmd.Context(),
+			admin.PurgeRequest{SubscriptionRef: subscriptionRef(name, owner), Through: s.Head}); err != nil {
 			return err
 		}
 	}
@@ -187,7 +190,8 @@ func (c *common) previewPurge(cmd *cobra.Command, name, owner string) error {
 }
 
 func amountText(name string, messages, bytes, inFlight uint64) string {
-	return fmt.Sprintf("%s messages of %s (%s, %s in flight)", thousands(messages), name, config.FormatSize(int64(bytes)), thousands(inFlight))
+	return fmt.Sprintf("%s messages of %s (%s, %s in flight)", thousands(messages), name, config.FormatSize(int64(bytes)),
+		thousands(inFlight))
 }
 
 // confirm asks the user on the terminal, unless yes is set. Without a terminal it returns a usage error.

@@ -13,13 +13,15 @@ import (
 func TestSubscriptionOperations(t *testing.T) {
 	stored := time.Date(2026, 2, 3, 4, 5, 6, 0, time.Local)
 	out := freezeTime(t).Add(-5 * time.Minute)
-	messages := []admin.Message{{Seq: 7, Stored: stored, Size: 2048, State: "in-flight", Since: &out, Failures: 4, Message: json.RawMessage(`{"body":"x"}`), Text: `body="x"`},
+	messages := []admin.Message{{Seq: 7, Stored: stored, Size: 2048, State: "in-flight", Since: &out, Failures: 4,
+		Message: json.RawMessage(`{"body":"x"}`), Text: `body="x"`},
 		{Seq: 9, Stored: stored, Size: 10, State: "waiting", Text: "body=5\x1b", Message: json.RawMessage("{}")}}
 	s := admin.Subscription{Name: "billing", Messages: 1234, Bytes: 3 << 20, InFlight: 5, Head: 99}
 	paused := s
 	paused.BlockedReasons = []admin.BlockedReason{{Reason: "paused", Text: "paused by an operator"}, {Reason: "no-link", Text: "nobody"}}
 	until := time.Date(2026, 2, 3, 4, 15, 6, 0, time.Local)
-	removed := admin.Subscription{ID: 77, Name: "billing", Address: "orders", Messages: 5, Deleted: &stored, DeletedUntil: &until, Reason: "unsubscribed"}
+	removed := admin.Subscription{ID: 77, Name: "billing", Address: "orders", Messages: 5, Deleted: &stored, DeletedUntil: &until,
+		Reason: "unsubscribed"}
 	url, requests := fakeAPI(t, map[string]any{
 		"GET /v1/subscriptions/billing/messages?count=10":               admin.Messages{Messages: messages[:1], Next: 8},
 		"GET /v1/subscriptions/billing/messages?at=8&count=9":           admin.Messages{Messages: messages[1:]},
@@ -36,36 +38,44 @@ func TestSubscriptionOperations(t *testing.T) {
 		"DELETE /v1/subscriptions/billing?dry-run=true":                 s,
 		"DELETE /v1/subscriptions/gone?dry-run=true&now=true":           removed,
 		"DELETE /v1/subscriptions/billing/messages/7?dry-run=true":      admin.DropResult{Name: "billing", Messages: 1, DryRun: true},
-		"DELETE /v1/subscriptions/billing/messages?dry-run=true":        admin.DropResult{Name: "billing", Messages: 1233, Bytes: 3 << 20, InFlight: 4, DryRun: true},
-		"POST /v1/subscriptions/billing/pause":                          paused,
-		"POST /v1/subscriptions/billing/resume":                         s,
-		"GET /v1/subscriptions/billing":                                 s,
-		"DELETE /v1/subscriptions/billing/messages?through=99":          admin.DropResult{Name: "billing", Messages: 1230},
+		"DELETE /v1/subscriptions/billing/messages?dry-run=true": admin.DropResult{Name: "billing", Messages: 1233,
+			Bytes: 3 << 20, InFlight: 4, DryRun: true},
+		"POST /v1/subscriptions/billing/pause":                 paused,
+		"POST /v1/subscriptions/billing/resume":                s,
+		"GET /v1/subscriptions/billing":                        s,
+		"DELETE /v1/subscriptions/billing/messages?through=99": admin.DropResult{Name: "billing", Messages: 1230},
 	})
 	for name, test := range map[string]invocation{
-		"peek":            {[]string{"peek", "billing"}, 0, []string{"7  2026-02-03 04:05:06  2KiB  in flight for 5m0s  failed 4 times\n    body=\"x\"\n9  2026-02-03 04:05:06  10B  waiting\n    body=5\\x1b\n"}},
-		"peek at":         {[]string{"peek", "billing", "--at", "8", "--count", "1", "--owner", "bob", "--output", "json"}, 0, []string{`"seq": 9`}},
-		"peek nothing":    {[]string{"peek", "empty"}, 0, []string{"no messages found in empty"}},
-		"skip":            {[]string{"skip", "billing", "7"}, 0, []string{"dropped message 7 of billing"}},
-		"skip dry":        {[]string{"skip", "billing", "7", "--dry-run"}, 0, []string{"would drop message 7 of billing"}},
-		"skip gone":       {[]string{"skip", "billing", "8"}, 0, []string{"message 8 is not in the backlog of billing"}},
-		"skip what":       {[]string{"skip", "billing", "x"}, ExitUsage, []string{`invalid position "x"`}},
-		"purge":           {[]string{"purge", "billing", "--yes"}, 0, []string{"dropped 1,230 messages of billing"}},
-		"purge dry":       {[]string{"purge", "billing", "--dry-run"}, 0, []string{"would drop 1,233 messages of billing (3MiB, 4 in flight)"}},
+		"peek": {[]string{"peek", "billing"}, 0,
+			[]string{"7  2026-02-03 04:05:06  2KiB  in flight for 5m0s  failed 4 times\n    body=\"x\"\n9  2026-02-03 04:05:06  10B  waiting\n    body=5\\x1b\n"}},
+		"peek at": {[]string{"peek", "billing", "--at", "8", "--count", "1", "--owner", "bob", "--output", "json"}, 0,
+			[]string{`"seq": 9`}},
+		"peek nothing": {[]string{"peek", "empty"}, 0, []string{"no messages found in empty"}},
+		"skip":         {[]string{"skip", "billing", "7"}, 0, []string{"dropped message 7 of billing"}},
+		"skip dry":     {[]string{"skip", "billing", "7", "--dry-run"}, 0, []string{"would drop message 7 of billing"}},
+		"skip gone":    {[]string{"skip", "billing", "8"}, 0, []string{"message 8 is not in the backlog of billing"}},
+		"skip what":    {[]string{"skip", "billing", "x"}, ExitUsage, []string{`invalid position "x"`}},
+		"purge":        {[]string{"purge", "billing", "--yes"}, 0, []string{"dropped 1,230 messages of billing"}},
+		"purge dry": {[]string{"purge", "billing", "--dry-run"}, 0,
+			[]string{"would drop 1,233 messages of billing (3MiB, 4 in flight)"}},
 		"purge dry, JSON": {[]string{"purge", "billing", "--dry-run", "-o", "json"}, 0, []string{`"dryRun": true`}},
 		"pause":           {[]string{"pause", "billing"}, 0, []string{"billing: paused by an operator\n"}},
 		"pause a while":   {[]string{"pause", "billing", "--until", "30m"}, 0, []string{"billing: paused by an operator\n"}},
 		"pause how":       {[]string{"pause", "billing", "--until", "soon"}, ExitUsage, []string{`"soon" is neither a time`}},
 		"resume":          {[]string{"resume", "billing"}, 0, []string{"billing: not paused\n"}},
-		"ls deleted":      {[]string{"ls", "--deleted"}, 0, []string{"billing  77", "2026-02-03 04:05:06  2026-02-03 04:15:06  unsubscribed\n"}},
-		"undelete":        {[]string{"undelete", "billing"}, 0, []string{"restored billing on orders with 5 messages\n"}},
-		"undelete one":    {[]string{"undelete", "billing", "--id", "7", "--as", "x", "--owner", "bob"}, 0, []string{"restored"}},
-		"rm":              {[]string{"rm", "billing"}, 0, []string{"its backlog was 5 messages; `posthouse subscription undelete` can restore it until 04:15:06\n"}},
-		"rm gone now":     {[]string{"rm", "gone", "--now"}, 0, []string{"its backlog was 5 messages\n"}},
-		"rm dry":          {[]string{"rm", "billing", "--dry-run"}, 0, []string{"would remove billing on ", "1,234 messages (3MiB); no subscriber is attached"}},
-		"rm now dry":      {[]string{"rm", "gone", "--now", "--dry-run"}, 0, []string{"would remove billing on orders, with a backlog of 5 messages"}},
-		"rm now":          {[]string{"rm", "billing", "--now"}, 0, []string{"removed billing"}},
-		"purge unasked":   {[]string{"purge", "billing"}, ExitUsage, []string{"--yes"}},
+		"ls deleted": {[]string{"ls", "--deleted"}, 0,
+			[]string{"billing  77", "2026-02-03 04:05:06  2026-02-03 04:15:06  unsubscribed\n"}},
+		"undelete":     {[]string{"undelete", "billing"}, 0, []string{"restored billing on orders with 5 messages\n"}},
+		"undelete one": {[]string{"undelete", "billing", "--id", "7", "--as", "x", "--owner", "bob"}, 0, []string{"restored"}},
+		"rm": {[]string{"rm", "billing"}, 0,
+			[]string{"its backlog was 5 messages; `posthouse subscription undelete` can restore it until 04:15:06\n"}},
+		"rm gone now": {[]string{"rm", "gone", "--now"}, 0, []string{"its backlog was 5 messages\n"}},
+		"rm dry": {[]string{"rm", "billing", "--dry-run"}, 0,
+			[]string{"would remove billing on ", "1,234 messages (3MiB); no subscriber is attached"}},
+		"rm now dry": {[]string{"rm", "gone", "--now", "--dry-run"}, 0,
+			[]string{"would remove billing on orders, with a backlog of 5 messages"}},
+		"rm now":        {[]string{"rm", "billing", "--now"}, 0, []string{"removed billing"}},
+		"purge unasked": {[]string{"purge", "billing"}, ExitUsage, []string{"--yes"}},
 	} {
 		t.Run(name, func(t *testing.T) { test.check(t, "subscription", "--api", url) })
 	}

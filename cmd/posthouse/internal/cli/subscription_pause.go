@@ -32,7 +32,8 @@ acknowledge the messages it has. The backlog grows, and its limits apply.`,
 			return c.printPauseState(cmd, &s)
 		},
 	}
-	cmd.Flags().StringVar(&until, "until", "", "resume automatically at this time (2026-03-01 06:00, or RFC 3339) or after this duration (30m, 2d)")
+	cmd.Flags().StringVar(&until, "until", "",
+		"resume automatically at this time (2026-03-01 06:00, or RFC 3339) or after this duration (30m, 2d)")
 	return cmd
 }
 

@@ -27,7 +27,8 @@ backlog requires --now.`,
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			ref := admin.SubscriptionRef{Name: args[0], Owner: *owner, ID: id}
-			s, err := c.admin.DeleteSubscription(cmd.Context(), admin.DeleteSubscriptionRequest{SubscriptionRef: ref, Now: now, DryRun: dryRun})
+			s, err := c.admin.DeleteSubscription(cmd.Context(),
+				admin.DeleteSubscriptionRequest{SubscriptionRef: ref, Now: now, DryRun: dryRun})
 			if err != nil {
 				return err
 			}
@@ -35,14 +36,17 @@ backlog requires --now.`,
 				return printJSON(cmd.OutOrStdout(), s)
 			}
 			if dryRun {
-				_, err := fmt.Fprintf(cmd.OutOrStdout(), "would remove %s on %s, with a backlog of %s messages (%s)%s\n", s.Name, s.Address, thousands(s.Messages), config.FormatSize(int64(s.Bytes)), attachedText(&s))
+				_, err := fmt.Fprintf(cmd.OutOrStdout(), "would remove %s on %s, with a backlog of %s messages (%s)%s\n", s.Name,
+					s.Address, thousands(s.Messages), config.FormatSize(int64(s.Bytes)), attachedText(&s))
 				return err
 			}
 			undo := ""
 			if s.DeletedUntil != nil && !now {
-				undo = fmt.Sprintf("; `posthouse subscription undelete` can restore it until %s", s.DeletedUntil.Local().Format(time.TimeOnly))
+				undo = fmt.Sprintf("; `posthouse subscription undelete` can restore it until %s",
+					s.DeletedUntil.Local().Format(time.TimeOnly))
 			}
-			_, err = fmt.Fprintf(cmd.OutOrStdout(), "removed %s on %s; its backlog was %s messages%s\n", s.Name, s.Address, thousands(s.Messages), undo)
+			_, err = fmt.Fprintf(cmd.OutOrStdout(), "removed %s on %s; its backlog was %s messages%s\n", s.Name, s.Address,
+				thousands(s.Messages), undo)
 			return err
 		},
 	}
@@ -96,7 +100,8 @@ The backlog is complete, except for what its limits dropped. If the name is in u
 func printDeleted(w io.Writer, all []admin.Subscription) error {
 	t := newTable(w, "NAME", "ID", "OWNER", "ADDRESS", "BACKLOG", "SIZE", "REMOVED", "RESTORABLE UNTIL", "REASON")
 	for _, s := range all {
-		t.row(s.Name, s.ID, s.Owner, s.Address, thousands(s.Messages), config.FormatSize(int64(s.Bytes)), timeText(s.Deleted), timeText(s.DeletedUntil), s.Reason)
+		t.row(s.Name, s.ID, s.Owner, s.Address, thousands(s.Messages), config.FormatSize(int64(s.Bytes)), timeText(s.Deleted),
+			timeText(s.DeletedUntil), s.Reason)
 	}
 	return t.flush()
 }

@@ -18,22 +18,28 @@ func topAPI(t *testing.T, without string) string {
 		{Name: "post-1", Connected: true, Live: true, FreeDisk: 107 << 30, Disk: "ok", LeaderCount: 9},
 		{Name: "post-2.a-rather-long-domain.example.com", Connected: true, Live: true, FreeDisk: 1 << 30, Disk: "low"}, {Name: "post-3"}}}
 	for i := range 9 {
-		cluster.Groups = append(cluster.Groups, admin.Group{Name: fmt.Sprint("shard ", i), Leader: "post-1", Replicas: []admin.Replica{{Live: true}, {Live: true, Lag: 1234}, {}}})
+		cluster.Groups = append(cluster.Groups,
+			admin.Group{Name: fmt.Sprint("shard ", i), Leader: "post-1",
+				Replicas: []admin.Replica{{Live: true}, {Live: true, Lag: 1234}, {}}})
 	}
 	cluster.Groups[8].Leader = ""
 	var subs []admin.Subscription
 	for i := range 60 {
-		subs = append(subs, admin.Subscription{Name: fmt.Sprintf("billing-%d-%s", i, strings.Repeat("x", i)), Address: "orders", Messages: uint64(i * 1000), Bytes: 5 << 20, LimitDrops: &admin.LimitDrops{Messages: 1_234_567}, AttachedNode: "post-1",
+		subs = append(subs, admin.Subscription{Name: fmt.Sprintf("billing-%d-%s", i, strings.Repeat("x", i)), Address: "orders",
+			Messages: uint64(i * 1000), Bytes: 5 << 20, LimitDrops: &admin.LimitDrops{Messages: 1_234_567}, AttachedNode: "post-1",
 			Limits: model.Limits{MaxMessages: 60_000}, BlockedReasons: []admin.BlockedReason{{Reason: "no-credit"}, {Reason: "rejecting"}}})
 	}
 	subs[7].Forecast = &admin.Forecast{Limit: "max-bytes", LimitIn: "13m42s"}
 	subs[8].Forecast = &admin.Forecast{Limit: "max-messages", LimitIn: "0s"}
 	subs[9].Forecast = &admin.Forecast{}
-	subs = append(subs, admin.Subscription{Name: "old", Limits: model.Limits{MaxMessages: 60_000, MaxAgeMS: 172_800_000}, Messages: 1, OldestAge: "47h45m0s"},
+	subs = append(subs, admin.Subscription{Name: "old", Limits: model.Limits{MaxMessages: 60_000, MaxAgeMS: 172_800_000},
+		Messages: 1, OldestAge: "47h45m0s"},
 		admin.Subscription{Name: "big\x1b[2J", Limits: model.Limits{MaxMessages: 60_000, MaxBytes: 1000}, Messages: 1, Bytes: 1000})
 	links := []admin.Link{{Connection: "post-1/17", Role: admin.Subscriber, Address: "orders", Deliveries: 1_000_000, Credit: 10},
-		{Connection: "post-2/18", User: "alice", Role: admin.Publisher, Address: "orders/with/a/long/address", Stalled: &admin.LinkStall{Since: time.Now().Add(-time.Minute), Reason: "the client gives no credit"}},
-		{Connection: "post-2/19", User: "bob", Role: admin.Subscriber, Stalled: &admin.LinkStall{Since: time.Now().Add(-time.Hour), Reason: "longer"}}}
+		{Connection: "post-2/18", User: "alice", Role: admin.Publisher, Address: "orders/with/a/long/address",
+			Stalled: &admin.LinkStall{Since: time.Now().Add(-time.Minute), Reason: "the client gives no credit"}},
+		{Connection: "post-2/19", User: "bob", Role: admin.Subscriber,
+			Stalled: &admin.LinkStall{Since: time.Now().Add(-time.Hour), Reason: "longer"}}}
 	answers := map[string]any{"GET /v1/cluster": cluster, "GET /v1/subscriptions": subs, "GET /v1/links": admin.Links{Links: links}}
 	delete(answers, without)
 	url, _ := fakeAPI(t, answers)
@@ -58,7 +64,8 @@ func TestTopOnce(t *testing.T) {
 	if code != 0 {
 		t.Fatalf("exit %d: %s", code, stderr)
 	}
-	wantOrder(t, out, "seen from node post-1", "NODE", "post-1", "107GiB", "post-2", "low", "post-3", "down", "shard 0 post-1 -1,234 1 down", "shard 8 NO LEADER",
+	wantOrder(t, out, "seen from node post-1", "NODE", "post-1", "107GiB", "post-2", "low", "post-3", "down",
+		"shard 0 post-1 -1,234 1 down", "shard 8 NO LEADER",
 		"SUBSCRIPTION", "billing-8-", "now", "1,234,567", "billing-7-", "in 13m42s", `big\x1b[2J`, "100%", "old", "99%", "billing-59-", "98%", "no-credit", "billing-58-", "96%", "post-2/19", "1h", "longer", "post-2/18", "the clie", "post-1/17")
 	lines := strings.Split(strings.TrimSuffix(out, "\n"), "\n")
 	for _, line := range lines {
@@ -96,7 +103,8 @@ func TestTopJSON(t *testing.T) {
 		Subscriptions []admin.Subscription
 		Links         []admin.Link
 	}
-	if err := json.Unmarshal([]byte(out), &all); code != 0 || err != nil || len(all.Cluster.Nodes) != 3 || len(all.Subscriptions) != 62 || all.Subscriptions[3].Name != "old" || len(all.Links) != 3 {
+	if err := json.Unmarshal([]byte(out), &all); code != 0 || err != nil || len(all.Cluster.Nodes) != 3 ||
+		len(all.Subscriptions) != 62 || all.Subscriptions[3].Name != "old" || len(all.Links) != 3 {
 		t.Errorf("exit %d, %v: %s%s", code, err, stderr, out)
 	}
 	if code, _, stderr := run("top", "--api", topAPI(t, "")); code != ExitUsage || !strings.Contains(stderr, "--once") {

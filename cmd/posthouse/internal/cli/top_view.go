@@ -70,7 +70,8 @@ func nodeLines(width int, nodes []admin.Member, links []ratedLink) []string {
 			at[node].out += linkRate(&links[i])
 		}
 	}
-	t := fittedTable{{name: "NODE", minWidth: 8}, {name: "ROUTER"}, {name: "REPLICAS"}, {name: "LEADS", right: true}, {name: "DISK"}, {name: "FREE", right: true},
+	t := fittedTable{{name: "NODE", minWidth: 8}, {name: "ROUTER"}, {name: "REPLICAS"}, {name: "LEADS", right: true},
+		{name: "DISK"}, {name: "FREE", right: true},
 		{name: "LINKS", right: true}, {name: "IN/S", right: true}, {name: "OUT/S", right: true}}
 	rows := make([][]string, len(nodes))
 	for i, n := range nodes {
@@ -82,7 +83,8 @@ func nodeLines(width int, nodes []admin.Member, links []ratedLink) []string {
 		if n.FreeDisk > 0 {
 			free = config.FormatSize(n.FreeDisk)
 		}
-		rows[i] = []string{n.Name, upDown(n.Connected), upDown(n.Live), strconv.Itoa(n.LeaderCount), n.Disk, free, thousands(x.links), perSecond(x.in), perSecond(x.out)}
+		rows[i] = []string{n.Name, upDown(n.Connected), upDown(n.Live), strconv.Itoa(n.LeaderCount), n.Disk, free,
+			thousands(x.links), perSecond(x.in), perSecond(x.out)}
 	}
 	return t.lines(width, rows)
 }
@@ -122,7 +124,8 @@ func groupLines(width int, groups []admin.Group) []string {
 }
 
 func subscriptionLines(width int, subs []admin.Subscription) []string {
-	t := fittedTable{{name: "SUBSCRIPTION", minWidth: 12}, {name: "ADDRESS", minWidth: 7}, {name: "BACKLOG", right: true}, {name: "USED", right: true}, {name: "LIMIT", right: true},
+	t := fittedTable{{name: "SUBSCRIPTION", minWidth: 12}, {name: "ADDRESS", minWidth: 7}, {name: "BACKLOG", right: true},
+		{name: "USED", right: true}, {name: "LIMIT", right: true},
 		{name: "DROPPED", right: true}, {name: "ATTACHED", minWidth: 8}, {name: "BLOCKED", minWidth: 9}}
 	rows := make([][]string, len(subs))
 	for i := range subs {
@@ -134,13 +137,15 @@ func subscriptionLines(width int, subs []admin.Subscription) []string {
 		if s.LimitDrops != nil {
 			dropped = s.LimitDrops.Messages
 		}
-		rows[i] = []string{s.Name, s.Address, thousands(s.Messages), strconv.Itoa(int(used(s)*100)) + "%", limit, thousands(dropped), attachmentText(s), reasonsText(s.BlockedReasons)}
+		rows[i] = []string{s.Name, s.Address, thousands(s.Messages), strconv.Itoa(int(used(s)*100)) + "%", limit,
+			thousands(dropped), attachmentText(s), reasonsText(s.BlockedReasons)}
 	}
 	return t.lines(width, rows)
 }
 
 func linkLines(width int, links []ratedLink) []string {
-	t := fittedTable{{name: "CONN", minWidth: 7}, {name: "ROLE"}, {name: "ADDRESS", minWidth: 10}, {name: "CREDIT", right: true}, {name: "WAITING", right: true},
+	t := fittedTable{{name: "CONN", minWidth: 7}, {name: "ROLE"}, {name: "ADDRESS", minWidth: 10}, {name: "CREDIT", right: true},
+		{name: "WAITING", right: true},
 		{name: "MSG/S", right: true}, {name: "STALLED", minWidth: 9}}
 	rows := make([][]string, len(links))
 	for i := range links {
@@ -149,7 +154,8 @@ func linkLines(width int, links []ratedLink) []string {
 		if l.Stalled != nil {
 			stalled = ago(l.Stalled.Since) + ": " + l.Stalled.Reason
 		}
-		rows[i] = []string{l.Connection, l.Role, l.Address, thousands(uint64(l.Credit)), thousands(l.Waiting + l.Queued), perSecond(linkRate(l)), stalled}
+		rows[i] = []string{l.Connection, l.Role, l.Address, thousands(uint64(l.Credit)), thousands(l.Waiting + l.Queued),
+			perSecond(linkRate(l)), stalled}
 	}
 	return t.lines(width, rows)
 }

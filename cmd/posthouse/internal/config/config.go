@@ -207,7 +207,8 @@ func (c *Config) validate() *validationError {
 		return keys{"cluster.shards"}.errorf("%d is not between 1 and 64; 3 suits most clusters", c.Cluster.Shards)
 	}
 	if _, ok := c.Self(); len(c.Cluster.Nodes) > 0 && !ok {
-		return keys{"node", "cluster.nodes"}.errorf("%q is not in cluster.nodes (%s); set node to one of them", c.Node, strings.Join(c.Cluster.names(), ", "))
+		return keys{"node", "cluster.nodes"}.errorf("%q is not in cluster.nodes (%s); set node to one of them", c.Node,
+			strings.Join(c.Cluster.names(), ", "))
 	}
 	if invalid := c.validateNetwork(); invalid != nil {
 		return invalid
@@ -221,10 +222,12 @@ func (c *Config) validate() *validationError {
 			"raise disk.warn or lower disk.low", FormatSize(c.Disk.Low), FormatSize(c.Disk.Warn))
 	}
 	if c.AMQP.MaxFrameSize < 512 || c.AMQP.MaxFrameSize > 1<<30 {
-		return keys{"amqp.max-frame-size"}.errorf("%d is not between 512 (the AMQP minimum) and 1GiB; 64KiB is typical", c.AMQP.MaxFrameSize)
+		return keys{"amqp.max-frame-size"}.errorf("%d is not between 512 (the AMQP minimum) and 1GiB; 64KiB is typical",
+			c.AMQP.MaxFrameSize)
 	}
 	if c.AMQP.Drain > MaxDrain {
-		return keys{"amqp.drain"}.errorf("%s is above the maximum of %s; it delays every shutdown, so use a value such as 30s", FormatDuration(c.AMQP.Drain), FormatDuration(MaxDrain))
+		return keys{"amqp.drain"}.errorf("%s is above the maximum of %s; it delays every shutdown, so use a value such as 30s",
+			FormatDuration(c.AMQP.Drain), FormatDuration(MaxDrain))
 	}
 	if c.Memory < MinMemory {
 		return keys{"memory"}.errorf("%s is too little; a node needs at least %s", FormatSize(c.Memory), FormatSize(MinMemory))

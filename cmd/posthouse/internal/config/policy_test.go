@@ -40,10 +40,12 @@ func TestPolicyRoundTrip(t *testing.T) {
 		t.Fatal(err)
 	}
 	if a := p.Rules[0]; p.Version != "3f2a9c1e07bd" || p.Default.Caps.MaxAgeMS != 30*24*3600*1000 || a.Caps.MaxBytes != model.Unlimited ||
-		a.Defaults.MaxBytes != 1536<<20 || a.Defaults.Overflow != model.OverflowReject || !a.AllowReject || p.Rules[1].Distribution != model.Balanced {
+		a.Defaults.MaxBytes != 1536<<20 || a.Defaults.Overflow != model.OverflowReject || !a.AllowReject ||
+		p.Rules[1].Distribution != model.Balanced {
 		t.Errorf("%+v", p)
 	}
-	if anna, bela := p.CapsFor("anna"), p.CapsFor("bela"); anna != (model.UserCaps{MaxSubscriptions: 100, MaxBytes: 20 << 30}) || bela.MaxBytes != model.Unlimited {
+	if anna, bela := p.CapsFor("anna"), p.CapsFor("bela"); anna != (model.UserCaps{MaxSubscriptions: 100, MaxBytes: 20 << 30}) ||
+		bela.MaxBytes != model.Unlimited {
 		t.Errorf("%+v %+v", anna, bela)
 	}
 	var b bytes.Buffer
@@ -69,12 +71,16 @@ func TestPolicyErrors(t *testing.T) {
 		"old list key":    {"addresses: []\n", "addresses: unknown setting"},
 		"old queue key":   {"policies: [{pattern: a, kept: true}]\n", `unknown field "kept"`},
 		"unknown key":     {"policies:\n  - pattern: a\n    max-mesages: 5\n", `policy.yaml:3:5: policies: unknown field "max-mesages"`},
-		"unknown default": {"default: {max-size: 5}\n", "policy.yaml:1:11: default.max-size: unknown setting; did you mean default.max-age?"},
-		"bad duration":    {"policies:\n  - pattern: a\n    max-age: 5\n", `policy.yaml:3:14: policies: max-age: "5" is not a duration; use`},
-		"bad word":        {"policies:\n  - {pattern: a, unrouted: drop}\n", `policy.yaml:2:28: policies: unrouted: "drop" is not one of accept, release`},
-		"no pattern":      {"policies:\n  - type: queue\n", "policy.yaml:2:5: policies: pattern is missing"},
-		"twice":           {"policies:\n  - pattern: a\n  - pattern: a\n", `policy.yaml:3:5: policies: duplicate pattern "a"; put all`},
-		"conflict":        {"policies:\n  - pattern: a/*\n  - pattern: '*/b'\n", `policy.yaml:3:5: policies: the patterns "*/b" and "a/*" both match "a/b", and neither is more specific; add a rule for "a/b"`},
+		"unknown default": {"default: {max-size: 5}\n",
+			"policy.yaml:1:11: default.max-size: unknown setting; did you mean default.max-age?"},
+		"bad duration": {"policies:\n  - pattern: a\n    max-age: 5\n",
+			`policy.yaml:3:14: policies: max-age: "5" is not a duration; use`},
+		"bad word": {"policies:\n  - {pattern: a, unrouted: drop}\n",
+			`policy.yaml:2:28: policies: unrouted: "drop" is not one of accept, release`},
+		"no pattern": {"policies:\n  - type: queue\n", "policy.yaml:2:5: policies: pattern is missing"},
+		"twice":      {"policies:\n  - pattern: a\n  - pattern: a\n", `policy.yaml:3:5: policies: duplicate pattern "a"; put all`},
+		"conflict": {"policies:\n  - pattern: a/*\n  - pattern: '*/b'\n",
+			`policy.yaml:3:5: policies: the patterns "*/b" and "a/*" both match "a/b", and neither is more specific; add a rule for "a/b"`},
 		"type in default": {"default:\n  type: queue\n", `policy.yaml:2:9: default.type: can only be set in a rule; use the pattern "#"`},
 		"no user name":    {"users:\n  - max-bytes: 1GiB\n", `policy.yaml:2:5: users: "" is not a user name`},
 		"user twice":      {"users:\n  - name: a\n  - name: a\n", `policy.yaml:3:5: users: duplicate name "a"`},

@@ -50,7 +50,8 @@ The demo cleans up after itself. It exits with 0 if nothing was lost or duplicat
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if d.messages < 1000 {
-				return cli.Exit(cli.ExitUsage, fmt.Errorf("--messages: %d is too few to kill a leader half-way; use at least 1000", d.messages))
+				return cli.Exit(cli.ExitUsage,
+					fmt.Errorf("--messages: %d is too few to kill a leader half-way; use at least 1000", d.messages))
 			}
 			d.out = cmd.OutOrStdout()
 			return d.run(cmd.Context())

@@ -21,7 +21,8 @@ func (d *demo) report() error {
 	row("lost", t.lost, "accepted but not delivered")
 	row("duplicated", t.duplicated, "")
 	row(limited+" received", d.limitedResult.received, fmt.Sprintf("its limit is %d", limitedMaxMessages))
-	row(limited+" dropped", d.limitedResult.dropped, fmt.Sprintf("as reported to it: %d + %d = %d stored", d.limitedResult.received, d.limitedResult.dropped, stored))
+	row(limited+" dropped", d.limitedResult.dropped,
+		fmt.Sprintf("as reported to it: %d + %d = %d stored", d.limitedResult.received, d.limitedResult.dropped, stored))
 	row("time", time.Since(d.started).Round(100*time.Millisecond), "")
 	if err := w.Flush(); err != nil {
 		return err

@@ -82,7 +82,8 @@ func (d *demo) replay(ctx context.Context) error {
 		return err
 	}
 	elapsed := time.Since(start) - idleTime
-	d.printf("  %d messages, each acknowledged, in %s (%.0f/s)", count, elapsed.Round(10*time.Millisecond), float64(count)/elapsed.Seconds())
+	d.printf("  %d messages, each acknowledged, in %s (%.0f/s)", count, elapsed.Round(10*time.Millisecond),
+		float64(count)/elapsed.Seconds())
 	return nil
 }
 
@@ -129,7 +130,8 @@ type limitedResult struct {
 // showLimit drains the subscription with the small limit.
 func (d *demo) showLimit(ctx context.Context) error {
 	n := d.otherNode()
-	d.printf("Subscribing again as %s, whose limit is %d messages: the oldest were dropped, and it gets a gap report", limited, limitedMaxMessages)
+	d.printf("Subscribing again as %s, whose limit is %d messages: the oldest were dropped, and it gets a gap report", limited,
+		limitedMaxMessages)
 	sub, detach, err := attach(ctx, n, amqpclient.Subscription{Address: address, Durable: limited, Credit: 1000})
 	if err != nil {
 		return err

@@ -63,7 +63,8 @@ func limitsSchema() *huma.Schema {
 	for _, f := range model.LimitFields() {
 		s := &huma.Schema{Type: huma.TypeInteger, Format: "int64", Description: "Limit: " + f.Usage + ". In a request, -1 turns it off."}
 		if f.Unit == model.Millis {
-			s = &huma.Schema{Type: huma.TypeString, Description: "Limit: " + f.Usage + `, such as "36h". In a request, "none" turns it off.`}
+			s = &huma.Schema{Type: huma.TypeString,
+				Description: "Limit: " + f.Usage + `, such as "36h". In a request, "none" turns it off.`}
 		}
 		properties[f.JSONName()] = s
 	}
@@ -86,7 +87,8 @@ func documentOperation(api huma.API, o *huma.Operation, op operation) {
 		o.Tags = []string{strings.Split(o.Path, "/")[2]}
 	}
 	for _, status := range statuses {
-		o.Responses[strconv.Itoa(status)] = &huma.Response{Description: errorDescriptions[status], Content: jsonContent(schemaOf[apiError](api))}
+		o.Responses[strconv.Itoa(status)] = &huma.Response{Description: errorDescriptions[status],
+			Content: jsonContent(schemaOf[apiError](api))}
 	}
 }
 

@@ -29,7 +29,9 @@ func TestG07ConfiguredCaps(t *testing.T) {
 		t.Fatal(err)
 	}
 	subscribe := func(name string) error {
-		_, err := session.NewReceiver(ctx, "orders", &goamqp.ReceiverOptions{Name: name, SourceDurability: goamqp.DurabilityUnsettledState, SourceExpiryPolicy: goamqp.ExpiryPolicyNever})
+		_, err := session.NewReceiver(ctx, "orders",
+			&goamqp.ReceiverOptions{Name: name, SourceDurability: goamqp.DurabilityUnsettledState,
+				SourceExpiryPolicy: goamqp.ExpiryPolicyNever})
 		return err
 	}
 	if err := subscribe("billing"); err != nil {
@@ -37,7 +39,8 @@ func TestG07ConfiguredCaps(t *testing.T) {
 	}
 	wantCapped(t, "a second subscription", subscribe("audit"), "limits.max-subscriptions")
 	var e admin.Error
-	if code := n.call("POST", admin.PathSubscriptions, `{"name": "audit", "address": "orders"}`, &e); code != 429 || e.Condition != string(goamqp.ErrCondResourceLimitExceeded) || !strings.Contains(e.Message, "limits.max-subscriptions") {
+	if code := n.call("POST", admin.PathSubscriptions, `{"name": "audit", "address": "orders"}`, &e); code != 429 ||
+		e.Condition != string(goamqp.ErrCondResourceLimitExceeded) || !strings.Contains(e.Message, "limits.max-subscriptions") {
 		t.Errorf("a second subscription through the API: %d %+v", code, e)
 	}
 	if _, err := session.NewSender(ctx, "orders", nil); err != nil {

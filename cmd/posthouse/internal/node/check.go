@@ -43,7 +43,8 @@ func (n *Node) summary() []string {
 	}
 	data := "data in " + cfg.Data
 	if !cfg.Waypoint {
-		node, data = fmt.Sprintf("node %s of network %s, an interior router without replicas", cfg.Node, cfg.Cluster.ID), "no messages stored; router state in "+cfg.Data
+		node, data = fmt.Sprintf("node %s of network %s, an interior router without replicas", cfg.Node, cfg.Cluster.ID),
+			"no messages stored; router state in "+cfg.Data
 	}
 	if cfg.Edge() {
 		node = fmt.Sprintf("node %s of network %s, an edge router", cfg.Node, cfg.Cluster.ID)

@@ -19,7 +19,8 @@ import (
 
 func (r *testNode) dial(ctx context.Context, container string) *goamqp.Session {
 	r.t.Helper()
-	conn, err := goamqp.Dial(ctx, "amqp://"+r.clientListener.Addr().String(), &goamqp.ConnOptions{ContainerID: container, SASLType: goamqp.SASLTypeAnonymous()})
+	conn, err := goamqp.Dial(ctx, "amqp://"+r.clientListener.Addr().String(),
+		&goamqp.ConnOptions{ContainerID: container, SASLType: goamqp.SASLTypeAnonymous()})
 	if err != nil {
 		r.t.Fatal(err)
 	}
@@ -57,7 +58,8 @@ func TestConnectionOperations(t *testing.T) {
 		}
 		for _, c := range page.Connections {
 			ids = append(ids, c.ID)
-			if c.Node != n.cfg.Node || c.User != router.Anonymous || c.SASL != "ANONYMOUS" || c.TLS != "" || c.Sessions != 1 || c.Links != 2 || c.IdleTimeout != "1m" || c.ClientIdleTimeout != "30s" || c.In.Frames == 0 || c.Out.Bytes == 0 {
+			if c.Node != n.cfg.Node || c.User != router.Anonymous || c.SASL != "ANONYMOUS" || c.TLS != "" || c.Sessions != 1 ||
+				c.Links != 2 || c.IdleTimeout != "1m" || c.ClientIdleTimeout != "30s" || c.In.Frames == 0 || c.Out.Bytes == 0 {
 				t.Errorf("%+v", c)
 			}
 		}
@@ -86,7 +88,8 @@ func TestConnectionOperations(t *testing.T) {
 		t.Errorf("links %q", links)
 	}
 	var some admin.Links
-	if code := n.call("GET", admin.PathLinks+"?address=orders.1&connection="+url.QueryEscape(ids[1]), "", &some); code != 200 || len(some.Links) != 1 || some.Links[0].Connection != ids[1] || some.Links[0].Credit == 0 {
+	if code := n.call("GET", admin.PathLinks+"?address=orders.1&connection="+url.QueryEscape(ids[1]), "", &some); code != 200 ||
+		len(some.Links) != 1 || some.Links[0].Connection != ids[1] || some.Links[0].Credit == 0 {
 		t.Errorf("links of one connection on one address: %d %+v", code, some)
 	}
 	for path, want := range map[string]struct {
@@ -109,7 +112,8 @@ func TestConnectionOperations(t *testing.T) {
 		}
 	}
 	var e admin.Error
-	if code := n.call("DELETE", admin.PathConnections+"/"+ids[0]+"?reason="+strings.Repeat("x", 300), "", &e); code != 400 || !strings.Contains(e.Message, "reason") {
+	if code := n.call("DELETE", admin.PathConnections+"/"+ids[0]+"?reason="+strings.Repeat("x", 300), "", &e); code != 400 ||
+		!strings.Contains(e.Message, "reason") {
 		t.Errorf("a long reason: %d %q", code, e.Message)
 	}
 	var c admin.Connection
@@ -155,7 +159,8 @@ func TestTraceConnection(t *testing.T) {
 	var page admin.Connections
 	n.call("GET", admin.PathConnections, "", &page)
 	id := page.Connections[0].ID
-	req, _ := http.NewRequestWithContext(ctx, "GET", "http://"+n.adminListener.Addr().String()+admin.PathConnections+"/"+id+"/trace?payload=8", nil)
+	req, _ := http.NewRequestWithContext(ctx, "GET",
+		"http://"+n.adminListener.Addr().String()+admin.PathConnections+"/"+id+"/trace?payload=8", nil)
 	resp, err := http.DefaultClient.Do(req)
 	if err != nil || resp.StatusCode != 200 {
 		t.Fatal(err, resp.Status)
@@ -166,7 +171,8 @@ func TestTraceConnection(t *testing.T) {
 		t.Fatal(err)
 	}
 	f := l.next()
-	if f.From != "client" || f.Performative != "transfer" || f.Payload != 12 || f.PayloadHead != "005375a007706179" || !strings.HasPrefix(f.Text, "transfer handle=0 delivery-id=0 ") || !strings.Contains(string(f.Fields), `"delivery-id":0`) {
+	if f.From != "client" || f.Performative != "transfer" || f.Payload != 12 || f.PayloadHead != "005375a007706179" ||
+		!strings.HasPrefix(f.Text, "transfer handle=0 delivery-id=0 ") || !strings.Contains(string(f.Fields), `"delivery-id":0`) {
 		t.Errorf("%+v", f)
 	}
 	if f = l.next(); f.From != "node" || f.Performative != "disposition" || !strings.Contains(f.Text, "state=accepted") {

@@ -30,7 +30,9 @@ func TestLargeDeadLetters(t *testing.T) {
 	if err := sender.Send(ctx, goamqp.NewMessage(body), nil); err != nil {
 		t.Fatal(err)
 	}
-	orders, err := session.NewReceiver(ctx, "orders", &goamqp.ReceiverOptions{Name: "any", SourceExpiryPolicy: goamqp.ExpiryPolicyNever, Properties: map[string]any{amqpclient.PropSubscription: "billing"}})
+	orders, err := session.NewReceiver(ctx, "orders",
+		&goamqp.ReceiverOptions{Name: "any", SourceExpiryPolicy: goamqp.ExpiryPolicyNever,
+			Properties: map[string]any{amqpclient.PropSubscription: "billing"}})
 	if err != nil {
 		t.Fatal(err)
 	}

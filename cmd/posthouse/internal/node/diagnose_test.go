@@ -39,7 +39,8 @@ func TestRequestsWithoutQuorum(t *testing.T) {
 		t.Run("GET "+path, func(t *testing.T) {
 			t.Parallel() // each waits for an election
 			var e admin.Error
-			if code := n.call("GET", admin.PathSubscriptions+path, "", &e); code != 503 || e.Message != "meta has no quorum: no contact with b, c" {
+			if code := n.call("GET", admin.PathSubscriptions+path, "", &e); code != 503 ||
+				e.Message != "meta has no quorum: no contact with b, c" {
 				t.Errorf("%d %+v", code, e)
 			}
 		})

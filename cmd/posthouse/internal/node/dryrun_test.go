@@ -89,7 +89,9 @@ func TestDryRunCountsFailedMessages(t *testing.T) {
 		t.Fatal(err)
 	}
 	session := n.dial(ctx, "")
-	receiver, err := session.NewReceiver(ctx, "orders", &goamqp.ReceiverOptions{Credit: -1, Name: "any", SourceExpiryPolicy: goamqp.ExpiryPolicyNever, Properties: map[string]any{amqpclient.PropSubscription: "billing"}})
+	receiver, err := session.NewReceiver(ctx, "orders",
+		&goamqp.ReceiverOptions{Credit: -1, Name: "any", SourceExpiryPolicy: goamqp.ExpiryPolicyNever,
+			Properties: map[string]any{amqpclient.PropSubscription: "billing"}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -103,17 +105,21 @@ func TestDryRunCountsFailedMessages(t *testing.T) {
 	if err := receiver.ModifyMessage(ctx, m, &goamqp.ModifyMessageOptions{DeliveryFailed: true}); err != nil {
 		t.Fatal(err)
 	}
-	for list := (admin.Messages{}); len(list.Messages) != 1 || list.Messages[0].Failures != 1 || list.Messages[0].State != "waiting"; time.Sleep(5 * time.Millisecond) {
+	for list := (admin.Messages{}); len(list.Messages) != 1 || list.Messages[0].Failures != 1 ||
+		list.Messages[0].State != "waiting"; time.Sleep(5 * time.Millisecond) {
 		if n.call("GET", admin.PathSubscriptions+"/billing/messages", "", &list); ctx.Err() != nil {
 			t.Fatalf("the failure was not recorded: %+v", list)
 		}
 	}
 	var own admin.LimitsPreview
-	if code := n.call("PATCH", admin.PathSubscriptions+"/billing?dry-run=true", `{"limits": {"maxDeliveries": 1}}`, &own); code != 200 || own.Drops["max-deliveries"].Messages != 1 {
+	if code := n.call("PATCH", admin.PathSubscriptions+"/billing?dry-run=true", `{"limits": {"maxDeliveries": 1}}`,
+		&own); code != 200 || own.Drops["max-deliveries"].Messages != 1 {
 		t.Errorf("subscription limit: got %d %+v, want 1 drop", code, own)
 	}
 	var change admin.PolicyChange
-	if code := n.call("PUT", admin.PathPolicy+"?dry-run=true", `{"policies": [{"pattern": "orders", "default-max-deliveries": 1}]}`, &change); code != 200 || len(change.Subscriptions) != 1 || change.Subscriptions[0].Drops != 1 {
+	if code := n.call("PUT", admin.PathPolicy+"?dry-run=true",
+		`{"policies": [{"pattern": "orders", "default-max-deliveries": 1}]}`, &change); code != 200 ||
+		len(change.Subscriptions) != 1 || change.Subscriptions[0].Drops != 1 {
 		t.Errorf("policy limit: got %d %+v, want 1 drop", code, change)
 	}
 }
@@ -121,7 +127,8 @@ func TestDryRunCountsFailedMessages(t *testing.T) {
 // A policy dry run reports the queues that would be orphaned, and where pending dead letters would go.
 func TestDryRunReportsOrphanedQueues(t *testing.T) {
 	t.Parallel()
-	n := start(t, "--policies", "pattern=orders,dead-letter-address=dead", "--policies", "pattern=dead,type=queue,default-max-messages=1,default-overflow=reject,allow-reject=true")
+	n := start(t, "--policies", "pattern=orders,dead-letter-address=dead", "--policies",
+		"pattern=dead,type=queue,default-max-messages=1,default-overflow=reject,allow-reject=true")
 	if code := n.call("POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders"}`, nil); code != 200 {
 		t.Fatal(code)
 	}
@@ -190,7 +197,8 @@ func TestDeletingQueueBacklogRequiresNow(t *testing.T) {
 		}
 		for _, dryRun := range []string{"", "?dry-run=true"} {
 			var e admin.Error
-			if code := n.call("DELETE", jobs+dryRun, "", &e); code != 409 || !strings.Contains(e.Message, "its backlog (1 message) would be lost") {
+			if code := n.call("DELETE", jobs+dryRun, "", &e); code != 409 ||
+				!strings.Contains(e.Message, "its backlog (1 message) would be lost") {
 				t.Errorf("DELETE %s: %d %+v", dryRun, code, e)
 			}
 		}

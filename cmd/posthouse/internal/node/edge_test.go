@@ -13,7 +13,8 @@ import (
 // explains its cached policy.
 func TestEdgeOfPartitionedRouter(t *testing.T) {
 	plant := startUnready(t, "--node", "plant", "--waypoint=false", "--listeners", "address=127.0.0.1:0")
-	van := startUnready(t, "--node", "van", "--waypoint=false", "--connectors", "role=edge,address="+plant.interRouterListeners[0].Addr().String())
+	van := startUnready(t, "--node", "van", "--waypoint=false", "--connectors",
+		"role=edge,address="+plant.interRouterListeners[0].Addr().String())
 	if v := plant.inspect.Node(); len(v.Reasons) == 0 || v.Reasons[0] != "no other node is connected (connectors, listeners)" {
 		t.Errorf("interior router: got %+v", v)
 	}
@@ -23,7 +24,8 @@ func TestEdgeOfPartitionedRouter(t *testing.T) {
 			t.Fatalf("edge: got %+v", v)
 		}
 	}
-	if v.Ready || !v.Partitioned || v.Upstream != "plant" || len(v.Reasons) != 1 || !strings.Contains(v.Reasons[0], "plant is partitioned") {
+	if v.Ready || !v.Partitioned || v.Upstream != "plant" || len(v.Reasons) != 1 ||
+		!strings.Contains(v.Reasons[0], "plant is partitioned") {
 		t.Errorf("edge: got %+v", v)
 	}
 	var e admin.Explanation

@@ -21,7 +21,8 @@ func TestEvents(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), 60*time.Second)
 	defer cancel()
 	session := n.dial(ctx, "monitor")
-	durable := &goamqp.ReceiverOptions{Name: "monitor", SourceDurability: goamqp.DurabilityUnsettledState, SourceExpiryPolicy: goamqp.ExpiryPolicyNever}
+	durable := &goamqp.ReceiverOptions{Name: "monitor", SourceDurability: goamqp.DurabilityUnsettledState,
+		SourceExpiryPolicy: goamqp.ExpiryPolicyNever}
 	var receivers []*goamqp.Receiver
 	for _, o := range []*goamqp.ReceiverOptions{nil, durable} {
 		r, err := session.NewReceiver(ctx, admin.EventsAddress, o)
@@ -40,7 +41,8 @@ func TestEvents(t *testing.T) {
 				}
 				r.AcceptMessage(ctx, m)
 				var e admin.Event
-				if err := json.Unmarshal(m.GetData(), &e); err != nil || m.ApplicationProperties["event"] != e.Event || m.ApplicationProperties["subscription"] != e.Subscription {
+				if err := json.Unmarshal(m.GetData(), &e); err != nil || m.ApplicationProperties["event"] != e.Event ||
+					m.ApplicationProperties["subscription"] != e.Subscription {
 					t.Fatalf("%v: %s %v", err, m.GetData(), m.ApplicationProperties)
 				}
 				if e.Subscription == subscription && e.Event == event {
@@ -52,7 +54,8 @@ func TestEvents(t *testing.T) {
 			}
 		}
 	}
-	if code := n.call("POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders", "limits": {"maxMessages": 10}}`, nil); code != 200 {
+	if code := n.call("POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders", "limits": {"maxMessages": 10}}`,
+		nil); code != 200 {
 		t.Fatalf("create: %d", code)
 	}
 	want("billing", "created", func(e *admin.Event) bool { return e.By == "operator" && e.Address == "orders" })
@@ -76,7 +79,8 @@ func TestEvents(t *testing.T) {
 	want("billing", "removed", func(e *admin.Event) bool { return e.Reason == "removed by an operator" && e.Until != nil })
 
 	var refused *goamqp.Error
-	if _, err := session.NewSender(ctx, admin.EventsAddress, nil); !errors.As(err, &refused) || refused.Condition != goamqp.ErrCondNotAllowed {
+	if _, err := session.NewSender(ctx, admin.EventsAddress, nil); !errors.As(err, &refused) ||
+		refused.Condition != goamqp.ErrCondNotAllowed {
 		t.Errorf("attach a sender to the events address: got %v, want amqp:not-allowed", err)
 	}
 	relay, err := session.NewSender(ctx, "", nil)

@@ -73,13 +73,15 @@ func startUnready(t *testing.T, args ...string) *testNode {
 // testConfig returns the configuration of a small node with free ports and an empty data directory.
 func testConfig(t *testing.T, args ...string) *config.Config {
 	t.Helper()
-	args = append([]string{"--data", t.TempDir(), "--amqp.listen", "127.0.0.1:0", "--admin.listen", "127.0.0.1:0", "--disk.reserve", "1MiB", "--disk.low", "2MiB", "--disk.full", "1MiB"}, args...)
+	args = append([]string{"--data", t.TempDir(), "--amqp.listen", "127.0.0.1:0", "--admin.listen", "127.0.0.1:0",
+		"--disk.reserve", "1MiB", "--disk.low", "2MiB", "--disk.full", "1MiB"}, args...)
 	return load(t, args...)
 }
 
 func startConfig(t *testing.T, cfg *config.Config) *testNode {
 	t.Helper()
-	n, err := Open(context.Background(), cfg, "test", slog.New(slog.DiscardHandler), func(msg string, err error) { panic(fmt.Sprint(msg, ": ", err)) })
+	n, err := Open(context.Background(), cfg, "test", slog.New(slog.DiscardHandler),
+		func(msg string, err error) { panic(fmt.Sprint(msg, ": ", err)) })
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -131,10 +133,12 @@ func TestSubscriptionLifecycle(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--limits.max.max-messages", "5000")
 	var s admin.Subscription
-	if code := n.call("POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders", "limits": {"maxMessages": 500, "maxAge": "2d"}}`, &s); code != 200 {
+	if code := n.call("POST", admin.PathSubscriptions,
+		`{"name": "billing", "address": "orders", "limits": {"maxMessages": 500, "maxAge": "2d"}}`, &s); code != 200 {
 		t.Fatalf("create: %d", code)
 	}
-	if s.Name != "billing" || s.Address != "orders" || s.State != "active" || s.Limits.MaxMessages != 500 || s.Limits.MaxAge() != 48*time.Hour || s.Limits.MaxInFlight != 250 || s.Limits.Overflow != model.OverflowDropOldest {
+	if s.Name != "billing" || s.Address != "orders" || s.State != "active" || s.Limits.MaxMessages != 500 ||
+		s.Limits.MaxAge() != 48*time.Hour || s.Limits.MaxInFlight != 250 || s.Limits.Overflow != model.OverflowDropOldest {
 		t.Errorf("created: %+v", s)
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
@@ -160,20 +164,25 @@ func TestSubscriptionLifecycle(t *testing.T) {
 	if err := p.Close(ctx); err != nil {
 		t.Fatal(err)
 	}
-	if code := n.call("GET", admin.PathSubscriptions+"/billing", "", &s); code != 200 || s.Messages != 500 || s.Dropped != 100 || s.Enqueued != 600 || s.Causes["max-messages"] != 100 || s.Unreported != 100 {
+	if code := n.call("GET", admin.PathSubscriptions+"/billing", "", &s); code != 200 || s.Messages != 500 || s.Dropped != 100 ||
+		s.Enqueued != 600 || s.Causes["max-messages"] != 100 || s.Unreported != 100 {
 		t.Errorf("show: %d %+v", code, s)
 	}
 	var preview admin.LimitsPreview
-	if code := n.call("PATCH", admin.PathSubscriptions+"/billing?owner=anonymous&dry-run=true", `{"limits": {"maxMessages": 50, "expiresAfter": "1ms"}}`, &preview); code != 200 ||
-		preview.Before.MaxMessages != 500 || preview.After.MaxMessages != 50 || preview.After.MaxAge() != 48*time.Hour || !preview.Expires || preview.Drops["max-messages"].Messages != 450 || preview.Drops["max-messages"].Bytes == 0 {
+	if code := n.call("PATCH", admin.PathSubscriptions+"/billing?owner=anonymous&dry-run=true",
+		`{"limits": {"maxMessages": 50, "expiresAfter": "1ms"}}`, &preview); code != 200 ||
+		preview.Before.MaxMessages != 500 || preview.After.MaxMessages != 50 || preview.After.MaxAge() != 48*time.Hour ||
+		!preview.Expires || preview.Drops["max-messages"].Messages != 450 || preview.Drops["max-messages"].Bytes == 0 {
 		t.Errorf("dry run: %d %+v", code, preview)
 	}
 	// A lower limit takes effect at once.
-	if code := n.call("PATCH", admin.PathSubscriptions+"/billing?owner=anonymous", `{"limits": {"maxMessages": 50}}`, &s); code != 200 || s.Limits.MaxMessages != 50 || s.Limits.MaxAge() != 48*time.Hour {
+	if code := n.call("PATCH", admin.PathSubscriptions+"/billing?owner=anonymous", `{"limits": {"maxMessages": 50}}`,
+		&s); code != 200 || s.Limits.MaxMessages != 50 || s.Limits.MaxAge() != 48*time.Hour {
 		t.Errorf("set: %d %+v", code, s)
 	}
 	deadline := time.Now().Add(20 * time.Second)
-	for n.call("GET", admin.PathSubscriptions+"/billing", "", &s); s.Messages != 50; n.call("GET", admin.PathSubscriptions+"/billing", "", &s) {
+	for n.call("GET", admin.PathSubscriptions+"/billing", "", &s); s.Messages != 50; n.call("GET",
+		admin.PathSubscriptions+"/billing", "", &s) {
 		if time.Now().After(deadline) {
 			t.Fatalf("after set: %+v", s)
 		}
@@ -182,7 +191,8 @@ func TestSubscriptionLifecycle(t *testing.T) {
 	if code := n.call("GET", admin.PathSubscriptions, "", &all); code != 200 || len(all) != 1 || all[0].ID != s.ID {
 		t.Errorf("list: %d %+v", code, all)
 	}
-	if code := n.call("DELETE", admin.PathSubscriptions+"/billing", "", &s); code != 200 || s.Name != "billing" || s.DeletedUntil == nil || !s.DeletedUntil.After(time.Now()) {
+	if code := n.call("DELETE", admin.PathSubscriptions+"/billing", "", &s); code != 200 || s.Name != "billing" ||
+		s.DeletedUntil == nil || !s.DeletedUntil.After(time.Now()) {
 		t.Errorf("remove: %d %+v", code, s)
 	}
 	if code := n.call("GET", admin.PathSubscriptions+"/billing", "", &s); code != 404 {
@@ -194,14 +204,16 @@ func TestSubscriptionLifecycle(t *testing.T) {
 func TestDiagnose(t *testing.T) {
 	t.Parallel()
 	n := start(t)
-	if code := n.call("POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders", "limits": {"maxInFlight": 2}}`, nil); code != 200 {
+	if code := n.call("POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders", "limits": {"maxInFlight": 2}}`,
+		nil); code != 200 {
 		t.Fatalf("create: %d", code)
 	}
 	wantReason := func(when, want string, texts ...string) {
 		t.Helper()
 		var d admin.Diagnosis
 		ok := func() bool {
-			return len(d.Reasons) == 1 && d.Reasons[0].Reason == want && !slices.ContainsFunc(texts, func(text string) bool { return !strings.Contains(d.Text, text) })
+			return len(d.Reasons) == 1 && d.Reasons[0].Reason == want &&
+				!slices.ContainsFunc(texts, func(text string) bool { return !strings.Contains(d.Text, text) })
 		}
 		for deadline := time.Now().Add(20 * time.Second); !ok(); time.Sleep(5 * time.Millisecond) {
 			if time.Now().After(deadline) {
@@ -219,7 +231,9 @@ func TestDiagnose(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
 	session := n.dial(ctx, "billing-1")
-	receiver, err := session.NewReceiver(ctx, "orders", &goamqp.ReceiverOptions{Credit: -1, Name: "any", SourceExpiryPolicy: goamqp.ExpiryPolicyNever, Properties: map[string]any{amqpclient.PropSubscription: "billing"}})
+	receiver, err := session.NewReceiver(ctx, "orders",
+		&goamqp.ReceiverOptions{Credit: -1, Name: "any", SourceExpiryPolicy: goamqp.ExpiryPolicyNever,
+			Properties: map[string]any{amqpclient.PropSubscription: "billing"}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -273,38 +287,50 @@ func TestBadRequests(t *testing.T) {
 		status             int
 		want               string
 	}{
-		"no such path":           {"GET", "/v1/queues", "", 404, "no such operation"},
-		"other address":          {"POST", admin.PathSubscriptions, `{"name": "billing", "address": "invoices"}`, 409, "orders"},
-		"other owner":            {"POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders", "owner": "eve"}`, 403, "another user"},
-		"set an address":         {"PATCH", admin.PathSubscriptions + "/billing", `{"address": "invoices"}`, 400, "only limits"},
-		"wrong method":           {"PUT", admin.PathSubscriptions, "", 404, "no such operation"},
-		"bad id":                 {"DELETE", admin.PathSubscriptions + "/billing?id=x&now=true", "", 400, "id: "},
-		"no such name":           {"GET", admin.PathSubscriptions + "/nobody", "", 404, "nobody"},
-		"set no such name":       {"PATCH", admin.PathSubscriptions + "/nobody", `{"limits": {"maxMessages": 5}}`, 404, "nobody"},
-		"drop no such name":      {"DELETE", admin.PathSubscriptions + "/nobody", "", 404, "nobody"},
-		"unknown parameter":      {"DELETE", admin.PathSubscriptions + "/billing/messages?dryrun=true", "", 400, "accepts only owner, id, through, dry-run"},
-		"malformed query":        {"DELETE", admin.PathSubscriptions + "/billing/messages?dry-run=true;x", "", 400, "query string"},
-		"purge through 0":        {"DELETE", admin.PathSubscriptions + "/billing/messages?through=0", "", 400, "through: "},
-		"large body":             {"POST", admin.PathSubscriptions, strings.Repeat(" ", 64<<10+1), 400, "64KiB"},
-		"not JSON":               {"POST", admin.PathSubscriptions, `name=x`, 400, "body"},
-		"unknown field":          {"POST", admin.PathSubscriptions, `{"nmae": "x"}`, 400, "nmae"},
-		"no address":             {"POST", admin.PathSubscriptions, `{"name": "x"}`, 400, "address"},
-		"bad age":                {"POST", admin.PathSubscriptions, `{"name": "x", "address": "a", "limits": {"maxAge": "5"}}`, 400, "maxAge"},
-		"negative":               {"POST", admin.PathSubscriptions, `{"name": "x", "address": "a", "limits": {"maxMessages": -5}}`, 400, "maxMessages"},
-		"bad overflow":           {"POST", admin.PathSubscriptions, `{"name": "x", "address": "a", "limits": {"overflow": "explode"}}`, 400, "overflow"},
-		"above the cap":          {"POST", admin.PathSubscriptions, `{"name": "x", "address": "a", "limits": {"maxMessages": 5001}}`, 400, "5000"},
+		"no such path":  {"GET", "/v1/queues", "", 404, "no such operation"},
+		"other address": {"POST", admin.PathSubscriptions, `{"name": "billing", "address": "invoices"}`, 409, "orders"},
+		"other owner": {"POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders", "owner": "eve"}`,
+			403, "another user"},
+		"set an address":    {"PATCH", admin.PathSubscriptions + "/billing", `{"address": "invoices"}`, 400, "only limits"},
+		"wrong method":      {"PUT", admin.PathSubscriptions, "", 404, "no such operation"},
+		"bad id":            {"DELETE", admin.PathSubscriptions + "/billing?id=x&now=true", "", 400, "id: "},
+		"no such name":      {"GET", admin.PathSubscriptions + "/nobody", "", 404, "nobody"},
+		"set no such name":  {"PATCH", admin.PathSubscriptions + "/nobody", `{"limits": {"maxMessages": 5}}`, 404, "nobody"},
+		"drop no such name": {"DELETE", admin.PathSubscriptions + "/nobody", "", 404, "nobody"},
+		"unknown parameter": {"DELETE", admin.PathSubscriptions + "/billing/messages?dryrun=true", "", 400,
+			"accepts only owner, id, through, dry-run"},
+		"malformed query": {"DELETE", admin.PathSubscriptions + "/billing/messages?dry-run=true;x", "", 400, "query string"},
+		"purge through 0": {"DELETE", admin.PathSubscriptions + "/billing/messages?through=0", "", 400, "through: "},
+		"large body":      {"POST", admin.PathSubscriptions, strings.Repeat(" ", 64<<10+1), 400, "64KiB"},
+		"not JSON":        {"POST", admin.PathSubscriptions, `name=x`, 400, "body"},
+		"unknown field":   {"POST", admin.PathSubscriptions, `{"nmae": "x"}`, 400, "nmae"},
+		"no address":      {"POST", admin.PathSubscriptions, `{"name": "x"}`, 400, "address"},
+		"bad age": {"POST", admin.PathSubscriptions, `{"name": "x", "address": "a", "limits": {"maxAge": "5"}}`,
+			400, "maxAge"},
+		"negative": {"POST", admin.PathSubscriptions,
+			`{"name": "x", "address": "a", "limits": {"maxMessages": -5}}`, 400, "maxMessages"},
+		"bad overflow": {"POST", admin.PathSubscriptions,
+			`{"name": "x", "address": "a", "limits": {"overflow": "explode"}}`, 400, "overflow"},
+		"above the cap": {"POST", admin.PathSubscriptions,
+			`{"name": "x", "address": "a", "limits": {"maxMessages": 5001}}`, 400, "5000"},
 		"peek at a bad position": {"GET", admin.PathSubscriptions + "/billing/messages?at=x", "", 400, "at: "},
 		"peek at no such name":   {"GET", admin.PathSubscriptions + "/nobody/messages", "", 404, "nobody"},
 		"skip position 0":        {"DELETE", admin.PathSubscriptions + "/billing/messages/0", "", 400, "position"},
-		"reject by policy":       {"POST", admin.PathSubscriptions, `{"name": "x", "address": "a", "limits": {"overflow": "reject"}}`, 400, "reject"},
-		"bad dry run":            {"PATCH", admin.PathSubscriptions + "/billing?dry-run=maybe", `{"limits": {"maxMessages": 5}}`, 400, "dry-run"},
-		"dry above the cap":      {"PATCH", admin.PathSubscriptions + "/billing?dry-run=true", `{"limits": {"maxMessages": 5001}}`, 400, "5000"},
-		"dry run of pause":       {"POST", admin.PathSubscriptions + "/billing/pause?dry-run=true", "", 400, "does not support dry-run; nothing was changed"},
-		"dry run of create":      {"POST", admin.PathSubscriptions + "?dry-run", `{"name": "x", "address": "a"}`, 400, "does not support dry-run; nothing was changed"},
-		"dry run of close":       {"DELETE", admin.PathConnections + "/a/1?dry-run=true", "", 400, "does not support dry-run; nothing was changed"},
-		"bad dry run of delete":  {"DELETE", admin.PathSubscriptions + "/billing?dry-run=maybe", "", 400, "dry-run"},
-		"bad dry run of purge":   {"DELETE", admin.PathSubscriptions + "/billing/messages?dry-run=maybe", "", 400, "dry-run"},
-		"resume no such name":    {"POST", admin.PathSubscriptions + "/nobody/resume", "", 404, "nobody"},
+		"reject by policy": {"POST", admin.PathSubscriptions,
+			`{"name": "x", "address": "a", "limits": {"overflow": "reject"}}`, 400, "reject"},
+		"bad dry run": {"PATCH", admin.PathSubscriptions + "/billing?dry-run=maybe", `{"limits": {"maxMessages": 5}}`,
+			400, "dry-run"},
+		"dry above the cap": {"PATCH", admin.PathSubscriptions + "/billing?dry-run=true",
+			`{"limits": {"maxMessages": 5001}}`, 400, "5000"},
+		"dry run of pause": {"POST", admin.PathSubscriptions + "/billing/pause?dry-run=true", "", 400,
+			"does not support dry-run; nothing was changed"},
+		"dry run of create": {"POST", admin.PathSubscriptions + "?dry-run", `{"name": "x", "address": "a"}`, 400,
+			"does not support dry-run; nothing was changed"},
+		"dry run of close": {"DELETE", admin.PathConnections + "/a/1?dry-run=true", "", 400,
+			"does not support dry-run; nothing was changed"},
+		"bad dry run of delete": {"DELETE", admin.PathSubscriptions + "/billing?dry-run=maybe", "", 400, "dry-run"},
+		"bad dry run of purge":  {"DELETE", admin.PathSubscriptions + "/billing/messages?dry-run=maybe", "", 400, "dry-run"},
+		"resume no such name":   {"POST", admin.PathSubscriptions + "/nobody/resume", "", 404, "nobody"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var e admin.Error
@@ -323,11 +349,13 @@ func TestNodeAndClusterStatus(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--node", "solo")
 	var node admin.Node
-	if code := n.call("GET", admin.PathNode, "", &node); code != 200 || node.Name != "solo" || !node.Ready || !node.Formed || node.Partitioned || node.Version != "test" {
+	if code := n.call("GET", admin.PathNode, "", &node); code != 200 || node.Name != "solo" || !node.Ready || !node.Formed ||
+		node.Partitioned || node.Version != "test" {
 		t.Errorf("node: %+v", node)
 	}
 	var c admin.Cluster
-	if code := n.call("GET", admin.PathCluster, "", &c); code != 200 || len(c.Nodes) != 1 || len(c.Groups) != 4 || c.Nodes[0].LeaderCount != 4 || c.Groups[0].Name != "meta" || c.Groups[3].Leader != "solo" {
+	if code := n.call("GET", admin.PathCluster, "", &c); code != 200 || len(c.Nodes) != 1 || len(c.Groups) != 4 ||
+		c.Nodes[0].LeaderCount != 4 || c.Groups[0].Name != "meta" || c.Groups[3].Leader != "solo" {
 		t.Errorf("cluster: %+v", c)
 	}
 }
@@ -338,7 +366,8 @@ func TestPlainNeedsTLS(t *testing.T) {
 	n := start(t, "--users", "name=bob,password=secret")
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
-	conn, err := goamqp.Dial(ctx, "amqp://"+n.clientListener.Addr().String(), &goamqp.ConnOptions{SASLType: goamqp.SASLTypePlain("bob", "secret")})
+	conn, err := goamqp.Dial(ctx, "amqp://"+n.clientListener.Addr().String(),
+		&goamqp.ConnOptions{SASLType: goamqp.SASLTypePlain("bob", "secret")})
 	if err == nil {
 		conn.Close()
 		t.Error("PLAIN is offered without TLS")
@@ -352,7 +381,8 @@ func TestLogin(t *testing.T) {
 	for name, test := range map[string]struct {
 		user, password string
 		want           bool
-	}{"right": {"bob", "secret", true}, "wrong password": {"bob", "sesame", false}, "no such user": {"eve", "secret", false}, "nobody": {"", "", false}} {
+	}{"right": {"bob", "secret", true}, "wrong password": {"bob", "sesame", false}, "no such user": {"eve", "secret",
+		false}, "nobody": {"", "", false}} {
 		t.Run(name, func(t *testing.T) {
 			ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 			defer cancel()
@@ -383,7 +413,9 @@ func TestPortInUse(t *testing.T) {
 
 // The configured rules become the initial policy, and inherit unset limits from the limits section.
 func TestInitialPolicy(t *testing.T) {
-	cfg := load(t, "--policies", "pattern=#,max-messages=10", "--policies", "pattern=orders/#,max-messages=20", "--policies", "pattern=orders/*/eu,allow-reject=true,deduplicate=container,deduplicate-window=1h,deduplicate-messages=7", "--policies", "pattern=orders/new/eu,default-max-age=1d",
+	cfg := load(t, "--policies", "pattern=#,max-messages=10", "--policies", "pattern=orders/#,max-messages=20", "--policies",
+		"pattern=orders/*/eu,allow-reject=true,deduplicate=container,deduplicate-window=1h,deduplicate-messages=7", "--policies",
+		"pattern=orders/new/eu,default-max-age=1d",
 		"--limits.default.max-bytes", "1MiB", "--limits.max.max-messages", "30", "--limits.max.max-age", "none")
 	p := initialPolicy(cfg)
 	for address, want := range map[string]uint64{"orders/new/eu": 30, "orders/x": 20, "x": 10} {
@@ -394,7 +426,8 @@ func TestInitialPolicy(t *testing.T) {
 	if a := p.For("orders/old/eu"); !a.AllowReject || a.Caps.MaxAgeMS != model.Unlimited {
 		t.Errorf("orders/old/eu: %+v", a)
 	}
-	if a := p.For("orders/old/eu"); a.Deduplicate != model.DeduplicateContainer || a.DedupWindow() != (model.DedupWindow{Millis: 3_600_000, Messages: 7}) {
+	if a := p.For("orders/old/eu"); a.Deduplicate != model.DeduplicateContainer ||
+		a.DedupWindow() != (model.DedupWindow{Millis: 3_600_000, Messages: 7}) {
 		t.Errorf("orders/old/eu: %+v", a)
 	}
 	if a := p.For("orders/new/eu"); a.Defaults.MaxAgeMS != 24*3600*1000 || a.Defaults.MaxBytes != 1<<20 {
@@ -409,8 +442,10 @@ func TestInitialPolicy(t *testing.T) {
 func TestDamagedDistinguishesMisconfiguration(t *testing.T) {
 	data := t.TempDir()
 	open := func(args ...string) error {
-		args = append([]string{"--data", data, "--amqp.listen", "127.0.0.1:0", "--admin.listen", "127.0.0.1:0", "--disk.reserve", "1MiB", "--disk.low", "2MiB", "--disk.full", "1MiB"}, args...)
-		n, err := Open(context.Background(), load(t, args...), "test", slog.New(slog.DiscardHandler), func(msg string, err error) { panic(fmt.Sprint(msg, ": ", err)) })
+		args = append([]string{"--data", data, "--amqp.listen", "127.0.0.1:0", "--admin.listen", "127.0.0.1:0", "--disk.reserve",
+			"1MiB", "--disk.low", "2MiB", "--disk.full", "1MiB"}, args...)
+		n, err := Open(context.Background(), load(t, args...), "test", slog.New(slog.DiscardHandler),
+			func(msg string, err error) { panic(fmt.Sprint(msg, ": ", err)) })
 		if err == nil {
 			err = n.Close()
 		}

@@ -16,7 +16,8 @@ func TestG01RouterStateIsInTheDataDirectory(t *testing.T) {
 		if code := n.call(http.MethodPut, admin.PathPolicy, "policies: [{pattern: jobs, type: queue}]\n", nil); code != http.StatusOK {
 			t.Fatalf("apply the policy: status %d", code)
 		}
-		if code := n.call(http.MethodPost, admin.PathSubscriptions, `{"name": "billing", "address": "orders"}`, nil); code != http.StatusOK {
+		if code := n.call(http.MethodPost, admin.PathSubscriptions, `{"name": "billing", "address": "orders"}`,
+			nil); code != http.StatusOK {
 			t.Fatalf("create the subscription: status %d", code)
 		}
 	})

@@ -37,7 +37,8 @@ func TestPolicyOperations(t *testing.T) {
 	}
 
 	var seen admin.PolicyDocument
-	if code := n.call("GET", admin.PathPolicy, "", &seen); code != 200 || seen.Version == "" || len(seen.Rules) != 1 || seen.Rules[0].Caps.MaxMessages != 5000 {
+	if code := n.call("GET", admin.PathPolicy, "", &seen); code != 200 || seen.Version == "" || len(seen.Rules) != 1 ||
+		seen.Rules[0].Caps.MaxMessages != 5000 {
 		t.Fatalf("%d %+v", code, seen)
 	}
 	text := func(version string, maxMessages int) string {
@@ -45,7 +46,8 @@ func TestPolicyOperations(t *testing.T) {
 	}
 	check := func(c *admin.PolicyChange) {
 		t.Helper()
-		if got := fmt.Sprint(c.Differences); !strings.Contains(got, "{orders/# changed [{max-messages 5000 4}]") || !strings.Contains(got, "{orders/audit added [{max-messages  6}]") {
+		if got := fmt.Sprint(c.Differences); !strings.Contains(got, "{orders/# changed [{max-messages 5000 4}]") ||
+			!strings.Contains(got, "{orders/audit added [{max-messages  6}]") {
 			t.Errorf("differences: %s", got)
 		}
 		want := "[{audit anonymous orders/audit [{max-messages 5000 6} {max-in-flight 1000 3}] false 0 } {billing anonymous orders/billing [{max-messages 5000 4} {max-in-flight 1000 2}] false 6 }]"
@@ -57,22 +59,26 @@ func TestPolicyOperations(t *testing.T) {
 		}
 	}
 	var change admin.PolicyChange
-	n.call("PUT", admin.PathPolicy+"?dry-run=true", `{"policies": [{"pattern": "orders/billing", "default-expires-after": "1ms"}]}`, &change)
+	n.call("PUT", admin.PathPolicy+"?dry-run=true",
+		`{"policies": [{"pattern": "orders/billing", "default-expires-after": "1ms"}]}`, &change)
 	if all := change.Subscriptions; len(all) != 2 || !all[0].Expires || all[0].Drops != 10 || all[1].Expires {
 		t.Errorf("idle subscription with expires-after 1ms: got %+v, want it to expire", change.Subscriptions)
 	}
 	change = admin.PolicyChange{}
-	if code := n.call("PUT", admin.PathPolicy+"?dry-run=true", text(seen.Version, 6), &change); code != 200 || !change.DryRun || change.Version != seen.Version {
+	if code := n.call("PUT", admin.PathPolicy+"?dry-run=true", text(seen.Version, 6), &change); code != 200 || !change.DryRun ||
+		change.Version != seen.Version {
 		t.Fatalf("%d %+v", code, change)
 	}
 	check(&change)
 	change = admin.PolicyChange{}
-	if code := n.call("PUT", admin.PathPolicy, text(seen.Version, 6), &change); code != 200 || change.DryRun || change.Version == seen.Version {
+	if code := n.call("PUT", admin.PathPolicy, text(seen.Version, 6), &change); code != 200 || change.DryRun ||
+		change.Version == seen.Version {
 		t.Fatalf("%d %+v", code, change)
 	}
 	check(&change)
 	var refused admin.Error
-	if code := n.call("PUT", admin.PathPolicy, text(seen.Version, 7), &refused); code != 409 || !strings.Contains(refused.Message, change.Version+" is in force, not "+seen.Version) {
+	if code := n.call("PUT", admin.PathPolicy, text(seen.Version, 7), &refused); code != 409 ||
+		!strings.Contains(refused.Message, change.Version+" is in force, not "+seen.Version) {
 		t.Errorf("stale version: got %d %+v, want 409", code, refused)
 	}
 	for deadline := time.Now().Add(30 * time.Second); ; time.Sleep(5 * time.Millisecond) {
@@ -86,10 +92,13 @@ func TestPolicyOperations(t *testing.T) {
 	}
 
 	var e admin.Explanation
-	if code := n.call("GET", admin.PathExplain+"?address=orders/audit", "", &e); code != 200 || e.Rule != "orders/audit" || fmt.Sprint(e.Shadowed) != "[orders/#]" || e.Limits.MaxMessages != 6 {
+	if code := n.call("GET", admin.PathExplain+"?address=orders/audit", "", &e); code != 200 || e.Rule != "orders/audit" ||
+		fmt.Sprint(e.Shadowed) != "[orders/#]" || e.Limits.MaxMessages != 6 {
 		t.Errorf("%d %+v", code, e)
 	}
-	for _, want := range []admin.ExplainedField{{Name: "max-messages", Value: "6", Source: "rule"}, {Name: "max-bytes", Value: "100GiB", Source: "built in"}, {Name: "distribution", Value: "multicast", Source: "built in"}, {Name: "type", Value: "topic", Source: "built in"}} {
+	for _, want := range []admin.ExplainedField{{Name: "max-messages", Value: "6", Source: "rule"},
+		{Name: "max-bytes", Value: "100GiB", Source: "built in"}, {Name: "distribution", Value: "multicast",
+			Source: "built in"}, {Name: "type", Value: "topic", Source: "built in"}} {
 		if !strings.Contains(fmt.Sprint(e.Fields), fmt.Sprint(want)) {
 			t.Errorf("%+v is not in %+v", want, e.Fields)
 		}
@@ -100,12 +109,13 @@ func TestBadPolicyRequests(t *testing.T) {
 	t.Parallel()
 	n := start(t)
 	for name, test := range map[string]struct{ method, path, body, want string }{
-		"unknown key": {"PUT", admin.PathPolicy, "policies:\n  - {pattern: a, max-size: 5}", "body:2:18: policies: unknown field \"max-size\""},
-		"tie":         {"PUT", admin.PathPolicy, `{"policies": [{"pattern": "a/*"}, {"pattern": "*/b"}]}`, "add a rule for \"a/b\""},
-		"nothing":     {"PUT", admin.PathPolicy, "", "it says nothing"},
-		"perhaps":     {"PUT", admin.PathPolicy + "?dry-run=perhaps", "policies: []", "dry-run"},
-		"no address":  {"GET", admin.PathExplain, "", "address is required"},
-		"too large":   {"PUT", admin.PathPolicy, strings.Repeat("#", 8<<20+1), "8MiB"},
+		"unknown key": {"PUT", admin.PathPolicy, "policies:\n  - {pattern: a, max-size: 5}",
+			"body:2:18: policies: unknown field \"max-size\""},
+		"tie":        {"PUT", admin.PathPolicy, `{"policies": [{"pattern": "a/*"}, {"pattern": "*/b"}]}`, "add a rule for \"a/b\""},
+		"nothing":    {"PUT", admin.PathPolicy, "", "it says nothing"},
+		"perhaps":    {"PUT", admin.PathPolicy + "?dry-run=perhaps", "policies: []", "dry-run"},
+		"no address": {"GET", admin.PathExplain, "", "address is required"},
+		"too large":  {"PUT", admin.PathPolicy, strings.Repeat("#", 8<<20+1), "8MiB"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var e admin.Error
@@ -120,20 +130,24 @@ func TestBadPolicyRequests(t *testing.T) {
 func TestUserUsage(t *testing.T) {
 	t.Parallel()
 	n := start(t)
-	if code := n.call("PUT", admin.PathPolicy, `{"policies": [], "users": [{"name": "bob", "max-subscriptions": 4, "max-bytes": "10MiB"}]}`, nil); code != 200 {
+	if code := n.call("PUT", admin.PathPolicy,
+		`{"policies": [], "users": [{"name": "bob", "max-subscriptions": 4, "max-bytes": "10MiB"}]}`, nil); code != 200 {
 		t.Fatal(code)
 	}
-	for _, body := range []string{`{"name": "a", "address": "orders", "owner": "bob", "limits": {"maxBytes": 3145728}}`, `{"name": "b", "address": "orders", "owner": "eve", "limits": {"maxBytes": 1048576}}`} {
+	for _, body := range []string{`{"name": "a", "address": "orders", "owner": "bob", "limits": {"maxBytes": 3145728}}`,
+		`{"name": "b", "address": "orders", "owner": "eve", "limits": {"maxBytes": 1048576}}`} {
 		if code := n.call("POST", admin.PathSubscriptions, body, nil); code != 200 {
 			t.Fatal(code)
 		}
 	}
 	var all []admin.User
-	if code := n.call("GET", admin.PathUsers, "", &all); code != 200 || fmt.Sprint(all) != "[{bob 1 3145728 {4 10485760}} {eve 1 1048576 {0 0}}]" {
+	if code := n.call("GET", admin.PathUsers, "", &all); code != 200 ||
+		fmt.Sprint(all) != "[{bob 1 3145728 {4 10485760}} {eve 1 1048576 {0 0}}]" {
 		t.Errorf("%d %v", code, all)
 	}
 	var text bytes.Buffer
-	if n.call("GET", admin.PathMetrics, "", &text); firstMissing(text.String(), []string{`posthouse_meta_user_cap_used_ratio{cap="max-subscriptions",user="bob"} 0.25`}) != "" {
+	if n.call("GET", admin.PathMetrics, "", &text); firstMissing(text.String(),
+		[]string{`posthouse_meta_user_cap_used_ratio{cap="max-subscriptions",user="bob"} 0.25`}) != "" {
 		t.Error("the usage metric is missing")
 	}
 }

@@ -16,21 +16,24 @@ import (
 func TestRoutersNeedAnAllowedCertificate(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	if _, err := certs.InitAuthority(dir, "test", time.Hour); err != nil {
+	if _, err := certs.InitCA(dir, "test", time.Hour); err != nil {
 		t.Fatal(err)
 	}
 	secure := func(name string, args ...string) []string {
-		if _, err := certs.Issue(dir, certs.Request{Node: name, Hosts: []string{"127.0.0.1"}, Valid: time.Hour}); err != nil {
+		if _, err := certs.Issue(dir, certs.Request{Node: name, Hosts: []string{"127.0.0.1"}, Validity: time.Hour}); err != nil {
 			t.Fatal(err)
 		}
-		return append([]string{"--node", name, "--cluster.tls.ca", filepath.Join(dir, "ca.crt"), "--cluster.tls.cert", filepath.Join(dir, name+".crt"), "--cluster.tls.key", filepath.Join(dir, name+".key")}, args...)
+		return append([]string{"--node", name, "--cluster.tls.ca", filepath.Join(dir, "ca.crt"), "--cluster.tls.cert",
+			filepath.Join(dir, name+".crt"), "--cluster.tls.key", filepath.Join(dir, name+".key")}, args...)
 	}
-	a := start(t, secure("a", "--cluster.routers", "plant,van-*", "--listeners", "address=127.0.0.1:0", "--listeners", "address=127.0.0.1:0,role=edge")...)
+	a := start(t, secure("a", "--cluster.routers", "plant,van-*", "--listeners", "address=127.0.0.1:0", "--listeners",
+		"address=127.0.0.1:0,role=edge")...)
 	routers, edges := a.interRouterListeners[0].Addr().String(), a.edgeListeners[0].Addr().String()
 	start(t, secure("plant", "--waypoint=false", "--connectors", "address="+routers)...)
 	start(t, secure("van-1", "--waypoint=false", "--connectors", "address="+edges+",role=edge")...)
 	var network admin.Network
-	if a.call(http.MethodGet, admin.PathNetwork, "", &network); len(network.Nodes) != 2 || !slices.Equal(network.Nodes[0].Edges, []string{"van-1"}) {
+	if a.call(http.MethodGet, admin.PathNetwork, "", &network); len(network.Nodes) != 2 ||
+		!slices.Equal(network.Nodes[0].Edges, []string{"van-1"}) {
 		t.Errorf("got the nodes %+v, want 2 and the edge van-1", network.Nodes)
 	}
 	secure("eve")
@@ -42,7 +45,8 @@ func TestRoutersNeedAnAllowedCertificate(t *testing.T) {
 				t.Fatal(err)
 			}
 			// With TLS 1.2, the handshake itself fails if the certificate is refused.
-			c, err := tls.Dial("tcp", address, &tls.Config{Certificates: []tls.Certificate{pair}, InsecureSkipVerify: true, MaxVersion: tls.VersionTLS12})
+			c, err := tls.Dial("tcp", address,
+				&tls.Config{Certificates: []tls.Certificate{pair}, InsecureSkipVerify: true, MaxVersion: tls.VersionTLS12})
 			if err == nil {
 				c.Close()
 			}

@@ -79,7 +79,8 @@ func (u *userTable) scram(mechanism, user string) (endpoint.SCRAMKeys, error) {
 	}
 	random := make([]byte, 2*size)
 	rand.Read(random)
-	return endpoint.SCRAMKeys{Salt: u.salt(mechanism, user), Iterations: scramIterations, StoredKey: random[:size], ServerKey: random[size:]}, nil
+	return endpoint.SCRAMKeys{Salt: u.salt(mechanism, user), Iterations: scramIterations, StoredKey: random[:size],
+		ServerKey: random[size:]}, nil
 }
 
 // salt returns a salt that is stable for the life of the process, whether or not the user exists.

@@ -22,7 +22,8 @@ func TestWebSocketPaths(t *testing.T) {
 	adminAddr, dedicated := n.adminListener.Addr().String(), n.webListener.Addr().String()
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
-	for _, url := range []string{"ws://" + adminAddr + admin.PathAMQP, "ws://" + adminAddr, "ws://" + dedicated, "ws://" + dedicated + "/amqp", "ws://" + dedicated + "/any/other"} {
+	for _, url := range []string{"ws://" + adminAddr + admin.PathAMQP, "ws://" + adminAddr, "ws://" + dedicated,
+		"ws://" + dedicated + "/amqp", "ws://" + dedicated + "/any/other"} {
 		ws, _, err := websocket.Dial(ctx, url, &websocket.DialOptions{Subprotocols: []string{"amqp"}})
 		if err != nil {
 			t.Errorf("%s: %v", url, err)
@@ -38,11 +39,13 @@ func TestWebSocketPaths(t *testing.T) {
 		}
 		conn.Close()
 	}
-	if _, resp, err := websocket.Dial(ctx, "ws://"+adminAddr+"/v1/amqp", &websocket.DialOptions{Subprotocols: []string{"amqp"}}); err == nil || resp.StatusCode != http.StatusNotFound {
+	if _, resp, err := websocket.Dial(ctx, "ws://"+adminAddr+"/v1/amqp",
+		&websocket.DialOptions{Subprotocols: []string{"amqp"}}); err == nil || resp.StatusCode != http.StatusNotFound {
 		t.Errorf("another API path: got %v, want 404", resp)
 	}
 	var body bytes.Buffer
-	if status := n.call(http.MethodGet, admin.PathAMQP, "", &body); status != http.StatusUpgradeRequired || !strings.Contains(body.String(), "over WebSocket") {
+	if status := n.call(http.MethodGet, admin.PathAMQP, "", &body); status != http.StatusUpgradeRequired ||
+		!strings.Contains(body.String(), "over WebSocket") {
 		t.Errorf("a plain GET: got %d %s, want 426", status, body.String())
 	}
 	for _, path := range []string{admin.PathNode, admin.PathMetrics, admin.PathReady} {
@@ -61,8 +64,10 @@ func TestWebSocketPaths(t *testing.T) {
 func TestWebSocketOrigins(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--amqp.websocket.origins", "https://app.example.com, *.example.org")
-	for origin, status := range map[string]int{"https://app.example.com": 101, "http://x.example.org": 101, "https://evil.example.com": 403, "http://" + n.adminListener.Addr().String(): 101} {
-		ws, resp, err := websocket.Dial(context.Background(), "ws://"+n.adminListener.Addr().String()+admin.PathAMQP, &websocket.DialOptions{Subprotocols: []string{"amqp"}, HTTPHeader: http.Header{"Origin": {origin}}})
+	for origin, status := range map[string]int{"https://app.example.com": 101, "http://x.example.org": 101,
+		"https://evil.example.com": 403, "http://" + n.adminListener.Addr().String(): 101} {
+		ws, resp, err := websocket.Dial(context.Background(), "ws://"+n.adminListener.Addr().String()+admin.PathAMQP,
+			&websocket.DialOptions{Subprotocols: []string{"amqp"}, HTTPHeader: http.Header{"Origin": {origin}}})
 		if err == nil {
 			ws.CloseNow()
 		}

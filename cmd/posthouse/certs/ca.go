@@ -1,0 +1,167 @@
+package certs
+
+import (
+	"crypto"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net"
+	"os"
+	"path/filepath"
+	"time"
+)
+
+// CAName is the base name of the CA's own files.
+const (
+	CAName    = "ca"
+	suffixCrt = ".crt"
+	suffixKey = ".key"
+)
+
+// InitCA creates a cluster's CA in dir: the public ca.crt and the signing key ca.key. It never overwrites an existing
+// CA, because that would invalidate every certificate that it has issued.
+func InitCA(dir, cluster string, validity time.Duration) (Issued, error) {
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return Issued{}, err
+	}
+	tmpl, err := template(pkix.Name{CommonName: "Posthouse cluster " + cluster}, validity)
+	if err != nil {
+		return Issued{}, err
+	}
+	tmpl.IsCA, tmpl.BasicConstraintsValid, tmpl.MaxPathLenZero = true, true, true
+	tmpl.KeyUsage = x509.KeyUsageCertSign | x509.KeyUsageCRLSign
+	issued, err := write(dir, CAName, tmpl, nil, false)
+	if errors.Is(err, fs.ErrExist) {
+		return Issued{}, fmt.Errorf("%s already has a CA, which was left unchanged: %w", dir, err)
+	}
+	return issued, err
+}
+
+// Request describes a certificate to issue. Exactly one of Node and User must be set. Hosts lists the DNS names and IP
+// addresses by which clients reach the node.
+type Request struct {
+	Node, User string
+	Hosts      []string
+	Validity   time.Duration
+	Overwrite  bool
+}
+
+// Issued holds the paths of a new certificate and its key.
+type Issued struct {
+	Cert, Key string
+	Expires   time.Time
+}
+
+// Issue creates a certificate that is signed by the CA in dir, and writes it there. It expires no later than the CA.
+func Issue(dir string, r Request) (Issued, error) {
+	name := r.Node + r.User
+	switch {
+	case (r.Node == "") == (r.User == ""):
+		return Issued{}, errors.New("specify either a node or a user")
+	case name == CAName:
+		return Issued{}, fmt.Errorf("the name %q is reserved for the CA's files in %s", name, dir)
+	case name != filepath.Base(name) || name == "." || name == "..":
+		return Issued{}, fmt.Errorf("%q is not a valid file name", name)
+	case r.User != "" && len(r.Hosts) > 0:
+		return Issued{}, errors.New("only a node's certificate can have hosts")
+	}
+	ca, err := tls.LoadX509KeyPair(filepath.Join(dir, CAName+suffixCrt), filepath.Join(dir, CAName+suffixKey))
+	if errors.Is(err, fs.ErrNotExist) {
+		return Issued{}, fmt.Errorf("%w; create a CA with `posthouse cert init`", err)
+	}
+	if err != nil {
+		return Issued{}, err
+	}
+	tmpl, err := template(pkix.Name{CommonName: name}, r.Validity)
+	if err != nil {
+		return Issued{}, err
+	}
+	tmpl.KeyUsage = x509.KeyUsageDigitalSignature
+	tmpl.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
+	if r.Node != "" {
+		tmpl.ExtKeyUsage = append(tmpl.ExtKeyUsage, x509.ExtKeyUsageServerAuth)
+		tmpl.DNSNames = []string{r.Node}
+		for _, host := range r.Hosts {
+			if ip := net.ParseIP(host); ip != nil {
+				tmpl.IPAddresses = append(tmpl.IPAddresses, ip)
+				if ip.To4() == nil {
+					continue // an IPv6 address is not a valid DNS name
+				}
+			}
+			tmpl.DNSNames = append(tmpl.DNSNames, host) // including IPv4 addresses, because Qpid Proton checks only DNS names
+		}
+	}
+	if last := ca.Leaf.NotAfter; tmpl.NotAfter.After(last) {
+		tmpl.NotAfter = last
+	}
+	issued, err := write(dir, name, tmpl, &ca, r.Overwrite)
+	if errors.Is(err, fs.ErrExist) {
+		return Issued{}, fmt.Errorf("%w; pass --force to replace it", err)
+	}
+	return issued, err
+}
+
+func template(subject pkix.Name, validity time.Duration) (*x509.Certificate, error) {
+	if validity <= 0 {
+		return nil, fmt.Errorf("invalid validity period %v", validity)
+	}
+	now := time.Now()
+	// backdated for clock skew
+	return &x509.Certificate{Subject: subject, NotBefore: now.Add(-5 * time.Minute), NotAfter: now.Add(validity)}, nil
+}
+
+// write generates a key, signs the template with parent (or self-signs if parent is nil), and writes the key and then
+// the certificate. Unless overwrite is set, it writes neither if either exists, because an existing certificate's key
+// may be stored elsewhere.
+func write(dir, name string, tmpl *x509.Certificate, parent *tls.Certificate, overwrite bool) (Issued, error) {
+	issued := Issued{Cert: filepath.Join(dir, name+suffixCrt), Key: filepath.Join(dir, name+suffixKey), Expires: tmpl.NotAfter}
+	for _, file := range []string{issued.Cert, issued.Key} {
+		if _, err := os.Lstat(file); err == nil && !overwrite {
+			return Issued{}, &fs.PathError{Op: "write", Path: file, Err: fs.ErrExist}
+		}
+	}
+	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	if err != nil {
+		return Issued{}, err
+	}
+	issuer, signer := tmpl, crypto.PrivateKey(key)
+	if parent != nil {
+		issuer, signer = parent.Leaf, parent.PrivateKey
+	}
+	cert, err := x509.CreateCertificate(rand.Reader, tmpl, issuer, key.Public(), signer)
+	if err != nil {
+		return Issued{}, err
+	}
+	private, err := x509.MarshalPKCS8PrivateKey(key)
+	if err != nil {
+		return Issued{}, err
+	}
+	if err := writePEM(issued.Key, "PRIVATE KEY", private, 0o600, overwrite); err != nil {
+		return Issued{}, err
+	}
+	return issued, writePEM(issued.Cert, "CERTIFICATE", cert, 0o644, overwrite)
+}
+
+func writePEM(name, kind string, der []byte, mode os.FileMode, overwrite bool) error {
+	content := pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der})
+	if !overwrite {
+		f, err := os.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_EXCL, mode)
+		if err != nil {
+			return err
+		}
+		_, err = f.Write(content)
+		return errors.Join(err, f.Close())
+	}
+	tmp := name + ".tmp" // so that a reloading node never reads a partial file
+	if err := os.WriteFile(tmp, content, mode); err != nil {
+		return err
+	}
+	return os.Rename(tmp, name)
+}
