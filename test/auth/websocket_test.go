@@ -114,7 +114,7 @@ func TestWebSocketListener(t *testing.T) {
 		if err == nil || resp.StatusCode != http.StatusBadRequest {
 			t.Fatalf("subprotocol %q: %v", protocols, err)
 		}
-		if body, _ := io.ReadAll(resp.Body); !strings.Contains(string(body), "ask for amqp") {
+		if body, _ := io.ReadAll(resp.Body); !strings.Contains(string(body), "request amqp") {
 			t.Errorf("subprotocol %q: %s", protocols, body)
 		}
 	}
