@@ -12,8 +12,9 @@ import (
 )
 
 func newConfig() *cobra.Command {
-	c := &cobra.Command{Use: "config", Short: "Check a node's configuration", Example: "  posthouse config check node-a.yaml",
-		RunE: cli.OnlyHelp}
+	c := &cobra.Command{Use: "config", Short: "Check a node's configuration",
+		Example: "  posthouse config check node-a.yaml",
+		RunE:    cli.OnlyHelp}
 	c.AddCommand(&cobra.Command{
 		Use:   "check FILE",
 		Short: "Validate a configuration file and summarize it",

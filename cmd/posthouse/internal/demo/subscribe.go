@@ -130,7 +130,8 @@ type limitedResult struct {
 // showLimit drains the subscription with the small limit.
 func (d *demo) showLimit(ctx context.Context) error {
 	n := d.otherNode()
-	d.printf("Subscribing again as %s, whose limit is %d messages: the oldest were dropped, and it gets a gap report", limited,
+	d.printf("Subscribing again as %s, whose limit is %d messages: the oldest were dropped, and it gets a gap report",
+		limited,
 		limitedMaxMessages)
 	sub, detach, err := attach(ctx, n, amqpclient.Subscription{Address: address, Durable: limited, Credit: 1000})
 	if err != nil {

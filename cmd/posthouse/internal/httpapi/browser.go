@@ -45,7 +45,8 @@ func (g browserGuard) checkHost(r *http.Request) error {
 	if _, err := netip.ParseAddr(host); err == nil || g.hosts[host] || g.hosts["*"] {
 		return nil
 	}
-	return admin.Errorf(admin.ErrForbidden, "host name %.100q is not one of this node's names; use its IP address, or add the name to admin.hosts", host)
+	return admin.Errorf(admin.ErrForbidden,
+		"host name %.100q is not one of this node's names; use its IP address, or add the name to admin.hosts", host)
 }
 
 // checkRequest returns an error if a web page may have sent the API request.

@@ -97,8 +97,9 @@ func (s *Service) localCluster(context.Context, none) (admin.Cluster, error) {
 	}
 	connected := s.router.Connected()
 	for _, m := range members {
-		c.Nodes = append(c.Nodes, admin.Member{Name: m.Name, Raft: m.Raft, Router: m.Router, Connected: connected[m.Name] ||
-			m.Name == s.name})
+		c.Nodes = append(c.Nodes,
+			admin.Member{Name: m.Name, Raft: m.Raft, Router: m.Router, Connected: connected[m.Name] ||
+				m.Name == s.name})
 	}
 	s.cfg.Waypoint.DescribeCluster(&c)
 	return c, nil

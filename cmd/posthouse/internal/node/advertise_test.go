@@ -42,22 +42,27 @@ func TestAdvertisedAddresses(t *testing.T) {
 		listen, advertise string
 		want              map[string]string
 	}{
-		"on one machine": {local, "127.0.0.1:7", "",
+		"on one machine": {local, "127.0.0.1:7",
+			"",
 			map[string]string{"amqp": "127.0.0.1:7", "amqps": "127.0.0.1:7", "amqpws": "127.0.0.1:7"}},
 		"loopback, several machines": {distributed, "127.0.0.1:7", "", map[string]string{}},
-		"several machines": {distributed, "10.0.0.1:7", "",
+		"several machines": {distributed, "10.0.0.1:7",
+			"",
 			map[string]string{"amqp": "10.0.0.1:7", "amqps": "10.0.0.1:7", "amqpws": "10.0.0.1:7"}},
 		"wildcard": {distributed, "0.0.0.0:7", "", map[string]string{}},
-		"wildcard with advertise": {distributed, "0.0.0.0:7", "a.example.com:9",
+		"wildcard with advertise": {distributed, "0.0.0.0:7",
+			"a.example.com:9",
 			map[string]string{"amqp": "a.example.com:9", "amqps": "a.example.com:7", "amqpws": "a.example.com:7"}},
-		"advertised loopback tunnel": {distributed, "127.0.0.1:7", "127.0.0.1:9",
+		"advertised loopback tunnel": {distributed, "127.0.0.1:7",
+			"127.0.0.1:9",
 			map[string]string{"amqp": "127.0.0.1:9", "amqps": "127.0.0.1:7", "amqpws": "127.0.0.1:7"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			l := &fakeListener{address: net.TCPAddr{Port: 7}}
 			n := &Node{cfg: &config.Config{}, clientListener: l, tlsListener: l, webListener: l}
 			n.cfg.Cluster.Nodes = x.nodes
-			n.cfg.AMQP.Listen, n.cfg.AMQP.TLS.Listen, n.cfg.AMQP.WebSocket.Listen, n.cfg.AMQP.Advertise = x.listen, x.listen,
+			n.cfg.AMQP.Listen, n.cfg.AMQP.TLS.Listen, n.cfg.AMQP.WebSocket.Listen, n.cfg.AMQP.Advertise = x.listen,
+				x.listen,
 				x.listen, x.advertise
 			if got := n.advertisedAddresses(); !maps.Equal(got, x.want) {
 				t.Errorf("got %v, want %v", got, x.want)

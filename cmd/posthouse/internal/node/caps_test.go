@@ -30,7 +30,8 @@ func TestG07ConfiguredCaps(t *testing.T) {
 	}
 	subscribe := func(name string) error {
 		_, err := session.NewReceiver(ctx, "orders",
-			&goamqp.ReceiverOptions{Name: name, SourceDurability: goamqp.DurabilityUnsettledState,
+			&goamqp.ReceiverOptions{Name: name,
+				SourceDurability:   goamqp.DurabilityUnsettledState,
 				SourceExpiryPolicy: goamqp.ExpiryPolicyNever})
 		return err
 	}

@@ -19,7 +19,8 @@ import (
 
 func (r *testNode) dial(ctx context.Context, container string) *goamqp.Session {
 	r.t.Helper()
-	conn, err := goamqp.Dial(ctx, "amqp://"+r.clientListener.Addr().String(),
+	conn, err := goamqp.Dial(ctx,
+		"amqp://"+r.clientListener.Addr().String(),
 		&goamqp.ConnOptions{ContainerID: container, SASLType: goamqp.SASLTypeAnonymous()})
 	if err != nil {
 		r.t.Fatal(err)

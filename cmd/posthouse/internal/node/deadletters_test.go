@@ -31,8 +31,9 @@ func TestLargeDeadLetters(t *testing.T) {
 		t.Fatal(err)
 	}
 	orders, err := session.NewReceiver(ctx, "orders",
-		&goamqp.ReceiverOptions{Name: "any", SourceExpiryPolicy: goamqp.ExpiryPolicyNever,
-			Properties: map[string]any{amqpclient.PropSubscription: "billing"}})
+		&goamqp.ReceiverOptions{Name: "any",
+			SourceExpiryPolicy: goamqp.ExpiryPolicyNever,
+			Properties:         map[string]any{amqpclient.PropSubscription: "billing"}})
 	if err != nil {
 		t.Fatal(err)
 	}

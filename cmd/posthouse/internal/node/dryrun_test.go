@@ -165,8 +165,10 @@ func TestDryRunReportsOrphanedQueues(t *testing.T) {
 	}
 	for _, test := range []struct{ name, policy, unkept, waiting string }{
 		{"no queues", `{"policies": []}`, "[{dead 1 messages, 0 receivers}]", "[{billing anonymous orders 2 dead  false}]"},
-		{"another dead-letter address", `{"policies": [{"pattern": "orders", "dead-letter-address": "crypt"}, {"pattern": "crypt", "type": "queue"}, {"pattern": "dead", "type": "queue"}]}`, "[]", "[{billing anonymous orders 2 dead crypt false}]"},
-		{"unchanged", `{"policies": [{"pattern": "orders", "dead-letter-address": "dead"}, {"pattern": "dead", "type": "queue"}]}`, "[]", "[]"},
+		{"another dead-letter address",
+			`{"policies": [{"pattern": "orders", "dead-letter-address": "crypt"}, {"pattern": "crypt", "type": "queue"}, {"pattern": "dead", "type": "queue"}]}`, "[]", "[{billing anonymous orders 2 dead crypt false}]"},
+		{"unchanged", `{"policies": [{"pattern": "orders", "dead-letter-address": "dead"}, {"pattern": "dead", "type": "queue"}]}`,
+			"[]", "[]"},
 	} {
 		var change admin.PolicyChange
 		code := n.call("PUT", admin.PathPolicy+"?dry-run=true", test.policy, &change)

@@ -41,7 +41,8 @@ func TestEvents(t *testing.T) {
 				}
 				r.AcceptMessage(ctx, m)
 				var e admin.Event
-				if err := json.Unmarshal(m.GetData(), &e); err != nil || m.ApplicationProperties["event"] != e.Event ||
+				if err := json.Unmarshal(m.GetData(), &e); err != nil ||
+					m.ApplicationProperties["event"] != e.Event ||
 					m.ApplicationProperties["subscription"] != e.Subscription {
 					t.Fatalf("%v: %s %v", err, m.GetData(), m.ApplicationProperties)
 				}

@@ -83,8 +83,9 @@ func TestKeyMetricsAreServed(t *testing.T) {
 		}
 	}
 	receiver, err := session.NewReceiver(ctx, "orders",
-		&goamqp.ReceiverOptions{Name: "any", SourceExpiryPolicy: goamqp.ExpiryPolicyNever,
-			Properties: map[string]any{"posthouse:subscription": "billing"}})
+		&goamqp.ReceiverOptions{Name: "any",
+			SourceExpiryPolicy: goamqp.ExpiryPolicyNever,
+			Properties:         map[string]any{"posthouse:subscription": "billing"}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -96,22 +97,23 @@ func TestKeyMetricsAreServed(t *testing.T) {
 		t.Fatal(err)
 	}
 	all := []string{
-		// publishes, deliveries, outcomes
+		// Publishes, deliveries and outcomes.
 		"posthouse_router_published_total 6", "posthouse_router_outcomes_total{outcome=\"accepted\"} 5",
 		"posthouse_router_outcomes_total{outcome=\"none\"} 1",
-		"posthouse_router_unrouted_total 1", "posthouse_router_delivered_durable_total ", "posthouse_leader_deliveries_total{",
+		"posthouse_router_unrouted_total 1", "posthouse_router_delivered_durable_total ",
+		"posthouse_leader_deliveries_total{",
 		"posthouse_leader_publishes_total{result=\"stored\"*} 5",
 		"posthouse_leader_outcomes_total{outcome=\"released\"*} 1",
-		// backlog and limits, gaps by cause
+		// Backlogs, limits and drops by cause.
 		"posthouse_leader_subscription_backlog_messages{*owner=\"anonymous\"*subscription=\"billing\"} 2",
 		"posthouse_leader_subscription_limit_messages{*subscription=\"billing\"} 2",
 		"posthouse_leader_subscription_limit_age_seconds{*subscription=\"billing\"} 604800", "posthouse_leader_backlog_bytes{",
 		"posthouse_leader_dropped_total{cause=\"max-messages\"*} 3", "posthouse_meta_gap_messages{cause=\"partitioned\"} 0",
-		// commit and fsync latency
+		// Commit and fsync latency.
 		"posthouse_storage_commit_seconds_count{", "posthouse_storage_fsync_seconds_count{", "posthouse_leader_batch_seconds_count{",
-		// leaders and lag
+		// Leadership and replication lag.
 		"posthouse_raft_leader{group=\"0\"} 1", "posthouse_raft_replica_lag_entries{*node=\"solo\"} 0",
-		// credit stalls, drops by cause
+		// Credit stalls and router drops.
 		"posthouse_router_credit_stalls_total 0", "posthouse_client_credit_stalls_total{reason=\"window\"} 0",
 		"posthouse_router_dropped_total{cause=\"window\"} 0",
 		"posthouse_router_refused_total{what=\"connections\"} 0",

@@ -159,7 +159,8 @@ func (n *Node) openRaft(ctx context.Context, registry prometheus.Registerer, fat
 		Dir: cfg.Data, Cluster: cfg.Cluster.ID, Node: cfg.Node, Logger: n.log.With("part", "storage"), Registerer: registry, Fatal: fatal,
 		Reserve: cfg.Disk.Reserve, WarnSpace: cfg.Disk.Warn, LowSpace: cfg.Disk.Low, FullSpace: cfg.Disk.Full,
 		ScrubInterval: cfg.Disk.Scrub, ScrubRate: cfg.Disk.ScrubRate, OpenFiles: n.descriptors.store,
-		LogMemory: memtableSize(cfg.Memory), StateMemory: memtableSize(cfg.Memory), Cache: blockCacheSize(cfg.Memory),
+		LogMemory: memtableSize(cfg.Memory), StateMemory: memtableSize(cfg.Memory),
+		Cache:      blockCacheSize(cfg.Memory),
 		EntryCache: entryCacheSize(cfg.Memory),
 	})
 	if err != nil {
@@ -180,10 +181,13 @@ func (n *Node) openRaft(ctx context.Context, registry prometheus.Registerer, fat
 func (n *Node) openRouter(registry prometheus.Registerer, incarnation uint64) (err error) {
 	cfg := n.cfg
 	rc := router.Config{
-		Node: cfg.Node, Cluster: cfg.Cluster.ID, Version: n.version, Clients: n.clientListener, SecureClients: n.tlsListener,
-		WebSocketClients: n.web.listener, ClientTLS: n.clientTLS(), ClientAddresses: n.advertisedAddresses(),
-		Nodes: n.routerListener, MoreClients: n.extraClientListeners, MoreNodes: n.interRouterListeners,
-		Edges: n.edgeListeners, DialNode: n.dialNode,
+		Node: cfg.Node, Cluster: cfg.Cluster.ID, Version: n.version, Clients: n.clientListener,
+		SecureClients:    n.tlsListener,
+		WebSocketClients: n.web.listener, ClientTLS: n.clientTLS(),
+		ClientAddresses: n.advertisedAddresses(),
+		Nodes:           n.routerListener, MoreClients: n.extraClientListeners,
+		MoreNodes: n.interRouterListeners,
+		Edges:     n.edgeListeners, DialNode: n.dialNode,
 		MaxFrameSize: uint32(cfg.AMQP.MaxFrameSize), MaxMessageSize: cfg.AMQP.MaxMessageSize, IdleTimeout: cfg.AMQP.IdleTimeout,
 		ChannelMax: uint16(min(cfg.AMQP.MaxSessions, 65536) - 1), HandleMax: uint32(cfg.AMQP.MaxLinks - 1), LinkCredit: cfg.AMQP.LinkCredit,
 		MaxConnections: min(cfg.AMQP.MaxConnections, n.descriptors.clients), Admit: n.sockets.admitAMQP,

@@ -73,14 +73,16 @@ func startUnready(t *testing.T, args ...string) *testNode {
 // testConfig returns the configuration of a small node with free ports and an empty data directory.
 func testConfig(t *testing.T, args ...string) *config.Config {
 	t.Helper()
-	args = append([]string{"--data", t.TempDir(), "--amqp.listen", "127.0.0.1:0", "--admin.listen", "127.0.0.1:0",
+	args = append([]string{"--data", t.TempDir(), "--amqp.listen", "127.0.0.1:0", "--admin.listen",
+		"127.0.0.1:0",
 		"--disk.reserve", "1MiB", "--disk.low", "2MiB", "--disk.full", "1MiB"}, args...)
 	return load(t, args...)
 }
 
 func startConfig(t *testing.T, cfg *config.Config) *testNode {
 	t.Helper()
-	n, err := Open(context.Background(), cfg, "test", slog.New(slog.DiscardHandler),
+	n, err := Open(context.Background(), cfg,
+		"test", slog.New(slog.DiscardHandler),
 		func(msg string, err error) { panic(fmt.Sprint(msg, ": ", err)) })
 	if err != nil {
 		t.Fatal(err)
@@ -164,7 +166,8 @@ func TestSubscriptionLifecycle(t *testing.T) {
 	if err := p.Close(ctx); err != nil {
 		t.Fatal(err)
 	}
-	if code := n.call("GET", admin.PathSubscriptions+"/billing", "", &s); code != 200 || s.Messages != 500 || s.Dropped != 100 ||
+	if code := n.call("GET", admin.PathSubscriptions+"/billing", "", &s); code != 200 ||
+		s.Messages != 500 || s.Dropped != 100 ||
 		s.Enqueued != 600 || s.Causes["max-messages"] != 100 || s.Unreported != 100 {
 		t.Errorf("show: %d %+v", code, s)
 	}
@@ -176,12 +179,14 @@ func TestSubscriptionLifecycle(t *testing.T) {
 		t.Errorf("dry run: %d %+v", code, preview)
 	}
 	// A lower limit takes effect at once.
-	if code := n.call("PATCH", admin.PathSubscriptions+"/billing?owner=anonymous", `{"limits": {"maxMessages": 50}}`,
+	if code := n.call("PATCH", admin.PathSubscriptions+"/billing?owner=anonymous",
+		`{"limits": {"maxMessages": 50}}`,
 		&s); code != 200 || s.Limits.MaxMessages != 50 || s.Limits.MaxAge() != 48*time.Hour {
 		t.Errorf("set: %d %+v", code, s)
 	}
 	deadline := time.Now().Add(20 * time.Second)
-	for n.call("GET", admin.PathSubscriptions+"/billing", "", &s); s.Messages != 50; n.call("GET",
+	for n.call("GET", admin.PathSubscriptions+"/billing",
+		"", &s); s.Messages != 50; n.call("GET",
 		admin.PathSubscriptions+"/billing", "", &s) {
 		if time.Now().After(deadline) {
 			t.Fatalf("after set: %+v", s)
@@ -191,7 +196,8 @@ func TestSubscriptionLifecycle(t *testing.T) {
 	if code := n.call("GET", admin.PathSubscriptions, "", &all); code != 200 || len(all) != 1 || all[0].ID != s.ID {
 		t.Errorf("list: %d %+v", code, all)
 	}
-	if code := n.call("DELETE", admin.PathSubscriptions+"/billing", "", &s); code != 200 || s.Name != "billing" ||
+	if code := n.call("DELETE", admin.PathSubscriptions+"/billing", "", &s); code != 200 ||
+		s.Name != "billing" ||
 		s.DeletedUntil == nil || !s.DeletedUntil.After(time.Now()) {
 		t.Errorf("remove: %d %+v", code, s)
 	}
@@ -232,7 +238,8 @@ func TestDiagnose(t *testing.T) {
 	defer cancel()
 	session := n.dial(ctx, "billing-1")
 	receiver, err := session.NewReceiver(ctx, "orders",
-		&goamqp.ReceiverOptions{Credit: -1, Name: "any", SourceExpiryPolicy: goamqp.ExpiryPolicyNever,
+		&goamqp.ReceiverOptions{Credit: -1,
+			Name: "any", SourceExpiryPolicy: goamqp.ExpiryPolicyNever,
 			Properties: map[string]any{amqpclient.PropSubscription: "billing"}})
 	if err != nil {
 		t.Fatal(err)
@@ -290,14 +297,16 @@ func TestBadRequests(t *testing.T) {
 		"no such path":  {"GET", "/v1/queues", "", 404, "no such operation"},
 		"other address": {"POST", admin.PathSubscriptions, `{"name": "billing", "address": "invoices"}`, 409, "orders"},
 		"other owner": {"POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders", "owner": "eve"}`,
-			403, "another user"},
+			403,
+			"another user"},
 		"set an address":    {"PATCH", admin.PathSubscriptions + "/billing", `{"address": "invoices"}`, 400, "only limits"},
 		"wrong method":      {"PUT", admin.PathSubscriptions, "", 404, "no such operation"},
 		"bad id":            {"DELETE", admin.PathSubscriptions + "/billing?id=x&now=true", "", 400, "id: "},
 		"no such name":      {"GET", admin.PathSubscriptions + "/nobody", "", 404, "nobody"},
 		"set no such name":  {"PATCH", admin.PathSubscriptions + "/nobody", `{"limits": {"maxMessages": 5}}`, 404, "nobody"},
 		"drop no such name": {"DELETE", admin.PathSubscriptions + "/nobody", "", 404, "nobody"},
-		"unknown parameter": {"DELETE", admin.PathSubscriptions + "/billing/messages?dryrun=true", "", 400,
+		"unknown parameter": {"DELETE", admin.PathSubscriptions + "/billing/messages?dryrun=true",
+			"", 400,
 			"accepts only owner, id, through, dry-run"},
 		"malformed query": {"DELETE", admin.PathSubscriptions + "/billing/messages?dry-run=true;x", "", 400, "query string"},
 		"purge through 0": {"DELETE", admin.PathSubscriptions + "/billing/messages?through=0", "", 400, "through: "},
@@ -306,7 +315,8 @@ func TestBadRequests(t *testing.T) {
 		"unknown field":   {"POST", admin.PathSubscriptions, `{"nmae": "x"}`, 400, "nmae"},
 		"no address":      {"POST", admin.PathSubscriptions, `{"name": "x"}`, 400, "address"},
 		"bad age": {"POST", admin.PathSubscriptions, `{"name": "x", "address": "a", "limits": {"maxAge": "5"}}`,
-			400, "maxAge"},
+			400,
+			"maxAge"},
 		"negative": {"POST", admin.PathSubscriptions,
 			`{"name": "x", "address": "a", "limits": {"maxMessages": -5}}`, 400, "maxMessages"},
 		"bad overflow": {"POST", admin.PathSubscriptions,
@@ -318,11 +328,13 @@ func TestBadRequests(t *testing.T) {
 		"skip position 0":        {"DELETE", admin.PathSubscriptions + "/billing/messages/0", "", 400, "position"},
 		"reject by policy": {"POST", admin.PathSubscriptions,
 			`{"name": "x", "address": "a", "limits": {"overflow": "reject"}}`, 400, "reject"},
-		"bad dry run": {"PATCH", admin.PathSubscriptions + "/billing?dry-run=maybe", `{"limits": {"maxMessages": 5}}`,
+		"bad dry run": {"PATCH", admin.PathSubscriptions + "/billing?dry-run=maybe",
+			`{"limits": {"maxMessages": 5}}`,
 			400, "dry-run"},
 		"dry above the cap": {"PATCH", admin.PathSubscriptions + "/billing?dry-run=true",
 			`{"limits": {"maxMessages": 5001}}`, 400, "5000"},
-		"dry run of pause": {"POST", admin.PathSubscriptions + "/billing/pause?dry-run=true", "", 400,
+		"dry run of pause": {"POST", admin.PathSubscriptions + "/billing/pause?dry-run=true",
+			"", 400,
 			"does not support dry-run; nothing was changed"},
 		"dry run of create": {"POST", admin.PathSubscriptions + "?dry-run", `{"name": "x", "address": "a"}`, 400,
 			"does not support dry-run; nothing was changed"},
@@ -349,12 +361,14 @@ func TestNodeAndClusterStatus(t *testing.T) {
 	t.Parallel()
 	n := start(t, "--node", "solo")
 	var node admin.Node
-	if code := n.call("GET", admin.PathNode, "", &node); code != 200 || node.Name != "solo" || !node.Ready || !node.Formed ||
+	if code := n.call("GET", admin.PathNode, "", &node); code != 200 || node.Name != "solo" ||
+		!node.Ready || !node.Formed ||
 		node.Partitioned || node.Version != "test" {
 		t.Errorf("node: %+v", node)
 	}
 	var c admin.Cluster
-	if code := n.call("GET", admin.PathCluster, "", &c); code != 200 || len(c.Nodes) != 1 || len(c.Groups) != 4 ||
+	if code := n.call("GET", admin.PathCluster, "", &c); code != 200 || len(c.Nodes) != 1 ||
+		len(c.Groups) != 4 ||
 		c.Nodes[0].LeaderCount != 4 || c.Groups[0].Name != "meta" || c.Groups[3].Leader != "solo" {
 		t.Errorf("cluster: %+v", c)
 	}
@@ -366,7 +380,8 @@ func TestPlainNeedsTLS(t *testing.T) {
 	n := start(t, "--users", "name=bob,password=secret")
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
-	conn, err := goamqp.Dial(ctx, "amqp://"+n.clientListener.Addr().String(),
+	conn, err := goamqp.Dial(ctx,
+		"amqp://"+n.clientListener.Addr().String(),
 		&goamqp.ConnOptions{SASLType: goamqp.SASLTypePlain("bob", "secret")})
 	if err == nil {
 		conn.Close()
@@ -381,8 +396,9 @@ func TestLogin(t *testing.T) {
 	for name, test := range map[string]struct {
 		user, password string
 		want           bool
-	}{"right": {"bob", "secret", true}, "wrong password": {"bob", "sesame", false}, "no such user": {"eve", "secret",
-		false}, "nobody": {"", "", false}} {
+	}{"right": {"bob", "secret", true}, "wrong password": {"bob", "sesame", false},
+		"no such user": {"eve", "secret",
+			false}, "nobody": {"", "", false}} {
 		t.Run(name, func(t *testing.T) {
 			ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 			defer cancel()
@@ -413,8 +429,10 @@ func TestPortInUse(t *testing.T) {
 
 // The configured rules become the initial policy, and inherit unset limits from the limits section.
 func TestInitialPolicy(t *testing.T) {
-	cfg := load(t, "--policies", "pattern=#,max-messages=10", "--policies", "pattern=orders/#,max-messages=20", "--policies",
-		"pattern=orders/*/eu,allow-reject=true,deduplicate=container,deduplicate-window=1h,deduplicate-messages=7", "--policies",
+	cfg := load(t, "--policies", "pattern=#,max-messages=10", "--policies", "pattern=orders/#,max-messages=20",
+		"--policies",
+		"pattern=orders/*/eu,allow-reject=true,deduplicate=container,deduplicate-window=1h,deduplicate-messages=7",
+		"--policies",
 		"pattern=orders/new/eu,default-max-age=1d",
 		"--limits.default.max-bytes", "1MiB", "--limits.max.max-messages", "30", "--limits.max.max-age", "none")
 	p := initialPolicy(cfg)
@@ -442,9 +460,11 @@ func TestInitialPolicy(t *testing.T) {
 func TestDamagedDistinguishesMisconfiguration(t *testing.T) {
 	data := t.TempDir()
 	open := func(args ...string) error {
-		args = append([]string{"--data", data, "--amqp.listen", "127.0.0.1:0", "--admin.listen", "127.0.0.1:0", "--disk.reserve",
+		args = append([]string{"--data", data, "--amqp.listen", "127.0.0.1:0", "--admin.listen",
+			"127.0.0.1:0", "--disk.reserve",
 			"1MiB", "--disk.low", "2MiB", "--disk.full", "1MiB"}, args...)
-		n, err := Open(context.Background(), load(t, args...), "test", slog.New(slog.DiscardHandler),
+		n, err := Open(context.Background(), load(t, args...),
+			"test", slog.New(slog.DiscardHandler),
 			func(msg string, err error) { panic(fmt.Sprint(msg, ": ", err)) })
 		if err == nil {
 			err = n.Close()

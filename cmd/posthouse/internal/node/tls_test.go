@@ -23,10 +23,12 @@ func TestRoutersNeedAnAllowedCertificate(t *testing.T) {
 		if _, err := certs.Issue(dir, certs.Request{Node: name, Hosts: []string{"127.0.0.1"}, Validity: time.Hour}); err != nil {
 			t.Fatal(err)
 		}
-		return append([]string{"--node", name, "--cluster.tls.ca", filepath.Join(dir, "ca.crt"), "--cluster.tls.cert",
+		return append([]string{"--node", name, "--cluster.tls.ca", filepath.Join(dir, "ca.crt"),
+			"--cluster.tls.cert",
 			filepath.Join(dir, name+".crt"), "--cluster.tls.key", filepath.Join(dir, name+".key")}, args...)
 	}
-	a := start(t, secure("a", "--cluster.routers", "plant,van-*", "--listeners", "address=127.0.0.1:0", "--listeners",
+	a := start(t, secure("a", "--cluster.routers", "plant,van-*", "--listeners", "address=127.0.0.1:0",
+		"--listeners",
 		"address=127.0.0.1:0,role=edge")...)
 	routers, edges := a.interRouterListeners[0].Addr().String(), a.edgeListeners[0].Addr().String()
 	start(t, secure("plant", "--waypoint=false", "--connectors", "address="+routers)...)

@@ -50,12 +50,14 @@ func TestTrafficIsCounted(t *testing.T) {
 		}
 	}
 	now := sample()
-	if now.Connections != 2 || now.Links != 2 || now.In.Messages != 10 || now.Out.Messages != 10 || now.In.Bytes < 10_000 ||
+	if now.Connections != 2 || now.Links != 2 || now.In.Messages != 10 || now.Out.Messages != 10 ||
+		now.In.Bytes < 10_000 ||
 		now.Out.Bytes < 10_000 {
 		t.Errorf("%+v", now)
 	}
-	if len(now.Addresses) != 1 || now.Addresses[0] != (admin.AddressTraffic{Address: "news", Publishers: 1, Subscribers: 1,
-		In: 10, Out: 10}) {
+	if len(now.Addresses) != 1 ||
+		now.Addresses[0] != (admin.AddressTraffic{Address: "news", Publishers: 1, Subscribers: 1,
+			In: 10, Out: 10}) {
 		t.Errorf("addresses %+v", now.Addresses)
 	}
 	conn.Close()

@@ -79,7 +79,8 @@ func (u *userTable) scram(mechanism, user string) (endpoint.SCRAMKeys, error) {
 	}
 	random := make([]byte, 2*size)
 	rand.Read(random)
-	return endpoint.SCRAMKeys{Salt: u.salt(mechanism, user), Iterations: scramIterations, StoredKey: random[:size],
+	return endpoint.SCRAMKeys{Salt: u.salt(mechanism, user), Iterations: scramIterations,
+		StoredKey: random[:size],
 		ServerKey: random[size:]}, nil
 }
 

@@ -22,7 +22,8 @@ func TestWebSocketPaths(t *testing.T) {
 	adminAddr, dedicated := n.adminListener.Addr().String(), n.webListener.Addr().String()
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
-	for _, url := range []string{"ws://" + adminAddr + admin.PathAMQP, "ws://" + adminAddr, "ws://" + dedicated,
+	for _, url := range []string{"ws://" + adminAddr + admin.PathAMQP, "ws://" + adminAddr,
+		"ws://" + dedicated,
 		"ws://" + dedicated + "/amqp", "ws://" + dedicated + "/any/other"} {
 		ws, _, err := websocket.Dial(ctx, url, &websocket.DialOptions{Subprotocols: []string{"amqp"}})
 		if err != nil {
