@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// GapReport tells a subscriber about messages that its subscription has dropped. The count for model.CauseIsolated is an
+// GapReport tells a subscriber about messages that its subscription has dropped. The count for model.CausePartitioned is an
 // upper bound.
 type GapReport struct {
 	model.Gap

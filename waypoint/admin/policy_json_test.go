@@ -7,7 +7,7 @@ import (
 
 func TestPolicyJSON(t *testing.T) {
 	const text = `{"version":"v","default":{"max-messages":5},` +
-		`"addresses":[{"pattern":"7","max-age":"1d","allow-reject":true,"dead-letter-address":"007"}],` +
+		`"policies":[{"pattern":"7","max-age":"1d","allow-reject":true,"dead-letter-address":"007"}],` +
 		`"default-user":{"max-subscriptions":2},"users":[{"name":"true","max-bytes":"1MiB"}]}`
 	var p PolicyDocument
 	if err := json.Unmarshal([]byte(text), &p); err != nil {

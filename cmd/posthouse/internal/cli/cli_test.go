@@ -129,7 +129,11 @@ func TestSnippets(t *testing.T) {
 			if code != 0 {
 				t.Fatal(stderr)
 			}
-			for _, want := range []string{`"orders"`, `"billing"`, "500", "86400000", "10.0.0.1"} {
+			maxAge := "86400000"
+			if language == "jms" {
+				maxAge = "--max-age 1d"
+			}
+			for _, want := range []string{`"orders"`, `"billing"`, "500", maxAge, "10.0.0.1"} {
 				if !strings.Contains(out, want) {
 					t.Errorf("output lacks %s:\n%s", want, out)
 				}

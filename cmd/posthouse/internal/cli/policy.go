@@ -235,8 +235,8 @@ func dropsText(change *admin.PolicyChange) string {
 // policyExample returns the example in the help text. A test checks that it is valid.
 func policyExample() string {
 	return `  default:
- default-max-age: 3d # for subscriptions that request none
- policies:
+    default-max-age: 3d          # for subscriptions that request none
+  policies:
     - pattern: "orders/#"
       max-messages: 1000000      # the maximum that a subscription may request
       allow-reject: true

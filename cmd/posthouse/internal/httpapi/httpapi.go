@@ -5,7 +5,7 @@
 // parsing and the OpenAPI document from the types in package admin.
 //
 // To add an operation, declare its request and its client method in package admin, implement it, add a route, and run
-// the tests here with -update.
+// make docs.
 package httpapi
 
 import (

@@ -112,7 +112,7 @@ func TestBadPolicyRequests(t *testing.T) {
 		"unknown key": {"PUT", admin.PathPolicy, "policies:\n  - {pattern: a, max-size: 5}",
 			"body:2:18: policies: unknown field \"max-size\""},
 		"tie":        {"PUT", admin.PathPolicy, `{"policies": [{"pattern": "a/*"}, {"pattern": "*/b"}]}`, "add a rule for \"a/b\""},
-		"nothing":    {"PUT", admin.PathPolicy, "", "it says nothing"},
+		"nothing":    {"PUT", admin.PathPolicy, "", "the policy is empty"},
 		"perhaps":    {"PUT", admin.PathPolicy + "?dry-run=perhaps", "policies: []", "dry-run"},
 		"no address": {"GET", admin.PathExplain, "", "address is required"},
 		"too large":  {"PUT", admin.PathPolicy, strings.Repeat("#", 8<<20+1), "8MiB"},
