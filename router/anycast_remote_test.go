@@ -12,8 +12,8 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// job receives one message and keeps it.
-func job(t *testing.T, rcv *goamqp.Receiver) *goamqp.Message {
+// receiveJob receives one message and leaves it unsettled.
+func receiveJob(t *testing.T, rcv *goamqp.Receiver) *goamqp.Message {
 	t.Helper()
 	m, err := rcv.Receive(background(t), nil)
 	if err != nil {
@@ -22,7 +22,7 @@ func job(t *testing.T, rcv *goamqp.Receiver) *goamqp.Message {
 	return m
 }
 
-// publishJobs sends without waiting for outcomes.
+// publishJobs publishes jobs numbered from up to to, without waiting for their outcomes.
 func publishJobs(t *testing.T, s *goamqp.Sender, from, to int) (receipts []goamqp.SendReceipt) {
 	t.Helper()
 	for i := from; i < to; i++ {
@@ -35,81 +35,82 @@ func publishJobs(t *testing.T, s *goamqp.Sender, from, to int) (receipts []goamq
 	return receipts
 }
 
-func allAccepted(t *testing.T, receipts []goamqp.SendReceipt) {
+func wantAllAccepted(t *testing.T, receipts []goamqp.SendReceipt) {
 	t.Helper()
 	for i, r := range receipts {
 		if state, err := r.Wait(background(t)); err != nil || !is[*goamqp.StateAccepted](state) {
-			t.Fatalf("%d is answered %T, %v", i, state, err)
+			t.Fatalf("message %d: got %T, %v, want accepted", i, state, err)
 		}
 	}
 }
 
-// No job waits for a consumer that is busy, or gives no credit, at one node, while one at another has nothing to do.
+// A job does not wait for a busy or creditless consumer on one node while a consumer on another node is idle.
 func TestNoJobWaitsAtABusyNode(t *testing.T) {
 	for name, d := range map[string]store.Distribution{"closest": store.Closest, "balanced": store.Balanced} {
-		for _, idle := range []int{0, 2} { // the publisher's own node, and another
+		for _, idle := range []int{0, 2} { // the publisher's node, then a remote node
 			t.Run(fmt.Sprint(name, " ", idle), func(t *testing.T) {
-				routers := start(t, distributes(d), distributes(d), distributes(d))
+				routers := start(t, withJobs(d), withJobs(d), withJobs(d))
 				busy := receiver(t, routers[1], "jobs", 1)
 				receiver(t, routers[1], "jobs", -1)
 				reaches(t, routers[0], "jobs", 1)
 				s := sender(t, routers[0], "jobs", nil)
 				first := publishJobs(t, s, 0, 1)
-				long := job(t, busy) // until the end of the test
+				long := receiveJob(t, busy) // held until the end of the test
 				rest := publishJobs(t, s, 1, 300)
-				waitingFor(t, routers[0], "jobs", 299)
-				w := work(t, receiver(t, routers[idle], "jobs", 1), 0)
-				allAccepted(t, rest)
-				allAccepted(t, publishJobs(t, s, 300, 320))
+				waitForBacklog(t, routers[0], "jobs", 299)
+				w := startWorker(t, receiver(t, routers[idle], "jobs", 1), 0)
+				wantAllAccepted(t, rest)
+				wantAllAccepted(t, publishJobs(t, s, 300, 320))
 				for i, got := range w.got {
 					if got != fmt.Sprint(i+1) {
-						t.Fatalf("%s came in place of %d", got, i+1)
+						t.Fatalf("got job %s, want %d", got, i+1)
 					}
 				}
 				if err := busy.AcceptMessage(background(t), long); err != nil {
 					t.Fatal(err)
 				}
-				allAccepted(t, first)
+				wantAllAccepted(t, first)
 			})
 		}
 	}
 }
 
-// Who has waited for longest is next, whichever node the message waits at: a publisher at the consumer's node, who always has more, starves nobody.
-func TestTheOldestJobIsNext(t *testing.T) {
-	routers := start(t, distributes(store.Balanced), distributes(store.Balanced), distributes(store.Balanced))
+// The oldest job goes first, on whichever node it waits. A busy publisher on the consumer's node cannot starve the
+// others.
+func TestOldestJobGoesFirst(t *testing.T) {
+	routers := start(t, withJobs(store.Balanced), withJobs(store.Balanced), withJobs(store.Balanced))
 	rcv := receiver(t, routers[1], "jobs", 1)
 	for _, r := range routers {
 		reaches(t, r, "jobs", 1)
 	}
 	near := sender(t, routers[1], "jobs", nil)
 	all := publishJobs(t, near, 1000, 1020)
-	m := job(t, rcv)
+	m := receiveJob(t, rcv)
 	for i, r := range []*Router{routers[0], routers[2]} {
 		all = append(all, publishJobs(t, sender(t, r, "jobs", nil), 10*i, 10*i+10)...)
 	}
 	for came, others := 0, 0; others < 20; came++ {
 		if came == 500 {
-			t.Fatalf("of 20 jobs from other nodes %d came, of this one %d", others, came-others)
+			t.Fatalf("got %d of 20 remote jobs and %d local ones", others, came-others)
 		}
 		all = append(all, publishJobs(t, near, 1020+came, 1021+came)...)
 		if err := rcv.AcceptMessage(background(t), m); err != nil {
 			t.Fatal(err)
 		}
-		if m = job(t, rcv); len(m.GetData()) < 4 {
+		if m = receiveJob(t, rcv); len(m.GetData()) < 4 {
 			others++
 		}
 	}
 	if err := rcv.AcceptMessage(background(t), m); err != nil {
 		t.Fatal(err)
 	}
-	work(t, rcv, 0)
-	allAccepted(t, all)
+	startWorker(t, rcv, 0)
+	wantAllAccepted(t, all)
 }
 
-// A consumer that asks now and then, and wants its credit back at once if there is nothing, gets what waits at another node.
-func TestDrainGetsWhatWaitsElsewhere(t *testing.T) {
-	routers := start(t, distributes(store.Balanced), distributes(store.Balanced))
+// A consumer that polls with drain gets the jobs that wait on another node.
+func TestDrainFetchesRemoteJobs(t *testing.T) {
+	routers := start(t, withJobs(store.Balanced), withJobs(store.Balanced))
 	w := dialRaw(t, routers[1], amqp.RoleReceiver, "jobs", 1000)
 	count := uint32(10)
 	drain := func(credit uint32) {
@@ -121,38 +122,38 @@ func TestDrainGetsWhatWaitsElsewhere(t *testing.T) {
 	count = 0
 	drain(10)
 	if f, _ := next[*amqp.Flow](w); f.DeliveryCount.Value != count || f.LinkCredit.Value != 0 {
-		t.Fatalf("drained: %+v", f)
+		t.Fatalf("flow after drain = %+v, want all credit used", f)
 	}
 	receipts := publishJobs(t, sender(t, routers[0], "jobs", nil), 0, 5)
 	for i := range receipts {
-		waitingFor(t, routers[1], "jobs", 1)
+		waitForBacklog(t, routers[1], "jobs", 1)
 		drain(1)
 		if _, payload := next[*amqp.Transfer](w); !bytes.HasSuffix(payload, fmt.Append(nil, i)) {
-			t.Fatalf("%q came in place of %d", payload, i)
+			t.Fatalf("got %q, want job %d", payload, i)
 		}
 		if f, _ := next[*amqp.Flow](w); f.DeliveryCount.Value != count || f.LinkCredit.Value != 0 {
-			t.Fatalf("after %d: %+v", i, f)
+			t.Fatalf("flow after job %d = %+v, want all credit used", i, f)
 		}
 		w.write(&amqp.Disposition{Role: amqp.RoleReceiver, First: uint32(i), Last: uint32(i), Settled: true, State: amqp.Accepted{}})
 	}
 	drain(1)
 	if f, _ := next[*amqp.Flow](w); f.DeliveryCount.Value != count || f.LinkCredit.Value != 0 {
-		t.Fatalf("with nothing there: %+v", f)
+		t.Fatalf("flow after draining an empty address = %+v, want all credit used", f)
 	}
-	allAccepted(t, receipts)
+	wantAllAccepted(t, receipts)
 }
 
-// waitingFor waits until a node knows of so many messages that wait for its consumers.
-func waitingFor(t *testing.T, r *Router, address string, n int) {
+// waitForBacklog waits until r knows of at least n messages that wait for its consumers.
+func waitForBacklog(t *testing.T, r *Router, address string, n int) {
 	t.Helper()
 	x := anycast.At(r.fwd.Table.Find(address))
-	eventually(t, fmt.Sprint(n, " messages wait"), func() bool { got, _ := x.Backlog(); return got >= n })
+	eventually(t, fmt.Sprint(n, " messages are waiting"), func() bool { got, _ := x.Backlog(); return got >= n })
 }
 
-// Consumers come and go, at any node, and every job is done by one of them.
-func TestJobsOfConsumersThatLeave(t *testing.T) {
-	routers := start(t, distributes(store.Balanced), distributes(store.Balanced), distributes(store.Balanced))
-	stays := work(t, receiver(t, routers[2], "jobs", 1), 0)
+// While consumers attach and detach on any node, each accepted job is processed exactly once.
+func TestJobsSurviveConsumerChurn(t *testing.T) {
+	routers := start(t, withJobs(store.Balanced), withJobs(store.Balanced), withJobs(store.Balanced))
+	stays := startWorker(t, receiver(t, routers[2], "jobs", 1), 0)
 	reaches(t, routers[0], "jobs", 1)
 	s := sender(t, routers[0], "jobs", nil)
 	const all = 600
@@ -184,21 +185,22 @@ func TestJobsOfConsumersThatLeave(t *testing.T) {
 		case is[*goamqp.StateAccepted](state):
 			accepted++
 		case !is[*goamqp.StateReleased](state) && !is[*goamqp.StateModified](state):
-			t.Errorf("%d is answered %T", i, state)
+			t.Errorf("message %d: unexpected outcome %T", i, state)
 		}
 	}
 	if accepted < all-20*5 || accepted != stays.count() {
-		t.Errorf("%d are accepted, and %d were done", accepted, stays.count())
+		t.Errorf("%d jobs were accepted and %d processed", accepted, stays.count())
 	}
-	eventually(t, "nothing is on its way", func() bool {
+	eventually(t, "no job is in flight", func() bool {
 		s := x.TestingState()
 		return s.Lent == 0 && s.Unsettled == 0 && s.Waiting == 0
 	})
 }
 
-// A large message that is still coming in comes back, too, when nobody takes it where it went, and is whole where it goes then.
-func TestALargeJobComesBack(t *testing.T) {
-	routers := start(t, distributes(store.Balanced), distributes(store.Balanced), distributes(store.Balanced))
+// A large message that is still streaming in returns to its origin if no consumer takes it, and reaches the next
+// consumer intact.
+func TestLargeJobReturnsToItsOrigin(t *testing.T) {
+	routers := start(t, withJobs(store.Balanced), withJobs(store.Balanced), withJobs(store.Balanced))
 	receiver(t, routers[1], "jobs", -1)
 	reaches(t, routers[0], "jobs", 1)
 	s := sender(t, routers[0], "jobs", nil)
@@ -206,11 +208,11 @@ func TestALargeJobComesBack(t *testing.T) {
 		body := string(large(20 << 20))
 		sent := make(chan error, 1)
 		go func() { sent <- s.Send(background(t), goamqp.NewMessage([]byte(body)), nil) }()
-		waitingFor(t, routers[1], "jobs", 1)
+		waitForBacklog(t, routers[1], "jobs", 1)
 		rcv := receiver(t, r, "jobs", 1)
-		m := job(t, rcv)
+		m := receiveJob(t, rcv)
 		if text(m) != body {
-			t.Errorf("at %s another message came", r.cfg.Node)
+			t.Errorf("node %s: the body differs from the one sent", r.cfg.Node)
 		}
 		if err := rcv.AcceptMessage(background(t), m); err != nil {
 			t.Fatal(err)
@@ -226,18 +228,18 @@ func TestALargeJobComesBack(t *testing.T) {
 	awaitIdle(t, routers...)
 }
 
-// A consumer that gives no credit is shown with what waits for it at other nodes, until others have had that.
-func TestWhatWaitsElsewhereIsShown(t *testing.T) {
+// The status of a consumer without credit counts the jobs waiting on other nodes, until other consumers take them.
+func TestStatusCountsRemoteBacklog(t *testing.T) {
 	mostlyWaits(t)
-	routers := start(t, distributes(store.Balanced), distributes(store.Balanced))
+	routers := start(t, withJobs(store.Balanced), withJobs(store.Balanced))
 	receiver(t, routers[1], "jobs", -1)
 	reaches(t, routers[0], "jobs", 1)
 	receipts := publishJobs(t, sender(t, routers[0], "jobs", nil), 0, 3)
-	isStalled(t, routers[1], "jobs", "the client gives no credit")
+	wantStallReason(t, routers[1], "jobs", "the client gives no credit")
 	if n := linkOn(t, routers[1], "jobs").Waiting; n == 0 {
-		t.Error("nothing waits for it")
+		t.Error("the consumer's backlog is empty")
 	}
-	work(t, receiver(t, routers[0], "jobs", 1), 0)
-	allAccepted(t, receipts)
-	eventually(t, "nothing waits for it", func() bool { return linkOn(t, routers[1], "jobs").Waiting == 0 })
+	startWorker(t, receiver(t, routers[0], "jobs", 1), 0)
+	wantAllAccepted(t, receipts)
+	eventually(t, "the consumer's backlog is empty", func() bool { return linkOn(t, routers[1], "jobs").Waiting == 0 })
 }

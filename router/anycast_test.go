@@ -20,22 +20,22 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// distributes has the address "jobs" treated so.
-func distributes(d store.Distribution) func(*Config) {
-	return func(c *Config) { c.Store = &fakeStore{distribution: map[string]store.Distribution{"jobs": d}} } // each node has its own
+// withJobs sets the distribution of the address "jobs".
+func withJobs(d store.Distribution) func(*Config) {
+	return func(c *Config) { c.Store = &fakeStore{distribution: map[string]store.Distribution{"jobs": d}} } // one store per node
 }
 
-// works accepts what comes, and tells what it was.
-type works struct {
+// A jobWorker accepts every message it receives and records its body.
+type jobWorker struct {
 	mu   sync.Mutex
 	got  []string
 	stop context.CancelFunc
 	done chan struct{}
 }
 
-func work(t *testing.T, rcv *goamqp.Receiver, each time.Duration) *works {
+func startWorker(t *testing.T, rcv *goamqp.Receiver, each time.Duration) *jobWorker {
 	ctx, cancel := context.WithCancel(context.Background())
-	w := &works{stop: cancel, done: make(chan struct{})}
+	w := &jobWorker{stop: cancel, done: make(chan struct{})}
 	go func() {
 		defer close(w.done)
 		for {
@@ -56,21 +56,21 @@ func work(t *testing.T, rcv *goamqp.Receiver, each time.Duration) *works {
 	return w
 }
 
-func (w *works) count() int {
+func (w *jobWorker) count() int {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return len(w.got)
 }
 
-// Each message goes to one consumer, once, whoever publishes it where; nothing is dropped, though there is little credit.
+// Each message reaches exactly one consumer, from any publisher on any node. Scarce credit causes no drops.
 func TestAnycast(t *testing.T) {
 	for name, d := range map[string]store.Distribution{"closest": store.Closest, "balanced": store.Balanced} {
 		t.Run(name, func(t *testing.T) {
-			routers := start(t, distributes(d), distributes(d), distributes(d))
-			var all []*works
+			routers := start(t, withJobs(d), withJobs(d), withJobs(d))
+			var all []*jobWorker
 			for _, r := range routers[:2] {
 				for range 2 {
-					all = append(all, work(t, receiver(t, r, "jobs", 3), 0))
+					all = append(all, startWorker(t, receiver(t, r, "jobs", 3), 0))
 				}
 			}
 			reaches(t, routers[0], "jobs", 3)
@@ -106,14 +106,14 @@ func TestAnycast(t *testing.T) {
 							if state, err := receipt.Wait(background(t)); err != nil {
 								t.Error(err)
 							} else if _, ok := state.(*goamqp.StateAccepted); !ok {
-								t.Errorf("answered %T", state)
+								t.Errorf("got %T, want accepted", state)
 							}
 						}
 					})
 				}
 			}
 			wg.Wait()
-			eventually(t, "all are done", func() bool {
+			eventually(t, "all jobs are processed", func() bool {
 				n := 0
 				for _, w := range all {
 					n += w.count()
@@ -123,7 +123,7 @@ func TestAnycast(t *testing.T) {
 			seen := map[string]int{}
 			for _, w := range all {
 				if w.count() == 0 {
-					t.Error("one consumer got nothing")
+					t.Error("one consumer received no job")
 				}
 				for _, m := range w.got {
 					seen[m]++
@@ -131,15 +131,15 @@ func TestAnycast(t *testing.T) {
 			}
 			for m, n := range seen {
 				if n != 1 {
-					t.Errorf("%q came %d times", m, n)
+					t.Errorf("%q was delivered %d times, want 1", m, n)
 				}
 			}
 			if len(seen) != 6*each {
-				t.Errorf("%d of %d messages came", len(seen), 6*each)
+				t.Errorf("got %d messages, want %d", len(seen), 6*each)
 			}
 			for _, r := range routers {
 				x := anycast.At(r.fwd.Table.Find("jobs"))
-				eventually(t, "nothing is away", func() bool {
+				eventually(t, "no job is in flight", func() bool {
 					s := x.TestingState()
 					return s.Unsettled == 0 && s.Waiting == 0
 				})
@@ -148,33 +148,33 @@ func TestAnycast(t *testing.T) {
 	}
 }
 
-// A consumer at the publisher's own node comes first, if the policy says so, and the others when there is none.
+// With the closest distribution, remote consumers get messages only if the publisher's node has no consumer.
 func TestClosest(t *testing.T) {
-	routers := start(t, distributes(store.Closest), distributes(store.Closest))
+	routers := start(t, withJobs(store.Closest), withJobs(store.Closest))
 	near := receiver(t, routers[0], "jobs", 100)
 	waitForCredit(t, routers[0], "jobs")
-	open, there := work(t, near, 0), work(t, receiver(t, routers[1], "jobs", 100), 0)
+	local, remote := startWorker(t, near, 0), startWorker(t, receiver(t, routers[1], "jobs", 100), 0)
 	reaches(t, routers[0], "jobs", 2)
 	s := sender(t, routers[0], "jobs", nil)
 	publishAll(t, s, 50, 10)
-	if open.count() != 50 || there.count() != 0 {
-		t.Errorf("%d came here, %d there", open.count(), there.count())
+	if local.count() != 50 || remote.count() != 0 {
+		t.Errorf("got %d local and %d remote deliveries, want 50 and 0", local.count(), remote.count())
 	}
-	open.stop()
+	local.stop()
 	if err := near.Close(background(t)); err != nil {
 		t.Fatal(err)
 	}
 	reaches(t, routers[0], "jobs", 1)
 	publishAll(t, s, 50, 10)
-	if there.count() != 50 {
-		t.Errorf("%d came there", there.count())
+	if remote.count() != 50 {
+		t.Errorf("got %d remote deliveries, want 50", remote.count())
 	}
 }
 
 // A consumer that does not settle its messages gets fewer than one that settles each at once.
 func TestBalanced(t *testing.T) {
 	const jobs = 100
-	routers := start(t, distributes(store.Balanced), distributes(store.Balanced))
+	routers := start(t, withJobs(store.Balanced), withJobs(store.Balanced))
 	slow, fast := receiver(t, routers[0], "jobs", jobs), receiver(t, routers[1], "jobs", jobs)
 	for _, r := range routers {
 		waitForCredit(t, r, "jobs")
@@ -195,7 +195,7 @@ func TestBalanced(t *testing.T) {
 		if err := fast.AcceptMessage(background(t), m); err != nil {
 			t.Fatal(err)
 		}
-		allAccepted(t, receipts)
+		wantAllAccepted(t, receipts)
 	}
 	if settled := jobs - unsettled; unsettled == 0 || settled < 2*unsettled {
 		t.Errorf("the slow consumer got %d jobs, the fast one %d", unsettled, settled)
@@ -208,23 +208,23 @@ func waitForCredit(t *testing.T, r *Router, address string) {
 	eventually(t, "the consumer has credit", func() bool { return linkOn(t, r, address).Credit > 0 })
 }
 
-// While nobody is there publishers have no credit; what waits when the last one leaves is released; and the outcome is the consumer's.
+// Without consumers, publishers have no credit. Messages still waiting when the last consumer detaches are released.
 func TestAnycastWithoutConsumers(t *testing.T) {
-	routers := start(t, distributes(store.Closest), distributes(store.Closest))
+	routers := start(t, withJobs(store.Closest), withJobs(store.Closest))
 	s := sender(t, routers[0], "jobs", nil)
 	short, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 	defer cancel()
 	if _, err := s.SendWithReceipt(short, goamqp.NewMessage([]byte("x")), nil); err == nil || short.Err() == nil {
-		t.Fatalf("with nobody there: %v", err)
+		t.Fatalf("send without consumers = %v, want a timeout", err)
 	}
 	if receipt, err := sender(t, routers[0], "", nil).SendWithReceipt(background(t), to("jobs", "x"), nil); err != nil {
 		t.Fatal(err)
 	} else if state, _ := receipt.Wait(background(t)); fmt.Sprintf("%T", state) != "*encoding.StateReleased" {
-		t.Errorf("a relay is told %T", state)
+		t.Errorf("anonymous relay: got %T, want released", state)
 	}
-	for _, r := range routers { // at the node, and at another
+	for _, r := range routers { // a local consumer, then a remote one
 		rcv := receiver(t, r, "jobs", -1)
-		reaches(t, routers[0], "jobs", 1) // the publisher has credit from before
+		reaches(t, routers[0], "jobs", 1) // the publisher still has its earlier credit
 		if err := rcv.IssueCredit(2); err != nil {
 			t.Fatal(err)
 		}
@@ -249,7 +249,7 @@ func TestAnycastWithoutConsumers(t *testing.T) {
 			}
 			want := [...]string{"*encoding.StateRejected", "*encoding.StateReleased"}[i]
 			if state, err := receipts[i].Wait(background(t)); err != nil || fmt.Sprintf("%T", state) != want {
-				t.Errorf("answered %T, %v, want %s", state, err, want)
+				t.Errorf("got %T, %v, want %s", state, err, want)
 			}
 		}
 		if err := rcv.Close(background(t)); err != nil {
@@ -257,10 +257,10 @@ func TestAnycastWithoutConsumers(t *testing.T) {
 		}
 		for _, receipt := range receipts[2:] {
 			if state, err := receipt.Wait(background(t)); err != nil || fmt.Sprintf("%T", state) != "*encoding.StateReleased" {
-				t.Errorf("what waited is answered %T, %v", state, err)
+				t.Errorf("waiting message: got %T, %v, want released", state, err)
 			}
 		}
-		eventually(t, "no more credit", func() bool {
+		eventually(t, "all credit is withheld", func() bool {
 			all := routers[0].fwd.Testing().Publishers()
 			i := slices.IndexFunc(all, func(p forward.PublisherState) bool { return p.Address == "jobs" })
 			return all[i].Withheld == uint32(routers[0].cfg.LinkCredit)
@@ -268,9 +268,9 @@ func TestAnycastWithoutConsumers(t *testing.T) {
 	}
 }
 
-// What the one consumer says is what the publisher hears, word for word, from any node.
+// The publisher gets the consumer's outcome unchanged, from any node.
 func TestAnycastOutcomes(t *testing.T) {
-	routers := start(t, distributes(store.Balanced), distributes(store.Balanced))
+	routers := start(t, withJobs(store.Balanced), withJobs(store.Balanced))
 	s := sender(t, routers[0], "jobs", nil)
 	for _, r := range routers {
 		rcv := receiver(t, r, "jobs", 10)
@@ -293,11 +293,11 @@ func TestAnycastOutcomes(t *testing.T) {
 			}, &goamqp.StateRejected{Error: &goamqp.Error{Condition: "test:no", Info: info}}},
 		} {
 			receipt := publishJobs(t, s, 0, 1)[0]
-			if err := test.settle(job(t, rcv)); err != nil {
+			if err := test.settle(receiveJob(t, rcv)); err != nil {
 				t.Fatal(err)
 			}
 			if got, err := receipt.Wait(background(t)); err != nil || !reflect.DeepEqual(got, test.want) {
-				t.Errorf("at %s: answered %T %+v, %v, not %+v", r.cfg.Node, got, got, err, test.want)
+				t.Errorf("node %s: got %T %+v, %v, want %+v", r.cfg.Node, got, got, err, test.want)
 			}
 		}
 		if err := rcv.Close(background(t)); err != nil {
@@ -307,18 +307,20 @@ func TestAnycastOutcomes(t *testing.T) {
 	}
 }
 
-// A source whose messages go to one link each moves them, others copy them (3.5.2), whatever the client wished.
-func TestDistributionModeIsTheOneInForce(t *testing.T) {
-	r := start(t, distributes(store.Closest))[0]
+// The attach response reports move for anycast and copy for multicast (AMQP 1.0 §3.5.2), whatever the client
+// requested.
+func TestAttachReportsDistributionMode(t *testing.T) {
+	r := start(t, withJobs(store.Closest))[0]
 	for address, want := range map[string]amqp.Symbol{"jobs": amqp.DistributionMove, "news": amqp.DistributionCopy} {
 		w := dialRaw(t, r, amqp.RoleReceiver, address, 10)
 		if a, _ := next[*amqp.Attach](w); a.Source.DistributionMode != want {
-			t.Errorf("%s: %q", address, a.Source.DistributionMode)
+			t.Errorf("%s: unexpected distribution mode %q", address, a.Source.DistributionMode)
 		}
 	}
 }
 
-// A delivery that is settled without a state has the outcome that the answer to the attach names (3.5.3), and else was accepted. So has one that is lost.
+// A delivery that is lost or settled without a state gets the default outcome from the attach response (AMQP 1.0
+// §3.5.3).
 func TestDefaultOutcome(t *testing.T) {
 	policy := func(c *Config) {
 		c.Store = &fakeStore{distribution: map[string]store.Distribution{"jobs": store.Closest}, endToEnd: true}
@@ -339,7 +341,7 @@ func TestDefaultOutcome(t *testing.T) {
 			} {
 				w := dialRawSource(t, r, amqp.RoleReceiver, &amqp.Source{Address: address, DefaultOutcome: test.def}, 10)
 				if a, _ := next[*amqp.Attach](w); a.Source.DefaultOutcome != test.def {
-					t.Errorf("%s: the answer says %v", name, a.Source.DefaultOutcome)
+					t.Errorf("%s: unexpected default outcome %v in the attach response", name, a.Source.DefaultOutcome)
 				}
 				reaches(t, routers[0], address, 1)
 				receipt := publishJobs(t, sender(t, routers[0], address, nil), 0, 1)[0]
@@ -350,7 +352,7 @@ func TestDefaultOutcome(t *testing.T) {
 					w.nc.Close()
 				}
 				if got, err := receipt.Wait(background(t)); err != nil || !reflect.DeepEqual(got, test.want) {
-					t.Errorf("%s at %s, %s: answered %T %+v, %v", address, r.cfg.Node, name, got, got, err)
+					t.Errorf("%s on node %s, %s: unexpected outcome %T %+v, %v", address, r.cfg.Node, name, got, got, err)
 				}
 				w.nc.Close()
 				reaches(t, routers[0], address, 0)
@@ -359,9 +361,9 @@ func TestDefaultOutcome(t *testing.T) {
 	}
 }
 
-// Nothing of such an address is kept.
-func TestAnycastIsNotKept(t *testing.T) {
-	r := start(t, distributes(store.Balanced))[0]
+// An anycast address refuses durable subscriptions.
+func TestAnycastRefusesDurableSubscriptions(t *testing.T) {
+	r := start(t, withJobs(store.Balanced))[0]
 	_, err := session(t, r).NewReceiver(background(t), "jobs", &goamqp.ReceiverOptions{SourceExpiryPolicy: goamqp.ExpiryPolicyNever, SourceDurability: goamqp.DurabilityUnsettledState})
 	var e *goamqp.Error
 	if !errors.As(err, &e) || e.Condition != goamqp.ErrCondNotAllowed {
@@ -369,11 +371,11 @@ func TestAnycastIsNotKept(t *testing.T) {
 	}
 }
 
-// When the policy changes, addresses that are in use follow it.
+// A policy change applies to addresses that are in use.
 func TestPolicyChanges(t *testing.T) {
 	st := &fakeStore{distribution: map[string]store.Distribution{}}
 	r := start(t, withStore(st))[0]
-	all := []*works{work(t, receiver(t, r, "jobs", 10), 0), work(t, receiver(t, r, "jobs", 10), 0)}
+	all := []*jobWorker{startWorker(t, receiver(t, r, "jobs", 10), 0), startWorker(t, receiver(t, r, "jobs", 10), 0)}
 	reaches(t, r, "jobs", 2)
 	s := sender(t, r, "jobs", nil)
 	total := func() int { return all[0].count() + all[1].count() }
@@ -390,14 +392,14 @@ func TestPolicyChanges(t *testing.T) {
 	}
 }
 
-// While an address's policy changes from one that gives a message to everybody to one that gives it to one, each message is for everybody or for one.
-func TestAPolicyThatChangesToOneOfMany(t *testing.T) {
+// While an address changes from multicast to anycast, each message reaches either all consumers or exactly one.
+func TestPolicyChangeFromMulticastToAnycast(t *testing.T) {
 	stores := []*fakeStore{{}, {}, {}}
 	routers := start(t, withStore(stores[0]), withStore(stores[1]), withStore(stores[2]))
-	var workers []*works
+	var workers []*jobWorker
 	for _, r := range routers[1:] {
 		for range 2 {
-			workers = append(workers, work(t, receiver(t, r, "jobs", 10), 0))
+			workers = append(workers, startWorker(t, receiver(t, r, "jobs", 10), 0))
 		}
 	}
 	reaches(t, routers[0], "jobs", 2)
@@ -417,10 +419,10 @@ func TestAPolicyThatChangesToOneOfMany(t *testing.T) {
 	changes(1)
 	changes(2)
 
-	// The publisher's node has looked whom the message is for, and waits for the ways to them.
+	// The publisher's node has selected the destinations and blocks on the lock that guards their paths.
 	a.Lock()
 	receipts := publishJobs(t, s, 0, 1)
-	eventually(t, "it waits", func() bool {
+	eventually(t, "the multicast blocks", func() bool {
 		stacks := make([]byte, 1<<20)
 		for _, g := range strings.Split(string(stacks[:runtime.Stack(stacks, true)]), "\n\n") {
 			if strings.Contains(g, "RLock") && strings.Contains(g, "(*Delivery).multicast") {
@@ -431,25 +433,25 @@ func TestAPolicyThatChangesToOneOfMany(t *testing.T) {
 	})
 	changes(0)
 	a.Unlock()
-	allAccepted(t, receipts)
-	allAccepted(t, publishJobs(t, s, 1, 11))
+	wantAllAccepted(t, receipts)
+	wantAllAccepted(t, publishJobs(t, s, 1, 11))
 	if n := count(); n != 11 {
-		t.Errorf("consumers have got %d of 11 jobs", n)
+		t.Errorf("consumers received %d jobs, want 11", n)
 	}
 }
 
-// A job that comes to a node which has not heard yet that it is one goes to nobody there, and so to a consumer elsewhere.
-func TestAJobAmongSubscribers(t *testing.T) {
+// A node that still treats an anycast address as multicast does not deliver the job, so a consumer elsewhere gets it.
+func TestJobSkipsNodeWithStalePolicy(t *testing.T) {
 	jobs := map[string]store.Distribution{"jobs": store.Balanced}
 	routers := start(t, withStore(&fakeStore{distribution: jobs}), plain, withStore(&fakeStore{distribution: jobs}))
-	var unaware []*works
+	var unaware []*jobWorker
 	for range 2 {
-		unaware = append(unaware, work(t, receiver(t, routers[1], "jobs", 10), 0))
+		unaware = append(unaware, startWorker(t, receiver(t, routers[1], "jobs", 10), 0))
 	}
-	worker := work(t, receiver(t, routers[2], "jobs", 10), 0)
+	worker := startWorker(t, receiver(t, routers[2], "jobs", 10), 0)
 	reaches(t, routers[0], "jobs", 2)
-	allAccepted(t, publishJobs(t, sender(t, routers[0], "jobs", nil), 0, 10))
+	wantAllAccepted(t, publishJobs(t, sender(t, routers[0], "jobs", nil), 0, 10))
 	if got := worker.count(); got != 10 || unaware[0].count()+unaware[1].count() > 0 {
-		t.Errorf("the worker has got %d of 10, others %d and %d", got, unaware[0].count(), unaware[1].count())
+		t.Errorf("the worker received %d jobs and the subscribers %d and %d, want 10, 0 and 0", got, unaware[0].count(), unaware[1].count())
 	}
 }

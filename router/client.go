@@ -329,7 +329,7 @@ func (h *clientConn) Credit(s *endpoint.Sender) {
 
 // Detached releases the state of a link.
 func (h *clientConn) Detached(l endpoint.Link, d endpoint.Detached) {
-	if _, counted := h.links[l]; counted {
+	if _, elapsed := h.links[l]; elapsed {
 		delete(h.links, l)
 		h.router.limits.links.release()
 	}

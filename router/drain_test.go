@@ -14,20 +14,20 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// Clients leave one after another, evenly, in an order that is not that of their coming, and the last before the time is over; few of them
-// leave sooner.
-func TestGuestsAreShed(t *testing.T) {
+// A drain closes connections at even intervals, in random order, within the drain period. A few connections take less
+// time.
+func TestDrainSpreadsCloses(t *testing.T) {
 	for name, x := range map[string]struct {
-		guests int
+		conns  int
 		within time.Duration
-		last   time.Duration // when the last one is asked
+		last   time.Duration // when the last connection is closed
 	}{
-		"nobody":     {0, time.Hour, 0},
-		"one":        {1, time.Hour, 0},
-		"few":        {11, time.Hour, time.Second},
-		"many":       {1000, 5 * time.Second, 4995 * time.Millisecond},
-		"at once":    {1000, 0, 0},
-		"a few fast": {10, 100 * time.Millisecond, 90 * time.Millisecond},
+		"nobody":                {0, time.Hour, 0},
+		"one":                   {1, time.Hour, 0},
+		"few":                   {11, time.Hour, time.Second},
+		"many":                  {1000, 5 * time.Second, 4995 * time.Millisecond},
+		"at once":               {1000, 0, 0},
+		"few in a short period": {10, 100 * time.Millisecond, 90 * time.Millisecond},
 	} {
 		t.Run(name, func(t *testing.T) {
 			testenv.Synctest(t, func(t *testing.T) {
@@ -36,10 +36,10 @@ func TestGuestsAreShed(t *testing.T) {
 				var mu sync.Mutex
 				var order []int
 				var times []time.Duration
-				for i := range x.guests {
+				for i := range x.conns {
 					ctx, done, ok := g.add(t.Context())
 					if !ok {
-						t.Fatal("a guest is not let in")
+						t.Fatal("add refused a connection")
 					}
 					context.AfterFunc(ctx, func() {
 						mu.Lock()
@@ -50,30 +50,30 @@ func TestGuestsAreShed(t *testing.T) {
 				}
 				g.drain(t.Context(), g.stop(), x.within)
 				synctest.Wait()
-				if len(order) != x.guests || len(g.conns) != 0 {
-					t.Fatalf("%d of %d have left, %d are here", len(order), x.guests, len(g.conns))
+				if len(order) != x.conns || len(g.conns) != 0 {
+					t.Fatalf("%d of %d connections closed, %d remain", len(order), x.conns, len(g.conns))
 				}
-				if counted := time.Since(began); counted != x.last {
-					t.Errorf("the last one was asked after %v, want %v", counted, x.last)
+				if elapsed := time.Since(began); elapsed != x.last {
+					t.Errorf("the last connection closed after %v, want %v", elapsed, x.last)
 				}
-				if x.guests > 100 && slices.IsSorted(order) {
-					t.Error("they leave in the order in which they came")
+				if x.conns > 100 && slices.IsSorted(order) {
+					t.Error("connections closed in the order in which they opened")
 				}
 				for i, at := range times {
-					if want := x.last * time.Duration(i) / time.Duration(max(1, x.guests-1)); at != want {
-						t.Fatalf("%d leaves after %v, want %v", i, at, want)
+					if want := x.last * time.Duration(i) / time.Duration(max(1, x.conns-1)); at != want {
+						t.Fatalf("connection %d closed after %v, want %v", i, at, want)
 					}
 				}
 				if _, _, ok := g.add(t.Context()); ok {
-					t.Error("one is let in while the others leave")
+					t.Error("add accepted a connection during the drain")
 				}
 			})
 		})
 	}
 }
 
-// Who has left by himself takes up no time, and hurry ends the waiting.
-func TestGuestsLeaveByThemselves(t *testing.T) {
+// Connections that close by themselves take no drain time, and skip ends the wait.
+func TestDrainEndsEarly(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
 		g := newDrainer()
 		for range 100 {
@@ -82,8 +82,8 @@ func TestGuestsLeaveByThemselves(t *testing.T) {
 		}
 		began := time.Now()
 		g.drain(t.Context(), g.stop(), time.Hour)
-		if counted := time.Since(began); counted > 1100*time.Millisecond {
-			t.Errorf("it takes %v to see that all have left", counted)
+		if elapsed := time.Since(began); elapsed > 1100*time.Millisecond {
+			t.Errorf("drain took %v, want about 1s", elapsed)
 		}
 	})
 	testenv.Synctest(t, func(t *testing.T) {
@@ -94,14 +94,14 @@ func TestGuestsLeaveByThemselves(t *testing.T) {
 		time.AfterFunc(time.Second, g.skip)
 		began := time.Now()
 		g.drain(t.Context(), g.stop(), time.Hour)
-		if counted := time.Since(began); counted != time.Second {
-			t.Errorf("hurried after a second, it takes %v", counted)
+		if elapsed := time.Since(began); elapsed != time.Second {
+			t.Errorf("skipped drain took %v, want 1s", elapsed)
 		}
-		g.skip() // again
+		g.skip() // a second call is harmless
 	})
 }
 
-// A node that stops tells a client that comes so, and lets those that are there go with amqp:connection:forced, at different times.
+// A stopping node refuses new clients and closes existing connections one at a time, with amqp:connection:forced.
 func TestG12DrainClosesConnectionsGradually(t *testing.T) {
 	mostlyWaits(t)
 	routers := build(t, func(c *Config) { c.Drain = time.Minute })
@@ -126,33 +126,33 @@ func TestG12DrainClosesConnectionsGradually(t *testing.T) {
 		return r.drainer.stopping
 	})
 	late, err := goamqp.Dial(background(t), r.url(), nil)
-	if err == nil { // go-amqp has seen our open, and not yet the close behind it
+	if err == nil { // go-amqp has read our open frame but not yet the close that follows it
 		defer late.Close()
 		_, err = late.NewSession(background(t), nil)
 	}
 	if e := remoteError(err); e == nil || e.Condition != goamqp.ErrCondConnectionForced || !strings.Contains(e.Description, "is stopping") {
-		t.Errorf("a client that comes late is told %v", err)
+		t.Errorf("late client: got %v, want amqp:connection:forced", err)
 	}
 	if n := counter(t, r.metrics.refused.WithLabelValues(refusedStopping)); n != 1 {
-		t.Errorf("%v refusals are counted, not 1", n)
+		t.Errorf("got %v refusals, want 1", n)
 	}
 	var ends []time.Duration
 	for _, conn := range conns {
 		<-conn.Done()
 		ends = append(ends, time.Since(began))
 		if e := remoteError(conn.Err()); e == nil || e.Condition != goamqp.ErrCondConnectionForced {
-			t.Errorf("a client that was here is told %v", conn.Err())
+			t.Errorf("existing client: got %v, want amqp:connection:forced", conn.Err())
 		}
 	}
 	if last := slices.Max(ends); last < 20*maxDrainGap-10*time.Millisecond || last > 10*time.Second {
-		t.Errorf("21 clients leave after %v", ends)
+		t.Errorf("21 clients were closed after %v, want a gradual drain", ends)
 	}
 	if err := <-done; err != nil {
 		t.Error(err)
 	}
 }
 
-// remoteError is what the node said when it closed the connection.
+// remoteError returns the error with which the node closed the connection.
 func remoteError(err error) *goamqp.Error {
 	var e *goamqp.ConnError
 	if errors.As(err, &e) {

@@ -11,17 +11,17 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 )
 
-// Somebody has copied a node, and forgotten to give the copy a name of its own. The first one is heard as before, and the other is told what is wrong.
-func TestTwoNodesOfOneName(t *testing.T) {
+// If a second node uses an existing name, the first keeps working and the second logs the cause.
+func TestDuplicateNodeName(t *testing.T) {
 	mostlyWaits(t)
 	routers := build(t, plain, plain)
 	a, b := routers[0], routers[1]
 	a.peers.Testing().SetDuplicateTimeout(10 * time.Millisecond)
 	run(t, routers)
-	var log logged
-	startTwin(t, b, &log, a)
-	eventually(t, "the other one is told", func() bool {
-		return strings.Contains(log.text(), `another node \"b\" is connected: names must be unique`)
+	var log logBuffer
+	startDuplicate(t, b, &log, a)
+	eventually(t, "the duplicate logs the error", func() bool {
+		return strings.Contains(log.text(), `another node named \"b\" is already connected: names must be unique`)
 	})
 	r := receiver(t, a, "news", 1)
 	reaches(t, b, "news", 1)
@@ -31,26 +31,26 @@ func TestTwoNodesOfOneName(t *testing.T) {
 	receive(t, r)
 }
 
-// What is for a node far away does not go to one nearby that has its name.
-func TestATwinNearbyGetsNothing(t *testing.T) {
+// Traffic for a distant node does not go to a neighbor that has the same name.
+func TestDuplicateNeighborGetsNoTraffic(t *testing.T) {
 	routers, _ := network(t, 3, line(3), plain)
 	a, c := routers[0], routers[2]
-	eventually(t, "c is heard", func() bool { return a.Connected()["c"] })
-	startTwin(t, c, new(logged), a)
-	eventually(t, "the other one is a neighbour", func() bool { return a.peers.Testing().HasTunnel("c") })
+	eventually(t, "c is reachable", func() bool { return a.Connected()["c"] })
+	startDuplicate(t, c, new(logBuffer), a)
+	eventually(t, "the duplicate is a neighbor", func() bool { return a.peers.Testing().HasTunnel("c") })
 	accepted, err := a.peers.Testing().DialTunnel(background(t), "c")
 	if err != nil {
 		t.Fatal(err)
 	}
 	if accepted {
-		t.Error("it is taken for the one that is far away")
+		t.Error("the duplicate accepted a tunnel meant for the distant node")
 	}
 }
 
-// startTwin runs another node with a node's name, which connects to a third, until the test ends.
-func startTwin(t *testing.T, of *Router, log *logged, to *Router) {
+// startDuplicate runs a second node with the name of the router of, connected to the router to, until the test ends.
+func startDuplicate(t *testing.T, of *Router, log *logBuffer, to *Router) {
 	t.Helper()
-	twin, err := New(Config{Node: of.cfg.Node, Cluster: "test", Clients: listen(t), Connectors: []Connector{{to.cfg.Nodes.Addr().String(), 1}}, Logger: slog.New(slog.NewTextHandler(log, nil))})
+	duplicate, err := New(Config{Node: of.cfg.Node, Cluster: "test", Clients: listen(t), Connectors: []Connector{{to.cfg.Nodes.Addr().String(), 1}}, Logger: slog.New(slog.NewTextHandler(log, nil))})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -58,7 +58,7 @@ func startTwin(t *testing.T, of *Router, log *logged, to *Router) {
 	var running sync.WaitGroup
 	t.Cleanup(func() { cancel(); running.Wait() })
 	running.Go(func() {
-		if err := twin.Run(ctx); err != nil {
+		if err := duplicate.Run(ctx); err != nil {
 			t.Error(err)
 		}
 	})

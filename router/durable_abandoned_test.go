@@ -16,14 +16,14 @@ type storedLink struct {
 	router *Router // the one that the client is connected to
 }
 
-// hereAndAtAnEdge runs test with a client of the store's own router, and with a client of an edge. attach changes the
+// onInteriorAndEdge runs test with a client of the store's own router, and with a client of an edge. attach changes the
 // link's attach frame.
-func hereAndAtAnEdge(t *testing.T, attach func(*amqp.Attach), test func(*testing.T, storedLink)) {
-	for _, pos := range []string{"interior", "edge"} {
-		t.Run(pos, func(t *testing.T) {
+func onInteriorAndEdge(t *testing.T, attach func(*amqp.Attach), test func(*testing.T, storedLink)) {
+	for _, role := range []string{"interior", "edge"} {
+		t.Run(role, func(t *testing.T) {
 			st, sub := durableStore()
 			r := start(t, withStore(st))[0]
-			if pos == "edge" {
+			if role == "edge" {
 				r = startEdge(t, "e", newCutter(), r)
 			}
 			test(t, attachStored(t, r, sub, attach))
@@ -89,7 +89,7 @@ func TestG06LinkEndFailsOnlyTheOldestDelivery(t *testing.T) {
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			attach := func(a *amqp.Attach) { a.Source.DefaultOutcome = test.defaultOutcome }
-			hereAndAtAnEdge(t, attach, func(t *testing.T, l storedLink) {
+			onInteriorAndEdge(t, attach, func(t *testing.T, l storedLink) {
 				l.deliver("1", "2")
 				next[*amqp.Transfer](l.rawConn)
 				next[*amqp.Transfer](l.rawConn)

@@ -11,8 +11,9 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// A client that keeps deliveries for too long hears that they have failed, and is answered whatever it says later. What did not get to it has not failed.
-func TestOverdueDeliveriesAreTakenBack(t *testing.T) {
+// Overdue deliveries fail, the client is notified, and its late outcomes are still answered. Unsent deliveries are
+// released.
+func TestOverdueDeliveriesFail(t *testing.T) {
 	for _, mode := range []goamqp.ReceiverSettleMode{goamqp.ReceiverSettleModeFirst, goamqp.ReceiverSettleModeSecond} {
 		t.Run(fmt.Sprint(mode), func(t *testing.T) {
 			st, sub := durableStore()
@@ -33,49 +34,49 @@ func TestOverdueDeliveriesAreTakenBack(t *testing.T) {
 			sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 4}, Payload: payload("without credit")})
 			sub.consumer.Overdue([]store.Handle{{Seq: 1}, {Seq: 2}, {Seq: 4}, {Seq: 5}})
 			if got := sub.get(func() string { return fmt.Sprint(sub.outcomes) }); got != "[4 amqp.Released 1 amqp.Modified 2 amqp.Modified]" {
-				t.Errorf("outcomes %s", got)
+				t.Errorf("unexpected outcomes %s", got)
 			}
 			if mode == goamqp.ReceiverSettleModeFirst {
 				for range late {
 					if state, ok := (<-reported).(*goamqp.StateModified); !ok || !state.DeliveryFailed {
-						t.Errorf("the client is told %v", state)
+						t.Errorf("client got state %v, want modified with delivery-failed", state)
 					}
 				}
 			}
 			for _, m := range late {
 				if err := rcv.AcceptMessage(background(t), m); err != nil {
-					t.Errorf("accept what was taken back: %v", err)
+					t.Errorf("accept an overdue delivery: %v", err)
 				}
 			}
 			accepted := make(chan error, 1)
 			go func() { accepted <- rcv.AcceptMessage(background(t), last) }()
-			eventually(t, "the outcome is told", func() bool {
+			eventually(t, "the store has the outcome", func() bool {
 				return sub.get(func() string { return sub.outcomes[len(sub.outcomes)-1] }) == "3 amqp.Accepted"
 			})
-			sub.consumer.Settled([]store.Handle{{Seq: 3}}) // a timely one is answered by the store
+			sub.consumer.Settled([]store.Handle{{Seq: 3}}) // the store confirms a timely outcome
 			if err := <-accepted; err != nil {
 				t.Errorf("accept: %v", err)
 			}
 			if n := counter(t, r.metrics.overdue); n != 2 {
-				t.Errorf("%v are counted", n)
+				t.Errorf("got %v overdue deliveries, want 2", n)
 			}
 		})
 	}
 }
 
-// durableWire is a client's link on a subscription, frame by frame, with a credit of 10.
-func durableWire(t *testing.T, r *Router, mode amqp.ReceiverSettleMode, window uint32) *rawConn {
+// dialDurable attaches a raw client to a durable subscription, with a credit of 10.
+func dialDurable(t *testing.T, r *Router, mode amqp.ReceiverSettleMode, window uint32) *rawConn {
 	t.Helper()
 	source := &amqp.Source{Address: "a", Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever}
 	return dialRawAttach(t, r, &amqp.Attach{Role: amqp.RoleReceiver, Source: source, Target: &amqp.Target{}, RcvSettleMode: mode}, window)
 }
 
-// Credit for which the session had no window is the client's again when the deliveries are taken back: it has no reason to give any anew.
-func TestCreditOfWhatNeverWentOutIsTold(t *testing.T) {
+// Overdue deliveries that never fit the session window return their credit, since the client has no reason to renew it.
+func TestUnsentOverdueDeliveriesReturnCredit(t *testing.T) {
 	st, sub := durableStore()
-	w := durableWire(t, start(t, withStore(st))[0], amqp.ReceiverFirst, 2)
+	w := dialDurable(t, start(t, withStore(st))[0], amqp.ReceiverFirst, 2)
 	credit := func() string { return sub.get(func() string { return fmt.Sprint(sub.seen, " ", sub.credit) }) }
-	eventually(t, "the store hears of the credit", func() bool { return credit() == "0 10" })
+	eventually(t, "the store has the credit", func() bool { return credit() == "0 10" })
 	var all []store.Handle
 	for i := range uint64(10) {
 		all = append(all, store.Handle{Seq: i + 1})
@@ -85,13 +86,14 @@ func TestCreditOfWhatNeverWentOutIsTold(t *testing.T) {
 	next[*amqp.Transfer](w)
 	sub.consumer.Overdue(all)
 	if got := credit(); got != "10 8" {
-		t.Errorf("the store knows of (deliveries, credit) %s, want 10 8", got)
+		t.Errorf("store has (deliveries, credit) %s, want 10 8", got)
 	}
 }
 
-// Who takes all that it gets and settles nothing makes the node remember no more and more deliveries that were taken back: in mode first they are forgotten at once,
-// in mode second the link ends, sooner while memory is short.
-func TestG07WhatIsTakenBackIsNotKept(t *testing.T) {
+// A client that never settles cannot make the node accumulate overdue deliveries. In settle mode first they are dropped
+// at
+// once. In mode second the link is detached, sooner when memory is low.
+func TestG07OverdueDeliveriesDoNotAccumulate(t *testing.T) {
 	for _, mode := range []amqp.ReceiverSettleMode{amqp.ReceiverFirst, amqp.ReceiverSecond} {
 		t.Run(fmt.Sprint(mode), func(t *testing.T) {
 			st, sub := durableStore()
@@ -99,11 +101,11 @@ func TestG07WhatIsTakenBackIsNotKept(t *testing.T) {
 			most := r.fwd.Budget.Limit() / 16 * 13
 			r.fwd.Budget.Charge(most)
 			t.Cleanup(func() { r.fwd.Budget.Release(most) })
-			eventually(t, "memory is short", r.fwd.Testing().MemoryLow)
-			w := durableWire(t, r, mode, 1<<20)
+			eventually(t, "memory is low", r.fwd.Testing().MemoryLow)
+			w := dialDurable(t, r, mode, 1<<20)
 			w.write(&amqp.Flow{NextIncomingID: amqp.Some(uint32(0)), IncomingWindow: 1 << 20, OutgoingWindow: 1, Handle: amqp.Some(uint32(0)),
 				DeliveryCount: amqp.Some(uint32(0)), LinkCredit: amqp.Some(uint32(1 << 20))})
-			eventually(t, "the store hears of the credit", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit > 10) }) == "true" })
+			eventually(t, "the store has the credit", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit > 10) }) == "true" })
 			var all []store.Handle
 			for i := range uint64(forward.TestingMaxUnsettledLowMemory) {
 				all = append(all, store.Handle{Seq: i + 1})
@@ -115,11 +117,11 @@ func TestG07WhatIsTakenBackIsNotKept(t *testing.T) {
 			sub.consumer.Overdue(all)
 			if mode == amqp.ReceiverSecond {
 				if d, _ := next[*amqp.Detach](w); d.Error == nil || d.Error.Condition != amqp.ErrCondDetachForced {
-					t.Errorf("the link ends with %+v", d)
+					t.Errorf("got detach %+v, want amqp:link:detach-forced", d)
 				}
 			}
 			if _, out := sub.consumer.(*durableLink).link.Session().Unsettled(); out > 0 {
-				t.Errorf("%d are kept", out)
+				t.Errorf("got %d unsettled deliveries, want 0", out)
 			}
 		})
 	}

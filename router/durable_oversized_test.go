@@ -11,7 +11,7 @@ import (
 
 // An exclusive subscriber gets and settles what precedes an oversized message, and then loses its link.
 func TestG01OversizedMessageEndsAnExclusiveLink(t *testing.T) {
-	hereAndAtAnEdge(t, func(a *amqp.Attach) { a.MaxMessageSize = 100 }, func(t *testing.T, l storedLink) {
+	onInteriorAndEdge(t, func(a *amqp.Attach) { a.MaxMessageSize = 100 }, func(t *testing.T, l storedLink) {
 		l.deliver("1", fmt.Sprintf("%200d", 2), "3")
 		first, _ := next[*amqp.Transfer](l.rawConn)
 		l.write(&amqp.Disposition{Role: amqp.RoleReceiver, First: first.DeliveryID.Value, Settled: true, State: amqp.Accepted{}})

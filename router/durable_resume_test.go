@@ -12,39 +12,39 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// reader is a subscriber that attaches with an unsettled map, and notes what comes.
-type reader struct {
+// A resumingReceiver attaches with an unsettled map and reports each delivery on a channel.
+type resumingReceiver struct {
 	endpoint.BaseHandler
 	attach   amqp.Attach
 	credit   uint32
 	attached chan *amqp.Attach
-	came     chan string
+	deliveries    chan string
 }
 
-func (x *reader) Opened(c *endpoint.Conn, _ *amqp.Open) {
+func (x *resumingReceiver) Opened(c *endpoint.Conn, _ *amqp.Open) {
 	if s, err := c.Begin(); err == nil {
 		_, _ = s.NewReceiver(x.attach, x.credit, nil)
 	}
 }
-func (x *reader) Attached(l endpoint.Link) { x.attached <- l.Remote() }
-func (x *reader) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
+func (x *resumingReceiver) Attached(l endpoint.Link) { x.attached <- l.Remote() }
+func (x *resumingReceiver) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 	h, _ := wire.ParseDeliveryTag(d.Tag)
-	x.came <- fmt.Sprintf("new %d", h.Seq)
+	x.deliveries <- fmt.Sprintf("new %d", h.Seq)
 	r.Settle(d.Ref, amqp.Accepted{}, nil)
 }
-func (x *reader) Resumed(r *endpoint.Receiver, d *endpoint.Delivery) {
+func (x *resumingReceiver) Resumed(r *endpoint.Receiver, d *endpoint.Delivery) {
 	h, _ := wire.ParseDeliveryTag(d.Tag)
-	x.came <- fmt.Sprintf("resumed %d aborted %v", h.Seq, d.Aborted)
+	x.deliveries <- fmt.Sprintf("resumed %d aborted %v", h.Seq, d.Aborted)
 	r.Settle(d.Ref, amqp.Accepted{}, nil)
 }
 
-func reads(t *testing.T, r *Router, a amqp.Attach, credit uint32) *reader {
+func startResumingReceiver(t *testing.T, r *Router, a amqp.Attach, credit uint32) *resumingReceiver {
 	t.Helper()
 	socket, err := net.Dial("tcp", r.cfg.Clients.Addr().String())
 	if err != nil {
 		t.Fatal(err)
 	}
-	x := &reader{attach: a, credit: credit, attached: make(chan *amqp.Attach, 1), came: make(chan string, 100)}
+	x := &resumingReceiver{attach: a, credit: credit, attached: make(chan *amqp.Attach, 1), deliveries: make(chan string, 100)}
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan struct{})
 	go func() {
@@ -55,8 +55,10 @@ func reads(t *testing.T, r *Router, a amqp.Attach, credit uint32) *reader {
 	return x
 }
 
-// 2.6.13: the store hears what the client has decided; what it has not goes on with the tag that it had, or is aborted if it has been given up.
-func TestSubscriberComesBack(t *testing.T) {
+// On link resumption (AMQP 1.0 §2.6.13) the store gets the client's outcomes. Undecided deliveries resume with their
+// old
+// tags, or are aborted if the store has dropped them.
+func TestDurableSubscriberResumes(t *testing.T) {
 	requests := make(chan store.SubscribeRequest, 1)
 	consumers := make(chan store.Consumer, 1)
 	hold := &fakeSubscription{}
@@ -67,25 +69,25 @@ func TestSubscriberComesBack(t *testing.T) {
 	}}
 	r := start(t, withStore(st))[0]
 	tag := func(seq uint64) []byte { return wire.AppendDeliveryTag(nil, store.Handle{Shard: 1, Seq: seq}, seq) }
-	x := reads(t, r, amqp.Attach{
+	x := startResumingReceiver(t, r, amqp.Attach{
 		Name: "l", Source: &amqp.Source{Address: "a", Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever}, Target: &amqp.Target{},
 		Unsettled: []amqp.UnsettledDelivery{{Tag: tag(1), State: amqp.Accepted{}}, {Tag: tag(2)}, {Tag: tag(3), State: amqp.Received{SectionNumber: 1}}, {Tag: tag(4)}, {Tag: tag(5)}, {Tag: []byte("foreign")}, {Tag: tag(9)}},
 	}, 20)
-	if got := fmt.Sprint(waitFor(t, requests, "the request").Unsettled); got != "[{{1 1 0} {}} {{1 2 0} <nil>} {{1 4 0} <nil>} {{1 5 0} <nil>} {{1 9 0} <nil>}]" {
-		t.Errorf("the store hears of %s", got)
+	if got := fmt.Sprint(waitFor(t, requests, "the subscribe request").Unsettled); got != "[{{1 1 0} {}} {{1 2 0} <nil>} {{1 4 0} <nil>} {{1 5 0} <nil>} {{1 9 0} <nil>}]" {
+		t.Errorf("unexpected unsettled map in the request: %s", got)
 	}
 	c := waitFor(t, consumers, "the consumer")
 	c.Attached(store.SubscriptionInfo{Source: *x.attach.Source, Undecided: []store.Handle{{1, 2, 0}, {1, 4, 0}, {1, 5, 0}}})
-	response := waitFor(t, x.attached, "the answer")
+	response := waitFor(t, x.attached, "the attach response")
 	if u := response.Unsettled; len(u) != 3 || string(u[0].Tag) != string(tag(2)) || u[0].State != nil || response.IncompleteUnsettled {
-		t.Errorf("our map is %v", u)
+		t.Errorf("unexpected unsettled map in the response: %v", u)
 	}
 	payload := (&amqp.Message{Data: [][]byte{[]byte("x")}}).Append(nil)
 	for _, h := range []store.Handle{{1, 7, 1}, {1, 2, 3}, {1, 3, 0}, {1, 5, 0}, {1, 6, 0}, {1, 2, 3}} {
 		c.Deliver(store.Delivery{Handle: h, Payload: payload, Redelivered: true})
 	}
 	for _, want := range []string{"new 7", "resumed 2 aborted false", "new 3", "resumed 4 aborted true", "resumed 5 aborted false", "new 6", "new 2"} {
-		if got := waitFor(t, x.came, want); got != want {
+		if got := waitFor(t, x.deliveries, want); got != want {
 			t.Errorf("got %q, want %q", got, want)
 		}
 	}

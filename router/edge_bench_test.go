@@ -6,16 +6,16 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 )
 
-// BenchmarkPublishBelowAnEdge compares publishing by an edge with publishing at the node above it: so much does the way between them cost.
-func BenchmarkPublishBelowAnEdge(b *testing.B) {
-	for _, below := range []bool{false, true} {
-		name := "at the node"
-		if below {
-			name = "below an edge"
+// BenchmarkPublishThroughEdge measures the cost of the uplink by publishing at an edge and at its parent.
+func BenchmarkPublishThroughEdge(b *testing.B) {
+	for _, edge := range []bool{false, true} {
+		name := "interior"
+		if edge {
+			name = "edge"
 		}
 		b.Run(name, func(b *testing.B) {
 			r := start(b, withStore(&fakeStore{}))[0]
-			if below {
+			if edge {
 				r = startEdge(b, "e", nil, r)
 			}
 			s := sender(b, r, "a", nil)

@@ -15,17 +15,17 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// What an edge and the node above it tell each other goes over links that have names like addresses. Clients of the edge may use these addresses, as those of other nodes may, and say
-// nothing to anybody but those who receive from them.
-func TestAnEdgesClientsCantSpeakForIt(t *testing.T) {
+// The control links of an uplink have names that are also valid addresses. An edge's clients may use those addresses,
+// and their messages reach only ordinary receivers.
+func TestEdgeClientsCannotUseControlLinks(t *testing.T) {
 	subscribed := make(chan store.SubscribeRequest, 1)
-	st := &tellingStore{fakeStore{subscribe: func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
+	st := &selectiveStore{fakeStore{subscribe: func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
 		subscribed <- r
 		go c.Attached(store.SubscriptionInfo{Source: *r.Source})
 		return &fakeSubscription{consumer: c}
 	}}}
 	a := build(t, func(c *Config) { c.Store = st })[0]
-	a.Network().Receive(func(from string, body []byte) { t.Errorf("%s has sent %s to the waypoint", from, body) })
+	a.Network().Receive(func(from string, body []byte) { t.Errorf("%s sent %s to the waypoint", from, body) })
 	run(t, []*Router{a})
 	e := startEdge(t, "e", nil, a)
 	for _, address := range []string{wire.LinkEdge, wire.LinkWaypoint, wire.LinkDirect, wire.LinkControl, wire.LinkStream} {
@@ -38,7 +38,7 @@ func TestAnEdgesClientsCantSpeakForIt(t *testing.T) {
 			t.Fatal(err)
 		}
 		if state, err := receipt.Wait(background(t)); err != nil || !is[*goamqp.StateAccepted](state) {
-			t.Errorf("%T, %v", state, err)
+			t.Errorf("got %T, %v, want accepted", state, err)
 		}
 	}
 	for _, address := range []string{wire.LinkEdge, wire.LinkWaypoint, wire.LinkDirect} {
@@ -46,7 +46,7 @@ func TestAnEdgesClientsCantSpeakForIt(t *testing.T) {
 			t.Fatal(err)
 		}
 		if r := <-subscribed; r.Source.Address != address || r.LinkName != address {
-			t.Errorf("it asks for %+v", r)
+			t.Errorf("unexpected subscribe request %+v", r)
 		}
 	}
 	if a.fwd.Table.Find("forged") != nil {
@@ -54,15 +54,15 @@ func TestAnEdgesClientsCantSpeakForIt(t *testing.T) {
 	}
 }
 
-// A link of an edge's is nobody else's, whatever clients call themselves, their links and addresses.
-func TestNobodyTakesAnEdgesLinks(t *testing.T) {
-	a := start(t, withStore(keepingAll(t)))[0]
+// No choice of container ID, link name or address lets a client steal an edge's link.
+func TestClientsCannotStealEdgeLinks(t *testing.T) {
+	a := start(t, withStore(committingStore(t)))[0]
 	e := startEdge(t, "e", nil, a)
 	small := sender(t, e, "1", nil)
 	if state := send(t, small, "x"); !is[*goamqp.StateAccepted](state) {
 		t.Errorf("%T", state)
 	}
-	link := linkUp(e, "1")
+	link := upstreamLink(e, "1")
 	if err := sender(t, e, "big", nil).Send(background(t), goamqp.NewMessage(make([]byte, 2<<20)), nil); err != nil {
 		t.Error(err)
 	}
@@ -81,21 +81,21 @@ func TestNobodyTakesAnEdgesLinks(t *testing.T) {
 	if state := send(t, small, "y"); !is[*goamqp.StateAccepted](state) {
 		t.Errorf("%T", state)
 	}
-	if linkUp(e, "1") != link {
-		t.Error("the edge's link was taken")
+	if upstreamLink(e, "1") != link {
+		t.Error("the edge's link was stolen")
 	}
 }
 
-// linkUp is the link on which an edge hands on what is published to an address; nil: there is none.
-func linkUp(e *Router, address string) (l interface{ Name() string }) {
+// upstreamLink returns the link on which edge e forwards messages for address, or nil.
+func upstreamLink(e *Router, address string) (l interface{ Name() string }) {
 	if link := e.uplink.Testing().Publishers()[address].Link; link != nil {
 		return link
 	}
 	return nil
 }
 
-// An ordinary client that says what edges say says nothing.
-func TestClientsAreNoEdges(t *testing.T) {
+// Edge link properties and annotations have no effect when an ordinary client sends them.
+func TestClientsCannotImpersonateEdges(t *testing.T) {
 	asked := make(chan store.SubscribeRequest, 1)
 	st := &fakeStore{onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }, admission: store.Admission{Kind: store.Durable}, subscribe: func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
 		asked <- r
@@ -111,19 +111,19 @@ func TestClientsAreNoEdges(t *testing.T) {
 		t.Error(err)
 	}
 	if p := st.published[0]; p.Key != nil {
-		t.Errorf("the message has the key %+v", p.Key)
+		t.Errorf("got deduplication key %+v, want none", p.Key)
 	}
 	if _, err := session(t, a).NewReceiver(background(t), "a", &goamqp.ReceiverOptions{Name: "n", Properties: forged, SourceDurability: goamqp.DurabilityUnsettledState, SourceExpiryPolicy: goamqp.ExpiryPolicyNever}); err != nil {
 		t.Fatal(err)
 	}
 	if r := <-asked; r.Owner != Anonymous || r.LinkName != "n" {
-		t.Errorf("it asks for %+v", r)
+		t.Errorf("unexpected subscribe request %+v", r)
 	}
 }
 
-// keepingAll is a store that captures everything, and says so.
-func keepingAll(t *testing.T) *fakeStore {
-	st, kept := keeping()
+// committingStore returns a store that commits every message.
+func committingStore(t *testing.T) *fakeStore {
+	st, kept := readingStore()
 	var wg sync.WaitGroup
 	wg.Go(func() {
 		for p := range kept {
@@ -134,26 +134,26 @@ func keepingAll(t *testing.T) *fakeStore {
 	return st
 }
 
-// An edge that has the name of a node is told so, also if it came first, and takes nothing with it when it goes.
-func TestAnEdgeWithTheNameOfANode(t *testing.T) {
+// An edge that has a node's name is refused even if it connected first, and its removal leaves the node's route intact.
+func TestEdgeWithNodeNameIsRefused(t *testing.T) {
 	a := start(t, plain)[0]
-	var log logged
+	var log logBuffer
 	e := buildEdgeWith(t, "x", nil, func(c *Config) { c.Logger = slog.New(slog.NewTextHandler(&log, nil)) }, a)
 	runEdge(t, e)
 	a.peers.Testing().Add("x")
 	link := a.fwd.Testing().NewPeerQueue("x")
 	a.fwd.Table.SetPeerQueue("x", link)
-	eventually(t, "the edge is gone", func() bool { return a.edges.TestingLen() == 0 && e.Parent() == "" })
-	eventually(t, "its operator is told", func() bool { return strings.Contains(log.text(), "names must be unique") })
+	eventually(t, "the edge is disconnected", func() bool { return a.edges.TestingLen() == 0 && e.Parent() == "" })
+	eventually(t, "the edge logs the error", func() bool { return strings.Contains(log.text(), "names must be unique") })
 	if a.fwd.Testing().PeerQueue("x") != link {
-		t.Error("nothing leads to the node any more")
+		t.Error("the node's send queue was removed")
 	}
 }
 
-// Two edges of one name that are alive do not take turns: the one that was started last stays, and the other one's operator is told what to do.
-func TestTwoEdgesOfOneName(t *testing.T) {
+// Two live edges with one name do not keep replacing each other. The newer one stays and the older one logs the cause.
+func TestDuplicateEdgeName(t *testing.T) {
 	a := start(t, plain)[0]
-	var log logged
+	var log logBuffer
 	build := func(start uint64) *Router {
 		e := buildEdgeWith(t, "e", nil, func(c *Config) { c.Edge.Incarnation, c.Logger = start, slog.New(slog.NewTextHandler(&log, nil)) }, a)
 		return e
@@ -163,53 +163,53 @@ func TestTwoEdgesOfOneName(t *testing.T) {
 	runEdge(t, second)
 	stays := second.uplink.Testing().ConnID()
 	tries := first.uplink.Testing().Dials()
-	eventually(t, "the first one has come again", func() bool { return first.uplink.Testing().Dials() > tries+2 })
+	eventually(t, "the older edge has redialed", func() bool { return first.uplink.Testing().Dials() > tries+2 })
 	if first.Parent() != "" || second.uplink.Testing().ConnID() != stays {
-		t.Error("the second one had to go")
+		t.Error("the older edge replaced the newer one")
 	}
 	if !strings.Contains(log.text(), "names must be unique") {
-		t.Errorf("the log says %s", log.text())
+		t.Errorf("log does not report the duplicate name: %s", log.text())
 	}
 }
 
-// Below two nodes both stay, and all are told.
-func TestTwoEdgesOfOneNameBelowTwoNodes(t *testing.T) {
-	var logs [3]logged
+// Edges with one name but different parents both stay connected, and every router logs the duplicate.
+func TestDuplicateEdgeNameOnTwoParents(t *testing.T) {
+	var logs [3]logBuffer
 	logger := func(i int) *slog.Logger { return slog.New(slog.NewTextHandler(&logs[i], nil)) }
 	routers := start(t, func(c *Config) { c.Logger = logger(0) }, func(c *Config) { c.Logger = logger(1) })
 	e := buildEdgeWith(t, "e", nil, func(c *Config) { c.Logger = logger(2) }, routers[0])
 	runEdge(t, e)
 	startEdge(t, "e", nil, routers[1])
 	for _, r := range routers {
-		eventually(t, "both are known", func() bool { return fmt.Sprint(r.DuplicateEdges()) == "map[e:[a b]]" })
+		eventually(t, "the duplicate is detected", func() bool { return fmt.Sprint(r.DuplicateEdges()) == "map[e:[a b]]" })
 		r.edges.Tick(time.Now())
 		r.edges.Tick(time.Now().Add(time.Hour))
 	}
 	for i := range logs {
-		eventually(t, "it is told", func() bool { return strings.Contains(logs[i].text(), "names must be unique") })
+		eventually(t, "the duplicate is logged", func() bool { return strings.Contains(logs[i].text(), "names must be unique") })
 	}
 }
 
-// logged is a log, which tests read.
-type logged struct {
+// A logBuffer collects log output. It is safe for concurrent use.
+type logBuffer struct {
 	mu sync.Mutex
 	b  strings.Builder
 }
 
-func (l *logged) Write(b []byte) (int, error) {
+func (l *logBuffer) Write(b []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.b.Write(b)
 }
 
-func (l *logged) text() string {
+func (l *logBuffer) text() string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.b.String()
 }
 
-// Who comes as an edge and publishes before he can be given copies is refused; that is all.
-func TestAnEdgeBeginsAtTheBeginning(t *testing.T) {
+// An edge that publishes before attaching its link for multicast copies is refused.
+func TestEdgeMustAttachDirectLinkFirst(t *testing.T) {
 	a := start(t, plain)[0]
 	nc, err := net.Dial("tcp", a.cfg.Nodes.Addr().String())
 	if err != nil {
@@ -228,6 +228,6 @@ func TestAnEdgeBeginsAtTheBeginning(t *testing.T) {
 		t.Fatal(err)
 	}
 	if publish, err := s.NewSender(background(t), "a", nil); err == nil {
-		t.Errorf("it may publish: %v", publish.Send(background(t), goamqp.NewMessage([]byte("x")), nil))
+		t.Errorf("the attach succeeded, and send returned %v", publish.Send(background(t), goamqp.NewMessage([]byte("x")), nil))
 	}
 }

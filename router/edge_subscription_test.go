@@ -15,32 +15,33 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// joiner is a link on a durable subscription that a store was asked for, and which it has not answered.
-type joiner struct {
+// A pendingSub is a durable subscribe request that the store has not answered yet.
+type pendingSub struct {
 	request  store.SubscribeRequest
 	consumer store.Consumer
 	sub      *fakeSubscription
 }
 
-type joiners chan joiner
+type pendingSubs chan pendingSub
 
-func (c joiners) next(t *testing.T) (j joiner) {
+func (c pendingSubs) next(t *testing.T) (j pendingSub) {
 	t.Helper()
 	select {
 	case j = <-c:
 	case <-time.After(testTimeout):
-		t.Fatal("nobody subscribes")
+		t.Fatal("timed out waiting for a subscribe request")
 	}
 	return j
 }
 
-// joining are two nodes whose stores leave each durable subscriber to the test, and an edge below the first.
-func joining(t *testing.T) (routers []*Router, e *Router, c *cutter, joins joiners) {
-	joins = make(joiners, 10)
+// startSubscriptionTest starts two nodes and an edge connected to the first. The test answers the stores' subscribe
+// requests.
+func startSubscriptionTest(t *testing.T) (routers []*Router, e *Router, c *cutter, joins pendingSubs) {
+	joins = make(pendingSubs, 10)
 	st := func() *fakeStore {
 		return &fakeStore{distribution: map[string]store.Distribution{"jobs": store.Balanced}, subscribe: func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
 			sub := &fakeSubscription{consumer: c}
-			joins <- joiner{r, c, sub}
+			joins <- pendingSub{r, c, sub}
 			return sub
 		}}
 	}
@@ -49,8 +50,8 @@ func joining(t *testing.T) (routers []*Router, e *Router, c *cutter, joins joine
 	return routers, startEdge(t, "e", c, routers...), c, joins
 }
 
-// attach has a client subscribe to "a" as n, and the store agree.
-func (j *joiner) attach(t *testing.T, s *goamqp.Session, joins joiners, o goamqp.ReceiverOptions) *goamqp.Receiver {
+// attach subscribes a client to "a" with link name "n", and accepts the request on behalf of the store.
+func (j *pendingSub) attach(t *testing.T, s *goamqp.Session, joins pendingSubs, o goamqp.ReceiverOptions) *goamqp.Receiver {
 	t.Helper()
 	o.Name, o.SourceDurability = "n", goamqp.DurabilityUnsettledState
 	if o.SourceExpiryPolicy == "" {
@@ -74,10 +75,10 @@ func (s *fakeSubscription) has(t *testing.T, what, want string, f func() string)
 	eventually(t, what+" "+want, func() bool { return s.get(f) == want })
 }
 
-// What a client has goes on below another node without taking any of its credit: one that asks for one message at a time gets the next.
-func TestWhatAClientHasTakesNoCredit(t *testing.T) {
-	routers, e, c, joins := joining(t)
-	var first joiner
+// Deliveries resumed on a new parent use no credit, so a client that asks for one message at a time gets the next one.
+func TestEdgeResumedDeliveriesUseNoCredit(t *testing.T) {
+	routers, e, c, joins := startSubscriptionTest(t)
+	var first pendingSub
 	r := first.attach(t, session(t, e), joins, goamqp.ReceiverOptions{Credit: -1})
 	if err := r.IssueCredit(1); err != nil {
 		t.Fatal(err)
@@ -104,10 +105,10 @@ func TestWhatAClientHasTakesNoCredit(t *testing.T) {
 	}
 }
 
-// What a client has decided while there was no node above may be too much for a frame. Its link is still on the same subscription then.
-func TestMuchThatIsDecidedFitsIntoAnAttach(t *testing.T) {
-	routers, e, c, joins := joining(t)
-	var first joiner
+// Outcomes collected while disconnected may exceed a frame. The link must still resume on the same subscription.
+func TestEdgeResumesWithOversizedUnsettledMap(t *testing.T) {
+	routers, e, c, joins := startSubscriptionTest(t)
+	var first pendingSub
 	const n = 300
 	r := first.attach(t, session(t, e), joins, goamqp.ReceiverOptions{Credit: n})
 	first.sub.has(t, "credit", fmt.Sprint(n), func() string { return fmt.Sprint(first.sub.credit) })
@@ -119,14 +120,14 @@ func TestMuchThatIsDecidedFitsIntoAnAttach(t *testing.T) {
 	for _, x := range routers {
 		c.set(e, x, true)
 	}
-	eventually(t, "nobody is above", func() bool { return e.Parent() == "" })
+	eventually(t, "the edge has no parent", func() bool { return e.Parent() == "" })
 	for _, m := range all {
 		if err := r.RejectMessage(background(t), m, &goamqp.Error{Condition: "app:broken", Description: strings.Repeat("why ", 100)}); err != nil {
 			t.Fatal(err)
 		}
 	}
-	eventually(t, "all is decided", func() bool {
-		x := subsOf(e)[0]
+	eventually(t, "all deliveries have outcomes", func() bool {
+		x := edgeSubscriptions(e)[0]
 		if s := x.TestingState(); s.Decided < s.Open {
 			return false
 		}
@@ -136,7 +137,7 @@ func TestMuchThatIsDecidedFitsIntoAnAttach(t *testing.T) {
 	second := joins.next(t)
 	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source})
 	if a, b := first.request, second.request; a.Owner != b.Owner || a.ContainerID != b.ContainerID || a.LinkName != b.LinkName {
-		t.Errorf("%q %q %q subscribes, and then %q %q %q", a.Owner, a.ContainerID, a.LinkName, b.Owner, b.ContainerID, b.LinkName)
+		t.Errorf("subscription identity changed from %q %q %q to %q %q %q", a.Owner, a.ContainerID, a.LinkName, b.Owner, b.ContainerID, b.LinkName)
 	}
 	rejected := 0
 	for _, claim := range second.request.Unsettled {
@@ -145,14 +146,14 @@ func TestMuchThatIsDecidedFitsIntoAnAttach(t *testing.T) {
 		}
 	}
 	if rejected != n {
-		t.Errorf("%d of %d are rejected", rejected, n)
+		t.Errorf("got %d rejections, want %d", rejected, n)
 	}
 }
 
-// What clients have decided while there is no node above counts in the edge's memory, and says less when it is much.
-func TestG07WhatIsDecidedIsCounted(t *testing.T) {
-	routers, e, c, joins := joining(t)
-	var first joiner
+// Outcomes held while disconnected count against the edge's memory budget, and are truncated when they take too much.
+func TestG07EdgeOutcomesCountAgainstBudget(t *testing.T) {
+	routers, e, c, joins := startSubscriptionTest(t)
+	var first pendingSub
 	r := first.attach(t, session(t, e), joins, goamqp.ReceiverOptions{Credit: 2})
 	first.sub.has(t, "credit", "2", func() string { return fmt.Sprint(first.sub.credit) })
 	var all []*goamqp.Message
@@ -163,32 +164,32 @@ func TestG07WhatIsDecidedIsCounted(t *testing.T) {
 	for _, x := range routers {
 		c.set(e, x, true)
 	}
-	eventually(t, "nobody is above", func() bool { return e.Parent() == "" })
-	const much = 10_000
-	said := func(m *goamqp.Message, bytes string, enough func(n int64) bool) {
+	eventually(t, "the edge has no parent", func() bool { return e.Parent() == "" })
+	const longText = 10_000
+	reject := func(m *goamqp.Message, bytes string, enough func(n int64) bool) {
 		before := e.uplink.Testing().OutcomeBytes().Load()
-		if err := r.RejectMessage(background(t), m, &goamqp.Error{Condition: "app:broken", Description: strings.Repeat("x", much)}); err != nil {
+		if err := r.RejectMessage(background(t), m, &goamqp.Error{Condition: "app:broken", Description: strings.Repeat("x", longText)}); err != nil {
 			t.Fatal(err)
 		}
-		eventually(t, "it takes "+bytes, func() bool {
+		eventually(t, "the outcome's size is "+bytes, func() bool {
 			n := e.uplink.Testing().OutcomeBytes().Load() - before
 			return n > 0 && enough(n) && e.fwd.Budget.Used() >= n
 		})
 	}
-	said(all[0], "much", func(n int64) bool { return n > much })
+	reject(all[0], "large", func(n int64) bool { return n > longText })
 	e.uplink.Testing().OutcomeBytes().Add(e.fwd.Budget.Limit())
-	said(all[1], "little", func(n int64) bool { return n < 300 })
+	reject(all[1], "small", func(n int64) bool { return n < 300 })
 	e.uplink.Testing().OutcomeBytes().Add(-e.fwd.Budget.Limit())
 	c.set(e, routers[1], false)
 	second := joins.next(t)
 	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source})
-	eventually(t, "nothing is left of it", func() bool { return e.uplink.Testing().OutcomeBytes().Load() == 0 })
+	eventually(t, "the outcomes' memory is released", func() bool { return e.uplink.Testing().OutcomeBytes().Load() == 0 })
 }
 
-// What an edge that stops could tell nobody is not counted any more: runEdge looks at that.
-func TestWhatIsNeverToldIsLetGo(t *testing.T) {
-	routers, e, c, joins := joining(t)
-	var first joiner
+// A stopping edge releases the memory of outcomes that it never sent. The cleanup in runEdge checks the budget.
+func TestStoppingEdgeReleasesUnsentOutcomes(t *testing.T) {
+	routers, e, c, joins := startSubscriptionTest(t)
+	var first pendingSub
 	r := first.attach(t, session(t, e), joins, goamqp.ReceiverOptions{Credit: 1})
 	first.sub.has(t, "credit", "1", func() string { return fmt.Sprint(first.sub.credit) })
 	first.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 1}, Payload: payload("x")})
@@ -196,27 +197,27 @@ func TestWhatIsNeverToldIsLetGo(t *testing.T) {
 	for _, x := range routers {
 		c.set(e, x, true)
 	}
-	eventually(t, "nobody is above", func() bool { return e.Parent() == "" })
+	eventually(t, "the edge has no parent", func() bool { return e.Parent() == "" })
 	if err := r.RejectMessage(background(t), m, &goamqp.Error{Condition: "app:broken", Description: "for some reason"}); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "it is decided", func() bool { return e.uplink.Testing().OutcomeBytes().Load() > 0 })
+	eventually(t, "the outcome is recorded", func() bool { return e.uplink.Testing().OutcomeBytes().Load() > 0 })
 }
 
-// A client that asks for what there is now hears that there is nothing, when there is no node above: it does not wait for one.
-func TestADrainWithoutANodeAbove(t *testing.T) {
-	routers, e, c, joins := joining(t)
-	var first joiner
+// A disconnected edge completes a client's drain at once.
+func TestDisconnectedEdgeCompletesDrain(t *testing.T) {
+	routers, e, c, joins := startSubscriptionTest(t)
+	var first pendingSub
 	r := first.attach(t, session(t, e), joins, goamqp.ReceiverOptions{Credit: -1})
-	x := subsOf(e)[0]
+	x := edgeSubscriptions(e)[0]
 	x.Credit(0, 1, true)
 	first.sub.has(t, "drain", "true", func() string { return fmt.Sprint(first.sub.drain) })
 	for _, x := range routers {
 		c.set(e, x, true)
 	}
-	eventually(t, "nobody is above", func() bool { return e.Parent() == "" })
+	eventually(t, "the edge has no parent", func() bool { return e.Parent() == "" })
 	if x.TestingState().Draining {
-		t.Error("what was asked for before is still waited for")
+		t.Error("the earlier drain is still pending")
 	}
 	ctx, cancel := context.WithTimeout(background(t), 5*time.Second)
 	defer cancel()
@@ -225,10 +226,10 @@ func TestADrainWithoutANodeAbove(t *testing.T) {
 	}
 }
 
-// What a client below an edge has when the edge loses its connection has not failed, whatever the outcome is of what the client loses: it goes on.
-func TestAnEdgeThatMovesFailsNothing(t *testing.T) {
-	routers, e, c, joins := joining(t)
-	var first joiner
+// Losing the uplink does not fail a client's unsettled deliveries, whatever the link's default outcome.
+func TestEdgeFailoverFailsNoDelivery(t *testing.T) {
+	routers, e, c, joins := startSubscriptionTest(t)
+	var first pendingSub
 	r := first.attach(t, session(t, e), joins, goamqp.ReceiverOptions{Credit: 1})
 	first.sub.has(t, "credit", "1", func() string { return fmt.Sprint(first.sub.credit) })
 	first.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 1}, Payload: payload("1")})
@@ -237,41 +238,41 @@ func TestAnEdgeThatMovesFailsNothing(t *testing.T) {
 	storedLink{sub: first.sub}.wantOutcomes(t, "[]") // Detach returns it, with no failure counted
 }
 
-// Credit that a client gives while deliveries have come for it that it was not given yet does not count for these.
-func TestCreditCountsWhatHasCome(t *testing.T) {
-	_, e, _, joins := joining(t)
-	var first joiner
+// Credit granted upstream excludes deliveries that have arrived but have not been passed to the client yet.
+func TestEdgeCreditExcludesArrivedDeliveries(t *testing.T) {
+	_, e, _, joins := startSubscriptionTest(t)
+	var first pendingSub
 	r := first.attach(t, session(t, e), joins, goamqp.ReceiverOptions{Credit: -1})
 	if err := r.IssueCredit(3); err != nil {
 		t.Fatal(err)
 	}
 	first.sub.has(t, "credit", "3", func() string { return fmt.Sprint(first.sub.credit) })
-	// The first delivery shows that the uplink's reader has finished the attach, for which it needs x.mu.
+	// The first delivery shows that the uplink's reader has finished the attach, which needs the subscription's lock.
 	first.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 1}, Payload: payload("1")})
 	receive(t, r)
-	x := subsOf(e)[0]
+	x := edgeSubscriptions(e)[0]
 	x.TestingLocked(func(link *endpoint.Receiver, grant func(allowed uint64, drain bool)) {
 		first.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 2}, Payload: payload("2")})
-		eventually(t, "it has come", func() bool { return link.Deliveries() == 2 })
+		eventually(t, "the second delivery arrives", func() bool { return link.Deliveries() == 2 })
 		grant(3, false)
 		if n := link.Credit(); n != 1 {
-			t.Errorf("there is credit for %d more", n)
+			t.Errorf("got credit %d, want 1", n)
 		}
-		grant(2, true) // the client wants no more than this one
+		grant(2, true) // the client wants nothing after this delivery
 	})
 	if m := receive(t, r); text(m) != "2" {
 		t.Errorf("got %s", text(m))
 	}
-	eventually(t, "the drain is answered", func() bool {
+	eventually(t, "the drain completes", func() bool {
 		return !x.TestingState().Draining
 	})
 }
 
-// A client below an edge that moves may have thousands of deliveries: they stay with it.
-func TestManyDeliveriesGoOnBelowAnother(t *testing.T) {
-	routers, e, c, joins := joining(t)
+// Thousands of unsettled deliveries stay with the client when its edge changes parent.
+func TestManyDeliveriesSurviveEdgeFailover(t *testing.T) {
+	routers, e, c, joins := startSubscriptionTest(t)
 	const n = 10_000
-	var first joiner
+	var first pendingSub
 	r := first.attach(t, session(t, e), joins, goamqp.ReceiverOptions{Credit: n})
 	first.sub.has(t, "has credit", "true", func() string { return fmt.Sprint(first.sub.credit > 0) })
 	var handles []store.Handle
@@ -285,7 +286,7 @@ func TestManyDeliveriesGoOnBelowAnother(t *testing.T) {
 	c.set(e, routers[0], true)
 	second := joins.next(t)
 	if got := len(second.request.Unsettled); got != n {
-		t.Errorf("the next node hears of %d", got)
+		t.Errorf("the new parent got %d unsettled deliveries, want all", got)
 	}
 	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source, Undecided: handles})
 	second.sub.has(t, "has credit", "true", func() string { return fmt.Sprint(second.sub.credit > 0) })
@@ -297,14 +298,14 @@ func TestManyDeliveriesGoOnBelowAnother(t *testing.T) {
 	}
 	second.sub.has(t, "outcomes", fmt.Sprintf("[%d amqp.Accepted]", handles[n-1].Seq), func() string { return fmt.Sprint(second.sub.outcomes) })
 	if taken := counter(t, e.metrics.overdue); taken != 0 {
-		t.Errorf("%v are taken back from the client", taken)
+		t.Errorf("got %v overdue deliveries, want 0", taken)
 	}
 }
 
-// A client that unsubscribes is answered when that is done, be it by another node than the one that was asked first.
-func TestUnsubscribingGoesOnBelowAnother(t *testing.T) {
-	routers, e, c, joins := joining(t)
-	var first joiner
+// An unsubscribe completes even if the edge changes parent while it is pending.
+func TestUnsubscribeSurvivesEdgeFailover(t *testing.T) {
+	routers, e, c, joins := startSubscriptionTest(t)
+	var first pendingSub
 	r := first.attach(t, session(t, e), joins, goamqp.ReceiverOptions{})
 	first.sub.delayDetach = true
 	closed := make(chan error)
@@ -321,10 +322,10 @@ func TestUnsubscribingGoesOnBelowAnother(t *testing.T) {
 	first.sub.detachDone(nil)
 }
 
-// A client that has gone while there was no node above is gone for the next one, too: first its link, then its connection.
-func TestWhoLeavesAnEdgeAloneHasLeft(t *testing.T) {
+// If a client leaves while the edge is disconnected, the next parent sees its link end and then its connection.
+func TestEdgeReportsClientThatLeftWhileDisconnected(t *testing.T) {
 	mostlyWaits(t)
-	routers, e, c, joins := joining(t)
+	routers, e, c, joins := startSubscriptionTest(t)
 	conn, err := goamqp.Dial(background(t), e.url(), nil)
 	if err != nil {
 		t.Fatal(err)
@@ -333,7 +334,7 @@ func TestWhoLeavesAnEdgeAloneHasLeft(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	var first joiner
+	var first pendingSub
 	r := first.attach(t, s, joins, goamqp.ReceiverOptions{Credit: 1, SourceExpiryPolicy: goamqp.ExpiryPolicyConnectionClose, SourceExpiryTimeout: 60})
 	first.sub.has(t, "credit", "1", func() string { return fmt.Sprint(first.sub.credit) })
 	first.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 1}, Payload: payload("1")})
@@ -341,12 +342,12 @@ func TestWhoLeavesAnEdgeAloneHasLeft(t *testing.T) {
 	for _, x := range routers {
 		c.set(e, x, true)
 	}
-	eventually(t, "nobody is above", func() bool { return e.Parent() == "" })
+	eventually(t, "the edge has no parent", func() bool { return e.Parent() == "" })
 	if err := r.AcceptMessage(background(t), m); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "it is decided", func() bool {
-		for _, x := range subsOf(e) {
+	eventually(t, "the outcome is recorded", func() bool {
+		for _, x := range edgeSubscriptions(e) {
 			if s := x.TestingState(); s.Open > 0 {
 				return s.Decided > 0
 			}
@@ -354,19 +355,21 @@ func TestWhoLeavesAnEdgeAloneHasLeft(t *testing.T) {
 		return false
 	})
 	conn.Close()
-	eventually(t, "the client is gone", func() bool { return len(e.connections.from(0)) == 0 })
+	eventually(t, "the client is disconnected", func() bool { return len(e.connections.from(0)) == 0 })
 	c.set(e, routers[1], false)
 	second := joins.next(t)
 	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source})
 	second.sub.has(t, "ending", fmt.Sprintf("%+v", store.DetachInfo{Abnormal: true, Event: store.SessionEnd}), func() string { return second.sub.detached })
-	eventually(t, "the store hears that its connection has ended", func() bool { return second.sub.parentEnds.Load() > 0 })
+	eventually(t, "the store sees the connection end", func() bool { return second.sub.parentEnds.Load() > 0 })
 }
 
-func subsOf(e *Router) []*edge.TestingSubscription { return e.uplink.Testing().Subscriptions() }
+func edgeSubscriptions(e *Router) []*edge.TestingSubscription {
+	return e.uplink.Testing().Subscriptions()
+}
 
-// Of two links on one subscription, that came while there was no node above, the later one has it.
-func TestTheLaterLinkHasTheSubscription(t *testing.T) {
-	routers, e, c, joins := joining(t)
+// If two links attach to one subscription while the edge is disconnected, the later one wins.
+func TestLaterEdgeLinkStealsSubscription(t *testing.T) {
+	routers, e, c, joins := startSubscriptionTest(t)
 	client := func() *goamqp.Session {
 		conn, err := goamqp.Dial(background(t), e.url(), &goamqp.ConnOptions{ContainerID: "c"})
 		if err != nil {
@@ -379,12 +382,12 @@ func TestTheLaterLinkHasTheSubscription(t *testing.T) {
 		}
 		return s
 	}
-	var first, second joiner
+	var first, second pendingSub
 	before := first.attach(t, client(), joins, goamqp.ReceiverOptions{})
 	for _, x := range routers {
 		c.set(e, x, true)
 	}
-	eventually(t, "nobody is above", func() bool { return e.Parent() == "" })
+	eventually(t, "the edge has no parent", func() bool { return e.Parent() == "" })
 	again := client()
 	stolen, ctx := make(chan error, 1), background(t)
 	go func() { // the uplink returns only after the second link has reached the edge, which ends the first
@@ -394,56 +397,58 @@ func TestTheLaterLinkHasTheSubscription(t *testing.T) {
 	}()
 	r := second.attach(t, again, joins, goamqp.ReceiverOptions{Credit: 1})
 	if err := <-stolen; err == nil || ctx.Err() != nil {
-		t.Error("the first one still has it")
+		t.Error("the first link was not stolen")
 	}
 	second.sub.has(t, "credit", "1", func() string { return fmt.Sprint(second.sub.credit) })
 	second.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 1}, Payload: payload("1")})
 	if m := receive(t, r); text(m) != "1" {
 		t.Errorf("got %s", text(m))
 	}
-	if n := len(subsOf(e)); n != 1 || len(joins) != 0 {
-		t.Errorf("the edge has %d links on it, and asks for %d more", n, len(joins))
+	if n := len(edgeSubscriptions(e)); n != 1 || len(joins) != 0 {
+		t.Errorf("got %d links and %d more requests, want 1 and 0", n, len(joins))
 	}
 }
 
-// refusable is a client's link that is told nothing but that it is refused.
-type refusable struct {
+// A refusalRecorder is a consumer that implements only Refused.
+type refusalRecorder struct {
 	store.Consumer
 	refused chan *amqp.Error
 }
 
-func (r refusable) Refused(err *amqp.Error) { r.refused <- err }
+func (r refusalRecorder) Refused(err *amqp.Error) { r.refused <- err }
 
-// unsubscribing has a client of an edge close its durable link while there is no node above: that waits, and closed tells when it is done.
-func unsubscribing(t *testing.T) (routers []*Router, e *Router, c *cutter, joins joiners, before *edge.TestingSubscription, closed chan error) {
-	routers, e, c, joins = joining(t)
-	var first joiner
+// startUnsubscribe closes a durable link on a disconnected edge. The close stays pending and reports its result on
+// closed.
+func startUnsubscribe(t *testing.T) (routers []*Router, e *Router, c *cutter, joins pendingSubs, before *edge.TestingSubscription, closed chan error) {
+	routers, e, c, joins = startSubscriptionTest(t)
+	var first pendingSub
 	r := first.attach(t, session(t, e), joins, goamqp.ReceiverOptions{})
 	for _, x := range routers {
 		c.set(e, x, true)
 	}
-	eventually(t, "nobody is above", func() bool { return e.Parent() == "" })
+	eventually(t, "the edge has no parent", func() bool { return e.Parent() == "" })
 	closed = make(chan error)
 	go func() { closed <- r.Close(background(t)) }()
-	before = subsOf(e)[0]
-	eventually(t, "it waits", func() bool { return before.TestingState().Ending })
+	before = edgeSubscriptions(e)[0]
+	eventually(t, "the operation is pending", func() bool { return before.TestingState().Ending })
 	return routers, e, c, joins, before, closed
 }
 
-// A client unsubscribes while there is no node above, and attaches the link twice again: the last one gets a new subscription, when the old one is gone.
-func TestThreeLinksOnASubscription(t *testing.T) {
-	routers, e, c, joins, before, closed := unsubscribing(t)
-	second := refusable{refused: make(chan *amqp.Error, 1)}
+// A client unsubscribes while the edge is disconnected and then attaches twice. The last link gets a new subscription
+// once the old one is deleted.
+func TestEdgeLinkWaitsForPendingUnsubscribe(t *testing.T) {
+	routers, e, c, joins, before, closed := startUnsubscribe(t)
+	second := refusalRecorder{refused: make(chan *amqp.Error, 1)}
 	e.uplink.Subscribe(before.TestingState().Request, second)
-	last := e.uplink.Subscribe(before.TestingState().Request, refusable{refused: make(chan *amqp.Error, 1)}).(*edge.TestingSubscription)
-	if err := waitFor(t, second.refused, "the end of the second"); err.Condition != amqp.ErrCondStolen {
+	last := e.uplink.Subscribe(before.TestingState().Request, refusalRecorder{refused: make(chan *amqp.Error, 1)}).(*edge.TestingSubscription)
+	if err := waitFor(t, second.refused, "the refusal of the second link"); err.Condition != amqp.ErrCondStolen {
 		t.Error(err)
 	}
 	c.set(e, routers[1], false)
 	j := joins.next(t)
 	e.uplink.Tick(time.Now())
 	if last.TestingState().Attaching {
-		t.Error("the last one does not wait for the first")
+		t.Error("the last link does not wait for the pending unsubscribe")
 	}
 
 	j.consumer.Attached(store.SubscriptionInfo{Source: *j.request.Source})
@@ -451,12 +456,12 @@ func TestThreeLinksOnASubscription(t *testing.T) {
 	if err := <-closed; err != nil {
 		t.Error(err)
 	}
-	joins.next(t).consumer.Refused(amqp.Errorf(amqp.ErrCondNotFound, "this is enough"))
+	joins.next(t).consumer.Refused(amqp.Errorf(amqp.ErrCondNotFound, "end of test"))
 }
 
-// A consumer below an edge that settles second is answered.
-func TestSettlingSecondBelowAnEdge(t *testing.T) {
-	routers, e, _, _ := joining(t)
+// An edge settles deliveries for a consumer in receiver settle mode second.
+func TestEdgeSettleModeSecond(t *testing.T) {
+	routers, e, _, _ := startSubscriptionTest(t)
 	r, err := session(t, e).NewReceiver(background(t), "jobs", &goamqp.ReceiverOptions{SettlementMode: goamqp.ReceiverSettleModeSecond.Ptr()})
 	if err != nil {
 		t.Fatal(err)
@@ -469,53 +474,54 @@ func TestSettlingSecondBelowAnEdge(t *testing.T) {
 		t.Error(err)
 	}
 	if state, err := receipt.Wait(background(t)); err != nil || !is[*goamqp.StateAccepted](state) {
-		t.Errorf("%T, %v", state, err)
+		t.Errorf("got %T, %v, want accepted", state, err)
 	}
 }
 
-// A client whose edge goes from one node to another has not gone itself: no time-out begins.
-func TestAnEdgesClientsStay(t *testing.T) {
-	routers, e, c, joins := joining(t)
-	var first joiner
+// A change of parent does not start the expiry timeout of a client's subscription.
+func TestEdgeFailoverStartsNoExpiry(t *testing.T) {
+	routers, e, c, joins := startSubscriptionTest(t)
+	var first pendingSub
 	first.attach(t, session(t, e), joins, goamqp.ReceiverOptions{SourceExpiryPolicy: goamqp.ExpiryPolicySessionEnd, SourceExpiryTimeout: 1})
 	c.set(e, routers[0], true)
 	second := joins.next(t)
 	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source})
 	first.sub.has(t, "ending", fmt.Sprintf("%+v", store.DetachInfo{Abnormal: true, Event: store.LinkDetach}), func() string { return first.sub.detached })
-	eventually(t, "the first node knows", func() bool { return routers[0].edges.TestingLen() == 0 })
+	eventually(t, "the old parent has dropped the edge", func() bool { return routers[0].edges.TestingLen() == 0 })
 	if first.sub.parentEnds.Load() != 0 {
-		t.Error("the store is told that the client's connection has ended")
+		t.Error("the store saw the client's connection end")
 	}
 }
 
-// What a subscriber has had for too long is taken back from clients below an edge, too; and so is a job when the node above is lost, which gives it to somebody else.
-func TestDeliveriesAreTakenBackBelowAnEdge(t *testing.T) {
-	routers, e, c, joins := joining(t)
-	var first joiner
+// An edge withdraws overdue deliveries from its clients. It also withdraws a job when it loses the parent, which
+// redelivers it.
+func TestEdgeWithdrawsDeliveries(t *testing.T) {
+	routers, e, c, joins := startSubscriptionTest(t)
+	var first pendingSub
 	r := first.attach(t, session(t, e), joins, goamqp.ReceiverOptions{Credit: 5})
 	first.sub.has(t, "credit", "5", func() string { return fmt.Sprint(first.sub.credit) })
 	late := store.Handle{Shard: 2, Seq: 1}
 	first.consumer.Deliver(store.Delivery{Handle: late, Payload: payload("1")})
 	receive(t, r)
 	first.consumer.Overdue([]store.Handle{late})
-	eventually(t, "it is taken back", func() bool { return counter(t, e.metrics.overdue) == 1 })
+	eventually(t, "the delivery is withdrawn", func() bool { return counter(t, e.metrics.overdue) == 1 })
 
 	worker := receiver(t, e, "jobs", 5)
 	publishJobs(t, sender(t, routers[1], "jobs", nil), 0, 1)
 	receive(t, worker)
 	c.set(e, routers[0], true)
-	eventually(t, "the job is taken back", func() bool { return counter(t, e.metrics.overdue) == 2 })
+	eventually(t, "the job is withdrawn", func() bool { return counter(t, e.metrics.overdue) == 2 })
 }
 
-// A client unsubscribes while there is no node above, and attaches the link again, but not for long. The next one gets a new subscription, when the old one is gone.
-func TestASubscriptionIsWaitedForBeyondALink(t *testing.T) {
-	routers, e, c, joins, before, closed := unsubscribing(t)
+// A new link waits for a pending unsubscribe even if other links attached and detached in between.
+func TestPendingUnsubscribeOutlivesLaterLinks(t *testing.T) {
+	routers, e, c, joins, before, closed := startUnsubscribe(t)
 	for range 2 {
-		e.uplink.Subscribe(before.TestingState().Request, refusable{refused: make(chan *amqp.Error, 1)}).Detach(store.DetachInfo{Event: store.LinkDetach}, func(*amqp.Error) {})
+		e.uplink.Subscribe(before.TestingState().Request, refusalRecorder{refused: make(chan *amqp.Error, 1)}).Detach(store.DetachInfo{Event: store.LinkDetach}, func(*amqp.Error) {})
 	}
-	last := e.uplink.Subscribe(before.TestingState().Request, refusable{refused: make(chan *amqp.Error, 1)}).(*edge.TestingSubscription)
+	last := e.uplink.Subscribe(before.TestingState().Request, refusalRecorder{refused: make(chan *amqp.Error, 1)}).(*edge.TestingSubscription)
 	if !last.TestingState().AwaitsPrevious {
-		t.Error("the last one does not wait for the first")
+		t.Error("the last link does not wait for the pending unsubscribe")
 	}
 	c.set(e, routers[1], false)
 	j := joins.next(t)
@@ -524,8 +530,8 @@ func TestASubscriptionIsWaitedForBeyondALink(t *testing.T) {
 	if err := <-closed; err != nil {
 		t.Error(err)
 	}
-	joins.next(t).consumer.Refused(amqp.Errorf(amqp.ErrCondNotFound, "this is enough"))
-	eventually(t, "nothing is kept of them", func() bool {
-		return len(subsOf(e)) == 0 && e.uplink.Testing().Holders() == 0
+	joins.next(t).consumer.Refused(amqp.Errorf(amqp.ErrCondNotFound, "end of test"))
+	eventually(t, "the edge has no subscription state left", func() bool {
+		return len(edgeSubscriptions(e)) == 0 && e.uplink.Testing().Holders() == 0
 	})
 }

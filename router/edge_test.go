@@ -16,7 +16,7 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// Policies are the distributions, for edges.
+// Policies encodes the store's distributions for edges.
 func (s *fakeStore) Policies() []byte {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -24,7 +24,7 @@ func (s *fakeStore) Policies() []byte {
 	return b
 }
 
-// fakePolicies are what an edge makes of them.
+// fakePolicies is the decoded form of fakeStore.Policies.
 type fakePolicies struct {
 	store.NoStore
 	Distributions map[string]store.Distribution
@@ -37,33 +37,33 @@ func (p fakePolicies) Distribution(address string) store.Distribution {
 func (p fakePolicies) EndToEnd(string) bool                { return p.AllEndToEnd }
 func (p fakePolicies) RejectsIsolated(address string) bool { return address == "refused" }
 
-func readPolicies(b []byte) (Policies, error) {
+func decodeFakePolicies(b []byte) (Policies, error) {
 	var p fakePolicies
 	err := json.Unmarshal(b, &p)
 	return p, err
 }
 
-// startEdge runs an edge below some nodes, the first of which it prefers, until the test ends.
-func startEdge(t testing.TB, name string, c *cutter, above ...*Router) *Router {
+// startEdge runs an edge until the test ends. It prefers the first of its parents.
+func startEdge(t testing.TB, name string, c *cutter, parents ...*Router) *Router {
 	t.Helper()
-	r := buildEdge(t, name, c, above...)
+	r := buildEdge(t, name, c, parents...)
 	runEdge(t, r)
 	return r
 }
 
-func buildEdge(t testing.TB, name string, c *cutter, above ...*Router) *Router {
+func buildEdge(t testing.TB, name string, c *cutter, parents ...*Router) *Router {
 	t.Helper()
-	return buildEdgeWith(t, name, c, plain, above...)
+	return buildEdgeWith(t, name, c, plain, parents...)
 }
 
 // buildEdgeWith is buildEdge with a change to the configuration.
-func buildEdgeWith(t testing.TB, name string, c *cutter, change func(*Config), above ...*Router) *Router {
+func buildEdgeWith(t testing.TB, name string, c *cutter, change func(*Config), parents ...*Router) *Router {
 	t.Helper()
-	cfg := Config{Node: name, Cluster: "test", Clients: listen(t), StreamThreshold: forward.MaxInline, Edge: &Edge{Incarnation: 1, DecodePolicies: readPolicies}}
+	cfg := Config{Node: name, Cluster: "test", Clients: listen(t), StreamThreshold: forward.MaxInline, Edge: &Edge{Incarnation: 1, DecodePolicies: decodeFakePolicies}}
 	if c != nil {
 		cfg.DialNode = c.dialer(name)
 	}
-	for _, r := range above {
+	for _, r := range parents {
 		cfg.Edge.Uplinks = append(cfg.Edge.Uplinks, r.cfg.Nodes.Addr().String())
 	}
 	change(&cfg)
@@ -78,7 +78,7 @@ func buildEdgeWith(t testing.TB, name string, c *cutter, change func(*Config), a
 // that one fails.
 func runEdge(t testing.TB, r *Router) {
 	t.Helper()
-	// An edge also dials its next uplink if the first takes longer than nextAfter, as it may on a busy machine.
+	// An edge also dials its next uplink if the first one is slow to answer, as it may be on a busy machine.
 	held, release := context.WithCancel(context.Background())
 	defer release()
 	dial := r.cfg.DialNode
@@ -119,8 +119,8 @@ func newCutter() *cutter {
 	return &cutter{cut: map[[2]string]bool{}, conns: map[[2]string][]net.Conn{}}
 }
 
-// Whoever is below an edge gets what is published anywhere, once, and reaches everybody.
-func TestEdgesTakePart(t *testing.T) {
+// Clients of edges and interior routers all receive each other's messages exactly once.
+func TestMulticastAcrossEdges(t *testing.T) {
 	routers := start(t, plain, plain)
 	a, b := routers[0], routers[1]
 	e, f := startEdge(t, "e", nil, a), startEdge(t, "f", nil, b)
@@ -131,7 +131,7 @@ func TestEdgesTakePart(t *testing.T) {
 			receivers = append(receivers, receiver(t, r, "news", 100))
 		}
 	}
-	reaches(t, a, "news", 4) // two clients, an edge, a node
+	reaches(t, a, "news", 4) // two clients, an edge and a peer
 	reaches(t, b, "news", 4)
 	for i, from := range all {
 		s := sender(t, from, "news", nil)
@@ -157,13 +157,13 @@ func TestEdgesTakePart(t *testing.T) {
 	}
 	reaches(t, a, "news", 0)
 	if state := send(t, sender(t, e, "news", nil), "x"); !is[*goamqp.StateAccepted](state) {
-		t.Errorf("nobody is there: %T", state)
+		t.Errorf("without subscribers: got %T, want accepted", state)
 	}
 }
 
-// An edge whose connection is lost goes on below the next node. What it has heard nothing of it sends again, by the same keys; direct subscribers get no
-// second copy, and publishers notice nothing.
-func TestAnEdgeGoesOnBelowAnother(t *testing.T) {
+// An edge that loses its parent resends unconfirmed messages to the next one with the same deduplication keys. Direct
+// subscribers get no duplicates and publishers see no error.
+func TestEdgeFailoverResendsWithSameKeys(t *testing.T) {
 	stores := []*fakeStore{{admission: store.Admission{Kind: store.Durable}}, {admission: store.Admission{Kind: store.Durable}}}
 	routers := start(t, withStore(stores[0]), withStore(stores[1]))
 	a, b := routers[0], routers[1]
@@ -190,7 +190,7 @@ func TestAnEdgeGoesOnBelowAnother(t *testing.T) {
 			}
 		}
 	}
-	eventually(t, "the first store has all", func() bool { return stores[0].len() == n })
+	eventually(t, "the first store has all messages", func() bool { return stores[0].len() == n })
 	for _, p := range stores[0].published[:5] {
 		p.Receipt.Done(store.Result{Kind: store.Committed})
 	}
@@ -203,7 +203,7 @@ func TestAnEdgeGoesOnBelowAnother(t *testing.T) {
 	eventually(t, "the second store has the rest", func() bool { return stores[1].len() == n-5 })
 	for i, p := range stores[1].published {
 		if *p.Key != *stores[0].published[i+5].Key || string(p.Payload) != string(stores[0].published[i+5].Payload) {
-			t.Errorf("%d is another message now: %+v", i, p)
+			t.Errorf("resent message %d differs: %+v", i, p)
 		}
 		p.Receipt.Done(store.Result{Kind: store.Committed})
 	}
@@ -223,15 +223,15 @@ func TestAnEdgeGoesOnBelowAnother(t *testing.T) {
 	}
 	for _, r := range []*goamqp.Receiver{near, far} {
 		if m := receive(t, r); text(m) != "last" {
-			t.Errorf("got %s again", text(m))
+			t.Errorf("got duplicate %s", text(m))
 		} else if err := r.AcceptMessage(background(t), m); err != nil {
 			t.Fatal(err)
 		}
 	}
 }
 
-// What is refused at the node above is refused at the edge before anybody has a copy, until it is not any more.
-func TestAnEdgeRefusesToAll(t *testing.T) {
+// While the parent rejects an address, the edge rejects messages before delivering any local copy.
+func TestEdgeRejectsBeforeLocalDelivery(t *testing.T) {
 	limit := amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")
 	st := &fakeStore{admission: store.Admission{Kind: store.Reject, Err: limit}}
 	a := start(t, withStore(st))[0]
@@ -243,11 +243,11 @@ func TestAnEdgeRefusesToAll(t *testing.T) {
 	}
 	for range 3 {
 		if !refused() {
-			t.Error("it is not refused")
+			t.Error("the message was not rejected")
 		}
 	}
 	st.admit(store.Admission{})
-	eventually(t, "the edge hears of it", func() bool { return e.store.Admit("a").Kind == store.Durable })
+	eventually(t, "the edge admits the address again", func() bool { return e.store.Admit("a").Kind == store.Durable })
 	receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte("taken")), nil)
 	if err != nil {
 		t.Fatal(err)
@@ -264,19 +264,19 @@ func TestAnEdgeRefusesToAll(t *testing.T) {
 	}
 }
 
-// While an edge looks for a node above, its clients get nothing of what may be refused there, or here when there is none. All else goes on at once.
-func TestAnEdgeRefusesToAllWhileItMoves(t *testing.T) {
-	st := &tellingStore{fakeStore{distribution: map[string]store.Distribution{}, onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}}
+// During a failover, an edge withholds messages that could still be rejected and delivers all others at once.
+func TestEdgeWithholdsMessagesDuringFailover(t *testing.T) {
+	st := &selectiveStore{fakeStore{distribution: map[string]store.Distribution{}, onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}}
 	a := start(t, func(c *Config) { c.Store = st })[0]
 	c := newCutter()
 	e := buildEdge(t, "e", c, a)
-	e.uplink.Testing().SetDisconnectTimeout(time.Hour) // it looks for a node above for as long as the test takes
+	e.uplink.Testing().SetDisconnectTimeout(time.Hour) // the failover lasts for the whole test
 	runEdge(t, e)
 	receivers, publishers := map[string]*goamqp.Receiver{}, map[string]*goamqp.Sender{}
 	for _, address := range []string{"refused", "kept", "news"} {
 		receivers[address], publishers[address] = receiver(t, e, address, 10), sender(t, e, address, nil)
 		if address == "refused" {
-			continue // nothing is known of it but its policy
+			continue // the edge knows only this address's policy
 		}
 		receipt, err := publishers[address].SendWithReceipt(background(t), goamqp.NewMessage([]byte("before")), nil)
 		if err != nil {
@@ -293,7 +293,7 @@ func TestAnEdgeRefusesToAllWhileItMoves(t *testing.T) {
 	eventually(t, "nobody is above", func() bool { return e.Parent() == "" })
 	receipts := map[string]goamqp.SendReceipt{}
 	for address, s := range publishers {
-		receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte("among us")), nil)
+		receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte("local")), nil)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -302,10 +302,10 @@ func TestAnEdgeRefusesToAllWhileItMoves(t *testing.T) {
 	if err := receivers["news"].AcceptMessage(background(t), receive(t, receivers["news"])); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the others wait", func() bool { return e.fwd.BlockedRoutes() == 2 })
+	eventually(t, "the other messages are withheld", func() bool { return e.fwd.BlockedRoutes() == 2 })
 	for _, address := range []string{"refused", "kept"} {
 		if m := receivers[address].Prefetched(); m != nil {
-			t.Errorf("%s: a client has got %s", address, text(m))
+			t.Errorf("%s: a client received %s", address, text(m))
 		}
 	}
 	c.set(e, a, false)
@@ -316,13 +316,13 @@ func TestAnEdgeRefusesToAllWhileItMoves(t *testing.T) {
 			}
 		}
 		if state, err := receipt.Wait(background(t)); err != nil || !is[*goamqp.StateAccepted](state) {
-			t.Errorf("%s: %T, %v", address, state, err)
+			t.Errorf("%s: got %T, %v, want accepted", address, state, err)
 		}
 	}
 }
 
-// What waits for the first word of a node above goes on when that node is lost: direct traffic does not wait for the next one.
-func TestWhoIsLostIsNotWaitedFor(t *testing.T) {
+// Direct messages that wait for the parent's first admission status are delivered when the parent is lost.
+func TestEdgeStopsWaitingForLostParent(t *testing.T) {
 	a := start(t, withStore(&fakeStore{admission: store.Admission{Kind: store.Wait}}))[0]
 	c := newCutter()
 	e := buildEdge(t, "e", c, a)
@@ -345,8 +345,8 @@ func TestWhoIsLostIsNotWaitedFor(t *testing.T) {
 	}
 }
 
-// Each message to a balanced address goes to one consumer, wherever he is, and its publisher hears his word. Replies find their way to an edge from any node.
-func TestServicesBelowEdges(t *testing.T) {
+// Request and reply work across edges: each job reaches one consumer, whose outcome reaches the publisher.
+func TestRequestReplyAcrossEdges(t *testing.T) {
 	policy := func() *fakeStore {
 		return &fakeStore{distribution: map[string]store.Distribution{"jobs": store.Balanced}}
 	}
@@ -375,7 +375,7 @@ func TestServicesBelowEdges(t *testing.T) {
 		}
 		state, err := receipt.Wait(background(t))
 		if x, ok := state.(*goamqp.StateRejected); err != nil || ok != (i == 0) || ok && x.Error.Condition != "mine" {
-			t.Errorf("%d: %T, %v", i, state, err)
+			t.Errorf("job %d: unexpected outcome %T, %v", i, state, err)
 		}
 		if err := sender(t, e, reply.Address(), nil).Send(background(t), goamqp.NewMessage([]byte("answer")), &goamqp.SendOptions{Settled: true}); err != nil {
 			t.Fatal(err)
@@ -386,8 +386,9 @@ func TestServicesBelowEdges(t *testing.T) {
 	}
 }
 
-// A durable subscription is its client's, whatever edge it comes by, and goes on below another node with what the client has.
-func TestDurableSubscribersBelowAnEdge(t *testing.T) {
+// A durable subscription belongs to the client, not the edge, and resumes on a new parent with the client's unsettled
+// state.
+func TestDurableSubscriberOnEdge(t *testing.T) {
 	type joined struct {
 		request  store.SubscribeRequest
 		consumer store.Consumer
@@ -416,12 +417,12 @@ func TestDurableSubscribersBelowAnEdge(t *testing.T) {
 	first.consumer.Attached(store.SubscriptionInfo{Source: *first.request.Source, Properties: map[amqp.Symbol]any{"posthouse:max-messages": uint64(7)}})
 	r := <-done
 	if r.Properties()["posthouse:max-messages"] != uint64(7) {
-		t.Errorf("its limits are %v", r.Properties())
+		t.Errorf("link properties = %v, want max-messages 7", r.Properties())
 	}
 	credit := func(s *fakeSubscription) func() bool {
 		return func() bool { s.mu.Lock(); defer s.mu.Unlock(); return s.credit > 0 }
 	}
-	eventually(t, "it has credit", credit(first.sub))
+	eventually(t, "the subscription has credit", credit(first.sub))
 	for i := range 4 {
 		first.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: uint64(i + 1)}, Payload: payload(fmt.Sprint(i))})
 	}
@@ -435,15 +436,15 @@ func TestDurableSubscribersBelowAnEdge(t *testing.T) {
 	if err := r.AcceptMessage(background(t), got[0]); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "its outcome is there", func() bool {
+	eventually(t, "the store has the outcome", func() bool {
 		return first.sub.get(func() string { return fmt.Sprint(first.sub.outcomes) }) == "[1 amqp.Accepted]"
 	})
 	first.consumer.Settled([]store.Handle{{Shard: 2, Seq: 1}})
-	eventually(t, "the edge knows that", func() bool { return undecidedBelow(e) == 3 })
+	eventually(t, "the edge sees the settlement", func() bool { return edgeUnsettled(e) == 3 })
 	if err := r.AcceptMessage(background(t), got[1]); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "its outcome is there", func() bool {
+	eventually(t, "the store has the outcome", func() bool {
 		return first.sub.get(func() string { return fmt.Sprint(first.sub.outcomes) }) == "[1 amqp.Accepted 2 amqp.Accepted]"
 	})
 
@@ -454,10 +455,10 @@ func TestDurableSubscribersBelowAnEdge(t *testing.T) {
 		claims[claim.Handle.Seq] = fmt.Sprintf("%T", claim.State)
 	}
 	if fmt.Sprint(claims) != "map[2:amqp.Accepted 3:<nil> 4:<nil>]" || second.request.LinkName != "n" || second.request.ContainerID != first.request.ContainerID {
-		t.Errorf("it claims %v, %+v", claims, second.request)
+		t.Errorf("unexpected claims %v in request %+v", claims, second.request)
 	}
 	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source, Undecided: []store.Handle{{Shard: 2, Seq: 3}, {Shard: 2, Seq: 4}}})
-	eventually(t, "it has credit", credit(second.sub))
+	eventually(t, "the subscription has credit", credit(second.sub))
 	second.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 3}, Payload: payload("2"), Redelivered: true})
 	second.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 4}, Payload: payload("3"), Redelivered: true})
 	second.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 5}, Payload: payload("4")})
@@ -470,39 +471,39 @@ func TestDurableSubscribersBelowAnEdge(t *testing.T) {
 	if err := r.ReleaseMessage(background(t), got[3]); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the outcomes are there", func() bool {
+	eventually(t, "the store has the outcomes", func() bool {
 		return second.sub.get(func() string { return fmt.Sprint(second.sub.outcomes) }) == "[3 amqp.Accepted 4 amqp.Released]"
 	})
 	if err := r.Close(background(t)); err != nil {
 		t.Fatal(err)
 	}
 	if how := second.sub.get(func() string { return second.sub.detached }); how != fmt.Sprintf("%+v", store.DetachInfo{Closed: true, Event: store.LinkDetach}) {
-		t.Errorf("it has ended: %s", how)
+		t.Errorf("got detach %s, want a close", how)
 	}
 }
 
-func undecidedBelow(e *Router) (n int) {
-	for _, x := range subsOf(e) {
+func edgeUnsettled(e *Router) (n int) {
+	for _, x := range edgeSubscriptions(e) {
 		n += x.TestingState().Open
 	}
 	return n
 }
 
-// Large messages go through edges in both directions while they come in, and to the store.
+// Large messages stream through edges in both directions.
 func TestLargeMessagesThroughEdges(t *testing.T) {
 	st := &fakeStore{}
 	routers := start(t, withStore(st), plain)
 	e, f := startEdge(t, "e", nil, routers[0]), startEdge(t, "f", nil, routers[1])
 	r := receiver(t, f, "big", 1)
 	reaches(t, routers[0], "big", 1)
-	much := make([]byte, 8<<20)
-	much[len(much)-1] = 7
+	body := make([]byte, 8<<20)
+	body[len(body)-1] = 7
 	sent := make(chan error, 1)
 	s := sender(t, e, "big", nil)
-	go func() { sent <- s.Send(background(t), goamqp.NewMessage(much), nil) }()
+	go func() { sent <- s.Send(background(t), goamqp.NewMessage(body), nil) }()
 	m := receive(t, r)
-	if got := m.GetData(); len(got) != len(much) || got[len(got)-1] != 7 {
-		t.Errorf("%d bytes of %d came", len(got), len(much))
+	if got := m.GetData(); len(got) != len(body) || got[len(got)-1] != 7 {
+		t.Errorf("got %d bytes, want %d", len(got), len(body))
 	}
 	if err := r.AcceptMessage(background(t), m); err != nil {
 		t.Fatal(err)
@@ -512,10 +513,11 @@ func TestLargeMessagesThroughEdges(t *testing.T) {
 	}
 }
 
-// An edge that is cut off goes on: its clients have each other, what is known to be kept waits, and the policy may refuse the rest. What it has let through is told.
-func TestAnEdgeAlone(t *testing.T) {
+// A disconnected edge delivers between its own clients, holds messages for addresses known to be stored, and rejects by
+// policy. After reconnecting it reports the messages that bypassed the store.
+func TestDisconnectedEdge(t *testing.T) {
 	mostlyWaits(t)
-	st := &tellingStore{fakeStore{distribution: map[string]store.Distribution{}, onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}}
+	st := &selectiveStore{fakeStore{distribution: map[string]store.Distribution{}, onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}}
 	a := start(t, func(c *Config) { c.Store = st })[0]
 	c := newCutter()
 	e, state := buildEdge(t, "e", c, a), newFakeEdgeState()
@@ -527,16 +529,16 @@ func TestAnEdgeAlone(t *testing.T) {
 	if state := send(t, kept, "x"); !is[*goamqp.StateAccepted](state) {
 		t.Errorf("%T", state)
 	}
-	eventually(t, "the edge knows what is kept", func() bool { return e.uplink.Testing().KnowsDurable("kept") })
+	eventually(t, "the edge knows that the address is stored", func() bool { return e.uplink.Testing().KnowsDurable("kept") })
 	r, s, refused := receiver(t, e, "news", 10), sender(t, e, "news", nil), sender(t, e, "refused", nil)
 	c.set(e, a, true)
-	eventually(t, "the edge is alone", func() bool { return e.uplink.Testing().Disconnected() })
+	eventually(t, "the edge is disconnected", func() bool { return e.uplink.Testing().Disconnected() })
 	waits, err := kept.SendWithReceipt(background(t), goamqp.NewMessage([]byte("y")), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for range 3 {
-		receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte("among us")), nil)
+		receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte("local")), nil)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -560,19 +562,19 @@ func TestAnEdgeAlone(t *testing.T) {
 	}
 }
 
-// tellingStore keeps what is published to one address.
-type tellingStore struct {
+// A selectiveStore stores only messages for the address "kept".
+type selectiveStore struct {
 	fakeStore
 }
 
-func (s *tellingStore) Admit(address string) store.Admission {
+func (s *selectiveStore) Admit(address string) store.Admission {
 	if address == "kept" {
 		return store.Admission{Kind: store.Durable}
 	}
 	return store.Admission{}
 }
 
-// Two hundred edges below one node, with a client each, are one connection each.
+// Two hundred edges use one connection each at their parent.
 func TestManyEdges(t *testing.T) {
 	a := start(t, plain)[0]
 	const n = 200
@@ -589,7 +591,7 @@ func TestManyEdges(t *testing.T) {
 	}
 	for i, r := range receivers {
 		if m := receive(t, r); text(m) != "x" {
-			t.Errorf("%d got %s", i, text(m))
+			t.Errorf("receiver %d got %s, want x", i, text(m))
 		} else if err := r.AcceptMessage(background(t), m); err != nil {
 			t.Fatal(err)
 		}
@@ -598,16 +600,16 @@ func TestManyEdges(t *testing.T) {
 		t.Errorf("%T, %v", state, err)
 	}
 	if links := len(a.connections.from(0)); links != n {
-		t.Errorf("the node above has %d connections", links)
+		t.Errorf("the parent has %d connections, want one per edge", links)
 	}
 }
 
-// Waypoints speak with edges as with other nodes, and edges find who serves what.
+// Waypoint messages and service lookups work between any two routers, including edges.
 func TestWaypointsReachEdges(t *testing.T) {
-	type spoken struct{ at, from, body string }
-	heard := make(chan spoken, 100)
+	type message struct{ at, from, body string }
+	heard := make(chan message, 100)
 	listen := func(r *Router) {
-		r.Network().Receive(func(from string, body []byte) { heard <- spoken{r.cfg.Node, from, string(body)} })
+		r.Network().Receive(func(from string, body []byte) { heard <- message{r.cfg.Node, from, string(body)} })
 	}
 	routers := build(t, plain, plain)
 	for _, r := range routers {
@@ -622,7 +624,7 @@ func TestWaypointsReachEdges(t *testing.T) {
 	}
 	for _, from := range routers {
 		for _, to := range routers {
-			want := spoken{to.cfg.Node, from.cfg.Node, from.cfg.Node + " to " + to.cfg.Node}
+			want := message{to.cfg.Node, from.cfg.Node, from.cfg.Node + " to " + to.cfg.Node}
 			eventually(t, want.body, func() bool { return from.Network().Send(to.cfg.Node, []byte(want.body)) })
 			if got := <-heard; got != want {
 				t.Errorf("got %+v, want %+v", got, want)
@@ -631,9 +633,9 @@ func TestWaypointsReachEdges(t *testing.T) {
 	}
 	routers[1].Network().Advertise("$waypoint/1", 7)
 	for _, r := range routers {
-		eventually(t, "the service is found", func() bool { node, ok := r.Network().Resolve("$waypoint/1"); return ok && node == "b" })
+		eventually(t, "the service resolves", func() bool { node, ok := r.Network().Resolve("$waypoint/1"); return ok && node == "b" })
 	}
 	if up := routers[2].Connected(); !up["a"] || !up["b"] {
-		t.Errorf("the edge reaches %v", up)
+		t.Errorf("Connected() = %v, want a and b", up)
 	}
 }

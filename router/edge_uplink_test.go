@@ -20,7 +20,7 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// A node that stops lets its edges go before its store is closed, which would refuse what they publish.
+// A stopping node disconnects its edges before closing its store, which would reject their messages.
 func TestEdgesLeaveBeforeTheStoreIsClosed(t *testing.T) {
 	kept := func() *fakeStore {
 		return &fakeStore{admission: store.Admission{Kind: store.Durable}, onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
@@ -29,7 +29,7 @@ func TestEdgesLeaveBeforeTheStoreIsClosed(t *testing.T) {
 	b := start(t, func(c *Config) { c.Node, c.Store = "b", kept() })[0]
 	a.SetStore(kept(), func() {
 		if n := a.edges.TestingLen(); n != 0 {
-			t.Errorf("%d edges are still there", n)
+			t.Errorf("%d edges are still connected", n)
 		}
 	})
 	ctx, stop := context.WithCancel(context.Background())
@@ -47,14 +47,14 @@ func TestEdgesLeaveBeforeTheStoreIsClosed(t *testing.T) {
 			stop()
 		}
 		if state := send(t, s, "x"); !is[*goamqp.StateAccepted](state) {
-			t.Errorf("%d: %T", i, state)
+			t.Errorf("message %d: got %T, want accepted", i, state)
 		}
 	}
 	wg.Wait()
 }
 
-// A consumer may take his time: his word counts however late it comes. What nobody takes goes back after a while.
-func TestAnEdgeWaitsForConsumers(t *testing.T) {
+// An edge waits indefinitely for a consumer's outcome, but releases a message that no consumer takes in time.
+func TestEdgeWaitsForConsumerOutcome(t *testing.T) {
 	a := start(t, withStore(&fakeStore{distribution: map[string]store.Distribution{"jobs": store.Balanced}}))[0]
 	e := startEdge(t, "e", nil, a)
 	worker := receiver(t, a, "jobs", 1)
@@ -74,7 +74,7 @@ func TestAnEdgeWaitsForConsumers(t *testing.T) {
 	if err := worker.Close(background(t)); err != nil {
 		t.Fatal(err)
 	}
-	for range 10 { // the node above takes some of these, and gives them back itself
+	for range 10 { // the parent takes some of these and releases them itself
 		receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte("nobody's")), nil)
 		if err != nil {
 			t.Fatal(err)
@@ -93,7 +93,7 @@ func TestAnEdgeWaitsForConsumers(t *testing.T) {
 			case <-time.After(10 * time.Millisecond):
 				// Advancing the clock also closes an idle link. Wait for the next one: a message that has had no link
 				// for an hour is rejected.
-				if linkUp(e, "jobs") != nil {
+				if upstreamLink(e, "jobs") != nil {
 					e.uplink.Tick(time.Now().Add(time.Hour))
 				}
 			}
@@ -101,35 +101,35 @@ func TestAnEdgeWaitsForConsumers(t *testing.T) {
 	}
 }
 
-// What one node above has refused another one may take.
-func TestARefusalIsThatOfANode(t *testing.T) {
+// A rejection cached from one parent does not apply to the next.
+func TestEdgeForgetsRejectionOnFailover(t *testing.T) {
 	refusing := &fakeStore{admission: store.Admission{Kind: store.Reject, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")}}
 	routers := start(t, withStore(refusing), plain)
 	c := newCutter()
 	e := startEdge(t, "e", c, routers...)
 	s := sender(t, e, "a", nil)
-	eventually(t, "the edge refuses it", func() bool {
+	eventually(t, "the edge rejects the address", func() bool {
 		return is[*goamqp.StateRejected](send(t, s, "x")) && e.store.Admit("a").Kind == store.Reject
 	})
 	c.set(e, routers[0], true)
-	eventually(t, "the edge is below another", func() bool { return e.Parent() == "b" })
+	eventually(t, "the edge has failed over", func() bool { return e.Parent() == "b" })
 	if state := send(t, s, "x"); !is[*goamqp.StateAccepted](state) {
 		t.Errorf("%T", state)
 	}
 }
 
-// What a node above may have kept is not refused because the next one takes nothing.
-func TestWhatMayBeKeptIsNotRefused(t *testing.T) {
+// A message that the old parent may have stored is not rejected just because the new parent refuses the link.
+func TestEdgeDoesNotRejectPossiblyStoredMessage(t *testing.T) {
 	st := &fakeStore{admission: store.Admission{Kind: store.Durable}}
 	routers := start(t, withStore(st), func(c *Config) { c.MaxLinks = 1 })
-	receiver(t, routers[1], "other", 1) // has the only place there
+	receiver(t, routers[1], "other", 1) // uses b's only link slot
 	c := newCutter()
 	e := startEdge(t, "e", c, routers...)
 	receipt, err := sender(t, e, "a", nil).SendWithReceipt(background(t), goamqp.NewMessage([]byte("x")), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the edge knows that it is kept", func() bool { return st.len() == 1 && e.uplink.Testing().KnowsDurable("a") })
+	eventually(t, "the edge knows that the address is stored", func() bool { return st.len() == 1 && e.uplink.Testing().KnowsDurable("a") })
 	c.set(e, routers[0], true)
 	var lost *goamqp.LinkError
 	if state, err := receipt.Wait(background(t)); !errors.As(err, &lost) {
@@ -138,8 +138,9 @@ func TestWhatMayBeKeptIsNotRefused(t *testing.T) {
 	st.published[0].Receipt.Done(store.Result{Kind: store.Committed})
 }
 
-// A large message has a link of its own. When that ends the edge still hears that the address is not refused any more.
-func TestARefusalIsTakenBack(t *testing.T) {
+// The edge learns that an address is admitted again even after the link that carried the rejected large message has
+// closed.
+func TestEdgeLearnsThatRejectionEnded(t *testing.T) {
 	st := &fakeStore{admission: store.Admission{Kind: store.Reject, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")}}
 	a := start(t, withStore(st))[0]
 	e := startEdge(t, "e", nil, a)
@@ -150,24 +151,24 @@ func TestARefusalIsTakenBack(t *testing.T) {
 	}
 	st.admit(store.Admission{Kind: store.Reject, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")})
 	if state := send(t, big, string(make([]byte, 3<<20))); !is[*goamqp.StateRejected](state) {
-		t.Errorf("a large message was answered %T", state)
+		t.Errorf("large message: got %T, want rejected", state)
 	}
-	eventually(t, "the edge refuses it", func() bool { return e.store.Admit("a").Kind == store.Reject })
-	eventually(t, "the large one's link is gone", func() bool {
+	eventually(t, "the edge rejects the address", func() bool { return e.store.Admit("a").Kind == store.Reject })
+	eventually(t, "the large message's link is closed", func() bool {
 		return len(a.fwd.Testing().Publishers()) == 1
 	})
 	st.admit(store.Admission{})
 	eventually(t, "the edge hears of it", func() bool { return e.store.Admit("a").Kind == store.Durable })
 }
 
-// gate is a connection that can be made to write nothing more.
-type gate struct {
+// A gatedConn blocks writes while mu is held.
+type gatedConn struct {
 	net.Conn
 	mu      *sync.Mutex
 	blocked *atomic.Int32 // writes that are waiting for mu
 }
 
-func (g gate) Write(b []byte) (int, error) {
+func (g gatedConn) Write(b []byte) (int, error) {
 	g.blocked.Add(1)
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -175,8 +176,8 @@ func (g gate) Write(b []byte) (int, error) {
 	return g.Conn.Write(b)
 }
 
-// What has not gone out when a connection is lost has met nobody, and goes to everybody by the next one.
-func TestWhatWasNotSentIsNotSentAgain(t *testing.T) {
+// Messages not yet written when the uplink fails are sent to the next parent as new, and reach all subscribers.
+func TestEdgeSendsUnwrittenMessagesAsNew(t *testing.T) {
 	routers := start(t, plain, plain)
 	a, b := routers[0], routers[1]
 	var writing sync.Mutex
@@ -187,7 +188,7 @@ func TestWhatWasNotSentIsNotSentAgain(t *testing.T) {
 	e.cfg.DialNode = func(ctx context.Context, p Peer) (net.Conn, error) {
 		nc, err := dial(ctx, p)
 		if err == nil && p.Address == a.cfg.Nodes.Addr().String() {
-			nc = gate{nc, &writing, &blocked}
+			nc = gatedConn{nc, &writing, &blocked}
 		}
 		return nc, err
 	}
@@ -218,7 +219,7 @@ func TestWhatWasNotSentIsNotSentAgain(t *testing.T) {
 			eventually(t, "the writer is blocked", func() bool { return blocked.Load() > 0 })
 		}
 	}
-	eventually(t, "all are on their way", func() bool { return waitsUp(e, "news") == n })
+	eventually(t, "all messages are in flight", func() bool { return upstreamInFlight(e, "news") == n })
 	c.set(e, a, true)
 	writing.Unlock()
 	go func() {
@@ -240,15 +241,17 @@ func TestWhatWasNotSentIsNotSentAgain(t *testing.T) {
 		}
 	}
 	if modified > 1 {
-		t.Errorf("%d have no outcome that is known", modified)
+		t.Errorf("%d messages have an unknown outcome, want at most 1", modified)
 	}
 }
 
-// waitsUp is how many messages to an address an edge has given to the node above, which has not answered.
-func waitsUp(e *Router, address string) int { return e.uplink.Testing().Publishers()[address].InFlight }
+// upstreamInFlight returns the number of messages for address that edge e has sent and its parent has not answered.
+func upstreamInFlight(e *Router, address string) int {
+	return e.uplink.Testing().Publishers()[address].InFlight
+}
 
-// An edge that goes to another node because that is better, or because the one above it stops, leaves nothing behind: each publisher has his answer.
-func TestAnEdgeGoesInOrder(t *testing.T) {
+// When an edge moves to a preferred parent or leaves a stopping one, every message in flight still gets its outcome.
+func TestEdgeChangesParentGracefully(t *testing.T) {
 	routers := build(t, plain, plain)
 	a, b := routers[0], routers[1]
 	ctx, stop := context.WithCancel(context.Background())
@@ -271,8 +274,8 @@ func TestAnEdgeGoesInOrder(t *testing.T) {
 	e.uplink.Testing().SetFailbackInterval(100 * time.Millisecond)
 	c.set(e, a, true)
 	runEdge(t, e)
-	isBelow := func(name string) func() bool { return func() bool { return e.Parent() == name } }
-	eventually(t, "the edge is below b", isBelow("b"))
+	hasParent := func(name string) func() bool { return func() bool { return e.Parent() == name } }
+	eventually(t, "the parent is b", hasParent("b"))
 	r := receiver(t, b, "news", 1000)
 	reaches(t, a, "news", 1)
 	s := sender(t, e, "news", nil)
@@ -307,55 +310,55 @@ func TestAnEdgeGoesInOrder(t *testing.T) {
 		})
 	}
 	c.set(e, a, false)
-	eventually(t, "the edge is below a, which it prefers", isBelow("a"))
+	eventually(t, "the edge has failed back to a", hasParent("a"))
 	stop()
-	eventually(t, "the edge is below b again", isBelow("b"))
+	eventually(t, "the parent is b again", hasParent("b"))
 	close(ended)
 	publishing.Wait()
 	stopOther()
 	sending.Wait()
 }
 
-// A node that is cut off from the cluster is of less use to an edge than one that is not, and while there is no other the edge says that it is cut off as well.
-func TestAnEdgeLeavesWhoIsCutOff(t *testing.T) {
+// An edge prefers a parent that is not partitioned. If all are, the edge reports itself as partitioned.
+func TestEdgeLeavesPartitionedParent(t *testing.T) {
 	mostlyWaits(t)
 	stores := []*fakeStore{{}, {}}
 	routers := start(t, withStore(stores[0]), withStore(stores[1]))
 	e := buildEdge(t, "e", nil, routers...)
 	e.uplink.Testing().SetFailbackInterval(50 * time.Millisecond)
 	runEdge(t, e)
-	isBelow := func(name string, alone bool) {
+	hasParent := func(name string, partitioned bool) {
 		t.Helper()
-		eventually(t, fmt.Sprintf("the edge is below %s, and cut off: %t", name, alone), func() bool { return e.Parent() == name && !e.PartitionedSince().IsZero() == alone })
+		eventually(t, fmt.Sprintf("the parent is %s, partitioned: %t", name, partitioned), func() bool { return e.Parent() == name && !e.PartitionedSince().IsZero() == partitioned })
 	}
-	isBelow("a", false)
+	hasParent("a", false)
 	stores[0].partitioned.Store(true)
-	isBelow("b", false)
+	hasParent("b", false)
 	stores[1].partitioned.Store(true)
-	isBelow("a", true) // as it would rather be, since neither is better
+	hasParent("a", true) // both are partitioned, so the first uplink wins
 	if since := time.Since(e.PartitionedSince()); since < time.Minute || since > time.Minute+testTimeout {
-		t.Errorf("it is cut off for %v", since)
+		t.Errorf("partitioned for %v, want about 1m", since)
 	}
 	stores[1].partitioned.Store(false)
-	isBelow("b", false)
+	hasParent("b", false)
 	stores[0].partitioned.Store(false)
-	isBelow("a", false)
+	hasParent("a", false)
 }
 
-// Whoever has given an edge a wrong connector finds in its log what is wrong with it, once.
-func TestAnEdgeSaysWhyItHasNoNode(t *testing.T) {
+// An edge with a misconfigured uplink logs the cause exactly once.
+func TestEdgeLogsUplinkError(t *testing.T) {
 	mostlyWaits(t)
 	a := start(t, plain)[0]
 	const unused = "127.0.0.1:1" // not an ephemeral port, which another test's listener could be given
 	for name, x := range map[string]struct{ address, cluster, want string }{
-		"nobody there":      {unused, "test", "connection refused"},
-		"a port of clients": {a.cfg.Clients.Addr().String(), "test", "error="},
-		"another cluster":   {a.cfg.Nodes.Addr().String(), "other", "of cluster"},
+		"nothing listening": {unused, "test", "connection refused"},
+		"client port":       {a.cfg.Clients.Addr().String(), "test", "error="},
+		"wrong cluster":     {a.cfg.Nodes.Addr().String(), "other", "belongs to cluster"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			mostlyWaits(t)
-			var log logged
-			e, err := New(Config{Node: "e", Cluster: x.cluster, Clients: listen(t), Edge: &Edge{Uplinks: []string{x.address}, DecodePolicies: readPolicies}, Logger: slog.New(slog.NewTextHandler(&log, nil))})
+			var log logBuffer
+			e, err := New(Config{Node: "e", Cluster: x.cluster, Clients: listen(t), Edge: &Edge{Uplinks: []string{x.address}, DecodePolicies: decodeFakePolicies}, Logger: slog.New(slog.NewTextHandler(&log, nil))})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -364,16 +367,17 @@ func TestAnEdgeSaysWhyItHasNoNode(t *testing.T) {
 			defer running.Wait()
 			defer cancel()
 			running.Go(func() { _ = e.Run(ctx) })
-			eventually(t, "it is cut off", func() bool { return strings.Contains(log.text(), "edge is disconnected") }) // by then it has tried often
+			// it has redialed several times by then
+			eventually(t, "the edge logs the disconnection", func() bool { return strings.Contains(log.text(), "edge is disconnected") })
 			if n := strings.Count(log.text(), "cannot connect to interior router"); n != 1 || !strings.Contains(log.text(), x.want) || strings.Contains(log.text(), "ERROR") {
-				t.Errorf("it says so %d times:\n%s", n, log.text())
+				t.Errorf("got %d connection warnings, want 1 with the cause:\n%s", n, log.text())
 			}
 		})
 	}
 }
 
-// Clients that take all places at a node do not keep edges out.
-func TestEdgesNeedNoPlace(t *testing.T) {
+// Edges do not count against the client connection limit.
+func TestEdgesBypassConnectionLimit(t *testing.T) {
 	a := start(t, func(c *Config) { c.MaxConnections = 1 })[0]
 	s := sender(t, a, "news", nil)
 	r := receiver(t, startEdge(t, "e", nil, a), "news", 1)
@@ -386,8 +390,8 @@ func TestEdgesNeedNoPlace(t *testing.T) {
 	}
 }
 
-// When the node above can't say what became of a message it is asked again, or the next one: the publisher hears of it only if nobody ever knows.
-func TestAnEdgeAsksAgain(t *testing.T) {
+// If the parent reports an unknown result, the edge resends the message with the same key.
+func TestEdgeRetriesUnknownResult(t *testing.T) {
 	mostlyWaits(t)
 	var asked atomic.Int64
 	st := &fakeStore{admission: store.Admission{Kind: store.Durable}, onPublish: func(p store.Publish) {
@@ -402,12 +406,12 @@ func TestAnEdgeAsksAgain(t *testing.T) {
 		t.Errorf("%T", state)
 	}
 	if a, b := st.published[0].Key, st.published[2].Key; *a != *b {
-		t.Errorf("it is asked for %v, and then for %v", a, b)
+		t.Errorf("key changed from %v to %v", a, b)
 	}
 }
 
-// Who answers requests publishes to an address for each: such links do not stay for long where there are many.
-func TestLinksOfManyAddressesGoSoon(t *testing.T) {
+// Idle upstream links expire sooner when there are many, as with a server that replies to many temporary addresses.
+func TestManyUpstreamLinksExpireSooner(t *testing.T) {
 	e := startEdge(t, "e", nil, start(t, plain)[0])
 	after := func(addresses int) int {
 		for i := range addresses {
@@ -417,15 +421,15 @@ func TestLinksOfManyAddressesGoSoon(t *testing.T) {
 		return len(e.uplink.Testing().Publishers())
 	}
 	if n := after(10); n != 10 {
-		t.Errorf("%d of a few are left", n)
+		t.Errorf("with few publishers, %d remain, want 10", n)
 	}
 	if n := after(edge.TestingManyPublishers + 10); n != 0 {
-		t.Errorf("%d of many are left", n)
+		t.Errorf("with many publishers, %d remain, want 0", n)
 	}
 }
 
-// When the session ends in which an edge has nearly all of its links, it makes a new connection, and publishers notice nothing.
-func TestAnEdgeWhoseSessionEnds(t *testing.T) {
+// If the uplink's main session ends, the edge reconnects and publishers see no error.
+func TestEdgeReconnectsWhenSessionEnds(t *testing.T) {
 	a := start(t, plain)[0]
 	e := startEdge(t, "e", nil, a)
 	s := sender(t, e, "news", nil)
@@ -434,24 +438,24 @@ func TestAnEdgeWhoseSessionEnds(t *testing.T) {
 	}
 	before := e.uplink.Testing().ConnID()
 	a.edges.TestingConn("e").Queue().Link.Session().End(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "enough"))
-	eventually(t, "it has another connection", func() bool { now := e.uplink.Testing().ConnID(); return now != "" && now != before })
+	eventually(t, "the edge has reconnected", func() bool { now := e.uplink.Testing().ConnID(); return now != "" && now != before })
 	if state := send(t, s, "y"); !is[*goamqp.StateAccepted](state) {
 		t.Errorf("%T", state)
 	}
 }
 
-// A node above that has no memory for links refuses all that an edge asks for at once, and nothing else ends. When there is room they are made.
-func TestANodeAboveWithoutRoomForLinks(t *testing.T) {
+// A parent without memory for links refuses each attach and keeps the connection. Attaches succeed once memory is free.
+func TestParentWithoutMemoryForLinks(t *testing.T) {
 	a := start(t, func(c *Config) { c.Memory = 32 << 20 })[0]
 	e := startEdge(t, "e", nil, a)
-	above := e.uplink.Testing().ConnID()
+	connID := e.uplink.Testing().ConnID()
 	others := fillWithLinks(t, a)
 
 	for i := range 3 * wire.MaxPendingAttaches {
 		// The first few links fit into the memory that is left. They must not expire as idle, which would free it.
 		e.uplink.Testing().RequestStatus(fmt.Sprint("a", i))
 	}
-	eventually(t, "all are answered", func() bool {
+	eventually(t, "all attaches are answered", func() bool {
 		for _, p := range e.uplink.Testing().Publishers() {
 			if p.NeedsStatus {
 				return false
@@ -466,13 +470,13 @@ func TestANodeAboveWithoutRoomForLinks(t *testing.T) {
 	for _, c := range others {
 		c.Close()
 	}
-	eventually(t, "there is room", func() bool { return is[*goamqp.StateAccepted](send(t, s, "x")) })
-	if e.uplink.Testing().ConnID() != above {
-		t.Error("the edge has another connection")
+	eventually(t, "a message is accepted", func() bool { return is[*goamqp.StateAccepted](send(t, s, "x")) })
+	if e.uplink.Testing().ConnID() != connID {
+		t.Error("the edge reconnected")
 	}
 }
 
-// fillWithLinks has clients take all the memory that a node has for links, until they close their connections.
+// fillWithLinks exhausts the memory that r allows for links. Closing the returned clients frees it.
 func fillWithLinks(t *testing.T, r *Router) (clients []*goamqp.Conn) {
 	for size := 30_000; size > 0; {
 		conn, err := goamqp.Dial(background(t), r.url(), nil)
@@ -494,7 +498,7 @@ func fillWithLinks(t *testing.T, r *Router) (clients []*goamqp.Conn) {
 				t.Fatal(err)
 			}
 			if !strings.Contains(err.Error(), "all connections") {
-				break // it has as much as one may have
+				break // this connection has reached its own limit
 			}
 			size /= 2
 		}
@@ -502,10 +506,10 @@ func fillWithLinks(t *testing.T, r *Router) (clients []*goamqp.Conn) {
 	return clients
 }
 
-// A node above that takes no link for an address refuses what is published there, also where the edge waits for its word before its own clients get copies.
-func TestARefusedLinkIsAWord(t *testing.T) {
+// A refused upstream link rejects the address's messages, including those withheld from the edge's own clients.
+func TestRefusedUpstreamLinkRejectsMessages(t *testing.T) {
 	a := start(t, func(c *Config) { c.MaxLinks = 1 })[0]
-	receiver(t, a, "other", 1) // has the only place
+	receiver(t, a, "other", 1) // uses the only link slot
 	e := startEdge(t, "e", nil, a)
 	near := receiver(t, e, "news", 10)
 	reaches(t, a, "news", 1)
@@ -513,9 +517,9 @@ func TestARefusedLinkIsAWord(t *testing.T) {
 		if state := send(t, sender(t, e, "news", nil), "x"); !is[*goamqp.StateRejected](state) {
 			t.Errorf("%T", state)
 		}
-		e.uplink.Tick(time.Now()) // the next one asks again
+		e.uplink.Tick(time.Now()) // the next message retries the attach
 	}
 	if m := near.Prefetched(); m != nil {
-		t.Errorf("a client of the edge was given %s", text(m))
+		t.Errorf("a client of the edge received %s", text(m))
 	}
 }

@@ -6,7 +6,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 )
 
-// A message of another format comes as it is, here and at other nodes, with its format.
+// A message with a non-standard format reaches local and remote receivers unchanged.
 func TestOtherFormats(t *testing.T) {
 	routers := start(t, plain, plain)
 	near, far := receiver(t, routers[0], "news", 10), receiver(t, routers[1], "news", 10)
@@ -26,7 +26,7 @@ func TestOtherFormats(t *testing.T) {
 				t.Fatal(err)
 			}
 			if got.Format != format || string(got.GetData()) != "x" || !got.Header.Durable {
-				t.Errorf("%#x comes as %#x, %q, %+v", format, got.Format, got.GetData(), got.Header)
+				t.Errorf("format %#x: got %#x, %q, %+v", format, got.Format, got.GetData(), got.Header)
 			}
 			if err := rcv.AcceptMessage(background(t), got); err != nil {
 				t.Fatal(err)
@@ -39,6 +39,6 @@ func TestOtherFormats(t *testing.T) {
 	m := to("news", "x")
 	m.Format = 7
 	if err := sender(t, routers[0], "", nil).Send(background(t), m, nil); err == nil {
-		t.Error("a relay takes a message that it can't read")
+		t.Error("the anonymous relay accepted a message that it cannot parse")
 	}
 }

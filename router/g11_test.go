@@ -15,7 +15,7 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// rawSender sends bytes as they are, and hears what becomes of them.
+// A rawSender sends arbitrary bytes as messages and reports their outcomes.
 type rawSender struct {
 	endpoint.BaseHandler
 	attach   amqp.Attach
@@ -23,8 +23,8 @@ type rawSender struct {
 	outcomes chan *endpoint.Outcome
 }
 
-// sendRaw attaches a raw sender to an address.
-func sendRaw(t *testing.T, to net.Addr, address string, properties map[amqp.Symbol]any) *rawSender {
+// dialRawSender attaches a rawSender to an address.
+func dialRawSender(t *testing.T, to net.Addr, address string, properties map[amqp.Symbol]any) *rawSender {
 	t.Helper()
 	socket, err := net.Dial("tcp", to.String())
 	if err != nil {
@@ -65,7 +65,7 @@ func (r *rawSender) Credit(s *endpoint.Sender) {
 
 func (r *rawSender) Outcome(_ *endpoint.Sender, o *endpoint.Outcome) { c := *o; r.outcomes <- &c }
 
-// send returns the outcome of one message.
+// send sends one message and returns its outcome.
 func (r *rawSender) send(t *testing.T, payload []byte) amqp.DeliveryState {
 	t.Helper()
 	timeout := time.After(testTimeout)
@@ -88,13 +88,14 @@ func (r *rawSender) send(t *testing.T, payload []byte) amqp.DeliveryState {
 		}
 		return o.State
 	case <-timeout:
-		t.Fatal("no outcome")
+		t.Fatal("timed out waiting for the outcome")
 	}
 	return nil
 }
 
-// A message that can't be read is rejected with amqp:decode-error, where it is published and, for its head, where a copy comes in from another
-// node, whether it would be kept or not. It gets to nobody, and the link lives on.
+// A malformed message is rejected with amqp:decode-error, is not delivered, and leaves the link open. Messages from
+// clients
+// are checked in full, and messages from peers up to the end of their annotations.
 func TestG11MalformedMessages(t *testing.T) {
 	section := func(code byte, value ...byte) []byte { return append([]byte{0x00, 0x53, code}, value...) }
 	join := func(parts ...[]byte) (b []byte) {
@@ -108,36 +109,36 @@ func TestG11MalformedMessages(t *testing.T) {
 	gap := amqp.AppendSymbol(nil, annotationGap)
 	gaps := join(gap, []byte{0x41}, gap, []byte{0x41})
 	bad := map[string][]byte{
-		"no sections":                           []byte("hello, world"),
-		"a section of the AMQP layer":           join(section(0x10, 0x45), data),
-		"a section that is none":                join(section(0x79, 0x45), data),
-		"a descriptor of a wrong type":          join([]byte{0x00, 0x41, 0x45}, data),
-		"a descriptor cut short":                {0x00, 0x53},
-		"a header that is no list":              join(section(0x70, 0x41), data),
-		"a header cut short":                    section(0x70, 0xc0, 9, 5, 0x41),
-		"a header that claims more":             join(section(0x70, 0xc0, 3, 9, 0x41, 0x41), data),
-		"a header with a durable of wrong type": join(section(0x70, 0xc0, 3, 1, 0x52, 1), data),
-		"a header twice":                        join(header, header, data),
-		"a header too late":                     join(annotations, header, data),
-		"delivery annotations that are no map":  join(section(0x71, 0x45), data),
-		"delivery annotations of half an entry": join(section(0x71, 0xc1, 2, 1, 0x41), data),
-		"delivery annotations cut short":        section(0x71, 0xc1, 40, 2, 0xa3),
-		"delivery annotations too late":         join(annotations, delivery, data),
-		"annotations that are no map":           join(section(0x72, 0xa0, 1, 'x'), data),
-		"annotations of half an entry":          join(section(0x72, 0xc1, 2, 1, 0x41), data),
-		"annotations of an unknown format":      join(section(0x72, 0x0f), data),
-		"annotations with a key of ours twice":  join(section(0x72, append([]byte{0xc1, byte(len(gaps) + 1), 4}, gaps...)...), data),
-		"annotations cut short":                 section(0x72, 0xd1, 0, 0, 1),
+		"no sections":                          []byte("hello, world"),
+		"performative as section":              join(section(0x10, 0x45), data),
+		"unknown section":                      join(section(0x79, 0x45), data),
+		"descriptor of wrong type":             join([]byte{0x00, 0x41, 0x45}, data),
+		"truncated descriptor":                 {0x00, 0x53},
+		"header not a list":                    join(section(0x70, 0x41), data),
+		"truncated header":                     section(0x70, 0xc0, 9, 5, 0x41),
+		"header count too large":               join(section(0x70, 0xc0, 3, 9, 0x41, 0x41), data),
+		"durable of wrong type":                join(section(0x70, 0xc0, 3, 1, 0x52, 1), data),
+		"duplicate header":                     join(header, header, data),
+		"header out of order":                  join(annotations, header, data),
+		"delivery annotations not a map":       join(section(0x71, 0x45), data),
+		"delivery annotations with odd count":  join(section(0x71, 0xc1, 2, 1, 0x41), data),
+		"truncated delivery annotations":       section(0x71, 0xc1, 40, 2, 0xa3),
+		"delivery annotations out of order":    join(annotations, delivery, data),
+		"annotations not a map":                join(section(0x72, 0xa0, 1, 'x'), data),
+		"annotations with odd count":           join(section(0x72, 0xc1, 2, 1, 0x41), data),
+		"annotations with unknown format code": join(section(0x72, 0x0f), data),
+		"duplicate reserved annotation":        join(section(0x72, append([]byte{0xc1, byte(len(gaps) + 1), 4}, gaps...)...), data),
+		"truncated annotations":                section(0x72, 0xd1, 0, 0, 1),
 	}
-	// What only its receivers read; another node has had it checked where it was published.
+	// Defects in the bare message are detected only by the node that receives it from the client.
 	bare := map[string][]byte{
-		"properties with a number as address": join(section(0x73, 0xc0, 5, 3, 0x40, 0x40, 0x54, 7), data),
-		"a body cut short":                    section(0x77, 0xa1, 9, 'x'),
-		"a value of an unknown type":          section(0x77, 0xc0, 3, 1, 7, 7),
-		"an unknown section behind the body":  join(data, section(0x79, 0x40)),
+		"numeric address in properties":  join(section(0x73, 0xc0, 5, 3, 0x40, 0x40, 0x54, 7), data),
+		"truncated body":                 section(0x77, 0xa1, 9, 'x'),
+		"value of unknown type":          section(0x77, 0xc0, 3, 1, 7, 7),
+		"unknown section after the body": join(data, section(0x79, 0x40)),
 	}
 	good := join(header, delivery, annotations, data)
-	to := func(payload []byte) []byte { // as another node does
+	to := func(payload []byte) []byte { // adds the annotations that a peer would
 		var s amqp.Sections
 		if complete, err := s.ScanHead(payload); err != nil || !complete {
 			return payload
@@ -149,11 +150,11 @@ func TestG11MalformedMessages(t *testing.T) {
 		}
 		return append(head, s.Tail()...)
 	}
-	asItIs := func(payload []byte) []byte { return payload }
-	client := func(t *testing.T, r *Router) *rawSender { return sendRaw(t, r.cfg.Clients.Addr(), "a", nil) }
+	unchanged := func(payload []byte) []byte { return payload }
+	client := func(t *testing.T, r *Router) *rawSender { return dialRawSender(t, r.cfg.Clients.Addr(), "a", nil) }
 	node := func(t *testing.T, r *Router) *rawSender {
-		start := peerOf(r, "b").Start // or it would be another node of that name
-		return sendRaw(t, r.cfg.Nodes.Addr(), wire.LinkDirect, map[amqp.Symbol]any{wire.PropCluster: "test", wire.PropNode: "b", wire.PropVersion: uint32(wire.ProtocolVersion), wire.PropStart: start})
+		start := peerOf(r, "b").Start // another value would look like a duplicate node name
+		return dialRawSender(t, r.cfg.Nodes.Addr(), wire.LinkDirect, map[amqp.Symbol]any{wire.PropCluster: "test", wire.PropNode: "b", wire.PropVersion: uint32(wire.ProtocolVersion), wire.PropStart: start})
 	}
 	for _, where := range []struct {
 		name   string
@@ -161,16 +162,16 @@ func TestG11MalformedMessages(t *testing.T) {
 		sender func(t *testing.T, r *Router) *rawSender
 		made   func([]byte) []byte
 	}{
-		{"direct", &fakeStore{}, client, asItIs},
-		{"captured", &fakeStore{admission: store.Admission{Kind: store.Durable}, onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}, client, asItIs},
-		{"from another node", &fakeStore{}, node, to},
+		{"direct", &fakeStore{}, client, unchanged},
+		{"captured", &fakeStore{admission: store.Admission{Kind: store.Durable}, onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}, client, unchanged},
+		{"from a peer", &fakeStore{}, node, to},
 	} {
 		t.Run(where.name, func(t *testing.T) {
 			routers := start(t, withStore(where.store), plain)
-			open, there := receiver(t, routers[0], "a", 100), receiver(t, routers[1], "a", 100)
+			local, remote := receiver(t, routers[0], "a", 100), receiver(t, routers[1], "a", 100)
 			reaches(t, routers[0], "a", 2)
 			s := where.sender(t, routers[0])
-			for _, r := range []*goamqp.Receiver{open, there} {
+			for _, r := range []*goamqp.Receiver{local, remote} {
 				go func() {
 					for {
 						m, err := r.Receive(t.Context(), nil)
@@ -180,25 +181,25 @@ func TestG11MalformedMessages(t *testing.T) {
 						if string(m.GetData()) != "x" {
 							t.Errorf("got %q", m.GetData())
 						}
-						_ = r.AcceptMessage(t.Context(), m) // it may be the end
+						_ = r.AcceptMessage(t.Context(), m) // fails if the test has ended
 					}
 				}()
 			}
 			all := maps.Clone(bad)
-			if where.name != "from another node" {
+			if where.name != "from a peer" {
 				maps.Copy(all, bare)
 			}
 			for name, payload := range all {
 				rejected, ok := s.send(t, where.made(payload)).(amqp.Rejected)
 				if !ok || rejected.Error == nil || rejected.Error.Condition != amqp.ErrCondDecodeError {
-					t.Errorf("%s: %+v", name, rejected)
+					t.Errorf("%s: got %+v, want amqp:decode-error", name, rejected)
 				}
 			}
 			if state := s.send(t, where.made(good)); state != (amqp.Accepted{}) {
-				t.Errorf("a sound message: %+v", state)
+				t.Errorf("valid message: got %+v, want accepted", state)
 			}
 			if n := where.store.len(); where.store.admission.Kind == store.Durable && n != 1 {
-				t.Errorf("%d messages were kept, one of them sound", n)
+				t.Errorf("stored %d messages, want 1", n)
 			}
 		})
 	}

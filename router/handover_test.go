@@ -14,10 +14,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/peering"
 )
 
-// inUse is the connection on which a node is spoken to; nil: there is none.
-
-// A connection breaks while it is being left. The next one is in use by then, and what waypoints say goes by that.
-func TestAConnectionBreaksWhileItIsLeft(t *testing.T) {
+// If the old connection breaks during a handover, waypoint messages still use the new one.
+func TestConnectionBreaksDuringHandover(t *testing.T) {
 	routers := build(t, plain, plain)
 	heard := make(chan string, 1)
 	routers[0].Network().Receive(func(string, []byte) {})
@@ -26,16 +24,16 @@ func TestAConnectionBreaksWhileItIsLeft(t *testing.T) {
 	old := peerOf(routers[0], "b").Out
 	old.TestingAbort()
 	var next *peering.TestingConn
-	eventually(t, "there is another one", func() bool { next = peerOf(routers[0], "b").Out; return next != nil && next != old })
+	eventually(t, "a new connection is in use", func() bool { next = peerOf(routers[0], "b").Out; return next != nil && next != old })
 	old.TestingHandOver(next)
 	if !routers[0].Network().Send("b", []byte("hello")) {
-		t.Fatal("there is no way")
+		t.Fatal("Send found no path")
 	}
-	eventually(t, "it is there", func() bool { return len(heard) > 0 })
+	eventually(t, "the message arrives", func() bool { return len(heard) > 0 })
 }
 
-// However long a connection takes to be emptied, what waits for the next one is not too late for that.
-func TestWhatWaitsForABetterWayIsNotLate(t *testing.T) {
+// Copies that wait during a handover do not expire, however long the old connection takes to drain.
+func TestCopiesDoNotExpireDuringHandover(t *testing.T) {
 	routers := start(t, plain, plain)
 	a, b := routers[0], routers[1]
 	r := receiver(t, b, "news", 10)
@@ -53,8 +51,8 @@ func TestWhatWaitsForABetterWayIsNotLate(t *testing.T) {
 	}
 }
 
-// A better way comes and goes, and each time something has no outcome yet on the connection that is left for it. Only the last of these is kept.
-func TestConnectionsThatAreLeftDoNotPileUp(t *testing.T) {
+// Repeated handovers keep only the most recently retired connection open for its unsettled messages.
+func TestRetiredConnectionsDoNotAccumulate(t *testing.T) {
 	mostlyWaits(t)
 	var x cable
 	// With end-to-end settlement, a message has no outcome until its consumer settles it.
@@ -71,21 +69,21 @@ func TestConnectionsThatAreLeftDoNotPileUp(t *testing.T) {
 		receive(t, r)
 		x.reroute(t, routers, false)
 	}
-	eventually(t, "the first one is closed", func() bool { return done[0].TestingClosed() })
+	eventually(t, "the first retired connection is closed", func() bool { return done[0].TestingClosed() })
 	if done[1].TestingClosed() || !done[1].TestingBusy() {
-		t.Error("the last one is closed before all has an outcome")
+		t.Error("the last retired connection closed with unsettled messages")
 	}
 }
 
-// A node is reached by others, and what its address does is not worth waiting for when that way breaks: there is another one.
-func TestNobodyWaitsForADeadAddress(t *testing.T) {
+// When a tunnel to a peer breaks, a new tunnel opens without waiting for a hanging dial to the peer's own address.
+func TestHangingDialDoesNotDelayTunnel(t *testing.T) {
 	mostlyWaits(t)
 	for name, dead := range map[string]func(context.Context) (net.Conn, error){
-		"no answer": func(ctx context.Context) (net.Conn, error) { <-ctx.Done(); return nil, ctx.Err() },
+		"dial hangs": func(ctx context.Context) (net.Conn, error) { <-ctx.Done(); return nil, ctx.Err() },
 		"silence": func(context.Context) (net.Conn, error) {
-			open, there := net.Pipe()
-			go func() { _, _ = io.Copy(io.Discard, there) }()
-			return open, nil
+			near, far := net.Pipe()
+			go func() { _, _ = io.Copy(io.Discard, far) }()
+			return near, nil
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -99,7 +97,7 @@ func TestNobodyWaitsForADeadAddress(t *testing.T) {
 					case p.Name == "b" && dying.CompareAndSwap(true, false):
 						return dead(ctx)
 					case p.Name == "b" && cut.Load():
-						return nil, errors.New("the cable is cut")
+						return nil, errors.New("network is down")
 					}
 					var d net.Dialer
 					return d.DialContext(ctx, "tcp", p.Address)
@@ -107,12 +105,12 @@ func TestNobodyWaitsForADeadAddress(t *testing.T) {
 			}, patient, patient)
 			cut.Store(true)
 			peerOf(routers[0], "b").Out.TestingAbort()
-			var way *peering.TestingConn
-			eventually(t, "b is reached by c", func() bool { way = peerOf(routers[0], "b").Out; return way != nil && way.TestingCost() == 0 })
+			var tunnel *peering.TestingConn
+			eventually(t, "b is reached through c", func() bool { tunnel = peerOf(routers[0], "b").Out; return tunnel != nil && tunnel.TestingCost() == 0 })
 			dying.Store(true)
-			eventually(t, "its address is tried", func() bool { return !dying.Load() })
-			way.TestingAbort()
-			eventually(t, "it is reached again", func() bool { out := peerOf(routers[0], "b").Out; return out != nil && out != way })
+			eventually(t, "b's address is dialed", func() bool { return !dying.Load() })
+			tunnel.TestingAbort()
+			eventually(t, "b is reached again", func() bool { out := peerOf(routers[0], "b").Out; return out != nil && out != tunnel })
 		})
 	}
 }

@@ -13,10 +13,11 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// A consumer two nodes away has messages that it has not settled when it is gone, or a cable on the way is cut. Each has an answer that says so, whoever was to get it.
-func TestWhatIsLostOnTheWayIsAnswered(t *testing.T) {
+// Unsettled messages fail with the modified outcome if their consumer, two hops away, or a connection on the path is
+// lost.
+func TestMessagesLostOnThePathFail(t *testing.T) {
 	for name, d := range map[string]store.Distribution{"multicast": store.Multicast, "closest": store.Closest, "balanced": store.Balanced} {
-		for _, lost := range []string{"the client", "the first cable", "the last cable"} {
+		for _, lost := range []string{"client", "first hop", "last hop"} {
 			t.Run(name+", "+lost, func(t *testing.T) {
 				routers, cuts := network(t, 3, line(3), func(c *Config) {
 					c.Store = &fakeStore{distribution: map[string]store.Distribution{"jobs": d}, release: map[string]bool{"jobs": true}, endToEnd: true}
@@ -41,17 +42,17 @@ func TestWhatIsLostOnTheWayIsAnswered(t *testing.T) {
 					receive(t, rcv)
 				}
 				switch lost {
-				case "the client":
+				case "client":
 					conn.Close()
-				case "the first cable":
+				case "first hop":
 					cuts.set(routers[1], routers[0], true)
-				case "the last cable":
+				case "last hop":
 					cuts.set(routers[2], routers[1], true)
 				}
 				for i, r := range receipts {
 					state, err := r.Wait(background(t))
 					if m, ok := state.(*goamqp.StateModified); err != nil || !ok || !m.DeliveryFailed {
-						t.Errorf("message %d may have been seen, and is answered %T, %v", i, state, err)
+						t.Errorf("message %d: got %T, %v, want modified with delivery-failed", i, state, err)
 					}
 				}
 			})
@@ -59,12 +60,12 @@ func TestWhatIsLostOnTheWayIsAnswered(t *testing.T) {
 	}
 }
 
-// A consumer three nodes away takes a few messages and settles none. Its publisher is held back, and no node on the way holds more than that.
-func TestG07AFarConsumerHoldsBackThePublisher(t *testing.T) {
+// A consumer three hops away that does not settle blocks its publisher, and memory stays bounded on every node.
+func TestG07DistantConsumerBlocksPublisher(t *testing.T) {
 	for name, d := range map[string]store.Distribution{"closest": store.Closest, "balanced": store.Balanced} {
 		t.Run(name, func(t *testing.T) {
 			const window, most = 100, 1 << 20
-			routers, _ := network(t, 4, line(4), func(c *Config) { distributes(d)(c); c.LinkCredit = window })
+			routers, _ := network(t, 4, line(4), func(c *Config) { withJobs(d)(c); c.LinkCredit = window })
 			slow := receiver(t, routers[3], "jobs", 5)
 			reaches(t, routers[0], "jobs", 1)
 			s := sender(t, routers[0], "jobs", nil)
@@ -72,21 +73,21 @@ func TestG07AFarConsumerHoldsBackThePublisher(t *testing.T) {
 			short, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 			defer cancel()
 			if _, err := s.SendWithReceipt(short, goamqp.NewMessage([]byte("x")), nil); err == nil || short.Err() == nil {
-				t.Errorf("one more than the window: %v", err)
+				t.Errorf("send beyond the window = %v, want a timeout", err)
 			}
 			for _, r := range routers {
 				if used := r.fwd.Budget.Used(); used > most {
-					t.Errorf("node %s holds %d bytes", r.cfg.Node, used)
+					t.Errorf("node %s holds %d bytes, want at most 1 MiB", r.cfg.Node, used)
 				}
 			}
-			work(t, slow, 0)
-			allAccepted(t, receipts)
+			startWorker(t, slow, 0)
+			wantAllAccepted(t, receipts)
 		})
 	}
 }
 
-// A large message goes through a line of nodes as it comes in, and small ones pass it on each of their links.
-func TestLargeMessagesHoldNobodyUpOnTheWay(t *testing.T) {
+// A large message streams through a chain of nodes, and small messages overtake it on every hop.
+func TestLargeMessageDoesNotBlockAnyHop(t *testing.T) {
 	routers, _ := network(t, 3, line(3), plain)
 	film, news := dialRaw(t, routers[2], amqp.RoleReceiver, "films", 1<<20), receiver(t, routers[2], "news", 10)
 	reaches(t, routers[0], "films", 1)
@@ -96,10 +97,10 @@ func TestLargeMessagesHoldNobodyUpOnTheWay(t *testing.T) {
 	message := large(5 << 20)
 	rest := pub.sendAllBut(message, 100)
 	got := 0
-	for got < forward.MaxInline { // its beginning has come through, and its end is not sent
+	for got < forward.MaxInline { // the start arrives before the end has been sent
 		tr, payload := next[*amqp.Transfer](film)
 		if got += len(payload); !tr.More {
-			t.Fatalf("the end is there after %d bytes", got)
+			t.Fatalf("the message ended after %d bytes", got)
 		}
 	}
 	for i := range 10 {
@@ -107,7 +108,7 @@ func TestLargeMessagesHoldNobodyUpOnTheWay(t *testing.T) {
 			t.Fatal(err)
 		}
 		if m := receive(t, news); text(m) != fmt.Sprint(i) {
-			t.Errorf("got %s in place of %d", text(m), i)
+			t.Errorf("got %s, want %d", text(m), i)
 		}
 	}
 	pub.part(rest, false)
@@ -116,25 +117,26 @@ func TestLargeMessagesHoldNobodyUpOnTheWay(t *testing.T) {
 		got, more = got+len(payload), tr.More
 	}
 	if got != len(message) {
-		t.Errorf("%d bytes came of %d", got, len(message))
+		t.Errorf("got %d bytes, want %d", got, len(message))
 	}
 }
 
-// What is kept is in the order in which it was published, whatever the priorities, also from below an edge.
-func TestG03KeptMessagesDoNotOvertakeEachOther(t *testing.T) {
-	for _, below := range []bool{false, true} {
-		t.Run(fmt.Sprint("below an edge: ", below), func(t *testing.T) {
-			var kept []string
-			st := &fakeStore{admission: store.Admission{Kind: store.Durable}, onPublish: func(p store.Publish) { // by one goroutine
+// Messages are stored in publish order regardless of priority, including through an edge.
+func TestG03StoredOrderIgnoresPriority(t *testing.T) {
+	for _, viaEdge := range []bool{false, true} {
+		t.Run(fmt.Sprint("edge=", viaEdge), func(t *testing.T) {
+			var stored []string
+			// called from one goroutine
+			st := &fakeStore{admission: store.Admission{Kind: store.Durable}, onPublish: func(p store.Publish) {
 				var m goamqp.Message
 				if err := m.UnmarshalBinary(p.Payload); err != nil {
 					t.Error(err)
 				}
-				kept = append(kept, text(&m))
+				stored = append(stored, text(&m))
 				p.Receipt.Done(store.Result{Kind: store.Committed})
 			}}
 			at := start(t, withStore(st))[0]
-			if below {
+			if viaEdge {
 				at = startEdge(t, "e", nil, at)
 			}
 			s := sender(t, at, "orders", nil)
@@ -149,21 +151,22 @@ func TestG03KeptMessagesDoNotOvertakeEachOther(t *testing.T) {
 				}
 				receipts = append(receipts, r)
 			}
-			allAccepted(t, receipts)
-			if len(kept) != count {
-				t.Fatalf("%d of %d are kept", len(kept), count)
+			wantAllAccepted(t, receipts)
+			if len(stored) != count {
+				t.Fatalf("stored %d messages, want %d", len(stored), count)
 			}
-			for i, body := range kept {
+			for i, body := range stored {
 				if body != fmt.Sprint(i) {
-					t.Fatalf("%s is in place %d", body, i)
+					t.Fatalf("message %s is at position %d", body, i)
 				}
 			}
 		})
 	}
 }
 
-// A thousand clients below an edge are one connection to the node above it, and nothing but their address to the others.
-func TestAnEdgesClientsAreOneConnection(t *testing.T) {
+// A thousand clients of an edge cost its parent one connection and one copy per message. Other nodes do not see the
+// edge.
+func TestEdgeClientsShareOneConnection(t *testing.T) {
 	routers, _ := network(t, 2, line(2), plain)
 	e := startEdge(t, "e", nil, routers[1])
 	const clients = 1000
@@ -177,7 +180,7 @@ func TestAnEdgesClientsAreOneConnection(t *testing.T) {
 		t.Errorf("the node above has %d connections", n)
 	}
 	if nodes := routers[0].Nodes(); len(nodes) != 2 {
-		t.Errorf("the other one knows %+v", nodes)
+		t.Errorf("Nodes() = %+v, want the two interior routers", nodes)
 	}
 	if err := sendAsync(sender(t, routers[0], "news", nil), "x", true); err != nil {
 		t.Fatal(err)
@@ -188,6 +191,6 @@ func TestAnEdgesClientsAreOneConnection(t *testing.T) {
 		}
 	}
 	if n := copiesSent(t, 1, routers[1]); n != 1 {
-		t.Errorf("the node above has sent %v copies", n)
+		t.Errorf("the parent sent %v copies, want 1", n)
 	}
 }

@@ -10,8 +10,9 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// attached is a client in bytes: it opens, begins, attaches so many links to publish, and says nothing more.
-func attached(links int) []byte {
+// attachFrames returns the bytes of a client that opens a connection and a session and attaches the given number of
+// senders.
+func attachFrames(links int) []byte {
 	b := amqp.HeaderAMQP.Append(nil)
 	b = amqp.AppendFrame(b, 0, &amqp.Open{ContainerID: "many", MaxFrameSize: 1 << 16})
 	b = amqp.AppendFrame(b, 0, &amqp.Begin{IncomingWindow: 100, OutgoingWindow: 100, HandleMax: 1 << 16})
@@ -21,13 +22,13 @@ func attached(links int) []byte {
 	return b
 }
 
-// BenchmarkLinks lists all links of many connections, page by page; of all pages, the slowest is told.
+// BenchmarkLinks pages through the links of many connections and reports the slowest page.
 func BenchmarkLinks(b *testing.B) {
 	const connections, links, page = 500, 20, 500
 	r := start(b, plain)[0]
-	said := attached(links)
+	frames := attachFrames(links)
 	var wg sync.WaitGroup
-	b.Cleanup(wg.Wait) // when all are closed
+	b.Cleanup(wg.Wait) // runs after the connections are closed
 	for range connections {
 		nc, err := net.Dial("tcp", r.cfg.Clients.Addr().String())
 		if err != nil {
@@ -39,11 +40,11 @@ func BenchmarkLinks(b *testing.B) {
 			}
 		})
 		b.Cleanup(func() { nc.Close() })
-		if _, err := nc.Write(said); err != nil {
+		if _, err := nc.Write(frames); err != nil {
 			b.Fatal(err)
 		}
 	}
-	eventually(b, "all are attached", func() bool { return r.limits.links.used.Load() == connections*links })
+	eventually(b, "all links are attached", func() bool { return r.limits.links.used.Load() == connections*links })
 	var slowest time.Duration
 	for b.Loop() {
 		n := 0

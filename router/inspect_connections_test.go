@@ -25,7 +25,7 @@ func dial(t testing.TB, r *Router, container string) *goamqp.Conn {
 	return conn
 }
 
-// An operator finds the connections of a node, page by page, by user and by address, and ends one with a reason that its client hears.
+// Connections can be listed by page, user and address, and closed with a reason that reaches the client.
 func TestConnectionsAreListedAndClosed(t *testing.T) {
 	r := start(t, plain)[0]
 	var conns []*goamqp.Conn
@@ -39,7 +39,7 @@ func TestConnectionsAreListedAndClosed(t *testing.T) {
 	if _, err := s.NewSender(background(t), "orders", nil); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "all have opened", func() bool { all, _ := r.Connections(Filter{}, 0, 10); return len(all) == 5 })
+	eventually(t, "all connections are open", func() bool { all, _ := r.Connections(Filter{}, 0, 10); return len(all) == 5 })
 	var seen []string
 	pages := 0
 	for from := uint64(0); from != 0 || pages == 0; pages++ {
@@ -53,58 +53,58 @@ func TestConnectionsAreListedAndClosed(t *testing.T) {
 		}
 	}
 	if pages != 3 || fmt.Sprint(seen) != "[client 0 client 1 client 2 client 3 client 4]" {
-		t.Errorf("%d pages with %q", pages, seen)
+		t.Errorf("got %d pages with %q, want 3 pages with all clients in order", pages, seen)
 	}
 	if found, _ := r.Connections(Filter{User: "nobody"}, 0, 10); len(found) != 0 {
-		t.Errorf("nobody has %d connections", len(found))
+		t.Errorf("unknown user has %d connections, want 0", len(found))
 	}
 	found, _ := r.Connections(Filter{User: Anonymous, Address: "orders"}, 0, 10)
 	if len(found) != 1 || found[0].ContainerID != "client 3" || found[0].Stats.Sessions != 1 || found[0].Stats.Links != 1 {
-		t.Fatalf("who has a link on orders: %+v", found)
+		t.Fatalf("connections with a link on orders = %+v, want client 3", found)
 	}
-	if _, there := r.CloseConnection(found[0].Number, "move to another node"); !there {
-		t.Fatal("it can't be closed")
+	if _, ok := r.CloseConnection(found[0].Number, "move to another node"); !ok {
+		t.Fatal("CloseConnection did not find the connection")
 	}
 	<-conns[3].Done()
 	var closed *goamqp.ConnError
 	if err := conns[3].Err(); !errors.As(err, &closed) || closed.RemoteErr == nil || closed.RemoteErr.Condition != goamqp.ErrCondConnectionForced || closed.RemoteErr.Description != "move to another node" {
-		t.Errorf("the client hears %v", err)
+		t.Errorf("client got %v, want amqp:connection:forced with the reason", err)
 	}
-	eventually(t, "it is gone", func() bool { _, there := r.Connection(found[0].Number); return !there })
-	if _, there := r.CloseConnection(found[0].Number, "again"); there {
-		t.Error("it was closed twice")
+	eventually(t, "the connection is gone", func() bool { _, ok := r.Connection(found[0].Number); return !ok })
+	if _, ok := r.CloseConnection(found[0].Number, "again"); ok {
+		t.Error("CloseConnection found a closed connection")
 	}
 	if _, err := r.TraceConnection(found[0].Number, 0); !errors.Is(err, endpoint.ErrClosed) {
-		t.Errorf("trace of a connection that is gone: %v", err)
+		t.Errorf("TraceConnection on a closed connection = %v, want ErrClosed", err)
 	}
 }
 
-// linkOn is the only link of an address.
+// linkOn returns the only link attached to address.
 func linkOn(t testing.TB, r *Router, address string) LinkInfo {
 	t.Helper()
 	links, _, _ := r.Links(Filter{Address: address}, 0, LinkPosition{}, 10)
 	if len(links) != 1 {
-		t.Fatalf("%d links on %s", len(links), address)
+		t.Fatalf("got %d links on %s, want 1", len(links), address)
 	}
 	return links[0]
 }
 
-func isStalled(t testing.TB, r *Router, address, reason string) {
+func wantStallReason(t testing.TB, r *Router, address, reason string) {
 	t.Helper()
-	eventually(t, address+" is stalled: "+reason, func() bool {
+	eventually(t, address+" has stall reason: "+reason, func() bool {
 		s := linkOn(t, r, address).Stalled
 		return s.Reason == reason && s.Since.IsZero() == (reason == "") && time.Since(s.Since) < time.Minute == (reason != "")
 	})
 }
 
-// A subscriber without credit is shown with what waits for it and since when, and no more when it moves on.
-func TestASubscriberThatStallsIsShown(t *testing.T) {
+// The status of a subscriber without credit shows its backlog and stall time, until it grants credit.
+func TestStalledSubscriberStatus(t *testing.T) {
 	r := start(t, func(c *Config) { c.SubscriberWindow = Window{Copies: 2, Bytes: 1 << 20, Timeout: time.Minute} })[0]
 	s, err := session(t, r).NewReceiver(background(t), "slow", &goamqp.ReceiverOptions{Credit: -1})
 	if err != nil {
 		t.Fatal(err)
 	}
-	isStalled(t, r, "slow", "")
+	wantStallReason(t, r, "slow", "")
 	p := sender(t, r, "slow", nil)
 	for range 3 {
 		if _, err := p.SendWithReceipt(background(t), goamqp.NewMessage([]byte("x")), nil); err != nil {
@@ -120,11 +120,11 @@ func TestASubscriberThatStallsIsShown(t *testing.T) {
 		}
 		return LinkInfo{}
 	}
-	eventually(t, "two wait and one is dropped", func() bool { l := of(false); return l.Waiting == 2 && l.Dropped == 1 })
+	eventually(t, "two copies wait and one is dropped", func() bool { l := of(false); return l.Waiting == 2 && l.Dropped == 1 })
 	if l := of(false); l.Stalled.Reason != "the client gives no credit" || l.Credit != 0 || l.Subscription != "" || l.User != Anonymous {
-		t.Errorf("the subscriber: %+v", l)
+		t.Errorf("unexpected subscriber status %+v", l)
 	}
-	eventually(t, "the publisher is shown", func() bool {
+	eventually(t, "the publisher's deliveries are settled", func() bool {
 		l := of(true)
 		return l.Deliveries == 3 && l.Unsettled == 0 && l.Stalled == (Stall{})
 	})
@@ -136,62 +136,63 @@ func TestASubscriberThatStallsIsShown(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	eventually(t, "it moves on", func() bool {
+	eventually(t, "the stall ends", func() bool {
 		l := of(false)
 		return l.Stalled == (Stall{}) && l.Deliveries == 2 && l.Waiting == 0 && l.Unsettled == 0
 	})
 }
 
-// A publisher is shown with what holds it up.
-func TestAPublisherThatStallsIsShown(t *testing.T) {
+// The status of a stalled publisher gives the reason.
+func TestStalledPublisherStatus(t *testing.T) {
 	kept := store.Admission{Kind: store.Durable}
 	st := &fakeStore{admission: store.Admission{Kind: store.Wait}}
 	r := start(t, func(c *Config) { c.Store, c.LinkCredit = st, 2 })[0]
 	p := sender(t, r, "a", nil)
-	isStalled(t, r, "a", "")
+	wantStallReason(t, r, "a", "")
 	for range 2 {
 		if _, err := p.SendWithReceipt(background(t), goamqp.NewMessage([]byte("x")), nil); err != nil {
 			t.Fatal(err)
 		}
 	}
-	isStalled(t, r, "a", "messages are waiting for admission by the store")
-	eventually(t, "both wait", func() bool { l := linkOn(t, r, "a"); return l.Waiting == 2 && l.Credit == 0 })
+	wantStallReason(t, r, "a", "messages are waiting for admission by the store")
+	eventually(t, "both messages wait", func() bool { l := linkOn(t, r, "a"); return l.Waiting == 2 && l.Credit == 0 })
 	st.admit(kept)
-	isStalled(t, r, "a", "no credit: its messages wait for their outcomes")
-	eventually(t, "both are there", func() bool { return st.len() == 2 })
+	wantStallReason(t, r, "a", "no credit: its messages wait for their outcomes")
+	eventually(t, "the store has both messages", func() bool { return st.len() == 2 })
 	for _, p := range st.published {
 		p.Receipt.Done(store.Result{Kind: store.Committed})
 	}
-	isStalled(t, r, "a", "")
+	wantStallReason(t, r, "a", "")
 	st.setPressure(store.PressureLow, "disk", kept)
-	isStalled(t, r, "a", "disk is low: it has less credit")
+	wantStallReason(t, r, "a", "disk is low: credit is reduced")
 	if l := linkOn(t, r, "a"); l.Withheld != 1 {
-		t.Errorf("withheld: %+v", l)
+		t.Errorf("link status = %+v, want Withheld 1", l)
 	}
 	st.setPressure(store.PressureNone, "", kept)
-	isStalled(t, r, "a", "")
+	wantStallReason(t, r, "a", "")
 }
 
-// At an address of which one gets each message, a publisher waits for somebody to be there, and a consumer's share of what waits is all of it.
-func TestAQueueThatStallsIsShown(t *testing.T) {
-	r := start(t, distributes(store.Balanced))[0]
+// On an anycast address, a publisher stalls until a consumer attaches, and a consumer's status counts the whole
+// backlog.
+func TestStalledAnycastStatus(t *testing.T) {
+	r := start(t, withJobs(store.Balanced))[0]
 	p := sender(t, r, "jobs", nil)
-	isStalled(t, r, "jobs", "the anycast address has no consumers")
+	wantStallReason(t, r, "jobs", "the anycast address has no consumers")
 	if _, err := session(t, r).NewReceiver(background(t), "jobs", &goamqp.ReceiverOptions{Credit: -1}); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := p.SendWithReceipt(background(t), goamqp.NewMessage([]byte("x")), nil); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the consumer is shown", func() bool {
+	eventually(t, "the consumer is stalled", func() bool {
 		links, _, _ := r.Links(Filter{Address: "jobs"}, 0, LinkPosition{}, 10)
 		return len(links) == 2 && links[0].Publisher() && links[0].Stalled == (Stall{}) && links[0].Unsettled == 1 &&
 			links[1].Waiting == 1 && links[1].Stalled.Reason == "the client gives no credit" && !links[1].Stalled.Since.IsZero()
 	})
 }
 
-// The link of a durable subscription is shown with its name and backlog, and before the store has answered as one that waits.
-func TestADurableLinkIsShown(t *testing.T) {
+// The status of a durable link shows its subscription and backlog, and is pending until the store answers.
+func TestDurableLinkStatus(t *testing.T) {
 	var consumer store.Consumer
 	begun := make(chan struct{})
 	st := &fakeStore{subscribe: func(_ store.SubscribeRequest, c store.Consumer) store.Subscription {
@@ -207,28 +208,28 @@ func TestADurableLinkIsShown(t *testing.T) {
 		attached <- err
 	}()
 	<-begun
-	eventually(t, "it is there", func() bool { links, _, _ := r.Links(Filter{}, 0, LinkPosition{}, 10); return len(links) == 1 })
+	eventually(t, "the link is listed", func() bool { links, _, _ := r.Links(Filter{}, 0, LinkPosition{}, 10); return len(links) == 1 })
 	if l := linkOn(t, r, "orders"); !l.Pending || l.Subscription != "billing" || l.Stalled.Reason == "" {
-		t.Errorf("while the store has not answered: %+v", l)
+		t.Errorf("status before the store answers = %+v, want pending", l)
 	}
 	consumer.Attached(store.SubscriptionInfo{Name: "billing", Source: amqp.Source{Address: "orders"}})
 	if err := <-attached; err != nil {
 		t.Fatal(err)
 	}
 	consumer.State(store.SubscriptionState{Backlog: 7})
-	eventually(t, "it has credit", func() bool { return linkOn(t, r, "orders").Credit == 1 })
+	eventually(t, "the link has credit", func() bool { return linkOn(t, r, "orders").Credit == 1 })
 	if l := linkOn(t, r, "orders"); l.Pending || l.Subscription != "billing" || l.Backlog != 7 || l.Stalled != (Stall{}) || l.Publisher() {
 		t.Errorf("with credit: %+v", l)
 	}
 	m := amqp.Message{Data: [][]byte{[]byte("x")}}
 	consumer.Deliver(store.Delivery{Payload: m.Append(nil)})
-	eventually(t, "it stalls", func() bool {
+	eventually(t, "the link stalls", func() bool {
 		l := linkOn(t, r, "orders")
 		return l.Stalled.Reason == "the client gives no credit" && !l.Stalled.Since.IsZero() && l.Unsettled == 1
 	})
 }
 
-// Whoever lists and traces disturbs nobody, and sees nothing half made, while links come and go and messages flow.
+// Listing and tracing are safe while links attach and detach, and never expose a partly initialized link.
 func TestLinksAreListedWhileTheyChange(t *testing.T) {
 	r := start(t, plain)[0]
 	stop := make(chan struct{})
@@ -268,7 +269,7 @@ func TestLinksAreListedWhileTheyChange(t *testing.T) {
 		links, _, _ := r.Links(Filter{}, 0, LinkPosition{}, 100)
 		for _, l := range links {
 			if l.Address == "" || l.User == "" {
-				t.Fatalf("half made: %+v", l)
+				t.Fatalf("partly initialized link %+v", l)
 			}
 		}
 		if seen += len(links); len(all) == 0 {
@@ -281,7 +282,7 @@ func TestLinksAreListedWhileTheyChange(t *testing.T) {
 		select {
 		case <-trace.Ready():
 		case <-time.After(testTimeout):
-			t.Fatal("nothing is traced")
+			t.Fatal("timed out waiting for a traced frame")
 		}
 		frames, _, _ := trace.Next(100)
 		traced += len(frames)

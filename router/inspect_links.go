@@ -53,13 +53,13 @@ func (r *Router) Links(filter Filter, conn uint64, from LinkPosition, limit int)
 		if filter.User != "" && forward.Owner(x.conn) != filter.User {
 			continue
 		}
-		pos := endpoint.LinkPosition{}
+		role := endpoint.LinkPosition{}
 		if x.number == from.Connection {
-			pos = from.LinkPosition
+			role = from.LinkPosition
 		}
 		for again := true; again; {
 			var links []endpoint.LinkInfo
-			links, pos, again = x.conn.Links(pos)
+			links, role, again = x.conn.Links(role)
 			for i := range links {
 				if filter.Address != "" && addressOf(&links[i]) != filter.Address {
 					continue

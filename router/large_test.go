@@ -16,19 +16,19 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// keptPublish is a publish whose rest the store has read to its end, or to an error.
-type keptPublish struct {
+// A storedPublish is a publish whose tail the store has read to the end or to an error.
+type storedPublish struct {
 	store.Publish
 	bytes []byte
 	err   error
 }
 
-// keeping is a store that captures everything, reads it and leaves the answer to the test.
-func keeping() (*fakeStore, chan keptPublish) {
-	kept := make(chan keptPublish, 100)
+// readingStore returns a store that reads every message in full and leaves the result to the test.
+func readingStore() (*fakeStore, chan storedPublish) {
+	kept := make(chan storedPublish, 100)
 	return &fakeStore{admission: store.Admission{Kind: store.Durable}, onPublish: func(p store.Publish) {
 		if p.Tail == nil {
-			kept <- keptPublish{p, p.Payload, nil}
+			kept <- storedPublish{p, p.Payload, nil}
 			return
 		}
 		more := make(chan struct{}, 1)
@@ -48,7 +48,7 @@ func keeping() (*fakeStore, chan keptPublish) {
 					if err == io.EOF {
 						err = nil
 					}
-					kept <- keptPublish{p, all, err}
+					kept <- storedPublish{p, all, err}
 					return
 				}
 				if n == 0 {
@@ -59,8 +59,9 @@ func keeping() (*fakeStore, chan keptPublish) {
 	}}, kept
 }
 
-// A large message that is to be kept reaches the store as it came, and direct subscribers as well; the store alone answers, and what comes behind it waits until then.
-func TestLargeMessagesAreKept(t *testing.T) {
+// A large stored message reaches the store and direct subscribers intact. The store decides its outcome, and the next
+// message waits for that.
+func TestLargeMessagesAreStored(t *testing.T) {
 	annotated := amqp.Message{DeliveryAnnotations: amqp.Map{{Key: amqp.Symbol("x"), Value: "y"}}, Properties: &amqp.Properties{Subject: "s"}, Data: [][]byte{make([]byte, 3<<20)}}
 	without := annotated
 	without.DeliveryAnnotations = nil
@@ -68,12 +69,12 @@ func TestLargeMessagesAreKept(t *testing.T) {
 		name       string
 		sent, kept []byte
 	}{
-		{"all in memory", large(forward.MaxInline), large(forward.MaxInline)},
+		{"inline", large(forward.MaxInline), large(forward.MaxInline)},
 		{"streamed", large(5 << 20), large(5 << 20)},
 		{"with delivery annotations", annotated.Append(nil), without.Append(nil)},
 	} {
 		t.Run(x.name, func(t *testing.T) {
-			st, kept := keeping()
+			st, kept := readingStore()
 			r := start(t, withStore(st))[0]
 			rcv := receiver(t, r, "films", 10)
 			reaches(t, r, "films", 1)
@@ -83,27 +84,27 @@ func TestLargeMessagesAreKept(t *testing.T) {
 			pub.write(&amqp.Transfer{DeliveryID: amqp.Some(uint32(1)), DeliveryTag: []byte{9}}, payload("behind")...)
 			first := <-kept
 			if !bytes.Equal(first.bytes, x.kept) || first.err != nil {
-				t.Errorf("%d bytes are kept of %d, %v", len(first.bytes), len(x.kept), first.err)
+				t.Errorf("stored %d bytes, want %d (error %v)", len(first.bytes), len(x.kept), first.err)
 			}
 			if m := receive(t, rcv); len(m.GetData()) < forward.MaxInline {
-				t.Errorf("%d bytes came", len(m.GetData()))
+				t.Errorf("received only %d bytes", len(m.GetData()))
 			} else if err := rcv.AcceptMessage(background(t), m); err != nil {
 				t.Fatal(err)
 			}
 			if n := st.len(); n != 1 {
-				t.Errorf("the store has %d messages before it has answered the large one", n)
+				t.Errorf("the store has %d messages before answering the large one, want 1", n)
 			}
 			first.Receipt.Done(store.Result{Kind: store.Committed})
 			if d, _ := next[*amqp.Disposition](pub); d.First != 0 || d.State != (amqp.Accepted{}) {
-				t.Errorf("answered %+v", d)
+				t.Errorf("unexpected disposition %+v", d)
 			}
 			second := <-kept
 			if !bytes.Equal(second.bytes, payload("behind")) {
-				t.Errorf("then comes %q", second.bytes)
+				t.Errorf("second message = %q, want behind", second.bytes)
 			}
 			second.Receipt.Done(store.Result{Kind: store.Committed})
 			if d, _ := next[*amqp.Disposition](pub); d.First != 1 || d.State != (amqp.Accepted{}) {
-				t.Errorf("answered %+v", d)
+				t.Errorf("unexpected disposition %+v", d)
 			}
 			if m := receive(t, rcv); text(m) != "behind" {
 				t.Errorf("got %q", text(m))
@@ -113,28 +114,28 @@ func TestLargeMessagesAreKept(t *testing.T) {
 	}
 }
 
-// A publisher that aborts its message, or leaves, gets no answer; the store hears of it, and what comes behind goes on.
-func TestLargeMessagesThatAreKeptAreAborted(t *testing.T) {
-	st, kept := keeping()
+// If a publisher aborts or disconnects during a large message, the store sees the abort and later messages proceed.
+func TestAbortedLargeStoredMessage(t *testing.T) {
+	st, kept := readingStore()
 	r := start(t, withStore(st))[0]
 	for _, leave := range []bool{false, true} {
 		pub := dialRaw(t, r, amqp.RoleSender, "films", 1<<20)
 		pub.awaitCredit()
 		pub.sendAllBut(large(3<<20), 1000)
-		eventually(t, "the store reads it", func() bool { return st.len() > 0 })
+		eventually(t, "the store is reading the message", func() bool { return st.len() > 0 })
 		if leave {
 			pub.nc.Close()
 		} else {
 			pub.write(&amqp.Transfer{Aborted: true})
 		}
 		if k := <-kept; !errors.Is(k.err, endpoint.ErrAborted) {
-			t.Errorf("the store has read %d bytes, %v", len(k.bytes), k.err)
+			t.Errorf("the store read %d bytes, %v, want ErrAborted", len(k.bytes), k.err)
 		}
 		if !leave {
 			pub.write(&amqp.Transfer{DeliveryID: amqp.Some(uint32(1)), DeliveryTag: []byte{9}}, payload("behind")...)
 			(<-kept).Receipt.Done(store.Result{Kind: store.Committed})
 			if d, _ := next[*amqp.Disposition](pub); d.First != 1 || d.State != (amqp.Accepted{}) {
-				t.Errorf("answered %+v", d)
+				t.Errorf("unexpected disposition %+v", d)
 			}
 		}
 		st.mu.Lock()
@@ -144,8 +145,9 @@ func TestLargeMessagesThatAreKeptAreAborted(t *testing.T) {
 	}
 }
 
-// A message that the store refuses at its first part is answered at its end, when go-amqp looks for an answer, and the link goes on.
-func TestALargeMessageIsRefusedAtItsEnd(t *testing.T) {
+// A large message rejected at its first frame gets its outcome after its last, when go-amqp expects it. The link stays
+// open.
+func TestLargeMessageIsRejectedAfterLastFrame(t *testing.T) {
 	st := &fakeStore{admission: store.Admission{Kind: store.Durable}, onPublish: func(p store.Publish) {
 		if p.Tail != nil {
 			p.Tail.Close()
@@ -156,18 +158,18 @@ func TestALargeMessageIsRefusedAtItsEnd(t *testing.T) {
 	s := sender(t, r, "films", nil)
 	for range 10 {
 		if state := send(t, s, string(make([]byte, 3<<20))); !is[*goamqp.StateRejected](state) {
-			t.Errorf("answered %T", state)
+			t.Errorf("unexpected outcome %T", state)
 		}
 	}
 	st.admit(store.Admission{})
 	if state := send(t, s, "x"); !is[*goamqp.StateAccepted](state) {
-		t.Errorf("answered %T", state)
+		t.Errorf("unexpected outcome %T", state)
 	}
 	awaitIdle(t, r)
 }
 
-// A refused message that its publisher aborts has no answer, and gives its place in the window back.
-func TestARefusedLargeMessageIsAborted(t *testing.T) {
+// A rejected message that is then aborted gets no outcome and returns its credit.
+func TestRejectedLargeMessageIsAborted(t *testing.T) {
 	st := &fakeStore{admission: store.Admission{Kind: store.Durable}, onPublish: func(p store.Publish) {
 		if p.Tail != nil {
 			p.Tail.Close()
@@ -185,9 +187,9 @@ func TestARefusedLargeMessageIsAborted(t *testing.T) {
 	awaitIdle(t, r)
 }
 
-// What a memory must know of a message has to fit into one piece.
-func TestALargeHeadIsNotKept(t *testing.T) {
-	st, _ := keeping()
+// A stored message is rejected if the sections before its body exceed forward.MaxInline.
+func TestOversizedHeadIsRejected(t *testing.T) {
+	st, _ := readingStore()
 	r := start(t, withStore(st))[0]
 	s := sender(t, r, "a", nil)
 	m := goamqp.NewMessage([]byte("x"))
@@ -198,13 +200,13 @@ func TestALargeHeadIsNotKept(t *testing.T) {
 	}
 	state, err := receipt.Wait(background(t))
 	if x, ok := state.(*goamqp.StateRejected); !ok || x.Error.Condition != goamqp.ErrCondMessageSizeExceeded {
-		t.Errorf("got %T %v", state, err)
+		t.Errorf("got %T, %v, want amqp:link:message-size-exceeded", state, err)
 	}
 	awaitIdle(t, r)
 }
 
-// tape is the rest of a large delivery, as a store has it.
-type tape struct {
+// A fakeTail is the streamed remainder of a large delivery from the store.
+type fakeTail struct {
 	mu     sync.Mutex
 	b      []byte
 	err    error
@@ -213,7 +215,7 @@ type tape struct {
 	closed bool
 }
 
-func (x *tape) Read(b []byte) (int, error) {
+func (x *fakeTail) Read(b []byte) (int, error) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	n := copy(b, x.b)
@@ -225,49 +227,49 @@ func (x *tape) Read(b []byte) (int, error) {
 	return n, nil
 }
 
-// written is the rest of a publish as that of a delivery.
-type written struct{ store.Tail }
+// A deliveryTail adapts the tail of a publish for use in a delivery.
+type deliveryTail struct{ store.Tail }
 
-func (written) Written(int) {}
+func (deliveryTail) Written(int) {}
 
-func (x *tape) Written(int) {}
+func (x *fakeTail) Written(int) {}
 
-func (x *tape) OnReadable(f func()) { x.more = f }
+func (x *fakeTail) OnReadable(f func()) { x.more = f }
 
-func (x *tape) Close() {
+func (x *fakeTail) Close() {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	x.closed = true
 }
 
-func (x *tape) put(b []byte, err error) {
+func (x *fakeTail) put(b []byte, err error) {
 	x.mu.Lock()
 	x.b, x.err = append(x.b, b...), err
 	x.mu.Unlock()
 	x.more()
 }
 
-func (x *tape) isClosed() bool {
+func (x *fakeTail) isClosed() bool {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	return x.closed
 }
 
-// stored makes a large delivery of a message.
-func stored(seq uint64, message []byte) (store.Delivery, *tape) {
-	x := &tape{}
+// largeDelivery splits message into a delivery and its tail, which starts empty.
+func largeDelivery(seq uint64, message []byte) (store.Delivery, *fakeTail) {
+	x := &fakeTail{}
 	const from = 70000
 	return store.Delivery{Handle: store.Handle{Seq: seq}, Payload: message[:from], Tail: x, TailSize: uint64(len(message) - from)}, x
 }
 
-// A large message from the store goes out as it is there, with a header of its own, and the client's outcome counts.
-func TestALargeDelivery(t *testing.T) {
+// A large stored message streams to the client with an updated header, and the client's outcome reaches the store.
+func TestLargeDelivery(t *testing.T) {
 	st, sub := durableStore()
 	r := start(t, withStore(st))[0]
 	_, rcv := durableReceiver(t, r, 5)
-	eventually(t, "credit is told", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "5" })
+	eventually(t, "the store has the credit", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "5" })
 	body := string(large(5 << 20))
-	d, x := stored(1, payload(body))
+	d, x := largeDelivery(1, payload(body))
 	d.DeliveryCount = 3
 	sub.consumer.Deliver(d)
 	rest := payload(body)[len(d.Payload):]
@@ -276,7 +278,7 @@ func TestALargeDelivery(t *testing.T) {
 	x.put(rest[2<<20:], io.EOF)
 	m := receive(t, rcv)
 	if text(m) != body || m.Header.DeliveryCount != 3 {
-		t.Errorf("%d bytes came, %+v", len(text(m)), m.Header)
+		t.Errorf("got %d bytes with header %+v, want the whole body and delivery-count 3", len(text(m)), m.Header)
 	}
 	if m := receive(t, rcv); text(m) != "behind" {
 		t.Errorf("got %q", text(m))
@@ -284,20 +286,20 @@ func TestALargeDelivery(t *testing.T) {
 	if err := rcv.AcceptMessage(background(t), m); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the outcome is told", func() bool { return sub.get(func() string { return fmt.Sprint(sub.outcomes) }) == "[1 amqp.Accepted]" })
+	eventually(t, "the store has the outcome", func() bool { return sub.get(func() string { return fmt.Sprint(sub.outcomes) }) == "[1 amqp.Accepted]" })
 	if !x.isClosed() {
-		t.Error("the rest is not closed")
+		t.Error("the tail was not closed")
 	}
 	awaitIdle(t, r)
 }
 
-// attachDurable attaches a link on a durable subscription, with handle 1 and a credit of 10, and waits until the store knows.
-func attachDurable(w *rawConn, sub *fakeSubscription, mode amqp.SenderSettleMode, most uint64) {
+// attachDurable attaches a durable link with handle 1 and credit 10, and waits until the store has the credit.
+func attachDurable(w *rawConn, sub *fakeSubscription, mode amqp.SenderSettleMode, maxSize uint64) {
 	w.t.Helper()
-	w.write(&amqp.Attach{Name: "durable", Handle: 1, Role: amqp.RoleReceiver, SndSettleMode: mode, MaxMessageSize: most, Target: &amqp.Target{Address: "a"},
+	w.write(&amqp.Attach{Name: "durable", Handle: 1, Role: amqp.RoleReceiver, SndSettleMode: mode, MaxMessageSize: maxSize, Target: &amqp.Target{Address: "a"},
 		Source: &amqp.Source{Address: "a", Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever}})
 	w.write(durableFlow(false))
-	eventually(w.t, "credit is told", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "10" })
+	eventually(w.t, "the store has the credit", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "10" })
 }
 
 func durableFlow(drain bool) *amqp.Flow {
@@ -305,18 +307,18 @@ func durableFlow(drain bool) *amqp.Flow {
 		DeliveryCount: amqp.Some(uint32(0)), LinkCredit: amqp.Some(uint32(10)), Drain: drain}
 }
 
-// A client that drains in the middle of a large delivery gets it whole, and then its credit back.
-func TestADrainInALargeDelivery(t *testing.T) {
+// A drain during a large delivery completes after the whole message has been sent.
+func TestDrainDuringLargeDelivery(t *testing.T) {
 	st, sub := durableStore()
 	r := start(t, withStore(st))[0]
 	w := dialRaw(t, r, amqp.RoleReceiver, "other", 1<<20)
 	attachDurable(w, sub, amqp.SenderUnsettled, 0)
 	message := large(3 << 20)
-	d, x := stored(1, message)
+	d, x := largeDelivery(1, message)
 	sub.consumer.Deliver(d)
 	_, first := next[*amqp.Transfer](w)
 	w.write(durableFlow(true))
-	eventually(t, "the drain is told", func() bool { return sub.get(func() string { return fmt.Sprint(sub.drain) }) == "true" })
+	eventually(t, "the store sees the drain", func() bool { return sub.get(func() string { return fmt.Sprint(sub.drain) }) == "true" })
 	sub.consumer.Drained()
 	x.put(message[len(d.Payload):], io.EOF)
 	got := len(first)
@@ -325,7 +327,7 @@ func TestADrainInALargeDelivery(t *testing.T) {
 		got, more = got+len(payload), tr.More
 	}
 	if got < len(message) {
-		t.Errorf("%d bytes came of %d", got, len(message))
+		t.Errorf("got %d bytes, want %d", got, len(message))
 	}
 	for {
 		if f, _ := next[*amqp.Flow](w); f.Handle.Set && f.Drain && f.LinkCredit.Value == 0 && f.DeliveryCount.Value == 10 {
@@ -334,33 +336,33 @@ func TestADrainInALargeDelivery(t *testing.T) {
 	}
 }
 
-// Whatever ends a large delivery before its end, the store hears of it.
-func TestALargeDeliveryEnds(t *testing.T) {
+// The store gets an outcome however a large delivery ends.
+func TestLargeDeliveryOutcomes(t *testing.T) {
 	for _, x := range []struct {
 		name string
 		mode amqp.SenderSettleMode
 		most uint64
-		end  func(w *rawConn, x *tape)
+		end  func(w *rawConn, x *fakeTail)
 		want string
 	}{
-		{"it is given up", amqp.SenderUnsettled, 0, func(w *rawConn, x *tape) { x.put([]byte("x"), errors.New("gone")) }, "[1 amqp.Released]"},
-		{"it is given up, presettled", amqp.SenderSettled, 0, func(w *rawConn, x *tape) { x.put([]byte("x"), errors.New("gone")) }, "[1 amqp.Released]"},
-		{"it comes to its end, presettled", amqp.SenderSettled, 0, func(w *rawConn, x *tape) { x.put(make([]byte, 3<<20), io.EOF) }, "[1 amqp.Accepted]"},
-		{"its client leaves", amqp.SenderUnsettled, 0, func(w *rawConn, x *tape) { w.nc.Close() }, "[1 amqp.Modified]"},
-		{"it is more than its client takes", amqp.SenderUnsettled, 1 << 20, func(w *rawConn, x *tape) {}, "[1 exceeds 1048576]"},
+		{"tail fails", amqp.SenderUnsettled, 0, func(w *rawConn, x *fakeTail) { x.put([]byte("x"), errors.New("gone")) }, "[1 amqp.Released]"},
+		{"tail fails, pre-settled", amqp.SenderSettled, 0, func(w *rawConn, x *fakeTail) { x.put([]byte("x"), errors.New("gone")) }, "[1 amqp.Released]"},
+		{"complete, pre-settled", amqp.SenderSettled, 0, func(w *rawConn, x *fakeTail) { x.put(make([]byte, 3<<20), io.EOF) }, "[1 amqp.Accepted]"},
+		{"client disconnects", amqp.SenderUnsettled, 0, func(w *rawConn, x *fakeTail) { w.nc.Close() }, "[1 amqp.Modified]"},
+		{"exceeds max-message-size", amqp.SenderUnsettled, 1 << 20, func(w *rawConn, x *fakeTail) {}, "[1 exceeds 1048576]"},
 	} {
 		t.Run(x.name, func(t *testing.T) {
 			st, sub := durableStore()
 			r := start(t, withStore(st))[0]
 			w := dialRaw(t, r, amqp.RoleReceiver, "other", 1<<20)
 			attachDurable(w, sub, x.mode, x.most)
-			d, rest := stored(1, large(3<<20))
+			d, rest := largeDelivery(1, large(3<<20))
 			sub.consumer.Deliver(d)
 			if x.most == 0 {
 				next[*amqp.Transfer](w)
 			}
 			x.end(w, rest)
-			eventually(t, "the store hears of it", func() bool {
+			eventually(t, "the store has an outcome", func() bool {
 				return sub.get(func() string { return fmt.Sprint(sub.outcomes) }) == x.want || sub.get(func() string { return sub.detached }) != ""
 			})
 			if got := sub.get(func() string { return fmt.Sprint(sub.outcomes) }); got != x.want {
@@ -371,9 +373,9 @@ func TestALargeDeliveryEnds(t *testing.T) {
 	}
 }
 
-// A large message of a foreign format is kept, and comes back as it was.
-func TestALargeMessageOfAnotherFormat(t *testing.T) {
-	st, kept := keeping()
+// A large message with a non-standard format is stored and delivered unchanged.
+func TestLargeMessageWithOtherFormat(t *testing.T) {
+	st, kept := readingStore()
 	r := start(t, withStore(st))[0]
 	for _, size := range []int{forward.MaxInline + 1, 4 << 20} {
 		message := large(size)
@@ -386,10 +388,10 @@ func TestALargeMessageOfAnotherFormat(t *testing.T) {
 		}
 		k := <-kept
 		k.Receipt.Done(store.Result{Kind: store.Committed})
-		d := store.Delivery{Payload: k.Payload, Tail: written{k.Tail}}
+		d := store.Delivery{Payload: k.Payload, Tail: deliveryTail{k.Tail}}
 		head, tail, format, err := forward.StoredHead(nil, &d)
 		if got := append(append(head, tail...), k.bytes[len(k.Payload):]...); err != nil || format != 5 || !bytes.Equal(got, message) {
-			t.Errorf("%d bytes come back of %d, format %d, %v", len(got), len(message), format, err)
+			t.Errorf("got %d bytes, want %d (format %d, error %v)", len(got), len(message), format, err)
 		}
 	}
 	awaitIdle(t, r)

@@ -14,8 +14,8 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// A node takes so many connections of clients. One more is told why, whoever it says it is, and costs the others nothing; when
-// one has gone, another is taken.
+// A connection beyond the limit is refused with a reason, whatever its SASL mechanism, and does not affect the others.
+// Closing a connection frees its slot.
 func TestG07ConnectionsAreCapped(t *testing.T) {
 	r := start(t, func(c *Config) { c.MaxConnections = 2 })[0]
 	dial := func(sasl goamqp.SASLType) (*goamqp.Conn, error) {
@@ -32,34 +32,34 @@ func TestG07ConnectionsAreCapped(t *testing.T) {
 	}
 	for name, sasl := range map[string]goamqp.SASLType{"bare": nil, "anonymous": goamqp.SASLTypeAnonymous(), "plain": goamqp.SASLTypePlain("eve", "x")} {
 		conn, err := dial(sasl)
-		if err == nil { // go-amqp has seen our open, and not yet the close behind it
+		if err == nil { // go-amqp has read our open frame but not yet the close that follows it
 			_, err = conn.NewSession(background(t), nil)
 			conn.Close()
 		}
 		var e *goamqp.ConnError
 		if !errors.As(err, &e) || e.RemoteErr == nil || e.RemoteErr.Condition != goamqp.ErrCondResourceLimitExceeded || !strings.Contains(e.RemoteErr.Description, "amqp.max-connections") {
-			t.Errorf("%s: one connection too many: %v", name, err)
+			t.Errorf("%s: connection over the limit: got %v, want amqp:resource-limit-exceeded", name, err)
 		}
 	}
 	if n := counter(t, r.metrics.refused.WithLabelValues(refusedConnections)); n != 3 {
-		t.Errorf("%v refusals are counted, not 3", n)
+		t.Errorf("got %v refusals, want 3", n)
 	}
 	if _, err := conns[1].NewSession(background(t), nil); err != nil {
-		t.Errorf("a connection that was taken: %v", err)
+		t.Errorf("accepted connection failed: %v", err)
 	}
 	conns[0].Close()
-	eventually(t, "there is a place again", func() bool { return r.limits.connections.used.Load() == 1 })
+	eventually(t, "a slot is free", func() bool { return r.limits.connections.used.Load() == 1 })
 	conn, err := dial(nil)
 	if err != nil {
-		t.Fatalf("after one has gone: %v", err)
+		t.Fatalf("after freeing a slot: %v", err)
 	}
 	defer conn.Close()
 	if _, err := conn.NewSession(background(t), nil); err != nil {
-		t.Errorf("after one has gone: %v", err)
+		t.Errorf("after freeing a slot: %v", err)
 	}
 }
 
-// Of clients that come at the same time the last to open is one too many, and is told so as well, whatever it has sent behind its open.
+// If two clients connect at once, the limit refuses the later open, even if more frames are pipelined behind it.
 func TestG07ConnectionsAreCappedWhenTheyOpen(t *testing.T) {
 	r := start(t, func(c *Config) { c.MaxConnections = 1 })[0]
 	var sockets [2]net.Conn
@@ -71,7 +71,7 @@ func TestG07ConnectionsAreCappedWhenTheyOpen(t *testing.T) {
 		defer nc.Close()
 		sockets[i] = nc
 	}
-	eventually(t, "both have arrived", func() bool { return r.drainer.count() == 2 })
+	eventually(t, "both sockets are accepted", func() bool { return r.drainer.count() == 2 })
 	first, err := goamqp.NewConn(background(t), sockets[0], nil)
 	if err != nil {
 		t.Fatal(err)
@@ -89,35 +89,35 @@ func TestG07ConnectionsAreCappedWhenTheyOpen(t *testing.T) {
 	}
 	_ = sockets[1].SetReadDeadline(time.Now().Add(testTimeout))
 	var response []byte
-	for reported := []byte("(amqp.max-connections)"); !bytes.Contains(response, reported); {
+	for want := []byte("(amqp.max-connections)"); !bytes.Contains(response, want); {
 		b := make([]byte, 1024)
 		n, err := sockets[1].Read(b)
 		if response = append(response, b[:n]...); err != nil {
-			t.Fatalf("one connection too many is not told so: %v, %q", err, response)
+			t.Fatalf("read the refusal: %v, got %q", err, response)
 		}
 	}
 	sockets[1].Close()
 	if !bytes.Contains(response, []byte(amqp.ErrCondResourceLimitExceeded)) {
-		t.Errorf("one connection too many: %q", response)
+		t.Errorf("response = %q, want amqp:resource-limit-exceeded", response)
 	}
 	if n := counter(t, r.metrics.refused.WithLabelValues(refusedConnections)); n != 1 {
-		t.Errorf("%v refusals are counted, not 1", n)
+		t.Errorf("got %v refusals, want 1", n)
 	}
-	eventually(t, "the links' places are free", func() bool { return r.limits.links.used.Load() == 0 && r.limits.connections.used.Load() == 1 })
+	eventually(t, "the refused client's slots are free", func() bool { return r.limits.links.used.Load() == 0 && r.limits.connections.used.Load() == 1 })
 	if _, err := first.NewSession(background(t), nil); err != nil {
-		t.Errorf("the connection that was taken: %v", err)
+		t.Errorf("accepted connection failed: %v", err)
 	}
 }
 
-// The links of all clients together are capped, of all kinds alike. One more is refused alone; when links have gone, by themselves or
-// with their connections, others are taken.
+// The link limit covers all clients and all kinds of link. Only the link over the limit is refused. Detaching a link or
+// ending its session frees its slot.
 func TestG07LinksAreCapped(t *testing.T) {
-	const most = 6
+	const limit = 6
 	st, _ := durableStore()
-	r := start(t, func(c *Config) { c.Store, c.MaxLinks = st, most })[0]
+	r := start(t, func(c *Config) { c.Store, c.MaxLinks = st, limit })[0]
 	eve, bob := session(t, r), session(t, r)
 	var senders []*goamqp.Sender
-	for i := range most {
+	for i := range limit {
 		s, err := []*goamqp.Session{eve, bob}[i%2].NewSender(background(t), fmt.Sprint("a", i), nil)
 		if err != nil {
 			t.Fatal(err)
@@ -131,32 +131,32 @@ func TestG07LinksAreCapped(t *testing.T) {
 			_, err := bob.NewReceiver(background(t), "b", &goamqp.ReceiverOptions{SourceExpiryPolicy: goamqp.ExpiryPolicyNever, SourceDurability: goamqp.DurabilityUnsettledState})
 			return err
 		},
-		"bad one": func() error { _, err := bob.NewSender(background(t), "$waypoint/1", nil); return err },
+		"reserved address": func() error { _, err := bob.NewSender(background(t), "$waypoint/1", nil); return err },
 	}
 	for name, attach := range refused {
 		err := attach()
 		var e *goamqp.Error
 		if !errors.As(linkError(err), &e) || e.Condition != goamqp.ErrCondResourceLimitExceeded || !strings.Contains(e.Description, "amqp.max-node-links") {
-			t.Errorf("%s: one link too many: %v", name, err)
+			t.Errorf("%s: link over the limit: got %v, want amqp:resource-limit-exceeded", name, err)
 		}
 	}
 	if state := send(t, senders[1], "x"); !is[*goamqp.StateAccepted](state) {
-		t.Errorf("a link that was taken: %T", state)
+		t.Errorf("existing link: got %T, want accepted", state)
 	}
 	if err := senders[1].Close(background(t)); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "there is a place again", func() bool { return r.limits.links.used.Load() == most-1 })
+	eventually(t, "a slot is free", func() bool { return r.limits.links.used.Load() == limit-1 })
 	if err := refused["receiver"](); err != nil {
-		t.Errorf("after one has gone: %v", err)
+		t.Errorf("after freeing a slot: %v", err)
 	}
 	if err := eve.Close(background(t)); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "a session's end gives its links' places back", func() bool { return r.limits.links.used.Load() == most/2 })
+	eventually(t, "ending the session frees its link slots", func() bool { return r.limits.links.used.Load() == limit/2 })
 }
 
-// linkError is the peer's error within an error of go-amqp's.
+// linkError unwraps the remote error from a go-amqp link error.
 func linkError(err error) error {
 	var l *goamqp.LinkError
 	if errors.As(err, &l) && l.RemoteErr != nil {

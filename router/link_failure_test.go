@@ -18,7 +18,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/peering"
 )
 
-// cable has a node unable to connect to b while it is cut.
+// A cable stops a node from connecting to node b while it is cut.
 type cable struct {
 	cut  atomic.Bool
 	last atomic.Pointer[net.Conn]
@@ -61,52 +61,51 @@ func (x *cable) reroute(t *testing.T, routers []*Router, cut bool) (out *peering
 	return out
 }
 
-// One node of a cluster can't connect to another one, whose subscriber it knows of: what it publishes is not accepted, since nobody has it. So it is for as long as
-// the other one is there.
-func TestNobodyAcceptsWhatCantBeSent(t *testing.T) {
+// While a node cannot connect to a live peer that has a subscriber, it releases messages for that subscriber.
+func TestUnreachableSubscriberReleasesMessages(t *testing.T) {
 	var x cable
 	routers := start(t, x.from, plain)
 	a, b := routers[0], routers[1]
-	there, open := receiver(t, b, "news", 10), receiver(t, a, "weather", 10)
+	atB, atA := receiver(t, b, "news", 10), receiver(t, a, "weather", 10)
 	reaches(t, a, "news", 1)
 	reaches(t, b, "weather", 1)
 	x.set(true)
-	eventually(t, "it is cut", func() bool { return !a.Connected()["b"] && destinationCount(a, "news") == 0 })
+	eventually(t, "b is unreachable", func() bool { return !a.Connected()["b"] && destinationCount(a, "news") == 0 })
 	later := time.Now()
 	for range 3 {
 		if nodes, _ := a.Receivers("news"); len(nodes) != 1 {
-			t.Fatalf("receivers are at %v", nodes)
+			t.Fatalf("Receivers() = %v, want b", nodes)
 		}
 		if state := send(t, sender(t, a, "news", nil), "hello"); !is[*goamqp.StateReleased](state) {
-			t.Errorf("the publisher is told %T", state)
+			t.Errorf("unexpected outcome %T", state)
 		}
 		later = later.Add(time.Hour)
 		a.peers.Testing().TickRouting(later)
 		b.peers.Testing().TickRouting(later)
 	}
-	// The other one can still speak to it.
+	// The opposite direction still works.
 	receipt, err := sender(t, b, "weather", nil).SendWithReceipt(background(t), goamqp.NewMessage([]byte("hello")), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := open.AcceptMessage(background(t), receive(t, open)); err != nil {
+	if err := atA.AcceptMessage(background(t), receive(t, atA)); err != nil {
 		t.Fatal(err)
 	}
 	if state, err := receipt.Wait(background(t)); err != nil || !is[*goamqp.StateAccepted](state) {
-		t.Errorf("%T, %v", state, err)
+		t.Errorf("got %T, %v, want accepted", state, err)
 	}
 	x.set(false)
 	reaches(t, a, "news", 1)
 	if err := sender(t, a, "news", nil).Send(background(t), goamqp.NewMessage([]byte("hello again")), &goamqp.SendOptions{Settled: true}); err != nil {
 		t.Fatal(err)
 	}
-	if m := receive(t, there); text(m) != "hello again" {
+	if m := receive(t, atB); text(m) != "hello again" {
 		t.Errorf("got %s", text(m))
 	}
 }
 
-// Where there is a third node in the cluster the two reach each other by it, until they can connect again. What is published meanwhile comes in order.
-func TestAClusterNodeIsReachedByAThird(t *testing.T) {
+// Two nodes that cannot connect reach each other through a third. Messages stay in order across both route changes.
+func TestPeerIsReachedThroughThirdNode(t *testing.T) {
 	var x cable
 	routers := start(t, x.from, plain, plain)
 	a, b := routers[0], routers[1]
@@ -142,7 +141,7 @@ func TestAClusterNodeIsReachedByAThird(t *testing.T) {
 		m := receive(t, r)
 		n, err := strconv.Atoi(text(m))
 		if err != nil || n <= last {
-			t.Fatalf("%q comes behind %d", text(m), last)
+			t.Fatalf("got %q after %d", text(m), last)
 		}
 		last = n
 		if err := r.AcceptMessage(background(t), m); err != nil {
@@ -151,22 +150,22 @@ func TestAClusterNodeIsReachedByAThird(t *testing.T) {
 	}
 }
 
-// Something answers at a node's address, and says nothing: the way by another node, which works, is not left for that.
-func TestAWayThatWorksIsNotLeftForSilence(t *testing.T) {
+// A working tunnel is not abandoned for a direct connection that never answers.
+func TestTunnelSurvivesSilentDirectConnection(t *testing.T) {
 	mostlyWaits(t)
-	const patience = time.Second
+	const idleTimeout = time.Second
 	var cut, mute atomic.Bool
-	var contactEpoch atomic.Int64
-	quick := func(c *Config) { c.PeerIdleTimeout = patience }
+	var silentDials atomic.Int64
+	quick := func(c *Config) { c.PeerIdleTimeout = idleTimeout }
 	routers := start(t, func(c *Config) {
 		quick(c)
 		c.DialNode = func(ctx context.Context, p Peer) (net.Conn, error) {
 			switch {
 			case p.Name == "b" && mute.Load():
-				contactEpoch.Add(1)
-				open, there := net.Pipe()
-				go func() { _, _ = io.Copy(io.Discard, there) }()
-				return open, nil
+				silentDials.Add(1)
+				near, far := net.Pipe()
+				go func() { _, _ = io.Copy(io.Discard, far) }()
+				return near, nil
 			case p.Name == "b" && cut.Load():
 				return nil, errors.New("the cable is cut")
 			}
@@ -183,39 +182,40 @@ func TestAWayThatWorksIsNotLeftForSilence(t *testing.T) {
 	cut.Store(true)
 	before := conn()
 	before.Abort()
-	eventually(t, "there is another way", func() bool { now := conn(); return now != nil && now != before && peerOf(routers[0], "b").Out != nil })
-	way := conn()
+	eventually(t, "a tunnel is in use", func() bool { now := conn(); return now != nil && now != before && peerOf(routers[0], "b").Out != nil })
+	tunnel := conn()
 	mute.Store(true)
-	eventually(t, "silence is met twice", func() bool { return contactEpoch.Load() >= 2 })
-	if conn() != way {
-		t.Error("the way that works was left")
+	eventually(t, "the silent address is dialed twice", func() bool { return silentDials.Load() >= 2 })
+	if conn() != tunnel {
+		t.Error("the working tunnel was abandoned")
 	}
 }
 
-// A node that is gone without a word is missed for a while: its subscribers may be on their way to another one, or it is alive behind a cut. Then it is as if nobody were there.
-func TestWhoIsGoneIsMissedForAWhile(t *testing.T) {
+// After a peer vanishes, messages for its subscribers are released for a grace period, because the subscribers may be
+// reconnecting or the peer may be partitioned. After that the address counts as having no subscribers.
+func TestLostPeerGracePeriod(t *testing.T) {
 	routers, cuts := network(t, 2, line(2), plain)
 	a := routers[0]
 	receiver(t, routers[1], "news", 10)
 	reaches(t, a, "news", 1)
 	s := sender(t, a, "news", nil)
 	cuts.set(routers[1], a, true)
-	eventually(t, "it is gone", func() bool {
+	eventually(t, "b is gone", func() bool {
 		b := peerOf(a, "b")
 		return !b.Heard && b.Out == nil && destinationCount(a, "news") == 0
 	})
 	if state := send(t, s, "hello"); !is[*goamqp.StateReleased](state) {
-		t.Errorf("the publisher is told %T", state)
+		t.Errorf("unexpected outcome %T", state)
 	}
 	a.peers.Testing().TickRouting(time.Now())
 	a.peers.Testing().TickRouting(time.Now().Add(time.Minute))
 	if state := send(t, s, "hello"); !is[*goamqp.StateAccepted](state) {
-		t.Errorf("the publisher is told %T", state)
+		t.Errorf("unexpected outcome %T", state)
 	}
 }
 
-// What goes to a node by a third one is traffic to that one.
-func TestTrafficByAThird(t *testing.T) {
+// Traffic tunneled through a third node is counted against that node.
+func TestTunneledTrafficCounts(t *testing.T) {
 	var x cable
 	routers := start(t, x.from, plain, plain)
 	a := routers[0]
@@ -229,12 +229,12 @@ func TestTrafficByAThird(t *testing.T) {
 	}
 	receive(t, reply)
 	if to := a.Traffic(0).To; to["b"].Bytes >= size || to["c"].Bytes < size {
-		t.Errorf("%d bytes have gone to b, %d to c", to["b"].Bytes, to["c"].Bytes)
+		t.Errorf("sent %d bytes to b and %d to c, want the message counted against c", to["b"].Bytes, to["c"].Bytes)
 	}
 }
 
-// What waits for the way by a third node goes that way when there is a better one again, however long it takes, and what is published later comes behind it.
-func TestG03WhatWaitsForADetourComesFirst(t *testing.T) {
+// Messages queued on a tunnel are delivered before later ones, even if the direct connection returns in the meantime.
+func TestG03TunnelDrainsBeforeHandover(t *testing.T) {
 	var x cable
 	var slow valve
 	patient := func(c *Config) { c.PeerIdleTimeout, c.LinkCredit = time.Minute, 10_000 }
@@ -269,7 +269,7 @@ func TestG03WhatWaitsForADetourComesFirst(t *testing.T) {
 	}
 
 	x.set(false)
-	eventually(t, "there is a better way", func() bool {
+	eventually(t, "the direct connection is back", func() bool {
 		b := peerOf(a, "b")
 		return b.Switching || b.Cost > 0
 	})
@@ -281,17 +281,17 @@ func TestG03WhatWaitsForADetourComesFirst(t *testing.T) {
 	slow.closed.Store(false)
 	for i := range before + after {
 		if m := receive(t, reply); text(m) != fmt.Sprint(i) {
-			t.Fatalf("%s comes in place of %d", text(m), i)
+			t.Fatalf("got %s, want %d", text(m), i)
 		}
 	}
-	eventually(t, "the better way is taken", func() bool {
+	eventually(t, "the direct connection is in use", func() bool {
 		b := peerOf(a, "b")
 		return b.Cost > 0 && b.MeshLink != 0
 	})
 }
 
-// What was given to a link and has not gone out when that breaks is counted, too.
-func TestWhatABrokenLinkHadTakenIsCounted(t *testing.T) {
+// Copies queued on a link count as dropped when its connection breaks.
+func TestCopiesOnBrokenLinkCountAsDropped(t *testing.T) {
 	var x valve
 	patient := func(c *Config) { c.PeerIdleTimeout, c.LinkCredit = time.Minute, 10_000 }
 	routers := start(t, func(c *Config) {
@@ -319,11 +319,11 @@ func TestWhatABrokenLinkHadTakenIsCounted(t *testing.T) {
 		}
 	}
 	waiting, queued := 0, 0
-	eventually(t, "all wait for the link", func() bool {
+	eventually(t, "all copies are queued", func() bool {
 		queued, _ = link.Link.Queued()
 		waiting = link.Pending()
 		return waiting > 0 && link.Link.Deliveries()+uint64(queued+waiting) == many
 	})
 	link.Link.Conn().Abort()
-	eventually(t, "all are counted", func() bool { return counter(t, a.fwd.Testing().Dropped("no-path")) == many })
+	eventually(t, "all copies are counted as dropped", func() bool { return counter(t, a.fwd.Testing().Dropped("no-path")) == many })
 }

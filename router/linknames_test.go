@@ -7,8 +7,8 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 )
 
-// as connects as a container.
-func as(t *testing.T, r *Router, container string) *goamqp.Session {
+// sessionAs opens a session on a new connection with the given container ID.
+func sessionAs(t *testing.T, r *Router, container string) *goamqp.Session {
 	t.Helper()
 	conn, err := goamqp.Dial(background(t), r.url(), &goamqp.ConnOptions{ContainerID: container})
 	if err != nil {
@@ -42,7 +42,7 @@ func TestEqualLinkNamesCoexist(t *testing.T) {
 	var receivers []*goamqp.Receiver
 	var senders []*goamqp.Sender
 	for _, r := range []*Router{routers[0], routers[0], routers[1]} {
-		s := as(t, r, "fleet")
+		s := sessionAs(t, r, "fleet")
 		receivers = append(receivers, subscribe(t, s, "news", "link"))
 		snd, err := s.NewSender(background(t), "news", &goamqp.SenderOptions{Name: "link"})
 		if err != nil {

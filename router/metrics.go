@@ -2,11 +2,11 @@ package router
 
 import "github.com/prometheus/client_golang/prometheus"
 
-// What of clients is refused: there are too many of them, or the node is stopping.
+// Values of the label that says what a refusal applied to.
 const (
 	refusedConnections = "connections"
 	refusedLinks       = "links"
-	refusedStopping    = "stopping" // connections, too
+	refusedStopping    = "stopping" // a connection refused during shutdown
 )
 
 // clientMetrics are the metrics of client connections and durable links. Package forward registers the others.

@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// BenchmarkReroute has the ways change while other nodes receive from many addresses.
+// BenchmarkReroute measures a route change while peers subscribe to many addresses.
 func BenchmarkReroute(b *testing.B) {
 	r := start(b, plain, plain, plain)[0]
 	const addresses = 200_000
@@ -22,8 +22,9 @@ func BenchmarkReroute(b *testing.B) {
 	}
 }
 
-// BenchmarkRerouteManyNodes has the ways change while a hundred nodes receive from each of many addresses, of which each message goes to one, or to all. It tells for how long others
-// have waited for the table at most.
+// BenchmarkRerouteManyNodes measures a route change with a hundred peers on each of many anycast or multicast
+// addresses.
+// It also reports the longest wait for the table's lock.
 func BenchmarkRerouteManyNodes(b *testing.B) {
 	const nodes, addresses = 100, 10_000
 	for _, d := range []store.Distribution{store.Balanced, store.Multicast} {

@@ -29,8 +29,8 @@ func copiesSent(t *testing.T, atLeast int, routers ...*Router) (copies int) {
 	return copies
 }
 
-// Everybody in a line of four gets each message, and each link carries it once.
-func TestG05OneCopyALink(t *testing.T) {
+// In a chain of four nodes, every subscriber gets each message and every link carries it once.
+func TestG05OneCopyPerLink(t *testing.T) {
 	routers, _ := network(t, 4, line(4), plain)
 	var receivers []*goamqp.Receiver
 	for _, r := range routers {
@@ -56,22 +56,22 @@ func TestG05OneCopyALink(t *testing.T) {
 			}
 		}
 		if state, err := receipt.Wait(background(t)); err != nil || !is[*goamqp.StateAccepted](state) {
-			t.Errorf("message %d: %T, %v", i, state, err)
+			t.Errorf("message %d: got %T, %v, want accepted", i, state, err)
 		}
 	}
 	for i, r := range routers {
-		want := 2 * count // to its client, and to the next node
+		want := 2 * count // one for its client and one for the next node
 		if i == 3 {
 			want = count
 		}
 		if got := copiesSent(t, want, r); got != want {
-			t.Errorf("node %s has handed out %v copies of %d messages, want %d", r.cfg.Node, got, count, want)
+			t.Errorf("node %s sent %v copies of %d messages, want %d", r.cfg.Node, got, count, want)
 		}
 	}
 }
 
-// In a ring, and where each has a connection to each, there are many ways to everybody. Still there are as many copies of a message as there are others, and subscribers, whoever publishes it.
-func TestG05NoCopyTooManyWhereThereAreManyWays(t *testing.T) {
+// Redundant paths add no copies: each message costs one per other node and one per subscriber, from any publisher.
+func TestG05RedundantPathsAddNoCopies(t *testing.T) {
 	const size, count = 5, 20
 	ring, all := append(line(size), [2]int{0, size - 1}), [][2]int(nil)
 	for i := range size {
@@ -79,7 +79,7 @@ func TestG05NoCopyTooManyWhereThereAreManyWays(t *testing.T) {
 			all = append(all, [2]int{i, j})
 		}
 	}
-	for name, links := range map[string][][2]int{"a ring": ring, "a full mesh": all} {
+	for name, links := range map[string][][2]int{"ring": ring, "full mesh": all} {
 		t.Run(name, func(t *testing.T) {
 			routers, _ := network(t, size, links, plain)
 			var receivers []*goamqp.Receiver
@@ -88,7 +88,7 @@ func TestG05NoCopyTooManyWhereThereAreManyWays(t *testing.T) {
 			}
 			for _, r := range routers {
 				reaches(t, r, "news", size)
-				eventually(t, "the network is whole", func() bool {
+				eventually(t, "the topology has every link", func() bool {
 					n := 0
 					for _, x := range r.Nodes() {
 						n += len(x.Neighbours)
@@ -106,22 +106,22 @@ func TestG05NoCopyTooManyWhereThereAreManyWays(t *testing.T) {
 				for n := range count {
 					for _, r := range receivers {
 						if m := receive(t, r); text(m) != fmt.Sprint(i, n) {
-							t.Fatalf("%s comes in place of %d %d", text(m), i, n)
+							t.Fatalf("got %s, want %d %d", text(m), i, n)
 						}
 					}
 				}
 			}
 			const want = size * count * (size + size - 1)
 			if copies := copiesSent(t, want, routers...); copies != want {
-				t.Errorf("there were %v copies, and %d are enough", copies, want)
+				t.Errorf("got %v copies, want %d", copies, want)
 			}
 		})
 	}
 }
 
-// In full meshes of three and of five connections break and come back at random, under load. Nobody gets a message twice, or behind a
-// later one of its publisher, and what was accepted was accepted by a subscriber.
-func TestG05RedundantWaysNeverDuplicate(t *testing.T) {
+// Connections in a full mesh fail and recover at random under load. No message is duplicated or reordered, and every
+// accepted message reached a subscriber.
+func TestG05RedundantPathsNeverDuplicate(t *testing.T) {
 	for _, size := range []int{3, 5} {
 		t.Run(fmt.Sprint(size, " nodes"), func(t *testing.T) {
 			var links [][2]int
@@ -132,7 +132,7 @@ func TestG05RedundantWaysNeverDuplicate(t *testing.T) {
 			}
 			routers, cuts := network(t, size, links, func(c *Config) { c.Store = &fakeStore{release: map[string]bool{"news": true}} })
 			seen := make([]map[string]int, size)
-			accepted := map[string]bool{} // by anybody
+			accepted := map[string]bool{} // by any subscriber
 			var mu sync.Mutex
 			ctx, stop := context.WithCancel(context.Background())
 			var readers sync.WaitGroup
@@ -149,7 +149,7 @@ func TestG05RedundantWaysNeverDuplicate(t *testing.T) {
 						from, number, _ := strings.Cut(text(m), ": ")
 						if n, err := strconv.Atoi(number); err == nil {
 							if before, some := last[from]; some && n < before {
-								t.Errorf("node %d got %q behind %d", i, text(m), before)
+								t.Errorf("node %d got %q after %d", i, text(m), before)
 							}
 							last[from] = n
 						}
@@ -168,7 +168,7 @@ func TestG05RedundantWaysNeverDuplicate(t *testing.T) {
 			}
 			publish, end := context.WithCancel(context.Background())
 			var publishers sync.WaitGroup
-			reported := make([][]string, size) // accepted, as publishers were told
+			reported := make([][]string, size) // messages whose publishers got the accepted outcome
 			for i, r := range routers {
 				settled, unsettled := sender(t, r, "news", nil), sender(t, r, "news", nil)
 				publishers.Go(func() {
@@ -234,7 +234,7 @@ func TestG05RedundantWaysNeverDuplicate(t *testing.T) {
 			for _, names := range reported {
 				for _, name := range names {
 					if !accepted[name] {
-						t.Errorf("%q was accepted by nobody", name)
+						t.Errorf("%q was accepted but reached no subscriber", name)
 					}
 				}
 			}
@@ -243,8 +243,8 @@ func TestG05RedundantWaysNeverDuplicate(t *testing.T) {
 	}
 }
 
-// A node that comes back hears of all that others receive from, however much that is, and copies come through meanwhile.
-func TestManySubscriptionsElsewhere(t *testing.T) {
+// A node that connects learns all of a peer's subscriptions, however many there are.
+func TestManyRemoteSubscriptions(t *testing.T) {
 	routers := build(t, plain, plain)
 	const addresses = 50_000
 	for i := range addresses {
@@ -256,14 +256,14 @@ func TestManySubscriptionsElsewhere(t *testing.T) {
 	}
 }
 
-// Who publishes to clients of this node alone has nothing to do with the ways between nodes.
-func TestCopiesForThisNodeWaitForNoWays(t *testing.T) {
+// A publish with only local subscribers does not take the lock that guards paths.
+func TestLocalCopiesSkipPathLock(t *testing.T) {
 	r := start(t, plain)[0]
-	open, s := receiver(t, r, "news", 1), sender(t, r, "news", nil)
+	rcv, s := receiver(t, r, "news", 1), sender(t, r, "news", nil)
 	r.fwd.Testing().PathLock().Lock()
 	defer r.fwd.Testing().PathLock().Unlock()
 	if err := s.Send(background(t), goamqp.NewMessage([]byte("one")), &goamqp.SendOptions{Settled: true}); err != nil {
 		t.Fatal(err)
 	}
-	receive(t, open)
+	receive(t, rcv)
 }

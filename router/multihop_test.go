@@ -19,7 +19,7 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// line is the shape of a network: each node has a connector to the one before.
+// line returns the links of a chain of n nodes, in which each node connects to the previous one.
 func line(n int) (links [][2]int) {
 	for i := 1; i < n; i++ {
 		links = append(links, [2]int{i, i - 1})
@@ -27,7 +27,7 @@ func line(n int) (links [][2]int) {
 	return links
 }
 
-// cutter breaks connections of connectors, and refuses new ones. They go by who has dialled, and the address.
+// A cutter closes connections and refuses new ones. Its maps are keyed by the dialing node and the dialed address.
 type cutter struct {
 	mu    sync.Mutex
 	cut   map[[2]string]bool
@@ -63,7 +63,7 @@ func (c *cutter) set(from, to *Router, cut bool) {
 	}
 }
 
-// network starts routers that know each other by connectors alone: from, to.
+// network starts n routers joined only by connectors. Each link is a pair of indexes: the dialer, then the listener.
 func network(t *testing.T, n int, links [][2]int, change func(*Config)) ([]*Router, *cutter) {
 	t.Helper()
 	c := &cutter{cut: map[[2]string]bool{}, conns: map[[2]string][]net.Conn{}}
@@ -71,7 +71,7 @@ func network(t *testing.T, n int, links [][2]int, change func(*Config)) ([]*Rout
 	changes := make([]func(*Config), n)
 	for i := range changes {
 		changes[i] = func(cfg *Config) {
-			if i == 0 { // all have their listeners now
+			if i == 0 { // all listeners exist by now
 				for _, p := range cfg.Peers {
 					addresses[p.Name[0]-'a'] = p.Address
 				}
@@ -100,9 +100,8 @@ func network(t *testing.T, n int, links [][2]int, change func(*Config)) ([]*Rout
 	return routers, c
 }
 
-// Publishers and subscribers meet wherever they are, though nobody was told the way: multicast, one of many, replies to temporary addresses, and large
-// messages, through four nodes in a line.
-func TestThroughANetwork(t *testing.T) {
+// Multicast, anycast, temporary addresses and large messages all work across a chain of four nodes.
+func TestMultihopDelivery(t *testing.T) {
 	routers, _ := network(t, 4, line(4), func(c *Config) {
 		c.Store = &fakeStore{distribution: map[string]store.Distribution{"jobs": store.Balanced}}
 	})
@@ -119,7 +118,7 @@ func TestThroughANetwork(t *testing.T) {
 			t.Fatal(err)
 		}
 		if state, err := receipt.Wait(background(t)); err != nil || !is[*goamqp.StateAccepted](state) {
-			t.Errorf("%T, %v", state, err)
+			t.Errorf("got %T, %v, want accepted", state, err)
 		}
 		r.Close(background(t))
 		reaches(t, x.from, "news", 0)
@@ -133,7 +132,7 @@ func TestThroughANetwork(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	allAccepted(t, receipts)
+	wantAllAccepted(t, receipts)
 
 	reply := temporaryReceiver(t, session(t, first))
 	answers := sender(t, last, reply.Address(), nil)
@@ -146,14 +145,14 @@ func TestThroughANetwork(t *testing.T) {
 
 	big := receiver(t, last, "big", 1)
 	reaches(t, first, "big", 1)
-	much := make([]byte, 8<<20)
+	body := make([]byte, 8<<20)
 	sent := make(chan error, 1)
 	go func() {
-		sent <- sender(t, first, "big", nil).Send(background(t), goamqp.NewMessage(much), nil)
+		sent <- sender(t, first, "big", nil).Send(background(t), goamqp.NewMessage(body), nil)
 	}()
 	m := receive(t, big)
-	if len(m.GetData()) != len(much) {
-		t.Errorf("%d bytes of %d came", len(m.GetData()), len(much))
+	if len(m.GetData()) != len(body) {
+		t.Errorf("got %d bytes, want %d", len(m.GetData()), len(body))
 	}
 	if err := big.AcceptMessage(background(t), m); err != nil {
 		t.Fatal(err)
@@ -163,38 +162,38 @@ func TestThroughANetwork(t *testing.T) {
 	}
 }
 
-// A way costs what the connector says, or the listener, if that says more: both ends go by the same.
-func TestAWayCostsWhatEitherEndSays(t *testing.T) {
+// Both ends of a link use the higher of the connector's and the listener's cost.
+func TestLinkCostIsTheHigherOfBothEnds(t *testing.T) {
 	for _, x := range []struct{ listener, connector, want uint32 }{{7, 3, 7}, {3, 7, 7}, {0, 3, 3}} {
 		l := listen(t)
 		routers := start(t, func(c *Config) { c.Peers, c.MoreNodes = nil, []Listener{{l, x.listener}} },
 			func(c *Config) { c.Peers, c.Connectors = nil, []Connector{{l.Addr().String(), x.connector}} })
 		for i, r := range routers {
 			other := routers[1-i].cfg.Node
-			eventually(t, "they are neighbours", func() bool { _, cost := r.Path(r.cfg.Node, other); return cost > 0 })
+			eventually(t, "the nodes are neighbors", func() bool { _, cost := r.Path(r.cfg.Node, other); return cost > 0 })
 			if _, cost := r.Path(r.cfg.Node, other); cost != uint64(x.want) {
-				t.Errorf("the listener says %d, the connector %d: from %s it costs %d", x.listener, x.connector, r.cfg.Node, cost)
+				t.Errorf("listener cost %d, connector cost %d: %s has cost %d, want the higher", x.listener, x.connector, r.cfg.Node, cost)
 			}
 		}
 	}
 }
 
-// A ring has two ways to everybody. When one is cut the other is taken without anybody's doing, and what was on its way has an answer.
-func TestARingHeals(t *testing.T) {
+// When one link of a ring is cut, traffic takes the other path and every message in flight gets an outcome.
+func TestRingHeals(t *testing.T) {
 	release := map[string]bool{}
 	for i := range 4 {
-		release[fmt.Sprint("news", i)] = true // while nobody can be reached a message is not accepted
+		release[fmt.Sprint("news", i)] = true // release messages while no subscriber is reachable
 	}
 	routers, cuts := network(t, 4, append(line(4), [2]int{0, 3}), func(c *Config) { c.Store = &fakeStore{release: release} })
 	for round, from := range routers {
 		to := routers[(round+1)%4]
 		address := fmt.Sprint("news", round)
-		neighbours := func() bool {
+		adjacent := func() bool {
 			next, _, _ := topology(from).Next(to.cfg.Node)
 			return next == to.cfg.Node && destinationCount(from, address) == 1
 		}
 		r := receiver(t, to, address, 1000)
-		eventually(t, "they are neighbours", neighbours)
+		eventually(t, "the nodes are neighbors", adjacent)
 		s := sender(t, from, address, nil)
 		const count = 300
 		done, cut := make(chan struct{}), make(chan struct{})
@@ -217,7 +216,7 @@ func TestARingHeals(t *testing.T) {
 			m := receive(t, r)
 			var i int
 			if _, err := fmt.Sscan(text(m), &i); err != nil || i < last {
-				t.Fatalf("%q comes behind %d", text(m), last)
+				t.Fatalf("got %q after %d", text(m), last)
 			}
 			if last = i; i == 10 {
 				cutOnce()
@@ -228,29 +227,29 @@ func TestARingHeals(t *testing.T) {
 		}
 		<-done
 		if next, _, _ := topology(from).Next(to.cfg.Node); next == to.cfg.Node {
-			t.Errorf("round %d: the connection is not cut", round)
+			t.Errorf("round %d: the route still uses the cut link", round)
 		}
 		cuts.set(to, from, false)
-		eventually(t, "they are neighbours again", neighbours)
+		eventually(t, "the nodes are neighbors again", adjacent)
 	}
 }
 
-// Who has only said once that it is there is not waited for for ever. Those of the configuration are.
-func TestStrangersAreForgotten(t *testing.T) {
+// A silent peer is eventually forgotten unless it is in the configuration.
+func TestUnconfiguredPeersAreForgotten(t *testing.T) {
 	r := start(t, plain, plain)[0]
 	r.peers.Testing().Add("stranger")
 	r.peers.Testing().ForgetUnknown(time.Now())
 	if !r.peers.Knows("stranger") {
-		t.Error("it is forgotten at once")
+		t.Error("the peer was forgotten too early")
 	}
 	r.peers.Testing().ForgetUnknown(time.Now().Add(2 * peering.TestingForgetAfter))
 	if r.peers.Knows("stranger") || !r.peers.Knows("b") {
-		t.Errorf("known are %v", r.Connected())
+		t.Errorf("known peers = %v, want only b", r.Connected())
 	}
 }
 
-// A node comes back at the very moment at which the others forget it. They find each other all the same, whatever there was between them then.
-func TestANodeComesBackWhileItIsForgotten(t *testing.T) {
+// Two nodes reconnect even if each forgets the other while the connection is being restored.
+func TestPeerReconnectsWhileBeingForgotten(t *testing.T) {
 	routers, cuts := network(t, 2, line(2), func(c *Config) {
 		c.Store = &fakeStore{release: map[string]bool{"news": true, "to-a": true, "to-b": true}}
 	})
@@ -295,16 +294,15 @@ func TestANodeComesBackWhileItIsForgotten(t *testing.T) {
 			}
 			for _, x := range receivers {
 				if m := receive(t, x); text(m) != fmt.Sprint(r.cfg.Node, round) {
-					t.Fatalf("got %s in round %d", text(m), round)
+					t.Fatalf("unexpected message %s in round %d", text(m), round)
 				}
 			}
 		}
 	}
 }
 
-// A message to one of many goes to the nearest where its address's policy says so, and else to who has least to do, of all consumers in the network: a node with many of them has
-// as many more.
-func TestOneOfManyAcrossANetwork(t *testing.T) {
+// Across a network, closest picks the nearest consumer. Balanced spreads jobs over consumers, not over nodes.
+func TestMultihopAnycast(t *testing.T) {
 	routers, _ := network(t, 3, line(3), func(c *Config) {
 		c.Store = &fakeStore{distribution: map[string]store.Distribution{"near": store.Closest, "even": store.Balanced}}
 		c.nearTimeout = testTimeout
@@ -313,14 +311,14 @@ func TestOneOfManyAcrossANetwork(t *testing.T) {
 	far, near := receiver(t, c, "near", 100), receiver(t, b, "near", 100)
 	waitForCredit(t, b, "near")
 	reaches(t, a, "near", 2)
-	allAccepted := publishJobs(t, sender(t, a, "near", nil), 0, 10)
-	for range allAccepted {
+	receipts := publishJobs(t, sender(t, a, "near", nil), 0, 10)
+	for range receipts {
 		if err := near.AcceptMessage(background(t), receive(t, near)); err != nil {
 			t.Fatal(err)
 		}
 	}
 	if m := far.Prefetched(); m != nil {
-		t.Errorf("the far one has got %s", text(m))
+		t.Errorf("the distant consumer received %s", text(m))
 	}
 
 	one := receiver(t, b, "even", 1000)
@@ -328,16 +326,16 @@ func TestOneOfManyAcrossANetwork(t *testing.T) {
 	for range 4 {
 		many = append(many, receiver(t, c, "even", 1000))
 	}
-	eventually(t, "a knows how many there are", func() bool {
+	eventually(t, "a knows c's consumer count", func() bool {
 		x := a.fwd.Table.Find("even")
 		return x != nil && slices.Contains(x.Targets().Locations, forward.Location{Cost: 2, Consumers: 4})
 	})
 	const jobs = 100
 	s := sender(t, a, "even", nil)
-	// Whoever is done with one early gets more: so all are given out before the first is accepted.
+	// A consumer that settles early gets more jobs, so receive all of them before accepting any.
 	given := func(receivers ...*goamqp.Receiver) (each []int) {
 		each, got := make([]int, len(receivers)), make([][]*goamqp.Message, len(receivers))
-		eventually(t, "all are there", func() bool {
+		eventually(t, "all jobs are received", func() bool {
 			all := 0
 			for i, r := range receivers {
 				for m := r.Prefetched(); m != nil; m = r.Prefetched() {
@@ -358,7 +356,7 @@ func TestOneOfManyAcrossANetwork(t *testing.T) {
 		return each
 	}
 	publishJobs(t, s, 0, jobs)
-	eventually(t, "both nodes have told that they take many", func() bool {
+	eventually(t, "both nodes have granted enough credit", func() bool {
 		x := anycast.At(a.fwd.Table.Find("even"))
 		reported := 0
 		for _, credit := range x.TestingState().Credit {
@@ -369,40 +367,40 @@ func TestOneOfManyAcrossANetwork(t *testing.T) {
 		return reported == 2
 	})
 	given(append(many, one)...)
-	eventually(t, "nobody has anything to do", func() bool {
+	eventually(t, "all jobs are settled", func() bool {
 		x := anycast.At(a.fwd.Table.Find("even"))
 		return x.TestingState().Unsettled == 0
 	})
 	publishJobs(t, s, 0, jobs)
 	each := given(append([]*goamqp.Receiver{one}, many...)...)
 	if each[0] < jobs/10 || each[0] > jobs*3/10 {
-		t.Errorf("of %d jobs each consumer has %d; the first is alone at its node", jobs, each)
+		t.Errorf("%d jobs were split %d, want about a fifth for the first consumer", jobs, each)
 	}
 }
 
-// A consumer who is near and slow, but never so slow that he seems to take nothing, keeps no jobs from one further away who has nothing to do.
-func TestASlowConsumerNearbyKeepsNoJobs(t *testing.T) {
-	routers, _ := network(t, 3, line(3), distributes(store.Closest))
-	slow := work(t, receiver(t, routers[1], "jobs", 1), anycast.NearTimeout/2)
+// A near consumer that is slow, but not slow enough to time out, does not keep jobs from an idle distant one.
+func TestSlowNearConsumerDoesNotHoardJobs(t *testing.T) {
+	routers, _ := network(t, 3, line(3), withJobs(store.Closest))
+	slow := startWorker(t, receiver(t, routers[1], "jobs", 1), anycast.NearTimeout/2)
 	reaches(t, routers[0], "jobs", 1)
 	receipts := publishJobs(t, sender(t, routers[0], "jobs", nil), 0, 50)
-	eventually(t, "the slow one is at work", func() bool { return slow.count() >= 3 })
-	idle := work(t, receiver(t, routers[2], "jobs", 10), 0)
-	allAccepted(t, receipts)
+	eventually(t, "the slow consumer is working", func() bool { return slow.count() >= 3 })
+	idle := startWorker(t, receiver(t, routers[2], "jobs", 10), 0)
+	wantAllAccepted(t, receipts)
 	if s, i := slow.count(), idle.count(); i < s {
-		t.Errorf("the slow one has done %d jobs, the idle one %d", s, i)
+		t.Errorf("the slow consumer processed %d jobs and the idle one only %d", s, i)
 	}
 }
 
-// Nodes with a poor line between them, of 160 kbit/s, stay neighbours while much more is sent than it takes: nothing of that is lost, and nobody is taken for dead.
-func TestAPoorLineLasts(t *testing.T) {
+// A saturated 160 kbit/s link loses no messages and does not trip the idle timeout.
+func TestSlowLinkStaysUp(t *testing.T) {
 	mostlyWaits(t)
 	for name, joined := range map[string]func(t *testing.T, change func(*Config)) []*Router{
-		"by a connector": func(t *testing.T, change func(*Config)) []*Router {
+		"connector": func(t *testing.T, change func(*Config)) []*Router {
 			routers, _ := network(t, 2, line(2), change)
 			return routers
 		},
-		"in a cluster": func(t *testing.T, change func(*Config)) []*Router { return start(t, change, change) },
+		"cluster": func(t *testing.T, change func(*Config)) []*Router { return start(t, change, change) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			mostlyWaits(t)
@@ -427,7 +425,7 @@ func TestAPoorLineLasts(t *testing.T) {
 			r := receiver(t, b, "news", 1000)
 			reaches(t, a, "news", 1)
 			near := func() mesh.Link { return peerOf(a, "b").MeshLink }
-			eventually(t, "they are neighbours", func() bool { return near() != 0 })
+			eventually(t, "the nodes are neighbors", func() bool { return near() != 0 })
 			before := near()
 			s := sender(t, a, "news", nil)
 			const count = 3
@@ -439,7 +437,7 @@ func TestAPoorLineLasts(t *testing.T) {
 			for i := range count {
 				var n int
 				if _, err := fmt.Sscan(text(receive(t, r)), &n); err != nil || n != i {
-					t.Fatalf("%d comes in place of %d", n, i)
+					t.Fatalf("got message %d, want %d", n, i)
 				}
 			}
 			if near() != before {

@@ -273,7 +273,7 @@ func TestG09StalledTemporaryQueue(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
-				allAccepted(t, []goamqp.SendReceipt{receipt})
+				wantAllAccepted(t, []goamqp.SendReceipt{receipt})
 			}
 			consume(t, healthy, i, i+1)
 		}

@@ -142,7 +142,7 @@ func (s *fakeEdgeState) Report() {
 }
 
 func TestG01EdgeRestartsDisconnected(t *testing.T) {
-	st := &tellingStore{fakeStore{distribution: map[string]store.Distribution{"jobs": store.Queue},
+	st := &selectiveStore{fakeStore{distribution: map[string]store.Distribution{"jobs": store.Queue},
 		onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}}
 	a := start(t, func(c *Config) { c.Store = st })[0]
 	build := func(state EdgeState) *Router {
@@ -197,7 +197,7 @@ func TestG01EdgeKeepsPoliciesUnderPartitionedInterior(t *testing.T) {
 func TestUncommittedOutcomeEndsLinkInModeSecond(t *testing.T) {
 	st, sub := durableStore()
 	r := start(t, func(c *Config) { c.Store, c.commitTimeout = st, time.Millisecond })[0]
-	w := durableWire(t, r, amqp.ReceiverSecond, 10)
+	w := dialDurable(t, r, amqp.ReceiverSecond, 10)
 	eventually(t, "the store has credit", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "10" })
 	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: payload("x")})
 	next[*amqp.Transfer](w)

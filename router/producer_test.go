@@ -46,7 +46,7 @@ func (s *dedupStore) keys() (keys []*store.Key) {
 }
 
 func newDedupStore(t *testing.T) *dedupStore {
-	st, publishes := keeping()
+	st, publishes := readingStore()
 	t.Cleanup(func() { close(publishes) })
 	go func() {
 		for p := range publishes {

@@ -277,7 +277,7 @@ func TestMalformedLargeMessage(t *testing.T) {
 // A withheld large message is routed when it is admitted, even if it is incomplete.
 func TestWithheldLargeMessages(t *testing.T) {
 	for _, then := range []store.AdmissionKind{store.Direct, store.Durable} {
-		st, publishes := keeping()
+		st, publishes := readingStore()
 		st.admission = store.Admission{Kind: store.Wait}
 		r := start(t, withStore(st))[0]
 		rcv := dialRaw(t, r, amqp.RoleReceiver, "films", 1<<20)
@@ -423,7 +423,7 @@ func TestLargeMessagesWaitForCredit(t *testing.T) {
 
 // Streaming also works for other message formats, anycast, relays and presettled messages.
 func TestLargeMessagesOfAllKinds(t *testing.T) {
-	routers := start(t, distributes(store.Balanced), distributes(store.Balanced))
+	routers := start(t, withJobs(store.Balanced), withJobs(store.Balanced))
 	body := string(large(2 << 20))
 	t.Run("another format", func(t *testing.T) {
 		near, far := receiver(t, routers[0], "news", 10), receiver(t, routers[1], "news", 10)
@@ -441,9 +441,9 @@ func TestLargeMessagesOfAllKinds(t *testing.T) {
 		}
 	})
 	t.Run("anycast", func(t *testing.T) {
-		var all []*works
+		var all []*jobWorker
 		for _, r := range routers {
-			all = append(all, work(t, receiver(t, r, "jobs", 2), 0))
+			all = append(all, startWorker(t, receiver(t, r, "jobs", 2), 0))
 		}
 		reaches(t, routers[0], "jobs", 2)
 		s := sender(t, routers[0], "jobs", nil)
@@ -455,7 +455,7 @@ func TestLargeMessagesOfAllKinds(t *testing.T) {
 			}
 			receipts = append(receipts, receipt)
 		}
-		allAccepted(t, receipts)
+		wantAllAccepted(t, receipts)
 		if a, b := all[0].count(), all[1].count(); a+b != 10 || a == 0 || b == 0 {
 			t.Errorf("the consumers got %d and %d messages", a, b)
 		}

@@ -51,7 +51,7 @@ func TestDirectTerminus(t *testing.T) {
 }
 
 func TestG11UnsupportedSourceFeaturesAreRefused(t *testing.T) {
-	s := session(t, start(t, distributes(store.Balanced))[0])
+	s := session(t, start(t, withJobs(store.Balanced))[0])
 	noLocal := []goamqp.LinkFilter{goamqp.NewLinkFilter("no-local", amqp.FilterNoLocalCode, "NoLocalFilter{}")}
 	never := goamqp.ExpiryPolicyNever
 	for name, test := range map[string]struct {
@@ -89,7 +89,7 @@ func TestG11AttachResponseReportsWhatIsInForce(t *testing.T) {
 		{amqp.Source{Address: "/jobs", Capabilities: []amqp.Symbol{"queue", "topic"}}, nil},
 	} {
 		desired := []amqp.Symbol{"SHARED-SUBS", "topic"}
-		got := <-reads(t, r, amqp.Attach{Name: "l", Source: &test.source, DesiredCapabilities: desired}, 1).attached
+		got := <-startResumingReceiver(t, r, amqp.Attach{Name: "l", Source: &test.source, DesiredCapabilities: desired}, 1).attached
 		if got.Source.Address != test.source.Address || !slices.Equal(got.Source.Capabilities, test.want) ||
 			len(got.OfferedCapabilities) > 0 {
 			t.Errorf("for %+v: got %+v, offered %v", test.source, got.Source, got.OfferedCapabilities)

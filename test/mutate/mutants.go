@@ -172,7 +172,7 @@ var mutants = []mutant{
 				}
 			}
 `}},
-		pkg: "./router", test: "TestG05RedundantWaysNeverDuplicate",
+		pkg: "./router", test: "TestG05RedundantPathsNeverDuplicate",
 		assertion: `node \d got ".*" \d+ times`,
 	},
 	{
