@@ -89,13 +89,15 @@ func TestAnycast(t *testing.T) {
 						var receipts []goamqp.SendReceipt
 						for n := range each {
 							if settled {
-								if err := s.Send(background(t), goamqp.NewMessage(fmt.Appendf(nil, "%d %v %d", i, settled, n)), nil); err != nil {
+								if err := s.Send(background(t),
+									goamqp.NewMessage(fmt.Appendf(nil, "%d %v %d", i, settled, n)), nil); err != nil {
 									t.Error(err)
 									return
 								}
 								continue
 							}
-							receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage(fmt.Appendf(nil, "%d %v %d", i, settled, n)), nil)
+							receipt, err := s.SendWithReceipt(background(t),
+								goamqp.NewMessage(fmt.Appendf(nil, "%d %v %d", i, settled, n)), nil)
 							if err != nil {
 								t.Error(err)
 								return
@@ -282,7 +284,8 @@ func TestAnycastOutcomes(t *testing.T) {
 		}{
 			{func(m *goamqp.Message) error { return rcv.ModifyMessage(background(t), m, nil) }, &goamqp.StateModified{}},
 			{func(m *goamqp.Message) error {
-				return rcv.ModifyMessage(background(t), m, &goamqp.ModifyMessageOptions{UndeliverableHere: true, Annotations: goamqp.Annotations{"x-opt-tried": "here"}})
+				return rcv.ModifyMessage(background(t), m,
+					&goamqp.ModifyMessageOptions{UndeliverableHere: true, Annotations: goamqp.Annotations{"x-opt-tried": "here"}})
 			}, &goamqp.StateModified{UndeliverableHere: true, MessageAnnotations: goamqp.Annotations{"x-opt-tried": "here"}}},
 			{func(m *goamqp.Message) error {
 				return rcv.ModifyMessage(background(t), m, &goamqp.ModifyMessageOptions{DeliveryFailed: true})
@@ -364,7 +367,8 @@ func TestDefaultOutcome(t *testing.T) {
 // An anycast address refuses durable subscriptions.
 func TestAnycastRefusesDurableSubscriptions(t *testing.T) {
 	r := start(t, withJobs(store.Balanced))[0]
-	_, err := session(t, r).NewReceiver(background(t), "jobs", &goamqp.ReceiverOptions{SourceExpiryPolicy: goamqp.ExpiryPolicyNever, SourceDurability: goamqp.DurabilityUnsettledState})
+	_, err := session(t, r).NewReceiver(background(t), "jobs",
+		&goamqp.ReceiverOptions{SourceExpiryPolicy: goamqp.ExpiryPolicyNever, SourceDurability: goamqp.DurabilityUnsettledState})
 	var e *goamqp.Error
 	if !errors.As(err, &e) || e.Condition != goamqp.ErrCondNotAllowed {
 		t.Errorf("got %v", err)

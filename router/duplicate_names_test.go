@@ -25,7 +25,8 @@ func TestDuplicateNodeName(t *testing.T) {
 	})
 	r := receiver(t, a, "news", 1)
 	reaches(t, b, "news", 1)
-	if err := sender(t, b, "news", nil).Send(background(t), goamqp.NewMessage([]byte("b is here")), &goamqp.SendOptions{Settled: true}); err != nil {
+	if err := sender(t, b, "news", nil).Send(background(t), goamqp.NewMessage([]byte("b is here")),
+		&goamqp.SendOptions{Settled: true}); err != nil {
 		t.Fatal(err)
 	}
 	receive(t, r)
@@ -50,7 +51,8 @@ func TestDuplicateNeighborGetsNoTraffic(t *testing.T) {
 // startDuplicate runs a second node with the name of the router of, connected to the router to, until the test ends.
 func startDuplicate(t *testing.T, of *Router, log *logBuffer, to *Router) {
 	t.Helper()
-	duplicate, err := New(Config{Node: of.cfg.Node, Cluster: "test", Clients: listen(t), Connectors: []Connector{{to.cfg.Nodes.Addr().String(), 1}}, Logger: slog.New(slog.NewTextHandler(log, nil))})
+	duplicate, err := New(Config{Node: of.cfg.Node, Cluster: "test", Clients: listen(t),
+		Connectors: []Connector{{to.cfg.Nodes.Addr().String(), 1}}, Logger: slog.New(slog.NewTextHandler(log, nil))})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -20,7 +20,8 @@ func TestOverdueDeliveriesFail(t *testing.T) {
 			r := start(t, withStore(st))[0]
 			reported := make(chan goamqp.DeliveryState, 10)
 			rcv, err := session(t, r).NewReceiver(background(t), "a", &goamqp.ReceiverOptions{
-				Name: "sub", SourceDurability: goamqp.DurabilityUnsettledState, SourceExpiryPolicy: goamqp.ExpiryPolicyNever, Credit: 3, SettlementMode: &mode,
+				Name: "sub", SourceDurability: goamqp.DurabilityUnsettledState,
+				SourceExpiryPolicy: goamqp.ExpiryPolicyNever, Credit: 3, SettlementMode: &mode,
 				OnDeliveryStateChanged: func(_ *goamqp.Message, state goamqp.DeliveryState) { reported <- state },
 			})
 			if err != nil {
@@ -103,9 +104,11 @@ func TestG07OverdueDeliveriesDoNotAccumulate(t *testing.T) {
 			t.Cleanup(func() { r.fwd.Budget.Release(most) })
 			eventually(t, "memory is low", r.fwd.Testing().MemoryLow)
 			w := dialDurable(t, r, mode, 1<<20)
-			w.write(&amqp.Flow{NextIncomingID: amqp.Some(uint32(0)), IncomingWindow: 1 << 20, OutgoingWindow: 1, Handle: amqp.Some(uint32(0)),
+			w.write(&amqp.Flow{NextIncomingID: amqp.Some(uint32(0)), IncomingWindow: 1 << 20,
+				OutgoingWindow: 1, Handle: amqp.Some(uint32(0)),
 				DeliveryCount: amqp.Some(uint32(0)), LinkCredit: amqp.Some(uint32(1 << 20))})
-			eventually(t, "the store has the credit", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit > 10) }) == "true" })
+			eventually(t, "the store has the credit",
+				func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit > 10) }) == "true" })
 			var all []store.Handle
 			for i := range uint64(forward.TestingMaxUnsettledLowMemory) {
 				all = append(all, store.Handle{Seq: i + 1})

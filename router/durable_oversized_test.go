@@ -37,7 +37,8 @@ func TestG01OversizedMessageIsReturnedToTheQueue(t *testing.T) {
 	w.write(durableFlow(false))
 	credit := func() string { return fmt.Sprint(sub.credit, " after ", sub.seen) }
 	sub.has(t, "credit", "10 after 0", credit)
-	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: payload("1"), Gap: &store.GapReport{Gap: model.Gap{Messages: 1}, Address: "jobs"}})
+	sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: payload("1"),
+		Gap: &store.GapReport{Gap: model.Gap{Messages: 1}, Address: "jobs"}})
 	if got := sub.get(func() string { return fmt.Sprint(sub.outcomes) }); got != "[1 exceeds 100]" {
 		t.Fatalf("outcomes %s, want the message returned", got)
 	}

@@ -15,10 +15,10 @@ import (
 // A resumingReceiver attaches with an unsettled map and reports each delivery on a channel.
 type resumingReceiver struct {
 	endpoint.BaseHandler
-	attach   amqp.Attach
-	credit   uint32
-	attached chan *amqp.Attach
-	deliveries    chan string
+	attach     amqp.Attach
+	credit     uint32
+	attached   chan *amqp.Attach
+	deliveries chan string
 }
 
 func (x *resumingReceiver) Opened(c *endpoint.Conn, _ *amqp.Open) {
@@ -70,10 +70,13 @@ func TestDurableSubscriberResumes(t *testing.T) {
 	r := start(t, withStore(st))[0]
 	tag := func(seq uint64) []byte { return wire.AppendDeliveryTag(nil, store.Handle{Shard: 1, Seq: seq}, seq) }
 	x := startResumingReceiver(t, r, amqp.Attach{
-		Name: "l", Source: &amqp.Source{Address: "a", Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever}, Target: &amqp.Target{},
-		Unsettled: []amqp.UnsettledDelivery{{Tag: tag(1), State: amqp.Accepted{}}, {Tag: tag(2)}, {Tag: tag(3), State: amqp.Received{SectionNumber: 1}}, {Tag: tag(4)}, {Tag: tag(5)}, {Tag: []byte("foreign")}, {Tag: tag(9)}},
+		Name: "l", Source: &amqp.Source{Address: "a", Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever},
+		Target: &amqp.Target{},
+		Unsettled: []amqp.UnsettledDelivery{{Tag: tag(1), State: amqp.Accepted{}}, {Tag: tag(2)}, {Tag: tag(3),
+			State: amqp.Received{SectionNumber: 1}}, {Tag: tag(4)}, {Tag: tag(5)}, {Tag: []byte("foreign")}, {Tag: tag(9)}},
 	}, 20)
-	if got := fmt.Sprint(waitFor(t, requests, "the subscribe request").Unsettled); got != "[{{1 1 0} {}} {{1 2 0} <nil>} {{1 4 0} <nil>} {{1 5 0} <nil>} {{1 9 0} <nil>}]" {
+	if got := fmt.Sprint(waitFor(t, requests,
+		"the subscribe request").Unsettled); got != "[{{1 1 0} {}} {{1 2 0} <nil>} {{1 4 0} <nil>} {{1 5 0} <nil>} {{1 9 0} <nil>}]" {
 		t.Errorf("unexpected unsettled map in the request: %s", got)
 	}
 	c := waitFor(t, consumers, "the consumer")
@@ -86,7 +89,8 @@ func TestDurableSubscriberResumes(t *testing.T) {
 	for _, h := range []store.Handle{{1, 7, 1}, {1, 2, 3}, {1, 3, 0}, {1, 5, 0}, {1, 6, 0}, {1, 2, 3}} {
 		c.Deliver(store.Delivery{Handle: h, Payload: payload, Redelivered: true})
 	}
-	for _, want := range []string{"new 7", "resumed 2 aborted false", "new 3", "resumed 4 aborted true", "resumed 5 aborted false", "new 6", "new 2"} {
+	for _, want := range []string{"new 7", "resumed 2 aborted false", "new 3", "resumed 4 aborted true",
+		"resumed 5 aborted false", "new 6", "new 2"} {
 		if got := waitFor(t, x.deliveries, want); got != want {
 			t.Errorf("got %q, want %q", got, want)
 		}

@@ -30,7 +30,8 @@ func TestEdgeClientsCannotUseControlLinks(t *testing.T) {
 	e := startEdge(t, "e", nil, a)
 	for _, address := range []string{wire.LinkEdge, wire.LinkWaypoint, wire.LinkDirect, wire.LinkControl, wire.LinkStream} {
 		r := receiver(t, a, address, 1)
-		receipt, err := sender(t, e, address, nil).SendWithReceipt(background(t), goamqp.NewMessage([]byte(`{"interest":{"forged":true}}`)), nil)
+		receipt, err := sender(t, e, address, nil).SendWithReceipt(background(t),
+			goamqp.NewMessage([]byte(`{"interest":{"forged":true}}`)), nil)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -42,7 +43,8 @@ func TestEdgeClientsCannotUseControlLinks(t *testing.T) {
 		}
 	}
 	for _, address := range []string{wire.LinkEdge, wire.LinkWaypoint, wire.LinkDirect} {
-		if _, err := session(t, e).NewReceiver(background(t), address, &goamqp.ReceiverOptions{Name: address, SourceDurability: goamqp.DurabilityUnsettledState, SourceExpiryPolicy: goamqp.ExpiryPolicyNever}); err != nil {
+		if _, err := session(t, e).NewReceiver(background(t), address, &goamqp.ReceiverOptions{Name: address,
+			SourceDurability: goamqp.DurabilityUnsettledState, SourceExpiryPolicy: goamqp.ExpiryPolicyNever}); err != nil {
 			t.Fatal(err)
 		}
 		if r := <-subscribed; r.Source.Address != address || r.LinkName != address {
@@ -97,13 +99,15 @@ func upstreamLink(e *Router, address string) (l interface{ Name() string }) {
 // Edge link properties and annotations have no effect when an ordinary client sends them.
 func TestClientsCannotImpersonateEdges(t *testing.T) {
 	asked := make(chan store.SubscribeRequest, 1)
-	st := &fakeStore{onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }, admission: store.Admission{Kind: store.Durable}, subscribe: func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
-		asked <- r
-		go c.Attached(store.SubscriptionInfo{Source: *r.Source})
-		return &fakeSubscription{consumer: c}
-	}}
+	st := &fakeStore{onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) },
+		admission: store.Admission{Kind: store.Durable}, subscribe: func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
+			asked <- r
+			go c.Attached(store.SubscriptionInfo{Source: *r.Source})
+			return &fakeSubscription{consumer: c}
+		}}
 	a := start(t, withStore(st))[0]
-	forged := map[string]any{string(wire.PropEdgeOwner): "root", string(wire.PropEdgeContainer): "c", string(wire.PropEdgeLink): "l", string(wire.PropEdgeProducer): make([]byte, 16), string(wire.PropEdgeResent): uint64(1 << 60)}
+	forged := map[string]any{string(wire.PropEdgeOwner): "root", string(wire.PropEdgeContainer): "c",
+		string(wire.PropEdgeLink): "l", string(wire.PropEdgeProducer): make([]byte, 16), string(wire.PropEdgeResent): uint64(1 << 60)}
 	s := sender(t, a, "a", &goamqp.SenderOptions{Properties: forged})
 	m := goamqp.NewMessage([]byte("x"))
 	m.DeliveryAnnotations = goamqp.Annotations{string(wire.AnnotationDedupKey): make([]byte, 48)}
@@ -113,7 +117,8 @@ func TestClientsCannotImpersonateEdges(t *testing.T) {
 	if p := st.published[0]; p.Key != nil {
 		t.Errorf("got deduplication key %+v, want none", p.Key)
 	}
-	if _, err := session(t, a).NewReceiver(background(t), "a", &goamqp.ReceiverOptions{Name: "n", Properties: forged, SourceDurability: goamqp.DurabilityUnsettledState, SourceExpiryPolicy: goamqp.ExpiryPolicyNever}); err != nil {
+	if _, err := session(t, a).NewReceiver(background(t), "a", &goamqp.ReceiverOptions{Name: "n", Properties: forged,
+		SourceDurability: goamqp.DurabilityUnsettledState, SourceExpiryPolicy: goamqp.ExpiryPolicyNever}); err != nil {
 		t.Fatal(err)
 	}
 	if r := <-asked; r.Owner != Anonymous || r.LinkName != "n" {
@@ -155,7 +160,8 @@ func TestDuplicateEdgeName(t *testing.T) {
 	a := start(t, plain)[0]
 	var log logBuffer
 	build := func(start uint64) *Router {
-		e := buildEdgeWith(t, "e", nil, func(c *Config) { c.Edge.Incarnation, c.Logger = start, slog.New(slog.NewTextHandler(&log, nil)) }, a)
+		e := buildEdgeWith(t,
+			"e", nil, func(c *Config) { c.Edge.Incarnation, c.Logger = start, slog.New(slog.NewTextHandler(&log, nil)) }, a)
 		return e
 	}
 	first, second := build(1), build(2)
@@ -218,7 +224,8 @@ func TestEdgeMustAttachDirectLinkFirst(t *testing.T) {
 	if _, err := nc.Write([]byte(wire.EdgePreface)); err != nil {
 		t.Fatal(err)
 	}
-	conn, err := goamqp.NewConn(background(t), nc, &goamqp.ConnOptions{Properties: map[string]any{string(wire.PropCluster): "test", string(wire.PropNode): "e", string(wire.PropVersion): uint32(wire.ProtocolVersion)}})
+	conn, err := goamqp.NewConn(background(t), nc, &goamqp.ConnOptions{Properties: map[string]any{string(wire.PropCluster): "test",
+		string(wire.PropNode): "e", string(wire.PropVersion): uint32(wire.ProtocolVersion)}})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -39,11 +39,12 @@ func (c pendingSubs) next(t *testing.T) (j pendingSub) {
 func startSubscriptionTest(t *testing.T) (routers []*Router, e *Router, c *cutter, joins pendingSubs) {
 	joins = make(pendingSubs, 10)
 	st := func() *fakeStore {
-		return &fakeStore{distribution: map[string]store.Distribution{"jobs": store.Balanced}, subscribe: func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
-			sub := &fakeSubscription{consumer: c}
-			joins <- pendingSub{r, c, sub}
-			return sub
-		}}
+		return &fakeStore{distribution: map[string]store.Distribution{"jobs": store.Balanced},
+			subscribe: func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
+				sub := &fakeSubscription{consumer: c}
+				joins <- pendingSub{r, c, sub}
+				return sub
+			}}
 	}
 	routers = start(t, withStore(st()), withStore(st()))
 	c = newCutter()
@@ -122,7 +123,8 @@ func TestEdgeResumesWithOversizedUnsettledMap(t *testing.T) {
 	}
 	eventually(t, "the edge has no parent", func() bool { return e.Parent() == "" })
 	for _, m := range all {
-		if err := r.RejectMessage(background(t), m, &goamqp.Error{Condition: "app:broken", Description: strings.Repeat("why ", 100)}); err != nil {
+		if err := r.RejectMessage(background(t), m,
+			&goamqp.Error{Condition: "app:broken", Description: strings.Repeat("why ", 100)}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -137,7 +139,8 @@ func TestEdgeResumesWithOversizedUnsettledMap(t *testing.T) {
 	second := joins.next(t)
 	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source})
 	if a, b := first.request, second.request; a.Owner != b.Owner || a.ContainerID != b.ContainerID || a.LinkName != b.LinkName {
-		t.Errorf("subscription identity changed from %q %q %q to %q %q %q", a.Owner, a.ContainerID, a.LinkName, b.Owner, b.ContainerID, b.LinkName)
+		t.Errorf("subscription identity changed from %q %q %q to %q %q %q", a.Owner, a.ContainerID,
+			a.LinkName, b.Owner, b.ContainerID, b.LinkName)
 	}
 	rejected := 0
 	for _, claim := range second.request.Unsettled {
@@ -168,7 +171,8 @@ func TestG07EdgeOutcomesCountAgainstBudget(t *testing.T) {
 	const longText = 10_000
 	reject := func(m *goamqp.Message, bytes string, enough func(n int64) bool) {
 		before := e.uplink.Testing().OutcomeBytes().Load()
-		if err := r.RejectMessage(background(t), m, &goamqp.Error{Condition: "app:broken", Description: strings.Repeat("x", longText)}); err != nil {
+		if err := r.RejectMessage(background(t), m,
+			&goamqp.Error{Condition: "app:broken", Description: strings.Repeat("x", longText)}); err != nil {
 			t.Fatal(err)
 		}
 		eventually(t, "the outcome's size is "+bytes, func() bool {
@@ -296,7 +300,8 @@ func TestManyDeliveriesSurviveEdgeFailover(t *testing.T) {
 	if err := r.AcceptMessage(background(t), last); err != nil {
 		t.Fatal(err)
 	}
-	second.sub.has(t, "outcomes", fmt.Sprintf("[%d amqp.Accepted]", handles[n-1].Seq), func() string { return fmt.Sprint(second.sub.outcomes) })
+	second.sub.has(t, "outcomes", fmt.Sprintf("[%d amqp.Accepted]", handles[n-1].Seq),
+		func() string { return fmt.Sprint(second.sub.outcomes) })
 	if taken := counter(t, e.metrics.overdue); taken != 0 {
 		t.Errorf("got %v overdue deliveries, want 0", taken)
 	}
@@ -335,7 +340,8 @@ func TestEdgeReportsClientThatLeftWhileDisconnected(t *testing.T) {
 		t.Fatal(err)
 	}
 	var first pendingSub
-	r := first.attach(t, s, joins, goamqp.ReceiverOptions{Credit: 1, SourceExpiryPolicy: goamqp.ExpiryPolicyConnectionClose, SourceExpiryTimeout: 60})
+	r := first.attach(t, s, joins,
+		goamqp.ReceiverOptions{Credit: 1, SourceExpiryPolicy: goamqp.ExpiryPolicyConnectionClose, SourceExpiryTimeout: 60})
 	first.sub.has(t, "credit", "1", func() string { return fmt.Sprint(first.sub.credit) })
 	first.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 1}, Payload: payload("1")})
 	m := receive(t, r)
@@ -359,7 +365,8 @@ func TestEdgeReportsClientThatLeftWhileDisconnected(t *testing.T) {
 	c.set(e, routers[1], false)
 	second := joins.next(t)
 	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source})
-	second.sub.has(t, "ending", fmt.Sprintf("%+v", store.DetachInfo{Abnormal: true, Event: store.SessionEnd}), func() string { return second.sub.detached })
+	second.sub.has(t, "ending", fmt.Sprintf("%+v", store.DetachInfo{Abnormal: true, Event: store.SessionEnd}),
+		func() string { return second.sub.detached })
 	eventually(t, "the store sees the connection end", func() bool { return second.sub.parentEnds.Load() > 0 })
 }
 
@@ -419,7 +426,8 @@ func (r refusalRecorder) Refused(err *amqp.Error) { r.refused <- err }
 
 // startUnsubscribe closes a durable link on a disconnected edge. The close stays pending and reports its result on
 // closed.
-func startUnsubscribe(t *testing.T) (routers []*Router, e *Router, c *cutter, joins pendingSubs, before *edge.TestingSubscription, closed chan error) {
+func startUnsubscribe(t *testing.T) (routers []*Router, e *Router, c *cutter, joins pendingSubs,
+	before *edge.TestingSubscription, closed chan error) {
 	routers, e, c, joins = startSubscriptionTest(t)
 	var first pendingSub
 	r := first.attach(t, session(t, e), joins, goamqp.ReceiverOptions{})
@@ -440,7 +448,8 @@ func TestEdgeLinkWaitsForPendingUnsubscribe(t *testing.T) {
 	routers, e, c, joins, before, closed := startUnsubscribe(t)
 	second := refusalRecorder{refused: make(chan *amqp.Error, 1)}
 	e.uplink.Subscribe(before.TestingState().Request, second)
-	last := e.uplink.Subscribe(before.TestingState().Request, refusalRecorder{refused: make(chan *amqp.Error, 1)}).(*edge.TestingSubscription)
+	last := e.uplink.Subscribe(before.TestingState().Request,
+		refusalRecorder{refused: make(chan *amqp.Error, 1)}).(*edge.TestingSubscription)
 	if err := waitFor(t, second.refused, "the refusal of the second link"); err.Condition != amqp.ErrCondStolen {
 		t.Error(err)
 	}
@@ -452,7 +461,8 @@ func TestEdgeLinkWaitsForPendingUnsubscribe(t *testing.T) {
 	}
 
 	j.consumer.Attached(store.SubscriptionInfo{Source: *j.request.Source})
-	j.sub.has(t, "ending", fmt.Sprintf("%+v", store.DetachInfo{Closed: true, Event: store.LinkDetach}), func() string { return j.sub.detached })
+	j.sub.has(t, "ending", fmt.Sprintf("%+v", store.DetachInfo{Closed: true, Event: store.LinkDetach}),
+		func() string { return j.sub.detached })
 	if err := <-closed; err != nil {
 		t.Error(err)
 	}
@@ -462,7 +472,8 @@ func TestEdgeLinkWaitsForPendingUnsubscribe(t *testing.T) {
 // An edge settles deliveries for a consumer in receiver settle mode second.
 func TestEdgeSettleModeSecond(t *testing.T) {
 	routers, e, _, _ := startSubscriptionTest(t)
-	r, err := session(t, e).NewReceiver(background(t), "jobs", &goamqp.ReceiverOptions{SettlementMode: goamqp.ReceiverSettleModeSecond.Ptr()})
+	r, err := session(t, e).NewReceiver(background(t),
+		"jobs", &goamqp.ReceiverOptions{SettlementMode: goamqp.ReceiverSettleModeSecond.Ptr()})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -486,7 +497,8 @@ func TestEdgeFailoverStartsNoExpiry(t *testing.T) {
 	c.set(e, routers[0], true)
 	second := joins.next(t)
 	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source})
-	first.sub.has(t, "ending", fmt.Sprintf("%+v", store.DetachInfo{Abnormal: true, Event: store.LinkDetach}), func() string { return first.sub.detached })
+	first.sub.has(t, "ending", fmt.Sprintf("%+v", store.DetachInfo{Abnormal: true, Event: store.LinkDetach}),
+		func() string { return first.sub.detached })
 	eventually(t, "the old parent has dropped the edge", func() bool { return routers[0].edges.TestingLen() == 0 })
 	if first.sub.parentEnds.Load() != 0 {
 		t.Error("the store saw the client's connection end")
@@ -517,16 +529,19 @@ func TestEdgeWithdrawsDeliveries(t *testing.T) {
 func TestPendingUnsubscribeOutlivesLaterLinks(t *testing.T) {
 	routers, e, c, joins, before, closed := startUnsubscribe(t)
 	for range 2 {
-		e.uplink.Subscribe(before.TestingState().Request, refusalRecorder{refused: make(chan *amqp.Error, 1)}).Detach(store.DetachInfo{Event: store.LinkDetach}, func(*amqp.Error) {})
+		e.uplink.Subscribe(before.TestingState().Request,
+			refusalRecorder{refused: make(chan *amqp.Error, 1)}).Detach(store.DetachInfo{Event: store.LinkDetach}, func(*amqp.Error) {})
 	}
-	last := e.uplink.Subscribe(before.TestingState().Request, refusalRecorder{refused: make(chan *amqp.Error, 1)}).(*edge.TestingSubscription)
+	last := e.uplink.Subscribe(before.TestingState().Request,
+		refusalRecorder{refused: make(chan *amqp.Error, 1)}).(*edge.TestingSubscription)
 	if !last.TestingState().AwaitsPrevious {
 		t.Error("the last link does not wait for the pending unsubscribe")
 	}
 	c.set(e, routers[1], false)
 	j := joins.next(t)
 	j.consumer.Attached(store.SubscriptionInfo{Source: *j.request.Source})
-	j.sub.has(t, "ending", fmt.Sprintf("%+v", store.DetachInfo{Closed: true, Event: store.LinkDetach}), func() string { return j.sub.detached })
+	j.sub.has(t, "ending", fmt.Sprintf("%+v", store.DetachInfo{Closed: true, Event: store.LinkDetach}),
+		func() string { return j.sub.detached })
 	if err := <-closed; err != nil {
 		t.Error(err)
 	}

@@ -59,7 +59,8 @@ func buildEdge(t testing.TB, name string, c *cutter, parents ...*Router) *Router
 // buildEdgeWith is buildEdge with a change to the configuration.
 func buildEdgeWith(t testing.TB, name string, c *cutter, change func(*Config), parents ...*Router) *Router {
 	t.Helper()
-	cfg := Config{Node: name, Cluster: "test", Clients: listen(t), StreamThreshold: forward.MaxInline, Edge: &Edge{Incarnation: 1, DecodePolicies: decodeFakePolicies}}
+	cfg := Config{Node: name, Cluster: "test", Clients: listen(t), StreamThreshold: forward.MaxInline,
+		Edge: &Edge{Incarnation: 1, DecodePolicies: decodeFakePolicies}}
 	if c != nil {
 		cfg.DialNode = c.dialer(name)
 	}
@@ -266,7 +267,8 @@ func TestEdgeRejectsBeforeLocalDelivery(t *testing.T) {
 
 // During a failover, an edge withholds messages that could still be rejected and delivers all others at once.
 func TestEdgeWithholdsMessagesDuringFailover(t *testing.T) {
-	st := &selectiveStore{fakeStore{distribution: map[string]store.Distribution{}, onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}}
+	st := &selectiveStore{fakeStore{distribution: map[string]store.Distribution{},
+		onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}}
 	a := start(t, func(c *Config) { c.Store = st })[0]
 	c := newCutter()
 	e := buildEdge(t, "e", c, a)
@@ -377,7 +379,8 @@ func TestRequestReplyAcrossEdges(t *testing.T) {
 		if x, ok := state.(*goamqp.StateRejected); err != nil || ok != (i == 0) || ok && x.Error.Condition != "mine" {
 			t.Errorf("job %d: unexpected outcome %T, %v", i, state, err)
 		}
-		if err := sender(t, e, reply.Address(), nil).Send(background(t), goamqp.NewMessage([]byte("answer")), &goamqp.SendOptions{Settled: true}); err != nil {
+		if err := sender(t, e, reply.Address(), nil).Send(background(t), goamqp.NewMessage([]byte("answer")),
+			&goamqp.SendOptions{Settled: true}); err != nil {
 			t.Fatal(err)
 		}
 		if m := receive(t, reply); text(m) != "answer" {
@@ -411,10 +414,12 @@ func TestDurableSubscriberOnEdge(t *testing.T) {
 		done <- r
 	}()
 	first := <-joins
-	if r := first.request; r.Owner != Anonymous || r.LinkName != "n" || r.ContainerID == "" || r.ContainerID == "e" || r.Source.Address != "a" || len(r.Properties) != 0 {
+	if r := first.request; r.Owner != Anonymous || r.LinkName != "n" || r.ContainerID == "" ||
+		r.ContainerID == "e" || r.Source.Address != "a" || len(r.Properties) != 0 {
 		t.Errorf("it asks for %+v", r)
 	}
-	first.consumer.Attached(store.SubscriptionInfo{Source: *first.request.Source, Properties: map[amqp.Symbol]any{"posthouse:max-messages": uint64(7)}})
+	first.consumer.Attached(store.SubscriptionInfo{Source: *first.request.Source,
+		Properties: map[amqp.Symbol]any{"posthouse:max-messages": uint64(7)}})
 	r := <-done
 	if r.Properties()["posthouse:max-messages"] != uint64(7) {
 		t.Errorf("link properties = %v, want max-messages 7", r.Properties())
@@ -454,10 +459,12 @@ func TestDurableSubscriberOnEdge(t *testing.T) {
 	for _, claim := range second.request.Unsettled {
 		claims[claim.Handle.Seq] = fmt.Sprintf("%T", claim.State)
 	}
-	if fmt.Sprint(claims) != "map[2:amqp.Accepted 3:<nil> 4:<nil>]" || second.request.LinkName != "n" || second.request.ContainerID != first.request.ContainerID {
+	if fmt.Sprint(claims) != "map[2:amqp.Accepted 3:<nil> 4:<nil>]" || second.request.LinkName != "n" ||
+		second.request.ContainerID != first.request.ContainerID {
 		t.Errorf("unexpected claims %v in request %+v", claims, second.request)
 	}
-	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source, Undecided: []store.Handle{{Shard: 2, Seq: 3}, {Shard: 2, Seq: 4}}})
+	second.consumer.Attached(store.SubscriptionInfo{Source: *second.request.Source,
+		Undecided: []store.Handle{{Shard: 2, Seq: 3}, {Shard: 2, Seq: 4}}})
 	eventually(t, "the subscription has credit", credit(second.sub))
 	second.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 3}, Payload: payload("2"), Redelivered: true})
 	second.consumer.Deliver(store.Delivery{Handle: store.Handle{Shard: 2, Seq: 4}, Payload: payload("3"), Redelivered: true})
@@ -477,7 +484,8 @@ func TestDurableSubscriberOnEdge(t *testing.T) {
 	if err := r.Close(background(t)); err != nil {
 		t.Fatal(err)
 	}
-	if how := second.sub.get(func() string { return second.sub.detached }); how != fmt.Sprintf("%+v", store.DetachInfo{Closed: true, Event: store.LinkDetach}) {
+	if how := second.sub.get(func() string { return second.sub.detached }); how != fmt.Sprintf("%+v",
+		store.DetachInfo{Closed: true, Event: store.LinkDetach}) {
 		t.Errorf("got detach %s, want a close", how)
 	}
 }
@@ -517,7 +525,8 @@ func TestLargeMessagesThroughEdges(t *testing.T) {
 // policy. After reconnecting it reports the messages that bypassed the store.
 func TestDisconnectedEdge(t *testing.T) {
 	mostlyWaits(t)
-	st := &selectiveStore{fakeStore{distribution: map[string]store.Distribution{}, onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}}
+	st := &selectiveStore{fakeStore{distribution: map[string]store.Distribution{},
+		onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}}
 	a := start(t, func(c *Config) { c.Store = st })[0]
 	c := newCutter()
 	e, state := buildEdge(t, "e", c, a), newFakeEdgeState()

@@ -23,7 +23,8 @@ import (
 // A stopping node disconnects its edges before closing its store, which would reject their messages.
 func TestEdgesLeaveBeforeTheStoreIsClosed(t *testing.T) {
 	kept := func() *fakeStore {
-		return &fakeStore{admission: store.Admission{Kind: store.Durable}, onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
+		return &fakeStore{admission: store.Admission{Kind: store.Durable},
+			onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
 	}
 	a := build(t, plain)[0]
 	b := start(t, func(c *Config) { c.Node, c.Store = "b", kept() })[0]
@@ -329,7 +330,8 @@ func TestEdgeLeavesPartitionedParent(t *testing.T) {
 	runEdge(t, e)
 	hasParent := func(name string, partitioned bool) {
 		t.Helper()
-		eventually(t, fmt.Sprintf("the parent is %s, partitioned: %t", name, partitioned), func() bool { return e.Parent() == name && !e.PartitionedSince().IsZero() == partitioned })
+		eventually(t, fmt.Sprintf("the parent is %s, partitioned: %t", name, partitioned),
+			func() bool { return e.Parent() == name && !e.PartitionedSince().IsZero() == partitioned })
 	}
 	hasParent("a", false)
 	stores[0].partitioned.Store(true)
@@ -358,7 +360,8 @@ func TestEdgeLogsUplinkError(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			mostlyWaits(t)
 			var log logBuffer
-			e, err := New(Config{Node: "e", Cluster: x.cluster, Clients: listen(t), Edge: &Edge{Uplinks: []string{x.address}, DecodePolicies: decodeFakePolicies}, Logger: slog.New(slog.NewTextHandler(&log, nil))})
+			e, err := New(Config{Node: "e", Cluster: x.cluster, Clients: listen(t), Edge: &Edge{Uplinks: []string{x.address},
+				DecodePolicies: decodeFakePolicies}, Logger: slog.New(slog.NewTextHandler(&log, nil))})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -369,7 +372,8 @@ func TestEdgeLogsUplinkError(t *testing.T) {
 			running.Go(func() { _ = e.Run(ctx) })
 			// it has redialed several times by then
 			eventually(t, "the edge logs the disconnection", func() bool { return strings.Contains(log.text(), "edge is disconnected") })
-			if n := strings.Count(log.text(), "cannot connect to interior router"); n != 1 || !strings.Contains(log.text(), x.want) || strings.Contains(log.text(), "ERROR") {
+			if n := strings.Count(log.text(), "cannot connect to interior router"); n != 1 ||
+				!strings.Contains(log.text(), x.want) || strings.Contains(log.text(), "ERROR") {
 				t.Errorf("got %d connection warnings, want 1 with the cause:\n%s", n, log.text())
 			}
 		})
@@ -490,7 +494,8 @@ func fillWithLinks(t *testing.T, r *Router) (clients []*goamqp.Conn) {
 			t.Fatal(err)
 		}
 		for i := 0; size > 0; i++ {
-			_, err := s.NewSender(background(t), "other", &goamqp.SenderOptions{Name: fmt.Sprint(i), Properties: map[string]any{"p": strings.Repeat("x", size)}})
+			_, err := s.NewSender(background(t),
+				"other", &goamqp.SenderOptions{Name: fmt.Sprint(i), Properties: map[string]any{"p": strings.Repeat("x", size)}})
 			if err == nil {
 				continue
 			}

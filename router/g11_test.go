@@ -31,7 +31,8 @@ func dialRawSender(t *testing.T, to net.Addr, address string, properties map[amq
 		t.Fatal(err)
 	}
 	r := &rawSender{
-		attach: amqp.Attach{Name: "raw", SndSettleMode: amqp.SenderUnsettled, Source: &amqp.Source{}, Target: &amqp.Target{Address: address}},
+		attach: amqp.Attach{Name: "raw", SndSettleMode: amqp.SenderUnsettled, Source: &amqp.Source{},
+			Target: &amqp.Target{Address: address}},
 		credit: make(chan *endpoint.Sender, 1), outcomes: make(chan *endpoint.Outcome, 1),
 	}
 	ctx, cancel := context.WithCancel(context.Background())
@@ -143,7 +144,8 @@ func TestG11MalformedMessages(t *testing.T) {
 		if complete, err := s.ScanHead(payload); err != nil || !complete {
 			return payload
 		}
-		edit := amqp.Edit{DeliveryAnnotations: []amqp.Change{amqp.Set("x-opt-posthouse-to", "a"), amqp.Set("x-opt-posthouse-path", "b/x/1")}}
+		edit := amqp.Edit{DeliveryAnnotations: []amqp.Change{amqp.Set("x-opt-posthouse-to", "a"),
+			amqp.Set("x-opt-posthouse-path", "b/x/1")}}
 		head, err := edit.AppendHead(nil, &s)
 		if err != nil {
 			return payload
@@ -154,7 +156,8 @@ func TestG11MalformedMessages(t *testing.T) {
 	client := func(t *testing.T, r *Router) *rawSender { return dialRawSender(t, r.cfg.Clients.Addr(), "a", nil) }
 	node := func(t *testing.T, r *Router) *rawSender {
 		start := peerOf(r, "b").Start // another value would look like a duplicate node name
-		return dialRawSender(t, r.cfg.Nodes.Addr(), wire.LinkDirect, map[amqp.Symbol]any{wire.PropCluster: "test", wire.PropNode: "b", wire.PropVersion: uint32(wire.ProtocolVersion), wire.PropStart: start})
+		return dialRawSender(t, r.cfg.Nodes.Addr(), wire.LinkDirect, map[amqp.Symbol]any{wire.PropCluster: "test",
+			wire.PropNode: "b", wire.PropVersion: uint32(wire.ProtocolVersion), wire.PropStart: start})
 	}
 	for _, where := range []struct {
 		name   string
@@ -163,7 +166,8 @@ func TestG11MalformedMessages(t *testing.T) {
 		made   func([]byte) []byte
 	}{
 		{"direct", &fakeStore{}, client, unchanged},
-		{"captured", &fakeStore{admission: store.Admission{Kind: store.Durable}, onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}, client, unchanged},
+		{"captured", &fakeStore{admission: store.Admission{Kind: store.Durable},
+			onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}, client, unchanged},
 		{"from a peer", &fakeStore{}, node, to},
 	} {
 		t.Run(where.name, func(t *testing.T) {

@@ -106,7 +106,8 @@ func TestHangingDialDoesNotDelayTunnel(t *testing.T) {
 			cut.Store(true)
 			peerOf(routers[0], "b").Out.TestingAbort()
 			var tunnel *peering.TestingConn
-			eventually(t, "b is reached through c", func() bool { tunnel = peerOf(routers[0], "b").Out; return tunnel != nil && tunnel.TestingCost() == 0 })
+			eventually(t, "b is reached through c",
+				func() bool { tunnel = peerOf(routers[0], "b").Out; return tunnel != nil && tunnel.TestingCost() == 0 })
 			dying.Store(true)
 			eventually(t, "b's address is dialed", func() bool { return !dying.Load() })
 			tunnel.TestingAbort()

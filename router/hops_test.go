@@ -20,7 +20,8 @@ func TestMessagesLostOnThePathFail(t *testing.T) {
 		for _, lost := range []string{"client", "first hop", "last hop"} {
 			t.Run(name+", "+lost, func(t *testing.T) {
 				routers, cuts := network(t, 3, line(3), func(c *Config) {
-					c.Store = &fakeStore{distribution: map[string]store.Distribution{"jobs": d}, release: map[string]bool{"jobs": true}, endToEnd: true}
+					c.Store = &fakeStore{distribution: map[string]store.Distribution{"jobs": d},
+						release: map[string]bool{"jobs": true}, endToEnd: true}
 				})
 				conn, err := goamqp.Dial(background(t), routers[2].url(), nil)
 				if err != nil {

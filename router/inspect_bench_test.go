@@ -17,7 +17,8 @@ func attachFrames(links int) []byte {
 	b = amqp.AppendFrame(b, 0, &amqp.Open{ContainerID: "many", MaxFrameSize: 1 << 16})
 	b = amqp.AppendFrame(b, 0, &amqp.Begin{IncomingWindow: 100, OutgoingWindow: 100, HandleMax: 1 << 16})
 	for i := range uint32(links) {
-		b = amqp.AppendFrame(b, 0, &amqp.Attach{Name: "link " + strconv.Itoa(int(i)), Handle: i, Target: &amqp.Target{Address: "orders." + strconv.Itoa(int(i))}, InitialDeliveryCount: amqp.Some(uint32(0))})
+		b = amqp.AppendFrame(b, 0, &amqp.Attach{Name: "link " + strconv.Itoa(int(i)), Handle: i,
+			Target: &amqp.Target{Address: "orders." + strconv.Itoa(int(i))}, InitialDeliveryCount: amqp.Some(uint32(0))})
 	}
 	return b
 }

@@ -17,7 +17,8 @@ import (
 
 func dial(t testing.TB, r *Router, container string) *goamqp.Conn {
 	t.Helper()
-	conn, err := goamqp.Dial(background(t), r.url(), &goamqp.ConnOptions{ContainerID: container, Properties: map[string]any{"product": "tester", "version": "1.0"}})
+	conn, err := goamqp.Dial(background(t), r.url(),
+		&goamqp.ConnOptions{ContainerID: container, Properties: map[string]any{"product": "tester", "version": "1.0"}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -47,7 +48,8 @@ func TestConnectionsAreListedAndClosed(t *testing.T) {
 		page, from = r.Connections(Filter{}, from, 2)
 		for _, i := range page {
 			seen = append(seen, i.ContainerID)
-			if i.User != Anonymous || i.Product != "tester 1.0" || i.Remote == "" || i.TLS != "" || i.IdleTimeout != time.Minute || i.PeerIdleTimeout != 30*time.Second || i.Stats.FramesIn == 0 || time.Since(i.Since) > time.Minute {
+			if i.User != Anonymous || i.Product != "tester 1.0" || i.Remote == "" || i.TLS != "" || i.IdleTimeout != time.Minute ||
+				i.PeerIdleTimeout != 30*time.Second || i.Stats.FramesIn == 0 || time.Since(i.Since) > time.Minute {
 				t.Errorf("%+v", i)
 			}
 		}
@@ -67,7 +69,8 @@ func TestConnectionsAreListedAndClosed(t *testing.T) {
 	}
 	<-conns[3].Done()
 	var closed *goamqp.ConnError
-	if err := conns[3].Err(); !errors.As(err, &closed) || closed.RemoteErr == nil || closed.RemoteErr.Condition != goamqp.ErrCondConnectionForced || closed.RemoteErr.Description != "move to another node" {
+	if err := conns[3].Err(); !errors.As(err, &closed) || closed.RemoteErr == nil ||
+		closed.RemoteErr.Condition != goamqp.ErrCondConnectionForced || closed.RemoteErr.Description != "move to another node" {
 		t.Errorf("client got %v, want amqp:connection:forced with the reason", err)
 	}
 	eventually(t, "the connection is gone", func() bool { _, ok := r.Connection(found[0].Number); return !ok })
@@ -204,7 +207,8 @@ func TestDurableLinkStatus(t *testing.T) {
 	attached := make(chan error, 1)
 	s := session(t, r)
 	go func() {
-		_, err := s.NewReceiver(background(t), "orders", &goamqp.ReceiverOptions{Name: "x", Credit: 1, SourceExpiryPolicy: goamqp.ExpiryPolicyNever, Properties: map[string]any{string(wire.PropSubscription): "billing"}})
+		_, err := s.NewReceiver(background(t), "orders", &goamqp.ReceiverOptions{Name: "x", Credit: 1,
+			SourceExpiryPolicy: goamqp.ExpiryPolicyNever, Properties: map[string]any{string(wire.PropSubscription): "billing"}})
 		attached <- err
 	}()
 	<-begun
@@ -244,7 +248,8 @@ func TestLinksAreListedWhileTheyChange(t *testing.T) {
 				default:
 				}
 				address := fmt.Sprint("a", (i+n)%3)
-				rcv, err := s.NewReceiver(background(t), address, &goamqp.ReceiverOptions{Credit: 10_000, RequestedSenderSettleMode: goamqp.SenderSettleModeSettled.Ptr()})
+				rcv, err := s.NewReceiver(background(t), address,
+					&goamqp.ReceiverOptions{Credit: 10_000, RequestedSenderSettleMode: goamqp.SenderSettleModeSettled.Ptr()})
 				if err != nil {
 					t.Error(err)
 					return

@@ -62,7 +62,8 @@ func readingStore() (*fakeStore, chan storedPublish) {
 // A large stored message reaches the store and direct subscribers intact. The store decides its outcome, and the next
 // message waits for that.
 func TestLargeMessagesAreStored(t *testing.T) {
-	annotated := amqp.Message{DeliveryAnnotations: amqp.Map{{Key: amqp.Symbol("x"), Value: "y"}}, Properties: &amqp.Properties{Subject: "s"}, Data: [][]byte{make([]byte, 3<<20)}}
+	annotated := amqp.Message{DeliveryAnnotations: amqp.Map{{Key: amqp.Symbol("x"), Value: "y"}},
+		Properties: &amqp.Properties{Subject: "s"}, Data: [][]byte{make([]byte, 3<<20)}}
 	without := annotated
 	without.DeliveryAnnotations = nil
 	for _, x := range []struct {
@@ -177,7 +178,8 @@ func TestRejectedLargeMessageIsAborted(t *testing.T) {
 		p.Receipt.Done(store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "full")})
 	}}
 	r := start(t, func(c *Config) { withStore(st)(c); c.LinkCredit = 1 })[0]
-	pub := dialRawAttach(t, r, &amqp.Attach{Role: amqp.RoleSender, RcvSettleMode: amqp.ReceiverSecond, Source: &amqp.Source{}, Target: &amqp.Target{Address: "films"}}, 1<<20)
+	pub := dialRawAttach(t, r, &amqp.Attach{Role: amqp.RoleSender, RcvSettleMode: amqp.ReceiverSecond,
+		Source: &amqp.Source{}, Target: &amqp.Target{Address: "films"}}, 1<<20)
 	for range 3 {
 		pub.awaitCredit()
 		pub.sendAllBut(large(3<<20), 1000)
@@ -286,7 +288,8 @@ func TestLargeDelivery(t *testing.T) {
 	if err := rcv.AcceptMessage(background(t), m); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the store has the outcome", func() bool { return sub.get(func() string { return fmt.Sprint(sub.outcomes) }) == "[1 amqp.Accepted]" })
+	eventually(t, "the store has the outcome",
+		func() bool { return sub.get(func() string { return fmt.Sprint(sub.outcomes) }) == "[1 amqp.Accepted]" })
 	if !x.isClosed() {
 		t.Error("the tail was not closed")
 	}
@@ -296,7 +299,8 @@ func TestLargeDelivery(t *testing.T) {
 // attachDurable attaches a durable link with handle 1 and credit 10, and waits until the store has the credit.
 func attachDurable(w *rawConn, sub *fakeSubscription, mode amqp.SenderSettleMode, maxSize uint64) {
 	w.t.Helper()
-	w.write(&amqp.Attach{Name: "durable", Handle: 1, Role: amqp.RoleReceiver, SndSettleMode: mode, MaxMessageSize: maxSize, Target: &amqp.Target{Address: "a"},
+	w.write(&amqp.Attach{Name: "durable", Handle: 1, Role: amqp.RoleReceiver, SndSettleMode: mode,
+		MaxMessageSize: maxSize, Target: &amqp.Target{Address: "a"},
 		Source: &amqp.Source{Address: "a", Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever}})
 	w.write(durableFlow(false))
 	eventually(w.t, "the store has the credit", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) == "10" })
@@ -345,9 +349,12 @@ func TestLargeDeliveryOutcomes(t *testing.T) {
 		end  func(w *rawConn, x *fakeTail)
 		want string
 	}{
-		{"tail fails", amqp.SenderUnsettled, 0, func(w *rawConn, x *fakeTail) { x.put([]byte("x"), errors.New("gone")) }, "[1 amqp.Released]"},
-		{"tail fails, pre-settled", amqp.SenderSettled, 0, func(w *rawConn, x *fakeTail) { x.put([]byte("x"), errors.New("gone")) }, "[1 amqp.Released]"},
-		{"complete, pre-settled", amqp.SenderSettled, 0, func(w *rawConn, x *fakeTail) { x.put(make([]byte, 3<<20), io.EOF) }, "[1 amqp.Accepted]"},
+		{"tail fails", amqp.SenderUnsettled, 0, func(w *rawConn, x *fakeTail) { x.put([]byte("x"), errors.New("gone")) },
+			"[1 amqp.Released]"},
+		{"tail fails, pre-settled", amqp.SenderSettled, 0, func(w *rawConn, x *fakeTail) { x.put([]byte("x"), errors.New("gone")) },
+			"[1 amqp.Released]"},
+		{"complete, pre-settled", amqp.SenderSettled, 0, func(w *rawConn, x *fakeTail) { x.put(make([]byte, 3<<20), io.EOF) },
+			"[1 amqp.Accepted]"},
 		{"client disconnects", amqp.SenderUnsettled, 0, func(w *rawConn, x *fakeTail) { w.nc.Close() }, "[1 amqp.Modified]"},
 		{"exceeds max-message-size", amqp.SenderUnsettled, 1 << 20, func(w *rawConn, x *fakeTail) {}, "[1 exceeds 1048576]"},
 	} {
@@ -363,7 +370,8 @@ func TestLargeDeliveryOutcomes(t *testing.T) {
 			}
 			x.end(w, rest)
 			eventually(t, "the store has an outcome", func() bool {
-				return sub.get(func() string { return fmt.Sprint(sub.outcomes) }) == x.want || sub.get(func() string { return sub.detached }) != ""
+				return sub.get(func() string { return fmt.Sprint(sub.outcomes) }) == x.want ||
+					sub.get(func() string { return sub.detached }) != ""
 			})
 			if got := sub.get(func() string { return fmt.Sprint(sub.outcomes) }); got != x.want {
 				t.Errorf("got %s, want %s", got, x.want)
@@ -382,7 +390,8 @@ func TestLargeMessageWithOtherFormat(t *testing.T) {
 		message[0] = 77
 		pub := dialRaw(t, r, amqp.RoleSender, "films", 1<<20)
 		pub.awaitCredit()
-		pub.write(&amqp.Transfer{DeliveryID: amqp.Some(uint32(0)), DeliveryTag: []byte{1}, MessageFormat: amqp.Some(uint32(5)), More: true}, message[:frameBytes]...)
+		pub.write(&amqp.Transfer{DeliveryID: amqp.Some(uint32(0)), DeliveryTag: []byte{1},
+			MessageFormat: amqp.Some(uint32(5)), More: true}, message[:frameBytes]...)
 		for at := frameBytes; at < len(message); at += frameBytes {
 			pub.part(message[at:min(at+frameBytes, len(message))], at+frameBytes < len(message))
 		}

@@ -30,14 +30,16 @@ func TestG07ConnectionsAreCapped(t *testing.T) {
 		t.Cleanup(func() { conn.Close() })
 		conns = append(conns, conn)
 	}
-	for name, sasl := range map[string]goamqp.SASLType{"bare": nil, "anonymous": goamqp.SASLTypeAnonymous(), "plain": goamqp.SASLTypePlain("eve", "x")} {
+	for name, sasl := range map[string]goamqp.SASLType{"bare": nil, "anonymous": goamqp.SASLTypeAnonymous(),
+		"plain": goamqp.SASLTypePlain("eve", "x")} {
 		conn, err := dial(sasl)
 		if err == nil { // go-amqp has read our open frame but not yet the close that follows it
 			_, err = conn.NewSession(background(t), nil)
 			conn.Close()
 		}
 		var e *goamqp.ConnError
-		if !errors.As(err, &e) || e.RemoteErr == nil || e.RemoteErr.Condition != goamqp.ErrCondResourceLimitExceeded || !strings.Contains(e.RemoteErr.Description, "amqp.max-connections") {
+		if !errors.As(err, &e) || e.RemoteErr == nil || e.RemoteErr.Condition != goamqp.ErrCondResourceLimitExceeded ||
+			!strings.Contains(e.RemoteErr.Description, "amqp.max-connections") {
 			t.Errorf("%s: connection over the limit: got %v, want amqp:resource-limit-exceeded", name, err)
 		}
 	}
@@ -103,7 +105,8 @@ func TestG07ConnectionsAreCappedWhenTheyOpen(t *testing.T) {
 	if n := counter(t, r.metrics.refused.WithLabelValues(refusedConnections)); n != 1 {
 		t.Errorf("got %v refusals, want 1", n)
 	}
-	eventually(t, "the refused client's slots are free", func() bool { return r.limits.links.used.Load() == 0 && r.limits.connections.used.Load() == 1 })
+	eventually(t, "the refused client's slots are free",
+		func() bool { return r.limits.links.used.Load() == 0 && r.limits.connections.used.Load() == 1 })
 	if _, err := first.NewSession(background(t), nil); err != nil {
 		t.Errorf("accepted connection failed: %v", err)
 	}
@@ -128,7 +131,8 @@ func TestG07LinksAreCapped(t *testing.T) {
 		"publisher": func() error { _, err := bob.NewSender(background(t), "b", nil); return err },
 		"receiver":  func() error { _, err := bob.NewReceiver(background(t), "b", nil); return err },
 		"durable subscriber": func() error {
-			_, err := bob.NewReceiver(background(t), "b", &goamqp.ReceiverOptions{SourceExpiryPolicy: goamqp.ExpiryPolicyNever, SourceDurability: goamqp.DurabilityUnsettledState})
+			_, err := bob.NewReceiver(background(t), "b", &goamqp.ReceiverOptions{SourceExpiryPolicy: goamqp.ExpiryPolicyNever,
+				SourceDurability: goamqp.DurabilityUnsettledState})
 			return err
 		},
 		"reserved address": func() error { _, err := bob.NewSender(background(t), "$waypoint/1", nil); return err },
@@ -136,7 +140,8 @@ func TestG07LinksAreCapped(t *testing.T) {
 	for name, attach := range refused {
 		err := attach()
 		var e *goamqp.Error
-		if !errors.As(linkError(err), &e) || e.Condition != goamqp.ErrCondResourceLimitExceeded || !strings.Contains(e.Description, "amqp.max-node-links") {
+		if !errors.As(linkError(err), &e) || e.Condition != goamqp.ErrCondResourceLimitExceeded ||
+			!strings.Contains(e.Description, "amqp.max-node-links") {
 			t.Errorf("%s: link over the limit: got %v, want amqp:resource-limit-exceeded", name, err)
 		}
 	}

@@ -96,7 +96,8 @@ func TestUnreachableSubscriberReleasesMessages(t *testing.T) {
 	}
 	x.set(false)
 	reaches(t, a, "news", 1)
-	if err := sender(t, a, "news", nil).Send(background(t), goamqp.NewMessage([]byte("hello again")), &goamqp.SendOptions{Settled: true}); err != nil {
+	if err := sender(t, a, "news", nil).Send(background(t), goamqp.NewMessage([]byte("hello again")),
+		&goamqp.SendOptions{Settled: true}); err != nil {
 		t.Fatal(err)
 	}
 	if m := receive(t, atB); text(m) != "hello again" {
@@ -182,7 +183,8 @@ func TestTunnelSurvivesSilentDirectConnection(t *testing.T) {
 	cut.Store(true)
 	before := conn()
 	before.Abort()
-	eventually(t, "a tunnel is in use", func() bool { now := conn(); return now != nil && now != before && peerOf(routers[0], "b").Out != nil })
+	eventually(t,
+		"a tunnel is in use", func() bool { now := conn(); return now != nil && now != before && peerOf(routers[0], "b").Out != nil })
 	tunnel := conn()
 	mute.Store(true)
 	eventually(t, "the silent address is dialed twice", func() bool { return silentDials.Load() >= 2 })

@@ -91,7 +91,7 @@ func TestG05RedundantPathsAddNoCopies(t *testing.T) {
 				eventually(t, "the topology has every link", func() bool {
 					n := 0
 					for _, x := range r.Nodes() {
-						n += len(x.Neighbours)
+						n += len(x.Neighbors)
 					}
 					return n == 2*len(links)
 				})
@@ -173,7 +173,8 @@ func TestG05RedundantPathsNeverDuplicate(t *testing.T) {
 				settled, unsettled := sender(t, r, "news", nil), sender(t, r, "news", nil)
 				publishers.Go(func() {
 					for n := 0; publish.Err() == nil; n++ {
-						if err := settled.Send(context.Background(), goamqp.NewMessage(fmt.Appendf(nil, "settled %d: %d", i, n)), &goamqp.SendOptions{Settled: true}); err != nil {
+						if err := settled.Send(context.Background(), goamqp.NewMessage(fmt.Appendf(nil, "settled %d: %d", i, n)),
+							&goamqp.SendOptions{Settled: true}); err != nil {
 							t.Error(err)
 							return
 						}

@@ -289,7 +289,8 @@ func TestPeerReconnectsWhileBeingForgotten(t *testing.T) {
 		for _, r := range routers {
 			reaches(t, r, "news", 2)
 			s := sender(t, r, "news", nil)
-			if err := s.Send(background(t), goamqp.NewMessage(fmt.Append(nil, r.cfg.Node, round)), &goamqp.SendOptions{Settled: true}); err != nil {
+			if err := s.Send(background(t), goamqp.NewMessage(fmt.Append(nil, r.cfg.Node, round)),
+				&goamqp.SendOptions{Settled: true}); err != nil {
 				t.Fatal(err)
 			}
 			for _, x := range receivers {

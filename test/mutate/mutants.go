@@ -138,7 +138,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "refused-but-delivered", guarantee: "G6",
-		edits: []edit{{"router/internal/forward/route.go", `p.noteRejection() // before its credit is given anew
+		edits: []edit{{"router/internal/forward/route.go", `p.noteRejection() // before the outcome returns its credit
 		d.abort(rejected, admission.Err, b)`, `p.noteRejection()
 		r.distribute(d, b)`}},
 		pkg: "./router", test: "TestG06RejectedPublishIsNotDelivered",
@@ -146,13 +146,13 @@ var mutants = []mutant{
 	},
 	{
 		name: "new-way-at-once", guarantee: "G3",
-		edits: []edit{{"router/internal/forward/path.go", `case c.path == "" || c.path == way:`, `case way != "":`}},
+		edits: []edit{{"router/internal/forward/path.go", `case c.path == "" || c.path == path:`, `case path != "":`}},
 		pkg:   "./router", test: "TestG03OrderAcrossShorterRoute",
 		assertion: `out of order, want`,
 	},
 	{
 		name: "late-copies-delivered", guarantee: "G3",
-		edits: []edit{{"router/internal/forward/path.go", `if s.incarnation == l.incarnation && s.number < l.number {`, `if s.incarnation == "" && s.number < l.number {`}},
+		edits: []edit{{"router/internal/forward/path.go", `if s.incarnation == g.incarnation && s.number < g.number {`, `if s.incarnation == "" && s.number < g.number {`}},
 		pkg:   "./router", test: "TestG03OldRouteTimesOut",
 		assertion: `arrived out of order`,
 	},
@@ -160,7 +160,7 @@ var mutants = []mutant{
 		name: "all-let-go-at-once", guarantee: "G12",
 		edits: []edit{{"router/drain.go", `if i > 0 && gap > 0 {`, `if i > 0 && gap > maxDrainGap {`}},
 		pkg:   "./router", test: "TestG12DrainClosesConnectionsGradually",
-		assertion: `21 clients leave after`,
+		assertion: `21 clients were closed after`,
 	},
 	{
 		name: "every-route-used", guarantee: "G5",
@@ -179,7 +179,7 @@ var mutants = []mutant{
 		name: "links-not-limited", guarantee: "G7",
 		edits: []edit{{"router/limits.go", `semaphore{limit: int64(c.MaxLinks)}`, `semaphore{limit: 1 << 62}`}},
 		pkg:   "./router", test: "TestG07LinksAreCapped",
-		assertion: `one link too many: <nil>`,
+		assertion: `link over the limit: got <nil>`,
 	},
 	{
 		name: "direct-needs-a-quorum", guarantee: "G9",
@@ -191,6 +191,6 @@ var mutants = []mutant{
 		name: "message-not-validated", guarantee: "G11",
 		edits: []edit{{"router/internal/forward/publisher.go", `if in.Format == wire.FormatAMQP && p.edge == nil {`, `if in.Format == wire.FormatAMQP && p.edge != nil {`}},
 		pkg:   "./router", test: "TestG11MalformedMessages",
-		assertion: `a body cut short: {Error:<nil>}`,
+		assertion: `truncated body: got {Error:<nil>}`,
 	},
 }

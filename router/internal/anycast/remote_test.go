@@ -9,27 +9,28 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// A copy comes back from a node that was forgotten meanwhile.
-func TestAJobComesBackFromAForgottenNode(t *testing.T) {
+// A job returned by a node that has since been forgotten is queued again.
+func TestJobReturnsFromForgottenNode(t *testing.T) {
 	x, q := newTestBalancer("forgotten")
 	x.unsettled[q], x.remotes[q] = 1, &remoteState{lent: 1}
 	d := &forward.Delivery{Lent: true, Seq: 1}
 	d.Assign(x)
 	q.Outcome(&endpoint.Outcome{Cookie: d, Final: true}, nil)
 	if x.waiting.len() != 1 {
-		t.Errorf("%d wait", x.waiting.len())
+		t.Errorf("%d jobs are waiting, want 1", x.waiting.len())
 	}
 }
 
-// A copy that comes back may go to the next one as soon as it waits: by then it must not count as being where it was, and never twice.
-func TestAJobThatComesBackIsCountedOnce(t *testing.T) {
+// A returned job can be reassigned as soon as it is queued, so it must already be subtracted, exactly once, from its
+// old node.
+func TestReturnedJobIsCountedOnce(t *testing.T) {
 	x, q := newTestBalancer("elsewhere")
 	x.unsettled[q], x.remotes[q] = 2, &remoteState{lent: 2, requestedAt: time.Now()}
 	d := &forward.Delivery{Lent: true, Seq: 1}
 	d.Assign(x)
 	q.Outcome(&endpoint.Outcome{Cookie: d, Final: true}, nil)
 	if x.unsettled[q] != 1 || x.remotes[q].lent != 1 || d.Lent || x.waiting.len() != 1 {
-		t.Errorf("%d are away, %d lent, %d wait", x.unsettled[q], x.remotes[q].lent, x.waiting.len())
+		t.Errorf("got %d unsettled, %d lent and %d waiting, want 1 each", x.unsettled[q], x.remotes[q].lent, x.waiting.len())
 	}
 }
 

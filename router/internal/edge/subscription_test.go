@@ -10,31 +10,31 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// answers are what a client's link is told of deliveries.
-type answers struct {
+// A recordingConsumer records the deliveries reported as settled or overdue.
+type recordingConsumer struct {
 	store.Consumer
 	settled, overdue []store.Handle
 }
 
-func (a *answers) Settled(all []store.Handle) { a.settled = append(a.settled, all...) }
+func (a *recordingConsumer) Settled(all []store.Handle) { a.settled = append(a.settled, all...) }
 
-func (a *answers) Overdue(all []store.Handle) { a.overdue = append(a.overdue, all...) }
+func (a *recordingConsumer) Overdue(all []store.Handle) { a.overdue = append(a.overdue, all...) }
 
-// A delivery that is given up while an edge moves is taken back from the client, or settled if he has decided about it: he may wait for that.
-func TestWhatCannotGoOnIsAnswered(t *testing.T) {
+// A delivery aborted during a failover is settled if the client gave an outcome, and withdrawn otherwise.
+func TestAbortedResumeIsReported(t *testing.T) {
 	decided, undecided := store.Handle{Seq: 1}, store.Handle{Seq: 2}
-	told := &answers{}
-	x := &subscription{consumer: told, open: map[store.Handle]*openDelivery{decided: {state: amqp.Accepted{}}, undecided: {}}}
+	consumer := &recordingConsumer{}
+	x := &subscription{consumer: consumer, open: map[store.Handle]*openDelivery{decided: {state: amqp.Accepted{}}, undecided: {}}}
 	for _, h := range []store.Handle{decided, undecided} {
 		x.resumed(&endpoint.Delivery{Tag: wire.AppendDeliveryTag(nil, h, 0), Aborted: true})
 	}
-	if !slices.Equal(told.settled, []store.Handle{decided}) || !slices.Equal(told.overdue, []store.Handle{undecided}) {
-		t.Errorf("settled %v, taken back %v", told.settled, told.overdue)
+	if !slices.Equal(consumer.settled, []store.Handle{decided}) || !slices.Equal(consumer.overdue, []store.Handle{undecided}) {
+		t.Errorf("got settled %v and overdue %v, want one each", consumer.settled, consumer.overdue)
 	}
 }
 
-// Of what does not fit into an attach the last that is undecided is missing: it comes again, and nothing that is behind it is to go on before it.
-func TestTheLastDoesNotFit(t *testing.T) {
+// A truncated unsettled map omits the newest undecided deliveries, so their redelivery keeps the order.
+func TestUnsettledMapIsTruncatedAtTheEnd(t *testing.T) {
 	x := &subscription{open: map[store.Handle]*openDelivery{}}
 	const n = 10_000
 	for i := range n {
@@ -46,20 +46,20 @@ func TestTheLastDoesNotFit(t *testing.T) {
 	}
 	all := x.unsettledLocked(44 << 10)
 	if len(all) < 1000 || len(all) == n || all[0].State == nil {
-		t.Fatalf("%d of %d, first %v", len(all), n, all[0].State)
+		t.Fatalf("got %d of %d entries with first state %v, want a truncated map that starts with the outcome", len(all), n, all[0].State)
 	}
 	for i, u := range all[1:] {
 		if h, _ := wire.ParseDeliveryTag(u.Tag); h.Seq != uint64(i)+1 {
-			t.Fatalf("%d is %v", i, h)
+			t.Fatalf("entry %d has handle %v", i, h)
 		}
 	}
 }
 
-// A large message that is aborted before the client was given any of it takes none of his credit.
-func TestAnAbortedMessageTakesNoCredit(t *testing.T) {
+// A large message that is aborted before any of it reaches the client uses none of the client's credit.
+func TestAbortedMessageUsesNoCredit(t *testing.T) {
 	x := &subscription{allowed: 1}
 	x.deliver(&endpoint.Delivery{Message: endpoint.NewMessage(nil, nil), Stream: &endpoint.Stream{}})
 	if x.delivered != 0 {
-		t.Error("it counts as delivered")
+		t.Error("the aborted message counts as delivered")
 	}
 }

@@ -8,8 +8,9 @@ import (
 	"github.com/posthouse/posthouse/router/internal/mesh"
 )
 
-// While a mark waits for a link the table is free: who has the link may wait for a publisher, and that one for the table.
-func TestTheTableIsFreeWhileAWayChanges(t *testing.T) {
+// The table must be unlocked while a flush marker waits for a send queue. The queue's holder may be waiting for a
+// publisher, which may be waiting for the table.
+func TestTableIsUnlockedDuringPathChange(t *testing.T) {
 	by := "b"
 	a := newTestForwarder("a", fakeNetwork{spread: func(to []string) (next []mesh.Branch) {
 		for _, node := range to {
@@ -45,8 +46,8 @@ func TestTheTableIsFreeWhileAWayChanges(t *testing.T) {
 	}
 }
 
-// What a neighbour makes up takes no memory for long.
-func TestMadeUpLabels(t *testing.T) {
+// The cache of path labels stays bounded whatever a neighbor sends.
+func TestLabelCacheIsBounded(t *testing.T) {
 	b := newTestForwarder("b", fakeNetwork{}).Table
 	for i := range 100_000 {
 		b.transit(fmt.Sprintf("a/x/1 b x%0100d / /", i))
@@ -54,7 +55,7 @@ func TestMadeUpLabels(t *testing.T) {
 	n := 0
 	b.transits.Load().all.Range(func(any, any) bool { n++; return true })
 	if n > 50_000 {
-		t.Errorf("%d labels are kept", n)
+		t.Errorf("%d labels are cached, want at most 50000", n)
 	}
 	if x := b.transit("a/x/1 b nobody / /"); !x.local || x.unreachable != 1 {
 		t.Errorf("%+v", x)

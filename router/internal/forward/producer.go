@@ -95,7 +95,7 @@ func (r *route) assignKey(d *Delivery, s *amqp.Sections) *amqp.Error {
 	key := &store.Key{Producer: *producer, Window: r.dedup.Window}
 	id, err := s.Property(amqp.PropertyMessageID)
 	if err != nil {
-		return amqp.Errorf(amqp.ErrCondDecodeError, "the message can't be read: %v", err)
+		return amqp.Errorf(amqp.ErrCondDecodeError, "cannot decode the message: %v", err)
 	}
 	var ok bool
 	if key.ID, ok = idDigest(id); !ok {

@@ -7,8 +7,8 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// A link's share of the window by what is done to it: the numbers are places that the link gets.
-func TestShare(t *testing.T) {
+// Each step's result is the amount of credit that the link gets back.
+func TestWindowShare(t *testing.T) {
 	at := func(s float64) time.Time {
 		return time.Unix(1000, 0).Add(time.Duration(s * float64(stuckTimeout)))
 	}
@@ -21,43 +21,44 @@ func TestShare(t *testing.T) {
 		}
 		return taken
 	}
-	answered := func(n int, now float64) (locations int) {
+	answered := func(n int, now float64) (refunded int) {
 		for range n {
 			if s.finish(at(now)) {
-				locations++
+				refunded++
 			}
 		}
-		return locations
+		return refunded
 	}
 	for i, step := range []struct{ got, want int }{
 		{take(20, 0), 20},
-		{s.refundIfStuck(5, at(0.9)), 0}, // not for long enough
+		{s.refundIfStuck(5, at(0.9)), 0}, // not stuck for long enough
 		{answered(2, 0.95), 2},
-		{s.refundIfStuck(5, at(1.9)), 0}, // something was answered
-		{s.refundIfStuck(5, at(2)), 13},  // all but a quarter
-		{s.refundIfStuck(5, at(3)), 0},   // once
+		{s.refundIfStuck(5, at(1.9)), 0}, // an outcome restarted the timer
+		{s.refundIfStuck(5, at(2)), 13},  // all but a quarter of the window
+		{s.refundIfStuck(5, at(3)), 0},   // refunded only once
 		{take(1, 3), 0},
-		{answered(1, 3.5), 0}, // it had no place any more
-		{take(1, 3.6), 0},     // and more have none
+		{answered(1, 3.5), 0}, // its credit was already refunded
+		{take(1, 3.6), 0},     // still over its share
 		{answered(12, 3.7), 0},
-		{take(3, 3.8), 3}, // it is down to a quarter, and answers
+		{take(3, 3.8), 3}, // back within its quarter, and making progress
 		{s.refundIfStuck(5, at(5)), 3},
 		{answered(8, 5.1), 5},
-		{s.refundIfStuck(5, at(9)), 0}, // nothing is open
+		{s.refundIfStuck(5, at(9)), 0}, // nothing is outstanding
 		{take(5, 9), 5},
-		{s.refundIfStuck(5, at(10)), 0}, // a quarter may wait for ever
+		{s.refundIfStuck(5, at(10)), 0}, // a quarter may stay outstanding indefinitely
 		{take(1, 10), 0},
 	} {
 		if step.got != step.want {
-			t.Errorf("step %d: %d, want %d", i, step.got, step.want)
+			t.Errorf("step %d: got %d, want %d", i, step.got, step.want)
 		}
 	}
 }
 
-// What a publisher in mode second never settles takes its place for ever; what it settles first, or asks to be settled at once, does not.
+// In settle mode second a delivery holds its credit until the publisher settles it. In mode first it does not.
 func TestModeSecondUnsettled(t *testing.T) {
 	for name, x := range map[string]struct{ second, early, free bool }{
-		"to be settled last": {true, false, false}, "settled before": {true, true, true}, "to be settled at once": {false, false, true}, "and settled before": {false, true, true},
+		"second": {true, false, false}, "second, settled early": {true, true, true},
+		"first": {false, false, true}, "first, settled early": {false, true, true},
 	} {
 		p := &Publisher{awaiting: map[endpoint.DeliveryRef]bool{}, settledEarly: map[endpoint.DeliveryRef]struct{}{}}
 		d := &Delivery{settleSecond: x.second}
@@ -65,7 +66,7 @@ func TestModeSecondUnsettled(t *testing.T) {
 			p.clientSettled(d.ref, nil)
 		}
 		if p.awaitSettlement(d, true) != x.free || len(p.settledEarly) != 0 || (len(p.awaiting) == 0) != x.free {
-			t.Errorf("%s: %d are waited for, and %d were settled before", name, len(p.awaiting), len(p.settledEarly))
+			t.Errorf("%s: %d deliveries await settlement and %d are marked as settled early", name, len(p.awaiting), len(p.settledEarly))
 		}
 	}
 }

@@ -8,8 +8,8 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// However many publishers are lost with however many messages, what is remembered of them has its bounds.
-func TestG07DeparturesAreBounded(t *testing.T) {
+// Saved outcomes stay bounded however many publishers disconnect.
+func TestG07SavedOutcomesAreBounded(t *testing.T) {
 	f := newTestForwarder("a", fakeNetwork{})
 	a := &f.resume
 	for i := range 10_000 {
@@ -23,13 +23,13 @@ func TestG07DeparturesAreBounded(t *testing.T) {
 		a.mu.Unlock()
 	}
 	if used := f.Budget.Used(); used > 1<<20 || used < 1<<19 || used != a.bytes {
-		t.Errorf("%d bytes are counted, %d are taken", used, a.bytes)
+		t.Errorf("the budget has %d bytes and the table %d, want equal and at most 1 MiB", used, a.bytes)
 	}
 	if n := len(a.order); n > 2000 {
-		t.Errorf("%d places are kept in the order", n)
+		t.Errorf("the expiry order has %d entries, want at most 2000", n)
 	}
 	a.expire(time.Now().Add(resumeTTL))
 	if used := f.Budget.Used(); used != 0 || len(a.all)+len(a.order)+a.tombstones != 0 {
-		t.Errorf("%d bytes, %d containers and %d links are left", used, len(a.all), len(a.order))
+		t.Errorf("after expiry: %d bytes, %d containers and %d links, want none", used, len(a.all), len(a.order))
 	}
 }

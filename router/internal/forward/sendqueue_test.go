@@ -7,8 +7,8 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// What waits for another node when the link there is lost is counted: who has published it settled does not hear of it.
-func TestWhatALostLinkHadToTakeIsCounted(t *testing.T) {
+// Copies lost with a link to a peer count as dropped, since a publisher of pre-settled messages gets no other signal.
+func TestClosedPeerQueueCountsDrops(t *testing.T) {
 	f := newTestForwarder("a", fakeNetwork{})
 	for _, node := range []string{"b", ""} {
 		o := &SendQueue{fwd: f, Node: node}
@@ -25,7 +25,7 @@ func TestWhatALostLinkHadToTakeIsCounted(t *testing.T) {
 			t.Fatal(err)
 		}
 		if n := m.GetCounter().GetValue(); n != 2 {
-			t.Errorf("%v copies are counted when the link to %q is gone", n, node)
+			t.Errorf("got %v dropped copies after closing the queue to %q, want 2", n, node)
 		}
 	}
 }

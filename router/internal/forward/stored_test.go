@@ -10,30 +10,35 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// 3.4.5: what the subscriber has given a message replaces or joins what its publisher has. A gap that it sent back with the rest is not told
-// again, and nothing else changes.
-func TestAnnotationsOfTheSubscriberAreMerged(t *testing.T) {
+// Annotations from a modified outcome are merged into the message (AMQP 1.0 §3.4.5), except for reserved ones such as
+// gaps.
+func TestModifiedAnnotationsAreMerged(t *testing.T) {
 	annotation := func(key amqp.Symbol, v any) amqp.MapEntry { return amqp.MapEntry{Key: key, Value: v} }
 	old := amqp.Map{annotation("x-opt-stays", uint32(1)), annotation("x-opt-changes", uint32(2))}
 	twice := append(old[:2:2], old[1])
-	annotations := map[amqp.Symbol]any{"x-opt-changes": "new", "x-opt-comes": []string{"a", "b"}, "x-opt-null": nil, annotationGap: "an old one",
+	annotations := map[amqp.Symbol]any{"x-opt-changes": "new", "x-opt-comes": []string{"a", "b"},
+		"x-opt-null": nil, annotationGap: "an old one",
 		"x-opt-posthouse-dead-letter": "forged"}
 	annotations = wire.WithoutReserved(amqp.Modified{MessageAnnotations: annotations}).(amqp.Modified).MessageAnnotations
-	merged := amqp.Map{old[0], annotation("x-opt-changes", "new"), annotation("x-opt-comes", []string{"a", "b"}), annotation("x-opt-null", nil)}
+	merged := amqp.Map{old[0], annotation("x-opt-changes", "new"), annotation("x-opt-comes", []string{"a", "b"}),
+		annotation("x-opt-null", nil)}
 	for what, x := range map[string]struct {
 		old, want amqp.Map
 		notes     []byte
 		gap       *store.GapReport
 	}{
-		"merged":              {old, merged, amqp.AppendState(nil, amqp.Modified{DeliveryFailed: true, MessageAnnotations: annotations}), nil},
-		"to none":             {nil, merged[1:], amqp.AppendState(nil, amqp.Modified{MessageAnnotations: annotations}), nil},
-		"with a gap":          {old, append(merged[:4:4], annotation(annotationGap, nil)), amqp.AppendState(nil, amqp.Modified{MessageAnnotations: annotations}), &store.GapReport{Gap: model.Gap{Messages: 1}}},
-		"none":                {old, old, nil, nil},
-		"a changed one twice": {twice, twice, amqp.AppendState(nil, amqp.Modified{MessageAnnotations: annotations}), nil},
-		"of another state":    {old, old, amqp.AppendState(nil, amqp.Accepted{}), nil},
-		"no state":            {old, old, []byte{0xff}, nil},
+		"merged": {old, merged,
+			amqp.AppendState(nil, amqp.Modified{DeliveryFailed: true, MessageAnnotations: annotations}), nil},
+		"no existing annotations": {nil, merged[1:], amqp.AppendState(nil, amqp.Modified{MessageAnnotations: annotations}), nil},
+		"with a gap": {old, append(merged[:4:4], annotation(annotationGap, nil)),
+			amqp.AppendState(nil, amqp.Modified{MessageAnnotations: annotations}), &store.GapReport{Gap: model.Gap{Messages: 1}}},
+		"none":            {old, old, nil, nil},
+		"duplicate key":   {twice, twice, amqp.AppendState(nil, amqp.Modified{MessageAnnotations: annotations}), nil},
+		"other outcome":   {old, old, amqp.AppendState(nil, amqp.Accepted{}), nil},
+		"malformed state": {old, old, []byte{0xff}, nil},
 	} {
-		m := amqp.Message{Header: &amqp.Header{Durable: true, Priority: 4, FirstAcquirer: true}, MessageAnnotations: x.old, Properties: &amqp.Properties{Subject: "s"}, Value: "x"}
+		m := amqp.Message{Header: &amqp.Header{Durable: true, Priority: 4, FirstAcquirer: true},
+			MessageAnnotations: x.old, Properties: &amqp.Properties{Subject: "s"}, Value: "x"}
 		head, tail, _, err := StoredHead([]byte("front"), &store.Delivery{Payload: m.Append(nil), Annotations: x.notes, Gap: x.gap})
 		if err != nil {
 			t.Fatalf("%s: %v", what, err)
@@ -43,7 +48,7 @@ func TestAnnotationsOfTheSubscriberAreMerged(t *testing.T) {
 		}
 		m.MessageAnnotations = x.want
 		if want := m.Append([]byte("front")); !bytes.Equal(append(head, tail...), want) {
-			t.Errorf("%s: delivered as\n%q, want\n%q", what, append(head, tail...), want)
+			t.Errorf("%s: got\n%q, want\n%q", what, append(head, tail...), want)
 		}
 	}
 }

@@ -13,24 +13,25 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// However long the addresses are that clients make up, what is told of them fits a message between nodes. What does not is lost, and asked for again without end.
-func TestWhatNodesTellFits(t *testing.T) {
+// A control message fits the size limit however long the addresses are. An oversized one would be dropped and requested
+// forever.
+func TestControlMessageFitsSizeLimit(t *testing.T) {
 	m := newTestPeers()
 	long := strings.Repeat("<", 60_000)
-	linked, seeks := map[string]bool{}, map[string]anycast.CreditRequest{}
+	linked, requests := map[string]bool{}, map[string]anycast.CreditRequest{}
 	var messages []*mesh.Message
 	for i := range 500 {
 		name := fmt.Sprint(long, i)
-		linked[name], seeks[name] = true, anycast.CreditRequest{Waiting: 1}
+		linked[name], requests[name] = true, anycast.CreditRequest{Waiting: 1}
 		messages = append(messages, &mesh.Message{Interest: []mesh.InterestUpdate{{Set: map[string]uint64{name: 1, name + "0": 1}}}})
 	}
-	peerErr := &control{Linked: wire.Chunk(linked, 500), Deleted: wire.Chunk(linked, 500),
-		CreditRequests: wire.Chunk(seeks, 500), Mesh: meshBatch(messages)}
-	if len(peerErr.Linked) == 0 || len(peerErr.CreditRequests) == 0 || len(peerErr.Mesh) == 0 {
-		t.Error("nothing is told")
+	msg := &control{Linked: wire.Chunk(linked, 500), Deleted: wire.Chunk(linked, 500),
+		CreditRequests: wire.Chunk(requests, 500), Mesh: meshBatch(messages)}
+	if len(msg.Linked) == 0 || len(msg.CreditRequests) == 0 || len(msg.Mesh) == 0 {
+		t.Error("the control message has an empty part")
 	}
-	if size := len(wire.EncodeControl(peerErr)); uint64(size) > m.local.MaxMessageSize() {
-		t.Errorf("it has %d bytes, and %d are the most", size, m.local.MaxMessageSize())
+	if size := len(wire.EncodeControl(msg)); uint64(size) > m.local.MaxMessageSize() {
+		t.Errorf("the control message has %d bytes, want at most %d", size, m.local.MaxMessageSize())
 	}
 }
 
@@ -47,7 +48,7 @@ func TestContainersInJSON(t *testing.T) {
 	}
 }
 
-// FuzzControl has another node tell anything.
+// FuzzControl feeds arbitrary control messages from a peer.
 func FuzzControl(f *testing.F) {
 	f.Add([]byte(`{"full":true,"serve":{"$waypoint/1":3}}`))
 	f.Add([]byte(`{"serve":{"x":-1}}`))
@@ -58,21 +59,21 @@ func FuzzControl(f *testing.F) {
 			return
 		}
 		m := newTestPeers()
-		hasMesh := m.routing
+		routing := m.routing
 		other := m.find("b")
 		in := &inbound{peers: m, from: other}
 		other.setSource(in)
 		if !other.handleControl(in, &c) {
-			t.Fatal("the newest connection is not heard")
+			t.Fatal("handleControl ignored the newest connection")
 		}
 		again := c
 		again.Full = true
 		other.handleControl(in, &again)
-		link, now := hasMesh.up(other, 1), time.Now()
+		link, now := routing.up(other, 1), time.Now()
 		for range 2 {
-			hasMesh.receive(link, c.Mesh)
+			routing.receive(link, c.Mesh)
 			now = now.Add(time.Minute)
-			hasMesh.step(now, true)
+			routing.step(now, true)
 		}
 	})
 }

@@ -11,25 +11,25 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// A node that dials this one is there: it need not wait until this one tries again, which may take a second.
-func TestWhoDialsIsDialled(t *testing.T) {
+// An inbound connection shows that the peer is up, so the dialer retries at once.
+func TestInboundConnectionWakesDialer(t *testing.T) {
 	n := newTestPeers().find("b")
 	n.setSource(&inbound{peers: n.peers, from: n})
 	if len(n.wake) != 1 {
-		t.Error("it waits")
+		t.Error("the dialer was not woken")
 	}
 }
 
-// A connection that ends while it waits for an earlier one waits no longer, however much that one still brings.
-func TestWhatHasEndedWaitsForNothing(t *testing.T) {
+// An inbound connection that closes while waiting for an earlier one drops its deferred work.
+func TestClosedInboundDropsDeferredWork(t *testing.T) {
 	n := newTestPeers().find("b")
 	earlier, later := &inbound{from: n, conn: &endpoint.Conn{}}, &inbound{from: n}
 	n.addInbound(earlier)
 	n.addInbound(later)
-	n.afterEarlierInbounds(later, func() { t.Error("a link is accepted on a connection that is gone") })
+	n.afterEarlierInbounds(later, func() { t.Error("a link was accepted on a closed connection") })
 	n.removeInbound(later)
 	if len(later.deferred) > 0 {
-		t.Error("it still waits")
+		t.Error("the closed connection still has deferred work")
 	}
 	n.removeInbound(earlier)
 }

@@ -4,12 +4,12 @@ import "slices"
 
 // NodeInfo describes an interior router as seen by this one.
 type NodeInfo struct {
-	Name       string
-	Neighbours map[string]uint32 // link cost by neighbor
-	Path       []string          // from this router to it, both included; nil if unreachable
-	Cost       uint64            // of Path
-	Connected  bool              // this router has a connection to it
-	Edges      []string          // the edges attached to it
+	Name      string
+	Neighbors map[string]uint32 // link cost by neighbor
+	Path      []string          // from this router to it, both included; nil if unreachable
+	Cost      uint64            // of Path
+	Connected bool              // this router has a connection to it
+	Edges     []string          // the edges attached to it
 }
 
 // Nodes returns all interior routers, including this one, sorted by name. connected says which ones are connected.
@@ -25,7 +25,7 @@ func (ps *Peers) Nodes(connected map[string]bool) []NodeInfo {
 	slices.Sort(names)
 	all := make([]NodeInfo, 0, len(names))
 	for _, name := range names {
-		n := NodeInfo{Name: name, Neighbours: table.Neighbors(name), Path: table.Path(ps.local.Node, name),
+		n := NodeInfo{Name: name, Neighbors: table.Neighbors(name), Path: table.Path(ps.local.Node, name),
 			Connected: connected[name] || name == ps.local.Node, Edges: edges[name]}
 		_, n.Cost, _ = table.Next(name)
 		all = append(all, n)

@@ -6,7 +6,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// A client can't have its message taken for another's, and a node that sends nonsense is told.
+// Unwrap ignores a format marker in the message annotations, which clients control, and rejects malformed wrappers.
 func TestUnwrap(t *testing.T) {
 	mark := func(v any) amqp.Map { return amqp.Map{{Key: AnnotationFormat, Value: v}} }
 	for what, x := range map[string]struct {
@@ -14,13 +14,13 @@ func TestUnwrap(t *testing.T) {
 		wraps bool
 		fails bool
 	}{
-		"none":        {amqp.Message{Data: [][]byte{{1}}}, false, false},
-		"one":         {amqp.Message{DeliveryAnnotations: mark(uint32(9)), Data: [][]byte{{1}}}, true, false},
-		"of AMQP":     {amqp.Message{DeliveryAnnotations: mark(uint32(0)), Data: [][]byte{{1}}}, false, true},
-		"no number":   {amqp.Message{DeliveryAnnotations: mark("nine"), Data: [][]byte{{1}}}, false, true},
-		"too large":   {amqp.Message{DeliveryAnnotations: mark(uint64(1) << 32), Data: [][]byte{{1}}}, false, true},
-		"no data":     {amqp.Message{DeliveryAnnotations: mark(uint32(9)), Value: "x"}, false, true},
-		"of a client": {amqp.Message{MessageAnnotations: mark(uint32(9)), Data: [][]byte{{1}}}, false, false},
+		"none":               {amqp.Message{Data: [][]byte{{1}}}, false, false},
+		"one":                {amqp.Message{DeliveryAnnotations: mark(uint32(9)), Data: [][]byte{{1}}}, true, false},
+		"format 0":           {amqp.Message{DeliveryAnnotations: mark(uint32(0)), Data: [][]byte{{1}}}, false, true},
+		"no number":          {amqp.Message{DeliveryAnnotations: mark("nine"), Data: [][]byte{{1}}}, false, true},
+		"too large":          {amqp.Message{DeliveryAnnotations: mark(uint64(1) << 32), Data: [][]byte{{1}}}, false, true},
+		"no data":            {amqp.Message{DeliveryAnnotations: mark(uint32(9)), Value: "x"}, false, true},
+		"message annotation": {amqp.Message{MessageAnnotations: mark(uint32(9)), Data: [][]byte{{1}}}, false, false},
 	} {
 		var s amqp.Sections
 		if _, err := s.ScanHead(x.m.Append(nil)); err != nil {

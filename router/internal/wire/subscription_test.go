@@ -9,29 +9,29 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-func TestTags(t *testing.T) {
+func TestDeliveryTags(t *testing.T) {
 	limit := store.Handle{math.MaxUint32, math.MaxUint64, math.MaxUint32}
 	seen := map[string]bool{}
 	for _, h := range []store.Handle{{}, {1, 2, 3}, limit} {
 		for _, n := range []uint64{0, 1, math.MaxUint32} {
 			tag := AppendDeliveryTag(nil, h, n)
 			if got, ok := ParseDeliveryTag(tag); !ok || got != h || len(tag) > amqp.MaxTagSize || seen[string(tag)] {
-				t.Errorf("%+v, %d: %x, %+v", h, n, tag, got)
+				t.Errorf("handle %+v, counter %d: tag %x parses as %+v", h, n, tag, got)
 			}
 			seen[string(tag)] = true
 			for i := range tag {
 				if _, ok := ParseDeliveryTag(tag[:i]); ok {
-					t.Errorf("%x is a tag", tag[:i])
+					t.Errorf("ParseDeliveryTag accepted %x", tag[:i])
 				}
 			}
 			if _, ok := ParseDeliveryTag(append(tag, 0)); ok {
-				t.Errorf("%x is a tag", append(tag, 0))
+				t.Errorf("ParseDeliveryTag accepted %x", append(tag, 0))
 			}
 		}
 	}
 	for _, b := range [][]byte{{2, 1, 1, 1, 1}, slices.Concat([]byte{1}, make([]byte, 31)), {1, 0xff, 0xff, 0xff, 0xff, 0x7f, 1, 1, 1}} {
 		if _, ok := ParseDeliveryTag(b); ok {
-			t.Errorf("%x is a tag", b)
+			t.Errorf("ParseDeliveryTag accepted %x", b)
 		}
 	}
 }

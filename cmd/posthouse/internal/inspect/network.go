@@ -37,7 +37,7 @@ func (s *Service) network(context.Context, none) (admin.Network, error) {
 	out := admin.Network{ID: s.cfg.Node.Cluster.ID, Node: s.name, StaleSince: s.staleSince(), DuplicateEdges: s.router.DuplicateEdges()}
 	for _, n := range s.router.Nodes() {
 		out.Nodes = append(out.Nodes, admin.NetworkNode{
-			Name: n.Name, Neighbors: n.Neighbours, Path: n.Path, Cost: n.Cost, Connected: n.Connected, Edges: n.Edges,
+			Name: n.Name, Neighbors: n.Neighbors, Path: n.Path, Cost: n.Cost, Connected: n.Connected, Edges: n.Edges,
 		})
 	}
 	return out, nil
