@@ -34,8 +34,9 @@ func TestOverdueDeliveriesFail(t *testing.T) {
 			last := receive(t, rcv)
 			sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 4}, Payload: payload("without credit")})
 			sub.consumer.Overdue([]store.Handle{{Seq: 1}, {Seq: 2}, {Seq: 4}, {Seq: 5}})
-			if got := sub.get(func() string { return fmt.Sprint(sub.outcomes) }); got != "[4 amqp.Released 1 amqp.Modified 2 amqp.Modified]" {
-				t.Errorf("unexpected outcomes %s", got)
+			const want = "[4 amqp.Released 1 amqp.Modified 2 amqp.Modified]"
+			if got := sub.get(func() string { return fmt.Sprint(sub.outcomes) }); got != want {
+				t.Errorf("got outcomes %s, want %s", got, want)
 			}
 			if mode == goamqp.ReceiverSettleModeFirst {
 				for range late {
