@@ -8,7 +8,7 @@ test: ## the short tests
 	go test ./...
 check: ## the CI gate
 	bash .ci/run
-soak: ## the slow tests, about an hour
+soak: ## the slow tests, about 80 minutes
 	bash .ci/run soak
 demo: ## three nodes, a killed leader, nothing lost
 	go run ./cmd/posthouse demo

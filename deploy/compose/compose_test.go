@@ -24,7 +24,7 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
-// stack is the compose project of one test.
+// stack is one test's Compose project.
 type stack struct {
 	t    *testing.T
 	dir  string
@@ -33,7 +33,7 @@ type stack struct {
 	api  []string
 }
 
-// run runs docker-compose and returns what it printed.
+// run runs docker-compose and returns its output.
 func (s *stack) run(args ...string) (string, error) {
 	cmd := exec.Command("docker-compose", append([]string{"--project-name", fmt.Sprintf("posthouse-test-%d", os.Getpid())}, args...)...)
 	cmd.Dir, cmd.Env = s.dir, s.env
@@ -48,7 +48,7 @@ func (s *stack) must(args ...string) {
 	}
 }
 
-// up copies this folder with a fresh binary beside it, and brings three containers up.
+// up copies this directory, adds a fresh binary and starts the three containers.
 func up(t *testing.T) *stack {
 	t.Helper()
 	for _, tool := range []string{"docker", "docker-compose"} {
@@ -57,7 +57,7 @@ func up(t *testing.T) *stack {
 		}
 	}
 	if out, err := exec.Command("docker", "info").CombinedOutput(); err != nil {
-		t.Skipf("docker's daemon can't be reached: %s", out)
+		t.Skipf("the Docker daemon is unreachable: %s", out)
 	}
 	s := &stack{t: t, dir: t.TempDir(), env: append(os.Environ(), fmt.Sprintf("POSTHOUSE_IMAGE=posthouse-test:%d", os.Getpid()))}
 	for _, name := range []string{"Dockerfile", "docker-compose.yml"} {
@@ -93,23 +93,23 @@ func up(t *testing.T) *stack {
 
 func (s *stack) waitReady(nodes ...int) {
 	s.t.Helper()
-	var why error
+	var lastErr error
 	proc.Eventually(s.t, 90*time.Second, func() bool {
 		for _, i := range nodes {
 			resp, err := http.Get(s.api[i] + "/readyz")
 			if err != nil {
-				why = err
+				lastErr = err
 				return false
 			}
 			body, _ := io.ReadAll(resp.Body)
 			resp.Body.Close()
 			if resp.StatusCode != http.StatusOK {
-				why = errors.New(string(body))
+				lastErr = errors.New(string(body))
 				return false
 			}
 		}
 		return true
-	}, func() string { return fmt.Sprintf("not ready: %v", why) })
+	}, func() string { return fmt.Sprintf("not ready: %v", lastErr) })
 }
 
 func dial(t *testing.T, url string) *goamqp.Conn {
@@ -124,7 +124,7 @@ func dial(t *testing.T, url string) *goamqp.Conn {
 	return conn
 }
 
-// Three containers keep what is published while the subscriber is away, and lose nothing with one of them.
+// Three containers store messages for a detached subscriber, and lose none when one container is killed.
 func TestAContainerIsKilled(t *testing.T) {
 	s := up(t)
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Minute)
@@ -137,7 +137,7 @@ func TestAContainerIsKilled(t *testing.T) {
 		t.Fatal(err)
 	}
 	ledger := check.New()
-	owed := ledger.Subscriber("billing", "orders")
+	pending := ledger.Subscriber("billing", "orders")
 	publisher, err := amqpclient.NewPublisher(ctx, dial(t, s.amqp[1]), "orders", "", 100)
 	if err != nil {
 		t.Fatal(err)
@@ -146,7 +146,7 @@ func TestAContainerIsKilled(t *testing.T) {
 	const messages = 3000
 	for i := range messages {
 		if i == messages/2 {
-			s.must("kill", "c") // a third of the cluster, and perhaps the leader
+			s.must("kill", "c") // possibly the leader
 		}
 		n, id := page.Send()
 		m := goamqp.NewMessage([]byte("order"))
@@ -166,9 +166,9 @@ func TestAContainerIsKilled(t *testing.T) {
 	for range messages {
 		m, err := sub.Receive(ctx, nil)
 		if err != nil {
-			t.Fatalf("after %d messages: %v", owed.Len(), err)
+			t.Fatalf("after %d messages: %v", pending.Len(), err)
 		}
-		owed.Received(check.Delivery{ID: m.Properties.MessageID.(string), Count: m.Header.DeliveryCount, Redelivered: !m.Header.FirstAcquirer})
+		pending.Received(check.Delivery{ID: m.Properties.MessageID.(string), Count: m.Header.DeliveryCount, Redelivered: !m.Header.FirstAcquirer})
 		if err := sub.AcceptMessage(ctx, m); err != nil {
 			t.Fatal(err)
 		}

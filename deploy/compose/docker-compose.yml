@@ -9,7 +9,7 @@ x-node: &node
   build: .
   image: ${POSTHOUSE_IMAGE:-posthouse:local}
   restart: on-failure
-  stop_grace_period: 30s  # amqp.drain, and what is on its way
+  stop_grace_period: 30s  # enough for amqp.drain and the messages in flight
 
 x-environment: &environment
   POSTHOUSE_CLUSTER_ID: compose

@@ -1,18 +1,19 @@
-# How OpenStack's services (oslo.messaging with its AMQP 1.0 driver) want their addresses to be treated.
+# The address policy for OpenStack services that use the AMQP 1.0 driver of oslo.messaging.
 #   posthouse policy apply -f deploy/policy/openstack.yaml --dry-run
-# A policy is put in force as a whole: if the cluster has other rules, put these among them (posthouse policy get).
+# Applying a policy replaces the whole policy. To keep existing rules, merge these into the output of `posthouse policy get`.
 policies:
-  # Notifications are published whether or not somebody listens, and listeners share them.
+  # Notifications are stored until one of the listeners consumes them.
   - pattern: "openstack.org/om/notify/#"
     type: queue
-  # Calls and casts: to all servers of a topic, to a certain one, to any one. Replies have addresses of their own.
+  # Calls and casts: to all servers of a topic, to a specific one, or to any one. Replies use temporary addresses.
   - pattern: "openstack.org/om/rpc/multicast/#"
     distribution: multicast
   - pattern: "openstack.org/om/rpc/unicast/#"
     distribution: closest
   - pattern: "openstack.org/om/rpc/anycast/#"
     distribution: balanced
-  # The same with addressing_mode = legacy, which does not tell notifications from calls. Its `unicast` is any one server, `exclusive` a certain one.
+  # The same for addressing_mode = legacy, which does not distinguish notifications from calls.
+  # There, `unicast` means any one server, and `exclusive` a specific one.
   - pattern: "unicast.#"
     distribution: balanced
   - pattern: "exclusive.#"

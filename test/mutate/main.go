@@ -132,7 +132,7 @@ func parse(out []byte, err error) result {
 	return r
 }
 
-// overlay writes the changed files and the list of them to dir, and returns the list's path.
+// overlay writes the mutated files and an overlay file for go test to dir, and returns the overlay's path.
 func (m mutant) overlay(dir string) (string, error) {
 	changed := map[string]string{}
 	for _, e := range m.edits {

@@ -44,7 +44,7 @@ var mutants = []mutant{
 		assertion: `the heartbeat took the fast path`,
 	},
 	{
-		name: "not-opened-again", guarantee: "G1",
+		name: "group-not-reopened", guarantee: "G1",
 		edits: []edit{{"raft/fsm.go", `if past || g.snapshotting.Load() {`, `if past && g.snapshotting.Load() {`}},
 		pkg:   "./test/sim", test: "TestDivergentFollowerGetsSnapshot",
 		assertion: `not within a minute: all logs have the same last index`,
@@ -68,7 +68,7 @@ var mutants = []mutant{
 		assertion: `publishing did not resume within 10s`,
 	},
 	{
-		name: "stands-without-proof", guarantee: "G10",
+		name: "unhealthy-node-campaigns", guarantee: "G10",
 		edits: []edit{{"raft/instance.go", `	if err == nil {
 		err = g.probeLog()
 	}
@@ -83,7 +83,7 @@ var mutants = []mutant{
 		assertion: `with an expired lease: got direct`,
 	},
 	{
-		name: "lane-window-dropped", guarantee: "G4",
+		name: "stream-window-dropped", guarantee: "G4",
 		edits: []edit{
 			{"waypoint/internal/leader/ingest_publish.go", `case item.StreamSeq < stream.next:`,
 				`case item.StreamSeq < stream.next && item.Canceled:`},
@@ -128,7 +128,7 @@ var mutants = []mutant{
 		assertion: `want the message returned`,
 	},
 	{
-		name: "keeps-and-does-not-remember", guarantee: "G4",
+		name: "dedup-key-not-stored", guarantee: "G4",
 		edits: []edit{{"waypoint/internal/shard/apply_streams.go", `	if p.Key != nil {
 		ac.recordDedupKey(topic, p.Key, k.page)
 	}
@@ -145,7 +145,7 @@ var mutants = []mutant{
 		assertion: `want only the message that was not rejected`,
 	},
 	{
-		name: "new-way-at-once", guarantee: "G3",
+		name: "path-switched-without-flush", guarantee: "G3",
 		edits: []edit{{"router/internal/forward/path.go", `case c.path == "" || c.path == path:`, `case path != "":`}},
 		pkg:   "./router", test: "TestG03OrderAcrossShorterRoute",
 		assertion: `out of order, want`,
@@ -157,7 +157,7 @@ var mutants = []mutant{
 		assertion: `arrived out of order`,
 	},
 	{
-		name: "all-let-go-at-once", guarantee: "G12",
+		name: "drain-closes-all-at-once", guarantee: "G12",
 		edits: []edit{{"router/drain.go", `if i > 0 && gap > 0 {`, `if i > 0 && gap > maxDrainGap {`}},
 		pkg:   "./router", test: "TestG12DrainClosesConnectionsGradually",
 		assertion: `21 clients were closed after`,
