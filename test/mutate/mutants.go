@@ -164,11 +164,11 @@ var mutants = []mutant{
 	},
 	{
 		name: "every-route-used", guarantee: "G5",
-		edits: []edit{{"router/internal/mesh/table.go", `			t.branch(root, tree, i).For = true
-`, `			t.branch(root, tree, i).For = true
+		edits: []edit{{"router/internal/mesh/table.go", `			t.branch(root, tree, i).Recipient = true
+`, `			t.branch(root, tree, i).Recipient = true
 			for _, e := range t.edges[t.self] {
 				if via := t.branch(root, tree, e.to); e.to != i && len(via.Next) == 0 {
-					via.Next = append(via.Next, Branch{Router: name, For: true})
+					via.Next = append(via.Next, Branch{Router: name, Recipient: true})
 				}
 			}
 `}},
