@@ -140,11 +140,11 @@ func FuzzTransferMessage(f *testing.F) {
 		in := bytes.NewBuffer(bytes.Clone(b))
 		s := &transferStream{conn: fakeConn{in}, idle: time.Minute}
 		for {
-			_, body, err := s.receive(maxMessageSize)
+			_, body, err := s.receive(maxControlSize)
 			if err != nil {
 				return
 			}
-			if len(body) > maxMessageSize {
+			if len(body) > maxControlSize {
 				t.Fatalf("a body of %d bytes", len(body))
 			}
 			if n, err := parseWant(body); err == nil && !bytes.Equal(appendWant(nil, n), body) {

@@ -59,7 +59,7 @@ func (in *snapshotReceiver) serve(c net.Conn) {
 
 func (in *snapshotReceiver) receive(t *transferStream) error {
 	g := in.group
-	k, body, err := t.receive(maxMessageSize)
+	k, body, err := t.receive(maxControlSize)
 	if err != nil {
 		return err
 	}

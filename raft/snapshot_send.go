@@ -210,7 +210,7 @@ func (o *snapshotSender) send(inst *instance, s *transfer, to string, args *hraf
 	}
 	pace := pacer{rate: g.cfg.TransferRate, start: time.Now()}
 	for {
-		k, body, err := t.receive(maxMessageSize)
+		k, body, err := t.receive(maxControlSize)
 		if err != nil {
 			return err
 		}

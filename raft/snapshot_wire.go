@@ -32,7 +32,7 @@ const (
 )
 
 const (
-	maxMessageSize = 64 << 10
+	maxControlSize = 64 << 10
 	maxChunkSize   = 64 << 20 // a chunk is about 1 MiB, or one value
 )
 
@@ -112,7 +112,7 @@ func appendWant(b []byte, chunk uint64) []byte { return binary.BigEndian.AppendU
 
 func parseWant(b []byte) (uint64, error) {
 	if len(b) != 8 {
-		return 0, fmt.Errorf("%w: want of %d bytes", errTransferMessage, len(b))
+		return 0, fmt.Errorf("%w: chunk request has %d bytes, expected 8", errTransferMessage, len(b))
 	}
 	return binary.BigEndian.Uint64(b), nil
 }

@@ -35,7 +35,7 @@ func (s *dedupStore) setAll(all bool) {
 }
 
 // keys returns the keys of the publishes since the previous call.
-func (s *dedupStore) keys() (keys []*store.Key) {
+func (s *dedupStore) keys() (keys []*store.DedupKey) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, p := range s.published {
@@ -53,7 +53,7 @@ func newDedupStore(t *testing.T) *dedupStore {
 			p.Receipt.Done(store.Result{Kind: store.Committed})
 		}
 	}()
-	return &dedupStore{st, store.Deduplication{Window: store.KeyWindow{Millis: 5000, Messages: 70}}}
+	return &dedupStore{st, store.Deduplication{Window: store.DedupWindow{Millis: 5000, Messages: 70}}}
 }
 
 // startWithLogin starts a router that accepts any user name and password.
@@ -112,9 +112,9 @@ func TestProducerKeys(t *testing.T) {
 	st := newDedupStore(t)
 	r := startWithLogin(t, st)
 	ids := []any{uint64(1), uint64(1000), "1", []byte("1"), "", goamqp.UUID{15: 1}, strings.Repeat("long", 1000)}
-	seen := map[store.Key]string{}
+	seen := map[store.DedupKey]string{}
 	for _, producer := range []struct{ user, name string }{{"", "p"}, {"", "q"}, {"me", "p"}, {"m", "ep"}} {
-		var first []*store.Key
+		var first []*store.DedupKey
 		for i := range 2 {
 			s := senderAs(t, r, producer.user, fmt.Sprint("container", i), "a", producerOptions(producer.name))
 			if p := s.Properties(); p["posthouse:producer"] != producer.name || p["posthouse:producer-window"] != uint64(5000) ||

@@ -21,14 +21,14 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 	if err != nil {
 		return err
 	}
-	receiver, receives := l.(*endpoint.Sender)
-	durable := receives && req.Source != nil && isDurable(req.Attach)
+	sender, clientReceives := l.(*endpoint.Sender)
+	durable := clientReceives && req.Source != nil && isDurable(req.Attach)
 	proceed := func(queue bool) *amqp.Error {
 		switch {
 		case queue && req.expects == store.TopicType && !durable: // durable subscriptions on a queue are allowed
 			return forward.ErrNotTopic(req.address)
-		case receives:
-			return h.attachSubscriber(receiver, req, queue)
+		case clientReceives:
+			return h.attachSubscriber(sender, req, queue)
 		}
 		return h.attachPublisher(l.(*endpoint.Receiver), req)
 	}
@@ -63,13 +63,13 @@ func (r *Router) queueCreated(address string) {
 	if a == nil {
 		return
 	}
-	for _, o := range a.Targets().Queues {
+	for _, sendQueue := range a.Targets().Queues {
 		switch {
-		case o.Edge:
-			r.edges.NotifyQueue(o.Node, address)
-		case !o.Remote():
-			o.Link.Post(func() {
-				if c, ok := o.Link.Data().(*consumer); ok {
+		case sendQueue.Edge:
+			r.edges.NotifyQueue(sendQueue.Node, address)
+		case !sendQueue.Remote():
+			sendQueue.Link.Post(func() {
+				if c, ok := sendQueue.Link.Data().(*consumer); ok {
 					c.client.joinQueue(c)
 				}
 			})

@@ -170,9 +170,9 @@ func (r *reader) checkData(code byte, depth int) {
 	switch {
 	case f.name == "":
 		r.unknownFormat(code)
-	case code < 0xa0:
+	case code < fcBinary8: // fixed width
 		r.take(f.width)
-	case code < 0xc0:
+	case code < fcList8: // variable width
 		r.sized(f.width)
 	default:
 		items, n := r.compound(f.width)
@@ -214,7 +214,7 @@ func (r *reader) checkArray(n uint32, depth int) {
 	if !r.checkDepth(depth) || !r.checkElements(code, n) {
 		return
 	}
-	if code < 0xa0 {
+	if code < fcBinary8 { // fixed width
 		r.take(int(n) * formats[code].width)
 		return
 	}

@@ -56,11 +56,11 @@ func (r *reader) data(code byte, depth int) any {
 		return nil
 	}
 	switch {
-	case code < 0xa0:
+	case code < fcBinary8: // fixed width
 		if d := r.take(f.width); r.err == nil {
 			return r.fixedValue(code, d)
 		}
-	case code < 0xc0:
+	case code < fcList8: // variable width
 		if d := r.sized(f.width); r.err == nil {
 			return r.variableValue(code, d)
 		}

@@ -237,9 +237,9 @@ func (r *reader) skip(depth int) {
 	switch f := formats[c]; {
 	case f.name == "":
 		r.unknownFormat(c)
-	case c < 0xa0:
+	case c < fcBinary8: // fixed width
 		r.take(f.width)
-	case c < 0xc0:
+	case c < fcList8: // variable width
 		r.sized(f.width)
 	default:
 		r.compound(f.width)

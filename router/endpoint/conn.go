@@ -29,8 +29,8 @@ type Conn struct {
 	data          any
 
 	stop       chan struct{} // closed to end all waits, once the connection is closing or dead
-	interrupt  chan struct{}
-	wake       chan struct{}
+	interrupt  chan struct{} // wakes a paused reader to dispatch events
+	wake       chan struct{} // wakes the idle writer
 	writerDone chan struct{}
 
 	mu sync.Mutex
@@ -68,7 +68,7 @@ type Conn struct {
 	attachBytes       int64 // see Config.MaxAttachBytes
 	attachBytesDelta  int64 // change in attachBytes not yet applied to the Budget
 
-	dirty        fifo[*Session]
+	dirty        fifo[*Session] // sessions with frames to write
 	ready        readyQueue
 	unblocked    []streamSource // stream sources, possibly of other connections, to resume once mu is released
 	parked       bool           // the writer is waiting on wake

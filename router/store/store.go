@@ -29,8 +29,9 @@ type Store interface {
 	AdmitQueue(address string) Admission
 	// OnAdmissionChange sets the callback for when Admit may decide differently about a waiting publish.
 	OnAdmissionChange(func())
-	// CountPartitioned counts a publish admitted as Direct and Partitioned, before live subscribers get it. If it returns
-	// false, the publish must wait and be admitted again.
+	// CountPartitioned records that a publish, admitted as Direct while the router has no quorum, reaches live subscribers
+	// without being stored. Durable subscriptions later report the count as a gap. Call it before delivering. If it
+	// returns false, the publish must wait and be admitted again.
 	CountPartitioned(address string) bool
 	// Publish stores a message admitted as Durable. Messages from one goroutine to one address are stored in order. The
 	// receipt may be called before Publish returns.
@@ -133,6 +134,6 @@ func (l PressureLevel) String() string {
 }
 
 type (
-	Key       = model.DedupKey
-	KeyWindow = model.DedupWindow
+	DedupKey    = model.DedupKey
+	DedupWindow = model.DedupWindow
 )

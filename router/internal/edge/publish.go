@@ -251,7 +251,7 @@ func (up *uplinkPublisher) sendOneLocked(p *pendingPublish, b *endpoint.Batch) b
 }
 
 // withDedupKey returns payload as head and tail, with k in a delivery annotation. If k is nil, so is head.
-func withDedupKey(k *store.Key, payload []byte) (head, tail []byte) {
+func withDedupKey(k *store.DedupKey, payload []byte) (head, tail []byte) {
 	if k == nil {
 		return nil, payload
 	}

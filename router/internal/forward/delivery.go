@@ -31,11 +31,11 @@ type Delivery struct {
 	stream       *stream  // nil if the message arrived whole
 	marker       bool     // a flush marker, not a message (path.go)
 	priority     endpoint.Priority
-	Seq          uint64     // arrival order at the balancer, whose lock guards Seq and Lent
-	Lent         bool       // the copy is at another router, which may send it back
-	key          *store.Key // for deduplication; may be nil
-	exclude      *SendQueue // the queue of the edge that sent the message, which gets no copy
-	resent       bool       // an edge has sent it before, so direct subscribers may already have it
+	Seq          uint64          // arrival order at the balancer, whose lock guards Seq and Lent
+	Lent         bool            // the copy is at another router, which may send it back
+	key          *store.DedupKey // for deduplication; may be nil
+	exclude      *SendQueue      // the queue of the edge that sent the message, which gets no copy
+	resent       bool            // an edge has sent it before, so direct subscribers may already have it
 
 	blockedAt  time.Time   // when it began to wait for admission; guarded by Publisher.mu
 	noQuorum   *amqp.Error // rejects it if no subscriber gets it; set before it is distributed

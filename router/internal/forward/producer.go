@@ -92,7 +92,7 @@ func (r *route) assignKey(d *Delivery, s *amqp.Sections) *amqp.Error {
 	if producer == nil {
 		return errNoContainer(r.address.Name)
 	}
-	key := &store.Key{Producer: *producer, Window: r.dedup.Window}
+	key := &store.DedupKey{Producer: *producer, Window: r.dedup.Window}
 	id, err := s.Property(amqp.PropertyMessageID)
 	if err != nil {
 		return amqp.Errorf(amqp.ErrCondDecodeError, "cannot decode the message: %v", err)

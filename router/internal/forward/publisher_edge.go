@@ -12,7 +12,7 @@ import (
 
 // edgeDedupWindow is the deduplication window for an edge's sequence numbers. An edge resends within seconds, and at
 // most as many messages as its links may have outstanding.
-var edgeDedupWindow = store.KeyWindow{Millis: 120_000, Messages: 20_000}
+var edgeDedupWindow = store.DedupWindow{Millis: 120_000, Messages: 20_000}
 
 // edgePublisher is the additional state of a publisher that is an edge router's link. Package wire describes the
 // protocol.
@@ -67,7 +67,7 @@ func (e *edgePublisher) read(d *Delivery, s *amqp.Sections, tag []byte) error {
 			return amqp.Errorf(amqp.ErrCondInvalidField, "annotation %s has an invalid length of %d bytes", wire.AnnotationDedupKey, len(b))
 		}
 	} else {
-		d.key = &store.Key{Producer: e.producer, Window: edgeDedupWindow}
+		d.key = &store.DedupKey{Producer: e.producer, Window: edgeDedupWindow}
 		binary.BigEndian.PutUint64(d.key.ID[8:], number)
 		if e.large {
 			d.key.ID[0] = 1 // not a sequence number: large messages are unordered and never resent

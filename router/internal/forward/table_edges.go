@@ -11,7 +11,7 @@ type parent struct {
 	since uint64 // attach time by the edge's clock; routers with earlier claims have not noticed yet that it left
 }
 
-// SetParent records that an edge attached to another router at since. 0 removes that router's claim.
+// SetParent records that an edge attached to another router at since. If since is 0, it removes that router's claim.
 func (t *Table) SetParent(edge, node string, since uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -20,7 +20,7 @@ func (t *Table) SetParent(edge, node string, since uint64) {
 }
 
 func (t *Table) setParentLocked(edge, node string, since uint64) {
-	all := slices.DeleteFunc(slices.Clone(t.parents[edge]), func(h parent) bool { return h.node == node })
+	all := slices.DeleteFunc(slices.Clone(t.parents[edge]), func(p parent) bool { return p.node == node })
 	if since != 0 {
 		all = append(all, parent{node, since})
 		slices.SortFunc(all, func(a, b parent) int { return cmp.Compare(a.since, b.since) })
@@ -30,15 +30,15 @@ func (t *Table) setParentLocked(edge, node string, since uint64) {
 	}
 }
 
-// SetEdgeQueue records that an edge attached to this router at since, with its send queue. 0 removes the edge, but
-// keeps the queue of an interior router that has taken its name.
-func (t *Table) SetEdgeQueue(edge string, link *SendQueue, since uint64) {
+// SetEdgeQueue records that an edge attached to this router at since, with its send queue. If since is 0, it
+// removes this router's claim, and the queue unless another has since been registered under that name.
+func (t *Table) SetEdgeQueue(edge string, queue *SendQueue, since uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.setParentLocked(edge, t.node, since)
 	if since != 0 {
-		t.queues[edge] = link
-	} else if t.queues[edge] == link {
+		t.queues[edge] = queue
+	} else if t.queues[edge] == queue {
 		delete(t.queues, edge)
 	}
 	t.redirectLocked(edge)
@@ -91,9 +91,9 @@ func (t *Table) DuplicateEdges() map[string][]string {
 	all := map[string][]string{}
 	for edge, parents := range t.parents {
 		var nodes []string
-		for _, h := range parents {
-			if h.node == t.node || t.queues[h.node] != nil {
-				nodes = append(nodes, h.node)
+		for _, p := range parents {
+			if p.node == t.node || t.queues[p.node] != nil {
+				nodes = append(nodes, p.node)
 			}
 		}
 		if len(nodes) > 1 {

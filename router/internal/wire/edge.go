@@ -110,18 +110,18 @@ type QueueStatus struct {
 }
 
 // AppendDedupKey appends the 48-byte encoding of k.
-func AppendDedupKey(b []byte, k *store.Key) []byte {
+func AppendDedupKey(b []byte, k *store.DedupKey) []byte {
 	b = append(append(b, k.Producer[:]...), k.ID[:]...)
 	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(b, k.Window.Millis), k.Window.Messages)
 }
 
 // ParseDedupKey decodes the result of AppendDedupKey.
-func ParseDedupKey(b []byte) (*store.Key, bool) {
+func ParseDedupKey(b []byte) (*store.DedupKey, bool) {
 	if len(b) != 48 {
 		return nil, false
 	}
-	return &store.Key{Producer: [16]byte(b), ID: [16]byte(b[16:]),
-		Window: store.KeyWindow{Millis: binary.BigEndian.Uint64(b[32:]), Messages: binary.BigEndian.Uint64(b[40:])}}, true
+	return &store.DedupKey{Producer: [16]byte(b), ID: [16]byte(b[16:]),
+		Window: store.DedupWindow{Millis: binary.BigEndian.Uint64(b[32:]), Messages: binary.BigEndian.Uint64(b[40:])}}, true
 }
 
 // AppendPublishTag appends the delivery tag of an edge's publish: its number and the address type that it expects.

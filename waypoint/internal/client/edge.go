@@ -48,7 +48,7 @@ func OpenEdgeState(cfg Config) *EdgeState {
 	return e
 }
 
-// OnChange sets the function that is called when Pass may succeed for more addresses. It must not block.
+// OnChange sets the function that is called when CountPartitioned may succeed for more addresses. It must not block.
 func (e *EdgeState) OnChange(f func()) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -123,7 +123,7 @@ func (e *EdgeState) CountPartitioned(address string) bool {
 	return e.loss.pass(address)
 }
 
-// Report sends what Pass has counted to meta, in the background.
+// Report sends the counts of CountPartitioned to meta, in the background.
 func (e *EdgeState) Report() { e.loss.end() }
 
 // Close finishes pending writes. Call it before closing the hub.

@@ -90,7 +90,7 @@ func (ac *applyContext) removeTopic(topic *topic) {
 		ac.deleteAll(keyMessage, topic.id)
 	}
 	ac.deleteTails(topic, 0, ^uint64(0))
-	ac.deleteProducers(topic)
+	ac.deleteDedupPages(topic)
 }
 
 func (ac *applyContext) setLimits(x *SetLimits) {

@@ -6,7 +6,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// recordDedupKey records k as the key of the topic's last message. A nonzero window starts a new page.
+// recordDedupKey records k as the key of the topic's last message. It starts a new page (see DedupIndex) if window is
+// nonzero or the producer has none.
 func (ac *applyContext) recordDedupKey(topic *topic, k *DedupKey, window DedupWindow) {
 	m, seq := ac.m, topic.head.Seq
 	var page *dedupPage
@@ -44,8 +45,8 @@ func (ac *applyContext) deletePage(page *dedupPage) {
 	ac.deleteAll(keyDedupEntry, page.number)
 }
 
-// deleteProducers deletes all dedup pages of a topic.
-func (ac *applyContext) deleteProducers(topic *topic) {
+// deleteDedupPages deletes all dedup pages of a topic.
+func (ac *applyContext) deleteDedupPages(topic *topic) {
 	for _, p := range topic.producers {
 		for _, page := range slices.Clone(p.pages) {
 			ac.deletePage(page)
