@@ -7,6 +7,8 @@ import (
 	"math"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/internal/meta"
@@ -46,24 +48,24 @@ func (a *Admin) CreateSubscription(ctx context.Context, req admin.CreateSubscrip
 	if req.Name == "" || address == "" {
 		return s, invalidf("name and address are required")
 	}
-	info, err := callMeta[*pb.SubscriptionInfo](ctx, a, &pb.CreateSubscriptionRequest{
+	return a.change(ctx, &pb.CreateSubscriptionRequest{
 		Owner: cmp.Or(req.Owner, anonymous), Name: req.Name, Address: address, Selector: req.Selector, Limits: req.Limits.Encode(),
 	})
+}
+
+// change sends meta a request that creates or changes a subscription, and returns the subscription with its statistics.
+func (a *Admin) change(ctx context.Context, req proto.Message) (admin.Subscription, error) {
+	found, err := callMeta[*pb.SubscriptionInfo](ctx, a, req)
 	if err != nil {
-		return s, err
+		return admin.Subscription{}, err
 	}
-	return a.find(ctx, byID(info.Id))
+	return a.find(ctx, byID(found.Id))
 }
 
 // SetLimits changes the limits of a subscription.
 func (a *Admin) SetLimits(ctx context.Context, req admin.SetLimitsRequest) (s admin.Subscription, err error) {
 	defer a.translate(ctx, &err)
-	info, err := callMeta[*pb.SubscriptionInfo](ctx, a,
-		&pb.SetLimitsRequest{Ref: metaRef(req.SubscriptionRef), Limits: req.Limits.Encode(), Replace: req.Reset})
-	if err != nil {
-		return s, err
-	}
-	return a.find(ctx, byID(info.Id))
+	return a.change(ctx, &pb.SetLimitsRequest{Ref: metaRef(req.SubscriptionRef), Limits: req.Limits.Encode(), Replace: req.Reset})
 }
 
 // PreviewLimits reports what SetLimits would do. It fails where SetLimits would.
@@ -137,11 +139,7 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 // Undelete restores a deleted subscription.
 func (a *Admin) Undelete(ctx context.Context, req admin.UndeleteRequest) (s admin.Subscription, err error) {
 	defer a.translate(ctx, &err)
-	info, err := callMeta[*pb.SubscriptionInfo](ctx, a, &pb.UndeleteRequest{Ref: metaRef(req.SubscriptionRef), As: req.As})
-	if err != nil {
-		return s, err
-	}
-	return a.find(ctx, byID(info.Id))
+	return a.change(ctx, &pb.UndeleteRequest{Ref: metaRef(req.SubscriptionRef), As: req.As})
 }
 
 // Pause stops deliveries from a subscription.

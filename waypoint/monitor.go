@@ -57,10 +57,7 @@ func (w *Waypoint) startMonitor() (stop func()) {
 	for _, s := range w.shards {
 		m.groups = append(m.groups, &groupMonitor{group: s.group, busy: s.leader.Busy})
 	}
-	ctx, cancel := context.WithCancel(context.Background())
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
+	return runUntilStopped(func(ctx context.Context) {
 		tick := time.NewTicker(sampleInterval)
 		defer tick.Stop()
 		for {
@@ -71,8 +68,7 @@ func (w *Waypoint) startMonitor() (stop func()) {
 				return
 			}
 		}
-	}()
-	return func() { cancel(); <-done }
+	})
 }
 
 func (m *monitor) samplePaths() (stalls []raft.Stall) {
@@ -141,14 +137,7 @@ type Stall struct {
 
 // Stalls returns the current stalls, for health checks. It does not block.
 func (w *Waypoint) Stalls() (stalls []Stall) {
-	if w.meta == nil {
-		return nil
-	}
-	groups := []*raft.Group{w.meta.group}
-	for _, s := range w.shards {
-		groups = append(groups, s.group)
-	}
-	for _, g := range groups {
+	for _, g := range w.raftGroups() {
 		if reason := g.Stalled(); reason != "" {
 			stalls = append(stalls, Stall{g.ID(), reason})
 		}

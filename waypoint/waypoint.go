@@ -1,6 +1,7 @@
 package waypoint
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -127,7 +128,6 @@ type metaReplica struct {
 
 // shardReplica is this node's replica of a shard.
 type shardReplica struct {
-	id      uint32
 	machine *shard.Machine
 	group   *raft.Group
 	leader  *leader.Leader
@@ -148,15 +148,9 @@ func Open(cfg Config) (*Waypoint, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	if cfg.Shards == 0 {
-		cfg.Shards = 3
-	}
-	if cfg.Logger == nil {
-		cfg.Logger = slog.New(slog.DiscardHandler)
-	}
-	if cfg.Memory == 0 {
-		cfg.Memory = 256 << 20
-	}
+	cfg.Shards = cmp.Or(cfg.Shards, 3)
+	cfg.Logger = cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler))
+	cfg.Memory = cmp.Or(cfg.Memory, 256<<20)
 	if cfg.Store != nil {
 		cfg.Incarnation = cfg.Store.Identity().Incarnation
 	}
@@ -246,18 +240,22 @@ func (w *Waypoint) openMeta() error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithCancel(context.Background())
-	done := make(chan struct{})
-	go func() {
-		defer close(done)
+	m.leader = l
+	m.stop = runUntilStopped(func(ctx context.Context) {
 		if err := l.Run(ctx); err != nil && ctx.Err() == nil {
 			log.Error("meta's leader stopped", "error", err)
 		}
-	}()
-	m.leader = l
-	m.stop = func() { cancel(); <-done }
+	})
 	w.meta = m
 	return nil
+}
+
+// runUntilStopped starts run on a new goroutine. stop cancels its context and waits for it to return.
+func runUntilStopped(run func(context.Context)) (stop func()) {
+	ctx, cancel := context.WithCancel(context.Background())
+	var wg sync.WaitGroup
+	wg.Go(func() { run(ctx) })
+	return func() { cancel(); wg.Wait() }
 }
 
 func (w *Waypoint) openShard(id uint32) error {
@@ -266,7 +264,7 @@ func (w *Waypoint) openShard(id uint32) error {
 	if err != nil {
 		return err
 	}
-	s := &shardReplica{id: id, memory: w.memory, machine: shard.New(shard.Config{State: state, Logger: log, Fatal: w.cfg.Fatal})}
+	s := &shardReplica{memory: w.memory, machine: shard.New(shard.Config{State: state, Logger: log, Fatal: w.cfg.Fatal})}
 	if s.group, err = w.cfg.Raft.Group(id, shardMachine{s.machine}); err != nil {
 		return err
 	}
@@ -322,8 +320,7 @@ func (w *Waypoint) EdgeState() *client.EdgeState { return w.edge }
 
 // Close stops the client, the leaders and all sessions. ctx bounds the wait for outcomes that are not committed yet.
 // The caller then closes the Raft node and the store, in that order. Further calls do nothing.
-func (w *Waypoint) Close(ctx context.Context) error {
-	var err error
+func (w *Waypoint) Close(ctx context.Context) (err error) {
 	w.closeOnce.Do(func() { err = w.close(ctx) })
 	return err
 }

@@ -13,9 +13,8 @@ import (
 
 func newConfig() *cobra.Command {
 	c := &cobra.Command{Use: "config", Short: "Check a node's configuration",
-		Example: "  posthouse config check node-a.yaml",
-		RunE:    cli.OnlyHelp}
-	c.AddCommand(&cobra.Command{
+		Example: "  posthouse config check node-a.yaml"}
+	return cli.Group(c, &cobra.Command{
 		Use:   "check FILE",
 		Short: "Validate a configuration file and summarize it",
 		Long: `Validate a node's configuration file as ` + "`serve --config FILE`" + ` does before it opens its ports and data: keys, values,
@@ -42,7 +41,6 @@ Exit codes: 0 valid, 1 invalid.`,
 			return nil
 		},
 	})
-	return c
 }
 
 // isPolicy reports whether text is a valid policy file.

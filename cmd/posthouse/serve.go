@@ -52,13 +52,13 @@ Exit codes:
 	// Cobra would list the settings alphabetically, all with the type "string".
 	flagHelp := strings.TrimRight(cmd.Flags().FlagUsages(), "\n") + config.FlagUsages()
 	cmd.SetUsageTemplate(strings.Replace(cmd.UsageTemplate(), "{{.LocalFlags.FlagUsages | trimTrailingWhitespaces}}", flagHelp, 1))
-	flags := config.AddFlags(cmd.Flags())
+	config.AddFlags(cmd.Flags())
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		signal.Ignore(syscall.SIGPIPE) // the node outlives the reader of its log
 		// Catch SIGHUP before anything that can block, and until the process exits: by default it kills the process.
 		hangups := make(chan os.Signal, 1)
 		signal.Notify(hangups, syscall.SIGHUP)
-		cfg, err := config.Load(*file, os.Environ(), flags)
+		cfg, err := config.Load(*file, os.Environ(), cmd.Flags())
 		if err != nil {
 			return err
 		}
@@ -112,11 +112,7 @@ func serve(ctx, hurry context.Context, hangups <-chan os.Signal, cfg *config.Con
 			n.ReloadCertificates()
 		}
 	}()
-	err = n.Run(ctx)
-	if closeErr := n.Close(); closeErr != nil {
-		err = errors.Join(err, closeErr)
-	}
-	if err == nil {
+	if err = errors.Join(n.Run(ctx), n.Close()); err == nil {
 		log.Info("node has stopped", "node", cfg.Node)
 	}
 	return err

@@ -16,7 +16,7 @@ type PolicyDocument struct {
 	model.Policy
 }
 
-// policyJSON is the JSON form of Policy.
+// policyJSON is the JSON form of PolicyDocument.
 type policyJSON struct {
 	Version     string     `json:"version,omitempty"`
 	Default     settings   `json:"default"`
@@ -27,13 +27,12 @@ type policyJSON struct {
 
 // MarshalJSON encodes the policy. Unset fields are omitted.
 func (p PolicyDocument) MarshalJSON() ([]byte, error) {
-	out := policyJSON{Version: p.Version, Default: ruleSettings(&p.Default), Policies: []settings{}}
+	out := policyJSON{Version: p.Version, Default: p.Default.Entries(), DefaultUser: p.DefaultUser.Entries(), Policies: []settings{}}
 	for i := range p.Rules {
-		out.Policies = append(out.Policies, ruleSettings(&p.Rules[i]))
+		out.Policies = append(out.Policies, p.Rules[i].Entries())
 	}
-	out.DefaultUser = userSettings(&model.UserRule{UserCaps: p.DefaultUser})
 	for i := range p.Users {
-		out.Users = append(out.Users, userSettings(&p.Users[i]))
+		out.Users = append(out.Users, p.Users[i].Entries())
 	}
 	return json.Marshal(out)
 }
@@ -55,10 +54,10 @@ func (p *PolicyDocument) UnmarshalJSON(data []byte) error {
 			rule = &p.Rules[i-1]
 		}
 		for _, s := range list {
-			if f := model.LookupField(s.name); f == nil {
-				return fmt.Errorf("unknown policy field %q", s.name)
-			} else if err := f.Set(rule, s.value); err != nil {
-				return fmt.Errorf("%s: %w", s.name, err)
+			if f := model.LookupField(s.Field); f == nil {
+				return fmt.Errorf("unknown policy field %q", s.Field)
+			} else if err := f.Set(rule, s.Text); err != nil {
+				return fmt.Errorf("%s: %w", s.Field, err)
 			}
 		}
 	}
@@ -78,56 +77,32 @@ func (p *PolicyDocument) UnmarshalJSON(data []byte) error {
 	return nil
 }
 
-func setUserField(user *model.UserRule, s setting) error {
-	if s.name == "name" {
-		user.Name = s.value
+func setUserField(user *model.UserRule, s model.Entry) error {
+	if s.Field == "name" {
+		user.Name = s.Text
 		return nil
 	}
 	for _, f := range model.UserFields() {
-		if f.Name == s.name {
-			return f.Set(&user.UserCaps, s.value)
+		if f.Name == s.Field {
+			return f.Set(&user.UserCaps, s.Text)
 		}
 	}
-	return fmt.Errorf("unknown user field %q", s.name)
+	return fmt.Errorf("unknown user field %q", s.Field)
 }
 
 // settings is a JSON object that keeps its keys in order, so that a rule starts with its pattern.
-type settings []setting
-
-type setting struct{ name, value string }
-
-func (s settings) with(name, value string) settings {
-	if value == "" {
-		return s
-	}
-	return append(s, setting{name, value})
-}
-
-func ruleSettings(r *model.Rule) (s settings) {
-	for _, f := range model.Fields() {
-		s = s.with(f.Name, f.Get(r))
-	}
-	return s
-}
-
-func userSettings(u *model.UserRule) settings {
-	s := settings(nil).with("name", u.Name)
-	for _, f := range model.UserFields() {
-		s = s.with(f.Name, f.Get(&u.UserCaps))
-	}
-	return s
-}
+type settings []model.Entry
 
 // MarshalJSON writes booleans and plain numbers unquoted, except in the fields that hold names.
 func (s settings) MarshalJSON() ([]byte, error) {
 	var members []string
 	for _, x := range s {
-		value := []byte(x.value)
-		isName := x.name == "pattern" || x.name == "name" || strings.HasSuffix(x.name, "-address")
-		if isName || x.value != "true" && x.value != "false" && strings.Trim(x.value, "0123456789") != "" {
-			value, _ = json.Marshal(x.value) // a string always marshals
+		value := []byte(x.Text)
+		isName := x.Field == "pattern" || x.Field == "name" || strings.HasSuffix(x.Field, "-address")
+		if isName || x.Text != "true" && x.Text != "false" && strings.Trim(x.Text, "0123456789") != "" {
+			value, _ = json.Marshal(x.Text) // a string always marshals
 		}
-		members = append(members, fmt.Sprintf("%q:%s", x.name, value))
+		members = append(members, fmt.Sprintf("%q:%s", x.Field, value))
 	}
 	return []byte("{" + strings.Join(members, ",") + "}"), nil
 }
@@ -141,7 +116,9 @@ func (s *settings) UnmarshalJSON(data []byte) error {
 		if json.Unmarshal(raw, &value) != nil {
 			value = string(raw)
 		}
-		*s = s.with(name, value)
+		if value != "" {
+			*s = append(*s, model.Entry{Field: name, Text: value})
+		}
 	}
 	return err
 }

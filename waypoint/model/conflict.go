@@ -15,7 +15,8 @@ type Conflict struct {
 }
 
 func (c Conflict) String() string {
-	return fmt.Sprintf("the patterns %q and %q both match %q, and neither is more specific; add a rule for %q", c.Patterns[0], c.Patterns[1], c.Address, c.Intersection)
+	return fmt.Sprintf("the patterns %q and %q both match %q, and neither is more specific; add a rule for %q",
+		c.Patterns[0], c.Patterns[1], c.Address, c.Intersection)
 }
 
 // Conflicts returns up to limit conflicts between the policy's patterns.

@@ -1,7 +1,7 @@
 package model
 
 import (
-	"cmp"
+	"maps"
 	"slices"
 )
 
@@ -21,51 +21,55 @@ type FieldDiff struct{ Name, From, To string }
 
 // Diff lists the differences between two policies: the default rule, then address rules by pattern, then user rules by
 // name. It ignores the order of rules.
-func Diff(from, to *Policy) []RuleDiff {
-	var list []RuleDiff
-	add := func(d RuleDiff, a, b *Rule) {
-		for _, f := range fields[1:] {
-			if x, y := f.Get(a), f.Get(b); x != y {
-				d.Fields = append(d.Fields, FieldDiff{f.Name, x, y})
-			}
-		}
+func Diff(from, to *Policy) (list []RuleDiff) {
+	add := func(d RuleDiff) {
 		if d.Added || d.Removed || len(d.Fields) > 0 {
 			list = append(list, d)
 		}
 	}
-	add(RuleDiff{}, &from.Default, &to.Default)
-	a, b := from.sorted(), to.sorted()
-	for len(a)+len(b) > 0 {
-		order := 0
-		switch {
-		case len(a) == 0:
-			order = 1
-		case len(b) == 0:
-			order = -1
-		default:
-			order = cmp.Compare(a[0].Pattern, b[0].Pattern)
-		}
-		switch {
-		case order < 0:
-			add(RuleDiff{Pattern: a[0].Pattern, Removed: true}, a[0], new(Rule))
-			a = a[1:]
-		case order > 0:
-			add(RuleDiff{Pattern: b[0].Pattern, Added: true}, new(Rule), b[0])
-			b = b[1:]
-		default:
-			add(RuleDiff{Pattern: a[0].Pattern}, a[0], b[0])
-			a, b = a[1:], b[1:]
-		}
-	}
-	return append(list, diffUsers(&from.UserPolicy, &to.UserPolicy)...)
+	add(RuleDiff{Fields: diffRule(from.Default, to.Default)})
+	pairUp(from.Rules, to.Rules, func(r Rule) string { return r.Pattern }, func(pattern string, a, b Rule, added, removed bool) {
+		add(RuleDiff{Pattern: pattern, Added: added, Removed: removed, Fields: diffRule(a, b)})
+	})
+	add(RuleDiff{IsUser: true, Fields: diffCaps(from.DefaultUser, to.DefaultUser)})
+	pairUp(from.Users, to.Users, func(r UserRule) string { return r.Name }, func(name string, a, b UserRule, added, removed bool) {
+		add(RuleDiff{IsUser: true, User: name, Added: added, Removed: removed, Fields: diffCaps(a.UserCaps, b.UserCaps)})
+	})
+	return list
 }
 
-// sorted returns the rules ordered by pattern.
-func (p *Policy) sorted() []*Rule {
-	list := make([]*Rule, len(p.Rules))
-	for i := range p.Rules {
-		list[i] = &p.Rules[i]
+// pairUp calls visit for each key in from or to, in order, with the two rules that have it. A missing rule is zero.
+func pairUp[R any](from, to []R, key func(R) string, visit func(key string, before, after R, added, removed bool)) {
+	before, after := map[string]R{}, map[string]R{}
+	for _, r := range from {
+		before[key(r)] = r
 	}
-	slices.SortStableFunc(list, func(a, b *Rule) int { return cmp.Compare(a.Pattern, b.Pattern) })
+	for _, r := range to {
+		after[key(r)] = r
+	}
+	keys := slices.AppendSeq(slices.Collect(maps.Keys(before)), maps.Keys(after))
+	slices.Sort(keys)
+	for _, k := range slices.Compact(keys) {
+		a, had := before[k]
+		b, has := after[k]
+		visit(k, a, b, !had, !has)
+	}
+}
+
+func diffRule(from, to Rule) (list []FieldDiff) {
+	for _, f := range fields[1:] {
+		if a, b := f.Get(&from), f.Get(&to); a != b {
+			list = append(list, FieldDiff{f.Name, a, b})
+		}
+	}
+	return list
+}
+
+func diffCaps(from, to UserCaps) (list []FieldDiff) {
+	for _, f := range userFields {
+		if a, b := f.Get(&from), f.Get(&to); a != b {
+			list = append(list, FieldDiff{f.Name, a, b})
+		}
+	}
 	return list
 }

@@ -61,6 +61,27 @@ type Field struct {
 // Fields returns the table of a rule's fields, starting with the pattern. The caller must not modify it.
 func Fields() []Field { return fields }
 
+// FieldNames returns the names of a rule's fields, starting with "pattern".
+func FieldNames() (names []string) {
+	for _, f := range fields {
+		names = append(names, f.Name)
+	}
+	return names
+}
+
+// Entry is a policy field with its value, in the form that the field's Set parses.
+type Entry struct{ Field, Text string }
+
+// Entries returns the fields that r sets, starting with its pattern.
+func (r *Rule) Entries() (list []Entry) {
+	for _, f := range fields {
+		if text := f.Get(r); text != "" {
+			list = append(list, Entry{f.Name, text})
+		}
+	}
+	return list
+}
+
 // LookupField returns the field with the given name, or nil.
 func LookupField(name string) *Field {
 	if i := slices.IndexFunc(fields, func(f Field) bool { return f.Name == name }); i >= 0 {

@@ -76,6 +76,30 @@ func (u *UserPolicy) CapsFor(name string) UserCaps {
 	}
 }
 
+// UserFieldNames returns the names of a user rule's fields, starting with "name".
+func UserFieldNames() []string {
+	names := []string{"name"}
+	for _, f := range userFields {
+		names = append(names, f.Name)
+	}
+	return names
+}
+
+// Entries returns the caps that are set.
+func (c *UserCaps) Entries() (list []Entry) {
+	for _, f := range userFields {
+		if text := f.Get(c); text != "" {
+			list = append(list, Entry{f.Name, text})
+		}
+	}
+	return list
+}
+
+// Entries returns the user's name and the caps that are set.
+func (r *UserRule) Entries() []Entry {
+	return append([]Entry{{"name", r.Name}}, r.UserCaps.Entries()...)
+}
+
 // prepare indexes the users by name.
 func (u *UserPolicy) prepare() {
 	u.byName = make(map[string]UserCaps, len(u.Users))
@@ -98,34 +122,4 @@ func (u *UserPolicy) validate() error {
 		seen[r.Name] = true
 	}
 	return nil
-}
-
-// diffUsers lists the differences in user caps, starting with the default user.
-func diffUsers(from, to *UserPolicy) (list []RuleDiff) {
-	add := func(d RuleDiff, a, b UserCaps) {
-		for _, f := range userFields {
-			if x, y := f.Get(&a), f.Get(&b); x != y {
-				d.Fields = append(d.Fields, FieldDiff{f.Name, x, y})
-			}
-		}
-		if d.Added || d.Removed || len(d.Fields) > 0 {
-			list = append(list, d)
-		}
-	}
-	add(RuleDiff{IsUser: true}, from.DefaultUser, to.DefaultUser)
-	before, after := map[string]UserCaps{}, map[string]UserCaps{}
-	var names []string
-	for _, r := range from.Users {
-		before[r.Name], names = r.UserCaps, append(names, r.Name)
-	}
-	for _, r := range to.Users {
-		after[r.Name], names = r.UserCaps, append(names, r.Name)
-	}
-	slices.Sort(names)
-	for _, name := range slices.Compact(names) {
-		_, had := before[name]
-		_, has := after[name]
-		add(RuleDiff{IsUser: true, User: name, Added: !had, Removed: !has}, before[name], after[name])
-	}
-	return list
 }

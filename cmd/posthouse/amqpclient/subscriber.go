@@ -1,6 +1,7 @@
 package amqpclient
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -60,10 +61,7 @@ func Subscribe(ctx context.Context, conn *goamqp.Conn, s Subscription) (*Subscri
 	if err != nil {
 		return nil, fmt.Errorf("begin session: %w", err)
 	}
-	o := &goamqp.ReceiverOptions{Credit: s.Credit, OnLinkStateProperties: s.Changed}
-	if o.Credit == 0 {
-		o.Credit = 100
-	}
+	o := &goamqp.ReceiverOptions{Credit: cmp.Or(s.Credit, 100), OnLinkStateProperties: s.Changed}
 	if s.Selector != nil {
 		o.Filters = []goamqp.LinkFilter{goamqp.NewSelectorFilter(*s.Selector)}
 	}
@@ -72,9 +70,7 @@ func Subscribe(ctx context.Context, conn *goamqp.Conn, s Subscription) (*Subscri
 		o.SourceDurability = goamqp.DurabilityUnsettledState
 		o.SourceExpiryPolicy = goamqp.ExpiryPolicyNever
 		o.Properties = map[string]any{PropSubscription: s.Durable}
-		for k, v := range s.Limits {
-			o.Properties[k] = v
-		}
+		maps.Copy(o.Properties, s.Limits)
 	}
 	receiver, err := session.NewReceiver(ctx, s.Address, o)
 	if err != nil {
@@ -90,11 +86,7 @@ func (s *Subscriber) Leave(ctx context.Context) error { return s.session.Close(c
 
 // Unsubscribe ends the link and deletes the subscription.
 func (s *Subscriber) Unsubscribe(ctx context.Context) error {
-	err := s.Receiver.Close(ctx)
-	if endErr := s.session.Close(ctx); err == nil {
-		err = endErr
-	}
-	return err
+	return cmp.Or(s.Receiver.Close(ctx), s.session.Close(ctx))
 }
 
 // GapAnnotation describes the messages that were dropped since the last acknowledged delivery. The count for

@@ -55,8 +55,9 @@ type Request struct {
 
 // Issued holds the paths of a new certificate and its key.
 type Issued struct {
-	Cert, Key string
-	Expires   time.Time
+	Cert    string    `json:"cert"`
+	Expires time.Time `json:"expires"` // in UTC
+	Key     string    `json:"key"`
 }
 
 // Issue creates a certificate that is signed by the CA in dir, and writes it there. It expires no later than the CA.
@@ -121,7 +122,7 @@ func template(subject pkix.Name, validity time.Duration) (*x509.Certificate, err
 // the certificate. Unless overwrite is set, it writes neither if either exists, because an existing certificate's key
 // may be stored elsewhere.
 func write(dir, name string, tmpl *x509.Certificate, parent *tls.Certificate, overwrite bool) (Issued, error) {
-	issued := Issued{Cert: filepath.Join(dir, name+suffixCrt), Key: filepath.Join(dir, name+suffixKey), Expires: tmpl.NotAfter}
+	issued := Issued{Cert: filepath.Join(dir, name+suffixCrt), Key: filepath.Join(dir, name+suffixKey), Expires: tmpl.NotAfter.UTC()}
 	for _, file := range []string{issued.Cert, issued.Key} {
 		if _, err := os.Lstat(file); err == nil && !overwrite {
 			return Issued{}, &fs.PathError{Op: "write", Path: file, Err: fs.ErrExist}

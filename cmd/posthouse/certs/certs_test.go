@@ -57,7 +57,7 @@ func TestIssue(t *testing.T) {
 		"a":   {x509.ExtKeyUsageServerAuth, map[string]bool{"a": true, "10.0.0.1": true, "::1": true, "a.example.com": true, "b": false}},
 		"bob": {x509.ExtKeyUsageClientAuth, map[string]bool{"bob": false, "a": false}},
 	} {
-		leaf := load(t, files(dir, name)).current.Load().cert.Leaf
+		leaf := load(t, files(dir, name)).current.Load().certs[0].Leaf
 		if _, err := leaf.Verify(x509.VerifyOptions{Roots: roots, KeyUsages: []x509.ExtKeyUsage{x.usage}}); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}
@@ -70,7 +70,7 @@ func TestIssue(t *testing.T) {
 			t.Errorf("%s: got user %q, %v", name, user, err)
 		}
 	}
-	if names := load(t, files(dir, "a")).current.Load().cert.Leaf.DNSNames; !slices.Equal(names,
+	if names := load(t, files(dir, "a")).current.Load().certs[0].Leaf.DNSNames; !slices.Equal(names,
 		[]string{"a", "10.0.0.1", "a.example.com"}) {
 		t.Errorf("got DNS names %q; Qpid Proton needs the IPv4 address among them", names)
 	}
@@ -189,7 +189,7 @@ func TestWatch(t *testing.T) {
 	}
 	until("the new certificate is in use", func() bool { return s.current.Load() != first })
 	cfg, err := s.Server().GetConfigForClient(nil)
-	if err != nil || cfg.Certificates[0].Leaf.SerialNumber.Cmp(first.cert.Leaf.SerialNumber) == 0 ||
+	if err != nil || cfg.Certificates[0].Leaf.SerialNumber.Cmp(first.certs[0].Leaf.SerialNumber) == 0 ||
 		cfg.ClientAuth != tls.VerifyClientCertIfGiven {
 		t.Errorf("the server still presents the old certificate: %v", err)
 	}

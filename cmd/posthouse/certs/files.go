@@ -27,8 +27,8 @@ type Pair struct{ Cert, Key string }
 // Set holds the certificates most recently loaded from Files. New connections use the latest ones; existing connections
 // are not affected. It is safe for concurrent use.
 type Set struct {
-	files   Files
-	extra   []Pair
+	pairs   []Pair // the main certificate first
+	ca      string
 	log     *slog.Logger
 	current atomic.Pointer[loaded]
 
@@ -36,14 +36,10 @@ type Set struct {
 }
 
 type loaded struct {
-	cert     tls.Certificate
-	extra    []tls.Certificate
-	ca       *x509.CertPool // nil if Files.CA is empty
-	contents contents
+	certs    []tls.Certificate // in the order of Set.pairs
+	ca       *x509.CertPool    // nil if Files.CA is empty
+	contents []string          // of the files, to detect changes; modification times are too coarse for that
 }
-
-// contents holds the files' contents, to detect changes. Modification times are too coarse for that.
-type contents []string
 
 // expiryWarning is the remaining validity below which loading a certificate logs a warning.
 const expiryWarning = 14 * 24 * time.Hour
@@ -51,7 +47,7 @@ const expiryWarning = 14 * 24 * time.Hour
 // Load reads the files. Errors name the file. A Server presents one of the extra certificates if the requested server
 // name matches it and not the main certificate.
 func Load(files Files, log *slog.Logger, extra ...Pair) (*Set, error) {
-	s := &Set{files: files, extra: extra, log: log}
+	s := &Set{pairs: append([]Pair{{files.Cert, files.Key}}, extra...), ca: files.CA, log: log}
 	if _, err := s.Reload(); err != nil {
 		return nil, err
 	}
@@ -74,16 +70,21 @@ func (s *Set) Reload() (changed bool, err error) {
 	if err != nil {
 		return false, err
 	}
-	s.install(l)
+	s.current.Store(l)
+	for i, c := range l.certs {
+		s.logLoaded(s.pairs[i].Cert, c.Leaf)
+	}
 	return true, nil
 }
 
-func (s *Set) read() (files contents, err error) {
-	names := []string{s.files.Cert, s.files.Key, s.files.CA}
-	for _, p := range s.extra {
+// read returns the contents of each certificate and its key, and then of the CA file.
+func (s *Set) read() ([]string, error) {
+	var names []string
+	for _, p := range s.pairs {
 		names = append(names, p.Cert, p.Key)
 	}
-	files = make(contents, len(names))
+	names = append(names, s.ca)
+	files := make([]string, len(names))
 	for i, name := range names {
 		if name == "" {
 			continue
@@ -99,23 +100,19 @@ func (s *Set) read() (files contents, err error) {
 	return files, nil
 }
 
-func (s *Set) load(files contents) (*loaded, error) {
+func (s *Set) load(files []string) (*loaded, error) {
 	l := &loaded{contents: files}
-	var err error
-	if l.cert, err = parsePair(Pair{s.files.Cert, s.files.Key}, files[0], files[1]); err != nil {
-		return nil, err
-	}
-	for i, p := range s.extra {
-		c, err := parsePair(p, files[3+2*i], files[4+2*i])
+	for i, p := range s.pairs {
+		c, err := parsePair(p, files[2*i], files[2*i+1])
 		if err != nil {
 			return nil, err
 		}
-		l.extra = append(l.extra, c)
+		l.certs = append(l.certs, c)
 	}
-	if s.files.CA != "" {
+	if s.ca != "" {
 		l.ca = x509.NewCertPool()
-		if !l.ca.AppendCertsFromPEM([]byte(files[2])) {
-			return nil, fmt.Errorf("%s holds no certificate in PEM; use the CA's certificate file", s.files.CA)
+		if !l.ca.AppendCertsFromPEM([]byte(files[len(files)-1])) {
+			return nil, fmt.Errorf("%s holds no certificate in PEM; use the CA's certificate file", s.ca)
 		}
 	}
 	return l, nil
@@ -135,14 +132,6 @@ func parsePair(p Pair, cert, key string) (tls.Certificate, error) {
 	return c, nil
 }
 
-func (s *Set) install(l *loaded) {
-	s.current.Store(l)
-	s.logLoaded(s.files.Cert, l.cert.Leaf)
-	for i, c := range l.extra {
-		s.logLoaded(s.extra[i].Cert, c.Leaf)
-	}
-}
-
 func (s *Set) logLoaded(file string, leaf *x509.Certificate) {
 	s.log.Info("certificate", "file", file, "subject", leaf.Subject.String(), "names",
 		leaf.DNSNames, "expires", leaf.NotAfter.Format(time.RFC3339))
@@ -160,14 +149,14 @@ func (s *Set) logLoaded(file string, leaf *x509.Certificate) {
 func (s *Set) VerifyNode(node string) error {
 	l := s.current.Load()
 	opts := x509.VerifyOptions{DNSName: node, Roots: l.ca, Intermediates: x509.NewCertPool()}
-	for _, der := range l.cert.Certificate[1:] {
+	for _, der := range l.certs[0].Certificate[1:] {
 		if c, err := x509.ParseCertificate(der); err == nil {
 			opts.Intermediates.AddCert(c)
 		}
 	}
 	for _, usage := range []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth} {
 		opts.KeyUsages = []x509.ExtKeyUsage{usage}
-		if _, err := l.cert.Leaf.Verify(opts); err != nil {
+		if _, err := l.certs[0].Leaf.Verify(opts); err != nil {
 			return err
 		}
 	}
@@ -176,14 +165,8 @@ func (s *Set) VerifyNode(node string) error {
 
 // Expires returns the earliest expiry among the certificates in use.
 func (s *Set) Expires() time.Time {
-	l := s.current.Load()
-	first := l.cert.Leaf.NotAfter
-	for _, c := range l.extra {
-		if c.Leaf.NotAfter.Before(first) {
-			first = c.Leaf.NotAfter
-		}
-	}
-	return first
+	byExpiry := func(a, b tls.Certificate) int { return a.Leaf.NotAfter.Compare(b.Leaf.NotAfter) }
+	return slices.MinFunc(s.current.Load().certs, byExpiry).Leaf.NotAfter
 }
 
 // Watch calls Reload at each interval until ctx is done. If the files cannot be loaded, for example because only one of
@@ -226,7 +209,7 @@ func (s *Set) server(build func(*loaded) *tls.Config) *tls.Config {
 	return &tls.Config{MinVersion: tls.VersionTLS12, GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
 		l := s.current.Load()
 		c := build(l)
-		c.MinVersion, c.Certificates = tls.VersionTLS12, append([]tls.Certificate{l.cert}, l.extra...)
+		c.MinVersion, c.Certificates = tls.VersionTLS12, l.certs
 		return c, nil
 	}}
 }
@@ -237,10 +220,8 @@ func (s *Set) NodeServer(nodes []string) *tls.Config {
 	return s.server(func(l *loaded) *tls.Config {
 		return &tls.Config{ClientCAs: l.ca, ClientAuth: tls.RequireAndVerifyClientCert,
 			VerifyConnection: func(state tls.ConnectionState) error {
-				for _, node := range nodes {
-					if matchesNode(state.PeerCertificates[0], node) {
-						return nil
-					}
+				if slices.ContainsFunc(nodes, func(node string) bool { return matchesNode(state.PeerCertificates[0], node) }) {
+					return nil
 				}
 				return fmt.Errorf("the certificate of %q belongs to none of the nodes %v", state.PeerCertificates[0].Subject, nodes)
 			}}
@@ -257,7 +238,7 @@ func matchesNode(c *x509.Certificate, node string) bool {
 // NodeClient returns a configuration for dialing a node. It verifies the node's name, not its address.
 func (s *Set) NodeClient(node string) *tls.Config {
 	l := s.current.Load()
-	return &tls.Config{MinVersion: tls.VersionTLS12, Certificates: []tls.Certificate{l.cert}, RootCAs: l.ca, ServerName: node}
+	return &tls.Config{MinVersion: tls.VersionTLS12, Certificates: l.certs[:1], RootCAs: l.ca, ServerName: node}
 }
 
 // User returns the user name in a client's certificate.

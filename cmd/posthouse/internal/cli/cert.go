@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"context"
 	"fmt"
 	"io"
 	"time"
@@ -12,7 +13,7 @@ import (
 )
 
 func newCert(c *common) *cobra.Command {
-	cmd := &cobra.Command{
+	return Group(&cobra.Command{
 		Use:   "cert",
 		Short: "Create a CA and issue certificates",
 		Long: `Create a CA, then issue one certificate per node and one per user who logs in without a password. All files are PEM.
@@ -23,10 +24,7 @@ a certificate when its file changes.`,
   posthouse cert issue --dir certs --node a --host 10.0.0.1 --host a.example.com
   posthouse cert issue --dir certs --user billing
   posthouse serve --node a --cluster.tls.cert certs/a.crt --cluster.tls.key certs/a.key --cluster.tls.ca certs/ca.crt ...`,
-		RunE: OnlyHelp,
-	}
-	cmd.AddCommand(newCertInit(c), newCertIssue(c))
-	return cmd
+	}, newCertInit(c), newCertIssue(c))
 }
 
 func newCertInit(c *common) *cobra.Command {
@@ -38,17 +36,13 @@ func newCertInit(c *common) *cobra.Command {
 An existing CA is never overwritten.`,
 		Example: "  posthouse cert init --dir certs --cluster orders",
 		Args:    cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error {
+		RunE: runAndPrint(c, func(context.Context, []string) (certs.Issued, error) {
 			d, err := parseValidity(valid)
 			if err != nil {
-				return err
+				return certs.Issued{}, err
 			}
-			made, err := certs.InitCA(dir, cluster, d)
-			if err != nil {
-				return err
-			}
-			return c.printCertificate(cmd.OutOrStdout(), made)
-		},
+			return certs.InitCA(dir, cluster, d)
+		}, printCertificate),
 	}
 	cmd.Flags().StringVar(&dir, "dir", "certs", "directory for the CA and its certificates")
 	cmd.Flags().StringVar(&cluster, "cluster", "posthouse", "cluster name, shown in the certificate's subject")
@@ -66,19 +60,15 @@ func newCertIssue(c *common) *cobra.Command {
   posthouse cert issue --dir certs --user billing --valid 90d
   posthouse cert issue --dir certs --node a --host 10.0.0.1 --force   # renew; the node reloads it`,
 		Args: cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) (err error) {
+		RunE: runAndPrint(c, func(context.Context, []string) (issued certs.Issued, err error) {
 			if (r.Node == "") == (r.User == "") {
-				return usage("pass exactly one of --node and --user")
+				return issued, usage("pass exactly one of --node and --user")
 			}
 			if r.Validity, err = parseValidity(valid); err != nil {
-				return err
+				return issued, err
 			}
-			made, err := certs.Issue(dir, r)
-			if err != nil {
-				return err
-			}
-			return c.printCertificate(cmd.OutOrStdout(), made)
-		},
+			return certs.Issue(dir, r)
+		}, printCertificate),
 	}
 	f := cmd.Flags()
 	f.StringVar(&dir, "dir", "certs", "directory of the CA, where the certificate is written")
@@ -101,11 +91,6 @@ func parseValidity(s string) (time.Duration, error) {
 	return d, nil
 }
 
-func (c *common) printCertificate(w io.Writer, m certs.Issued) error {
-	if c.output == "json" {
-		return printJSON(w, map[string]any{"cert": m.Cert, "key": m.Key, "expires": m.Expires.UTC()})
-	}
-	_, err := fmt.Fprintf(w, "certificate  %s  expires %s\nkey          %s  keep it secret\n", m.Cert,
-		m.Expires.Format(time.DateOnly), m.Key)
-	return err
+func printCertificate(w io.Writer, m certs.Issued) {
+	fmt.Fprintf(w, "certificate  %s  expires %s\nkey          %s  keep it secret\n", m.Cert, m.Expires.Local().Format(time.DateOnly), m.Key)
 }

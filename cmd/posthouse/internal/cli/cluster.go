@@ -12,11 +12,12 @@ import (
 )
 
 func newCluster(c *common) *cobra.Command {
-	cluster := &cobra.Command{Use: "cluster", Short: "Inspect the cluster", Example: "  posthouse cluster status", RunE: OnlyHelp}
-	cluster.AddCommand(&cobra.Command{
+	cluster := &cobra.Command{Use: "cluster", Short: "Inspect the cluster", Example: "  posthouse cluster status"}
+	return Group(cluster, &cobra.Command{
 		Use:   "status",
 		Short: "Show nodes, shards, leaders and lag",
-		Long:  "Show the nodes and the Raft groups (meta and the shards), as seen by the node at --api.\nExits with 1 if a group has no leader.",
+		Long: `Show the nodes and the Raft groups (meta and the shards), as seen by the node at --api.
+Exits with 1 if a group has no leader.`,
 		Example: `  posthouse cluster status
   posthouse cluster status --api http://10.0.0.2:8672 --output json`,
 		Args: cobra.NoArgs,
@@ -25,11 +26,7 @@ func newCluster(c *common) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			if c.output == "json" {
-				if err := printJSON(cmd.OutOrStdout(), s); err != nil {
-					return err
-				}
-			} else if err := printCluster(cmd.OutOrStdout(), &s); err != nil {
+			if err := printResult(c, s, printCluster); err != nil {
 				return err
 			}
 			for _, g := range s.Groups {
@@ -40,32 +37,33 @@ func newCluster(c *common) *cobra.Command {
 			return nil
 		},
 	})
-	return cluster
 }
 
-func printCluster(w io.Writer, s *admin.Cluster) error {
+func printCluster(w io.Writer, s admin.Cluster) {
 	fmt.Fprintf(w, "cluster %s, seen from node %s\n\n", s.ID, s.Node)
 	t := newTable(w, "NODE", "ROUTER", "REPLICAS", "LEADS", "DISK", "FREE", "FEATURE LEVEL")
 	for _, n := range s.Nodes {
-		disk := ""
-		if n.FreeDisk > 0 {
-			disk = config.FormatSize(n.FreeDisk)
-		}
 		level := ""
 		if n.FeatureLevel > 0 {
 			level = fmt.Sprint(n.FeatureLevel)
 		}
-		t.row(n.Name, upDown(n.Connected), upDown(n.Live), n.LeaderCount, n.Disk, disk, level)
+		t.row(n.Name, upDown(n.Connected), upDown(n.Live), n.LeaderCount, n.Disk, freeDiskText(n), level)
 	}
-	if err := t.flush(); err != nil {
-		return err
-	}
+	t.flush()
 	fmt.Fprintln(w)
 	t = newTable(w, "GROUP", "LEADER", "TERM", "APPLIED", "LOG", "REPLICAS (LAG)")
 	for _, g := range s.Groups {
 		t.row(g.Name, g.Leader, g.Term, g.Applied, config.FormatSize(g.LogBytes), replicasText(g.Replicas))
 	}
-	return t.flush()
+	t.flush()
+}
+
+// freeDiskText formats a member's free disk space, or returns "" if it is unknown.
+func freeDiskText(n admin.Member) string {
+	if n.FreeDisk <= 0 {
+		return ""
+	}
+	return config.FormatSize(n.FreeDisk)
 }
 
 func upDown(up bool) string {

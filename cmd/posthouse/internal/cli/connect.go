@@ -72,11 +72,12 @@ func (c *common) dial(ctx context.Context, containerID string) (*goamqp.Conn, er
 	} else if c.tls.ca != os.Getenv("POSTHOUSE_TLS_CA") {
 		return nil, usage("--tls-ca has no effect without TLS: begin --url with amqps://")
 	}
-	dial := func() (*goamqp.Conn, error) { return goamqp.Dial(ctx, c.url, o) }
+	var conn *goamqp.Conn
 	if c.frames.mode != "" {
-		dial = func() (*goamqp.Conn, error) { return c.frames.dial(ctx, u, o) }
+		conn, err = c.frames.dial(ctx, u, o)
+	} else {
+		conn, err = goamqp.Dial(ctx, c.url, o)
 	}
-	conn, err := dial()
 	if err != nil {
 		return nil, fmt.Errorf("connect to %s: %w%s", u.Redacted(), err, dialHint(u, err))
 	}

@@ -1,6 +1,8 @@
 package cli
 
 import (
+	"cmp"
+	"context"
 	"fmt"
 	"io"
 	"time"
@@ -26,15 +28,12 @@ type connectionRates struct {
 }
 
 func newConnection(c *common) *cobra.Command {
-	cmd := &cobra.Command{
+	return Group(&cobra.Command{
 		Use:     "connection",
 		Aliases: []string{"connections", "conn"},
 		Short:   "List, show, trace and close client connections",
 		Example: "  posthouse connection ls",
-		RunE:    OnlyHelp,
-	}
-	cmd.AddCommand(newConnectionList(c), newConnectionShow(c), newConnectionTrace(c), newConnectionClose(c))
-	return cmd
+	}, newConnectionList(c), newConnectionShow(c), newConnectionTrace(c), newConnectionClose(c))
 }
 
 func newConnectionList(c *common) *cobra.Command {
@@ -51,69 +50,40 @@ If a node is unreachable, the command lists the others and exits with 1.`,
   posthouse connection ls --output json | jq '.[] | select(.tls == null) | .remote'`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			all, missing, err := l.connections(cmd)
+			all, err := listWithRates(cmd.Context(), &l, l.connections, ratedConnection.key, ratedConnection.withRates)
 			if err != nil {
 				return err
 			}
-			if c.output == "json" {
-				err = printJSON(cmd.OutOrStdout(), all)
-			} else {
-				err = printConnections(cmd.OutOrStdout(), all)
-			}
-			if err != nil {
-				return err
-			}
-			return missingNodes(missing)
+			return cmp.Or(printResult(c, all.rows, printConnections), missingNodes(all.missing))
 		},
 	}
 	l.addFlags(cmd.Flags())
 	return cmd
 }
 
-// connections lists the connections. It lists them a second time to compute rates, unless --rate is 0.
-func (l *listing) connections(cmd *cobra.Command) (all []ratedConnection, missing []admin.Unreachable, err error) {
-	all = []ratedConnection{}
-	first, began, missing, err := getConnections(cmd, l)
-	if err != nil {
-		return nil, nil, err
-	}
-	for _, c := range first {
-		all = append(all, ratedConnection{Connection: c})
-	}
-	if len(all) == 0 || !l.waitInterval(cmd.Context()) {
-		return all, missing, nil
-	}
-	second, again, _, err := getConnections(cmd, l)
-	if err != nil {
-		return nil, nil, err
-	}
-	now := map[string]*admin.Connection{}
-	for i := range second {
-		now[second[i].ID] = &second[i]
-	}
-	seconds := again.Sub(began).Seconds()
-	for i := range all {
-		before := &all[i].Connection
-		if c := now[before.ID]; c != nil && c.Since.Equal(before.Since) {
-			all[i] = ratedConnection{*c, &connectionRates{
-				rate(before.In.Frames, c.In.Frames, seconds), rate(before.Out.Frames, c.Out.Frames, seconds),
-				rate(before.In.Bytes, c.In.Bytes, seconds), rate(before.Out.Bytes, c.Out.Bytes, seconds)}}
+// connections lists the connections, without rates.
+func (l *listing) connections(ctx context.Context) (page[ratedConnection], error) {
+	return listAll(l, func(request admin.ListConnectionsRequest) (page[ratedConnection], error) {
+		response, err := l.admin.Connections(ctx, request)
+		p := page[ratedConnection]{next: response.Next, missing: response.Unreachable}
+		for _, c := range response.Connections {
+			p.rows = append(p.rows, ratedConnection{Connection: c})
 		}
-	}
-	return all, missing, nil
-}
-
-func getConnections(cmd *cobra.Command, l *listing) (all []admin.Connection, at time.Time, missing []admin.Unreachable, err error) {
-	at = time.Now()
-	missing, err = l.pages(func(request admin.ListConnectionsRequest) (int, string, []admin.Unreachable, error) {
-		page, err := l.admin.Connections(cmd.Context(), request)
-		all = append(all, page.Connections...)
-		return len(page.Connections), page.Next, page.Unreachable, err
+		return p, err
 	})
-	return all, at, missing, err
 }
 
-func printConnections(w io.Writer, all []ratedConnection) error {
+// key identifies a connection across listings. A node that has restarted reuses IDs.
+func (c ratedConnection) key() string { return fmt.Sprint(c.ID, "@", c.Since.UnixNano()) }
+
+func (c ratedConnection) withRates(before ratedConnection, seconds float64) ratedConnection {
+	c.Rates = &connectionRates{
+		rate(before.In.Frames, c.In.Frames, seconds), rate(before.Out.Frames, c.Out.Frames, seconds),
+		rate(before.In.Bytes, c.In.Bytes, seconds), rate(before.Out.Bytes, c.Out.Bytes, seconds)}
+	return c
+}
+
+func printConnections(w io.Writer, all []ratedConnection) {
 	t := newTable(w, "ID", "USER", "CONTAINER", "REMOTE", "TLS", "SASL", "SINCE", "SESSIONS", "LINKS", "FRAMES IN", "OUT",
 		"BYTES IN", "OUT", "IN/S", "OUT/S")
 	for _, c := range all {
@@ -125,7 +95,7 @@ func printConnections(w io.Writer, all []ratedConnection) error {
 			thousands(c.In.Frames), thousands(c.Out.Frames),
 			config.FormatSize(int64(c.In.Bytes)), config.FormatSize(int64(c.Out.Bytes)), in, out)
 	}
-	return t.flush()
+	t.flush()
 }
 
 func byteRate(r float64) string { return config.FormatSize(int64(r)) }
@@ -147,35 +117,27 @@ func newConnectionShow(c *common) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			var shown struct {
-				admin.Connection
-				LinkList []admin.Link `json:"linkList"`
-			}
-			if shown.Connection, err = c.admin.Connection(cmd.Context(), ref); err != nil {
-				return err
-			}
-			l := listing{common: c, connection: args[0]}
-			links, missing, err := l.links(cmd)
+			connection, err := c.admin.Connection(cmd.Context(), ref)
 			if err != nil {
 				return err
 			}
-			for _, link := range links {
-				shown.LinkList = append(shown.LinkList, link.Link)
-			}
-			if c.output == "json" {
-				err = printJSON(cmd.OutOrStdout(), shown)
-			} else {
-				err = printConnection(cmd.OutOrStdout(), &shown.Connection, links)
-			}
+			links, err := (&listing{common: c, connection: args[0]}).links(cmd.Context())
 			if err != nil {
 				return err
 			}
-			return missingNodes(missing)
+			shown := connectionDetails{connection, append([]ratedLink(nil), links.rows...)}
+			return cmp.Or(printResult(c, shown, printConnection), missingNodes(links.missing))
 		},
 	}
 }
 
-func printConnection(w io.Writer, c *admin.Connection, links []ratedLink) error {
+// connectionDetails is a connection with its links.
+type connectionDetails struct {
+	admin.Connection
+	LinkList []ratedLink `json:"linkList"`
+}
+
+func printConnection(w io.Writer, c connectionDetails) {
 	fmt.Fprintf(w, "connection %s, user %s\n", c.ID, printable(c.User))
 	t := newTable(w, "  container-id", printable(c.ContainerID))
 	t.row("  product", c.Product)
@@ -188,11 +150,11 @@ func printConnection(w io.Writer, c *admin.Connection, links []ratedLink) error 
 	t.row("  out", trafficText(&c.Out))
 	t.row("  write queue", fmt.Sprintf("%s deliveries, %s", thousands(c.Queued), config.FormatSize(c.QueuedBytes)))
 	t.row("  sessions, links", fmt.Sprintf("%d, %d", c.Sessions, c.Links))
-	if err := t.flush(); err != nil || len(links) == 0 {
-		return err
+	t.flush()
+	if len(c.LinkList) > 0 {
+		fmt.Fprintln(w)
+		printLinks(w, c.LinkList)
 	}
-	fmt.Fprintln(w)
-	return printLinks(w, links)
 }
 
 func trafficText(t *admin.Traffic) string {
@@ -218,12 +180,8 @@ its password or use a firewall. Durable subscriptions remain, and unsettled mess
 			if err != nil {
 				return err
 			}
-			if c.output == "json" {
-				return printJSON(cmd.OutOrStdout(), closed)
-			}
-			_, err = fmt.Fprintf(cmd.OutOrStdout(), "closed connection %s (user %s, container %s, from %s)\n", closed.ID,
+			return c.printf(closed, "closed connection %s (user %s, container %s, from %s)\n", closed.ID,
 				printable(closed.User), printable(closed.ContainerID), closed.Remote)
-			return err
 		},
 	}
 	cmd.Flags().StringVar(&reason, "reason", "", "reason sent to the client (default: closed by an operator)")

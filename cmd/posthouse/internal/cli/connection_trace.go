@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"encoding/hex"
 	"encoding/json"
@@ -29,15 +30,8 @@ Tracing never slows the connection: if frames arrive too fast, some are skipped 
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			ref, err := connectionRef(args[0])
-			switch {
-			case err != nil:
+			if err := cmp.Or(err, atLeast("count", count, 0), atLeast("payload", payload, 0), atLeast("duration", duration, 0)); err != nil {
 				return err
-			case count < 0:
-				return usage("--count: must not be negative, got %d", count)
-			case payload < 0:
-				return usage("--payload: must not be negative, got %d", payload)
-			case duration < 0:
-				return usage("--duration: must not be negative, got %v", duration)
 			}
 			ctx := cmd.Context()
 			if duration > 0 {

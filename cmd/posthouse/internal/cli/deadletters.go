@@ -1,13 +1,12 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
 	"slices"
-	"strconv"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
 
@@ -18,7 +17,7 @@ import (
 )
 
 func newDeadLetters(c *common) *cobra.Command {
-	s := &cobra.Command{
+	return Group(&cobra.Command{
 		Use:     "dlq",
 		Aliases: []string{"dead-letters"},
 		Short:   "List, show, requeue and purge dead letters",
@@ -28,18 +27,17 @@ dead-letter-expired). It moves to the policy's dead-letter-address, with an anno
 That address is an ordinary queue: any client can consume it, and the policy sets its limits.
 You can omit ADDRESS if there is only one dead-letter queue.`,
 		Example: "  posthouse dlq ls\n  posthouse dlq show --count 3\n  posthouse dlq requeue --subscription billing",
-		RunE:    OnlyHelp,
-	}
-	s.AddCommand(newDeadLettersList(c), newDeadLettersShow(c), newDeadLettersRequeue(c), newDeadLettersPurge(c))
-	return s
+	}, newDeadLettersList(c), newDeadLettersShow(c), newDeadLettersRequeue(c), newDeadLettersPurge(c))
 }
 
 // deadLetterAddress returns the dead-letter queue that args select, or the only one. If the queue has not been created
-// yet, it says so and returns unused. With anyQueue it also accepts a queue that the policy no longer names.
-func (c *common) deadLetterAddress(cmd *cobra.Command, args []string, anyQueue bool) (address string, unused bool, err error) {
+// yet, it says so, or prints emptyResult as JSON, and returns no address. With anyQueue it also accepts a queue that the
+// policy no longer names.
+func (c *common) deadLetterAddress(cmd *cobra.Command, args []string, anyQueue bool,
+	emptyResult func(address string) any) (address string, err error) {
 	all, err := c.admin.DeadLetterQueues(cmd.Context())
 	if err != nil {
-		return "", false, err
+		return "", err
 	}
 	var names []string
 	for _, d := range all {
@@ -49,24 +47,21 @@ func (c *common) deadLetterAddress(cmd *cobra.Command, args []string, anyQueue b
 	case len(args) > 0 && slices.Contains(names, amqp.CanonicalAddress(args[0])):
 		address = amqp.CanonicalAddress(args[0])
 	case len(args) > 0 && anyQueue && c.isQueue(cmd.Context(), args[0]):
-		return args[0], false, nil
+		return args[0], nil
 	case len(all) == 0:
-		return "", false, fmt.Errorf("no policy sets dead-letter-address; see `posthouse policy apply --help`")
+		return "", fmt.Errorf("no policy sets dead-letter-address; see `posthouse policy apply --help`")
 	case len(args) > 0:
-		return "", false, fmt.Errorf("%s is not a dead-letter address; the policy names %s", printable(args[0]),
+		return "", fmt.Errorf("%s is not a dead-letter address; the policy names %s", printable(args[0]),
 			printable(strings.Join(names, ", ")))
 	case len(all) > 1:
-		return "", false, usage("there are several dead-letter queues; name one of %s", strings.Join(names, ", "))
+		return "", usage("there are several dead-letter queues; name one of %s", strings.Join(names, ", "))
 	default:
 		address = all[0].Address
 	}
-	if unused = slices.ContainsFunc(all, func(d admin.DeadLetterQueue) bool {
-		return d.Address == address &&
-			d.Subscription == nil
-	}); unused && c.output != "json" {
-		_, err = fmt.Fprintf(cmd.OutOrStdout(), "%s has not received any dead letters\n", printable(address))
+	if all[slices.Index(names, address)].Subscription == nil {
+		return "", c.printf(emptyResult(address), "%s has not received any dead letters\n", printable(address))
 	}
-	return address, unused, err
+	return address, nil
 }
 
 func (c *common) isQueue(ctx context.Context, address string) bool {
@@ -81,15 +76,10 @@ func newDeadLettersList(c *common) *cobra.Command {
 		Short:   "List dead-letter queues and their sizes",
 		Example: "  posthouse dlq ls",
 		Args:    cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			all, err := c.admin.DeadLetterQueues(cmd.Context())
-			if err != nil {
-				return err
-			}
-			if c.output == "json" {
-				return printJSON(cmd.OutOrStdout(), all)
-			}
-			t := newTable(cmd.OutOrStdout(), "ADDRESS", "MESSAGES", "LIMIT", "SIZE", "LIMIT", "OLDEST", "DROPPED", "CONSUMERS")
+		RunE: runAndPrint(c, func(ctx context.Context, _ []string) ([]admin.DeadLetterQueue, error) {
+			return c.admin.DeadLetterQueues(ctx)
+		}, func(w io.Writer, all []admin.DeadLetterQueue) {
+			t := newTable(w, "ADDRESS", "MESSAGES", "LIMIT", "SIZE", "LIMIT", "OLDEST", "DROPPED", "CONSUMERS")
 			for _, d := range all {
 				if s := d.Subscription; s != nil {
 					t.row(d.Address, thousands(s.Messages), limitText(model.Count, s.Limits.MaxMessages),
@@ -98,64 +88,43 @@ func newDeadLettersList(c *common) *cobra.Command {
 					t.row(d.Address, 0, "", "0B", "", "", "", 0)
 				}
 			}
-			return t.flush()
-		},
+			t.flush()
+		}),
 	}
 }
 
 func newDeadLettersShow(c *common) *cobra.Command {
-	at, count := uint64(0), 10
+	at, count := uint64(0), 0
 	cmd := &cobra.Command{
 		Use:     "show [ADDRESS]",
 		Short:   "Show dead letters with their origin and reason",
 		Example: "  posthouse dlq show\n  posthouse dlq show failed.orders --at 4711 --count 1 --output json",
 		Args:    cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if count < 1 {
-				return usage("--count: must be at least 1, got %d", count)
-			}
-			address, unused, err := c.deadLetterAddress(cmd, args, true)
-			if err != nil || unused && c.output != "json" {
+			if err := atLeast("count", count, 1); err != nil {
 				return err
 			}
-			if unused {
-				return printJSON(cmd.OutOrStdout(), []admin.Message{})
-			}
-			all, err := c.peek(cmd.Context(), address, admin.QueueOwner, at, count)
-			if err != nil {
+			address, err := c.deadLetterAddress(cmd, args, true, func(string) any { return []admin.Message{} })
+			if address == "" {
 				return err
 			}
-			if c.output == "json" {
-				return printJSON(cmd.OutOrStdout(), append([]admin.Message{}, all...))
-			}
-			return printDeadLetters(cmd.OutOrStdout(), address, all)
+			return c.peek(cmd.Context(), subscriptionRef(address, admin.QueueOwner), at, count, "dead letters", deadLetterHeading)
 		},
 	}
-	cmd.Flags().Uint64Var(&at, "at", 0, "position to start at (default: the oldest message)")
-	cmd.Flags().IntVar(&count, "count", count, "maximum number of messages")
+	peekFlags(cmd, &at, &count)
 	return cmd
 }
 
-func printDeadLetters(w io.Writer, address string, all []admin.Message) error {
-	if len(all) == 0 {
-		_, err := fmt.Fprintf(w, "no dead letters found in %s\n", printable(address))
-		return err
+func deadLetterHeading(m admin.Message) string {
+	line := fmt.Sprintf("%d  %s", m.Seq, timeText(&m.Stored))
+	if d := m.DeadLetter; d != nil {
+		line = fmt.Sprintf("%d  %s  %s, subscription %s, address %s", m.Seq, timeText(&d.Time), deadLetterReason(d),
+			printable(d.Subscription), printable(d.Address))
 	}
-	for i := range all {
-		m := &all[i]
-		line := fmt.Sprintf("%d  %s", m.Seq, m.Stored.Local().Format(time.DateTime))
-		if d := m.DeadLetter; d != nil {
-			line = fmt.Sprintf("%d  %s  %s, subscription %s, address %s", m.Seq, d.Time.Local().Format(time.DateTime),
-				deadLetterReason(d), printable(d.Subscription), printable(d.Address))
-		}
-		if m.State != "waiting" {
-			line += "  (" + strings.ReplaceAll(m.State, "-", " ") + ")"
-		}
-		if _, err := fmt.Fprintf(w, "%s\n    %s\n", line, printable(m.Text)); err != nil {
-			return err
-		}
+	if m.State != "waiting" {
+		line += "  (" + strings.ReplaceAll(m.State, "-", " ") + ")"
 	}
-	return nil
+	return line
 }
 
 func deadLetterReason(d *admin.DeadLetter) string {
@@ -188,12 +157,9 @@ instead, as new messages for all its subscribers.`,
   posthouse dlq requeue failed.orders --to orders.retry`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			address, unused, err := c.deadLetterAddress(cmd, args, true)
-			if err != nil || unused && c.output != "json" {
+			address, err := c.deadLetterAddress(cmd, args, true, func(string) any { return admin.RequeueResult{} })
+			if address == "" {
 				return err
-			}
-			if unused {
-				return printJSON(cmd.OutOrStdout(), admin.RequeueResult{})
 			}
 			s, err := c.admin.Subscription(cmd.Context(), subscriptionRef(address, admin.QueueOwner))
 			if err != nil {
@@ -207,7 +173,7 @@ instead, as new messages for all its subscribers.`,
 			if err != nil {
 				return err
 			}
-			return c.printRequeued(cmd.OutOrStdout(), address, position, all)
+			return c.printRequeued(address, position, all)
 		},
 	}
 	cmd.Flags().Uint64Var(&position, "at", 0, "only the dead letter at this position, as listed by \"dlq show\"")
@@ -223,7 +189,7 @@ func (c *common) requeue(cmd *cobra.Command, s *admin.Subscription, request admi
 	if s.Head == 0 {
 		return all, nil
 	}
-	bar := progress(cmd.ErrOrStderr(), int(s.Messages), "requeuing")
+	bar := Progress(cmd.ErrOrStderr(), int(s.Messages), "requeuing")
 	defer func() { _ = bar.Finish() }()
 	for {
 		part, err := c.admin.Requeue(cmd.Context(), request)
@@ -240,30 +206,20 @@ func (c *common) requeue(cmd *cobra.Command, s *admin.Subscription, request admi
 	}
 }
 
-func (c *common) printRequeued(w io.Writer, address string, position uint64, all *admin.RequeueResult) error {
+func (c *common) printRequeued(address string, position uint64, all *admin.RequeueResult) error {
 	var failed error
 	if len(all.Failed) > 0 {
-		failed = Exit(ExitFailed, fmt.Errorf("%d dead letters remain in %s; the first, at position %d: %s", len(all.Failed),
-			address, all.Failed[0].Seq, all.Failed[0].Error))
+		failed = fmt.Errorf("%d dead letters remain in %s; the first, at position %d: %s", len(all.Failed),
+			address, all.Failed[0].Seq, all.Failed[0].Error)
 	}
-	if c.output == "json" {
-		if err := printJSON(w, all); err != nil {
-			return err
-		}
-		return failed
-	}
-	if position != 0 && all.Requeued+all.Busy+uint64(len(all.Failed)) == 0 {
-		return fmt.Errorf("%s has no dead letter at position %s; `posthouse dlq show` lists the positions", address,
-			strconv.FormatUint(position, 10))
+	if c.output != "json" && position != 0 && all.Requeued+all.Busy+uint64(len(all.Failed)) == 0 {
+		return fmt.Errorf("%s has no dead letter at position %d; `posthouse dlq show` lists the positions", address, position)
 	}
 	text := fmt.Sprintf("requeued %s dead letters from %s", thousands(all.Requeued), printable(address))
 	if all.Busy > 0 {
 		text += fmt.Sprintf("; skipped %s in flight", thousands(all.Busy))
 	}
-	if _, err := fmt.Fprintln(w, text); err != nil {
-		return err
-	}
-	return failed
+	return cmp.Or(c.printf(all, "%s\n", text), failed)
 }
 
 func newDeadLettersPurge(c *common) *cobra.Command {
@@ -275,14 +231,11 @@ func newDeadLettersPurge(c *common) *cobra.Command {
 		Example: "  posthouse dlq purge --dry-run\n  posthouse dlq purge failed.orders --yes",
 		Args:    cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			address, unused, err := c.deadLetterAddress(cmd, args, false)
-			if err != nil || unused && c.output != "json" {
+			address, err := c.deadLetterAddress(cmd, args, false, func(address string) any { return admin.DropResult{Name: address} })
+			if address == "" {
 				return err
 			}
-			if unused {
-				return printJSON(cmd.OutOrStdout(), admin.DropResult{Name: address})
-			}
-			return c.purge(cmd, address, admin.QueueOwner, yes, dryRun)
+			return c.purge(cmd, subscriptionRef(address, admin.QueueOwner), yes, dryRun)
 		},
 	}
 	purgeFlags(cmd, &yes, &dryRun)

@@ -2,6 +2,7 @@ package cli
 
 import (
 	"fmt"
+	"io"
 	"maps"
 	"slices"
 
@@ -14,11 +15,7 @@ import (
 
 // confirmLimits asks the user to confirm a change of limits that drops messages or removes the subscription.
 // It returns nil if the change may go ahead.
-func (c *common) confirmLimits(cmd *cobra.Command, change admin.SetLimitsRequest) error {
-	p, err := c.admin.PreviewLimits(cmd.Context(), change)
-	if err != nil {
-		return err
-	}
+func confirmLimits(cmd *cobra.Command, p admin.LimitsPreview) error {
 	var messages, bytes uint64
 	for _, amount := range p.Drops {
 		messages, bytes = messages+amount.Messages, bytes+amount.Bytes
@@ -33,28 +30,21 @@ func (c *common) confirmLimits(cmd *cobra.Command, change admin.SetLimitsRequest
 	default:
 		return nil
 	}
-	if ok, err := confirm(cmd, false, "This change "+effect+". Continue?"); !ok {
+	if err := confirm(cmd, "This change "+effect+". Continue?"); err != nil {
 		return fmt.Errorf("this change %s: %w", effect, err)
 	}
 	return nil
 }
 
-// previewLimits prints the effect of a change of limits without making it.
-func (c *common) previewLimits(cmd *cobra.Command, change admin.SetLimitsRequest) error {
-	p, err := c.admin.PreviewLimits(cmd.Context(), change)
-	if err != nil {
-		return err
-	}
-	w := cmd.OutOrStdout()
-	if c.output == "json" {
-		return printJSON(w, p)
-	}
+// printLimitsPreview prints the effect of a change of limits.
+func printLimitsPreview(w io.Writer, p admin.LimitsPreview) {
 	fmt.Fprintf(w, "%s (dry run)\n", p.Name)
 	t := newTable(w, "  current limits", limitsText(p.Before))
 	t.row("  new limits", limitsText(p.After))
 	if p.Expires {
 		t.row("  would remove", "the subscription, which has had no subscriber for "+model.FormatDuration(p.After.ExpiresAfter()))
-		return t.flush()
+		t.flush()
+		return
 	}
 	if len(p.Drops) == 0 {
 		t.row("  would drop", "nothing")
@@ -63,5 +53,5 @@ func (c *common) previewLimits(cmd *cobra.Command, change admin.SetLimitsRequest
 		t.row("  would drop", fmt.Sprintf("%s messages, %s: %s", thousands(p.Drops[cause].Messages),
 			config.FormatSize(int64(p.Drops[cause].Bytes)), cause))
 	}
-	return t.flush()
+	t.flush()
 }

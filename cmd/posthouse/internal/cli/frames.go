@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"encoding/json"
@@ -50,9 +51,9 @@ func (f *frameTracer) dial(ctx context.Context, u *url.URL, o *goamqp.ConnOption
 	if u.Scheme == "amqps" {
 		dial = (&tls.Dialer{Config: o.TLSConfig}).DialContext
 		o.TLSConfig = nil
-		port = orDefault(port, "5671")
+		port = cmp.Or(port, "5671")
 	}
-	nc, err := dial(ctx, "tcp", net.JoinHostPort(u.Hostname(), orDefault(port, "5672")))
+	nc, err := dial(ctx, "tcp", net.JoinHostPort(u.Hostname(), cmp.Or(port, "5672")))
 	if err != nil {
 		return nil, err
 	}
@@ -61,13 +62,6 @@ func (f *frameTracer) dial(ctx context.Context, u *url.URL, o *goamqp.ConnOption
 		nc.Close()
 	}
 	return conn, err
-}
-
-func orDefault(s, otherwise string) string {
-	if s == "" {
-		return otherwise
-	}
-	return s
 }
 
 // tracedConn decodes the bytes that pass through it. It supports one reader and one writer goroutine.

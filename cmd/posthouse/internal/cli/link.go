@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"io"
 	"slices"
@@ -19,10 +20,8 @@ type ratedLink struct {
 }
 
 func newLink(c *common) *cobra.Command {
-	link := &cobra.Command{Use: "link", Aliases: []string{"links"}, Short: "List client links", Example: "  posthouse link ls",
-		RunE: OnlyHelp}
-	link.AddCommand(newLinkList(c))
-	return link
+	return Group(&cobra.Command{Use: "link", Aliases: []string{"links"}, Short: "List client links", Example: "  posthouse link ls"},
+		newLinkList(c))
 }
 
 func newLinkList(c *common) *cobra.Command {
@@ -40,22 +39,14 @@ If a node is unreachable, the command lists the others and exits with 1.`,
   posthouse link ls --user alice --output json | jq '.[] | select(.credit == 0)'`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			all, missing, err := l.links(cmd)
+			all, err := listWithRates(cmd.Context(), &l, l.links, ratedLink.key, ratedLink.withRate)
 			if err != nil {
 				return err
 			}
 			if stalled {
-				all = slices.DeleteFunc(all, func(r ratedLink) bool { return r.Stalled == nil })
+				all.rows = slices.DeleteFunc(all.rows, func(r ratedLink) bool { return r.Stalled == nil })
 			}
-			if c.output == "json" {
-				err = printJSON(cmd.OutOrStdout(), all)
-			} else {
-				err = printLinks(cmd.OutOrStdout(), all)
-			}
-			if err != nil {
-				return err
-			}
-			return missingNodes(missing)
+			return cmp.Or(printResult(c, all.rows, printLinks), missingNodes(all.missing))
 		},
 	}
 	l.addFlags(cmd.Flags())
@@ -72,67 +63,38 @@ type linkKey struct {
 	since      time.Time
 }
 
-func keyOf(l *admin.Link) linkKey { return linkKey{l.Connection, l.Session, l.Handle, l.Since} }
+func (l ratedLink) key() linkKey { return linkKey{l.Connection, l.Session, l.Handle, l.Since} }
 
-// links lists the links. It lists them a second time to compute rates, unless --rate is 0.
-func (l *listing) links(cmd *cobra.Command) (all []ratedLink, missing []admin.Unreachable, err error) {
-	all = []ratedLink{}
-	first, began, missing, err := getLinks(cmd.Context(), l)
-	if err != nil {
-		return nil, nil, err
-	}
-	for _, link := range first {
-		all = append(all, ratedLink{Link: link})
-	}
-	if len(all) == 0 || !l.waitInterval(cmd.Context()) {
-		return all, missing, nil
-	}
-	second, again, _, err := getLinks(cmd.Context(), l)
-	if err != nil {
-		return nil, nil, err
-	}
-	now := map[linkKey]*admin.Link{}
-	for i := range second {
-		now[keyOf(&second[i])] = &second[i]
-	}
-	seconds := again.Sub(began).Seconds()
-	for i := range all {
-		before := &all[i].Link
-		if link := now[keyOf(before)]; link != nil {
-			r := rate(before.Deliveries, link.Deliveries, seconds)
-			all[i] = ratedLink{*link, &r}
+func (l ratedLink) withRate(before ratedLink, seconds float64) ratedLink {
+	return ratedLink{l.Link, new(rate(before.Deliveries, l.Deliveries, seconds))}
+}
+
+// links lists the links, without rates.
+func (l *listing) links(ctx context.Context) (page[ratedLink], error) {
+	return listAll(l, func(request admin.ListConnectionsRequest) (page[ratedLink], error) {
+		response, err := l.admin.Links(ctx, admin.ListLinksRequest{ListConnectionsRequest: request, Connection: l.connection})
+		p := page[ratedLink]{next: response.Next, missing: response.Unreachable}
+		for _, link := range response.Links {
+			p.rows = append(p.rows, ratedLink{Link: link})
 		}
-	}
-	return all, missing, nil
-}
-
-func getLinks(ctx context.Context, l *listing) (all []admin.Link, at time.Time, missing []admin.Unreachable, err error) {
-	at = time.Now()
-	missing, err = l.pages(func(request admin.ListConnectionsRequest) (int, string, []admin.Unreachable, error) {
-		page, err := l.admin.Links(ctx, admin.ListLinksRequest{ListConnectionsRequest: request, Connection: l.connection})
-		all = append(all, page.Links...)
-		return len(page.Links), page.Next, page.Unreachable, err
+		return p, err
 	})
-	return all, at, missing, err
 }
 
-func printLinks(w io.Writer, all []ratedLink) error {
+func printLinks(w io.Writer, all []ratedLink) {
 	t := newTable(w, "CONNECTION", "USER", "ROLE", "ADDRESS", "SUBSCRIPTION", "NAME", "SETTLES", "CREDIT", "WINDOW", "WAITING",
 		"BACKLOG", "UNSETTLED", "DELIVERIES", "RATE", "DROPPED", "STALLED")
 	for _, l := range all {
-		address, rate, stalled := l.Address, "", ""
-		if address == "" {
-			address = "(any)"
-		}
+		rate, stalled := "", ""
 		if l.Rate != nil {
 			rate = strconv.FormatFloat(*l.Rate, 'f', 0, 64) + "/s"
 		}
 		if l.Stalled != nil {
 			stalled = "for " + ago(l.Stalled.Since) + ": " + l.Stalled.Reason
 		}
-		t.row(l.Connection, l.User, l.Role, address, l.Subscription, l.Name, l.SndSettleMode+", "+l.RcvSettleMode,
-			thousands(uint64(l.Credit)), thousands(uint64(l.Window)),
-			thousands(l.Waiting+l.Queued), thousands(l.Backlog), thousands(l.Unsettled), thousands(l.Deliveries), rate, thousands(l.Dropped), stalled)
+		t.row(l.Connection, l.User, l.Role, cmp.Or(l.Address, "(any)"), l.Subscription, l.Name, l.SndSettleMode+", "+l.RcvSettleMode,
+			thousands(uint64(l.Credit)), thousands(uint64(l.Window)), thousands(l.Waiting+l.Queued), thousands(l.Backlog),
+			thousands(l.Unsettled), thousands(l.Deliveries), rate, thousands(l.Dropped), stalled)
 	}
-	return t.flush()
+	t.flush()
 }

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"strings"
@@ -27,40 +28,60 @@ func (l *listing) addFlags(f *pflag.FlagSet) {
 	f.DurationVar(&l.rate, "rate", time.Second, "interval over which to measure rates; 0 omits them")
 }
 
-// pages calls get for each page, up to --limit rows, and returns the unreachable nodes. get returns the number of rows,
-// the token of the next page and the nodes that the page lacks.
-func (l *listing) pages(get func(admin.ListConnectionsRequest) (int, string, []admin.Unreachable, error)) ([]admin.Unreachable, error) {
-	if l.limit < 0 {
-		return nil, usage("--limit: must not be negative, got %d", l.limit)
+// page is a part or all of a listing.
+type page[Row any] struct {
+	rows    []Row
+	next    string              // the token of the next page
+	missing []admin.Unreachable // the nodes whose rows are missing
+}
+
+// listAll calls getPage for each page, up to --limit rows. It returns the rows, and the nodes that they lack.
+func listAll[Row any](l *listing, getPage func(admin.ListConnectionsRequest) (page[Row], error)) (all page[Row], err error) {
+	if err := cmp.Or(atLeast("limit", l.limit, 0), atLeast("rate", l.rate, 0)); err != nil {
+		return all, err
 	}
-	if l.rate < 0 {
-		return nil, usage("--rate: must not be negative, got %v", l.rate)
-	}
+	all.rows = []Row{}
 	request := admin.ListConnectionsRequest{User: l.user, Address: l.address, Node: l.node}
-	var missing []admin.Unreachable
-	for got := 0; ; {
+	for {
 		if l.limit > 0 {
-			request.Limit = min(l.limit-got, admin.MaxPageSize)
+			request.Limit = min(l.limit-len(all.rows), admin.MaxPageSize)
 		}
-		n, next, unreachable, err := get(request)
-		if err != nil {
-			return nil, err
+		p, err := getPage(request)
+		all.rows, all.missing = append(all.rows, p.rows...), append(all.missing, p.missing...)
+		if err != nil || p.next == "" || l.limit > 0 && len(all.rows) >= l.limit {
+			return all, err
 		}
-		missing = append(missing, unreachable...)
-		if got += n; next == "" || l.limit > 0 && got >= l.limit {
-			return missing, nil
-		}
-		request.After = next
+		request.After = p.next
 	}
 }
 
-// waitInterval waits for --rate between two samples. It returns false if rates are off or ctx is canceled.
-func (l *listing) waitInterval(ctx context.Context) bool {
-	if l.rate == 0 {
-		return false
+// listWithRates calls list twice, --rate apart, and returns the rows of the first listing. A row whose key is in both is
+// replaced by the result of withRates. There is no second listing if --rate is 0 or ctx is canceled.
+func listWithRates[Row any, Key comparable](ctx context.Context, l *listing, list func(context.Context) (page[Row], error),
+	key func(Row) Key, withRates func(now, before Row, seconds float64) Row) (page[Row], error) {
+	began := time.Now()
+	first, err := list(ctx)
+	if err != nil || len(first.rows) == 0 || l.rate == 0 || !sleep(ctx, l.rate) {
+		return first, err
 	}
+	seconds := time.Since(began).Seconds()
+	second, err := list(ctx)
+	latest := map[Key]Row{}
+	for _, row := range second.rows {
+		latest[key(row)] = row
+	}
+	for i, before := range first.rows {
+		if now, ok := latest[key(before)]; ok {
+			first.rows[i] = withRates(now, before, seconds)
+		}
+	}
+	return first, err
+}
+
+// sleep waits for d. It returns false if ctx is canceled first.
+func sleep(ctx context.Context, d time.Duration) bool {
 	select {
-	case <-time.After(l.rate):
+	case <-time.After(d):
 		return true
 	case <-ctx.Done():
 		return false

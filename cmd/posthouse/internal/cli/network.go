@@ -1,6 +1,8 @@
 package cli
 
 import (
+	"cmp"
+	"context"
 	"fmt"
 	"io"
 	"maps"
@@ -14,17 +16,16 @@ import (
 )
 
 func newNetwork(c *common) *cobra.Command {
-	network := &cobra.Command{Use: "network", Short: "Inspect the router network: nodes, paths and traffic",
-		Example: "  posthouse network status\n  posthouse network paths orders\n  posthouse network top", RunE: OnlyHelp}
-	network.AddCommand(newNetworkStatus(c), newNetworkPaths(c), newNetworkTop(c))
-	return network
+	return Group(&cobra.Command{Use: "network", Short: "Inspect the router network: nodes, paths and traffic",
+		Example: "  posthouse network status\n  posthouse network paths orders\n  posthouse network top"}, newNetworkStatus(c), newNetworkPaths(c), newNetworkTop(c))
 }
 
 func newNetworkStatus(c *common) *cobra.Command {
 	return &cobra.Command{
 		Use:   "status",
 		Short: "Show all nodes, their neighbors and the paths to them",
-		Long:  "Show all nodes, their neighbors with link costs, and the path to each from the node at --api.\nExits with 1 if a node is unreachable.",
+		Long: `Show all nodes, their neighbors with link costs, and the path to each from the node at --api.
+Exits with 1 if a node is unreachable.`,
 		Example: `  posthouse network status
   posthouse network status --api http://10.7.0.1:8672 --output json`,
 		Args: cobra.NoArgs,
@@ -33,14 +34,7 @@ func newNetworkStatus(c *common) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			if c.output == "json" {
-				if err := printJSON(cmd.OutOrStdout(), n); err != nil {
-					return err
-				}
-			} else if err := printNetwork(cmd.OutOrStdout(), &n); err != nil {
-				return err
-			}
-			return unreachableError(&n)
+			return cmp.Or(printResult(c, n, printNetwork), unreachableError(&n))
 		},
 	}
 }
@@ -62,7 +56,7 @@ func unreachableError(n *admin.Network) error {
 	return fmt.Errorf("%d nodes are unreachable from node %s: %s", len(names), n.Node, strings.Join(names, ", "))
 }
 
-func printNetwork(w io.Writer, n *admin.Network) error {
+func printNetwork(w io.Writer, n admin.Network) {
 	fmt.Fprintf(w, "network %s, seen from node %s\n", n.ID, n.Node)
 	if n.StaleSince != nil {
 		fmt.Fprintf(w, "node %s has been partitioned from the cluster for %s and still uses the last policy it received\n",
@@ -77,13 +71,11 @@ func printNetwork(w io.Writer, n *admin.Network) error {
 		}
 		t.row(x.Name, upDown(x.Connected), x.Cost, pathText(x.Path), len(x.Edges), strings.Join(neighbors, " "))
 	}
-	if err := t.flush(); err != nil {
-		return err
-	}
+	t.flush()
 	for _, edge := range slices.Sorted(maps.Keys(n.DuplicateEdges)) {
-		fmt.Fprintf(w, "\nedge %s is connected to both %s; if this lasts, two edges share the name: change the node setting of one\n", edge, strings.Join(n.DuplicateEdges[edge], " and "))
+		fmt.Fprintf(w, "\nedge %s is connected to both %s; if this lasts, two edges share the name: change the node setting of one\n",
+			edge, strings.Join(n.DuplicateEdges[edge], " and "))
 	}
-	return nil
 }
 
 func pathText(path []string) string {
@@ -103,16 +95,9 @@ The clients of an edge are listed under its interior router.`,
 		Example: `  posthouse network paths orders
   posthouse network paths orders --from plant-7`,
 		Args: cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			p, err := c.admin.Paths(cmd.Context(), admin.PathsRequest{Address: args[0], From: from})
-			if err != nil {
-				return err
-			}
-			if c.output == "json" {
-				return printJSON(cmd.OutOrStdout(), p)
-			}
-			return printPaths(cmd.OutOrStdout(), &p)
-		},
+		RunE: runAndPrint(c, func(ctx context.Context, args []string) (admin.NetworkPaths, error) {
+			return c.admin.Paths(ctx, admin.PathsRequest{Address: args[0], From: from})
+		}, printPaths),
 	}
 	cmd.Flags().StringVar(&from, "from", "", "node at which the message is published (default: the node at --api)")
 	return cmd
@@ -128,25 +113,18 @@ on them. The difference between two consecutive rows is the delay of that hop.`,
 		Example: `  posthouse trace orders
   posthouse trace orders --from plant-7`,
 		Args: cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			tr, err := c.admin.TracePaths(cmd.Context(), admin.PathsRequest{Address: args[0], From: from})
-			if err != nil {
-				return err
-			}
-			if c.output == "json" {
-				return printJSON(cmd.OutOrStdout(), tr)
-			}
-			return printTrace(cmd.OutOrStdout(), &tr)
-		},
+		RunE: runAndPrint(c, func(ctx context.Context, args []string) (admin.NetworkTrace, error) {
+			return c.admin.TracePaths(ctx, admin.PathsRequest{Address: args[0], From: from})
+		}, printTrace),
 	}
 	cmd.Flags().StringVar(&from, "from", "", "node at which the message is published (default: the node at --api)")
 	return cmd
 }
 
-func printTrace(w io.Writer, tr *admin.NetworkTrace) error {
+func printTrace(w io.Writer, tr admin.NetworkTrace) {
 	if tr.Store == nil && len(tr.To) == 0 {
 		fmt.Fprintf(w, "%s: no subscribers, and nothing is stored\n", tr.Address)
-		return nil
+		return
 	}
 	rtt := map[string]string{tr.From: "0s"}
 	for _, h := range tr.Hops {
@@ -154,59 +132,52 @@ func printTrace(w io.Writer, tr *admin.NetworkTrace) error {
 			rtt[h.Node] = "no response: " + h.Error
 		}
 	}
-	show := func(role string, path admin.NetworkPath) error {
-		fmt.Fprintf(w, "%s %s\n", path.Node, role)
+	for _, path := range destinations(tr.NetworkPaths) {
+		fmt.Fprintf(w, "%s %s\n", path.Node, path.reason)
 		if len(path.Path) == 0 {
 			fmt.Fprintln(w, "  no route")
-			return nil
+			continue
 		}
 		t := newTable(w, "  HOP", "NODE", "ROUND TRIP")
 		for i, node := range path.Path {
 			t.row(fmt.Sprint("  ", i), node, rtt[node])
 		}
-		return t.flush()
+		t.flush()
 	}
-	if k := tr.Store; k != nil {
-		path := k.NetworkPath
-		if path.Node == "" {
-			path.Node = noLeader
-		}
-		if err := show(fmt.Sprintf("leads shard %d, which stores it", k.Shard), path); err != nil {
-			return err
-		}
-	}
-	for _, x := range tr.To {
-		if err := show("has subscribers", x); err != nil {
-			return err
-		}
-	}
-	return nil
 }
 
-// noLeader is printed in place of a shard's leader while none is known.
-const noLeader = "(no leader)"
+// destination is a node that receives a message.
+type destination struct {
+	admin.NetworkPath
+	reason string
+}
+
+// destinations lists the leader that stores a message, if any, and then the nodes with subscribers.
+func destinations(p admin.NetworkPaths) (all []destination) {
+	if p.Store != nil {
+		all = append(all, destination{p.Store.NetworkPath, fmt.Sprintf("leads shard %d, which stores it", p.Store.Shard)})
+		all[0].Node = cmp.Or(all[0].Node, "(no leader)")
+	}
+	for _, path := range p.To {
+		all = append(all, destination{path, "has subscribers"})
+	}
+	return all
+}
 
 // distributionText describes the recipients of a message for each distribution.
 var distributionText = map[string]string{"multicast": "to every subscriber", "closest": "to the nearest available consumer",
 	"balanced": "to the least loaded consumer",
 	"shared":   "to one consumer of the queue"}
 
-func printPaths(w io.Writer, p *admin.NetworkPaths) error {
+func printPaths(w io.Writer, p admin.NetworkPaths) {
 	fmt.Fprintf(w, "%s goes %s\n\n", p.Address, distributionText[p.Distribution])
 	t := newTable(w, "TO", "COST", "PATH", "REASON")
-	if k := p.Store; k != nil {
-		leader := k.Node
-		if leader == "" {
-			leader = noLeader
-		}
-		t.row(leader, k.Cost, pathText(k.Path), fmt.Sprintf("leads shard %d, which stores it", k.Shard))
-	}
-	for _, x := range p.To {
-		t.row(x.Node, x.Cost, pathText(x.Path), "has subscribers")
+	for _, d := range destinations(p) {
+		t.row(d.Node, d.Cost, pathText(d.Path), d.reason)
 	}
 	if p.Store == nil && len(p.To) == 0 {
 		fmt.Fprintln(w, "no subscribers, and nothing is stored")
-		return nil
+		return
 	}
-	return t.flush()
+	t.flush()
 }

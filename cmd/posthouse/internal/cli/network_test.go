@@ -12,10 +12,8 @@ import (
 
 func TestDuplicateEdgesAreShown(t *testing.T) {
 	var out strings.Builder
-	if err := printNetwork(&out, &admin.Network{Nodes: []admin.NetworkNode{{Name: "a"}, {Name: "b"}},
-		DuplicateEdges: map[string][]string{"till-7": {"a", "b"}}}); err != nil {
-		t.Fatal(err)
-	}
+	printNetwork(&out, admin.Network{Nodes: []admin.NetworkNode{{Name: "a"}, {Name: "b"}},
+		DuplicateEdges: map[string][]string{"till-7": {"a", "b"}}})
 	if !strings.Contains(out.String(), "edge till-7 is connected to both a and b") {
 		t.Errorf("got\n%s", &out)
 	}
@@ -34,13 +32,13 @@ func TestUnreachableNodesAreNamed(t *testing.T) {
 
 func TestPathsShowLeaderlessShard(t *testing.T) {
 	p := admin.NetworkPaths{Address: "orders", From: "a", Distribution: "multicast", Store: &admin.StorePath{Shard: 1}}
-	for name, show := range map[string]func(*strings.Builder) error{
-		"paths": func(out *strings.Builder) error { return printPaths(out, &p) },
-		"trace": func(out *strings.Builder) error { return printTrace(out, &admin.NetworkTrace{NetworkPaths: p}) },
+	for name, show := range map[string]func(*strings.Builder){
+		"paths": func(out *strings.Builder) { printPaths(out, p) },
+		"trace": func(out *strings.Builder) { printTrace(out, admin.NetworkTrace{NetworkPaths: p}) },
 	} {
 		var out strings.Builder
-		if err := show(&out); err != nil || !strings.Contains(out.String(), "(no leader)") || !strings.Contains(out.String(), "no route") {
-			t.Errorf("%s shows\n%s%v", name, &out, err)
+		if show(&out); !strings.Contains(out.String(), "(no leader)") || !strings.Contains(out.String(), "no route") {
+			t.Errorf("%s shows\n%s", name, &out)
 		}
 	}
 }

@@ -3,12 +3,10 @@ package cli
 import (
 	"context"
 	"fmt"
-	"os"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
-	"golang.org/x/term"
 
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -30,16 +28,14 @@ On a terminal the view refreshes until you press q or Ctrl-C. Otherwise, and wit
   posthouse network top --interval 10s --output json | jq '.nodes[] | [.node, .in.messages]'`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			switch {
-			case t.interval <= 0:
+			if t.interval <= 0 {
 				return usage("--interval: must be positive, got %v", t.interval)
-			case t.count < 0:
-				return usage("--count: must not be negative, got %d", t.count)
 			}
-			out, isFile := cmd.OutOrStdout().(*os.File)
-			if c.output == "text" && t.count == 0 && isFile && term.IsTerminal(int(out.Fd())) {
-				in, _ := cmd.InOrStdin().(*os.File)
-				return t.watch(cmd.Context(), in, out)
+			if err := atLeast("count", t.count, 0); err != nil {
+				return err
+			}
+			if c.output == "text" && t.count == 0 && asTerminal(c.stdout) != nil {
+				return withScreen(cmd, t.watch)
 			}
 			return t.print(cmd)
 		},
@@ -101,21 +97,7 @@ func (t *networkTop) print(cmd *cobra.Command) error {
 }
 
 // watch redraws the screen until the user quits. An error is shown above the last good report.
-func (t *networkTop) watch(ctx context.Context, in, out *os.File) error {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	s, err := openScreen(in, out)
-	if err != nil {
-		return err
-	}
-	defer s.close()
-	go func() {
-		select {
-		case <-s.quit:
-			cancel() // also interrupts a pending request
-		case <-ctx.Done():
-		}
-	}()
+func (t *networkTop) watch(ctx context.Context, s screen) error {
 	ticker := time.NewTicker(t.interval)
 	defer ticker.Stop()
 	var last []string

@@ -1,10 +1,9 @@
 package cli
 
 import (
+	"cmp"
 	"fmt"
 	"time"
-
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 )
 
 // lines renders the report within width and height. Nodes come first; neighbors and addresses share the remaining rows.
@@ -31,7 +30,7 @@ func (r *networkRates) nodeLines(width int) []string {
 	for _, n := range r.Nodes {
 		row := []string{n.Node, thousands(n.Connections), thousands(n.Links), "", "", "", ""}
 		if n.In != nil {
-			row[3], row[4], row[5], row[6] = perSecond(n.In.Messages), perSecond(n.Out.Messages), bytesRate(n.In), bytesRate(n.Out)
+			row[3], row[4], row[5], row[6] = perSecond(n.In.Messages), perSecond(n.Out.Messages), byteRate(n.In.Bytes), byteRate(n.Out.Bytes)
 		}
 		rows = append(rows, row)
 	}
@@ -45,7 +44,7 @@ func betweenLines(width int, all []betweenRates) []string {
 	t := fittedTable{{name: "FROM", minWidth: 8}, {name: "TO", minWidth: 8}, {name: "MSG", right: true}, {name: "BYTES", right: true}}
 	var rows [][]string
 	for i := range all {
-		rows = append(rows, []string{all[i].From, all[i].To, perSecond(all[i].Messages), bytesRate(&all[i].flowRate)})
+		rows = append(rows, []string{all[i].From, all[i].To, perSecond(all[i].Messages), byteRate(all[i].Bytes)})
 	}
 	return t.lines(width, rows)
 }
@@ -55,13 +54,8 @@ func addressLines(width int, all []addressRates) []string {
 		{name: "MSG IN", right: true}, {name: "MSG OUT", right: true}}
 	var rows [][]string
 	for _, a := range all {
-		name := a.Address
-		if name == "" {
-			name = "(any)"
-		}
-		rows = append(rows, []string{name, thousands(a.Publishers), thousands(a.Subscribers), perSecond(a.In), perSecond(a.Out)})
+		rows = append(rows, []string{cmp.Or(a.Address, "(any)"), thousands(a.Publishers), thousands(a.Subscribers),
+			perSecond(a.In), perSecond(a.Out)})
 	}
 	return t.lines(width, rows)
 }
-
-func bytesRate(f *flowRate) string { return config.FormatSize(int64(f.Bytes)) }

@@ -1,6 +1,9 @@
 package cli
 
 import (
+	"bufio"
+	"cmp"
+	"context"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -9,7 +12,37 @@ import (
 	"text/tabwriter"
 	"time"
 	"unicode"
+
+	"github.com/spf13/cobra"
 )
+
+// printResult prints v as JSON or with printText, as --output selects. printText need not check for write errors:
+// printResult returns the first one.
+func printResult[T any](c *common, v T, printText func(io.Writer, T)) error {
+	if c.output == "json" {
+		return printJSON(c.stdout, v)
+	}
+	w := bufio.NewWriter(c.stdout)
+	printText(w, v)
+	return w.Flush()
+}
+
+// printf prints v as JSON or a formatted message, as --output selects.
+func (c *common) printf(v any, format string, args ...any) error {
+	return printResult(c, v, func(w io.Writer, _ any) { fmt.Fprintf(w, format, args...) })
+}
+
+// runAndPrint returns the RunE of a command that prints the result of run.
+func runAndPrint[T any](c *common, run func(ctx context.Context, args []string) (T, error),
+	printText func(io.Writer, T)) func(*cobra.Command, []string) error {
+	return func(cmd *cobra.Command, args []string) error {
+		v, err := run(cmd.Context(), args)
+		if err != nil {
+			return err
+		}
+		return printResult(c, v, printText)
+	}
+}
 
 // printJSON writes v as indented JSON with a newline.
 func printJSON(w io.Writer, v any) error {
@@ -22,27 +55,16 @@ func printJSON(w io.Writer, v any) error {
 // table writes aligned columns under a heading.
 type table struct{ w *tabwriter.Writer }
 
-func newTable(out io.Writer, heading ...string) *table {
+func newTable(out io.Writer, heading ...any) *table {
 	t := &table{tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)}
-	t.row(toAny(heading)...)
+	t.row(heading...)
 	return t
-}
-
-func toAny(s []string) []any {
-	out := make([]any, len(s))
-	for i := range s {
-		out[i] = s[i]
-	}
-	return out
 }
 
 func (t *table) row(cells ...any) {
 	texts := make([]string, len(cells))
 	for i, c := range cells {
-		texts[i] = printable(fmt.Sprint(c))
-		if texts[i] == "" {
-			texts[i] = "-"
-		}
+		texts[i] = cmp.Or(printable(fmt.Sprint(c)), "-")
 	}
 	fmt.Fprintln(t.w, strings.Join(texts, "\t"))
 }
@@ -56,7 +78,7 @@ func printable(s string) string {
 	return quoted[1 : len(quoted)-1]
 }
 
-func (t *table) flush() error { return t.w.Flush() }
+func (t *table) flush() { t.w.Flush() }
 
 // thousands formats n with separators, as in 50,000.
 func thousands[T int | int64 | uint64](n T) string {

@@ -16,22 +16,14 @@ import (
 )
 
 func newPolicy(c *common) *cobra.Command {
-	p := &cobra.Command{
+	return Group(&cobra.Command{
 		Use:     "policy",
 		Aliases: []string{"policies"},
 		Short:   "Show, change and explain the address policy",
 		Long: `The policy sets the type, distribution and limits of addresses, by pattern. It is the same on all nodes.
 If several rules match an address, the most specific one applies.`,
 		Example: "  posthouse policy get > policy.yaml\n  posthouse policy apply -f policy.yaml --dry-run",
-		RunE:    OnlyHelp,
-	}
-	p.AddCommand(newPolicyGet(c), newPolicyList(c), newPolicyDiff(c), newPolicyApply(c), newPolicyExplain(c), newPolicyUsers(c))
-	return p
-}
-
-func (c *common) policy(ctx context.Context) (*admin.PolicyDocument, error) {
-	p, err := c.admin.Policy(ctx)
-	return &p, err
+	}, newPolicyGet(c), newPolicyList(c), newPolicyDiff(c), newPolicyApply(c), newPolicyExplain(c), newPolicyUsers(c))
 }
 
 func newPolicyGet(c *common) *cobra.Command {
@@ -44,14 +36,14 @@ Remove the version line to overwrite any policy.`,
 		Annotations: map[string]string{hasYAML: "yes"},
 		Args:        cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			p, err := c.policy(cmd.Context())
+			p, err := c.admin.Policy(cmd.Context())
 			if err != nil {
 				return err
 			}
 			if c.output == "json" {
 				return printJSON(cmd.OutOrStdout(), p)
 			}
-			return config.WritePolicy(cmd.OutOrStdout(), p)
+			return config.WritePolicy(cmd.OutOrStdout(), &p)
 		},
 	}
 }
@@ -63,40 +55,34 @@ func newPolicyList(c *common) *cobra.Command {
 		Short:   "List the rules, one per line",
 		Example: "  posthouse policy ls",
 		Args:    cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			p, err := c.policy(cmd.Context())
-			if err != nil {
-				return err
-			}
-			if c.output == "json" {
-				return printJSON(cmd.OutOrStdout(), p)
-			}
-			t := newTable(cmd.OutOrStdout(), "PATTERN", "SETTINGS")
-			for i := range p.Rules {
-				t.row(p.Rules[i].Pattern, ruleText(&p.Rules[i]))
-			}
-			t.row("(default)", ruleText(&p.Default))
-			if err := t.flush(); err != nil || len(p.UserPolicy.Users) == 0 && p.DefaultUser == (model.UserCaps{}) {
-				return err
-			}
-			fmt.Fprintln(cmd.OutOrStdout())
-			t = newTable(cmd.OutOrStdout(), "USER", "CAPS")
-			for i := range p.UserPolicy.Users {
-				t.row(p.UserPolicy.Users[i].Name, statementsText(config.UserEntries(&p.UserPolicy.Users[i].UserCaps)))
-			}
-			t.row("(others)", statementsText(config.UserEntries(&p.DefaultUser)))
-			return t.flush()
-		},
+		RunE:    runAndPrint(c, func(ctx context.Context, _ []string) (admin.PolicyDocument, error) { return c.admin.Policy(ctx) }, printRules),
 	}
 }
 
-func ruleText(rule *model.Rule) string { return statementsText(config.RuleEntries(rule)) }
+func printRules(w io.Writer, p admin.PolicyDocument) {
+	t := newTable(w, "PATTERN", "SETTINGS")
+	for _, rule := range p.Rules {
+		t.row(rule.Pattern, entriesText(rule.Entries()))
+	}
+	t.row("(default)", entriesText(p.Default.Entries()))
+	t.flush()
+	if len(p.Users) == 0 && p.DefaultUser == (model.UserCaps{}) {
+		return
+	}
+	fmt.Fprintln(w)
+	t = newTable(w, "USER", "CAPS")
+	for _, user := range p.Users {
+		t.row(user.Name, entriesText(user.UserCaps.Entries()))
+	}
+	t.row("(others)", entriesText(p.DefaultUser.Entries()))
+	t.flush()
+}
 
-func statementsText(statements []config.Entry) string {
+func entriesText(entries []model.Entry) string {
 	var parts []string
-	for _, s := range statements {
+	for _, s := range entries {
 		if s.Field != "pattern" {
-			parts = append(parts, s.String())
+			parts = append(parts, config.FormatEntry(s))
 		}
 	}
 	return strings.Join(parts, ", ")
@@ -110,14 +96,14 @@ func policyFileFlag(cmd *cobra.Command) *string {
 }
 
 func readPolicy(cmd *cobra.Command, file string) (*admin.PolicyDocument, error) {
+	var text []byte
+	var err error
 	if file == "-" {
-		text, err := io.ReadAll(newInterruptible(cmd.Context(), cmd.InOrStdin()))
-		if err != nil {
-			return nil, fmt.Errorf("read the policy: %w", err)
-		}
-		return config.ReadPolicy("standard input", text)
+		file = "standard input"
+		text, err = io.ReadAll(stdin(cmd))
+	} else {
+		text, err = os.ReadFile(file)
 	}
-	text, err := os.ReadFile(file)
 	if err != nil {
 		return nil, fmt.Errorf("read the policy: %w", err)
 	}
@@ -139,7 +125,7 @@ Exits with 0 if they are equal, 1 if they differ, and 2 on an error.`,
 		if err != nil {
 			return Exit(ExitUsage, err)
 		}
-		current, err := c.policy(cmd.Context())
+		current, err := c.admin.Policy(cmd.Context())
 		if err != nil {
 			return Exit(ExitUsage, err)
 		}
@@ -147,7 +133,11 @@ Exits with 0 if they are equal, 1 if they differ, and 2 on an error.`,
 		if len(list) == 0 {
 			return nil
 		}
-		if err := printDifference(cmd.OutOrStdout(), c.output, current.Version, *file, list); err != nil {
+		err = printResult(c, list, func(w io.Writer, list []admin.PolicyDifference) {
+			fmt.Fprintf(w, "--- current policy, version %s\n+++ %s\n", current.Version, printable(*file))
+			writeDifference(w, list)
+		})
+		if err != nil {
 			return Exit(ExitUsage, err)
 		}
 		return Exit(ExitFailed, errors.New("")) // the diff is the message
@@ -165,11 +155,11 @@ before it drops messages. --dry-run shows the effect and changes nothing.
 
 In a pattern, * matches one word between / or . separators, and a final # matches any number of words. Example:
 
-` + policyExample() + `
+` + policyExample + `
 A field that a rule omits comes from "default", and then from the built-in defaults. The fields of a rule are:
-  ` + wrap(fieldList(), 110, "\n  ") + `
+  ` + wrap(model.FieldNames(), 110, "\n  ") + `
 
-The fields of a user are name, ` + strings.Join(config.UserFieldNames()[1:], ", ") + `.
+The fields of a user are name, ` + strings.Join(model.UserFieldNames()[1:], ", ") + `.
 A new subscription that would exceed its user's max-bytes gets the remainder, or is refused if too little remains.
 Lowering a cap does not affect existing subscriptions.`,
 		Example: `  posthouse policy apply -f policy.yaml --dry-run
@@ -193,7 +183,7 @@ Lowering a cap does not affect existing subscriptions.`,
 		}
 		if !*dryRun {
 			if drops := dropsText(&change); drops != "" {
-				if ok, err := confirm(cmd, false, "This policy drops "+drops+" (--dry-run lists them). Apply it?"); !ok {
+				if err := confirm(cmd, "This policy drops "+drops+" (--dry-run lists them). Apply it?"); err != nil {
 					return fmt.Errorf("this policy drops %s (--dry-run lists them): %w", drops, err)
 				}
 			}
@@ -201,10 +191,7 @@ Lowering a cap does not affect existing subscriptions.`,
 				return err
 			}
 		}
-		if c.output == "json" {
-			return printJSON(cmd.OutOrStdout(), change)
-		}
-		return printPolicyChange(cmd.OutOrStdout(), &change)
+		return printResult(c, &change, printPolicyChange)
 	}
 	return cmd
 }
@@ -232,9 +219,8 @@ func dropsText(change *admin.PolicyChange) string {
 	return ""
 }
 
-// policyExample returns the example in the help text. A test checks that it is valid.
-func policyExample() string {
-	return `  default:
+// policyExample is the example in the help text. A test checks that it is valid.
+const policyExample = `  default:
     default-max-age: 3d          # for subscriptions that request none
   policies:
     - pattern: "orders/#"
@@ -248,15 +234,6 @@ func policyExample() string {
     - name: billing
       max-bytes: 20GiB           # the sum of the max-bytes of its subscriptions
 `
-}
-
-func fieldList() []string {
-	var names []string
-	for _, f := range model.Fields() {
-		names = append(names, f.Name)
-	}
-	return names
-}
 
 // wrap joins words with commas into lines that are no longer than width.
 func wrap(words []string, width int, newline string) string {
@@ -285,16 +262,9 @@ func newPolicyExplain(c *common) *cobra.Command {
 that a new subscription would get.`,
 		Example: "  posthouse policy explain orders/eu/new",
 		Args:    cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			e, err := c.admin.Explain(cmd.Context(), admin.ExplainRequest{Address: args[0]})
-			if err != nil {
-				return err
-			}
-			if c.output == "json" {
-				return printJSON(cmd.OutOrStdout(), e)
-			}
-			return printExplanation(cmd.OutOrStdout(), &e)
-		},
+		RunE: runAndPrint(c, func(ctx context.Context, args []string) (admin.Explanation, error) {
+			return c.admin.Explain(ctx, admin.ExplainRequest{Address: args[0]})
+		}, printExplanation),
 	}
 }
 
@@ -306,22 +276,17 @@ func newPolicyUsers(c *common) *cobra.Command {
 (max-subscriptions and max-bytes in "users" and "default-user"). Users nearest to a cap come first.`,
 		Example: "  posthouse policy users\n  posthouse policy users --output json | jq '.[] | select(.subscriptions > 0)'",
 		Args:    cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			all, err := c.admin.Users(cmd.Context())
-			if err != nil {
-				return err
-			}
-			if c.output == "json" {
-				return printJSON(cmd.OutOrStdout(), all)
-			}
-			t := newTable(cmd.OutOrStdout(), "USER", "SUBSCRIPTIONS", "CAP", "MAX-BYTES", "CAP")
-			for _, u := range all {
-				t.row(u.Name, thousands(u.Subscriptions), capText(u.Caps.MaxSubscriptions, thousands), sizeText(u.MaxBytes),
-					capText(u.Caps.MaxBytes, config.FormatSize))
-			}
-			return t.flush()
-		},
+		RunE:    runAndPrint(c, func(ctx context.Context, _ []string) ([]admin.User, error) { return c.admin.Users(ctx) }, printUsers),
 	}
+}
+
+func printUsers(w io.Writer, all []admin.User) {
+	t := newTable(w, "USER", "SUBSCRIPTIONS", "CAP", "MAX-BYTES", "CAP")
+	for _, u := range all {
+		t.row(u.Name, thousands(u.Subscriptions), capText(u.Caps.MaxSubscriptions, thousands), sizeText(u.MaxBytes),
+			capText(u.Caps.MaxBytes, config.FormatSize))
+	}
+	t.flush()
 }
 
 // capText formats a cap; 0 means no cap.

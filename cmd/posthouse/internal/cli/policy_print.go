@@ -3,42 +3,31 @@ package cli
 import (
 	"fmt"
 	"io"
-	"strings"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-func printDifference(w io.Writer, output, version, file string, list []admin.PolicyDifference) error {
-	if output == "json" {
-		return printJSON(w, list)
-	}
-	if _, err := fmt.Fprintf(w, "--- current policy, version %s\n+++ %s\n", version, printable(file)); err != nil {
-		return err
-	}
-	return writeDifference(w, list)
-}
-
 // writeDifference writes the changes as a diff of the policy file.
-func writeDifference(w io.Writer, list []admin.PolicyDifference) error {
-	var b strings.Builder
+func writeDifference(w io.Writer, list []admin.PolicyDifference) {
 	for i, d := range list {
-		sign, begin, item := ' ', "default:", true
+		sign, begin, indent := ' ', "default:", "    "
 		switch {
 		case d.Pattern != "":
 			if i == 0 || list[i-1].Pattern == "" {
-				b.WriteString(" policies:\n")
+				io.WriteString(w, " policies:\n")
 			}
-			begin = "  - " + config.Entry{Field: "pattern", Text: d.Pattern}.String()
+			begin = "  - " + config.FormatEntry(model.Entry{Field: "pattern", Text: d.Pattern})
 		case d.User != "":
 			if i == 0 || list[i-1].User == "" {
-				b.WriteString(" users:\n")
+				io.WriteString(w, " users:\n")
 			}
-			begin = "  - " + config.Entry{Field: "name", Text: d.User}.String()
+			begin = "  - " + config.FormatEntry(model.Entry{Field: "name", Text: d.User})
 		case d.UserRule:
-			begin, item = "default-user:", false
+			begin, indent = "default-user:", "  "
 		default:
-			item = false
+			indent = "  "
 		}
 		switch d.Change {
 		case "added":
@@ -46,57 +35,42 @@ func writeDifference(w io.Writer, list []admin.PolicyDifference) error {
 		case "removed":
 			sign = '-'
 		}
-		fmt.Fprintf(&b, "%c%s\n", sign, begin)
-		indent := strings.Repeat(" ", 2)
-		if item {
-			indent += "  "
-		}
+		fmt.Fprintf(w, "%c%s\n", sign, begin)
 		for _, f := range d.Fields {
 			if f.From != "" {
-				fmt.Fprintf(&b, "-%s%s: %s\n", indent, f.Name, f.From)
+				fmt.Fprintf(w, "-%s%s: %s\n", indent, f.Name, f.From)
 			}
 			if f.To != "" {
-				fmt.Fprintf(&b, "+%s%s: %s\n", indent, f.Name, f.To)
+				fmt.Fprintf(w, "+%s%s: %s\n", indent, f.Name, f.To)
 			}
 		}
 	}
-	_, err := io.WriteString(w, b.String())
-	return err
 }
 
 // maxShown limits the rows that apply prints. --dry-run prints all.
 const maxShown = 20
 
-func printPolicyChange(w io.Writer, change *admin.PolicyChange) error {
+func printPolicyChange(w io.Writer, change *admin.PolicyChange) {
 	if len(change.Differences) == 0 {
-		_, err := fmt.Fprintf(w, "policy unchanged, version %s\n", change.Version)
-		return err
+		fmt.Fprintf(w, "policy unchanged, version %s\n", change.Version)
+		return
 	}
-	if err := writeDifference(w, change.Differences); err != nil {
-		return err
-	}
-	if err := printLimitsChanges(w, change); err != nil {
-		return err
-	}
-	if err := printOrphanedQueues(w, change); err != nil {
-		return err
-	}
-	if err := printPendingDeadLetters(w, change); err != nil {
-		return err
-	}
+	writeDifference(w, change.Differences)
+	printLimitsChanges(w, change)
+	printOrphanedQueues(w, change)
+	printPendingDeadLetters(w, change)
 	text := "policy applied, version %s\n"
 	if change.DryRun {
 		text = "dry run: nothing was changed; the current version is %s\n"
 	}
-	_, err := fmt.Fprintf(w, text, change.Version)
-	return err
+	fmt.Fprintf(w, text, change.Version)
 }
 
-func printLimitsChanges(w io.Writer, change *admin.PolicyChange) error {
+func printLimitsChanges(w io.Writer, change *admin.PolicyChange) {
 	all := change.Subscriptions
 	if len(all) == 0 {
-		_, err := fmt.Fprintln(w, "\nno subscription's limits change")
-		return err
+		fmt.Fprintln(w, "\nno subscription's limits change")
+		return
 	}
 	fmt.Fprintln(w)
 	shown, dropped, removed := all, uint64(0), 0
@@ -125,9 +99,7 @@ func printLimitsChanges(w io.Writer, change *admin.PolicyChange) error {
 			t.row(s.Name, s.Owner, s.Address, l.Name, none(l.From), none(l.To), drops)
 		}
 	}
-	if err := t.flush(); err != nil {
-		return err
-	}
+	t.flush()
 	if more := len(all) - len(shown); more > 0 {
 		fmt.Fprintf(w, "and %s more\n", thousands(more))
 	}
@@ -135,14 +107,13 @@ func printLimitsChanges(w io.Writer, change *admin.PolicyChange) error {
 	if removed > 0 {
 		text += fmt.Sprintf("; subscriptions removed: %s", thousands(removed))
 	}
-	_, err := fmt.Fprintln(w, text)
-	return err
+	fmt.Fprintln(w, text)
 }
 
 // printOrphanedQueues lists the queues that the new policy no longer declares, with their backlogs.
-func printOrphanedQueues(w io.Writer, change *admin.PolicyChange) error {
+func printOrphanedQueues(w io.Writer, change *admin.PolicyChange) {
 	if len(change.OrphanedQueues) == 0 {
-		return nil
+		return
 	}
 	fmt.Fprintln(w)
 	t := newTable(w, "FORMER QUEUE", "BACKLOG", "SIZE", "CONSUMERS")
@@ -157,18 +128,16 @@ func printOrphanedQueues(w io.Writer, change *admin.PolicyChange) error {
 			t.row(u.Address, thousands(u.Messages), config.FormatSize(int64(u.Bytes)), thousands(u.Consumers))
 		}
 	}
-	if err := t.flush(); err != nil {
-		return err
-	}
-	_, err := fmt.Fprintf(w, "addresses that are no longer queues: %s; their consumers are detached,\nand %s messages stay undeliverable until the address is a queue again\n",
+	t.flush()
+	fmt.Fprintf(w, "addresses that are no longer queues: %s; their consumers are detached,\n"+
+		"and %s messages stay undeliverable until the address is a queue again\n",
 		thousands(len(change.OrphanedQueues)), thousands(left))
-	return err
 }
 
 // printPendingDeadLetters lists the messages that wait for a dead-letter address that the new policy changes.
-func printPendingDeadLetters(w io.Writer, change *admin.PolicyChange) error {
+func printPendingDeadLetters(w io.Writer, change *admin.PolicyChange) {
 	if len(change.DeadLetters) == 0 {
-		return nil
+		return
 	}
 	fmt.Fprintln(w)
 	t := newTable(w, "SUBSCRIPTION", "OWNER", "ADDRESS", "DEAD-LETTER ADDRESS", "MESSAGES", "EFFECT")
@@ -185,14 +154,11 @@ func printPendingDeadLetters(w io.Writer, change *admin.PolicyChange) error {
 		}
 		t.row(c.Name, c.Owner, c.Address, c.From, thousands(c.Messages), effect)
 	}
-	if err := t.flush(); err != nil {
-		return err
-	}
-	_, err := fmt.Fprintf(w, "subscriptions with pending dead letters whose address changes: %s\n", thousands(len(change.DeadLetters)))
-	return err
+	t.flush()
+	fmt.Fprintf(w, "subscriptions with pending dead letters whose address changes: %s\n", thousands(len(change.DeadLetters)))
 }
 
-func printExplanation(w io.Writer, e *admin.Explanation) error {
+func printExplanation(w io.Writer, e admin.Explanation) {
 	if e.StaleSince != nil {
 		fmt.Fprintf(w, "this node has been partitioned from the cluster for %s; its policy may be out of date\n", ago(*e.StaleSince))
 	}
@@ -208,9 +174,7 @@ func printExplanation(w io.Writer, e *admin.Explanation) error {
 	for _, f := range e.Fields {
 		t.row(f.Name, f.Value, f.Source)
 	}
-	if err := t.flush(); err != nil {
-		return err
-	}
+	t.flush()
 	text := "each message goes to one consumer, and nothing is stored"
 	if e.Limits != nil {
 		text = "a subscription that requests no limits gets " + limitsText(*e.Limits)
@@ -218,6 +182,5 @@ func printExplanation(w io.Writer, e *admin.Explanation) error {
 	if e.QueueLimits != nil {
 		text = "the queue gets " + queueLimitsText(*e.QueueLimits) + "\n" + text
 	}
-	_, err := fmt.Fprintf(w, "\n%s\n", text)
-	return err
+	fmt.Fprintf(w, "\n%s\n", text)
 }

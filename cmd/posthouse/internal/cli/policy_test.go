@@ -10,7 +10,7 @@ import (
 )
 
 func TestPolicyExampleInHelpIsValid(t *testing.T) {
-	p, err := config.ReadPolicy("help", []byte(policyExample()))
+	p, err := config.ReadPolicy("help", []byte(policyExample))
 	if err != nil || len(p.Rules) == 0 {
 		t.Fatalf("ReadPolicy returned %+v, %v", p, err)
 	}
@@ -31,9 +31,7 @@ func TestManyChangesAreSummarized(t *testing.T) {
 	for _, dryRun := range []bool{true, false} {
 		change.DryRun = dryRun
 		var b strings.Builder
-		if err := printPolicyChange(&b, &change); err != nil {
-			t.Fatal(err)
-		}
+		printPolicyChange(&b, &change)
 		lines := strings.Count(b.String(), "\n")
 		if !strings.Contains(b.String(), "-  - pattern: \"a\"\n-    max-age: 1h\n") ||
 			!strings.Contains(b.String(), "limits: 10,000; messages dropped: 20,000") || dryRun != (lines > 10_000) || !dryRun &&
@@ -54,9 +52,7 @@ func TestChangesForUsersAreShown(t *testing.T) {
 	from := read("policies: []\ndefault-user: {max-bytes: 5GiB}\nusers:\n  - {name: anna, max-bytes: 1GiB}\n  - {name: carl}\n")
 	to := read("policies: []\nusers:\n  - {name: bela, max-subscriptions: 3}\n  - {name: anna, max-bytes: 2GiB}\n  - {name: carl}\n")
 	var b strings.Builder
-	if err := writeDifference(&b, admin.Differences(&from.Policy, &to.Policy)); err != nil {
-		t.Fatal(err)
-	}
+	writeDifference(&b, admin.Differences(&from.Policy, &to.Policy))
 	const want = ` default-user:
 -  max-bytes: 5GiB
  users:
@@ -80,9 +76,7 @@ func TestOrphanedQueuesAreShown(t *testing.T) {
 			{Name: "audit", Owner: "bob", Address: "orders", Messages: 5, From: "dead", To: "other"}, {Name: "shop", Owner: "eve",
 				Address: "orders", Messages: 3, From: "dead", Expired: true}}}
 	var b strings.Builder
-	if err := printPolicyChange(&b, &change); err != nil {
-		t.Fatal(err)
-	}
+	printPolicyChange(&b, &change)
 	for _, want := range []string{"jobs          1,234               3MiB  2\n", "lost          unknown: no leader  -     -\n",
 		"no longer queues: 2; their consumers are detached,\nand 1,234 messages stay",
 		"billing       bob    orders   dead                 7         dropped\n", " 5         moved to other\n", "expired messages are dropped\n", "whose address changes: 3\n"} {
@@ -106,10 +100,8 @@ func TestPolicyUsers(t *testing.T) {
 // The output says that a queue expires only while it is empty.
 func TestQueueLimitsAreExplained(t *testing.T) {
 	var out strings.Builder
-	if err := printExplanation(&out, &admin.Explanation{Address: "jobs", Limits: &model.Limits{MaxMessages: 5},
-		QueueLimits: &model.Limits{MaxMessages: 7, ExpiresAfterMS: 86_400_000}}); err != nil {
-		t.Fatal(err)
-	}
+	printExplanation(&out, admin.Explanation{Address: "jobs", Limits: &model.Limits{MaxMessages: 5},
+		QueueLimits: &model.Limits{MaxMessages: 7, ExpiresAfterMS: 86_400_000}})
 	for _, want := range []string{"the queue gets max-messages 7,", "expires-after 1d (only while empty and unused)\n",
 		"requests no limits gets max-messages 5,", "expires-after none\n"} {
 		if !strings.Contains(out.String(), want) {

@@ -15,7 +15,6 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 	"github.com/schollz/progressbar/v3"
 	"github.com/spf13/cobra"
-	"golang.org/x/term"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -88,12 +87,12 @@ name to publish the same messages again.`,
 }
 
 func (p *pub) run(cmd *cobra.Command, args []string) error {
-	next, total, err := p.source(args, newInterruptible(cmd.Context(), cmd.InOrStdin()))
+	next, total, err := p.source(args, stdin(cmd))
 	if err != nil {
 		return err
 	}
-	if p.window < 1 {
-		return usage("--window: must be at least 1, got %d", p.window)
+	if err := atLeast("window", p.window, 1); err != nil {
+		return err
 	}
 	if cmd.Flags().Changed("producer") {
 		if next, err = p.withMessageIDs(next); err != nil {
@@ -105,14 +104,14 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 	if err := p.frames.start(cmd.ErrOrStderr(), p.output); err != nil {
 		return err
 	}
-	bar := progress(cmd.ErrOrStderr(), total, "publishing")
+	bar := Progress(cmd.ErrOrStderr(), total, "publishing")
 	p.dedup.warn = func(text string) { fmt.Fprintln(cmd.ErrOrStderr(), text) }
 	q := &queue{next: next}
 	result, err := p.publishAll(cmd.Context(), args[0], q, bar)
 	if err != nil {
 		return err
 	}
-	if err := p.print(cmd.OutOrStdout(), args[0], result, p.dedup.advice(q, result)); err != nil {
+	if err := p.print(args[0], result, p.dedup.advice(q, result)); err != nil {
 		return err
 	}
 	if cmd.Context().Err() != nil && !p.lines {
@@ -205,7 +204,8 @@ func (p *pub) publish(ctx context.Context, publisher *amqpclient.Publisher, q *q
 			if len(q.resend) == 0 {
 				r.Unsent++
 			}
-			sendErr = fmt.Errorf("the node gave no credit for %v: the address has no consumer, or the node lacks disk, memory or a quorum", p.timeout)
+			sendErr = fmt.Errorf("the node gave no credit for %v: the address has no consumer, or the node lacks disk, memory or a quorum",
+				p.timeout)
 		} else {
 			q.pop()
 			unknown = append(unknown, last)
@@ -219,27 +219,21 @@ func (p *pub) publish(ctx context.Context, publisher *amqpclient.Publisher, q *q
 	return r, nil
 }
 
-func (p *pub) print(w io.Writer, address string, r *pubResult, advice string) error {
-	if p.output == "json" {
-		if err := printJSON(w, r); err != nil {
-			return err
-		}
-	} else {
-		rate := ""
-		if n := r.Accepted + r.Refused + r.Unknown; n > 1 && r.Seconds > 0 {
-			rate = fmt.Sprintf(" in %s (%s/s)", age(time.Duration(r.Seconds*float64(time.Second))), thousands(int64(float64(n)/r.Seconds)))
-		}
-		unsent := ""
-		if r.Unsent > 0 {
-			unsent = ", the remainder not sent"
-		}
-		fmt.Fprintf(w, "%s: %s accepted, %s refused, %s unknown%s%s\n", address, thousands(r.Accepted), thousands(r.Refused),
-			thousands(r.Unknown), unsent, rate)
+func (p *pub) print(address string, r *pubResult, advice string) error {
+	rate := ""
+	if n := r.Accepted + r.Refused + r.Unknown; n > 1 && r.Seconds > 0 {
+		rate = fmt.Sprintf(" in %s (%s/s)", age(time.Duration(r.Seconds*float64(time.Second))), thousands(int64(float64(n)/r.Seconds)))
 	}
-	if r.Refused+r.Unknown+r.Unsent > 0 {
+	unsent := ""
+	if r.Unsent > 0 {
+		unsent = ", the remainder not sent"
+	}
+	err := p.printf(r, "%s: %s accepted, %s refused, %s unknown%s%s\n", address, thousands(r.Accepted), thousands(r.Refused),
+		thousands(r.Unknown), unsent, rate)
+	if err == nil && r.Refused+r.Unknown+r.Unsent > 0 {
 		return &exitError{ExitUnsent, fmt.Errorf("not all messages were accepted: %s%s", r.Error, advice)}
 	}
-	return nil
+	return err
 }
 
 // source returns a function that yields the messages and then io.EOF, and their number, or -1 if it is unknown.
@@ -329,12 +323,12 @@ func (p *pub) template() (func([]byte) *goamqp.Message, error) {
 	}, nil
 }
 
-// progress returns a progress bar. It is silent unless w is a terminal and total is large or unknown (-1).
-func progress(w io.Writer, total int, label string) *progressbar.ProgressBar {
-	f, isFile := w.(*os.File)
-	if total < 1000 && total >= 0 || !isFile || !term.IsTerminal(int(f.Fd())) {
+// Progress returns a progress bar. It is silent unless w is a terminal and total is large or unknown (-1).
+func Progress(w io.Writer, total int, label string) *progressbar.ProgressBar {
+	if total < 1000 && total >= 0 || asTerminal(w) == nil {
 		return progressbar.DefaultSilent(int64(total))
 	}
 	return progressbar.NewOptions(total, progressbar.OptionSetWriter(w), progressbar.OptionSetDescription(label),
-		progressbar.OptionShowCount(), progressbar.OptionShowIts(), progressbar.OptionThrottle(100*time.Millisecond), progressbar.OptionClearOnFinish())
+		progressbar.OptionShowCount(), progressbar.OptionShowIts(), progressbar.OptionThrottle(100*time.Millisecond),
+		progressbar.OptionClearOnFinish())
 }

@@ -64,7 +64,8 @@ func (p *dedupTracker) count() {
 	}
 	if p.window != (amqpclient.DedupWindow{}) && !p.warned && p.outsideWindow() {
 		p.warned = true
-		p.warn(fmt.Sprintf("The first messages have left the deduplication window (%s messages or %v). If interrupted, rerun only with --from.", thousands(int64(p.window.Messages)), p.window.Time))
+		p.warn(fmt.Sprintf("The first messages have left the deduplication window (%s messages or %v). "+
+			"If interrupted, rerun only with --from.", thousands(int64(p.window.Messages)), p.window.Time))
 	}
 }
 
@@ -151,10 +152,7 @@ func (p *pub) publishAll(ctx context.Context, address string, q *queue, bar *pro
 			return nil, err
 		default:
 			all.Error = errorText(err)
-			select {
-			case <-ctx.Done():
-			case <-time.After(reconnectDelay):
-			}
+			sleep(ctx, reconnectDelay)
 		}
 		if p.producer == "" || len(q.resend) == 0 || ctx.Err() != nil || time.Now().After(deadline) {
 			return all, nil

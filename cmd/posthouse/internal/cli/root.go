@@ -3,6 +3,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -40,6 +41,17 @@ func usage(format string, args ...any) error {
 	return &exitError{ExitUsage, fmt.Errorf(format, args...)}
 }
 
+// atLeast returns a usage error if a flag's value is below minimum.
+func atLeast[T int | int32 | time.Duration](flag string, value, minimum T) error {
+	switch {
+	case value >= minimum:
+		return nil
+	case minimum == 0:
+		return usage("--%s: must not be negative, got %v", flag, value)
+	}
+	return usage("--%s: must be at least %v, got %v", flag, minimum, value)
+}
+
 // common holds the global flags and the admin client.
 type common struct {
 	url     string
@@ -48,6 +60,7 @@ type common struct {
 	timeout time.Duration
 	tls     clientTLS
 	frames  frameTracer
+	stdout  io.Writer
 	admin   *admin.Client // set for commands that use the admin API
 
 	urlSource, apiSource source
@@ -102,19 +115,20 @@ durable subscriptions on a three-node cluster until they are acknowledged.`,
   posthouse pub orders 'order 4711'        # publish`,
 		SilenceUsage:  true,
 		SilenceErrors: true,
-		RunE:          OnlyHelp,
+		RunE:          onlyHelp,
 		Version:       Version,
 	}
 	root.SetVersionTemplate(versionLine() + "\n")
 	flags := root.PersistentFlags()
-	flags.StringVar(&c.url, "url", envOr("POSTHOUSE_URL", "amqp://127.0.0.1:5672"),
+	flags.StringVar(&c.url, "url", cmp.Or(os.Getenv("POSTHOUSE_URL"), "amqp://127.0.0.1:5672"),
 		"node for pub and sub, amqp[s]://[USER:PASSWORD@]HOST:PORT [$POSTHOUSE_URL]")
-	flags.StringVar(&c.api, "api", envOr("POSTHOUSE_API", "http://127.0.0.1:8672"),
+	flags.StringVar(&c.api, "api", cmp.Or(os.Getenv("POSTHOUSE_API"), "http://127.0.0.1:8672"),
 		"admin API of a node, for all other commands [$POSTHOUSE_API]")
 	flags.StringVarP(&c.output, "output", "o", "text", "output format: text or json")
 	c.tls.addFlags(flags)
 	flags.DurationVar(&c.timeout, "timeout", 30*time.Second, "how long to wait for a response")
 	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
+		c.stdout = cmd.OutOrStdout()
 		c.urlSource, c.apiSource = sourceOf(cmd, "url", "POSTHOUSE_URL"), sourceOf(cmd, "api", "POSTHOUSE_API")
 		if c.api = strings.TrimRight(c.api, "/"); !strings.Contains(c.api, "://") {
 			c.api = "http://" + c.api
@@ -122,10 +136,7 @@ durable subscriptions on a three-node cluster until they are acknowledged.`,
 		if c.output == "table" {
 			c.output = "text"
 		}
-		if c.output == "yaml" && cmd.Annotations[hasYAML] != "" {
-			return c.openAdmin(cmd)
-		}
-		if c.output != "text" && c.output != "json" {
+		if c.output != "text" && c.output != "json" && (c.output != "yaml" || cmd.Annotations[hasYAML] == "") {
 			return usage("--output: %q is neither text nor json", c.output)
 		}
 		return c.openAdmin(cmd)
@@ -164,8 +175,15 @@ func explainArgErrors(cmd *cobra.Command) {
 // hasYAML is the annotation of commands that also accept --output yaml.
 const hasYAML = "yaml"
 
-// OnlyHelp is the RunE of a command that only groups subcommands. It prints the help, or reports an unknown subcommand.
-func OnlyHelp(cmd *cobra.Command, args []string) error {
+// Group makes cmd a command that only groups subcommands, and returns it.
+func Group(cmd *cobra.Command, subcommands ...*cobra.Command) *cobra.Command {
+	cmd.RunE = onlyHelp
+	cmd.AddCommand(subcommands...)
+	return cmd
+}
+
+// onlyHelp prints the help, or reports an unknown subcommand.
+func onlyHelp(cmd *cobra.Command, args []string) error {
 	if len(args) == 0 {
 		return cmd.Help()
 	}
@@ -175,13 +193,6 @@ func OnlyHelp(cmd *cobra.Command, args []string) error {
 		err = usage("unknown command %q for %q; did you mean %s?", args[0], cmd.CommandPath(), near[0])
 	}
 	return err
-}
-
-func envOr(name, fallback string) string {
-	if v := os.Getenv(name); v != "" {
-		return v
-	}
-	return fallback
 }
 
 // Main runs root with args, prints any error to stderr and returns the exit code.

@@ -1,10 +1,12 @@
 package cli
 
 import (
+	"context"
 	"io"
 	"os"
 	"strings"
 
+	"github.com/spf13/cobra"
 	"golang.org/x/term"
 )
 
@@ -17,43 +19,50 @@ const (
 	clearRest   = "\x1b[J"
 )
 
-// screen is a full-screen view on a terminal. close restores the terminal.
-type screen struct {
-	in, out *os.File
-	saved   *term.State
-	quit    chan struct{} // closed when the user presses q or Ctrl-C
+// asTerminal returns stream as a file if it is a terminal, and otherwise nil.
+func asTerminal(stream any) *os.File {
+	if f, ok := stream.(*os.File); ok && term.IsTerminal(int(f.Fd())) {
+		return f
+	}
+	return nil
 }
 
-// openScreen takes over out. If in is a terminal, it reads keys from it.
-func openScreen(in, out *os.File) (*screen, error) {
-	s := &screen{in: in, out: out, quit: make(chan struct{})}
-	if in != nil && term.IsTerminal(int(in.Fd())) {
-		before, err := term.MakeRaw(int(in.Fd())) // so that keys are not echoed
+// screen is a full-screen view on a terminal.
+type screen struct{ out *os.File }
+
+// withScreen takes over the command's output, which must be a terminal, calls show, and restores the terminal. The context
+// of show is canceled when the user presses q or Ctrl-C.
+func withScreen(cmd *cobra.Command, show func(context.Context, screen) error) error {
+	ctx, quit := context.WithCancel(cmd.Context())
+	defer quit()
+	if in := asTerminal(cmd.InOrStdin()); in != nil {
+		saved, err := term.MakeRaw(int(in.Fd())) // so that keys are not echoed
 		if err != nil {
-			return nil, err
+			return err
 		}
-		s.saved = before
-		go s.readKeys() // runs until the process exits or the terminal closes
+		defer term.Restore(int(in.Fd()), saved)
+		go readKeys(in, quit) // runs until the process exits or the terminal closes
 	}
+	out := asTerminal(cmd.OutOrStdout())
+	defer io.WriteString(out, leaveScreen)
 	if _, err := io.WriteString(out, enterScreen); err != nil {
-		s.close()
-		return nil, err
+		return err
 	}
-	return s, nil
+	return show(ctx, screen{out})
 }
 
-func (s *screen) readKeys() {
+func readKeys(in io.Reader, quit func()) {
+	defer quit()
 	keys := make([]byte, 64)
 	for {
-		n, err := s.in.Read(keys)
+		n, err := in.Read(keys)
 		if err != nil || strings.ContainsAny(string(keys[:n]), "qQ\x03") { // in raw mode, Ctrl-C arrives as a byte
-			close(s.quit)
 			return
 		}
 	}
 }
 
-func (s *screen) size() (width, height int) {
+func (s screen) size() (width, height int) {
 	width, height, err := term.GetSize(int(s.out.Fd()))
 	if err != nil || width <= 0 || height <= 0 {
 		return standardWidth, standardHeight
@@ -62,23 +71,8 @@ func (s *screen) size() (width, height int) {
 }
 
 // draw replaces the screen's content in one write, to avoid flicker.
-func (s *screen) draw(lines []string) error {
-	var b strings.Builder
-	b.WriteString(toTop)
-	for i, line := range lines {
-		if i > 0 {
-			b.WriteString("\r\n")
-		}
-		b.WriteString(line + clearLine)
-	}
-	b.WriteString(clearRest)
-	_, err := io.WriteString(s.out, b.String())
+func (s screen) draw(lines []string) error {
+	frame := toTop + strings.Join(lines, clearLine+"\r\n") + clearLine + clearRest
+	_, err := io.WriteString(s.out, frame)
 	return err
-}
-
-func (s *screen) close() {
-	_, _ = io.WriteString(s.out, leaveScreen)
-	if s.saved != nil {
-		_ = term.Restore(int(s.in.Fd()), s.saved)
-	}
 }

@@ -1,52 +1,42 @@
 package cli
 
 import (
+	"bufio"
 	"context"
 	"io"
+
+	"github.com/spf13/cobra"
 )
 
 // interruptible is a reader that returns ctx's error once ctx is canceled. A blocked read from a terminal or pipe
 // cannot be canceled, so its goroutine remains until the process exits.
 type interruptible struct {
-	ctx     context.Context
-	r       io.Reader
-	buf     []byte // owned by the reading goroutine while a read is pending
-	unread  []byte
-	results chan readResult
-	err     error
+	ctx context.Context
+	r   io.Reader
 }
 
-type readResult struct {
-	n   int
-	err error
-}
-
-func newInterruptible(ctx context.Context, r io.Reader) *interruptible {
-	return &interruptible{ctx: ctx, r: r, buf: make([]byte, 64<<10), results: make(chan readResult, 1)}
+// stdin returns the command's standard input as an interruptible reader.
+func stdin(cmd *cobra.Command) io.Reader {
+	return bufio.NewReaderSize(interruptible{cmd.Context(), cmd.InOrStdin()}, 64<<10)
 }
 
 // Read implements io.Reader. It is not safe for concurrent use.
-func (i *interruptible) Read(b []byte) (int, error) {
-	if len(i.unread) == 0 {
-		if i.err != nil {
-			return 0, i.err
-		}
-		go func() {
-			n, err := i.r.Read(i.buf)
-			i.results <- readResult{n, err}
-		}()
-		select {
-		case <-i.ctx.Done():
-			i.err = i.ctx.Err()
-			return 0, i.err
-		case x := <-i.results:
-			i.unread, i.err = i.buf[:x.n], x.err
-		}
+func (i interruptible) Read(b []byte) (int, error) {
+	if err := i.ctx.Err(); err != nil {
+		return 0, err
 	}
-	n := copy(b, i.unread)
-	i.unread = i.unread[n:]
-	if n == 0 && i.err != nil {
-		return 0, i.err
+	buf := make([]byte, len(b)) // an interrupted read may still write to it
+	var n int
+	done := make(chan error, 1)
+	go func() {
+		var err error
+		n, err = i.r.Read(buf)
+		done <- err
+	}()
+	select {
+	case <-i.ctx.Done():
+		return 0, i.ctx.Err()
+	case err := <-done:
+		return copy(b, buf[:n]), err
 	}
-	return n, nil
 }

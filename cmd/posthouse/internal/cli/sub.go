@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"encoding/base64"
 	"errors"
@@ -83,11 +84,8 @@ Exiting (Ctrl-C, --count, --idle) keeps the subscription, unless you pass --unsu
 		if s.unsubscribe && s.durable == "" {
 			return usage("--unsubscribe requires --durable NAME")
 		}
-		if s.count < 0 {
-			return usage("--count: must not be negative, got %d", s.count)
-		}
-		if s.credit < 1 {
-			return usage("--credit: must be at least 1, got %d", s.credit)
+		if err := cmp.Or(atLeast("count", s.count, 0), atLeast("credit", s.credit, 1)); err != nil {
+			return err
 		}
 		if err := s.frames.start(cmd.ErrOrStderr(), s.output); err != nil {
 			return err

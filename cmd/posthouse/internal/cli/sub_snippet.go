@@ -3,11 +3,11 @@ package cli
 import (
 	"cmp"
 	"embed"
-	"fmt"
 	"io"
 	"net"
 	"net/url"
-	"sort"
+	"slices"
+	"strconv"
 	"strings"
 	"text/template"
 
@@ -17,7 +17,8 @@ import (
 //go:embed snippets
 var snippets embed.FS
 
-var snippetFiles = map[string]string{"go": "go.tmpl", "jms": "jms.tmpl", "python": "python.tmpl", "rhea": "rhea.tmpl"}
+// languages are the values of --print. Each has a template in snippets.
+var languages = []string{"go", "jms", "python", "rhea"}
 
 // snippet is the data for the templates of sub --print.
 type snippet struct {
@@ -37,14 +38,8 @@ type property struct {
 }
 
 func printSnippet(w io.Writer, language, rawURL string, files clientTLS, address, name, selector string, limits model.Limits) error {
-	file, ok := snippetFiles[language]
-	if !ok {
-		var known []string
-		for k := range snippetFiles {
-			known = append(known, k)
-		}
-		sort.Strings(known)
-		return usage("--print: %q is not one of %s", language, strings.Join(known, ", "))
+	if !slices.Contains(languages, language) {
+		return usage("--print: %q is not one of %s", language, strings.Join(languages, ", "))
 	}
 	if name == "" {
 		return usage("--print requires --durable NAME")
@@ -65,8 +60,8 @@ func printSnippet(w io.Writer, language, rawURL string, files clientTLS, address
 		s.Password, _ = u.User.Password()
 	}
 	s.Properties = limitProperties(limits)
-	t, err := template.New(file).Funcs(template.FuncMap{"quote": func(s string) string { return fmt.Sprintf("%q", s) },
-		"escape": escapeQuery}).ParseFS(snippets, "snippets/"+file)
+	file := language + ".tmpl"
+	t, err := template.New(file).Funcs(template.FuncMap{"quote": strconv.Quote, "escape": escapeQuery}).ParseFS(snippets, "snippets/"+file)
 	if err != nil {
 		return err
 	}

@@ -2,6 +2,7 @@ package cli
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 	"io"
 	"slices"
@@ -22,15 +23,13 @@ func newSubscription(c *common) *cobra.Command {
 		Aliases: []string{"subscriptions", "subs"},
 		Short:   "Manage durable subscriptions and queues",
 		Example: "  posthouse subscription ls",
-		RunE:    OnlyHelp,
 	}
 	owner := ""
 	s.PersistentFlags().StringVar(&owner, "owner", "", "the subscription's owner, if several users have one of this name")
-	s.AddCommand(newSubscriptionList(c, &owner), newSubscriptionShow(c, &owner), newSubscriptionWhy(c, &owner),
+	return Group(s, newSubscriptionList(c, &owner), newSubscriptionShow(c, &owner), newSubscriptionWhy(c, &owner),
 		newSubscriptionCreate(c, &owner), newSubscriptionSet(c, &owner), newSubscriptionRemove(c, &owner),
 		newSubscriptionPeek(c, &owner), newSubscriptionSkip(c, &owner), newSubscriptionPurge(c, &owner),
 		newSubscriptionPause(c, &owner), newSubscriptionResume(c, &owner), newSubscriptionUndelete(c, &owner))
-	return s
 }
 
 func newSubscriptionList(c *common, owner *string) *cobra.Command {
@@ -55,31 +54,15 @@ func newSubscriptionList(c *common, owner *string) *cobra.Command {
 				return err
 			}
 			all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return *owner != "" && s.Owner != *owner })
-			if risk {
-				all = atRisk(all)
-			}
-			if idleFlag != "" {
-				all = idle(all, minIdle, time.Now())
-			}
-			if c.output == "json" {
-				return printJSON(cmd.OutOrStdout(), all)
-			}
 			switch {
 			case deleted:
-				return printDeleted(cmd.OutOrStdout(), all)
+				return printResult(c, all, printDeleted)
 			case risk:
-				return printRisk(cmd.OutOrStdout(), all)
+				return printResult(c, atRisk(all), printRisk)
 			case idleFlag != "":
-				return printIdle(cmd.OutOrStdout(), all)
+				return printResult(c, idle(all, minIdle, time.Now()), printIdle)
 			}
-			t := newTable(cmd.OutOrStdout(), "NAME", "OWNER", "ADDRESS", "STATE", "BACKLOG", "LIMIT", "SIZE", "LIMIT", "OLDEST",
-				"DROPPED", "ATTACHED", "BLOCKED")
-			for _, s := range all {
-				t.row(s.Name, s.Owner, s.Address, s.State, thousands(s.Messages), limitText(model.Count, s.Limits.MaxMessages),
-					config.FormatSize(int64(s.Bytes)), limitText(model.Bytes,
-						s.Limits.MaxBytes), s.OldestAge, lossText(&s), attachmentText(&s), reasonsText(s.BlockedReasons))
-			}
-			return t.flush()
+			return printResult(c, all, printSubscriptions)
 		},
 	}
 	cmd.Flags().BoolVar(&deleted, "deleted", false, "list removed subscriptions that can be restored")
@@ -91,19 +74,25 @@ func newSubscriptionList(c *common, owner *string) *cobra.Command {
 	return cmd
 }
 
+func printSubscriptions(w io.Writer, all []admin.Subscription) {
+	t := newTable(w, "NAME", "OWNER", "ADDRESS", "STATE", "BACKLOG", "LIMIT", "SIZE", "LIMIT", "OLDEST", "DROPPED", "ATTACHED", "BLOCKED")
+	for _, s := range all {
+		t.row(s.Name, s.Owner, s.Address, s.State, thousands(s.Messages), limitText(model.Count, s.Limits.MaxMessages),
+			config.FormatSize(int64(s.Bytes)), limitText(model.Bytes, s.Limits.MaxBytes), s.OldestAge, lossText(&s),
+			attachmentText(&s), reasonsText(s.BlockedReasons))
+	}
+	t.flush()
+}
+
 func newSubscriptionShow(c *common, owner *string) *cobra.Command {
 	return &cobra.Command{
 		Use:     "show NAME",
 		Short:   "Show the details of a subscription or queue",
 		Example: "  posthouse subscription show billing",
 		Args:    cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			s, err := c.admin.Subscription(cmd.Context(), subscriptionRef(args[0], *owner))
-			if err != nil {
-				return err
-			}
-			return c.printSubscription(cmd.OutOrStdout(), &s)
-		},
+		RunE: runAndPrint(c, func(ctx context.Context, args []string) (admin.Subscription, error) {
+			return c.admin.Subscription(ctx, subscriptionRef(args[0], *owner))
+		}, printSubscription),
 	}
 }
 
@@ -122,17 +111,13 @@ A client attaches to it with the link property posthouse:subscription=NAME, as "
 	}
 	readLimits := limitFlags(cmd.Flags(), &limits)
 	selector := cmd.Flags().String("selector", "", selectorUsage)
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+	cmd.RunE = runAndPrint(c, func(ctx context.Context, args []string) (admin.Subscription, error) {
 		if err := readLimits(); err != nil {
-			return err
+			return admin.Subscription{}, err
 		}
 		request := admin.CreateSubscriptionRequest{Name: args[0], Address: args[1], Selector: *selector, Owner: *owner, Limits: limits}
-		s, err := c.admin.CreateSubscription(cmd.Context(), request)
-		if err != nil {
-			return err
-		}
-		return c.printSubscription(cmd.OutOrStdout(), &s)
-	}
+		return c.admin.CreateSubscription(ctx, request)
+	}, printSubscription)
 	return cmd
 }
 
@@ -161,11 +146,15 @@ Limits set here override those that the subscriber requests, until --reset clear
 			return usage("nothing to change: pass at least one limit, such as --max-messages 50000")
 		}
 		change := admin.SetLimitsRequest{SubscriptionRef: subscriptionRef(args[0], *owner), Limits: limits, Reset: reset}
-		if dryRun {
-			return c.previewLimits(cmd, change)
-		}
-		if !yes {
-			if err := c.confirmLimits(cmd, change); err != nil {
+		if dryRun || !yes {
+			preview, err := c.admin.PreviewLimits(cmd.Context(), change)
+			if err != nil {
+				return err
+			}
+			if dryRun {
+				return printResult(c, preview, printLimitsPreview)
+			}
+			if err := confirmLimits(cmd, preview); err != nil {
 				return err
 			}
 		}
@@ -173,7 +162,7 @@ Limits set here override those that the subscriber requests, until --reset clear
 		if err != nil {
 			return err
 		}
-		return c.printSubscription(cmd.OutOrStdout(), &s)
+		return printResult(c, s, printSubscription)
 	}
 	return cmd
 }
@@ -186,10 +175,7 @@ func attachmentText(s *admin.Subscription) string {
 	return s.AttachedNode
 }
 
-func (c *common) printSubscription(w io.Writer, s *admin.Subscription) error {
-	if c.output == "json" {
-		return printJSON(w, s)
-	}
+func printSubscription(w io.Writer, s admin.Subscription) {
 	fmt.Fprintf(w, "%s on %s\n", s.Name, s.Address)
 	t := newTable(w, "  owner", s.Owner)
 	if s.Selector != "" {
@@ -201,7 +187,7 @@ func (c *common) printSubscription(w io.Writer, s *admin.Subscription) error {
 	t.row("  state", s.State)
 	t.row("  created", s.Created.Local().Format(time.DateTime))
 	t.row("  shard", s.Shard)
-	t.row("  attached", attachmentText(s))
+	t.row("  attached", attachmentText(&s))
 	if s.DetachedSince != nil {
 		t.row("  idle since", timeText(s.DetachedSince))
 	}
@@ -210,7 +196,8 @@ func (c *common) printSubscription(w io.Writer, s *admin.Subscription) error {
 	}
 	if s.Error != "" {
 		t.row("  statistics", "unavailable: "+s.Error)
-		return t.flush()
+		t.flush()
+		return
 	}
 	t.row("  backlog", fmt.Sprintf("%s messages, %s", thousands(s.Messages), config.FormatSize(int64(s.Bytes))))
 	t.row("  oldest", s.OldestAge)
@@ -220,7 +207,7 @@ func (c *common) printSubscription(w io.Writer, s *admin.Subscription) error {
 	}
 	t.row("  enqueued", fmt.Sprintf("%s = acknowledged %s + dropped %s + backlog %s", thousands(s.Enqueued),
 		thousands(s.Acknowledged), thousands(s.Dropped), thousands(s.Messages)))
-	t.row("  dropped", droppedText(s))
+	t.row("  dropped", droppedText(&s))
 	if s.LimitDrops != nil {
 		t.row("  dropped by limits", limitDropsText(s.LimitDrops))
 	}
@@ -229,7 +216,7 @@ func (c *common) printSubscription(w io.Writer, s *admin.Subscription) error {
 		t.row("  next limit", forecastText(s.Forecast))
 	}
 	if s.Overflowing != nil {
-		t.row("  overflowing", overflowText(s))
+		t.row("  overflowing", overflowText(&s))
 	}
 	if s.Queue {
 		t.row("  limits", queueLimitsText(s.Limits))
@@ -237,7 +224,7 @@ func (c *common) printSubscription(w io.Writer, s *admin.Subscription) error {
 		t.row("  limits", limitsText(s.Limits))
 	}
 	t.row("  pinned on disk", config.FormatSize(int64(s.PinnedBytes)))
-	return t.flush()
+	t.flush()
 }
 
 func droppedText(s *admin.Subscription) string {
@@ -277,16 +264,12 @@ func lossText(s *admin.Subscription) string {
 }
 
 func partitionLossText(i *admin.PartitionLoss) string {
-	text := fmt.Sprintf("at most %s messages, at nodes that were partitioned when it was created; %s not yet reported to the subscriber", thousands(i.AtMost), thousands(i.Unreported))
+	text := fmt.Sprintf("at most %s messages, at nodes that were partitioned when it was created; "+
+		"%s not yet reported to the subscriber", thousands(i.AtMost), thousands(i.Unreported))
 	if i.PendingNodes > 0 {
 		text += fmt.Sprintf("; an unknown number at %s that crashed or are still partitioned", nodesText(i.PendingNodes))
 	}
 	return text
 }
 
-func none(s string) string {
-	if s == "" {
-		return "none"
-	}
-	return s
-}
+func none(s string) string { return cmp.Or(s, "none") }

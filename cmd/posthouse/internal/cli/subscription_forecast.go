@@ -15,9 +15,16 @@ import (
 
 // atRisk returns the subscriptions that will reach a limit at the current rates, soonest first.
 func atRisk(all []admin.Subscription) []admin.Subscription {
-	all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return s.Forecast == nil || s.Forecast.Limit == "" })
+	all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return !isAtRisk(&s) })
 	slices.SortStableFunc(all, func(a, b admin.Subscription) int { return cmp.Compare(limitIn(&a), limitIn(&b)) })
 	return all
+}
+
+func isAtRisk(s *admin.Subscription) bool { return s.Forecast != nil && s.Forecast.Limit != "" }
+
+// limitDrops returns s.LimitDrops, or zeros if there are none.
+func limitDrops(s *admin.Subscription) *admin.LimitDrops {
+	return cmp.Or(s.LimitDrops, &admin.LimitDrops{})
 }
 
 func limitIn(s *admin.Subscription) time.Duration {
@@ -25,23 +32,19 @@ func limitIn(s *admin.Subscription) time.Duration {
 	return d
 }
 
-func printRisk(w io.Writer, all []admin.Subscription) error {
+func printRisk(w io.Writer, all []admin.Subscription) {
 	if len(all) == 0 {
-		_, err := fmt.Fprintln(w, "no backlog will reach a limit at the current rates")
-		return err
+		fmt.Fprintln(w, "no backlog will reach a limit at the current rates")
+		return
 	}
 	t := newTable(w, "NAME", "OWNER", "ADDRESS", "LIMIT", "REACHED", "BACKLOG", "SIZE", "IN/S", "OUT/S", "DROPPED", "SINCE")
 	for i := range all {
 		s := &all[i]
-		dropped, since := "0", ""
-		if s.LimitDrops != nil {
-			dropped, since = thousands(s.LimitDrops.Messages), timeText(s.LimitDrops.Since)
-		}
 		t.row(s.Name, s.Owner, s.Address, s.Forecast.Limit, timeToLimitText(s.Forecast), thousands(s.Messages),
-			config.FormatSize(int64(s.Bytes)),
-			perSecond(s.Forecast.In.Messages), perSecond(s.Forecast.Out.Messages), dropped, since)
+			config.FormatSize(int64(s.Bytes)), perSecond(s.Forecast.In.Messages), perSecond(s.Forecast.Out.Messages),
+			thousands(limitDrops(s).Messages), timeText(limitDrops(s).Since))
 	}
-	return t.flush()
+	t.flush()
 }
 
 // timeToLimitText formats when the limit will be reached.
@@ -67,18 +70,15 @@ func idle(all []admin.Subscription, minIdle time.Duration, now time.Time) []admi
 	return all
 }
 
-func printIdle(w io.Writer, all []admin.Subscription) error {
+func printIdle(w io.Writer, all []admin.Subscription) {
 	t := newTable(w, "NAME", "OWNER", "ADDRESS", "IDLE SINCE", "EXPIRES AFTER", "BACKLOG", "SIZE", "PINNED", "DROPPED")
 	for i := range all {
 		s := &all[i]
-		dropped := uint64(0)
-		if s.LimitDrops != nil {
-			dropped = s.LimitDrops.Messages
-		}
 		t.row(s.Name, s.Owner, s.Address, timeText(s.DetachedSince), limitText(model.Millis, s.Limits.ExpiresAfterMS),
-			thousands(s.Messages), config.FormatSize(int64(s.Bytes)), config.FormatSize(int64(s.PinnedBytes)), thousands(dropped))
+			thousands(s.Messages), config.FormatSize(int64(s.Bytes)), config.FormatSize(int64(s.PinnedBytes)),
+			thousands(limitDrops(s).Messages))
 	}
-	return t.flush()
+	t.flush()
 }
 
 func timeText(at *time.Time) string {

@@ -31,17 +31,13 @@ func TestRiskAndIdleness(t *testing.T) {
 		return names
 	}
 	var b strings.Builder
-	if err := printRisk(&b, atRisk(all())); err != nil {
-		t.Fatal(err)
-	}
+	printRisk(&b, atRisk(all()))
 	if got := strings.Join(shown(b.String()), " "); got != "full soon later" || !strings.Contains(b.String(), "in 9m0s") ||
 		!strings.Contains(b.String(), "1,235") || !strings.Contains(b.String(), "0.25") {
 		t.Errorf("%s\n%s", got, b.String())
 	}
 	b.Reset()
-	if err := printIdle(&b, idle(all(), 24*time.Hour, now)); err != nil {
-		t.Fatal(err)
-	}
+	printIdle(&b, idle(all(), 24*time.Hour, now))
 	if got := strings.Join(shown(b.String()), " "); got != "never full" {
 		t.Errorf("%s\n%s", got, b.String())
 	}

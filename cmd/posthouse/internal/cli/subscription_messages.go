@@ -3,22 +3,21 @@ package cli
 import (
 	"bufio"
 	"context"
+	"errors"
 	"fmt"
 	"io"
-	"os"
 	"strconv"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
-	"golang.org/x/term"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 func newSubscriptionPeek(c *common, owner *string) *cobra.Command {
-	at, count := uint64(0), 10
+	at, count := uint64(0), 0
 	cmd := &cobra.Command{
 		Use:   "peek NAME",
 		Short: "Show messages in a backlog without consuming them",
@@ -27,63 +26,59 @@ failed deliveries and content. Long content is truncated. Deliveries are not aff
 		Example: "  posthouse subscription peek billing\n  posthouse subscription peek billing --at 4711 --count 1 --output json",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if count < 1 {
-				return usage("--count: must be at least 1, got %d", count)
-			}
-			all, err := c.peek(cmd.Context(), args[0], *owner, at, count)
-			if err != nil {
+			if err := atLeast("count", count, 1); err != nil {
 				return err
 			}
-			if c.output == "json" {
-				return printJSON(cmd.OutOrStdout(), append([]admin.Message{}, all...))
-			}
-			return printMessages(cmd.OutOrStdout(), args[0], all)
+			return c.peek(cmd.Context(), subscriptionRef(args[0], *owner), at, count, "messages", messageHeading)
 		},
 	}
-	cmd.Flags().Uint64Var(&at, "at", 0, "position to start at (default: the oldest message)")
-	cmd.Flags().IntVar(&count, "count", count, "maximum number of messages")
+	peekFlags(cmd, &at, &count)
 	return cmd
 }
 
-// peek returns up to count messages of a backlog, starting at position at.
-func (c *common) peek(ctx context.Context, name, owner string, at uint64, count int) (all []admin.Message, err error) {
-	for next := at; len(all) < count; {
-		request := admin.PeekRequest{SubscriptionRef: subscriptionRef(name, owner), At: next, Count: uint64(count - len(all))}
-		page, err := c.admin.Peek(ctx, request)
+func peekFlags(cmd *cobra.Command, at *uint64, count *int) {
+	cmd.Flags().Uint64Var(at, "at", 0, "position to start at (default: the oldest message)")
+	cmd.Flags().IntVar(count, "count", 10, "maximum number of messages")
+}
+
+// peek prints up to count messages of a backlog, starting at position at. In text, each has a heading and its content,
+// and noun names the messages.
+func (c *common) peek(ctx context.Context, ref admin.SubscriptionRef, at uint64, count int, noun string,
+	heading func(admin.Message) string) error {
+	all := []admin.Message{}
+	for len(all) < count {
+		page, err := c.admin.Peek(ctx, admin.PeekRequest{SubscriptionRef: ref, At: at, Count: uint64(count - len(all))})
 		if err != nil {
-			return nil, err
+			return err
 		}
 		all = append(all, page.Messages...)
-		if next = page.Next; next == 0 {
+		if at = page.Next; at == 0 {
 			break
 		}
 	}
-	return all, nil
+	return printResult(c, all, func(w io.Writer, all []admin.Message) {
+		if len(all) == 0 {
+			fmt.Fprintf(w, "no %s found in %s\n", noun, printable(ref.Name))
+		}
+		for _, m := range all {
+			fmt.Fprintf(w, "%s\n    %s\n", heading(m), printable(m.Text))
+		}
+	})
 }
 
-func printMessages(w io.Writer, name string, all []admin.Message) error {
-	if len(all) == 0 {
-		_, err := fmt.Fprintf(w, "no messages found in %s\n", printable(name))
-		return err
+func messageHeading(m admin.Message) string {
+	line := fmt.Sprintf("%d  %s  %s  %s", m.Seq, m.Stored.Local().Format(time.DateTime), config.FormatSize(int64(m.Size)),
+		strings.ReplaceAll(m.State, "-", " "))
+	if m.Since != nil {
+		line += " for " + ago(*m.Since)
 	}
-	for i := range all {
-		m := &all[i]
-		line := fmt.Sprintf("%d  %s  %s  %s", m.Seq, m.Stored.Local().Format(time.DateTime), config.FormatSize(int64(m.Size)),
-			strings.ReplaceAll(m.State, "-", " "))
-		if m.Since != nil {
-			line += " for " + ago(*m.Since)
-		}
-		if m.Failures > 0 {
-			line += fmt.Sprintf("  failed %d times", m.Failures)
-		}
-		if m.Expires != nil {
-			line += "  expires " + m.Expires.Local().Format(time.DateTime)
-		}
-		if _, err := fmt.Fprintf(w, "%s\n    %s\n", line, printable(m.Text)); err != nil {
-			return err
-		}
+	if m.Failures > 0 {
+		line += fmt.Sprintf("  failed %d times", m.Failures)
 	}
-	return nil
+	if m.Expires != nil {
+		line += "  expires " + m.Expires.Local().Format(time.DateTime)
+	}
+	return line
 }
 
 func newSubscriptionSkip(c *common, owner *string) *cobra.Command {
@@ -105,9 +100,6 @@ cause "operator". "peek" and "why" show positions.`,
 			if err != nil {
 				return err
 			}
-			if c.output == "json" {
-				return printJSON(cmd.OutOrStdout(), done)
-			}
 			text := "dropped message %s of %s\n"
 			switch {
 			case done.NotFound:
@@ -115,8 +107,7 @@ cause "operator". "peek" and "why" show positions.`,
 			case dryRun:
 				text = "would drop message %s of %s\n"
 			}
-			_, err = fmt.Fprintf(cmd.OutOrStdout(), text, args[1], done.Name)
-			return err
+			return c.printf(done, text, args[1], done.Name)
 		},
 	}
 	dryRunFlag(cmd, &dryRun)
@@ -132,7 +123,9 @@ func newSubscriptionPurge(c *common, owner *string) *cobra.Command {
 of a gap with the cause "operator". The subscription and later messages remain.`,
 		Example: "  posthouse subscription purge billing --dry-run\n  posthouse subscription purge billing --yes",
 		Args:    cobra.ExactArgs(1),
-		RunE:    func(cmd *cobra.Command, args []string) error { return c.purge(cmd, args[0], *owner, yes, dryRun) },
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return c.purge(cmd, subscriptionRef(args[0], *owner), yes, dryRun)
+		},
 	}
 	purgeFlags(cmd, &yes, &dryRun)
 	return cmd
@@ -147,46 +140,34 @@ func dryRunFlag(cmd *cobra.Command, dryRun *bool) {
 	cmd.Flags().BoolVar(dryRun, "dry-run", false, "show what would be dropped, and change nothing")
 }
 
-// purge drops a subscription's backlog after confirmation.
-func (c *common) purge(cmd *cobra.Command, name, owner string, yes, dryRun bool) error {
+// purge drops a subscription's backlog after confirmation, or prints what it would drop.
+func (c *common) purge(cmd *cobra.Command, ref admin.SubscriptionRef, yes, dryRun bool) error {
 	if dryRun {
-		return c.previewPurge(cmd, name, owner)
+		r, err := c.admin.Purge(cmd.Context(), admin.PurgeRequest{SubscriptionRef: ref, DryRun: true})
+		if err != nil {
+			return err
+		}
+		return c.printf(r, "would drop %s\n", amountText(r.Name, r.Messages, r.Bytes, r.InFlight))
 	}
-	s, err := c.admin.Subscription(cmd.Context(), subscriptionRef(name, owner))
+	s, err := c.admin.Subscription(cmd.Context(), ref)
 	if err != nil {
 		return err
 	}
 	if s.Error != "" {
 		return fmt.Errorf("cannot read the backlog of %s: %s", s.Name, s.Error)
 	}
-	if ok, err := confirm(cmd, yes, "Drop "+amountText(s.Name, s.Messages, s.Bytes, s.InFlight)+"?"); !ok {
-		return err
-	}
-	done := admin.DropResult{Name: s.Name}
-	if s.Head > 0 {
-		if done, err = c.admin.Purge(cmd.Context(),
-			admin.PurgeRequest{SubscriptionRef: subscriptionRef(name, owner), Through: s.Head}); err != nil {
+	if !yes {
+		if err := confirm(cmd, "Drop "+amountText(s.Name, s.Messages, s.Bytes, s.InFlight)+"?"); err != nil {
 			return err
 		}
 	}
-	if c.output == "json" {
-		return printJSON(cmd.OutOrStdout(), done)
+	done := admin.DropResult{Name: s.Name}
+	if s.Head > 0 {
+		if done, err = c.admin.Purge(cmd.Context(), admin.PurgeRequest{SubscriptionRef: ref, Through: s.Head}); err != nil {
+			return err
+		}
 	}
-	_, err = fmt.Fprintf(cmd.OutOrStdout(), "dropped %s messages of %s\n", thousands(done.Messages), done.Name)
-	return err
-}
-
-// previewPurge prints what purge would drop.
-func (c *common) previewPurge(cmd *cobra.Command, name, owner string) error {
-	result, err := c.admin.Purge(cmd.Context(), admin.PurgeRequest{SubscriptionRef: subscriptionRef(name, owner), DryRun: true})
-	if err != nil {
-		return err
-	}
-	if c.output == "json" {
-		return printJSON(cmd.OutOrStdout(), result)
-	}
-	_, err = fmt.Fprintf(cmd.OutOrStdout(), "would drop %s\n", amountText(result.Name, result.Messages, result.Bytes, result.InFlight))
-	return err
+	return c.printf(done, "dropped %s messages of %s\n", thousands(done.Messages), done.Name)
 }
 
 func amountText(name string, messages, bytes, inFlight uint64) string {
@@ -194,28 +175,21 @@ func amountText(name string, messages, bytes, inFlight uint64) string {
 		thousands(inFlight))
 }
 
-// confirm asks the user on the terminal, unless yes is set. Without a terminal it returns a usage error.
-func confirm(cmd *cobra.Command, yes bool, question string) (bool, error) {
-	if yes {
-		return true, nil
+// confirm asks the user on the terminal, and returns nil if the reply is yes. Without a terminal it returns a usage error.
+func confirm(cmd *cobra.Command, question string) error {
+	if asTerminal(cmd.InOrStdin()) == nil {
+		return usage("not a terminal; pass --yes to confirm")
 	}
-	in, isFile := cmd.InOrStdin().(*os.File)
-	if !isFile || !term.IsTerminal(int(in.Fd())) {
-		return false, usage("not a terminal; pass --yes to confirm")
+	if !promptYesNo(stdin(cmd), cmd.ErrOrStderr(), question) {
+		return errors.New("nothing was changed")
 	}
-	if !promptYesNo(newInterruptible(cmd.Context(), in), cmd.ErrOrStderr(), question) {
-		return false, fmt.Errorf("nothing was changed")
-	}
-	return true, nil
+	return nil
 }
 
 // promptYesNo prints question and reports whether the reply is "y" or "yes".
 func promptYesNo(in io.Reader, out io.Writer, question string) bool {
 	fmt.Fprintf(out, "%s [y/N] ", question)
 	line, _ := bufio.NewReader(in).ReadString('\n')
-	switch strings.ToLower(strings.TrimSpace(line)) {
-	case "y", "yes":
-		return true
-	}
-	return false
+	reply := strings.ToLower(strings.TrimSpace(line))
+	return reply == "y" || reply == "yes"
 }

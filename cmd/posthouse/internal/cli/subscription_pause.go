@@ -1,7 +1,9 @@
 package cli
 
 import (
+	"context"
 	"fmt"
+	"io"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -17,20 +19,18 @@ func newSubscriptionPause(c *common, owner *string) *cobra.Command {
 		Short: "Pause delivery",
 		Long: `Pause delivery to a subscriber. Its link stays attached and receives the flow property posthouse:paused. It can still
 acknowledge the messages it has. The backlog grows, and its limits apply.`,
-		Example: "  posthouse subscription pause billing\n  posthouse subscription pause billing --until 30m\n  posthouse subscription pause billing --until '2026-03-01 06:00'",
-		Args:    cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
+		Example: `  posthouse subscription pause billing
+  posthouse subscription pause billing --until 30m
+  posthouse subscription pause billing --until '2026-03-01 06:00'`,
+		Args: cobra.ExactArgs(1),
+		RunE: runAndPrint(c, func(ctx context.Context, args []string) (admin.Subscription, error) {
 			request, err := pauseRequest(until)
 			if err != nil {
-				return err
+				return admin.Subscription{}, err
 			}
 			request.SubscriptionRef = subscriptionRef(args[0], *owner)
-			s, err := c.admin.Pause(cmd.Context(), *request)
-			if err != nil {
-				return err
-			}
-			return c.printPauseState(cmd, &s)
-		},
+			return c.admin.Pause(ctx, *request)
+		}, printPauseState),
 	}
 	cmd.Flags().StringVar(&until, "until", "",
 		"resume automatically at this time (2026-03-01 06:00, or RFC 3339) or after this duration (30m, 2d)")
@@ -43,13 +43,9 @@ func newSubscriptionResume(c *common, owner *string) *cobra.Command {
 		Short:   "Resume a paused or suspended subscription",
 		Example: "  posthouse subscription resume billing",
 		Args:    cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			s, err := c.admin.Resume(cmd.Context(), subscriptionRef(args[0], *owner))
-			if err != nil {
-				return err
-			}
-			return c.printPauseState(cmd, &s)
-		},
+		RunE: runAndPrint(c, func(ctx context.Context, args []string) (admin.Subscription, error) {
+			return c.admin.Resume(ctx, subscriptionRef(args[0], *owner))
+		}, printPauseState),
 	}
 }
 
@@ -69,16 +65,12 @@ func pauseRequest(until string) (*admin.PauseRequest, error) {
 	return nil, usage("--until: %q is neither a time (2026-03-01 06:00) nor a duration (30m)", until)
 }
 
-func (c *common) printPauseState(cmd *cobra.Command, s *admin.Subscription) error {
-	if c.output == "json" {
-		return printJSON(cmd.OutOrStdout(), s)
-	}
+func printPauseState(w io.Writer, s admin.Subscription) {
 	text := "not paused"
 	for _, w := range s.BlockedReasons {
 		if w.Reason == "paused" {
 			text = w.Text
 		}
 	}
-	_, err := fmt.Fprintf(cmd.OutOrStdout(), "%s: %s\n", printable(s.Name), printable(text))
-	return err
+	fmt.Fprintf(w, "%s: %s\n", printable(s.Name), printable(text))
 }

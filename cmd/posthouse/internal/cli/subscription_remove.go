@@ -23,8 +23,10 @@ default 10m). Until then its backlog remains and grows within its limits.
 
 --now deletes it permanently, even if it was already removed. A queue cannot be restored, so removing one that has a
 backlog requires --now.`,
-		Example: "  posthouse subscription rm billing --dry-run\n  posthouse subscription rm billing\n  posthouse subscription rm billing --now",
-		Args:    cobra.ExactArgs(1),
+		Example: `  posthouse subscription rm billing --dry-run
+  posthouse subscription rm billing
+  posthouse subscription rm billing --now`,
+		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			ref := admin.SubscriptionRef{Name: args[0], Owner: *owner, ID: id}
 			s, err := c.admin.DeleteSubscription(cmd.Context(),
@@ -32,22 +34,16 @@ backlog requires --now.`,
 			if err != nil {
 				return err
 			}
-			if c.output == "json" {
-				return printJSON(cmd.OutOrStdout(), s)
-			}
 			if dryRun {
-				_, err := fmt.Fprintf(cmd.OutOrStdout(), "would remove %s on %s, with a backlog of %s messages (%s)%s\n", s.Name,
+				return c.printf(s, "would remove %s on %s, with a backlog of %s messages (%s)%s\n", s.Name,
 					s.Address, thousands(s.Messages), config.FormatSize(int64(s.Bytes)), attachedText(&s))
-				return err
 			}
 			undo := ""
 			if s.DeletedUntil != nil && !now {
 				undo = fmt.Sprintf("; `posthouse subscription undelete` can restore it until %s",
 					s.DeletedUntil.Local().Format(time.TimeOnly))
 			}
-			_, err = fmt.Fprintf(cmd.OutOrStdout(), "removed %s on %s; its backlog was %s messages%s\n", s.Name, s.Address,
-				thousands(s.Messages), undo)
-			return err
+			return c.printf(s, "removed %s on %s; its backlog was %s messages%s\n", s.Name, s.Address, thousands(s.Messages), undo)
 		},
 	}
 	cmd.Flags().BoolVar(&now, "now", false, "delete permanently")
@@ -76,19 +72,17 @@ func newSubscriptionUndelete(c *common, owner *string) *cobra.Command {
 		Long: `Restore a subscription that an operator removed, or that a client deleted by closing its link instead of detaching.
 The backlog is complete, except for what its limits dropped. If the name is in use again, choose another with --as.
 "ls --deleted" lists the subscriptions that can be restored.`,
-		Example: "  posthouse subscription ls --deleted\n  posthouse subscription undelete billing\n  posthouse subscription undelete billing --as billing-before",
-		Args:    cobra.ExactArgs(1),
+		Example: `  posthouse subscription ls --deleted
+  posthouse subscription undelete billing
+  posthouse subscription undelete billing --as billing-before`,
+		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			ref := admin.SubscriptionRef{Name: args[0], Owner: *owner, ID: id}
 			s, err := c.admin.Undelete(cmd.Context(), admin.UndeleteRequest{SubscriptionRef: ref, As: as})
 			if err != nil {
 				return err
 			}
-			if c.output == "json" {
-				return printJSON(cmd.OutOrStdout(), s)
-			}
-			_, err = fmt.Fprintf(cmd.OutOrStdout(), "restored %s on %s with %s messages\n", s.Name, s.Address, thousands(s.Messages))
-			return err
+			return c.printf(s, "restored %s on %s with %s messages\n", s.Name, s.Address, thousands(s.Messages))
 		},
 	}
 	cmd.Flags().StringVar(&as, "as", "", "restore it under this name")
@@ -97,11 +91,11 @@ The backlog is complete, except for what its limits dropped. If the name is in u
 }
 
 // printDeleted lists the subscriptions that can be restored.
-func printDeleted(w io.Writer, all []admin.Subscription) error {
+func printDeleted(w io.Writer, all []admin.Subscription) {
 	t := newTable(w, "NAME", "ID", "OWNER", "ADDRESS", "BACKLOG", "SIZE", "REMOVED", "RESTORABLE UNTIL", "REASON")
 	for _, s := range all {
 		t.row(s.Name, s.ID, s.Owner, s.Address, thousands(s.Messages), config.FormatSize(int64(s.Bytes)), timeText(s.Deleted),
 			timeText(s.DeletedUntil), s.Reason)
 	}
-	return t.flush()
+	t.flush()
 }

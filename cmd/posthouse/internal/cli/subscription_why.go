@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"fmt"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -23,11 +22,7 @@ a quorum, no publishers, and an empty backlog.`,
 			if err != nil {
 				return err
 			}
-			if c.output == "json" {
-				return printJSON(cmd.OutOrStdout(), d)
-			}
-			_, err = fmt.Fprintf(cmd.OutOrStdout(), "%s: %s\n", printable(d.Name), printable(d.Text))
-			return err
+			return c.printf(d, "%s: %s\n", printable(d.Name), printable(d.Text))
 		},
 	}
 }

@@ -3,15 +3,13 @@ package cli
 import (
 	"cmp"
 	"context"
-	"fmt"
-	"os"
+	"errors"
 	"slices"
 	"strings"
 	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
-	"golang.org/x/term"
 
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -33,12 +31,10 @@ func newTop(c *common) *cobra.Command {
 			if once {
 				return t.once(cmd)
 			}
-			out, isFile := cmd.OutOrStdout().(*os.File)
-			if c.output != "text" || !isFile || !term.IsTerminal(int(out.Fd())) {
+			if c.output != "text" || asTerminal(c.stdout) == nil {
 				return usage("top needs a terminal and text output; pass --once to print one report")
 			}
-			in, _ := cmd.InOrStdin().(*os.File)
-			return t.watch(cmd.Context(), in, out)
+			return withScreen(cmd, t.watch)
 		},
 	}
 	cmd.Flags().BoolVar(&once, "once", false, "print one report and exit")
@@ -104,7 +100,7 @@ func (t *top) pollSubscriptions(ctx context.Context) error {
 
 // compareRisk orders subscriptions by their time to a limit, and then by how much of a limit they use.
 func compareRisk(a, b *admin.Subscription) int {
-	switch x, y := a.Forecast != nil && a.Forecast.Limit != "", b.Forecast != nil && b.Forecast.Limit != ""; {
+	switch x, y := isAtRisk(a), isAtRisk(b); {
 	case x && y:
 		return cmp.Or(cmp.Compare(limitIn(a), limitIn(b)), cmp.Compare(used(b), used(a)))
 	case x:
@@ -132,27 +128,25 @@ func used(s *admin.Subscription) float64 {
 }
 
 func (t *top) pollLinks(ctx context.Context) error {
-	found, at, missing, err := getLinks(ctx, &listing{common: t.common})
+	at := time.Now()
+	found, err := (&listing{common: t.common}).links(ctx)
 	if err != nil {
 		return err
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	before := make(map[linkKey]uint64, len(t.links))
-	for i := range t.links {
-		before[keyOf(&t.links[i].Link)] = t.links[i].Deliveries
+	previous := make(map[linkKey]ratedLink, len(t.links))
+	for _, l := range t.links {
+		previous[l.key()] = l
 	}
-	seconds := at.Sub(t.linksAt).Seconds()
-	t.links, t.linksAt = make([]ratedLink, len(found)), at
-	for i := range found {
-		t.links[i].Link = found[i]
-		if n, ok := before[keyOf(&found[i])]; ok {
-			r := rate(n, found[i].Deliveries, seconds)
-			t.links[i].Rate = &r
+	for i, l := range found.rows {
+		if before, ok := previous[l.key()]; ok {
+			found.rows[i] = l.withRate(before, at.Sub(t.linksAt).Seconds())
 		}
 	}
+	t.links, t.linksAt = found.rows, at
 	slices.SortStableFunc(t.links, func(a, b ratedLink) int { return compareLinks(&a, &b) })
-	return missingNodes(missing)
+	return missingNodes(found.missing)
 }
 
 // compareLinks orders stalled links first, longest stall first, and then the others by rate.
@@ -181,34 +175,25 @@ func (t *top) once(cmd *cobra.Command) error {
 		wg.Go(func() { t.refresh(cmd.Context(), part, poll) })
 	}
 	wg.Wait()
-	var err error
-	if t.output == "json" {
-		err = printJSON(cmd.OutOrStdout(), struct {
-			Cluster       *admin.Cluster       `json:"cluster"`
-			Subscriptions []admin.Subscription `json:"subscriptions"` // nearest to a limit first
-			Links         []ratedLink          `json:"links"`
-			Errors        map[string]string    `json:"errors,omitempty"`
-		}{t.cluster, t.subscriptions, t.links, t.errors})
-	} else {
-		_, err = fmt.Fprintln(cmd.OutOrStdout(), strings.Join(t.lines(standardWidth, standardHeight, time.Now()), "\n"))
-	}
+	report := struct {
+		Cluster       *admin.Cluster       `json:"cluster"`
+		Subscriptions []admin.Subscription `json:"subscriptions"` // nearest to a limit first
+		Links         []ratedLink          `json:"links"`
+		Errors        map[string]string    `json:"errors,omitempty"`
+	}{t.cluster, t.subscriptions, t.links, t.errors}
+	err := t.printf(report, "%s\n", strings.Join(t.lines(standardWidth, standardHeight, time.Now()), "\n"))
 	if err == nil && len(t.errors) > 0 {
-		err = Exit(ExitFailed, fmt.Errorf("%s", strings.Join(t.errorLines(), "; ")))
+		err = errors.New(strings.Join(t.errorLines(), "; "))
 	}
 	return err
 }
 
 // watch redraws the screen whenever a part changes, until the user quits.
-func (t *top) watch(ctx context.Context, in, out *os.File) error {
+func (t *top) watch(ctx context.Context, s screen) error {
 	ctx, cancel := context.WithCancel(ctx)
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	defer cancel()
-	s, err := openScreen(in, out)
-	if err != nil {
-		return err
-	}
-	defer s.close()
 	for part, poll := range t.parts() {
 		wg.Go(func() { t.pollLoop(ctx, part, poll) })
 	}
@@ -222,8 +207,6 @@ func (t *top) watch(ctx context.Context, in, out *os.File) error {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-s.quit:
-			return nil
 		case <-t.changed:
 		case <-ticker.C:
 		}
@@ -235,9 +218,6 @@ func (t *top) pollLoop(ctx context.Context, part string, poll func(context.Conte
 	for ctx.Err() == nil {
 		began := time.Now()
 		t.refresh(ctx, part, poll)
-		select {
-		case <-ctx.Done():
-		case <-time.After(max(t.interval, 4*time.Since(began))):
-		}
+		sleep(ctx, max(t.interval, 4*time.Since(began)))
 	}
 }

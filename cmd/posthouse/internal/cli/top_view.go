@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strconv"
@@ -8,7 +9,6 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -57,18 +57,17 @@ func nodeLines(width int, nodes []admin.Member, links []ratedLink) []string {
 		links   int
 		in, out float64
 	}
-	at := map[string]*traffic{}
+	at := map[string]traffic{}
 	for i := range links {
 		node := links[i].Connection[:max(strings.LastIndexByte(links[i].Connection, '/'), 0)]
-		if at[node] == nil {
-			at[node] = &traffic{}
-		}
-		at[node].links++
+		x := at[node]
+		x.links++
 		if links[i].Role == admin.Publisher {
-			at[node].in += linkRate(&links[i])
+			x.in += linkRate(&links[i])
 		} else {
-			at[node].out += linkRate(&links[i])
+			x.out += linkRate(&links[i])
 		}
+		at[node] = x
 	}
 	t := fittedTable{{name: "NODE", minWidth: 8}, {name: "ROUTER"}, {name: "REPLICAS"}, {name: "LEADS", right: true},
 		{name: "DISK"}, {name: "FREE", right: true},
@@ -76,14 +75,7 @@ func nodeLines(width int, nodes []admin.Member, links []ratedLink) []string {
 	rows := make([][]string, len(nodes))
 	for i, n := range nodes {
 		x := at[n.Name]
-		if x == nil {
-			x = &traffic{}
-		}
-		free := ""
-		if n.FreeDisk > 0 {
-			free = config.FormatSize(n.FreeDisk)
-		}
-		rows[i] = []string{n.Name, upDown(n.Connected), upDown(n.Live), strconv.Itoa(n.LeaderCount), n.Disk, free,
+		rows[i] = []string{n.Name, upDown(n.Connected), upDown(n.Live), strconv.Itoa(n.LeaderCount), n.Disk, freeDiskText(n),
 			thousands(x.links), perSecond(x.in), perSecond(x.out)}
 	}
 	return t.lines(width, rows)
@@ -93,10 +85,7 @@ func nodeLines(width int, nodes []admin.Member, links []ratedLink) []string {
 func groupLines(width int, groups []admin.Group) []string {
 	cells, widest := make([]string, len(groups)), 0
 	for i, g := range groups {
-		leader, lag, down := g.Leader, uint64(0), 0
-		if leader == "" {
-			leader = "NO LEADER"
-		}
+		lag, down := uint64(0), 0
 		for _, r := range g.Replicas {
 			if !r.Live {
 				down++
@@ -104,7 +93,7 @@ func groupLines(width int, groups []admin.Group) []string {
 			}
 			lag = max(lag, r.Lag)
 		}
-		cells[i] = g.Name + " " + leader
+		cells[i] = g.Name + " " + cmp.Or(g.Leader, "NO LEADER")
 		if lag > 0 {
 			cells[i] += fmt.Sprintf(" -%s", thousands(lag))
 		}
@@ -130,15 +119,12 @@ func subscriptionLines(width int, subs []admin.Subscription) []string {
 	rows := make([][]string, len(subs))
 	for i := range subs {
 		s := &subs[i]
-		limit, dropped := "", uint64(0)
-		if s.Forecast != nil && s.Forecast.Limit != "" {
+		limit := ""
+		if isAtRisk(s) {
 			limit = timeToLimitText(s.Forecast)
 		}
-		if s.LimitDrops != nil {
-			dropped = s.LimitDrops.Messages
-		}
 		rows[i] = []string{s.Name, s.Address, thousands(s.Messages), strconv.Itoa(int(used(s)*100)) + "%", limit,
-			thousands(dropped), attachmentText(s), reasonsText(s.BlockedReasons)}
+			thousands(limitDrops(s).Messages), attachmentText(s), reasonsText(s.BlockedReasons)}
 	}
 	return t.lines(width, rows)
 }
@@ -170,9 +156,10 @@ type column struct {
 }
 
 func (t fittedTable) lines(width int, rows [][]string) []string {
+	heading := make([]string, len(t))
 	widths, sum := make([]int, len(t)), 2*(len(t)-1)
 	for i := range t {
-		widths[i] = len(t[i].name)
+		heading[i], widths[i] = t[i].name, len(t[i].name)
 		for _, row := range rows {
 			row[i] = printable(row[i])
 			widths[i] = max(widths[i], utf8.RuneCountInString(row[i]))
@@ -190,10 +177,6 @@ func (t fittedTable) lines(width int, rows [][]string) []string {
 			break
 		}
 		widths[widest]--
-	}
-	heading := make([]string, len(t))
-	for i := range t {
-		heading[i] = t[i].name
 	}
 	out := make([]string, 0, len(rows)+1)
 	for _, row := range append([][]string{heading}, rows...) {

@@ -21,12 +21,8 @@ func newVersion(c *common) *cobra.Command {
 		Args:    cobra.NoArgs,
 		Example: "  posthouse version\n  posthouse version --output json",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if c.output == "json" {
-				return printJSON(cmd.OutOrStdout(),
-					map[string]string{"version": Version, "go": runtime.Version(), "os": runtime.GOOS, "arch": runtime.GOARCH})
-			}
-			_, err := fmt.Fprintln(cmd.OutOrStdout(), versionLine())
-			return err
+			info := map[string]string{"version": Version, "go": runtime.Version(), "os": runtime.GOOS, "arch": runtime.GOARCH}
+			return c.printf(info, "%s\n", versionLine())
 		},
 	}
 }

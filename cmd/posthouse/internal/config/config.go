@@ -9,6 +9,9 @@ import (
 	"strings"
 	"time"
 
+	"github.com/spf13/pflag"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/certs"
 	"github.com/posthouse/posthouse/router/websocket"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -85,11 +88,8 @@ func (t TLS) Enabled() bool { return t.Cert != "" }
 type ClientTLS struct {
 	TLS
 	Listen string
-	SNI    []Certificate
+	SNI    []certs.Pair
 }
-
-// Certificate names the PEM files of a certificate and its private key.
-type Certificate struct{ Cert, Key string }
 
 // WebSocket configures AMQP over WebSocket. The admin listener always serves it; Listen is an optional dedicated
 // listener, which uses TLS if clients have TLS.
@@ -208,7 +208,7 @@ func (c *Config) validate() *validationError {
 	}
 	if _, ok := c.Self(); len(c.Cluster.Nodes) > 0 && !ok {
 		return keys{"node", "cluster.nodes"}.errorf("%q is not in cluster.nodes (%s); set node to one of them", c.Node,
-			strings.Join(c.Cluster.names(), ", "))
+			strings.Join(c.Cluster.Names(), ", "))
 	}
 	if invalid := c.validateNetwork(); invalid != nil {
 		return invalid
@@ -227,7 +227,7 @@ func (c *Config) validate() *validationError {
 	}
 	if c.AMQP.Drain > MaxDrain {
 		return keys{"amqp.drain"}.errorf("%s is above the maximum of %s; it delays every shutdown, so use a value such as 30s",
-			FormatDuration(c.AMQP.Drain), FormatDuration(MaxDrain))
+			model.FormatDuration(c.AMQP.Drain), model.FormatDuration(MaxDrain))
 	}
 	if c.Memory < MinMemory {
 		return keys{"memory"}.errorf("%s is too little; a node needs at least %s", FormatSize(c.Memory), FormatSize(MinMemory))
@@ -256,7 +256,8 @@ func (c *Config) validateNetwork() *validationError {
 	case c.Edge() && c.Waypoint:
 		return keys{"connectors", "waypoint"}.errorf("role edge makes this node an edge router, which stores nothing; set waypoint: false")
 	case c.Edge() && slices.ContainsFunc(c.Connectors, func(x Connector) bool { return x.Role != RoleEdge }):
-		return keys{"connectors"}.errorf("roles edge and inter-router cannot be mixed; give all connectors role edge, in order of preference, or none")
+		return keys{"connectors"}.errorf("roles edge and inter-router cannot be mixed; " +
+			"give all connectors role edge, in order of preference, or none")
 	case c.Edge() && slices.ContainsFunc(c.Listeners, func(x Listener) bool { return x.Role != RoleNormal }):
 		return keys{"listeners", "connectors"}.errorf("an edge router cannot accept other routers; its listeners must have role normal")
 	case !c.Waypoint && len(c.Connectors)+len(c.Listeners) == 0:
@@ -308,7 +309,8 @@ func (c *Config) validateTLS() *validationError {
 	return nil
 }
 
-func (cl *Cluster) names() []string {
+// Names returns the names of the members.
+func (cl *Cluster) Names() []string {
 	var names []string
 	for _, n := range cl.Nodes {
 		names = append(names, n.Name)
@@ -323,19 +325,16 @@ func (cl *Cluster) OnOneMachine() bool {
 
 // BindAddress returns the address to listen on for one of this node's addresses in Nodes.
 func (cl *Cluster) BindAddress(address string) string {
-	if cl.Bind == "" {
-		return address
-	}
 	_, port, err := net.SplitHostPort(address)
-	if err != nil {
+	if cl.Bind == "" || err != nil {
 		return address
 	}
 	return net.JoinHostPort(cl.Bind, port)
 }
 
 // Load returns the validated configuration. It starts from the defaults and applies the file (unless path is empty),
-// the environment and the flags (unless nil), in that order.
-func Load(path string, environ []string, flags *Flags) (*Config, error) {
+// the environment and the flags of AddFlags (unless nil), in that order.
+func Load(path string, environ []string, flags *pflag.FlagSet) (*Config, error) {
 	c := &Config{}
 	t := newTable(c)
 	if err := t.setDefaults(); err != nil {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/spf13/pflag"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/certs"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -23,11 +24,11 @@ func load(t *testing.T, text string, environ []string, args ...string) (*Config,
 		}
 	}
 	set := pflag.NewFlagSet("serve", pflag.ContinueOnError)
-	flags := AddFlags(set)
+	AddFlags(set)
 	if err := set.Parse(args); err != nil {
 		t.Fatal(err)
 	}
-	c, err := Load(path, environ, flags)
+	c, err := Load(path, environ, set)
 	if err != nil && path != "" {
 		err = &trimmed{strings.ReplaceAll(err.Error(), path, "node.yaml")}
 	}
@@ -109,7 +110,7 @@ func TestCaps(t *testing.T) {
 // An SNI certificate needs its key and a default certificate.
 func TestSNICertificates(t *testing.T) {
 	c, err := load(t, "amqp:\n  tls: {cert: a.crt, key: a.key, certs: [{cert: b.crt, key: b.key}, {cert: c.crt, key: c.key}]}\n", nil)
-	if err != nil || len(c.AMQP.TLS.SNI) != 2 || c.AMQP.TLS.SNI[1] != (Certificate{"c.crt", "c.key"}) {
+	if err != nil || len(c.AMQP.TLS.SNI) != 2 || c.AMQP.TLS.SNI[1] != (certs.Pair{"c.crt", "c.key"}) {
 		t.Errorf("%v: %+v", err, c)
 	}
 	for text, want := range map[string]string{

@@ -7,24 +7,15 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// Flags holds the command-line flags of all settings.
-type Flags struct {
-	set    *pflag.FlagSet
-	values map[string]*string
-	lists  map[string]*[]string
-}
-
 // AddFlags declares a flag for each setting. The flags hold text, which Load parses like that of any other source.
-func AddFlags(set *pflag.FlagSet) *Flags {
-	f := &Flags{set: set, values: map[string]*string{}, lists: map[string]*[]string{}}
-	for _, s := range newTable(&Config{}).settings {
-		if s.isList() {
-			f.lists[s.Key] = set.StringArray(s.Key, nil, s.Usage)
+func AddFlags(set *pflag.FlagSet) {
+	for _, s := range Settings() {
+		if s.Fields != nil {
+			set.StringArray(s.Key, nil, s.Usage)
 		} else {
-			f.values[s.Key] = set.String(s.Key, s.Default, s.Usage)
+			set.String(s.Key, s.Default, s.Usage)
 		}
 	}
-	return f
 }
 
 // FlagUsages returns the help for the flags of AddFlags: a heading for each group, and one line for each flag.
@@ -47,16 +38,17 @@ func FlagUsages() string {
 	return b.String()
 }
 
-func (t *table) readFlags(f *Flags) error {
+func (t *table) readFlags(set *pflag.FlagSet) error {
 	for _, s := range t.settings {
-		if !f.set.Changed(s.Key) {
+		if !set.Changed(s.Key) {
 			continue
 		}
-		texts := f.lists[s.Key]
-		if !s.isList() {
-			texts = &[]string{*f.values[s.Key]}
+		flag := set.Lookup(s.Key).Value
+		texts := []string{flag.String()}
+		if list, ok := flag.(pflag.SliceValue); ok {
+			texts = list.GetSlice()
 		}
-		if err := s.apply(*texts); err != nil {
+		if err := s.apply(texts); err != nil {
 			return fmt.Errorf("--%s: %w", s.Key, err)
 		}
 		s.source = "--" + s.Key

@@ -27,11 +27,11 @@ func ReadPolicy(file string, data []byte) (*admin.PolicyDocument, error) {
 			return f.Set(&p.Default, text)
 		}})
 	}
-	t.list("policies", ruleFields(), "", func() { p.Rules = nil }, addRule(&p.Rules))
+	t.list("policies", model.FieldNames(), "", func() { p.Rules = nil }, addRule(&p.Rules))
 	for _, f := range model.UserFields() {
 		t.value("default-user."+f.Name, "", "", value{set: func(text string) error { return f.Set(&p.DefaultUser, text) }})
 	}
-	t.list("users", UserFieldNames(), "", func() { p.Users = nil }, addUserRule(&p.Users))
+	t.list("users", model.UserFieldNames(), "", func() { p.Users = nil }, addUserRule(&p.Users))
 
 	if err := t.readYAML(file, data); err != nil {
 		return nil, err
@@ -43,15 +43,6 @@ func ReadPolicy(file string, data []byte) (*admin.PolicyDocument, error) {
 		return nil, t.locate(invalid)
 	}
 	return p, nil
-}
-
-// UserFieldNames returns the fields of a user rule, starting with "name".
-func UserFieldNames() []string {
-	names := []string{"name"}
-	for _, f := range model.UserFields() {
-		names = append(names, f.Name)
-	}
-	return names
 }
 
 // addUserRule returns a function that parses a record as a user rule and appends it to *to.
@@ -79,67 +70,44 @@ func addUserRule(to *[]model.UserRule) func(map[string]string) error {
 // WritePolicy writes a policy as YAML that ReadPolicy accepts.
 func WritePolicy(w io.Writer, p *admin.PolicyDocument) error {
 	var b bytes.Buffer
-	mapping := func(key string, entries []Entry) {
+	mapping := func(key string, entries []model.Entry) {
 		if len(entries) > 0 {
 			b.WriteString(key + ":\n")
 		}
 		for _, e := range entries {
-			fmt.Fprintf(&b, "  %s\n", e)
+			fmt.Fprintf(&b, "  %s\n", FormatEntry(e))
 		}
 	}
-	item := func(entries []Entry) {
+	item := func(entries []model.Entry) {
 		for i, e := range entries {
-			fmt.Fprintf(&b, "  %c %s\n", "- "[min(i, 1)], e)
+			fmt.Fprintf(&b, "  %c %s\n", "- "[min(i, 1)], FormatEntry(e))
 		}
 	}
 	if p.Version != "" {
 		fmt.Fprintf(&b, "version: %q\n", p.Version)
 	}
-	mapping("default", RuleEntries(&p.Default))
+	mapping("default", p.Default.Entries())
 	if len(p.Rules) == 0 {
 		b.WriteString("policies: []\n")
 	} else {
 		b.WriteString("policies:\n")
 	}
 	for i := range p.Rules {
-		item(RuleEntries(&p.Rules[i]))
+		item(p.Rules[i].Entries())
 	}
-	mapping("default-user", UserEntries(&p.DefaultUser))
+	mapping("default-user", p.DefaultUser.Entries())
 	if len(p.Users) > 0 {
 		b.WriteString("users:\n")
 	}
 	for _, u := range p.Users {
-		item(append([]Entry{{"name", u.Name}}, UserEntries(&u.UserCaps)...))
+		item(u.Entries())
 	}
 	_, err := b.WriteTo(w)
 	return err
 }
 
-// Entry is a policy field with its value.
-type Entry struct{ Field, Text string }
-
-// RuleEntries returns the fields that a rule sets, starting with its pattern.
-func RuleEntries(rule *model.Rule) (list []Entry) {
-	for _, f := range model.Fields() {
-		if text := f.Get(rule); text != "" {
-			list = append(list, Entry{f.Name, text})
-		}
-	}
-	return list
-}
-
-// UserEntries returns the caps that are set.
-func UserEntries(c *model.UserCaps) (list []Entry) {
-	for _, f := range model.UserFields() {
-		if text := f.Get(c); text != "" {
-			list = append(list, Entry{f.Name, text})
-		}
-	}
-	return list
-}
-
-// String returns the entry as a line of YAML. Patterns and names are quoted, because they can contain any character.
-func (e Entry) String() string {
+// FormatEntry returns an entry as a line of YAML. Patterns and names are quoted, because they can contain any character.
+func FormatEntry(e model.Entry) string {
 	if e.Field != "pattern" && e.Field != "name" {
 		return e.Field + ": " + e.Text
 	}

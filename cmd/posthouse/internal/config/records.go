@@ -3,8 +3,10 @@ package config
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/certs"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -18,10 +20,8 @@ func (c *Config) addUser(r map[string]string) error {
 	if strings.HasPrefix(r["name"], "$") {
 		return fmt.Errorf("the name %q begins with $, which is reserved for the system", r["name"])
 	}
-	for _, u := range c.Users {
-		if u.Name == r["name"] {
-			return fmt.Errorf("duplicate name %q; give each user one entry", u.Name)
-		}
+	if slices.ContainsFunc(c.Users, func(u User) bool { return u.Name == r["name"] }) {
+		return fmt.Errorf("duplicate name %q; give each user one entry", r["name"])
 	}
 	c.Users = append(c.Users, User{Name: r["name"], Password: r["password"]})
 	return nil
@@ -31,7 +31,7 @@ func (c *Config) addCertificate(r map[string]string) error {
 	if r["cert"] == "" || r["key"] == "" {
 		return fmt.Errorf("a certificate needs its key, for example cert=b.crt,key=b.key")
 	}
-	c.AMQP.TLS.SNI = append(c.AMQP.TLS.SNI, Certificate{Cert: r["cert"], Key: r["key"]})
+	c.AMQP.TLS.SNI = append(c.AMQP.TLS.SNI, certs.Pair{Cert: r["cert"], Key: r["key"]})
 	return nil
 }
 
@@ -46,15 +46,14 @@ func (c *Config) addNode(r map[string]string) error {
 			return fmt.Errorf("%s: %w", field, err)
 		}
 	}
+	taken := map[string]string{}
 	for _, other := range c.Cluster.Nodes {
 		if other.Name == n.Name {
 			return fmt.Errorf("duplicate name %q", n.Name)
 		}
-	}
-	taken := map[string]string{}
-	for _, other := range c.Cluster.Nodes {
 		taken[other.Raft], taken[other.Router] = other.Name, other.Name
 	}
+
 	for _, address := range []string{n.Raft, n.Router} {
 		if other, is := taken[address]; is {
 			return fmt.Errorf("duplicate address %s (nodes %s and %s)", address, other, n.Name)
@@ -98,10 +97,8 @@ func (c *Config) addConnector(r map[string]string) error {
 	if err := setCost(&k.Cost, r, k.Role, "an edge uses the first connector that responds; list them in order of preference"); err != nil {
 		return err
 	}
-	for _, other := range c.Connectors {
-		if other.Address == k.Address {
-			return fmt.Errorf("duplicate address %s", k.Address)
-		}
+	if slices.ContainsFunc(c.Connectors, func(other Connector) bool { return other.Address == k.Address }) {
+		return fmt.Errorf("duplicate address %s", k.Address)
 	}
 	c.Connectors = append(c.Connectors, k)
 	return nil
@@ -123,14 +120,6 @@ func setCost(to *int, r map[string]string, role Role, roleError string) error {
 		return &fieldError{"cost", fmt.Errorf("%d is above 1000000", *to)}
 	}
 	return nil
-}
-
-// ruleFields returns the names of an address rule's fields.
-func ruleFields() (names []string) {
-	for _, f := range model.Fields() {
-		names = append(names, f.Name)
-	}
-	return names
 }
 
 // addRule returns a function that parses a record as an address rule and appends it to *to.

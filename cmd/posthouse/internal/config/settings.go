@@ -1,6 +1,7 @@
 package config
 
 import (
+	"github.com/posthouse/posthouse/router/websocket"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -41,7 +42,8 @@ func (t *table) clientSettings(a *AMQP) {
 			"or loopback in a cluster that spans machines.")
 	t.value("amqp.websocket.listen", "", "dedicated address for WebSocket clients", optional(hostPort(&a.WebSocket.Listen))).
 		detail("It uses TLS (wss) if amqp.tls.cert is set. WebSocket clients can also connect to /amqp on admin.listen.")
-	t.value("amqp.websocket.origins", "", "web origins that may connect, or *", origins(&a.WebSocket.Origins)).
+	t.value("amqp.websocket.origins", "", "web origins that may connect, or *",
+		parsed("ORIGIN,...", &a.WebSocket.Origins, websocket.ParseOrigins)).
 		detail("For example https://app.example.com,*.example.org. The node's own host and port are always allowed.")
 	t.value("amqp.max-frame-size", "64KiB", "largest frame accepted", size(&a.MaxFrameSize))
 	t.value("amqp.max-message-size", "256MiB", "largest message accepted", size(&a.MaxMessageSize))
@@ -110,10 +112,7 @@ func (t *table) limitSettings(c *Config) {
 		t.value("limits.default."+f.Name, f.Unit.FormatLimit(f.Default), f.Usage, limit(f, &l.Default)).
 			detail("It applies if neither the subscriber nor a policy rule sets the limit. none turns it off.")
 	}
-	overflow := value{"MODE", func(s string) (err error) {
-		l.Default.Overflow, err = model.ParseOverflow(s)
-		return err
-	}}
+	overflow := parsed("MODE", &l.Default.Overflow, model.ParseOverflow)
 	t.value("limits.default.overflow", "drop-oldest", "drop-oldest, drop-newest, suspend or reject", overflow).
 		detail("It selects what happens when a backlog reaches a limit.")
 
@@ -128,7 +127,7 @@ func (t *table) limitSettings(c *Config) {
 		detail("Further subscriptions are refused with amqp:resource-limit-exceeded. Set it identically on all members.")
 	t.value("limits.undelete", "10m", "how long a deleted subscription can be restored", duration(&l.Undelete)).
 		detail("This includes subscriptions deleted by their clients. 0s turns it off. Set it identically on all members.")
-	t.list("policies", ruleFields(), "rule for the addresses matching a pattern", func() { c.Policies = nil }, addRule(&c.Policies)).
+	t.list("policies", model.FieldNames(), "rule for the addresses matching a pattern", func() { c.Policies = nil }, addRule(&c.Policies)).
 		detail("The most specific pattern wins. Rules have the same fields as in a policy file.")
 }
 

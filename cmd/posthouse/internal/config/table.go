@@ -110,26 +110,23 @@ func (t *table) locate(c *validationError) error {
 
 // unknownKey returns the error for a key that names no setting, suggesting the closest one.
 func (t *table) unknownKey(key string) error {
-	best, bestDistance := "", len(key)/2+2
+	return fmt.Errorf("%s: unknown setting; %s", key, t.suggest(key, len(key)/2+1, func(s *Setting) string { return s.Key }))
+}
+
+// suggest proposes the setting whose name is closest to unknown. If none is within maxDistance edits, it refers to the help.
+func (t *table) suggest(unknown string, maxDistance int, name func(*Setting) string) string {
+	remedy := t.help
 	for _, s := range t.settings {
-		if d := editDistance(key, s.Key); d < bestDistance {
-			best, bestDistance = s.Key, d
+		if d := editDistance(unknown, name(&s.Setting)); d <= maxDistance {
+			remedy, maxDistance = "did you mean "+name(&s.Setting)+"?", d-1
 		}
 	}
-	if best != "" {
-		return fmt.Errorf("%s: unknown setting; did you mean %s?", key, best)
-	}
-	return fmt.Errorf("%s: unknown setting; %s", key, t.help)
+	return remedy
 }
 
 // isSection reports whether other keys are nested under key.
 func (t *table) isSection(key string) bool {
-	for _, s := range t.settings {
-		if strings.HasPrefix(s.Key, key+".") {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(t.settings, func(s *setting) bool { return strings.HasPrefix(s.Key, key+".") })
 }
 
 // editDistance returns the Levenshtein distance between a and b.
@@ -168,17 +165,6 @@ var serviceVariable = regexp.MustCompile(`^\w+_(` + strings.Join([]string{
 	`PORT_\d+_(TCP|UDP|SCTP)_(PROTO|PORT|ADDR)=.+`,
 }, "|") + `)$`)
 
-// unknownVariable returns the error for an environment variable that names no setting.
-func (t *table) unknownVariable(key string) error {
-	remedy, bestDistance := t.help, 4
-	for _, s := range t.settings {
-		if d := editDistance(key, s.Env()); d < bestDistance {
-			remedy, bestDistance = "did you mean "+s.Env()+"?", d
-		}
-	}
-	return fmt.Errorf("environment variable %s: unknown setting; %s", key, remedy)
-}
-
 func (t *table) readEnvironment(environ []string) error {
 	byEnv := map[string]*setting{}
 	for _, s := range t.settings {
@@ -195,7 +181,7 @@ func (t *table) readEnvironment(environ []string) error {
 			if serviceVariable.MatchString(e) {
 				continue
 			}
-			return t.unknownVariable(key)
+			return fmt.Errorf("environment variable %s: unknown setting; %s", key, t.suggest(key, 3, (*Setting).Env))
 		}
 		if err := s.apply(strings.Split(value, ";")); err != nil {
 			return fmt.Errorf("environment variable %s: %w", key, err)
@@ -245,9 +231,5 @@ func (s *setting) addChecked(record map[string]string) error {
 }
 
 func (s *setting) example() string {
-	parts := make([]string, 0, len(s.Fields))
-	for _, f := range s.Fields[:min(3, len(s.Fields))] {
-		parts = append(parts, f+"=...")
-	}
-	return strings.Join(parts, ",")
+	return strings.Join(s.Fields[:min(3, len(s.Fields))], "=...,") + "=..."
 }

@@ -4,11 +4,11 @@ import (
 	"fmt"
 	"net"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
 
-	"github.com/posthouse/posthouse/router/websocket"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -17,6 +17,21 @@ type value struct {
 	typeName string
 	set      func(text string) error
 }
+
+// parsed returns a value that stores the result of parse in *to.
+func parsed[T any](typeName string, to *T, parse func(string) (T, error)) value {
+	return value{typeName, func(s string) error {
+		v, err := parse(s)
+		if err == nil {
+			*to = v
+		}
+		return err
+	}}
+}
+
+func duration(to *time.Duration) value { return parsed("DURATION", to, model.ParseDuration) }
+
+func size(to *int64) value { return parsed("SIZE", to, model.ParseSize) }
 
 func limit(f model.LimitField, to *model.Limits) value {
 	return optional(value{f.Unit.String() + "|none", func(s string) error { return f.Set(to, s) }})
@@ -76,13 +91,6 @@ func IsLoopback(address string) bool {
 	return host == "localhost" || ip != nil && ip.IsLoopback()
 }
 
-func origins(to *websocket.Origins) value {
-	return value{"ORIGIN,...", func(s string) (err error) {
-		*to, err = websocket.ParseOrigins(s)
-		return err
-	}}
-}
-
 func positive(to *int) value {
 	return value{"N", func(s string) error {
 		n, err := strconv.Atoi(s)
@@ -96,48 +104,20 @@ func positive(to *int) value {
 
 func boolean(to *bool) value {
 	return value{"true|false", func(s string) error {
-		switch s {
-		case "true":
-			*to = true
-		case "false":
-			*to = false
-		default:
+		if s != "true" && s != "false" {
 			return fmt.Errorf("%q is neither true nor false", s)
 		}
+		*to = s == "true"
 		return nil
 	}}
 }
 
 func oneOf(typeName string, to *string, values ...string) value {
 	return value{typeName, func(s string) error {
-		for _, v := range values {
-			if s == v {
-				*to = s
-				return nil
-			}
+		if !slices.Contains(values, s) {
+			return fmt.Errorf("%q is not one of %s", s, strings.Join(values, ", "))
 		}
-		return fmt.Errorf("%q is not one of %s", s, strings.Join(values, ", "))
-	}}
-}
-
-func duration(to *time.Duration) value {
-	return value{"DURATION", func(s string) error {
-		d, err := model.ParseDuration(s)
-		if err != nil {
-			return err
-		}
-		*to = d
-		return nil
-	}}
-}
-
-func size(to *int64) value {
-	return value{"SIZE", func(s string) error {
-		n, err := model.ParseSize(s)
-		if err != nil {
-			return err
-		}
-		*to = n
+		*to = s
 		return nil
 	}}
 }
@@ -158,9 +138,6 @@ func FormatSize(n int64) string {
 	return strconv.FormatInt(n, 10) + "B"
 }
 
-// FormatDuration is model.FormatDuration.
-func FormatDuration(d time.Duration) string { return model.FormatDuration(d) }
-
 // optional also accepts empty text, which leaves the value unchanged.
 func optional(v value) value {
 	return value{v.typeName, func(s string) error {
@@ -176,8 +153,7 @@ func names(to *[]string) value {
 	return value{"NAME,...", func(s string) error {
 		*to = nil
 		for _, one := range strings.FieldsFunc(s, func(c rune) bool { return c == ',' || c == ' ' }) {
-			var checked string
-			if begin, ok := strings.CutSuffix(one, "*"); name(&checked).set(begin+"x") != nil || !ok && name(&checked).set(one) != nil {
+			if begin, ok := strings.CutSuffix(one, "*"); !nameRE.MatchString(begin+"x") || !ok && !nameRE.MatchString(one) {
 				return fmt.Errorf("%q is neither a node name nor a prefix followed by *", one)
 			}
 			*to = append(*to, one)

@@ -38,8 +38,7 @@ func positionOf(file string, n ast.Node) position {
 func (t *table) readYAML(file string, data []byte) error {
 	tree, err := parser.ParseBytes(data, 0)
 	if err != nil {
-		var syntax *yaml.SyntaxError
-		if errors.As(err, &syntax) {
+		if syntax, ok := errors.AsType[*yaml.SyntaxError](err); ok {
 			p := syntax.GetToken().Position
 			return position{file, p.Line, p.Column}.errorf("%s", syntax.GetMessage())
 		}
@@ -52,15 +51,10 @@ func (t *table) readYAML(file string, data []byte) error {
 		}
 		return pos.errorf("the file has %d YAML documents; put all settings above the ---", len(tree.Docs))
 	}
-	for _, doc := range tree.Docs {
-		if doc.Body == nil {
-			continue
-		}
-		if err := t.readSection(file, "", doc.Body); err != nil {
-			return err
-		}
+	if len(tree.Docs) == 0 || tree.Docs[0].Body == nil {
+		return nil
 	}
-	return nil
+	return t.readSection(file, "", tree.Docs[0].Body)
 }
 
 // entries returns the key-value pairs of a mapping.
@@ -116,11 +110,11 @@ func (t *table) readSection(file, prefix string, n ast.Node) error {
 func (s *setting) readList(file string, n ast.Node) error {
 	s.reset()
 	s.itemSources = nil
+	if n.Type() == ast.NullType {
+		return nil
+	}
 	list, ok := n.(*ast.SequenceNode)
 	if !ok {
-		if _, null := n.(*ast.NullNode); null {
-			return nil
-		}
 		return positionOf(file, n).errorf("%s: is a list; begin each entry with a dash, as in `- {%s: ...}`", s.Key, s.Fields[0])
 	}
 	for _, item := range list.Values {
@@ -151,8 +145,7 @@ func (s *setting) readRecord(file string, item ast.Node) error {
 	}
 	if err := s.add(record); err != nil {
 		pos := positionOf(file, item)
-		var invalid *fieldError
-		if errors.As(err, &invalid) {
+		if invalid, ok := errors.AsType[*fieldError](err); ok {
 			pos = positions[invalid.field]
 		}
 		return pos.errorf("%s: %w", s.Key, err)

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"math/rand/v2"
 	"net"
 	"os"
@@ -145,23 +144,12 @@ func (c *cluster) findBinary() (err error) {
 	if !c.keepRunning || !strings.Contains(filepath.ToSlash(c.binary), "/go-build") {
 		return nil
 	}
-	from := c.binary
-	c.binary = filepath.Join(c.dir, filepath.Base(from))
-	return copyExecutable(c.binary, from)
-}
-
-func copyExecutable(to, from string) error {
-	in, err := os.Open(from)
+	executable, err := os.ReadFile(c.binary)
 	if err != nil {
 		return err
 	}
-	defer in.Close()
-	out, err := os.OpenFile(to, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o700)
-	if err != nil {
-		return err
-	}
-	_, err = io.Copy(out, in)
-	return errors.Join(err, out.Close())
+	c.binary = filepath.Join(c.dir, filepath.Base(c.binary))
+	return os.WriteFile(c.binary, executable, 0o700)
 }
 
 // withoutPosthouseVars removes the user's POSTHOUSE_ variables, which would override the demo's configuration files.
@@ -225,9 +213,6 @@ func (c *cluster) waitReady(ctx context.Context) error {
 
 // exited reports whether the node was started and has exited.
 func (n *child) exited() bool {
-	if n.done == nil {
-		return false
-	}
 	select {
 	case <-n.done:
 		return true
@@ -239,15 +224,7 @@ func (n *child) exited() bool {
 func (n *child) client() *admin.Client { return &admin.Client{URL: "http://" + n.admin} }
 
 // alive returns the nodes that are running.
-func (c *cluster) alive() []*child {
-	var alive []*child
-	for _, n := range c.nodes {
-		if !n.exited() {
-			alive = append(alive, n)
-		}
-	}
-	return alive
-}
+func (c *cluster) alive() []*child { return slices.DeleteFunc(slices.Clone(c.nodes), (*child).exited) }
 
 func (c *cluster) status(ctx context.Context) (admin.Cluster, error) {
 	var s admin.Cluster

@@ -115,7 +115,8 @@ func (d *demo) printNextSteps() {
 	}
 	d.printf("  node %s stays down; two of three nodes are a quorum", d.killed)
 	n := d.cluster.alive()[0]
-	d.printf("Three commands to try:\n  %[1]s cluster status --api http://%[2]s\n  %[1]s sub news --durable me --url amqp://%[3]s\n"+"  %[1]s pub news hello --url amqp://%[3]s", d.cluster.binary, n.admin, n.amqp)
+	d.printf("Three commands to try:\n  %[1]s cluster status --api http://%[2]s\n  %[1]s sub news --durable me --url amqp://%[3]s\n"+
+		"  %[1]s pub news hello --url amqp://%[3]s", d.cluster.binary, n.admin, n.amqp)
 	// rm is retried because the nodes may still be writing.
 	d.printf("To end it: kill -9%s; until rm -rf %s; do sleep 1; done", d.cluster.pids(), d.cluster.dir)
 }

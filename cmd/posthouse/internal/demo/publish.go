@@ -9,11 +9,10 @@ import (
 	"time"
 
 	goamqp "github.com/Azure/go-amqp"
-	"github.com/schollz/progressbar/v3"
 	"golang.org/x/sync/errgroup"
-	"golang.org/x/term"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -32,7 +31,7 @@ func (d *demo) publish(ctx context.Context) error {
 	}
 	d.printf("Publishing %d messages of 64 B to 16 KiB to %s, from one publisher per node; no subscriber is attached", d.messages, address)
 	start := time.Now()
-	bar := newBar(d.messages)
+	bar := cli.Progress(os.Stderr, d.messages, "  publishing")
 	var settled atomic.Int64
 	publishers, publishing := errgroup.WithContext(ctx)
 	for i, n := range d.cluster.nodes {
@@ -69,16 +68,6 @@ func (d *demo) publish(ctx context.Context) error {
 	d.printf("  done in %s (%.0f/s); shard %d is now led by node %s",
 		since(start), float64(d.messages)/time.Since(start).Seconds(), shard, newLeader.name)
 	return nil
-}
-
-// newBar returns a progress bar, which is silent unless standard error is a terminal.
-func newBar(total int) *progressbar.ProgressBar {
-	if !term.IsTerminal(int(os.Stderr.Fd())) {
-		return progressbar.DefaultSilent(int64(total))
-	}
-	return progressbar.NewOptions(total,
-		progressbar.OptionSetWriter(os.Stderr), progressbar.OptionSetDescription("  publishing"), progressbar.OptionShowCount(),
-		progressbar.OptionShowIts(), progressbar.OptionThrottle(100*time.Millisecond), progressbar.OptionClearOnFinish())
 }
 
 // publisher sends its share of the messages, reconnecting as needed.

@@ -71,30 +71,21 @@ func (g browserGuard) checkWebSocket(r *http.Request) error {
 	return nil
 }
 
-// wrapWebSocket applies the guard to the handler of amqp.websocket.listen.
-func (g browserGuard) wrapWebSocket(next http.Handler) http.Handler {
-	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if err := g.checkWebSocket(r); err != nil {
-			writeError(w, err)
-			return
-		}
-		next.ServeHTTP(w, r)
-	})
+// checkAdmin checks a request to the admin listener, according to its path.
+func (g browserGuard) checkAdmin(r *http.Request) error {
+	switch r.URL.Path {
+	case admin.PathHealth, admin.PathReady, admin.PathMetrics:
+		return nil // These are read-only, and probes and scrapers use names that the node cannot know.
+	case admin.PathAMQP, "/":
+		return g.checkWebSocket(r)
+	}
+	return g.checkRequest(r)
 }
 
-// wrap applies the guard to the admin listener's handler.
-func (g browserGuard) wrap(next http.Handler) http.Handler {
+// guarded returns a handler that passes a request to next only if check accepts it.
+func guarded(check func(*http.Request) error, next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		var err error
-		switch r.URL.Path {
-		case admin.PathHealth, admin.PathReady, admin.PathMetrics:
-			// These are read-only, and probes and scrapers use names that the node cannot know.
-		case admin.PathAMQP, "/":
-			err = g.checkWebSocket(r)
-		default:
-			err = g.checkRequest(r)
-		}
-		if err != nil {
+		if err := check(r); err != nil {
 			writeError(w, err)
 			return
 		}

@@ -14,7 +14,7 @@ func TestBrowserGuard(t *testing.T) {
 	cfg := &config.Config{}
 	cfg.Admin.Hosts = []string{"Posthouse.example.com"}
 	guard := newBrowserGuard(cfg)
-	handler := guard.wrap(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
+	handler := guarded(guard.checkAdmin, http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
 	loopback := context.WithValue(t.Context(), http.LocalAddrContextKey, &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
 	for _, test := range []struct {
 		url, header, value string

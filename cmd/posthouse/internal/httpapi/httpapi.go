@@ -72,12 +72,12 @@ func New(cfg Config) http.Handler {
 	mux.Handle("GET "+admin.PathAMQP, cfg.WebSocket)
 	mux.Handle("GET /{$}", cfg.WebSocket) // for clients that cannot set a path
 	mux.Handle("GET "+admin.PathMetrics, promhttp.HandlerFor(cfg.Metrics, promhttp.HandlerOpts{}))
-	return newBrowserGuard(cfg.Node).wrap(mux)
+	return guarded(newBrowserGuard(cfg.Node).checkAdmin, mux)
 }
 
 // NewWebSocket returns the handler of amqp.websocket.listen, which passes every path to upgrade.
 func NewWebSocket(cfg *config.Config, upgrade http.Handler) http.Handler {
-	return newBrowserGuard(cfg).wrapWebSocket(upgrade)
+	return guarded(newBrowserGuard(cfg).checkWebSocket, upgrade)
 }
 
 // newAPI registers the operations with mux.

@@ -100,7 +100,7 @@ func jsonContent(s *huma.Schema) map[string]*huma.MediaType {
 	return map[string]*huma.MediaType{"application/json": {Schema: s}}
 }
 
-// policySchema describes the JSON form of admin.Policy from the field tables.
+// policySchema describes the JSON form of admin.PolicyDocument from the field tables.
 func policySchema(api huma.API) *huma.Schema {
 	object := func(description string, properties map[string]*huma.Schema) *huma.Schema {
 		return &huma.Schema{Type: huma.TypeObject, Description: description, Properties: properties}

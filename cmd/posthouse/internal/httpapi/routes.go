@@ -161,7 +161,7 @@ func addPolicyRoutes(api huma.API, a *waypoint.Admin) {
 		if err != nil {
 			return admin.PolicyChange{}, admin.Errorf(admin.ErrInvalid, "%v", err)
 		}
-		req.Policy = admin.PolicyDocument(*p)
+		req.Policy = *p
 		return a.SetPolicy(ctx, req)
 	})
 

@@ -97,9 +97,8 @@ func (s *Service) localCluster(context.Context, none) (admin.Cluster, error) {
 	}
 	connected := s.router.Connected()
 	for _, m := range members {
-		c.Nodes = append(c.Nodes,
-			admin.Member{Name: m.Name, Raft: m.Raft, Router: m.Router, Connected: connected[m.Name] ||
-				m.Name == s.name})
+		reachable := connected[m.Name] || m.Name == s.name
+		c.Nodes = append(c.Nodes, admin.Member{Name: m.Name, Raft: m.Raft, Router: m.Router, Connected: reachable})
 	}
 	s.cfg.Waypoint.DescribeCluster(&c)
 	return c, nil

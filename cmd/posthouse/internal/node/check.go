@@ -28,10 +28,7 @@ func Check(cfg *config.Config) ([]string, error) {
 
 func (n *Node) summary() []string {
 	cfg := n.cfg
-	var names []string
-	for _, other := range cfg.Cluster.Nodes {
-		names = append(names, other.Name)
-	}
+	names := cfg.Cluster.Names()
 	node := fmt.Sprintf("node %s, standalone", cfg.Node)
 	if len(names) > 0 {
 		node = fmt.Sprintf("node %s of cluster %s (%s)", cfg.Node, cfg.Cluster.ID, strings.Join(names, ", "))

@@ -72,7 +72,7 @@ func explainListenError(err error) error {
 }
 
 // listen binds all ports. It runs first, so that a node that cannot get a port fails before it touches its data.
-func (n *Node) listen(ctx context.Context) error {
+func (n *Node) listen(ctx context.Context) (err error) {
 	self, clustered := n.cfg.Self()
 	s := n.sockets
 	for _, l := range []struct {
@@ -91,18 +91,18 @@ func (n *Node) listen(ctx context.Context) error {
 		{"the local Raft port", "127.0.0.1:0", &n.raftListener, &s.raftHandshakes, !clustered && n.cfg.Waypoint},
 	} {
 		if l.wanted {
-			if err := n.bind(ctx, l.to, l.pool, l.key, l.address); err != nil {
+			if *l.to, err = n.bind(ctx, l.pool, l.key, l.address); err != nil {
 				return err
 			}
 		}
 	}
 	for _, l := range n.cfg.Listeners {
-		var listener net.Listener
 		pool := &s.routerHandshakes
 		if l.Role == config.RoleNormal {
 			pool = &s.clientHandshakes
 		}
-		if err := n.bind(ctx, &listener, pool, "listeners", l.Address); err != nil {
+		listener, err := n.bind(ctx, pool, "listeners", l.Address)
+		if err != nil {
 			return err
 		}
 		switch l.Role {
@@ -117,11 +117,12 @@ func (n *Node) listen(ctx context.Context) error {
 	return nil
 }
 
-// bind stores in to a listener whose sockets start in pool.
-func (n *Node) bind(ctx context.Context, to *net.Listener, pool *socketPool, key, address string) error {
+// bind returns a listener whose sockets start in pool. Node.Close closes it.
+func (n *Node) bind(ctx context.Context, pool *socketPool, key, address string) (net.Listener, error) {
 	l, err := listenTCP(ctx, n.log, key, address, new(net.ListenConfig).Listen)
-	if err == nil {
-		*to = pooledListener{l, n.sockets, pool}
+	if err != nil {
+		return nil, err
 	}
-	return err
+	n.bound = append(n.bound, l)
+	return pooledListener{l, n.sockets, pool}, nil
 }

@@ -8,7 +8,6 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -39,6 +38,8 @@ type Node struct {
 	clientListener, tlsListener, webListener, routerListener, raftListener, adminListener net.Listener
 	extraClientListeners, edgeListeners                                                   []net.Listener
 	interRouterListeners                                                                  []router.Listener
+
+	bound []net.Listener // the TCP listeners beneath all of the above
 
 	clientCerts, nodeCerts *certs.Set // nil without TLS
 	resolver               *resolver
@@ -228,19 +229,18 @@ func (n *Node) Run(ctx context.Context) error {
 	defer cancel()
 	defer context.AfterFunc(ctx, func() { n.stopping.Store(true) })()
 	var wg sync.WaitGroup
-	var httpErr, webErr error
-	wg.Go(func() {
-		if err := n.adminServer.Serve(n.adminListener); !errors.Is(err, http.ErrServerClosed) {
-			httpErr = fmt.Errorf("serve the admin API: %w", err)
+	var adminErr, webErr error
+	serve := func(what string, server *http.Server, l net.Listener) error {
+		if err := server.Serve(l); !errors.Is(err, http.ErrServerClosed) {
 			cancel()
+			return fmt.Errorf("serve %s: %w", what, err)
 		}
-	})
-	wg.Go(func() {
-		if err := n.serveWebSockets(); err != nil {
-			webErr = err
-			cancel()
-		}
-	})
+		return nil
+	}
+	wg.Go(func() { adminErr = serve("the admin API", n.adminServer, n.adminListener) })
+	if n.webListener != nil {
+		wg.Go(func() { webErr = serve("WebSockets", n.web.http, n.webListener) })
+	}
 	for _, c := range []*certs.Set{n.clientCerts, n.nodeCerts} {
 		if c != nil {
 			wg.Go(func() { c.Watch(ctx, certPollInterval) })
@@ -252,7 +252,7 @@ func (n *Node) Run(ctx context.Context) error {
 	n.adminServer.Close()
 	n.closeWebSockets()
 	wg.Wait()
-	return errors.Join(err, httpErr, webErr)
+	return errors.Join(err, adminErr, webErr)
 }
 
 // drain closes the waypoint, which waits for pending outcomes to commit. The router calls it during shutdown.
@@ -285,13 +285,7 @@ func (n *Node) Close() error {
 		errs = append(errs, n.store.Close())
 	}
 	n.resolver.close()
-	fixed := []net.Listener{n.clientListener, n.tlsListener, n.webListener, n.routerListener, n.raftListener, n.adminListener}
-	for _, l := range slices.Concat(fixed, n.extraClientListeners, n.edgeListeners) {
-		if l != nil {
-			l.Close()
-		}
-	}
-	for _, l := range n.interRouterListeners {
+	for _, l := range n.bound {
 		l.Close()
 	}
 	return errors.Join(errs...)

@@ -34,11 +34,11 @@ func TestMain(m *testing.M) {
 func load(t *testing.T, args ...string) *config.Config {
 	t.Helper()
 	set := pflag.NewFlagSet("serve", pflag.ContinueOnError)
-	flags := config.AddFlags(set)
+	config.AddFlags(set)
 	if err := set.Parse(args); err != nil {
 		t.Fatal(err)
 	}
-	cfg, err := config.Load("", nil, flags)
+	cfg, err := config.Load("", nil, set)
 	if err != nil {
 		t.Fatal(err)
 	}

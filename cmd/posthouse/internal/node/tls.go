@@ -20,11 +20,7 @@ const certPollInterval = 2 * time.Second
 func (n *Node) setUpTLS() (err error) {
 	cfg, log := n.cfg, n.log.With("part", "tls")
 	if t := cfg.AMQP.TLS; t.Enabled() {
-		var more []certs.Pair
-		for _, c := range t.SNI {
-			more = append(more, certs.Pair(c))
-		}
-		if n.clientCerts, err = certs.Load(certs.Files(t.TLS), log, more...); err != nil {
+		if n.clientCerts, err = certs.Load(certs.Files(t.TLS), log, t.SNI...); err != nil {
 			return fmt.Errorf("amqp.tls: %w", err)
 		}
 	}
@@ -47,10 +43,7 @@ func (n *Node) setUpTLS() (err error) {
 	if n.nodeCerts == nil {
 		return nil
 	}
-	var names []string
-	for _, other := range cfg.Cluster.Nodes {
-		names = append(names, other.Name)
-	}
+	names := cfg.Cluster.Names()
 	if n.raftListener != nil && len(names) > 0 {
 		n.raftListener = abruptListener{n.raftListener, n.nodeCerts.NodeServer(names)}
 	}

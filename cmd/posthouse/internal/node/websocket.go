@@ -1,8 +1,6 @@
 package node
 
 import (
-	"errors"
-	"fmt"
 	"log/slog"
 	"net/http"
 	"time"
@@ -30,17 +28,6 @@ func (n *Node) openWebSockets() {
 	n.web.http = &http.Server{Handler: httpapi.NewWebSocket(n.cfg, n.web.listener), ReadTimeout: upgradeTimeout, MaxHeaderBytes: 16 << 10,
 		ErrorLog: slog.NewLogLogger(n.log.Handler(), slog.LevelDebug)}
 	n.web.http.SetKeepAlivesEnabled(false) // after one request a connection is a WebSocket or closed
-}
-
-// serveWebSockets serves amqp.websocket.listen until closeWebSockets is called.
-func (n *Node) serveWebSockets() error {
-	if n.webListener == nil {
-		return nil
-	}
-	if err := n.web.http.Serve(n.webListener); !errors.Is(err, http.ErrServerClosed) {
-		return fmt.Errorf("serve WebSockets: %w", err)
-	}
-	return nil
 }
 
 // closeWebSockets stops the server. The router must have closed all WebSocket connections.
