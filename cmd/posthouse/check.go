@@ -17,7 +17,8 @@ func newConfig() *cobra.Command {
 	return cli.Group(c, &cobra.Command{
 		Use:   "check FILE",
 		Short: "Validate a configuration file and summarize it",
-		Long: `Validate a node's configuration file as ` + "`serve --config FILE`" + ` does before it opens its ports and data: keys, values,
+		Long: `Validate a node's configuration file as ` +
+			"`serve --config FILE`" + ` does before it opens its ports and data: keys, values,
 certificates, users and policies. Print a summary if the file is valid. Environment variables and flags are ignored.
 
 Exit codes: 0 valid, 1 invalid.`,
@@ -26,7 +27,8 @@ Exit codes: 0 valid, 1 invalid.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			cfg, err := config.Load(args[0], nil, nil)
 			if text, _ := os.ReadFile(args[0]); err != nil && isPolicy(args[0], text) {
-				return fmt.Errorf("%s is a policy, not a node's configuration: `posthouse policy apply -f %[1]s --dry-run` checks it", args[0])
+				return fmt.Errorf("%s is a policy, not a node's configuration: `posthouse policy apply -f %[1]s --dry-run` checks it",
+					args[0])
 			}
 			if err != nil {
 				return err

@@ -30,7 +30,8 @@ Tracing never slows the connection: if frames arrive too fast, some are skipped 
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			ref, err := connectionRef(args[0])
-			if err := cmp.Or(err, atLeast("count", count, 0), atLeast("payload", payload, 0), atLeast("duration", duration, 0)); err != nil {
+			err = cmp.Or(err, atLeast("count", count, 0), atLeast("payload", payload, 0), atLeast("duration", duration, 0))
+			if err != nil {
 				return err
 			}
 			ctx := cmd.Context()

@@ -27,7 +27,8 @@ type frameTracer struct {
 }
 
 func (f *frameTracer) addFlags(set *pflag.FlagSet) {
-	set.StringVar(&f.mode, "trace", "", "\"frames\" prints the connection's decoded frames to standard error, without payloads or passwords")
+	set.StringVar(&f.mode, "trace", "",
+		"\"frames\" prints the connection's decoded frames to standard error, without payloads or passwords")
 }
 
 // start validates the flag and directs the trace to out.

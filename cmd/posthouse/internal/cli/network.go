@@ -16,8 +16,11 @@ import (
 )
 
 func newNetwork(c *common) *cobra.Command {
-	return Group(&cobra.Command{Use: "network", Short: "Inspect the router network: nodes, paths and traffic",
-		Example: "  posthouse network status\n  posthouse network paths orders\n  posthouse network top"}, newNetworkStatus(c), newNetworkPaths(c), newNetworkTop(c))
+	return Group(&cobra.Command{
+		Use:     "network",
+		Short:   "Inspect the router network: nodes, paths and traffic",
+		Example: "  posthouse network status\n  posthouse network paths orders\n  posthouse network top",
+	}, newNetworkStatus(c), newNetworkPaths(c), newNetworkTop(c))
 }
 
 func newNetworkStatus(c *common) *cobra.Command {

@@ -30,7 +30,8 @@ func (r *networkRates) nodeLines(width int) []string {
 	for _, n := range r.Nodes {
 		row := []string{n.Node, thousands(n.Connections), thousands(n.Links), "", "", "", ""}
 		if n.In != nil {
-			row[3], row[4], row[5], row[6] = perSecond(n.In.Messages), perSecond(n.Out.Messages), byteRate(n.In.Bytes), byteRate(n.Out.Bytes)
+			row[3], row[4] = perSecond(n.In.Messages), perSecond(n.Out.Messages)
+			row[5], row[6] = byteRate(n.In.Bytes), byteRate(n.Out.Bytes)
 		}
 		rows = append(rows, row)
 	}

@@ -55,7 +55,9 @@ func newPolicyList(c *common) *cobra.Command {
 		Short:   "List the rules, one per line",
 		Example: "  posthouse policy ls",
 		Args:    cobra.NoArgs,
-		RunE:    runAndPrint(c, func(ctx context.Context, _ []string) (admin.PolicyDocument, error) { return c.admin.Policy(ctx) }, printRules),
+		RunE: runAndPrint(c, func(ctx context.Context, _ []string) (admin.PolicyDocument, error) {
+			return c.admin.Policy(ctx)
+		}, printRules),
 	}
 }
 

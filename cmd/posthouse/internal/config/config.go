@@ -214,8 +214,8 @@ func (c *Config) validate() *validationError {
 		return invalid
 	}
 	if c.Disk.Full > c.Disk.Low {
-		return keys{"disk.full", "disk.low"}.errorf("%s is above disk.low (%s), so publishers would be rejected before they are throttled; "+
-			"raise disk.low or lower disk.full", FormatSize(c.Disk.Full), FormatSize(c.Disk.Low))
+		return keys{"disk.full", "disk.low"}.errorf("%s is above disk.low (%s), so publishers would be rejected "+
+			"before they are throttled; raise disk.low or lower disk.full", FormatSize(c.Disk.Full), FormatSize(c.Disk.Low))
 	}
 	if c.Disk.Low > c.Disk.Warn {
 		return keys{"disk.low", "disk.warn"}.errorf("%s is above disk.warn (%s), so publishers would be throttled without a warning; "+
