@@ -1,8 +1,6 @@
 package raft
 
 import (
-	"time"
-
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/storage"
 )
@@ -61,11 +59,8 @@ type Member struct {
 // Report is the latest status that this node has received from a member.
 type Report struct {
 	Member
-	At        time.Time // when it was received; zero if never
-	Live      bool      // received recently, from this replica at its configured address
-	Clock     time.Time // the member's wall clock when it responded
+	Live      bool // received recently, from this replica at its configured address
 	DiskFree  int64
-	DiskTotal int64
 	DiskLevel storage.SpaceLevel
 	Applied   uint64
 	LastIndex uint64 // last index in the member's log
@@ -90,5 +85,4 @@ type Status struct {
 	ProposalBytes int
 	Suspended     bool  // the watchdog has disconnected this replica
 	Installed     int64 // snapshots installed from a leader since the group was opened
-	Snapshots     int64 // snapshot records written since the group was opened
 }

@@ -39,22 +39,7 @@ func preferredLeader(group uint32, voters []string, eligible map[string]bool) (s
 	return others[group/n%uint32(len(others))], true
 }
 
-// balance moves the group's leadership until the group closes.
-func (g *Group) balance() {
-	tick := time.NewTicker(g.cfg.BalanceInterval)
-	defer tick.Stop()
-	b := balancer{group: g}
-	for {
-		select {
-		case <-g.ctx.Done():
-			return
-		case <-tick.C:
-		}
-		b.check()
-	}
-}
-
-// balancer is the balancing state of one group.
+// balancer is the balancing state of one group. The group calls check every BalanceInterval.
 type balancer struct {
 	group *Group
 	since map[string]time.Time // when each node became eligible to lead

@@ -17,7 +17,7 @@ import (
 // a lower bound, and it is too low after a restart, so replicas at the same position adopt the highest estimate among
 // them. Elapsed time therefore survives leader changes and rolling restarts without an idle group writing anything.
 //
-// The leader stamps commands with its estimate and compares it with the quorum's wall clock every ReportInterval. It
+// The leader stamps commands with its estimate and compares it with the quorum's wall clock every reportInterval. It
 // corrects small differences in place and replicates larger ones as a new timeline, in a clock entry. While a jump is
 // pending it repeats the entry, so that a restart of all nodes does not restart the wait.
 
@@ -142,19 +142,6 @@ func (c *groupClock) beginEpoch(term, n uint64) (epoch uint64) {
 	c.mu.Unlock()
 	c.check()
 	return epoch
-}
-
-func (c *groupClock) run() {
-	tick := time.NewTicker(c.group.cfg.ReportInterval)
-	defer tick.Stop()
-	for {
-		select {
-		case <-c.group.ctx.Done():
-			return
-		case <-tick.C:
-			c.check()
-		}
-	}
 }
 
 // check compares the quorum's wall clock with the timeline, if this replica leads.
@@ -294,19 +281,10 @@ func (n *Node) adoptElapsed(s *status) {
 
 // awaitClocks waits until the wall clocks of a quorum are known, at most for a heartbeat timeout.
 func (g *Group) awaitClocks(ctx context.Context) {
-	limit := time.NewTimer(g.cfg.HeartbeatTimeout)
-	defer limit.Stop()
-	for {
-		changed := g.node.statusChanged()
-		if _, _, ok := g.quorumWall(); ok {
-			return
-		}
-		select {
-		case <-ctx.Done():
-			return
-		case <-limit.C:
-			return
-		case <-changed:
-		}
-	}
+	ctx, cancel := context.WithTimeout(ctx, g.cfg.HeartbeatTimeout)
+	defer cancel()
+	g.node.awaitStatus(ctx, func() bool {
+		_, _, ok := g.quorumWall()
+		return ok
+	})
 }

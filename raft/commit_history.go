@@ -22,7 +22,7 @@ type sample struct {
 
 // newCommitHistory allows for a report being one interval old on arrival, and aging by another before the next.
 func newCommitHistory(cfg *Config) commitHistory {
-	return commitHistory{lag: max(cfg.HeartbeatTimeout, 3*cfg.ReportInterval)}
+	return commitHistory{lag: max(cfg.HeartbeatTimeout, 3*reportInterval)}
 }
 
 // minIndex samples the current commit index, and returns the index that a caught-up replica must have. Until the
@@ -60,11 +60,9 @@ func (g *Group) CaughtUp() bool {
 		return false
 	}
 	reached := g.Leadership().Leader
-	for name := range g.node.peers {
-		if s, _, ok := g.node.peerStatus(name); ok {
-			if gs := s.group(g.id); gs != nil && gs.Leader && gs.Term == inst.raft.CurrentTerm() {
-				reached = reached || inst.raft.CommitIndex() >= gs.Commit
-			}
+	for _, gs := range g.peerReplicas() {
+		if gs.Leader && gs.Term == inst.raft.CurrentTerm() && inst.raft.CommitIndex() >= gs.Commit {
+			reached = true
 		}
 	}
 	if reached {

@@ -1,6 +1,7 @@
 package raft
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,8 +10,16 @@ import (
 	"strings"
 	"time"
 
-	"github.com/posthouse/posthouse/storage"
 	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/storage"
+)
+
+const (
+	commitTimeout  = 200 * time.Millisecond // longest delay until an idle follower learns of a commit
+	reportInterval = 200 * time.Millisecond // how often nodes exchange status
+	maxProposals   = 1024                   // commands per group, queued or in flight
+	maxPinnedBytes = 8 << 30                // log size at which a snapshot transfer is abandoned
 )
 
 // Peer is a configured node of the cluster.
@@ -51,20 +60,16 @@ type Config struct {
 	Fatal func(msg string, err error)
 
 	HeartbeatTimeout time.Duration // also the election and leader lease timeout; default 600 ms
-	CommitTimeout    time.Duration // longest delay until an idle follower learns of a commit; default 200 ms
 	RPCTimeout       time.Duration // default 3 s
-	ReportInterval   time.Duration // how often nodes exchange status; default 200 ms
 
 	MaxInFlight      int // commands per group submitted to Raft and not completed; default 2
 	MaxProposalBytes int // bytes per group, queued or in flight; default 8 MiB
-	MaxProposals     int // commands per group, queued or in flight; default 1024
 
-	// A small volume lowers SnapshotBytes, TrailingBytes, TrailingMin and PinnedBytes; see logLimits.
+	// A small volume lowers SnapshotBytes, TrailingBytes and TrailingMin; see logLimits.
 	SnapshotBytes int64  // log growth that triggers a snapshot; default 64 MiB
 	TrailingBytes int64  // log retained before a snapshot, for lagging followers; default 64 MiB
 	TrailingMin   uint64 // minimum entries retained before a snapshot; default 64
 	TrailingMax   uint64 // maximum entries retained before a snapshot; default 8192
-	PinnedBytes   int64  // log size at which a snapshot transfer is abandoned; default 8 GiB
 
 	TransferRate int64         // bytes per second for each snapshot transfer, < 0 for no limit; default 64 MiB
 	TransferIdle time.Duration // idle timeout of a snapshot transfer, which is then resumed; default 10 s
@@ -84,18 +89,14 @@ type Config struct {
 func (c Config) withDefaults() Config {
 	scale := time.Duration(max(c.TimeScale, 1))
 	setDefault(&c.HeartbeatTimeout, 600*time.Millisecond/scale)
-	setDefault(&c.CommitTimeout, 200*time.Millisecond)
 	setDefault(&c.RPCTimeout, 3*time.Second/scale)
-	setDefault(&c.ReportInterval, 200*time.Millisecond)
 	setDefault(&c.ClockJumpDelay, 5*time.Minute)
 	setDefault(&c.MaxInFlight, 2)
 	setDefault(&c.MaxProposalBytes, 8<<20)
-	setDefault(&c.MaxProposals, 1024)
 	setDefault(&c.SnapshotBytes, 64<<20)
 	setDefault(&c.TrailingBytes, 64<<20)
 	setDefault(&c.TrailingMin, 64)
 	setDefault(&c.TrailingMax, 8192)
-	setDefault(&c.PinnedBytes, 8<<30)
 	setDefault(&c.TransferRate, 64<<20)
 	setDefault(&c.TransferIdle, 10*time.Second)
 	setDefault(&c.StallLimit, time.Second)
@@ -121,12 +122,7 @@ func (c Config) withDefaults() Config {
 // resources.
 func (c *Config) transferExpiry() time.Duration { return 3 * c.TransferIdle }
 
-func setDefault[T comparable](v *T, d T) {
-	var zero T
-	if *v == zero {
-		*v = d
-	}
-}
+func setDefault[T comparable](v *T, d T) { *v = cmp.Or(*v, d) }
 
 // Validate returns an error that names every invalid field. Open calls it.
 func (c Config) Validate() error {
@@ -148,13 +144,10 @@ func (c Config) Validate() error {
 		seen[p.Name] = true
 	}
 	check(c.HeartbeatTimeout < 20*time.Millisecond, "HeartbeatTimeout %v is below 20 ms", c.HeartbeatTimeout)
-	check(c.CommitTimeout < time.Millisecond, "CommitTimeout %v is below 1 ms", c.CommitTimeout)
 	check(c.RPCTimeout < c.HeartbeatTimeout, "RPCTimeout %v is below HeartbeatTimeout %v", c.RPCTimeout, c.HeartbeatTimeout)
-	check(c.ReportInterval < time.Millisecond, "ReportInterval %v is below 1 ms", c.ReportInterval)
 	check(c.MaxInFlight < 1, "MaxInFlight %d is below 1", c.MaxInFlight)
-	check(c.MaxProposals < 1, "MaxProposals %d is below 1", c.MaxProposals)
 	check(c.MaxProposalBytes < 1, "MaxProposalBytes %d is below 1", c.MaxProposalBytes)
-	check(c.SnapshotBytes < 1 || c.TrailingBytes < 1 || c.PinnedBytes < 1, "SnapshotBytes, TrailingBytes and PinnedBytes must be positive")
+	check(c.SnapshotBytes < 1 || c.TrailingBytes < 1, "SnapshotBytes and TrailingBytes must be positive")
 	check(c.TrailingMax < c.TrailingMin, "TrailingMax %d is below TrailingMin %d", c.TrailingMax, c.TrailingMin)
 	check(c.HangLimit < c.StallLimit, "HangLimit %v is below StallLimit %v", c.HangLimit, c.StallLimit)
 	return errors.Join(errs...)

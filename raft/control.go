@@ -7,13 +7,14 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"iter"
 	"net"
 	"time"
 
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Every ReportInterval each node exchanges status with each configured peer, on a control stream that it dials. A
+// Every reportInterval each node exchanges status with each configured peer, on a control stream that it dials. A
 // message is a 32-bit length followed by JSON; unknown fields are ignored. Only responses count, because they come from
 // the peer's configured address, which two directories with the same node name cannot share.
 
@@ -27,7 +28,6 @@ type status struct {
 	Membership  membership
 	Clock       int64 // Unix milliseconds
 	Free        int64
-	Total       int64
 	Level       storage.SpaceLevel
 	Features    uint32 // see Node.SetFeatureLevel
 	Groups      []groupStatus
@@ -78,32 +78,21 @@ type peer struct {
 	err       string    // the last error, to log each outage once
 }
 
-func newPeer(p Peer) *peer {
-	return &peer{name: p.Name, address: p.Address, wake: make(chan struct{}, 1)}
-}
-
 // liveTimeout returns how long a peer counts as live after its last response.
-func (c *Config) liveTimeout() time.Duration { return max(5*c.ReportInterval, 2*c.HeartbeatTimeout) }
+func (c *Config) liveTimeout() time.Duration { return max(5*reportInterval, 2*c.HeartbeatTimeout) }
 
 // pollAll polls all peers without waiting for the next interval.
 func (n *Node) pollAll() {
 	for _, p := range n.peers {
-		p.pollNow()
-	}
-}
-
-func (p *peer) pollNow() {
-	select {
-	case p.wake <- struct{}{}:
-	default:
+		trySend(p.wake, struct{}{})
 	}
 }
 
 // poll exchanges status with a peer until the node closes, and reconnects with backoff.
 func (n *Node) poll(p *peer) {
-	backoff := n.cfg.ReportInterval
+	backoff := reportInterval
 	for n.ctx.Err() == nil {
-		err := n.pollOnce(p, func() { backoff = n.cfg.ReportInterval })
+		err := n.pollOnce(p, func() { backoff = reportInterval })
 		if n.ctx.Err() != nil {
 			return
 		}
@@ -114,7 +103,7 @@ func (n *Node) poll(p *peer) {
 		case <-p.wake:
 		case <-time.After(backoff):
 		}
-		backoff = min(2*backoff, max(time.Second, n.cfg.ReportInterval))
+		backoff = min(2*backoff, time.Second)
 	}
 }
 
@@ -127,7 +116,7 @@ func (n *Node) pollOnce(p *peer, onResponse func()) error {
 	}
 	defer c.Close()
 	defer context.AfterFunc(n.ctx, func() { _ = c.Close() })()
-	tick := time.NewTicker(n.cfg.ReportInterval)
+	tick := time.NewTicker(reportInterval)
 	defer tick.Stop()
 	for {
 		if err := c.SetDeadline(time.Now().Add(n.cfg.RPCTimeout)); err != nil {
@@ -162,7 +151,7 @@ func (n *Node) serveControl(c net.Conn, from string) {
 	}
 	defer st.Close()
 	for {
-		if err := st.SetDeadline(time.Now().Add(n.cfg.RPCTimeout + 10*n.cfg.ReportInterval)); err != nil {
+		if err := st.SetDeadline(time.Now().Add(n.cfg.RPCTimeout + 10*reportInterval)); err != nil {
 			return
 		}
 		var request status
@@ -190,7 +179,7 @@ func (n *Node) pollIfChanged(s *status) {
 	defer n.mu.Unlock()
 	p := n.peers[nodeOf(s.Self)]
 	if p != nil && (p.last == nil || p.last.Self != s.Self || p.last.Membership.State != s.Membership.State) {
-		p.pollNow()
+		trySend(p.wake, struct{}{})
 	}
 }
 
@@ -198,7 +187,7 @@ func (n *Node) status() *status {
 	sp := n.space()
 	s := &status{
 		Self: n.self, Incarnation: n.incarnation, Names: n.names, Membership: n.record().Membership,
-		Free: sp.Free, Total: sp.Total, Level: sp.Level, Stalls: n.ownStalls(), Features: n.featureLevel.Load(),
+		Free: sp.Free, Level: sp.Level, Stalls: n.ownStalls(), Features: n.featureLevel.Load(),
 	}
 	for _, g := range n.allGroups() {
 		s.Groups = append(s.Groups, g.report())
@@ -286,6 +275,19 @@ func (n *Node) peerStatus(name string) (s *status, since time.Time, ok bool) {
 	return p.last, p.since, true
 }
 
+// peerReplicas yields the status of each live peer that has this group open, and the status of its replica.
+func (g *Group) peerReplicas() iter.Seq2[*status, *groupStatus] {
+	return func(yield func(*status, *groupStatus) bool) {
+		for name := range g.node.peers {
+			if s, _, live := g.node.peerStatus(name); live {
+				if gs := s.group(g.id); gs != nil && !yield(s, gs) {
+					return
+				}
+			}
+		}
+	}
+}
+
 func (n *Node) livePeers() map[string]peerMembership {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -365,7 +367,8 @@ func (n *Node) route(p preamble) (func(net.Conn), handshakeResponse) {
 		return nil, handshakeResponse{statusRefused, err.Error()}
 	}
 	if m := n.record().Membership; !m.member() || p.Formation != m.Formation {
-		return nil, handshakeResponse{statusWrongCluster, "this node has not joined a cluster, or belongs to another cluster with the same name"}
+		return nil, handshakeResponse{statusWrongCluster,
+			"this node has not joined a cluster, or belongs to another cluster with the same name"}
 	}
 	g := n.group(p.Group)
 	if g == nil {
@@ -375,14 +378,10 @@ func (n *Node) route(p preamble) (func(net.Conn), handshakeResponse) {
 }
 
 func writeMessage(w io.Writer, v any) error {
-	b := make([]byte, 4, 1024)
 	j, err := json.Marshal(v)
-	if err != nil {
-		return err
+	if err == nil {
+		_, err = w.Write(append(binary.BigEndian.AppendUint32(nil, uint32(len(j))), j...))
 	}
-	b = append(b, j...)
-	binary.BigEndian.PutUint32(b, uint32(len(j)))
-	_, err = w.Write(b)
 	return err
 }
 

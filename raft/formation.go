@@ -79,7 +79,8 @@ func (m membership) advance(cluster, self string, names []string, peers map[stri
 			return m, nil // wait for all peers
 		}
 		if !slices.Equal(p.Names, names) {
-			return m, fmt.Errorf("%w: %s has %s, this node has %s", errPeerListMismatch, name, strings.Join(p.Names, ","), strings.Join(names, ","))
+			return m, fmt.Errorf("%w: %s has %s, this node has %s", errPeerListMismatch, name, strings.Join(p.Names, ","),
+				strings.Join(names, ","))
 		}
 		initial = append(initial, p.Self)
 	}

@@ -57,7 +57,8 @@ func TestFormation(t *testing.T) {
 			peers: map[string]peerMembership{"b": at("b/1", formed)}},
 		{name: "lists differ", self: "a/1", want: stateEmpty, err: errPeerListMismatch,
 			peers: map[string]peerMembership{"b": {Self: "b/1", Names: []string{"a", "b"}}, "c": at("c/1", membership{})}},
-		{name: "formed is final", self: "a/1", m: formed, want: stateFormed, peers: map[string]peerMembership{"b": at("b/2", membership{})}},
+		{name: "formed is final", self: "a/1", m: formed, want: stateFormed,
+			peers: map[string]peerMembership{"b": at("b/2", membership{})}},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			got, err := tc.m.advance("x", tc.self, names, tc.peers)

@@ -5,10 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"sync"
 	"time"
 
 	hraft "github.com/hashicorp/raft"
+
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/storage"
 )
@@ -38,12 +40,7 @@ type configuration struct {
 }
 
 func (c configuration) has(id string) bool {
-	for _, s := range c.servers {
-		if string(s.ID) == id {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(c.servers, func(s hraft.Server) bool { return string(s.ID) == id })
 }
 
 var (
@@ -118,7 +115,7 @@ func (f *fsm) applyOne(l *hraft.Log) applyResult {
 	defer f.op.end() // Applied is timed too
 	r, pos := f.run(l, pos)
 	err := f.batch.Commit(l.Index)
-	f.group.observeApply(time.Since(start), r.void)
+	f.group.applyTime.Observe(time.Since(start).Seconds())
 	f.mu.Lock()
 	if err != nil {
 		err = fmt.Errorf("commit entry %d: %w", l.Index, err)
@@ -145,6 +142,7 @@ func (f *fsm) run(l *hraft.Log, pos position) (applyResult, position) {
 		f.fatal("cannot apply a log entry", fmt.Errorf("group %d, entry %d: %w", f.group.id, l.Index, err))
 	}
 	if !pos.accepts(l.Term, e) {
+		f.group.counts.void.Add(1)
 		return applyResult{void: true}, pos
 	}
 	pos = pos.next(e)
@@ -185,7 +183,7 @@ func (f *fsm) setConfig(c configuration) {
 		f.config = c
 	}
 	f.mu.Unlock()
-	f.group.configChanged()
+	trySend(f.group.node.wake, struct{}{})
 }
 
 // current returns the applied index, the position and the latest committed configuration.

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	hraft "github.com/hashicorp/raft"
+
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -69,7 +70,8 @@ func FuzzConfiguration(f *testing.F) {
 
 // A value that declares more bytes than it has must not reach the library's decoder, which would allocate them.
 func TestConfigurationLengthsAreChecked(t *testing.T) {
-	good := hraft.EncodeConfiguration(hraft.Configuration{Servers: []hraft.Server{{ID: "a/0123.0", Address: hraft.ServerAddress(bytes.Repeat([]byte("x"), 1<<17))}}})
+	good := hraft.EncodeConfiguration(hraft.Configuration{Servers: []hraft.Server{{ID: "a/0123.0",
+		Address: hraft.ServerAddress(bytes.Repeat([]byte("x"), 1<<17))}}})
 	if c, err := decodeConfiguration(good); err != nil || len(c.Servers) != 1 || len(c.Servers[0].Address) != 1<<17 {
 		t.Fatalf("read: %d servers, %v", len(c.Servers), err)
 	}
@@ -92,7 +94,8 @@ func TestConfigurationLengthsAreChecked(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	for _, b := range []string{"\xc0", "\x7f", "\xff", "\xca1234", "\xcb12345678", "\xcf12345678", "\xd212", "\xcc1", "\xc5\x00\x01x", "\xde\x00\x01\xa1k\xd9\x01v", "\xdc\x00\x02\xc2\xc3"} {
+	for _, b := range []string{"\xc0", "\x7f", "\xff", "\xca1234", "\xcb12345678", "\xcf12345678", "\xd212", "\xcc1",
+		"\xc5\x00\x01x", "\xde\x00\x01\xa1k\xd9\x01v", "\xdc\x00\x02\xc2\xc3"} {
 		if want := b != "\xd212"; validMsgpack([]byte(b)) != want {
 			t.Errorf("validMsgpack(%x) = %t", b, !want)
 		}
@@ -104,7 +107,8 @@ func TestUnreadableConfigurationIsRefused(t *testing.T) {
 	entry := func(k hraft.LogType, data []byte) *hraft.AppendEntriesRequest {
 		return &hraft.AppendEntriesRequest{Entries: []*hraft.Log{{Index: 1, Type: hraft.LogNoop}, {Index: 2, Type: k, Data: data}}}
 	}
-	for _, req := range []*hraft.AppendEntriesRequest{entry(hraft.LogCommand, []byte{0xc1}), entry(hraft.LogConfiguration, hraft.EncodeConfiguration(hraft.Configuration{}))} {
+	for _, req := range []*hraft.AppendEntriesRequest{entry(hraft.LogCommand, []byte{0xc1}),
+		entry(hraft.LogConfiguration, hraft.EncodeConfiguration(hraft.Configuration{}))} {
 		if err := validateAppend(req); err != nil {
 			t.Errorf("%s: %v", req.Entries[1].Type, err)
 		}
@@ -172,9 +176,11 @@ func (fakeConn) SetWriteDeadline(time.Time) error { return nil }
 func FuzzStatus(f *testing.F) {
 	names := []string{"a", "b"}
 	initial := []string{"a/1", "b/2"}
-	for _, m := range []membership{{}, {State: statePromised, Initial: initial}, {State: stateFormed, Initial: initial, Formation: "f"}, {State: stateJoined, Formation: "g"}} {
+	for _, m := range []membership{{}, {State: statePromised, Initial: initial},
+		{State: stateFormed, Initial: initial, Formation: "f"}, {State: stateJoined, Formation: "g"}} {
 		var b bytes.Buffer
-		if err := writeMessage(&b, &status{Self: "b/2", Incarnation: incarnation{3, "x"}, Names: names, Membership: m, Clock: 5, Groups: []groupStatus{{ID: 1, Replica: "b/2.0", Members: initial}}}); err != nil {
+		if err := writeMessage(&b, &status{Self: "b/2", Incarnation: incarnation{3, "x"}, Names: names, Membership: m, Clock: 5,
+			Groups: []groupStatus{{ID: 1, Replica: "b/2.0", Members: initial}}}); err != nil {
 			f.Fatal(err)
 		}
 		f.Add(b.Bytes())
@@ -195,7 +201,8 @@ func FuzzStatus(f *testing.F) {
 			t.Fatalf("%+v is read again as %+v", s, again)
 		}
 		peers := map[string]peerMembership{"b": {Self: s.Self, Names: s.Names, Membership: s.Membership}}
-		for _, m := range []membership{{}, {State: statePromised, Initial: initial}, {State: stateFormed, Initial: initial, Formation: "f"}} {
+		for _, m := range []membership{{}, {State: statePromised, Initial: initial},
+			{State: stateFormed, Initial: initial, Formation: "f"}} {
 			next, err := m.advance("c", "a/1", names, peers)
 			switch {
 			case m.member() && (next.Formation != m.Formation || err != nil):

@@ -5,15 +5,18 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"net"
+	"slices"
 	"strconv"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	hraft "github.com/hashicorp/raft"
-	"github.com/posthouse/posthouse/storage"
 	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/storage"
 )
 
 // Group is this node's replica of one Raft group. It is safe for concurrent use.
@@ -41,6 +44,7 @@ type Group struct {
 	handoverOp     operation     // a stalled leader is handing over
 	caughtUp       atomic.Bool   // never reset; see CaughtUp
 	snapshotting   atomic.Bool   // Raft may be recording a snapshot
+	suspended      atomic.Bool   // the watchdog has disconnected the streams
 	fenced         atomic.Bool   // Raft's view of the log is wrong; no voting until the instance is reopened
 	reopening      chan string   // capacity 1; carries the reason to end the instance
 	epochEnded     chan struct{} // capacity 1; signals the end of a leadership epoch
@@ -57,7 +61,6 @@ type Group struct {
 	leadership Leadership
 	watchers   map[*watcher]struct{}
 	err        error // why the replica is not running
-	suspended  bool  // the watchdog has disconnected the streams
 
 	handover   handover
 	handoverAt time.Time
@@ -85,8 +88,8 @@ func newGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 	g.fsm = &fsm{group: g, state: state, sm: sm, batch: state.NewBatch(), op: &g.applyOp, fatal: n.fatal}
 	g.proposer = newProposer(g)
 	g.clock = &groupClock{group: g}
-	g.sender = newSnapshotSender(g)
-	g.receiver = newSnapshotReceiver(g)
+	g.sender = &snapshotSender{group: g, transfers: map[string]*transfer{}}
+	g.receiver = &snapshotReceiver{group: g, slot: make(chan struct{}, 1)}
 	if reason := n.record().Removed[id]; reason != "" {
 		g.err = fmt.Errorf("%w: %s", ErrRemoved, reason)
 	} else if g.damage() == nil { // a damaged log is discarded before it is used
@@ -105,22 +108,14 @@ func (g *Group) start() {
 	if g.err != nil {
 		g.logger.Error("replica is not running", "error", g.err)
 	}
-	g.spawn(g.run)
-	g.spawn(g.proposer.submit)
-	g.spawn(g.proposer.complete)
-	g.spawn(g.truncate)
+	g.wg.Go(g.run)
+	g.wg.Go(g.proposer.submit)
+	g.wg.Go(g.proposer.complete)
+	g.wg.Go(func() { every(g.ctx, truncateInterval, g.truncate) })
 	if !g.cfg.NoBalance {
-		g.spawn(g.balance)
+		g.wg.Go(func() { every(g.ctx, g.cfg.BalanceInterval, (&balancer{group: g}).check) })
 	}
-	g.spawn(g.clock.run)
-}
-
-func (g *Group) spawn(f func()) {
-	g.wg.Add(1)
-	go func() {
-		defer g.wg.Done()
-		f()
-	}()
+	g.wg.Go(func() { every(g.ctx, reportInterval, g.clock.check) })
 }
 
 // run waits for the cluster to form, and then keeps a Raft instance open until the group closes or fails.
@@ -157,10 +152,7 @@ func (g *Group) fail(err error) {
 	g.mu.Unlock()
 	g.streams.disconnect(err)
 	g.logger.Error("replica stopped", "error", err)
-	select {
-	case g.reopening <- "the replica failed": // ends the instance; run then sees the error
-	default:
-	}
+	trySend(g.reopening, "the replica failed") // ends the instance; run then sees the error
 }
 
 // remove stops this replica because it is no longer a member.
@@ -174,10 +166,7 @@ func (g *Group) remove(reason string) {
 func (g *Group) reopen(reason string) {
 	g.fenced.Store(true)
 	g.streams.disconnect(fmt.Errorf("%w: %s", errDisconnected, reason))
-	select {
-	case g.reopening <- reason:
-	default:
-	}
+	trySend(g.reopening, reason)
 }
 
 // close completes all proposals and stops the replica.
@@ -194,10 +183,7 @@ func (g *Group) close() {
 	if g.err == nil {
 		g.err = ErrClosed
 	}
-	watchers := make([]*watcher, 0, len(g.watchers))
-	for w := range g.watchers {
-		watchers = append(watchers, w)
-	}
+	watchers := slices.Collect(maps.Keys(g.watchers))
 	g.mu.Unlock()
 	g.announce(0, "")
 	for _, w := range watchers {
@@ -269,15 +255,14 @@ func (g *Group) Replica() string {
 // Status returns the state of this replica. It does not block.
 func (g *Group) Status() Status {
 	g.mu.Lock()
-	s := Status{Leadership: g.leadership, Replica: g.replica, Suspended: g.suspended, State: "waiting"}
+	s := Status{Leadership: g.leadership, Replica: g.replica, Suspended: g.suspended.Load(), State: "waiting"}
 	inst, err := g.inst, g.err
 	g.mu.Unlock()
-	applied, _, _ := g.fsm.current()
-	s.Applied = applied
+	s.Applied, _, _ = g.fsm.current()
 	s.FirstIndex, s.LastIndex, s.LogBytes = g.log.First(), g.log.Last(), g.log.Bytes()
 	s.Proposals, s.ProposalBytes = g.proposer.load()
 	s.SnapshotIndex = g.lastSnapshot().index
-	s.Installed, s.Snapshots = g.counts.installed.Load(), g.counts.snapshots.Load()
+	s.Installed = g.counts.installed.Load()
 	switch {
 	case errors.Is(err, ErrRemoved):
 		s.State = "removed"
@@ -305,7 +290,8 @@ func (g *Group) Status() Status {
 // report returns the status that this replica sends to other nodes.
 func (g *Group) report() groupStatus {
 	s := g.Status()
-	r := groupStatus{ID: g.id, Replica: s.Replica, Term: s.Term, Leader: s.Leader, Last: s.LastIndex, Commit: s.CommitIndex, Applied: s.Applied}
+	r := groupStatus{ID: g.id, Replica: s.Replica, Term: s.Term, Leader: s.Leader, Last: s.LastIndex, Commit: s.CommitIndex,
+		Applied: s.Applied}
 	_, _, c := g.fsm.current()
 	r.Config = c.index
 	for _, m := range c.servers {
@@ -326,8 +312,7 @@ func (g *Group) Reports() []Report {
 		r := Report{Member: m}
 		if m.Self {
 			sp := g.node.space()
-			r.At, r.Live, r.Clock = time.Now(), true, g.cfg.Clock()
-			r.DiskFree, r.DiskTotal, r.DiskLevel = sp.Free, sp.Total, sp.Level
+			r.Live, r.DiskFree, r.DiskLevel = true, sp.Free, sp.Level
 			r.Applied, _, _ = g.fsm.current()
 			r.LastIndex = g.log.Last()
 			r.FeatureLevel = g.node.featureLevel.Load()
@@ -351,9 +336,8 @@ func (n *Node) fillReport(group uint32, r *Report) {
 	if gs == nil || gs.Replica != r.Replica {
 		return
 	}
-	r.At, r.Live = p.received, time.Since(p.received) <= n.cfg.liveTimeout()
-	r.Clock = time.UnixMilli(p.last.Clock)
-	r.DiskFree, r.DiskTotal, r.DiskLevel = p.last.Free, p.last.Total, p.last.Level
+	r.Live = time.Since(p.received) <= n.cfg.liveTimeout()
+	r.DiskFree, r.DiskLevel = p.last.Free, p.last.Level
 	r.Applied, r.LastIndex = gs.Applied, gs.Last
 	r.FeatureLevel = p.last.Features
 }
@@ -380,5 +364,5 @@ func (g *Group) route(p preamble) (func(net.Conn), handshakeResponse) {
 	case kindTransfer:
 		return g.receiver.serve, ok
 	}
-	return nil, handshakeResponse{statusRefused, fmt.Sprintf("unsupported stream type: %v", p.Kind)}
+	return nil, handshakeResponse{statusRefused, fmt.Sprintf("unsupported stream kind %d", p.Kind)}
 }

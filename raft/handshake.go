@@ -34,18 +34,6 @@ const (
 	kindTransfer streamKind = 3 // snapshot transfer
 )
 
-func (k streamKind) String() string {
-	switch k {
-	case kindRaft:
-		return "raft"
-	case kindControl:
-		return "control"
-	case kindTransfer:
-		return "transfer"
-	}
-	return fmt.Sprintf("kind %d", uint8(k))
-}
-
 type preamble struct {
 	Kind        streamKind
 	Group       uint32

@@ -3,9 +3,8 @@ package raft
 import (
 	"context"
 	"fmt"
-	"io"
-	"log"
 	"log/slog"
+	"slices"
 	"sync"
 	"time"
 
@@ -19,9 +18,8 @@ const logRepeatInterval = 10 * time.Second
 // libLogger sends the Raft library's log to slog, one level lower (its Info becomes Debug), and rate-limits each
 // message.
 type libLogger struct {
-	hclog.Logger // supplies the methods that the library does not use
+	hclog.Logger // discards Trace and Debug, and supplies the methods that the library does not use
 	out          *slog.Logger
-	name         string
 	args         []any
 	limiter      *logLimiter
 }
@@ -39,7 +37,7 @@ func (l *libLogger) emit(level slog.Level, msg string, args []any) {
 	if !ok {
 		return
 	}
-	all := append(append([]any{}, l.args...), args...)
+	all := slices.Concat(l.args, args)
 	for i, a := range all {
 		if f, ok := a.(hclog.Format); ok && len(f) > 0 { // a deferred Sprintf
 			if format, ok := f[0].(string); ok {
@@ -53,49 +51,15 @@ func (l *libLogger) emit(level slog.Level, msg string, args []any) {
 	l.out.Log(ctx, level, msg, all...)
 }
 
-func (l *libLogger) Log(level hclog.Level, msg string, args ...any) {
-	switch level {
-	case hclog.Error:
-		l.Error(msg, args...)
-	case hclog.Warn:
-		l.Warn(msg, args...)
-	default:
-		l.Info(msg, args...)
-	}
-}
-
-func (l *libLogger) Trace(string, ...any)          {}
-func (l *libLogger) Debug(string, ...any)          {}
 func (l *libLogger) Info(msg string, args ...any)  { l.emit(slog.LevelDebug, msg, args) }
 func (l *libLogger) Warn(msg string, args ...any)  { l.emit(slog.LevelInfo, msg, args) }
 func (l *libLogger) Error(msg string, args ...any) { l.emit(slog.LevelWarn, msg, args) }
-func (l *libLogger) IsTrace() bool                 { return false }
-func (l *libLogger) IsDebug() bool                 { return false }
-func (l *libLogger) IsInfo() bool                  { return true }
-func (l *libLogger) IsWarn() bool                  { return true }
-func (l *libLogger) IsError() bool                 { return true }
-func (l *libLogger) Name() string                  { return l.name }
-func (l *libLogger) ImpliedArgs() []any            { return l.args }
 
 func (l *libLogger) With(args ...any) hclog.Logger {
 	c := *l
-	c.args = append(append([]any{}, l.args...), args...)
+	c.args = slices.Concat(l.args, args)
 	return &c
 }
-
-func (l *libLogger) Named(name string) hclog.Logger {
-	c := *l
-	c.name = name
-	return &c
-}
-
-func (l *libLogger) ResetNamed(name string) hclog.Logger { return l.Named(name) }
-
-func (l *libLogger) StandardLogger(*hclog.StandardLoggerOptions) *log.Logger {
-	return log.New(l.StandardWriter(nil), "", 0)
-}
-
-func (l *libLogger) StandardWriter(*hclog.StandardLoggerOptions) io.Writer { return io.Discard }
 
 // logLimiter tracks when each message was last logged. The library has only a few dozen messages.
 type logLimiter struct {

@@ -4,10 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"sync"
 	"time"
 
 	hraft "github.com/hashicorp/raft"
+
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -51,12 +53,14 @@ func (g *Group) checkConsistency() error {
 	applied := g.state.Applied()
 	switch first, last := g.log.First(), g.log.Last(); {
 	case applied < index:
-		return fmt.Errorf("%w: group %d: the state ends at index %d, before its snapshot record at %d", ErrInconsistent, g.id, applied, index)
+		return fmt.Errorf("%w: group %d: the state ends at index %d, before its snapshot record at %d", ErrInconsistent, g.id,
+			applied, index)
 	case last != 0 && first > index+1 && applied == 0:
 		return fmt.Errorf("%w: group %d: the log starts at index %d, but the state is missing; put the state directory back, or restore the data directory from a backup",
 			ErrInconsistent, g.id, first)
 	case last != 0 && first > index+1:
-		return fmt.Errorf("%w: group %d: the log starts at index %d, but the snapshot record ends at %d", ErrInconsistent, g.id, first, index)
+		return fmt.Errorf("%w: group %d: the log starts at index %d, but the snapshot record ends at %d", ErrInconsistent, g.id,
+			first, index)
 	case applied > max(last, index, g.maxStateAhead()) && g.log.Damage() == nil:
 		return fmt.Errorf("%w: group %d: the state is at index %d, but the log ends at %d", ErrInconsistent, g.id, applied, last)
 	}
@@ -90,7 +94,7 @@ func (g *Group) open() (*instance, error) {
 	inst := &instance{group: g, id: g.Replica(), commits: newCommitHistory(g.cfg), idle: make(chan struct{})}
 	inst.ctx, inst.cancel = context.WithCancel(g.ctx)
 	inst.logs = &logStore{log: g.log, op: &g.logOp, fatal: g.node.fatal}
-	inst.layer = newStreamLayer(inst)
+	inst.layer = &streamLayer{inst: inst, accepted: make(chan net.Conn), closed: make(chan struct{})}
 	inst.trans = newTransport(inst)
 	g.fenced.Store(false)
 	r, err := hraft.NewRaft(g.raftConfig(inst.id), g.fsm, inst.logs, &stableStore{log: g.log, op: &g.logOp}, g.snapshots, inst.trans)
@@ -107,13 +111,8 @@ func (g *Group) open() (*instance, error) {
 	if !stopped {
 		g.streams.resume()
 	}
-	for _, f := range []func(){inst.watchLeadership, inst.manageMembers} {
-		inst.wg.Add(1)
-		go func() {
-			defer inst.wg.Done()
-			f()
-		}()
-	}
+	inst.wg.Go(inst.watchLeadership)
+	inst.wg.Go(func() { every(inst.ctx, reportInterval, inst.manageMembers) })
 	return inst, nil
 }
 
@@ -125,7 +124,7 @@ func (g *Group) raftConfig(id string) *hraft.Config {
 	c.ElectionTimeout = g.cfg.HeartbeatTimeout
 	// Use the longest lease allowed, because heartbeats wait behind disk writes (see SetHeartbeatHandler).
 	c.LeaderLeaseTimeout = g.cfg.HeartbeatTimeout
-	c.CommitTimeout = g.cfg.CommitTimeout
+	c.CommitTimeout = commitTimeout
 	c.MaxAppendEntries = appendEntries
 	c.BatchApplyCh = false // its buffer defeats Apply's timeout
 	c.TrailingLogs = g.cfg.TrailingMax
@@ -158,7 +157,8 @@ func (g *Group) bootstrap() error {
 	if err := g.log.SetTerm(max(g.log.Term(), 1)); err != nil {
 		return fmt.Errorf("bootstrap group: %w", err)
 	}
-	if err := g.log.Append([]storage.Entry{{Index: 1, Term: 1, Type: uint8(hraft.LogConfiguration), Data: hraft.EncodeConfiguration(c)}}); err != nil {
+	if err := g.log.Append([]storage.Entry{{Index: 1, Term: 1, Type: uint8(hraft.LogConfiguration),
+		Data: hraft.EncodeConfiguration(c)}}); err != nil {
 		return fmt.Errorf("bootstrap group: %w", err)
 	}
 	return nil
@@ -199,17 +199,13 @@ func (g *Group) damage() error {
 // if the group closes or fails.
 func (g *Group) awaitReseed(damage error) bool {
 	if len(g.node.peers) == 0 {
-		g.fail(fmt.Errorf("%w: no other replica can reseed this one; restore the data directory from a backup: %w", ErrInconsistent, damage))
+		g.fail(fmt.Errorf("%w: no other replica can reseed this one; restore the data directory from a backup: %w",
+			ErrInconsistent, damage))
 		return false
 	}
 	g.logger.Error("replica is damaged; it does not vote or serve until a leader can reseed it", "error", damage)
-	for !g.peerLeads() {
-		changed := g.node.statusChanged()
-		select {
-		case <-g.ctx.Done():
-			return false
-		case <-changed:
-		}
+	if !g.node.awaitStatus(g.ctx, func() bool { return g.peerLeads(0) }) {
+		return false
 	}
 	applied := g.state.Applied()
 	err := g.node.updateRecord(func(r *nodeRecord) { r.Reseeded[g.id] = applied })
@@ -228,13 +224,11 @@ func (g *Group) awaitReseed(damage error) bool {
 	return true
 }
 
-// peerLeads reports whether a live peer is the group's leader.
-func (g *Group) peerLeads() bool {
-	for name := range g.node.peers {
-		if s, _, ok := g.node.peerStatus(name); ok {
-			if gs := s.group(g.id); gs != nil && gs.Leader {
-				return true
-			}
+// peerLeads reports whether a live peer is the group's leader, in minTerm or later.
+func (g *Group) peerLeads(minTerm uint64) bool {
+	for _, gs := range g.peerReplicas() {
+		if gs.Leader && gs.Term >= minTerm {
+			return true
 		}
 	}
 	return false

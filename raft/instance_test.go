@@ -28,14 +28,18 @@ func TestCheckConsistency(t *testing.T) {
 		{name: "the log overlaps the record", record: 9, applied: 11, first: 4, last: 12},
 		{name: "the log ends before the record", record: 9, applied: 9, first: 4, last: 7},
 		{name: "no log", record: 9, applied: 9},
-		{name: "state behind its record", record: 9, applied: 3, first: 1, last: 12, refused: "the state ends at index 3, before its snapshot record at 9"},
-		{name: "gap after the record", record: 9, applied: 9, first: 11, last: 12, refused: "the log starts at index 11, but the snapshot record ends at 9"},
+		{name: "state behind its record", record: 9, applied: 3, first: 1, last: 12,
+			refused: "the state ends at index 3, before its snapshot record at 9"},
+		{name: "gap after the record", record: 9, applied: 9, first: 11, last: 12,
+			refused: "the log starts at index 11, but the snapshot record ends at 9"},
 		{name: "no state, single node", first: 11, last: 12, refused: "put the state directory back"},
 		// Group.run checks for damage first
 		{name: "no state, with peers", first: 11, last: 12, peers: true, refused: "the log starts at index 11"},
-		{name: "the state ahead of the log", record: 2, applied: 9, first: 1, last: 5, refused: "the state is at index 9, but the log ends at 5"},
+		{name: "the state ahead of the log", record: 2, applied: 9, first: 1, last: 5,
+			refused: "the state is at index 9, but the log ends at 5"},
 		{name: "state ahead of a discarded log", record: 2, applied: 9, reseededAt: 9, first: 1, last: 5},
-		{name: "state ahead of a log that was discarded earlier", record: 2, applied: 9, reseededAt: 8, first: 1, last: 5, refused: "the state is at index 9"},
+		{name: "state ahead of a log that was discarded earlier", record: 2, applied: 9, reseededAt: 8, first: 1, last: 5,
+			refused: "the state is at index 9"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			store := openStore(t)
@@ -62,7 +66,7 @@ func TestCheckConsistency(t *testing.T) {
 			}
 			n := &Node{rec: nodeRecord{Reseeded: map[uint32]uint64{1: tc.reseededAt}}, peers: map[string]*peer{}}
 			if tc.peers {
-				n.peers["b"] = newPeer(Peer{Name: "b"})
+				n.peers["b"] = &peer{name: "b"}
 			}
 			g := &Group{node: n, id: 1, log: log, state: state, snapshots: &snapshotStore{state: recorded}}
 			g.fsm = &fsm{group: g, state: state}
@@ -124,7 +128,8 @@ func TestNotFoundErrorsMatchRaft(t *testing.T) {
 	if err := logs.GetLog(3, &hraft.Log{}); err != nil {
 		t.Error(err)
 	}
-	if err := errors.Join(stable.SetUint64([]byte(keyVoteTerm), 3), stable.Set([]byte(keyVoteCandidate), []byte("b")), stable.SetUint64([]byte(keyTerm), 4)); err != nil {
+	if err := errors.Join(stable.SetUint64([]byte(keyVoteTerm), 3), stable.Set([]byte(keyVoteCandidate), []byte("b")),
+		stable.SetUint64([]byte(keyTerm), 4)); err != nil {
 		t.Fatal(err)
 	}
 	term, err1 := stable.GetUint64([]byte(keyTerm))

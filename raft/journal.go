@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 
 	"github.com/posthouse/posthouse/storage"
 )
@@ -63,7 +64,8 @@ func openJournal(log *storage.Log) (*journal, error) {
 		return nil, fmt.Errorf("%w: journal: %w", ErrInconsistent, err)
 	}
 	if j.rec.Version != journalVersion {
-		return nil, fmt.Errorf("%w: the journal has version %d, but this binary supports %d", ErrInconsistent, j.rec.Version, journalVersion)
+		return nil, fmt.Errorf("%w: the journal has version %d, but this binary supports %d", ErrInconsistent, j.rec.Version,
+			journalVersion)
 	}
 	return j, nil
 }
@@ -110,10 +112,9 @@ func (r nodeRecord) clone() nodeRecord {
 	return c
 }
 
-func cloneMap[K comparable, V any](m map[K]V) map[K]V {
-	c := make(map[K]V, len(m))
-	for k, v := range m {
-		c[k] = v
-	}
+// cloneMap is maps.Clone, except that the result is never nil.
+func cloneMap[M ~map[K]V, K comparable, V any](m M) M {
+	c := make(M, len(m))
+	maps.Copy(c, m)
 	return c
 }

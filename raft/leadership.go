@@ -70,11 +70,9 @@ func (w *leadershipWatch) poll() {
 	if r.CurrentTerm() != term {
 		leads = false // the term changed meanwhile; the next poll decides
 	}
-	if !leads || w.term != term {
-		if w.term != 0 {
-			g.proposer.endEpoch(0, ErrNotLeader)
-			w.term = 0
-		}
+	if w.term != 0 && (!leads || w.term != term) {
+		g.proposer.endEpoch(0, ErrNotLeader)
+		w.term = 0
 	}
 	if leads && w.term == 0 {
 		w.term = term
@@ -131,10 +129,7 @@ func (p *proposer) currentEpoch() uint64 {
 func (g *Group) notifyEpochEnded() {
 	l := g.Leadership()
 	g.announce(l.Term, l.LeaderNode)
-	select {
-	case g.epochEnded <- struct{}{}:
-	default:
-	}
+	trySend(g.epochEnded, struct{}{})
 }
 
 // Leadership returns this replica's current view of the leader.
@@ -156,7 +151,7 @@ func (g *Group) announce(term uint64, leader string) (epoch uint64) {
 	}
 	g.leadership = l
 	for w := range g.watchers {
-		w.wake()
+		trySend(w.changed, struct{}{})
 	}
 	return epoch
 }
@@ -169,7 +164,7 @@ func (g *Group) Watch(fn func(Leadership)) (stop func()) {
 	g.mu.Lock()
 	g.watchers[w] = struct{}{}
 	g.mu.Unlock()
-	w.wake()
+	trySend(w.changed, struct{}{})
 	go w.run(g, fn)
 	return func() {
 		g.mu.Lock()
@@ -184,13 +179,6 @@ type watcher struct {
 	stopped chan struct{}
 	once    sync.Once
 	done    chan struct{}
-}
-
-func (w *watcher) wake() {
-	select {
-	case w.changed <- struct{}{}:
-	default:
-	}
 }
 
 func (w *watcher) run(g *Group, fn func(Leadership)) {
@@ -237,13 +225,9 @@ func (g *Group) TransferLeadership(ctx context.Context, node string) error {
 	if inst == nil || inst.raft.State() != hraft.Leader {
 		return ErrNotLeader
 	}
-	var to *Member
-	for _, m := range g.Members() {
-		if m.Node == node && m.Voter && !m.Self {
-			to = &m
-		}
-	}
-	if to == nil {
+	members := g.Members()
+	i := slices.IndexFunc(members, func(m Member) bool { return m.Node == node && m.Voter && !m.Self })
+	if i < 0 {
 		return fmt.Errorf("transfer leadership of group %d to %q: %w", g.id, node, ErrNotMember)
 	}
 	// Raft refuses commands during a transfer, so pause the proposer. Raft waits for at most two election timeouts, but
@@ -256,7 +240,7 @@ func (g *Group) TransferLeadership(ctx context.Context, node string) error {
 		return fmt.Errorf("transfer leadership of group %d: %w: %w", g.id, ErrTimeout, err)
 	}
 	err := inst.await(ctx, func() hraft.Future {
-		return inst.raft.LeadershipTransferToServer(hraft.ServerID(to.Replica), hraft.ServerAddress(to.Replica))
+		return inst.raft.LeadershipTransferToServer(hraft.ServerID(members[i].Replica), hraft.ServerAddress(members[i].Replica))
 	})
 	if err != nil {
 		return fmt.Errorf("transfer leadership of group %d to %q: %w", g.id, node, err)

@@ -42,7 +42,8 @@ func (s *logStore) GetLog(index uint64, out *hraft.Log) error {
 		}
 		return fmt.Errorf("read entry %d: %w", index, err)
 	}
-	*out = hraft.Log{Index: e.Index, Term: e.Term, Type: hraft.LogType(e.Type), Data: e.Data, Extensions: e.Extensions, AppendedAt: e.AppendedAt}
+	*out = hraft.Log{Index: e.Index, Term: e.Term, Type: hraft.LogType(e.Type), Data: e.Data, Extensions: e.Extensions,
+		AppendedAt: e.AppendedAt}
 	return nil
 }
 
@@ -54,7 +55,8 @@ func (s *logStore) StoreLogs(logs []*hraft.Log) error {
 	}
 	entries := make([]storage.Entry, len(logs))
 	for i, l := range logs {
-		entries[i] = storage.Entry{Index: l.Index, Term: l.Term, Type: uint8(l.Type), Data: l.Data, Extensions: l.Extensions, AppendedAt: l.AppendedAt}
+		entries[i] = storage.Entry{Index: l.Index, Term: l.Term, Type: uint8(l.Type), Data: l.Data, Extensions: l.Extensions,
+			AppendedAt: l.AppendedAt}
 	}
 	s.op.begin()
 	err := s.log.Append(entries)

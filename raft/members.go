@@ -2,7 +2,6 @@ package raft
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -24,17 +23,13 @@ type memberChange struct {
 	server string
 }
 
-type changeKind int
+type changeKind string
 
 const (
-	removeServer changeKind = iota + 1
-	addNonvoter
-	addVoter
+	removeServer changeKind = "remove"
+	addNonvoter  changeKind = "add non-voter"
+	addVoter     changeKind = "promote to voter"
 )
-
-func (k changeKind) String() string {
-	return map[changeKind]string{removeServer: "remove", addNonvoter: "add non-voter", addVoter: "promote to voter"}[k]
-}
 
 // candidate is a live node's replica of the group, as that node reports it.
 type candidate struct {
@@ -48,13 +43,8 @@ type candidate struct {
 func nextChange(members []Member, candidates map[string]candidate, minIndex, config uint64) (memberChange, bool) {
 	for _, node := range slices.Sorted(maps.Keys(candidates)) {
 		c := candidates[node]
-		var member *Member
-		for i := range members {
-			if members[i].Replica == c.server {
-				member = &members[i]
-			}
-		}
-		if member == nil && c.memberAt != 0 && c.memberAt < config {
+		i := slices.IndexFunc(members, func(m Member) bool { return m.Replica == c.server })
+		if i < 0 && c.memberAt != 0 && c.memberAt < config {
 			continue // a removed replica never rejoins under the same ID; checkMember stops it
 		}
 		for _, m := range members {
@@ -63,42 +53,33 @@ func nextChange(members []Member, candidates map[string]candidate, minIndex, con
 			}
 		}
 		switch {
-		case member == nil:
+		case i < 0:
 			return memberChange{addNonvoter, c.server}, true
-		case !member.Voter && c.last >= minIndex && c.last > 0:
+		case !members[i].Voter && c.last >= minIndex && c.last > 0:
 			return memberChange{addVoter, c.server}, true
 		}
 	}
 	return memberChange{}, false
 }
 
-// manageMembers applies nextChange periodically while this replica leads.
+// manageMembers applies nextChange if this replica leads. It is called every reportInterval.
 func (inst *instance) manageMembers() {
 	g := inst.group
-	tick := time.NewTicker(max(g.cfg.ReportInterval, 50*time.Millisecond))
-	defer tick.Stop()
-	for {
-		select {
-		case <-inst.ctx.Done():
-			return
-		case <-tick.C:
-		}
-		minIndex := inst.caughtUpIndex() // followers sample too, so that a new leader has a history
-		if !g.Leadership().Leader {
-			continue
-		}
-		_, _, config := g.fsm.current()
-		if c, ok := nextChange(g.Members(), g.candidates(), minIndex, config.index); ok {
-			if err := inst.applyChange(inst.ctx, c); err != nil && inst.ctx.Err() == nil {
-				g.logger.Warn("membership change failed", "change", c.kind.String(), "server", c.server, "error", err)
-			}
+	minIndex := inst.caughtUpIndex() // followers sample too, so that a new leader has a history
+	if !g.Leadership().Leader {
+		return
+	}
+	_, _, config := g.fsm.current()
+	if c, ok := nextChange(g.Members(), g.candidates(), minIndex, config.index); ok {
+		if err := inst.applyChange(c); err != nil && inst.ctx.Err() == nil {
+			g.logger.Warn("membership change failed", "change", c.kind, "server", c.server, "error", err)
 		}
 	}
 }
 
-func (inst *instance) applyChange(ctx context.Context, c memberChange) error {
-	inst.group.logger.Info("changing membership", "change", c.kind.String(), "server", c.server)
-	ctx, cancel := context.WithTimeout(ctx, configTimeout)
+func (inst *instance) applyChange(c memberChange) error {
+	inst.group.logger.Info("changing membership", "change", c.kind, "server", c.server)
+	ctx, cancel := context.WithTimeout(inst.ctx, configTimeout)
 	defer cancel()
 	id, addr := hraft.ServerID(c.server), hraft.ServerAddress(c.server)
 	return inst.await(ctx, func() hraft.Future {
@@ -118,37 +99,12 @@ func (g *Group) candidates() map[string]candidate {
 	formation := g.node.record().Membership.Formation
 	self := g.Replica()
 	cs := map[string]candidate{g.node.Name(): {server: self, last: g.log.Last()}}
-	for name := range g.node.peers {
-		s, _, ok := g.node.peerStatus(name)
-		if !ok || s.Membership.Formation != formation {
-			continue
-		}
-		if gs := s.group(g.id); gs != nil && gs.Replica != "" {
-			cs[name] = candidate{server: gs.Replica, last: gs.Last, memberAt: gs.MemberAt}
+	for s, gs := range g.peerReplicas() {
+		if s.Membership.Formation == formation && gs.Replica != "" {
+			cs[nodeOf(s.Self)] = candidate{server: gs.Replica, last: gs.Last, memberAt: gs.MemberAt}
 		}
 	}
 	return cs
-}
-
-// removeNode removes a node's replicas from the group.
-func (g *Group) removeNode(ctx context.Context, name string) error {
-	inst := g.instance()
-	if inst == nil {
-		return ErrNotLeader
-	}
-	var errs []error
-	for _, m := range g.Members() {
-		if m.Node == name {
-			errs = append(errs, inst.applyChange(ctx, memberChange{removeServer, m.Replica}))
-		}
-	}
-	if len(errs) == 0 {
-		return nil
-	}
-	if err := errors.Join(errs...); err != nil {
-		return fmt.Errorf("remove %s from group %d: %w", name, g.id, err)
-	}
-	return nil
 }
 
 // memberAt returns the index of the latest committed configuration known to include this replica, or 0.
@@ -185,13 +141,9 @@ func (n *Node) checkMember(g *Group) {
 	if _, _, c := g.fsm.current(); c.index > at && !c.has(self) {
 		removedAt, reporter = c.index, n.Name()
 	}
-	for name := range n.peers {
-		s, _, ok := n.peerStatus(name)
-		if !ok || s.Membership.Formation != rec.Membership.Formation {
-			continue
-		}
-		if gs := s.group(g.id); gs != nil && gs.Config > max(at, removedAt) && !slices.Contains(gs.Members, self) {
-			removedAt, reporter = gs.Config, name
+	for s, gs := range g.peerReplicas() {
+		if s.Membership.Formation == rec.Membership.Formation && gs.Config > max(at, removedAt) && !slices.Contains(gs.Members, self) {
+			removedAt, reporter = gs.Config, nodeOf(s.Self)
 		}
 	}
 	if removedAt == 0 {
@@ -204,12 +156,4 @@ func (n *Node) checkMember(g *Group) {
 		return
 	}
 	g.remove(reason)
-}
-
-// configChanged is called when a configuration was committed.
-func (g *Group) configChanged() {
-	select {
-	case g.node.wake <- struct{}{}:
-	default:
-	}
 }

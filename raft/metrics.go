@@ -28,78 +28,64 @@ type metrics struct {
 	node  *Node
 	reg   prometheus.Registerer
 	apply *prometheus.HistogramVec
-	descs map[string]*prometheus.Desc
 }
 
-type groupMetric struct {
-	name, help string
-	kind       prometheus.ValueType
-	value      func(g *Group, s Status) float64
+var (
+	descReplicaLag = prometheus.NewDesc("posthouse_raft_replica_lag_entries",
+		"Entries by which a replica's log lags the leader's, as seen by the leader.", []string{"group", "node"}, nil)
+	descReplicaLive = prometheus.NewDesc("posthouse_raft_replica_live",
+		"1 if the leader is in contact with the replica.", []string{"group", "node"}, nil)
+)
+
+// groupSample is the state of a group at one scrape.
+type groupSample struct {
+	Status
+	counts           *groupCounters
+	stopped, stalled bool
+	pendingJump      time.Duration
 }
 
-var groupMetrics = []groupMetric{
-	{"leader", "1 if this replica is the leader and accepts commands.", prometheus.GaugeValue,
-		func(_ *Group, s Status) float64 { return boolValue(s.Leader) }},
-	{"term", "Current Raft term.", prometheus.GaugeValue,
-		func(_ *Group, s Status) float64 { return float64(s.Term) }},
-	{"applied_index", "Last index applied by this replica.", prometheus.GaugeValue,
-		func(_ *Group, s Status) float64 { return float64(s.Applied) }},
-	{"commit_index", "Last index known to be committed.", prometheus.GaugeValue,
-		func(_ *Group, s Status) float64 { return float64(s.CommitIndex) }},
-	{"last_index", "Last index in the log.", prometheus.GaugeValue,
-		func(_ *Group, s Status) float64 { return float64(s.LastIndex) }},
-	{"snapshot_index", "Index of the latest snapshot, up to which the log can be truncated.", prometheus.GaugeValue,
-		func(_ *Group, s Status) float64 { return float64(s.SnapshotIndex) }},
-	{"log_bytes", "Bytes in the log.", prometheus.GaugeValue,
-		func(_ *Group, s Status) float64 { return float64(s.LogBytes) }},
-	{"proposals", "Commands queued or in flight.", prometheus.GaugeValue,
-		func(_ *Group, s Status) float64 { return float64(s.Proposals) }},
-	{"proposal_bytes", "Bytes of commands queued or in flight.", prometheus.GaugeValue,
-		func(_ *Group, s Status) float64 { return float64(s.ProposalBytes) }},
-	{"suspended", "1 while the watchdog has disconnected this replica.", prometheus.GaugeValue,
-		func(_ *Group, s Status) float64 { return boolValue(s.Suspended) }},
-	{"stopped", "1 if this replica was removed or has failed.", prometheus.GaugeValue,
-		func(g *Group, _ Status) float64 { return boolValue(g.Err() != nil) }},
-	{"clock_jump_pending_seconds", "Size of the wall clock jump or downtime that expiry does not count yet.",
-		prometheus.GaugeValue, func(g *Group, _ Status) float64 { return millis(g.Timeline().PendingSize()).Seconds() }},
-	{"elected_total", "Elections won by this replica.", prometheus.CounterValue,
-		func(g *Group, _ Status) float64 { return float64(g.counts.elected.Load()) }},
-	{"leader_epochs_total", "Leadership epochs started.", prometheus.CounterValue,
-		func(g *Group, _ Status) float64 { return float64(g.counts.epochs.Load()) }},
-	{"void_total", "Commands skipped because they were out of sequence.", prometheus.CounterValue,
-		func(g *Group, _ Status) float64 { return float64(g.counts.void.Load()) }},
-	{"overloaded_total", "Commands refused because the proposal queue was full.", prometheus.CounterValue,
-		func(g *Group, _ Status) float64 { return float64(g.counts.overloaded.Load()) }},
-	{"watchdog_suspensions_total", "Times that the watchdog disconnected this replica.", prometheus.CounterValue,
-		func(g *Group, _ Status) float64 { return float64(g.counts.suspensions.Load()) }},
-	{"watchdog_handovers_total", "Times that this replica handed over because it was stalled as leader.", prometheus.CounterValue,
-		func(g *Group, _ Status) float64 { return float64(g.counts.handovers.Load()) }},
-	{"stalled", "1 while a stall keeps this node from serving the group; /readyz gives the reason.", prometheus.GaugeValue,
-		func(g *Group, _ Status) float64 { return boolValue(g.Stalled() != "") }},
-	{"snapshots_total", "Snapshot records written.", prometheus.CounterValue,
-		func(g *Group, _ Status) float64 { return float64(g.counts.snapshots.Load()) }},
-	{"transfers_total", "Snapshot transfers started or resumed.", prometheus.CounterValue,
-		func(g *Group, _ Status) float64 { return float64(g.counts.transfers.Load()) }},
-	{"transfers_failed_total", "Snapshot transfers that were interrupted.", prometheus.CounterValue,
-		func(g *Group, _ Status) float64 { return float64(g.counts.transfersFailed.Load()) }},
-	{"transfer_bytes_total", "Snapshot bytes sent to other replicas.", prometheus.CounterValue,
-		func(g *Group, _ Status) float64 { return float64(g.counts.transferBytes.Load()) }},
-	{"installed_total", "Snapshots installed from a leader.", prometheus.CounterValue,
-		func(g *Group, _ Status) float64 { return float64(g.counts.installed.Load()) }},
+// metrics returns the metrics of the group with the given label.
+func (s groupSample) metrics(label string) (all []prometheus.Metric) {
+	add := func(kind prometheus.ValueType, name, help string, v float64) {
+		desc := prometheus.NewDesc("posthouse_raft_"+name, help, []string{"group"}, nil)
+		all = append(all, prometheus.MustNewConstMetric(desc, kind, v, label))
+	}
+	gauge := func(name, help string, v float64) { add(prometheus.GaugeValue, name, help, v) }
+	counter := func(name, help string, n *atomic.Int64) { add(prometheus.CounterValue, name, help, float64(n.Load())) }
+	c := s.counts
+	gauge("leader", "1 if this replica is the leader and accepts commands.", boolValue(s.Leader))
+	gauge("term", "Current Raft term.", float64(s.Term))
+	gauge("applied_index", "Last index applied by this replica.", float64(s.Applied))
+	gauge("commit_index", "Last index known to be committed.", float64(s.CommitIndex))
+	gauge("last_index", "Last index in the log.", float64(s.LastIndex))
+	gauge("snapshot_index", "Index of the latest snapshot, up to which the log can be truncated.", float64(s.SnapshotIndex))
+	gauge("log_bytes", "Bytes in the log.", float64(s.LogBytes))
+	gauge("proposals", "Commands queued or in flight.", float64(s.Proposals))
+	gauge("proposal_bytes", "Bytes of commands queued or in flight.", float64(s.ProposalBytes))
+	gauge("suspended", "1 while the watchdog has disconnected this replica.", boolValue(s.Suspended))
+	gauge("stopped", "1 if this replica was removed or has failed.", boolValue(s.stopped))
+	gauge("stalled", "1 while a stall keeps this node from serving the group; /readyz gives the reason.", boolValue(s.stalled))
+	gauge("clock_jump_pending_seconds", "Size of the wall clock jump or downtime that expiry does not count yet.", s.pendingJump.Seconds())
+	counter("elected_total", "Elections won by this replica.", &c.elected)
+	counter("leader_epochs_total", "Leadership epochs started.", &c.epochs)
+	counter("void_total", "Commands skipped because they were out of sequence.", &c.void)
+	counter("overloaded_total", "Commands refused because the proposal queue was full.", &c.overloaded)
+	counter("watchdog_suspensions_total", "Times that the watchdog disconnected this replica.", &c.suspensions)
+	counter("watchdog_handovers_total", "Times that this replica handed over because it was stalled as leader.", &c.handovers)
+	counter("snapshots_total", "Snapshot records written.", &c.snapshots)
+	counter("transfers_total", "Snapshot transfers started or resumed.", &c.transfers)
+	counter("transfers_failed_total", "Snapshot transfers that were interrupted.", &c.transfersFailed)
+	counter("transfer_bytes_total", "Snapshot bytes sent to other replicas.", &c.transferBytes)
+	counter("installed_total", "Snapshots installed from a leader.", &c.installed)
+	return all
 }
 
 func newMetrics(n *Node, reg prometheus.Registerer) (*metrics, error) {
-	m := &metrics{node: n, reg: reg, descs: map[string]*prometheus.Desc{}}
+	m := &metrics{node: n, reg: reg}
 	m.apply = prometheus.NewHistogramVec(prometheus.HistogramOpts{
 		Name: "posthouse_raft_apply_seconds", Help: "Time to apply one entry.", Buckets: prometheus.ExponentialBuckets(1e-5, 4, 10),
 	}, []string{"group"})
-	for _, gm := range groupMetrics {
-		m.descs[gm.name] = prometheus.NewDesc("posthouse_raft_"+gm.name, gm.help, []string{"group"}, nil)
-	}
-	m.descs["replica_lag"] = prometheus.NewDesc("posthouse_raft_replica_lag_entries",
-		"Entries by which a replica's log lags the leader's, as seen by the leader.", []string{"group", "node"}, nil)
-	m.descs["replica_live"] = prometheus.NewDesc("posthouse_raft_replica_live",
-		"1 if the leader is in contact with the replica.", []string{"group", "node"}, nil)
 	if reg != nil {
 		if err := reg.Register(m); err != nil {
 			return nil, err
@@ -117,8 +103,10 @@ func (m *metrics) close() {
 // Describe implements prometheus.Collector.
 func (m *metrics) Describe(ch chan<- *prometheus.Desc) {
 	m.apply.Describe(ch)
-	for _, d := range m.descs {
-		ch <- d
+	ch <- descReplicaLag
+	ch <- descReplicaLive
+	for _, metric := range (groupSample{counts: new(groupCounters)}).metrics("") {
+		ch <- metric.Desc()
 	}
 }
 
@@ -127,17 +115,18 @@ func (m *metrics) Collect(ch chan<- prometheus.Metric) {
 	m.apply.Collect(ch)
 	for _, g := range m.node.allGroups() {
 		label := strconv.FormatUint(uint64(g.id), 10)
-		s := g.Status()
-		for _, gm := range groupMetrics {
-			ch <- prometheus.MustNewConstMetric(m.descs[gm.name], gm.kind, gm.value(g, s), label)
+		s := groupSample{Status: g.Status(), counts: &g.counts, stopped: g.Err() != nil, stalled: g.Stalled() != "",
+			pendingJump: millis(g.Timeline().PendingSize())}
+		for _, metric := range s.metrics(label) {
+			ch <- metric
 		}
 		if !s.Leader {
 			continue
 		}
 		for _, r := range g.Reports() {
 			lag := float64(s.LastIndex - min(s.LastIndex, r.LastIndex))
-			ch <- prometheus.MustNewConstMetric(m.descs["replica_lag"], prometheus.GaugeValue, lag, label, r.Node)
-			ch <- prometheus.MustNewConstMetric(m.descs["replica_live"], prometheus.GaugeValue, boolValue(r.Live), label, r.Node)
+			ch <- prometheus.MustNewConstMetric(descReplicaLag, prometheus.GaugeValue, lag, label, r.Node)
+			ch <- prometheus.MustNewConstMetric(descReplicaLive, prometheus.GaugeValue, boolValue(r.Live), label, r.Node)
 		}
 	}
 }
@@ -147,12 +136,4 @@ func boolValue(b bool) float64 {
 		return 1
 	}
 	return 0
-}
-
-// observeApply records the metrics of one applied entry.
-func (g *Group) observeApply(took time.Duration, void bool) {
-	g.applyTime.Observe(took.Seconds())
-	if void {
-		g.counts.void.Add(1)
-	}
 }

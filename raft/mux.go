@@ -1,6 +1,7 @@
 package raft
 
 import (
+	"context"
 	"errors"
 	"log/slog"
 	"net"
@@ -18,26 +19,24 @@ type mux struct {
 	// goroutine and owns the connection. A nil handler refuses it.
 	route func(p preamble) (handler func(net.Conn), a handshakeResponse)
 
-	mu      sync.Mutex
-	pending map[net.Conn]struct{}
-	closed  bool
-	wg      sync.WaitGroup
+	ctx    context.Context // canceled by close
+	cancel context.CancelFunc
+	wg     sync.WaitGroup
 }
 
 func newMux(ln net.Listener, timeout time.Duration, logger *slog.Logger, route func(preamble) (func(net.Conn), handshakeResponse)) *mux {
-	m := &mux{ln: ln, timeout: timeout, logger: logger, route: route, pending: map[net.Conn]struct{}{}}
-	m.wg.Add(1)
-	go m.accept()
+	m := &mux{ln: ln, timeout: timeout, logger: logger, route: route}
+	m.ctx, m.cancel = context.WithCancel(context.Background())
+	m.wg.Go(m.accept)
 	return m
 }
 
 func (m *mux) accept() {
-	defer m.wg.Done()
 	backoff := 5 * time.Millisecond
 	for {
 		c, err := m.ln.Accept()
 		if err != nil {
-			if m.isClosed() || errors.Is(err, net.ErrClosed) {
+			if m.ctx.Err() != nil || errors.Is(err, net.ErrClosed) {
 				return
 			}
 			// Most likely out of file descriptors, which is temporary.
@@ -47,37 +46,18 @@ func (m *mux) accept() {
 			continue
 		}
 		backoff = 5 * time.Millisecond
-		if !m.admit(c) {
-			_ = c.Close()
-		}
+		m.wg.Go(func() { m.serve(c) })
 	}
-}
-
-func (m *mux) admit(c net.Conn) bool {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if m.closed {
-		return false
-	}
-	m.pending[c] = struct{}{}
-	m.wg.Add(1)
-	go m.serve(c)
-	return true
 }
 
 func (m *mux) serve(c net.Conn) {
-	defer m.wg.Done()
+	stop := context.AfterFunc(m.ctx, func() { _ = c.Close() })
 	handler, err := m.handshake(c)
-	m.mu.Lock()
-	delete(m.pending, c)
-	if m.closed && handler != nil {
-		handler, err = nil, net.ErrClosed
+	if !stop() && err == nil {
+		err = net.ErrClosed
 	}
-	m.mu.Unlock()
-	if handler == nil {
-		if err != nil {
-			m.logger.Debug("connection refused", "remote", c.RemoteAddr().String(), "error", err)
-		}
+	if err != nil {
+		m.logger.Debug("connection refused", "remote", c.RemoteAddr().String(), "error", err)
 		_ = c.Close()
 		return
 	}
@@ -102,21 +82,10 @@ func (m *mux) handshake(c net.Conn) (func(net.Conn), error) {
 	return handler, c.SetDeadline(time.Time{})
 }
 
-func (m *mux) isClosed() bool {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return m.closed
-}
-
 // close stops accepting, closes connections that are still in the handshake, and waits for all goroutines. The handlers
 // of routed connections must have been stopped first.
 func (m *mux) close() {
-	m.mu.Lock()
-	m.closed = true
-	for c := range m.pending {
-		_ = c.Close()
-	}
-	m.mu.Unlock()
+	m.cancel()
 	_ = m.ln.Close()
 	m.wg.Wait()
 }

@@ -1,12 +1,12 @@
 package raft
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
-	"encoding/hex"
-	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"net"
 	"slices"
 	"sync"
@@ -67,7 +67,7 @@ func Open(cfg Config) (*Node, error) {
 	n := &Node{
 		cfg:           cfg,
 		self:          id.Node + "/" + id.Replica,
-		incarnation:   incarnation{Number: id.Epoch, Nonce: randomHex(8)},
+		incarnation:   incarnation{Number: id.Epoch, Nonce: rand.Text()},
 		logger:        cfg.Logger,
 		control:       newStreams(),
 		formed:        make(chan struct{}),
@@ -85,7 +85,7 @@ func Open(cfg Config) (*Node, error) {
 	for _, p := range cfg.Peers {
 		if p.Name != id.Node {
 			n.names = append(n.names, p.Name)
-			n.peers[p.Name] = newPeer(p)
+			n.peers[p.Name] = &peer{name: p.Name, address: p.Address, wake: make(chan struct{}, 1)}
 		}
 	}
 	slices.Sort(n.names)
@@ -107,10 +107,10 @@ func (n *Node) start() {
 	if n.cfg.Listener != nil {
 		n.mux = newMux(n.cfg.Listener, n.cfg.RPCTimeout, n.logger, n.routeAndAdmit)
 	}
-	n.spawn(n.maintainMembership)
-	n.spawn(n.watchdog)
+	n.wg.Go(n.maintainMembership)
+	n.wg.Go(n.watchdog)
 	for _, p := range n.peers {
-		n.spawn(func() { n.poll(p) })
+		n.wg.Go(func() { n.poll(p) })
 	}
 }
 
@@ -124,14 +124,6 @@ func (n *Node) routeAndAdmit(p preamble) (func(net.Conn), handshakeResponse) {
 		n.cfg.Admit(c)
 		handler(c)
 	}, a
-}
-
-func (n *Node) spawn(f func()) {
-	n.wg.Add(1)
-	go func() {
-		defer n.wg.Done()
-		f()
-	}()
 }
 
 // Group starts this node's replica of a group, after calling sm.Restore. The ID must be below 0xFFFFFF00 and not be
@@ -177,19 +169,6 @@ func (n *Node) Problem() string {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.problem
-}
-
-// RemoveNode removes a permanently lost node from all groups that this node leads, and waits until that is committed or
-// ctx is done. Call it on every node. The lost node must not be in Config.Peers, or it is added again when it appears
-// with a new directory.
-func (n *Node) RemoveNode(ctx context.Context, name string) error {
-	var errs []error
-	for _, g := range n.allGroups() {
-		if g.Leadership().Leader {
-			errs = append(errs, g.removeNode(ctx, name))
-		}
-	}
-	return errors.Join(errs...)
 }
 
 // Close hands over leadership where possible, completes all proposals, stops the groups and waits for their goroutines.
@@ -262,12 +241,7 @@ func (n *Node) stop(ctx context.Context) {
 func (n *Node) allGroups() []*Group {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	gs := make([]*Group, 0, len(n.groups))
-	for _, g := range n.groups {
-		gs = append(gs, g)
-	}
-	slices.SortFunc(gs, func(a, b *Group) int { return int(int64(a.id) - int64(b.id)) })
-	return gs
+	return slices.SortedFunc(maps.Values(n.groups), func(a, b *Group) int { return cmp.Compare(a.id, b.id) })
 }
 
 func (n *Node) group(id uint32) *Group {
@@ -335,7 +309,7 @@ func (n *Node) setProblem(problem string) {
 
 // maintainMembership advances formation and checks for removal whenever a peer's status arrives.
 func (n *Node) maintainMembership() {
-	tick := time.NewTicker(n.cfg.ReportInterval)
+	tick := time.NewTicker(reportInterval)
 	defer tick.Stop()
 	for {
 		changed := n.statusChanged()
@@ -364,6 +338,22 @@ func (n *Node) statusChanged() <-chan struct{} {
 	return n.statusArrived
 }
 
+// awaitStatus waits until done returns true, and calls it again after each status from a peer. It returns false if ctx
+// ends first.
+func (n *Node) awaitStatus(ctx context.Context, done func() bool) bool {
+	for {
+		changed := n.statusChanged()
+		if done() {
+			return true
+		}
+		select {
+		case <-ctx.Done():
+			return false
+		case <-changed:
+		}
+	}
+}
+
 // space returns the disk's current usage.
 func (n *Node) space() storage.Space { return n.cfg.Store.Space() }
 
@@ -373,8 +363,24 @@ func (n *Node) fatal(msg string, err error) {
 	select {}
 }
 
-func randomHex(n int) string {
-	b := make([]byte, n)
-	_, _ = rand.Read(b) // never fails
-	return hex.EncodeToString(b)
+// every calls f once per interval until ctx is done.
+func every(ctx context.Context, interval time.Duration, f func()) {
+	tick := time.NewTicker(interval)
+	defer tick.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-tick.C:
+			f()
+		}
+	}
+}
+
+// trySend sends v unless the channel is full.
+func trySend[T any](ch chan<- T, v T) {
+	select {
+	case ch <- v:
+	default:
+	}
 }

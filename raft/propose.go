@@ -66,7 +66,7 @@ func (p *proposer) enqueue(x *proposal) error {
 	switch {
 	case p.closed || p.epoch == 0 || x.epoch != p.epoch:
 		return ErrNotLeader
-	case len(p.queue) >= p.group.cfg.MaxProposals,
+	case len(p.queue) >= maxProposals,
 		p.bytes+len(x.data) > p.group.cfg.MaxProposalBytes && p.bytes > 0:
 		p.group.counts.overloaded.Add(1)
 		return ErrOverloaded

@@ -53,7 +53,7 @@ func (n *Node) verifyIncarnation(directory string, o incarnation, reported *stat
 	}
 	if err := n.observationsOf(directory).check(reported); err != nil {
 		if p := n.peers[nodeOf(directory)]; p != nil {
-			p.pollNow()
+			trySend(p.wake, struct{}{})
 		}
 		return err
 	}
@@ -99,12 +99,8 @@ func (n *Node) observationsOf(directory string) observations {
 func (n *Node) observe(s *status) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	k := maps.Clone(n.observed[s.Self])
-	if k == nil {
-		k = observations{}
-	}
-	for i := range s.Groups {
-		g := &s.Groups[i]
+	k := cloneMap(n.observed[s.Self])
+	for _, g := range s.Groups {
 		current := observation{Replica: g.Replica, Term: g.Term, Commit: g.Commit}
 		if previous := k[g.ID]; previous.Replica == current.Replica {
 			current.Term, current.Commit = max(current.Term, previous.Term), max(current.Commit, previous.Commit)

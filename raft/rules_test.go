@@ -43,7 +43,8 @@ func TestEnvelopeBytes(t *testing.T) {
 	}
 	newer := slices.Clone(b)
 	newer[0]++
-	for name, bad := range map[string][]byte{"none": nil, "short": b[:len(b)-1], "long": append(slices.Clone(b), 0), "newer version": newer} {
+	for name, bad := range map[string][]byte{"none": nil, "short": b[:len(b)-1], "long": append(slices.Clone(b), 0),
+		"newer version": newer} {
 		if _, err := parseEnvelope(bad); !errors.Is(err, errEnvelope) {
 			t.Errorf("%s: %v", name, err)
 		}
@@ -180,11 +181,14 @@ func TestNextChange(t *testing.T) {
 		{"a new directory", three, candidate{server: "c/2.0"}, memberChange{removeServer, "c/1.0"}},
 		{"add as non-voter", three[:2], candidate{server: "c/2.0"}, memberChange{addNonvoter, "c/2.0"}},
 		{"behind", append(slices.Clone(three[:2]), nonvoter("c/2.0")), candidate{server: "c/2.0", last: 400}, memberChange{}},
-		{"caught up", append(slices.Clone(three[:2]), nonvoter("c/2.0")), candidate{server: "c/2.0", last: 500}, memberChange{addVoter, "c/2.0"}},
+		{"caught up", append(slices.Clone(three[:2]), nonvoter("c/2.0")), candidate{server: "c/2.0", last: 500},
+			memberChange{addVoter, "c/2.0"}},
 		{"empty, and nothing is committed", append(slices.Clone(three[:2]), nonvoter("c/2.0")), candidate{server: "c/2.0"}, memberChange{}},
 		{"removed, and back", three[:2], candidate{server: "c/1.0", last: 400, memberAt: 7}, memberChange{}},
-		{"replaced, and back", append(slices.Clone(three[:2]), voter("c/2.0")), candidate{server: "c/1.0", last: 400, memberAt: 7}, memberChange{}},
-		{"added in a configuration that the leader has not applied", three[:2], candidate{server: "c/2.0", last: 400, memberAt: 60}, memberChange{addNonvoter, "c/2.0"}},
+		{"replaced, and back", append(slices.Clone(three[:2]), voter("c/2.0")),
+			candidate{server: "c/1.0", last: 400, memberAt: 7}, memberChange{}},
+		{"added in a configuration that the leader has not applied", three[:2],
+			candidate{server: "c/2.0", last: 400, memberAt: 60}, memberChange{addNonvoter, "c/2.0"}},
 	} {
 		got, ok := nextChange(tc.members, map[string]candidate{"a": a, "b": b, "c": tc.c}, 500, 50)
 		if got != tc.want || ok != (tc.want != memberChange{}) {
@@ -248,11 +252,13 @@ func TestAdaptAppend(t *testing.T) {
 		if len(req.Entries) > 0 {
 			from = req.Entries[0].Index
 		}
-		if req.PrevLogEntry != tc.wantPrev || from != tc.wantFrom || uint64(len(req.Entries)) != tc.l || req.LeaderCommitIndex != tc.wantCommit {
+		if req.PrevLogEntry != tc.wantPrev || from != tc.wantFrom || uint64(len(req.Entries)) != tc.l ||
+			req.LeaderCommitIndex != tc.wantCommit {
 			t.Errorf("%s: prev %d, %d entries from %d, commit %d", tc.name, req.PrevLogEntry, len(req.Entries), from, req.LeaderCommitIndex)
 		}
 	}
-	wrong := &hraft.AppendEntriesRequest{PrevLogEntry: 98, PrevLogTerm: 3, Entries: []*hraft.Log{{Index: 99, Term: 3}, {Index: 100, Term: 2}, {Index: 101, Term: 4}}}
+	wrong := &hraft.AppendEntriesRequest{PrevLogEntry: 98, PrevLogTerm: 3,
+		Entries: []*hraft.Log{{Index: 99, Term: 3}, {Index: 100, Term: 2}, {Index: 101, Term: 4}}}
 	adaptAppend(wrong, 101, snap)
 	if len(wrong.Entries) != 3 {
 		t.Error("entries that conflict with the snapshot were dropped")

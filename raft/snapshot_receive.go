@@ -8,6 +8,7 @@ import (
 	"time"
 
 	hraft "github.com/hashicorp/raft"
+
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -25,10 +26,6 @@ type snapshotReceiver struct {
 	header   storage.Header
 	stagedAt time.Time // when the sender was last notified that the snapshot is staged
 	closed   bool
-}
-
-func newSnapshotReceiver(g *Group) *snapshotReceiver {
-	return &snapshotReceiver{group: g, slot: make(chan struct{}, 1)}
 }
 
 // serve receives a snapshot on c. It closes any older connection, whose sender has timed out or lost leadership.

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	hraft "github.com/hashicorp/raft"
+
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -30,10 +31,6 @@ type transfer struct {
 	lastActive time.Time // the follower's last activity; zero if it was never reached, which pins nothing
 	installed  bool      // the snapshot is installed, and the follower is replaying the log
 	attempts   int
-}
-
-func newSnapshotSender(g *Group) *snapshotSender {
-	return &snapshotSender{group: g, transfers: map[string]*transfer{}}
 }
 
 // deliver transfers the snapshot to the follower, and then calls install to send the InstallSnapshot RPC. It blocks
@@ -264,10 +261,8 @@ func (p *pacer) wait(ctx context.Context, n int) error {
 	if d <= 0 {
 		return ctx.Err()
 	}
-	t := time.NewTimer(d)
-	defer t.Stop()
 	select {
-	case <-t.C:
+	case <-time.After(d):
 		return nil
 	case <-ctx.Done():
 		return ctx.Err()

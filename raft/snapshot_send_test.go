@@ -18,10 +18,11 @@ func TestTransferToRemovedReplica(t *testing.T) {
 	}
 	defer store.Close()
 	g := &Group{
-		node: &Node{peers: map[string]*peer{}}, cfg: &Config{Store: store, TransferIdle: time.Hour}, logger: slog.New(slog.DiscardHandler), log: store.Log(1),
+		node: &Node{peers: map[string]*peer{}}, cfg: &Config{Store: store, TransferIdle: time.Hour},
+		logger: slog.New(slog.DiscardHandler), log: store.Log(1),
 		fsm: &fsm{config: configuration{index: 1, servers: []hraft.Server{{ID: "b/2.0"}}}},
 	}
-	o := newSnapshotSender(g)
+	o := &snapshotSender{group: g, transfers: map[string]*transfer{}}
 	for _, tc := range []struct {
 		name, to         string
 		used, serving    bool
@@ -60,7 +61,7 @@ func TestClosedExportIsReplaced(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	o := newSnapshotSender(&Group{state: state})
+	o := &snapshotSender{group: &Group{state: state}, transfers: map[string]*transfer{}}
 	inst := &instance{ctx: t.Context()}
 	s := o.begin("b/1.0", 7)
 	first, err := o.exportOf(inst, s, "b/1.0")

@@ -2,6 +2,7 @@ package raft
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -10,6 +11,7 @@ import (
 	"sync"
 
 	hraft "github.com/hashicorp/raft"
+
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -68,17 +70,15 @@ func (s *snapshotStore) Open(id string) (*hraft.SnapshotMeta, io.ReadCloser, err
 		return s.pending, io.NopCloser(bytes.NewReader(nil)), nil
 	}
 	l, err := s.List()
-	if err != nil {
-		return nil, nil, err
-	}
 	if len(l) == 0 {
-		return nil, nil, storage.ErrNotFound
+		return nil, nil, cmp.Or(err, storage.ErrNotFound)
 	}
 	return l[0], io.NopCloser(bytes.NewReader(nil)), nil
 }
 
 // Create returns a sink for either a local snapshot, which fsmSnapshot.Persist writes, or one from the leader.
-func (s *snapshotStore) Create(version hraft.SnapshotVersion, index, term uint64, c hraft.Configuration, ci uint64, _ hraft.Transport) (hraft.SnapshotSink, error) {
+func (s *snapshotStore) Create(version hraft.SnapshotVersion, index, term uint64, c hraft.Configuration, ci uint64,
+	_ hraft.Transport) (hraft.SnapshotSink, error) {
 	return &snapshotSink{store: s, meta: hraft.SnapshotMeta{
 		Version: version, ID: pendingID, Index: index, Term: term, Configuration: c, ConfigurationIndex: ci,
 	}}, nil
@@ -137,7 +137,8 @@ func (k *snapshotSink) Close() error {
 // makeRecord encodes the configuration as its index (u64) followed by hashicorp/raft's encoding.
 func makeRecord(m *hraft.SnapshotMeta) storage.SnapshotRecord {
 	c := binary.BigEndian.AppendUint64(nil, m.ConfigurationIndex)
-	return storage.SnapshotRecord{Index: m.Index, Term: m.Term, Version: recordVersion, Configuration: append(c, hraft.EncodeConfiguration(m.Configuration)...)}
+	return storage.SnapshotRecord{Index: m.Index, Term: m.Term, Version: recordVersion,
+		Configuration: append(c, hraft.EncodeConfiguration(m.Configuration)...)}
 }
 
 func parseRecord(r storage.SnapshotRecord) (*hraft.SnapshotMeta, error) {

@@ -58,31 +58,30 @@ func (t *transferStream) send(k messageKind, body []byte) error {
 }
 
 func (t *transferStream) receive(limit uint32) (messageKind, []byte, error) {
-	if err := t.conn.SetDeadline(time.Now().Add(t.idle)); err != nil {
+	head, err := t.read(5)
+	if err != nil {
 		return 0, nil, err
-	}
-	var head [5]byte
-	if _, err := io.ReadFull(t.conn, head[:]); err != nil {
-		return 0, nil, fmt.Errorf("snapshot transfer: %w", err)
 	}
 	size := binary.BigEndian.Uint32(head[1:])
 	if size > limit {
 		return 0, nil, fmt.Errorf("%w: %d bytes", errTransferMessage, size)
 	}
-	// Read in steps, so that memory follows the bytes received and the idle timeout applies to each step.
-	var body []byte
-	for len(body) < int(size) {
-		step := min(int(size)-len(body), 256<<10)
-		at := len(body)
-		body = append(body, make([]byte, step)...)
+	body, err := t.read(int(size))
+	return messageKind(head[0]), body, err
+}
+
+// read reads n bytes in steps, so that memory follows the bytes received and the idle timeout applies to each step.
+func (t *transferStream) read(n int) (b []byte, err error) {
+	for at := 0; at < n; at = len(b) {
+		b = append(b, make([]byte, min(n-at, 256<<10))...)
 		if err := t.conn.SetDeadline(time.Now().Add(t.idle)); err != nil {
-			return 0, nil, err
+			return nil, err
 		}
-		if _, err := io.ReadFull(t.conn, body[at:]); err != nil {
-			return 0, nil, fmt.Errorf("snapshot transfer: %w", err)
+		if _, err := io.ReadFull(t.conn, b[at:]); err != nil {
+			return nil, fmt.Errorf("snapshot transfer: %w", err)
 		}
 	}
-	return messageKind(head[0]), body, nil
+	return b, nil
 }
 
 type offer struct {

@@ -58,12 +58,10 @@ func (s *stableStore) GetUint64(key []byte) (uint64, error) {
 		if t := s.log.Term(); t != 0 {
 			return t, nil
 		}
-		return 0, errStableNotFound
 	case keyVoteTerm:
 		if t, _, ok := s.log.Vote(); ok {
 			return t, nil
 		}
-		return 0, errStableNotFound
 	}
 	return 0, errStableNotFound
 }

@@ -206,28 +206,9 @@ func (g *Group) replaceStalledLeader(term uint64, stalls stallReports, voters, c
 	g.handoverOp.begin()
 	defer g.handoverOp.end()
 	if err := g.TransferLeadership(ctx, to); err != nil {
-		g.awaitSuccessor(ctx, term)
+		g.node.awaitStatus(ctx, func() bool { return g.peerLeads(term + 1) })
 	}
 	return true
-}
-
-// awaitSuccessor waits until a peer reports that it leads in a later term, or until ctx is done.
-func (g *Group) awaitSuccessor(ctx context.Context, term uint64) {
-	for {
-		changed := g.node.statusChanged()
-		for name := range g.node.peers {
-			if s, _, live := g.node.peerStatus(name); live {
-				if r := s.group(g.id); r != nil && r.Leader && r.Term > term {
-					return
-				}
-			}
-		}
-		select {
-		case <-changed:
-		case <-ctx.Done():
-			return
-		}
-	}
 }
 
 // Stalled describes a stall that keeps this node from serving the group, for health checks. It returns "" if there is

@@ -14,8 +14,8 @@ type streams struct {
 	open      map[*stream]struct{}
 	refusal   error // why new streams are refused, or nil
 	suspended bool  // the watchdog refuses new streams, independently of refusal
-	served    int   // open streams that have a serving goroutine
-	changed   *sync.Cond
+
+	served sync.WaitGroup // open streams that have a serving goroutine
 }
 
 // stream is one connection of a group. Its user must close it; disconnect closes only the underlying connection.
@@ -28,11 +28,7 @@ type stream struct {
 
 var errDisconnected = errors.New("the replica is disconnected")
 
-func newStreams() *streams {
-	s := &streams{open: map[*stream]struct{}{}}
-	s.changed = sync.NewCond(&s.mu)
-	return s
-}
+func newStreams() *streams { return &streams{open: map[*stream]struct{}{}} }
 
 // add registers a connection, or closes it and returns an error. If served is set, wait waits until it is closed.
 func (s *streams) add(c net.Conn, served bool) (*stream, error) {
@@ -45,7 +41,7 @@ func (s *streams) add(c net.Conn, served bool) (*stream, error) {
 	st := &stream{Conn: c, owner: s, served: served}
 	s.open[st] = struct{}{}
 	if served {
-		s.served++
+		s.served.Add(1)
 	}
 	return st, nil
 }
@@ -113,13 +109,7 @@ func abortConn(c net.Conn) {
 }
 
 // wait blocks until all served streams are closed. Call disconnect first.
-func (s *streams) wait() {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for s.served > 0 {
-		s.changed.Wait()
-	}
-}
+func (s *streams) wait() { s.served.Wait() }
 
 func (st *stream) Close() error {
 	err := st.Conn.Close()
@@ -128,8 +118,7 @@ func (st *stream) Close() error {
 		defer st.owner.mu.Unlock()
 		delete(st.owner.open, st)
 		if st.served {
-			st.owner.served--
-			st.owner.changed.Broadcast()
+			st.owner.served.Done()
 		}
 	})
 	return err

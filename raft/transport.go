@@ -53,7 +53,7 @@ func newTransport(inst *instance) *transport {
 			Logger:          newLibLogger(inst.group.logger),
 		}),
 		inst: inst,
-		acks: newHeartbeatAcks(),
+		acks: &heartbeatAcks{sentAt: map[hraft.ServerID]time.Time{}, changed: make(chan struct{})},
 		rpcs: make(chan hraft.RPC),
 		stop: make(chan struct{}),
 		done: make(chan struct{}),
@@ -101,11 +101,13 @@ func (t *transport) canCampaign() error {
 	return nil
 }
 
-func (t *transport) RequestVote(id hraft.ServerID, target hraft.ServerAddress, args *hraft.RequestVoteRequest, resp *hraft.RequestVoteResponse) error {
+func (t *transport) RequestVote(id hraft.ServerID, target hraft.ServerAddress, args *hraft.RequestVoteRequest,
+	resp *hraft.RequestVoteResponse) error {
 	return t.campaign(func() error { return t.NetworkTransport.RequestVote(id, target, args, resp) })
 }
 
-func (t *transport) RequestPreVote(id hraft.ServerID, target hraft.ServerAddress, args *hraft.RequestPreVoteRequest, resp *hraft.RequestPreVoteResponse) error {
+func (t *transport) RequestPreVote(id hraft.ServerID, target hraft.ServerAddress, args *hraft.RequestPreVoteRequest,
+	resp *hraft.RequestPreVoteResponse) error {
 	return t.campaign(func() error { return t.NetworkTransport.RequestPreVote(id, target, args, resp) })
 }
 
@@ -125,7 +127,8 @@ func (t *transport) campaign(send func() error) error {
 
 // InstallSnapshot transfers the state to the follower, and then sends the RPC without a body. Like AppendEntries, it
 // holds back an error until the follower responds again.
-func (t *transport) InstallSnapshot(id hraft.ServerID, target hraft.ServerAddress, args *hraft.InstallSnapshotRequest, resp *hraft.InstallSnapshotResponse, data io.Reader) error {
+func (t *transport) InstallSnapshot(id hraft.ServerID, target hraft.ServerAddress, args *hraft.InstallSnapshotRequest,
+	resp *hraft.InstallSnapshotResponse, data io.Reader) error {
 	err := t.inst.group.sender.deliver(t.inst, string(id), args, func() error {
 		return t.NetworkTransport.InstallSnapshot(id, target, args, resp, data)
 	})
@@ -151,10 +154,6 @@ type streamLayer struct {
 	accepted chan net.Conn
 	closed   chan struct{}
 	once     sync.Once
-}
-
-func newStreamLayer(inst *instance) *streamLayer {
-	return &streamLayer{inst: inst, accepted: make(chan net.Conn), closed: make(chan struct{})}
 }
 
 // enqueue passes an accepted connection to Accept.
@@ -204,7 +203,8 @@ func (g *Group) dial(ctx context.Context, k streamKind, from, to string) (net.Co
 	if err := g.streams.err(); err != nil {
 		return nil, err
 	}
-	c, err := g.node.dial(ctx, nodeOf(to), preamble{Kind: k, Group: g.id, Formation: g.node.record().Membership.Formation, From: from, To: to})
+	c, err := g.node.dial(ctx, nodeOf(to), preamble{Kind: k, Group: g.id, Formation: g.node.record().Membership.Formation,
+		From: from, To: to})
 	if err != nil {
 		return nil, err
 	}

@@ -19,10 +19,6 @@ type heartbeatAcks struct {
 	changed chan struct{}                // closed and replaced at each acknowledgement
 }
 
-func newHeartbeatAcks() *heartbeatAcks {
-	return &heartbeatAcks{sentAt: map[hraft.ServerID]time.Time{}, changed: make(chan struct{})}
-}
-
 func (a *heartbeatAcks) record(id hraft.ServerID, sent time.Time) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -44,7 +40,8 @@ func isHeartbeat(args *hraft.AppendEntriesRequest) bool {
 
 // AppendEntries adds entries to the request (see prepareAppend) and sends it. If a request other than a heartbeat
 // fails, it releases the entries and blocks in awaitFollower before it returns the error.
-func (t *transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress, args *hraft.AppendEntriesRequest, resp *hraft.AppendEntriesResponse) error {
+func (t *transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress, args *hraft.AppendEntriesRequest,
+	resp *hraft.AppendEntriesResponse) error {
 	if err := t.inst.prepareAppend(args); err != nil {
 		return err
 	}
@@ -87,10 +84,5 @@ func (inst *instance) leads(id hraft.ServerID, term uint64) bool {
 	if r != inst || r.raft.State() != hraft.Leader || r.raft.CurrentTerm() != term {
 		return false
 	}
-	for _, s := range r.raft.GetConfiguration().Configuration().Servers {
-		if s.ID == id {
-			return true
-		}
-	}
-	return false
+	return configuration{servers: r.raft.GetConfiguration().Configuration().Servers}.has(string(id))
 }

@@ -14,22 +14,13 @@ const truncateInterval = 500 * time.Millisecond
 // truncate bounds the log by bytes; Raft's own triggers count entries, which can be 1 MiB each. It makes Raft record a
 // snapshot, which flushes the state and truncates the log except for a trailing part for lagging followers.
 func (g *Group) truncate() {
-	tick := time.NewTicker(truncateInterval)
-	defer tick.Stop()
-	for {
-		select {
-		case <-g.ctx.Done():
-			return
-		case <-tick.C:
-		}
-		g.receiver.expire()
-		if inst := g.instance(); inst != nil && g.wantsSnapshot() {
-			g.snapshot(inst)
-		}
+	g.receiver.expire()
+	if inst := g.instance(); inst != nil && g.wantsSnapshot() {
+		g.snapshot(inst)
 	}
 }
 
-// logLimits bounds the length of one group's log. The fields correspond to those of Config.
+// logLimits bounds the length of one group's log. The fields correspond to those of Config, and to maxPinnedBytes.
 type logLimits struct {
 	snapshotBytes, trailingBytes, pinnedBytes int64
 	trailingMin                               uint64
@@ -45,7 +36,7 @@ func (g *Group) logLimits() logLimits {
 	l := logLimits{
 		snapshotBytes: min(g.cfg.SnapshotBytes, share),
 		trailingBytes: min(g.cfg.TrailingBytes, share),
-		pinnedBytes:   min(g.cfg.PinnedBytes, volume/4),
+		pinnedBytes:   min(maxPinnedBytes, volume/4),
 	}
 	if g.cfg.Store.Space().Level == storage.SpaceFull {
 		needed := l.trailingBytes / 8
@@ -124,7 +115,8 @@ func (g *Group) snapshot(inst *instance) {
 				g.logger.Warn("cannot release the log's disk space", "error", err)
 			}
 		}
-	case errors.Is(err, hraft.ErrNothingNewToSnapshot), errors.Is(err, hraft.ErrRaftShutdown), errors.Is(err, ErrClosed), g.ctx.Err() != nil:
+	case errors.Is(err, hraft.ErrNothingNewToSnapshot), errors.Is(err, hraft.ErrRaftShutdown), errors.Is(err,
+		ErrClosed), g.ctx.Err() != nil:
 	default:
 		g.logger.Info("snapshot skipped", "error", err) // usually because a configuration change is in progress
 	}

@@ -15,16 +15,9 @@ var errStalled = errors.New("the group's disk or state machine has stalled")
 //
 // stall.go handles stalls higher up the data path, and falls back on the same disconnection.
 func (n *Node) watchdog() {
-	every := min(n.cfg.StallLimit/10, 100*time.Millisecond)
-	tick := time.NewTicker(max(every, time.Millisecond))
-	defer tick.Stop()
+	interval := max(min(n.cfg.StallLimit/10, 100*time.Millisecond), time.Millisecond)
 	last := time.Now()
-	for {
-		select {
-		case <-n.ctx.Done():
-			return
-		case <-tick.C:
-		}
+	every(n.ctx, interval, func() {
 		now := time.Now()
 		excused := excusedTime(now.Sub(last), n.cfg.StallLimit, n.space().Waiting)
 		last = now
@@ -35,7 +28,7 @@ func (n *Node) watchdog() {
 			}
 			n.handleHealth(g, assess(ops, n.cfg.StallLimit, n.cfg.HangLimit))
 		}
-	}
+	})
 }
 
 // excusedTime returns how much of the time since the watchdog's last tick is not the disk's fault. That is all of it if
@@ -64,11 +57,7 @@ func (n *Node) handleHealth(g *Group, j health) {
 
 // suspend disconnects the replica, unless it is already suspended.
 func (g *Group) suspend() {
-	g.mu.Lock()
-	was := g.suspended
-	g.suspended = true
-	g.mu.Unlock()
-	if was {
+	if g.suspended.Swap(true) {
 		return
 	}
 	g.counts.suspensions.Add(1)
@@ -78,11 +67,7 @@ func (g *Group) suspend() {
 
 // unsuspend undoes suspend. A disconnection for any other reason stays in effect.
 func (g *Group) unsuspend() {
-	g.mu.Lock()
-	was := g.suspended
-	g.suspended = false
-	g.mu.Unlock()
-	if was {
+	if g.suspended.Swap(false) {
 		g.logger.Info("the stall has ended; reconnecting the replica")
 		g.streams.unsuspend()
 	}

@@ -1,6 +1,7 @@
 package rafttest
 
 import (
+	"cmp"
 	"errors"
 	"io"
 	"net"
@@ -157,28 +158,10 @@ func (p *pipe) due() time.Time {
 	return t
 }
 
-func (p *pipe) wake() {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.changed.Broadcast()
-}
-
-func (p *pipe) setLink(blocked bool, delay time.Duration) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.blocked, p.delay = blocked, delay
-	p.changed.Broadcast()
-}
-
-func (p *pipe) closeWrite() { p.update(func() { p.writeClosed = true }) }
-func (p *pipe) closeRead()  { p.update(func() { p.readClosed = true }) }
-func (p *pipe) fail(err error) {
-	p.update(func() {
-		if p.err == nil {
-			p.err = err
-		}
-	})
-}
+func (p *pipe) wake()          { p.update(func() {}) }
+func (p *pipe) closeWrite()    { p.update(func() { p.writeClosed = true }) }
+func (p *pipe) closeRead()     { p.update(func() { p.readClosed = true }) }
+func (p *pipe) fail(err error) { p.update(func() { p.err = cmp.Or(p.err, err) }) }
 
 func (p *pipe) update(f func()) {
 	p.mu.Lock()

@@ -30,7 +30,8 @@ type link struct {
 
 // NewNetwork returns a network with all links up.
 func NewNetwork() *Network {
-	return &Network{links: map[[2]string]*link{}, listeners: map[string]*listener{}, conns: map[*conn]struct{}{}, unplugged: map[string]bool{}}
+	return &Network{links: map[[2]string]*link{}, listeners: map[string]*listener{}, conns: map[*conn]struct{}{},
+		unplugged: map[string]bool{}}
 }
 
 // blockedLocked reports whether the link is blocked or either host is unplugged.
@@ -115,16 +116,10 @@ func (n *Network) Plug(host string) { n.setUnplugged(host, false) }
 
 func (n *Network) setUnplugged(host string, unplugged bool) {
 	n.mu.Lock()
+	defer n.mu.Unlock()
 	n.unplugged[host] = unplugged
-	var keys [][2]string
-	for k := range n.links {
-		if k[0] == host || k[1] == host {
-			keys = append(keys, k)
-		}
-	}
-	n.mu.Unlock()
-	for _, k := range keys {
-		n.set(k[0], k[1], func(*link) {})
+	for _, l := range n.links {
+		n.applyLocked(l)
 	}
 }
 
@@ -136,14 +131,11 @@ func (n *Network) Delay(from, to string, d time.Duration) {
 // DelayAll sets the delay of all links.
 func (n *Network) DelayAll(d time.Duration) {
 	n.mu.Lock()
+	defer n.mu.Unlock()
 	n.delay = d
-	keys := make([][2]string, 0, len(n.links))
-	for k := range n.links {
-		keys = append(keys, k)
-	}
-	n.mu.Unlock()
-	for _, k := range keys {
-		n.Delay(k[0], k[1], d)
+	for _, l := range n.links {
+		l.delay = d
+		n.applyLocked(l)
 	}
 }
 
@@ -170,34 +162,31 @@ func (n *Network) Heal(host string, others ...string) {
 // Reset breaks all connections of a host, as a crash does.
 func (n *Network) Reset(host string) {
 	n.mu.Lock()
-	var broken []*conn
+	defer n.mu.Unlock()
 	for c := range n.conns {
 		if c.local == host || c.remote == host {
-			broken = append(broken, c)
+			c.reset()
 		}
-	}
-	n.mu.Unlock()
-	for _, c := range broken {
-		c.reset()
 	}
 }
 
 func (n *Network) set(from, to string, f func(*link)) {
 	n.mu.Lock()
+	defer n.mu.Unlock()
 	l := n.linkLocked(from, to)
 	f(l)
-	pipes := make([]*pipe, 0, len(l.pipes))
-	for p := range l.pipes {
-		pipes = append(pipes, p)
-	}
-	blocked, delay := n.blockedLocked(l), l.delay
-	if !blocked { // wake blocked dialers
+	n.applyLocked(l)
+}
+
+// applyLocked passes the state of a link on to its pipes and to blocked dialers.
+func (n *Network) applyLocked(l *link) {
+	blocked := n.blockedLocked(l)
+	if !blocked {
 		close(l.up)
 		l.up = make(chan struct{})
 	}
-	n.mu.Unlock()
-	for _, p := range pipes {
-		p.setLink(blocked, delay)
+	for p := range l.pipes {
+		p.update(func() { p.blocked, p.delay = blocked, l.delay })
 	}
 }
 

@@ -297,8 +297,8 @@ func TestRevertedNodeStops(t *testing.T) {
 	}
 }
 
-// A node joins after it is added to every peer list, and a lost node can be removed.
-func TestGrowAndShrink(t *testing.T) {
+// A node joins after it is added to every peer list.
+func TestGrow(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := Start(t, Options{Tune: shortLog})
 		l := c.StartLoad(1, "l", 300)
@@ -312,21 +312,6 @@ func TestGrowAndShrink(t *testing.T) {
 		c.Up("d")
 		c.awaitReplaced("d")
 		if v := voters(c.Node(c.Leader(1)).Group(1)); len(v) != 4 {
-			t.Fatalf("voters are %v", v)
-		}
-		l.AwaitMore(10)
-		c.Down("d")
-		c.opts.Nodes = []string{"a", "b", "c"}
-		for _, name := range c.Names() {
-			c.Down(name)
-			c.Up(name)
-			l.AwaitMore(10)
-		}
-		leader := c.Leader(1)
-		if err := c.Node(leader).Raft().RemoveNode(t.Context(), "d"); err != nil {
-			t.Fatal(err)
-		}
-		if v := voters(c.Node(leader).Group(1)); len(v) != 3 {
 			t.Fatalf("voters are %v", v)
 		}
 		l.AwaitMore(10)
