@@ -55,9 +55,10 @@ type peerMembership struct {
 
 var (
 	errPeerListMismatch = errors.New("nodes have different peer lists")
-	errHalfFormed       = errors.New("a data directory was replaced while the cluster was forming; empty all data directories and start again")
-	errOldDirectory     = errors.New("this data directory is an older copy; move it away and start with an empty one")
-	errTwoClusters      = errors.New("peers belong to different clusters with the same name")
+	errHalfFormed       = errors.New("a data directory was replaced while the cluster was forming; " +
+		"empty all data directories and start again")
+	errOldDirectory = errors.New("this data directory is an older copy; move it away and start with an empty one")
+	errTwoClusters  = errors.New("peers belong to different clusters with the same name")
 )
 
 // advance returns the next formation state given the live peers, or m if no step is possible. An error describes a

@@ -56,8 +56,8 @@ func (g *Group) checkConsistency() error {
 		return fmt.Errorf("%w: group %d: the state ends at index %d, before its snapshot record at %d", ErrInconsistent, g.id,
 			applied, index)
 	case last != 0 && first > index+1 && applied == 0:
-		return fmt.Errorf("%w: group %d: the log starts at index %d, but the state is missing; put the state directory back, or restore the data directory from a backup",
-			ErrInconsistent, g.id, first)
+		return fmt.Errorf("%w: group %d: the log starts at index %d, but the state is missing; "+
+			"put the state directory back, or restore the data directory from a backup", ErrInconsistent, g.id, first)
 	case last != 0 && first > index+1:
 		return fmt.Errorf("%w: group %d: the log starts at index %d, but the snapshot record ends at %d", ErrInconsistent, g.id,
 			first, index)

@@ -80,8 +80,8 @@ func damagedJournal(err error) error {
 	return &storage.CorruptError{
 		Path: d.Path,
 		Err:  fmt.Errorf("the membership journal was synced up to entry %d, but now ends at entry %d", d.MarkIndex, d.LastIndex),
-		Remedy: "move the whole data directory away and start again; the node rejoins as a new replica and copies the data from its peers " +
-			"(a single node needs a backup of its data directory)",
+		Remedy: "move the whole data directory away and start again; the node rejoins as a new replica " +
+			"and copies the data from its peers (a single node needs a backup of its data directory)",
 	}
 }
 

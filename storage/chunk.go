@@ -18,7 +18,6 @@ import (
 // Keys are in ascending order and omit the group's prefix.
 const (
 	chunkHeaderLen = 1 + 16 + 8 + 1 + 8 + 4
-	chunkTrailer   = 8 + 8
 	chunkBytes     = 1 << 20 // target size of a chunk
 	chunkLast      = 1 << 0
 )

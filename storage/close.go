@@ -45,7 +45,7 @@ func (s *Store) shutdown() error {
 	s.gate.Lock() // wait for calls in progress; later ones see closing
 	defer s.gate.Unlock()
 	s.metrics.unregister(s.cfg.Registerer)
-	close(s.stop)
+	s.cancel()
 	s.closeExports()
 	s.wg.Wait()
 	err := s.stateDB.Flush()
@@ -71,11 +71,7 @@ func (s *Store) closeDatabases() (err error) {
 
 // closeDirectory stops the background goroutines and unlocks the directory.
 func (s *Store) closeDirectory() (err error) {
-	select {
-	case <-s.stop:
-	default:
-		close(s.stop)
-	}
+	s.cancel()
 	s.wg.Wait()
 	s.space.close()
 	if s.lock != nil {

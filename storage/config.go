@@ -49,7 +49,7 @@ type Config struct {
 	SlowDisk          time.Duration // syncs that take longer are logged, and hung operations after at least 2 s; default 500 ms
 	ExportIdle        time.Duration // an unused Export is closed after this time; default 1 min
 
-	ScrubInterval time.Duration // ScrubInterval is how often all tables are verified, starting at Open. Zero disables scrubbing.
+	ScrubInterval time.Duration // how often all tables are verified, starting at Open. Zero disables scrubbing.
 	ScrubRate     int64         // maximum bytes per second that a scrub reads; default 64 MiB
 }
 
@@ -84,32 +84,20 @@ func (c Config) volumeSize() int64 {
 }
 
 func (c Config) withDefaults() Config {
-	def := func(v *int64, d int64) {
-		if *v == 0 {
-			*v = d
-		}
-	}
-	defDuration := func(v *time.Duration, d time.Duration) {
-		if *v == 0 {
-			*v = d
-		}
-	}
-	def(&c.LogMemory, 16<<20)
-	def(&c.StateMemory, 16<<20)
-	def(&c.Cache, 16<<20)
-	def(&c.EntryCache, 4<<20)
-	def(&c.Reserve, 64<<20)
-	def(&c.LowSpace, 1<<30)
-	def(&c.WarnSpace, 2*c.LowSpace)
-	def(&c.FullSpace, 256<<20)
-	defDuration(&c.SpaceInterval, time.Second)
-	defDuration(&c.WatermarkInterval, 100*time.Millisecond)
-	defDuration(&c.SlowDisk, 500*time.Millisecond)
-	defDuration(&c.ExportIdle, time.Minute)
-	def(&c.ScrubRate, 64<<20)
-	if c.OpenFiles == 0 {
-		c.OpenFiles = 1024
-	}
+	c.LogMemory = cmp.Or(c.LogMemory, 16<<20)
+	c.StateMemory = cmp.Or(c.StateMemory, 16<<20)
+	c.Cache = cmp.Or(c.Cache, 16<<20)
+	c.EntryCache = cmp.Or(c.EntryCache, 4<<20)
+	c.OpenFiles = cmp.Or(c.OpenFiles, 1024)
+	c.Reserve = cmp.Or(c.Reserve, 64<<20)
+	c.LowSpace = cmp.Or(c.LowSpace, 1<<30)
+	c.WarnSpace = cmp.Or(c.WarnSpace, 2*c.LowSpace)
+	c.FullSpace = cmp.Or(c.FullSpace, 256<<20)
+	c.SpaceInterval = cmp.Or(c.SpaceInterval, time.Second)
+	c.WatermarkInterval = cmp.Or(c.WatermarkInterval, 100*time.Millisecond)
+	c.SlowDisk = cmp.Or(c.SlowDisk, 500*time.Millisecond)
+	c.ExportIdle = cmp.Or(c.ExportIdle, time.Minute)
+	c.ScrubRate = cmp.Or(c.ScrubRate, 64<<20)
 	if disk.IsZero(c.FS) {
 		c.FS = Disk()
 	}

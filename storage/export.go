@@ -5,6 +5,8 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"maps"
+	"slices"
 	"sync"
 	"time"
 
@@ -120,43 +122,29 @@ func (e *Export) Close() error {
 	e.s.mu.Lock()
 	delete(e.s.exports, e)
 	e.s.mu.Unlock()
-	return e.end(ErrExportGone)
-}
-
-func (e *Export) end(err error) error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if e.err != nil {
 		return nil
 	}
-	e.err = err
+	e.err = ErrExportGone
 	return e.snap.Close()
 }
 
-func (e *Export) idle(now time.Time) time.Duration {
+func (e *Export) idle() time.Duration {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	return now.Sub(e.lastUsed)
+	return time.Since(e.lastUsed)
 }
 
-// exportLoop closes idle exports, and all exports when the disk is full, to free the tables that they pin.
-func (s *Store) exportLoop() {
-	defer s.wg.Done()
-	tick := time.NewTicker(min(s.cfg.SpaceInterval, s.cfg.ExportIdle))
-	defer tick.Stop()
-	for {
-		select {
-		case <-s.stop:
-			return
-		case now := <-tick.C:
-			full := s.Space().Level == SpaceFull
-			for _, e := range s.openExports() {
-				if idle := e.idle(now); full || idle > s.cfg.ExportIdle {
-					s.cfg.Logger.Warn("closing an export that is idle or holds needed disk space",
-						"group", e.group, "index", e.header.Index, "idle", idle, "disk_full", full)
-					s.fail("cannot close export", e.Close())
-				}
-			}
+// expireExports closes idle exports, and all exports when the disk is full, to free the tables that they pin.
+func (s *Store) expireExports() {
+	full := s.Space().Level == SpaceFull
+	for _, e := range s.openExports() {
+		if idle := e.idle(); full || idle > s.cfg.ExportIdle {
+			s.cfg.Logger.Warn("closing an export that is idle or holds needed disk space",
+				"group", e.group, "index", e.header.Index, "idle", idle, "disk_full", full)
+			s.fail("cannot close export", e.Close())
 		}
 	}
 }
@@ -164,11 +152,7 @@ func (s *Store) exportLoop() {
 func (s *Store) openExports() []*Export {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	all := make([]*Export, 0, len(s.exports))
-	for e := range s.exports {
-		all = append(all, e)
-	}
-	return all
+	return slices.Collect(maps.Keys(s.exports))
 }
 
 func (s *Store) closeExports() (err error) {

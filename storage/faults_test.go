@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -14,6 +13,7 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
 )
@@ -207,15 +207,6 @@ func TestWritesWaitOnFullDisk(t *testing.T) {
 	cfg.Logger = log.logger()
 	fs.SetFree(8 << 20)
 	s := open(t, cfg)
-	var mu sync.Mutex
-	var seen []storage.SpaceLevel
-	stop := s.WatchSpace(func(sp storage.Space) {
-		mu.Lock()
-		defer mu.Unlock()
-		if len(seen) == 0 || seen[len(seen)-1] != sp.Level {
-			seen = append(seen, sp.Level)
-		}
-	})
 	st := stateOf(t, s, 1)
 	done := make(chan error, 2)
 	const n = 1000
@@ -240,12 +231,6 @@ func TestWritesWaitOnFullDisk(t *testing.T) {
 	if sp.Level != storage.SpaceFull {
 		t.Fatalf("%+v", sp)
 	}
-	// Wait for the watcher before freeing space. Which levels it sees afterwards depends on timing.
-	until(t, "the watcher sees SpaceFull", func() bool {
-		mu.Lock()
-		defer mu.Unlock()
-		return slices.Contains(seen, storage.SpaceFull)
-	})
 	// Free a little at a time, so that each writer hits ENOSPC repeatedly.
 	for range 20 {
 		fs.SetFree(fs.Free() + 100<<10)
@@ -260,12 +245,6 @@ func TestWritesWaitOnFullDisk(t *testing.T) {
 	}
 	must(t, st.Flush(t.Context()))
 	until(t, "the level is ok again", func() bool { return s.Space().Level == storage.SpaceOK && !s.Space().Waiting })
-	until(t, "the watcher sees SpaceOK", func() bool {
-		mu.Lock()
-		defer mu.Unlock()
-		return seen[len(seen)-1] == storage.SpaceOK
-	})
-	stop()
 	if !log.contains("disk is full") || !log.contains("disk space is available again") {
 		t.Error("the full disk or the recovery was not logged")
 	}

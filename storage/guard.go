@@ -159,11 +159,7 @@ func (g *guard) wrap(name string, f vfs.File, created bool) vfs.File {
 	if f == nil {
 		return nil
 	}
-	gf := &guardFile{File: f, g: g, name: name, class: disk.ClassOf(name)}
-	if created && isManifest(g.PathBase(name)) {
-		gf.manifest = true
-	}
-	return gf
+	return &guardFile{File: f, g: g, name: name, class: disk.ClassOf(name), manifest: created && isManifest(g.PathBase(name))}
 }
 
 // suspect returns the file that was last opened for reading.

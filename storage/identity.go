@@ -18,28 +18,23 @@ import (
 // Identity identifies a data directory. An empty directory is a new replica even under an old node name, because it has
 // lost the old replica's votes and acknowledged entries.
 type Identity struct {
-	Cluster string
-	Node    string
+	Cluster string `json:"cluster"`
+	Node    string `json:"node"`
 	// Replica is a random ID that is chosen when the directory is created.
-	Replica string
+	Replica string `json:"replica"`
 	// Epoch is incremented and synced at each Open. A directory that was restored from a backup reuses an epoch that
 	// its peers have already seen, which reveals that it has lost acknowledged writes.
-	Epoch uint64
+	Epoch uint64 `json:"epoch"`
 	// Incarnation increases at each Open, even if the clock was set back. It is derived from the clock, so it normally
 	// also increases when the directory is replaced by a new one.
-	Incarnation uint64
-	Created     time.Time
+	Incarnation uint64 `json:"started"`
 }
 
 // identityFile is the stored form of Identity. The file has one line of JSON, readable by operators, and one line with
 // its checksum.
 type identityFile struct {
-	Version  int       `json:"version"`
-	Cluster  string    `json:"cluster"`
-	Node     string    `json:"node"`
-	Replica  string    `json:"replica"`
-	Epoch    uint64    `json:"epoch"`
-	Started  uint64    `json:"started"` // Identity.Incarnation
+	Version int `json:"version"`
+	Identity
 	Created  time.Time `json:"created"`
 	Complete bool      `json:"complete"` // the databases and other files have been created
 }
@@ -54,19 +49,15 @@ func newIdentity(cfg Config) identityFile {
 	var id [16]byte
 	rand.Read(id[:])
 	return identityFile{
-		Version: identityVersion, Cluster: cfg.Cluster, Node: cfg.Node,
-		Replica: hex.EncodeToString(id[:]), Created: time.Now().UTC().Truncate(time.Second),
+		Version: identityVersion, Created: time.Now().UTC().Truncate(time.Second),
+		Identity: Identity{Cluster: cfg.Cluster, Node: cfg.Node, Replica: hex.EncodeToString(id[:])},
 	}
-}
-
-func (f identityFile) identity() Identity {
-	return Identity{Cluster: f.Cluster, Node: f.Node, Replica: f.Replica, Epoch: f.Epoch, Incarnation: f.Started, Created: f.Created}
 }
 
 // start advances the epoch and the incarnation.
 func (f *identityFile) start(now time.Time) {
 	f.Epoch++
-	f.Started = max(uint64(now.UnixNano()), f.Started+1)
+	f.Incarnation = max(uint64(now.UnixNano()), f.Incarnation+1)
 }
 
 func (f identityFile) write(fs vfs.FS, dir string) error {

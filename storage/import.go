@@ -249,7 +249,7 @@ func (im *Import) Finish(ctx context.Context, r SnapshotRecord) error {
 	for i := range im.progress.tables {
 		paths = append(paths, im.path(tableName(uint32(i))))
 	}
-	switch err := im.st.replace(ctx, paths, h.Index, &Restored{ID: h.ID, Index: h.Index}); {
+	switch err := im.st.replace(ctx, paths, Restored{ID: h.ID, Index: h.Index}); {
 	case errors.Is(err, errStaged):
 		// The state is unchanged. Remove the staged files so that the next Import starts over.
 		im.err = fmt.Errorf("import of group %d: %w", im.st.group, err)
@@ -288,7 +288,8 @@ func (im *Import) stageMeta(r SnapshotRecord) error {
 var errStaged = errors.New("staged files are damaged")
 
 // replace replaces all of the group's data with tables, in one manifest update.
-func (st *State) replace(ctx context.Context, tables []string, applied uint64, restored *Restored) error {
+func (st *State) replace(ctx context.Context, tables []string, restored Restored) error {
+	applied := restored.Index
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	if err := ctx.Err(); err != nil {
@@ -300,13 +301,8 @@ func (st *State) replace(ctx context.Context, tables []string, applied uint64, r
 	disk.Point(st.s.cfg.FS, "import.before")
 	lower, upper := stateSpan(st.group)
 	span := pebble.KeyRange{Start: lower, End: upper}
-	var err error
-	if len(tables) > 0 {
-		_, err = st.s.stateDB.IngestAndExcise(context.WithoutCancel(ctx), tables, nil, nil, span)
-	} else {
-		err = st.s.stateDB.Excise(context.WithoutCancel(ctx), span)
-	}
-	if err != nil && len(tables) > 0 {
+	_, err := st.s.stateDB.IngestAndExcise(context.WithoutCancel(ctx), tables, nil, nil, span)
+	if err != nil {
 		// Ingestion is atomic, and guard has already terminated the process if the manifest failed.
 		m, e := st.durableMeta()
 		if e == nil && (!m.hasRestored || m.restored.ID != restored.ID) {
@@ -317,49 +313,42 @@ func (st *State) replace(ctx context.Context, tables []string, applied uint64, r
 	st.s.fail("cannot replace state", err)
 	disk.Point(st.s.cfg.FS, "import.ingested")
 	m, err := st.durableMeta()
-	if err == nil && (m.applied != applied || m.hasRestored != (restored != nil)) {
+	if err == nil && (m.applied != applied || !m.hasRestored) {
 		err = fmt.Errorf("state of group %d: replaced with index %d, but the durable index is %d", st.group, applied, m.applied)
 	}
 	st.s.fail("cannot replace state", err)
 	st.applied.Store(applied)
-	st.restored.Store(restored)
+	st.restored.Store(&restored)
 	st.watermarkLimit.Store(^uint64(0))
 	st.s.dirty.Store(true)
 	return nil
 }
 
-// Clear atomically and durably deletes the group's keys and metadata. It has the same restrictions as Import.Finish.
-func (st *State) Clear(ctx context.Context) error {
-	leave, err := st.s.enter()
-	if err != nil {
-		return err
-	}
-	defer leave()
-	return st.replace(ctx, nil, 0, nil)
-}
-
 // Close closes the Import and keeps its staged files, so that it can be resumed. It is idempotent.
 func (im *Import) Close() error {
-	if im.closed {
-		return nil
-	}
-	defer im.end()
-	leave, err := im.st.s.enter()
-	if err != nil {
-		return err
-	}
-	defer leave()
-	if im.w == nil {
-		return nil
-	}
-	if im.err != nil {
-		return im.endTable() // the table is not in the progress file, so it will be removed
-	}
-	return im.checkpoint(im.progress.complete)
+	return im.closeWith(func() error {
+		switch {
+		case im.w == nil:
+			return nil
+		case im.err != nil:
+			return im.endTable() // the table is not in the progress file, so it will be removed
+		}
+		return im.checkpoint(im.progress.complete)
+	})
 }
 
 // Abort closes the Import and removes its staged files.
 func (im *Import) Abort() error {
+	return im.closeWith(func() (err error) {
+		if im.w != nil {
+			err = im.endTable()
+		}
+		return errors.Join(err, im.st.s.fs.RemoveAll(im.dir))
+	})
+}
+
+// closeWith closes an open Import, after calling cleanup unless the Store is closed.
+func (im *Import) closeWith(cleanup func() error) error {
 	if im.closed {
 		return nil
 	}
@@ -369,10 +358,7 @@ func (im *Import) Abort() error {
 		return err
 	}
 	defer leave()
-	if im.w != nil {
-		err = im.endTable()
-	}
-	return errors.Join(err, im.st.s.fs.RemoveAll(im.dir))
+	return cleanup()
 }
 
 func (im *Import) end() {

@@ -356,29 +356,6 @@ func TestExportIsIsolatedFromCommits(t *testing.T) {
 	}
 }
 
-func TestClearRemovesOneGroup(t *testing.T) {
-	fs := storagetest.New()
-	s := open(t, storagetest.Config(t, fs, "data"))
-	seedState(t, s, 1)
-	neighbor := seedState(t, s, 2)
-	must(t, stateOf(t, s, 1).PutSnapshotRecord(t.Context(), storage.SnapshotRecord{Index: 20}))
-	must(t, stateOf(t, s, 1).Clear(t.Context()))
-	for range 2 {
-		st := stateOf(t, s, 1)
-		if _, err := st.SnapshotRecord(); st.Applied() != 0 || len(contents(t, st)) != 0 || err != storage.ErrNotFound {
-			t.Fatalf("applied %d, %v", st.Applied(), err)
-		}
-		if !maps.Equal(contents(t, stateOf(t, s, 2)), neighbor) {
-			t.Fatal("another group has changed")
-		}
-		crashed := fs.Crash(0, 0)
-		must(t, s.Close())
-		fs = crashed
-		s = open(t, storagetest.Config(t, fs, "data"))
-	}
-	must(t, s.Close())
-}
-
 // If any staged file is damaged between two runs, the import restarts.
 func TestDamagedStagingRestartsImport(t *testing.T) {
 	const staging = "data/staging/00000001"

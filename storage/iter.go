@@ -42,24 +42,8 @@ func (it *Iter) prefixed(key []byte) []byte {
 func (it *Iter) Key() []byte   { return it.it.Key()[prefixLen:] }
 func (it *Iter) Value() []byte { return it.it.Value() }
 
-// Error returns the error that ended the iteration, if any. Ignoring it would silently skip data.
-func (it *Iter) Error() error { return it.it.Error() }
-
-// Close releases the iterator and returns any iteration error.
+// Close releases the iterator and returns any iteration error. Ignoring that would silently skip data.
 func (it *Iter) Close() error {
 	err := it.it.Error()
 	return errors.Join(err, it.it.Close())
-}
-
-// scan calls fn for each key until it returns false, and closes the iterator. An iteration error is fatal, because the
-// caller would treat the skipped keys as absent.
-func (it *Iter) scan(fn func(key, value []byte) bool) error {
-	for ok := it.First(); ok; ok = it.Next() {
-		if !fn(it.Key(), it.Value()) {
-			break
-		}
-	}
-	err := it.Close()
-	it.s.fail("cannot read state", err)
-	return err
 }

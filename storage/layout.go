@@ -58,9 +58,8 @@ func putPrefix(dst []byte, group uint32, kind byte) {
 }
 
 func stateKey(group uint32, kind byte, key []byte) []byte {
-	b := make([]byte, 0, prefixLen+len(key))
-	b = binary.BigEndian.AppendUint32(b, group)
-	b = append(b, kind)
+	b := make([]byte, prefixLen, prefixLen+len(key))
+	putPrefix(b, group, kind)
 	return append(b, key...)
 }
 

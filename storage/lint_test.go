@@ -14,7 +14,7 @@ import (
 // An iteration that fails looks like one that has finished, so every iterator's error must be checked.
 func TestNoIteratorGoesUnchecked(t *testing.T) {
 	for _, dir := range []string{".", "storagetest", "internal/disk", "internal/faultfs"} {
-		found, err := storagetest.UncheckedIterators(dir)
+		found, err := uncheckedIterators(dir)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -24,7 +24,7 @@ type Entry struct {
 // writers of the term and vote, but the two kinds do not wait for each other. Readers normally wait for neither.
 //
 // The indexes are contiguous, as in hashicorp/raft's MonotonicLogStore. An empty log can start at any index. The
-// in-memory state always matches what has been synced.
+// in-memory state always matches the synced data.
 type Log struct {
 	s     *Store
 	group uint32
@@ -61,12 +61,6 @@ func newLog(s *Store, group uint32) *Log {
 // First and Last return the bounds of the log, or 0 if it is empty. They do not block.
 func (l *Log) First() uint64 { return l.snapshot().first }
 func (l *Log) Last() uint64  { return l.snapshot().last }
-
-// Tail returns the last index and its term, or zeros if the log is empty. It does not block.
-func (l *Log) Tail() (index, term uint64) {
-	b := l.snapshot()
-	return b.last, b.lastTerm
-}
 
 func (l *Log) snapshot() logBounds {
 	l.mu.RLock()
@@ -167,9 +161,7 @@ func (l *Log) Append(entries []Entry) error {
 	last := &entries[len(entries)-1]
 	if at.replaces && l.watermarkLimit.exceeds(last.Index, last.Term) {
 		// The new tail ends below the watermark, so lower the watermark first.
-		if err := l.lowerWatermark(last.Index, last.Term); err != nil {
-			return err
-		}
+		l.lowerWatermark(last.Index, last.Term)
 	}
 	next := l.commitEntries(entries, at)
 

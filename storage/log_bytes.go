@@ -26,11 +26,11 @@ func (l *Log) bytesAfter(i uint64) (int64, error) {
 	case i < b.first:
 		return int64(b.cum - b.before), nil
 	}
-	cum, err := l.cumulativeBytes(i)
+	e, err := l.seek(i, parseEntryMeta)
 	if err != nil {
 		return 0, err
 	}
-	return int64(b.cum - min(cum, b.cum)), nil // the tail may have been replaced concurrently
+	return int64(b.cum - min(e.cum, b.cum)), nil // the tail may have been replaced concurrently
 }
 
 // EntriesWithin returns how many entries at the end of the log fit in the given size. It does a binary search on disk.
@@ -53,10 +53,4 @@ func (l *Log) EntriesWithin(bytes int64) (uint64, error) {
 		return after > bytes
 	})
 	return uint64(n), searchErr
-}
-
-// cumulativeBytes returns the log's cumulative size including entry i.
-func (l *Log) cumulativeBytes(i uint64) (uint64, error) {
-	e, err := l.seek(i, parseEntryMeta)
-	return e.cum, err
 }

@@ -27,7 +27,7 @@ func checkLog(t *testing.T, l *Log, want []Entry) {
 			t.Fatalf("entry %d: %+v %v, want term %d %q", w.Index, e, err, w.Term, w.Data)
 		}
 	}
-	i, tm := l.Tail()
+	i, tm := l.snapshot().last, l.snapshot().lastTerm
 	if l.First() != first || l.Last() != last || i != last || tm != term {
 		t.Fatalf("log %d..%d (term %d), want %d..%d (term %d)", l.First(), i, tm, first, last, term)
 	}

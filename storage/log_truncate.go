@@ -98,9 +98,7 @@ func (l *Log) TruncateFrom(i uint64) error {
 	if err != nil {
 		return err
 	}
-	if err := l.lowerWatermark(last.Index, last.Term); err != nil {
-		return err
-	}
+	l.lowerWatermark(last.Index, last.Term)
 	next := b
 	next.last, next.lastTerm, next.cum = last.Index, last.Term, last.cum
 	batch := l.s.logDB.NewBatch()
@@ -119,9 +117,7 @@ func (l *Log) clear() error {
 	if l.damage != nil {
 		return l.damage
 	}
-	if err := l.lowerWatermark(0, 0); err != nil {
-		return err
-	}
+	l.lowerWatermark(0, 0)
 	l.commit("truncate", l.clearBatch())
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -145,15 +141,12 @@ func (l *Log) resetBounds() {
 }
 
 // lowerWatermark durably lowers the log's watermark to the given entry.
-func (l *Log) lowerWatermark(index, term uint64) error {
+func (l *Log) lowerWatermark(index, term uint64) {
 	l.mu.Lock()
 	l.watermarkLimit.index, l.watermarkLimit.term = index, term
 	l.mu.Unlock()
-	if err := l.s.updateWatermarks(); err != nil {
-		l.s.fail("cannot write watermarks", err)
-	}
+	l.s.fail("cannot write watermarks", l.s.updateWatermarks())
 	disk.Point(l.s.cfg.FS, "truncate.marked")
-	return nil
 }
 
 // watermark returns the highest watermark that may be written now.

@@ -6,80 +6,58 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 )
 
+const metricPrefix = "posthouse_storage_"
+
 var diskBuckets = prometheus.ExponentialBuckets(50e-6, 2, 18) // 50 us to 6.5 s
 
 // metrics holds the Store's counters. Their labels are bounded: a database or a file class.
 type metrics struct {
-	fsync    *prometheus.HistogramVec // by file class
-	commit   *prometheus.HistogramVec // by database
-	bytes    *prometheus.CounterVec   // by database
-	flushes  *prometheus.CounterVec
-	stalls   *prometheus.CounterVec
-	slow     prometheus.Counter
-	hanging  prometheus.Counter
-	restores prometheus.Counter
-
-	scrubBytes prometheus.Counter
-	scrubbed   prometheus.Gauge // time of the last successful scrub
-
+	all        []prometheus.Collector // the collectors behind the fields below
 	registered []prometheus.Collector
 
-	byClass []prometheus.Observer
-	append  prometheus.Observer
-	apply   prometheus.Observer
+	byClass              []prometheus.Observer // fsync durations
+	append, apply        prometheus.Observer
+	logBytes, stateBytes prometheus.Counter
+	flushes, stalls      *prometheus.CounterVec // by database
 
-	logBytes   prometheus.Counter
-	stateBytes prometheus.Counter
+	slow, hanging, restores, scrubBytes prometheus.Counter
+	scrubbed                            prometheus.Gauge // time of the last successful scrub
 }
 
 func newMetrics() *metrics {
-	m := &metrics{
-		fsync: prometheus.NewHistogramVec(prometheus.HistogramOpts{
-			Name: "posthouse_storage_fsync_seconds", Help: "Duration of an fsync, by file class.", Buckets: diskBuckets,
-		}, []string{"class"}),
-		commit: prometheus.NewHistogramVec(prometheus.HistogramOpts{
-			Name: "posthouse_storage_commit_seconds",
-			Help: "Duration of a synced log append or an unsynced state commit.", Buckets: diskBuckets,
-		}, []string{"db"}),
-		bytes: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "posthouse_storage_committed_bytes_total", Help: "Bytes of committed batches, before write amplification.",
-		}, []string{"db"}),
-		flushes: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "posthouse_storage_flushes_total", Help: "Memtables flushed.",
-		}, []string{"db"}),
-		stalls: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "posthouse_storage_write_stalls_total", Help: "Times that commits were stalled because flushing fell behind.",
-		}, []string{"db"}),
-		slow: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "posthouse_storage_disk_slow_total", Help: "Syncs that exceeded the slow-disk threshold.",
-		}),
-		hanging: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "posthouse_storage_disk_hanging_total", Help: "Reports of a disk operation that was still blocked after several seconds.",
-		}),
-		restores: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "posthouse_storage_restores_total", Help: "Replica states replaced by a snapshot.",
-		}),
-		scrubBytes: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "posthouse_storage_scrub_bytes_total", Help: "Bytes of tables read to verify their checksums.",
-		}),
-		scrubbed: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "posthouse_storage_scrub_timestamp_seconds",
-			Help: "Unix time of the last successful scrub, or 0 if there was none since startup.",
-		}),
+	m := &metrics{}
+	histogram := func(name, help, label string) *prometheus.HistogramVec {
+		h := prometheus.NewHistogramVec(prometheus.HistogramOpts{Name: metricPrefix + name, Help: help, Buckets: diskBuckets}, []string{label})
+		m.all = append(m.all, h)
+		return h
 	}
-	for _, c := range disk.Classes() {
-		m.byClass = append(m.byClass, m.fsync.WithLabelValues(c.String()))
+	counters := func(name, help string, labels ...string) *prometheus.CounterVec {
+		c := prometheus.NewCounterVec(prometheus.CounterOpts{Name: metricPrefix + name, Help: help}, labels)
+		m.all = append(m.all, c)
+		return c
 	}
-	m.append = m.commit.WithLabelValues(disk.LogDir)
-	m.apply = m.commit.WithLabelValues(disk.StateDir)
-	m.logBytes = m.bytes.WithLabelValues(disk.LogDir)
-	m.stateBytes = m.bytes.WithLabelValues(disk.StateDir)
-	return m
-}
+	counter := func(name, help string) prometheus.Counter { return counters(name, help).WithLabelValues() }
 
-func (m *metrics) collectors(s *Store) []prometheus.Collector {
-	return []prometheus.Collector{m.fsync, m.commit, m.bytes, m.flushes, m.stalls, m.slow, m.hanging, m.restores,
-		m.scrubBytes, m.scrubbed, sizeCollector{s}}
+	fsync := histogram("fsync_seconds", "Duration of an fsync, by file class.", "class")
+	for c := range disk.NumClasses {
+		m.byClass = append(m.byClass, fsync.WithLabelValues(c.String()))
+	}
+	commit := histogram("commit_seconds", "Duration of a synced log append or an unsynced state commit.", "db")
+	m.append, m.apply = commit.WithLabelValues(disk.LogDir), commit.WithLabelValues(disk.StateDir)
+	bytes := counters("committed_bytes_total", "Bytes of committed batches, before write amplification.", "db")
+	m.logBytes, m.stateBytes = bytes.WithLabelValues(disk.LogDir), bytes.WithLabelValues(disk.StateDir)
+	m.flushes = counters("flushes_total", "Memtables flushed.", "db")
+	m.stalls = counters("write_stalls_total", "Times that commits were stalled because flushing fell behind.", "db")
+	m.slow = counter("disk_slow_total", "Syncs that exceeded the slow-disk threshold.")
+	m.hanging = counter("disk_hanging_total", "Reports of a disk operation that was still blocked after several seconds.")
+	m.restores = counter("restores_total", "Replica states replaced by a snapshot.")
+	m.scrubBytes = counter("scrub_bytes_total", "Bytes of tables read to verify their checksums.")
+	m.scrubbed = prometheus.NewGauge(prometheus.GaugeOpts{
+		Name: metricPrefix + "scrub_timestamp_seconds",
+		Help: "Unix time of the last successful scrub, or 0 if there was none since startup.",
+	})
+	m.all = append(m.all, m.scrubbed)
+	return m
 }
 
 // register registers either all metrics or none.
@@ -87,7 +65,7 @@ func (m *metrics) register(r prometheus.Registerer, s *Store) error {
 	if r == nil {
 		return nil
 	}
-	for _, c := range m.collectors(s) {
+	for _, c := range append(m.all, sizeCollector{s}) {
 		if err := r.Register(c); err != nil {
 			m.unregister(r)
 			return err
@@ -105,78 +83,57 @@ func (m *metrics) unregister(r prometheus.Registerer) {
 	m.registered = nil
 }
 
-func describe(name, help string, labels ...string) *prometheus.Desc {
-	return prometheus.NewDesc("posthouse_storage_"+name, help, labels, nil)
-}
-
-var (
-	descDisk     = describe("disk_bytes", "Disk space used by a database, in bytes.", "db")
-	descMemtable = describe("memtable_bytes", "Bytes of memtables in use.", "db")
-	descReadAmp  = describe("read_amplification", "Maximum number of tables that a read must consult.", "db")
-	descCompact  = describe("compacted_bytes_total", "Bytes written by compactions.", "db")
-	descFlushed  = describe("flushed_bytes_total", "Bytes written by flushes.", "db")
-	descWAL      = describe("wal_bytes_total", "Bytes written to the write-ahead log.")
-	descCache    = describe("cache_bytes", "Bytes in the block cache.")
-	descBudget   = describe("memory_budget_bytes", "Maximum memory use of the block cache and memtables, in bytes.")
-	descLog      = describe("log_bytes", "Size of the Raft logs of all groups, in bytes.")
-	descFree     = describe("disk_free_bytes", "Free space on the data volume, in bytes.")
-	descTotal    = describe("disk_total_bytes", "Size of the data volume, in bytes.")
-	descLevel    = describe("space_level", "Disk space level: 0 ok, 1 warn, 2 low, 3 full.")
-	descReserve  = describe("reserve_bytes", "Current size of the reserve file, in bytes.")
-	descWaiting  = describe("space_waiting", "1 while writes are waiting for disk space.")
-	sizeDescs    = []*prometheus.Desc{descDisk, descMemtable, descReadAmp, descCompact, descFlushed, descWAL, descCache,
-		descBudget, descLog, descFree, descTotal, descLevel, descReserve, descWaiting}
-)
-
 // sizeCollector collects the metrics that are computed at scrape time.
 type sizeCollector struct{ s *Store }
 
 func (c sizeCollector) Describe(ch chan<- *prometheus.Desc) {
-	for _, d := range sizeDescs {
-		ch <- d
+	for _, m := range c.sample(map[string]*pebble.Metrics{disk.LogDir: {}}) {
+		ch <- m.Desc()
 	}
 }
 
 func (c sizeCollector) Collect(ch chan<- prometheus.Metric) {
-	gauge := func(d *prometheus.Desc, v float64, labels ...string) {
-		ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, v, labels...)
+	var databases map[string]*pebble.Metrics
+	if leave, err := c.s.enter(); err == nil {
+		databases = map[string]*pebble.Metrics{disk.LogDir: c.s.logDB.Metrics(), disk.StateDir: c.s.stateDB.Metrics()}
+		leave()
 	}
-	counter := func(d *prometheus.Desc, v float64, labels ...string) {
-		ch <- prometheus.MustNewConstMetric(d, prometheus.CounterValue, v, labels...)
+	for _, m := range c.sample(databases) {
+		ch <- m
 	}
-	sp := c.s.Space()
-	gauge(descFree, float64(sp.Free))
-	gauge(descTotal, float64(sp.Total))
-	gauge(descLevel, float64(sp.Level))
-	gauge(descReserve, float64(sp.Reserve))
-	waiting := 0.0
+}
+
+// sample returns the metrics of the volume, the logs and the given databases.
+func (c sizeCollector) sample(databases map[string]*pebble.Metrics) (all []prometheus.Metric) {
+	const gauge, counter = prometheus.GaugeValue, prometheus.CounterValue
+	add := func(kind prometheus.ValueType, name, help string, v float64, db ...string) {
+		desc := prometheus.NewDesc(metricPrefix+name, help, []string{"db"}[:len(db)], nil)
+		all = append(all, prometheus.MustNewConstMetric(desc, kind, v, db...))
+	}
+	sp, waiting, logs := c.s.Space(), 0.0, int64(0)
 	if sp.Waiting {
 		waiting = 1
 	}
-	gauge(descWaiting, waiting)
-	gauge(descBudget, float64(c.s.MemoryBudget()))
-	var logs int64
 	for _, l := range c.s.openLogs() {
 		logs += l.Bytes()
 	}
-	gauge(descLog, float64(logs))
-
-	release, err := c.s.enter()
-	if err != nil {
-		return
-	}
-	defer release()
-	for name, db := range map[string]*pebble.DB{disk.LogDir: c.s.logDB, disk.StateDir: c.s.stateDB} {
-		m := db.Metrics()
-		total := m.Total()
-		gauge(descDisk, float64(m.DiskSpaceUsage()), name)
-		gauge(descMemtable, float64(m.MemTable.Size), name)
-		gauge(descReadAmp, float64(m.ReadAmp()), name)
-		counter(descCompact, float64(total.TableBytesCompacted), name)
-		counter(descFlushed, float64(m.Levels[0].TableBytesFlushed), name)
-		if name == disk.LogDir {
-			counter(descWAL, float64(m.WAL.BytesWritten))
-			gauge(descCache, float64(m.BlockCache.Size))
+	add(gauge, "disk_free_bytes", "Free space on the data volume, in bytes.", float64(sp.Free))
+	add(gauge, "disk_total_bytes", "Size of the data volume, in bytes.", float64(sp.Total))
+	add(gauge, "space_level", "Disk space level: 0 ok, 1 warn, 2 low, 3 full.", float64(sp.Level))
+	add(gauge, "reserve_bytes", "Current size of the reserve file, in bytes.", float64(sp.Reserve))
+	add(gauge, "space_waiting", "1 while writes are waiting for disk space.", waiting)
+	add(gauge, "memory_budget_bytes", "Maximum memory use of the block cache and memtables, in bytes.", float64(c.s.MemoryBudget()))
+	add(gauge, "log_bytes", "Size of the Raft logs of all groups, in bytes.", float64(logs))
+	for db, m := range databases {
+		add(gauge, "disk_bytes", "Disk space used by a database, in bytes.", float64(m.DiskSpaceUsage()), db)
+		add(gauge, "memtable_bytes", "Bytes of memtables in use.", float64(m.MemTable.Size), db)
+		add(gauge, "read_amplification", "Maximum number of tables that a read must consult.", float64(m.ReadAmp()), db)
+		add(counter, "compacted_bytes_total", "Bytes written by compactions.", float64(m.Total().TableBytesCompacted), db)
+		add(counter, "flushed_bytes_total", "Bytes written by flushes.", float64(m.Levels[0].TableBytesFlushed), db)
+		if db == disk.LogDir {
+			add(counter, "wal_bytes_total", "Bytes written to the write-ahead log.", float64(m.WAL.BytesWritten))
+			add(gauge, "cache_bytes", "Bytes in the block cache.", float64(m.BlockCache.Size))
 		}
 	}
+	return all
 }

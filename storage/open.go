@@ -66,7 +66,6 @@ func newStore(cfg Config, volume int64) *Store {
 		volume:  volume,
 		metrics: newMetrics(),
 		failed:  make(chan struct{}),
-		stop:    make(chan struct{}),
 		slow:    make(chan vfs.DiskSlowInfo, 16),
 		logs:    make(map[uint32]*Log),
 		states:  make(map[uint32]*State),
@@ -75,6 +74,7 @@ func newStore(cfg Config, volume int64) *Store {
 		tableBytes:   tableBytes,
 		releaseBytes: uint64(min(releaseBytes, volume/256)),
 	}
+	s.ctx, s.cancel = context.WithCancel(context.Background())
 	checked, health := vfs.WithDiskHealthChecks(disk.VFS(cfg.FS), max(cfg.SlowDisk, minHangThreshold), nil, s.onDiskHang)
 	s.health = health
 	s.space = newSpaceMonitor(checked, cfg)
@@ -91,8 +91,7 @@ func newStore(cfg Config, volume int64) *Store {
 // open implements Open. After an error the caller must call releaseAll.
 func (s *Store) open() error {
 	s.space.start()
-	s.wg.Add(1)
-	go s.reportHangs()
+	s.wg.Go(s.reportHangs)
 	if err := s.lockDirectory(); err != nil {
 		return err
 	}
@@ -132,13 +131,11 @@ func (s *Store) open() error {
 		return c
 	}
 	s.dirty.Store(true)
-	s.wg.Add(3)
-	go s.watermarkLoop()
-	go s.exportLoop()
-	go s.reclaimLoop()
+	s.wg.Go(s.watermarkLoop)
+	s.wg.Go(func() { s.every(min(s.cfg.SpaceInterval, s.cfg.ExportIdle), s.expireExports) })
+	s.wg.Go(s.reclaimLoop)
 	if s.cfg.ScrubInterval > 0 {
-		s.wg.Add(1)
-		go s.scrubLoop()
+		s.wg.Go(s.scrubLoop)
 	}
 	return nil
 }

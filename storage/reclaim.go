@@ -64,31 +64,18 @@ func (s *Store) truncatedRanges() (ranges []pebble.KeyRange) {
 
 // reclaimLoop periodically compacts the ranges that were deleted before the previous tick.
 func (s *Store) reclaimLoop() {
-	defer s.wg.Done()
-	ctx, cancel := context.WithCancel(context.Background())
-	s.wg.Go(func() {
-		<-s.stop
-		cancel()
-	})
-	t := time.NewTicker(reclaimInterval)
-	defer t.Stop()
 	var stateRanges, logRanges []pebble.KeyRange
-	for {
-		select {
-		case <-s.stop:
-			return
-		case <-t.C:
-		}
+	s.every(reclaimInterval, func() {
 		minState, minLog := s.cfg.StateMemory, min(minLogReclaimBytes, s.volume/32)
 		if s.Space().Level >= SpaceLow {
 			minState, minLog = minState/8, minLog/8
 		}
-		err := errors.Join(compactRanges(ctx, s.stateDB, stateRanges, minState), compactRanges(ctx, s.logDB, logRanges, minLog))
-		if err != nil && ctx.Err() == nil {
+		err := errors.Join(compactRanges(s.ctx, s.stateDB, stateRanges, minState), compactRanges(s.ctx, s.logDB, logRanges, minLog))
+		if err != nil && s.ctx.Err() == nil {
 			s.cfg.Logger.Warn("cannot compact deleted data; its disk space will be reclaimed later", errAttr(err))
 		}
 		stateRanges, logRanges = s.deleted.take(), s.truncatedRanges()
-	}
+	})
 }
 
 // compactRanges compacts the ranges if together they take at least minBytes on disk.

@@ -19,15 +19,7 @@ const scrubPace = 256 << 10
 // scrubLoop verifies all tables at startup and then once per ScrubInterval. A table can go unread for weeks, and its
 // damage would otherwise be found only when this replica is the last one left.
 func (s *Store) scrubLoop() {
-	defer s.wg.Done()
-	timer := time.NewTimer(0)
-	defer timer.Stop()
-	for {
-		select {
-		case <-s.stop:
-			return
-		case <-timer.C:
-		}
+	for pause := time.Duration(0); s.sleep(pause); pause = s.cfg.ScrubInterval {
 		start := time.Now()
 		n, err := s.scrub()
 		switch {
@@ -37,7 +29,6 @@ func (s *Store) scrubLoop() {
 		case !errors.Is(err, ErrClosed):
 			s.cfg.Logger.Warn("scrub failed; retrying at the next interval", errAttr(err))
 		}
-		timer.Reset(s.cfg.ScrubInterval)
 	}
 }
 
@@ -131,14 +122,10 @@ func (p *scrubPacer) take(n int) error {
 	p.s.metrics.scrubBytes.Add(float64(p.read - p.paced))
 	p.paced = p.read
 	due := time.Duration(float64(p.read) / float64(p.s.cfg.ScrubRate) * float64(time.Second))
-	wait := time.NewTimer(due - time.Since(p.start))
-	defer wait.Stop()
-	select {
-	case <-p.s.stop:
+	if !p.s.sleep(due - time.Since(p.start)) {
 		return ErrClosed
-	case <-wait.C:
-		return nil
 	}
+	return nil
 }
 
 // pacedFile is a table file whose reads are rate limited.

@@ -20,10 +20,9 @@ func (s *Store) onDiskHang(info vfs.DiskSlowInfo) {
 }
 
 func (s *Store) reportHangs() {
-	defer s.wg.Done()
 	for {
 		select {
-		case <-s.stop:
+		case <-s.ctx.Done():
 			return
 		case info := <-s.slow:
 			s.metrics.hanging.Inc()

@@ -40,13 +40,10 @@ func replaceFileOnce(fs vfs.FS, dir, name string, content []byte) error {
 	if err != nil {
 		return err
 	}
-	if _, err := f.Write(content); err != nil {
-		return errors.Join(err, f.Close())
+	if _, err = f.Write(content); err == nil {
+		err = f.Sync()
 	}
-	if err := f.Sync(); err != nil {
-		return errors.Join(err, f.Close())
-	}
-	if err := f.Close(); err != nil {
+	if err := errors.Join(err, f.Close()); err != nil {
 		return err
 	}
 	if err := fs.Rename(tmp, fs.PathJoin(dir, name)); err != nil {
@@ -60,10 +57,7 @@ func syncDir(fs vfs.FS, dir string) error {
 	if err != nil {
 		return err
 	}
-	if err := d.Sync(); err != nil {
-		return errors.Join(err, d.Close())
-	}
-	return d.Close()
+	return errors.Join(d.Sync(), d.Close())
 }
 
 func readFile(fs vfs.FS, path string) ([]byte, error) {
@@ -77,11 +71,8 @@ func readFile(fs vfs.FS, path string) ([]byte, error) {
 
 func exists(fs vfs.FS, path string) (bool, error) {
 	_, err := fs.Stat(path)
-	if err == nil {
-		return true, nil
-	}
 	if isNotExist(err) {
 		return false, nil
 	}
-	return false, err
+	return err == nil, err
 }

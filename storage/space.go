@@ -3,6 +3,7 @@ package storage
 import (
 	"errors"
 	"log/slog"
+	"math/rand/v2"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -23,17 +24,10 @@ const (
 )
 
 func (l SpaceLevel) String() string {
-	switch l {
-	case SpaceOK:
-		return "ok"
-	case SpaceWarn:
-		return "warn"
-	case SpaceLow:
-		return "low"
-	case SpaceFull:
-		return "full"
+	if l < SpaceOK || l > SpaceFull {
+		return "unknown"
 	}
-	return "unknown"
+	return [...]string{"ok", "warn", "low", "full"}[l]
 }
 
 // Space describes the volume of the data directory.
@@ -51,11 +45,6 @@ func (s *Store) Space() Space { return s.space.current() }
 // VolumeSize returns the size in bytes that the volume had at Open, or math.MaxInt64 if it is unknown.
 func (s *Store) VolumeSize() int64 { return s.volume }
 
-// WatchSpace calls fn with the current Space, and again whenever Level, Waiting or Reserve changes. Calls are made from
-// one goroutine, and rapid changes may be coalesced. fn must not block for long, or call Close or stop. stop waits for
-// a running call to return.
-func (s *Store) WatchSpace(fn func(Space)) (stop func()) { return s.space.watch(fn) }
-
 func isNoSpace(err error) bool {
 	return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
 }
@@ -63,11 +52,9 @@ func isNoSpace(err error) bool {
 // spaceMonitor polls the free disk space, manages the reserve file, and lets writers wait for space. Pebble must never
 // see a full disk as an error: a failed write-ahead log is fatal, and failed flushes are retried in a tight loop.
 type spaceMonitor struct {
-	fs       vfs.FS // not wrapped by guard
-	dir      string
-	cfg      Config
-	log      *slog.Logger
-	interval time.Duration
+	fs  vfs.FS // not wrapped by guard
+	cfg Config
+	log *slog.Logger
 
 	latest atomic.Pointer[Space]
 
@@ -86,7 +73,6 @@ type spaceMonitor struct {
 	backoff        time.Duration // the last delay before recreating the reserve
 	initialBackoff time.Duration // initialReserveBackoff, except in tests
 	retryAfter     time.Time     // when to try creating the reserve again
-	watchers       map[*spaceWatcher]struct{}
 
 	pollNow chan struct{} // requests an immediate poll
 	stop    chan struct{}
@@ -103,11 +89,12 @@ func newSpaceMonitor(fs vfs.FS, cfg Config) *spaceMonitor {
 	sp := &spaceMonitor{
 		initialBackoff: initialReserveBackoff,
 
-		fs: fs, dir: cfg.Dir, cfg: cfg, log: cfg.Logger, interval: cfg.SpaceInterval,
-		wake:     make(chan struct{}),
-		watchers: make(map[*spaceWatcher]struct{}),
-		pollNow:  make(chan struct{}, 1),
-		stop:     make(chan struct{}),
+		fs:      fs,
+		cfg:     cfg,
+		log:     cfg.Logger,
+		wake:    make(chan struct{}),
+		pollNow: make(chan struct{}, 1),
+		stop:    make(chan struct{}),
 	}
 	sp.latest.Store(&Space{})
 	return sp
@@ -115,10 +102,8 @@ func newSpaceMonitor(fs vfs.FS, cfg Config) *spaceMonitor {
 
 // start starts the goroutine that polls the disk and wakes waiting writers.
 func (sp *spaceMonitor) start() {
-	sp.wg.Add(1)
-	go func() {
-		defer sp.wg.Done()
-		tick := time.NewTicker(sp.interval)
+	sp.wg.Go(func() {
+		tick := time.NewTicker(sp.cfg.SpaceInterval)
 		defer tick.Stop()
 		for {
 			select {
@@ -130,7 +115,7 @@ func (sp *spaceMonitor) start() {
 			}
 			sp.poll()
 		}
-	}()
+	})
 }
 
 // own enables polling once the directory is locked. Until then the reserve file may belong to another process.
@@ -148,13 +133,8 @@ func (sp *spaceMonitor) close() {
 	sp.closed = true
 	close(sp.wake)
 	sp.wake = make(chan struct{})
-	watchers := sp.watchers
-	sp.watchers = nil
 	sp.mu.Unlock()
 	close(sp.stop)
-	for w := range watchers {
-		w.stop()
-	}
 	sp.wg.Wait()
 }
 
@@ -244,13 +224,13 @@ func (sp *spaceMonitor) poll() {
 	if !owned {
 		return
 	}
-	usage, err := sp.fs.GetDiskUsage(sp.dir)
+	usage, err := sp.fs.GetDiskUsage(sp.cfg.Dir)
 	sp.mu.Lock()
 	defer sp.mu.Unlock()
 	if err != nil && !errors.Is(err, vfs.ErrUnsupported) {
 		// Keep the last known values, so that a failed poll does not make a full disk look empty.
 		if !sp.pollFailed {
-			sp.log.Warn("cannot read free disk space; using the last known value", "dir", sp.dir, errAttr(err))
+			sp.log.Warn("cannot read free disk space; using the last known value", "dir", sp.cfg.Dir, errAttr(err))
 		}
 		sp.pollFailed = true
 		next := sp.current()
@@ -286,18 +266,13 @@ func (sp *spaceMonitor) backOffLocked() {
 	sp.retryAfter = time.Now().Add(sp.backoff)
 }
 
-// publishLocked stores next and notifies the watchers of relevant changes.
+// publishLocked classifies and stores next.
 func (sp *spaceMonitor) publishLocked(next Space) {
 	before := sp.current()
 	next.Level = sp.level(before.Level, next)
 	sp.latest.Store(&next)
 	if next.Level != before.Level {
 		sp.log.Warn("disk space level changed", "from", before.Level.String(), "to", next.Level.String(), "free", next.Free)
-	}
-	if next.Level != before.Level || next.Waiting != before.Waiting || next.Reserve != before.Reserve {
-		for w := range sp.watchers {
-			w.notify()
-		}
 	}
 }
 
@@ -309,28 +284,20 @@ func (sp *spaceMonitor) level(before SpaceLevel, now Space) SpaceLevel {
 	if now.Total == 0 {
 		return SpaceOK
 	}
-	full, low, warn := sp.cfg.FullSpace, sp.cfg.LowSpace, sp.cfg.WarnSpace
-	if before >= SpaceFull {
-		full += full / 8
-	}
-	if before >= SpaceLow {
-		low += low / 8
-	}
-	if before >= SpaceWarn {
-		warn += warn / 8
-	}
-	switch {
-	case now.Free < full:
-		return SpaceFull
-	case now.Free < low:
-		return SpaceLow
-	case now.Free < warn:
-		return SpaceWarn
+	thresholds := [...]int64{SpaceWarn: sp.cfg.WarnSpace, SpaceLow: sp.cfg.LowSpace, SpaceFull: sp.cfg.FullSpace}
+	for level := SpaceFull; level > SpaceOK; level-- {
+		threshold := thresholds[level]
+		if before >= level {
+			threshold += threshold / 8
+		}
+		if now.Free < threshold {
+			return level
+		}
 	}
 	return SpaceOK
 }
 
-func (sp *spaceMonitor) reservePath() string { return sp.fs.PathJoin(sp.dir, disk.Reserve) }
+func (sp *spaceMonitor) reservePath() string { return sp.fs.PathJoin(sp.cfg.Dir, disk.Reserve) }
 
 // findReserveLocked adopts the reserve file of an earlier process.
 func (sp *spaceMonitor) findReserveLocked() {
@@ -345,18 +312,12 @@ func (sp *spaceMonitor) findReserveLocked() {
 // maybeCreateReserveLocked creates the reserve file in the background if it fits. An existing file that is too short
 // remains until it is replaced.
 func (sp *spaceMonitor) maybeCreateReserveLocked(now Space) {
-	switch {
-	case sp.cfg.Reserve <= 0, sp.reserve >= sp.cfg.Reserve, sp.creating, sp.full, sp.closed:
-		return
-	case !sp.reserveFits(now):
-		return
-	case time.Now().Before(sp.retryAfter):
+	needed := sp.cfg.Reserve > 0 && sp.reserve < sp.cfg.Reserve && !sp.creating && !sp.closed
+	if !needed || sp.full || !sp.reserveFits(now) || time.Now().Before(sp.retryAfter) {
 		return
 	}
 	sp.creating = true
-	sp.wg.Add(1)
-	go func() {
-		defer sp.wg.Done()
+	sp.wg.Go(func() {
 		err := sp.createReserve()
 		sp.mu.Lock()
 		defer sp.mu.Unlock()
@@ -374,45 +335,33 @@ func (sp *spaceMonitor) maybeCreateReserveLocked(now Space) {
 		}
 		sp.reserve, sp.created = sp.cfg.Reserve, time.Now()
 		sp.pollSoon()
-	}()
+	})
 }
 
 // createReserve writes the reserve file under its temporary name. It writes and syncs incompressible data, because
 // fallocate, sparse files and compressing file systems do not guarantee that the blocks exist.
-func (sp *spaceMonitor) createReserve() (err error) {
+func (sp *spaceMonitor) createReserve() error {
 	tmp := sp.reservePath() + disk.Temporary
 	f, err := sp.fs.Create(tmp, vfs.WriteCategoryUnspecified)
 	if err != nil {
 		return err
 	}
-	defer func() {
-		if err != nil {
-			err = errors.Join(err, sp.fs.Remove(tmp))
-		}
-	}()
-	if err := sp.fill(f); err != nil {
-		return errors.Join(err, f.Close())
+	if err := errors.Join(sp.fill(f), f.Close()); err != nil {
+		return errors.Join(err, sp.fs.Remove(tmp))
 	}
-	return f.Close()
+	return nil
 }
 
 func (sp *spaceMonitor) fill(f vfs.File) error {
 	buf := make([]byte, 256<<10)
-	x := uint64(0x9E3779B97F4A7C15)
+	random := rand.NewChaCha8([32]byte{})
 	for left := sp.cfg.Reserve; left > 0; {
 		select {
 		case <-sp.stop:
 			return ErrClosed
 		default:
 		}
-		for i := 0; i+8 <= len(buf); i += 8 {
-			x ^= x << 13
-			x ^= x >> 7
-			x ^= x << 17
-			for j := range 8 {
-				buf[i+j] = byte(x >> (8 * j))
-			}
-		}
+		_, _ = random.Read(buf) // never fails
 		n, err := f.Write(buf[:min(int64(len(buf)), left)])
 		if err != nil {
 			return err

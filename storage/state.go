@@ -111,7 +111,11 @@ func (st *State) Scan(lower, upper []byte, fn func(key, value []byte) bool) erro
 	if err != nil {
 		return err
 	}
-	return it.scan(fn)
+	for ok := it.First(); ok && fn(it.Key(), it.Value()); {
+		ok = it.Next()
+	}
+	st.s.fail("cannot read state", it.Close()) // fatal, because the caller would treat the skipped keys as absent
+	return nil
 }
 
 // Applied returns the index of the last commit. It does not block.

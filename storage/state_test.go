@@ -77,7 +77,7 @@ func TestIterMoves(t *testing.T) {
 		if ok {
 			got = string(it.Key()) + string(it.Value())
 		}
-		if got != want || it.Error() != nil {
+		if got != want || it.it.Error() != nil {
 			t.Fatalf("at %q, want %q", got, want)
 		}
 	}

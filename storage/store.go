@@ -1,10 +1,15 @@
 package storage
 
 import (
+	"context"
 	"errors"
 	"fmt"
+	"io"
+	"maps"
+	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -17,7 +22,7 @@ type Store struct {
 	fs      *guard
 	space   *spaceMonitor
 	metrics *metrics
-	health  interface{ Close() error } // stops the disk health checks
+	health  io.Closer // stops the disk health checks
 	lock    *pebble.Lock
 	cache   *pebble.Cache
 
@@ -36,7 +41,8 @@ type Store struct {
 	failOnce sync.Once                    // guards setting failure
 	dirty    atomic.Bool                  // the watermarks are out of date
 	openErr  atomic.Pointer[CorruptError] // first corruption found during Open
-	stop     chan struct{}
+	ctx      context.Context              // canceled to stop the background goroutines
+	cancel   context.CancelFunc
 	wg       sync.WaitGroup
 	slow     chan vfs.DiskSlowInfo
 
@@ -67,8 +73,32 @@ func (s *Store) enter() (leave func(), err error) {
 	return s.gate.RUnlock, nil
 }
 
+// every calls f once per interval until the Store stops.
+func (s *Store) every(interval time.Duration, f func()) {
+	tick := time.NewTicker(interval)
+	defer tick.Stop()
+	for {
+		select {
+		case <-s.ctx.Done():
+			return
+		case <-tick.C:
+			f()
+		}
+	}
+}
+
+// sleep waits for d, and returns false if the Store stops first.
+func (s *Store) sleep(d time.Duration) bool {
+	select {
+	case <-s.ctx.Done():
+		return false
+	case <-time.After(d):
+		return true
+	}
+}
+
 // Identity returns the identity of the data directory. It does not block.
-func (s *Store) Identity() Identity { return s.identity.identity() }
+func (s *Store) Identity() Identity { return s.identity.Identity }
 
 // Err returns the fatal error that has stopped the Store, or nil. It does not block.
 func (s *Store) Err() error {
@@ -116,11 +146,7 @@ func (s *Store) Log(group uint32) *Log {
 func (s *Store) openLogs() []*Log {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	all := make([]*Log, 0, len(s.logs))
-	for _, l := range s.logs {
-		all = append(all, l)
-	}
-	return all
+	return slices.Collect(maps.Values(s.logs))
 }
 
 // State returns a group's state, the same one on every call. It returns a *CorruptError if the state is below its

@@ -142,28 +142,13 @@ func (m *watermarkFile) close() error {
 // watermarkLoop updates the watermarks while data changes. To spare a slow disk, it pauses for at least ten times the
 // duration of the last update.
 func (s *Store) watermarkLoop() {
-	defer s.wg.Done()
-	pause := s.cfg.WatermarkInterval
-	for {
-		timer := time.NewTimer(pause)
-		select {
-		case <-s.stop:
-			timer.Stop()
-			return
-		case <-timer.C:
-		}
-		pause = s.cfg.WatermarkInterval
-		if !s.dirty.Swap(false) {
-			continue
-		}
+	for took := time.Duration(0); s.sleep(max(s.cfg.WatermarkInterval, 10*took)); {
 		start := time.Now()
-		if err := s.votes.mirror(); err != nil {
-			s.fatal("cannot write votes", err)
+		if s.dirty.Swap(false) {
+			s.fail("cannot write votes", s.votes.mirror())
+			s.fail("cannot write watermarks", s.updateWatermarks())
 		}
-		if err := s.updateWatermarks(); err != nil {
-			s.fatal("cannot write watermarks", err)
-		}
-		pause = max(pause, 10*time.Since(start))
+		took = time.Since(start)
 	}
 }
 

@@ -58,13 +58,13 @@ func (fs *FS) FlipBit(t testing.TB, path string, offset int64) {
 	t.Helper()
 	b := fs.Bytes(t, path)
 	b[offset] ^= 0x10
-	fs.rewrite(t, path, b)
+	fs.Replace(t, path, b)
 }
 
 // Truncate shortens a file, which must not be open.
 func (fs *FS) Truncate(t testing.TB, path string, size int64) {
 	t.Helper()
-	fs.rewrite(t, path, fs.Bytes(t, path)[:size])
+	fs.Replace(t, path, fs.Bytes(t, path)[:size])
 }
 
 // Delete removes a file or a directory tree.
@@ -78,11 +78,6 @@ func (fs *FS) Delete(t testing.TB, path string) {
 
 // Replace replaces the content of a file, which must not be open.
 func (fs *FS) Replace(t testing.TB, path string, content []byte) {
-	t.Helper()
-	fs.rewrite(t, path, content)
-}
-
-func (fs *FS) rewrite(t testing.TB, path string, content []byte) {
 	t.Helper()
 	f, err := fs.base.Create(path, vfs.WriteCategoryUnspecified)
 	if err != nil {

@@ -3,9 +3,11 @@ package storagetest
 import (
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"sync"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/internal/disk"
 	"github.com/posthouse/posthouse/storage/internal/faultfs"
@@ -28,12 +30,10 @@ const (
 	Staging     = disk.Staging
 	ReserveFile = disk.ReserveFile
 
-	AnyOp  = faultfs.AnyOp
 	Read   = faultfs.Read
 	Write  = faultfs.Write
 	Sync   = faultfs.Sync
 	Create = faultfs.Create
-	Remove = faultfs.Remove
 	Usage  = faultfs.Usage
 )
 
@@ -96,7 +96,7 @@ func (fs *FS) Free() int64 { return fs.faults.Free() }
 // At calls fn once, when the crash point is reached after being skipped skip times. It panics if the point does not
 // exist. fn runs on the goroutine that reached the point, with locks held. It may call Crash, but not the Store.
 func (fs *FS) At(point string, skip int, fn func()) {
-	if !isPoint(point) {
+	if !slices.Contains(Points, point) {
 		panic(fmt.Sprintf("storagetest: no crash point %q", point))
 	}
 	fs.mu.Lock()

@@ -1,7 +1,5 @@
 package storagetest
 
-import "slices"
-
 // Points lists the crash points of package storage. A "before" point precedes a write, and a "synced" or "done" point
 // follows it.
 var Points = []string{
@@ -18,5 +16,3 @@ var Points = []string{
 	"import.table", "import.progress", // staging chunks
 	"import.before", "import.ingested", "import.replaced", "import.cleaned", // Finish
 }
-
-func isPoint(name string) bool { return slices.Contains(Points, name) }

@@ -2,6 +2,7 @@ package disk
 
 import (
 	"path"
+	"slices"
 	"strings"
 )
 
@@ -11,7 +12,7 @@ const (
 	StateDir   = "state"      // database of all groups' states
 	StagingDir = "staging"    // unfinished imports
 	Identity   = "identity"   // the directory's cluster, node and replica
-	Watermarks = "watermarks" // lower bounds on what has been synced
+	Watermarks = "watermarks" // lower bounds on the synced data
 	Votes      = "votes"      // terms and votes of all groups
 	Reserve    = "reserve"    // deleted to free space when the disk is full
 	Damaged    = "damaged"    // in a database's directory: a record of fatal corruption
@@ -30,22 +31,13 @@ const (
 	Small                    // identity, watermarks, votes and damage record
 	Staging                  // unfinished imports
 	ReserveFile              // the reserve file
-	numClasses
+	NumClasses
 )
 
-var classNames = [numClasses]string{"other", "log-wal", "log-table", "state-table", "manifest", "small", "staging", "reserve"}
-
-// Classes returns all classes.
-func Classes() []Class {
-	all := make([]Class, numClasses)
-	for i := range all {
-		all[i] = Class(i)
-	}
-	return all
-}
+var classNames = [NumClasses]string{"other", "log-wal", "log-table", "state-table", "manifest", "small", "staging", "reserve"}
 
 func (c Class) String() string {
-	if c < 0 || c >= numClasses {
+	if c < 0 || c >= NumClasses {
 		return "unknown"
 	}
 	return classNames[c]
@@ -53,12 +45,8 @@ func (c Class) String() string {
 
 // ParseClass is the inverse of String.
 func ParseClass(s string) (Class, bool) {
-	for i, name := range classNames {
-		if name == s {
-			return Class(i), true
-		}
-	}
-	return Other, false
+	i := slices.Index(classNames[:], s)
+	return Class(max(i, 0)), i >= 0
 }
 
 // ClassOf classifies a file of a data directory by its path.

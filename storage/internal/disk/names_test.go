@@ -30,7 +30,7 @@ func TestClassOf(t *testing.T) {
 			t.Errorf("%s is %s, want %s", path, got, want)
 		}
 	}
-	for _, c := range Classes() {
+	for c := range NumClasses {
 		if back, ok := ParseClass(c.String()); !ok || back != c {
 			t.Errorf("%s was parsed as %s", c, back)
 		}

@@ -2,7 +2,7 @@ package faultfs
 
 import "github.com/cockroachdb/pebble/v2/vfs"
 
-// capacity limits the free space. It counts what is written and removed through this file system after the limit is
+// capacity limits the free space. It counts the bytes written and removed through this file system after the limit is
 // set. A hard link counts once per name.
 type capacity struct {
 	free  int64 // -1: no limit

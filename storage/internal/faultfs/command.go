@@ -2,6 +2,7 @@ package faultfs
 
 import (
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 	"syscall"
@@ -57,11 +58,10 @@ func (c *Controller) do(verb string, words []string) (string, error) {
 		return "ok", c.free(words)
 	case "clock":
 		return "ok", c.clock(words)
-	case "release":
-		c.release()
-		return "ok", nil
 	case "clear":
 		c.fs.Clear()
+		fallthrough
+	case "release":
 		c.release()
 		return "ok", nil
 	case "hits":
@@ -182,10 +182,8 @@ func parseClasses(list string) (classes []disk.Class, err error) {
 }
 
 func parseOp(name string) (Op, error) {
-	for i, n := range opNames {
-		if n == name {
-			return Op(i), nil
-		}
+	if i := slices.Index(opNames[:], name); i >= 0 {
+		return Op(i), nil
 	}
 	return 0, fmt.Errorf("unknown operation %q", name)
 }

@@ -5,11 +5,13 @@ package faultfs
 import (
 	"io"
 	"os"
+	"slices"
 	"sync"
 	"syscall"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
@@ -43,15 +45,7 @@ type Fault struct {
 }
 
 func (f *Fault) matches(class disk.Class, op Op) bool {
-	if f.Op != AnyOp && f.Op != op {
-		return false
-	}
-	for _, c := range f.Classes {
-		if c == class {
-			return true
-		}
-	}
-	return len(f.Classes) == 0
+	return (f.Op == AnyOp || f.Op == op) && (len(f.Classes) == 0 || slices.Contains(f.Classes, class))
 }
 
 // FS wraps a file system with faults.
@@ -82,12 +76,7 @@ func (fs *FS) Inject(f Fault) (remove func()) {
 	return func() {
 		fs.mu.Lock()
 		defer fs.mu.Unlock()
-		for i, other := range fs.faults {
-			if other == a {
-				fs.faults = append(fs.faults[:i:i], fs.faults[i+1:]...)
-				return
-			}
-		}
+		fs.faults = slices.DeleteFunc(fs.faults, func(other *active) bool { return other == a })
 	}
 }
 
@@ -124,9 +113,7 @@ func (fs *FS) inject(name string, op Op) error {
 	}
 	fs.mu.Unlock()
 	for _, f := range hit {
-		if f.Delay > 0 {
-			time.Sleep(f.Delay)
-		}
+		time.Sleep(f.Delay)
 		if f.Hang != nil {
 			<-f.Hang
 		}
