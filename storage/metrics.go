@@ -27,7 +27,8 @@ type metrics struct {
 func newMetrics() *metrics {
 	m := &metrics{}
 	histogram := func(name, help, label string) *prometheus.HistogramVec {
-		h := prometheus.NewHistogramVec(prometheus.HistogramOpts{Name: metricPrefix + name, Help: help, Buckets: diskBuckets}, []string{label})
+		h := prometheus.NewHistogramVec(prometheus.HistogramOpts{Name: metricPrefix + name, Help: help, Buckets: diskBuckets},
+			[]string{label})
 		m.all = append(m.all, h)
 		return h
 	}

@@ -1,6 +1,9 @@
 package client
 
-import "time"
+import (
+	"slices"
+	"time"
+)
 
 // The router enforces the ack-timeout, not the shard's leader: only the router knows when its consumer got a delivery,
 // and it keeps knowing across leader changes. An overdue delivery ends in an ordinary outcome.
@@ -18,23 +21,13 @@ func (s *subscription) startAckTimeout(d *delivery) {
 		return
 	}
 	if len(s.timed) > 64 && len(s.timed) > 2*len(s.unacked) {
-		s.dropSettled() // settled entries pile up behind one that stays unsettled
+		// Settled entries pile up behind one that stays unsettled.
+		s.timed = slices.DeleteFunc(s.timed, func(h timedDelivery) bool { return h.outcome != nil })
 	}
 	s.timed = append(s.timed, timedDelivery{delivery: d, since: time.Now()})
 	if len(s.timed) == 1 {
 		s.setAckTimer(s.state.Limits.AckTimeout())
 	}
-}
-
-func (s *subscription) dropSettled() {
-	left := s.timed[:0]
-	for _, h := range s.timed {
-		if h.outcome == nil {
-			left = append(left, h)
-		}
-	}
-	clear(s.timed[len(left):])
-	s.timed = left
 }
 
 // minAckTimerDelay batches deliveries that become overdue in close succession.

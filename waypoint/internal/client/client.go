@@ -2,7 +2,9 @@ package client
 
 import (
 	"context"
+	"errors"
 	"log/slog"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -27,9 +29,9 @@ type Client struct {
 	queues        queueOpener
 	queueLinks    atomic.Uint64 // number of queue links so far; it supplies their generations
 	uploadBudget  uploadBudget
-	onChange      atomic.Pointer[func()]
-	pressure      pressureWatch
-	onPolicy      atomic.Pointer[func()]
+	pressured     atomic.Int32 // number of shards under pressure
+
+	onAdmission, onPressure, onPolicy callback
 
 	mu        sync.Mutex // acquired after all other locks
 	closed    bool
@@ -39,6 +41,15 @@ type Client struct {
 }
 
 var _ store.Store = (*Client)(nil)
+
+// callback is a function that the router may register at any time.
+type callback struct{ atomic.Pointer[func()] }
+
+func (c *callback) call() {
+	if f := c.Load(); f != nil {
+		(*f)()
+	}
+}
 
 // New starts a client, which immediately dials the leaders of meta and the shards. Close it before closing the hub.
 func New(cfg Config) (*Client, error) {
@@ -76,14 +87,14 @@ func New(cfg Config) (*Client, error) {
 // rejected, and pending detaches complete. Uncommitted outcomes are lost, so call Drain first.
 func (c *Client) Close() {
 	c.mu.Lock()
-	if c.closed {
-		c.mu.Unlock()
+	wasClosed := c.closed
+	c.closed = true
+	c.mu.Unlock()
+	if wasClosed {
 		c.wg.Wait()
 		return
 	}
-	c.closed = true
 	shards := c.shardList()
-	c.mu.Unlock()
 	if c.lease.dialer != nil {
 		c.lease.dialer.Close()
 	}
@@ -106,38 +117,18 @@ func (c *Client) Close() {
 func (c *Client) Drain(ctx context.Context) error {
 	t := time.NewTicker(20 * time.Millisecond)
 	defer t.Stop()
-	for {
-		if c.idle() {
-			return nil
-		}
+	for slices.ContainsFunc(c.shardList(), (*shard).busy) {
 		select {
 		case <-t.C:
 		case <-ctx.Done():
 			return ctx.Err()
 		}
 	}
-}
-
-func (c *Client) idle() bool {
-	c.mu.Lock()
-	shards := c.shardList()
-	c.mu.Unlock()
-	for _, s := range shards {
-		if !s.idle() {
-			return false
-		}
-	}
-	return true
+	return nil
 }
 
 // OnAdmissionChange implements store.Store.
-func (c *Client) OnAdmissionChange(f func()) { c.onChange.Store(&f) }
-
-func (c *Client) admissionChanged() {
-	if f := c.onChange.Load(); f != nil {
-		(*f)()
-	}
-}
+func (c *Client) OnAdmissionChange(f func()) { c.onAdmission.Store(&f) }
 
 // Admit implements store.Store. It takes no lock, except to request a missing queue.
 func (c *Client) Admit(address string) store.Admission {
@@ -249,8 +240,10 @@ func (c *Client) wakeShards() {
 	}
 }
 
-// shardList returns the started shards. The caller holds c.mu.
+// shardList returns the started shards.
 func (c *Client) shardList() []*shard {
+	c.mu.Lock()
+	defer c.mu.Unlock()
 	list := make([]*shard, 0, len(c.shards))
 	for _, s := range c.shards {
 		if s.dialer != nil {
@@ -273,10 +266,7 @@ func (c *Client) spawn(f func()) bool {
 
 // handleNotice ends the links that meta reports as stolen or deleted.
 func (c *Client) handleNotice(n *pb.LinkEnded) {
-	c.mu.Lock()
-	shards := c.shardList()
-	c.mu.Unlock()
-	for _, s := range shards {
+	for _, s := range c.shardList() {
 		for _, sub := range s.linksOf(n.Sub, n.Gen) {
 			sub.terminate(n.Condition, n.Description)
 		}
@@ -293,5 +283,13 @@ func (n timeoutError) Unwrap() error { return n.err }
 func unavailable() *amqp.Error {
 	e := localRefusal(0, model.ReasonNoQuorum, retryAfter)
 	e.Description = "the waypoint cluster is not responding"
+	return e
+}
+
+// toAMQP returns the AMQP error that err wraps, or else reports err as an internal error. It returns nil for nil.
+func toAMQP(err error) (e *amqp.Error) {
+	if err != nil && !errors.As(err, &e) {
+		e = amqp.Errorf(amqp.ErrCondInternalError, "%v", err)
+	}
 	return e
 }

@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"errors"
 	"log/slog"
 	"math"
@@ -10,6 +11,17 @@ import (
 
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+const (
+	// publishTimeout is how long a sent publish waits for its result before that becomes store.Unknown.
+	publishTimeout = 30 * time.Second
+	// detachTimeout bounds how long a detach waits for earlier outcomes to be committed.
+	detachTimeout = 5 * time.Second
+	// startupGrace is how long publishes wait for the first lease before the router counts as partitioned. resumeGrace
+	// is the same after the process was suspended; it is shorter, because the address table is more recent then.
+	startupGrace = 10 * time.Second
+	resumeGrace  = time.Second
 )
 
 // Config configures a Client. Hub, Logger and Shards are required; other zero fields take their defaults.
@@ -41,9 +53,6 @@ type Config struct {
 	// LeaderTimeout is how long a publish waits for a leader of its shard, or of meta, before it is rejected. The
 	// default is 5 s.
 	LeaderTimeout time.Duration
-	// PublishTimeout is how long a sent publish waits for its result before that becomes store.Unknown. The default is
-	// 30 s.
-	PublishTimeout time.Duration
 
 	// MaxDedupMessages caps the deduplication window at what a shard can remember per producer. By default there is no
 	// cap.
@@ -56,13 +65,6 @@ type Config struct {
 	LinkDeliveryBytes, DeliveryBytes int64
 	// OpenTimeout bounds the opening, lookup or deletion of a subscription. The default is 30 s.
 	OpenTimeout time.Duration
-	// DetachTimeout bounds how long a detach waits for earlier outcomes to be committed. The default is 5 s.
-	DetachTimeout time.Duration
-
-	// StartupGrace is how long publishes wait for the first lease before the router counts as partitioned. ResumeGrace
-	// is the same after the process was suspended; it is shorter, because the address table is more recent then. The
-	// defaults are 10 s and 1 s.
-	StartupGrace, ResumeGrace time.Duration
 	// MaxLossAddresses bounds the addresses that are counted separately during a partition. The default is 1024.
 	MaxLossAddresses int
 	// TimeScale divides the default of LeaderTimeout. It is for tests. Zero means 1.
@@ -83,23 +85,15 @@ func (c *Config) setDefaults() {
 	setDefault(&c.StreamBytes, 16<<20)
 	setDefault(&c.UploadBytes, 8<<20)
 	setDefault(&c.LeaderTimeout, 5*time.Second/time.Duration(max(c.TimeScale, 1)))
-	setDefault(&c.PublishTimeout, 30*time.Second)
 	setDefault(&c.MaxDedupMessages, math.MaxUint64)
 	setDefault(&c.DeliveryWindow, 8<<20)
 	setDefault(&c.LinkDeliveryBytes, 4<<20)
 	setDefault(&c.DeliveryBytes, 64<<20)
 	setDefault(&c.OpenTimeout, 30*time.Second)
-	setDefault(&c.DetachTimeout, 5*time.Second)
-	setDefault(&c.StartupGrace, 10*time.Second)
-	setDefault(&c.ResumeGrace, time.Second)
 	setDefault(&c.MaxLossAddresses, 1024)
 }
 
-func setDefault[T comparable](p *T, v T) {
-	if zero := *new(T); *p == zero {
-		*p = v
-	}
-}
+func setDefault[T comparable](p *T, v T) { *p = cmp.Or(*p, v) }
 
 // Validate checks the configuration.
 func (c Config) Validate() error {
@@ -114,7 +108,7 @@ func (c Config) Validate() error {
 	case c.StreamMessages < 1 || c.StreamBytes < rpc.MaxInlineBytes || c.UploadBytes < 2*rpc.MaxPartBytes ||
 		c.DeliveryWindow < 1 || c.LinkDeliveryBytes < 1 || c.DeliveryBytes < c.LinkDeliveryBytes:
 		return errors.New("waypoint client: a buffer size is too small")
-	case c.LeaderTimeout < 0 || c.PublishTimeout < 0 || c.OpenTimeout < 0 || c.DetachTimeout < 0 || c.StartupGrace < 0 || c.ResumeGrace < 0:
+	case c.LeaderTimeout < 0 || c.OpenTimeout < 0:
 		return errors.New("waypoint client: a timeout is negative")
 	}
 	return nil

@@ -2,7 +2,6 @@ package client
 
 import (
 	"context"
-	"errors"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -86,7 +85,7 @@ func (s *subscription) settleAll(next phase) {
 	s.pending = notifications{}
 }
 
-// awaitCommit completes the detach once the outcomes are committed, or after Config.DetachTimeout. The outcomes are
+// awaitCommit completes the detach once the outcomes are committed, or after detachTimeout. The outcomes are
 // retried beyond that. deleteErr, if set, is why the subscription could not be deleted, and the detach completes with
 // it in any case.
 func (s *subscription) awaitCommit(deleteErr *amqp.Error) {
@@ -105,7 +104,7 @@ func (s *subscription) awaitCommit(deleteErr *amqp.Error) {
 	}
 	s.phase = detaching
 	s.stopTimerLocked()
-	s.timer = time.AfterFunc(s.client.cfg.DetachTimeout, func() { s.finish(deleteErr) })
+	s.timer = time.AfterFunc(detachTimeout, func() { s.finish(deleteErr) })
 	s.mu.Unlock()
 	s.shard.markDirty(s)
 }
@@ -217,14 +216,7 @@ func (s *subscription) delete() {
 func (s *subscription) requestDelete() *amqp.Error {
 	ctx, cancel := context.WithTimeout(s.client.ctx, s.client.cfg.OpenTimeout)
 	defer cancel()
-	err := s.client.callMeta(ctx, &pb.RemoveRequest{Sub: s.link.sub, Owner: s.req.Owner, Gen: s.link.gen})
-	if err == nil {
-		return nil
-	}
-	if e := (*amqp.Error)(nil); errors.As(err, &e) {
-		return e
-	}
-	return amqp.Errorf(amqp.ErrCondInternalError, "%v", err)
+	return toAMQP(s.client.callMeta(ctx, &pb.RemoveRequest{Sub: s.link.sub, Owner: s.req.Owner, Gen: s.link.gen}))
 }
 
 // detachUnjoined ends a link that no shard knows: a lookup, or a link that detached while it was opening.

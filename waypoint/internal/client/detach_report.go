@@ -24,7 +24,7 @@ func (s *subscription) reportDetach(e store.EndEvent) {
 	if s.req.Queue {
 		return // meta does not track the links of queues
 	}
-	a, l := s.client, &s.client.detachReports
+	c, l := s.client, &s.client.detachReports
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.waiting == nil {
@@ -34,7 +34,7 @@ func (s *subscription) reportDetach(e store.EndEvent) {
 		e = store.ConnectionClose
 	}
 	l.waiting[s.link] = max(l.waiting[s.link], e)
-	if l.workers < maxDetachWorkers && a.spawn(a.runDetachWorker) {
+	if l.workers < maxDetachWorkers && c.spawn(c.runDetachWorker) {
 		l.workers++
 	}
 }

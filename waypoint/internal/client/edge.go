@@ -13,13 +13,13 @@ import (
 // durable addresses that its clients have used, and the count of publishes that were not stored. An edge has no lease,
 // so meta never waits for these writes. All methods are safe for concurrent use, and only Close blocks.
 type EdgeState struct {
-	file *stateFile
-	loss *lossTracker
+	file     *stateFile
+	loss     *lossTracker
+	onChange callback
 
 	mu struct {
 		sync.Mutex
-		saved    savedTable
-		onChange func()
+		saved savedTable
 	}
 }
 
@@ -27,7 +27,7 @@ type EdgeState struct {
 // durable only when a client uses it again.
 const maxEdgeAddresses = 100_000
 
-// OpenEdgeState loads an edge's state from cfg.Dir. It also uses cfg.Hub, cfg.Logger and cfg.Boot.
+// OpenEdgeState loads an edge's state from cfg.Dir. It also uses cfg.Hub, cfg.Logger, cfg.Router and cfg.Incarnation.
 func OpenEdgeState(cfg Config) *EdgeState {
 	cfg.setDefaults()
 	e := &EdgeState{file: newStateFile(cfg.Dir, tableFile, cfg.Logger)}
@@ -37,23 +37,12 @@ func OpenEdgeState(cfg Config) *EdgeState {
 	if e.mu.saved.Addresses == nil {
 		e.mu.saved.Addresses = map[string]interest{}
 	}
-	e.loss = newLossTracker(&cfg, func() {
-		e.mu.Lock()
-		f := e.mu.onChange
-		e.mu.Unlock()
-		if f != nil {
-			f()
-		}
-	})
+	e.loss = newLossTracker(&cfg, e.onChange.call)
 	return e
 }
 
 // OnChange sets the function that is called when CountPartitioned may succeed for more addresses. It must not block.
-func (e *EdgeState) OnChange(f func()) {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	e.mu.onChange = f
-}
+func (e *EdgeState) OnChange(f func()) { e.onChange.Store(&f) }
 
 // Policies returns the policy in the format of model.DecodePolicy, or nil if the edge has never received one.
 func (e *EdgeState) Policies() []byte {

@@ -25,9 +25,8 @@ func (c *Client) updateLoss(n *pb.PartitionLossUpdate) {
 		c.earlyLoss = map[uint64]*pb.PartitionLossUpdate{}
 	}
 	c.earlyLoss[n.Sub] = n
-	shards := c.shardList()
 	c.mu.Unlock()
-	for _, s := range shards {
+	for _, s := range c.shardList() {
 		for _, sub := range s.linksOf(n.Sub, math.MaxUint64) {
 			c.applyEarlyLoss(sub)
 		}

@@ -17,11 +17,11 @@ import (
 type mode int32
 
 const (
-	// starting means that there has been no lease yet, and Config.StartupGrace has not passed.
+	// starting means that there has been no lease yet, and startupGrace has not passed.
 	starting mode = iota
 	// leased means that the lease was valid at the last tick. Each publish still checks the clock.
 	leased
-	// waking means that the lease expired while the process was suspended, and Config.ResumeGrace has not passed.
+	// waking means that the lease expired while the process was suspended, and resumeGrace has not passed.
 	waking
 	// partitioned means that there is no lease, and any grace period has passed.
 	partitioned
@@ -80,7 +80,7 @@ func newLease(c *Client) *lease {
 	l := &lease{
 		client: c, log: c.log,
 		file:        newStateFile(c.cfg.Dir, tableFile, c.log),
-		loss:        newLossTracker(&c.cfg, c.admissionChanged),
+		loss:        newLossTracker(&c.cfg, c.onAdmission.call),
 		errIsolated: localRefusal(0, model.ReasonPartitioned, retryAfter),
 		renewals:    map[uint64]time.Duration{},
 		interval:    500 * time.Millisecond,
@@ -137,7 +137,7 @@ func (l *lease) tick() {
 	l.mu.Unlock()
 	graceEnd := time.Duration(l.graceEnd.Load())
 	if l.currentMode() != before || now-passed < graceEnd && graceEnd <= now {
-		l.client.admissionChanged()
+		l.client.onAdmission.call()
 	}
 }
 
@@ -148,29 +148,28 @@ func (l *lease) checkExpiry(now time.Duration) {
 	if now < time.Duration(l.expiry.Load()) {
 		return
 	}
-	cfg := &l.client.cfg
 	switch l.currentMode() {
 	case starting:
-		if l.awake < cfg.StartupGrace {
+		if l.awake < startupGrace {
 			return
 		}
 		l.lapseLocked(l.awake)
 	case leased:
 		ago := now - time.Duration(l.expiry.Load())
 		l.lapseLocked(ago)
-		if l.awake < cfg.ResumeGrace {
+		if l.awake < resumeGrace {
 			l.log.Warn("the lease expired while the process was suspended", "ago", ago)
 			l.mode.Store(int32(waking))
 			return
 		}
 	case waking:
-		if l.awake < cfg.ResumeGrace {
+		if l.awake < resumeGrace {
 			return
 		}
 	case partitioned:
 		return
 	}
-	l.graceEnd.Store(int64(now + cfg.LeaderTimeout)) // hides a mere change of meta's leader from publishers
+	l.graceEnd.Store(int64(now + l.client.cfg.LeaderTimeout)) // hides a mere change of meta's leader from publishers
 	l.mode.Store(int32(partitioned))
 	l.log.Warn("partitioned: no lease from meta; publishes to addresses not known to be durable follow their isolated policy")
 }
@@ -231,7 +230,7 @@ func (l *lease) Received(s *rpc.Session, list []rpc.Message) {
 			before := l.table.Load()
 			changed, err := l.handleUpdate(s, m)
 			if now := l.table.Load(); now.policy != before.policy {
-				l.client.policyChanged()
+				l.client.onPolicy.call()
 			} else if now != before {
 				l.client.notifyQueues(now.queues)
 			}
@@ -243,7 +242,7 @@ func (l *lease) Received(s *rpc.Session, list []rpc.Message) {
 			}
 			if changed {
 				l.client.tableChanged()
-				l.client.admissionChanged()
+				l.client.onAdmission.call()
 			}
 		case *pb.LinkEnded:
 			l.client.handleNotice(m)

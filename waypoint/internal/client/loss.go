@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"io/fs"
-	"log/slog"
 	"maps"
 	"slices"
 	"sync"
@@ -69,7 +68,7 @@ func newLossTracker(cfg *Config, onSave func()) *lossTracker {
 	t.ctx, t.cancel = context.WithCancel(context.Background())
 	var found []*pb.ReportLossRequest
 	if err := t.file.load(&found); err != nil && !errors.Is(err, fs.ErrNotExist) {
-		t.log().Error("cannot read the record of an earlier partition; all subscriptions get a gap of unknown size",
+		t.cfg.Logger.Error("cannot read the record of an earlier partition; all subscriptions get a gap of unknown size",
 			"path", t.file.path, "error", err)
 		found = []*pb.ReportLossRequest{{Router: cfg.Router, Other: 1, Incomplete: true}}
 	}
@@ -81,8 +80,6 @@ func newLossTracker(cfg *Config, onSave func()) *lossTracker {
 	}
 	return t
 }
-
-func (t *lossTracker) log() *slog.Logger { return t.cfg.Logger }
 
 // begin starts a period, unless one is in progress. The arguments become the fields of its report.
 func (t *lossTracker) begin(period, epoch uint64, from time.Time) {
@@ -250,7 +247,7 @@ func (t *lossTracker) send(report *pb.ReportLossRequest) bool {
 	_, err := t.cfg.Hub.CallLeader(t.ctx, rpc.MetaGroup, r)
 	var refused *rpc.Error
 	if errors.As(err, &refused) {
-		t.log().Error("meta refused a partition report", "period", r.Period, "error", err)
+		t.cfg.Logger.Error("meta refused a partition report", "period", r.Period, "error", err)
 		return true
 	}
 	return err == nil

@@ -58,10 +58,7 @@ func (c *Client) endStuckLinks() {
 		if !c.memory.scarce() {
 			continue
 		}
-		c.mu.Lock()
-		shards := c.shardList()
-		c.mu.Unlock()
-		for _, s := range shards {
+		for _, s := range c.shardList() {
 			s.mu.Lock()
 			links := s.linkList()
 			s.mu.Unlock()

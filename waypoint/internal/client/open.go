@@ -165,10 +165,7 @@ func (s *subscription) refuse(err error) {
 	done := s.done
 	s.done = nil
 	s.mu.Unlock()
-	var e *amqp.Error
-	if !errors.As(err, &e) {
-		e = amqp.Errorf(amqp.ErrCondInternalError, "%v", err)
-	}
+	e := toAMQP(err)
 	if !detached {
 		s.consumer.Refused(e)
 	}
@@ -220,7 +217,7 @@ func symbolStrings(list []amqp.Symbol) []string {
 // outcomes lists the outcomes that a subscription supports.
 var outcomes = []amqp.Symbol{amqp.OutcomeAccepted, amqp.OutcomeRejected, amqp.OutcomeReleased, amqp.OutcomeModified}
 
-// effectiveSource returns the source for the attach response, which describes what is actually in force (AMQP 3.5.3).
+// effectiveSource returns the source for the attach response, which describes the settings in force (AMQP 3.5.3).
 func effectiveSource(requested *amqp.Source, address, expression string, t *pb.Terminus) amqp.Source {
 	src := amqp.Source{
 		Address: address, Durable: amqp.Durability(t.Durable), ExpiryPolicy: amqp.ExpiryPolicy(t.ExpiryPolicy), Timeout: t.Timeout,

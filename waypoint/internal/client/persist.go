@@ -4,7 +4,6 @@ import (
 	"errors"
 	"io/fs"
 	"log/slog"
-	"maps"
 
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -64,11 +63,7 @@ func (l *lease) restore(t *addressTable) {
 // persist writes the table in the background and then acknowledges its epoch.
 func (l *lease) persist(t *addressTable) {
 	l.file.update(func() any {
-		all := make(map[string]interest, t.count)
-		maps.Copy(all, t.base)
-		maps.Copy(all, t.changes)
-		maps.DeleteFunc(all, func(_ string, c interest) bool { return c == noInterest })
-		return savedTable{Policy: t.policy.Encode(), Addresses: all}
+		return savedTable{Policy: t.policy.Encode(), Addresses: t.addresses()}
 	}, func(err error) {
 		if err != nil && l.file.remove() != nil {
 			return

@@ -44,9 +44,3 @@ func (c *Client) DeadLetterAddress(address string, expired bool) string {
 
 // OnPolicy implements store.Store.
 func (c *Client) OnPolicy(f func()) { c.onPolicy.Store(&f) }
-
-func (c *Client) policyChanged() {
-	if f := c.onPolicy.Load(); f != nil {
-		(*f)()
-	}
-}

@@ -2,7 +2,6 @@ package client
 
 import (
 	"maps"
-	"sync/atomic"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
@@ -47,25 +46,13 @@ func (r *refusals) errorFor(address string) *amqp.Error {
 	return r.topics[address]
 }
 
-// pressureWatch holds what the client needs to notify the router of pressure changes.
-type pressureWatch struct {
-	shards atomic.Int32 // number of shards under pressure
-	f      atomic.Pointer[func()]
-}
-
 // OnPressure implements store.Store.
-func (c *Client) OnPressure(f func()) { c.pressure.f.Store(&f) }
-
-func (c *Client) pressureChanged() {
-	if f := c.pressure.f.Load(); f != nil {
-		(*f)()
-	}
-}
+func (c *Client) OnPressure(f func()) { c.onPressure.Store(&f) }
 
 // tableChanged notifies the router if a new address table may have changed the pressure on some addresses.
 func (c *Client) tableChanged() {
-	if c.pressure.shards.Load() > 0 {
-		c.pressureChanged()
+	if c.pressured.Load() > 0 {
+		c.onPressure.call()
 	}
 }
 
@@ -80,7 +67,7 @@ func (c *Client) Pressure(address string) store.Pressure {
 
 // shardPressure returns the pressure that the leader of a durable address's shard last reported.
 func (c *Client) shardPressure(address string) rpc.Pressure {
-	if c.pressure.shards.Load() == 0 {
+	if c.pressured.Load() == 0 {
 		return rpc.Pressure{}
 	}
 	t := c.lease.table.Load()
@@ -168,9 +155,9 @@ func (s *shard) setRefusals(topics map[string]*amqp.Error, selected map[string]r
 func (s *shard) setPressure(p rpc.Pressure) {
 	switch {
 	case s.pressure.Level == rpc.LevelOK:
-		s.client.pressure.shards.Add(1)
+		s.client.pressured.Add(1)
 	case p.Level == rpc.LevelOK:
-		s.client.pressure.shards.Add(-1)
+		s.client.pressured.Add(-1)
 	}
 	s.pressure, s.pressureChanged = p, true
 	s.checkFull() // the stream may exceed the new bounds
@@ -183,5 +170,5 @@ func (s *shard) reportPressure(p rpc.Pressure) {
 	if p != was {
 		p.Log(s.log, was)
 	}
-	s.client.pressureChanged()
+	s.client.onPressure.call()
 }

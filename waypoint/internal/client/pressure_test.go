@@ -128,7 +128,7 @@ func TestPressureResetsWithSession(t *testing.T) {
 		w.shard.pressure = rpc.Pressure{}
 		w.shard.lead("b", 3)
 		w.wait("credit", func() bool { return w.client.shardPressure("a") == rpc.Pressure{} })
-		if n := w.client.pressure.shards.Load(); n != 0 || notified.Load() != 3 {
+		if n := w.client.pressured.Load(); n != 0 || notified.Load() != 3 {
 			t.Errorf("got %d shards under pressure, %d pressure callbacks", n, notified.Load())
 		}
 	})

@@ -14,13 +14,11 @@ import (
 //
 // Only one goroutine may call Waiting.
 func (c *Client) Waiting() (groups []uint32) {
-	if c.lease.waiting() {
+	// The client renews continuously, so there is always work; the gaps between renewals are far below the stall timeout.
+	if c.lease.progress.sample(true) {
 		groups = append(groups, rpc.MetaGroup)
 	}
-	c.mu.Lock()
-	shards := c.shardList()
-	c.mu.Unlock()
-	for _, s := range shards {
+	for _, s := range c.shardList() {
 		if s.waiting() {
 			groups = append(groups, s.id)
 		}
@@ -89,7 +87,3 @@ func (s *subscription) hasUncommittedOutcome() bool {
 	}
 	return false
 }
-
-// waiting reports whether meta's leader has sent no lease since the previous call. The client renews continuously, so
-// there is always work; the gaps between renewals are far below the stall timeout.
-func (l *lease) waiting() bool { return l.progress.sample(true) }

@@ -195,7 +195,7 @@ func millisOf(v any) (uint64, error) {
 	return uint64(d.Milliseconds()), nil
 }
 
-// subscriptionState is what a subscriber is told about its subscription.
+// subscriptionState is the state of a subscription as reported to its subscriber.
 type subscriptionState struct {
 	Messages, Bytes  uint64        // the backlog
 	Oldest           time.Duration // age of the oldest message in the backlog

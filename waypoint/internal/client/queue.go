@@ -121,7 +121,7 @@ func (c *Client) runQueueWorker() {
 			call.err, call.errExpiry = err, time.Now().Add(queueErrorTTL)
 		}
 		close(call.done)
-		c.admissionChanged()
+		c.onAdmission.call()
 	}
 }
 
@@ -133,15 +133,12 @@ func (c *Client) requestQueue(call *queueCall) *amqp.Error {
 		call.response, err = queryMeta[*pb.OpenQueueResponse](ctx, c,
 			&pb.OpenQueueRequest{Address: call.request.address, AutoCreate: call.request.autoCreate})
 		cancel()
-		switch e := (*amqp.Error)(nil); {
-		case err == nil:
+		if err == nil {
 			c.awaitQueueInTable(call.request.address)
 			return nil
-		case errors.As(err, new(timeoutError)) && c.ctx.Err() == nil && c.lease.currentMode() != partitioned:
-		case errors.As(err, &e):
-			return e
-		default:
-			return amqp.Errorf(amqp.ErrCondInternalError, "%v", err)
+		}
+		if !errors.As(err, new(timeoutError)) || c.ctx.Err() != nil || c.lease.currentMode() == partitioned {
+			return toAMQP(err)
 		}
 	}
 }

@@ -42,7 +42,7 @@ func (s *shard) Opened(session *rpc.Session, w *pb.Welcome) {
 		s.log.Error("publish stream lost; the results of its unanswered publishes are unknown", "node", session.Node(), "error", err)
 		session.Close("the publish stream does not match")
 	case stream != 0 && w.Stream != stream:
-		s.log.Warn("the shard has expired the publish stream", "lane", stream, "unknown", waiting)
+		s.log.Warn("the shard has expired the publish stream", "stream", stream, "unknown", waiting)
 	default:
 		s.log.Debug("connected to the shard's leader", "node", session.Node(), "term", w.Term, "resent", waiting)
 	}
@@ -108,7 +108,7 @@ func (s *shard) receive(session *rpc.Session, m rpc.Message) error {
 	case *rpc.OutcomeAck:
 		s.withLink(m.Sub, m.Gen, func(sub *subscription) { sub.handleOutcomeAck(m.Items) })
 	case *pb.Detached:
-		s.withLink(m.Sub, m.Gen, func(sub *subscription) { sub.handleDetached() })
+		s.withLink(m.Sub, m.Gen, (*subscription).handleDetached)
 	case *pb.LinkEnded:
 		s.withLink(m.Sub, m.Gen, func(sub *subscription) { sub.handleEnded(m.Condition, m.Description) })
 	default:
@@ -138,7 +138,7 @@ func (s *shard) handleStreamExpired(session *rpc.Session) {
 	stream, waiting := s.stream.id, s.stream.numbered
 	s.stream.reset()
 	s.mu.Unlock()
-	s.log.Warn("the shard has expired the publish stream", "lane", stream, "unknown", waiting)
+	s.log.Warn("the shard has expired the publish stream", "stream", stream, "unknown", waiting)
 	session.Close("the publish stream has expired")
 	s.Closed(session, nil)
 }

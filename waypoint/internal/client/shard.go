@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"log/slog"
 	"slices"
 	"sync"
@@ -132,9 +133,9 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 		s.stream.rejectWaiting(now.Add(-cfg.LeaderTimeout))
 		s.checkLeaderless(now)
 	}
-	s.stream.expireUnanswered(now.Add(-cfg.PublishTimeout))
+	s.stream.expireUnanswered(now.Add(-publishTimeout))
 	wait = time.Hour
-	if at, ok := s.stream.nextDeadline(cfg.PublishTimeout, cfg.LeaderTimeout); ok {
+	if at, ok := s.stream.nextDeadline(cfg.LeaderTimeout); ok {
 		wait = max(at.Sub(now), time.Millisecond)
 	}
 	if session == nil && !s.leaderless.Load() {
@@ -172,10 +173,7 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 	if session != nil {
 		session.Flush()
 	}
-	for i := range results {
-		s.client.counters.record(&results[i])
-		results[i].receipt.Done(results[i].result)
-	}
+	s.complete(results)
 	clear(results)
 	s.spare = results
 	for _, sub := range ready {
@@ -185,7 +183,7 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 		s.reportPressure(pressure)
 	}
 	if changed {
-		s.client.admissionChanged()
+		s.client.onAdmission.call()
 	}
 	return wait, more
 }
@@ -275,7 +273,7 @@ func (s *shard) publish(p *store.Publish) {
 	}
 	cfg := &s.client.cfg
 	s.mu.Lock()
-	// Callers that use Admit exceed the bounds by at most one message each. The doubled bounds protect against one that
+	// Callers that use Admit exceed the bounds by at most one message each. Twice the bounds is the limit for one that
 	// does not.
 	fits := s.stream.len() < 2*cfg.StreamMessages && s.stream.bytes < 2*cfg.StreamBytes && (u == nil || s.uploadHeadBytes < cfg.StreamBytes)
 	closed := s.closed
@@ -367,12 +365,11 @@ func (s *shard) close() {
 	ended := s.endedUploads
 	s.endedUploads = nil
 	s.stream.reset()
-	results := s.stream.results
-	s.stream.results = nil
 	err := localRefusal(s.id, model.ReasonNoQuorum, 0)
 	for i := range s.stream.len() {
-		results = append(results, completion{s.stream.at(i).receipt, store.Result{Kind: store.Rejected, Err: err}, model.ReasonNoQuorum})
+		s.stream.reject(s.stream.at(i), err, model.ReasonNoQuorum)
 	}
+	results := s.stream.results
 	s.stream = publishStream{shard: s.id}
 	links := s.linkList()
 	s.mu.Unlock()
@@ -382,6 +379,11 @@ func (s *shard) close() {
 	for _, sub := range links {
 		sub.finish(nil)
 	}
+	s.complete(results)
+}
+
+// complete counts the results and calls their receipts. The caller must not hold s.mu.
+func (s *shard) complete(results []completion) {
 	for i := range results {
 		s.client.counters.record(&results[i])
 		results[i].receipt.Done(results[i].result)
@@ -389,11 +391,5 @@ func (s *shard) close() {
 }
 
 func (l linkID) compare(o linkID) int {
-	switch {
-	case l.sub != o.sub && l.sub < o.sub, l.sub == o.sub && l.gen < o.gen:
-		return -1
-	case l == o:
-		return 0
-	}
-	return 1
+	return cmp.Or(cmp.Compare(l.sub, o.sub), cmp.Compare(l.gen, o.gen))
 }

@@ -32,7 +32,6 @@ type ShardStatus struct {
 	Bytes      int64
 	Full       bool
 	Links      int
-	Refusing   int // addresses that a limit blocks
 	Pressure   rpc.Pressure
 }
 
@@ -44,13 +43,10 @@ func (c *Client) Status() Status {
 		Lease: max(time.Duration(c.lease.expiry.Load())-c.cfg.Clock(), 0), PartitionedFor: c.lease.expiredFor(),
 		Epoch: t.epoch, DurableAddresses: t.count, PartitionedPublishes: c.lease.loss.total(), DeliveryBytes: c.memory.bytes.Load(),
 	}
-	c.mu.Lock()
-	shards := c.shardList()
-	c.mu.Unlock()
-	for _, s := range shards {
+	for _, s := range c.shardList() {
 		st.Shards = append(st.Shards, s.status())
 	}
-	slices.SortFunc(st.Shards, func(c, b ShardStatus) int { return cmp.Compare(c.Shard, b.Shard) })
+	slices.SortFunc(st.Shards, func(a, b ShardStatus) int { return cmp.Compare(a.Shard, b.Shard) })
 	return st
 }
 
@@ -76,22 +72,16 @@ func (s *shard) status() ShardStatus {
 	if s.session != nil {
 		st.Leader = s.session.Node()
 	}
-	if r := s.refusals.Load(); r != nil {
-		st.Refusing = len(r.topics)
-	}
 	return st
 }
 
-// idle reports whether no publish or detach is waiting for the leader.
-func (s *shard) idle() bool {
+// busy reports whether a publish or a detach is waiting for the leader.
+func (s *shard) busy() bool {
 	s.mu.Lock()
 	waits := s.stream.len()+len(s.uploads) > 0
 	list := s.linkList()
 	s.mu.Unlock()
-	if waits {
-		return false
-	}
-	return !slices.ContainsFunc(list, (*subscription).isDetaching)
+	return waits || slices.ContainsFunc(list, (*subscription).isDetaching)
 }
 
 func (s *subscription) isDetaching() bool {

@@ -3,8 +3,10 @@ package client
 import (
 	"cmp"
 	"fmt"
+	"slices"
 	"time"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -231,12 +233,14 @@ func (ps *publishStream) rejectWaiting(before time.Time) {
 	for i := ps.numbered; i < n; i++ {
 		e := ps.at(i)
 		ps.bytes -= e.bytes()
-		ps.results = append(ps.results, completion{e.receipt, store.Result{Kind: store.Rejected, Err: err}, model.ReasonNoQuorum})
+		ps.reject(e, err, model.ReasonNoQuorum)
 	}
-	numbered := ps.queue[:ps.head+ps.numbered]
-	end := len(ps.queue)
-	ps.queue = append(numbered, ps.queue[ps.head+n:]...)
-	clear(ps.queue[len(ps.queue):end])
+	ps.queue = slices.Delete(ps.queue, ps.head+ps.numbered, ps.head+n)
+}
+
+// reject completes a publish that was never numbered. The caller removes it.
+func (ps *publishStream) reject(e *entry, err *amqp.Error, reason model.Reason) {
+	ps.results = append(ps.results, completion{e.receipt, store.Result{Kind: store.Rejected, Err: err}, reason})
 }
 
 // retryAfter is the delay suggested to publishers when there is no better estimate.
@@ -256,7 +260,7 @@ func (ps *publishStream) expireUnanswered(before time.Time) {
 }
 
 // nextDeadline returns when expireUnanswered or rejectWaiting next has work.
-func (ps *publishStream) nextDeadline(publishTimeout, leaderTimeout time.Duration) (at time.Time, ok bool) {
+func (ps *publishStream) nextDeadline(leaderTimeout time.Duration) (at time.Time, ok bool) {
 	if ps.canceled < ps.numbered {
 		at, ok = ps.at(ps.canceled).since.Add(publishTimeout), true
 	}

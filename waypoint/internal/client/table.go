@@ -113,7 +113,7 @@ func (t *addressTable) withDelta(u *tableUpdate) *addressTable {
 		set(address, queueInterest)
 	}
 	if len(n.changes) > mergeThreshold+len(n.base)/16 {
-		n.merge()
+		n.base, n.changes = n.addresses(), nil
 	}
 	return &n
 }
@@ -121,19 +121,13 @@ func (t *addressTable) withDelta(u *tableUpdate) *addressTable {
 // mergeThreshold, plus a sixteenth of the base's size, is the number of changes at which they are merged into the base.
 const mergeThreshold = 64
 
-func (n *addressTable) merge() {
-	base := make(map[string]interest, n.count)
-	for address, in := range n.base {
-		if _, changed := n.changes[address]; !changed {
-			base[address] = in
-		}
-	}
-	for address, in := range n.changes {
-		if in != noInterest {
-			base[address] = in
-		}
-	}
-	n.base, n.changes = base, nil
+// addresses returns a new map of all durable addresses.
+func (t *addressTable) addresses() map[string]interest {
+	all := make(map[string]interest, t.count)
+	maps.Copy(all, t.base)
+	maps.Copy(all, t.changes)
+	maps.DeleteFunc(all, func(_ string, in interest) bool { return in == noInterest })
+	return all
 }
 
 // tableUpdate is an update of the address table, assembled from one or more LeaseUpdate messages.

@@ -70,7 +70,7 @@ func (s *shard) addUpload(u *upload) {
 // shrunk, and returns the next deadline. It must precede everything else that a step sends. The caller holds s.mu.
 func (s *shard) expireUploads(session *rpc.Session, now time.Time) (next time.Time) {
 	for _, u := range slices.Clone(s.uploads) {
-		since, timeout := u.lastProgress, s.client.cfg.PublishTimeout
+		since, timeout := u.lastProgress, publishTimeout
 		switch {
 		case session != nil && u.sent == 0:
 			continue // waiting for its publisher or for memory, not for the leader
@@ -190,7 +190,7 @@ func (u *upload) openPart(budget *uploadBudget) *uploadPart {
 func (p *uploadPart) free(budget *uploadBudget) {
 	partBuffers.Put(p.b)
 	p.b = nil
-	budget.release(1)
+	budget.release()
 }
 
 // sendParts sends the closed parts. Once all are committed, it moves the publish to the stream and returns true. The
@@ -235,8 +235,7 @@ func (s *shard) handleUploadAck(session *rpc.Session, m *pb.UploadAck) error {
 	}
 	u := s.uploads[i]
 	if m.Refusal != nil {
-		s.stream.results = append(s.stream.results,
-			completion{u.receipt, store.Result{Kind: store.Rejected, Err: refusalError(s.id, m.Refusal)}, model.Reason(m.Refusal.Reason)})
+		s.stream.reject(&u.entry, refusalError(s.id, m.Refusal), model.Reason(m.Refusal.Reason))
 		s.abortUpload(u)
 		return nil
 	}
@@ -272,9 +271,7 @@ func (s *shard) resumeUploads() {
 
 // rejectUpload rejects an upload for lack of a leader. The caller holds s.mu.
 func (s *shard) rejectUpload(u *upload) {
-	s.stream.results = append(s.stream.results,
-		completion{u.receipt, store.Result{Kind: store.Rejected, Err: localRefusal(s.id, model.ReasonNoQuorum, retryAfter)},
-			model.ReasonNoQuorum})
+	s.stream.reject(&u.entry, localRefusal(s.id, model.ReasonNoQuorum, retryAfter), model.ReasonNoQuorum)
 	s.abortUpload(u)
 }
 
@@ -310,8 +307,7 @@ func (ps *publishStream) rejectUploaded() {
 			return false
 		}
 		ps.bytes -= e.bytes()
-		ps.results = append(ps.results, completion{e.receipt,
-			store.Result{Kind: store.Rejected, Err: localRefusal(ps.shard, model.ReasonNoQuorum, retryAfter)}, model.ReasonNoQuorum})
+		ps.reject(&e, localRefusal(ps.shard, model.ReasonNoQuorum, retryAfter), model.ReasonNoQuorum)
 		return true
 	})
 	ps.queue = ps.queue[:ps.head+len(left)]

@@ -31,15 +31,12 @@ func (b *uploadBudget) acquire() bool {
 		return true
 	}
 	b.wanted.Store(true)
-	b.release(1) // the other parts may have been released meanwhile, in which case this calls onAvailable
+	b.release() // the other parts may have been released meanwhile, in which case this calls onAvailable
 	return false
 }
 
-func (b *uploadBudget) release(n int) {
-	if n == 0 {
-		return
-	}
-	if after := b.used.Add(-int64(n)); after < b.total && b.wanted.Swap(false) {
+func (b *uploadBudget) release() {
+	if b.used.Add(-1) < b.total && b.wanted.Swap(false) {
 		b.onAvailable()
 	}
 }
