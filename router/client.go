@@ -52,7 +52,7 @@ func (h *clientConn) Closed(c *endpoint.Conn, err error) {
 	if h.entry == nil {
 		return
 	}
-	if l, ok := c.Data().(*detachedSubs); ok {
+	if l, ok := c.Data().(detachedSubs); ok {
 		l.parentEnded(store.ConnectionClose)
 	}
 	h.router.metrics.connections.Dec()
@@ -96,7 +96,6 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 		return err
 	}
 	if target.Dynamic {
-		var err *amqp.Error
 		if target.Address, target.DynamicNodeProperties, err = h.router.fwd.Temporaries.Create(l,
 			target.Address, remote.Target.DynamicNodeProperties, remote.Target.Capabilities); err != nil {
 			return err
@@ -258,9 +257,7 @@ func directSource(requested *amqp.Source) (source *amqp.Source, filter *selector
 	}
 	s.Filter = selector.ResponseFilters(s.Filter, text)
 	s.Durable, s.Timeout, s.DynamicNodeProperties = amqp.DurabilityNone, 0, nil
-	switch s.DefaultOutcome.(type) {
-	case amqp.Accepted, amqp.Rejected, amqp.Released, amqp.Modified:
-	default:
+	if !wire.IsOutcome(s.DefaultOutcome) {
 		s.DefaultOutcome = nil // no other state can be passed on to a publisher
 	}
 	s.DistributionMode, s.ExpiryPolicy = amqp.DistributionCopy, linkExpiry(s.ExpiryPolicy)
@@ -269,7 +266,7 @@ func directSource(requested *amqp.Source) (source *amqp.Source, filter *selector
 }
 
 // outcomes are the outcomes that a subscriber may use (3.5.3).
-var outcomes = []amqp.Symbol{"amqp:accepted:list", "amqp:rejected:list", "amqp:released:list", "amqp:modified:list"}
+var outcomes = []amqp.Symbol{amqp.OutcomeAccepted, amqp.OutcomeRejected, amqp.OutcomeReleased, amqp.OutcomeModified}
 
 // directTarget returns the target in force for a publisher. It is never durable.
 func directTarget(requested *amqp.Target) *amqp.Target {
@@ -345,20 +342,20 @@ func (h *clientConn) Detached(l endpoint.Link, d endpoint.Detached) {
 	case *durableLink:
 		x.detached(d)
 		if x.queue {
-			h.router.queueLinks.remove(x)
+			h.router.queueLinks.Remove(x)
 		}
 	}
 }
 
 // Ended starts the expiry of the subscriptions whose links were detached in the session.
 func (h *clientConn) Ended(s *endpoint.Session, err *amqp.Error) {
-	l, ok := s.Data().(*detachedSubs)
+	l, ok := s.Data().(detachedSubs)
 	if !ok {
 		return
 	}
 	l.parentEnded(store.SessionEnd)
-	if all, ok := s.Conn().Data().(*detachedSubs); ok {
-		for key, sub := range l.subs {
+	if all, ok := s.Conn().Data().(detachedSubs); ok {
+		for key, sub := range l {
 			all.add(key, sub)
 		}
 	} else {

@@ -1,6 +1,7 @@
 package router
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -73,7 +74,6 @@ type Config struct {
 	Memory          int64         // bytes of payloads in all connections; default 512 MiB
 
 	SubscriberWindow Window // buffer for a client without credit; default 1,000 messages, 16 MiB, 10 s
-	NodeWindow       Window // buffer for another router; default 16,384 messages, 64 MiB, 10 s
 
 	// Drain is the period over which client connections are closed at shutdown. Default: all at once.
 	Drain time.Duration
@@ -87,6 +87,9 @@ type Config struct {
 	Logger     *slog.Logger          // default: discard
 	Registerer prometheus.Registerer // default: no metrics
 }
+
+// nodeWindow bounds the copies that wait for another router.
+var nodeWindow = Window{Copies: 16384, Bytes: 64 << 20, Timeout: 10 * time.Second}
 
 // ConnKind is the kind of peer at the other end of a connection.
 type ConnKind int
@@ -134,22 +137,21 @@ func (c Config) Validate() error {
 }
 
 func (c Config) withDefaults() Config {
-	setDefault(&c.MaxFrameSize, 64<<10)
-	setDefault(&c.MaxMessageSize, 256<<20)
-	setDefault(&c.StreamThreshold, 2<<20)
-	setDefault(&c.IdleTimeout, time.Minute)
-	setDefault(&c.ChannelMax, 1023)
-	setDefault(&c.HandleMax, 8191)
-	setDefault(&c.MaxConnections, 10_000)
-	setDefault(&c.MaxLinks, 200_000)
-	setDefault(&c.LinkCredit, 1000)
-	setDefault(&c.Memory, 512<<20)
-	setDefault(&c.SubscriberWindow, Window{Copies: 1000, Bytes: 16 << 20, Timeout: 10 * time.Second})
-	setDefault(&c.NodeWindow, Window{Copies: 16384, Bytes: 64 << 20, Timeout: 10 * time.Second})
-	setDefault(&c.PeerIdleTimeout, 3*time.Second/time.Duration(max(c.TimeScale, 1)))
-	setDefault(&c.activeTicks, forward.ActiveTicks)
-	setDefault(&c.nearTimeout, anycast.NearTimeout)
-	setDefault(&c.commitTimeout, 30*time.Second)
+	c.MaxFrameSize = cmp.Or(c.MaxFrameSize, 64<<10)
+	c.MaxMessageSize = cmp.Or(c.MaxMessageSize, 256<<20)
+	c.StreamThreshold = cmp.Or(c.StreamThreshold, 2<<20)
+	c.IdleTimeout = cmp.Or(c.IdleTimeout, time.Minute)
+	c.ChannelMax = cmp.Or(c.ChannelMax, 1023)
+	c.HandleMax = cmp.Or(c.HandleMax, 8191)
+	c.MaxConnections = cmp.Or(c.MaxConnections, 10_000)
+	c.MaxLinks = cmp.Or(c.MaxLinks, 200_000)
+	c.LinkCredit = cmp.Or(c.LinkCredit, 1000)
+	c.Memory = cmp.Or(c.Memory, 512<<20)
+	c.SubscriberWindow = cmp.Or(c.SubscriberWindow, Window{Copies: 1000, Bytes: 16 << 20, Timeout: 10 * time.Second})
+	c.PeerIdleTimeout = cmp.Or(c.PeerIdleTimeout, 3*time.Second/time.Duration(max(c.TimeScale, 1)))
+	c.activeTicks = cmp.Or(c.activeTicks, forward.ActiveTicks)
+	c.nearTimeout = cmp.Or(c.nearTimeout, anycast.NearTimeout)
+	c.commitTimeout = cmp.Or(c.commitTimeout, 30*time.Second)
 	if c.Store == nil {
 		c.Store = store.NoStore{}
 	}
@@ -166,13 +168,6 @@ func (c Config) withDefaults() Config {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
 	return c
-}
-
-func setDefault[T comparable](p *T, def T) {
-	var zero T
-	if *p == zero {
-		*p = def
-	}
 }
 
 // Types that are defined by the router's components.
@@ -193,9 +188,5 @@ type (
 	NodeInfo = peering.NodeInfo
 )
 
-const (
-	// Anonymous is the user name of clients that have not authenticated.
-	Anonymous = forward.Anonymous
-	// EventsPrefix begins the addresses that only nodes publish to. See Router.Announce.
-	EventsPrefix = forward.EventsPrefix
-)
+// Anonymous is the user name of clients that have not authenticated.
+const Anonymous = forward.Anonymous

@@ -61,8 +61,8 @@ func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durabl
 	}
 	l.SetData(d)
 	for _, data := range []any{l.Session().Data(), l.Conn().Data()} {
-		if before, ok := data.(*detachedSubs); ok {
-			before.remove(d.detachedKey())
+		if before, ok := data.(detachedSubs); ok {
+			delete(before, d.detachedKey())
 		}
 	}
 	return d
@@ -320,13 +320,10 @@ func (d *durableLink) outcome(o *endpoint.Outcome) {
 		d.reportOutcome(h, amqp.Released{})
 	case o.Lost:
 		d.abandoned.add(h, o.Partial) // detached follows, and knows which side ended the link
+	case wire.IsOutcome(o.State):
+		d.reportOutcome(h, o.State)
 	default:
-		switch o.State.(type) {
-		case amqp.Accepted, amqp.Rejected, amqp.Released, amqp.Modified:
-			d.reportOutcome(h, o.State)
-		default:
-			d.reportOutcome(h, nil) // settled without an outcome: the default one (2.6.12)
-		}
+		d.reportOutcome(h, nil) // settled without an outcome: the default one (2.6.12)
 	}
 }
 
@@ -386,19 +383,15 @@ func (d *durableLink) detached(how endpoint.Detached) {
 		}
 	}
 	sub.Detach(info, done)
+	_, keepOnClose := d.request.Properties[propOnClose]
 	if s := d.request.Source; s != nil && !d.queue && s.ExpiryPolicy != amqp.ExpireNever &&
-		(!info.Closed || info.Abnormal || d.keepsOnClose()) {
+		(!info.Closed || info.Abnormal || keepOnClose) {
 		if d.edge != nil {
 			d.edge.SubscriberDetached(&d.request, sub) // the edge reports when its client's session or connection ends
 			return
 		}
 		detachedSubsOf(d.link.Session()).add(d.detachedKey(), sub)
 	}
-}
-
-func (d *durableLink) keepsOnClose() bool {
-	_, ok := d.request.Properties[propOnClose]
-	return ok
 }
 
 // detachedKey identifies the subscription within a connection, in which the user and the container-id are fixed.
@@ -408,33 +401,30 @@ func (d *durableLink) detachedKey() string {
 
 // detachedSubs holds the subscriptions whose links were detached in a session or connection that is still open.
 // Depending on their expiry policy, its end starts their timeouts (3.5.6).
-type detachedSubs struct{ subs map[string]store.Subscription }
+type detachedSubs map[string]store.Subscription
 
 // maxDetachedSubs bounds detachedSubs.
 const maxDetachedSubs = 256
 
-func detachedSubsOf(s *endpoint.Session) *detachedSubs {
-	l, _ := s.Data().(*detachedSubs)
+func detachedSubsOf(s *endpoint.Session) detachedSubs {
+	l, _ := s.Data().(detachedSubs)
 	if l == nil {
-		l = &detachedSubs{subs: map[string]store.Subscription{}}
+		l = detachedSubs{}
 		s.SetData(l)
 	}
 	return l
 }
 
-func (l *detachedSubs) add(key string, s store.Subscription) {
-	if _, known := l.subs[key]; !known && len(l.subs) >= maxDetachedSubs {
+func (l detachedSubs) add(key string, s store.Subscription) {
+	if _, known := l[key]; !known && len(l) >= maxDetachedSubs {
 		s.ParentEnded(store.ConnectionClose) // it may expire early, but a client must not be able to use unbounded memory
 		return
 	}
-	l.subs[key] = s
+	l[key] = s
 }
 
-// remove drops a subscription that has been attached again.
-func (l *detachedSubs) remove(key string) { delete(l.subs, key) }
-
-func (l *detachedSubs) parentEnded(e store.EndEvent) {
-	for _, s := range l.subs {
+func (l detachedSubs) parentEnded(e store.EndEvent) {
+	for _, s := range l {
 		s.ParentEnded(e)
 	}
 }

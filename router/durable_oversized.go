@@ -17,7 +17,7 @@ const (
 	settlePoll  = 20 * time.Millisecond
 )
 
-// returnOversizedLocked returns a message of the given size to the store. A queue's consumer goes on with the next
+// returnOversizedLocked returns a message of the given size to the store. A queue's consumer continues with the next
 // message. An exclusive subscriber must not skip one (G3), so its link ends.
 func (d *durableLink) returnOversizedLocked(m *store.Delivery, size uint64) {
 	m.Discard()

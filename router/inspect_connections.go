@@ -41,11 +41,8 @@ func (l *connectionList) add(c *endpoint.Conn) *connectionEntry {
 	return x
 }
 
-// remove removes a connection and adds its traffic to the totals. x may be nil.
+// remove removes a connection and adds its traffic to the totals.
 func (l *connectionList) remove(x *connectionEntry) {
-	if x == nil {
-		return
-	}
 	last := x.conn.Stats()
 	l.mu.Lock()
 	defer l.mu.Unlock()

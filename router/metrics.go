@@ -1,6 +1,9 @@
 package router
 
-import "github.com/prometheus/client_golang/prometheus"
+import (
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+)
 
 // Values of the label that says what a refusal applied to.
 const (
@@ -20,23 +23,19 @@ type clientMetrics struct {
 }
 
 func newClientMetrics(r prometheus.Registerer) *clientMetrics {
-	opts := func(name, help string) prometheus.CounterOpts {
-		return prometheus.CounterOpts{Namespace: "posthouse", Subsystem: "router", Name: name, Help: help}
-	}
+	type opts = prometheus.CounterOpts
+	auto := promauto.With(r)
 	m := &clientMetrics{
-		connections:  prometheus.NewGauge(prometheus.GaugeOpts(opts("connections", "Open client connections."))),
-		durableLinks: prometheus.NewGauge(prometheus.GaugeOpts(opts("durable_links", "Client links attached to durable subscriptions."))),
-		published:    prometheus.NewCounter(opts("published_total", "Messages published by clients of this router.")),
-		durable:      prometheus.NewCounter(opts("delivered_durable_total", "Messages delivered to durable subscribers.")),
-		overdue:      prometheus.NewCounter(opts("overdue_total", "Deliveries revoked from durable subscribers after the ack-timeout.")),
-		refused: prometheus.NewCounterVec(
-			opts("refused_total", "Client connections and links refused because of a limit or during shutdown."), []string{"what"}),
+		connections:  auto.NewGauge(prometheus.GaugeOpts{Name: "connections", Help: "Open client connections."}),
+		durableLinks: auto.NewGauge(prometheus.GaugeOpts{Name: "durable_links", Help: "Client links attached to durable subscriptions."}),
+		published:    auto.NewCounter(opts{Name: "published_total", Help: "Messages published by clients of this router."}),
+		durable:      auto.NewCounter(opts{Name: "delivered_durable_total", Help: "Messages delivered to durable subscribers."}),
+		overdue:      auto.NewCounter(opts{Name: "overdue_total", Help: "Deliveries revoked from durable subscribers after the ack-timeout."}),
+		refused: auto.NewCounterVec(opts{Name: "refused_total",
+			Help: "Client connections and links refused because of a limit or during shutdown."}, []string{"what"}),
 	}
 	for _, what := range []string{refusedConnections, refusedLinks, refusedStopping} {
 		m.refused.WithLabelValues(what)
-	}
-	if r != nil {
-		r.MustRegister(m.connections, m.durableLinks, m.published, m.durable, m.overdue, m.refused)
 	}
 	return m
 }

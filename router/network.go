@@ -3,6 +3,8 @@ package router
 import (
 	"context"
 	"sync"
+
+	"github.com/posthouse/posthouse/router/internal/syncutil"
 )
 
 // Network lets a waypoint exchange packets with the waypoints of other nodes, and find the node that serves an address.
@@ -55,7 +57,7 @@ type inbox struct {
 	receive  func(from string, packet []byte)
 	onChange func()
 
-	wake   chan struct{} // signals that looped is not empty
+	wake   syncutil.Signal // signals that looped is not empty
 	mu     sync.Mutex
 	looped [][]byte // packets that the waypoint has sent to itself
 }
@@ -77,10 +79,7 @@ func (in *inbox) loopBack(packet []byte) {
 	in.mu.Lock()
 	in.looped = append(in.looped, packet)
 	in.mu.Unlock()
-	select {
-	case in.wake <- struct{}{}:
-	default:
-	}
+	in.wake.Notify()
 }
 
 // run delivers looped packets as coming from node, until ctx is done.

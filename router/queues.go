@@ -11,7 +11,7 @@ import (
 //
 // A client states the type that it expects with the terminus capability "queue" or "topic", or, on an anonymous link,
 // with each message's x-opt-jms-dest. Expecting a queue creates it if necessary. A link is attached only after the
-// store has confirmed its expectation. Each message is checked again on admission, because the queue may have been
+// store has verified its expectation. Each message is checked again on admission, because the queue may have been
 // created or removed since the attach. Links and messages without an expectation use whatever the address is.
 
 // attach answers a client's attach, now or when the store has resolved the type of the address. It returns the reason

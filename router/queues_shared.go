@@ -1,8 +1,6 @@
 package router
 
 import (
-	"sync"
-
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward"
@@ -32,53 +30,24 @@ func (h *clientConn) attachQueue(l *endpoint.Sender, remote *amqp.Attach, former
 		d.subscribe() // an edge does not track auto-created queues; the interior router ends the link when the queue is gone
 		return nil
 	}
-	h.router.queueLinks.add(d)
+	h.router.queueLinks.Add(d)
 	d.subscribe()
-	if h.router.store.Distribution(source.Address) != store.Queue { // the policy changed during the attach
-		h.router.queueLinks.end(d)
-	}
+	d.detachUnlessQueue() // the policy may have changed during the attach
 	return nil
 }
 
-// queueLinkSet is the set of receivers of queues.
-type queueLinkSet struct {
-	mu  sync.Mutex
-	all map[*durableLink]struct{}
-}
-
-func (s *queueLinkSet) add(d *durableLink) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.all == nil {
-		s.all = map[*durableLink]struct{}{}
+// detachUnlessQueue detaches a receiver whose address is no longer a queue.
+func (d *durableLink) detachUnlessQueue() {
+	if d.router.store.Distribution(d.request.Source.Address) != store.Queue {
+		d.link.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced,
+			"the policy of %q has changed: it is no longer a queue; attach again", d.request.Source.Address))
 	}
-	s.all[d] = struct{}{}
-}
-
-func (s *queueLinkSet) remove(d *durableLink) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	delete(s.all, d)
-}
-
-// end detaches a receiver whose address is no longer a queue.
-func (s *queueLinkSet) end(d *durableLink) {
-	d.link.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced,
-		"the policy of %q has changed: it is no longer a queue; attach again", d.request.Source.Address))
 }
 
 // detachStaleLinks detaches the receivers whose address has changed between topic and queue.
 func (r *Router) detachStaleLinks() {
-	r.queueLinks.mu.Lock()
-	all := make([]*durableLink, 0, len(r.queueLinks.all))
-	for d := range r.queueLinks.all {
-		all = append(all, d)
-	}
-	r.queueLinks.mu.Unlock()
-	for _, d := range all {
-		if r.store.Distribution(d.request.Source.Address) != store.Queue {
-			r.queueLinks.end(d)
-		}
+	for _, d := range r.queueLinks.List() {
+		d.detachUnlessQueue()
 	}
 	for _, a := range r.fwd.Table.WithConsumers() {
 		if r.store.Distribution(a.Name) == store.Queue {
@@ -89,7 +58,7 @@ func (r *Router) detachStaleLinks() {
 	}
 }
 
-// endDirect detaches a non-durable receiver of an address that has become a queue. An edge is told to do so itself.
+// endDirect detaches a non-durable receiver of an address that has become a queue. An edge detaches its own.
 func (r *Router) endDirect(o *forward.SendQueue, address string) {
 	if o.Edge {
 		r.edges.NotifyQueue(o.Node, address)

@@ -165,8 +165,6 @@ func TestQueueConsumersWithEqualNamesCoexist(t *testing.T) {
 		}
 	}
 	eventually(t, "no queue link is left", func() bool {
-		r.queueLinks.mu.Lock()
-		defer r.queueLinks.mu.Unlock()
-		return len(r.queueLinks.all) == 0
+		return len(r.queueLinks.List()) == 0
 	})
 }

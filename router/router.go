@@ -8,6 +8,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
+
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/anycast"
@@ -15,6 +17,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/edgeserver"
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/peering"
+	"github.com/posthouse/posthouse/router/internal/syncutil"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -36,7 +39,7 @@ type Router struct {
 	limits      *clientLimits
 	drainer     *drainer
 	connections connectionList
-	queueLinks  queueLinkSet
+	queueLinks  syncutil.Set[*durableLink] // the receivers of queues
 }
 
 // New returns a router for cfg, or an error if cfg is invalid.
@@ -45,13 +48,14 @@ func New(cfg Config) (*Router, error) {
 		return nil, err
 	}
 	cfg = cfg.withDefaults()
+	registerer := prometheus.WrapRegistererWithPrefix("posthouse_router_", cfg.Registerer)
 	r := &Router{
-		cfg: cfg, metrics: newClientMetrics(cfg.Registerer), limits: newClientLimits(&cfg), drainer: newDrainer(),
-		inbox: inbox{wake: make(chan struct{}, 1)},
+		cfg: cfg, metrics: newClientMetrics(registerer), limits: newClientLimits(&cfg), drainer: newDrainer(),
+		inbox: inbox{wake: syncutil.NewSignal()},
 	}
 	r.fwd = forward.New(forward.Config{
-		Node: cfg.Node, LinkCredit: cfg.LinkCredit, Memory: cfg.Memory, SubscriberWindow: cfg.SubscriberWindow, NodeWindow: cfg.NodeWindow,
-		ActiveTicks: cfg.activeTicks, Logger: cfg.Logger, Registerer: cfg.Registerer,
+		Node: cfg.Node, LinkCredit: cfg.LinkCredit, Memory: cfg.Memory, SubscriberWindow: cfg.SubscriberWindow, NodeWindow: nodeWindow,
+		ActiveTicks: cfg.activeTicks, Logger: cfg.Logger, Registerer: registerer,
 	})
 	local := &wire.Local{
 		Node: cfg.Node, Cluster: cfg.Cluster, Start: uint64(time.Now().UnixMicro()), MaxClientMessage: cfg.MaxMessageSize,
@@ -59,7 +63,7 @@ func New(cfg Config) (*Router, error) {
 	}
 	r.peers = peering.New(peering.Config{
 		Local: local, Forwarder: r.fwd, Peers: cfg.Peers, Connectors: cfg.Connectors,
-		ClientAddresses: cfg.ClientAddresses, DrainTimeout: cfg.NodeWindow.Timeout,
+		ClientAddresses: cfg.ClientAddresses, DrainTimeout: nodeWindow.Timeout,
 		Dial: cfg.DialNode, Admit: r.admitRouter, ServeEdge: r.serveEdge, Deliver: r.inbox.deliver, OnChange: r.inbox.changed,
 	})
 	r.anycast = anycast.NewGroup(r.peers, cfg.nearTimeout)
@@ -100,7 +104,7 @@ func (r *Router) SetStore(s store.Store, drain func()) {
 // SetEdgeState gives an edge its persistent state and loads the policies from it. Call it before Run.
 func (r *Router) SetEdgeState(s EdgeState) error { return r.uplink.SetState(s) }
 
-// Announce publishes an encoded message to an address that begins with EventsPrefix. The message goes to the current
+// Announce publishes an encoded message to an address that begins with "$events.". The message goes to the current
 // receivers at all routers, and to the store if the address has a durable subscription. Announce returns false and sends
 // nothing while the store cannot tell whether it has one. It takes ownership of payload and does not block. Calls must not
 // be concurrent.
@@ -149,21 +153,19 @@ func (r *Router) Run(ctx context.Context) error {
 	for _, l := range r.cfg.Edges {
 		inner.Go(func() { serve(internal, l, r.peers.AcceptEdge) })
 	}
+	serveClients := func(l net.Listener, scheme func(net.Conn) string) {
+		if l != nil {
+			outer.Go(func() {
+				serve(clients, l, func(ctx context.Context, nc net.Conn) { r.serveClient(ctx, nc, scheme(nc)) })
+			})
+		}
+	}
 	for _, l := range append([]net.Listener{r.cfg.Clients}, r.cfg.MoreClients...) {
-		outer.Go(func() {
-			serve(clients, l, func(ctx context.Context, nc net.Conn) { r.serveClient(ctx, nc, SchemeAMQP) })
-		})
+		serveClients(l, func(net.Conn) string { return SchemeAMQP })
 	}
-	if r.cfg.SecureClients != nil {
-		outer.Go(func() {
-			serve(clients, r.cfg.SecureClients, func(ctx context.Context, nc net.Conn) { r.serveClient(ctx, nc, SchemeAMQPS) })
-		})
-	}
-	if r.cfg.WebSocketClients != nil {
-		outer.Go(func() {
-			serve(clients, r.cfg.WebSocketClients, func(ctx context.Context, nc net.Conn) { r.serveClient(ctx, nc, webSocketScheme(nc)) })
-		})
-	}
+	serveClients(r.cfg.SecureClients, func(net.Conn) string { return SchemeAMQPS })
+	serveClients(r.cfg.WebSocketClients, webSocketScheme)
+
 	select {
 	case <-ctx.Done():
 		r.drainClients(clients)

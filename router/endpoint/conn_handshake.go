@@ -60,7 +60,7 @@ func (c *Conn) startTLS() error {
 	rd := &c.rd
 	buffered := append([]byte(nil), rd.chunk.b[rd.r:rd.w]...) // the peer may have pipelined its ClientHello
 	rd.r, rd.w = 0, 0
-	t := tls.Server(&prefixedConn{Conn: c.socket, prefix: buffered}, c.cfg.TLS)
+	t := tls.Server(WithPrefix(c.socket, buffered), c.cfg.TLS)
 	if err := t.Handshake(); err != nil {
 		return fmt.Errorf("%w: TLS: %w", ErrHandshake, err)
 	}
@@ -68,7 +68,9 @@ func (c *Conn) startTLS() error {
 	return nil
 }
 
-// prefixedConn is a net.Conn that first returns bytes that were already read from it.
+// WithPrefix returns a connection that first returns prefix, which was already read from nc, and then reads from nc.
+func WithPrefix(nc net.Conn, prefix []byte) net.Conn { return &prefixedConn{nc, prefix} }
+
 type prefixedConn struct {
 	net.Conn
 	prefix []byte

@@ -50,9 +50,7 @@ type Publish struct {
 	Payload []byte
 	// Tail is set for a large message, whose Payload is only the head: at least all sections before the body. The store
 	// reads and closes it. A read error means that the publisher aborted the message, and Receipt is then not called.
-	Tail Tail
-	// Settled reports that the publisher expects no outcome. Receipt is called anyway.
-	Settled bool
+	Tail    Tail
 	Receipt Receipt
 	// Key, if set, identifies the message for deduplication.
 	Key *model.DedupKey

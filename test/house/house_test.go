@@ -19,26 +19,27 @@ const module = "github.com/posthouse/posthouse/"
 // allowedImports lists the directories of this module that each component may import, besides its own subdirectories.
 // A file belongs to the component with the longest matching path. Test files are exempt.
 var allowedImports = map[string][]string{
-	"router/amqp":            {},
-	"router/endpoint":        {"router/amqp"},
-	"router/websocket":       {},
-	"router/store":           {"router/amqp", "waypoint/model"},
-	"router/internal/mesh":   {"router/amqp"},
-	"router/internal/tunnel": {},
-	"router":                 {"waypoint/model"},
+	"router/amqp":              {},
+	"router/endpoint":          {"router/amqp"},
+	"router/websocket":         {},
+	"router/store":             {"router/amqp", "waypoint/model"},
+	"router/internal/mesh":     {"router/amqp"},
+	"router/internal/tunnel":   {},
+	"router/internal/syncutil": {},
+	"router":                   {"waypoint/model"},
 
 	// The router's components, from the bottom up. peering, edge and edgeserver do not import each other.
 	"router/internal/wire": {"router/amqp", "router/endpoint", "router/store"},
 	"router/internal/forward": {
-		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/mesh",
+		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/mesh", "router/internal/syncutil",
 	},
-	"router/internal/anycast": {"router/endpoint", "router/store", "router/internal/forward"},
+	"router/internal/anycast": {"router/endpoint", "router/store", "router/internal/forward", "router/internal/syncutil"},
 	"router/internal/peering": {
 		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward",
-		"router/internal/anycast", "router/internal/mesh", "router/internal/tunnel",
+		"router/internal/anycast", "router/internal/mesh", "router/internal/tunnel", "router/internal/syncutil",
 	},
 	"router/internal/edge": {
-		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward",
+		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward", "router/internal/syncutil",
 	},
 	"router/internal/edgeserver": {
 		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward",

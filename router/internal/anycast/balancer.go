@@ -66,7 +66,17 @@ func (bl *balancer) Distribution() store.Distribution {
 }
 
 // Wake dispatches the waiting messages, and has the group retry those that remain.
-func (bl *balancer) Wake() { bl.group.add(bl) }
+func (bl *balancer) Wake() {
+	bl.group.busy.Add(bl)
+	bl.retry() // a consumer may have gained credit since the last attempt
+}
+
+// retry dispatches the waiting messages, and takes the balancer out of its group's busy set if no work remains.
+func (bl *balancer) retry() {
+	if !bl.dispatch() {
+		bl.group.busy.RemoveIf(bl, func(bl *balancer) bool { return !bl.busy() })
+	}
+}
 
 // backlog is a queue of deliveries, ordered by Delivery.Seq.
 type backlog struct {
@@ -263,6 +273,10 @@ func (bl *balancer) dispatch() bool {
 		}
 	}
 	bl.completeDrains()
+	return bl.busy()
+}
+
+func (bl *balancer) busy() bool {
 	bl.mu.Lock()
 	defer bl.mu.Unlock()
 	return bl.busyLocked()

@@ -1,8 +1,9 @@
 package anycast
 
 import (
-	"sync"
 	"time"
+
+	"github.com/posthouse/posthouse/router/internal/syncutil"
 )
 
 // Peers sends control messages to other routers. Its methods do not block, and a message may be lost.
@@ -20,46 +21,18 @@ type Group struct {
 	peers       Peers
 	nearTimeout time.Duration
 
-	mu  sync.Mutex // taken before a balancer's lock
-	all map[*balancer]struct{}
+	busy syncutil.Set[*balancer] // its lock is taken before a balancer's
 }
 
 // NewGroup returns an empty group. nearTimeout is normally NearTimeout.
 func NewGroup(peers Peers, nearTimeout time.Duration) *Group {
-	return &Group{peers: peers, nearTimeout: nearTimeout, all: map[*balancer]struct{}{}}
-}
-
-func (g *Group) add(x *balancer) {
-	g.mu.Lock()
-	g.all[x] = struct{}{}
-	g.mu.Unlock()
-	if !x.dispatch() { // a consumer may have gained credit since x last tried
-		g.removeIfIdle(x)
-	}
+	return &Group{peers: peers, nearTimeout: nearTimeout}
 }
 
 // Dispatch retries all balancers that have waiting messages. It must be called when a link to another router gains
 // credit, and periodically.
 func (g *Group) Dispatch() {
-	g.mu.Lock()
-	list := make([]*balancer, 0, len(g.all))
-	for x := range g.all {
-		list = append(list, x)
-	}
-	g.mu.Unlock()
-	for _, x := range list {
-		if !x.dispatch() {
-			g.removeIfIdle(x)
-		}
-	}
-}
-
-func (g *Group) removeIfIdle(x *balancer) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	if !x.busyLocked() {
-		delete(g.all, x)
+	for _, bl := range g.busy.List() {
+		bl.retry()
 	}
 }

@@ -1,6 +1,7 @@
 package anycast
 
 import (
+	"maps"
 	"slices"
 	"time"
 
@@ -207,11 +208,7 @@ func (bl *balancer) pruneLocked() {
 			delete(bl.remotes, q)
 		}
 	}
-	for q := range bl.drains {
-		if !slices.Contains(queues, q) {
-			delete(bl.drains, q)
-		}
-	}
+	maps.DeleteFunc(bl.drains, func(q *forward.SendQueue, _ struct{}) bool { return !slices.Contains(queues, q) })
 }
 
 // OfferRemote implements forward.Balancer. The message is sent back unless a local consumer takes it now.
@@ -324,9 +321,7 @@ func (bl *balancer) completeDrains() {
 	var all []*forward.SendQueue
 	if len(bl.drains) > 0 {
 		if bl.freeLocked(); len(bl.reservations) == 0 {
-			for q := range bl.drains {
-				all = append(all, q)
-			}
+			all = slices.Collect(maps.Keys(bl.drains))
 			clear(bl.drains)
 		}
 	}

@@ -45,14 +45,8 @@ const disconnectTimeout = 3 * time.Second
 
 // setStatus records the status of an address received on connection conn, and reports whether it is the first there.
 func (ps *partitionState) setStatus(address string, up wire.AddressStatus, conn uint64) bool {
-	h := addressState{conn: conn, durable: up.Durable}
-	if state, _, err := amqp.DecodeState(up.Refusal); err == nil && up.Refusal != nil {
-		if r, ok := state.(amqp.Rejected); ok {
-			h.refusal = r.Error
-		}
-	}
 	first := ps.status(address).conn != conn
-	ps.statuses.Store(address, h)
+	ps.statuses.Store(address, addressState{conn: conn, durable: up.Durable, refusal: wire.DecodeRefusal(up.Refusal)})
 	return first
 }
 
@@ -212,7 +206,7 @@ func (u *Uplink) timeoutResults(address string, disconnected bool) (seen, unseen
 
 // noCreditResult returns the result for a publish for which the interior router has given no credit.
 func (u *Uplink) noCreditResult(address string) store.Result {
-	if p := u.policies.Load(); p != nil && (*p).Distribution(address).Anycast() {
+	if u.IsAnycast(address) {
 		// as at an interior router without consumers
 		return store.Result{Kind: store.Forwarded, State: amqp.Released{}, Exclusive: true}
 	}

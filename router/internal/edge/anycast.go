@@ -61,10 +61,10 @@ func (l *localAnycast) publish(p store.Publish) bool {
 // called periodically.
 func (l *localAnycast) refresh(subs []*subscription, disconnected bool) {
 	consumers := map[string][]*subscription{}
-	if policies := l.uplink.policies.Load(); disconnected && policies != nil {
+	if disconnected {
 		for _, x := range subs {
 			source := x.request.Source
-			if x.request.Queue && (*policies).Distribution(source.Address).Anycast() && x.attachLocally() {
+			if x.request.Queue && l.uplink.IsAnycast(source.Address) && x.attachLocally() {
 				consumers[source.Address] = append(consumers[source.Address], x)
 			}
 		}

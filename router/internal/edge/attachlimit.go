@@ -1,6 +1,7 @@
 package edge
 
 import (
+	"maps"
 	"sync"
 	"time"
 
@@ -73,11 +74,7 @@ func (l *attachLimiter) pop() uplinkUser {
 // expire frees the slots that are older than attachSlotTTL.
 func (l *attachLimiter) expire(now time.Time) {
 	l.mu.Lock()
-	for x, since := range l.pending {
-		if now.Sub(since) > attachSlotTTL {
-			delete(l.pending, x)
-		}
-	}
+	maps.DeleteFunc(l.pending, func(_ uplinkUser, since time.Time) bool { return now.Sub(since) > attachSlotTTL })
 	l.mu.Unlock()
 	l.wakeWaiters()
 }

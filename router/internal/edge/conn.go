@@ -8,6 +8,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/syncutil"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -20,10 +21,10 @@ type uplinkConn struct {
 	address       string
 	index         int // in Options.Uplinks
 	conn          *endpoint.Conn
-	ready         chan struct{} // closed when the handshake is complete
-	done          chan struct{} // closed when the connection has ended
-	leave         chan struct{} // closed when the interior router asks the edge to leave
-	quiescing     atomic.Bool   // no new publishes are sent
+	ready         chan struct{}   // closed when the handshake is complete
+	done          chan struct{}   // closed when the connection has ended
+	leave         syncutil.Signal // notified when the interior router asks the edge to leave
+	quiescing     atomic.Bool     // no new publishes are sent
 	closed        atomic.Bool
 	aborted       atomic.Bool       // the edge abandoned the handshake
 	session       *endpoint.Session // for all links that do not need their own session
@@ -147,11 +148,7 @@ func (uc *uplinkConn) handleControl(d *endpoint.Delivery) error {
 	}
 	u := uc.uplink
 	if msg.Leave {
-		select {
-		case <-uc.leave:
-		default:
-			close(uc.leave)
-		}
+		uc.leave.Notify()
 	}
 	if msg.DuplicateAt != "" && msg.DuplicateAt != uc.lastDuplicate {
 		u.local.Logger.Error("another edge has this edge's name: "+wire.DuplicateNameHint,

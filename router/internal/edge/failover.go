@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/syncutil"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
@@ -47,15 +48,12 @@ func (u *Uplink) Run(ctx context.Context) {
 func (u *Uplink) keepConn(ctx context.Context, a *uplinkConn) (better *uplinkConn) {
 	interval, leave := u.failbackInterval, a.leave
 	for better == nil {
-		timer := time.NewTimer(interval/2 + rand.N(interval))
 		select {
 		case <-a.done:
-			timer.Stop()
 			return nil
 		case <-leave:
-			timer.Stop()
 			interval, leave = 100*time.Millisecond, nil // any other router will do, and this one refuses new connections
-		case <-timer.C:
+		case <-time.After(interval/2 + rand.N(interval)):
 		}
 		candidates := u.candidates(a)
 		if leave == nil {
@@ -184,7 +182,7 @@ func (u *Uplink) dial(ctx, search context.Context, x candidate) *uplinkConn {
 		return nil
 	}
 	a := &uplinkConn{uplink: u, number: u.connSeq.Add(1), address: address, index: x.index,
-		ready: make(chan struct{}), done: make(chan struct{}), leave: make(chan struct{})}
+		ready: make(chan struct{}), done: make(chan struct{}), leave: syncutil.NewSignal()}
 	c := u.local.EdgeConfig()
 	c.Properties[wire.PropEdgeSince], c.Properties[wire.PropEdgeIncarnation] = uint64(time.Now().UnixMicro()), u.cfg.Incarnation
 	if x.needsQuorum {

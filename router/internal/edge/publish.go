@@ -95,8 +95,13 @@ func (u *Uplink) Publish(p store.Publish) {
 	if u.anycast.publish(p) {
 		return
 	}
-	for !u.publisher(p.Address).add(p) {
+	up := u.lockPublisher(p.Address)
+	defer up.mu.Unlock()
+	up.all = append(up.all, &pendingPublish{Publish: p, number: u.number.Add(1), since: up.lastUsed})
+	if up.conn == nil {
+		up.attachLocked(up.lastUsed)
 	}
+	up.sendLocked(nil)
 }
 
 // publisher returns the publisher of an address, creating it if necessary.
@@ -111,39 +116,26 @@ func (u *Uplink) publisher(address string) *uplinkPublisher {
 	return up
 }
 
-// add queues a message. It returns false if the publisher has been closed.
-func (up *uplinkPublisher) add(p store.Publish) bool {
-	up.mu.Lock()
-	defer up.mu.Unlock()
-	if up.closed {
-		return false
+// lockPublisher returns the publisher of an address, locked and with lastUsed set to now. If Tick has just closed the
+// publisher, it waits for a new one.
+func (u *Uplink) lockPublisher(address string) *uplinkPublisher {
+	for {
+		up := u.publisher(address)
+		up.mu.Lock()
+		if !up.closed {
+			up.lastUsed = time.Now()
+			return up
+		}
+		up.mu.Unlock()
 	}
-	now := time.Now()
-	up.lastUsed = now
-	up.all = append(up.all, &pendingPublish{Publish: p, number: up.uplink.number.Add(1), since: now})
-	if up.conn == nil {
-		up.attachLocked(now)
-	}
-	up.sendLocked(nil)
-	return true
 }
 
 // requestStatus requests the status of an address. The interior router sends it when a publisher's link is attached.
 func (u *Uplink) requestStatus(address string) {
-	for !u.publisher(address).requestStatus() {
-	}
-}
-
-func (up *uplinkPublisher) requestStatus() bool {
-	up.mu.Lock()
+	up := u.lockPublisher(address)
 	defer up.mu.Unlock()
-	if up.closed {
-		return false
-	}
-	now := time.Now()
-	up.lastUsed, up.needsStatus = now, true
-	up.attachLocked(now)
-	return true
+	up.needsStatus = true
+	up.attachLocked(up.lastUsed)
 }
 
 // busyLocked reports whether the publisher needs a link.

@@ -68,7 +68,7 @@ func (q *queueLookups) flush(a *uplinkConn, b *endpoint.Batch) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	for len(q.unsent) > 0 {
-		batch := wire.Chunk(q.unsent, 500)
+		batch := wire.Chunk(q.unsent)
 		if !a.sendControl(&wire.FromEdge{Resolve: batch}, b) {
 			return
 		}
@@ -79,11 +79,8 @@ func (q *queueLookups) flush(a *uplinkConn, b *endpoint.Batch) {
 // complete finishes the lookups that status answers. A plain "not a queue" does not answer a request for creation.
 func (q *queueLookups) complete(address string, status wire.QueueStatus) {
 	var refusal *amqp.Error
-	if status.Refusal != nil && !status.Queue {
-		state, _, _ := amqp.DecodeState(status.Refusal)
-		if r, ok := state.(amqp.Rejected); ok {
-			refusal = r.Error
-		}
+	if !status.Queue {
+		refusal = wire.DecodeRefusal(status.Refusal)
 	}
 	q.mu.Lock()
 	answered := q.removeLocked(address, func(l queueLookup) bool { return !l.create || status.Queue || refusal != nil })

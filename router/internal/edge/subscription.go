@@ -235,8 +235,8 @@ func (sub *subscription) accepted(l *endpoint.Receiver) {
 	}
 	switch {
 	case first:
-		info := store.SubscriptionInfo{Name: wire.PropertyText(response.Properties[wire.PropSubscription]),
-			Properties: response.Properties, Undecided: undecided}
+		name, _ := wire.PropertyText(response.Properties[wire.PropSubscription])
+		info := store.SubscriptionInfo{Name: name, Properties: response.Properties, Undecided: undecided}
 		if response.Source != nil {
 			info.Source = *response.Source
 			if sub.resumable {

@@ -14,24 +14,14 @@ import (
 // SetTemporaryLinked keeps a link to the interior router attached for as long as local clients have links to another router's
 // temporary address.
 func (u *Uplink) SetTemporaryLinked(_, address string, linked bool) (localEdge bool) {
-	for !u.publisher(address).setPinned(linked) {
-	}
-	return false
-}
-
-func (up *uplinkPublisher) setPinned(pinned bool) bool {
-	up.mu.Lock()
+	up := u.lockPublisher(address)
 	defer up.mu.Unlock()
-	if up.closed {
-		return false
-	}
-	now := time.Now()
-	up.pinned = pinned
-	if up.lastUsed = now; !pinned {
+	up.pinned = linked
+	up.attachLocked(up.lastUsed)
+	if !linked {
 		up.lastUsed = time.Time{} // expire at the next tick
 	}
-	up.attachLocked(now)
-	return true
+	return false
 }
 
 // isAddressGone reports whether a detach error says that the address does not exist.

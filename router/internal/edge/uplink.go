@@ -150,9 +150,7 @@ func (u *Uplink) activate(a *uplinkConn) {
 	u.local.Logger.Info("connected to interior router", "node", a.name, "address", a.address)
 	u.mu.Lock()
 	clear(u.interestUpdates)
-	for name := range u.interest {
-		u.interestUpdates[name] = true
-	}
+	maps.Copy(u.interestUpdates, u.interest)
 	u.mu.Unlock()
 	u.conn.Store(a) // from here on, new publishers and subscriptions attach themselves
 	u.queues.resend()
@@ -207,8 +205,8 @@ func (u *Uplink) flush(b *endpoint.Batch) {
 	defer u.mu.Unlock()
 	gone := u.deletedUpdates[a.key()]
 	for len(u.interestUpdates) > 0 || len(u.endedUpdates) > 0 || len(gone) > 0 {
-		c := wire.FromEdge{Interest: wire.Chunk(u.interestUpdates, 500), Ended: wire.Chunk(u.endedUpdates, 500),
-			Deleted: wire.Chunk(gone, 500)}
+		c := wire.FromEdge{Interest: wire.Chunk(u.interestUpdates), Ended: wire.Chunk(u.endedUpdates),
+			Deleted: wire.Chunk(gone)}
 		if !a.sendControl(&c, b) {
 			return
 		}

@@ -50,11 +50,11 @@ type Conn struct {
 	detached map[wire.Digest]store.Subscription // see SubscriberDetached; owned by the reader goroutine
 }
 
-// requestLeave asks the edge to move to another interior router.
-func (ec *Conn) requestLeave() {
+// update changes the state that the edge is sent, under mu, and sends the result.
+func (ec *Conn) update(change func()) {
 	ec.mu.Lock()
 	defer ec.mu.Unlock()
-	ec.leave = true
+	change()
 	ec.flushLocked(nil)
 }
 
@@ -94,7 +94,7 @@ func (ec *Conn) Attached(l endpoint.Link) {
 		ec.Handler.Attached(l)
 		return
 	}
-	if _, isStream := l.Data().(*forward.StreamQueue); isStream {
+	if q, ok := l.Data().(*forward.SendQueue); ok && q.Stream {
 		return
 	}
 	name := l.Name() // not the address, which clients choose
@@ -270,8 +270,6 @@ func (ec *Conn) Credit(s *endpoint.Sender) {
 	switch x := s.Data().(type) {
 	case *forward.SendQueue:
 		x.Flush(s.Conn().Batch())
-	case *forward.StreamQueue:
-		x.Flush(s.Conn().Batch())
 	case string:
 		ec.mu.Lock()
 		ec.flushLocked(s.Conn().Batch())
@@ -283,22 +281,19 @@ func (ec *Conn) Credit(s *endpoint.Sender) {
 
 // Outcome passes the outcome of a copy to its send queue, or to the client handler.
 func (ec *Conn) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
-	switch x := s.Data().(type) {
-	case *forward.SendQueue:
-		x.Outcome(o, s.Conn().Batch())
-	case *forward.StreamQueue:
-		x.Outcome(o, s.Conn().Batch())
-	default:
+	if q, ok := s.Data().(*forward.SendQueue); ok {
+		q.Outcome(o, s.Conn().Batch())
+	} else {
 		ec.Handler.Outcome(s, o)
 	}
 }
 
 // Detached closes the connection if a standard link has ended.
 func (ec *Conn) Detached(l endpoint.Link, d endpoint.Detached) {
-	switch x := l.Data().(type) {
-	case *forward.StreamQueue:
-		ec.streams.Remove(x, l.Conn().Batch())
-		l.Session().End(nil)
+	if ec.streams.Detached(l) {
+		return
+	}
+	switch l.Data().(type) {
 	case *forward.SendQueue, string:
 		ec.stopCopies()
 		if !d.Lost {
@@ -313,8 +308,8 @@ func (ec *Conn) Detached(l endpoint.Link, d endpoint.Detached) {
 func (ec *Conn) flushLocked(b *endpoint.Batch) {
 	ec.packets.Flush(ec.server.local, b)
 	for ec.control != nil && ec.hasUpdatesLocked() {
-		c := wire.ToEdge{Addresses: wire.Chunk(ec.statusUpdates, 500), Linked: wire.Chunk(ec.linkedUpdates, 500),
-			Queues: wire.Chunk(ec.queueUpdates, 500), Leave: ec.leave, DuplicateAt: ec.duplicateAt}
+		c := wire.ToEdge{Addresses: wire.Chunk(ec.statusUpdates), Linked: wire.Chunk(ec.linkedUpdates),
+			Queues: wire.Chunk(ec.queueUpdates), Leave: ec.leave, DuplicateAt: ec.duplicateAt}
 		if ec.partitioned {
 			c.PartitionedFor = max(ec.server.store.PartitionedFor(), 1)
 		}

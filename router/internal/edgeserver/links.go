@@ -29,7 +29,7 @@ func (ec *Conn) RewriteRequest(r *store.SubscribeRequest) {
 func (ec *Conn) ReportAdmission(address string, a store.Admission) {
 	w := wire.AddressStatus{Durable: a.Kind == store.Durable}
 	if a.Kind == store.Reject {
-		w = wire.AddressStatus{Durable: true, Refusal: amqp.AppendState(nil, amqp.Rejected{Error: a.Err})}
+		w = wire.AddressStatus{Durable: true, Refusal: wire.EncodeRefusal(a.Err)}
 	}
 	ec.mu.Lock()
 	defer ec.mu.Unlock()
@@ -98,7 +98,7 @@ func (ec *Conn) sendQueueStatus(address string, queue bool, refusal *amqp.Error)
 	status := ec.queueUpdates[address] // a refusal that is still unsent must not be overwritten
 	status.Queue = queue
 	if refusal != nil {
-		status.Refusal = amqp.AppendState(nil, amqp.Rejected{Error: refusal})
+		status.Refusal = wire.EncodeRefusal(refusal)
 	}
 	ec.queueUpdates[address] = status
 	ec.flushLocked(nil)

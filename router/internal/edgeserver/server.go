@@ -2,6 +2,7 @@ package edgeserver
 
 import (
 	"context"
+	"maps"
 	"net"
 	"slices"
 	"strings"
@@ -82,9 +83,9 @@ func (srv *Server) SendPacket(from, edge string, packet []byte) (sent, attached 
 	return ec != nil && ec.sendPacket(wire.PacketHeader(from, edge), packet), ec != nil
 }
 
-// Tick sends the edges what has changed without a notification. It must be called periodically.
+// Tick sends the edges the changes for which there is no notification. It must be called periodically.
 func (srv *Server) Tick(now time.Time) {
-	srv.pollStore(srv.store)
+	srv.pollStore()
 	srv.checkDuplicates(now)
 }
 
@@ -100,7 +101,7 @@ func (srv *Server) Serve(ctx, drain context.Context, nc net.Conn) {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 	defer context.AfterFunc(drain, func() {
-		ec.requestLeave()
+		ec.update(func() { ec.leave = true })
 		time.AfterFunc(leaveTimeout, stop)
 	})()
 	err := endpoint.Accept(nc, srv.local.EdgeConfig(), ec).Run(ctx)
@@ -114,13 +115,10 @@ const reattachTimeout = 30 * time.Second
 // leaveTimeout is how long an edge has to collect its outcomes and leave when this router stops.
 const leaveTimeout = 2 * time.Second
 
-// broadcast calls update for each edge, with its lock held, and sends the result.
-func (srv *Server) broadcast(update func(*Conn)) {
+// broadcast calls change for each edge, with its lock held, and sends the result.
+func (srv *Server) broadcast(change func(*Conn)) {
 	for _, ec := range srv.list() {
-		ec.mu.Lock()
-		update(ec)
-		ec.flushLocked(nil)
-		ec.mu.Unlock()
+		ec.update(func() { change(ec) })
 	}
 }
 
@@ -145,24 +143,16 @@ func (srv *Server) find(name string) *Conn {
 func (srv *Server) list() []*Conn {
 	srv.mu.Lock()
 	defer srv.mu.Unlock()
-	all := make([]*Conn, 0, len(srv.all))
-	for _, ec := range srv.all {
-		all = append(all, ec)
-	}
-	return all
+	return slices.Collect(maps.Values(srv.all))
 }
 
 // SetTemporaryLinked implements forward.Edges.
 func (srv *Server) SetTemporaryLinked(edge, address string, linked bool) bool {
 	ec := srv.find(edge)
-	if ec == nil {
-		return false
+	if ec != nil {
+		ec.update(func() { ec.linkedUpdates[address] = linked })
 	}
-	ec.mu.Lock()
-	defer ec.mu.Unlock()
-	ec.linkedUpdates[address] = linked
-	ec.flushLocked(nil)
-	return true
+	return ec != nil
 }
 
 // NotifyQueue notifies an edge router that address is a queue.
@@ -174,8 +164,8 @@ func (srv *Server) NotifyQueue(edge, address string) {
 
 // pollStore tells the edges whether this router has a quorum. It also refreshes the statuses that are rejections or
 // still unreported, because an edge sends no message to those addresses that would trigger an update.
-func (srv *Server) pollStore(st store.Store) {
-	partitioned := st.PartitionedFor() > 0
+func (srv *Server) pollStore() {
+	partitioned := srv.store.PartitionedFor() > 0
 	for _, ec := range srv.list() {
 		var due []string
 		ec.mu.Lock()
@@ -191,7 +181,7 @@ func (srv *Server) pollStore(st store.Store) {
 		}
 		ec.mu.Unlock()
 		for _, address := range due {
-			if a := st.Admit(address); a.Kind != store.Wait {
+			if a := srv.store.Admit(address); a.Kind != store.Wait {
 				ec.ReportAdmission(address, a)
 			}
 		}

@@ -1,6 +1,7 @@
 package forward
 
 import (
+	"cmp"
 	"strings"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -35,10 +36,7 @@ func CheckPublishable(a string) *amqp.Error {
 
 // checkTarget returns an error if a client cannot publish to a now.
 func (f *Forwarder) checkTarget(a string) *amqp.Error {
-	if err := CheckAddress(a); err != nil {
-		return err
-	}
-	if err := CheckPublishable(a); err != nil {
+	if err := cmp.Or(CheckAddress(a), CheckPublishable(a)); err != nil {
 		return err
 	}
 	if !f.Temporaries.Exists(a) {

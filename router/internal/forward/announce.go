@@ -39,13 +39,12 @@ func (f *Forwarder) Announce(address string, payload []byte) (sent bool, err err
 		d.abort(rejected, nil, nil)
 		return false, fmt.Errorf("announce to %q: %w", address, err)
 	}
-	stored := payload
 	if admission.Kind == store.Durable {
 		d.storing, d.pending, d.refs = true, 2, 2
 	}
 	d.distribute(f, a, nil)
 	if admission.Kind == store.Durable {
-		f.store.Publish(store.Publish{Address: address, Payload: stored, Settled: true, Receipt: d})
+		f.store.Publish(store.Publish{Address: address, Payload: payload, Receipt: d})
 	}
 	return true, nil
 }

@@ -367,7 +367,7 @@ func (d *Delivery) encodeHead(s *amqp.Sections, annotations ...amqp.Change) ([]b
 	if d.format != wire.FormatAMQP {
 		size := len(d.body)
 		if d.stream != nil {
-			size = 0 // see wire.UnwrapStream
+			size = 0 // see wire.Unwrap
 		}
 		return wire.AppendWrapper(nil, d.format, size, annotations...), nil
 	}

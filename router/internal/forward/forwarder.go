@@ -11,6 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/mesh"
+	"github.com/posthouse/posthouse/router/internal/syncutil"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -29,7 +30,7 @@ type Config struct {
 	ActiveTicks int64
 
 	Logger     *slog.Logger
-	Registerer prometheus.Registerer
+	Registerer prometheus.Registerer // must add the prefix of the metric names
 }
 
 // Hooks are the components above a forwarder. None of their methods may block.
@@ -106,14 +107,17 @@ type Forwarder struct {
 	uplink Uplink // nil at an interior router
 
 	memory     *memoryMonitor
-	blocked    blockedRoutes
-	publishers publishers
-	relays     relays
+	publishers syncutil.Set[*Publisher]
+	relays     syncutil.Set[*Publisher] // the anonymous publishers
+	blocked    syncutil.Set[*route]     // routes with messages that wait for admission
+	backlogged syncutil.Set[*SendQueue] // queues with buffered or streamed copies, whose timeouts Tick applies
 	resume     resumeCache
-	backlogged backloggedQueues
 	incoming   incomingStreams
 	streaming  streamOrder
 	markers    transitMarkers
+
+	admissionChanged syncutil.Signal // wakes Run
+	pressureChanged  syncutil.Signal // wakes watchPressure
 
 	policies atomic.Uint64 // counts policy changes
 	ticks    atomic.Int64  // a coarse clock: counts calls of Tick
@@ -126,15 +130,14 @@ func New(cfg Config) *Forwarder {
 		Temporaries: &Temporaries{node: cfg.Node, all: map[string]*temporary{}, remote: map[string]map[endpoint.Link]struct{}{}},
 		Budget:      endpoint.NewBudget(cfg.Memory),
 		cfg:         cfg,
-		blocked:     blockedRoutes{all: map[*route]struct{}{}, wake: make(chan struct{}, 1)},
-		publishers:  publishers{all: map[*Publisher]struct{}{}, wake: make(chan struct{}, 1)},
-		relays:      relays{all: map[*Publisher]struct{}{}},
-		backlogged:  backloggedQueues{all: map[*SendQueue]struct{}{}},
 		incoming:    incomingStreams{all: map[*Delivery]progress{}},
+
+		admissionChanged: syncutil.NewSignal(),
+		pressureChanged:  syncutil.NewSignal(),
 	}
 	f.Temporaries.fwd = f
 	f.resume = resumeCache{fwd: f, all: map[wire.Digest]map[wire.Digest]*resumeState{}, live: map[wire.Digest]map[wire.Digest]*liveName{}}
-	f.memory = newMemoryMonitor(f.Budget, f.publishers.notify)
+	f.memory = newMemoryMonitor(f.Budget, f.PressureChanged)
 	f.metrics = newMetrics(cfg.Registerer, func() float64 { return float64(f.Budget.Used()) })
 	return f
 }
@@ -156,10 +159,10 @@ func (f *Forwarder) Connect(h Hooks) {
 func (f *Forwarder) SetStore(s store.Store) { f.store = s }
 
 // AdmissionChanged retries the publishes that wait for the store. It never blocks.
-func (f *Forwarder) AdmissionChanged() { f.blocked.notify() }
+func (f *Forwarder) AdmissionChanged() { f.admissionChanged.Notify() }
 
 // PressureChanged recomputes the credit of all publishers. It never blocks.
-func (f *Forwarder) PressureChanged() { f.publishers.notify() }
+func (f *Forwarder) PressureChanged() { f.pressureChanged.Notify() }
 
 // PolicyChanged applies the store's new policies to the addresses in use.
 func (f *Forwarder) PolicyChanged() {
@@ -176,8 +179,8 @@ func (f *Forwarder) Run(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-f.blocked.wake:
-			f.blocked.retry()
+		case <-f.admissionChanged:
+			f.retryBlocked()
 		}
 	}
 }
@@ -187,34 +190,27 @@ const TickInterval = 500 * time.Millisecond
 
 // Tick applies all timeouts.
 func (f *Forwarder) Tick(now time.Time) {
-	f.blocked.notify() // Admission.Timeout may have passed
+	f.AdmissionChanged() // Admission.Timeout may have passed
 	f.ticks.Add(1)
-	f.backlogged.expire(now)
+	f.expireCopies(now)
 	for _, q := range f.Temporaries.queues() {
 		q.flush(nil)
 	}
 	f.markers.reportProgress()
 	f.incoming.detachStalled(now, f.cfg.SubscriberWindow.Timeout, f.Budget.Exhausted())
-	f.relays.refundStuck(now)
+	for _, p := range f.relays.List() {
+		p.refundStuck(now)
+	}
 	f.Temporaries.expire(now)
 	f.resume.expire(now)
 }
 
 // Close frees all buffered messages. It must be called after Run has returned and all connections are closed.
 func (f *Forwarder) Close() {
-	f.blocked.discard()
-	f.resume.clear()
+	f.discardBlocked()
+	f.resume.expire(time.Now().Add(resumeTTL))
 	for _, q := range f.Temporaries.queues() {
 		q.close()
 	}
 	f.Table.dropHeld()
 }
-
-// BlockedAddresses returns the addresses for which publishes wait for the store's admission.
-func (f *Forwarder) BlockedAddresses() map[string]bool { return f.blocked.addresses() }
-
-// BlockedRoutes returns how many pairs of publisher and address have publishes that wait for the store's admission.
-func (f *Forwarder) BlockedRoutes() int { return f.blocked.waiting() }
-
-// ContainerMoved discards the resume state of a client container that has connected to another router.
-func (f *Forwarder) ContainerMoved(container wire.Digest) { f.resume.containerMoved(container) }

@@ -139,7 +139,6 @@ func (in *Inbound) settle(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoi
 
 func (in *Inbound) outcomeUnknown(bool) { panic("forward: a copy from another router is never stored") }
 
-// its credit was returned when it began to arrive
 // aborted implements origin. The message's credit was returned when it began to arrive.
 func (in *Inbound) aborted(d *Delivery, _ *endpoint.Batch) { in.open.remove(d) }
 
@@ -178,11 +177,7 @@ func (d *Delivery) parseInbound(streamed bool) (to amqp.Change, path []byte, err
 	if !foreign {
 		return to, path, nil
 	}
-	unwrap := wire.Unwrap
-	if streamed {
-		unwrap = wire.UnwrapStream
-	}
-	format, content, wrapped, err := unwrap(&s)
+	format, content, wrapped, err := wire.Unwrap(&s, streamed)
 	if wrapped {
 		d.format, d.head, d.bare, d.body = format, nil, content, content
 	}

@@ -47,10 +47,10 @@ func (r *route) storeLarge(d *Delivery, b *endpoint.Batch) {
 	d.storing = true
 	d.pending++
 	d.mu.Unlock()
-	settled, key := d.settled, d.key
+	key := d.key
 	r.distribute(d, b)
 	r.p.fwd.store.Publish(store.Publish{Address: r.address.Name, Type: d.expects, Payload: head,
-		Tail: tail, Settled: settled, Receipt: largeReceipt{r, d}, Key: key})
+		Tail: tail, Receipt: largeReceipt{r, d}, Key: key})
 }
 
 // copyHead returns a copy of the message's head as the store gets it, and the offset in msg at which the tail begins.
@@ -59,7 +59,7 @@ func (d *Delivery) copyHead() (b []byte, from int) {
 	msg := d.msg.Bytes()
 	if d.format != wire.FormatAMQP {
 		from = min(minHeadSize, len(msg))
-		return append(wire.AppendWrapper(nil, d.format, 0), msg[:from]...), from // see wire.UnwrapStream
+		return append(wire.AppendWrapper(nil, d.format, 0), msg[:from]...), from // see wire.Unwrap
 	}
 	var s amqp.Sections
 	_, _ = s.ScanHead(msg) // scan has validated it
@@ -131,6 +131,6 @@ func (r *route) largeDone(d *Delivery) {
 	}
 	p.mu.Unlock()
 	if blocked {
-		p.fwd.blocked.add(r)
+		p.fwd.block(r)
 	}
 }

@@ -1,6 +1,9 @@
 package forward
 
-import "github.com/prometheus/client_golang/prometheus"
+import (
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+)
 
 // Causes of dropped copies, as values of the metric label.
 const (
@@ -25,30 +28,25 @@ type metrics struct {
 }
 
 func newMetrics(r prometheus.Registerer, budget func() float64) *metrics {
-	counter := func(name, help string) prometheus.Counter {
-		return prometheus.NewCounter(prometheus.CounterOpts{Namespace: "posthouse", Subsystem: "router", Name: name, Help: help})
-	}
-	gauge := func(name, help string) prometheus.Gauge {
-		return prometheus.NewGauge(prometheus.GaugeOpts{Namespace: "posthouse", Subsystem: "router", Name: name, Help: help})
-	}
-	vec := func(name, help, label string) *prometheus.CounterVec {
-		return prometheus.NewCounterVec(prometheus.CounterOpts{Namespace: "posthouse", Subsystem: "router", Name: name, Help: help},
-			[]string{label})
-	}
+	type opts = prometheus.CounterOpts
+	auto := promauto.With(r)
 	m := &metrics{
-		direct:  counter("delivered_direct_total", "Copies sent to non-durable subscribers and to other routers."),
-		blocked: counter("credit_stalls_total", "Times that a publisher had to wait for admission by the store."),
-		creditReduced: vec("credit_reduced_total",
-			"Times that a publisher's credit was reduced because of disk or memory pressure or a lack of consumers, by reason.", "reason"),
-		memory: gauge("memory_pressure",
-			"Memory pressure: 0 none, 1 publishers are warned, 2 their credit is reduced, 3 durable publishes are rejected."),
-		unrouted: counter("unrouted_total", "Published messages that had no receiver."),
-		unknown:  counter("outcome_unknown_total", "Published messages for which it is unknown whether they were stored."),
-		dropped:  vec("dropped_total", "Copies dropped for a single receiver, by cause.", "cause"),
+		direct:  auto.NewCounter(opts{Name: "delivered_direct_total", Help: "Copies sent to non-durable subscribers and to other routers."}),
+		blocked: auto.NewCounter(opts{Name: "credit_stalls_total", Help: "Times that a publisher had to wait for admission by the store."}),
+		creditReduced: auto.NewCounterVec(opts{Name: "credit_reduced_total",
+			Help: "Times that a publisher's credit was reduced because of disk or memory pressure or a lack of consumers, by reason.",
+		}, []string{"reason"}),
+		memory: auto.NewGauge(prometheus.GaugeOpts{Name: "memory_pressure",
+			Help: "Memory pressure: 0 none, 1 publishers are warned, 2 their credit is reduced, 3 durable publishes are rejected."}),
+		unrouted: auto.NewCounter(opts{Name: "unrouted_total", Help: "Published messages that had no receiver."}),
+		unknown: auto.NewCounter(opts{Name: "outcome_unknown_total",
+			Help: "Published messages for which it is unknown whether they were stored."}),
+		dropped: auto.NewCounterVec(opts{Name: "dropped_total", Help: "Copies dropped for a single receiver, by cause."}, []string{"cause"}),
 	}
-	outcomes := vec("outcomes_total", "Outcomes sent to publishers.", "outcome")
-	for v, name := range map[outcomeKind]string{noReceiver: "none", released: "released",
-		modified: "modified", rejected: "rejected", accepted: "accepted"} {
+	auto.NewGaugeFunc(prometheus.GaugeOpts{Name: "payload_bytes", Help: "Memory used by message payloads in this router."}, budget)
+	outcomes := auto.NewCounterVec(opts{Name: "outcomes_total", Help: "Outcomes sent to publishers."}, []string{"outcome"})
+	names := [...]string{noReceiver: "none", released: "released", modified: "modified", rejected: "rejected", accepted: "accepted"}
+	for v, name := range names {
 		m.outcomes[v] = outcomes.WithLabelValues(name)
 	}
 	for _, reason := range []string{"disk", "memory", noConsumers} {
@@ -56,12 +54,6 @@ func newMetrics(r prometheus.Registerer, budget func() float64) *metrics {
 	}
 	for _, cause := range []string{dropWindow, dropTime, dropSize, dropMemory, dropNoPath, dropLate, dropShare} {
 		m.dropped.WithLabelValues(cause)
-	}
-
-	if r != nil {
-		memory := prometheus.NewGaugeFunc(prometheus.GaugeOpts{Namespace: "posthouse",
-			Subsystem: "router", Name: "payload_bytes", Help: "Memory used by message payloads in this router."}, budget)
-		r.MustRegister(m.direct, m.blocked, m.creditReduced, m.memory, m.unrouted, m.unknown, m.dropped, outcomes, memory)
 	}
 	return m
 }

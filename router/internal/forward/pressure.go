@@ -2,9 +2,6 @@ package forward
 
 import (
 	"context"
-	"maps"
-	"slices"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -80,39 +77,6 @@ func (m *memoryMonitor) update(used int64) store.PressureLevel {
 var errNoMemory = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded, Description: "not stored: the node is out of memory",
 	Info: map[amqp.Symbol]any{"reason": "memory", "retry-after-ms": uint32(1000)}}
 
-// publishers is the set of attached publishers.
-type publishers struct {
-	mu   sync.Mutex
-	all  map[*Publisher]struct{}
-	wake chan struct{}
-}
-
-func (s *publishers) add(p *Publisher) {
-	s.mu.Lock()
-	s.all[p] = struct{}{}
-	s.mu.Unlock()
-}
-
-func (s *publishers) list() []*Publisher {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return slices.Collect(maps.Keys(s.all))
-}
-
-func (s *publishers) remove(p *Publisher) {
-	s.mu.Lock()
-	delete(s.all, p)
-	s.mu.Unlock()
-}
-
-// notify wakes watchPressure. It never blocks.
-func (s *publishers) notify() {
-	select {
-	case s.wake <- struct{}{}:
-	default:
-	}
-}
-
 // memoryPollInterval is how often the memory level is recomputed. The budget has no change notification.
 const memoryPollInterval = 100 * time.Millisecond
 
@@ -128,14 +92,14 @@ func (f *Forwarder) watchPressure(ctx context.Context) {
 		case <-t.C:
 			f.memory.update(f.Budget.Used())
 			continue
-		case <-f.publishers.wake:
+		case <-f.pressureChanged:
 		}
 		if level := store.PressureLevel(f.memory.level.Load()); level != logged {
 			logged = level
 			f.metrics.memory.Set(float64(level))
 			f.cfg.Logger.Warn("memory pressure changed", "to", level.String(), "used", f.Budget.Used(), "limit", f.Budget.Limit())
 		}
-		for _, p := range f.publishers.list() {
+		for _, p := range f.publishers.List() {
 			p.UpdateCredit()
 		}
 	}

@@ -32,10 +32,7 @@ func (f *Forwarder) ProducerID(l *endpoint.Receiver, target *amqp.Target) (*[16]
 		}
 		return nil, nil
 	}
-	name, ok := v.(string)
-	if s, is := v.(amqp.Symbol); is {
-		name, ok = string(s), true
-	}
+	name, ok := wire.PropertyText(v)
 	problem := ""
 	switch {
 	case !ok:
@@ -62,7 +59,7 @@ func errNoContainer(address string) *amqp.Error {
 
 // ProducerProperties returns the link properties for the attach response that describe deduplication, or nil.
 func (p *Publisher) ProducerProperties() map[amqp.Symbol]any {
-	dedup := store.Deduplication{}
+	var dedup store.Deduplication
 	if p.route != nil {
 		dedup = p.fwd.store.Deduplication(p.route.address.Name)
 	}

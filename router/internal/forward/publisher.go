@@ -19,9 +19,9 @@ const MaxInline = 1 << 20
 type Publisher struct {
 	fwd   *Forwarder
 	link  *endpoint.Receiver
-	route *route         // nil for an anonymous link
-	relay *relay         // set for an anonymous link
-	edge  *edgePublisher // nil for a client's link
+	route *route            // nil for an anonymous link
+	relay map[string]*route // set for an anonymous link; its entries are guarded by mu
+	edge  *edgePublisher    // nil for a client's link
 
 	expects store.AddressType // from the target's capabilities
 
@@ -37,7 +37,7 @@ type Publisher struct {
 	pressureSince time.Time
 	rejectedOnce  bool // under full pressure, the client has been told why and gets no credit
 
-	// Both maps are nil unless the link uses receiver settle mode second. answered holds the deliveries that have an
+	// Both maps are nil unless the link uses receiver settle mode second. awaiting holds the deliveries that have an
 	// outcome but are not settled, and whether settling returns a credit. settledEarly holds those that the client
 	// settled before they had an outcome.
 	awaiting     map[endpoint.DeliveryRef]bool
@@ -74,8 +74,8 @@ func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions)
 	p.resume.container, p.resume.contactEpoch = opts.Container, opts.ContactEpoch
 	p.pacer = pacer{link: link, limit: min(f.cfg.SubscriberWindow.Bytes, f.cfg.Memory/32), throttle: p.edge == nil}
 	if opts.Address == "" {
-		p.relay = &relay{routes: map[string]*route{}}
-		f.relays.add(p)
+		p.relay = map[string]*route{}
+		f.relays.Add(p)
 	} else {
 		p.route = &route{p: p, address: f.Table.acquire(opts.Address)}
 		if p.edge != nil {
@@ -93,7 +93,7 @@ func (p *Publisher) Start() (unsettled []amqp.UnsettledDelivery) {
 	if p.edge == nil {
 		unsettled = p.loadResumeState()
 	}
-	p.fwd.publishers.add(p)
+	p.fwd.publishers.Add(p)
 	p.watch(true)
 	p.UpdateCredit()
 	return unsettled
@@ -105,10 +105,10 @@ func (p *Publisher) Close(how endpoint.Detached) {
 	if p.edge == nil {
 		p.saveResumeState(how)
 	}
-	f.publishers.remove(p)
+	f.publishers.Remove(p)
 	f.Budget.Release(p.resume.size.Swap(0))
 	if p.relay != nil {
-		f.relays.remove(p)
+		f.relays.Remove(p)
 	} else {
 		name := p.route.address.Name
 		p.watch(false)
@@ -310,7 +310,7 @@ func (p *Publisher) routesLocked(yield func(*route) bool) {
 		yield(p.route)
 		return
 	}
-	for _, r := range p.relay.routes {
+	for _, r := range p.relay {
 		if !yield(r) {
 			return
 		}

@@ -73,11 +73,7 @@ func (e *edgePublisher) read(d *Delivery, s *amqp.Sections, tag []byte) error {
 			d.key.ID[0] = 1 // not a sequence number: large messages are unordered and never resent
 		}
 	}
-	unwrap := wire.Unwrap
-	if e.large {
-		unwrap = wire.UnwrapStream
-	}
-	format, content, wrapped, err := unwrap(s)
+	format, content, wrapped, err := wire.Unwrap(s, e.large)
 	if wrapped {
 		d.format, d.head, d.bare, d.body = format, nil, content, content
 	}

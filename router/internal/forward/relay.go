@@ -2,7 +2,6 @@ package forward
 
 import (
 	"bytes"
-	"sync"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -10,11 +9,8 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// relay is the state of an anonymous link, on which each message names its own address. One stuck address must not
-// block the link; see windowShare.
-type relay struct {
-	routes map[string]*route // guarded by Publisher.mu
-}
+// On an anonymous link each message names its own address, and has a route in Publisher.relay. One stuck address must
+// not block the link; see windowShare.
 
 // maxRoutes is the number of routes at which an anonymous link drops its idle ones.
 const maxRoutes = 256
@@ -66,22 +62,22 @@ func (p *Publisher) reportRoutingError(d *Delivery, state amqp.DeliveryState) {
 func (p *Publisher) routeTo(to []byte) (r *route, taken bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	r = p.relay.routes[string(to)]
+	r = p.relay[string(to)]
 	if r == nil {
-		if len(p.relay.routes) >= maxRoutes {
+		if len(p.relay) >= maxRoutes {
 			p.forgetRoutesLocked()
 		}
 		r = &route{p: p, address: p.fwd.Table.acquire(string(to))}
-		p.relay.routes[r.address.Name] = r
+		p.relay[r.address.Name] = r
 	}
 	return r, r.share.take(p.quarter(), time.Now())
 }
 
 // forgetRoutesLocked drops the routes that have no outstanding messages.
 func (p *Publisher) forgetRoutesLocked() {
-	for name, r := range p.relay.routes {
+	for name, r := range p.relay {
 		if r.share.outstanding == 0 && r.idleLocked() {
-			delete(p.relay.routes, name)
+			delete(p.relay, name)
 			r.addressReleased = true
 			p.fwd.Table.release(r.address)
 		}
@@ -139,41 +135,15 @@ func (s *windowShare) refundIfStuck(quarter int, now time.Time) int {
 	return more
 }
 
-// relays is the set of anonymous publishers.
-type relays struct {
-	mu  sync.Mutex
-	all map[*Publisher]struct{}
-}
-
-func (s *relays) add(p *Publisher) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.all[p] = struct{}{}
-}
-
-func (s *relays) remove(p *Publisher) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	delete(s.all, p)
-}
-
-// refundStuck refunds the credit that stuck addresses occupy. It is called periodically.
-func (s *relays) refundStuck(now time.Time) {
-	s.mu.Lock()
-	all := make([]*Publisher, 0, len(s.all))
-	for p := range s.all {
-		all = append(all, p)
+// refundStuck refunds the credit that stuck addresses occupy on an anonymous link. It is called periodically.
+func (p *Publisher) refundStuck(now time.Time) {
+	more := 0
+	p.mu.Lock()
+	for _, r := range p.relay {
+		more += r.share.refundIfStuck(p.quarter(), now)
 	}
-	s.mu.Unlock()
-	for _, p := range all {
-		more := 0
-		p.mu.Lock()
-		for _, r := range p.relay.routes {
-			more += r.share.refundIfStuck(p.quarter(), now)
-		}
-		p.mu.Unlock()
-		if more > 0 {
-			p.link.Grant(uint32(more), nil)
-		}
+	p.mu.Unlock()
+	if more > 0 {
+		p.link.Grant(uint32(more), nil)
 	}
 }

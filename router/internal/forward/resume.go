@@ -82,7 +82,7 @@ func (p *Publisher) loadResumeState() []amqp.UnsettledDelivery {
 	cache.mu.Lock()
 	live := cache.attachLocked(p.resume.container, name)
 	cache.mu.Unlock()
-	// after attachLocked, so that containerMoved sees any later connection
+	// after attachLocked, so that ContainerMoved sees any later connection
 	elsewhere := p.fwd.peers.HasContainer(p.resume.container)
 	cache.mu.Lock()
 	defer cache.mu.Unlock()
@@ -345,9 +345,10 @@ func (c *resumeCache) expire(now time.Time) {
 	}
 }
 
-// containerMoved discards the state of a container that has connected to another router, where it may reuse its tags
+// ContainerMoved discards the state of a container that has connected to another router, where it may reuse its tags
 // for other messages.
-func (c *resumeCache) containerMoved(container wire.Digest) {
+func (f *Forwarder) ContainerMoved(container wire.Digest) {
+	c := &f.resume
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, x := range c.live[container] {
@@ -365,23 +366,13 @@ func (c *resumeCache) forgetLocked(container wire.Digest) {
 	}
 }
 
-// clear removes all entries.
-func (c *resumeCache) clear() {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for len(c.order) > 0 {
-		c.dropOldestLocked()
-	}
-}
-
 // DiscardResumeState discards the resume state of all detached publishers, because their clients may have used another
 // router unnoticed.
 func (f *Forwarder) DiscardResumeState() {
-	a := &f.resume
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	for container := range a.all {
-		a.forgetLocked(container)
+	f.resume.mu.Lock()
+	defer f.resume.mu.Unlock()
+	for container := range f.resume.all {
+		f.resume.forgetLocked(container)
 	}
 }
 

@@ -2,7 +2,6 @@ package forward
 
 import (
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -74,7 +73,7 @@ func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 			d.abort(rejected, errNoMemory, b)
 		case !queued:
 			p.fwd.metrics.blocked.Inc()
-			p.fwd.blocked.add(r)
+			p.fwd.block(r)
 		}
 		return
 	}
@@ -209,7 +208,9 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 		d.expects = store.AnyType
 	}
 	if admission.Check != nil && !d.resent {
-		admission = d.checkAdmission(admission)
+		if err := admission.Check(d.headSections()); err != nil {
+			admission = store.Admission{Kind: store.Reject, Err: err}
+		}
 	}
 	switch {
 	case admission.Kind == store.Reject:
@@ -231,19 +232,10 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 		}
 		d.mu.Unlock()
 		r.distribute(d, b)
-		p.fwd.store.Publish(store.Publish{Address: r.address.Name, Type: d.expects, Payload: payload,
-			Settled: d.settled, Receipt: d, Key: d.key})
+		p.fwd.store.Publish(store.Publish{Address: r.address.Name, Type: d.expects, Payload: payload, Receipt: d, Key: d.key})
 	default:
 		r.distribute(d, b)
 	}
-}
-
-// checkAdmission applies the store's per-message check. The caller must hold a reference.
-func (d *Delivery) checkAdmission(a store.Admission) store.Admission {
-	if err := a.Check(d.headSections()); err != nil {
-		return store.Admission{Kind: store.Reject, Err: err}
-	}
-	return a
 }
 
 // distribute gives the message to the direct subscribers.
@@ -299,36 +291,24 @@ func (r *route) releaseAddressLocked() {
 	}
 }
 
-// blockedRoutes is the set of routes with messages that wait for admission.
-type blockedRoutes struct {
-	mu   sync.Mutex
-	all  map[*route]struct{}
-	wake chan struct{}
+// block registers a route whose messages wait for admission.
+func (f *Forwarder) block(r *route) {
+	f.blocked.Add(r)
+	f.AdmissionChanged() // it may have changed since it was checked
 }
 
-func (s *blockedRoutes) add(r *route) {
-	s.mu.Lock()
-	s.all[r] = struct{}{}
-	s.mu.Unlock()
-	s.notify() // the admission may have changed since it was checked
-}
-
-// addresses returns the addresses of the blocked routes.
-func (s *blockedRoutes) addresses() map[string]bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	all := make(map[string]bool, len(s.all))
-	for r := range s.all {
+// BlockedAddresses returns the addresses for which publishes wait for the store's admission.
+func (f *Forwarder) BlockedAddresses() map[string]bool {
+	all := map[string]bool{}
+	for _, r := range f.blocked.List() {
 		all[r.address.Name] = true
 	}
 	return all
 }
 
-// waiting returns the number of routes that are not idle.
-func (s *blockedRoutes) waiting() (n int) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for r := range s.all {
+// BlockedRoutes returns how many pairs of publisher and address have publishes that wait for the store's admission.
+func (f *Forwarder) BlockedRoutes() (n int) {
+	for _, r := range f.blocked.List() {
 		r.p.mu.Lock()
 		if !r.idleLocked() {
 			n++
@@ -338,19 +318,9 @@ func (s *blockedRoutes) waiting() (n int) {
 	return n
 }
 
-// notify makes Forwarder.Run retry the routes. It never blocks.
-func (s *blockedRoutes) notify() {
-	select {
-	case s.wake <- struct{}{}:
-	default:
-	}
-}
-
-// discard frees the messages that are still blocked when the router has stopped.
-func (s *blockedRoutes) discard() {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for r := range s.all {
+// discardBlocked frees the messages that are still blocked when the router has stopped.
+func (f *Forwarder) discardBlocked() {
+	for _, r := range f.blocked.List() {
 		r.p.mu.Lock()
 		held := r.blocked
 		r.blocked = nil
@@ -361,23 +331,15 @@ func (s *blockedRoutes) discard() {
 	}
 }
 
-// retry retries all routes, and removes those that are no longer blocked.
-func (s *blockedRoutes) retry() {
-	s.mu.Lock()
-	routes := make([]*route, 0, len(s.all))
-	for r := range s.all {
-		routes = append(routes, r)
-	}
-	s.mu.Unlock()
-	for _, r := range routes {
+// retryBlocked retries all blocked routes, and unregisters those that have no messages left.
+func (f *Forwarder) retryBlocked() {
+	for _, r := range f.blocked.List() {
 		if !r.retry() {
-			s.mu.Lock()
-			r.p.mu.Lock()
-			if len(r.blocked) == 0 {
-				delete(s.all, r)
-			}
-			r.p.mu.Unlock()
-			s.mu.Unlock()
+			f.blocked.RemoveIf(r, func(r *route) bool {
+				r.p.mu.Lock()
+				defer r.p.mu.Unlock()
+				return len(r.blocked) == 0
+			})
 		}
 	}
 }

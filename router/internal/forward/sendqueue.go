@@ -24,6 +24,7 @@ type SendQueue struct {
 	mode        amqp.SenderSettleMode
 	Node        string // the receiving router; empty for a client
 	Edge        bool   // Node is an edge attached to this router, and is served like a local client
+	Stream      bool   // the link is one of the StreamLinks
 	window      Window
 	streamQueue func() *SendQueue          // picks the queue for a streamed message; nil to use this one
 	byPriority  *[NumPriorities]*SendQueue // includes this one; nil if this one carries all priorities
@@ -133,7 +134,7 @@ func (q *SendQueue) offer(d *Delivery, head []byte, b *endpoint.Batch) {
 	if cause != "" {
 		q.drop(d, cause, b)
 	} else if first {
-		q.fwd.backlogged.add(q)
+		q.fwd.backlogged.Add(q)
 	}
 }
 
@@ -203,7 +204,7 @@ func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 		}
 		if out.Tap != nil {
 			q.startedLocked(streamCopy{d, out.Tap, ref, !settled})
-			q.fwd.backlogged.add(q)
+			q.fwd.backlogged.Add(q)
 		}
 		if settled {
 			q.done(d, accepted, nil, b)
@@ -304,7 +305,7 @@ func (q *SendQueue) HandOver(successor *SendQueue) {
 	successor.buffer, q.buffer = q.buffer, buffer{}
 	successor.mu.Unlock()
 	q.mu.Unlock()
-	successor.fwd.backlogged.add(successor)
+	successor.fwd.backlogged.Add(successor)
 	successor.Flush(nil)
 }
 
@@ -322,8 +323,7 @@ func (q *SendQueue) undeliverable(d *Delivery, b *endpoint.Batch) {
 
 // CountUnsent counts presettled copies that were still unsent when a link to another router ended.
 func (f *Forwarder) CountUnsent(l *endpoint.Sender, copies int) {
-	switch l.Data().(type) {
-	case *SendQueue, *StreamQueue:
+	if _, ok := l.Data().(*SendQueue); ok {
 		f.metrics.dropped.WithLabelValues(dropNoPath).Add(float64(copies))
 	}
 }
@@ -423,11 +423,9 @@ func isNotSelected(state amqp.DeliveryState) bool {
 
 // outcomeOf returns the effective outcome of a settled or lost copy.
 func (q *SendQueue) outcomeOf(out *endpoint.Outcome) amqp.DeliveryState {
-	switch out.State.(type) {
-	case amqp.Accepted, amqp.Rejected, amqp.Released, amqp.Modified:
-		return out.State
-	}
 	switch {
+	case wire.IsOutcome(out.State):
+		return out.State
 	case out.Lost && !out.Sent, q.Remote() && !out.Lost:
 		return amqp.Released{}
 	case q.defaultOutcome != nil:
@@ -452,32 +450,11 @@ func truncateReason(err *amqp.Error) *amqp.Error {
 		Description: strings.ToValidUTF8(err.Description[:min(len(err.Description), maxReasonBytes)], "")}
 }
 
-// backloggedQueues is the set of queues that have buffered or streamed copies, whose timeouts Forwarder.Tick applies.
-type backloggedQueues struct {
-	mu  sync.Mutex
-	all map[*SendQueue]struct{}
-}
-
-func (s *backloggedQueues) add(q *SendQueue) {
-	s.mu.Lock()
-	s.all[q] = struct{}{}
-	s.mu.Unlock()
-}
-
-func (s *backloggedQueues) expire(now time.Time) {
-	s.mu.Lock()
-	queues := make([]*SendQueue, 0, len(s.all))
-	for q := range s.all {
-		queues = append(queues, q)
-	}
-	s.mu.Unlock()
-	for _, q := range queues {
+// expireCopies applies the timeouts of all queues that have buffered or streamed copies.
+func (f *Forwarder) expireCopies(now time.Time) {
+	for _, q := range f.backlogged.List() {
 		if !q.expire(now) {
-			s.mu.Lock()
-			if q.Pending() == 0 {
-				delete(s.all, q)
-			}
-			s.mu.Unlock()
+			f.backlogged.RemoveIf(q, func(q *SendQueue) bool { return q.Pending() == 0 })
 		}
 	}
 }

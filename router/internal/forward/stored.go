@@ -26,11 +26,7 @@ func StoredHead(b []byte, m *store.Delivery) (head, tail []byte, format uint32, 
 	if _, err := s.ScanHead(m.Payload); err != nil {
 		return b, nil, 0, err
 	}
-	unwrap := wire.Unwrap
-	if m.Tail != nil {
-		unwrap = wire.UnwrapStream
-	}
-	if format, content, wrapped, err := unwrap(&s); wrapped || err != nil {
+	if format, content, wrapped, err := wire.Unwrap(&s, m.Tail != nil); wrapped || err != nil {
 		return b, content, format, err
 	}
 	h, err := s.Header()

@@ -1,7 +1,9 @@
 package forward
 
 import (
+	"cmp"
 	"fmt"
+	"slices"
 	"sync"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -12,15 +14,9 @@ import (
 // maxStreamLinks is how many streamed messages go to one router at once. Further ones queue behind them.
 const maxStreamLinks = 8
 
-// StreamQueue is the send queue of one of the StreamLinks, and the data of its link.
-type StreamQueue struct{ SendQueue }
-
 // main returns the receiver's primary queue.
 func (q *SendQueue) main() *SendQueue {
-	if q.primary != nil {
-		return q.primary
-	}
-	return q
+	return cmp.Or(q.primary, q)
 }
 
 // forStreams returns the queue for a streamed message, or nil if there is none.
@@ -46,7 +42,7 @@ func (q *SendQueue) forStreams() *SendQueue {
 type StreamLinks struct {
 	mu      sync.Mutex
 	primary *SendQueue // nil while there is no connection
-	all     []*StreamQueue
+	all     []*SendQueue
 }
 
 // SetPrimary sets the router's primary queue, on whose connection links are opened. nil means that the connection is
@@ -64,7 +60,7 @@ func (l *StreamLinks) pick() *SendQueue {
 	if l.primary == nil {
 		return nil
 	}
-	var best *StreamQueue
+	var best *SendQueue
 	least := 0
 	for _, q := range l.all {
 		if busy := q.busy(); best == nil || busy < least {
@@ -72,24 +68,19 @@ func (l *StreamLinks) pick() *SendQueue {
 		}
 	}
 	if best == nil || least > 0 && len(l.all) < maxStreamLinks {
-		if q := l.openLocked(); q != nil {
-			best = q
-		}
+		best = cmp.Or(l.openLocked(), best)
 	}
-	if best == nil {
-		return nil
-	}
-	return &best.SendQueue
+	return best
 }
 
-func (l *StreamLinks) openLocked() *StreamQueue {
+func (l *StreamLinks) openLocked() *SendQueue {
 	s, err := l.primary.Link.Conn().Begin()
 	if err != nil {
 		return nil
 	}
 	f := l.primary.fwd
-	q := &StreamQueue{SendQueue{fwd: f, primary: l.primary, Node: l.primary.Node, Edge: l.primary.Edge,
-		mode: amqp.SenderMixed, window: f.cfg.NodeWindow}}
+	q := &SendQueue{fwd: f, primary: l.primary, Node: l.primary.Node, Edge: l.primary.Edge, Stream: true,
+		mode: amqp.SenderMixed, window: f.cfg.NodeWindow}
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.Link, err = s.NewSender(amqp.Attach{
@@ -104,29 +95,26 @@ func (l *StreamLinks) openLocked() *StreamQueue {
 	return q
 }
 
-// Remove closes the queue of a link that has been detached.
-func (l *StreamLinks) Remove(q *StreamQueue, b *endpoint.Batch) {
-	l.mu.Lock()
-	for i, x := range l.all {
-		if x == q {
-			l.all = append(l.all[:i:i], l.all[i+1:]...)
-			break
-		}
+// Detached closes the queue and the session of a link that has been detached. It returns false, and does nothing, if the
+// link is not one of the pool's.
+func (l *StreamLinks) Detached(link endpoint.Link) bool {
+	q, ok := link.Data().(*SendQueue)
+	if !ok || !q.Stream {
+		return false
 	}
+	l.mu.Lock()
+	l.all = slices.DeleteFunc(l.all, func(x *SendQueue) bool { return x == q })
 	l.mu.Unlock()
-	q.Close(b)
+	q.Close(link.Conn().Batch())
+	link.Session().End(nil)
+	return true
 }
 
 // Busy reports whether any streamed message is buffered, being sent or unsettled.
 func (l *StreamLinks) Busy() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for _, q := range l.all {
-		if q.HasUnsettled() || q.busy() > 0 {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(l.all, func(q *SendQueue) bool { return q.HasUnsettled() || q.busy() > 0 })
 }
 
 // HasUnsettled reports whether any copy that was sent has no outcome yet.
@@ -141,7 +129,7 @@ func (q *SendQueue) busy() int {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.pruneStreamsLocked()
-	return len(q.streams.all) + len(q.waiting) - q.head
+	return len(q.streams.all) + q.len()
 }
 
 // Deliveries returns the number of messages sent on the current links.

@@ -59,14 +59,9 @@ func (t *Targets) Location(i int) Location {
 	return t.Locations[i]
 }
 
-var noTargets = &Targets{}
-
 // Targets returns the current targets, without locking.
 func (a *Address) Targets() *Targets {
-	if q := a.targets.Load(); q != nil {
-		return q
-	}
-	return noTargets
+	return a.targets.Load()
 }
 
 // Table maps the addresses in use to their consumers, and other routers to the send queues that lead to them.
@@ -207,7 +202,12 @@ func (a *Address) usesPeerLinks() bool { return a.tempOwner != "" || a.Balancer(
 
 // AddConsumer adds the queue of a client or an edge to an address, and returns the address.
 func (t *Table) AddConsumer(name string, q *SendQueue) *Address {
-	a := t.link(name, q)
+	t.mu.Lock()
+	a := t.acquireLocked(name)
+	a.clients = append(slices.Clip(a.clients), q)
+	t.routeLocked(a)
+	t.announceLocked(a)
+	t.mu.Unlock()
 	a.notifyBalancer()
 	return a
 }
@@ -219,35 +219,20 @@ func (a *Address) notifyBalancer() {
 	}
 }
 
-func (t *Table) link(name string, q *SendQueue) *Address {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	a := t.acquireLocked(name)
-	a.clients = append(a.clients[:len(a.clients):len(a.clients)], q)
-	t.routeLocked(a)
-	t.announceLocked(a)
-	return a
-}
-
 // RemoveConsumer undoes AddConsumer. It does nothing if the queue is not a consumer of the address.
 func (t *Table) RemoveConsumer(name string, q *SendQueue) {
-	if a := t.unlink(name, q); a != nil {
-		a.notifyBalancer()
-	}
-}
-
-func (t *Table) unlink(name string, q *SendQueue) *Address {
 	t.mu.Lock()
-	defer t.mu.Unlock()
 	a := t.addresses[name]
 	if a == nil || !slices.Contains(a.clients, q) {
-		return nil
+		t.mu.Unlock()
+		return
 	}
 	a.clients = slices.DeleteFunc(slices.Clone(a.clients), func(x *SendQueue) bool { return x == q })
 	t.routeLocked(a)
 	t.announceLocked(a)
 	t.releaseLocked(a)
-	return a
+	t.mu.Unlock()
+	a.notifyBalancer()
 }
 
 // SetRemoteInterest records the approximate number of consumers of an address at another router. 0 removes its

@@ -55,10 +55,7 @@ func (t *Table) redirectLocked(edge string) {
 
 // queueLocked returns the queue to a router, or to its parent if it is an edge attached elsewhere. It may return nil.
 func (t *Table) queueLocked(node string) *SendQueue {
-	if q := t.queues[node]; q != nil {
-		return q
-	}
-	return t.queues[t.parentLocked(node)]
+	return cmp.Or(t.queues[node], t.queues[t.parentLocked(node)])
 }
 
 // ParentOf returns the interior router that an edge is attached to, or "" if none is known.

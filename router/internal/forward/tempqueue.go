@@ -266,7 +266,7 @@ func (q *SendQueue) adopt(d *Delivery, b *endpoint.Batch) {
 		d.Retain()
 		q.push(waitingCopy{d: d, size: int64(d.size())})
 		q.stallLocked()
-		defer q.fwd.backlogged.add(q)
+		defer q.fwd.backlogged.Add(q)
 	}
 	q.mu.Unlock()
 }

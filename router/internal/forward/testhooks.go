@@ -51,7 +51,7 @@ func (h TestHooks) MemoryLow() bool { return h.f.memory.isLow() }
 func (h TestHooks) MemoryFull() bool { return h.f.memory.isFull() }
 
 // ExpireCopies applies the timeouts of send queues as of now.
-func (h TestHooks) ExpireCopies(now time.Time) { h.f.backlogged.expire(now) }
+func (h TestHooks) ExpireCopies(now time.Time) { h.f.expireCopies(now) }
 
 // ExpireResumeState applies the timeout of resume state as of now.
 func (h TestHooks) ExpireResumeState(now time.Time) { h.f.resume.expire(now) }
@@ -79,7 +79,7 @@ type PublisherState struct {
 
 // Publishers returns a snapshot of each publisher.
 func (h TestHooks) Publishers() (list []PublisherState) {
-	for _, p := range h.f.publishers.list() {
+	for _, p := range h.f.publishers.List() {
 		p.mu.Lock()
 		s := PublisherState{
 			Link: p.link, Address: p.address(), Withheld: p.withheld, Pressure: p.pressure.Level,

@@ -1,44 +1,6 @@
 package peering
 
-import (
-	"maps"
-	"slices"
-	"sync"
-
-	"github.com/posthouse/posthouse/router/internal/wire"
-)
-
-// containers counts the client connections of each container at this node.
-type containers struct {
-	mu          sync.Mutex
-	connections map[wire.Digest]int
-	// changed is called under mu when a container opens its first connection or closes its last.
-	changed func(c wire.Digest, connected bool)
-}
-
-func (cs *containers) enter(c wire.Digest) {
-	cs.mu.Lock()
-	defer cs.mu.Unlock()
-	if cs.connections[c]++; cs.connections[c] == 1 {
-		cs.changed(c, true)
-	}
-}
-
-func (cs *containers) leave(c wire.Digest) {
-	cs.mu.Lock()
-	defer cs.mu.Unlock()
-	if cs.connections[c]--; cs.connections[c] == 0 {
-		delete(cs.connections, c)
-		cs.changed(c, false)
-	}
-}
-
-// all calls f with the connected containers. The set does not change until f returns.
-func (cs *containers) all(f func(all []wire.Digest)) {
-	cs.mu.Lock()
-	defer cs.mu.Unlock()
-	f(slices.Collect(maps.Keys(cs.connections)))
-}
+import "github.com/posthouse/posthouse/router/internal/wire"
 
 // contactChanged discards resume state after contact with a router was lost or established, because clients may have
 // used that router unnoticed. The caller has already incremented contactEpoch.
@@ -77,11 +39,24 @@ func (ps *Peers) HasContainer(c wire.Digest) bool {
 	return false
 }
 
-// ClientConnected counts a connection of a client container to this router.
-func (ps *Peers) ClientConnected(container wire.Digest) { ps.containers.enter(container) }
+// ClientConnected counts a connection of a client container to this router, and tells the peers about its first one.
+func (ps *Peers) ClientConnected(c wire.Digest) {
+	ps.containersMu.Lock()
+	defer ps.containersMu.Unlock()
+	if ps.containers[c]++; ps.containers[c] == 1 {
+		ps.broadcast(func(p *peer) { p.containerUpdates[c] = true })
+	}
+}
 
 // ClientDisconnected undoes ClientConnected.
-func (ps *Peers) ClientDisconnected(container wire.Digest) { ps.containers.leave(container) }
+func (ps *Peers) ClientDisconnected(c wire.Digest) {
+	ps.containersMu.Lock()
+	defer ps.containersMu.Unlock()
+	if ps.containers[c]--; ps.containers[c] == 0 {
+		delete(ps.containers, c)
+		ps.broadcast(func(p *peer) { p.containerUpdates[c] = false })
+	}
+}
 
 // ContainerEpoch implements forward.Peers.
 func (ps *Peers) ContainerEpoch() uint64 { return ps.containerEpoch.Load() }

@@ -2,7 +2,6 @@ package peering
 
 import (
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/anycast"
 	"github.com/posthouse/posthouse/router/internal/mesh"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
@@ -13,20 +12,19 @@ import (
 
 // resetControl starts to use a control link, and queues the full state for it.
 func (p *peer) resetControl(control *endpoint.Sender) {
-	p.peers.containers.all(func(containers []wire.Digest) {
-		p.mu.Lock()
-		defer p.mu.Unlock()
-		if p.removed {
-			return
-		}
+	p.peers.containersMu.Lock()
+	p.mu.Lock()
+	if !p.removed {
 		p.control, p.sentFull = control, false
 		clear(p.containerUpdates)
 		clear(p.creditRequests)
 		clear(p.creditGrants)
-		for _, c := range containers {
+		for c := range p.peers.containers {
 			p.containerUpdates[c] = true
 		}
-	})
+	}
+	p.mu.Unlock()
+	p.peers.containersMu.Unlock()
 	p.peers.fwd.Temporaries.WithLinksTo(p.cfg.Name, func(names []string) {
 		p.mu.Lock()
 		defer p.mu.Unlock()
@@ -37,26 +35,27 @@ func (p *peer) resetControl(control *endpoint.Sender) {
 	})
 }
 
-// sendContainer sends whether a client container is connected to this router.
-func (p *peer) sendContainer(c wire.Digest, connected bool) {
+// update records a change in the peer's unsent state, under mu, and sends it. It returns false, without calling change, if
+// p is nil or has no control link; resetControl then sends the full state later.
+func (p *peer) update(change func()) bool {
+	if p == nil {
+		return false
+	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.control == nil {
-		return // resetControl will send the full state
+		return false
 	}
-	p.containerUpdates[c] = connected
+	change()
 	p.flushLocked(nil)
+	return true
 }
 
-// sendLinked sends whether this router has links to a temporary address of the peer.
-func (p *peer) sendLinked(name string, linked bool) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.control == nil {
-		return // resetControl will send the full state
+// broadcast calls update for each peer.
+func (ps *Peers) broadcast(change func(*peer)) {
+	for _, p := range ps.all() {
+		p.update(func() { change(p) })
 	}
-	p.linkedUpdates[name] = linked
-	p.flushLocked(nil)
 }
 
 // sendDeleted sends that a temporary address to which the peer has links is gone. If the peer disconnects first, it
@@ -66,28 +65,6 @@ func (p *peer) sendDeleted(name string) {
 	defer p.mu.Unlock()
 	p.deletedUpdates[name] = true
 	p.flushLocked(nil)
-}
-
-// sendCreditRequest sends an anycast credit request, if the peer is connected.
-func (p *peer) sendCreditRequest(address string, s anycast.CreditRequest) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.control != nil {
-		p.creditRequests[address] = s
-		p.flushLocked(nil)
-	}
-}
-
-// sendCreditGrant sends an anycast credit grant. It returns false if the peer is not connected.
-func (p *peer) sendCreditGrant(address string, copies int) bool {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.control == nil {
-		return false
-	}
-	p.creditGrants[address] = copies
-	p.flushLocked(nil)
-	return true
 }
 
 // maxMeshMessages bounds the queued routing messages. A neighbor that misses some catches up after its next hello.
@@ -132,10 +109,9 @@ func (p *peer) flushLocked(b *endpoint.Batch) {
 		if !p.sentFull || p.addressesDirty {
 			c.ClientAddresses = p.peers.clientAddresses()
 		}
-		const limit = 500 // entries of each map per message
-		c.Containers = wire.Chunk(p.containerUpdates, limit)
-		c.Linked, c.Deleted = wire.Chunk(p.linkedUpdates, limit), wire.Chunk(p.deletedUpdates, limit)
-		c.CreditRequests, c.CreditGrants = wire.Chunk(p.creditRequests, limit), wire.Chunk(p.creditGrants, limit)
+		c.Containers = wire.Chunk(p.containerUpdates)
+		c.Linked, c.Deleted = wire.Chunk(p.linkedUpdates), wire.Chunk(p.deletedUpdates)
+		c.CreditRequests, c.CreditGrants = wire.Chunk(p.creditRequests), wire.Chunk(p.creditGrants)
 		c.Mesh = meshBatch(p.meshMessages)
 		if _, err := p.control.Send(&endpoint.Outgoing{Tail: wire.EncodeControl(c), Settled: true},
 			b); !p.peers.local.SentOrDropped(p.control, err) {

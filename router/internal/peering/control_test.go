@@ -25,8 +25,8 @@ func TestControlMessageFitsSizeLimit(t *testing.T) {
 		linked[name], requests[name] = true, anycast.CreditRequest{Waiting: 1}
 		messages = append(messages, &mesh.Message{Interest: []mesh.InterestUpdate{{Set: map[string]uint64{name: 1, name + "0": 1}}}})
 	}
-	msg := &control{Linked: wire.Chunk(linked, 500), Deleted: wire.Chunk(linked, 500),
-		CreditRequests: wire.Chunk(requests, 500), Mesh: meshBatch(messages)}
+	msg := &control{Linked: wire.Chunk(linked), Deleted: wire.Chunk(linked),
+		CreditRequests: wire.Chunk(requests), Mesh: meshBatch(messages)}
 	if len(msg.Linked) == 0 || len(msg.CreditRequests) == 0 || len(msg.Mesh) == 0 {
 		t.Error("the control message has an empty part")
 	}

@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// Two live routers can have the same name, usually because a machine was cloned. They are told apart by their start
+// Two live routers can have the same name, usually because a machine was cloned. They differ in their start
 // time. The one that connected first stays, and the other is refused with an explanation. Package edgeserver handles
 // duplicate edges.
 

@@ -50,10 +50,5 @@ func (ps *Peers) WithdrawClientAddresses() {
 	ps.mu.Lock()
 	ps.draining = true
 	ps.mu.Unlock()
-	for _, n := range ps.all() {
-		n.mu.Lock()
-		n.addressesDirty = true
-		n.flushLocked(nil)
-		n.mu.Unlock()
-	}
+	ps.broadcast(func(p *peer) { p.addressesDirty = true })
 }

@@ -103,7 +103,7 @@ func (out *outbound) Attached(l endpoint.Link) {
 		out.BaseHandler.Attached(l)
 		return
 	}
-	if _, ok := l.Data().(*forward.StreamQueue); ok {
+	if q, ok := l.Data().(*forward.SendQueue); ok && q.Stream {
 		return
 	}
 	out.peer.mu.Lock()
@@ -125,9 +125,6 @@ func (out *outbound) Credit(s *endpoint.Sender) {
 	case *forward.SendQueue:
 		o.Flush(b)
 		n.peers.anycast.Dispatch()
-	case *forward.StreamQueue:
-		o.Flush(b)
-		n.peers.anycast.Dispatch()
 	case string:
 		n.mu.Lock()
 		n.flushLocked(b)
@@ -137,20 +134,15 @@ func (out *outbound) Credit(s *endpoint.Sender) {
 
 // Outcome passes the outcome of a copy to its send queue.
 func (out *outbound) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
-	switch out := s.Data().(type) {
-	case *forward.SendQueue:
-		out.Outcome(o, s.Conn().Batch())
-	case *forward.StreamQueue:
-		out.Outcome(o, s.Conn().Batch())
+	if q, ok := s.Data().(*forward.SendQueue); ok {
+		q.Outcome(o, s.Conn().Batch())
 	}
 }
 
 // Detached closes the connection, because its links work only together. The exceptions are stream links, and the
 // control link during a handover.
 func (out *outbound) Detached(l endpoint.Link, d endpoint.Detached) {
-	if o, ok := l.Data().(*forward.StreamQueue); ok {
-		out.streams.Remove(o, l.Conn().Batch())
-		l.Session().End(nil)
+	if out.streams.Detached(l) {
 		return
 	}
 	out.markDetached()

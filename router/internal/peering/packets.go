@@ -56,12 +56,7 @@ func (ps *Peers) Advertise(address string, term uint64) {
 		ps.serves[address] = term
 	}
 	ps.mu.Unlock()
-	for _, n := range ps.all() {
-		n.mu.Lock()
-		n.servesDirty = true
-		n.flushLocked(nil)
-		n.mu.Unlock()
-	}
+	ps.broadcast(func(p *peer) { p.servesDirty = true })
 	ps.changed()
 }
 

@@ -13,6 +13,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/anycast"
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/mesh"
+	"github.com/posthouse/posthouse/router/internal/syncutil"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
@@ -21,7 +22,7 @@ type peer struct {
 	peers   *Peers
 	cfg     Peer               // Address is empty if the router was discovered
 	stop    context.CancelFunc // ends dial; guarded by Peers.mu
-	wake    chan struct{}      // signals that a path, or a better one, may exist
+	wake    syncutil.Signal    // signals that a path, or a better one, may exist
 	addedAt time.Time
 	guards  [forward.NumPriorities]forward.OrderGuard // for copies that originate at this peer
 
@@ -58,7 +59,7 @@ type peer struct {
 }
 
 func newPeer(m *Peers, p Peer) *peer {
-	return &peer{peers: m, cfg: p, wake: make(chan struct{}, 1), addedAt: time.Now(),
+	return &peer{peers: m, cfg: p, wake: syncutil.NewSignal(), addedAt: time.Now(),
 		containerUpdates: map[wire.Digest]bool{}, linkedUpdates: map[string]bool{},
 		deletedUpdates: map[string]bool{}, creditRequests: map[string]anycast.CreditRequest{},
 		creditGrants: map[string]int{}, containers: map[wire.Digest]struct{}{}, services: map[string]uint64{}}
@@ -125,12 +126,7 @@ func (p *peer) dialAddress(ctx context.Context, timeout time.Duration) (net.Conn
 }
 
 // redial skips the current backoff if the router is disconnected or connected only through others.
-func (p *peer) redial() {
-	select {
-	case p.wake <- struct{}{}:
-	default:
-	}
-}
+func (p *peer) redial() { p.wake.Notify() }
 
 // updateNeighbor tells the routing protocol whether the router is a neighbor: it has a direct outbound connection, and
 // its state has been received.
@@ -162,7 +158,7 @@ func (p *peer) isAlive() bool {
 	return p.source != nil || p.upLocked()
 }
 
-// traffic returns what has been sent to a neighbor. bytes counts everything on the connections with it, including
+// traffic returns the traffic sent to a neighbor. bytes counts everything on the connections with it, including
 // tunneled data for other routers. messages counts the direct messages for it to deliver or forward; tunneled ones
 // count for their destination.
 func (p *peer) traffic() (messages, bytes uint64) {

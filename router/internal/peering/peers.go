@@ -79,7 +79,6 @@ type Peers struct {
 	anycast *anycast.Group
 	edges   Edges
 
-	containers       containers
 	routeMu          sync.Mutex // serializes peer.updateRoute and peer.tryRemove
 	duplicateLog     wire.LogLimiter
 	tunnels          *tunnel.Manager
@@ -88,6 +87,9 @@ type Peers struct {
 	duplicateTimeout time.Duration                    // set before Run
 	contactEpoch     atomic.Uint64                    // see forward.Peers; changes with a peer's source
 	containerEpoch   atomic.Uint64                    // see forward.Peers
+
+	containersMu sync.Mutex          // taken before a peer's lock
+	containers   map[wire.Digest]int // client connections at this router, by container
 
 	mu       sync.Mutex
 	running  context.Context // set while Run is running
@@ -100,7 +102,7 @@ type Peers struct {
 // New returns the peering of a router. Call Connect, then Run.
 func New(cfg Config) *Peers {
 	m := &Peers{cfg: cfg, local: cfg.Local, fwd: cfg.Forwarder, duplicateTimeout: wire.DuplicateNameTimeout, serves: map[string]uint64{}}
-	m.containers = containers{connections: map[wire.Digest]int{}, changed: m.announceContainer}
+	m.containers = map[wire.Digest]int{}
 	known := map[string]*peer{}
 	for _, p := range cfg.Peers {
 		known[p.Name] = newPeer(m, p)
@@ -218,7 +220,7 @@ func (ps *Peers) SetTemporaryLinked(owner, address string, linked bool) (localEd
 		owner = ps.fwd.Table.ParentOf(owner)
 	}
 	if n := ps.find(owner); n != nil {
-		n.sendLinked(address, linked)
+		n.update(func() { n.linkedUpdates[address] = linked })
 		return false
 	}
 	return owner == ps.local.Node
@@ -227,27 +229,19 @@ func (ps *Peers) SetTemporaryLinked(owner, address string, linked bool) (localEd
 // GrantCredit implements anycast.Peers.
 func (ps *Peers) GrantCredit(node, address string, copies int) bool {
 	n := ps.find(node)
-	return n != nil && n.sendCreditGrant(address, copies)
+	return n.update(func() { n.creditGrants[address] = copies })
 }
 
 // RequestCredit implements anycast.Peers.
 func (ps *Peers) RequestCredit(node, address string, s anycast.CreditRequest) {
-	if n := ps.find(node); n != nil {
-		n.sendCreditRequest(address, s)
-	}
+	n := ps.find(node)
+	n.update(func() { n.creditRequests[address] = s })
 }
 
 // TemporaryDeleted implements forward.Upstream.
 func (ps *Peers) TemporaryDeleted(node, name string) {
 	if n := ps.find(node); n != nil {
 		n.sendDeleted(name)
-	}
-}
-
-// announceContainer tells all peers whether a client container is connected to this router.
-func (ps *Peers) announceContainer(c wire.Digest, connected bool) {
-	for _, n := range ps.all() {
-		n.sendContainer(c, connected)
 	}
 }
 

@@ -9,6 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/mesh"
+	"github.com/posthouse/posthouse/router/internal/syncutil"
 )
 
 // routing runs the link-state protocol of package mesh, and applies its results to the peers and the address table.
@@ -21,7 +22,7 @@ type routing struct {
 	mu     sync.Mutex
 	last   mesh.Link
 	events []func(*mesh.Mesh, time.Time)
-	wake   chan struct{}
+	wake   syncutil.Signal
 
 	stepMu sync.Mutex // held while events are processed; taken with no other lock held
 
@@ -39,7 +40,7 @@ func newRouting(m *Peers) *routing {
 	if err != nil {
 		panic(err) // unreachable: the router has validated its name
 	}
-	w := &routing{peers: m, core: core, links: map[mesh.Link]*peer{}, wake: make(chan struct{}, 1)}
+	w := &routing{peers: m, core: core, links: map[mesh.Link]*peer{}, wake: syncutil.NewSignal()}
 	w.table.Store(core.Table())
 	return w
 }
@@ -79,10 +80,7 @@ func (r *routing) post(f func(*mesh.Mesh, time.Time)) {
 	r.mu.Lock()
 	r.events = append(r.events, f)
 	r.mu.Unlock()
-	select {
-	case r.wake <- struct{}{}:
-	default:
-	}
+	r.wake.Notify()
 }
 
 // Defer implements forward.Peers.
@@ -122,20 +120,18 @@ func (r *routing) run(ctx context.Context) {
 	tick := time.NewTicker(time.Second)
 	defer tick.Stop()
 	for {
-		now, isTick := time.Time{}, false
 		select {
 		case <-ctx.Done():
 			return
-		case now = <-tick.C:
-			isTick = true
+		case now := <-tick.C:
+			r.step(now, true)
 		case <-r.wake:
-			now = time.Now()
+			r.step(time.Now(), false)
 		}
-		r.step(now, isTick)
 	}
 }
 
-// step processes the posted events and, if tick is set, the protocol's timers.
+// step processes the posted events and, if isTick is set, the protocol's timers.
 func (r *routing) step(now time.Time, isTick bool) {
 	r.stepMu.Lock()
 	defer r.stepMu.Unlock()

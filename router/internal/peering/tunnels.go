@@ -1,7 +1,6 @@
 package peering
 
 import (
-	"bytes"
 	"context"
 	"io"
 	"math/rand/v2"
@@ -35,7 +34,9 @@ func (ps *Peers) newTunnels() *tunnel.Manager {
 			nc, err := ps.cfg.Dial(ctx, n.cfg)
 			return nc, true, err
 		},
-		Accept:   func(ctx context.Context, nc net.Conn, from string) { ps.serveTunneled(ctx, nc, ps.findOrAdd(from)) },
+		Accept: func(ctx context.Context, nc net.Conn, from string) {
+			endpoint.Accept(nc, ps.tunneledConfig(), &inbound{peers: ps, expected: ps.findOrAdd(from)}).Run(ctx)
+		},
 		OnChange: func(neighbor string, _ bool) { ps.findOrAdd(neighbor).redial() },
 		Memory:   cfg.Budget.Limit() / 8,
 		Count: func(bytes int64) {
@@ -88,16 +89,13 @@ func (ps *Peers) Accept(ctx context.Context, nc net.Conn, cost uint32) {
 	}
 	switch string(first) {
 	case tunnel.Preface:
+		if err := ps.tunnels.Serve(ctx, nc, false, cost); err != nil && ctx.Err() == nil {
+			ps.local.Logger.Info("tunnel connection ended", "remote", nc.RemoteAddr().String(), "error", err)
+		}
 	case wire.EdgePreface:
 		ps.cfg.ServeEdge(ctx, nc)
-		return
 	default:
-		in := &inbound{peers: ps}
-		endpoint.Accept(&prefixedConn{Conn: nc, first: *bytes.NewReader(first)}, ps.local.PeerConfig(), in).Run(ctx)
-		return
-	}
-	if err := ps.tunnels.Serve(ctx, nc, false, cost); err != nil && ctx.Err() == nil {
-		ps.local.Logger.Info("tunnel connection ended", "remote", nc.RemoteAddr().String(), "error", err)
+		endpoint.Accept(endpoint.WithPrefix(nc, first), ps.local.PeerConfig(), &inbound{peers: ps}).Run(ctx)
 	}
 }
 
@@ -131,11 +129,6 @@ func (ps *Peers) readPreface(ctx context.Context, nc net.Conn) (first []byte, ok
 	return first, true
 }
 
-// serveTunneled serves an inbound connection that arrived through a tunnel.
-func (ps *Peers) serveTunneled(ctx context.Context, nc net.Conn, from *peer) {
-	endpoint.Accept(nc, ps.tunneledConfig(), &inbound{peers: ps, expected: from}).Run(ctx)
-}
-
 // tunneledConfig returns the configuration of a tunneled connection. Its timeouts are long, because its heartbeats can
 // queue behind other traffic on a slow link. The tunnel itself detects the failure of any router on the path, and then
 // ends the connection.
@@ -145,19 +138,3 @@ func (ps *Peers) tunneledConfig() endpoint.Config {
 	cfg.HandshakeTimeout *= 10
 	return cfg
 }
-
-// prefixedConn is a connection whose first bytes have already been read.
-type prefixedConn struct {
-	net.Conn
-	first bytes.Reader
-}
-
-func (c *prefixedConn) Read(b []byte) (int, error) {
-	if c.first.Len() > 0 {
-		return c.first.Read(b)
-	}
-	return c.Conn.Read(b)
-}
-
-// NetConn returns the underlying connection.
-func (c *prefixedConn) NetConn() net.Conn { return c.Conn }

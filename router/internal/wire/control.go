@@ -29,8 +29,9 @@ func DecodeControl(payload []byte, c any) error {
 // addresses, and JSON escaping can make them six times as long.
 const MaxNameBytes = 256 << 10
 
-// Chunk returns up to limit arbitrary entries of all, and stops early once their string keys exceed MaxNameBytes.
-func Chunk[K comparable, V any](all map[K]V, limit int) map[K]V {
+// Chunk returns up to 500 arbitrary entries of all, and stops early once their string keys exceed MaxNameBytes.
+func Chunk[K comparable, V any](all map[K]V) map[K]V {
+	const limit = 500
 	part, size := make(map[K]V, min(len(all), limit)), 0
 	for k, v := range all {
 		part[k] = v

@@ -145,3 +145,13 @@ func IsBuffered(state amqp.DeliveryState) bool {
 
 // MaxPendingAttaches is how many attaches an edge may have outstanding.
 const MaxPendingAttaches = 1000
+
+// EncodeRefusal encodes err for the Refusal of an AddressStatus or a QueueStatus.
+func EncodeRefusal(err *amqp.Error) []byte { return amqp.AppendState(nil, amqp.Rejected{Error: err}) }
+
+// DecodeRefusal decodes the result of EncodeRefusal. It returns nil if b is empty or malformed.
+func DecodeRefusal(b []byte) *amqp.Error {
+	state, _, _ := amqp.DecodeState(b)
+	rejected, _ := state.(amqp.Rejected)
+	return rejected.Error
+}

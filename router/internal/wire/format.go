@@ -27,41 +27,31 @@ func AppendWrapper(b []byte, format uint32, size int, more ...amqp.Change) []byt
 	return binary.BigEndian.AppendUint32(b, uint32(size))
 }
 
-// Unwrap returns the format and content of a wrapped message whose head has been scanned. ok is false if the message is
-// not wrapped.
-func Unwrap(s *amqp.Sections) (format uint32, content []byte, ok bool, err error) {
+// Unwrap returns the format and content of a wrapped message whose head has been scanned. wrapped is false for any other
+// message. The data section of a streamed message has size 0 and extends to the end of the message.
+func Unwrap(s *amqp.Sections, streamed bool) (format uint32, content []byte, wrapped bool, err error) {
 	v, err := s.DeliveryAnnotation(AnnotationFormat)
 	if v == nil || err != nil {
 		return 0, nil, false, err
 	}
+	if streamed {
+		const section = 8 // 0x00 0x53 0x75 0xb0, and the size
+		if tail := s.Tail(); len(tail) >= section && tail[2] == byte(amqp.CodeData) && binary.BigEndian.Uint32(tail[4:]) == 0 {
+			content, wrapped = tail[section:], true
+		}
+	} else {
+		if err := s.Scan(s.Payload()); err != nil {
+			return 0, nil, false, err
+		}
+		for body := range s.Body {
+			content, wrapped = body.Binary()
+			break
+		}
+	}
 	f, _ := v.Uint64()
-	if err := s.Scan(s.Payload()); err != nil {
-		return 0, nil, false, err
-	}
-	for body := range s.Body {
-		content, ok = body.Binary()
-		break
-	}
-	if f == FormatAMQP || f > math.MaxUint32 || !ok {
+	if f == FormatAMQP || f > math.MaxUint32 || !wrapped {
 		return 0, nil, false, amqp.Errorf(amqp.ErrCondInvalidField,
 			"invalid wrapped message: %s is %v, or the data section is missing", AnnotationFormat, f)
 	}
 	return uint32(f), content, true, nil
-}
-
-// UnwrapStream is Unwrap for a streamed message, whose data section has size 0 and extends to the end of the message.
-func UnwrapStream(s *amqp.Sections) (format uint32, content []byte, wrapped bool, err error) {
-	v, err := s.DeliveryAnnotation(AnnotationFormat)
-	if v == nil || err != nil {
-		return 0, nil, false, err
-	}
-	f, _ := v.Uint64()
-	const section = 8 // 0x00 0x53 0x75 0xb0, and the size
-	content = s.Tail()
-	if f == FormatAMQP || uint64(uint32(f)) != f || len(content) < section ||
-		content[2] != byte(amqp.CodeData) || binary.BigEndian.Uint32(content[4:]) != 0 {
-		return 0, nil, false, amqp.Errorf(amqp.ErrCondInvalidField,
-			"invalid wrapped message: %s is %v, or the data section is missing", AnnotationFormat, f)
-	}
-	return uint32(f), content[section:], true, nil
 }

@@ -26,7 +26,7 @@ func TestUnwrap(t *testing.T) {
 		if _, err := s.ScanHead(x.m.Append(nil)); err != nil {
 			t.Fatal(err)
 		}
-		if _, _, wraps, err := Unwrap(&s); wraps != x.wraps || (err != nil) != x.fails {
+		if _, _, wraps, err := Unwrap(&s, false); wraps != x.wraps || (err != nil) != x.fails {
 			t.Errorf("%s: %v, %v", what, wraps, err)
 		}
 	}

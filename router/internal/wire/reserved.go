@@ -45,3 +45,9 @@ func WithoutReserved(state amqp.DeliveryState) amqp.DeliveryState {
 	maps.DeleteFunc(m.MessageAnnotations, func(key amqp.Symbol, _ any) bool { return strings.HasPrefix(string(key), reservedPrefix) })
 	return m
 }
+
+// IsOutcome reports whether state is one of the four outcomes that a subscriber may use (3.4).
+func IsOutcome(state amqp.DeliveryState) bool {
+	_, declared := state.(amqp.Declared)
+	return amqp.IsOutcome(state) && !declared
+}

@@ -40,21 +40,19 @@ func ParseDeliveryTag(b []byte) (h store.Handle, ok bool) {
 	return h, len(b) == 0 && uint64(h.Shard) == v[0] && uint64(h.Count) == v[2]
 }
 
-// PropertyText returns the value of a link property that is a string or a symbol, and otherwise "".
-func PropertyText(v any) string {
-	switch v := v.(type) {
-	case string:
-		return v
-	case amqp.Symbol:
-		return string(v)
+// PropertyText returns the value of a link property, and whether it is a string or a symbol.
+func PropertyText(v any) (text string, ok bool) {
+	if s, ok := v.(amqp.Symbol); ok {
+		return string(s), true
 	}
-	return ""
+	text, ok = v.(string)
+	return text, ok
 }
 
 // SubscriptionID identifies a durable subscription in the whole network: by its owner and its name, or else by its
 // owner, container-id and link name.
 func SubscriptionID(r *store.SubscribeRequest) Digest {
-	if name := PropertyText(r.Properties[PropSubscription]); name != "" {
+	if name, _ := PropertyText(r.Properties[PropSubscription]); name != "" {
 		return DigestOf(r.Owner, name)
 	}
 	return DigestOf(r.Owner, r.ContainerID, r.LinkName)

@@ -1,0 +1,58 @@
+// Package syncutil holds the concurrency helpers that the router's components share.
+package syncutil
+
+import (
+	"maps"
+	"slices"
+	"sync"
+)
+
+// Set is a set that is safe for concurrent use. The zero value is empty.
+type Set[T comparable] struct {
+	mu  sync.Mutex
+	all map[T]struct{}
+}
+
+// Add adds x.
+func (s *Set[T]) Add(x T) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.all == nil {
+		s.all = map[T]struct{}{}
+	}
+	s.all[x] = struct{}{}
+}
+
+// Remove removes x, if it is present.
+func (s *Set[T]) Remove(x T) { s.RemoveIf(x, func(T) bool { return true }) }
+
+// RemoveIf removes x if idle returns true. idle runs under the set's lock, so a goroutine that makes x busy and then calls
+// Add never loses it.
+func (s *Set[T]) RemoveIf(x T, idle func(T) bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if idle(x) {
+		delete(s.all, x)
+	}
+}
+
+// List returns a snapshot of the members, in no particular order.
+func (s *Set[T]) List() []T {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.AppendSeq(make([]T, 0, len(s.all)), maps.Keys(s.all))
+}
+
+// Signal wakes a goroutine that receives from it. Notifications that arrive in between are merged into one.
+type Signal chan struct{}
+
+// NewSignal returns a signal without a pending notification.
+func NewSignal() Signal { return make(Signal, 1) }
+
+// Notify wakes the receiver. It never blocks.
+func (s Signal) Notify() {
+	select {
+	case s <- struct{}{}:
+	default:
+	}
+}
