@@ -2,7 +2,9 @@ package router
 
 import (
 	"context"
+	"maps"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"time"
 )
@@ -56,10 +58,7 @@ func (dr *drainer) stop() []*drainedConn {
 	dr.mu.Lock()
 	defer dr.mu.Unlock()
 	dr.stopping = true
-	all := make([]*drainedConn, 0, len(dr.conns))
-	for x := range dr.conns {
-		all = append(all, x)
-	}
+	all := slices.Collect(maps.Keys(dr.conns))
 	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 	return all
 }

@@ -1,5 +1,7 @@
 package amqp
 
+import "cmp"
+
 // Numeric descriptors of the composite and section types in the specification. Their domain id is 0.
 const (
 	CodeOpen        uint64 = 0x10
@@ -97,88 +99,47 @@ const (
 )
 
 // codeOf returns the numeric descriptor for a symbolic one, or codeUnknown. It does not allocate.
-func codeOf(name []byte) uint64 {
-	switch string(name) {
-	case "amqp:open:list":
-		return CodeOpen
-	case "amqp:begin:list":
-		return CodeBegin
-	case "amqp:attach:list":
-		return CodeAttach
-	case "amqp:flow:list":
-		return CodeFlow
-	case "amqp:transfer:list":
-		return CodeTransfer
-	case "amqp:disposition:list":
-		return CodeDisposition
-	case "amqp:detach:list":
-		return CodeDetach
-	case "amqp:end:list":
-		return CodeEnd
-	case "amqp:close:list":
-		return CodeClose
-	case "amqp:error:list":
-		return CodeError
-	case "amqp:received:list":
-		return CodeReceived
-	case "amqp:accepted:list":
-		return CodeAccepted
-	case "amqp:rejected:list":
-		return CodeRejected
-	case "amqp:released:list":
-		return CodeReleased
-	case "amqp:modified:list":
-		return CodeModified
-	case "amqp:source:list":
-		return CodeSource
-	case "amqp:target:list":
-		return CodeTarget
-	case "amqp:delete-on-close:list":
-		return CodeDeleteOnClose
-	case "amqp:delete-on-no-links:list":
-		return CodeDeleteOnNoLinks
-	case "amqp:delete-on-no-messages:list":
-		return CodeDeleteOnNoMessages
-	case "amqp:delete-on-no-links-or-messages:list":
-		return CodeDeleteOnNoLinksOrMessages
-	case "amqp:coordinator:list":
-		return CodeCoordinator
-	case "amqp:declare:list":
-		return CodeDeclare
-	case "amqp:discharge:list":
-		return CodeDischarge
-	case "amqp:declared:list":
-		return CodeDeclared
-	case "amqp:transactional-state:list":
-		return CodeTransactionalState
-	case "amqp:sasl-mechanisms:list":
-		return CodeSASLMechanisms
-	case "amqp:sasl-init:list":
-		return CodeSASLInit
-	case "amqp:sasl-challenge:list":
-		return CodeSASLChallenge
-	case "amqp:sasl-response:list":
-		return CodeSASLResponse
-	case "amqp:sasl-outcome:list":
-		return CodeSASLOutcome
-	case "amqp:header:list":
-		return CodeHeader
-	case "amqp:delivery-annotations:map":
-		return CodeDeliveryAnnotations
-	case "amqp:message-annotations:map":
-		return CodeMessageAnnotations
-	case "amqp:properties:list":
-		return CodeProperties
-	case "amqp:application-properties:map":
-		return CodeApplicationProperties
-	case "amqp:data:binary":
-		return CodeData
-	case "amqp:amqp-sequence:list":
-		return CodeSequence
-	case "amqp:amqp-value:*":
-		return CodeValue
-	case "amqp:footer:map":
-		return CodeFooter
-	}
-	return codeUnknown
+func codeOf(name []byte) uint64 { return cmp.Or(codesByName[string(name)], codeUnknown) }
+
+var codesByName = map[string]uint64{
+	"amqp:open:list":                           CodeOpen,
+	"amqp:begin:list":                          CodeBegin,
+	"amqp:attach:list":                         CodeAttach,
+	"amqp:flow:list":                           CodeFlow,
+	"amqp:transfer:list":                       CodeTransfer,
+	"amqp:disposition:list":                    CodeDisposition,
+	"amqp:detach:list":                         CodeDetach,
+	"amqp:end:list":                            CodeEnd,
+	"amqp:close:list":                          CodeClose,
+	"amqp:error:list":                          CodeError,
+	"amqp:received:list":                       CodeReceived,
+	"amqp:accepted:list":                       CodeAccepted,
+	"amqp:rejected:list":                       CodeRejected,
+	"amqp:released:list":                       CodeReleased,
+	"amqp:modified:list":                       CodeModified,
+	"amqp:source:list":                         CodeSource,
+	"amqp:target:list":                         CodeTarget,
+	"amqp:delete-on-close:list":                CodeDeleteOnClose,
+	"amqp:delete-on-no-links:list":             CodeDeleteOnNoLinks,
+	"amqp:delete-on-no-messages:list":          CodeDeleteOnNoMessages,
+	"amqp:delete-on-no-links-or-messages:list": CodeDeleteOnNoLinksOrMessages,
+	"amqp:coordinator:list":                    CodeCoordinator,
+	"amqp:declare:list":                        CodeDeclare,
+	"amqp:discharge:list":                      CodeDischarge,
+	"amqp:declared:list":                       CodeDeclared,
+	"amqp:transactional-state:list":            CodeTransactionalState,
+	"amqp:sasl-mechanisms:list":                CodeSASLMechanisms,
+	"amqp:sasl-init:list":                      CodeSASLInit,
+	"amqp:sasl-challenge:list":                 CodeSASLChallenge,
+	"amqp:sasl-response:list":                  CodeSASLResponse,
+	"amqp:sasl-outcome:list":                   CodeSASLOutcome,
+	"amqp:header:list":                         CodeHeader,
+	"amqp:delivery-annotations:map":            CodeDeliveryAnnotations,
+	"amqp:message-annotations:map":             CodeMessageAnnotations,
+	"amqp:properties:list":                     CodeProperties,
+	"amqp:application-properties:map":          CodeApplicationProperties,
+	"amqp:data:binary":                         CodeData,
+	"amqp:amqp-sequence:list":                  CodeSequence,
+	"amqp:amqp-value:*":                        CodeValue,
+	"amqp:footer:map":                          CodeFooter,
 }

@@ -63,7 +63,7 @@ func appendChanged(b []byte, s *Sections, x Section, drop bool, changes []Change
 	if x == SectionMessageAnnotations {
 		code = CodeMessageAnnotations
 	}
-	b, at := beginCompound(append(b, fcDescribed, fcSmallUlong, byte(code)), fcMap8)
+	b, at := beginCompound(appendDescriptor(b, code), fcMap8)
 
 	var small [32]bool
 	done := small[:]
@@ -114,26 +114,17 @@ func changeOf(changes []Change, last map[string]int, key Raw) (int, bool) {
 	if !ok {
 		return 0, false
 	}
-	if last != nil {
-		i, ok := last[string(k)]
-		return i, ok
-	}
-	for i := len(changes) - 1; i >= 0; i-- {
-		if string(changes[i].Key) == string(k) {
-			return i, true
-		}
-	}
-	return 0, false
+	return lastChange(changes, last, k)
 }
 
 // lastChange returns the index of the last change for key. last, if not nil, is an index of changes by key.
-func lastChange(changes []Change, last map[string]int, key string) (int, bool) {
+func lastChange[K string | []byte](changes []Change, last map[string]int, key K) (int, bool) {
 	if last != nil {
-		i, ok := last[key]
+		i, ok := last[string(key)]
 		return i, ok
 	}
 	for i := len(changes) - 1; i >= 0; i-- {
-		if string(changes[i].Key) == key {
+		if string(changes[i].Key) == string(key) {
 			return i, true
 		}
 	}

@@ -1,6 +1,10 @@
 package amqp
 
-import "fmt"
+import (
+	"cmp"
+	"fmt"
+	"strings"
+)
 
 // Error is the AMQP error type (2.8.14), carried by detach, end, close and the rejected outcome. *Error implements the
 // error interface.
@@ -36,33 +40,24 @@ type DecodeError struct {
 
 // Error returns the type, field, reason and condition.
 func (e *DecodeError) Error() string {
-	where := e.Type
-	if e.Field != "" {
-		if where != "" {
-			where += "."
-		}
-		where += e.Field
+	return "amqp: " + e.description() + " (" + string(e.Condition) + ")"
+}
+
+func (e *DecodeError) description() string {
+	if where := strings.Trim(e.Type+"."+e.Field, "."); where != "" {
+		return where + ": " + e.Reason
 	}
-	if where != "" {
-		where += ": "
-	}
-	return "amqp: " + where + e.Reason + " (" + string(e.Condition) + ")"
+	return e.Reason
 }
 
 // AMQP converts e into an [Error] to send to the peer.
 func (e *DecodeError) AMQP() *Error {
-	d := &DecodeError{Type: e.Type, Field: e.Field, Reason: e.Reason}
-	text := d.Error()
-	return &Error{Condition: e.Condition, Description: text[len("amqp: ") : len(text)-len(" ()")]}
+	return &Error{Condition: e.Condition, Description: e.description()}
 }
 
 func (e *Error) append(b []byte) []byte {
 	w := begin(b, CodeError)
-	if e.Condition == "" { // the condition is mandatory
-		w.mustSymbol(ErrCondInternalError)
-	} else {
-		w.mustSymbol(e.Condition)
-	}
+	w.mustSymbol(cmp.Or(e.Condition, ErrCondInternalError)) // the condition is mandatory
 	w.string(e.Description)
 	w.symbolMap(e.Info)
 	return w.end()

@@ -1,5 +1,7 @@
 package amqp
 
+import "cmp"
+
 // Open is the performative that negotiates connection parameters (2.7.1).
 type Open struct {
 	ContainerID         string
@@ -22,11 +24,7 @@ func (o *Open) Append(b []byte) []byte {
 	w := begin(b, CodeOpen)
 	w.mustString(o.ContainerID)
 	w.string(o.Hostname)
-	if o.MaxFrameSize == 0 {
-		w.null()
-	} else {
-		w.uintOr(o.MaxFrameSize, DefaultMaxFrameSize)
-	}
+	w.uintOr(cmp.Or(o.MaxFrameSize, DefaultMaxFrameSize), DefaultMaxFrameSize)
 	if o.ChannelMax == DefaultChannelMax {
 		w.null()
 	} else {

@@ -144,22 +144,16 @@ func (r *reader) compound(width int) (items []byte, count uint32) {
 
 // list consumes a list and returns its encoded items and their count.
 func (r *reader) list() (items []byte, count int) {
-	var n uint32
-	switch r.code() {
+	switch c := r.code(); c {
 	case fcList0:
 		r.b = r.b[1:]
-		return nil, 0
-	case fcList8:
+	case fcList8, fcList32:
 		r.b = r.b[1:]
-		items, n = r.compound(1)
-	case fcList32:
-		r.b = r.b[1:]
-		items, n = r.compound(4)
+		return r.checkItems(r.compound(formats[c].width))
 	default:
 		r.wrongType("list")
-		return nil, 0
 	}
-	return r.checkItems(items, n)
+	return nil, 0
 }
 
 // checkItems rejects a count that cannot match items, given that each item takes at least one byte.
@@ -177,19 +171,13 @@ func (r *reader) checkItems(items []byte, n uint32) ([]byte, int) {
 
 // mapItems consumes a map and returns its encoded keys and values. count is twice the number of entries.
 func (r *reader) mapItems() (items []byte, count int) {
-	var n uint32
-	switch r.code() {
-	case fcMap8:
-		r.b = r.b[1:]
-		items, n = r.compound(1)
-	case fcMap32:
-		r.b = r.b[1:]
-		items, n = r.compound(4)
-	default:
+	c := r.code()
+	if c != fcMap8 && c != fcMap32 {
 		r.wrongType("map")
 		return nil, 0
 	}
-	items, count = r.checkItems(items, n)
+	r.b = r.b[1:]
+	items, count = r.checkItems(r.compound(formats[c].width))
 	if count%2 != 0 {
 		r.fail(ErrCondDecodeError, "map with an odd number of items")
 		return nil, 0

@@ -30,24 +30,20 @@ func (r *reader) boolData(d []byte) bool {
 }
 
 func (r *reader) ubyte() uint8 {
-	if r.code() == fcUbyte {
-		if d := r.fixed(1); d != nil {
-			return d[0]
-		}
-		return 0
+	if r.code() != fcUbyte {
+		r.wrongType("ubyte")
+	} else if d := r.fixed(1); d != nil {
+		return d[0]
 	}
-	r.wrongType("ubyte")
 	return 0
 }
 
 func (r *reader) ushort() uint16 {
-	if r.code() == fcUshort {
-		if d := r.fixed(2); d != nil {
-			return binary.BigEndian.Uint16(d)
-		}
-		return 0
+	if r.code() != fcUshort {
+		r.wrongType("ushort")
+	} else if d := r.fixed(2); d != nil {
+		return binary.BigEndian.Uint16(d)
 	}
-	r.wrongType("ushort")
 	return 0
 }
 
@@ -92,13 +88,11 @@ func (r *reader) ulong() uint64 {
 }
 
 func (r *reader) timestamp() int64 {
-	if r.code() == fcTimestamp {
-		if d := r.fixed(8); d != nil {
-			return int64(binary.BigEndian.Uint64(d))
-		}
-		return 0
+	if r.code() != fcTimestamp {
+		r.wrongType("timestamp")
+	} else if d := r.fixed(8); d != nil {
+		return int64(binary.BigEndian.Uint64(d))
 	}
-	r.wrongType("timestamp")
 	return 0
 }
 
@@ -116,17 +110,14 @@ func (r *reader) binary() []byte {
 
 // text returns the bytes of a string, as a slice of the input.
 func (r *reader) text() []byte {
-	var d []byte
 	switch r.code() {
 	case fcString8:
-		d = r.variable(1)
+		return r.checkText(r.variable(1))
 	case fcString32:
-		d = r.variable(4)
-	default:
-		r.wrongType("string")
-		return nil
+		return r.checkText(r.variable(4))
 	}
-	return r.checkText(d)
+	r.wrongType("string")
+	return nil
 }
 
 func (r *reader) checkText(d []byte) []byte {
@@ -141,17 +132,14 @@ func (r *reader) string() string { return string(r.text()) }
 
 // symbolBytes returns the bytes of a symbol, as a slice of the input.
 func (r *reader) symbolBytes() []byte {
-	var d []byte
 	switch r.code() {
 	case fcSymbol8:
-		d = r.variable(1)
+		return r.checkSymbol(r.variable(1))
 	case fcSymbol32:
-		d = r.variable(4)
-	default:
-		r.wrongType("symbol")
-		return nil
+		return r.checkSymbol(r.variable(4))
 	}
-	return r.checkSymbol(d)
+	r.wrongType("symbol")
+	return nil
 }
 
 func (r *reader) checkSymbol(d []byte) []byte {

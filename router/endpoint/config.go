@@ -1,6 +1,7 @@
 package endpoint
 
 import (
+	"cmp"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
@@ -147,7 +148,7 @@ const (
 	defaultSendQueue        = 1024
 	defaultSendQueueBytes   = 1 << 20
 	defaultMaxMessageSize   = 100 << 20
-	defaultStreamHold       = 1 << 20
+	defaultMaxStreamLag     = 1 << 20
 	defaultIdleTimeout      = 60 * time.Second
 	defaultHandshakeTimeout = 10 * time.Second
 	defaultCloseTimeout     = 5 * time.Second
@@ -174,30 +175,23 @@ func (c *Config) Validate() error {
 }
 
 func (c Config) withDefaults() Config {
-	setDefault(&c.MaxFrameSize, defaultMaxFrameSize)
-	setDefault(&c.ChannelMax, defaultChannelMax)
-	setDefault(&c.HandleMax, defaultHandleMax)
-	setDefault(&c.MaxLinks, defaultMaxLinks)
-	setDefault(&c.MaxRefusedLinks, defaultMaxRefused)
-	setDefault(&c.MaxAttachBytes, defaultMaxAttachBytes)
-	setDefault(&c.SessionWindow, defaultSessionWindow)
-	setDefault(&c.SendQueue, defaultSendQueue)
-	setDefault(&c.SendQueueBytes, defaultSendQueueBytes)
-	setDefault(&c.MaxMessageSize, defaultMaxMessageSize)
-	setDefault(&c.MaxStreamLag, defaultStreamHold)
-	setDefault(&c.IdleTimeout, defaultIdleTimeout)
-	setDefault(&c.HandshakeTimeout, defaultHandshakeTimeout)
-	setDefault(&c.CloseTimeout, defaultCloseTimeout)
-	setDefault(&c.WriteTimeout, defaultWriteTimeout)
+	c.MaxFrameSize = cmp.Or(c.MaxFrameSize, defaultMaxFrameSize)
+	c.ChannelMax = cmp.Or(c.ChannelMax, defaultChannelMax)
+	c.HandleMax = cmp.Or(c.HandleMax, defaultHandleMax)
+	c.MaxLinks = cmp.Or(c.MaxLinks, defaultMaxLinks)
+	c.MaxRefusedLinks = cmp.Or(c.MaxRefusedLinks, defaultMaxRefused)
+	c.MaxAttachBytes = cmp.Or(c.MaxAttachBytes, defaultMaxAttachBytes)
+	c.SessionWindow = cmp.Or(c.SessionWindow, defaultSessionWindow)
+	c.SendQueue = cmp.Or(c.SendQueue, defaultSendQueue)
+	c.SendQueueBytes = cmp.Or(c.SendQueueBytes, defaultSendQueueBytes)
+	c.MaxMessageSize = cmp.Or(c.MaxMessageSize, defaultMaxMessageSize)
+	c.MaxStreamLag = cmp.Or(c.MaxStreamLag, defaultMaxStreamLag)
+	c.IdleTimeout = cmp.Or(c.IdleTimeout, defaultIdleTimeout)
+	c.HandshakeTimeout = cmp.Or(c.HandshakeTimeout, defaultHandshakeTimeout)
+	c.CloseTimeout = cmp.Or(c.CloseTimeout, defaultCloseTimeout)
+	c.WriteTimeout = cmp.Or(c.WriteTimeout, defaultWriteTimeout)
 	if c.Authenticate == nil {
 		c.Authenticate = &Authentication{Anonymous: true, AllowNoSASL: true}
 	}
 	return c
-}
-
-func setDefault[T comparable](p *T, def T) {
-	var zero T
-	if *p == zero {
-		*p = def
-	}
 }

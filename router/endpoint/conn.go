@@ -96,7 +96,7 @@ type Stats struct {
 	DeliveriesIn              uint64 // completely received
 	DeliveriesOut             uint64 // completely written
 	Refused                   uint64 // deliveries refused because the Budget was exhausted
-	Reads, Writes             uint64 // socket calls
+	Writes                    uint64 // socket calls
 	Sessions, Links           int    // currently open
 	UnsettledIn, UnsettledOut int
 	Queued                    int   // deliveries not yet completely written

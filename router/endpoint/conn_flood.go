@@ -67,10 +67,8 @@ func (rd *reader) limitFlood() {
 	if wait <= 0 {
 		return
 	}
-	t := time.NewTimer(wait)
-	defer t.Stop()
 	select {
-	case <-t.C:
+	case <-time.After(wait):
 	case <-c.stop:
 		time.Sleep(min(wait, 10*time.Millisecond)) // closing: further input is only discarded
 	}

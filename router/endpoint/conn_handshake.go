@@ -166,7 +166,6 @@ func (rd *reader) fillHandshake() error {
 	rd.prepareBuffer()
 	n, err := rd.c.nc.Read(rd.chunk.b[rd.w:])
 	rd.w += n
-	rd.reads++
 	rd.bytes += uint64(n)
 	if n == 0 && err != nil {
 		return fmt.Errorf("%w: %w", ErrHandshake, err)

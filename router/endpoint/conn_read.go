@@ -29,7 +29,7 @@ type reader struct {
 	flood              floodLimiter
 	unproductiveFrames int // not yet charged to flood
 
-	reads, bytes uint64 // not yet added to Conn.stats
+	bytes uint64 // not yet added to Conn.stats
 
 	handling   []event
 	tapScratch []*Tap
@@ -99,16 +99,12 @@ func (rd *reader) processFrames() bool {
 	for {
 		c.mu.Lock()
 		n := 0
-		for n < maxFramesPerLock && !rd.discardInput && !c.closeRcvd && !c.dead {
-			if !rd.nextLocked() {
-				break
-			}
+		for n < maxFramesPerLock && !rd.discardInput && !c.closeRcvd && !c.dead && rd.nextLocked() {
 			n++
 		}
 		c.stats.FramesIn += uint64(n)
-		c.stats.Reads += rd.reads
 		c.stats.BytesIn += rd.bytes
-		rd.reads, rd.bytes = 0, 0
+		rd.bytes = 0
 		c.takeEventsLocked()
 		if c.hasWorkLocked() {
 			c.signalWriterLocked(&c.batch)
@@ -174,7 +170,6 @@ func (rd *reader) fill() bool {
 	n, err := c.nc.Read(rd.chunk.b[rd.w:])
 	rd.noteReadSize(n)
 	rd.w += n
-	rd.reads++
 	rd.bytes += uint64(n)
 	if n > 0 && c.cfg.Internal {
 		rd.lastFrame = time.Now() // on a slow link, one large frame can take longer than the idle timeout

@@ -1,6 +1,10 @@
 package endpoint
 
-import "github.com/posthouse/posthouse/router/amqp"
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/router/amqp"
+)
 
 // transferLocked appends one frame of the sender's first queued delivery, and reschedules the sender.
 func (w *writer) transferLocked(snd *Sender) {
@@ -48,7 +52,6 @@ func (w *writer) appendTransferLocked(snd *Sender, d *outDelivery, first bool) (
 		t.DeliveryID = amqp.Some(d.id)
 		t.DeliveryTag = d.tag[:d.tagLen]
 		t.MessageFormat = amqp.Some(d.format)
-		t.State = d.state
 		t.Resume = d.resume
 		if d.settled {
 			t.Settled = amqp.Some(true)
@@ -66,14 +69,9 @@ func (w *writer) appendTransferLocked(snd *Sender, d *outDelivery, first bool) (
 	if limit := int(c.maxFrameSize); len(w.buf)-at+n > limit {
 		t.More = true
 		w.buf = amqp.AppendTransferFrame(w.buf[:at], channel, t, 0)
-		if len(w.buf)-at >= limit {
-			t.State = nil // drop an oversized state rather than the delivery
-			w.buf = amqp.AppendTransferFrame(w.buf[:at], channel, t, 0)
-		}
 		n = min(n, limit-(len(w.buf)-at))
 		w.buf = amqp.AppendTransferFrame(w.buf[:at], channel, t, n)
 	}
-	t.State = nil
 	c.stats.FramesOut++
 	if d.tap != nil {
 		w.tapPayloadLocked(snd, d, n)
@@ -114,20 +112,12 @@ func (w *writer) payloadLocked(snd *Sender, d *outDelivery, n int) {
 // addPayloadLocked adds b to the pending write without copying it under the lock. It takes over one reference to m.
 func (w *writer) addPayloadLocked(b []byte, m *Message) {
 	if n := len(b); n < minPieceSize {
-		w.copies = append(w.copies, deferredCopy{at: len(w.buf), b: b, message: m})
-		w.buf = grow(w.buf, n)
+		w.copies = append(w.copies, piece{at: len(w.buf), b: b, message: m})
+		w.buf = slices.Grow(w.buf, n)[:len(w.buf)+n]
 	} else {
 		w.pieces = append(w.pieces, piece{at: len(w.buf), b: b, message: m})
 		w.pieceBytes += n
 	}
-}
-
-// grow extends b by n bytes without initializing them.
-func grow(b []byte, n int) []byte {
-	if len(b)+n <= cap(b) {
-		return b[:len(b)+n]
-	}
-	return append(b, make([]byte, n)...)
 }
 
 // finishLocked dequeues a delivery after its last frame, and consumes its credit.
@@ -149,7 +139,7 @@ func (w *writer) finishLocked(snd *Sender, d *outDelivery) {
 		d.closeTapLocked()
 	}
 	d.releasePrefixLocked()
-	d.tail, d.state = nil, nil
+	d.tail = nil
 	if d.tracked {
 		written := event{kind: evOutcome, link: &snd.link, cookie: d.cookie, state: amqp.Accepted{}, final: true, sent: true}
 		w.c.events = append(w.c.events, written)

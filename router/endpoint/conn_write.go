@@ -16,8 +16,8 @@ type writer struct {
 	// buf holds the bytes of the pending write, except for the large payloads in pieces.
 	buf        []byte
 	pieces     []piece
-	pieceBytes int            // total size of pieces
-	copies     []deferredCopy // small payloads to copy into buf after unlocking
+	pieceBytes int     // total size of pieces
+	copies     []piece // small payloads to copy into buf after unlocking
 	vectors    net.Buffers
 	writev     bool
 
@@ -29,18 +29,12 @@ type writer struct {
 	lastWrite time.Time
 }
 
-// A piece is a payload slice that is written in place, between two parts of writer.buf.
+// A piece is a payload slice that belongs at an offset of writer.buf. A large one is written in place, between two parts of
+// buf. For a small one buf has reserved space, into which flush copies it.
 type piece struct {
-	at      int // offset in buf at which b is inserted
-	b       []byte
-	message *Message // released after the write
-}
-
-// A deferredCopy is a payload slice that flush copies into space reserved in writer.buf, and then releases.
-type deferredCopy struct {
 	at      int
 	b       []byte
-	message *Message
+	message *Message // released after the write or the copy
 }
 
 const (
@@ -118,10 +112,7 @@ func (w *writer) writePending() bool {
 			}
 			continue
 		}
-		if done {
-			return true
-		}
-		return false
+		return done
 	}
 }
 
@@ -158,8 +149,7 @@ func (w *writer) sleep(heartbeat *time.Timer) {
 // flush writes the pending bytes and releases their messages. The caller holds no lock.
 func (w *writer) flush() error {
 	c := w.c
-	for i := range w.copies {
-		e := &w.copies[i]
+	for _, e := range w.copies {
 		copy(w.buf[e.at:], e.b)
 		e.message.Release()
 	}

@@ -79,8 +79,6 @@ type Outgoing struct {
 	// Abort, together with Resume, declares that the delivery cannot be resumed. The receiver discards it and no
 	// Outcome follows.
 	Abort bool
-	// State is the sender's delivery state to include in the transfer. It is usually nil.
-	State amqp.DeliveryState
 	// Cookie is an application value that is returned in each Outcome.
 	Cookie any
 }

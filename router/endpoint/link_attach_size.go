@@ -1,6 +1,7 @@
 package endpoint
 
 import (
+	"maps"
 	"strings"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -69,14 +70,7 @@ const posthousePropertyPrefix = "posthouse:"
 
 // withoutPosthouseProperties returns a copy of properties without those that start with posthousePropertyPrefix.
 func withoutPosthouseProperties(properties map[amqp.Symbol]any) map[amqp.Symbol]any {
-	var others map[amqp.Symbol]any
-	for k, v := range properties {
-		if !strings.HasPrefix(string(k), posthousePropertyPrefix) {
-			if others == nil {
-				others = make(map[amqp.Symbol]any)
-			}
-			others[k] = v
-		}
-	}
+	others := maps.Clone(properties)
+	maps.DeleteFunc(others, func(k amqp.Symbol, _ any) bool { return strings.HasPrefix(string(k), posthousePropertyPrefix) })
 	return others
 }

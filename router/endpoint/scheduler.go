@@ -129,10 +129,7 @@ func (s *Sender) removeBlockedLocked() {
 		return
 	}
 	s.blocked = false
-	blocked := &s.session.blocked
-	if i := slices.Index(*blocked, s); i >= 0 {
-		*blocked = slices.Delete(*blocked, i, i+1)
-	}
+	s.session.blocked = slices.DeleteFunc(s.session.blocked, func(x *Sender) bool { return x == s })
 }
 
 // unblockLocked reschedules the senders that waited for the session window.

@@ -207,7 +207,7 @@ func (s *Sender) Send(o *Outgoing, b *Batch) (SendRef, error) {
 		}
 		size = len(o.Prefix) // the Stream accounts for the Tap's bytes
 	}
-	d.sender, d.format, d.state, d.cookie, d.holdSettle = s, o.Format, o.State, o.Cookie, o.HoldSettle
+	d.sender, d.format, d.cookie, d.holdSettle = s, o.Format, o.Cookie, o.HoldSettle
 	d.settled = s.presettleLocked(o.Settled)
 	d.presettled = d.settled
 	if o.Resume {

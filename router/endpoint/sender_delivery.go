@@ -25,9 +25,9 @@ type outDelivery struct {
 	prefix        []byte
 	prefixMessage *Message // backs prefix; nil if prefix is empty
 	tail          []byte
-	message       *Message // backs tail; nil if there is none
-	tap           *Tap     // replaces tail if not nil
-	state         amqp.DeliveryState
+	message       *Message           // backs tail; nil if there is none
+	tap           *Tap               // replaces tail if not nil
+	state         amqp.DeliveryState // set with revoked
 	cookie        any
 	tag           [amqp.MaxTagSize]byte
 	tagLen        int
@@ -196,7 +196,7 @@ func (c *Conn) newOutLocked() *outDelivery {
 	return &outDelivery{conn: c, gen: 1}
 }
 
-// releaseOutLocked undoes newOutLocked for a record that was never used.
+// releaseOutLocked undoes newOutLocked for a record whose fields are clear.
 func (c *Conn) releaseOutLocked(d *outDelivery) {
 	c.outRecords--
 	c.chargeRecordsLocked(-1)
@@ -205,14 +205,11 @@ func (c *Conn) releaseOutLocked(d *outDelivery) {
 
 // freeLocked recycles a delivery record, which makes references to it stale.
 func (s *Sender) freeLocked(d *outDelivery) {
-	c := s.session.conn
-	c.outRecords--
-	c.chargeRecordsLocked(-1)
 	d.gen++
 	d.sender, d.message, d.tap, d.tail, d.state, d.cookie = nil, nil, nil, nil, nil, nil
 	d.presettled, d.tracked = false, false
 	d.started, d.finished, d.settled, d.holdSettle, d.hasOutcome, d.revoked, d.aborted, d.resume = false,
 		false, false, false, false, false, false, false
 	d.sent = 0
-	c.freeOut.put(d, maxFreeRecords)
+	s.session.conn.releaseOutLocked(d)
 }

@@ -144,12 +144,10 @@ func (c *Conn) readsAheadLocked() bool {
 // cannot detect a dead peer, so the session fails after Config.WriteTimeout.
 func (rd *reader) awaitTaps() {
 	c, s := rd.c, rd.pausedSession
-	timeout := time.NewTimer(c.cfg.WriteTimeout)
-	defer timeout.Stop()
 	select {
 	case <-c.stop:
 	case <-c.interrupt:
-	case <-timeout.C:
+	case <-time.After(c.cfg.WriteTimeout):
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		if s.mustPauseLocked() {

@@ -24,7 +24,7 @@ var allowedImports = map[string][]string{
 	"router/websocket":         {},
 	"router/store":             {"router/amqp", "waypoint/model"},
 	"router/internal/mesh":     {"router/amqp"},
-	"router/internal/tunnel":   {},
+	"router/internal/tunnel":   {"router/internal/syncutil"},
 	"router/internal/syncutil": {},
 	"router":                   {"waypoint/model"},
 

@@ -26,22 +26,12 @@ const (
 // Run keeps a connection to an interior router until ctx is done, and returns when all connections have ended.
 func (u *Uplink) Run(ctx context.Context) {
 	defer u.wg.Wait()
-	const minBackoff, limit = 50 * time.Millisecond, time.Second
-	for backoff := minBackoff; ctx.Err() == nil; {
-		start := time.Now()
+	syncutil.Retry(ctx, time.Second, nil, func() {
 		for a := u.dialAny(ctx, ctx, u.candidates(nil)); a != nil; {
 			u.activate(a)
 			a = u.keepConn(ctx, a)
 		}
-		if time.Since(start) > 5*time.Second {
-			backoff = minBackoff
-		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(backoff/2 + rand.N(backoff)):
-		}
-		backoff = min(2*backoff, limit)
-	}
+	})
 }
 
 // keepConn waits until the connection has ended. If it closed the connection in favor of a better one, it returns that.

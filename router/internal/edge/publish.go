@@ -159,13 +159,6 @@ func (u *Uplink) attachSuccessor(before *uplinkPublisher) {
 	}
 }
 
-// touch keeps the publisher from expiring.
-func (up *uplinkPublisher) touch() {
-	up.mu.Lock()
-	up.lastUsed = time.Now()
-	up.mu.Unlock()
-}
-
 // attach implements uplinkUser.
 func (up *uplinkPublisher) attach() {
 	up.mu.Lock()

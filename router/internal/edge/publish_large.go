@@ -31,7 +31,7 @@ type largePublish struct {
 
 func (u *Uplink) publishLarge(p store.Publish) {
 	x := &largePublish{Publish: p, uplink: u, since: time.Now()}
-	u.publisher(p.Address).touch() // keep the address's status
+	u.lockPublisher(p.Address).mu.Unlock() // keeps the publisher, and with it the address's status, from expiring
 	u.mu.Lock()
 	u.large[x] = struct{}{}
 	u.mu.Unlock()

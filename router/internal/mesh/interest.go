@@ -71,17 +71,9 @@ func (w *interestSet) apply(change *InterestUpdate, fn func(address string, valu
 	}
 	w.seq = change.Seq
 	if len(w.changed) > 2*len(w.live)+2*minTombstones {
-		w.compact()
+		maps.DeleteFunc(w.changed, func(address string, _ uint64) bool { return w.live[address] == 0 })
+		w.compacted = w.seq
 	}
-}
-
-func (w *interestSet) compact() {
-	for address := range w.changed {
-		if _, live := w.live[address]; !live {
-			delete(w.changed, address)
-		}
-	}
-	w.compacted = w.seq
 }
 
 // since returns the updates after seq, in order.

@@ -7,16 +7,21 @@ import (
 	"time"
 )
 
-// Config configures a Mesh. Zero durations take their defaults.
+// Config identifies the router that a Mesh belongs to.
 type Config struct {
 	Router      string // this router's name, unique in the network
 	Incarnation uint64 // should increase at each start; otherwise convergence takes one more round
 
-	HelloInterval time.Duration // default 5 s
-	DeadInterval  time.Duration // a neighbor that is silent this long is down; default four hello intervals
-	InterestGrace time.Duration // how long an unreachable router's interest still counts; default 30 s
-	ForgetAfter   time.Duration // when an unreachable router is removed; default 10 min
 }
+
+const (
+	helloInterval = 5 * time.Second
+	deadInterval  = 4 * helloInterval // a neighbor that is silent this long is down
+	interestGrace = 30 * time.Second  // how long an unreachable router's interest still counts
+
+	// ForgetAfter is how long an unreachable router is remembered.
+	ForgetAfter = 10 * time.Minute
+)
 
 // Link identifies a connection to a neighbor. There may be several to the same neighbor.
 type Link uint64
@@ -40,7 +45,7 @@ type Mesh struct {
 // link is a connection to a neighbor.
 type link struct {
 	cost          uint32
-	peer          string    // "" before the first Hello, and after DeadInterval
+	peer          string    // "" before the first Hello, and after deadInterval
 	helloReceived time.Time // when the last Hello arrived
 	helloSent     time.Time // when the last Hello was sent
 
@@ -83,17 +88,6 @@ type Interest struct {
 func New(cfg Config, now time.Time) (*Mesh, error) {
 	if cfg.Router == "" || cfg.Incarnation == 0 {
 		return nil, fmt.Errorf("mesh: Config.Router (%q) and Config.Incarnation (%d) are required", cfg.Router, cfg.Incarnation)
-	}
-	for _, d := range []struct {
-		v   *time.Duration
-		def time.Duration
-	}{{&cfg.HelloInterval, 5 * time.Second}, {&cfg.DeadInterval, 0}, {&cfg.InterestGrace, 30 * time.Second}, {&cfg.ForgetAfter, 10 * time.Minute}} {
-		if *d.v == 0 {
-			*d.v = d.def
-		}
-	}
-	if cfg.DeadInterval == 0 {
-		cfg.DeadInterval = 4 * cfg.HelloInterval
 	}
 	own := &router{state: State{Router: cfg.Router, Version: Version{Incarnation: cfg.Incarnation, Seq: 1}, Neighbors: map[string]uint32{}}}
 	m := &Mesh{cfg: cfg, links: map[Link]*link{}, routers: map[string]*router{cfg.Router: own}, own: own, pending: map[string]uint64{}}
@@ -142,15 +136,15 @@ func (m *Mesh) MarkAlive(name string, now time.Time) {
 	}
 }
 
-// Tick sends hellos and handles timeouts. Call it several times per HelloInterval.
+// Tick sends hellos and handles timeouts. Call it several times per helloInterval.
 func (m *Mesh) Tick(now time.Time) {
 	for _, l := range slices.Sorted(maps.Keys(m.links)) {
 		k := m.links[l]
-		if k.peer != "" && now.Sub(k.helloReceived) > m.cfg.DeadInterval {
+		if k.peer != "" && now.Sub(k.helloReceived) > deadInterval {
 			k.peer = ""
 			m.updateNeighbors()
 		}
-		if now.Sub(k.helloSent) >= m.cfg.HelloInterval {
+		if now.Sub(k.helloSent) >= helloInterval {
 			m.hello(l, now)
 		}
 	}
@@ -161,12 +155,12 @@ func (m *Mesh) Tick(now time.Time) {
 			r.lost = time.Time{}
 		case r.lost.IsZero():
 			r.lost = now
-		case now.Sub(r.lost) > m.cfg.ForgetAfter:
+		case now.Sub(r.lost) > ForgetAfter:
 			m.reportInterest(name, r, false)
 			delete(m.routers, name)
 			m.stale = true // the table contains the name
 			m.changes.Forgotten = append(m.changes.Forgotten, name)
-		case now.Sub(r.lost) > m.cfg.InterestGrace:
+		case now.Sub(r.lost) > interestGrace:
 			m.reportInterest(name, r, false)
 		}
 	}
@@ -195,7 +189,7 @@ func (m *Mesh) Table() *Table {
 // eventually forget them.
 func (m *Mesh) hello(l Link, now time.Time) {
 	m.refresh()
-	h := &Hello{Router: m.cfg.Router, Incarnation: m.own.state.Version.Incarnation, Peer: m.links[l].peer, Has: map[string]Digest{}}
+	h := &Hello{Router: m.cfg.Router, Peer: m.links[l].peer, Has: map[string]Digest{}}
 	for name, r := range m.routers {
 		if r == m.own || m.table.Reaches(name) {
 			h.Has[name] = Digest{Version: r.state.Version, InterestSeq: r.interest.seq}
@@ -306,13 +300,13 @@ func (m *Mesh) handleState(from Link, s *State, now time.Time) {
 
 // maxBumps limits how often a router raises its incarnation above one that the network remembers, which is needed after
 // its clock was set back. If higher ones keep appearing, another live router has the same name. That router may stop,
-// so the count resets after Config.InterestGrace.
+// so the count resets after interestGrace.
 const maxBumps = 3
 
 // handleOwnState handles a state that carries this router's name. If it is newer than the real one, this router floods
 // its state with a higher version.
 func (m *Mesh) handleOwnState(from Link, v Version, now time.Time) {
-	if now.Sub(m.lastBump) >= m.cfg.InterestGrace {
+	if now.Sub(m.lastBump) >= interestGrace {
 		m.bumps = 0
 	}
 	switch own := &m.own.state; {

@@ -175,7 +175,7 @@ func TestDuplicateRouterName(t *testing.T) {
 			t.Fatal(err)
 		}
 		both[i].Up(1, 1, now)
-		both[i].Receive(1, &Message{Hello: &Hello{Router: "b", Incarnation: 1}}, now)
+		both[i].Receive(1, &Message{Hello: &Hello{Router: "b"}}, now)
 	}
 	conflicts, sent := 0, 0
 	for range 100 { // b forwards each one's states to the other
@@ -293,7 +293,7 @@ func TestRoutersAreForgotten(t *testing.T) {
 		t.Fatal(err)
 	}
 	m.Up(1, 1, now)
-	m.Receive(1, &Message{Hello: &Hello{Router: "b", Incarnation: 1}}, now)
+	m.Receive(1, &Message{Hello: &Hello{Router: "b"}}, now)
 	for i := range 2 * maxRouters {
 		m.Receive(1, &Message{States: []State{{Router: name(i), Version: Version{1, 1}, Neighbors: map[string]uint32{"b": 1}}}}, now)
 		if i%1000 == 0 {

@@ -12,10 +12,9 @@ type Message struct {
 // Hello names its sender and lists the versions that it has, so that the receiver can send newer ones. It is the first
 // message on a connection, and is repeated periodically.
 type Hello struct {
-	Router      string            `json:"router"`
-	Incarnation uint64            `json:"boot"`
-	Peer        string            `json:"peer,omitempty"` // the receiver's name, once the sender knows it
-	Has         map[string]Digest `json:"has,omitempty"`  // by router, including the sender
+	Router string            `json:"router"`
+	Peer   string            `json:"peer,omitempty"` // the receiver's name, once the sender knows it
+	Has    map[string]Digest `json:"has,omitempty"`  // by router, including the sender
 }
 
 // Digest is the version of a router's state and interest that the sender of a Hello has.

@@ -3,7 +3,6 @@ package peering
 import (
 	"context"
 	"errors"
-	"math/rand/v2"
 	"net"
 	"sync"
 	"time"
@@ -67,12 +66,10 @@ func newPeer(m *Peers, p Peer) *peer {
 
 // dial keeps an outbound connection to the router, with exponential backoff, until ctx is done.
 func (p *peer) dial(ctx context.Context) {
-	const minBackoff, maxBackoff = 50 * time.Millisecond, time.Second
 	var conns sync.WaitGroup
 	defer conns.Wait()
 	refusal := "" // the last one logged
-	for backoff := minBackoff; ctx.Err() == nil; {
-		start := time.Now()
+	syncutil.Retry(ctx, time.Second, p.wake, func() {
 		nc, cost, err := p.connect(ctx)
 		if err == nil {
 			err = p.runOutbound(ctx, p.startOutbound(ctx, nc, cost, &conns), &conns)
@@ -86,16 +83,7 @@ func (p *peer) dial(ctx context.Context) {
 			refusal = peerErr.Error()
 			p.peers.local.Logger.Error("node refused the connection", "node", p.cfg.Name, "error", err)
 		}
-		if time.Since(start) > 5*time.Second {
-			backoff = minBackoff
-		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(backoff/2 + rand.N(backoff)):
-		case <-p.wake:
-		}
-		backoff = min(2*backoff, maxBackoff)
-	}
+	})
 }
 
 // connect dials the router's configured address, or else through a tunnel. It returns the cost of the connection, which

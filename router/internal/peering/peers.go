@@ -177,7 +177,7 @@ func (ps *Peers) forget(name string) {
 // forgetUnknown removes the peers that connected once but never appeared in the topology.
 func (ps *Peers) forgetUnknown(known *mesh.Table, now time.Time) {
 	for name, n := range ps.all() {
-		if now.Sub(n.addedAt) > forgetAfter && !known.Knows(name) && !n.isUp() {
+		if now.Sub(n.addedAt) > mesh.ForgetAfter && !known.Knows(name) && !n.isUp() {
 			ps.forget(name)
 		}
 	}

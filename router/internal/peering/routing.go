@@ -31,12 +31,9 @@ type routing struct {
 	links map[mesh.Link]*peer
 }
 
-// forgetAfter is how long an unreachable router is remembered.
-const forgetAfter = 10 * time.Minute
-
 func newRouting(m *Peers) *routing {
 	now := time.Now()
-	core, err := mesh.New(mesh.Config{Router: m.local.Node, Incarnation: uint64(now.UnixMicro()), ForgetAfter: forgetAfter}, now)
+	core, err := mesh.New(mesh.Config{Router: m.local.Node, Incarnation: uint64(now.UnixMicro())}, now)
 	if err != nil {
 		panic(err) // unreachable: the router has validated its name
 	}

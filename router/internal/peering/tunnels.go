@@ -3,11 +3,11 @@ package peering
 import (
 	"context"
 	"io"
-	"math/rand/v2"
 	"net"
 	"time"
 
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/syncutil"
 	"github.com/posthouse/posthouse/router/internal/tunnel"
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
@@ -51,10 +51,9 @@ func (ps *Peers) newTunnels() *tunnel.Manager {
 
 // runConnector keeps a tunnel connection to a connector's address, with exponential backoff, until ctx is done.
 func (ps *Peers) runConnector(ctx context.Context, c Connector) {
-	const minBackoff, maxBackoff = 50 * time.Millisecond, 2 * time.Second
 	cfg := ps.local
 	failed := false
-	for backoff := minBackoff; ctx.Err() == nil; {
+	syncutil.Retry(ctx, 2*time.Second, nil, func() {
 		start := time.Now()
 		dial, cancel := context.WithTimeout(ctx, cfg.IdleTimeout)
 		nc, err := ps.cfg.Dial(dial, Peer{Address: c.Address})
@@ -62,22 +61,11 @@ func (ps *Peers) runConnector(ctx context.Context, c Connector) {
 		if err == nil {
 			err = ps.tunnels.Serve(ctx, nc, true, c.Cost)
 		}
-		if ctx.Err() != nil {
-			return
-		}
-		if lasted := time.Since(start) > 5*time.Second; lasted || !failed {
+		if ctx.Err() == nil && (!failed || time.Since(start) > syncutil.StableAfter) {
 			failed = true
 			cfg.Logger.Warn("connector is not connected", "address", c.Address, "error", err)
-			if lasted {
-				backoff = minBackoff
-			}
 		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(backoff/2 + rand.N(backoff)):
-		}
-		backoff = min(2*backoff, maxBackoff)
-	}
+	})
 }
 
 // Accept serves a connection to the listener for routers until it ends. The preface says whether it is a tunnel

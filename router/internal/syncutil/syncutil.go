@@ -2,9 +2,12 @@
 package syncutil
 
 import (
+	"context"
 	"maps"
+	"math/rand/v2"
 	"slices"
 	"sync"
+	"time"
 )
 
 // Set is a set that is safe for concurrent use. The zero value is empty.
@@ -56,3 +59,24 @@ func (s Signal) Notify() {
 	default:
 	}
 }
+
+// Retry calls connect repeatedly until ctx is done. The pause between calls has jitter, and doubles from 50 ms up to limit.
+// A call that lasts more than StableAfter resets it. wake, which may be nil, ends a pause early.
+func Retry(ctx context.Context, limit time.Duration, wake Signal, connect func()) {
+	const minBackoff = 50 * time.Millisecond
+	for backoff := minBackoff; ctx.Err() == nil; backoff = min(2*backoff, limit) {
+		start := time.Now()
+		connect()
+		if time.Since(start) > StableAfter {
+			backoff = minBackoff
+		}
+		select {
+		case <-ctx.Done():
+		case <-time.After(backoff/2 + rand.N(backoff)):
+		case <-wake:
+		}
+	}
+}
+
+// StableAfter is how long a connection must last to count as a success.
+const StableAfter = 5 * time.Second

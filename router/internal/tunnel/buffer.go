@@ -7,6 +7,8 @@ import (
 	"sync/atomic"
 
 	"github.com/libp2p/go-yamux/v5"
+
+	"github.com/posthouse/posthouse/router/internal/syncutil"
 )
 
 // bufferAccount counts the unread bytes of all streams of a router.
@@ -14,13 +16,10 @@ import (
 // Each of thousands of streams may buffer 256 KiB, which is yamux's smallest window, and a transit router cannot refuse
 // those bytes. So when the total exceeds the limit, the stream with the most is reset, and its ends reconnect.
 type bufferAccount struct {
-	limit   int64
-	count   func(bytes int64) // Config.Count
-	bytes   atomic.Int64
-	onReset func(s *stream, bytes int64)
-
-	mu  sync.Mutex
-	all map[*stream]struct{}
+	limit int64
+	count func(bytes int64) // Config.Count
+	bytes atomic.Int64
+	all   syncutil.Set[*stream]
 }
 
 func (h *bufferAccount) add(bytes int64) (total int64) {
@@ -32,17 +31,16 @@ func (h *bufferAccount) add(bytes int64) (total int64) {
 
 // resetLargest resets the stream with the most unread bytes.
 func (h *bufferAccount) resetLargest() {
-	h.mu.Lock()
 	var worst *stream
 	largest := int64(0)
-	for s := range h.all {
+	for _, s := range h.all.List() {
 		if n := s.bufferedBytes(); n > largest {
 			worst, largest = s, n
 		}
 	}
-	h.mu.Unlock()
 	if worst != nil && worst.untrack() {
-		h.onReset(worst, largest)
+		worst.tunnel.cfg.Logger.Warn("reset a stream because unread data exceeds the tunnel memory limit; its receiver is too slow",
+			"neighbor", worst.tunnel.neighbor, "bytes", largest, "limit", h.limit)
 		go func() { // Reset can block on the neighbor, and the caller is the tunnel's reader
 			_ = worst.Stream.Reset()
 			worst.release()
@@ -67,10 +65,7 @@ type stream struct {
 // track wraps a yamux stream and starts counting its unread bytes.
 func (k *tunnel) track(s *yamux.Stream) *stream {
 	x := &stream{Stream: s, tunnel: k, send: sendState{window: window}}
-	h := k.buffers
-	h.mu.Lock()
-	h.all[x] = struct{}{}
-	h.mu.Unlock()
+	k.buffers.all.Add(x)
 	k.streams.Store(s.StreamID(), x)
 	return x
 }
@@ -117,10 +112,7 @@ func (s *stream) untrack() bool {
 		return false
 	}
 	s.tunnel.streams.Delete(s.StreamID())
-	h := s.tunnel.buffers
-	h.mu.Lock()
-	delete(h.all, s)
-	h.mu.Unlock()
+	s.tunnel.buffers.all.Remove(s)
 	return true
 }
 

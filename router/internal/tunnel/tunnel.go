@@ -1,6 +1,7 @@
 package tunnel
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -92,22 +93,14 @@ var ErrNoRoute = errors.New("no route")
 
 // New returns a Manager. The caller must call Run.
 func New(cfg Config) *Manager {
-	if cfg.Timeout == 0 {
-		cfg.Timeout = 3 * time.Second
-	}
-	if cfg.MaxStreams == 0 {
-		cfg.MaxStreams = 16384
-	}
-	if cfg.Memory == 0 {
-		cfg.Memory = 64 << 20
-	}
+	cfg.Timeout = cmp.Or(cfg.Timeout, 3*time.Second)
+	cfg.MaxStreams = cmp.Or(cfg.MaxStreams, 16384)
+	cfg.Memory = cmp.Or(cfg.Memory, 64<<20)
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)
 	}
 	c := &Manager{cfg: cfg, tunnels: map[string][]*tunnel{}, dialing: map[string]chan struct{}{}}
-	c.buffers = bufferAccount{limit: cfg.Memory, count: cfg.Count, all: map[*stream]struct{}{}, onReset: func(s *stream, bytes int64) {
-		cfg.Logger.Warn("reset a stream because unread data exceeds the tunnel memory limit; its receiver is too slow", "neighbor", s.tunnel.neighbor, "bytes", bytes, "limit", cfg.Memory)
-	}}
+	c.buffers = bufferAccount{limit: cfg.Memory, count: cfg.Count}
 	return c
 }
 

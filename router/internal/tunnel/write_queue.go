@@ -112,9 +112,7 @@ func (s *stream) reserve(bytes int) (int, error) {
 			if left <= 0 {
 				return 0, os.ErrDeadlineExceeded
 			}
-			timer := time.NewTimer(left)
-			defer timer.Stop()
-			expired = timer.C
+			expired = time.After(left)
 		}
 		select {
 		case <-wake:
