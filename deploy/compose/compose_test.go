@@ -138,7 +138,7 @@ func TestAContainerIsKilled(t *testing.T) {
 	}
 	ledger := check.New()
 	pending := ledger.Subscriber("billing", "orders")
-	publisher, err := amqpclient.NewPublisher(ctx, dial(t, s.amqp[1]), "orders", "", 100)
+	publisher, err := amqpclient.NewPublisher(ctx, dial(t, s.amqp[1]), "orders", 100)
 	if err != nil {
 		t.Fatal(err)
 	}

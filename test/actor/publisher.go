@@ -115,7 +115,7 @@ type sender interface {
 
 func (p *Publisher) attach(ctx context.Context, conn *goamqp.Conn) (sender, error) {
 	if !p.load.Settled {
-		return amqpclient.NewPublisher(ctx, conn, p.address, "", p.load.Window)
+		return amqpclient.NewPublisher(ctx, conn, p.address, p.load.Window)
 	}
 	session, err := conn.NewSession(ctx, nil)
 	if err != nil {

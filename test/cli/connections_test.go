@@ -120,10 +120,10 @@ func TestConnectionsOfAllNodes(t *testing.T) {
 		!strings.Contains(out, name) {
 		t.Errorf("--stalled lists\n%s", out)
 	}
-	wantContains(t, run(t, c, "connection", "show", all[1].ID), all[1].ID+" of anonymous", "container-id", "desk", name, "idle timeout")
+	wantContains(t, run(t, c, "connection", "show", all[1].ID), all[1].ID+", user anonymous", "container-id", "desk", name, "idle timeout")
 
 	wantContains(t, run(t, c, "connection", "close", all[1].ID, "--reason", "the desk moves"),
-		"closed "+all[1].ID+" of anonymous, container desk")
+		"closed connection "+all[1].ID+" (user anonymous, container desk")
 	<-desk.Done()
 	var closed *goamqp.ConnError
 	if err := desk.Err(); !errors.As(err, &closed) || closed.RemoteErr == nil ||

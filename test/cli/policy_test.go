@@ -42,7 +42,7 @@ func TestPolicy(t *testing.T) {
 	}
 	wantContains(t, out, "+++ "+file, " policies:\n", `+  - pattern: "`+address+`"`, "+    max-messages: 2\n")
 	wantContains(t, run(t, c, "policy", "apply", "-f", file, "--dry-run"), "+    max-messages: 2\n", name,
-		"max-messages", "100000", "messages dropped: 1", "nothing was changed (dry run)")
+		"max-messages", "100000", "messages dropped: 1", "dry run: nothing was changed")
 	if s := showSubscription(t, a, name); s.Messages != 3 || s.Limits.MaxMessages != 100_000 {
 		t.Errorf("subscription after a dry run = %+v", s)
 	}

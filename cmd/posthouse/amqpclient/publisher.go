@@ -43,9 +43,9 @@ type pending struct {
 	done    func(Outcome, error)
 }
 
-// NewPublisher attaches a sending link to address on a new session. An empty name selects a random link name.
-func NewPublisher(ctx context.Context, conn *goamqp.Conn, address, name string, window int) (*Publisher, error) {
-	return newPublisher(ctx, conn, address, window, &goamqp.SenderOptions{Name: name})
+// NewPublisher attaches a sending link to address on a new session.
+func NewPublisher(ctx context.Context, conn *goamqp.Conn, address string, window int) (*Publisher, error) {
+	return newPublisher(ctx, conn, address, window, &goamqp.SenderOptions{})
 }
 
 // NewProducer is like NewPublisher, but names a producer. The node deduplicates a producer's messages by message-id,
@@ -59,8 +59,7 @@ func newPublisher(ctx context.Context, conn *goamqp.Conn, address string, window
 	if err != nil {
 		return nil, fmt.Errorf("begin session: %w", err)
 	}
-	unsettled := goamqp.SenderSettleModeUnsettled
-	o.SettlementMode = &unsettled
+	o.SettlementMode = new(goamqp.SenderSettleModeUnsettled)
 	sender, err := session.NewSender(ctx, address, o)
 	if err != nil {
 		session.Close(ctx)

@@ -18,9 +18,7 @@ type Subscription struct {
 	Selector *string        // JMS message selector; nil for none, or to keep a durable subscription's
 	Limits   map[string]any // link properties such as PropMaxMessages; durable subscriptions only
 	Credit   int32          // default: 100
-	// Changed, if set, receives the backlog and gap totals from the link's flow properties. It runs on a goroutine of
-	// go-amqp.
-	Changed func(map[string]any)
+
 }
 
 // Names of Posthouse's link properties and message annotations.
@@ -61,7 +59,7 @@ func Subscribe(ctx context.Context, conn *goamqp.Conn, s Subscription) (*Subscri
 	if err != nil {
 		return nil, fmt.Errorf("begin session: %w", err)
 	}
-	o := &goamqp.ReceiverOptions{Credit: cmp.Or(s.Credit, 100), OnLinkStateProperties: s.Changed}
+	o := &goamqp.ReceiverOptions{Credit: cmp.Or(s.Credit, 100)}
 	if s.Selector != nil {
 		o.Filters = []goamqp.LinkFilter{goamqp.NewSelectorFilter(*s.Selector)}
 	}

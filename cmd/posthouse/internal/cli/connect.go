@@ -86,8 +86,7 @@ func (c *common) dial(ctx context.Context, containerID string) (*goamqp.Conn, er
 
 // dialHint returns advice to append to a connection error, or "".
 func dialHint(u *url.URL, err error) string {
-	var opErr *net.OpError
-	if errors.As(err, &opErr) && opErr.Op == "dial" {
+	if opErr, ok := errors.AsType[*net.OpError](err); ok && opErr.Op == "dial" {
 		return " (is it running? --url or $POSTHOUSE_URL selects another node)"
 	}
 	if u.Scheme == "amqp" && u.User != nil && strings.Contains(err.Error(), "mechanism") {
@@ -99,8 +98,8 @@ func dialHint(u *url.URL, err error) string {
 // errorText returns err's text, with any AMQP error in it as "condition: description" instead of go-amqp's struct dump.
 func errorText(err error) string {
 	text := err.Error()
-	var amqpErr *goamqp.Error
-	if !errors.As(err, &amqpErr) || amqpErr == nil {
+	amqpErr, _ := errors.AsType[*goamqp.Error](err)
+	if amqpErr == nil {
 		return text
 	}
 	plain := string(amqpErr.Condition)

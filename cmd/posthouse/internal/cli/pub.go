@@ -2,6 +2,7 @@ package cli
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -9,7 +10,6 @@ import (
 	"io"
 	"os"
 	"strings"
-	"sync/atomic"
 	"time"
 
 	goamqp "github.com/Azure/go-amqp"
@@ -132,7 +132,7 @@ func (p *pub) attach(ctx context.Context, address string) (*goamqp.Conn, *amqpcl
 	if p.producer != "" {
 		publisher, err = amqpclient.NewProducer(attachCtx, conn, address, p.producer, p.window)
 	} else {
-		publisher, err = amqpclient.NewPublisher(attachCtx, conn, address, "", p.window)
+		publisher, err = amqpclient.NewPublisher(attachCtx, conn, address, p.window)
 	}
 	if err != nil {
 		conn.Close()
@@ -148,17 +148,20 @@ const interruptGrace = 2 * time.Second
 // publish sends the queue until it is empty or ctx is canceled, and waits for the outcomes. Messages without an outcome
 // go back into the queue.
 func (p *pub) publish(ctx context.Context, publisher *amqpclient.Publisher, q *queue, bar *progressbar.ProgressBar) (*pubResult, error) {
-	var counts [amqpclient.Unknown + 1]atomic.Int64
-	var firstError atomic.Pointer[string]
-	var unknown []*goamqp.Message // in order; read only after the flush
+	// The publisher's goroutine owns r and unknown until the flush returns.
+	r := &pubResult{}
+	var unknown []*goamqp.Message // in order
 	onOutcome := func(m *goamqp.Message, o amqpclient.Outcome, err error) {
-		if o == amqpclient.Unknown {
+		switch o {
+		case amqpclient.Accepted:
+			r.Accepted++
+		case amqpclient.Refused:
+			r.Refused++
+		default:
 			unknown = append(unknown, m)
 		}
-		counts[o].Add(1)
-		if err != nil {
-			text := errorText(err)
-			firstError.CompareAndSwap(nil, &text)
+		if err != nil && r.Error == "" {
+			r.Error = errorText(err)
 		}
 		bar.Add(1)
 	}
@@ -193,14 +196,9 @@ func (p *pub) publish(ctx context.Context, publisher *amqpclient.Publisher, q *q
 			return nil, errors.New("interrupted; some sent messages have no outcome")
 		}
 	}
-	r := &pubResult{Accepted: counts[amqpclient.Accepted].Load(), Refused: counts[amqpclient.Refused].Load(),
-		Seconds: time.Since(start).Seconds()}
-	if text := firstError.Load(); text != nil {
-		r.Error = *text
-	}
+	r.Seconds = time.Since(start).Seconds()
 	if sendErr != nil {
-		var e *goamqp.Error
-		if errors.As(sendErr, &e) && e.Condition == goamqp.ErrCondTransferLimitExceeded {
+		if e, ok := errors.AsType[*goamqp.Error](sendErr); ok && e.Condition == goamqp.ErrCondTransferLimitExceeded {
 			if len(q.resend) == 0 {
 				r.Unsent++
 			}
@@ -210,9 +208,7 @@ func (p *pub) publish(ctx context.Context, publisher *amqpclient.Publisher, q *q
 			q.pop()
 			unknown = append(unknown, last)
 		}
-		if r.Error == "" {
-			r.Error = errorText(sendErr)
-		}
+		r.Error = cmp.Or(r.Error, errorText(sendErr))
 	}
 	q.resend = append(unknown, q.resend...)
 	r.Unknown = int64(len(q.resend))

@@ -203,8 +203,7 @@ func Main(ctx context.Context, root *cobra.Command, args []string, stderr io.Wri
 		return 0
 	}
 	code := ExitFailed
-	var exit *exitError
-	if errors.As(err, &exit) {
+	if exit, ok := errors.AsType[*exitError](err); ok {
 		code = exit.code
 	} else if !errors.Is(err, context.Canceled) && isUsage(err) {
 		code = ExitUsage

@@ -102,7 +102,6 @@ Exiting (Ctrl-C, --count, --idle) keeps the subscription, unless you pass --unsu
 }
 
 func (s *sub) run(cmd *cobra.Command, address string) error {
-	limits := linkLimits(s.limits)
 	ctx, cancel := context.WithTimeout(cmd.Context(), s.timeout)
 	defer cancel()
 	conn, err := s.dial(ctx, s.containerID)
@@ -110,7 +109,7 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 		return err
 	}
 	defer conn.Close()
-	subscription := amqpclient.Subscription{Address: address, Durable: s.durable, Limits: limits, Credit: s.credit}
+	subscription := amqpclient.Subscription{Address: address, Durable: s.durable, Limits: linkLimits(s.limits), Credit: s.credit}
 	if cmd.Flags().Changed("selector") {
 		subscription.Selector = &s.selector
 	}
@@ -135,10 +134,8 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 }
 
 func (s *sub) receive(ctx context.Context, subscriber *amqpclient.Subscriber, out, stderr io.Writer) (int, error) {
-	for received := 0; ; {
-		if s.count > 0 && received == s.count {
-			return received, nil
-		}
+	received := 0
+	for ; s.count == 0 || received < s.count; received++ {
 		receiveCtx, cancel := ctx, context.CancelFunc(func() {})
 		if s.idle > 0 {
 			receiveCtx, cancel = context.WithTimeout(ctx, s.idle)
@@ -160,8 +157,8 @@ func (s *sub) receive(ctx context.Context, subscriber *amqpclient.Subscriber, ou
 		if err != nil {
 			return received, fmt.Errorf("acknowledge: %w", err)
 		}
-		received++
 	}
+	return received, nil
 }
 
 func (s *sub) printMessage(m *goamqp.Message, out, stderr io.Writer) error {

@@ -111,7 +111,7 @@ func (p *publisher) publishOnLink(ctx context.Context) error {
 		return err
 	}
 	defer conn.Close()
-	link, err := amqpclient.NewPublisher(dialCtx, conn, address, "", 500)
+	link, err := amqpclient.NewPublisher(dialCtx, conn, address, 500)
 	if err != nil {
 		return err
 	}

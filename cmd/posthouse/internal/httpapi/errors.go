@@ -33,7 +33,7 @@ func writeError(w http.ResponseWriter, err error) {
 	json.NewEncoder(w).Encode(e)
 }
 
-// huma creates its errors through these package variables. The replacements turn an invalid parameter into status 400
+// init replaces the functions through which huma creates its errors. The replacements turn an invalid parameter into status 400
 // with an admin.Error, instead of 422 with an RFC 9457 problem.
 func init() {
 	huma.NewError = func(_ int, message string, _ ...error) huma.StatusError {

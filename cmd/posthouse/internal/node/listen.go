@@ -53,7 +53,7 @@ func listenTCP(ctx context.Context, log *slog.Logger, key, address string,
 
 // explainListenError adds the remedy to an error from net.Listen.
 func explainListenError(err error) error {
-	if op := (*net.OpError)(nil); errors.As(err, &op) {
+	if op, ok := errors.AsType[*net.OpError](err); ok {
 		err = op.Err
 	}
 	const wildcard = "listen on 0.0.0.0 (for the addresses in cluster.nodes, set cluster.bind)"

@@ -150,7 +150,7 @@ func TestSubscriptionLifecycle(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer conn.Close()
-	p, err := amqpclient.NewPublisher(ctx, conn, "orders", "", 100)
+	p, err := amqpclient.NewPublisher(ctx, conn, "orders", 100)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -30,7 +30,7 @@ func TestPublisherWindow(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	p, err := amqpclient.NewPublisher(ctx, conn, "news", "", 1)
+	p, err := amqpclient.NewPublisher(ctx, conn, "news", 1)
 	if err != nil {
 		t.Fatal(err)
 	}
