@@ -56,11 +56,13 @@ var allowedImports = map[string][]string{
 
 	"waypoint/rpctest": {"waypoint/internal/rpc"},
 
-	"waypoint/internal/rpc": {"waypoint/model", "waypoint/internal/pb", "router/amqp"},
+	"waypoint/internal/codec": {},
+
+	"waypoint/internal/rpc": {"waypoint/internal/codec", "waypoint/model", "waypoint/internal/pb", "router/amqp"},
 
 	"waypoint/internal/client": {"waypoint/model", "router/store", "waypoint/internal/rpc", "waypoint/internal/pb", "router/amqp"},
 
-	"waypoint/internal/shard": {"waypoint/model", "waypoint/internal/pb", "raft/clustertime", "storage"},
+	"waypoint/internal/shard": {"waypoint/internal/codec", "waypoint/model", "waypoint/internal/pb", "raft/clustertime", "storage"},
 
 	"waypoint/internal/deadletter": {"router/amqp"},
 

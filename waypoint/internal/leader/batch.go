@@ -117,15 +117,6 @@ const opBytes = 24
 // rangesBytes returns the approximate encoded size of an operation with n ranges.
 func rangesBytes(n int) int { return 16 + 32*n }
 
-// appendRange appends x to ranges, merging it with the last range if no message lies between them.
-func appendRange(ranges []shard.Range, x shard.Range) []shard.Range {
-	if n := len(ranges); n > 0 && ranges[n-1].After == x.Before {
-		ranges[n-1].Through, ranges[n-1].After = x.Through, x.After
-		return ranges
-	}
-	return append(ranges, x)
-}
-
 func sortRanges(ranges []shard.Range) {
 	slices.SortFunc(ranges, func(a, b shard.Range) int { return cmp.Compare(a.From, b.From) })
 }

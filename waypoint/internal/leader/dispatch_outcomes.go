@@ -175,7 +175,7 @@ func (q *outcomeQueue) collectCursor(b *batch, c *cursor) {
 		q.checkMaxDeliveries(c, dl)
 		switch dl.outcome {
 		case outcomeAck:
-			acked = appendRange(acked, dl.asRange())
+			acked = shard.AppendRange(acked, dl.asRange())
 			gapVersion = max(gapVersion, dl.gapVersion)
 			change.settled = change.settled.Add(dl.asRange().Totals())
 		case outcomeReject, outcomeExhausted:
@@ -185,9 +185,9 @@ func (q *outcomeQueue) collectCursor(b *batch, c *cursor) {
 			}
 			change.settled = change.settled.Add(dl.asRange().Totals())
 			if dl.outcome == outcomeReject {
-				rejected = appendRange(rejected, dl.asRange())
+				rejected = shard.AppendRange(rejected, dl.asRange())
 			} else {
-				exhausted = appendRange(exhausted, dl.asRange())
+				exhausted = shard.AppendRange(exhausted, dl.asRange())
 			}
 		default:
 			if dl.outcome.fails() {

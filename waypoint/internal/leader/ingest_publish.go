@@ -97,14 +97,14 @@ func (in *ingest) collectPublishes(b *batch) {
 		return
 	}
 
-	projection := in.machine.NewProjection()
+	lastSeq := in.machine.LastSeq()
 	in.backpressure.poll()
 	nodeRefusal := in.backpressure.nodeRefusal()
 	for _, t := range in.proposedTopics {
 		in.loadLimits(b, t)
 	}
 	for i := range in.proposedPublishes {
-		b.cmd.Publish = append(b.cmd.Publish, in.decide(b, &in.proposedPublishes[i], projection, nodeRefusal))
+		b.cmd.Publish = append(b.cmd.Publish, in.decide(b, &in.proposedPublishes[i], &lastSeq, nodeRefusal))
 	}
 	for _, t := range in.proposedTopics {
 		if len(t.messages) > 0 {
@@ -183,7 +183,7 @@ func (in *ingest) loadLimits(b *batch, t *batchTopic) {
 }
 
 // decide returns the operation for one publish. If it is stored, decide also records where.
-func (in *ingest) decide(b *batch, p *publish, projection *shard.Projection, nodeRefusal *pb.Refusal) shard.StreamPublish {
+func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.Refusal) shard.StreamPublish {
 	item := &p.item
 	op := shard.StreamPublish{
 		Stream: p.session.stream.id, Number: item.StreamSeq, Address: item.Address, Payload: item.Payload, Upload: item.Upload,
@@ -228,12 +228,13 @@ func (in *ingest) decide(b *batch, p *publish, projection *shard.Projection, nod
 		}
 		return op
 	}
-	p.project(&op, targetSub, projection)
+	p.project(&op, targetSub, lastSeq)
 	return op
 }
 
-// project completes the operation of an admitted publish, and adds the message to its topics' projections.
-func (p *publish) project(op *shard.StreamPublish, targetSub uint64, projection *shard.Projection) {
+// project completes the operation of an admitted publish, and predicts the message's position in each of its topics, so
+// that the same command can evict what the message pushes over a limit. Each copy takes the seq after *lastSeq, as in Apply.
+func (p *publish) project(op *shard.StreamPublish, targetSub uint64, lastSeq *uint64) {
 	if p.into[0] != p.topic {
 		op.Decision = shard.DecisionStoreSelected
 	}
@@ -246,13 +247,14 @@ func (p *publish) project(op *shard.StreamPublish, targetSub uint64, projection 
 		if op.Key != nil {
 			t.keys.add(op.Key)
 		}
-		pos, _ := projection.Append(t.view, len(op.Payload)+int(op.TailSize))
+		*lastSeq++
 		t.added = t.added.Add(size)
+		after := t.head.Totals.Add(t.added)
 		if t.messages == nil {
 			t.messages = make([]message, 0, t.offered.Messages)
 		}
 		// Its time is not known yet, and no max-age may apply to it.
-		m := message{seq: pos.Seq, time: math.MaxInt64, before: pos.Totals.Sub(size), after: pos.Totals}
+		m := message{seq: *lastSeq, time: math.MaxInt64, before: after.Sub(size), after: after}
 		t.messages = append(t.messages, m)
 		if targetSub != 0 {
 			t.targeted = append(t.targeted, targetedMessage{targetSub, m.asRange()})

@@ -198,7 +198,7 @@ func (r *retention) dropTargeted(b *batch, a *topicAppend) {
 		var ranges []shard.Range
 		for _, m := range a.targeted {
 			if m.sub != sub && (!suspending || m.at.Through <= end) {
-				ranges = appendRange(ranges, m.at)
+				ranges = shard.AppendRange(ranges, m.at)
 			}
 		}
 		if len(ranges) == 0 {

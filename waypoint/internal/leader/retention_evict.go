@@ -79,7 +79,7 @@ func (e *eviction) drop(cause model.Cause, x shard.Range) {
 	e.change.drop(x)
 	for i := range e.drops {
 		if e.drops[i].Cause == cause {
-			e.drops[i].Ranges = appendRange(e.drops[i].Ranges, x)
+			e.drops[i].Ranges = shard.AppendRange(e.drops[i].Ranges, x)
 			return
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/posthouse/posthouse/waypoint/internal/codec"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -69,20 +70,20 @@ func newFramed(field protowire.Number) framed {
 }
 
 func (m *PublishBatch) appendTo(b []byte) []byte {
-	b = appendUint(b, uint64(len(m.Items)))
+	b = codec.AppendUints(b, uint64(len(m.Items)))
 	for i := range m.Items {
 		v := &m.Items[i]
-		b = appendUint(b, v.StreamSeq)
+		b = codec.AppendUints(b, v.StreamSeq)
 		b = append(b, flag(v.Canceled, 1)|flag(v.ToQueue, 2)|flag(v.TargetSub != 0, 4)|flag(v.Key != nil, 8))
 		if v.TargetSub != 0 {
-			b = appendUint(b, v.TargetSub)
+			b = codec.AppendUints(b, v.TargetSub)
 		}
 		if k := v.Key; k != nil {
 			b = append(append(b, k.Producer[:]...), k.ID[:]...)
-			b = appendUint(appendUint(b, k.Window.Millis), k.Window.Messages)
+			b = codec.AppendUints(b, k.Window.Millis, k.Window.Messages)
 		}
-		b = appendBytes(appendBytes(b, v.Address), v.Payload)
-		b = appendUint(appendUint(b, v.Upload), v.TailSize)
+		b = codec.AppendBytes(codec.AppendBytes(b, v.Address), v.Payload)
+		b = codec.AppendUints(b, v.Upload, v.TailSize)
 	}
 	return b
 }
@@ -91,173 +92,202 @@ func (m *PublishBatch) decode(r *reader) {
 	m.Items = makeList[PublishItem](r, 6)
 	for i := range m.Items {
 		v := &m.Items[i]
-		v.StreamSeq = r.uint()
-		flags := r.byte()
+		v.StreamSeq = r.Uint()
+		flags := r.Byte()
 		v.Canceled, v.ToQueue = flags&1 != 0, flags&2 != 0
 		if flags&4 != 0 {
-			v.TargetSub = r.uint()
+			v.TargetSub = r.Uint()
 		}
 		if flags&8 != 0 {
-			v.Key = new(model.DedupKey)
-			r.fill(v.Key.Producer[:])
-			r.fill(v.Key.ID[:])
-			v.Key.Window.Millis, v.Key.Window.Messages = r.uint(), r.uint()
+			v.Key = &model.DedupKey{Producer: r.Digest(), ID: r.Digest()}
+			v.Key.Window.Millis, v.Key.Window.Messages = r.Uint(), r.Uint()
 		}
-		v.Address, v.Payload = r.string(), r.bytes()
-		v.Upload, v.TailSize = r.uint(), r.uint()
+		v.Address, v.Payload = r.string(), r.Bytes()
+		v.Upload, v.TailSize = r.Uint(), r.Uint()
 	}
 }
 
 func (m *PublishAck) appendTo(b []byte) []byte {
-	b = appendUint(appendUint(b, m.Through), uint64(len(m.Exceptions)))
+	b = codec.AppendUints(b, m.Through, uint64(len(m.Exceptions)))
 	var refusal []byte
 	for _, v := range m.Exceptions {
-		b = append(appendUint(b, v.StreamSeq), flag(v.Refusal != nil, 1))
+		b = append(codec.AppendUints(b, v.StreamSeq), flag(v.Refusal != nil, 1))
 		if v.Refusal != nil {
 			var err error
 			if refusal, err = (proto.MarshalOptions{}).MarshalAppend(refusal[:0], v.Refusal); err != nil {
 				refusal = nil // The publish is still refused, without the details.
 			}
-			b = appendBytes(b, refusal)
+			b = codec.AppendBytes(b, refusal)
 		}
 	}
 	return b
 }
 
 func (m *PublishAck) decode(r *reader) {
-	m.Through = r.uint()
+	m.Through = r.Uint()
 	m.Exceptions = makeList[PublishException](r, 2)
 	for i := range m.Exceptions {
 		v := &m.Exceptions[i]
-		v.StreamSeq = r.uint()
-		if r.byte()&1 != 0 {
+		v.StreamSeq = r.Uint()
+		if r.Byte()&1 != 0 {
 			v.Refusal = new(pb.Refusal)
-			if err := proto.Unmarshal(r.bytes(), v.Refusal); err != nil {
-				r.fail(err)
+			if err := proto.Unmarshal(r.Bytes(), v.Refusal); err != nil {
+				r.Fail(err)
 			}
 		}
 	}
 }
 
 func (m *Deliver) appendTo(b []byte) []byte {
-	b = appendUint(appendUint(appendUint(b, m.Sub), m.Gen), m.Seq)
-	b = appendUint(appendUint(b, uint64(m.Attempts)), uint64(m.Interrupted))
-	b = appendUint(b, uint64(m.Time))
+	b = codec.AppendUints(b, m.Sub, m.Gen, m.Seq)
+	b = codec.AppendUints(b, uint64(m.Attempts), uint64(m.Interrupted))
+	b = codec.AppendUints(b, uint64(m.Time))
 	b = append(b, flag(m.Redelivered, 1)|flag(m.Gap != nil, 2))
 	if m.Gap != nil {
 		b = appendGap(b, m.Gap)
 	}
-	b = appendBytes(appendBytes(b, m.Address), m.Payload)
-	b = appendUint(appendUint(b, m.AgeMS), m.TailSize)
-	return appendBytes(b, m.Annotations)
+	b = codec.AppendBytes(codec.AppendBytes(b, m.Address), m.Payload)
+	b = codec.AppendUints(b, m.AgeMS, m.TailSize)
+	return codec.AppendBytes(b, m.Annotations)
 }
 
 func (m *Deliver) decode(r *reader) {
-	m.Sub, m.Gen, m.Seq = r.uint(), r.uint(), r.uint()
-	m.Attempts, m.Interrupted = r.uint32(), r.uint32()
-	m.Time = int64(r.uint())
-	flags := r.byte()
+	m.Sub, m.Gen, m.Seq = r.Uint(), r.Uint(), r.Uint()
+	m.Attempts, m.Interrupted = r.Uint32(), r.Uint32()
+	m.Time = int64(r.Uint())
+	flags := r.Byte()
 	m.Redelivered = flags&1 != 0
 	if flags&2 != 0 {
 		m.Gap = readGap(r)
 	}
-	m.Address, m.Payload = r.string(), r.bytes()
-	m.AgeMS, m.TailSize = r.uint(), r.uint()
-	m.Annotations = r.bytes()
+	m.Address, m.Payload = r.string(), r.Bytes()
+	m.AgeMS, m.TailSize = r.Uint(), r.Uint()
+	m.Annotations = r.Bytes()
 }
 
 func appendGap(b []byte, g *model.Gap) []byte {
-	b = appendUint(appendUint(b, g.Version), g.Messages)
-	b = appendUint(b, uint64(len(g.Causes)))
+	b = codec.AppendUints(b, g.Version, g.Messages)
+	b = codec.AppendUints(b, uint64(len(g.Causes)))
 	for _, n := range g.Causes {
-		b = appendUint(b, n)
+		b = codec.AppendUints(b, n)
 	}
-	b = appendUint(b, uint64(len(g.Ranges)))
+	b = codec.AppendUints(b, uint64(len(g.Ranges)))
 	for _, v := range g.Ranges {
-		b = appendUint(appendUint(appendUint(b, v.From), v.Through), v.Messages)
+		b = codec.AppendUints(b, v.From, v.Through, v.Messages)
 		b = append(b, byte(v.Cause))
 	}
 	return b
 }
 
 func readGap(r *reader) *model.Gap {
-	g := &model.Gap{Version: r.uint(), Messages: r.uint()}
+	g := &model.Gap{Version: r.Uint(), Messages: r.Uint()}
 	causes := makeList[uint64](r, 1)
 	for i := range causes {
-		causes[i] = r.uint()
+		causes[i] = r.Uint()
 	}
 	copy(g.Causes[:], causes)
 	g.Ranges = makeList[model.GapRange](r, 4)
 	for i := range g.Ranges {
-		g.Ranges[i] = model.GapRange{From: r.uint(), Through: r.uint(), Messages: r.uint(), Cause: model.Cause(r.byte())}
+		g.Ranges[i] = model.GapRange{From: r.Uint(), Through: r.Uint(), Messages: r.Uint(), Cause: model.Cause(r.Byte())}
 	}
 	return g
 }
 
 func (m *Outcome) appendTo(b []byte) []byte {
-	b = appendUint(appendUint(b, m.Sub), m.Gen)
-	b = appendUint(b, uint64(len(m.Items)))
+	b = codec.AppendUints(b, m.Sub, m.Gen)
+	b = codec.AppendUints(b, uint64(len(m.Items)))
 	for i := range m.Items {
 		v := &m.Items[i]
-		b = appendUint(appendUint(appendUint(b, v.Seq), uint64(v.Attempts)), v.GapVersion)
+		b = codec.AppendUints(b, v.Seq, uint64(v.Attempts), v.GapVersion)
 		b = append(b, byte(v.State), v.Flags)
 		if v.Flags&FlagOversized != 0 {
-			b = appendUint(appendUint(b, v.Size), v.Limit)
+			b = codec.AppendUints(b, v.Size, v.Limit)
 		}
-		b = appendBytes(b, v.Encoded)
+		b = codec.AppendBytes(b, v.Encoded)
 	}
 	return b
 }
 
 func (m *Outcome) decode(r *reader) {
-	m.Sub, m.Gen = r.uint(), r.uint()
+	m.Sub, m.Gen = r.Uint(), r.Uint()
 	m.Items = makeList[OutcomeItem](r, 6)
 	for i := range m.Items {
 		v := &m.Items[i]
-		v.Seq, v.Attempts, v.GapVersion = r.uint(), r.uint32(), r.uint()
-		v.State, v.Flags = OutcomeState(r.byte()), r.byte()
+		v.Seq, v.Attempts, v.GapVersion = r.Uint(), r.Uint32(), r.Uint()
+		v.State, v.Flags = OutcomeState(r.Byte()), r.Byte()
 		if v.Flags&FlagOversized != 0 {
-			v.Size, v.Limit = r.uint(), r.uint()
+			v.Size, v.Limit = r.Uint(), r.Uint()
 		}
-		v.Encoded = r.bytes()
+		v.Encoded = r.Bytes()
 	}
 }
 
 func (m *OutcomeAck) appendTo(b []byte) []byte {
-	b = appendUint(appendUint(b, m.Sub), m.Gen)
-	b = appendUint(b, uint64(len(m.Items)))
+	b = codec.AppendUints(b, m.Sub, m.Gen)
+	b = codec.AppendUints(b, uint64(len(m.Items)))
 	for _, v := range m.Items {
-		b = appendUint(appendUint(b, v.Seq), uint64(v.Attempts))
+		b = codec.AppendUints(b, v.Seq, uint64(v.Attempts))
 	}
 	return b
 }
 
 func (m *OutcomeAck) decode(r *reader) {
-	m.Sub, m.Gen = r.uint(), r.uint()
+	m.Sub, m.Gen = r.Uint(), r.Uint()
 	m.Items = makeList[DeliveryID](r, 2)
 	for i := range m.Items {
-		m.Items[i] = DeliveryID{Seq: r.uint(), Attempts: r.uint32()}
+		m.Items[i] = DeliveryID{Seq: r.Uint(), Attempts: r.Uint32()}
 	}
 }
 
 func (m *UploadPart) appendTo(b []byte) []byte {
-	b = appendUint(appendUint(b, m.Upload), m.Offset)
-	return appendBytes(appendBytes(b, m.Address), m.Payload)
+	b = codec.AppendUints(b, m.Upload, m.Offset)
+	return codec.AppendBytes(codec.AppendBytes(b, m.Address), m.Payload)
 }
 
 func (m *UploadPart) decode(r *reader) {
-	m.Upload, m.Offset = r.uint(), r.uint()
-	m.Address, m.Payload = r.string(), r.bytes()
+	m.Upload, m.Offset = r.Uint(), r.Uint()
+	m.Address, m.Payload = r.string(), r.Bytes()
 }
 
 func (m *TailChunk) appendTo(b []byte) []byte {
-	b = appendUint(appendUint(b, m.Sub), m.Gen)
-	b = appendUint(appendUint(b, m.Seq), m.Offset)
-	return append(appendBytes(b, m.Payload), flag(m.Gone, 1))
+	b = codec.AppendUints(b, m.Sub, m.Gen)
+	b = codec.AppendUints(b, m.Seq, m.Offset)
+	return append(codec.AppendBytes(b, m.Payload), flag(m.Gone, 1))
 }
 
 func (m *TailChunk) decode(r *reader) {
-	m.Sub, m.Gen = r.uint(), r.uint()
-	m.Seq, m.Offset = r.uint(), r.uint()
-	m.Payload, m.Gone = r.bytes(), r.byte()&1 != 0
+	m.Sub, m.Gen = r.Uint(), r.Uint()
+	m.Seq, m.Offset = r.Uint(), r.Uint()
+	m.Payload, m.Gone = r.Bytes(), r.Byte()&1 != 0
+}
+
+// flag returns bit if set is true, and 0 otherwise.
+func flag(set bool, bit byte) byte {
+	if set {
+		return bit
+	}
+	return 0
+}
+
+// reader decodes the frames of one packet.
+type reader struct {
+	codec.Reader
+	// last is the previous string. Consecutive publishes and deliveries often have the same address, so reusing it saves
+	// an allocation per message.
+	last string
+}
+
+func (r *reader) string() string {
+	if v := r.Bytes(); string(v) != r.last {
+		r.last = string(v)
+	}
+	return r.last
+}
+
+// makeList reads a count and allocates that many items, each of which takes at least minSize bytes on the wire.
+func makeList[T any](r *reader, minSize int) []T {
+	if n := r.Count(minSize); n > 0 {
+		return make([]T, n)
+	}
+	return nil
 }

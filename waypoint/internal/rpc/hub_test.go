@@ -462,6 +462,14 @@ func TestCallErrors(t *testing.T) {
 		if _, err := a.CallNode(t.Context(), "b", shard, query); !errors.As(err, new(*rpc.UnavailableError)) {
 			t.Errorf("oversized response: %v", err)
 		}
+		// The state machines cannot encode invalid UTF-8, so it must not reach a handler, not even on the caller's own node.
+		b.Handle(shard, func(string, proto.Message, func(proto.Message, error)) { t.Error("a handler got invalid UTF-8") })
+		for _, caller := range []*rpc.Hub{a, b} {
+			_, err := caller.CallNode(t.Context(), "b", shard, &pb.CreateSubscriptionRequest{Name: "\xff"})
+			if e, ok := errors.AsType[*rpc.Error](err); !ok || e.Condition != "amqp:invalid-field" || !strings.Contains(e.Description, "UTF-8") {
+				t.Errorf("invalid UTF-8 from %s: got %v, want amqp:invalid-field", caller.Node(), err)
+			}
+		}
 		b.Handle(shard, nil)
 		var notLeader *rpc.NotLeaderError
 		if _, err := a.CallNode(t.Context(), "b", shard, query); !errors.As(err, &notLeader) {

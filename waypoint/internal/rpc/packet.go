@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
 
+	"github.com/posthouse/posthouse/waypoint/internal/codec"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
@@ -161,16 +162,16 @@ func parseMessages(b []byte) ([]Message, error) {
 		}
 		data, size := protowire.ConsumeBytes(b[n:])
 		if size < 0 {
-			return nil, fmt.Errorf("%w: field %d: %w", ErrMalformed, field, errTruncated)
+			return nil, fmt.Errorf("%w: field %d: %w", ErrMalformed, field, codec.ErrTruncated)
 		}
 		b = b[n+size:]
 
 		var m Message
 		var err error
 		if f := newFramed(field); f != nil {
-			r.b = data
+			r.Buf = data
 			f.decode(&r)
-			m, err = f, r.err
+			m, err = f, r.Err
 		} else if t := newMessage[field]; t != nil {
 			p := t.New().Interface()
 			m, err = p.(Message), proto.Unmarshal(data, p)

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/posthouse/posthouse/waypoint/internal/codec"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -209,18 +210,18 @@ func TestInvalidMessagesAreNotEncoded(t *testing.T) {
 }
 
 func TestForgedCountDoesNotAllocate(t *testing.T) {
-	r := reader{b: append(appendUint(nil, 1<<40), make([]byte, 100)...)}
-	if list := makeList[[1 << 20]byte](&r, 1); list != nil || !errors.Is(r.err, errBadCount) {
-		t.Errorf("got %d items, %v; want errBadCount", len(list), r.err)
+	r := reader{Reader: codec.Reader{Buf: append(codec.AppendUints(nil, 1<<40), make([]byte, 100)...)}}
+	if list := makeList[[1 << 20]byte](&r, 1); list != nil || !errors.Is(r.Err, codec.ErrBadCount) {
+		t.Errorf("got %d items, %v; want codec.ErrBadCount", len(list), r.Err)
 	}
-	data := bytes.Repeat(appendUint(nil, 1<<20), 10)
+	data := bytes.Repeat(codec.AppendUints(nil, 1<<20), 10)
 	for _, m := range []framed{new(PublishBatch), new(PublishAck), new(Outcome), new(OutcomeAck)} {
 		allocs := testing.AllocsPerRun(10, func() {
-			r = reader{b: data}
+			r = reader{Reader: codec.Reader{Buf: data}}
 			m.decode(&r)
 		})
-		if allocs > 0 || !errors.Is(r.err, errBadCount) {
-			t.Errorf("%s: got %v allocations, %v; want none and errBadCount", Name(m), allocs, r.err)
+		if allocs > 0 || !errors.Is(r.Err, codec.ErrBadCount) {
+			t.Errorf("%s: got %v allocations, %v; want none and codec.ErrBadCount", Name(m), allocs, r.Err)
 		}
 	}
 }
@@ -284,5 +285,19 @@ func BenchmarkPacket(b *testing.B) {
 				}
 			}
 		})
+	}
+}
+
+// A peer cannot get invalid UTF-8 past the decoder. The state machines could not encode it.
+func TestInvalidUTF8IsMalformed(t *testing.T) {
+	packet, err := newPacket(testHeader, &pb.Hello{Router: "router"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, _, err := parsePacket(bytes.Replace(packet, []byte("router"), []byte("route\xff"), 1)); !errors.Is(err, ErrMalformed) {
+		t.Errorf("session message: got %v, want ErrMalformed", err)
+	}
+	if _, err := decodeBody("posthouse.Hello", []byte("\x0a\x01\xff")); err == nil || !strings.Contains(err.Error(), "UTF-8") {
+		t.Errorf("request: got %v, want an error about UTF-8", err)
 	}
 }

@@ -2,6 +2,7 @@ package shard
 
 import (
 	"cmp"
+	"container/list"
 	"slices"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
@@ -24,8 +25,8 @@ import (
 type AgeTracker struct {
 	m       *Machine
 	heap    cursorHeap
-	overdue overdueQueue
-	awake   []*topic // topics that have received a message since their cursors were parked
+	overdue list.List // of *cursor
+	awake   []*topic  // topics that have received a message since their cursors were parked
 }
 
 // track starts tracking c if it has a max-age. Its backlog has no message older than since.
@@ -75,9 +76,17 @@ func (tr *AgeTracker) observeOldest(c *cursor, time int64) {
 	}
 }
 
-func (tr *AgeTracker) untrack(c *cursor) {
+// dequeue removes c from the heap or the overdue queue.
+func (tr *AgeTracker) dequeue(c *cursor) {
 	tr.heap.remove(c)
-	c.overdueTicket = 0
+	if c.overdue != nil {
+		tr.overdue.Remove(c.overdue)
+		c.overdue = nil
+	}
+}
+
+func (tr *AgeTracker) untrack(c *cursor) {
+	tr.dequeue(c)
 	if c.parked {
 		c.parked = false
 		i := slices.Index(c.topic.parked, c)
@@ -138,7 +147,7 @@ func (tr *AgeTracker) NextDeadline() (int64, bool) {
 	tr.m.mu.Lock()
 	defer tr.m.mu.Unlock()
 	tr.unpark()
-	if c, _ := tr.overdue.front(); c != nil {
+	if tr.overdue.Len() > 0 {
 		return 0, true
 	}
 	if c := tr.heap.top(); c != nil {
@@ -207,15 +216,13 @@ func (tr *AgeTracker) takeDue(now int64, limit int) (due []dueCursor, more bool)
 		if c != nil && c.heapKey[byAge] > uint64(max(now, 0)) {
 			c = nil
 		}
-		if waiting, since := tr.overdue.front(); waiting != nil && (c == nil || since < c.heapKey[byAge]) {
-			c = waiting
-			tr.overdue.pop()
+		if e := tr.overdue.Front(); e != nil && (c == nil || e.Value.(*cursor).overdueSince < c.heapKey[byAge]) {
+			c = e.Value.(*cursor)
 		}
 		if c == nil {
 			return due, n > 0
 		}
-		tr.heap.remove(c)
-		c.overdueTicket = 0
+		tr.dequeue(c)
 		if c.backlog() == (Totals{}) {
 			if c.suspension.cause == 0 {
 				tr.park(c)
@@ -241,10 +248,11 @@ func (tr *AgeTracker) readOldest(scan *ageScan, due []dueCursor) error {
 			d.oldest, d.found = before.oldest, true
 			continue
 		}
-		var err error
-		if d.oldest, d.found, err = tr.m.timeAfter(d.topic, d.floor); err != nil {
+		first, found, err := tr.m.firstAfter(d.topic, d.floor)
+		if err != nil {
 			return err
 		}
+		d.oldest, d.found = first.Time, found
 		scan.lastRead = *d
 	}
 	return nil
@@ -279,7 +287,7 @@ func (tr *AgeTracker) classify(scan *ageScan, due []dueCursor, now int64) (expir
 
 // detached reports whether a cursor that a scan has taken still needs to be put back.
 func (tr *AgeTracker) detached(c *cursor) bool {
-	return tr.m.cursors[c.sub] == c && !c.parked && c.limits.MaxAge() > 0 && c.heapIndex[byAge] == 0 && c.overdueTicket == 0
+	return tr.m.cursors[c.sub] == c && !c.parked && c.limits.MaxAge() > 0 && c.heapIndex[byAge] == 0 && c.overdue == nil
 }
 
 func (tr *AgeTracker) endScan(scan *ageScan, now int64) {
@@ -287,68 +295,12 @@ func (tr *AgeTracker) endScan(scan *ageScan, now int64) {
 	defer tr.m.mu.Unlock()
 	for _, c := range slices.Backward(scan.front) {
 		if tr.detached(c) {
-			tr.overdue.pushFront(c)
+			c.overdue, c.overdueSince = tr.overdue.PushFront(c), 0 // also ahead of the cursors in the heap
 		}
 	}
 	for _, c := range scan.back {
 		if tr.detached(c) {
-			tr.overdue.pushBack(c, uint64(max(now, 0)))
+			c.overdue, c.overdueSince = tr.overdue.PushBack(c), uint64(max(now, 0))
 		}
 	}
-}
-
-// overdueQueue is a queue of cursors with lazy removal: an entry is valid only while its ticket matches the cursor's.
-type overdueQueue struct {
-	list       []overdueEntry
-	start      int
-	lastTicket uint64
-}
-
-type overdueEntry struct {
-	c      *cursor
-	ticket uint64
-	since  uint64 // elapsed time of the scan that queued it
-}
-
-// front returns the first cursor and the time at which it was queued, or nil.
-func (q *overdueQueue) front() (c *cursor, since uint64) {
-	for q.start < len(q.list) {
-		if x := &q.list[q.start]; x.c.overdueTicket == x.ticket {
-			return x.c, x.since
-		}
-		q.pop()
-	}
-	return nil, 0
-}
-
-func (q *overdueQueue) pop() {
-	q.list[q.start] = overdueEntry{}
-	if q.start++; q.start == len(q.list) {
-		q.list, q.start = q.list[:0], 0
-	}
-}
-
-func (q *overdueQueue) pushBack(c *cursor, since uint64) {
-	if q.start > 64 && q.start > len(q.list)/2 {
-		n := copy(q.list, q.list[q.start:])
-		clear(q.list[n:])
-		q.list, q.start = q.list[:n], 0
-	}
-	q.list = append(q.list, q.newEntry(c, since))
-}
-
-// pushFront queues c ahead of all other cursors, including those in the heap.
-func (q *overdueQueue) pushFront(c *cursor) {
-	if q.start == 0 {
-		q.list = slices.Insert(q.list, 0, overdueEntry{})
-		q.start = 1
-	}
-	q.start--
-	q.list[q.start] = q.newEntry(c, 0)
-}
-
-func (q *overdueQueue) newEntry(c *cursor, since uint64) overdueEntry {
-	q.lastTicket++
-	c.overdueTicket = q.lastTicket
-	return overdueEntry{c, q.lastTicket, since}
 }

@@ -152,5 +152,5 @@ func TestOldestTightensAgeBound(t *testing.T) {
 // dueNow counts the cursors that a scan would examine.
 func (r *replica) dueNow() (n int) {
 	r.Ages.heap.below(uint64(r.now)+1, func(*cursor) { n++ })
-	return n + len(r.Ages.overdue.list) - r.Ages.overdue.start
+	return n + r.Ages.overdue.Len()
 }

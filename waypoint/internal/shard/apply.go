@@ -39,57 +39,33 @@ func (ac *applyContext) run(c *Command) {
 	for i := range c.OpenStream {
 		ac.openStream(i, c.OpenStream[i])
 	}
-	for _, id := range c.DeleteStream {
-		ac.deleteStream(id)
-	}
+	each(c.DeleteStream, ac.deleteStream)
 	for i := range c.CreateCursor {
 		ac.createCursor(i, &c.CreateCursor[i])
 	}
-	for _, sub := range c.Share {
-		ac.share(sub)
-	}
-	for _, sub := range c.DeleteCursor {
-		ac.deleteCursor(sub)
-	}
-	for i := range c.SetLimits {
-		ac.setLimits(&c.SetLimits[i])
-	}
-	for i := range c.Attach {
-		ac.attach(c.Attach[i])
-	}
-	for i := range c.Detach {
-		ac.detach(c.Detach[i])
-	}
-	for i := range c.JoinShared {
-		ac.joinShared(c.JoinShared[i])
-	}
-	for i := range c.LeaveShared {
-		ac.leaveShared(c.LeaveShared[i])
-	}
-	for i := range c.AckRefusals {
-		ac.ackRefusals(c.AckRefusals[i])
-	}
+	each(c.Share, ac.share)
+	each(c.DeleteCursor, ac.deleteCursor)
+	each(c.SetLimits, ac.setLimits)
+	each(c.Attach, ac.attach)
+	each(c.Detach, ac.detach)
+	each(c.JoinShared, ac.joinShared)
+	each(c.LeaveShared, ac.leaveShared)
+	each(c.AckRefusals, ac.ackRefusals)
 	for i := range c.Ack {
 		ac.settle("Ack", i, c.Ack[i].Sub, c.Ack[i].Ranges, 0)
 	}
 	for i := range c.FailDelivery {
 		ac.failDelivery(&c.FailDelivery[i])
 	}
-	for i := range c.Interrupt {
-		ac.interrupt(c.Interrupt[i])
-	}
-	for i := range c.Annotate {
-		ac.annotate(c.Annotate[i])
-	}
+	each(c.Interrupt, ac.interrupt)
+	each(c.Annotate, ac.annotate)
 	for i := range c.Rejected {
 		ac.settle("Rejected", i, c.Rejected[i].Sub, c.Rejected[i].Ranges, model.CauseRejected)
 	}
 	for i := range c.Drop {
 		ac.drop("Drop", i, &c.Drop[i])
 	}
-	for i := range c.AckGap {
-		ac.ackGap(c.AckGap[i])
-	}
+	each(c.AckGap, ac.ackGap)
 	for i, sub := range c.ResumeCursor {
 		ac.resumeCursor(i, sub)
 	}
@@ -99,9 +75,7 @@ func (ac *applyContext) run(c *Command) {
 	for i := range c.Trim {
 		ac.trim(i, &c.Trim[i])
 	}
-	for i := range c.AbortUpload {
-		ac.abortUpload(&c.AbortUpload[i])
-	}
+	each(c.AbortUpload, ac.abortUpload)
 	for _, number := range c.DeleteDedupPage {
 		ac.deletePage(ac.m.Dedup.pages[number])
 	}
@@ -120,28 +94,24 @@ func (ac *applyContext) run(c *Command) {
 	for i := range c.Part {
 		ac.appendPart(&c.Part[i])
 	}
-	for i := range c.SetStatus {
-		ac.setStatus(&c.SetStatus[i])
-	}
-	for i := range c.Rename {
-		ac.rename(c.Rename[i])
+	each(c.SetStatus, ac.setStatus)
+	each(c.Rename, ac.rename)
+}
+
+func each[T any](ops []T, apply func(T)) {
+	for _, op := range ops {
+		apply(op)
 	}
 }
 
 // end writes the dirty records.
 func (ac *applyContext) end() {
-	for i, c := range ac.cursors {
-		ac.writeCursor(c)
-		ac.cursors[i] = nil
-	}
-	for i, topic := range ac.topics {
-		ac.writeTopic(topic)
-		ac.topics[i] = nil
-	}
-	for i, l := range ac.streams {
-		ac.writeStream(l)
-		ac.streams[i] = nil
-	}
+	each(ac.cursors, ac.writeCursor)
+	each(ac.topics, ac.writeTopic)
+	each(ac.streams, ac.writeStream)
+	clear(ac.cursors)
+	clear(ac.topics)
+	clear(ac.streams)
 	clear(ac.stored)
 	clear(ac.targets)
 	ac.cursors, ac.topics, ac.streams, ac.stored = ac.cursors[:0], ac.topics[:0], ac.streams[:0], ac.stored[:0]

@@ -93,7 +93,7 @@ func (ac *applyContext) removeTopic(topic *topic) {
 	ac.deleteDedupPages(topic)
 }
 
-func (ac *applyContext) setLimits(x *SetLimits) {
+func (ac *applyContext) setLimits(x SetLimits) {
 	c := ac.m.cursors[x.Sub]
 	if c == nil || c.limits == x.Limits {
 		return
@@ -241,25 +241,23 @@ func (ac *applyContext) settle(op string, item int, sub uint64, ranges []Range, 
 
 // pruneFailed deletes the delivery counts and annotations of settled messages.
 func (ac *applyContext) pruneFailed(c *cursor) {
-	if len(c.failed) == 0 {
-		return
-	}
-	c.pruneFailed(func(f failedMessage) {
+	c.failed = slices.DeleteFunc(c.failed, func(f failedMessage) bool {
+		if !c.settled(f.seq) {
+			return false
+		}
 		if f.count > 0 || f.failures > 0 {
 			ac.delete(keyDeliveries, c.sub, f.seq)
 		}
 		if f.annotationVersion > 0 {
 			ac.delete(keyAnnotations, c.sub, f.seq)
 		}
+		return true
 	})
 }
 
 func (ac *applyContext) failDelivery(x *FailDelivery) {
 	c := ac.m.cursors[x.Sub]
-	if c == nil || x.Seq > c.topic.head.Seq || c.settled(x.Seq) {
-		return
-	}
-	if x.Count == 0 && x.Failures == 0 {
+	if c == nil || x.Seq > c.topic.head.Seq || c.settled(x.Seq) || x.Count == 0 && x.Failures == 0 {
 		return
 	}
 	f := c.ensureFailed(x.Seq)
@@ -289,7 +287,7 @@ func (ac *applyContext) ackGap(x *AckGap) {
 	c.gap = c.gap.ack(x.Version)
 }
 
-func (ac *applyContext) setStatus(x *SetStatus) {
+func (ac *applyContext) setStatus(x SetStatus) {
 	if c := ac.m.cursors[x.Sub]; c != nil && c.status != x.Status {
 		c.status = x.Status
 		ac.touch(c, dirtyStatus)

@@ -1,6 +1,8 @@
 package shard
 
 import (
+	"slices"
+
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -46,7 +48,11 @@ func (ac *applyContext) ackRefusals(x *AckRefusals) {
 		return
 	}
 	ac.touchStream(s)
-	s.acknowledge(x.Through, func(n uint64) { ac.delete(keyRefusal, x.Stream, n) })
+	n := 0
+	for ; n < len(s.refused) && s.refused[n].Number <= x.Through; n++ {
+		ac.delete(keyRefusal, x.Stream, s.refused[n].Number)
+	}
+	s.refused = slices.Delete(s.refused, 0, n)
 }
 
 // publish applies p only if it has its stream's next number, so a publish that is proposed twice takes effect once.

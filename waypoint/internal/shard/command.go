@@ -40,7 +40,7 @@ type Command struct {
 	Publish            []StreamPublish
 	Evict              []Drop // messages that this command's publishes push over a limit
 	SuspendCursor      []SuspendCursor
-	Part               []Part // after Publish, because a first part takes a seq that a Projection does not predict
+	Part               []Part // after Publish, because a first part takes a seq that the leader does not project
 	SetStatus          []SetStatus
 	Rename             []*Rename
 }

@@ -14,6 +14,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/posthouse/posthouse/waypoint/internal/codec"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -178,7 +179,7 @@ func TestEveryCommandFieldIsCovered(t *testing.T) {
 
 // rawCommand encodes a header, followed by the given bytes as its sections.
 func rawCommand(h *pb.ShardCommand, sections ...byte) []byte {
-	return append(appendBytes(nil, appendProto(nil, h)), sections...)
+	return append(codec.AppendBytes(nil, appendProto(nil, h)), sections...)
 }
 
 // rawPublish encodes a command with one publish to address "a". fields follows the address.

@@ -2,6 +2,7 @@ package shard
 
 import (
 	"cmp"
+	"container/list"
 	"slices"
 
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -35,9 +36,10 @@ type cursor struct {
 	heapIndex [numHeapOrders]int // 1-based index in each heap; 0 if absent
 	heapKey   [numHeapOrders]uint64
 
-	oldestBound   int64  // lower bound on the oldest message's time; valid with a max-age
-	parked        bool   // in topic.parked
-	overdueTicket uint64 // ticket in AgeTracker.overdue; 0 if absent
+	oldestBound  int64         // lower bound on the oldest message's time; valid with a max-age
+	parked       bool          // in topic.parked
+	overdue      *list.Element // in AgeTracker.overdue; nil if absent
+	overdueSince uint64        // elapsed time of the scan that queued it there
 
 	idleIndex       int   // 1-based index in topic.idle; 0 if absent
 	lastExpiryCheck int64 // elapsed milliseconds
@@ -153,15 +155,4 @@ func (c *cursor) ensureFailed(seq uint64) *failedMessage {
 
 func (c *cursor) findFailed(seq uint64) (int, bool) {
 	return slices.BinarySearchFunc(c.failed, seq, func(f failedMessage, seq uint64) int { return cmp.Compare(f.seq, seq) })
-}
-
-// pruneFailed removes the entries of settled messages, and calls fn for each.
-func (c *cursor) pruneFailed(fn func(failedMessage)) {
-	c.failed = slices.DeleteFunc(c.failed, func(f failedMessage) bool {
-		if !c.settled(f.seq) {
-			return false
-		}
-		fn(f)
-		return true
-	})
 }

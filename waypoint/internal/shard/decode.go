@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/posthouse/posthouse/waypoint/internal/codec"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -15,7 +16,7 @@ var errMalformed = errors.New("malformed command")
 // The error wraps pb.ErrNewer if the command needs a higher feature level; any other error means that it is malformed.
 func (c *Command) Decode(data []byte) error {
 	var d decoder
-	return d.decode(c, data, nil)
+	return d.decode(c, data, func(b []byte) string { return string(b) })
 }
 
 // decoder decodes commands. A decoded command points into the decoder's buffers, and is valid until the next call.
@@ -31,15 +32,15 @@ type decoder struct {
 	selectorTopics []SelectorTopic
 }
 
-// decode implements Command.Decode. If intern is not nil, it converts addresses to strings.
+// decode implements Command.Decode. intern converts addresses to strings.
 func (d *decoder) decode(c *Command, data []byte, intern func([]byte) string) error {
 	c.Reset()
-	d.fieldReader, d.size = fieldReader{buf: data}, len(data)
+	d.fieldReader, d.size = fieldReader{codec.Reader{Buf: data}}, len(data)
 	d.addresses, d.ranges = d.addresses[:0], d.ranges[:0]
 	d.keys, d.selectorTopics = d.keys[:0], d.selectorTopics[:0]
 	d.readHeader(c)
 	d.readSections(c, intern)
-	err := d.finish()
+	err := d.Finish()
 	if err == nil {
 		return nil
 	}
@@ -52,8 +53,8 @@ func (d *decoder) decode(c *Command, data []byte, intern func([]byte) string) er
 
 func (d *decoder) readHeader(c *Command) {
 	h := &d.header
-	if err := pb.Unmarshal(d.bytes(), h); err != nil {
-		d.fail(err)
+	if err := pb.Unmarshal(d.Bytes(), h); err != nil {
+		d.Fail(err)
 		return
 	}
 	c.OpenStream, c.DeleteStream, c.Share, c.DeleteCursor = h.OpenStream, h.DeleteStream, h.Share, h.DeleteCursor
@@ -83,7 +84,7 @@ func (d *decoder) readHeader(c *Command) {
 func (d *decoder) limits(b []byte) model.Limits {
 	limits, err := model.DecodeLimits(b)
 	if err != nil {
-		d.fail(err)
+		d.Fail(err)
 	}
 	return limits
 }
@@ -93,25 +94,25 @@ func (d *decoder) readSections(c *Command, intern func([]byte) string) {
 	d.refusals = h.Refusals
 	c.Ack = readSection(d, c.Ack, h.AckCount, d.ack)
 	c.FailDelivery = readSection(d, c.FailDelivery, h.FailDeliveryCount, func(x *FailDelivery) {
-		*x = FailDelivery{Sub: d.uvarint(), Seq: d.uvarint(), Count: d.uint32(), Failures: d.uint32()}
+		*x = FailDelivery{Sub: d.Uint(), Seq: d.Uint(), Count: d.Uint32(), Failures: d.Uint32()}
 	})
 	c.Rejected = readSection(d, c.Rejected, h.RejectedCount, d.ack)
 	c.Drop = readSection(d, c.Drop, h.DropCount, d.drop)
-	c.Trim = readSection(d, c.Trim, h.TrimCount, func(x *Trim) { *x = Trim{Topic: d.uvarint(), Range: d.oneRange()} })
+	c.Trim = readSection(d, c.Trim, h.TrimCount, func(x *Trim) { *x = Trim{Topic: d.Uint(), Range: d.oneRange()} })
 	c.Evict = readSection(d, c.Evict, h.EvictCount, d.drop)
 	c.Publish = readSection(d, c.Publish, h.PublishCount, func(p *StreamPublish) { d.publish(p, intern) })
 	c.Part = readSection(d, c.Part, h.PartCount, func(x *Part) {
-		x.Stream, x.Upload, x.Offset = d.uvarint(), d.uvarint(), d.uvarint()
+		x.Stream, x.Upload, x.Offset = d.Uint(), d.Uint(), d.Uint()
 		x.Payload, x.PayloadOffset = d.payload()
 	})
 	if len(d.refusals) > 0 {
-		d.fail(errors.New("more refusals than refused publishes"))
+		d.Fail(errors.New("more refusals than refused publishes"))
 	}
 }
 
 // readSection appends n items to list. It stops at the first error, so a damaged n cannot cause a large allocation.
 func readSection[T any](d *decoder, list []T, n uint32, read func(*T)) []T {
-	for ; n > 0 && d.err == nil; n-- {
+	for ; n > 0 && d.Err == nil; n-- {
 		var zero T
 		list = append(list, zero)
 		read(&list[len(list)-1])
@@ -119,48 +120,44 @@ func readSection[T any](d *decoder, list []T, n uint32, read func(*T)) []T {
 	return list
 }
 
-func (d *decoder) ack(x *Ack) { x.Sub, x.Ranges = d.uvarint(), d.rangeList() }
+func (d *decoder) ack(x *Ack) { x.Sub, x.Ranges = d.Uint(), d.rangeList() }
 
-func (d *decoder) drop(x *Drop) { x.Sub, x.Cause, x.Ranges = d.uvarint(), d.cause(), d.rangeList() }
+func (d *decoder) drop(x *Drop) { x.Sub, x.Cause, x.Ranges = d.Uint(), d.cause(), d.rangeList() }
 
 func (d *decoder) rangeList() []Range {
 	start := len(d.ranges)
-	for range d.count(6) {
+	for range d.Count(6) {
 		d.ranges = append(d.ranges, d.oneRange())
 	}
 	return d.ranges[start:len(d.ranges):len(d.ranges)]
 }
 
 func (d *decoder) oneRange() Range {
-	r := Range{From: d.uvarint()}
-	r.Through = r.From + uint64(d.varint())
+	r := Range{From: d.Uint()}
+	r.Through = r.From + uint64(d.Int())
 	r.Before = d.totals()
-	r.After.Messages = r.Before.Messages + uint64(d.varint())
-	r.After.Bytes = r.Before.Bytes + uint64(d.varint())
+	r.After.Messages = r.Before.Messages + uint64(d.Int())
+	r.After.Bytes = r.Before.Bytes + uint64(d.Int())
 	return r
 }
 
 // payload reads a payload without copying it, and returns its offset in the command.
 func (d *decoder) payload() (payload []byte, offset int) {
-	payload = d.bytes()
-	return payload, d.size - len(d.buf) - len(payload)
+	payload = d.Bytes()
+	return payload, d.size - len(d.Buf) - len(payload)
 }
 
 func (d *decoder) publish(p *StreamPublish, intern func([]byte) string) {
-	p.Stream, p.Number, p.Decision = d.uvarint(), d.uvarint(), Decision(d.byte())
-	flags, index := d.byte(), d.uvarint()
+	p.Stream, p.Number, p.Decision = d.Uint(), d.Uint(), Decision(d.Byte())
+	flags, index := d.Byte(), d.Uint()
 	if p.Decision > DecisionStoreSelected || flags&^publishKnownFlags != 0 {
-		d.fail(fmt.Errorf("%w: publish with decision %d and flags %#x", pb.ErrNewer, p.Decision, flags))
+		d.Fail(fmt.Errorf("%w: publish with decision %d and flags %#x", pb.ErrNewer, p.Decision, flags))
 	}
 	if flags&publishNewAddress != 0 {
-		if intern == nil {
-			d.addresses = append(d.addresses, string(d.bytes()))
-		} else {
-			d.addresses = append(d.addresses, intern(d.bytes()))
-		}
+		d.addresses = append(d.addresses, intern(d.Bytes()))
 	}
 	if index >= uint64(len(d.addresses)) {
-		d.fail(fmt.Errorf("undefined address index %d", index))
+		d.Fail(fmt.Errorf("undefined address index %d", index))
 		return
 	}
 	p.Address = d.addresses[index]
@@ -173,7 +170,7 @@ func (d *decoder) publish(p *StreamPublish, intern func([]byte) string) {
 	case len(d.refusals) > 0:
 		p.Refusal, d.refusals = d.refusals[0], d.refusals[1:]
 	default:
-		d.fail(errors.New("refused publish has no refusal"))
+		d.Fail(errors.New("refused publish has no refusal"))
 	}
 }
 
@@ -183,27 +180,27 @@ func (d *decoder) optionalFields(p *StreamPublish, flags byte) {
 		p.Expiry = d.expiry()
 	}
 	if flags&publishUpload != 0 {
-		p.Upload, p.TailSize = d.uvarint(), d.uvarint()
-		d.require(p.Upload != 0 || p.TailSize != 0)
+		p.Upload, p.TailSize = d.Uint(), d.Uint()
+		d.Require(p.Upload != 0 || p.TailSize != 0)
 	}
 	if flags&publishKey != 0 {
-		d.keys = append(d.keys, DedupKey{Producer: d.digest(), ID: d.digest(), Page: d.window()})
+		d.keys = append(d.keys, DedupKey{Producer: d.Digest(), ID: d.Digest(), Page: d.window()})
 		p.Key = &d.keys[len(d.keys)-1]
 	}
 	if flags&publishSelectorTopics != 0 {
 		start := len(d.selectorTopics)
-		for range d.count(3) {
-			d.selectorTopics = append(d.selectorTopics, SelectorTopic{Topic: d.uvarint(), Page: d.window()})
+		for range d.Count(3) {
+			d.selectorTopics = append(d.selectorTopics, SelectorTopic{Topic: d.Uint(), Page: d.window()})
 		}
 		p.SelectorTopics = d.selectorTopics[start:len(d.selectorTopics):len(d.selectorTopics)]
-		d.require(len(p.SelectorTopics) > 0)
+		d.Require(len(p.SelectorTopics) > 0)
 	}
 	if flags&publishSharedTail != 0 {
-		p.SharedTailSize = d.uvarint()
-		d.require(p.SharedTailSize > 0)
+		p.SharedTailSize = d.Uint()
+		d.Require(p.SharedTailSize > 0)
 	}
 }
 
 func (d *decoder) window() DedupWindow {
-	return DedupWindow{Millis: d.uvarint(), Messages: d.uvarint()}
+	return DedupWindow{Millis: d.Uint(), Messages: d.Uint()}
 }

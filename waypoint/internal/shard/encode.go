@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"slices"
 
+	"github.com/posthouse/posthouse/waypoint/internal/codec"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
@@ -27,7 +28,7 @@ func (c *Command) Encode(b []byte) []byte {
 	b = slices.Insert(b, start, binary.AppendUvarint(length[:0], uint64(len(b)-start))...)
 	b = appendAcks(b, c.Ack)
 	for _, x := range c.FailDelivery {
-		b = appendUvarints(b, x.Sub, x.Seq, uint64(x.Count), uint64(x.Failures))
+		b = codec.AppendUints(b, x.Sub, x.Seq, uint64(x.Count), uint64(x.Failures))
 	}
 	b = appendAcks(b, c.Rejected)
 	b = appendDrops(b, c.Drop)
@@ -37,7 +38,7 @@ func (c *Command) Encode(b []byte) []byte {
 	b = appendDrops(b, c.Evict)
 	b = appendPublishes(b, c.Publish)
 	for _, x := range c.Part {
-		b = appendBytes(appendUvarints(b, x.Stream, x.Upload, x.Offset), x.Payload)
+		b = codec.AppendBytes(codec.AppendUints(b, x.Stream, x.Upload, x.Offset), x.Payload)
 	}
 	return b
 }
@@ -94,7 +95,7 @@ func appendAcks(b []byte, acks []Ack) []byte {
 
 func appendDrops(b []byte, drops []Drop) []byte {
 	for i := range drops {
-		b = appendRanges(appendUvarints(b, drops[i].Sub, uint64(drops[i].Cause)), drops[i].Ranges)
+		b = appendRanges(codec.AppendUints(b, drops[i].Sub, uint64(drops[i].Cause)), drops[i].Ranges)
 	}
 	return b
 }
@@ -122,31 +123,31 @@ func appendPublishes(b []byte, publishes []StreamPublish) []byte {
 	for i := range publishes {
 		p := &publishes[i]
 		index, isNew := addresses.index(p.Address)
-		b = append(appendUvarints(b, p.Stream, p.Number), byte(p.Decision), 0)
+		b = append(codec.AppendUints(b, p.Stream, p.Number), byte(p.Decision), 0)
 		flags := len(b) - 1
 		b = binary.AppendUvarint(b, uint64(index))
 		if isNew {
 			b[flags] |= publishNewAddress
-			b = appendBytes(b, p.Address)
+			b = codec.AppendBytes(b, p.Address)
 		}
 		if p.Expiry != (Expiry{}) {
 			b[flags] |= publishExpiry
-			b = appendUvarints(b, uint64(p.Expiry.TTL), uint64(p.Expiry.Until))
+			b = codec.AppendUints(b, uint64(p.Expiry.TTL), uint64(p.Expiry.Until))
 		}
 		if p.Upload != 0 || p.TailSize != 0 {
 			b[flags] |= publishUpload
-			b = appendUvarints(b, p.Upload, p.TailSize)
+			b = codec.AppendUints(b, p.Upload, p.TailSize)
 		}
 		if k := p.Key; k != nil {
 			b[flags] |= publishKey
 			b = append(append(b, k.Producer[:]...), k.ID[:]...)
-			b = appendUvarints(b, k.Page.Millis, k.Page.Messages)
+			b = codec.AppendUints(b, k.Page.Millis, k.Page.Messages)
 		}
 		if len(p.SelectorTopics) > 0 {
 			b[flags] |= publishSelectorTopics
 			b = binary.AppendUvarint(b, uint64(len(p.SelectorTopics)))
 			for _, x := range p.SelectorTopics {
-				b = appendUvarints(b, x.Topic, x.Page.Millis, x.Page.Messages)
+				b = codec.AppendUints(b, x.Topic, x.Page.Millis, x.Page.Messages)
 			}
 		}
 		if p.SharedTailSize > 0 {
@@ -154,7 +155,7 @@ func appendPublishes(b []byte, publishes []StreamPublish) []byte {
 			b = binary.AppendUvarint(b, p.SharedTailSize)
 		}
 		if p.Decision != DecisionRefuse {
-			b = appendBytes(b, p.Payload)
+			b = codec.AppendBytes(b, p.Payload)
 		}
 	}
 	return b

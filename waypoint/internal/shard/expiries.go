@@ -82,10 +82,9 @@ func (e *ExpiryTracker) Checked(sub uint64, now, next int64) {
 		return
 	}
 	c.lastExpiryCheck = now
-	switch next {
-	case Never:
+	if next == Never {
 		e.unschedule(c)
-	default:
+	} else {
 		e.schedule(c, next)
 	}
 }

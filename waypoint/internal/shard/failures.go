@@ -42,44 +42,22 @@ func (m *Machine) DeadLetterCause(sub, seq uint64) model.Cause {
 // PendingDeadLetters returns the seqs of a subscription's messages that are flagged as dead letters, in order. If all
 // is set, it includes messages that exceed a max-deliveries that was lowered later, and which may still be in flight.
 func (m *Machine) PendingDeadLetters(sub uint64, all bool) (seqs []uint64) {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	if c := m.cursors[sub]; c != nil {
-		for i := range c.failed {
-			if f := &c.failed[i]; f.failures&deadLetterFlags != 0 || all && f.deadLetterCause(c.limits.MaxFailures()) != 0 {
-				seqs = append(seqs, f.seq)
-			}
-		}
-	}
-	return seqs
+	return m.failedSeqs(sub, 0, func(c *cursor, f *failedMessage) bool {
+		return f.failures&deadLetterFlags != 0 || all && f.deadLetterCause(c.limits.MaxFailures()) != 0
+	})
 }
 
 // WithPendingDeadLetters returns the sorted IDs of the subscriptions that have messages with a DeadLetterCause. It
 // scans all cursors.
 func (m *Machine) WithPendingDeadLetters() (subs []uint64) {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	for sub, c := range m.cursors {
-		if slices.ContainsFunc(c.failed, func(f failedMessage) bool { return f.deadLetterCause(c.limits.MaxFailures()) != 0 }) {
-			subs = append(subs, sub)
-		}
-	}
-	slices.Sort(subs)
-	return subs
+	return m.subsWhere(func(c *cursor) bool {
+		return slices.ContainsFunc(c.failed, func(f failedMessage) bool { return f.deadLetterCause(c.limits.MaxFailures()) != 0 })
+	})
 }
 
 // ExhaustedBy returns the seqs of a subscription's unflagged messages that would reach the given max-deliveries.
 func (m *Machine) ExhaustedBy(sub uint64, limit uint32) (seqs []uint64) {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	if c := m.cursors[sub]; c != nil {
-		for i := range c.failed {
-			if f := &c.failed[i]; f.exhausted(limit) {
-				seqs = append(seqs, f.seq)
-			}
-		}
-	}
-	return seqs
+	return m.failedSeqs(sub, 0, func(_ *cursor, f *failedMessage) bool { return f.exhausted(limit) })
 }
 
 // exhausted reports whether an unflagged message has reached the given max-deliveries.

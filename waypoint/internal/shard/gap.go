@@ -72,11 +72,7 @@ func (g gap) mergeClosest() gap {
 
 // ack removes the pieces up to and including version.
 func (g gap) ack(version uint64) gap {
-	n := 0
-	for n < len(g) && g[n].Version <= version {
-		n++
-	}
-	return slices.Delete(g, 0, n)
+	return slices.DeleteFunc(g, func(p gapPiece) bool { return p.Version <= version })
 }
 
 // describe returns the gap as reported to the subscriber. Each range is labeled with its most frequent cause.

@@ -279,3 +279,9 @@ func over(a, b Range) Range {
 }
 
 func totals(messages, bytes uint64) Totals { return Totals{Messages: messages, Bytes: bytes} }
+
+// SingleRange returns the range of one message, given its seq, the topic's totals including it, and its length in
+// bytes.
+func SingleRange(seq uint64, at Totals, bytes int) Range {
+	return Range{From: seq, Through: seq, Before: at.Sub(Size(bytes)), After: at}
+}

@@ -48,22 +48,12 @@ func (m *Machine) Trimmable(topic uint64) []Range {
 	if !ok {
 		return nil
 	}
-	var out []Range
+	var out, stored []Range
 	for _, r := range pieces {
-		out, _ = t.holes.subtract(r, out)
-	}
-	return mergeAdjacent(out)
-}
-
-// mergeAdjacent merges, in place, consecutive ranges that have no message between them.
-func mergeAdjacent(ranges []Range) []Range {
-	out := ranges[:0]
-	for _, r := range ranges {
-		if n := len(out) - 1; n >= 0 && out[n].After.Messages == r.Before.Messages {
-			out[n].Through, out[n].After = r.Through, r.After
-			continue
+		stored, _ = t.holes.subtract(r, stored[:0])
+		for _, x := range stored {
+			out = AppendRange(out, x)
 		}
-		out = append(out, r)
 	}
 	return out
 }

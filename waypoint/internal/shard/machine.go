@@ -1,6 +1,7 @@
 package shard
 
 import (
+	"container/list"
 	"errors"
 	"log/slog"
 	"sync"
@@ -82,7 +83,7 @@ func (m *Machine) reset() {
 	m.cursors = make(map[uint64]*cursor)
 	m.streams = make(map[uint64]*publishStream)
 	m.streamsByOwner = make(map[streamOwner]*publishStream)
-	m.Ages.heap, m.Ages.overdue, m.Ages.awake = cursorHeap{order: byAge}, overdueQueue{}, nil
+	m.Ages.heap, m.Ages.overdue, m.Ages.awake = cursorHeap{order: byAge}, list.List{}, nil
 	m.Expiries.heap, m.Expiries.awake = cursorHeap{order: byExpiry}, nil
 	m.Dedup.pages, m.Dedup.bytes = make(map[uint64]*dedupPage), 0
 	m.applyCtx = applyContext{}

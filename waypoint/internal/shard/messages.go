@@ -79,11 +79,6 @@ func (m *Machine) firstAfter(topic, seq uint64) (Message, bool, error) {
 	return first, found, w.Close()
 }
 
-func (m *Machine) timeAfter(topic, seq uint64) (int64, bool, error) {
-	first, found, err := m.firstAfter(topic, seq)
-	return first.Time, found, err
-}
-
 // lastMessage reads the last message of a topic, without its payload.
 func lastMessage(state *storage.State, topic uint64) (last Message, found bool, err error) {
 	it, err := state.Iter(appendKey(nil, keyMessage, topic), appendKeyAfter(nil, keyMessage, topic))

@@ -39,8 +39,11 @@ func (r *Range) end() Position   { return Position{Seq: r.Through, Totals: r.Aft
 // Totals returns the number and size of the messages in the range.
 func (r Range) Totals() Totals { return r.After.Sub(r.Before) }
 
-// SingleRange returns the range of one message, given its seq, the topic's totals including it, and its length in
-// bytes.
-func SingleRange(seq uint64, at Totals, bytes int) Range {
-	return Range{From: seq, Through: seq, Before: at.Sub(Size(bytes)), After: at}
+// AppendRange appends x to ranges, merging it with the last range if no message lies between them.
+func AppendRange(ranges []Range, x Range) []Range {
+	if n := len(ranges); n > 0 && ranges[n-1].After == x.Before {
+		ranges[n-1].Through, ranges[n-1].After = x.Through, x.After
+		return ranges
+	}
+	return append(ranges, x)
 }

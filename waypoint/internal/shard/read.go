@@ -17,13 +17,6 @@ func (m *Machine) Index() uint64 {
 	return m.index
 }
 
-// Time returns the elapsed time of the last command, in milliseconds.
-func (m *Machine) Time() int64 {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	return m.time
-}
-
 // LastSeq returns the last sequence number that the shard has assigned.
 func (m *Machine) LastSeq() uint64 {
 	m.mu.RLock()
@@ -60,11 +53,11 @@ func (m *Machine) Topics() []Topic {
 	m.mu.RUnlock()
 	slices.SortFunc(views, View.compare)
 	list := make([]Topic, 0, len(views))
-	m.inChunks(len(views), func(i int) {
-		if t := m.topics[views[i]]; t != nil {
+	inChunks(m, views, func(view View) {
+		if t := m.topics[view]; t != nil {
 			list = append(list, t.describe())
 		}
-	}, nil)
+	})
 	return list
 }
 
@@ -72,19 +65,22 @@ func (m *Machine) Topics() []Topic {
 // waits.
 const readChunkSize = 256
 
-// inChunks calls visit for each i in [0, n) with the read lock held. It releases the lock after every chunk and then
-// calls between, if that is not nil.
-func (m *Machine) inChunks(n int, visit func(i int), between func()) {
-	for i := 0; i < n; {
+// inChunks calls visit for each key with the read lock held. It releases the lock after every chunk.
+func inChunks[K any](m *Machine, keys []K, visit func(K)) {
+	for chunk := range slices.Chunk(keys, readChunkSize) {
 		m.mu.RLock()
-		for end := min(n, i+readChunkSize); i < end; i++ {
-			visit(i)
-		}
+		each(chunk, visit)
 		m.mu.RUnlock()
-		if between != nil {
-			between()
-		}
 	}
+}
+
+// eachCursor calls fn for the cursors in subs that still exist. It locks like inChunks.
+func (m *Machine) eachCursor(subs []uint64, fn func(*cursor)) {
+	inChunks(m, subs, func(sub uint64) {
+		if c := m.cursors[sub]; c != nil {
+			fn(c)
+		}
+	})
 }
 
 func (t *topic) describe() Topic {
@@ -107,7 +103,7 @@ func (m *Machine) Cursor(sub uint64) (Cursor, bool) {
 func (m *Machine) Cursors() []Cursor {
 	subs := m.Subs()
 	list := make([]Cursor, 0, len(subs))
-	m.eachCursor(subs, func(chunk []Cursor) { list = append(list, chunk...) })
+	m.eachCursor(subs, func(c *cursor) { list = append(list, c.describe()) })
 	return list
 }
 
@@ -131,20 +127,6 @@ func (m *Machine) Subs() []uint64 {
 	return subs
 }
 
-// eachCursor calls fn with chunks of the cursors in subs that still exist, without holding the lock. fn must not retain
-// the slice.
-func (m *Machine) eachCursor(subs []uint64, fn func([]Cursor)) {
-	var list []Cursor
-	m.inChunks(len(subs), func(i int) {
-		if c := m.cursors[subs[i]]; c != nil {
-			list = append(list, c.describe())
-		}
-	}, func() {
-		fn(list)
-		list = list[:0]
-	})
-}
-
 func (c *cursor) describe() Cursor {
 	d := Cursor{Sub: c.sub, Topic: c.topic.id, View: c.topic.view, Owner: c.owner, Name: c.name, Limits: c.limits,
 		Gen: c.gen, Shared: c.shared, Holders: slices.Clone(c.holders), HighWaterMark: c.highWaterMark,
@@ -162,23 +144,17 @@ func (c *cursor) describe() Cursor {
 // IdleCursors calls fn with each shared cursor that has no backlog and no holders, and the seq of its topic's head. fn
 // runs with the lock held and must not call the Machine.
 func (m *Machine) IdleCursors(fn func(c Cursor, head uint64)) {
-	subs := m.Subs()
-	m.inChunks(len(subs), func(i int) {
-		if c := m.cursors[subs[i]]; c != nil && c.shared && len(c.holders) == 0 && c.backlog().Messages == 0 {
+	m.eachCursor(m.Subs(), func(c *cursor) {
+		if c.shared && len(c.holders) == 0 && c.backlog().Messages == 0 {
 			fn(c.describe(), c.topic.head.Seq)
 		}
-	}, nil)
+	})
 }
 
 // Backlog returns the totals of a subscription's unsettled messages.
 func (m *Machine) Backlog(sub uint64) (Totals, bool) {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	c := m.cursors[sub]
-	if c == nil {
-		return Totals{}, false
-	}
-	return c.backlog(), true
+	backlog, _, ok := m.Usage(sub)
+	return backlog, ok
 }
 
 // Usage returns a subscription's backlog and limits.
@@ -194,19 +170,20 @@ func (m *Machine) Usage(sub uint64) (backlog Totals, limits model.Limits, ok boo
 
 // AtLimit returns the sorted IDs of the subscriptions whose status has AtLimit set.
 func (m *Machine) AtLimit() []uint64 {
-	return m.withStatus(func(s *SubscriptionStatus) bool { return s.AtLimit })
+	return m.subsWhere(func(c *cursor) bool { return c.status.AtLimit })
 }
 
 // AtMaxAge returns the sorted IDs of the subscriptions whose status has AtMaxAge set.
 func (m *Machine) AtMaxAge() []uint64 {
-	return m.withStatus(func(s *SubscriptionStatus) bool { return s.AtMaxAge })
+	return m.subsWhere(func(c *cursor) bool { return c.status.AtMaxAge })
 }
 
-func (m *Machine) withStatus(match func(*SubscriptionStatus) bool) (subs []uint64) {
+// subsWhere returns the sorted IDs of the subscriptions whose cursor matches. It scans all cursors.
+func (m *Machine) subsWhere(match func(*cursor) bool) (subs []uint64) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	for sub, c := range m.cursors {
-		if match(&c.status) {
+		if match(c) {
 			subs = append(subs, sub)
 		}
 	}
@@ -258,28 +235,38 @@ func (m *Machine) OutOfOrder(sub uint64) (n int, through uint64) {
 	return 0, 0
 }
 
-// Attempts returns the number of unsuccessful deliveries that routers have reported for a message (FailDelivery.Count).
-func (m *Machine) Attempts(sub, seq uint64) uint32 {
+// failedMessage returns the entry for a message, or the zero value if it has none.
+func (m *Machine) failedMessage(sub, seq uint64) failedMessage {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if c := m.cursors[sub]; c != nil {
 		if i, ok := c.findFailed(seq); ok {
-			return c.failed[i].count
+			return c.failed[i]
 		}
 	}
-	return 0
+	return failedMessage{}
 }
+
+// failedSeqs returns the seqs of a subscription's matching entries at or after from, in order.
+func (m *Machine) failedSeqs(sub, from uint64, match func(*cursor, *failedMessage) bool) (seqs []uint64) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	if c := m.cursors[sub]; c != nil {
+		for i, _ := c.findFailed(from); i < len(c.failed); i++ {
+			if match(c, &c.failed[i]) {
+				seqs = append(seqs, c.failed[i].seq)
+			}
+		}
+	}
+	return seqs
+}
+
+// Attempts returns the number of unsuccessful deliveries that routers have reported for a message (FailDelivery.Count).
+func (m *Machine) Attempts(sub, seq uint64) uint32 { return m.failedMessage(sub, seq).count }
 
 // Failures returns the number of a message's deliveries that count toward max-deliveries (FailDelivery.Failures).
 func (m *Machine) Failures(sub, seq uint64) uint32 {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	if c := m.cursors[sub]; c != nil {
-		if i, ok := c.findFailed(seq); ok {
-			return c.failed[i].failures &^ deadLetterFlags
-		}
-	}
-	return 0
+	return m.failedMessage(sub, seq).failures &^ deadLetterFlags
 }
 
 // FirstFailing returns the seq and failure count of the first message in a backlog that has at least minimum failures
@@ -299,29 +286,12 @@ func (m *Machine) FirstFailing(sub uint64, minimum uint32) (seq uint64, count ui
 
 // AnnotationVersion returns how many times a message's annotations have been set, or 0 if it has none.
 func (m *Machine) AnnotationVersion(sub, seq uint64) uint32 {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	if c := m.cursors[sub]; c != nil {
-		if i, ok := c.findFailed(seq); ok {
-			return c.failed[i].annotationVersion
-		}
-	}
-	return 0
+	return m.failedMessage(sub, seq).annotationVersion
 }
 
 // AnnotatedFrom returns the seqs of the annotated messages at or after seq, in order.
 func (m *Machine) AnnotatedFrom(sub, seq uint64) (seqs []uint64) {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	if c := m.cursors[sub]; c != nil {
-		i, _ := c.findFailed(seq)
-		for _, f := range c.failed[i:] {
-			if f.annotationVersion > 0 {
-				seqs = append(seqs, f.seq)
-			}
-		}
-	}
-	return seqs
+	return m.failedSeqs(sub, seq, func(_ *cursor, f *failedMessage) bool { return f.annotationVersion > 0 })
 }
 
 // Stream returns the publish stream with the given ID.

@@ -2,7 +2,9 @@ package shard
 
 import (
 	"fmt"
+	"runtime"
 	"slices"
+	"sync"
 	"testing"
 
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -15,21 +17,21 @@ func TestListingDoesNotBlockApply(t *testing.T) {
 	for sub := uint64(1); sub <= all; sub++ {
 		r.createCursor(sub, fmt.Sprint("topic", sub%700), model.Limits{})
 	}
-	var seen []uint64
-	calls := 0
-	r.eachCursor(r.Subs(), func(list []Cursor) {
-		if calls++; len(list) > readChunkSize {
-			t.Errorf("%d cursors with one lock", len(list))
+	var deleter sync.WaitGroup
+	seen := 0
+	r.eachCursor(r.Subs(), func(*cursor) {
+		if seen++; seen > 1 {
+			return
 		}
-		for _, c := range list {
-			seen = append(seen, c.Sub)
-		}
-		if calls == 1 {
-			r.mustApply(Command{DeleteCursor: []uint64{5, readChunkSize + 1, readChunkSize + 2}}) // deadlocks if the lock is held
+		deleter.Go(func() { r.mustApply(Command{DeleteCursor: []uint64{5, readChunkSize + 1, readChunkSize + 2}}) })
+		for r.mu.TryRLock() { // until Apply waits for the lock
+			r.mu.RUnlock()
+			runtime.Gosched()
 		}
 	})
-	if len(seen) != all-2 || calls != 4 {
-		t.Errorf("%d cursors in %d chunks", len(seen), calls)
+	deleter.Wait()
+	if seen != all-2 {
+		t.Errorf("listed %d cursors, want %d: all but those deleted from the second chunk", seen, all-2)
 	}
 	if n := len(r.Cursors()); n != all-3 {
 		t.Errorf("%d cursors", n)

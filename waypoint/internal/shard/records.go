@@ -6,15 +6,16 @@ import (
 	"fmt"
 
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/codec"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // openRecord checks a record's version and returns a reader for its fields.
 func openRecord(b []byte) fieldReader {
-	f := fieldReader{buf: b}
-	if err := pb.CheckVersion(uint32(f.byte())); err != nil {
-		f.fail(err)
+	f := fieldReader{codec.Reader{Buf: b}}
+	if err := pb.CheckVersion(uint32(f.Byte())); err != nil {
+		f.Fail(err)
 	}
 	return f
 }
@@ -49,11 +50,11 @@ func (m *messageRecord) append(b []byte) []byte {
 	b = appendTotals(binary.AppendUvarint(b, uint64(m.time)), m.after)
 	if m.expiry != (Expiry{}) {
 		b[flags] |= messageExpiry
-		b = appendUvarints(b, uint64(m.expiry.TTL), uint64(m.expiry.Until))
+		b = codec.AppendUints(b, uint64(m.expiry.TTL), uint64(m.expiry.Until))
 	}
 	if m.tail != (partsRef{}) {
 		b[flags] |= messageTail
-		b = appendUvarints(b, m.tail.id, m.tail.size)
+		b = codec.AppendUints(b, m.tail.id, m.tail.size)
 	}
 	return append(b, m.payload...)
 }
@@ -61,21 +62,21 @@ func (m *messageRecord) append(b []byte) []byte {
 // decode sets m from b. The payload aliases b.
 func (m *messageRecord) decode(b []byte) error {
 	f := openRecord(b)
-	flags := f.byte()
+	flags := f.Byte()
 	if flags&^messageKnownFlags != 0 {
-		f.fail(fmt.Errorf("%w: message flags %#x", pb.ErrNewer, flags))
+		f.Fail(fmt.Errorf("%w: message flags %#x", pb.ErrNewer, flags))
 	}
-	*m = messageRecord{time: int64(f.uvarint()), after: f.totals()}
+	*m = messageRecord{time: int64(f.Uint()), after: f.totals()}
 	if flags&messageExpiry != 0 {
 		m.expiry = f.expiry()
 	}
 	if flags&messageTail != 0 {
-		m.tail = partsRef{id: f.uvarint(), size: f.uvarint()}
-		f.require(m.tail.id != 0 && m.tail.size != 0 && m.tail.size <= m.after.Bytes)
+		m.tail = partsRef{id: f.Uint(), size: f.Uint()}
+		f.Require(m.tail.id != 0 && m.tail.size != 0 && m.tail.size <= m.after.Bytes)
 	}
 	m.payload = f.remainder()
-	f.require(m.after.Messages != 0 && m.after.Bytes-m.tail.size >= MessageBytes(len(m.payload)))
-	return recordError(f.finish())
+	f.Require(m.after.Messages != 0 && m.after.Bytes-m.tail.size >= MessageBytes(len(m.payload)))
+	return recordError(f.Finish())
 }
 
 // partRecord is a piece of an upload or of a large message's tail.
@@ -87,7 +88,7 @@ func (p *partRecord) append(b []byte) []byte { return append(append(b, pb.BaseVe
 func (p *partRecord) decode(b []byte) error {
 	f := openRecord(b)
 	p.payload = f.remainder()
-	return recordError(f.finish())
+	return recordError(f.Finish())
 }
 
 // progress is the part of a cursor that an in-order acknowledgement changes. It has a record of its own.
@@ -115,12 +116,12 @@ func (p *progress) append(b []byte) []byte {
 
 func (p *progress) decode(b []byte) error {
 	f := openRecord(b)
-	*p = progress{floor: Position{Seq: f.uvarint(), Totals: f.totals()}, highWaterMark: f.uvarint(), acked: f.totals()}
-	for range f.count(3) {
+	*p = progress{floor: Position{Seq: f.Uint(), Totals: f.totals()}, highWaterMark: f.Uint(), acked: f.totals()}
+	for range f.Count(3) {
 		cause := f.cause()
 		p.dropped[cause] = f.totals()
 	}
-	return recordError(f.finish())
+	return recordError(f.Finish())
 }
 
 // spanRecord is a hole in a topic or a settled range of a cursor. From is stored in the key, not in the record.
@@ -133,10 +134,10 @@ func (s *spanRecord) append(b []byte) []byte {
 
 func (s *spanRecord) decode(b []byte) error {
 	f := openRecord(b)
-	s.Cause, s.Through, s.Before = f.cause(), f.uvarint(), f.totals()
+	s.Cause, s.Through, s.Before = f.cause(), f.Uint(), f.totals()
 	s.After = s.Before.Add(f.totals())
-	f.require(s.After.Covers(s.Before))
-	return recordError(f.finish())
+	f.Require(s.After.Covers(s.Before))
+	return recordError(f.Finish())
 }
 
 // append encodes the gap. A subscription that stays at its limit rewrites this record with every batch of publishes,
@@ -145,7 +146,7 @@ func (page *gap) append(b []byte) []byte {
 	b = binary.AppendUvarint(append(b, pb.BaseVersion), uint64(len(*page)))
 	for i := range *page {
 		p := &(*page)[i]
-		b = append(appendUvarints(b, p.First, p.Version, p.Topic, p.From, p.Through, p.After, p.Messages, p.Bytes), 0)
+		b = append(codec.AppendUints(b, p.First, p.Version, p.Topic, p.From, p.Through, p.After, p.Messages, p.Bytes), 0)
 		count := len(b) - 1 // of the causes that follow; a one-byte varint
 		for cause, n := range &p.Causes {
 			if n != 0 {
@@ -160,16 +161,16 @@ func (page *gap) append(b []byte) []byte {
 func (page *gap) decode(b []byte) error {
 	f := openRecord(b)
 	*page = nil
-	for range f.count(9) {
-		p := gapPiece{First: f.uvarint(), Version: f.uvarint(), Topic: f.uvarint(), From: f.uvarint(), Through: f.uvarint(),
-			After: f.uvarint(), Messages: f.uvarint(), Bytes: f.uvarint()}
-		for range f.count(2) {
+	for range f.Count(9) {
+		p := gapPiece{First: f.Uint(), Version: f.Uint(), Topic: f.Uint(), From: f.Uint(), Through: f.Uint(),
+			After: f.Uint(), Messages: f.Uint(), Bytes: f.Uint()}
+		for range f.Count(2) {
 			cause := f.cause()
-			p.Causes[cause] = f.uvarint()
+			p.Causes[cause] = f.Uint()
 		}
 		*page = append(*page, p)
 	}
-	return recordError(f.finish())
+	return recordError(f.Finish())
 }
 
 // dedupEntryRecord is a message ID in a dedup page.
@@ -184,6 +185,6 @@ func (e *dedupEntryRecord) append(b []byte) []byte {
 
 func (e *dedupEntryRecord) decode(b []byte) error {
 	f := openRecord(b)
-	*e = dedupEntryRecord{time: int64(f.uvarint()), id: f.digest()}
-	return recordError(f.finish())
+	*e = dedupEntryRecord{time: int64(f.Uint()), id: f.Digest()}
+	return recordError(f.Finish())
 }

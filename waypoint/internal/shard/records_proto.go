@@ -13,8 +13,8 @@ import (
 func appendProto(b []byte, m proto.Message) []byte {
 	b, err := proto.MarshalOptions{}.MarshalAppend(b, m)
 	if err != nil {
-		// Only invalid UTF-8 in a string field fails. Those fields hold constants, and names of routers and
-		// subscriptions that have already passed through a protobuf string.
+		// Only invalid UTF-8 in a string field fails. Those fields hold constants, and names of routers and subscriptions
+		// that were decoded from a protobuf string: package rpc encodes even the calls that a node makes to itself.
 		panic(fmt.Sprintf("shard: encode %T: %v", m, err))
 	}
 	return b

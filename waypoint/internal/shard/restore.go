@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/codec"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -254,7 +255,7 @@ func (r *restorer) dedupPage(number, _ uint64, value []byte) error {
 	case t == nil:
 		return errOrphan
 	case len(record.Producer) != len(model.Digest{}):
-		return recordError(errRange)
+		return recordError(codec.ErrRange)
 	}
 	r.m.Dedup.addPage(t, number, model.Digest(record.Producer), DedupWindow{Millis: record.WindowMillis, Messages: record.WindowMessages})
 	return nil

@@ -2,6 +2,7 @@ package shard
 
 import (
 	"slices"
+	"sort"
 
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -64,10 +65,6 @@ func (s spans) add(r Range, cause model.Cause) spans {
 		r.Through, r.After = s[to].Through, s[to].After
 		to++
 	}
-	if to == from+1 {
-		s[from] = Settled{Range: r, Cause: cause}
-		return s
-	}
 	return slices.Replace(s, from, to, Settled{Range: r, Cause: cause})
 }
 
@@ -78,15 +75,7 @@ func (s spans) absorb(pos Position) (spans, Position) {
 		pos = Position{Seq: s[n].Through, Totals: s[n].After}
 		n++
 	}
-	return s.dropFront(n), pos
-}
-
-// dropFront removes the first n spans. It copies instead of reslicing, so that the list keeps reusing its memory.
-func (s spans) dropFront(n int) spans {
-	if n == 0 {
-		return s
-	}
-	return s[:copy(s, s[n:])]
+	return slices.Delete(s, 0, n), pos
 }
 
 func (s spans) contains(seq uint64) bool {
@@ -96,16 +85,7 @@ func (s spans) contains(seq uint64) bool {
 
 // search returns the index of the first span that ends at or after seq.
 func (s spans) search(seq uint64) int {
-	i, _ := slices.BinarySearchFunc(s, seq, func(e Settled, seq uint64) int {
-		switch {
-		case e.Through < seq:
-			return -1
-		case e.Through > seq:
-			return 1
-		}
-		return 0
-	})
-	return i
+	return sort.Search(len(s), func(i int) bool { return s[i].Through >= seq })
 }
 
 func (s spans) totals() Totals {

@@ -116,10 +116,5 @@ func (ac *applyContext) writeLoss(c *cursor) {
 
 // Suspended returns the sorted IDs of the suspended subscriptions. It scans all cursors.
 func (m *Machine) Suspended() (subs []uint64) {
-	for _, c := range m.Cursors() {
-		if c.SuspendCause != 0 {
-			subs = append(subs, c.Sub)
-		}
-	}
-	return subs
+	return m.subsWhere(func(c *cursor) bool { return c.suspension.cause != 0 })
 }

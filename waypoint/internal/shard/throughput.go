@@ -20,10 +20,5 @@ func (c *cursor) throughput() Throughput {
 
 // EachThroughput calls fn for each cursor. fn runs with the lock held and must not call the Machine.
 func (m *Machine) EachThroughput(fn func(sub uint64, tp Throughput)) {
-	subs := m.Subs()
-	m.inChunks(len(subs), func(i int) {
-		if c := m.cursors[subs[i]]; c != nil {
-			fn(c.sub, c.throughput())
-		}
-	}, nil)
+	m.eachCursor(m.Subs(), func(c *cursor) { fn(c.sub, c.throughput()) })
 }

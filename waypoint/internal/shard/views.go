@@ -1,8 +1,6 @@
 package shard
 
 import (
-	"math"
-
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -64,7 +62,7 @@ type Cursor struct {
 
 // SubscriptionStatus holds a subscription's flags. The zero value is the normal state, and is not stored.
 type SubscriptionStatus struct {
-	// Paused is the length of a pause in milliseconds: 0 for none, or UntilResumed. PausedAt is the elapsed time at its
+	// Paused is the length of a pause in milliseconds: 0 for none, or math.MaxInt64. PausedAt is the elapsed time at its
 	// start.
 	Paused, PausedAt int64
 	// Removed is set while the subscription is deleted but can still be restored. It gets no deliveries.
@@ -76,9 +74,6 @@ type SubscriptionStatus struct {
 	// AtMaxAge is set between the events that report the start and end of losses to max-age.
 	AtMaxAge bool
 }
-
-// UntilResumed is the value of SubscriptionStatus.Paused for a pause without a time limit.
-const UntilResumed = math.MaxInt64
 
 // Holder is a link that may hold deliveries. For a shared subscription it stands for all links of a router, and Gen is
 // zero.
