@@ -213,8 +213,8 @@ func (w *Waypoint) findLocally(ref *pb.SubscriptionRef) (name string, shard uint
 	if w.meta == nil {
 		return "", 0, false
 	}
-	s, ok := w.meta.machine.Named(ref)
-	if !ok {
+	s := w.meta.machine.Named(ref)
+	if s == nil {
 		return "", 0, false
 	}
 	slots := w.meta.machine.Slots()

@@ -1,6 +1,7 @@
 package leader
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -11,7 +12,6 @@ import (
 
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
-	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -44,16 +44,6 @@ type Session interface {
 	Close(reason string)
 }
 
-// Registry is a Leader's interface to the meta leader. Its methods may block until ctx is done.
-type Registry interface {
-	// FindEnded returns the subscriptions among subs that meta has removed or never created.
-	FindEnded(ctx context.Context, subs []uint64) ([]uint64, error)
-	// FindDeadRouters returns the routers among routers whose lease has expired.
-	FindDeadRouters(ctx context.Context, routers []*pb.RouterIncarnation) ([]*pb.RouterIncarnation, error)
-	// ReportIdle reports shared subscriptions that have been unused for longer than their expires-after limit.
-	ReportIdle(ctx context.Context, subs []uint64) error
-}
-
 // Config configures a Leader. Shard, Machine, Raft and Serve are required; other zero fields take their defaults.
 type Config struct {
 	Shard   uint32 // the ID of the shard's Raft group
@@ -64,10 +54,8 @@ type Config struct {
 	// rpc.Hub.Serve. Neither function may call s before it returns.
 	Serve func(term uint64, s rpc.Server) (stop func())
 
-	// Registry may be nil. It is asked for cursors of removed subscriptions when an epoch begins, and then every
-	// AuditInterval.
-	Registry      Registry
-	AuditInterval time.Duration // default 5 min
+	// Meta calls the meta leader, to find removed subscriptions and dead routers and to report idle queues. It may be nil.
+	Meta rpc.Caller
 
 	// Pressure reports whether a shortage of disk or memory throttles or refuses publishers. It is called for each
 	// batch and several times a second, and must not block. The default reports no pressure.
@@ -100,26 +88,18 @@ type Config struct {
 	InboxBytes int64
 	// StreamIdleTimeout is how long a publish stream without a session is retained. The default is 10 min.
 	StreamIdleTimeout time.Duration
-	StatusInterval    time.Duration // StatusInterval is the minimum time between status updates to a subscriber. The default is 1 s.
 	// TrimBytes is the amount of unneeded messages at which a topic is trimmed at once. The default is 8 MiB.
 	TrimBytes int64
-	// TrimDelay is how long a smaller amount must stay unchanged before it is trimmed. The default is 2 s.
-	TrimDelay  time.Duration
-	RetryAfter time.Duration // RetryAfter is the delay that is suggested to a refused publisher. The default is 1 s.
 }
 
 func (c Config) withDefaults() Config {
-	setDefault(&c.AuditInterval, 5*time.Minute)
-	setDefault(&c.CommandBytes, 1<<20)
-	setDefault(&c.CacheBytes, 16<<20)
-	setDefault(&c.ReadBytes, 16<<20)
-	setDefault(&c.DedupBytes, 8<<20)
-	setDefault(&c.InboxBytes, 64<<20)
-	setDefault(&c.StreamIdleTimeout, 10*time.Minute)
-	setDefault(&c.StatusInterval, time.Second)
-	setDefault(&c.TrimBytes, 8<<20)
-	setDefault(&c.TrimDelay, 2*time.Second)
-	setDefault(&c.RetryAfter, time.Second)
+	c.CommandBytes = cmp.Or(c.CommandBytes, 1<<20)
+	c.CacheBytes = cmp.Or(c.CacheBytes, 16<<20)
+	c.ReadBytes = cmp.Or(c.ReadBytes, 16<<20)
+	c.DedupBytes = cmp.Or(c.DedupBytes, 8<<20)
+	c.InboxBytes = cmp.Or(c.InboxBytes, 64<<20)
+	c.StreamIdleTimeout = cmp.Or(c.StreamIdleTimeout, 10*time.Minute)
+	c.TrimBytes = cmp.Or(c.TrimBytes, 8<<20)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
@@ -141,13 +121,6 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-func setDefault[T comparable](v *T, d T) {
-	var zero T
-	if *v == zero {
-		*v = d
-	}
-}
-
 // Validate returns an error that names every invalid field. New calls it.
 func (c Config) Validate() error {
 	c = c.withDefaults()
@@ -162,6 +135,6 @@ func (c Config) Validate() error {
 	check(c.Raft == nil, "Raft is required")
 	check(c.Serve == nil, "Serve is required")
 	check(min(int64(c.CommandBytes), c.CacheBytes, c.ReadBytes, c.DedupBytes, c.InboxBytes, c.TrimBytes) < 0, "a size is negative")
-	check(min(c.AuditInterval, c.StreamIdleTimeout, c.StatusInterval, c.TrimDelay, c.RetryAfter) < 0, "a duration is negative")
+	check(c.StreamIdleTimeout < 0, "a duration is negative")
 	return errors.Join(errs...)
 }

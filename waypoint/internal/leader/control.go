@@ -244,13 +244,13 @@ func (c *control) failAll(unknown error) {
 }
 
 func (c *control) tick() {
-	if c.cfg.Registry == nil {
+	if c.cfg.Meta == nil {
 		return
 	}
 	if due(&c.nextIdleScan, c.epoch.Now(), idleScanInterval) {
 		c.reportIdle()
 	}
-	if due(&c.nextAudit, c.epoch.Now(), c.cfg.AuditInterval) {
+	if due(&c.nextAudit, c.epoch.Now(), auditInterval) {
 		c.audit()
 	}
 }
@@ -261,7 +261,7 @@ type idleQueue struct {
 	head  uint64    // of its topic; a change means that messages were published and consumed between two scans
 }
 
-const idleScanInterval = 5 * time.Second
+const idleScanInterval, auditInterval = 5 * time.Second, 5 * time.Minute
 
 // reportIdle reports the shared subscriptions that have been idle for their expires-after. Meta then makes publishers
 // look the address up again, and asks the shard to delete the cursor if it is still idle.
@@ -285,7 +285,7 @@ func (c *control) reportIdle() {
 	c.epoch.Go(func() {
 		ctx, cancel := context.WithTimeout(c.epoch.Context(), idleScanInterval)
 		defer cancel()
-		if err := c.cfg.Registry.ReportIdle(ctx, expired); err != nil {
+		if _, err := c.cfg.Meta.CallLeader(ctx, rpc.MetaGroup, &pb.ReportIdleRequest{Subs: expired}); err != nil {
 			c.log.Debug("cannot report idle subscriptions to meta", "error", err) // the next scan tries again
 		}
 	})
@@ -303,7 +303,7 @@ func (c *control) audit() {
 	}
 	c.auditing = true
 	c.epoch.Go(func() {
-		ended := findEnded(c.epoch.Context(), c.cfg.Registry, subs)
+		ended := findEnded(c.epoch.Context(), c.cfg.Meta, subs)
 		c.epoch.Post(func() {
 			c.auditing = false
 			if len(ended) > 0 {
@@ -316,11 +316,11 @@ func (c *control) audit() {
 
 const minAuditBackoff, maxAuditBackoff = 200 * time.Millisecond, 30 * time.Second
 
-// findEnded retries Registry.FindEnded until it succeeds. It returns nil if ctx is done first.
-func findEnded(ctx context.Context, registry Registry, subs []uint64) []uint64 {
+// findEnded returns those subs that meta has removed or never created. It retries, and returns nil if ctx is done first.
+func findEnded(ctx context.Context, meta rpc.Caller, subs []uint64) []uint64 {
 	for backoff := minAuditBackoff; ; backoff = min(2*backoff, maxAuditBackoff) {
-		if ended, err := registry.FindEnded(ctx, subs); err == nil {
-			return ended
+		if resp, err := rpc.Call[*pb.FindEndedResponse](ctx, meta, rpc.MetaGroup, &pb.FindEndedRequest{Subs: subs}); err == nil {
+			return resp.Ended
 		}
 		select {
 		case <-ctx.Done():

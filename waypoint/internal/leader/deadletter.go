@@ -109,7 +109,7 @@ func (d *deadLetters) cursorDeleted(sub uint64) {
 func (d *deadLetters) stateOf(c *cursor) *moveState {
 	s := d.moves[c.sub]
 	if s == nil {
-		s = &moveState{cursor: c}
+		s = &moveState{cursor: c, requeues: map[uint64]*requeue{}}
 		d.moves[c.sub] = s
 	}
 	return s
@@ -301,7 +301,7 @@ func (d *deadLetters) jobDone(s *moveState, job *moveJob) {
 			failure = m.err
 			continue
 		}
-		d.metrics.moved(dl.outcome.cause())
+		d.metrics.deadLetters.WithLabelValues(dl.outcome.cause().String()).Inc()
 		c.markMoved(dl)
 		if !s.hasMoved {
 			s.hasMoved = true

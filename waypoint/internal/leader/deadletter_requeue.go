@@ -93,11 +93,7 @@ func (d *deadLetters) beginRequeue(r *requeue, sub uint64, messages []message) {
 			r.response.Busy++
 			continue
 		}
-		s := d.stateOf(c)
-		if s.requeues == nil {
-			s.requeues = map[uint64]*requeue{}
-		}
-		s.requeues[m.seq] = r
+		d.stateOf(c).requeues[m.seq] = r
 		r.moving++
 		d.schedule(c)
 	}

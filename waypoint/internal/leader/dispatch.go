@@ -90,12 +90,14 @@ func (d *dispatcher) load(c *cursor, cur *shard.Cursor) {
 	if cur.SuspendCause != 0 {
 		c.end = cur.End.Seq
 	}
-	if ranges := d.machine.Ranges(c.sub); len(ranges) > 0 {
-		c.maySettle = ranges[len(ranges)-1].Through
+	if n, through := d.machine.OutOfOrder(c.sub); n > 0 {
+		c.maySettle = through
 	}
 	c.markReserve, c.wantedMark = minMarkReserve, 0
-	c.deliveries.retainStage(stageMoving)
-	c.deliveries.each(func(dl *delivery) { dl.wasParked = false })
+	c.deliveries.filter(func(dl *delivery) bool {
+		dl.wasParked = false
+		return dl.stage == stageMoving
+	})
 	c.pendingRedeliveries = 0
 	d.reads.discard(c)
 	d.machine.Expiries.FrontMoved(c.sub)

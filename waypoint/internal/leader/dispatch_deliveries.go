@@ -1,6 +1,8 @@
 package leader
 
 import (
+	"math"
+	"slices"
 	"sort"
 
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -162,9 +164,7 @@ func (t *deliveryTable) add(dl delivery) {
 		t.slots[t.start] = dl
 		return
 	}
-	t.slots = append(t.slots, delivery{})
-	copy(t.slots[i+1:], t.slots[i:])
-	t.slots[i] = dl
+	t.slots = slices.Insert(t.slots, i, dl)
 }
 
 // setStage changes the stage of a delivery. stageFree removes it.
@@ -191,13 +191,8 @@ func (t *deliveryTable) compact() {
 		return
 	}
 	if t.counts[stageFree] > 16 && t.counts[stageFree] > t.len() {
-		retained := t.slots[:0]
-		for _, dl := range t.slots[t.start:] {
-			if dl.stage != stageFree {
-				retained = append(retained, dl)
-			}
-		}
-		t.slots, t.start, t.counts[stageFree] = retained, 0, 0
+		t.slots = slices.DeleteFunc(t.slots, func(dl delivery) bool { return dl.stage == stageFree }) // includes those before start
+		t.start, t.counts[stageFree] = 0, 0
 	}
 }
 
@@ -227,7 +222,7 @@ func (t *deliveryTable) filter(keep func(*delivery) bool) {
 // firstWaiting returns the oldest delivery in stageWaiting, or nil.
 func (t *deliveryTable) firstWaiting() *delivery {
 	if t.counts[stageWaiting] == 0 {
-		t.minWaiting = 1<<64 - 1
+		t.minWaiting = math.MaxUint64
 		return nil
 	}
 	live := t.slots[t.start:]
@@ -253,18 +248,4 @@ func (t *deliveryTable) firstWaitingFunc(match func(*delivery) bool) *delivery {
 		}
 	}
 	return nil
-}
-
-// retainStage removes all deliveries that are not in stage s.
-func (t *deliveryTable) retainStage(s stage) {
-	retained := make([]delivery, 0, t.count(s))
-	t.each(func(dl *delivery) {
-		if dl.stage == s {
-			retained = append(retained, *dl)
-		}
-	})
-	*t = deliveryTable{slots: t.slots[:0]}
-	for i := range retained {
-		t.add(retained[i])
-	}
 }

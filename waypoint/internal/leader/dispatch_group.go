@@ -215,12 +215,11 @@ func (g *consumerGroup) skip(m *member) {
 }
 
 func (g *consumerGroup) unskipAll() {
-	for i, m := range g.skipped {
+	for _, m := range g.skipped {
 		m.skipped = false
 		g.rank(m)
-		g.skipped[i] = nil
 	}
-	g.skipped = g.skipped[:0]
+	g.skipped = emptied(g.skipped)
 }
 
 // takeBack takes a delivery from its owner for redelivery. It reports whether the message must be parked because it is
@@ -284,12 +283,11 @@ func (g *consumerGroup) queueAck(dl *delivery) {
 
 // sendAcks sends the acknowledgements that queueAck has collected.
 func (g *consumerGroup) sendAcks() {
-	for i, m := range g.acking {
+	for _, m := range g.acking {
 		if l := m.link; l != nil {
 			l.session.sendOutcomeAck(&rpc.OutcomeAck{Sub: l.sub, Gen: l.gen, Items: m.acks})
 		}
 		m.acks = nil
-		g.acking[i] = nil
 	}
-	g.acking = g.acking[:0]
+	g.acking = emptied(g.acking)
 }

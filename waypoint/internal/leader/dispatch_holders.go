@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -24,7 +25,7 @@ type holderTracker struct {
 	hasUnused  map[*cursor]struct{} // have a holder without links
 	reattached []*session           // have sent ReattachDone since the last batch
 	leaving    []leavingHolder      // for the next batch
-	querying   bool                 // a call of Registry.FindDeadRouters is running
+	querying   bool                 // queryDead is running
 
 	proposedLeaves []*cursor
 }
@@ -255,13 +256,13 @@ func (t *holderTracker) tick() {
 			}
 		}
 	}
-	if len(absent) > 0 && t.cfg.Registry != nil && !t.querying {
+	if len(absent) > 0 && t.cfg.Meta != nil && !t.querying {
 		t.querying = true
 		t.epoch.Go(func() { t.queryDead(absent) })
 	}
 }
 
-// deadQueryTimeout bounds a call of Registry.FindDeadRouters. The next tick tries again.
+// deadQueryTimeout bounds queryDead. The next tick tries again.
 const deadQueryTimeout = 5 * time.Second
 
 // queryDead asks meta which of the absent routers have lost their lease. It runs off the loop.
@@ -272,14 +273,14 @@ func (t *holderTracker) queryDead(absent map[routerID]struct{}) {
 	for id := range absent {
 		routers = append(routers, &pb.RouterIncarnation{Router: id.router, Incarnation: id.incarnation})
 	}
-	dead, err := t.cfg.Registry.FindDeadRouters(ctx, routers)
+	resp, err := rpc.Call[*pb.FindDeadRoutersResponse](ctx, t.cfg.Meta, rpc.MetaGroup, &pb.FindDeadRoutersRequest{Routers: routers})
 	t.epoch.Post(func() {
 		t.querying = false
 		if err != nil {
 			t.log.Debug("cannot ask meta for dead routers", "error", err)
 			return
 		}
-		for _, r := range dead {
+		for _, r := range resp.Dead {
 			t.routerDied(routerID{r.Router, r.Incarnation})
 		}
 	})

@@ -134,8 +134,6 @@ const (
 	textDeleted = "the subscription was removed"
 )
 
-func (lm *linkManager) count() int { return lm.bound }
-
 // openCursor returns a subscription's cursor, creating it from the state machine if necessary. It returns nil if the
 // subscription does not exist.
 func (lm *linkManager) openCursor(sub uint64) *cursor {
@@ -164,9 +162,6 @@ func (lm *linkManager) attachPrefix(s *session, m *pb.AttachPrefix) {
 		prefix.Unacked, prefix.Parked = append(prefix.Unacked, m.Unacked...), append(prefix.Parked, m.Parked...)
 		return
 	}
-	if s.links.prefixes == nil {
-		s.links.prefixes = map[linkKey]*pb.AttachPrefix{}
-	}
 	s.links.prefixes[key] = m
 }
 
@@ -193,11 +188,7 @@ func (lm *linkManager) attach(s *session, m *pb.Attach) {
 }
 
 func (lm *linkManager) add(l *link) {
-	links := &l.session.links
-	if links.byKey == nil {
-		links.byKey = map[linkKey]*link{}
-	}
-	links.byKey[l.linkKey] = l
+	l.session.links.byKey[l.linkKey] = l
 	lm.pending = append(lm.pending, l)
 }
 

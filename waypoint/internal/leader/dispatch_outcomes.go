@@ -36,7 +36,7 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 	ack := rpc.OutcomeAck{Sub: l.sub, Gen: l.gen}
 	for i := range m.Items {
 		o := &m.Items[i]
-		q.metrics.outcome(o)
+		q.metrics.outcomes.WithLabelValues(o.State.String()).Inc()
 		id := rpc.DeliveryID{Seq: o.Seq, Attempts: o.Attempts}
 		dl := c.deliveries.find(o.Seq)
 		if dl != nil && l.member != nil && dl.member != l.member.id {

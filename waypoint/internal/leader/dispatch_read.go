@@ -45,8 +45,6 @@ type cursorReads struct {
 	waiting bool   // in readAhead.waitingCursors
 }
 
-func (r *readAhead) usedBytes() int64 { return r.used }
-
 // next returns the first message after c.next if it is in memory. Otherwise emptyThrough is a seq up to which the
 // backlog has no message, or 0 if a read is needed.
 func (r *readAhead) next(c *cursor) (m *message, emptyThrough uint64) {

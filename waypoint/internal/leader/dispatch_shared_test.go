@@ -244,8 +244,8 @@ func TestSharedDetach(t *testing.T) {
 
 // After a lost session, a router retains its deliveries until it reattaches without them or is found dead.
 func TestSharedSessionLost(t *testing.T) {
-	g := &fakeRegistry{}
-	withShard(t, func(c *Config) { c.Registry = g }, func(t *testing.T, ts *testShard) {
+	g := &fakeMeta{}
+	withShard(t, func(c *Config) { c.Meta = g }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{})
 		a, b := ts.connect("a", 1), ts.connect("b", 1)
 		a.attachAll(sub, 2, 2)
@@ -283,8 +283,8 @@ func TestSharedSessionLost(t *testing.T) {
 // A new leader dispatches new messages at once. Older ones wait until every holder has reattached or meta reports it
 // dead.
 func TestG04SharedLeaderChange(t *testing.T) {
-	g := &fakeRegistry{}
-	withShard(t, func(c *Config) { c.Registry = g }, func(t *testing.T, ts *testShard) {
+	g := &fakeMeta{}
+	withShard(t, func(c *Config) { c.Meta = g }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribeShared("jobs", model.Limits{})
 		a, b := ts.connect("a", 1), ts.connect("b", 7)
 		a.attachAll(sub, 1, 3)
@@ -495,8 +495,8 @@ func TestSharedExpirySparesAbsentRouter(t *testing.T) {
 
 // A subscription that is idle for expires-after is reported to meta, and is deleted only if it is still idle then.
 func TestSharedIdle(t *testing.T) {
-	g := &fakeRegistry{}
-	withShard(t, func(c *Config) { c.Registry = g }, func(t *testing.T, ts *testShard) {
+	g := &fakeMeta{}
+	withShard(t, func(c *Config) { c.Meta = g }, func(t *testing.T, ts *testShard) {
 		limits := model.Limits{ExpiresAfterMS: 60_000}
 		used, unused, backlog, forever := ts.subscribeShared("used", limits),
 			ts.subscribeShared("unused", limits), ts.subscribeShared("backlog", limits), ts.subscribeShared("forever", model.Limits{})

@@ -11,11 +11,13 @@ import (
 )
 
 // statusNotifier sends subscribers the status of their subscription when it has changed significantly, at most once per
-// Config.StatusInterval. It tracks changes per topic, so a publish costs the same however many subscriptions there are.
+// statusInterval. It tracks changes per topic, so a publish costs the same however many subscriptions there are.
 type statusNotifier struct {
 	*env
 	dirty []*topic // have links, and backlogs that may have changed
 }
+
+const statusInterval = time.Second
 
 // statusReport is the status that a cursor's links were last sent.
 type statusReport struct {
@@ -56,7 +58,7 @@ func (n *statusNotifier) tick(findCursor func(sub uint64) *cursor) {
 			}
 			switch report := c.statusReport(); {
 			case report == nil || report.reading || !n.significant(c, cmp.Or(report.last, new(pb.SubscriptionStatus))):
-			case n.epoch.Now().Sub(report.sentAt) < n.cfg.StatusInterval:
+			case n.epoch.Now().Sub(report.sentAt) < statusInterval:
 				n.markDirty(t) // try again at the next tick
 			default:
 				n.update(c, report)

@@ -7,7 +7,7 @@
 // fixes the order in which they run. Each component owns its fields and calls only components above it in this list:
 //
 //	session.go      sessionTable: the sessions with routers
-//	topic*.go       topicTable: topic heads and the cache of recent messages
+//	topic.go        topicTable: topic heads and the cache of recent messages
 //	dispatch*.go    links, unacknowledged deliveries and their outcomes, shared cursors, read-ahead
 //	deadletter*.go  deadLetters: max-deliveries, moving messages to a dead-letter address and back
 //	alarm.go        alarms: events about limits and dropped messages

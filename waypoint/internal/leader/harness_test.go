@@ -21,6 +21,7 @@ import (
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -120,7 +121,7 @@ func (ts *testShard) wait() { synctest.Wait() }
 
 // onLoop queues f to run on the leader's goroutine.
 func (ts *testShard) onLoop(f func(*leaderState)) {
-	ts.leader.loop.Do(f, func(err error) { ts.t.Errorf("onLoop: %v", err) })
+	ts.leader.loop.Do(func(s loop.State) { f(s.(*leaderState)) }, func(err error) { ts.t.Errorf("onLoop: %v", err) })
 }
 
 func (ts *testShard) serve(term uint64, s rpc.Server) func() {
@@ -407,3 +408,23 @@ func (l testLog) Write(p []byte) (int, error) {
 	l.t.Log(strings.TrimSpace(string(p)))
 	return len(p), nil
 }
+
+// leaderStatus is a snapshot of a Leader's activity. It is zero on a replica that does not lead.
+type leaderStatus struct {
+	Leading                bool
+	Attached, Unacked      int
+	QueuedBytes, ReadBytes int64
+}
+
+// Status waits for the loop to finish its current iteration.
+func (l *Leader) Status() leaderStatus {
+	out := make(chan leaderStatus, 1)
+	l.loop.Do(func(state loop.State) {
+		s := state.(*leaderState)
+		out <- leaderStatus{true, s.links.bound, s.dispatcher.unacked(), s.ingest.queuedBytes(), s.reads.used}
+	}, func(error) { out <- leaderStatus{} })
+	return <-out
+}
+
+// Used returns the bytes that are queued.
+func (m *Memory) Used() int64 { return m.used.Load() }

@@ -21,13 +21,13 @@ import (
 func TestG04SharedOverFlakyNetwork(t *testing.T) {
 	for seed := range testenv.Seeds(*seeds) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
-			g := &fakeRegistry{}
-			withShard(t, func(c *Config) { c.Registry = g }, func(t *testing.T, ts *testShard) { runCompetingLinks(t, ts, g, seed) })
+			g := &fakeMeta{}
+			withShard(t, func(c *Config) { c.Meta = g }, func(t *testing.T, ts *testShard) { runCompetingLinks(t, ts, g, seed) })
 		})
 	}
 }
 
-func runCompetingLinks(t *testing.T, ts *testShard, g *fakeRegistry, seed uint64) {
+func runCompetingLinks(t *testing.T, ts *testShard, g *fakeMeta, seed uint64) {
 	const messages = 1500
 	sub := ts.subscribeShared("news", model.Limits{MaxInFlight: 60})
 	u := newFlakyNetwork(t, ts, seed)

@@ -107,7 +107,8 @@ func (in *ingest) sessionClosed(s *session) {
 	for _, u := range stream.uploads {
 		u.parts = nil
 	}
-	stream.queue, stream.uploads = nil, nil
+	stream.queue = nil
+	clear(stream.uploads)
 	if stream.id != 0 {
 		in.disconnected[stream.id] = time.Now()
 	}
@@ -267,14 +268,6 @@ func (in *ingest) applied(b *batch, res *shard.Result) {
 	in.proposedPublishes, in.proposedTopics = emptied(in.proposedPublishes), emptied(in.proposedTopics)
 	in.copiedBytes = 0
 	clear(in.endedUploads)
-}
-
-// queued returns the number of publishes that wait for a batch.
-func (in *ingest) queued() (n int) {
-	for s := range in.sessions.all() {
-		n += len(s.stream.queue)
-	}
-	return n
 }
 
 // queuedBytes sums over the open sessions, so that what a closed session had queued cannot leak into the total.

@@ -198,7 +198,7 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 	duplicate := item.Key != nil && in.checkDuplicate(b, p, &op)
 	switch {
 	case item.ToQueue && !in.isQueue(b, p.topic):
-		refusal = &pb.Refusal{Condition: condInternal, Reason: uint32(model.ReasonRemoved), RetryAfterMs: in.backpressure.retryAfterMs()}
+		refusal = &pb.Refusal{Condition: condInternal, Reason: uint32(model.ReasonRemoved), RetryAfterMs: retryAfterMs}
 	case refusal != nil && len(p.into) == 0:
 	case len(p.into) == 0:
 		op.Decision = shard.DecisionNoSubscribers

@@ -50,9 +50,6 @@ func (in *ingest) queuePart(s *session, part *rpc.UploadPart) {
 	u := s.stream.uploads[part.Upload]
 	if u == nil {
 		u = &upload{session: s, number: part.Upload}
-		if s.stream.uploads == nil {
-			s.stream.uploads = map[uint64]*upload{}
-		}
 		s.stream.uploads[part.Upload] = u
 		in.uploads.push(u)
 	}

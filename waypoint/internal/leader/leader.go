@@ -16,7 +16,7 @@ type Leader struct {
 	metrics   *metrics
 	reader    *reader
 	rates     rates
-	loop      *loop.Loop[*leaderState]
+	loop      *loop.Loop
 	closeOnce sync.Once
 }
 
@@ -29,13 +29,13 @@ func New(cfg Config) (*Leader, error) {
 	l := &Leader{cfg: cfg, log: cfg.Logger.With("shard", cfg.Shard)}
 	l.metrics = newMetrics(l)
 	l.reader = newReader(cfg.Machine, cfg.TestHook)
-	l.loop = loop.New(loop.Config[*leaderState]{
+	l.loop = loop.New(loop.Config{
 		Raft: cfg.Raft, Begin: l.begin, Overloaded: l.metrics.overloads.Inc, TestHook: cfg.TestHook,
 	})
 	return l, nil
 }
 
-func (l *Leader) begin(epoch *loop.Epoch) *leaderState {
+func (l *Leader) begin(epoch *loop.Epoch) loop.State {
 	return newLeaderState(&env{
 		cfg: &l.cfg, log: l.log, metrics: l.metrics, machine: l.cfg.Machine, reader: l.reader, rates: &l.rates,
 		epoch: epoch, inheritedSeq: l.cfg.Machine.LastSeq(),
@@ -44,26 +44,6 @@ func (l *Leader) begin(epoch *loop.Epoch) *leaderState {
 
 // Lead reports a change of leadership; pass it to raft.Group.Watch. It never blocks.
 func (l *Leader) Lead(leadership raft.Leadership) { l.loop.Lead(leadership) }
-
-// Status is a snapshot of a Leader's activity. It is zero on a replica that does not lead.
-type Status struct {
-	Leading     bool
-	Term        uint64
-	Sessions    int
-	Attached    int   // links attached to subscriptions
-	Unacked     int   // deliveries without a committed outcome
-	Queued      int   // publishes that wait for a batch
-	QueuedBytes int64 // size of the publishes and upload parts that were received and are not yet in a batch
-	CacheBytes  int64 // size of the cache of recent messages
-	ReadBytes   int64 // memory used or reserved for reading ahead
-}
-
-// Status returns the leader's status. It waits for the loop to finish its current iteration.
-func (l *Leader) Status() Status {
-	out := make(chan Status, 1)
-	l.loop.Do(func(s *leaderState) { out <- s.status() }, func(error) { out <- Status{} })
-	return <-out
-}
 
 // Busy returns the age of the oldest unfinished work: an iteration of the loop, a command in flight or a read. Waiting
 // for messages, credit or memory does not count. Busy never blocks.

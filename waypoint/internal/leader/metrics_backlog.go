@@ -9,6 +9,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -17,17 +19,17 @@ import (
 // limit used, time to a limit, and bytes pinned on disk. This bounds the number of series per shard.
 const topSubscriptions = 20
 
-// backlogCollector exports the total backlog of the shard and the backlogs of its top subscriptions, while this replica
+// backlogCollector exports the backlogs and stalls of the whole shard and of its top subscriptions, while this replica
 // is the leader. Each scrape visits all cursors once.
 type backlogCollector struct {
 	machine *shard.Machine
 	clock   Clock
-	leading func() bool
+	metrics *metrics
 	rates   *rates
 
-	messages, bytes *prometheus.Desc   // totals over all subscriptions
-	perSubscription []*prometheus.Desc // parallel to subscriptionMetrics
-	stalls          *stallMetrics
+	messages, bytes, stalled *prometheus.Desc   // totals over all subscriptions
+	perSubscription          []*prometheus.Desc // parallel to subscriptionMetrics
+	subscriptionStalled      *prometheus.Desc
 }
 
 // subscriptionMetrics have one series per subscription. If value returns false, the series is omitted.
@@ -73,38 +75,38 @@ type backlog struct {
 	exactAge    bool          // the forecast uses the oldest message's true age, not an upper bound
 }
 
-func newBacklogCollector(
-	m *shard.Machine, clock Clock, leading func() bool, rates *rates, stalls *stallMetrics, labels prometheus.Labels,
-) *backlogCollector {
+func newBacklogCollector(l *Leader, m *metrics, labels prometheus.Labels) *backlogCollector {
+	const onlyTop = " Only for the subscriptions that are closest to a limit or pin the most disk space."
 	desc := func(name, help string, variable ...string) *prometheus.Desc {
-		return prometheus.NewDesc("posthouse_leader_"+name, help, variable, labels)
+		return prometheus.NewDesc(metricPrefix+name, help, variable, labels)
 	}
-	b := &backlogCollector{machine: m, clock: clock, leading: leading, rates: rates, stalls: stalls,
+	b := &backlogCollector{
+		machine: l.cfg.Machine, clock: l.cfg.Raft, metrics: m, rates: &l.rates,
 		messages: desc("backlog_messages", "Total backlog of all subscriptions."),
-		bytes:    desc("backlog_bytes", "Total backlog of all subscriptions.")}
+		bytes:    desc("backlog_bytes", "Total backlog of all subscriptions."),
+		stalled: desc("stalled_subscriptions",
+			"Subscriptions that get no messages, by reason. A subscription may have several reasons.", "reason"),
+		subscriptionStalled: desc("subscription_stalled", "1 while this reason applies."+onlyTop, "id", "owner", "subscription", "reason"),
+	}
 	for _, m := range subscriptionMetrics {
-		help := m.help + " Only for the subscriptions that are closest to a limit or pin the most disk space."
-		b.perSubscription = append(b.perSubscription, desc("subscription_"+m.name, help, "id", "owner", "subscription"))
+		b.perSubscription = append(b.perSubscription, desc("subscription_"+m.name, m.help+onlyTop, "id", "owner", "subscription"))
 	}
 	return b
 }
 
 // Describe implements prometheus.Collector.
 func (b *backlogCollector) Describe(ch chan<- *prometheus.Desc) {
-	ch <- b.messages
-	ch <- b.bytes
-	for _, desc := range b.perSubscription {
+	for _, desc := range append([]*prometheus.Desc{b.messages, b.bytes, b.stalled, b.subscriptionStalled}, b.perSubscription...) {
 		ch <- desc
 	}
-	b.stalls.describe(ch)
 }
 
 // Collect implements prometheus.Collector. It reads the applied state.
 func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 	var all []backlog
 	var sum shard.Totals
-	stalls := b.stalls.newScrape()
-	if b.leading() {
+	stalled := map[string]int{} // subscriptions by reason
+	if b.metrics.leading.Load() {
 		now := time.Now()
 		heads := map[uint64]shard.Topic{}
 		for _, t := range b.machine.Topics() {
@@ -112,7 +114,9 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 		}
 		for _, cur := range b.machine.Cursors() {
 			sum = sum.Add(cur.Backlog)
-			stalls.count(&cur)
+			for _, stall := range b.stallsOf(&cur) {
+				stalled[stall.Reason]++
+			}
 			x := backlog{Cursor: cur, pinned: pinnedBytes(heads[cur.Topic], cur)}
 			b.forecast(&x, now, b.machine.Ages.OldestTimeBound(cur.Sub))
 			all = append(all, x)
@@ -120,7 +124,9 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 	}
 	ch <- prometheus.MustNewConstMetric(b.messages, prometheus.GaugeValue, float64(sum.Messages))
 	ch <- prometheus.MustNewConstMetric(b.bytes, prometheus.GaugeValue, float64(sum.Bytes))
-	stalls.collect(ch)
+	for _, reason := range rpc.StallReasons {
+		ch <- prometheus.MustNewConstMetric(b.stalled, prometheus.GaugeValue, float64(stalled[reason]), reason)
+	}
 	for i := range b.choose(all) {
 		x := &all[i]
 		labels := []string{strconv.FormatUint(x.Sub, 10), strings.ToValidUTF8(x.Owner, "?"), strings.ToValidUTF8(x.Name, "?")}
@@ -129,7 +135,9 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 				ch <- prometheus.MustNewConstMetric(b.perSubscription[j], m.kind, v, labels...)
 			}
 		}
-		stalls.collectSubscription(ch, &x.Cursor, labels)
+		for _, stall := range b.stallsOf(&x.Cursor) {
+			ch <- prometheus.MustNewConstMetric(b.subscriptionStalled, prometheus.GaugeValue, 1, append(labels, stall.Reason)...)
+		}
 	}
 }
 
@@ -222,4 +230,18 @@ func pinnedBytes(t shard.Topic, cur shard.Cursor) uint64 {
 		return 0
 	}
 	return min(t.Head.Totals.Sub(cur.Floor.Totals).Bytes, t.Stored.Bytes)
+}
+
+// stallsOf returns a subscription's stalls. If the inspector has not diagnosed it, they follow from the state machine
+// alone.
+func (b *backlogCollector) stallsOf(cur *shard.Cursor) []*pb.Stall {
+	if cur.Status.Removed {
+		return nil
+	}
+	if all := b.metrics.stalls.Load(); all != nil {
+		if list, ok := (*all)[cur.Sub]; ok {
+			return list
+		}
+	}
+	return detachedStalls(b.machine, cur, b.clock, 0)
 }

@@ -50,7 +50,8 @@ func newBackpressure(e *env, sessions *sessionTable, alarms *alarms) *backpressu
 	return p
 }
 
-func (p *backpressure) retryAfterMs() uint32 { return uint32(p.cfg.RetryAfter.Milliseconds()) }
+// retryAfterMs is the delay that is suggested to a refused publisher.
+const retryAfterMs = 1000
 
 // poll reads the node's pressure and broadcasts it if it has changed.
 func (p *backpressure) poll() {
@@ -58,7 +59,7 @@ func (p *backpressure) poll() {
 	if current.Level == rpc.LevelOK {
 		current = rpc.Pressure{}
 	} else if current.RetryAfterMS == 0 {
-		current.RetryAfterMS = p.retryAfterMs()
+		current.RetryAfterMS = retryAfterMs
 	}
 	previous := p.pressure
 	if current == previous {
@@ -91,7 +92,7 @@ func (p *backpressure) topicRefusal(topic uint64) *pb.Refusal {
 func (p *backpressure) limitRefusal(cur *shard.Cursor, limit, used uint64) *pb.Refusal {
 	return &pb.Refusal{
 		Condition: condLimit, Subscription: cur.Name, Reason: uint32(model.ReasonLimit),
-		Limit: limit, Used: used, RetryAfterMs: p.retryAfterMs(),
+		Limit: limit, Used: used, RetryAfterMs: retryAfterMs,
 	}
 }
 
@@ -234,13 +235,10 @@ func (p *backpressure) welcome(s *session, w *pb.Welcome) {
 // stall describes the refusal that a subscription causes, if there is one.
 func (p *backpressure) stall(cur *shard.Cursor) (*pb.Stall, bool) {
 	t := p.byTopic[cur.Topic]
-	if t == nil {
+	if t == nil || t.refusals[cur.Sub] == nil {
 		return nil, false
 	}
-	refusal, ok := t.refusals[cur.Sub]
-	if !ok {
-		return nil, false
-	}
+	refusal := t.refusals[cur.Sub]
 	return &pb.Stall{Reason: rpc.StallRefusing, Count: refusal.Used, Limit: refusal.Limit}, true
 }
 
@@ -294,6 +292,3 @@ func (m *Memory) Level() rpc.Level {
 	}
 	return level
 }
-
-// Used returns the bytes that are queued.
-func (m *Memory) Used() int64 { return m.used.Load() }

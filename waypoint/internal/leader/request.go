@@ -5,6 +5,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -15,7 +16,7 @@ type replyFunc = func(response proto.Message, err error)
 // Handle serves a request to the shard's leader; pass it to rpc.Hub.Handle. It never blocks. A replica that does not
 // lead replies with an *rpc.NotLeaderError.
 func (l *Leader) Handle(_ string, req proto.Message, reply replyFunc) {
-	l.loop.Do(func(s *leaderState) { s.serve(req, reply) }, func(err error) { reply(nil, err) })
+	l.loop.Do(func(s loop.State) { s.(*leaderState).serve(req, reply) }, func(err error) { reply(nil, err) })
 }
 
 // serve passes a request to its component.

@@ -11,6 +11,8 @@ import (
 const (
 	// maxTrims bounds the ranges that one batch deletes.
 	maxTrims = 64
+	// trimDelay is how long less than Config.TrimBytes must stay unchanged before it is trimmed.
+	trimDelay = 2 * time.Second
 	// interiorInterval bounds how often a busy topic's cursors are searched for unneeded ranges behind its oldest message.
 	interiorInterval = 5 * time.Second
 )
@@ -69,7 +71,7 @@ func (t *trimmer) check(topic *shard.Topic, state *trimState) (done bool) {
 	if size := front.Totals().Bytes; size != state.frontBytes {
 		state.frontBytes, state.changed = size, now
 	}
-	idle := now.Sub(state.changed) >= t.cfg.TrimDelay
+	idle := now.Sub(state.changed) >= trimDelay
 	if hasFront && (idle || state.frontBytes >= uint64(t.cfg.TrimBytes)) {
 		queue(front)
 		return false

@@ -131,52 +131,48 @@ func TestTrimDropped(t *testing.T) {
 	})
 }
 
-// fakeRegistry implements Registry.
-type fakeRegistry struct {
+// fakeMeta implements Config.Meta.
+type fakeMeta struct {
 	mu    sync.Mutex
 	ended []uint64
 	dead  []*pb.RouterIncarnation
-	idle  []uint64 // from the last call of ReportIdle
+	idle  []uint64 // from the last ReportIdleRequest
 	fail  int
 	calls [][]uint64
 }
 
-func (g *fakeRegistry) ReportIdle(_ context.Context, subs []uint64) error {
+func (g *fakeMeta) CallLeader(_ context.Context, _ uint32, req proto.Message) (proto.Message, error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	g.idle = subs
-	return nil
-}
-
-func (g *fakeRegistry) FindDeadRouters(_ context.Context, routers []*pb.RouterIncarnation) ([]*pb.RouterIncarnation, error) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	return slices.DeleteFunc(slices.Clone(routers), func(i *pb.RouterIncarnation) bool {
-		return !slices.ContainsFunc(g.dead, func(dead *pb.RouterIncarnation) bool { return proto.Equal(dead, i) })
-	}), nil
-}
-
-func (g *fakeRegistry) FindEnded(_ context.Context, subs []uint64) ([]uint64, error) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	g.calls = append(g.calls, subs)
-	if g.fail > 0 {
-		g.fail--
-		return nil, errors.New("no leader")
+	switch req := req.(type) {
+	case *pb.ReportIdleRequest:
+		g.idle = req.Subs
+		return nil, nil
+	case *pb.FindDeadRoutersRequest:
+		return &pb.FindDeadRoutersResponse{Dead: slices.DeleteFunc(slices.Clone(req.Routers), func(i *pb.RouterIncarnation) bool {
+			return !slices.ContainsFunc(g.dead, func(dead *pb.RouterIncarnation) bool { return proto.Equal(dead, i) })
+		})}, nil
+	case *pb.FindEndedRequest:
+		g.calls = append(g.calls, req.Subs)
+		if g.fail > 0 {
+			g.fail--
+			return nil, errors.New("no leader")
+		}
+		return &pb.FindEndedResponse{Ended: g.ended}, nil
 	}
-	return g.ended, nil
+	return nil, rpc.Unsupported(req)
 }
 
-func (g *fakeRegistry) all() [][]uint64 {
+func (g *fakeMeta) all() [][]uint64 {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return slices.Clone(g.calls)
 }
 
-// The audit runs when an epoch begins, retries on errors, and repeats after Config.AuditInterval.
+// The audit runs when an epoch begins, retries on errors, and repeats after auditInterval.
 func TestAuditDeletesOrphans(t *testing.T) {
-	g := &fakeRegistry{}
-	withShard(t, func(c *Config) { c.Registry = g }, func(t *testing.T, ts *testShard) {
+	g := &fakeMeta{}
+	withShard(t, func(c *Config) { c.Meta = g }, func(t *testing.T, ts *testShard) {
 		a, b := ts.subscribe("news", model.Limits{}), ts.subscribe("old", model.Limits{})
 		g.mu.Lock()
 		g.ended, g.fail = []uint64{b, 77}, 3

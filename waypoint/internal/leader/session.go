@@ -19,6 +19,8 @@ func (v *server) Closed(s *rpc.Session, _ error) { v.close(s.Data.(*session)) }
 
 func (v *server) open(conn Session, hello *pb.Hello) *session {
 	s := &session{Session: conn, table: v.state.sessions, routerID: routerID{hello.Router, hello.Incarnation}}
+	s.links.byKey, s.links.prefixes = map[linkKey]*link{}, map[linkKey]*pb.AttachPrefix{}
+	s.stream.uploads = map[uint64]*upload{}
 	v.state.epoch.Post(func() {
 		if v.state.sessions.add(s, hello.Term) {
 			v.state.ingest.openStream(s, hello.Stream)

@@ -227,7 +227,7 @@ const tickInterval = 250 * time.Millisecond
 
 func (s *leaderState) tick() {
 	s.backpressure.poll()
-	s.metrics.tick(s.status())
+	s.metrics.update(s)
 	s.inspector.tick()
 	s.dispatcher.tick()
 	s.alarms.tick()
@@ -305,13 +305,6 @@ func (s *leaderState) cursorDeleted(cur *shard.Cursor) {
 		s.backpressure.topicDeleted(cur.Topic)
 	}
 	s.trimmer.watch(cur.Topic)
-}
-
-func (s *leaderState) status() Status {
-	return Status{
-		Leading: true, Term: s.epoch.Term(), Sessions: s.sessions.len(), Attached: s.links.count(), Unacked: s.dispatcher.unacked(),
-		Queued: s.ingest.queued(), QueuedBytes: s.ingest.queuedBytes(), CacheBytes: s.topics.cacheBytes(), ReadBytes: s.reads.usedBytes(),
-	}
 }
 
 // due reports whether the time *next has come, and if so schedules the next time.

@@ -55,8 +55,6 @@ func (tt *topicTable) append(t *topic, m message) {
 	tt.cache.push(&t.recent, m)
 }
 
-func (tt *topicTable) cacheBytes() int64 { return tt.cache.bytes }
-
 // message is a stored message in memory, with or without its payload. before and after are the running totals of its
 // topic without and with the message, and time is when it was stored, by the Raft group's clock.
 type message struct {

@@ -15,15 +15,13 @@ import (
 // Term, Started, Context, Post, PostOr and NotLeader are safe for concurrent use. All other methods must be called on the
 // loop's goroutine.
 type Epoch struct {
-	loop      owner
-	inbox     *inbox
-	stopwatch *Stopwatch // times the proposal in flight
-	term      uint64
-	id        uint64 // Leadership.Epoch
-	started   time.Time
-	ctx       context.Context
-	cancel    context.CancelFunc
-	wg        sync.WaitGroup
+	loop    *Loop
+	term    uint64
+	id      uint64 // Leadership.Epoch
+	started time.Time
+	ctx     context.Context
+	cancel  context.CancelFunc
+	wg      sync.WaitGroup
 
 	now   time.Time
 	ended bool
@@ -32,22 +30,6 @@ type Epoch struct {
 	data    []byte
 	applied func(result any) // nil if there is none
 	retryAt time.Time        // when to propose it again; zero unless Raft was overloaded
-}
-
-// owner is a Loop without its type parameter.
-type owner interface {
-	propose(epoch uint64, data []byte, done func(any, error))
-	overloaded()
-	endEpoch(reason string)
-	restartEpoch(reason string)
-	notLeaderError() error
-}
-
-func newEpoch(loop owner, inbox *inbox, stopwatch *Stopwatch, leadership raft.Leadership) *Epoch {
-	now := time.Now()
-	e := &Epoch{loop: loop, inbox: inbox, stopwatch: stopwatch, term: leadership.Term, id: leadership.Epoch, started: now, now: now}
-	e.ctx, e.cancel = context.WithCancel(context.Background())
-	return e
 }
 
 // Term returns the Raft term. Several epochs may share one term.
@@ -67,7 +49,7 @@ func (e *Epoch) NotLeader() error { return e.loop.notLeaderError() }
 
 // Post runs f on the loop's goroutine, unless the epoch has ended by then. It never blocks.
 func (e *Epoch) Post(f func()) {
-	e.inbox.put(func() {
+	e.loop.inbox.put(func() {
 		if !e.ended {
 			f()
 		}
@@ -76,7 +58,7 @@ func (e *Epoch) Post(f func()) {
 
 // PostOr is like Post, but calls ended if it does not call f.
 func (e *Epoch) PostOr(f, ended func()) {
-	queued := e.inbox.put(func() {
+	queued := e.loop.inbox.put(func() {
 		if e.ended {
 			ended()
 			return
@@ -102,7 +84,9 @@ func (e *Epoch) End(reason string) {
 // Restart ends the epoch and begins another if the replica is still the leader. No proposal may be in flight.
 func (e *Epoch) Restart(reason string) {
 	if !e.ended {
-		e.loop.restartEpoch(reason)
+		e.loop.endEpoch(reason)
+		e.loop.lastID-- // so that the same leadership begins again
+		e.loop.inbox.put(e.loop.followLeadership)
 	}
 }
 
@@ -117,7 +101,7 @@ func (e *Epoch) Propose(data []byte, applied func(result any)) {
 		panic("loop: a proposal is already in flight")
 	}
 	e.data, e.applied = data, applied
-	e.stopwatch.Start()
+	e.loop.proposal.Start()
 	e.submit()
 }
 
@@ -126,7 +110,7 @@ const retryDelay = 5 * time.Millisecond
 
 func (e *Epoch) submit() {
 	e.retryAt = time.Time{}
-	e.loop.propose(e.id, e.data, func(result any, err error) {
+	e.loop.cfg.Raft.Propose(e.id, e.data, func(result any, err error) {
 		e.Post(func() { e.proposalDone(result, err) })
 	})
 }
@@ -136,13 +120,15 @@ func (e *Epoch) proposalDone(result any, err error) {
 	case errors.Is(err, raft.ErrOverloaded):
 		// Nothing was appended to the log, so the command is still valid for the applied state.
 		e.retryAt = e.now.Add(retryDelay)
-		e.loop.overloaded()
+		if e.loop.cfg.Overloaded != nil {
+			e.loop.cfg.Overloaded()
+		}
 	case err != nil:
 		e.End("proposal failed: " + err.Error())
 	default:
 		applied := e.applied
 		e.data, e.applied = nil, nil
-		e.stopwatch.Stop()
+		e.loop.proposal.Stop()
 		applied(result)
 	}
 }

@@ -11,6 +11,7 @@
 package loop
 
 import (
+	"context"
 	"sync"
 	"time"
 
@@ -34,10 +35,10 @@ type State interface {
 }
 
 // Config configures a Loop.
-type Config[S State] struct {
+type Config struct {
 	Raft Proposer
 	// Begin builds the state of a new epoch. It runs on the loop's goroutine. It may propose, but must not end the epoch.
-	Begin func(*Epoch) S
+	Begin func(*Epoch) State
 	// Overloaded, if set, is called each time Raft refuses a proposal with raft.ErrOverloaded.
 	Overloaded func()
 	// TestHook, if set, is called with "loop" before each iteration. Tests block in it.
@@ -45,8 +46,8 @@ type Config[S State] struct {
 }
 
 // Loop is the event loop of one replica. Its methods are safe for concurrent use.
-type Loop[S State] struct {
-	cfg       Config[S]
+type Loop struct {
+	cfg       Config
 	inbox     *inbox
 	stopped   chan struct{} // closed when the goroutine has exited
 	closeOnce sync.Once
@@ -61,20 +62,20 @@ type Loop[S State] struct {
 
 	// Owned by the goroutine.
 	epoch   *Epoch // nil while this replica is not the leader
-	state   S
+	state   State
 	lastID  uint64 // the highest Leadership.Epoch that has begun
 	closing bool
 }
 
 // New starts a loop, which sleeps until Lead reports that the replica is the leader. Close stops it.
-func New[S State](cfg Config[S]) *Loop[S] {
-	l := &Loop[S]{cfg: cfg, inbox: newInbox(), stopped: make(chan struct{})}
+func New(cfg Config) *Loop {
+	l := &Loop{cfg: cfg, inbox: newInbox(), stopped: make(chan struct{})}
 	go l.run()
 	return l
 }
 
 // Lead reports a change of leadership; pass it to raft.Group.Watch. It never blocks.
-func (l *Loop[S]) Lead(leadership raft.Leadership) {
+func (l *Loop) Lead(leadership raft.Leadership) {
 	l.mu.Lock()
 	l.mu.leadership = leadership
 	posted := l.mu.posted
@@ -87,7 +88,7 @@ func (l *Loop[S]) Lead(leadership raft.Leadership) {
 
 // Do runs f with the current state on the loop's goroutine. If the replica is not the leader by then, or the loop is
 // closed, it calls notLeader instead, with an *rpc.NotLeaderError. Exactly one of the two is called. Do never blocks.
-func (l *Loop[S]) Do(f func(S), notLeader func(error)) {
+func (l *Loop) Do(f func(State), notLeader func(error)) {
 	queued := l.inbox.put(func() {
 		if l.epoch == nil {
 			notLeader(l.notLeaderError())
@@ -101,10 +102,10 @@ func (l *Loop[S]) Do(f func(S), notLeader func(error)) {
 }
 
 // Busy returns the age of the oldest unfinished work: an iteration or a proposal. It never blocks.
-func (l *Loop[S]) Busy() time.Duration { return max(l.iteration.Elapsed(), l.proposal.Elapsed()) }
+func (l *Loop) Busy() time.Duration { return max(l.iteration.Elapsed(), l.proposal.Elapsed()) }
 
 // Close ends the current epoch, if any, and waits for the goroutine to exit. It may be called more than once.
-func (l *Loop[S]) Close() {
+func (l *Loop) Close() {
 	l.closeOnce.Do(func() { l.inbox.put(func() { l.closing = true }) })
 	<-l.stopped
 }
@@ -112,7 +113,7 @@ func (l *Loop[S]) Close() {
 // forever is how long the loop sleeps while the replica is not the leader.
 const forever = time.Duration(1<<63 - 1)
 
-func (l *Loop[S]) run() {
+func (l *Loop) run() {
 	defer close(l.stopped)
 	timer := time.NewTimer(forever)
 	defer timer.Stop()
@@ -146,7 +147,7 @@ func (l *Loop[S]) run() {
 	}
 }
 
-func (l *Loop[S]) step() (sleep time.Duration) {
+func (l *Loop) step() (sleep time.Duration) {
 	e := l.epoch
 	if e == nil {
 		return forever
@@ -156,7 +157,7 @@ func (l *Loop[S]) step() (sleep time.Duration) {
 	return min(l.state.Step(), untilRetry)
 }
 
-func (l *Loop[S]) shutDown() {
+func (l *Loop) shutDown() {
 	l.endEpoch("closing")
 	for _, f := range l.inbox.close() {
 		f() // there is no epoch, so this only fails the requests that are left
@@ -165,7 +166,7 @@ func (l *Loop[S]) shutDown() {
 }
 
 // followLeadership ends or begins an epoch according to the latest report.
-func (l *Loop[S]) followLeadership() {
+func (l *Loop) followLeadership() {
 	l.mu.Lock()
 	leadership := l.mu.leadership
 	l.mu.posted = false
@@ -178,18 +179,19 @@ func (l *Loop[S]) followLeadership() {
 	}
 	if l.epoch == nil && leadership.Leader && leadership.Epoch > l.lastID {
 		l.lastID = leadership.Epoch
-		l.epoch = newEpoch(l, l.inbox, &l.proposal, leadership)
+		now := time.Now()
+		l.epoch = &Epoch{loop: l, term: leadership.Term, id: leadership.Epoch, started: now, now: now}
+		l.epoch.ctx, l.epoch.cancel = context.WithCancel(context.Background())
 		l.state = l.cfg.Begin(l.epoch)
 	}
 }
 
-func (l *Loop[S]) endEpoch(reason string) {
+func (l *Loop) endEpoch(reason string) {
 	e, state := l.epoch, l.state
 	if e == nil {
 		return
 	}
-	var none S
-	l.epoch, l.state = nil, none
+	l.epoch, l.state = nil, nil
 	l.proposal.Stop()
 	e.ended = true
 	e.cancel()
@@ -197,24 +199,8 @@ func (l *Loop[S]) endEpoch(reason string) {
 	e.wg.Wait()
 }
 
-func (l *Loop[S]) restartEpoch(reason string) {
-	l.endEpoch(reason)
-	l.lastID--
-	l.inbox.put(l.followLeadership)
-}
-
-func (l *Loop[S]) propose(epoch uint64, data []byte, done func(any, error)) {
-	l.cfg.Raft.Propose(epoch, data, done)
-}
-
-func (l *Loop[S]) overloaded() {
-	if l.cfg.Overloaded != nil {
-		l.cfg.Overloaded()
-	}
-}
-
 // notLeaderError names the leader if it is known and is another node.
-func (l *Loop[S]) notLeaderError() error {
+func (l *Loop) notLeaderError() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.mu.leadership.Leader {

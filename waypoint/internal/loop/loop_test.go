@@ -17,7 +17,7 @@ import (
 // harness is a loop with a fake Raft group. It records what happens as a list of events.
 type harness struct {
 	t    *testing.T
-	loop *Loop[*testState]
+	loop *Loop
 
 	mu     sync.Mutex
 	events []string
@@ -36,9 +36,9 @@ func (s *testState) End(reason string)   { s.h.record("end: %s", reason) }
 func runLeading(t *testing.T, test func(h *harness)) {
 	testenv.Synctest(t, func(t *testing.T) {
 		h := &harness{t: t}
-		h.loop = New(Config[*testState]{
+		h.loop = New(Config{
 			Raft: h,
-			Begin: func(e *Epoch) *testState {
+			Begin: func(e *Epoch) State {
 				h.record("begin %d", e.Term())
 				return &testState{h, e}
 			},
@@ -75,7 +75,7 @@ func (h *harness) Propose(_ uint64, data []byte, done func(any, error)) {
 }
 
 func (h *harness) do(f func(*Epoch)) {
-	h.loop.Do(func(s *testState) { f(s.epoch) }, func(err error) {
+	h.loop.Do(func(s State) { f(s.(*testState).epoch) }, func(err error) {
 		h.record("not leader %q", err.(*rpc.NotLeaderError).Leader)
 	})
 }

@@ -2,10 +2,9 @@ package meta
 
 import (
 	"cmp"
-	"context"
 	"fmt"
 	"slices"
-	"time"
+	"sync"
 
 	"google.golang.org/protobuf/proto"
 
@@ -34,7 +33,7 @@ func (as *adminService) create(q *request, in *pb.CreateSubscriptionRequest) {
 		terminus = neverExpiring(terminus)
 	}
 	if in.Name == "" {
-		q.fail(refusal(amqp.ErrCondInvalidField, "the subscription has no name"))
+		q.fail(rpc.Errorf(amqp.ErrCondInvalidField, "the subscription has no name"))
 		return
 	}
 	if err := checkSubscription(i, in.Address, in.Selector, terminus); err != nil {
@@ -74,20 +73,19 @@ func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, awaited uin
 	switch {
 	case current == nil:
 		retry := func() { as.continueCreate(q, c, awaited) }
-		strict := limitsOf(c.OperatorLimits).MaxBytes != 0 // an explicit max-bytes is granted in full or refused
+		strict := rpc.Limits(c.OperatorLimits).MaxBytes != 0 // an explicit max-bytes is granted in full or refused
 		if as.quotas.admitToCluster(q, retry) && as.quotas.admitSelector(q, c) && as.quotas.admitNew(q, c, strict, retry) {
 			as.lifecycle.create(c, func(out outcome) { as.continueCreate(q, c, out.id) })
 		}
 	case current.Identity.Owner != c.Identity.Owner:
 		q.fail(errNotOwner(current))
 	case current.Address != c.Address:
-		q.fail(refusal(amqp.ErrCondPreconditionFailed, "subscription %q already exists on the address %q", current.Name(), current.Address))
+		q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q already exists on the address %q", current.Name(), current.Address))
 	case current.Selector != c.Selector:
-		q.fail(refusal(amqp.ErrCondPreconditionFailed, "subscription %q already exists with the selector %q",
+		q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q already exists with the selector %q",
 			current.Name(), current.Selector))
 	case current.State == Creating:
-		as.lifecycle.park(current.ID, q, func() { as.continueCreate(q, c, current.ID) })
-		as.lifecycle.ensureTask(current.ID)
+		as.lifecycle.await(current.ID, q, func() { as.continueCreate(q, c, current.ID) })
 	default:
 		q.respond(as.info(current))
 	}
@@ -122,7 +120,7 @@ func (as *adminService) resolve(ref *pb.SubscriptionRef) (*Subscription, error) 
 		for i, s := range list {
 			ids[i] = s.ID
 		}
-		return nil, refusal(amqp.ErrCondPreconditionFailed, "%d subscriptions are named %q; select one by its ID: %v",
+		return nil, rpc.Errorf(amqp.ErrCondPreconditionFailed, "%d subscriptions are named %q; select one by its ID: %v",
 			len(list), ref.Name, ids)
 	}
 	return list[0], nil
@@ -136,7 +134,7 @@ func (as *adminService) setLimits(q *request, in *pb.SetLimitsRequest) {
 		return
 	}
 	if s.State.ended() {
-		q.fail(refusal(amqp.ErrCondResourceDeleted, "subscription %q is being removed", s.Name()))
+		q.fail(rpc.Errorf(amqp.ErrCondResourceDeleted, "subscription %q is being removed", s.Name()))
 		return
 	}
 	policy, _ := as.machine.Policy()
@@ -168,7 +166,7 @@ func (as *adminService) setLimits(q *request, in *pb.SetLimitsRequest) {
 	set := &pb.MetaSetLimits{Id: s.ID, OperatorLimits: operator.Encode(), ClientLimits: s.ClientLimits.Encode(), Limits: limits.Encode()}
 	as.lifecycle.changeLimits(s, limits, set, func(out outcome) {
 		if out.code != codeOK {
-			q.fail(refusal(amqp.ErrCondResourceDeleted, "subscription %q is being removed", s.Name()))
+			q.fail(rpc.Errorf(amqp.ErrCondResourceDeleted, "subscription %q is being removed", s.Name()))
 			return
 		}
 		as.awaitLimits(q, s.ID)
@@ -180,7 +178,7 @@ func (as *adminService) awaitLimits(q *request, id uint64) {
 	s := as.machine.sub(id)
 	switch {
 	case s == nil:
-		q.fail(refusal(amqp.ErrCondResourceDeleted, "the subscription was removed"))
+		q.fail(rpc.Errorf(amqp.ErrCondResourceDeleted, "the subscription was removed"))
 	case s.State == Active && s.ShardLimitsVersion == s.LimitsVersion:
 		q.respond(as.info(s))
 	default:
@@ -188,22 +186,26 @@ func (as *adminService) awaitLimits(q *request, id uint64) {
 	}
 }
 
-// remove removes a subscription. Unless in.Now is set, it can be restored afterwards, and a queue must be empty.
+// remove removes a subscription. Unless in.Now is set, it can be restored afterwards, and a queue must be empty. With
+// in.Now it also purges a subscription that is already deleted.
 func (as *adminService) remove(q *request, in *pb.DeleteSubscriptionRequest) {
-	if in.Now {
-		as.removeNow(q, in)
-		return
-	}
 	s, err := as.resolve(in.Ref)
-	if err != nil {
+	if err != nil && in.Now {
+		s, _ = as.resolveDeleted(in.Ref)
+	}
+	switch {
+	case s == nil:
 		q.fail(err)
-		return
-	}
-	if s.Identity.Queue {
+	case in.Now && s.State == Deleted:
+		as.expirer.purge(s, "purged by an operator", func() { q.respond(nil) })
+	case in.Now:
+		as.lifecycle.commitRemoval(q, s, &pb.MetaRemove{Id: s.ID, Reason: removedByOperator})
+	case s.Identity.Queue:
 		as.lifecycle.removeQueueIfEmpty(q, s)
-		return
+	default:
+		undeleteMs := as.cfg.UndeleteWindow.Milliseconds()
+		as.lifecycle.commitRemoval(q, s, &pb.MetaRemove{Id: s.ID, Reason: removedByOperator, UndeleteMs: undeleteMs})
 	}
-	as.lifecycle.commitRemoval(q, s, &pb.MetaRemove{Id: s.ID, Reason: removedByOperator, UndeleteMs: as.cfg.UndeleteWindow.Milliseconds()})
 }
 
 // Bounds of one page of a list.
@@ -211,7 +213,6 @@ const (
 	maxPage      = 500
 	maxPageBytes = 1 << 20
 	statsBytes   = 1024 // approximate size of one subscription's stats
-	statsTimeout = 3 * time.Second
 )
 
 // list responds with one subscription, or with one page of them.
@@ -238,7 +239,7 @@ func (as *adminService) list(q *request, in *pb.ListSubscriptionsRequest) {
 			out.Next = page[limit-1].ID
 		}
 		for i, bytes := 0, 0; i < len(page); i++ {
-			s := &page[i]
+			s := page[i]
 			if bytes > maxPageBytes {
 				out.Next = page[i-1].ID
 				break
@@ -246,7 +247,8 @@ func (as *adminService) list(q *request, in *pb.ListSubscriptionsRequest) {
 			if (in.AnyOwner || s.Identity.Owner == in.Owner) && (s.State == Deleted) == in.Deleted {
 				info := as.info(s)
 				out.Subscriptions = append(out.Subscriptions, info)
-				bytes += statsBytes + proto.Size(info) // escaping can take six times the raw size
+				bytes += statsBytes + proto.Size(info)
+
 			}
 		}
 	}
@@ -255,50 +257,35 @@ func (as *adminService) list(q *request, in *pb.ListSubscriptionsRequest) {
 		return
 	}
 	as.loop.Go(func() {
-		addStats(as.loop.Context(), as.cfg.Shards, out.Subscriptions)
+		as.addStats(out.Subscriptions)
 		as.loop.Post(func() { q.respond(out) })
 	})
 }
 
 // addStats fills in the cursor statistics, with one concurrent call per shard.
-func addStats(ctx context.Context, shards Shards, list []*pb.SubscriptionInfo) {
-	ctx, cancel := context.WithTimeout(ctx, statsTimeout)
-	defer cancel()
+func (as *adminService) addStats(list []*pb.SubscriptionInfo) {
 	byShard := map[uint32][]uint64{}
 	for _, i := range list {
 		byShard[i.Shard] = append(byShard[i.Shard], i.Id)
 	}
-	type response struct {
-		shard uint32
-		stats []*pb.CursorStats
-		err   error
-	}
-	responses := make(chan response, len(byShard))
+	var wg sync.WaitGroup
 	for shard, ids := range byShard {
-		go func() {
-			stats, err := shards.Stats(ctx, shard, ids)
-			responses <- response{shard, stats, err}
-		}()
-	}
-	stats, failed := map[uint64]*pb.CursorStats{}, map[uint32]error{}
-	for range byShard {
-		a := <-responses
-		failed[a.shard] = a.err
-		for i := range a.stats {
-			stats[a.stats[i].Sub] = a.stats[i]
-		}
-	}
-	for i := range list {
-		if list[i].Stats = stats[list[i].Id]; list[i].Stats != nil {
-			// The shard learns of a link's end before meta does.
-			list[i].Router = list[i].Stats.Router
-		} else {
-			list[i].StatsError = "the shard has no cursor for this subscription"
-			if err := failed[list[i].Shard]; err != nil {
-				list[i].StatsError, list[i].ShardUnreachable = err.Error(), true
+		wg.Go(func() {
+			stats, err := as.cursorStats(shard, ids)
+			for _, i := range list {
+				switch {
+				case i.Shard != shard:
+				case err != nil:
+					i.StatsError, i.ShardUnreachable = err.Error(), true
+				case stats[i.Id] == nil:
+					i.StatsError = "the shard has no cursor for this subscription"
+				default:
+					i.Stats, i.Router = stats[i.Id], stats[i.Id].Router // the shard learns of a link's end before meta does
+				}
 			}
-		}
+		})
 	}
+	wg.Wait()
 }
 
 func (as *adminService) info(s *Subscription) *pb.SubscriptionInfo {
@@ -331,7 +318,7 @@ func (as *adminService) resolveDeleted(ref *pb.SubscriptionRef) (*Subscription, 
 		}
 	}
 	if found == nil {
-		return nil, refusal(amqp.ErrCondNotFound, "no deleted subscription %q can be restored", cmp.Or(ref.Name, "with that ID"))
+		return nil, rpc.Errorf(amqp.ErrCondNotFound, "no deleted subscription %q can be restored", cmp.Or(ref.Name, "with that ID"))
 	}
 	return found, nil
 }
@@ -348,7 +335,7 @@ func (as *adminService) undelete(q *request, in *pb.UndeleteRequest) {
 		identity = &pb.Identity{Owner: s.Identity.Owner, Name: in.As}
 	}
 	if len(in.As) > maxNameBytes {
-		q.fail(refusal(amqp.ErrCondInvalidField, "the name has %d bytes; at most %d are allowed", len(in.As), maxNameBytes))
+		q.fail(rpc.Errorf(amqp.ErrCondInvalidField, "the name has %d bytes; at most %d are allowed", len(in.As), maxNameBytes))
 		return
 	}
 	if !as.quotas.admitNew(q, &pb.MetaCreate{Identity: s.Identity, Limits: s.Limits.Encode()}, true, func() { as.undelete(q, in) }) {
@@ -363,28 +350,10 @@ func (as *adminService) undelete(q *request, in *pb.UndeleteRequest) {
 			as.awaitLimits(q, s.ID)
 			as.lifecycle.advance(s.ID)
 		case codeNameTaken:
-			q.fail(refusal(amqp.ErrCondPreconditionFailed, "another subscription is now named %q; restore this one under another name",
+			q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed, "another subscription is now named %q; restore this one under another name",
 				displayName(identity)))
 		default:
-			q.fail(refusal(amqp.ErrCondNotFound, "subscription %q has been purged", s.Name()))
+			q.fail(rpc.Errorf(amqp.ErrCondNotFound, "subscription %q has been purged", s.Name()))
 		}
 	})
-}
-
-// removeNow removes a subscription without an undelete window, or purges a deleted one.
-func (as *adminService) removeNow(q *request, in *pb.DeleteSubscriptionRequest) {
-	s, err := as.resolve(in.Ref)
-	if err != nil {
-		deleted, notDeleted := as.resolveDeleted(in.Ref)
-		if notDeleted != nil {
-			q.fail(err)
-			return
-		}
-		s = deleted
-	}
-	if s.State == Deleted {
-		as.expirer.purge(s, "purged by an operator", func() { q.respond(nil) })
-		return
-	}
-	as.lifecycle.commitRemoval(q, s, &pb.MetaRemove{Id: s.ID, Reason: removedByOperator})
 }

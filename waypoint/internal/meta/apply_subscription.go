@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
 // This file applies the operations that create and use a subscription. They are documented in meta.proto.
@@ -24,7 +25,7 @@ func (a *applyContext) create(o *pb.MetaCreate) outcome {
 	}
 	s := &Subscription{
 		ID: subscriptionID(a.index, a.created), Identity: o.Identity, Address: o.Address, Selector: o.Selector, Terminus: o.Terminus,
-		OperatorLimits: limitsOf(o.OperatorLimits), ClientLimits: limitsOf(o.ClientLimits), Limits: limitsOf(o.Limits),
+		OperatorLimits: rpc.Limits(o.OperatorLimits), ClientLimits: rpc.Limits(o.ClientLimits), Limits: rpc.Limits(o.Limits),
 		LimitsVersion: a.index, State: Creating, DetachedAt: a.time, DetachEvent: connectionClosed,
 		CreatedAt: a.time, CreatedBy: o.CreatedBy, Replaces: o.Replaces,
 	}
@@ -146,8 +147,8 @@ func (a *applyContext) setLimits(o *pb.MetaSetLimits) outcome {
 		return outcome{code: codeNotFound}
 	}
 	a.update(o.Id, func(s *Subscription) {
-		s.OperatorLimits, s.ClientLimits = limitsOf(o.OperatorLimits), limitsOf(o.ClientLimits)
-		if limits := limitsOf(o.Limits); s.Limits != limits {
+		s.OperatorLimits, s.ClientLimits = rpc.Limits(o.OperatorLimits), rpc.Limits(o.ClientLimits)
+		if limits := rpc.Limits(o.Limits); s.Limits != limits {
 			s.Limits, s.LimitsVersion = limits, a.index
 		}
 	})
@@ -159,7 +160,7 @@ func (a *applyContext) adjustLimits(o *pb.MetaAdjustLimits) outcome {
 	if s == nil || s.State == Removing {
 		return outcome{code: codeNotFound}
 	}
-	if limits := limitsOf(o.Limits); s.Limits != limits {
+	if limits := rpc.Limits(o.Limits); s.Limits != limits {
 		a.update(o.Id, func(s *Subscription) { s.Limits, s.LimitsVersion = limits, a.index })
 	}
 	return outcome{}

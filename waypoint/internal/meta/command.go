@@ -112,12 +112,6 @@ func validateLimits(encoded ...[]byte) error {
 	return nil
 }
 
-// limitsOf decodes limits that this process has encoded, or that have passed validateLimits.
-func limitsOf(encoded []byte) model.Limits {
-	limits, _ := model.DecodeLimits(encoded)
-	return limits
-}
-
 var errUnknownField = errors.New("unknown field")
 
 // unmarshal is pb.Unmarshal, but also refuses unknown fields. A replica would neither apply them nor write them back, so

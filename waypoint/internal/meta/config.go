@@ -1,6 +1,7 @@
 package meta
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -11,47 +12,26 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/raft/clustertime"
-	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Group is the part of *raft.Group that a Leader uses.
 type Group interface {
-	Propose(turn uint64, data []byte, done func(result any, err error))
+	loop.Proposer
 	VerifyLeader(ctx context.Context) error
 	Watch(fn func(raft.Leadership)) (stop func())
 	Now() int64
 	Timeline() *clustertime.Timeline
 }
 
-var (
-	_ Group   = (*raft.Group)(nil)
-	_ Scanner = (*storage.State)(nil)
-)
-
-// Hub is the part of the node's *rpc.Hub that a Leader uses, bound to the meta group.
-type Hub interface {
-	Serve(term uint64, s rpc.Server) (stop func())
-	Handle(h rpc.Handler)
-}
-
-// OnHub adapts an *rpc.Hub to Hub.
-func OnHub(h *rpc.Hub) Hub { return onHub{h} }
-
-type onHub struct{ *rpc.Hub }
-
-func (h onHub) Serve(term uint64, s rpc.Server) func() {
-	return h.Hub.Serve(rpc.MetaGroup, term, s).Stop
-}
-func (h onHub) Handle(f rpc.Handler) { h.Hub.Handle(rpc.MetaGroup, f) }
-
 // Config configures a Leader. Machine, Group, Hub, Shards and Seed are required.
 type Config struct {
 	Machine *Machine
 	Group   Group
-	Hub     Hub
-	Shards  Shards
+	Hub     *rpc.Hub
+	Shards  rpc.Caller // calls the shard leaders; normally Hub
 
 	// Seed initializes a new cluster. In an existing cluster it is only compared with the state, and differences are
 	// logged as warnings.
@@ -66,15 +46,8 @@ type Config struct {
 	// Lease is how long a router may go without hearing from the leader. Routers renew it after a third of that. The
 	// default and maximum is 2 s, so that most routers keep a valid lease across a change of leader.
 	Lease time.Duration
-	// LeaseSlack is how much longer than Lease the leader assumes a lease to last, to allow for clock drift. Default: a
-	// tenth of Lease.
-	LeaseSlack time.Duration
 	// TimeScale divides the default of Lease. It is for tests. Zero means 1.
 	TimeScale int
-	// ForgetAfter is how long a lost router stays in the state. Default: 10 minutes.
-	ForgetAfter time.Duration
-	// RequestTimeout is how long a request may take before it fails as unavailable. Default: 10 s.
-	RequestTimeout time.Duration
 	// MaxSubscriptions bounds the subscriptions in the cluster, including queues. Default: 100,000.
 	MaxSubscriptions int
 
@@ -104,11 +77,8 @@ type Seed struct {
 }
 
 func (c Config) withDefaults() Config {
-	setDefault(&c.Lease, 2*time.Second/time.Duration(max(c.TimeScale, 1)))
-	setDefault(&c.LeaseSlack, c.Lease/10)
-	setDefault(&c.ForgetAfter, 10*time.Minute)
-	setDefault(&c.RequestTimeout, 10*time.Second)
-	setDefault(&c.MaxSubscriptions, 100_000)
+	c.Lease = cmp.Or(c.Lease, 2*time.Second/time.Duration(max(c.TimeScale, 1)))
+	c.MaxSubscriptions = cmp.Or(c.MaxSubscriptions, 100_000)
 	if c.Events == nil {
 		c.Events = func(rpc.Event) {}
 	}
@@ -119,13 +89,6 @@ func (c Config) withDefaults() Config {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
 	return c
-}
-
-func setDefault[T comparable](v *T, d T) {
-	var zero T
-	if *v == zero {
-		*v = d
-	}
 }
 
 // Validate returns an error that names every invalid field. NewLeader calls it.
@@ -147,7 +110,6 @@ func (c Config) Validate() error {
 	}
 	check(len(c.Seed.Policy.Encode()) > maxPolicyBytes, "Seed.Policy has more than %d bytes when encoded", maxPolicyBytes)
 	check(c.Lease < 30*time.Millisecond || c.Lease > 2*time.Second, "Lease %v is not between 30 ms and 2 s", c.Lease)
-	check(c.LeaseSlack < 0 || c.ForgetAfter < 0 || c.RequestTimeout < 0, "a duration is negative")
 	check(c.MaxSubscriptions < 0, "MaxSubscriptions is negative")
 	return errors.Join(errs...)
 }

@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
 // controller is the meta leader's in-memory state for one period of leadership. It is built from the applied state when
@@ -47,8 +48,11 @@ type env struct {
 // newController builds a controller. It starts serving at once, or in a new cluster as soon as the seed is committed.
 func newController(cfg Config, metrics *metrics, l *loop.Epoch) *controller {
 	e := &env{cfg: cfg, machine: cfg.Machine, log: cfg.Logger.With("term", l.Term()), metrics: metrics, loop: l}
-	c := &controller{env: e, requests: newRequestTable(e), leases: newLeaseTable(e), shardOps: newShardCaller(e), quotas: newQuotaLedger(e)}
-	e.proposer = &proposer{loop: l, log: e.log, onEpoch: c.leases.announceEpoch, onOp: newEventReporter(e).opApplied}
+	c := &controller{env: e, leases: newLeaseTable(e), quotas: newQuotaLedger(e)}
+	c.requests = &requestTable{env: e, open: map[*request]struct{}{}}
+	c.shardOps = &shardCaller{env: e, queues: map[uint32]*shardQueue{}}
+	events := &eventReporter{env: e, reported: map[uint64]bool{}}
+	e.proposer = &proposer{loop: l, log: e.log, onEpoch: c.leases.announceEpoch, onOp: events.opApplied}
 	e.verifier = &verifier{loop: l, group: cfg.Group}
 	c.lifecycle = newLifecycle(e, c.leases, c.shardOps, c.quotas)
 	c.sweep = &policySweep{env: e, quotas: c.quotas, lifecycle: c.lifecycle}
@@ -69,8 +73,8 @@ func newController(cfg Config, metrics *metrics, l *loop.Epoch) *controller {
 // serve starts accepting sessions and requests, and resumes whatever the previous leader left unfinished.
 func (c *controller) serve() {
 	c.log.Info("leading meta", "epoch", c.machine.Epoch(), "subscriptions", c.machine.count())
-	c.stopServing = c.cfg.Hub.Serve(c.loop.Term(), sessionServer{c.leases})
-	c.cfg.Hub.Handle(c.handle)
+	c.stopServing = c.cfg.Hub.Serve(rpc.MetaGroup, c.loop.Term(), sessionServer{c.leases}).Stop
+	c.cfg.Hub.Handle(rpc.MetaGroup, c.handle)
 	c.lifecycle.resumeUnfinished()
 	c.sweep.restart()
 	policy, _ := c.machine.Policy()
@@ -109,7 +113,7 @@ func (c *controller) tick(now time.Time) {
 // End implements loop.State.
 func (c *controller) End(reason string) {
 	c.log.Info("stopped leading meta", "reason", reason)
-	c.cfg.Hub.Handle(nil)
+	c.cfg.Hub.Handle(rpc.MetaGroup, nil)
 	if c.stopServing != nil {
 		c.stopServing()
 	}

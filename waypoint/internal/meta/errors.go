@@ -8,11 +8,6 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// refusal returns an error for the caller, with an AMQP error condition.
-func refusal(condition amqp.Symbol, format string, args ...any) *rpc.Error {
-	return rpc.Errorf(string(condition), format, args...)
-}
-
 // errOverCap refuses limits that the policy does not allow, and names each limit and its cap.
 func errOverCap(list []model.Adjustment) *rpc.Error {
 	texts, info := make([]string, len(list)), map[string]string{}
@@ -20,18 +15,18 @@ func errOverCap(list []model.Adjustment) *rpc.Error {
 		texts[i] = a.String()
 		info[a.Limit] = a.Granted
 	}
-	e := refusal(amqp.ErrCondInvalidField, "%s", strings.Join(texts, "; "))
+	e := rpc.Errorf(amqp.ErrCondInvalidField, "%s", strings.Join(texts, "; "))
 	e.Info = info
 	return e
 }
 
 // errNotOwner refuses access to another user's subscription.
 func errNotOwner(s *Subscription) *rpc.Error {
-	return refusal(amqp.ErrCondUnauthorizedAccess, "subscription %q belongs to another user", s.Name())
+	return rpc.Errorf(amqp.ErrCondUnauthorizedAccess, "subscription %q belongs to another user", s.Name())
 }
 
 func errNotFound(what string) *rpc.Error {
-	return refusal(amqp.ErrCondNotFound, "there is no subscription %s", what)
+	return rpc.Errorf(amqp.ErrCondNotFound, "there is no subscription %s", what)
 }
 
 var errDeposed = &rpc.UnavailableError{Text: "meta's leader has changed"}

@@ -11,10 +11,6 @@ type eventReporter struct {
 	reported map[uint64]bool // by subscription: true if it was last reported as active, false if as removed
 }
 
-func newEventReporter(e *env) *eventReporter {
-	return &eventReporter{env: e, reported: map[uint64]bool{}}
-}
-
 // opApplied emits the events for one of this leader's operations. Events are best effort: if a leader fails between
 // committing an operation and emitting its event, the event is lost.
 func (er *eventReporter) opApplied(o op, out outcome) {

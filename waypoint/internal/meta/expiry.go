@@ -1,7 +1,6 @@
 package meta
 
 import (
-	"context"
 	"slices"
 	"time"
 
@@ -64,16 +63,10 @@ const recheckInterval = time.Minute
 // expireUnlinked expires those subscriptions of lost routers for which the shard has no link either. A router that
 // cannot reach meta may still be serving its consumers. It blocks, so it must not run on the loop's goroutine.
 func (ex *expirer) expireUnlinked(shard uint32, ids []uint64) {
-	ctx, cancel := context.WithTimeout(ex.loop.Context(), statsTimeout)
-	defer cancel()
-	stats, err := ex.cfg.Shards.Stats(ctx, shard, ids)
-	linked := map[uint64]bool{}
-	for _, s := range stats {
-		linked[s.Sub] = s.Router != ""
-	}
+	stats, err := ex.cursorStats(shard, ids)
 	ex.loop.Post(func() {
 		for _, id := range ids {
-			if err == nil && !linked[id] {
+			if err == nil && stats[id].GetRouter() == "" {
 				ex.expire(id)
 			}
 		}

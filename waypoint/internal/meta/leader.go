@@ -13,7 +13,7 @@ import (
 type Leader struct {
 	cfg     Config
 	metrics *metrics
-	loop    *loop.Loop[*controller]
+	loop    *loop.Loop
 }
 
 // NewLeader returns a Leader. The caller must call Run, which also releases it.
@@ -26,8 +26,8 @@ func NewLeader(cfg Config) (*Leader, error) {
 	if err != nil {
 		return nil, err
 	}
-	begin := func(e *loop.Epoch) *controller { return newController(cfg, metrics, e) }
-	return &Leader{cfg, metrics, loop.New(loop.Config[*controller]{Raft: cfg.Group, Begin: begin, TestHook: cfg.TestHook})}, nil
+	begin := func(e *loop.Epoch) loop.State { return newController(cfg, metrics, e) }
+	return &Leader{cfg, metrics, loop.New(loop.Config{Raft: cfg.Group, Begin: begin, TestHook: cfg.TestHook})}, nil
 }
 
 // Busy returns the age of the oldest unfinished step: an iteration of the loop or a command in flight. It never blocks.

@@ -33,7 +33,7 @@ func inCluster(t *testing.T, routers int, config func(*Config), test func(*testi
 	testenv.Synctest(t, func(t *testing.T) {
 		s := newSim(t, 1, config)
 		c := &cluster{sim: s, client: s.hub("client")}
-		c.meta = adminClient{Registry{c.client}}
+		c.meta = adminClient{c.client}
 		defer func() {
 			for _, r := range c.routers {
 				r.stop()

@@ -2,6 +2,7 @@ package meta
 
 import (
 	"math"
+	"slices"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -14,7 +15,7 @@ import (
 // router that may hold a lease has acknowledged the epoch of its interest (G2). These rules make that safe:
 //
 //   - A router counts its lease from sending the renewal. The leader counts it from receiving the renewal, and adds
-//     LeaseSlack. So the leader never considers a lease expired while the router still trusts it.
+//     a tenth for clock drift. So the leader never considers a lease expired while the router still trusts it.
 //   - A lease is granted only after a quorum has verified the leadership since the renewal arrived, and a new leader
 //     assumes that every registered router got a lease at its election. So no lease of a deposed leader outlasts what
 //     its successor assumes.
@@ -93,7 +94,7 @@ type epochWait struct {
 
 // leaseEnd returns the time by which a lease has certainly ended if its renewal arrived at the given time.
 func (lt *leaseTable) leaseEnd(at time.Time) time.Time {
-	return at.Add(lt.cfg.Lease + lt.cfg.LeaseSlack)
+	return at.Add(lt.cfg.Lease + lt.cfg.Lease/10)
 }
 
 // sessionOpened accepts a router's session, which replaces any earlier one of the same incarnation.
@@ -113,10 +114,7 @@ func (lt *leaseTable) sessionOpened(s *rpc.Session, hello *pb.Hello) {
 		lease = &routerLease{id: router}
 		lt.routers[router] = lease
 	}
-	if lease.session != nil {
-		delete(lt.sessions, lease.session)
-		lease.session.Close("replaced by a new session")
-	}
+	lt.disconnect(lease, "replaced by a new session")
 	lease.session, lease.sentEpoch, lease.sentEpochKnown = s, 0, false
 	lt.sessions[s] = lease
 	s.Send(&pb.Welcome{Term: lt.loop.Term()})
@@ -266,9 +264,9 @@ func (lt *leaseTable) announceEpoch(epoch uint64) {
 
 // epochBefore returns the epoch that was current at the given time, or 0 if that was before this leader's election.
 func (lt *leaseTable) epochBefore(at time.Time) uint64 {
-	for i := len(lt.epochs) - 1; i >= 0; i-- {
-		if !lt.epochs[i].at.After(at) {
-			return lt.epochs[i].epoch
+	for _, e := range slices.Backward(lt.epochs) {
+		if !e.at.After(at) {
+			return e.epoch
 		}
 	}
 	return 0
@@ -284,8 +282,8 @@ func (lt *leaseTable) expireLeases(now time.Time) (next time.Time) {
 			}
 		case !lease.expires.After(now):
 			lt.expireLease(lease)
-		case next.IsZero() || lease.expires.Before(next):
-			next = lease.expires
+		default:
+			next = earlier(next, lease.expires)
 		}
 	}
 	return next
@@ -404,9 +402,12 @@ func (lt *leaseTable) notifyRemoved(id uint64, out outcome, reason string) {
 	}
 }
 
-// forgetRouters proposes to delete the routers that have been lost for longer than Config.ForgetAfter.
+// forgetAfter is how long a lost router stays in the state.
+const forgetAfter = 10 * time.Minute
+
+// forgetRouters proposes to delete the routers that have been lost for longer than forgetAfter.
 func (lt *leaseTable) forgetRouters() {
-	cutoff := lt.cfg.Group.Now() - lt.cfg.ForgetAfter.Milliseconds()
+	cutoff := lt.cfg.Group.Now() - forgetAfter.Milliseconds()
 	for _, r := range lt.machine.listRouters() {
 		if r.LostIndex != 0 && r.ChangedAt < cutoff {
 			lt.proposer.add(forgetOp(routerOf(r)), nil)

@@ -197,9 +197,6 @@ func (lc *lifecycle) park(id uint64, q *request, retry func()) {
 
 func (lc *lifecycle) unpark(id uint64) {
 	list := lc.parked[id]
-	if len(list) == 0 {
-		return
-	}
 	delete(lc.parked, id)
 	for _, p := range list {
 		if !p.q.answered {
@@ -242,8 +239,9 @@ func (lc *lifecycle) changeLimits(s *Subscription, limits model.Limits, o op, do
 	})
 }
 
-// ensureTask makes sure that a subscription advances, so that the requests parked on it are retried.
-func (lc *lifecycle) ensureTask(id uint64) {
+// await is like park, and also makes sure that the subscription takes a step.
+func (lc *lifecycle) await(id uint64, q *request, retry func()) {
+	lc.park(id, q, retry)
 	if lc.tasks[id] == nil {
 		lc.loop.Post(func() { lc.advance(id) })
 	}
@@ -266,16 +264,15 @@ func (lc *lifecycle) create(c *pb.MetaCreate, done func(outcome)) {
 
 // commitRemoval commits the removal of a subscription and responds to the request.
 func (lc *lifecycle) commitRemoval(q *request, s *Subscription, o *pb.MetaRemove) {
-	reason := o.Reason
 	lc.proposer.add(o, func(out outcome) {
 		if out.code == codeStale {
-			q.fail(refusal(amqp.ErrCondStolen, "subscription %q has since been attached by another link", s.Name()))
+			q.fail(rpc.Errorf(amqp.ErrCondStolen, "subscription %q has since been attached by another link", s.Name()))
 			return
 		}
-		if reason == removedByOperator { // a link that unsubscribes needs no notice
-			lc.leases.notifyRemoved(s.ID, out, reason)
+		if o.Reason == removedByOperator { // a link that unsubscribes needs no notice
+			lc.leases.notifyRemoved(s.ID, out, o.Reason)
 		}
-		lc.log.Info("removing a durable subscription", "subscription", s.Name(), "id", s.ID, "address", s.Address, "reason", reason)
+		lc.log.Info("removing a durable subscription", "subscription", s.Name(), "id", s.ID, "address", s.Address, "reason", o.Reason)
 		if s.Identity.Queue {
 			lc.respondWhenRemoved(q, s.ID)
 		} else {

@@ -50,14 +50,13 @@ func (lc *lifecycle) retire(t *task, s *Subscription) {
 // in retire, routers stop publishing before the shard checks, so the check sees every accepted message.
 func (lc *lifecycle) removeQueueIfEmpty(q *request, s *Subscription) {
 	if s.State == Creating || lc.tasks[s.ID] != nil {
-		lc.park(s.ID, q, func() {
+		lc.await(s.ID, q, func() {
 			if current := lc.machine.sub(s.ID); current == nil || current.State == Removing {
 				lc.respondWhenRemoved(q, s.ID)
 			} else {
 				lc.removeQueueIfEmpty(q, current)
 			}
 		})
-		lc.ensureTask(s.ID)
 		return
 	}
 	t := &task{busy: true} // blocks other steps
@@ -71,7 +70,7 @@ func (lc *lifecycle) removeQueueIfEmpty(q *request, s *Subscription) {
 
 func (lc *lifecycle) finishQueueRemoval(q *request, t *task, s *Subscription, notEmpty *rpc.Error) {
 	if notEmpty != nil {
-		q.fail(refusal(amqp.ErrCondPreconditionFailed,
+		q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed,
 			"queue %q has a backlog, and a removed queue cannot be restored; pass --now to remove it with its messages", s.Address))
 		lc.advance(s.ID) // retire returns it to service
 		return

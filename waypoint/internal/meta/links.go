@@ -28,8 +28,12 @@ const (
 // open attaches a link. It finds or creates the subscription, waits until it is active and its shard has the requested
 // limits, and commits a new generation.
 func (ls *linkService) open(q *request, in *pb.OpenRequest) {
-	if err := checkOpen(in); err != nil {
+	if err := checkSubscription(in.Identity, in.Address, in.Selector, in.Terminus); err != nil {
 		q.fail(err)
+		return
+	}
+	if in.Router == "" {
+		q.fail(rpc.Errorf(amqp.ErrCondInvalidField, "the request names no router"))
 		return
 	}
 	in.Identity = canonical(in.Identity)
@@ -53,24 +57,14 @@ type pendingOpen struct {
 	awaited        uint64 // the subscription that the request last waited for
 }
 
-func checkOpen(in *pb.OpenRequest) error {
-	if err := checkSubscription(in.Identity, in.Address, in.Selector, in.Terminus); err != nil {
-		return err
-	}
-	if in.Router == "" {
-		return refusal(amqp.ErrCondInvalidField, "the request names no router")
-	}
-	return nil
-}
-
-func checkSubscription(identity *pb.Identity, address, selector string, terminus *pb.Terminus) error {
+func checkSubscription(identity *pb.Identity, address, selectorText string, terminus *pb.Terminus) error {
 	switch {
 	case identity.GetName() == "" && identity.GetLinkName() == "":
-		return refusal(amqp.ErrCondInvalidField, "the subscription has no name")
+		return rpc.Errorf(amqp.ErrCondInvalidField, "the subscription has no name")
 	case address == "":
-		return refusal(amqp.ErrCondInvalidField, "the source has no address")
+		return rpc.Errorf(amqp.ErrCondInvalidField, "the source has no address")
 	case strings.HasPrefix(address, "$") && !strings.HasPrefix(address, rpc.EventsPrefix):
-		return refusal(amqp.ErrCondNotAllowed, "cannot subscribe durably to %q: addresses that begin with $ belong to the routers", address)
+		return rpc.Errorf(amqp.ErrCondNotAllowed, "cannot subscribe durably to %q: addresses that begin with $ belong to the routers", address)
 	}
 	fields := map[string]string{
 		"owner": identity.Owner, "subscription": identity.Name, "container-id": identity.ContainerId, "link name": identity.LinkName,
@@ -78,27 +72,29 @@ func checkSubscription(identity *pb.Identity, address, selector string, terminus
 	}
 	for field, text := range fields {
 		if len(text) > maxNameBytes {
-			return refusal(amqp.ErrCondInvalidField, "the %s has %d bytes; at most %d are allowed", field, len(text), maxNameBytes)
+			return rpc.Errorf(amqp.ErrCondInvalidField, "the %s has %d bytes; at most %d are allowed", field, len(text), maxNameBytes)
 		}
 	}
-	if err := checkSelector(selector); err != nil {
-		return err
+	if selectorText != "" {
+		if _, err := selector.Parse(selectorText); err != nil {
+			return rpc.Errorf(amqp.ErrCondInvalidField, "invalid selector %q: %v", selectorText, err)
+		}
 	}
 	capabilities := terminus.GetCapabilities()
 	if len(capabilities) > maxCapabilities || slices.ContainsFunc(capabilities, func(c string) bool { return len(c) > maxNameBytes }) {
-		return refusal(amqp.ErrCondInvalidField, "the source has too many capabilities, or one that is too long")
+		return rpc.Errorf(amqp.ErrCondInvalidField, "the source has too many capabilities, or one that is too long")
 	}
 	switch terminus.GetExpiryPolicy() {
 	case "", "link-detach", "session-end", "connection-close", "never":
 		return nil
 	}
-	return refusal(amqp.ErrCondInvalidField, "unknown expiry-policy %q", terminus.GetExpiryPolicy())
+	return rpc.Errorf(amqp.ErrCondInvalidField, "unknown expiry-policy %q", terminus.GetExpiryPolicy())
 }
 
 // checkStorable refuses an address whose messages are never stored.
 func checkStorable(policy *model.Policy, address string) *rpc.Error {
 	if d := policy.For(address).Distribution; d.Anycast() {
-		return refusal(amqp.ErrCondNotAllowed,
+		return rpc.Errorf(amqp.ErrCondNotAllowed,
 			"cannot subscribe durably to %q: each of its messages goes to one consumer (distribution: %s in its policy)", address, d)
 	}
 	return nil
@@ -151,7 +147,7 @@ func errRedefined(s *Subscription, in *pb.OpenRequest) *rpc.Error {
 	if stored == requested {
 		field, stored, requested = "selector", s.Selector, in.Selector
 	}
-	return refusal(amqp.ErrCondPreconditionFailed,
+	return rpc.Errorf(amqp.ErrCondPreconditionFailed,
 		"subscription %q has the %s %q, not %q; correct the %s, use another name, or remove the subscription first",
 		s.Name(), field, stored, requested, field)
 }
@@ -159,8 +155,7 @@ func errRedefined(s *Subscription, in *pb.OpenRequest) *rpc.Error {
 // await continues an open request after the next step of subscription id.
 func (ls *linkService) await(q *request, o *pendingOpen, id uint64) {
 	o.awaited = id
-	ls.lifecycle.park(id, q, func() { ls.continueOpen(q, o) })
-	ls.lifecycle.ensureTask(id)
+	ls.lifecycle.await(id, q, func() { ls.continueOpen(q, o) })
 }
 
 // create creates the subscription for an open request. replaces is the subscription that has the name now, or 0.
@@ -260,8 +255,7 @@ func (ls *linkService) lookup(q *request, in *pb.LookupRequest) {
 	case s.Identity.Owner != in.Identity.GetOwner():
 		q.fail(errNotOwner(s))
 	case s.State == Creating:
-		ls.lifecycle.park(s.ID, q, func() { ls.lookup(q, in) })
-		ls.lifecycle.ensureTask(s.ID)
+		ls.lifecycle.await(s.ID, q, func() { ls.lookup(q, in) })
 	default:
 		q.respond(&pb.LookupResponse{
 			Sub: s.ID, Name: s.Name(), Address: s.Address, Selector: s.Selector, Terminus: s.Terminus, Limits: s.Limits.Encode(),
@@ -286,24 +280,16 @@ func (ls *linkService) remove(q *request, in *pb.RemoveRequest) {
 	}
 }
 
-var detachEvents = map[string]detachEvent{"link-detach": linkDetached, "session-end": sessionEnded, "connection-close": connectionClosed}
+var detachEvents = map[string]detachEvent{
+	rpc.EventLinkDetach: linkDetached, rpc.EventSessionEnd: sessionEnded, rpc.EventConnectionClose: connectionClosed,
+}
 
 // detach records that a link has ended.
 func (ls *linkService) detach(q *request, in *pb.ReportDetachRequest) {
 	event, ok := detachEvents[in.Event]
 	if !ok {
-		q.fail(refusal(amqp.ErrCondInvalidField, "unknown detach event %q", in.Event))
+		q.fail(rpc.Errorf(amqp.ErrCondInvalidField, "unknown detach event %q", in.Event))
 		return
 	}
 	ls.proposer.add(&pb.MetaDetach{Id: in.Sub, Gen: in.Gen, Event: uint32(event)}, func(outcome) { q.respond(nil) })
-}
-
-func checkSelector(text string) error {
-	if text == "" {
-		return nil
-	}
-	if _, err := selector.Parse(text); err != nil {
-		return refusal(amqp.ErrCondInvalidField, "invalid selector %q: %v", text, err)
-	}
-	return nil
 }

@@ -77,8 +77,6 @@ type interestChange struct {
 // maxInterestLog bounds Machine.interestLog. A router that is further behind gets the full state.
 const maxInterestLog = 1 << 16
 
-var _ raft.StateMachine = (*Machine)(nil)
-
 // NewMachine returns an empty Machine. Call Restore before using it.
 func NewMachine(cfg MachineConfig) *Machine {
 	m := &Machine{state: cfg.State, log: cfg.Logger, fatal: cfg.Fatal, seeded: make(chan struct{})}

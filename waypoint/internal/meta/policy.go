@@ -5,6 +5,8 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"fmt"
+	"math"
+	"slices"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -27,17 +29,17 @@ func (as *adminService) getPolicy(q *request) {
 // CheckPolicy validates a policy that is to be put in force. The error is an *rpc.Error.
 func CheckPolicy(p *model.Policy) error {
 	if n := len(p.Encode()); n > maxPolicyBytes {
-		return refusal(amqp.ErrCondInvalidField, "the policy has %d bytes; at most %d are allowed", n, maxPolicyBytes)
+		return rpc.Errorf(amqp.ErrCondInvalidField, "the policy has %d bytes; at most %d are allowed", n, maxPolicyBytes)
 	}
 	if err := p.Check(); err != nil {
-		return refusal(amqp.ErrCondInvalidField, "%v", err)
+		return rpc.Errorf(amqp.ErrCondInvalidField, "%v", err)
 	}
 	return nil
 }
 
 // PolicyConflict returns the error for a policy change that is based on a version other than the one in force.
 func PolicyConflict(inForce, base string) *rpc.Error {
-	return refusal(amqp.ErrCondPreconditionFailed, "the policy has changed: version %s is in force, not %s; review the difference, "+
+	return rpc.Errorf(amqp.ErrCondPreconditionFailed, "the policy has changed: version %s is in force, not %s; review the difference, "+
 		"then apply again with the current version or without one", inForce, base)
 }
 
@@ -46,25 +48,17 @@ func PolicyConflict(inForce, base string) *rpc.Error {
 func (as *adminService) checkStranded(policy *model.Policy) error {
 	current, _ := as.machine.Policy()
 	policy.Prepare()
-	var first *Subscription
-	n := 0
-	for _, id := range as.machine.ids() {
-		s := as.machine.sub(id)
-		if s == nil || s.State == Removing || s.Identity.Queue || checkStorable(policy, s.Address) == nil ||
-			checkStorable(current, s.Address) != nil {
-			continue
-		}
-		if n++; first == nil {
-			first = s
-		}
-	}
-	if n == 0 {
+	stranded := slices.DeleteFunc(as.machine.listSubscriptions(0, math.MaxInt), func(s *Subscription) bool {
+		return s.State == Removing || s.Identity.Queue || checkStorable(policy, s.Address) == nil || checkStorable(current, s.Address) != nil
+	})
+	if len(stranded) == 0 {
 		return nil
 	}
-	return refusal(amqp.ErrCondNotAllowed,
+	first := stranded[0]
+	return rpc.Errorf(amqp.ErrCondNotAllowed,
 		"durable subscriptions would stop receiving messages: %d, e.g. %q on %q, where each message would go to one consumer "+
 			"(distribution: %s); remove them first",
-		n, first.Name(), first.Address, policy.For(first.Address).Distribution)
+		len(stranded), first.Name(), first.Address, policy.For(first.Address).Distribution)
 }
 
 // setPolicy replaces the policy, and responds when every router with a lease has it. The limits of subscriptions are
@@ -72,7 +66,7 @@ func (as *adminService) checkStranded(policy *model.Policy) error {
 func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 	policy, err := model.DecodePolicy(in.Policy)
 	if err != nil {
-		q.fail(refusal(amqp.ErrCondInvalidField, "%v", err))
+		q.fail(rpc.Errorf(amqp.ErrCondInvalidField, "%v", err))
 		return
 	}
 	if err := CheckPolicy(policy); err != nil {

@@ -85,8 +85,7 @@ func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, awaited uint64
 			qs.lifecycle.create(newQueue(policy, address), func(out outcome) { qs.open(q, in, out.id) })
 		}
 	case s.State == Creating || s.isRetiring() || !qs.machine.allowsQueue(s):
-		qs.lifecycle.park(s.ID, q, func() { qs.open(q, in, s.ID) })
-		qs.lifecycle.ensureTask(s.ID)
+		qs.lifecycle.await(s.ID, q, func() { qs.open(q, in, s.ID) })
 	case s.Epoch > qs.leases.minAckedEpoch(): // its interest was removed and has been added again
 		qs.leases.whenAcked(s.Epoch, func() { qs.open(q, in, s.ID) })
 	default:
@@ -114,8 +113,7 @@ func (qs *queueService) ensureDeclaredQueues(q *request, reported []*pb.AddressC
 			done()
 			return
 		}
-		qs.lifecycle.park(id, q, func() { await(id) })
-		qs.lifecycle.ensureTask(id)
+		qs.lifecycle.await(id, q, func() { await(id) })
 	}
 	for _, c := range reported {
 		identity := queueIdentity(c.Address)
@@ -142,7 +140,7 @@ func (qs *queueService) checkQueue(in *pb.OpenQueueRequest, s *Subscription) *rp
 	case rule.IsQueue() || s != nil && s.queueAllowedBy(policy):
 		return nil
 	case !in.AutoCreate:
-		return refusal(amqp.ErrCondPreconditionFailed, "%q is not a queue under the current policy", in.Address)
+		return rpc.Errorf(amqp.ErrCondPreconditionFailed, "%q is not a queue under the current policy", in.Address)
 	case strings.HasPrefix(in.Address, "$"):
 		reason = "addresses that begin with $ are topics of the routers; use it as a topic"
 	case !rule.AllowsQueue():
@@ -159,7 +157,7 @@ func (qs *queueService) checkQueue(in *pb.OpenQueueRequest, s *Subscription) *rp
 	default:
 		return nil
 	}
-	return refusal(amqp.ErrCondNotAllowed, "%q is not a queue: %s", in.Address, reason)
+	return rpc.Errorf(amqp.ErrCondNotAllowed, "%q is not a queue: %s", in.Address, reason)
 }
 
 // newQueue returns the operation that creates the queue at an address.

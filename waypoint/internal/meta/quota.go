@@ -26,7 +26,7 @@ func newQuotaLedger(e *env) *quotaLedger {
 // caller must call creationApplied at once, and release after it has handled the outcome.
 func (ql *quotaLedger) reserveCreation(c *pb.MetaCreate) (release func()) {
 	ql.creating[c] = struct{}{}
-	releaseQuota := ql.reserve(c.Identity.Owner, 1, limitsOf(c.Limits).MaxBytes)
+	releaseQuota := ql.reserve(c.Identity.Owner, 1, rpc.Limits(c.Limits).MaxBytes)
 	return func() {
 		releaseQuota()
 		ql.wakeSlotWaiters()
@@ -104,7 +104,7 @@ const minGrantBytes = 1 << 20
 // failed the request or will call retry later.
 func (ql *quotaLedger) admitNew(q *request, c *pb.MetaCreate, strict bool, retry func()) bool {
 	policy, _ := ql.machine.Policy()
-	owner, limits := c.Identity.Owner, limitsOf(c.Limits)
+	owner, limits := c.Identity.Owner, rpc.Limits(c.Limits)
 	caps := policy.CapsFor(owner)
 	used, inherited := ql.machine.usageOf(owner), uint64(0)
 	if old := ql.machine.sub(c.Replaces); old != nil && !old.State.ended() {
@@ -119,7 +119,7 @@ func (ql *quotaLedger) admitNew(q *request, c *pb.MetaCreate, strict bool, retry
 	var err *rpc.Error
 	switch {
 	case caps.MaxSubscriptions != model.Unlimited && used.subs >= caps.MaxSubscriptions:
-		err = refusal(amqp.ErrCondResourceLimitExceeded,
+		err = rpc.Errorf(amqp.ErrCondResourceLimitExceeded,
 			"user %q has reached the limit of %d durable subscriptions (max-subscriptions under users in the policy)",
 			owner, caps.MaxSubscriptions)
 	case granted < limits.MaxBytes && (strict || granted < minGrantBytes):
@@ -139,7 +139,7 @@ func (ql *quotaLedger) admitNew(q *request, c *pb.MetaCreate, strict bool, retry
 }
 
 func (ql *quotaLedger) errUserBytes(owner string, caps model.UserCaps, left uint64) *rpc.Error {
-	return refusal(amqp.ErrCondResourceLimitExceeded,
+	return rpc.Errorf(amqp.ErrCondResourceLimitExceeded,
 		"the backlogs of user %q are limited to %d bytes in total (max-bytes under users in the policy), "+
 			"of which %d are left for this one",
 		owner, caps.MaxBytes, left)
@@ -191,15 +191,10 @@ func (ql *quotaLedger) allowedLimits(s *Subscription) model.Limits {
 // subscriptions.
 func (ql *quotaLedger) checkQueueCount() *rpc.Error {
 	if n, limit := ql.machine.usageOf(Operator).subs, max(ql.cfg.MaxSubscriptions/2, 1); int(n) >= limit {
-		return refusal(amqp.ErrCondResourceLimitExceeded,
+		return rpc.Errorf(amqp.ErrCondResourceLimitExceeded,
 			"the cluster has %d queues and allows at most %d (half of limits.max-subscriptions)", n, limit)
 	}
 	return nil
-}
-
-func (ql *quotaLedger) errTooManySubscriptions() *rpc.Error {
-	return refusal(amqp.ErrCondResourceLimitExceeded,
-		"the cluster has %d subscriptions and allows at most %d (limits.max-subscriptions)", ql.machine.count(), ql.cfg.MaxSubscriptions)
 }
 
 // admitToCluster reports whether the cluster can take one more subscription. If the cluster is full, it fails the
@@ -208,7 +203,8 @@ func (ql *quotaLedger) errTooManySubscriptions() *rpc.Error {
 func (ql *quotaLedger) admitToCluster(q *request, retry func()) bool {
 	switch n := ql.machine.count(); {
 	case n >= ql.cfg.MaxSubscriptions:
-		q.fail(ql.errTooManySubscriptions())
+		q.fail(rpc.Errorf(amqp.ErrCondResourceLimitExceeded,
+			"the cluster has %d subscriptions and allows at most %d (limits.max-subscriptions)", n, ql.cfg.MaxSubscriptions))
 	case n+len(ql.creating) >= ql.cfg.MaxSubscriptions:
 		ql.slotWaiters = append(ql.slotWaiters, retry)
 	default:
@@ -239,15 +235,15 @@ func (ql *quotaLedger) admitSelector(q *request, c *pb.MetaCreate) bool {
 		return true
 	}
 	selectors := ql.machine.selectors(c.Address)
-	for replacement := range ql.creating {
-		if replacement.Address == c.Address && replacement.Selector != "" {
-			selectors[replacement.Selector] = struct{}{}
+	for pending := range ql.creating {
+		if pending.Address == c.Address && pending.Selector != "" {
+			selectors[pending.Selector]++
 		}
 	}
-	if _, known := selectors[c.Selector]; known || len(selectors) < maxSelectors {
+	if selectors[c.Selector] > 0 || len(selectors) < maxSelectors {
 		return true
 	}
-	q.fail(refusal(amqp.ErrCondResourceLimitExceeded, "the subscriptions on %q already have %d different selectors, which is the maximum; "+
+	q.fail(rpc.Errorf(amqp.ErrCondResourceLimitExceeded, "the subscriptions on %q already have %d different selectors, which is the maximum; "+
 		"reuse one, or use a separate address for each kind of message", c.Address, len(selectors)))
 	return false
 }

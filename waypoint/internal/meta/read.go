@@ -14,14 +14,6 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// Subscription returns a copy of the subscription with the given ID.
-func (m *Machine) Subscription(id uint64) (Subscription, bool) {
-	if s := m.sub(id); s != nil {
-		return *s, true
-	}
-	return Subscription{}, false
-}
-
 // sub returns the subscription with the given ID, or nil. The result is immutable: Apply replaces it instead of
 // changing it.
 func (m *Machine) sub(id uint64) *Subscription {
@@ -46,22 +38,26 @@ func (m *Machine) find(i *pb.Identity) (current, replacement *Subscription) {
 }
 
 // listSubscriptions returns at most limit subscriptions with IDs above after, in order.
-func (m *Machine) listSubscriptions(after uint64, limit int) []Subscription {
+func (m *Machine) listSubscriptions(after uint64, limit int) []*Subscription {
+	list := m.subsWhere(func(s *Subscription) bool { return s.ID > after })
+	slices.SortFunc(list, compareIDs)
+	return list[:min(limit, len(list))]
+}
+
+// subsWhere returns the matching subscriptions, in no particular order. It scans all of them, and calls match with the lock
+// held.
+func (m *Machine) subsWhere(match func(*Subscription) bool) (list []*Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	ids := make([]uint64, 0, len(m.subs))
-	for id := range m.subs {
-		if id > after {
-			ids = append(ids, id)
+	for _, s := range m.subs {
+		if match(s) {
+			list = append(list, s)
 		}
-	}
-	slices.Sort(ids)
-	list := make([]Subscription, 0, min(limit, len(ids)))
-	for _, id := range ids[:min(limit, len(ids))] {
-		list = append(list, *m.subs[id])
 	}
 	return list
 }
+
+func compareIDs(a, b *Subscription) int { return cmp.Compare(a.ID, b.ID) }
 
 // ids returns the IDs of all subscriptions, in order.
 func (m *Machine) ids() []uint64 {
@@ -263,17 +259,18 @@ func (m *Machine) expired(now int64, timeline *clustertime.Timeline) []uint64 {
 	return list
 }
 
-// Named returns the subscription that an operator's reference selects, or the first if it selects several.
-func (m *Machine) Named(ref *pb.SubscriptionRef) (Subscription, bool) {
+// Named returns the subscription that an operator's reference selects, or the first if it selects several, or nil. The
+// caller must not modify it.
+func (m *Machine) Named(ref *pb.SubscriptionRef) *Subscription {
 	if ref.Id != 0 {
-		return m.Subscription(ref.Id)
+		return m.sub(ref.Id)
 	}
 	for _, s := range m.findByName(ref.Name) {
 		if ref.AnyOwner || s.Identity.Owner == ref.Owner {
-			return *s, true
+			return s
 		}
 	}
-	return Subscription{}, false
+	return nil
 }
 
 // findByName returns the subscriptions that are displayed with the given name. Finding one that is identified by
@@ -298,7 +295,7 @@ func (m *Machine) findByName(name string) []*Subscription {
 			list = append(list, s)
 		}
 	}
-	slices.SortFunc(list, func(a, b *Subscription) int { return cmp.Compare(a.ID, b.ID) })
+	slices.SortFunc(list, compareIDs)
 	return list
 }
 
@@ -321,28 +318,16 @@ func (m *Machine) allowsQueue(s *Subscription) bool {
 }
 
 // orphanCount returns the number of queues that the policy no longer allows, but that still have messages or consumers.
-func (m *Machine) orphanCount() (n int) {
+func (m *Machine) orphanCount() int {
 	policy, _ := m.Policy()
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	for _, s := range m.subs {
-		if s.isRetiring() && !s.queueAllowedBy(policy) {
-			n++
-		}
-	}
-	return n
+	return len(m.subsWhere(func(s *Subscription) bool { return s.isRetiring() && !s.queueAllowedBy(policy) }))
 }
 
 // queuesNotAllowedBy returns the queues in service that policy does not allow.
-func (m *Machine) queuesNotAllowedBy(policy *model.Policy) (list []*Subscription) {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	for _, s := range m.subs {
-		if s.Identity.Queue && s.State == Active && s.HasInterest && !s.queueAllowedBy(policy) {
-			list = append(list, s)
-		}
-	}
-	return list
+func (m *Machine) queuesNotAllowedBy(policy *model.Policy) []*Subscription {
+	return m.subsWhere(func(s *Subscription) bool {
+		return s.Identity.Queue && s.State == Active && s.HasInterest && !s.queueAllowedBy(policy)
+	})
 }
 
 // withLossFrom returns the subscriptions that have a partition loss from any incarnation of a router.
@@ -394,15 +379,13 @@ func (m *Machine) totalLoss() (atMost uint64, unknown int) {
 	return atMost, unknown
 }
 
-// selectors returns the distinct selectors of the subscriptions on an address.
-func (m *Machine) selectors(address string) map[string]struct{} {
+// selectors returns the number of subscriptions on an address by selector. The caller owns the map.
+func (m *Machine) selectors(address string) map[string]int {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	selectors := map[string]struct{}{}
-	for selector := range m.selectorCounts[address] {
-		selectors[selector] = struct{}{}
-	}
-	return selectors
+	counts := map[string]int{}
+	maps.Copy(counts, m.selectorCounts[address])
+	return counts
 }
 
 // deletedSubs returns the subscriptions that can be restored, in the order of their deletion.

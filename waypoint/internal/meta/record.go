@@ -137,7 +137,7 @@ func decodeSubscription(b []byte) (*Subscription, error) {
 	}
 	s := &Subscription{
 		ID: r.Id, Identity: r.Identity, Address: r.Address, Selector: r.Selector, Terminus: r.Terminus,
-		OperatorLimits: limitsOf(r.OperatorLimits), ClientLimits: limitsOf(r.ClientLimits), Limits: limitsOf(r.Limits),
+		OperatorLimits: rpc.Limits(r.OperatorLimits), ClientLimits: rpc.Limits(r.ClientLimits), Limits: rpc.Limits(r.Limits),
 		LimitsVersion: r.LimitsVersion, ShardLimitsVersion: r.ShardLimitsVersion,
 		State: State(r.State), HasInterest: r.HasInterest, Epoch: r.Epoch, ActivatedIndex: r.ActivatedIndex, Retiring: r.Retiring,
 		Gen: r.Gen, LinkRouter: routerOf(r),

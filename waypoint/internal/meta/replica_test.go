@@ -6,6 +6,8 @@ import (
 	"log/slog"
 	"testing"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
@@ -50,8 +52,8 @@ func openReplica(t *testing.T, fs *storagetest.FS) *replica {
 	if r.hub, err = rpc.Open(rpc.Config{Network: r.fabric.Node("node"), Logger: log}); err != nil {
 		t.Fatal(err)
 	}
-	r.meta = adminClient{Registry{r.hub}}
-	l, err := NewLeader(Config{Machine: r.machine, Group: group, Hub: OnHub(r.hub), Shards: stubShards{}, Seed: Seed{Shards: 3}})
+	r.meta = adminClient{r.hub}
+	l, err := NewLeader(Config{Machine: r.machine, Group: group, Hub: r.hub, Shards: stubShards{}, Seed: Seed{Shards: 3}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -80,11 +82,11 @@ func (r *replica) close() {
 // stubShards accepts every operation.
 type stubShards struct{}
 
-func (stubShards) Change(context.Context, uint32, *pb.UpdateCursorsRequest) ([]*pb.CursorRefusal, error) {
-	return nil, nil
-}
-func (stubShards) Stats(context.Context, uint32, []uint64) ([]*pb.CursorStats, error) {
-	return nil, nil
+func (stubShards) CallLeader(_ context.Context, _ uint32, req proto.Message) (proto.Message, error) {
+	if _, ok := req.(*pb.StatsRequest); ok {
+		return new(pb.StatsResponse), nil
+	}
+	return new(pb.UpdateCursorsResponse), nil
 }
 
 // Acknowledged subscriptions survive a power loss, whether the state was flushed or is replayed from the log.

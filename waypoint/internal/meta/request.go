@@ -42,12 +42,11 @@ type requestTable struct {
 	admitted atomic.Int64 // open requests, and those posted to the loop
 }
 
-func newRequestTable(e *env) *requestTable {
-	return &requestTable{env: e, open: map[*request]struct{}{}}
-}
-
 // maxOpenRequests bounds the requests in progress.
 const maxOpenRequests = 50_000
+
+// requestTimeout is how long a request may take before it fails as unavailable.
+const requestTimeout = 10 * time.Second
 
 // admit registers a request and calls start on the loop's goroutine, or fails the request. It is safe for concurrent use.
 func (rt *requestTable) admit(q *request, start func()) {
@@ -56,7 +55,7 @@ func (rt *requestTable) admit(q *request, start func()) {
 		q.reply(nil, &rpc.UnavailableError{Text: "meta has too many requests in progress"})
 		return
 	}
-	q.table, q.deadline = rt, time.Now().Add(rt.cfg.RequestTimeout)
+	q.table, q.deadline = rt, time.Now().Add(requestTimeout)
 	rt.loop.PostOr(func() {
 		rt.open[q] = struct{}{}
 		start()

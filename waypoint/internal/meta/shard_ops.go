@@ -10,13 +10,10 @@ import (
 )
 
 // shardCaller sends cursor operations to the shard leaders. It batches them per shard and retries until they succeed.
+// A failed call may have been applied in part, or may still be, so all operations are idempotent.
 type shardCaller struct {
 	*env
 	queues map[uint32]*shardQueue
-}
-
-func newShardCaller(queue *env) *shardCaller {
-	return &shardCaller{env: queue, queues: map[uint32]*shardQueue{}}
 }
 
 // shardQueue holds the operations for one shard. One call is in flight at a time and carries everything queued before
@@ -143,8 +140,8 @@ func (sc *shardCaller) call(queue *shardQueue) {
 	sc.loop.Go(func() {
 		ctx, cancel := context.WithTimeout(sc.loop.Context(), callTimeout)
 		defer cancel()
-		refused, err := sc.cfg.Shards.Change(ctx, queue.shard, request)
-		sc.loop.Post(func() { sc.callDone(queue, batch, refused, err) })
+		resp, err := rpc.Call[*pb.UpdateCursorsResponse](ctx, sc.cfg.Shards, queue.shard, request)
+		sc.loop.Post(func() { sc.callDone(queue, batch, resp.GetRefused(), err) })
 	})
 }
 
@@ -168,4 +165,20 @@ func (sc *shardCaller) callDone(queue *shardQueue, batch []shardOp, refused []*p
 	for _, o := range batch {
 		o.done(refusals[o.sub()])
 	}
+}
+
+// statsTimeout bounds a call of cursorStats.
+const statsTimeout = 3 * time.Second
+
+// cursorStats returns the statistics of those subs that have a cursor in the shard, by subscription. It blocks, so it must
+// not run on the loop's goroutine.
+func (e *env) cursorStats(shard uint32, subs []uint64) (map[uint64]*pb.CursorStats, error) {
+	ctx, cancel := context.WithTimeout(e.loop.Context(), statsTimeout)
+	defer cancel()
+	resp, err := rpc.Call[*pb.StatsResponse](ctx, e.cfg.Shards, shard, &pb.StatsRequest{Subs: subs})
+	stats := map[uint64]*pb.CursorStats{}
+	for _, s := range resp.GetStats() {
+		stats[s.Sub] = s
+	}
+	return stats, err
 }

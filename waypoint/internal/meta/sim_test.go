@@ -116,7 +116,7 @@ func (s *sim) newNode(name string) *simNode {
 	n := &simNode{sim: s, name: name, state: newMemory(), ended: make(chan struct{}), watch: make(chan raft.Leadership, 1000)}
 	n.machine = NewMachine(MachineConfig{State: n.state, Logger: s.log, Fatal: func(msg string, err error) { s.t.Errorf("%s: %v", msg, err) }})
 	n.hub = s.hub(name)
-	cfg := Config{Machine: n.machine, Group: n, Hub: OnHub(n.hub), Shards: s.shards, Logger: s.log.With("node", name), Seed: Seed{Shards: 3}, Lease: simLease}
+	cfg := Config{Machine: n.machine, Group: n, Hub: n.hub, Shards: s.shards, Logger: s.log.With("node", name), Seed: Seed{Shards: 3}, Lease: simLease}
 	if s.config != nil {
 		s.config(&cfg)
 	}
@@ -315,7 +315,16 @@ type cursor struct {
 
 var errShard = errors.New("the shard has no leader")
 
-func (s *simShards) Change(ctx context.Context, shard uint32, c *pb.UpdateCursorsRequest) ([]*pb.CursorRefusal, error) {
+func (s *simShards) CallLeader(ctx context.Context, shard uint32, req proto.Message) (proto.Message, error) {
+	if update, ok := req.(*pb.UpdateCursorsRequest); ok {
+		refused, err := s.change(ctx, shard, update)
+		return &pb.UpdateCursorsResponse{Refused: refused}, err
+	}
+	stats, err := s.stats(ctx, shard, req.(*pb.StatsRequest).Subs)
+	return &pb.StatsResponse{Stats: stats}, err
+}
+
+func (s *simShards) change(ctx context.Context, shard uint32, c *pb.UpdateCursorsRequest) ([]*pb.CursorRefusal, error) {
 	time.Sleep(s.sim.within(8 * time.Millisecond))
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -361,7 +370,7 @@ func (s *simShards) Change(ctx context.Context, shard uint32, c *pb.UpdateCursor
 	return refused, ctx.Err()
 }
 
-func (s *simShards) Stats(_ context.Context, shard uint32, subs []uint64) ([]*pb.CursorStats, error) {
+func (s *simShards) stats(_ context.Context, shard uint32, subs []uint64) ([]*pb.CursorStats, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.down {
@@ -415,7 +424,17 @@ func send(s *sim, h *rpc.Hub, req proto.Message) error {
 }
 
 // adminClient has a shorthand for each request that the tests send as an operator or a shard leader.
-type adminClient struct{ Registry }
+type adminClient struct{ Caller rpc.Caller }
+
+func (c adminClient) ReportIdle(ctx context.Context, subs []uint64) error {
+	_, err := c.Caller.CallLeader(ctx, rpc.MetaGroup, &pb.ReportIdleRequest{Subs: subs})
+	return err
+}
+
+func (c adminClient) FindEnded(ctx context.Context, subs []uint64) ([]uint64, error) {
+	resp, err := rpc.Call[*pb.FindEndedResponse](ctx, c.Caller, rpc.MetaGroup, &pb.FindEndedRequest{Subs: subs})
+	return resp.GetEnded(), err
+}
 
 func (c adminClient) Create(ctx context.Context, req *pb.CreateSubscriptionRequest) (*pb.SubscriptionInfo, error) {
 	return rpc.Call[*pb.SubscriptionInfo](ctx, c.Caller, rpc.MetaGroup, req)

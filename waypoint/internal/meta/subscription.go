@@ -173,15 +173,6 @@ func (s *Subscription) attachedRouter() routerID {
 	return routerID{}
 }
 
-// terminusTimeout returns how many milliseconds the terminus lets the subscription outlive its link, or false if it
-// never expires.
-func (s *Subscription) terminusTimeout() (int64, bool) {
-	if s.Terminus.GetExpiryPolicy() == "never" {
-		return 0, false
-	}
-	return int64(s.Terminus.GetTimeout()) * 1000, true
-}
-
 // expiresAt returns when the subscription expires if no link attaches: by its terminus or by expires-after, whichever
 // is earlier. It returns false if neither applies.
 func (s *Subscription) expiresAt(timeline *clustertime.Timeline) (int64, bool) {
@@ -201,12 +192,10 @@ func (s *Subscription) expiresAt(timeline *clustertime.Timeline) (int64, bool) {
 // terminusDeadline returns when the terminus expires, or false if its timer has not started. The timer starts with the
 // event that the expiry policy names, and the default policy is session-end (3.5.3).
 func (s *Subscription) terminusDeadline(timeline *clustertime.Timeline) (int64, bool) {
-	after, ends := s.terminusTimeout()
-	if !ends {
-		return 0, false
-	}
 	starts := sessionEnded
 	switch s.Terminus.GetExpiryPolicy() {
+	case "never":
+		return 0, false
 	case "link-detach":
 		starts = linkDetached
 	case "connection-close":
@@ -215,7 +204,7 @@ func (s *Subscription) terminusDeadline(timeline *clustertime.Timeline) (int64, 
 	if s.DetachEvent < starts {
 		return 0, false
 	}
-	return timeline.Deadline(s.DetachedAt, after), true
+	return timeline.Deadline(s.DetachedAt, int64(s.Terminus.GetTimeout())*1000), true
 }
 
 // nameKey is what must be unique among subscriptions: the name, or the container-id and link name. Queues have a

@@ -69,14 +69,7 @@ func (u usage) grant(caps model.UserCaps, current, wanted uint64) uint64 {
 // PreviewLimits returns the limits that each subscription in all would have under policy, if they were adjusted in that
 // order.
 func PreviewLimits(policy *model.Policy, all []*pb.SubscriptionInfo) []model.Limits {
-	used := map[string]usage{}
-	for i := range all {
-		if !ended(all[i]) {
-			u := used[all[i].Owner]
-			u.add(rpc.Limits(all[i].Limits).MaxBytes)
-			used[all[i].Owner] = u
-		}
-	}
+	used := usageByOwner(all)
 	out := make([]model.Limits, len(all))
 	for i := range all {
 		out[i], _ = resolveFor(policy, all[i].Address, rpc.Limits(all[i].RequestedLimits), all[i].Queue && !all[i].AutoCreated)
@@ -94,4 +87,16 @@ func PreviewLimits(policy *model.Policy, all []*pb.SubscriptionInfo) []model.Lim
 
 func ended(i *pb.SubscriptionInfo) bool {
 	return i.State == Removing.String() || i.State == Deleted.String()
+}
+
+func usageByOwner(all []*pb.SubscriptionInfo) map[string]usage {
+	used := map[string]usage{}
+	for _, info := range all {
+		if !ended(info) {
+			u := used[info.Owner]
+			u.add(rpc.Limits(info.Limits).MaxBytes)
+			used[info.Owner] = u
+		}
+	}
+	return used
 }

@@ -9,7 +9,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -38,15 +37,10 @@ func (u *UserUsage) maxRatio() float64 {
 // UsageOf returns the usage of each owner in all, and of each user that the policy names. Those nearest to a cap come
 // first.
 func UsageOf(policy *model.Policy, all []*pb.SubscriptionInfo) []UserUsage {
-	used := map[string]usage{}
-	for i := range policy.UserPolicy.Users {
-		used[policy.UserPolicy.Users[i].Name] = usage{}
-	}
-	for i := range all {
-		if !ended(all[i]) {
-			u := used[all[i].Owner]
-			u.add(rpc.Limits(all[i].Limits).MaxBytes)
-			used[all[i].Owner] = u
+	used := usageByOwner(all)
+	for _, rule := range policy.UserPolicy.Users {
+		if _, ok := used[rule.Name]; !ok {
+			used[rule.Name] = usage{}
 		}
 	}
 	return sortedUsage(policy, used)
@@ -80,7 +74,8 @@ type userMetrics struct {
 
 func newUserMetrics(m *Machine) *userMetrics {
 	return &userMetrics{m, prometheus.NewDesc("posthouse_meta_user_cap_used_ratio",
-		"Fraction of a cap that a user's durable subscriptions use; at 1 the user gets no more. Only for the users nearest to a cap.", []string{"user", "cap"}, nil)}
+		"Fraction of a cap that a user's durable subscriptions use; at 1 the user gets no more. Only for the users nearest to a cap.",
+		[]string{"user", "cap"}, nil)}
 }
 
 // Describe implements prometheus.Collector.
@@ -91,9 +86,6 @@ func (u *userMetrics) Collect(ch chan<- prometheus.Metric) {
 	u.m.mu.RLock()
 	policy, used := u.m.policy, maps.Clone(u.m.usage)
 	u.m.mu.RUnlock()
-	if policy == nil {
-		return // the cluster is not seeded yet
-	}
 	list := sortedUsage(policy, used)
 	seen := map[string]bool{}
 	for _, x := range list[:min(topUsers, len(list))] {

@@ -37,8 +37,8 @@ const (
 	MessageInDoubt  = "in-doubt"  // after a leader change, the consumer's node has not reported whether it has the message
 )
 
-// Limits decodes a limits field of a request or response. It cannot fail for one that came through a Hub, which has
-// checked these fields.
+// Limits decodes a limits field that is known to be valid: this process has encoded it, or the Hub or the decoder of a
+// command or record has checked it.
 func Limits(encoded []byte) model.Limits {
 	limits, _ := model.DecodeLimits(encoded)
 	return limits

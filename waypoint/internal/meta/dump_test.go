@@ -90,3 +90,11 @@ func (m *Machine) checkInvariants() error {
 	}
 	return nil
 }
+
+// Subscription returns a copy of the subscription with the given ID.
+func (m *Machine) Subscription(id uint64) (Subscription, bool) {
+	if s := m.sub(id); s != nil {
+		return *s, true
+	}
+	return Subscription{}, false
+}
