@@ -448,10 +448,10 @@ func (d *dispatcher) deliver(c *cursor, l *link, m message, dl *delivery) {
 		dl = c.deliveries.find(m.seq)
 		c.next = m.seq
 		c.maxSent = max(c.maxSent, m.seq)
-		d.reads.sentNew(c, m.seq)
+		d.reads.sent(c, &c.reads.ahead, m.seq)
 	} else {
 		c.deliveries.setStage(dl, stageSent)
-		d.reads.sentAgain(c, m.seq)
+		d.reads.sent(c, &c.reads.redeliveries, m.seq)
 	}
 	dl.sentAt = d.epoch.Now().UnixMilli()
 	delete(c.oversized, m.seq)

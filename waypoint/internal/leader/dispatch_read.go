@@ -87,17 +87,10 @@ func (r *readAhead) redelivery(c *cursor, seq uint64) *message {
 	return nil
 }
 
-// sentNew releases a message that next has returned.
-func (r *readAhead) sentNew(c *cursor, seq uint64) {
-	if len(c.reads.ahead) > 0 && c.reads.ahead[0].seq == seq {
-		r.pop(c, &c.reads.ahead)
-	}
-}
-
-// sentAgain releases a message that redelivery has returned.
-func (r *readAhead) sentAgain(c *cursor, seq uint64) {
-	if len(c.reads.redeliveries) > 0 && c.reads.redeliveries[0].seq == seq {
-		r.pop(c, &c.reads.redeliveries)
+// sent releases a message that next or redelivery has returned, if it came from buffer.
+func (r *readAhead) sent(c *cursor, buffer *[]message, seq uint64) {
+	if len(*buffer) > 0 && (*buffer)[0].seq == seq {
+		r.pop(c, buffer)
 	}
 }
 

@@ -80,7 +80,8 @@ func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, awaited uin
 	case current.Identity.Owner != c.Identity.Owner:
 		q.fail(errNotOwner(current))
 	case current.Address != c.Address:
-		q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q already exists on the address %q", current.Name(), current.Address))
+		q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q already exists on the address %q",
+			current.Name(), current.Address))
 	case current.Selector != c.Selector:
 		q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q already exists with the selector %q",
 			current.Name(), current.Selector))

@@ -137,7 +137,7 @@ func (lc *lifecycle) startCursor(t *task, s *Subscription) {
 		Sub: s.ID, Address: s.Address, Selector: s.Selector, Owner: s.Identity.Owner,
 		Name: s.Name(), Limits: s.Limits.Encode(), Shared: s.Identity.Queue,
 	}
-	lc.callShard(t, s, shardOp{start: start, done: func(refusal *rpc.Error) {
+	lc.callShard(t, s, &pb.UpdateCursorsRequest{Start: []*pb.StartCursor{start}}, func(refusal *rpc.Error) {
 		if refusal != nil {
 			lc.log.Warn("shard refused a new subscription", "subscription", s.Name(), "id", s.ID, "error", refusal)
 			lc.startErrors[s.ID] = refusal
@@ -145,34 +145,34 @@ func (lc *lifecycle) startCursor(t *task, s *Subscription) {
 			return
 		}
 		lc.commitStep(t, s.ID, &pb.MetaAddInterest{Id: s.ID, ShardLimitsVersion: version})
-	}})
+	})
 }
 
 func (lc *lifecycle) sendLimits(t *task, s *Subscription) {
 	version := s.LimitsVersion
-	lc.callShard(t, s, shardOp{limits: cursorLimits(s), done: func(refusal *rpc.Error) {
+	lc.callShard(t, s, &pb.UpdateCursorsRequest{Limits: []*pb.CursorLimits{cursorLimits(s)}}, func(refusal *rpc.Error) {
 		if refusal != nil {
 			// The limits were checked against the policy, so the nodes' versions must disagree. Retrying would not
 			// help.
 			lc.log.Error("shard refused a subscription's limits", "subscription", s.Name(), "id", s.ID, "error", refusal)
 		}
 		lc.commitStep(t, s.ID, &pb.MetaLimitsApplied{Id: s.ID, Version: version})
-	}})
+	})
 }
 
 func (lc *lifecycle) endCursor(t *task, s *Subscription) {
-	lc.callShard(t, s, shardOp{end: s.ID, done: func(*rpc.Error) { lc.commitStep(t, s.ID, &pb.MetaFinishRemoval{Id: s.ID}) }})
+	lc.callShard(t, s, &pb.UpdateCursorsRequest{End: []uint64{s.ID}}, func(*rpc.Error) {
+		lc.commitStep(t, s.ID, &pb.MetaFinishRemoval{Id: s.ID})
+	})
 }
 
 // callShard sends an operation to the subscription's shard, and keeps the task busy until it is done.
-func (lc *lifecycle) callShard(t *task, s *Subscription, o shardOp) {
+func (lc *lifecycle) callShard(t *task, s *Subscription, request *pb.UpdateCursorsRequest, done func(refusal *rpc.Error)) {
 	t.busy = true
-	done := o.done
-	o.done = func(refusal *rpc.Error) {
+	lc.shardOps.add(lc.machine.shard(s.Address), shardOp{s.ID, request, func(refusal *rpc.Error) {
 		t.busy = false
 		done(refusal)
-	}
-	lc.shardOps.add(lc.machine.shard(s.Address), o)
+	}})
 }
 
 // observeActive logs and measures the activation of a subscription that this leader created.

@@ -29,7 +29,7 @@ func (lc *lifecycle) retireUndeclaredQueues(policy *model.Policy) {
 // service if the policy allows it. If not, it stays as an orphan until it is empty, removed or declared again.
 func (lc *lifecycle) retire(t *task, s *Subscription) {
 	lc.whenEpochAcked(t, s, func() {
-		lc.callShard(t, s, shardOp{endIfIdle: s.ID, done: func(busy *rpc.Error) {
+		lc.callShard(t, s, &pb.UpdateCursorsRequest{EndIdle: []uint64{s.ID}}, func(busy *rpc.Error) {
 			switch {
 			case busy == nil:
 				lc.log.Info("removing an unused queue", "address", s.Address, "id", s.ID)
@@ -42,7 +42,7 @@ func (lc *lifecycle) retire(t *task, s *Subscription) {
 				delete(lc.tasks, s.ID) // the next tick checks again
 				lc.unpark(s.ID)
 			}
-		}})
+		})
 	})
 }
 
@@ -63,7 +63,9 @@ func (lc *lifecycle) removeQueueIfEmpty(q *request, s *Subscription) {
 	lc.tasks[s.ID] = t
 	lc.proposer.add(beginRetiring(s), func(outcome) {
 		lc.leases.whenAcked(lc.machine.Epoch(), func() {
-			lc.callShard(t, s, shardOp{endIfEmpty: s.ID, done: func(notEmpty *rpc.Error) { lc.finishQueueRemoval(q, t, s, notEmpty) }})
+			lc.callShard(t, s, &pb.UpdateCursorsRequest{EndEmpty: []uint64{s.ID}}, func(notEmpty *rpc.Error) {
+				lc.finishQueueRemoval(q, t, s, notEmpty)
+			})
 		})
 	})
 }

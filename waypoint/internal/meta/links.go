@@ -64,7 +64,8 @@ func checkSubscription(identity *pb.Identity, address, selectorText string, term
 	case address == "":
 		return rpc.Errorf(amqp.ErrCondInvalidField, "the source has no address")
 	case strings.HasPrefix(address, "$") && !strings.HasPrefix(address, rpc.EventsPrefix):
-		return rpc.Errorf(amqp.ErrCondNotAllowed, "cannot subscribe durably to %q: addresses that begin with $ belong to the routers", address)
+		return rpc.Errorf(amqp.ErrCondNotAllowed,
+			"cannot subscribe durably to %q: addresses that begin with $ belong to the routers", address)
 	}
 	fields := map[string]string{
 		"owner": identity.Owner, "subscription": identity.Name, "container-id": identity.ContainerId, "link name": identity.LinkName,

@@ -243,7 +243,8 @@ func (ql *quotaLedger) admitSelector(q *request, c *pb.MetaCreate) bool {
 	if selectors[c.Selector] > 0 || len(selectors) < maxSelectors {
 		return true
 	}
-	q.fail(rpc.Errorf(amqp.ErrCondResourceLimitExceeded, "the subscriptions on %q already have %d different selectors, which is the maximum; "+
-		"reuse one, or use a separate address for each kind of message", c.Address, len(selectors)))
+	q.fail(rpc.Errorf(amqp.ErrCondResourceLimitExceeded,
+		"the subscriptions on %q already have %d different selectors, which is the maximum; "+
+			"reuse one, or use a separate address for each kind of message", c.Address, len(selectors)))
 	return false
 }

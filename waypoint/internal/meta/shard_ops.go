@@ -5,6 +5,8 @@ import (
 	"slices"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -30,16 +32,12 @@ type shardQueue struct {
 	retryAt  time.Time
 }
 
-// shardOp is one operation on a cursor; exactly one of the fields before done is set. endIfIdle requires that the
-// cursor has neither links nor a backlog, endIfEmpty only the latter. done is called when the shard has applied the
-// operation, or has refused it for good.
+// shardOp is one operation on the cursor of sub, in the form of a request that has only that operation. done is called when
+// the shard has applied the operation, or has refused it for good.
 type shardOp struct {
-	start      *pb.StartCursor
-	end        uint64
-	endIfIdle  uint64
-	endIfEmpty uint64
-	limits     *pb.CursorLimits
-	done       func(refusal *rpc.Error)
+	sub     uint64
+	request *pb.UpdateCursorsRequest
+	done    func(refusal *rpc.Error)
 }
 
 // Bounds of one call to a shard.
@@ -62,7 +60,7 @@ func (sc *shardCaller) add(shard uint32, op shardOp) {
 
 func (queue *shardQueue) add(list ...shardOp) {
 	for _, o := range list {
-		if o.limits != nil {
+		if len(o.request.Limits) > 0 {
 			queue.limits = append(queue.limits, o)
 		} else {
 			queue.ops = append(queue.ops, o)
@@ -74,34 +72,13 @@ func (queue *shardQueue) add(list ...shardOp) {
 func (queue *shardQueue) nextBatch() []shardOp {
 	n, size := 0, 0
 	for n < len(queue.ops) && n < maxOpsPerCall && size < maxCallBytes {
-		size += queue.ops[n].size()
+		size += proto.Size(queue.ops[n].request)
 		n++
 	}
 	m := min(len(queue.limits), maxLimitsPerCall)
 	batch := slices.Concat(queue.ops[:n], queue.limits[:m])
 	queue.ops, queue.limits = queue.ops[n:], queue.limits[m:]
 	return batch
-}
-
-func (o *shardOp) sub() uint64 {
-	switch {
-	case o.start != nil:
-		return o.start.Sub
-	case o.limits != nil:
-		return o.limits.Sub
-	}
-	return o.end + o.endIfIdle + o.endIfEmpty
-}
-
-// size estimates the operation's encoded size in bytes.
-func (o *shardOp) size() int {
-	if o.limits != nil {
-		return 256 + len(o.limits.Name)
-	}
-	if o.start == nil {
-		return 128
-	}
-	return 256 + len(o.start.Address) + len(o.start.Selector) + len(o.start.Owner) + len(o.start.Name)
 }
 
 // flush starts a call to every shard that has operations queued and no call in flight. It returns the time of the next
@@ -122,19 +99,8 @@ func (sc *shardCaller) flush(now time.Time) (next time.Time) {
 func (sc *shardCaller) call(queue *shardQueue) {
 	request := new(pb.UpdateCursorsRequest)
 	batch := queue.nextBatch()
-	for i := range batch {
-		switch o := &batch[i]; {
-		case o.start != nil:
-			request.Start = append(request.Start, o.start)
-		case o.limits != nil:
-			request.Limits = append(request.Limits, o.limits)
-		case o.endIfIdle != 0:
-			request.EndIdle = append(request.EndIdle, o.endIfIdle)
-		case o.endIfEmpty != 0:
-			request.EndEmpty = append(request.EndEmpty, o.endIfEmpty)
-		default:
-			request.End = append(request.End, o.end)
-		}
+	for _, o := range batch {
+		proto.Merge(request, o.request)
 	}
 	queue.inFlight = true
 	sc.loop.Go(func() {
@@ -163,7 +129,7 @@ func (sc *shardCaller) callDone(queue *shardQueue, batch []shardOp, refused []*p
 		refusals[refused[i].Sub] = rpc.ErrorFromProto(refused[i].Error)
 	}
 	for _, o := range batch {
-		o.done(refusals[o.sub()])
+		o.done(refusals[o.sub])
 	}
 }
 

@@ -116,7 +116,8 @@ func (s *sim) newNode(name string) *simNode {
 	n := &simNode{sim: s, name: name, state: newMemory(), ended: make(chan struct{}), watch: make(chan raft.Leadership, 1000)}
 	n.machine = NewMachine(MachineConfig{State: n.state, Logger: s.log, Fatal: func(msg string, err error) { s.t.Errorf("%s: %v", msg, err) }})
 	n.hub = s.hub(name)
-	cfg := Config{Machine: n.machine, Group: n, Hub: n.hub, Shards: s.shards, Logger: s.log.With("node", name), Seed: Seed{Shards: 3}, Lease: simLease}
+	cfg := Config{Machine: n.machine, Group: n, Hub: n.hub, Shards: s.shards, Logger: s.log.With("node", name),
+		Seed: Seed{Shards: 3}, Lease: simLease}
 	if s.config != nil {
 		s.config(&cfg)
 	}

@@ -125,9 +125,9 @@ func (h *Hub) CallLeader(ctx context.Context, group uint32, req proto.Message) (
 	}
 }
 
-// attempt calls one node. It stops waiting after AttemptTimeout, or when the network learns of another leader.
+// attempt calls one node. It stops waiting after attemptTimeout, or when the network learns of another leader.
 func (h *Hub) attempt(ctx context.Context, node string, group uint32, req proto.Message) (proto.Message, error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, h.cfg.AttemptTimeout, errAttemptTimeout)
+	ctx, cancel := context.WithTimeoutCause(ctx, attemptTimeout, errAttemptTimeout)
 	defer cancel()
 	before, _ := h.Resolve(group)
 	callCtx, abort := context.WithCancelCause(ctx)

@@ -32,7 +32,7 @@ type Dialer struct {
 	term     uint64   // the highest term of any Welcome
 	hint     string   // the leader named by the last NotLeader
 	tried    string   // the node of the last attempt
-	failures int      // attempts since the last session that lasted at least RetryMax
+	failures int      // attempts since the last session that lasted at least maxBackoff
 	retryAt  time.Time
 }
 
@@ -132,7 +132,7 @@ func (h *Hub) removeDialed(s *Session, now time.Time, err error) {
 	h.mu.Unlock()
 	s.mu.Lock()
 	welcomed := s.welcomed
-	lasted := welcomed && now.Sub(s.welcomedAt) >= h.cfg.RetryMax
+	lasted := welcomed && now.Sub(s.welcomedAt) >= h.scaled(maxBackoff)
 	s.mu.Unlock()
 	if welcomed {
 		h.log.Debug("session ended", "group", s.group, "node", s.node, "error", err)
@@ -153,7 +153,7 @@ func (h *Hub) backoff(failures int) time.Duration {
 	if failures == 0 {
 		return 0
 	}
-	d := min(h.cfg.RetryMin<<min(failures-1, 10), h.cfg.RetryMax)
+	d := min(minBackoff<<min(failures-1, 10), h.scaled(maxBackoff))
 	return d/2 + time.Duration(rand.Int64N(int64(d/2)+1))
 }
 

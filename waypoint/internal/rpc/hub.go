@@ -1,7 +1,6 @@
 package rpc
 
 import (
-	"cmp"
 	"errors"
 	"log/slog"
 	"maps"
@@ -15,45 +14,24 @@ import (
 type Config struct {
 	Network Network
 	Logger  *slog.Logger
-	// PingInterval is how long a session may be idle before the client pings. The default is 1s.
-	PingInterval time.Duration
-	// SessionTimeout ends a session that has received nothing for this long. The default is 3s.
-	SessionTimeout time.Duration
-	// RetryMin and RetryMax bound the backoff between attempts to open a session or to call a leader. The defaults are
-	// 50ms and 1s.
-	RetryMin, RetryMax time.Duration
-	// AttemptTimeout is how long a call waits for one node before it retries. The default is 5s.
-	AttemptTimeout time.Duration
 	// Now returns the current time. The default is time.Now.
 	Now func() time.Time
-	// TimeScale divides the defaults of PingInterval, SessionTimeout and RetryMax. It is for tests. Zero means 1.
+	// TimeScale divides pingInterval, sessionTimeout and maxBackoff. It is for tests. Zero means 1.
 	TimeScale int
 }
 
-func (c *Config) setDefaults() {
-	scale := time.Duration(max(c.TimeScale, 1))
-	c.PingInterval = cmp.Or(c.PingInterval, time.Second/scale)
-	c.SessionTimeout = cmp.Or(c.SessionTimeout, 3*time.Second/scale)
-	c.RetryMin = cmp.Or(c.RetryMin, 50*time.Millisecond)
-	c.RetryMax = cmp.Or(c.RetryMax, time.Second/scale)
-	c.AttemptTimeout = cmp.Or(c.AttemptTimeout, 5*time.Second)
-	if c.Now == nil {
-		c.Now = time.Now
-	}
-}
+const (
+	pingInterval   = time.Second     // how long a session may be idle before the client pings
+	sessionTimeout = 3 * time.Second // ends a session that has received nothing for this long
+	attemptTimeout = 5 * time.Second // how long a call waits for one node before it retries
 
-func (c *Config) validate() error {
-	switch {
-	case c.Network == nil || c.Logger == nil:
-		return errors.New("rpc: Config.Network and Config.Logger are required")
-	case c.PingInterval < 0 || c.RetryMin < 0 || c.AttemptTimeout < 0:
-		return errors.New("rpc: Config has a negative duration")
-	case c.SessionTimeout < 2*c.PingInterval:
-		return errors.New("rpc: Config.SessionTimeout must be at least twice PingInterval")
-	case c.RetryMax < c.RetryMin:
-		return errors.New("rpc: Config.RetryMax is less than RetryMin")
-	}
-	return nil
+	// The bounds of the backoff between attempts to open a session or to call a leader.
+	minBackoff, maxBackoff = 50 * time.Millisecond, time.Second
+)
+
+// scaled applies Config.TimeScale to d.
+func (h *Hub) scaled(d time.Duration) time.Duration {
+	return d / time.Duration(max(h.cfg.TimeScale, 1))
 }
 
 // Hub is a node's endpoint for all sessions and calls. The node's waypoint client and its leaders share one Hub.
@@ -91,9 +69,11 @@ type servedKey struct {
 
 // Open starts a hub. It registers the network's Receive and OnChange callbacks.
 func Open(cfg Config) (*Hub, error) {
-	cfg.setDefaults()
-	if err := cfg.validate(); err != nil {
-		return nil, err
+	if cfg.Network == nil || cfg.Logger == nil {
+		return nil, errors.New("rpc: Config.Network and Config.Logger are required")
+	}
+	if cfg.Now == nil {
+		cfg.Now = time.Now
 	}
 	h := &Hub{
 		cfg: cfg, net: cfg.Network, log: cfg.Logger,
@@ -181,10 +161,10 @@ func (h *Hub) run() {
 
 // sweep checks every session and dialer, and returns the time until the next sweep.
 func (h *Hub) sweep(now time.Time) time.Duration {
-	next := h.cfg.PingInterval / 2
+	next := h.scaled(pingInterval) / 2
 	// A late sweep means that this process was suspended or starved. The peers are not to blame for the silence, so their
 	// timeouts restart.
-	wasPaused := !h.lastSweep.IsZero() && now.Sub(h.lastSweep) > next+h.cfg.SessionTimeout/2
+	wasPaused := !h.lastSweep.IsZero() && now.Sub(h.lastSweep) > next+h.scaled(sessionTimeout)/2
 	h.lastSweep = now
 
 	// Work on a snapshot, because owners are called without the lock.

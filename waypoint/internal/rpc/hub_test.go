@@ -466,7 +466,8 @@ func TestCallErrors(t *testing.T) {
 		b.Handle(shard, func(string, proto.Message, func(proto.Message, error)) { t.Error("a handler got invalid UTF-8") })
 		for _, caller := range []*rpc.Hub{a, b} {
 			_, err := caller.CallNode(t.Context(), "b", shard, &pb.CreateSubscriptionRequest{Name: "\xff"})
-			if e, ok := errors.AsType[*rpc.Error](err); !ok || e.Condition != "amqp:invalid-field" || !strings.Contains(e.Description, "UTF-8") {
+			e, ok := errors.AsType[*rpc.Error](err)
+			if !ok || e.Condition != "amqp:invalid-field" || !strings.Contains(e.Description, "UTF-8") {
 				t.Errorf("invalid UTF-8 from %s: got %v, want amqp:invalid-field", caller.Node(), err)
 			}
 		}
@@ -486,7 +487,7 @@ func TestCallErrors(t *testing.T) {
 	})
 }
 
-// A call to a deposed leader is retried as soon as the network knows the new one, without waiting for AttemptTimeout.
+// A call to a deposed leader is retried as soon as the network knows the new one, without waiting for attemptTimeout.
 func TestCallFollowsLeader(t *testing.T) {
 	withNetwork(t, func(t *testing.T, w *testNetwork) {
 		a, b, c := w.hub("a"), w.hub("b"), w.hub("c")

@@ -59,16 +59,13 @@ func (svc *Service) Stop() {
 }
 
 func (svc *Service) closeSessions() {
-	var sessions []*Session
 	svc.hub.mu.Lock()
-	for _, s := range svc.hub.served {
-		if s.service == svc {
-			sessions = append(sessions, s)
-		}
-	}
+	sessions := svc.hub.sessionsLocked()
 	svc.hub.mu.Unlock()
 	for _, s := range sessions {
-		s.Close("not the leader")
+		if s.service == svc {
+			s.Close("not the leader")
+		}
 	}
 }
 

@@ -183,7 +183,7 @@ func (s *Session) sendKeepaliveLocked(m Message, now time.Time) {
 	}
 }
 
-// checkAlive ends the session if nothing has arrived for SessionTimeout. At the client's end it also pings when either
+// checkAlive ends the session if nothing has arrived for sessionTimeout. At the client's end it also pings when either
 // direction is idle, which keeps both ends from timing out.
 func (s *Session) checkAlive(now time.Time) {
 	s.mu.Lock()
@@ -191,11 +191,11 @@ func (s *Session) checkAlive(now time.Time) {
 	if s.err != nil {
 		return
 	}
-	if now.Sub(s.lastReceived) >= s.hub.cfg.SessionTimeout {
+	if now.Sub(s.lastReceived) >= s.hub.scaled(sessionTimeout) {
 		s.abortLocked(ErrTimeout, ErrTimeout.Error())
 		return
 	}
-	interval := s.hub.cfg.PingInterval
+	interval := s.hub.scaled(pingInterval)
 	idle := now.Sub(s.lastSent) >= interval || now.Sub(s.lastReceived) >= interval
 	if s.dir == toLeader && idle && now.Sub(s.lastPing) >= interval {
 		s.lastPing = now

@@ -8,12 +8,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// createCursor creates a cursor, or reports the existing one so that the operation can be retried.
+// createCursor creates a cursor, or accepts an existing one with the same view so that the operation can be retried.
 func (ac *applyContext) createCursor(i int, x *CreateCursor) {
 	m := ac.m
 	if c := m.cursors[x.Sub]; c != nil {
-		ac.result.Created = append(ac.result.Created, CreateResult{Sub: x.Sub, Topic: c.topic.id, Found: true, Start: c.start,
-			Refused: c.topic.view != x.view()})
+		ac.result.Created = append(ac.result.Created, CreateResult{Sub: x.Sub, Refused: c.topic.view != x.view()})
 		return
 	}
 	if x.Sub == 0 || x.Address == "" {
@@ -29,7 +28,7 @@ func (ac *applyContext) createCursor(i int, x *CreateCursor) {
 	m.Ages.track(c, m.time)
 	m.Expiries.schedule(c, 0)
 	ac.touch(c, dirtyCursor|dirtyProgress)
-	ac.result.Created = append(ac.result.Created, CreateResult{Sub: x.Sub, Topic: topic.id, Start: c.start})
+	ac.result.Created = append(ac.result.Created, CreateResult{Sub: x.Sub})
 }
 
 // ensureTopic returns the view's topic, creating it at the shard's last seq if necessary.

@@ -57,7 +57,7 @@ func fullCommand() Command {
 		DeleteDedupPage:    []uint64{1, math.MaxUint64},
 		Evict:              []Drop{{Sub: 9, Cause: model.CauseMaxMessages, Ranges: ranges[:1]}},
 		Part: []Part{{Stream: 1, Upload: 2, Offset: 3, Payload: []byte("part")},
-			{Stream: math.MaxUint64, Upload: math.MaxUint64, Offset: math.MaxUint64, Payload: []byte{}}},
+			{Stream: math.MaxUint64, Upload: math.MaxUint64, Offset: math.MaxUint64}},
 		SetStatus: []SetStatus{{Sub: math.MaxUint64, Status: SubscriptionStatus{Paused: math.MaxInt64, PausedAt: 1,
 			Removed: true, Version: 2, AtLimit: true, AtMaxAge: true}}, {}},
 		Rename:        []*Rename{{Sub: 1, Name: []byte("n")}, {}},
@@ -80,7 +80,7 @@ func fullCommand() Command {
 	c.Publish[19].SelectorTopics = []SelectorTopic{{}}
 	c.Publish = append(c.Publish, StreamPublish{Stream: 1, Number: math.MaxUint64, Decision: DecisionRefuse,
 		Refusal: refusal, Address: "x"},
-		StreamPublish{Decision: DecisionNoSubscribers, Payload: []byte{}}, StreamPublish{Decision: DecisionVoid, Payload: []byte{}})
+		StreamPublish{Decision: DecisionNoSubscribers}, StreamPublish{Decision: DecisionVoid})
 	return c
 }
 

@@ -293,13 +293,14 @@ func TestCreateAndDeleteCursor(t *testing.T) {
 	stream := r.openStream()
 	before := r.dump()
 	first := r.mustApply(Command{CreateCursor: []CreateCursor{{Sub: 7, Address: "a", Limits: model.Limits{MaxMessages: 3}}}}).Created[0]
-	if first.Found || first.Refused || first.Topic == 0 {
+	start := r.cursor(7).Start
+	if first.Refused || r.cursor(7).Topic == 0 {
 		t.Errorf("created %+v", first)
 	}
 	m := r.publish(stream, "a", 1, 1, 1, 1)
 	again := r.mustApply(Command{CreateCursor: []CreateCursor{{Sub: 7, Address: "a", Limits: model.Limits{MaxMessages: 9}},
 		{Sub: 7, Address: "b"}}}).Created
-	if !again[0].Found || again[0].Start != first.Start || again[0].Refused || !again[1].Refused {
+	if r.cursor(7).Start != start || again[0].Refused || !again[1].Refused {
 		t.Errorf("created again: %+v", again)
 	}
 	if c := r.cursor(7); c.Backlog.Messages != 4 || c.Limits.MaxMessages != 3 {

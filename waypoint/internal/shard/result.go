@@ -21,10 +21,7 @@ type Result struct {
 // CreateResult is the outcome of a CreateCursor.
 type CreateResult struct {
 	Sub     uint64
-	Topic   uint64
-	Found   bool     // the cursor already existed
-	Start   Position // the topic's head when the cursor was created
-	Refused bool     // the request was invalid, or the existing cursor has another view
+	Refused bool // the request was invalid, or the existing cursor has another view
 }
 
 // PublishStatus is the outcome of a publish.
