@@ -10,6 +10,7 @@
 //   - internal/edge: an edge router's uplink to an interior router.
 //   - internal/edgeserver: the interior router's end of those uplinks.
 //   - internal/wire: the protocol between routers.
+//   - internal/syncutil: the set, signal and retry loop that they share.
 //
 // A component calls the ones above it only through interfaces that it declares itself. The AMQP encoding and the protocol
 // state machines are in router/amqp and router/endpoint.

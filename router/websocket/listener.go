@@ -72,7 +72,8 @@ func (l *Listener) validate(r *http.Request) (status int, reason string) {
 		return http.StatusUpgradeRequired, "this endpoint accepts AMQP 1.0 over WebSocket, with the subprotocol " + Subprotocol
 	}
 	if requested := tokens(r.Header, "Sec-WebSocket-Protocol"); !slices.Contains(requested, Subprotocol) {
-		return http.StatusBadRequest, fmt.Sprintf("Sec-WebSocket-Protocol is %q; request %s (AMQP 1.0)", strings.Join(requested, ", "), Subprotocol)
+		return http.StatusBadRequest, fmt.Sprintf("Sec-WebSocket-Protocol is %q; request %s (AMQP 1.0)",
+			strings.Join(requested, ", "), Subprotocol)
 	}
 	if err := l.origins.check(r); err != nil {
 		return http.StatusForbidden, err.Error()

@@ -20,7 +20,8 @@ func ParseOrigins(list string) (Origins, error) {
 		if p == "" {
 			continue
 		}
-		if _, err := path.Match(p, ""); err != nil || strings.Contains(strings.TrimPrefix(strings.TrimPrefix(p, "https://"), "http://"), "/") {
+		host := strings.TrimPrefix(strings.TrimPrefix(p, "https://"), "http://")
+		if _, err := path.Match(p, ""); err != nil || strings.Contains(host, "/") {
 			return nil, fmt.Errorf("invalid origin %q; use a form such as https://app.example.com or *.example.com", p)
 		}
 		all = append(all, p)

@@ -31,7 +31,8 @@ func newMetrics(r prometheus.Registerer, budget func() float64) *metrics {
 	type opts = prometheus.CounterOpts
 	auto := promauto.With(r)
 	m := &metrics{
-		direct:  auto.NewCounter(opts{Name: "delivered_direct_total", Help: "Copies sent to non-durable subscribers and to other routers."}),
+		direct: auto.NewCounter(opts{Name: "delivered_direct_total",
+			Help: "Copies sent to non-durable subscribers and to other routers."}),
 		blocked: auto.NewCounter(opts{Name: "credit_stalls_total", Help: "Times that a publisher had to wait for admission by the store."}),
 		creditReduced: auto.NewCounterVec(opts{Name: "credit_reduced_total",
 			Help: "Times that a publisher's credit was reduced because of disk or memory pressure or a lack of consumers, by reason.",
@@ -41,7 +42,8 @@ func newMetrics(r prometheus.Registerer, budget func() float64) *metrics {
 		unrouted: auto.NewCounter(opts{Name: "unrouted_total", Help: "Published messages that had no receiver."}),
 		unknown: auto.NewCounter(opts{Name: "outcome_unknown_total",
 			Help: "Published messages for which it is unknown whether they were stored."}),
-		dropped: auto.NewCounterVec(opts{Name: "dropped_total", Help: "Copies dropped for a single receiver, by cause."}, []string{"cause"}),
+		dropped: auto.NewCounterVec(opts{Name: "dropped_total",
+			Help: "Copies dropped for a single receiver, by cause."}, []string{"cause"}),
 	}
 	auto.NewGaugeFunc(prometheus.GaugeOpts{Name: "payload_bytes", Help: "Memory used by message payloads in this router."}, budget)
 	outcomes := auto.NewCounterVec(opts{Name: "outcomes_total", Help: "Outcomes sent to publishers."}, []string{"outcome"})

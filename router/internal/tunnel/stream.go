@@ -158,7 +158,8 @@ func (c *Manager) serveStream(ctx context.Context, k *tunnel, in net.Conn, full 
 	}
 	if full {
 		_ = in.SetWriteDeadline(time.Now().Add(c.cfg.Timeout))
-		_ = write(in, &reply{Error: fmt.Sprintf("router %s accepts at most %d streams from router %s. %s", c.cfg.Router, c.cfg.MaxStreams, k.neighbor, remedy)})
+		_ = write(in, &reply{Error: fmt.Sprintf("router %s accepts at most %d streams from router %s. %s",
+			c.cfg.Router, c.cfg.MaxStreams, k.neighbor, remedy)})
 		return
 	}
 	if q.To == c.cfg.Router {

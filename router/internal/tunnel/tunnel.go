@@ -134,7 +134,8 @@ func (c *Manager) begin(ctx context.Context, nc net.Conn, dialed bool, cost uint
 		c.cfg.Prepare(nc)
 	}
 	other, err := c.handshake(nc, dialed, cost)
-	k := &tunnel{neighbor: other.Router, incarnation: other.Incarnation, cost: max(cost, other.Cost, 1), nc: &meteredConn{Conn: nc}, cfg: &c.cfg, buffers: &c.buffers}
+	k := &tunnel{neighbor: other.Router, incarnation: other.Incarnation, cost: max(cost, other.Cost, 1),
+		nc: &meteredConn{Conn: nc}, cfg: &c.cfg, buffers: &c.buffers}
 	k.nc.tunnel = k
 	k.queue.wake, k.queue.limit = make(chan struct{}), minQueue
 	if err == nil {
@@ -179,7 +180,8 @@ func (c *Manager) serve(ctx context.Context, k *tunnel) error {
 func (c *Manager) logStreamLimit(k *tunnel) {
 	if now := time.Now(); now.Sub(k.limitLogged) >= time.Minute {
 		k.limitLogged = now
-		c.cfg.Logger.Warn("a tunnel has reached its stream limit because too many routers connect through it. "+remedy, "neighbor", k.neighbor, "streams", c.cfg.MaxStreams)
+		c.cfg.Logger.Warn("a tunnel has reached its stream limit because too many routers connect through it. "+remedy,
+			"neighbor", k.neighbor, "streams", c.cfg.MaxStreams)
 	}
 }
 
@@ -207,7 +209,8 @@ func (c *Manager) handshake(nc net.Conn, dialed bool, cost uint32) (other greeti
 	case other.Network != own.Network:
 		return other, fmt.Errorf("router %q belongs to network %q, but this router belongs to %q", other.Router, other.Network, own.Network)
 	case other.Version != own.Version:
-		return other, fmt.Errorf("router %q uses tunnel protocol version %d, but this router uses %d", other.Router, other.Version, own.Version)
+		return other, fmt.Errorf("router %q uses tunnel protocol version %d, but this router uses %d",
+			other.Router, other.Version, own.Version)
 	case strings.ContainsAny(other.Router, " \t\n/"):
 		return other, fmt.Errorf("invalid peer name %q: names must not contain spaces or slashes", other.Router)
 	case other.Router == "" || other.Router == own.Router:
