@@ -133,6 +133,7 @@ func (l PressureLevel) String() string {
 	return [...]string{"ok", "warn", "low", "full"}[min(l, PressureFull)]
 }
 
+// These aliases let the router deduplicate without importing package model.
 type (
 	DedupKey    = model.DedupKey
 	DedupWindow = model.DedupWindow

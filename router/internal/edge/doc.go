@@ -7,3 +7,5 @@
 //
 // Package edgeserver is the other end, and package wire defines the protocol.
 package edge
+
+
