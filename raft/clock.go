@@ -3,6 +3,7 @@ package raft
 import (
 	"context"
 	"encoding/json"
+	"log/slog"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -163,7 +164,12 @@ func (c *groupClock) check() {
 	jump := skew - timeline.PendingSize()
 	if max(jump, -jump) > clustertime.Tolerance {
 		next := timeline.WithJump(clustertime.Jump{After: c.agreed, Size: jump, Seen: now})
-		g.logger.Warn("wall clock jumped or the cluster was down; expiry ignores a jump until it has lasted for the delay",
+		level := slog.LevelWarn
+		if jump > 0 && millis(jump) < 10*time.Second {
+			level = slog.LevelInfo // Elapsed time stands still during an election, so every failover causes a small jump.
+		}
+		g.logger.Log(context.Background(), level,
+			"wall clock jumped or the group had no leader; expiry ignores a jump until it has lasted for the delay",
 			"jump", millis(jump), "pending", millis(next.PendingSize()), "delay", g.cfg.ClockJumpDelay)
 		c.write(next, nil)
 		return

@@ -158,8 +158,12 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 		if s.Count > 0 {
 			return fmt.Sprintf("its selector matches nothing: %s recently published to %q, none matching %s", count, i.Address, i.Selector)
 		}
-		text := fmt.Sprintf("nothing has been published to %q since the subscription was created %s ago; check the address",
-			i.Address, elapsed(i.CreatedAt))
+		what, check := "nothing", "the address"
+		if i.Selector != "" { // Count starts at 0 with each leader, so other messages may have been published.
+			what, check = "nothing that matches "+i.Selector, "the address and the selector"
+		}
+		text := fmt.Sprintf("%s has been published to %q since the subscription was created %s ago; check %s",
+			what, i.Address, elapsed(i.CreatedAt), check)
 		if strings.ContainsAny(i.Address, "*#") {
 			text += " (* and # are not wildcards in a subscription's address)"
 		}

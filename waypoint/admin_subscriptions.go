@@ -48,6 +48,12 @@ func (a *Admin) CreateSubscription(ctx context.Context, req admin.CreateSubscrip
 	if req.Name == "" || address == "" {
 		return s, invalidf("name and address are required")
 	}
+	if req.Name == "." || req.Name == ".." {
+		return s, invalidf("name: %q cannot appear in a URL path; choose another", req.Name)
+	}
+	if req.Owner == admin.QueueOwner {
+		return s, invalidf("owner: %q is reserved for queues; declare a queue in the policy instead", req.Owner)
+	}
 	return a.change(ctx, &pb.CreateSubscriptionRequest{
 		Owner: cmp.Or(req.Owner, anonymous), Name: req.Name, Address: address, Selector: req.Selector, Limits: req.Limits.Encode(),
 	})
@@ -120,7 +126,7 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 		return s, err
 	case !req.Now && s.Owner == meta.Operator && (s.Messages > 0 || s.Error != ""):
 		return s, admin.Errorf(admin.ErrConflict,
-			"%q is a queue, which cannot be undeleted: its backlog (%s) would be lost; set now (--now) to delete it anyway",
+			"%q is a queue, which cannot be undeleted: its backlog (%s) would be lost; pass --now (API: now=true) to delete it anyway",
 			s.Name, countMessages(s.Messages))
 	case req.DryRun:
 		return s, nil

@@ -230,7 +230,7 @@ func TestCommandLine(t *testing.T) {
 		"must be used together":         {"--url", "amqps://" + n.AMQPS, "--tls-cert", carol.Cert},
 		"alice:xxxxx@":                  {"--url", "amqps://alice:wrong@" + n.AMQPS, "--tls-ca", ca},
 		"unauthorized-access":           append([]string{"--durable", "billing"}, certificate...),
-		"holds no certificate in PEM":   {"--url", "amqps://" + n.AMQPS, "--tls-ca", carol.Key},
+		"contains no PEM certificate":   {"--url", "amqps://" + n.AMQPS, "--tls-ca", carol.Key},
 		"no such file":                  {"--url", "amqps://" + n.AMQPS, "--tls-ca", filepath.Join(dir, "none")},
 		fmt.Sprintf("%s: ", "--tls-ca"): {"--url", "amqps://" + n.AMQPS, "--tls-ca", filepath.Join(dir, "none")},
 	} {

@@ -354,3 +354,20 @@ func serveWithoutFlags(t *testing.T) {
 		t.Fatal("node did not exit")
 	}
 }
+
+// sub --count must not prefetch: a message that is unsettled when the link ends counts as a failed delivery.
+func TestSubCountTakesOnlyWhatItPrints(t *testing.T) {
+	t.Parallel()
+	n := shared.For(t).Nodes[0]
+	name := unique("counted")
+	run(t, n, "subscription", "create", name, name, "--max-deliveries", "1")
+	for _, body := range []string{"first", "second", "third", "fourth", "fifth"} {
+		run(t, n, "pub", name, body)
+	}
+	wantContains(t, run(t, n, "sub", name, "--durable", name, "--count", "1"), "first")
+	wantContains(t, run(t, n, "sub", name, "--durable", name, "--count", "3", "--credit", "2"), "second\nthird\nfourth\n")
+	if s := showSubscription(t, n, name); s.Dropped != 0 {
+		t.Errorf("%d messages were dropped: %v", s.Dropped, s.Causes)
+	}
+	wantContains(t, run(t, n, "sub", name, "--durable", name, "--count", "1"), "fifth")
+}

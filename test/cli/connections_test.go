@@ -265,6 +265,6 @@ func TestPubAndSubTraceFrames(t *testing.T) {
 	wantContains(t, frames("pub", address, "x", "--trace", "frames"), "client   0 AMQP 1.0.0",
 		"node     0 open container-id=\"a\"", "client   0 attach name=", "target={address=\""+address+"\"",
 		"client   0 transfer handle=0", "payload=(", "node     0 disposition role=receiver", "state=accepted", "client   0 close")
-	wantContains(t, frames("sub", address, "--idle", "1ms", "--trace", "frames"), "client   0 attach name=",
+	wantContains(t, frames("sub", address, "--idle", "1s", "--trace", "frames"), "client   0 attach name=",
 		"source={address=\""+address+"\"", "client   0 flow", "client   0 close")
 }

@@ -1936,7 +1936,8 @@ info:
     - Times are RFC 3339. Durations are strings such as `30s` or `7d`. Sizes are in bytes.
     - One leading `/` is stripped from every address. Escape a `/` in a subscription name as `%2F`.
     - A queue appears as a subscription of the user `$operator`, named after its address, with `"queue": true`.
-    - Unknown parameters and fields are rejected. A body may have up to 64 KiB, or 8 MiB for a policy.
+    - Unknown or repeated parameters and unknown fields are rejected. A `DELETE` takes its options in the query string.
+      A body may have up to 64 KiB, or 8 MiB for a policy.
     - `dry-run` reports what a request would do and changes nothing. An operation that changes state and does not support
       `dry-run` rejects the request.
     - Every error has the body `{"condition": "amqp:not-found", "message": "..."}`.

@@ -128,7 +128,7 @@ func (p *backpressure) limitReached(sub uint64) {
 	p.refusing, p.byTopic[id] = append(p.refusing, t), t
 	p.alarms.limitReached(sub)
 
-	p.log.Warn("topic refuses publishes", "address", t.view.Address, "selector", t.view.Selector,
+	p.log.Warn("rejecting publishes", "address", t.view.Address, "selector", t.view.Selector,
 		"subscription", refusal.Subscription, "limit", refusal.Limit, "used", refusal.Used)
 	status := p.newTopicStatus()
 	status.Refusing = []*pb.TopicRefusal{{Address: t.view.Address, Refusal: refusal}}

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 
 	"google.golang.org/protobuf/proto"
@@ -117,12 +118,12 @@ func (as *adminService) resolve(ref *pb.SubscriptionRef) (*Subscription, error) 
 		list = owned
 	}
 	if len(list) > 1 {
-		ids := make([]uint64, len(list))
+		choices := make([]string, len(list))
 		for i, s := range list {
-			ids[i] = s.ID
+			choices[i] = fmt.Sprintf("owner %q, ID %d", s.Identity.Owner, s.ID)
 		}
-		return nil, rpc.Errorf(amqp.ErrCondPreconditionFailed, "%d subscriptions are named %q; select one by its ID: %v",
-			len(list), ref.Name, ids)
+		return nil, rpc.Errorf(amqp.ErrCondPreconditionFailed, "%d subscriptions are named %q; select one by its owner or ID: %s",
+			len(list), ref.Name, strings.Join(choices, "; "))
 	}
 	return list[0], nil
 }

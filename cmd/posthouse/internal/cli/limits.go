@@ -2,6 +2,7 @@ package cli
 
 import (
 	"fmt"
+	"io"
 	"slices"
 	"strings"
 
@@ -67,6 +68,21 @@ func limitProperties(l model.Limits) (list []property) {
 	}
 	slices.SortFunc(list, func(a, b property) int { return strings.Compare(a.Key, b.Key) })
 	return list
+}
+
+// warnIgnoredLimits names each requested limit that a created subscription does not have.
+func warnIgnoredLimits(w io.Writer, requested, got model.Limits) {
+	warn := func(name, value string) {
+		fmt.Fprintf(w, "warning: %s is %s, because the subscription already existed or the policy caps it; see `subscription set`\n", name, value)
+	}
+	for _, f := range model.LimitFields() {
+		if want, have := *f.At(&requested), *f.At(&got); want != 0 && model.Bound(want) != model.Bound(have) {
+			warn(f.Name, limitText(f.Unit, have))
+		}
+	}
+	if requested.Overflow != 0 && requested.Overflow != got.Overflow {
+		warn("overflow", got.Overflow.String())
+	}
 }
 
 // limitsText lists all limits on one line.

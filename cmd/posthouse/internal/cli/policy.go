@@ -155,7 +155,8 @@ func newPolicyApply(c *common) *cobra.Command {
 nodes use the new policy. Existing subscriptions get their new limits within seconds. The command lists them, and asks
 before it drops messages. --dry-run shows the effect and changes nothing.
 
-In a pattern, * matches one word between / or . separators, and a final # matches any number of words. Example:
+In a pattern, * matches one word between / or . separators, and a final # matches any number of words.
+Separators must match exactly, so jobs/# does not match jobs.x. Example:
 
 ` + policyExample + `
 A field that a rule omits comes from "default", and then from the built-in defaults. The fields of a rule are:

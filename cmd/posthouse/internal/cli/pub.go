@@ -8,13 +8,14 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"os"
 	"strings"
 	"time"
 
-	goamqp "github.com/Azure/go-amqp"
 	"github.com/schollz/progressbar/v3"
 	"github.com/spf13/cobra"
+	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -77,7 +78,7 @@ name to publish the same messages again.`,
 	f.BoolVar(&p.lines, "lines", false, "publish each line of standard input as a message")
 	f.IntVarP(&p.window, "window", "w", 100, "maximum number of unsettled messages")
 	f.BoolVar(&p.durable, "durable", true, "set the header's durable flag")
-	f.DurationVar(&p.ttl, "ttl", 0, "time to live of a stored message, such as 30s (default: none)")
+	f.Var((*durationFlag)(&p.ttl), "ttl", "time to live of a stored message, such as 30s or 7d")
 	f.StringVar(&p.subject, "subject", "", "message subject")
 	f.StringVar(&p.producer, "producer", "", "producer name, which enables deduplication")
 	f.IntVar(&p.from, "from", 1, "with --producer, the number of the first message to publish")
@@ -91,7 +92,10 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 	if err != nil {
 		return err
 	}
-	if err := atLeast("window", p.window, 1); err != nil {
+	if err := atLeast("window", p.ttl != 0 && (p.ttl < time.Millisecond || p.ttl.Milliseconds() > math.MaxUint32) {
+		return usage("--ttl: must be between 1ms and 49d, the range of the AMQP header; got %s", (*durationFlag)(&p.ttl))
+	}
+	if p.window, 1); err != nil {
 		return err
 	}
 	if cmd.Flags().Changed("producer") {

@@ -11,10 +11,12 @@ import (
 	"os"
 	"strings"
 	"time"
+	"unicode/utf8"
 
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Exit codes.
@@ -129,6 +131,11 @@ durable subscriptions on a three-node cluster until they are acknowledged.`,
 	flags.DurationVar(&c.timeout, "timeout", 30*time.Second, "how long to wait for a response")
 	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
 		c.stdout = cmd.OutOrStdout()
+		for _, arg := range append(cmd.Flags().Args(), flagValues(cmd, "owner", "selector", "as")...) {
+			if !utf8.ValidString(arg) && cmd.Name() != "pub" { // a body may be binary
+				return usage("%q is not valid UTF-8", arg)
+			}
+		}
 		c.urlSource, c.apiSource = sourceOf(cmd, "url", "POSTHOUSE_URL"), sourceOf(cmd, "api", "POSTHOUSE_API")
 		if c.api = strings.TrimRight(c.api, "/"); !strings.Contains(c.api, "://") {
 			c.api = "http://" + c.api
@@ -170,6 +177,34 @@ func explainArgErrors(cmd *cobra.Command) {
 	for _, sub := range cmd.Commands() {
 		explainArgErrors(sub)
 	}
+}
+
+// flagValues returns the values of those named flags that cmd has.
+func flagValues(cmd *cobra.Command, names ...string) (values []string) {
+	for _, name := range names {
+		if f := cmd.Flags().Lookup(name); f != nil {
+			values = append(values, f.Value.String())
+		}
+	}
+	return values
+}
+
+// durationFlag is a duration flag that also accepts days, as in 7d.
+type durationFlag time.Duration
+
+func (d *durationFlag) Type() string { return "duration" }
+
+func (d *durationFlag) String() string {
+	if *d == 0 {
+		return "0" // so that the help shows no default
+	}
+	return time.Duration(*d).String()
+}
+
+func (d *durationFlag) Set(text string) error {
+	v, err := model.ParseDuration(text)
+	*d = durationFlag(v)
+	return err
 }
 
 // hasYAML is the annotation of commands that also accept --output yaml.

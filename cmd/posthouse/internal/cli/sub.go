@@ -68,7 +68,7 @@ Exiting (Ctrl-C, --count, --idle) keeps the subscription, unless you pass --unsu
 	f.StringVar(&s.containerID, "container-id", "", "container-id of the connection (default: random)")
 	readLimits := limitFlags(f, &s.limits)
 	f.IntVarP(&s.count, "count", "n", 0, "exit after this many messages")
-	f.DurationVar(&s.idle, "idle", 0, "exit after this long without a message")
+	f.Var((*durationFlag)(&s.idle), "idle", "exit after this long without a message")
 	f.Int32Var(&s.credit, "credit", 100, "link credit: how many messages to prefetch")
 	f.BoolVar(&s.unsubscribe, "unsubscribe", false, "delete the subscription on exit")
 	f.StringVar(&s.selector, "selector", "", selectorUsage)
@@ -110,11 +110,16 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 	}
 	defer conn.Close()
 	subscription := amqpclient.Subscription{Address: address, Durable: s.durable, Limits: linkLimits(s.limits), Credit: s.credit}
+	if s.count > 0 {
+		subscription.Credit = -1 // receive grants it
+	}
 	if cmd.Flags().Changed("selector") {
 		subscription.Selector = &s.selector
 	}
 	subscriber, err := amqpclient.Subscribe(ctx, conn, subscription)
-	if err != nil {
+	if errors.Is(err, context.DeadlineExceeded) {
+		return fmt.Errorf("attach to %s: no response within %v; `posthouse cluster status` shows whether there is a quorum", address, s.timeout)
+	} else if err != nil {
 		return err
 	}
 	received, err := s.receive(cmd.Context(), subscriber, cmd.OutOrStdout(), cmd.ErrOrStderr())
@@ -134,8 +139,15 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 }
 
 func (s *sub) receive(ctx context.Context, subscriber *amqpclient.Subscriber, out, stderr io.Writer) (int, error) {
-	received := 0
+	received, granted := 0, 0
 	for ; s.count == 0 || received < s.count; received++ {
+		// With --count, never prefetch a message that will not be printed: leaving with it counts as a failed delivery.
+		if more := min(s.count, received+int(s.credit)) - granted; more > 0 {
+			if err := subscriber.IssueCredit(uint32(more)); err != nil {
+				return received, fmt.Errorf("grant credit: %w", err)
+			}
+			granted += more
+		}
 		receiveCtx, cancel := ctx, context.CancelFunc(func() {})
 		if s.idle > 0 {
 			receiveCtx, cancel = context.WithTimeout(ctx, s.idle)
@@ -145,6 +157,9 @@ func (s *sub) receive(ctx context.Context, subscriber *amqpclient.Subscriber, ou
 		if err != nil {
 			if ctx.Err() != nil || errors.Is(err, context.DeadlineExceeded) {
 				return received, nil // interrupted, or --idle has passed
+			}
+			if errors.Is(err, io.EOF) {
+				err = errors.New("the node closed the connection")
 			}
 			return received, fmt.Errorf("receive: %w", err)
 		}

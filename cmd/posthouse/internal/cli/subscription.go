@@ -116,7 +116,11 @@ A client attaches to it with the link property posthouse:subscription=NAME, as "
 			return admin.Subscription{}, err
 		}
 		request := admin.CreateSubscriptionRequest{Name: args[0], Address: args[1], Selector: *selector, Owner: *owner, Limits: limits}
-		return c.admin.CreateSubscription(ctx, request)
+		s, err := c.admin.CreateSubscription(ctx, request)
+		if err == nil {
+			warnIgnoredLimits(cmd.ErrOrStderr(), limits, s.Limits)
+		}
+		return s, err
 	}, printSubscription)
 	return cmd
 }

@@ -28,8 +28,8 @@ func (t *table) nodeSettings(c *Config) {
 	t.value("admin.hosts", "", "extra DNS names of the admin API, or *", hostNames(&c.Admin.Hosts)).
 		detail("IP addresses, localhost, the machine's name and the hosts in cluster.nodes are always accepted.",
 			"Requests for other names are refused, to keep web pages from reaching the API.")
-	t.value("log.level", "info", "debug, info, warn or error", oneOf("LEVEL", &c.Log.Level, "debug", "info", "warn", "error"))
-	t.value("log.format", "text", "text or json", oneOf("FORMAT", &c.Log.Format, "text", "json"))
+	t.value("log.level", "info", "one of debug, info, warn or error", oneOf("LEVEL", &c.Log.Level, "debug", "info", "warn", "error"))
+	t.value("log.format", "text", "either text or json", oneOf("FORMAT", &c.Log.Format, "text", "json"))
 	t.value("shutdown-timeout", "10s", "time to commit pending work at shutdown", duration(&c.ShutdownTimeout))
 }
 
@@ -113,7 +113,7 @@ func (t *table) limitSettings(c *Config) {
 			detail("It applies if neither the subscriber nor a policy rule sets the limit. none turns it off.")
 	}
 	overflow := parsed("MODE", &l.Default.Overflow, model.ParseOverflow)
-	t.value("limits.default.overflow", "drop-oldest", "drop-oldest, drop-newest, suspend or reject", overflow).
+	t.value("limits.default.overflow", "drop-oldest", "one of drop-oldest, drop-newest, suspend, reject", overflow).
 		detail("It selects what happens when a backlog reaches a limit.")
 
 	t.group = "Highest limits that a subscriber may request"

@@ -45,8 +45,8 @@ accepted message arrives exactly once and in order. Finally, show a backlog limi
 
 The demo cleans up after itself. It exits with 0 if nothing was lost or duplicated.`,
 		Example: `  posthouse demo
- posthouse demo --messages 200000
- posthouse demo --keep        leave the cluster running and print commands to try`,
+  posthouse demo --messages 200000
+  posthouse demo --keep   # leave the cluster running and print commands to try`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if d.messages < 1000 {

@@ -10,6 +10,7 @@ package httpapi
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -22,6 +23,7 @@ import (
 	"strings"
 	"sync"
 	"time"
+	"unicode/utf8"
 
 	"github.com/danielgtaylor/huma/v2"
 	"github.com/danielgtaylor/huma/v2/adapters/humago"
@@ -104,14 +106,14 @@ type operation struct {
 func route[Request, Response any](api huma.API, pattern string, op operation, handle func(context.Context, Request) (Response, error)) {
 	method, path, _ := strings.Cut(pattern, " ")
 	requestType := reflect.TypeFor[Request]()
-	params, fields := tagNames(requestType, "query"), tagNames(requestType, "json")
+	fields := tagNames(requestType, "json")
 	var registered *huma.Operation
 	api.OpenAPI().OnAddOperation = []huma.AddOpFunc{func(_ *huma.OpenAPI, o *huma.Operation) { registered = o }}
 	huma.Register(api, huma.Operation{
 		Method: method, Path: path, OperationID: op.id, Summary: op.summary, Description: op.description,
 		Middlewares: huma.Middlewares{func(ctx huma.Context, next func(huma.Context)) {
 			r, w := humago.Unwrap(ctx)
-			if err := checkQuery(r, params); err != nil {
+			if err := checkQuery(r, requestType); err != nil {
 				writeError(w, err)
 				return
 			}
@@ -124,7 +126,8 @@ func route[Request, Response any](api huma.API, pattern string, op operation, ha
 			ctx, cancel = context.WithTimeout(ctx, requestTimeout)
 			defer cancel()
 		}
-		if method == http.MethodPost || method == http.MethodPatch {
+		// A DELETE has no body fields, so this rejects a body such as {"dryRun": true}. PUT handlers read their own body.
+		if method != http.MethodGet && method != http.MethodPut {
 			err = decodeBody(ctx, req, fields)
 		}
 		if err == nil {
@@ -156,11 +159,23 @@ func tagNames(t reflect.Type, key string) (names []string) {
 	return names
 }
 
-// checkQuery rejects parameters that are not in known, so that a misspelled dry-run or through cannot destroy data.
-func checkQuery(r *http.Request, known []string) error {
+// checkQuery rejects parameters that are unknown to the request struct or repeated, and empty numbers. A misspelled
+// dry-run, or an unset shell variable in through, must not destroy data.
+func checkQuery(r *http.Request, request reflect.Type) error {
+	known := tagNames(request, "query")
 	query, err := url.ParseQuery(r.URL.RawQuery)
 	if err != nil {
 		return admin.Errorf(admin.ErrInvalid, "invalid query string: %v", err)
+	}
+	for name, values := range query {
+		if len(values) > 1 {
+			return admin.Errorf(admin.ErrInvalid, "parameter %q is given %d times", name, len(values))
+		}
+	}
+	for _, f := range reflect.VisibleFields(request) {
+		if name := f.Tag.Get("query"); f.Type.Kind() == reflect.Uint64 && query.Has(name) && query.Get(name) == "" {
+			return admin.Errorf(admin.ErrInvalid, "parameter %q is empty; give a number or omit it", name)
+		}
 	}
 	if query.Has("dry-run") && query.Get("dry-run") == "" {
 		query.Set("dry-run", "true") // huma would read "dry-run=" as false
@@ -207,9 +222,18 @@ func decodeBody(ctx context.Context, req any, fields []string) error {
 	if err != nil {
 		return err
 	}
+	if !utf8.Valid(body) { // encoding/json would replace the invalid bytes
+		return admin.Errorf(admin.ErrInvalid, "the request body is not valid UTF-8")
+	}
 	d := json.NewDecoder(bytes.NewReader(body))
 	d.DisallowUnknownFields()
-	switch err := d.Decode(req); {
+	err = d.Decode(req)
+	if e, ok := errors.AsType[*json.UnmarshalTypeError](err); ok {
+		return admin.Errorf(admin.ErrInvalid, "request body: %s cannot be a JSON %s", cmp.Or(e.Field, "the top level"), e.Value)
+	}
+	switch {
+	case err == nil && !json.Valid(body):
+		return admin.Errorf(admin.ErrInvalid, "request body: unexpected text after the JSON object")
 	case err == nil:
 		return checkLimitNames(body)
 	case err == io.EOF:

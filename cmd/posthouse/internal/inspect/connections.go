@@ -175,7 +175,7 @@ func (s *Service) CloseConnection(ctx context.Context, req admin.CloseConnection
 		return c, err
 	}
 	if len(req.Reason) > maxCloseReason || !utf8.ValidString(req.Reason) {
-		return c, admin.Errorf(admin.ErrInvalid, "reason: got %d bytes, want at most %d bytes of UTF-8", len(req.Reason), maxCloseReason)
+		return c, admin.Errorf(admin.ErrInvalid, "reason: must be valid UTF-8 of at most %d bytes", maxCloseReason)
 	}
 	return call[admin.Connection](ctx, s, req.Node, opClose, closeQuery{req.Number, cmp.Or(req.Reason, "closed by an operator")})
 }

@@ -19,11 +19,18 @@ func Check(cfg *config.Config) ([]string, error) {
 	if _, err := authentication(cfg); err != nil {
 		return nil, err
 	}
-	p := initialPolicy(cfg)
-	if err := waypoint.CheckPolicy(&p); err != nil {
-		return nil, fmt.Errorf("policies: %w", err)
+	if err := checkInitialPolicy(cfg); err != nil {
+		return nil, err
 	}
 	return n.summary(), nil
+}
+
+func checkInitialPolicy(cfg *config.Config) error {
+	p := initialPolicy(cfg)
+	if err := waypoint.CheckPolicy(&p); err != nil {
+		return fmt.Errorf("policies: %w", err)
+	}
+	return nil
 }
 
 func (n *Node) summary() []string {

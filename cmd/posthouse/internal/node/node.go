@@ -85,6 +85,9 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 	for _, c := range n.cfg.Connectors {
 		n.resolver.prefetch(c.Address)
 	}
+	if err := checkInitialPolicy(n.cfg); err != nil {
+		return err
+	}
 	if err := n.listen(ctx); err != nil {
 		return err
 	}

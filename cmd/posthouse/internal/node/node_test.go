@@ -300,6 +300,14 @@ func TestBadRequests(t *testing.T) {
 			403,
 			"another user"},
 		"set an address":    {"PATCH", admin.PathSubscriptions + "/billing", `{"address": "invoices"}`, 400, "only limits"},
+		"body on delete":    {"DELETE", admin.PathSubscriptions + "/billing", `{"dryRun": true}`, 400, "accepts none"},
+		"empty through":     {"DELETE", admin.PathSubscriptions + "/billing/messages?through=", "", 400, "is empty"},
+		"repeated dry-run":  {"DELETE", admin.PathSubscriptions + "/billing?dry-run=false&dry-run=true", "", 400, "2 times"},
+		"invalid UTF-8":     {"POST", admin.PathSubscriptions, "{\"name\": \"\xff\", \"address\": \"o\"}", 400, "UTF-8"},
+		"trailing text":     {"POST", admin.PathSubscriptions, `{"name": "x", "address": "o"} junk`, 400, "after the JSON object"},
+		"array":             {"POST", admin.PathSubscriptions, `[]`, 400, "the top level cannot be a JSON array"},
+		"dot name":          {"POST", admin.PathSubscriptions, `{"name": "..", "address": "o"}`, 400, "choose another"},
+		"reserved owner":    {"POST", admin.PathSubscriptions, `{"name": "x", "address": "o", "owner": "$operator"}`, 400, "reserved"},
 		"wrong method":      {"PUT", admin.PathSubscriptions, "", 404, "no such operation"},
 		"bad id":            {"DELETE", admin.PathSubscriptions + "/billing?id=x&now=true", "", 400, "id: "},
 		"no such name":      {"GET", admin.PathSubscriptions + "/nobody", "", 404, "nobody"},
@@ -414,6 +422,14 @@ func TestLogin(t *testing.T) {
 				t.Errorf("authenticated: %t (%v)", err == nil, err)
 			}
 		})
+	}
+}
+
+func TestInvalidInitialPolicyIsRefused(t *testing.T) {
+	cfg := testConfig(t, "--policies", "pattern=orders,dead-letter-address=undeclared")
+	_, err := Open(context.Background(), cfg, "test", slog.New(slog.DiscardHandler), nil)
+	if err == nil || !strings.Contains(err.Error(), "not a queue") {
+		t.Errorf("got %v, want an error about the dead-letter address", err)
 	}
 }
 
