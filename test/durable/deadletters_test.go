@@ -56,7 +56,7 @@ func TestDeadLetters(t *testing.T) {
 	}
 	leader.Restart()
 	s.Cluster.WaitReady(actor.Timeout)
-	command(t, others[0], "rejected (shop:unknown: no such customer) by "+billing.Name()+", from "+orders, "dlq", "show", dlq, "--count", "1")
+	command(t, others[0], "rejected (shop:unknown: no such customer), subscription "+billing.Name()+", address "+orders, "dlq", "show", dlq, "--count", "1")
 	command(t, others[0], dlq, "dlq", "ls")
 
 	conn, err := actor.Dial(others[1], "", actor.User{})
@@ -159,9 +159,12 @@ func TestDeadLettersFull(t *testing.T) {
 			out, err := others[0].Command("subscription", "why", billing.Name())
 			return err == nil && strings.Contains(out, "the dead-letter queue has not accepted") && strings.Contains(out, dlq)
 		}, func() string { return "subscription why does not mention the dead-letter queue" })
-		if n := s.MustShow(others[0], billing.Name()).Messages; n != 3 {
-			t.Errorf("%d messages are in the backlog, want 3", n)
-		}
+		// A message leaves the backlog only after the queue has stored it, so the last move may still be under way.
+		var n uint64
+		s.Eventually(func() bool {
+			n = s.MustShow(others[0], billing.Name()).Messages
+			return n == 3
+		}, func() string { return fmt.Sprintf("%d messages are in the backlog, want 3", n) })
 	}
 	wantBlocked()
 	s.Step("kill the leader, node %s", leader.Name)

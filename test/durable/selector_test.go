@@ -102,6 +102,10 @@ func TestSelector(t *testing.T) {
 	s.Eventually(func() bool { return s.MustShow(others[0], red).Acknowledged == n }, func() string { return "not all red messages are acknowledged" })
 	wantCounts(t, s.MustShow(others[0], red), n, n, 0, 0, nil)
 	s.Step("all messages are consumed")
+	// Only the current leader counts unmatched messages, so publish one more in case it has changed again.
+	if err := sender.Send(ctx, &goamqp.Message{ApplicationProperties: map[string]any{"colour": "yellow"}, Value: "last"}, nil); err != nil {
+		t.Fatal(err)
+	}
 	command(t, others[1], "its selector matches nothing: ", "subscription", "why", green)
 	s.End()
 }

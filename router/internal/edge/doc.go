@@ -7,5 +7,3 @@
 //
 // Package edgeserver is the other end, and package wire defines the protocol.
 package edge
-
-

@@ -13,9 +13,9 @@ import (
 	"strings"
 	"time"
 
+	goamqp "github.com/Azure/go-amqp"
 	"github.com/schollz/progressbar/v3"
 	"github.com/spf13/cobra"
-	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -92,10 +92,10 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 	if err != nil {
 		return err
 	}
-	if err := atLeast("window", p.ttl != 0 && (p.ttl < time.Millisecond || p.ttl.Milliseconds() > math.MaxUint32) {
+	if p.ttl != 0 && (p.ttl < time.Millisecond || p.ttl.Milliseconds() > math.MaxUint32) {
 		return usage("--ttl: must be between 1ms and 49d, the range of the AMQP header; got %s", (*durationFlag)(&p.ttl))
 	}
-	if p.window, 1); err != nil {
+	if err := atLeast("window", p.window, 1); err != nil {
 		return err
 	}
 	if cmd.Flags().Changed("producer") {
