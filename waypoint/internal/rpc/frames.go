@@ -1,6 +1,8 @@
 package rpc
 
 import (
+	"encoding/binary"
+
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
@@ -70,20 +72,20 @@ func newFramed(field protowire.Number) framed {
 }
 
 func (m *PublishBatch) appendTo(b []byte) []byte {
-	b = codec.AppendUints(b, uint64(len(m.Items)))
+	b = appendUint(b, uint64(len(m.Items)))
 	for i := range m.Items {
 		v := &m.Items[i]
-		b = codec.AppendUints(b, v.StreamSeq)
+		b = appendUint(b, v.StreamSeq)
 		b = append(b, flag(v.Canceled, 1)|flag(v.ToQueue, 2)|flag(v.TargetSub != 0, 4)|flag(v.Key != nil, 8))
 		if v.TargetSub != 0 {
-			b = codec.AppendUints(b, v.TargetSub)
+			b = appendUint(b, v.TargetSub)
 		}
 		if k := v.Key; k != nil {
 			b = append(append(b, k.Producer[:]...), k.ID[:]...)
-			b = codec.AppendUints(b, k.Window.Millis, k.Window.Messages)
+			b = appendUint(appendUint(b, k.Window.Millis), k.Window.Messages)
 		}
 		b = codec.AppendBytes(codec.AppendBytes(b, v.Address), v.Payload)
-		b = codec.AppendUints(b, v.Upload, v.TailSize)
+		b = appendUint(appendUint(b, v.Upload), v.TailSize)
 	}
 	return b
 }
@@ -108,10 +110,10 @@ func (m *PublishBatch) decode(r *reader) {
 }
 
 func (m *PublishAck) appendTo(b []byte) []byte {
-	b = codec.AppendUints(b, m.Through, uint64(len(m.Exceptions)))
+	b = appendUint(appendUint(b, m.Through), uint64(len(m.Exceptions)))
 	var refusal []byte
 	for _, v := range m.Exceptions {
-		b = append(codec.AppendUints(b, v.StreamSeq), flag(v.Refusal != nil, 1))
+		b = append(appendUint(b, v.StreamSeq), flag(v.Refusal != nil, 1))
 		if v.Refusal != nil {
 			var err error
 			if refusal, err = (proto.MarshalOptions{}).MarshalAppend(refusal[:0], v.Refusal); err != nil {
@@ -139,15 +141,15 @@ func (m *PublishAck) decode(r *reader) {
 }
 
 func (m *Deliver) appendTo(b []byte) []byte {
-	b = codec.AppendUints(b, m.Sub, m.Gen, m.Seq)
-	b = codec.AppendUints(b, uint64(m.Attempts), uint64(m.Interrupted))
-	b = codec.AppendUints(b, uint64(m.Time))
+	b = appendUint(appendUint(appendUint(b, m.Sub), m.Gen), m.Seq)
+	b = appendUint(appendUint(b, uint64(m.Attempts)), uint64(m.Interrupted))
+	b = appendUint(b, uint64(m.Time))
 	b = append(b, flag(m.Redelivered, 1)|flag(m.Gap != nil, 2))
 	if m.Gap != nil {
 		b = appendGap(b, m.Gap)
 	}
 	b = codec.AppendBytes(codec.AppendBytes(b, m.Address), m.Payload)
-	b = codec.AppendUints(b, m.AgeMS, m.TailSize)
+	b = appendUint(appendUint(b, m.AgeMS), m.TailSize)
 	return codec.AppendBytes(b, m.Annotations)
 }
 
@@ -166,14 +168,14 @@ func (m *Deliver) decode(r *reader) {
 }
 
 func appendGap(b []byte, g *model.Gap) []byte {
-	b = codec.AppendUints(b, g.Version, g.Messages)
-	b = codec.AppendUints(b, uint64(len(g.Causes)))
+	b = appendUint(appendUint(b, g.Version), g.Messages)
+	b = appendUint(b, uint64(len(g.Causes)))
 	for _, n := range g.Causes {
-		b = codec.AppendUints(b, n)
+		b = appendUint(b, n)
 	}
-	b = codec.AppendUints(b, uint64(len(g.Ranges)))
+	b = appendUint(b, uint64(len(g.Ranges)))
 	for _, v := range g.Ranges {
-		b = codec.AppendUints(b, v.From, v.Through, v.Messages)
+		b = appendUint(appendUint(appendUint(b, v.From), v.Through), v.Messages)
 		b = append(b, byte(v.Cause))
 	}
 	return b
@@ -194,14 +196,14 @@ func readGap(r *reader) *model.Gap {
 }
 
 func (m *Outcome) appendTo(b []byte) []byte {
-	b = codec.AppendUints(b, m.Sub, m.Gen)
-	b = codec.AppendUints(b, uint64(len(m.Items)))
+	b = appendUint(appendUint(b, m.Sub), m.Gen)
+	b = appendUint(b, uint64(len(m.Items)))
 	for i := range m.Items {
 		v := &m.Items[i]
-		b = codec.AppendUints(b, v.Seq, uint64(v.Attempts), v.GapVersion)
+		b = appendUint(appendUint(appendUint(b, v.Seq), uint64(v.Attempts)), v.GapVersion)
 		b = append(b, byte(v.State), v.Flags)
 		if v.Flags&FlagOversized != 0 {
-			b = codec.AppendUints(b, v.Size, v.Limit)
+			b = appendUint(appendUint(b, v.Size), v.Limit)
 		}
 		b = codec.AppendBytes(b, v.Encoded)
 	}
@@ -223,10 +225,10 @@ func (m *Outcome) decode(r *reader) {
 }
 
 func (m *OutcomeAck) appendTo(b []byte) []byte {
-	b = codec.AppendUints(b, m.Sub, m.Gen)
-	b = codec.AppendUints(b, uint64(len(m.Items)))
+	b = appendUint(appendUint(b, m.Sub), m.Gen)
+	b = appendUint(b, uint64(len(m.Items)))
 	for _, v := range m.Items {
-		b = codec.AppendUints(b, v.Seq, uint64(v.Attempts))
+		b = appendUint(appendUint(b, v.Seq), uint64(v.Attempts))
 	}
 	return b
 }
@@ -240,7 +242,7 @@ func (m *OutcomeAck) decode(r *reader) {
 }
 
 func (m *UploadPart) appendTo(b []byte) []byte {
-	b = codec.AppendUints(b, m.Upload, m.Offset)
+	b = appendUint(appendUint(b, m.Upload), m.Offset)
 	return codec.AppendBytes(codec.AppendBytes(b, m.Address), m.Payload)
 }
 
@@ -250,8 +252,8 @@ func (m *UploadPart) decode(r *reader) {
 }
 
 func (m *TailChunk) appendTo(b []byte) []byte {
-	b = codec.AppendUints(b, m.Sub, m.Gen)
-	b = codec.AppendUints(b, m.Seq, m.Offset)
+	b = appendUint(appendUint(b, m.Sub), m.Gen)
+	b = appendUint(appendUint(b, m.Seq), m.Offset)
 	return append(codec.AppendBytes(b, m.Payload), flag(m.Gone, 1))
 }
 
@@ -260,6 +262,8 @@ func (m *TailChunk) decode(r *reader) {
 	m.Seq, m.Offset = r.Uint(), r.Uint()
 	m.Payload, m.Gone = r.Bytes(), r.Byte()&1 != 0
 }
+
+func appendUint(b []byte, v uint64) []byte { return binary.AppendUvarint(b, v) }
 
 // flag returns bit if set is true, and 0 otherwise.
 func flag(set bool, bit byte) byte {

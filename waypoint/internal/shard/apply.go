@@ -106,7 +106,9 @@ func each[T any](ops []T, apply func(T)) {
 
 // end writes the dirty records.
 func (ac *applyContext) end() {
-	each(ac.cursors, ac.writeCursor)
+	for _, c := range ac.cursors {
+		ac.writeCursor(c)
+	}
 	each(ac.topics, ac.writeTopic)
 	each(ac.streams, ac.writeStream)
 	clear(ac.cursors)

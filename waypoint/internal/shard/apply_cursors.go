@@ -240,6 +240,9 @@ func (ac *applyContext) settle(op string, item int, sub uint64, ranges []Range, 
 
 // pruneFailed deletes the delivery counts and annotations of settled messages.
 func (ac *applyContext) pruneFailed(c *cursor) {
+	if len(c.failed) == 0 {
+		return
+	}
 	c.failed = slices.DeleteFunc(c.failed, func(f failedMessage) bool {
 		if !c.settled(f.seq) {
 			return false

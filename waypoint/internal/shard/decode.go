@@ -16,7 +16,7 @@ var errMalformed = errors.New("malformed command")
 // The error wraps pb.ErrNewer if the command needs a higher feature level; any other error means that it is malformed.
 func (c *Command) Decode(data []byte) error {
 	var d decoder
-	return d.decode(c, data, func(b []byte) string { return string(b) })
+	return d.decode(c, data, nil)
 }
 
 // decoder decodes commands. A decoded command points into the decoder's buffers, and is valid until the next call.
@@ -32,7 +32,7 @@ type decoder struct {
 	selectorTopics []SelectorTopic
 }
 
-// decode implements Command.Decode. intern converts addresses to strings.
+// decode implements Command.Decode. If intern is not nil, it converts addresses to strings.
 func (d *decoder) decode(c *Command, data []byte, intern func([]byte) string) error {
 	c.Reset()
 	d.fieldReader, d.size = fieldReader{codec.Reader{Buf: data}}, len(data)
@@ -154,7 +154,11 @@ func (d *decoder) publish(p *StreamPublish, intern func([]byte) string) {
 		d.Fail(fmt.Errorf("%w: publish with decision %d and flags %#x", pb.ErrNewer, p.Decision, flags))
 	}
 	if flags&publishNewAddress != 0 {
-		d.addresses = append(d.addresses, intern(d.Bytes()))
+		if intern == nil {
+			d.addresses = append(d.addresses, string(d.Bytes()))
+		} else {
+			d.addresses = append(d.addresses, intern(d.Bytes()))
+		}
 	}
 	if index >= uint64(len(d.addresses)) {
 		d.Fail(fmt.Errorf("undefined address index %d", index))
