@@ -96,7 +96,7 @@ func TestDeadLetters(t *testing.T) {
 	alive := s.Cluster.Others(dlqLeader)
 	s.Eventually(func() bool {
 		out, err := alive[0].Command("dlq", "requeue", dlq)
-		if err != nil || !strings.Contains(out, "sent") {
+		if err != nil || !strings.Contains(out, "requeued") {
 			t.Logf("requeue: %v: %s", err, out)
 		}
 		d, err := s.Show(alive[0], dlq)
