@@ -52,7 +52,7 @@ func TestDuplicateNeighborGetsNoTraffic(t *testing.T) {
 func startDuplicate(t *testing.T, of *Router, log *logBuffer, to *Router) {
 	t.Helper()
 	duplicate, err := New(Config{Node: of.cfg.Node, Cluster: "test", Clients: listen(t),
-		Connectors: []Connector{{to.cfg.Nodes.Addr().String(), 1}}, Logger: slog.New(slog.NewTextHandler(log, nil))})
+		Connectors: []Connector{{Address: to.cfg.Nodes.Addr().String(), Cost: 1}}, Logger: slog.New(slog.NewTextHandler(log, nil))})
 	if err != nil {
 		t.Fatal(err)
 	}

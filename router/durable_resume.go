@@ -48,7 +48,7 @@ func (r *resumeState) parseUnsettled(remote *amqp.Attach) (list []store.Unsettle
 		default:
 			continue
 		}
-		list = append(list, store.Unsettled{h, u.State})
+		list = append(list, store.Unsettled{Handle: h, State: u.State})
 	}
 	return list
 }

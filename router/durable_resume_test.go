@@ -80,13 +80,15 @@ func TestDurableSubscriberResumes(t *testing.T) {
 		t.Errorf("unexpected unsettled map in the request: %s", got)
 	}
 	c := waitFor(t, consumers, "the consumer")
-	c.Attached(store.SubscriptionInfo{Source: *x.attach.Source, Undecided: []store.Handle{{1, 2, 0}, {1, 4, 0}, {1, 5, 0}}})
+	c.Attached(store.SubscriptionInfo{Source: *x.attach.Source,
+		Undecided: []store.Handle{{Shard: 1, Seq: 2, Count: 0}, {Shard: 1, Seq: 4, Count: 0}, {Shard: 1, Seq: 5, Count: 0}}})
 	response := waitFor(t, x.attached, "the attach response")
 	if u := response.Unsettled; len(u) != 3 || string(u[0].Tag) != string(tag(2)) || u[0].State != nil || response.IncompleteUnsettled {
 		t.Errorf("unexpected unsettled map in the response: %v", u)
 	}
 	payload := (&amqp.Message{Data: [][]byte{[]byte("x")}}).Append(nil)
-	for _, h := range []store.Handle{{1, 7, 1}, {1, 2, 3}, {1, 3, 0}, {1, 5, 0}, {1, 6, 0}, {1, 2, 3}} {
+	for _, h := range []store.Handle{{Shard: 1, Seq: 7, Count: 1}, {Shard: 1, Seq: 2, Count: 3}, {Shard: 1, Seq: 3, Count: 0},
+		{Shard: 1, Seq: 5, Count: 0}, {Shard: 1, Seq: 6, Count: 0}, {Shard: 1, Seq: 2, Count: 3}} {
 		c.Deliver(store.Delivery{Handle: h, Payload: payload, Redelivered: true})
 	}
 	for _, want := range []string{"new 7", "resumed 2 aborted false", "new 3", "resumed 4 aborted true",

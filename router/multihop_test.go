@@ -167,7 +167,9 @@ func TestLinkCostIsTheHigherOfBothEnds(t *testing.T) {
 	for _, x := range []struct{ listener, connector, want uint32 }{{7, 3, 7}, {3, 7, 7}, {0, 3, 3}} {
 		l := listen(t)
 		routers := start(t, func(c *Config) { c.Peers, c.MoreNodes = nil, []Listener{{l, x.listener}} },
-			func(c *Config) { c.Peers, c.Connectors = nil, []Connector{{l.Addr().String(), x.connector}} })
+			func(c *Config) {
+				c.Peers, c.Connectors = nil, []Connector{{Address: l.Addr().String(), Cost: x.connector}}
+			})
 		for i, r := range routers {
 			other := routers[1-i].cfg.Node
 			eventually(t, "the nodes are neighbors", func() bool { _, cost := r.Path(r.cfg.Node, other); return cost > 0 })

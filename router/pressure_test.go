@@ -134,7 +134,7 @@ func TestG10FlowReportsPressure(t *testing.T) {
 // A publisher that attaches under full pressure gets one credit, so that the rejection tells it the reason.
 func TestG10AttachUnderPressure(t *testing.T) {
 	st := &fakeStore{admission: store.Admission{Kind: store.Reject, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "disk")},
-		pressure: store.Pressure{store.PressureFull, "disk"}}
+		pressure: store.Pressure{Level: store.PressureFull, Reason: "disk"}}
 	r := start(t, func(c *Config) { c.Store, c.LinkCredit = st, 128 })[0]
 	s := sender(t, r, "a", nil)
 	awaitCredit(t, r, 1)

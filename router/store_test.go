@@ -87,7 +87,7 @@ func (s *fakeStore) OnPressure(f func()) { s.pressureChanged = f }
 // setPressure changes the pressure and the admission together.
 func (s *fakeStore) setPressure(level store.PressureLevel, reason string, a store.Admission) {
 	s.mu.Lock()
-	s.pressure, s.admission = store.Pressure{level, reason}, a
+	s.pressure, s.admission = store.Pressure{Level: level, Reason: reason}, a
 	s.mu.Unlock()
 	s.pressureChanged()
 	s.admissionChanged()

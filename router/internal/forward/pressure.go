@@ -113,7 +113,7 @@ func (p *Publisher) currentPressure() store.Pressure {
 		pressure = p.fwd.store.Pressure(p.route.address.Name)
 	}
 	if level := store.PressureLevel(p.fwd.memory.level.Load()); level > pressure.Level {
-		return store.Pressure{level, "memory"}
+		return store.Pressure{Level: level, Reason: "memory"}
 	}
 	return pressure
 }
@@ -131,7 +131,7 @@ func (p *Publisher) updateCreditLocked() {
 	share := whole
 	if p.route != nil {
 		if a := p.route.address; a.Balancer() != nil && !a.HasConsumers() {
-			pressure, p.rejectedOnce = store.Pressure{store.PressureFull, noConsumers}, true
+			pressure, p.rejectedOnce = store.Pressure{Level: store.PressureFull, Reason: noConsumers}, true
 		}
 	}
 	p.rejectedOnce = p.rejectedOnce && pressure.Level == store.PressureFull

@@ -10,9 +10,9 @@ import (
 )
 
 func TestDeliveryTags(t *testing.T) {
-	limit := store.Handle{math.MaxUint32, math.MaxUint64, math.MaxUint32}
+	limit := store.Handle{Shard: math.MaxUint32, Seq: math.MaxUint64, Count: math.MaxUint32}
 	seen := map[string]bool{}
-	for _, h := range []store.Handle{{}, {1, 2, 3}, limit} {
+	for _, h := range []store.Handle{{}, {Shard: 1, Seq: 2, Count: 3}, limit} {
 		for _, n := range []uint64{0, 1, math.MaxUint32} {
 			tag := AppendDeliveryTag(nil, h, n)
 			if got, ok := ParseDeliveryTag(tag); !ok || got != h || len(tag) > amqp.MaxTagSize || seen[string(tag)] {

@@ -80,7 +80,7 @@ type metaServer struct {
 
 func (v *metaServer) Opened(s *rpc.Session, h *pb.Hello) {
 	v.m.mu.Lock()
-	v.m.hellos = append(v.m.hellos, &*h)
+	v.m.hellos = append(v.m.hellos, h)
 	v.m.sessions = append(v.m.sessions, s)
 	v.m.mu.Unlock()
 	s.Send(&pb.Welcome{Term: v.term})

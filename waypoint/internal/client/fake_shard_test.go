@@ -170,7 +170,7 @@ func (l *fakeLeader) Opened(s *rpc.Session, h *pb.Hello) {
 	sh := l.shard
 	sh.mu.Lock()
 	defer sh.mu.Unlock()
-	sh.helloed = append(sh.helloed, &*h)
+	sh.helloed = append(sh.helloed, h)
 	id := h.Stream
 	if sh.streams[id] == nil {
 		if id != 0 && sh.expiresStreams {

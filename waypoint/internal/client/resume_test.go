@@ -23,13 +23,14 @@ func TestG04ResumeUnsettled(t *testing.T) {
 		c.take()
 
 		claim := func(seq uint64, count uint32, state amqp.DeliveryState) store.Unsettled {
-			return store.Unsettled{store.Handle{Shard: 1, Seq: seq, Count: count}, state}
+			return store.Unsettled{Handle: store.Handle{Shard: 1, Seq: seq, Count: count}, State: state}
 		}
 		req := request()
 		req.Unsettled = []store.Unsettled{
 			claim(1, 0, amqp.Accepted{}), claim(2, 0, nil), claim(3, 0, amqp.Modified{DeliveryFailed: true}),
 			claim(4, 0, amqp.Rejected{}), claim(5, 0, amqp.Released{}),
-			claim(99, 0, nil), claim(1, 1, nil), claim(0, 0, amqp.Accepted{}), {store.Handle{Shard: 7, Seq: 6}, amqp.Accepted{}},
+			claim(99, 0, nil), claim(1, 1, nil), claim(0, 0, amqp.Accepted{}),
+			{Handle: store.Handle{Shard: 7, Seq: 6}, State: amqp.Accepted{}},
 			claim(6, 0, amqp.Received{}),
 			claim(7, 0, amqp.Modified{MessageAnnotations: map[amqp.Symbol]any{"x-opt-a": "b"}}),
 		}

@@ -118,7 +118,7 @@ func (r *simRouter) received(s *rpc.Session, list []rpc.Message) {
 		case *pb.LinkEnded:
 			r.notices = append(r.notices, m)
 		case *pb.PartitionLossUpdate:
-			r.lossUpdates = append(r.lossUpdates, &*m)
+			r.lossUpdates = append(r.lossUpdates, m)
 		}
 	}
 }

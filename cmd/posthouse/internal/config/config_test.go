@@ -110,7 +110,7 @@ func TestCaps(t *testing.T) {
 // An SNI certificate needs its key and a default certificate.
 func TestSNICertificates(t *testing.T) {
 	c, err := load(t, "amqp:\n  tls: {cert: a.crt, key: a.key, certs: [{cert: b.crt, key: b.key}, {cert: c.crt, key: c.key}]}\n", nil)
-	if err != nil || len(c.AMQP.TLS.SNI) != 2 || c.AMQP.TLS.SNI[1] != (certs.Pair{"c.crt", "c.key"}) {
+	if err != nil || len(c.AMQP.TLS.SNI) != 2 || c.AMQP.TLS.SNI[1] != (certs.Pair{Cert: "c.crt", Key: "c.key"}) {
 		t.Errorf("%v: %+v", err, c)
 	}
 	for text, want := range map[string]string{
