@@ -1,29 +1,13 @@
 package leader
 
 import (
-	"log/slog"
 	"time"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
-	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
-
-// env is what all components of one epoch share. Its fields never change.
-type env struct {
-	cfg     *Config
-	log     *slog.Logger
-	metrics *metrics
-	machine *shard.Machine
-	reader  *reader
-	rates   *rates
-	epoch   *loop.Epoch
-
-	// inheritedSeq is the shard's last seq when the epoch began. No earlier leader has dispatched a message above it.
-	inheritedSeq uint64
-}
 
 // leaderState is the leader's in-memory state for one epoch. It and its components belong to the loop's goroutine.
 type leaderState struct {

@@ -1,0 +1,22 @@
+package leader
+
+import (
+	"log/slog"
+
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// env is what all components of one epoch share. Its fields never change.
+type env struct {
+	cfg     *Config
+	log     *slog.Logger
+	metrics *metrics
+	machine *shard.Machine
+	reader  *reader
+	rates   *rates
+	epoch   *loop.Epoch
+
+	// inheritedSeq is the shard's last seq when the epoch began. No earlier leader has dispatched a message above it.
+	inheritedSeq uint64
+}
