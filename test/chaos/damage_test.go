@@ -300,7 +300,7 @@ func (b *backlogged) left(n *proc.Node, pattern string) bool {
 }
 
 // repairMessages are the log messages of a node that recovers from a damaged log or an interrupted transfer.
-var repairMessages = []string{"discarded the damaged log", "staged files of a finished, damaged or older import are removed"}
+var repairMessages = []string{"discarded the damaged log", "removing the staged files"}
 
 // reactionOf waits until a node has exited, or has caught up and scrubbed its tables, and returns its reaction. The
 // damage counts as harmless only if the file was recreated.

@@ -159,7 +159,7 @@ func TestG10WritesWaitForSpace(t *testing.T) {
 			}
 			s.Step("nothing more can be written")
 			s.Eventually(func() bool {
-				return slices.ContainsFunc(logged, func(log func() string) bool { return strings.Contains(log(), "writes wait for space") })
+				return slices.ContainsFunc(logged, func(log func() string) bool { return strings.Contains(log(), "writes are waiting for space") })
 			}, func() string { return "no node waits for space" })
 			s.Step("writes wait")
 			screen.More(200)
@@ -200,7 +200,7 @@ func TestG10OneLogFull(t *testing.T) {
 	logged, pid := logFromNow(leader), leader.PID()
 	drive(t, leader, "fail class=log-wal op=write err=ENOSPC")
 	s.Step("the log of %s is full", leader.Name)
-	awaitLog(s, logged, "writes wait for space")
+	awaitLog(s, logged, "writes are waiting for space")
 	refused := shop.Refused()
 	s.Eventually(func() bool { return shop.Refused() > refused+10 }, func() string { return "nothing is refused" })
 	if e := shop.Refusal(); e == nil || e.Info["reason"] != "disk" {
