@@ -13,14 +13,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// belowFull is below the nodes' disk.full threshold, but enough to acknowledge and delete messages.
-const belowFull = "free 30000000"
-
-// belowLow is between the disk.low and disk.full thresholds.
-const belowLow = "free 50000000"
-
-// belowWarn is between the disk.warn and disk.low thresholds.
-const belowWarn = "free 90000000"
+// These faults put a node's free space between its thresholds. They use max-free because the cluster is shared: at any
+// time a node may delete files that an earlier test wrote, which would otherwise raise the level.
+const (
+	belowFull = "max-free 30000000" // below disk.full, but enough to acknowledge and delete messages
+	belowLow  = "max-free 50000000" // between disk.full and disk.low
+	belowWarn = "max-free 90000000" // between disk.low and disk.warn
+)
 
 // A follower's disk fills up gradually. Publishers to stored addresses are warned and then get less credit, but nothing
 // is refused. Credit returns with the space.

@@ -7,13 +7,16 @@ import "github.com/cockroachdb/pebble/v2/vfs"
 type capacity struct {
 	free  int64 // -1: no limit
 	total int64
+	max   int64 // if positive, removing files does not raise free above it
 }
 
 // SetFree sets the number of free bytes. -1 removes the limit.
-func (fs *FS) SetFree(bytes int64) {
+func (fs *FS) SetFree(bytes int64) { fs.setFree(bytes, 0) }
+
+func (fs *FS) setFree(bytes, maxBytes int64) {
 	fs.mu.Lock()
 	defer fs.mu.Unlock()
-	fs.capacity.free = bytes
+	fs.capacity.free, fs.capacity.max = bytes, maxBytes
 	fs.capacity.total = max(fs.capacity.total, bytes, 1)
 }
 
@@ -41,6 +44,9 @@ func (fs *FS) release(n int64) {
 	defer fs.mu.Unlock()
 	if fs.capacity.free >= 0 {
 		fs.capacity.free += n
+		if fs.capacity.max > 0 {
+			fs.capacity.free = min(fs.capacity.free, fs.capacity.max)
+		}
 		fs.capacity.total = max(fs.capacity.total, fs.capacity.free)
 	}
 }

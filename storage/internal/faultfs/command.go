@@ -17,6 +17,7 @@ import (
 //	hang class=log-wal,small op=sync [for=3s]   without "for", until "release"
 //	slow class=log-wal op=sync by=200ms [times=N]
 //	free 1000000 | free off                     set the reported and enforced free bytes
+//	max-free 1000000                            like free, but removing files never raises the free bytes above it
 //	crash at=append.synced [skip=N]             kill the process at a crash point
 //	clock 1h | clock -3s | clock 0s             offset the wall clock
 //	release | clear | hits
@@ -54,8 +55,8 @@ func (c *Controller) Do(line string) string {
 
 func (c *Controller) do(verb string, words []string) (string, error) {
 	switch verb {
-	case "free":
-		return "ok", c.free(words)
+	case "free", "max-free":
+		return "ok", c.free(words, verb == "max-free")
 	case "clock":
 		return "ok", c.clock(words)
 	case "clear":
@@ -84,7 +85,7 @@ func (c *Controller) do(verb string, words []string) (string, error) {
 	return "ok", nil
 }
 
-func (c *Controller) free(words []string) error {
+func (c *Controller) free(words []string, capped bool) error {
 	if len(words) != 1 {
 		return fmt.Errorf("free takes a number of bytes, or off")
 	}
@@ -93,7 +94,11 @@ func (c *Controller) free(words []string) error {
 		return nil
 	}
 	n, err := strconv.ParseInt(words[0], 10, 64)
-	if err == nil {
+	switch {
+	case err != nil:
+	case capped:
+		c.fs.setFree(n, n)
+	default:
 		c.fs.SetFree(n)
 	}
 	return err

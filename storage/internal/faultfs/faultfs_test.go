@@ -115,6 +115,13 @@ func TestControllerRunsCommands(t *testing.T) {
 	if got := c.Do("free 5"); got != "ok" || fs.Free() != 5 {
 		t.Fatal(got, fs.Free())
 	}
+	if got := c.Do("max-free 7"); got != "ok" {
+		t.Fatal(got)
+	}
+	fs.allocate(3)
+	if fs.release(100); fs.Free() != 7 {
+		t.Fatalf("%d bytes are free, want 7", fs.Free())
+	}
 	if got := c.Do("free off"); got != "ok" || fs.Free() != -1 {
 		t.Fatal(got, fs.Free())
 	}
