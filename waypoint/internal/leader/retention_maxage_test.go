@@ -3,9 +3,12 @@ package leader
 import (
 	"fmt"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/storage/storagetest"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -96,6 +99,44 @@ func TestMaxAgeScanAfterFailoverIsBounded(t *testing.T) {
 		ts.wait()
 		for _, sub := range subs {
 			wantAllAgedOut(ts, sub, 1)
+		}
+	})
+}
+
+// A search that fails finds no young message. That must not be taken to mean that the whole backlog is too old.
+func TestG10MaxAgeDropsNothingAfterReadError(t *testing.T) {
+	fs := storagetest.New()
+	onFaultyDisk := func(c *storage.Config) { c.FS, c.Fatal = fs.Handle(), func(string, error) {} }
+	withShardOn(t, onFaultyDisk, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		p := ts.connect("r1", 1)
+		p.publishN("news", 200, 1000)
+		time.Sleep(time.Hour)
+		p.publishN("news", 100, 1000)
+		p.receive()
+		ts.restart() // empties the leader's cache
+		if err := ts.state.Flush(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+		wouldDrop := func() uint64 {
+			out := make(chan uint64)
+			ts.onLoop(func(s *leaderState) {
+				n := uint64(0)
+				for _, drop := range s.retention.dryRun(sub, model.Limits{MaxAgeMS: 60_000}) {
+					n += drop.Totals().Messages
+				}
+				out <- n
+			})
+			return <-out
+		}
+
+		repair := fs.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.StateTable}, Op: storagetest.Read, Err: syscall.EIO})
+		if n := wouldDrop(); n != 0 || fs.Hits() == 0 {
+			t.Errorf("max-age selected %d messages after %d failed reads, want none after at least one", n, fs.Hits())
+		}
+		repair()
+		if n := wouldDrop(); n != 200 {
+			t.Errorf("max-age selected %d messages on a working disk, want 200", n)
 		}
 	})
 }
