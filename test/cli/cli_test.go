@@ -194,7 +194,7 @@ func TestCreateAndRemove(t *testing.T) {
 	}
 	proc.Eventually(t, timeout, func() bool { return showSubscription(t, a, name).Messages == 1 },
 		func() string { return "first message not acknowledged" })
-	wantContains(t, run(t, b, "subscription", "rm", name), "removed "+name+" on "+address, "its backlog was 1 messages")
+	wantContains(t, run(t, b, "subscription", "rm", name), "removed "+name+" on "+address, "its backlog was 1 message;")
 	wantFailure(t, a, proc.ExitFailed, []string{name}, "subscription", "rm", name)
 }
 

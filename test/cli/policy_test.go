@@ -46,7 +46,7 @@ func TestPolicy(t *testing.T) {
 	if s := showSubscription(t, a, name); s.Messages != 3 || s.Limits.MaxMessages != 100_000 {
 		t.Errorf("subscription after a dry run = %+v", s)
 	}
-	wantFailure(t, c, 2, []string{"drops 1 messages", "--yes"}, "policy", "apply", "-f", file)
+	wantFailure(t, c, 2, []string{"drops 1 message", "--yes"}, "policy", "apply", "-f", file)
 	if s := showSubscription(t, a, name); s.Messages != 3 {
 		t.Errorf("subscription after apply without --yes = %+v", s)
 	}

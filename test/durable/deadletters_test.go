@@ -174,7 +174,7 @@ func TestDeadLettersFull(t *testing.T) {
 	s.Eventually(func() bool { return s.MustShow(others[0], billing.Name()).Messages == 1 }, func() string { return "messages did not move after the purge" })
 	command(t, others[0], "dropped 2 messages", "dlq", "purge", dlq, "--yes")
 	s.Eventually(func() bool { return s.MustShow(others[0], billing.Name()).Messages == 0 }, func() string { return "one is left" })
-	command(t, others[0], "dropped 1 messages", "dlq", "purge", dlq, "--yes")
+	command(t, others[0], "dropped 1 message of", "dlq", "purge", dlq, "--yes")
 	h.Leave()
 	s.End()
 }

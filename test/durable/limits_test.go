@@ -143,7 +143,7 @@ func TestExpiresAfter(t *testing.T) {
 	s.Step("node %s, which leads meta, is killed", leader.Name)
 	leader.Kill()
 	wantGone(s, expiring.Name())
-	command(t, nodes[1], stays.Name(), "subscription", "ls", "--idle")
+	command(t, nodes[1], stays.Name(), "subscription", "ls", "--idle", "0s")
 	s.Publish("shop", nodes[0], orders, actor.Load{Count: 10}).Wait()
 	stays.Attach(nodes[0])
 	stays.CatchUp()

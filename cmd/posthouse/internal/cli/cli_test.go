@@ -268,7 +268,7 @@ func TestSubscriptionCommands(t *testing.T) {
 		"passed by": {[]string{"show", "passed"}, 0,
 			[]string{"at most 1,200 messages, at nodes that were partitioned when it was created; 200 not yet reported"}},
 		"unknown": {[]string{"show", "open"}, 0,
-			[]string{"at most 1,200 messages", "; an unknown number at 1 node that crashed or are still partitioned"}},
+			[]string{"at most 1,200 messages", "; an unknown number at 1 node (crashed or still partitioned)"}},
 		"set": {[]string{"set", "billing", "--max-messages", "5", "--yes"}, 0, []string{"billing on orders"}},
 		"set drops": {[]string{"set", "billing", "--owner", "bob", "--max-messages", "5"}, ExitUsage,
 			[]string{"drops 123,458 messages", "pass --yes"}},
@@ -347,10 +347,10 @@ func TestSnippetsEscape(t *testing.T) {
 
 func TestGapsArePrinted(t *testing.T) {
 	for want, g := range map[string]amqpclient.GapAnnotation{
-		"-- 1,500 messages before this one were dropped: max-age\n": {Messages: 1500, Causes: map[string]uint64{"max-age": 1500}},
-		"-- 2 messages before this one were dropped: max-age\n-- at most 3 messages bypassed the subscription at nodes that were partitioned when it was created\n": {
+		"-- 1,500 messages dropped before this one: max-age\n": {Messages: 1500, Causes: map[string]uint64{"max-age": 1500}},
+		"-- 2 messages dropped before this one: max-age\n-- at most 3 messages bypassed the subscription at nodes that were partitioned when it was created\n": {
 			Messages: 5, Causes: map[string]uint64{"max-age": 2, "partitioned": 3}},
-		"-- an unknown number of messages bypassed the subscription at 1 node that crashed or are still partitioned\n": {PartitionedUnknown: 1},
+		"-- an unknown number of messages bypassed the subscription at 1 node (crashed or still partitioned)\n": {PartitionedUnknown: 1},
 	} {
 		var b strings.Builder
 		if printGap(&b, &g); b.String() != want {

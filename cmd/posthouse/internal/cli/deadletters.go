@@ -83,7 +83,8 @@ func newDeadLettersList(c *common) *cobra.Command {
 			for _, d := range all {
 				if s := d.Subscription; s != nil {
 					t.row(d.Address, thousands(s.Messages), limitText(model.Count, s.Limits.MaxMessages),
-						config.FormatSize(int64(s.Bytes)), limitText(model.Bytes, s.Limits.MaxBytes), s.OldestAge, lossText(s), s.Consumers)
+						config.FormatSize(int64(s.Bytes)), limitText(model.Bytes, s.Limits.MaxBytes), s.OldestAge, deadLetterLossText(*s),
+						s.Consumers)
 				} else {
 					t.row(d.Address, 0, "", "0B", "", "", "", 0)
 				}
@@ -91,6 +92,12 @@ func newDeadLettersList(c *common) *cobra.Command {
 			t.flush()
 		}),
 	}
+}
+
+// deadLetterLossText is like lossText, but leaves out requeued messages, which are not lost.
+func deadLetterLossText(s admin.Subscription) string {
+	s.Dropped -= s.Causes[model.CauseRequeued.String()]
+	return lossText(&s)
 }
 
 func newDeadLettersShow(c *common) *cobra.Command {
@@ -130,7 +137,7 @@ func deadLetterHeading(m admin.Message) string {
 func deadLetterReason(d *admin.DeadLetter) string {
 	switch d.Reason {
 	case "max-deliveries":
-		return fmt.Sprintf("failed %d times", d.Deliveries)
+		return "failed " + counted(d.Deliveries, "time")
 	case "expired":
 		return "expired"
 	}
@@ -173,7 +180,7 @@ instead, as new messages for all its subscribers.`,
 			if err != nil {
 				return err
 			}
-			return c.printRequeued(address, position, all)
+			return c.printRequeued(address, requeueFilter(position, request.Subscription), all)
 		},
 	}
 	cmd.Flags().Uint64Var(&position, "at", 0, "only the dead letter at this position, as listed by \"dlq show\"")
@@ -194,7 +201,7 @@ func (c *common) requeue(cmd *cobra.Command, s *admin.Subscription, request admi
 	for {
 		part, err := c.admin.Requeue(cmd.Context(), request)
 		if err != nil {
-			return nil, fmt.Errorf("failed after requeuing %s dead letters: %w", thousands(all.Requeued), err)
+			return nil, fmt.Errorf("failed after requeuing %s: %w", counted(all.Requeued, "dead letter"), err)
 		}
 		all.Requeued += part.Requeued
 		all.Busy += part.Busy
@@ -206,16 +213,28 @@ func (c *common) requeue(cmd *cobra.Command, s *admin.Subscription, request admi
 	}
 }
 
-func (c *common) printRequeued(address string, position uint64, all *admin.RequeueResult) error {
+// requeueFilter describes the flags that select dead letters, with a leading space, or returns "" if there are none.
+func requeueFilter(position uint64, subscription string) (text string) {
+	if subscription != "" {
+		text = fmt.Sprintf(" of subscription %q", subscription)
+	}
+	if position != 0 {
+		text += fmt.Sprintf(" at position %d", position)
+	}
+	return text
+}
+
+// printRequeued prints the result. It returns an error if a dead letter could not be moved, or if a filter matched none.
+func (c *common) printRequeued(address, filter string, all *admin.RequeueResult) error {
 	var failed error
 	if len(all.Failed) > 0 {
-		failed = fmt.Errorf("%d dead letters remain in %s; the first, at position %d: %s", len(all.Failed),
+		failed = fmt.Errorf("could not requeue %s from %s; the first is at position %d: %s", counted(len(all.Failed), "dead letter"),
 			address, all.Failed[0].Seq, all.Failed[0].Error)
 	}
-	if c.output != "json" && position != 0 && all.Requeued+all.Busy+uint64(len(all.Failed)) == 0 {
-		return fmt.Errorf("%s has no dead letter at position %d; `posthouse dlq show` lists the positions", address, position)
+	if filter != "" && all.Requeued+all.Busy+uint64(len(all.Failed)) == 0 {
+		return fmt.Errorf("%s has no dead letter%s; `posthouse dlq show` lists them", printable(address), filter)
 	}
-	text := fmt.Sprintf("requeued %s dead letters from %s", thousands(all.Requeued), printable(address))
+	text := fmt.Sprintf("requeued %s from %s", counted(all.Requeued, "dead letter"), printable(address))
 	if all.Busy > 0 {
 		text += fmt.Sprintf("; skipped %s in flight", thousands(all.Busy))
 	}

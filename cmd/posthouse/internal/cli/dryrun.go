@@ -26,7 +26,7 @@ func confirmLimits(cmd *cobra.Command, p admin.LimitsPreview) error {
 		effect = fmt.Sprintf("removes %s, which has had no subscriber for %s", printable(p.Name),
 			model.FormatDuration(p.After.ExpiresAfter()))
 	case messages > 0:
-		effect = fmt.Sprintf("drops %s messages (%s) of %s", thousands(messages), config.FormatSize(int64(bytes)), printable(p.Name))
+		effect = fmt.Sprintf("drops %s (%s) of %s", counted(messages, "message"), config.FormatSize(int64(bytes)), printable(p.Name))
 	default:
 		return nil
 	}
@@ -50,7 +50,7 @@ func printLimitsPreview(w io.Writer, p admin.LimitsPreview) {
 		t.row("  would drop", "nothing")
 	}
 	for _, cause := range slices.Sorted(maps.Keys(p.Drops)) {
-		t.row("  would drop", fmt.Sprintf("%s messages, %s: %s", thousands(p.Drops[cause].Messages),
+		t.row("  would drop", fmt.Sprintf("%s, %s: %s", counted(p.Drops[cause].Messages, "message"),
 			config.FormatSize(int64(p.Drops[cause].Bytes)), cause))
 	}
 	t.flush()

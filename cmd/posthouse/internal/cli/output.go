@@ -89,12 +89,12 @@ func thousands[T int | int64 | uint64](n T) string {
 	return s
 }
 
-// nodesText formats a number of nodes.
-func nodesText(n uint64) string {
-	if n == 1 {
-		return "1 node"
+// counted formats a number with a regular noun, as in "1 message" and "50,000 messages".
+func counted[T int | int64 | uint32 | uint64](n T, noun string) string {
+	if n != 1 {
+		noun += "s"
 	}
-	return fmt.Sprintf("%d nodes", n)
+	return thousands(int64(n)) + " " + noun
 }
 
 // age formats a duration with a precision that suits its size.

@@ -215,9 +215,9 @@ func dropsText(change *admin.PolicyChange) string {
 	}
 	switch {
 	case unknown > 0:
-		return fmt.Sprintf("%s messages, and an unknown number from %d subscriptions", thousands(dropped), unknown)
+		return fmt.Sprintf("%s, and an unknown number from %s", counted(dropped, "message"), counted(unknown, "subscription"))
 	case dropped > 0:
-		return thousands(dropped) + " messages"
+		return counted(dropped, "message")
 	}
 	return ""
 }

@@ -133,7 +133,7 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 		err = fmt.Errorf("detach: %w", leaveErr)
 	}
 	if s.output == "text" {
-		fmt.Fprintf(cmd.ErrOrStderr(), "%s messages\n", thousands(received))
+		fmt.Fprintln(cmd.ErrOrStderr(), counted(received, "message"))
 	}
 	return err
 }
@@ -231,14 +231,14 @@ func printGap(w io.Writer, g *amqpclient.GapAnnotation) {
 	if known := g.Messages - min(g.Messages, partitioned); known > 0 {
 		limits := amqpclient.GapAnnotation{Causes: maps.Clone(g.Causes)}
 		delete(limits.Causes, amqpclient.CausePartitioned)
-		fmt.Fprintf(w, "-- %s messages before this one were dropped: %s\n", thousands(known), limits.Reasons())
+		fmt.Fprintf(w, "-- %s dropped before this one: %s\n", counted(known, "message"), limits.Reasons())
 	}
 	if partitioned > 0 {
-		fmt.Fprintf(w, "-- at most %s messages bypassed the subscription at nodes that were partitioned when it was created\n",
-			thousands(partitioned))
+		fmt.Fprintf(w, "-- at most %s bypassed the subscription at nodes that were partitioned when it was created\n",
+			counted(partitioned, "message"))
 	}
 	if g.PartitionedUnknown > 0 {
-		fmt.Fprintf(w, "-- an unknown number of messages bypassed the subscription at %s that crashed or are still partitioned\n",
-			nodesText(g.PartitionedUnknown))
+		fmt.Fprintf(w, "-- an unknown number of messages bypassed the subscription at %s (crashed or still partitioned)\n",
+			counted(g.PartitionedUnknown, "node"))
 	}
 }

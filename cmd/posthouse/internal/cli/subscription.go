@@ -42,7 +42,7 @@ func newSubscriptionList(c *common, owner *string) *cobra.Command {
   posthouse subscription ls --owner alice
   posthouse subscription ls --output json | jq '.[] | select(.unreported > 0)'
   posthouse subscription ls --risk
-  posthouse subscription ls --idle=7d`,
+  posthouse subscription ls --idle 7d`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			minIdle, err := model.ParseDuration(cmp.Or(idleFlag, "0s"))
@@ -67,9 +67,7 @@ func newSubscriptionList(c *common, owner *string) *cobra.Command {
 	}
 	cmd.Flags().BoolVar(&deleted, "deleted", false, "list removed subscriptions that can be restored")
 	cmd.Flags().BoolVar(&risk, "risk", false, "list subscriptions that will reach a limit at the current rates, soonest first")
-	cmd.Flags().StringVar(&idleFlag, "idle", "",
-		"list subscriptions without a subscriber for at least `DURATION` (--idle=7d), longest first")
-	cmd.Flags().Lookup("idle").NoOptDefVal = "0s"
+	cmd.Flags().StringVar(&idleFlag, "idle", "", "list subscriptions without a subscriber for at least `DURATION`, longest first")
 	cmd.MarkFlagsMutuallyExclusive("deleted", "risk", "idle")
 	return cmd
 }
@@ -174,7 +172,7 @@ Limits set here override those that the subscriber requests, until --reset clear
 // attachmentText returns the node of a subscription's subscriber, or the number of a queue's consumers.
 func attachmentText(s *admin.Subscription) string {
 	if s.Queue {
-		return fmt.Sprintf("%d consumers", s.Consumers)
+		return counted(s.Consumers, "consumer")
 	}
 	return s.AttachedNode
 }
@@ -203,7 +201,7 @@ func printSubscription(w io.Writer, s admin.Subscription) {
 		t.flush()
 		return
 	}
-	t.row("  backlog", fmt.Sprintf("%s messages, %s", thousands(s.Messages), config.FormatSize(int64(s.Bytes))))
+	t.row("  backlog", fmt.Sprintf("%s, %s", counted(s.Messages, "message"), config.FormatSize(int64(s.Bytes))))
 	t.row("  oldest", s.OldestAge)
 	t.row("  in flight", thousands(s.InFlight))
 	for i, w := range s.BlockedReasons {
@@ -246,8 +244,8 @@ func droppedText(s *admin.Subscription) string {
 
 // overflowText describes why a subscription drops new messages.
 func overflowText(s *admin.Subscription) string {
-	text := fmt.Sprintf("since %s, at %s; %s new messages dropped", s.Overflowing.Since.Local().Format(time.DateTime),
-		s.Overflowing.Cause, thousands(s.Overflowing.Dropped))
+	text := fmt.Sprintf("since %s, at %s; %s dropped", s.Overflowing.Since.Local().Format(time.DateTime),
+		s.Overflowing.Cause, counted(s.Overflowing.Dropped, "new message"))
 	if s.Limits.Overflow == model.OverflowSuspend {
 		text += "; run `posthouse subscription resume " + s.Name + "`"
 	}
@@ -268,10 +266,10 @@ func lossText(s *admin.Subscription) string {
 }
 
 func partitionLossText(i *admin.PartitionLoss) string {
-	text := fmt.Sprintf("at most %s messages, at nodes that were partitioned when it was created; "+
-		"%s not yet reported to the subscriber", thousands(i.AtMost), thousands(i.Unreported))
+	text := fmt.Sprintf("at most %s, at nodes that were partitioned when it was created; "+
+		"%s not yet reported to the subscriber", counted(i.AtMost, "message"), thousands(i.Unreported))
 	if i.PendingNodes > 0 {
-		text += fmt.Sprintf("; an unknown number at %s that crashed or are still partitioned", nodesText(i.PendingNodes))
+		text += fmt.Sprintf("; an unknown number at %s (crashed or still partitioned)", counted(i.PendingNodes, "node"))
 	}
 	return text
 }

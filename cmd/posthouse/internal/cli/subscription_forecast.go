@@ -108,7 +108,7 @@ func flowText(f *admin.Forecast) string {
 }
 
 func limitDropsText(l *admin.LimitDrops) string {
-	text := fmt.Sprintf("%s messages, %s", thousands(l.Messages), config.FormatSize(int64(l.Bytes)))
+	text := fmt.Sprintf("%s, %s", counted(l.Messages, "message"), config.FormatSize(int64(l.Bytes)))
 	if l.Since != nil {
 		text += ", the first at " + timeText(l.Since)
 	}

@@ -73,7 +73,7 @@ func messageHeading(m admin.Message) string {
 		line += " for " + ago(*m.Since)
 	}
 	if m.Failures > 0 {
-		line += fmt.Sprintf("  failed %d times", m.Failures)
+		line += "  failed " + counted(m.Failures, "time")
 	}
 	if m.Expires != nil {
 		line += "  expires " + m.Expires.Local().Format(time.DateTime)
@@ -167,11 +167,11 @@ func (c *common) purge(cmd *cobra.Command, ref admin.SubscriptionRef, yes, dryRu
 			return err
 		}
 	}
-	return c.printf(done, "dropped %s messages of %s\n", thousands(done.Messages), done.Name)
+	return c.printf(done, "dropped %s of %s\n", counted(done.Messages, "message"), done.Name)
 }
 
 func amountText(name string, messages, bytes, inFlight uint64) string {
-	return fmt.Sprintf("%s messages of %s (%s, %s in flight)", thousands(messages), name, config.FormatSize(int64(bytes)),
+	return fmt.Sprintf("%s of %s (%s, %s in flight)", counted(messages, "message"), name, config.FormatSize(int64(bytes)),
 		thousands(inFlight))
 }
 

@@ -35,15 +35,15 @@ backlog requires --now.`,
 				return err
 			}
 			if dryRun {
-				return c.printf(s, "would remove %s on %s, with a backlog of %s messages (%s)%s\n", s.Name,
-					s.Address, thousands(s.Messages), config.FormatSize(int64(s.Bytes)), attachedText(&s))
+				return c.printf(s, "would remove %s on %s, with a backlog of %s (%s)%s\n", s.Name,
+					s.Address, counted(s.Messages, "message"), config.FormatSize(int64(s.Bytes)), attachedText(&s))
 			}
 			undo := ""
 			if s.DeletedUntil != nil && !now {
 				undo = fmt.Sprintf("; `posthouse subscription undelete` can restore it until %s",
 					s.DeletedUntil.Local().Format(time.TimeOnly))
 			}
-			return c.printf(s, "removed %s on %s; its backlog was %s messages%s\n", s.Name, s.Address, thousands(s.Messages), undo)
+			return c.printf(s, "removed %s on %s; its backlog was %s%s\n", s.Name, s.Address, counted(s.Messages, "message"), undo)
 		},
 	}
 	cmd.Flags().BoolVar(&now, "now", false, "delete permanently")
@@ -82,7 +82,7 @@ The backlog is complete, except for what its limits dropped. If the name is in u
 			if err != nil {
 				return err
 			}
-			return c.printf(s, "restored %s on %s with %s messages\n", s.Name, s.Address, thousands(s.Messages))
+			return c.printf(s, "restored %s on %s with %s\n", s.Name, s.Address, counted(s.Messages, "message"))
 		},
 	}
 	cmd.Flags().StringVar(&as, "as", "", "restore it under this name")
