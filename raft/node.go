@@ -44,7 +44,7 @@ type Node struct {
 	peers         map[string]*peer
 	groups        map[uint32]*Group
 	statusArrived chan struct{} // closed and replaced when a peer's status arrives
-	problem       string        // see Problem
+	problem       string        // why this node cannot join the cluster, as last logged
 	rolledBack    bool          // a peer has reported that this directory was rolled back
 	stalls        []Stall       // see ReportStalls
 	closed        bool
@@ -163,13 +163,6 @@ func (n *Node) SetFeatureLevel(level uint32) { n.featureLevel.Store(level) }
 
 // Formed returns a channel that is closed once this node has formed or joined a cluster.
 func (n *Node) Formed() <-chan struct{} { return n.formed }
-
-// Problem returns the reason why this node cannot be part of the cluster, for health checks, or "" if there is none.
-func (n *Node) Problem() string {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	return n.problem
-}
 
 // Close hands over leadership where possible, completes all proposals, stops the groups and waits for their goroutines.
 // If ctx ends while a write is waiting for disk space, Close returns an error and leaves the data as a crash would.
@@ -295,6 +288,7 @@ func (n *Node) form() error {
 	}
 }
 
+// setProblem logs why this node cannot join the cluster, once per change. "" means that it can.
 func (n *Node) setProblem(problem string) {
 	n.mu.Lock()
 	changed := n.problem != problem && !n.rolledBack

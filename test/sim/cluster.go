@@ -456,9 +456,6 @@ func (c *Cluster) describe() string {
 			}
 			s += fmt.Sprintf("%s client: %+v\n", name, w.ClientStatus())
 		}
-		if r := n.Raft(); r != nil {
-			s += fmt.Sprintf("%s problem: %q\n", name, r.Problem())
-		}
 	}
 	return s
 }

@@ -235,8 +235,8 @@ func TestRestoredCopyStops(t *testing.T) {
 		c.Node("c").FS = backup
 		c.Up("c")
 		c.Await("the rollback is detected", func() bool { return errors.Is(c.Node("c").Group(1).Err(), raft.ErrRemoved) })
-		if got := c.Node("c").Raft().Problem(); !strings.Contains(got, "older copy") {
-			t.Errorf("Problem() = %q", got)
+		if got := c.Node("c").Group(1).Err().Error(); !strings.Contains(got, "older copy") {
+			t.Errorf("the replica stopped with %q, which does not give the reason", got)
 		}
 		// It stays out even if it is needed for a quorum.
 		c.Crash("b", 100, 1)
