@@ -21,7 +21,7 @@ type clientConn struct {
 	links        map[endpoint.Link]struct{} // those that count against Config.MaxLinks
 	named        map[linkName]endpoint.Link // non-durable links
 	container    wire.Digest
-	contactEpoch uint64           // see forward.PublisherOptions
+	contactEpoch uint64           // Peers.ContactEpoch when the connection began
 	entry        *connectionEntry // nil before Opened, and if the connection was refused
 	edge         *edgeserver.Conn // nil for a client's connection
 }
@@ -144,7 +144,8 @@ func (h *clientConn) attachAddress(l endpoint.Link, address string) *amqp.Error 
 	return nil
 }
 
-// attachSubscriber attaches a receiver. queue reports that the address is known to be a queue.
+// attachSubscriber attaches a link on which the client receives; l is the router's sending end. queue reports that the
+// address is known to be a queue.
 func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, queue bool) *amqp.Error {
 	remote := req.Attach
 	switch {
@@ -190,8 +191,8 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 	h.claimName(l)
 	c.entry = h.router.fwd.Table.AddConsumer(c.address, c.SendQueue)
 	h.router.peers.Sync()
-	// An edge must ask whether the address is a queue. The consumer is registered meanwhile and buffers its copies, so
-	// that it misses nothing that its client publishes right behind the attach.
+	// An edge must ask the interior router whether the address is a queue. Until the response arrives, the consumer
+	// buffers messages, so it misses none that its client publishes immediately after the attach.
 	if req.expects == store.AnyType && !c.entry.IsTemporary() && h.router.store.ResolveQueue(c.address, false,
 		func(queue bool, _ *amqp.Error) { l.Post(func() { h.acceptConsumer(c, source, queue) }) }) {
 		return nil
@@ -230,8 +231,8 @@ func (h *clientConn) acceptConsumer(c *consumer, source *amqp.Source, queue bool
 }
 
 // isDurable reports whether a link asks for a subscription that outlives it. Clients ask in three ways: with the expiry
-// policy never, with a durable terminus that has a timeout, or by naming a subscription. A source with the capability
-// "queue" asks to compete for the queue's messages, however durable it says it is.
+// policy never, with a durable terminus that has a timeout, or by naming a subscription. Unless the link names a
+// subscription, a source with the capability "queue" is a queue consumer, whatever its durability.
 func isDurable(a *amqp.Attach) bool {
 	if _, named := a.Properties[wire.PropSubscription]; named {
 		return true
@@ -297,8 +298,8 @@ func (h *clientConn) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
 	case *consumer:
 		l.Outcome(o, s.Conn().Batch())
 	case *durableLink:
-		if _, direct := o.Cookie.(*forward.Delivery); direct {
-			l.former.Outcome(o, s.Conn().Batch())
+		if _, ok := o.Cookie.(*forward.Delivery); ok {
+			l.direct.Outcome(o, s.Conn().Batch()) // sent before the address became a queue
 		} else {
 			l.outcome(o)
 		}
@@ -326,7 +327,7 @@ func (h *clientConn) Credit(s *endpoint.Sender) {
 
 // Detached releases the state of a link.
 func (h *clientConn) Detached(l endpoint.Link, d endpoint.Detached) {
-	if _, elapsed := h.links[l]; elapsed {
+	if _, counted := h.links[l]; counted {
 		delete(h.links, l)
 		h.router.limits.links.release()
 	}
@@ -376,9 +377,9 @@ type consumer struct {
 const capabilityRelay amqp.Symbol = "ANONYMOUS-RELAY"
 
 // StreamEnded handles the end of a large published message.
-func (h *clientConn) StreamEnded(r *endpoint.Receiver, st *endpoint.Stream, whole bool) {
+func (h *clientConn) StreamEnded(r *endpoint.Receiver, st *endpoint.Stream, complete bool) {
 	if p, ok := r.Data().(*forward.Publisher); ok {
-		p.StreamEnded(st, whole, r.Conn().Batch())
+		p.StreamEnded(st, complete, r.Conn().Batch())
 	}
 }
 

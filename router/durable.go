@@ -26,7 +26,7 @@ type durableLink struct {
 	presettle bool             // the client wants no settlement: a message is acknowledged once it is written
 	queue     bool             // the link is one of the competing receivers of a queue
 	edge      *edgeserver.Conn // set if the client is attached to an edge
-	former    *consumer        // what the link was before its address became a queue (joinQueue), or nil
+	direct    *consumer        // what the link was before its address became a queue (joinQueue), or nil
 
 	mu           sync.Mutex
 	sub          store.Subscription // nil before subscribe, and after the link has ended
@@ -78,7 +78,7 @@ func (d *durableLink) subscribe() {
 
 // Attached accepts the link with the subscription's actual source and limits.
 func (d *durableLink) Attached(info store.SubscriptionInfo) {
-	if d.former != nil { // the attach was answered long ago
+	if d.direct != nil { // the link was accepted while its address was a topic
 		d.mu.Lock()
 		d.attached, d.name = !d.ended, info.Name
 		d.mu.Unlock()

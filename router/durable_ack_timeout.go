@@ -7,11 +7,11 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// Overdue revokes deliveries that the client has not settled within the ack timeout. Each counts as a failed attempt
-// (3.4.5), unless it was never sent, in which case it is released.
+// Overdue revokes deliveries that the client has not settled within the ack timeout, or that an edge cannot resume after
+// a failover. Each counts as a failed attempt (3.4.5), unless it was never sent, in which case it is released.
 //
-// A revoked delivery no longer counts against the subscription's limits. In mode second it still occupies memory until
-// the client responds, so a client that never does eventually loses its link.
+// A revoked delivery no longer counts against the subscription's limits. In rcv-settle-mode second the link retains it
+// until the client sends an outcome, and is detached if too many accumulate.
 func (d *durableLink) Overdue(handles []store.Handle) {
 	late := make(map[store.Handle]struct{}, len(handles))
 	for _, h := range handles {
@@ -35,8 +35,9 @@ func (d *durableLink) Overdue(handles []store.Handle) {
 	})
 	d.mu.Unlock()
 	failed, unsent := amqp.Modified{DeliveryFailed: true}, false
-	list, unsettled := d.link.Revoke(isOverdue, failed, d.edge != nil, nil)
-	for _, x := range list {
+	immediate := d.edge != nil
+	revoked, deferred := d.link.Revoke(isOverdue, failed, immediate, nil)
+	for _, x := range revoked {
 		if x.Sent {
 			d.router.metrics.overdue.Inc()
 			d.reportOutcome(x.Cookie.(store.Handle), failed)
@@ -45,9 +46,9 @@ func (d *durableLink) Overdue(handles []store.Handle) {
 			unsent = true
 		}
 	}
-	if d.router.fwd.TooManyUnsettled(unsettled) {
+	if d.router.fwd.TooManyUnsettled(deferred) {
 		d.link.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced,
-			"%d deliveries exceeded the ack-timeout and the subscriber has still not settled them", unsettled))
+			"%d deliveries exceeded the ack-timeout and the subscriber has still not settled them", deferred))
 		return
 	}
 	if unsent {

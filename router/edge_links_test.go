@@ -168,8 +168,8 @@ func TestDuplicateEdgeName(t *testing.T) {
 	runEdge(t, first)
 	runEdge(t, second)
 	stays := second.uplink.Testing().ConnID()
-	tries := first.uplink.Testing().Dials()
-	eventually(t, "the older edge has redialed", func() bool { return first.uplink.Testing().Dials() > tries+2 })
+	tries := first.uplink.Testing().ConnCount()
+	eventually(t, "the older edge has redialed", func() bool { return first.uplink.Testing().ConnCount() > tries+2 })
 	if first.Parent() != "" || second.uplink.Testing().ConnID() != stays {
 		t.Error("the older edge replaced the newer one")
 	}

@@ -456,7 +456,7 @@ func TestEdgeLinkWaitsForPendingUnsubscribe(t *testing.T) {
 	c.set(e, routers[1], false)
 	j := joins.next(t)
 	e.uplink.Tick(time.Now())
-	if last.TestingState().Attaching {
+	if last.TestingState().AttachSent {
 		t.Error("the last link does not wait for the pending unsubscribe")
 	}
 

@@ -11,9 +11,9 @@ import (
 // therefore served by the store like durable subscribers, and get no direct copies. When a policy turns a topic into a
 // queue or the reverse, the existing receivers are detached, so that their clients attach again as the right kind.
 
-// attachQueue joins a receiver to the queue at its address. former is the topic receiver that the link has been until
+// attachQueue joins a receiver to the queue at its address. direct is the topic receiver that the link has been until
 // now, or nil for a new link.
-func (h *clientConn) attachQueue(l *endpoint.Sender, remote *amqp.Attach, former *consumer) *amqp.Error {
+func (h *clientConn) attachQueue(l *endpoint.Sender, remote *amqp.Attach, direct *consumer) *amqp.Error {
 	if err := checkCompeting(remote.Source); err != nil {
 		return err
 	}
@@ -23,7 +23,7 @@ func (h *clientConn) attachQueue(l *endpoint.Sender, remote *amqp.Attach, former
 	}
 	source.DistributionMode = amqp.DistributionMove
 	d := h.newDurable(l, remote)
-	d.queue, d.former = true, former
+	d.queue, d.direct = true, direct
 	h.claimName(l)
 	d.request.Queue, d.request.Source, d.request.Unsettled = true, source, nil
 	if h.router.uplink != nil && h.router.store.Distribution(source.Address) != store.Queue {

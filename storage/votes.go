@@ -13,7 +13,8 @@ import (
 )
 
 // The votes file holds the hard state of all groups. It is overwritten in place, so a node can still vote when its disk
-// is completely full and other writes are blocked. It fits as many groups as the watermark file.
+// is completely full and other writes are blocked. It fits as many groups as the watermark file, and like
+// that file has two slots that are written alternately; see slotFormat.
 var votesFormat = slotFormat{name: disk.Votes, magic: "PHVOTES1", size: 256 << 10}
 
 func encodeVotes(groups map[uint32]hardState) []byte {
@@ -54,7 +55,7 @@ type votesFile struct {
 	io            sync.Mutex // guards the fields below; acquired before mu
 	slots         *slotFile
 	syncedVersion uint64 // number of changes in the file
-	single        bool   // the newest content may be in only one slot
+	needsMirror   bool   // the newest content may be in only one slot
 }
 
 func createVotes(fs vfs.FS, dir string) error {
@@ -66,7 +67,7 @@ func openVotes(fs vfs.FS, dir string) (*votesFile, error) {
 	if err != nil {
 		return nil, err
 	}
-	v := &votesFile{slots: slots, single: true}
+	v := &votesFile{slots: slots, needsMirror: true}
 	if v.groups, err = decodeVotes(content); err != nil {
 		return nil, errors.Join(&CorruptError{Path: slots.path, Remedy: remedyNewReplica, Err: err}, slots.close())
 	}
@@ -113,7 +114,7 @@ func (v *votesFile) store(group uint32, h hardState) error {
 func (v *votesFile) mirror() error {
 	v.io.Lock()
 	defer v.io.Unlock()
-	if !v.single {
+	if !v.needsMirror {
 		return nil
 	}
 	return v.writeLocked()
@@ -126,7 +127,7 @@ func (v *votesFile) writeLocked() error {
 	if err := v.slots.write(content); err != nil {
 		return err
 	}
-	v.single = version != v.syncedVersion // a write without new changes fills the second slot
+	v.needsMirror = version != v.syncedVersion // a write without new changes fills the second slot
 	v.syncedVersion = version
 	return nil
 }

@@ -1,34 +1,34 @@
 package amqp
 
-// SASLMechanisms advertises the mechanisms that the server supports (5.3.4).
+// SASLMechanisms advertises the mechanisms that the server supports (5.3.3.1).
 type SASLMechanisms struct {
 	Mechanisms []Symbol
 }
 
-// SASLInit selects a mechanism and starts the exchange (5.3.5).
+// SASLInit selects a mechanism and starts the exchange (5.3.3.2).
 type SASLInit struct {
 	Mechanism       Symbol
 	InitialResponse []byte // nil if absent
 	Hostname        string
 }
 
-// SASLChallenge carries a challenge from the server (5.3.6).
+// SASLChallenge carries a challenge from the server (5.3.3.3).
 type SASLChallenge struct {
 	Challenge []byte
 }
 
-// SASLResponse carries the client's response (5.3.7).
+// SASLResponse carries the client's response (5.3.3.4).
 type SASLResponse struct {
 	Response []byte
 }
 
-// SASLOutcome reports the result of the exchange (5.3.8).
+// SASLOutcome reports the result of the exchange (5.3.3.5).
 type SASLOutcome struct {
 	Code           SASLCode
 	AdditionalData []byte // nil if absent
 }
 
-// SASLCode is the result of a SASL exchange (5.3.9).
+// SASLCode is the result of a SASL exchange (5.3.3.6).
 type SASLCode uint8
 
 const (

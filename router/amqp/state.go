@@ -159,7 +159,7 @@ var (
 	}
 )
 
-func (r *reader) deliveryState(outcome bool) DeliveryState {
+func (r *reader) deliveryState(outcomeOnly bool) DeliveryState {
 	start := r.b
 	if len(start) >= 4 && start[0] == fcDescribed && start[1] == fcSmallUlong && start[3] == fcList0 {
 		switch uint64(start[2]) { // fast path for the usual encoding
@@ -197,7 +197,7 @@ func (r *reader) deliveryState(outcome bool) DeliveryState {
 		s := Declared{TxnID: f.txnID()}
 		f.done(r)
 		return s
-	case code == CodeReceived && !outcome:
+	case code == CodeReceived && !outcomeOnly:
 		f := r.fields("received")
 		s := Received{SectionNumber: f.mustUint("section-number")}
 		if f.must("section-offset") {
@@ -205,7 +205,7 @@ func (r *reader) deliveryState(outcome bool) DeliveryState {
 		}
 		f.done(r)
 		return s
-	case code == CodeTransactionalState && !outcome:
+	case code == CodeTransactionalState && !outcomeOnly:
 		f := r.fields("transactional-state")
 		s := TransactionalState{TxnID: f.txnID(), Outcome: f.outcome("outcome")}
 		f.done(r)

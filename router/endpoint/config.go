@@ -30,8 +30,8 @@ type Config struct {
 	// default is 4096.
 	MaxLinks int
 	// MaxRefusedLinks limits the links that were refused because of a resource limit and that the peer has not yet
-	// detached. One more ends its session, which stops a peer that keeps attaching without reading. Each refused link
-	// may use 1 KiB beyond MaxAttachBytes for its name. The default is 64.
+	// detached. A link beyond the limit ends its session, which stops a peer that keeps attaching without reading.
+	// Each refused link may use 1 KiB beyond MaxAttachBytes for its name. The default is 64.
 	MaxRefusedLinks int
 	// MaxAttachBytes limits the memory retained for the peer's open and for the begin and attach frames of live
 	// sessions and links. Each counts as the larger of its encoded and decoded size. Across all connections these
@@ -40,8 +40,8 @@ type Config struct {
 	MaxAttachBytes int64
 	// SessionWindow is the incoming window of each session, in transfer frames (2.5.6). The default is 2048.
 	SessionWindow uint32
-	// SendQueue and SendQueueBytes limit a Sender's unwritten deliveries, by count and by payload bytes. Each limit is
-	// raised by the amount that the peer's session window currently admits, up to five times its value. A full queue
+	// SendQueue and SendQueueBytes limit a Sender's unwritten deliveries, by count and by payload bytes. The peer's
+	// session window adds to each limit, up to a total of five times the configured value. A full queue
 	// makes Send fail even if there is link credit. A single message may exceed SendQueueBytes. The defaults are 1024
 	// and 1 MiB.
 	SendQueue      int
@@ -70,7 +70,8 @@ type Config struct {
 	CloseTimeout time.Duration
 	// WriteTimeout limits a single write, which is at most a few hundred KiB, and so guarantees that memory queued for
 	// a peer is eventually released. The connection is dropped when it expires. On Linux it is extended while the peer
-	// acknowledges at least 1 KiB per second, unless the Budget is exhausted. The default is 30 seconds.
+	// acknowledges at least 1 KiB per second, unless the Budget is exhausted. It also limits how long the reader
+	// pauses for a Stream that is not being read; the session is then ended. The default is 30 seconds.
 	WriteTimeout time.Duration
 
 	// OfferedCapabilities and Properties are sent in the open frame.
@@ -162,6 +163,8 @@ func (c *Config) Validate() error {
 		return errors.New("endpoint: Config.ContainerID is empty")
 	case c.MaxFrameSize != 0 && c.MaxFrameSize < amqp.MinMaxFrameSize:
 		return fmt.Errorf("endpoint: Config.MaxFrameSize is %d, must be at least %d", c.MaxFrameSize, amqp.MinMaxFrameSize)
+	case c.MaxLinks < 0 || c.MaxRefusedLinks < 0 || c.MaxAttachBytes < 0:
+		return errors.New("endpoint: Config.MaxLinks, MaxRefusedLinks and MaxAttachBytes must not be negative")
 	case c.SendQueue < 0 || c.SendQueueBytes < 0:
 		return errors.New("endpoint: Config.SendQueue and SendQueueBytes must not be negative")
 	case c.StreamThreshold < 0 || c.MaxStreamLag < 0 || c.WindowBytes < 0:

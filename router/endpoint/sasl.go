@@ -48,7 +48,7 @@ func (c *Conn) saslServer() error {
 	return err
 }
 
-// saslCode maps an authentication error to its sasl-code (5.3.9).
+// saslCode maps an authentication error to its sasl-code (5.3.3.6).
 func saslCode(err error) amqp.SASLCode {
 	switch {
 	case errors.Is(err, ErrTemporary):
@@ -72,7 +72,7 @@ func (c *Conn) mechanisms() (list []amqp.Symbol) {
 		list = append(list, mechPlain)
 	}
 	if auth.Anonymous || len(list) == 0 {
-		list = append(list, mechAnonymous) // the list must not be empty (5.3.4)
+		list = append(list, mechAnonymous) // the list must not be empty (5.3.3.1)
 	}
 	return list
 }

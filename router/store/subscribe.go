@@ -109,8 +109,8 @@ type Consumer interface {
 	Deliver(Delivery)
 	// Settled reports that the outcomes of these deliveries are committed.
 	Settled([]Handle)
-	// Overdue reports that these deliveries have exceeded the ack-timeout. The consumer must take them back from the
-	// client and call Subscription.Outcome.
+	// Overdue reports that these deliveries have exceeded the ack-timeout, or cannot be resumed after an edge's failover.
+	// The consumer must take them back from the client and call Subscription.Outcome.
 	Overdue([]Handle)
 	// Drained reports that credit given with drain is used up. Credit given concurrently without drain remains valid.
 	Drained()

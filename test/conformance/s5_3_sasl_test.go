@@ -56,7 +56,7 @@ func TestS5_3_2_Pipelined(t *testing.T) {
 }
 
 // 5.3.1, 1.2: the target accepts every encoding of sasl-init, and ignores the channel bytes and extended header.
-func TestS5_3_5_EncodingsOfInit(t *testing.T) {
+func TestS5_3_3_2_EncodingsOfInit(t *testing.T) {
 	user, password := credentials(t)
 	response := "\x00" + user + "\x00" + password
 	for name, b := range map[string][]byte{
@@ -90,8 +90,8 @@ func TestS5_3_1_FramesSplit(t *testing.T) {
 	}
 }
 
-// 5.3.8, 5.1: wrong credentials yield the outcome auth, and the stream ends.
-func TestS5_3_8_WrongCredentials(t *testing.T) {
+// 5.3.3.5, 5.1: wrong credentials yield the outcome auth, and the stream ends.
+func TestS5_3_3_5_WrongCredentials(t *testing.T) {
 	user, _ := credentials(t)
 	for name, body := range map[string][]byte{
 		"password":      plain(user, "wrong"),
@@ -110,8 +110,8 @@ func TestS5_3_8_WrongCredentials(t *testing.T) {
 	}
 }
 
-// 5.3.5 mechanism: a mechanism that was not offered fails authentication, and the stream ends.
-func TestS5_3_5_UnknownMechanism(t *testing.T) {
+// 5.3.3.2 mechanism: a mechanism that was not offered fails authentication, and the stream ends.
+func TestS5_3_3_2_UnknownMechanism(t *testing.T) {
 	for name, mechanism := range map[string]string{"unknown": "BOGUS", "empty": "", "lower case": "plain", "external": "EXTERNAL"} {
 		t.Run(name, func(t *testing.T) {
 			p := dial(t)
@@ -201,8 +201,8 @@ func TestS5_3_1_FrameOf512Bytes(t *testing.T) {
 	})
 }
 
-// 5.3.8: only a protocol header may follow the outcome.
-func TestS5_3_8_NoHeaderAfterOutcome(t *testing.T) {
+// 5.3.3.5: only a protocol header may follow the outcome.
+func TestS5_3_3_5_NoHeaderAfterOutcome(t *testing.T) {
 	user, password := credentials(t)
 	for name, b := range map[string][]byte{
 		"a SASL frame":        saslFrame(plain(user, password)),
@@ -220,8 +220,8 @@ func TestS5_3_8_NoHeaderAfterOutcome(t *testing.T) {
 	}
 }
 
-// 5.3.6, 5.3.7: without an initial response, the server sends a challenge.
-func TestS5_3_6_Challenge(t *testing.T) {
+// 5.3.3.3, 5.3.3.4: without an initial response, the server sends a challenge.
+func TestS5_3_3_3_Challenge(t *testing.T) {
 	user, password := credentials(t)
 	p := dial(t)
 	p.mechanisms()

@@ -47,7 +47,7 @@ func (p *peer) wantOutcome(code amqp.SASLCode) {
 	p.t.Helper()
 	o, ok := p.nextSASL().(*amqp.SASLOutcome)
 	if !ok || o.Code != code {
-		p.t.Fatalf("5.3.8: got %+v, want the outcome %d", o, code)
+		p.t.Fatalf("5.3.3.5: got %+v, want the outcome %d", o, code)
 	}
 }
 

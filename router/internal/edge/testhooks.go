@@ -29,10 +29,10 @@ func (h TestHooks) SetDisconnectTimeout(d time.Duration) { h.u.partition.timeout
 // SetFailbackInterval overrides failbackInterval. It must be called before Run.
 func (h TestHooks) SetFailbackInterval(d time.Duration) { h.u.failbackInterval = d }
 
-// UpdatePartition applies disconnectTimeout as of now.
+// UpdatePartition evaluates the disconnect and request timeouts at the given time.
 func (h TestHooks) UpdatePartition(now time.Time) { h.u.partition.update(now) }
 
-// Disconnected reports whether the edge has stopped waiting for an interior router.
+// Disconnected reports whether the edge has had no uplink for at least disconnectTimeout.
 func (h TestHooks) Disconnected() bool { return h.u.partition.disconnected.Load() }
 
 // ConnID returns the name of the current connection in forward.Temporaries, or "" if there is no connection.
@@ -43,8 +43,8 @@ func (h TestHooks) ConnID() string {
 	return ""
 }
 
-// Dials returns the number of connections made so far.
-func (h TestHooks) Dials() uint64 { return h.u.connSeq.Load() }
+// ConnCount returns the number of connections made so far.
+func (h TestHooks) ConnCount() uint64 { return h.u.connSeq.Load() }
 
 // KnowsDurable reports whether an interior router has said that an address is durable.
 func (h TestHooks) KnowsDurable(address string) bool { return h.u.partition.status(address).durable }
@@ -55,7 +55,7 @@ func (h TestHooks) OutcomeBytes() *atomic.Int64 { return &h.u.outcomeBytes }
 // AddPublisher creates an idle publisher for an address.
 func (h TestHooks) AddPublisher(address string) { h.u.publisher(address) }
 
-// RequestStatus attaches a publisher for an address, which will not expire as idle.
+// RequestStatus requests an address's status from the interior router, and keeps its publisher from expiring as idle.
 func (h TestHooks) RequestStatus(address string) {
 	h.u.requestStatus(address)
 	p := h.u.publisher(address)
@@ -103,8 +103,8 @@ func (h TestHooks) Holders() int {
 type SubscriptionState struct {
 	Request store.SubscribeRequest
 	// Open counts the deliveries that are not settled, and Decided those among them that have an outcome.
-	Open, Decided                               int
-	Attaching, Draining, Ending, AwaitsPrevious bool
+	Open, Decided                                int
+	AttachSent, Draining, Ending, AwaitsPrevious bool
 }
 
 // TestingState returns a snapshot of sub.
@@ -112,7 +112,7 @@ func (sub *subscription) TestingState() SubscriptionState {
 	s := SubscriptionState{Ending: sub.isEnding(), AwaitsPrevious: sub.awaitsPrevious()}
 	sub.mu.Lock()
 	defer sub.mu.Unlock()
-	s.Request, s.Open, s.Attaching, s.Draining = sub.request, len(sub.open), sub.conn != nil, sub.drain
+	s.Request, s.Open, s.AttachSent, s.Draining = sub.request, len(sub.open), sub.conn != nil, sub.drain
 	for _, d := range sub.open {
 		if d.state != nil {
 			s.Decided++

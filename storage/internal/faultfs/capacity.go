@@ -3,7 +3,7 @@ package faultfs
 import "github.com/cockroachdb/pebble/v2/vfs"
 
 // capacity limits the free space. It counts the bytes written and removed through this file system after the limit is
-// set. A hard link counts once per name.
+// set. A hard link counts once per name, and RemoveAll returns no space.
 type capacity struct {
 	free  int64 // -1: no limit
 	total int64

@@ -20,10 +20,10 @@ type Op int
 
 const (
 	AnyOp  Op = iota
-	Read      // reading a file, listing
+	Read      // opening a file to read, reading, listing
 	Write     // writing to a file
 	Sync      // syncing a file or a directory
-	Create    // creating, linking, renaming, making a directory
+	Create    // creating, linking, renaming, locking, making a directory
 	Remove    // removing
 	Usage     // querying free space
 	numOps
@@ -37,11 +37,11 @@ func (op Op) String() string { return opNames[op] }
 type Fault struct {
 	Classes []disk.Class // empty matches all classes
 	Op      Op
-	Skip    int           // number of matching operations to let through first
-	Times   int           // number of operations to affect after that; 0 for all
-	Err     error         // returned instead of performing the operation
-	Delay   time.Duration // added to the operation
-	Hang    <-chan struct{}
+	Skip    int             // number of matching operations to let through first
+	Times   int             // number of operations to affect after that; 0 for all
+	Err     error           // returned instead of performing the operation
+	Delay   time.Duration   // added to the operation
+	Hang    <-chan struct{} // if not nil, the operation blocks until it is closed
 }
 
 func (f *Fault) matches(class disk.Class, op Op) bool {
@@ -66,8 +66,8 @@ type active struct {
 // New wraps fs, initially without faults.
 func New(fs vfs.FS) *FS { return &FS{FS: fs, capacity: capacity{free: -1}} }
 
-// Inject adds a fault, and remove removes it. Operations that already hang stay blocked until the Hang channel is
-// closed.
+// Inject adds a fault and returns a function that removes it. Operations that already hang stay blocked until the Hang
+// channel is closed.
 func (fs *FS) Inject(f Fault) (remove func()) {
 	a := &active{Fault: f}
 	fs.mu.Lock()

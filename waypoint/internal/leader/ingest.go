@@ -32,7 +32,7 @@ type ingest struct {
 	senders     ring[*session] // have queued publishes
 	uploads     ring[*upload]  // have queued parts
 	liveUploads []liveUploads
-	aborts      []shard.AbortUpload
+	aborts      []shard.UploadID
 	streamsDue  bool // look for idle streams
 	pagesDue    bool // look for obsolete deduplication pages
 
@@ -46,8 +46,8 @@ type ingest struct {
 	proposedPublishes []publish  // parallel to the command's Publish
 	proposedTopics    []*batchTopic
 	proposedUploads   []*upload
-	endedUploads      map[shard.AbortUpload]struct{} // the batch aborts or publishes them
-	copiedBytes       int                            // what selectors add to the batch's size on disk
+	endedUploads      map[shard.UploadID]struct{} // the batch aborts or publishes them
+	copiedBytes       int                         // what selectors add to the batch's size on disk
 }
 
 // publishStream is the ingest state of a session.
@@ -92,7 +92,7 @@ type streamOpen struct {
 func newIngest(e *env, sessions *sessionTable, topics *topicTable, d *dispatcher, a *alarms, p *backpressure, r *retention) *ingest {
 	return &ingest{
 		env: e, sessions: sessions, topics: topics, dispatcher: d, alarms: a, backpressure: p, retention: r,
-		disconnected: map[uint64]time.Time{}, selectors: map[uint64]*topicSelector{}, endedUploads: map[shard.AbortUpload]struct{}{},
+		disconnected: map[uint64]time.Time{}, selectors: map[uint64]*topicSelector{}, endedUploads: map[shard.UploadID]struct{}{},
 	}
 }
 

@@ -9,9 +9,12 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// A router uploads the tail of a large message in parts, and then publishes the head with a reference to the upload.
-// The state machine records how much of each upload is stored, so a new leader can continue it. The message is admitted
-// or refused with its first part. An upload ends with its publish, when its router stops listing it, or with its stream.
+// A large message consists of a head, its first bytes, and a tail, the streamed remainder. The router uploads the tail
+// in parts, and then publishes the head with the upload's number. The state machine records how much of each upload is
+// stored, so a new leader can continue it.
+//
+// The leader checks limits at the first part, except for subscriptions with selectors, which it checks at the publish.
+// An upload ends when it is published or refused, when its router stops listing it, or when its stream is deleted.
 
 // upload holds the queued parts of one large message.
 type upload struct {
@@ -28,8 +31,8 @@ type liveUploads struct {
 }
 
 // key identifies the upload in the state machine.
-func (u *upload) key() shard.AbortUpload {
-	return shard.AbortUpload{Stream: u.session.stream.id, Upload: u.number}
+func (u *upload) key() shard.UploadID {
+	return shard.UploadID{Stream: u.session.stream.id, Upload: u.number}
 }
 
 // discard releases the upload's queued parts.
@@ -56,8 +59,8 @@ func (in *ingest) queuePart(s *session, part *rpc.UploadPart) {
 	u.parts = append(u.parts, part)
 }
 
-// retainUploads ends all of a session's uploads except the given ones. Stored parts are aborted by the next batch: by
-// then no command in flight can add to them, and the batch applies aborts before any part that has arrived since.
+// retainUploads ends the session's uploads that are not in numbers. It discards queued parts now. The next batch deletes
+// the stored parts, because a command in flight may still add to them. A command applies its aborts before its parts.
 func (in *ingest) retainUploads(s *session, numbers []uint64) {
 	if !slices.IsSorted(numbers) {
 		s.reset("the list of uploads is not sorted")
@@ -82,7 +85,7 @@ func (in *ingest) collectAborts(b *batch) {
 		stream := live.session.stream.id
 		for _, u := range in.machine.Uploads(stream) {
 			if _, ok := slices.BinarySearch(live.numbers, u.Number); !ok {
-				in.aborts = append(in.aborts, shard.AbortUpload{Stream: stream, Upload: u.Number})
+				in.aborts = append(in.aborts, shard.UploadID{Stream: stream, Upload: u.Number})
 			}
 		}
 	}
@@ -94,12 +97,12 @@ func (in *ingest) collectAborts(b *batch) {
 }
 
 // completeUpload ends the upload that a publish refers to, if any, and reports whether the publish's whole tail is stored.
-// If it is not, the router has a bug that a new session would not cure, so the publish is refused.
+// An incomplete tail is a router bug that resending cannot fix, so the caller refuses the publish.
 func (in *ingest) completeUpload(s *session, item *rpc.PublishItem) bool {
 	if item.Upload == 0 {
 		return item.TailSize == 0
 	}
-	key := shard.AbortUpload{Stream: s.stream.id, Upload: item.Upload}
+	key := shard.UploadID{Stream: s.stream.id, Upload: item.Upload}
 	if _, ended := in.endedUploads[key]; ended {
 		return false
 	}
@@ -108,8 +111,8 @@ func (in *ingest) completeUpload(s *session, item *rpc.PublishItem) bool {
 	return stored == item.TailSize && stored > 0
 }
 
-// collectParts adds parts to the batch, round-robin over the uploads. It always adds one, and up to a quarter of a
-// command if the publishes leave space, so neither starves the other.
+// collectParts adds parts to the batch, round-robin over the uploads. It adds at least one if any is ready, so that
+// publishes cannot starve uploads. It stops when the parts fill a quarter of a command, or the command is full.
 func (in *ingest) collectParts(b *batch) {
 	if in.uploads.len() == 0 {
 		return
@@ -137,7 +140,8 @@ func (in *ingest) collectParts(b *batch) {
 	}
 }
 
-// collectPart adds a part to the batch if it is the next one and is admitted. Otherwise it responds at once.
+// collectPart adds an upload's next part to the batch, and reports whether it did. It skips a repeated part, ends the
+// upload on a refusal, and resets the session on a gap.
 func (in *ingest) collectPart(b *batch, u *upload, part *rpc.UploadPart) bool {
 	s := u.session
 	stored := in.machine.UploadedBytes(s.stream.id, u.number)
@@ -166,8 +170,8 @@ func (in *ingest) collectPart(b *batch, u *upload, part *rpc.UploadPart) bool {
 	return true
 }
 
-// admitPart returns the refusal for a part, or nil. Only a full disk refuses a later part, so that a message that may
-// never be completed does not take the last of the space.
+// admitPart returns the refusal for a part, or nil. After the first part, a full disk is the only reason to refuse: an
+// upload that may never complete must not use the remaining space.
 func (in *ingest) admitPart(b *batch, part *rpc.UploadPart, first bool) *pb.Refusal {
 	switch refusal := in.backpressure.nodeRefusal(); {
 	case refusal != nil && (first || model.Reason(refusal.Reason) == model.ReasonDisk):

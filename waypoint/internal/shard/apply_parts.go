@@ -26,7 +26,7 @@ func (ac *applyContext) appendPart(p *Part) {
 	ac.setProto(u.record(), keyUpload, s.id, u.number)
 }
 
-func (ac *applyContext) abortUpload(x AbortUpload) {
+func (ac *applyContext) abortUpload(x UploadID) {
 	s := ac.m.streams[x.Stream]
 	if s == nil {
 		return

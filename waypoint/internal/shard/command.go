@@ -35,7 +35,7 @@ type Command struct {
 	ResumeCursor       []uint64 // suspended subscriptions that receive new messages again
 	RaiseHighWaterMark []*RaiseHighWaterMark
 	Trim               []Trim
-	AbortUpload        []AbortUpload
+	AbortUpload        []UploadID
 	DeleteDedupPage    []uint64 // page numbers
 	Publish            []StreamPublish
 	Evict              []Drop // messages that this command's publishes push over a limit
@@ -222,8 +222,8 @@ type Part struct {
 	PayloadOffset int
 }
 
-// AbortUpload deletes an upload and its parts.
-type AbortUpload struct {
+// UploadID identifies an upload. In Command.AbortUpload it deletes the upload and its parts.
+type UploadID struct {
 	Stream uint64
 	Upload uint64
 }

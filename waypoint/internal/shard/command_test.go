@@ -53,7 +53,7 @@ func fullCommand() Command {
 		AckGap:             []*AckGap{{Sub: 1, Version: 2}},
 		RaiseHighWaterMark: []*RaiseHighWaterMark{{Sub: 1, HighWaterMark: 2}},
 		Trim:               []Trim{{Topic: 1, Range: ranges[0]}},
-		AbortUpload:        []AbortUpload{{Stream: 1, Upload: 2}, {math.MaxUint64, math.MaxUint64}},
+		AbortUpload:        []UploadID{{Stream: 1, Upload: 2}, {math.MaxUint64, math.MaxUint64}},
 		DeleteDedupPage:    []uint64{1, math.MaxUint64},
 		Evict:              []Drop{{Sub: 9, Cause: model.CauseMaxMessages, Ranges: ranges[:1]}},
 		Part: []Part{{Stream: 1, Upload: 2, Offset: 3, Payload: []byte("part")},

@@ -70,7 +70,7 @@ func (d *decoder) readHeader(c *Command) {
 		c.SetLimits = append(c.SetLimits, SetLimits{Sub: x.Sub, Limits: d.limits(x.Limits)})
 	}
 	for _, x := range h.AbortUpload {
-		c.AbortUpload = append(c.AbortUpload, AbortUpload{Stream: x.Stream, Upload: x.Upload})
+		c.AbortUpload = append(c.AbortUpload, UploadID{Stream: x.Stream, Upload: x.Upload})
 	}
 	for _, x := range h.SuspendCursor {
 		c.SuspendCursor = append(c.SuspendCursor,

@@ -98,7 +98,7 @@ func garbage(rng *rand.Rand, a *replica) Command {
 		},
 		func() { c.Evict = append(c.Evict, Drop{sub(), model.Cause(rng.IntN(int(model.NumCauses))), spans()}) },
 		func() { c.DeleteDedupPage = append(c.DeleteDedupPage, rng.Uint64N(last+2)) },
-		func() { c.AbortUpload = append(c.AbortUpload, AbortUpload{num(), num()}) },
+		func() { c.AbortUpload = append(c.AbortUpload, UploadID{num(), num()}) },
 		func() {
 			c.Part = append(c.Part, Part{Stream: 1, Upload: num(), Offset: rng.Uint64N(3), Payload: make([]byte, rng.IntN(3))})
 		},

@@ -82,7 +82,7 @@ func TestUploadAcceptsOnlyNextPart(t *testing.T) {
 	if n, bytes := r.UploadUsage(); n != 2 || bytes != 10 {
 		t.Errorf("%d uploads of %d bytes", n, bytes)
 	}
-	r.mustApply(Command{AbortUpload: []AbortUpload{{stream, 2}, {stream, 3}, {stream + 1, 1}}})
+	r.mustApply(Command{AbortUpload: []UploadID{{stream, 2}, {stream, 3}, {stream + 1, 1}}})
 	if got := slices.Collect(maps.Values(r.parts())); len(got) != 1 || !slices.Equal(got[0], []int{3, 2}) {
 		t.Errorf("parts on disk: %v, want those of the first upload", got)
 	}

@@ -73,7 +73,7 @@ func (h *history) command() Command {
 	})
 	often(3, h.trim)
 	often(10, func(c *Command) {
-		c.AbortUpload = append(c.AbortUpload, AbortUpload{h.anyStream(), 1 + h.rng.Uint64N(5)})
+		c.AbortUpload = append(c.AbortUpload, UploadID{h.anyStream(), 1 + h.rng.Uint64N(5)})
 	})
 	often(6, h.deletePages)
 	often(8, func(c *Command) { c.SetStatus = append(c.SetStatus, SetStatus{h.anySub(), h.status()}) })
@@ -111,7 +111,7 @@ func (h *history) upload(c *Command, p *StreamPublish) bool {
 	}
 	p.Upload = 1 + h.rng.Uint64N(5)
 	bytes := uint64(l.uploads[p.Upload].bytes())
-	if slices.ContainsFunc(c.AbortUpload, func(x AbortUpload) bool { return x.Stream == p.Stream && x.Upload == p.Upload }) ||
+	if slices.ContainsFunc(c.AbortUpload, func(x UploadID) bool { return x.Stream == p.Stream && x.Upload == p.Upload }) ||
 		slices.ContainsFunc(c.Publish, func(x StreamPublish) bool { return x.Stream == p.Stream && x.Upload == p.Upload }) {
 		bytes = 0 // the upload may be gone by the time that p is applied
 		p.Upload = 0
