@@ -90,6 +90,9 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 	case remote.Target == nil:
 		return amqp.Errorf(amqp.ErrCondInvalidField, "the link has no target; set the address to publish to")
 	}
+	if err := h.checkProperties(remote.Attach, "a sender", forward.PropProducer); err != nil {
+		return err
+	}
 	target := directTarget(remote.Target)
 	producer, err := h.router.fwd.ProducerID(l, target)
 	if err != nil {
@@ -173,6 +176,9 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 		if err := checkCompeting(remote.Source); err != nil {
 			return err
 		}
+	}
+	if err := h.checkProperties(remote, "a non-durable receiver"); err != nil {
+		return err
 	}
 	source, filter, err := directSource(remote.Source)
 	if err != nil {

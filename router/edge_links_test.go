@@ -108,7 +108,10 @@ func TestClientsCannotImpersonateEdges(t *testing.T) {
 	a := start(t, withStore(st))[0]
 	forged := map[string]any{string(wire.PropEdgeOwner): "root", string(wire.PropEdgeContainer): "c",
 		string(wire.PropEdgeLink): "l", string(wire.PropEdgeProducer): make([]byte, 16), string(wire.PropEdgeResent): uint64(1 << 60)}
-	s := sender(t, a, "a", &goamqp.SenderOptions{Properties: forged})
+	if _, err := session(t, a).NewSender(background(t), "a", &goamqp.SenderOptions{Properties: forged}); err == nil {
+		t.Error("a sender with an edge's properties was accepted")
+	}
+	s := sender(t, a, "a", nil)
 	m := goamqp.NewMessage([]byte("x"))
 	m.DeliveryAnnotations = goamqp.Annotations{string(wire.AnnotationDedupKey): make([]byte, 48)}
 	if err := s.Send(background(t), m, nil); err != nil {

@@ -2,10 +2,12 @@ package router
 
 import (
 	"slices"
+	"strings"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -76,6 +78,22 @@ func (h *clientConn) canonicalAddress(address string) string {
 		return address
 	}
 	return amqp.CanonicalAddress(address)
+}
+
+// checkProperties refuses a link that has a "posthouse:" property other than the known ones. Ignoring a misspelled
+// property would silently cost the client its durability or deduplication. An edge has already checked its clients'
+// links, and the store checks those of durable subscriptions and queues.
+func (h *clientConn) checkProperties(a *amqp.Attach, role string, known ...amqp.Symbol) *amqp.Error {
+	for key := range a.Properties {
+		if h.edge != nil || !strings.HasPrefix(string(key), "posthouse:") || slices.Contains(known, key) {
+			continue
+		}
+		err := amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: is not known for %s; a sender may set %s, and a "+
+			"receiver may set %s and, with it, limits", key, role, forward.PropProducer, wire.PropSubscription)
+		err.Info = map[amqp.Symbol]any{"property": string(key)}
+		return err
+	}
+	return nil
 }
 
 // checkSupported refuses source features that cannot simply be left out of the attach response. JMS clients do not

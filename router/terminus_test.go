@@ -50,6 +50,28 @@ func TestDirectTerminus(t *testing.T) {
 	}
 }
 
+func TestG11UnknownLinkPropertiesAreRefused(t *testing.T) {
+	s := session(t, start(t, withJobs(store.Balanced))[0])
+	wantRefusal := func(key string, err error) {
+		t.Helper()
+		refused, _ := errors.AsType[*goamqp.Error](err)
+		if refused == nil || refused.Condition != goamqp.ErrCondInvalidField || refused.Info["property"] != key {
+			t.Errorf("%s: got %v, want amqp:invalid-field that names the property", key, err)
+		}
+	}
+	for _, key := range []string{"posthouse:subscripton", "posthouse:max-messages", "posthouse:producer"} {
+		_, err := s.NewReceiver(background(t), "news", &goamqp.ReceiverOptions{Properties: map[string]any{key: "1"}})
+		wantRefusal(key, err)
+	}
+	for _, key := range []string{"posthouse:producr", "posthouse:subscription"} {
+		_, err := s.NewSender(background(t), "news", &goamqp.SenderOptions{Properties: map[string]any{key: "1"}})
+		wantRefusal(key, err)
+	}
+	if _, err := s.NewSender(background(t), "news", &goamqp.SenderOptions{Properties: map[string]any{"vendor:x": "1"}}); err != nil {
+		t.Errorf("another vendor's property: %v", err)
+	}
+}
+
 func TestG11UnsupportedSourceFeaturesAreRefused(t *testing.T) {
 	s := session(t, start(t, withJobs(store.Balanced))[0])
 	noLocal := []goamqp.LinkFilter{goamqp.NewLinkFilter("no-local", amqp.FilterNoLocalCode, "NoLocalFilter{}")}

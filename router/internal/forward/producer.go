@@ -12,12 +12,13 @@ import (
 
 // Producer deduplication. A publisher whose link is lost does not know the outcome of its last messages. If it has a
 // producer name and its messages have IDs, it can resend them on any link at any router, and the store keeps each once.
-// The name comes from the link property propProducer, or from the container-id if the address's policy says so. Only
+// The name comes from the link property PropProducer, or from the container-id if the address's policy says so. Only
 // the store deduplicates, so direct subscribers get every copy.
 
 // Link properties: the producer's name, and, in the attach response, the deduplication window.
 const (
-	propProducer         amqp.Symbol = "posthouse:producer"
+	// PropProducer is the only "posthouse:" property that a client's sender may set.
+	PropProducer         amqp.Symbol = "posthouse:producer"
 	propProducerWindow   amqp.Symbol = "posthouse:producer-window"   // milliseconds
 	propProducerMessages amqp.Symbol = "posthouse:producer-messages" // messages to the same address
 )
@@ -25,7 +26,7 @@ const (
 // ProducerID returns the identity of the producer that a link names, or nil if it names none. It returns an error if
 // the link cannot be deduplicated as the client or the policy requires.
 func (f *Forwarder) ProducerID(l *endpoint.Receiver, target *amqp.Target) (*[16]byte, *amqp.Error) {
-	v, named := l.Remote().Properties[propProducer]
+	v, named := l.Remote().Properties[PropProducer]
 	if !named {
 		if target.Address != "" && hasNoContainerID(l.Conn()) && f.store.Deduplication(target.Address).All {
 			return nil, errNoContainer(target.Address)
@@ -47,14 +48,14 @@ func (f *Forwarder) ProducerID(l *endpoint.Receiver, target *amqp.Target) (*[16]
 		id := [16]byte(wire.DigestOf("producer", Owner(l.Conn()), name))
 		return &id, nil
 	}
-	err := amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: %s", propProducer, problem)
-	err.Info = map[amqp.Symbol]any{"property": string(propProducer)}
+	err := amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: %s", PropProducer, problem)
+	err.Info = map[amqp.Symbol]any{"property": string(PropProducer)}
 	return nil, err
 }
 
 func errNoContainer(address string) *amqp.Error {
 	return amqp.Errorf(amqp.ErrCondInvalidField,
-		"messages to %q are deduplicated by container-id, which is empty; set one, or set the link property %s", address, propProducer)
+		"messages to %q are deduplicated by container-id, which is empty; set one, or set the link property %s", address, PropProducer)
 }
 
 // ProducerProperties returns the link properties for the attach response that describe deduplication, or nil.
@@ -65,7 +66,7 @@ func (p *Publisher) ProducerProperties() map[amqp.Symbol]any {
 	}
 	out := map[amqp.Symbol]any{}
 	if p.producer != nil {
-		out[propProducer] = p.link.Remote().Properties[propProducer]
+		out[PropProducer] = p.link.Remote().Properties[PropProducer]
 	}
 	if p.route != nil && (p.producer != nil || dedup.All) && p.route.mayBeStored() {
 		out[propProducerWindow], out[propProducerMessages] = dedup.Window.Millis, dedup.Window.Messages
@@ -115,7 +116,7 @@ func (p *Publisher) producerID() *[16]byte {
 }
 
 func (p *Publisher) errNoID() *amqp.Error {
-	hint := fmt.Sprintf("set one, or attach without the link property %s", propProducer)
+	hint := fmt.Sprintf("set one, or attach without the link property %s", PropProducer)
 	if p.producer == nil {
 		hint = "the address's policy requires one (deduplicate: container)"
 	}
