@@ -279,7 +279,7 @@ func (n *Node) form() error {
 		if err := n.updateRecord(func(r *nodeRecord) { r.Membership = next }); err != nil {
 			return err
 		}
-		n.logger.Info("cluster membership", "state", string(next.State), "formation", next.Formation, "initial", next.Initial)
+		n.logger.Info("cluster formation has advanced", "state", string(next.State), "formation", next.Formation, "initial", next.Initial)
 		n.pollAll() // the next step depends on the peers' states
 		if next.member() {
 			close(n.formed)

@@ -50,7 +50,7 @@ func (a *Admin) translate(ctx context.Context, err *error) {
 		return
 	}
 	if refusal, ok := errors.AsType[*rpc.Error](*err); ok {
-		*err = &admin.Error{Condition: refusal.Condition, Message: refusal.Error()}
+		*err = &admin.Error{Condition: refusal.Condition, Message: cmp.Or(refusal.Description, refusal.Condition)}
 		return
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second) // ctx has usually expired

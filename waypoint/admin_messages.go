@@ -102,8 +102,10 @@ func (a *Admin) drop(ctx context.Context, ref admin.SubscriptionRef, seq, throug
 	}
 	// The shard returns a running total, which stays correct if the request is repeated.
 	dropped := resp.Total - min(resp.Total, s.Causes[model.CauseOperator.String()])
-	a.log.Info("operator dropped messages", "subscription", s.Name, "address", s.Address, "messages", dropped, "seq", seq,
-		"through", through)
+	if dropped > 0 {
+		a.log.Info("operator dropped messages", "subscription", s.Name, "address", s.Address, "messages", dropped, "seq", seq,
+			"through", through)
+	}
 	return admin.DropResult{Name: s.Name, Messages: dropped, NotFound: resp.Gone}, nil
 }
 

@@ -257,7 +257,7 @@ func explain(p *model.Policy, address string) admin.Explanation {
 			field.Value, field.Source = f.Get(&p.Default), "default"
 		}
 		if field.Value == "" {
-			field.Value, field.Source = cmp.Or(f.Get(&builtin), "false"), "built in"
+			field.Value, field.Source = cmp.Or(f.Get(&builtin), f.Unset), "built in"
 		}
 		e.Fields = append(e.Fields, field)
 	}

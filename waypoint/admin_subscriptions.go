@@ -45,11 +45,11 @@ func (a *Admin) Subscription(ctx context.Context, ref admin.SubscriptionRef) (_ 
 func (a *Admin) CreateSubscription(ctx context.Context, req admin.CreateSubscriptionRequest) (s admin.Subscription, err error) {
 	defer a.translate(ctx, &err)
 	address := amqp.CanonicalAddress(req.Address)
-	if req.Name == "" || address == "" {
+	if req.Name == "" || req.Address == "" {
 		return s, invalidf("name and address are required")
 	}
-	if req.Name == "." || req.Name == ".." {
-		return s, invalidf("name: %q cannot appear in a URL path; choose another", req.Name)
+	if address == "" {
+		return s, invalidf("address: %q is empty without its leading slash", req.Address)
 	}
 	if req.Owner == admin.QueueOwner {
 		return s, invalidf("owner: %q is reserved for queues; declare a queue in the policy instead", req.Owner)

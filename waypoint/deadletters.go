@@ -6,6 +6,7 @@ import (
 	"io"
 	"time"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/internal/leader"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -34,7 +35,8 @@ func (m deadLetterPublisher) DeadLetterAddress(address string, cause model.Cause
 }
 
 var (
-	errNotStored      = errors.New("the address has no queue or durable subscription")
+	errNotStored      = errors.New("the address has no queue, and no durable subscription that selects the message")
+	errTargetGone     = errors.New("its subscription no longer exists; requeue it to an address with --to")
 	errOutcomeUnknown = errors.New("the outcome of the publish is unknown")
 )
 
@@ -54,7 +56,7 @@ func (m deadLetterPublisher) Move(ctx context.Context, letters []leader.MovedMes
 	pending := make(map[int]bool, len(letters))
 	for i := range letters {
 		l := &letters[i]
-		if errs[i] = m.admit(ctx, l.Address); errs[i] != nil {
+		if errs[i] = rewordForRequeue(l, m.admit(ctx, l.Address)); errs[i] != nil {
 			continue
 		}
 		pending[i] = true
@@ -70,7 +72,7 @@ func (m deadLetterPublisher) Move(ctx context.Context, letters []leader.MovedMes
 		select {
 		case result := <-results:
 			if pending[result.index] {
-				errs[result.index] = result.err
+				errs[result.index] = rewordForRequeue(&letters[result.index], result.err)
 				delete(pending, result.index)
 			}
 		case <-ctx.Done():
@@ -78,6 +80,15 @@ func (m deadLetterPublisher) Move(ctx context.Context, letters []leader.MovedMes
 		}
 	}
 	return errs
+}
+
+// rewordForRequeue replaces errors that were written for publishers, if the letter is requeued for one subscription.
+func rewordForRequeue(l *leader.MovedMessage, err error) error {
+	refusal, _ := errors.AsType[*amqp.Error](err)
+	if l.TargetSub != 0 && (err == errNotStored || refusal != nil && refusal.Condition == amqp.ErrCondNotFound) {
+		return errTargetGone
+	}
+	return err
 }
 
 // publishResult is the result of the letter at index.

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"encoding/json"
 	"fmt"
 	"os"
 
@@ -36,6 +37,9 @@ Exit codes: 0 valid, 1 invalid.`,
 			summary, err := node.Check(cfg)
 			if err != nil {
 				return fmt.Errorf("%s: %w", args[0], err)
+			}
+			if cmd.Flag("output").Value.String() == "json" {
+				return json.NewEncoder(cmd.OutOrStdout()).Encode(map[string]any{"valid": true, "summary": summary})
 			}
 			for _, line := range summary {
 				fmt.Fprintln(cmd.OutOrStdout(), line)

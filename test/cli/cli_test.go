@@ -194,7 +194,7 @@ func TestCreateAndRemove(t *testing.T) {
 	}
 	proc.Eventually(t, timeout, func() bool { return showSubscription(t, a, name).Messages == 1 },
 		func() string { return "first message not acknowledged" })
-	wantContains(t, run(t, b, "subscription", "rm", name), "removed "+name+" on "+address, "its backlog was 1 message;")
+	wantContains(t, run(t, b, "subscription", "rm", name), "removed "+name+" on "+address, "its backlog was 1 message\n")
 	wantFailure(t, a, proc.ExitFailed, []string{name}, "subscription", "rm", name)
 }
 
@@ -370,4 +370,34 @@ func TestSubCountTakesOnlyWhatItPrints(t *testing.T) {
 		t.Errorf("%d messages were dropped: %v", s.Dropped, s.Causes)
 	}
 	wantContains(t, run(t, n, "sub", name, "--durable", name, "--count", "1"), "fifth")
+}
+
+// Every name that a client can give a subscription can also be managed.
+func TestNamesThatArePathSyntax(t *testing.T) {
+	t.Parallel()
+	a, address := shared.For(t).Nodes[0], unique("odd")
+	for _, name := range []string{".", ".."} {
+		run(t, a, "sub", address, "--durable", name, "--idle", "1ms")
+		wantContains(t, run(t, a, "subscription", "rm", name, "--now"), "removed "+name+" on "+address)
+	}
+	wantFailure(t, a, proc.ExitFailed, []string{`cannot be named "/"`}, "sub", address, "--durable", "/", "--idle", "1ms")
+	wantFailure(t, a, proc.ExitFailed, []string{`cannot be named "/"`}, "subscription", "create", "/", address)
+}
+
+// Flags that would have no effect are reported.
+func TestIneffectiveFlags(t *testing.T) {
+	t.Parallel()
+	a, name, address := shared.For(t).Nodes[0], unique("capped"), unique("orders")
+	wantFailure(t, a, proc.ExitUsage, []string{"--durable", "empty"}, "sub", address, "--durable", "", "--idle", "1ms")
+	wantFailure(t, a, proc.ExitUsage, []string{"--subscription", "empty"}, "dlq", "requeue", "--subscription", "")
+	wantFailure(t, a, proc.ExitUsage, []string{"--at"}, "dlq", "requeue", "--at", "0")
+	wantFailure(t, a, proc.ExitUsage, []string{"--from", "past the end"}, "pub", address, "x", "--producer", "p", "--from", "5")
+	wantFailure(t, a, proc.ExitUsage, []string{"only one of"}, "subscription", "ls", "--risk", "--deleted")
+
+	out, err := exec.Command(proc.Binary(t), "sub", address, "--url", "amqp://"+a.AMQP, "--durable", name, "--idle", "1ms",
+		"--max-age", "900d", "--max-messages", "7", "--overflow", "suspend").CombinedOutput()
+	if err != nil || strings.Count(string(out), "warning") != 1 {
+		t.Errorf("sub with one limit above its cap printed %q, error %v; want one warning", out, err)
+	}
+	wantContains(t, string(out), "warning: max-age is 90d")
 }

@@ -107,7 +107,7 @@ func (c *Client) newRequest(ctx context.Context, method, path string, req any) (
 		for _, f := range reflect.VisibleFields(v.Type()) {
 			value := v.FieldByIndex(f.Index)
 			if name := f.Tag.Get("path"); name != "" {
-				path = strings.Replace(path, "{"+name+"}", url.PathEscape(fmt.Sprint(value)), 1)
+				path = strings.Replace(path, "{"+name+"}", escapeSegment(fmt.Sprint(value)), 1)
 			} else if name := f.Tag.Get("query"); name != "" && !value.IsZero() {
 				query.Set(name, fmt.Sprint(value))
 			}
@@ -128,4 +128,12 @@ func (c *Client) newRequest(ctx context.Context, method, path string, req any) (
 		r.Header.Set("Content-Type", "application/json")
 	}
 	return r, nil
+}
+
+// escapeSegment escapes a path segment. Servers remove the segments "." and ".." unless their dots are escaped too.
+func escapeSegment(s string) string {
+	if s == "." || s == ".." {
+		return strings.Repeat("%2E", len(s))
+	}
+	return url.PathEscape(s)
 }

@@ -47,6 +47,8 @@ type Field struct {
 	Values []string
 	// Get returns the value in the form that Set parses, or "" if it is unset.
 	Get func(*Rule) string
+	// Unset is the value to show for a field that not even the built-in rule sets.
+	Unset string
 	// Set parses and stores a value. Its errors are meant for users.
 	Set func(*Rule, string) error
 
@@ -167,7 +169,7 @@ func notOneOf(text string, values []string) error {
 
 func boolField(name string, number protowire.Number, at func(*Rule) *bool) Field {
 	return Field{
-		Name: name, number: number, RuleOnly: true,
+		Name: name, number: number, RuleOnly: true, Unset: "false",
 		Get: func(r *Rule) string {
 			if *at(r) {
 				return "true"
@@ -189,7 +191,7 @@ func boolField(name string, number protowire.Number, at func(*Rule) *bool) Field
 // addressField describes an address or pattern, which is stored in canonical form.
 func addressField(name string, number protowire.Number, at func(*Rule) *string, parse func(string) (string, error)) Field {
 	return Field{
-		Name: name, number: number,
+		Name: name, number: number, Unset: "none",
 		Get: func(r *Rule) string {
 			// Set strips one leading slash, so a stored one needs another in front of it to survive a round trip.
 			if strings.HasPrefix(*at(r), "/") {

@@ -67,7 +67,7 @@ func (f *LimitField) setJSON(l *Limits, raw json.RawMessage) error {
 		return f.Set(l, text)
 	}
 	var n int64
-	if json.Unmarshal(raw, &n) != nil || n < -1 {
+	if json.Unmarshal(raw, &n) != nil || n < -1 || n == 0 {
 		return fmt.Errorf("%s is not a valid limit; use a positive integer, or -1 for no limit", raw)
 	}
 	*f.At(l) = uint64(n)

@@ -72,7 +72,7 @@ func (p *Policy) Resolve(address string, requested Limits) (effective Limits, ad
 	}
 	if requested.Overflow == OverflowReject && !rule.AllowReject && defaults.Overflow != OverflowReject {
 		effective.Overflow = defaults.Overflow
-		reason := "the " + rule.name() + " does not allow reject"
+		reason := "the " + rule.name() + " does not allow reject (allow-reject)"
 		adjusted = append(adjusted, Adjustment{"overflow", requested.Overflow.String(), defaults.Overflow.String(), reason})
 	}
 	return effective, adjusted

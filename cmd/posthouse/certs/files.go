@@ -133,7 +133,7 @@ func parsePair(p Pair, cert, key string) (tls.Certificate, error) {
 }
 
 func (s *Set) logLoaded(file string, leaf *x509.Certificate) {
-	s.log.Info("certificate", "file", file, "subject", leaf.Subject.String(), "names",
+	s.log.Info("loaded a certificate", "file", file, "subject", leaf.Subject.String(), "names",
 		leaf.DNSNames, "expires", leaf.NotAfter.Format(time.RFC3339))
 	if time.Now().Before(leaf.NotBefore) {
 		s.log.Warn("certificate is not valid yet; check this machine's clock", "file", file, "valid-from", leaf.NotBefore)

@@ -65,7 +65,7 @@ func newLeaderState(e *env) *leaderState {
 		retention: s.retention, ingest: s.ingest,
 	}
 
-	e.log.Info("leading", "term", e.epoch.Term(), "index", e.machine.Index(), "topics", len(e.machine.Topics()))
+	e.log.Info("this node now leads the shard", "term", e.epoch.Term(), "index", e.machine.Index(), "topics", len(e.machine.Topics()))
 	e.metrics.setLeading(true)
 	s.stopServing = e.cfg.Serve(e.epoch.Term(), &server{s})
 	return s

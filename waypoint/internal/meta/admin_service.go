@@ -101,6 +101,9 @@ func (as *adminService) resolve(ref *pb.SubscriptionRef) (*Subscription, error) 
 		switch {
 		case s == nil:
 			return nil, errNotFound(fmt.Sprintf("with ID %d", ref.Id))
+		case !hasName(s, ref):
+			return nil, rpc.Errorf(amqp.ErrCondPreconditionFailed, "the subscription with ID %d is named %q, not %q",
+				ref.Id, s.Name(), ref.Name)
 		case !ref.AnyOwner && s.Identity.Owner != ref.Owner:
 			return nil, errNotOwner(s)
 		}
@@ -122,10 +125,15 @@ func (as *adminService) resolve(ref *pb.SubscriptionRef) (*Subscription, error) 
 		for i, s := range list {
 			choices[i] = fmt.Sprintf("owner %q, ID %d", s.Identity.Owner, s.ID)
 		}
-		return nil, rpc.Errorf(amqp.ErrCondPreconditionFailed, "%d subscriptions are named %q; select one by its owner or ID: %s",
+		return nil, rpc.Errorf(amqp.ErrCondPreconditionFailed, "%d subscriptions are named %q; select one with --owner (API: owner or id): %s",
 			len(list), ref.Name, strings.Join(choices, "; "))
 	}
 	return list[0], nil
+}
+
+// hasName reports whether s has the name in ref. A reference with only an ID matches any name.
+func hasName(s *Subscription, ref *pb.SubscriptionRef) bool {
+	return ref.Name == "" && ref.Id != 0 || ref.Name == s.Name() || s.Identity.Queue && amqp.CanonicalAddress(ref.Name) == s.Name()
 }
 
 // setLimits changes the operator's limits on a subscription, and responds when the shard has them.
@@ -250,7 +258,6 @@ func (as *adminService) list(q *request, in *pb.ListSubscriptionsRequest) {
 				info := as.info(s)
 				out.Subscriptions = append(out.Subscriptions, info)
 				bytes += statsBytes + proto.Size(info)
-
 			}
 		}
 	}
@@ -315,14 +322,17 @@ func (as *adminService) resolveDeleted(ref *pb.SubscriptionRef) (*Subscription, 
 	ref = cmp.Or(ref, new(pb.SubscriptionRef))
 	var found *Subscription
 	for _, s := range as.machine.deletedSubs() {
-		if (ref.Id == s.ID || ref.Id == 0 && ref.Name == s.Name()) && (ref.AnyOwner || ref.Owner == s.Identity.Owner) {
+		if (ref.Id == s.ID || ref.Id == 0) && hasName(s, ref) && (ref.AnyOwner || ref.Owner == s.Identity.Owner) {
 			found = s
 		}
 	}
-	if found == nil {
-		return nil, rpc.Errorf(amqp.ErrCondNotFound, "no deleted subscription %q can be restored", cmp.Or(ref.Name, "with that ID"))
+	switch {
+	case found != nil:
+		return found, nil
+	case ref.Id != 0:
+		return nil, rpc.Errorf(amqp.ErrCondNotFound, "no deleted subscription %q with ID %d can be restored", ref.Name, ref.Id)
 	}
-	return found, nil
+	return nil, rpc.Errorf(amqp.ErrCondNotFound, "no deleted subscription %q can be restored", ref.Name)
 }
 
 // undelete restores a deleted subscription, and responds when its shard has restored the cursor's limits.
@@ -336,8 +346,8 @@ func (as *adminService) undelete(q *request, in *pb.UndeleteRequest) {
 	if in.As != "" {
 		identity = &pb.Identity{Owner: s.Identity.Owner, Name: in.As}
 	}
-	if len(in.As) > maxNameBytes {
-		q.fail(rpc.Errorf(amqp.ErrCondInvalidField, "the name has %d bytes; at most %d are allowed", len(in.As), maxNameBytes))
+	if err := checkSubscription(identity, s.Address, "", nil); err != nil {
+		q.fail(err)
 		return
 	}
 	if !as.quotas.admitNew(q, &pb.MetaCreate{Identity: s.Identity, Limits: s.Limits.Encode()}, true, func() { as.undelete(q, in) }) {

@@ -61,6 +61,8 @@ func checkSubscription(identity *pb.Identity, address, selectorText string, term
 	switch {
 	case identity.GetName() == "" && identity.GetLinkName() == "":
 		return rpc.Errorf(amqp.ErrCondInvalidField, "the subscription has no name")
+	case identity.GetName() == "/": // the admin API could not address it
+		return rpc.Errorf(amqp.ErrCondInvalidField, `a subscription or queue cannot be named "/"; choose another name`)
 	case address == "":
 		return rpc.Errorf(amqp.ErrCondInvalidField, "the source has no address")
 	case strings.HasPrefix(address, "$") && !strings.HasPrefix(address, rpc.EventsPrefix):

@@ -45,10 +45,12 @@ func (lo *lossService) commitReport(q *request, in *pb.ReportLossRequest, o *pb.
 			q.fail(&rpc.UnavailableError{Text: "the router is not registered"})
 			return
 		}
-		lo.log.Warn("router reported publishes that were not stored during a partition",
-			"router", in.Router, "incarnation", in.Incarnation, "period", in.Period,
-			"from", time.UnixMilli(in.From), "until", time.UnixMilli(in.Until), "addresses", len(in.Counts), "others", in.Other,
-			"incomplete", in.Incomplete)
+		if len(in.Counts) > 0 || in.Other > 0 || in.Incomplete {
+			lo.log.Warn("router reported publishes that were not stored during a partition",
+				"router", in.Router, "incarnation", in.Incarnation, "period", in.Period,
+				"from", time.UnixMilli(in.From), "until", time.UnixMilli(in.Until), "addresses", len(in.Counts), "others", in.Other,
+				"incomplete", in.Incomplete)
+		}
 		q.respond(nil)
 		for _, s := range lo.machine.withLossFrom(o.Router) {
 			lo.leases.notifyLoss(s)

@@ -92,6 +92,15 @@ func dialHint(u *url.URL, err error) string {
 	if u.Scheme == "amqp" && u.User != nil && strings.Contains(err.Error(), "mechanism") {
 		return " (passwords require amqps://, unless the node sets amqp.plain-without-tls)"
 	}
+	if _, ok := errors.AsType[x509.UnknownAuthorityError](err); ok {
+		return " (--tls-ca names the CA that signed the node's certificate)"
+	}
+	if strings.Contains(err.Error(), "auth failed with code 0x1") { // go-amqp has no type for this error
+		return " (the user name or password is wrong)"
+	}
+	if u.Scheme == "amqp" && strings.HasSuffix(err.Error(), "EOF") {
+		return " (if this is a TLS port, begin --url with amqps://)"
+	}
 	return ""
 }
 

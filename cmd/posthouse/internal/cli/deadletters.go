@@ -154,7 +154,8 @@ func newDeadLettersRequeue(c *common) *cobra.Command {
 		Short: "Send dead letters back to their subscriptions",
 		Long: `Send each dead letter back to the subscription that dropped it, and to no other. It joins the end of the backlog as
 it was published. The command covers the dead letters that exist when it starts, except those in flight to a consumer.
-No failure during the command loses or duplicates a message.
+No failure during the command loses or duplicates a message. The subscription's limits apply: if it is full and its
+overflow is drop-oldest, each requeued message drops its oldest one.
 
 A dead letter whose subscription no longer exists stays in the queue. --to publishes dead letters to an address
 instead, as new messages for all its subscribers.`,
@@ -164,6 +165,9 @@ instead, as new messages for all its subscribers.`,
   posthouse dlq requeue failed.orders --to orders.retry`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			if cmd.Flags().Changed("at") && position == 0 {
+				return usage("--at: must be at least 1, got 0")
+			}
 			address, err := c.deadLetterAddress(cmd, args, true, func(string) any { return admin.RequeueResult{} })
 			if address == "" {
 				return err

@@ -70,10 +70,20 @@ func limitProperties(l model.Limits) (list []property) {
 	return list
 }
 
-// warnIgnoredLimits names each requested limit that a created subscription does not have.
-func warnIgnoredLimits(w io.Writer, requested, got model.Limits) {
+// grantedLimits returns the limits in the properties of an attach response.
+func grantedLimits(properties map[string]any) (l model.Limits) {
+	for _, f := range model.LimitFields() {
+		*f.At(&l), _ = properties["posthouse:"+f.Name].(uint64)
+	}
+	overflow, _ := properties[amqpclient.PropOverflow].(string)
+	l.Overflow, _ = model.ParseOverflow(overflow)
+	return l
+}
+
+// warnIgnoredLimits names each requested limit that a subscription does not have.
+func warnIgnoredLimits(w io.Writer, requested, got model.Limits, reason string) {
 	warn := func(name, value string) {
-		fmt.Fprintf(w, "warning: %s is %s, because the subscription already existed or the policy caps it; see `subscription set`\n", name, value)
+		fmt.Fprintf(w, "warning: %s is %s, because %s; see `subscription set`\n", name, value, reason)
 	}
 	for _, f := range model.LimitFields() {
 		if want, have := *f.At(&requested), *f.At(&got); want != 0 && model.Bound(want) != model.Bound(have) {

@@ -133,7 +133,7 @@ Exits with 0 if they are equal, 1 if they differ, and 2 on an error.`,
 		}
 		list := admin.Differences(&current.Policy, &wanted.Policy)
 		if len(list) == 0 {
-			return nil
+			return c.printf([]admin.PolicyDifference{}, "")
 		}
 		err = printResult(c, list, func(w io.Writer, list []admin.PolicyDifference) {
 			fmt.Fprintf(w, "--- current policy, version %s\n+++ %s\n", current.Version, printable(*file))

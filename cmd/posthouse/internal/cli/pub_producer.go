@@ -4,7 +4,9 @@ import (
 	"context"
 	"crypto/sha256"
 	"encoding/binary"
+	"errors"
 	"fmt"
+	"io"
 	"strings"
 	"time"
 
@@ -30,7 +32,9 @@ func (p *pub) withMessageIDs(next func() (*goamqp.Message, error)) (func() (*goa
 		var m *goamqp.Message
 		for {
 			var err error
-			if m, err = next(); err != nil {
+			if m, err = next(); errors.Is(err, io.EOF) && n+1 < p.from {
+				return nil, usage("--from: %d is past the end of the input, which has %s", p.from, counted(n, "message"))
+			} else if err != nil {
 				return nil, err
 			}
 			if n++; n >= p.from {

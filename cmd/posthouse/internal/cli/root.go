@@ -128,12 +128,19 @@ durable subscriptions on a three-node cluster until they are acknowledged.`,
 		"admin API of a node, for all other commands [$POSTHOUSE_API]")
 	flags.StringVarP(&c.output, "output", "o", "text", "output format: text or json")
 	c.tls.addFlags(flags)
-	flags.DurationVar(&c.timeout, "timeout", 30*time.Second, "how long to wait for a response")
+	c.timeout = 30 * time.Second
+	flags.Var((*durationFlag)(&c.timeout), "timeout", "how long to wait for a response")
 	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
 		c.stdout = cmd.OutOrStdout()
 		for _, arg := range append(cmd.Flags().Args(), flagValues(cmd, "owner", "selector", "as")...) {
 			if !utf8.ValidString(arg) && cmd.Name() != "pub" { // a body may be binary
 				return usage("%q is not valid UTF-8", arg)
+			}
+		}
+		// An empty value is usually an unset shell variable. Treating it as an absent flag would widen the command.
+		for _, name := range []string{"as", "durable", "idle", "overflow", "owner", "subscription", "to", "until"} {
+			if f := cmd.Flags().Lookup(name); f != nil && f.Changed && f.Value.String() == "" {
+				return usage("--%s: the value is empty; give one, or omit the flag", name)
 			}
 		}
 		c.urlSource, c.apiSource = sourceOf(cmd, "url", "POSTHOUSE_URL"), sourceOf(cmd, "api", "POSTHOUSE_API")

@@ -122,6 +122,9 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 	} else if err != nil {
 		return err
 	}
+	if s.limits != (model.Limits{}) {
+		warnIgnoredLimits(cmd.ErrOrStderr(), s.limits, grantedLimits(subscriber.Properties()), "an operator or the policy overrides it")
+	}
 	received, err := s.receive(cmd.Context(), subscriber, cmd.OutOrStdout(), cmd.ErrOrStderr())
 	leaveCtx, cancelLeave := context.WithTimeout(context.WithoutCancel(cmd.Context()), s.timeout)
 	defer cancelLeave()

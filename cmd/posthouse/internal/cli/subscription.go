@@ -45,6 +45,9 @@ func newSubscriptionList(c *common, owner *string) *cobra.Command {
   posthouse subscription ls --idle 7d`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			if deleted && risk || (deleted || risk) && idleFlag != "" {
+				return usage("pass only one of --deleted, --risk and --idle")
+			}
 			minIdle, err := model.ParseDuration(cmp.Or(idleFlag, "0s"))
 			if err != nil {
 				return usage("--idle: %w", err)
@@ -68,7 +71,6 @@ func newSubscriptionList(c *common, owner *string) *cobra.Command {
 	cmd.Flags().BoolVar(&deleted, "deleted", false, "list removed subscriptions that can be restored")
 	cmd.Flags().BoolVar(&risk, "risk", false, "list subscriptions that will reach a limit at the current rates, soonest first")
 	cmd.Flags().StringVar(&idleFlag, "idle", "", "list subscriptions without a subscriber for at least `DURATION`, longest first")
-	cmd.MarkFlagsMutuallyExclusive("deleted", "risk", "idle")
 	return cmd
 }
 
@@ -102,7 +104,8 @@ func newSubscriptionCreate(c *common, owner *string) *cobra.Command {
 		Use:   "create NAME ADDRESS",
 		Short: "Create a durable subscription ahead of its subscriber",
 		Long: `Create a durable subscription. It stores every message that is published after the command returns.
-A client attaches to it with the link property posthouse:subscription=NAME, as "posthouse sub ADDRESS --durable NAME" does.`,
+A client attaches to it with the link property posthouse:subscription=NAME, as "posthouse sub ADDRESS --durable NAME" does.
+Only its owner can attach. That is the user "anonymous", unless you pass --owner.`,
 		Example: `  posthouse subscription create billing orders --max-messages 50000 --max-age 3d
   posthouse subscription create urgent orders --selector "priority = 'high' AND region = 'eu'"`,
 		Args: cobra.ExactArgs(2),
@@ -116,7 +119,7 @@ A client attaches to it with the link property posthouse:subscription=NAME, as "
 		request := admin.CreateSubscriptionRequest{Name: args[0], Address: args[1], Selector: *selector, Owner: *owner, Limits: limits}
 		s, err := c.admin.CreateSubscription(ctx, request)
 		if err == nil {
-			warnIgnoredLimits(cmd.ErrOrStderr(), limits, s.Limits)
+			warnIgnoredLimits(cmd.ErrOrStderr(), limits, s.Limits, "the subscription already existed or the policy caps it")
 		}
 		return s, err
 	}, printSubscription)

@@ -103,7 +103,8 @@ cause "operator". "peek" and "why" show positions.`,
 			text := "dropped message %s of %s\n"
 			switch {
 			case done.NotFound:
-				text = "message %s is not in the backlog of %s: it was acknowledged or dropped, or never existed\n"
+				return fmt.Errorf("message %d is not in the backlog of %s: it was acknowledged or dropped, or never existed",
+					seq, printable(done.Name))
 			case dryRun:
 				text = "would drop message %s of %s\n"
 			}

@@ -53,7 +53,7 @@ func TestSubscriptionOperations(t *testing.T) {
 		"peek nothing": {[]string{"peek", "empty"}, 0, []string{"no messages found in empty"}},
 		"skip":         {[]string{"skip", "billing", "7"}, 0, []string{"dropped message 7 of billing"}},
 		"skip dry":     {[]string{"skip", "billing", "7", "--dry-run"}, 0, []string{"would drop message 7 of billing"}},
-		"skip gone":    {[]string{"skip", "billing", "8"}, 0, []string{"message 8 is not in the backlog of billing"}},
+		"skip gone":    {[]string{"skip", "billing", "8"}, ExitFailed, []string{"message 8 is not in the backlog of billing"}},
 		"skip what":    {[]string{"skip", "billing", "x"}, ExitUsage, []string{`invalid position "x"`}},
 		"purge":        {[]string{"purge", "billing", "--yes"}, 0, []string{"dropped 1,230 messages of billing"}},
 		"purge dry": {[]string{"purge", "billing", "--dry-run"}, 0,

@@ -96,7 +96,8 @@ func (t *table) readSection(file, prefix string, n ast.Node) error {
 		default:
 			value, ok := scalar(pair.Value)
 			if !ok {
-				return pos.errorf("%s: takes one value, not a %s", key, strings.ToLower(pair.Value.Type().String()))
+				return pos.errorf("%s: takes one value, not a %s; if it accepts several, separate them with commas",
+					key, strings.ToLower(pair.Value.Type().String()))
 			}
 			if err := s.set(value); err != nil {
 				return positionOf(file, pair.Value).errorf("%s: %w", key, err)

@@ -3,6 +3,7 @@ package node
 import (
 	"bytes"
 	"context"
+	"strings"
 	"testing"
 	"time"
 
@@ -64,4 +65,44 @@ func TestLargeDeadLetters(t *testing.T) {
 	if err := orders.AcceptMessage(ctx, receive(orders)); err != nil {
 		t.Fatal(err)
 	}
+}
+
+// A dead letter whose subscription is gone stays in its queue, and the error says what to do.
+func TestRequeueToDeletedSubscription(t *testing.T) {
+	t.Parallel()
+	n := start(t, "--policies", "pattern=orders,dead-letter-address=dead,dead-letter-expired=true", "--policies", "pattern=dead,type=queue")
+	mustCall := func(method, path, body string, out any) {
+		t.Helper()
+		if code := n.call(method, admin.PathSubscriptions+path, body, out); code != 200 {
+			t.Fatalf("%s %s: status %d", method, path, code)
+		}
+	}
+	mustCall("POST", "", `{"name": "billing", "address": "orders"}`, nil)
+	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+	defer cancel()
+	sender, err := n.dial(ctx, "").NewSender(ctx, "orders", nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := sender.Send(ctx, &goamqp.Message{Header: &goamqp.MessageHeader{TTL: time.Millisecond}, Value: "x"}, nil); err != nil {
+		t.Fatal(err)
+	}
+	var dead admin.Subscription
+	for ; dead.Messages != 1; time.Sleep(5 * time.Millisecond) {
+		if n.call("GET", admin.PathSubscriptions+"/dead", "", &dead); ctx.Err() != nil {
+			t.Fatalf("the message did not reach the dead-letter queue: %+v", dead)
+		}
+	}
+	wantFailure := func(when string) {
+		t.Helper()
+		var result admin.RequeueResult
+		mustCall("POST", "/dead/requeue", "{}", &result)
+		if result.Requeued != 0 || len(result.Failed) != 1 || !strings.Contains(result.Failed[0].Error, "no longer exists") {
+			t.Errorf("%s: got %+v, want one failure because the subscription no longer exists", when, result)
+		}
+	}
+	mustCall("DELETE", "/billing?now=true", "", nil)
+	wantFailure("without a subscription")
+	mustCall("POST", "", `{"name": "audit", "address": "orders"}`, nil)
+	wantFailure("with another subscription")
 }

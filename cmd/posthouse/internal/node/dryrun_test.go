@@ -212,3 +212,27 @@ func TestDeletingQueueBacklogRequiresNow(t *testing.T) {
 		}
 	}
 }
+
+// An ID selects among the subscriptions of one name. It never overrides the name.
+func TestIDMustMatchName(t *testing.T) {
+	t.Parallel()
+	n := start(t)
+	var billing admin.Subscription
+	n.call("POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders"}`, &billing)
+	n.call("POST", admin.PathSubscriptions, `{"name": "scratch", "address": "tmp"}`, nil)
+	for _, step := range []struct {
+		method, path string
+		want         int
+	}{
+		{"DELETE", "/scratch?now=true&", 409},
+		{"DELETE", "/scratch/messages?", 409},
+		{"DELETE", "/billing?", 200},
+		{"DELETE", "/scratch?now=true&", 409},
+		{"POST", "/scratch/undelete?", 404},
+		{"POST", "/billing/undelete?", 200},
+	} {
+		if code := n.call(step.method, fmt.Sprint(admin.PathSubscriptions, step.path, "id=", billing.ID), "", nil); code != step.want {
+			t.Fatalf("%s %s with the ID of billing: got status %d, want %d", step.method, step.path, code, step.want)
+		}
+	}
+}

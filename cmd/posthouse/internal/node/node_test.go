@@ -306,7 +306,7 @@ func TestBadRequests(t *testing.T) {
 		"invalid UTF-8":     {"POST", admin.PathSubscriptions, "{\"name\": \"\xff\", \"address\": \"o\"}", 400, "UTF-8"},
 		"trailing text":     {"POST", admin.PathSubscriptions, `{"name": "x", "address": "o"} junk`, 400, "after the JSON object"},
 		"array":             {"POST", admin.PathSubscriptions, `[]`, 400, "the top level cannot be a JSON array"},
-		"dot name":          {"POST", admin.PathSubscriptions, `{"name": "..", "address": "o"}`, 400, "choose another"},
+		"slash name":        {"POST", admin.PathSubscriptions, `{"name": "/", "address": "o"}`, 400, "choose another"},
 		"reserved owner":    {"POST", admin.PathSubscriptions, `{"name": "x", "address": "o", "owner": "$operator"}`, 400, "reserved"},
 		"wrong method":      {"PUT", admin.PathSubscriptions, "", 404, "no such operation"},
 		"bad id":            {"DELETE", admin.PathSubscriptions + "/billing?id=x&now=true", "", 400, "id: "},
