@@ -190,8 +190,8 @@ func (a *Admin) countDrops(ctx context.Context, shard uint32, queries []dropQuer
 	}
 }
 
-// Users reports each user's usage of the caps in the policy.
-func (a *Admin) Users(ctx context.Context) (_ []admin.User, err error) {
+// Usage reports each user's usage of the caps in the policy.
+func (a *Admin) Usage(ctx context.Context) (_ []admin.Usage, err error) {
 	defer a.translate(ctx, &err)
 	policy, err := a.Policy(ctx)
 	if err != nil {
@@ -201,9 +201,9 @@ func (a *Admin) Users(ctx context.Context) (_ []admin.User, err error) {
 	if err != nil {
 		return nil, err
 	}
-	users := []admin.User{}
+	users := []admin.Usage{}
 	for _, u := range meta.UsageOf(&policy.Policy, all) {
-		user := admin.User{Name: u.Name, Subscriptions: u.Subscriptions, MaxBytes: int64(min(u.MaxBytes, math.MaxInt64))}
+		user := admin.Usage{Name: u.Name, Subscriptions: u.Subscriptions, MaxBytes: int64(min(u.MaxBytes, math.MaxInt64))}
 		if u.MaxBytes == model.Unlimited {
 			user.MaxBytes = -1
 		}

@@ -1,6 +1,6 @@
 // Package admin is the Go client of the Posthouse admin API, and defines the API's requests and responses.
 //
-// Every node serves the API at admin.listen (127.0.0.1:8672 by default) and answers for the whole cluster. [Client] has
+// Every node serves the API at admin.listen (127.0.0.1:8672 by default). A member answers for the whole cluster. [Client] has
 // one method per operation. A request that the node refuses returns an [*Error].
 //
 // The struct tags are the source of the OpenAPI document that a node serves at /v1/openapi.json. A field tagged path or
@@ -32,7 +32,7 @@ const (
 	PathLinks         = "/v1/links"
 	PathPolicy        = "/v1/policy"
 	PathExplain       = "/v1/policy/explain"
-	PathUsers         = "/v1/policy/users"
+	PathUsage         = "/v1/policy/users"
 	PathNetwork       = "/v1/network"
 	PathNetworkPaths  = "/v1/network/paths"
 	PathNetworkTrace  = "/v1/network/trace"
@@ -41,6 +41,7 @@ const (
 	PathHealth        = "/healthz"
 	PathReady         = "/readyz"
 	PathMetrics       = "/metrics"
+	PathProfiles      = "/debug/pprof/"
 	PathAMQP          = "/amqp" // AMQP 1.0 over WebSocket
 )
 
@@ -48,6 +49,8 @@ const (
 type Client struct {
 	// URL is the node's admin listener, such as "http://127.0.0.1:8672".
 	URL string
+	// Token, if set, is an API token. Otherwise User and Password, if set, are sent with HTTP basic authentication.
+	Token, User, Password string
 	// Timeout bounds each call. For TraceConnection it bounds only the start of the stream. Zero means no bound.
 	Timeout time.Duration
 	// HTTPClient sends the requests. Nil means http.DefaultClient.
@@ -126,6 +129,11 @@ func (c *Client) newRequest(ctx context.Context, method, path string, req any) (
 	r.URL.RawQuery = query.Encode()
 	if body != nil {
 		r.Header.Set("Content-Type", "application/json")
+	}
+	if c.Token != "" {
+		r.Header.Set("Authorization", "Bearer "+c.Token)
+	} else if c.User != "" {
+		r.SetBasicAuth(c.User, c.Password)
 	}
 	return r, nil
 }

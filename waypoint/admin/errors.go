@@ -13,11 +13,12 @@ type Error struct {
 
 // Kinds of errors, one per HTTP status. An Error matches the kind that has the same StatusCode.
 var (
-	ErrInvalid       = &Error{"amqp:invalid-field", "invalid request"}
-	ErrForbidden     = &Error{"amqp:unauthorized-access", "forbidden"}
-	ErrNotFound      = &Error{"amqp:not-found", "not found"}
-	ErrConflict      = &Error{"amqp:precondition-failed", "conflict"}
-	ErrLimitExceeded = &Error{"amqp:resource-limit-exceeded", "limit exceeded"}
+	ErrInvalid         = &Error{"amqp:invalid-field", "invalid request"}
+	ErrUnauthenticated = &Error{"posthouse:unauthenticated", "login required"}
+	ErrForbidden       = &Error{"amqp:unauthorized-access", "forbidden"}
+	ErrNotFound        = &Error{"amqp:not-found", "not found"}
+	ErrConflict        = &Error{"amqp:precondition-failed", "conflict"}
+	ErrLimitExceeded   = &Error{"amqp:resource-limit-exceeded", "limit exceeded"}
 	// ErrUnavailable means that a leader or a node did not respond. The request may have taken effect.
 	ErrUnavailable = &Error{"posthouse:unavailable", "unavailable"}
 )
@@ -42,6 +43,8 @@ func (e *Error) Is(target error) bool {
 // StatusCode returns the HTTP status that accompanies the error.
 func (e *Error) StatusCode() int {
 	switch e.Condition {
+	case ErrUnauthenticated.Condition:
+		return http.StatusUnauthorized
 	case ErrForbidden.Condition:
 		return http.StatusForbidden
 	case ErrNotFound.Condition:

@@ -118,13 +118,13 @@ type ExplainedField struct {
 	Source string `json:"source" enum:"rule,default,built in" doc:"Where the value comes from."`
 }
 
-// Users reports how much of their caps the users' subscriptions take. The user nearest to a cap comes first.
-func (c *Client) Users(ctx context.Context) ([]User, error) {
-	return call[[]User](ctx, c, http.MethodGet, PathUsers, nil)
+// Usage reports how much of their caps the users' subscriptions take. The user nearest to a cap comes first.
+func (c *Client) Usage(ctx context.Context) ([]Usage, error) {
+	return call[[]Usage](ctx, c, http.MethodGet, PathUsage, nil)
 }
 
-// User is one user's usage of the caps in the policy.
-type User struct {
+// Usage is one user's usage of the caps in the policy.
+type Usage struct {
 	Name          string `json:"name" doc:"User name."`
 	Subscriptions uint64 `json:"subscriptions" doc:"Number of durable subscriptions."`
 	MaxBytes      int64  `json:"maxBytes" doc:"The sum of their max-bytes limits, or -1 if one is unlimited."`

@@ -279,11 +279,11 @@ func newPolicyUsers(c *common) *cobra.Command {
 (max-subscriptions and max-bytes in "users" and "default-user"). Users nearest to a cap come first.`,
 		Example: "  posthouse policy users\n  posthouse policy users --output json | jq '.[] | select(.subscriptions > 0)'",
 		Args:    cobra.NoArgs,
-		RunE:    runAndPrint(c, func(ctx context.Context, _ []string) ([]admin.User, error) { return c.admin.Users(ctx) }, printUsers),
+		RunE:    runAndPrint(c, func(ctx context.Context, _ []string) ([]admin.Usage, error) { return c.admin.Usage(ctx) }, printUsers),
 	}
 }
 
-func printUsers(w io.Writer, all []admin.User) {
+func printUsers(w io.Writer, all []admin.Usage) {
 	t := newTable(w, "USER", "SUBSCRIPTIONS", "CAP", "MAX-BYTES", "CAP")
 	for _, u := range all {
 		t.row(u.Name, thousands(u.Subscriptions), capText(u.Caps.MaxSubscriptions, thousands), sizeText(u.MaxBytes),

@@ -87,7 +87,7 @@ func TestOrphanedQueuesAreShown(t *testing.T) {
 }
 
 func TestPolicyUsers(t *testing.T) {
-	url, _ := fakeAPI(t, map[string]any{"GET " + admin.PathUsers: []admin.User{{Name: "bob", Subscriptions: 1234,
+	url, _ := fakeAPI(t, map[string]any{"GET " + admin.PathUsage: []admin.Usage{{Name: "bob", Subscriptions: 1234,
 		MaxBytes: 3 << 30, Caps: admin.Caps{MaxSubscriptions: 2000, MaxBytes: 4 << 30}}, {Name: "eve", Subscriptions: 1, MaxBytes: -1}}})
 	for name, test := range map[string]invocation{
 		"table": {[]string{"users"}, 0, []string{"USER  SUBSCRIPTIONS  CAP    MAX-BYTES  CAP\nbob   1,234          2,000  3GiB       4GiB\neve   1              any    any        any\n"}},

@@ -170,10 +170,10 @@ func addPolicyRoutes(api huma.API, a *waypoint.Admin) {
 		description: "A partitioned node explains the cached policy that it applies, and sets `staleSince`.",
 	}, a.Explain)
 
-	route(api, "GET "+admin.PathUsers, operation{
+	route(api, "GET "+admin.PathUsage, operation{
 		id: "list-users", summary: "List each user's usage of the policy's caps", errors: []int{503},
 		description: "The user nearest to a cap comes first.",
-	}, withoutRequest(a.Users))
+	}, withoutRequest(a.Usage))
 }
 
 func addConnectionRoutes(api huma.API, in *inspect.Service) {

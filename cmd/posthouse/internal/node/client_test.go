@@ -52,7 +52,7 @@ func TestClientCallsEveryOperation(t *testing.T) {
 	check(policy, err)
 	check(c.SetPolicy(ctx, admin.SetPolicyRequest{Policy: policy}))
 	check(c.Explain(ctx, admin.ExplainRequest{Address: "orders"}))
-	check(c.Users(ctx))
+	check(c.Usage(ctx))
 	check(c.Network(ctx))
 	check(c.Paths(ctx, paths))
 	check(c.TracePaths(ctx, paths))

@@ -140,8 +140,8 @@ func TestUserUsage(t *testing.T) {
 			t.Fatal(code)
 		}
 	}
-	var all []admin.User
-	if code := n.call("GET", admin.PathUsers, "", &all); code != 200 ||
+	var all []admin.Usage
+	if code := n.call("GET", admin.PathUsage, "", &all); code != 200 ||
 		fmt.Sprint(all) != "[{bob 1 3145728 {4 10485760}} {eve 1 1048576 {0 0}}]" {
 		t.Errorf("%d %v", code, all)
 	}

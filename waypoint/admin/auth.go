@@ -1,0 +1,201 @@
+package admin
+
+import (
+	"context"
+	"net/http"
+	"time"
+)
+
+// Paths of users, roles, API tokens and router grants.
+const (
+	PathWhoAmI  = "/v1/whoami"
+	PathUsers   = "/v1/users"
+	PathUser    = PathUsers + "/{name}"
+	PathRoles   = "/v1/roles"
+	PathRole    = PathRoles + "/{name}"
+	PathTokens  = "/v1/tokens"
+	PathToken   = PathTokens + "/{id}"
+	PathRouters = "/v1/routers"
+	PathRouter  = PathRouters + "/{name}"
+)
+
+// A change to users, roles, tokens or router grants is in force at every interior router with a lease when its request
+// returns. Edges follow within moments, and partitioned routers when they reconnect.
+
+// Identity describes the caller of a request.
+type Identity struct {
+	User          string   `json:"user" doc:"The authenticated user, or anonymous."`
+	Roles         []string `json:"roles" doc:"The user's roles."`
+	LoginRequired bool     `json:"loginRequired" doc:"False if this node gives anonymous callers every permission."`
+}
+
+// WhoAmI returns the identity of the client's credentials. It needs no role.
+func (c *Client) WhoAmI(ctx context.Context) (Identity, error) {
+	return call[Identity](ctx, c, http.MethodGet, PathWhoAmI, nil)
+}
+
+// NameRef identifies a user, a role or a router grant.
+type NameRef struct {
+	Name string `json:"-" path:"name" doc:"Its name."`
+}
+
+// User is an account.
+type User struct {
+	Name        string   `json:"name" doc:"User name."`
+	Roles       []string `json:"roles" doc:"The user has the permissions of all these roles, and no others."`
+	HasPassword bool     `json:"hasPassword" doc:"False if the user logs in only with a client certificate or a token."`
+	Tokens      int      `json:"tokens" doc:"Number of API tokens."`
+}
+
+// Users lists the users by name.
+func (c *Client) Users(ctx context.Context) ([]User, error) {
+	return call[[]User](ctx, c, http.MethodGet, PathUsers, nil)
+}
+
+// CreateUserRequest is the request of CreateUser.
+type CreateUserRequest struct {
+	Name     string   `json:"name" doc:"User name. For a client certificate, its common name."`
+	Password string   `json:"password,omitempty" secret:"true" doc:"At least 8 characters. Only salted verifiers are stored."`
+	Roles    []string `json:"roles,omitempty" doc:"Existing or built-in roles."`
+}
+
+// CreateUser adds a user. It fails with ErrConflict if the name is taken.
+func (c *Client) CreateUser(ctx context.Context, req CreateUserRequest) (User, error) {
+	return call[User](ctx, c, http.MethodPost, PathUsers, req)
+}
+
+// UpdateUserRequest is the request of UpdateUser. A nil field is left unchanged.
+type UpdateUserRequest struct {
+	NameRef
+	Password *string   `json:"password,omitempty" secret:"true" doc:"New password. The empty string removes the password."`
+	Roles    *[]string `json:"roles,omitempty" doc:"Replaces the user's roles."`
+}
+
+// UpdateUser changes a user's password or roles. A new password closes the connections that logged in with the old one,
+// and links that the new roles do not permit are detached.
+func (c *Client) UpdateUser(ctx context.Context, req UpdateUserRequest) (User, error) {
+	return call[User](ctx, c, http.MethodPatch, PathUser, req)
+}
+
+// DeleteUser removes a user with its tokens, and closes its connections. Its durable subscriptions remain. Removing the
+// last administrator fails with ErrConflict.
+func (c *Client) DeleteUser(ctx context.Context, ref NameRef) (User, error) {
+	return call[User](ctx, c, http.MethodDelete, PathUser, ref)
+}
+
+// Role is a named set of permissions. Each list holds address patterns, in which ${user} stands for the user's name.
+type Role struct {
+	Name    string   `json:"name" doc:"Role name."`
+	Send    []string `json:"send,omitempty" doc:"Addresses that its users may publish to."`
+	Receive []string `json:"receive,omitempty" doc:"Addresses that its users may receive from."`
+	Create  []string `json:"create,omitempty" doc:"Addresses on which its users may create durable subscriptions and queues."`
+	BuiltIn bool     `json:"builtIn,omitempty" doc:"It is monitor, operator or administrator, and cannot be changed."`
+}
+
+// Roles lists the built-in roles, and then the others by name.
+func (c *Client) Roles(ctx context.Context) ([]Role, error) {
+	return call[[]Role](ctx, c, http.MethodGet, PathRoles, nil)
+}
+
+// CreateRoleRequest is the request of CreateRole.
+type CreateRoleRequest struct {
+	Name    string   `json:"name" doc:"Role name."`
+	Send    []string `json:"send,omitempty" doc:"Address patterns, in which ${user} stands for the user's name."`
+	Receive []string `json:"receive,omitempty" doc:"Address patterns."`
+	Create  []string `json:"create,omitempty" doc:"Address patterns."`
+}
+
+// CreateRole adds a role. It fails with ErrConflict if the name is taken.
+func (c *Client) CreateRole(ctx context.Context, req CreateRoleRequest) (Role, error) {
+	return call[Role](ctx, c, http.MethodPost, PathRoles, req)
+}
+
+// UpdateRoleRequest is the request of UpdateRole. A nil field is left unchanged.
+type UpdateRoleRequest struct {
+	NameRef
+	Send    *[]string `json:"send,omitempty" doc:"Replaces the address patterns."`
+	Receive *[]string `json:"receive,omitempty" doc:"Replaces the address patterns."`
+	Create  *[]string `json:"create,omitempty" doc:"Replaces the address patterns."`
+}
+
+// UpdateRole changes a role's permissions. Links that are no longer permitted are detached.
+func (c *Client) UpdateRole(ctx context.Context, req UpdateRoleRequest) (Role, error) {
+	return call[Role](ctx, c, http.MethodPatch, PathRole, req)
+}
+
+// DeleteRole removes a role. It fails with ErrConflict while a user has the role.
+func (c *Client) DeleteRole(ctx context.Context, ref NameRef) (Role, error) {
+	return call[Role](ctx, c, http.MethodDelete, PathRole, ref)
+}
+
+// Token is a credential for the admin API, with the permissions of its user.
+type Token struct {
+	ID          string     `json:"id" doc:"Identifies the token. It is not secret."`
+	User        string     `json:"user" doc:"The user that it authenticates."`
+	Description string     `json:"description,omitempty" doc:"What it is for."`
+	Created     time.Time  `json:"created" doc:"Creation time."`
+	Expires     *time.Time `json:"expires,omitempty" doc:"Absent if it never expires."`
+	Secret      string     `json:"secret,omitempty" doc:"The bearer token. Only its creation returns it."`
+}
+
+// Tokens lists the API tokens of all users, without their secrets.
+func (c *Client) Tokens(ctx context.Context) ([]Token, error) {
+	return call[[]Token](ctx, c, http.MethodGet, PathTokens, nil)
+}
+
+// CreateTokenRequest is the request of CreateToken.
+type CreateTokenRequest struct {
+	User        string `json:"user" doc:"The user that it authenticates."`
+	Description string `json:"description,omitempty" doc:"What it is for."`
+	Valid       string `json:"valid,omitempty" doc:"How long it is valid, such as 90d. By default it never expires."`
+}
+
+// CreateToken creates an API token. The result is the only copy of its secret.
+func (c *Client) CreateToken(ctx context.Context, req CreateTokenRequest) (Token, error) {
+	return call[Token](ctx, c, http.MethodPost, PathTokens, req)
+}
+
+// TokenRef identifies an API token.
+type TokenRef struct {
+	ID string `json:"-" path:"id" doc:"The token's ID."`
+}
+
+// DeleteToken revokes an API token.
+func (c *Client) DeleteToken(ctx context.Context, ref TokenRef) (Token, error) {
+	return call[Token](ctx, c, http.MethodDelete, PathToken, ref)
+}
+
+// RouterGrant admits interior routers or edges that are not cluster members, and limits what they may do. It applies
+// only with cluster.tls, without which a router's name proves nothing.
+type RouterGrant struct {
+	Name      string   `json:"name" doc:"Node name. A final * matches any suffix, and the longest matching name applies."`
+	Users     []string `json:"users,omitempty" doc:"Users that may connect to it; it receives their verifiers. A final * matches any suffix."`
+	Addresses []string `json:"addresses,omitempty" doc:"Address patterns that it may publish to, receive from and forward."`
+}
+
+// RouterGrants lists the router grants by name.
+func (c *Client) RouterGrants(ctx context.Context) ([]RouterGrant, error) {
+	return call[[]RouterGrant](ctx, c, http.MethodGet, PathRouters, nil)
+}
+
+// CreateRouterGrant adds a router grant. It fails with ErrConflict if the name is taken.
+func (c *Client) CreateRouterGrant(ctx context.Context, grant RouterGrant) (RouterGrant, error) {
+	return call[RouterGrant](ctx, c, http.MethodPost, PathRouters, grant)
+}
+
+// UpdateRouterGrantRequest is the request of UpdateRouterGrant. A nil field is left unchanged.
+type UpdateRouterGrantRequest struct {
+	NameRef
+	Users     *[]string `json:"users,omitempty" doc:"Replaces the users."`
+	Addresses *[]string `json:"addresses,omitempty" doc:"Replaces the address patterns."`
+}
+
+// UpdateRouterGrant changes the users or addresses of a router grant.
+func (c *Client) UpdateRouterGrant(ctx context.Context, req UpdateRouterGrantRequest) (RouterGrant, error) {
+	return call[RouterGrant](ctx, c, http.MethodPatch, PathRouter, req)
+}
+
+// DeleteRouterGrant removes a router grant, and disconnects the routers that no other grant admits.
+func (c *Client) DeleteRouterGrant(ctx context.Context, ref NameRef) (RouterGrant, error) {
+	return call[RouterGrant](ctx, c, http.MethodDelete, PathRouter, ref)
+}
