@@ -14,7 +14,7 @@ import (
 // each row is its number in the binary encoding; never reuse one.
 var fields = slices.Concat(
 	[]Field{
-		ruleOnly(addressField("pattern", 1, func(r *Rule) *string { return &r.Pattern }, parsePattern)),
+		ruleOnly(addressField("pattern", 1, func(r *Rule) *string { return &r.Pattern }, ParsePattern)),
 		ruleOnly(enumField("type", 2, func(r *Rule) *AddressType { return &r.Type }, Topic, Queue)),
 	},
 	limitRows("", 100, func(r *Rule) *Limits { return &r.Caps }),

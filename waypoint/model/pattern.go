@@ -13,8 +13,8 @@ const separators = "/."
 // maxPatternLen bounds a pattern, in bytes. A longer address cannot have a durable subscription.
 const maxPatternLen = 1024
 
-// parsePattern validates a pattern and returns its canonical form.
-func parsePattern(s string) (string, error) {
+// ParsePattern validates a pattern and returns its canonical form.
+func ParsePattern(s string) (string, error) {
 	if strings.Trim(s, separators) == "" {
 		return "", fmt.Errorf("%q is not a pattern; use an address, with * for one segment and a final # for any number", s)
 	}

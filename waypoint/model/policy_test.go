@@ -253,7 +253,7 @@ func TestFieldsRoundTrip(t *testing.T) {
 		}
 	}
 	for _, text := range []string{"#", "*", "a#", "a/b*", "/", "", strings.Repeat("x", 2000)} {
-		if _, err := parsePattern(text); (err == nil) != (text == "#" || text == "*") {
+		if _, err := ParsePattern(text); (err == nil) != (text == "#" || text == "*") {
 			t.Errorf("pattern %q: %v", text, err)
 		}
 	}

@@ -1,0 +1,183 @@
+package auth
+
+import (
+	"bytes"
+	"cmp"
+	"log/slog"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
+)
+
+// Config configures a Guard. With the zero value, anonymous clients and all routers may do everything.
+type Config struct {
+	// Node is the name of this node.
+	Node string
+	// Required refuses anonymous clients. Otherwise they have every permission.
+	Required bool
+	// Members are the names of the cluster's members, which need no Grant. A final * matches any suffix. It is nil if
+	// routers do not prove their names with certificates; all of them are then trusted.
+	Members []string
+
+	Audit      *slog.Logger          // receives failed logins, denials and admin actions; default: discard
+	Registerer prometheus.Registerer // default: no metrics
+}
+
+// Guard holds a node's copy of the State, and authenticates and authorizes with it. It is safe for concurrent use.
+type Guard struct {
+	cfg      Config
+	state    atomic.Pointer[State] // nil until one is received or loaded
+	throttle throttle
+
+	failedLogins *prometheus.CounterVec
+	denials      *prometheus.CounterVec
+
+	mu       sync.Mutex // serializes Update
+	watchers []func()
+}
+
+// Interfaces through which principals reach a node. They label the metrics and the audit records.
+const (
+	ViaAMQP   = "amqp"
+	ViaAdmin  = "admin"
+	ViaRouter = "router"
+)
+
+// NewGuard returns a Guard that has no State yet.
+func NewGuard(cfg Config) *Guard {
+	cfg.Audit = cmp.Or(cfg.Audit, slog.New(slog.DiscardHandler))
+	counter := func(name, help string) *prometheus.CounterVec {
+		c := promauto.With(cfg.Registerer).NewCounterVec(
+			prometheus.CounterOpts{Namespace: "posthouse", Subsystem: "auth", Name: name, Help: help}, []string{"interface"})
+		for _, via := range []string{ViaAMQP, ViaAdmin, ViaRouter} {
+			c.WithLabelValues(via)
+		}
+		return c
+	}
+	return &Guard{
+		cfg:          cfg,
+		failedLogins: counter("failed_logins_total", "Logins that were refused, including those over the rate limit."),
+		denials:      counter("denials_total", "Operations that were refused for lack of a permission."),
+	}
+}
+
+// Required reports whether clients must log in.
+func (g *Guard) Required() bool { return g.cfg.Required }
+
+// State returns the current State, or nil if this node has never received one.
+func (g *Guard) State() *State { return g.state.Load() }
+
+// Update installs an encoded State and notifies the watchers. Unless force is set, it ignores an older version, because
+// a partitioned node must not bring a revoked user back.
+func (g *Guard) Update(encoded []byte, force bool) error {
+	s, err := Decode(encoded)
+	if err != nil {
+		return err
+	}
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if old := g.State(); !force && old != nil && s.Version <= old.Version && bytes.Equal(s.Key, old.Key) {
+		return nil
+	}
+	g.state.Store(s)
+	for _, f := range g.watchers {
+		f()
+	}
+	return nil
+}
+
+// Watch registers a function that is called after each change of the State. It must neither block nor call Update.
+func (g *Guard) Watch(f func()) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.watchers = append(g.watchers, f)
+}
+
+var noState, _ = Decode(nil)
+
+func (g *Guard) current() *State { return cmp.Or(g.State(), noState) }
+
+// Trusts reports whether a router is exempt from grants. The result never changes.
+func (g *Guard) Trusts(router string) bool {
+	return g.cfg.Members == nil || slices.ContainsFunc(g.cfg.Members, func(p string) bool { return matchName(p, router) })
+}
+
+// Admits reports whether a router may join the network here. A node that is not a member admits any until it has a
+// State, because its only path to the cluster may lead through that router. Such a router still has an empty Grant.
+func (g *Guard) Admits(router string) bool {
+	return g.Trusts(router) || g.current().grant(router) != nil || g.State() == nil && !g.Trusts(g.cfg.Node)
+}
+
+// Grant returns the limits of a router. It returns nil if the router is trusted, and an empty Grant if it has none.
+func (g *Guard) Grant(router string) *Grant {
+	if g.Trusts(router) {
+		return nil
+	}
+	return cmp.Or(g.current().grant(router), &Grant{})
+}
+
+// User returns the permissions of a user who is connected to this node.
+func (g *Guard) User(name string) *Permissions {
+	if name == Anonymous && !g.cfg.Required {
+		return g.through(unrestricted(name), g.cfg.Node)
+	}
+	return g.through(g.current().permissions(name), g.cfg.Node)
+}
+
+// Router returns the permissions of another router, for requests that it does not attribute to a user.
+func (g *Guard) Router(name string) *Permissions {
+	return g.through(unrestricted(""), name, g.cfg.Node)
+}
+
+// UserAt returns the permissions of a user who is connected to another router. The caller must also verify the user with
+// CheckUser. Whether anonymous clients may connect is that router's decision, and a trusted router has already checked
+// the user's roles.
+func (g *Guard) UserAt(name, router string) *Permissions {
+	if name == Anonymous || g.Trusts(router) {
+		return g.through(unrestricted(name), router, g.cfg.Node)
+	}
+	return g.through(g.current().permissions(name), router, g.cfg.Node)
+}
+
+// through limits p by the grants of the routers.
+func (g *Guard) through(p *Permissions, routers ...string) *Permissions {
+	for _, router := range routers {
+		if grant := g.Grant(router); grant != nil {
+			p.via = append(p.via, hop{router, grant})
+		}
+	}
+	return p
+}
+
+// Actor identifies the source of a request in the audit log.
+type Actor struct {
+	Via    string // ViaAMQP, ViaAdmin or ViaRouter
+	Remote string // network address; may be empty
+	User   string // may be empty
+	Router string // with ViaRouter
+}
+
+func (g *Guard) auditFor(a Actor) *slog.Logger {
+	attrs := []any{"interface", a.Via}
+	for _, kv := range [][2]string{{"user", a.User}, {"router", a.Router}, {"remote", a.Remote}} {
+		if kv[1] != "" {
+			attrs = append(attrs, kv[0], kv[1][:min(len(kv[1]), 2*maxNameBytes)])
+		}
+	}
+	return g.cfg.Audit.With(attrs...)
+}
+
+// Audit records an action in the audit log. attrs must not contain secrets.
+func (g *Guard) Audit(a Actor, message string, attrs ...any) { g.auditFor(a).Info(message, attrs...) }
+
+// Denied counts a denial and records it in the audit log.
+func (g *Guard) Denied(a Actor, reason error, attrs ...any) {
+	g.CountDenial(a)
+	g.auditFor(a).Warn("access denied", append(attrs, "reason", reason.Error())...)
+}
+
+// CountDenial counts a denial without recording it, for one that repeats with every message.
+func (g *Guard) CountDenial(a Actor) { g.denials.WithLabelValues(a.Via).Inc() }

@@ -1,0 +1,113 @@
+package auth
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+)
+
+// Action is something that a user does with an address.
+type Action uint8
+
+// The actions that a Role permits.
+const (
+	Send    Action = iota // publish
+	Receive               // consume from a topic, a queue or an existing durable subscription
+	Create                // create a durable subscription, or auto-create a queue
+	numActions
+)
+
+// String returns the name of the Role's field, as in the CLI and the API.
+func (a Action) String() string { return [...]string{"send", "receive", "create"}[a] }
+
+// Permissions is what one principal may do at one node, under one version of the State. It is immutable.
+type Permissions struct {
+	// User is the user's name. It is Anonymous for a client that has not logged in, and empty for a router as a whole.
+	User string
+	// Roles are the user's roles.
+	Roles []string
+	// Level is the user's access to the admin API; 0 if the user does not exist.
+	Level Level
+
+	patterns [numActions][]string // with the user's name filled in
+	anyUser  bool                 // may send messages in the name of any user that the grants allow
+	via      []hop                // the restricted routers between the principal and the cluster
+}
+
+// hop is a router that is limited by a grant.
+type hop struct {
+	router string
+	grant  *Grant
+}
+
+var everywhere = []string{"#"}
+
+// unrestricted returns the permissions of a principal that only the grants of its routers limit.
+func unrestricted(user string) *Permissions {
+	return &Permissions{User: user, Level: Administrator, patterns: [...][]string{everywhere, everywhere, everywhere}, anyUser: true}
+}
+
+// permissions returns the union of a user's roles. An unknown user may do nothing.
+func (s *State) permissions(name string) *Permissions {
+	p, user := &Permissions{User: name}, s.Users[name]
+	if user == nil {
+		return p
+	}
+	p.Roles, p.Level = user.Roles, LoggedIn
+	for _, roleName := range user.Roles {
+		level, _ := BuiltInRole(roleName)
+		p.Level = max(p.Level, level)
+		role := s.Roles[roleName]
+		if level == Administrator {
+			role = &Role{everywhere, everywhere, everywhere}
+		} else if role == nil {
+			continue
+		}
+		for action, patterns := range role.patterns() {
+			for _, pattern := range patterns {
+				// Under "${user}.#", the addresses of user a.b would lie within those of user a.
+				if !strings.Contains(name, ".") || !strings.Contains(pattern, UserVariable+".") {
+					p.patterns[action] = append(p.patterns[action], strings.ReplaceAll(pattern, UserVariable, name))
+				}
+			}
+		}
+	}
+	return p
+}
+
+// Check returns an error, which explains the remedy, unless the action on a canonical address is permitted.
+func (p *Permissions) Check(action Action, address string) error {
+	if !matchAny(p.patterns[action], address) {
+		verb := [...]string{"send to", "receive from", "create a durable subscription or queue on"}[action]
+		return fmt.Errorf("user %q may not %s %.200q: none of its roles has the %s permission there", p.User, verb, address, action)
+	}
+	for _, h := range p.via {
+		if !h.grant.AllowsAddress(address) {
+			return fmt.Errorf("router %s is not granted the address %.200q; see `posthouse router ls`", h.router, address)
+		}
+	}
+	return nil
+}
+
+// CheckUser returns an error unless the principal may act as user: own its subscriptions, or name it as the user-id of a
+// message.
+func (p *Permissions) CheckUser(user string) error {
+	if user != p.User && !p.anyUser {
+		return fmt.Errorf("user %q may not act as %.200q", p.User, user)
+	}
+	for _, h := range p.via {
+		if !h.grant.AllowsUser(user) {
+			return fmt.Errorf("router %s is not granted the user %.200q; see `posthouse router ls`", h.router, user)
+		}
+	}
+	return nil
+}
+
+// Unlimited reports whether every check passes.
+func (p *Permissions) Unlimited() bool { return p.anyUser && len(p.via) == 0 }
+
+// UsesMessaging reports whether the principal may send to or receive from any address at all.
+func (p *Permissions) UsesMessaging() bool { return len(p.patterns[Send])+len(p.patterns[Receive]) > 0 }
+
+// Patterns returns the address patterns of the user's roles for an action.
+func (p *Permissions) Patterns(action Action) []string { return slices.Clone(p.patterns[action]) }

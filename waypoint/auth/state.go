@@ -1,0 +1,240 @@
+package auth
+
+import (
+	"encoding/json"
+	"fmt"
+	"maps"
+	"regexp"
+	"slices"
+	"strings"
+	"unicode"
+	"unicode/utf8"
+
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// Anonymous is the user name of clients that have not logged in.
+const Anonymous = "anonymous"
+
+// MaxStateBytes bounds an encoded State, which must fit into one packet between nodes. It allows for about 8,000 users
+// with passwords.
+const MaxStateBytes = 3 << 20
+
+// State holds the cluster's users, roles and router grants, by name. A State that a Guard holds is immutable.
+type State struct {
+	// Version increases with every change.
+	Version uint64 `json:"version"`
+	// Key is random, and set by the first change. It tells the versions of two clusters apart, and derives the salts that
+	// unknown users appear to have.
+	Key     []byte            `json:"key,omitempty"`
+	Users   map[string]*User  `json:"users"`
+	Roles   map[string]*Role  `json:"roles"` // without the built-in roles
+	Routers map[string]*Grant `json:"routers"`
+}
+
+// User is an account.
+type User struct {
+	// Since is the version that added the user. It tells the user from an earlier one of the same name.
+	Since    uint64    `json:"since"`
+	Roles    []string  `json:"roles,omitempty"`
+	Password *Verifier `json:"password,omitempty"` // nil: only a certificate or a token authenticates the user
+	Tokens   []Token   `json:"tokens,omitempty"`
+}
+
+// Role holds the address patterns (see model.Match) of each Action. In them, UserVariable stands for the user's name.
+type Role struct {
+	Send    []string `json:"send,omitempty"`
+	Receive []string `json:"receive,omitempty"`
+	Create  []string `json:"create,omitempty"`
+}
+
+// UserVariable stands for the user's name in the patterns of a Role.
+const UserVariable = "${user}"
+
+// Level is a degree of access to the admin API. Each includes those before it.
+type Level uint8
+
+// The levels from Monitor on are also the built-in roles. The zero Level is invalid, so that an API route cannot omit its
+// level by accident.
+const (
+	LoggedIn      Level = iota + 1 // any user
+	Monitor                        // reads status, but no messages
+	Operator                       // manages subscriptions, backlogs and connections
+	Administrator                  // everything, on every address
+)
+
+// String returns the name of the level's role.
+func (l Level) String() string {
+	return [...]string{"invalid", "any", "monitor", "operator", "administrator"}[l]
+}
+
+// BuiltInRole returns the level of a built-in role, or false if name is not one.
+func BuiltInRole(name string) (Level, bool) {
+	for l := Monitor; l <= Administrator; l++ {
+		if l.String() == name {
+			return l, true
+		}
+	}
+	return 0, false
+}
+
+// Grant limits a router or edge that is not a cluster member. A nil *Grant allows everything.
+type Grant struct {
+	Users     []string `json:"users,omitempty"`     // names; a final * matches any suffix
+	Addresses []string `json:"addresses,omitempty"` // patterns; see model.Match
+}
+
+// AllowsUser reports whether the router may act for a user. Names that begin with $ belong to the system.
+func (g *Grant) AllowsUser(user string) bool {
+	return g == nil || !strings.HasPrefix(user, "$") && slices.ContainsFunc(g.Users, func(p string) bool { return matchName(p, user) })
+}
+
+// AllowsAddress reports whether the router may use an address.
+func (g *Grant) AllowsAddress(address string) bool { return g == nil || matchAny(g.Addresses, address) }
+
+func matchName(pattern, name string) bool {
+	prefix, wildcard := strings.CutSuffix(pattern, "*")
+	return name == pattern || wildcard && strings.HasPrefix(name, prefix)
+}
+
+func matchAny(patterns []string, address string) bool {
+	return slices.ContainsFunc(patterns, func(p string) bool { return model.Match(p, address) })
+}
+
+// Decode decodes the result of Encode. Empty input is the State of a new cluster.
+func Decode(b []byte) (*State, error) {
+	s := &State{Users: map[string]*User{}, Roles: map[string]*Role{}, Routers: map[string]*Grant{}}
+	if len(b) == 0 {
+		return s, nil
+	}
+	if err := json.Unmarshal(b, s); err != nil {
+		return nil, fmt.Errorf("decode users and roles: %w", err)
+	}
+	if hasNil(s.Users) || hasNil(s.Roles) || hasNil(s.Routers) {
+		return nil, fmt.Errorf("decode users and roles: version %d has a null entry", s.Version)
+	}
+	return s, nil
+}
+
+func hasNil[T any](m map[string]*T) bool {
+	return m == nil || slices.Contains(slices.Collect(maps.Values(m)), nil)
+}
+
+// Encode returns the State as JSON. The result contains verifiers, and must not be logged.
+func (s *State) Encode() []byte {
+	b, err := json.Marshal(s)
+	if err != nil {
+		panic("auth: encode the state: " + err.Error()) // unreachable: every time in it is in range
+	}
+	return b
+}
+
+// Restrict returns the part of s that a router with the given grant may know: no users but its own.
+func (s *State) Restrict(g *Grant) *State {
+	if g == nil {
+		return s
+	}
+	part := *s
+	part.Users = maps.Clone(s.Users)
+	maps.DeleteFunc(part.Users, func(name string, _ *User) bool { return !g.AllowsUser(name) })
+	return &part
+}
+
+// grant returns the grant with the longest name that matches a router, or nil if there is none.
+func (s *State) grant(router string) *Grant {
+	if g := s.Routers[router]; g != nil {
+		return g
+	}
+	for n := len(router); n >= 0; n-- {
+		if g := s.Routers[router[:n]+"*"]; g != nil {
+			return g
+		}
+	}
+	return nil
+}
+
+// HasAdministrator reports whether some user has the role administrator.
+func (s *State) HasAdministrator() bool {
+	for _, u := range s.Users {
+		if slices.Contains(u.Roles, Administrator.String()) {
+			return true
+		}
+	}
+	return false
+}
+
+// FindToken returns the token with the given ID and the name of its user, or nil.
+func (s *State) FindToken(id string) (user string, t *Token) {
+	for name, u := range s.Users {
+		for i := range u.Tokens {
+			if u.Tokens[i].ID == id {
+				return name, &u.Tokens[i]
+			}
+		}
+	}
+	return "", nil
+}
+
+const maxNameBytes = 128
+
+// CheckUserName returns an error unless name can be a user's. The excluded characters have a meaning in address patterns
+// or in HTTP basic authentication.
+func CheckUserName(name string) error {
+	switch {
+	case name == Anonymous:
+		return fmt.Errorf("%q is reserved for clients that have not logged in", name)
+	case name == "" || len(name) > maxNameBytes || name != strings.TrimSpace(name) || !utf8.ValidString(name) ||
+		strings.ContainsAny(name, "*#/:$") || strings.ContainsFunc(name, func(r rune) bool { return !unicode.IsPrint(r) }):
+		return fmt.Errorf("%.200q is not a user name; use 1 to %d bytes of printable text without * # / : $", name, maxNameBytes)
+	}
+	return nil
+}
+
+var (
+	roleName   = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$`)
+	routerName = regexp.MustCompile(`^([A-Za-z0-9][A-Za-z0-9._-]{0,63}\*?|\*)$`)
+)
+
+// Normalize validates a role and its name, and puts its patterns into canonical form.
+func (r *Role) Normalize(name string) (err error) {
+	if !roleName.MatchString(name) {
+		return fmt.Errorf("name: %.200q is not a role name; use up to 64 letters, digits and . _ -", name)
+	}
+	for action, patterns := range r.patterns() {
+		for i, p := range patterns {
+			if strings.Contains(strings.ReplaceAll(p, UserVariable, ""), "${") {
+				return fmt.Errorf("%s: %q has an unknown variable; the only one is %s", Action(action), p, UserVariable)
+			}
+			if patterns[i], err = model.ParsePattern(p); err != nil {
+				return fmt.Errorf("%s: %w", Action(action), err)
+			}
+		}
+	}
+	return nil
+}
+
+// patterns returns the role's patterns by Action.
+func (r *Role) patterns() [numActions][]string { return [...][]string{r.Send, r.Receive, r.Create} }
+
+// Normalize validates a grant and its name, and puts its patterns into canonical form.
+func (g *Grant) Normalize(name string) (err error) {
+	if !routerName.MatchString(name) {
+		return fmt.Errorf("name: %.200q is neither a node name nor a prefix followed by *", name)
+	}
+	for _, user := range g.Users {
+		if prefix, wildcard := strings.CutSuffix(user, "*"); user != Anonymous && (!wildcard || prefix != "") {
+			if err := CheckUserName(prefix); err != nil {
+				return fmt.Errorf("users: %w; a final * matches any suffix", err)
+			}
+		}
+	}
+	for i, p := range g.Addresses {
+		if strings.Contains(p, "${") {
+			return fmt.Errorf("addresses: %q has a variable, which only a role can have; use * or #", p)
+		}
+		if g.Addresses[i], err = model.ParsePattern(p); err != nil {
+			return fmt.Errorf("addresses: %w", err)
+		}
+	}
+	return nil
+}

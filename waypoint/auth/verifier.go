@@ -1,0 +1,144 @@
+package auth
+
+import (
+	"crypto/rand"
+	"crypto/sha256"
+	"crypto/subtle"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/xdg-go/scram"
+)
+
+// Verifier is what the cluster stores instead of a password: the salted keys of SCRAM-SHA-256 and SCRAM-SHA-512
+// (RFC 5802, section 3). It is immutable. Its text form is
+//
+//	SCRAM$<iterations>$<base64 of the salt, the two SHA-256 keys and the two SHA-512 keys>
+type Verifier struct {
+	iterations int
+	data       [saltSize + 2*32 + 2*64]byte
+}
+
+const (
+	// VerifierPrefix begins the text form of a Verifier.
+	VerifierPrefix = "SCRAM$"
+
+	saltSize = 16
+	// iterations is the minimum of RFC 7677. Every PLAIN login and every API request with a password repeats them.
+	iterations = 4096
+
+	minPasswordLength = 8
+	maxPasswordBytes  = 1024
+)
+
+// NewVerifier returns a verifier of password with a random salt. Its errors never contain the password.
+func NewVerifier(password string) (*Verifier, error) {
+	if utf8.RuneCountInString(password) < minPasswordLength || len(password) > maxPasswordBytes {
+		return nil, fmt.Errorf("a password must have at least %d characters and at most %d bytes", minPasswordLength, maxPasswordBytes)
+	}
+	v := &Verifier{iterations: iterations}
+	rand.Read(v.data[:saltSize])
+	keys := v.data[saltSize:saltSize]
+	for _, hash := range []scram.HashGeneratorFcn{scram.SHA256, scram.SHA512} {
+		c, err := v.derive(hash, password)
+		if err != nil {
+			return nil, errors.New("the password contains a character that SASL does not allow, such as a control character")
+		}
+		keys = append(append(keys, c.StoredKey...), c.ServerKey...)
+	}
+	return v, nil
+}
+
+func (v *Verifier) derive(hash scram.HashGeneratorFcn, password string) (scram.StoredCredentials, error) {
+	client, err := hash.NewClient("user", password, "") // the keys do not depend on the name
+	if err != nil {
+		return scram.StoredCredentials{}, err
+	}
+	return client.GetStoredCredentialsWithError(scram.KeyFactors{Salt: string(v.data[:saltSize]), Iters: v.iterations})
+}
+
+// decoyVerifier returns a verifier that matches no password. Its salt is the same at every node, like that of a real user.
+func decoyVerifier(key []byte, user string) *Verifier {
+	v := &Verifier{iterations: iterations}
+	rand.Read(v.data[:])
+	salt := sha256.Sum256(slices.Concat(key, []byte(user)))
+	copy(v.data[:saltSize], salt[:])
+	return v
+}
+
+// Keys returns the values for a SCRAM exchange. mechanism is "SCRAM-SHA-256" or "SCRAM-SHA-512". The caller must not
+// modify them.
+func (v *Verifier) Keys(mechanism string) (salt []byte, iterations int, storedKey, serverKey []byte) {
+	keys := v.data[saltSize : saltSize+2*32]
+	if mechanism == "SCRAM-SHA-512" {
+		keys = v.data[saltSize+2*32:]
+	}
+	return v.data[:saltSize], v.iterations, keys[:len(keys)/2], keys[len(keys)/2:]
+}
+
+// Matches reports whether password is the verifier's.
+func (v *Verifier) Matches(password string) bool {
+	_, _, stored, _ := v.Keys("SCRAM-SHA-256")
+	c, err := v.derive(scram.SHA256, password)
+	return err == nil && subtle.ConstantTimeCompare(c.StoredKey, stored) == 1
+}
+
+// String returns the text form. It allows offline guessing of the password, so it must not be logged.
+func (v *Verifier) String() string {
+	return VerifierPrefix + strconv.Itoa(v.iterations) + "$" + base64.RawStdEncoding.EncodeToString(v.data[:])
+}
+
+// MarshalText implements encoding.TextMarshaler.
+func (v *Verifier) MarshalText() ([]byte, error) { return []byte(v.String()), nil }
+
+// UnmarshalText implements encoding.TextUnmarshaler.
+func (v *Verifier) UnmarshalText(text []byte) error {
+	rest, ok := strings.CutPrefix(string(text), VerifierPrefix)
+	count, encoded, _ := strings.Cut(rest, "$")
+	n, countErr := strconv.Atoi(count)
+	data, dataErr := base64.RawStdEncoding.DecodeString(encoded)
+	if !ok || countErr != nil || n < iterations || dataErr != nil || len(data) != len(v.data) {
+		return errors.New("malformed password verifier")
+	}
+	v.iterations = n
+	copy(v.data[:], data)
+	return nil
+}
+
+// Token is what the cluster stores of an API token. The token itself is "pht_<ID>_<130 random bits>", so an unsalted
+// hash suffices.
+type Token struct {
+	ID          string    `json:"id"`
+	Hash        []byte    `json:"hash"` // SHA-256 of the token
+	Description string    `json:"description,omitempty"`
+	Created     time.Time `json:"created"`
+	Expires     time.Time `json:"expires,omitzero"` // zero: never
+}
+
+const tokenPrefix = "pht_"
+
+// NewToken returns a new token's record, without its times and description, and the token.
+func NewToken() (t Token, secret string) {
+	t.ID = strings.ToLower(rand.Text()[:12])
+	secret = tokenPrefix + t.ID + "_" + strings.ToLower(rand.Text())
+	hash := sha256.Sum256([]byte(secret))
+	t.Hash = hash[:]
+	return t, secret
+}
+
+// tokenID returns the ID in a token. The result is meaningless if secret is not a token.
+func tokenID(secret string) string {
+	id, _, _ := strings.Cut(strings.TrimPrefix(secret, tokenPrefix), "_")
+	return id
+}
+
+func (t *Token) matches(secret string) bool {
+	hash := sha256.Sum256([]byte(secret))
+	return subtle.ConstantTimeCompare(hash[:], t.Hash) == 1
+}
