@@ -2,6 +2,7 @@ package router
 
 import (
 	"slices"
+	"sync"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
@@ -11,6 +12,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // clientConn is the endpoint.Handler of a client's connection, or of the links that an edge attaches for its clients.
@@ -18,12 +20,16 @@ import (
 type clientConn struct {
 	endpoint.BaseHandler
 	router       *Router
-	links        map[endpoint.Link]struct{} // those that count against Config.MaxLinks
 	named        map[linkName]endpoint.Link // non-durable links
 	container    wire.Digest
 	contactEpoch uint64           // Peers.ContactEpoch when the connection began
 	entry        *connectionEntry // nil before Opened, and if the connection was refused
 	edge         *edgeserver.Conn // nil for a client's connection
+	login        *auth.Login      // nil for an edge's connection
+
+	mu          sync.Mutex                 // guards the fields below, which reauthorize uses from other goroutines
+	links       map[endpoint.Link]struct{} // those that count against Config.MaxLinks
+	permissions *auth.Permissions          // of the client, or of the edge as a whole
 }
 
 // Opened registers the connection, or closes it if the connection limit is reached.
@@ -44,7 +50,8 @@ func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
 		h.container = forward.ContainerOf(c)
 		h.router.peers.ClientConnected(h.container)
 	}
-	h.entry = h.router.connections.add(c)
+	h.entry = h.router.connections.add(c, h)
+	h.reauthorize(c) // after add, so that no revocation is missed
 }
 
 // Closed unregisters the connection.
@@ -75,7 +82,9 @@ func (h *clientConn) Attached(l endpoint.Link) {
 			"node %s has reached its limit of %d client links (amqp.max-node-links)", h.router.cfg.Node, h.router.cfg.MaxLinks))
 		return
 	}
+	h.mu.Lock()
 	h.links[l] = struct{}{}
+	h.mu.Unlock()
 	if err := h.attach(l); err != nil {
 		l.Refuse(err)
 	}
@@ -113,11 +122,13 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 	}
 	opts := forward.PublisherOptions{
 		Address: target.Address, Expects: remote.expects, Producer: producer, Container: h.container, ContactEpoch: h.contactEpoch,
+		Actor: h.actor(l.Conn()),
 	}
 	if h.edge != nil {
 		opts.Edge = h.edge
 	}
 	p := h.router.fwd.NewPublisher(l, opts)
+	p.SetPermissions(h.permissionsOf(l))
 	l.SetData(p)
 	response := l.AttachResponse()
 	if !target.Dynamic {
@@ -333,8 +344,11 @@ func (h *clientConn) Credit(s *endpoint.Sender) {
 
 // Detached releases the state of a link.
 func (h *clientConn) Detached(l endpoint.Link, d endpoint.Detached) {
-	if _, counted := h.links[l]; counted {
-		delete(h.links, l)
+	h.mu.Lock()
+	_, counted := h.links[l]
+	delete(h.links, l)
+	h.mu.Unlock()
+	if counted {
 		h.router.limits.links.release()
 	}
 	h.releaseName(l)

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -14,12 +15,12 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/anycast"
 	"github.com/posthouse/posthouse/router/internal/edge"
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/peering"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // Config configures a Router. Node and Clients are required. Run closes all listeners.
@@ -53,6 +54,10 @@ type Config struct {
 	// DialNode connects to another router, within PeerIdleTimeout. Default: plain TCP.
 	DialNode func(ctx context.Context, p Peer) (net.Conn, error)
 
+	// SecureTunnel adds TLS to a connection with the named router that other routers relay. dialed is set at the end that
+	// opened it. It must not block. Default: no TLS.
+	SecureTunnel func(nc net.Conn, name string, dialed bool) net.Conn
+
 	// Admit is called when a connection has completed its handshake; if it returns false, the router refuses the
 	// connection. The router itself does not bound the connections that are still in their handshake: the listeners
 	// must. nc may wrap the listener's connection, which its NetConn method then returns. Default: admits all.
@@ -60,7 +65,12 @@ type Config struct {
 
 	Store store.Store // default store.NoStore
 
-	Authenticate *endpoint.Authentication // default: all clients are accepted as anonymous
+	// Guard authenticates and authorizes clients and routers. The default gives anonymous clients every permission.
+	Guard *auth.Guard
+	// PlainWithoutTLS offers SASL PLAIN, which sends the password in the clear, on connections without TLS.
+	PlainWithoutTLS bool
+	// CertificateUser returns the user that a verified client certificate names. If it is nil, SASL EXTERNAL is not offered.
+	CertificateUser func(*x509.Certificate) (string, error)
 
 	MaxFrameSize    uint32        // for clients; default 64 KiB
 	MaxMessageSize  int64         // default 256 MiB
@@ -155,6 +165,12 @@ func (c Config) withDefaults() Config {
 	if c.Store == nil {
 		c.Store = store.NoStore{}
 	}
+	if c.Guard == nil {
+		c.Guard = auth.NewGuard(auth.Config{Node: c.Node})
+	}
+	if c.SecureTunnel == nil {
+		c.SecureTunnel = func(nc net.Conn, _ string, _ bool) net.Conn { return nc }
+	}
 	if c.Admit == nil {
 		c.Admit = func(net.Conn, ConnKind) bool { return true }
 	}
@@ -187,6 +203,3 @@ type (
 	// NodeInfo describes an interior router.
 	NodeInfo = peering.NodeInfo
 )
-
-// Anonymous is the user name of clients that have not authenticated.
-const Anonymous = forward.Anonymous

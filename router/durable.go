@@ -12,6 +12,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // propOnClose is the link property that keeps a subscription when its link is closed.
@@ -54,6 +55,7 @@ func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durabl
 		MaxMessageSize: l.MaxMessageSize(),
 	}}
 	h.edge.RewriteRequest(&d.request)
+	d.request.NoCreate = remote.Source != nil && h.permissionsOf(l).Check(auth.Create, remote.Source.Address) != nil
 	d.request.Unsettled = d.resumed.parseUnsettled(remote)
 	d.presettle = remote.SndSettleMode == amqp.SenderSettled
 	if remote.RcvSettleMode == amqp.ReceiverSecond {
@@ -110,7 +112,13 @@ func (d *durableLink) Attached(info store.SubscriptionInfo) {
 }
 
 // Refused refuses the link.
-func (d *durableLink) Refused(err *amqp.Error) { d.Ended(err) }
+func (d *durableLink) Refused(err *amqp.Error) {
+	if err != nil && err.Condition == amqp.ErrCondUnauthorizedAccess {
+		actor := auth.Actor{Via: auth.ViaAMQP, User: d.request.Owner, Remote: d.link.Conn().NetConn().RemoteAddr().String()}
+		d.router.cfg.Guard.Denied(actor, errors.New(err.Description))
+	}
+	d.Ended(err)
+}
 
 // Ended closes the link. It always sets closed, because some clients handle no other kind of detach.
 func (d *durableLink) Ended(err *amqp.Error) {

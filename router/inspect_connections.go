@@ -24,12 +24,13 @@ type connectionList struct {
 type connectionEntry struct {
 	number uint64
 	conn   *endpoint.Conn
+	client *clientConn
 	since  time.Time
 	tls    string // the TLS version; empty without TLS
 }
 
-func (l *connectionList) add(c *endpoint.Conn) *connectionEntry {
-	x := &connectionEntry{conn: c, since: time.Now()}
+func (l *connectionList) add(c *endpoint.Conn, client *clientConn) *connectionEntry {
+	x := &connectionEntry{conn: c, client: client, since: time.Now()}
 	if t, ok := c.NetConn().(interface{ ConnectionState() tls.ConnectionState }); ok { // also implemented by secure WebSockets
 		x.tls = tls.VersionName(t.ConnectionState().Version)
 	}

@@ -60,9 +60,6 @@ func (r *Router) admitClient(nc net.Conn) bool {
 // refuseConnection completes the handshake only to send the client an error: an open, followed by a close (2.4.3).
 func (r *Router) refuseConnection(ctx context.Context, nc net.Conn, cfg endpoint.Config, what string, reason *amqp.Error) {
 	r.metrics.refused.WithLabelValues(what).Inc()
-	// The credentials do not matter.
-	cfg.Authenticate = &endpoint.Authentication{Anonymous: true, AllowNoSASL: true,
-		Check: func(_, user, _ string) (string, error) { return user, nil }}
 	err := endpoint.Accept(nc, cfg, refusingHandler{err: reason}).Run(ctx)
 	r.cfg.Logger.Debug("client connection refused", "what", what, "remote", nc.RemoteAddr().String(), "error", err)
 }

@@ -5,6 +5,7 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // Address types and auto-created queues.
@@ -21,12 +22,18 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 	if err != nil {
 		return err
 	}
+	if err := h.authorize(l, req); err != nil {
+		return h.deny(l, err)
+	}
+	create := req.expects == store.QueueType && h.permissionsOf(l).Check(auth.Create, req.address) == nil
 	sender, clientReceives := l.(*endpoint.Sender)
 	durable := clientReceives && req.Source != nil && isDurable(req.Attach)
 	proceed := func(queue bool) *amqp.Error {
 		switch {
 		case queue && req.expects == store.TopicType && !durable: // durable subscriptions on a queue are allowed
 			return forward.ErrNotTopic(req.address)
+		case !queue && !create && req.expects == store.QueueType && req.address != "":
+			return h.deny(l, forward.ErrNoCreate(req.address))
 		case clientReceives:
 			return h.attachSubscriber(sender, req, queue)
 		}
@@ -41,7 +48,7 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 	if req.expects == store.AnyType || req.expects == store.TopicType && durable {
 		return proceed(false)
 	}
-	pending := h.router.store.ResolveQueue(req.address, req.expects == store.QueueType, func(queue bool, err *amqp.Error) {
+	pending := h.router.store.ResolveQueue(req.address, create, func(queue bool, err *amqp.Error) {
 		l.Post(func() {
 			if err == nil {
 				err = proceed(queue)

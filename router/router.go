@@ -20,6 +20,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/syncutil"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // Router is an AMQP 1.0 message router. Create it with New, then call Run.
@@ -55,15 +56,16 @@ func New(cfg Config) (*Router, error) {
 	}
 	r.fwd = forward.New(forward.Config{
 		Node: cfg.Node, LinkCredit: cfg.LinkCredit, Memory: cfg.Memory, SubscriberWindow: cfg.SubscriberWindow, NodeWindow: nodeWindow,
-		ActiveTicks: cfg.activeTicks, Logger: cfg.Logger, Registerer: registerer,
+		ActiveTicks: cfg.activeTicks, Guard: cfg.Guard, Logger: cfg.Logger, Registerer: registerer,
 	})
 	local := &wire.Local{
 		Node: cfg.Node, Cluster: cfg.Cluster, Start: uint64(time.Now().UnixMicro()), MaxClientMessage: cfg.MaxMessageSize,
 		StreamThreshold: cfg.StreamThreshold, IdleTimeout: cfg.PeerIdleTimeout, Budget: r.fwd.Budget, Logger: cfg.Logger,
+		Guard: cfg.Guard,
 	}
 	r.peers = peering.New(peering.Config{
 		Local: local, Forwarder: r.fwd, Peers: cfg.Peers, Connectors: cfg.Connectors,
-		ClientAddresses: cfg.ClientAddresses, DrainTimeout: nodeWindow.Timeout,
+		ClientAddresses: cfg.ClientAddresses, DrainTimeout: nodeWindow.Timeout, Secure: cfg.SecureTunnel,
 		Dial: cfg.DialNode, Admit: r.admitRouter, ServeEdge: r.serveEdge, Deliver: r.inbox.deliver, OnChange: r.inbox.changed,
 	})
 	r.anycast = anycast.NewGroup(r.peers, cfg.nearTimeout)
@@ -89,6 +91,7 @@ func New(cfg Config) (*Router, error) {
 		r.SetStore(r.uplink, r.uplink.Drain)
 	}
 	r.fwd.Connect(h)
+	cfg.Guard.Watch(r.authChanged)
 	return r, nil
 }
 
@@ -238,10 +241,11 @@ func accept(ctx context.Context, l net.Listener, serve func(context.Context, net
 // serveClient serves a client's connection until it ends.
 func (r *Router) serveClient(ctx context.Context, nc net.Conn, scheme string) {
 	contactEpoch := r.peers.ContactEpoch()
+	login := r.cfg.Guard.Login(auth.ViaAMQP, nc.RemoteAddr().String())
 	cfg := endpoint.Config{
 		ContainerID: r.cfg.Node, MaxFrameSize: r.cfg.MaxFrameSize, ChannelMax: r.cfg.ChannelMax, HandleMax: r.cfg.HandleMax,
 		MaxMessageSize: uint64(r.cfg.MaxMessageSize), StreamThreshold: r.cfg.StreamThreshold,
-		WindowBytes: clientWindow, IdleTimeout: r.cfg.IdleTimeout, Authenticate: r.cfg.Authenticate,
+		WindowBytes: clientWindow, IdleTimeout: r.cfg.IdleTimeout, Authenticate: r.authentication(login),
 		MaxLinks: int(r.cfg.HandleMax) + 1, Budget: r.fwd.Budget, TLS: r.cfg.ClientTLS,
 		OfferedCapabilities: []amqp.Symbol{capabilityRelay},
 		Properties:          r.openProperties(scheme),
@@ -260,7 +264,7 @@ func (r *Router) serveClient(ctx context.Context, nc net.Conn, scheme string) {
 		r.refuseConnection(connCtx, nc, cfg, refusedConnections, r.errTooManyConnections())
 		return
 	}
-	h := &clientConn{router: r, links: map[endpoint.Link]struct{}{}, contactEpoch: contactEpoch}
+	h := &clientConn{router: r, links: map[endpoint.Link]struct{}{}, contactEpoch: contactEpoch, login: login}
 	err := endpoint.Accept(nc, cfg, h).Run(connCtx)
 	if err != nil {
 		r.cfg.Logger.Debug("client connection ended", "remote", nc.RemoteAddr().String(), "error", err)

@@ -10,6 +10,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/transcript"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/auth"
 	"github.com/posthouse/posthouse/waypoint/internal/deadletter"
 	"github.com/posthouse/posthouse/waypoint/internal/meta"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -17,12 +18,15 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// Peek returns a page of a backlog.
-func (a *Admin) Peek(ctx context.Context, req admin.PeekRequest) (page admin.Messages, err error) {
+// Peek returns a page of a backlog. The caller needs the receive permission on its address.
+func (a *Admin) Peek(ctx context.Context, caller *auth.Permissions, req admin.PeekRequest) (page admin.Messages, err error) {
 	defer a.translate(ctx, &err)
 	s, err := a.find(ctx, metaRef(req.SubscriptionRef))
 	if err != nil {
 		return page, err
+	}
+	if err := caller.Check(auth.Receive, s.Address); err != nil {
+		return page, admin.Errorf(admin.ErrForbidden, "%v", err)
 	}
 	peek := &pb.PeekRequest{Sub: s.ID, From: req.At, Count: uint32(min(cmp.Or(req.Count, 10), rpc.MaxPeekMessages))}
 	resp, err := rpc.Call[*pb.PeekResponse](ctx, a.w.hub, s.Shard, peek)
@@ -130,8 +134,9 @@ func (a *Admin) DeadLetterQueues(ctx context.Context) (_ []admin.DeadLetterQueue
 	return queues, nil
 }
 
-// Requeue moves a batch of dead letters back to their subscriptions, or to another address.
-func (a *Admin) Requeue(ctx context.Context, req admin.RequeueRequest) (result admin.RequeueResult, err error) {
+// Requeue moves a batch of dead letters back to their subscriptions, or to another address. The caller needs the receive
+// permission on the queue, and the send permission on each destination.
+func (a *Admin) Requeue(ctx context.Context, caller *auth.Permissions, req admin.RequeueRequest) (result admin.RequeueResult, err error) {
 	defer a.translate(ctx, &err)
 	if req.Count < 0 {
 		return result, invalidf("count: %d is negative", req.Count)
@@ -147,9 +152,17 @@ func (a *Admin) Requeue(ctx context.Context, req admin.RequeueRequest) (result a
 	case to == s.Address:
 		return result, invalidf("to: %q is the dead-letter queue itself", to)
 	}
+	denial := caller.Check(auth.Receive, s.Address)
+	if denial == nil && to != "" {
+		denial = caller.Check(auth.Send, to)
+	}
+	if denial != nil {
+		return result, admin.Errorf(admin.ErrForbidden, "%v", denial)
+	}
 	requeue := &pb.RequeueRequest{
 		Sub: s.ID, From: req.At, Through: req.Through,
 		Count: uint32(min(cmp.Or(req.Count, rpc.MaxPeekMessages), rpc.MaxPeekMessages)), Subscription: req.Subscription, To: to,
+		CheckOrigins: to == "" && caller.Level < auth.Administrator, Origins: caller.Patterns(auth.Send),
 	}
 	resp, err := rpc.Call[*pb.RequeueResponse](ctx, a.w.hub, s.Shard, requeue)
 	if err != nil {
@@ -158,6 +171,9 @@ func (a *Admin) Requeue(ctx context.Context, req admin.RequeueRequest) (result a
 	result = admin.RequeueResult{Requeued: resp.Requeued, Busy: resp.Busy, Next: resp.Next}
 	for _, f := range resp.Failed {
 		result.Failed = append(result.Failed, admin.RequeueFailure{Seq: f.Seq, Error: f.Error})
+		if f.Denied {
+			a.w.cfg.Guard.Denied(auth.Actor{Via: auth.ViaAdmin, User: caller.User}, errors.New(f.Error), "address", s.Address, "seq", f.Seq)
+		}
 	}
 	a.log.Info("operator requeued dead letters", "address", s.Address, "messages", resp.Requeued, "failed", len(resp.Failed), "to", to)
 	return result, nil

@@ -11,14 +11,12 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/auth"
 	"github.com/posthouse/posthouse/waypoint/internal/meta"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
-
-// anonymous is the user name of a client that does not authenticate.
-const anonymous = "anonymous"
 
 // Subscriptions lists all subscriptions, or the deleted ones.
 func (a *Admin) Subscriptions(ctx context.Context, req admin.ListSubscriptionsRequest) (_ []admin.Subscription, err error) {
@@ -54,8 +52,15 @@ func (a *Admin) CreateSubscription(ctx context.Context, req admin.CreateSubscrip
 	if req.Owner == admin.QueueOwner {
 		return s, invalidf("owner: %q is reserved for queues; declare a queue in the policy instead", req.Owner)
 	}
+	// Names are scoped to their owner, so with the wrong owner the subscriber would silently get a second subscription.
+	owner, guard := cmp.Or(req.Owner, auth.Anonymous), a.w.cfg.Guard
+	if guard.Required() && req.Owner == "" {
+		return s, invalidf("owner is required: name the user who will attach to the subscription (--owner)")
+	} else if guard.Required() && owner != auth.Anonymous && guard.User(owner).Level == 0 {
+		return s, invalidf("owner: %v", errMissing("user", owner))
+	}
 	return a.change(ctx, &pb.CreateSubscriptionRequest{
-		Owner: cmp.Or(req.Owner, anonymous), Name: req.Name, Address: address, Selector: req.Selector, Limits: req.Limits.Encode(),
+		Owner: owner, Name: req.Name, Address: address, Selector: req.Selector, Limits: req.Limits.Encode(),
 	})
 }
 

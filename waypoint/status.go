@@ -34,6 +34,9 @@ func (w *Waypoint) Status() (s Status) {
 			}
 		}
 	}
+	if users := w.cfg.Guard.State(); w.cfg.FirstAdminPassword != nil && users != nil && !users.HasAdministrator() {
+		s.NotReady = append(s.NotReady, "the first administrator has not been created yet")
+	}
 	for _, g := range w.raftGroups() {
 		if !g.CaughtUp() {
 			s.NotReady = append(s.NotReady, fmt.Sprintf("the replica of %s has not caught up yet", groupName(g.ID())))

@@ -15,6 +15,7 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/auth"
 	"github.com/posthouse/posthouse/waypoint/internal/client"
 	"github.com/posthouse/posthouse/waypoint/internal/leader"
 	"github.com/posthouse/posthouse/waypoint/internal/meta"
@@ -51,6 +52,13 @@ type Config struct {
 	// 3.
 	Shards uint32
 	Policy model.Policy // Policy is the policy of a new cluster. An existing cluster logs how its own differs.
+	// Guard receives the cluster's users, roles and grants, and limits the routers that are not members. The default
+	// trusts all routers.
+	Guard *auth.Guard
+	// If FirstAdminPassword is set, the user FirstAdmin is made an administrator when this node starts and the cluster has
+	// none.
+	FirstAdmin         string
+	FirstAdminPassword *auth.Verifier
 	// MaxSubscriptions bounds the subscriptions in the cluster. The value of meta's current leader applies. The default
 	// is 100,000.
 	MaxSubscriptions int
@@ -111,8 +119,9 @@ type Waypoint struct {
 	memory      *leader.Memory
 	clientReady chan struct{} // closed once client is set
 
-	stopMonitor func() // nil on a node without replicas
-	closeOnce   sync.Once
+	stopMonitor    func() // nil on a node without replicas
+	stopFirstAdmin func() // nil without Config.FirstAdminPassword
+	closeOnce      sync.Once
 }
 
 // ErrNewer means that a command or stored record needs a higher feature level than this node has.
@@ -151,6 +160,9 @@ func Open(cfg Config) (*Waypoint, error) {
 	cfg.Shards = cmp.Or(cfg.Shards, 3)
 	cfg.Logger = cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler))
 	cfg.Memory = cmp.Or(cfg.Memory, 256<<20)
+	if cfg.Guard == nil {
+		cfg.Guard = auth.NewGuard(auth.Config{})
+	}
 	if cfg.Store != nil {
 		cfg.Incarnation = cfg.Store.Identity().Incarnation
 	}
@@ -165,12 +177,15 @@ func Open(cfg Config) (*Waypoint, error) {
 
 func (w *Waypoint) open() (err error) {
 	cfg := &w.cfg
-	w.hub, err = rpc.Open(rpc.Config{Network: cfg.Network, TimeScale: cfg.TimeScale, Logger: cfg.Logger.With("part", "rpc")})
+	w.hub, err = rpc.Open(rpc.Config{
+		Network: cfg.Network, Authorize: w.authorize, TimeScale: cfg.TimeScale, Logger: cfg.Logger.With("part", "rpc"),
+	})
 	if err != nil {
 		return fmt.Errorf("start RPC: %w", err)
 	}
 	if cfg.Store != nil {
 		cfg.Raft.SetFeatureLevel(pb.FeatureLevel)
+		cfg.Guard.Watch(w.recheckLinks)
 		if err = w.openMeta(); err != nil {
 			return fmt.Errorf("open meta: %w", err)
 		}
@@ -182,7 +197,7 @@ func (w *Waypoint) open() (err error) {
 	}
 	log := cfg.Logger.With("part", "client")
 	if cfg.Edge {
-		w.edge = client.OpenEdgeState(client.Config{Hub: w.hub, Incarnation: cfg.Incarnation, Dir: cfg.Dir, Logger: log})
+		w.edge = client.OpenEdgeState(client.Config{Hub: w.hub, Incarnation: cfg.Incarnation, Dir: cfg.Dir, Guard: cfg.Guard, Logger: log})
 		return nil
 	}
 	w.client, err = client.New(client.Config{
@@ -191,6 +206,7 @@ func (w *Waypoint) open() (err error) {
 		Dir:               cfg.Dir,
 		Shards:            cfg.Shards,
 		Policy:            cfg.Policy,
+		Guard:             cfg.Guard,
 		StreamBytes:       w.budget.publishStream,
 		UploadBytes:       w.budget.uploads,
 		DeliveryWindow:    w.budget.window,
@@ -208,6 +224,9 @@ func (w *Waypoint) open() (err error) {
 	close(w.clientReady)
 	if w.meta != nil {
 		w.stopMonitor = w.startMonitor()
+	}
+	if cfg.FirstAdminPassword != nil {
+		w.stopFirstAdmin = runUntilStopped(w.createFirstAdmin)
 	}
 	return nil
 }
@@ -227,6 +246,7 @@ func (w *Waypoint) openMeta() error {
 		Group:            m.group,
 		Hub:              w.hub,
 		Shards:           w.hub,
+		Trusts:           w.cfg.Guard.Trusts,
 		Seed:             meta.Seed{Policy: w.cfg.Policy, Shards: w.cfg.Shards},
 		MaxSubscriptions: w.cfg.MaxSubscriptions,
 		UndeleteWindow:   w.cfg.UndeleteWindow,
@@ -274,6 +294,7 @@ func (w *Waypoint) openShard(id uint32) error {
 		Raft:       s.group,
 		Serve:      func(term uint64, server rpc.Server) func() { return w.hub.Serve(id, term, server).Stop },
 		Meta:       w.hub,
+		Guard:      w.cfg.Guard,
 		Mover:      deadLetterPublisher{w},
 		Pressure:   s.pressure,
 		Memory:     w.memory,
@@ -326,6 +347,9 @@ func (w *Waypoint) Close(ctx context.Context) (err error) {
 }
 
 func (w *Waypoint) close(ctx context.Context) (err error) {
+	if w.stopFirstAdmin != nil {
+		w.stopFirstAdmin()
+	}
 	if w.stopMonitor != nil {
 		w.stopMonitor()
 	}

@@ -125,6 +125,9 @@ type Authentication struct {
 	// External maps a verified TLS client certificate to an identity. EXTERNAL is offered only if External is set and
 	// the client presented such a certificate.
 	External func(certificate *x509.Certificate) (identity string, err error)
+	// Finish, if set, receives the result of the client's SASL attempt and returns the result in force. It is not called
+	// if the connection fails first.
+	Finish func(err error) error
 }
 
 // SCRAMKeys are the values that a server stores instead of a password (RFC 5802, section 3). See [DeriveSCRAMKeys].

@@ -1,6 +1,7 @@
 package endpoint
 
 import (
+	"crypto/tls"
 	"net"
 	"syscall"
 	"time"
@@ -47,11 +48,19 @@ func rawSocket(nc net.Conn) syscall.RawConn {
 	}
 }
 
+// belowTLS returns the connection that carries nc if nc is a TLS connection, and otherwise nc.
+func belowTLS(nc net.Conn) net.Conn {
+	if t, ok := nc.(*tls.Conn); ok {
+		return t.NetConn()
+	}
+	return nc
+}
+
 // BytesAcked returns the total number of bytes that the remote end of nc has acknowledged. It uses nc's own BytesAcked
 // method if there is one, and otherwise the TCP socket below nc. ok is false if the number is unavailable, as it is for
 // TCP on systems other than Linux.
 func BytesAcked(nc net.Conn) (bytes uint64, ok bool) {
-	if s, ok := nc.(interface{ BytesAcked() (uint64, bool) }); ok {
+	if s, ok := belowTLS(nc).(interface{ BytesAcked() (uint64, bool) }); ok {
 		return s.BytesAcked()
 	}
 	if socket := rawSocket(nc); socket != nil {
@@ -80,7 +89,7 @@ func (c *Conn) BytesAcked() uint64 {
 // progressProbe returns a function that measures how many written bytes have left nc, or nil if that cannot be
 // measured. A multiplexed stream reports its own progress through a BytesSent method.
 func progressProbe(nc net.Conn) func() (bytes uint64, ok bool) {
-	if s, ok := nc.(interface{ BytesSent() uint64 }); ok {
+	if s, ok := belowTLS(nc).(interface{ BytesSent() uint64 }); ok {
 		return func() (uint64, bool) { return s.BytesSent(), true }
 	}
 	if socket := rawSocket(nc); socket != nil {

@@ -81,7 +81,7 @@ func (c *Conn) mechanisms() (list []amqp.Symbol) {
 // sasl-outcome.
 func (c *Conn) checkInit(init *amqp.SASLInit, offered []amqp.Symbol) ([]byte, error) {
 	if !slices.Contains(offered, init.Mechanism) || init.Mechanism == mechAnonymous && !c.cfg.Authenticate.Anonymous {
-		return nil, fmt.Errorf("%w: mechanism %.32q is not offered", ErrAuthentication, string(init.Mechanism))
+		return nil, c.finishAuth("", "", fmt.Errorf("mechanism %.32q is not offered", string(init.Mechanism)))
 	}
 	switch init.Mechanism {
 	case mechExternal:
@@ -126,7 +126,7 @@ func (c *Conn) checkPlain(init *amqp.SASLInit) error {
 	}
 	parts := bytes.Split(response, []byte{0})
 	if len(parts) != 3 || len(parts[0]) > 0 && !bytes.Equal(parts[0], parts[1]) {
-		return fmt.Errorf("%w: malformed PLAIN response", ErrAuthentication)
+		return c.finishAuth(mechPlain, "", errors.New("malformed PLAIN response"))
 	}
 	return c.checkUser(string(mechPlain), string(parts[1]), string(parts[2]))
 }
@@ -154,6 +154,9 @@ func (c *Conn) checkUser(mechanism, user, password string) error {
 // finishAuth records the mechanism and, on success, the identity. It wraps err in ErrAuthentication.
 func (c *Conn) finishAuth(mechanism amqp.Symbol, identity string, err error) error {
 	c.saslMechanism = string(mechanism)
+	if finish := c.cfg.Authenticate.Finish; finish != nil {
+		err = finish(err)
+	}
 	if err != nil {
 		return fmt.Errorf("%w: %w", ErrAuthentication, err)
 	}

@@ -1,6 +1,7 @@
 package endpoint
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 
@@ -50,16 +51,15 @@ func (c *Conn) checkSCRAM(init *amqp.SASLInit) ([]byte, error) {
 	conv := server.NewConversation()
 	first, err := conv.Step(string(response))
 	if err != nil {
-		return nil, c.finishAuth(init.Mechanism, "", errors.Join(lookupErr, err))
+		return nil, c.finishAuth(init.Mechanism, "", cmp.Or(lookupErr, err))
 	}
 	if response, err = c.challenge([]byte(first)); err != nil {
 		return nil, err
 	}
 	last, err := conv.Step(string(response))
 	switch authzID := conv.AuthzID(); {
-	case err != nil:
-	case !conv.Valid():
-		err = errors.New("invalid SCRAM proof")
+	case err != nil, !conv.Valid():
+		err = errors.New("unknown user or wrong password")
 	case authzID != "" && authzID != conv.Username():
 		err = fmt.Errorf("%.64q may not act as %.64q", conv.Username(), authzID)
 	}

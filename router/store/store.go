@@ -97,6 +97,8 @@ const (
 	AnyType AddressType = iota
 	QueueType
 	TopicType
+	// ExistingQueueType is a queue that must not be auto-created. Only an edge router's store sees it, in Publish.Type.
+	ExistingQueueType
 )
 
 // Unrouted is the outcome of a publish that has no subscriber.

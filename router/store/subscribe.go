@@ -14,7 +14,9 @@ type SubscribeRequest struct {
 	// Lookup is set for an attach with a null source, which finds an existing subscription but never creates one.
 	Lookup bool
 	// Queue is set for an ordinary receiver on a queue. It shares the queue's subscription and leaves no state behind.
-	Queue      bool
+	Queue bool
+	// NoCreate refuses the link with amqp:unauthorized-access instead of creating or replacing a subscription.
+	NoCreate   bool
 	Source     *amqp.Source // nil with Lookup
 	Properties map[amqp.Symbol]any
 	// Capabilities are the source capabilities that a Lookup desires, such as "shared" and "global".

@@ -3,6 +3,7 @@ package auth
 import (
 	"bytes"
 	"cmp"
+	"fmt"
 	"log/slog"
 	"slices"
 	"sync"
@@ -96,19 +97,34 @@ func (g *Guard) Watch(f func()) {
 	g.watchers = append(g.watchers, f)
 }
 
-var noState, _ = Decode(nil)
+var noState = NewState()
 
 func (g *Guard) current() *State { return cmp.Or(g.State(), noState) }
 
+// TrustsAll reports whether routers do not prove their names, so that no grant applies.
+func (g *Guard) TrustsAll() bool { return g.cfg.Members == nil }
+
 // Trusts reports whether a router is exempt from grants. The result never changes.
 func (g *Guard) Trusts(router string) bool {
-	return g.cfg.Members == nil || slices.ContainsFunc(g.cfg.Members, func(p string) bool { return matchName(p, router) })
+	return g.TrustsAll() || slices.ContainsFunc(g.cfg.Members, func(p string) bool { return matchName(p, router) })
 }
 
-// Admits reports whether a router may join the network here. A node that is not a member admits any until it has a
-// State, because its only path to the cluster may lead through that router. Such a router still has an empty Grant.
-func (g *Guard) Admits(router string) bool {
-	return g.Trusts(router) || g.current().grant(router) != nil || g.State() == nil && !g.Trusts(g.cfg.Node)
+// Admit returns an error unless a router may join the network here, as an interior router or as an edge. A node that is
+// not a member admits any until it has a State, because its only path to the cluster may lead through that router. Such a
+// router still has an empty Grant.
+func (g *Guard) Admit(router string, interior bool) error {
+	switch grant := g.current().GrantOf(router); {
+	case g.Trusts(router), g.State() == nil && !g.Trusts(g.cfg.Node):
+		return nil
+	case g.State() == nil:
+		return ErrNoState
+	case grant == nil:
+		return fmt.Errorf("router %s has no grant; an administrator can admit it with `posthouse router add`", router)
+	case grant.Interior != interior:
+		return fmt.Errorf("router %s connected with interior=%t, but its grant has interior=%t; see `posthouse router ls`",
+			router, interior, grant.Interior)
+	}
+	return nil
 }
 
 // Grant returns the limits of a router. It returns nil if the router is trusted, and an empty Grant if it has none.
@@ -116,7 +132,7 @@ func (g *Guard) Grant(router string) *Grant {
 	if g.Trusts(router) {
 		return nil
 	}
-	return cmp.Or(g.current().grant(router), &Grant{})
+	return cmp.Or(g.current().GrantOf(router), &Grant{})
 }
 
 // User returns the permissions of a user who is connected to this node.
@@ -133,10 +149,9 @@ func (g *Guard) Router(name string) *Permissions {
 }
 
 // UserAt returns the permissions of a user who is connected to another router. The caller must also verify the user with
-// CheckUser. Whether anonymous clients may connect is that router's decision, and a trusted router has already checked
-// the user's roles.
+// CheckUser. Whether anonymous clients may connect is that router's decision.
 func (g *Guard) UserAt(name, router string) *Permissions {
-	if name == Anonymous || g.Trusts(router) {
+	if name == Anonymous {
 		return g.through(unrestricted(name), router, g.cfg.Node)
 	}
 	return g.through(g.current().permissions(name), router, g.cfg.Node)

@@ -1,9 +1,12 @@
 package auth
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
+
+	"github.com/posthouse/posthouse/router/amqp"
 )
 
 // Action is something that a user does with an address.
@@ -101,6 +104,34 @@ func (p *Permissions) CheckUser(user string) error {
 		}
 	}
 	return nil
+}
+
+// CheckUserID is CheckUser for the user-id of a scanned message (AMQP 3.2.4). An absent or empty one passes.
+func (p *Permissions) CheckUserID(s *amqp.Sections) error {
+	field, err := s.Property(amqp.PropertyUserID)
+	if field == nil || err != nil {
+		return err
+	}
+	switch id, ok := field.Binary(); {
+	case !ok:
+		return errors.New("the message's user-id is not binary")
+	case len(id) == 0 || string(id) == p.User && len(p.via) == 0:
+		return nil
+	default:
+		if err := p.CheckUser(string(id)); err != nil {
+			return fmt.Errorf("the message's user-id is not the sender's: %w", err)
+		}
+		return nil
+	}
+}
+
+// CheckMessage is CheckUserID for an encoded message or its head. It checks as many sections as can be decoded.
+func (p *Permissions) CheckMessage(payload []byte) error {
+	var s amqp.Sections
+	if complete, err := s.ScanHead(payload); err == nil && !complete {
+		_ = s.Scan(payload) // the message has no body
+	}
+	return p.CheckUserID(&s)
 }
 
 // Unlimited reports whether every check passes.

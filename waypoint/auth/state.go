@@ -16,6 +16,9 @@ import (
 // Anonymous is the user name of clients that have not logged in.
 const Anonymous = "anonymous"
 
+// QueueOwner owns all queues. It is not a user.
+const QueueOwner = "$operator"
+
 // MaxStateBytes bounds an encoded State, which must fit into one packet between nodes. It allows for about 8,000 users
 // with passwords.
 const MaxStateBytes = 3 << 20
@@ -80,6 +83,8 @@ func BuiltInRole(name string) (Level, bool) {
 
 // Grant limits a router or edge that is not a cluster member. A nil *Grant allows everything.
 type Grant struct {
+	// Interior admits an interior router, which takes part in routing and talks to the shards. Otherwise it admits an edge.
+	Interior  bool     `json:"interior,omitempty"`
 	Users     []string `json:"users,omitempty"`     // names; a final * matches any suffix
 	Addresses []string `json:"addresses,omitempty"` // patterns; see model.Match
 }
@@ -101,9 +106,14 @@ func matchAny(patterns []string, address string) bool {
 	return slices.ContainsFunc(patterns, func(p string) bool { return model.Match(p, address) })
 }
 
+// NewState returns the State of a new cluster.
+func NewState() *State {
+	return &State{Users: map[string]*User{}, Roles: map[string]*Role{}, Routers: map[string]*Grant{}}
+}
+
 // Decode decodes the result of Encode. Empty input is the State of a new cluster.
 func Decode(b []byte) (*State, error) {
-	s := &State{Users: map[string]*User{}, Roles: map[string]*Role{}, Routers: map[string]*Grant{}}
+	s := NewState()
 	if len(b) == 0 {
 		return s, nil
 	}
@@ -140,8 +150,8 @@ func (s *State) Restrict(g *Grant) *State {
 	return &part
 }
 
-// grant returns the grant with the longest name that matches a router, or nil if there is none.
-func (s *State) grant(router string) *Grant {
+// GrantOf returns the grant with the longest name that matches a router, or nil if there is none.
+func (s *State) GrantOf(router string) *Grant {
 	if g := s.Routers[router]; g != nil {
 		return g
 	}
@@ -195,17 +205,17 @@ var (
 	routerName = regexp.MustCompile(`^([A-Za-z0-9][A-Za-z0-9._-]{0,63}\*?|\*)$`)
 )
 
-// Normalize validates a role and its name, and puts its patterns into canonical form.
-func (r *Role) Normalize(name string) (err error) {
+// Check validates a role and its name.
+func (r *Role) Check(name string) error {
 	if !roleName.MatchString(name) {
 		return fmt.Errorf("name: %.200q is not a role name; use up to 64 letters, digits and . _ -", name)
 	}
 	for action, patterns := range r.patterns() {
-		for i, p := range patterns {
+		for _, p := range patterns {
 			if strings.Contains(strings.ReplaceAll(p, UserVariable, ""), "${") {
 				return fmt.Errorf("%s: %q has an unknown variable; the only one is %s", Action(action), p, UserVariable)
 			}
-			if patterns[i], err = model.ParsePattern(p); err != nil {
+			if _, err := model.ParsePattern(p); err != nil {
 				return fmt.Errorf("%s: %w", Action(action), err)
 			}
 		}
@@ -216,8 +226,8 @@ func (r *Role) Normalize(name string) (err error) {
 // patterns returns the role's patterns by Action.
 func (r *Role) patterns() [numActions][]string { return [...][]string{r.Send, r.Receive, r.Create} }
 
-// Normalize validates a grant and its name, and puts its patterns into canonical form.
-func (g *Grant) Normalize(name string) (err error) {
+// Check validates a grant and its name.
+func (g *Grant) Check(name string) error {
 	if !routerName.MatchString(name) {
 		return fmt.Errorf("name: %.200q is neither a node name nor a prefix followed by *", name)
 	}
@@ -228,11 +238,11 @@ func (g *Grant) Normalize(name string) (err error) {
 			}
 		}
 	}
-	for i, p := range g.Addresses {
+	for _, p := range g.Addresses {
 		if strings.Contains(p, "${") {
 			return fmt.Errorf("addresses: %q has a variable, which only a role can have; use * or #", p)
 		}
-		if g.Addresses[i], err = model.ParsePattern(p); err != nil {
+		if _, err := model.ParsePattern(p); err != nil {
 			return fmt.Errorf("addresses: %w", err)
 		}
 	}

@@ -7,6 +7,7 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -136,6 +137,13 @@ func NewToken() (t Token, secret string) {
 func tokenID(secret string) string {
 	id, _, _ := strings.Cut(strings.TrimPrefix(secret, tokenPrefix), "_")
 	return id
+}
+
+var tokenPattern = regexp.MustCompile(tokenPrefix + `([a-z2-7]+)_[a-z2-7]+`)
+
+// RedactToken replaces each token in text with its ID. It is for input that may hold a token by mistake.
+func RedactToken(text string) string {
+	return tokenPattern.ReplaceAllString(text, tokenPrefix+"${1}_...")
 }
 
 func (t *Token) matches(secret string) bool {

@@ -159,6 +159,12 @@ func (uc *uplinkConn) handleControl(d *endpoint.Delivery) error {
 		uc.view.Store(msg.Network)
 	}
 	uc.setPartitioned(msg.PartitionedFor)
+	if msg.Auth != nil {
+		// A partitioned interior router may have an older version. Any other is right, whatever the edge had before.
+		if err := u.local.Guard.Update(msg.Auth, msg.PartitionedFor == 0); err != nil {
+			return err
+		}
+	}
 	if msg.Policies != nil {
 		if err := u.setPolicies(msg.Policies, msg.PartitionedFor == 0); err != nil {
 			return err

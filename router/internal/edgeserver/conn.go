@@ -9,6 +9,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // Conn handles the connection of one edge. It serves the control, packet and direct links itself, and passes all other
@@ -18,6 +19,7 @@ type Conn struct {
 
 	server      *Server
 	name        string
+	grant       *auth.Grant        // when it connected
 	incarnation uint64             // from wire.PropEdgeIncarnation
 	out         *forward.SendQueue // direct messages for the edge's clients
 
@@ -26,6 +28,7 @@ type Conn struct {
 	mu              sync.Mutex
 	control         *endpoint.Sender              // sends wire.ToEdge; nil until the edge is registered
 	policiesDirty   bool                          // must be sent
+	authDirty       bool                          // must be sent
 	viewDirty       bool                          // must be sent
 	leave           bool                          // unsent
 	statusUpdates   map[string]wire.AddressStatus // unsent
@@ -64,6 +67,10 @@ func (ec *Conn) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	name, err := ec.server.local.CheckOpen(remote)
 	if err == nil {
 		err = m.Admit(c.NetConn(), name)
+	}
+	if err == nil {
+		ec.grant = ec.server.local.Guard.Grant(name)
+		err = ec.server.local.CheckGrant(c.NetConn(), name, false)
 	}
 	if err == nil && (name == ec.server.local.Node || m.Knows(name)) {
 		err = errNameTaken(name)
@@ -152,11 +159,13 @@ func (ec *Conn) activate(control *endpoint.Sender) {
 	if !ec.register() {
 		return
 	}
+	ec.checkGrant() // it may have changed since Opened
 	ec.server.peers.Sync()
 	ec.server.local.Logger.Info("edge connected", "edge", ec.name)
 	ec.mu.Lock()
 	defer ec.mu.Unlock()
 	ec.control, ec.policiesDirty, ec.viewDirty, ec.partitioned = control, true, true, ec.server.store.PartitionedFor() > 0
+	ec.authDirty = true
 	ec.flushLocked(nil)
 }
 
@@ -191,6 +200,7 @@ func (ec *Conn) updateInterest(changes map[string]bool) {
 		case !interested:
 			delete(ec.interest, name)
 			ec.server.fwd.Table.RemoveConsumer(name, ec.out)
+		case ec.check(auth.Receive, name) != nil:
 		// otherwise the edge's policies are stale, and it is about to get new ones
 		case forward.CheckAddress(name) == nil && ec.server.store.Distribution(name) == store.Multicast:
 			ec.interest[name] = true
@@ -316,6 +326,9 @@ func (ec *Conn) flushLocked(b *endpoint.Batch) {
 		if ec.policiesDirty {
 			c.Policies = append([]byte{}, ec.server.store.Policies()...)
 		}
+		if guard := ec.server.local.Guard; ec.authDirty && guard.State() != nil {
+			c.Auth = guard.State().Restrict(guard.Grant(ec.name)).Encode()
+		}
 		if ec.viewDirty {
 			c.Network = ec.server.peers.View()
 		}
@@ -323,6 +336,7 @@ func (ec *Conn) flushLocked(b *endpoint.Batch) {
 			return
 		}
 		ec.policiesDirty, ec.viewDirty, ec.leave, ec.duplicateSent, ec.partitionedSent = false, false, false, ec.duplicateAt, ec.partitioned
+		ec.authDirty = false
 		wire.DeleteChunk(ec.statusUpdates, c.Addresses)
 		wire.DeleteChunk(ec.linkedUpdates, c.Linked)
 		wire.DeleteChunk(ec.queueUpdates, c.Queues)
@@ -330,8 +344,8 @@ func (ec *Conn) flushLocked(b *endpoint.Batch) {
 }
 
 func (ec *Conn) hasUpdatesLocked() bool {
-	return ec.policiesDirty || ec.viewDirty || ec.leave || ec.duplicateAt != ec.duplicateSent || ec.partitioned != ec.partitionedSent ||
-		len(ec.statusUpdates) > 0 || len(ec.linkedUpdates) > 0 || len(ec.queueUpdates) > 0
+	return ec.authDirty || ec.policiesDirty || ec.viewDirty || ec.leave || ec.duplicateAt != ec.duplicateSent ||
+		ec.partitioned != ec.partitionedSent || len(ec.statusUpdates) > 0 || len(ec.linkedUpdates) > 0 || len(ec.queueUpdates) > 0
 }
 
 // Dropped counts the copies that were lost with a link.

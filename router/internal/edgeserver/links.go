@@ -7,6 +7,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // RewriteRequest replaces the edge's identity in r with that of its client, from the link properties. It does nothing
@@ -84,7 +85,9 @@ func (ec *Conn) resolveQueues(c *wire.FromEdge) {
 	}
 	for address, create := range c.Resolve {
 		respond := func(queue bool, err *amqp.Error) { ec.sendQueueStatus(address, queue, err) }
-		if st.Distribution(address) != store.Multicast {
+		if err := ec.check(auth.Create, address); err != nil {
+			respond(false, wire.Unauthorized(err))
+		} else if st.Distribution(address) != store.Multicast {
 			respond(true, nil)
 		} else if !st.ResolveQueue(address, create, respond) {
 			respond(false, nil)

@@ -46,7 +46,8 @@ type Delivery struct {
 	tag        []byte      // kept only for a pre-settled message on an anonymous link
 	unindexed  bool        // guarded by openDeliveries.mu
 
-	expects store.AddressType // the publisher's expectation; once the message is admitted, QueueType if it goes to a queue
+	noCreate bool              // the publisher may not auto-create a queue
+	expects  store.AddressType // the publisher's expectation; once the message is admitted, QueueType if it goes to a queue
 
 	// The bytes are set by scan, and may be used only while holding a reference. Clients and the store get head
 	// followed by bare. Other routers get remoteHead followed by body.

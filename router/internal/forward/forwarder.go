@@ -14,6 +14,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/syncutil"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // Config configures a forwarder. All fields except Registerer are required.
@@ -29,6 +30,7 @@ type Config struct {
 	// ActiveTicks is how many ticks a subscriber stays active after it took a message.
 	ActiveTicks int64
 
+	Guard      *auth.Guard
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer // must add the prefix of the metric names
 }
@@ -126,7 +128,7 @@ type Forwarder struct {
 // New returns a forwarder with an empty address table.
 func New(cfg Config) *Forwarder {
 	f := &Forwarder{
-		Table:       newTable(cfg.Node),
+		Table:       newTable(cfg.Node, cfg.Guard),
 		Temporaries: &Temporaries{node: cfg.Node, all: map[string]*temporary{}, remote: map[string]map[endpoint.Link]struct{}{}},
 		Budget:      endpoint.NewBudget(cfg.Memory),
 		cfg:         cfg,

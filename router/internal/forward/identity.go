@@ -5,17 +5,15 @@ import (
 
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
-// Anonymous is the user name of clients that have not authenticated.
-const Anonymous = "anonymous"
-
-// Owner returns the authenticated user of a client's connection, or Anonymous.
+// Owner returns the authenticated user of a client's connection, or auth.Anonymous.
 func Owner(c *endpoint.Conn) string {
 	if id := c.Identity(); id != "" {
 		return id
 	}
-	return Anonymous
+	return auth.Anonymous
 }
 
 // ContainerOf returns the identity of a client's container. It includes the user, so that one user cannot impersonate

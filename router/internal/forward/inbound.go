@@ -6,6 +6,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // Inbound is a link on which another router sends copies of direct messages, for local consumers or for forwarding.
@@ -16,6 +17,7 @@ type Inbound struct {
 	streams  bool // the link carries large messages
 	priority endpoint.Priority
 	open     openDeliveries
+	denials  denialLog
 
 	// The last lookup in the transit cache, since consecutive copies mostly have the same path. Owned by the
 	// connection's reader goroutine.
@@ -36,6 +38,10 @@ func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
 	to, path, err := d.parseInbound(in.streams)
 	if err != nil {
 		d.rejectMalformed(err, b)
+		return
+	}
+	if err := in.authorize(d, &to); err != nil {
+		d.abort(rejected, in.denials.deny(in.fwd, auth.Actor{Via: auth.ViaRouter, Router: in.from}, err), b)
 		return
 	}
 	transit := localTransit

@@ -49,7 +49,7 @@ func (r *route) storeLarge(d *Delivery, b *endpoint.Batch) {
 	d.mu.Unlock()
 	key := d.key
 	r.distribute(d, b)
-	r.p.fwd.store.Publish(store.Publish{Address: r.address.Name, Type: d.expects, Payload: head,
+	r.p.fwd.store.Publish(store.Publish{Address: r.address.Name, Type: r.publishType(d), Payload: head,
 		Tail: tail, Receipt: largeReceipt{r, d}, Key: key})
 }
 

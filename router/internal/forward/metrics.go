@@ -12,6 +12,7 @@ const (
 	dropSize   = "size"    // the message exceeds the receiver's max-message-size
 	dropMemory = "memory"  // the router has no memory for buffering
 	dropNoPath = "no-path" // there is no path to the receiver's router
+	dropGrant  = "grant"   // the next router is not granted the address
 	dropLate   = "late"    // later copies have overtaken it on a new path
 	dropShare  = "share"   // the address has used up its share of an anonymous link's window
 )

@@ -30,6 +30,8 @@ type hop struct {
 	path  *amqp.Change
 	// last is set if the neighbor does not forward the copy. All such hops share one path annotation.
 	last bool
+	// restricted is set if the neighbor gets only the addresses that are granted to it.
+	restricted bool
 }
 
 // audience is a set of routers that are interested in an address. Addresses with the same set share one audience, so
@@ -153,9 +155,9 @@ func (t *Table) hopsLocked(epoch *amqp.Change, tree []mesh.Branch) (hops []hop, 
 		case link == nil:
 			lost += recipients(b)
 		case b.Recipient && len(b.Next) == 0:
-			hops = append(hops, hop{link, epoch, true})
+			hops = append(hops, hop{link, epoch, true, !t.guard.Trusts(b.Router)})
 		default:
-			hops = append(hops, hop{link, pathAnnotation(epoch, b), false})
+			hops = append(hops, hop{link, pathAnnotation(epoch, b), false, !t.guard.Trusts(b.Router)})
 		}
 	}
 	return hops, lost
@@ -314,6 +316,10 @@ func (d *Delivery) countLost(f *Forwarder, cause string, copies int, b *endpoint
 // sendToHops gives a copy to each hop.
 func (d *Delivery) sendToHops(hops []hop, to *amqp.Change, b *endpoint.Batch) {
 	for _, w := range hops {
+		if f := w.queue.fwd; w.restricted && !f.mayForward(w.queue.Node, to) {
+			d.countLost(f, dropGrant, 1, b)
+			continue
+		}
 		var head []byte
 		var err error
 		if w.last {

@@ -9,6 +9,7 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // MaxInline is the size in bytes of the largest message that the store gets in one piece.
@@ -24,6 +25,7 @@ type Publisher struct {
 	edge  *edgePublisher    // nil for a client's link
 
 	expects store.AddressType // from the target's capabilities
+	access  publisherAccess
 
 	producer  *[16]byte // from the link property (producer.go); may be nil
 	container *[16]byte // from the container-id, computed on first use; owned by the reader goroutine
@@ -58,6 +60,8 @@ type PublisherOptions struct {
 	Producer *[16]byte
 	// Edge is the connection of the edge router that the link belongs to; nil for a client's link.
 	Edge EdgeConn
+	// Actor identifies the client or the edge in the audit log. The caller must also call SetPermissions.
+	Actor auth.Actor
 	// Container identifies the client, for resuming the link.
 	Container wire.Digest
 	// ContactEpoch is the value of Peers.ContactEpoch from before the client was sent its failover list.
@@ -68,6 +72,7 @@ type PublisherOptions struct {
 // and Close when the link is gone.
 func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions) *Publisher {
 	p := &Publisher{fwd: f, link: link, producer: opts.Producer, expects: opts.Expects}
+	p.access.actor = opts.Actor
 	if opts.Edge != nil {
 		p.edge = newEdgePublisher(opts.Edge, link, opts.Address)
 	}
@@ -141,7 +146,7 @@ func (p *Publisher) StreamEnded(st *endpoint.Stream, whole bool, b *endpoint.Bat
 // Delivered validates and routes a message. It runs on the connection's reader goroutine.
 func (p *Publisher) Delivered(in *endpoint.Delivery, b *endpoint.Batch) {
 	d := newDelivery(p, in)
-	d.expects = p.expects
+	d.expects, d.noCreate = p.expects, p.access.noCreate
 	d.arrived = p.fwd.ticks.Load()
 	if p.relay != nil && in.Settled {
 		d.tag = bytes.Clone(in.Tag)
@@ -166,7 +171,7 @@ func (p *Publisher) Delivered(in *endpoint.Delivery, b *endpoint.Batch) {
 		d.abort(rejected, amqp.Errorf(amqp.ErrCondTransactionUnknownID, "transactions are not supported"), b)
 		return
 	}
-	if in.Format == wire.FormatAMQP && p.edge == nil { // an edge has validated its messages
+	if in.Format == wire.FormatAMQP && (p.edge == nil || !p.access.permissions.Unlimited()) { // a trusted edge has done this
 		if err := amqp.CheckMessage(d.msg.Bytes(), d.stream == nil); err != nil {
 			d.rejectMalformed(err, b)
 			return
@@ -182,6 +187,10 @@ func (p *Publisher) Delivered(in *endpoint.Delivery, b *endpoint.Batch) {
 			d.rejectMalformed(err, b)
 			return
 		}
+	}
+	if err := checkUserID(p.access.permissions, d, &s); err != nil {
+		p.deny(d, err, b)
+		return
 	}
 	if p.relay != nil {
 		p.relayMessage(d, &s, b)

@@ -54,6 +54,9 @@ func (e *edgePublisher) read(d *Delivery, s *amqp.Sections, tag []byte) error {
 	if n > 0 && n < len(tag) {
 		d.expects = store.AddressType(tag[n])
 	}
+	if d.expects == store.ExistingQueueType {
+		d.expects, d.noCreate = store.QueueType, true
+	}
 	d.pacing.taken.Store(n > 0 && n+1 < len(tag) && tag[n+1] == wire.TagTaken)
 	d.resent = number <= e.resentUpTo
 	named, err := s.DeliveryAnnotation(wire.AnnotationDedupKey)

@@ -7,6 +7,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // On an anonymous link each message names its own address, and has a route in Publisher.relay. One stuck address must
@@ -27,6 +28,14 @@ func (p *Publisher) relayMessage(d *Delivery, s *amqp.Sections, b *endpoint.Batc
 	if refusal := p.fwd.checkTarget(string(to)); refusal != nil {
 		d.abort(rejected, refusal, b)
 		return
+	}
+	if permissions := p.access.permissions; !permissions.Unlimited() {
+		address := string(to)
+		if err := CheckSend(permissions, address); err != nil {
+			p.deny(d, err, b)
+			return
+		}
+		d.noCreate = d.expects == store.QueueType && permissions.Check(auth.Create, address) != nil
 	}
 	r, taken := p.routeTo(to)
 	if !taken {
@@ -52,7 +61,7 @@ func (p *Publisher) reportRoutingError(d *Delivery, state amqp.DeliveryState) {
 		return
 	}
 	switch err.Condition {
-	case amqp.ErrCondInvalidField, amqp.ErrCondNotFound, amqp.ErrCondNotAllowed:
+	case amqp.ErrCondInvalidField, amqp.ErrCondNotFound, amqp.ErrCondNotAllowed, amqp.ErrCondUnauthorizedAccess:
 		info := map[amqp.Symbol]any{"delivery-tag": d.tag}
 		p.link.Detach(true, &amqp.Error{Condition: err.Condition, Description: err.Description, Info: info})
 	}

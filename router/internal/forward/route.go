@@ -38,6 +38,10 @@ func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 	if !r.typed {
 		d.expects = store.AnyType
 	}
+	if d.noCreate && d.expects == store.QueueType && r.p.fwd.uplink == nil && r.p.fwd.store.Distribution(r.address.Name) != store.Queue {
+		r.p.deny(d, ErrNoCreate(r.address.Name), b) // an edge does not know the queues, and leaves this to its interior router
+		return
+	}
 	if err := r.assignKey(d, s); err != nil {
 		d.abort(rejected, err, b)
 		return
@@ -232,10 +236,18 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 		}
 		d.mu.Unlock()
 		r.distribute(d, b)
-		p.fwd.store.Publish(store.Publish{Address: r.address.Name, Type: d.expects, Payload: payload, Receipt: d, Key: d.key})
+		p.fwd.store.Publish(store.Publish{Address: r.address.Name, Type: r.publishType(d), Payload: payload, Receipt: d, Key: d.key})
 	default:
 		r.distribute(d, b)
 	}
+}
+
+// publishType returns the store.Publish.Type of an admitted message.
+func (r *route) publishType(d *Delivery) store.AddressType {
+	if d.noCreate && d.expects == store.QueueType && r.p.fwd.uplink != nil {
+		return store.ExistingQueueType
+	}
+	return d.expects
 }
 
 // distribute gives the message to the direct subscribers.

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // annotationTo is the delivery annotation that carries a message's address between routers.
@@ -66,7 +67,8 @@ func (a *Address) Targets() *Targets {
 
 // Table maps the addresses in use to their consumers, and other routers to the send queues that lead to them.
 type Table struct {
-	node string // this router
+	node  string // this router
+	guard *auth.Guard
 
 	mu         sync.Mutex
 	addresses  map[string]*Address
@@ -92,9 +94,9 @@ type Table struct {
 	flushTimeout    time.Duration                        // FlushTimeout, except in tests
 }
 
-func newTable(node string) *Table {
+func newTable(node string, guard *auth.Guard) *Table {
 	t := &Table{
-		node: node, addresses: map[string]*Address{}, peerLinked: map[*Address]struct{}{}, parents: map[string][]parent{},
+		node: node, guard: guard, addresses: map[string]*Address{}, peerLinked: map[*Address]struct{}{}, parents: map[string][]parent{},
 		audiences: map[string]*audience{}, queues: map[string]*SendQueue{}, paths: map[string]*[NumPriorities]pathState{},
 		flushTimeout: FlushTimeout, incarnation: strconv.FormatInt(time.Now().UnixMicro(), 36),
 	}
@@ -155,7 +157,9 @@ func (t *Table) routeLocked(a *Address) {
 				func(a, b string) int { return cmp.Compare(t.peers.Cost(a), t.peers.Cost(b)) })
 		}
 		for _, node := range others {
-			link(node)
+			if t.guard.Grant(node).AllowsAddress(a.Name) {
+				link(node)
+			}
 		}
 		if a.Balancer() != nil && len(targets.Queues) > len(a.clients) {
 			targets.Locations = t.locationsLocked(a, targets.Queues)
@@ -282,7 +286,7 @@ func (t *Table) SetPeerQueue(node string, link *SendQueue) {
 	t.rerouteLocked()
 }
 
-// Reroute recomputes all paths after the topology has changed.
+// Reroute recomputes all paths after the topology or the routers' grants have changed.
 func (t *Table) Reroute() {
 	t.pathMu.Lock()
 	t.mu.Lock()

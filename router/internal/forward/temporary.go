@@ -118,6 +118,14 @@ func (t *Temporaries) Exists(name string) bool {
 	return t.all[name] != nil
 }
 
+// CreatedBy reports whether name is a temporary address that user has created at this router.
+func (t *Temporaries) CreatedBy(name, user string) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	x := t.all[name]
+	return x != nil && x.creator != nil && Owner(x.creator.Conn()) == user
+}
+
 // Attach registers a link to an address, and reports whether the address exists. If another router's address does not,
 // that router says so later.
 func (t *Temporaries) Attach(name string, l endpoint.Link) bool {

@@ -39,10 +39,12 @@ func (p *peer) handleControl(from *inbound, c *control) bool {
 			delete(p.containers, id)
 		}
 	}
-	if c.Serve != nil {
+	// Only members lead groups, and clients must not take their passwords to any other router on its own word.
+	trusted := p.peers.local.Guard.Trusts(p.cfg.Name)
+	if c.Serve != nil && trusted {
 		p.services = maps.Clone(c.Serve)
 	}
-	if c.ClientAddresses != nil {
+	if c.ClientAddresses != nil && trusted {
 		p.clientAddresses = c.ClientAddresses
 	}
 	hasMesh := len(c.Mesh) > 0 && p.meshLink != 0
@@ -89,13 +91,14 @@ func (p *peer) handleAnycast(c *control) {
 	p.mu.Lock()
 	direct := p.direct
 	p.mu.Unlock()
+	grant := p.peers.local.Guard.Grant(p.cfg.Name)
 	for name, s := range c.CreditRequests {
-		if x := anycast.At(p.peers.fwd.Table.Find(name)); x != nil {
+		if x := anycast.At(p.peers.fwd.Table.Find(name)); x != nil && grant.AllowsAddress(name) {
 			x.HandleRequest(p.cfg.Name, s)
 		}
 	}
 	for name, copies := range c.CreditGrants {
-		if x := anycast.At(p.peers.fwd.Table.Find(name)); x != nil && direct != nil {
+		if x := anycast.At(p.peers.fwd.Table.Find(name)); x != nil && direct != nil && grant.AllowsAddress(name) {
 			x.HandleGrant(direct, copies)
 		}
 	}

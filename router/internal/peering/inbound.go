@@ -30,11 +30,16 @@ type inbound struct {
 // Opened identifies and admits the router.
 func (in *inbound) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	n, err := in.peers.identify(remote)
-	if err == nil && in.expected == nil {
+	switch {
+	case err != nil:
+	case in.expected == nil && !in.peers.local.Guard.Trusts(n.cfg.Name):
+		err = amqp.Errorf(amqp.ErrCondUnauthorizedAccess, "node %q is not a member, and must connect through a tunnel", n.cfg.Name)
+	case in.expected == nil:
 		err = in.peers.Admit(c.NetConn(), n.cfg.Name)
-	}
-	if err == nil && in.expected != nil && in.expected != n {
+	case in.expected != n:
 		err = amqp.Errorf(amqp.ErrCondNotAllowed, "node %q connected through the tunnel of node %q", n.cfg.Name, in.expected.cfg.Name)
+	default:
+		err = in.peers.verifyName(c.NetConn(), n.cfg.Name)
 	}
 	if err != nil {
 		in.peers.local.Logger.Warn("refused a connection on the cluster port", "remote", c.NetConn().RemoteAddr().String(), "error", err)

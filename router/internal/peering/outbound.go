@@ -37,7 +37,7 @@ func (p *peer) startOutbound(ctx context.Context, nc net.Conn, cost uint32, conn
 	x := &outbound{peer: p, cost: cost, identified: make(chan struct{}), done: make(chan struct{})}
 	cfg := p.peers.local.PeerConfig()
 	if tunnel.IsStream(nc) {
-		cfg = p.peers.tunneledConfig()
+		cfg, nc = p.peers.tunneledConfig(), p.peers.cfg.Secure(nc, p.cfg.Name, true)
 	}
 	x.conn = endpoint.Client(nc, cfg, x)
 	var end context.CancelFunc

@@ -1,9 +1,11 @@
 package peering
 
 import (
+	"fmt"
 	"maps"
 
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // SendPacket routes a waypoint packet from this router or one of its edges, and takes ownership of it. It returns false
@@ -39,12 +41,22 @@ func (ps *Peers) handlePacket(sender string, payload []byte) error {
 		return err
 	case to == "":
 		ps.cfg.Deliver(sender, packet)
+	case from != sender && !ps.mayRelay(sender, from):
+		ps.local.Guard.Denied(auth.Actor{Via: auth.ViaRouter, Router: sender},
+			fmt.Errorf("router %s may not send packets in the name of %.100q, which is not an edge", sender, from))
 	case to == ps.local.Node:
 		ps.cfg.Deliver(from, packet)
 	default:
 		ps.edges.SendPacket(from, to, packet)
 	}
 	return nil
+}
+
+// mayRelay reports whether a router may pass on packets from another node. A restricted router could forge them, so it
+// may relay only for edges, whose packets the members trust less than its own.
+func (ps *Peers) mayRelay(sender, from string) bool {
+	grant := ps.local.Guard.Grant(from)
+	return ps.local.Guard.Trusts(sender) || grant != nil && !grant.Interior
 }
 
 // Advertise announces that this router serves an address in the given term. Term 0 withdraws it.

@@ -14,6 +14,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/mesh"
 	"github.com/posthouse/posthouse/router/internal/tunnel"
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // control is a message on a control link. The first one on each link is Full, and later ones hold changes.
@@ -49,6 +50,9 @@ type Config struct {
 
 	// Dial connects to another router.
 	Dial func(ctx context.Context, p Peer) (net.Conn, error)
+	// Secure adds end-to-end TLS, if the network uses it, to a tunneled connection with the named router. It must not block.
+	// Without it a transit router could read the connection, or open one in another router's name.
+	Secure func(nc net.Conn, name string, dialed bool) net.Conn
 	// Admit reports whether a router that has identified itself may keep its connection. member is true for one of Peers.
 	Admit func(nc net.Conn, member bool) bool
 	// ServeEdge serves the connection of an edge router, whose preface has been read, until it ends.
@@ -287,12 +291,22 @@ type Connector struct {
 
 // Admit checks that the router or edge that has identified itself as name may use the connection.
 func (ps *Peers) Admit(nc net.Conn, name string) *amqp.Error {
-	if err := wire.VerifyName(nc, name); err != nil {
-		return amqp.Errorf(amqp.ErrCondUnauthorizedAccess, "the certificate is not valid for node %q: %v", name, err)
+	if err := ps.verifyName(nc, name); err != nil {
+		return err
 	}
 	if n := ps.find(name); !ps.cfg.Admit(nc, n != nil && n.cfg.Address != "") {
 		return amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
 			"node %s has no file descriptors left for routers and edges; raise its open file limit", ps.local.Node)
 	}
 	return nil
+}
+
+// verifyName checks the certificate of a router that has identified itself as name.
+func (ps *Peers) verifyName(nc net.Conn, name string) *amqp.Error {
+	err := wire.VerifyName(nc, name)
+	if err == nil {
+		return nil
+	}
+	ps.local.Guard.LoginFailed(auth.Actor{Via: auth.ViaRouter, Router: name, Remote: nc.RemoteAddr().String()}, err)
+	return amqp.Errorf(amqp.ErrCondUnauthorizedAccess, "the certificate is not valid for node %q: %v", name, err)
 }

@@ -14,13 +14,16 @@ import (
 
 // newTunnels returns the tunnel manager. A router's neighbors are those that it reaches directly, at a configured
 // address or through a connector. It reaches all others through tunnels that start at a neighbor.
-
 func (ps *Peers) newTunnels() *tunnel.Manager {
 	cfg := ps.local
 	return tunnel.New(tunnel.Config{
 		Router: cfg.Node, Incarnation: cfg.Start, Network: cfg.Cluster, Timeout: cfg.IdleTimeout, Logger: cfg.Logger,
-		Check: func(nc net.Conn, name string) error {
-			if err := ps.Admit(nc, name); err != nil {
+		Check: func(nc net.Conn, name string, dialed bool) error {
+			err := ps.Admit(nc, name)
+			if err == nil && !dialed { // a connector may be the only path to the grants
+				err = cfg.CheckGrant(nc, name, true)
+			}
+			if err != nil {
 				return err
 			}
 			return nil
@@ -35,7 +38,7 @@ func (ps *Peers) newTunnels() *tunnel.Manager {
 			return nc, true, err
 		},
 		Accept: func(ctx context.Context, nc net.Conn, from string) {
-			endpoint.Accept(nc, ps.tunneledConfig(), &inbound{peers: ps, expected: ps.findOrAdd(from)}).Run(ctx)
+			endpoint.Accept(ps.cfg.Secure(nc, from, false), ps.tunneledConfig(), &inbound{peers: ps, expected: ps.findOrAdd(from)}).Run(ctx)
 		},
 		OnChange: func(neighbor string, _ bool) { ps.findOrAdd(neighbor).redial() },
 		Memory:   cfg.Budget.Limit() / 8,
@@ -47,6 +50,12 @@ func (ps *Peers) newTunnels() *tunnel.Manager {
 			}
 		},
 	})
+}
+
+// GrantsChanged disconnects the neighbors that are no longer admitted, and applies the new grants to the routes.
+func (ps *Peers) GrantsChanged() {
+	ps.tunnels.Evict(func(name string) bool { return ps.local.Guard.Admit(name, true) != nil })
+	ps.Defer(ps.fwd.Table.Reroute)
 }
 
 // runConnector keeps a tunnel connection to a connector's address, with exponential backoff, until ctx is done.

@@ -23,8 +23,9 @@ type Config struct {
 	Incarnation uint64 // differs at each start, and between two routers with the same name
 	Network     string // routers of other networks are refused
 
-	// Check verifies that the peer of nc may use the given router name. If it is nil, any name is accepted.
-	Check func(nc net.Conn, router string) error
+	// Check verifies that the peer of nc may use the given router name. dialed is set if this router opened
+	// the connection. If Check is nil, any name is accepted.
+	Check func(nc net.Conn, router string, dialed bool) error
 	// Prepare, if not nil, is called with each connection to a neighbor before it is used.
 	Prepare func(nc net.Conn)
 	// BytesAcked, if not nil, returns the number of bytes that the peer's TCP stack has acknowledged, or false if that
@@ -69,6 +70,7 @@ type tunnel struct {
 	neighbor    string
 	incarnation uint64 // the neighbor's
 	cost        uint32
+	dialed      bool // by this router
 	session     *yamux.Session
 	nc          *meteredConn
 	cfg         *Config
@@ -134,7 +136,7 @@ func (c *Manager) begin(ctx context.Context, nc net.Conn, dialed bool, cost uint
 		c.cfg.Prepare(nc)
 	}
 	other, err := c.handshake(nc, dialed, cost)
-	k := &tunnel{neighbor: other.Router, incarnation: other.Incarnation, cost: max(cost, other.Cost, 1),
+	k := &tunnel{neighbor: other.Router, incarnation: other.Incarnation, cost: max(cost, other.Cost, 1), dialed: dialed,
 		nc: &meteredConn{Conn: nc}, cfg: &c.cfg, buffers: &c.buffers}
 	k.nc.tunnel = k
 	k.queue.wake, k.queue.limit = make(chan struct{}), minQueue
@@ -217,7 +219,7 @@ func (c *Manager) handshake(nc net.Conn, dialed bool, cost uint32) (other greeti
 		return other, fmt.Errorf("the peer's name %q is empty or the same as this router's; names must be unique", other.Router)
 	}
 	if c.cfg.Check != nil {
-		if err := c.cfg.Check(nc, other.Router); err != nil {
+		if err := c.cfg.Check(nc, other.Router, dialed); err != nil {
 			return other, fmt.Errorf("the peer may not use the name %q: %w", other.Router, err)
 		}
 	}
@@ -259,6 +261,19 @@ func (c *Manager) remove(k *tunnel) {
 	c.mu.Unlock()
 	if len(rest) == 0 {
 		c.cfg.OnChange(k.neighbor, false)
+	}
+}
+
+// Evict closes the tunnels that have been opened by the neighbors for which revoked returns true. It does not block.
+func (c *Manager) Evict(revoked func(neighbor string) bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for neighbor, tunnels := range c.tunnels {
+		for _, k := range tunnels {
+			if !k.dialed && revoked(neighbor) {
+				go k.session.Close()
+			}
+		}
 	}
 }
 

@@ -78,7 +78,9 @@ type FromEdge struct {
 // ToEdge is a control message to an edge.
 type ToEdge struct {
 	// from store.Store.Policies; nil if unchanged, but always set in the first message
-	Policies  []byte                   `json:"policies"`
+	Policies []byte `json:"policies"`
+	// Auth is the encoded auth.State, restricted to the edge's users; nil if unchanged or unknown.
+	Auth      []byte                   `json:"auth,omitempty"`
 	Addresses map[string]AddressStatus `json:"addresses,omitempty"` // the addresses that it publishes to
 	Network   *NetworkView             `json:"network,omitempty"`
 	Linked    map[string]bool          `json:"linked,omitempty"` // whether its temporary addresses have links elsewhere

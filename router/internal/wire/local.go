@@ -9,6 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // Names of the links between routers.
@@ -28,7 +29,7 @@ const (
 )
 
 // ProtocolVersion must be equal at both ends of a connection between routers.
-const ProtocolVersion = 6
+const ProtocolVersion = 7
 
 // InboundCredit is the credit of a link from another router. It is replenished as soon as a message arrives: messages
 // for slow clients wait in those clients' send queues and not on this link, so that no address blocks another.
@@ -47,6 +48,7 @@ type Local struct {
 	// IdleTimeout is how long another router may be silent before it counts as down.
 	IdleTimeout time.Duration
 	Budget      *endpoint.Budget
+	Guard       *auth.Guard
 	Logger      *slog.Logger
 }
 
@@ -115,6 +117,22 @@ func VerifyName(nc net.Conn, node string) error {
 		}
 		nc = outer.NetConn()
 	}
+}
+
+// CheckGrant returns an error unless the router that has proved its name on nc may join as an interior router, or as an
+// edge. It counts and logs a refusal.
+func (l *Local) CheckGrant(nc net.Conn, name string, interior bool) *amqp.Error {
+	err := l.Guard.Admit(name, interior)
+	if err == nil {
+		return nil
+	}
+	l.Guard.LoginFailed(auth.Actor{Via: auth.ViaRouter, Router: name, Remote: nc.RemoteAddr().String()}, err)
+	return Unauthorized(err)
+}
+
+// Unauthorized converts the error of a permission check for an AMQP peer.
+func Unauthorized(err error) *amqp.Error {
+	return &amqp.Error{Condition: amqp.ErrCondUnauthorizedAccess, Description: err.Error()}
 }
 
 // DuplicateNameHint ends every message about two routers with the same name.

@@ -9,6 +9,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/waypoint/auth"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -41,6 +42,8 @@ type Config struct {
 	Shards uint32
 	// Policy applies until meta sends the cluster's policy.
 	Policy model.Policy
+	// Guard receives the users, roles and grants, from meta or from the persisted table. The default is one that nothing reads.
+	Guard *auth.Guard
 	// Clock measures the lease. The default is BootClock.
 	Clock Clock
 
@@ -77,6 +80,9 @@ func (c *Config) setDefaults() {
 	}
 	if c.Incarnation == 0 {
 		c.Incarnation = uint64(time.Now().UnixNano())
+	}
+	if c.Guard == nil {
+		c.Guard = auth.NewGuard(auth.Config{})
 	}
 	if c.Clock == nil {
 		c.Clock = BootClock()

@@ -6,13 +6,15 @@ import (
 	"sync"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/auth"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// EdgeState is what an edge router needs while it is disconnected, also after a restart: the cluster's policies, the
-// durable addresses that its clients have used, and the count of publishes that were not stored. An edge has no lease,
+// EdgeState is what an edge router needs while it is disconnected, also after a restart: the cluster's policies, its
+// users, the durable addresses that its clients have used, and the count of publishes that were not stored. An edge has no lease,
 // so meta never waits for these writes. All methods are safe for concurrent use, and only Close blocks.
 type EdgeState struct {
+	guard    *auth.Guard
 	file     *stateFile
 	loss     *lossTracker
 	onChange callback
@@ -27,17 +29,19 @@ type EdgeState struct {
 // durable only when a client uses it again.
 const maxEdgeAddresses = 100_000
 
-// OpenEdgeState loads an edge's state from cfg.Dir. It also uses cfg.Hub, cfg.Logger, cfg.Router and cfg.Incarnation.
+// OpenEdgeState loads an edge's state from cfg.Dir. It also uses cfg.Guard, cfg.Hub, cfg.Logger, cfg.Router
+// and cfg.Incarnation.
 func OpenEdgeState(cfg Config) *EdgeState {
 	cfg.setDefaults()
-	e := &EdgeState{file: newStateFile(cfg.Dir, tableFile, cfg.Logger)}
-	if s, _ := loadTable(e.file, cfg.Logger); s != nil {
+	e := &EdgeState{guard: cfg.Guard, file: newStateFile(cfg.Dir, tableFile, cfg.Logger)}
+	if s, _ := loadTable(e.file, cfg.Guard, cfg.Logger); s != nil {
 		e.mu.saved = *s
 	}
 	if e.mu.saved.Addresses == nil {
 		e.mu.saved.Addresses = map[string]interest{}
 	}
 	e.loss = newLossTracker(&cfg, e.onChange.call)
+	cfg.Guard.Watch(e.save)
 	return e
 }
 
@@ -98,7 +102,7 @@ func (e *EdgeState) save() {
 		if e.mu.saved.Policy == nil {
 			return nil
 		}
-		return savedTable{Policy: e.mu.saved.Policy, Addresses: maps.Clone(e.mu.saved.Addresses)}
+		return savedTable{Policy: e.mu.saved.Policy, Addresses: maps.Clone(e.mu.saved.Addresses), Auth: encodedAuth(e.guard)}
 	}, func(err error) {
 		if err != nil {
 			_ = e.file.remove() // no file is safer than an outdated one; the write is retried in any case

@@ -244,6 +244,13 @@ func (l *lease) Received(s *rpc.Session, list []rpc.Message) {
 				l.client.tableChanged()
 				l.client.onAdmission.call()
 			}
+		case *pb.AuthUpdate: // the LeaseUpdate that follows persists it
+			if err := l.client.cfg.Guard.Update(m.State, false); err != nil {
+				l.log.Error("closing the session with meta", "node", s.Node(), "error", err)
+				s.Close(err.Error())
+				l.Closed(s, err)
+				return
+			}
 		case *pb.LinkEnded:
 			l.client.handleNotice(m)
 		case *pb.PartitionLossUpdate:

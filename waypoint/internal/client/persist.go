@@ -1,10 +1,12 @@
 package client
 
 import (
+	"encoding/json"
 	"errors"
 	"io/fs"
 	"log/slog"
 
+	"github.com/posthouse/posthouse/waypoint/auth"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -31,21 +33,34 @@ const (
 type savedTable struct {
 	Policy    []byte              `json:"policy"` // see model.Policy.Encode
 	Addresses map[string]interest `json:"addresses"`
+	Auth      json.RawMessage     `json:"auth,omitempty"` // see auth.State.Encode
 }
 
-// loadTable reads the persisted table and decodes its policy. It returns nil if there is no usable one.
-func loadTable(f *stateFile, log *slog.Logger) (*savedTable, *model.Policy) {
+// encodedAuth returns the guard's state for savedTable.Auth.
+func encodedAuth(g *auth.Guard) []byte {
+	if s := g.State(); s != nil {
+		return s.Encode()
+	}
+	return nil
+}
+
+// loadTable reads the persisted table, decodes its policy, and gives its users to the guard. It returns nil if there is no
+// usable table.
+func loadTable(f *stateFile, guard *auth.Guard, log *slog.Logger) (*savedTable, *model.Policy) {
 	var s savedTable
 	err := f.load(&s)
 	var policy *model.Policy
 	if err == nil {
 		policy, err = model.DecodePolicy(s.Policy)
 	}
+	if err == nil && s.Auth != nil {
+		err = guard.Update(s.Auth, false)
+	}
 	if err == nil {
 		return &s, policy
 	}
 	if !errors.Is(err, fs.ErrNotExist) {
-		log.Warn("ignoring the persisted addresses; topic publishes are rejected until the cluster is reachable",
+		log.Warn("ignoring the persisted addresses and users; logins and topic publishes are rejected until the cluster is reachable",
 			"path", f.path, "error", err)
 	}
 	return nil, nil
@@ -54,7 +69,7 @@ func loadTable(f *stateFile, log *slog.Logger) (*savedTable, *model.Policy) {
 // restore fills the router's first table from the file.
 func (l *lease) restore(t *addressTable) {
 	t.origin = fromConfig
-	if s, policy := loadTable(l.file, l.log); s != nil {
+	if s, policy := loadTable(l.file, l.client.cfg.Guard, l.log); s != nil {
 		t.origin, t.base, t.count = fromDisk, s.Addresses, len(s.Addresses)
 		t.setPolicy(policy)
 	}
@@ -63,7 +78,7 @@ func (l *lease) restore(t *addressTable) {
 // persist writes the table in the background and then acknowledges its epoch.
 func (l *lease) persist(t *addressTable) {
 	l.file.update(func() any {
-		return savedTable{Policy: t.policy.Encode(), Addresses: t.addresses()}
+		return savedTable{Policy: t.policy.Encode(), Addresses: t.addresses(), Auth: encodedAuth(l.client.cfg.Guard)}
 	}, func(err error) {
 		if err != nil && l.file.remove() != nil {
 			return

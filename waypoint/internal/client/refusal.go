@@ -44,6 +44,8 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 		e.Description = fmt.Sprintf("subscription %s is at its limit (%d of %d)", r.Subscription, r.Used, r.Limit)
 	case reason == model.ReasonRemoved:
 		e.Description = "not stored: the queue or subscription was just deleted; publish the message again"
+	case reason == model.ReasonUnauthorized:
+		e.Description = "not stored: the address or the message's user-id is not granted to this router; see `posthouse router ls`"
 	case reason == model.ReasonOutOfOrder:
 		e.Description = "not stored: an earlier attempt was not stored, and a later message from this producer has been; " +
 			"publish it as a new message"

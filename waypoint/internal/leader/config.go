@@ -11,6 +11,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/waypoint/auth"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -74,6 +75,9 @@ type Config struct {
 	// TestHook is called before each iteration of the loop ("loop") and each read ("read"). Tests block in it.
 	TestHook func(step string)
 
+	// Guard limits the routers that are not cluster members. The default trusts all routers.
+	Guard *auth.Guard
+
 	Logger     *slog.Logger          // default: no logging
 	Registerer prometheus.Registerer // default: no metrics
 
@@ -93,6 +97,9 @@ type Config struct {
 }
 
 func (c Config) withDefaults() Config {
+	if c.Guard == nil {
+		c.Guard = auth.NewGuard(auth.Config{})
+	}
 	c.CommandBytes = cmp.Or(c.CommandBytes, 1<<20)
 	c.CacheBytes = cmp.Or(c.CacheBytes, 16<<20)
 	c.ReadBytes = cmp.Or(c.ReadBytes, 16<<20)

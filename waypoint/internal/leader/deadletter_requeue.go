@@ -3,12 +3,15 @@ package leader
 import (
 	"context"
 	"errors"
+	"fmt"
+	"slices"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/internal/deadletter"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // requeue is an operator's request to move messages of a subscription back to their origin or to another address. It is
@@ -32,13 +35,13 @@ func (d *deadLetters) requeue(req *pb.RequeueRequest, reply replyFunc) {
 	r := &requeue{to: req.To, reply: reply, response: new(pb.RequeueResponse)}
 	d.requeues[r] = struct{}{}
 	d.epoch.Go(func() {
-		messages, next, err := findRequeueable(d.epoch.Context(), d.machine, req)
+		messages, denied, next, err := findRequeueable(d.epoch.Context(), d.machine, req)
 		d.epoch.Post(func() {
 			if err != nil {
 				d.finishRequeue(r, &rpc.UnavailableError{Text: err.Error()})
 				return
 			}
-			r.response.Next = next
+			r.response.Next, r.response.Failed = next, denied
 			d.beginRequeue(r, req.Sub, messages)
 		})
 	})
@@ -47,29 +50,36 @@ func (d *deadLetters) requeue(req *pb.RequeueRequest, reply replyFunc) {
 // maxRequeueScan bounds the messages that one request examines, since few of millions may match.
 const maxRequeueScan = 10_000
 
-// findRequeueable returns the messages that match a request, without payloads, and the seq at which the next request
-// should continue, or 0 if the scan is complete.
-func findRequeueable(ctx context.Context, m *shard.Machine, req *pb.RequeueRequest) (messages []message, next uint64, err error) {
-	limit, scanned, filtered := int(min(max(req.Count, 1), rpc.MaxPeekMessages)), 0, req.Subscription != ""
+// findRequeueable returns the messages that match a request, without payloads, and those among them that the operator may
+// not move. next is the seq at which the next request should continue, or 0 if the scan is complete.
+func findRequeueable(ctx context.Context, m *shard.Machine, req *pb.RequeueRequest) (
+	messages []message, denied []*pb.RequeueFailure, next uint64, err error) {
+	limit, scanned, filtered := int(min(max(req.Count, 1), rpc.MaxPeekMessages)), 0, req.Subscription != "" || req.CheckOrigins
 	_, err = scanBacklog(m, req.Sub, req.From, filtered, func(stored *shard.Message) bool {
 		if ctx.Err() != nil || req.Through != 0 && stored.Seq > req.Through {
 			return false
 		}
-		if len(messages) == limit || scanned == maxRequeueScan {
+		if len(messages)+len(denied) == limit || scanned == maxRequeueScan {
 			next = stored.Seq
 			return false
 		}
 		scanned++
 		if filtered {
 			origin, err := deadletter.Read(stored.Payload)
-			if err != nil || !droppedBy(origin.Subscription, origin.Address, req.Subscription) {
+			if req.Subscription != "" && (err != nil || !droppedBy(origin.Subscription, origin.Address, req.Subscription)) {
+				return true
+			}
+			permitted := func(pattern string) bool { return model.Match(pattern, origin.Address) }
+			if req.CheckOrigins && err == nil && !slices.ContainsFunc(req.Origins, permitted) { // a move fails if err is set
+				denied = append(denied, &pb.RequeueFailure{Seq: stored.Seq, Denied: true,
+					Error: fmt.Sprintf("requeuing it requires the send permission on %q", origin.Address)})
 				return true
 			}
 		}
 		messages = append(messages, withoutPayload(stored))
 		return true
 	})
-	return messages, next, errors.Join(ctx.Err(), err)
+	return messages, denied, next, errors.Join(ctx.Err(), err)
 }
 
 // droppedBy reports whether the name that an operator gave identifies a dead letter's subscription. A queue is named by

@@ -121,11 +121,12 @@ func (l *link) ignoreEarlyOutcomes() {
 
 // AMQP error conditions (2.8.15, 2.8.18).
 const (
-	condStolen   = "amqp:link:stolen"
-	condDeleted  = "amqp:resource-deleted"
-	condLimit    = "amqp:resource-limit-exceeded"
-	condNotFound = "amqp:not-found"
-	condInternal = "amqp:internal-error"
+	condStolen       = "amqp:link:stolen"
+	condDeleted      = "amqp:resource-deleted"
+	condLimit        = "amqp:resource-limit-exceeded"
+	condNotFound     = "amqp:not-found"
+	condUnauthorized = "amqp:unauthorized-access"
+	condInternal     = "amqp:internal-error"
 )
 
 // Descriptions for condStolen and condDeleted.
@@ -232,6 +233,10 @@ func (lm *linkManager) collectAttaches(b *batch) {
 	var postponed []*link
 	for _, l := range lm.pending {
 		if l.state != linkPending || l.session.closed {
+			continue
+		}
+		if err := l.session.checkAttach(l.sub); err != nil {
+			lm.refuse(l, condUnauthorized, err.Error())
 			continue
 		}
 		s, c := l.session, lm.openCursor(l.sub)

@@ -24,6 +24,7 @@ type publish struct {
 	topic    *batchTopic   // the address's topic without a selector
 	into     []*batchTopic // the topics that store it
 	complete bool          // false if it refers to an upload that is not completely stored
+	denied   bool          // its router may not publish it
 }
 
 // batchTopic is a topic that the publishes of a batch may be stored in. Its id is 0 if it has no subscription.
@@ -147,7 +148,7 @@ func (in *ingest) takeFrom(b *batch, s *session, byAddress map[string]*batchTopi
 		if !p.complete {
 			p.item.TailSize = 0 // it is unverified, and must not count toward any total
 		}
-		if !item.Canceled {
+		if p.denied = !item.Canceled && !s.mayPublish(item); !item.Canceled && !p.denied {
 			in.match(&p)
 		}
 		in.proposedPublishes = append(in.proposedPublishes, p)
@@ -191,6 +192,11 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 	}
 	if item.Canceled {
 		op.Decision, op.Payload = shard.DecisionVoid, nil
+		return op
+	}
+	if p.denied {
+		op.Decision, op.Payload = shard.DecisionRefuse, nil
+		op.Refusal = &pb.Refusal{Condition: condUnauthorized, Reason: uint32(model.ReasonUnauthorized)}
 		return op
 	}
 	targetSub, refusal := in.resolveTarget(b, p, op.Size())

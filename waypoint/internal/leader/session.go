@@ -3,6 +3,7 @@ package leader
 import (
 	"iter"
 	"maps"
+	"time"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -19,6 +20,7 @@ func (v *server) Closed(s *rpc.Session, _ error) { v.close(s.Data.(*session)) }
 
 func (v *server) open(conn Session, hello *pb.Hello) *session {
 	s := &session{Session: conn, table: v.state.sessions, routerID: routerID{hello.Router, hello.Incarnation}}
+	s.restricted = !v.state.cfg.Guard.Trusts(hello.Router)
 	s.links.byKey, s.links.prefixes = map[linkKey]*link{}, map[linkKey]*pb.AttachPrefix{}
 	s.stream.uploads = map[uint64]*upload{}
 	v.state.epoch.Post(func() {
@@ -49,9 +51,11 @@ type session struct {
 	routerID
 	table *sessionTable
 
-	welcomed  bool
-	closed    bool
-	unflushed bool // in sessionTable.unflushed
+	restricted bool      // the router is limited by a grant
+	lastDenial time.Time // of the last audit record
+	welcomed   bool
+	closed     bool
+	unflushed  bool // in sessionTable.unflushed
 
 	stream publishStream // owned by ingest
 	links  sessionLinks  // owned by dispatch

@@ -78,8 +78,6 @@ func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, awaited uin
 		if as.quotas.admitToCluster(q, retry) && as.quotas.admitSelector(q, c) && as.quotas.admitNew(q, c, strict, retry) {
 			as.lifecycle.create(c, func(out outcome) { as.continueCreate(q, c, out.id) })
 		}
-	case current.Identity.Owner != c.Identity.Owner:
-		q.fail(errNotOwner(current))
 	case current.Address != c.Address:
 		q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q already exists on the address %q",
 			current.Name(), current.Address))
@@ -109,16 +107,11 @@ func (as *adminService) resolve(ref *pb.SubscriptionRef) (*Subscription, error) 
 		}
 		return s, nil
 	}
-	list := as.machine.findByName(ref.Name)
-	if len(list) == 0 {
+	list := as.machine.findByName(ref)
+	if len(list) == 0 && ref.AnyOwner {
 		return nil, errNotFound(fmt.Sprintf("named %q", ref.Name))
-	}
-	if !ref.AnyOwner {
-		owned := slices.DeleteFunc(slices.Clone(list), func(s *Subscription) bool { return s.Identity.Owner != ref.Owner })
-		if len(owned) == 0 {
-			return nil, errNotOwner(list[0])
-		}
-		list = owned
+	} else if len(list) == 0 {
+		return nil, errNotFound(fmt.Sprintf("named %q with the owner %q", ref.Name, ref.Owner))
 	}
 	if len(list) > 1 {
 		choices := make([]string, len(list))

@@ -45,7 +45,7 @@ type applyContext struct {
 	timeline *clustertime.Timeline
 	created  int // subscriptions that the entry has created so far
 
-	headerChanged, policyChanged, slotsChanged bool
+	headerChanged, policyChanged, authChanged, slotsChanged bool
 
 	changedSubs      set[uint64]
 	changedInterests set[string]
@@ -68,6 +68,8 @@ func (a *applyContext) applyOp(o op) outcome {
 		return a.seed(o)
 	case *pb.MetaSetPolicy:
 		return a.setPolicy(o)
+	case *pb.MetaSetAuth:
+		return a.setAuth(o)
 	case *pb.MetaRegisterRouter:
 		return a.registerRouter(routerOf(o))
 	case *pb.MetaExpireLease:
@@ -146,6 +148,9 @@ func (a *applyContext) write(w writer) {
 	}
 	if a.policyChanged {
 		w.Set([]byte{prefixPolicy}, encodeRecord(&pb.MetaPolicyRecord{MinVersion: pb.BaseVersion, Policy: a.encodedPolicy}))
+	}
+	if a.authChanged {
+		w.Set([]byte{prefixAuth}, encodeRecord(&pb.MetaAuthRecord{MinVersion: pb.BaseVersion, State: a.encodedAuth}))
 	}
 	if a.slotsChanged {
 		w.Set([]byte{prefixSlots}, encodeRecord(&pb.MetaSlotsRecord{MinVersion: pb.BaseVersion, Slots: a.slots[:]}))

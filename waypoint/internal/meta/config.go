@@ -37,6 +37,9 @@ type Config struct {
 	// logged as warnings.
 	Seed Seed
 
+	// Trusts reports whether a router may know all users. Others get only those of their grant. Default: all may.
+	Trusts func(router string) bool
+
 	// TestHook is called before each iteration of the loop ("loop"). Tests block in it.
 	TestHook func(step string)
 
@@ -79,6 +82,9 @@ type Seed struct {
 func (c Config) withDefaults() Config {
 	c.Lease = cmp.Or(c.Lease, 2*time.Second/time.Duration(max(c.TimeScale, 1)))
 	c.MaxSubscriptions = cmp.Or(c.MaxSubscriptions, 100_000)
+	if c.Trusts == nil {
+		c.Trusts = func(string) bool { return true }
+	}
 	if c.Events == nil {
 		c.Events = func(rpc.Event) {}
 	}

@@ -22,8 +22,7 @@ func errOverCap(list []model.Adjustment) *rpc.Error {
 
 // errNotOwner refuses access to another user's subscription.
 func errNotOwner(s *Subscription) *rpc.Error {
-	return rpc.Errorf(amqp.ErrCondUnauthorizedAccess,
-		"subscription %q belongs to another user; choose another name, or have an operator create it with --owner", s.Name())
+	return rpc.Errorf(amqp.ErrCondUnauthorizedAccess, "the subscription with ID %d belongs to another user", s.ID)
 }
 
 func errNotFound(what string) *rpc.Error {

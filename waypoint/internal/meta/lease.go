@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/auth"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -78,8 +79,9 @@ type routerLease struct {
 
 	registering    bool // the registration is being committed
 	ackedEpoch     uint64
-	sentEpoch      uint64 // the router's epoch once it has processed everything sent on the session
-	sentEpochKnown bool   // the session's first renewal has arrived
+	sentEpoch      uint64      // the router's epoch once it has processed everything sent on the session
+	sentEpochKnown bool        // the session's first renewal has arrived
+	sentAuth       *auth.State // the last one sent on the session, or nil
 }
 
 type epochAt struct {
@@ -115,7 +117,7 @@ func (lt *leaseTable) sessionOpened(s *rpc.Session, hello *pb.Hello) {
 		lt.routers[router] = lease
 	}
 	lt.disconnect(lease, "replaced by a new session")
-	lease.session, lease.sentEpoch, lease.sentEpochKnown = s, 0, false
+	lease.session, lease.sentEpoch, lease.sentEpochKnown, lease.sentAuth = s, 0, false, nil
 	lt.sessions[s] = lease
 	s.Send(&pb.Welcome{Term: lt.loop.Term()})
 	s.Flush()
@@ -212,6 +214,7 @@ func (lt *leaseTable) grant(lease *routerLease, renewalID uint64, at time.Time) 
 // the renewal.
 func (lt *leaseTable) sendLease(lease *routerLease, renewalID uint64, durationMS uint32) {
 	delta := lt.machine.deltaSince(lease.sentEpoch)
+	lt.sendAuth(lease) // read after delta, so it is at least as new as delta.epoch
 	since := lease.sentEpoch
 	if delta.full {
 		since = 0

@@ -114,12 +114,6 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 		return
 	}
 	current, replacement := ls.machine.find(o.in.Identity)
-	for _, s := range []*Subscription{current, replacement} {
-		if s != nil && s.Identity.Owner != o.in.Identity.Owner {
-			q.fail(errNotOwner(s))
-			return
-		}
-	}
 	switch {
 	case replacement != nil:
 		ls.await(q, o, replacement.ID) // decide once the replacement is active or has failed
@@ -163,6 +157,12 @@ func (ls *linkService) await(q *request, o *pendingOpen, id uint64) {
 
 // create creates the subscription for an open request. replaces is the subscription that has the name now, or 0.
 func (ls *linkService) create(q *request, o *pendingOpen, replaces uint64) {
+	if o.in.NoCreate {
+		q.fail(rpc.Errorf(amqp.ErrCondUnauthorizedAccess,
+			"user %q has no subscription %q on %q, and creating it requires the create permission there",
+			o.in.Identity.Owner, displayName(o.in.Identity), o.in.Address))
+		return
+	}
 	if !ls.quotas.admitToCluster(q, func() { ls.continueOpen(q, o) }) {
 		return
 	}
@@ -255,8 +255,6 @@ func (ls *linkService) lookup(q *request, in *pb.LookupRequest) {
 	switch {
 	case s == nil:
 		q.fail(errNotFound(displayName(in.Identity)))
-	case s.Identity.Owner != in.Identity.GetOwner():
-		q.fail(errNotOwner(s))
 	case s.State == Creating:
 		ls.lifecycle.await(s.ID, q, func() { ls.lookup(q, in) })
 	default:

@@ -10,6 +10,7 @@ import (
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/auth"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -44,6 +45,8 @@ type Machine struct {
 	header        *pb.MetaHeaderRecord
 	policy        *model.Policy
 	encodedPolicy []byte // as stored and as sent to routers
+	auth          *auth.State
+	encodedAuth   []byte
 	slots         Slots
 	subs          map[uint64]*Subscription
 	names         map[nameKey]uint64 // the Creating or Active subscription that has each name
@@ -90,6 +93,7 @@ func NewMachine(cfg MachineConfig) *Machine {
 func (m *Machine) clear() {
 	m.header = &pb.MetaHeaderRecord{MinVersion: pb.BaseVersion}
 	m.policy, m.encodedPolicy, m.slots, m.applied = new(model.Policy), nil, Slots{}, 0
+	m.auth, m.encodedAuth = auth.NewState(), nil
 	m.subs, m.names, m.replacements = map[uint64]*Subscription{}, map[nameKey]uint64{}, map[nameKey]uint64{}
 	m.interests, m.routers = map[string]*pb.MetaInterestRecord{}, map[routerID]*pb.MetaRouterRecord{}
 	m.unfinished, m.expiring, m.nextExpiry = map[uint64]struct{}{}, map[uint64]struct{}{}, math.MaxInt64

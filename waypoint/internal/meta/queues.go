@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/auth"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -45,7 +46,7 @@ func (s *Subscription) queueAllowedBy(policy *model.Policy) bool {
 }
 
 // Operator is the owner of all queues. No user name begins with $.
-const Operator = "$operator"
+const Operator = auth.QueueOwner
 
 // defaultQueueExpiry is how long a declared queue may stay unused if the policy sets no expires-after. It keeps
 // addresses with random names from filling the cluster.

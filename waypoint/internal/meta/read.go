@@ -5,6 +5,7 @@ import (
 	"maps"
 	"math"
 	"slices"
+	"strings"
 
 	"google.golang.org/protobuf/proto"
 
@@ -22,8 +23,8 @@ func (m *Machine) sub(id uint64) *Subscription {
 	return m.subs[id]
 }
 
-// find returns the subscription that has an identity's name, regardless of its owner, and the one that is being created to
-// replace it. Either may be nil.
+// find returns the subscription that has an identity's name, and the one that is being created to replace it.
+// Either may be nil.
 func (m *Machine) find(i *pb.Identity) (current, replacement *Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -84,7 +85,7 @@ func (m *Machine) count() int {
 	return len(m.subs) - len(m.deleted)
 }
 
-// Epoch returns the index of the last entry that changed an interest or the policy.
+// Epoch returns the index of the last entry that changed an interest, the policy or the users.
 func (m *Machine) Epoch() uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -265,35 +266,28 @@ func (m *Machine) Named(ref *pb.SubscriptionRef) *Subscription {
 	if ref.Id != 0 {
 		return m.sub(ref.Id)
 	}
-	for _, s := range m.findByName(ref.Name) {
-		if ref.AnyOwner || s.Identity.Owner == ref.Owner {
-			return s
-		}
+	if list := m.findByName(ref); len(list) > 0 {
+		return list[0]
 	}
 	return nil
 }
 
-// findByName returns the subscriptions that are displayed with the given name. Finding one that is identified by
-// container-id and link name scans all subscriptions.
-func (m *Machine) findByName(name string) []*Subscription {
+// findByName returns the subscriptions that are displayed with the reference's name and have its owner, in order. It
+// scans all subscriptions.
+func (m *Machine) findByName(ref *pb.SubscriptionRef) (list []*Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	var list []*Subscription
-	for _, queue := range []bool{false, true} {
-		if id, ok := m.names[nameKey{name: name, queue: queue}]; ok {
-			list = append(list, m.subs[id])
+	for key, id := range m.names {
+		// Comparing the key first avoids building most names.
+		if (ref.AnyOwner || key.owner == ref.Owner) && (key.name == ref.Name || key.name == "" && strings.HasSuffix(ref.Name, key.link)) {
+			if s := m.subs[id]; s.Name() == ref.Name {
+				list = append(list, s)
+			}
 		}
 	}
-	if id, ok := m.names[nameKey{name: amqp.CanonicalAddress(name), queue: true}]; ok && len(list) == 0 {
-		list = append(list, m.subs[id]) // a queue is named by its address
-	}
-	if len(list) > 0 {
-		return list
-	}
-	for _, id := range m.names {
-		if s := m.subs[id]; s.Name() == name {
-			list = append(list, s)
-		}
+	id, ok := m.names[nameKeyOf(queueIdentity(amqp.CanonicalAddress(ref.Name)))] // a queue is named by its address
+	if ok && len(list) == 0 && (ref.AnyOwner || ref.Owner == Operator) {
+		list = append(list, m.subs[id])
 	}
 	slices.SortFunc(list, compareIDs)
 	return list

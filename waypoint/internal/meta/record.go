@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/posthouse/posthouse/waypoint/auth"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -17,6 +18,7 @@ import (
 //
 //	H                     pb.MetaHeaderRecord
 //	P                     pb.MetaPolicyRecord
+//	A                     pb.MetaAuthRecord
 //	L                     pb.MetaSlotsRecord
 //	S id                  pb.MetaSubscriptionRecord
 //	C address             pb.MetaInterestRecord
@@ -27,6 +29,7 @@ import (
 const (
 	prefixHeader       = 'H'
 	prefixPolicy       = 'P'
+	prefixAuth         = 'A'
 	prefixSlots        = 'L'
 	prefixSubscription = 'S'
 	prefixInterest     = 'C'
@@ -65,6 +68,12 @@ func (m *Machine) loadRecord(key, value []byte) error {
 		if err = unmarshal(value, &record); err == nil {
 			m.encodedPolicy = record.Policy
 			m.policy, err = model.DecodePolicy(record.Policy)
+		}
+	case prefixAuth:
+		var record pb.MetaAuthRecord
+		if err = unmarshal(value, &record); err == nil {
+			m.encodedAuth = record.State
+			m.auth, err = auth.Decode(record.State)
 		}
 	case prefixSlots:
 		var record pb.MetaSlotsRecord

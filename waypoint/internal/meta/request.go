@@ -125,6 +125,10 @@ func (c *controller) dispatch(q *request) {
 		c.admin.getPolicy(q)
 	case *pb.SetPolicyRequest:
 		c.admin.setPolicy(q, in)
+	case *pb.GetAuthRequest:
+		c.admin.getAuth(q)
+	case *pb.SetAuthRequest:
+		c.admin.setAuth(q, in)
 	default:
 		q.fail(rpc.Unsupported(in))
 	}

@@ -207,19 +207,18 @@ func (s *Subscription) terminusDeadline(timeline *clustertime.Timeline) (int64, 
 	return timeline.Deadline(s.DetachedAt, int64(s.Terminus.GetTimeout())*1000), true
 }
 
-// nameKey is what must be unique among subscriptions: the name, or the container-id and link name. Queues have a
-// namespace of their own. The owner is not part of the key, so that a second user with the same name is refused instead
-// of silently getting a separate backlog.
+// nameKey is what must be unique among one owner's subscriptions: the name, or the container-id and link name. So no
+// user can take another's name. Queues have a namespace of their own.
 type nameKey struct {
-	name, container, link string
-	queue                 bool
+	owner, name, container, link string
+	queue                        bool
 }
 
 func nameKeyOf(i *pb.Identity) nameKey {
 	if i.GetName() != "" {
-		return nameKey{name: i.GetName(), queue: i.GetQueue()}
+		return nameKey{owner: i.GetOwner(), name: i.GetName(), queue: i.GetQueue()}
 	}
-	return nameKey{container: i.GetContainerId(), link: i.GetLinkName()}
+	return nameKey{owner: i.GetOwner(), container: i.GetContainerId(), link: i.GetLinkName()}
 }
 
 // neverExpiring returns a copy of t, which may be nil, that is durable and never expires.

@@ -88,6 +88,7 @@ type MetaOp struct {
 	//
 	//	*MetaOp_Seed
 	//	*MetaOp_SetPolicy
+	//	*MetaOp_SetAuth
 	//	*MetaOp_RegisterRouter
 	//	*MetaOp_ExpireLease
 	//	*MetaOp_ForgetRouter
@@ -163,6 +164,15 @@ func (x *MetaOp) GetSetPolicy() *MetaSetPolicy {
 	if x != nil {
 		if x, ok := x.Op.(*MetaOp_SetPolicy); ok {
 			return x.SetPolicy
+		}
+	}
+	return nil
+}
+
+func (x *MetaOp) GetSetAuth() *MetaSetAuth {
+	if x != nil {
+		if x, ok := x.Op.(*MetaOp_SetAuth); ok {
+			return x.SetAuth
 		}
 	}
 	return nil
@@ -360,6 +370,10 @@ type MetaOp_SetPolicy struct {
 	SetPolicy *MetaSetPolicy `protobuf:"bytes,2,opt,name=set_policy,json=setPolicy,proto3,oneof"`
 }
 
+type MetaOp_SetAuth struct {
+	SetAuth *MetaSetAuth `protobuf:"bytes,23,opt,name=set_auth,json=setAuth,proto3,oneof"`
+}
+
 type MetaOp_RegisterRouter struct {
 	RegisterRouter *MetaRegisterRouter `protobuf:"bytes,3,opt,name=register_router,json=registerRouter,proto3,oneof"`
 }
@@ -443,6 +457,8 @@ type MetaOp_FinishRemoval struct {
 func (*MetaOp_Seed) isMetaOp_Op() {}
 
 func (*MetaOp_SetPolicy) isMetaOp_Op() {}
+
+func (*MetaOp_SetAuth) isMetaOp_Op() {}
 
 func (*MetaOp_RegisterRouter) isMetaOp_Op() {}
 
@@ -592,6 +608,52 @@ func (x *MetaSetPolicy) GetBaseVersion() string {
 	return ""
 }
 
+// MetaSetAuth replaces the users, roles and router grants. It fails unless its version follows the one in force.
+type MetaSetAuth struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// state is an encoded auth.State.
+	State         []byte `protobuf:"bytes,1,opt,name=state,proto3" json:"state,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MetaSetAuth) Reset() {
+	*x = MetaSetAuth{}
+	mi := &file_meta_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MetaSetAuth) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MetaSetAuth) ProtoMessage() {}
+
+func (x *MetaSetAuth) ProtoReflect() protoreflect.Message {
+	mi := &file_meta_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MetaSetAuth.ProtoReflect.Descriptor instead.
+func (*MetaSetAuth) Descriptor() ([]byte, []int) {
+	return file_meta_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *MetaSetAuth) GetState() []byte {
+	if x != nil {
+		return x.State
+	}
+	return nil
+}
+
 // MetaRegisterRouter adds a router, or readmits one whose lease has expired. From then on it may be granted a lease.
 type MetaRegisterRouter struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -603,7 +665,7 @@ type MetaRegisterRouter struct {
 
 func (x *MetaRegisterRouter) Reset() {
 	*x = MetaRegisterRouter{}
-	mi := &file_meta_proto_msgTypes[4]
+	mi := &file_meta_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -615,7 +677,7 @@ func (x *MetaRegisterRouter) String() string {
 func (*MetaRegisterRouter) ProtoMessage() {}
 
 func (x *MetaRegisterRouter) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[4]
+	mi := &file_meta_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -628,7 +690,7 @@ func (x *MetaRegisterRouter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRegisterRouter.ProtoReflect.Descriptor instead.
 func (*MetaRegisterRouter) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{4}
+	return file_meta_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *MetaRegisterRouter) GetRouter() string {
@@ -656,7 +718,7 @@ type MetaExpireLease struct {
 
 func (x *MetaExpireLease) Reset() {
 	*x = MetaExpireLease{}
-	mi := &file_meta_proto_msgTypes[5]
+	mi := &file_meta_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -668,7 +730,7 @@ func (x *MetaExpireLease) String() string {
 func (*MetaExpireLease) ProtoMessage() {}
 
 func (x *MetaExpireLease) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[5]
+	mi := &file_meta_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -681,7 +743,7 @@ func (x *MetaExpireLease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaExpireLease.ProtoReflect.Descriptor instead.
 func (*MetaExpireLease) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{5}
+	return file_meta_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *MetaExpireLease) GetRouter() string {
@@ -709,7 +771,7 @@ type MetaForgetRouter struct {
 
 func (x *MetaForgetRouter) Reset() {
 	*x = MetaForgetRouter{}
-	mi := &file_meta_proto_msgTypes[6]
+	mi := &file_meta_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -721,7 +783,7 @@ func (x *MetaForgetRouter) String() string {
 func (*MetaForgetRouter) ProtoMessage() {}
 
 func (x *MetaForgetRouter) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[6]
+	mi := &file_meta_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -734,7 +796,7 @@ func (x *MetaForgetRouter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaForgetRouter.ProtoReflect.Descriptor instead.
 func (*MetaForgetRouter) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{6}
+	return file_meta_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *MetaForgetRouter) GetRouter() string {
@@ -771,7 +833,7 @@ type MetaReportLoss struct {
 
 func (x *MetaReportLoss) Reset() {
 	*x = MetaReportLoss{}
-	mi := &file_meta_proto_msgTypes[7]
+	mi := &file_meta_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -783,7 +845,7 @@ func (x *MetaReportLoss) String() string {
 func (*MetaReportLoss) ProtoMessage() {}
 
 func (x *MetaReportLoss) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[7]
+	mi := &file_meta_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -796,7 +858,7 @@ func (x *MetaReportLoss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaReportLoss.ProtoReflect.Descriptor instead.
 func (*MetaReportLoss) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{7}
+	return file_meta_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *MetaReportLoss) GetRouter() string {
@@ -859,7 +921,7 @@ type MetaAckLoss struct {
 
 func (x *MetaAckLoss) Reset() {
 	*x = MetaAckLoss{}
-	mi := &file_meta_proto_msgTypes[8]
+	mi := &file_meta_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -871,7 +933,7 @@ func (x *MetaAckLoss) String() string {
 func (*MetaAckLoss) ProtoMessage() {}
 
 func (x *MetaAckLoss) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[8]
+	mi := &file_meta_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -884,7 +946,7 @@ func (x *MetaAckLoss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaAckLoss.ProtoReflect.Descriptor instead.
 func (*MetaAckLoss) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{8}
+	return file_meta_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *MetaAckLoss) GetId() uint64 {
@@ -921,7 +983,7 @@ type MetaCreate struct {
 
 func (x *MetaCreate) Reset() {
 	*x = MetaCreate{}
-	mi := &file_meta_proto_msgTypes[9]
+	mi := &file_meta_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -933,7 +995,7 @@ func (x *MetaCreate) String() string {
 func (*MetaCreate) ProtoMessage() {}
 
 func (x *MetaCreate) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[9]
+	mi := &file_meta_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -946,7 +1008,7 @@ func (x *MetaCreate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaCreate.ProtoReflect.Descriptor instead.
 func (*MetaCreate) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{9}
+	return file_meta_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *MetaCreate) GetIdentity() *Identity {
@@ -1025,7 +1087,7 @@ type MetaAddInterest struct {
 
 func (x *MetaAddInterest) Reset() {
 	*x = MetaAddInterest{}
-	mi := &file_meta_proto_msgTypes[10]
+	mi := &file_meta_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1037,7 +1099,7 @@ func (x *MetaAddInterest) String() string {
 func (*MetaAddInterest) ProtoMessage() {}
 
 func (x *MetaAddInterest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[10]
+	mi := &file_meta_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1050,7 +1112,7 @@ func (x *MetaAddInterest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaAddInterest.ProtoReflect.Descriptor instead.
 func (*MetaAddInterest) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{10}
+	return file_meta_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *MetaAddInterest) GetId() uint64 {
@@ -1079,7 +1141,7 @@ type MetaActivate struct {
 
 func (x *MetaActivate) Reset() {
 	*x = MetaActivate{}
-	mi := &file_meta_proto_msgTypes[11]
+	mi := &file_meta_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1091,7 +1153,7 @@ func (x *MetaActivate) String() string {
 func (*MetaActivate) ProtoMessage() {}
 
 func (x *MetaActivate) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[11]
+	mi := &file_meta_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1104,7 +1166,7 @@ func (x *MetaActivate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaActivate.ProtoReflect.Descriptor instead.
 func (*MetaActivate) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{11}
+	return file_meta_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *MetaActivate) GetId() uint64 {
@@ -1135,7 +1197,7 @@ type MetaAttach struct {
 
 func (x *MetaAttach) Reset() {
 	*x = MetaAttach{}
-	mi := &file_meta_proto_msgTypes[12]
+	mi := &file_meta_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1147,7 +1209,7 @@ func (x *MetaAttach) String() string {
 func (*MetaAttach) ProtoMessage() {}
 
 func (x *MetaAttach) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[12]
+	mi := &file_meta_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1160,7 +1222,7 @@ func (x *MetaAttach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaAttach.ProtoReflect.Descriptor instead.
 func (*MetaAttach) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{12}
+	return file_meta_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *MetaAttach) GetId() uint64 {
@@ -1204,7 +1266,7 @@ type MetaDetach struct {
 
 func (x *MetaDetach) Reset() {
 	*x = MetaDetach{}
-	mi := &file_meta_proto_msgTypes[13]
+	mi := &file_meta_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1216,7 +1278,7 @@ func (x *MetaDetach) String() string {
 func (*MetaDetach) ProtoMessage() {}
 
 func (x *MetaDetach) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[13]
+	mi := &file_meta_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1229,7 +1291,7 @@ func (x *MetaDetach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaDetach.ProtoReflect.Descriptor instead.
 func (*MetaDetach) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{13}
+	return file_meta_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *MetaDetach) GetId() uint64 {
@@ -1266,7 +1328,7 @@ type MetaSetLimits struct {
 
 func (x *MetaSetLimits) Reset() {
 	*x = MetaSetLimits{}
-	mi := &file_meta_proto_msgTypes[14]
+	mi := &file_meta_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1278,7 +1340,7 @@ func (x *MetaSetLimits) String() string {
 func (*MetaSetLimits) ProtoMessage() {}
 
 func (x *MetaSetLimits) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[14]
+	mi := &file_meta_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1291,7 +1353,7 @@ func (x *MetaSetLimits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaSetLimits.ProtoReflect.Descriptor instead.
 func (*MetaSetLimits) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{14}
+	return file_meta_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *MetaSetLimits) GetId() uint64 {
@@ -1333,7 +1395,7 @@ type MetaAdjustLimits struct {
 
 func (x *MetaAdjustLimits) Reset() {
 	*x = MetaAdjustLimits{}
-	mi := &file_meta_proto_msgTypes[15]
+	mi := &file_meta_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1345,7 +1407,7 @@ func (x *MetaAdjustLimits) String() string {
 func (*MetaAdjustLimits) ProtoMessage() {}
 
 func (x *MetaAdjustLimits) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[15]
+	mi := &file_meta_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1358,7 +1420,7 @@ func (x *MetaAdjustLimits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaAdjustLimits.ProtoReflect.Descriptor instead.
 func (*MetaAdjustLimits) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{15}
+	return file_meta_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *MetaAdjustLimits) GetId() uint64 {
@@ -1386,7 +1448,7 @@ type MetaLimitsApplied struct {
 
 func (x *MetaLimitsApplied) Reset() {
 	*x = MetaLimitsApplied{}
-	mi := &file_meta_proto_msgTypes[16]
+	mi := &file_meta_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1398,7 +1460,7 @@ func (x *MetaLimitsApplied) String() string {
 func (*MetaLimitsApplied) ProtoMessage() {}
 
 func (x *MetaLimitsApplied) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[16]
+	mi := &file_meta_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1411,7 +1473,7 @@ func (x *MetaLimitsApplied) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaLimitsApplied.ProtoReflect.Descriptor instead.
 func (*MetaLimitsApplied) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{16}
+	return file_meta_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *MetaLimitsApplied) GetId() uint64 {
@@ -1438,7 +1500,7 @@ type MetaExpire struct {
 
 func (x *MetaExpire) Reset() {
 	*x = MetaExpire{}
-	mi := &file_meta_proto_msgTypes[17]
+	mi := &file_meta_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1450,7 +1512,7 @@ func (x *MetaExpire) String() string {
 func (*MetaExpire) ProtoMessage() {}
 
 func (x *MetaExpire) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[17]
+	mi := &file_meta_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1463,7 +1525,7 @@ func (x *MetaExpire) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaExpire.ProtoReflect.Descriptor instead.
 func (*MetaExpire) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{17}
+	return file_meta_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *MetaExpire) GetId() uint64 {
@@ -1488,7 +1550,7 @@ type MetaRemove struct {
 
 func (x *MetaRemove) Reset() {
 	*x = MetaRemove{}
-	mi := &file_meta_proto_msgTypes[18]
+	mi := &file_meta_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1500,7 +1562,7 @@ func (x *MetaRemove) String() string {
 func (*MetaRemove) ProtoMessage() {}
 
 func (x *MetaRemove) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[18]
+	mi := &file_meta_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1513,7 +1575,7 @@ func (x *MetaRemove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRemove.ProtoReflect.Descriptor instead.
 func (*MetaRemove) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{18}
+	return file_meta_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *MetaRemove) GetId() uint64 {
@@ -1556,7 +1618,7 @@ type MetaUndelete struct {
 
 func (x *MetaUndelete) Reset() {
 	*x = MetaUndelete{}
-	mi := &file_meta_proto_msgTypes[19]
+	mi := &file_meta_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1568,7 +1630,7 @@ func (x *MetaUndelete) String() string {
 func (*MetaUndelete) ProtoMessage() {}
 
 func (x *MetaUndelete) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[19]
+	mi := &file_meta_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1581,7 +1643,7 @@ func (x *MetaUndelete) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaUndelete.ProtoReflect.Descriptor instead.
 func (*MetaUndelete) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{19}
+	return file_meta_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *MetaUndelete) GetId() uint64 {
@@ -1610,7 +1672,7 @@ type MetaPurge struct {
 
 func (x *MetaPurge) Reset() {
 	*x = MetaPurge{}
-	mi := &file_meta_proto_msgTypes[20]
+	mi := &file_meta_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1622,7 +1684,7 @@ func (x *MetaPurge) String() string {
 func (*MetaPurge) ProtoMessage() {}
 
 func (x *MetaPurge) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[20]
+	mi := &file_meta_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1635,7 +1697,7 @@ func (x *MetaPurge) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaPurge.ProtoReflect.Descriptor instead.
 func (*MetaPurge) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{20}
+	return file_meta_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *MetaPurge) GetId() uint64 {
@@ -1662,7 +1724,7 @@ type MetaRetireQueue struct {
 
 func (x *MetaRetireQueue) Reset() {
 	*x = MetaRetireQueue{}
-	mi := &file_meta_proto_msgTypes[21]
+	mi := &file_meta_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1674,7 +1736,7 @@ func (x *MetaRetireQueue) String() string {
 func (*MetaRetireQueue) ProtoMessage() {}
 
 func (x *MetaRetireQueue) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[21]
+	mi := &file_meta_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1687,7 +1749,7 @@ func (x *MetaRetireQueue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRetireQueue.ProtoReflect.Descriptor instead.
 func (*MetaRetireQueue) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{21}
+	return file_meta_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *MetaRetireQueue) GetId() uint64 {
@@ -1707,7 +1769,7 @@ type MetaRemoveInterest struct {
 
 func (x *MetaRemoveInterest) Reset() {
 	*x = MetaRemoveInterest{}
-	mi := &file_meta_proto_msgTypes[22]
+	mi := &file_meta_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1719,7 +1781,7 @@ func (x *MetaRemoveInterest) String() string {
 func (*MetaRemoveInterest) ProtoMessage() {}
 
 func (x *MetaRemoveInterest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[22]
+	mi := &file_meta_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1732,7 +1794,7 @@ func (x *MetaRemoveInterest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRemoveInterest.ProtoReflect.Descriptor instead.
 func (*MetaRemoveInterest) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{22}
+	return file_meta_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *MetaRemoveInterest) GetId() uint64 {
@@ -1752,7 +1814,7 @@ type MetaFinishRemoval struct {
 
 func (x *MetaFinishRemoval) Reset() {
 	*x = MetaFinishRemoval{}
-	mi := &file_meta_proto_msgTypes[23]
+	mi := &file_meta_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1764,7 +1826,7 @@ func (x *MetaFinishRemoval) String() string {
 func (*MetaFinishRemoval) ProtoMessage() {}
 
 func (x *MetaFinishRemoval) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[23]
+	mi := &file_meta_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1777,7 +1839,7 @@ func (x *MetaFinishRemoval) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaFinishRemoval.ProtoReflect.Descriptor instead.
 func (*MetaFinishRemoval) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{23}
+	return file_meta_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *MetaFinishRemoval) GetId() uint64 {
@@ -1803,7 +1865,7 @@ type MetaHeaderRecord struct {
 
 func (x *MetaHeaderRecord) Reset() {
 	*x = MetaHeaderRecord{}
-	mi := &file_meta_proto_msgTypes[24]
+	mi := &file_meta_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1815,7 +1877,7 @@ func (x *MetaHeaderRecord) String() string {
 func (*MetaHeaderRecord) ProtoMessage() {}
 
 func (x *MetaHeaderRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[24]
+	mi := &file_meta_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1828,7 +1890,7 @@ func (x *MetaHeaderRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaHeaderRecord.ProtoReflect.Descriptor instead.
 func (*MetaHeaderRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{24}
+	return file_meta_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *MetaHeaderRecord) GetSeeded() bool {
@@ -1877,7 +1939,7 @@ type MetaPolicyRecord struct {
 
 func (x *MetaPolicyRecord) Reset() {
 	*x = MetaPolicyRecord{}
-	mi := &file_meta_proto_msgTypes[25]
+	mi := &file_meta_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1889,7 +1951,7 @@ func (x *MetaPolicyRecord) String() string {
 func (*MetaPolicyRecord) ProtoMessage() {}
 
 func (x *MetaPolicyRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[25]
+	mi := &file_meta_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1902,7 +1964,7 @@ func (x *MetaPolicyRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaPolicyRecord.ProtoReflect.Descriptor instead.
 func (*MetaPolicyRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{25}
+	return file_meta_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *MetaPolicyRecord) GetPolicy() []byte {
@@ -1913,6 +1975,59 @@ func (x *MetaPolicyRecord) GetPolicy() []byte {
 }
 
 func (x *MetaPolicyRecord) GetMinVersion() uint32 {
+	if x != nil {
+		return x.MinVersion
+	}
+	return 0
+}
+
+// MetaAuthRecord holds the users, roles and router grants, as an encoded auth.State.
+type MetaAuthRecord struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	State         []byte                 `protobuf:"bytes,1,opt,name=state,proto3" json:"state,omitempty"`
+	MinVersion    uint32                 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MetaAuthRecord) Reset() {
+	*x = MetaAuthRecord{}
+	mi := &file_meta_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MetaAuthRecord) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MetaAuthRecord) ProtoMessage() {}
+
+func (x *MetaAuthRecord) ProtoReflect() protoreflect.Message {
+	mi := &file_meta_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MetaAuthRecord.ProtoReflect.Descriptor instead.
+func (*MetaAuthRecord) Descriptor() ([]byte, []int) {
+	return file_meta_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *MetaAuthRecord) GetState() []byte {
+	if x != nil {
+		return x.State
+	}
+	return nil
+}
+
+func (x *MetaAuthRecord) GetMinVersion() uint32 {
 	if x != nil {
 		return x.MinVersion
 	}
@@ -1930,7 +2045,7 @@ type MetaSlotsRecord struct {
 
 func (x *MetaSlotsRecord) Reset() {
 	*x = MetaSlotsRecord{}
-	mi := &file_meta_proto_msgTypes[26]
+	mi := &file_meta_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1942,7 +2057,7 @@ func (x *MetaSlotsRecord) String() string {
 func (*MetaSlotsRecord) ProtoMessage() {}
 
 func (x *MetaSlotsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[26]
+	mi := &file_meta_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1955,7 +2070,7 @@ func (x *MetaSlotsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaSlotsRecord.ProtoReflect.Descriptor instead.
 func (*MetaSlotsRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{26}
+	return file_meta_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *MetaSlotsRecord) GetSlots() []uint32 {
@@ -1990,7 +2105,7 @@ type MetaInterestRecord struct {
 
 func (x *MetaInterestRecord) Reset() {
 	*x = MetaInterestRecord{}
-	mi := &file_meta_proto_msgTypes[27]
+	mi := &file_meta_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2002,7 +2117,7 @@ func (x *MetaInterestRecord) String() string {
 func (*MetaInterestRecord) ProtoMessage() {}
 
 func (x *MetaInterestRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[27]
+	mi := &file_meta_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2015,7 +2130,7 @@ func (x *MetaInterestRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaInterestRecord.ProtoReflect.Descriptor instead.
 func (*MetaInterestRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{27}
+	return file_meta_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *MetaInterestRecord) GetCount() uint64 {
@@ -2074,7 +2189,7 @@ type MetaRouterRecord struct {
 
 func (x *MetaRouterRecord) Reset() {
 	*x = MetaRouterRecord{}
-	mi := &file_meta_proto_msgTypes[28]
+	mi := &file_meta_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2086,7 +2201,7 @@ func (x *MetaRouterRecord) String() string {
 func (*MetaRouterRecord) ProtoMessage() {}
 
 func (x *MetaRouterRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[28]
+	mi := &file_meta_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2099,7 +2214,7 @@ func (x *MetaRouterRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRouterRecord.ProtoReflect.Descriptor instead.
 func (*MetaRouterRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{28}
+	return file_meta_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *MetaRouterRecord) GetRouter() string {
@@ -2197,7 +2312,7 @@ type MetaSubscriptionRecord struct {
 
 func (x *MetaSubscriptionRecord) Reset() {
 	*x = MetaSubscriptionRecord{}
-	mi := &file_meta_proto_msgTypes[29]
+	mi := &file_meta_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2209,7 +2324,7 @@ func (x *MetaSubscriptionRecord) String() string {
 func (*MetaSubscriptionRecord) ProtoMessage() {}
 
 func (x *MetaSubscriptionRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[29]
+	mi := &file_meta_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2222,7 +2337,7 @@ func (x *MetaSubscriptionRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaSubscriptionRecord.ProtoReflect.Descriptor instead.
 func (*MetaSubscriptionRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{29}
+	return file_meta_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *MetaSubscriptionRecord) GetId() uint64 {
@@ -2449,7 +2564,7 @@ type MetaRouterLoss struct {
 
 func (x *MetaRouterLoss) Reset() {
 	*x = MetaRouterLoss{}
-	mi := &file_meta_proto_msgTypes[30]
+	mi := &file_meta_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2461,7 +2576,7 @@ func (x *MetaRouterLoss) String() string {
 func (*MetaRouterLoss) ProtoMessage() {}
 
 func (x *MetaRouterLoss) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[30]
+	mi := &file_meta_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2474,7 +2589,7 @@ func (x *MetaRouterLoss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRouterLoss.ProtoReflect.Descriptor instead.
 func (*MetaRouterLoss) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{30}
+	return file_meta_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *MetaRouterLoss) GetRouter() string {
@@ -2514,12 +2629,13 @@ const file_meta_proto_rawDesc = "" +
 	"\vMetaCommand\x12#\n" +
 	"\x03ops\x18\x01 \x03(\v2\x11.posthouse.MetaOpR\x03ops\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xa0\n" +
+	"minVersion\"\xd5\n" +
 	"\n" +
 	"\x06MetaOp\x12)\n" +
 	"\x04seed\x18\x01 \x01(\v2\x13.posthouse.MetaSeedH\x00R\x04seed\x129\n" +
 	"\n" +
-	"set_policy\x18\x02 \x01(\v2\x18.posthouse.MetaSetPolicyH\x00R\tsetPolicy\x12H\n" +
+	"set_policy\x18\x02 \x01(\v2\x18.posthouse.MetaSetPolicyH\x00R\tsetPolicy\x123\n" +
+	"\bset_auth\x18\x17 \x01(\v2\x16.posthouse.MetaSetAuthH\x00R\asetAuth\x12H\n" +
 	"\x0fregister_router\x18\x03 \x01(\v2\x1d.posthouse.MetaRegisterRouterH\x00R\x0eregisterRouter\x12?\n" +
 	"\fexpire_lease\x18\x04 \x01(\v2\x1a.posthouse.MetaExpireLeaseH\x00R\vexpireLease\x12B\n" +
 	"\rforget_router\x18\x05 \x01(\v2\x1b.posthouse.MetaForgetRouterH\x00R\fforgetRouter\x12<\n" +
@@ -2549,7 +2665,9 @@ const file_meta_proto_rawDesc = "" +
 	"\x05slots\x18\x02 \x03(\rR\x05slots\"J\n" +
 	"\rMetaSetPolicy\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\fR\x06policy\x12!\n" +
-	"\fbase_version\x18\x02 \x01(\tR\vbaseVersion\"N\n" +
+	"\fbase_version\x18\x02 \x01(\tR\vbaseVersion\"#\n" +
+	"\vMetaSetAuth\x12\x14\n" +
+	"\x05state\x18\x01 \x01(\fR\x05state\"N\n" +
 	"\x12MetaRegisterRouter\x12\x16\n" +
 	"\x06router\x18\x01 \x01(\tR\x06router\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\"K\n" +
@@ -2645,6 +2763,10 @@ const file_meta_proto_rawDesc = "" +
 	"\x10MetaPolicyRecord\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\fR\x06policy\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
+	"minVersion\"G\n" +
+	"\x0eMetaAuthRecord\x12\x14\n" +
+	"\x05state\x18\x01 \x01(\fR\x05state\x12\x1f\n" +
+	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\"H\n" +
 	"\x0fMetaSlotsRecord\x12\x14\n" +
 	"\x05slots\x18\x01 \x03(\rR\x05slots\x12\x1f\n" +
@@ -2726,83 +2848,86 @@ func file_meta_proto_rawDescGZIP() []byte {
 	return file_meta_proto_rawDescData
 }
 
-var file_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
+var file_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
 var file_meta_proto_goTypes = []any{
 	(*MetaCommand)(nil),            // 0: posthouse.MetaCommand
 	(*MetaOp)(nil),                 // 1: posthouse.MetaOp
 	(*MetaSeed)(nil),               // 2: posthouse.MetaSeed
 	(*MetaSetPolicy)(nil),          // 3: posthouse.MetaSetPolicy
-	(*MetaRegisterRouter)(nil),     // 4: posthouse.MetaRegisterRouter
-	(*MetaExpireLease)(nil),        // 5: posthouse.MetaExpireLease
-	(*MetaForgetRouter)(nil),       // 6: posthouse.MetaForgetRouter
-	(*MetaReportLoss)(nil),         // 7: posthouse.MetaReportLoss
-	(*MetaAckLoss)(nil),            // 8: posthouse.MetaAckLoss
-	(*MetaCreate)(nil),             // 9: posthouse.MetaCreate
-	(*MetaAddInterest)(nil),        // 10: posthouse.MetaAddInterest
-	(*MetaActivate)(nil),           // 11: posthouse.MetaActivate
-	(*MetaAttach)(nil),             // 12: posthouse.MetaAttach
-	(*MetaDetach)(nil),             // 13: posthouse.MetaDetach
-	(*MetaSetLimits)(nil),          // 14: posthouse.MetaSetLimits
-	(*MetaAdjustLimits)(nil),       // 15: posthouse.MetaAdjustLimits
-	(*MetaLimitsApplied)(nil),      // 16: posthouse.MetaLimitsApplied
-	(*MetaExpire)(nil),             // 17: posthouse.MetaExpire
-	(*MetaRemove)(nil),             // 18: posthouse.MetaRemove
-	(*MetaUndelete)(nil),           // 19: posthouse.MetaUndelete
-	(*MetaPurge)(nil),              // 20: posthouse.MetaPurge
-	(*MetaRetireQueue)(nil),        // 21: posthouse.MetaRetireQueue
-	(*MetaRemoveInterest)(nil),     // 22: posthouse.MetaRemoveInterest
-	(*MetaFinishRemoval)(nil),      // 23: posthouse.MetaFinishRemoval
-	(*MetaHeaderRecord)(nil),       // 24: posthouse.MetaHeaderRecord
-	(*MetaPolicyRecord)(nil),       // 25: posthouse.MetaPolicyRecord
-	(*MetaSlotsRecord)(nil),        // 26: posthouse.MetaSlotsRecord
-	(*MetaInterestRecord)(nil),     // 27: posthouse.MetaInterestRecord
-	(*MetaRouterRecord)(nil),       // 28: posthouse.MetaRouterRecord
-	(*MetaSubscriptionRecord)(nil), // 29: posthouse.MetaSubscriptionRecord
-	(*MetaRouterLoss)(nil),         // 30: posthouse.MetaRouterLoss
-	(*AddressCount)(nil),           // 31: posthouse.AddressCount
-	(*PartitionLoss)(nil),          // 32: posthouse.PartitionLoss
-	(*Identity)(nil),               // 33: posthouse.Identity
-	(*Terminus)(nil),               // 34: posthouse.Terminus
+	(*MetaSetAuth)(nil),            // 4: posthouse.MetaSetAuth
+	(*MetaRegisterRouter)(nil),     // 5: posthouse.MetaRegisterRouter
+	(*MetaExpireLease)(nil),        // 6: posthouse.MetaExpireLease
+	(*MetaForgetRouter)(nil),       // 7: posthouse.MetaForgetRouter
+	(*MetaReportLoss)(nil),         // 8: posthouse.MetaReportLoss
+	(*MetaAckLoss)(nil),            // 9: posthouse.MetaAckLoss
+	(*MetaCreate)(nil),             // 10: posthouse.MetaCreate
+	(*MetaAddInterest)(nil),        // 11: posthouse.MetaAddInterest
+	(*MetaActivate)(nil),           // 12: posthouse.MetaActivate
+	(*MetaAttach)(nil),             // 13: posthouse.MetaAttach
+	(*MetaDetach)(nil),             // 14: posthouse.MetaDetach
+	(*MetaSetLimits)(nil),          // 15: posthouse.MetaSetLimits
+	(*MetaAdjustLimits)(nil),       // 16: posthouse.MetaAdjustLimits
+	(*MetaLimitsApplied)(nil),      // 17: posthouse.MetaLimitsApplied
+	(*MetaExpire)(nil),             // 18: posthouse.MetaExpire
+	(*MetaRemove)(nil),             // 19: posthouse.MetaRemove
+	(*MetaUndelete)(nil),           // 20: posthouse.MetaUndelete
+	(*MetaPurge)(nil),              // 21: posthouse.MetaPurge
+	(*MetaRetireQueue)(nil),        // 22: posthouse.MetaRetireQueue
+	(*MetaRemoveInterest)(nil),     // 23: posthouse.MetaRemoveInterest
+	(*MetaFinishRemoval)(nil),      // 24: posthouse.MetaFinishRemoval
+	(*MetaHeaderRecord)(nil),       // 25: posthouse.MetaHeaderRecord
+	(*MetaPolicyRecord)(nil),       // 26: posthouse.MetaPolicyRecord
+	(*MetaAuthRecord)(nil),         // 27: posthouse.MetaAuthRecord
+	(*MetaSlotsRecord)(nil),        // 28: posthouse.MetaSlotsRecord
+	(*MetaInterestRecord)(nil),     // 29: posthouse.MetaInterestRecord
+	(*MetaRouterRecord)(nil),       // 30: posthouse.MetaRouterRecord
+	(*MetaSubscriptionRecord)(nil), // 31: posthouse.MetaSubscriptionRecord
+	(*MetaRouterLoss)(nil),         // 32: posthouse.MetaRouterLoss
+	(*AddressCount)(nil),           // 33: posthouse.AddressCount
+	(*PartitionLoss)(nil),          // 34: posthouse.PartitionLoss
+	(*Identity)(nil),               // 35: posthouse.Identity
+	(*Terminus)(nil),               // 36: posthouse.Terminus
 }
 var file_meta_proto_depIdxs = []int32{
 	1,  // 0: posthouse.MetaCommand.ops:type_name -> posthouse.MetaOp
 	2,  // 1: posthouse.MetaOp.seed:type_name -> posthouse.MetaSeed
 	3,  // 2: posthouse.MetaOp.set_policy:type_name -> posthouse.MetaSetPolicy
-	4,  // 3: posthouse.MetaOp.register_router:type_name -> posthouse.MetaRegisterRouter
-	5,  // 4: posthouse.MetaOp.expire_lease:type_name -> posthouse.MetaExpireLease
-	6,  // 5: posthouse.MetaOp.forget_router:type_name -> posthouse.MetaForgetRouter
-	7,  // 6: posthouse.MetaOp.report_loss:type_name -> posthouse.MetaReportLoss
-	8,  // 7: posthouse.MetaOp.ack_loss:type_name -> posthouse.MetaAckLoss
-	9,  // 8: posthouse.MetaOp.create:type_name -> posthouse.MetaCreate
-	10, // 9: posthouse.MetaOp.add_interest:type_name -> posthouse.MetaAddInterest
-	11, // 10: posthouse.MetaOp.activate:type_name -> posthouse.MetaActivate
-	12, // 11: posthouse.MetaOp.attach:type_name -> posthouse.MetaAttach
-	13, // 12: posthouse.MetaOp.detach:type_name -> posthouse.MetaDetach
-	14, // 13: posthouse.MetaOp.set_limits:type_name -> posthouse.MetaSetLimits
-	15, // 14: posthouse.MetaOp.adjust_limits:type_name -> posthouse.MetaAdjustLimits
-	16, // 15: posthouse.MetaOp.limits_applied:type_name -> posthouse.MetaLimitsApplied
-	17, // 16: posthouse.MetaOp.expire:type_name -> posthouse.MetaExpire
-	18, // 17: posthouse.MetaOp.remove:type_name -> posthouse.MetaRemove
-	19, // 18: posthouse.MetaOp.undelete:type_name -> posthouse.MetaUndelete
-	20, // 19: posthouse.MetaOp.purge:type_name -> posthouse.MetaPurge
-	21, // 20: posthouse.MetaOp.retire_queue:type_name -> posthouse.MetaRetireQueue
-	22, // 21: posthouse.MetaOp.remove_interest:type_name -> posthouse.MetaRemoveInterest
-	23, // 22: posthouse.MetaOp.finish_removal:type_name -> posthouse.MetaFinishRemoval
-	31, // 23: posthouse.MetaReportLoss.counts:type_name -> posthouse.AddressCount
-	32, // 24: posthouse.MetaAckLoss.loss:type_name -> posthouse.PartitionLoss
-	33, // 25: posthouse.MetaCreate.identity:type_name -> posthouse.Identity
-	34, // 26: posthouse.MetaCreate.terminus:type_name -> posthouse.Terminus
-	34, // 27: posthouse.MetaAttach.terminus:type_name -> posthouse.Terminus
-	33, // 28: posthouse.MetaUndelete.identity:type_name -> posthouse.Identity
-	33, // 29: posthouse.MetaSubscriptionRecord.identity:type_name -> posthouse.Identity
-	34, // 30: posthouse.MetaSubscriptionRecord.terminus:type_name -> posthouse.Terminus
-	30, // 31: posthouse.MetaSubscriptionRecord.losses:type_name -> posthouse.MetaRouterLoss
-	32, // 32: posthouse.MetaSubscriptionRecord.acked_loss:type_name -> posthouse.PartitionLoss
-	33, // [33:33] is the sub-list for method output_type
-	33, // [33:33] is the sub-list for method input_type
-	33, // [33:33] is the sub-list for extension type_name
-	33, // [33:33] is the sub-list for extension extendee
-	0,  // [0:33] is the sub-list for field type_name
+	4,  // 3: posthouse.MetaOp.set_auth:type_name -> posthouse.MetaSetAuth
+	5,  // 4: posthouse.MetaOp.register_router:type_name -> posthouse.MetaRegisterRouter
+	6,  // 5: posthouse.MetaOp.expire_lease:type_name -> posthouse.MetaExpireLease
+	7,  // 6: posthouse.MetaOp.forget_router:type_name -> posthouse.MetaForgetRouter
+	8,  // 7: posthouse.MetaOp.report_loss:type_name -> posthouse.MetaReportLoss
+	9,  // 8: posthouse.MetaOp.ack_loss:type_name -> posthouse.MetaAckLoss
+	10, // 9: posthouse.MetaOp.create:type_name -> posthouse.MetaCreate
+	11, // 10: posthouse.MetaOp.add_interest:type_name -> posthouse.MetaAddInterest
+	12, // 11: posthouse.MetaOp.activate:type_name -> posthouse.MetaActivate
+	13, // 12: posthouse.MetaOp.attach:type_name -> posthouse.MetaAttach
+	14, // 13: posthouse.MetaOp.detach:type_name -> posthouse.MetaDetach
+	15, // 14: posthouse.MetaOp.set_limits:type_name -> posthouse.MetaSetLimits
+	16, // 15: posthouse.MetaOp.adjust_limits:type_name -> posthouse.MetaAdjustLimits
+	17, // 16: posthouse.MetaOp.limits_applied:type_name -> posthouse.MetaLimitsApplied
+	18, // 17: posthouse.MetaOp.expire:type_name -> posthouse.MetaExpire
+	19, // 18: posthouse.MetaOp.remove:type_name -> posthouse.MetaRemove
+	20, // 19: posthouse.MetaOp.undelete:type_name -> posthouse.MetaUndelete
+	21, // 20: posthouse.MetaOp.purge:type_name -> posthouse.MetaPurge
+	22, // 21: posthouse.MetaOp.retire_queue:type_name -> posthouse.MetaRetireQueue
+	23, // 22: posthouse.MetaOp.remove_interest:type_name -> posthouse.MetaRemoveInterest
+	24, // 23: posthouse.MetaOp.finish_removal:type_name -> posthouse.MetaFinishRemoval
+	33, // 24: posthouse.MetaReportLoss.counts:type_name -> posthouse.AddressCount
+	34, // 25: posthouse.MetaAckLoss.loss:type_name -> posthouse.PartitionLoss
+	35, // 26: posthouse.MetaCreate.identity:type_name -> posthouse.Identity
+	36, // 27: posthouse.MetaCreate.terminus:type_name -> posthouse.Terminus
+	36, // 28: posthouse.MetaAttach.terminus:type_name -> posthouse.Terminus
+	35, // 29: posthouse.MetaUndelete.identity:type_name -> posthouse.Identity
+	35, // 30: posthouse.MetaSubscriptionRecord.identity:type_name -> posthouse.Identity
+	36, // 31: posthouse.MetaSubscriptionRecord.terminus:type_name -> posthouse.Terminus
+	32, // 32: posthouse.MetaSubscriptionRecord.losses:type_name -> posthouse.MetaRouterLoss
+	34, // 33: posthouse.MetaSubscriptionRecord.acked_loss:type_name -> posthouse.PartitionLoss
+	34, // [34:34] is the sub-list for method output_type
+	34, // [34:34] is the sub-list for method input_type
+	34, // [34:34] is the sub-list for extension type_name
+	34, // [34:34] is the sub-list for extension extendee
+	0,  // [0:34] is the sub-list for field type_name
 }
 
 func init() { file_meta_proto_init() }
@@ -2814,6 +2939,7 @@ func file_meta_proto_init() {
 	file_meta_proto_msgTypes[1].OneofWrappers = []any{
 		(*MetaOp_Seed)(nil),
 		(*MetaOp_SetPolicy)(nil),
+		(*MetaOp_SetAuth)(nil),
 		(*MetaOp_RegisterRouter)(nil),
 		(*MetaOp_ExpireLease)(nil),
 		(*MetaOp_ForgetRouter)(nil),
@@ -2841,7 +2967,7 @@ func file_meta_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meta_proto_rawDesc), len(file_meta_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   31,
+			NumMessages:   33,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

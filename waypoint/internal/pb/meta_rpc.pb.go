@@ -38,8 +38,10 @@ type OpenRequest struct {
 	// limits has the limits that the subscriber requested.
 	Limits []byte `protobuf:"bytes,6,opt,name=limits,proto3" json:"limits,omitempty"`
 	// router and incarnation identify the process that has the link.
-	Router        string `protobuf:"bytes,7,opt,name=router,proto3" json:"router,omitempty"`
-	Incarnation   uint64 `protobuf:"varint,8,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
+	Router      string `protobuf:"bytes,7,opt,name=router,proto3" json:"router,omitempty"`
+	Incarnation uint64 `protobuf:"varint,8,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
+	// no_create refuses the link instead of creating or replacing a subscription.
+	NoCreate      bool `protobuf:"varint,9,opt,name=no_create,json=noCreate,proto3" json:"no_create,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -128,6 +130,13 @@ func (x *OpenRequest) GetIncarnation() uint64 {
 		return x.Incarnation
 	}
 	return 0
+}
+
+func (x *OpenRequest) GetNoCreate() bool {
+	if x != nil {
+		return x.NoCreate
+	}
+	return false
 }
 
 // OpenResponse responds to OpenRequest.
@@ -2103,11 +2112,95 @@ func (x *PolicyResponse) GetPolicy() []byte {
 	return nil
 }
 
+// GetAuthRequest requests the users, roles and router grants. The response is an AuthUpdate.
+type GetAuthRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetAuthRequest) Reset() {
+	*x = GetAuthRequest{}
+	mi := &file_meta_rpc_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetAuthRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetAuthRequest) ProtoMessage() {}
+
+func (x *GetAuthRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meta_rpc_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetAuthRequest.ProtoReflect.Descriptor instead.
+func (*GetAuthRequest) Descriptor() ([]byte, []int) {
+	return file_meta_rpc_proto_rawDescGZIP(), []int{28}
+}
+
+// SetAuthRequest replaces the users, roles and router grants. Meta responds once every router with a lease applies them.
+// It fails with amqp:precondition-failed unless the new version follows the one in force.
+type SetAuthRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// state is an encoded auth.State.
+	State         []byte `protobuf:"bytes,1,opt,name=state,proto3" json:"state,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetAuthRequest) Reset() {
+	*x = SetAuthRequest{}
+	mi := &file_meta_rpc_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetAuthRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetAuthRequest) ProtoMessage() {}
+
+func (x *SetAuthRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meta_rpc_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetAuthRequest.ProtoReflect.Descriptor instead.
+func (*SetAuthRequest) Descriptor() ([]byte, []int) {
+	return file_meta_rpc_proto_rawDescGZIP(), []int{29}
+}
+
+func (x *SetAuthRequest) GetState() []byte {
+	if x != nil {
+		return x.State
+	}
+	return nil
+}
+
 var File_meta_rpc_proto protoreflect.FileDescriptor
 
 const file_meta_rpc_proto_rawDesc = "" +
 	"\n" +
-	"\x0emeta_rpc.proto\x12\tposthouse\x1a\x0fshard_rpc.proto\x1a\x12subscription.proto\"\x9c\x02\n" +
+	"\x0emeta_rpc.proto\x12\tposthouse\x1a\x0fshard_rpc.proto\x1a\x12subscription.proto\"\xb9\x02\n" +
 	"\vOpenRequest\x12/\n" +
 	"\bidentity\x18\x01 \x01(\v2\x13.posthouse.IdentityR\bidentity\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x1a\n" +
@@ -2116,7 +2209,8 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\bterminus\x18\x05 \x01(\v2\x13.posthouse.TerminusR\bterminus\x12\x16\n" +
 	"\x06limits\x18\x06 \x01(\fR\x06limits\x12\x16\n" +
 	"\x06router\x18\a \x01(\tR\x06router\x12 \n" +
-	"\vincarnation\x18\b \x01(\x04R\vincarnation\"\xde\x02\n" +
+	"\vincarnation\x18\b \x01(\x04R\vincarnation\x12\x1b\n" +
+	"\tno_create\x18\t \x01(\bR\bnoCreate\"\xde\x02\n" +
 	"\fOpenResponse\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x12\n" +
@@ -2274,7 +2368,10 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"B\n" +
 	"\x0ePolicyResponse\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\tR\aversion\x12\x16\n" +
-	"\x06policy\x18\x02 \x01(\fR\x06policyB5Z3github.com/posthouse/posthouse/waypoint/internal/pbb\x06proto3"
+	"\x06policy\x18\x02 \x01(\fR\x06policy\"\x10\n" +
+	"\x0eGetAuthRequest\"&\n" +
+	"\x0eSetAuthRequest\x12\x14\n" +
+	"\x05state\x18\x01 \x01(\fR\x05stateB5Z3github.com/posthouse/posthouse/waypoint/internal/pbb\x06proto3"
 
 var (
 	file_meta_rpc_proto_rawDescOnce sync.Once
@@ -2288,7 +2385,7 @@ func file_meta_rpc_proto_rawDescGZIP() []byte {
 	return file_meta_rpc_proto_rawDescData
 }
 
-var file_meta_rpc_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_meta_rpc_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_meta_rpc_proto_goTypes = []any{
 	(*OpenRequest)(nil),               // 0: posthouse.OpenRequest
 	(*OpenResponse)(nil),              // 1: posthouse.OpenResponse
@@ -2318,38 +2415,40 @@ var file_meta_rpc_proto_goTypes = []any{
 	(*GetPolicyRequest)(nil),          // 25: posthouse.GetPolicyRequest
 	(*SetPolicyRequest)(nil),          // 26: posthouse.SetPolicyRequest
 	(*PolicyResponse)(nil),            // 27: posthouse.PolicyResponse
-	(*Identity)(nil),                  // 28: posthouse.Identity
-	(*Terminus)(nil),                  // 29: posthouse.Terminus
-	(*PartitionLoss)(nil),             // 30: posthouse.PartitionLoss
-	(*AddressCount)(nil),              // 31: posthouse.AddressCount
-	(*CursorStats)(nil),               // 32: posthouse.CursorStats
+	(*GetAuthRequest)(nil),            // 28: posthouse.GetAuthRequest
+	(*SetAuthRequest)(nil),            // 29: posthouse.SetAuthRequest
+	(*Identity)(nil),                  // 30: posthouse.Identity
+	(*Terminus)(nil),                  // 31: posthouse.Terminus
+	(*PartitionLoss)(nil),             // 32: posthouse.PartitionLoss
+	(*AddressCount)(nil),              // 33: posthouse.AddressCount
+	(*CursorStats)(nil),               // 34: posthouse.CursorStats
 }
 var file_meta_rpc_proto_depIdxs = []int32{
-	28, // 0: posthouse.OpenRequest.identity:type_name -> posthouse.Identity
-	29, // 1: posthouse.OpenRequest.terminus:type_name -> posthouse.Terminus
-	29, // 2: posthouse.OpenResponse.terminus:type_name -> posthouse.Terminus
-	30, // 3: posthouse.OpenResponse.loss:type_name -> posthouse.PartitionLoss
-	30, // 4: posthouse.OpenResponse.acked_loss:type_name -> posthouse.PartitionLoss
-	28, // 5: posthouse.LookupRequest.identity:type_name -> posthouse.Identity
-	29, // 6: posthouse.LookupResponse.terminus:type_name -> posthouse.Terminus
-	30, // 7: posthouse.LookupResponse.loss:type_name -> posthouse.PartitionLoss
-	30, // 8: posthouse.LookupResponse.acked_loss:type_name -> posthouse.PartitionLoss
-	30, // 9: posthouse.OpenQueueResponse.loss:type_name -> posthouse.PartitionLoss
-	30, // 10: posthouse.OpenQueueResponse.acked_loss:type_name -> posthouse.PartitionLoss
-	31, // 11: posthouse.ReportLossRequest.counts:type_name -> posthouse.AddressCount
-	30, // 12: posthouse.AckLossRequest.loss:type_name -> posthouse.PartitionLoss
+	30, // 0: posthouse.OpenRequest.identity:type_name -> posthouse.Identity
+	31, // 1: posthouse.OpenRequest.terminus:type_name -> posthouse.Terminus
+	31, // 2: posthouse.OpenResponse.terminus:type_name -> posthouse.Terminus
+	32, // 3: posthouse.OpenResponse.loss:type_name -> posthouse.PartitionLoss
+	32, // 4: posthouse.OpenResponse.acked_loss:type_name -> posthouse.PartitionLoss
+	30, // 5: posthouse.LookupRequest.identity:type_name -> posthouse.Identity
+	31, // 6: posthouse.LookupResponse.terminus:type_name -> posthouse.Terminus
+	32, // 7: posthouse.LookupResponse.loss:type_name -> posthouse.PartitionLoss
+	32, // 8: posthouse.LookupResponse.acked_loss:type_name -> posthouse.PartitionLoss
+	32, // 9: posthouse.OpenQueueResponse.loss:type_name -> posthouse.PartitionLoss
+	32, // 10: posthouse.OpenQueueResponse.acked_loss:type_name -> posthouse.PartitionLoss
+	33, // 11: posthouse.ReportLossRequest.counts:type_name -> posthouse.AddressCount
+	32, // 12: posthouse.AckLossRequest.loss:type_name -> posthouse.PartitionLoss
 	16, // 13: posthouse.FindDeadRoutersRequest.routers:type_name -> posthouse.RouterIncarnation
 	16, // 14: posthouse.FindDeadRoutersResponse.dead:type_name -> posthouse.RouterIncarnation
-	29, // 15: posthouse.CreateSubscriptionRequest.terminus:type_name -> posthouse.Terminus
+	31, // 15: posthouse.CreateSubscriptionRequest.terminus:type_name -> posthouse.Terminus
 	17, // 16: posthouse.ListSubscriptionsRequest.ref:type_name -> posthouse.SubscriptionRef
 	24, // 17: posthouse.ListSubscriptionsResponse.subscriptions:type_name -> posthouse.SubscriptionInfo
 	17, // 18: posthouse.SetLimitsRequest.ref:type_name -> posthouse.SubscriptionRef
 	17, // 19: posthouse.DeleteSubscriptionRequest.ref:type_name -> posthouse.SubscriptionRef
 	17, // 20: posthouse.UndeleteRequest.ref:type_name -> posthouse.SubscriptionRef
-	29, // 21: posthouse.SubscriptionInfo.terminus:type_name -> posthouse.Terminus
-	30, // 22: posthouse.SubscriptionInfo.loss:type_name -> posthouse.PartitionLoss
-	30, // 23: posthouse.SubscriptionInfo.acked_loss:type_name -> posthouse.PartitionLoss
-	32, // 24: posthouse.SubscriptionInfo.stats:type_name -> posthouse.CursorStats
+	31, // 21: posthouse.SubscriptionInfo.terminus:type_name -> posthouse.Terminus
+	32, // 22: posthouse.SubscriptionInfo.loss:type_name -> posthouse.PartitionLoss
+	32, // 23: posthouse.SubscriptionInfo.acked_loss:type_name -> posthouse.PartitionLoss
+	34, // 24: posthouse.SubscriptionInfo.stats:type_name -> posthouse.CursorStats
 	25, // [25:25] is the sub-list for method output_type
 	25, // [25:25] is the sub-list for method input_type
 	25, // [25:25] is the sub-list for extension type_name
@@ -2370,7 +2469,7 @@ func file_meta_rpc_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meta_rpc_proto_rawDesc), len(file_meta_rpc_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   28,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

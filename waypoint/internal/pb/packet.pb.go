@@ -132,6 +132,7 @@ type Packet struct {
 	RenewLease          []*RenewLease          `protobuf:"bytes,60,rep,name=renew_lease,json=renewLease,proto3" json:"renew_lease,omitempty"`
 	LeaseUpdate         []*LeaseUpdate         `protobuf:"bytes,61,rep,name=lease_update,json=leaseUpdate,proto3" json:"lease_update,omitempty"`
 	PartitionLossUpdate []*PartitionLossUpdate `protobuf:"bytes,62,rep,name=partition_loss_update,json=partitionLossUpdate,proto3" json:"partition_loss_update,omitempty"`
+	AuthUpdate          []*AuthUpdate          `protobuf:"bytes,63,rep,name=auth_update,json=authUpdate,proto3" json:"auth_update,omitempty"`
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
@@ -453,6 +454,13 @@ func (x *Packet) GetPartitionLossUpdate() []*PartitionLossUpdate {
 	return nil
 }
 
+func (x *Packet) GetAuthUpdate() []*AuthUpdate {
+	if x != nil {
+		return x.AuthUpdate
+	}
+	return nil
+}
+
 // Request starts a call. The type of its body selects the operation.
 type Request struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -752,7 +760,7 @@ var File_packet_proto protoreflect.FileDescriptor
 
 const file_packet_proto_rawDesc = "" +
 	"\n" +
-	"\fpacket.proto\x12\tposthouse\x1a\rsession.proto\"\x9d\x0f\n" +
+	"\fpacket.proto\x12\tposthouse\x1a\rsession.proto\"\xd5\x0f\n" +
 	"\x06Packet\x12\x1f\n" +
 	"\vmin_version\x18\x01 \x01(\rR\n" +
 	"minVersion\x122\n" +
@@ -805,7 +813,9 @@ const file_packet_proto_rawDesc = "" +
 	"\vrenew_lease\x18< \x03(\v2\x15.posthouse.RenewLeaseR\n" +
 	"renewLease\x129\n" +
 	"\flease_update\x18= \x03(\v2\x16.posthouse.LeaseUpdateR\vleaseUpdate\x12R\n" +
-	"\x15partition_loss_update\x18> \x03(\v2\x1e.posthouse.PartitionLossUpdateR\x13partitionLossUpdate\"1\n" +
+	"\x15partition_loss_update\x18> \x03(\v2\x1e.posthouse.PartitionLossUpdateR\x13partitionLossUpdate\x126\n" +
+	"\vauth_update\x18? \x03(\v2\x15.posthouse.AuthUpdateR\n" +
+	"authUpdate\"1\n" +
 	"\aRequest\x12\x12\n" +
 	"\x04type\x18\x01 \x01(\tR\x04type\x12\x12\n" +
 	"\x04body\x18\x02 \x01(\fR\x04body\"\xd1\x01\n" +
@@ -885,6 +895,7 @@ var file_packet_proto_goTypes = []any{
 	(*RenewLease)(nil),          // 32: posthouse.RenewLease
 	(*LeaseUpdate)(nil),         // 33: posthouse.LeaseUpdate
 	(*PartitionLossUpdate)(nil), // 34: posthouse.PartitionLossUpdate
+	(*AuthUpdate)(nil),          // 35: posthouse.AuthUpdate
 }
 var file_packet_proto_depIdxs = []int32{
 	0,  // 0: posthouse.Packet.direction:type_name -> posthouse.Direction
@@ -917,14 +928,15 @@ var file_packet_proto_depIdxs = []int32{
 	32, // 27: posthouse.Packet.renew_lease:type_name -> posthouse.RenewLease
 	33, // 28: posthouse.Packet.lease_update:type_name -> posthouse.LeaseUpdate
 	34, // 29: posthouse.Packet.partition_loss_update:type_name -> posthouse.PartitionLossUpdate
-	4,  // 30: posthouse.Response.refused:type_name -> posthouse.RequestError
-	13, // 31: posthouse.Response.not_leader:type_name -> posthouse.NotLeader
-	7,  // 32: posthouse.RequestError.info:type_name -> posthouse.RequestError.InfoEntry
-	33, // [33:33] is the sub-list for method output_type
-	33, // [33:33] is the sub-list for method input_type
-	33, // [33:33] is the sub-list for extension type_name
-	33, // [33:33] is the sub-list for extension extendee
-	0,  // [0:33] is the sub-list for field type_name
+	35, // 30: posthouse.Packet.auth_update:type_name -> posthouse.AuthUpdate
+	4,  // 31: posthouse.Response.refused:type_name -> posthouse.RequestError
+	13, // 32: posthouse.Response.not_leader:type_name -> posthouse.NotLeader
+	7,  // 33: posthouse.RequestError.info:type_name -> posthouse.RequestError.InfoEntry
+	34, // [34:34] is the sub-list for method output_type
+	34, // [34:34] is the sub-list for method input_type
+	34, // [34:34] is the sub-list for extension type_name
+	34, // [34:34] is the sub-list for extension extendee
+	0,  // [0:34] is the sub-list for field type_name
 }
 
 func init() { file_packet_proto_init() }

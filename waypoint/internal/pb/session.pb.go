@@ -2177,6 +2177,53 @@ func (x *PartitionLossUpdate) GetAckedLoss() *PartitionLoss {
 	return nil
 }
 
+// AuthUpdate carries the users, roles and router grants that the router may know (meta to client). It precedes the first
+// LeaseUpdate of a session, and that of each epoch that changed them.
+type AuthUpdate struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// state is an encoded auth.State.
+	State         []byte `protobuf:"bytes,1,opt,name=state,proto3" json:"state,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AuthUpdate) Reset() {
+	*x = AuthUpdate{}
+	mi := &file_session_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AuthUpdate) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AuthUpdate) ProtoMessage() {}
+
+func (x *AuthUpdate) ProtoReflect() protoreflect.Message {
+	mi := &file_session_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AuthUpdate.ProtoReflect.Descriptor instead.
+func (*AuthUpdate) Descriptor() ([]byte, []int) {
+	return file_session_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *AuthUpdate) GetState() []byte {
+	if x != nil {
+		return x.State
+	}
+	return nil
+}
+
 var File_session_proto protoreflect.FileDescriptor
 
 const file_session_proto_rawDesc = "" +
@@ -2326,7 +2373,10 @@ const file_session_proto_rawDesc = "" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12,\n" +
 	"\x04loss\x18\x02 \x01(\v2\x18.posthouse.PartitionLossR\x04loss\x127\n" +
 	"\n" +
-	"acked_loss\x18\x03 \x01(\v2\x18.posthouse.PartitionLossR\tackedLossB5Z3github.com/posthouse/posthouse/waypoint/internal/pbb\x06proto3"
+	"acked_loss\x18\x03 \x01(\v2\x18.posthouse.PartitionLossR\tackedLoss\"\"\n" +
+	"\n" +
+	"AuthUpdate\x12\x14\n" +
+	"\x05state\x18\x01 \x01(\fR\x05stateB5Z3github.com/posthouse/posthouse/waypoint/internal/pbb\x06proto3"
 
 var (
 	file_session_proto_rawDescOnce sync.Once
@@ -2340,7 +2390,7 @@ func file_session_proto_rawDescGZIP() []byte {
 	return file_session_proto_rawDescData
 }
 
-var file_session_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
+var file_session_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
 var file_session_proto_goTypes = []any{
 	(*SessionReset)(nil),        // 0: posthouse.SessionReset
 	(*Ping)(nil),                // 1: posthouse.Ping
@@ -2376,7 +2426,8 @@ var file_session_proto_goTypes = []any{
 	(*RenewLease)(nil),          // 31: posthouse.RenewLease
 	(*LeaseUpdate)(nil),         // 32: posthouse.LeaseUpdate
 	(*PartitionLossUpdate)(nil), // 33: posthouse.PartitionLossUpdate
-	(*PartitionLoss)(nil),       // 34: posthouse.PartitionLoss
+	(*AuthUpdate)(nil),          // 34: posthouse.AuthUpdate
+	(*PartitionLoss)(nil),       // 35: posthouse.PartitionLoss
 }
 var file_session_proto_depIdxs = []int32{
 	6,  // 0: posthouse.Welcome.refused:type_name -> posthouse.RefusedPublish
@@ -2392,8 +2443,8 @@ var file_session_proto_depIdxs = []int32{
 	19, // 10: posthouse.AttachPrefix.unacked:type_name -> posthouse.UnackedDelivery
 	23, // 11: posthouse.Attached.status:type_name -> posthouse.SubscriptionStatus
 	23, // 12: posthouse.StatusUpdate.status:type_name -> posthouse.SubscriptionStatus
-	34, // 13: posthouse.PartitionLossUpdate.loss:type_name -> posthouse.PartitionLoss
-	34, // 14: posthouse.PartitionLossUpdate.acked_loss:type_name -> posthouse.PartitionLoss
+	35, // 13: posthouse.PartitionLossUpdate.loss:type_name -> posthouse.PartitionLoss
+	35, // 14: posthouse.PartitionLossUpdate.acked_loss:type_name -> posthouse.PartitionLoss
 	15, // [15:15] is the sub-list for method output_type
 	15, // [15:15] is the sub-list for method input_type
 	15, // [15:15] is the sub-list for extension type_name
@@ -2413,7 +2464,7 @@ func file_session_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_session_proto_rawDesc), len(file_session_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   34,
+			NumMessages:   35,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -1683,7 +1683,10 @@ type RequeueRequest struct {
 	// If subscription is set, only dead letters from the subscription of that name are requeued.
 	Subscription string `protobuf:"bytes,5,opt,name=subscription,proto3" json:"subscription,omitempty"`
 	// If to is set, the messages are published to that address instead.
-	To            string `protobuf:"bytes,6,opt,name=to,proto3" json:"to,omitempty"`
+	To string `protobuf:"bytes,6,opt,name=to,proto3" json:"to,omitempty"`
+	// If check_origins is set, a dead letter fails unless its original address matches one of the patterns in origins.
+	CheckOrigins  bool     `protobuf:"varint,7,opt,name=check_origins,json=checkOrigins,proto3" json:"check_origins,omitempty"`
+	Origins       []string `protobuf:"bytes,8,rep,name=origins,proto3" json:"origins,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1760,6 +1763,20 @@ func (x *RequeueRequest) GetTo() string {
 	return ""
 }
 
+func (x *RequeueRequest) GetCheckOrigins() bool {
+	if x != nil {
+		return x.CheckOrigins
+	}
+	return false
+}
+
+func (x *RequeueRequest) GetOrigins() []string {
+	if x != nil {
+		return x.Origins
+	}
+	return nil
+}
+
 // RequeueResponse responds to RequeueRequest.
 type RequeueResponse struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
@@ -1833,9 +1850,11 @@ func (x *RequeueResponse) GetNext() uint64 {
 
 // RequeueFailure is a dead letter that could not be requeued.
 type RequeueFailure struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Seq           uint64                 `protobuf:"varint,1,opt,name=seq,proto3" json:"seq,omitempty"`
-	Error         string                 `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Seq   uint64                 `protobuf:"varint,1,opt,name=seq,proto3" json:"seq,omitempty"`
+	Error string                 `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`
+	// denied means that its original address is not among RequeueRequest.origins.
+	Denied        bool `protobuf:"varint,3,opt,name=denied,proto3" json:"denied,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1882,6 +1901,13 @@ func (x *RequeueFailure) GetError() string {
 		return x.Error
 	}
 	return ""
+}
+
+func (x *RequeueFailure) GetDenied() bool {
+	if x != nil {
+		return x.Denied
+	}
+	return false
 }
 
 var File_shard_rpc_proto protoreflect.FileDescriptor
@@ -2014,22 +2040,25 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\fPauseRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03for\x18\x02 \x01(\x03R\x03for\x12\x14\n" +
-	"\x05until\x18\x03 \x01(\x03R\x05until\"\x9a\x01\n" +
+	"\x05until\x18\x03 \x01(\x03R\x05until\"\xd9\x01\n" +
 	"\x0eRequeueRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x04R\x04from\x12\x18\n" +
 	"\athrough\x18\x03 \x01(\x04R\athrough\x12\x14\n" +
 	"\x05count\x18\x04 \x01(\rR\x05count\x12\"\n" +
 	"\fsubscription\x18\x05 \x01(\tR\fsubscription\x12\x0e\n" +
-	"\x02to\x18\x06 \x01(\tR\x02to\"\x88\x01\n" +
+	"\x02to\x18\x06 \x01(\tR\x02to\x12#\n" +
+	"\rcheck_origins\x18\a \x01(\bR\fcheckOrigins\x12\x18\n" +
+	"\aorigins\x18\b \x03(\tR\aorigins\"\x88\x01\n" +
 	"\x0fRequeueResponse\x12\x1a\n" +
 	"\brequeued\x18\x01 \x01(\x04R\brequeued\x12\x12\n" +
 	"\x04busy\x18\x02 \x01(\x04R\x04busy\x121\n" +
 	"\x06failed\x18\x03 \x03(\v2\x19.posthouse.RequeueFailureR\x06failed\x12\x12\n" +
-	"\x04next\x18\x04 \x01(\x04R\x04next\"8\n" +
+	"\x04next\x18\x04 \x01(\x04R\x04next\"P\n" +
 	"\x0eRequeueFailure\x12\x10\n" +
 	"\x03seq\x18\x01 \x01(\x04R\x03seq\x12\x14\n" +
-	"\x05error\x18\x02 \x01(\tR\x05errorB5Z3github.com/posthouse/posthouse/waypoint/internal/pbb\x06proto3"
+	"\x05error\x18\x02 \x01(\tR\x05error\x12\x16\n" +
+	"\x06denied\x18\x03 \x01(\bR\x06deniedB5Z3github.com/posthouse/posthouse/waypoint/internal/pbb\x06proto3"
 
 var (
 	file_shard_rpc_proto_rawDescOnce sync.Once

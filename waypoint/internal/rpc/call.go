@@ -204,7 +204,11 @@ func (h *Hub) serveRequest(from string, hd header, m *pb.Request) {
 	case err != nil:
 		reply(nil, Errorf(amqp.ErrCondDecodeError, "malformed request %q: %v", m.Type, err))
 	default:
-		handler(from, req, reply)
+		if denial := h.cfg.Authorize(from, req); denial != nil {
+			reply(nil, denial)
+		} else {
+			handler(from, req, reply)
+		}
 	}
 }
 

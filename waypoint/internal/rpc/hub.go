@@ -8,12 +8,16 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"google.golang.org/protobuf/proto"
 )
 
 // Config configures a Hub. Network and Logger are required.
 type Config struct {
 	Network Network
 	Logger  *slog.Logger
+	// Authorize, if set, is called with each request and each Hello. Its error refuses the request or the session.
+	Authorize func(from string, m proto.Message) *Error
 	// Now returns the current time. The default is time.Now.
 	Now func() time.Time
 	// TimeScale divides pingInterval, sessionTimeout and maxBackoff. It is for tests. Zero means 1.
@@ -72,6 +76,9 @@ func Open(cfg Config) (*Hub, error) {
 	if cfg.Network == nil || cfg.Logger == nil {
 		return nil, errors.New("rpc: Config.Network and Config.Logger are required")
 	}
+	if cfg.Authorize == nil {
+		cfg.Authorize = func(string, proto.Message) *Error { return nil }
+	}
 	if cfg.Now == nil {
 		cfg.Now = time.Now
 	}
@@ -114,6 +121,18 @@ func (h *Hub) Close() {
 		s.Close("closing")
 	}
 	<-h.stopped
+}
+
+// ResetSessions ends the sessions that this node's leaders have with the nodes that match. Those nodes then open new ones.
+func (h *Hub) ResetSessions(match func(node string, group uint32) bool, reason string) {
+	h.mu.Lock()
+	sessions := slices.Collect(maps.Values(h.served))
+	h.mu.Unlock()
+	for _, s := range sessions {
+		if match(s.node, s.group) {
+			s.abort(errors.New(reason), reason)
+		}
+	}
 }
 
 // Node returns the name of this node.

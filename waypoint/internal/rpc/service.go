@@ -83,6 +83,10 @@ func (h *Hub) removeServed(s *Session) {
 func (h *Hub) accept(from string, hd header, hello *pb.Hello, following []Message) {
 	s := newSession(h, from, hd.group, hd.session, toClient)
 	s.receivedSeq = hd.seq
+	if denial := h.cfg.Authorize(from, hello); denial != nil {
+		s.Close(denial.Description)
+		return
+	}
 	h.mu.Lock()
 	svc := h.services[hd.group]
 	if h.closed {

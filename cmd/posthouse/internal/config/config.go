@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"net"
 	"os"
+	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -28,13 +29,16 @@ type Config struct {
 	Data     string
 	Waypoint bool // false for a node that runs only a router
 
+	Insecure bool // allows listeners beyond loopback without TLS or a login
+
 	AMQP    AMQP
 	Admin   Admin
+	Metrics Metrics
+	Auth    Auth
 	Cluster Cluster
 	// Listeners are in addition to AMQP.Listen and to this node's router address in Cluster.Nodes.
 	Listeners     []Listener
 	Connectors    []Connector
-	Users         []User
 	Subscriptions Subscriptions
 	Policies      []model.Rule
 	Memory        int64
@@ -68,7 +72,6 @@ type AMQP struct {
 	MaxLinks        int
 	MaxConnections  int
 	MaxNodeLinks    int
-	Anonymous       bool
 	PlainWithoutTLS bool
 	Drain           time.Duration
 	Advertise       string // host:port announced to clients; if empty, it is derived from the listeners
@@ -98,11 +101,15 @@ type WebSocket struct {
 	Origins websocket.Origins
 }
 
-// Admin configures the HTTP listener of the admin API and the metrics.
+// Admin configures the HTTP listener of the admin API.
 type Admin struct {
 	Listen string
 	Hosts  []string // additional DNS names under which the API answers
+	TLS    TLS      // without a CA
 }
+
+// Metrics configures the optional listener that serves metrics and health checks without a login.
+type Metrics struct{ Listen string }
 
 // Cluster describes the nodes that replicate messages. If Nodes is empty, this node is a single-node cluster.
 type Cluster struct {
@@ -110,8 +117,8 @@ type Cluster struct {
 	Bind   string // host to listen on instead of the host in Nodes
 	Shards int
 	Nodes  []Node
-	// Routers are the names of non-members that may join the network when TLS is on. A final * matches any suffix.
-	Routers []string
+	// Members are the names of the members, on a node that is not one. A final * matches any suffix.
+	Members []string
 	TLS     TLS // mutual TLS between nodes
 }
 
@@ -145,9 +152,6 @@ type Connector struct {
 	Cost    int  // routing cost, at least 1; the higher of the two ends' costs applies
 }
 
-// User is an account that authenticates with a password.
-type User struct{ Name, Password string }
-
 // Subscriptions configures durable subscriptions; its keys start with "limits.". Default and Max become the defaults
 // and caps of a new cluster's policy.
 type Subscriptions struct {
@@ -168,8 +172,8 @@ type Disk struct {
 	ScrubRate int64         // bytes per second
 }
 
-// Log configures the log, which goes to standard error.
-type Log struct{ Level, Format string }
+// Log configures the log, which goes to standard error. So do the audit records, unless AuditFile is set.
+type Log struct{ Level, Format, AuditFile string }
 
 // Self returns this node's entry in Cluster.Nodes, if it has one.
 func (c *Config) Self() (Node, bool) {
@@ -232,14 +236,13 @@ func (c *Config) validate() *validationError {
 	if c.Memory < MinMemory {
 		return keys{"memory"}.errorf("%s is too little; a node needs at least %s", FormatSize(c.Memory), FormatSize(MinMemory))
 	}
-	if !c.AMQP.Anonymous && len(c.Users) == 0 && c.AMQP.TLS.CA == "" {
-		return keys{"users", "amqp.anonymous"}.errorf("is empty and amqp.anonymous is false, so no client could connect; " +
-			"add a user, allow anonymous clients, or set amqp.tls.client-ca")
-	}
 	if invalid := validateRules(c.Policies); invalid != nil {
 		return invalid
 	}
-	return c.validateTLS()
+	if invalid := c.validateTLS(); invalid != nil {
+		return invalid
+	}
+	return c.validateSecurity()
 }
 
 // Edge reports whether this node is an edge router, which connects to one interior router and takes no part in routing.
@@ -289,7 +292,7 @@ func (c *Config) validateTLS() *validationError {
 		prefix string
 		tls    TLS
 		ca     string
-	}{{"amqp.tls.", c.AMQP.TLS.TLS, "client-ca"}, {"cluster.tls.", c.Cluster.TLS, "ca"}} {
+	}{{"amqp.tls.", c.AMQP.TLS.TLS, "client-ca"}, {"cluster.tls.", c.Cluster.TLS, "ca"}, {"admin.tls.", c.Admin.TLS, ""}} {
 		switch all := (keys{x.prefix + "cert", x.prefix + "key", x.prefix + x.ca}); {
 		case (x.tls.Cert == "") != (x.tls.Key == ""):
 			return all[:2].errorf("a certificate needs its key; set both %scert and %skey", x.prefix, x.prefix)
@@ -348,6 +351,7 @@ func Load(path string, environ []string, flags *pflag.FlagSet) (*Config, error) 
 		if err := t.readYAML(path, text); err != nil {
 			return nil, err
 		}
+		c.resolvePaths(filepath.Dir(path), t.byKey["data"].source != "")
 	}
 	if err := t.readEnvironment(environ); err != nil {
 		return nil, err
@@ -362,6 +366,10 @@ func Load(path string, environ []string, flags *pflag.FlagSet) (*Config, error) 
 	}
 	c.MemorySet = t.byKey["memory"].source != ""
 	c.MaxConnectionsSet = t.byKey["amqp.max-connections"].source != ""
+	c.Auth.readPassword(environ)
+	if t.byKey["auth.required"].source == "" {
+		c.Auth.Required = c.requiresLoginByDefault()
+	}
 	if invalid := c.validate(); invalid != nil {
 		return nil, t.locate(invalid)
 	}
@@ -373,6 +381,26 @@ func Load(path string, environ []string, flags *pflag.FlagSet) (*Config, error) 
 		}
 	}
 	return c, nil
+}
+
+// resolvePaths makes the paths that a configuration file has set relative to its directory, so that the directory can be
+// copied as a whole.
+func (c *Config) resolvePaths(dir string, hasData bool) {
+	paths := []*string{&c.Auth.AdminPasswordFile, &c.Log.AuditFile}
+	for _, t := range []*TLS{&c.AMQP.TLS.TLS, &c.Admin.TLS, &c.Cluster.TLS} {
+		paths = append(paths, &t.Cert, &t.Key, &t.CA)
+	}
+	for i := range c.AMQP.TLS.SNI {
+		paths = append(paths, &c.AMQP.TLS.SNI[i].Cert, &c.AMQP.TLS.SNI[i].Key)
+	}
+	if hasData {
+		paths = append(paths, &c.Data)
+	}
+	for _, p := range paths {
+		if *p != "" && !filepath.IsAbs(*p) {
+			*p = filepath.Join(dir, *p)
+		}
+	}
 }
 
 // readTimeScale sets c.TimeScale from TimeScaleEnv, if environ has it.

@@ -16,6 +16,7 @@ func AddFlags(set *pflag.FlagSet) {
 			set.String(s.Key, s.Default, s.Usage)
 		}
 	}
+	set.Lookup("insecure").NoOptDefVal = "true"
 }
 
 // FlagUsages returns the help for the flags of AddFlags: a heading for each group, and one line for each flag.
@@ -26,6 +27,9 @@ func FlagUsages() string {
 		if s.Group != group {
 			group = s.Group
 			fmt.Fprintf(&b, "\n\n%s:", group)
+		}
+		if s.Key == "insecure" {
+			s.Type, s.Default = "", ""
 		}
 		fmt.Fprintf(&b, "\n  %-44s %s", "--"+s.Key+" "+s.Type, s.Usage)
 		switch {

@@ -4,28 +4,10 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/certs"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
-
-func (c *Config) addUser(r map[string]string) error {
-	if r["name"] == "" || r["password"] == "" {
-		return fmt.Errorf("a user needs a name and a password")
-	}
-	if r["name"] == "anonymous" {
-		return fmt.Errorf("the name \"anonymous\" is reserved for unauthenticated clients")
-	}
-	if strings.HasPrefix(r["name"], "$") {
-		return fmt.Errorf("the name %q begins with $, which is reserved for the system", r["name"])
-	}
-	if slices.ContainsFunc(c.Users, func(u User) bool { return u.Name == r["name"] }) {
-		return fmt.Errorf("duplicate name %q; give each user one entry", r["name"])
-	}
-	c.Users = append(c.Users, User{Name: r["name"], Password: r["password"]})
-	return nil
-}
 
 func (c *Config) addCertificate(r map[string]string) error {
 	if r["cert"] == "" || r["key"] == "" {

@@ -24,12 +24,17 @@ func (t *table) nodeSettings(c *Config) {
 	t.value("waypoint", "true", "store messages; false runs only a router", boolean(&c.Waypoint)).
 		detail("A waypoint node replicates queues and durable subscriptions with the other members of cluster.nodes.",
 			"A router-only node reaches them through its connectors.")
-	t.value("admin.listen", "127.0.0.1:8672", "address of the admin API and metrics", hostPort(&c.Admin.Listen))
+	t.value("admin.listen", "127.0.0.1:8672", "address of the admin API", hostPort(&c.Admin.Listen))
+	t.value("metrics.listen", "", "address for metrics and health checks", optional(hostPort(&c.Metrics.Listen))).
+		detail("For example 0.0.0.0:9672. It serves only /metrics, /healthz and /readyz, without TLS or a login.",
+			"The admin listener also serves them, to users with the role monitor.")
 	t.value("admin.hosts", "", "extra DNS names of the admin API, or *", hostNames(&c.Admin.Hosts)).
 		detail("IP addresses, localhost, the machine's name and the hosts in cluster.nodes are always accepted.",
-			"Requests for other names are refused, to keep web pages from reaching the API.")
+			"Without TLS, requests for other names are refused, to keep web pages from reaching the API.")
 	t.value("log.level", "info", "one of debug, info, warn or error", oneOf("LEVEL", &c.Log.Level, "debug", "info", "warn", "error"))
 	t.value("log.format", "text", "either text or json", oneOf("FORMAT", &c.Log.Format, "text", "json"))
+	t.value("log.audit-file", "", "file for the audit log, instead of standard error", text("FILE", &c.Log.AuditFile)).
+		detail("Admin actions, denials and failed logins are appended as JSON lines. Rotate it with copytruncate.")
 	t.value("shutdown-timeout", "10s", "time to commit pending work at shutdown", duration(&c.ShutdownTimeout))
 }
 
@@ -63,11 +68,21 @@ func (t *table) clientSettings(a *AMQP) {
 }
 
 func (t *table) securitySettings(c *Config) {
-	t.group = "Client authentication and TLS"
+	t.group = "Authentication and TLS"
 	a := &c.AMQP
-	t.value("amqp.anonymous", "true", "allow clients that do not authenticate", boolean(&a.Anonymous))
-	t.list("users", []string{"name", "password"}, "user with a password", func() { c.Users = nil }, c.addUser).
-		detail("Users authenticate with SASL SCRAM-SHA-256, SCRAM-SHA-512 or PLAIN.")
+	t.value("insecure", "false", "allow listeners beyond loopback without TLS or a login", boolean(&c.Insecure)).
+		detail("Anyone who reaches them can then read and delete everything, unless auth.required is true.",
+			"Without cluster.tls, the ports between nodes never authenticate.")
+	t.value("auth.required", "", "require a login for AMQP and the admin API", optional(boolean(&c.Auth.Required))).
+		detail("If it is false, anonymous clients have every permission. By default it is true if a first administrator is",
+			"configured, or if the node listens or connects beyond loopback without insecure.")
+	t.value("auth.admin-user", "admin", "name of the first administrator", text("NAME", &c.Auth.AdminUser))
+	t.value("auth.admin-password-file", "", "password of the first administrator", text("FILE", &c.Auth.AdminPasswordFile)).
+		detail("The file holds a password, or the verifier that `posthouse cluster init` writes. The environment variable",
+			AdminPasswordEnv+" can hold either instead. It is used only while the cluster has no administrator.")
+	t.value("admin.tls.cert", "", "PEM certificate chain of the admin API", text("FILE", &c.Admin.TLS.Cert)).
+		detail("The file is reloaded when it changes.")
+	t.value("admin.tls.key", "", "PEM private key of admin.tls.cert", text("FILE", &c.Admin.TLS.Key))
 	t.value("amqp.plain-without-tls", "false", "allow SASL PLAIN without TLS", boolean(&a.PlainWithoutTLS)).
 		detail("This exposes passwords to anyone on the network path. SCRAM never needs TLS.")
 	t.value("amqp.tls.listen", "", "address for amqps clients", optional(hostPort(&a.TLS.Listen))).
@@ -77,7 +92,7 @@ func (t *table) securitySettings(c *Config) {
 	t.value("amqp.tls.key", "", "PEM private key of amqp.tls.cert", text("FILE", &a.TLS.Key))
 	t.list("amqp.tls.certs", []string{"cert", "key"}, "extra certificate, chosen by SNI", func() { a.TLS.SNI = nil }, c.addCertificate)
 	t.value("amqp.tls.client-ca", "", "PEM CAs for client certificates", text("FILE", &a.TLS.CA)).
-		detail("A client with a valid certificate can authenticate with SASL EXTERNAL, as the certificate's common name.")
+		detail("A client with a valid certificate can authenticate with SASL EXTERNAL, as the user in its common name.")
 }
 
 func (t *table) clusterSettings(c *Config) {
@@ -96,8 +111,9 @@ func (t *table) clusterSettings(c *Config) {
 		detail("address is a member's router address or an inter-router listener. Other nodes are discovered from there.",
 			"Messages take the path with the lowest total cost (default 1 per connection).",
 			"With role edge this node is an edge router, and uses the first connector that responds.")
-	t.value("cluster.routers", "", "non-members allowed to join, such as edge-*,r7", names(&cl.Routers)).
-		detail("It applies only with cluster.tls. A final * matches any suffix.")
+	t.value("cluster.members", "", "names of the members, on a node that is not one", names(&cl.Members)).
+		detail("It is required with cluster.tls. The node takes users and admin requests only from these nodes.",
+			"A final * matches any suffix.")
 	t.value("cluster.tls.cert", "", "PEM certificate shown to other nodes", text("FILE", &cl.TLS.Cert)).
 		detail("Its DNS names must include the node name. The file is reloaded when it changes.")
 	t.value("cluster.tls.key", "", "PEM private key of cluster.tls.cert", text("FILE", &cl.TLS.Key))

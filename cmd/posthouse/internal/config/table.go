@@ -176,6 +176,9 @@ func (t *table) readEnvironment(environ []string) error {
 		if !strings.HasPrefix(key, "POSTHOUSE_") || slices.Contains(clientVariables, key) || strings.HasPrefix(key, "POSTHOUSE_TEST_") {
 			continue
 		}
+		if key == AdminPasswordEnv {
+			continue // see Auth.readPassword
+		}
 		s := byEnv[key]
 		if s == nil {
 			if serviceVariable.MatchString(e) {

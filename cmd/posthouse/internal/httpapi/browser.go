@@ -39,10 +39,11 @@ func hostOf(address string) string {
 	return strings.TrimSuffix(strings.ToLower((&url.URL{Host: address}).Hostname()), ".")
 }
 
-// checkHost returns an error unless the request addresses the node by an IP address or by one of its names.
+// checkHost returns an error unless the request addresses the node by an IP address or by one of its names. With TLS, the
+// certificate proves the name.
 func (g browserGuard) checkHost(r *http.Request) error {
 	host := hostOf(r.Host)
-	if _, err := netip.ParseAddr(host); err == nil || g.hosts[host] || g.hosts["*"] {
+	if _, err := netip.ParseAddr(host); err == nil || r.TLS != nil || g.hosts[host] || g.hosts["*"] {
 		return nil
 	}
 	return admin.Errorf(admin.ErrForbidden,
@@ -63,9 +64,9 @@ func (g browserGuard) checkRequest(r *http.Request) error {
 }
 
 // checkWebSocket returns an error if a rebound web page may have sent the upgrade request. The WebSocket listener checks
-// Origin itself. Clients on other machines may use any name for the node, and with TLS the certificate proves the name.
+// Origin itself. Clients on other machines may use any name for the node.
 func (g browserGuard) checkWebSocket(r *http.Request) error {
-	if local, ok := r.Context().Value(http.LocalAddrContextKey).(*net.TCPAddr); ok && local.IP.IsLoopback() && r.TLS == nil {
+	if local, ok := r.Context().Value(http.LocalAddrContextKey).(*net.TCPAddr); ok && local.IP.IsLoopback() {
 		return g.checkHost(r)
 	}
 	return nil

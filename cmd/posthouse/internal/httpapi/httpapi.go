@@ -1,8 +1,8 @@
-// Package httpapi serves the admin listener: the admin API, its OpenAPI document, health checks, metrics, and AMQP over
-// WebSocket.
+// Package httpapi serves the admin listener: the admin API, its OpenAPI document, profiles, and AMQP over WebSocket. It also
+// serves the listener for metrics and health checks.
 //
-// It holds no rules. routes.go maps each path to a method of waypoint.Admin or inspect.Service, and huma derives parameter
-// parsing and the OpenAPI document from the types in package admin.
+// routes.go maps each path to the role that it requires and to a method of waypoint.Admin or inspect.Service. huma derives
+// parameter parsing and the OpenAPI document from the types in package admin.
 //
 // To add an operation, declare its request and its client method in package admin, implement it, add a route, and run
 // make docs.
@@ -16,6 +16,7 @@ import (
 	"errors"
 	"io"
 	"net/http"
+	"net/http/pprof"
 	"net/url"
 	"reflect"
 	"slices"
@@ -34,6 +35,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/inspect"
 	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/auth"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -43,23 +45,33 @@ const (
 
 	maxBody       = 64 << 10
 	maxPolicyBody = 8 << 20
+
+	// maxScrapes bounds the memory that callers without a login can use.
+	maxScrapes = 8
 )
 
 // Config holds the services behind the admin listener.
 type Config struct {
 	Node      *config.Config
+	Guard     *auth.Guard
 	Admin     *waypoint.Admin
 	Inspect   *inspect.Service
 	Metrics   prometheus.Gatherer
 	WebSocket http.Handler // upgrades a request to AMQP over WebSocket
 }
 
+// server holds the routes of the admin listener. Each is added by route or by handle, which both require a level.
+type server struct {
+	huma.API
+	mux   *http.ServeMux
+	guard *auth.Guard
+}
+
 // New returns the handler of the admin listener.
 func New(cfg Config) http.Handler {
-	mux := http.NewServeMux()
-	api := newAPI(mux, cfg.Admin, cfg.Inspect)
-	document := sync.OnceValues(api.OpenAPI().MarshalJSON)
-	mux.HandleFunc("GET "+admin.PathOpenAPI, func(w http.ResponseWriter, _ *http.Request) {
+	s := newServer(cfg)
+	document := sync.OnceValues(s.OpenAPI().MarshalJSON)
+	s.handle("GET "+admin.PathOpenAPI, auth.LoggedIn, func(w http.ResponseWriter, _ *http.Request) {
 		data, err := document()
 		if err != nil {
 			http.Error(w, err.Error(), http.StatusInternalServerError)
@@ -68,13 +80,51 @@ func New(cfg Config) http.Handler {
 		w.Header().Set("Content-Type", "application/json")
 		w.Write(data)
 	})
-	mux.HandleFunc("/v1/", func(w http.ResponseWriter, r *http.Request) {
+	s.handle("/v1/", auth.LoggedIn, func(w http.ResponseWriter, r *http.Request) {
 		writeError(w, admin.Errorf(admin.ErrNotFound, "%s %s: no such operation; see %s", r.Method, r.URL.Path, admin.PathOpenAPI))
 	})
-	mux.Handle("GET "+admin.PathAMQP, cfg.WebSocket)
-	mux.Handle("GET /{$}", cfg.WebSocket) // for clients that cannot set a path
-	mux.Handle("GET "+admin.PathMetrics, promhttp.HandlerFor(cfg.Metrics, promhttp.HandlerOpts{}))
+	s.handle("GET "+admin.PathMetrics, auth.Monitor, promhttp.HandlerFor(cfg.Metrics, promhttp.HandlerOpts{}).ServeHTTP)
+	s.handle("GET "+admin.PathProfiles, auth.Administrator, pprof.Index)
+	s.handle("GET "+admin.PathProfiles+"profile", auth.Administrator, pprof.Profile)
+	s.handle("GET "+admin.PathProfiles+"trace", auth.Administrator, pprof.Trace)
+
+	mux := http.NewServeMux()
+	mux.Handle("/", s.authenticate(s.mux))
+	mux.Handle("GET "+admin.PathAMQP, cfg.WebSocket) // the client logs in with SASL
+	mux.Handle("GET /{$}", cfg.WebSocket)            // for clients that cannot set a path
 	return guarded(newBrowserGuard(cfg.Node).checkAdmin, mux)
+}
+
+// handle adds a route that is not part of the OpenAPI document.
+func (s *server) handle(pattern string, level auth.Level, h http.HandlerFunc) {
+	s.mux.HandleFunc(pattern, func(w http.ResponseWriter, r *http.Request) {
+		if err := s.authorize(r.Context(), level); err != nil {
+			writeError(w, err)
+			return
+		}
+		s.audit(r.Context(), level, nil, nil)
+		h(w, r)
+	})
+}
+
+// NewMetrics returns the handler of metrics.listen. It needs no login, so it must only ever read.
+func NewMetrics(metrics prometheus.Gatherer, in *inspect.Service) http.Handler {
+	mux := http.NewServeMux()
+	mux.Handle("GET "+admin.PathMetrics, promhttp.HandlerFor(metrics, promhttp.HandlerOpts{MaxRequestsInFlight: maxScrapes}))
+	check := func(path string, f func() (admin.Health, error)) {
+		mux.HandleFunc("GET "+path, func(w http.ResponseWriter, _ *http.Request) {
+			health, err := f()
+			if err != nil {
+				writeError(w, err)
+				return
+			}
+			w.Header().Set("Content-Type", "application/json")
+			json.NewEncoder(w).Encode(health)
+		})
+	}
+	check(admin.PathHealth, func() (admin.Health, error) { return admin.Health{Status: "ok"}, nil })
+	check(admin.PathReady, func() (admin.Health, error) { return readiness(in) })
+	return mux
 }
 
 // NewWebSocket returns the handler of amqp.websocket.listen, which passes every path to upgrade.
@@ -82,38 +132,40 @@ func NewWebSocket(cfg *config.Config, upgrade http.Handler) http.Handler {
 	return guarded(newBrowserGuard(cfg).checkWebSocket, upgrade)
 }
 
-// newAPI registers the operations with mux.
-func newAPI(mux *http.ServeMux, a *waypoint.Admin, in *inspect.Service) huma.API {
-	api := humago.New(mux, huma.Config{OpenAPI: newDocument(), Formats: huma.DefaultFormats})
-	addRoutes(api, a, in)
-	finishDocument(api.OpenAPI())
-	return api
+// newServer returns a server with the operations of the OpenAPI document.
+func newServer(cfg Config) *server {
+	s := &server{mux: http.NewServeMux(), guard: cfg.Guard}
+	s.API = humago.New(s.mux, huma.Config{OpenAPI: newDocument(), Formats: huma.DefaultFormats})
+	addRoutes(s, cfg.Admin, cfg.Inspect)
+	finishDocument(s.OpenAPI())
+	return s
 }
 
 // operation describes a route.
 type operation struct {
 	id, summary, description string
-	errors                   []int // statuses besides 400 and 403, which every operation can return
+	errors                   []int // statuses besides 400, 401 and 403, which every operation can return
 
 	// These override the schemas that follow from the handler's types.
 	request, response map[string]*huma.MediaType
 }
 
-// route registers a handler for a pattern such as "GET /v1/node". Request is a request struct of package admin. huma
-// parses its parameters, and route decodes the body into the fields that have JSON names.
+// route registers a handler for a pattern such as "GET /v1/node", for callers with the given level. Request is a request
+// struct of package admin. huma parses its parameters, and route decodes the body into the fields that have JSON names.
 //
 // huma's own body decoding is not used, because it would refuse JSON sent under another content type, as by curl -d.
-func route[Request, Response any](api huma.API, pattern string, op operation, handle func(context.Context, Request) (Response, error)) {
+func route[Request, Response any](api *server, pattern string, level auth.Level, op operation,
+	handle func(context.Context, Request) (Response, error)) {
 	method, path, _ := strings.Cut(pattern, " ")
 	requestType := reflect.TypeFor[Request]()
 	fields := tagNames(requestType, "json")
 	var registered *huma.Operation
 	api.OpenAPI().OnAddOperation = []huma.AddOpFunc{func(_ *huma.OpenAPI, o *huma.Operation) { registered = o }}
-	huma.Register(api, huma.Operation{
+	huma.Register(api.API, huma.Operation{
 		Method: method, Path: path, OperationID: op.id, Summary: op.summary, Description: op.description,
 		Middlewares: huma.Middlewares{func(ctx huma.Context, next func(huma.Context)) {
 			r, w := humago.Unwrap(ctx)
-			if err := checkQuery(r, requestType); err != nil {
+			if err := cmp.Or(api.authorize(r.Context(), level), checkQuery(r, requestType)); err != nil {
 				writeError(w, err)
 				return
 			}
@@ -133,6 +185,7 @@ func route[Request, Response any](api huma.API, pattern string, op operation, ha
 		if err == nil {
 			out.Body, err = handle(ctx, *req)
 		}
+		api.audit(ctx, level, *req, err)
 		if err != nil {
 			return nil, toAPIError(err)
 		}
@@ -141,7 +194,7 @@ func route[Request, Response any](api huma.API, pattern string, op operation, ha
 	if len(fields) > 0 && op.request == nil {
 		op.request = jsonContent(schemaOf[Request](api))
 	}
-	documentOperation(api, registered, op)
+	documentOperation(api, registered, level, op)
 }
 
 // withoutRequest adapts a handler that takes no parameters.

@@ -10,6 +10,7 @@ import (
 	"github.com/danielgtaylor/huma/v2"
 
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/auth"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -20,10 +21,11 @@ var overview string
 
 var errorDescriptions = map[int]string{
 	http.StatusBadRequest:         "A parameter or the body is invalid, or a limit exceeds the policy's cap.",
-	http.StatusForbidden:          "A web page may have sent the request, or the subscription belongs to another user.",
-	http.StatusNotFound:           "The subscription, node or connection does not exist.",
+	http.StatusUnauthorized:       "The credentials are missing or wrong.",
+	http.StatusForbidden:          "The user lacks a role or permission, or a web page may have sent the request.",
+	http.StatusNotFound:           "The object that the request names does not exist.",
 	http.StatusConflict:           "The request conflicts with the current state.",
-	http.StatusTooManyRequests:    "The cluster accepts no more subscriptions, or the node no more traces.",
+	http.StatusTooManyRequests:    "The cluster accepts no more subscriptions or users, or the node no more traces.",
 	http.StatusServiceUnavailable: "A leader or node is unavailable, and the request may have taken effect. Try again.",
 }
 
@@ -35,9 +37,15 @@ func newDocument() *huma.OpenAPI {
 		return huma.DefaultSchemaNamer(t, hint)
 	}
 	return &huma.OpenAPI{
-		OpenAPI:    "3.1.0",
-		Info:       &huma.Info{Title: "Posthouse admin API", Version: "v1", Description: overview},
-		Components: &huma.Components{Schemas: huma.NewMapRegistry("#/components/schemas/", name)},
+		OpenAPI:  "3.1.0",
+		Info:     &huma.Info{Title: "Posthouse admin API", Version: "v1", Description: overview},
+		Security: []map[string][]string{{"password": {}}, {"token": {}}},
+		Components: &huma.Components{
+			Schemas: huma.NewMapRegistry("#/components/schemas/", name),
+			SecuritySchemes: map[string]*huma.SecurityScheme{
+				"password": {Type: "http", Scheme: "basic"}, "token": {Type: "http", Scheme: "bearer"},
+			},
+		},
 	}
 }
 
@@ -72,10 +80,11 @@ func limitsSchema() *huma.Schema {
 	return &huma.Schema{Type: huma.TypeObject, Description: description, Properties: properties}
 }
 
-// documentOperation adds the request body and the responses to a registered operation.
-func documentOperation(api huma.API, o *huma.Operation, op operation) {
+// documentOperation adds the required role, the request body and the responses to a registered operation.
+func documentOperation(api huma.API, o *huma.Operation, level auth.Level, op operation) {
+	o.Extensions = map[string]any{"x-role": level.String()}
 	if op.request != nil {
-		o.RequestBody = &huma.RequestBody{Content: op.request, Required: o.Method != http.MethodPost || o.Path == admin.PathSubscriptions}
+		o.RequestBody = &huma.RequestBody{Content: op.request, Required: o.Method != http.MethodPost || !strings.Contains(o.Path, "{")}
 	}
 	if op.response != nil {
 		o.Responses["200"].Content = op.response
@@ -83,7 +92,7 @@ func documentOperation(api huma.API, o *huma.Operation, op operation) {
 	delete(o.Responses, "default")
 	statuses := op.errors
 	if strings.HasPrefix(o.Path, "/v1/") {
-		statuses = append([]int{http.StatusBadRequest, http.StatusForbidden}, statuses...)
+		statuses = append([]int{http.StatusBadRequest, http.StatusUnauthorized, http.StatusForbidden}, statuses...)
 		o.Tags = []string{strings.Split(o.Path, "/")[2]}
 	}
 	for _, status := range statuses {

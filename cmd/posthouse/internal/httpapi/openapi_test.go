@@ -1,7 +1,6 @@
 package httpapi
 
 import (
-	"net/http"
 	"testing"
 
 	"github.com/danielgtaylor/huma/v2"
@@ -9,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-func document() *huma.OpenAPI { return newAPI(http.NewServeMux(), nil, nil).OpenAPI() }
+func document() *huma.OpenAPI { return newServer(Config{}).OpenAPI() }
 
 func TestOpenAPIReference(t *testing.T) {
 	text, err := document().YAML()

@@ -14,41 +14,48 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/inspect"
 	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
-func addRoutes(api huma.API, a *waypoint.Admin, in *inspect.Service) {
+func addRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
 	addNodeRoutes(api, in)
 	addSubscriptionRoutes(api, a)
 	addMessageRoutes(api, a)
 	addPolicyRoutes(api, a)
 	addConnectionRoutes(api, in)
 	addNetworkRoutes(api, in)
+	addUserRoutes(api, a)
+	addGrantRoutes(api, a)
 }
 
-func addNodeRoutes(api huma.API, in *inspect.Service) {
-	route(api, "GET "+admin.PathNode, operation{
+func addNodeRoutes(api *server, in *inspect.Service) {
+	route(api, "GET "+admin.PathNode, auth.Monitor, operation{
 		id: "get-node", summary: "Get the status of this node",
 	}, func(context.Context, struct{}) (admin.Node, error) { return in.Node(), nil })
 
-	route(api, "GET "+admin.PathCluster, operation{
+	route(api, "GET "+admin.PathCluster, auth.Monitor, operation{
 		id: "get-cluster", summary: "Get the cluster's members and Raft groups", errors: []int{503},
 		description: "A member returns its own view. Other nodes return the view of meta's leader.",
 	}, withoutRequest(in.Cluster))
 
-	route(api, "GET "+admin.PathHealth, operation{
+	route(api, "GET "+admin.PathHealth, auth.Monitor, operation{
 		id: "check-health", summary: "Check that the process is alive",
 	}, func(context.Context, struct{}) (admin.Health, error) { return admin.Health{Status: "ok"}, nil })
 
-	route(api, "GET "+admin.PathReady, operation{
+	route(api, "GET "+admin.PathReady, auth.Monitor, operation{
 		id: "check-ready", summary: "Check that the node is ready", errors: []int{503},
 		description: "A node is ready when it serves durable publishers and subscribers, its replicas have caught up since " +
 			"it started, and none of its groups is stalled. Otherwise the error lists the reasons.",
 	}, func(context.Context, struct{}) (admin.Health, error) {
-		if n := in.Node(); !n.Ready {
-			return admin.Health{}, &admin.Error{Condition: admin.ConditionNotReady, Message: "not ready: " + strings.Join(n.Reasons, "; ")}
-		}
-		return admin.Health{Status: "ready"}, nil
+		return readiness(in)
 	})
+}
+
+func readiness(in *inspect.Service) (admin.Health, error) {
+	if n := in.Node(); !n.Ready {
+		return admin.Health{}, &admin.Error{Condition: admin.ConditionNotReady, Message: "not ready: " + strings.Join(n.Reasons, "; ")}
+	}
+	return admin.Health{Status: "ready"}, nil
 }
 
 // setLimitsRequest is the request of the one route that serves both SetLimits and PreviewLimits.
@@ -57,22 +64,22 @@ type setLimitsRequest struct {
 	DryRun bool `json:"-" query:"dry-run" doc:"Return a LimitsPreview, and change nothing."`
 }
 
-func addSubscriptionRoutes(api huma.API, a *waypoint.Admin) {
-	route(api, "GET "+admin.PathSubscriptions, operation{
+func addSubscriptionRoutes(api *server, a *waypoint.Admin) {
+	route(api, "GET "+admin.PathSubscriptions, auth.Monitor, operation{
 		id: "list-subscriptions", summary: "List durable subscriptions and queues", errors: []int{503},
 	}, a.Subscriptions)
 
-	route(api, "POST "+admin.PathSubscriptions, operation{
+	route(api, "POST "+admin.PathSubscriptions, auth.Operator, operation{
 		id: "create-subscription", summary: "Create a durable subscription", errors: []int{409, 429, 503},
 		description: "Every publish after the response is stored for the subscription. If one with the same name, address " +
 			"and selector exists, it is returned unchanged. A different address or selector is a conflict.",
 	}, a.CreateSubscription)
 
-	route(api, "GET "+admin.PathSubscription, operation{
+	route(api, "GET "+admin.PathSubscription, auth.Monitor, operation{
 		id: "get-subscription", summary: "Get a subscription or queue", errors: []int{404, 503},
 	}, a.Subscription)
 
-	route(api, "PATCH "+admin.PathSubscription, operation{
+	route(api, "PATCH "+admin.PathSubscription, auth.Operator, operation{
 		id: "set-limits", summary: "Change a subscription's limits", errors: []int{404, 409, 503},
 		description: "The limits take effect at once and override those that the subscriber requests. A limit below the " +
 			"current backlog drops messages; use `dry-run` to see how many.",
@@ -84,70 +91,72 @@ func addSubscriptionRoutes(api huma.API, a *waypoint.Admin) {
 		return a.SetLimits(ctx, req.SetLimitsRequest)
 	})
 
-	route(api, "DELETE "+admin.PathSubscription, operation{
+	route(api, "DELETE "+admin.PathSubscription, auth.Operator, operation{
 		id: "delete-subscription", summary: "Delete a subscription or queue", errors: []int{404, 409, 503},
 		description: "Returns the last state. The backlog stays, and the subscription can be undeleted, until `deletedUntil` " +
 			"(the setting `limits.undelete`). A queue cannot be undeleted, so deleting one with a backlog requires `now`.",
 	}, a.DeleteSubscription)
 
-	route(api, "POST "+admin.PathSubscription+"/undelete", operation{
+	route(api, "POST "+admin.PathSubscription+"/undelete", auth.Operator, operation{
 		id: "undelete-subscription", summary: "Restore a deleted subscription with its backlog", errors: []int{404, 409, 429, 503},
 		description: "If several deleted subscriptions had the name, restores the latest, or the one that `id` selects.",
 	}, a.Undelete)
 
-	route(api, "POST "+admin.PathSubscription+"/pause", operation{
+	route(api, "POST "+admin.PathSubscription+"/pause", auth.Operator, operation{
 		id: "pause-subscription", summary: "Pause delivery", errors: []int{404, 503},
 		description: "The subscriber stays attached, and the backlog grows within its limits. Set `until` or `for`; with " +
 			"neither, the pause lasts until the subscription is resumed.",
 	}, a.Pause)
 
-	route(api, "POST "+admin.PathSubscription+"/resume", operation{
+	route(api, "POST "+admin.PathSubscription+"/resume", auth.Operator, operation{
 		id: "resume-subscription", summary: "Resume delivery", errors: []int{404, 503},
 		description: "Ends a pause. A subscription that the overflow policy `suspend` has suspended stores new messages again.",
 	}, a.Resume)
 
-	route(api, "GET "+admin.PathSubscription+"/why", operation{
+	route(api, "GET "+admin.PathSubscription+"/why", auth.Monitor, operation{
 		id: "diagnose-subscription", summary: "Explain why no messages flow", errors: []int{404, 503},
 		description: "Works without a quorum. The section \"Blocked reasons\" of the overview lists the reasons.",
 	}, a.Diagnose)
 }
 
-func addMessageRoutes(api huma.API, a *waypoint.Admin) {
-	route(api, "GET "+admin.PathSubscription+"/messages", operation{
+func addMessageRoutes(api *server, a *waypoint.Admin) {
+	route(api, "GET "+admin.PathSubscription+"/messages", auth.Operator, operation{
 		id: "peek-messages", summary: "Read a backlog without consuming it", errors: []int{404, 503},
-		description: "Long values are truncated. The section \"Message states\" of the overview lists the values of `state`.",
-	}, a.Peek)
+		description: "It also needs the receive permission on the address. Long values are truncated. The section " +
+			"\"Message states\" of the overview lists the values of `state`.",
+	}, withCaller(a.Peek))
 
-	route(api, "DELETE "+admin.PathSubscription+"/messages/{seq}", operation{
+	route(api, "DELETE "+admin.PathSubscription+"/messages/{seq}", auth.Operator, operation{
 		id: "skip-message", summary: "Drop one message", errors: []int{404, 503},
 		description: "The drop is counted and reported to the subscriber with the cause `operator`.",
 	}, a.Skip)
 
-	route(api, "DELETE "+admin.PathSubscription+"/messages", operation{
+	route(api, "DELETE "+admin.PathSubscription+"/messages", auth.Operator, operation{
 		id: "purge-messages", summary: "Drop a backlog", errors: []int{404, 503},
 		description: "Drops all messages up to a position, including those in flight, with the cause `operator`.",
 	}, a.Purge)
 
-	route(api, "GET "+admin.PathDeadLetters, operation{
+	route(api, "GET "+admin.PathDeadLetters, auth.Monitor, operation{
 		id: "list-dead-letter-queues", summary: "List the dead-letter queues", errors: []int{503},
 		description: "Read and drop their messages like those of any other subscription.",
 	}, withoutRequest(a.DeadLetterQueues))
 
-	route(api, "POST "+admin.PathSubscription+"/requeue", operation{
+	route(api, "POST "+admin.PathSubscription+"/requeue", auth.Operator, operation{
 		id: "requeue-dead-letters", summary: "Move dead letters back to their subscriptions", errors: []int{404, 503},
 		description: "The path names the dead-letter queue. One request moves at most 100 messages. A message that cannot " +
-			"be moved stays in the queue and is listed in `failed`.",
-	}, a.Requeue)
+			"be moved stays in the queue and is listed in `failed`. It also needs the receive permission on the queue, and " +
+			"the send permission on each destination.",
+	}, withCaller(a.Requeue))
 }
 
-func addPolicyRoutes(api huma.API, a *waypoint.Admin) {
+func addPolicyRoutes(api *server, a *waypoint.Admin) {
 	policy := policySchema(api)
 
-	route(api, "GET "+admin.PathPolicy, operation{
+	route(api, "GET "+admin.PathPolicy, auth.Monitor, operation{
 		id: "get-policy", summary: "Get the policy in force", errors: []int{503}, response: jsonContent(policy),
 	}, func(ctx context.Context, _ struct{}) (any, error) { return a.Policy(ctx) })
 
-	route(api, "PUT "+admin.PathPolicy, operation{
+	route(api, "PUT "+admin.PathPolicy, auth.Administrator, operation{
 		id: "set-policy", summary: "Replace the policy", errors: []int{409, 503},
 		description: "The body is YAML or JSON, up to 8 MiB. If it has a `version` and another is in force, the request is a " +
 			"conflict. The response comes when every node with a lease applies the new policy.",
@@ -165,32 +174,32 @@ func addPolicyRoutes(api huma.API, a *waypoint.Admin) {
 		return a.SetPolicy(ctx, req)
 	})
 
-	route(api, "GET "+admin.PathExplain, operation{
+	route(api, "GET "+admin.PathExplain, auth.Monitor, operation{
 		id: "explain-policy", summary: "Explain the effective policy of an address", errors: []int{503},
 		description: "A partitioned node explains the cached policy that it applies, and sets `staleSince`.",
 	}, a.Explain)
 
-	route(api, "GET "+admin.PathUsage, operation{
-		id: "list-users", summary: "List each user's usage of the policy's caps", errors: []int{503},
+	route(api, "GET "+admin.PathUsage, auth.Monitor, operation{
+		id: "list-usage", summary: "List each user's usage of the policy's caps", errors: []int{503},
 		description: "The user nearest to a cap comes first.",
 	}, withoutRequest(a.Usage))
 }
 
-func addConnectionRoutes(api huma.API, in *inspect.Service) {
-	route(api, "GET "+admin.PathConnections, operation{
+func addConnectionRoutes(api *server, in *inspect.Service) {
+	route(api, "GET "+admin.PathConnections, auth.Monitor, operation{
 		id: "list-connections", summary: "List the client connections of all nodes", errors: []int{404},
 	}, in.Connections)
 
-	route(api, "GET "+admin.PathConnection, operation{
+	route(api, "GET "+admin.PathConnection, auth.Monitor, operation{
 		id: "get-connection", summary: "Get a client connection", errors: []int{404, 503},
 	}, in.Connection)
 
-	route(api, "DELETE "+admin.PathConnection, operation{
+	route(api, "DELETE "+admin.PathConnection, auth.Operator, operation{
 		id: "close-connection", summary: "Close a client connection", errors: []int{404, 503},
 		description: "The client gets `amqp:connection:forced` with the reason. Returns the connection's last state.",
 	}, in.CloseConnection)
 
-	route(api, "GET "+admin.PathConnection+"/trace", operation{
+	route(api, "GET "+admin.PathConnection+"/trace", auth.Administrator, operation{
 		id: "trace-connection", summary: "Stream the frames of a client connection", errors: []int{404, 429, 503},
 		description: "Returns one JSON record per line until the caller disconnects or a record has `ended` or `error`. The " +
 			"connection never waits for a trace: frames that come too fast are omitted and counted in `dropped`. SASL frames " +
@@ -198,20 +207,24 @@ func addConnectionRoutes(api huma.API, in *inspect.Service) {
 		response: map[string]*huma.MediaType{"application/x-ndjson": {Schema: schemaOf[admin.Frame](api)}},
 	}, func(ctx context.Context, req admin.TraceRequest) (func(huma.Context), error) {
 		batches, err := in.TraceConnection(ctx, req)
-		return func(ctx huma.Context) { streamFrames(ctx, batches) }, err
+		return func(ctx huma.Context) { api.streamFrames(ctx, batches) }, err
 	})
 
-	route(api, "GET "+admin.PathLinks, operation{
+	route(api, "GET "+admin.PathLinks, auth.Monitor, operation{
 		id: "list-links", summary: "List the client links of all nodes", errors: []int{404},
 	}, in.Links)
 }
 
-func streamFrames(ctx huma.Context, batches iter.Seq[[]admin.Frame]) {
+// streamFrames writes a trace, for as long as the caller remains an administrator.
+func (s *server) streamFrames(ctx huma.Context, batches iter.Seq[[]admin.Frame]) {
 	_, w := humago.Unwrap(ctx)
 	w.Header().Set("Content-Type", "application/x-ndjson")
 	encoder, controller := json.NewEncoder(w), http.NewResponseController(w)
 	_ = controller.Flush() // the header tells the caller that the trace has started
 	for frames := range batches {
+		if c := callerOf(ctx.Context()); c.login.Revoked() != nil || s.guard.User(c.permissions.User).Level < auth.Administrator {
+			return
+		}
 		for _, f := range frames {
 			encoder.Encode(f)
 		}
@@ -221,22 +234,22 @@ func streamFrames(ctx huma.Context, batches iter.Seq[[]admin.Frame]) {
 	}
 }
 
-func addNetworkRoutes(api huma.API, in *inspect.Service) {
-	route(api, "GET "+admin.PathNetwork, operation{
+func addNetworkRoutes(api *server, in *inspect.Service) {
+	route(api, "GET "+admin.PathNetwork, auth.Monitor, operation{
 		id: "get-network", summary: "Get the topology of the router network", errors: []int{503},
 		description: "An edge router returns the view of its interior router. An entry that stays in `duplicateEdges` for " +
 			"more than a few seconds means that two edge routers have the same name.",
 	}, withoutRequest(in.Network))
 
-	route(api, "GET "+admin.PathNetworkPaths, operation{
+	route(api, "GET "+admin.PathNetworkPaths, auth.Monitor, operation{
 		id: "get-paths", summary: "Get the routes of a message to an address", errors: []int{404, 503},
 	}, in.Paths)
 
-	route(api, "GET "+admin.PathNetworkTrace, operation{
+	route(api, "GET "+admin.PathNetworkTrace, auth.Monitor, operation{
 		id: "trace-paths", summary: "Get the routes of a message, with round-trip times", errors: []int{404, 503},
 	}, in.TracePaths)
 
-	route(api, "GET "+admin.PathTraffic, operation{
+	route(api, "GET "+admin.PathTraffic, auth.Monitor, operation{
 		id: "get-traffic", summary: "Get the traffic counters of all interior routers", errors: []int{503},
 		description: "Subtract two responses to get rates.",
 	}, withoutRequest(in.Traffic))

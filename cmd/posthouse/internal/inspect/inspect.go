@@ -74,7 +74,7 @@ const (
 	opStartTrace   = "start-trace"
 	opPollTrace    = "poll-trace"
 	opStopTrace    = "stop-trace"
-	opPing         = "ping"
+	opPing         = waypoint.QueryPing
 	opMeasureHops  = "measure-hops"
 	opLocalTraffic = "local-traffic"
 

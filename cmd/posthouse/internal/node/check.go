@@ -16,7 +16,7 @@ func Check(cfg *config.Config) ([]string, error) {
 	if err := n.setUpTLS(); err != nil {
 		return nil, err
 	}
-	if _, err := authentication(cfg); err != nil {
+	if _, err := cfg.Auth.AdminVerifier(); err != nil {
 		return nil, err
 	}
 	if err := checkInitialPolicy(cfg); err != nil {
@@ -70,18 +70,26 @@ func (n *Node) summary() []string {
 			clients += ", " + listener[1] + listener[0]
 		}
 	}
-	login := fmt.Sprintf("users with a password: %d", len(cfg.Users))
+	login := "no login is required: anonymous clients have every permission"
+	if cfg.Auth.Required {
+		login = "a login is required"
+	}
 	if cfg.AMQP.TLS.CA != "" {
 		login += "; client certificates are accepted"
 	}
-	if cfg.AMQP.Anonymous {
-		login += "; anonymous clients are allowed"
+	if settings := cfg.Unprotected(); len(settings) > 0 {
+		login += "; INSECURE beyond loopback: " + strings.Join(settings, ", ")
+	}
+	api := "admin API at " + cfg.Admin.Listen
+	if n.adminCerts != nil {
+		api += " with TLS"
+	}
+	if cfg.Metrics.Listen != "" {
+		api += ", metrics and health checks at " + cfg.Metrics.Listen
 	}
 	policies := fmt.Sprintf("policy rules: %d", len(cfg.Policies))
 	if len(cfg.Policies) > 0 {
 		policies += "; they apply only to a new cluster (see posthouse policy)"
 	}
-	return []string{
-		node, data, clients, login, "admin API and metrics, without authentication, at " + cfg.Admin.Listen, policies,
-	}
+	return []string{node, data, clients, login, api, policies}
 }

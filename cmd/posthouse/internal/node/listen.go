@@ -88,7 +88,7 @@ func (n *Node) listen(ctx context.Context) (err error) {
 		{"amqp.tls.listen", n.cfg.AMQP.TLS.Listen, &n.tlsListener, &s.clientHandshakes, n.cfg.AMQP.TLS.Listen != ""},
 		{"amqp.websocket.listen", n.cfg.AMQP.WebSocket.Listen, &n.webListener, &s.clientHandshakes, n.cfg.AMQP.WebSocket.Listen != ""},
 		{"admin.listen", n.cfg.Admin.Listen, &n.adminListener, &s.adminIdle, true},
-		{"the local Raft port", "127.0.0.1:0", &n.raftListener, &s.raftHandshakes, !clustered && n.cfg.Waypoint},
+		{"metrics.listen", n.cfg.Metrics.Listen, &n.metricsListener, &s.adminIdle, n.cfg.Metrics.Listen != ""},
 	} {
 		if l.wanted {
 			if *l.to, err = n.bind(ctx, l.pool, l.key, l.address); err != nil {

@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
+	"os"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -25,6 +26,7 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint"
+	"github.com/posthouse/posthouse/waypoint/auth"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -36,25 +38,28 @@ type Node struct {
 	started time.Time
 
 	clientListener, tlsListener, webListener, routerListener, raftListener, adminListener net.Listener
+	metricsListener                                                                       net.Listener // nil without metrics.listen
 	extraClientListeners, edgeListeners                                                   []net.Listener
 	interRouterListeners                                                                  []router.Listener
 
 	bound []net.Listener // the TCP listeners beneath all of the above
 
-	clientCerts, nodeCerts *certs.Set // nil without TLS
-	resolver               *resolver
-	descriptors            descriptorBudget
-	sockets                *socketPools
+	clientCerts, adminCerts, nodeCerts *certs.Set // nil without TLS
+	guard                              *auth.Guard
+	auditFile                          *os.File // nil without log.audit-file
+	resolver                           *resolver
+	descriptors                        descriptorBudget
+	sockets                            *socketPools
 
-	store       *storage.Store // nil on a node without replicas, as is raft
-	raft        *raft.Node
-	router      *router.Router
-	waypoint    *waypoint.Waypoint
-	adminServer *http.Server
-	web         webSockets
-	inspect     *inspect.Service
-	events      *eventPublisher
-	metrics     *prometheus.Registry
+	store                      *storage.Store // nil on a node without replicas, as is raft
+	raft                       *raft.Node
+	router                     *router.Router
+	waypoint                   *waypoint.Waypoint
+	adminServer, metricsServer *http.Server
+	web                        webSockets
+	inspect                    *inspect.Service
+	events                     *eventPublisher
+	metrics                    *prometheus.Registry
 
 	stopping atomic.Bool
 }
@@ -88,6 +93,10 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 	if err := checkInitialPolicy(n.cfg); err != nil {
 		return err
 	}
+	adminPassword, err := n.cfg.Auth.AdminVerifier()
+	if err != nil {
+		return err
+	}
 	if err := n.listen(ctx); err != nil {
 		return err
 	}
@@ -98,6 +107,9 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 	n.metrics = registry
 	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	registry.MustRegister(certExpiry{n}, logqueue.Dropped)
+	if err := n.openGuard(registry); err != nil {
+		return err
+	}
 	var incarnation uint64
 	if !n.cfg.Waypoint {
 		if incarnation, err = nextIncarnation(n.cfg.Data, n.started); err != nil {
@@ -117,7 +129,7 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 	shards := uint32(n.cfg.Cluster.Shards)
 	n.waypoint, err = waypoint.Open(waypoint.Config{
 		Store: n.store, Raft: n.raft, Incarnation: incarnation, Edge: n.cfg.Edge(), Network: n.router.Network(),
-		Dir:       n.cfg.Data,
+		Dir: n.cfg.Data, Guard: n.guard, FirstAdmin: n.cfg.Auth.AdminUser, FirstAdminPassword: adminPassword,
 		TimeScale: n.cfg.TimeScale, Shards: shards, Policy: initialPolicy(n.cfg),
 		MaxSubscriptions: n.cfg.Subscriptions.MaxSubscriptions, UndeleteWindow: n.cfg.Subscriptions.Undelete,
 		Events: n.events.enqueue, Memory: waypointMemory(n.cfg.Memory), Logger: n.log, Registerer: registry, Fatal: fatal,
@@ -135,7 +147,7 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 	return nil
 }
 
-// openAdmin creates the admin services and their HTTP server.
+// openAdmin creates the admin services and their HTTP servers.
 func (n *Node) openAdmin() {
 	cfg := inspect.Config{
 		Node: n.cfg, Version: n.version, Started: n.started, AMQP: n.clientListener.Addr().String(),
@@ -145,10 +157,17 @@ func (n *Node) openAdmin() {
 		cfg.Formed = n.raft.Formed()
 	}
 	n.inspect = inspect.New(cfg)
-	n.adminServer = &http.Server{
-		Handler: httpapi.New(httpapi.Config{
-			Node: n.cfg, Admin: waypoint.NewAdmin(n.waypoint, n.inspect), Inspect: n.inspect, Metrics: n.metrics, WebSocket: n.web.listener,
-		}),
+	n.adminServer = n.newHTTPServer(httpapi.New(httpapi.Config{
+		Node: n.cfg, Guard: n.guard, Admin: waypoint.NewAdmin(n.waypoint, n.inspect), Inspect: n.inspect, Metrics: n.metrics,
+		WebSocket: n.web.listener,
+	}))
+	n.metricsServer = n.newHTTPServer(httpapi.NewMetrics(n.metrics, n.inspect))
+	n.metricsServer.WriteTimeout = time.Minute // a scrape that is not read would block the others
+}
+
+func (n *Node) newHTTPServer(h http.Handler) *http.Server {
+	return &http.Server{
+		Handler:           h,
 		ReadHeaderTimeout: 5 * time.Second,
 		IdleTimeout:       time.Minute,
 		MaxHeaderBytes:    16 << 10,
@@ -199,8 +218,9 @@ func (n *Node) openRouter(registry prometheus.Registerer, incarnation uint64) (e
 		Memory: routerMemory(cfg.Memory), TimeScale: cfg.TimeScale,
 		Logger: n.log.With("part", "router"), Registerer: registry,
 	}
-	if rc.Authenticate, err = authentication(cfg); err != nil {
-		return err
+	rc.Guard, rc.PlainWithoutTLS, rc.SecureTunnel = n.guard, cfg.AMQP.PlainWithoutTLS, n.secureTunnel
+	if cfg.AMQP.TLS.CA != "" {
+		rc.CertificateUser = certs.User
 	}
 	for _, p := range cfg.Cluster.Nodes {
 		if p.Name != cfg.Node {
@@ -232,7 +252,7 @@ func (n *Node) Run(ctx context.Context) error {
 	defer cancel()
 	defer context.AfterFunc(ctx, func() { n.stopping.Store(true) })()
 	var wg sync.WaitGroup
-	var adminErr, webErr error
+	var adminErr, metricsErr, webErr error
 	serve := func(what string, server *http.Server, l net.Listener) error {
 		if err := server.Serve(l); !errors.Is(err, http.ErrServerClosed) {
 			cancel()
@@ -241,21 +261,24 @@ func (n *Node) Run(ctx context.Context) error {
 		return nil
 	}
 	wg.Go(func() { adminErr = serve("the admin API", n.adminServer, n.adminListener) })
+	if n.metricsListener != nil {
+		wg.Go(func() { metricsErr = serve("metrics", n.metricsServer, n.metricsListener) })
+	}
 	if n.webListener != nil {
 		wg.Go(func() { webErr = serve("WebSockets", n.web.http, n.webListener) })
 	}
-	for _, c := range []*certs.Set{n.clientCerts, n.nodeCerts} {
-		if c != nil {
-			wg.Go(func() { c.Watch(ctx, certPollInterval) })
-		}
+	for _, c := range n.certSets() {
+		wg.Go(func() { c.Watch(ctx, certPollInterval) })
 	}
 	n.log.Info("node is up", "node", n.cfg.Node, "cluster", n.cfg.Cluster.ID,
-		"amqp", n.clientListener.Addr().String(), "admin", n.adminListener.Addr().String(), "data", n.cfg.Data)
+		"amqp", n.clientListener.Addr().String(), "admin", n.adminListener.Addr().String(), "data", n.cfg.Data,
+		"login-required", n.cfg.Auth.Required)
 	err := n.router.Run(ctx)
 	n.adminServer.Close()
+	n.metricsServer.Close()
 	n.closeWebSockets()
 	wg.Wait()
-	return errors.Join(err, adminErr, webErr)
+	return errors.Join(err, adminErr, metricsErr, webErr)
 }
 
 // drain closes the waypoint, which waits for pending outcomes to commit. The router calls it during shutdown.
@@ -286,6 +309,9 @@ func (n *Node) Close() error {
 	}
 	if n.store != nil {
 		errs = append(errs, n.store.Close())
+	}
+	if n.auditFile != nil {
+		errs = append(errs, n.auditFile.Close())
 	}
 	n.resolver.close()
 	for _, l := range n.bound {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/tls"
 	"fmt"
+	"maps"
 	"net"
 	"time"
 
@@ -30,6 +31,12 @@ func (n *Node) setUpTLS() (err error) {
 	if n.webListener != nil && n.clientCerts != nil {
 		n.webListener = tls.NewListener(n.webListener, n.clientCerts.Server())
 	}
+	if t := cfg.Admin.TLS; t.Enabled() {
+		if n.adminCerts, err = certs.Load(certs.Files(t), log); err != nil {
+			return fmt.Errorf("admin.tls: %w", err)
+		}
+		n.adminListener = tls.NewListener(n.adminListener, n.adminCerts.Server())
+	}
 	if t := cfg.Cluster.TLS; t.Enabled() {
 		if n.nodeCerts, err = certs.Load(certs.Files(t), log); err != nil {
 			return fmt.Errorf("cluster.tls: %w", err)
@@ -43,11 +50,10 @@ func (n *Node) setUpTLS() (err error) {
 	if n.nodeCerts == nil {
 		return nil
 	}
-	names := cfg.Cluster.Names()
-	if n.raftListener != nil && len(names) > 0 {
-		n.raftListener = abruptListener{n.raftListener, n.nodeCerts.NodeServer(names)}
+	if n.raftListener != nil {
+		n.raftListener = abruptListener{n.raftListener, n.nodeCerts.NodeServer(cfg.Cluster.Names())}
 	}
-	server := n.nodeCerts.NodeServer(append(names, cfg.Cluster.Routers...))
+	server := n.nodeCerts.NodeServer(anyNode)
 	if n.routerListener != nil {
 		n.routerListener = tls.NewListener(n.routerListener, server)
 	}
@@ -60,16 +66,35 @@ func (n *Node) setUpTLS() (err error) {
 	return nil
 }
 
+// anyNode matches the certificate of every node. The router then checks the name that the node claims, and its grant.
+var anyNode = []string{"*"}
+
+// secureTunnel implements router.Config.SecureTunnel.
+func (n *Node) secureTunnel(nc net.Conn, name string, dialed bool) net.Conn {
+	switch {
+	case n.nodeCerts == nil:
+		return nc
+	case dialed:
+		return tls.Client(nc, n.nodeCerts.NodeClient(name))
+	}
+	return tls.Server(nc, n.nodeCerts.NodeServer(anyNode))
+}
+
+// certSets returns the certificates in use, by the section of their settings.
+func (n *Node) certSets() map[string]*certs.Set {
+	sets := map[string]*certs.Set{"amqp": n.clientCerts, "admin": n.adminCerts, "cluster": n.nodeCerts}
+	maps.DeleteFunc(sets, func(_ string, set *certs.Set) bool { return set == nil })
+	return sets
+}
+
 // ReloadCertificates reads all certificate, key and CA files again and logs the result. Established connections are
 // not affected.
 func (n *Node) ReloadCertificates() {
-	if n.clientCerts == nil && n.nodeCerts == nil {
+	if len(n.certSets()) == 0 {
 		n.log.Info("no certificates to reload: TLS is not configured")
 	}
-	for setting, set := range map[string]*certs.Set{"amqp.tls": n.clientCerts, "cluster.tls": n.nodeCerts} {
-		if set == nil {
-			continue
-		}
+	for section, set := range n.certSets() {
+		setting := section + ".tls"
 		if changed, err := set.Reload(); err != nil {
 			n.log.Error("cannot reload certificates; the previous ones stay in use", "setting", setting, "error", err)
 		} else {
@@ -154,9 +179,7 @@ func (c certExpiry) Describe(ch chan<- *prometheus.Desc) { ch <- certExpiryDesc 
 
 // Collect implements prometheus.Collector.
 func (c certExpiry) Collect(ch chan<- prometheus.Metric) {
-	for use, set := range map[string]*certs.Set{"amqp": c.n.clientCerts, "cluster": c.n.nodeCerts} {
-		if set != nil {
-			ch <- prometheus.MustNewConstMetric(certExpiryDesc, prometheus.GaugeValue, float64(set.Expires().Unix()), use)
-		}
+	for use, set := range c.n.certSets() {
+		ch <- prometheus.MustNewConstMetric(certExpiryDesc, prometheus.GaugeValue, float64(set.Expires().Unix()), use)
 	}
 }

@@ -1,0 +1,120 @@
+package httpapi
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"reflect"
+	"strings"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/auth"
+)
+
+// caller is the authenticated source of a request.
+type caller struct {
+	login       *auth.Login
+	permissions *auth.Permissions
+	actor       auth.Actor
+	request     string // the method and the URL, for the audit log
+}
+
+type callerKey struct{}
+
+// callerOf returns the caller of a request that has passed authenticate.
+func callerOf(ctx context.Context) *caller { return ctx.Value(callerKey{}).(*caller) }
+
+// withCaller adapts a handler that checks the caller's permissions on addresses.
+func withCaller[Request, Response any](
+	f func(context.Context, *auth.Permissions, Request) (Response, error)) func(context.Context, Request) (Response, error) {
+	return func(ctx context.Context, req Request) (Response, error) {
+		return f(ctx, callerOf(ctx).permissions, req)
+	}
+}
+
+// authenticate returns a handler that passes a request to next only with valid credentials, or with none if the node
+// requires no login.
+func (s *server) authenticate(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		c := &caller{login: s.guard.Login(auth.ViaAdmin, r.RemoteAddr)}
+		c.request = auth.RedactToken(fmt.Sprintf("%s %.1000s", r.Method, r.URL.RequestURI()))
+		switch user, err := s.logIn(c.login, r); {
+		case errors.Is(err, auth.ErrThrottled):
+			w.Header().Set("Retry-After", "2")
+			writeError(w, admin.Errorf(admin.ErrLimitExceeded, "%v", err))
+		case errors.Is(err, auth.ErrNoState):
+			writeError(w, admin.Errorf(admin.ErrUnavailable, "%v", err))
+		case err != nil:
+			w.Header().Set("WWW-Authenticate", `Basic realm="Posthouse", charset="UTF-8"`)
+			writeError(w, admin.Errorf(admin.ErrUnauthenticated, "%v", err))
+		default:
+			c.permissions, c.actor = s.guard.User(user), auth.Actor{Via: auth.ViaAdmin, User: user, Remote: r.RemoteAddr}
+			next.ServeHTTP(w, r.WithContext(context.WithValue(r.Context(), callerKey{}, c)))
+		}
+	})
+}
+
+// logIn checks the request's credentials and returns its user.
+func (s *server) logIn(login *auth.Login, r *http.Request) (user string, err error) {
+	user, password, basic := r.BasicAuth()
+	switch scheme, token, _ := strings.Cut(r.Header.Get("Authorization"), " "); {
+	case basic:
+		err = login.Finish(login.Password(user, password))
+	case strings.EqualFold(scheme, "Bearer"):
+		err = login.Finish(login.Token(token))
+	case scheme != "" || s.guard.Required():
+		err = errors.New("this node requires a login: a user and password (HTTP basic), or an API token (Bearer)")
+		s.guard.LoginFailed(login.Actor(), err)
+	default:
+		return auth.Anonymous, nil
+	}
+	return login.Actor().User, err
+}
+
+// authorize returns an error, and records the denial, unless the caller has the level.
+func (s *server) authorize(ctx context.Context, level auth.Level) error {
+	c := callerOf(ctx)
+	if c.permissions.Level >= level {
+		return nil
+	}
+	err := admin.Errorf(admin.ErrForbidden, "user %q may not do this: it requires the role %s", c.actor.User, level)
+	s.guard.Denied(c.actor, err, "request", c.request)
+	return err
+}
+
+// audit records the result of an operation. It leaves out the successful reads of status that any monitor may do, because
+// dashboards repeat them every second. body is the request struct, or nil.
+func (s *server) audit(ctx context.Context, level auth.Level, body any, err error) {
+	c := callerOf(ctx)
+	attrs := []any{"request", c.request}
+	if text := redactedJSON(body); text != "" {
+		attrs = append(attrs, "body", text)
+	}
+	switch {
+	case errors.Is(err, admin.ErrForbidden):
+		s.guard.Denied(c.actor, err, attrs...)
+	case level <= auth.Monitor:
+	case err != nil:
+		s.guard.Audit(c.actor, "admin action failed", append(attrs, "error", err.Error())...)
+	default:
+		s.guard.Audit(c.actor, "admin action", attrs...)
+	}
+}
+
+// redactedJSON returns the body fields of a request struct, with those that are tagged secret replaced. It returns "" if
+// there are none.
+func redactedJSON(body any) string {
+	var fields map[string]any
+	if encoded, err := json.Marshal(body); err != nil || json.Unmarshal(encoded, &fields) != nil || len(fields) == 0 {
+		return ""
+	}
+	for _, f := range reflect.VisibleFields(reflect.TypeOf(body)) {
+		if name, _, _ := strings.Cut(f.Tag.Get("json"), ","); f.Tag.Get("secret") != "" && fields[name] != nil {
+			fields[name] = "(redacted)"
+		}
+	}
+	encoded, _ := json.Marshal(fields) // it has just been decoded
+	return string(encoded)
+}

@@ -1,0 +1,58 @@
+package node
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"os"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/waypoint/auth"
+)
+
+// openGuard creates the node's auth.Guard and its audit log.
+func (n *Node) openGuard(registry prometheus.Registerer) (err error) {
+	audit := slog.New(allLevels{n.log.Handler()}).With("part", "audit")
+	if name := n.cfg.Log.AuditFile; name != "" {
+		if n.auditFile, err = os.OpenFile(name, os.O_WRONLY|os.O_APPEND|os.O_CREATE, 0o600); err != nil {
+			return fmt.Errorf("log.audit-file: %w; its directory must exist and be writable", err)
+		}
+		audit = slog.New(withFallback{slog.NewJSONHandler(n.auditFile, nil), audit.Handler()})
+	}
+	n.guard = auth.NewGuard(auth.Config{
+		Node: n.cfg.Node, Required: n.cfg.Auth.Required, Members: n.cfg.TrustedRouters(), Audit: audit, Registerer: registry,
+	})
+	if settings := n.cfg.Unprotected(); len(settings) > 0 {
+		n.log.Warn("insecure is set: other machines can reach this node without TLS or without a login", "settings", settings)
+	}
+	return nil
+}
+
+// allLevels is a handler that ignores log.level, so that the setting cannot silence the audit log.
+type allLevels struct{ slog.Handler }
+
+func (allLevels) Enabled(context.Context, slog.Level) bool { return true }
+
+func (h allLevels) WithAttrs(attrs []slog.Attr) slog.Handler {
+	return allLevels{h.Handler.WithAttrs(attrs)}
+}
+
+// withFallback is a handler that passes a record to a second handler if the first fails, as on a full disk.
+type withFallback struct {
+	slog.Handler
+	fallback slog.Handler
+}
+
+func (h withFallback) Handle(ctx context.Context, r slog.Record) error {
+	err := h.Handler.Handle(ctx, r.Clone())
+	if err == nil {
+		return nil
+	}
+	r.AddAttrs(slog.String("audit-file-error", err.Error()))
+	return h.fallback.Handle(ctx, r)
+}
+
+func (h withFallback) WithAttrs(attrs []slog.Attr) slog.Handler {
+	return withFallback{h.Handler.WithAttrs(attrs), h.fallback.WithAttrs(attrs)}
+}

@@ -1,0 +1,155 @@
+package router
+
+import (
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"maps"
+	"reflect"
+	"slices"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/waypoint/auth"
+)
+
+// Logins and the permissions of links (G13). A link is authorized when it attaches, and again whenever the permissions of
+// its connection change. Package forward checks individual messages, and the store whether a subscription is new.
+
+// authentication returns the SASL settings for one client connection.
+func (r *Router) authentication(login *auth.Login) *endpoint.Authentication {
+	open := !r.cfg.Guard.Required()
+	a := &endpoint.Authentication{
+		Anonymous: open, AllowNoSASL: open, PlainNeedsTLS: !r.cfg.PlainWithoutTLS,
+		Check: func(mechanism, user, password string) (string, error) {
+			if mechanism != "PLAIN" {
+				return "", nil
+			}
+			return user, login.Password(user, password)
+		},
+		SCRAM: func(mechanism, user string) (k endpoint.SCRAMKeys, err error) {
+			v, err := login.Verifier(user)
+			if err == nil {
+				k.Salt, k.Iterations, k.StoredKey, k.ServerKey = v.Keys(mechanism)
+			}
+			return k, err
+		},
+		Finish: func(err error) error {
+			if err = login.Finish(err); errors.Is(err, auth.ErrThrottled) || errors.Is(err, auth.ErrNoState) {
+				return fmt.Errorf("%w: %w", endpoint.ErrTemporary, err)
+			}
+			return err
+		},
+	}
+	if s := r.cfg.Guard.State(); open && (s == nil || len(s.Users) == 0) {
+		a.Check, a.SCRAM = nil, nil // there is nobody to log in as, so a client with credentials falls back to ANONYMOUS
+	}
+	if r.cfg.CertificateUser != nil {
+		a.External = func(c *x509.Certificate) (string, error) {
+			user, err := r.cfg.CertificateUser(c)
+			if err != nil {
+				return "", err
+			}
+			return user, login.Certificate(user)
+		}
+	}
+	return a
+}
+
+// authChanged applies new users, roles and grants to everything that is connected.
+func (r *Router) authChanged() {
+	r.peers.GrantsChanged()
+	r.edges.AuthChanged()
+	for _, x := range r.connections.from(0) {
+		x.client.reauthorize(x.conn)
+	}
+}
+
+// reauthorize closes a connection whose login has been revoked. Otherwise it updates the connection's permissions, and
+// detaches the links that they no longer allow.
+func (h *clientConn) reauthorize(c *endpoint.Conn) {
+	guard := h.router.cfg.Guard
+	var revoked error
+	h.mu.Lock()
+	before := h.permissions
+	if h.edge != nil {
+		h.permissions, before = guard.Router(h.edge.Name()), nil // the roles of its clients may have changed
+	} else {
+		h.permissions, revoked = guard.User(forward.Owner(c)), h.login.Revoked()
+	}
+	var links []endpoint.Link
+	if !reflect.DeepEqual(before, h.permissions) {
+		links = slices.Collect(maps.Keys(h.links))
+	}
+	h.mu.Unlock()
+	if revoked != nil {
+		guard.Denied(h.actor(c), revoked)
+		c.Close(wire.Unauthorized(revoked))
+		return
+	}
+	for _, l := range links {
+		l.Post(func() { h.reauthorizeLink(l) })
+	}
+}
+
+func (h *clientConn) reauthorizeLink(l endpoint.Link) {
+	if req, invalid := h.parseAttach(l); invalid == nil {
+		if err := h.authorize(l, req); err != nil {
+			l.ForceDetach(h.deny(l, err))
+		}
+	}
+	if p, ok := l.Data().(*forward.Publisher); ok {
+		p.SetPermissions(h.permissionsOf(l))
+	}
+}
+
+// permissionsOf returns the permissions that apply to a link. An edge names the user of each receiver, but its senders
+// carry the messages of all its users.
+func (h *clientConn) permissionsOf(l endpoint.Link) *auth.Permissions {
+	if _, receives := l.(*endpoint.Sender); receives && h.edge != nil {
+		owner, _ := l.Remote().Properties[wire.PropEdgeOwner].(string)
+		return h.router.cfg.Guard.UserAt(owner, h.edge.Name())
+	}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.permissions
+}
+
+// authorize returns an error unless the link may be attached.
+func (h *clientConn) authorize(l endpoint.Link, req attachRequest) error {
+	p := h.permissionsOf(l)
+	_, receives := l.(*endpoint.Sender)
+	if receives {
+		if err := p.CheckUser(p.User); err != nil {
+			return err
+		}
+	}
+	switch {
+	case req.address == "": // an anonymous or dynamic terminus, or the lookup of the user's own subscription
+		if !p.UsesMessaging() {
+			return fmt.Errorf("user %q may neither send nor receive: none of its roles has such a permission", p.User)
+		}
+		return nil
+	case !receives:
+		return forward.CheckSend(p, req.address)
+	case p.UsesMessaging() && h.router.fwd.Temporaries.CreatedBy(req.address, p.User):
+		return nil
+	}
+	return p.Check(auth.Receive, req.address)
+}
+
+// deny records the denial of a link, and returns the error for the client.
+func (h *clientConn) deny(l endpoint.Link, reason error) *amqp.Error {
+	h.router.cfg.Guard.Denied(h.actor(l.Conn()), reason)
+	return wire.Unauthorized(reason)
+}
+
+func (h *clientConn) actor(c *endpoint.Conn) auth.Actor {
+	remote := c.NetConn().RemoteAddr().String()
+	if h.edge != nil {
+		return auth.Actor{Via: auth.ViaRouter, Router: h.edge.Name(), Remote: remote}
+	}
+	return auth.Actor{Via: auth.ViaAMQP, User: forward.Owner(c), Remote: remote}
+}

@@ -1,0 +1,42 @@
+package edgeserver
+
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/waypoint/auth"
+)
+
+// Name returns the edge's name. It is empty until the connection has opened.
+func (ec *Conn) Name() string { return ec.name }
+
+// check authorizes a request in a control message against the edge's grant, and records a denial. The client handler
+// checks links.
+func (ec *Conn) check(action auth.Action, address string) error {
+	guard := ec.server.local.Guard
+	err := guard.Router(ec.name).Check(action, address)
+	if err != nil {
+		guard.Denied(auth.Actor{Via: auth.ViaRouter, Router: ec.name, Remote: ec.conn.NetConn().RemoteAddr().String()}, err)
+	}
+	return err
+}
+
+// AuthChanged sends the edges their users, and disconnects those whose grants have changed.
+func (srv *Server) AuthChanged() {
+	for _, ec := range srv.list() {
+		ec.update(func() { ec.authDirty = true })
+		ec.checkGrant()
+	}
+}
+
+// checkGrant closes the connection if the edge is no longer admitted, or is granted other addresses. In the second case the
+// edge reconnects and declares its interest again, which is then checked against the new grant.
+func (ec *Conn) checkGrant() {
+	guard := ec.server.local.Guard
+	if err := guard.Admit(ec.name, false); err != nil {
+		ec.conn.Close(wire.Unauthorized(err))
+	} else if ec.grant != nil && !slices.Equal(ec.grant.Addresses, guard.Grant(ec.name).Addresses) {
+		ec.conn.Close(amqp.Errorf(amqp.ErrCondConnectionForced, "the addresses that are granted to edge %s have changed", ec.name))
+	}
+}

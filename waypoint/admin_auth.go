@@ -1,0 +1,367 @@
+package waypoint
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/auth"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// readAuth returns the users, roles and router grants from meta's leader. The caller owns the result.
+func (w *Waypoint) readAuth(ctx context.Context) (*auth.State, error) {
+	resp, err := rpc.Call[*pb.AuthUpdate](ctx, w.hub, rpc.MetaGroup, &pb.GetAuthRequest{})
+	if err != nil {
+		return nil, err
+	}
+	return auth.Decode(resp.State)
+}
+
+// editAuth applies edit to the next version of the state and commits it. It starts over if another edit wins the race.
+func (w *Waypoint) editAuth(ctx context.Context, edit func(*auth.State) error) error {
+	for {
+		s, err := w.readAuth(ctx)
+		if err != nil {
+			return err
+		}
+		hadAdministrator := s.HasAdministrator()
+		if s.Version++; s.Key == nil {
+			s.Key = []byte(rand.Text())
+		}
+		if err := edit(s); err != nil {
+			return err
+		}
+		encoded := s.Encode()
+		switch {
+		case hadAdministrator && !s.HasAdministrator():
+			return admin.Errorf(admin.ErrConflict, "this is the last administrator; give the role to another user first")
+		case len(encoded) > auth.MaxStateBytes:
+			return admin.Errorf(admin.ErrLimitExceeded, "users, roles and grants would take %d bytes, but at most %d are allowed; "+
+				"remove some, or use client certificates instead of passwords", len(encoded), auth.MaxStateBytes)
+		}
+		_, err = w.hub.CallLeader(ctx, rpc.MetaGroup, &pb.SetAuthRequest{State: encoded})
+		if refusal, ok := errors.AsType[*rpc.Error](err); !ok || refusal.Condition != admin.ErrConflict.Condition {
+			return err
+		}
+	}
+}
+
+// createFirstAdmin makes Config.FirstAdmin an administrator unless the cluster has one. It waits for the cluster until ctx
+// is done.
+func (w *Waypoint) createFirstAdmin(ctx context.Context) {
+	name, errExists := w.cfg.FirstAdmin, errors.New("the cluster has an administrator")
+	err := w.editAuth(ctx, func(s *auth.State) error {
+		if s.HasAdministrator() {
+			return errExists
+		}
+		s.Users[name] = &auth.User{Since: s.Version, Roles: []string{auth.Administrator.String()}, Password: w.cfg.FirstAdminPassword}
+		return nil
+	})
+	if err == nil {
+		w.cfg.Guard.Audit(auth.Actor{Via: auth.ViaAdmin, User: name}, "created the first administrator")
+	} else if err != errExists && ctx.Err() == nil {
+		w.cfg.Logger.Error("cannot create the first administrator", "user", name, "error", err)
+	}
+}
+
+// listAuth returns the view of each entry in one table of the state, by name.
+func listAuth[Entry, View any](ctx context.Context, a *Admin, table func(*auth.State) map[string]Entry,
+	view func(string, Entry) View) (list []View, err error) {
+	defer a.translate(ctx, &err)
+	ctx, cancel := a.readContext(ctx)
+	defer cancel()
+	s, err := a.w.readAuth(ctx)
+	if err != nil {
+		return nil, err
+	}
+	list = []View{}
+	for _, name := range slices.Sorted(maps.Keys(table(s))) {
+		list = append(list, view(name, table(s)[name]))
+	}
+	return list, nil
+}
+
+// changeAuth commits an edit, and returns the edit's result.
+func changeAuth[View any](ctx context.Context, a *Admin, edit func(*auth.State) (View, error)) (view View, err error) {
+	defer a.translate(ctx, &err)
+	err = a.w.editAuth(ctx, func(s *auth.State) (err error) {
+		view, err = edit(s)
+		return err
+	})
+	return view, err
+}
+
+// errMissing and errTaken are for an entry of the given kind, which is also the name of its CLI command.
+func errMissing(kind, name string) error {
+	return admin.Errorf(admin.ErrNotFound, "%s %.200q not found; see `posthouse %s ls`", kind, name, kind)
+}
+
+func errTaken(kind, name string) error {
+	return admin.Errorf(admin.ErrConflict, "%s %q already exists; `posthouse %s set` changes it", kind, name, kind)
+}
+
+// assign sets *to if the request has a value for it.
+func assign[T any](to, value *T) {
+	if value != nil {
+		*to = *value
+	}
+}
+
+// assignPatterns is like assign, and puts address patterns into canonical form.
+func assignPatterns(to, patterns *[]string) {
+	if patterns != nil {
+		*to = nil
+		for _, p := range *patterns {
+			*to = append(*to, amqp.CanonicalAddress(p))
+		}
+	}
+}
+
+func usersOf(s *auth.State) map[string]*auth.User { return s.Users }
+
+func userView(name string, u *auth.User) admin.User {
+	return admin.User{Name: name, Roles: append([]string{}, u.Roles...), HasPassword: u.Password != nil, Tokens: len(u.Tokens)}
+}
+
+// Users lists the users.
+func (a *Admin) Users(ctx context.Context) ([]admin.User, error) {
+	return listAuth(ctx, a, usersOf, userView)
+}
+
+// CreateUser adds a user.
+func (a *Admin) CreateUser(ctx context.Context, req admin.CreateUserRequest) (admin.User, error) {
+	return changeAuth(ctx, a, func(s *auth.State) (admin.User, error) {
+		if err := auth.CheckUserName(req.Name); err != nil {
+			return admin.User{}, invalidf("name: %v", err)
+		}
+		if s.Users[req.Name] != nil {
+			return admin.User{}, errTaken("user", req.Name)
+		}
+		s.Users[req.Name] = &auth.User{Since: s.Version}
+		return updateUser(s, req.Name, &req.Password, &req.Roles)
+	})
+}
+
+// UpdateUser changes a user's password or roles.
+func (a *Admin) UpdateUser(ctx context.Context, req admin.UpdateUserRequest) (admin.User, error) {
+	return changeAuth(ctx, a, func(s *auth.State) (admin.User, error) { return updateUser(s, req.Name, req.Password, req.Roles) })
+}
+
+func updateUser(s *auth.State, name string, password *string, roles *[]string) (_ admin.User, err error) {
+	u := s.Users[name]
+	if u == nil {
+		return admin.User{}, errMissing("user", name)
+	}
+	if password != nil && *password == "" {
+		u.Password = nil
+	} else if password != nil {
+		if u.Password, err = auth.NewVerifier(*password); err != nil {
+			return admin.User{}, invalidf("password: %v", err)
+		}
+	}
+	assign(&u.Roles, roles)
+	u.Roles = slices.Compact(slices.Sorted(slices.Values(u.Roles)))
+	for _, role := range u.Roles {
+		if _, builtIn := auth.BuiltInRole(role); !builtIn && s.Roles[role] == nil {
+			return admin.User{}, invalidf("roles: %v", errMissing("role", role))
+		}
+	}
+	return userView(name, u), nil
+}
+
+// DeleteUser removes a user.
+func (a *Admin) DeleteUser(ctx context.Context, ref admin.NameRef) (admin.User, error) {
+	return changeAuth(ctx, a, func(s *auth.State) (admin.User, error) {
+		defer delete(s.Users, ref.Name)
+		return updateUser(s, ref.Name, nil, nil)
+	})
+}
+
+func roleView(name string, r *auth.Role) admin.Role {
+	return admin.Role{Name: name, Send: r.Send, Receive: r.Receive, Create: r.Create}
+}
+
+// Roles lists the roles.
+func (a *Admin) Roles(ctx context.Context) ([]admin.Role, error) {
+	custom, err := listAuth(ctx, a, func(s *auth.State) map[string]*auth.Role { return s.Roles }, roleView)
+	all := []string{"#"}
+	return append([]admin.Role{
+		{Name: auth.Monitor.String(), BuiltIn: true},
+		{Name: auth.Operator.String(), BuiltIn: true},
+		{Name: auth.Administrator.String(), BuiltIn: true, Send: all, Receive: all, Create: all},
+	}, custom...), err
+}
+
+// CreateRole adds a role.
+func (a *Admin) CreateRole(ctx context.Context, req admin.CreateRoleRequest) (admin.Role, error) {
+	return changeAuth(ctx, a, func(s *auth.State) (admin.Role, error) {
+		if s.Roles[req.Name] != nil {
+			return admin.Role{}, errTaken("role", req.Name)
+		}
+		s.Roles[req.Name] = &auth.Role{}
+		return updateRole(s, req.Name, &req.Send, &req.Receive, &req.Create)
+	})
+}
+
+// UpdateRole changes a role's permissions.
+func (a *Admin) UpdateRole(ctx context.Context, req admin.UpdateRoleRequest) (admin.Role, error) {
+	return changeAuth(ctx, a, func(s *auth.State) (admin.Role, error) {
+		return updateRole(s, req.Name, req.Send, req.Receive, req.Create)
+	})
+}
+
+func updateRole(s *auth.State, name string, send, receive, create *[]string) (admin.Role, error) {
+	r := s.Roles[name]
+	if _, builtIn := auth.BuiltInRole(name); builtIn {
+		return admin.Role{}, admin.Errorf(admin.ErrConflict, "the role %q is built in; add another role, and give users both", name)
+	} else if r == nil {
+		return admin.Role{}, errMissing("role", name)
+	}
+	assignPatterns(&r.Send, send)
+	assignPatterns(&r.Receive, receive)
+	assignPatterns(&r.Create, create)
+	if err := r.Check(name); err != nil {
+		return admin.Role{}, invalidf("%v", err)
+	}
+	return roleView(name, r), nil
+}
+
+// DeleteRole removes a role that no user has.
+func (a *Admin) DeleteRole(ctx context.Context, ref admin.NameRef) (admin.Role, error) {
+	return changeAuth(ctx, a, func(s *auth.State) (admin.Role, error) {
+		view, err := updateRole(s, ref.Name, nil, nil, nil)
+		for name, u := range s.Users {
+			if err == nil && slices.Contains(u.Roles, ref.Name) {
+				err = admin.Errorf(admin.ErrConflict, "user %q has the role %q; remove it with `posthouse user set` first", name, ref.Name)
+			}
+		}
+		delete(s.Roles, ref.Name)
+		return view, err
+	})
+}
+
+func tokenView(user string, t *auth.Token) admin.Token {
+	view := admin.Token{ID: t.ID, User: user, Description: t.Description, Created: t.Created}
+	if !t.Expires.IsZero() {
+		view.Expires = new(t.Expires)
+	}
+	return view
+}
+
+// Tokens lists the API tokens.
+func (a *Admin) Tokens(ctx context.Context) ([]admin.Token, error) {
+	byUser, err := listAuth(ctx, a, usersOf, func(name string, u *auth.User) (list []admin.Token) {
+		for i := range u.Tokens {
+			list = append(list, tokenView(name, &u.Tokens[i]))
+		}
+		return list
+	})
+	return append([]admin.Token{}, slices.Concat(byUser...)...), err
+}
+
+const maxTokenDescription = 200
+
+// CreateToken creates an API token.
+func (a *Admin) CreateToken(ctx context.Context, req admin.CreateTokenRequest) (admin.Token, error) {
+	t, secret := auth.NewToken()
+	t.Description, t.Created = strings.TrimSpace(req.Description), time.Now().UTC().Truncate(time.Second)
+	if len(t.Description) > maxTokenDescription {
+		return admin.Token{}, invalidf("description: has %d bytes; at most %d are allowed", len(t.Description), maxTokenDescription)
+	}
+	if req.Valid != "" {
+		valid, err := model.ParseDuration(req.Valid)
+		if err != nil || valid <= 0 {
+			return admin.Token{}, invalidf("valid: %q is not a positive duration, such as 90d", req.Valid)
+		}
+		t.Expires = t.Created.Add(valid)
+	}
+	return changeAuth(ctx, a, func(s *auth.State) (admin.Token, error) {
+		u := s.Users[req.User]
+		if u == nil {
+			return admin.Token{}, errMissing("user", req.User)
+		}
+		if _, repeated := s.FindToken(t.ID); repeated == nil {
+			u.Tokens = append(u.Tokens, t)
+		}
+		view := tokenView(req.User, &t)
+		view.Secret = secret
+		return view, nil
+	})
+}
+
+// DeleteToken revokes an API token.
+func (a *Admin) DeleteToken(ctx context.Context, ref admin.TokenRef) (admin.Token, error) {
+	return changeAuth(ctx, a, func(s *auth.State) (admin.Token, error) {
+		user, t := s.FindToken(ref.ID)
+		if t == nil {
+			return admin.Token{}, errMissing("token", auth.RedactToken(ref.ID))
+		}
+		view := tokenView(user, t)
+		s.Users[user].Tokens = slices.DeleteFunc(s.Users[user].Tokens, func(t auth.Token) bool { return t.ID == ref.ID })
+		return view, nil
+	})
+}
+
+func grantView(name string, g *auth.Grant) admin.RouterGrant {
+	return admin.RouterGrant{Name: name, Interior: g.Interior, Users: g.Users, Addresses: g.Addresses}
+}
+
+// RouterGrants lists the router grants.
+func (a *Admin) RouterGrants(ctx context.Context) ([]admin.RouterGrant, error) {
+	return listAuth(ctx, a, func(s *auth.State) map[string]*auth.Grant { return s.Routers }, grantView)
+}
+
+// CreateRouterGrant adds a router grant.
+func (a *Admin) CreateRouterGrant(ctx context.Context, req admin.RouterGrant) (admin.RouterGrant, error) {
+	if a.w.cfg.Guard.TrustsAll() {
+		return admin.RouterGrant{}, admin.Errorf(admin.ErrConflict,
+			"a grant would limit nothing, because this node trusts every router that connects; set cluster.tls on all nodes first")
+	}
+	return changeAuth(ctx, a, func(s *auth.State) (admin.RouterGrant, error) {
+		if s.Routers[req.Name] != nil {
+			return admin.RouterGrant{}, errTaken("router", req.Name)
+		}
+		if a.w.cfg.Guard.Trusts(req.Name) {
+			return admin.RouterGrant{}, invalidf("name: %s is a cluster member, which no grant limits", req.Name)
+		}
+		s.Routers[req.Name] = &auth.Grant{Interior: req.Interior}
+		return updateGrant(s, req.Name, &req.Users, &req.Addresses)
+	})
+}
+
+// UpdateRouterGrant changes a router grant.
+func (a *Admin) UpdateRouterGrant(ctx context.Context, req admin.UpdateRouterGrantRequest) (admin.RouterGrant, error) {
+	return changeAuth(ctx, a, func(s *auth.State) (admin.RouterGrant, error) {
+		return updateGrant(s, req.Name, req.Users, req.Addresses)
+	})
+}
+
+func updateGrant(s *auth.State, name string, users, addresses *[]string) (admin.RouterGrant, error) {
+	g := s.Routers[name]
+	if g == nil {
+		return admin.RouterGrant{}, errMissing("router", name)
+	}
+	assign(&g.Users, users)
+	assignPatterns(&g.Addresses, addresses)
+	if err := g.Check(name); err != nil {
+		return admin.RouterGrant{}, invalidf("%v", err)
+	}
+	return grantView(name, g), nil
+}
+
+// DeleteRouterGrant removes a router grant.
+func (a *Admin) DeleteRouterGrant(ctx context.Context, ref admin.NameRef) (admin.RouterGrant, error) {
+	return changeAuth(ctx, a, func(s *auth.State) (admin.RouterGrant, error) {
+		defer delete(s.Routers, ref.Name)
+		return updateGrant(s, ref.Name, nil, nil)
+	})
+}

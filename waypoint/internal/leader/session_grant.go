@@ -1,0 +1,59 @@
+package leader
+
+import (
+	"cmp"
+	"errors"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/auth"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// A router that is not a cluster member is limited by its grant. The leader checks each of its publishes and links. When
+// the users or grants change, the waypoint resets the router's session, so that its links are checked again.
+
+// mayPublish reports whether the router may publish the message to its address and with its user-id.
+func (s *session) mayPublish(item *rpc.PublishItem) bool {
+	if !s.restricted {
+		return true
+	}
+	p := s.table.cfg.Guard.Router(s.router)
+	return s.denied(cmp.Or(p.Check(auth.Send, item.Address), p.CheckMessage(item.Payload))) == nil
+}
+
+// errLinkDenied does not name the subscription's owner or address, which the router may not know.
+var errLinkDenied = errors.New("the subscription's owner or address is not granted to this router; see `posthouse router ls`")
+
+// checkAttach returns an error if the subscription exists and the router may not receive from it.
+func (s *session) checkAttach(sub uint64) error {
+	if !s.restricted {
+		return nil
+	}
+	cur, ok := s.table.machine.Cursor(sub)
+	if !ok {
+		return nil
+	}
+	p, err := s.table.cfg.Guard.Router(s.router), error(nil)
+	if cur.Owner != auth.QueueOwner {
+		p = s.table.cfg.Guard.UserAt(cur.Owner, s.router)
+		err = p.CheckUser(cur.Owner)
+	}
+	if s.denied(cmp.Or(err, p.Check(auth.Receive, cur.Address))) != nil {
+		return errLinkDenied
+	}
+	return nil
+}
+
+// denied counts err if it is not nil, records at most one per second in the audit log, and returns it.
+func (s *session) denied(err error) error {
+	guard, actor := s.table.cfg.Guard, auth.Actor{Via: auth.ViaRouter, Router: s.router}
+	switch {
+	case err == nil:
+	case time.Since(s.lastDenial) < time.Second:
+		guard.CountDenial(actor)
+	default:
+		s.lastDenial = time.Now()
+		guard.Denied(actor, err)
+	}
+	return err
+}

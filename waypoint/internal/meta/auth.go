@@ -1,0 +1,63 @@
+package meta
+
+import (
+	"bytes"
+	"cmp"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/auth"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+)
+
+// Meta stores the users, roles and router grants as one document, which the admin API edits by compare-and-set. A change
+// starts an epoch, so routers persist and acknowledge it like a change of policy.
+
+// authState returns the users, roles and grants in force, and their encoding. The caller must not modify either.
+func (m *Machine) authState() (*auth.State, []byte) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	return m.auth, m.encodedAuth
+}
+
+func (a *applyContext) setAuth(o *pb.MetaSetAuth) outcome {
+	state, err := auth.Decode(o.State)
+	switch {
+	case bytes.Equal(a.encodedAuth, o.State): // the retry of a request that succeeded
+	case err != nil || state.Version != a.auth.Version+1:
+		return outcome{code: codeStale}
+	default:
+		a.auth, a.encodedAuth, a.authChanged = state, o.State, true
+		a.startEpoch()
+	}
+	return outcome{}
+}
+
+func (as *adminService) getAuth(q *request) {
+	_, encoded := as.machine.authState()
+	q.respond(&pb.AuthUpdate{State: encoded})
+}
+
+// setAuth responds when every router with a lease has the new state.
+func (as *adminService) setAuth(q *request, in *pb.SetAuthRequest) {
+	as.proposer.add(&pb.MetaSetAuth{State: in.State}, func(out outcome) {
+		if out.code != codeOK {
+			q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed, "the users and roles have changed meanwhile"))
+			return
+		}
+		as.leases.whenAcked(as.machine.Epoch(), func() { q.respond(nil) })
+	})
+}
+
+// sendAuth sends a router the part of the state that it may know, unless the session has carried it already.
+func (lt *leaseTable) sendAuth(lease *routerLease) {
+	state, encoded := lt.machine.authState()
+	if lease.sentAuth == state {
+		return
+	}
+	lease.sentAuth = state
+	if router := lease.id.Router; !lt.cfg.Trusts(router) {
+		encoded = state.Restrict(cmp.Or(state.GrantOf(router), &auth.Grant{})).Encode()
+	}
+	lease.session.Send(&pb.AuthUpdate{State: encoded})
+}
