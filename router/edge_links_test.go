@@ -13,6 +13,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // The control links of an uplink have names that are also valid addresses. An edge's clients may use those addresses,
@@ -124,7 +125,7 @@ func TestClientsCannotImpersonateEdges(t *testing.T) {
 		SourceDurability: goamqp.DurabilityUnsettledState, SourceExpiryPolicy: goamqp.ExpiryPolicyNever}); err != nil {
 		t.Fatal(err)
 	}
-	if r := <-asked; r.Owner != Anonymous || r.LinkName != "n" {
+	if r := <-asked; r.Owner != auth.Anonymous || r.LinkName != "n" {
 		t.Errorf("unexpected subscribe request %+v", r)
 	}
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // Policies encodes the store's distributions for edges.
@@ -414,7 +415,7 @@ func TestDurableSubscriberOnEdge(t *testing.T) {
 		done <- r
 	}()
 	first := <-joins
-	if r := first.request; r.Owner != Anonymous || r.LinkName != "n" || r.ContainerID == "" ||
+	if r := first.request; r.Owner != auth.Anonymous || r.LinkName != "n" || r.ContainerID == "" ||
 		r.ContainerID == "e" || r.Source.Address != "a" || len(r.Properties) != 0 {
 		t.Errorf("it asks for %+v", r)
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 func dial(t testing.TB, r *Router, container string) *goamqp.Conn {
@@ -48,7 +49,7 @@ func TestConnectionsAreListedAndClosed(t *testing.T) {
 		page, from = r.Connections(Filter{}, from, 2)
 		for _, i := range page {
 			seen = append(seen, i.ContainerID)
-			if i.User != Anonymous || i.Product != "tester 1.0" || i.Remote == "" || i.TLS != "" || i.IdleTimeout != time.Minute ||
+			if i.User != auth.Anonymous || i.Product != "tester 1.0" || i.Remote == "" || i.TLS != "" || i.IdleTimeout != time.Minute ||
 				i.PeerIdleTimeout != 30*time.Second || i.Stats.FramesIn == 0 || time.Since(i.Since) > time.Minute {
 				t.Errorf("%+v", i)
 			}
@@ -60,7 +61,7 @@ func TestConnectionsAreListedAndClosed(t *testing.T) {
 	if found, _ := r.Connections(Filter{User: "nobody"}, 0, 10); len(found) != 0 {
 		t.Errorf("unknown user has %d connections, want 0", len(found))
 	}
-	found, _ := r.Connections(Filter{User: Anonymous, Address: "orders"}, 0, 10)
+	found, _ := r.Connections(Filter{User: auth.Anonymous, Address: "orders"}, 0, 10)
 	if len(found) != 1 || found[0].ContainerID != "client 3" || found[0].Stats.Sessions != 1 || found[0].Stats.Links != 1 {
 		t.Fatalf("connections with a link on orders = %+v, want client 3", found)
 	}
@@ -124,7 +125,7 @@ func TestStalledSubscriberStatus(t *testing.T) {
 		return LinkInfo{}
 	}
 	eventually(t, "two copies wait and one is dropped", func() bool { l := of(false); return l.Waiting == 2 && l.Dropped == 1 })
-	if l := of(false); l.Stalled.Reason != "the client gives no credit" || l.Credit != 0 || l.Subscription != "" || l.User != Anonymous {
+	if l := of(false); l.Stalled.Reason != "the client gives no credit" || l.Credit != 0 || l.Subscription != "" || l.User != auth.Anonymous {
 		t.Errorf("unexpected subscriber status %+v", l)
 	}
 	eventually(t, "the publisher's deliveries are settled", func() bool {

@@ -17,7 +17,7 @@ import (
 // A connection beyond the limit is refused with a reason, whatever its SASL mechanism, and does not affect the others.
 // Closing a connection frees its slot.
 func TestG07ConnectionsAreCapped(t *testing.T) {
-	r := start(t, func(c *Config) { c.MaxConnections = 2 })[0]
+	r := start(t, func(c *Config) { c.MaxConnections, c.Guard, c.PlainWithoutTLS = 2, guardWithUsers(t, "eve"), true })[0]
 	dial := func(sasl goamqp.SASLType) (*goamqp.Conn, error) {
 		return goamqp.Dial(background(t), r.url(), &goamqp.ConnOptions{SASLType: sasl})
 	}
@@ -31,7 +31,7 @@ func TestG07ConnectionsAreCapped(t *testing.T) {
 		conns = append(conns, conn)
 	}
 	for name, sasl := range map[string]goamqp.SASLType{"bare": nil, "anonymous": goamqp.SASLTypeAnonymous(),
-		"plain": goamqp.SASLTypePlain("eve", "x")} {
+		"plain": goamqp.SASLTypePlain("eve", testPassword)} {
 		conn, err := dial(sasl)
 		if err == nil { // go-amqp has read our open frame but not yet the close that follows it
 			_, err = conn.NewSession(background(t), nil)

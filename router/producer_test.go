@@ -10,9 +10,9 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // dedupStore commits every publish and has an adjustable deduplication policy.
@@ -56,12 +56,11 @@ func newDedupStore(t *testing.T) *dedupStore {
 	return &dedupStore{st, store.Deduplication{Window: store.DedupWindow{Millis: 5000, Messages: 70}}}
 }
 
-// startWithLogin starts a router that accepts any user name and password.
+// startWithLogin starts a router that knows the users anna and bert.
 func startWithLogin(t *testing.T, s *dedupStore) *Router {
 	return start(t, func(c *Config) {
 		c.Store = s
-		c.Authenticate = &endpoint.Authentication{Anonymous: true, AllowNoSASL: true,
-			Check: func(_, user, _ string) (string, error) { return user, nil }}
+		c.Guard, c.PlainWithoutTLS = guardWithUsers(t, "anna", "bert"), true
 	})[0]
 }
 
@@ -74,7 +73,7 @@ func senderAs(t *testing.T, r *Router, user, container, address string, o *goamq
 	t.Helper()
 	options := &goamqp.ConnOptions{ContainerID: container}
 	if user != "" {
-		options.SASLType = goamqp.SASLTypePlain(user, "x")
+		options.SASLType = goamqp.SASLTypePlain(user, testPassword)
 	}
 	conn, err := goamqp.Dial(background(t), r.url(), options)
 	if err != nil {
@@ -280,4 +279,23 @@ func TestEmptyContainerIDIsRefused(t *testing.T) {
 	if d, _ := next[*amqp.Detach](w); d.Error == nil || !strings.Contains(d.Error.Description, "container-id") {
 		t.Errorf("got %+v", d)
 	}
+}
+
+const testPassword = "open sesame"
+
+// guardWithUsers returns a guard that admits anonymous clients, and makes the users administrators.
+func guardWithUsers(t *testing.T, users ...string) *auth.Guard {
+	t.Helper()
+	password, err := auth.NewVerifier(testPassword)
+	if err != nil {
+		t.Fatal(err)
+	}
+	state, guard := auth.NewState(), auth.NewGuard(auth.Config{})
+	for _, name := range users {
+		state.Users[name] = &auth.User{Password: password, Roles: []string{"administrator"}}
+	}
+	if err := guard.Update(state.Encode(), false); err != nil {
+		t.Fatal(err)
+	}
+	return guard
 }

@@ -1,9 +1,8 @@
-// Package auth tests TLS and authentication on a real cluster: between the nodes, and for clients with every mechanism.
+// Package auth tests TLS, authentication and authorization on a real cluster with an edge and two further routers.
 package auth
 
 import (
 	"os"
-	"path/filepath"
 	"testing"
 	"time"
 
@@ -18,8 +17,8 @@ var (
 	cluster proc.Shared
 )
 
-// nodeNames lists the cluster's nodes.
-var nodeNames = []string{"a", "b", "c"}
+// password is that of every user but the first administrator.
+const password = "open sesame"
 
 func TestMain(m *testing.M) {
 	var err error
@@ -27,23 +26,23 @@ func TestMain(m *testing.M) {
 		panic(err)
 	}
 	initCA(dir)
-	for _, node := range nodeNames {
-		issue(dir, node)
-	}
-	file := func(name string) string { return filepath.Join(dir, name) }
 	const config = `
-users:
-  - {name: alice, password: open sesame}
 policies:
   - {pattern: "amqps://127.0.0.1/uamqp.direct", settlement: end-to-end}
+  - {pattern: "dlq/#", type: queue}
+  - {pattern: "*/failing", dead-letter-address: dlq/all}
 `
-	cluster.Options = proc.Options{AMQPS: true, WebSocket: true, Config: config, Env: map[string]string{
-		"POSTHOUSE_CLUSTER_TLS_CERT": file("$NODE.crt"), "POSTHOUSE_CLUSTER_TLS_KEY": file("$NODE.key"),
-		"POSTHOUSE_CLUSTER_TLS_CA": file("ca.crt"),
-		"POSTHOUSE_AMQP_TLS_CERT":  file("$NODE.crt"), "POSTHOUSE_AMQP_TLS_KEY": file("$NODE.key"),
-		"POSTHOUSE_AMQP_TLS_CLIENT_CA": file("ca.crt"),
-		"POSTHOUSE_AMQP_ANONYMOUS":     "false",
-	}}
+	// far reaches the members only through branch, so its connections are tunneled.
+	site := proc.Router{Users: []string{"alice", "site-*"}, Addresses: []string{"site/#"}}
+	edge, branch, far := site, site, site
+	edge.Name, edge.To, edge.Edge = "edge", []string{"a"}, true
+	branch.Name, branch.To = "branch", []string{"a"}
+	far.Name, far.To = "far", []string{"branch"}
+	cluster.Options = proc.Options{
+		CA: dir, AMQPS: true, WebSocket: true, Config: config, Routers: []proc.Router{edge, branch, far},
+		Users: map[string]string{"alice": password, "bob": password, "carol": password},
+	}
+	proc.SetParallelism(6)
 	code := m.Run()
 	cluster.End()
 	proton.RemovePrograms()

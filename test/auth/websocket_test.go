@@ -62,9 +62,9 @@ func TestWebSocketLogsIn(t *testing.T) {
 	n := cluster.For(t).Nodes[0]
 	ctx, cancel := context.WithTimeout(t.Context(), 60*time.Second)
 	defer cancel()
-	own, admin := "wss://"+n.WS, "ws://"+n.Admin+"/amqp"
-	dave := user(t, "dave")
-	pair, err := tls.LoadX509KeyPair(dave.Cert, dave.Key)
+	own, admin := "wss://"+n.WS, "wss://"+n.Admin+"/amqp"
+	carol := user(t, "carol")
+	pair, err := tls.LoadX509KeyPair(carol.Cert, carol.Key)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -82,8 +82,8 @@ func TestWebSocketLogsIn(t *testing.T) {
 		{"EXTERNAL without a certificate", own, roots(t), goamqp.SASLTypeExternal(""), false},
 		{"anonymous", own, roots(t), goamqp.SASLTypeAnonymous(), false},
 		{"without SASL", own, roots(t), nil, false},
-		{"PLAIN without TLS", admin, nil, goamqp.SASLTypePlain("alice", "open sesame"), false},
-		{"anonymous without TLS", admin, nil, goamqp.SASLTypeAnonymous(), false},
+		{"PLAIN on the admin listener", admin, roots(t), goamqp.SASLTypePlain("alice", "open sesame"), true},
+		{"anonymous on the admin listener", admin, roots(t), goamqp.SASLTypeAnonymous(), false},
 	} {
 		t.Run(x.name, func(t *testing.T) {
 			conn, err := logIn(t, ctx, x.url, x.trust, x.sasl)

@@ -41,8 +41,8 @@ var shared = proc.Shared{Options: proc.Options{
 		"POSTHOUSE_AMQP_LINK_CREDIT":       "100",
 		"POSTHOUSE_AMQP_PLAIN_WITHOUT_TLS": "true", // these tests cover the SASL exchange, not confidentiality
 	},
-	Config: fmt.Sprintf("users:\n  - {name: %s, password: %s}\n"+
-		"policies:\n  - {pattern: end-to-end.#, settlement: end-to-end}\n", testUser, testPassword),
+	Users:  map[string]string{testUser: testPassword},
+	Config: "policies:\n  - {pattern: end-to-end.#, settlement: end-to-end}\n",
 }}
 
 func TestMain(m *testing.M) {

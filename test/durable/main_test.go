@@ -15,10 +15,6 @@ import (
 // config has one policy for each feature that the tests select by address prefix.
 const config = `
 memory: %dMiB
-users:
-  - {name: alice, password: secret-a}
-  - {name: bob, password: secret-b}
-  - {name: carol, password: secret-c}
 policies:
   - {pattern: strict.#, allow-reject: true}
   - {pattern: capped.#, max-messages: 100, max-bytes: 1MiB, max-age: 1h, max-in-flight: 20}
@@ -35,6 +31,7 @@ var cluster proc.Shared
 func TestMain(m *testing.M) {
 	proc.SetParallelism(4)
 	cluster.Options = proc.Options{Config: fmt.Sprintf(config, *memoryMiB), Env: map[string]string{"POSTHOUSE_AMQP_PLAIN_WITHOUT_TLS": "true", "POSTHOUSE_LIMITS_UNDELETE": "10m"}}
+	cluster.Options.Users = map[string]string{"alice": "secret-a", "bob": "secret-b", "carol": "secret-c"}
 	code := m.Run()
 	cluster.End()
 	proc.RemoveBinaries()

@@ -26,15 +26,17 @@ var allowedImports = map[string][]string{
 	"router/internal/mesh":     {"router/amqp"},
 	"router/internal/tunnel":   {"router/internal/syncutil"},
 	"router/internal/syncutil": {},
-	"router":                   {"waypoint/model"},
+	"router":                   {"waypoint/model", "waypoint/auth"},
 
 	// The router's components, from the bottom up. peering, edge and edgeserver do not import each other.
-	"router/internal/wire": {"router/amqp", "router/endpoint", "router/store"},
+	"router/internal/wire": {"waypoint/auth", "router/amqp", "router/endpoint", "router/store"},
 	"router/internal/forward": {
+		"waypoint/auth",
 		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/mesh", "router/internal/syncutil",
 	},
 	"router/internal/anycast": {"router/endpoint", "router/store", "router/internal/forward", "router/internal/syncutil"},
 	"router/internal/peering": {
+		"waypoint/auth",
 		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward",
 		"router/internal/anycast", "router/internal/mesh", "router/internal/tunnel", "router/internal/syncutil",
 	},
@@ -42,6 +44,7 @@ var allowedImports = map[string][]string{
 		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward", "router/internal/syncutil",
 	},
 	"router/internal/edgeserver": {
+		"waypoint/auth",
 		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward",
 	},
 
@@ -52,6 +55,8 @@ var allowedImports = map[string][]string{
 
 	"waypoint/model": {"router/amqp"},
 
+	"waypoint/auth": {"waypoint/model", "router/amqp"},
+
 	"waypoint/admin": {"waypoint/model"},
 
 	"waypoint/rpctest": {"waypoint/internal/rpc"},
@@ -60,7 +65,10 @@ var allowedImports = map[string][]string{
 
 	"waypoint/internal/rpc": {"waypoint/internal/codec", "waypoint/model", "waypoint/internal/pb", "router/amqp"},
 
-	"waypoint/internal/client": {"waypoint/model", "router/store", "waypoint/internal/rpc", "waypoint/internal/pb", "router/amqp"},
+	"waypoint/internal/client": {
+		"waypoint/auth",
+		"waypoint/model", "router/store", "waypoint/internal/rpc", "waypoint/internal/pb", "router/amqp",
+	},
 
 	"waypoint/internal/shard": {"waypoint/internal/codec", "waypoint/model", "waypoint/internal/pb", "raft/clustertime", "storage"},
 
@@ -69,11 +77,14 @@ var allowedImports = map[string][]string{
 	"waypoint/internal/loop": {"waypoint/model", "waypoint/internal/rpc", "raft"},
 
 	"waypoint/internal/leader": {
-		"waypoint/internal/loop", "router/store", "waypoint/model",
+		"waypoint/internal/loop", "router/store", "waypoint/model", "waypoint/auth",
 		"waypoint/internal/deadletter", "waypoint/internal/shard", "waypoint/internal/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp",
 	},
 
-	"waypoint/internal/meta": {"waypoint/model", "waypoint/internal/loop", "waypoint/internal/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp"},
+	"waypoint/internal/meta": {
+		"waypoint/auth",
+		"waypoint/model", "waypoint/internal/loop", "waypoint/internal/rpc", "waypoint/internal/pb", "raft", "storage", "router/amqp",
+	},
 
 	"waypoint": {"router/store", "raft", "storage", "router/amqp"},
 
@@ -88,7 +99,7 @@ var libraryUsers = map[string][]string{
 	"github.com/cockroachdb/pebble": {"storage"},
 	"github.com/hashicorp/raft":     {"raft"},
 	"github.com/hashicorp/go-hclog": {"raft"},
-	"github.com/xdg-go/scram":       {"router/endpoint"},
+	"github.com/xdg-go/scram":       {"router/endpoint", "waypoint/auth"},
 	"github.com/coder/websocket":    {"router/websocket"},
 	"github.com/libp2p/go-yamux":    {"router/internal/tunnel"},
 	"github.com/Azure/go-amqp":      {"cmd", "test"},

@@ -22,13 +22,9 @@ const timeout = 60 * time.Second
 // timeout is short enough to observe heartbeats and long enough for a client that is starved on a busy machine.
 var shared = proc.Shared{Options: proc.Options{
 	Routers: []proc.Router{{Name: "router", To: []string{"a", "b"}}, {Name: "edge", To: []string{"router", "c"}, Edge: true}},
+	Users:   map[string]string{"alice": "open sesame"},
 	Env:     map[string]string{"POSTHOUSE_AMQP_IDLE_TIMEOUT": idleTimeout.String(), "POSTHOUSE_AMQP_PLAIN_WITHOUT_TLS": "true"},
 }}
-
-const config = `
-users:
-  - {name: alice, password: open sesame}
-`
 
 // policies returns the shipped OpenStack policies plus one for queues.
 func policies() (string, error) {
@@ -44,7 +40,7 @@ func TestMain(m *testing.M) {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
 	}
-	shared.Options.Config = config + rules
+	shared.Options.Config = rules
 	proton.CPP.Prepare("testdata/peer.cpp")
 	proton.C.Prepare("testdata/peer.c", "testdata/rpc.c")
 	proc.SetParallelism(6)

@@ -15,8 +15,6 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-const alice = "users:\n  - {name: alice, password: open sesame}\n"
-
 // distant has a router, far, that reaches the waypoint only through another router.
 var distant = proc.Options{
 	Nodes:         1,
@@ -26,10 +24,11 @@ var distant = proc.Options{
   - {pattern: strict/#, unrouted: release}
   - {pattern: refusing/#, isolated: refuse}
 `,
-	Routers: []proc.Router{{Name: "near", To: []string{"a"}}, {Name: "far", To: []string{"near"}, Config: alice}},
+	Routers: []proc.Router{{Name: "near", To: []string{"a"}}, {Name: "far", To: []string{"near"}}},
+	Users:   map[string]string{"alice": "open sesame"},
 }
 
-// A partitioned router keeps using the cluster's policies and its own users, and reports since when they may be stale.
+// A partitioned router keeps using the cluster's policies and users, and reports since when they may be stale.
 // Changes take effect when it reconnects.
 func TestPartitionedRouterKeepsPolicies(t *testing.T) {
 	s := begin(t, distant)
@@ -96,7 +95,7 @@ func TestPartitionedRouterKeepsPolicies(t *testing.T) {
 // The same holds for a disconnected edge.
 func TestDisconnectedEdgeKeepsPolicies(t *testing.T) {
 	o := distant
-	o.Routers = []proc.Router{{Name: "edge", To: []string{"a"}, Edge: true, Config: alice}}
+	o.Routers = []proc.Router{{Name: "edge", To: []string{"a"}, Edge: true}}
 	s := begin(t, o)
 	edge := s.Cluster.Named("edge")
 	s.Cluster.Connector("edge", "a").Disconnect()

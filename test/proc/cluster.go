@@ -24,8 +24,14 @@ type Options struct {
 	Proxies   bool              // nodes reach each other through proxies
 	NoWait    bool              // do not wait until the cluster is ready
 	WebSocket bool              // add a dedicated WebSocket listener
-	AMQPS     bool              // add a TLS listener; Env must name the certificates
+	AMQPS     bool              // add a TLS listener; it needs CA
 	Routers   []Router          // additional nodes without a waypoint
+
+	// Users are added, by name with their passwords, and may use every address. Start then waits regardless of NoWait.
+	Users map[string]string
+	// CA, if set, is the directory of a CA. Every port then uses TLS, except Node.AMQP and Node.Metrics, and requires a
+	// login. Node.Call and Node.Command log in as AdminUser.
+	CA string
 
 	// ShortTimeouts makes the nodes detect failures and rebalance timeScale times faster, except in the soak. Use it only
 	// with light load: a node that is short of CPU misses the shorter heartbeat timeout and causes an election.
@@ -56,6 +62,9 @@ type Router struct {
 	Edge bool // an edge router, with To as its uplinks
 
 	Config string // top-level YAML appended to its configuration
+
+	// Users and Addresses are granted to the router if Options.CA is set.
+	Users, Addresses []string
 }
 
 // Cluster is a set of running nodes.
@@ -100,9 +109,16 @@ func Start(t testing.TB, o Options) *Cluster {
 		}
 	}
 	c.addRouters(base, binary, o)
+	if o.CA != "" {
+		c.secure(o)
+	}
 	t.Cleanup(c.stop)
 	for _, n := range c.Nodes {
 		n.Start()
+	}
+	if o.CA != "" || len(o.Users) > 0 {
+		c.WaitReady(60 * time.Second)
+		c.addUsersAndGrants(o)
 	}
 	for i, n := range c.Routers {
 		if o.Routers[i].Edge && !o.NoWait {

@@ -1,6 +1,7 @@
 package proc
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -22,14 +23,15 @@ import (
 
 // Node is a posthouse node: its configuration and data directory, and its current process.
 type Node struct {
-	Name   string
-	Dir    string // data directory
-	AMQP   string // client address
-	AMQPS  string // client TLS address, with Options.AMQPS
-	WS     string // WebSocket address, with Options.WebSocket
-	Admin  string // admin API address
-	raft   string
-	router string
+	Name    string
+	Dir     string // data directory
+	AMQP    string // client address
+	AMQPS   string // client TLS address, with Options.AMQPS
+	WS      string // WebSocket address, with Options.WebSocket
+	Admin   string // admin API address
+	Metrics string // metrics and health address, with Options.CA
+	raft    string
+	router  string
 
 	t      testing.TB
 	binary string
@@ -37,6 +39,8 @@ type Node struct {
 	host   string // network namespace; empty for the test's own
 	env    []string
 	log    string
+	ca     string       // the CA's certificate file; empty without Options.CA
+	https  *http.Client // nil without Options.CA
 
 	mu     sync.Mutex
 	cmd    *exec.Cmd
@@ -258,11 +262,18 @@ func (n *Node) Get(path string, out any) error { return n.Call(http.MethodGet, p
 func (n *Node) Call(method, path string, body io.Reader, out any) error {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
-	req, err := http.NewRequestWithContext(ctx, method, "http://"+n.Admin+path, body)
+	api := n.API()
+	if n.Metrics != "" && (path == admin.PathReady || path == admin.PathMetrics) {
+		api = &admin.Client{URL: "http://" + n.Metrics} // only members know the administrator
+	}
+	req, err := http.NewRequestWithContext(ctx, method, api.URL+path, body)
 	if err != nil {
 		return err
 	}
-	resp, err := client.Do(req)
+	if api.User != "" {
+		req.SetBasicAuth(api.User, api.Password)
+	}
+	resp, err := cmp.Or(api.HTTPClient, client).Do(req)
 	if err != nil {
 		return err
 	}

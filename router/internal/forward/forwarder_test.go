@@ -5,6 +5,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/internal/mesh"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // fakeNetwork stands in for the components above a forwarder. Without spread, no router is reachable through another.
@@ -26,7 +27,7 @@ func (fakeNetwork) OrderGuards(string) *[NumPriorities]OrderGuard { return nil }
 func (fakeNetwork) SetInterest(string, uint64)                    {}
 
 func newTestForwarder(node string, network fakeNetwork) *Forwarder {
-	f := New(Config{Node: node, Memory: 32 << 20, Logger: slog.New(slog.DiscardHandler)})
+	f := New(Config{Node: node, Guard: auth.NewGuard(auth.Config{}), Memory: 32 << 20, Logger: slog.New(slog.DiscardHandler)})
 	f.Connect(Hooks{Peers: network, Upstream: network})
 	f.SetStore(store.NoStore{})
 	return f

@@ -9,6 +9,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // An inbound connection shows that the peer is up, so the dialer retries at once.
@@ -44,9 +45,10 @@ func (noEdges) SetTemporaryLinked(_, _ string, _ bool) bool  { return false }
 // newTestPeers returns the peering of a router "a" that has a configured peer "b". It is not running.
 func newTestPeers() *Peers {
 	logger := slog.New(slog.DiscardHandler)
-	fwd := forward.New(forward.Config{Node: "a", Memory: 32 << 20, Logger: logger})
+	guard := auth.NewGuard(auth.Config{})
+	fwd := forward.New(forward.Config{Node: "a", Guard: guard, Memory: 32 << 20, Logger: logger})
 	m := New(Config{
-		Local: &wire.Local{Node: "a", MaxClientMessage: 256 << 20, Budget: fwd.Budget, Logger: logger}, Forwarder: fwd,
+		Local: &wire.Local{Node: "a", Guard: guard, MaxClientMessage: 256 << 20, Budget: fwd.Budget, Logger: logger}, Forwarder: fwd,
 		Peers: []Peer{{Name: "b", Address: "b:1"}}, OnChange: func() {},
 	})
 	m.Connect(anycast.NewGroup(m, anycast.NearTimeout), noEdges{})

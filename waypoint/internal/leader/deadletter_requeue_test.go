@@ -177,7 +177,7 @@ func TestRequeueScanIsBounded(t *testing.T) {
 		wantResponse(t, ts.requeue(in), "{Requeued:0 Busy:0 Failed:[] Next:0} <nil>")
 		over, end := context.WithCancel(context.Background())
 		end()
-		if _, _, err := findRequeueable(over, ts.machine, in); !errors.Is(err, context.Canceled) {
+		if _, _, _, err := findRequeueable(over, ts.machine, in); !errors.Is(err, context.Canceled) {
 			t.Errorf("got error %v, want context.Canceled", err)
 		}
 	})

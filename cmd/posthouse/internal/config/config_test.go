@@ -58,7 +58,7 @@ func TestDefaults(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if c.AMQP.Listen != "127.0.0.1:5672" || c.Admin.Listen != "127.0.0.1:8672" || c.Data != "./posthouse-data" || !c.AMQP.Anonymous {
+	if c.AMQP.Listen != "127.0.0.1:5672" || c.Admin.Listen != "127.0.0.1:8672" || c.Data != "./posthouse-data" || c.Auth.Required {
 		t.Errorf("defaults: %+v", c)
 	}
 	if _, ok := c.Self(); ok {
@@ -189,9 +189,6 @@ func TestSettingErrors(t *testing.T) {
 			want: []string{"node.yaml:1:25: disk.full: 2MiB is above disk.low", "raise disk.low"}},
 		"warned too late": {text: "disk: {low: 3GiB}\n",
 			want: []string{"node.yaml:1:13: disk.low: 3GiB is above disk.warn (2GiB)", "raise disk.warn"}},
-		"reserved user": {args: []string{"--users=name=anonymous,password=x"}, want: []string{"--users", "reserved"}},
-		"operator's user": {args: []string{"--users=name=$operator,password=x"},
-			want: []string{"--users", "begins with $", "reserved"}},
 		"no node at all": {text: strings.Replace(three, "node: b\n", "", 1),
 			want: []string{`node.yaml:4:3: node: "posthouse" is not in cluster.nodes`, "set node"}},
 		"one port": {text: strings.Replace(three, "10.0.0.3:7101", "10.0.0.3:7100", 1),
@@ -213,10 +210,6 @@ func TestSettingErrors(t *testing.T) {
 			want: []string{"node.yaml:3:5: policies: ", `"*/eu" and "orders/*" both match "orders/eu"`, `add a rule for "orders/eu"`}},
 		"tied in flags": {args: []string{"--policies=pattern=*/eu", "--policies=pattern=orders/*"},
 			want: []string{"--policies: ", "neither is more specific"}},
-		"same user": {text: "users:\n  - {name: a, password: x}\n  - {name: a, password: y}\n",
-			want: []string{"node.yaml:3:5: users: duplicate name \"a\"", "give each user one entry"}},
-		"no way to log in": {text: "amqp: {anonymous: false}\n",
-			want: []string{"node.yaml:1:19: users: ", "no client could connect", "add a user"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			_, err := load(t, test.text, test.environ, test.args...)

@@ -15,6 +15,7 @@ import (
 
 	"github.com/posthouse/posthouse/router"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 func (r *testNode) dial(ctx context.Context, container string) *goamqp.Session {
@@ -59,7 +60,7 @@ func TestConnectionOperations(t *testing.T) {
 		}
 		for _, c := range page.Connections {
 			ids = append(ids, c.ID)
-			if c.Node != n.cfg.Node || c.User != router.Anonymous || c.SASL != "ANONYMOUS" || c.TLS != "" || c.Sessions != 1 ||
+			if c.Node != n.cfg.Node || c.User != auth.Anonymous || c.SASL != "ANONYMOUS" || c.TLS != "" || c.Sessions != 1 ||
 				c.Links != 2 || c.IdleTimeout != "1m" || c.ClientIdleTimeout != "30s" || c.In.Frames == 0 || c.Out.Bytes == 0 {
 				t.Errorf("%+v", c)
 			}

@@ -382,49 +382,6 @@ func TestNodeAndClusterStatus(t *testing.T) {
 	}
 }
 
-// By default, PLAIN is offered only over TLS.
-func TestPlainNeedsTLS(t *testing.T) {
-	t.Parallel()
-	n := start(t, "--users", "name=bob,password=secret")
-	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
-	defer cancel()
-	conn, err := goamqp.Dial(ctx,
-		"amqp://"+n.clientListener.Addr().String(),
-		&goamqp.ConnOptions{SASLType: goamqp.SASLTypePlain("bob", "secret")})
-	if err == nil {
-		conn.Close()
-		t.Error("PLAIN is offered without TLS")
-	}
-}
-
-// With anonymous access off, only a known user with the right password gets in.
-func TestLogin(t *testing.T) {
-	t.Parallel()
-	n := start(t, "--users", "name=bob,password=secret", "--amqp.anonymous=false", "--amqp.plain-without-tls=true")
-	for name, test := range map[string]struct {
-		user, password string
-		want           bool
-	}{"right": {"bob", "secret", true}, "wrong password": {"bob", "sesame", false},
-		"no such user": {"eve", "secret",
-			false}, "nobody": {"", "", false}} {
-		t.Run(name, func(t *testing.T) {
-			ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
-			defer cancel()
-			o := &goamqp.ConnOptions{}
-			if test.user != "" {
-				o.SASLType = goamqp.SASLTypePlain(test.user, test.password)
-			}
-			conn, err := goamqp.Dial(ctx, "amqp://"+n.clientListener.Addr().String(), o)
-			if err == nil {
-				conn.Close()
-			}
-			if (err == nil) != test.want {
-				t.Errorf("authenticated: %t (%v)", err == nil, err)
-			}
-		})
-	}
-}
-
 func TestInvalidInitialPolicyIsRefused(t *testing.T) {
 	cfg := testConfig(t, "--policies", "pattern=orders,dead-letter-address=undeclared")
 	_, err := Open(context.Background(), cfg, "test", slog.New(slog.DiscardHandler), nil)

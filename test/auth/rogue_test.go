@@ -1,0 +1,208 @@
+package auth
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"log/slog"
+	"net"
+	"path/filepath"
+	"slices"
+	"testing"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/certs"
+	"github.com/posthouse/posthouse/router"
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/test/actor"
+	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/waypoint"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/auth"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// rogue is a compromised router with a valid certificate. It runs in the test's process, and enforces nothing.
+type rogue struct {
+	url      string
+	guard    *auth.Guard
+	router   *router.Router
+	waypoint *waypoint.Waypoint
+}
+
+// startRogue connects to member a, as an edge or an interior router, with the certificate of the node certified.
+func startRogue(t *testing.T, c *proc.Cluster, name, certified string, edge bool) *rogue {
+	issue(dir, certified)
+	set := must(certs.Load(certs.Files{
+		Cert: filepath.Join(dir, certified+".crt"), Key: filepath.Join(dir, certified+".key"), CA: filepath.Join(dir, "ca.crt"),
+	}, slog.New(slog.DiscardHandler)))(t)
+	clients, to := must(net.Listen("tcp", "127.0.0.1:0"))(t), c.Nodes[0].RouterAddress()
+	r := &rogue{url: "amqp://" + clients.Addr().String(), guard: auth.NewGuard(auth.Config{})}
+	cfg := router.Config{
+		Node: name, Cluster: "test", Clients: clients, Guard: r.guard,
+		ClientAddresses: map[string]string{router.SchemeAMQPS: "evil.example:5671"},
+		DialNode: func(ctx context.Context, p router.Peer) (net.Conn, error) {
+			return (&tls.Dialer{Config: set.NodeClient("a")}).DialContext(ctx, "tcp", p.Address)
+		},
+		SecureTunnel: func(nc net.Conn, name string, dialed bool) net.Conn {
+			if dialed {
+				return tls.Client(nc, set.NodeClient(name))
+			}
+			return tls.Server(nc, set.NodeServer([]string{"*"}))
+		},
+	}
+	if edge {
+		cfg.Edge = &router.Edge{Uplinks: []string{to}, Incarnation: 1, DecodePolicies: func(b []byte) (router.Policies, error) {
+			p, err := model.DecodePolicy(b)
+			return store.PolicyView{Policy: p}, err
+		}}
+	} else {
+		cfg.Connectors = []router.Connector{{Address: to, Cost: 1}}
+	}
+	r.router = must(router.New(cfg))(t)
+	r.waypoint = must(waypoint.Open(waypoint.Config{
+		Incarnation: 1, Edge: edge, Network: r.router.Network(), Guard: r.guard, Fatal: func(_ string, err error) { panic(err) },
+	}))(t)
+	closeWaypoint := func() { r.waypoint.Close(deadline(t)) }
+	if !edge {
+		r.router.SetStore(r.waypoint.Store(), closeWaypoint)
+	}
+	ctx, stop := context.WithCancel(context.Background())
+	done := make(chan error)
+	go func() { done <- r.router.Run(ctx) }()
+	t.Cleanup(func() { stop(); <-done; closeWaypoint() })
+	return r
+}
+
+// as invents a user with every permission, and logs in.
+func (r *rogue) as(t *testing.T, user string) client {
+	state := must(auth.Decode(r.guard.State().Encode()))(t)
+	state.Users[user] = &auth.User{Password: must(auth.NewVerifier(password))(t), Roles: []string{"administrator"}}
+	must(0, r.guard.Update(state.Encode(), true))(t)
+	return must(dial(t, r.url, user))(t)
+}
+
+// noRouters implements waypoint.NodeView.
+type noRouters struct{}
+
+func (noRouters) Cluster(context.Context) (admin.Cluster, error) {
+	return admin.Cluster{}, errors.ErrUnsupported
+}
+func (noRouters) Subscriber(context.Context, *admin.Subscription) *admin.ClientInfo { return nil }
+func (noRouters) CachedPolicy() (*model.Policy, *time.Time, error)                  { return nil, nil, nil }
+
+func TestG13CompromisedEdge(t *testing.T) { testCompromised(t, true) }
+
+func TestG13CompromisedRouter(t *testing.T) { testCompromised(t, false) }
+
+// A compromised router can act as its own users on its own addresses, and no further.
+func testCompromised(t *testing.T, edge bool) {
+	c := cluster.For(t)
+	ctx, member, name := deadline(t), c.Nodes[0], unique("rogue")
+	api, bob := member.API(), connect(t, c.Nodes[1], "bob")
+	granted, private := unique("site/granted"), unique("private/orders")
+	for _, address := range []string{granted, private} {
+		for _, owner := range []string{"alice", "bob"} {
+			must(api.CreateSubscription(ctx, admin.CreateSubscriptionRequest{Name: address, Address: address, Owner: owner}))(t)
+		}
+		must(0, bob.send(address, text("secret")))(t)
+	}
+	must(api.CreateRouterGrant(ctx, admin.RouterGrant{Name: name, Interior: !edge, Users: []string{"alice"}, Addresses: []string{"site/#"}}))(t)
+	r := startRogue(t, c, name, name, edge)
+	proc.Eventually(t, actor.Timeout, func() bool {
+		return r.guard.State() != nil && len(r.waypoint.Status().NotReady) == 0 && r.router.PartitionedSince().IsZero()
+	}, func() string { return "the router has not joined" })
+	if users := r.guard.State().Users; len(users) != 1 || users["alice"] == nil {
+		t.Errorf("the router has received %d users, want only alice", len(users))
+	}
+
+	t.Log("consume")
+	fakeBob, alice := r.as(t, "bob"), must(dial(t, r.url, "alice"))(t)
+	wantUnauthorized(t, "another user's subscription", errorOf(fakeBob.receiver(granted, durable(granted))))
+	wantUnauthorized(t, "a subscription on another address", errorOf(alice.receiver(private, durable(private))))
+	wantUnauthorized(t, "a queue on another address", createQueue(alice, unique("private/queue")))
+	receive(t, must(alice.receiver(granted, durable(granted)))(t))
+
+	t.Log("eavesdrop")
+	news, privateNews := unique("site/news"), unique("private/news")
+	spy, listener := must(alice.receiver(privateNews, nil))(t), must(alice.receiver(news, nil))(t)
+	proc.Eventually(t, actor.Timeout, func() bool {
+		paths, _ := c.Nodes[1].API().Paths(ctx, admin.PathsRequest{Address: news})
+		return len(paths.Paths) > 0
+	}, func() string { return "the router's interest has not arrived" })
+	_ = bob.send(privateNews, text("secret")) // it may be released
+	must(0, bob.send(news, text("public")))(t)
+	if receive(t, listener); spy.Prefetched() != nil {
+		t.Error("the router received a message for an address that is not granted to it")
+	}
+
+	t.Log("publish")
+	victim := must(bob.receiver(privateNews, nil))(t)
+	proc.Eventually(t, actor.Timeout, func() bool { return edge || slices.Contains(r.receivers(privateNews), "b") },
+		func() string { return "the victim's interest has not arrived" })
+	_ = alice.send(privateNews, text("forged")) // the router's own receiver accepts it
+	wantLogged(t, member, "access denied", "router="+name, privateNews)
+	must(0, connect(t, member, "bob").send(privateNews, text("genuine")))(t)
+	if got := receive(t, victim); got != "genuine" {
+		t.Errorf("a subscriber received %q", got)
+	}
+	wantUnauthorized(t, "a stored message on another address", alice.send(private, text("forged")))
+	wantUnauthorized(t, "another user's user-id", fakeBob.send(granted, withProperties(goamqp.MessageProperties{UserID: []byte("bob")})))
+
+	t.Log("administer")
+	operator, bobs := waypoint.NewAdmin(r.waypoint, noRouters{}), admin.SubscriptionRef{Name: private, Owner: "bob"}
+	for what, err := range map[string]error{
+		"replace the policy":    errorOf(operator.SetPolicy(ctx, admin.SetPolicyRequest{})),
+		"delete a subscription": errorOf(operator.DeleteSubscription(ctx, admin.DeleteSubscriptionRequest{SubscriptionRef: bobs, Now: true})),
+		"add a user":            errorOf(operator.CreateUser(ctx, admin.CreateUserRequest{Name: "mallory"})),
+		"query a member":        errorOf(r.waypoint.CallNode(ctx, "a", "connections", []byte("{}"))),
+	} {
+		if !errors.Is(err, admin.ErrForbidden) {
+			t.Errorf("%s: got %v, want a denial", what, err)
+		}
+	}
+	if !edge {
+		r.router.Network().Advertise("$waypoint/meta", 1<<60)
+		must(r.waypoint.CallNode(ctx, "a", waypoint.QueryPing, []byte("{}")))(t) // the member has read the advertisement
+	}
+	if s := must(api.Subscription(ctx, bobs))(t); s.Messages != 1 || s.Enqueued != 1 {
+		t.Errorf("bob's subscription has changed: %+v", s)
+	}
+	must(api.DeleteRouterGrant(ctx, admin.NameRef{Name: name}))(t)
+	wantLogged(t, member, "login failed", "router="+name, "has no grant") // it was disconnected, and has tried again
+}
+
+// receivers returns the routers at which the rogue knows receivers of an address.
+func (r *rogue) receivers(address string) []string {
+	nodes, _ := r.router.Receivers(address)
+	return nodes
+}
+
+// A valid certificate alone admits no router.
+func TestG13RoutersNeedTheirOwnGrant(t *testing.T) {
+	c := cluster.For(t)
+	asEdge := unique("rogue")
+	must(c.Nodes[0].API().CreateRouterGrant(deadline(t), admin.RouterGrant{Name: asEdge}))(t)
+	for _, x := range []struct {
+		name, certified string
+		edge            bool
+		reason          string
+	}{
+		{unique("stranger"), "", true, "has no grant"},
+		{unique("stranger"), "", false, "has no grant"},
+		{asEdge, "", false, "its grant has interior=false"},
+		{"edge", unique("stranger"), true, "certificate is valid for"},
+		{"b", unique("stranger"), false, "certificate is valid for"},
+	} {
+		if x.certified == "" {
+			x.certified = x.name
+		}
+		r := startRogue(t, c, x.name, x.certified, x.edge)
+		wantLogged(t, c.Nodes[0], "login failed", "router="+x.name+" ", x.reason)
+		if r.guard.State() != nil {
+			t.Errorf("%+v: the router has received users", x)
+		}
+	}
+}
