@@ -103,6 +103,8 @@ type Credentials struct {
 	// SCRAM-SHA-256 and PLAIN that the server offers.
 	User     string
 	Password string
+	// NoPlain rules out PLAIN, which reveals the password to the server and, without TLS, to the network.
+	NoPlain bool
 }
 
 // Authentication is a server's authentication policy (5.3). Its functions run on the connection's reader goroutine and

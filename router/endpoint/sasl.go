@@ -233,6 +233,9 @@ func (k *Credentials) choose(offered []amqp.Symbol) (saslStep, amqp.Symbol, erro
 			return step, m, err
 		}
 	}
+	if k.NoPlain {
+		return nil, "", requireMechanism(offered, mechSCRAM256)
+	}
 	return singleStep(slices.Concat([]byte{0}, []byte(k.User), []byte{0}, []byte(k.Password))),
 		mechPlain, requireMechanism(offered, mechPlain)
 }
