@@ -30,7 +30,7 @@ func TestMain(m *testing.M) {
 policies:
   - {pattern: "amqps://127.0.0.1/uamqp.direct", settlement: end-to-end}
   - {pattern: "dlq/#", type: queue}
-  - {pattern: "*/failing", dead-letter-address: dlq/all}
+  - {pattern: "failing/#", dead-letter-address: dlq/all}
 `
 	// far reaches the members only through branch, so its connections are tunneled.
 	site := proc.Router{Users: []string{"alice", "site-*"}, Addresses: []string{"site/#"}}

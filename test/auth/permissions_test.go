@@ -120,7 +120,7 @@ func TestG13SubscriptionNamesCannotBeSquatted(t *testing.T) {
 func TestG13PeekAndRequeueAreChecked(t *testing.T) {
 	c := cluster.For(t)
 	ctx, alice := deadline(t), connect(t, c.Nodes[0], "alice")
-	permitted, other := unique("permitted")+"/failing", unique("other")+"/failing"
+	permitted, other := unique("failing/permitted"), unique("failing/other")
 	for _, address := range []string{permitted, other} {
 		r := must(alice.receiver(address, durable(address)))(t)
 		must(0, alice.send(address, text("poison")))(t)

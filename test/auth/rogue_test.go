@@ -65,7 +65,7 @@ func startRogue(t *testing.T, c *proc.Cluster, name, certified string, edge bool
 	r.waypoint = must(waypoint.Open(waypoint.Config{
 		Incarnation: 1, Edge: edge, Network: r.router.Network(), Guard: r.guard, Fatal: func(_ string, err error) { panic(err) },
 	}))(t)
-	closeWaypoint := func() { r.waypoint.Close(deadline(t)) }
+	closeWaypoint := func() { r.waypoint.Close(t.Context()) } // it is done by then: a revoked router cannot commit anything
 	if !edge {
 		r.router.SetStore(r.waypoint.Store(), closeWaypoint)
 	}
@@ -130,7 +130,7 @@ func testCompromised(t *testing.T, edge bool) {
 	spy, listener := must(alice.receiver(privateNews, nil))(t), must(alice.receiver(news, nil))(t)
 	proc.Eventually(t, actor.Timeout, func() bool {
 		paths, _ := c.Nodes[1].API().Paths(ctx, admin.PathsRequest{Address: news})
-		return len(paths.Paths) > 0
+		return len(paths.To) > 0
 	}, func() string { return "the router's interest has not arrived" })
 	_ = bob.send(privateNews, text("secret")) // it may be released
 	must(0, bob.send(news, text("public")))(t)

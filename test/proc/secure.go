@@ -16,7 +16,7 @@ import (
 )
 
 // The first administrator of a cluster with Options.CA.
-const AdminUser, AdminPassword = "admin", "first administrator"
+const AdminUser, AdminPassword = "admin", "correct-horse"
 
 // EveryAddress is the role of Options.Users.
 const EveryAddress = "every-address"

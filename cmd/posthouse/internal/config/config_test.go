@@ -51,6 +51,7 @@ policies:
   - pattern: orders/#
     max-age: 14d
     allow-reject: true
+insecure: true
 `
 
 func TestDefaults(t *testing.T) {
@@ -109,8 +110,9 @@ func TestCaps(t *testing.T) {
 
 // An SNI certificate needs its key and a default certificate.
 func TestSNICertificates(t *testing.T) {
-	c, err := load(t, "amqp:\n  tls: {cert: a.crt, key: a.key, certs: [{cert: b.crt, key: b.key}, {cert: c.crt, key: c.key}]}\n", nil)
-	if err != nil || len(c.AMQP.TLS.SNI) != 2 || c.AMQP.TLS.SNI[1] != (certs.Pair{Cert: "c.crt", Key: "c.key"}) {
+	c, err := load(t, "amqp:\n  tls: {cert: a.crt, key: a.key, certs: [{cert: b.crt, key: b.key}, {cert: /c.crt, key: c.key}]}\n", nil)
+	if err != nil || len(c.AMQP.TLS.SNI) != 2 || c.AMQP.TLS.SNI[1] != (certs.Pair{Cert: "/c.crt", Key: filepath.Join(filepath.Dir(c.AMQP.TLS.Key), "c.key")}) ||
+		!filepath.IsAbs(c.AMQP.TLS.Key) { // relative paths start at the file's directory
 		t.Errorf("%v: %+v", err, c)
 	}
 	for text, want := range map[string]string{
@@ -125,11 +127,12 @@ func TestSNICertificates(t *testing.T) {
 
 func TestListsFromEnvironmentAndFlags(t *testing.T) {
 	nodes := "name=a,raft=h:1,router=h:2;name=b,raft=h:3,router=h:4"
-	c, err := load(t, "", []string{"POSTHOUSE_NODE=a", "POSTHOUSE_CLUSTER_NODES=" + nodes})
+	c, err := load(t, "", []string{"POSTHOUSE_INSECURE=true", "POSTHOUSE_NODE=a", "POSTHOUSE_CLUSTER_NODES=" + nodes})
 	if err != nil || len(c.Cluster.Nodes) != 2 {
 		t.Fatalf("environment: %v %+v", err, c)
 	}
-	c, err = load(t, "", nil, "--node=b", "--cluster.nodes", "name=a,raft=h:1,router=h:2", "--cluster.nodes", "name=b,raft=h:3,router=h:4")
+	c, err = load(t, "", nil, "--insecure", "--node=b",
+		"--cluster.nodes", "name=a,raft=h:1,router=h:2", "--cluster.nodes", "name=b,raft=h:3,router=h:4")
 	if err != nil || len(c.Cluster.Nodes) != 2 || c.Cluster.Nodes[1].Router != "h:4" {
 		t.Fatalf("flags: %v %+v", err, c)
 	}
@@ -242,17 +245,17 @@ func TestNetworkSettings(t *testing.T) {
 		}
 		return Load(path, nil, nil)
 	}
-	c, err := load("waypoint: false\nconnectors:\n  - {address: 'a.example.com:7101', cost: 5}\n  - {address: 'b.example.com:7101'}\nlisteners:\n  - {address: '0.0.0.0:7101'}\n  - {address: '0.0.0.0:7102', cost: 7}\n  - {address: '0.0.0.0:5673', role: normal}\ncluster: {routers: 'edge-*, r7'}\n")
+	c, err := load("waypoint: false\nconnectors:\n  - {address: 'a.example.com:7101', cost: 5}\n  - {address: 'b.example.com:7101'}\nlisteners:\n  - {address: '0.0.0.0:7101'}\n  - {address: '0.0.0.0:7102', cost: 7}\n  - {address: '0.0.0.0:5673', role: normal}\ncluster: {members: 'edge-*, r7'}\ninsecure: true\n")
 	if err != nil {
 		t.Fatal(err)
 	}
 	if c.Waypoint || !slices.Equal(c.Connectors,
 		[]Connector{{"a.example.com:7101", RoleInterRouter, 5}, {"b.example.com:7101", RoleInterRouter, 1}}) ||
 		!slices.Equal(c.Listeners, []Listener{{"0.0.0.0:7101", RoleInterRouter, 1}, {"0.0.0.0:7102", RoleInterRouter, 7},
-			{"0.0.0.0:5673", RoleNormal, 0}}) || !slices.Equal(c.Cluster.Routers, []string{"edge-*", "r7"}) {
+			{"0.0.0.0:5673", RoleNormal, 0}}) || !slices.Equal(c.Cluster.Members, []string{"edge-*", "r7"}) {
 		t.Errorf("%+v", c)
 	}
-	c, err = load("waypoint: false\nconnectors:\n  - {address: 'a:1', role: edge}\n  - {address: 'b:1', role: edge}\n")
+	c, err = load("insecure: true\nwaypoint: false\nconnectors:\n  - {address: 'a:1', role: edge}\n  - {address: 'b:1', role: edge}\n")
 	if err != nil || !c.Edge() || c.Connectors[1].Role != RoleEdge {
 		t.Errorf("%+v, %v", c, err)
 	}
@@ -267,7 +270,7 @@ func TestNetworkSettings(t *testing.T) {
 		"connectors:\n  - {address: 'a:1', cost: 1000001}\n":                                         "is above 1000000",
 		"listeners:\n  - {address: 'a:1', role: edgy}\n":                                             "normal, inter-router",
 		"listeners:\n  - {address: 'a:1', role: normal, cost: 2}\n":                                  "only inter-router listeners have a cost",
-		"cluster: {routers: 'a*b'}\n":                                                                "neither a node name nor a prefix",
+		"cluster: {members: 'a*b'}\n":                                                                "neither a node name nor a prefix",
 		"waypoint: false\ncluster:\n  nodes:\n    - {name: posthouse, raft: 'a:1', router: 'a:2'}\n": "give this node connectors instead",
 	} {
 		if _, err := load(text); err == nil || !strings.Contains(err.Error(), want) {
@@ -290,7 +293,11 @@ func TestTimeScale(t *testing.T) {
 func TestFlagUsagesAreShortAndTyped(t *testing.T) {
 	help := FlagUsages()
 	for _, s := range Settings() {
-		if s.Type == "" || s.Group == "" || !strings.Contains(help, "\n  --"+s.Key+" "+s.Type+" ") {
+		flag := "--" + s.Key + " " + s.Type
+		if s.Key == "insecure" { // it takes no value
+			flag = "--insecure "
+		}
+		if s.Type == "" || s.Group == "" || !strings.Contains(help, "\n  "+flag+" ") {
 			t.Errorf("the help does not show the type and group of %+v", s)
 		}
 	}

@@ -1,0 +1,141 @@
+package auth
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"testing"
+	"time"
+)
+
+func guardWith(t *testing.T, cfg Config, edit func(*State)) *Guard {
+	t.Helper()
+	s, g := NewState(), NewGuard(cfg)
+	s.Version, s.Key = 5, []byte("key")
+	edit(s)
+	if err := g.Update(s.Encode(), false); err != nil {
+		t.Fatal(err)
+	}
+	return g
+}
+
+func TestUserVariable(t *testing.T) {
+	g := guardWith(t, Config{Required: true}, func(s *State) {
+		s.Roles["own"] = &Role{Send: []string{"inbox/${user}/#", "dotted.${user}.#", "dev-${user}"}}
+		s.Users["a"], s.Users["a.b"] = &User{Roles: []string{"own"}}, &User{Roles: []string{"own"}}
+	})
+	for _, x := range []struct {
+		user, address string
+		allowed       bool
+	}{
+		{"a", "inbox/a/x", true}, {"a", "inbox/a", true}, {"a", "dotted.a.b.x", true}, {"a", "dev-a", true},
+		{"a.b", "inbox/a.b/x", true},
+		{"a", "inbox/a.b/x", false}, {"a", "inbox/ab", false}, {"a", "inbox/${user}/x", false},
+		{"a.b", "dotted.a.b.x", false}, // it belongs to user a
+		{"unknown", "inbox/unknown/x", false}, {Anonymous, "inbox/anonymous/x", false},
+	} {
+		p := g.User(x.user)
+		if err := p.Check(Send, x.address); (err == nil) != x.allowed || p.Check(Receive, x.address) == nil {
+			t.Errorf("%+v: %v", x, err)
+		}
+	}
+	for _, name := range []string{"", "*", "a/#", "$operator", "${user}", "a:b", Anonymous, " a", "a\n"} {
+		if CheckUserName(name) == nil {
+			t.Errorf("%q is accepted as a user name", name)
+		}
+	}
+}
+
+func TestGrants(t *testing.T) {
+	g := guardWith(t, Config{Node: "a", Members: []string{"a"}}, func(s *State) {
+		s.Routers["edge-*"] = &Grant{Users: []string{"*"}, Addresses: []string{"#"}}
+		s.Routers["edge-lab*"] = &Grant{Users: []string{"lab-*"}}
+		s.Routers["edge-lab1"] = &Grant{Users: []string{"one"}}
+	})
+	for _, x := range []struct {
+		router, user string
+		allowed      bool
+	}{
+		{"a", "x", true}, {"edge-1", "x", true}, {"edge-lab2", "lab-x", true}, {"edge-lab1", "one", true},
+		{"edge-1", QueueOwner, false}, {"edge-lab2", "x", false}, {"edge-lab1", "lab-x", false}, {"other", "x", false},
+	} {
+		if err := g.Router(x.router).CheckUser(x.user); (err == nil) != x.allowed {
+			t.Errorf("%+v: %v", x, err)
+		}
+	}
+}
+
+// A partitioned node that still has an old version cannot bring a removed user back.
+func TestOlderStateIsIgnored(t *testing.T) {
+	g := guardWith(t, Config{}, func(*State) {})
+	older := NewState()
+	older.Version, older.Key, older.Users["removed"] = 4, []byte("key"), &User{}
+	if err := g.Update(older.Encode(), false); err != nil || g.State().Version != 5 {
+		t.Errorf("version %d, %v", g.State().Version, err)
+	}
+	older.Key = []byte("another cluster")
+	if err := g.Update(older.Encode(), false); err != nil || g.State().Version != 4 {
+		t.Errorf("the state of a rebuilt cluster: version %d, %v", g.State().Version, err)
+	}
+	if g.Update([]byte(`{"version": 9, "users": {"x": null}}`), true) == nil {
+		t.Error("a null user is accepted")
+	}
+}
+
+// An unknown user cannot be told from a known one by the salt.
+func TestUnknownUsersHaveStableSalts(t *testing.T) {
+	salt := func(user string) []byte {
+		v, err := guardWith(t, Config{}, func(*State) {}).Login(ViaAMQP, "10.0.0.1:1").Verifier(user)
+		if err != nil {
+			t.Fatal(err)
+		}
+		salt, _, _, _ := v.Keys("SCRAM-SHA-512")
+		return salt
+	}
+	if first := salt("x"); !bytes.Equal(first, salt("x")) || bytes.Equal(first, salt("y")) {
+		t.Error("the salt must depend on the name, and not on the node")
+	}
+}
+
+// Exchanges that all begin before the first one fails get no more guesses than the limit, and a right guess beyond it is
+// not revealed.
+func TestParallelGuesses(t *testing.T) {
+	g := guardWith(t, Config{}, func(*State) {})
+	var logins []*Login
+	for port := range 5 * userBurst {
+		l := g.Login(ViaAMQP, fmt.Sprint("10.0.0.1:", port))
+		if _, err := l.Verifier("alice"); err != nil {
+			t.Fatal(err)
+		}
+		logins = append(logins, l)
+	}
+	for _, l := range logins[1:] {
+		l.Finish(ErrCredentials)
+	}
+	if err := logins[0].Finish(nil); !errors.Is(err, ErrThrottled) {
+		t.Errorf("got %v, want ErrThrottled", err)
+	}
+}
+
+func TestThrottle(t *testing.T) {
+	var th throttle
+	now := time.Now()
+	fail := func(remote, user string) bool { return th.allow(Actor{Remote: remote, User: user}, true, now) }
+	for i := range sourceBurst {
+		if !fail(fmt.Sprintf("[2001:db8::%x]:1", i), fmt.Sprint("user", i)) {
+			t.Fatalf("failure %d is throttled", i)
+		}
+	}
+	if fail("[2001:db8::ffff]:1", "another") || !fail("[2001:db8:1::1]:1", "another") {
+		t.Error("a source that tries many users must be throttled, and only that source")
+	}
+	if now = now.Add(time.Second); !fail("[2001:db8::1]:1", "another") {
+		t.Error("the source stays throttled")
+	}
+	for i := range maxBuckets {
+		fail(fmt.Sprintf("10.0.%d.%d:1", i/256, i%256), "user")
+	}
+	if len(th.buckets) > maxBuckets {
+		t.Errorf("%d buckets", len(th.buckets))
+	}
+}

@@ -1,0 +1,35 @@
+package leader
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/posthouse/posthouse/waypoint/auth"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+)
+
+// A restricted router that bypasses meta and guesses a subscription's ID cannot attach to it, or displace its link.
+func TestG13RestrictedRouterCannotAttachByID(t *testing.T) {
+	state, guard := auth.NewState(), auth.NewGuard(auth.Config{Node: "a", Members: []string{"a"}})
+	state.Users["alice"], state.Users["bob"] = &auth.User{Roles: []string{"administrator"}}, &auth.User{Roles: []string{"administrator"}}
+	state.Routers["rogue"] = &auth.Grant{Interior: true, Users: []string{"alice"}, Addresses: []string{"site/#"}}
+	if err := guard.Update(state.Encode(), false); err != nil {
+		t.Fatal(err)
+	}
+	withShard(t, func(c *Config) { c.Guard = guard }, func(t *testing.T, ts *testShard) {
+		member, rogue := ts.connect("a", 1), ts.connect("rogue", 1)
+		for i, x := range []struct {
+			owner, address string
+			allowed        bool
+		}{{"alice", "site/1", true}, {"bob", "site/2", false}, {"alice", "private", false}, {auth.QueueOwner, "jobs", false}} {
+			sub := uint64(i + 1)
+			ts.request(&pb.UpdateCursorsRequest{Start: []*pb.StartCursor{{Sub: sub, Address: x.address, Owner: x.owner}}}, nil)
+			member.publish(x.address, "secret")
+			rogue.attach(sub, 1000, 10)
+			got := rogue.receive()
+			if strings.Contains(got, "secret") != x.allowed || !x.allowed && (!strings.Contains(got, condUnauthorized) || ts.cursor(sub).Gen != 0) {
+				t.Errorf("%+v: the router received %q", x, got)
+			}
+		}
+	})
+}
