@@ -282,7 +282,7 @@ func TestServeWithoutFlags(t *testing.T) {
 
 func serveWithoutFlags(t *testing.T) {
 	dir := t.TempDir()
-	var env []string
+	env := []string{"POSTHOUSE_CONTEXTS=" + proc.NoContexts}
 	for _, e := range os.Environ() {
 		if !strings.HasPrefix(e, "POSTHOUSE_") {
 			env = append(env, e)

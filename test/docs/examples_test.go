@@ -62,6 +62,7 @@ func TestExamples(t *testing.T) {
 		Cmds: map[string]func(*testscript.TestScript, bool, []string){"ready": awaitReady},
 		Setup: func(env *testscript.Env) error {
 			env.Setenv("PATH", bin+string(filepath.ListSeparator)+env.Getenv("PATH"))
+			env.Setenv("POSTHOUSE_CONTEXTS", filepath.Join(env.WorkDir, "contexts.yaml"))
 			return os.Symlink(filepath.Join(testenv.Root(), "deploy"), filepath.Join(env.WorkDir, "deploy"))
 		},
 	})

@@ -15,6 +15,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"time"
 )
 
@@ -89,7 +90,10 @@ func Issue(dir string, r Request) (Issued, error) {
 	if r.Node != "" {
 		tmpl.ExtKeyUsage = append(tmpl.ExtKeyUsage, x509.ExtKeyUsageServerAuth)
 		tmpl.DNSNames = []string{r.Node}
-		for _, host := range r.Hosts {
+		for i, host := range r.Hosts {
+			if slices.Contains(r.Hosts[:i], host) {
+				continue
+			}
 			if ip := net.ParseIP(host); ip != nil {
 				tmpl.IPAddresses = append(tmpl.IPAddresses, ip)
 				if ip.To4() == nil {

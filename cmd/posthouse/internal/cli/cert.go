@@ -74,7 +74,7 @@ func newCertIssue(c *common) *cobra.Command {
 	f.StringVar(&dir, "dir", "certs", "directory of the CA, where the certificate is written")
 	f.StringVar(&r.Node, "node", "", "node name, as in its configuration")
 	f.StringArrayVar(&r.Hosts, "host", nil, "host name or IP address by which clients reach the node (repeatable)")
-	f.StringVar(&r.User, "user", "", "user name")
+	f.StringVar(&r.User, "user", "", "name of the user that the certificate identifies")
 	f.StringVar(&valid, "valid", "365d", "validity period, capped at the CA's expiry")
 	f.BoolVar(&r.Overwrite, "force", false, "replace an existing certificate")
 	return cmd

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"go/parser"
 	"go/token"
+	"io"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -26,10 +27,26 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
+// TestMain hides the developer's contexts and login.
+func TestMain(m *testing.M) {
+	for _, e := range os.Environ() {
+		if name, _, _ := strings.Cut(e, "="); strings.HasPrefix(name, "POSTHOUSE_") {
+			os.Unsetenv(name)
+		}
+	}
+	os.Setenv("POSTHOUSE_CONTEXTS", filepath.Join(os.DevNull, "contexts.yaml"))
+	os.Exit(m.Run())
+}
+
 func run(args ...string) (code int, stdout, stderr string) {
+	return runWithInput(strings.NewReader(""), args...)
+}
+
+func runWithInput(stdin io.Reader, args ...string) (code int, stdout, stderr string) {
 	var out, errs bytes.Buffer
 	root := New(&cobra.Command{Use: "serve", RunE: func(*cobra.Command, []string) error { return nil }},
 		&cobra.Command{Use: "demo", Run: func(*cobra.Command, []string) {}})
+	root.SetIn(stdin)
 	root.SetOut(&out)
 	root.SetErr(&errs)
 	code = Main(context.Background(), root, args, &errs)
@@ -124,19 +141,19 @@ func TestBadCommandLinesAreUsageErrors(t *testing.T) {
 }
 
 func TestSnippets(t *testing.T) {
+	t.Setenv("POSTHOUSE_URL", "amqp://bob:hunter22@10.0.0.1:5673")
 	for _, language := range []string{"go", "jms", "python", "rhea"} {
 		t.Run(language, func(t *testing.T) {
 			code, out, stderr := run("sub", "orders", "--durable", "billing", "--max-messages", "500", "--max-age", "1d",
-				"--overflow", "reject",
-				"--url", "amqp://bob:secret@10.0.0.1:5673", "--print", language)
-			if code != 0 {
-				t.Fatal(stderr)
+				"--overflow", "reject", "--print", language)
+			if code != 0 || strings.Contains(out, "hunter22") {
+				t.Fatal(stderr, out)
 			}
 			maxAge := "86400000"
 			if language == "jms" {
 				maxAge = "--max-age 1d"
 			}
-			for _, want := range []string{`"orders"`, `"billing"`, "500", maxAge, "10.0.0.1"} {
+			for _, want := range []string{`"orders"`, `"billing"`, "500", maxAge, "10.0.0.1", `"bob"`, "POSTHOUSE_PASSWORD"} {
 				if !strings.Contains(out, want) {
 					t.Errorf("output lacks %s:\n%s", want, out)
 				}
@@ -335,13 +352,7 @@ func TestSnippetsEscape(t *testing.T) {
 		"python": `container.container_id = "a\"b c&d"`,
 		"go":     `ContainerID: "a\"b c&d"`,
 	} {
-		var out strings.Builder
-		if err := printSnippet(&out, language, "amqp://[::1]", clientTLS{}, "orders", `a"b c&d`, "", model.Limits{}); err != nil {
-			t.Fatal(err)
-		}
-		if !strings.Contains(out.String(), want) {
-			t.Errorf("%s: %s is missing in\n%s", language, want, &out)
-		}
+		invocation{want: []string{want}}.check(t, "sub", "orders", "--durable", `a"b c&d`, "--url", "amqp://[::1]", "--print", language)
 	}
 }
 

@@ -12,14 +12,15 @@ import (
 )
 
 func newCluster(c *common) *cobra.Command {
-	cluster := &cobra.Command{Use: "cluster", Short: "Inspect the cluster", Example: "  posthouse cluster status"}
-	return Group(cluster, &cobra.Command{
+	cluster := &cobra.Command{Use: "cluster", Short: "Set up and inspect the cluster",
+		Example: "  posthouse cluster init --nodes a=10.0.0.1,b=10.0.0.2,c=10.0.0.3\n  posthouse cluster status"}
+	return Group(cluster, newClusterInit(c), &cobra.Command{
 		Use:   "status",
 		Short: "Show nodes, shards, leaders and lag",
 		Long: `Show the nodes and the Raft groups (meta and the shards), as seen by the node at --api.
 Exits with 1 if a group has no leader.`,
 		Example: `  posthouse cluster status
-  posthouse cluster status --api http://10.0.0.2:8672 --output json`,
+  posthouse cluster status --api https://10.0.0.2:8672 --output json`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			s, err := c.admin.Cluster(cmd.Context())

@@ -1,107 +1,91 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"net"
 	"net/url"
-	"os"
 	"strings"
+	"syscall"
 
 	goamqp "github.com/Azure/go-amqp"
-	"github.com/spf13/pflag"
+
+	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// clientTLS holds the --tls flags, which apply to amqps:// URLs.
-type clientTLS struct{ ca, cert, key string }
-
-func (t *clientTLS) addFlags(f *pflag.FlagSet) {
-	f.StringVar(&t.ca, "tls-ca", os.Getenv("POSTHOUSE_TLS_CA"), "PEM file of the CAs to trust instead of the system's [$POSTHOUSE_TLS_CA]")
-	f.StringVar(&t.cert, "tls-cert", os.Getenv("POSTHOUSE_TLS_CERT"),
-		"PEM file of a client certificate, for SASL EXTERNAL [$POSTHOUSE_TLS_CERT]")
-	f.StringVar(&t.key, "tls-key", os.Getenv("POSTHOUSE_TLS_KEY"), "PEM file of the client certificate's key [$POSTHOUSE_TLS_KEY]")
-}
-
-func (t *clientTLS) config() (*tls.Config, error) {
-	c := &tls.Config{MinVersion: tls.VersionTLS12}
-	if t.ca != "" {
-		pem, err := os.ReadFile(t.ca)
-		if err != nil {
-			return nil, usage("--tls-ca: %w", err)
-		}
-		c.RootCAs = x509.NewCertPool()
-		if !c.RootCAs.AppendCertsFromPEM(pem) {
-			return nil, usage("--tls-ca: %s contains no PEM certificate", t.ca)
-		}
-	}
-	if (t.cert == "") != (t.key == "") {
-		return nil, usage("--tls-cert and --tls-key must be used together")
-	}
-	if t.cert != "" {
-		pair, err := tls.LoadX509KeyPair(t.cert, t.key)
-		if err != nil {
-			return nil, usage("--tls-cert: %w", err)
-		}
-		c.Certificates = []tls.Certificate{pair}
-	}
-	return c, nil
-}
-
-// dial connects to the node at --url.
-func (c *common) dial(ctx context.Context, containerID string) (*goamqp.Conn, error) {
-	if err := c.checkURL(); err != nil {
-		return nil, err
-	}
-	o := &goamqp.ConnOptions{ContainerID: containerID}
-	u, err := url.Parse(c.url)
-	if err != nil {
-		return nil, usage("--url: invalid URL; write amqp://HOST:PORT or amqps://HOST:PORT")
-	}
+// amqpPort returns the port of an amqp or amqps URL.
+func amqpPort(u *url.URL) string {
 	if u.Scheme == "amqps" {
-		if o.TLSConfig, err = c.tls.config(); err != nil {
-			return nil, err
+		return cmp.Or(u.Port(), "5671")
+	}
+	return cmp.Or(u.Port(), "5672")
+}
+
+// dial connects to c.target over AMQP and logs in.
+func (c *common) dial(ctx context.Context, containerID string) (*goamqp.Conn, error) {
+	t := c.target
+	dial := (&net.Dialer{}).DialContext
+	if t.tls {
+		dial = (&tls.Dialer{Config: t.tlsConfig}).DialContext
+	}
+	nc, err := dial(ctx, "tcp", net.JoinHostPort(t.url.Hostname(), amqpPort(t.url)))
+	if err == nil {
+		var conn *goamqp.Conn
+		if conn, err = openAMQP(ctx, c.frames.wrap(nc), t, containerID); err == nil {
+			return conn, nil
 		}
-		if c.tls.cert != "" {
+		nc.Close()
+	}
+	return nil, fmt.Errorf("connect to %s: %w", t.url, explainAMQP(t, err))
+}
+
+// openAMQP logs in and opens an AMQP connection on nc. go-amqp has no SCRAM, so a password login happens before go-amqp
+// takes over the connection.
+func openAMQP(ctx context.Context, nc net.Conn, t *target, containerID string) (*goamqp.Conn, error) {
+	o := &goamqp.ConnOptions{ContainerID: containerID, HostName: t.url.Hostname()}
+	if t.user == "" {
+		if t.cert != "" {
 			o.SASLType = goamqp.SASLTypeExternal("")
 		}
-	} else if c.tls.cert != "" {
-		return nil, usage("--tls-cert has no effect without TLS: begin --url with amqps://")
-	} else if c.tls.ca != os.Getenv("POSTHOUSE_TLS_CA") {
-		return nil, usage("--tls-ca has no effect without TLS: begin --url with amqps://")
+		return goamqp.NewConn(ctx, nc, o)
 	}
-	var conn *goamqp.Conn
-	if c.frames.mode != "" {
-		conn, err = c.frames.dial(ctx, u, o)
-	} else {
-		conn, err = goamqp.Dial(ctx, c.url, o)
+	stop := context.AfterFunc(ctx, func() { nc.Close() })
+	loggedIn, err := endpoint.Login(nc, o.HostName, endpoint.Credentials{User: t.user, Password: t.password, NoPlain: t.exposed()})
+	if !stop() {
+		return nil, ctx.Err()
 	}
 	if err != nil {
-		return nil, fmt.Errorf("connect to %s: %w%s", u.Redacted(), err, dialHint(u, err))
+		return nil, err
 	}
-	return conn, nil
+	return goamqp.NewConn(ctx, loggedIn, o)
 }
 
-// dialHint returns advice to append to a connection error, or "".
-func dialHint(u *url.URL, err error) string {
-	if opErr, ok := errors.AsType[*net.OpError](err); ok && opErr.Op == "dial" {
-		return " (is it running? --url or $POSTHOUSE_URL selects another node)"
+// explainAMQP rewrites or annotates an error of dial. go-amqp's handshake errors have no types, so it matches their text.
+func explainAMQP(t *target, err error) error {
+	has := func(text string) bool { return strings.Contains(err.Error(), text) }
+	switch {
+	case errors.Is(err, endpoint.ErrTemporary), has("auth failed with code 0x4"):
+		return errors.New("the node refuses logins for now: it does not know its users yet, or there were too many failed logins; " +
+			"try again later")
+	case has("does not offer") && t.exposed():
+		return errors.New("the server does not offer SCRAM, and the password is not sent without TLS; begin --url with amqps://")
+	case has("does not offer"):
+		return errors.New("the server does not accept passwords")
+	case errors.Is(err, endpoint.ErrAuthentication) && has("SASL code 1"):
+		return errors.New(t.loginRefused())
+	case has("auth failed with code 0x1"):
+		return fmt.Errorf("the certificate %s was refused: its common name must be a user; see `posthouse user ls`", t.cert)
+	case has("no supported auth mechanism"):
+		return fmt.Errorf("the node does not accept the certificate %s: it must be signed by the node's amqp.tls.client-ca", t.cert)
+	case t.user == "" && has("unexpected protocol header"): // the node responded with the SASL header
+		return errors.New(t.loginMissing())
+	case !t.tls && (strings.HasSuffix(err.Error(), "EOF") || errors.Is(err, syscall.ECONNRESET)):
+		return fmt.Errorf("%w (if this is a TLS port, begin --url with amqps://)", err)
 	}
-	if u.Scheme == "amqp" && u.User != nil && strings.Contains(err.Error(), "mechanism") {
-		return " (passwords require amqps://, unless the node sets amqp.plain-without-tls)"
-	}
-	if _, ok := errors.AsType[x509.UnknownAuthorityError](err); ok {
-		return " (--tls-ca names the CA that signed the node's certificate)"
-	}
-	if strings.Contains(err.Error(), "auth failed with code 0x1") { // go-amqp has no type for this error
-		return " (the user name or password is wrong)"
-	}
-	if u.Scheme == "amqp" && strings.HasSuffix(err.Error(), "EOF") {
-		return " (if this is a TLS port, begin --url with amqps://)"
-	}
-	return ""
+	return t.explainConnect(err)
 }
 
 // errorText returns err's text, with any AMQP error in it as "condition: description" instead of go-amqp's struct dump.

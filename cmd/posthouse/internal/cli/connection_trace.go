@@ -69,7 +69,7 @@ func (c *common) trace(ctx context.Context, request admin.TraceRequest, count in
 			return err
 		}
 		if err != nil {
-			return fmt.Errorf("the node at %s ended the trace: %w", c.api, err)
+			return fmt.Errorf("the node at %s ended the trace: %w", c.admin.URL, err)
 		}
 		if c.output == "json" {
 			if err := encoder.Encode(f); err != nil {

@@ -1,17 +1,12 @@
 package cli
 
 import (
-	"cmp"
-	"context"
-	"crypto/tls"
 	"encoding/json"
 	"io"
 	"net"
-	"net/url"
 	"sync"
 	"time"
 
-	goamqp "github.com/Azure/go-amqp"
 	"github.com/spf13/pflag"
 
 	"github.com/posthouse/posthouse/router/amqp/transcript"
@@ -40,38 +35,17 @@ func (f *frameTracer) start(out io.Writer, output string) error {
 	return nil
 }
 
-// dial works like goamqp.Dial, but traces the bytes inside the TLS layer.
-func (f *frameTracer) dial(ctx context.Context, u *url.URL, o *goamqp.ConnOptions) (*goamqp.Conn, error) {
-	port := u.Port()
-	if u.User != nil {
-		password, _ := u.User.Password()
-		o.SASLType = goamqp.SASLTypePlain(u.User.Username(), password)
-	}
-	o.HostName = u.Hostname()
-	dial := (&net.Dialer{}).DialContext
-	if u.Scheme == "amqps" {
-		dial = (&tls.Dialer{Config: o.TLSConfig}).DialContext
-		o.TLSConfig = nil
-		port = cmp.Or(port, "5671")
-	}
-	nc, err := dial(ctx, "tcp", net.JoinHostPort(u.Hostname(), cmp.Or(port, "5672")))
-	if err != nil {
-		return nil, err
-	}
-	conn, err := goamqp.NewConn(ctx, f.wrap(nc), o)
-	if err != nil {
-		nc.Close()
-	}
-	return conn, err
-}
-
 // tracedConn decodes the bytes that pass through it. It supports one reader and one writer goroutine.
 type tracedConn struct {
 	net.Conn
 	in, out transcript.Stream
 }
 
+// wrap returns nc, traced if the flag is set.
 func (f *frameTracer) wrap(nc net.Conn) net.Conn {
+	if f.mode == "" {
+		return nc
+	}
 	return &tracedConn{nc, transcript.Stream{OnFrame: f.printer("node")}, transcript.Stream{OnFrame: f.printer("client")}}
 }
 

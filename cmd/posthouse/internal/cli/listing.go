@@ -21,7 +21,7 @@ type listing struct {
 }
 
 func (l *listing) addFlags(f *pflag.FlagSet) {
-	f.StringVar(&l.user, "user", "", "filter by user")
+	f.StringVar(&l.user, "user", "", "filter by user; unlike in other commands, this is not the login ($POSTHOUSE_USER, --context)")
 	f.StringVar(&l.address, "address", "", "filter by address")
 	f.StringVar(&l.node, "node", "", "filter by node")
 	f.IntVar(&l.limit, "limit", 0, "maximum number of rows (default: all)")

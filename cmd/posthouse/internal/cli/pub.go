@@ -108,6 +108,9 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 	if err := p.frames.start(cmd.ErrOrStderr(), p.output); err != nil {
 		return err
 	}
+	if err := p.selectTarget(cmd, amqpProtocol); err != nil {
+		return err
+	}
 	bar := Progress(cmd.ErrOrStderr(), total, "publishing")
 	p.dedup.warn = func(text string) { fmt.Fprintln(cmd.ErrOrStderr(), text) }
 	q := &queue{next: next}

@@ -3,12 +3,10 @@
 package cli
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
-	"os"
 	"strings"
 	"time"
 	"unicode/utf8"
@@ -56,51 +54,13 @@ func atLeast[T int | int32 | time.Duration](flag string, value, minimum T) error
 
 // common holds the global flags and the admin client.
 type common struct {
-	url     string
-	api     string
+	server  serverFlags
 	output  string
 	timeout time.Duration
-	tls     clientTLS
 	frames  frameTracer
 	stdout  io.Writer
+	target  *target       // set for commands that connect to a node
 	admin   *admin.Client // set for commands that use the admin API
-
-	urlSource, apiSource source
-}
-
-// source says where the value of --url or --api came from. Later constants take precedence.
-type source int
-
-const (
-	fromDefault source = iota
-	fromEnvironment
-	fromFlag
-)
-
-func sourceOf(cmd *cobra.Command, flag, variable string) source {
-	switch {
-	case cmd.Flags().Changed(flag):
-		return fromFlag
-	case os.Getenv(variable) != "":
-		return fromEnvironment
-	}
-	return fromDefault
-}
-
-// checkAPI returns an error if the user chose a node with --url only, so that an admin command would act on another node.
-func (c *common) checkAPI() error {
-	if c.urlSource > c.apiSource {
-		return usage("this command uses the admin API, not AMQP: --url and $POSTHOUSE_URL do not apply; pass --api http://HOST:8672")
-	}
-	return nil
-}
-
-// checkURL returns an error if the user chose a node with --api only, so that pub or sub would use another node.
-func (c *common) checkURL() error {
-	if c.apiSource > c.urlSource {
-		return usage("this command uses AMQP, not the admin API: --api and $POSTHOUSE_API do not apply; pass --url amqp://HOST:5672")
-	}
-	return nil
 }
 
 // New returns the root command, with serve, demo and more as additional subcommands.
@@ -122,12 +82,8 @@ durable subscriptions on a three-node cluster until they are acknowledged.`,
 	}
 	root.SetVersionTemplate(versionLine() + "\n")
 	flags := root.PersistentFlags()
-	flags.StringVar(&c.url, "url", cmp.Or(os.Getenv("POSTHOUSE_URL"), "amqp://127.0.0.1:5672"),
-		"node for pub and sub, amqp[s]://[USER:PASSWORD@]HOST:PORT [$POSTHOUSE_URL]")
-	flags.StringVar(&c.api, "api", cmp.Or(os.Getenv("POSTHOUSE_API"), "http://127.0.0.1:8672"),
-		"admin API of a node, for all other commands [$POSTHOUSE_API]")
+	c.server.add(flags)
 	flags.StringVarP(&c.output, "output", "o", "text", "output format: text or json")
-	c.tls.addFlags(flags)
 	c.timeout = 30 * time.Second
 	flags.Var((*durationFlag)(&c.timeout), "timeout", "how long to wait for a response")
 	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
@@ -138,14 +94,14 @@ durable subscriptions on a three-node cluster until they are acknowledged.`,
 			}
 		}
 		// An empty value is usually an unset shell variable. Treating it as an absent flag would widen the command.
-		for _, name := range []string{"as", "durable", "idle", "overflow", "owner", "subscription", "to", "until"} {
+		for _, name := range []string{"api", "as", "context", "durable", "idle", "overflow", "owner", "password-file",
+			"subscription", "to", "token-file", "until", "url", "user"} {
 			if f := cmd.Flags().Lookup(name); f != nil && f.Changed && f.Value.String() == "" {
 				return usage("--%s: the value is empty; give one, or omit the flag", name)
 			}
 		}
-		c.urlSource, c.apiSource = sourceOf(cmd, "url", "POSTHOUSE_URL"), sourceOf(cmd, "api", "POSTHOUSE_API")
-		if c.api = strings.TrimRight(c.api, "/"); !strings.Contains(c.api, "://") {
-			c.api = "http://" + c.api
+		if err := c.server.check(); err != nil {
+			return err
 		}
 		if c.output == "table" {
 			c.output = "text"
@@ -153,17 +109,17 @@ durable subscriptions on a three-node cluster until they are acknowledged.`,
 		if c.output != "text" && c.output != "json" && (c.output != "yaml" || cmd.Annotations[hasYAML] == "") {
 			return usage("--output: %q is neither text nor json", c.output)
 		}
-		return c.openAdmin(cmd)
+		return nil
 	}
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
 		return usage("%w; `%s --help` lists the flags", err, cmd.CommandPath())
 	})
-	root.AddCommand(serve, demo, newPub(c), newSub(c), newCert(c), newVersion(c))
+	root.AddCommand(serve, demo, newPub(c), newSub(c), newCert(c), newContext(c), newVersion(c))
 	for _, cmd := range []*cobra.Command{
 		newSubscription(c), newConnection(c), newLink(c), newCluster(c), newNetwork(c), newTrace(c), newTop(c), newPolicy(c),
-		newDeadLetters(c),
+		newDeadLetters(c), newWhoAmI(c), newUser(c), newRole(c), newToken(c), newRouter(c),
 	} {
-		cmd.Annotations = map[string]string{usesAPI: "yes"}
+		c.useAdminAPI(cmd)
 		root.AddCommand(cmd)
 	}
 	root.AddCommand(more...)

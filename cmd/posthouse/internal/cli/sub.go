@@ -91,10 +91,14 @@ Exiting (Ctrl-C, --count, --idle) keeps the subscription, unless you pass --unsu
 			return err
 		}
 		if s.snippet != "" {
-			if err := s.checkURL(); err != nil {
+			t, err := s.server.resolve(amqpProtocol)
+			if err != nil {
 				return err
 			}
-			return printSnippet(cmd.OutOrStdout(), s.snippet, s.url, s.tls, args[0], s.durable, s.selector, s.limits)
+			return printSnippet(cmd.OutOrStdout(), s.snippet, t, args[0], s.durable, s.selector, s.limits)
+		}
+		if err := s.selectTarget(cmd, amqpProtocol); err != nil {
+			return err
 		}
 		return s.run(cmd, args[0])
 	}

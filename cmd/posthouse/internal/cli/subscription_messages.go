@@ -133,8 +133,12 @@ of a gap with the cause "operator". The subscription and later messages remain.`
 }
 
 func purgeFlags(cmd *cobra.Command, yes, dryRun *bool) {
-	cmd.Flags().BoolVarP(yes, "yes", "y", false, "do not ask for confirmation")
+	yesFlag(cmd, yes)
 	dryRunFlag(cmd, dryRun)
+}
+
+func yesFlag(cmd *cobra.Command, yes *bool) {
+	cmd.Flags().BoolVarP(yes, "yes", "y", false, "do not ask for confirmation")
 }
 
 func dryRunFlag(cmd *cobra.Command, dryRun *bool) {

@@ -152,7 +152,8 @@ func editDistance(a, b string) int {
 
 // clientVariables are the POSTHOUSE_ variables that are not settings; most belong to the client commands.
 var clientVariables = []string{"POSTHOUSE_CONFIG", "POSTHOUSE_URL", "POSTHOUSE_API", "POSTHOUSE_TLS_CA", "POSTHOUSE_TLS_CERT",
-	"POSTHOUSE_TLS_KEY"}
+	"POSTHOUSE_TLS_KEY", "POSTHOUSE_CONTEXT", "POSTHOUSE_CONTEXTS", "POSTHOUSE_USER", "POSTHOUSE_PASSWORD", "POSTHOUSE_TOKEN",
+	"POSTHOUSE_ALLOW_PLAINTEXT"}
 
 // serviceVariable matches the NAME=VALUE pairs that Kubernetes adds to a pod's environment for each Service in its
 // namespace. Their names start with the Service's name, so a Service called posthouse or posthouse-admin shares the

@@ -1,0 +1,332 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+)
+
+// contextView is a context as it is printed, without its secrets.
+type contextView struct {
+	Name    string `json:"name"`
+	Current bool   `json:"current"`
+	settings
+	HasPassword bool `json:"hasPassword"`
+	HasToken    bool `json:"hasToken"`
+}
+
+func viewContext(name, current string, s settings) contextView {
+	return contextView{name, name == current, s, s.Password != "", s.Token != ""}
+}
+
+// login describes the context's credentials.
+func (v contextView) login() string {
+	var parts []string
+	if v.HasPassword {
+		parts = append(parts, "password")
+	}
+	if v.HasToken {
+		parts = append(parts, "token")
+	}
+	if v.Cert != "" {
+		parts = append(parts, "certificate")
+	}
+	return strings.Join(parts, ", ")
+}
+
+func newContext(c *common) *cobra.Command {
+	return Group(&cobra.Command{
+		Use:     "context",
+		Aliases: []string{"contexts", "ctx"},
+		Short:   "Save and select connection settings",
+		Long: `A context holds the addresses of a node, its CA and a login. Commands use the current context, or the one that
+--context or $POSTHOUSE_CONTEXT names. Flags override a context. So do environment variables, unless you pass --context.
+
+With --url or --api you can reach another node of the same cluster: the context's login is used if the connection has TLS
+and the context's CA has signed the node's certificate. It is sent to no other server.
+
+Contexts are stored in $POSTHOUSE_CONTEXTS, by default posthouse/contexts.yaml in your configuration directory (~/.config
+on Linux). Only you can read the file. Its passwords and tokens are not encrypted.`,
+		Example: `  posthouse context add prod --url amqps://10.0.0.1 --api https://10.0.0.1:8672 --tls-ca ca.crt --user alice
+  posthouse context use prod
+  posthouse cluster status --context staging`,
+	}, newContextAdd(c), newContextUse(c), newContextList(c), newContextShow(c), newContextRemove(c))
+}
+
+// validName matches the names of contexts, clusters and nodes.
+var validName = regexp.MustCompile(`^[A-Za-z0-9]([A-Za-z0-9._-]{0,62}[A-Za-z0-9])?$`)
+
+func checkName(what, name string) error {
+	if !validName.MatchString(name) {
+		return usage("%s: %q is not a valid name; use up to 64 letters and digits, with . _ - between them", what, name)
+	}
+	return nil
+}
+
+func newContextAdd(c *common) *cobra.Command {
+	var use, force, passwordStdin bool
+	cmd := &cobra.Command{
+		Use:   "add NAME",
+		Short: "Save connection settings as a context",
+		Long: `Save --url, --api, --tls-ca, --tls-cert, --tls-key, --user and --allow-plaintext as a context, with the password or
+token from --password-file or --token-file. Of the environment, only $POSTHOUSE_PASSWORD (with --user) or $POSTHOUSE_TOKEN
+(without it) is saved. The PEM files are not copied, so keep them in place.
+
+With --user and no password, a terminal prompts for it. If none is saved, each command prompts.`,
+		Example: `  posthouse context add prod --url amqps://10.0.0.1 --api https://10.0.0.1:8672 --tls-ca ca.crt --user alice --use
+  posthouse context add ci --api https://10.0.0.1:8672 --tls-ca ca.crt --token-file ci.token
+  posthouse context add local --url amqp://127.0.0.1 --api http://127.0.0.1:8672`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			name := args[0]
+			if err := checkName("context", name); err != nil {
+				return err
+			}
+			file, err := loadContexts()
+			if err != nil {
+				return err
+			}
+			if _, exists := file.Contexts[name]; exists && !force {
+				return fmt.Errorf("the context %s exists; pass --force to replace it", name)
+			}
+			s, err := c.server.read()
+			if err != nil {
+				return err
+			}
+			if err := s.normalize(); err != nil {
+				return err
+			}
+			if err := s.readSecrets(cmd, passwordStdin); err != nil {
+				return err
+			}
+			file.put(name, *s)
+			if use {
+				file.Current = name
+			}
+			if err := file.save(); err != nil {
+				return err
+			}
+			next := fmt.Sprintf("`posthouse context use %s` selects it", name)
+			if file.Current == name {
+				next = "it is the current context"
+				noteOverrides(cmd.ErrOrStderr())
+			}
+			return c.printf(viewContext(name, file.Current, *s), "added context %s; %s\n", name, next)
+		},
+	}
+	cmd.Flags().BoolVar(&use, "use", false, "make it the current context")
+	cmd.Flags().BoolVar(&force, "force", false, "replace an existing context")
+	cmd.Flags().BoolVar(&passwordStdin, "password-stdin", false, "read the password from standard input")
+	return cmd
+}
+
+// normalize checks the settings of a new context, completes its URLs and makes its paths absolute.
+func (s *settings) normalize() (err error) {
+	if s.URL == "" && s.API == "" {
+		return usage("pass --url (for pub and sub), --api (for other commands) or both")
+	}
+	for p, address := range map[*protocol]*string{amqpProtocol: &s.URL, adminProtocol: &s.API} {
+		if *address == "" {
+			continue
+		}
+		u, err := p.parse(*address, s.CA != "")
+		if err != nil {
+			return err
+		}
+		if u.User != nil {
+			return usage("%s: name the user with --user, not in the URL", p.flag)
+		}
+		*address = u.String()
+	}
+	for _, path := range []*string{&s.CA, &s.Cert, &s.Key} {
+		if *path != "" {
+			if *path, err = filepath.Abs(*path); err != nil {
+				return err
+			}
+		}
+	}
+	_, err = loadTLS(s.CA, s.Cert, s.Key)
+	return err
+}
+
+// readSecrets completes a new context with a password or token that the flags did not provide.
+func (s *settings) readSecrets(cmd *cobra.Command, passwordStdin bool) (err error) {
+	switch env := fromEnvironment(); {
+	case s.User == "" && (s.Password != "" || passwordStdin):
+		return usage("a password is given, but no user; pass --user")
+	case s.User == "":
+		s.Token = cmp.Or(s.Token, env.Token)
+	case passwordStdin:
+		s.Password, err = readSecret("--password-stdin", stdin(cmd))
+	case s.Password != "" || env.Password != "":
+		s.Password = cmp.Or(s.Password, env.Password)
+	case asTerminal(cmd.InOrStdin()) != nil:
+		var password string
+		password, err = promptSecret(cmd, fmt.Sprintf("Password of %s (empty to be asked each time)", s.User))
+		s.Password = secret(password)
+	}
+	return err
+}
+
+// noteOverrides names the environment variables that take precedence over the current context.
+func noteOverrides(stderr io.Writer) {
+	var set []string
+	for _, name := range []string{"CONTEXT", "URL", "API", "TLS_CA", "TLS_CERT", "USER", "PASSWORD", "TOKEN"} {
+		if os.Getenv("POSTHOUSE_"+name) != "" {
+			set = append(set, "$POSTHOUSE_"+name)
+		}
+	}
+	if len(set) > 0 {
+		fmt.Fprintf(stderr, "note: the environment overrides the current context: %s\n", strings.Join(set, ", "))
+	}
+}
+
+func newContextUse(c *common) *cobra.Command {
+	none := false
+	cmd := &cobra.Command{
+		Use:     "use NAME",
+		Aliases: []string{"select"},
+		Short:   "Select the current context",
+		Example: "  posthouse context use prod\n  posthouse context use --none   # back to the node on this machine",
+		Args:    cobra.MaximumNArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if none == (len(args) == 1) {
+				return usage("pass either NAME or --none")
+			}
+			file, err := loadContexts()
+			if err != nil {
+				return err
+			}
+			file.Current = ""
+			if !none {
+				if _, err := file.get(args[0]); err != nil {
+					return err
+				}
+				file.Current = args[0]
+				noteOverrides(cmd.ErrOrStderr())
+			}
+			if err := file.save(); err != nil {
+				return err
+			}
+			return c.printf(map[string]string{"current": file.Current}, "current context: %s\n", cmp.Or(file.Current, "none"))
+		},
+	}
+	cmd.Flags().BoolVar(&none, "none", false, "select no context")
+	return cmd
+}
+
+func newContextList(c *common) *cobra.Command {
+	return &cobra.Command{
+		Use:     "ls",
+		Aliases: []string{"list"},
+		Short:   "List the contexts",
+		Example: "  posthouse context ls",
+		Args:    cobra.NoArgs,
+		RunE: runAndPrint(c, func(context.Context, []string) ([]contextView, error) {
+			file, err := loadContexts()
+			if err != nil {
+				return nil, err
+			}
+			all := []contextView{}
+			for _, name := range slices.Sorted(maps.Keys(file.Contexts)) {
+				all = append(all, viewContext(name, c.server.selectedContext(file), file.Contexts[name]))
+			}
+			return all, nil
+		}, func(w io.Writer, all []contextView) {
+			t := newTable(w, "CURRENT", "NAME", "URL", "API", "USER", "LOGIN")
+			for _, v := range all {
+				current := " "
+				if v.Current {
+					current = "*"
+				}
+				t.row(current, v.Name, v.URL, v.API, v.User, v.login())
+			}
+			t.flush()
+		}),
+	}
+}
+
+func newContextShow(c *common) *cobra.Command {
+	return &cobra.Command{
+		Use:     "show [NAME]",
+		Short:   "Show a context, without its secrets",
+		Example: "  posthouse context show   # the current context\n  posthouse context show prod --output json",
+		Args:    cobra.MaximumNArgs(1),
+		RunE: runAndPrint(c, func(_ context.Context, args []string) (contextView, error) {
+			file, err := loadContexts()
+			if err != nil {
+				return contextView{}, err
+			}
+			current := c.server.selectedContext(file)
+			name := append(args, current)[0]
+			if name == "" {
+				return contextView{}, errors.New("there is no current context; `posthouse context use NAME` selects one")
+			}
+			s, err := file.get(name)
+			return viewContext(name, current, s), err
+		}, func(w io.Writer, v contextView) {
+			t := newTable(w, "context", v.Name)
+			t.row("url", v.URL)
+			t.row("api", v.API)
+			t.row("tls-ca", v.CA)
+			if v.Cert != "" {
+				t.row("tls-cert", v.Cert)
+				t.row("tls-key", v.Key)
+			}
+			t.row("user", v.User)
+			t.row("login", v.login())
+			if v.AllowPlaintext {
+				t.row("allow-plaintext", true)
+			}
+			t.flush()
+		}),
+	}
+}
+
+func newContextRemove(c *common) *cobra.Command {
+	yes := false
+	cmd := &cobra.Command{
+		Use:     "rm NAME",
+		Aliases: []string{"remove", "delete"},
+		Short:   "Remove a context",
+		Long:    "Remove a context. If it holds a password or token, which may be the only copy, you are asked to confirm.",
+		Example: "  posthouse context rm staging",
+		Args:    cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			file, err := loadContexts()
+			if err != nil {
+				return err
+			}
+			name := args[0]
+			s, err := file.get(name)
+			if err != nil {
+				return err
+			}
+			if !yes && (s.Password != "" || s.Token != "") {
+				if err := confirm(cmd, fmt.Sprintf("Remove the context %s with its password or token?", name)); err != nil {
+					return err
+				}
+			}
+			delete(file.Contexts, name)
+			if file.Current == name {
+				file.Current = ""
+			}
+			if err := file.save(); err != nil {
+				return err
+			}
+			return c.printf(viewContext(name, file.Current, s), "removed context %s\n", name)
+		},
+	}
+	yesFlag(cmd, &yes)
+	return cmd
+}

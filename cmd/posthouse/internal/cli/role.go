@@ -1,0 +1,118 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+func newRole(c *common) *cobra.Command {
+	return Group(&cobra.Command{
+		Use:     "role",
+		Aliases: []string{"roles"},
+		Short:   "Manage roles, which grant permissions to users",
+		Long: `A role lists the addresses on which its users may send, receive, and create durable subscriptions and queues. Everything
+else is denied. In a pattern, * matches one segment, a final # matches any number, and ${user} stands for the user's name.
+Put patterns in single quotes, so that the shell leaves them alone.
+
+Three roles are built in:
+  monitor        reads the status of the cluster
+  operator       also manages subscriptions and connections
+  administrator  has every permission, on all addresses`,
+		Example: `  posthouse role add orders --send 'orders/#' --receive 'orders/#' --create 'orders/#'
+  posthouse user add billing --role orders`,
+	}, newRoleAdd(c), newRoleList(c), newRoleSet(c),
+		newRemove(c, &cobra.Command{Use: "rm NAME", Short: "Remove a role that no user has", Example: "  posthouse role rm orders"},
+			"Remove the role %s?", "removed role %s\n",
+			func(ctx context.Context, name string) (any, error) {
+				return c.admin.DeleteRole(ctx, admin.NameRef{Name: name})
+			}))
+}
+
+func roleFlags(cmd *cobra.Command, r *admin.CreateRoleRequest) {
+	f := cmd.Flags()
+	f.StringArrayVar(&r.Send, "send", nil, "`PATTERN` of addresses to publish to (repeatable)")
+	f.StringArrayVar(&r.Receive, "receive", nil, "`PATTERN` of addresses to receive from (repeatable)")
+	f.StringArrayVar(&r.Create, "create", nil, "`PATTERN` of addresses on which to create durable subscriptions and queues (repeatable)")
+}
+
+func newRoleAdd(c *common) *cobra.Command {
+	var r admin.CreateRoleRequest
+	cmd := &cobra.Command{
+		Use:     "add NAME",
+		Aliases: []string{"create"},
+		Short:   "Add a role",
+		Long:    "Add a role. A durable subscriber needs both --receive and --create for its address.",
+		Example: `  posthouse role add shop --send 'orders/#'
+  posthouse role add billing --receive 'orders/#' --create 'orders/#'
+  posthouse role add inbox --send 'inbox/*' --receive 'inbox/${user}'`,
+		Args: cobra.ExactArgs(1),
+		RunE: runAndPrint(c, func(ctx context.Context, args []string) (admin.Role, error) {
+			r.Name = args[0]
+			return c.admin.CreateRole(ctx, r)
+		}, printRole("added")),
+	}
+	roleFlags(cmd, &r)
+	return cmd
+}
+
+func newRoleSet(c *common) *cobra.Command {
+	var r admin.CreateRoleRequest
+	cmd := &cobra.Command{
+		Use:   "set NAME",
+		Short: "Change a role's permissions",
+		Long: `Change a role's permissions. Each flag replaces all patterns of its kind, and the other kinds stay as they are.
+Links that are no longer permitted are detached.`,
+		Example: `  posthouse role set shop --send 'orders/#' --send 'returns/#'
+  posthouse role set billing --create ''   # no patterns`,
+		Args: cobra.ExactArgs(1),
+	}
+	cmd.RunE = runAndPrint(c, func(ctx context.Context, args []string) (admin.Role, error) {
+		request := admin.UpdateRoleRequest{NameRef: admin.NameRef{Name: args[0]}, Send: replacement(cmd, "send", r.Send),
+			Receive: replacement(cmd, "receive", r.Receive), Create: replacement(cmd, "create", r.Create)}
+		if request.Send == nil && request.Receive == nil && request.Create == nil {
+			return admin.Role{}, usage("nothing to change; pass --send, --receive or --create")
+		}
+		return c.admin.UpdateRole(ctx, request)
+	}, printRole("changed"))
+	roleFlags(cmd, &r)
+	return cmd
+}
+
+// printRole returns a function that prints a role under a heading that starts with verb.
+func printRole(verb string) func(io.Writer, admin.Role) {
+	return func(w io.Writer, r admin.Role) {
+		fmt.Fprintf(w, "%s role %s\n", verb, printable(r.Name))
+		t := newTable(w, "  send", strings.Join(r.Send, " "))
+		t.row("  receive", strings.Join(r.Receive, " "))
+		t.row("  create", strings.Join(r.Create, " "))
+		t.flush()
+	}
+}
+
+func newRoleList(c *common) *cobra.Command {
+	return &cobra.Command{
+		Use:     "ls",
+		Aliases: []string{"list"},
+		Short:   "List the roles and their permissions",
+		Example: "  posthouse role ls",
+		Args:    cobra.NoArgs,
+		RunE: runAndPrint(c, func(ctx context.Context, _ []string) ([]admin.Role, error) { return c.admin.Roles(ctx) },
+			func(w io.Writer, all []admin.Role) {
+				t := newTable(w, "NAME", "TYPE", "SEND", "RECEIVE", "CREATE")
+				for _, r := range all {
+					kind := "custom"
+					if r.BuiltIn {
+						kind = "built-in"
+					}
+					t.row(r.Name, kind, strings.Join(r.Send, ","), strings.Join(r.Receive, ","), strings.Join(r.Create, ","))
+				}
+				t.flush()
+			}),
+	}
+}

@@ -1,0 +1,109 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+func newRouter(c *common) *cobra.Command {
+	return Group(&cobra.Command{
+		Use:     "router",
+		Aliases: []string{"routers"},
+		Short:   "Admit routers and edges, and limit what they may do",
+		Long: `With cluster.tls, an interior router or edge that is not a cluster member needs a grant to join the network. The grant
+lists the users that may connect to it, and the addresses that it may use. A final * in the name of a router or user
+matches any suffix; of several matching grants, the one with the longest name applies.
+
+"posthouse network" shows the routers that are connected.`,
+		Example: "  posthouse router add 'shop-*' --users 'till-*' --address 'orders/#'\n  posthouse router ls",
+	}, newRouterAdd(c), newRouterList(c), newRouterSet(c),
+		newRemove(c, &cobra.Command{
+			Use:     "rm NAME",
+			Short:   "Remove a router grant",
+			Long:    "Remove a router grant, and disconnect the routers that no other grant admits.",
+			Example: "  posthouse router rm 'shop-*'",
+		}, "Remove the grant %s, and disconnect the routers that depend on it?", "removed router grant %s\n",
+			func(ctx context.Context, name string) (any, error) {
+				return c.admin.DeleteRouterGrant(ctx, admin.NameRef{Name: name})
+			}))
+}
+
+func grantFlags(cmd *cobra.Command, g *admin.RouterGrant) {
+	cmd.Flags().StringSliceVar(&g.Users, "users", nil, "the users that may connect to the router, as `USER,...`")
+	cmd.Flags().StringArrayVar(&g.Addresses, "address", nil, "`PATTERN` of addresses that the router may use (repeatable)")
+}
+
+func newRouterAdd(c *common) *cobra.Command {
+	var g admin.RouterGrant
+	cmd := &cobra.Command{
+		Use:     "add NAME",
+		Aliases: []string{"create"},
+		Short:   "Add a router grant",
+		Long:    "Admit the routers that NAME matches. They receive the password verifiers of --users, so list only the users they need.",
+		Example: `  posthouse router add factory --users sensor,dashboard --address 'telemetry/#'
+  posthouse router add 'shop-*' --users 'till-*' --address 'orders/#' --address 'prices/#'`,
+		Args: cobra.ExactArgs(1),
+		RunE: runAndPrint(c, func(ctx context.Context, args []string) (admin.RouterGrant, error) {
+			g.Name = args[0]
+			return c.admin.CreateRouterGrant(ctx, g)
+		}, printGrant("added")),
+	}
+	grantFlags(cmd, &g)
+	return cmd
+}
+
+func newRouterSet(c *common) *cobra.Command {
+	var g admin.RouterGrant
+	cmd := &cobra.Command{
+		Use:   "set NAME",
+		Short: "Change a router grant",
+		Long:  "Change a router grant. --users replaces all its users, and --address all its addresses.",
+		Example: `  posthouse router set factory --users sensor
+  posthouse router set factory --users ''   # no users`,
+		Args: cobra.ExactArgs(1),
+	}
+	cmd.RunE = runAndPrint(c, func(ctx context.Context, args []string) (admin.RouterGrant, error) {
+		request := admin.UpdateRouterGrantRequest{NameRef: admin.NameRef{Name: args[0]},
+			Users: replacement(cmd, "users", g.Users), Addresses: replacement(cmd, "address", g.Addresses)}
+		if request.Users == nil && request.Addresses == nil {
+			return admin.RouterGrant{}, usage("nothing to change; pass --users or --address")
+		}
+		return c.admin.UpdateRouterGrant(ctx, request)
+	}, printGrant("changed"))
+	grantFlags(cmd, &g)
+	return cmd
+}
+
+// printGrant returns a function that prints a router grant under a heading that starts with verb.
+func printGrant(verb string) func(io.Writer, admin.RouterGrant) {
+	return func(w io.Writer, g admin.RouterGrant) {
+		fmt.Fprintf(w, "%s router grant %s\n", verb, printable(g.Name))
+		t := newTable(w, "  users", strings.Join(g.Users, " "))
+		t.row("  addresses", strings.Join(g.Addresses, " "))
+		t.flush()
+	}
+}
+
+func newRouterList(c *common) *cobra.Command {
+	return &cobra.Command{
+		Use:     "ls",
+		Aliases: []string{"list"},
+		Short:   "List the router grants",
+		Example: "  posthouse router ls",
+		Args:    cobra.NoArgs,
+		RunE: runAndPrint(c, func(ctx context.Context, _ []string) ([]admin.RouterGrant, error) { return c.admin.RouterGrants(ctx) },
+			func(w io.Writer, all []admin.RouterGrant) {
+				t := newTable(w, "NAME", "USERS", "ADDRESSES")
+				for _, g := range all {
+					t.row(g.Name, strings.Join(g.Users, ","), strings.Join(g.Addresses, ","))
+				}
+				t.flush()
+			}),
+	}
+}

@@ -1,0 +1,71 @@
+package cli
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"strconv"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"golang.org/x/term"
+)
+
+// secret is a password or a token.
+type secret string
+
+// MarshalYAML always quotes the secret, because the YAML library's own choice of quotes does not preserve every string.
+func (s secret) MarshalYAML() ([]byte, error) { return []byte(strconv.Quote(string(s))), nil }
+
+// readSecretFile returns the secret in the file that flag names, or "" if path is empty.
+func readSecretFile(flag, path string) (secret, error) {
+	if path == "" {
+		return "", nil
+	}
+	f, err := os.Open(path)
+	if err != nil {
+		// The path is omitted in case the user has passed the secret itself.
+		return "", usage("%s: cannot open the file: %w", flag, errors.Unwrap(err))
+	}
+	defer f.Close()
+	return readSecret(flag, f)
+}
+
+// readSecret reads a secret, which is one line with an optional line ending.
+func readSecret(flag string, r io.Reader) (secret, error) {
+	b, err := io.ReadAll(io.LimitReader(r, 64<<10))
+	if err != nil {
+		return "", fmt.Errorf("%s: %w", flag, err)
+	}
+	line := strings.TrimRight(string(b), "\r\n")
+	if line == "" || strings.Contains(line, "\n") {
+		return "", usage("%s: the input must be one line that is not empty", flag)
+	}
+	return secret(line), nil
+}
+
+// promptSecret reads a line without echo from standard input, which must be a terminal.
+func promptSecret(cmd *cobra.Command, prompt string) (string, error) {
+	fd := int(asTerminal(cmd.InOrStdin()).Fd())
+	saved, err := term.GetState(fd)
+	if err != nil {
+		return "", err
+	}
+	defer term.Restore(fd, saved) // after an interrupt, ReadPassword is still blocked with the echo off
+	fmt.Fprintf(cmd.ErrOrStderr(), "%s: ", prompt)
+	defer fmt.Fprintln(cmd.ErrOrStderr())
+	var line []byte
+	done := make(chan error, 1)
+	go func() {
+		var err error
+		line, err = term.ReadPassword(fd)
+		done <- err
+	}()
+	select {
+	case <-cmd.Context().Done():
+		return "", errors.New("interrupted")
+	case err := <-done:
+		return string(line), err
+	}
+}

@@ -1,0 +1,235 @@
+package cli
+
+// A command finds its node and its login in three sources: the flags, the environment and a context. The first source
+// wins. A context that is named with --context is a flag too, so it comes before the environment.
+//
+// The sources are not merged field by field, because that would combine settings that do not belong together:
+//
+//   - The first source that names a server decides, even if it names only the other protocol's address. Otherwise
+//     `--url staging` would run an admin command on the context's production cluster.
+//   - The first source that names a login decides, and a context's password is used only for the context's user.
+//   - A context's login goes only to the context's own address, or over TLS to a node that the context's CA vouches for.
+
+import (
+	"bytes"
+	"cmp"
+	"net/url"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/spf13/pflag"
+)
+
+// protocol describes one of the two ways in which commands reach a node.
+type protocol struct {
+	flag, variable string
+	plain, secure  string // URL schemes
+	defaultURL     string
+	mismatch       string // the error if the user has selected a node for the other protocol only
+}
+
+var (
+	amqpProtocol = &protocol{"--url", "$POSTHOUSE_URL", "amqp", "amqps", "amqp://127.0.0.1:5672",
+		"this command uses AMQP, not the admin API: --api and $POSTHOUSE_API do not apply; pass --url amqp[s]://HOST:PORT"}
+	adminProtocol = &protocol{"--api", "$POSTHOUSE_API", "http", "https", "http://127.0.0.1:8672",
+		"this command uses the admin API, not AMQP: --url and $POSTHOUSE_URL do not apply; pass --api http[s]://HOST:8672"}
+)
+
+// parse parses a node's address, which may lack the scheme. Its errors do not quote the address, which may hold a password.
+func (p *protocol) parse(address string, tlsByDefault bool) (*url.URL, error) {
+	if !strings.Contains(address, "://") {
+		scheme := p.plain
+		if tlsByDefault {
+			scheme = p.secure
+		}
+		address = scheme + "://" + address
+	}
+	u, err := url.Parse(strings.TrimRight(address, "/"))
+	if err != nil || u.Hostname() == "" || u.Scheme != p.plain && u.Scheme != p.secure ||
+		strings.Contains(u.Path+u.RawQuery+u.Fragment, "@") { // an unescaped password has ended the host early
+		return nil, usage("%s or %s: invalid URL; write %s://HOST:PORT or %s://HOST:PORT", p.flag, p.variable, p.plain, p.secure)
+	}
+	return u, nil
+}
+
+// settings holds the connection settings of one source. It is also the format of a context in the contexts file.
+type settings struct {
+	URL            string `yaml:"url,omitempty" json:"url,omitempty"`
+	API            string `yaml:"api,omitempty" json:"api,omitempty"`
+	CA             string `yaml:"tls-ca,omitempty" json:"tlsCA,omitempty"`
+	Cert           string `yaml:"tls-cert,omitempty" json:"tlsCert,omitempty"`
+	Key            string `yaml:"tls-key,omitempty" json:"tlsKey,omitempty"`
+	User           string `yaml:"user,omitempty" json:"user,omitempty"`
+	Password       secret `yaml:"password,omitempty" json:"-"`
+	Token          secret `yaml:"token,omitempty" json:"-"`
+	AllowPlaintext bool   `yaml:"allow-plaintext,omitempty" json:"allowPlaintext,omitempty"`
+
+	context string // the context's name; empty for the flags and the environment
+}
+
+func (s *settings) address(p *protocol) string {
+	if p == amqpProtocol {
+		return s.URL
+	}
+	return s.API
+}
+
+// serverFlags holds the global flags that select a node and a login.
+type serverFlags struct {
+	settings
+	contextName, passwordFile, tokenFile string
+}
+
+// add declares the flags. Their defaults do not come from the environment, because the help would print them.
+func (f *serverFlags) add(set *pflag.FlagSet) {
+	set.StringVar(&f.contextName, "context", "", "saved connection settings to use instead of the current context [$POSTHOUSE_CONTEXT]")
+	set.StringVar(&f.URL, "url", "", "node for pub and sub (default "+amqpProtocol.defaultURL+") [$POSTHOUSE_URL]")
+	set.StringVar(&f.API, "api", "", "admin API of a node, for other commands (default "+adminProtocol.defaultURL+") [$POSTHOUSE_API]")
+	set.StringVar(&f.CA, "tls-ca", "", "PEM file of the CAs to trust instead of the system's [$POSTHOUSE_TLS_CA]")
+	set.StringVar(&f.Cert, "tls-cert", "", "PEM file of a client certificate, with which pub and sub log in [$POSTHOUSE_TLS_CERT]")
+	set.StringVar(&f.Key, "tls-key", "", "PEM file of the client certificate's key [$POSTHOUSE_TLS_KEY]")
+	set.StringVar(&f.User, "user", "", "user to log in as [$POSTHOUSE_USER]")
+	set.StringVar(&f.passwordFile, "password-file", "", "file that holds the user's password [the password: $POSTHOUSE_PASSWORD]")
+	set.StringVar(&f.tokenFile, "token-file", "", "file that holds a token for the admin API [the token: $POSTHOUSE_TOKEN]")
+	set.BoolVar(&f.AllowPlaintext, "allow-plaintext", false,
+		"send a password or token over http:// to another machine [$POSTHOUSE_ALLOW_PLAINTEXT=true]")
+}
+
+// check refuses a password on the command line.
+func (f *serverFlags) check() error {
+	for _, p := range []*protocol{amqpProtocol, adminProtocol} {
+		address := f.address(p)
+		if _, rest, ok := strings.Cut(address, "://"); ok {
+			address = rest
+		}
+		if at := strings.LastIndex(address, "@"); at >= 0 && strings.Contains(address[:at], ":") {
+			return usage("%s: a password on the command line shows in the process list; pass --user with --password-file "+
+				"or $POSTHOUSE_PASSWORD, or put the URL in %s", p.flag, p.variable)
+		}
+	}
+	return nil
+}
+
+// read returns the settings of the flags, with the contents of the secret files.
+func (f *serverFlags) read() (*settings, error) {
+	s := f.settings
+	var passwordErr, tokenErr error
+	s.Password, passwordErr = readSecretFile("--password-file", f.passwordFile)
+	s.Token, tokenErr = readSecretFile("--token-file", f.tokenFile)
+	return &s, cmp.Or(passwordErr, tokenErr)
+}
+
+func fromEnvironment() *settings {
+	get := func(name string) string { return os.Getenv("POSTHOUSE_" + name) }
+	return &settings{URL: get("URL"), API: get("API"), CA: get("TLS_CA"), Cert: get("TLS_CERT"), Key: get("TLS_KEY"), User: get("USER"),
+		Password: secret(get("PASSWORD")), Token: secret(get("TOKEN")), AllowPlaintext: get("ALLOW_PLAINTEXT") == "true"}
+}
+
+// selectedContext returns the name of the context in effect, or "".
+func (f *serverFlags) selectedContext(file *contextsFile) string {
+	return cmp.Or(f.contextName, os.Getenv("POSTHOUSE_CONTEXT"), file.Current)
+}
+
+// sources returns the sources in order of precedence, and the context among them, which is empty if there is none.
+func (f *serverFlags) sources() (all []*settings, saved *settings, err error) {
+	flags, err := f.read()
+	if err != nil {
+		return nil, nil, err
+	}
+	file, err := loadContexts()
+	if err != nil {
+		return nil, nil, err
+	}
+	saved = &settings{}
+	if name := f.selectedContext(file); name != "" {
+		if *saved, err = file.get(name); err != nil {
+			return nil, nil, err
+		}
+	}
+	if f.contextName != "" {
+		return []*settings{flags, saved, fromEnvironment()}, saved, nil
+	}
+	return []*settings{flags, fromEnvironment(), saved}, saved, nil
+}
+
+// first returns the first source that matches, or empty settings.
+func first(sources []*settings, match func(*settings) bool) *settings {
+	if i := slices.IndexFunc(sources, match); i >= 0 {
+		return sources[i]
+	}
+	return &settings{}
+}
+
+// resolve selects the node and the login for a protocol. The target may have a user without a password.
+func (f *serverFlags) resolve(p *protocol) (*target, error) {
+	sources, saved, err := f.sources()
+	if err != nil {
+		return nil, err
+	}
+	server := first(sources, func(s *settings) bool { return s.URL != "" || s.API != "" })
+	if server.address(p) == "" && server.context != "" {
+		return nil, usage("the context %s has no address for this command; pass %s", server.context, p.flag)
+	} else if server.address(p) == "" && server.URL+server.API != "" {
+		return nil, usage("%s", p.mismatch)
+	}
+	ca := first(sources, func(s *settings) bool { return s.CA != "" }).CA
+	u, err := p.parse(cmp.Or(server.address(p), p.defaultURL), ca != "")
+	if err != nil {
+		return nil, err
+	}
+	if u.User != nil {
+		server.User = u.User.Username()
+		if password, ok := u.User.Password(); ok {
+			server.Password = secret(password)
+		}
+		u.User = nil
+	}
+	t := &target{protocol: p, url: u, tls: u.Scheme == p.secure, context: server.context}
+	switch {
+	case t.tls:
+		t.ca = ca
+	case f.Cert != "":
+		return nil, usage("--tls-cert has no effect without TLS: begin %s with %s://", p.flag, p.secure)
+	case f.CA != "":
+		return nil, usage("--tls-ca has no effect without TLS: begin %s with %s://", p.flag, p.secure)
+	}
+	if u.String() != saved.address(p) {
+		if !sameContents(t.ca, saved.CA) {
+			t.withheld, *saved = saved.context, settings{}
+		}
+		saved.AllowPlaintext = false
+	}
+	t.allowPlaintext = first(sources, func(s *settings) bool { return s.AllowPlaintext }).AllowPlaintext
+	return t, t.selectLogin(sources)
+}
+
+// selectLogin sets the target's credentials from the sources, of which the first is the flags.
+func (t *target) selectLogin(sources []*settings) error {
+	overAMQP := t.protocol == amqpProtocol
+	hasCert := func(s *settings) bool { return s.Cert != "" || s.Key != "" }
+	login := first(sources, func(s *settings) bool { return s.User != "" || overAMQP && hasCert(s) || !overAMQP && s.Token != "" })
+	password := first(sources, func(s *settings) bool { return s.Password != "" && (s.context == "" || s.User == login.User) })
+	switch flags := sources[0]; {
+	case overAMQP && flags.Token != "":
+		return usage("--token-file: tokens are for the admin API; pub and sub log in with --user or --tls-cert")
+	case overAMQP && hasCert(login) && !t.tls && login.User == "":
+		return usage("a client certificate has no effect without TLS: begin --url with amqps://")
+	case overAMQP && hasCert(login) && t.tls:
+		t.cert, t.key = cmp.Or(flags.Cert, login.Cert), first(sources, func(s *settings) bool { return s.Key != "" }).Key
+	case !overAMQP && login.Token != "":
+		t.token, t.secretContext = string(login.Token), login.context
+	case login.User != "":
+		t.user, t.password, t.secretContext = login.User, string(password.Password), password.context
+	case password.Password != "":
+		return usage("a password is given, but no user; pass --user or set $POSTHOUSE_USER")
+	}
+	return nil
+}
+
+// sameContents reports whether two files exist and are equal.
+func sameContents(a, b string) bool {
+	x, errA := os.ReadFile(a)
+	y, errB := os.ReadFile(b)
+	return errA == nil && errB == nil && bytes.Equal(x, y)
+}

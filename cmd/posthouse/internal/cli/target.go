@@ -1,0 +1,138 @@
+package cli
+
+import (
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"net"
+	"net/url"
+	"os"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+)
+
+// target is the node that a command connects to, and its login there. At most one of user, token and cert is set.
+type target struct {
+	protocol       *protocol
+	url            *url.URL // without a user or password, so that it can be printed
+	tls            bool
+	ca, cert, key  string      // PEM files
+	tlsConfig      *tls.Config // set by selectTarget
+	user, password string
+	token          string
+	allowPlaintext bool
+
+	// Names of contexts, each empty if it does not apply.
+	context       string // url came from it
+	secretContext string // password or token came from it
+	withheld      string // it is selected, but its login is not sent to url
+}
+
+// selectTarget sets c.target. It may prompt for a password, so call it before a timeout starts.
+func (c *common) selectTarget(cmd *cobra.Command, p *protocol) error {
+	t, err := c.server.resolve(p)
+	if err != nil {
+		return err
+	}
+	if t.tlsConfig, err = loadTLS(t.ca, t.cert, t.key); err != nil {
+		return err
+	}
+	if p == adminProtocol && t.exposed() && (t.user != "" || t.token != "") && !t.allowPlaintext {
+		return usage("%s would expose the password or token to the network; begin --api with https://, or pass --allow-plaintext", t.url)
+	}
+	if t.user != "" && t.password == "" {
+		if asTerminal(cmd.InOrStdin()) == nil {
+			return usage("no password for user %q; pass --password-file or set $POSTHOUSE_PASSWORD", t.user)
+		}
+		if t.password, err = promptSecret(cmd, fmt.Sprintf("Password of %s at %s", t.user, t.url.Host)); err != nil {
+			return err
+		}
+	}
+	c.target = t
+	return nil
+}
+
+// exposed reports whether other machines could read the connection.
+func (t *target) exposed() bool { return !t.tls && !isLoopback(t.url.Hostname()) }
+
+func isLoopback(host string) bool { return config.IsLoopback(net.JoinHostPort(host, "0")) }
+
+// loadTLS returns a client's TLS configuration. Each of the PEM files is optional.
+func loadTLS(ca, cert, key string) (*tls.Config, error) {
+	c := &tls.Config{MinVersion: tls.VersionTLS12}
+	if ca != "" {
+		pem, err := os.ReadFile(ca)
+		if err != nil {
+			return nil, usage("--tls-ca: %w", err)
+		}
+		c.RootCAs = x509.NewCertPool()
+		if !c.RootCAs.AppendCertsFromPEM(pem) {
+			return nil, usage("--tls-ca: %s contains no PEM certificate", ca)
+		}
+	}
+	if (cert == "") != (key == "") {
+		return nil, usage("--tls-cert and --tls-key must be used together")
+	}
+	if cert != "" {
+		pair, err := tls.LoadX509KeyPair(cert, key)
+		if err != nil {
+			return nil, usage("--tls-cert: %w", err)
+		}
+		c.Certificates = []tls.Certificate{pair}
+	}
+	return c, nil
+}
+
+// loginMissing returns the message for a node that has refused an anonymous client.
+func (t *target) loginMissing() string {
+	how := "pass --user, or select a context that has a login (`posthouse context --help`)"
+	if t.withheld != "" {
+		how = fmt.Sprintf("pass --user. The login of the context %s is sent only to its own address, "+
+			"or over TLS to nodes that its CA has signed", t.withheld)
+	}
+	return "the node requires a login; " + how
+}
+
+// loginRefused returns the message for a node that has refused the password or token.
+func (t *target) loginRefused() string {
+	text := fmt.Sprintf("login as %q failed: the user name or password is wrong", t.user)
+	if t.token != "" {
+		text = "login failed: the token is wrong, expired or revoked"
+	}
+	if t.secretContext != "" {
+		text += fmt.Sprintf(" (it comes from the context %s)", t.secretContext)
+	}
+	return text
+}
+
+// explainConnect adds advice to a TCP or TLS error.
+func (t *target) explainConnect(err error) error {
+	p := t.protocol
+	opErr, _ := errors.AsType[*net.OpError](err)
+	var advice string
+	switch {
+	case isError[x509.UnknownAuthorityError](err) && t.ca != "":
+		advice = t.ca + " did not sign the node's certificate; --tls-ca names another CA"
+	case isError[x509.UnknownAuthorityError](err):
+		advice = "--tls-ca names the CA that signed the node's certificate"
+	case isError[x509.HostnameError](err):
+		advice = "use a name in the certificate, or add this one with `posthouse cert issue --host`"
+	case isError[tls.RecordHeaderError](err):
+		advice = fmt.Sprintf("if this port has no TLS, begin %s with %s://", p.flag, p.plain)
+	case opErr != nil && opErr.Op == "dial" && t.context != "":
+		advice = fmt.Sprintf("is it running? It comes from the context %s; %s selects another node", t.context, p.flag)
+	case opErr != nil && opErr.Op == "dial":
+		advice = fmt.Sprintf("is it running? %s or %s selects another node", p.flag, p.variable)
+	default:
+		return err
+	}
+	return fmt.Errorf("%w (%s)", err, advice)
+}
+
+func isError[E error](err error) bool {
+	_, ok := errors.AsType[E](err)
+	return ok
+}

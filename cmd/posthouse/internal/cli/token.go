@@ -1,0 +1,89 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+func newToken(c *common) *cobra.Command {
+	return Group(&cobra.Command{
+		Use:     "token",
+		Aliases: []string{"tokens"},
+		Short:   "Manage tokens for the admin API",
+		Long: `A token logs in to the admin API with the permissions of its user. Pass it to commands with --token-file or
+$POSTHOUSE_TOKEN, and to the API in the header "Authorization: Bearer TOKEN".`,
+		Example: "  posthouse token add ci --valid 90d > ci.token\n  posthouse subscription ls --token-file ci.token",
+	}, newTokenAdd(c), newTokenList(c),
+		newRemove(c, &cobra.Command{Use: "rm ID", Short: "Revoke a token", Example: "  posthouse token rm k7q2mxw4hd3z"},
+			"Revoke the token %s?", "revoked token %s\n",
+			func(ctx context.Context, id string) (any, error) {
+				return c.admin.DeleteToken(ctx, admin.TokenRef{ID: id})
+			}))
+}
+
+func newTokenAdd(c *common) *cobra.Command {
+	var r admin.CreateTokenRequest
+	cmd := &cobra.Command{
+		Use:     "add USER",
+		Aliases: []string{"create"},
+		Short:   "Create a token",
+		Long:    "Create a token for a user, and print it to standard output. It cannot be shown again.",
+		Example: "  posthouse token add ci --description 'deployment pipeline' --valid 90d > ci.token",
+		Args:    cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if cmd.Flags().Changed("valid") {
+				if _, err := parseValidity(r.Valid); err != nil {
+					return err
+				}
+			}
+			r.User = args[0]
+			t, err := c.admin.CreateToken(cmd.Context(), r)
+			if err != nil {
+				return err
+			}
+			if c.output == "text" {
+				fmt.Fprintf(cmd.ErrOrStderr(), "added token %s for user %s (expires: %s); it cannot be shown again\n",
+					t.ID, printable(t.User), expiryText(t))
+			}
+			return c.printf(t, "%s\n", t.Secret)
+		},
+	}
+	cmd.Flags().StringVar(&r.Description, "description", "", "what the token is for")
+	cmd.Flags().StringVar(&r.Valid, "valid", "", "validity period, such as 90d (default: it never expires)")
+	return cmd
+}
+
+func expiryText(t admin.Token) string {
+	if t.Expires == nil {
+		return "never"
+	}
+	text := t.Expires.Local().Format(time.DateTime)
+	if t.Expires.Before(timeNow()) {
+		text += " (expired)"
+	}
+	return text
+}
+
+func newTokenList(c *common) *cobra.Command {
+	return &cobra.Command{
+		Use:     "ls",
+		Aliases: []string{"list"},
+		Short:   "List the tokens, without their secrets",
+		Example: "  posthouse token ls",
+		Args:    cobra.NoArgs,
+		RunE: runAndPrint(c, func(ctx context.Context, _ []string) ([]admin.Token, error) { return c.admin.Tokens(ctx) },
+			func(w io.Writer, all []admin.Token) {
+				t := newTable(w, "ID", "USER", "CREATED", "EXPIRES", "DESCRIPTION")
+				for _, token := range all {
+					t.row(token.ID, token.User, token.Created.Local().Format(time.DateTime), expiryText(token), token.Description)
+				}
+				t.flush()
+			}),
+	}
+}

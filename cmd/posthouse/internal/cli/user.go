@@ -1,0 +1,274 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+const anonymousNote = "note: this node does not require a login, so anonymous clients still have every permission (see auth.required)"
+
+func newWhoAmI(c *common) *cobra.Command {
+	type result struct {
+		admin.Identity
+		API     string `json:"api"`
+		Context string `json:"context,omitempty"`
+	}
+	return &cobra.Command{
+		Use:     "whoami",
+		Short:   "Show the user and roles of your login",
+		Example: "  posthouse whoami\n  posthouse whoami --context prod",
+		Args:    cobra.NoArgs,
+		RunE: runAndPrint(c, func(ctx context.Context, _ []string) (result, error) {
+			identity, err := c.admin.WhoAmI(ctx)
+			return result{identity, c.admin.URL, cmp.Or(c.target.context, c.target.secretContext)}, err
+		}, func(w io.Writer, r result) {
+			t := newTable(w, "user", r.User)
+			t.row("roles", strings.Join(r.Roles, ", "))
+			t.row("api", r.API)
+			t.row("context", r.Context)
+			t.flush()
+			if !r.LoginRequired {
+				fmt.Fprintln(w, anonymousNote)
+			}
+		}),
+	}
+}
+
+func newUser(c *common) *cobra.Command {
+	return Group(&cobra.Command{
+		Use:     "user",
+		Aliases: []string{"users"},
+		Short:   "Manage users and their passwords",
+		Long: `Users are stored in the cluster, and can log in at every member. A user has the permissions of its roles and no others;
+see "posthouse role".`,
+		Example: `  posthouse role add orders --send 'orders/#' --receive 'orders/#' --create 'orders/#'
+  posthouse user add billing --role orders
+  posthouse user ls`,
+	}, newUserAdd(c), newUserList(c), newUserSet(c), newUserPasswd(c),
+		newRemove(c, &cobra.Command{
+			Use:   "rm NAME",
+			Short: "Remove a user and its tokens",
+			Long: `Remove a user and its tokens, and close its connections. Its durable subscriptions remain and keep storing messages
+until you remove them. The last administrator cannot be removed.`,
+			Example: "  posthouse user rm billing",
+		}, "Remove the user %s and its tokens, and close its connections?",
+			"removed user %s; its durable subscriptions remain, see `posthouse subscription ls`\n",
+			func(ctx context.Context, name string) (any, error) {
+				return c.admin.DeleteUser(ctx, admin.NameRef{Name: name})
+			}))
+}
+
+// newRemove completes cmd as a command that calls remove after confirmation. question and done are formats for its argument.
+func newRemove(c *common, cmd *cobra.Command, question, done string, remove func(context.Context, string) (any, error)) *cobra.Command {
+	yes := false
+	yesFlag(cmd, &yes)
+	cmd.Aliases, cmd.Args = []string{"remove", "delete"}, cobra.ExactArgs(1)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if !yes {
+			if err := confirm(cmd, fmt.Sprintf(question, printable(args[0]))); err != nil {
+				return err
+			}
+		}
+		removed, err := remove(cmd.Context(), args[0])
+		if err != nil {
+			return err
+		}
+		return c.printf(removed, done, printable(args[0]))
+	}
+	return cmd
+}
+
+// passwordFlags holds the flags with which a command reads a user's new password.
+type passwordFlags struct{ stdin, none bool }
+
+func (p *passwordFlags) add(cmd *cobra.Command) {
+	cmd.Flags().BoolVar(&p.stdin, "password-stdin", false, "read the new password from standard input")
+	cmd.Flags().BoolVar(&p.none, "no-password", false, "the user logs in only with a client certificate or a token")
+}
+
+// read returns the new password, which is empty only with --no-password.
+func (p *passwordFlags) read(cmd *cobra.Command, user string) (string, error) {
+	switch {
+	case p.stdin && p.none:
+		return "", usage("pass only one of --password-stdin and --no-password")
+	case p.none:
+		return "", nil
+	case p.stdin:
+		password, err := readSecret("--password-stdin", stdin(cmd))
+		return string(password), err
+	case asTerminal(cmd.InOrStdin()) == nil:
+		return "", usage("not a terminal; pass --password-stdin or --no-password")
+	}
+	password, err := promptSecret(cmd, "New password of "+printable(user))
+	if err != nil {
+		return "", err
+	}
+	if password == "" {
+		return "", errors.New("the password is empty; pass --no-password if that is intended")
+	}
+	again, err := promptSecret(cmd, "Repeat the password")
+	if err == nil && again != password {
+		err = errors.New("the passwords differ; nothing was changed")
+	}
+	return password, err
+}
+
+func newUserAdd(c *common) *cobra.Command {
+	var roles []string
+	var password passwordFlags
+	cmd := &cobra.Command{
+		Use:     "add NAME",
+		Aliases: []string{"create"},
+		Short:   "Add a user",
+		Long:    "Add a user. A terminal prompts for its password, which needs at least 8 characters.",
+		Example: `  posthouse user add alice --role operator
+  posthouse user add billing --role orders --password-stdin < billing.password
+  posthouse user add prometheus --role monitor --no-password   # then: posthouse token add prometheus`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			identity, err := c.admin.WhoAmI(cmd.Context()) // first, so that a failed login does not waste a typed password
+			if err != nil {
+				return err
+			}
+			request := admin.CreateUserRequest{Name: args[0], Roles: roles}
+			if request.Password, err = password.read(cmd, args[0]); err != nil {
+				return err
+			}
+			u, err := c.admin.CreateUser(cmd.Context(), request)
+			if err != nil {
+				return err
+			}
+			if !identity.LoginRequired {
+				defer fmt.Fprintln(cmd.ErrOrStderr(), anonymousNote)
+			}
+			return c.printf(u, "added user %s with %s\n", printable(u.Name), rolesText(u.Roles))
+		},
+	}
+	cmd.Flags().StringSliceVar(&roles, "role", nil, "`ROLE` of the user (repeatable)")
+	password.add(cmd)
+	return cmd
+}
+
+func rolesText(roles []string) string {
+	switch len(roles) {
+	case 0:
+		return "no roles, and so no permissions"
+	case 1:
+		return "the role " + printable(roles[0])
+	}
+	return "the roles " + printable(strings.Join(roles, ", "))
+}
+
+func newUserList(c *common) *cobra.Command {
+	return &cobra.Command{
+		Use:     "ls",
+		Aliases: []string{"list"},
+		Short:   "List the users",
+		Example: "  posthouse user ls",
+		Args:    cobra.NoArgs,
+		RunE: runAndPrint(c, func(ctx context.Context, _ []string) ([]admin.User, error) { return c.admin.Users(ctx) },
+			func(w io.Writer, all []admin.User) {
+				t := newTable(w, "NAME", "ROLES", "PASSWORD", "TOKENS")
+				for _, u := range all {
+					password := "no"
+					if u.HasPassword {
+						password = "yes"
+					}
+					t.row(u.Name, strings.Join(u.Roles, ","), password, u.Tokens)
+				}
+				t.flush()
+			}),
+	}
+}
+
+// replacement returns the values of a list flag without empty ones, or nil if the flag is absent.
+func replacement(cmd *cobra.Command, flag string, values []string) *[]string {
+	if !cmd.Flags().Changed(flag) {
+		return nil
+	}
+	return new(slices.DeleteFunc(append([]string{}, values...), func(v string) bool { return v == "" }))
+}
+
+func newUserSet(c *common) *cobra.Command {
+	var roles []string
+	cmd := &cobra.Command{
+		Use:   "set NAME",
+		Short: "Replace a user's roles",
+		Long:  "Replace all of a user's roles. Links that the new roles do not permit are detached.",
+		Example: `  posthouse user set alice --role operator --role orders
+  posthouse user set alice --role ''   # no roles`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			request := admin.UpdateUserRequest{NameRef: admin.NameRef{Name: args[0]}, Roles: replacement(cmd, "role", roles)}
+			if request.Roles == nil {
+				return usage("nothing to change; pass --role, or use `posthouse user passwd`")
+			}
+			u, err := c.admin.UpdateUser(cmd.Context(), request)
+			if err != nil {
+				return err
+			}
+			return c.printf(u, "user %s now has %s\n", printable(u.Name), rolesText(u.Roles))
+		},
+	}
+	cmd.Flags().StringSliceVar(&roles, "role", nil, "`ROLE` of the user (repeatable)")
+	return cmd
+}
+
+func newUserPasswd(c *common) *cobra.Command {
+	var flags passwordFlags
+	cmd := &cobra.Command{
+		Use:   "passwd NAME",
+		Short: "Change or remove a user's password",
+		Long: `Change or remove a user's password, and close the connections that logged in with the old one. If this command logs in
+as that user with a password from a context, it updates the context too.`,
+		Example: "  posthouse user passwd alice\n  posthouse user passwd billing --password-stdin < billing.password",
+		Args:    cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			password, err := flags.read(cmd, args[0])
+			if err != nil {
+				return err
+			}
+			u, err := c.admin.UpdateUser(cmd.Context(), admin.UpdateUserRequest{NameRef: admin.NameRef{Name: args[0]}, Password: &password})
+			if err != nil {
+				return err
+			}
+			done := "changed the password of " + printable(u.Name)
+			if flags.none {
+				done = "removed the password of " + printable(u.Name)
+			}
+			if name := c.target.secretContext; name != "" && c.target.user == args[0] {
+				if err := savePassword(name, secret(password)); err != nil {
+					return fmt.Errorf("%s, but the context %s still has the old one: %w", done, name, err)
+				}
+				done += ", also in the context " + name
+			}
+			return c.printf(u, "%s\n", done)
+		},
+	}
+	flags.add(cmd)
+	return cmd
+}
+
+// savePassword replaces the password of a context.
+func savePassword(name string, password secret) error {
+	file, err := loadContexts()
+	if err != nil {
+		return err
+	}
+	s, err := file.get(name)
+	if err != nil {
+		return err
+	}
+	s.Password = password
+	file.put(name, s)
+	return file.save()
+}
