@@ -183,6 +183,7 @@ func TestSASLClient(t *testing.T) {
 		{"temporary failure", Credentials{}, []amqp.Symbol{"ANONYMOUS"},
 			&amqp.SASLInit{Mechanism: "ANONYMOUS", InitialResponse: []byte{}, Hostname: "host"}, amqp.SASLSysTemp, ErrTemporary},
 		{"not offered", Credentials{}, []amqp.Symbol{"PLAIN"}, nil, 0, ErrAuthentication},
+		{"plain ruled out", Credentials{User: "u", Password: "p", NoPlain: true}, []amqp.Symbol{"PLAIN"}, nil, 0, ErrAuthentication},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			runScript(t, Config{SASL: &c.cred, Hostname: "host"}, true, &recorder{}, func(peer *testPeer) {

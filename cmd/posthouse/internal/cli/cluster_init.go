@@ -212,8 +212,10 @@ func printClusterFiles(w io.Writer, f clusterFiles) {
 			fmt.Fprintf(w, "       posthouse serve --config %s\n", filepath.Join(m.Dir, configFileName))
 		}
 	} else {
-		fmt.Fprintf(w, "  1. Copy the files in each node's directory to /etc/posthouse on its host, and start it there:\n"+
-			"       systemctl enable --now posthouse   # without the package: posthouse serve --config /etc/posthouse/%s\n", configFileName)
+		fmt.Fprintf(w, "  1. Copy each node's directory to its host. There, install the files and start the node:\n"+
+			"       sudo install -g posthouse -m 0640 NODE/* /etc/posthouse/\n"+
+			"       sudo systemctl enable --now posthouse\n"+
+			"     Without the deb or rpm package: posthouse serve --config NODE/%s\n", configFileName)
 	}
 	status := "posthouse cluster status"
 	if f.Context == "" {

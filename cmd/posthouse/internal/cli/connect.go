@@ -71,9 +71,10 @@ func explainAMQP(t *target, err error) error {
 		return errors.New("the node refuses logins for now: it does not know its users yet, or there were too many failed logins; " +
 			"try again later")
 	case has("does not offer") && t.exposed():
-		return errors.New("the server does not offer SCRAM, and the password is not sent without TLS; begin --url with amqps://")
+		return errors.New("the node does not offer SCRAM, and the password is not sent without TLS; begin --url with amqps://, " +
+			"or connect without a user if the node has none")
 	case has("does not offer"):
-		return errors.New("the server does not accept passwords")
+		return errors.New("the node accepts no passwords, probably because it has no users; connect without a user")
 	case errors.Is(err, endpoint.ErrAuthentication) && has("SASL code 1"):
 		return errors.New(t.loginRefused())
 	case has("auth failed with code 0x1"):

@@ -45,9 +45,11 @@ func newRouterAdd(c *common) *cobra.Command {
 		Use:     "add NAME",
 		Aliases: []string{"create"},
 		Short:   "Add a router grant",
-		Long:    "Admit the routers that NAME matches. They receive the password verifiers of --users, so list only the users they need.",
+		Long: `Admit the edges that NAME matches, or with --interior the interior routers. They receive the password verifiers of
+--users, so list only the users they need.`,
 		Example: `  posthouse router add factory --users sensor,dashboard --address 'telemetry/#'
-  posthouse router add 'shop-*' --users 'till-*' --address 'orders/#' --address 'prices/#'`,
+  posthouse router add 'shop-*' --users 'till-*' --address 'orders/#' --address 'prices/#'
+  posthouse router add relay --interior --users '*' --address '#'`,
 		Args: cobra.ExactArgs(1),
 		RunE: runAndPrint(c, func(ctx context.Context, args []string) (admin.RouterGrant, error) {
 			g.Name = args[0]
@@ -55,6 +57,7 @@ func newRouterAdd(c *common) *cobra.Command {
 		}, printGrant("added")),
 	}
 	grantFlags(cmd, &g)
+	cmd.Flags().BoolVar(&g.Interior, "interior", false, "admit an interior router, which can affect routing, instead of an edge")
 	return cmd
 }
 
@@ -84,10 +87,18 @@ func newRouterSet(c *common) *cobra.Command {
 func printGrant(verb string) func(io.Writer, admin.RouterGrant) {
 	return func(w io.Writer, g admin.RouterGrant) {
 		fmt.Fprintf(w, "%s router grant %s\n", verb, printable(g.Name))
-		t := newTable(w, "  users", strings.Join(g.Users, " "))
+		t := newTable(w, "  type", grantType(g))
+		t.row("  users", strings.Join(g.Users, " "))
 		t.row("  addresses", strings.Join(g.Addresses, " "))
 		t.flush()
 	}
+}
+
+func grantType(g admin.RouterGrant) string {
+	if g.Interior {
+		return "interior"
+	}
+	return "edge"
 }
 
 func newRouterList(c *common) *cobra.Command {
@@ -99,9 +110,9 @@ func newRouterList(c *common) *cobra.Command {
 		Args:    cobra.NoArgs,
 		RunE: runAndPrint(c, func(ctx context.Context, _ []string) ([]admin.RouterGrant, error) { return c.admin.RouterGrants(ctx) },
 			func(w io.Writer, all []admin.RouterGrant) {
-				t := newTable(w, "NAME", "USERS", "ADDRESSES")
+				t := newTable(w, "NAME", "TYPE", "USERS", "ADDRESSES")
 				for _, g := range all {
-					t.row(g.Name, strings.Join(g.Users, ","), strings.Join(g.Addresses, ","))
+					t.row(g.Name, grantType(g), strings.Join(g.Users, ","), strings.Join(g.Addresses, ","))
 				}
 				t.flush()
 			}),

@@ -1,0 +1,112 @@
+package cli
+
+import (
+	"crypto/tls"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/waypoint/auth"
+)
+
+func readLine(t *testing.T, path string) string {
+	t.Helper()
+	b, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return strings.TrimSpace(string(b))
+}
+
+func TestClusterInitFiles(t *testing.T) {
+	inTempDir(t, nil)
+	out := step(t, "cluster init --dir d --name prod --nodes a=10.0.0.1,b=b.example.com,c=fd00::3 --host mq.example.com", 0,
+		"d/admin.password", "amqps://[fd00::3]:5671", "systemctl enable")
+	password := readLine(t, "d/admin.password")
+	if strings.Contains(out, password) {
+		t.Errorf("the password is printed: %s", out)
+	}
+	var v auth.Verifier
+	if err := v.UnmarshalText([]byte(readLine(t, "d/b/admin.verifier"))); err != nil || !v.Matches(password) {
+		t.Errorf("the verifier does not match the password: %v", err)
+	}
+	for _, path := range []string{"d/admin.password", "d/ca/ca.key", "d/b/node.key", "d/b/admin.verifier", "contexts.yaml"} {
+		wantMode(t, path, 0o600)
+	}
+	const want = "[d/b/admin.verifier d/b/ca.crt d/b/node.crt d/b/node.key d/b/posthouse.yaml]"
+	if files, _ := filepath.Glob("d/b/*"); fmt.Sprint(files) != want {
+		t.Errorf("got files %v, want %s", files, want)
+	}
+	pair, err := tls.LoadX509KeyPair("d/b/node.crt", "d/b/node.key")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got := fmt.Sprint(pair.Leaf.DNSNames); got != "[b b.example.com mq.example.com localhost 127.0.0.1]" {
+		t.Errorf("the certificate names %s", got)
+	}
+	step(t, "context show", 0, "prod", "https://10.0.0.1:8672", "/d/ca/ca.crt")
+	if s := savedContext(t, "prod"); s.User != "admin" || string(s.Password) != password {
+		t.Errorf("the context has another login: %+v", s)
+	}
+
+	step(t, "cluster init --dir d --nodes a=h", ExitFailed, "d is not empty")
+	step(t, "cluster init --dir e --name prod --nodes a=h", ExitFailed, "the context prod exists")
+	t.Setenv("POSTHOUSE_CONTEXTS", filepath.Join(os.DevNull, "contexts.yaml"))
+	step(t, "cluster init --dir e --nodes a=h", ExitFailed, "save the contexts")
+	if left, _ := filepath.Glob("e/*"); len(left) > 0 || readLine(t, "d/admin.password") != password {
+		t.Errorf("failed commands left %v, or changed the password", left)
+	}
+}
+
+func TestClusterInitConfiguration(t *testing.T) {
+	// Each value lists node c's data directory, AMQP, advertised, AMQPS, admin, metrics and Raft addresses.
+	for flags, want := range map[string]string{
+		"--nodes a=h1,b=h2,c=h3":                      "/var/lib/posthouse 127.0.0.1:5672 h3:5672 0.0.0.0:5671 0.0.0.0:8672 0.0.0.0:9672 0.0.0.0:7100",
+		"--nodes a=h1,b=h2,c=h2 --data /srv":          "/srv/c 127.0.0.1:5682 h2:5682 0.0.0.0:5681 0.0.0.0:8682 0.0.0.0:9682 0.0.0.0:7110",
+		"--nodes a=localhost,b=127.0.0.1,c=127.0.0.1": "d/c/data 127.0.0.1:5692  127.0.0.1:5691 127.0.0.1:8692 127.0.0.1:9692 127.0.0.1:7120",
+		"--nodes a=127.0.0.1,b=127.0.0.2,c=127.0.0.3 --port-offset 10000": "d/c/data 127.0.0.3:15672  127.0.0.3:15671 127.0.0.3:18672 " +
+			"127.0.0.3:19672 127.0.0.3:17100",
+		"--nodes c=[::1]": "d/c/data [::1]:5672  [::1]:5671 [::1]:8672 [::1]:9672 [::1]:7100",
+	} {
+		inTempDir(t, nil)
+		step(t, "cluster init --dir d "+flags, 0)
+		c, err := config.Load("d/c/posthouse.yaml", nil, nil)
+		if err != nil {
+			t.Fatalf("%s: %v", flags, err)
+		}
+		self, _ := c.Self()
+		dir, _ := os.Getwd()
+		got := strings.Join([]string{strings.TrimPrefix(c.Data, dir+"/"), c.AMQP.Listen, c.AMQP.Advertise, c.AMQP.TLS.Listen, c.Admin.Listen,
+			c.Metrics.Listen, c.Cluster.BindAddress(self.Raft)}, " ")
+		if got != want || !c.Auth.Required {
+			t.Errorf("%s: login required: %v\ngot  %s\nwant %s", flags, c.Auth.Required, got, want)
+		}
+	}
+}
+
+func TestClusterInitRefusesInvalidInput(t *testing.T) {
+	inTempDir(t, nil)
+	for flags, want := range map[string]string{
+		"":                                 "--nodes is required",
+		"--nodes 10.0.0.1":                 "is not NAME=HOST",
+		"--nodes a=h1,b=h2":                "list an odd number",
+		"--nodes a=h1,A=h2,c=h3":           `duplicate name "A"`,
+		"--nodes ../a=h":                   "not a valid name",
+		"--nodes ca=h":                     "reserved",
+		"--nodes a=h:7100":                 "without scheme or port",
+		"--nodes a=0.0.0.0":                "not the DNS name or IP address",
+		"--nodes a=127.0.0.1,b=h2,c=h3":    "use loopback for all nodes or for none",
+		"--nodes a=h --host https://x":     "--host",
+		"--nodes a=h --name a/b":           "--name",
+		"--nodes a=h --port-offset 60000":  "beyond 65535",
+		"--nodes a=h --port-offset=-10000": "must not be negative",
+	} {
+		step(t, "cluster init "+flags, ExitUsage, want)
+	}
+	if written, _ := filepath.Glob("*"); len(written) > 0 {
+		t.Errorf("wrote %v", written)
+	}
+}

@@ -1,0 +1,81 @@
+package cli
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+// step runs a command line and checks its exit code and output.
+func step(t *testing.T, line string, code int, want ...string) string {
+	t.Helper()
+	return invocation{strings.Fields(line), code, want}.check(t)
+}
+
+func savedContext(t *testing.T, name string) settings {
+	t.Helper()
+	file, err := loadContexts()
+	if err != nil {
+		t.Fatal(err)
+	}
+	s, err := file.get(name)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return s
+}
+
+func wantMode(t *testing.T, path string, want os.FileMode) {
+	t.Helper()
+	if info, err := os.Stat(path); err != nil {
+		t.Error(err)
+	} else if info.Mode().Perm() != want {
+		t.Errorf("%s has mode %o, want %o", path, info.Mode().Perm(), want)
+	}
+}
+
+func TestContextCommands(t *testing.T) {
+	inTempDir(t, map[string]string{"password": "hunter22\n"})
+	step(t, "cert init --dir .", 0)
+	step(t, "context show", ExitFailed, "no current context")
+	step(t, "context add prod", ExitUsage, "pass --url")
+	step(t, "context add prod --api a:1 --tls-ca missing.crt", ExitUsage, "no such file")
+	step(t, "context add prod --api 127.0.0.1:1 --tls-ca ca.crt --user alice --password-file password", 0, "context use prod")
+	wantMode(t, "contexts.yaml", 0o600)
+	if s := savedContext(t, "prod"); s.API != "https://127.0.0.1:1" || !filepath.IsAbs(s.CA) || s.Password != "hunter22" {
+		t.Errorf("saved %+v", s)
+	}
+	step(t, "context add prod --api b:1", ExitFailed, "--force")
+	step(t, "context add dev --url localhost --use", 0, "it is the current context")
+	step(t, "context ls", 0, "*        dev   amqp://localhost", "         prod  -", "alice  password")
+	step(t, "context use staging", ExitFailed, "no context named")
+	step(t, "context use prod", 0)
+	step(t, "whoami", ExitFailed, "https://127.0.0.1:1", "from the context prod")
+	step(t, "context rm prod", ExitUsage, "--yes")
+	step(t, "context rm prod --yes", 0)
+	step(t, "context show", ExitFailed, "no current context")
+	step(t, "context use dev", 0)
+	step(t, "context use --none", 0, "current context: none")
+	step(t, "context rm dev", 0)
+	step(t, "context ls -o json", 0, "[]")
+}
+
+func TestContextsKeepAnyPassword(t *testing.T) {
+	inTempDir(t, nil)
+	for _, password := range []string{"00123456", "null", " a: b # c ", `"\'`, "- [ü]\t{€}", "*a &b !c", "? |", "1e3"} {
+		code, _, stderr := runWithInput(strings.NewReader(password+"\n"),
+			"context", "add", "1.0", "--api", "a:1", "--user", "true", "--password-stdin", "--force")
+		if s := savedContext(t, "1.0"); code != 0 || string(s.Password) != password || s.User != "true" {
+			t.Errorf("saved %q, got %+v: %s", password, s, stderr)
+		}
+	}
+}
+
+func TestLocalCommandsDoNotReadContexts(t *testing.T) {
+	inTempDir(t, map[string]string{"contexts.yaml": "{"})
+	step(t, "whoami", ExitFailed, "invalid YAML")
+	for _, line := range []string{"serve", "demo", "version", "cert init", "cert issue --user bob", "cluster init --nodes a=h --no-context"} {
+		step(t, line, 0)
+	}
+}
