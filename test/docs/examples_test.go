@@ -50,7 +50,7 @@ func TestExamples(t *testing.T) {
 		t.Fatal(err)
 	}
 	for path, text := range pages(t) {
-		if script := toScript(t, path, text); script != "" {
+		if script := toScript(t, path, text); script != "" && path != deployGuide { // see TestDeployGuide
 			name := strings.ReplaceAll(strings.TrimPrefix(path, "deploy/docs/"), "/", "-") + ".txt"
 			if err := os.WriteFile(filepath.Join(scripts, name), []byte(script), 0o600); err != nil {
 				t.Fatal(err)
@@ -98,8 +98,7 @@ func toScript(t *testing.T, path, text string) string {
 		command, isCommand := strings.CutPrefix(line, "$ ")
 		switch node, isNode := strings.CutSuffix(command, " &"); {
 		case !isCommand:
-			pattern := strings.ReplaceAll(regexp.QuoteMeta(line), `\.\.\.`, ".*")
-			fmt.Fprintf(&b, "stdout %s\n", quote("^"+pattern+"$"))
+			fmt.Fprintf(&b, "stdout %s\n", quote(outputPattern(line)))
 		case isNode:
 			node, admin := withListeners(node, files)
 			fmt.Fprintf(&b, "exec sh -c %s &\n", quote("exec "+node))
@@ -134,6 +133,11 @@ func withListeners(command, files string) (_, admin string) {
 		return command, m[1]
 	}
 	return command + " --amqp.listen " + defaultAMQP + " --admin.listen " + defaultAdmin, defaultAdmin
+}
+
+// outputPattern returns the regular expression for a line of expected output.
+func outputPattern(line string) string {
+	return "^" + strings.ReplaceAll(regexp.QuoteMeta(line), `\.\.\.`, ".*") + "$"
 }
 
 func quote(s string) string { return "'" + strings.ReplaceAll(s, "'", "''") + "'" }
