@@ -89,7 +89,8 @@ func TestHangupAndFailedStarts(t *testing.T) {
 	wantStartFailure(":", path("data"), []string{"--node", "b"}, `belongs to node "a"`, "set node and cluster.id")
 	wantStartFailure(":", path("log"), nil, "not a directory", "set data to a directory")
 	wantStartFailure("ulimit -n 64", path("new"), nil, "open file limit is 64", "ulimit -n")
-	wantStartFailure(":", path("new"), []string{"--amqp.listen", "192.0.2.1:5672"}, "amqp.listen", "does not belong to this machine")
+	wantStartFailure(":", path("new"), []string{"--amqp.listen", "192.0.2.1:5672", "--insecure"},
+		"amqp.listen", "does not belong to this machine")
 	wantStartFailure(":", path("new"), []string{"--amqp.tls.cert", path("a.crt"), "--amqp.tls.key", path("b.key")},
 		"amqp.tls", path("b.key"), "does not match")
 }

@@ -93,11 +93,11 @@ func TestSnippets(t *testing.T) {
 			return []string{python, "-u", path}
 		}, "amqp://" + a.AMQP},
 		{"go", "main.go", buildSnippet, "amqp://" + b.AMQP},
-		{"go with a password", "main.go", buildSnippet, "amqp://alice:open%20sesame@" + b.AMQP},
+		{"go with a password", "main.go", buildSnippet, "amqp://alice@" + b.AMQP},
 		{"python with a password", "subscribe.py", func(t *testing.T, path string) []string {
 			needPython(t)
 			return []string{python, "-u", path}
-		}, "amqp://alice:open%20sesame@" + a.AMQP},
+		}, "amqp://alice@" + a.AMQP},
 	} {
 		t.Run(l.language, func(t *testing.T) {
 			name, address := unique("billing"), unique("orders")
@@ -112,7 +112,7 @@ func TestSnippets(t *testing.T) {
 			if err := os.WriteFile(path, []byte(source), 0o600); err != nil {
 				t.Fatal(err)
 			}
-			command := l.run(t, path)
+			command := append([]string{"env", "POSTHOUSE_PASSWORD=open sesame"}, l.run(t, path)...)
 			program := runProgram(t, command...)
 			s := waitAttached(t, a, name)
 			if s.Address != address || s.Limits.MaxMessages != 500 || s.Limits.MaxAge() != 36*time.Hour ||

@@ -117,7 +117,8 @@ func (i *clusterInit) run() (files clusterFiles, err error) {
 			return files, err
 		}
 		if _, exists := contexts.Contexts[i.name]; exists {
-			return files, fmt.Errorf("the context %s exists; pass another --name or --no-context, or run `posthouse context rm %[1]s`", i.name)
+			return files, fmt.Errorf("the context %s exists; pass another --name or --no-context, or run `posthouse context rm %[1]s`",
+				i.name)
 		}
 	}
 

@@ -143,7 +143,8 @@ func nodeConfig(cluster string, m member, all []member) []byte {
 	if local {
 		bind, loopback = m.Host, m.Host
 	}
-	add("# Node %s of the Posthouse cluster %s. Paths are relative to this file. `posthouse serve --help` lists all settings.", m.Name, cluster)
+	add("# Node %s of the Posthouse cluster %s. Paths are relative to this file. `posthouse serve --help` lists all settings.",
+		m.Name, cluster)
 	add("node: %q", m.Name)
 	add("data: %q", m.data)
 	add("\nauth:")

@@ -64,11 +64,12 @@ func TestClusterInitFiles(t *testing.T) {
 func TestClusterInitConfiguration(t *testing.T) {
 	// Each value lists node c's data directory, AMQP, advertised, AMQPS, admin, metrics and Raft addresses.
 	for flags, want := range map[string]string{
-		"--nodes a=h1,b=h2,c=h3":                      "/var/lib/posthouse 127.0.0.1:5672 h3:5672 0.0.0.0:5671 0.0.0.0:8672 0.0.0.0:9672 0.0.0.0:7100",
-		"--nodes a=h1,b=h2,c=h2 --data /srv":          "/srv/c 127.0.0.1:5682 h2:5682 0.0.0.0:5681 0.0.0.0:8682 0.0.0.0:9682 0.0.0.0:7110",
-		"--nodes a=localhost,b=127.0.0.1,c=127.0.0.1": "d/c/data 127.0.0.1:5692  127.0.0.1:5691 127.0.0.1:8692 127.0.0.1:9692 127.0.0.1:7120",
-		"--nodes a=127.0.0.1,b=127.0.0.2,c=127.0.0.3 --port-offset 10000": "d/c/data 127.0.0.3:15672  127.0.0.3:15671 127.0.0.3:18672 " +
-			"127.0.0.3:19672 127.0.0.3:17100",
+		"--nodes a=h1,b=h2,c=h3":             "/var/lib/posthouse 127.0.0.1:5672 h3:5672 0.0.0.0:5671 0.0.0.0:8672 0.0.0.0:9672 0.0.0.0:7100",
+		"--nodes a=h1,b=h2,c=h2 --data /srv": "/srv/c 127.0.0.1:5682 h2:5682 0.0.0.0:5681 0.0.0.0:8682 0.0.0.0:9682 0.0.0.0:7110",
+		"--nodes a=localhost,b=127.0.0.1,c=127.0.0.1": "d/c/data 127.0.0.1:5692  127.0.0.1:5691 " +
+			"127.0.0.1:8692 127.0.0.1:9692 127.0.0.1:7120",
+		"--nodes a=127.0.0.1,b=127.0.0.2,c=127.0.0.3 --port-offset 10000": "d/c/data 127.0.0.3:15672  " +
+			"127.0.0.3:15671 127.0.0.3:18672 127.0.0.3:19672 127.0.0.3:17100",
 		"--nodes c=[::1]": "d/c/data [::1]:5672  [::1]:5671 [::1]:8672 [::1]:9672 [::1]:7100",
 	} {
 		inTempDir(t, nil)
@@ -79,8 +80,8 @@ func TestClusterInitConfiguration(t *testing.T) {
 		}
 		self, _ := c.Self()
 		dir, _ := os.Getwd()
-		got := strings.Join([]string{strings.TrimPrefix(c.Data, dir+"/"), c.AMQP.Listen, c.AMQP.Advertise, c.AMQP.TLS.Listen, c.Admin.Listen,
-			c.Metrics.Listen, c.Cluster.BindAddress(self.Raft)}, " ")
+		got := strings.Join([]string{strings.TrimPrefix(c.Data, dir+"/"), c.AMQP.Listen, c.AMQP.Advertise, c.AMQP.TLS.Listen,
+			c.Admin.Listen, c.Metrics.Listen, c.Cluster.BindAddress(self.Raft)}, " ")
 		if got != want || !c.Auth.Required {
 			t.Errorf("%s: login required: %v\ngot  %s\nwant %s", flags, c.Auth.Required, got, want)
 		}

@@ -75,7 +75,8 @@ func TestContextsKeepAnyPassword(t *testing.T) {
 func TestLocalCommandsDoNotReadContexts(t *testing.T) {
 	inTempDir(t, map[string]string{"contexts.yaml": "{"})
 	step(t, "whoami", ExitFailed, "invalid YAML")
-	for _, line := range []string{"serve", "demo", "version", "cert init", "cert issue --user bob", "cluster init --nodes a=h --no-context"} {
+	for _, line := range []string{"serve", "demo", "version", "cert init", "cert issue --user bob",
+		"cluster init --nodes a=h --no-context"} {
 		step(t, line, 0)
 	}
 }

@@ -34,7 +34,8 @@ func TestPasswordPrompts(t *testing.T) {
 			ctx, interrupt := context.WithCancel(t.Context())
 			defer interrupt()
 			go Main(ctx, root, []string{"user", "passwd", "bob", "--user", "admin", "--api", api}, x.program)
-			for _, dialog := range [][2]string{{"Password of admin", "hunter21"}, {"New password of bob", "hunter22"}, {"Repeat", test.repeated}} {
+			dialogs := [][2]string{{"Password of admin", "hunter21"}, {"New password of bob", "hunter22"}, {"Repeat", test.repeated}}
+			for _, dialog := range dialogs {
 				x.await(t, dialog[0])
 				for end := time.Now().Add(30 * time.Second); echoes() && time.Now().Before(end); {
 					time.Sleep(time.Millisecond)

@@ -194,7 +194,7 @@ func (f *serverFlags) resolve(p *protocol) (*target, error) {
 	case f.CA != "":
 		return nil, usage("--tls-ca has no effect without TLS: begin %s with %s://", p.flag, p.secure)
 	}
-	if u.String() != saved.address(p) {
+	if server != saved && u.String() != saved.address(p) {
 		if !sameContents(t.ca, saved.CA) {
 			t.withheld, *saved = saved.context, settings{}
 		}

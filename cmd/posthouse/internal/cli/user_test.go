@@ -47,7 +47,8 @@ func TestAuthCommands(t *testing.T) {
 	api, lastRequest := authAPI(t, true)
 	for _, test := range []struct{ line, request, output string }{
 		{"user add bob --role orders,monitor --password-stdin",
-			`POST /v1/users {"name":"bob","password":"hunter22","roles":["orders","monitor"]}`, "added user bob with the roles orders, monitor"},
+			`POST /v1/users {"name":"bob","password":"hunter22","roles":["orders","monitor"]}`,
+			"added user bob with the roles orders, monitor"},
 		{"user add bob --no-password", `POST /v1/users {"name":"bob"}`, "added user bob"},
 		{"user add bob", "GET /v1/whoami", "pass --password-stdin or --no-password"},
 		{"user ls", "GET /v1/users", "bob   orders,monitor  yes       2"},
@@ -67,7 +68,8 @@ func TestAuthCommands(t *testing.T) {
 		{"token add bob --valid=", "", "--valid"},
 		{"token ls", "GET /v1/tokens", "never    CI"},
 		{"token rm t1 -y", "DELETE /v1/tokens/t1", "revoked token t1"},
-		{"router add shop --users a,b --address x/#", `POST /v1/routers {"name":"shop","users":["a","b"],"addresses":["x/#"]}`, "grant shop"},
+		{"router add shop --users a,b --address x/#",
+			`POST /v1/routers {"name":"shop","users":["a","b"],"addresses":["x/#"]}`, "grant shop"},
 		{"router add shop --interior", `POST /v1/routers {"name":"shop","interior":true}`, "grant shop"},
 		{"router set shop --users=", `PATCH /v1/routers/shop {"users":[]}`, "changed router grant shop"},
 		{"router ls", "GET /v1/routers", "edge  bob    orders/#"},
