@@ -200,7 +200,11 @@ func TestCommandLine(t *testing.T) {
 	n := cluster.For(t).Nodes[0]
 	ca := filepath.Join(dir, "ca.crt")
 	carol := user(t, "carol")
-	password := []string{"--url", "amqps://alice:open%20sesame@" + n.AMQPS, "--tls-ca", ca}
+	passwordFile := filepath.Join(t.TempDir(), "password")
+	if err := os.WriteFile(passwordFile, []byte("open sesame\n"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	password := []string{"--url", "amqps://alice@" + n.AMQPS, "--password-file", passwordFile, "--tls-ca", ca}
 	certificate := []string{"--url", "amqps://" + n.AMQPS, "--tls-ca", ca, "--tls-cert", carol.Cert, "--tls-key", carol.Key}
 	mustRun := func(args ...string) string {
 		t.Helper()
@@ -224,11 +228,11 @@ func TestCommandLine(t *testing.T) {
 	mustRun("sub", "orders", "--durable", "billing", "--idle", "10ms", "--url", "amqps://"+n.AMQPS,
 		"--tls-ca", ca, "--tls-cert", alice.Cert, "--tls-key", alice.Key)
 	for want, args := range map[string][]string{
-		"amqp.plain-without-tls":        {"--url", "amqp://alice:open%20sesame@" + n.AMQP},
+		"shows in the process list":     {"--url", "amqp://alice:open%20sesame@" + n.AMQP},
 		"begin --url with amqps://":     {"--url", "amqp://" + n.AMQP, "--tls-cert", carol.Cert, "--tls-key", carol.Key},
-		"unknown authority":             {"--url", "amqps://alice:open%20sesame@" + n.AMQPS},
+		"unknown authority":             {"--url", "amqps://" + n.AMQPS},
 		"must be used together":         {"--url", "amqps://" + n.AMQPS, "--tls-cert", carol.Cert},
-		"alice:xxxxx@":                  {"--url", "amqps://alice:wrong@" + n.AMQPS, "--tls-ca", ca},
+		"password is wrong":             {"--url", "amqps://nobody@" + n.AMQPS, "--password-file", passwordFile, "--tls-ca", ca},
 		"unauthorized-access":           append([]string{"--durable", "billing"}, certificate...),
 		"contains no PEM certificate":   {"--url", "amqps://" + n.AMQPS, "--tls-ca", carol.Key},
 		"no such file":                  {"--url", "amqps://" + n.AMQPS, "--tls-ca", filepath.Join(dir, "none")},
