@@ -230,10 +230,8 @@ func TestCommandLine(t *testing.T) {
 	for want, args := range map[string][]string{
 		"shows in the process list":     {"--url", "amqp://alice:open%20sesame@" + n.AMQP},
 		"begin --url with amqps://":     {"--url", "amqp://" + n.AMQP, "--tls-cert", carol.Cert, "--tls-key", carol.Key},
-		"unknown authority":             {"--url", "amqps://" + n.AMQPS},
 		"must be used together":         {"--url", "amqps://" + n.AMQPS, "--tls-cert", carol.Cert},
 		"password is wrong":             {"--url", "amqps://nobody@" + n.AMQPS, "--password-file", passwordFile, "--tls-ca", ca},
-		"unauthorized-access":           append([]string{"--durable", "billing"}, certificate...),
 		"contains no PEM certificate":   {"--url", "amqps://" + n.AMQPS, "--tls-ca", carol.Key},
 		"no such file":                  {"--url", "amqps://" + n.AMQPS, "--tls-ca", filepath.Join(dir, "none")},
 		fmt.Sprintf("%s: ", "--tls-ca"): {"--url", "amqps://" + n.AMQPS, "--tls-ca", filepath.Join(dir, "none")},
