@@ -17,7 +17,7 @@ import (
 func main() {
 	ctx, hurry := signalContexts()
 	stderr := logqueue.New(os.Stderr)
-	exit(stderr, cli.Main(ctx, cli.New(newServe(hurry, stderr), demo.New(), newConfig()), os.Args[1:], stderr))
+	exit(stderr, cli.Main(ctx, cli.New(newServe(hurry, stderr), demo.New(), newConfig(), newHealth()), os.Args[1:], stderr))
 }
 
 // exit ends the process. It waits briefly for the last lines of the log, whose reader may be stuck.

@@ -1,0 +1,113 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/url"
+	"os"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+func newHealth() *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "health",
+		Short: "Check that the local node is alive, or ready",
+		Long: `Check that the node on this machine is alive (/healthz) or, with --ready, that it can serve clients (/readyz).
+Being alive does not depend on a quorum. The command needs no login, so it suits a container's health check.
+
+Without --metrics, the address is the node's metrics.listen, or else its admin.listen. Both are read from the environment
+and from the file in $POSTHOUSE_CONFIG. The flags that the node was started with are not visible to this command.
+
+Exit codes: 0 alive or ready, 1 not.`,
+		Example: "  posthouse health\n  posthouse health --ready --metrics 127.0.0.1:9672",
+		Args:    cobra.NoArgs,
+		// This replaces the root's hook, so that the settings of client commands cannot fail a health check.
+		PersistentPreRun: func(*cobra.Command, []string) {},
+	}
+	ready := cmd.Flags().Bool("ready", false, "check that the node is ready, not only alive")
+	address := cmd.Flags().String("metrics", "", "`HOST:PORT` of the node's metrics listener")
+	timeout := cmd.Flags().Duration("timeout", 3*time.Second, "how long to wait for a response")
+	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
+		for _, name := range []string{"api", "url", "context"} {
+			if cmd.Flags().Changed(name) {
+				return cli.Exit(cli.ExitUsage, fmt.Errorf("--%s does not apply to this command; pass --metrics HOST:PORT", name))
+			}
+		}
+		source := "--metrics"
+		if *address == "" {
+			if *address, source, err = healthListener(os.Getenv("POSTHOUSE_CONFIG"), os.Environ()); err != nil {
+				return fmt.Errorf("%w; check $POSTHOUSE_CONFIG, or pass --metrics HOST:PORT", err)
+			}
+		}
+		host, port, err := net.SplitHostPort(*address)
+		if err != nil {
+			return fmt.Errorf("%s: %q is not HOST:PORT, such as 127.0.0.1:9672", source, *address)
+		}
+		if config.IsWildcard(host) {
+			host = "127.0.0.1" // a Go listener on [::] accepts IPv4 too
+		}
+		path, status := admin.PathHealth, "ok"
+		if *ready {
+			path, status = admin.PathReady, "ready"
+		}
+		ctx, cancel := context.WithTimeout(cmd.Context(), *timeout)
+		defer cancel()
+		if err := probe(ctx, net.JoinHostPort(host, port), source, path); err != nil {
+			return err
+		}
+		if cmd.Flag("output").Value.String() == "json" {
+			return json.NewEncoder(cmd.OutOrStdout()).Encode(admin.Health{Status: status})
+		}
+		_, err = fmt.Fprintln(cmd.OutOrStdout(), status)
+		return err
+	}
+	return cmd
+}
+
+// healthListener returns the address on which a node serves its health checks, and the key of the setting that holds it.
+func healthListener(file string, environ []string) (address, key string, err error) {
+	for _, key = range []string{"metrics.listen", "admin.listen"} {
+		if address, err = config.Lookup(file, environ, key); address != "" || err != nil {
+			break
+		}
+	}
+	return address, key, err
+}
+
+// probe requests path, and returns the reason unless the status is 200. source says where address came from.
+func probe(ctx context.Context, address, source, path string) error {
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+address+path, nil)
+	if err != nil {
+		return fmt.Errorf("%s: %w", source, err)
+	}
+	// Unlike the default transport, this one ignores $HTTP_PROXY.
+	response, err := (&http.Client{Transport: &http.Transport{DisableKeepAlives: true}}).Do(request)
+	if err != nil {
+		if wrapped, ok := errors.AsType[*url.Error](err); ok {
+			err = wrapped.Err
+		}
+		return fmt.Errorf("no response from %s (%s): %w; is the node running, and listening there?", address, source, err)
+	}
+	defer response.Body.Close()
+	if response.StatusCode == http.StatusOK {
+		return nil
+	}
+	var failure admin.Error
+	json.NewDecoder(io.LimitReader(response.Body, 64<<10)).Decode(&failure) // any other body leaves failure empty
+	if failure.Condition == admin.ConditionNotReady {
+		return errors.New(failure.Message)
+	}
+	return fmt.Errorf("%s (%s) responded with %s; this command uses neither TLS nor a login, so set metrics.listen on the "+
+		"node and pass that address as --metrics", address, source, response.Status)
+}
