@@ -10,7 +10,9 @@ import (
 	"os/signal"
 	"strings"
 	"syscall"
+	"time"
 
+	"github.com/coreos/go-systemd/v22/daemon"
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli"
@@ -36,6 +38,8 @@ Signals:
   SIGTERM  Disconnect clients gradually (amqp.drain) and commit pending work (shutdown-timeout). A second SIGTERM
            disconnects all clients at once, and a third exits immediately. No accepted message is lost.
   SIGHUP   Reload the certificate, key and CA files, but not the configuration.
+
+Under systemd (Type=notify), the node reports that it has started once its listeners are open, even without a quorum.
 
 Exit codes:
   0  stopped by a signal
@@ -112,8 +116,35 @@ func serve(ctx, hurry context.Context, hangups <-chan os.Signal, cfg *config.Con
 			n.ReloadCertificates()
 		}
 	}()
+	defer notifySystemd(ctx, cfg, log)()
 	if err = errors.Join(n.Run(ctx), n.Close()); err == nil {
 		log.Info("node has stopped", "node", cfg.Node)
 	}
 	return err
+}
+
+// notifySystemd tells systemd that the node has started and, once ctx is done, that it is stopping. It does nothing
+// unless $NOTIFY_SOCKET is set. The caller must call wait before the process exits.
+//
+// The node has started when its listeners are open. Waiting for a quorum would block `systemctl start` on the first
+// member of a new cluster until all the others were running.
+func notifySystemd(ctx context.Context, cfg *config.Config, log *slog.Logger) (wait func()) {
+	notify := func(state string) {
+		if _, err := daemon.SdNotify(false, state); err != nil {
+			log.Warn("cannot notify systemd; check $NOTIFY_SOCKET", "error", err)
+		}
+	}
+	notify(daemon.SdNotifyReady)
+	sent := make(chan struct{})
+	stop := context.AfterFunc(ctx, func() {
+		defer close(sent)
+		// The configured drain may be longer than the unit's TimeoutStopSec. Run and Close each use shutdown-timeout.
+		limit := cfg.AMQP.Drain + 2*cfg.ShutdownTimeout + 30*time.Second
+		notify(fmt.Sprintf("%s\nEXTEND_TIMEOUT_USEC=%d", daemon.SdNotifyStopping, limit.Microseconds()))
+	})
+	return func() {
+		if !stop() {
+			<-sent
+		}
+	}
 }
