@@ -1,9 +1,12 @@
 # Shortcuts for common commands. CI runs .ci/run.
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo dev)
+DIST ?= dist
 
-.PHONY: build test check soak demo fuzz bench docs
+.PHONY: build packages test check soak demo fuzz bench docs
 build: ## the static binary, ./posthouse
 	CGO_ENABLED=0 go build -trimpath -ldflags '-s -w -X github.com/posthouse/posthouse/cmd/posthouse/internal/cli.Version=$(VERSION)' -o posthouse ./cmd/posthouse
+packages: ## deb and rpm for amd64 and arm64, in ./dist
+	bash deploy/packages/build $(VERSION) $(DIST)
 test: ## the short tests
 	go test ./...
 check: ## the CI gate

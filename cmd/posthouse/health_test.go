@@ -10,8 +10,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/spf13/cobra"
-
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -62,7 +60,7 @@ func TestHealth(t *testing.T) {
 				t.Setenv(name, value)
 			}
 			var out strings.Builder
-			root := cli.New(&cobra.Command{}, &cobra.Command{}, newHealth())
+			root := newRoot(t.Context(), nil)
 			root.SetOut(&out)
 			code := cli.Main(t.Context(), root, strings.Fields("health "+ports.Replace(c.args)), &out)
 			if want := ports.Replace(c.want); code != c.code || !strings.Contains(out.String(), want) {

@@ -9,6 +9,8 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/spf13/cobra"
+
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/cli"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/demo"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/logqueue"
@@ -17,7 +19,12 @@ import (
 func main() {
 	ctx, hurry := signalContexts()
 	stderr := logqueue.New(os.Stderr)
-	exit(stderr, cli.Main(ctx, cli.New(newServe(hurry, stderr), demo.New(), newConfig(), newHealth()), os.Args[1:], stderr))
+	exit(stderr, cli.Main(ctx, newRoot(hurry, stderr), os.Args[1:], stderr))
+}
+
+// newRoot returns the root command with all of its subcommands.
+func newRoot(hurry context.Context, stderr *logqueue.Queue) *cobra.Command {
+	return cli.New(newServe(hurry, stderr), demo.New(), newConfig(), newHealth())
 }
 
 // exit ends the process. It waits briefly for the last lines of the log, whose reader may be stuck.

@@ -1,0 +1,129 @@
+//go:build external && linux
+
+// Package packages builds the deb and rpm packages, installs them, and runs the service under systemd. It needs root,
+// the build tag "external", and the Debian packages that step_packages in .ci/run installs.
+package packages
+
+import (
+	"debug/elf"
+	"fmt"
+	"path/filepath"
+	"runtime"
+	"strings"
+	"testing"
+)
+
+// The packages are built as if for the fourth commit after the tag v1.2.3.
+const gitVersion, packageVersion = "v1.2.3-4-gabc", "1.2.3+4.gabc-1"
+
+var architectures = map[string]struct {
+	rpm string
+	elf elf.Machine
+}{"amd64": {"x86_64", elf.EM_X86_64}, "arm64": {"aarch64", elf.EM_AARCH64}}
+
+func debFile(arch string) string { return fmt.Sprintf("posthouse_%s_%s.deb", packageVersion, arch) }
+
+func rpmFile(arch string) string {
+	return fmt.Sprintf("posthouse-%s.%s.rpm", packageVersion, architectures[arch].rpm)
+}
+
+func TestPackages(t *testing.T) {
+	dist := t.TempDir()
+	run(t, "make", "-C", "../..", "packages", "VERSION="+gitVersion, "DIST="+dist)
+	deb, rpm := debFile(runtime.GOARCH), rpmFile(runtime.GOARCH)
+
+	t.Run("contents", func(t *testing.T) { testContents(t, dist) })
+	t.Run("unit and documentation", func(t *testing.T) {
+		m := boot(t, dist)
+		m.run("dpkg --install " + deb)
+		m.run("systemd-analyze verify /usr/lib/systemd/system/posthouse.service", "^$")
+		m.run("systemd-analyze security --offline=true --threshold=15 /usr/lib/systemd/system/posthouse.service") // 1.5 of 10
+		m.run("posthouse version", "^posthouse "+gitVersion+" ")
+		m.run("man posthouse-serve", "posthouse-serve - Run a node", "--amqp.listen")
+		m.run(`set +e; . /usr/share/bash-completion/bash_completion; _completion_loader posthouse
+			COMP_WORDS=(posthouse hea) COMP_CWORD=1 COMP_LINE='posthouse hea' COMP_POINT=13
+			$(complete -p posthouse | sed 's/.*-F \([^ ]*\).*/\1/') 2> /dev/null; echo "${COMPREPLY[@]}"`, "^health$")
+	})
+	t.Run("deb", func(t *testing.T) {
+		testLifecycle(boot(t, dist), "dpkg --install "+deb, "dpkg --install "+deb, "dpkg --purge posthouse")
+	})
+	t.Run("rpm without sysusers", func(t *testing.T) {
+		m := boot(t, dist)
+		m.run(`rm "$(command -v systemd-sysusers)"`)
+		// Debian's rpm database is empty, so it satisfies no dependency.
+		testLifecycle(m, "rpm --install --nodeps "+rpm, "rpm --upgrade --nodeps --replacepkgs "+rpm, "rpm --erase posthouse")
+	})
+}
+
+func testContents(t *testing.T, dist string) {
+	for arch, want := range architectures {
+		deb, rpm, dir := filepath.Join(dist, debFile(arch)), filepath.Join(dist, rpmFile(arch)), t.TempDir()
+		if got := run(t, "dpkg-deb", "--field", deb, "Architecture"); got != arch {
+			t.Errorf("%s: architecture %s", deb, got)
+		}
+		if got := run(t, "rpm", "--query", "--queryformat", "%{ARCH}", "--package", rpm); got != want.rpm {
+			t.Errorf("%s: architecture %s", rpm, got)
+		}
+		run(t, "dpkg-deb", "--extract", deb, dir)
+		binary, err := elf.Open(filepath.Join(dir, "usr/bin/posthouse"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer binary.Close()
+		if binary.Machine != want.elf || binary.Section(".interp") != nil {
+			t.Errorf("%s: the binary is for %s, or is not static", deb, binary.Machine)
+		}
+
+		files := run(t, "rpm", "--query", "--queryformat", `[%{FILEMODES:perms} %{FILENAMES} %{FILEFLAGS:fflags} %{FILEDIGESTS}\n]`,
+			"--package", rpm)
+		digest, _, _ := strings.Cut(run(t, "sha256sum", filepath.Join(dir, "usr/bin/posthouse")), " ")
+		for _, file := range []string{
+			"-rwxr-xr-x /usr/bin/posthouse  " + digest,
+			"-rw-r--r-- /etc/posthouse/posthouse.yaml cn", // configuration, not replaced
+			"-rw-r--r-- /usr/lib/systemd/system/posthouse.service",
+			"-rw-r--r-- /usr/lib/sysusers.d/posthouse.conf",
+			"-rw-r--r-- /usr/share/man/man1/posthouse-subscription-show.1.gz",
+			"-rw-r--r-- /usr/share/bash-completion/completions/posthouse",
+			"-rw-r--r-- /usr/share/fish/vendor_completions.d/posthouse.fish",
+			"-rw-r--r-- /usr/share/zsh/site-functions/_posthouse",
+			"-rw-r--r-- /usr/share/licenses/posthouse/LICENSE",
+		} {
+			if !strings.Contains(files, file) {
+				t.Errorf("%s lacks %q:\n%s", rpm, file, files)
+			}
+		}
+	}
+}
+
+// testLifecycle installs, uses, upgrades and removes a package with the given commands.
+func testLifecycle(m *machine, install, upgrade, remove string) {
+	const (
+		mainPID = "systemctl show --value --property MainPID posthouse"
+		ready   = "posthouse health --ready --metrics 127.0.0.1:9672"
+	)
+	m.run(install, "systemctl enable --now posthouse")
+	m.run(mainPID, "^0$")
+	m.run("systemctl enable --now posthouse") // waits for READY=1
+	m.run("posthouse health --metrics 127.0.0.1:9672")
+	pid := m.run(mainPID)
+	m.run("stat -c %U /proc/"+pid+"; cat /proc/"+pid+"/status", `^posthouse\n`, `Seccomp:\s+2`, `CapBnd:\s+0+\n`)
+	m.run("stat -c '%U %a' /var/lib/posthouse", "^posthouse 700$")
+	m.await(ready)
+	m.run("posthouse subscription create billing orders; posthouse pub orders 'order 4711'")
+
+	m.run("echo '# edited' >> /etc/posthouse/posthouse.yaml")
+	m.run("systemctl reload posthouse")
+	m.run(upgrade, "systemctl restart posthouse")
+	m.run(mainPID, "^"+pid+"$")
+	m.run("systemctl is-enabled posthouse; tail -n 1 /etc/posthouse/posthouse.yaml", "# edited")
+	m.run("systemctl restart posthouse")
+	m.await("journalctl --unit posthouse | grep 'node has stopped'")
+
+	m.run(remove, "/var/lib/posthouse were not deleted")
+	m.run(mainPID, "^0$")
+	m.run("ls /etc/systemd/system/*/posthouse.service /usr/bin/posthouse 2> /dev/null || true", "^$")
+
+	m.run(install + "; systemctl start posthouse")
+	m.await(ready)
+	m.run("posthouse sub orders --durable billing --count 1", "order 4711")
+}
