@@ -16,6 +16,8 @@ import (
 // The packages are built as if for the fourth commit after the tag v1.2.3.
 const gitVersion, packageVersion = "v1.2.3-4-gabc", "1.2.3+4.gabc-1"
 
+const ready = "posthouse health --ready --metrics 127.0.0.1:9672"
+
 var architectures = map[string]struct {
 	rpm string
 	elf elf.Machine
@@ -43,6 +45,30 @@ func TestPackages(t *testing.T) {
 		m.run(`set +e; . /usr/share/bash-completion/bash_completion; _completion_loader posthouse
 			COMP_WORDS=(posthouse hea) COMP_CWORD=1 COMP_LINE='posthouse hea' COMP_POINT=13
 			$(complete -p posthouse | sed 's/.*-F \([^ ]*\).*/\1/') 2> /dev/null; echo "${COMPREPLY[@]}"`, "^health$")
+	})
+	t.Run("restart policy", func(t *testing.T) {
+		m := boot(t, dist)
+		m.run("dpkg --install " + deb + "; systemctl start posthouse; systemctl kill --signal KILL posthouse")
+		m.await("systemctl show --property NRestarts posthouse | grep =1 && systemctl is-active posthouse")
+		m.run(`systemctl stop posthouse
+			for file in $(find /var/lib/posthouse -name 'MANIFEST-*'); do echo corrupt > "$file"; done
+			systemctl start posthouse || systemctl show --property ExecMainStatus,SubState posthouse`,
+			"ExecMainStatus=4", "SubState=failed") // not auto-restart
+	})
+	t.Run("cluster init", func(t *testing.T) {
+		m := boot(t, dist)
+		m.run("dpkg --install " + deb + `
+			ip address add 10.0.0.1/32 dev lo
+			cd /tmp; posthouse cluster init --nodes a=10.0.0.1; cd posthouse-cluster
+			echo 'log.audit-file: /var/log/posthouse/audit.log' >> a/posthouse.yaml
+			install -g posthouse -m 0640 a/* /etc/posthouse/
+			systemctl enable --now posthouse`)
+		m.run("runuser --user nobody cat /etc/posthouse/node.key || true", "Permission denied")
+		m.await(ready)
+		m.run("posthouse subscription create billing orders; posthouse pub orders 'order 4711'") // with TLS and a login
+		m.await("grep billing /var/log/posthouse/audit.log")
+		m.run("systemctl reload posthouse")
+		m.await("journalctl --unit posthouse | grep 'reloaded certificates'")
 	})
 	t.Run("deb", func(t *testing.T) {
 		testLifecycle(boot(t, dist), "dpkg --install "+deb, "dpkg --install "+deb, "dpkg --purge posthouse")
@@ -97,11 +123,8 @@ func testContents(t *testing.T, dist string) {
 
 // testLifecycle installs, uses, upgrades and removes a package with the given commands.
 func testLifecycle(m *machine, install, upgrade, remove string) {
-	const (
-		mainPID = "systemctl show --value --property MainPID posthouse"
-		ready   = "posthouse health --ready --metrics 127.0.0.1:9672"
-	)
-	m.run(install, "systemctl enable --now posthouse")
+	const mainPID = "systemctl show --value --property MainPID posthouse"
+	m.run(install, "To start Posthouse")
 	m.run(mainPID, "^0$")
 	m.run("systemctl enable --now posthouse") // waits for READY=1
 	m.run("posthouse health --metrics 127.0.0.1:9672")
@@ -112,8 +135,7 @@ func testLifecycle(m *machine, install, upgrade, remove string) {
 	m.run("posthouse subscription create billing orders; posthouse pub orders 'order 4711'")
 
 	m.run("echo '# edited' >> /etc/posthouse/posthouse.yaml")
-	m.run("systemctl reload posthouse")
-	m.run(upgrade, "systemctl restart posthouse")
+	m.run(upgrade, "still runs the previous version")
 	m.run(mainPID, "^"+pid+"$")
 	m.run("systemctl is-enabled posthouse; tail -n 1 /etc/posthouse/posthouse.yaml", "# edited")
 	m.run("systemctl restart posthouse")
