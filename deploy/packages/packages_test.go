@@ -65,7 +65,7 @@ func TestPackages(t *testing.T) {
 			systemctl enable --now posthouse`)
 		m.run("runuser --user nobody cat /etc/posthouse/node.key || true", "Permission denied")
 		m.await(ready)
-		m.run("posthouse subscription create billing orders; posthouse pub orders 'order 4711'") // with TLS and a login
+		m.run("posthouse subscription create billing orders --owner admin; posthouse pub orders 'order 4711'") // with TLS and a login
 		m.await("grep billing /var/log/posthouse/audit.log")
 		m.run("systemctl reload posthouse")
 		m.await("journalctl --unit posthouse | grep 'reloaded certificates'")
