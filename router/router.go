@@ -143,6 +143,7 @@ func (r *Router) Run(ctx context.Context) error {
 	inner.Go(func() { r.fwd.Run(internal) })
 	inner.Go(func() { r.inbox.run(internal, r.cfg.Node) })
 	inner.Go(func() { r.peers.Run(internal) })
+	inner.Go(func() { r.edges.Run(internal) })
 	if r.uplink != nil {
 		inner.Go(func() { r.uplink.Run(internal) })
 	}

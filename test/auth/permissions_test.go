@@ -331,3 +331,21 @@ func TestG13UnsafeConfigurationsAreRefused(t *testing.T) {
 		}
 	}
 }
+
+// The procedure in the guide: a member without a login, reachable only on loopback, can replace any password.
+func TestLostAdministratorPassword(t *testing.T) {
+	c := cluster.For(t)
+	n, user := c.Nodes[2], addUser(t, c, "forgetful", admin.CreateRoleRequest{}, "administrator")
+	t.Run("without a login", func(t *testing.T) {
+		n.Setenv(t, "POSTHOUSE_AUTH_REQUIRED", "false")
+		must(0, n.Terminate())(t)
+		n.Restart()
+		c.WaitReady(actor.Timeout)
+		change := admin.UpdateUserRequest{NameRef: admin.NameRef{Name: user}, Password: new("remembered")}
+		must(apiAs(n, "").UpdateUser(deadline(t), change))(t)
+	})
+	must(0, n.Terminate())(t) // the next test starts it again
+	api := apiAs(c.Nodes[0], user)
+	api.Password = "remembered"
+	must(api.Users(deadline(t)))(t)
+}

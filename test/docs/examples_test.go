@@ -3,6 +3,7 @@
 package docs
 
 import (
+	"cmp"
 	"fmt"
 	"io/fs"
 	"net/http"
@@ -120,19 +121,25 @@ func toScript(t *testing.T, path, text string) string {
 	})
 }
 
-// withListeners returns a serve command and the address of its admin API. If the command and its configuration file
+// withListeners returns a serve command and the address of its health checks. If the command and its configuration file
 // leave the listeners at their defaults, it adds them as flags, so that they are replaced too.
-func withListeners(command, files string) (_, admin string) {
+func withListeners(command, files string) (_, health string) {
 	settings := command
 	if m := regexp.MustCompile(`--config (\S+)`).FindStringSubmatch(command); m != nil {
 		_, file, _ := strings.Cut(files, "-- "+m[1]+" --\n")
 		file, _, _ = strings.Cut(file, "\n-- ")
 		settings += "\n" + file
 	}
-	if m := regexp.MustCompile(`(?:--admin\.listen |admin: \{listen: ")([\d.:]+)`).FindStringSubmatch(settings); m != nil {
-		return command, m[1]
+	listener := func(section string) string {
+		if m := regexp.MustCompile(`(?:--` + section + `\.listen |` + section + `: \{listen: ")([\d.:]+)`).FindStringSubmatch(settings); m != nil {
+			return m[1]
+		}
+		return ""
 	}
-	return command + " --amqp.listen " + defaultAMQP + " --admin.listen " + defaultAdmin, defaultAdmin
+	if listener("admin") == "" {
+		command += " --amqp.listen " + defaultAMQP + " --admin.listen " + defaultAdmin
+	}
+	return command, cmp.Or(listener("metrics"), listener("admin"), defaultAdmin)
 }
 
 // outputPattern returns the regular expression for a line of expected output.

@@ -45,7 +45,7 @@ var allowedImports = map[string][]string{
 	},
 	"router/internal/edgeserver": {
 		"waypoint/auth",
-		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward",
+		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward", "router/internal/syncutil",
 	},
 
 	"storage": {},

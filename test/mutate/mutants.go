@@ -189,8 +189,32 @@ var mutants = []mutant{
 	},
 	{
 		name: "message-not-validated", guarantee: "G11",
-		edits: []edit{{"router/internal/forward/publisher.go", `if in.Format == wire.FormatAMQP && p.edge == nil {`, `if in.Format == wire.FormatAMQP && p.edge != nil {`}},
+		edits: []edit{{"router/internal/forward/publisher.go", `if in.Format == wire.FormatAMQP && (p.edge == nil ||`, `if in.Format == wire.FormatAMQP && (p.edge != nil ||`}},
 		pkg:   "./router", test: "TestG11MalformedMessages",
 		assertion: `truncated body: got {Error:<nil>}`,
+	},
+	{
+		name: "relay-is-not-authorized", guarantee: "G13",
+		edits: []edit{{"router/internal/forward/relay.go", `CheckSend(permissions, address); err != nil`, `CheckSend(permissions, address); false`}},
+		pkg:   "./test/auth", test: "TestG13EveryAMQPOperation",
+		assertion: `relay as site-stranger\d+: got <nil>, want amqp:unauthorized-access`,
+	},
+	{
+		name: "monitors-can-operate", guarantee: "G13",
+		edits: []edit{{"cmd/posthouse/internal/httpapi/auth.go", `c.permissions.Level >= level`, `c.permissions.Level+1 >= level`}},
+		pkg:   "./test/auth", test: "TestG13EveryAPIOperation",
+		assertion: `DELETE /v1/subscriptions/\{name\} as a monitor: status 404`,
+	},
+	{
+		name: "routers-are-administrators", guarantee: "G13",
+		edits: []edit{{"waypoint/grants.go", `ok && query.Op == QueryPing`, `!ok || query.Op == QueryPing`}},
+		pkg:   "./test/auth", test: "TestG13CompromisedEdge",
+		assertion: `delete a subscription: got <nil>, want a denial`,
+	},
+	{
+		name: "any-router-can-lead-meta", guarantee: "G13",
+		edits: []edit{{"router/internal/peering/control_receive.go", `c.Serve != nil && trusted`, `c.Serve != nil`}},
+		pkg:   "./test/auth", test: "TestG13CompromisedRouter",
+		assertion: `rogue_test.go:\d+: .*leader`,
 	},
 }

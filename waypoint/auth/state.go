@@ -1,6 +1,7 @@
 package auth
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"maps"
@@ -139,14 +140,19 @@ func (s *State) Encode() []byte {
 	return b
 }
 
-// Restrict returns the part of s that a router with the given grant may know: no users but its own.
-func (s *State) Restrict(g *Grant) *State {
-	if g == nil {
-		return s
+// Restrict returns the part of s that a router which is not a member may know: no users but its own. An edge does not get
+// the grants of other routers either, because it checks none.
+func (s *State) Restrict(router string) *State {
+	part, g := *s, cmp.Or(s.GrantOf(router), &Grant{})
+	part.Users = map[string]*User{}
+	for name, u := range s.Users {
+		if g.AllowsUser(name) {
+			part.Users[name] = u
+		}
 	}
-	part := *s
-	part.Users = maps.Clone(s.Users)
-	maps.DeleteFunc(part.Users, func(name string, _ *User) bool { return !g.AllowsUser(name) })
+	if !g.Interior {
+		part.Routers = map[string]*Grant{router: g}
+	}
 	return &part
 }
 

@@ -326,8 +326,11 @@ func (ec *Conn) flushLocked(b *endpoint.Batch) {
 		if ec.policiesDirty {
 			c.Policies = append([]byte{}, ec.server.store.Policies()...)
 		}
-		if guard := ec.server.local.Guard; ec.authDirty && guard.State() != nil {
-			c.Auth = guard.State().Restrict(guard.Grant(ec.name)).Encode()
+		if state := ec.server.local.Guard.State(); ec.authDirty && state != nil {
+			if !ec.server.local.Guard.Trusts(ec.name) {
+				state = state.Restrict(ec.name)
+			}
+			c.Auth = state.Encode()
 		}
 		if ec.viewDirty {
 			c.Network = ec.server.peers.View()

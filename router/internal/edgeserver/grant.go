@@ -1,6 +1,7 @@
 package edgeserver
 
 import (
+	"context"
 	"slices"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -22,11 +23,22 @@ func (ec *Conn) check(action auth.Action, address string) error {
 	return err
 }
 
-// AuthChanged sends the edges their users, and disconnects those whose grants have changed.
-func (srv *Server) AuthChanged() {
-	for _, ec := range srv.list() {
-		ec.update(func() { ec.authDirty = true })
-		ec.checkGrant()
+// AuthChanged makes Run apply the guard's new state. It does not block.
+func (srv *Server) AuthChanged() { srv.authChanged.Notify() }
+
+// Run sends the edges their users, and disconnects those whose grants have changed, until ctx is done. With thousands of
+// edges that takes too long for the goroutine that receives the state.
+func (srv *Server) Run(ctx context.Context) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-srv.authChanged:
+		}
+		for _, ec := range srv.list() {
+			ec.checkGrant()
+		}
+		srv.broadcast(func(ec *Conn) { ec.authDirty = true })
 	}
 }
 

@@ -12,6 +12,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/syncutil"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
@@ -54,6 +55,7 @@ type Server struct {
 	store            store.Store
 	newClientHandler func(*Conn) endpoint.Handler
 	refusalLog       wire.LogLimiter
+	authChanged      syncutil.Signal
 
 	// registerMu is held while an edge is registered or unregistered, so that the cleanup of an old connection cannot undo
 	// the registration of a new one. It is taken before all other locks.
@@ -65,7 +67,10 @@ type Server struct {
 
 // New returns a server without edges. Call SetStore before Serve.
 func New(cfg Config) *Server {
-	return &Server{local: cfg.Local, fwd: cfg.Forwarder, peers: cfg.Peers, newClientHandler: cfg.NewClientHandler, all: map[string]*Conn{}}
+	return &Server{
+		local: cfg.Local, fwd: cfg.Forwarder, peers: cfg.Peers, newClientHandler: cfg.NewClientHandler,
+		authChanged: syncutil.NewSignal(), all: map[string]*Conn{},
+	}
 }
 
 // SetStore sets the store whose policies and admissions the edges are sent.

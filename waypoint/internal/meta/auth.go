@@ -2,7 +2,6 @@ package meta
 
 import (
 	"bytes"
-	"cmp"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/auth"
@@ -57,7 +56,7 @@ func (lt *leaseTable) sendAuth(lease *routerLease) {
 	}
 	lease.sentAuth = state
 	if router := lease.id.Router; !lt.cfg.Trusts(router) {
-		encoded = state.Restrict(cmp.Or(state.GrantOf(router), &auth.Grant{})).Encode()
+		encoded = state.Restrict(router).Encode()
 	}
 	lease.session.Send(&pb.AuthUpdate{State: encoded})
 }

@@ -28,6 +28,7 @@ func allOps(id uint64) []op {
 	return []op{
 		&pb.MetaSeed{Policy: policy, Slots: spreadSlots(7)},
 		&pb.MetaSetPolicy{Policy: policy, BaseVersion: "12ab"},
+		&pb.MetaSetAuth{State: []byte(`{"version": 1}`)},
 		registerOp(testRouter), expireLeaseOp(testRouter), forgetOp(testRouter),
 		&pb.MetaReportLoss{Router: "r", Counts: []*pb.AddressCount{{Address: "a", Messages: 1 << 50}}, Other: 4, Epoch: 5, Incomplete: true},
 		&pb.MetaAckLoss{Id: id, Loss: &pb.PartitionLoss{AtMost: 2, Unknown: 3}},

@@ -279,24 +279,20 @@ func TestSecondAttachStealsTheSubscription(t *testing.T) {
 	})
 }
 
-func TestAnotherUserIsRefused(t *testing.T) {
+// Another user cannot reach a subscription by its name or its ID, and can have one of the same name.
+func TestNamesAreScopedToTheirOwner(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		mine := c.open(attachRequest("l", "a", c.routers[0]))
 		other := attachRequest("l", "a", c.routers[0])
 		other.Identity.Owner = "bert"
-		_, err := callMeta[*pb.OpenResponse](c.sim, c.client, other)
-		wantRefused(t, err, amqp.ErrCondUnauthorizedAccess, "another user")
-		_, err = callMeta[*pb.LookupResponse](c.sim, c.client, &pb.LookupRequest{Identity: other.Identity})
-		wantRefused(t, err, amqp.ErrCondUnauthorizedAccess, "another user")
+		_, err := callMeta[*pb.LookupResponse](c.sim, c.client, &pb.LookupRequest{Identity: other.Identity})
+		wantRefused(t, err, amqp.ErrCondNotFound, "c/l")
+		if theirs := c.open(other); !theirs.Created || theirs.Sub == mine.Sub {
+			t.Errorf("the other user got %v", theirs)
+		}
 		err = send(c.sim, c.client, &pb.RemoveRequest{Sub: mine.Sub, Owner: "bert"})
 		wantRefused(t, err, amqp.ErrCondUnauthorizedAccess, "another user")
 		_, err = c.meta.Set(c.ctx, &pb.SetLimitsRequest{Ref: &pb.SubscriptionRef{Id: mine.Sub, Owner: "bert"}})
-		wantRefused(t, err, amqp.ErrCondUnauthorizedAccess, "another user")
-		_, err = c.meta.Create(c.ctx, &pb.CreateSubscriptionRequest{Owner: "anna", Name: "named", Address: "a"})
-		if err != nil {
-			t.Fatal(err)
-		}
-		_, err = c.meta.Create(c.ctx, &pb.CreateSubscriptionRequest{Owner: "bert", Name: "named", Address: "a"})
 		wantRefused(t, err, amqp.ErrCondUnauthorizedAccess, "another user")
 		if s, _ := c.machine().Subscription(mine.Sub); s.Gen != 1 || s.State != Active {
 			t.Errorf("%+v", s)

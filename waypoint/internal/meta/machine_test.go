@@ -220,7 +220,7 @@ func TestNamesAreUnique(t *testing.T) {
 	}
 	other := creation("orders", "a")
 	other.Identity.Owner = "bert"
-	l.want(other, codeNameTaken) // the owner is not part of the name
+	l.want(other, codeOK) // each owner has its own names
 	link := creation("", "a")
 	link.Identity.ContainerId, link.Identity.LinkName = "orders", ""
 	l.want(link, codeOK) // a container-id does not collide with a name

@@ -111,8 +111,8 @@ func TestUserCapsReduceLimits(t *testing.T) {
 			c.capUsers(next.UserPolicy)
 			preview := PreviewLimits(&next, list.Subscriptions)
 			c.until(fmt.Sprintf("the limits are adjusted to a cap of %d MiB", step.cap), func() bool {
-				one, _ := c.machine().find(&pb.Identity{ContainerId: "c", LinkName: "one"})
-				two, _ := c.machine().find(&pb.Identity{ContainerId: "c", LinkName: "two"})
+				one, _ := c.machine().find(&pb.Identity{Owner: "anna", ContainerId: "c", LinkName: "one"})
+				two, _ := c.machine().find(&pb.Identity{Owner: "anna", ContainerId: "c", LinkName: "two"})
 				for i := range list.Subscriptions {
 					if s := c.machine().sub(list.Subscriptions[i].Id); s != nil && s.State == Active && s.Limits != preview[i] {
 						return false

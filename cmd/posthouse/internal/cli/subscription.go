@@ -25,7 +25,7 @@ func newSubscription(c *common) *cobra.Command {
 		Example: "  posthouse subscription ls",
 	}
 	owner := ""
-	s.PersistentFlags().StringVar(&owner, "owner", "", "the subscription's owner, if several users have one of this name")
+	s.PersistentFlags().StringVar(&owner, "owner", "", "the subscription's owner: needed to create one, or if several users have one of this name")
 	return Group(s, newSubscriptionList(c, &owner), newSubscriptionShow(c, &owner), newSubscriptionWhy(c, &owner),
 		newSubscriptionCreate(c, &owner), newSubscriptionSet(c, &owner), newSubscriptionRemove(c, &owner),
 		newSubscriptionPeek(c, &owner), newSubscriptionSkip(c, &owner), newSubscriptionPurge(c, &owner),
@@ -105,7 +105,7 @@ func newSubscriptionCreate(c *common, owner *string) *cobra.Command {
 		Short: "Create a durable subscription ahead of its subscriber",
 		Long: `Create a durable subscription. It stores every message that is published after the command returns.
 A client attaches to it with the link property posthouse:subscription=NAME, as "posthouse sub ADDRESS --durable NAME" does.
-Only its owner can attach. That is the user "anonymous", unless you pass --owner.`,
+Only its owner can attach. --owner is required, except on a node without logins, where the default is "anonymous".`,
 		Example: `  posthouse subscription create billing orders --max-messages 50000 --max-age 3d
   posthouse subscription create urgent orders --selector "priority = 'high' AND region = 'eu'"`,
 		Args: cobra.ExactArgs(2),

@@ -33,6 +33,9 @@ func (n *Node) advertisedAddresses() map[string]string {
 	if a.Advertise != "" {
 		addresses[router.SchemeAMQP] = a.Advertise
 	}
+	if host != "" && !config.IsLoopback(a.Advertise) && config.IsLoopback(a.Listen) && n.tlsListener != nil {
+		delete(addresses, router.SchemeAMQP) // other machines can reach only the TLS listener
+	}
 	return addresses
 }
 

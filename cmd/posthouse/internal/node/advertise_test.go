@@ -53,6 +53,8 @@ func TestAdvertisedAddresses(t *testing.T) {
 		"wildcard with advertise": {distributed, "0.0.0.0:7",
 			"a.example.com:9",
 			map[string]string{"amqp": "a.example.com:9", "amqps": "a.example.com:7", "amqpws": "a.example.com:7"}},
+		"only TLS beyond loopback": {distributed, "127.0.0.1:7", "a.example.com:9",
+			map[string]string{"amqps": "a.example.com:7", "amqpws": "a.example.com:7"}},
 		"advertised loopback tunnel": {distributed, "127.0.0.1:7",
 			"127.0.0.1:9",
 			map[string]string{"amqp": "127.0.0.1:9", "amqps": "127.0.0.1:7", "amqpws": "127.0.0.1:7"}},

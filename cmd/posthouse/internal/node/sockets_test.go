@@ -19,11 +19,11 @@ import (
 )
 
 func TestG07DescriptorSharesFitTheLimit(t *testing.T) {
-	cluster := []string{"--node", "a"}
+	cluster := []string{"--insecure", "--node", "a"}
 	for i, name := range []string{"a", "b", "c"} {
 		cluster = append(cluster, "--cluster.nodes", fmt.Sprintf("name=%s,raft=h%d:7100,router=h%[2]d:7101", name, i))
 	}
-	edge := []string{"--waypoint=false", "--connectors", "role=edge,address=h:7101"}
+	edge := []string{"--insecure", "--waypoint=false", "--connectors", "role=edge,address=h:7101"}
 	for _, args := range [][]string{nil, cluster, edge} {
 		cfg := load(t, args...)
 		if _, err := divideDescriptors(cfg, 64); err == nil || !strings.Contains(err.Error(), "open file limit is 64") {
@@ -97,7 +97,8 @@ func startLimited(t *testing.T, files int, args ...string) *testNode {
 // Idle connections on every listener stay within their pools, and keep out no client, edge or health probe.
 func TestG07FloodsStayInTheirPools(t *testing.T) {
 	t.Parallel()
-	n := startLimited(t, 280, "--amqp.websocket.listen", "127.0.0.1:0",
+	n := startLimited(t, 280, "--amqp.websocket.listen", "127.0.0.1:0", "--metrics.listen", "127.0.0.1:0",
+		"--cluster.nodes", "name=posthouse,raft=127.0.0.1:0,router=127.0.0.2:0",
 		"--listeners", "address=127.0.0.1:0", "--listeners", "address=127.0.0.1:0,role=edge")
 	s := n.sockets
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
@@ -130,6 +131,7 @@ func TestG07FloodsStayInTheirPools(t *testing.T) {
 	n.flood(n.interRouterListeners[0], &s.routerHandshakes, "")
 	n.flood(n.edgeListeners[0], &s.routerHandshakes, "PHED")
 	n.flood(n.raftListener, &s.raftHandshakes, "")
+	n.flood(n.metricsListener, &s.adminIdle, "")
 	n.flood(n.adminListener, &s.adminIdle, "GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n")
 	n.flood(n.adminListener, &s.adminActive, // The body never comes, and only eviction ends the wait for it.
 		"POST /v1/subscriptions HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: 9\r\n\r\n")

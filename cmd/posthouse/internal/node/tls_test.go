@@ -12,8 +12,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// On every router listener, an interior or edge router must present a certificate for an allowed name.
-func TestRoutersNeedAnAllowedCertificate(t *testing.T) {
+// On every router listener, an interior or edge router must present a certificate from the cluster's CA.
+func TestRoutersNeedACertificate(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	if _, err := certs.InitCA(dir, "test", time.Hour); err != nil {
@@ -27,18 +27,25 @@ func TestRoutersNeedAnAllowedCertificate(t *testing.T) {
 			"--cluster.tls.cert",
 			filepath.Join(dir, name+".crt"), "--cluster.tls.key", filepath.Join(dir, name+".key")}, args...)
 	}
-	a := start(t, secure("a", "--cluster.routers", "plant,van-*", "--listeners", "address=127.0.0.1:0",
+	a := start(t, secure("a", "--listeners", "address=127.0.0.1:0",
 		"--listeners",
 		"address=127.0.0.1:0,role=edge")...)
 	routers, edges := a.interRouterListeners[0].Addr().String(), a.edgeListeners[0].Addr().String()
-	start(t, secure("plant", "--waypoint=false", "--connectors", "address="+routers)...)
-	start(t, secure("van-1", "--waypoint=false", "--connectors", "address="+edges+",role=edge")...)
+	for _, grant := range []string{`{"name": "plant", "interior": true}`, `{"name": "van-*"}`} {
+		if code := a.call(http.MethodPost, admin.PathRouters, grant, nil); code != http.StatusOK {
+			t.Fatalf("%s: status %d", grant, code)
+		}
+	}
+	start(t, secure("plant", "--waypoint=false", "--cluster.members=a", "--connectors", "address="+routers)...)
+	start(t, secure("van-1", "--waypoint=false", "--cluster.members=a", "--connectors", "address="+edges+",role=edge")...)
 	var network admin.Network
 	if a.call(http.MethodGet, admin.PathNetwork, "", &network); len(network.Nodes) != 2 ||
 		!slices.Equal(network.Nodes[0].Edges, []string{"van-1"}) {
 		t.Errorf("got the nodes %+v, want 2 and the edge van-1", network.Nodes)
 	}
-	secure("eve")
+	if _, err := certs.Issue(dir, certs.Request{User: "eve", Validity: time.Hour}); err != nil {
+		t.Fatal(err)
+	}
 	secure("van-2")
 	for listener, address := range map[string]string{"inter-router": routers, "edge": edges} {
 		for name, good := range map[string]bool{"plant": true, "van-2": true, "eve": false} {
