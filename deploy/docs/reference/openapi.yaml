@@ -228,6 +228,36 @@ components:
       required:
         - connections
       type: object
+    CreateRoleRequest:
+      additionalProperties: false
+      properties:
+        create:
+          description: Address patterns.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+        name:
+          description: Role name.
+          type: string
+        receive:
+          description: Address patterns.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+        send:
+          description: Address patterns, in which ${user} stands for the user's name.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+      required:
+        - name
+      type: object
     CreateSubscriptionRequest:
       additionalProperties: false
       properties:
@@ -241,7 +271,7 @@ components:
           description: The name that subscribers give in the link property posthouse:subscription.
           type: string
         owner:
-          description: "The user that may attach to it. Default: anonymous."
+          description: "The user that may attach to it. Required, unless the node needs no login: then anonymous by default."
           type: string
         selector:
           description: "JMS selector. Default: every message."
@@ -249,6 +279,40 @@ components:
       required:
         - name
         - address
+      type: object
+    CreateTokenRequest:
+      additionalProperties: false
+      properties:
+        description:
+          description: What it is for.
+          type: string
+        user:
+          description: The user that it authenticates.
+          type: string
+        valid:
+          description: How long it is valid, such as 90d. By default it never expires.
+          type: string
+      required:
+        - user
+      type: object
+    CreateUserRequest:
+      additionalProperties: false
+      properties:
+        name:
+          description: User name. For a client certificate, its common name.
+          type: string
+        password:
+          description: At least 8 characters. Only salted verifiers are stored.
+          type: string
+        roles:
+          description: Existing or built-in roles.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+      required:
+        - name
       type: object
     DeadLetter:
       properties:
@@ -621,6 +685,26 @@ components:
           type: string
       required:
         - status
+      type: object
+    Identity:
+      properties:
+        loginRequired:
+          description: False if this node gives anonymous callers every permission.
+          type: boolean
+        roles:
+          description: The user's roles.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+        user:
+          description: The authenticated user, or anonymous.
+          type: string
+      required:
+        - user
+        - roles
+        - loginRequired
       type: object
     LimitDrops:
       properties:
@@ -1650,6 +1734,63 @@ components:
       required:
         - requeued
       type: object
+    Role:
+      properties:
+        builtIn:
+          description: It is monitor, operator or administrator, and cannot be changed.
+          type: boolean
+        create:
+          description: Addresses on which its users may create durable subscriptions and queues.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+        name:
+          description: Role name.
+          type: string
+        receive:
+          description: Addresses that its users may receive from.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+        send:
+          description: Addresses that its users may publish to.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+      required:
+        - name
+      type: object
+    RouterGrant:
+      properties:
+        addresses:
+          description: Address patterns that it may publish to, receive from and forward.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+        interior:
+          description: Admit an interior router, which can affect routing, instead of an edge.
+          type: boolean
+        name:
+          description: Node name. A final * matches any suffix, and the longest matching name applies.
+          type: string
+        users:
+          description: Users that may connect to it; it receives their verifiers. A final * matches any suffix.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+      required:
+        - name
+      type: object
     SetLimitsRequest:
       additionalProperties: false
       properties:
@@ -1852,6 +1993,33 @@ components:
         - dropped
         - unreported
       type: object
+    Token:
+      properties:
+        created:
+          description: Creation time.
+          format: date-time
+          type: string
+        description:
+          description: What it is for.
+          type: string
+        expires:
+          description: Absent if it never expires.
+          format: date-time
+          type: string
+        id:
+          description: Identifies the token. It is not secret.
+          type: string
+        secret:
+          description: The bearer token. Only its creation returns it.
+          type: string
+        user:
+          description: The user that it authenticates.
+          type: string
+      required:
+        - id
+        - user
+        - created
+      type: object
     Traffic:
       properties:
         bytes:
@@ -1898,7 +2066,52 @@ components:
         - node
         - error
       type: object
-    User:
+    UpdateRoleRequest:
+      additionalProperties: false
+      properties:
+        create:
+          description: Replaces the address patterns.
+          items:
+            type: string
+          type: array
+        receive:
+          description: Replaces the address patterns.
+          items:
+            type: string
+          type: array
+        send:
+          description: Replaces the address patterns.
+          items:
+            type: string
+          type: array
+      type: object
+    UpdateRouterGrantRequest:
+      additionalProperties: false
+      properties:
+        addresses:
+          description: Replaces the address patterns.
+          items:
+            type: string
+          type: array
+        users:
+          description: Replaces the users.
+          items:
+            type: string
+          type: array
+      type: object
+    UpdateUserRequest:
+      additionalProperties: false
+      properties:
+        password:
+          description: New password. The empty string removes the password.
+          type: string
+        roles:
+          description: Replaces the user's roles.
+          items:
+            type: string
+          type: array
+      type: object
+    Usage:
       properties:
         caps:
           $ref: "#/components/schemas/Caps"
@@ -1921,15 +2134,53 @@ components:
         - maxBytes
         - caps
       type: object
+    User:
+      properties:
+        hasPassword:
+          description: False if the user logs in only with a client certificate or a token.
+          type: boolean
+        name:
+          description: User name.
+          type: string
+        roles:
+          description: The user has the permissions of all these roles, and no others.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+        tokens:
+          description: Number of API tokens.
+          format: int64
+          type: integer
+      required:
+        - name
+        - roles
+        - hasPassword
+        - tokens
+      type: object
+  securitySchemes:
+    password:
+      scheme: basic
+      type: http
+    token:
+      scheme: bearer
+      type: http
 info:
   description: |
-    Every node serves this API at `admin.listen` (127.0.0.1:8672 by default) and answers for the whole cluster.
-    The API has no authentication yet, so let it listen only where operators can reach it.
+    Every node serves this API at `admin.listen` (127.0.0.1:8672 by default). A member answers for the whole cluster.
     The Go package `waypoint/admin` is a client for it.
 
         curl -s localhost:8672/v1/subscriptions | jq '.[] | {name, messages, dropped}'
         curl -s 'localhost:8672/v1/links?address=orders' | jq '.links[] | select(.stalled)'
         curl -s -X PATCH localhost:8672/v1/subscriptions/billing -d '{"limits": {"maxAge": "3d"}}'
+
+    ## Authentication
+
+    Unless the node listens only on loopback, it uses TLS and requires a login: HTTP basic authentication, or an API token
+    from `posthouse token add` as `Authorization: Bearer TOKEN`. Each operation names its role in `x-role`. `administrator`
+    includes `operator`, which includes `monitor`. After repeated failed logins the status is 429. A node that has not received
+    the cluster's users yet responds with 503.
 
     ## Conventions
 
@@ -1944,7 +2195,7 @@ info:
 
     ## Protection from web pages
 
-    A request with another site's `Origin` gets 403. So does a request whose `Host` is not an IP address, `localhost`, the
+    A request with another site's `Origin` gets 403. Without TLS, so does a request whose `Host` is not an IP address, `localhost`, the
     machine's or the node's name, a host in `cluster.nodes`, or a name in `admin.hosts`. Add the name of your load balancer
     or Kubernetes Service there. `/healthz`, `/readyz` and `/metrics` respond under any name. The same names apply to
     WebSocket connections that arrive on loopback without TLS.
@@ -1952,10 +2203,11 @@ info:
     ## Other paths on this listener
 
     - `GET /v1/openapi.json` returns this document.
-    - `GET /metrics` returns Prometheus metrics.
+    - `GET /metrics` returns Prometheus metrics (role `monitor`). `metrics.listen` serves it and the health checks without a login.
+    - `GET /debug/pprof/` returns Go profiles (role `administrator`).
     - `GET /amqp` and `GET /` serve AMQP 1.0 over WebSocket, with the subprotocol `amqp` and binary messages. The status is
       426 without an upgrade, 400 for another subprotocol, and 403 for a web page that is not in `amqp.websocket.origins`.
-      This listener has no TLS, so prefer `amqp.websocket.listen` for clients.
+      Clients log in with SASL. Prefer `amqp.websocket.listen`, so that a firewall can keep clients off this listener.
 
     ## Blocked reasons
 
@@ -1993,7 +2245,7 @@ info:
 
     ## Events
 
-    Nodes publish subscription events on the topic `$events.subscription`. Any client may subscribe to it, also durably.
+    Nodes publish subscription events on the topic `$events.subscription`. A user with the receive permission there may subscribe to it.
     The body is an `Event` in JSON. `event`, `subscription` and `address` are also application properties.
 
     | event | when | fields |
@@ -2022,6 +2274,7 @@ paths:
                 $ref: "#/components/schemas/Health"
           description: OK
       summary: Check that the process is alive
+      x-role: monitor
   /readyz:
     get:
       description: A node is ready when it serves durable publishers and subscribers, its replicas have caught up since it started, and none of its groups is stalled. Otherwise the error lists the reasons.
@@ -2040,6 +2293,7 @@ paths:
                 $ref: "#/components/schemas/Error"
           description: A leader or node is unavailable, and the request may have taken effect. Try again.
       summary: Check that the node is ready
+      x-role: monitor
   /v1/cluster:
     get:
       description: A member returns its own view. Other nodes return the view of meta's leader.
@@ -2057,12 +2311,18 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
         "503":
           content:
             application/json:
@@ -2072,6 +2332,7 @@ paths:
       summary: Get the cluster's members and Raft groups
       tags:
         - cluster
+      x-role: monitor
   /v1/connections:
     get:
       operationId: list-connections
@@ -2127,21 +2388,28 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
         "404":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: The subscription, node or connection does not exist.
+          description: The object that the request names does not exist.
       summary: List the client connections of all nodes
       tags:
         - connections
+      x-role: monitor
   /v1/connections/{node}/{number}:
     delete:
       description: The client gets `amqp:connection:forced` with the reason. Returns the connection's last state.
@@ -2183,18 +2451,24 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
         "404":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: The subscription, node or connection does not exist.
+          description: The object that the request names does not exist.
         "503":
           content:
             application/json:
@@ -2204,6 +2478,7 @@ paths:
       summary: Close a client connection
       tags:
         - connections
+      x-role: operator
     get:
       operationId: get-connection
       parameters:
@@ -2236,18 +2511,24 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
         "404":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: The subscription, node or connection does not exist.
+          description: The object that the request names does not exist.
         "503":
           content:
             application/json:
@@ -2257,6 +2538,7 @@ paths:
       summary: Get a client connection
       tags:
         - connections
+      x-role: monitor
   /v1/connections/{node}/{number}/trace:
     get:
       description: "Returns one JSON record per line until the caller disconnects or a record has `ended` or `error`. The connection never waits for a trace: frames that come too fast are omitted and counted in `dropped`. SASL frames are never shown. A node allows 16 traces, and 4 per connection."
@@ -2301,24 +2583,30 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
         "404":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: The subscription, node or connection does not exist.
+          description: The object that the request names does not exist.
         "429":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: The cluster accepts no more subscriptions, or the node no more traces.
+          description: The cluster accepts no more subscriptions or users, or the node no more traces.
         "503":
           content:
             application/json:
@@ -2328,6 +2616,7 @@ paths:
       summary: Stream the frames of a client connection
       tags:
         - connections
+      x-role: administrator
   /v1/dead-letters:
     get:
       description: Read and drop their messages like those of any other subscription.
@@ -2349,12 +2638,18 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
         "503":
           content:
             application/json:
@@ -2364,6 +2659,7 @@ paths:
       summary: List the dead-letter queues
       tags:
         - dead-letters
+      x-role: monitor
   /v1/links:
     get:
       operationId: list-links
@@ -2426,21 +2722,28 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
         "404":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: The subscription, node or connection does not exist.
+          description: The object that the request names does not exist.
       summary: List the client links of all nodes
       tags:
         - links
+      x-role: monitor
   /v1/network:
     get:
       description: An edge router returns the view of its interior router. An entry that stays in `duplicateEdges` for more than a few seconds means that two edge routers have the same name.
@@ -2458,12 +2761,18 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
         "503":
           content:
             application/json:
@@ -2473,6 +2782,7 @@ paths:
       summary: Get the topology of the router network
       tags:
         - network
+      x-role: monitor
   /v1/network/paths:
     get:
       operationId: get-paths
@@ -2505,18 +2815,24 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
         "404":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: The subscription, node or connection does not exist.
+          description: The object that the request names does not exist.
         "503":
           content:
             application/json:
@@ -2526,6 +2842,7 @@ paths:
       summary: Get the routes of a message to an address
       tags:
         - network
+      x-role: monitor
   /v1/network/trace:
     get:
       operationId: trace-paths
@@ -2558,18 +2875,24 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
         "404":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: The subscription, node or connection does not exist.
+          description: The object that the request names does not exist.
         "503":
           content:
             application/json:
@@ -2579,6 +2902,7 @@ paths:
       summary: Get the routes of a message, with round-trip times
       tags:
         - network
+      x-role: monitor
   /v1/network/traffic:
     get:
       description: Subtract two responses to get rates.
@@ -2596,12 +2920,18 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
         "503":
           content:
             application/json:
@@ -2611,6 +2941,7 @@ paths:
       summary: Get the traffic counters of all interior routers
       tags:
         - network
+      x-role: monitor
   /v1/node:
     get:
       operationId: get-node
@@ -2627,15 +2958,22 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
       summary: Get the status of this node
       tags:
         - node
+      x-role: monitor
   /v1/policy:
     get:
       operationId: get-policy
@@ -2652,12 +2990,18 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
         "503":
           content:
             application/json:
@@ -2667,6 +3011,7 @@ paths:
       summary: Get the policy in force
       tags:
         - policy
+      x-role: monitor
     put:
       description: The body is YAML or JSON, up to 8 MiB. If it has a `version` and another is in force, the request is a conflict. The response comes when every node with a lease applies the new policy.
       operationId: set-policy
@@ -2700,12 +3045,18 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
         "409":
           content:
             application/json:
@@ -2721,6 +3072,7 @@ paths:
       summary: Replace the policy
       tags:
         - policy
+      x-role: administrator
   /v1/policy/explain:
     get:
       description: A partitioned node explains the cached policy that it applies, and sets `staleSince`.
@@ -2747,12 +3099,18 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
         "503":
           content:
             application/json:
@@ -2762,17 +3120,18 @@ paths:
       summary: Explain the effective policy of an address
       tags:
         - policy
+      x-role: monitor
   /v1/policy/users:
     get:
       description: The user nearest to a cap comes first.
-      operationId: list-users
+      operationId: list-usage
       responses:
         "200":
           content:
             application/json:
               schema:
                 items:
-                  $ref: "#/components/schemas/User"
+                  $ref: "#/components/schemas/Usage"
                 type:
                   - array
                   - "null"
@@ -2783,12 +3142,18 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
         "503":
           content:
             application/json:
@@ -2798,6 +3163,433 @@ paths:
       summary: List each user's usage of the policy's caps
       tags:
         - policy
+      x-role: monitor
+  /v1/roles:
+    get:
+      operationId: list-roles
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                items:
+                  $ref: "#/components/schemas/Role"
+                type:
+                  - array
+                  - "null"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: List the roles
+      tags:
+        - roles
+      x-role: administrator
+    post:
+      operationId: create-role
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: "#/components/schemas/CreateRoleRequest"
+        required: true
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Role"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "409":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The request conflicts with the current state.
+        "429":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The cluster accepts no more subscriptions or users, or the node no more traces.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Add a role
+      tags:
+        - roles
+      x-role: administrator
+  /v1/roles/{name}:
+    delete:
+      operationId: delete-role
+      parameters:
+        - description: Its name.
+          in: path
+          name: name
+          required: true
+          schema:
+            description: Its name.
+            type: string
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Role"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "404":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The object that the request names does not exist.
+        "409":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The request conflicts with the current state.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Remove a role that no user has
+      tags:
+        - roles
+      x-role: administrator
+    patch:
+      description: Links that are no longer permitted are detached.
+      operationId: update-role
+      parameters:
+        - description: Its name.
+          in: path
+          name: name
+          required: true
+          schema:
+            description: Its name.
+            type: string
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: "#/components/schemas/UpdateRoleRequest"
+        required: true
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Role"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "404":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The object that the request names does not exist.
+        "409":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The request conflicts with the current state.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Change a role's permissions
+      tags:
+        - roles
+      x-role: administrator
+  /v1/routers:
+    get:
+      operationId: list-router-grants
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                items:
+                  $ref: "#/components/schemas/RouterGrant"
+                type:
+                  - array
+                  - "null"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: List the router grants
+      tags:
+        - routers
+      x-role: administrator
+    post:
+      operationId: create-router-grant
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: "#/components/schemas/RouterGrant"
+        required: true
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/RouterGrant"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "409":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The request conflicts with the current state.
+        "429":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The cluster accepts no more subscriptions or users, or the node no more traces.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Admit edges or interior routers
+      tags:
+        - routers
+      x-role: administrator
+  /v1/routers/{name}:
+    delete:
+      description: Routers that no other grant admits are disconnected.
+      operationId: delete-router-grant
+      parameters:
+        - description: Its name.
+          in: path
+          name: name
+          required: true
+          schema:
+            description: Its name.
+            type: string
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/RouterGrant"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "404":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The object that the request names does not exist.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Remove a router grant
+      tags:
+        - routers
+      x-role: administrator
+    patch:
+      operationId: update-router-grant
+      parameters:
+        - description: Its name.
+          in: path
+          name: name
+          required: true
+          schema:
+            description: Its name.
+            type: string
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: "#/components/schemas/UpdateRouterGrantRequest"
+        required: true
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/RouterGrant"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "404":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The object that the request names does not exist.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Change the users or addresses of a router grant
+      tags:
+        - routers
+      x-role: administrator
   /v1/subscriptions:
     get:
       operationId: list-subscriptions
@@ -2826,12 +3618,18 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
         "503":
           content:
             application/json:
@@ -2841,6 +3639,7 @@ paths:
       summary: List durable subscriptions and queues
       tags:
         - subscriptions
+      x-role: monitor
     post:
       description: Every publish after the response is stored for the subscription. If one with the same name, address and selector exists, it is returned unchanged. A different address or selector is a conflict.
       operationId: create-subscription
@@ -2863,12 +3662,18 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
         "409":
           content:
             application/json:
@@ -2880,7 +3685,7 @@ paths:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: The cluster accepts no more subscriptions, or the node no more traces.
+          description: The cluster accepts no more subscriptions or users, or the node no more traces.
         "503":
           content:
             application/json:
@@ -2890,6 +3695,7 @@ paths:
       summary: Create a durable subscription
       tags:
         - subscriptions
+      x-role: operator
   /v1/subscriptions/{name}:
     delete:
       description: Returns the last state. The backlog stays, and the subscription can be undeleted, until `deletedUntil` (the setting `limits.undelete`). A queue cannot be undeleted, so deleting one with a backlog requires `now`.
@@ -2945,18 +3751,24 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
         "404":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: The subscription, node or connection does not exist.
+          description: The object that the request names does not exist.
         "409":
           content:
             application/json:
@@ -2972,6 +3784,7 @@ paths:
       summary: Delete a subscription or queue
       tags:
         - subscriptions
+      x-role: operator
     get:
       operationId: get-subscription
       parameters:
@@ -3011,18 +3824,24 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
         "404":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: The subscription, node or connection does not exist.
+          description: The object that the request names does not exist.
         "503":
           content:
             application/json:
@@ -3032,6 +3851,7 @@ paths:
       summary: Get a subscription or queue
       tags:
         - subscriptions
+      x-role: monitor
     patch:
       description: The limits take effect at once and override those that the subscriber requests. A limit below the current backlog drops messages; use `dry-run` to see how many.
       operationId: set-limits
@@ -3087,18 +3907,24 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
         "404":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: The subscription, node or connection does not exist.
+          description: The object that the request names does not exist.
         "409":
           content:
             application/json:
@@ -3114,6 +3940,7 @@ paths:
       summary: Change a subscription's limits
       tags:
         - subscriptions
+      x-role: operator
   /v1/subscriptions/{name}/messages:
     delete:
       description: Drops all messages up to a position, including those in flight, with the cause `operator`.
@@ -3171,18 +3998,24 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
         "404":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: The subscription, node or connection does not exist.
+          description: The object that the request names does not exist.
         "503":
           content:
             application/json:
@@ -3192,8 +4025,9 @@ paths:
       summary: Drop a backlog
       tags:
         - subscriptions
+      x-role: operator
     get:
-      description: Long values are truncated. The section "Message states" of the overview lists the values of `state`.
+      description: It also needs the receive permission on the address. Long values are truncated. The section "Message states" of the overview lists the values of `state`.
       operationId: peek-messages
       parameters:
         - description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.
@@ -3250,18 +4084,24 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
         "404":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: The subscription, node or connection does not exist.
+          description: The object that the request names does not exist.
         "503":
           content:
             application/json:
@@ -3271,6 +4111,7 @@ paths:
       summary: Read a backlog without consuming it
       tags:
         - subscriptions
+      x-role: operator
   /v1/subscriptions/{name}/messages/{seq}:
     delete:
       description: The drop is counted and reported to the subscriber with the cause `operator`.
@@ -3328,18 +4169,24 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
         "404":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: The subscription, node or connection does not exist.
+          description: The object that the request names does not exist.
         "503":
           content:
             application/json:
@@ -3349,6 +4196,7 @@ paths:
       summary: Drop one message
       tags:
         - subscriptions
+      x-role: operator
   /v1/subscriptions/{name}/pause:
     post:
       description: The subscriber stays attached, and the backlog grows within its limits. Set `until` or `for`; with neither, the pause lasts until the subscription is resumed.
@@ -3395,18 +4243,24 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
         "404":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: The subscription, node or connection does not exist.
+          description: The object that the request names does not exist.
         "503":
           content:
             application/json:
@@ -3416,9 +4270,10 @@ paths:
       summary: Pause delivery
       tags:
         - subscriptions
+      x-role: operator
   /v1/subscriptions/{name}/requeue:
     post:
-      description: The path names the dead-letter queue. One request moves at most 100 messages. A message that cannot be moved stays in the queue and is listed in `failed`.
+      description: The path names the dead-letter queue. One request moves at most 100 messages. A message that cannot be moved stays in the queue and is listed in `failed`. It also needs the receive permission on the queue, and the send permission on each destination.
       operationId: requeue-dead-letters
       parameters:
         - description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.
@@ -3462,18 +4317,24 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
         "404":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: The subscription, node or connection does not exist.
+          description: The object that the request names does not exist.
         "503":
           content:
             application/json:
@@ -3483,6 +4344,7 @@ paths:
       summary: Move dead letters back to their subscriptions
       tags:
         - subscriptions
+      x-role: operator
   /v1/subscriptions/{name}/resume:
     post:
       description: Ends a pause. A subscription that the overflow policy `suspend` has suspended stores new messages again.
@@ -3524,18 +4386,24 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
         "404":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: The subscription, node or connection does not exist.
+          description: The object that the request names does not exist.
         "503":
           content:
             application/json:
@@ -3545,6 +4413,7 @@ paths:
       summary: Resume delivery
       tags:
         - subscriptions
+      x-role: operator
   /v1/subscriptions/{name}/undelete:
     post:
       description: If several deleted subscriptions had the name, restores the latest, or the one that `id` selects.
@@ -3591,18 +4460,24 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
         "404":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: The subscription, node or connection does not exist.
+          description: The object that the request names does not exist.
         "409":
           content:
             application/json:
@@ -3614,7 +4489,7 @@ paths:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: The cluster accepts no more subscriptions, or the node no more traces.
+          description: The cluster accepts no more subscriptions or users, or the node no more traces.
         "503":
           content:
             application/json:
@@ -3624,6 +4499,7 @@ paths:
       summary: Restore a deleted subscription with its backlog
       tags:
         - subscriptions
+      x-role: operator
   /v1/subscriptions/{name}/why:
     get:
       description: Works without a quorum. The section "Blocked reasons" of the overview lists the reasons.
@@ -3665,18 +4541,24 @@ paths:
               schema:
                 $ref: "#/components/schemas/Error"
           description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
         "403":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: A web page may have sent the request, or the subscription belongs to another user.
+          description: The user lacks a role or permission, or a web page may have sent the request.
         "404":
           content:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: The subscription, node or connection does not exist.
+          description: The object that the request names does not exist.
         "503":
           content:
             application/json:
@@ -3686,3 +4568,409 @@ paths:
       summary: Explain why no messages flow
       tags:
         - subscriptions
+      x-role: monitor
+  /v1/tokens:
+    get:
+      operationId: list-tokens
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                items:
+                  $ref: "#/components/schemas/Token"
+                type:
+                  - array
+                  - "null"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: List the API tokens
+      tags:
+        - tokens
+      x-role: administrator
+    post:
+      description: The response is the only copy of the secret.
+      operationId: create-token
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: "#/components/schemas/CreateTokenRequest"
+        required: true
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Token"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "404":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The object that the request names does not exist.
+        "429":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The cluster accepts no more subscriptions or users, or the node no more traces.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Create an API token
+      tags:
+        - tokens
+      x-role: administrator
+  /v1/tokens/{id}:
+    delete:
+      operationId: delete-token
+      parameters:
+        - description: The token's ID.
+          in: path
+          name: id
+          required: true
+          schema:
+            description: The token's ID.
+            type: string
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Token"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "404":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The object that the request names does not exist.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Revoke an API token
+      tags:
+        - tokens
+      x-role: administrator
+  /v1/users:
+    get:
+      operationId: list-users
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                items:
+                  $ref: "#/components/schemas/User"
+                type:
+                  - array
+                  - "null"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: List the users
+      tags:
+        - users
+      x-role: administrator
+    post:
+      operationId: create-user
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: "#/components/schemas/CreateUserRequest"
+        required: true
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/User"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "409":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The request conflicts with the current state.
+        "429":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The cluster accepts no more subscriptions or users, or the node no more traces.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Add a user
+      tags:
+        - users
+      x-role: administrator
+  /v1/users/{name}:
+    delete:
+      description: Its tokens are revoked and its connections are closed. Its durable subscriptions remain.
+      operationId: delete-user
+      parameters:
+        - description: Its name.
+          in: path
+          name: name
+          required: true
+          schema:
+            description: Its name.
+            type: string
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/User"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "404":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The object that the request names does not exist.
+        "409":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The request conflicts with the current state.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Remove a user
+      tags:
+        - users
+      x-role: administrator
+    patch:
+      description: Connections that logged in with the old password are closed, and links that the new roles do not permit are detached.
+      operationId: update-user
+      parameters:
+        - description: Its name.
+          in: path
+          name: name
+          required: true
+          schema:
+            description: Its name.
+            type: string
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: "#/components/schemas/UpdateUserRequest"
+        required: true
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/User"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "404":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The object that the request names does not exist.
+        "409":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The request conflicts with the current state.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Change a user's password or roles
+      tags:
+        - users
+      x-role: administrator
+  /v1/whoami:
+    get:
+      operationId: whoami
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Identity"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+      summary: Get the caller's user name and roles
+      tags:
+        - whoami
+      x-role: any
+security:
+  - password: []
+  - token: []
