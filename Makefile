@@ -1,9 +1,13 @@
 # Shortcuts for common commands. CI runs .ci/run.
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo dev)
 
-.PHONY: build test check soak demo fuzz bench docs
+.PHONY: build test check soak demo fuzz bench docs image up
 build: ## the static binary, ./posthouse
 	CGO_ENABLED=0 go build -trimpath -ldflags '-s -w -X github.com/posthouse/posthouse/cmd/posthouse/internal/cli.Version=$(VERSION)' -o posthouse ./cmd/posthouse
+image: ## the container image, posthouse:local
+	VERSION=$(VERSION) deploy/image/build $(IMAGE)
+up: ## three nodes with TLS and logins, in Docker Compose
+	deploy/compose/up
 test: ## the short tests
 	go test ./...
 check: ## the CI gate

@@ -6,13 +6,15 @@ package compose
 
 import (
 	"context"
+	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"fmt"
-	"io"
 	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -22,114 +24,193 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/check"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// stack is one test's Compose project.
+// stack is one test's Compose project, in its own copy of the repository.
 type stack struct {
-	t    *testing.T
-	dir  string
-	env  []string
-	amqp []string
-	api  []string
+	t       *testing.T
+	root    string
+	project string
+	env     []string
+	amqp    []string
+	api     []string
 }
 
-// run runs docker-compose and returns its output.
-func (s *stack) run(args ...string) (string, error) {
-	cmd := exec.Command("docker-compose", append([]string{"--project-name", fmt.Sprintf("posthouse-test-%d", os.Getpid())}, args...)...)
-	cmd.Dir, cmd.Env = s.dir, s.env
+// run runs a command in the copy's root and returns its output.
+func (s *stack) run(name string, args ...string) (string, error) {
+	cmd := exec.Command(name, args...)
+	cmd.Dir, cmd.Env = s.root, s.env
 	out, err := cmd.CombinedOutput()
-	return string(out), err
+	return strings.TrimSpace(string(out)), err
 }
 
-func (s *stack) must(args ...string) {
+func (s *stack) must(name string, args ...string) string {
 	s.t.Helper()
-	if out, err := s.run(args...); err != nil {
-		s.t.Fatalf("docker-compose %s: %v\n%s", strings.Join(args, " "), err, out)
+	out, err := s.run(name, args...)
+	if err != nil {
+		s.t.Fatalf("%s %s: %v\n%s", name, strings.Join(args, " "), err, out)
 	}
+	return out
 }
 
-// up copies this directory, adds a fresh binary and starts the three containers.
-func up(t *testing.T) *stack {
+// container returns the ID of a node's container.
+func (s *stack) container(node string) string {
+	return s.must("docker", "ps", "--all", "--quiet", "--filter", "label=com.docker.compose.project="+s.project,
+		"--filter", "label=com.docker.compose.service="+node)
+}
+
+// read returns a file that the script has generated.
+func (s *stack) read(name string) string {
+	return s.must("cat", filepath.Join("deploy/compose/cluster", name))
+}
+
+// newStack copies what a fresh clone has, and none of the files that the script may have generated in this one.
+func newStack(t *testing.T) *stack {
 	t.Helper()
-	for _, tool := range []string{"docker", "docker-compose"} {
-		if _, err := exec.LookPath(tool); err != nil {
-			t.Skipf("%s is not installed", tool)
-		}
-	}
 	if out, err := exec.Command("docker", "info").CombinedOutput(); err != nil {
-		t.Skipf("the Docker daemon is unreachable: %s", out)
+		t.Skipf("the Docker daemon is unreachable: %v: %s", err, out)
 	}
-	s := &stack{t: t, dir: t.TempDir(), env: append(os.Environ(), fmt.Sprintf("POSTHOUSE_IMAGE=posthouse-test:%d", os.Getpid()))}
-	for _, name := range []string{"Dockerfile", "docker-compose.yml"} {
-		data, err := os.ReadFile(name)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if err := os.WriteFile(filepath.Join(s.dir, name), data, 0o644); err != nil {
-			t.Fatal(err)
+	compose := "docker compose"
+	if exec.Command("docker", "compose", "version").Run() != nil {
+		compose = "docker-compose"
+		if _, err := exec.LookPath(compose); err != nil {
+			t.Skip("Docker Compose is not installed")
 		}
 	}
-	defer proc.RemoveBinaries()
-	if out, err := exec.Command("cp", proc.Binary(t), filepath.Join(s.dir, "posthouse")).CombinedOutput(); err != nil {
-		t.Fatalf("copy the binary: %v\n%s", err, out)
-	}
+	s := &stack{t: t, root: t.TempDir(), project: fmt.Sprintf("posthouse-test-%d", os.Getpid())}
+	s.must("sh", "-c", `tar -C "$0" -cf - go.mod go.sum cmd raft router storage waypoint deploy/image/build deploy/image/Dockerfile \
+		deploy/image/posthouse.yaml deploy/compose/up deploy/compose/docker-compose.yml | tar -xf -`, testenv.Root())
+	s.env = append(os.Environ(), "COMPOSE_PROJECT_NAME="+s.project, "IMAGE="+s.project)
 	for _, node := range []string{"A", "B", "C"} {
 		amqp, api := proc.FreePort(t), proc.FreePort(t)
 		s.env = append(s.env, fmt.Sprintf("AMQP_%s=%d", node, amqp), fmt.Sprintf("API_%s=%d", node, api))
-		s.amqp = append(s.amqp, fmt.Sprintf("amqp://127.0.0.1:%d", amqp))
-		s.api = append(s.api, fmt.Sprintf("http://127.0.0.1:%d", api))
+		s.amqp = append(s.amqp, fmt.Sprintf("amqps://127.0.0.1:%d", amqp))
+		s.api = append(s.api, fmt.Sprintf("https://127.0.0.1:%d", api))
 	}
 	t.Cleanup(func() {
 		if t.Failed() {
-			out, _ := s.run("logs", "--tail", "30")
+			out, _ := s.run("sh", "-c", "cd deploy/compose && "+compose+" logs --tail 30")
 			t.Log(out)
 		}
-		s.run("down", "--volumes", "--rmi", "all", "--timeout", "5")
+		s.run("sh", "-c", "cd deploy/compose && "+compose+" down --volumes --rmi all --timeout 0")
 	})
-	s.must("up", "--build", "--detach")
-	s.waitReady(0, 1, 2)
 	return s
 }
 
-func (s *stack) waitReady(nodes ...int) {
-	s.t.Helper()
-	var lastErr error
-	proc.Eventually(s.t, 90*time.Second, func() bool {
-		for _, i := range nodes {
-			resp, err := http.Get(s.api[i] + "/readyz")
-			if err != nil {
-				lastErr = err
-				return false
-			}
-			body, _ := io.ReadAll(resp.Body)
-			resp.Body.Close()
-			if resp.StatusCode != http.StatusOK {
-				lastErr = errors.New(string(body))
-				return false
-			}
-		}
-		return true
-	}, func() string { return fmt.Sprintf("not ready: %v", lastErr) })
+func (s *stack) tls() *tls.Config {
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM([]byte(s.read("ca/ca.crt")))
+	return &tls.Config{RootCAs: roots}
 }
 
-func dial(t *testing.T, url string) *goamqp.Conn {
-	t.Helper()
+func (s *stack) dial(node int, login goamqp.SASLType) (*goamqp.Conn, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 	defer cancel()
-	conn, err := goamqp.Dial(ctx, url, nil)
+	return goamqp.Dial(ctx, s.amqp[node], &goamqp.ConnOptions{TLSConfig: s.tls(), SASLType: login})
+}
+
+// app connects to a node as the application user.
+func (s *stack) app(node int) *goamqp.Conn {
+	s.t.Helper()
+	conn, err := s.dial(node, goamqp.SASLTypePlain("app", s.read("app.password")))
 	if err != nil {
-		t.Fatal(err)
+		s.t.Fatal(err)
 	}
-	t.Cleanup(func() { conn.Close() })
+	s.t.Cleanup(func() { conn.Close() })
 	return conn
 }
 
+// One command starts a secure cluster, which survives the loss of a container. Running the command again restarts that
+// container and changes nothing else.
+func TestUp(t *testing.T) {
+	s := newStack(t)
+	s.env = append(s.env, "POSTHOUSE_API=http://127.0.0.1:1") // the script must not use the caller's cluster
+	instructions := s.must("deploy/compose/up")
+	s.env = s.env[:len(s.env)-1]
+	checkAnonymousAccessFails(t, s)
+	checkHardening(t, s)
+	checkImageDefaults(t, s)
+	checkContainerIsKilled(t, s)
+
+	state := func() string {
+		return s.read("ca/ca.crt") + s.read("admin.password") + s.read("app.password") +
+			s.must("docker", "inspect", "--format", "{{.Id}} {{.State.StartedAt}}", s.container("a"), s.container("b"))
+	}
+	before := state()
+	s.must("deploy/compose/up")
+	if state() != before {
+		t.Error("the second run replaced a secret or restarted a running node")
+	}
+	s.must("docker", "exec", s.container("c"), "posthouse", "health", "--ready")
+	s.app(2)
+
+	_, commands, _ := strings.Cut(instructions, "Try it:")
+	commands, _, _ = strings.Cut(commands, "To stop it")
+	if out := s.must("timeout", "60", "sh", "-ec", commands); !strings.Contains(out, "\nhello") {
+		t.Errorf("the printed commands did not deliver the message:\n%s\n%s", commands, out)
+	}
+	proc.Eventually(t, 30*time.Second, func() bool {
+		return s.must("docker", "inspect", "--format", "{{.State.Health.Status}}", s.container("a")) == "healthy"
+	}, func() string { return "node a does not pass its health check" })
+}
+
+func checkAnonymousAccessFails(t *testing.T, s *stack) {
+	client := &http.Client{Transport: &http.Transport{TLSClientConfig: s.tls(), DisableKeepAlives: true}}
+	for node := range s.amqp {
+		s.app(node) // so the failures below are not those of a node that is down
+		for _, login := range []goamqp.SASLType{nil, goamqp.SASLTypeAnonymous()} {
+			if conn, err := s.dial(node, login); err == nil {
+				conn.Close()
+				t.Errorf("%s accepted an anonymous client", s.amqp[node])
+			}
+		}
+		api := admin.Client{URL: s.api[node], HTTPClient: client, Timeout: 20 * time.Second}
+		if _, err := api.Users(t.Context()); !errors.Is(err, admin.ErrUnauthenticated) {
+			t.Errorf("%s without a login: got %v, want %v", api.URL, err, admin.ErrUnauthenticated)
+		}
+	}
+}
+
+func checkHardening(t *testing.T, s *stack) {
+	const (
+		format = "user={{.Config.User}} {{with .HostConfig}}read-only={{.ReadonlyRootfs}} drop={{.CapDrop}} memory={{.Memory}}" +
+			"{{range .PortBindings}}{{range .}} {{.HostIp}}{{end}}{{end}}{{end}}"
+		want = "user=65532:65532 read-only=true drop=[ALL] memory=1342177280 127.0.0.1 127.0.0.1"
+	)
+	for _, node := range []string{"a", "b", "c"} {
+		if got := s.must("docker", "inspect", "--format", format, s.container(node)); got != want {
+			t.Errorf("node %s: got %s, want %s", node, got, want)
+		}
+	}
+	if files := s.must("sh", "-c", "find deploy/compose/cluster -perm -o=r ! -name '*.crt' ! -name posthouse.yaml"); files != "" {
+		t.Errorf("everyone can read:\n%s", files)
+	}
+}
+
+// Without a configuration the image refuses to start, and with --insecure it passes its own health check.
+func checkImageDefaults(t *testing.T, s *stack) {
+	name := s.project + "-trial"
+	defer s.run("docker", "rm", "--force", "--volumes", name)
+	run := []string{"run", "--rm", "--name", name, "--read-only", "--cap-drop=ALL", "--network=none"}
+	if out, err := s.run("timeout", slices.Concat([]string{"20", "docker"}, run, []string{s.project})...); err == nil ||
+		!strings.Contains(out, "--insecure") {
+		t.Errorf("the image without a configuration: %v\n%s", err, out)
+	}
+	s.must("docker", append(run, "--detach", "--health-interval=200ms", s.project, "serve", "--insecure")...)
+	var state string
+	proc.Eventually(t, 30*time.Second, func() bool {
+		state = s.must("docker", "inspect", "--format", "{{.Config.User}} {{.State.Health.Status}}", name)
+		return state == "65532:65532 healthy"
+	}, func() string { return "the image with --insecure: " + state })
+}
+
 // Three containers store messages for a detached subscriber, and lose none when one container is killed.
-func TestAContainerIsKilled(t *testing.T) {
-	s := up(t)
+func checkContainerIsKilled(t *testing.T, s *stack) {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Minute)
 	defer cancel()
-	sub, err := amqpclient.Subscribe(ctx, dial(t, s.amqp[0]), amqpclient.Subscription{Address: "orders", Durable: "billing"})
+	sub, err := amqpclient.Subscribe(ctx, s.app(0), amqpclient.Subscription{Address: "orders", Durable: "billing"})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -138,7 +219,7 @@ func TestAContainerIsKilled(t *testing.T) {
 	}
 	ledger := check.New()
 	pending := ledger.Subscriber("billing", "orders")
-	publisher, err := amqpclient.NewPublisher(ctx, dial(t, s.amqp[1]), "orders", 100)
+	publisher, err := amqpclient.NewPublisher(ctx, s.app(1), "orders", 100)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -146,7 +227,7 @@ func TestAContainerIsKilled(t *testing.T) {
 	const messages = 3000
 	for i := range messages {
 		if i == messages/2 {
-			s.must("kill", "c") // possibly the leader
+			s.must("docker", "kill", s.container("c")) // possibly the leader
 		}
 		n, id := page.Send()
 		m := goamqp.NewMessage([]byte("order"))
@@ -160,7 +241,7 @@ func TestAContainerIsKilled(t *testing.T) {
 		}
 	}
 	publisher.Flush()
-	if sub, err = amqpclient.Subscribe(ctx, dial(t, s.amqp[0]), amqpclient.Subscription{Address: "orders", Durable: "billing"}); err != nil {
+	if sub, err = amqpclient.Subscribe(ctx, s.app(0), amqpclient.Subscription{Address: "orders", Durable: "billing"}); err != nil {
 		t.Fatal(err)
 	}
 	for range messages {
@@ -176,6 +257,4 @@ func TestAContainerIsKilled(t *testing.T) {
 	if v := ledger.Verify(); !v.OK() || v.Accepted != messages {
 		t.Error(v)
 	}
-	s.must("start", "c")
-	s.waitReady(2)
 }

@@ -1,36 +1,35 @@
-# Three nodes as containers.
-#   CGO_ENABLED=0 go build -trimpath -o deploy/compose/posthouse ./cmd/posthouse
-#   docker-compose -f deploy/compose/docker-compose.yml up --build -d
-#   posthouse cluster status
-# Ports are published on 127.0.0.1 only: 5672, 5673, 5674 for AMQP, 8672, 8673, 8674 for the API.
-version: "3.4"
+# Three nodes with TLS and logins. Start them with ./up, which creates the image, the directory "cluster" and the file .env.
+# After that, the usual Compose commands work in this directory.
 
 x-node: &node
-  build: .
-  image: ${POSTHOUSE_IMAGE:-posthouse:local}
-  restart: on-failure
+  image: ${IMAGE:-posthouse:local}
+  restart: unless-stopped
   stop_grace_period: 30s  # enough for amqp.drain and the messages in flight
-
-x-environment: &environment
-  POSTHOUSE_CLUSTER_ID: compose
-  POSTHOUSE_CLUSTER_NODES: "name=a,raft=a:7100,router=a:7101;name=b,raft=b:7100,router=b:7101;name=c,raft=c:7100,router=c:7101"
+  user: "65532:65532"
+  group_add: ["${KEY_GROUP:?run ./up first}"]  # the group that may read the node's key
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+  mem_limit: ${MEMORY:-1280m}
+  healthcheck:
+    test: [CMD, posthouse, health, --ready]
+    interval: 5s
+    timeout: 5s
+    start_period: 60s
 
 services:
   a:
     <<: *node
-    environment: {<<: *environment, POSTHOUSE_NODE: a}
-    ports: ["127.0.0.1:${AMQP_A:-5672}:5672", "127.0.0.1:${API_A:-8672}:8672"]
-    volumes: ["a:/data"]
+    ports: ["127.0.0.1:${AMQP_A:-5671}:5671", "127.0.0.1:${API_A:-8672}:8672"]
+    volumes: ["a:/var/lib/posthouse", "./cluster/a:/etc/posthouse:ro,z"]
   b:
     <<: *node
-    environment: {<<: *environment, POSTHOUSE_NODE: b}
-    ports: ["127.0.0.1:${AMQP_B:-5673}:5672", "127.0.0.1:${API_B:-8673}:8672"]
-    volumes: ["b:/data"]
+    ports: ["127.0.0.1:${AMQP_B:-5681}:5671", "127.0.0.1:${API_B:-8682}:8672"]
+    volumes: ["b:/var/lib/posthouse", "./cluster/b:/etc/posthouse:ro,z"]
   c:
     <<: *node
-    environment: {<<: *environment, POSTHOUSE_NODE: c}
-    ports: ["127.0.0.1:${AMQP_C:-5674}:5672", "127.0.0.1:${API_C:-8674}:8672"]
-    volumes: ["c:/data"]
+    ports: ["127.0.0.1:${AMQP_C:-5691}:5671", "127.0.0.1:${API_C:-8692}:8672"]
+    volumes: ["c:/var/lib/posthouse", "./cluster/c:/etc/posthouse:ro,z"]
 
 volumes:
   a:
