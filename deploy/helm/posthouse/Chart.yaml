@@ -1,0 +1,8 @@
+apiVersion: v2
+name: posthouse
+description: A three-node Posthouse cluster, an AMQP 1.0 router with a replicated message store
+type: application
+version: 0.1.0
+kubeVersion: ">=1.25.0-0"
+keywords: [amqp, messaging, queue]
+sources: [https://github.com/posthouse/posthouse]

@@ -1,0 +1,86 @@
+# The chart always runs three nodes. See deploy/docs/guides/kubernetes.md.
+
+image:
+  # No image is published yet. Build one with `make image` and push it to your registry.
+  repository: posthouse
+  tag: local
+  pullPolicy: IfNotPresent
+  pullSecrets: []  # names of Secrets
+
+# The first administrator. The nodes use these values only while the cluster has no administrator.
+admin:
+  user: admin
+  # A Secret that holds the password. If empty, the chart generates one and keeps it on upgrades.
+  existingSecret: ""
+  existingSecretKey: password
+
+tls:
+  # Where the nodes' certificate comes from. Choose before the first install: nodes with different CAs cannot connect.
+  #   generated:    Helm creates a CA and a certificate, valid for ten years, and keeps them on upgrades.
+  #   cert-manager: cert-manager issues and renews the certificate.
+  #   secret:       tls.existingSecret holds tls.crt, tls.key and ca.crt.
+  source: generated
+  existingSecret: ""
+  # More names under which clients reach the cluster, such as those of a load balancer.
+  extraDNSNames: []
+  extraIPAddresses: []
+  certManager:
+    # A private CA's issuer, such as {kind: ClusterIssuer, name: internal}. If empty, the chart creates a CA issuer.
+    issuerRef: {}
+    duration: 2160h
+
+# More settings for posthouse.yaml, such as {log: {level: debug}}. See deploy/docs/reference/configuration.md.
+config: {}
+
+# Kubernetes does not allow changes to these values after the first install.
+persistence:
+  size: 20Gi
+  storageClass: ""  # empty for the cluster's default
+
+# A node uses 1 GiB or 80% of the memory limit, whichever is less. To use more, also set config.memory.
+resources:
+  requests: {cpu: 500m, memory: 1280Mi}
+  limits: {memory: 1280Mi}
+
+# The Service for AMQP clients. The admin API has its own Service, which is always of type ClusterIP.
+service:
+  type: ClusterIP
+  annotations: {}
+
+# Who may connect to each port, as lists of NetworkPolicy peers. An empty list admits nobody. The nodes can always reach
+# each other, and the kubelet can always probe them.
+networkPolicy:
+  enabled: true
+  clients: [{podSelector: {}}]  # AMQP, 5671; by default the pods of this namespace
+  admin: [{podSelector: {}}]    # admin API, 8672
+  metrics: []                   # metrics and health, 9672; this port has no login
+  routers: []                   # routers and edges outside the cluster, 7101
+
+# Needs the Prometheus Operator, and Prometheus in networkPolicy.metrics.
+serviceMonitor:
+  enabled: false
+  interval: 30s
+  labels: {}
+
+# required:  each node runs on its own Kubernetes node.
+# preferred: nodes may share a Kubernetes node, whose failure can then stop the cluster. Use it with kind or minikube.
+antiAffinity: required
+
+# On OpenShift, set runAsUser, runAsGroup and fsGroup to null.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+
+# At least amqp.drain plus twice shutdown-timeout.
+terminationGracePeriodSeconds: 30
+
+podAnnotations: {}
+podLabels: {}
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+clusterDomain: cluster.local
