@@ -1,13 +1,9 @@
 # Shortcuts for common commands. CI runs .ci/run.
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo dev)
 
-.PHONY: build test check soak demo fuzz bench docs image up
+.PHONY: build test check soak demo fuzz bench docs
 build: ## the static binary, ./posthouse
 	CGO_ENABLED=0 go build -trimpath -ldflags '-s -w -X github.com/posthouse/posthouse/cmd/posthouse/internal/cli.Version=$(VERSION)' -o posthouse ./cmd/posthouse
-image: ## the container image, posthouse:local
-	VERSION=$(VERSION) deploy/image/build $(IMAGE)
-up: ## three nodes with TLS and logins, in Docker Compose
-	deploy/compose/up
 test: ## the short tests
 	go test ./...
 check: ## the CI gate
@@ -22,3 +18,9 @@ bench: ## the benchmarks, as a table
 	go run ./test/bench
 docs: ## regenerate the reference pages in deploy/docs
 	POSTHOUSE_TEST_UPDATE=1 go test -count=1 -run 'Reference$$' ./cmd/... ./test/docs
+
+.PHONY: image up
+image: ## the container image, posthouse:local
+	VERSION=$(VERSION) deploy/image/build $(IMAGE)
+up: ## three nodes with TLS and logins, in Docker Compose
+	deploy/compose/up
