@@ -16,6 +16,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -129,9 +130,11 @@ func TestUp(t *testing.T) {
 	s.env = append(s.env, "POSTHOUSE_API=http://127.0.0.1:1") // the script must not use the caller's cluster
 	instructions := s.must("deploy/compose/up")
 	s.env = s.env[:len(s.env)-1]
+	var image sync.WaitGroup // this check mostly waits for Docker, so it runs alongside the others
+	defer image.Wait()
+	image.Go(func() { t.Run("image", func(t *testing.T) { checkImageDefaults(t, s.project) }) })
 	checkAnonymousAccessFails(t, s)
 	checkHardening(t, s)
-	checkImageDefaults(t, s)
 	checkContainerIsKilled(t, s)
 
 	state := func() string {
@@ -190,15 +193,15 @@ func checkHardening(t *testing.T, s *stack) {
 }
 
 // Without a configuration the image refuses to start, and with --insecure it passes its own health check.
-func checkImageDefaults(t *testing.T, s *stack) {
-	name := s.project + "-trial"
+func checkImageDefaults(t *testing.T, image string) {
+	s, name := &stack{t: t}, image+"-trial"
 	defer s.run("docker", "rm", "--force", "--volumes", name)
 	run := []string{"run", "--rm", "--name", name, "--read-only", "--cap-drop=ALL", "--network=none"}
-	if out, err := s.run("timeout", slices.Concat([]string{"20", "docker"}, run, []string{s.project})...); err == nil ||
+	if out, err := s.run("timeout", slices.Concat([]string{"20", "docker"}, run, []string{image})...); err == nil ||
 		!strings.Contains(out, "--insecure") {
 		t.Errorf("the image without a configuration: %v\n%s", err, out)
 	}
-	s.must("docker", append(run, "--detach", "--health-interval=200ms", s.project, "serve", "--insecure")...)
+	s.must("docker", append(run, "--detach", "--health-interval=500ms", image, "serve", "--insecure")...)
 	var state string
 	proc.Eventually(t, 30*time.Second, func() bool {
 		state = s.must("docker", "inspect", "--format", "{{.Config.User}} {{.State.Health.Status}}", name)

@@ -159,12 +159,7 @@ func TestPodsFormACluster(t *testing.T) {
 		t.Skipf("needs root and Docker: %v: %.200s", err, out)
 	}
 	id := fmt.Sprintf("posthouse-helm-test-%d", os.Getpid())
-	build := t.TempDir()
-	if err := os.CopyFS(build, os.DirFS("../image")); err != nil {
-		t.Fatal(err)
-	}
-	run(t, "env", "CGO_ENABLED=0", "go", "-C", "../..", "build", "-o", build, "./cmd/posthouse")
-	run(t, "docker", "build", "--tag", id+":local", build)
+	run(t, "../image/build", id+":local")
 	t.Cleanup(func() { exec.Command("docker", "rmi", id+":local").Run() })
 	run(t, "docker", "network", "create", "--internal", id)
 	t.Cleanup(func() { exec.Command("docker", "network", "rm", id).Run() })
