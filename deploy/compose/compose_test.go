@@ -147,7 +147,9 @@ func TestUp(t *testing.T) {
 		t.Error("the second run replaced a secret or restarted a running node")
 	}
 	s.must("docker", "exec", s.container("c"), "posthouse", "health", "--ready")
-	s.app(2)
+	if list := s.app(2).Properties()["failover-server-list"]; list != nil {
+		t.Errorf("node c announces addresses that clients on the host cannot reach: %v", list)
+	}
 
 	_, commands, _ := strings.Cut(instructions, "Try it:")
 	commands, _, _ = strings.Cut(commands, "To stop it")

@@ -11,9 +11,6 @@ x-node: &node
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   mem_limit: ${MEMORY:-1280m}
-  environment:
-    # Announce no failover addresses: the names a, b and c do not resolve for clients on the host.
-    POSTHOUSE_AMQP_ADVERTISE: ""
   healthcheck:
     test: [CMD, posthouse, health, --ready]
     interval: 5s
