@@ -123,8 +123,7 @@ func (s *stack) app(node int) *goamqp.Conn {
 	return conn
 }
 
-// One command starts a secure cluster, which survives the loss of a container. Running the command again restarts that
-// container and changes nothing else.
+// One command starts a secure cluster, which survives the loss of a container.
 func TestUp(t *testing.T) {
 	s := newStack(t)
 	s.env = append(s.env, "POSTHOUSE_API=http://127.0.0.1:1") // the script must not use the caller's cluster
@@ -135,21 +134,11 @@ func TestUp(t *testing.T) {
 	image.Go(func() { t.Run("image", func(t *testing.T) { checkImageDefaults(t, s.project) }) })
 	checkAnonymousAccessFails(t, s)
 	checkHardening(t, s)
+	if list := s.app(0).Properties()["failover-server-list"]; list != nil {
+		t.Errorf("node a announces addresses that clients on the host cannot reach: %v", list)
+	}
 	checkContainerIsKilled(t, s)
-
-	state := func() string {
-		return s.read("ca/ca.crt") + s.read("admin.password") + s.read("app.password") +
-			s.must("docker", "inspect", "--format", "{{.Id}} {{.State.StartedAt}}", s.container("a"), s.container("b"))
-	}
-	before := state()
-	s.must("deploy/compose/up")
-	if state() != before {
-		t.Error("the second run replaced a secret or restarted a running node")
-	}
-	s.must("docker", "exec", s.container("c"), "posthouse", "health", "--ready")
-	if list := s.app(2).Properties()["failover-server-list"]; list != nil {
-		t.Errorf("node c announces addresses that clients on the host cannot reach: %v", list)
-	}
+	s.must("docker", "start", s.container("c"))
 
 	_, commands, _ := strings.Cut(instructions, "Try it:")
 	commands, _, _ = strings.Cut(commands, "To stop it")
@@ -159,6 +148,30 @@ func TestUp(t *testing.T) {
 	proc.Eventually(t, 30*time.Second, func() bool {
 		return s.must("docker", "inspect", "--format", "{{.State.Health.Status}}", s.container("a")) == "healthy"
 	}, func() string { return "node a does not pass its health check" })
+	var reason string
+	proc.Eventually(t, 90*time.Second, func() bool {
+		var err error
+		reason, err = s.run("docker", "exec", s.container("c"), "posthouse", "health", "--ready")
+		return err == nil
+	}, func() string { return "node c after its restart: " + reason })
+}
+
+// A second run starts a stopped node and changes nothing else.
+func TestUpAgain(t *testing.T) {
+	testenv.SoakOnly(t)
+	s := newStack(t)
+	state := func() string {
+		return s.read("ca/ca.crt") + s.read("admin.password") + s.read("app.password") +
+			s.must("docker", "inspect", "--format", "{{.Id}} {{.State.StartedAt}}", s.container("a"), s.container("b"))
+	}
+	s.must("deploy/compose/up")
+	before := state()
+	s.must("docker", "kill", s.container("c"))
+	s.must("deploy/compose/up")
+	if state() != before {
+		t.Error("the second run replaced a secret or restarted a running node")
+	}
+	s.app(2)
 }
 
 func checkAnonymousAccessFails(t *testing.T, s *stack) {
