@@ -21,17 +21,17 @@ services:
   a:
     <<: *node
     ports: ["127.0.0.1:${AMQP_A:-5671}:5671", "127.0.0.1:${API_A:-8672}:8672"]
-    volumes: ["a:/var/lib/posthouse", "./cluster/a:/etc/posthouse:ro,z"]
+    volumes: ["data-a:/var/lib/posthouse", "./cluster/a:/etc/posthouse:ro,z"]
   b:
     <<: *node
     ports: ["127.0.0.1:${AMQP_B:-5681}:5671", "127.0.0.1:${API_B:-8682}:8672"]
-    volumes: ["b:/var/lib/posthouse", "./cluster/b:/etc/posthouse:ro,z"]
+    volumes: ["data-b:/var/lib/posthouse", "./cluster/b:/etc/posthouse:ro,z"]
   c:
     <<: *node
     ports: ["127.0.0.1:${AMQP_C:-5691}:5671", "127.0.0.1:${API_C:-8692}:8672"]
-    volumes: ["c:/var/lib/posthouse", "./cluster/c:/etc/posthouse:ro,z"]
+    volumes: ["data-c:/var/lib/posthouse", "./cluster/c:/etc/posthouse:ro,z"]
 
-volumes:
-  a:
-  b:
-  c:
+volumes:  # Compose would take a name of one letter for a Windows drive
+  data-a:
+  data-b:
+  data-c:
