@@ -67,7 +67,7 @@ func TestNamesMatchTheCode(t *testing.T) {
 	name := regexp.MustCompile(`\b(posthouse:|x-opt-posthouse-|posthouse_)[a-z_-]*[a-z]`)
 	reference := read(t, "deploy/docs/reference/amqp.md")
 	_, metrics, _ := strings.Cut(read(t, "deploy/docs/reference/metrics.md"), "## All metrics")
-	known := map[string]bool{}
+	known := map[string]bool{"posthouse:local": true} // the image's tag
 	for _, n := range name.FindAllString(metrics, -1) {
 		known[n] = true
 	}
