@@ -21,3 +21,9 @@ bench: ## the benchmarks, as a table
 	go run ./test/bench
 docs: ## regenerate the reference pages in deploy/docs
 	POSTHOUSE_TEST_UPDATE=1 go test -count=1 -run 'Reference$$' ./cmd/... ./test/docs
+
+.PHONY: image up
+image: ## the container image, posthouse:local
+	VERSION=$(VERSION) deploy/image/build $(IMAGE)
+up: ## three nodes with TLS and logins, in Docker Compose
+	deploy/compose/up

@@ -1,0 +1,13 @@
+# The static binary, a configuration file and an empty data directory. Run ./build or `make image`, which prepare them.
+FROM scratch
+# A new named volume inherits this directory's owner.
+COPY --chown=65532:65532 empty /var/lib/posthouse
+COPY --chown=65532:65532 posthouse.yaml /etc/posthouse/
+USER 65532:65532
+ENV POSTHOUSE_CONFIG=/etc/posthouse/posthouse.yaml
+VOLUME /var/lib/posthouse
+EXPOSE 5671 5672 7100 7101 8672 9672
+HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["posthouse", "health"]
+ENTRYPOINT ["posthouse"]
+CMD ["serve"]
+COPY posthouse /usr/local/bin/
