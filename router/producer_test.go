@@ -56,11 +56,11 @@ func newDedupStore(t *testing.T) *dedupStore {
 	return &dedupStore{st, store.Deduplication{Window: store.DedupWindow{Millis: 5000, Messages: 70}}}
 }
 
-// startWithLogin starts a router that knows the users anna, alice and bob.
+// startWithLogin starts a router that knows the users anna, me and m.
 func startWithLogin(t *testing.T, s *dedupStore) *Router {
 	return start(t, func(c *Config) {
 		c.Store = s
-		c.Guard, c.PlainWithoutTLS = guardWithUsers(t, "anna", "alice", "bob"), true
+		c.Guard, c.PlainWithoutTLS = guardWithUsers(t, "anna", "me", "m"), true
 	})[0]
 }
 

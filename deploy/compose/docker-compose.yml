@@ -10,6 +10,9 @@ x-node: &node
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
+  environment:
+    # Announce no failover addresses. Qpid JMS would switch to the names a, b and c, which do not resolve on the host.
+    POSTHOUSE_AMQP_ADVERTISE: ""
   mem_limit: ${MEMORY:-1280m}
   healthcheck:
     test: [CMD, posthouse, health, --ready]

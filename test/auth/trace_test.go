@@ -2,6 +2,7 @@ package auth
 
 import (
 	"encoding/json"
+	"os"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -12,15 +13,18 @@ import (
 // A trace shows the frames inside TLS, but never the password.
 func TestTraceShowsNoPassword(t *testing.T) {
 	n := cluster.For(t).Nodes[0]
-	out, err := n.Command("pub", "orders", "x", "--trace", "frames", "--url",
-		"amqps://alice:wrong%20sesame@"+n.AMQPS, "--tls-ca", filepath.Join(dir, "ca.crt"))
+	password := filepath.Join(t.TempDir(), "password")
+	if err := os.WriteFile(password, []byte("wrong sesame"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	out, err := n.Command("pub", "orders", "x", "--trace", "frames", "--url", "amqps://"+n.AMQPS,
+		"--user", "alice", "--password-file", password, "--tls-ca", filepath.Join(dir, "ca.crt"))
 	if err == nil || out != "" {
 		t.Fatalf("with a wrong password: %q %v", out, err)
 	}
 	text := err.Error()
-	text = text[strings.Index(text, "exit status"):] // skip the command line, which has the password
 	for _, want := range []string{"SASL for AMQP 1.0.0", "sasl-mechanisms sasl-server-mechanisms=[",
-		"client   0 sasl-init mechanism=PLAIN initial-response=(19-bytes-hidden)", "node     0 sasl-outcome code=auth"} {
+		"client   0 sasl-init mechanism=SCRAM-SHA-512 initial-response=(", "-bytes-hidden)", "node     0 sasl-outcome code=auth"} {
 		if !strings.Contains(text, want) {
 			t.Errorf("%q is missing in\n%s", want, text)
 		}

@@ -91,7 +91,7 @@ func Issue(dir string, r Request) (Issued, error) {
 		tmpl.ExtKeyUsage = append(tmpl.ExtKeyUsage, x509.ExtKeyUsageServerAuth)
 		tmpl.DNSNames = []string{r.Node}
 		for i, host := range r.Hosts {
-			if slices.Contains(r.Hosts[:i], host) {
+			if host == r.Node || slices.Contains(r.Hosts[:i], host) {
 				continue
 			}
 			if ip := net.ParseIP(host); ip != nil {

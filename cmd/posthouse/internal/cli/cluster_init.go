@@ -56,9 +56,12 @@ func newClusterInit(c *common) *cobra.Command {
 		Long: `Write a directory for each node of a new cluster, with TLS and logins required. Also create a CA and the password of the
 first administrator, "admin", and select a new context that logs in as that user. Nothing is started or overwritten.
 
-  DIR/NODE/           posthouse.yaml, node.crt, node.key, ca.crt and admin.verifier: copy them to the node's /etc/posthouse
+  DIR/NODE/           posthouse.yaml, node.crt, node.key, ca.crt and admin.verifier, for the node's /etc/posthouse
   DIR/ca/             ca.crt for clients, and ca.key, which signs certificates: keep it off the nodes
   DIR/admin.password  the administrator's password
+
+The service must be able to read its files. With the deb or rpm package, copy them with
+` + "`install -g posthouse -m 0640`" + `.
 
 The nodes listen on 5671 (AMQP with TLS), 8672 (admin API), 9672 (metrics and health), 7100 and 7101 (between nodes), and
 on 127.0.0.1:5672 (AMQP without TLS). Each further node on the same host adds 10 to these ports. Nodes with a loopback

@@ -367,9 +367,7 @@ func Load(path string, environ []string, flags *pflag.FlagSet) (*Config, error) 
 	c.MemorySet = t.byKey["memory"].source != ""
 	c.MaxConnectionsSet = t.byKey["amqp.max-connections"].source != ""
 	c.Auth.readPassword(environ)
-	if t.byKey["auth.required"].source == "" {
-		c.Auth.Required = c.requiresLoginByDefault()
-	}
+	c.Auth.Required = c.Auth.requiredSetting == "true" || c.Auth.requiredSetting == "auto" && c.requiresLoginByDefault()
 	if invalid := c.validate(); invalid != nil {
 		return nil, t.locate(invalid)
 	}

@@ -16,6 +16,7 @@ const AdminPasswordEnv = "POSTHOUSE_AUTH_ADMIN_PASSWORD"
 // Auth configures logins. Users and roles are cluster state, and not part of a node's configuration.
 type Auth struct {
 	Required          bool
+	requiredSetting   string // auto, true or false
 	AdminUser         string
 	AdminPasswordFile string
 	adminPassword     string // from AdminPasswordEnv

@@ -25,7 +25,7 @@ func (t *table) nodeSettings(c *Config) {
 		detail("A waypoint node replicates queues and durable subscriptions with the other members of cluster.nodes.",
 			"A router-only node reaches them through its connectors.")
 	t.value("admin.listen", "127.0.0.1:8672", "address of the admin API", hostPort(&c.Admin.Listen))
-	t.value("metrics.listen", "", "address for metrics and health checks", optional(hostPort(&c.Metrics.Listen))).
+	t.value("metrics.listen", "", "address for metrics and health checks", optionalAddress(hostPort, &c.Metrics.Listen)).
 		detail("For example 0.0.0.0:9672. It serves only /metrics, /healthz and /readyz, without TLS or a login.",
 			"The admin listener also serves them, to users with the role monitor.")
 	t.value("admin.hosts", "", "extra DNS names of the admin API, or *", hostNames(&c.Admin.Hosts)).
@@ -41,11 +41,11 @@ func (t *table) nodeSettings(c *Config) {
 func (t *table) clientSettings(a *AMQP) {
 	t.group = "AMQP clients"
 	t.value("amqp.listen", "127.0.0.1:5672", "address for AMQP clients", hostPort(&a.Listen))
-	t.value("amqp.advertise", "", "address announced to clients for failover", optional(reachable(&a.Advertise))).
+	t.value("amqp.advertise", "", "address announced to clients for failover", optionalAddress(reachable, &a.Advertise)).
 		detail("Other nodes list it in failover-server-list. Its host also applies to amqp.tls.listen and amqp.websocket.listen.",
 			"By default each listener's own address is announced, unless it is a wildcard,",
 			"or loopback in a cluster that spans machines.")
-	t.value("amqp.websocket.listen", "", "dedicated address for WebSocket clients", optional(hostPort(&a.WebSocket.Listen))).
+	t.value("amqp.websocket.listen", "", "dedicated address for WebSocket clients", optionalAddress(hostPort, &a.WebSocket.Listen)).
 		detail("It uses TLS (wss) if amqp.tls.cert is set. WebSocket clients can also connect to /amqp on admin.listen.")
 	t.value("amqp.websocket.origins", "", "web origins that may connect, or *",
 		parsed("ORIGIN,...", &a.WebSocket.Origins, websocket.ParseOrigins)).
@@ -73,8 +73,9 @@ func (t *table) securitySettings(c *Config) {
 	t.value("insecure", "false", "allow listeners beyond loopback without TLS or a login", boolean(&c.Insecure)).
 		detail("Anyone who reaches them can then read and delete everything, unless auth.required is true.",
 			"Without cluster.tls, the ports between nodes never authenticate.")
-	t.value("auth.required", "", "require a login for AMQP and the admin API", optional(boolean(&c.Auth.Required))).
-		detail("If it is false, anonymous clients have every permission. By default it is true if a first administrator is",
+	t.value("auth.required", "auto", "require a login for AMQP and the admin API",
+		oneOf("auto|true|false", &c.Auth.requiredSetting, "auto", "true", "false")).
+		detail("If it is false, anonymous clients have every permission. With auto it is true if a first administrator is",
 			"configured, or if the node listens or connects beyond loopback without insecure.")
 	t.value("auth.admin-user", "admin", "name of the first administrator", text("NAME", &c.Auth.AdminUser))
 	t.value("auth.admin-password-file", "", "password of the first administrator", text("FILE", &c.Auth.AdminPasswordFile)).
@@ -85,7 +86,7 @@ func (t *table) securitySettings(c *Config) {
 	t.value("admin.tls.key", "", "PEM private key of admin.tls.cert", text("FILE", &c.Admin.TLS.Key))
 	t.value("amqp.plain-without-tls", "false", "allow SASL PLAIN without TLS", boolean(&a.PlainWithoutTLS)).
 		detail("This exposes passwords to anyone on the network path. SCRAM never needs TLS.")
-	t.value("amqp.tls.listen", "", "address for amqps clients", optional(hostPort(&a.TLS.Listen))).
+	t.value("amqp.tls.listen", "", "address for amqps clients", optionalAddress(hostPort, &a.TLS.Listen)).
 		detail("For example 0.0.0.0:5671. Clients can also start TLS on amqp.listen with the AMQP TLS header.")
 	t.value("amqp.tls.cert", "", "PEM certificate chain shown to clients", text("FILE", &a.TLS.Cert)).
 		detail("The file is reloaded when it changes.")

@@ -33,8 +33,14 @@ func duration(to *time.Duration) value { return parsed("DURATION", to, model.Par
 
 func size(to *int64) value { return parsed("SIZE", to, model.ParseSize) }
 
+// limit parses one field of to. Empty text leaves it unchanged.
 func limit(f model.LimitField, to *model.Limits) value {
-	return optional(value{f.Unit.String() + "|none", func(s string) error { return f.Set(to, s) }})
+	return value{f.Unit.String() + "|none", func(s string) error {
+		if s == "" {
+			return nil
+		}
+		return f.Set(to, s)
+	}}
 }
 
 func text(typeName string, to *string) value {
@@ -138,10 +144,12 @@ func FormatSize(n int64) string {
 	return strconv.FormatInt(n, 10) + "B"
 }
 
-// optional also accepts empty text, which leaves the value unchanged.
-func optional(v value) value {
+// optionalAddress is like parse(to), but also accepts empty text, which clears the address.
+func optionalAddress(parse func(*string) value, to *string) value {
+	v := parse(to)
 	return value{v.typeName, func(s string) error {
 		if s == "" {
+			*to = ""
 			return nil
 		}
 		return v.set(s)

@@ -270,9 +270,15 @@ func (n *Node) Run(ctx context.Context) error {
 	for _, c := range n.certSets() {
 		wg.Go(func() { c.Watch(ctx, certPollInterval) })
 	}
-	n.log.Info("node is up", "node", n.cfg.Node, "cluster", n.cfg.Cluster.ID,
-		"amqp", n.clientListener.Addr().String(), "admin", n.adminListener.Addr().String(), "data", n.cfg.Data,
-		"login-required", n.cfg.Auth.Required)
+	attrs := []any{"node", n.cfg.Node, "cluster", n.cfg.Cluster.ID,
+		"amqp", n.clientListener.Addr().String(), "admin", n.adminListener.Addr().String(), "data", n.cfg.Data}
+	if n.tlsListener != nil {
+		attrs = append(attrs, "amqps", n.tlsListener.Addr().String())
+	}
+	if n.metricsListener != nil {
+		attrs = append(attrs, "metrics", n.metricsListener.Addr().String())
+	}
+	n.log.Info("node is up", append(attrs, "login-required", n.cfg.Auth.Required)...)
 	err := n.router.Run(ctx)
 	n.adminServer.Close()
 	n.metricsServer.Close()

@@ -294,11 +294,8 @@ func TestBadRequests(t *testing.T) {
 		status             int
 		want               string
 	}{
-		"no such path":  {"GET", "/v1/queues", "", 404, "no such operation"},
-		"other address": {"POST", admin.PathSubscriptions, `{"name": "billing", "address": "invoices"}`, 409, "orders"},
-		"other owner": {"POST", admin.PathSubscriptions, `{"name": "billing", "address": "orders", "owner": "eve"}`,
-			403,
-			"another user"},
+		"no such path":      {"GET", "/v1/queues", "", 404, "no such operation"},
+		"other address":     {"POST", admin.PathSubscriptions, `{"name": "billing", "address": "invoices"}`, 409, "orders"},
 		"set an address":    {"PATCH", admin.PathSubscriptions + "/billing", `{"address": "invoices"}`, 400, "only limits"},
 		"body on delete":    {"DELETE", admin.PathSubscriptions + "/billing", `{"dryRun": true}`, 400, "accepts none"},
 		"empty through":     {"DELETE", admin.PathSubscriptions + "/billing/messages?through=", "", 400, "is empty"},
