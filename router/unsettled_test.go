@@ -127,8 +127,14 @@ func TestG07UnsettledCopiesAreBounded(t *testing.T) {
 			}
 		}
 	}()
-	publishAll(t, sender(t, r, "news", nil), forward.TestingMaxUnsettled+500, 1)
-	eventually(t, "the maximum number of copies has arrived", func() bool { return got.Load() == forward.TestingMaxUnsettled })
+	// A step is smaller than the window, so no copy is dropped merely because the connection lags.
+	const step = 64
+	snd := sender(t, r, "news", nil)
+	for sent := int64(step); sent <= forward.TestingMaxUnsettled; sent += step {
+		publishAll(t, snd, step, 1)
+		eventually(t, "the copies have arrived", func() bool { return got.Load() == sent })
+	}
+	publishAll(t, snd, 500, 1)
 	eventually(t, "100 of 500 copies wait and the rest is dropped", func() bool {
 		return counter(t, r.fwd.Testing().Dropped("window")) == 400
 	})

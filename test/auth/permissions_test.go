@@ -1,6 +1,8 @@
 package auth
 
 import (
+	"bytes"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net"
@@ -16,6 +18,7 @@ import (
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // atEachKindOfNode runs f at a member, at an edge, and at a router that reaches the members only through another.
@@ -277,7 +280,7 @@ func TestG13LoginsWorkWithoutAQuorum(t *testing.T) {
 	user := addUser(t, c, "site-user", everything("site/#"))
 	for from, to := range map[string]string{"edge": "a", "far": "branch"} {
 		n := c.Named(from)
-		proc.Eventually(t, actor.Timeout, func() bool { return strings.Contains(persisted(n), user) },
+		proc.Eventually(t, actor.Timeout, func() bool { return persistedUser(n, user) },
 			func() string { return from + " has not persisted the user" })
 		c.Connector(from, to).Disconnect()
 		defer c.Connector(from, to).Heal()
@@ -291,7 +294,7 @@ func TestG13LoginsWorkWithoutAQuorum(t *testing.T) {
 		must(conn.receiver("site/news", nil))(t)
 		wantUnauthorized(t, "another address", errorOf(conn.receiver("orders", nil)))
 		conns = append(conns, conn)
-		if strings.Contains(persisted(n), `"bob"`) || strings.Contains(persisted(n), `"admin"`) {
+		if persistedUser(n, "bob") || persistedUser(n, proc.AdminUser) {
 			t.Errorf("%s has the verifiers of users that are not granted to it", n.Name)
 		}
 	}
@@ -309,10 +312,12 @@ func TestG13LoginsWorkWithoutAQuorum(t *testing.T) {
 	c.WaitReady(actor.Timeout)
 }
 
-// persisted returns the file in which a node persists its users.
-func persisted(n *proc.Node) string {
+// persistedUser reports whether a node has a user in its data directory.
+func persistedUser(n *proc.Node, user string) bool {
+	var file struct{ Auth auth.State }
 	content, _ := os.ReadFile(filepath.Join(n.Dir, "addresses"))
-	return string(content)
+	line, _, _ := bytes.Cut(content, []byte("\n")) // a checksum follows
+	return json.Unmarshal(line, &file) == nil && file.Auth.Users[user] != nil
 }
 
 // A node refuses to be reachable without TLS and a login, and says how to do better.

@@ -2,6 +2,7 @@ package auth
 
 import (
 	"encoding/json"
+	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
@@ -46,10 +47,13 @@ func TestConnectionsAreListedWithTheirUsers(t *testing.T) {
 		done <- err
 	}()
 	var all []admin.Connection
+	var err error
 	s.Eventually(func() bool {
-		out, err := nodes[1].Command("connection", "ls", "--address", "listed", "--user", "bob", "--rate", "0", "--output", "json")
+		var out string
+		out, err = nodes[1].Command("connection", "ls", "--node", nodes[0].Name, "--address", "listed", "--user", "bob",
+			"--rate", "0", "--output", "json")
 		return err == nil && json.Unmarshal([]byte(out), &all) == nil && len(all) == 1
-	}, func() string { return "bob's connection is not listed at the other node" })
+	}, func() string { return fmt.Sprint("bob's connection is not listed at the other node: ", err) })
 	if c := all[0]; c.User != "bob" || c.Node != nodes[0].Name || c.TLS != "TLS 1.3" || c.SASL != "EXTERNAL" {
 		t.Errorf("%+v", c)
 	}

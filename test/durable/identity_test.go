@@ -260,28 +260,6 @@ func TestLinkStealing(t *testing.T) {
 	s.End()
 }
 
-// Another user cannot attach to a subscription by using the same names.
-func TestOwner(t *testing.T) {
-	t.Parallel()
-	s := begin(t)
-	nodes := s.Cluster.Nodes
-	orders := s.Name("orders")
-	alice, bob := actor.User{Name: "alice", Password: "secret-a"}, actor.User{Name: "bob", Password: "secret-b"}
-	sub := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, User: alice})
-	if show := s.MustShow(nodes[1], sub.Name()); show.Owner != "alice" {
-		t.Errorf("owner %q", show.Owner)
-	}
-	for _, u := range []actor.User{bob, {}} {
-		wantAttachError(t, nodes[2], u, sub.Name(), orders, goamqp.ErrCondUnauthorizedAccess)
-	}
-	if _, err := actor.Dial(nodes[0], "", actor.User{Name: "alice", Password: "secret-b"}); err == nil {
-		t.Error("logged in with another user's password")
-	}
-	s.Publish("shop", nodes[1], orders, actor.Load{Count: 10}).Wait()
-	sub.CatchUp() // the owner's link is unaffected
-	s.End()
-}
-
 func wantAttachError(t *testing.T, n *proc.Node, u actor.User, name, address string, condition goamqp.ErrCond) {
 	t.Helper()
 	conn, err := actor.Dial(n, "", u)

@@ -140,14 +140,20 @@ func (s *State) Encode() []byte {
 	return b
 }
 
-// Restrict returns the part of s that a router which is not a member may know: no users but its own. An edge does not get
-// the grants of other routers either, because it checks none.
+// Restrict returns the part of s that a router which is not a member may know: its own users and their roles. An edge does
+// not get the grants of other routers either, because it checks none.
 func (s *State) Restrict(router string) *State {
 	part, g := *s, cmp.Or(s.GrantOf(router), &Grant{})
-	part.Users = map[string]*User{}
+	part.Users, part.Roles = map[string]*User{}, map[string]*Role{}
 	for name, u := range s.Users {
-		if g.AllowsUser(name) {
-			part.Users[name] = u
+		if !g.AllowsUser(name) {
+			continue
+		}
+		part.Users[name] = u
+		for _, name := range u.Roles {
+			if role := s.Roles[name]; role != nil { // built-in roles are not stored
+				part.Roles[name] = role
+			}
 		}
 	}
 	if !g.Interior {
