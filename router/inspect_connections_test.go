@@ -125,7 +125,8 @@ func TestStalledSubscriberStatus(t *testing.T) {
 		return LinkInfo{}
 	}
 	eventually(t, "two copies wait and one is dropped", func() bool { l := of(false); return l.Waiting == 2 && l.Dropped == 1 })
-	if l := of(false); l.Stalled.Reason != "the client gives no credit" || l.Credit != 0 || l.Subscription != "" || l.User != auth.Anonymous {
+	if l := of(false); l.Stalled.Reason != "the client gives no credit" || l.Credit != 0 ||
+		l.Subscription != "" || l.User != auth.Anonymous {
 		t.Errorf("unexpected subscriber status %+v", l)
 	}
 	eventually(t, "the publisher's deliveries are settled", func() bool {

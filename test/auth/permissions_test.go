@@ -44,7 +44,8 @@ func TestG13CreateIsASeparatePermission(t *testing.T) {
 		wantUnauthorized(t, "create a queue by relay", conn.send("", toQueue))
 
 		// What others have created can be used.
-		must(c.Nodes[0].API().CreateSubscription(deadline(t), admin.CreateSubscriptionRequest{Name: "mine", Address: topic, Owner: user}))(t)
+		must(c.Nodes[0].API().CreateSubscription(deadline(t),
+			admin.CreateSubscriptionRequest{Name: "mine", Address: topic, Owner: user}))(t)
 		must(0, createQueue(connect(t, c.Nodes[0], "alice"), queue))(t)
 		must(0, errors.Join(createQueue(conn, queue), conn.send("", toQueue), conn.send(topic, text("hello"))))(t)
 		receive(t, must(conn.receiver(queue, nil))(t))
@@ -136,7 +137,8 @@ func TestG13PeekAndRequeueAreChecked(t *testing.T) {
 	}, func() string { return "the messages were not dead-lettered" })
 
 	plain := apiAs(c.Nodes[1], addUser(t, c, "operator", admin.CreateRoleRequest{}, "operator"))
-	reader := apiAs(c.Nodes[1], addUser(t, c, "operator", admin.CreateRoleRequest{Receive: []string{"dlq/#"}, Send: []string{permitted}}, "operator"))
+	reader := apiAs(c.Nodes[1], addUser(t, c, "operator",
+		admin.CreateRoleRequest{Receive: []string{"dlq/#"}, Send: []string{permitted}}, "operator"))
 	for what, err := range map[string]error{
 		"peek without receive":    errorOf(plain.Peek(ctx, admin.PeekRequest{SubscriptionRef: dlq})),
 		"requeue without receive": errorOf(plain.Requeue(ctx, admin.RequeueRequest{SubscriptionRef: dlq})),

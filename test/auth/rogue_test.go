@@ -109,7 +109,8 @@ func testCompromised(t *testing.T, edge bool) {
 		}
 		must(0, bob.send(address, text("secret")))(t)
 	}
-	must(api.CreateRouterGrant(ctx, admin.RouterGrant{Name: name, Interior: !edge, Users: []string{"alice"}, Addresses: []string{"site/#"}}))(t)
+	must(api.CreateRouterGrant(ctx,
+		admin.RouterGrant{Name: name, Interior: !edge, Users: []string{"alice"}, Addresses: []string{"site/#"}}))(t)
 	r := startRogue(t, c, name, name, edge)
 	proc.Eventually(t, actor.Timeout, func() bool {
 		return r.guard.State() != nil && len(r.waypoint.Status().NotReady) == 0 && r.router.PartitionedSince().IsZero()
@@ -154,10 +155,11 @@ func testCompromised(t *testing.T, edge bool) {
 	t.Log("administer")
 	operator, bobs := waypoint.NewAdmin(r.waypoint, noRouters{}), admin.SubscriptionRef{Name: private, Owner: "bob"}
 	for what, err := range map[string]error{
-		"replace the policy":    errorOf(operator.SetPolicy(ctx, admin.SetPolicyRequest{})),
-		"delete a subscription": errorOf(operator.DeleteSubscription(ctx, admin.DeleteSubscriptionRequest{SubscriptionRef: bobs, Now: true})),
-		"add a user":            errorOf(operator.CreateUser(ctx, admin.CreateUserRequest{Name: "mallory"})),
-		"query a member":        errorOf(r.waypoint.CallNode(ctx, "a", "connections", []byte("{}"))),
+		"replace the policy": errorOf(operator.SetPolicy(ctx, admin.SetPolicyRequest{})),
+		"delete a subscription": errorOf(operator.DeleteSubscription(ctx,
+			admin.DeleteSubscriptionRequest{SubscriptionRef: bobs, Now: true})),
+		"add a user":     errorOf(operator.CreateUser(ctx, admin.CreateUserRequest{Name: "mallory"})),
+		"query a member": errorOf(r.waypoint.CallNode(ctx, "a", "connections", []byte("{}"))),
 	} {
 		if !errors.Is(err, admin.ErrForbidden) {
 			t.Errorf("%s: got %v, want a denial", what, err)

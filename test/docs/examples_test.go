@@ -131,7 +131,8 @@ func withListeners(command, files string) (_, health string) {
 		settings += "\n" + file
 	}
 	listener := func(section string) string {
-		if m := regexp.MustCompile(`(?:--` + section + `\.listen |` + section + `: \{listen: ")([\d.:]+)`).FindStringSubmatch(settings); m != nil {
+		listen := regexp.MustCompile(`(?:--` + section + `\.listen |` + section + `: \{listen: ")([\d.:]+)`)
+		if m := listen.FindStringSubmatch(settings); m != nil {
 			return m[1]
 		}
 		return ""

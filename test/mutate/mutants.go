@@ -189,14 +189,16 @@ var mutants = []mutant{
 	},
 	{
 		name: "message-not-validated", guarantee: "G11",
-		edits: []edit{{"router/internal/forward/publisher.go", `if in.Format == wire.FormatAMQP && (p.edge == nil ||`, `if in.Format == wire.FormatAMQP && (p.edge != nil ||`}},
-		pkg:   "./router", test: "TestG11MalformedMessages",
+		edits: []edit{{"router/internal/forward/publisher.go", `if in.Format == wire.FormatAMQP && (p.edge == nil ||`,
+			`if in.Format == wire.FormatAMQP && (p.edge != nil ||`}},
+		pkg: "./router", test: "TestG11MalformedMessages",
 		assertion: `truncated body: got {Error:<nil>}`,
 	},
 	{
 		name: "relay-is-not-authorized", guarantee: "G13",
-		edits: []edit{{"router/internal/forward/relay.go", `CheckSend(permissions, address); err != nil`, `CheckSend(permissions, address); false`}},
-		pkg:   "./test/auth", test: "TestG13EveryAMQPOperation",
+		edits: []edit{{"router/internal/forward/relay.go", `CheckSend(permissions, address); err != nil`,
+			`CheckSend(permissions, address); false`}},
+		pkg: "./test/auth", test: "TestG13EveryAMQPOperation",
 		assertion: `relay as site-stranger\d+: got <nil>, want amqp:unauthorized-access`,
 	},
 	{

@@ -65,7 +65,8 @@ func StartLab(t testing.TB, nodes []LabNode) *Lab {
 		at := fmt.Sprintf("10.200.%d.2", i)
 		x := &Node{Name: n.Name, Dir: filepath.Join(base, n.Name), AMQP: at + ":5672", Admin: at + ":8672", t: t, binary: binary, host: l.host(n.Name),
 			config: filepath.Join(base, n.Name+".yaml"), log: filepath.Join(base, n.Name+".log")}
-		text := fmt.Sprintf("node: %s\ninsecure: true\ndata: %s\nwaypoint: %v\namqp:\n  listen: %s\nadmin:\n  listen: %s\nlisteners:\n  - address: 0.0.0.0:7101\n", n.Name, x.Dir, n.Waypoint, x.AMQP, x.Admin)
+		text := fmt.Sprintf("node: %s\ninsecure: true\ndata: %s\nwaypoint: %v\namqp:\n  listen: %s\n"+
+			"admin:\n  listen: %s\nlisteners:\n  - address: 0.0.0.0:7101\n", n.Name, x.Dir, n.Waypoint, x.AMQP, x.Admin)
 		if len(n.To) > 0 {
 			text += "connectors:\n"
 		}

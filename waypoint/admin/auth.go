@@ -170,7 +170,7 @@ func (c *Client) DeleteToken(ctx context.Context, ref TokenRef) (Token, error) {
 type RouterGrant struct {
 	Name      string   `json:"name" doc:"Node name. A final * matches any suffix, and the longest matching name applies."`
 	Interior  bool     `json:"interior,omitempty" doc:"Admit an interior router, which can affect routing, instead of an edge."`
-	Users     []string `json:"users,omitempty" doc:"Users that may connect to it; it receives their verifiers. A final * matches any suffix."`
+	Users     []string `json:"users,omitempty" doc:"Users that may connect; it gets their verifiers. A final * matches any suffix."`
 	Addresses []string `json:"addresses,omitempty" doc:"Address patterns that it may publish to, receive from and forward."`
 }
 

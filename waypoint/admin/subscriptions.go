@@ -123,7 +123,7 @@ func (c *Client) Subscription(ctx context.Context, ref SubscriptionRef) (Subscri
 type CreateSubscriptionRequest struct {
 	Name     string       `json:"name" doc:"The name that subscribers give in the link property posthouse:subscription."`
 	Address  string       `json:"address" doc:"The address to subscribe to."`
-	Owner    string       `json:"owner,omitempty" doc:"The user that may attach to it. Required, unless the node needs no login: then anonymous by default."`
+	Owner    string       `json:"owner,omitempty" doc:"The user that may attach. Required if logins are; otherwise anonymous by default."`
 	Selector string       `json:"selector,omitempty" doc:"JMS selector. Default: every message."`
 	Limits   model.Limits `json:"limits,omitzero" doc:"Limits that override the policy's defaults."`
 }

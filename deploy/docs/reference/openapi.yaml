@@ -271,7 +271,7 @@ components:
           description: The name that subscribers give in the link property posthouse:subscription.
           type: string
         owner:
-          description: "The user that may attach to it. Required, unless the node needs no login: then anonymous by default."
+          description: The user that may attach. Required if logins are; otherwise anonymous by default.
           type: string
         selector:
           description: "JMS selector. Default: every message."
@@ -1782,7 +1782,7 @@ components:
           description: Node name. A final * matches any suffix, and the longest matching name applies.
           type: string
         users:
-          description: Users that may connect to it; it receives their verifiers. A final * matches any suffix.
+          description: Users that may connect; it gets their verifiers. A final * matches any suffix.
           items:
             type: string
           type:

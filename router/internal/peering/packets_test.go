@@ -11,7 +11,8 @@ import (
 // A restricted router cannot borrow the privileges of a member or of another interior router by relaying in its name.
 func TestG13PacketsCannotBeForged(t *testing.T) {
 	ps, state := newTestPeers(), auth.NewState()
-	state.Routers["r1"], state.Routers["r2"], state.Routers["edge"] = &auth.Grant{Interior: true}, &auth.Grant{Interior: true}, &auth.Grant{}
+	state.Routers["r1"], state.Routers["r2"] = &auth.Grant{Interior: true}, &auth.Grant{Interior: true}
+	state.Routers["edge"] = &auth.Grant{}
 	ps.local.Guard = auth.NewGuard(auth.Config{Node: "a", Members: []string{"a", "b"}})
 	if err := ps.local.Guard.Update(state.Encode(), false); err != nil {
 		t.Fatal(err)

@@ -27,7 +27,8 @@ func TestG13RestrictedRouterCannotAttachByID(t *testing.T) {
 			member.publish(x.address, "secret")
 			rogue.attach(sub, 1000, 10)
 			got := rogue.receive()
-			if strings.Contains(got, "secret") != x.allowed || !x.allowed && (!strings.Contains(got, condUnauthorized) || ts.cursor(sub).Gen != 0) {
+			if strings.Contains(got, "secret") != x.allowed ||
+				!x.allowed && (!strings.Contains(got, condUnauthorized) || ts.cursor(sub).Gen != 0) {
 				t.Errorf("%+v: the router received %q", x, got)
 			}
 		}

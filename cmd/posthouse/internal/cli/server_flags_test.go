@@ -204,7 +204,8 @@ func TestAMQPLogin(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			client, server := net.Pipe()
 			defer client.Close()
-			go endpoint.Accept(server, endpoint.Config{ContainerID: "node", Authenticate: &test.server}, endpoint.BaseHandler{}).Run(t.Context())
+			config := endpoint.Config{ContainerID: "node", Authenticate: &test.server}
+			go endpoint.Accept(server, config, endpoint.BaseHandler{}).Run(t.Context())
 			x := &target{protocol: amqpProtocol, url: &url.URL{Scheme: "amqp", Host: test.host},
 				user: test.user, password: test.password}
 			_, err := openAMQP(t.Context(), client, x, "")

@@ -25,7 +25,8 @@ func newSubscription(c *common) *cobra.Command {
 		Example: "  posthouse subscription ls",
 	}
 	owner := ""
-	s.PersistentFlags().StringVar(&owner, "owner", "", "the subscription's owner: needed to create one, or if several users have one of this name")
+	s.PersistentFlags().StringVar(&owner, "owner", "",
+		"the subscription's owner: needed to create one, or if several users have one of this name")
 	return Group(s, newSubscriptionList(c, &owner), newSubscriptionShow(c, &owner), newSubscriptionWhy(c, &owner),
 		newSubscriptionCreate(c, &owner), newSubscriptionSet(c, &owner), newSubscriptionRemove(c, &owner),
 		newSubscriptionPeek(c, &owner), newSubscriptionSkip(c, &owner), newSubscriptionPurge(c, &owner),

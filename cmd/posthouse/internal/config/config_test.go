@@ -111,7 +111,8 @@ func TestCaps(t *testing.T) {
 // An SNI certificate needs its key and a default certificate.
 func TestSNICertificates(t *testing.T) {
 	c, err := load(t, "amqp:\n  tls: {cert: a.crt, key: a.key, certs: [{cert: b.crt, key: b.key}, {cert: /c.crt, key: c.key}]}\n", nil)
-	if err != nil || len(c.AMQP.TLS.SNI) != 2 || c.AMQP.TLS.SNI[1] != (certs.Pair{Cert: "/c.crt", Key: filepath.Join(filepath.Dir(c.AMQP.TLS.Key), "c.key")}) ||
+	if err != nil || len(c.AMQP.TLS.SNI) != 2 ||
+		c.AMQP.TLS.SNI[1] != (certs.Pair{Cert: "/c.crt", Key: filepath.Join(filepath.Dir(c.AMQP.TLS.Key), "c.key")}) ||
 		!filepath.IsAbs(c.AMQP.TLS.Key) { // relative paths start at the file's directory
 		t.Errorf("%v: %+v", err, c)
 	}
@@ -245,7 +246,9 @@ func TestNetworkSettings(t *testing.T) {
 		}
 		return Load(path, nil, nil)
 	}
-	c, err := load("waypoint: false\nconnectors:\n  - {address: 'a.example.com:7101', cost: 5}\n  - {address: 'b.example.com:7101'}\nlisteners:\n  - {address: '0.0.0.0:7101'}\n  - {address: '0.0.0.0:7102', cost: 7}\n  - {address: '0.0.0.0:5673', role: normal}\ncluster: {members: 'edge-*, r7'}\ninsecure: true\n")
+	c, err := load("waypoint: false\nconnectors:\n  - {address: 'a.example.com:7101', cost: 5}\n  - {address: 'b.example.com:7101'}\n" +
+		"listeners:\n  - {address: '0.0.0.0:7101'}\n  - {address: '0.0.0.0:7102', cost: 7}\n" +
+		"  - {address: '0.0.0.0:5673', role: normal}\ncluster: {members: 'edge-*, r7'}\ninsecure: true\n")
 	if err != nil {
 		t.Fatal(err)
 	}

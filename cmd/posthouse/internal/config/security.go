@@ -85,7 +85,8 @@ func (c *Config) exposures() []exposure {
 		{"admin.listen", c.Admin.Listen, c.Admin.TLS.Enabled(), "set admin.tls.cert and admin.tls.key", true},
 	}
 	betweenNodes := func(key, address string) {
-		all = append(all, exposure{key, address, c.Cluster.TLS.Enabled(), "set cluster.tls.cert, cluster.tls.key and cluster.tls.ca", false})
+		all = append(all, exposure{key, address, c.Cluster.TLS.Enabled(),
+			"set cluster.tls.cert, cluster.tls.key and cluster.tls.ca", false})
 	}
 	for _, n := range c.Cluster.Nodes {
 		for _, address := range []string{n.Raft, n.Router} {
