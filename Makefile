@@ -11,7 +11,7 @@ test: ## the short tests
 	go test ./...
 check: ## the CI gate
 	bash .ci/run
-soak: ## the slow tests, about 80 minutes
+soak: ## the slow tests, about 85 minutes
 	bash .ci/run soak
 demo: ## three nodes, a killed leader, nothing lost
 	go run ./cmd/posthouse demo
