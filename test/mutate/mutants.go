@@ -217,6 +217,6 @@ var mutants = []mutant{
 		name: "any-router-can-lead-meta", guarantee: "G13",
 		edits: []edit{{"router/internal/peering/control_receive.go", `c.Serve != nil && trusted`, `c.Serve != nil`}},
 		pkg:   "./test/auth", test: "TestG13CompromisedRouter",
-		assertion: `rogue_test.go:\d+: .*leader`,
+		assertion: `no response from the leader: \$waypoint/meta`,
 	},
 }
