@@ -9,6 +9,7 @@ import (
 	"io"
 	"iter"
 	"net"
+	"slices"
 	"time"
 
 	"github.com/posthouse/posthouse/storage"
@@ -80,6 +81,19 @@ type peer struct {
 
 // liveTimeout returns how long a peer counts as live after its last response.
 func (c *Config) liveTimeout() time.Duration { return max(5*reportInterval, 2*c.HeartbeatTimeout) }
+
+// Unreachable returns a sorted line for each peer whose last poll has failed, with its name, its address and the error.
+func (n *Node) Unreachable() (lines []string) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	for _, p := range n.peers {
+		if p.err != "" {
+			lines = append(lines, fmt.Sprintf("node %s (%s) is unreachable: %s", p.name, p.address, p.err))
+		}
+	}
+	slices.Sort(lines)
+	return lines
+}
 
 // pollAll polls all peers without waiting for the next interval.
 func (n *Node) pollAll() {

@@ -55,7 +55,9 @@ func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durabl
 		MaxMessageSize: l.MaxMessageSize(),
 	}}
 	h.edge.RewriteRequest(&d.request)
-	d.request.NoCreate = remote.Source != nil && h.permissionsOf(l).Check(auth.Create, remote.Source.Address) != nil
+	permissions := h.permissionsOf(l)
+	d.request.NoCreate = remote.Source != nil && permissions.Check(auth.Create, remote.Source.Address) != nil
+	d.request.CheckAddress = func(address string) error { return permissions.Check(auth.Receive, address) }
 	d.request.Unsettled = d.resumed.parseUnsettled(remote)
 	d.presettle = remote.SndSettleMode == amqp.SenderSettled
 	if remote.RcvSettleMode == amqp.ReceiverSecond {

@@ -43,7 +43,7 @@ func (w *Waypoint) editAuth(ctx context.Context, edit func(*auth.State) error) e
 		encoded := s.Encode()
 		switch {
 		case hadAdministrator && !s.HasAdministrator():
-			return admin.Errorf(admin.ErrConflict, "this is the last administrator; give the role to another user first")
+			return admin.Errorf(admin.ErrConflict, "this is the last administrator with a password; add another one first")
 		case len(encoded) > auth.MaxStateBytes:
 			return admin.Errorf(admin.ErrLimitExceeded, "users, roles and grants would take %d bytes, but at most %d are allowed; "+
 				"remove some, or use client certificates instead of passwords", len(encoded), auth.MaxStateBytes)
@@ -63,7 +63,8 @@ func (w *Waypoint) createFirstAdmin(ctx context.Context) {
 		if s.HasAdministrator() {
 			return errExists
 		}
-		s.Users[name] = &auth.User{Since: s.Version, Roles: []string{auth.Administrator.String()}, Password: w.cfg.FirstAdminPassword}
+		u := auth.NewUser()
+		s.Users[name], u.Roles, u.Password = u, []string{auth.Administrator.String()}, w.cfg.FirstAdminPassword
 		return nil
 	})
 	if err == nil {
@@ -146,7 +147,7 @@ func (a *Admin) CreateUser(ctx context.Context, req admin.CreateUserRequest) (ad
 		if s.Users[req.Name] != nil {
 			return admin.User{}, errTaken("user", req.Name)
 		}
-		s.Users[req.Name] = &auth.User{Since: s.Version}
+		s.Users[req.Name] = auth.NewUser()
 		return updateUser(s, req.Name, &req.Password, &req.Roles)
 	})
 }

@@ -39,8 +39,10 @@ func (a *Admin) Subscription(ctx context.Context, ref admin.SubscriptionRef) (_ 
 	return a.find(ctx, metaRef(ref))
 }
 
-// CreateSubscription creates a durable subscription.
-func (a *Admin) CreateSubscription(ctx context.Context, req admin.CreateSubscriptionRequest) (s admin.Subscription, err error) {
+// CreateSubscription creates a durable subscription. With a selector the caller needs the receive permission on the address,
+// because the backlog then reveals what messages contain.
+func (a *Admin) CreateSubscription(ctx context.Context, caller *auth.Permissions,
+	req admin.CreateSubscriptionRequest) (s admin.Subscription, err error) {
 	defer a.translate(ctx, &err)
 	address := amqp.CanonicalAddress(req.Address)
 	if req.Name == "" || req.Address == "" {
@@ -51,6 +53,9 @@ func (a *Admin) CreateSubscription(ctx context.Context, req admin.CreateSubscrip
 	}
 	if req.Owner == admin.QueueOwner {
 		return s, invalidf("owner: %q is reserved for queues; declare a queue in the policy instead", req.Owner)
+	}
+	if err := caller.Check(auth.Receive, address); err != nil && req.Selector != "" {
+		return s, admin.Errorf(admin.ErrForbidden, "selector: %v", err)
 	}
 	// Names are scoped to their owner, so with the wrong owner the subscriber would silently get a second subscription.
 	owner, guard := cmp.Or(req.Owner, auth.Anonymous), a.w.cfg.Guard

@@ -47,10 +47,13 @@ func (w *Waypoint) checkRequest(from string, m proto.Message) error {
 		p := guard.UserAt(m.Identity.GetOwner(), from)
 		m.NoCreate = m.NoCreate || p.Check(auth.Create, m.Address) != nil
 		err = cmp.Or(p.CheckUser(p.User), p.Check(auth.Receive, m.Address))
+		if m.MayReplace != "" {
+			err = cmp.Or(err, p.Check(auth.Receive, m.MayReplace))
+		}
 	case *pb.LookupRequest:
 		err = actAs(m.Identity.GetOwner())
 	case *pb.RemoveRequest:
-		err = actAs(m.Owner) // meta compares it with the subscription's
+		err = cmp.Or(actAs(m.Owner), w.checkSubscription(from, m.Sub))
 	case *pb.OpenQueueRequest:
 		err = guard.Router(from).Check(auth.Create, m.Address)
 	case *pb.ReportDetachRequest:

@@ -41,7 +41,7 @@ func TestG13RequestsOfRestrictedRouters(t *testing.T) {
 	}{
 		{"r", &pb.Hello{Router: "r"}, true},
 		{"r", open, true},
-		{"r", &pb.RemoveRequest{Owner: "alice"}, true},
+		{"r", &pb.LookupRequest{Identity: alice}, true},
 		{"edge", &pb.ReportLossRequest{Router: "edge"}, true},
 		{"edge", &pb.NodeQueryRequest{Op: QueryPing}, true},
 
@@ -49,6 +49,7 @@ func TestG13RequestsOfRestrictedRouters(t *testing.T) {
 		{"r", &pb.WithdrawRequest{Router: "b"}, false},
 		{"r", &pb.OpenRequest{Router: "r", Identity: bob, Address: "site/x"}, false},
 		{"r", &pb.OpenRequest{Router: "r", Identity: alice, Address: "x"}, false},
+		{"r", &pb.OpenRequest{Router: "r", Identity: alice, Address: "site/x", MayReplace: "x"}, false},
 		{"r", &pb.LookupRequest{Identity: bob}, false},
 		{"r", &pb.RemoveRequest{Owner: "bob"}, false},
 		{"r", &pb.RemoveRequest{Owner: auth.QueueOwner}, false},

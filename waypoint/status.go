@@ -45,6 +45,9 @@ func (w *Waypoint) Status() (s Status) {
 	for _, stall := range w.Stalls() {
 		s.NotReady = append(s.NotReady, fmt.Sprintf("%s is stalled: %s", groupName(stall.Group), stall.Reason))
 	}
+	if len(s.NotReady) > 0 && w.cfg.Raft != nil {
+		s.NotReady = append(w.cfg.Raft.Unreachable(), s.NotReady...) // the likely cause, although one alone does no harm
+	}
 	return s
 }
 

@@ -16,9 +16,12 @@ type SubscribeRequest struct {
 	// Queue is set for an ordinary receiver on a queue. It shares the queue's subscription and leaves no state behind.
 	Queue bool
 	// NoCreate refuses the link with amqp:unauthorized-access instead of creating or replacing a subscription.
-	NoCreate   bool
-	Source     *amqp.Source // nil with Lookup
-	Properties map[amqp.Symbol]any
+	NoCreate bool
+	// CheckAddress returns an error unless the link may look up or replace a subscription on an address that its source does
+	// not name. It may be called on any goroutine. If it is nil, any address is permitted.
+	CheckAddress func(address string) error
+	Source       *amqp.Source // nil with Lookup
+	Properties   map[amqp.Symbol]any
 	// Capabilities are the source capabilities that a Lookup desires, such as "shared" and "global".
 	Capabilities []amqp.Symbol
 	// MaxMessageSize is the largest message that the link accepts, in bytes; 0 means no limit.

@@ -103,7 +103,7 @@ func dial(t *testing.T, url, user string) (client, error) {
 			return client{}, err
 		}
 	}
-	conn, err := goamqp.NewConn(deadline(t), loggedIn, nil)
+	conn, err := goamqp.NewConn(deadline(t), loggedIn, &goamqp.ConnOptions{ContainerID: "client"})
 	return client{t, conn}, err
 }
 

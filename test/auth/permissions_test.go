@@ -356,3 +356,52 @@ func TestLostAdministratorPassword(t *testing.T) {
 	api.Password = "remembered"
 	must(api.Users(deadline(t)))(t)
 }
+
+func TestG13LastAdministratorKeepsAPassword(t *testing.T) {
+	api, ghost := proc.Start(t, proc.Options{Nodes: 1, CA: dir}).Nodes[0].API(), "ghost"
+	must(api.CreateUser(deadline(t), admin.CreateUserRequest{Name: ghost, Roles: []string{"administrator"}}))(t)
+	first := admin.NameRef{Name: proc.AdminUser}
+	for what, err := range map[string]error{
+		"remove the password": errorOf(api.UpdateUser(deadline(t), admin.UpdateUserRequest{NameRef: first, Password: new("")})),
+		"remove the user":     errorOf(api.DeleteUser(deadline(t), first)),
+	} {
+		if !errors.Is(err, admin.ErrConflict) {
+			t.Errorf("%s: got %v, want a conflict", what, err)
+		}
+	}
+}
+
+// The admin API does not let its users learn what their roles do not permit.
+func TestG13StatusRevealsNoContent(t *testing.T) {
+	c := cluster.For(t)
+	operator := apiAs(c.Nodes[0], addUser(t, c, "operator", admin.CreateRoleRequest{}, "operator"))
+	probe := admin.CreateSubscriptionRequest{Name: unique("probe"), Address: "private/pins", Owner: "bob", Selector: "pin LIKE '7%'"}
+	if _, err := operator.CreateSubscription(deadline(t), probe); !errors.Is(err, admin.ErrForbidden) {
+		t.Errorf("a selector without the receive permission: got %v, want a denial", err)
+	}
+	bob := connect(t, c.Nodes[0], "bob")
+	replyTo := must(bob.receiver("", &goamqp.ReceiverOptions{DynamicAddress: true}))(t).Address()
+	must(bob.sender(replyTo, &goamqp.SenderOptions{Name: "to " + replyTo}))(t)
+	links := must(operator.Links(deadline(t), admin.ListLinksRequest{
+		ListConnectionsRequest: admin.ListConnectionsRequest{Node: c.Nodes[0].Name, Address: replyTo}}))(t)
+	if len(links.Links) != 2 || strings.Contains(fmt.Sprint(links), replyTo) {
+		t.Errorf("want two links, without the full name %s: %+v", replyTo, links)
+	}
+}
+
+// An edge keeps receiving changes when its users do not fit into a message that it would normally buffer.
+func TestG13ManyUsersReachAnEdge(t *testing.T) {
+	c := proc.Start(t, proc.Options{Nodes: 1, CA: dir, AMQPS: true,
+		Routers: []proc.Router{{Name: "edge", To: []string{"a"}, Edge: true, Users: []string{"site-*"}}}})
+	api, role := c.Nodes[0].API(), admin.CreateRoleRequest{}
+	for i := range 60 {
+		role.Send = append(role.Send, fmt.Sprint(i, strings.Repeat("x", 1000)))
+	}
+	var roles []string
+	for range 28 { // 1.7 MB, which is over 2 MiB in base64
+		role.Name = unique("large")
+		roles = append(roles, must(api.CreateRole(deadline(t), role))(t).Name)
+	}
+	user := addUser(t, c, "site-large", admin.CreateRoleRequest{}, roles...)
+	connect(t, c.Named("edge"), user)
+}

@@ -126,6 +126,23 @@ func testCompromised(t *testing.T, edge bool) {
 	wantUnauthorized(t, "a queue on another address", createQueue(alice, unique("private/queue")))
 	receive(t, must(alice.receiver(granted, durable(granted)))(t))
 
+	t.Log("unsubscribe")
+	plain := &goamqp.ReceiverOptions{Name: unique("link"), SourceDurability: goamqp.DurabilityUnsettledState,
+		SourceExpiryPolicy: goamqp.ExpiryPolicyNever}
+	must(connect(t, member, "alice").receiver(private, plain))(t)
+	wantUnauthorized(t, "replace a subscription on another address", errorOf(alice.receiver(granted, plain)))
+	must(0, must(alice.receiver(granted, &goamqp.ReceiverOptions{Name: unique("link"), SourceDurability: plain.SourceDurability,
+		SourceExpiryPolicy: plain.SourceExpiryPolicy}))(t).Close(ctx))(t) // its own subscription
+
+	t.Log("deduplicate")
+	producer := &goamqp.SenderOptions{Properties: map[string]any{"posthouse:producer": "billing"}}
+	for _, from := range []client{fakeBob, bob} {
+		must(0, must(from.sender(granted, producer))(t).Send(ctx, withProperties(goamqp.MessageProperties{MessageID: "42"}), nil))(t)
+	}
+	if s := must(api.Subscription(ctx, admin.SubscriptionRef{Name: granted, Owner: "bob"}))(t); s.Enqueued != 3 {
+		t.Errorf("%d messages are stored, want 3: bob's was taken for a duplicate of the router's", s.Enqueued)
+	}
+
 	t.Log("eavesdrop")
 	news, privateNews := unique("site/news"), unique("private/news")
 	spy, listener := must(alice.receiver(privateNews, nil))(t), must(alice.receiver(news, nil))(t)
@@ -197,6 +214,8 @@ func TestG13RoutersNeedTheirOwnGrant(t *testing.T) {
 		{asEdge, "", false, "its grant has interior=false"},
 		{"edge", unique("stranger"), true, "certificate is valid for"},
 		{"b", unique("stranger"), false, "certificate is valid for"},
+		{"c", "C", false, "certificate is valid for"},
+		{asEdge + ".", asEdge, true, "certificate is valid for"},
 	} {
 		if x.certified == "" {
 			x.certified = x.name

@@ -70,6 +70,9 @@ func TestWebSocketLogsIn(t *testing.T) {
 	}
 	withCert := roots(t)
 	withCert.Certificates = []tls.Certificate{pair}
+	issue(dir, "alice")
+	asNode := roots(t)
+	asNode.Certificates = []tls.Certificate{must(tls.LoadX509KeyPair(filepath.Join(dir, "alice.crt"), filepath.Join(dir, "alice.key")))(t)}
 	for _, x := range []struct {
 		name, url string
 		trust     *tls.Config
@@ -80,6 +83,7 @@ func TestWebSocketLogsIn(t *testing.T) {
 		{"wrong password", own, roots(t), goamqp.SASLTypePlain("alice", "sesame"), false},
 		{"EXTERNAL", own, withCert, goamqp.SASLTypeExternal(""), true},
 		{"EXTERNAL without a certificate", own, roots(t), goamqp.SASLTypeExternal(""), false},
+		{"EXTERNAL with a node's certificate", own, asNode, goamqp.SASLTypeExternal(""), false},
 		{"anonymous", own, roots(t), goamqp.SASLTypeAnonymous(), false},
 		{"without SASL", own, roots(t), nil, false},
 		{"PLAIN on the admin listener", admin, roots(t), goamqp.SASLTypePlain("alice", "open sesame"), true},

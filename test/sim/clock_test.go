@@ -209,7 +209,8 @@ func (c *Cluster) startTimeLimits(prefix string, limit time.Duration) timeLimits
 	created := map[string]time.Time{}
 	add := func(kind string, limits model.Limits, m amqp.Message) admin.SubscriptionRef {
 		start := time.Now().Add(today)
-		info, err := operator.CreateSubscription(ctx, admin.CreateSubscriptionRequest{Name: prefix + kind, Address: prefix + kind, Limits: limits})
+		info, err := operator.CreateSubscription(ctx, anonymous,
+			admin.CreateSubscriptionRequest{Name: prefix + kind, Address: prefix + kind, Limits: limits})
 		must(err)
 		// A wrong clock shows in the creation time until it is corrected, so use the true time within the call.
 		created[kind] = start

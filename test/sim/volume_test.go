@@ -8,6 +8,7 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // With default settings and a follower down, a small volume holds a useful backlog, and the space comes back when the
@@ -27,7 +28,7 @@ func TestG10SmallVolumeRecovers(t *testing.T) {
 		w := c.Node("a").Waypoint()
 		operator := c.Node("a").Admin()
 		subscribe := func(name string) {
-			if _, err := operator.CreateSubscription(ctx, admin.CreateSubscriptionRequest{Name: name, Address: name}); err != nil {
+			if _, err := operator.CreateSubscription(ctx, anonymous, admin.CreateSubscriptionRequest{Name: name, Address: name}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -65,3 +66,6 @@ func TestG10SmallVolumeRecovers(t *testing.T) {
 		c.SettleWaypoints()
 	})
 }
+
+// anonymous is the caller of admin operations on a cluster without logins.
+var anonymous = auth.NewGuard(auth.Config{}).User(auth.Anonymous)

@@ -271,8 +271,9 @@ func TestG08BackpressureAndIdlenessAreNotStalls(t *testing.T) {
 		consumer.setCredit(0)
 		w := c.Node("a").Waypoint()
 		operator := c.Node("a").Admin()
-		full, err := operator.CreateSubscription(t.Context(), admin.CreateSubscriptionRequest{Owner: "o", Name: "full", Address: c.topic,
-			Limits: model.Limits{MaxMessages: 3, Overflow: model.OverflowReject}})
+		full, err := operator.CreateSubscription(t.Context(), anonymous,
+			admin.CreateSubscriptionRequest{Owner: "o", Name: "full", Address: c.topic,
+				Limits: model.Limits{MaxMessages: 3, Overflow: model.OverflowReject}})
 		if err != nil {
 			t.Fatal(err)
 		}

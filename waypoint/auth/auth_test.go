@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"log/slog"
+	"strings"
 	"testing"
 	"time"
 )
@@ -137,5 +139,29 @@ func TestThrottle(t *testing.T) {
 	}
 	if len(th.buckets) > maxBuckets {
 		t.Errorf("%d buckets", len(th.buckets))
+	}
+}
+
+// Failures that need no guess cannot flood the audit log, nor hide a guess in it.
+func TestFailedLoginRecordsAreBounded(t *testing.T) {
+	var log strings.Builder
+	g := guardWith(t, Config{Audit: slog.New(slog.NewTextHandler(&log, nil))}, func(*State) {})
+	for range 5000 {
+		g.LoginFailed(Actor{Via: ViaAdmin}, errors.New("no credentials"))
+	}
+	_, token := NewToken()
+	l := g.Login(ViaAdmin, "10.0.0.1:1")
+	l.Finish(l.Password(token, ""))
+	if text := log.String(); strings.Count(text, "\n") > 1000 || !strings.Contains(text, "10.0.0.1") || strings.Contains(text, token) {
+		t.Errorf("want a bounded log that ends with the guess, without its token; got %d bytes", len(text))
+	}
+}
+
+func TestAnonymousClientsNeedAGrantToCreate(t *testing.T) {
+	g := guardWith(t, Config{Node: "edge", Members: []string{"a"}}, func(s *State) {
+		s.Routers["edge"] = &Grant{Addresses: []string{"site/#"}}
+	})
+	if p := g.User(Anonymous); p.Check(Send, "site/x") != nil || p.Check(Create, "site/x") == nil {
+		t.Error("want send permitted, and create denied")
 	}
 }

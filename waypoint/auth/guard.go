@@ -11,6 +11,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
+	"golang.org/x/time/rate"
 )
 
 // Config configures a Guard. With the zero value, anonymous clients and all routers may do everything.
@@ -32,6 +33,8 @@ type Guard struct {
 	cfg      Config
 	state    atomic.Pointer[State] // nil until one is received or loaded
 	throttle throttle
+
+	guessRecords, otherRecords *rate.Limiter // see loginFailed
 
 	failedLogins *prometheus.CounterVec
 	denials      *prometheus.CounterVec
@@ -60,6 +63,8 @@ func NewGuard(cfg Config) *Guard {
 	}
 	return &Guard{
 		cfg:          cfg,
+		guessRecords: rate.NewLimiter(20, 1000),
+		otherRecords: rate.NewLimiter(5, 200),
 		failedLogins: counter("failed_logins_total", "Logins that were refused, including those over the rate limit."),
 		denials:      counter("denials_total", "Operations that were refused for lack of a permission."),
 	}
@@ -143,6 +148,14 @@ func (g *Guard) User(name string) *Permissions {
 	return g.through(g.current().permissions(name), g.cfg.Node)
 }
 
+// UserID returns the ID of a user, or "" for an anonymous or unknown one.
+func (g *Guard) UserID(name string) string {
+	if u := g.current().Users[name]; u != nil {
+		return u.ID
+	}
+	return ""
+}
+
 // Router returns the permissions of another router, for requests that it does not attribute to a user.
 func (g *Guard) Router(name string) *Permissions {
 	return g.through(unrestricted(""), name, g.cfg.Node)
@@ -179,7 +192,7 @@ func (g *Guard) auditFor(a Actor) *slog.Logger {
 	attrs := []any{"interface", a.Via}
 	for _, kv := range [][2]string{{"user", a.User}, {"router", a.Router}, {"remote", a.Remote}} {
 		if kv[1] != "" {
-			attrs = append(attrs, kv[0], kv[1][:min(len(kv[1]), 2*maxNameBytes)])
+			attrs = append(attrs, kv[0], RedactToken(kv[1][:min(len(kv[1]), 2*maxNameBytes)]))
 		}
 	}
 	return g.cfg.Audit.With(attrs...)

@@ -15,7 +15,7 @@ var (
 	ErrCredentials = errors.New("unknown user or wrong password")
 	ErrToken       = errors.New("the API token is unknown, revoked or expired")
 	ErrThrottled   = errors.New("too many failed logins; wait a few seconds")
-	ErrNoState     = errors.New("this node has not received the cluster's users yet; try again when it is ready")
+	ErrNoState     = errors.New("this node has not received the cluster's users yet; its /readyz and its log say why")
 )
 
 // Login is one attempt to authenticate. Call one of Verifier, Password, Token and Certificate, and then Finish. It is
@@ -104,15 +104,28 @@ func (l *Login) Finish(err error) error {
 		err = ErrThrottled
 	}
 	if err != nil {
-		l.guard.LoginFailed(l.actor, err)
+		l.guard.loginFailed(l.actor, err, guess && err != ErrThrottled)
 	}
 	return err
 }
 
 // LoginFailed counts and logs a login that failed without a guess, such as one without credentials.
-func (g *Guard) LoginFailed(a Actor, reason error) {
+func (g *Guard) LoginFailed(a Actor, reason error) { g.loginFailed(a, reason, false) }
+
+// loginFailed limits the rate of records, because anyone can cause them. Guesses have a limit of their own, so that cheaper
+// failures cannot hide them.
+func (g *Guard) loginFailed(a Actor, reason error, guess bool) {
+	if errors.Is(reason, ErrNoState) {
+		return // not the client's fault
+	}
 	g.failedLogins.WithLabelValues(a.Via).Inc()
-	g.auditFor(a).Warn("login failed", "reason", reason.Error())
+	records := g.otherRecords
+	if guess {
+		records = g.guessRecords
+	}
+	if records.Allow() {
+		g.auditFor(a).Warn("login failed", "reason", reason.Error())
+	}
 }
 
 // Revoked returns why the credentials of a successful login are no longer valid, or nil.
@@ -123,7 +136,7 @@ func (l *Login) Revoked() error {
 	s := l.guard.State()
 	then, now := l.user, s.Users[l.actor.User]
 	switch {
-	case now == nil || now.Since != then.Since:
+	case now == nil || now.ID != then.ID:
 		return errors.New("the user has been removed, or is no longer granted to this router")
 	case l.password && (now.Password == nil || *now.Password != *then.Password):
 		return errors.New("the user's password has changed")

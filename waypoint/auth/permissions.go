@@ -89,6 +89,9 @@ func (p *Permissions) Check(action Action, address string) error {
 			return fmt.Errorf("router %s is not granted the address %.200q; see `posthouse router ls`", h.router, address)
 		}
 	}
+	if action == Create && p.User != "" {
+		return p.CheckUser(p.User) // it matters for the anonymous clients of a router
+	}
 	return nil
 }
 

@@ -2,6 +2,7 @@ package auth
 
 import (
 	"cmp"
+	"crypto/rand"
 	"encoding/json"
 	"fmt"
 	"maps"
@@ -38,12 +39,16 @@ type State struct {
 
 // User is an account.
 type User struct {
-	// Since is the version that added the user. It tells the user from an earlier one of the same name.
-	Since    uint64    `json:"since"`
+	// ID is random and never changes. It tells the user from an earlier one of the same name. Only the routers that are granted
+	// the user know it, so only they can derive the user's deduplication keys.
+	ID       string    `json:"id"`
 	Roles    []string  `json:"roles,omitempty"`
 	Password *Verifier `json:"password,omitempty"` // nil: only a certificate or a token authenticates the user
 	Tokens   []Token   `json:"tokens,omitempty"`
 }
+
+// NewUser returns a user with neither roles nor credentials.
+func NewUser() *User { return &User{ID: rand.Text()[:16]} }
 
 // Role holds the address patterns (see model.Match) of each Action. In them, UserVariable stands for the user's name.
 type Role struct {
@@ -175,10 +180,11 @@ func (s *State) GrantOf(router string) *Grant {
 	return nil
 }
 
-// HasAdministrator reports whether some user has the role administrator.
+// HasAdministrator reports whether some user has the role administrator and a password. Tokens expire, and
+// certificates do not work for the admin API.
 func (s *State) HasAdministrator() bool {
 	for _, u := range s.Users {
-		if slices.Contains(u.Roles, Administrator.String()) {
+		if u.Password != nil && slices.Contains(u.Roles, Administrator.String()) {
 			return true
 		}
 	}
@@ -205,6 +211,8 @@ func CheckUserName(name string) error {
 	switch {
 	case name == Anonymous:
 		return fmt.Errorf("%q is reserved for clients that have not logged in", name)
+	case strings.HasPrefix(name, "_temp"): // "${user}/#" would match the temporary addresses of all users
+		return fmt.Errorf("%.200q is reserved: a user name cannot begin with _temp", name)
 	case name == "" || len(name) > maxNameBytes || name != strings.TrimSpace(name) || !utf8.ValidString(name) ||
 		strings.ContainsAny(name, "*#/:$") || strings.ContainsFunc(name, func(r rune) bool { return !unicode.IsPrint(r) }):
 		return fmt.Errorf("%.200q is not a user name; use 1 to %d bytes of printable text without * # / : $", name, maxNameBytes)

@@ -232,13 +232,32 @@ func matchesNode(c *x509.Certificate, node string) bool {
 	if prefix, ok := strings.CutSuffix(node, "*"); ok {
 		return slices.ContainsFunc(c.DNSNames, func(name string) bool { return strings.HasPrefix(name, prefix) })
 	}
-	return c.VerifyHostname(node) == nil
+	return slices.Contains(c.DNSNames, node) // unlike host names, node names are case-sensitive
 }
 
 // NodeClient returns a configuration for dialing a node. It verifies the node's name, not its address.
 func (s *Set) NodeClient(node string) *tls.Config {
 	l := s.current.Load()
-	return &tls.Config{MinVersion: tls.VersionTLS12, Certificates: l.certs[:1], RootCAs: l.ca, ServerName: node}
+	return &tls.Config{MinVersion: tls.VersionTLS12, Certificates: l.certs[:1], RootCAs: l.ca, ServerName: node,
+		VerifyConnection: func(state tls.ConnectionState) error {
+			if c := state.PeerCertificates[0]; !slices.Contains(c.DNSNames, node) {
+				return fmt.Errorf("the certificate is valid for %q, not %q", c.DNSNames, node)
+			}
+			return nil
+		}}
+}
+
+// IsNode reports whether c could join the cluster as a node, because it has a DNS name and is signed by a CA of the set.
+// It does not know intermediate CAs other than those in the set's own chain.
+func (s *Set) IsNode(c *x509.Certificate) bool {
+	l, intermediates := s.current.Load(), x509.NewCertPool()
+	for _, der := range l.certs[0].Certificate[1:] {
+		if parent, err := x509.ParseCertificate(der); err == nil {
+			intermediates.AddCert(parent)
+		}
+	}
+	_, err := c.Verify(x509.VerifyOptions{Roots: l.ca, Intermediates: intermediates, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny}})
+	return err == nil && len(c.DNSNames) > 0
 }
 
 // User returns the user name in a client's certificate.

@@ -106,6 +106,8 @@ func (uc *uplinkConn) Attached(l endpoint.Link) {
 				uc.packets.SetLink(s)
 			}
 			uc.mu.Unlock()
+		} else {
+			l.(*endpoint.Receiver).SetStreamThreshold(0) // a control message with many users is large, and is decoded whole
 		}
 	case *uplinkPublisher:
 		x.attached(l.(*endpoint.Sender))

@@ -22,6 +22,9 @@ type Conn struct {
 	grant       *auth.Grant        // when it connected
 	incarnation uint64             // from wire.PropEdgeIncarnation
 	out         *forward.SendQueue // direct messages for the edge's clients
+	// registered is set once the edge has attached its standard links. Until then it may do nothing else, because it is
+	// neither listed nor disconnected when its grant changes. It is owned by the reader goroutine.
+	registered bool
 
 	conn *endpoint.Conn
 
@@ -104,7 +107,19 @@ func (ec *Conn) Attached(l endpoint.Link) {
 	if q, ok := l.Data().(*forward.SendQueue); ok && q.Stream {
 		return
 	}
-	name := l.Name() // not the address, which clients choose
+	if _, receives := l.(*endpoint.Sender); !ec.registered {
+		ec.attachStandard(l)
+	} else if _, identified := l.Remote().Properties[wire.PropEdgeOwner]; receives && !identified {
+		l.Refuse(amqp.Errorf(amqp.ErrCondFrameSizeTooSmall, // the properties did not fit into the attach
+			"the subscriber cannot be identified: the link's properties, source and unsettled deliveries exceed the frame size"))
+	} else {
+		ec.Handler.Attached(l)
+	}
+}
+
+// attachStandard accepts one of the links with which an edge begins.
+func (ec *Conn) attachStandard(l endpoint.Link) {
+	name := l.Name()
 	switch l := l.(type) {
 	case *endpoint.Receiver:
 		if name == wire.LinkEdge || name == wire.LinkWaypoint {
@@ -129,23 +144,16 @@ func (ec *Conn) Attached(l endpoint.Link) {
 			}
 			return
 		case wire.LinkDirect:
+			if ec.out != nil {
+				break
+			}
 			ec.out = ec.server.fwd.NewEdgeQueue(l, ec.name, &ec.streams)
 			l.SetData(ec.out)
 			l.Accept(l.AttachResponse())
 			return
 		}
-		// the properties did not fit into the attach, so the subscriber is unknown
-		if _, identified := l.Remote().Properties[wire.PropEdgeOwner]; !identified {
-			l.Refuse(amqp.Errorf(amqp.ErrCondFrameSizeTooSmall,
-				"the subscriber cannot be identified: the link's properties, source and unsettled deliveries exceed the frame size"))
-			return
-		}
 	}
-	if ec.out == nil {
-		l.Refuse(amqp.Errorf(amqp.ErrCondNotAllowed, "an edge must attach %s first", wire.LinkDirect))
-		return
-	}
-	ec.Handler.Attached(l)
+	l.Refuse(amqp.Errorf(amqp.ErrCondNotAllowed, "an edge must first attach %s once, and then %s", wire.LinkDirect, wire.LinkEdge))
 }
 
 var errPartitioned = &amqp.Error{Condition: amqp.ErrCondNotAllowed, Description: "this node has no quorum"}
@@ -156,7 +164,7 @@ func (ec *Conn) activate(control *endpoint.Sender) {
 		ec.conn.Close(amqp.Errorf(amqp.ErrCondInvalidField, "an edge must attach %s first", wire.LinkDirect))
 		return
 	}
-	if !ec.register() {
+	if ec.registered = ec.register(); !ec.registered {
 		return
 	}
 	ec.checkGrant() // it may have changed since Opened
@@ -248,13 +256,13 @@ func (ec *Conn) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 	switch r.Data() {
 	case wire.LinkEdge:
 		var msg wire.FromEdge
-		if err = wire.DecodeControl(d.Message.Bytes(), &msg); err == nil && ec.out != nil {
+		if err = wire.DecodeControl(d.Message.Bytes(), &msg); err == nil && ec.registered {
 			ec.handleControl(&msg)
 		}
 	case wire.LinkWaypoint:
 		var to string
 		var packet []byte
-		if packet, _, to, err = wire.DecodePacket(d.Message.Bytes()); err == nil {
+		if packet, _, to, err = wire.DecodePacket(d.Message.Bytes()); err == nil && ec.registered {
 			ec.server.peers.SendPacket(ec.name, to, packet)
 		}
 	default:

@@ -45,12 +45,17 @@ func (f *Forwarder) ProducerID(l *endpoint.Receiver, target *amqp.Target) (*[16]
 	case target.Address != "" && f.store.Distribution(target.Address).Anycast():
 		problem = fmt.Sprintf("messages to the anycast address %q are not stored, so they cannot be deduplicated", target.Address)
 	default:
-		id := [16]byte(wire.DigestOf("producer", Owner(l.Conn()), name))
-		return &id, nil
+		return f.producerDigest(l.Conn(), "producer", name), nil
 	}
 	err := amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: %s", PropProducer, problem)
 	err.Info = map[amqp.Symbol]any{"property": string(PropProducer)}
 	return nil, err
+}
+
+// producerDigest scopes a producer's name to its user. The user's secret ID keeps other routers from forging the result, with
+// which they could make the user's next messages look like duplicates.
+func (f *Forwarder) producerDigest(c *endpoint.Conn, kind, name string) *[16]byte {
+	return new([16]byte(wire.DigestOf(kind, Owner(c), f.cfg.Guard.UserID(Owner(c)), name)))
 }
 
 func errNoContainer(address string) *amqp.Error {
@@ -109,8 +114,7 @@ func (p *Publisher) producerID() *[16]byte {
 		return p.producer
 	}
 	if name := p.link.Conn().Remote().ContainerID; p.container == nil && name != "" {
-		id := [16]byte(wire.DigestOf("container", Owner(p.link.Conn()), name))
-		p.container = &id
+		p.container = p.fwd.producerDigest(p.link.Conn(), "container", name)
 	}
 	return p.container
 }

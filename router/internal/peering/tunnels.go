@@ -20,7 +20,7 @@ func (ps *Peers) newTunnels() *tunnel.Manager {
 		Router: cfg.Node, Incarnation: cfg.Start, Network: cfg.Cluster, Timeout: cfg.IdleTimeout, Logger: cfg.Logger,
 		Check: func(nc net.Conn, name string, dialed bool) error {
 			err := ps.Admit(nc, name)
-			if err == nil && !dialed { // a connector may be the only path to the grants
+			if err == nil && ps.needsGrant(dialed) {
 				err = cfg.CheckGrant(nc, name, true)
 			}
 			if err != nil {
@@ -52,9 +52,15 @@ func (ps *Peers) newTunnels() *tunnel.Manager {
 	})
 }
 
+// needsGrant reports whether a neighbor must be admitted by a grant. For a router that is not a member, a neighbor that it has
+// dialed may be the only path to the grants.
+func (ps *Peers) needsGrant(dialed bool) bool { return !dialed || ps.local.Guard.Trusts(ps.local.Node) }
+
 // GrantsChanged disconnects the neighbors that are no longer admitted, and applies the new grants to the routes.
 func (ps *Peers) GrantsChanged() {
-	ps.tunnels.Evict(func(name string) bool { return ps.local.Guard.Admit(name, true) != nil })
+	ps.tunnels.Evict(func(name string, dialed bool) bool {
+		return ps.needsGrant(dialed) && ps.local.Guard.Admit(name, true) != nil
+	})
 	ps.Defer(ps.fwd.Table.Reroute)
 }
 

@@ -264,13 +264,13 @@ func (c *Manager) remove(k *tunnel) {
 	}
 }
 
-// Evict closes the tunnels that have been opened by the neighbors for which revoked returns true. It does not block.
-func (c *Manager) Evict(revoked func(neighbor string) bool) {
+// Evict closes the tunnels for which revoked returns true. It does not block.
+func (c *Manager) Evict(revoked func(neighbor string, dialed bool) bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for neighbor, tunnels := range c.tunnels {
 		for _, k := range tunnels {
-			if !k.dialed && revoked(neighbor) {
+			if revoked(neighbor, k.dialed) {
 				go k.session.Close()
 			}
 		}

@@ -2,8 +2,10 @@ package wire
 
 import (
 	"crypto/tls"
+	"fmt"
 	"log/slog"
 	"net"
+	"slices"
 	"sync"
 	"time"
 
@@ -101,13 +103,13 @@ func (l *Local) CheckOpen(remote *amqp.Open) (name string, err *amqp.Error) {
 	return name, nil
 }
 
-// VerifyName checks that the peer's TLS certificate is valid for the name node. It accepts a connection without a
-// certificate.
+// VerifyName checks that the peer's TLS certificate has exactly the DNS name node. Matching as for a host would ignore case
+// and a final dot, which select another grant. It accepts a connection without a certificate.
 func VerifyName(nc net.Conn, node string) error {
 	for {
 		if s, ok := nc.(interface{ ConnectionState() tls.ConnectionState }); ok {
-			if certs := s.ConnectionState().PeerCertificates; len(certs) > 0 {
-				return certs[0].VerifyHostname(node)
+			if certs := s.ConnectionState().PeerCertificates; len(certs) > 0 && !slices.Contains(certs[0].DNSNames, node) {
+				return fmt.Errorf("the certificate is valid for %q, not %.100q", certs[0].DNSNames, node)
 			}
 			return nil
 		}

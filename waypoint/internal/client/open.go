@@ -68,6 +68,12 @@ func (s *subscription) openLink(ctx context.Context) error {
 		Limits: s.options.limits.Encode(), Router: s.client.cfg.Router, Incarnation: s.client.cfg.Incarnation, NoCreate: s.req.NoCreate,
 	}
 	r, err := queryMeta[*pb.OpenResponse](ctx, s.client, req)
+	if refusal, ok := err.(*amqp.Error); ok && refusal.Info[rpc.InfoReplaces] != nil {
+		req.MayReplace, _ = refusal.Info[rpc.InfoReplaces].(string)
+		if err = s.checkAddress(req.MayReplace); err == nil {
+			r, err = queryMeta[*pb.OpenResponse](ctx, s.client, req)
+		}
+	}
 	if err != nil {
 		return err
 	}
@@ -80,6 +86,16 @@ func (s *subscription) openLink(ctx context.Context) error {
 	s.link = linkID{r.Sub, r.Gen}
 	s.join(s.client.shardOf(r.Shards[0]))
 	return nil
+}
+
+// checkAddress returns an error unless the link may remove the subscription that it has found on an address. The error does
+// not reveal the address.
+func (s *subscription) checkAddress(address string) error {
+	if s.req.CheckAddress == nil || s.req.CheckAddress(address) == nil {
+		return nil
+	}
+	return amqp.Errorf(amqp.ErrCondUnauthorizedAccess,
+		"user %q has a subscription of this name, but may not receive from its address here; an operator can remove it", s.req.Owner)
 }
 
 // join registers the link with its shard, unless it has been detached meanwhile.
@@ -133,6 +149,9 @@ func (s *subscription) stopTimerLocked() {
 
 func (s *subscription) lookup(ctx context.Context) error {
 	r, err := queryMeta[*pb.LookupResponse](ctx, s.client, &pb.LookupRequest{Identity: s.identity()})
+	if err == nil {
+		err = s.checkAddress(r.Address)
+	}
 	if err != nil {
 		return err
 	}

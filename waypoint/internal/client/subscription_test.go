@@ -2,6 +2,7 @@ package client
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -816,6 +817,12 @@ func TestLookup(t *testing.T) {
 
 		s, _ := w.subscribe(request())
 		s.Detach(store.DetachInfo{}, nil)
+		forbidden := req
+		forbidden.CheckAddress = func(string) error { return errors.New("no permission") }
+		s, c = w.subscribe(forbidden)
+		want(t, c.take(), "refused amqp:unauthorized-access")
+		s.Detach(store.DetachInfo{Closed: true}, func(*amqp.Error) {}) // removes nothing
+
 		s, c = w.subscribe(req)
 		want(t, c.take(), "attached")
 		if c.info.Source.Address != "a" || c.info.Source.ExpiryPolicy != "never" {

@@ -148,7 +148,7 @@ func (in *ingest) takeFrom(b *batch, s *session, byAddress map[string]*batchTopi
 		if !p.complete {
 			p.item.TailSize = 0 // it is unverified, and must not count toward any total
 		}
-		if p.denied = !item.Canceled && !s.mayPublish(item); !item.Canceled && !p.denied {
+		if p.denied = !item.Canceled && !s.mayPublish(item.Address, item.Payload); !item.Canceled && !p.denied {
 			in.match(&p)
 		}
 		in.proposedPublishes = append(in.proposedPublishes, p)
@@ -196,7 +196,7 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 	}
 	if p.denied {
 		op.Decision, op.Payload = shard.DecisionRefuse, nil
-		op.Refusal = &pb.Refusal{Condition: condUnauthorized, Reason: uint32(model.ReasonUnauthorized)}
+		op.Refusal = unauthorizedRefusal()
 		return op
 	}
 	targetSub, refusal := in.resolveTarget(b, p, op.Size())

@@ -152,7 +152,7 @@ func (in *ingest) collectPart(b *batch, u *upload, part *rpc.UploadPart) bool {
 		}
 		return false
 	}
-	if refusal := in.admitPart(b, part, next == 0); refusal != nil {
+	if refusal := in.admitPart(b, s, part, next == 0); refusal != nil {
 		if stored > 0 {
 			in.aborts = append(in.aborts, u.key())
 		}
@@ -172,7 +172,7 @@ func (in *ingest) collectPart(b *batch, u *upload, part *rpc.UploadPart) bool {
 
 // admitPart returns the refusal for a part, or nil. After the first part, a full disk is the only reason to refuse: an
 // upload that may never complete must not use the remaining space.
-func (in *ingest) admitPart(b *batch, part *rpc.UploadPart, first bool) *pb.Refusal {
+func (in *ingest) admitPart(b *batch, s *session, part *rpc.UploadPart, first bool) *pb.Refusal {
 	switch refusal := in.backpressure.nodeRefusal(); {
 	case refusal != nil && (first || model.Reason(refusal.Reason) == model.ReasonDisk):
 		return refusal
@@ -181,6 +181,8 @@ func (in *ingest) admitPart(b *batch, part *rpc.UploadPart, first bool) *pb.Refu
 	case part.Offset != 0:
 		// The earlier parts were refused or aborted.
 		return &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonCanceled)}
+	case !s.mayPublish(part.Address, nil):
+		return unauthorizedRefusal()
 	}
 	// The final size is unknown, so only this part has to fit. Selectors need the head, which comes last.
 	t := in.topicsOn(part.Address)

@@ -6,19 +6,24 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/auth"
-	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // A router that is not a cluster member is limited by its grant. The leader checks each of its publishes and links. When
 // the users or grants change, the waypoint resets the router's session, so that its links are checked again.
 
-// mayPublish reports whether the router may publish the message to its address and with its user-id.
-func (s *session) mayPublish(item *rpc.PublishItem) bool {
+// mayPublish reports whether the router may publish to the address, and with the user-id in payload, which may be nil.
+func (s *session) mayPublish(address string, payload []byte) bool {
 	if !s.restricted {
 		return true
 	}
 	p := s.table.cfg.Guard.Router(s.router)
-	return s.denied(cmp.Or(p.Check(auth.Send, item.Address), p.CheckMessage(item.Payload))) == nil
+	return s.denied(cmp.Or(p.Check(auth.Send, address), p.CheckMessage(payload))) == nil
+}
+
+func unauthorizedRefusal() *pb.Refusal {
+	return &pb.Refusal{Condition: condUnauthorized, Reason: uint32(model.ReasonUnauthorized)}
 }
 
 // errLinkDenied does not name the subscription's owner or address, which the router may not know.

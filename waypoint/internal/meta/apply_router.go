@@ -120,7 +120,9 @@ func (a *applyContext) reportLoss(o *pb.MetaReportLoss) outcome {
 		// An incomplete report makes a loss unknown again. It also raises the count, which is how rpc.PartitionLoss.Latest
 		// recognizes the newer state.
 		reopen := o.Incomplete && missed[id] > 0
-		a.update(id, func(s *Subscription) { s.Losses = addLoss(s.Losses, router, missed[id], final, reopen) })
+		a.update(id, func(s *Subscription) {
+			s.Losses = addLoss(s.Losses, router, min(missed[id], maxReportedLoss), final, reopen)
+		})
 	}
 	return outcome{}
 }
@@ -141,6 +143,12 @@ func (a *applyContext) ackLoss(o *pb.MetaAckLoss) outcome {
 // maxLosses bounds Subscription.Losses. Beyond it, the oldest known losses are merged into one entry without a router.
 const maxLosses = 32
 
+// These bounds keep false reports from wrapping a subscription's total around, and from growing its record.
+const (
+	maxReportedLoss     = 1 << 36 // messages in one report
+	maxUnknownPerRouter = 8       // entries of Subscription.Losses
+)
+
 // addLoss returns a copy of losses with a router's report added. A final report makes the router's loss known; reopen
 // makes it unknown.
 func addLoss(losses []routerLoss, router routerID, messages uint64, final, reopen bool) []routerLoss {
@@ -151,6 +159,17 @@ func addLoss(losses []routerLoss, router routerID, messages uint64, final, reope
 		i = slices.IndexFunc(losses, func(l routerLoss) bool {
 			return l.Router == router.Router && l.Incarnation < router.Incarnation && !l.Known
 		})
+	}
+	if i < 0 && !final {
+		var unknown []int
+		for j, l := range losses {
+			if l.Router == router.Router && !l.Known {
+				unknown = append(unknown, j)
+			}
+		}
+		if len(unknown) >= maxUnknownPerRouter {
+			i = unknown[0]
+		}
 	}
 	if i < 0 {
 		i, losses = len(losses), append(losses, routerLoss{routerID: router})

@@ -126,6 +126,12 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 			q.fail(errRedefined(current, o.in))
 			return
 		}
+		if current.Address != o.in.Address && current.Address != o.in.MayReplace {
+			err := rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q has another address; attach again", current.Name())
+			err.Info = map[string]string{rpc.InfoReplaces: current.Address}
+			q.fail(err)
+			return
+		}
 		// JMS: changing the topic or the selector of a durable subscription replaces it. The old backlog is removed
 		// only once the new subscription is active.
 		ls.create(q, o, current.ID)

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint/auth"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -36,7 +37,13 @@ func (lo *lossService) report(q *request, in *pb.ReportLossRequest) {
 		Router: in.Router, Incarnation: in.Incarnation, Period: in.Period, Other: in.Other, Epoch: in.Epoch, Incomplete: in.Incomplete,
 	}
 	o.Counts = boundReport(in.Counts, &o.Other)
-	lo.queues.ensureDeclaredQueues(q, o.Counts, func() { lo.commitReport(q, in, o) })
+	granted := o.Counts
+	if !lo.cfg.Trusts(in.Router) {
+		state, _ := lo.machine.authState()
+		grant := cmp.Or(state.GrantOf(in.Router), &auth.Grant{})
+		granted = slices.DeleteFunc(slices.Clone(granted), func(c *pb.AddressCount) bool { return !grant.AllowsAddress(c.Address) })
+	}
+	lo.queues.ensureDeclaredQueues(q, granted, func() { lo.commitReport(q, in, o) })
 }
 
 func (lo *lossService) commitReport(q *request, in *pb.ReportLossRequest, o *pb.MetaReportLoss) {

@@ -409,11 +409,16 @@ func (s *simShards) cursor(id uint64) (cursor, bool) {
 	return c, ok
 }
 
-// callMeta sends a request to meta's leader.
+// callMeta sends a request to meta's leader. Like a router, it repeats an open request that needs to replace a subscription.
 func callMeta[Resp proto.Message](s *sim, h *rpc.Hub, req proto.Message) (Resp, error) {
 	ctx, cancel := context.WithTimeout(s.ctx, 30*time.Second)
 	defer cancel()
-	return rpc.Call[Resp](ctx, h, rpc.MetaGroup, req)
+	resp, err := rpc.Call[Resp](ctx, h, rpc.MetaGroup, req)
+	if refusal, ok := errors.AsType[*rpc.Error](err); ok && refusal.Info[rpc.InfoReplaces] != "" {
+		req.(*pb.OpenRequest).MayReplace = refusal.Info[rpc.InfoReplaces]
+		return rpc.Call[Resp](ctx, h, rpc.MetaGroup, req)
+	}
+	return resp, err
 }
 
 // send is callMeta for operations without a result.

@@ -41,7 +41,10 @@ type OpenRequest struct {
 	Router      string `protobuf:"bytes,7,opt,name=router,proto3" json:"router,omitempty"`
 	Incarnation uint64 `protobuf:"varint,8,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	// no_create refuses the link instead of creating or replacing a subscription.
-	NoCreate      bool `protobuf:"varint,9,opt,name=no_create,json=noCreate,proto3" json:"no_create,omitempty"`
+	NoCreate bool `protobuf:"varint,9,opt,name=no_create,json=noCreate,proto3" json:"no_create,omitempty"`
+	// may_replace is the other address from which the link may remove a subscription of the same name. Without it, meta
+	// refuses the replacement and names the address, so that the router can check the subscriber's permission there.
+	MayReplace    string `protobuf:"bytes,10,opt,name=may_replace,json=mayReplace,proto3" json:"may_replace,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -137,6 +140,13 @@ func (x *OpenRequest) GetNoCreate() bool {
 		return x.NoCreate
 	}
 	return false
+}
+
+func (x *OpenRequest) GetMayReplace() string {
+	if x != nil {
+		return x.MayReplace
+	}
+	return ""
 }
 
 // OpenResponse responds to OpenRequest.
@@ -2200,7 +2210,7 @@ var File_meta_rpc_proto protoreflect.FileDescriptor
 
 const file_meta_rpc_proto_rawDesc = "" +
 	"\n" +
-	"\x0emeta_rpc.proto\x12\tposthouse\x1a\x0fshard_rpc.proto\x1a\x12subscription.proto\"\xb9\x02\n" +
+	"\x0emeta_rpc.proto\x12\tposthouse\x1a\x0fshard_rpc.proto\x1a\x12subscription.proto\"\xda\x02\n" +
 	"\vOpenRequest\x12/\n" +
 	"\bidentity\x18\x01 \x01(\v2\x13.posthouse.IdentityR\bidentity\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x1a\n" +
@@ -2210,7 +2220,10 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x06limits\x18\x06 \x01(\fR\x06limits\x12\x16\n" +
 	"\x06router\x18\a \x01(\tR\x06router\x12 \n" +
 	"\vincarnation\x18\b \x01(\x04R\vincarnation\x12\x1b\n" +
-	"\tno_create\x18\t \x01(\bR\bnoCreate\"\xde\x02\n" +
+	"\tno_create\x18\t \x01(\bR\bnoCreate\x12\x1f\n" +
+	"\vmay_replace\x18\n" +
+	" \x01(\tR\n" +
+	"mayReplace\"\xde\x02\n" +
 	"\fOpenResponse\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x12\n" +

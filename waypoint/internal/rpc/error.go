@@ -69,3 +69,6 @@ type UnavailableError struct {
 }
 
 func (e *UnavailableError) Error() string { return e.Text }
+
+// InfoReplaces is a key of Error.Info. It holds the address of the subscription that a pb.OpenRequest would replace.
+const InfoReplaces = "replaces"

@@ -73,7 +73,7 @@ func addSubscriptionRoutes(api *server, a *waypoint.Admin) {
 		id: "create-subscription", summary: "Create a durable subscription", errors: []int{409, 429, 503},
 		description: "Every publish after the response is stored for the subscription. If one with the same name, address " +
 			"and selector exists, it is returned unchanged. A different address or selector is a conflict.",
-	}, a.CreateSubscription)
+	}, withCaller(a.CreateSubscription))
 
 	route(api, "GET "+admin.PathSubscription, auth.Monitor, operation{
 		id: "get-subscription", summary: "Get a subscription or queue", errors: []int{404, 503},

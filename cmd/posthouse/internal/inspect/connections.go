@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -271,7 +272,13 @@ func (s *Service) linkView(i *router.LinkInfo) admin.Link {
 	return l
 }
 
+// temporaryName matches a temporary address, and captures it up to the sixth character of its random part.
+var temporaryName = regexp.MustCompile(`(_temp/[^/]+/[a-z2-7]{6})[a-z2-7]+`)
+
+// truncate shortens a client's text. It also shortens the temporary addresses in it, because any user who knows one in full
+// may send to it.
 func truncate(s string) string {
+	s = temporaryName.ReplaceAllString(s, "$1...")
 	if len(s) <= maxClientString {
 		return s
 	}

@@ -220,7 +220,7 @@ func (n *Node) openRouter(registry prometheus.Registerer, incarnation uint64) (e
 	}
 	rc.Guard, rc.PlainWithoutTLS, rc.SecureTunnel = n.guard, cfg.AMQP.PlainWithoutTLS, n.secureTunnel
 	if cfg.AMQP.TLS.CA != "" {
-		rc.CertificateUser = certs.User
+		rc.CertificateUser = n.certificateUser
 	}
 	for _, p := range cfg.Cluster.Nodes {
 		if p.Name != cfg.Node {

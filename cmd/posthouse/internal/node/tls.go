@@ -3,6 +3,7 @@ package node
 import (
 	"context"
 	"crypto/tls"
+	"crypto/x509"
 	"fmt"
 	"maps"
 	"net"
@@ -78,6 +79,15 @@ func (n *Node) secureTunnel(nc net.Conn, name string, dialed bool) net.Conn {
 		return tls.Client(nc, n.nodeCerts.NodeClient(name))
 	}
 	return tls.Server(nc, n.nodeCerts.NodeServer(anyNode))
+}
+
+// certificateUser implements router.Config.CertificateUser. A router's certificate must not log in as the user of the same
+// name, whose permissions its grant does not limit.
+func (n *Node) certificateUser(c *x509.Certificate) (string, error) {
+	if n.nodeCerts != nil && n.nodeCerts.IsNode(c) {
+		return "", fmt.Errorf("the certificate of %q is a node's; issue one with `posthouse cert issue --user`", c.Subject.CommonName)
+	}
+	return certs.User(c)
 }
 
 // certSets returns the certificates in use, by the section of their settings.
