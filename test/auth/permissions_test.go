@@ -17,6 +17,7 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/auth"
 )
@@ -391,6 +392,7 @@ func TestG13StatusRevealsNoContent(t *testing.T) {
 
 // An edge keeps receiving changes when its users do not fit into a message that it would normally buffer.
 func TestG13ManyUsersReachAnEdge(t *testing.T) {
+	testenv.SoakOnly(t)
 	c := proc.Start(t, proc.Options{Nodes: 1, CA: dir, AMQPS: true,
 		Routers: []proc.Router{{Name: "edge", To: []string{"a"}, Edge: true, Users: []string{"site-*"}}}})
 	api, role := c.Nodes[0].API(), admin.CreateRoleRequest{}
