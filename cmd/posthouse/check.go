@@ -21,6 +21,7 @@ func newConfig() *cobra.Command {
 		Long: `Validate a node's configuration file as ` +
 			"`serve --config FILE`" + ` does before it opens its ports and data: keys, values,
 certificates, users and policies. Print a summary if the file is valid. Environment variables and flags are ignored.
+A cluster certificate that other nodes are likely to refuse makes the file invalid, although serve only logs an error.
 
 Exit codes: 0 valid, 1 invalid.`,
 		Example: "  posthouse config check node-a.yaml",

@@ -4,7 +4,6 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
-	"log/slog"
 	"net"
 	"path/filepath"
 	"slices"
@@ -37,7 +36,7 @@ func startRogue(t *testing.T, c *proc.Cluster, name, certified string, edge bool
 	issue(dir, certified)
 	set := must(certs.Load(certs.Files{
 		Cert: filepath.Join(dir, certified+".crt"), Key: filepath.Join(dir, certified+".key"), CA: filepath.Join(dir, "ca.crt"),
-	}, slog.New(slog.DiscardHandler)))(t)
+	}))(t)
 	clients, to := must(net.Listen("tcp", "127.0.0.1:0"))(t), c.Nodes[0].RouterAddress()
 	r := &rogue{url: "amqp://" + clients.Addr().String(), guard: auth.NewGuard(auth.Config{})}
 	cfg := router.Config{

@@ -76,7 +76,7 @@ func TestHangupAndFailedStarts(t *testing.T) {
 	must(err)
 	must(config.Close())
 	waitForLog("the open file limit lowers amqp.max-connections")
-	waitForLog(`msg="reloaded certificates" setting=amqp.tls changed=false`)
+	waitForLog(`msg="reloaded certificates" part=tls changed=false`)
 
 	wantStartFailure(":", path("data"), nil, "data directory is in use", path("data"), "stop the process")
 

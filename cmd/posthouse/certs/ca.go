@@ -16,6 +16,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 )
 
@@ -38,7 +39,7 @@ func InitCA(dir, cluster string, validity time.Duration) (Issued, error) {
 	}
 	tmpl.IsCA, tmpl.BasicConstraintsValid, tmpl.MaxPathLenZero = true, true, true
 	tmpl.KeyUsage = x509.KeyUsageCertSign | x509.KeyUsageCRLSign
-	issued, err := write(dir, CAName, tmpl, nil, false)
+	issued, err := write(pairIn(dir, CAName), tmpl, nil, false)
 	if errors.Is(err, fs.ErrExist) {
 		return Issued{}, fmt.Errorf("%s already has a CA, which was left unchanged: %w", dir, err)
 	}
@@ -74,11 +75,11 @@ func Issue(dir string, r Request) (Issued, error) {
 	case r.User != "" && len(r.Hosts) > 0:
 		return Issued{}, errors.New("only a node's certificate can have hosts")
 	}
-	ca, err := tls.LoadX509KeyPair(filepath.Join(dir, CAName+suffixCrt), filepath.Join(dir, CAName+suffixKey))
-	if errors.Is(err, fs.ErrNotExist) {
-		return Issued{}, fmt.Errorf("%w; create a CA with `posthouse cert init`", err)
-	}
+	ca, err := loadCA(dir)
 	if err != nil {
+		return Issued{}, err
+	}
+	if err := checkCase(dir, name); err != nil {
 		return Issued{}, err
 	}
 	tmpl, err := template(pkix.Name{CommonName: name}, r.Validity)
@@ -103,14 +104,69 @@ func Issue(dir string, r Request) (Issued, error) {
 			tmpl.DNSNames = append(tmpl.DNSNames, host) // including IPv4 addresses, because Qpid Proton checks only DNS names
 		}
 	}
-	if last := ca.Leaf.NotAfter; tmpl.NotAfter.After(last) {
-		tmpl.NotAfter = last
-	}
-	issued, err := write(dir, name, tmpl, &ca, r.Overwrite)
+	issued, err := write(pairIn(dir, name), tmpl, ca, r.Overwrite)
 	if errors.Is(err, fs.ErrExist) {
-		return Issued{}, fmt.Errorf("%w; pass --force to replace it", err)
+		return Issued{}, fmt.Errorf("%w; `posthouse cert renew` keeps its names, and --force replaces it", err)
 	}
 	return issued, err
+}
+
+// Renew replaces a certificate and its key with new ones that have the same names and usages, and are signed by the CA
+// in dir. Unless otherCA is set, that CA must have signed the old certificate too. The old one may have expired.
+func Renew(dir string, p Pair, validity time.Duration, otherCA bool) (Issued, error) {
+	ca, err := loadCA(dir)
+	if err != nil {
+		return Issued{}, err
+	}
+	text, err := os.ReadFile(p.Cert)
+	if err != nil {
+		return Issued{}, err
+	}
+	block, _ := pem.Decode(text)
+	if block == nil || block.Type != "CERTIFICATE" {
+		return Issued{}, fmt.Errorf("%s does not begin with a certificate in PEM; name a file such as node.crt", p.Cert)
+	}
+	old, err := x509.ParseCertificate(block.Bytes)
+	switch {
+	case err != nil:
+		return Issued{}, fmt.Errorf("%s: %w", p.Cert, err)
+	case old.IsCA:
+		return Issued{}, fmt.Errorf("%s is a CA's certificate; name a node's or a user's", p.Cert)
+	case !otherCA && old.CheckSignatureFrom(ca.Leaf) != nil:
+		return Issued{}, fmt.Errorf("the CA in %s did not sign %s; check --dir, or pass --new-ca if you are replacing the CA", dir, p.Cert)
+	}
+	tmpl, err := template(old.Subject, validity)
+	if err != nil {
+		return Issued{}, err
+	}
+	tmpl.KeyUsage, tmpl.ExtKeyUsage = x509.KeyUsageDigitalSignature, old.ExtKeyUsage
+	tmpl.DNSNames, tmpl.IPAddresses, tmpl.URIs, tmpl.EmailAddresses = old.DNSNames, old.IPAddresses, old.URIs, old.EmailAddresses
+	return write(p, tmpl, ca, true)
+}
+
+func pairIn(dir, name string) Pair {
+	return Pair{filepath.Join(dir, name+suffixCrt), filepath.Join(dir, name+suffixKey)}
+}
+
+func loadCA(dir string) (*tls.Certificate, error) {
+	p := pairIn(dir, CAName)
+	ca, err := tls.LoadX509KeyPair(p.Cert, p.Key)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, fmt.Errorf("%w; name the CA's directory with --dir, or create a CA with `posthouse cert init`", err)
+	}
+	return &ca, err
+}
+
+// checkCase refuses a name that differs only in case from that of a certificate in dir. TLS compares DNS names without
+// case, and some file systems do the same with file names.
+func checkCase(dir, name string) error {
+	entries, err := os.ReadDir(dir)
+	for _, e := range entries {
+		if other, ok := strings.CutSuffix(e.Name(), suffixCrt); ok && other != name && strings.EqualFold(other, name) {
+			return fmt.Errorf("%q differs only in case from %s; choose another name", name, filepath.Join(dir, e.Name()))
+		}
+	}
+	return err
 }
 
 func template(subject pkix.Name, validity time.Duration) (*x509.Certificate, error) {
@@ -125,8 +181,11 @@ func template(subject pkix.Name, validity time.Duration) (*x509.Certificate, err
 // write generates a key, signs the template with parent (or self-signs if parent is nil), and writes the key and then
 // the certificate. Unless overwrite is set, it writes neither if either exists, because an existing certificate's key
 // may be stored elsewhere.
-func write(dir, name string, tmpl *x509.Certificate, parent *tls.Certificate, overwrite bool) (Issued, error) {
-	issued := Issued{Cert: filepath.Join(dir, name+suffixCrt), Key: filepath.Join(dir, name+suffixKey), Expires: tmpl.NotAfter.UTC()}
+func write(p Pair, tmpl *x509.Certificate, parent *tls.Certificate, overwrite bool) (Issued, error) {
+	if parent != nil && tmpl.NotAfter.After(parent.Leaf.NotAfter) {
+		tmpl.NotAfter = parent.Leaf.NotAfter
+	}
+	issued := Issued{Cert: p.Cert, Key: p.Key, Expires: tmpl.NotAfter.UTC()}
 	for _, file := range []string{issued.Cert, issued.Key} {
 		if _, err := os.Lstat(file); err == nil && !overwrite {
 			return Issued{}, &fs.PathError{Op: "write", Path: file, Err: fs.ErrExist}

@@ -6,6 +6,7 @@ import (
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"errors"
+	"fmt"
 	"io/fs"
 	"log/slog"
 	"net"
@@ -39,7 +40,7 @@ func files(dir, name string) Files {
 
 func load(t *testing.T, f Files) *Set {
 	t.Helper()
-	s, err := Load(f, slog.New(slog.DiscardHandler))
+	s, err := Load(f)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -91,6 +92,7 @@ func TestIssueErrors(t *testing.T) {
 		"reserved for the CA":     {Node: "ca", Validity: time.Hour},
 		"not a valid file name":   {User: "../bob", Validity: time.Hour},
 		"can have hosts":          {User: "eve", Hosts: []string{"x"}, Validity: time.Hour},
+		"differs only in case":    {Node: "A", Validity: time.Hour, Overwrite: true},
 		"invalid validity period": {User: "eve"},
 	} {
 		if _, err := Issue(dir, r); err == nil || !strings.Contains(err.Error(), want) {
@@ -151,13 +153,13 @@ func TestLoadErrors(t *testing.T) {
 		"has expired on":   {expired + ".crt", expired + ".key", good.CA},
 		"holds no certifi": {good.Cert, good.Key, good.Key},
 	} {
-		if _, err := Load(f, slog.New(slog.DiscardHandler)); err == nil || !strings.Contains(err.Error(), want) {
+		if _, err := Load(f); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%+v: %v, want %q", f, err, want)
 		}
 		if f.CA != good.CA {
 			continue
 		}
-		if _, err := Load(good, slog.New(slog.DiscardHandler), Pair{f.Cert, f.Key}); err == nil || !strings.Contains(err.Error(), want) {
+		if _, err := Load(good, Pair{f.Cert, f.Key}); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%+v as an extra certificate: got %v, want %q", f, err, want)
 		}
 	}
@@ -171,7 +173,7 @@ func TestWatch(t *testing.T) {
 	first := s.current.Load()
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan struct{})
-	go func() { s.Watch(ctx, time.Millisecond); close(done) }()
+	go func() { NewGroup(slog.New(slog.DiscardHandler), nil, s).Watch(ctx, time.Millisecond); close(done) }()
 	defer func() { cancel(); <-done }()
 	until := func(what string, ok func() bool) {
 		t.Helper()
@@ -207,7 +209,7 @@ func TestCertificateByServerName(t *testing.T) {
 	}
 	issue(false)
 	second := files(dir, "shop")
-	s, err := Load(files(dir, "a"), slog.New(slog.DiscardHandler), Pair{second.Cert, second.Key})
+	s, err := Load(files(dir, "a"), Pair{second.Cert, second.Key})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -231,7 +233,7 @@ func TestCertificateByServerName(t *testing.T) {
 	old := presented("shop.example.org").SerialNumber
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan struct{})
-	go func() { s.Watch(ctx, time.Millisecond); close(done) }()
+	go func() { NewGroup(slog.New(slog.DiscardHandler), nil, s).Watch(ctx, time.Millisecond); close(done) }()
 	defer func() { cancel(); <-done }()
 	issue(true)
 	for deadline := time.Now().Add(20 * time.Second); presented("shop.example.org").SerialNumber.Cmp(old) == 0; {
@@ -250,16 +252,28 @@ func TestUser(t *testing.T) {
 	}
 }
 
-func TestVerifyNode(t *testing.T) {
+func TestRenew(t *testing.T) {
 	dir, other := newCADir(t), newCADir(t)
-	f := files(dir, "a")
-	if err := load(t, f).VerifyNode("a"); err != nil {
-		t.Error(err)
+	for _, name := range []string{"a", "bob"} {
+		leaf := func() *x509.Certificate { return load(t, files(dir, name)).current.Load().certs[0].Leaf }
+		names := func(c *x509.Certificate) string {
+			return fmt.Sprint(c.Subject, c.DNSNames, c.IPAddresses, c.ExtKeyUsage)
+		}
+		old := leaf()
+		if _, err := Renew(dir, pairIn(dir, name), time.Hour, false); err != nil {
+			t.Fatal(err)
+		}
+		if got := leaf(); names(got) != names(old) || slices.Equal(got.RawSubjectPublicKeyInfo, old.RawSubjectPublicKeyInfo) {
+			t.Errorf("got %s, want %s with a new key", names(got), names(old))
+		}
 	}
-	if load(t, f).VerifyNode("z") == nil {
-		t.Error("another node's certificate passes")
-	}
-	if f.CA = files(other, "a").CA; load(t, f).VerifyNode("a") == nil {
-		t.Error("another CA's certificate passes")
+	for want, p := range map[string]Pair{
+		"--new-ca":              pairIn(other, "a"),
+		"is a CA's certificate": pairIn(dir, CAName),
+		"does not begin with":   {files(dir, "a").Key, files(dir, "a").Key},
+	} {
+		if _, err := Renew(dir, p, time.Hour, false); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%s: %v, want %q", p.Cert, err, want)
+		}
 	}
 }

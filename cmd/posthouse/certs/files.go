@@ -1,12 +1,10 @@
 package certs
 
 import (
-	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
 	"fmt"
-	"log/slog"
 	"os"
 	"slices"
 	"strings"
@@ -29,7 +27,7 @@ type Pair struct{ Cert, Key string }
 type Set struct {
 	pairs   []Pair // the main certificate first
 	ca      string
-	log     *slog.Logger
+	node    string // set by LoadNode
 	current atomic.Pointer[loaded]
 
 	reloading sync.Mutex // keeps a slow reload from replacing the result of a later one
@@ -38,16 +36,23 @@ type Set struct {
 type loaded struct {
 	certs    []tls.Certificate // in the order of Set.pairs
 	ca       *x509.CertPool    // nil if Files.CA is empty
+	nodeErr  error             // why other nodes would refuse the certificate, as of its loading
 	contents []string          // of the files, to detect changes; modification times are too coarse for that
 }
 
-// expiryWarning is the remaining validity below which loading a certificate logs a warning.
-const expiryWarning = 14 * 24 * time.Hour
-
 // Load reads the files. Errors name the file. A Server presents one of the extra certificates if the requested server
 // name matches it and not the main certificate.
-func Load(files Files, log *slog.Logger, extra ...Pair) (*Set, error) {
-	s := &Set{pairs: append([]Pair{{files.Cert, files.Key}}, extra...), ca: files.CA, log: log}
+func Load(files Files, extra ...Pair) (*Set, error) {
+	s := &Set{pairs: append([]Pair{{files.Cert, files.Key}}, extra...), ca: files.CA}
+	if _, err := s.Reload(); err != nil {
+		return nil, err
+	}
+	return s, nil
+}
+
+// LoadNode is like Load, for the certificate that the named node presents to other nodes. See NodeError.
+func LoadNode(files Files, node string) (*Set, error) {
+	s := &Set{pairs: []Pair{{files.Cert, files.Key}}, ca: files.CA, node: node}
 	if _, err := s.Reload(); err != nil {
 		return nil, err
 	}
@@ -63,17 +68,24 @@ func (s *Set) Reload() (changed bool, err error) {
 	if err != nil {
 		return false, err
 	}
-	if current := s.current.Load(); current != nil && slices.Equal(files, current.contents) {
+	current := s.current.Load()
+	if current != nil && slices.Equal(files, current.contents) {
 		return false, nil
 	}
 	l, err := s.load(files)
 	if err != nil {
 		return false, err
 	}
-	s.current.Store(l)
-	for i, c := range l.certs {
-		s.logLoaded(s.pairs[i].Cert, c.Leaf)
+	if s.node != "" {
+		if err := l.verifyNode(s.node); err != nil {
+			l.nodeErr = fmt.Errorf("other nodes are likely to refuse %s: %w; it must name the node %q and be signed by a CA in %s",
+				s.pairs[0].Cert, err, s.node, s.ca)
+		}
 	}
+	if l.nodeErr != nil && current != nil && current.nodeErr == nil {
+		return false, l.nodeErr
+	}
+	s.current.Store(l)
 	return true, nil
 }
 
@@ -125,29 +137,21 @@ func parsePair(p Pair, cert, key string) (tls.Certificate, error) {
 		return c, fmt.Errorf("certificate %s with key %s: %w; use a PEM certificate and its own unencrypted PEM key",
 			p.Cert, p.Key, err)
 	}
-	if now := time.Now(); now.After(c.Leaf.NotAfter) {
-		return c, fmt.Errorf("certificate %s has expired on %s (it is now %s); issue a new one",
-			p.Cert, c.Leaf.NotAfter.Format(time.RFC3339), now.UTC().Format(time.RFC3339))
+	if time.Now().After(c.Leaf.NotAfter) {
+		return c, fmt.Errorf("certificate %s has expired on %s; renew it, or correct this machine's clock",
+			p.Cert, c.Leaf.NotAfter.Format(time.RFC3339))
 	}
 	return c, nil
 }
 
-func (s *Set) logLoaded(file string, leaf *x509.Certificate) {
-	s.log.Info("loaded a certificate", "file", file, "subject", leaf.Subject.String(), "names",
-		leaf.DNSNames, "expires", leaf.NotAfter.Format(time.RFC3339))
-	if time.Now().Before(leaf.NotBefore) {
-		s.log.Warn("certificate is not valid yet; check this machine's clock", "file", file, "valid-from", leaf.NotBefore)
-	}
-	if remaining := time.Until(leaf.NotAfter); remaining < expiryWarning {
-		s.log.Warn("certificate expires soon; replace the file, which is reloaded without a restart",
-			"file", file, "left", remaining.Round(time.Minute))
-	}
-}
+// NodeError returns why other nodes are likely to refuse the certificate in use, or nil. LoadNode accepts such a
+// certificate, because the other nodes may trust a CA that this node does not. Reload never replaces a good
+// certificate with one.
+func (s *Set) NodeError() error { return s.current.Load().nodeErr }
 
-// VerifyNode checks the certificate in use as another node with the same CA file would: it must be valid for the
-// node's name, both as a server and as a client.
-func (s *Set) VerifyNode(node string) error {
-	l := s.current.Load()
+// verifyNode checks the certificate as another node with the same CA file would: it must be valid for the node's name,
+// both as a server and as a client.
+func (l *loaded) verifyNode(node string) error {
 	opts := x509.VerifyOptions{DNSName: node, Roots: l.ca, Intermediates: x509.NewCertPool()}
 	for _, der := range l.certs[0].Certificate[1:] {
 		if c, err := x509.ParseCertificate(der); err == nil {
@@ -156,7 +160,12 @@ func (s *Set) VerifyNode(node string) error {
 	}
 	for _, usage := range []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth} {
 		opts.KeyUsages = []x509.ExtKeyUsage{usage}
-		if _, err := l.certs[0].Leaf.Verify(opts); err != nil {
+		_, err := l.certs[0].Leaf.Verify(opts)
+		if invalid, ok := errors.AsType[x509.CertificateInvalidError](err); ok && invalid.Reason == x509.Expired {
+			// The original text has the current time, so a Group would log it at every poll.
+			return fmt.Errorf("%q is valid only from %s to %s", invalid.Cert.Subject,
+				invalid.Cert.NotBefore.Format(time.RFC3339), invalid.Cert.NotAfter.Format(time.RFC3339))
+		} else if err != nil {
 			return err
 		}
 	}
@@ -167,28 +176,6 @@ func (s *Set) VerifyNode(node string) error {
 func (s *Set) Expires() time.Time {
 	byExpiry := func(a, b tls.Certificate) int { return a.Leaf.NotAfter.Compare(b.Leaf.NotAfter) }
 	return slices.MinFunc(s.current.Load().certs, byExpiry).Leaf.NotAfter
-}
-
-// Watch calls Reload at each interval until ctx is done. If the files cannot be loaded, for example because only one of
-// them has been replaced so far, the previous certificates stay in use.
-func (s *Set) Watch(ctx context.Context, interval time.Duration) {
-	t := time.NewTicker(interval)
-	defer t.Stop()
-	var lastError string // the last error that was logged
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-t.C:
-		}
-		switch _, err := s.Reload(); {
-		case err == nil:
-			lastError = ""
-		case err.Error() != lastError:
-			lastError = err.Error()
-			s.log.Error("cannot load the changed certificate; the previous one stays in use", "error", err)
-		}
-	}
 }
 
 // Server returns a configuration for accepting clients. If there is a CA, a client certificate is optional, but must be

@@ -1,9 +1,12 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
+	"path/filepath"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -24,7 +27,7 @@ a certificate when its file changes.`,
   posthouse cert issue --dir certs --node a --host 10.0.0.1 --host a.example.com
   posthouse cert issue --dir certs --user billing
   posthouse serve --node a --cluster.tls.cert certs/a.crt --cluster.tls.key certs/a.key --cluster.tls.ca certs/ca.crt ...`,
-	}, newCertInit(c), newCertIssue(c))
+	}, newCertInit(c), newCertIssue(c), newCertRenew(c))
 }
 
 func newCertInit(c *common) *cobra.Command {
@@ -57,8 +60,7 @@ func newCertIssue(c *common) *cobra.Command {
 		Use:   "issue",
 		Short: "Issue a certificate for a node or a user",
 		Example: `  posthouse cert issue --dir certs --node a --host 10.0.0.1 --host a.example.com
-  posthouse cert issue --dir certs --user billing --valid 90d
-  posthouse cert issue --dir certs --node a --host 10.0.0.1 --force   # renew; the node reloads it`,
+  posthouse cert issue --dir certs --user billing --valid 90d`,
 		Args: cobra.NoArgs,
 		RunE: runAndPrint(c, func(context.Context, []string) (issued certs.Issued, err error) {
 			if (r.Node == "") == (r.User == "") {
@@ -76,7 +78,34 @@ func newCertIssue(c *common) *cobra.Command {
 	f.StringArrayVar(&r.Hosts, "host", nil, "host name or IP address by which clients reach the node (repeatable)")
 	f.StringVar(&r.User, "user", "", "name of the user that the certificate identifies")
 	f.StringVar(&valid, "valid", "365d", "validity period, capped at the CA's expiry")
-	f.BoolVar(&r.Overwrite, "force", false, "replace an existing certificate")
+	f.BoolVar(&r.Overwrite, "force", false, "replace an existing certificate; to keep its names, use cert renew")
+	return cmd
+}
+
+func newCertRenew(c *common) *cobra.Command {
+	var dir, key, valid string
+	var newCA bool
+	cmd := &cobra.Command{
+		Use:   "renew FILE",
+		Short: "Replace a certificate with a new one for the same names",
+		Long:  "Replace the certificate in FILE, and its key, with new ones for the same names. A node reloads them without a restart.",
+		Example: `  posthouse cert renew --dir certs certs/a.crt
+  posthouse cert renew --dir posthouse-cluster/ca posthouse-cluster/a/node.crt   # after cluster init`,
+		Args: cobra.ExactArgs(1),
+		RunE: runAndPrint(c, func(_ context.Context, args []string) (certs.Issued, error) {
+			d, err := parseValidity(valid)
+			if err != nil {
+				return certs.Issued{}, err
+			}
+			file := args[0]
+			return certs.Renew(dir, certs.Pair{Cert: file, Key: cmp.Or(key, strings.TrimSuffix(file, filepath.Ext(file))+".key")}, d, newCA)
+		}, printCertificate),
+	}
+	f := cmd.Flags()
+	f.StringVar(&dir, "dir", "certs", "directory of the CA")
+	f.StringVar(&key, "key", "", "file for the new key (default: FILE with the extension .key)")
+	f.StringVar(&valid, "valid", "365d", "validity period, capped at the CA's expiry")
+	f.BoolVar(&newCA, "new-ca", false, "renew a certificate that another CA has signed")
 	return cmd
 }
 

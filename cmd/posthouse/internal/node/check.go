@@ -16,6 +16,9 @@ func Check(cfg *config.Config) ([]string, error) {
 	if err := n.setUpTLS(); err != nil {
 		return nil, err
 	}
+	if n.nodeCerts != nil && n.nodeCerts.NodeError() != nil {
+		return nil, fmt.Errorf("cluster.tls.cert: %w", n.nodeCerts.NodeError())
+	}
 	if _, err := cfg.Auth.AdminVerifier(); err != nil {
 		return nil, err
 	}

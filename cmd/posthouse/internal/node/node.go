@@ -45,6 +45,7 @@ type Node struct {
 	bound []net.Listener // the TCP listeners beneath all of the above
 
 	clientCerts, adminCerts, nodeCerts *certs.Set // nil without TLS
+	certGroup                          *certs.Group
 	guard                              *auth.Guard
 	auditFile                          *os.File // nil without log.audit-file
 	resolver                           *resolver
@@ -267,9 +268,7 @@ func (n *Node) Run(ctx context.Context) error {
 	if n.webListener != nil {
 		wg.Go(func() { webErr = serve("WebSockets", n.web.http, n.webListener) })
 	}
-	for _, c := range n.certSets() {
-		wg.Go(func() { c.Watch(ctx, certPollInterval) })
-	}
+	wg.Go(func() { n.certGroup.Watch(ctx, certPollInterval) })
 	attrs := []any{"node", n.cfg.Node, "cluster", n.cfg.Cluster.ID,
 		"amqp", n.clientListener.Addr().String(), "admin", n.adminListener.Addr().String(), "data", n.cfg.Data}
 	if n.tlsListener != nil {

@@ -20,9 +20,9 @@ const certPollInterval = 2 * time.Second
 
 // setUpTLS loads the certificates and wraps the listeners that speak TLS from the first byte.
 func (n *Node) setUpTLS() (err error) {
-	cfg, log := n.cfg, n.log.With("part", "tls")
+	cfg := n.cfg
 	if t := cfg.AMQP.TLS; t.Enabled() {
-		if n.clientCerts, err = certs.Load(certs.Files(t.TLS), log, t.SNI...); err != nil {
+		if n.clientCerts, err = certs.Load(certs.Files(t.TLS), t.SNI...); err != nil {
 			return fmt.Errorf("amqp.tls: %w", err)
 		}
 	}
@@ -33,21 +33,17 @@ func (n *Node) setUpTLS() (err error) {
 		n.webListener = tls.NewListener(n.webListener, n.clientCerts.Server())
 	}
 	if t := cfg.Admin.TLS; t.Enabled() {
-		if n.adminCerts, err = certs.Load(certs.Files(t), log); err != nil {
+		if n.adminCerts, err = certs.Load(certs.Files(t)); err != nil {
 			return fmt.Errorf("admin.tls: %w", err)
 		}
 		n.adminListener = tls.NewListener(n.adminListener, n.adminCerts.Server())
 	}
 	if t := cfg.Cluster.TLS; t.Enabled() {
-		if n.nodeCerts, err = certs.Load(certs.Files(t), log); err != nil {
+		if n.nodeCerts, err = certs.LoadNode(certs.Files(t), cfg.Node); err != nil {
 			return fmt.Errorf("cluster.tls: %w", err)
 		}
-		// Not fatal: during a change of CA the other nodes may trust a CA that this node does not.
-		if err := n.nodeCerts.VerifyNode(cfg.Node); err != nil {
-			log.Error("other nodes are likely to refuse cluster.tls.cert; replace it, see `posthouse cert issue --help`",
-				"file", t.Cert, "ca", t.CA, "error", err)
-		}
 	}
+	n.certGroup = certs.NewGroup(n.log.With("part", "tls"), n.nodeCerts, n.clientCerts, n.adminCerts)
 	if n.nodeCerts == nil {
 		return nil
 	}
@@ -102,15 +98,9 @@ func (n *Node) certSets() map[string]*certs.Set {
 func (n *Node) ReloadCertificates() {
 	if len(n.certSets()) == 0 {
 		n.log.Info("no certificates to reload: TLS is not configured")
+		return
 	}
-	for section, set := range n.certSets() {
-		setting := section + ".tls"
-		if changed, err := set.Reload(); err != nil {
-			n.log.Error("cannot reload certificates; the previous ones stay in use", "setting", setting, "error", err)
-		} else {
-			n.log.Info("reloaded certificates", "setting", setting, "changed", changed, "expires", set.Expires())
-		}
-	}
+	n.certGroup.Reload()
 }
 
 // clientTLS returns the configuration for clients that negotiate TLS with an AMQP protocol header, or nil.

@@ -1,0 +1,121 @@
+package certs
+
+import (
+	"context"
+	"crypto/x509"
+	"log/slog"
+	"sync"
+	"time"
+)
+
+// expiryWarning is the remaining validity below which a Group logs a warning.
+const expiryWarning = 14 * 24 * time.Hour
+
+// Group reloads the Sets of one node, and logs each change once, even if several Sets name the same file. It is safe
+// for concurrent use.
+type Group struct {
+	log  *slog.Logger
+	sets []*Set // the Set from LoadNode first
+
+	mu              sync.Mutex
+	previous, found map[string]bool // keys of the log records that applied at the previous poll, and at this one
+}
+
+// NewGroup returns the Group of the sets that are not nil, and logs their certificates. node is from LoadNode.
+func NewGroup(log *slog.Logger, node *Set, others ...*Set) *Group {
+	g := &Group{log: log, found: map[string]bool{}}
+	for _, s := range append([]*Set{node}, others...) {
+		if s != nil {
+			g.sets = append(g.sets, s)
+		}
+	}
+	g.logCertificates(time.Now())
+	return g
+}
+
+// Watch reloads the files at each interval until ctx is done.
+func (g *Group) Watch(ctx context.Context, interval time.Duration) {
+	t := time.NewTicker(interval)
+	defer t.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case now := <-t.C:
+			g.poll(now, false)
+		}
+	}
+}
+
+// Reload reloads the files now. Unlike Watch, it logs the result even if that has not changed.
+func (g *Group) Reload() { g.poll(time.Now(), true) }
+
+func (g *Group) poll(now time.Time, requested bool) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.previous, g.found = g.found, map[string]bool{}
+	var changed, failed bool
+	var refused string // the node's certificate file, if it cannot be loaded; clients would most likely refuse it too
+	for _, s := range g.sets {
+		if s.pairs[0].Cert == refused {
+			continue
+		}
+		c, err := s.Reload()
+		changed = changed || c
+		if err == nil {
+			continue
+		}
+		if failed = true; s.node != "" {
+			refused = s.pairs[0].Cert
+		}
+		const message = "cannot reload certificates; the previous ones stay in use"
+		if requested {
+			delete(g.previous, message+err.Error())
+		}
+		g.logOnce(slog.LevelError, message, err.Error(), "error", err)
+	}
+	g.logCertificates(now)
+	if requested && !failed {
+		g.log.Info("reloaded certificates", "changed", changed)
+	}
+}
+
+// logOnce logs a record unless this poll or the previous one has had the same message and key.
+func (g *Group) logOnce(level slog.Level, message, key string, args ...any) {
+	key = message + key
+	if !g.previous[key] && !g.found[key] {
+		g.log.Log(context.Background(), level, message, args...)
+	}
+	g.found[key] = true
+}
+
+func (g *Group) logCertificates(now time.Time) {
+	for _, s := range g.sets {
+		l := s.current.Load()
+		for i, c := range l.certs {
+			g.logCertificate(s.pairs[i].Cert, c.Leaf, now)
+		}
+		if l.nodeErr != nil {
+			g.logOnce(slog.LevelError, "the certificate in cluster.tls.cert fails its check", string(l.certs[0].Leaf.Signature),
+				"error", l.nodeErr)
+		}
+	}
+}
+
+func (g *Group) logCertificate(file string, leaf *x509.Certificate, now time.Time) {
+	log := func(level slog.Level, message string, args ...any) {
+		g.logOnce(level, message, file+string(leaf.Signature), append([]any{"file", file}, args...)...)
+	}
+	expires := leaf.NotAfter.Format(time.RFC3339)
+	log(slog.LevelInfo, "loaded a certificate", "subject", leaf.Subject.String(), "names", leaf.DNSNames, "expires", expires)
+	switch left := leaf.NotAfter.Sub(now); {
+	case now.Before(leaf.NotBefore):
+		log(slog.LevelWarn, "certificate is not valid yet; check this machine's clock", "valid-from", leaf.NotBefore)
+	case left < 0:
+		log(slog.LevelError, "certificate has expired, so new connections fail; replace the file, see `posthouse cert renew --help`",
+			"expired", expires)
+	case left < expiryWarning:
+		log(slog.LevelWarn, "certificate expires soon; replace the file, which is reloaded without a restart",
+			"left", left.Round(time.Minute))
+	}
+}
