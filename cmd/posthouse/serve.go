@@ -43,10 +43,11 @@ Signals:
 Under systemd (Type=notify), the node reports that it has started once its listeners are open, even without a quorum.
 
 Exit codes:
-  0  stopped by a signal
-  1  could not start (configuration, port or data directory), or a listener failed
-  2  invalid command line
-  4  disk failure or corrupt data; restarting does not help until it is repaired as the log describes`,
+   0  stopped by a signal
+   1  could not start (certificate, port or data directory), or a listener failed
+   2  invalid command line, or a crash
+   4  disk failure or corrupt data; restarting does not help until it is repaired as the log describes
+  78  invalid configuration`,
 		Example: `  posthouse serve
   posthouse serve --config node-a.yaml
   posthouse serve --node a --cluster.nodes name=a,raft=10.0.0.1:7100,router=10.0.0.1:7101 --cluster.nodes name=b,...
@@ -65,7 +66,7 @@ Exit codes:
 		signal.Notify(hangups, syscall.SIGHUP)
 		cfg, err := config.Load(*file, os.Environ(), cmd.Flags())
 		if err != nil {
-			return err
+			return cli.Exit(cli.ExitConfig, err)
 		}
 		return serve(cmd.Context(), hurry, hangups, cfg, stderr)
 	}

@@ -54,6 +54,9 @@ func TestPackages(t *testing.T) {
 			for file in $(find /var/lib/posthouse -name 'MANIFEST-*'); do echo corrupt > "$file"; done
 			systemctl start posthouse || systemctl show --property ExecMainStatus,SubState posthouse`,
 			"ExecMainStatus=4", "SubState=failed") // not auto-restart
+		m.run(`echo 'memroy: 1GiB' >> /etc/posthouse/posthouse.yaml
+			systemctl start posthouse || systemctl show --property ExecMainStatus,SubState posthouse`,
+			"ExecMainStatus=78", "SubState=failed")
 	})
 	t.Run("cluster init", func(t *testing.T) {
 		m := boot(t, dist)

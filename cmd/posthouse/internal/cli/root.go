@@ -19,10 +19,11 @@ import (
 
 // Exit codes.
 const (
-	ExitFailed = 1 // the command failed
-	ExitUsage  = 2 // the command line is invalid
-	ExitUnsent = 3 // pub: some messages were not accepted
-	ExitFatal  = 4 // serve: the disk has failed or its data is damaged
+	ExitFailed = 1  // the command failed
+	ExitUsage  = 2  // the command line is invalid
+	ExitUnsent = 3  // pub: some messages were not accepted
+	ExitFatal  = 4  // serve: the disk has failed or its data is damaged
+	ExitConfig = 78 // serve: the configuration is invalid; EX_CONFIG in sysexits.h
 )
 
 // exitError is an error with an exit code. Main does not print it if its text is empty.
