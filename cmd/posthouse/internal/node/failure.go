@@ -41,7 +41,8 @@ func WithRemedy(err error) error {
 	case errors.Is(err, storage.ErrLocked):
 		remedy = "stop the process that uses it, or give each node its own directory"
 	case errors.Is(err, storage.ErrIdentity):
-		remedy = "set node and cluster.id to match the directory, or use another directory"
+		remedy = "set node and cluster.id to match the directory, or use another directory; " +
+			"if a start with the wrong configuration created it and it holds no messages, empty it"
 	case errors.Is(err, syscall.EMFILE):
 		remedy = "raise the open file limit (ulimit -n)"
 	case errors.Is(err, syscall.ENFILE):
