@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -25,19 +26,38 @@ func (c *common) useAdminAPI(cmd *cobra.Command) {
 	}
 	run := cmd.RunE
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		if err := c.openAdmin(cmd); err != nil {
-			return err
+		err := c.openAdmin(cmd)
+		loginFailed := errors.Is(err, errNoUser)
+		if err == nil {
+			err = run(cmd, args)
+			loginFailed = errors.Is(err, admin.ErrUnauthenticated)
+			err = explainAPI(c.target, err)
 		}
-		return explainAPI(c.target, run(cmd, args))
+		if loginFailed && c.server.passwordFile != "" && cmd.Flags().Lookup("password-stdin") != nil {
+			return fmt.Errorf("%w; --password-file is for your own login, so pass the new password with --password-stdin < FILE", err)
+		}
+		return err
 	}
+}
+
+// checkUserFilter refuses a password that was probably meant for the user in a command's own --user flag, which hides
+// the global one.
+func (c *common) checkUserFilter(cmd *cobra.Command) error {
+	env := fromEnvironment()
+	switch f := cmd.LocalNonPersistentFlags().Lookup("user"); {
+	case f == nil || !f.Changed || env.User != "":
+	case c.server.passwordFile != "":
+		return usage("in `%s`, --user is a filter; name the user of --password-file with $POSTHOUSE_USER", cmd.CommandPath())
+	case env.Password != "" && env.Token == "" && c.server.tokenFile == "" && !strings.Contains(c.server.API+env.API, "@"):
+		return usage("in `%s`, --user is a filter; name the user of $POSTHOUSE_PASSWORD with $POSTHOUSE_USER", cmd.CommandPath())
+	}
+	return nil
 }
 
 // openAdmin sets c.target and c.admin.
 func (c *common) openAdmin(cmd *cobra.Command) error {
-	// A command's own --user flag hides the global one.
-	if f := cmd.LocalNonPersistentFlags().Lookup("user"); f != nil && f.Changed && c.server.passwordFile != "" &&
-		fromEnvironment().User == "" {
-		return usage("in `%s`, --user is a filter; name the user of --password-file with $POSTHOUSE_USER", cmd.CommandPath())
+	if err := c.checkUserFilter(cmd); err != nil {
+		return err
 	}
 	if err := c.selectTarget(cmd, adminProtocol); err != nil {
 		return err
@@ -54,7 +74,7 @@ func (c *common) openAdmin(cmd *cobra.Command) error {
 	return nil
 }
 
-// explainAPI rewrites or annotates the errors with which the admin API refuses a caller.
+// explainAPI rewrites or annotates the errors with which the admin API refuses a caller, and timeouts.
 func explainAPI(t *target, err error) error {
 	switch {
 	case errors.Is(err, admin.ErrUnauthenticated) && t.user == "" && t.token == "":
@@ -63,6 +83,9 @@ func explainAPI(t *target, err error) error {
 		return fmt.Errorf("%s: %s", t.url, t.loginRefused())
 	case errors.Is(err, admin.ErrForbidden) && (t.user != "" || t.token != ""):
 		return fmt.Errorf("%w (`posthouse whoami` shows your roles; an administrator changes them with `posthouse user set`)", err)
+	case errors.Is(err, context.DeadlineExceeded):
+		return fmt.Errorf("%s did not respond within --timeout; most commands need a quorum of the nodes to be running "+
+			"and able to reach each other (see `posthouse cluster status`)", t.url)
 	}
 	return err
 }

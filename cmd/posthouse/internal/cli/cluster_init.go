@@ -79,6 +79,7 @@ host listen only there, and store their data in DIR/NODE/data.`,
 			if files.Context != "" {
 				defer noteOverrides(cmd.ErrOrStderr())
 			}
+			defer warnOfSharedHost(cmd.ErrOrStderr(), files.Nodes)
 			return printResult(c, files, printClusterFiles)
 		},
 	}
@@ -92,6 +93,16 @@ host listen only there, and store their data in DIR/NODE/data.`,
 	f.StringVar(&i.valid, "valid", "365d", "validity period of the nodes' certificates")
 	f.BoolVar(&i.noContext, "no-context", false, "do not add a context")
 	return cmd
+}
+
+// warnOfSharedHost warns if a host other than loopback has so many of the nodes that the rest are no quorum.
+func warnOfSharedHost(stderr io.Writer, members []member) {
+	onHost := map[string]int{}
+	for _, m := range members {
+		if onHost[m.Host]++; len(members) > 1 && onHost[m.Host] == len(members)/2+1 && !isLoopback(m.Host) {
+			fmt.Fprintf(stderr, "warning: most of the nodes are on %s, so the cluster loses its quorum if that one machine fails\n", m.Host)
+		}
+	}
 }
 
 // run checks all input before it writes, and removes its files if it fails.

@@ -111,3 +111,12 @@ func TestClusterInitRefusesInvalidInput(t *testing.T) {
 		t.Errorf("wrote %v", written)
 	}
 }
+
+func TestClusterInitWarnsOfSharedHost(t *testing.T) {
+	for nodes, want := range map[string]int{"a=h,b=i,c=h": 1, "a=h,b=h,c=h": 1, "a=h,b=i,c=j": 0, "a=h": 0, "a=::1,b=::1,c=::1": 0} {
+		code, _, stderr := run("cluster", "init", "--no-context", "--dir", t.TempDir(), "--nodes", nodes)
+		if code != 0 || strings.Count(stderr, "loses its quorum") != want {
+			t.Errorf("%s: want %d warnings in: %s", nodes, want, stderr)
+		}
+	}
+}

@@ -60,7 +60,7 @@ on Linux). Only you can read the file. Its passwords and tokens are not encrypte
 		Example: `  posthouse context add prod --url amqps://10.0.0.1 --api https://10.0.0.1:8672 --tls-ca ca.crt --user alice
   posthouse context use prod
   posthouse cluster status --context staging`,
-	}, newContextAdd(c), newContextUse(c), newContextList(c), newContextShow(c), newContextRemove(c))
+	}, newContextAdd(c), newContextSet(c), newContextUse(c), newContextList(c), newContextShow(c), newContextRemove(c))
 }
 
 // validName matches the names of contexts, clusters and nodes.
@@ -128,6 +128,48 @@ With --user and no password, a terminal prompts for it. If none is saved, each c
 	cmd.Flags().BoolVar(&force, "force", false, "replace an existing context")
 	cmd.Flags().BoolVar(&passwordStdin, "password-stdin", false, "read the password from standard input")
 	return cmd
+}
+
+func newContextSet(c *common) *cobra.Command {
+	return &cobra.Command{
+		Use:   "set NAME",
+		Short: "Change a context's addresses, CA or password",
+		Long: `Replace those of a context's settings that you pass with --url, --api, --tls-ca and --password-file, and keep the others.
+To change anything else, use "posthouse context add --force".`,
+		Example: "  posthouse context set prod --api https://10.0.0.2:8672\n  posthouse context set prod --password-file new.password",
+		Args:    cobra.ExactArgs(1),
+		RunE: func(_ *cobra.Command, args []string) error {
+			name := args[0]
+			flags, err := c.server.read()
+			if err != nil {
+				return err
+			}
+			if *flags == (settings{}) || *flags != (settings{URL: flags.URL, API: flags.API, CA: flags.CA, Password: flags.Password}) {
+				return usage("pass one or more of --url, --api, --tls-ca and --password-file, and no other settings")
+			}
+			file, err := loadContexts()
+			if err != nil {
+				return err
+			}
+			s, err := file.get(name)
+			if err != nil {
+				return err
+			}
+			if flags.Password != "" && s.User == "" {
+				return usage("--password-file: the context %s has no user; replace it with `posthouse context add --force`", name)
+			}
+			s.URL, s.API, s.CA = cmp.Or(flags.URL, s.URL), cmp.Or(flags.API, s.API), cmp.Or(flags.CA, s.CA)
+			s.Password = cmp.Or(flags.Password, s.Password)
+			if err := s.normalize(); err != nil {
+				return err
+			}
+			file.put(name, s)
+			if err := file.save(); err != nil {
+				return err
+			}
+			return c.printf(viewContext(name, file.Current, s), "changed context %s\n", name)
+		},
+	}
 }
 
 // normalize checks the settings of a new context, completes its URLs and makes its paths absolute.

@@ -80,3 +80,17 @@ func TestLocalCommandsDoNotReadContexts(t *testing.T) {
 		step(t, line, 0)
 	}
 }
+
+func TestContextSet(t *testing.T) {
+	inTempDir(t, map[string]string{"old": "old-password", "new": "new-password"})
+	step(t, "context add x --url amqp://a:1 --api http://a:2 --user bob --password-file old", 0)
+	step(t, "context set x --api http://b:2", 0)
+	if s := savedContext(t, "x"); s.URL != "amqp://a:1" || s.API != "http://b:2" || s.Password != "old-password" {
+		t.Errorf("after a new address: %+v", s)
+	}
+	step(t, "context set x --password-file new", 0)
+	if s := savedContext(t, "x"); s.API != "http://b:2" || s.User != "bob" || s.Password != "new-password" {
+		t.Errorf("after a new password: %+v", s)
+	}
+	step(t, "context set x --api http://b:2 --user eve", ExitUsage, "no other settings")
+}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -39,6 +40,21 @@ func roleFlags(cmd *cobra.Command, r *admin.CreateRoleRequest) {
 	f.StringArrayVar(&r.Send, "send", nil, "`PATTERN` of addresses to publish to (repeatable)")
 	f.StringArrayVar(&r.Receive, "receive", nil, "`PATTERN` of addresses to receive from (repeatable)")
 	f.StringArrayVar(&r.Create, "create", nil, "`PATTERN` of addresses on which to create durable subscriptions and queues (repeatable)")
+	cmd.PostRun = func(cmd *cobra.Command, _ []string) {
+		warnOfPatterns(cmd.ErrOrStderr(), slices.Concat(r.Send, r.Receive, r.Create))
+	}
+}
+
+// warnOfPatterns warns of characters that are valid in an address, but were probably meant as a wildcard or a separator.
+func warnOfPatterns(stderr io.Writer, patterns []string) {
+	for _, p := range slices.Compact(slices.Sorted(slices.Values(patterns))) {
+		if strings.Contains(p, ">") {
+			fmt.Fprintf(stderr, "warning: in %q, > is not a wildcard; a final # matches any number of segments\n", p)
+		}
+		if strings.Contains(p, ",") {
+			fmt.Fprintf(stderr, "warning: %q is one pattern that contains a comma; repeat the flag for each pattern\n", p)
+		}
+	}
 }
 
 func newRoleAdd(c *common) *cobra.Command {

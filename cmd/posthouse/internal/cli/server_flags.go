@@ -204,6 +204,8 @@ func (f *serverFlags) resolve(p *protocol) (*target, error) {
 	return t, t.selectLogin(sources)
 }
 
+var errNoUser = usage("a password is given, but no user; pass --user or set $POSTHOUSE_USER")
+
 // selectLogin sets the target's credentials from the sources, of which the first is the flags.
 func (t *target) selectLogin(sources []*settings) error {
 	overAMQP := t.protocol == amqpProtocol
@@ -222,7 +224,7 @@ func (t *target) selectLogin(sources []*settings) error {
 	case login.User != "":
 		t.user, t.password, t.secretContext = login.User, string(password.Password), password.context
 	case password.Password != "":
-		return usage("a password is given, but no user; pass --user or set $POSTHOUSE_USER")
+		return errNoUser
 	}
 	return nil
 }

@@ -172,6 +172,8 @@ func TestAdminLogin(t *testing.T) {
 		"whoami --token-file wrong" + api:                        "the token is wrong",
 		"user ls --token-file right" + api:                       "`posthouse whoami` shows your roles",
 		"role ls --token-file right" + api:                       "302 Found",
+		"user add bob --user alice --password-file wrong" + api:  "new password with --password-stdin",
+		"user add bob --password-file wrong" + api:               "new password with --password-stdin",
 		"connection ls --user alice --password-file right" + api: "--user is a filter",
 		"whoami --api " + s.URL:                                  "--tls-ca names the CA",
 		"whoami --api http://" + s.Listener.Addr().String():      "begin --api with https://",

@@ -8,6 +8,7 @@ import (
 	"io"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -143,9 +144,14 @@ func newUserAdd(c *common) *cobra.Command {
 			if request.Password, err = password.read(cmd, args[0]); err != nil {
 				return err
 			}
+			inherited := c.countSubscriptions(cmd.Context(), args[0])
 			u, err := c.admin.CreateUser(cmd.Context(), request)
 			if err != nil {
 				return err
+			}
+			if inherited > 0 {
+				defer fmt.Fprintf(cmd.ErrOrStderr(), "note: the user now owns the existing durable subscriptions of that name (%d); "+
+					"see `posthouse subscription ls --owner %s`\n", inherited, printable(u.Name))
 			}
 			if !identity.LoginRequired {
 				defer fmt.Fprintln(cmd.ErrOrStderr(), anonymousNote)
@@ -156,6 +162,14 @@ func newUserAdd(c *common) *cobra.Command {
 	cmd.Flags().StringSliceVar(&roles, "role", nil, "`ROLE` of the user (repeatable)")
 	password.add(cmd)
 	return cmd
+}
+
+// countSubscriptions returns the number of subscriptions that a user name owns, or 0 if they cannot be listed quickly.
+func (c *common) countSubscriptions(ctx context.Context, owner string) int {
+	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
+	defer cancel()
+	all, _ := c.admin.Subscriptions(ctx, admin.ListSubscriptionsRequest{})
+	return len(slices.DeleteFunc(all, func(s admin.Subscription) bool { return s.Owner != owner }))
 }
 
 func rolesText(roles []string) string {
@@ -229,7 +243,7 @@ func newUserPasswd(c *common) *cobra.Command {
 		Use:   "passwd NAME",
 		Short: "Change or remove a user's password",
 		Long: `Change or remove a user's password, and close the connections that logged in with the old one. If this command logs in
-as that user with a password from a context, it updates the context too.`,
+as that user with a password from a context, it updates the context too. The user's API tokens stay valid.`,
 		Example: "  posthouse user passwd alice\n  posthouse user passwd billing --password-stdin < billing.password",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -250,6 +264,9 @@ as that user with a password from a context, it updates the context too.`,
 					return fmt.Errorf("%s, but the context %s still has the old one: %w", done, name, err)
 				}
 				done += ", also in the context " + name
+			}
+			if u.Tokens > 0 {
+				defer fmt.Fprintf(cmd.ErrOrStderr(), "note: the user's API tokens (%d) stay valid; see `posthouse token ls`\n", u.Tokens)
 			}
 			return c.printf(u, "%s\n", done)
 		},

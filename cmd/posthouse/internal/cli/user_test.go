@@ -22,8 +22,9 @@ func authAPI(t *testing.T, loginRequired bool) (string, func() string) {
 	created := token
 	created.Secret = "pht_t1_secret"
 	address, _ := fakeAPI(t, map[string]any{
-		"GET /v1/whoami": admin.Identity{User: "admin", LoginRequired: loginRequired},
-		"GET /v1/users":  []admin.User{user}, "POST /v1/users": user, "PATCH /v1/users/bob": user, "DELETE /v1/users/bob": user,
+		"GET /v1/whoami":        admin.Identity{User: "admin", LoginRequired: loginRequired},
+		"GET /v1/subscriptions": []admin.Subscription{{Owner: "bob"}, {Owner: "eve"}},
+		"GET /v1/users":         []admin.User{user}, "POST /v1/users": user, "PATCH /v1/users/bob": user, "DELETE /v1/users/bob": user,
 		"GET /v1/roles": []admin.Role{{Name: "monitor", BuiltIn: true}, role}, "POST /v1/roles": role,
 		"PATCH /v1/roles/orders": role, "DELETE /v1/roles/orders": role,
 		"GET /v1/tokens": []admin.Token{token}, "POST /v1/tokens": created, "DELETE /v1/tokens/t1": token,
@@ -50,17 +51,21 @@ func TestAuthCommands(t *testing.T) {
 			`POST /v1/users {"name":"bob","password":"hunter22","roles":["orders","monitor"]}`,
 			"added user bob with the roles orders, monitor"},
 		{"user add bob --no-password", `POST /v1/users {"name":"bob"}`, "added user bob"},
+		{"user add bob --no-password", `POST /v1/users {"name":"bob"}`, "existing durable subscriptions of that name (1)"},
 		{"user add bob", "GET /v1/whoami", "pass --password-stdin or --no-password"},
 		{"user ls", "GET /v1/users", "bob   orders,monitor  yes       2"},
 		{"user set bob --role=", `PATCH /v1/users/bob {"roles":[]}`, "user bob now has"},
 		{"user set bob", "", "nothing to change"},
 		{"user passwd bob --password-stdin", `PATCH /v1/users/bob {"password":"hunter22"}`, "changed the password of bob"},
 		{"user passwd bob --no-password", `PATCH /v1/users/bob {"password":""}`, "removed the password of bob"},
+		{"user passwd bob --no-password", `PATCH /v1/users/bob {"password":""}`, "API tokens (2) stay valid"},
 		{"user rm bob", "", "pass --yes"},
 		{"user rm bob --yes", "DELETE /v1/users/bob", "its durable subscriptions remain"},
 		{"role add orders --send a,b --receive r --create c",
 			`POST /v1/roles {"name":"orders","send":["a,b"],"receive":["r"],"create":["c"]}`, "send     a,b c/#"},
 		{"role set orders --send a --create=", `PATCH /v1/roles/orders {"send":["a"],"create":[]}`, "changed role orders"},
+		{"role set orders --send a,b", `PATCH /v1/roles/orders {"send":["a,b"]}`, "repeat the flag"},
+		{"role add orders --send a.>", `POST /v1/roles {"name":"orders","send":["a.\u003e"]}`, "> is not a wildcard"},
 		{"role set orders", "", "nothing to change"},
 		{"role ls", "GET /v1/roles", "monitor  built-in"},
 		{"role rm orders -y", "DELETE /v1/roles/orders", "removed role orders"},
@@ -103,4 +108,15 @@ func TestPasswdUpdatesTheContext(t *testing.T) {
 			t.Errorf("the context of %s has %q, want %q: %s", user, got, want, stderr)
 		}
 	}
+}
+
+func TestTimeoutIsExplained(t *testing.T) {
+	s := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() }))
+	defer s.Close()
+	step(t, "user ls --timeout 10ms --api "+s.URL, ExitFailed, "did not respond within --timeout", "quorum")
+}
+
+func TestUserFilterWithPasswordVariable(t *testing.T) {
+	t.Setenv("POSTHOUSE_PASSWORD", "hunter22")
+	step(t, "--user mon2 link ls", ExitUsage, "--user is a filter")
 }
