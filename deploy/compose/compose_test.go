@@ -134,6 +134,7 @@ func TestUp(t *testing.T) {
 	image.Go(func() { t.Run("image", func(t *testing.T) { checkImageDefaults(t, s.project) }) })
 	checkAnonymousAccessFails(t, s)
 	checkHardening(t, s)
+	checkSecondCloneStops(t, s)
 	if list := s.app(0).Properties()["failover-server-list"]; list != nil {
 		t.Errorf("node a announces addresses that clients on the host cannot reach: %v", list)
 	}
@@ -172,6 +173,40 @@ func TestUpAgain(t *testing.T) {
 		t.Error("the second run replaced a secret or restarted a running node")
 	}
 	s.app(2)
+}
+
+// An upgrade replaces one node at a time, and keeps a changed password.
+func TestUpgrade(t *testing.T) {
+	testenv.SoakOnly(t)
+	s := newStack(t)
+	s.must("deploy/compose/up")
+	const cli = "POSTHOUSE_CONTEXTS=deploy/compose/cluster/contexts.yaml ./posthouse "
+	s.must("sh", "-c", "echo new-password | "+cli+"user passwd admin --password-stdin")
+	s.env = append(s.env, "MEMORY=1200m")
+	s.must("deploy/compose/up")
+	var previous time.Time
+	for _, node := range []string{"a", "b", "c"} {
+		id := s.container(node)
+		created, err := time.Parse(time.RFC3339Nano, s.must("docker", "inspect", "--format", "{{.Created}}", id))
+		if err != nil || created.Before(previous) {
+			t.Errorf("node %s was created at %v, before the previous node started at %v: %v", node, created, previous, err)
+		}
+		previous, _ = time.Parse(time.RFC3339Nano, s.must("docker", "inspect", "--format", "{{.State.StartedAt}}", id))
+	}
+
+	s.must("sh", "-c", "echo new-password | "+cli+"user passwd app --password-stdin")
+	if out, err := s.run("deploy/compose/up"); err == nil || !strings.Contains(out, "context set app") {
+		t.Errorf("with an outdated password in the context app: %v\n%s", err, out)
+	}
+}
+
+// Without the secrets, as in a second clone, the script leaves the project's volumes alone.
+func checkSecondCloneStops(t *testing.T, s *stack) {
+	clone := t.TempDir()
+	s.must("sh", "-c", `tar -cf - deploy/compose/up deploy/compose/docker-compose.yml | tar -C "$0" -xf -`, clone)
+	if out, err := s.run(filepath.Join(clone, "deploy/compose/up")); err == nil || !strings.Contains(out, "COMPOSE_PROJECT_NAME") {
+		t.Errorf("a second clone: %v\n%s", err, out)
+	}
 }
 
 func checkAnonymousAccessFails(t *testing.T, s *stack) {
