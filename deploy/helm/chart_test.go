@@ -30,7 +30,11 @@ const (
 	withTLSSecret   = `tls: {source: secret, existingSecret: my-tls}`
 	withAdminSecret = `admin: {existingSecret: my-admin, existingSecretKey: pass}`
 	withExtraNames  = `tls: {extraDNSNames: [mq.example.com], extraIPAddresses: [192.0.2.1, "2001:db8::1"]}`
-	withMonitor     = `
+	withExtras      = `
+extraEnv: [{name: GOMAXPROCS, value: "2"}]
+extraVolumes: [{name: public, secret: {secretName: public-tls}}]
+extraVolumeMounts: [{name: public, mountPath: /run/public}]`
+	withMonitor = `
 serviceMonitor: {enabled: true, labels: {release: prometheus}}
 networkPolicy: {metrics: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]}`
 )
@@ -43,6 +47,7 @@ var variants = map[string]string{
 	"TLS Secret":        withTLSSecret,
 	"admin Secret":      withAdminSecret,
 	"extra names":       withExtraNames,
+	"pod additions":     withExtras,
 	"ServiceMonitor":    withMonitor,
 	"no NetworkPolicy":  `{networkPolicy: {enabled: false}, serviceMonitor: {enabled: true}}`,
 	"load balancer":     `service: {type: LoadBalancer, annotations: {example.com/internal: "true"}}`,
@@ -122,6 +127,10 @@ func TestInvalidValues(t *testing.T) {
 		`admin: {password: secret}`:                       "/admin",
 		`image: {tag: 1.0}`:                               "/image/tag",
 		`persistence: {size: 20GB}`:                       "/persistence/size",
+		`config: {data: /tmp}`:                            "config.data",
+		`config: {amqp: {tls.listen: ":1"}}`:              "config.amqp.tls.listen",
+		`extraEnv: [{name: A, value: 1}]`:                 "/extraEnv/0/value",
+		`extraVolumeMounts: [{name: a}]`:                  "/extraVolumeMounts/0",
 		`antiAffinity: none`:                              "/antiAffinity",
 		`podSecurityContext: {runAsUser: 0}`:              "/podSecurityContext/runAsUser",
 		`networkPolicy: {clients: [{pods: {}}]}`:          "/networkPolicy/clients/0",
@@ -181,9 +190,9 @@ func TestLoadBalancerExposesOnlyAMQP(t *testing.T) {
 }
 
 func TestSettings(t *testing.T) {
-	o := render(t, `config: {data: /tmp, amqp: {drain: 9s}, limits: {max-subscriptions: 1000000}}`)
+	o := render(t, `config: {amqp: {drain: 9s, tls: {cert: /my.crt}}, limits: {max-subscriptions: 1000000}}`)
 	file := get[*corev1.ConfigMap](t, o, "posthouse").Data["posthouse.yaml"]
-	for _, want := range []string{"data: /var/lib/posthouse", "drain: 9s", "listen: 0.0.0.0:5671", "max-subscriptions: 1000000"} {
+	for _, want := range []string{"cert: /my.crt", "drain: 9s", "listen: 0.0.0.0:5671", "max-subscriptions: 1000000"} {
 		if !strings.Contains(file, want+"\n") {
 			t.Errorf("posthouse.yaml lacks %q:\n%s", want, file)
 		}
@@ -192,6 +201,14 @@ func TestSettings(t *testing.T) {
 	if statefulSet(t, o).Spec.Template.Annotations[key] == statefulSet(t, render(t, ``)).Spec.Template.Annotations[key] {
 		t.Error("changed settings do not restart the pods")
 	}
+}
+
+func TestPodAdditions(t *testing.T) {
+	o := render(t, withExtras)
+	c := statefulSet(t, o).Spec.Template.Spec.Containers[0]
+	equal(t, "last variable", c.Env[len(c.Env)-1], corev1.EnvVar{Name: "GOMAXPROCS", Value: "2"})
+	equal(t, "last mount", c.VolumeMounts[len(c.VolumeMounts)-1], corev1.VolumeMount{Name: "public", MountPath: "/run/public"})
+	equal(t, "mounted Secrets", mountedSecrets(t, o), []string{"posthouse-tls", "posthouse-admin/password", "public-tls"})
 }
 
 func TestNetworkPolicy(t *testing.T) {

@@ -30,7 +30,14 @@ tls:
     duration: 2160h
 
 # More settings for posthouse.yaml, such as {log: {level: debug}}. See deploy/docs/reference/configuration.md.
+# They override the chart's own, except that node, data, cluster.nodes, cluster.bind, amqp.tls.listen, admin.listen and
+# metrics.listen are refused.
 config: {}
+
+# Additions to the pod, in the format of Kubernetes. For example, mount a Secret and name its files in config.amqp.tls.
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
 
 # Kubernetes does not allow changes to these values after the first install.
 persistence:

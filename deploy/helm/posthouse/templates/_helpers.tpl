@@ -57,8 +57,22 @@ share one certificate that names each of them. localhost is for kubectl port-for
 {{- dict "dns" $names "ip" (prepend .Values.tls.extraIPAddresses "127.0.0.1") | toJson -}}
 {{- end }}
 
-{{/* The nodes' configuration file. The chart's own settings take precedence over .Values.config. */}}
+{{/* Fails if a section of .Values.config has a setting on which the pods, the Services or the volumes depend. */}}
+{{- define "posthouse.checkConfig" -}}
+{{- $fixed := list "node" "data" "cluster.nodes" "cluster.bind" "amqp.tls.listen" "admin.listen" "metrics.listen" -}}
+{{- range $name, $value := .section -}}
+  {{- $key := print $.prefix $name -}}
+  {{- if has $key $fixed -}}
+    {{- fail (printf "config.%s: the chart's pods and Services depend on this setting; remove it" $key) -}}
+  {{- else if kindIs "map" $value -}}
+    {{- include "posthouse.checkConfig" (dict "prefix" (print $key ".") "section" $value) -}}
+  {{- end -}}
+{{- end -}}
+{{- end }}
+
+{{/* The nodes' configuration file. .Values.config takes precedence over the chart's own settings. */}}
 {{- define "posthouse.config" -}}
+{{- include "posthouse.checkConfig" (dict "prefix" "" "section" .Values.config) -}}
 {{- $name := include "posthouse.name" . -}}
 {{- $nodes := list -}}
 {{- range until 3 -}}
@@ -68,7 +82,7 @@ share one certificate that names each of them. localhost is for kubectl port-for
 {{- end -}}
 {{- $own := include "posthouse.ownConfig" . | fromYaml -}}
 {{- $_ := set $own.cluster "nodes" $nodes -}}
-{{- mergeOverwrite (deepCopy .Values.config) $own | toYaml -}}
+{{- mergeOverwrite $own (deepCopy .Values.config) | toYaml -}}
 {{- end }}
 
 {{- define "posthouse.ownConfig" -}}

@@ -78,6 +78,9 @@ spec:
             - name: POSTHOUSE_NODE
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
+            {{- with .Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
           ports:
             - {name: amqps, containerPort: 5671}
             - {name: admin, containerPort: 8672}
@@ -113,6 +116,9 @@ spec:
             - {name: config, mountPath: /etc/posthouse, readOnly: true}
             - {name: tls, mountPath: /run/posthouse/tls, readOnly: true}
             - {name: admin, mountPath: /run/posthouse/admin, readOnly: true}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         - name: config
           configMap:
@@ -127,6 +133,9 @@ spec:
             defaultMode: 288
             items:
               - {key: {{ include "posthouse.adminSecretKey" . | quote }}, path: password}
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
   volumeClaimTemplates:
     - apiVersion: v1
       kind: PersistentVolumeClaim
