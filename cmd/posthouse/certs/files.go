@@ -152,7 +152,10 @@ func (s *Set) NodeError() error { return s.current.Load().nodeErr }
 // verifyNode checks the certificate as another node with the same CA file would: it must be valid for the node's name,
 // both as a server and as a client.
 func (l *loaded) verifyNode(node string) error {
-	opts := x509.VerifyOptions{DNSName: node, Roots: l.ca, Intermediates: x509.NewCertPool()}
+	if leaf := l.certs[0].Leaf; !matchesNode(leaf, node) {
+		return fmt.Errorf("its names are %q", leaf.DNSNames)
+	}
+	opts := x509.VerifyOptions{Roots: l.ca, Intermediates: x509.NewCertPool()}
 	for _, der := range l.certs[0].Certificate[1:] {
 		if c, err := x509.ParseCertificate(der); err == nil {
 			opts.Intermediates.AddCert(c)

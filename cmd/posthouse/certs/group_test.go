@@ -64,7 +64,8 @@ func (g *testGroup) install(f Files) {
 
 func TestReloadRefusesWhatOtherNodesWould(t *testing.T) {
 	dir, other := newCADir(t), newCADir(t)
-	for _, r := range []Request{{Node: "b", Validity: time.Hour}, {Node: "expired", Validity: time.Nanosecond}} {
+	// Node names are case-sensitive, so the host A does not make b's certificate valid for a.
+	for _, r := range []Request{{Node: "b", Hosts: []string{"A"}, Validity: time.Hour}, {Node: "expired", Validity: time.Nanosecond}} {
 		if _, err := Issue(dir, r); err != nil {
 			t.Fatal(err)
 		}
