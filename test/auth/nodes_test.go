@@ -97,7 +97,7 @@ func TestCertificatesAreReloaded(t *testing.T) {
 	if err := os.WriteFile(key, []byte("truncated"), 0o644); err != nil {
 		t.Fatal(err)
 	}
-	s.Eventually(func() bool { return strings.Contains(nodes[0].Log(), "the previous one stays in use") }, func() string {
+	s.Eventually(func() bool { return strings.Contains(nodes[0].Log(), "the previous ones stay in use") }, func() string {
 		return "the failed reload was not logged"
 	})
 	if serial(t, nodes[0]).Cmp(before[nodes[0]]) != 0 {

@@ -7,6 +7,7 @@ import (
 	"net"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -213,7 +214,7 @@ func TestG13RoutersNeedTheirOwnGrant(t *testing.T) {
 		{asEdge, "", false, "its grant has interior=false"},
 		{"edge", unique("stranger"), true, "certificate is valid for"},
 		{"b", unique("stranger"), false, "certificate is valid for"},
-		{"c", "C", false, "certificate is valid for"},
+		{strings.ToUpper(asEdge), asEdge, true, "certificate is valid for"},
 		{asEdge + ".", asEdge, true, "certificate is valid for"},
 	} {
 		if x.certified == "" {

@@ -273,7 +273,7 @@ func (lc *lifecycle) commitRemoval(q *request, s *Subscription, o *pb.MetaRemove
 			lc.leases.notifyRemoved(s.ID, out, o.Reason)
 		}
 		lc.log.Info("removing a durable subscription", "subscription", s.Name(), "id", s.ID, "address", s.Address, "reason", o.Reason)
-		if s.Identity.Queue {
+		if s.Identity.Queue || o.Reason == removedByOperator && o.UndeleteMs == 0 {
 			lc.respondWhenRemoved(q, s.ID)
 		} else {
 			q.respond(nil)
@@ -282,8 +282,8 @@ func (lc *lifecycle) commitRemoval(q *request, s *Subscription, o *pb.MetaRemove
 	})
 }
 
-// respondWhenRemoved responds once a queue's record is gone. Until then routers may still store publishes in the queue,
-// which would be removed with it.
+// respondWhenRemoved responds once a subscription's record is gone. Until then publishes and requeued dead letters may still
+// be stored in it, and would be removed with it.
 func (lc *lifecycle) respondWhenRemoved(q *request, id uint64) {
 	if lc.machine.sub(id) == nil {
 		q.respond(nil)
