@@ -193,6 +193,7 @@ func TestG03OrderAcrossShorterRoute(t *testing.T) {
 // After a route change, messages queued on a slow route still arrive first, for as long as that route makes progress.
 // High-priority messages do not wait for them.
 func TestG03SlowRouteIsFlushedFirst(t *testing.T) {
+	mostlyWaits(t)
 	a, d, join := twoRoutesWith(t, throttle{1000}.wrap)
 	normal, urgent := receiver(t, d, "news", 10_000), receiver(t, d, "alarms", 10_000)
 	reaches(t, a, "news", 1)

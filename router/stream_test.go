@@ -15,6 +15,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/anycast"
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // rawConn is a client connection with one session, which the test drives frame by frame.
@@ -318,6 +319,7 @@ func TestWithheldLargeMessages(t *testing.T) {
 // A receiver that stops reading loses the message, which continues to the others. It delays no further message while it
 // is stalled.
 func TestStalledReceiverOfLargeMessages(t *testing.T) {
+	testenv.SoakOnly(t)
 	const timeout = 5 * time.Second
 	r := start(t, func(c *Config) { c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: timeout} })[0]
 	stalled := dialRaw(t, r, amqp.RoleReceiver, "films", 3) // a session window of three frames

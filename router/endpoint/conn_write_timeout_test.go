@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // readSlowly reads each bytes every 50 ms, until it has about want bytes or the read fails.
@@ -60,6 +61,7 @@ func slowReader(t *testing.T, cfg Config, messages, size int) (net.Conn, <-chan 
 
 // A slow peer receives everything, although one write takes several times the WriteTimeout.
 func TestSlowReaderIsNotDropped(t *testing.T) {
+	testenv.SoakOnly(t)
 	const messages, size = 3, 250_000
 	theirs, ran := slowReader(t, Config{ContainerID: "us", WriteTimeout: time.Second, IdleTimeout: -1}, messages, size)
 	if n, err := readSlowly(theirs, 8<<10, messages*size); err != nil { // 160 KB/s: almost 5 s

@@ -18,6 +18,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/test/proton"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // python is Debian's interpreter, which sees the python3-* packages.
@@ -27,6 +28,7 @@ const python = "/usr/bin/python3"
 // TLS.
 func TestProtonLogsIn(t *testing.T) {
 	t.Run("python", func(t *testing.T) {
+		testenv.SoakOnly(t) // it wraps the C library
 		if out, err := exec.Command(python, "-c", "import proton").CombinedOutput(); err != nil {
 			t.Skipf("%s cannot import proton (Debian: python3-qpid-proton): %v %s", python, err, out)
 		}

@@ -16,6 +16,8 @@ import (
 	"time"
 
 	"go.uber.org/goleak"
+
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -405,6 +407,7 @@ func (s slow) Write(b []byte) (total int, err error) {
 
 // On a saturated slow link, a new stream still opens and gets a response, and the other streams continue.
 func TestSlowLinkStaysResponsive(t *testing.T) {
+	testenv.SoakOnly(t)
 	w := newWorld(t, "a", "b")
 	near, far := w.pipe()
 	w.running.Go(func() { _ = w.all["a"].Serve(w.ctx, slow{near, 200}, true, 1) })
