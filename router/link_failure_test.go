@@ -230,8 +230,10 @@ func TestTunneledTrafficCounts(t *testing.T) {
 		t.Fatal(err)
 	}
 	receive(t, reply)
-	if to := a.Traffic(0).To; to["b"].Bytes >= size || to["c"].Bytes < size {
-		t.Errorf("sent %d bytes to b and %d to c, want the message counted against c", to["b"].Bytes, to["c"].Bytes)
+	// Bytes are counted when their write returns, which may be after they have arrived.
+	eventually(t, "the message is counted against c", func() bool { return a.Traffic(0).To["c"].Bytes >= size })
+	if sent := a.Traffic(0).To["b"].Bytes; sent >= size {
+		t.Errorf("sent %d bytes to b, want the message counted only against c", sent)
 	}
 }
 

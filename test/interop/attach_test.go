@@ -76,10 +76,11 @@ func TestLogin(t *testing.T) {
 
 		other := l.start(t, container) // same container and link name, different user
 		other.connect("1", b)
-		other.do("receiver", "conn=1", "link=sub", "address="+address, "durable=1")
-		if e := other.awaitRefusal("sub"); e.Condition != "amqp:unauthorized-access" {
-			t.Errorf("attach by another user: got %s, want amqp:unauthorized-access", e)
+		other.receiver("1", "sub", address, "durable=1")
+		if err := b.Get(admin.PathSubscriptions+"/"+url.PathEscape(container+"/sub")+"?owner=anonymous", &s); err != nil {
+			t.Errorf("another user did not get a subscription of its own: %v", err)
 		}
+		other.close("sub")
 		other.disconnect("1")
 		other.finish()
 
