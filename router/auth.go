@@ -44,7 +44,7 @@ func (r *Router) authentication(login *auth.Login) *endpoint.Authentication {
 		},
 	}
 	if s := r.cfg.Guard.State(); open && (s == nil || len(s.Users) == 0) {
-		a.Check, a.SCRAM = nil, nil // there is nobody to log in as, so a client with credentials falls back to ANONYMOUS
+		a.Check, a.SCRAM = nil, nil // there are no users, so a client with credentials falls back to ANONYMOUS
 	}
 	if r.cfg.CertificateUser != nil {
 		a.External = func(c *x509.Certificate) (string, error) {

@@ -1,6 +1,7 @@
 package waypoint
 
 import (
+	"strings"
 	"testing"
 
 	"google.golang.org/protobuf/proto"
@@ -56,7 +57,8 @@ func TestG13RequestsOfRestrictedRouters(t *testing.T) {
 		{"edge", &pb.Hello{Router: "edge"}, false},
 		{"edge", &pb.RemoveRequest{Owner: "alice"}, false},
 	} {
-		if err := w.authorize(x.from, x.request); (err == nil) != x.allowed {
+		if err := w.authorize(x.from, x.request); (err == nil) != x.allowed ||
+			err != nil && strings.Contains(err.Description, "this node is not a member") { // denied for the wrong reason
 			t.Errorf("%T{%v} from %s: %v", x.request, x.request, x.from, err)
 		}
 	}

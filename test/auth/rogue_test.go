@@ -15,6 +15,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/certs"
 	"github.com/posthouse/posthouse/router"
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
@@ -84,6 +85,15 @@ func (r *rogue) as(t *testing.T, user string) client {
 	return must(dial(t, r.url, user))(t)
 }
 
+// lookupConsumer is the consumer of a lookup, which gets no other calls.
+type lookupConsumer struct {
+	store.Consumer
+	answered chan struct{}
+}
+
+func (c lookupConsumer) Attached(store.SubscriptionInfo) { close(c.answered) }
+func (c lookupConsumer) Refused(*amqp.Error)             { close(c.answered) }
+
 // noRouters implements waypoint.NodeView.
 type noRouters struct{}
 
@@ -131,6 +141,17 @@ func testCompromised(t *testing.T, edge bool) {
 		SourceExpiryPolicy: goamqp.ExpiryPolicyNever}
 	must(connect(t, member, "alice").receiver(private, plain))(t)
 	wantUnauthorized(t, "replace a subscription on another address", errorOf(alice.receiver(granted, plain)))
+	if !edge { // an interior router can skip its own check of a lookup
+		removed := make(chan *amqp.Error, 1)
+		lookup := store.SubscribeRequest{Owner: "alice", ContainerID: "client", LinkName: plain.Name, Lookup: true}
+		consumer := lookupConsumer{answered: make(chan struct{})}
+		sub := r.waypoint.Store().Subscribe(lookup, consumer)
+		<-consumer.answered
+		sub.Detach(store.DetachInfo{Closed: true}, func(err *amqp.Error) { removed <- err })
+		if err := <-removed; err == nil || err.Condition != amqp.ErrCondUnauthorizedAccess {
+			t.Errorf("remove a subscription on another address: got %v, want amqp:unauthorized-access", err)
+		}
+	}
 	must(0, must(alice.receiver(granted, &goamqp.ReceiverOptions{Name: unique("link"), SourceDurability: plain.SourceDurability,
 		SourceExpiryPolicy: plain.SourceExpiryPolicy}))(t).Close(ctx))(t) // its own subscription
 

@@ -149,8 +149,8 @@ func (l *Login) Revoked() error {
 }
 
 // throttle limits failed logins with two token buckets: a small one for each user at each source, and a larger one for
-// the source as a whole. So one misconfigured client does not lock out the others behind its NAT, and nobody can lock a
-// user out from elsewhere.
+// the source as a whole. So one misconfigured client does not lock out the others behind its NAT, and an attacker
+// cannot lock a user out from another source.
 type throttle struct {
 	mu      sync.Mutex
 	buckets map[throttleKey]*rate.Limiter // only for sources with failures

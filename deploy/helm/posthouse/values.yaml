@@ -54,7 +54,7 @@ service:
   type: ClusterIP
   annotations: {}
 
-# Who may connect to each port, as lists of NetworkPolicy peers. An empty list admits nobody. The nodes can always reach
+# The NetworkPolicy peers that may connect to each port. An empty list blocks the port. The nodes can always reach
 # each other, and the kubelet can always probe them.
 networkPolicy:
   enabled: true

@@ -6,9 +6,11 @@ import (
 
 	"github.com/posthouse/posthouse/waypoint/auth"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
 
-// A restricted router that bypasses meta and guesses a subscription's ID cannot attach to it, or displace its link.
+// A restricted router that bypasses meta and guesses a subscription's ID cannot attach to it, or displace its link. Nor
+// can it upload to another address.
 func TestG13RestrictedRouterCannotAttachByID(t *testing.T) {
 	state, guard := auth.NewState(), auth.NewGuard(auth.Config{Node: "a", Members: []string{"a"}})
 	state.Users["alice"], state.Users["bob"] = &auth.User{Roles: []string{"administrator"}}, &auth.User{Roles: []string{"administrator"}}
@@ -31,6 +33,11 @@ func TestG13RestrictedRouterCannotAttachByID(t *testing.T) {
 				!x.allowed && (!strings.Contains(got, condUnauthorized) || ts.cursor(sub).Gen != 0) {
 				t.Errorf("%+v: the router received %q", x, got)
 			}
+		}
+		rogue.send(&rpc.UploadPart{Upload: 1, Address: "private", Payload: []byte("part")})
+		got := rogue.receive()
+		if uploads, _ := ts.machine.UploadUsage(); uploads != 0 || !strings.Contains(got, "refused") {
+			t.Errorf("an upload to an address that is not granted: %d stored, and the router received %q", uploads, got)
 		}
 	})
 }

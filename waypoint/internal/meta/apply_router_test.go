@@ -1,6 +1,11 @@
 package meta
 
-import "testing"
+import (
+	"math"
+	"testing"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+)
 
 // A router that reports unknown losses under ever new incarnations does not grow a subscription's record.
 func TestUnknownLossesOfOneRouterAreBounded(t *testing.T) {
@@ -12,5 +17,17 @@ func TestUnknownLossesOfOneRouterAreBounded(t *testing.T) {
 		if len(s.Losses) > maxUnknownPerRouter || s.loss().AtMost != 100 {
 			t.Errorf("reopen=%t: %d entries with %d messages", reopen, len(s.Losses), s.loss().AtMost)
 		}
+	}
+}
+
+// A false report cannot erase a reported loss by making the total overflow.
+func TestReportedLossNeverShrinks(t *testing.T) {
+	l := newLog(t)
+	id := l.active("orders", "a")
+	for _, messages := range []uint64{7, math.MaxUint64 - 6} {
+		l.want(&pb.MetaReportLoss{Router: "edge", Incarnation: 1, Counts: []*pb.AddressCount{{Address: "a", Messages: messages}}}, codeOK)
+	}
+	if got := l.sub(id).loss().AtMost; got < 7 {
+		t.Errorf("the loss is %d, want at least 7", got)
 	}
 }

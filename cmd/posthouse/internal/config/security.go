@@ -123,7 +123,7 @@ func (c *Config) requiresLoginByDefault() bool {
 }
 
 // validateSecurity refuses a configuration that would let other machines in without TLS and a login (G13), or that would
-// let nobody in.
+// require a login without creating a user.
 func (c *Config) validateSecurity() *validationError {
 	const alternatives = "\n  `posthouse cluster init --nodes a=HOST,b=HOST,c=HOST` writes a secure configuration with certificates." +
 		"\n  On a network that you trust, --insecure turns this check off."
