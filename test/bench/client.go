@@ -2,8 +2,8 @@ package main
 
 import (
 	"context"
-	"encoding/binary"
 	"fmt"
+	"math/rand/v2"
 	"net"
 	"sync"
 	"sync/atomic"
@@ -11,6 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/test/payload"
 )
 
 // client is a connection with one sending or receiving link.
@@ -159,7 +160,7 @@ func newPublisher(node, topic string, window int, settled bool) (*client, error)
 }
 
 // publish sends a message without waiting for its outcome.
-func (c *client) publish(payload []byte) error {
+func (c *client) publish(message []byte) error {
 	for {
 		c.mu.Lock()
 		for c.failed == nil && c.inFlight >= c.window && !c.settled {
@@ -173,7 +174,7 @@ func (c *client) publish(payload []byte) error {
 			c.inFlight++
 		}
 		c.mu.Unlock()
-		_, err := c.sender.Send(&endpoint.Outgoing{Tail: payload, Settled: c.settled}, nil)
+		_, err := c.sender.Send(&endpoint.Outgoing{Tail: message, Settled: c.settled}, nil)
 		if err == nil {
 			return nil
 		}
@@ -202,8 +203,8 @@ func (c *client) flush() error {
 }
 
 // publishSync sends a message and waits for its outcome.
-func (c *client) publishSync(payload []byte) error {
-	if err := c.publish(payload); err != nil {
+func (c *client) publishSync(message []byte) error {
+	if err := c.publish(message); err != nil {
 		return err
 	}
 	return c.flush()
@@ -235,10 +236,31 @@ func durableAttach(topic, name string) amqp.Attach {
 	}
 }
 
-// message returns an encoded message with a body of size bytes.
-func message(size int) []byte {
-	body := make([]byte, size)
-	binary.LittleEndian.PutUint64(body, uint64(size))
-	m := amqp.Message{Header: &amqp.Header{Durable: true, Priority: 4}, Data: [][]byte{body}}
-	return m.Append(nil)
+// encoded caches the messages of each size.
+var encoded = struct {
+	sync.Mutex
+	bySize map[int][][]byte
+}{bySize: map[int][][]byte{}}
+
+// messages returns a function that cycles through encoded messages with JSON bodies of size bytes. The function is safe
+// for concurrent use.
+func messages(size int) (next func() []byte) {
+	encoded.Lock()
+	defer encoded.Unlock()
+	all := encoded.bySize[size]
+	if all == nil {
+		for _, body := range payload.JSON(size) {
+			m := amqp.Message{Header: &amqp.Header{Durable: true, Priority: 4}, Data: [][]byte{body}}
+			all = append(all, m.Append(nil))
+		}
+		encoded.bySize[size] = all
+	}
+	return cycle(all)
+}
+
+// cycle returns a function that returns each element in turn, starting at a random one.
+func cycle(all [][]byte) (next func() []byte) {
+	var i atomic.Int64
+	i.Store(rand.Int64N(int64(len(all))))
+	return func() []byte { return all[i.Add(1)%int64(len(all))] }
 }

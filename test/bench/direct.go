@@ -27,8 +27,8 @@ func publishDirect(e *environment, node, topic string, size int, settled bool, t
 		return result{}, err
 	}
 	defer p.close()
-	payload := message(size)
-	sent, err := e.timed(1, func(int) error { return p.publish(payload) })
+	next := messages(size)
+	sent, err := e.timed(1, func(int) error { return p.publish(next()) })
 	if err != nil {
 		return result{}, err
 	}
@@ -61,7 +61,7 @@ func directOneByOne(size int) func(*environment) (result, error) {
 			return result{}, err
 		}
 		defer p.close()
-		payload := message(size)
-		return e.timedEach(1, func(int) error { return p.publishSync(payload) })
+		next := messages(size)
+		return e.timedEach(1, func(int) error { return p.publishSync(next()) })
 	}
 }

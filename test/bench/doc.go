@@ -11,5 +11,6 @@
 //	go run ./test/bench isolation      latency beside misbehaving clients; fails if p99 doubles
 //
 // Fsyncs and bytes come from the nodes' metrics, summed over all three. The load generator uses router/endpoint, which
-// needs less CPU than other clients. Nodes and clients all run on this machine.
+// needs less CPU than other clients. Message bodies are JSON from test/payload. Nodes and clients all run on this
+// machine. test/compare has the comparison with other brokers.
 package main

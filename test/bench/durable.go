@@ -39,12 +39,12 @@ func publishing(e *environment, topic string, size, publishers, window int) (res
 		}
 		defer all[i].close()
 	}
-	payload := message(size)
+	next := messages(size)
 	return e.costing(func() (result, error) {
 		if window == 1 {
-			return e.timedEach(publishers, func(w int) error { return all[w].publishSync(payload) })
+			return e.timedEach(publishers, func(w int) error { return all[w].publishSync(next()) })
 		}
-		r, err := e.timed(publishers, func(w int) error { return all[w].publish(payload) })
+		r, err := e.timed(publishers, func(w int) error { return all[w].publish(next()) })
 		if err != nil {
 			return r, err
 		}
@@ -81,25 +81,25 @@ func replay(size int) func(*environment) (result, error) {
 }
 
 // fill publishes a backlog at all nodes concurrently.
-func fill(e *environment, topic string, size, messages int) error {
+func fill(e *environment, topic string, size, count int) error {
 	var wg sync.WaitGroup
 	errs := make([]error, len(e.nodes))
 	for i, n := range e.nodes {
-		wg.Go(func() { errs[i] = publishAll(n.AMQP, topic, size, (messages+i)/len(e.nodes)) })
+		wg.Go(func() { errs[i] = publishAll(n.AMQP, topic, size, (count+i)/len(e.nodes)) })
 	}
 	wg.Wait()
 	return errors.Join(errs...)
 }
 
-func publishAll(node, topic string, size, messages int) error {
+func publishAll(node, topic string, size, count int) error {
 	p, err := newPublisher(node, topic, 5000, false)
 	if err != nil {
 		return err
 	}
 	defer p.close()
-	payload := message(size)
-	for range messages {
-		if err := p.publish(payload); err != nil {
+	next := messages(size)
+	for range count {
+		if err := p.publish(next()); err != nil {
 			return err
 		}
 	}
@@ -131,9 +131,9 @@ func ten(size int) func(*environment) (result, error) {
 			return result{}, err
 		}
 		defer p.close()
-		payload := message(size)
+		next := messages(size)
 		start := time.Now()
-		sent, err := e.timed(1, func(int) error { return p.publish(payload) })
+		sent, err := e.timed(1, func(int) error { return p.publish(next()) })
 		if err != nil {
 			return result{}, err
 		}

@@ -93,14 +93,14 @@ func oneFailover(c *proc.Cluster, topic string) (outage, error) {
 	}
 	halt, failed := make(chan struct{}), make(chan error, 1)
 	go func() {
-		payload := message(128)
+		next := messages(128)
 		for {
 			select {
 			case <-halt:
 				failed <- p.flush()
 				return
 			default:
-				if err := p.publish(payload); err != nil {
+				if err := p.publish(next()); err != nil {
 					failed <- err
 					return
 				}

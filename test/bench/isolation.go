@@ -140,11 +140,11 @@ func probe(n *proc.Node, length time.Duration) ([]time.Duration, error) {
 		return nil, err
 	}
 	defer pub.close()
-	payload := message(128)
+	next := messages(128)
 	var took []time.Duration
 	for end := time.Now().Add(length); time.Now().Before(end); {
 		start := time.Now()
-		if err := pub.publishSync(payload); err != nil {
+		if err := pub.publishSync(next()); err != nil {
 			return nil, err
 		}
 		took = append(took, time.Since(start))
@@ -233,7 +233,7 @@ func subscriber(read func(net.Conn)) neighbor {
 		started()
 		var wg sync.WaitGroup
 		wg.Go(func() {
-			for payload := message(1024); pub.publish(payload) == nil; {
+			for next := messages(1024); pub.publish(next()) == nil; {
 				time.Sleep(100 * time.Microsecond) // so that the test measures the slow reader, not a flood
 			}
 		})

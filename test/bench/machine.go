@@ -11,6 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
+	"github.com/posthouse/posthouse/test/payload"
 )
 
 // fsync measures synced writes of 4 KiB.
@@ -69,8 +70,8 @@ func pebbleCommit(size int, synced bool) func(*environment) (result, error) {
 			return result{}, err
 		}
 		defer db.Close()
-		value := make([]byte, size)
-		return e.timedEach(1, func(int) error { return db.Commit(value, synced) })
+		value := cycle(payload.JSON(size))
+		return e.timedEach(1, func(int) error { return db.Commit(value(), synced) })
 	}
 }
 
@@ -88,11 +89,11 @@ func logAppend(size int) func(*environment) (result, error) {
 		}
 		defer s.Close()
 		l := s.Log(1)
-		data := make([]byte, size)
+		data := cycle(payload.JSON(size))
 		next := uint64(0)
 		return e.timedEach(1, func(int) error {
 			next++
-			return l.Append([]storage.Entry{{Index: next, Term: 1, Data: data}})
+			return l.Append([]storage.Entry{{Index: next, Term: 1, Data: data()}})
 		})
 	}
 }

@@ -51,13 +51,13 @@ func consuming(size, n int) func(*environment) (result, error) {
 			return result{}, err
 		}
 		defer p.close()
-		payload, sent := message(size), 0
+		next, sent := messages(size), 0
 		return e.costing(func() (result, error) {
 			const ahead = 100_000 // deliveries that may be outstanding
 			start := time.Now()
 			r, err := e.timed(1, func(int) error {
 				sent++
-				if err := p.publish(payload); err != nil {
+				if err := p.publish(next()); err != nil {
 					return err
 				}
 				return readers.until((sent+1)*n - max(ahead, n))

@@ -1,0 +1,80 @@
+// Package payload generates message bodies for benchmarks. A body of zeros, or one body sent repeatedly, compresses to
+// almost nothing and so hides the cost of storing it.
+package payload
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"strings"
+)
+
+// MinSize is the size of the smallest body, in bytes.
+const MinSize = 16
+
+// count returns the number of bodies in a set: enough that no compression window contains one of them twice.
+func count(size int) int { return min(max(16<<20/size, 3), 1<<14) }
+
+// Random returns a set of incompressible bodies of size bytes each. The result is the same on every call.
+func Random(size int) [][]byte {
+	source := rand.NewChaCha8([32]byte{})
+	bodies := make([][]byte, count(size))
+	for i := range bodies {
+		bodies[i] = make([]byte, size)
+		source.Read(bodies[i])
+	}
+	return bodies
+}
+
+// JSON returns a set of JSON objects of size bytes each, which must be at least MinSize. They resemble a cloud's
+// notifications: recurring keys and words, with unique identifiers, times and numbers. The result is the same on every
+// call.
+func JSON(size int) [][]byte {
+	r := rand.New(rand.NewPCG(1, 2))
+	bodies := make([][]byte, count(size))
+	for i := range bodies {
+		b := append(make([]byte, 0, size), '{')
+		for n := 0; ; n++ {
+			f := field(r, n)
+			if len(b)+len(f)+MinSize-1 > size {
+				break
+			}
+			b = append(b, f...)
+		}
+		// The last field pads the object to its size.
+		b = append(b, `"id":"`...)
+		for len(b) < size-len(`"}`) {
+			b = append(b, "0123456789abcdef"[r.IntN(16)])
+		}
+		bodies[i] = append(b, `"}`...)
+	}
+	return bodies
+}
+
+var (
+	objects = strings.Fields("instance volume network port image flavor project user router subnet snapshot host")
+	states  = strings.Fields("active building stopped error available in-use attaching deleted migrating")
+)
+
+// field returns the n-th member of an object, followed by a comma.
+func field(r *rand.Rand, n int) string {
+	const kinds = 6
+	object := objects[n/kinds%len(objects)]
+	if repeat := n / kinds / len(objects); repeat > 0 {
+		object += fmt.Sprint(repeat)
+	}
+	switch n % kinds {
+	case 0:
+		return fmt.Sprintf(`"%s_state":%q,`, object, states[r.IntN(len(states))])
+	case 1:
+		return fmt.Sprintf(`"%s_id":"%08x-%04x-%04x-%04x-%012x",`,
+			object, r.Uint32(), r.IntN(1<<16), r.IntN(1<<16), r.IntN(1<<16), r.Uint64()>>16)
+	case 2:
+		return fmt.Sprintf(`"%s_updated_at":"2026-03-14T09:%02d:%02d.%06dZ",`, object, r.IntN(60), r.IntN(60), r.IntN(1e6))
+	case 3:
+		return fmt.Sprintf(`"%s_host":"compute-%03d.zone-%d.example.com",`, object, r.IntN(500), r.IntN(3))
+	case 4:
+		return fmt.Sprintf(`"%s_usage":{"vcpus":%d,"memory_mb":%d},`, object, 1<<r.IntN(6), 512<<r.IntN(8))
+	default:
+		return fmt.Sprintf(`"%s_address":"10.%d.%d.%d",`, object, r.IntN(4), r.IntN(256), r.IntN(256))
+	}
+}
