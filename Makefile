@@ -2,7 +2,7 @@
 VERSION ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo dev)
 DIST ?= dist
 
-.PHONY: build packages test check soak demo fuzz bench docs
+.PHONY: build packages test check soak demo fuzz bench bench-compare bench-scale docs
 build: ## the static binary, ./posthouse
 	CGO_ENABLED=0 go build -trimpath -ldflags '-s -w -X github.com/posthouse/posthouse/cmd/posthouse/internal/cli.Version=$(VERSION)' -o posthouse ./cmd/posthouse
 packages: ## deb and rpm for amd64 and arm64, in ./dist
@@ -19,6 +19,10 @@ fuzz: ## a minute of fuzzing
 	bash .ci/run soak fuzz
 bench: ## the benchmarks, as a table
 	go run ./test/bench
+bench-compare: ## Posthouse beside NATS and RabbitMQ, about 15 minutes; draws compare.svg; ARGS=-help lists the flags
+	go -C test/compare run . -chart compare.svg $(ARGS)
+bench-scale: ## rates and memory as backlog, subscriptions and message size grow; takes ARGS too
+	go -C test/compare run . scale $(ARGS)
 docs: ## regenerate the reference pages in deploy/docs
 	POSTHOUSE_TEST_UPDATE=1 go test -count=1 -run 'Reference$$' ./cmd/... ./test/docs
 

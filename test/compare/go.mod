@@ -1,0 +1,32 @@
+// The comparison with NATS and RabbitMQ. It has its own module so that it adds nothing to Posthouse's dependencies.
+module github.com/posthouse/posthouse/test/compare
+
+go 1.26.0
+
+replace github.com/posthouse/posthouse => ../..
+
+require (
+	github.com/nats-io/nats.go v1.56.0
+	github.com/posthouse/posthouse v0.0.0
+	github.com/rabbitmq/amqp091-go v1.17.0
+	golang.org/x/sys v0.50.0
+)
+
+require (
+	github.com/antithesishq/antithesis-sdk-go v0.9.0-default-no-op // indirect
+	github.com/google/go-tpm v0.9.8 // indirect
+	github.com/klauspost/compress v1.20.4 // indirect
+	github.com/minio/highwayhash v1.0.4 // indirect
+	github.com/nats-io/jwt/v2 v2.8.3 // indirect
+	github.com/nats-io/nats-server/v2 v2.15.3 // indirect
+	github.com/nats-io/nkeys v0.4.17 // indirect
+	github.com/nats-io/nuid v1.0.1 // indirect
+	github.com/xdg-go/scram v1.4.0 // indirect
+	github.com/xdg-go/stringprep v1.0.4 // indirect
+	golang.org/x/crypto v0.58.0 // indirect
+	golang.org/x/text v0.43.0 // indirect
+	golang.org/x/time v0.16.0 // indirect
+	google.golang.org/protobuf v1.36.12 // indirect
+)
+
+tool github.com/nats-io/nats-server/v2

@@ -1,0 +1,174 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"github.com/nats-io/nats.go"
+	"github.com/nats-io/nats.go/jetstream"
+)
+
+// natsCluster is a NATS cluster with JetStream. The topic is a stream with three replicas in files, and a subscription
+// is a durable pull consumer. The stream has the default retention, so it does not spend time on deleting messages.
+type natsCluster struct {
+	servers
+	ports    [3]int
+	window   int
+	stream   jetstream.Stream
+	follower int // the node that clients connect to
+}
+
+const natsConfig = `
+server_name: %s
+listen: %q
+jetstream { store_dir: %q, %s }
+cluster { name: compare, listen: %q, routes: ["nats://%s", "nats://%s"] }
+`
+
+// start starts the nodes. With fsync they sync each write before they confirm it, and otherwise every two minutes.
+func (n *natsCluster) start(binary string, fsync bool) error {
+	n.ports = freePorts()
+	routes, sync := freePorts(), ""
+	if fsync {
+		sync = "sync_interval: always"
+	}
+	for i, name := range nodeNames {
+		file := filepath.Join(n.dir, name+".conf")
+		config := fmt.Sprintf(natsConfig, name, loopback(n.ports[i]), filepath.Join(n.dir, name), sync,
+			loopback(routes[i]), loopback(routes[(i+1)%3]), loopback(routes[(i+2)%3]))
+		if err := os.WriteFile(file, []byte(config), 0o600); err != nil {
+			return err
+		}
+		if err := n.add(nil, binary, "-c", file); err != nil {
+			return err
+		}
+	}
+	return n.await(timeout, func() error {
+		_, err := n.connect()
+		return err
+	})
+}
+
+func (n *natsCluster) connect(options ...jetstream.JetStreamOpt) (jetstream.JetStream, error) {
+	conn, err := nats.Connect(loopback(n.ports[n.follower]), nats.NoReconnect())
+	if err != nil {
+		return nil, err
+	}
+	n.closers = append(n.closers, conn.Close)
+	return jetstream.New(conn, options...)
+}
+
+func (n *natsCluster) createTopic(subscriptions int) error {
+	js, err := n.connect()
+	if err != nil {
+		return err
+	}
+	// Until JetStream has elected its leader, requests fail or get no response.
+	err = n.await(timeout, func() (err error) {
+		ctx, cancel := context.WithTimeout(context.Background(), 300*time.Millisecond)
+		defer cancel()
+		n.stream, err = js.CreateStream(ctx, jetstream.StreamConfig{
+			Name: "bench", Subjects: []string{topic}, Storage: jetstream.FileStorage, Replicas: 3,
+		})
+		return err
+	})
+	if err == nil {
+		err = n.await(timeout, func() error {
+			leader, _, err := n.streamState()
+			n.follower = (leader + 1) % 3
+			return err
+		})
+	}
+	for i := 0; i < subscriptions && err == nil; i++ {
+		_, err = n.stream.CreateConsumer(context.Background(), jetstream.ConsumerConfig{
+			Durable: subscriptionName(i), AckPolicy: jetstream.AckExplicitPolicy, MaxAckPending: prefetch, AckWait: time.Hour,
+		})
+	}
+	return err
+}
+
+// streamState returns the stream's leader and its number of messages. It fails unless both followers are current.
+func (n *natsCluster) streamState() (leader, messages int, err error) {
+	info, err := n.stream.Info(context.Background())
+	if err != nil {
+		return 0, 0, err
+	}
+	c := info.Cluster
+	if c.Leader == "" || len(c.Replicas) != 2 || !c.Replicas[0].Current || !c.Replicas[1].Current {
+		return 0, 0, errors.New("the stream does not have a leader and two current followers")
+	}
+	return slices.Index(nodeNames, c.Leader), int(info.State.Msgs), nil
+}
+
+func (n *natsCluster) verify(subscription, published, acknowledged int) error {
+	leader, stored, err := n.streamState()
+	if err != nil {
+		return err
+	}
+	if leader == n.follower {
+		return errors.New("the clients' node has become the stream's leader")
+	}
+	consumer, err := n.stream.Consumer(context.Background(), subscriptionName(subscription))
+	if err != nil {
+		return err
+	}
+	if floor := int(consumer.CachedInfo().AckFloor.Stream); stored != published || floor != acknowledged {
+		return fmt.Errorf("%d messages were stored and %d acknowledged; want %d and %d",
+			stored, floor, published, acknowledged)
+	}
+	return nil
+}
+
+func (n *natsCluster) publisher(_ context.Context, confirm func(error)) (sendFunc, error) {
+	js, err := n.connect(
+		jetstream.WithPublishAsyncMaxPending(2*n.window), // never reached, because load enforces the window
+		jetstream.WithPublishAsyncAckHandler(func(jetstream.JetStream, *nats.Msg, *jetstream.PubAck) { confirm(nil) }),
+		jetstream.WithPublishAsyncErrHandler(func(_ jetstream.JetStream, _ *nats.Msg, err error) { confirm(err) }))
+	return func(body []byte) error {
+		_, err := js.PublishAsync(topic, body)
+		return err
+	}, err
+}
+
+func (n *natsCluster) subscribe(subscription int, r *reader) error {
+	js, err := n.connect()
+	if err != nil {
+		return err
+	}
+	consumer, err := js.Consumer(context.Background(), "bench", subscriptionName(subscription))
+	if err != nil {
+		return err
+	}
+	consuming, err := consumer.Consume(func(m jetstream.Msg) {
+		if err := m.Ack(); err != nil {
+			r.fail(err)
+		}
+		r.receive(m.Data())
+	}, jetstream.PullMaxMessages(prefetch))
+	if err == nil {
+		n.closers = append(n.closers, consuming.Stop)
+	}
+	return err
+}
+
+// direct uses core NATS.
+func (n *natsCluster) direct(_ context.Context, r *reader) (sendFunc, error) {
+	subscriber, err := n.connect()
+	if err != nil {
+		return nil, err
+	}
+	if _, err := subscriber.Conn().Subscribe(topic, func(m *nats.Msg) { r.receive(m.Data) }); err != nil {
+		return nil, err
+	}
+	publisher, err := n.connect()
+	if err != nil {
+		return nil, err
+	}
+	conn := publisher.Conn()
+	return func(body []byte) error { return conn.Publish(topic, body) }, subscriber.Conn().Flush()
+}

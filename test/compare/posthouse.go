@@ -1,0 +1,368 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math"
+	"net"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// posthouse is a Posthouse cluster. It has the default settings, except for limits that the load would exceed.
+type posthouse struct {
+	servers
+	amqp          [3]int
+	api           [3]*admin.Client
+	topic         string
+	shard         uint32 // stores the topic
+	subscriptions int
+	follower      int // the node that clients connect to
+}
+
+var nodeNames = []string{"a", "b", "c"}
+
+func (p *posthouse) start(binary string, window int) error {
+	p.amqp = freePorts()
+	api, raft, router := freePorts(), freePorts(), freePorts()
+	common := []string{
+		binary, "serve", fmt.Sprint("--amqp.link-credit=", max(window, 1000)),
+		"--limits.max.max-messages=1000000000", "--limits.default.max-messages=1000000000",
+		"--limits.max-subscriptions=1000000", "--limits.undelete=0s",
+		"--limits.max.max-bytes=1000GiB", "--limits.default.max-bytes=1000GiB",
+		fmt.Sprint("--limits.default.max-in-flight=", prefetch),
+	}
+	for i, name := range nodeNames {
+		common = append(common,
+			fmt.Sprintf("--cluster.nodes=name=%s,raft=%s,router=%s", name, loopback(raft[i]), loopback(router[i])))
+	}
+	for i, name := range nodeNames {
+		p.api[i] = &admin.Client{URL: "http://" + loopback(api[i]), Timeout: timeout, HTTPClient: httpClient}
+		own := []string{
+			"--node=" + name, "--data=" + filepath.Join(p.dir, name),
+			"--amqp.listen=" + loopback(p.amqp[i]), "--admin.listen=" + loopback(api[i]),
+		}
+		if err := p.add(nil, slices.Concat(common, own)...); err != nil {
+			return err
+		}
+	}
+	if err := p.await(timeout, p.ready); err != nil {
+		return err
+	}
+	if found, err := p.chooseTopic(); found || err != nil {
+		return err
+	}
+	p.stop() // new elections take less time than the balancer
+	p.nodes = nil
+	if err := os.Mkdir(p.dir, 0o700); err != nil {
+		return err
+	}
+	return p.start(binary, window)
+}
+
+// chooseTopic looks for an address whose shard already has its preferred leader. The other shards change leaders after
+// ten seconds, which would disturb a measurement.
+func (p *posthouse) chooseTopic() (found bool, err error) {
+	ctx := context.Background()
+	for i := range 10 {
+		p.topic = fmt.Sprintf("bench%d.events", i)
+		probe := admin.SubscriptionRef{Name: fmt.Sprint("probe-", i)}
+		s, err := p.api[0].CreateSubscription(ctx, admin.CreateSubscriptionRequest{Name: probe.Name, Address: p.topic})
+		if err == nil {
+			_, err = p.api[0].DeleteSubscription(ctx, admin.DeleteSubscriptionRequest{SubscriptionRef: probe})
+		}
+		p.shard, p.follower = s.Shard, int(s.Shard+1)%3
+		if err != nil || p.balanced(p.shard) == nil {
+			return true, err
+		}
+	}
+	return false, nil
+}
+
+// creators is the number of subscriptions that are created concurrently.
+const creators = 64
+
+var httpClient = &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: creators, IdleConnTimeout: time.Second}}
+
+func (p *posthouse) ready() error {
+	for _, api := range p.api {
+		if err := api.Ready(context.Background()); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// balanced returns nil if the Raft groups are led by their preferred nodes. After that, their leadership moves only on
+// a failure.
+func (p *posthouse) balanced(groups ...uint32) error {
+	c, err := p.api[0].Cluster(context.Background())
+	for _, g := range c.Groups {
+		if want := nodeNames[g.ID%3]; g.Leader != want && slices.Contains(groups, g.ID) {
+			return fmt.Errorf("the leader of %s is %q instead of %q", g.Name, g.Leader, want)
+		}
+	}
+	return err
+}
+
+// awaitBalance waits until no group is going to change its leader.
+func (p *posthouse) awaitBalance() error {
+	return p.await(timeout, func() error { return p.balanced(0, 1, 2, 3) })
+}
+
+func subscriptionName(i int) string { return fmt.Sprint("sub-", i) }
+
+// createTopic may be called again to add subscriptions.
+func (p *posthouse) createTopic(subscriptions int) error {
+	var wg sync.WaitGroup
+	errs := make([]error, creators)
+	for w := range creators {
+		wg.Go(func() {
+			for i := p.subscriptions + w; i < subscriptions && errs[w] == nil; i += creators {
+				request := admin.CreateSubscriptionRequest{Name: subscriptionName(i), Address: p.topic}
+				_, errs[w] = p.api[0].CreateSubscription(context.Background(), request)
+			}
+		})
+	}
+	wg.Wait()
+	p.subscriptions = subscriptions
+	return cmp.Or(errs...)
+}
+
+func (p *posthouse) verify(subscription, published, acknowledged int) error {
+	s, err := p.api[0].Subscription(context.Background(), admin.SubscriptionRef{Name: subscriptionName(subscription)})
+	if err != nil {
+		return err
+	}
+	if s.Enqueued != uint64(published) || s.Acknowledged != uint64(acknowledged) || s.Dropped != 0 {
+		return fmt.Errorf("%d messages were stored, %d acknowledged and %d dropped; want %d, %d and 0",
+			s.Enqueued, s.Acknowledged, s.Dropped, published, acknowledged)
+	}
+	return p.balanced(p.shard)
+}
+
+func (p *posthouse) publisher(ctx context.Context, confirm func(error)) (sendFunc, error) {
+	return p.sender(ctx, amqp.SenderUnsettled, confirm)
+}
+
+func (p *posthouse) sender(ctx context.Context, mode amqp.SenderSettleMode, confirm func(error)) (sendFunc, error) {
+	var sender *endpoint.Sender
+	c := &amqpClient{confirm: confirm, fail: confirm}
+	err := p.connect(c, 1, func(s *endpoint.Session, _ int) (err error) {
+		sender, err = s.NewSender(amqp.Attach{
+			Name: "publisher", SndSettleMode: mode, Source: &amqp.Source{}, Target: &amqp.Target{Address: p.topic},
+		}, nil)
+		return err
+	})
+	var prefix []byte // the encoding up to the body; all bodies have the same size
+	return func(body []byte) error {
+		if prefix == nil {
+			m := amqp.Message{Header: &amqp.Header{Durable: mode == amqp.SenderUnsettled, Priority: 4}, Data: [][]byte{body}}
+			prefix = m.Append(nil)
+			prefix = prefix[:len(prefix)-len(body)]
+		}
+		for {
+			_, err := sender.Send(&endpoint.Outgoing{Prefix: prefix, Tail: body}, nil)
+			if err != endpoint.ErrNoCredit {
+				return err
+			}
+			select {
+			case <-c.credit:
+			case <-ctx.Done():
+				return context.Cause(ctx)
+			case <-time.After(timeout):
+				return fmt.Errorf("the publisher had no credit for %v", timeout)
+			}
+		}
+	}, err
+}
+
+func (p *posthouse) subscribe(subscription int, r *reader) error {
+	links, err := p.attach(subscription, []*reader{r})
+	if err == nil {
+		links[0].request(noLimit)
+	}
+	return err
+}
+
+// attach attaches a link for each reader to consecutive subscriptions, on one connection and without credit.
+func (p *posthouse) attach(first int, readers []*reader) ([]*receiverLink, error) {
+	links := make([]*receiverLink, len(readers))
+	return links, p.connect(&amqpClient{fail: readers[0].fail}, len(links), func(s *endpoint.Session, i int) (err error) {
+		name := subscriptionName(first + i)
+		links[i] = &receiverLink{reader: readers[i]}
+		links[i].receiver, err = s.NewReceiver(amqp.Attach{
+			Name:       name,
+			Source:     &amqp.Source{Address: p.topic, Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever},
+			Target:     &amqp.Target{},
+			Properties: map[amqp.Symbol]any{"posthouse:subscription": name},
+		}, 0, links[i])
+		return err
+	})
+}
+
+func (p *posthouse) direct(ctx context.Context, r *reader) (sendFunc, error) {
+	link := &receiverLink{reader: r}
+	err := p.connect(&amqpClient{fail: r.fail}, 1, func(s *endpoint.Session, _ int) (err error) {
+		link.receiver, err = s.NewReceiver(amqp.Attach{
+			Name: "subscriber", SndSettleMode: amqp.SenderSettled, Source: &amqp.Source{Address: p.topic}, Target: &amqp.Target{},
+		}, 0, link)
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	link.request(noLimit)
+	return p.sender(ctx, amqp.SenderSettled, r.fail)
+}
+
+// connect opens a connection, calls attach for each of its links, and waits until the node has attached them.
+func (p *posthouse) connect(c *amqpClient, links int, attach func(s *endpoint.Session, i int) error) error {
+	nc, err := net.Dial("tcp", loopback(p.amqp[p.follower]))
+	if err != nil {
+		return err
+	}
+	c.attached, c.credit = make(chan error, 2*links+1), make(chan struct{}, 1)
+	conn := endpoint.Client(nc, endpoint.Config{
+		ContainerID: "compare-" + nc.LocalAddr().String(), SessionWindow: 1 << 16, HandleMax: uint32(links), MaxLinks: links,
+	}, c)
+	c.open = func() error {
+		s, err := conn.Begin()
+		for i := 0; i < links && err == nil; i++ {
+			err = attach(s, i)
+		}
+		return err
+	}
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		c.attached <- fmt.Errorf("the connection ended: %v", conn.Run(context.Background()))
+	}()
+	p.closers = append(p.closers, func() {
+		c.closing.Store(true)
+		conn.Close(nil)
+		<-done
+	})
+	for i := 0; i < links && err == nil; i++ {
+		select {
+		case err = <-c.attached:
+		case <-time.After(timeout):
+			err = fmt.Errorf("only %d of %d links were attached, and none for %v", i, links, timeout)
+		}
+	}
+	return err
+}
+
+// amqpClient handles the events of one connection.
+type amqpClient struct {
+	endpoint.BaseHandler
+	open     func() error
+	confirm  func(error)
+	fail     func(error)
+	attached chan error    // the result of each attach
+	credit   chan struct{} // signaled when the sender can send again
+	closing  atomic.Bool
+}
+
+func (c *amqpClient) Opened(conn *endpoint.Conn, _ *amqp.Open) {
+	if err := c.open(); err != nil {
+		c.fail(err)
+		conn.Abort()
+	}
+}
+
+func (c *amqpClient) Attached(endpoint.Link) { c.attached <- nil }
+
+func (c *amqpClient) Detached(_ endpoint.Link, d endpoint.Detached) {
+	if !c.closing.Load() {
+		err := fmt.Errorf("the link was detached: %v", d.Err)
+		c.fail(err)
+		c.attached <- err
+	}
+}
+
+func (c *amqpClient) Credit(*endpoint.Sender) {
+	select {
+	case c.credit <- struct{}{}:
+	default:
+	}
+}
+
+func (c *amqpClient) Outcome(_ *endpoint.Sender, o *endpoint.Outcome) {
+	if _, ok := o.State.(amqp.Accepted); ok && o.Final {
+		c.confirm(nil)
+	} else if o.Final {
+		c.confirm(fmt.Errorf("the outcome is %+v instead of accepted", o.State))
+	}
+}
+
+func (c *amqpClient) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
+	link, batch := r.Data().(*receiverLink), r.Conn().Batch()
+	if !d.Settled {
+		r.Settle(d.Ref, amqp.Accepted{}, batch)
+	}
+	if link.ungranted.Add(-1) >= 0 {
+		r.Grant(1, batch)
+	}
+	link.reader.receive(d.Message.Bytes())
+}
+
+// receiverLink is a subscriber's link.
+type receiverLink struct {
+	receiver  *endpoint.Receiver
+	reader    *reader
+	ungranted atomic.Int64 // requested messages for which no credit was granted yet
+}
+
+// request lets the link receive n messages, with at most prefetch of them in flight.
+func (l *receiverLink) request(n int) {
+	credit := min(n, prefetch)
+	l.ungranted.Store(int64(n - credit))
+	l.receiver.Grant(uint32(credit), nil)
+}
+
+// profile starts a CPU profile and an allocation profile of each node, and returns a function that waits for them.
+// The files are named PREFIX.NODE.KIND.pprof.
+func (p *posthouse) profile(prefix string, length time.Duration, fail func(error)) (wait func()) {
+	var wg sync.WaitGroup
+	for i, role := range []string{"client", "follower", "leader"} {
+		for kind, path := range map[string]string{"cpu": "profile", "allocs": "allocs"} {
+			url := fmt.Sprintf("%s%s%s?seconds=%.0f",
+				p.api[(p.follower+i)%3].URL, admin.PathProfiles, path, math.Ceil(length.Seconds()))
+			wg.Go(func() {
+				if err := download(url, fmt.Sprintf("%s.%s.%s.pprof", prefix, role, kind)); err != nil {
+					fail(fmt.Errorf("-profile: %s: %w", url, err))
+				}
+			})
+		}
+	}
+	return wg.Wait
+}
+
+func download(url, file string) error {
+	response, err := httpClient.Get(url)
+	if err != nil {
+		return err
+	}
+	defer response.Body.Close()
+	if response.StatusCode != http.StatusOK {
+		return errors.New(response.Status)
+	}
+	data, err := io.ReadAll(response.Body)
+	if err != nil {
+		return err
+	}
+	return os.WriteFile(file, data, 0o666)
+}

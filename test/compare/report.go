@@ -1,0 +1,145 @@
+package main
+
+import (
+	"cmp"
+	"fmt"
+	"io"
+	"math"
+	"runtime"
+	"slices"
+	"strconv"
+	"text/tabwriter"
+)
+
+// report is the outcome of a comparison.
+type report struct {
+	Setup   string   `json:"setup"`
+	Systems []string `json:"systems"` // with their versions
+	Results []result `json:"results"`
+	Ratios  []ratio  `json:"ratios"`
+
+	rows    []row
+	systems []*system
+}
+
+// ratio is a Posthouse binary's result for one target.
+type ratio struct {
+	Row     string  `json:"row"`
+	Metric  string  `json:"metric"`
+	System  string  `json:"system"`
+	Against string  `json:"against,omitempty"` // if empty, Value is the metric itself
+	Value   float64 `json:"value"`
+	Target  string  `json:"target"`
+	Met     bool    `json:"met"`
+}
+
+func newReport(o *options, systems []*system) *report {
+	r := &report{systems: systems, Setup: fmt.Sprintf(
+		"Three nodes and the client share %d cores. Window of %d messages, medians of %d runs of %v (sustained: %v).",
+		runtime.NumCPU(), o.window, o.rounds, o.length, sustainedFactor*o.length)}
+	for _, s := range systems {
+		r.Systems = append(r.Systems, s.name+" "+s.version)
+	}
+	return r
+}
+
+// median returns a system's medians in a row, unless it did not run the row or failed.
+func (r *report) median(row, system string) (sample, bool) {
+	i := slices.IndexFunc(r.Results, func(res result) bool { return res.Row == row && res.System == system })
+	if i < 0 || r.Results[i].Error != "" {
+		return sample{}, false
+	}
+	return r.Results[i].Median, true
+}
+
+func (r *report) addRatios() {
+	for _, row := range r.rows {
+		for _, t := range row.targets {
+			divisor := 1.0
+			if t.against != "" {
+				other, _ := r.median(row.name, t.against)
+				divisor = t.metric.of(other)
+			}
+			for _, s := range r.systems {
+				own, ok := r.median(row.name, s.name)
+				if !ok || s.kind != kindPosthouse || divisor == 0 {
+					continue
+				}
+				value := t.metric.of(own) / divisor
+				goal, met := fmt.Sprint("at least ", t.goal), value >= t.goal
+				if t.metric.lower {
+					goal, met = fmt.Sprint("at most ", t.goal), value <= t.goal
+				}
+				r.Ratios = append(r.Ratios, ratio{row.name, t.metric.name, s.name, t.against, value, goal, met})
+			}
+		}
+	}
+}
+
+const legend = `
+range: the slowest and fastest run. Latency is from publish to confirmation. CPU: 100% is one core.
+us/msg: the nodes' CPU time per message. RSS: the peak of the largest node. written: per payload byte, by all nodes.
+`
+
+func (r *report) print(out io.Writer) {
+	fmt.Fprintln(out, r.Setup)
+	for _, s := range r.Systems {
+		fmt.Fprintln(out, " ", s)
+	}
+	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
+	fmt.Fprintln(w, "\nrow\tsystem\tmsg/s\trange\tp50 ms\tp99 ms\tp99.9 ms\tCPU %\tclient %\tus/msg\tRSS MiB\twritten")
+	for i, res := range r.Results {
+		if i == 0 || res.Row != r.Results[i-1].Row {
+			fmt.Fprint(w, res.Row)
+		}
+		if res.Error != "" {
+			fmt.Fprintf(w, "\t%s\tFAILED\t\t\t\t\t\t\t\t\t\n", res.System)
+			continue
+		}
+		m, low, high := res.Median, math.Inf(1), 0.0
+		for _, s := range res.Samples {
+			low, high = min(low, s.Rate), max(high, s.Rate)
+		}
+		spread := "-"
+		if low < high {
+			spread = fmt.Sprintf("%+.0f%% %+.0f%%", 100*(low/m.Rate-1), 100*(high/m.Rate-1))
+		}
+		fmt.Fprintf(w, "\t%s\t%s\t%s", res.System, number(m.Rate), spread)
+		for _, v := range []float64{m.P50, m.P99, m.P999, m.ServerCPU, m.ClientCPU, m.Cost, m.RSS, m.Written} {
+			fmt.Fprint(w, "\t", number(v))
+		}
+		fmt.Fprintln(w)
+	}
+	fmt.Fprint(w, legend)
+	if len(r.Ratios) > 0 {
+		fmt.Fprintln(w, "\nrow\tmetric\tsystem\tagainst\tratio\ttarget\t")
+	}
+	for _, x := range r.Ratios {
+		verdict := map[bool]string{true: "met", false: "MISSED"}[x.Met]
+		fmt.Fprintf(w, "%s\t%s\t%s\t%s\t%.2f\t%s\t%s\n",
+			x.Row, x.Metric, x.System, cmp.Or(x.Against, "the payload"), x.Value, x.Target, verdict)
+	}
+	w.Flush()
+}
+
+// number formats a measurement with about three significant digits, and zero as a dash.
+func number(v float64) string {
+	switch {
+	case v == 0:
+		return "-"
+	case v < 10:
+		return fmt.Sprintf("%.2f", v)
+	case v < 100:
+		return fmt.Sprintf("%.1f", v)
+	}
+	unit := math.Pow(10, math.Floor(math.Log10(v))-2)
+	return commas(int(math.Round(v/unit) * unit))
+}
+
+// commas formats n with thousands separators.
+func commas(n int) string {
+	if n < 1000 {
+		return strconv.Itoa(n)
+	}
+	return fmt.Sprintf("%s,%03d", commas(n/1000), n%1000)
+}
