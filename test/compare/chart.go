@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"fmt"
 	"html"
-	"slices"
 	"strings"
 )
 
@@ -49,10 +48,7 @@ func (r *report) chart() []byte {
 			y += 15
 			text(x, y, "note", t.metric.caption)
 
-			systems := slices.DeleteFunc(slices.Clone(r.systems), func(s *system) bool {
-				return !slices.Contains(row.kinds, s.kind)
-			})
-			largest := 0.0
+			systems, largest := row.participants(r.systems), 0.0
 			for _, s := range systems {
 				m, _ := r.median(row.name, s.name)
 				largest = max(largest, t.metric.of(m))

@@ -54,27 +54,33 @@ var (
 		func(s sample) float64 { return s.ServerCPU }}
 )
 
-func allRows() (rows []row) {
+func allRows() []row {
+	const kib = 1 << 10
+	json, random := payload.JSON, payload.Random
 	faster := func(goal float64) []target { return []target{{rate, kindNATSFsync, goal}} }
-	for _, r := range []row{
-		{"publish/128B", "Publish 128 B", 128, nil, kinds, publishOnly, faster(3)},
-		{"publish/1KiB", "Publish 1 KiB", 1 << 10, nil, kinds, publishOnly, append(faster(2.5), target{rate, kindNATS, 1})},
-		{"publish/16KiB", "Publish 16 KiB", 16 << 10, nil, kinds, publishOnly, faster(1.5)},
-	} {
-		rows = append(rows,
-			row{r.name + "/json", r.title + ", JSON", r.size, payload.JSON, r.kinds, r.run, r.targets},
-			row{r.name + "/random", r.title + ", random bytes", r.size, payload.Random, r.kinds, r.run, r.targets})
-	}
-	return append(rows,
-		row{"consume/1KiB/1-sub", "Publish and consume 1 KiB", 1 << 10, payload.JSON, kinds, consume(1), faster(2.5)},
-		row{"consume/1KiB/10-subs", "Publish 1 KiB to 10 subscribers", 1 << 10, payload.JSON, kinds, consume(10), faster(5)},
-		row{"replay/1KiB", "Replay 1 KiB", 1 << 10, payload.JSON, kinds, replay, faster(3)},
-		row{"direct/128B", "Forward 128 B, not stored", 128, payload.JSON, []string{kindPosthouse, kindNATS}, direct,
+	fasterThanBoth := append(faster(2.5), target{rate, kindNATS, 1})
+	return []row{
+		{"publish/128B/json", "Publish 128 B, JSON", 128, json, kinds, publishOnly, faster(3)},
+		{"publish/128B/random", "Publish 128 B, random bytes", 128, random, kinds, publishOnly, faster(3)},
+		{"publish/1KiB/json", "Publish 1 KiB, JSON", kib, json, kinds, publishOnly, fasterThanBoth},
+		{"publish/1KiB/random", "Publish 1 KiB, random bytes", kib, random, kinds, publishOnly, fasterThanBoth},
+		{"publish/16KiB/json", "Publish 16 KiB, JSON", 16 * kib, json, kinds, publishOnly, faster(1.5)},
+		{"publish/16KiB/random", "Publish 16 KiB, random bytes", 16 * kib, random, kinds, publishOnly, faster(1.5)},
+		{"consume/1KiB/1-sub", "Publish and consume 1 KiB, 1 subscriber", kib, json, kinds, consume(1), faster(2.5)},
+		{"consume/1KiB/10-subs", "Publish and consume 1 KiB, 10 subscribers", kib, json, kinds, consume(10), faster(5)},
+		{"replay/1KiB", "Replay a backlog of 1 KiB messages", kib, json, kinds, replay, faster(3)},
+		{"direct/128B", "Forward 128 B without storing", 128, json, []string{kindPosthouse, kindNATS}, direct,
 			[]target{{rate, kindNATS, 0.6}}},
-		row{"sustained/1KiB", "Sustained 1 KiB", 1 << 10, payload.JSON, []string{kindPosthouse, kindNATSFsync}, sustained,
+		{"sustained/1KiB", "Publish 1 KiB, sustained", kib, json, []string{kindPosthouse, kindNATSFsync}, sustained,
 			[]target{{p999, kindNATSFsync, 1}, {written, "", 4}}},
-		row{"idle", "Idle", 128, payload.JSON, []string{kindPosthouse, kindNATSFsync, kindRabbitMQ}, idle,
-			[]target{{cpu, kindNATSFsync, 3}}})
+		{"idle", "Idle", 128, json, []string{kindPosthouse, kindNATSFsync, kindRabbitMQ}, idle,
+			[]target{{cpu, kindNATSFsync, 3}}},
+	}
+}
+
+// participants returns those of the systems that run the row.
+func (r row) participants(systems []*system) []*system {
+	return slices.DeleteFunc(slices.Clone(systems), func(s *system) bool { return !slices.Contains(r.kinds, s.kind) })
 }
 
 // publishOnly publishes to a durable subscription that has no subscriber.
@@ -190,12 +196,9 @@ type result struct {
 // compare runs the selected rows. Within a row the systems take turns, and each round starts with a different one.
 func compare(o *options, systems []*system) (*report, error) {
 	rep := newReport(o, systems)
-	participants := func(r row) []*system {
-		return slices.DeleteFunc(slices.Clone(systems), func(s *system) bool { return !slices.Contains(r.kinds, s.kind) })
-	}
 	done, total := 0, 0
 	for _, r := range allRows() {
-		if n := len(participants(r)); n > 0 && o.run.MatchString(r.name) {
+		if n := len(r.participants(systems)); n > 0 && o.run.MatchString(r.name) {
 			rep.rows = append(rep.rows, r)
 			total += n * o.rounds
 		}
@@ -204,7 +207,7 @@ func compare(o *options, systems []*system) (*report, error) {
 		return nil, fmt.Errorf("-run %q matches no row of the selected systems; -help lists the rows", o.run)
 	}
 	for _, r := range rep.rows {
-		bodies, systems := r.bodies(r.size), participants(r)
+		bodies, systems := r.bodies(r.size), r.participants(systems)
 		results := make([]result, len(systems))
 		for round := range o.rounds {
 			for turn := range systems {

@@ -241,7 +241,9 @@ func (l *load) measure(work func() (int, error)) (s sample, err error) {
 // medians returns the median of each field.
 func medians(samples []sample) (m sample) {
 	fields := func(s *sample) []*float64 {
-		return []*float64{&s.Rate, &s.P50, &s.P99, &s.P999, &s.ServerCPU, &s.ClientCPU, &s.Cost, &s.RSS, &s.Written, &s.Read}
+		return []*float64{
+			&s.Rate, &s.P50, &s.P99, &s.P999, &s.ServerCPU, &s.ClientCPU, &s.Cost, &s.RSS, &s.Written, &s.Read,
+		}
 	}
 	for i, field := range fields(&m) {
 		var values []float64

@@ -64,7 +64,7 @@ func parseFlags() (*options, error) {
 	quick := flag.Bool("quick", false, "only check that each row works: -rounds 1 -time 200ms -fraction 0.002")
 	format := flag.String("output", "text", "text (Markdown for scale) or json")
 	flag.StringVar(&o.chart, "chart", "", "draw the comparison in this SVG `file`")
-	flag.StringVar(&o.profile, "profile", "", "save CPU and allocation profiles of the Posthouse nodes in this `directory`")
+	flag.StringVar(&o.profile, "profile", "", "save Posthouse's CPU and allocation profiles in this `directory`")
 	flag.StringVar(&o.dir, "dir", os.TempDir(), "the `directory` for the nodes' data, which must be on a disk")
 	flag.Usage = func() {
 		fmt.Fprintln(os.Stderr, help+"\nrows:")

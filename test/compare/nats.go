@@ -86,7 +86,8 @@ func (n *natsCluster) createTopic(subscriptions int) error {
 	}
 	for i := 0; i < subscriptions && err == nil; i++ {
 		_, err = n.stream.CreateConsumer(context.Background(), jetstream.ConsumerConfig{
-			Durable: subscriptionName(i), AckPolicy: jetstream.AckExplicitPolicy, MaxAckPending: prefetch, AckWait: time.Hour,
+			Durable: subscriptionName(i), AckPolicy: jetstream.AckExplicitPolicy,
+			MaxAckPending: prefetch, AckWait: time.Hour,
 		})
 	}
 	return err

@@ -169,7 +169,8 @@ func (p *posthouse) sender(ctx context.Context, mode amqp.SenderSettleMode, conf
 	var prefix []byte // the encoding up to the body; all bodies have the same size
 	return func(body []byte) error {
 		if prefix == nil {
-			m := amqp.Message{Header: &amqp.Header{Durable: mode == amqp.SenderUnsettled, Priority: 4}, Data: [][]byte{body}}
+			header := &amqp.Header{Durable: mode == amqp.SenderUnsettled, Priority: 4}
+			m := amqp.Message{Header: header, Data: [][]byte{body}}
 			prefix = m.Append(nil)
 			prefix = prefix[:len(prefix)-len(body)]
 		}
@@ -200,12 +201,14 @@ func (p *posthouse) subscribe(subscription int, r *reader) error {
 // attach attaches a link for each reader to consecutive subscriptions, on one connection and without credit.
 func (p *posthouse) attach(first int, readers []*reader) ([]*receiverLink, error) {
 	links := make([]*receiverLink, len(readers))
-	return links, p.connect(&amqpClient{fail: readers[0].fail}, len(links), func(s *endpoint.Session, i int) (err error) {
+	source := &amqp.Source{Address: p.topic, Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever}
+	c := &amqpClient{fail: readers[0].fail}
+	return links, p.connect(c, len(links), func(s *endpoint.Session, i int) (err error) {
 		name := subscriptionName(first + i)
 		links[i] = &receiverLink{reader: readers[i]}
 		links[i].receiver, err = s.NewReceiver(amqp.Attach{
 			Name:       name,
-			Source:     &amqp.Source{Address: p.topic, Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever},
+			Source:     source,
 			Target:     &amqp.Target{},
 			Properties: map[amqp.Symbol]any{"posthouse:subscription": name},
 		}, 0, links[i])
@@ -217,7 +220,8 @@ func (p *posthouse) direct(ctx context.Context, r *reader) (sendFunc, error) {
 	link := &receiverLink{reader: r}
 	err := p.connect(&amqpClient{fail: r.fail}, 1, func(s *endpoint.Session, _ int) (err error) {
 		link.receiver, err = s.NewReceiver(amqp.Attach{
-			Name: "subscriber", SndSettleMode: amqp.SenderSettled, Source: &amqp.Source{Address: p.topic}, Target: &amqp.Target{},
+			Name: "subscriber", SndSettleMode: amqp.SenderSettled,
+			Source: &amqp.Source{Address: p.topic}, Target: &amqp.Target{},
 		}, 0, link)
 		return err
 	})
@@ -236,7 +240,8 @@ func (p *posthouse) connect(c *amqpClient, links int, attach func(s *endpoint.Se
 	}
 	c.attached, c.credit = make(chan error, 2*links+1), make(chan struct{}, 1)
 	conn := endpoint.Client(nc, endpoint.Config{
-		ContainerID: "compare-" + nc.LocalAddr().String(), SessionWindow: 1 << 16, HandleMax: uint32(links), MaxLinks: links,
+		ContainerID: "compare-" + nc.LocalAddr().String(), SessionWindow: 1 << 16,
+		HandleMax: uint32(links), MaxLinks: links,
 	}, c)
 	c.open = func() error {
 		s, err := conn.Begin()

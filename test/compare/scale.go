@@ -27,7 +27,8 @@ func (t *table) add(cells ...string) {
 }
 
 func (t *table) printMarkdown() {
-	fmt.Printf("%s\n\n| %s |\n|%s\n", t.Caption, strings.Join(t.Columns, " | "), strings.Repeat("---:|", len(t.Columns)))
+	fmt.Printf("%s\n\n| %s |\n", t.Caption, strings.Join(t.Columns, " | "))
+	fmt.Println("|" + strings.Repeat("---:|", len(t.Columns)))
 	for _, cells := range t.Lines {
 		fmt.Printf("| %s |\n", strings.Join(cells, " | "))
 	}
@@ -75,6 +76,8 @@ func scale(o *options, systems []*system) (failed error) {
 	}
 	return failed
 }
+
+const rssNote = "RSS is the peak of the largest node."
 
 // scaled applies -fraction to a count.
 func (r *scaleRun) scaled(n int) int { return max(1, int(float64(n)*r.fraction)) }
@@ -141,8 +144,8 @@ func drain(l *load, p *posthouse, subscriptions, skip, n int) (s sample, attach 
 // byBacklog grows one backlog. At each level it publishes a batch, and then consumes as many of the oldest messages.
 func byBacklog(r *scaleRun) error {
 	batch := r.scaled(500_000)
-	r.Caption = fmt.Sprintf("One subscription with a backlog of 128 B messages. Each line publishes %s more, empties the "+
-		"page cache, and consumes as many of the oldest. RSS is the peak of the largest node.", commas(batch))
+	r.Caption = fmt.Sprintf("One subscription with a backlog of 128 B messages. Each line publishes %s more, "+
+		"empties the page cache, and consumes as many of the oldest. "+rssNote, commas(batch))
 	r.Columns = []string{
 		"backlog", "published/s", "p99 latency, ms", "consumed/s", "bytes read from disk per payload byte", "RSS, MiB",
 	}
@@ -176,8 +179,8 @@ func byBacklog(r *scaleRun) error {
 // bySubscriptions publishes to detached subscriptions of one topic, and then attaches a subscriber to each.
 func bySubscriptions(r *scaleRun) error {
 	deliveries := r.scaled(2_000_000)
-	r.Caption = fmt.Sprintf("Subscriptions on one topic, with 1 KiB messages. They are detached while the publisher runs. "+
-		"Then all attach at one node and consume up to %s messages in total. RSS is the peak of the largest node.",
+	r.Caption = fmt.Sprintf("Subscriptions on one topic, with 1 KiB messages. They are detached while the "+
+		"publisher runs. Then all attach at one node and consume up to %s messages in total. "+rssNote,
 		commas(deliveries))
 	r.Columns = []string{
 		"subscriptions", "time to create, s", "published/s", "bytes written per payload byte", "time to attach, s",
@@ -205,8 +208,8 @@ func bySubscriptions(r *scaleRun) error {
 			}
 			out, attach, err := drain(l, p, n, 0, min(l.published, max(1, deliveries/n)))
 			if err == nil {
-				r.add(commas(n), seconds(create), number(in.Rate), number(in.Written), seconds(attach), number(out.Rate),
-					number(max(in.RSS, out.RSS)))
+				r.add(commas(n), seconds(create), number(in.Rate), number(in.Written), seconds(attach),
+					number(out.Rate), number(max(in.RSS, out.RSS)))
 			}
 			return err
 		})
@@ -219,10 +222,11 @@ func bySubscriptions(r *scaleRun) error {
 
 // bySize publishes for a fixed time, and then consumes the backlog.
 func bySize(r *scaleRun) error {
-	r.Caption = fmt.Sprintf("One subscription. Each line publishes for %v with at most 64 MiB unconfirmed, empties the "+
-		"page cache, and consumes the backlog. RSS is the peak of the largest node.", r.length)
+	r.Caption = fmt.Sprintf("One subscription. Each line publishes for %v with at most 64 MiB unconfirmed, "+
+		"empties the page cache, and consumes the backlog. "+rssNote, r.length)
 	r.Columns = []string{
-		"size", "published/s", "published MiB/s", "bytes written per payload byte", "consumed/s", "consumed MiB/s", "RSS, MiB",
+		"size", "published/s", "published MiB/s", "bytes written per payload byte", "consumed/s", "consumed MiB/s",
+		"RSS, MiB",
 	}
 	for _, size := range []int{16, 128, 1 << 10, 16 << 10, 256 << 10, 1 << 20, 16 << 20} {
 		name := fmt.Sprint(size, " B")
@@ -241,8 +245,8 @@ func bySize(r *scaleRun) error {
 			}
 			out, _, err := drain(l, p, 1, 0, l.published)
 			if mib := float64(size) / (1 << 20); err == nil {
-				r.add(name, number(in.Rate), number(in.Rate*mib), number(in.Written), number(out.Rate), number(out.Rate*mib),
-					number(max(in.RSS, out.RSS)))
+				r.add(name, number(in.Rate), number(in.Rate*mib), number(in.Written), number(out.Rate),
+					number(out.Rate*mib), number(max(in.RSS, out.RSS)))
 			}
 			return err
 		})
@@ -259,7 +263,8 @@ func restart(r *scaleRun) error {
 	const size = 1 << 10
 	backlog := r.scaled(10_000_000)
 	r.Caption = fmt.Sprintf("All three nodes restart with an empty page cache and a backlog of %s messages of 1 KiB "+
-		"(%s GB). Times are seconds since the start of the processes.", commas(backlog), number(float64(backlog)*size/1e9))
+		"(%s GB). Times are seconds since the start of the processes.",
+		commas(backlog), number(float64(backlog)*size/1e9))
 	r.Columns = []string{"stopped by", "ready", "first publish confirmed", "first message delivered", "RSS, MiB"}
 	return r.withCluster(size, func(l *load, p *posthouse) error {
 		if err := r.fill(l, backlog); err != nil {

@@ -33,7 +33,7 @@ func findSystems(o *options) (systems []*system, err error) {
 				return nil, err
 			}
 			if slices.ContainsFunc(systems, func(other *system) bool { return other.name == s.name }) {
-				return nil, fmt.Errorf("two systems are named %q; list each once, and rename binaries that share a name", s.name)
+				return nil, fmt.Errorf("two systems are named %q; list each once, or rename a binary", s.name)
 			}
 			systems = append(systems, s)
 		}
@@ -45,8 +45,8 @@ func (s *system) find(o *options) (err error) {
 	switch {
 	case s.kind == kindRabbitMQ:
 		if _, err := os.Stat(rabbitBin + "rabbitmq-server"); err != nil {
-			return fmt.Errorf("RabbitMQ is not installed: run `apt-get install rabbitmq-server`, or skip it with -systems %s",
-				strings.Join(kinds[:3], ","))
+			return fmt.Errorf("RabbitMQ is not installed: run `apt-get install rabbitmq-server`, "+
+				"or skip it with -systems %s", strings.Join(kinds[:3], ","))
 		}
 		s.version, _ = output("dpkg-query", "-W", "-f", "${source:Upstream-Version}", "rabbitmq-server")
 		return nil

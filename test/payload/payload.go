@@ -69,7 +69,8 @@ func field(r *rand.Rand, n int) string {
 		return fmt.Sprintf(`"%s_id":"%08x-%04x-%04x-%04x-%012x",`,
 			object, r.Uint32(), r.IntN(1<<16), r.IntN(1<<16), r.IntN(1<<16), r.Uint64()>>16)
 	case 2:
-		return fmt.Sprintf(`"%s_updated_at":"2026-03-14T09:%02d:%02d.%06dZ",`, object, r.IntN(60), r.IntN(60), r.IntN(1e6))
+		return fmt.Sprintf(`"%s_updated_at":"2026-03-14T09:%02d:%02d.%06dZ",`,
+			object, r.IntN(60), r.IntN(60), r.IntN(1e6))
 	case 3:
 		return fmt.Sprintf(`"%s_host":"compute-%03d.zone-%d.example.com",`, object, r.IntN(500), r.IntN(3))
 	case 4:
