@@ -221,6 +221,5 @@ func (w *Waypoint) findLocally(ref *pb.SubscriptionRef) (name string, shard uint
 	if s == nil {
 		return "", 0, false
 	}
-	slots := w.meta.machine.Slots()
-	return s.Name(), slots.Shard(s.Address), true
+	return s.Name(), w.meta.machine.Shard(s.Address), true
 }

@@ -26,17 +26,24 @@ const (
 // Policy returns the policy in force, prepared for lookups.
 func (a *Admin) Policy(ctx context.Context) (p admin.PolicyDocument, err error) {
 	defer a.translate(ctx, &err)
+	p, _, err = a.policyAndSlots(ctx)
+	return p, err
+}
+
+// policyAndSlots returns the policy in force and the shard map, which together place every address.
+func (a *Admin) policyAndSlots(ctx context.Context) (p admin.PolicyDocument, slots meta.Slots, err error) {
 	resp, err := callMeta[*pb.PolicyResponse](ctx, a, &pb.GetPolicyRequest{})
 	if err != nil {
-		return p, err
+		return p, slots, err
 	}
 	policy, err := model.DecodePolicy(resp.Policy)
 	if err != nil {
-		return p, err
+		return p, slots, err
 	}
 	p = admin.PolicyDocument{Version: resp.Version, Policy: *policy}
 	p.Prepare()
-	return p, nil
+	copy(slots[:], resp.Slots)
+	return p, slots, nil
 }
 
 // SetPolicy reports the effect of a new policy and, unless the request is a dry run, puts the policy in force.
@@ -229,30 +236,37 @@ func (a *Admin) Explain(ctx context.Context, req admin.ExplainRequest) (e admin.
 		e.StaleSince = staleSince
 		return e, nil
 	}
-	current, err := a.Policy(ctx)
+	current, slots, err := a.policyAndSlots(ctx)
 	if err != nil {
 		return e, err
 	}
 	e = explain(&current.Policy, address)
-	e.Version = current.Version
+	e.Version, e.Shard = current.Version, slots.Shard(e.Namespace)
 	return e, nil
 }
 
 func explain(p *model.Policy, address string) admin.Explanation {
 	effective := p.For(address)
-	e := admin.Explanation{Address: address, Rule: effective.Pattern}
-	written := new(model.Rule) // the matching rule without the values that it inherits
-	for i := range p.Rules {
-		switch pattern := p.Rules[i].Pattern; {
-		case pattern == effective.Pattern:
-			written = &p.Rules[i]
-		case model.Match(pattern, address):
-			e.Shadowed = append(e.Shadowed, pattern)
+	e := admin.Explanation{Address: address, Rule: effective.Pattern, Namespace: p.Namespace(address)}
+	var written model.Rule // the matching rule without the values that it inherits
+	var depth uint64
+	for _, r := range p.Rules {
+		switch {
+		case r.Pattern == effective.Pattern:
+			written = r
+		case model.Match(r.Pattern, address):
+			e.Shadowed = append(e.Shadowed, r.Pattern)
+		default:
+			continue
+		}
+		if r.NamespaceDepth != 0 {
+			depth, e.NamespaceRule = r.NamespaceDepth, r.Pattern
 		}
 	}
+	written.NamespaceDepth = depth // it applies even if its rule is shadowed
 	builtin := model.BuiltinRule()
 	for _, f := range model.Fields()[1:] {
-		field := admin.ExplainedField{Name: f.Name, Value: f.Get(written), Source: "rule"}
+		field := admin.ExplainedField{Name: f.Name, Value: f.Get(&written), Source: "rule"}
 		if field.Value == "" && !f.RuleOnly {
 			field.Value, field.Source = f.Get(&p.Default), "default"
 		}

@@ -211,7 +211,8 @@ func (a *Admin) Resume(ctx context.Context, ref admin.SubscriptionRef) (s admin.
 // subscriptionView combines meta's record of a subscription and its shard's statistics into the API's form.
 func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	s := admin.Subscription{
-		ID: i.Id, Name: i.Name, Owner: i.Owner, Address: i.Address, Selector: i.Selector, State: i.State, Shard: i.Shard,
+		ID: i.Id, Name: i.Name, Owner: i.Owner, Address: i.Address, Selector: i.Selector, State: i.State,
+		Namespace: i.Namespace, Shard: i.Shard,
 		Generation: i.Generation, Created: time.UnixMilli(i.CreatedAt).UTC(), Limits: rpc.Limits(i.Limits).Bounds(),
 		AttachedNode: i.Router, AutoCreated: i.AutoCreated, BlockedReasons: blockedReasons(i), Error: i.StatsError,
 		Reason: i.Reason, Deleted: optionalTime(i.DeletedAt), DeletedUntil: optionalTime(i.DeletedUntil),

@@ -1,6 +1,7 @@
 package waypoint
 
 import (
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -48,6 +49,22 @@ func TestDiagnosisWarnsAboutWildcards(t *testing.T) {
 		if strings.Contains(text, "not wildcards") != want {
 			t.Errorf("%s: got %q, want a warning: %t", address, text, want)
 		}
+	}
+}
+
+// The rule that sets namespace-depth is reported even if a more specific rule supplies the other fields.
+func TestExplainNamespace(t *testing.T) {
+	p := &model.Policy{Rules: []model.Rule{
+		{Pattern: "a.#", NamespaceDepth: 2}, {Pattern: "a.b.#"}, {Pattern: "x.#", NamespaceDepth: 3},
+	}}
+	p.Prepare()
+	e := explain(p, "a.b.c")
+	depth := admin.ExplainedField{Name: "namespace-depth", Value: "2", Source: "rule"}
+	if e.Rule != "a.b.#" || e.Namespace != "a.b" || e.NamespaceRule != "a.#" || !slices.Contains(e.Fields, depth) {
+		t.Errorf("got %+v", e)
+	}
+	if e := explain(p, "b.c"); e.Namespace != "b" || e.NamespaceRule != "" {
+		t.Errorf("without a rule: got %+v", e)
 	}
 }
 

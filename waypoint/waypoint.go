@@ -28,8 +28,8 @@ import (
 // MetaGroup is the ID of meta's Raft group. The shards are numbered from 1.
 const MetaGroup = rpc.MetaGroup
 
-// Slot returns the slot that an address hashes to. A new cluster with n shards assigns slot s to shard s%n + 1.
-func Slot(address string) int { return rpc.Slot(address) }
+// Slot returns the slot that a namespace hashes to. A new cluster with n shards assigns slot s to shard s%n + 1.
+func Slot(namespace string) int { return rpc.Slot(namespace) }
 
 // Network carries packets between waypoints. The router provides one.
 type Network = rpc.Network
@@ -332,7 +332,7 @@ func (w *Waypoint) Store() store.Store {
 
 // Locate reports whether publishes to an address are stored, as far as this node knows, and returns the address's shard
 // and the shard's leader, which is "" if there is none. It must not be called on an edge.
-func (w *Waypoint) Locate(address string) (shard uint32, leader string, stored bool) {
+func (w *Waypoint) Locate(address string) (namespace string, shard uint32, leader string, stored bool) {
 	return w.client.Locate(address)
 }
 

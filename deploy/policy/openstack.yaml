@@ -2,6 +2,10 @@
 #   posthouse policy apply -f deploy/policy/openstack.yaml --dry-run
 # Applying a policy replaces the whole policy. To keep existing rules, merge these into the output of `posthouse policy get`.
 policies:
+  # All addresses begin with openstack.org, which would put every queue in one shard. Seven segments reach as far as the
+  # exchange and the topic: openstack.org/om/notify/anycast/nova/notifications.
+  - pattern: "openstack.#"
+    namespace-depth: 7
   # Notifications are stored until one of the listeners consumes them.
   - pattern: "openstack.org/om/notify/#"
     type: queue

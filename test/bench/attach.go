@@ -15,7 +15,7 @@ func attach(known bool) func(*environment) (result, error) {
 		}
 		r := result{}
 		for start := time.Now(); time.Since(start) < e.scale.length; r.ops++ {
-			name := fmt.Sprintf("%s.%d", topic, r.ops)
+			name := fmt.Sprintf("%s-%d", topic, r.ops)
 			address := name
 			if known {
 				address = topic

@@ -42,10 +42,10 @@ var (
 	quick = scale{length: 200 * time.Millisecond, backlog: 2000, long: 10_000, many: 200} // only checks that every case works
 )
 
-// newTopic returns an unused address.
+// newTopic returns an unused address in a namespace of its own, so that the cases spread over the shards.
 func (e *environment) newTopic() string {
 	e.topic++
-	return fmt.Sprintf("bench.%d", e.topic)
+	return fmt.Sprintf("bench-%d", e.topic)
 }
 
 // timed calls op from n goroutines for the configured time, and counts the calls.

@@ -45,7 +45,7 @@ func failover(t testing.TB, o failoverOptions) error {
 	var publishing, delivery []time.Duration
 	elections := uint64(0)
 	for round := range o.rounds {
-		s, err := oneFailover(c, fmt.Sprintf("failover.%d", round))
+		s, err := oneFailover(c, fmt.Sprintf("failover-%d", round))
 		if err != nil {
 			return fmt.Errorf("round %d: %w", round+1, err)
 		}

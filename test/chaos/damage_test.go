@@ -158,7 +158,7 @@ type backlogged struct {
 // backlog starts the publishers at node shop and the subscriber at node reader.
 func backlog(s *actor.Scenario, shop, reader *proc.Node) *backlogged {
 	s.T.Helper()
-	orders, archive := s.Name("orders"), s.Name("archive")
+	orders, archive := s.Name("orders"), s.Name("quiet") // namespaces in different shards
 	b := &backlogged{Scenario: s}
 	b.reader = s.Subscribe("reader", reader, actor.Subscription{Address: orders, Limits: highLimits, MayBreak: []*proc.Node{reader, shop}})
 	b.away = s.Subscribe("away", reader, actor.Subscription{Address: archive, Limits: highLimits, MayBreak: s.Cluster.Nodes})

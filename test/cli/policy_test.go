@@ -54,6 +54,7 @@ func TestPolicy(t *testing.T) {
 		"messages dropped: 1", "policy applied, version ")
 	wantContains(t, run(t, a, "policy", "ls"), "PATTERN", address, "max-messages: 2", "strict/#")
 	wantContains(t, run(t, b, "policy", "explain", address), `rule "`+address+`" applies; no other rule`,
+		"its namespace is "+strings.Split(address, ".")[0]+", in shard ",
 		"max-messages", "rule", "built in", "max-messages 2,")
 	wantContains(t, run(t, b, "policy", "explain", "strict/x", "-o", "json"), `"rule": "strict/#"`, `"source": "rule"`)
 	wantContains(t, run(t, b, "policy", "get", "-o", "json"), `"pattern": "`+address+`"`)

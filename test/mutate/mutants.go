@@ -83,6 +83,12 @@ var mutants = []mutant{
 		assertion: `with an expired lease: got direct`,
 	},
 	{
+		name: "stale-namespace-accepted", guarantee: "G2",
+		edits: []edit{{"waypoint/internal/client/stream.go", `NoLease: e.noLease`, `NoLease: false`}},
+		pkg:   "./test/sim", test: "TestG02StaleNamespaceDepthIsRefused",
+		assertion: `by the old depth: got unmatched`,
+	},
+	{
 		name: "stream-window-dropped", guarantee: "G4",
 		edits: []edit{
 			{"waypoint/internal/leader/ingest_publish.go", `case item.StreamSeq < stream.next:`,

@@ -311,7 +311,7 @@ func (m *MetaLoad) run() {
 		k := &attachProbe{result: make(chan bool, 1)}
 		sub := w.Store().Subscribe(store.SubscribeRequest{
 			Owner: "o", ContainerID: "c", LinkName: name,
-			Source: &amqp.Source{Address: fmt.Sprint("nobody/", i), Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever},
+			Source: &amqp.Source{Address: fmt.Sprint("nobody-", i), Durable: amqp.DurabilityUnsettledState, ExpiryPolicy: amqp.ExpireNever},
 		}, k)
 		made, _ := awaitResponse(k.result, node, w)
 		remove := m.rng.IntN(2) == 0

@@ -60,7 +60,8 @@ type NetworkPath struct {
 
 // StorePath is the route to the leader of the shard that stores an address.
 type StorePath struct {
-	Shard uint32 `json:"shard" doc:"Shard number."`
+	Namespace string `json:"namespace" doc:"The address's namespace, which chooses the shard."`
+	Shard     uint32 `json:"shard" doc:"Shard number."`
 	NetworkPath
 }
 

@@ -107,6 +107,10 @@ type Explanation struct {
 	Shadowed []string         `json:"shadowed,omitempty" doc:"Less specific patterns that also match."`
 	Fields   []ExplainedField `json:"fields" doc:"Every setting, with its source."`
 
+	Namespace     string `json:"namespace" doc:"The leading segments of the address, which choose its shard."`
+	NamespaceRule string `json:"namespaceRule,omitempty" doc:"The rule that sets namespace-depth, if one does."`
+	Shard         uint32 `json:"shard,omitempty" doc:"The shard of the namespace. Absent if the node is partitioned."`
+
 	Limits      *model.Limits `json:"limits,omitempty" doc:"Limits of a new subscription. Absent if the address allows none."`
 	QueueLimits *model.Limits `json:"queueLimits,omitempty" doc:"Limits of the queue, if the policy makes the address one."`
 }

@@ -29,6 +29,7 @@ type Subscription struct {
 	Address    string       `json:"address" doc:"The address that it subscribes to."`
 	Selector   string       `json:"selector,omitempty" doc:"JMS selector. Absent if it receives every message."`
 	State      string       `json:"state" doc:"active, except while it is being created or removed."`
+	Namespace  string       `json:"namespace" doc:"The namespace of its address, which chooses the shard."`
 	Shard      uint32       `json:"shard" doc:"The shard that stores its backlog."`
 	Generation uint64       `json:"generation" doc:"Increases with each link that attaches to it."`
 	Created    time.Time    `json:"created" doc:"Creation time."`

@@ -35,6 +35,7 @@ func fullPolicy() *Policy {
 		fill(reflect.ValueOf(v).Elem(), &n)
 	}
 	for _, r := range []*Rule{&p.Rules[0], &p.Default} {
+		r.Pattern = "x.#"               // one that may set namespace-depth
 		r.Caps.Overflow = OverflowUnset // there is no such field
 		for _, f := range fields {
 			if f.Values != nil {

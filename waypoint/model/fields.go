@@ -34,6 +34,7 @@ var fields = slices.Concat(
 		enumField("auto-create-queues", 12, func(r *Rule) *string { return &r.AutoCreateQueues }, "true", "false"),
 		addressField("dead-letter-address", 13, func(r *Rule) *string { return &r.DeadLetterAddress }, parseDeadLetterAddress),
 		boolField("dead-letter-expired", 14, func(r *Rule) *bool { return &r.DeadLetterExpired }),
+		numberField("namespace-depth", 15, Count, false, func(r *Rule) *uint64 { return &r.NamespaceDepth }),
 	},
 )
 

@@ -36,6 +36,10 @@ type Rule struct {
 	Distribution Distribution
 	Priority     Priority
 
+	// NamespaceDepth is the number of leading segments that form a namespace. Unlike other fields, it also governs the
+	// addresses that match a more specific rule, so use Policy.Namespace instead of reading it from Policy.For.
+	NamespaceDepth uint64
+
 	Defaults    Limits // for subscriptions that request none
 	Caps        Limits // the highest limits that a client may request
 	AllowReject bool   // whether a client may request OverflowReject
@@ -167,18 +171,26 @@ func (p *Policy) For(address string) *Rule {
 	if strings.HasPrefix(address, "$") {
 		return &systemRule
 	}
-	if p.tree == nil {
-		if len(p.Rules) == 0 {
-			return &p.Default
-		}
-		prepared := *p
-		prepared.Prepare()
-		return prepared.For(address)
-	}
-	if rule := p.tree.find(address); rule != nil {
+	if rule := p.patterns().find(address); rule != nil {
 		return rule
 	}
 	return &p.Default
+}
+
+// noPatterns is the trie of a policy without rules.
+var noPatterns branch
+
+// patterns returns the trie of the rules. If the policy has not been prepared, it builds a temporary one.
+func (p *Policy) patterns() *branch {
+	switch {
+	case p.tree != nil:
+		return p.tree
+	case len(p.Rules) == 0:
+		return &noPatterns
+	}
+	prepared := *p
+	prepared.Prepare()
+	return prepared.tree
 }
 
 // DeadLetterAddressFor returns the address that receives the dead letters of an address, or "" if they are dropped.
@@ -279,5 +291,5 @@ func (r *Rule) validate() error {
 	if i := strings.Index(r.Pattern, "#"); i >= 0 && i != len(r.Pattern)-1 {
 		return errors.New("'#' may only be the last segment")
 	}
-	return nil
+	return r.validateNamespaceDepth()
 }

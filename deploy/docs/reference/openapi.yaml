@@ -502,6 +502,12 @@ components:
         limits:
           $ref: "#/components/schemas/Limits"
           description: Limits of a new subscription. Absent if the address allows none.
+        namespace:
+          description: The leading segments of the address, which choose its shard.
+          type: string
+        namespaceRule:
+          description: The rule that sets namespace-depth, if one does.
+          type: string
         queueLimits:
           $ref: "#/components/schemas/Limits"
           description: Limits of the queue, if the policy makes the address one.
@@ -515,6 +521,11 @@ components:
           type:
             - array
             - "null"
+        shard:
+          description: The shard of the namespace. Absent if the node is partitioned.
+          format: int32
+          minimum: 0
+          type: integer
         staleSince:
           description: Since when the node has been partitioned, using a cached policy.
           format: date-time
@@ -525,6 +536,7 @@ components:
       required:
         - address
         - fields
+        - namespace
       type: object
     FieldChange:
       properties:
@@ -1606,6 +1618,7 @@ components:
           description: "Cap on this limit: unacknowledged deliveries."
         max-messages:
           description: "Cap on this limit: messages in the backlog."
+        namespace-depth: {}
         pattern: {}
         priority:
           description: One of own, 0, 1, 2, 3, 4, 5, 6, 7, 8, 9.
@@ -1808,6 +1821,9 @@ components:
           format: int64
           minimum: 0
           type: integer
+        namespace:
+          description: The address's namespace, which chooses the shard.
+          type: string
         node:
           description: The destination.
           type: string
@@ -1824,6 +1840,7 @@ components:
           minimum: 0
           type: integer
       required:
+        - namespace
         - shard
         - node
         - path
@@ -1935,6 +1952,9 @@ components:
         name:
           description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.
           type: string
+        namespace:
+          description: The namespace of its address, which chooses the shard.
+          type: string
         oldestAge:
           description: Age of the oldest message in the backlog.
           type: string
@@ -1980,6 +2000,7 @@ components:
         - owner
         - address
         - state
+        - namespace
         - shard
         - generation
         - created

@@ -210,7 +210,9 @@ func (c *Client) Publish(p store.Publish) {
 	if t.isQueue(p.Address) {
 		p.Type = store.QueueType
 	}
-	t.shardOf(p.Address).publish(&p)
+	// As in Admit, the table is loaded before the clock is read.
+	noLease := int64(c.cfg.Clock()) >= c.lease.expiry.Load()
+	t.shardOf(p.Address).publish(&p, noLease)
 }
 
 // shardOf returns the shard with the given ID, and starts it on first use.

@@ -235,7 +235,12 @@ func (s *subscription) openQueueLink(ctx context.Context) error {
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "%q is a queue, and one consumer cannot set its limits; "+
 			"remove the posthouse: link properties, and use a policy or `posthouse subscription set`", s.req.Source.Address)
 	}
-	call := s.client.openQueue(queueRequest{address: s.req.Source.Address}, false)
+	request := queueRequest{address: s.req.Source.Address}
+	call := s.client.openQueue(request, false)
+	current := s.client.lease.table.Load().shardOf(request.address)
+	if call.completed() && call.err == nil && call.response.Shard != current.id {
+		call = s.client.openQueue(request, true) // the cached queue was removed, and its namespace has changed since
+	}
 	select {
 	case <-call.done:
 	case <-ctx.Done():
@@ -243,6 +248,11 @@ func (s *subscription) openQueueLink(ctx context.Context) error {
 	}
 	if call.err != nil {
 		return call.err
+	}
+	if s.shard != nil && s.shard.id != call.response.Shard {
+		// A reopened link cannot change its shard, whose goroutine may still have work for it.
+		return amqp.Errorf(amqp.ErrCondResourceDeleted,
+			"queue %q was removed and has moved to another shard; attach again", request.address)
 	}
 	s.info = store.SubscriptionInfo{Name: call.response.Name, Source: *s.req.Source}
 	// The response may be cached; join applies later updates.

@@ -262,14 +262,14 @@ func (s *shard) checkFull() {
 }
 
 // publish appends a publish to the stream, or starts its upload.
-func (s *shard) publish(p *store.Publish) {
+func (s *shard) publish(p *store.Publish, noLease bool) {
 	if len(p.Payload) > rpc.MaxInlineBytes {
 		s.reject(p, model.ReasonSize, 0)
 		return
 	}
 	var u *upload
 	if p.Tail != nil {
-		u = s.newUpload(p)
+		u = s.newUpload(p, noLease)
 	}
 	cfg := &s.client.cfg
 	s.mu.Lock()
@@ -281,7 +281,7 @@ func (s *shard) publish(p *store.Publish) {
 		if u != nil {
 			s.addUpload(u)
 		} else {
-			s.stream.push(newEntry(p))
+			s.stream.push(newEntry(p, noLease))
 		}
 		s.checkFull()
 	}

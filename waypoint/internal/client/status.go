@@ -54,14 +54,14 @@ func (c *Client) Status() Status {
 func (c *Client) PartitionedFor() time.Duration { return c.lease.expiredFor() }
 
 // Locate reports whether publishes to an address are stored, as far as this router knows. If so, it returns the
-// address's shard and the shard's leader, which is "" if there is none.
-func (c *Client) Locate(address string) (shard uint32, leader string, stored bool) {
+// address's namespace, its shard, and the shard's leader, which is "" if there is none.
+func (c *Client) Locate(address string) (namespace string, shard uint32, leader string, stored bool) {
 	t := c.lease.table.Load()
 	if t.interest(address) == noInterest && !t.declaresQueue(address) {
-		return 0, "", false
+		return "", 0, "", false
 	}
 	s := t.shardOf(address)
-	return s.id, s.status().Leader, true
+	return t.policy.Namespace(address), s.id, s.status().Leader, true
 }
 
 func (s *shard) status() ShardStatus {

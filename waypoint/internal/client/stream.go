@@ -48,14 +48,15 @@ type entry struct {
 	tailSize  uint64
 	key       *model.DedupKey
 	toQueue   bool   // the address must be a queue
+	noLease   bool   // see rpc.PublishItem.NoLease
 	targetSub uint64 // see store.Publish.TargetSub
 	cancel    <-chan struct{}
 }
 
-func newEntry(p *store.Publish) entry {
+func newEntry(p *store.Publish, noLease bool) entry {
 	return entry{
 		address: p.Address, payload: p.Payload, receipt: p.Receipt, since: time.Now(),
-		key: p.Key, toQueue: p.Type == store.QueueType, targetSub: p.TargetSub, cancel: p.Cancel,
+		key: p.Key, toQueue: p.Type == store.QueueType, noLease: noLease, targetSub: p.TargetSub, cancel: p.Cancel,
 	}
 }
 
@@ -211,7 +212,7 @@ func (ps *publishStream) next(items []rpc.PublishItem, maxBytes int, now time.Ti
 			e.since = now
 		}
 		items = append(items, rpc.PublishItem{StreamSeq: ps.first() + uint64(ps.sent), Canceled: ps.sent < ps.canceled || e.withdrawn(),
-			ToQueue: e.toQueue, Address: e.address, Payload: e.payload,
+			ToQueue: e.toQueue, NoLease: e.noLease, Address: e.address, Payload: e.payload,
 			Upload: e.upload, TailSize: e.tailSize, Key: e.key, TargetSub: e.targetSub})
 		maxBytes -= int(e.bytes())
 		ps.sent++

@@ -58,7 +58,10 @@ func (t *addressTable) setPolicy(p *model.Policy) {
 	t.policy, t.hasQueueRules = p, slices.ContainsFunc(p.Rules, func(a model.Rule) bool { return a.IsQueue() })
 }
 
-func (t *addressTable) shardOf(address string) *shard { return t.shards[rpc.Slot(address)] }
+// shardOf returns the shard of an address's namespace.
+func (t *addressTable) shardOf(address string) *shard {
+	return t.shards[rpc.Slot(t.policy.Namespace(address))]
+}
 
 // withSnapshot returns a table whose addresses are replaced by a full update.
 func (t *addressTable) withSnapshot(u *tableUpdate) *addressTable {

@@ -49,8 +49,8 @@ const (
 )
 
 // newUpload returns the upload for a publish with a tail.
-func (s *shard) newUpload(p *store.Publish) *upload {
-	u := &upload{entry: newEntry(p), tail: p.Tail}
+func (s *shard) newUpload(p *store.Publish, noLease bool) *upload {
+	u := &upload{entry: newEntry(p, noLease), tail: p.Tail}
 	p.Tail.OnReadable(func() {
 		s.mu.Lock()
 		u.idle = false

@@ -589,6 +589,26 @@ func TestG01PublishToMissingQueueIsRefused(t *testing.T) {
 	})
 }
 
+// A publish from a router without a lease is refused only if its address has no subscription in this shard.
+func TestG02PublishWithoutLeaseNeedsASubscription(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		ts.subscribe("orders", model.Limits{})
+		ts.subscribeSelector("selected", "color = 'red'", model.Limits{})
+		a := ts.connect("a", 1)
+		for i, c := range []struct {
+			address          string
+			noLease, refused bool
+		}{{"orders", true, false}, {"selected", true, false}, {"moved", false, false}, {"moved", true, true}} {
+			item := rpc.PublishItem{StreamSeq: uint64(i + 1), NoLease: c.noLease, Address: c.address,
+				Payload: []byte("x")}
+			a.send(&rpc.PublishBatch{Items: []rpc.PublishItem{item}})
+			if got := a.receive(); strings.Contains(got, "removed") != c.refused {
+				t.Errorf("%+v: unexpected response %q", c, got)
+			}
+		}
+	})
+}
+
 // A router that has not reattached is reported as the stall, even if an operator's drops have left gaps in the backlog.
 func TestStallAwaitingRouter(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {

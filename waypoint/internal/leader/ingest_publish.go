@@ -53,6 +53,9 @@ func (t *batchTopic) asSlice() []*batchTopic {
 	return t.self[:]
 }
 
+// hasSubscription reports whether t's address has any subscription, with or without a selector.
+func (t *batchTopic) hasSubscription() bool { return t.id != 0 || len(t.selected) > 0 }
+
 // find returns the address's topic with the given ID, which must exist.
 func (t *batchTopic) find(id uint64) *batchTopic {
 	for _, s := range t.selected {
@@ -203,7 +206,7 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 	op.SelectorTopics = p.selectorTopics()
 	duplicate := item.Key != nil && in.checkDuplicate(b, p, &op)
 	switch {
-	case item.ToQueue && !in.isQueue(b, p.topic):
+	case item.ToQueue && !in.isQueue(b, p.topic), item.NoLease && !p.topic.hasSubscription():
 		refusal = &pb.Refusal{Condition: condInternal, Reason: uint32(model.ReasonRemoved), RetryAfterMs: retryAfterMs}
 	case refusal != nil && len(p.into) == 0:
 	case len(p.into) == 0:

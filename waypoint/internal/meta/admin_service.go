@@ -293,9 +293,11 @@ func (as *adminService) addStats(list []*pb.SubscriptionInfo) {
 func (as *adminService) info(s *Subscription) *pb.SubscriptionInfo {
 	timeline := as.cfg.Group.Timeline()
 	deletion := s.Deletion.wall(timeline)
+	policy, _ := as.machine.Policy()
 	i := &pb.SubscriptionInfo{
 		Id: s.ID, Name: s.Name(), Owner: s.Identity.Owner, ContainerId: s.Identity.ContainerId, LinkName: s.Identity.LinkName,
-		Address: s.Address, Selector: s.Selector, Shard: as.machine.shard(s.Address),
+		Address: s.Address, Selector: s.Selector,
+		Namespace: policy.Namespace(s.Address), Shard: as.machine.Shard(s.Address),
 		State: s.State.String(), Reason: s.Reason, Terminus: s.Terminus,
 		Limits: s.Limits.Encode(), RequestedLimits: s.requested().Encode(), LimitsApplied: s.ShardLimitsVersion == s.LimitsVersion,
 		Generation: s.Gen, DetachedAt: timeline.Wall(s.unlinkedSince()),

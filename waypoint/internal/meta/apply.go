@@ -25,6 +25,7 @@ type outcome struct {
 	id       uint64   // create: the new subscription, or with codeNameTaken the one that has the name
 	gen      uint64   // attach: the new generation; remove: the current one
 	previous routerID // attach, remove: the router that had the link, if any
+	moved    []string // setPolicy, with codeInUse: the addresses that would change their shard
 }
 
 type outcomeCode uint8
@@ -35,6 +36,7 @@ const (
 	codeNameTaken                    // another subscription has the name
 	codeStale                        // superseded by a newer link, report or entry
 	codeTooEarly                     // the deadline has not been reached
+	codeInUse                        // existing subscriptions forbid it
 )
 
 // applyContext applies one command. It tracks which records have changed, so that each is written once.
@@ -196,6 +198,9 @@ func (a *applyContext) setPolicy(o *pb.MetaSetPolicy) outcome {
 		return outcome{code: codeNotFound}
 	case o.BaseVersion != "" && o.BaseVersion != policyVersion(a.encodedPolicy):
 		return outcome{code: codeStale}
+	}
+	if moved := a.movedByLocked(policy, nil); len(moved) > 0 {
+		return outcome{code: codeInUse, moved: moved}
 	}
 	if !bytes.Equal(a.encodedPolicy, o.Policy) {
 		a.installPolicy(policy, o.Policy)

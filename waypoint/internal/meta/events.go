@@ -59,6 +59,6 @@ func (er *eventReporter) reportRemoved(id uint64) {
 func (er *eventReporter) event(kind rpc.EventKind, s *Subscription) rpc.Event {
 	now := er.cfg.Group.Timeline().Wall(er.cfg.Group.Now())
 	return rpc.Event{
-		Time: now, Kind: kind, Sub: s.ID, Name: s.Name(), Owner: s.Identity.Owner, Address: s.Address, Shard: er.machine.shard(s.Address),
+		Time: now, Kind: kind, Sub: s.ID, Name: s.Name(), Owner: s.Identity.Owner, Address: s.Address, Shard: er.machine.Shard(s.Address),
 	}
 }

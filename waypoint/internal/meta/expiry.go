@@ -30,7 +30,7 @@ func (ex *expirer) expireSubscriptions(now time.Time) {
 		}
 		ex.pending[id] = struct{}{}
 		if s.DetachEvent == routerLost {
-			shard := ex.machine.shard(s.Address)
+			shard := ex.machine.Shard(s.Address)
 			atLostRouters[shard] = append(atLostRouters[shard], id)
 		} else {
 			ex.expire(id)

@@ -32,7 +32,7 @@ type observer struct {
 func newObserver(addresses int) *observer {
 	w := &observer{live: map[string]map[uint64]map[routerID]uint64{}}
 	for i := range addresses {
-		w.addresses = append(w.addresses, fmt.Sprintf("topic/%d", i))
+		w.addresses = append(w.addresses, fmt.Sprintf("topic-%d", i))
 	}
 	return w
 }

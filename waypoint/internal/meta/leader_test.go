@@ -505,7 +505,7 @@ func TestTenThousandSubscriptions(t *testing.T) {
 		var wg sync.WaitGroup
 		for i := range n {
 			wg.Go(func() {
-				if _, err := c.meta.Create(c.ctx, &pb.CreateSubscriptionRequest{Owner: "anna", Name: fmt.Sprint("s", i), Address: fmt.Sprint("t/", i%1000)}); err != nil {
+				if _, err := c.meta.Create(c.ctx, &pb.CreateSubscriptionRequest{Owner: "anna", Name: fmt.Sprint("s", i), Address: fmt.Sprint("t-", i%1000)}); err != nil {
 					t.Error(err)
 				}
 			})

@@ -169,7 +169,7 @@ func (lc *lifecycle) endCursor(t *task, s *Subscription) {
 // callShard sends an operation to the subscription's shard, and keeps the task busy until it is done.
 func (lc *lifecycle) callShard(t *task, s *Subscription, request *pb.UpdateCursorsRequest, done func(refusal *rpc.Error)) {
 	t.busy = true
-	lc.shardOps.add(lc.machine.shard(s.Address), shardOp{s.ID, request, func(refusal *rpc.Error) {
+	lc.shardOps.add(lc.machine.Shard(s.Address), shardOp{s.ID, request, func(refusal *rpc.Error) {
 		t.busy = false
 		done(refusal)
 	}})

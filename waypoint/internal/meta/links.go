@@ -246,7 +246,7 @@ func (ls *linkService) attach(q *request, o *pendingOpen, s *Subscription) {
 		q.respond(&pb.OpenResponse{
 			Sub: s.ID, Gen: out.gen, Name: s.Name(), Address: s.Address, Selector: s.Selector,
 			Terminus: current.Terminus, Limits: current.Limits.Encode(),
-			Shards: []uint32{ls.machine.shard(s.Address)}, Created: o.created, Loss: current.loss().Proto(),
+			Shards: []uint32{ls.machine.Shard(s.Address)}, Created: o.created, Loss: current.loss().Proto(),
 			AckedLoss: current.AckedLoss.Proto(),
 		})
 	})

@@ -23,7 +23,8 @@ func policyVersion(encoded []byte) string {
 // getPolicy responds with the policy in force.
 func (as *adminService) getPolicy(q *request) {
 	_, encoded := as.machine.Policy()
-	q.respond(&pb.PolicyResponse{Version: policyVersion(encoded), Policy: encoded})
+	slots := as.machine.Slots()
+	q.respond(&pb.PolicyResponse{Version: policyVersion(encoded), Policy: encoded, Slots: slots[:]})
 }
 
 // CheckPolicy validates a policy that is to be put in force. The error is an *rpc.Error.
@@ -83,6 +84,11 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 		q.fail(PolicyConflict(version, in.Base)) // Apply checks this too, but by then queues would have been retired.
 		return
 	}
+	// Apply checks this too. Pending creations count because they are applied before the policy.
+	if moved := as.machine.movedBy(policy, as.quotas.pendingAddresses()); len(moved) > 0 {
+		q.fail(errMoved(moved))
+		return
+	}
 	if in.DryRun {
 		as.getPolicy(q)
 		return
@@ -90,6 +96,10 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 	policy.Prepare()
 	as.lifecycle.retireUndeclaredQueues(policy)
 	as.proposer.add(&pb.MetaSetPolicy{Policy: encoded, BaseVersion: in.Base}, func(out outcome) {
+		if out.code == codeInUse {
+			q.fail(errMoved(out.moved))
+			return
+		}
 		_, current := as.machine.Policy()
 		// If the policies are equal, this is a retry of a request that succeeded.
 		if out.code == codeStale && !bytes.Equal(current, encoded) {

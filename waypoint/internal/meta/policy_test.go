@@ -156,7 +156,7 @@ func TestNewLeaderFinishesPolicySweep(t *testing.T) {
 		var wg sync.WaitGroup
 		for i := range n {
 			wg.Go(func() {
-				if _, err := c.meta.Create(c.ctx, &pb.CreateSubscriptionRequest{Owner: "anna", Name: fmt.Sprint("s", i), Address: fmt.Sprint("t/", i%1000)}); err != nil {
+				if _, err := c.meta.Create(c.ctx, &pb.CreateSubscriptionRequest{Owner: "anna", Name: fmt.Sprint("s", i), Address: fmt.Sprint("t-", i%1000)}); err != nil {
 					t.Error(err)
 				}
 			})
@@ -188,12 +188,12 @@ func TestNewLeaderFinishesPolicySweep(t *testing.T) {
 			c.until("the policy is in force", func() bool { p, _ := c.machine().Policy(); return p.Default.Caps.MaxMessages == limit })
 		}
 		change(10)
-		in := attachRequest("", "t/999", c.routers[0])
+		in := attachRequest("", "t-999", c.routers[0])
 		in.Identity = &pb.Identity{Owner: "anna", Name: fmt.Sprint("s", n-1)}
 		if out := c.open(in); rpc.Limits(out.Limits).MaxMessages != 10 {
 			t.Errorf("an existing subscription attached with %+v", out.Limits)
 		}
-		if out := c.open(attachRequest("new", "t/1", c.routers[0])); rpc.Limits(out.Limits).MaxMessages != 10 {
+		if out := c.open(attachRequest("new", "t-1", c.routers[0])); rpc.Limits(out.Limits).MaxMessages != 10 {
 			t.Errorf("a new subscription attached with %+v", out.Limits)
 		}
 		c.until("all limits are adjusted", func() bool { _, atShard := countAdjusted(10); return atShard == n+1 })

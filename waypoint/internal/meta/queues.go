@@ -91,7 +91,7 @@ func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, awaited uint64
 		qs.leases.whenAcked(s.Epoch, func() { qs.open(q, in, s.ID) })
 	default:
 		q.respond(&pb.OpenQueueResponse{
-			Sub: s.ID, Name: s.Name(), Limits: s.Limits.Encode(), Shard: qs.machine.shard(address), Loss: s.loss().Proto(),
+			Sub: s.ID, Name: s.Name(), Limits: s.Limits.Encode(), Shard: qs.machine.Shard(address), Loss: s.loss().Proto(),
 			AckedLoss: s.AckedLoss.Proto(),
 		})
 	}

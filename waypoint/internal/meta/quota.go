@@ -36,6 +36,14 @@ func (ql *quotaLedger) reserveCreation(c *pb.MetaCreate) (release func()) {
 // creationApplied stops counting a creation as pending, because the state now counts it.
 func (ql *quotaLedger) creationApplied(c *pb.MetaCreate) { delete(ql.creating, c) }
 
+// pendingAddresses returns the addresses of the creations that have not been applied yet.
+func (ql *quotaLedger) pendingAddresses() (list []string) {
+	for c := range ql.creating {
+		list = append(list, c.Address)
+	}
+	return list
+}
+
 // hasFreeSlot reports whether one more subscription fits into the cluster even if all pending creations succeed.
 func (ql *quotaLedger) hasFreeSlot() bool {
 	return ql.machine.count()+len(ql.creating) < ql.cfg.MaxSubscriptions

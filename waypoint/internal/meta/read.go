@@ -106,18 +106,18 @@ func (m *Machine) Policy() (*model.Policy, []byte) {
 	return m.policy, m.encodedPolicy
 }
 
-// Slots returns the shard of each address slot. All are 0 until the cluster is seeded.
+// Slots returns the shard of each slot. All are 0 until the cluster is seeded.
 func (m *Machine) Slots() Slots {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	return m.slots
 }
 
-// shard returns the shard that stores an address.
-func (m *Machine) shard(address string) uint32 {
+// Shard returns the shard that stores an address. It does not change while the address has a subscription.
+func (m *Machine) Shard(address string) uint32 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	return m.slots.Shard(address)
+	return m.slots.Shard(m.policy.Namespace(address))
 }
 
 func (m *Machine) interestCount() int {

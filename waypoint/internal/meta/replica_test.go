@@ -98,7 +98,7 @@ func TestG01SubscriptionsSurvivePowerLoss(t *testing.T) {
 			ctx := t.Context()
 			var ids []uint64
 			for i := range 20 {
-				info, err := r.meta.Create(ctx, &pb.CreateSubscriptionRequest{Owner: "anna", Name: fmt.Sprint(i), Address: fmt.Sprint("t/", i%4), Limits: model.Limits{MaxMessages: 7}.Encode()})
+				info, err := r.meta.Create(ctx, &pb.CreateSubscriptionRequest{Owner: "anna", Name: fmt.Sprint(i), Address: fmt.Sprint("t-", i%4), Limits: model.Limits{MaxMessages: 7}.Encode()})
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -137,7 +137,7 @@ func TestG01SubscriptionsSurvivePowerLoss(t *testing.T) {
 			if err := again.machine.checkInvariants(); err != nil {
 				t.Error(err)
 			}
-			if info, err := again.meta.Create(ctx, &pb.CreateSubscriptionRequest{Owner: "anna", Name: "1", Address: "t/1"}); err != nil || info.Id != ids[1] {
+			if info, err := again.meta.Create(ctx, &pb.CreateSubscriptionRequest{Owner: "anna", Name: "1", Address: "t-1"}); err != nil || info.Id != ids[1] {
 				t.Errorf("got %+v, %v, want subscription %d", info, err, ids[1])
 			}
 		})

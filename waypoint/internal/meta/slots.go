@@ -1,8 +1,16 @@
 package meta
 
-import "github.com/posthouse/posthouse/waypoint/internal/rpc"
+import (
+	"fmt"
+	"slices"
+	"strings"
 
-// Slots holds the shard of each address slot.
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// Slots holds the shard of each slot.
 type Slots [rpc.Slots]uint32
 
 // spreadSlots assigns the slots to shards 1 to n, round-robin.
@@ -14,5 +22,48 @@ func spreadSlots(n uint32) []uint32 {
 	return s
 }
 
-// Shard returns the shard that stores an address.
-func (s *Slots) Shard(address string) uint32 { return s[rpc.Slot(address)] }
+// Shard returns the shard that stores a namespace.
+func (s *Slots) Shard(namespace string) uint32 { return s[rpc.Slot(namespace)] }
+
+// movedBy returns the addresses that policy would place in another shard, sorted. It considers the given addresses and
+// those of all subscriptions, in any state: a subscription may have a cursor for as long as it has a record.
+func (m *Machine) movedBy(policy *model.Policy, addresses []string) []string {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	return m.movedByLocked(policy, addresses)
+}
+
+func (m *Machine) movedByLocked(policy *model.Policy, addresses []string) (moved []string) {
+	check := func(address string) {
+		if m.slots.Shard(policy.Namespace(address)) != m.slots.Shard(m.policy.Namespace(address)) {
+			moved = append(moved, address)
+		}
+	}
+	for _, address := range addresses {
+		check(address)
+	}
+	for _, s := range m.subs {
+		check(s.Address)
+	}
+	slices.Sort(moved)
+	return slices.Compact(moved)
+}
+
+// maxMovedShown bounds the addresses that errMoved names.
+const maxMovedShown = 10
+
+// errMoved returns the error for a policy that would move addresses away from their stored messages.
+func errMoved(addresses []string) *rpc.Error {
+	var names []string
+	for _, address := range addresses[:min(len(addresses), maxMovedShown)] {
+		names = append(names, fmt.Sprintf("%q", address))
+	}
+	list := strings.Join(names, ", ")
+	if more := len(addresses) - len(names); more > 0 {
+		list += fmt.Sprintf(" and %d more", more)
+	}
+	return rpc.Errorf(amqp.ErrCondNotAllowed,
+		"the new namespace-depth would move addresses with a queue or durable subscription to another shard: %s; "+
+			"keep the current namespace-depth, or drain those queues and subscriptions and remove them, "+
+			"including deleted ones, with posthouse subscription rm --now", list)
+}

@@ -208,7 +208,7 @@ func (s *Subscription) terminusDeadline(timeline *clustertime.Timeline) (int64, 
 }
 
 // nameKey is what must be unique among one owner's subscriptions: the name, or the container-id and link name. So no
-// user can take another's name. Queues have a namespace of their own.
+// user can take another's name. Queues have a separate set of names.
 type nameKey struct {
 	owner, name, container, link string
 	queue                        bool

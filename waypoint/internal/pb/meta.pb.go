@@ -554,7 +554,7 @@ func (x *MetaSeed) GetSlots() []uint32 {
 	return nil
 }
 
-// MetaSetPolicy replaces the policy.
+// MetaSetPolicy replaces the policy. It fails if it would move the address of a subscription to another shard.
 type MetaSetPolicy struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Policy []byte                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`

@@ -1728,7 +1728,9 @@ type SubscriptionInfo struct {
 	// queue_disabled means that the policy no longer allows the queue, so its backlog cannot be consumed.
 	QueueDisabled bool `protobuf:"varint,28,opt,name=queue_disabled,json=queueDisabled,proto3" json:"queue_disabled,omitempty"`
 	// auto_created marks a queue that a client created by using it.
-	AutoCreated   bool `protobuf:"varint,29,opt,name=auto_created,json=autoCreated,proto3" json:"auto_created,omitempty"`
+	AutoCreated bool `protobuf:"varint,29,opt,name=auto_created,json=autoCreated,proto3" json:"auto_created,omitempty"`
+	// namespace is the part of address that chooses shard.
+	Namespace     string `protobuf:"bytes,30,opt,name=namespace,proto3" json:"namespace,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1966,6 +1968,13 @@ func (x *SubscriptionInfo) GetAutoCreated() bool {
 	return false
 }
 
+func (x *SubscriptionInfo) GetNamespace() string {
+	if x != nil {
+		return x.Namespace
+	}
+	return ""
+}
+
 // GetPolicyRequest requests the current policy. The response is a PolicyResponse.
 type GetPolicyRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2073,7 +2082,9 @@ type PolicyResponse struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Version string                 `protobuf:"bytes,1,opt,name=version,proto3" json:"version,omitempty"`
 	// policy is an encoded model.Policy.
-	Policy        []byte `protobuf:"bytes,2,opt,name=policy,proto3" json:"policy,omitempty"`
+	Policy []byte `protobuf:"bytes,2,opt,name=policy,proto3" json:"policy,omitempty"`
+	// slots has the shard of each slot. Only the response to a GetPolicyRequest or a dry run has it.
+	Slots         []uint32 `protobuf:"varint,3,rep,packed,name=slots,proto3" json:"slots,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2118,6 +2129,13 @@ func (x *PolicyResponse) GetVersion() string {
 func (x *PolicyResponse) GetPolicy() []byte {
 	if x != nil {
 		return x.Policy
+	}
+	return nil
+}
+
+func (x *PolicyResponse) GetSlots() []uint32 {
+	if x != nil {
+		return x.Slots
 	}
 	return nil
 }
@@ -2334,7 +2352,7 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x03now\x18\x02 \x01(\bR\x03now\"O\n" +
 	"\x0fUndeleteRequest\x12,\n" +
 	"\x03ref\x18\x01 \x01(\v2\x1a.posthouse.SubscriptionRefR\x03ref\x12\x0e\n" +
-	"\x02as\x18\x02 \x01(\tR\x02as\"\xbf\a\n" +
+	"\x02as\x18\x02 \x01(\tR\x02as\"\xdd\a\n" +
 	"\x10SubscriptionInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -2373,15 +2391,17 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x11shard_unreachable\x18\x1a \x01(\bR\x10shardUnreachable\x12\x14\n" +
 	"\x05queue\x18\x1b \x01(\bR\x05queue\x12%\n" +
 	"\x0equeue_disabled\x18\x1c \x01(\bR\rqueueDisabled\x12!\n" +
-	"\fauto_created\x18\x1d \x01(\bR\vautoCreated\"\x12\n" +
+	"\fauto_created\x18\x1d \x01(\bR\vautoCreated\x12\x1c\n" +
+	"\tnamespace\x18\x1e \x01(\tR\tnamespace\"\x12\n" +
 	"\x10GetPolicyRequest\"W\n" +
 	"\x10SetPolicyRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\fR\x06policy\x12\x12\n" +
 	"\x04base\x18\x02 \x01(\tR\x04base\x12\x17\n" +
-	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"B\n" +
+	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"X\n" +
 	"\x0ePolicyResponse\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\tR\aversion\x12\x16\n" +
-	"\x06policy\x18\x02 \x01(\fR\x06policy\"\x10\n" +
+	"\x06policy\x18\x02 \x01(\fR\x06policy\x12\x14\n" +
+	"\x05slots\x18\x03 \x03(\rR\x05slots\"\x10\n" +
 	"\x0eGetAuthRequest\"&\n" +
 	"\x0eSetAuthRequest\x12\x14\n" +
 	"\x05state\x18\x01 \x01(\fR\x05stateB5Z3github.com/posthouse/posthouse/waypoint/internal/pbb\x06proto3"

@@ -76,7 +76,8 @@ func (m *PublishBatch) appendTo(b []byte) []byte {
 	for i := range m.Items {
 		v := &m.Items[i]
 		b = appendUint(b, v.StreamSeq)
-		b = append(b, flag(v.Canceled, 1)|flag(v.ToQueue, 2)|flag(v.TargetSub != 0, 4)|flag(v.Key != nil, 8))
+		b = append(b, flag(v.Canceled, 1)|flag(v.ToQueue, 2)|flag(v.TargetSub != 0, 4)|flag(v.Key != nil, 8)|
+			flag(v.NoLease, 16))
 		if v.TargetSub != 0 {
 			b = appendUint(b, v.TargetSub)
 		}
@@ -96,7 +97,7 @@ func (m *PublishBatch) decode(r *reader) {
 		v := &m.Items[i]
 		v.StreamSeq = r.Uint()
 		flags := r.Byte()
-		v.Canceled, v.ToQueue = flags&1 != 0, flags&2 != 0
+		v.Canceled, v.ToQueue, v.NoLease = flags&1 != 0, flags&2 != 0, flags&16 != 0
 		if flags&4 != 0 {
 			v.TargetSub = r.Uint()
 		}

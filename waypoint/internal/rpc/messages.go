@@ -45,6 +45,9 @@ type PublishItem struct {
 	// ToQueue means that the address is a queue. The shard refuses the message if the queue no longer exists, even if
 	// other subscriptions match.
 	ToQueue bool
+	// NoLease means that the router chose the shard without a lease, so by a policy that may be outdated. The shard
+	// refuses the message if it has no subscription on the address, because another shard may have one.
+	NoLease bool
 	Address string
 	// Payload is the encoded AMQP message, or the head of a large one.
 	Payload []byte

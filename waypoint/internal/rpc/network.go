@@ -43,8 +43,8 @@ func Address(group uint32) string {
 	return "$waypoint/" + strconv.FormatUint(uint64(group), 10)
 }
 
-// Slots is the number of slots that addresses hash to. Meta assigns each slot to a shard.
+// Slots is the number of slots that namespaces hash to. Meta assigns each slot to a shard.
 const Slots = 256
 
-// Slot returns the slot of an address.
-func Slot(address string) int { return int(xxhash.Sum64String(address) % Slots) }
+// Slot returns the slot of a namespace. See model.Policy.Namespace.
+func Slot(namespace string) int { return int(xxhash.Sum64String(namespace) % Slots) }

@@ -30,6 +30,7 @@ func framedSamples() []Message {
 			{StreamSeq: 2, Canceled: true},
 			{StreamSeq: 3, Address: "a", Payload: []byte("p"), Upload: 4, TailSize: 5},
 			{StreamSeq: 4, Address: "a", Payload: []byte("p"), ToQueue: true, Key: key},
+			{StreamSeq: 5, Address: "a", Payload: []byte("p"), NoLease: true},
 		}},
 		&PublishAck{Through: 9, Exceptions: []PublishException{{7, refusal}, {8, nil}, {9, new(pb.Refusal)}}},
 		&UploadPart{Upload: 1, Offset: 2, Address: "a", Payload: []byte("p")},

@@ -158,7 +158,9 @@ type destination struct {
 // destinations lists the leader that stores a message, if any, and then the nodes with subscribers.
 func destinations(p admin.NetworkPaths) (all []destination) {
 	if p.Store != nil {
-		all = append(all, destination{p.Store.NetworkPath, fmt.Sprintf("leads shard %d, which stores it", p.Store.Shard)})
+		reason := fmt.Sprintf("leads shard %d, which stores the namespace %s",
+			p.Store.Shard, printable(p.Store.Namespace))
+		all = append(all, destination{p.Store.NetworkPath, reason})
 		all[0].Node = cmp.Or(all[0].Node, "(no leader)")
 	}
 	for _, path := range p.To {

@@ -261,8 +261,8 @@ func newPolicyExplain(c *common) *cobra.Command {
 	return &cobra.Command{
 		Use:   "explain ADDRESS",
 		Short: "Show which rule applies to an address, and why",
-		Long: `Show which rule applies to an address, the source of each setting (the rule, the default, or built in), and the limits
-that a new subscription would get.`,
+		Long: `Show which rule applies to an address, the source of each setting (the rule, the default, or built in), its
+namespace and shard, and the limits that a new subscription would get.`,
 		Example: "  posthouse policy explain orders/eu/new",
 		Args:    cobra.ExactArgs(1),
 		RunE: runAndPrint(c, func(ctx context.Context, args []string) (admin.Explanation, error) {

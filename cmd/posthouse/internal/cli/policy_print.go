@@ -182,5 +182,17 @@ func printExplanation(w io.Writer, e admin.Explanation) {
 	if e.QueueLimits != nil {
 		text = "the queue gets " + queueLimitsText(*e.QueueLimits) + "\n" + text
 	}
-	fmt.Fprintf(w, "\n%s\n", text)
+	fmt.Fprintf(w, "\n%s\n%s\n", namespaceText(e), text)
+}
+
+// namespaceText describes an address's namespace, and its shard if that is known.
+func namespaceText(e admin.Explanation) string {
+	text := "its namespace is " + printable(e.Namespace)
+	if e.NamespaceRule != "" {
+		text += fmt.Sprintf(" (by rule %q)", e.NamespaceRule)
+	}
+	if e.Shard != 0 {
+		text += fmt.Sprintf(", in shard %d", e.Shard)
+	}
+	return text
 }

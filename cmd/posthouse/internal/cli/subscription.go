@@ -192,6 +192,7 @@ func printSubscription(w io.Writer, s admin.Subscription) {
 	}
 	t.row("  state", s.State)
 	t.row("  created", s.Created.Local().Format(time.DateTime))
+	t.row("  namespace", printable(s.Namespace))
 	t.row("  shard", s.Shard)
 	t.row("  attached", attachmentText(&s))
 	if s.DetachedSince != nil {

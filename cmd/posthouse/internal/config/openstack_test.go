@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -37,5 +38,13 @@ func TestOpenStack(t *testing.T) {
 		if got.Pattern = ""; got != want {
 			t.Errorf("%s: %+v, want %+v", address, got, want)
 		}
+	}
+	shards := map[int]bool{}
+	exchanges := []string{"nova", "neutron", "cinder", "glance", "keystone", "heat", "cell-1/nova", "cell-2/nova"}
+	for _, exchange := range exchanges {
+		shards[waypoint.Slot(p.Namespace("openstack.org/om/notify/anycast/"+exchange+"/notifications.info"))%3] = true
+	}
+	if len(shards) != 3 {
+		t.Errorf("the notification queues are in %d of 3 shards", len(shards))
 	}
 }

@@ -75,8 +75,8 @@ func (s *Service) paths(_ context.Context, q pathsQuery) (out admin.NetworkPaths
 	out = admin.NetworkPaths{
 		Address: q.Address, From: q.From, Distribution: distributionNames[s.cfg.Store.Distribution(q.Address)], To: []admin.NetworkPath{},
 	}
-	if shard, leader, stored := s.cfg.Waypoint.Locate(q.Address); stored {
-		out.Store = &admin.StorePath{Shard: shard, NetworkPath: pathTo(leader)}
+	if namespace, shard, leader, stored := s.cfg.Waypoint.Locate(q.Address); stored {
+		out.Store = &admin.StorePath{Namespace: namespace, Shard: shard, NetworkPath: pathTo(leader)}
 	}
 	nodes, _ := s.router.Receivers(q.Address)
 	for _, node := range nodes {

@@ -23,7 +23,7 @@ func TestG01RouterStateIsInTheDataDirectory(t *testing.T) {
 	})
 	agent := startUnready(t, "--data", dir, "--waypoint=false", "--listeners", "address=127.0.0.1:0").waypoint
 	for address, want := range map[string]bool{"orders": true, "jobs": true, "news": false} {
-		if _, _, stored := agent.Locate(address); stored != want {
+		if _, _, _, stored := agent.Locate(address); stored != want {
 			t.Errorf("%s is stored: %t, want %t", address, stored, want)
 		}
 	}

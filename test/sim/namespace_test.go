@@ -1,0 +1,123 @@
+package sim
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/auth"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// movingAddress returns an address that is in shard 1, which b leads, and with a namespace-depth of 2 in shard 3, which
+// a leads.
+func (c *stallCluster) movingAddress() string {
+	for i := 0; ; i++ {
+		if address := fmt.Sprint(c.topic, ".", i); waypoint.Slot(address)%3+1 == 3 {
+			return address
+		}
+	}
+}
+
+// setRule makes r the only rule of the policy, for the addresses that begin with topic.
+func (c *stallCluster) setRule(r model.Rule) error {
+	r.Pattern = c.topic + ".#"
+	policy := admin.PolicyDocument{Policy: model.Policy{Rules: []model.Rule{r}}}
+	_, err := c.Node("a").Admin().SetPolicy(c.t.Context(), admin.SetPolicyRequest{Policy: policy})
+	return err
+}
+
+func (c *stallCluster) remove(name string) {
+	c.t.Helper()
+	req := admin.DeleteSubscriptionRequest{SubscriptionRef: admin.SubscriptionRef{Name: name}, Now: true}
+	if _, err := c.Node("a").Admin().DeleteSubscription(c.t.Context(), req); err != nil {
+		c.t.Fatal(err)
+	}
+}
+
+type resultChan chan store.Result
+
+func (r resultChan) Done(result store.Result) { r <- result }
+
+// Node c cannot reach meta while an address moves to another shard and gets a new subscription there. The old shard
+// refuses what c still sends to it.
+func TestG02StaleNamespaceDepthIsRefused(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := startStallCluster(t)
+		address, operator, stale := c.movingAddress(), c.Node("a").Admin(), c.Node("c").Waypoint().Store()
+		caller := auth.NewGuard(auth.Config{}).User(auth.Anonymous)
+		create := func(namespace string, shard uint32) {
+			t.Helper()
+			req := admin.CreateSubscriptionRequest{Name: "billing", Address: address}
+			s, err := operator.CreateSubscription(t.Context(), caller, req)
+			if err != nil || s.Namespace != namespace || s.Shard != shard {
+				t.Fatalf("got %+v, %v; want namespace %q in shard %d", s, err, namespace, shard)
+			}
+			e, err := operator.Explain(t.Context(), admin.ExplainRequest{Address: address})
+			if err != nil || e.Namespace != namespace || e.Shard != shard {
+				t.Fatalf("explain: got %+v, %v; want namespace %q in shard %d", e, err, namespace, shard)
+			}
+		}
+		publish := func(when string, want store.ResultKind) {
+			t.Helper()
+			c.Await("c admits the publish", func() bool { return stale.Admit(address).Kind == store.Durable })
+			result := make(resultChan, 1)
+			stale.Publish(store.Publish{Address: address, Payload: []byte("x"), Receipt: result})
+			if got := await(t, "the result", result); got.Kind != want {
+				t.Fatalf("%s: got %v (%v), want %v", when, got.Kind, got.Err, want)
+			}
+		}
+
+		create(c.topic, 1)
+		publish("with a lease", store.Committed)
+		c.Peers.Partition("a", "c")
+		c.Await("c has no lease", func() bool { return stale.PartitionedFor() > 0 })
+		publish("without a lease", store.Committed)
+
+		if err := c.setRule(model.Rule{NamespaceDepth: 2}); err == nil || !strings.Contains(err.Error(), address) {
+			t.Fatalf("a change under a subscription: got %v", err)
+		}
+		c.remove("billing")
+		if err := c.setRule(model.Rule{NamespaceDepth: 2}); err != nil {
+			t.Fatal(err)
+		}
+		create(address, 3)
+		publish("by the old depth", store.Rejected)
+
+		c.Peers.Heal("a", "c")
+		c.Await("c has a lease", func() bool { return stale.PartitionedFor() == 0 })
+		publish("by the new depth", store.Committed)
+		s, err := operator.Subscription(t.Context(), admin.SubscriptionRef{Name: "billing"})
+		if err != nil || s.Messages != 1 {
+			t.Errorf("got %+v, %v; want one message", s, err)
+		}
+	})
+}
+
+// A router has cached a queue's shard. The queue is removed, and its next consumer creates it in another shard.
+func TestQueueIsReopenedInItsNewShard(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := startStallCluster(t)
+		address := c.movingAddress()
+		for depth, shard := range []uint32{1, 3} {
+			if err := c.setRule(model.Rule{Type: model.Queue, NamespaceDepth: uint64(depth + 1)}); err != nil {
+				t.Fatal(err)
+			}
+			probe := &attachProbe{result: make(chan bool, 1)}
+			req := store.SubscribeRequest{Queue: true, Source: &amqp.Source{Address: address}}
+			c.Node("c").Waypoint().Store().Subscribe(req, probe)
+			if !await(t, "the attach", probe.result) {
+				t.Fatalf("the attach in shard %d was refused", shard)
+			}
+			s, err := c.Node("a").Admin().Subscription(t.Context(), admin.SubscriptionRef{Name: address})
+			if err != nil || s.Shard != shard {
+				t.Fatalf("got %+v, %v; want shard %d", s, err, shard)
+			}
+			c.remove(address)
+		}
+	})
+}
