@@ -635,7 +635,7 @@ func TestWaypointsReachEdges(t *testing.T) {
 	for _, from := range routers {
 		for _, to := range routers {
 			want := message{to.cfg.Node, from.cfg.Node, from.cfg.Node + " to " + to.cfg.Node}
-			eventually(t, want.body, func() bool { return from.Network().Send(to.cfg.Node, []byte(want.body)) })
+			eventually(t, want.body, func() bool { return from.Network().Send(to.cfg.Node, 1, []byte(want.body)) })
 			if got := <-heard; got != want {
 				t.Errorf("got %+v, want %+v", got, want)
 			}

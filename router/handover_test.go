@@ -2,6 +2,7 @@ package router
 
 import (
 	"context"
+	"encoding/binary"
 	"errors"
 	"io"
 	"net"
@@ -12,6 +13,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/internal/peering"
+	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
 // If the old connection breaks during a handover, waypoint messages still use the new one.
@@ -26,7 +28,7 @@ func TestConnectionBreaksDuringHandover(t *testing.T) {
 	var next *peering.TestingConn
 	eventually(t, "a new connection is in use", func() bool { next = peerOf(routers[0], "b").Out; return next != nil && next != old })
 	old.TestingHandOver(next)
-	if !routers[0].Network().Send("b", []byte("hello")) {
+	if !routers[0].Network().Send("b", 1, []byte("hello")) {
 		t.Fatal("Send found no path")
 	}
 	eventually(t, "the message arrives", func() bool { return len(heard) > 0 })
@@ -113,5 +115,41 @@ func TestHangingDialDoesNotDelayTunnel(t *testing.T) {
 			tunnel.TestingAbort()
 			eventually(t, "b is reached again", func() bool { out := peerOf(routers[0], "b").Out; return out != nil && out != tunnel })
 		})
+	}
+}
+
+// The packets of each group stay in order, and none is lost, when a direct connection takes over from a tunneled one.
+func TestHandoverKeepsPacketsOfEachGroupInOrder(t *testing.T) {
+	mostlyWaits(t)
+	var x cable
+	routers := build(t, x.from, plain, plain)
+	groups := []uint32{0, 1, 2, wire.NoGroup}
+	var received [4]atomic.Uint32
+	routers[1].Network().Receive(func(_ string, packet []byte) {
+		if got, want := binary.BigEndian.Uint32(packet[1:]), received[packet[0]].Add(1); got != want {
+			t.Errorf("group %d: got packet %d, want %d", groups[packet[0]], got, want)
+		}
+	})
+	run(t, routers)
+	tunneled := x.reroute(t, routers, true)
+	sent, packet := uint32(0), make([]byte, 1<<10)
+	sendRound := func() {
+		sent++
+		binary.BigEndian.PutUint32(packet[1:], sent)
+		for i, group := range groups {
+			if packet[0] = byte(i); !routers[0].Network().Send("b", group, packet) {
+				t.Fatalf("group %d: Send found no path", group)
+			}
+		}
+	}
+	sendRound()
+	x.set(false)
+	eventually(t, "the direct connection has taken over", func() bool {
+		sendRound()
+		return peerOf(routers[0], "b").Out != tunneled
+	})
+	sendRound()
+	for i := range groups {
+		eventually(t, "all packets have arrived", func() bool { return received[i].Load() == sent })
 	}
 }

@@ -1,6 +1,7 @@
 package router
 
 import (
+	"bytes"
 	"context"
 	"sync"
 
@@ -16,26 +17,28 @@ func (r *Router) Network() Network { return Network{r} }
 // Node returns the name of this node.
 func (n Network) Node() string { return n.r.cfg.Node }
 
-// Receive sets the function that is called for each incoming packet, in order per sender. f owns the packet and must not
-// block. Receive must be called once, before Run.
+// Receive sets the function that is called for each incoming packet. f owns the packet and must not block.
+// Receive must be called once, before Run.
 func (n Network) Receive(f func(from string, packet []byte)) { n.r.inbox.receive = f }
 
 // OnChange sets the function that is called when the result of Resolve, or the reachability of a node, may have changed. f must
 // not block. OnChange must be called once, before Run.
 func (n Network) OnChange(f func()) { n.r.inbox.onChange = f }
 
-// Send takes ownership of a packet and queues it for the waypoint of a node, which may be this one. It returns false if
-// there is no path. Packets to one node arrive in order, but may be lost when the path breaks. Send never blocks and never
-// calls back.
-func (n Network) Send(node string, packet []byte) bool {
+// Send queues a copy of a packet for the waypoint of a node, which may be this one. It returns false if there is no
+// path. Send never blocks and never calls back.
+//
+// Each Raft group has its own link to the node, and group 0, which grants leases, has priority. math.MaxUint32 stands
+// for no group. Packets to one node in one group arrive in order, but may be lost when the path breaks.
+func (n Network) Send(node string, group uint32, packet []byte) bool {
 	switch {
 	case node == n.Node():
-		n.r.inbox.loopBack(packet)
+		n.r.inbox.loopBack(bytes.Clone(packet))
 		return true
 	case n.r.uplink != nil:
 		return n.r.uplink.SendPacket(node, packet)
 	}
-	return n.r.peers.SendPacket(n.Node(), node, packet)
+	return n.r.peers.SendPacket(n.Node(), node, group, packet)
 }
 
 // Advertise announces to all nodes that this node serves address in the given term.

@@ -552,7 +552,7 @@ func TestPacketsIgnoreMaxMessageSize(t *testing.T) {
 	routers[1].Network().Receive(func(string, []byte) { got.Add(1) })
 	run(t, routers)
 	for _, size := range []int{1000, 1 << 20, 4 << 20, 1000} {
-		if !routers[0].Network().Send("b", make([]byte, size)) {
+		if !routers[0].Network().Send("b", 1, make([]byte, size)) {
 			t.Fatal("no route")
 		}
 	}

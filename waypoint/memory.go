@@ -13,6 +13,7 @@ type memoryBudget struct {
 	buffered        int64 // deliveries that the router's consumers have not read yet
 	bufferedPerLink int64 // the part of buffered that one link may use
 	window          int64 // deliveries in transit from one shard
+	payloadCache    int64 // recent deliveries from one shard, whose payloads other subscriptions may share
 	dedup           int64 // one shard's deduplication keys
 	cache           int64 // one shard leader's cache of recent messages
 	readAhead       int64 // messages that one shard leader has read ahead from disk
@@ -24,15 +25,16 @@ func divideMemory(memory int64, shards uint32) memoryBudget {
 	eighth := memory / 8
 	perShard := eighth / int64(shards)
 	b := memoryBudget{
-		publishes: 3*eighth - eighth/2,
-		buffered:  2 * eighth,
-		dedup:     perShard / 2,
-		window:    min(perShard, 8<<20),
-		cache:     min(perShard, 16<<20),
-		readAhead: min(perShard, 16<<20),
+		publishes:    3*eighth - eighth/2,
+		buffered:     2 * eighth,
+		dedup:        perShard / 2,
+		window:       min(perShard, 8<<20),
+		payloadCache: min(perShard/2, rpc.MaxPayloadCacheBytes),
+		cache:        min(perShard, 16<<20),
+		readAhead:    min(perShard, 16<<20),
 	}
 	b.uploads = min(max(eighth/2, 1<<20), 2<<20)
-	b.buffered -= b.uploads
+	b.buffered -= b.uploads + b.payloadCache*int64(shards)
 	b.bufferedPerLink = min(b.buffered/8, 4<<20)
 	// The publish streams of all routers in a small cluster fit into a leader's budget, so publishers lose credit at
 	// their router before the leader has to refuse them.

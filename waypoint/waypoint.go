@@ -210,6 +210,7 @@ func (w *Waypoint) open() (err error) {
 		StreamBytes:       w.budget.publishStream,
 		UploadBytes:       w.budget.uploads,
 		DeliveryWindow:    w.budget.window,
+		PayloadCacheBytes: w.budget.payloadCache,
 		LinkDeliveryBytes: w.budget.bufferedPerLink,
 		DeliveryBytes:     w.budget.buffered,
 		MaxDedupMessages:  w.budget.dedupMessages(),

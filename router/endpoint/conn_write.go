@@ -181,13 +181,15 @@ func (w *writer) flush() error {
 		clear(w.vectors)
 	default:
 		// Without writev, each piece would be a separate write and TLS record.
-		joined := make([]byte, 0, len(w.buf)+w.pieceBytes)
+		buf := allocMessage(len(w.buf)+w.pieceBytes, nil)
+		joined := buf.data
 		at := 0
 		for _, p := range w.pieces {
 			joined = append(append(joined, w.buf[at:p.at]...), p.b...)
 			at = p.at
 		}
 		_, err = c.nc.Write(append(joined, w.buf[at:]...))
+		buf.Release()
 	}
 	for i := range w.pieces {
 		w.pieces[i].message.Release()

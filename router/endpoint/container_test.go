@@ -237,7 +237,7 @@ func TestMessages(t *testing.T) {
 		t.Errorf("owner was released %d times, want 1", l.released)
 	}
 	for _, size := range []int{0, 1, 255, 256, 257, 1000, 70000, 1 << 20, 1<<20 + 1} {
-		m := copyMessage(make([]byte, size), nil)
+		m := CopyMessage(make([]byte, size), nil)
 		if len(m.Bytes()) != size || cap(m.buf) < size || cap(m.buf) > max(256, 2*size) {
 			t.Errorf("%d bytes in %d", len(m.Bytes()), cap(m.buf))
 		}

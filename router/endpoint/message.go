@@ -34,10 +34,13 @@ func NewMessage(payload []byte, budget *Budget) *Message {
 // NewBorrowedMessage returns a Message with one reference, which the caller must release. payload remains the property
 // of owner, is not charged to any Budget, and must not change until owner.Release is called.
 func NewBorrowedMessage(payload []byte, owner Releaser) *Message {
-	m := &Message{data: payload, owner: owner}
+	m := borrowedMessages.Get().(*Message)
+	m.data, m.owner = payload, owner
 	m.refs.Store(1)
 	return m
 }
+
+var borrowedMessages = sync.Pool{New: func() any { return new(Message) }}
 
 // Bytes returns the payload. It must not be modified, and is valid only while the caller holds a reference.
 func (m *Message) Bytes() []byte { return m.data }
@@ -68,6 +71,8 @@ func (m *Message) releaseN(n int32) {
 	if m.owner != nil {
 		m.owner.Release()
 		m.owner = nil
+		borrowedMessages.Put(m)
+		return
 	}
 	if class, ok := poolClass(cap(m.buf)); ok && m.buf != nil && cap(m.buf) == 1<<class {
 		messagePools[class-minClass].Put(m)
@@ -113,8 +118,9 @@ func allocMessage(size int, budget *Budget) *Message {
 	return m
 }
 
-// copyMessage returns a message that holds a copy of payload.
-func copyMessage(payload []byte, budget *Budget) *Message {
+// CopyMessage returns a Message with one reference, which the caller must release. It copies payload into a pooled
+// buffer and charges that to budget, which may be nil.
+func CopyMessage(payload []byte, budget *Budget) *Message {
 	m := allocMessage(len(payload), budget)
 	m.data = append(m.data, payload...)
 	return m

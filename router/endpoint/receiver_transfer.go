@@ -185,7 +185,7 @@ func (r *Receiver) appendLocked(t *amqp.Transfer, payload []byte) {
 	case !t.More && c.rd.chunk.canSlice(payload):
 		cur.message = sliceMessage(payload, c.rd.chunk, c.cfg.Budget)
 	default:
-		cur.message = copyMessage(payload, c.cfg.Budget)
+		cur.message = CopyMessage(payload, c.cfg.Budget)
 	}
 	if t.More {
 		r.partialSize.Store(cur.charge())

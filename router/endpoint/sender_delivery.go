@@ -52,7 +52,7 @@ func (d *outDelivery) takePayloadLocked(o *Outgoing) {
 	case n+len(o.Tail) <= maxInlinePayload:
 		n += len(o.Tail)
 	default:
-		d.message = copyMessage(o.Tail, budget)
+		d.message = CopyMessage(o.Tail, budget)
 		d.tail = d.message.data
 	}
 	if n == 0 {

@@ -95,7 +95,7 @@ func (f *Feed) readLocked() (n int, err error) {
 	m.data = m.buf[:n]
 	if n < segmentSize/2 { // a slow source could pin many mostly empty buffers
 		big := m
-		m = copyMessage(big.data, nil)
+		m = CopyMessage(big.data, nil)
 		big.Release()
 	}
 	if n > 0 {

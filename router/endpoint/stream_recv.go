@@ -15,7 +15,7 @@ func (r *Receiver) SetStreamThreshold(size uint64) {
 func (r *Receiver) beginStreamLocked(payload []byte) {
 	c, cur := r.session.conn, &r.cur
 	if cur.message == nil {
-		cur.message = copyMessage(payload, c.cfg.Budget)
+		cur.message = CopyMessage(payload, c.cfg.Budget)
 		payload = nil
 	}
 	e := event{kind: evDelivered, link: &r.link, message: cur.message.Retain(), format: cur.format, final: cur.settled, state: cur.state}

@@ -2,6 +2,8 @@
 package rpctest
 
 import (
+	"bytes"
+	"slices"
 	"sync"
 	"time"
 
@@ -75,9 +77,24 @@ func (f *Fabric) DropLarger(from, to string, size int) {
 	f.change(false, []direction{{from, to}}, func(p *path) { p.maxSize = size })
 }
 
-// Heal ends all partitions and packet loss between two nodes.
+// Block holds back the packets of one group between two nodes, like a link without credit.
+func (f *Fabric) Block(a, b string, group uint32) {
+	f.change(false, both(a, b), func(p *path) { p.blocked = append(p.blocked, group) })
+}
+
+// Heal ends all partitions, blocks and packet loss between two nodes.
 func (f *Fabric) Heal(a, b string) {
-	f.change(true, both(a, b), func(p *path) { p.partitioned, p.blackholed, p.dropNext, p.maxSize = false, false, 0, 0 })
+	f.change(true, both(a, b), func(p *path) {
+		p.partitioned, p.blackholed, p.blocked, p.dropNext, p.maxSize = false, false, nil, 0, 0
+		p.cond.Signal()
+	})
+}
+
+// Bytes returns the total size of the packets that one node has sent to another, including those that were lost.
+func (f *Fabric) Bytes(from, to string) int {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.pathLocked(direction{from, to}).bytes
 }
 
 // Delay sets the latency between two nodes, in each direction.
@@ -167,7 +184,7 @@ var _ rpc.Network = (*Node)(nil)
 func (n *Node) Node() string { return n.name }
 
 // Send implements rpc.Network.
-func (n *Node) Send(node string, packet []byte) bool {
+func (n *Node) Send(node string, group uint32, packet []byte) bool {
 	f := n.fabric
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -176,6 +193,7 @@ func (n *Node) Send(node string, packet []byte) bool {
 		return false
 	}
 	p := f.pathLocked(direction{n.name, node})
+	p.bytes += len(packet)
 	switch {
 	case p.partitioned:
 		return false
@@ -185,7 +203,8 @@ func (n *Node) Send(node string, packet []byte) bool {
 		p.dropNext--
 		return true
 	}
-	p.queue = append(p.queue, queuedPacket{to: to, packet: packet, due: time.Now().Add(p.delay)})
+	packet = bytes.Clone(packet)
+	p.queue = append(p.queue, queuedPacket{to: to, group: group, packet: packet, due: time.Now().Add(p.delay)})
 	p.cond.Signal()
 	return true
 }
@@ -250,7 +269,7 @@ func (n *Node) Resolve(address string) (node string, ok bool) {
 	return node, ok
 }
 
-// path carries packets in one direction, in order.
+// path carries packets in one direction, in order within each group.
 type path struct {
 	fabric *Fabric
 	direction
@@ -259,15 +278,18 @@ type path struct {
 	// Guarded by fabric.mu.
 	queue       []queuedPacket
 	generation  int // incremented whenever the packets in transit are discarded
+	bytes       int // sent so far
 	delay       time.Duration
 	partitioned bool
 	blackholed  bool
+	blocked     []uint32 // groups whose packets stay in queue
 	dropNext    int
 	maxSize     int // 0: no limit
 }
 
 type queuedPacket struct {
 	to     *Node
+	group  uint32
 	packet []byte
 	due    time.Time
 }
@@ -282,13 +304,16 @@ func (p *path) run() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for {
-		for len(p.queue) == 0 && !f.closed {
-			p.cond.Wait()
-		}
 		if f.closed {
 			return
 		}
-		next, generation := p.queue[0], p.generation
+		i := slices.IndexFunc(p.queue, func(q queuedPacket) bool { return !slices.Contains(p.blocked, q.group) })
+		if i < 0 {
+			p.cond.Wait()
+			continue
+		}
+		next, generation := p.queue[i], p.generation
+		copy(p.queue[1:], p.queue[:i])
 		p.queue = p.queue[1:]
 		if wait := time.Until(next.due); wait > 0 {
 			f.mu.Unlock()

@@ -103,8 +103,8 @@ func New(cfg Config) *Uplink {
 	return u
 }
 
-// SendPacket takes ownership of a waypoint packet and queues it for another node. It returns false if there is no
-// connection or the queue is full.
+// SendPacket queues a copy of a waypoint packet for another node. It returns false if there is no connection or the
+// queue is full. An edge sends only administrative requests, so all groups share one link.
 func (u *Uplink) SendPacket(to string, content []byte) bool {
 	a := u.conn.Load()
 	if a == nil {
@@ -112,7 +112,7 @@ func (u *Uplink) SendPacket(to string, content []byte) bool {
 	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return a.packets.Send(u.local, wire.PacketHeader(u.local.Node, to), content)
+	return a.packets.Send(u.local, wire.NoGroup, wire.PacketHeader(u.local.Node, to), content)
 }
 
 // view returns the interior router's view of the network, which is empty while there is no connection.

@@ -263,7 +263,7 @@ func (ec *Conn) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 		var to string
 		var packet []byte
 		if packet, _, to, err = wire.DecodePacket(d.Message.Bytes()); err == nil && ec.registered {
-			ec.server.peers.SendPacket(ec.name, to, packet)
+			ec.server.peers.SendPacket(ec.name, to, wire.NoGroup, packet)
 		}
 	default:
 		ec.Handler.Delivered(r, d)
@@ -280,7 +280,7 @@ func (ec *Conn) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 func (ec *Conn) sendPacket(header, content []byte) bool {
 	ec.mu.Lock()
 	defer ec.mu.Unlock()
-	return ec.packets.Send(ec.server.local, header, content)
+	return ec.packets.Send(ec.server.local, wire.NoGroup, header, content)
 }
 
 // Credit sends the messages that were waiting for credit.

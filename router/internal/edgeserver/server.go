@@ -42,7 +42,7 @@ type Peers interface {
 	// Sync sends pending announcements to the neighbors. The caller must hold no lock.
 	Sync()
 	// SendPacket routes a waypoint packet. It returns false if there is no path.
-	SendPacket(from, to string, packet []byte) bool
+	SendPacket(from, to string, group uint32, packet []byte) bool
 	// View returns the view of the network that edges are sent.
 	View() *wire.NetworkView
 }

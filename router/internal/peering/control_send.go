@@ -134,8 +134,8 @@ func (p *peer) hasUpdatesLocked() bool {
 }
 
 // sendPacket queues a waypoint packet. header is nil or a wire.PacketHeader.
-func (p *peer) sendPacket(header, packet []byte) bool {
+func (p *peer) sendPacket(group uint32, header, packet []byte) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.packets.Send(p.peers.local, header, packet)
+	return p.packets.Send(p.peers.local, group, header, packet)
 }

@@ -16,8 +16,8 @@ import (
 // old connection may still be in flight, perhaps on a slow link, and must be neither lost nor overtaken. So the new
 // connection is opened alongside, and takes over when the old one has drained:
 //
-//	old  last copies of each priority, last packet | detach control link | outcomes, streams | close
-//	new  open, attach                              |                     | copies ...
+//	old  last copies of each priority, last packets | detach control link | outcomes, streams | close
+//	new  open, attach                               |                     | copies ...
 //
 // The other router responds to the detach after it has processed everything before it, and then accepts the new links
 // (peer.afterEarlierInbounds). Meanwhile new messages wait in the send queues. The queues are paused from the lowest
@@ -101,7 +101,7 @@ func (p *peer) dialDirect(ctx context.Context) (net.Conn, uint32) {
 // handOver drains x and lets next take over. It returns false, and keeps using x, if next ends first.
 func (p *peer) handOver(x, next *outbound) bool {
 	p.mu.Lock()
-	control, waypoint, direct := x.control, x.waypoint, x.direct
+	control, direct := x.control, x.direct
 	p.mu.Unlock()
 	written := func(s *endpoint.Sender) func() bool {
 		return func() bool { p, _ := s.Queued(); return p == 0 }
@@ -114,7 +114,11 @@ func (p *peer) handOver(x, next *outbound) bool {
 	p.mu.Lock()
 	p.packets.SetPaused(p.out == x && !x.detached) // if x is already out of use, nothing would end the pause
 	p.mu.Unlock()
-	progressing = progressing && x.wait(next, written(waypoint))
+	progressing = progressing && x.wait(next, func() bool {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		return p.out != x || p.packets.Written()
+	})
 	select {
 	case <-next.done:
 		p.mu.Lock()

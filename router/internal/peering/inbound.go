@@ -58,7 +58,11 @@ func (in *inbound) Attached(l endpoint.Link) {
 		l.Refuse(amqp.Errorf(amqp.ErrCondNotAllowed, "this link is not supported between nodes"))
 		return
 	}
-	switch name := l.Remote().Target.Address; name {
+	name := l.Remote().Target.Address
+	if wire.IsPacketLink(name) {
+		name = wire.LinkWaypoint
+	}
+	switch name {
 	case wire.LinkControl, wire.LinkWaypoint:
 		l.SetData(name)
 	case forward.DirectLinks[0], forward.DirectLinks[1], forward.DirectLinks[2]:

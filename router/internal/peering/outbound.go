@@ -106,6 +106,9 @@ func (out *outbound) Attached(l endpoint.Link) {
 	if q, ok := l.Data().(*forward.SendQueue); ok && q.Stream {
 		return
 	}
+	if name, _ := l.Data().(string); name != wire.LinkWaypoint && wire.IsPacketLink(name) {
+		return // the packet queue has attached it
+	}
 	out.peer.mu.Lock()
 	switch l.Data() {
 	case wire.LinkControl:

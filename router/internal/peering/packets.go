@@ -1,6 +1,7 @@
 package peering
 
 import (
+	"bytes"
 	"fmt"
 	"maps"
 
@@ -8,11 +9,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
-// SendPacket routes a waypoint packet from this router or one of its edges, and takes ownership of it. It returns false
-// if there is no path.
-func (ps *Peers) SendPacket(from, to string, packet []byte) bool {
+// SendPacket routes a copy of a waypoint packet from this router or one of its edges. It returns false if there is no
+// path.
+func (ps *Peers) SendPacket(from, to string, group uint32, packet []byte) bool {
 	if to == ps.local.Node {
-		ps.cfg.Deliver(from, packet)
+		ps.cfg.Deliver(from, bytes.Clone(packet))
 		return true
 	}
 	if sent, attached := ps.edges.SendPacket(from, to, packet); attached {
@@ -29,7 +30,7 @@ func (ps *Peers) SendPacket(from, to string, packet []byte) bool {
 	if n.cfg.Name != to || from != ps.local.Node {
 		header = wire.PacketHeader(from, to)
 	}
-	return n.sendPacket(header, packet)
+	return n.sendPacket(group, header, packet)
 }
 
 // handlePacket delivers a packet received from the router named sender. A packet for an edge that has left this router

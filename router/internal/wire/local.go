@@ -17,7 +17,7 @@ import (
 // Names of the links between routers.
 const (
 	LinkControl  = "posthouse.control"  // control messages
-	LinkWaypoint = "posthouse.waypoint" // packets between waypoints
+	LinkWaypoint = "posthouse.waypoint" // packets between waypoints; the link of a Raft group adds a suffix
 	LinkDirect   = "posthouse.direct"   // direct messages of normal priority; other priorities add a suffix
 	LinkStream   = "posthouse.stream"   // streamed messages; several links, each in its own session
 )
@@ -31,7 +31,7 @@ const (
 )
 
 // ProtocolVersion must be equal at both ends of a connection between routers.
-const ProtocolVersion = 7
+const ProtocolVersion = 8
 
 // InboundCredit is the credit of a link from another router. It is replenished as soon as a message arrives: messages
 // for slow clients wait in those clients' send queues and not on this link, so that no address blocks another.

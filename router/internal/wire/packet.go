@@ -2,17 +2,39 @@ package wire
 
 import (
 	"errors"
+	"fmt"
+	"math"
+	"slices"
 	"strings"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// PacketQueue sends waypoint packets on one link to another router, each as a presettled message with one data section.
-// The zero value has no link. It is guarded by its owner's lock.
+// NoGroup stands in for the Raft group of a packet that belongs to none, or that travels to or from an edge.
+const NoGroup uint32 = math.MaxUint32
+
+// metaGroup is the Raft group that grants leases.
+const metaGroup uint32 = 0
+
+// PacketQueue sends waypoint packets on a connection to another router, each as a presettled message with one data
+// section. The zero value has no link. It is guarded by its owner's lock.
+//
+// The owner attaches LinkWaypoint, which carries the packets of NoGroup. The queue attaches another link in the same
+// session for each Raft group, when the group's first packet is sent. Each link has its own credit and queue, and the
+// connection's writer serves the links in turn, frame by frame, so a group's backlog delays only that group. Meta's
+// link has high priority, because a late lease renewal stops all durable publishing at a router.
 type PacketQueue struct {
-	link    *endpoint.Sender // nil while there is none
-	paused  bool             // another link is about to take over
+	main   *endpoint.Sender // LinkWaypoint; nil while there is none
+	paused bool             // another connection is about to take over
+	groups []*groupQueue
+	size   int64 // of the waiting packets of all groups
+}
+
+// groupQueue is one group's part of a PacketQueue.
+type groupQueue struct {
+	group   uint32
+	link    *endpoint.Sender // nil until it is needed on the current connection
 	waiting []queuedPacket   // packets that wait for credit or for the end of a pause
 	size    int64
 }
@@ -22,9 +44,18 @@ type queuedPacket struct {
 	header []byte
 }
 
-// maxQueuedBytes bounds the waiting packets. Waypoints limit their own data in flight, so reaching it means that the
-// other router is not reading.
-const maxQueuedBytes = 64 << 20
+// maxQueuedBytes bounds the waiting packets of all groups. Waypoints limit their own data in flight, so reaching it
+// means that the other router is not reading. A group may always queue reservedBytes, so that a blocked group cannot
+// shut out the others.
+const (
+	maxQueuedBytes = 64 << 20
+	reservedBytes  = 1 << 20
+)
+
+// IsPacketLink reports whether a link between routers with the given name carries waypoint packets.
+func IsPacketLink(name string) bool {
+	return name == LinkWaypoint || strings.HasPrefix(name, LinkWaypoint+".")
+}
 
 // annotationEndpoints is the delivery annotation with the source and destination of a packet to or from an edge.
 const annotationEndpoints amqp.Symbol = "x-opt-posthouse-endpoints"
@@ -60,23 +91,34 @@ func DecodePacket(payload []byte) (content []byte, from, to string, err error) {
 	return s.AppendData(nil), from, to, nil
 }
 
-// Send takes ownership of content, and sends or queues it. header is nil or the result of PacketHeader. Send returns
-// false if there is no link or the queue is full.
-func (q *PacketQueue) Send(local *Local, header, content []byte) bool {
-	if q.link == nil || q.size+int64(len(content)) > maxQueuedBytes {
+// Send sends or queues a copy of content. header is nil or the result of PacketHeader. Send returns false if there is
+// no link or the queue is full.
+func (q *PacketQueue) Send(local *Local, group uint32, header, content []byte) bool {
+	if q.main == nil {
 		return false
 	}
-	x := queuedPacket{endpoint.NewMessage(content, local.Budget), header}
-	if !q.paused && len(q.waiting) == 0 && q.sendOne(local, x, nil) {
-		x.msg.Release()
-		return true
+	i := slices.IndexFunc(q.groups, func(g *groupQueue) bool { return g.group == group })
+	if i < 0 {
+		i, q.groups = len(q.groups), append(q.groups, &groupQueue{group: group})
 	}
-	q.waiting = append(q.waiting, x)
-	q.size += int64(len(content))
+	g, size := q.groups[i], int64(len(content))
+	if q.size+size > maxQueuedBytes && g.size >= reservedBytes {
+		return false
+	}
+	x := queuedPacket{endpoint.CopyMessage(content, local.Budget), header}
+	if len(g.waiting) > 0 || !q.sendOne(local, g, x, nil) {
+		g.waiting = append(g.waiting, x)
+		g.size += size
+		q.size += size
+	}
 	return true
 }
 
-func (q *PacketQueue) sendOne(local *Local, x queuedPacket, b *endpoint.Batch) bool {
+// sendOne passes a packet to its group's link and releases it. It returns false if the packet must wait.
+func (q *PacketQueue) sendOne(local *Local, g *groupQueue, x queuedPacket, b *endpoint.Batch) bool {
+	if q.paused || g.link == nil && !q.attach(local, g) {
+		return false
+	}
 	// One data section (3.2.6).
 	size := len(x.msg.Bytes())
 	head := [8]byte{0x00, 0x53, byte(amqp.CodeData), 0xb0, byte(size >> 24), byte(size >> 16), byte(size >> 8), byte(size)}
@@ -84,8 +126,30 @@ func (q *PacketQueue) sendOne(local *Local, x queuedPacket, b *endpoint.Batch) b
 	if x.header != nil {
 		out.Prefix = append(x.header[:len(x.header):len(x.header)], head[:]...)
 	}
-	_, err := q.link.Send(&out, b)
-	return local.SentOrDropped(q.link, err)
+	if _, err := g.link.Send(&out, b); !local.SentOrDropped(g.link, err) {
+		return false
+	}
+	x.msg.Release()
+	return true
+}
+
+// attach sets g.link. It fails only if the connection is ending. The data of a new link is its name.
+func (q *PacketQueue) attach(local *Local, g *groupQueue) bool {
+	if g.group == NoGroup {
+		g.link = q.main
+		return true
+	}
+	name := fmt.Sprintf("%s.%d", LinkWaypoint, g.group)
+	link, err := q.main.Session().NewSender(amqp.Attach{Name: name, SndSettleMode: amqp.SenderSettled,
+		Source: &amqp.Source{Address: local.Node}, Target: &amqp.Target{Address: name}}, name)
+	if err != nil {
+		return false
+	}
+	if g.group == metaGroup {
+		link.SetPriority(endpoint.PriorityHigh)
+	}
+	g.link = link
+	return true
 }
 
 // SentOrDropped reports whether a send that returned err needs no retry. It logs a message that is too large to ever be
@@ -99,28 +163,46 @@ func (l *Local) SentOrDropped(link *endpoint.Sender, err error) bool {
 	return err == nil
 }
 
-// Flush sends waiting packets while the link has credit.
+// Flush sends waiting packets while their links have credit.
 func (q *PacketQueue) Flush(local *Local, b *endpoint.Batch) {
-	for q.link != nil && !q.paused && len(q.waiting) > 0 && q.sendOne(local, q.waiting[0], b) {
-		q.size -= int64(len(q.waiting[0].msg.Bytes()))
-		q.waiting[0].msg.Release()
-		q.waiting = q.waiting[1:]
+	for _, g := range q.groups {
+		for len(g.waiting) > 0 {
+			size := int64(len(g.waiting[0].msg.Bytes()))
+			if !q.sendOne(local, g, g.waiting[0], b) {
+				break
+			}
+			g.waiting = g.waiting[1:]
+			g.size -= size
+			q.size -= size
+		}
 	}
 }
 
-// Close drops the waiting packets and the link.
+// Written reports whether the links have written all packets that were passed to them. Others may still be waiting.
+func (q *PacketQueue) Written() bool {
+	return !slices.ContainsFunc(q.groups, func(g *groupQueue) bool { return g.link != nil && g.link.Outstanding() > 0 })
+}
+
+// Close drops the waiting packets and the links.
 func (q *PacketQueue) Close() {
-	for _, x := range q.waiting {
-		x.msg.Release()
+	for _, g := range q.groups {
+		for _, x := range g.waiting {
+			x.msg.Release()
+		}
 	}
 	*q = PacketQueue{}
 }
 
-// SetLink makes the queue send on link, and ends a pause.
-func (q *PacketQueue) SetLink(link *endpoint.Sender) { q.link, q.paused = link, false }
+// SetLink makes the queue send on the connection of link, which is a LinkWaypoint, and ends a pause.
+func (q *PacketQueue) SetLink(link *endpoint.Sender) {
+	q.main, q.paused = link, false
+	for _, g := range q.groups {
+		g.link = nil
+	}
+}
 
 // HasLink reports whether the queue has a link.
-func (q *PacketQueue) HasLink() bool { return q.link != nil }
+func (q *PacketQueue) HasLink() bool { return q.main != nil }
 
 // SetPaused makes packets wait in the queue, or lets them go with the next flush.
 func (q *PacketQueue) SetPaused(paused bool) { q.paused = paused }

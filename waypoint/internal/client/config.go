@@ -63,6 +63,9 @@ type Config struct {
 
 	// DeliveryWindow bounds the delivery bytes in transit from one shard. The default is 8 MiB.
 	DeliveryWindow int64
+	// PayloadCacheBytes bounds the recent packets from one shard that are retained so that a payload is sent once for
+	// all subscriptions. The default is rpc.MaxPayloadCacheBytes.
+	PayloadCacheBytes int64
 	// LinkDeliveryBytes and DeliveryBytes bound the unreleased payloads of one link and of all links; see
 	// deliveryMemory. The defaults are 4 MiB and 64 MiB.
 	LinkDeliveryBytes, DeliveryBytes int64
@@ -93,6 +96,7 @@ func (c *Config) setDefaults() {
 	setDefault(&c.LeaderTimeout, 5*time.Second/time.Duration(max(c.TimeScale, 1)))
 	setDefault(&c.MaxDedupMessages, math.MaxUint64)
 	setDefault(&c.DeliveryWindow, 8<<20)
+	setDefault(&c.PayloadCacheBytes, rpc.MaxPayloadCacheBytes)
 	setDefault(&c.LinkDeliveryBytes, 4<<20)
 	setDefault(&c.DeliveryBytes, 64<<20)
 	setDefault(&c.OpenTimeout, 30*time.Second)
@@ -112,7 +116,8 @@ func (c Config) Validate() error {
 	case c.Shards < 1 || c.Shards > rpc.Slots:
 		return errors.New("waypoint client: Config.Shards must be 1 to 256")
 	case c.StreamMessages < 1 || c.StreamBytes < rpc.MaxInlineBytes || c.UploadBytes < 2*rpc.MaxPartBytes ||
-		c.DeliveryWindow < 1 || c.LinkDeliveryBytes < 1 || c.DeliveryBytes < c.LinkDeliveryBytes:
+		c.DeliveryWindow < 1 || c.PayloadCacheBytes < 1 ||
+		c.LinkDeliveryBytes < 1 || c.DeliveryBytes < c.LinkDeliveryBytes:
 		return errors.New("waypoint client: a buffer size is too small")
 	case c.LeaderTimeout < 0 || c.OpenTimeout < 0:
 		return errors.New("waypoint client: a timeout is negative")

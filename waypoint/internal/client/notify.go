@@ -1,9 +1,6 @@
 package client
 
-import (
-	"github.com/posthouse/posthouse/router/store"
-	"github.com/posthouse/posthouse/waypoint/internal/rpc"
-)
+import "github.com/posthouse/posthouse/router/store"
 
 // notify makes all pending consumer callbacks. Only the shard's goroutine calls it.
 func (s *subscription) notify() {
@@ -93,7 +90,6 @@ func (s *subscription) toDelivery(d *delivery) store.Delivery {
 		st.Tail, st.TailSize = d.tail, d.tail.size
 	}
 	s.reportLoss(&st)
-	// The consumer owns the payload now; retain only what the outcome needs.
-	d.msg = &rpc.Deliver{Seq: m.Seq, Attempts: m.Attempts}
+	d.msg = nil // the consumer owns the payload now
 	return st
 }

@@ -36,7 +36,7 @@ func (s *subscription) Oversized(h store.Handle, size, limit uint64) {
 
 // unsettled returns the delivery that h names, or nil unless it waits for the consumer's outcome.
 func (s *subscription) unsettled(h store.Handle) *delivery {
-	if d := s.unacked[h.Seq]; d != nil && d.msg.Attempts == h.Count && d.outcome == nil && d.delivered {
+	if d := s.unacked[h.Seq]; d != nil && d.attempts == h.Count && d.outcome == nil && d.delivered {
 		return d
 	}
 	return nil
@@ -54,7 +54,7 @@ func (s *subscription) settleUncounted(d *delivery, state amqp.DeliveryState) {
 // settle queues a delivery's outcome for the leader and releases its payload. It returns false if state is not
 // terminal.
 func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
-	o := rpc.OutcomeItem{Seq: d.seq, Attempts: d.msg.Attempts, GapVersion: d.gap}
+	o := rpc.OutcomeItem{Seq: d.seq, Attempts: d.attempts, GapVersion: d.gap}
 	switch v := state.(type) {
 	case amqp.Accepted:
 		o.State = rpc.Accepted
@@ -79,7 +79,7 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 	default:
 		return false
 	}
-	d.outcome = &o
+	d.outcomeBuf, d.outcome = o, &d.outcomeBuf
 	s.unsent = append(s.unsent, d)
 	if n := d.size.Swap(0); n != 0 {
 		s.free(n)
@@ -92,7 +92,7 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 
 // releaseUndelivered returns a delivery that the consumer has not seen to the shard.
 func (s *subscription) releaseUndelivered(d *delivery) {
-	d.msg = &rpc.Deliver{Seq: d.seq, Attempts: d.msg.Attempts}
+	d.msg = nil
 	d.gap = 0 // the subscriber has not seen the gap either
 	s.settle(d, amqp.Released{})
 }

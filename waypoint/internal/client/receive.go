@@ -13,7 +13,11 @@ import (
 func (s *shard) Hello() *pb.Hello {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return &pb.Hello{Router: s.client.cfg.Router, Incarnation: s.client.cfg.Incarnation, Stream: s.stream.id}
+	cfg := &s.client.cfg
+	return &pb.Hello{
+		Router: cfg.Router, Incarnation: cfg.Incarnation, Stream: s.stream.id,
+		PayloadCacheBytes: uint64(cfg.PayloadCacheBytes),
+	}
 }
 
 // Opened reconciles the publish stream with the new leader and reattaches every link.

@@ -19,7 +19,7 @@ func (s *subscription) resume() {
 		if h.Shard != s.shard.id || h.Seq == 0 || len(s.unacked) == rpc.MaxUnackedPerMessage {
 			continue
 		}
-		d := &delivery{sub: s, seq: h.Seq, msg: &rpc.Deliver{Seq: h.Seq, Attempts: h.Count}, resumed: true}
+		d := &delivery{sub: s, seq: h.Seq, attempts: h.Count, resumed: true}
 		switch o := c.State.(type) {
 		case amqp.Accepted, amqp.Rejected:
 		case amqp.Modified:

@@ -49,7 +49,7 @@ func (s *subscription) attachTo(session *rpc.Session) {
 	unacked := make([]*pb.UnackedDelivery, 0, len(s.unacked))
 	s.unsent = s.unsent[:0]
 	for _, d := range s.unacked {
-		unacked = append(unacked, &pb.UnackedDelivery{Seq: d.seq, Attempts: d.msg.Attempts, GapVersion: d.gap})
+		unacked = append(unacked, &pb.UnackedDelivery{Seq: d.seq, Attempts: d.attempts, GapVersion: d.gap})
 		if d.outcome != nil {
 			s.unsent = append(s.unsent, d)
 		}
@@ -69,11 +69,13 @@ func (s *subscription) attachTo(session *rpc.Session) {
 func (s *subscription) sendOutcomes(session *rpc.Session) {
 	for unsent := s.unsent; len(unsent) > 0; {
 		n := min(len(unsent), maxOutcomeItems)
-		m := &rpc.Outcome{Sub: s.link.sub, Gen: s.link.gen, Items: make([]rpc.OutcomeItem, n)}
-		for i, d := range unsent[:n] {
-			m.Items[i] = *d.outcome
+		m := &s.shard.outcome
+		m.Sub, m.Gen, m.Items = s.link.sub, s.link.gen, m.Items[:0]
+		for _, d := range unsent[:n] {
+			m.Items = append(m.Items, *d.outcome)
 		}
 		session.Send(m)
+		clear(m.Items)
 		s.shard.progress.outcomesSent.Store(true)
 		unsent = unsent[n:]
 	}

@@ -59,6 +59,7 @@ type shard struct {
 
 	// Owned by the shard's goroutine. The slices are reused.
 	items            []rpc.PublishItem
+	outcome          rpc.Outcome
 	spare            []completion
 	reportedPressure rpc.Pressure
 }
@@ -200,14 +201,14 @@ func (s *shard) takeMarked() (dirty, ready []*subscription) {
 	return dirty, ready
 }
 
-// sendPublishes sends unsent publishes, in batches of about one packet.
+// sendPublishes sends unsent publishes, in batches that fit into a packet.
 func (s *shard) sendPublishes(session *rpc.Session, now time.Time) (more bool) {
 	if s.stream.ackRefusals != 0 {
 		session.Send(&pb.AckRefusals{Through: s.stream.ackRefusals})
 		s.stream.ackRefusals = 0
 	}
 	for range maxStepBytes / rpc.BatchBytes {
-		s.items = s.stream.next(s.items[:0], rpc.BatchBytes*7/8, now)
+		s.items = s.stream.next(s.items[:0], rpc.BatchBytes*15/16, now)
 		if len(s.items) == 0 {
 			return false
 		}

@@ -201,11 +201,14 @@ func (ps *publishStream) reset() {
 	ps.rejectUploaded()
 }
 
-// next appends about maxBytes of unsent entries to items, numbering those that are sent for the first time. The items
-// alias the entries' payloads.
+// next appends up to maxBytes of unsent entries to items, or one larger entry, numbering those that are sent for the
+// first time. The items alias the entries' payloads.
 func (ps *publishStream) next(items []rpc.PublishItem, maxBytes int, now time.Time) []rpc.PublishItem {
-	for ps.id != 0 && ps.sent < ps.len() && maxBytes > 0 {
+	for first := ps.sent; ps.id != 0 && ps.sent < ps.len(); {
 		e := ps.at(ps.sent)
+		if maxBytes -= int(e.bytes()); maxBytes < 0 && ps.sent > first {
+			break
+		}
 		if ps.sent == ps.numbered {
 			ps.last++
 			ps.numbered++
@@ -214,7 +217,6 @@ func (ps *publishStream) next(items []rpc.PublishItem, maxBytes int, now time.Ti
 		items = append(items, rpc.PublishItem{StreamSeq: ps.first() + uint64(ps.sent), Canceled: ps.sent < ps.canceled || e.withdrawn(),
 			ToQueue: e.toQueue, NoLease: e.noLease, Address: e.address, Payload: e.payload,
 			Upload: e.upload, TailSize: e.tailSize, Key: e.key, TargetSub: e.targetSub})
-		maxBytes -= int(e.bytes())
 		ps.sent++
 	}
 	return items

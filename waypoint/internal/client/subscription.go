@@ -1,6 +1,7 @@
 package client
 
 import (
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -115,17 +116,19 @@ type notifications struct {
 type delivery struct {
 	sub *subscription
 	seq uint64
-	gap uint64 // version of the gap that it carries, or 0
-	msg *rpc.Deliver
+	gap uint64       // version of the gap that it carries, or 0
+	msg *rpc.Deliver // nil once the consumer has got it, or never will
 	// storedAt is store.Delivery.StoredAt.
 	storedAt time.Time
 	size     atomic.Int64  // payload bytes; 0 once released
 	tail     *deliveryTail // nil unless the message is large
 
 	// Guarded by sub.mu.
-	delivered bool // the consumer has got it
-	resumed   bool // it arrived on an earlier link; see resume
-	outcome   *rpc.OutcomeItem
+	attempts   uint32 // as in the Deliver
+	delivered  bool   // the consumer has got it
+	resumed    bool   // it arrived on an earlier link; see resume
+	outcome    *rpc.OutcomeItem
+	outcomeBuf rpc.OutcomeItem // backs outcome
 }
 
 // handleDeliver queues a delivery from the leader for the consumer.
@@ -136,12 +139,12 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 		return
 	}
 	s.used++
-	if d := s.unacked[m.Seq]; d != nil && d.msg.Attempts >= m.Attempts {
+	if d := s.unacked[m.Seq]; d != nil && d.attempts >= m.Attempts {
 		s.client.counters.duplicates.Add(1)
 		s.shard.markDirty(s) // the duplicate used the leader's credit but not the consumer's, so replace it
 		return
 	}
-	d := &delivery{sub: s, seq: m.Seq, msg: m}
+	d := &delivery{sub: s, seq: m.Seq, attempts: m.Attempts, msg: m}
 	if m.AgeMS > 0 {
 		d.storedAt = time.Now().Add(-time.Duration(m.AgeMS) * time.Millisecond)
 	}
@@ -332,9 +335,10 @@ func (s *subscription) endDrain() {
 func (s *subscription) handleOutcomeAck(items []rpc.DeliveryID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	s.pending.settled = slices.Grow(s.pending.settled, len(items))
 	for _, i := range items {
 		d := s.unacked[i.Seq]
-		if d == nil || d.outcome == nil || d.msg.Attempts != i.Attempts {
+		if d == nil || d.outcome == nil || d.attempts != i.Attempts {
 			continue
 		}
 		delete(s.unacked, i.Seq)
@@ -354,5 +358,5 @@ func (s *subscription) handleOutcomeAck(items []rpc.DeliveryID) {
 }
 
 func (s *subscription) handle(d *delivery) store.Handle {
-	return store.Handle{Shard: s.shard.id, Seq: d.seq, Count: d.msg.Attempts}
+	return store.Handle{Shard: s.shard.id, Seq: d.seq, Count: d.attempts}
 }

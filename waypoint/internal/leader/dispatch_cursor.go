@@ -1,6 +1,7 @@
 package leader
 
 import (
+	"cmp"
 	"math"
 
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -73,6 +74,19 @@ type topicDispatch struct {
 
 // hasLinks reports whether any subscription of the topic has a link, in which case its payloads are worth caching.
 func (t *topic) hasLinks() bool { return t.dispatch.links > 0 }
+
+// payloadID returns the rpc.Deliver.PayloadID for payload, which is a part of m. It is 0 if no other subscription can
+// share the payload, which spares both nodes the cost of caching it.
+func (c *cursor) payloadID(m *message, payload []byte) uint64 {
+	own := 1
+	if c.group != nil {
+		own = c.group.links
+	}
+	if len(payload) == 0 || m.firstSeq == 0 && c.topic.dispatch.links <= own {
+		return 0
+	}
+	return cmp.Or(m.firstSeq, m.seq)
+}
 
 // maxInFlight returns how many unsettled deliveries the subscription may have.
 func (c *cursor) maxInFlight() int { return maxInFlight(c.limits) }

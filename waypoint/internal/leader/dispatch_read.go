@@ -1,6 +1,7 @@
 package leader
 
 import (
+	"cmp"
 	"errors"
 
 	"github.com/posthouse/posthouse/storage"
@@ -352,7 +353,11 @@ func (r *readAhead) sendChunk(l *link, chunk []byte, last bool, err error) {
 	}
 	f := &l.fetches[0]
 	chunk = chunk[:min(uint64(len(chunk)), f.end-f.offset)]
-	l.session.send(&rpc.TailChunk{Sub: l.sub, Gen: l.gen, Seq: f.seq, Offset: f.offset, Payload: chunk, Gone: deleted})
+	m := cmp.Or(l.cursor.topic.recent.at(f.seq), &message{seq: f.seq})
+	l.session.send(&rpc.TailChunk{
+		Sub: l.sub, Gen: l.gen, Seq: f.seq, Offset: f.offset, Payload: chunk, Gone: deleted,
+		PayloadID: l.cursor.payloadID(m, chunk),
+	})
 	f.offset += uint64(len(chunk))
 	if deleted || last || f.offset == f.end {
 		l.fetches = l.fetches[1:]

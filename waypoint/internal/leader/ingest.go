@@ -52,14 +52,23 @@ type ingest struct {
 
 // publishStream is the ingest state of a session.
 type publishStream struct {
-	id           uint64 // 0 until the session is welcomed
-	next         uint64 // the number that the next new publish must have
-	queue        []rpc.PublishItem
-	sending      bool               // in ingest.senders
-	uploads      map[uint64]*upload // by number; those with queued parts
-	ackedThrough uint64             // refusals that the router has acknowledged since the last batch
+	id           uint64              // 0 until the session is welcomed
+	next         uint64              // the number that the next new publish must have
+	queue        [][]rpc.PublishItem // the items of each received PublishBatch; none is empty
+	sending      bool                // in ingest.senders
+	uploads      map[uint64]*upload  // by number; those with queued parts
+	ackedThrough uint64              // refusals that the router has acknowledged since the last batch
 
 	queuedBytes atomic.Int64 // of publishes and parts that were received and are not yet in a batch
+}
+
+// pop removes the first publish from the queue.
+func (p *publishStream) pop() *rpc.PublishItem {
+	items := p.queue[0]
+	if p.queue[0] = items[1:]; len(items) == 1 {
+		p.queue[0], p.queue = nil, p.queue[1:]
+	}
+	return &items[0]
 }
 
 // charge adds the publishes and parts among messages to queuedBytes and returns the new total. It is safe to call off
@@ -116,13 +125,12 @@ func (in *ingest) sessionClosed(s *session) {
 
 // queuePublishes takes ownership of items. Their numbers are checked when they are added to a batch.
 func (in *ingest) queuePublishes(s *session, items []rpc.PublishItem) {
-	stream := &s.stream
-	if len(stream.queue) == 0 {
-		stream.queue = items
-	} else {
-		stream.queue = append(stream.queue, items...)
+	if len(items) == 0 {
+		return
 	}
-	if !stream.sending && len(items) > 0 {
+	stream := &s.stream
+	stream.queue = append(stream.queue, items)
+	if !stream.sending {
 		stream.sending = true
 		in.senders.push(s)
 	}

@@ -1,6 +1,7 @@
 package leader
 
 import (
+	"cmp"
 	"math"
 	"slices"
 
@@ -122,10 +123,9 @@ func (in *ingest) collectPublishes(b *batch) {
 // takeFrom takes up to one quantum of a session's publishes, in order, and matches them to topics.
 func (in *ingest) takeFrom(b *batch, s *session, byAddress map[string]*batchTopic) {
 	stream := &s.stream
-	firstRepeated, taken, n := uint64(0), 0, 0
-	for n < len(stream.queue) && !s.closed && taken < senderQuantum && !in.batchFull(b) {
-		item := &stream.queue[n]
-		n++
+	firstRepeated, taken := uint64(0), 0
+	for len(stream.queue) > 0 && !s.closed && taken < senderQuantum && !in.batchFull(b) {
+		item := stream.pop()
 		size := publishBytes(item)
 		stream.queuedBytes.Add(-size)
 		switch {
@@ -156,7 +156,6 @@ func (in *ingest) takeFrom(b *batch, s *session, byAddress map[string]*batchTopi
 		}
 		in.proposedPublishes = append(in.proposedPublishes, p)
 	}
-	stream.queue = stream.queue[n:]
 	if firstRepeated != 0 && firstRepeated < stream.next {
 		in.ackRepeated(s, firstRepeated)
 	}
@@ -406,6 +405,7 @@ func (in *ingest) publishesApplied(b *batch, res *shard.Result) {
 func (in *ingest) cacheStored(p *publish, op *shard.StreamPublish, result *shard.PublishResult, storedAt int64, payloads *arena) {
 	size, selected := op.Size(), result.SelectorTopics
 	var payload []byte
+	var firstSeq uint64
 	for _, t := range p.into {
 		location := result.Location
 		if t != p.topic {
@@ -416,6 +416,10 @@ func (in *ingest) cacheStored(p *publish, op *shard.StreamPublish, result *shard
 		}
 		at := location.At
 		m := message{seq: at.Seq, time: storedAt, expiry: op.Expiry, before: at.Totals.Sub(size), after: at.Totals, tailSize: op.TailSize}
+		if len(p.into) > 1 {
+			firstSeq = cmp.Or(firstSeq, at.Seq)
+			m.firstSeq = firstSeq
+		}
 		if t.topic.hasLinks() {
 			if payload == nil {
 				payload = payloads.copy(p.item.Payload)

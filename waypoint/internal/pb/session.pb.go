@@ -156,9 +156,12 @@ type Hello struct {
 	// stream is the router's publish stream in this shard. It is 0 if the router has none yet, and for meta.
 	Stream uint64 `protobuf:"varint,3,opt,name=stream,proto3" json:"stream,omitempty"`
 	// term is the highest leader term that the client has seen in this group. A leader of a lower term sends NotLeader.
-	Term          uint64 `protobuf:"varint,4,opt,name=term,proto3" json:"term,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Term uint64 `protobuf:"varint,4,opt,name=term,proto3" json:"term,omitempty"`
+	// payload_cache_bytes is how much of the leader's recent packets the client retains, so that a delivery can refer to
+	// the payload of an earlier one (rpc/shared_payloads.go).
+	PayloadCacheBytes uint64 `protobuf:"varint,5,opt,name=payload_cache_bytes,json=payloadCacheBytes,proto3" json:"payload_cache_bytes,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *Hello) Reset() {
@@ -215,6 +218,13 @@ func (x *Hello) GetStream() uint64 {
 func (x *Hello) GetTerm() uint64 {
 	if x != nil {
 		return x.Term
+	}
+	return 0
+}
+
+func (x *Hello) GetPayloadCacheBytes() uint64 {
+	if x != nil {
+		return x.PayloadCacheBytes
 	}
 	return 0
 }
@@ -1697,7 +1707,8 @@ func (x *Drained) GetLimit() uint64 {
 }
 
 // DeliveryWindow sets how many bytes of payloads and annotations the router accepts, counted from the start of the
-// session (client to leader). It starts at 0. One delivery may overshoot it; the next waits until it is raised.
+// session (client to leader). It starts at 0. One delivery may overshoot it; the next waits until it is raised. A
+// payload counts for each delivery, even if it is sent only once.
 type DeliveryWindow struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Bytes         uint64                 `protobuf:"varint,1,opt,name=bytes,proto3" json:"bytes,omitempty"`
@@ -2232,12 +2243,13 @@ const file_session_proto_rawDesc = "" +
 	"\fSessionReset\x12\x16\n" +
 	"\x06reason\x18\x01 \x01(\tR\x06reason\"\x06\n" +
 	"\x04Ping\"\x06\n" +
-	"\x04Pong\"m\n" +
+	"\x04Pong\"\x9d\x01\n" +
 	"\x05Hello\x12\x16\n" +
 	"\x06router\x18\x01 \x01(\tR\x06router\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x16\n" +
 	"\x06stream\x18\x03 \x01(\x04R\x06stream\x12\x12\n" +
-	"\x04term\x18\x04 \x01(\x04R\x04term\"\xb6\x01\n" +
+	"\x04term\x18\x04 \x01(\x04R\x04term\x12.\n" +
+	"\x13payload_cache_bytes\x18\x05 \x01(\x04R\x11payloadCacheBytes\"\xb6\x01\n" +
 	"\aWelcome\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x16\n" +
 	"\x06stream\x18\x02 \x01(\x04R\x06stream\x12\x19\n" +

@@ -59,6 +59,7 @@ func (h *Hub) Handle(group uint32, handler Handler) {
 		return
 	}
 	h.handlers[group] = handler
+	h.addGroupLocked(group)
 }
 
 // CallNode sends req to one node, once, and waits for the response or the end of ctx. After an error other than *Error
@@ -81,7 +82,7 @@ func (h *Hub) CallNode(ctx context.Context, node string, group uint32, req proto
 		delete(h.calls, id)
 		h.mu.Unlock()
 	}()
-	if !h.net.Send(node, packet) {
+	if !h.send(node, group, packet) {
 		return nil, ErrNoRoute
 	}
 	select {
@@ -192,7 +193,7 @@ func (h *Hub) serveRequest(from string, hd header, m *pb.Request) {
 	h.mu.Unlock()
 	var once sync.Once
 	reply := func(result proto.Message, err error) {
-		once.Do(func() { h.net.Send(from, responsePacket(hd, result, err)) })
+		once.Do(func() { h.send(from, hd.group, responsePacket(hd, result, err)) })
 	}
 	if handler == nil {
 		reply(nil, &NotLeaderError{})

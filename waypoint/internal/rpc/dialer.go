@@ -44,6 +44,7 @@ func (h *Hub) Dial(group uint32, client Client) *Dialer {
 		d.closed = true
 	} else {
 		h.dialers[d] = struct{}{}
+		h.addGroupLocked(group)
 	}
 	h.mu.Unlock()
 	h.wakeUp()
@@ -97,6 +98,7 @@ func (d *Dialer) maybeDial(now time.Time, networkChanged bool) time.Duration {
 	s := newSession(h, node, d.group, newID(), toLeader)
 	s.dialer = d
 	s.resolved = resolved
+	s.receivedPayloads.limit = min(hello.PayloadCacheBytes, MaxPayloadCacheBytes)
 	h.mu.Lock()
 	if d.closed || h.closed {
 		h.mu.Unlock()

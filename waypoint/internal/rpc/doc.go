@@ -2,14 +2,16 @@
 // leaders of the shards and of meta, and calls with one request and one response.
 //
 // The package does not interpret the messages, which are defined in package pb and in messages.go. It sends packets
-// (pb.Packet) over a Network, which the router implements on its connections and package rpctest in memory.
+// (pb.Packet) over a Network, which the router implements on its connections and package rpctest in memory. Each
+// group has its own link between two nodes, so a busy or blocked shard delays neither other shards nor lease renewals.
 //
 // # Sessions
 //
 // A client opens a session to the leader of a group with Hello, and the leader responds with Welcome or NotLeader.
 // Messages are batched into packets, which each side numbers from 1. A gap in the numbers, an unknown session, a broken
 // route or a timeout ends the session, and the client's Dialer opens another. Each side therefore receives
-// a prefix of the peer's messages, so both sides can use absolute counters for credit and windows.
+// a prefix of the peer's messages, so both sides can use absolute counters for credit and windows. For the same reason
+// the leader knows which payloads the client has, and sends a payload once for all subscriptions (shared_payloads.go).
 //
 // # Calls
 //

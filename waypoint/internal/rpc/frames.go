@@ -151,7 +151,7 @@ func (m *Deliver) appendTo(b []byte) []byte {
 	}
 	b = codec.AppendBytes(codec.AppendBytes(b, m.Address), m.Payload)
 	b = appendUint(appendUint(b, m.AgeMS), m.TailSize)
-	return codec.AppendBytes(b, m.Annotations)
+	return appendUint(codec.AppendBytes(b, m.Annotations), m.PayloadID)
 }
 
 func (m *Deliver) decode(r *reader) {
@@ -165,7 +165,7 @@ func (m *Deliver) decode(r *reader) {
 	}
 	m.Address, m.Payload = r.string(), r.Bytes()
 	m.AgeMS, m.TailSize = r.Uint(), r.Uint()
-	m.Annotations = r.Bytes()
+	m.Annotations, m.PayloadID = r.Bytes(), r.Uint()
 }
 
 func appendGap(b []byte, g *model.Gap) []byte {
@@ -255,13 +255,15 @@ func (m *UploadPart) decode(r *reader) {
 func (m *TailChunk) appendTo(b []byte) []byte {
 	b = appendUint(appendUint(b, m.Sub), m.Gen)
 	b = appendUint(appendUint(b, m.Seq), m.Offset)
-	return append(codec.AppendBytes(b, m.Payload), flag(m.Gone, 1))
+	b = append(codec.AppendBytes(b, m.Payload), flag(m.Gone, 1))
+	return appendUint(b, m.PayloadID)
 }
 
 func (m *TailChunk) decode(r *reader) {
 	m.Sub, m.Gen = r.Uint(), r.Uint()
 	m.Seq, m.Offset = r.Uint(), r.Uint()
 	m.Payload, m.Gone = r.Bytes(), r.Byte()&1 != 0
+	m.PayloadID = r.Uint()
 }
 
 func appendUint(b []byte, v uint64) []byte { return binary.AppendUvarint(b, v) }

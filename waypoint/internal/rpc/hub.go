@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -50,6 +51,7 @@ type Hub struct {
 	done      chan struct{} // closed by Close
 	stopped   chan struct{} // closed when run returns
 	lastSweep time.Time     // owned by run
+	maxGroup  atomic.Uint32 // the highest group that this node has dialed, served or handled; written under mu
 
 	mu                sync.Mutex
 	closed            bool
@@ -140,6 +142,22 @@ func (h *Hub) Node() string { return h.net.Node() }
 
 // Resolve returns the node that the network believes to lead a group.
 func (h *Hub) Resolve(group uint32) (node string, ok bool) { return h.net.Resolve(Address(group)) }
+
+// addGroupLocked records that a group exists.
+func (h *Hub) addGroupLocked(group uint32) {
+	if group != NodeGroup {
+		h.maxGroup.Store(max(h.maxGroup.Load(), group))
+	}
+}
+
+// send sends a copy of packet on the link of a group. A group that is not known to exist uses the link of NodeGroup.
+// Otherwise a peer could make this node attach any number of links, by sending requests to invented groups (G7).
+func (h *Hub) send(node string, group uint32, packet []byte) bool {
+	if group > h.maxGroup.Load() {
+		group = NodeGroup
+	}
+	return h.net.Send(node, group, packet)
+}
 
 // sessionsLocked returns all sessions, the leaders' ends first.
 func (h *Hub) sessionsLocked() []*Session {

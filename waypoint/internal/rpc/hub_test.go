@@ -560,11 +560,11 @@ func TestMalformedPacketEndsSession(t *testing.T) {
 			nil, {1, 2, 3}, packet(9, id), packet(toLeader, 12345, unknownField, 0), packet(toLeader, 12345),
 			packet(toClient, id, deliverField, 0),
 		} {
-			a.Send("b", bad)
+			a.Send("b", shard, bad)
 		}
 		synctest.Wait()
 		expectEvents(t, "server", sv.drain())
-		a.Send("b", packet(toLeader, id, unknownField, 0))
+		a.Send("b", shard, packet(toLeader, id, unknownField, 0))
 		synctest.Wait()
 		got := sv.drain()
 		if len(got) != 2 || !strings.Contains(got[0], rpc.ErrMalformed.Error()) || got[1] != "opened by a" {
@@ -604,7 +604,7 @@ func TestUnreadableRequestIsRefused(t *testing.T) {
 					t.Error(err)
 				}
 			})
-			a.Send("b", marshalPacket(t, &pb.Packet{
+			a.Send("b", shard, marshalPacket(t, &pb.Packet{
 				MinVersion: test.minVersion, Direction: pb.Direction_DIRECTION_CALL, Group: shard, Session: 1, Seq: 1,
 				Request: test.request,
 			}))
@@ -615,4 +615,31 @@ func TestUnreadableRequestIsRefused(t *testing.T) {
 			}
 		})
 	}
+}
+
+// Sessions and calls use the link of their group. A response to an invented group does not get a link of its own.
+func TestG07OnlyKnownGroupsGetLinks(t *testing.T) {
+	withNetwork(t, func(t *testing.T, w *testNetwork) {
+		const invented = 1000
+		a, b := w.hub("a"), w.hub("b")
+		w.fabric.Block("a", "b", shard)
+		w.fabric.Block("a", "b", invented)
+		for group, want := range map[uint32]bool{rpc.MetaGroup: true, shard: false, shard + 1: true} {
+			cl := client{&recorder{}}
+			b.Serve(group, 1, server{&recorder{term: 1}})
+			a.Dial(group, cl)
+			synctest.Wait()
+			if opened := cl.current() != nil; opened != want {
+				t.Errorf("group %d: session opened: %t, want %t", group, opened, want)
+			}
+		}
+		for group, want := range map[uint32]bool{shard: false, invented: true} {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+			_, err := a.CallNode(ctx, "b", group, query)
+			cancel()
+			if answered := errors.As(err, new(*rpc.NotLeaderError)); answered != want {
+				t.Errorf("group %d: got %v, want a response: %t", group, err, want)
+			}
+		}
+	})
 }

@@ -100,6 +100,9 @@ type Deliver struct {
 	Gap         *model.Gap // the unacknowledged gap, if it has grown since it was last sent; byte counts are not sent
 	Address     string
 	Payload     []byte // the encoded AMQP message, or the head of a large one
+	// PayloadID, if not 0, lets the session send Payload once for several deliveries; see payloadCache. All messages of
+	// a session with the same ID must have the same bytes, and Payload must not be empty.
+	PayloadID   uint64
 	TailSize    uint64 // bytes that follow Payload, to be requested with pb.FetchTail
 	AgeMS       uint64 // how long the message was stored, if it has a TTL; otherwise 0
 	Annotations []byte // an encoded modified outcome with the annotations of earlier outcomes
@@ -107,11 +110,12 @@ type Deliver struct {
 
 // TailChunk responds to pb.FetchTail (leader to client).
 type TailChunk struct {
-	Sub, Gen uint64
-	Seq      uint64
-	Offset   uint64 // of Payload within the tail
-	Payload  []byte // at most MaxPartBytes
-	Gone     bool   // the message was dropped meanwhile, so no more chunks follow
+	Sub, Gen  uint64
+	Seq       uint64
+	Offset    uint64 // of Payload within the tail
+	Payload   []byte // at most MaxPartBytes
+	PayloadID uint64 // as in Deliver
+	Gone      bool   // the message was dropped meanwhile, so no more chunks follow
 }
 
 // Outcome reports the outcomes of deliveries (client to leader). The leader acknowledges every item with an OutcomeAck,

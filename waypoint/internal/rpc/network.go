@@ -11,12 +11,13 @@ import (
 type Network interface {
 	// Node returns the name of this node.
 	Node() string
-	// Send sends packet to node, which may be this one, and reports whether there is a route. It takes ownership of
-	// packet, never blocks and never calls back. Packets to one node arrive in order and at most once. They may be lost
-	// when the route breaks.
-	Send(node string, packet []byte) bool
+	// Send sends a copy of packet to node, which may be this one, and reports whether there is a route. It never blocks
+	// and never calls back. Each group, including NodeGroup, has its own link to the node, so a backlog in one group
+	// does not delay another. Packets on one link arrive in order and at most once. They may be lost when the route
+	// breaks.
+	Send(node string, group uint32, packet []byte) bool
 	// Receive sets the callback for incoming packets. It is called once, before any Send. The callback owns packet and
-	// must not block. It is called in order for each sender, and possibly concurrently for different senders.
+	// must not block. It is called in order for each link, and possibly concurrently for different senders.
 	Receive(func(from string, packet []byte))
 	// Advertise announces to all nodes that this node serves address in term, and Withdraw retracts that. Neither
 	// blocks. Both may call the OnChange callback.

@@ -17,17 +17,16 @@ import (
 
 const (
 	// BatchBytes is the size at which a session starts a new packet. Only a packet with a single message is larger.
-	BatchBytes = 64 << 10
+	// It leaves room for the router's headers in a frame of 64 KiB, so that the receiver does not have to join frames.
+	BatchBytes = 63 << 10
 	// MaxPacketBytes is the size of the largest packet that a receiver accepts.
 	MaxPacketBytes = 4 << 20
-	// minPacketCap is the initial capacity of a packet's buffer.
-	minPacketCap = 512
 )
 
 // Message is a pointer to one of the types that pb.Packet has a field for: a generated type from session.proto, or one
 // of the hand-framed types in messages.go.
 //
-// The payloads of a received message alias its packet, which belongs to the receiver.
+// The payloads of a received message alias a packet. The receiver may retain them, but must not modify them.
 type Message interface {
 	// Reset clears the message. Generated types have this method, so requiring it makes the compiler reject most
 	// other values.

@@ -7,14 +7,14 @@ const probeGroup = NodeGroup - 1
 
 // Probe reports whether the data path to node has made progress since the previous call, and whether there is a route
 // now. Progress is a response to a probe or traffic in an established session; neither lasts if one direction is stuck.
-// Probe sends a request on the link that carries the sessions, so that an idle path makes progress too.
+// Probe sends a request on the connection that carries the sessions, so that an idle path makes progress too.
 func (h *Hub) Probe(node string) (progress, route bool) {
 	h.mu.Lock()
 	progress = h.probed[node]
 	h.probed[node] = false
 	h.mu.Unlock()
 	packet, err := newPacket(header{dir: call, group: probeGroup}, &pb.Request{})
-	return progress, err == nil && h.net.Send(node, packet)
+	return progress, err == nil && h.send(node, probeGroup, packet)
 }
 
 // recordProgressLocked records that m arrived from node.

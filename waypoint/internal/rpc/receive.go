@@ -22,7 +22,7 @@ func (h *Hub) receive(from string, packet []byte) {
 			h.completeCall(from, hd.session, m)
 		}
 	default:
-		h.receiveSession(from, hd, messages)
+		h.receiveSession(from, hd, len(packet), messages)
 	}
 }
 
@@ -42,7 +42,7 @@ func (h *Hub) rejectPacket(from string, hd header, err error) {
 	case isResponse:
 		h.completeCall(from, hd.session, &pb.Response{Refused: Errorf(amqp.ErrCondNotImplemented, "response %v", err).Proto()})
 	default:
-		h.net.Send(from, responsePacket(hd, nil, Errorf(amqp.ErrCondNotImplemented, "request %v", err)))
+		h.send(from, hd.group, responsePacket(hd, nil, Errorf(amqp.ErrCondNotImplemented, "request %v", err)))
 	}
 }
 
@@ -59,8 +59,8 @@ func (h *Hub) sessionLocked(from string, hd header) *Session {
 	return nil
 }
 
-// receiveSession passes messages to their session, or opens a session if they start with Hello.
-func (h *Hub) receiveSession(from string, hd header, messages []Message) {
+// receiveSession passes the messages of a packet to their session, or opens a session if they start with Hello.
+func (h *Hub) receiveSession(from string, hd header, size int, messages []Message) {
 	h.mu.Lock()
 	s := h.sessionLocked(from, hd)
 	if s != nil {
@@ -72,7 +72,7 @@ func (h *Hub) receiveSession(from string, hd header, messages []Message) {
 		return
 	}
 	if s != nil {
-		s.receive(hd.seq, messages)
+		s.receive(hd.seq, size, messages)
 		return
 	}
 	switch m := messages[0].(type) {
@@ -94,6 +94,6 @@ func (h *Hub) receiveSession(from string, hd header, messages []Message) {
 // sendReset sends a SessionReset on a best-effort basis. If it is lost, the peer's session times out.
 func (h *Hub) sendReset(node string, hd header, reason string) {
 	if packet, err := newPacket(hd, &pb.SessionReset{Reason: reason}); err == nil {
-		h.net.Send(node, packet)
+		h.send(node, hd.group, packet)
 	}
 }

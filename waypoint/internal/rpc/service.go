@@ -34,6 +34,7 @@ func (h *Hub) Serve(group uint32, term uint64, server Server) *Service {
 		return svc
 	}
 	h.services[group] = svc
+	h.addGroupLocked(group)
 	h.mu.Unlock()
 	if previous != nil {
 		previous.closeSessions()
@@ -83,6 +84,7 @@ func (h *Hub) removeServed(s *Session) {
 func (h *Hub) accept(from string, hd header, hello *pb.Hello, following []Message) {
 	s := newSession(h, from, hd.group, hd.session, toClient)
 	s.receivedSeq = hd.seq
+	s.sentPayloads.limit = min(hello.PayloadCacheBytes, MaxPayloadCacheBytes)
 	if denial := h.cfg.Authorize(from, hello); denial != nil {
 		s.Close(denial.Description)
 		return

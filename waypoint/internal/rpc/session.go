@@ -22,14 +22,15 @@ type Session struct {
 	dialer  *Dialer      // set at the client's end
 
 	// callbackMu serializes calls to the owner. It is acquired before mu.
-	callbackMu  sync.Mutex
-	notified    bool   // the final call to the owner was made or skipped
-	receivedSeq uint64 // of the last packet received
+	callbackMu       sync.Mutex
+	notified         bool         // the final call to the owner was made or skipped
+	receivedSeq      uint64       // of the last packet received
+	receivedPayloads payloadCache // client's end
 
 	mu           sync.Mutex
-	packet       []byte // under construction; empty if there is none
-	lastSize     int    // of the previous packet, as a capacity hint for the next
-	sentSeq      uint64 // of the last packet sent
+	packet       *packetBuffer // under construction; nil if there is none
+	sentPayloads payloadCache  // leader's end
+	sentSeq      uint64        // of the last packet sent
 	lastSent     time.Time
 	lastReceived time.Time
 	lastPing     time.Time
@@ -53,35 +54,41 @@ func (s *Session) ID() uint64 { return s.id }
 
 func (s *Session) header() header { return header{dir: s.dir, group: s.group, session: s.id} }
 
+// packetBuffer holds a packet under construction. The network copies the packet, so the buffers are reused.
+type packetBuffer struct{ b []byte }
+
+var packetBuffers = sync.Pool{New: func() any { return &packetBuffer{make([]byte, 0, 2*BatchBytes)} }}
+
 // Send adds m to the current packet, which is sent when it is full or on Flush. Send encodes m before it returns, so the
-// caller may reuse m. A message that cannot be encoded ends the session. Send does nothing once the session has ended.
+// caller may reuse m; until then no other goroutine may use it. A message that cannot be encoded ends the session. Send
+// does nothing once the session has ended.
 func (s *Session) Send(m Message) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.err != nil {
+	for s.err == nil {
+		if s.packet == nil {
+			s.packet = packetBuffers.Get().(*packetBuffer)
+			s.packet.b = appendHeader(s.packet.b[:0], s.header())
+		}
+		start := len(s.packet.b)
+		packet, err := s.sentPayloads.encode(s.packet.b, m)
+		if err != nil {
+			s.hub.log.Error("cannot encode a message for another waypoint", "node", s.node, "error", err)
+			s.abortLocked(err, err.Error())
+			return
+		}
+		if len(packet) > BatchBytes && start > headerSize {
+			// m goes into the next packet. It is encoded again, because the flush may evict a payload that it refers to.
+			s.packet.b = packet[:start]
+			s.flushLocked()
+			continue
+		}
+		s.packet.b = packet
+		s.sentPayloads.sent(m)
+		if len(packet) > BatchBytes {
+			s.flushLocked()
+		}
 		return
-	}
-	if len(s.packet) == 0 {
-		capacity := min(max(s.lastSize, minPacketCap), BatchBytes+minPacketCap)
-		s.packet = appendHeader(make([]byte, 0, capacity), s.header())
-	}
-	start := len(s.packet)
-	var err error
-	if s.packet, err = appendMessage(s.packet, m); err != nil {
-		s.hub.log.Error("cannot encode a message for another waypoint", "node", s.node, "error", err)
-		s.abortLocked(err, err.Error())
-		return
-	}
-	if len(s.packet) > BatchBytes && start > headerSize {
-		// m does not fit, so it moves to a new packet.
-		next := appendHeader(make([]byte, 0, max(headerSize+len(s.packet)-start, minPacketCap)), s.header())
-		next = append(next, s.packet[start:]...)
-		s.packet = s.packet[:start]
-		s.flushLocked()
-		s.packet = next
-	}
-	if len(s.packet) > BatchBytes {
-		s.flushLocked()
 	}
 }
 
@@ -95,15 +102,17 @@ func (s *Session) Flush() {
 // flushLocked numbers the packet and sends it under one lock, so that a Ping or Pong that repeats the number cannot
 // overtake it.
 func (s *Session) flushLocked() {
-	if len(s.packet) == 0 || s.err != nil {
+	if s.packet == nil || s.err != nil {
 		return
 	}
-	s.sentSeq++
-	setSeq(s.packet, s.sentSeq)
 	packet := s.packet
-	s.packet, s.lastSize = nil, len(packet) // The network takes ownership.
+	s.packet = nil
+	defer packetBuffers.Put(packet)
+	s.sentSeq++
+	setSeq(packet.b, s.sentSeq)
+	s.sentPayloads.endPacket(len(packet.b))
 	s.lastSent = s.hub.cfg.Now()
-	if !s.hub.net.Send(s.node, packet) {
+	if !s.hub.send(s.node, s.group, packet.b) {
 		s.failLocked(ErrNoRoute)
 	}
 }
@@ -154,7 +163,7 @@ func (s *Session) fail(err error) {
 
 func (s *Session) failLocked(err error) {
 	if s.err == nil {
-		s.err = err
+		s.err, s.packet, s.sentPayloads = err, nil, payloadCache{}
 		s.hub.wakeUp()
 	}
 }
@@ -178,7 +187,7 @@ func (s *Session) sendKeepaliveLocked(m Message, now time.Time) {
 	hd := s.header()
 	hd.seq = s.sentSeq
 	s.lastSent = now
-	if packet, err := newPacket(hd, m); err != nil || !s.hub.net.Send(s.node, packet) {
+	if packet, err := newPacket(hd, m); err != nil || !s.hub.send(s.node, s.group, packet) {
 		s.failLocked(ErrNoRoute)
 	}
 }
@@ -219,7 +228,7 @@ func (s *Session) notifyClosedLocked() {
 	if s.notified || err == nil {
 		return
 	}
-	s.notified = true
+	s.notified, s.receivedPayloads = true, payloadCache{}
 	switch {
 	case silent:
 	case s.dir == toLeader:
@@ -229,8 +238,8 @@ func (s *Session) notifyClosedLocked() {
 	}
 }
 
-// receive processes the messages of the packet numbered seq.
-func (s *Session) receive(seq uint64, messages []Message) {
+// receive processes the messages of the packet numbered seq, which has the given size.
+func (s *Session) receive(seq uint64, size int, messages []Message) {
 	s.callbackMu.Lock()
 	defer s.callbackMu.Unlock()
 	now := s.hub.cfg.Now()
@@ -266,6 +275,12 @@ func (s *Session) receive(seq uint64, messages []Message) {
 	s.receivedSeq = seq
 	if s.dir == toClient {
 		s.service.server.Received(s, messages)
+		return
+	}
+	if err := s.receivedPayloads.received(messages, size); err != nil {
+		s.hub.log.Error("cannot decode a packet from another waypoint", "node", s.node, "error", err)
+		s.abort(err, err.Error())
+		s.notifyClosedLocked()
 		return
 	}
 	s.dialer.receive(s, messages)

@@ -1,0 +1,127 @@
+package rpc
+
+import "fmt"
+
+// Several subscriptions at one router often receive the same message. A session sends its payload once, and later
+// deliveries refer to it. Only this package sees the references: the leader passes every payload to Session.Send, and
+// the client receives every payload.
+//
+// Both ends of a session have a payloadCache of the recent payloads that carried a PayloadID. They apply the same
+// operations to it in the same order, because a session delivers a prefix of its packets. So the leader knows what the
+// client has without acknowledgements or eviction messages. The cache ends with its session, so a lost packet or a new
+// leader needs no recovery. A subscription that lags behind the others by more than the cache gets its own copy.
+//
+// Listing several links in one Deliver would need no state, but works only for links that are at the same message and
+// have credit at the same instant.
+
+const (
+	// MaxPayloadCacheBytes bounds pb.Hello.PayloadCacheBytes. Both ends reduce a larger value to it.
+	MaxPayloadCacheBytes = 8 << 20
+	// payloadEntryBytes is charged for each entry. It is more than an entry takes, so that the leader, which has the
+	// entries without their payloads, needs only a fraction of the limit for each router.
+	payloadEntryBytes = 512
+)
+
+// payloadKey identifies the bytes of a payload within a session.
+type payloadKey struct {
+	id   uint64 // the PayloadID; 0 if the payload is not shared
+	part uint64 // 0 for a Deliver, and 1 + Offset for a TailChunk
+}
+
+// sharedPayload returns the key of m's payload and the field that holds it.
+func sharedPayload(m Message) (payloadKey, *[]byte) {
+	switch m := m.(type) {
+	case *Deliver:
+		return payloadKey{m.PayloadID, 0}, &m.Payload
+	case *TailChunk:
+		return payloadKey{m.PayloadID, 1 + m.Offset}, &m.Payload
+	}
+	return payloadKey{}, nil
+}
+
+// payloadCache holds the shared payloads of a session's most recent packets to the client. A received payload pins its
+// whole packet, so the limit applies to the sizes of packets and not of payloads. The zero value retains nothing beyond
+// the current packet.
+type payloadCache struct {
+	limit   uint64
+	entries map[payloadKey]cachedPayload
+	order   []cachePosition // of entries, oldest first
+
+	charged     uint64 // for all packets and entries so far
+	packetStart uint64 // charged before the current packet
+}
+
+type cachedPayload struct {
+	size int
+	data []byte // nil at the leader
+}
+
+type cachePosition struct {
+	key         payloadKey
+	packetStart uint64
+}
+
+// has reports whether the cache has a payload of the given size under key. The size of a chunk depends on the range
+// that was requested.
+func (c *payloadCache) has(key payloadKey, size int) bool {
+	p, ok := c.entries[key]
+	return ok && p.size == size
+}
+
+// add records a payload of the current packet, unless its key is in use.
+func (c *payloadCache) add(key payloadKey, p cachedPayload) {
+	if _, ok := c.entries[key]; ok {
+		return
+	}
+	if c.entries == nil {
+		c.entries = map[payloadKey]cachedPayload{}
+	}
+	c.entries[key] = p
+	c.order = append(c.order, cachePosition{key, c.packetStart})
+	c.charged += payloadEntryBytes
+}
+
+// endPacket ends the current packet, which has the given size, and evicts the payloads of packets beyond the limit.
+func (c *payloadCache) endPacket(size int) {
+	c.charged += uint64(size)
+	c.packetStart = c.charged
+	for len(c.order) > 0 && c.charged-c.order[0].packetStart > c.limit {
+		delete(c.entries, c.order[0].key)
+		c.order = c.order[1:]
+	}
+}
+
+// encode appends m to the current packet, without its payload if the client has that. Once m is certain to stay in that
+// packet, the caller must call sent.
+func (c *payloadCache) encode(packet []byte, m Message) ([]byte, error) {
+	if key, field := sharedPayload(m); key.id != 0 && c.has(key, len(*field)) {
+		payload := *field
+		*field = nil
+		defer func() { *field = payload }()
+	}
+	return appendMessage(packet, m)
+}
+
+// sent records that m is in the current packet.
+func (c *payloadCache) sent(m Message) {
+	if key, field := sharedPayload(m); key.id != 0 {
+		c.add(key, cachedPayload{size: len(*field)})
+	}
+}
+
+// received fills in the payloads that were omitted from the messages of a packet, and records the others.
+func (c *payloadCache) received(messages []Message, packetSize int) error {
+	for _, m := range messages {
+		switch key, field := sharedPayload(m); {
+		case key.id == 0:
+		case len(*field) > 0:
+			c.add(key, cachedPayload{len(*field), *field})
+		default:
+			if *field = c.entries[key].data; *field == nil {
+				return fmt.Errorf("%w: %s refers to payload %d, which is not cached", ErrMalformed, Name(m), key.id)
+			}
+		}
+	}
+	c.endPacket(packetSize)
+	return nil
+}
