@@ -99,7 +99,7 @@ func serve(ctx, hurry context.Context, hangups <-chan os.Signal, cfg *config.Con
 	cfg.OpenFiles = node.OpenFileLimit()
 	node.FitMemory(cfg, log)
 	node.LimitMemory(cfg.Memory)
-	node.TuneGC()
+	node.TuneGC(cfg.Memory)
 	n, err := node.Open(ctx, cfg, cli.Version, log, fatal)
 	if errors.Is(err, context.Canceled) {
 		log.Info("node was stopped while starting", "node", cfg.Node, "error", err)

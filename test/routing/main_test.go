@@ -11,8 +11,9 @@ import (
 	"github.com/posthouse/posthouse/test/proc"
 )
 
-// options describes three nodes that reach each other through proxies.
-var options = proc.Options{Proxies: true, Config: `
+// options describes three nodes that reach each other through proxies. GOGC is fixed, so that the tests of memory
+// growth measure what a node retains and not the garbage that its memory bound would allow.
+var options = proc.Options{Proxies: true, Env: map[string]string{"GOGC": "50"}, Config: `
 policies:
   - {pattern: refusing/#, isolated: refuse}
   - {pattern: strict.#, unrouted: release}

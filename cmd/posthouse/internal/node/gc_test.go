@@ -9,49 +9,57 @@ import (
 )
 
 func TestGCPercent(t *testing.T) {
-	const mib = 1 << 20
 	for _, c := range []struct {
-		live, scannable uint64
-		want            int
+		name               string
+		memory, live, rate int64 // MiB, and MiB per second
+		garbage            int64 // MiB
 	}{
-		{0, 0, 100},
-		{5 * mib, 2 * mib, 80},
-		{50 * mib, 2 * mib, 8},
-		{60 * mib, 20 * mib, 66},
-		{70 * mib, mib, 8},
-		{800 * mib, mib, 92},
+		{"idle", 1024, 8, 0, 8},
+		{"light load", 1024, 10, 20, 20},
+		{"busy", 1024, 10, 500, 118},
+		{"busy with the least memory", 192, 10, 500, 14},
+		{"busy with much memory", 64 << 10, 16, 500, 256},
+		{"busy with a tiny heap", 1024, 4, 500, 118},
+		{"busy with a large heap", 1024, 300, 500, 300},
+		{"idle with a large heap", 1024, 300, 0, 75},
 	} {
-		if got := gcPercent(c.live, c.scannable); got != c.want {
-			t.Errorf("%d MiB live, %d MiB scannable: got %d%%, want %d%%", c.live/mib, c.scannable/mib, got, c.want)
+		percent := gcPercent(c.live<<20, c.rate<<20, gcHeadroom(c.memory<<20))
+		if got := c.live * int64(percent) / 100; got != c.garbage {
+			t.Errorf("%s: GOGC %d allows %d MiB of garbage, want %d", c.name, percent, got, c.garbage)
 		}
 	}
 }
 
-// GOGC falls while the heap is mostly payloads, and recovers when they are freed.
+var garbageSink []byte
+
+// The heap goal rises to the headroom while the process allocates, and falls when it stops.
 func TestTuneGC(t *testing.T) {
 	before := debug.SetGCPercent(100)
 	defer debug.SetGCPercent(before)
-	percent := func() uint64 {
-		s := []metrics.Sample{{Name: "/gc/gogc:percent"}}
-		metrics.Read(s)
-		return s[0].Value.Uint64()
-	}
 	t.Setenv("GOGC", "")
-	TuneGC()
-	reaches := func(ok func(uint64) bool, what string) {
+	TuneGC(1 << 30)
+	reaches := func(what string, step func(), ok func(garbage int64) bool) {
 		t.Helper()
-		deadline := time.Now().Add(30 * time.Second)
-		for !ok(percent()) {
-			if time.Now().After(deadline) {
-				t.Fatalf("with %s in use, GOGC stays at %d", what, percent())
-			}
+		s := []metrics.Sample{{Name: "/gc/gogc:percent"}, {Name: "/gc/heap/goal:bytes"}, {Name: "/gc/heap/live:bytes"}}
+		for deadline := time.Now().Add(30 * time.Second); ; {
+			step()
 			runtime.GC()
 			time.Sleep(time.Millisecond) // the finalizer runs in another goroutine
+			metrics.Read(s)
+			percent, garbage := int64(s[0].Value.Uint64()), int64(s[1].Value.Uint64()-s[2].Value.Uint64())
+			if ok(garbage) {
+				return
+			}
+			if time.Now().After(deadline) {
+				t.Fatalf("%s: GOGC stays at %d, which allows %d MiB of garbage", what, percent, garbage>>20)
+			}
 		}
 	}
-	payloads := make([]byte, 100<<20)
-	reaches(func(p uint64) bool { return p < 50 }, "payloads")
-	runtime.KeepAlive(payloads)
-	payloads = nil
-	reaches(func(p uint64) bool { return p == 100 }, "little")
+	allocate := func() {
+		for range 256 {
+			garbageSink = make([]byte, 64<<10)
+		}
+	}
+	reaches("busy", allocate, func(garbage int64) bool { return garbage > 100<<20 && garbage <= 120<<20 })
+	reaches("idle", func() {}, func(garbage int64) bool { return garbage <= 2*minGarbage })
 }

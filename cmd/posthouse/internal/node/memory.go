@@ -21,6 +21,10 @@ const idleMemory = 80 << 20
 func routerMemory(memory int64) int64   { return (memory - idleMemory) / 2 }
 func waypointMemory(memory int64) int64 { return (memory - idleMemory) / 4 }
 
+// gcHeadroom is the most garbage that a node with a small live heap accumulates between two collections. Beyond 256 MiB
+// the collector's share of the CPU is already negligible.
+func gcHeadroom(memory int64) int64 { return min((memory-idleMemory)/8, 256<<20) }
+
 // memtableSize is the size of one memtable. The two databases have up to seven, and any traffic fills them all
 // eventually.
 func memtableSize(memory int64) int64 { return min(max(memory/256, 4<<20), 16<<20) }
