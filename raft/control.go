@@ -12,12 +12,14 @@ import (
 	"slices"
 	"time"
 
+	"github.com/posthouse/posthouse/internal/tick"
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Every reportInterval each node exchanges status with each configured peer, on a control stream that it dials. A
-// message is a 32-bit length followed by JSON; unknown fields are ignored. Only responses count, because they come from
-// the peer's configured address, which two directories with the same node name cannot share.
+// Every reportInterval each node exchanges status with each configured peer, on a control stream that it dials. While
+// neither node's status changes, the interval is idleReportInterval. A message is a 32-bit length followed by JSON;
+// unknown fields are ignored. Only responses count, because they come from the peer's configured address, which two
+// directories with the same node name cannot share.
 
 const maxStatusSize = 1 << 20
 
@@ -64,6 +66,20 @@ func (s *status) group(id uint32) *groupStatus {
 		}
 	}
 	return nil
+}
+
+// idleSince reports whether the node is healthy and its replicas have not changed since the status before, which may
+// be nil.
+func (s *status) idleSince(before *status) bool {
+	return before != nil && s.Membership.member() && len(s.Stalls) == 0 && s.Level == before.Level &&
+		slices.EqualFunc(s.Groups, before.Groups, func(a, b groupStatus) bool {
+			return a.Term == b.Term && a.Leader == b.Leader && a.Last == b.Last && a.Applied == b.Applied
+		})
+}
+
+// idleReportInterval returns how often two idle nodes exchange status. It is at most half of liveTimeout.
+func (c *Config) idleReportInterval() time.Duration {
+	return min(c.liveTimeout()/2, 3*reportInterval).Truncate(reportInterval)
 }
 
 // peer is another configured node. Node.mu guards the fields from last on.
@@ -130,14 +146,13 @@ func (n *Node) pollOnce(p *peer, onResponse func()) error {
 	}
 	defer c.Close()
 	defer context.AfterFunc(n.ctx, func() { _ = c.Close() })()
-	tick := time.NewTicker(reportInterval)
-	defer tick.Stop()
+	var lastRequest, lastResponse *status
 	for {
 		if err := c.SetDeadline(time.Now().Add(n.cfg.RPCTimeout)); err != nil {
 			return err
 		}
-		requested := time.Now()
-		if err := writeMessage(c, n.status()); err != nil {
+		requested, request := time.Now(), n.status()
+		if err := writeMessage(c, request); err != nil {
 			return fmt.Errorf("send status: %w", err)
 		}
 		var s status
@@ -148,11 +163,16 @@ func (n *Node) pollOnce(p *peer, onResponse func()) error {
 		if err := n.handleStatus(p, &s, requested); err != nil {
 			return err
 		}
+		interval := reportInterval
+		if request.idleSince(lastRequest) && s.idleSince(lastResponse) {
+			interval = n.cfg.idleReportInterval()
+		}
+		lastRequest, lastResponse = request, &s
 		select {
 		case <-n.ctx.Done():
 			return nil
 		case <-p.wake:
-		case <-tick.C:
+		case <-time.After(time.Until(tick.Next(requested, interval))):
 		}
 	}
 }

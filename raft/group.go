@@ -16,6 +16,7 @@ import (
 	hraft "github.com/hashicorp/raft"
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/internal/tick"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -111,11 +112,11 @@ func (g *Group) start() {
 	g.wg.Go(g.run)
 	g.wg.Go(g.proposer.submit)
 	g.wg.Go(g.proposer.complete)
-	g.wg.Go(func() { every(g.ctx, truncateInterval, g.truncate) })
+	g.wg.Go(func() { tick.Every(g.ctx, truncateInterval, g.truncate) })
 	if !g.cfg.NoBalance {
-		g.wg.Go(func() { every(g.ctx, g.cfg.BalanceInterval, (&balancer{group: g}).check) })
+		g.wg.Go(func() { tick.Every(g.ctx, g.cfg.BalanceInterval, (&balancer{group: g}).check) })
 	}
-	g.wg.Go(func() { every(g.ctx, reportInterval, g.clock.check) })
+	g.wg.Go(func() { tick.Every(g.ctx, reportInterval, g.clock.check) })
 }
 
 // run waits for the cluster to form, and then keeps a Raft instance open until the group closes or fails.
@@ -225,6 +226,9 @@ func (g *Group) VerifyLeader(ctx context.Context) error {
 	if inst == nil || inst.raft.State() != hraft.Leader {
 		return ErrNotLeader
 	}
+	pacer := inst.trans.pacer
+	pacer.add(&pacer.verifying, 1)
+	defer pacer.add(&pacer.verifying, -1)
 	return inst.await(ctx, func() hraft.Future { return inst.raft.VerifyLeader() })
 }
 

@@ -51,9 +51,16 @@ func (l *libLogger) emit(level slog.Level, msg string, args []any) {
 	l.out.Log(ctx, level, msg, all...)
 }
 
-func (l *libLogger) Info(msg string, args ...any)  { l.emit(slog.LevelDebug, msg, args) }
-func (l *libLogger) Warn(msg string, args ...any)  { l.emit(slog.LevelInfo, msg, args) }
-func (l *libLogger) Error(msg string, args ...any) { l.emit(slog.LevelWarn, msg, args) }
+func (l *libLogger) Info(msg string, args ...any) { l.emit(slog.LevelDebug, msg, args) }
+func (l *libLogger) Warn(msg string, args ...any) { l.emit(slog.LevelInfo, msg, args) }
+
+func (l *libLogger) Error(msg string, args ...any) {
+	level := slog.LevelWarn
+	if slices.Contains(args, any(ErrNotLeader)) {
+		level = slog.LevelDebug // the transport drops the requests of a former leader
+	}
+	l.emit(level, msg, args)
+}
 
 func (l *libLogger) With(args ...any) hclog.Logger {
 	c := *l

@@ -10,6 +10,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
+	"github.com/posthouse/posthouse/internal/tick"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -93,9 +94,9 @@ func (g *Group) open() (*instance, error) {
 	}
 	inst := &instance{group: g, id: g.Replica(), commits: newCommitHistory(g.cfg), idle: make(chan struct{})}
 	inst.ctx, inst.cancel = context.WithCancel(g.ctx)
-	inst.logs = &logStore{log: g.log, op: &g.logOp, fatal: g.node.fatal}
 	inst.layer = &streamLayer{inst: inst, accepted: make(chan net.Conn), closed: make(chan struct{})}
 	inst.trans = newTransport(inst)
+	inst.logs = pacedLog{&logStore{log: g.log, op: &g.logOp, fatal: g.node.fatal}, inst.trans.pacer}
 	g.fenced.Store(false)
 	r, err := hraft.NewRaft(g.raftConfig(inst.id), g.fsm, inst.logs, &stableStore{log: g.log, op: &g.logOp}, g.snapshots, inst.trans)
 	if err != nil {
@@ -112,7 +113,7 @@ func (g *Group) open() (*instance, error) {
 		g.streams.resume()
 	}
 	inst.wg.Go(inst.watchLeadership)
-	inst.wg.Go(func() { every(inst.ctx, reportInterval, inst.manageMembers) })
+	inst.wg.Go(func() { tick.Every(inst.ctx, reportInterval, inst.manageMembers) })
 	return inst, nil
 }
 

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	hraft "github.com/hashicorp/raft"
+
+	"github.com/posthouse/posthouse/internal/tick"
 )
 
 // watchLeadership keeps the group's Leadership in step with the Raft instance.
@@ -18,8 +20,6 @@ import (
 // then it has applied all earlier commits and knows the number of the next command.
 func (inst *instance) watchLeadership() {
 	g := inst.group
-	tick := time.NewTicker(max(g.cfg.HeartbeatTimeout/6, 10*time.Millisecond))
-	defer tick.Stop()
 	leaderChanges := make(chan hraft.Observation, 1)
 	obs := hraft.NewObserver(leaderChanges, false, func(o *hraft.Observation) bool {
 		_, ok := o.Data.(hraft.LeaderObservation)
@@ -41,7 +41,7 @@ func (inst *instance) watchLeadership() {
 		case <-inst.raft.LeaderCh():
 		case <-leaderChanges:
 		case <-g.epochEnded:
-		case <-tick.C:
+		case <-time.After(tick.Until(g.cfg.heartbeatInterval())):
 			w.backingOff = false
 		}
 	}

@@ -13,6 +13,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/posthouse/posthouse/internal/tick"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -189,13 +190,13 @@ func (n *Node) Close(ctx context.Context) error {
 		return nil
 	case <-ctx.Done():
 	}
-	tick := time.NewTicker(closeInterval)
-	defer tick.Stop()
+	ticker := time.NewTicker(closeInterval)
+	defer ticker.Stop()
 	for {
 		select {
 		case <-stopped:
 			return nil
-		case <-tick.C:
+		case <-ticker.C:
 			if n.space().Waiting {
 				return fmt.Errorf("raft did not stop cleanly because the disk is full: %w", context.Cause(ctx))
 			}
@@ -303,8 +304,6 @@ func (n *Node) setProblem(problem string) {
 
 // maintainMembership advances formation and checks for removal whenever a peer's status arrives.
 func (n *Node) maintainMembership() {
-	tick := time.NewTicker(reportInterval)
-	defer tick.Stop()
 	for {
 		changed := n.statusChanged()
 		if !n.record().Membership.member() {
@@ -320,7 +319,7 @@ func (n *Node) maintainMembership() {
 			return
 		case <-changed:
 		case <-n.wake:
-		case <-tick.C:
+		case <-time.After(tick.Until(reportInterval)):
 		}
 	}
 }
@@ -355,20 +354,6 @@ func (n *Node) space() storage.Space { return n.cfg.Store.Space() }
 func (n *Node) fatal(msg string, err error) {
 	n.cfg.Fatal(msg, err)
 	select {}
-}
-
-// every calls f once per interval until ctx is done.
-func every(ctx context.Context, interval time.Duration, f func()) {
-	tick := time.NewTicker(interval)
-	defer tick.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-tick.C:
-			f()
-		}
-	}
 }
 
 // trySend sends v unless the channel is full.

@@ -19,12 +19,13 @@ import (
 // are also tied to server IDs.
 type transport struct {
 	*hraft.NetworkTransport
-	inst *instance
-	acks *heartbeatAcks
-	rpcs chan hraft.RPC
-	stop chan struct{}
-	done chan struct{}
-	once sync.Once
+	inst  *instance
+	acks  *heartbeatAcks
+	pacer *idlePacer
+	rpcs  chan hraft.RPC
+	stop  chan struct{}
+	done  chan struct{}
+	once  sync.Once
 }
 
 var (
@@ -52,11 +53,12 @@ func newTransport(inst *instance) *transport {
 			Timeout:         inst.group.cfg.RPCTimeout,
 			Logger:          newLibLogger(inst.group.logger),
 		}),
-		inst: inst,
-		acks: &heartbeatAcks{sentAt: map[hraft.ServerID]time.Time{}, changed: make(chan struct{})},
-		rpcs: make(chan hraft.RPC),
-		stop: make(chan struct{}),
-		done: make(chan struct{}),
+		inst:  inst,
+		acks:  &heartbeatAcks{sentAt: map[hraft.ServerID]time.Time{}, changed: make(chan struct{})},
+		pacer: newIdlePacer(inst.group.cfg.heartbeatInterval(), inst.group.log.Last),
+		rpcs:  make(chan hraft.RPC),
+		stop:  make(chan struct{}),
+		done:  make(chan struct{}),
 	}
 	go t.filter()
 	return t

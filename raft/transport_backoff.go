@@ -38,15 +38,19 @@ func isHeartbeat(args *hraft.AppendEntriesRequest) bool {
 	return len(args.Entries) == 0 && args.PrevLogEntry == 0 && args.LeaderCommitIndex == 0
 }
 
-// AppendEntries adds entries to the request (see prepareAppend) and sends it. If a request other than a heartbeat
-// fails, it releases the entries and blocks in awaitFollower before it returns the error.
+// AppendEntries adds entries to the request (see prepareAppend) and sends it, after any delay by the pacer. If a
+// request other than a heartbeat fails, it releases the entries and blocks in awaitFollower before it returns the error.
 func (t *transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress, args *hraft.AppendEntriesRequest,
 	resp *hraft.AppendEntriesResponse) error {
 	if err := t.inst.prepareAppend(args); err != nil {
 		return err
 	}
+	if t.pacer.wait(t.inst.ctx, id, args) && !t.inst.leads(id, args.Term) {
+		return ErrNotLeader // the request would postpone the next election
+	}
 	sent := time.Now()
 	err := t.NetworkTransport.AppendEntries(id, target, args, resp)
+	t.pacer.record(id, args, sent, err == nil && resp.Success)
 	switch {
 	case isHeartbeat(args):
 		if err == nil {

@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"sync/atomic"
 	"time"
+
+	"github.com/posthouse/posthouse/internal/tick"
 )
 
 var errStalled = errors.New("the group's disk or state machine has stalled")
@@ -17,7 +19,7 @@ var errStalled = errors.New("the group's disk or state machine has stalled")
 func (n *Node) watchdog() {
 	interval := max(min(n.cfg.StallLimit/10, 100*time.Millisecond), time.Millisecond)
 	last := time.Now()
-	every(n.ctx, interval, func() {
+	tick.Every(n.ctx, interval, func() {
 		now := time.Now()
 		excused := excusedTime(now.Sub(last), n.cfg.StallLimit, n.space().Waiting)
 		last = now

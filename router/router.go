@@ -10,6 +10,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/internal/tick"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/anycast"
@@ -288,19 +289,13 @@ func (r *Router) serveEdge(ctx context.Context, nc net.Conn) {
 
 // tick drives the timeouts of all components until ctx is done.
 func (r *Router) tick(ctx context.Context) {
-	t := time.NewTicker(forward.TickInterval)
-	defer t.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case now := <-t.C:
-			r.fwd.Tick(now)
-			r.anycast.Dispatch()
-			r.edges.Tick(now)
-			if r.uplink != nil {
-				r.uplink.Tick(now)
-			}
+	tick.Every(ctx, forward.TickInterval, func() {
+		now := time.Now()
+		r.fwd.Tick(now)
+		r.anycast.Dispatch()
+		r.edges.Tick(now)
+		if r.uplink != nil {
+			r.uplink.Tick(now)
 		}
-	}
+	})
 }

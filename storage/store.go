@@ -13,6 +13,8 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/posthouse/posthouse/internal/tick"
 )
 
 // Store is an open data directory. It is safe for concurrent use.
@@ -74,18 +76,7 @@ func (s *Store) enter() (leave func(), err error) {
 }
 
 // every calls f once per interval until the Store stops.
-func (s *Store) every(interval time.Duration, f func()) {
-	tick := time.NewTicker(interval)
-	defer tick.Stop()
-	for {
-		select {
-		case <-s.ctx.Done():
-			return
-		case <-tick.C:
-			f()
-		}
-	}
-}
+func (s *Store) every(interval time.Duration, f func()) { tick.Every(s.ctx, interval, f) }
 
 // sleep waits for d, and returns false if the Store stops first.
 func (s *Store) sleep(d time.Duration) bool {

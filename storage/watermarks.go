@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+	"github.com/posthouse/posthouse/internal/tick"
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
@@ -142,7 +143,7 @@ func (m *watermarkFile) close() error {
 // watermarkLoop updates the watermarks while data changes. To spare a slow disk, it pauses for at least ten times the
 // duration of the last update.
 func (s *Store) watermarkLoop() {
-	for took := time.Duration(0); s.sleep(max(s.cfg.WatermarkInterval, 10*took)); {
+	for took := time.Duration(0); s.sleep(max(tick.Until(s.cfg.WatermarkInterval), 10*took)); {
 		start := time.Now()
 		if s.dirty.Swap(false) {
 			s.fail("cannot write votes", s.votes.mirror())

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/posthouse/posthouse/internal/tick"
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/waypoint/internal/client"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -58,16 +59,7 @@ func (w *Waypoint) startMonitor() (stop func()) {
 		m.groups = append(m.groups, &groupMonitor{group: s.group, busy: s.leader.Busy})
 	}
 	return runUntilStopped(func(ctx context.Context) {
-		tick := time.NewTicker(sampleInterval)
-		defer tick.Stop()
-		for {
-			m.raft.ReportStalls(append(m.samplePaths(), m.sampleGroups()...))
-			select {
-			case <-tick.C:
-			case <-ctx.Done():
-				return
-			}
-		}
+		tick.Every(ctx, sampleInterval, func() { m.raft.ReportStalls(append(m.samplePaths(), m.sampleGroups()...)) })
 	})
 }
 

@@ -5,6 +5,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/posthouse/posthouse/internal/tick"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/store"
@@ -82,7 +83,7 @@ const memoryPollInterval = 100 * time.Millisecond
 
 // watchPressure updates the credit of all publishers whenever memory or store pressure changes, until ctx is done.
 func (f *Forwarder) watchPressure(ctx context.Context) {
-	t := time.NewTicker(memoryPollInterval)
+	t := time.NewTimer(tick.Until(memoryPollInterval))
 	defer t.Stop()
 	logged := store.PressureNone
 	for {
@@ -91,6 +92,7 @@ func (f *Forwarder) watchPressure(ctx context.Context) {
 			return
 		case <-t.C:
 			f.memory.update(f.Budget.Used())
+			t.Reset(tick.Until(memoryPollInterval))
 			continue
 		case <-f.pressureChanged:
 		}

@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/posthouse/posthouse/internal/tick"
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/mesh"
 	"github.com/posthouse/posthouse/router/internal/syncutil"
@@ -114,14 +115,15 @@ func (r *routing) receive(l mesh.Link, all []*mesh.Message) {
 }
 
 func (r *routing) run(ctx context.Context) {
-	tick := time.NewTicker(time.Second)
-	defer tick.Stop()
+	timer := time.NewTimer(tick.Until(time.Second))
+	defer timer.Stop()
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case now := <-tick.C:
+		case now := <-timer.C:
 			r.step(now, true)
+			timer.Reset(tick.Until(time.Second))
 		case <-r.wake:
 			r.step(time.Now(), false)
 		}

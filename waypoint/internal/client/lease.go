@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/posthouse/posthouse/internal/tick"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -29,11 +30,11 @@ const (
 
 func (m mode) String() string { return [...]string{"starting", "leased", "waking", "partitioned"}[m&3] }
 
-// tick is the interval at which the lease is checked. A tick that arrives more than suspendThreshold after the previous
+// tickInterval is how often the lease is checked. A tick that arrives more than suspendThreshold after the previous
 // one shows that the process was suspended.
 const (
-	tick             = 100 * time.Millisecond
-	suspendThreshold = 5 * tick
+	tickInterval     = 100 * time.Millisecond
+	suspendThreshold = 5 * tickInterval
 	// maxRenewals bounds the unanswered renewals that are remembered.
 	maxRenewals = 16
 )
@@ -102,18 +103,7 @@ func (l *lease) expiredFor() time.Duration {
 func (l *lease) currentMode() mode { return mode(l.mode.Load()) }
 
 // run ticks until the client is closed.
-func (l *lease) run() {
-	t := time.NewTicker(tick)
-	defer t.Stop()
-	for {
-		select {
-		case <-t.C:
-			l.tick()
-		case <-l.client.ctx.Done():
-			return
-		}
-	}
-}
+func (l *lease) run() { tick.Every(l.client.ctx, tickInterval, l.tick) }
 
 // tick detects suspension and expiry, and renews the lease when that is due.
 func (l *lease) tick() {
@@ -125,7 +115,7 @@ func (l *lease) tick() {
 		l.awake = 0
 	}
 	if l.awake < math.MaxInt64/2 {
-		l.awake += min(passed, tick)
+		l.awake += min(passed, tickInterval)
 	}
 	before := l.currentMode()
 	l.checkExpiry(now)
@@ -311,7 +301,7 @@ func (l *lease) grant(m *pb.LeaseUpdate) bool {
 	}
 	delete(l.renewals, m.Id)
 	length := time.Duration(m.DurationMs) * time.Millisecond
-	l.interval = max(length/3, tick)
+	l.interval = max(length/3, tickInterval)
 	until := sent + length
 	if int64(until) <= l.expiry.Load() || l.client.cfg.Clock() >= until {
 		return false

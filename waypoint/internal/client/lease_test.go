@@ -54,7 +54,7 @@ func TestG09StartWithoutACluster(t *testing.T) {
 	cfg := Config{Dir: t.TempDir()}
 	run(t, cfg, func(t *testing.T, w *harness) { w.waitLeased() })
 	run(t, cfg, func(t *testing.T, w *harness) {
-		advance(10*time.Second + 2*tick)
+		advance(10*time.Second + 2*tickInterval)
 		w.wait("direct", func() bool { return w.admit("x") == store.Direct })
 		if st := w.client.Status(); !st.Partitioned || st.PartitionedPublishes != 1 {
 			t.Fatalf("%+v", st)
@@ -148,7 +148,7 @@ func TestLateRenewalWakesPublishers(t *testing.T) {
 	run(t, Config{}, func(t *testing.T, w *harness) {
 		w.waitLeased()
 		w.meta.set(func() { w.meta.mute = true })
-		advance(tick / 4) // between two ticks
+		advance(tickInterval / 4) // between two ticks
 		l := w.client.lease
 		l.expiry.Store(int64(w.client.cfg.Clock()))
 		if v := w.admit("x"); v != store.Wait || l.currentMode() != leased {
@@ -177,7 +177,7 @@ func TestPartition(t *testing.T) {
 		w.fabric.Partition("r", "b")
 		at := time.Now()
 		w.wait("the partition", func() bool { return w.client.Status().Partitioned })
-		if d := time.Since(at); d > 1500*time.Millisecond+tick || d < 500*time.Millisecond {
+		if d := time.Since(at); d > 1500*time.Millisecond+tickInterval || d < 500*time.Millisecond {
 			t.Errorf("partitioned after %v", d)
 		}
 		if v := w.admit("a"); v != store.Durable {
@@ -261,7 +261,7 @@ func TestResumeGraceIsBounded(t *testing.T) {
 		w.clockJump.Store(int64(10 * time.Second))
 		at := time.Now()
 		w.wait("direct admission", func() bool { return w.admit("x") == store.Direct })
-		if d := time.Since(at); d < time.Second-tick || d > time.Second+3*tick {
+		if d := time.Since(at); d < time.Second-tickInterval || d > time.Second+3*tickInterval {
 			t.Errorf("publishes waited for %v", d)
 		}
 		if !w.client.Status().Partitioned {

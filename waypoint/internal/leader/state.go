@@ -3,6 +3,7 @@ package leader
 import (
 	"time"
 
+	"github.com/posthouse/posthouse/internal/tick"
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -207,7 +208,7 @@ func (s *leaderState) proposalApplied(b *batch, result any) {
 }
 
 // tickInterval is the period of the work that no message triggers.
-const tickInterval = 250 * time.Millisecond
+const tickInterval = 200 * time.Millisecond
 
 func (s *leaderState) tick() {
 	s.backpressure.poll()
@@ -296,7 +297,7 @@ func due(next *time.Time, now time.Time, interval time.Duration) bool {
 	if now.Before(*next) {
 		return false
 	}
-	*next = now.Add(interval)
+	*next = tick.Next(now, interval)
 	return true
 }
 

@@ -4,6 +4,7 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/posthouse/posthouse/internal/tick"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -31,7 +32,7 @@ type controller struct {
 	admin  *adminService
 
 	stopServing func() // closes the routers' sessions; nil until serve has run
-	lastTick    time.Time
+	nextTick    time.Time
 }
 
 // env holds what all components of a controller share.
@@ -87,11 +88,11 @@ const tickInterval = time.Second
 // Step implements loop.State. The proposer runs last, because every other component may add operations to it.
 func (c *controller) Step() (sleep time.Duration) {
 	now := c.loop.Now()
-	if now.Sub(c.lastTick) >= tickInterval {
-		c.lastTick = now
+	if !now.Before(c.nextTick) {
+		c.nextTick = tick.Next(now, tickInterval)
 		c.tick(now)
 	}
-	next := c.lastTick.Add(tickInterval)
+	next := c.nextTick
 	next = earlier(next, c.leases.expireLeases(now))
 	c.leases.releaseWaiters()
 	next = earlier(next, c.sweep.step(now))

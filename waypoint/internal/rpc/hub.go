@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"google.golang.org/protobuf/proto"
+
+	"github.com/posthouse/posthouse/internal/tick"
 )
 
 // Config configures a Hub. Network and Logger are required.
@@ -198,10 +200,11 @@ func (h *Hub) run() {
 
 // sweep checks every session and dialer, and returns the time until the next sweep.
 func (h *Hub) sweep(now time.Time) time.Duration {
-	next := h.scaled(pingInterval) / 2
+	interval := h.scaled(pingInterval) / 2
+	next := tick.Next(now, interval).Sub(now)
 	// A late sweep means that this process was suspended or starved. The peers are not to blame for the silence, so their
 	// timeouts restart.
-	wasPaused := !h.lastSweep.IsZero() && now.Sub(h.lastSweep) > next+h.scaled(sessionTimeout)/2
+	wasPaused := !h.lastSweep.IsZero() && now.Sub(h.lastSweep) > interval+h.scaled(sessionTimeout)/2
 	h.lastSweep = now
 
 	// Work on a snapshot, because owners are called without the lock.

@@ -204,7 +204,7 @@ func (s *Session) checkAlive(now time.Time) {
 		s.abortLocked(ErrTimeout, ErrTimeout.Error())
 		return
 	}
-	interval := s.hub.scaled(pingInterval)
+	interval := s.hub.scaled(pingInterval) * 9 / 10 // a sweep can be less late than the one that sent the last ping
 	idle := now.Sub(s.lastSent) >= interval || now.Sub(s.lastReceived) >= interval
 	if s.dir == toLeader && idle && now.Sub(s.lastPing) >= interval {
 		s.lastPing = now

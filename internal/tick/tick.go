@@ -1,0 +1,40 @@
+// Package tick schedules periodic work at multiples of its interval on the wall clock.
+//
+// An idle node spends most of its CPU time on waking up and going back to sleep, not on the work in between. Tickers
+// that start at arbitrary times each cause their own wake-ups. Aligned ones share them, also with the messages from
+// other nodes if the clocks agree. Prefer multiples of 200 ms for intervals.
+//
+// Nothing depends on the wall clock being right: a wait is measured on the monotonic clock and never exceeds its
+// interval. A step of the wall clock only shortens one wait.
+package tick
+
+import (
+	"context"
+	"time"
+)
+
+// Next returns the first multiple of interval after t. The result keeps the monotonic reading of t.
+func Next(t time.Time, interval time.Duration) time.Time {
+	return t.Add(interval - t.Sub(t.Truncate(interval)))
+}
+
+// Until returns the time until the next multiple of interval.
+func Until(interval time.Duration) time.Duration {
+	now := time.Now()
+	return Next(now, interval).Sub(now)
+}
+
+// Every calls f at each multiple of interval until ctx is done. It skips the multiples that pass while f runs.
+func Every(ctx context.Context, interval time.Duration, f func()) {
+	timer := time.NewTimer(Until(interval))
+	defer timer.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-timer.C:
+			f()
+			timer.Reset(Until(interval))
+		}
+	}
+}

@@ -1,0 +1,129 @@
+package raft
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	hraft "github.com/hashicorp/raft"
+
+	"github.com/posthouse/posthouse/internal/tick"
+)
+
+// repeatInterval is how often an idle leader repeats a commit index that the follower has acknowledged.
+const repeatInterval = 4 * time.Second
+
+// idlePacer delays the requests of an idle leader, so that they are few and all groups send theirs together.
+//
+// hashicorp/raft sends each follower five to ten heartbeats per timeout, and an empty append after each commit timeout.
+// It sends them at random times, and each one wakes two nodes. The pacer delays a heartbeat until the next multiple of
+// its interval, and an append that tells the follower nothing new until the next multiple of repeatInterval. Raft sees
+// only a slower network: the pacer never invents a response, which would count towards the lease and VerifyLeader.
+//
+// Nothing is delayed during a log write, and no heartbeat during VerifyLeader.
+type idlePacer struct {
+	interval time.Duration // between heartbeats
+	last     func() uint64 // returns the last index of the log
+
+	mu        sync.Mutex
+	followers map[hraft.ServerID]followerPace
+	writing   int           // log writes in progress
+	verifying int           // VerifyLeader calls in progress
+	changed   chan struct{} // closed when a delay may have to end; nil if no request waits for it
+}
+
+// followerPace is what a follower has acknowledged since its last failed request.
+type followerPace struct {
+	heartbeat    time.Time // when the last heartbeat was sent
+	term, commit uint64    // of the last empty append
+}
+
+func newIdlePacer(interval time.Duration, last func() uint64) *idlePacer {
+	return &idlePacer{interval: interval, last: last, followers: map[hraft.ServerID]followerPace{}}
+}
+
+// wait blocks until a request is due, and reports whether it has blocked.
+func (p *idlePacer) wait(ctx context.Context, id hraft.ServerID, args *hraft.AppendEntriesRequest) (delayed bool) {
+	if len(args.Entries) > 0 {
+		return false
+	}
+	for start := time.Now(); ; delayed = true {
+		due, changed := p.due(id, args, start)
+		// A write that last misses has begun after the call of due, and closes changed.
+		if !due.After(time.Now()) || !isHeartbeat(args) && args.LeaderCommitIndex != p.last() {
+			return delayed
+		}
+		select {
+		case <-changed:
+		case <-time.After(time.Until(due)):
+			return true
+		case <-ctx.Done():
+			return true
+		}
+	}
+}
+
+// due returns when to send a request without entries that Raft made at start. The zero time means at once.
+func (p *idlePacer) due(id hraft.ServerID, args *hraft.AppendEntriesRequest, start time.Time) (time.Time, chan struct{}) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	var due time.Time
+	switch f, heartbeat := p.followers[id], isHeartbeat(args); {
+	case p.writing > 0:
+	case heartbeat && p.verifying == 0:
+		due = tick.Next(f.heartbeat, p.interval)
+	case !heartbeat && args.Term == f.term && args.LeaderCommitIndex == f.commit:
+		due = tick.Next(start, repeatInterval)
+	}
+	if p.changed == nil {
+		p.changed = make(chan struct{})
+	}
+	return due, p.changed
+}
+
+// record notes the outcome of a request. After a failure the follower may have restarted and lost its commit index.
+func (p *idlePacer) record(id hraft.ServerID, args *hraft.AppendEntriesRequest, sent time.Time, ok bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	f := p.followers[id]
+	switch {
+	case !ok:
+		delete(p.followers, id)
+		p.notifyLocked()
+		return
+	case isHeartbeat(args):
+		f.heartbeat = sent
+	case len(args.Entries) == 0:
+		f.term, f.commit = args.Term, min(args.LeaderCommitIndex, args.PrevLogEntry)
+	}
+	p.followers[id] = f
+}
+
+// add changes p.writing or p.verifying.
+func (p *idlePacer) add(counter *int, delta int) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if *counter += delta; delta > 0 {
+		p.notifyLocked()
+	}
+}
+
+func (p *idlePacer) notifyLocked() {
+	if p.changed != nil {
+		close(p.changed)
+		p.changed = nil
+	}
+}
+
+// pacedLog reports log writes to the pacer. A delayed append blocks the goroutine that will replicate the new entries,
+// so it makes its round trip while the leader syncs them.
+type pacedLog struct {
+	*logStore
+	pacer *idlePacer
+}
+
+func (l pacedLog) StoreLogs(logs []*hraft.Log) error {
+	l.pacer.add(&l.pacer.writing, 1)
+	defer l.pacer.add(&l.pacer.writing, -1)
+	return l.logStore.StoreLogs(logs)
+}
