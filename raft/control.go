@@ -212,7 +212,8 @@ func (n *Node) pollIfChanged(s *status) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	p := n.peers[nodeOf(s.Self)]
-	if p != nil && (p.last == nil || p.last.Self != s.Self || p.last.Membership.State != s.Membership.State) {
+	if p != nil && (p.last == nil || p.last.Self != s.Self || p.last.Membership.State != s.Membership.State ||
+		len(p.last.Stalls) == 0 && len(s.Stalls) > 0) {
 		trySend(p.wake, struct{}{})
 	}
 }

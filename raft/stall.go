@@ -63,6 +63,9 @@ func (s Stall) noRoute() bool   { return s.NoRoute }
 func (n *Node) ReportStalls(stalls []Stall) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+	if len(n.stalls) == 0 && len(stalls) > 0 {
+		n.pollAll() // the request makes idle peers poll this node at once
+	}
 	n.stalls = stalls
 }
 
