@@ -39,7 +39,8 @@ func isHeartbeat(args *hraft.AppendEntriesRequest) bool {
 }
 
 // AppendEntries adds entries to the request (see prepareAppend) and sends it, after any delay by the pacer. If a
-// request other than a heartbeat fails, it releases the entries and blocks in awaitFollower before it returns the error.
+// request other than a heartbeat fails, it releases the entries and blocks in awaitFollower before it returns the
+// error.
 func (t *transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress, args *hraft.AppendEntriesRequest,
 	resp *hraft.AppendEntriesResponse) error {
 	if err := t.inst.prepareAppend(args); err != nil {

@@ -64,7 +64,8 @@ func (p *idlePacer) wait(ctx context.Context, id hraft.ServerID, args *hraft.App
 }
 
 // due returns when to send a request without entries that Raft made at start. The zero time means at once.
-func (p *idlePacer) due(id hraft.ServerID, args *hraft.AppendEntriesRequest, start time.Time) (time.Time, chan struct{}) {
+func (p *idlePacer) due(id hraft.ServerID, args *hraft.AppendEntriesRequest,
+	start time.Time) (time.Time, chan struct{}) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	var due time.Time

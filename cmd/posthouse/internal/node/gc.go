@@ -11,8 +11,8 @@ import (
 // By default the Go runtime collects whenever the garbage is as large as the live heap. A busy node has a small live
 // heap and allocates quickly, so it would collect dozens of times per second. The node instead allows as much garbage
 // as it allocates in gcInterval, up to the headroom that its memory bound provides (gcHeadroom). A busy node therefore
-// collects rarely, and an idle node stays small. The soft limit (LimitMemory) overrides both, so the collector runs more
-// often as the node nears its bound.
+// collects rarely, and an idle node stays small. The soft limit (LimitMemory) overrides both, so the collector runs
+// more often as the node nears its bound.
 const (
 	gcInterval = time.Second
 	minGarbage = 8 << 20 // every collection has a fixed cost
