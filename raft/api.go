@@ -13,7 +13,8 @@ type Entry struct {
 	Time int64
 	// Timeline interprets elapsed times. It is the same on all replicas at this entry.
 	Timeline *clustertime.Timeline
-	// Data is the command. It is valid until Apply returns, and must not be modified.
+	// Data is the command. It is valid until Apply returns, and must not be modified. The state can refer to a part of
+	// it with a storage.Pointer.
 	Data []byte
 }
 
@@ -30,7 +31,7 @@ type StateMachine interface {
 	Applied(index uint64)
 
 	// Restore reloads in-memory state from storage. It is called before the first Apply, and after a snapshot has
-	// replaced the state.
+	// replaced the state or a damaged replica has discarded it.
 	Restore() error
 }
 

@@ -86,7 +86,9 @@ func (g *Group) open() (*instance, error) {
 	g.logOp.begin()
 	err := g.bootstrap()
 	if err == nil {
-		err = g.probeLog()
+		// A replica with an unwritable log must not become a candidate. It would keep winning elections and failing on
+		// its first entry (hashicorp/raft#614).
+		err = g.log.Probe()
 	}
 	g.logOp.end()
 	if err != nil {
@@ -165,23 +167,6 @@ func (g *Group) bootstrap() error {
 	return nil
 }
 
-// probeLog rewrites and syncs the last entry, so that a replica with an unwritable log never becomes a candidate. It
-// would otherwise keep winning elections and failing on its first entry (hashicorp/raft#614).
-func (g *Group) probeLog() error {
-	last := g.log.Last()
-	if last == 0 {
-		return nil
-	}
-	e, err := g.log.Entry(last)
-	if err == nil {
-		err = g.log.Append([]storage.Entry{e})
-	}
-	if err != nil {
-		return fmt.Errorf("rewrite the last entry: %w", err)
-	}
-	return nil
-}
-
 // damage returns the reason why this replica must be reseeded before it can run, or nil. Either its log has lost
 // acknowledged entries, or its state is missing and the log is truncated. On a single node, checkConsistency reports
 // the second case.
@@ -195,9 +180,9 @@ func (g *Group) damage() error {
 	return nil
 }
 
-// awaitReseed waits until another replica leads, and then discards the damaged log so that this replica rejoins as a
-// new member. Without such a leader the log is left alone, because it may be the best remaining copy. It returns false
-// if the group closes or fails.
+// awaitReseed waits until another replica leads, and then discards the damaged log, and a state that depends on it, so
+// that this replica rejoins as a new member. Without such a leader the log is left alone, because it may be the best
+// remaining copy. It returns false if the group closes or fails.
 func (g *Group) awaitReseed(damage error) bool {
 	if len(g.node.peers) == 0 {
 		g.fail(fmt.Errorf("%w: no other replica can reseed this one; restore the data directory from a backup: %w",
@@ -212,6 +197,9 @@ func (g *Group) awaitReseed(damage error) bool {
 	err := g.node.updateRecord(func(r *nodeRecord) { r.Reseeded[g.id] = applied })
 	if err == nil {
 		err = g.log.Reseed()
+	}
+	if err == nil && g.state.Applied() != applied {
+		err = g.fsm.load() // the state pointed into the log, and was discarded with it
 	}
 	if err != nil {
 		g.fail(fmt.Errorf("discard the log: %w", err))

@@ -41,7 +41,7 @@ type memberRecord struct {
 	Index   uint64
 }
 
-// journal stores the nodeRecord as entries of a reserved log, because only the log database syncs its writes.
+// journal stores the nodeRecord as entries of a reserved log, because the state database does not sync its writes.
 type journal struct {
 	log *storage.Log
 	rec nodeRecord
@@ -79,7 +79,7 @@ func damagedJournal(err error) error {
 	}
 	return &storage.CorruptError{
 		Path: d.Path,
-		Err:  fmt.Errorf("the membership journal was synced up to entry %d, but now ends at entry %d", d.MarkIndex, d.LastIndex),
+		Err:  fmt.Errorf("membership journal: %w", d.Err),
 		Remedy: "move the whole data directory away and start again; the node rejoins as a new replica " +
 			"and copies the data from its peers (a single node needs a backup of its data directory)",
 	}
@@ -98,7 +98,7 @@ func (j *journal) update(change func(r *nodeRecord)) error {
 		return fmt.Errorf("write journal: %w", err)
 	}
 	j.rec = next
-	if err := j.log.TruncateBefore(index); err != nil {
+	if err := j.log.DeleteBefore(index); err != nil {
 		return fmt.Errorf("truncate journal: %w", err)
 	}
 	return nil

@@ -48,8 +48,8 @@ func newProposer(g *Group) *proposer {
 	return p
 }
 
-// Propose queues a command as the next one in epoch (see Leadership.Epoch). It does not block. The caller must not
-// modify data until done is called.
+// Propose queues a command as the next one in epoch (see Leadership.Epoch). It does not block. The caller must never
+// modify data, because the log caches it.
 //
 // done is called exactly once and must not block. If the command is refused immediately, it runs before Propose
 // returns; otherwise it runs on the group's goroutine, in proposal order. result is the value returned by

@@ -101,7 +101,6 @@ func (o *snapshotSender) pinsLog(abort bool) bool {
 	if o.idle() {
 		return false
 	}
-	// Read the log before locking, so that a hung disk cannot block close.
 	reports, near := map[string]Report{}, map[string]bool{}
 	for _, r := range g.Reports() {
 		reports[r.Replica], near[r.Replica] = r, g.withinTrailing(r.LastIndex)
@@ -143,8 +142,7 @@ func (g *Group) withinTrailing(index uint64) bool {
 	if index+limits.trailingMin/2 >= g.log.Last() {
 		return true
 	}
-	behind, err := g.log.BytesAfter(index)
-	return err == nil && behind <= limits.trailingBytes/2 && index+g.cfg.TrailingMax/2 >= g.log.Last()
+	return g.log.BytesAfter(index) <= limits.trailingBytes/2 && index+g.cfg.TrailingMax/2 >= g.log.Last()
 }
 
 // close ends all transfers. Attempts in progress fail.

@@ -82,39 +82,23 @@ func (g *Group) canShrink(limits logLimits, record uint64) bool {
 		g.bytesBetween(0, record) > 2*limits.trailingBytes+limits.snapshotBytes
 }
 
-// bytesBetween returns the size of the log entries in (a, b], or 0 on an error, which storage reports itself.
-func (g *Group) bytesBetween(a, b uint64) int64 {
-	behindA, errA := g.log.BytesAfter(a)
-	behindB, errB := g.log.BytesAfter(b)
-	if errA != nil || errB != nil {
-		return 0
-	}
-	return behindA - behindB
-}
+// bytesBetween returns the size of the log entries in (a, b].
+func (g *Group) bytesBetween(a, b uint64) int64 { return g.log.BytesAfter(a) - g.log.BytesAfter(b) }
 
 // snapshot records a snapshot and truncates the log. It blocks while the state is flushed.
 func (g *Group) snapshot(inst *instance) {
-	trailing, err := g.trailing()
-	if err != nil {
-		return // the log is closed or has failed, which is reported elsewhere
-	}
 	rc := inst.raft.ReloadableConfig()
-	rc.TrailingLogs = trailing
+	rc.TrailingLogs = g.trailing()
 	if err := inst.raft.ReloadConfig(rc); err != nil {
 		g.logger.Error("cannot set the number of trailing entries", "error", err)
 		return
 	}
 	g.snapshotting.Store(true)
 	defer g.snapshotting.Store(false)
-	err = inst.await(g.ctx, func() hraft.Future { return inst.raft.Snapshot() })
+	err := inst.await(g.ctx, func() hraft.Future { return inst.raft.Snapshot() })
 	switch {
 	case err == nil:
 		g.counts.snapshots.Add(1)
-		if g.node.space().Level >= storage.SpaceLow {
-			if err := g.log.ReleaseSpace(); err != nil && g.ctx.Err() == nil {
-				g.logger.Warn("cannot release the log's disk space", "error", err)
-			}
-		}
 	case errors.Is(err, hraft.ErrNothingNewToSnapshot), errors.Is(err, hraft.ErrRaftShutdown), errors.Is(err,
 		ErrClosed), g.ctx.Err() != nil:
 	default:
@@ -123,8 +107,7 @@ func (g *Group) snapshot(inst *instance) {
 }
 
 // trailing returns the number of entries to retain before a snapshot, based on their actual sizes.
-func (g *Group) trailing() (uint64, error) {
+func (g *Group) trailing() uint64 {
 	limits := g.logLimits()
-	n, err := g.log.EntriesWithin(limits.trailingBytes)
-	return min(max(n, limits.trailingMin), g.cfg.TrailingMax), err
+	return min(max(g.log.EntriesWithin(limits.trailingBytes), limits.trailingMin), g.cfg.TrailingMax)
 }

@@ -13,6 +13,10 @@ import (
 type Batch struct {
 	st *State
 	b  *pebble.Batch // nil while empty
+
+	summary summary           // of the references to the entry at index
+	index   uint64            // of the latest reference's entry
+	deleted []pebble.KeyRange // of references
 }
 
 // Set sets the value of a key.
@@ -32,13 +36,42 @@ func (b *Batch) Delete(key []byte) {
 
 // DeleteRange deletes the keys in [lower, upper). A nil bound is unbounded.
 func (b *Batch) DeleteRange(lower, upper []byte) {
-	end := stateKey(b.st.group, stateEnd, nil)
-	if upper != nil {
-		end = stateKey(b.st.group, stateUser, upper)
-	}
-	start := stateKey(b.st.group, stateUser, lower)
+	start, end := userRange(b.st.group, lower, upper)
 	b.st.s.fail("cannot build batch", b.batch().DeleteRange(start, end, nil))
 	b.st.s.deleted.add(start, end)
+}
+
+// SetReference sets a key that keeps a payload alive. The stored value is p followed by value; CutPointer splits it.
+//
+// The last eight bytes of key are a big-endian number, and the bytes before them name a series. A series has only
+// references, and their pointers never decrease as the number grows. A reference is never overwritten, and is deleted
+// only by DeleteReferences. All references to an entry must be set consecutively, in the batch that applies the entry.
+func (b *Batch) SetReference(key []byte, p Pointer, value []byte) {
+	if p.Index != b.index {
+		b.writeSummary()
+		b.index = p.Index
+	}
+	b.summary.addReference(key, p)
+	pointer := p.Append(make([]byte, 0, maxPointerLen))
+	op := b.batch().SetDeferred(prefixLen+len(key), len(pointer)+len(value))
+	b.putKey(op.Key, stateUser, key)
+	copy(op.Value[copy(op.Value, pointer):], value)
+	b.st.s.fail("cannot build batch", op.Finish())
+}
+
+func (b *Batch) writeSummary() {
+	if b.summary.references > 0 {
+		b.st.s.fail("cannot build batch", b.batch().Set(summaryKey(b.st.group, b.index), b.summary.encode(), nil))
+		b.summary = summary{}
+	}
+}
+
+// DeleteReferences deletes the references in [lower, upper), which must lie within one series. The space of a payload
+// is freed in the background, some time after its last reference is deleted.
+func (b *Batch) DeleteReferences(lower, upper []byte) {
+	b.DeleteRange(lower, upper)
+	start, end := userRange(b.st.group, lower, upper)
+	b.deleted = append(b.deleted, pebble.KeyRange{Start: start, End: end})
 }
 
 // Len returns the size of the batch in bytes.
@@ -67,8 +100,10 @@ func (b *Batch) Commit(applied uint64) error {
 		return fmt.Errorf("%w: group %d: %d after %d", ErrAppliedBackwards, st.group, applied, now)
 	}
 	disk.Point(st.s.cfg.FS, "commit.before")
+	b.writeSummary()
 	st.commit(b.batch(), applied)
-	b.b = nil
+	st.deletedRanges = append(st.deletedRanges, b.deleted[:min(len(b.deleted), maxDeletedRanges-len(st.deletedRanges))]...)
+	b.b, b.deleted = nil, nil
 	disk.Point(st.s.cfg.FS, "commit.done")
 	st.s.metrics.apply.Observe(time.Since(start).Seconds())
 	return nil
@@ -87,7 +122,7 @@ func (st *State) commit(b *pebble.Batch, applied uint64) {
 func (b *Batch) Close() {
 	if b.b != nil {
 		b.st.s.fail("cannot close batch", b.b.Close())
-		b.b = nil
+		b.b, b.summary, b.deleted = nil, summary{}, nil
 	}
 }
 

@@ -15,7 +15,7 @@ import (
 //	checksum 8
 //
 // chain is a hash of the checksums of all earlier chunks, so a chunk is valid only after its original predecessors.
-// Keys are in ascending order and omit the group's prefix.
+// Keys are in ascending order and omit the group's number; see layout.go.
 const (
 	chunkHeaderLen = 1 + 16 + 8 + 1 + 8 + 4
 	chunkBytes     = 1 << 20 // target size of a chunk
@@ -173,6 +173,9 @@ func (c chunkReader) verify(p exportPosition) (exportPosition, error) {
 		if p.keys+count > 0 && string(key) <= string(prev) {
 			return p, fmt.Errorf("%w: keys are out of order", ErrChunk)
 		}
+		if !isExported(key) {
+			return p, fmt.Errorf("%w: invalid key %x", ErrChunk, key)
+		}
 		prev = key
 		count++
 	}
@@ -187,4 +190,11 @@ func (c chunkReader) verify(p exportPosition) (exportPosition, error) {
 		return p, fmt.Errorf("%w: damaged records", ErrChunk)
 	}
 	return next, nil
+}
+
+// isExported reports whether key, without the group's number, is one that an export can contain.
+func isExported(key []byte) bool {
+	n := groupLen + len(key)
+	return len(key) > 0 &&
+		(key[0] == stateUser || key[0] == stateSummary && n == summaryKeyLen || key[0] == statePayload && n == payloadKeyLen)
 }

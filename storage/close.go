@@ -4,8 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"time"
-
-	"github.com/cockroachdb/pebble/v2"
 )
 
 // Close flushes the state so that the next start replays little, updates the watermarks, and closes all files. Every
@@ -49,19 +47,19 @@ func (s *Store) shutdown() error {
 	s.closeExports()
 	s.wg.Wait()
 	err := s.stateDB.Flush()
-	// The durable state can be read only before the databases are closed, but they may extend their manifests until
-	// then.
+	for _, l := range s.openLogs() {
+		err = errors.Join(err, l.close())
+	}
+	// The durable state can be read only before the database is closed, but it may extend its manifest until then.
 	err = errors.Join(err, s.votes.mirror(), s.updateWatermarks())
-	err = errors.Join(err, s.closeDatabases())
-	err = errors.Join(err, s.updateManifestWatermarks(), s.watermarks.close(), s.votes.close())
+	err = errors.Join(err, s.closeDatabase())
+	err = errors.Join(err, s.updateManifestWatermark(), s.watermarks.close(), s.votes.close())
 	return errors.Join(err, s.closeDirectory())
 }
 
-func (s *Store) closeDatabases() (err error) {
-	for _, db := range []*pebble.DB{s.logDB, s.stateDB} {
-		if db != nil {
-			err = errors.Join(err, db.Close())
-		}
+func (s *Store) closeDatabase() (err error) {
+	if s.stateDB != nil {
+		err = s.stateDB.Close()
 	}
 	if s.cache != nil {
 		s.cache.Unref()
@@ -84,7 +82,7 @@ func (s *Store) closeDirectory() (err error) {
 func (s *Store) releaseAll() {
 	s.closing.Store(true)
 	s.metrics.unregister(s.cfg.Registerer)
-	err := s.closeDatabases()
+	err := s.closeDatabase()
 	if s.watermarks != nil {
 		err = errors.Join(err, s.watermarks.close())
 	}

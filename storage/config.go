@@ -30,15 +30,15 @@ type Config struct {
 	// forever, because the failed write would otherwise count as successful.
 	Fatal func(msg string, err error)
 
-	LogMemory   int64 // bytes per memtable of the log database, which has up to two; default 16 MiB
-	StateMemory int64 // bytes per memtable of the state database, which has up to three; default 16 MiB
-	Cache       int64 // bytes of block cache, shared by both databases; default 16 MiB
-	EntryCache  int64 // bytes of recent log entries cached per group; default 4 MiB
+	SegmentBytes int64 // size at which a log starts a new segment; default 32 MiB
+	StateMemory  int64 // bytes per memtable of the state database, which has up to three; default 16 MiB
+	Cache        int64 // bytes of block cache; default 16 MiB
+	EntryCache   int64 // bytes of recent log entries cached per group; default 4 MiB
 
 	// OpenFiles is the approximate limit on open files. The default is 1024, and the effective minimum is 168.
 	OpenFiles int
 
-	// On a small volume Open lowers these defaults and the memtable sizes; see fitVolume.
+	// On a small volume Open lowers these defaults and the sizes of segments and memtables; see fitVolume.
 	Reserve   int64 // size of the reserve file, which is deleted when the disk fills; default 64 MiB, negative for none
 	WarnSpace int64 // free bytes below which the level is SpaceWarn; default twice LowSpace
 	LowSpace  int64 // free bytes below which the level is SpaceLow; default 1 GiB
@@ -46,20 +46,20 @@ type Config struct {
 
 	SpaceInterval     time.Duration // how often free space is polled; default 1 s
 	WatermarkInterval time.Duration // how often the watermarks are updated; default 100 ms
+	CollectInterval   time.Duration // how often the space of dead payloads is freed; default SpaceInterval
 	SlowDisk          time.Duration // syncs that take longer are logged, and hung operations after at least 2 s; default 500 ms
 	ExportIdle        time.Duration // an unused Export is closed after this time; default 1 min
 
-	ScrubInterval time.Duration // how often all tables are verified, starting at Open. Zero disables scrubbing.
+	ScrubInterval time.Duration // how often all data is verified, starting at Open. Zero disables scrubbing.
 	ScrubRate     int64         // maximum bytes per second that a scrub reads; default 64 MiB
 }
 
 // fitVolume limits whatever takes a fixed amount of disk space to a share of the volume. It keeps the thresholds that
-// are set, and keeps the others in order with them. From 4 GiB on it yields the plain defaults.
+// are set, and keeps the others in order with them. From 16 GiB on it yields the plain defaults.
 func (c Config) fitVolume(volume int64) Config {
 	d := c.withDefaults()
-	// Each memtable is a table when flushed, and those of the log are also write-ahead logs.
-	c.LogMemory = min(d.LogMemory, max(volume/128, 1<<20))
-	c.StateMemory = min(d.StateMemory, max(volume/128, 1<<20))
+	c.SegmentBytes = min(d.SegmentBytes, max(volume/512, 256<<10)) // each group can have two that are mostly dead
+	c.StateMemory = min(d.StateMemory, max(volume/128, 1<<20))     // each memtable is a table when flushed
 	c.Reserve = cmp.Or(c.Reserve, min(d.Reserve, volume/16))
 	c.FullSpace = cmp.Or(c.FullSpace, min(d.FullSpace, volume/8))
 	c.LowSpace = cmp.Or(c.LowSpace, max(min(d.LowSpace, volume/4), c.FullSpace))
@@ -84,7 +84,7 @@ func (c Config) volumeSize() int64 {
 }
 
 func (c Config) withDefaults() Config {
-	c.LogMemory = cmp.Or(c.LogMemory, 16<<20)
+	c.SegmentBytes = cmp.Or(c.SegmentBytes, 32<<20)
 	c.StateMemory = cmp.Or(c.StateMemory, 16<<20)
 	c.Cache = cmp.Or(c.Cache, 16<<20)
 	c.EntryCache = cmp.Or(c.EntryCache, 4<<20)
@@ -95,6 +95,7 @@ func (c Config) withDefaults() Config {
 	c.FullSpace = cmp.Or(c.FullSpace, 256<<20)
 	c.SpaceInterval = cmp.Or(c.SpaceInterval, time.Second)
 	c.WatermarkInterval = cmp.Or(c.WatermarkInterval, 100*time.Millisecond)
+	c.CollectInterval = cmp.Or(c.CollectInterval, c.SpaceInterval)
 	c.SlowDisk = cmp.Or(c.SlowDisk, 500*time.Millisecond)
 	c.ExportIdle = cmp.Or(c.ExportIdle, time.Minute)
 	c.ScrubRate = cmp.Or(c.ScrubRate, 64<<20)
@@ -120,15 +121,14 @@ func (c Config) Validate() error {
 	check(c.Cluster == "", "Cluster is empty")
 	check(c.Node == "", "Node is empty")
 	check(c.Fatal == nil, "Fatal is missing")
-	// Pebble flushes a batch larger than half a memtable separately, and an entry can have 1 MiB.
-	check(c.LogMemory < 1<<20, "LogMemory %d is below 1 MiB", c.LogMemory)
+	check(c.SegmentBytes < 1<<10 || c.SegmentBytes > 1<<30, "SegmentBytes %d is not between 1 KiB and 1 GiB", c.SegmentBytes)
 	check(c.StateMemory < 1<<18, "StateMemory %d is below 256 KiB", c.StateMemory)
 	check(c.Cache < 0, "Cache is negative")
 	check(c.EntryCache < 0, "EntryCache is negative")
 	check(c.FullSpace < 0 || c.LowSpace < c.FullSpace, "LowSpace %d is below FullSpace %d", c.LowSpace, c.FullSpace)
 	check(c.WarnSpace < c.LowSpace, "WarnSpace %d is below LowSpace %d", c.WarnSpace, c.LowSpace)
 	check(c.SpaceInterval < 0 || c.WatermarkInterval < 0 || c.SlowDisk < 0 || c.ExportIdle < 0 ||
-		c.ScrubInterval < 0, "an interval is negative")
+		c.CollectInterval < 0 || c.ScrubInterval < 0, "an interval is negative")
 	check(c.ScrubRate < 0, "ScrubRate is negative")
 	return errors.Join(errs...)
 }

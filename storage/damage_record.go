@@ -12,9 +12,10 @@ import (
 // damageRecordTimeout bounds how long termination waits for the damage record, because the disk may be hung.
 const damageRecordTimeout = 5 * time.Second
 
-// damageRecord is written to a database's directory when corruption terminates the process. The next Open then fails
-// immediately, instead of serving until it reads the same block. The record disappears when the operator moves the
-// directory away. It is a line of JSON, and Open fails even if it cannot be decoded.
+// damageRecord is written beside a damaged table or segment when corruption terminates the process, so that the next
+// process does not serve until it reads the same bytes. For the state database Open then fails, until the operator moves
+// the directory away. For a segment the group's log reports Damage until Reseed. The record is a line of JSON, and has
+// that effect even if it cannot be decoded.
 type damageRecord struct {
 	Version int       `json:"version"`
 	File    string    `json:"file,omitempty"` // in the same directory; empty if unknown
@@ -24,13 +25,13 @@ type damageRecord struct {
 
 // recordDamage writes a damageRecord. It bypasses the guard, which would wait for disk space.
 func (s *Store) recordDamage(c *CorruptError) {
-	dir, file := c.Path, ""
-	for _, name := range []string{disk.LogDir, disk.StateDir} {
-		if parent := s.fs.PathDir(c.Path); parent == s.path(name) {
-			dir, file = parent, s.fs.PathBase(c.Path)
-		}
-	}
-	if dir != s.path(disk.LogDir) && dir != s.path(disk.StateDir) {
+	dir, file, name := s.fs.PathDir(c.Path), s.fs.PathBase(c.Path), disk.Damaged
+	switch group, _, ok := parseGroupFile(file); {
+	case c.Path == s.path(disk.StateDir):
+		dir, file = c.Path, ""
+	case ok && dir == s.path(disk.LogDir):
+		name = groupFile(group, disk.Damaged)
+	case dir != s.path(disk.StateDir):
 		return // Open verifies all other files anyway
 	}
 	text := "unknown"
@@ -43,7 +44,7 @@ func (s *Store) recordDamage(c *CorruptError) {
 		return
 	}
 	written := make(chan error, 1)
-	go func() { written <- replaceFileOnce(s.fs.FS, dir, disk.Damaged, append(b, '\n')) }()
+	go func() { written <- replaceFileOnce(s.fs.FS, dir, name, append(b, '\n')) }()
 	select {
 	case err = <-written:
 	case <-time.After(damageRecordTimeout):
@@ -54,24 +55,26 @@ func (s *Store) recordDamage(c *CorruptError) {
 	}
 }
 
-// checkDamageRecord returns a *CorruptError if an earlier process has found the database damaged.
-func (s *Store) checkDamageRecord(dir, remedy string) error {
-	path := s.fs.PathJoin(dir, disk.Damaged)
-	b, err := readFile(s.fs, path)
-	switch {
-	case isNotExist(err):
-		return nil
-	case err != nil:
+// checkDamageRecord returns a *CorruptError if an earlier process has found the state database damaged.
+func (s *Store) checkDamageRecord() error {
+	path := s.fs.PathJoin(s.path(disk.StateDir), disk.Damaged)
+	if found, err := exists(s.fs, path); !found {
 		return err
 	}
-	var n damageRecord
-	if err := json.Unmarshal(b, &n); err != nil {
-		return &CorruptError{Path: dir, Remedy: remedy, Err: fmt.Errorf("damage record %s is unreadable: %w", path, err)}
+	damaged, cause := s.readDamageRecord(path)
+	return &CorruptError{Path: damaged, Remedy: remedyState, Err: cause}
+}
+
+// readDamageRecord returns the damaged file or directory that the record at path names, and the cause.
+func (s *Store) readDamageRecord(path string) (damaged string, cause error) {
+	var r damageRecord
+	b, err := readFile(s.fs, path)
+	if err == nil {
+		err = json.Unmarshal(b, &r)
 	}
-	damaged := dir
-	if n.File != "" {
-		damaged = s.fs.PathJoin(dir, n.File)
+	if err != nil {
+		return s.fs.PathDir(path), fmt.Errorf("damage record %s is unreadable: %w", path, err)
 	}
-	return &CorruptError{Path: damaged, Remedy: remedy,
-		Err: fmt.Errorf("detected at %s and recorded in %s: %s", n.Found.Format(time.RFC3339), path, n.Error)}
+	return s.fs.PathJoin(s.fs.PathDir(path), r.File),
+		fmt.Errorf("detected at %s and recorded in %s: %s", r.Found.Format(time.RFC3339), path, r.Error)
 }

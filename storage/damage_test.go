@@ -111,7 +111,7 @@ func TestFlippedBitsAreNeverServed(t *testing.T) {
 	fs := storagetest.New()
 	populate(t, fs, "data")
 	classes := []storagetest.Class{
-		storagetest.LogWAL, storagetest.LogTable, storagetest.StateTable, storagetest.Manifest, storagetest.Small,
+		storagetest.Segment, storagetest.StateTable, storagetest.Manifest, storagetest.Small,
 	}
 	for _, class := range classes {
 		found, flips := 0, 0
@@ -151,7 +151,7 @@ func TestTruncatedAndMissingFilesAreDetected(t *testing.T) {
 	fs := storagetest.New()
 	populate(t, fs, "data")
 	wants := map[storagetest.Class]string{
-		storagetest.LogWAL: "data/log", storagetest.LogTable: "data/log", storagetest.StateTable: "data/state",
+		storagetest.Segment: "data/log", storagetest.LogTable: "data/log", storagetest.StateTable: "data/state",
 		storagetest.Manifest: "data/", storagetest.Small: "data/",
 	}
 	for class, want := range wants {
@@ -180,7 +180,7 @@ func TestTruncatedAndMissingFilesAreDetected(t *testing.T) {
 				var damaged *storage.DamagedError
 				switch {
 				case errors.As(err, &damaged):
-					if class != storagetest.LogWAL && (damaged.Path != path || !strings.HasSuffix(path, "/votes")) {
+					if class != storagetest.Segment && (damaged.Path != path || !strings.HasSuffix(path, "/votes")) {
 						t.Errorf("%s %s: %v", path, how, err)
 					}
 				case !errors.As(err, &corrupt) || corrupt.Remedy == "" || !strings.HasPrefix(corrupt.Path, want):
@@ -256,7 +256,7 @@ func TestWatermarksDetectDamagedLogTail(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			fs := crashWithUnflushedLog(t, storagetest.New())
 			largest := ""
-			for _, wal := range fs.Files(t, "data", storagetest.LogWAL) {
+			for _, wal := range fs.Files(t, "data", storagetest.Segment) {
 				if largest == "" || fs.Size(t, wal) > fs.Size(t, largest) {
 					largest = wal
 				}

@@ -158,7 +158,7 @@ func TestAllFilesHaveAClass(t *testing.T) {
 	until(t, "the reserve file exists", func() bool { return s.Space().Reserve > 0 })
 	must(t, s.Close())
 	for _, class := range []storagetest.Class{
-		storagetest.LogWAL, storagetest.StateTable, storagetest.Manifest, storagetest.Small, storagetest.ReserveFile,
+		storagetest.Segment, storagetest.StateTable, storagetest.Manifest, storagetest.Small, storagetest.ReserveFile,
 	} {
 		if len(fs.Files(t, dir, class)) == 0 {
 			t.Errorf("no file of class %s", class)

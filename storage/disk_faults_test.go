@@ -119,10 +119,10 @@ func TestFaultSocket(t *testing.T) {
 	d.line("disk space is available again")
 	d.line("acked")
 
-	d.do("hang class=log-wal op=sync for=200ms")
+	d.do("hang class=segment op=sync for=200ms")
 	d.line("acked")
 
-	d.do("fail class=log-wal op=sync err=EIO times=1")
+	d.do("fail class=segment op=sync err=EIO times=1")
 	if got := d.line("fatal"); !strings.Contains(got, "input/output error") {
 		t.Fatal(got)
 	}

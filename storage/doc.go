@@ -1,5 +1,6 @@
-// Package storage holds a node's durable data: the Raft logs of all groups in one Pebble database, their replicated
-// states in a second one, and terms, votes and the node's identity in small files.
+// Package storage holds a node's durable data: the Raft log of each group in segment files, the replicated states of all
+// groups in one Pebble database, and terms, votes and the node's identity in small files. A state can point to bytes in
+// its log instead of copying them; see Pointer.
 //
 // It owns the data directory and is the only package that imports Pebble. It treats entries, keys and values as opaque
 // bytes. Writes wait when the disk is full. A failed or corrupt disk terminates the process through Config.Fatal.

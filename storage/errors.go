@@ -15,7 +15,7 @@ var (
 	// ErrClosed is returned by calls on a closed Store. Nothing was written.
 	ErrClosed = errors.New("storage is closed")
 
-	// ErrGap is returned by an Append that would leave a gap in the log. Nothing was written.
+	// ErrGap is returned by an Append that does not continue the log. Nothing was written.
 	ErrGap = errors.New("entries are not contiguous with the log")
 
 	// ErrAppliedBackwards is returned by a Commit below the applied index. Nothing was written.
@@ -71,21 +71,16 @@ func (e *CorruptError) Unwrap() []error {
 	return []error{ErrCorrupt, e.Err}
 }
 
-// DamagedError reports that a group's log or term is below its watermark, so the replica has lost entries that it
-// acknowledged or votes that it cast. It must not vote, and rejoins as a new member after Log.Reseed.
+// DamagedError reports that a replica has lost entries that it acknowledged, payloads that its state refers to, or
+// votes that it cast. It must not vote, and rejoins as a new member after Log.Reseed. It wraps ErrCorrupt.
 type DamagedError struct {
-	Path                string // the log database, or the votes file if the log is intact
-	Group               uint32
-	MarkIndex, MarkTerm uint64 // last entry according to the watermark
-	MarkCurrent         uint64 // current term according to the watermark
-	LastIndex, LastTerm uint64 // last entry found
-	Current             uint64 // current term found
+	Path  string // a segment, a segment list, the log directory or the votes file
+	Group uint32
+	Err   error // cause
 }
 
 func (e *DamagedError) Error() string {
-	return fmt.Sprintf("%s is damaged: the log of group %d was synced up to entry %d of term %d (current term %d), "+
-		"but now ends at entry %d of term %d (current term %d)",
-		e.Path, e.Group, e.MarkIndex, e.MarkTerm, e.MarkCurrent, e.LastIndex, e.LastTerm, e.Current)
+	return fmt.Sprintf("%s is damaged: log of group %d: %v", e.Path, e.Group, e.Err)
 }
 
 func (e *DamagedError) Unwrap() error { return ErrCorrupt }

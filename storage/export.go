@@ -13,15 +13,15 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 )
 
-// Export is a copy of a group's keys at one applied index, read in checksummed chunks while commits continue. It is
-// closed automatically after Config.ExportIdle without use, or when the disk is full.
+// Export is a copy of a group's keys and live payloads at one applied index, read in checksummed chunks while commits
+// continue. It is closed automatically after Config.ExportIdle without use, or when the disk is full.
 //
 // It reads from Pebble's eventually file-only snapshot, which after a flush only pins a set of tables. A plain snapshot
 // would keep deleted keys alive through compactions, and a checkpoint would leak a directory after a crash. The cost is
-// the space of the tables that are replaced during the export.
+// the space of the tables that are replaced during the export, and of the segments that become obsolete.
 type Export struct {
 	s      *Store
-	group  uint32
+	st     *State
 	header Header
 
 	mu       sync.Mutex
@@ -39,24 +39,29 @@ func (st *State) Export(ctx context.Context) (*Export, error) {
 		return nil, err
 	}
 	defer leave()
-	lower, upper := stateSpan(st.group)
-	e := &Export{
-		s: st.s, group: st.group, lastUsed: time.Now(), starts: make([]exportPosition, 1),
-		header: Header{Version: layoutVersion},
-		snap:   st.s.stateDB.NewEventuallyFileOnlySnapshot([]pebble.KeyRange{{Start: lower, End: upper}}),
-	}
+	e := &Export{s: st.s, st: st, lastUsed: time.Now(), starts: make([]exportPosition, 1), header: Header{Version: layoutVersion}}
 	rand.Read(e.header.ID[:])
-	if err := st.s.flushState(ctx); err != nil {
-		return nil, errors.Join(err, e.snap.Close())
+	if err := e.start(ctx); err != nil {
+		return nil, errors.Join(err, e.Close())
 	}
-	err = st.s.view(e.snap, metaKey(st.group, metaApplied), func(v []byte) error { return parseFixed(v, &e.header.Index) })
-	if err != nil && err != ErrNotFound {
-		return nil, errors.Join(err, e.snap.Close())
-	}
-	st.s.mu.Lock()
-	defer st.s.mu.Unlock()
-	st.s.exports[e] = struct{}{}
 	return e, nil
+}
+
+func (e *Export) start(ctx context.Context) error {
+	s, group := e.s, e.st.group
+	lower, upper := stateSpan(group)
+	e.mu.Lock()
+	// Register before taking the snapshot. The collector then deletes only segments that the snapshot does not need.
+	s.mu.Lock()
+	s.exports[e] = struct{}{}
+	s.mu.Unlock()
+	e.snap = s.stateDB.NewEventuallyFileOnlySnapshot([]pebble.KeyRange{{Start: lower, End: upper}})
+	err := s.view(e.snap, metaKey(group, metaApplied), func(v []byte) error { return parseFixed(v, &e.header.Index) })
+	e.mu.Unlock()
+	if err != nil && err != ErrNotFound {
+		return err
+	}
+	return s.flushState(ctx)
 }
 
 // Header returns the export's ID and index.
@@ -94,20 +99,41 @@ func (e *Export) Chunk(n uint64) (chunk []byte, last bool, err error) {
 	return chunk, last, nil
 }
 
+// build reads the chunk at p. The caller's keys and the summaries come first, as they are stored. The live payloads
+// follow, each once, wherever they are stored.
 func (e *Export) build(p exportPosition) (chunk []byte, next exportPosition, last bool) {
-	it := e.s.newIter(e.snap, e.group, p.key, nil)
+	st := e.st
 	c := newChunk(e.header, p)
-	ok := it.First()
-	for ; ok && len(c.b) < chunkBytes; ok = it.Next() {
-		c.add(it.Key(), it.Value())
+	var rest []byte // the first key of the next chunk
+	add := func(key, value []byte) (more bool, err error) {
+		if len(c.b) >= chunkBytes {
+			rest = slices.Clone(key)
+		} else {
+			c.add(key[groupLen:], value)
+		}
+		return rest == nil, nil
 	}
-	var key []byte
-	if ok {
-		key = append(key, it.Key()...)
+	start := p.key
+	if start == nil {
+		start = stateKey(st.group, stateUser, nil)
 	}
-	e.s.fail("cannot read state", it.Close())
-	chunk, sum := c.finish(p, !ok)
-	return chunk, p.after(sum, uint64(c.count), c.bytes, key), !ok
+	if start[groupLen] != statePayload {
+		st.scan(e.snap, start, stateKey(st.group, statePayload, nil), add)
+		start = payloadKey(st.group, 0, 0)
+	}
+	for from := parsePayloadKey(start); rest == nil && from.Index <= e.header.Index; {
+		w := st.readWindow(e.snap, from.Index, e.header.Index)
+		skip, _ := slices.BinarySearchFunc(w.live, from, comparePointers)
+		live := w.live[skip:]
+		for i, payload := range st.readPayloads(e.snap, live) {
+			if rest == nil && len(payload) > 0 {
+				_, _ = add(payloadKey(st.group, live[i].Index, live[i].Offset), payload)
+			}
+		}
+		from = Pointer{Index: w.last + 1}
+	}
+	chunk, sum := c.finish(p, rest == nil)
+	return chunk, p.after(sum, uint64(c.count), c.bytes, rest), rest == nil
 }
 
 // Err returns ErrExportGone if the export is closed, and nil otherwise. It waits for a concurrent Chunk.
@@ -119,11 +145,11 @@ func (e *Export) Err() error {
 
 // Close releases the export. It is idempotent.
 func (e *Export) Close() error {
-	e.s.mu.Lock()
-	delete(e.s.exports, e)
-	e.s.mu.Unlock()
 	e.mu.Lock()
 	defer e.mu.Unlock()
+	e.s.mu.Lock()
+	delete(e.s.exports, e) // only now, because a concurrent Chunk needs the segments
+	e.s.mu.Unlock()
 	if e.err != nil {
 		return nil
 	}
@@ -137,13 +163,13 @@ func (e *Export) idle() time.Duration {
 	return time.Since(e.lastUsed)
 }
 
-// expireExports closes idle exports, and all exports when the disk is full, to free the tables that they pin.
+// expireExports closes idle exports, and all exports when the disk is full, to free the files that they pin.
 func (s *Store) expireExports() {
 	full := s.Space().Level == SpaceFull
 	for _, e := range s.openExports() {
 		if idle := e.idle(); full || idle > s.cfg.ExportIdle {
 			s.cfg.Logger.Warn("closing an export that is idle or holds needed disk space",
-				"group", e.group, "index", e.header.Index, "idle", idle, "disk_full", full)
+				"group", e.st.group, "index", e.header.Index, "idle", idle, "disk_full", full)
 			s.fail("cannot close export", e.Close())
 		}
 	}
@@ -153,6 +179,10 @@ func (s *Store) openExports() []*Export {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return slices.Collect(maps.Keys(s.exports))
+}
+
+func (s *Store) isExporting(st *State) bool {
+	return slices.ContainsFunc(s.openExports(), func(e *Export) bool { return e.st == st })
 }
 
 func (s *Store) closeExports() (err error) {

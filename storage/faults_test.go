@@ -76,11 +76,11 @@ func TestFailedWriteIsFatal(t *testing.T) {
 		act   func(l *storage.Log, st *storage.State)
 	}{
 		"wal sync": {
-			storagetest.Fault{Classes: []storagetest.Class{storagetest.LogWAL}, Op: storagetest.Sync, Times: 1},
+			storagetest.Fault{Classes: []storagetest.Class{storagetest.Segment}, Op: storagetest.Sync, Times: 1},
 			func(l *storage.Log, _ *storage.State) { l.Append(entry(2)) },
 		},
 		"wal write": {
-			storagetest.Fault{Classes: []storagetest.Class{storagetest.LogWAL}, Op: storagetest.Write, Times: 1},
+			storagetest.Fault{Classes: []storagetest.Class{storagetest.Segment}, Op: storagetest.Write, Times: 1},
 			func(l *storage.Log, _ *storage.State) { l.Append(entry(2)) },
 		},
 		"votes write": {
@@ -92,7 +92,7 @@ func TestFailedWriteIsFatal(t *testing.T) {
 			func(l *storage.Log, _ *storage.State) { l.SetVote(5, "n2") },
 		},
 		"wal sync of a truncation": {
-			storagetest.Fault{Classes: []storagetest.Class{storagetest.LogWAL}, Op: storagetest.Sync, Times: 1},
+			storagetest.Fault{Classes: []storagetest.Class{storagetest.Segment}, Op: storagetest.Sync, Times: 1},
 			func(l *storage.Log, _ *storage.State) { l.TruncateFrom(1) },
 		},
 		"state table write": {
@@ -340,7 +340,7 @@ func TestReserveBacksOffUnderQuota(t *testing.T) {
 	fs.Inject(storagetest.Fault{Op: storagetest.Usage, Err: vfs.ErrUnsupported})
 	s := open(t, cfg)
 	until(t, "the reserve file exists", func() bool { return s.Space().Reserve == cfg.Reserve })
-	quota := storagetest.Fault{Classes: []storagetest.Class{storagetest.LogWAL}, Op: storagetest.Write, Err: syscall.EDQUOT, Times: 1}
+	quota := storagetest.Fault{Classes: []storagetest.Class{storagetest.Segment}, Op: storagetest.Write, Err: syscall.EDQUOT, Times: 1}
 	fs.Inject(quota)
 	must(t, s.Log(1).Append(entry(1)))
 	for range 20 {
@@ -411,7 +411,7 @@ func TestCloseDoesNotWaitForAFullDisk(t *testing.T) {
 	b := stateOf(t, s, 1).NewBatch()
 	b.Set([]byte("k"), []byte("v"))
 	must(t, b.Commit(1))
-	remove := fs.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.LogWAL}, Op: storagetest.Write, Err: syscall.ENOSPC})
+	remove := fs.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.Segment}, Op: storagetest.Write, Err: syscall.ENOSPC})
 	waiting := started(func() { must(t, s.Log(1).Append(entry(2))) }) // a call in progress
 	until(t, "a write is waiting", func() bool { return s.Space().Waiting })
 	if err := s.Close(); err == nil || !strings.Contains(err.Error(), "full") {
@@ -439,7 +439,7 @@ func TestHungDiskBlocksOnlySyncs(t *testing.T) {
 	s := open(t, cfg)
 	must(t, s.Log(1).Append(entry(1)))
 	release := make(chan struct{})
-	fs.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.LogWAL}, Op: storagetest.Sync, Hang: release})
+	fs.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.Segment}, Op: storagetest.Sync, Hang: release})
 	done := started(func() { must(t, s.Log(1).Append(entry(2))) })
 	until(t, "the hanging disk is reported", func() bool { return log.contains("disk operation is blocked") })
 	if isDone(done) || s.Log(1).Last() != 1 {
@@ -467,7 +467,7 @@ func TestHungDiskBlocksOnlySyncs(t *testing.T) {
 func TestQuotaIsAFullDisk(t *testing.T) {
 	fs := storagetest.New()
 	s := open(t, storagetest.Config(t, fs, "data"))
-	remove := fs.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.LogWAL}, Op: storagetest.Write, Err: syscall.EDQUOT})
+	remove := fs.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.Segment}, Op: storagetest.Write, Err: syscall.EDQUOT})
 	done := started(func() { must(t, s.Log(1).Append(entry(1))) })
 	until(t, "writes are waiting", func() bool { return s.Space().Waiting })
 	remove()

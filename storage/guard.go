@@ -66,12 +66,12 @@ func (g *guard) retry(path string, op func() error) error {
 	}
 }
 
-// check terminates the process if a write to the write-ahead log or a manifest failed. Pebble would stop too, but on
+// check terminates the process if a write to a segment or a manifest failed. Pebble would stop too, but on
 // some paths by panicking with locks held and a message that does not mention the disk.
 func (g *guard) check(path string, err error) error {
 	if err != nil && g.armed.Load() {
 		switch disk.ClassOf(path) {
-		case disk.LogWAL, disk.Manifest:
+		case disk.Segment, disk.Manifest:
 			g.failed(path, err)
 		}
 	}

@@ -40,7 +40,7 @@ func TestVotesDoNotWaitForAFullDisk(t *testing.T) {
 			fs.SetFree(0)
 			// SetFree is not enough, because deleting obsolete files frees space.
 			remove := fs.Inject(storagetest.Fault{
-				Classes: []storagetest.Class{storagetest.LogWAL, storagetest.StateTable}, Op: storagetest.Write, Err: syscall.ENOSPC,
+				Classes: []storagetest.Class{storagetest.Segment, storagetest.StateTable}, Op: storagetest.Write, Err: syscall.ENOSPC,
 			})
 			waiting := started(func() { must(t, act(s)) })
 			until(t, "a write is waiting", func() bool { return s.Space().Waiting })

@@ -168,7 +168,7 @@ func (im *Import) stage(c *chunkReader, next exportPosition) error {
 				return err
 			}
 		}
-		if err := im.w.Set(stateKey(im.st.group, stateUser, key), value); err != nil {
+		if err := im.w.Set(stateKey(im.st.group, key[0], key[1:]), value); err != nil {
 			return err
 		}
 	}
@@ -287,9 +287,12 @@ func (im *Import) stageMeta(r SnapshotRecord) error {
 // errStaged indicates that Pebble rejected the staged tables. The state is unchanged.
 var errStaged = errors.New("staged files are damaged")
 
-// replace replaces all of the group's data with tables, in one manifest update.
+// replace replaces all of the group's data with tables, in one manifest update. From then on no payload up to
+// restored.Index is read from a segment.
 func (st *State) replace(ctx context.Context, tables []string, restored Restored) error {
 	applied := restored.Index
+	st.collectMu.Lock()
+	defer st.collectMu.Unlock()
 	st.mu.Lock()
 	defer st.mu.Unlock()
 	if err := ctx.Err(); err != nil {
@@ -319,6 +322,7 @@ func (st *State) replace(ctx context.Context, tables []string, restored Restored
 	st.s.fail("cannot replace state", err)
 	st.applied.Store(applied)
 	st.restored.Store(&restored)
+	st.collector = collector{st: st}
 	st.watermarkLimit.Store(^uint64(0))
 	st.s.dirty.Store(true)
 	return nil

@@ -14,13 +14,8 @@ type Iter struct {
 }
 
 func (s *Store) newIter(r pebble.Reader, group uint32, lower, upper []byte) *Iter {
-	o := &pebble.IterOptions{LowerBound: stateKey(group, stateUser, lower)}
-	if upper != nil {
-		o.UpperBound = stateKey(group, stateUser, upper)
-	} else {
-		o.UpperBound = stateKey(group, stateEnd, nil)
-	}
-	it, err := r.NewIter(o)
+	start, end := userRange(group, lower, upper)
+	it, err := r.NewIter(&pebble.IterOptions{LowerBound: start, UpperBound: end})
 	s.fail("cannot read state", err)
 	return &Iter{s: s, it: it, buf: stateKey(group, stateUser, nil)}
 }

@@ -3,27 +3,22 @@ package storage
 import (
 	"encoding/binary"
 	"errors"
-	"fmt"
-	"math"
-	"time"
 )
 
-// The keys that package storage writes. Each starts with the 4-byte big-endian group number, so a group's keys are
-// contiguous. Each value starts with a version byte.
+// The keys of the state database. Each starts with the 4-byte big-endian group number, so a group's keys are contiguous.
 //
-//	log database:    group | logTail             last index, its term, cumulative bytes
-//	                 group | logHead             first index, cumulative bytes before it
-//	                 group | logEntry | index    entry
-//	state database:  group | stateMeta | name    applied index, snapshot record, Restored marker
-//	                 group | stateUser | key     the caller's keys
+//	group | stateMeta | name                applied index, snapshot record, Restored marker
+//	group | stateUser | key                 the caller's keys
+//	group | stateSummary | index            the references to an entry's payloads; see references.go
+//	group | statePayload | index | offset   a payload that is not in a segment
+//
+// Only the caller's keys are the same on all replicas.
 const (
-	logTail  = 0x02
-	logHead  = 0x03
-	logEntry = 0x10
-
-	stateMeta = 0x00
-	stateUser = 0x01
-	stateEnd  = 0x02
+	stateMeta    = 0x00
+	stateUser    = 0x01
+	stateSummary = 0x02
+	statePayload = 0x03
+	stateEnd     = 0x04
 
 	metaApplied  = 'a'
 	metaRecord   = 'r'
@@ -31,26 +26,13 @@ const (
 
 	layoutVersion = 1
 
-	groupLen  = 4
-	prefixLen = groupLen + 1 // of a state key
+	groupLen      = 4
+	prefixLen     = groupLen + 1
+	summaryKeyLen = prefixLen + 8
+	payloadKeyLen = prefixLen + 8 + 4
 )
 
 var errRecord = errors.New("malformed record")
-
-func logKey(group uint32, kind byte) []byte {
-	return append(binary.BigEndian.AppendUint32(make([]byte, 0, groupLen+1), group), kind)
-}
-
-func entryKey(b []byte, group uint32, index uint64) []byte {
-	b = binary.BigEndian.AppendUint32(b[:0], group)
-	b = append(b, logEntry)
-	return binary.BigEndian.AppendUint64(b, index)
-}
-
-// entriesEnd returns the exclusive upper bound of a group's entry keys.
-func entriesEnd(group uint32) []byte { return logKey(group, logEntry+1) }
-
-const entryKeyLen = groupLen + 1 + 8
 
 func putPrefix(dst []byte, group uint32, kind byte) {
 	binary.BigEndian.PutUint32(dst, group)
@@ -58,89 +40,37 @@ func putPrefix(dst []byte, group uint32, kind byte) {
 }
 
 func stateKey(group uint32, kind byte, key []byte) []byte {
-	b := make([]byte, prefixLen, prefixLen+len(key))
+	b := make([]byte, prefixLen, max(prefixLen+len(key), payloadKeyLen))
 	putPrefix(b, group, kind)
 	return append(b, key...)
 }
 
 func metaKey(group uint32, name byte) []byte { return stateKey(group, stateMeta, []byte{name}) }
 
-// stateSpan returns the bounds of a group's keys in the state database.
+func summaryKey(group uint32, index uint64) []byte {
+	return binary.BigEndian.AppendUint64(stateKey(group, stateSummary, nil), index)
+}
+
+func payloadKey(group uint32, index uint64, offset uint32) []byte {
+	return binary.BigEndian.AppendUint32(binary.BigEndian.AppendUint64(stateKey(group, statePayload, nil), index), offset)
+}
+
+// parsePayloadKey returns the index and offset of a payload's key.
+func parsePayloadKey(key []byte) Pointer {
+	return Pointer{Index: binary.BigEndian.Uint64(key[prefixLen:]), Offset: binary.BigEndian.Uint32(key[prefixLen+8:])}
+}
+
+// stateSpan returns the bounds of a group's keys.
 func stateSpan(group uint32) (lower, upper []byte) {
 	return stateKey(group, stateMeta, nil), stateKey(group, stateEnd, nil)
 }
 
-// storedEntry is an entry with the log's cumulative size up to and including it. The size of any run of entries is then
-// a subtraction.
-type storedEntry struct {
-	Entry
-	cum uint64
-}
-
-const entryHeaderLen = 1 + 1 + 8 + 8 + 8 + 4
-
-// entrySize returns what an entry contributes to Log.Bytes.
-func entrySize(e *Entry) uint64 {
-	return uint64(entryKeyLen + entryHeaderLen + len(e.Extensions) + len(e.Data))
-}
-
-func putEntry(b []byte, e *Entry, cum uint64) {
-	b[0] = layoutVersion
-	b[1] = e.Type
-	binary.BigEndian.PutUint64(b[2:], e.Term)
-	at := int64(math.MinInt64)
-	if !e.AppendedAt.IsZero() {
-		at = e.AppendedAt.UnixNano()
+// userRange returns the bounds of the caller's keys in [lower, upper). A nil bound is unbounded.
+func userRange(group uint32, lower, upper []byte) (start, end []byte) {
+	if upper == nil {
+		return stateKey(group, stateUser, lower), stateKey(group, stateUser+1, nil)
 	}
-	binary.BigEndian.PutUint64(b[10:], uint64(at))
-	binary.BigEndian.PutUint64(b[18:], cum)
-	binary.BigEndian.PutUint32(b[26:], uint32(len(e.Extensions)))
-	n := copy(b[entryHeaderLen:], e.Extensions)
-	copy(b[entryHeaderLen+n:], e.Data)
-}
-
-// parseEntryHeader decodes an entry without its data, and returns the length of its extensions.
-func parseEntryHeader(key, b []byte) (e storedEntry, extensions int, err error) {
-	if len(key) != entryKeyLen || len(b) < entryHeaderLen {
-		return e, 0, errRecord
-	}
-	if b[0] != layoutVersion {
-		return e, 0, fmt.Errorf("entry has version %d: %w", b[0], errRecord)
-	}
-	e.Index = binary.BigEndian.Uint64(key[groupLen+1:])
-	e.Type = b[1]
-	e.Term = binary.BigEndian.Uint64(b[2:])
-	if at := int64(binary.BigEndian.Uint64(b[10:])); at != math.MinInt64 {
-		e.AppendedAt = time.Unix(0, at)
-	}
-	e.cum = binary.BigEndian.Uint64(b[18:])
-	extensions = int(binary.BigEndian.Uint32(b[26:]))
-	if extensions < 0 || extensions > len(b)-entryHeaderLen {
-		return e, 0, errRecord
-	}
-	return e, extensions, nil
-}
-
-// parseEntry decodes an entry and copies its data.
-func parseEntry(key, b []byte) (storedEntry, error) {
-	e, n, err := parseEntryHeader(key, b)
-	if err != nil {
-		return e, err
-	}
-	data := append([]byte(nil), b[entryHeaderLen:]...)
-	if n > 0 {
-		e.Extensions = data[:n:n]
-	}
-	if len(data) > n {
-		e.Data = data[n:]
-	}
-	return e, nil
-}
-
-// parseEntryMeta decodes an entry without its data.
-func parseEntryMeta(key, b []byte) (storedEntry, error) {
-	e, _, err := parseEntryHeader(key, b)
-	return e, err
+	return stateKey(group, stateUser, lower), stateKey(group, stateUser, upper)
 }
 
 // encodeFixed encodes a version byte followed by 64-bit numbers.

@@ -1,12 +1,13 @@
 package storage
 
 import (
+	"cmp"
+	"errors"
 	"fmt"
-	"slices"
 	"sync"
 	"time"
 
-	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
@@ -21,63 +22,58 @@ type Entry struct {
 }
 
 // Log holds one group's Raft log, term and vote. It is safe for concurrent use. Writers of entries serialize, and so do
-// writers of the term and vote, but the two kinds do not wait for each other. Readers normally wait for neither.
+// writers of the term and vote, but the two kinds do not wait for each other. Readers wait for neither.
 //
-// The indexes are contiguous, as in hashicorp/raft's MonotonicLogStore. An empty log can start at any index. The
-// in-memory state always matches the synced data.
+// The indexes are contiguous, as in hashicorp/raft's MonotonicLogStore. An empty log can start at any index. Entries
+// are stored in segment files (segment.go), which remain after a truncation while the group's State points into them.
 type Log struct {
 	s     *Store
 	group uint32
 
-	wmu sync.Mutex // held while writing and syncing entries
-	vmu sync.Mutex // held while writing and syncing hard; acquired after wmu
+	wmu    sync.Mutex     // held while writing and syncing entries
+	writer *segmentWriter // of the last segment, if this process created it and has not sealed it; guarded by wmu
+	vmu    sync.Mutex     // held while writing and syncing hard; acquired after wmu
 
-	mu             sync.RWMutex // guards the fields below; writers also hold wmu
-	bounds         logBounds
-	released       logHeadRecord // entries before this are deleted from the database
-	watermarkLimit watermark     // upper bound for the watermark file
+	listMu      sync.Mutex // held while writing the segment list; acquired after wmu
+	listedFirst uint64     // the first index according to the list's file; guarded by listMu
+
+	mu             sync.RWMutex // guards the fields below; writers also hold wmu, except to delete retired segments
+	list           segmentList
+	last, lastTerm uint64    // 0 if the log is empty
+	watermarkLimit watermark // upper bound for the watermark file
 	recent         recentEntries
 	hard           hardState // written with vmu held instead of wmu
 	damage         error     // written with wmu and vmu held
 }
 
-// logBounds describes the entries of a log. It is zero for an empty log.
-type logBounds struct {
-	first, last uint64
-	lastTerm    uint64
-	before      uint64 // cumulative bytes before first
-	cum         uint64 // cumulative bytes including last
-}
-
-func (b logBounds) empty() bool { return b.last == 0 }
-
-// logHeadRecord is the first entry in the database, and the cumulative bytes before it.
-type logHeadRecord struct{ first, before uint64 }
-
 func newLog(s *Store, group uint32) *Log {
 	return &Log{s: s, group: group, recent: recentEntries{limit: s.cfg.EntryCache}}
 }
 
-// First and Last return the bounds of the log, or 0 if it is empty. They do not block.
-func (l *Log) First() uint64 { return l.snapshot().first }
-func (l *Log) Last() uint64  { return l.snapshot().last }
+// First returns the first index, or 0 if the log is empty. It does not block.
+func (l *Log) First() uint64 {
+	first, _ := l.bounds()
+	return first
+}
 
-func (l *Log) snapshot() logBounds {
+// Last returns the last index, or 0 if the log is empty. It does not block.
+func (l *Log) Last() uint64 {
+	_, last := l.bounds()
+	return last
+}
+
+func (l *Log) bounds() (first, last uint64) {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
-	return l.bounds
+	return min(l.list.first, l.last), l.last
 }
 
 // Entry returns the entry at index i, or ErrNotFound. The caller may retain its bytes but must not modify them, because
 // the cache may share them.
 func (l *Log) Entry(i uint64) (Entry, error) {
 	l.mu.RLock()
-	inside := !l.bounds.empty() && i >= l.bounds.first && i <= l.bounds.last
 	e, ok := l.recent.get(i)
 	l.mu.RUnlock()
-	if !inside {
-		return Entry{}, ErrNotFound
-	}
 	if ok {
 		return e, nil
 	}
@@ -86,192 +82,198 @@ func (l *Log) Entry(i uint64) (Entry, error) {
 		return Entry{}, err
 	}
 	defer leave()
-	stored, err := l.seek(i, parseEntry)
-	return stored.Entry, err
+	return l.read(i)
 }
 
-// read reads an entry from the database. wmu must be held.
-func (l *Log) read(i uint64) (storedEntry, error) {
-	e, err := l.get(i, parseEntry)
-	return e, l.missing(i, err)
+// read reads an entry from its segment. Any error but ErrNotFound is fatal.
+func (l *Log) read(i uint64) (Entry, error) {
+	for {
+		l.mu.RLock()
+		g, ok := l.list.find(i)
+		ok = ok && i >= l.list.first && i <= l.last
+		l.mu.RUnlock()
+		if !ok {
+			return Entry{}, ErrNotFound
+		}
+		e, err := l.readRecord(&g, i)
+		if !isDamage(err) {
+			l.s.fail("cannot read log", err)
+			return e, nil
+		}
+		if now, _ := l.segmentOf(i); now.number == g.number { // otherwise a truncation has deleted the segment
+			l.s.fatal("corrupt data", &CorruptError{Path: l.segmentPath(g.number), Remedy: remedySegment, Err: err})
+		}
+	}
 }
 
-// seek reads an entry without holding wmu. A truncation deletes entries from the database before it updates the bounds,
-// so a miss is retried with wmu held.
-func (l *Log) seek(i uint64, parse func(key, value []byte) (storedEntry, error)) (storedEntry, error) {
-	e, err := l.get(i, parse)
-	if err == ErrNotFound {
-		l.wmu.Lock()
-		defer l.wmu.Unlock()
-		e, err = l.get(i, parse)
-	}
-	return e, l.missing(i, err)
-}
-
-// missing terminates the process if err is ErrNotFound for an index within the bounds. wmu must be held in that case.
-func (l *Log) missing(i uint64, err error) error {
-	if err != ErrNotFound {
-		return err
-	}
-	if b := l.snapshot(); !b.empty() && i >= b.first && i <= b.last {
-		err := fmt.Errorf("log of group %d: entry %d is missing: %w", l.group, i, ErrCorrupt)
-		l.s.fail("corrupt data", &CorruptError{Path: l.s.path(disk.LogDir), Remedy: remedyLog, Err: err})
-	}
-	return ErrNotFound
-}
-
-func (l *Log) get(i uint64, parse func(key, value []byte) (storedEntry, error)) (storedEntry, error) {
-	key := entryKey(make([]byte, 0, entryKeyLen), l.group, i)
-	value, closer, err := l.s.logDB.Get(key)
-	if err == pebble.ErrNotFound {
-		return storedEntry{}, ErrNotFound
-	}
-	l.s.fail("cannot read log", err)
-	e, err := parse(key, value)
+func (l *Log) readRecord(g *segment, i uint64) (Entry, error) {
+	f, err := l.s.fs.Open(l.segmentPath(g.number))
 	if err != nil {
-		err = fmt.Errorf("log of group %d: entry %d: %w", l.group, i, err)
-		l.s.fail("corrupt data", &CorruptError{Path: l.s.path(disk.LogDir), Remedy: remedyLog, Err: err})
+		return Entry{}, err
 	}
-	l.s.fail("cannot read log", closer.Close())
-	return e, nil
+	start, end := g.offsets[i-g.first], g.offsets[i-g.first+1]
+	b := make([]byte, end-start)
+	if err := errors.Join(readAt(f, b, int64(start)), f.Close()); err != nil {
+		return Entry{}, err
+	}
+	e, _, err := parseRecord(b, i)
+	return e, err
 }
 
-// Append copies and appends entries, and returns when they are synced. On a full disk it waits for space. If the log
-// already has the first entry's index, everything from there on is replaced atomically. It returns ErrGap if the
-// entries are not contiguous with the log, and ErrTermBackwards if a term decreases.
+// writable starts a call that changes the entries, and done ends it.
+func (l *Log) writable() (done func(), err error) {
+	leave, err := l.s.enter()
+	if err != nil {
+		return nil, err
+	}
+	l.wmu.Lock()
+	done = func() {
+		l.wmu.Unlock()
+		leave()
+	}
+	if err := l.damage; err != nil {
+		done()
+		return nil, err
+	}
+	return done, nil
+}
+
+// appendBuffers holds the *[]byte in which Append encodes its records.
+var appendBuffers = sync.Pool{New: func() any { return new([]byte) }}
+
+// Append appends entries atomically, and returns when they are synced. On a full disk it waits for space. The log
+// retains the entries' bytes, so the caller must never modify them. It returns ErrGap if the entries do not directly
+// follow the last one, and ErrTermBackwards if a term decreases.
 func (l *Log) Append(entries []Entry) error {
 	if len(entries) == 0 {
 		return nil
 	}
-	leave, err := l.s.enter()
+	done, err := l.writable()
 	if err != nil {
 		return err
 	}
-	defer leave()
-	l.wmu.Lock()
-	defer l.wmu.Unlock()
-	if l.damage != nil {
-		return l.damage
-	}
-	at, err := l.planAppend(entries)
-	if err != nil {
+	defer done()
+	if err := l.checkAppend(entries); err != nil {
 		return err
 	}
 	start := time.Now()
-	last := &entries[len(entries)-1]
-	if at.replaces && l.watermarkLimit.exceeds(last.Index, last.Term) {
-		// The new tail ends below the watermark, so lower the watermark first.
-		l.lowerWatermark(last.Index, last.Term)
+	if l.writer == nil || l.writer.size >= l.s.cfg.SegmentBytes {
+		l.startSegment(entries[0].Index)
 	}
-	next := l.commitEntries(entries, at)
+	end := l.writer.size
+	l.writeRecords(entries)
 
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if at.replaces {
-		l.recent.truncateFrom(entries[0].Index)
-	}
-	if at.begins {
-		l.released = logHeadRecord{first: next.first, before: next.before}
-	}
-	l.bounds = next
-	for i := range entries {
-		e := entries[i]
-		e.Data, e.Extensions = slices.Clone(e.Data), slices.Clone(e.Extensions)
+	g := l.list.unsealed()
+	for _, e := range entries {
+		end += int64(entrySize(&e))
+		g.offsets = append(g.offsets, uint32(end))
+		g.last, g.size, l.last, l.lastTerm = e.Index, end, e.Index, e.Term
 		l.recent.add(e)
 	}
-	l.watermarkLimit.index, l.watermarkLimit.term = next.last, next.lastTerm
+	l.watermarkLimit.index, l.watermarkLimit.term = l.last, l.lastTerm
 	l.s.dirty.Store(true)
 	l.s.metrics.append.Observe(time.Since(start).Seconds())
 	return nil
 }
 
-// appendPlan describes how new entries join a log.
-type appendPlan struct {
-	begins   bool   // the log is empty or is replaced entirely
-	replaces bool   // existing entries are overwritten
-	cum      uint64 // cumulative bytes before the first new entry
-}
-
-func (l *Log) planAppend(entries []Entry) (at appendPlan, err error) {
-	b := l.bounds
-	first := &entries[0]
-	before := storedEntry{cum: b.cum} // the entry that precedes the new ones
-	before.Index, before.Term = b.last, b.lastTerm
-	switch {
-	case first.Index == 0:
-		return at, fmt.Errorf("%w: index 0", ErrGap)
-	case b.empty():
-		at.begins = true
-		before.Index = first.Index - 1
-	case first.Index > b.last+1:
-		return at, fmt.Errorf("%w: log of group %d ends at %d, got entry %d", ErrGap, l.group, b.last, first.Index)
-	case first.Index <= b.first:
-		at.begins, at.replaces = true, true
-		before = storedEntry{cum: b.before}
-		before.Index = first.Index - 1
-	case first.Index <= b.last:
-		at.replaces = true
-		if before, err = l.read(first.Index - 1); err != nil {
-			return at, err
-		}
-	}
-	at.cum = before.cum
+func (l *Log) checkAppend(entries []Entry) error {
+	last, term := cmp.Or(l.last, entries[0].Index-1), l.lastTerm
 	for i := range entries {
 		e := &entries[i]
-		if e.Index != before.Index+1 {
-			return at, fmt.Errorf("%w: entry %d after %d", ErrGap, e.Index, before.Index)
+		if e.Index == 0 || e.Index != last+1 {
+			return fmt.Errorf("%w: group %d: entry %d after %d", ErrGap, l.group, e.Index, last)
 		}
-		if e.Term < before.Term {
-			return at, fmt.Errorf("%w: entry %d of term %d after term %d", ErrTermBackwards, e.Index, e.Term, before.Term)
+		if e.Term < term {
+			return fmt.Errorf("%w: group %d: entry %d of term %d after term %d", ErrTermBackwards, l.group, e.Index, e.Term, term)
 		}
-		before.Index, before.Term = e.Index, e.Term
+		last, term = e.Index, e.Term
 	}
-	return at, nil
+	return nil
 }
 
-// commitEntries writes the entries and the new tail record in one synced batch.
-func (l *Log) commitEntries(entries []Entry, at appendPlan) logBounds {
-	next := l.bounds
-	size := 256
+func (l *Log) writeRecords(entries []Entry) {
+	buffer := appendBuffers.Get().(*[]byte)
+	b := (*buffer)[:0]
 	for i := range entries {
-		size += int(entrySize(&entries[i])) + 16
-	}
-	b := l.s.logDB.NewBatchWithSize(size)
-	if at.replaces {
-		from := min(entries[0].Index, l.released.first)
-		if !at.begins {
-			from = entries[0].Index
+		var flags byte
+		if i == len(entries)-1 {
+			flags = recordEndsAppend
 		}
-		l.s.fail("cannot write log", b.DeleteRange(entryKey(nil, l.group, from), entriesEnd(l.group), nil))
+		b = appendRecord(b, &entries[i], flags)
 	}
-	if at.begins {
-		next.first, next.before = entries[0].Index, at.cum
-		l.s.fail("cannot write log", b.Set(logKey(l.group, logHead), encodeFixed(next.first, next.before), nil))
-	}
-	cum := at.cum
-	for i := range entries {
-		e := &entries[i]
-		n := entrySize(e)
-		cum += n
-		op := b.SetDeferred(entryKeyLen, int(n)-entryKeyLen)
-		entryKey(op.Key, l.group, e.Index)
-		putEntry(op.Value, e, cum)
-		l.s.fail("cannot write log", op.Finish())
-	}
-	last := &entries[len(entries)-1]
-	next.last, next.lastTerm, next.cum = last.Index, last.Term, cum
-	l.s.fail("cannot write log", b.Set(logKey(l.group, logTail), encodeFixed(next.last, next.lastTerm, next.cum), nil))
-	l.commit("append", b)
-	return next
+	disk.Point(l.s.cfg.FS, "append.before")
+	l.s.fail("cannot write log", l.writer.write(b))
+	l.s.metrics.logBytes.Add(float64(len(b)))
+	*buffer = b
+	appendBuffers.Put(buffer)
+	disk.Point(l.s.cfg.FS, "append.written")
+	l.s.fail("cannot write log", l.writer.file.SyncData())
+	disk.Point(l.s.cfg.FS, "append.synced")
 }
 
-// commit commits and syncs a batch. Any error is fatal.
-func (l *Log) commit(point string, b *pebble.Batch) {
-	disk.Point(l.s.cfg.FS, point+".before")
-	l.s.metrics.logBytes.Add(float64(b.Len()))
-	l.s.fail("cannot write log", b.Commit(pebble.Sync))
-	l.s.fail("cannot write log", b.Close())
-	disk.Point(l.s.cfg.FS, point+".synced")
+// Probe writes and syncs without adding an entry, to prove that the log is writable. It does nothing to an empty log.
+func (l *Log) Probe() error {
+	done, err := l.writable()
+	if err != nil {
+		return err
+	}
+	defer done()
+	if l.last != 0 {
+		l.startSegment(l.last + 1)
+		l.s.fail("cannot write log", l.writer.file.SyncData())
+	}
+	return nil
+}
+
+// startSegment seals the last segment, and durably adds an empty one for the entries from index first on.
+func (l *Log) startSegment(first uint64) {
+	l.sealSegment()
+	g := &segment{number: l.list.created + 1, first: first, last: first - 1, size: int64(len(segmentMagic))}
+	g.offsets = []uint32{uint32(g.size)}
+	f, err := l.s.fs.Create(l.segmentPath(g.number), vfs.WriteCategoryUnspecified)
+	l.s.fail("cannot write log", err)
+	l.writer = &segmentWriter{file: f}
+	l.s.fail("cannot write log", l.writer.write([]byte(segmentMagic)))
+	l.mu.Lock()
+	removed := l.list.cut(first) // an emptied log can restart below the end of its retired segments
+	l.list.segments, l.list.created = append(l.list.segments, g), g.number
+	if l.last == 0 {
+		l.list.first = first
+	}
+	l.mu.Unlock()
+	l.writeList(removed)
+}
+
+// sealSegment ends the last segment. It adds the offset table, unless the segment is empty and will be deleted. The
+// caller must write the segment list afterwards.
+func (l *Log) sealSegment() {
+	l.s.fail("cannot write log", l.closeWriter())
+	l.mu.RLock()
+	g := l.list.unsealed()
+	l.mu.RUnlock()
+	if g == nil || g.empty() {
+		return
+	}
+	table := appendOffsets(nil, g.offsets[:len(g.offsets)-1])
+	f, err := l.s.fs.OpenReadWrite(l.segmentPath(g.number), vfs.WriteCategoryUnspecified)
+	l.s.fail("cannot write log", err)
+	_, err = f.WriteAt(table, g.size)
+	l.s.fail("cannot write log", errors.Join(err, f.SyncData(), f.Close()))
+	disk.Point(l.s.cfg.FS, "segment.sealed")
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	g.table, g.size = g.size, g.size+int64(len(table))
+	l.list.setFirst(l.list.first)
+}
+
+func (l *Log) closeWriter() (err error) {
+	if l.writer != nil {
+		err = l.writer.file.Close()
+		l.writer = nil
+	}
+	return err
 }
 
 // Term returns the current term, or 0 if none was set. It does not block.

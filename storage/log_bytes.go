@@ -1,56 +1,57 @@
 package storage
 
-import "sort"
+import (
+	"slices"
+	"sort"
+)
 
-// Bytes returns the uncompressed size of the log's entries. It does not block.
-func (l *Log) Bytes() int64 {
-	b := l.snapshot()
-	return int64(b.cum - b.before)
-}
+// Bytes returns the size of the log's entries on disk. It does not block.
+func (l *Log) Bytes() int64 { return l.BytesAfter(0) }
 
-// BytesAfter returns the size of the entries after index i. It reads one entry.
-func (l *Log) BytesAfter(i uint64) (int64, error) {
-	leave, err := l.s.enter()
-	if err != nil {
-		return 0, err
-	}
-	defer leave()
+// BytesAfter returns the size of the entries after index i. It does not block.
+func (l *Log) BytesAfter(i uint64) int64 {
+	l.mu.RLock()
+	defer l.mu.RUnlock()
 	return l.bytesAfter(i)
 }
 
-func (l *Log) bytesAfter(i uint64) (int64, error) {
-	b := l.snapshot()
-	switch {
-	case b.empty() || i >= b.last:
-		return 0, nil
-	case i < b.first:
-		return int64(b.cum - b.before), nil
+func (l *Log) bytesAfter(i uint64) (n int64) {
+	if i >= l.last {
+		return 0
 	}
-	e, err := l.seek(i, parseEntryMeta)
-	if err != nil {
-		return 0, err
+	from := max(i+1, l.list.first)
+	for _, g := range l.list.segments[l.list.search(from):] {
+		n += g.bytesFrom(from)
 	}
-	return int64(b.cum - min(e.cum, b.cum)), nil // the tail may have been replaced concurrently
+	return n
 }
 
-// EntriesWithin returns how many entries at the end of the log fit in the given size. It does a binary search on disk.
-func (l *Log) EntriesWithin(bytes int64) (uint64, error) {
-	leave, err := l.s.enter()
-	if err != nil {
-		return 0, err
+// EntriesWithin returns how many entries at the end of the log fit in the given size. It does not block.
+func (l *Log) EntriesWithin(bytes int64) uint64 {
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	if l.last == 0 {
+		return 0
 	}
-	defer leave()
-	b := l.snapshot()
-	if b.empty() {
-		return 0, nil
+	return uint64(sort.Search(int(l.last-l.list.first)+1, func(n int) bool { // the first n for which n+1 entries do not fit
+		return l.bytesAfter(l.last-uint64(n)-1) > bytes
+	}))
+}
+
+// segments returns a copy of the segment list.
+func (l *Log) segments() []segment {
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	list := slices.Grow([]segment(nil), len(l.list.segments))
+	for _, g := range l.list.segments {
+		list = append(list, *g)
 	}
-	var searchErr error
-	n := sort.Search(int(b.last-b.first)+1, func(n int) bool { // the first n for which n+1 entries do not fit
-		after, err := l.bytesAfter(b.last - uint64(n) - 1)
-		if err != nil {
-			searchErr = err
-		}
-		return after > bytes
-	})
-	return uint64(n), searchErr
+	return list
+}
+
+// segmentOf returns a copy of the segment that has the entry at index i, whether or not that is still in the log.
+func (l *Log) segmentOf(i uint64) (segment, bool) {
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	return l.list.find(i)
 }

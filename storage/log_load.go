@@ -1,180 +1,166 @@
 package storage
 
 import (
-	"encoding/binary"
+	"cmp"
 	"errors"
 	"fmt"
+	"strings"
 
-	"github.com/cockroachdb/pebble/v2"
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// loadLogs reads and verifies every log. A lost file can leave a hole in the middle of a log, which must be found
-// before the replica votes. Raft is about to read the same entries anyway.
+// loadLogs reads and verifies every log. A damaged entry in the middle of a log must be found before the replica votes.
+// Of the retired segments, which hold the backlog, it checks only the size and leaves the rest to the scrub.
 func (s *Store) loadLogs() error {
-	groups, err := s.groupsInLog()
+	if err := s.makeDirectory(s.path(disk.LogDir)); err != nil {
+		return err
+	}
+	names, err := s.fs.List(s.path(disk.LogDir))
 	if err != nil {
 		return err
 	}
-	for g := range s.watermarks.last.groups {
-		groups[g] = struct{}{}
+	files := make(map[uint32]map[string]bool) // the suffixes of each group's files
+	add := func(group uint32) map[string]bool {
+		if files[group] == nil {
+			files[group] = make(map[string]bool)
+		}
+		return files[group]
 	}
-	for g := range s.votes.groups {
-		groups[g] = struct{}{}
+	for _, name := range names {
+		if group, suffix, ok := parseGroupFile(name); ok {
+			add(group)[suffix] = true
+		}
 	}
-	for g := range groups {
-		l := newLog(s, g)
-		if err := l.load(); err != nil {
+	for group := range s.watermarks.last.groups {
+		add(group)
+	}
+	for group := range s.votes.groups {
+		add(group)
+	}
+	for group := range files {
+		if err := s.Log(group).load(files[group]); err != nil {
 			return err
 		}
-		s.logs[g] = l
 	}
-	for g, m := range s.watermarks.last.groups {
-		if err := s.logs[g].checkWatermark(m); err != nil {
-			return err
-		}
-	}
-	return nil
+	// An earlier process may have been killed before it synced the directory.
+	return syncDir(s.fs, s.path(disk.LogDir))
 }
 
-// groupsInLog returns the groups that have keys in the log database.
-func (s *Store) groupsInLog() (groups map[uint32]struct{}, err error) {
-	it, err := s.logDB.NewIter(nil)
-	if err != nil {
-		return nil, err
-	}
-	groups = make(map[uint32]struct{})
-	for ok := it.First(); ok; {
-		group := binary.BigEndian.Uint32(it.Key())
-		groups[group] = struct{}{}
-		ok = it.SeekGE(logKey(group, 0xff))
-	}
-	return groups, errors.Join(it.Error(), it.Close())
-}
-
-// load reads and verifies a log. The tail record is authoritative: entries after it are deleted.
-func (l *Log) load() error {
-	corrupt := func(err error) error {
-		return &CorruptError{Path: l.s.path(disk.LogDir), Remedy: remedyLog, Err: fmt.Errorf("log of group %d: %w", l.group, err)}
-	}
-	var b logBounds
-	var head logHeadRecord
-	err := errors.Join(
-		l.record(logTail, func(v []byte) error { return parseFixed(v, &b.last, &b.lastTerm, &b.cum) }),
-		l.record(logHead, func(v []byte) error { return parseFixed(v, &head.first, &head.before) }),
-	)
-	if err != nil {
-		return corrupt(err)
-	}
-	if !b.empty() {
-		if head.first == 0 || head.first > b.last {
-			return corrupt(fmt.Errorf("invalid bounds: first index %d, last index %d", head.first, b.last))
-		}
-		b.first, b.before = head.first, head.before
-		if err := l.verify(b); err != nil {
-			return corrupt(err)
-		}
-	} else {
-		head = logHeadRecord{}
-	}
-	if err := l.removeAbove(b.last); err != nil {
-		return err
-	}
-	l.bounds, l.released = b, head
+// load reads a log whose files have the given suffixes. It changes no file of a damaged log, which may be the best
+// remaining copy.
+func (l *Log) load(files map[string]bool) error {
 	l.hard = l.s.votes.groups[l.group]
-	l.watermarkLimit = watermark{generation: l.hard.generation, index: b.last, term: b.lastTerm}
-	return nil
-}
-
-func (l *Log) record(kind byte, parse func([]byte) error) error {
-	v, closer, err := l.s.logDB.Get(logKey(l.group, kind))
-	if err == pebble.ErrNotFound {
+	damage := &DamagedError{Group: l.group}
+	if path, err := l.loadSegments(files); isDamage(err) {
+		damage.Path, damage.Err = path, err
+		l.list, l.last, l.lastTerm = segmentList{created: l.list.created}, 0, 0
+	} else if err != nil {
+		return fmt.Errorf("%s: %w", path, err)
+	}
+	l.listedFirst = l.list.first
+	l.watermarkLimit = watermark{generation: l.hard.generation, index: l.last, term: l.lastTerm}
+	m := l.s.watermarks.last.groups[l.group]
+	switch {
+	case m.generation < l.hard.generation: // the newer watermark slot was lost, and m is from an earlier generation
+		m = l.watermarkLimit
+	case m.generation > l.hard.generation && m == (watermark{generation: m.generation, applied: m.applied}):
+		l.watermarkLimit = watermark{generation: m.generation}
+		return l.startGeneration(m.generation) // finish a Reseed that a crash interrupted
+	case damage.Err == nil:
+		damage.Path, damage.Err = l.checkWatermark(m)
+	}
+	if damage.Err != nil {
+		l.damage, l.watermarkLimit, l.hard.generation = damage, m, m.generation
+		l.s.cfg.Logger.Error("log is damaged; this replica must not vote", "group", l.group, errAttr(damage))
 		return nil
 	}
-	if err != nil {
-		return err
+	delete(files, disk.SegmentList)
+	for _, g := range l.list.segments {
+		delete(files, segmentSuffix(g.number))
 	}
-	return errors.Join(parse(v), closer.Close())
-}
-
-// verify checks that all entries are present, that terms do not decrease, and that the cumulative sizes add up.
-func (l *Log) verify(b logBounds) error {
-	it, err := l.s.logDB.NewIter(&pebble.IterOptions{
-		LowerBound: entryKey(nil, l.group, b.first), UpperBound: entryKey(nil, l.group, b.last+1),
-	})
-	if err != nil {
-		return err
-	}
-	prev := storedEntry{cum: b.before}
-	prev.Index = b.first - 1
-	for ok := it.First(); ok; ok = it.Next() {
-		value, err := it.ValueAndErr()
-		if err != nil {
-			return errors.Join(err, it.Close())
-		}
-		e, _, err := parseEntryHeader(it.Key(), value)
-		switch {
-		case err != nil:
-		case e.Index != prev.Index+1:
-			err = fmt.Errorf("entries %d to %d are missing", prev.Index+1, e.Index-1)
-		case e.Term < prev.Term:
-			err = fmt.Errorf("entry %d has term %d after %d", e.Index, e.Term, prev.Term)
-		case e.cum != prev.cum+entryKeyLen+uint64(len(value)):
-			err = fmt.Errorf("entry %d has the wrong cumulative size", e.Index)
-		}
-		if err != nil {
-			return errors.Join(err, it.Close())
-		}
-		prev = e
-	}
-	if err := errors.Join(it.Error(), it.Close()); err != nil {
-		return err
-	}
-	if prev.Index != b.last || prev.Term != b.lastTerm || prev.cum != b.cum {
-		return fmt.Errorf("expected the last entry to be %d of term %d, found %d of term %d",
-			b.last, b.lastTerm, prev.Index, prev.Term)
+	for suffix := range files {
+		l.removeFile(suffix)
 	}
 	return nil
 }
 
-// removeAbove deletes any entries after last.
-func (l *Log) removeAbove(last uint64) error {
-	it, err := l.s.logDB.NewIter(&pebble.IterOptions{
-		LowerBound: entryKey(nil, l.group, last+1), UpperBound: entriesEnd(l.group),
-	})
+// loadSegments reads the segment list and the segments. With an error it returns the path of the file.
+func (l *Log) loadSegments(files map[string]bool) (path string, err error) {
+	if files[disk.Damaged] {
+		path, err := l.s.readDamageRecord(l.path(disk.Damaged))
+		return path, fmt.Errorf("%w: %w", errInvalidRecord, err)
+	}
+	path = l.path(disk.SegmentList)
+	b, err := readFile(l.s.fs, path)
+	if isNotExist(err) {
+		// The first segment is created before the list. If it had entries, the watermarks reveal that.
+		for suffix := range files {
+			if strings.HasSuffix(suffix, disk.SegmentSuffix) && suffix != segmentSuffix(1) {
+				return path, err
+			}
+		}
+		return "", nil
+	}
+	if err == nil {
+		l.list, err = parseSegmentList(b)
+	}
+	if err != nil {
+		return path, err
+	}
+	for _, g := range l.list.segments {
+		if err := l.loadSegment(g); err != nil {
+			return l.segmentPath(g.number), err
+		}
+		l.last = g.last
+	}
+	if l.list.first == 0 || l.list.first > l.last {
+		l.last, l.lastTerm = 0, 0
+		l.list.setFirst(0)
+	}
+	return "", nil
+}
+
+func (l *Log) loadSegment(g *segment) error {
+	path := l.segmentPath(g.number)
+	info, err := l.s.fs.Stat(path)
+	switch {
+	case isNotExist(err) && !g.sealed(): // a crash lost the directory entry of a new segment
+		g.offsets = []uint32{uint32(len(segmentMagic))}
+		return nil
+	case err != nil:
+		return err
+	case info.Size() < g.size:
+		return fmt.Errorf("%w: the file has %d bytes instead of %d", errInvalidRecord, info.Size(), g.size)
+	case g.sealed() && (l.list.first == 0 || g.last < l.list.first):
+		return nil
+	}
+	f, err := l.s.fs.Open(path)
 	if err != nil {
 		return err
 	}
-	found := it.First()
-	if err := errors.Join(it.Error(), it.Close()); err != nil || !found {
-		return err
+	var term uint64
+	if g.sealed() {
+		g.offsets, term, err = g.verify(f)
+	} else if term, err = g.recover(f, info.Size()); err == nil {
+		err = f.SyncData() // a killed process may have written entries without syncing them
 	}
-	l.s.cfg.Logger.Warn("deleting log entries after the last index", "group", l.group, "last", last)
-	return l.s.logDB.DeleteRange(entryKey(nil, l.group, last+1), entriesEnd(l.group), pebble.Sync)
+	l.lastTerm = cmp.Or(term, l.lastTerm)
+	return errors.Join(err, f.Close())
 }
 
-// checkWatermark marks the log as damaged if its entries, term or generation are below m.
-func (l *Log) checkWatermark(m watermark) error {
-	if m.generation < l.hard.generation {
-		return nil // the newer watermark slot was lost, and m is from an earlier generation
+// checkWatermark returns an error and the affected file if the log's entries, term or generation are below m.
+func (l *Log) checkWatermark(m watermark) (path string, err error) {
+	switch {
+	case m.exceeds(l.last, l.lastTerm):
+		path = l.s.path(disk.LogDir)
+		if g := l.list.unsealed(); g != nil {
+			path = l.segmentPath(g.number)
+		}
+		return path, fmt.Errorf("it was synced up to entry %d of term %d, but now ends at entry %d of term %d",
+			m.index, m.term, l.last, l.lastTerm)
+	case l.hard.term < m.current || l.hard.generation != m.generation:
+		return l.s.path(disk.Votes), fmt.Errorf("it had reached term %d in generation %d, but is now at term %d in generation %d",
+			m.current, m.generation, l.hard.term, l.hard.generation)
 	}
-	if m.generation > l.hard.generation && m == (watermark{generation: m.generation, applied: m.applied}) {
-		l.startGeneration(m.generation) // finish a Reseed that a crash interrupted
-		return nil
-	}
-	short := m.exceeds(l.bounds.last, l.bounds.lastTerm)
-	if !short && l.hard.term >= m.current && l.hard.generation == m.generation {
-		return nil
-	}
-	file := disk.LogDir
-	if !short {
-		file = disk.Votes
-	}
-	l.damage = &DamagedError{
-		Path: l.s.path(file), Group: l.group, MarkIndex: m.index, MarkTerm: m.term, MarkCurrent: m.current,
-		LastIndex: l.bounds.last, LastTerm: l.bounds.lastTerm, Current: l.hard.term,
-	}
-	l.watermarkLimit, l.hard.generation = m, m.generation
-	l.s.cfg.Logger.Error("log is damaged; this replica must not vote", "group", l.group, errAttr(l.damage))
-	return nil
+	return "", nil
 }

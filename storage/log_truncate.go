@@ -1,143 +1,106 @@
 package storage
 
 import (
-	"github.com/cockroachdb/pebble/v2"
+	"slices"
+
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// releaseBytes is how much TruncateBefore accumulates before it issues a range deletion. Each deletion is a tombstone
-// that slows later reads.
-const releaseBytes = 16 << 20
-
 // TruncateBefore removes the entries below index i. It syncs only if the log becomes empty. Otherwise some entries may
-// reappear after a crash, contiguous with the others. Their space is reclaimed once 16 MiB have accumulated, or after
-// ReleaseSpace.
+// reappear after a crash, contiguous with the others. The collector deletes the segments once the State has applied
+// their entries and does not need their payloads.
 func (l *Log) TruncateBefore(i uint64) error {
-	leave, err := l.s.enter()
+	done, err := l.writable()
 	if err != nil {
 		return err
 	}
-	defer leave()
-	l.wmu.Lock()
-	defer l.wmu.Unlock()
-	b := l.bounds
+	defer done()
 	switch {
-	case b.empty() || i <= b.first:
-		return nil
-	case i > b.last:
-		return l.clear()
-	}
-	before, err := l.read(i - 1)
-	if err != nil {
-		return err
-	}
-	l.mu.Lock()
-	l.bounds.first, l.bounds.before = i, before.cum
-	l.recent.truncateBefore(i)
-	l.mu.Unlock()
-	if before.cum-l.released.before >= l.s.releaseBytes {
-		l.release()
+	case l.last == 0 || i <= l.list.first:
+	case i > l.last:
+		l.truncateTail(l.last+1, Entry{})
+	default:
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		l.list.setFirst(i)
+		l.recent.truncateBefore(i)
 	}
 	return nil
 }
 
-// ReleaseSpace starts reclaiming the space of the entries that TruncateBefore has removed. It does not wait.
-func (l *Log) ReleaseSpace() error {
-	leave, err := l.s.enter()
+// DeleteBefore is TruncateBefore for a log without a State. It also deletes the segments.
+func (l *Log) DeleteBefore(i uint64) error {
+	if err := l.TruncateBefore(i); err != nil {
+		return err
+	}
+	done, err := l.writable()
 	if err != nil {
 		return err
 	}
-	defer leave()
-	l.wmu.Lock()
-	defer l.wmu.Unlock()
-	if l.bounds.empty() || l.bounds.first == l.released.first {
-		return nil
-	}
-	l.release()
-	_, err = l.s.logDB.AsyncFlush()
-	l.s.fail("cannot flush log", err)
+	defer done()
+	l.deleteSegments(func(*segment) bool { return true })
 	return nil
 }
 
-// release deletes the entries before the first index, and records that index so that later reads start after the
-// tombstones.
-func (l *Log) release() {
-	next := logHeadRecord{first: l.bounds.first, before: l.bounds.before}
-	b := l.s.logDB.NewBatch()
-	from, to := entryKey(nil, l.group, l.released.first), entryKey(nil, l.group, next.first)
-	l.s.fail("cannot write log", b.DeleteRange(from, to, nil))
-	l.s.fail("cannot write log", b.Set(logKey(l.group, logHead), encodeFixed(next.first, next.before), nil))
-	disk.Point(l.s.cfg.FS, "release.before")
-	l.s.fail("cannot write log", b.Commit(pebble.NoSync))
-	l.s.fail("cannot write log", b.Close())
-	disk.Point(l.s.cfg.FS, "release.done")
+// deleteSegments deletes the retired segments for which obsolete returns true.
+func (l *Log) deleteSegments(obsolete func(*segment) bool) {
+	var removed []*segment
 	l.mu.Lock()
-	l.released = next
+	l.list.segments = slices.DeleteFunc(l.list.segments, func(g *segment) bool {
+		remove := g.retired() && obsolete(g)
+		if remove {
+			removed = append(removed, g)
+		}
+		return remove
+	})
 	l.mu.Unlock()
+	if len(removed) > 0 {
+		l.writeList(removed)
+	}
 }
 
-// TruncateFrom removes the entries from index i on, and returns when that is synced. It lowers the watermark first.
+// TruncateFrom removes the entries from index i on, and returns when that is synced. None of them may have been applied.
 func (l *Log) TruncateFrom(i uint64) error {
-	leave, err := l.s.enter()
+	done, err := l.writable()
 	if err != nil {
 		return err
 	}
-	defer leave()
-	l.wmu.Lock()
-	defer l.wmu.Unlock()
-	b := l.bounds
-	switch {
-	case l.damage != nil:
-		return l.damage
-	case b.empty() || i > b.last:
+	defer done()
+	if l.last == 0 || i > l.last {
 		return nil
-	case i <= b.first:
-		return l.clear()
 	}
-	last, err := l.read(i - 1)
-	if err != nil {
-		return err
+	var last Entry
+	if i > l.list.first {
+		if last, err = l.read(i - 1); err != nil {
+			return err
+		}
 	}
+	l.truncateTail(max(i, l.list.first), last)
+	return nil
+}
+
+// truncateTail durably removes the entries from index i on from the segments, and makes last the log's last entry. If
+// last is zero the log becomes empty, and all remaining segments are retired.
+func (l *Log) truncateTail(i uint64, last Entry) {
 	l.lowerWatermark(last.Index, last.Term)
-	next := b
-	next.last, next.lastTerm, next.cum = last.Index, last.Term, last.cum
-	batch := l.s.logDB.NewBatch()
-	l.s.fail("cannot write log", batch.DeleteRange(entryKey(nil, l.group, i), entriesEnd(l.group), nil))
-	l.s.fail("cannot write log", batch.Set(logKey(l.group, logTail), encodeFixed(next.last, next.lastTerm, next.cum), nil))
-	l.commit("truncate", batch)
+	l.sealSegment()
 	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.bounds = next
-	l.recent.truncateFrom(i)
-	return nil
-}
-
-// clear lowers the watermark and then durably empties the log.
-func (l *Log) clear() error {
-	if l.damage != nil {
-		return l.damage
+	removed := l.list.cut(i)
+	l.last, l.lastTerm = last.Index, last.Term
+	l.recent.truncateFrom(last.Index + 1)
+	if last.Index == 0 {
+		l.list.setFirst(0)
 	}
-	l.lowerWatermark(0, 0)
-	l.commit("truncate", l.clearBatch())
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.resetBounds()
-	return nil
+	l.mu.Unlock()
+	l.writeList(removed)
 }
 
-func (l *Log) clearBatch() *pebble.Batch {
-	b := l.s.logDB.NewBatch()
-	l.s.fail("cannot write log", b.DeleteRange(entryKey(nil, l.group, 0), entriesEnd(l.group), nil))
-	for _, kind := range []byte{logTail, logHead} {
-		l.s.fail("cannot write log", b.Delete(logKey(l.group, kind), nil))
+// close persists the first index, so that the next Open does not read truncated entries, and closes the last segment.
+func (l *Log) close() error {
+	if l.damage == nil && l.listedFirst != l.list.first {
+		l.writeList(nil)
 	}
-	return b
-}
-
-// resetBounds empties the in-memory state of the log.
-func (l *Log) resetBounds() {
-	l.bounds, l.released = logBounds{}, logHeadRecord{}
-	l.recent = recentEntries{limit: l.recent.limit}
+	return l.closeWriter()
 }
 
 // lowerWatermark durably lowers the log's watermark to the given entry.
@@ -160,17 +123,17 @@ func (l *Log) watermark() watermark {
 	return m
 }
 
-// Damage returns a *DamagedError if the log has lost synced entries or votes, and nil otherwise. A damaged replica must
-// not vote or campaign until Reseed. Append, TruncateFrom, SetTerm and SetVote return the same error. It does not
-// block.
+// Damage returns a *DamagedError if the log has lost synced entries, payloads or votes, and nil otherwise. A damaged
+// replica must not vote or campaign until Reseed. Every other write returns the same error. It does not block.
 func (l *Log) Damage() error {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	return l.damage
 }
 
-// Reseed durably increments the generation and discards the entries, term, vote, watermark and damage. It does not
-// change the State.
+// Reseed durably increments the generation and discards the segments, term, vote, watermark and damage. It also empties
+// the group's State if that refers to payloads, because the pointers would dangle. No commit may run concurrently, and
+// the group's Exports and Iters must be closed.
 func (l *Log) Reseed() error {
 	leave, err := l.s.enter()
 	if err != nil {
@@ -188,21 +151,40 @@ func (l *Log) Reseed() error {
 	l.mu.Unlock()
 	l.s.fail("cannot write watermarks", l.s.updateWatermarks())
 	disk.Point(l.s.cfg.FS, "reseed.marked")
-	l.startGeneration(generation)
-	return nil
+	return l.startGeneration(generation)
 }
 
-// startGeneration empties the log and resets the hard state. The hard state is written last, so Open repeats this until
-// it has completed.
-func (l *Log) startGeneration(generation uint64) {
-	l.commit("reseed", l.clearBatch())
+// startGeneration empties the state and the log, and resets the hard state. The hard state is written last, so Open
+// repeats this until it has completed.
+func (l *Log) startGeneration(generation uint64) error {
+	st, err := l.s.state(l.group)
+	if err != nil {
+		return err
+	}
+	if err := st.discardReferences(); err != nil {
+		return err
+	}
+	disk.Point(l.s.cfg.FS, "reseed.discarded")
+	l.s.fail("cannot write log", l.closeWriter())
 	l.mu.Lock()
-	l.resetBounds()
+	l.list, l.last, l.lastTerm = segmentList{created: l.list.created}, 0, 0
+	l.recent = recentEntries{limit: l.recent.limit}
 	l.watermarkLimit = watermark{generation: generation}
 	l.mu.Unlock()
+	l.writeList(nil)
+	dir := l.s.path(disk.LogDir)
+	names, err := l.s.fs.List(dir)
+	l.s.fail("cannot write log", err)
+	for _, name := range names {
+		if group, suffix, ok := parseGroupFile(name); ok && group == l.group && suffix != disk.SegmentList {
+			l.removeFile(suffix)
+		}
+	}
+	l.s.fail("cannot write log", syncDir(l.s.fs, dir)) // the damage record must not reappear
 	l.storeHard(hardState{generation: generation})
 	disk.Point(l.s.cfg.FS, "reseed.done")
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.damage = nil
+	return nil
 }

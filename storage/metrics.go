@@ -10,15 +10,15 @@ const metricPrefix = "posthouse_storage_"
 
 var diskBuckets = prometheus.ExponentialBuckets(50e-6, 2, 18) // 50 us to 6.5 s
 
-// metrics holds the Store's counters. Their labels are bounded: a database or a file class.
+// metrics holds the Store's counters. Their labels are bounded: the log or the state, or a file class.
 type metrics struct {
 	all        []prometheus.Collector // the collectors behind the fields below
 	registered []prometheus.Collector
 
-	byClass              []prometheus.Observer // fsync durations
-	append, apply        prometheus.Observer
-	logBytes, stateBytes prometheus.Counter
-	flushes, stalls      *prometheus.CounterVec // by database
+	byClass                     []prometheus.Observer // fsync durations
+	append, apply               prometheus.Observer
+	logBytes, stateBytes        prometheus.Counter
+	flushes, stalls, movedBytes prometheus.Counter
 
 	slow, hanging, restores, scrubBytes prometheus.Counter
 	scrubbed                            prometheus.Gauge // time of the last successful scrub
@@ -47,12 +47,13 @@ func newMetrics() *metrics {
 	m.append, m.apply = commit.WithLabelValues(disk.LogDir), commit.WithLabelValues(disk.StateDir)
 	bytes := counters("committed_bytes_total", "Bytes of committed batches, before write amplification.", "db")
 	m.logBytes, m.stateBytes = bytes.WithLabelValues(disk.LogDir), bytes.WithLabelValues(disk.StateDir)
-	m.flushes = counters("flushes_total", "Memtables flushed.", "db")
-	m.stalls = counters("write_stalls_total", "Times that commits were stalled because flushing fell behind.", "db")
+	m.flushes = counter("flushes_total", "Memtables flushed.")
+	m.stalls = counter("write_stalls_total", "Times that commits were stalled because flushing fell behind.")
+	m.movedBytes = counter("moved_bytes_total", "Bytes of payloads moved from sparse segments into the state database.")
 	m.slow = counter("disk_slow_total", "Syncs that exceeded the slow-disk threshold.")
 	m.hanging = counter("disk_hanging_total", "Reports of a disk operation that was still blocked after several seconds.")
 	m.restores = counter("restores_total", "Replica states replaced by a snapshot.")
-	m.scrubBytes = counter("scrub_bytes_total", "Bytes of tables read to verify their checksums.")
+	m.scrubBytes = counter("scrub_bytes_total", "Bytes of segments and tables read to verify their checksums.")
 	m.scrubbed = prometheus.NewGauge(prometheus.GaugeOpts{
 		Name: metricPrefix + "scrub_timestamp_seconds",
 		Help: "Unix time of the last successful scrub, or 0 if there was none since startup.",
@@ -88,35 +89,38 @@ func (m *metrics) unregister(r prometheus.Registerer) {
 type sizeCollector struct{ s *Store }
 
 func (c sizeCollector) Describe(ch chan<- *prometheus.Desc) {
-	for _, m := range c.sample(map[string]*pebble.Metrics{disk.LogDir: {}}) {
+	for _, m := range c.sample(&pebble.Metrics{}) {
 		ch <- m.Desc()
 	}
 }
 
 func (c sizeCollector) Collect(ch chan<- prometheus.Metric) {
-	var databases map[string]*pebble.Metrics
+	var database *pebble.Metrics
 	if leave, err := c.s.enter(); err == nil {
-		databases = map[string]*pebble.Metrics{disk.LogDir: c.s.logDB.Metrics(), disk.StateDir: c.s.stateDB.Metrics()}
+		database = c.s.stateDB.Metrics()
 		leave()
 	}
-	for _, m := range c.sample(databases) {
+	for _, m := range c.sample(database) {
 		ch <- m
 	}
 }
 
-// sample returns the metrics of the volume, the logs and the given databases.
-func (c sizeCollector) sample(databases map[string]*pebble.Metrics) (all []prometheus.Metric) {
+// sample returns the metrics of the volume, the logs and, unless m is nil, the state database.
+func (c sizeCollector) sample(m *pebble.Metrics) (all []prometheus.Metric) {
 	const gauge, counter = prometheus.GaugeValue, prometheus.CounterValue
 	add := func(kind prometheus.ValueType, name, help string, v float64, db ...string) {
 		desc := prometheus.NewDesc(metricPrefix+name, help, []string{"db"}[:len(db)], nil)
 		all = append(all, prometheus.MustNewConstMetric(desc, kind, v, db...))
 	}
-	sp, waiting, logs := c.s.Space(), 0.0, int64(0)
+	sp, waiting, logs, segments := c.s.Space(), 0.0, int64(0), int64(0)
 	if sp.Waiting {
 		waiting = 1
 	}
 	for _, l := range c.s.openLogs() {
 		logs += l.Bytes()
+		for _, g := range l.segments() {
+			segments += g.size
+		}
 	}
 	add(gauge, "disk_free_bytes", "Free space on the data volume, in bytes.", float64(sp.Free))
 	add(gauge, "disk_total_bytes", "Size of the data volume, in bytes.", float64(sp.Total))
@@ -125,16 +129,15 @@ func (c sizeCollector) sample(databases map[string]*pebble.Metrics) (all []prome
 	add(gauge, "space_waiting", "1 while writes are waiting for disk space.", waiting)
 	add(gauge, "memory_budget_bytes", "Maximum memory use of the block cache and memtables, in bytes.", float64(c.s.MemoryBudget()))
 	add(gauge, "log_bytes", "Size of the Raft logs of all groups, in bytes.", float64(logs))
-	for db, m := range databases {
-		add(gauge, "disk_bytes", "Disk space used by a database, in bytes.", float64(m.DiskSpaceUsage()), db)
-		add(gauge, "memtable_bytes", "Bytes of memtables in use.", float64(m.MemTable.Size), db)
-		add(gauge, "read_amplification", "Maximum number of tables that a read must consult.", float64(m.ReadAmp()), db)
-		add(counter, "compacted_bytes_total", "Bytes written by compactions.", float64(m.Total().TableBytesCompacted), db)
-		add(counter, "flushed_bytes_total", "Bytes written by flushes.", float64(m.Levels[0].TableBytesFlushed), db)
-		if db == disk.LogDir {
-			add(counter, "wal_bytes_total", "Bytes written to the write-ahead log.", float64(m.WAL.BytesWritten))
-			add(gauge, "cache_bytes", "Bytes in the block cache.", float64(m.BlockCache.Size))
-		}
+	const diskHelp = "Disk space used by the segments or by the state database, in bytes."
+	add(gauge, "disk_bytes", diskHelp, float64(segments), disk.LogDir)
+	if m != nil {
+		add(gauge, "disk_bytes", diskHelp, float64(m.DiskSpaceUsage()), disk.StateDir)
+		add(gauge, "memtable_bytes", "Bytes of memtables in use.", float64(m.MemTable.Size))
+		add(gauge, "read_amplification", "Maximum number of tables that a read must consult.", float64(m.ReadAmp()))
+		add(counter, "compacted_bytes_total", "Bytes written by compactions.", float64(m.Total().TableBytesCompacted))
+		add(counter, "flushed_bytes_total", "Bytes written by flushes.", float64(m.Levels[0].TableBytesFlushed))
+		add(gauge, "cache_bytes", "Bytes in the block cache.", float64(m.BlockCache.Size))
 	}
 	return all
 }

@@ -21,7 +21,7 @@ func TestMetricsRegistration(t *testing.T) {
 	seedState(t, s, 1)
 	got := gather(t, reg)
 	for _, want := range []string{
-		"posthouse_storage_fsync_seconds{class=log-wal}", "posthouse_storage_commit_seconds{db=log}",
+		"posthouse_storage_fsync_seconds{class=segment}", "posthouse_storage_commit_seconds{db=log}",
 		"posthouse_storage_commit_seconds{db=state}",
 		"posthouse_storage_flushes_total{db=state}", "posthouse_storage_disk_bytes{db=log}", "posthouse_storage_log_bytes",
 		"posthouse_storage_disk_free_bytes", "posthouse_storage_memory_budget_bytes", "posthouse_storage_wal_bytes_total",

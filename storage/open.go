@@ -12,8 +12,8 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// Open opens a data directory, and initializes it if it is empty. It replays the write-ahead log and verifies every
-// Raft log, so it can take a while.
+// Open opens a data directory, and initializes it if it is empty. It verifies every Raft log, so it can take a
+// while. That time does not depend on the number of stored payloads.
 //
 // On a full disk it logs that and waits for space until ctx is done. The directory then stays locked until space
 // appears or the process exits. Open returns a *CorruptError for damaged files, ErrLocked for a directory in use, and
@@ -71,8 +71,7 @@ func newStore(cfg Config, volume int64) *Store {
 		states:  make(map[uint32]*State),
 		exports: make(map[*Export]struct{}),
 
-		tableBytes:   tableBytes,
-		releaseBytes: uint64(min(releaseBytes, volume/256)),
+		tableBytes: tableBytes,
 	}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	checked, health := vfs.WithDiskHealthChecks(disk.VFS(cfg.FS), max(cfg.SlowDisk, minHangThreshold), nil, s.onDiskHang)
@@ -104,13 +103,10 @@ func (s *Store) open() error {
 		return err
 	}
 	s.cache = pebble.NewCache(s.cfg.Cache)
-	if s.logDB, err = s.openChecked(disk.LogDir, remedyLog, s.logOptions); err != nil {
-		return err
-	}
 	if err = s.openVotes(); err != nil {
 		return err
 	}
-	if s.stateDB, err = s.openChecked(disk.StateDir, remedyState, s.stateOptions); err != nil {
+	if s.stateDB, err = s.openStateDatabase(); err != nil {
 		return err
 	}
 	if err := s.loadLogs(); err != nil {
@@ -134,6 +130,7 @@ func (s *Store) open() error {
 	s.wg.Go(s.watermarkLoop)
 	s.wg.Go(func() { s.every(min(s.cfg.SpaceInterval, s.cfg.ExportIdle), s.expireExports) })
 	s.wg.Go(s.reclaimLoop)
+	s.wg.Go(s.collectLoop)
 	if s.cfg.ScrubInterval > 0 {
 		s.wg.Go(s.scrubLoop)
 	}
@@ -182,7 +179,7 @@ func (s *Store) makeDirectory(dir string) error {
 }
 
 // loadIdentity reads the directory's identity, or creates one. The identity is written first, marked incomplete, and
-// completed once everything else exists. So databases without an identity indicate damage, and are never overwritten.
+// completed once everything else exists. So data files without an identity indicate damage, and are never overwritten.
 func (s *Store) loadIdentity() error {
 	id, err := readIdentity(s.fs, s.cfg.Dir)
 	switch {
@@ -224,10 +221,7 @@ func (s *Store) create() error {
 		s.cache.Unref()
 		s.cache = nil
 	}()
-	if err := s.createDatabase(disk.LogDir, s.logOptions()); err != nil {
-		return err
-	}
-	if err := s.createDatabase(disk.StateDir, s.stateOptions()); err != nil {
+	if err := s.createStateDatabase(); err != nil {
 		return err
 	}
 	if err := createWatermarks(s.fs, s.cfg.Dir); err != nil {

@@ -12,12 +12,10 @@ import (
 )
 
 // Pebble compacts L0 only when enough tables overlap. With few writes that does not happen, and up to a whole L0 of
-// deleted messages stays on disk. Tables that do not overlap, like those of a log, stay until there are 500. So the
-// Store compacts recently deleted ranges itself if they still take up space.
+// deleted keys stays on disk. So the Store compacts recently deleted ranges itself if they still take up space.
 const (
-	reclaimInterval    = 3 * time.Second // longer than the state's FlushDelayDeleteRange
-	minLogReclaimBytes = 64 << 20        // truncated entries stay below this while Pebble keeps up by itself
-	maxTrackedRanges   = 64              // if there are more ranges, each one is small
+	reclaimInterval  = 3 * time.Second // longer than FlushDelayDeleteRange, and than a snapshot of the collector lasts
+	maxTrackedRanges = 64              // if there are more ranges, each one is small
 )
 
 // deletions tracks the recently deleted ranges of the state database.
@@ -48,33 +46,18 @@ func (d *deletions) take() []pebble.KeyRange {
 	return r
 }
 
-// truncatedRanges returns the key range before the first entry of each log.
-func (s *Store) truncatedRanges() (ranges []pebble.KeyRange) {
-	for _, l := range s.openLogs() {
-		r := pebble.KeyRange{Start: entryKey(nil, l.group, 0), End: entriesEnd(l.group)}
-		l.mu.RLock()
-		if !l.bounds.empty() {
-			r.End = entryKey(nil, l.group, l.released.first)
-		}
-		l.mu.RUnlock()
-		ranges = append(ranges, r)
-	}
-	return ranges
-}
-
 // reclaimLoop periodically compacts the ranges that were deleted before the previous tick.
 func (s *Store) reclaimLoop() {
-	var stateRanges, logRanges []pebble.KeyRange
+	var ranges []pebble.KeyRange
 	s.every(reclaimInterval, func() {
-		minState, minLog := s.cfg.StateMemory, min(minLogReclaimBytes, s.volume/32)
+		minBytes := s.cfg.StateMemory
 		if s.Space().Level >= SpaceLow {
-			minState, minLog = minState/8, minLog/8
+			minBytes /= 8
 		}
-		err := errors.Join(compactRanges(s.ctx, s.stateDB, stateRanges, minState), compactRanges(s.ctx, s.logDB, logRanges, minLog))
-		if err != nil && s.ctx.Err() == nil {
+		if err := compactRanges(s.ctx, s.stateDB, ranges, minBytes); err != nil && s.ctx.Err() == nil {
 			s.cfg.Logger.Warn("cannot compact deleted data; its disk space will be reclaimed later", errAttr(err))
 		}
-		stateRanges, logRanges = s.deleted.take(), s.truncatedRanges()
+		ranges = s.deleted.take()
 	})
 }
 

@@ -16,7 +16,7 @@ import (
 // scrubPace is the number of bytes that a scrub reads between checks of its rate.
 const scrubPace = 256 << 10
 
-// scrubLoop verifies all tables at startup and then once per ScrubInterval. A table can go unread for weeks, and its
+// scrubLoop verifies all files at startup and then once per ScrubInterval. A file can go unread for weeks, and its
 // damage would otherwise be found only when this replica is the last one left.
 func (s *Store) scrubLoop() {
 	for pause := time.Duration(0); s.sleep(pause); pause = s.cfg.ScrubInterval {
@@ -32,26 +32,48 @@ func (s *Store) scrubLoop() {
 	}
 }
 
-// scrub verifies the checksum of every block of every table, bypassing the block cache and limited to ScrubRate. Damage
-// is fatal, as it is for a normal read. It returns the number of bytes read.
+// scrub verifies the checksum of every record of every segment, and of every block of every table. It bypasses the block
+// cache and is limited to ScrubRate. Damage is fatal, as it is for a normal read. It returns the number of bytes read.
 func (s *Store) scrub() (int64, error) {
 	p := &scrubPacer{s: s, start: time.Now()}
-	for name, db := range map[string]*pebble.DB{disk.LogDir: s.logDB, disk.StateDir: s.stateDB} {
-		if err := s.scrubDatabase(p, name, db); err != nil {
+	for _, l := range s.openLogs() {
+		if err := l.scrub(p); err != nil {
 			return p.read, err
 		}
 	}
-	return p.read, nil
+	err := s.scrubDatabase(p)
+	return p.read, err
 }
 
-func (s *Store) scrubDatabase(p *scrubPacer, name string, db *pebble.DB) error {
-	tables, err := backingTables(db)
+func (l *Log) scrub(p *scrubPacer) error {
+	for _, g := range l.segments() {
+		if g.empty() || l.Damage() != nil {
+			continue
+		}
+		path := l.segmentPath(g.number)
+		f, err := l.s.fs.FS.Open(path, vfs.SequentialReadsOption) // bypass the guard, as scrubTable does
+		if err == nil {
+			_, _, err = g.verify(pacedFile{File: f, p: p})
+			err = errors.Join(err, f.Close())
+		}
+		if err != nil && !isDamage(err) && !errors.Is(err, syscall.EIO) {
+			return fmt.Errorf("%s: %w", path, err)
+		}
+		if now, _ := l.segmentOf(g.first); err != nil && now.number == g.number { // otherwise it has been deleted
+			l.s.corrupt(&CorruptError{Path: path, Remedy: remedySegment, Err: err})
+		}
+	}
+	return nil
+}
+
+func (s *Store) scrubDatabase(p *scrubPacer) error {
+	tables, err := backingTables(s.stateDB)
 	if err != nil {
 		return err
 	}
 	for table := range tables {
 		var errno syscall.Errno
-		path := s.fs.PathJoin(s.path(name), table+".sst")
+		path := s.fs.PathJoin(s.path(disk.StateDir), table+".sst")
 		err := s.scrubTable(p, path)
 		switch {
 		case err == nil:
@@ -62,10 +84,10 @@ func (s *Store) scrubDatabase(p *scrubPacer, name string, db *pebble.DB) error {
 			// An operating system error other than EIO does not imply damage.
 			return fmt.Errorf("%s: %w", path, err)
 		}
-		if now, err := backingTables(db); err != nil || !now[table] {
+		if now, err := backingTables(s.stateDB); err != nil || !now[table] {
 			continue // a compaction has replaced the table
 		}
-		s.corrupt(&CorruptError{Path: path, Remedy: s.remedy(name), Err: err})
+		s.corrupt(&CorruptError{Path: path, Remedy: remedyState, Err: err})
 	}
 	return nil
 }
@@ -128,7 +150,7 @@ func (p *scrubPacer) take(n int) error {
 	return nil
 }
 
-// pacedFile is a table file whose reads are rate limited.
+// pacedFile is a file whose reads are rate limited.
 type pacedFile struct {
 	vfs.File
 	p *scrubPacer

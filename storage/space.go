@@ -50,7 +50,7 @@ func isNoSpace(err error) bool {
 }
 
 // spaceMonitor polls the free disk space, manages the reserve file, and lets writers wait for space. Pebble must never
-// see a full disk as an error: a failed write-ahead log is fatal, and failed flushes are retried in a tight loop.
+// see a full disk as an error: a failed manifest write is fatal, and failed flushes are retried in a tight loop.
 type spaceMonitor struct {
 	fs  vfs.FS // not wrapped by guard
 	cfg Config

@@ -19,8 +19,13 @@ import (
 type State struct {
 	s     *Store
 	group uint32
+	log   *Log
 
-	mu             sync.Mutex // held while committing or replacing the state
+	collectMu sync.Mutex // held during a step of the collector, and while replacing the state; acquired before mu
+	collector collector
+
+	mu             sync.Mutex        // held while committing or replacing the state
+	deletedRanges  []pebble.KeyRange // references deleted since the collector's last round; guarded by mu
 	applied        atomic.Uint64
 	restored       atomic.Pointer[Restored]
 	watermarkLimit atomic.Uint64  // upper bound for the watermark of the applied index
@@ -36,7 +41,8 @@ type verifiedTables struct {
 
 // loadState reads and validates a group's metadata.
 func (s *Store) loadState(group uint32) (*State, error) {
-	st := &State{s: s, group: group}
+	st := &State{s: s, group: group, log: s.Log(group)}
+	st.collector.st = st
 	st.watermarkLimit.Store(^uint64(0))
 	durable, err := st.durableMeta()
 	if err != nil {
@@ -163,4 +169,37 @@ func (s *Store) flushState(ctx context.Context) error {
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
+}
+
+func (st *State) takeDeletedRanges() []pebble.KeyRange {
+	st.mu.Lock()
+	defer st.mu.Unlock()
+	ranges := st.deletedRanges
+	st.deletedRanges = nil
+	return ranges
+}
+
+// discardReferences durably empties the state if it refers to payloads. Otherwise the state does not depend on the
+// segments, and is only flushed, so that no deleted reference comes back.
+func (st *State) discardReferences() error {
+	st.collectMu.Lock()
+	defer st.collectMu.Unlock()
+	st.mu.Lock()
+	defer st.mu.Unlock()
+	st.collector = collector{st: st}
+	if st.hasReferences() {
+		st.watermarkLimit.Store(0)
+		st.s.fail("cannot write watermarks", st.s.updateWatermarks())
+		b := st.s.stateDB.NewBatch()
+		lower, upper := stateSpan(st.group)
+		st.s.fail("cannot build batch", b.DeleteRange(lower, upper, nil))
+		st.commit(b, 0)
+		st.restored.Store(nil)
+		st.s.deleted.add(lower, upper)
+	}
+	err := st.s.flushState(context.Background())
+	if err == nil {
+		st.watermarkLimit.Store(^uint64(0))
+	}
+	return err
 }

@@ -31,11 +31,10 @@ type Store struct {
 	identity   identityFile
 	watermarks *watermarkFile
 	votes      *votesFile
-	logDB      *pebble.DB
 	stateDB    *pebble.DB
 	deleted    deletions // recent range deletions in stateDB
 
-	// gate is read-locked by every call that uses a database, so that Close can wait for them.
+	// gate is read-locked by every call that uses the disk, so that Close can wait for them.
 	gate     sync.RWMutex
 	closing  atomic.Bool
 	failure  atomic.Pointer[error]
@@ -48,10 +47,9 @@ type Store struct {
 	wg       sync.WaitGroup
 	slow     chan vfs.DiskSlowInfo
 
-	tableBytes   int64  // the constant, except in tests
-	releaseBytes uint64 // the constant, or less on a small volume
-	closeOnce    sync.Once
-	closeErr     error // of Close
+	tableBytes int64 // the constant, except in tests
+	closeOnce  sync.Once
+	closeErr   error // of Close
 
 	mu      sync.Mutex
 	logs    map[uint32]*Log
@@ -61,7 +59,7 @@ type Store struct {
 
 func (s *Store) path(name string) string { return s.fs.PathJoin(s.cfg.Dir, name) }
 
-// enter starts a call that uses a database, and leave ends it. Calls must not nest, because a concurrent Close would
+// enter starts a call that uses the disk, and leave ends it. Calls must not nest, because a concurrent Close would
 // deadlock.
 func (s *Store) enter() (leave func(), err error) {
 	if err := s.Err(); err != nil {
@@ -140,6 +138,12 @@ func (s *Store) openLogs() []*Log {
 	return slices.Collect(maps.Values(s.logs))
 }
 
+func (s *Store) openStates() []*State {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.Collect(maps.Values(s.states))
+}
+
 // State returns a group's state, the same one on every call. It returns a *CorruptError if the state is below its
 // watermark or its snapshot record.
 func (s *Store) State(group uint32) (*State, error) {
@@ -148,13 +152,17 @@ func (s *Store) State(group uint32) (*State, error) {
 		return nil, err
 	}
 	defer leave()
+	return s.state(group)
+}
+
+func (s *Store) state(group uint32) (*State, error) {
 	s.mu.Lock()
 	st := s.states[group]
 	s.mu.Unlock()
 	if st != nil {
 		return st, nil
 	}
-	st, err = s.loadState(group)
+	st, err := s.loadState(group)
 	if err != nil {
 		return nil, err
 	}

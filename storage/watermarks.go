@@ -13,12 +13,12 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// The watermark file records, outside the databases, how much data has been synced. That distinguishes damage from a
-// crash. Without it, damage in the last block of a write-ahead log would look like a torn write, and a truncated
+// The watermark file records, outside the logs and the database, how much data has been synced. That distinguishes damage from a
+// crash. Without it, damage at the end of a segment would look like a torn write, and a truncated
 // manifest would look like an older one.
 //
 // A watermark is a lower bound. It is raised after the data is synced, and durably lowered before data is removed, so
-// an intact database is never below it. An update takes one sync, and a torn update leaves the previous watermarks.
+// intact data is never below it. An update takes one sync, and a torn update leaves the previous watermarks.
 var watermarkFormat = slotFormat{name: disk.Watermarks, magic: "PHMARKS1", size: 64 << 10}
 
 // watermark records what one group has synced.
@@ -38,23 +38,18 @@ func (m watermark) exceeds(index, term uint64) bool {
 
 // watermarkSet is the content of the watermark file.
 type watermarkSet struct {
-	groups    map[uint32]watermark
-	manifests map[string]manifestWatermark // by database directory name
+	groups   map[uint32]watermark
+	manifest manifestWatermark // of the state database; zero if unknown
 }
 
 func (s watermarkSet) equal(o watermarkSet) bool {
-	return maps.Equal(s.groups, o.groups) && maps.Equal(s.manifests, o.manifests)
+	return maps.Equal(s.groups, o.groups) && s.manifest == o.manifest
 }
 
 func (s watermarkSet) encode() []byte {
 	b := make([]byte, 0, 1024)
-	b = append(b, byte(len(s.manifests)))
-	for _, db := range slices.Sorted(maps.Keys(s.manifests)) {
-		m := s.manifests[db]
-		b = append(append(b, byte(len(db))), db...)
-		b = append(append(b, byte(len(m.name))), m.name...)
-		b = binary.BigEndian.AppendUint64(b, uint64(m.size))
-	}
+	b = append(append(b, byte(len(s.manifest.name))), s.manifest.name...)
+	b = binary.BigEndian.AppendUint64(b, uint64(s.manifest.size))
 	b = binary.BigEndian.AppendUint32(b, uint32(len(s.groups)))
 	for _, g := range slices.Sorted(maps.Keys(s.groups)) {
 		m := s.groups[g]
@@ -68,12 +63,8 @@ func (s watermarkSet) encode() []byte {
 
 func decodeWatermarks(b []byte) (watermarkSet, error) {
 	r := reader{b: b}
-	s := watermarkSet{groups: make(map[uint32]watermark), manifests: make(map[string]manifestWatermark)}
-	for range r.byte() {
-		db := string(r.take(int(r.byte())))
-		name := string(r.take(int(r.byte())))
-		s.manifests[db] = manifestWatermark{name: name, size: int64(r.uint64())}
-	}
+	s := watermarkSet{groups: make(map[uint32]watermark)}
+	s.manifest = manifestWatermark{name: string(r.take(int(r.byte()))), size: int64(r.uint64())}
 	for range r.uint32() {
 		if r.err != nil {
 			break
@@ -156,7 +147,7 @@ func (s *Store) watermarkLoop() {
 // updateWatermarks writes the current watermarks.
 func (s *Store) updateWatermarks() error {
 	return s.watermarks.update(func(before watermarkSet) (watermarkSet, error) {
-		next := s.withCurrentManifests(before)
+		next := s.withCurrentManifest(before)
 		s.mu.Lock()
 		logs, states := maps.Clone(s.logs), maps.Clone(s.states)
 		s.mu.Unlock()
@@ -181,17 +172,15 @@ func (s *Store) updateWatermarks() error {
 	})
 }
 
-// updateManifestWatermarks updates only the manifests' watermarks, for use after the databases are closed.
-func (s *Store) updateManifestWatermarks() error {
-	return s.watermarks.update(func(before watermarkSet) (watermarkSet, error) { return s.withCurrentManifests(before), nil })
+// updateManifestWatermark updates only the manifest's watermark, for use after the database is closed.
+func (s *Store) updateManifestWatermark() error {
+	return s.watermarks.update(func(before watermarkSet) (watermarkSet, error) { return s.withCurrentManifest(before), nil })
 }
 
-func (s *Store) withCurrentManifests(before watermarkSet) watermarkSet {
-	next := watermarkSet{groups: maps.Clone(before.groups), manifests: maps.Clone(before.manifests)}
-	for _, db := range []string{disk.LogDir, disk.StateDir} {
-		if m, ok := s.fs.manifestOf(s.path(db)); ok {
-			next.manifests[db] = m
-		}
+func (s *Store) withCurrentManifest(before watermarkSet) watermarkSet {
+	next := watermarkSet{groups: maps.Clone(before.groups), manifest: before.manifest}
+	if m, ok := s.fs.manifestOf(s.path(disk.StateDir)); ok {
+		next.manifest = m
 	}
 	return next
 }

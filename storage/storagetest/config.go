@@ -11,16 +11,16 @@ import (
 	"github.com/posthouse/posthouse/storage"
 )
 
-// Config returns a configuration for tests. It has tiny memtables so that flushes and compactions occur, no reserve
-// file, and polling intervals of a few milliseconds. Its Fatal fails the test and exits the calling goroutine. A test
+// Config returns a configuration for tests. It has tiny segments and memtables so that collections and compactions occur,
+// no reserve file, and polling intervals of a few milliseconds. Its Fatal fails the test and exits the calling goroutine. A test
 // that expects a fatal error should use NewFatal.
 func Config(t testing.TB, fs *FS, dir string) storage.Config {
 	return storage.Config{
 		Dir: dir, FS: fs.Handle(), Cluster: "cluster", Node: "node",
-		Logger:    slog.New(slog.NewTextHandler(testWriter{t}, &slog.HandlerOptions{Level: slog.LevelInfo})),
-		LogMemory: 1 << 20, StateMemory: 256 << 10, Cache: 1 << 20, Reserve: -1,
+		Logger:       slog.New(slog.NewTextHandler(testWriter{t}, &slog.HandlerOptions{Level: slog.LevelInfo})),
+		SegmentBytes: 128 << 10, StateMemory: 256 << 10, Cache: 1 << 20, Reserve: -1,
 		LowSpace: 2 << 20, FullSpace: 1 << 20,
-		SpaceInterval: 2 * time.Millisecond, WatermarkInterval: 2 * time.Millisecond,
+		SpaceInterval: 2 * time.Millisecond, WatermarkInterval: 2 * time.Millisecond, CollectInterval: 20 * time.Millisecond,
 		Fatal: func(msg string, err error) {
 			t.Errorf("fatal: %s: %v", msg, err)
 			runtime.Goexit()

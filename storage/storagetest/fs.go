@@ -22,8 +22,7 @@ type (
 
 const (
 	Other       = disk.Other
-	LogWAL      = disk.LogWAL
-	LogTable    = disk.LogTable
+	Segment     = disk.Segment
 	StateTable  = disk.StateTable
 	Manifest    = disk.Manifest
 	Small       = disk.Small

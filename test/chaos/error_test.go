@@ -28,7 +28,7 @@ func TestG10FsyncError(t *testing.T) {
 			local.More(200)
 
 			logged := logFromNow(victim)
-			driveToEnd(t, victim, "fail class=log-wal op=sync err=EIO times=1")
+			driveToEnd(t, victim, "fail class=segment op=sync err=EIO times=1")
 			mustFail(t, victim, logged, "input/output error")
 			s.Step("node %s has exited", victim.Name)
 			shop.More(500)

@@ -19,7 +19,7 @@ func TestMessagesShareFsyncs(t *testing.T) {
 	billing := s.Subscribe("billing", nodes[0], actor.Subscription{Address: orders, Limits: highLimits})
 	billing.Leave()
 	for _, n := range nodes {
-		drive(t, n, "slow class=log-wal op=sync by=20ms")
+		drive(t, n, "slow class=segment op=sync by=20ms")
 	}
 	perMessage := func(name string, l actor.Load) (sum, worst float64) {
 		before := fsyncs(t, nodes)

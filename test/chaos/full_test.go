@@ -139,7 +139,7 @@ func TestG10DiskNearlyFull(t *testing.T) {
 // with the space, without a restart or a loss.
 func TestG10WritesWaitForSpace(t *testing.T) {
 	testenv.SoakOnly(t)
-	for what, fault := range map[string]string{"log": "fail class=log-wal,log-table op=write err=ENOSPC", "state": "fail class=state-table op=write err=ENOSPC"} {
+	for what, fault := range map[string]string{"log": "fail class=segment op=write err=ENOSPC", "state": "fail class=state-table op=write err=ENOSPC"} {
 		t.Run(what, func(t *testing.T) {
 			s := begin(t)
 			orders, prices := s.Name("orders"), s.Name("prices")
@@ -197,7 +197,7 @@ func TestG10OneLogFull(t *testing.T) {
 	shop := s.Publish("shop", others[1], orders, actor.Load{Window: 100, Size: 2000, Every: time.Millisecond, MayBeRefused: true})
 	shop.More(500)
 	logged, pid := logFromNow(leader), leader.PID()
-	drive(t, leader, "fail class=log-wal op=write err=ENOSPC")
+	drive(t, leader, "fail class=segment op=write err=ENOSPC")
 	s.Step("the log of %s is full", leader.Name)
 	awaitLog(s, logged, "writes are waiting for space")
 	refused := shop.Refused()

@@ -24,7 +24,7 @@ func TestG08HungDiskDeposesLeader(t *testing.T) {
 		l.AwaitMore(20)
 		old := c.Leader(1)
 		gate := make(chan struct{})
-		remove := c.Node(old).FS.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.LogWAL}, Op: storagetest.Sync, Hang: gate})
+		remove := c.Node(old).FS.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.Segment}, Op: storagetest.Sync, Hang: gate})
 		start := time.Now()
 		c.Await("another node leads", func() bool {
 			for _, name := range c.Names() {
@@ -115,7 +115,7 @@ func TestG10HungDiskEndsTheProcess(t *testing.T) {
 	leader := c.Leader(1)
 	watched.Store(leader)
 	gate := make(chan struct{})
-	c.Node(leader).FS.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.LogWAL}, Op: storagetest.Sync, Hang: gate})
+	c.Node(leader).FS.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.Segment}, Op: storagetest.Sync, Hang: gate})
 	msg := await(t, "the fatal error", fatal)
 	if !strings.HasPrefix(msg, leader+": the disk is not responding") {
 		t.Errorf("the message is %q", msg)
@@ -135,7 +135,7 @@ func TestG10FailedSyncEndsTheProcess(t *testing.T) {
 	l := c.StartLoad(1, "l", 200)
 	l.AwaitMore(5)
 	leader := c.Leader(1)
-	c.Node(leader).FS.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.LogWAL}, Op: storagetest.Sync, Err: syscall.EIO})
+	c.Node(leader).FS.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.Segment}, Op: storagetest.Sync, Err: syscall.EIO})
 	msg := await(t, "the fatal error", fatal)
 	if !strings.HasPrefix(msg, leader+": ") || !strings.Contains(msg, "input/output error") {
 		t.Errorf("the message is %q", msg)
@@ -154,7 +154,7 @@ func TestG10FailedDiskDoesNotCampaign(t *testing.T) {
 		Fatal: func(node, msg string, err error) { fatal <- node + ": " + msg + ": " + err.Error() },
 		Machine: func(node string, _ uint32, _ *Machine) { // the store is open, but the group is not
 			if fails.Load() {
-				c.Node(node).FS.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.LogWAL}, Op: storagetest.Sync, Err: syscall.EIO})
+				c.Node(node).FS.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.Segment}, Op: storagetest.Sync, Err: syscall.EIO})
 			}
 		},
 	})
@@ -291,7 +291,7 @@ func TestG07LeaderBoundsProposals(t *testing.T) {
 		gate := make(chan struct{})
 		for _, name := range c.Names() {
 			if name != leader {
-				c.Node(name).FS.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.LogWAL}, Op: storagetest.Sync, Hang: gate})
+				c.Node(name).FS.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.Segment}, Op: storagetest.Sync, Hang: gate})
 			}
 		}
 		const size, n = 32 << 10, 2000
@@ -422,7 +422,7 @@ func TestDamagedLogOnSingleNode(t *testing.T) {
 func damage(t testing.TB, fs *storagetest.FS) {
 	t.Helper()
 	var last string
-	for _, f := range fs.Files(t, "data", storagetest.LogWAL) {
+	for _, f := range fs.Files(t, "data", storagetest.Segment) {
 		if strings.HasPrefix(f, "data/log/") {
 			last = f
 		}

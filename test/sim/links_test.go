@@ -161,6 +161,6 @@ func TestPayloadCrossesNetworkOncePerNode(t *testing.T) {
 		c.Down("b")
 		c.Up("b")
 		c.Await("the shard has a new leader", func() bool { return c.leaders()[stalledShard] != '-' })
-		expect("from disk", payloads, 3)
+		expect("from disk", payloads, 1)
 	})
 }

@@ -8,15 +8,18 @@ import (
 
 // Names of the files and directories in a data directory.
 const (
-	LogDir     = "log"        // database of all groups' logs
+	LogDir     = "log"        // segments of all groups' logs
 	StateDir   = "state"      // database of all groups' states
 	StagingDir = "staging"    // unfinished imports
 	Identity   = "identity"   // the directory's cluster, node and replica
 	Watermarks = "watermarks" // lower bounds on the synced data
 	Votes      = "votes"      // terms and votes of all groups
 	Reserve    = "reserve"    // deleted to free space when the disk is full
-	Damaged    = "damaged"    // in a database's directory: a record of fatal corruption
+	Damaged    = "damaged"    // in the log or state directory: a record of fatal corruption
 	Temporary  = ".tmp"       // suffix of incomplete files and directories
+
+	SegmentSuffix = ".seg" // of a segment
+	SegmentList   = "list" // extension of a log's list of segments
 )
 
 // Class is the purpose of a file. Faults are injected and syncs are timed by class.
@@ -24,17 +27,16 @@ type Class int
 
 const (
 	Other       Class = iota // directories, locks and everything else
-	LogWAL                   // write-ahead log of the log database
-	LogTable                 // tables of the log database
+	Segment                  // entries of a log
 	StateTable               // tables of the state database
-	Manifest                 // a database's manifest, markers and options
+	Manifest                 // segment lists, and the database's manifest, markers and options
 	Small                    // identity, watermarks, votes and damage record
 	Staging                  // unfinished imports
 	ReserveFile              // the reserve file
 	NumClasses
 )
 
-var classNames = [NumClasses]string{"other", "log-wal", "log-table", "state-table", "manifest", "small", "staging", "reserve"}
+var classNames = [NumClasses]string{"other", "segment", "state-table", "manifest", "small", "staging", "reserve"}
 
 func (c Class) String() string {
 	if c < 0 || c >= NumClasses {
@@ -59,8 +61,10 @@ func ClassOf(p string) Class {
 		return Staging
 	case named(base, Damaged):
 		return Small
-	case in(LogDir) || in(StateDir):
-		return classInDatabase(base, in(LogDir))
+	case in(LogDir):
+		return classInLog(base)
+	case in(StateDir):
+		return classInDatabase(base)
 	case named(base, Identity), named(base, Watermarks), named(base, Votes):
 		return Small
 	case named(base, Reserve):
@@ -69,14 +73,21 @@ func ClassOf(p string) Class {
 	return Other
 }
 
-func classInDatabase(base string, log bool) Class {
+func classInLog(base string) Class {
+	switch _, suffix, _ := strings.Cut(base, "."); {
+	case strings.HasSuffix(base, SegmentSuffix):
+		return Segment
+	case named(suffix, SegmentList):
+		return Manifest
+	case named(suffix, Damaged):
+		return Small
+	}
+	return Other
+}
+
+func classInDatabase(base string) Class {
 	switch {
-	case strings.HasSuffix(base, ".log"):
-		return LogWAL
-	case strings.HasSuffix(base, ".sst"), strings.HasSuffix(base, ".blob"):
-		if log {
-			return LogTable
-		}
+	case strings.HasSuffix(base, ".sst"):
 		return StateTable
 	case strings.HasPrefix(base, "MANIFEST-"), strings.HasPrefix(base, "OPTIONS-"),
 		strings.HasPrefix(base, "marker."), strings.HasSuffix(base, ".dbtmp"):

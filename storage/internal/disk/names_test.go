@@ -4,8 +4,8 @@ import "testing"
 
 func TestClassOf(t *testing.T) {
 	for path, want := range map[string]Class{
-		"/d/log/000012.log":                        LogWAL,
-		"/d/log.tmp/000002.log":                    LogWAL,
+		"/d/log/000012.log":                        Segment,
+		"/d/log.tmp/000002.log":                    Segment,
 		"/d/log/000012.sst":                        LogTable,
 		"/d/state/000012.sst":                      StateTable,
 		"/d/state/000012.blob":                     StateTable,

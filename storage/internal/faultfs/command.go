@@ -13,9 +13,9 @@ import (
 
 // Controller executes the line-based commands with which a test injects disk and clock faults into another process:
 //
-//	fail class=log-wal op=sync err=EIO [skip=N] [times=N]
-//	hang class=log-wal,small op=sync [for=3s]   without "for", until "release"
-//	slow class=log-wal op=sync by=200ms [times=N]
+//	fail class=segment op=sync err=EIO [skip=N] [times=N]
+//	hang class=segment,small op=sync [for=3s]   without "for", until "release"
+//	slow class=segment op=sync by=200ms [times=N]
 //	free 1000000 | free off                     set the reported and enforced free bytes
 //	max-free 1000000                            like free, but removing files never raises the free bytes above it
 //	crash at=append.synced [skip=N]             kill the process at a crash point

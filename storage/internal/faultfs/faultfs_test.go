@@ -26,7 +26,7 @@ func TestFaultMatchesClassAndCount(t *testing.T) {
 		t.Fatal(err)
 	}
 	wal, table := create(t, fs, "d/log/000001.log"), create(t, fs, "d/log/000002.sst")
-	remove := fs.Inject(Fault{Classes: []disk.Class{disk.LogWAL}, Op: Sync, Skip: 1, Times: 2, Err: syscall.EIO})
+	remove := fs.Inject(Fault{Classes: []disk.Class{disk.Segment}, Op: Sync, Skip: 1, Times: 2, Err: syscall.EIO})
 	var got []string
 	for range 5 {
 		if err := table.Sync(); err != nil {
@@ -81,7 +81,7 @@ func TestControllerRunsCommands(t *testing.T) {
 	var off time.Duration
 	c := NewController(fs, func(point string, skip int) { armed = point }, func(d time.Duration) { off = d })
 	f := create(t, fs, "identity")
-	if got := c.Do("fail class=small,log-wal op=sync err=EIO times=1"); got != "ok" {
+	if got := c.Do("fail class=small,segment op=sync err=EIO times=1"); got != "ok" {
 		t.Fatal(got)
 	}
 	if err := f.Sync(); !errors.Is(err, syscall.EIO) {

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/deadletter"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -55,7 +56,8 @@ const maxRequeueScan = 10_000
 func findRequeueable(ctx context.Context, m *shard.Machine, req *pb.RequeueRequest) (
 	messages []message, denied []*pb.RequeueFailure, next uint64, err error) {
 	limit, scanned, filtered := int(min(max(req.Count, 1), rpc.MaxPeekMessages)), 0, req.Subscription != "" || req.CheckOrigins
-	_, err = scanBacklog(m, req.Sub, req.From, filtered, func(stored *shard.Message) bool {
+	var readErr error
+	_, err = scanBacklog(m, req.Sub, req.From, func(stored *shard.Message) bool {
 		if ctx.Err() != nil || req.Through != 0 && stored.Seq > req.Through {
 			return false
 		}
@@ -65,7 +67,14 @@ func findRequeueable(ctx context.Context, m *shard.Machine, req *pb.RequeueReque
 		}
 		scanned++
 		if filtered {
-			origin, err := deadletter.Read(stored.Payload)
+			payload, err := readPayload(m, stored)
+			if errors.Is(err, storage.ErrNotFound) {
+				return true
+			}
+			if readErr = err; err != nil {
+				return false
+			}
+			origin, err := deadletter.Read(payload)
 			if req.Subscription != "" && (err != nil || !droppedBy(origin.Subscription, origin.Address, req.Subscription)) {
 				return true
 			}
@@ -79,7 +88,7 @@ func findRequeueable(ctx context.Context, m *shard.Machine, req *pb.RequeueReque
 		messages = append(messages, withoutPayload(stored))
 		return true
 	})
-	return messages, denied, next, errors.Join(ctx.Err(), err)
+	return messages, denied, next, errors.Join(ctx.Err(), err, readErr)
 }
 
 // droppedBy reports whether the name that an operator gave identifies a dead letter's subscription. A queue is named by

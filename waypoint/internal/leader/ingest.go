@@ -47,7 +47,7 @@ type ingest struct {
 	proposedTopics    []*batchTopic
 	proposedUploads   []*upload
 	endedUploads      map[shard.UploadID]struct{} // the batch aborts or publishes them
-	copiedBytes       int                         // what selectors add to the batch's size on disk
+	records           int                         // message records that the batch may write
 }
 
 // publishStream is the ingest state of a session.
@@ -274,7 +274,7 @@ func (in *ingest) applied(b *batch, res *shard.Result) {
 	}
 	in.partsApplied()
 	in.proposedPublishes, in.proposedTopics = emptied(in.proposedPublishes), emptied(in.proposedTopics)
-	in.copiedBytes = 0
+	in.records = 0
 	clear(in.endedUploads)
 }
 

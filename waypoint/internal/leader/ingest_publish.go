@@ -14,8 +14,9 @@ import (
 const (
 	// senderQuantum is how many bytes one session adds to a batch before the next session is served.
 	senderQuantum = 64 << 10
-	// maxCopiedBytes bounds the copies that selectors make of a batch's messages, which every replica writes at once.
-	maxCopiedBytes = 16 << 20
+	// maxRecords bounds the message records of a batch, which every replica writes at once. A message has one for each
+	// selector that it matches.
+	maxRecords = 64 << 10
 )
 
 // publish is one publish in a batch.
@@ -84,7 +85,7 @@ func (q *quota) add(size shard.Totals) {
 
 // batchFull reports whether the batch takes no more publishes.
 func (in *ingest) batchFull(b *batch) bool {
-	return b.size >= in.cfg.CommandBytes || in.copiedBytes >= maxCopiedBytes
+	return b.size >= in.cfg.CommandBytes || in.records >= maxRecords
 }
 
 // collectPublishes fills the batch with publishes, round-robin over the sessions, and decides on each.
@@ -241,13 +242,10 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 }
 
 // project completes the operation of an admitted publish, and predicts the message's position in each of its topics, so
-// that the same command can evict what the message pushes over a limit. Each copy takes the seq after *lastSeq, as in Apply.
+// that the same command can evict what the message pushes over a limit. Each record takes the seq after *lastSeq, as in Apply.
 func (p *publish) project(op *shard.StreamPublish, targetSub uint64, lastSeq *uint64) {
 	if p.into[0] != p.topic {
 		op.Decision = shard.DecisionStoreSelected
-	}
-	if len(p.into) > 1 {
-		op.SharedTailSize = sharedTailSize(op.Payload)
 	}
 	op.Expiry = parseExpiry(op.Payload)
 	size := op.Size()

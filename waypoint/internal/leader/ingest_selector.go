@@ -25,13 +25,7 @@ func (in *ingest) match(p *publish) {
 	for _, t := range p.into {
 		t.offered = t.offered.Add(size)
 	}
-	if n := len(p.into); n > 1 {
-		copied := len(p.item.Payload)
-		if p.item.Upload == 0 {
-			copied -= int(sharedTailSize(p.item.Payload))
-		}
-		in.copiedBytes += (n - 1) * copied
-	}
+	in.records += len(p.into)
 }
 
 // appendSelected appends the topics whose selector matches a publish. A malformed message matches all, because storing

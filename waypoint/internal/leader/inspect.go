@@ -2,10 +2,12 @@ package leader
 
 import (
 	"context"
+	"errors"
 	"iter"
 	"slices"
 	"time"
 
+	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -139,8 +141,16 @@ func (in *inspector) peek(req *pb.PeekRequest, reply replyFunc) {
 // readPeek reads the messages for a peek. It runs off the loop.
 func (in *inspector) readPeek(req *pb.PeekRequest) (*pb.PeekResponse, error) {
 	response, timeline := new(pb.PeekResponse), in.cfg.Raft.Timeline()
-	atEnd, err := scanBacklog(in.machine, req.Sub, req.From, false, func(m *shard.Message) bool {
+	var readErr error
+	atEnd, err := scanBacklog(in.machine, req.Sub, req.From, func(m *shard.Message) bool {
 		if len(response.Messages) == int(min(max(req.Count, 1), rpc.MaxPeekMessages)) {
+			return false
+		}
+		var err error
+		if m.Payload, err = readPayload(in.machine, m); errors.Is(err, storage.ErrNotFound) {
+			return true
+		}
+		if readErr = err; err != nil {
 			return false
 		}
 		stored := timeline.Wall(m.Time)
@@ -152,7 +162,7 @@ func (in *inspector) readPeek(req *pb.PeekRequest) (*pb.PeekResponse, error) {
 		return true
 	})
 	response.More = !atEnd
-	return response, err
+	return response, errors.Join(err, readErr)
 }
 
 // addMessageStates fills in where each peeked message is.

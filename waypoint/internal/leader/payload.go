@@ -1,9 +1,9 @@
 package leader
 
 import (
+	"cmp"
 	"errors"
 	"io"
-	"slices"
 	"sync"
 	"time"
 
@@ -12,8 +12,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
-// This file is the only one that reads payloads from the state machine, and the only one that knows how a stored payload
-// is split. Its functions do disk I/O and are safe to call off the loop.
+// This file is the only one that reads payloads from the state machine. Its functions do disk I/O and are safe to call
+// off the loop.
 
 // readerGoroutines is more than one so that a slow read does not hold up all others.
 const readerGoroutines = 2
@@ -91,9 +91,18 @@ func (r *reader) run(running *loop.Stopwatch) {
 func readMessage(m *shard.Machine, topic, seq uint64) (shard.Message, error) {
 	msg, err := m.Message(topic, seq)
 	if err == nil {
-		err = joinSharedTail(m, topic, &msg)
+		msg.Payload, err = readPayload(m, &msg)
 	}
 	return msg, err
+}
+
+// readPayload reads the payload of one message. It returns storage.ErrNotFound if the message has been deleted.
+func readPayload(m *shard.Machine, msg *shard.Message) ([]byte, error) {
+	found, err := m.ReadPayloads([]shard.Message{*msg})
+	if len(found) == 0 {
+		return nil, cmp.Or(err, storage.ErrNotFound)
+	}
+	return found[0].Payload, nil
 }
 
 // readTail reads a chunk of a large message's tail, starting at offset. last is true if the chunk ends the message.
@@ -101,22 +110,17 @@ func readTail(m *shard.Machine, topic, seq, offset uint64) (chunk []byte, last b
 	return m.ReadTail(topic, seq, offset)
 }
 
-// scanBacklog calls fn for each message of a backlog from a seq on, until fn returns false. The message is valid only
-// during the call. Unless join is set, a payload may end after headBytes. atEnd reports that fn has seen the last message.
-func scanBacklog(m *shard.Machine, sub, from uint64, join bool, fn func(*shard.Message) bool) (atEnd bool, err error) {
+// scanBacklog calls fn for each message of a backlog from a seq on, without its payload, until fn returns false. The
+// message is valid only during the call. atEnd reports that fn has seen the last message.
+func scanBacklog(m *shard.Machine, sub, from uint64, fn func(*shard.Message) bool) (atEnd bool, err error) {
 	it, err := m.Pending(sub, from)
 	if err != nil {
 		return false, err
 	}
-	topic, _ := m.TopicOf(sub)
 	var msg shard.Message
 	for it.Next() {
-		msg = it.Message()
-		if join {
-			err = joinSharedTail(m, topic, &msg)
-		}
-		if err != nil || !fn(&msg) {
-			return false, errors.Join(err, it.Close())
+		if msg = it.Message(); !fn(&msg) {
+			return false, it.Close()
 		}
 	}
 	return true, it.Close()
@@ -125,41 +129,65 @@ func scanBacklog(m *shard.Machine, sub, from uint64, join bool, fn func(*shard.M
 // readPending reads up to n messages of a backlog from a seq on, with their annotations, and stops early after
 // readChunkBytes. atEnd reports that the backlog has no further messages.
 func readPending(m *shard.Machine, sub, from uint64, n int) (messages []message, atEnd bool, err error) {
-	var a arena
-	var addErr error
-	annotations := newAnnotationReader(m, sub, from)
-	atEnd, err = scanBacklog(m, sub, from, true, func(stored *shard.Message) bool {
-		var msg message
-		msg, addErr = a.copyMessage(stored, &annotations)
-		messages = append(messages, msg)
-		return addErr == nil && len(messages) < n && a.size < readChunkBytes
-	})
-	return messages, atEnd, errors.Join(err, addErr)
+	c := newReadChunk(m, sub, from)
+	atEnd, c.err = scanBacklog(m, sub, from, func(stored *shard.Message) bool { return c.add(stored) && len(c.stored) < n })
+	messages, err = c.finish()
+	return messages, atEnd, err
 }
 
 // readMessages reads the messages at seqs, which must be sorted and not empty, with their annotations. It omits deleted
 // messages and stops early after readChunkBytes.
 func readMessages(m *shard.Machine, sub, topic uint64, seqs []uint64) (messages []message, err error) {
-	var a arena
-	annotations := newAnnotationReader(m, sub, seqs[0])
+	c := newReadChunk(m, sub, seqs[0])
 	for _, seq := range seqs {
-		if a.size >= readChunkBytes {
-			break
-		}
-		stored, err := readMessage(m, topic, seq)
+		stored, err := m.Message(topic, seq)
 		if errors.Is(err, storage.ErrNotFound) {
 			continue
 		}
-		if err != nil {
-			return nil, err
+		if c.err = err; err != nil || !c.add(&stored) {
+			break
 		}
-		msg, err := a.copyMessage(&stored, &annotations)
-		if err != nil {
-			return nil, err
-		}
-		messages = append(messages, msg)
 	}
-	return messages, nil
+	return c.finish()
+}
+
+// readChunk collects the messages of one read, so that their payloads are read together.
+type readChunk struct {
+	machine     *shard.Machine
+	annotations annotationReader
+	stored      []shard.Message
+	messages    []message // one for each of stored
+	size        int       // with messageOverhead
+	err, addErr error
+}
+
+func newReadChunk(m *shard.Machine, sub, from uint64) *readChunk {
+	return &readChunk{machine: m, annotations: newAnnotationReader(m, sub, from)}
+}
+
+// add adds a message and reads its annotations. It reports whether the chunk takes more.
+func (c *readChunk) add(stored *shard.Message) bool {
+	msg := withoutPayload(stored)
+	msg.annotations, c.addErr = c.annotations.read(msg.seq)
+	c.stored, c.messages = append(c.stored, *stored), append(c.messages, msg)
+	c.size += stored.PayloadLen() + msg.size() + messageOverhead
+	return c.addErr == nil && c.size < readChunkBytes
+}
+
+// finish reads the payloads, and returns the messages that have not been deleted in the meantime.
+func (c *readChunk) finish() ([]message, error) {
+	if err := errors.Join(c.err, c.addErr); err != nil {
+		return nil, err
+	}
+	found, err := c.machine.ReadPayloads(c.stored)
+	messages := c.messages[:0]
+	for _, msg := range c.messages {
+		if len(found) > 0 && found[0].Seq == msg.seq {
+			msg.payload, found = found[0].Payload, found[1:]
+			messages = append(messages, msg)
+		}
+	}
+	return messages, err
 }
 
 // readPositions reads the messages at seqs without their payloads. It omits deleted messages.
@@ -178,7 +206,8 @@ func readPositions(m *shard.Machine, topic uint64, seqs []uint64) (messages []me
 }
 
 func withoutPayload(m *shard.Message) message {
-	return message{seq: m.Seq, time: m.Time, expiry: m.Expiry, before: m.Before, after: m.After, tailSize: m.TailSize}
+	return message{seq: m.Seq, time: m.Time, expiry: m.Expiry, before: m.Before, after: m.After, tailSize: m.TailSize,
+		firstSeq: m.FirstSeq}
 }
 
 // oldest is the time at which the oldest message of a backlog was stored.
@@ -190,34 +219,6 @@ type oldest struct {
 func readOldest(m *shard.Machine, sub uint64) (oldest, error) {
 	msg, ok, err := m.Oldest(sub)
 	return oldest{msg.Time, ok}, err
-}
-
-// headBytes is how much of a payload each topic stores for itself when several topics store the message. The remainder,
-// if it is at least as large, is stored once as a shared tail. The value is part of the storage format.
-const headBytes = 16 << 10
-
-// sharedTailSize returns the size of a payload's shared tail.
-func sharedTailSize(payload []byte) uint64 {
-	if len(payload) < 2*headBytes {
-		return 0
-	}
-	return uint64(len(payload) - headBytes)
-}
-
-// joinSharedTail appends a message's shared tail to its payload, so that a message that was published in one piece is
-// delivered in one piece. The length identifies such a message: the head of an uploaded message is always longer.
-func joinSharedTail(m *shard.Machine, topic uint64, msg *shard.Message) error {
-	if msg.TailSize == 0 || len(msg.Payload) != headBytes {
-		return nil
-	}
-	tail, complete, err := m.ReadTail(topic, msg.Seq, 0)
-	switch {
-	case errors.Is(err, storage.ErrNotFound):
-		return nil // deleted in the meantime, so no subscription needs it
-	case err == nil && complete:
-		msg.Payload, msg.TailSize = slices.Concat(msg.Payload, tail), 0
-	}
-	return err
 }
 
 // storedTail implements store.Tail for a large message on disk.
@@ -275,13 +276,4 @@ func (a *arena) copy(b []byte) []byte {
 	a.chunk = append(a.chunk, b...)
 	a.size += len(b) + messageOverhead
 	return a.chunk[start:len(a.chunk):len(a.chunk)]
-}
-
-// copyMessage copies a stored message and reads its annotations.
-func (a *arena) copyMessage(stored *shard.Message, annotations *annotationReader) (msg message, err error) {
-	msg = withoutPayload(stored)
-	msg.payload = a.copy(stored.Payload)
-	msg.annotations, err = annotations.read(msg.seq)
-	a.size += msg.size() - len(msg.payload)
-	return msg, err
 }

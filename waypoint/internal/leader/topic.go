@@ -64,7 +64,7 @@ type message struct {
 	before      shard.Totals
 	after       shard.Totals
 	payload     []byte       // nil if the payload is not in memory
-	firstSeq    uint64       // if several topics store the message, its seq in the first one; 0 if unknown
+	firstSeq    uint64       // if several topics store the message, its seq in the first one; otherwise 0
 	tailSize    uint64       // the bytes of a large message that follow payload; they are only on disk
 	annotations *annotations // set by the subscription that the message was read for; may be nil
 }

@@ -1,6 +1,7 @@
 package shard
 
 import (
+	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -129,6 +130,19 @@ func (ac *applyContext) end() {
 func (ac *applyContext) set(value []byte, kind keyKind, numbers ...uint64) {
 	ac.key = appendKey(ac.key[:0], kind, numbers...)
 	ac.batch.Set(ac.key, value)
+}
+
+// setReference sets a record that points to a payload in the entry.
+func (ac *applyContext) setReference(p storage.Pointer, value []byte, kind keyKind, first, second uint64) {
+	ac.key = appendKey(ac.key[:0], kind, first, second)
+	ac.batch.SetReference(ac.key, p, value)
+}
+
+// deleteReferences deletes the records of setReference whose second number is in the inclusive range.
+func (ac *applyContext) deleteReferences(kind keyKind, first, from, through uint64) {
+	ac.key = appendKey(ac.key[:0], kind, first, from)
+	ac.upper = appendKeyAfter(ac.upper[:0], kind, first, through)
+	ac.batch.DeleteReferences(ac.key, ac.upper)
 }
 
 func (ac *applyContext) setProto(record pb.Versioned, kind keyKind, numbers ...uint64) {

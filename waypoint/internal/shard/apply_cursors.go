@@ -86,7 +86,7 @@ func (ac *applyContext) removeTopic(topic *topic) {
 		ac.deleteAll(keyHole, topic.id)
 	}
 	if topic.head.Seq > topic.trimmed.Seq {
-		ac.deleteAll(keyMessage, topic.id)
+		ac.deleteReferences(keyMessage, topic.id, 0, ^uint64(0))
 	}
 	ac.deleteTails(topic, 0, ^uint64(0))
 	ac.deleteDedupPages(topic)

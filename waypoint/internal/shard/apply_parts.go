@@ -1,6 +1,10 @@
 package shard
 
-import "slices"
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/storage"
+)
 
 // appendPart stores a part that continues its upload, and ignores any other. The router resumes from the upload's size.
 func (ac *applyContext) appendPart(p *Part) {
@@ -18,9 +22,10 @@ func (ac *applyContext) appendPart(p *Part) {
 		s.uploads = slices.Insert(s.uploads, i, partsEntry{p.Upload, partsRef{id: ac.m.last.seq}})
 	}
 	u := &s.uploads[i]
+	offset := p.PayloadOffset
 	for payload := range slices.Chunk(p.Payload, maxPartRecordBytes) {
-		ac.value = (&partRecord{payload}).append(ac.value[:0])
-		ac.set(ac.value, keyPart, u.id, u.size)
+		ac.setReference(storage.NewPointer(ac.result.Index, offset, payload), nil, keyPart, u.id, u.size)
+		offset += len(payload)
 		u.size += uint64(len(payload))
 	}
 	ac.setProto(u.record(), keyUpload, s.id, u.number)
@@ -48,7 +53,7 @@ func (ac *applyContext) takeUpload(s *publishStream, number uint64) (parts parts
 	return parts
 }
 
-func (ac *applyContext) deleteParts(id uint64) { ac.deleteAll(keyPart, id) }
+func (ac *applyContext) deleteParts(id uint64) { ac.deleteReferences(keyPart, id, 0, ^uint64(0)) }
 
 // deleteUploads deletes all uploads of a stream.
 func (ac *applyContext) deleteUploads(s *publishStream) {

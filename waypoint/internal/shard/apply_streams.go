@@ -3,6 +3,7 @@ package shard
 import (
 	"slices"
 
+	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -98,13 +99,13 @@ func (ac *applyContext) refuse(s *publishStream, n uint64, r *pb.Refusal) Publis
 }
 
 // storeIn appends a message to one topic. It writes nothing per cursor. parts is the message's tail.
-func (ac *applyContext) storeIn(k target, p *StreamPublish, payload []byte, parts partsRef) {
+func (ac *applyContext) storeIn(k target, p *StreamPublish, payload storage.Pointer, parts partsRef, firstSeq uint64) {
 	m, topic := ac.m, k.topic
 	m.last.seq++
 	topic.head = Position{Seq: m.last.seq, Totals: topic.head.Totals.Add(p.Size())}
-	record := messageRecord{time: m.time, after: topic.head.Totals, expiry: p.Expiry, tail: parts, payload: payload}
+	record := messageRecord{time: m.time, after: topic.head.Totals, expiry: p.Expiry, tail: parts, firstSeq: firstSeq}
 	ac.value = record.append(ac.value[:0])
-	ac.set(ac.value, keyMessage, topic.id, topic.head.Seq)
+	ac.setReference(payload, ac.value, keyMessage, topic.id, topic.head.Seq)
 	if parts.id != 0 {
 		ac.recordTail(topic, parts)
 	}

@@ -30,9 +30,7 @@ func (ac *applyContext) trim(i int, x *Trim) {
 }
 
 func (ac *applyContext) deleteMessages(topic *topic, r Range) {
-	ac.key = appendKey(ac.key[:0], keyMessage, topic.id, r.From)
-	ac.upper = appendKeyAfter(ac.upper[:0], keyMessage, topic.id, r.Through)
-	ac.batch.DeleteRange(ac.key, ac.upper)
+	ac.deleteReferences(keyMessage, topic.id, r.From, r.Through)
 	ac.deleteTails(topic, r.From, r.Through)
 	ac.result.Trimmed = ac.result.Trimmed.Add(r.Totals())
 	if !topic.trimmedDirty && !topic.holesDirty {

@@ -187,8 +187,6 @@ type StreamPublish struct {
 
 	// SelectorTopics lists the topics whose selectors match the message.
 	SelectorTopics []SelectorTopic
-	// SharedTailSize is the number of bytes at the end of Payload to store only once if several topics store the message.
-	SharedTailSize uint64
 }
 
 // Size returns what the message adds to the totals of a topic that stores it.

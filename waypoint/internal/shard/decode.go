@@ -199,10 +199,6 @@ func (d *decoder) optionalFields(p *StreamPublish, flags byte) {
 		p.SelectorTopics = d.selectorTopics[start:len(d.selectorTopics):len(d.selectorTopics)]
 		d.Require(len(p.SelectorTopics) > 0)
 	}
-	if flags&publishSharedTail != 0 {
-		p.SharedTailSize = d.Uint()
-		d.Require(p.SharedTailSize > 0)
-	}
 }
 
 func (d *decoder) window() DedupWindow {

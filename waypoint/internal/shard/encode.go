@@ -15,7 +15,6 @@ const (
 	publishUpload                     // Upload, TailSize
 	publishKey                        // Producer, ID, Page
 	publishSelectorTopics             // a count, then Topic and Page of each
-	publishSharedTail                 // SharedTailSize
 	publishKnownFlags     = 1<<iota - 1
 )
 
@@ -149,10 +148,6 @@ func appendPublishes(b []byte, publishes []StreamPublish) []byte {
 			for _, x := range p.SelectorTopics {
 				b = codec.AppendUints(b, x.Topic, x.Page.Millis, x.Page.Messages)
 			}
-		}
-		if p.SharedTailSize > 0 {
-			b[flags] |= publishSharedTail
-			b = binary.AppendUvarint(b, p.SharedTailSize)
 		}
 		if p.Decision != DecisionRefuse {
 			b = codec.AppendBytes(b, p.Payload)

@@ -12,13 +12,6 @@ import (
 // fieldReader adds the shard's own field types to a codec.Reader.
 type fieldReader struct{ codec.Reader }
 
-// remainder reads all unread bytes. The result aliases the buffer.
-func (f *fieldReader) remainder() []byte {
-	b := f.Buf
-	f.Buf = nil
-	return b
-}
-
 func (f *fieldReader) totals() Totals { return Totals{Messages: f.Uint(), Bytes: f.Uint()} }
 
 // expiry reads an Expiry, which must not be zero.

@@ -8,7 +8,7 @@ import "encoding/binary"
 //	h                 header        the shard's counters
 //	t topic           topic
 //	x topic from      hole          messages deleted from the middle of a topic
-//	m topic seq       message
+//	m topic seq       message       points to its payload
 //	w topic seq       tail          the parts that follow a large message's payload
 //	c sub             cursor        a subscription's name, limits and holders
 //	p sub             progress      its floor and totals
@@ -21,7 +21,7 @@ import "encoding/binary"
 //	l stream          stream        a publish stream
 //	f stream number   refusal
 //	u stream upload   upload        the parts received so far
-//	b parts offset    part          bytes of an upload or tail
+//	b parts offset    part          points to bytes of an upload or tail
 //	o page            dedup page
 //	i page seq        dedup entry   a message ID
 //

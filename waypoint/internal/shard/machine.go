@@ -90,14 +90,16 @@ func (m *Machine) reset() {
 }
 
 // Apply applies one command and writes its changes to b. It does not read storage, so several commands can share a
-// batch.
+// batch. It stores pointers instead of payloads, so the entry must be in the log of the State's group.
 func (m *Machine) Apply(b *storage.Batch, e Entry) *Result { return m.apply(b, e) }
 
 // batch is the part of storage.Batch that Apply uses.
 type batch interface {
 	Set(key, value []byte)
+	SetReference(key []byte, p storage.Pointer, value []byte)
 	Delete(key []byte)
 	DeleteRange(lower, upper []byte)
+	DeleteReferences(lower, upper []byte)
 }
 
 func (m *Machine) apply(b batch, e Entry) *Result {

@@ -7,10 +7,11 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/codec"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// Message reads a message, or returns storage.ErrNotFound. The caller owns the payload.
+// Message reads a message without its payload, or returns storage.ErrNotFound.
 func (m *Machine) Message(topic, seq uint64) (Message, error) {
 	value, err := m.config.State.Get(appendKey(nil, keyMessage, topic, seq))
 	if err != nil {
@@ -20,13 +21,37 @@ func (m *Machine) Message(topic, seq uint64) (Message, error) {
 }
 
 func readMessage(seq uint64, value []byte) (Message, error) {
+	pointer, value, err := storage.CutPointer(value)
+	if err != nil {
+		return Message{}, err
+	}
 	var r messageRecord
 	if err := r.decode(value); err != nil {
 		return Message{}, err
 	}
-	size := Size(len(r.payload) + int(r.tail.size))
-	return Message{Seq: seq, Time: r.time, Expiry: r.expiry, Before: r.after.Sub(size), After: r.after, Payload: r.payload,
-		TailSize: r.tail.size}, nil
+	if r.after.Bytes-r.tail.size < MessageBytes(int(pointer.Length)) {
+		return Message{}, recordError(codec.ErrRange)
+	}
+	size := Size(int(pointer.Length) + int(r.tail.size))
+	return Message{Seq: seq, Time: r.time, Expiry: r.expiry, Before: r.after.Sub(size), After: r.after,
+		TailSize: r.tail.size, FirstSeq: r.firstSeq, pointer: pointer}, nil
+}
+
+// ReadPayloads sets the Payload of messages, which should be in order. It removes those that have been deleted since
+// they were read, and returns the others. The caller owns the payloads, which may share allocations.
+func (m *Machine) ReadPayloads(messages []Message) ([]Message, error) {
+	pointers := make([]storage.Pointer, len(messages))
+	for i := range messages {
+		pointers[i] = messages[i].pointer
+	}
+	payloads, err := m.config.State.ReadPayloads(pointers)
+	if err != nil {
+		return nil, err
+	}
+	for i := range messages {
+		messages[i].Payload = payloads[i]
+	}
+	return slices.DeleteFunc(messages, func(m Message) bool { return m.Payload == nil }), nil
 }
 
 // Annotations reads the annotations that a subscriber added to a message, and their version (see AnnotationVersion). It
@@ -74,7 +99,6 @@ func (m *Machine) firstAfter(topic, seq uint64) (Message, bool, error) {
 	var first Message
 	if found {
 		first = w.Message()
-		first.Payload = nil
 	}
 	return first, found, w.Close()
 }
@@ -87,7 +111,6 @@ func lastMessage(state *storage.State, topic uint64) (last Message, found bool, 
 	}
 	if found = it.Last(); found {
 		last, err = messageOf(it)
-		last.Payload = nil
 	}
 	return last, found, errors.Join(err, it.Close())
 }
@@ -176,7 +199,7 @@ func (w *Iterator) Next() bool {
 	return false
 }
 
-// Message returns the current message. Its payload is valid until the next call to Next or Close.
+// Message returns the current message, without its payload.
 func (w *Iterator) Message() Message { return w.message }
 
 // Close releases the iterator and returns any error that ended the iteration.

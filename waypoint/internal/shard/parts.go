@@ -14,10 +14,9 @@ import (
 // exception is a message in several topics; see selectors.go.
 
 const (
-	// maxPartRecordBytes bounds the size of a part record. A Pebble block holds whole records, and each flush or
-	// compaction keeps about a dozen blocks in memory. Pebble also does not reuse the buffers of very large blocks.
+	// maxPartRecordBytes bounds the payload of a part record, which storage verifies, reads and moves as a whole.
 	maxPartRecordBytes = 32 << 10
-	// maxTailReadBytes bounds the result of ReadTail, unless a single record is larger.
+	// maxTailReadBytes bounds the result of ReadTail.
 	maxTailReadBytes = 256 << 10
 )
 
@@ -86,9 +85,9 @@ func (m *Machine) UploadUsage() (n int, bytes uint64) {
 	return n, bytes
 }
 
-// ReadTail reads a chunk of a message's tail, starting at offset. The chunk has at most 256 KiB, unless it is a tail
-// that several topics share. The caller owns it. last reports whether it ends the message. The error is
-// storage.ErrNotFound if the message does not exist or has no tail.
+// ReadTail reads a chunk of a message's tail, starting at offset. The chunk has at most 256 KiB, and the caller owns
+// it. last reports whether it ends the message. The error is storage.ErrNotFound if the message does not exist or has no
+// tail.
 func (m *Machine) ReadTail(topic, seq, offset uint64) (chunk []byte, last bool, err error) {
 	parts, ok := m.tailOf(topic, seq)
 	if !ok {
@@ -101,11 +100,20 @@ func (m *Machine) ReadTail(topic, seq, offset uint64) (chunk []byte, last bool, 
 	if err != nil {
 		return nil, false, err
 	}
-	chunk, err = readTailChunk(it, parts, offset)
-	if closeErr := it.Close(); closeErr != nil {
-		return nil, false, closeErr
+	pointers, skip, err := findParts(it, parts.id, offset)
+	if err = cmp.Or(it.Close(), err); err != nil {
+		return nil, false, err
 	}
-	return chunk, offset+uint64(len(chunk)) == parts.size, err
+	payloads, err := m.config.State.ReadPayloads(pointers)
+	if err != nil {
+		return nil, false, err
+	}
+	if slices.ContainsFunc(payloads, func(b []byte) bool { return b == nil }) {
+		return nil, false, storage.ErrNotFound // deleted concurrently
+	}
+	payloads[0] = payloads[0][skip:]
+	chunk = slices.Concat(payloads...)
+	return chunk, offset+uint64(len(chunk)) == parts.size, nil
 }
 
 func (m *Machine) tailOf(topic, seq uint64) (partsRef, bool) {
@@ -119,40 +127,28 @@ func (m *Machine) tailOf(topic, seq uint64) (partsRef, bool) {
 	return partsRef{}, false
 }
 
-// readTailChunk concatenates part records from offset on, up to maxTailReadBytes. The result is valid only if closing
-// the iterator succeeds.
-func readTailChunk(it *storage.Iter, parts partsRef, offset uint64) ([]byte, error) {
-	ok := it.SeekLT(appendKeyAfter(nil, keyPart, parts.id, offset))
-	if !ok {
-		return nil, storage.ErrNotFound // deleted concurrently
-	}
-	chunk := make([]byte, 0, min(parts.size-offset, maxTailReadBytes))
-	for ; ok; ok = it.Next() {
-		payload, err := partFrom(it, offset+uint64(len(chunk)))
-		if err != nil {
-			return nil, err
+// findParts returns the pointers to a tail's bytes from offset on, up to maxTailReadBytes, and how many bytes of the
+// first one precede offset. The result is valid only if closing the iterator succeeds.
+func findParts(it *storage.Iter, id, offset uint64) (pointers []storage.Pointer, skip uint64, err error) {
+	end := offset
+	for ok := it.SeekLT(appendKeyAfter(nil, keyPart, id, offset)); ok; ok = it.Next() {
+		_, _, at, _ := parseKey(it.Key())
+		p, _, err := storage.CutPointer(it.Value())
+		if len(pointers) == 0 {
+			skip, end = offset-at, at
 		}
-		if len(chunk) > 0 && len(chunk)+len(payload) > maxTailReadBytes {
+		if err != nil || at != end || at+uint64(p.Length) <= offset {
+			return nil, 0, fmt.Errorf("%w: parts %d: no record for offset %d", storage.ErrCorrupt, id, max(end, offset))
+		}
+		if end += uint64(p.Length); end-offset > maxTailReadBytes {
 			break
 		}
-		chunk = append(chunk, payload...)
+		pointers = append(pointers, p)
 	}
-	return chunk, nil
-}
-
-// partFrom returns the bytes of the iterator's part record from offset on. They are valid until the iterator moves.
-func partFrom(it *storage.Iter, offset uint64) ([]byte, error) {
-	_, id, at, ok := parseKey(it.Key())
-	var record partRecord
-	err := record.decode(it.Value())
-	payload := record.payload
-	if err == nil && (!ok || offset-at >= uint64(len(payload))) {
-		err = fmt.Errorf("%w: parts %d: no record for offset %d", storage.ErrCorrupt, id, offset)
+	if len(pointers) == 0 {
+		return nil, 0, storage.ErrNotFound // deleted concurrently
 	}
-	if err != nil {
-		return nil, err
-	}
-	return payload[offset-at:], nil
+	return pointers, skip, nil
 }
 
 // check verifies that the entries are ordered and non-empty, and that no parts ID exceeds its count in refs. It adds

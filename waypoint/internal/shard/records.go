@@ -28,19 +28,21 @@ func recordError(err error) error {
 	return fmt.Errorf("%w: %w", storage.ErrCorrupt, err)
 }
 
-// messageRecord is a stored message.
+// messageRecord is a message in a topic. Its value follows the pointer to its payload (see storage.Batch.SetReference).
 type messageRecord struct {
-	time    int64  // elapsed milliseconds when it was stored
-	after   Totals // the topic's totals, including this message
-	expiry  Expiry
-	tail    partsRef // the bytes that follow payload, if any
-	payload []byte
+	time   int64  // elapsed milliseconds when it was stored
+	after  Totals // the topic's totals, including this message
+	expiry Expiry
+	tail   partsRef // the bytes that follow the payload, if any
+	// firstSeq is the message's seq in the first topic if several topics store it, and otherwise 0.
+	firstSeq uint64
 }
 
 // Flags for the optional fields of a messageRecord.
 const (
 	messageExpiry = 1 << iota
 	messageTail
+	messageFirstSeq
 	messageKnownFlags = 1<<iota - 1
 )
 
@@ -56,10 +58,13 @@ func (m *messageRecord) append(b []byte) []byte {
 		b[flags] |= messageTail
 		b = codec.AppendUints(b, m.tail.id, m.tail.size)
 	}
-	return append(b, m.payload...)
+	if m.firstSeq != 0 {
+		b[flags] |= messageFirstSeq
+		b = binary.AppendUvarint(b, m.firstSeq)
+	}
+	return b
 }
 
-// decode sets m from b. The payload aliases b.
 func (m *messageRecord) decode(b []byte) error {
 	f := openRecord(b)
 	flags := f.Byte()
@@ -74,20 +79,11 @@ func (m *messageRecord) decode(b []byte) error {
 		m.tail = partsRef{id: f.Uint(), size: f.Uint()}
 		f.Require(m.tail.id != 0 && m.tail.size != 0 && m.tail.size <= m.after.Bytes)
 	}
-	m.payload = f.remainder()
-	f.Require(m.after.Messages != 0 && m.after.Bytes-m.tail.size >= MessageBytes(len(m.payload)))
-	return recordError(f.Finish())
-}
-
-// partRecord is a piece of an upload or of a large message's tail.
-type partRecord struct{ payload []byte }
-
-func (p *partRecord) append(b []byte) []byte { return append(append(b, pb.BaseVersion), p.payload...) }
-
-// decode sets p from b. The payload aliases b.
-func (p *partRecord) decode(b []byte) error {
-	f := openRecord(b)
-	p.payload = f.remainder()
+	if flags&messageFirstSeq != 0 {
+		m.firstSeq = f.Uint()
+		f.Require(m.firstSeq != 0)
+	}
+	f.Require(m.after.Messages != 0)
 	return recordError(f.Finish())
 }
 

@@ -4,14 +4,17 @@ import (
 	"cmp"
 	"slices"
 	"strings"
+
+	"github.com/posthouse/posthouse/storage"
 )
 
 // Each selector on an address has its own topic, whose totals count only the matching messages. Limits, gaps and
 // trimming therefore need no knowledge of selectors, and a rarely matching subscription pins only its own messages. The
 // leader evaluates the selectors and names the matching topics in the command, so Apply never parses a message.
 //
-// A message is stored in every topic that it matches, because the topics are trimmed independently. To save space, most
-// of a larger message goes into one shared tail, which is reference counted and deleted with the last copy.
+// A topic is only an index. A message has a record in every topic that it matches, because the topics are trimmed
+// independently, and all of these records point to the same payload. They also share the tail of a large message, which
+// is reference counted and deleted with the last record.
 
 // compare orders views by address and then by selector.
 func (v View) compare(w View) int {
@@ -96,10 +99,10 @@ func (ac *applyContext) store(p *StreamPublish, parts partsRef) (out PublishResu
 	if n == 0 {
 		return out, false
 	}
-	payload := p.Payload
-	if n > 1 && p.SharedTailSize > 0 && p.SharedTailSize < uint64(len(payload)) && parts.id == 0 {
-		payload = payload[:uint64(len(payload))-p.SharedTailSize]
-		parts = ac.writeSharedTail(p.Payload[len(payload):])
+	payload := storage.NewPointer(ac.result.Index, p.PayloadOffset, p.Payload)
+	var firstSeq uint64
+	if n > 1 {
+		firstSeq = ac.m.last.seq + 1
 	}
 	if parts.id != 0 && n > 1 {
 		ac.m.partRefs[parts.id] = n
@@ -111,7 +114,7 @@ func (ac *applyContext) store(p *StreamPublish, parts partsRef) (out PublishResu
 		if k.topic == nil {
 			continue
 		}
-		ac.storeIn(k, p, payload, parts)
+		ac.storeIn(k, p, payload, parts, firstSeq)
 		if i == 0 {
 			out.Location = Location{k.topic.id, k.topic.head}
 		} else {
@@ -119,15 +122,6 @@ func (ac *applyContext) store(p *StreamPublish, parts partsRef) (out PublishResu
 		}
 	}
 	return out, true
-}
-
-// writeSharedTail stores the end of a payload once for several topics. Its parts ID is the seq that the first copy is
-// about to get, which makes it unique.
-func (ac *applyContext) writeSharedTail(end []byte) partsRef {
-	parts := partsRef{id: ac.m.last.seq + 1, size: uint64(len(end))}
-	ac.value = (&partRecord{end}).append(ac.value[:0])
-	ac.set(ac.value, keyPart, parts.id, 0)
-	return parts
 }
 
 // releaseParts drops a reference to a tail, and deletes the tail with the last reference.

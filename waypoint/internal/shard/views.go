@@ -1,6 +1,7 @@
 package shard
 
 import (
+	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -112,9 +113,15 @@ type Message struct {
 	Expiry   Expiry
 	Before   Totals // the topic's totals excluding this message
 	After    Totals // the topic's totals including this message
-	Payload  []byte
+	Payload  []byte // nil until Machine.ReadPayloads
 	TailSize uint64 // number of bytes after Payload; see Machine.ReadTail
+	FirstSeq uint64 // its seq in the first topic if several topics store it, and otherwise 0
+
+	pointer storage.Pointer
 }
+
+// PayloadLen returns the length of Payload, whether or not it has been read.
+func (m Message) PayloadLen() int { return int(m.pointer.Length) }
 
 // Range returns the range that contains only this message.
 func (m Message) Range() Range {

@@ -183,9 +183,9 @@ func (n *Node) openRaft(ctx context.Context, registry prometheus.Registerer, fat
 		Dir: cfg.Data, Cluster: cfg.Cluster.ID, Node: cfg.Node, Logger: n.log.With("part", "storage"), Registerer: registry, Fatal: fatal,
 		Reserve: cfg.Disk.Reserve, WarnSpace: cfg.Disk.Warn, LowSpace: cfg.Disk.Low, FullSpace: cfg.Disk.Full,
 		ScrubInterval: cfg.Disk.Scrub, ScrubRate: cfg.Disk.ScrubRate, OpenFiles: n.descriptors.store,
-		LogMemory: memtableSize(cfg.Memory), StateMemory: memtableSize(cfg.Memory),
-		Cache:      blockCacheSize(cfg.Memory),
-		EntryCache: entryCacheSize(cfg.Memory),
+		StateMemory: memtableSize(cfg.Memory),
+		Cache:       blockCacheSize(cfg.Memory),
+		EntryCache:  entryCacheSize(cfg.Memory),
 	})
 	if err != nil {
 		return dataError(cfg, err)

@@ -1,0 +1,344 @@
+package storage
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/posthouse/posthouse/storage/internal/disk"
+)
+
+// The collector frees the disk space of payloads that are no longer live. It runs in the background, in rounds.
+//
+// It divides the entries that have left the log into extents: one for each retired segment, and others of similar size
+// for the payloads in the state database. Checking an extent finds its live payloads (see references.go), and deletes
+// the summaries and moved payloads that are dead. Then:
+//
+//   - A segment without live payloads is deleted. That is the common case, and copies nothing.
+//   - A segment that stays sparse has its live payloads moved into the state database, and is deleted too. So one stuck
+//     message pins itself and not a segment. No payload is moved twice.
+//   - Any other extent is checked again when enough of its references have been deleted. The collector counts them by
+//     reading the deleted ranges in a snapshot from its previous round. These counts only schedule the checks, and are
+//     not stored. After a restart every extent is checked once.
+//
+// The state has no write-ahead log, so a crash can bring deleted references back and undo a move. A segment is therefore
+// deleted only after a flush. An open export needs the segments that existed at its start, so it delays the deletion.
+
+const (
+	// collectTime bounds the checks of one group in one round, so that the round's snapshot stays short-lived.
+	collectTime = 250 * time.Millisecond
+	// sparseRounds is how many rounds a segment must stay sparse before it is moved. A consumer that works through a
+	// backlog empties it sooner.
+	sparseRounds = 5
+	// maxDeletedRanges bounds the ranges that wait to be counted. Beyond it, every extent is checked again.
+	maxDeletedRanges = 1 << 16
+	// minRangeDeletion is the number of consecutive keys that justifies a range deletion, which slows down reads.
+	minRangeDeletion = 32
+)
+
+// extent is a range of entries with live payloads.
+type extent struct {
+	first, last uint64
+	segment     uint64 // the number of the segment that holds the payloads; 0 for the state database
+	size        int64  // of the segment
+	live        int64  // weight of the references at the last check
+	deleted     int64  // weight of the references that have been deleted since
+	sparseFor   int    // rounds
+}
+
+// collector is the collector's state for one group. State.collectMu guards it.
+type collector struct {
+	st       *State
+	next     uint64   // the first entry that has not been checked
+	extents  []extent // before next, in order
+	obsolete []uint64 // numbers of the segments to delete after the next flush
+}
+
+// collectLoop runs the collector until the Store stops.
+func (s *Store) collectLoop() {
+	var before *pebble.Snapshot
+	s.every(s.cfg.CollectInterval, func() { before = s.collect(before) })
+	if before != nil {
+		s.fail("cannot close snapshot", before.Close())
+	}
+}
+
+// collect runs one round. It closes the previous round's snapshot, and returns a new one if it is needed.
+func (s *Store) collect(before *pebble.Snapshot) (now *pebble.Snapshot) {
+	// The order matters. Every reference in an extent must be in the snapshot, and every deletion that the snapshot
+	// reflects must be counted in this round.
+	states := s.openStates()
+	limits := make([]uint64, len(states))
+	for i, st := range states {
+		limits[i] = st.retiredThrough()
+	}
+	now = s.stateDB.NewSnapshot()
+	for _, st := range states {
+		st.withCollector(func(c *collector) { c.countDeletions(before) })
+	}
+	if before != nil {
+		s.fail("cannot close snapshot", before.Close())
+	}
+	var hasExtents, hasObsolete bool
+	for i, st := range states {
+		deadline := time.Now().Add(collectTime)
+		for more := true; more && s.ctx.Err() == nil && time.Now().Before(deadline); {
+			st.withCollector(func(c *collector) { more = c.checkDue() || c.checkNext(limits[i]) })
+		}
+		st.withCollector(func(c *collector) {
+			c.findReplaced()
+			hasExtents = hasExtents || len(c.extents) > 0
+			hasObsolete = hasObsolete || len(c.obsolete) > 0 && !s.isExporting(st)
+		})
+	}
+	if hasObsolete && s.flushState(s.ctx) == nil {
+		for _, st := range states {
+			st.withCollector((*collector).deleteObsolete)
+		}
+	}
+	if !hasExtents {
+		s.fail("cannot close snapshot", now.Close())
+		return nil
+	}
+	return now
+}
+
+func (st *State) withCollector(f func(*collector)) {
+	st.collectMu.Lock()
+	defer st.collectMu.Unlock()
+	f(&st.collector)
+}
+
+// retiredThrough returns the index up to which the entries are applied, and are not needed as entries anymore. It
+// returns 0 for a damaged log.
+//
+// A state that an operator has moved away has applied nothing, so the segments that it needs are left alone.
+func (st *State) retiredThrough() uint64 {
+	restored, _ := st.Restored()
+	limit := st.Applied()
+	l := st.log
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	if l.damage != nil {
+		return 0
+	}
+	if i := slices.IndexFunc(l.list.segments, func(g *segment) bool { return !g.retired() || g.last > limit }); i >= 0 {
+		limit = min(limit, l.list.segments[i].first-1)
+	}
+	return max(limit, restored.Index)
+}
+
+// countDeletions charges the references that were deleted since the previous round to their extents, and counts a round
+// for the sparse ones.
+func (c *collector) countDeletions(before *pebble.Snapshot) {
+	ranges := c.st.takeDeletedRanges()
+	if len(c.extents) == 0 {
+		return
+	}
+	if len(ranges) >= maxDeletedRanges {
+		c.next, c.extents = 0, nil
+		return
+	}
+	for _, r := range ranges {
+		i := 0
+		c.st.scan(before, r.Start, r.End, func(_, value []byte) (bool, error) {
+			p, _, err := CutPointer(value)
+			if e := &c.extents[i]; p.Index < e.first || p.Index > e.last {
+				i, _ = slices.BinarySearchFunc(c.extents, p.Index, func(e extent, i uint64) int { return cmp.Compare(e.last, i) })
+			}
+			if i < len(c.extents) && p.Index >= c.extents[i].first {
+				c.extents[i].deleted += p.weight()
+			}
+			return i < len(c.extents) && c.st.s.ctx.Err() == nil, err
+		})
+	}
+	for i := range c.extents {
+		if e := &c.extents[i]; c.isSparse(e) {
+			e.sparseFor++
+		}
+	}
+}
+
+// isSparse reports whether a segment is worth moving: at most half of it is live, or seven eighths if space is low.
+func (c *collector) isSparse(e *extent) bool {
+	limit := e.size / 2
+	if c.spaceIsLow() {
+		limit = e.size - e.size/8
+	}
+	return e.segment != 0 && e.live-e.deleted <= limit
+}
+
+func (c *collector) spaceIsLow() bool { return c.st.s.Space().Level >= SpaceLow }
+
+func (c *collector) shouldMove(e *extent) bool {
+	return c.isSparse(e) && (e.sparseFor >= sparseRounds || c.spaceIsLow() && e.sparseFor > 0)
+}
+
+// checkDue checks one extent that has lost enough references, and reports whether there was one. It prefers those that
+// have lost all, because they free space without using any.
+func (c *collector) checkDue() bool {
+	i := slices.IndexFunc(c.extents, func(e extent) bool { return e.deleted >= e.live })
+	if i < 0 {
+		i = slices.IndexFunc(c.extents, func(e extent) bool { return e.segment == 0 && e.deleted > e.live/4 || c.shouldMove(&e) })
+	}
+	if i >= 0 && !c.check(&c.extents[i], false) {
+		c.extents = slices.Delete(c.extents, i, i+1)
+	}
+	return i >= 0
+}
+
+// checkNext checks the first extent that has never been checked, and reports whether there was one up to limit.
+func (c *collector) checkNext(limit uint64) bool {
+	first := max(c.next, 1)
+	if first > limit {
+		return false
+	}
+	e := extent{first: first, last: limit}
+	l := c.st.log
+	l.mu.RLock()
+	if restored, _ := c.st.Restored(); first <= restored.Index {
+		e.last = restored.Index
+	} else if i := l.list.search(first); i < len(l.list.segments) {
+		if g := l.list.segments[i]; g.first <= first {
+			e.last, e.segment, e.size = g.last, g.number, g.size
+		} else {
+			e.last = min(limit, g.first-1)
+		}
+	}
+	l.mu.RUnlock()
+	if e.last > limit {
+		return false // the state was replaced during this round
+	}
+	if c.check(&e, e.segment == 0) {
+		c.extents = append(c.extents, e)
+	}
+	c.next = e.last + 1
+	return true
+}
+
+// check measures an extent, deletes what is dead, and moves a sparse segment. It reports whether any payload is live.
+// If shorten is set, it ends the extent after about a segment's worth of payloads.
+func (c *collector) check(e *extent, shorten bool) (live bool) {
+	st := c.st
+	b := st.s.stateDB.NewBatch()
+	summaries, payloads := keyDeleter{s: st.s, b: b}, keyDeleter{s: st.s, b: b}
+	e.live, e.deleted = 0, 0
+	for first, seen := e.first, 0; first <= e.last; {
+		w := st.readWindow(st.s.stateDB, first, e.last)
+		c.sweep(&w, &summaries, &payloads)
+		e.live, first = e.live+w.weight, w.last+1
+		if seen += windowBytes; shorten && int64(seen) >= st.s.cfg.SegmentBytes {
+			e.last = w.last
+		}
+	}
+	summaries.flush()
+	payloads.flush()
+	st.commitLocal(b)
+	if payloads.total > 0 {
+		st.s.deleted.add(payloadKey(st.group, e.first, 0), payloadKey(st.group, e.last+1, 0))
+	}
+	if e.segment != 0 && (e.live == 0 || c.shouldMove(e)) {
+		c.move(e)
+		c.obsolete = append(c.obsolete, e.segment)
+		e.segment, e.size = 0, 0
+	}
+	return e.live > 0
+}
+
+// sweep deletes the summaries and the moved payloads of a window that are not live.
+func (c *collector) sweep(w *window, summaries, payloads *keyDeleter) {
+	st := c.st
+	if w.intact {
+		summaries.flush()
+		payloads.flush()
+		return
+	}
+	for _, index := range w.entries {
+		_, live := slices.BinarySearchFunc(w.live, index, func(p Pointer, i uint64) int { return cmp.Compare(p.Index, i) })
+		summaries.visit(summaryKey(st.group, index), live)
+	}
+	st.scan(st.s.stateDB, payloadKey(st.group, w.first, 0), payloadKey(st.group, w.last+1, 0), func(key, _ []byte) (bool, error) {
+		_, live := slices.BinarySearchFunc(w.live, parsePayloadKey(key), comparePointers)
+		payloads.visit(key, live)
+		return true, nil
+	})
+}
+
+// move copies the live payloads of a segment into the state database.
+func (c *collector) move(e *extent) {
+	st := c.st
+	for first := e.first; first <= e.last && e.live > 0; {
+		w := st.readWindow(st.s.stateDB, first, e.last)
+		b := st.s.stateDB.NewBatch()
+		for i, payload := range st.readPayloads(st.s.stateDB, w.live) {
+			if p := w.live[i]; len(payload) > 0 {
+				st.s.fail("cannot build batch", b.Set(payloadKey(st.group, p.Index, p.Offset), payload, nil))
+				st.s.metrics.movedBytes.Add(float64(len(payload)))
+			}
+		}
+		st.commitLocal(b)
+		disk.Point(st.s.cfg.FS, "collect.moved")
+		first = w.last + 1
+	}
+}
+
+// findReplaced finds the retired segments that an imported snapshot has made obsolete.
+func (c *collector) findReplaced() {
+	restored, _ := c.st.Restored()
+	l := c.st.log
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	for _, g := range l.list.segments[:l.list.search(restored.Index+1)] {
+		if g.retired() && l.damage == nil && !slices.Contains(c.obsolete, g.number) {
+			c.obsolete = append(c.obsolete, g.number)
+		}
+	}
+}
+
+// deleteObsolete deletes the segments that the flushed state does not need.
+func (c *collector) deleteObsolete() {
+	if st := c.st; len(c.obsolete) > 0 && !st.s.isExporting(st) {
+		disk.Point(st.s.cfg.FS, "collect.flushed")
+		st.log.deleteSegments(func(g *segment) bool { return slices.Contains(c.obsolete, g.number) })
+		c.obsolete = nil
+	}
+}
+
+// commitLocal commits changes that are not replicated, so the applied index stays the same.
+func (st *State) commitLocal(b *pebble.Batch) {
+	if !b.Empty() {
+		st.s.fail("cannot commit batch", b.Commit(pebble.NoSync))
+	}
+	st.s.fail("cannot commit batch", b.Close())
+}
+
+// keyDeleter deletes the dead ones among consecutive keys. It uses a range deletion for a long run of them.
+type keyDeleter struct {
+	s     *Store
+	b     *pebble.Batch
+	run   [][]byte // the start of the current run, and its last key
+	total int
+}
+
+// visit must be called for every key in order, unless flush is called in between.
+func (d *keyDeleter) visit(key []byte, live bool) {
+	if live {
+		d.flush()
+		return
+	}
+	d.run = append(d.run[:min(len(d.run), minRangeDeletion-1)], slices.Clone(key))
+	d.total++
+}
+
+func (d *keyDeleter) flush() {
+	if len(d.run) == minRangeDeletion {
+		d.s.fail("cannot build batch", d.b.DeleteRange(d.run[0], append(d.run[len(d.run)-1], 0), nil))
+	} else {
+		for _, key := range d.run {
+			d.s.fail("cannot build batch", d.b.Delete(key, nil))
+		}
+	}
+	d.run = d.run[:0]
+}

@@ -1,0 +1,166 @@
+package storage
+
+import (
+	"cmp"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/posthouse/posthouse/storage/internal/disk"
+)
+
+// A reference is a key whose value starts with a Pointer. A payload is live while a reference to it exists.
+//
+// References are deleted by key range, without being read, so a reference count would cost a read and a write for each
+// of them. Instead each entry has one summary, which lists the key ranges of the references that were created for it.
+// Reading those ranges yields the entry's live payloads. If they have all been deleted, that takes one seek per range.
+//
+//	summary:  version 1 | references | their payload bytes | for each series: length, series, first number, last number
+//
+// All numbers are uvarints. A series is a key without its last eight bytes, which are the number.
+const seriesSuffixLen = 8
+
+// keyRun is an inclusive range of numbers within a series.
+type keyRun struct{ first, last uint64 }
+
+// summary describes the references to the payloads of one or more entries.
+type summary struct {
+	references, bytes uint64
+	runs              map[string]*keyRun // by series
+}
+
+func (s *summary) addRun(series []byte, first, last uint64) {
+	if r := s.runs[string(series)]; r != nil {
+		r.first, r.last = min(r.first, first), max(r.last, last)
+		return
+	}
+	if s.runs == nil {
+		s.runs = make(map[string]*keyRun)
+	}
+	s.runs[string(series)] = &keyRun{first, last}
+}
+
+func (s *summary) addReference(key []byte, p Pointer) {
+	series := key[:len(key)-seriesSuffixLen]
+	number := binary.BigEndian.Uint64(key[len(series):])
+	s.addRun(series, number, number)
+	s.references++
+	s.bytes += uint64(p.Length)
+}
+
+func (s *summary) encode() []byte {
+	b := binary.AppendUvarint(binary.AppendUvarint([]byte{layoutVersion}, s.references), s.bytes)
+	for _, series := range slices.Sorted(maps.Keys(s.runs)) {
+		b = append(binary.AppendUvarint(b, uint64(len(series))), series...)
+		b = binary.AppendUvarint(binary.AppendUvarint(b, s.runs[series].first), s.runs[series].last)
+	}
+	return b
+}
+
+// merge adds an encoded summary to s.
+func (s *summary) merge(b []byte) error {
+	r := reader{b: b}
+	if r.byte() != layoutVersion {
+		return errRecord
+	}
+	s.references += r.uvarint()
+	s.bytes += r.uvarint()
+	for len(r.b) > 0 && r.err == nil {
+		s.addRun(r.take(int(r.uvarint())), r.uvarint(), r.uvarint())
+	}
+	return r.err
+}
+
+// A window ends with the entry at which its summaries reach one of these limits. They bound the memory for its pointers
+// and payloads.
+const (
+	windowReferences = 16 << 10
+	windowBytes      = 1 << 20
+)
+
+// window describes the payloads of a range of entries.
+type window struct {
+	first, last uint64
+	entries     []uint64  // those that have a summary, in order
+	live        []Pointer // in order, each once
+	weight      int64     // of the live references
+	intact      bool      // no reference has been deleted
+}
+
+// weight returns about what a payload takes in the state database.
+func (p Pointer) weight() int64 { return int64(p.Length) + 32 }
+
+func comparePointers(a, b Pointer) int {
+	return cmp.Or(cmp.Compare(a.Index, b.Index), cmp.Compare(a.Offset, b.Offset))
+}
+
+// readWindow finds the live payloads of the entries from first on. The window ends at last or earlier.
+func (st *State) readWindow(view pebble.Reader, first, last uint64) window {
+	w := window{first: first, last: last}
+	var all summary
+	st.scan(view, summaryKey(st.group, first), summaryKey(st.group, last+1), func(key, value []byte) (bool, error) {
+		index := binary.BigEndian.Uint64(key[prefixLen:])
+		w.entries = append(w.entries, index)
+		err := all.merge(value)
+		if all.references >= windowReferences || all.bytes >= windowBytes {
+			w.last = index
+		}
+		return index < w.last, err
+	})
+	it := st.s.newIter(view, st.group, nil, nil)
+	var err error
+	for _, series := range slices.Sorted(maps.Keys(all.runs)) {
+		run := all.runs[series]
+		lower := binary.BigEndian.AppendUint64([]byte(series), run.first)
+		upper := append(binary.BigEndian.AppendUint64([]byte(series), run.last), 0)
+		it.it.SetBounds(stateKey(st.group, stateUser, lower), stateKey(st.group, stateUser, upper))
+		for ok := it.First(); ok && err == nil; ok = it.Next() {
+			var p Pointer
+			if p, _, err = CutPointer(it.Value()); p.Index >= w.first && p.Index <= w.last {
+				w.live, w.weight = append(w.live, p), w.weight+p.weight()
+			}
+		}
+		if err = errors.Join(err, it.it.Error()); err != nil { // the next seek would clear the iterator's error
+			break
+		}
+	}
+	st.check(errors.Join(err, it.Close()))
+	w.intact = uint64(len(w.live)) == all.references
+	slices.SortFunc(w.live, comparePointers)
+	w.live = slices.Compact(w.live)
+	return w
+}
+
+// scan calls fn for the keys of the state database in [lower, upper) until it returns false. Any error is fatal.
+func (st *State) scan(view pebble.Reader, lower, upper []byte, fn func(key, value []byte) (more bool, err error)) {
+	it, err := view.NewIter(&pebble.IterOptions{LowerBound: lower, UpperBound: upper})
+	st.s.fail("cannot read state", err)
+	for ok := it.First(); ok; ok = it.Next() {
+		if ok, err = fn(it.Key(), it.Value()); !ok || err != nil {
+			break
+		}
+	}
+	st.check(errors.Join(err, it.Error(), it.Close()))
+}
+
+// check terminates the process if a read of the state has failed.
+func (st *State) check(err error) {
+	if errors.Is(err, errRecord) || errors.Is(err, ErrCorrupt) {
+		err = &CorruptError{Path: st.s.path(disk.StateDir), Remedy: remedyState, Err: fmt.Errorf("state of group %d: %w", st.group, err)}
+	}
+	st.s.fail("cannot read state", err)
+}
+
+// hasReferences reports whether the state may refer to any payload.
+func (st *State) hasReferences() (found bool) {
+	lower, upper := stateKey(st.group, stateSummary, nil), stateKey(st.group, stateSummary+1, nil)
+	st.scan(st.s.stateDB, lower, upper, func(_, _ []byte) (bool, error) {
+		found = true
+		return false, nil
+	})
+	return found
+}

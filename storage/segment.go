@@ -1,0 +1,230 @@
+package storage
+
+import (
+	"bufio"
+	"bytes"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"io"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+)
+
+// A segment is a file with consecutive entries of one log (sizes in bytes, numbers big endian):
+//
+//	segment:  magic 8 | record ... | offset table
+//	record:   checksum 4 | index 8 | term 8 | time 8 | type 1 | flags 1 | data length 4 | extensions length 4 |
+//	          data | extensions
+//	table:    the offset of each record, 4 bytes each
+//
+// Only the last segment of a log is appended to, and only by the process that created it. Sealing adds the table, and
+// the file never changes again. Entries that a truncation or a crash cut off stay in the file, but the segment list
+// excludes them. No append ever follows them, so they cannot reappear.
+//
+// The checksum covers the rest of the record. The table needs none: a wrong offset leads to a wrong checksum.
+const (
+	segmentMagic    = "PHSEG001"
+	recordHeaderLen = 4 + 8 + 8 + 8 + 1 + 1 + 4 + 4
+	offsetLen       = 4
+
+	recordEndsAppend = 1 << 0 // flags the last record of an Append, which makes the Append atomic
+)
+
+var castagnoli = crc32.MakeTable(crc32.Castagnoli)
+
+func checksum(b []byte) uint32 { return crc32.Checksum(b, castagnoli) }
+
+// segment describes a segment file. Log.mu guards its fields.
+type segment struct {
+	number      uint64 // never reused within a group
+	first, last uint64 // the valid entries; last is first-1 if there are none
+	table       int64  // position of the offset table; 0 until the segment is sealed
+	size        int64  // of the file, as far as it is in use
+
+	// offsets has the position of each valid record, followed by the end of the last one. It is nil once the segment
+	// is retired, which means that all of its entries have left the log.
+	offsets []uint32
+}
+
+func (g *segment) sealed() bool  { return g.table != 0 }
+func (g *segment) retired() bool { return g.offsets == nil }
+func (g *segment) empty() bool   { return g.last < g.first }
+
+// bytesFrom returns the size of the records from index i on. The segment must not be retired.
+func (g *segment) bytesFrom(i uint64) int64 {
+	i = min(max(i, g.first), g.last+1)
+	return int64(g.offsets[len(g.offsets)-1] - g.offsets[i-g.first])
+}
+
+// entrySize returns the size of an entry's record.
+func entrySize(e *Entry) int { return recordHeaderLen + len(e.Data) + len(e.Extensions) }
+
+func appendRecord(b []byte, e *Entry, flags byte) []byte {
+	at := int64(math.MinInt64)
+	if !e.AppendedAt.IsZero() {
+		at = e.AppendedAt.UnixNano()
+	}
+	start := len(b)
+	b = append(b, 0, 0, 0, 0)
+	b = binary.BigEndian.AppendUint64(b, e.Index)
+	b = binary.BigEndian.AppendUint64(b, e.Term)
+	b = binary.BigEndian.AppendUint64(b, uint64(at))
+	b = append(b, e.Type, flags)
+	b = binary.BigEndian.AppendUint32(b, uint32(len(e.Data)))
+	b = binary.BigEndian.AppendUint32(b, uint32(len(e.Extensions)))
+	b = append(append(b, e.Data...), e.Extensions...)
+	binary.BigEndian.PutUint32(b[start:], checksum(b[start+4:]))
+	return b
+}
+
+// recordLen returns the size of the record that starts with header.
+func recordLen(header []byte) int64 {
+	lengths := header[recordHeaderLen-8:]
+	return recordHeaderLen + int64(binary.BigEndian.Uint32(lengths)) + int64(binary.BigEndian.Uint32(lengths[4:]))
+}
+
+// errInvalidRecord indicates a record that is incomplete or fails its checks, as opposed to an I/O error.
+var errInvalidRecord = errors.New("invalid record")
+
+// parseRecord verifies and decodes the record of the entry at index. The entry aliases b.
+func parseRecord(b []byte, index uint64) (e Entry, flags byte, err error) {
+	r := reader{b: b}
+	if len(b) < recordHeaderLen || recordLen(b) != int64(len(b)) || r.uint32() != checksum(b[4:]) {
+		return e, 0, fmt.Errorf("entry %d: %w: %w", index, errInvalidRecord, errChecksum)
+	}
+	e.Index, e.Term = r.uint64(), r.uint64()
+	if at := int64(r.uint64()); at != math.MinInt64 {
+		e.AppendedAt = time.Unix(0, at)
+	}
+	e.Type, flags = r.byte(), r.byte()
+	data, extensions := int(r.uint32()), int(r.uint32())
+	if data > 0 {
+		e.Data = slices.Clip(r.take(data))
+	}
+	if extensions > 0 {
+		e.Extensions = r.take(extensions)
+	}
+	if e.Index != index {
+		return e, 0, fmt.Errorf("entry %d: %w: it has index %d", index, errInvalidRecord, e.Index)
+	}
+	return e, flags, nil
+}
+
+func appendOffsets(b []byte, offsets []uint32) []byte {
+	for _, offset := range offsets {
+		b = binary.BigEndian.AppendUint32(b, offset)
+	}
+	return b
+}
+
+// readAt fills b, and reports a file that is too short as errInvalidRecord.
+func readAt(f io.ReaderAt, b []byte, offset int64) error {
+	n, err := f.ReadAt(b, offset)
+	if n == len(b) {
+		return nil
+	}
+	return invalidAtEOF(err)
+}
+
+func invalidAtEOF(err error) error {
+	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
+		return fmt.Errorf("%w: the file is too short", errInvalidRecord)
+	}
+	return err
+}
+
+// isDamage reports whether an error from reading a segment implies that data is lost.
+func isDamage(err error) bool { return errors.Is(err, errInvalidRecord) || isNotExist(err) }
+
+// scanSegment verifies the records of the entries first to last in a file of the given size. It calls visit with each
+// entry, which is valid only during the call, its flags, and the end of its record.
+func scanSegment(f io.ReaderAt, size int64, first, last uint64, visit func(e *Entry, flags byte, end uint32)) error {
+	r := bufio.NewReaderSize(io.NewSectionReader(f, 0, size), int(min(size, 256<<10)))
+	b := make([]byte, len(segmentMagic))
+	if _, err := io.ReadFull(r, b); err != nil {
+		return invalidAtEOF(err)
+	}
+	if string(b) != segmentMagic {
+		return fmt.Errorf("%w: the file is not a segment", errInvalidRecord)
+	}
+	end := int64(len(segmentMagic))
+	for i := first; i <= last; i++ {
+		header, err := r.Peek(recordHeaderLen)
+		if err != nil || recordLen(header) > size-end {
+			if err == nil || err == bufio.ErrBufferFull {
+				err = io.EOF
+			}
+			return fmt.Errorf("entry %d: %w", i, invalidAtEOF(err))
+		}
+		n := int(recordLen(header))
+		b = slices.Grow(b[:0], n)[:n]
+		if _, err := io.ReadFull(r, b); err != nil {
+			return fmt.Errorf("entry %d: %w", i, invalidAtEOF(err))
+		}
+		e, flags, err := parseRecord(b, i)
+		if err != nil {
+			return err
+		}
+		end += int64(n)
+		visit(&e, flags, uint32(end))
+	}
+	return nil
+}
+
+// verify reads all valid records of a segment, and its table if it is sealed. It returns the offsets and the last term.
+func (g segment) verify(f io.ReaderAt) (offsets []uint32, lastTerm uint64, err error) {
+	offsets = []uint32{uint32(len(segmentMagic))}
+	err = scanSegment(f, g.size, g.first, g.last, func(e *Entry, _ byte, end uint32) {
+		offsets, lastTerm = append(offsets, end), e.Term
+	})
+	if err != nil || !g.sealed() {
+		return offsets, lastTerm, err
+	}
+	want := appendOffsets(nil, offsets[:len(offsets)-1])
+	got := make([]byte, len(want))
+	if err = readAt(f, got, g.table); err == nil && !bytes.Equal(got, want) {
+		err = fmt.Errorf("%w: the offset table does not match the records", errInvalidRecord)
+	}
+	return offsets, lastTerm, err
+}
+
+// recover finds the end of a segment that was not sealed: the last complete Append. Only the watermarks can tell
+// whether more had been synced. It returns the last term.
+func (g *segment) recover(f io.ReaderAt, size int64) (lastTerm uint64, err error) {
+	offsets := []uint32{uint32(len(segmentMagic))}
+	err = scanSegment(f, size, g.first, math.MaxUint64, func(e *Entry, flags byte, end uint32) {
+		if offsets = append(offsets, end); flags&recordEndsAppend != 0 {
+			g.last, lastTerm = e.Index, e.Term
+		}
+	})
+	g.offsets = offsets[:g.last+2-g.first]
+	g.size = int64(g.offsets[len(g.offsets)-1])
+	if isDamage(err) {
+		err = nil
+	}
+	return lastTerm, err
+}
+
+// segmentWriter appends to the last segment of a log.
+type segmentWriter struct {
+	file      vfs.File
+	size      int64
+	allocated int64
+}
+
+// write appends b, which it may modify. It preallocates by an eighth of the file, so that the segments of different
+// groups do not fragment each other, and a segment that is sealed early wastes little.
+func (w *segmentWriter) write(b []byte) error {
+	if end := w.size + int64(len(b)); end > w.allocated {
+		w.allocated = end + end/8
+		_ = w.file.Preallocate(w.size, w.allocated-w.size) // optional; the write handles a full disk
+	}
+	w.size += int64(len(b))
+	_, err := w.file.Write(b)
+	return err
+}

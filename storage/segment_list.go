@@ -1,0 +1,151 @@
+package storage
+
+import (
+	"cmp"
+	"encoding/binary"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/posthouse/posthouse/storage/internal/disk"
+)
+
+// The files of a group in the log directory start with the group's number:
+//
+//	0000002a.list              the segment list
+//	0000002a.0000000007.seg    segment 7
+//	0000002a.damaged           the damage record, if any
+func groupFile(group uint32, suffix string) string { return fmt.Sprintf("%08x.%s", group, suffix) }
+
+// parseGroupFile is the inverse of groupFile.
+func parseGroupFile(name string) (group uint32, suffix string, ok bool) {
+	prefix, suffix, _ := strings.Cut(name, ".")
+	n, err := strconv.ParseUint(prefix, 16, 32)
+	return uint32(n), suffix, err == nil && len(prefix) == 8
+}
+
+func segmentSuffix(number uint64) string { return fmt.Sprintf("%010d%s", number, disk.SegmentSuffix) }
+
+func (l *Log) path(suffix string) string {
+	return l.s.fs.PathJoin(l.s.cfg.Dir, disk.LogDir, groupFile(l.group, suffix))
+}
+
+func (l *Log) segmentPath(number uint64) string { return l.path(segmentSuffix(number)) }
+
+// segmentList says which segments a log has, and which of their entries are valid. Its file is replaced atomically when
+// a segment is added, cut or deleted. An append does not change it: Open reads the last segment to find its end.
+type segmentList struct {
+	first    uint64     // the first index of the log, or 0 if the log is empty
+	created  uint64     // the highest segment number so far
+	segments []*segment // ordered by index, without overlap; only the last one can be unsealed
+}
+
+func (sl *segmentList) encode() []byte {
+	b := []byte{layoutVersion}
+	add := func(numbers ...uint64) {
+		for _, n := range numbers {
+			b = binary.AppendUvarint(b, n)
+		}
+	}
+	add(sl.first, sl.created)
+	for _, g := range sl.segments {
+		if add(g.number, g.first, uint64(g.table)); g.sealed() {
+			add(g.last+1-g.first, uint64(g.size-g.table))
+		}
+	}
+	return seal(b)
+}
+
+func parseSegmentList(b []byte) (sl segmentList, err error) {
+	if b, err = unseal(b); err != nil {
+		return sl, fmt.Errorf("%w: %w", errInvalidRecord, err)
+	}
+	r := reader{b: b}
+	if v := r.byte(); v != layoutVersion {
+		return sl, fmt.Errorf("it was written by a newer version of Posthouse: it has format %d, and this version reads %d",
+			v, layoutVersion)
+	}
+	sl.first, sl.created = r.uvarint(), r.uvarint()
+	for len(r.b) > 0 && r.err == nil {
+		g := &segment{number: r.uvarint(), first: r.uvarint(), table: int64(r.uvarint())}
+		if g.last = g.first - 1; g.sealed() {
+			g.last += r.uvarint()
+			g.size = g.table + int64(r.uvarint())
+		}
+		sl.segments = append(sl.segments, g)
+	}
+	return sl, r.err
+}
+
+// search returns the position of the first segment that ends at or after index i.
+func (sl *segmentList) search(i uint64) int {
+	n, _ := slices.BinarySearchFunc(sl.segments, i, func(g *segment, i uint64) int { return cmp.Compare(g.last, i) })
+	return n
+}
+
+// find returns a copy of the segment that has the entry at index i, whether or not that is still in the log.
+func (sl *segmentList) find(i uint64) (segment, bool) {
+	if n := sl.search(i); n < len(sl.segments) && sl.segments[n].first <= i {
+		return *sl.segments[n], true
+	}
+	return segment{}, false
+}
+
+// unsealed returns the last segment if it is not sealed, and otherwise nil.
+func (sl *segmentList) unsealed() *segment {
+	if n := len(sl.segments); n > 0 && !sl.segments[n-1].sealed() {
+		return sl.segments[n-1]
+	}
+	return nil
+}
+
+// cut excludes the entries from index i on, and returns the segments that this removes from the list. All segments with
+// entries must be sealed.
+func (sl *segmentList) cut(i uint64) (removed []*segment) {
+	n := len(sl.segments)
+	for n > 0 && (sl.segments[n-1].first >= i || sl.segments[n-1].empty()) {
+		n--
+	}
+	sl.segments, removed = slices.Clip(sl.segments[:n]), sl.segments[n:]
+	if n > 0 && sl.segments[n-1].last >= i {
+		g := sl.segments[n-1]
+		if g.last = i - 1; !g.retired() {
+			g.offsets = g.offsets[:i+1-g.first]
+		}
+	}
+	return removed
+}
+
+// setFirst moves the start of the log, and retires the sealed segments before it. 0 retires all of them.
+func (sl *segmentList) setFirst(i uint64) {
+	sl.first = i
+	for _, g := range sl.segments {
+		if g.sealed() && (i == 0 || g.last < i) {
+			g.offsets = nil
+		}
+	}
+}
+
+// writeList makes the segment list durable as it is in memory, and then deletes the files of the removed segments.
+func (l *Log) writeList(removed []*segment) {
+	l.listMu.Lock()
+	defer l.listMu.Unlock()
+	l.mu.RLock()
+	b, first := l.list.encode(), l.list.first
+	l.mu.RUnlock()
+	disk.Point(l.s.cfg.FS, "list.before")
+	l.s.fail("cannot write log", replaceFile(l.s.fs, l.s.path(disk.LogDir), groupFile(l.group, disk.SegmentList), b))
+	l.listedFirst = first
+	disk.Point(l.s.cfg.FS, "list.synced")
+	for _, g := range removed {
+		l.removeFile(segmentSuffix(g.number))
+	}
+}
+
+// removeFile deletes a file that the log does not need. If that fails or a crash undoes it, the next Open repeats it.
+func (l *Log) removeFile(suffix string) {
+	if err := l.s.fs.Remove(l.path(suffix)); err != nil && !isNotExist(err) {
+		l.s.cfg.Logger.Warn("cannot delete an obsolete log file", "file", l.path(suffix), errAttr(err))
+	}
+}
