@@ -23,37 +23,25 @@ func TestReadsDuringTruncation(t *testing.T) {
 	for i := uint64(1); i <= 100; i++ {
 		must(t, l.Append([]storage.Entry{{Index: i, Term: 1, Data: make([]byte, 100)}}))
 	}
-	truncated := make(chan struct{})
-	reads := make(chan error, 3)
-	fs.At("truncate.synced", 0, func() { // the entries are deleted, but the bounds are not yet updated
-		close(truncated)
-		time.Sleep(50 * time.Millisecond) // let the readers run
-	})
+	release := make(chan struct{})
+	fs.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.Segment}, Op: storagetest.Read, Times: 1, Hang: release})
+	read := make(chan error, 1)
 	go func() {
-		<-truncated
-		_, err := l.BytesAfter(74)
-		reads <- err
-	}()
-	go func() {
-		<-truncated
-		_, err := l.EntriesWithin(1000)
-		reads <- err
-	}()
-	go func() {
-		<-truncated
 		_, err := l.Entry(60)
-		reads <- err
+		read <- err
 	}()
-	must(t, l.TruncateFrom(50))
-	for range cap(reads) {
-		select {
-		case err := <-reads:
-			if err != nil && !errors.Is(err, storage.ErrNotFound) {
-				t.Error(err)
-			}
-		case <-fatal.Done():
-			t.Fatal(fatal.Err())
+	for fs.Hits() == 0 { // until the reader is about to open the segment
+		time.Sleep(time.Millisecond)
+	}
+	must(t, l.TruncateFrom(1))
+	close(release)
+	select {
+	case err := <-read:
+		if err != storage.ErrNotFound {
+			t.Errorf("got %v, want ErrNotFound", err)
 		}
+	case <-fatal.Done():
+		t.Fatal(fatal.Err())
 	}
 	must(t, s.Close())
 }

@@ -8,6 +8,7 @@ import (
 	"math/rand/v2"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
@@ -105,7 +106,7 @@ type driver struct {
 
 // stepKinds maps the first word of a crash point to the kind of step that reaches it.
 var stepKinds = map[string]int{
-	"term": 0, "vote": 2, "append": 3, "truncate": 10, "release": 13, "flush": 14, "record": 15, "reseed": 16, "commit": 19,
+	"term": 0, "vote": 2, "append": 3, "truncate": 10, "segment": 13, "list": 10, "flush": 14, "record": 15, "reseed": 16, "commit": 19,
 }
 
 // step runs one operation, and returns the group's model before and after it. If the power fails during the step,
@@ -126,12 +127,8 @@ func (p *driver) step() (before model, m *model) {
 		m.term++
 		m.voteTerm, m.vote = m.term, fmt.Sprint("n", p.rng.IntN(5))
 		must(t, l.SetVote(m.voteTerm, m.vote))
-	case 3, 4, 5, 6, 7, 8:
-		p.append(m, m.last()+1)
-	case 9: // replace a conflicting tail in one write
-		if len(m.entries) > 0 {
-			p.append(m, m.last()-uint64(p.rng.IntN(len(m.entries))))
-		}
+	case 3, 4, 5, 6, 7, 8, 9:
+		p.append(m)
 	case 10: // truncate a conflicting tail
 		if len(m.entries) > 0 {
 			i := m.last() + 1 - uint64(p.rng.IntN(len(m.entries)+1))
@@ -148,7 +145,7 @@ func (p *driver) step() (before model, m *model) {
 			must(t, l.TruncateBefore(i))
 		}
 	case 13:
-		must(t, l.ReleaseSpace())
+		must(t, l.Probe())
 	case 14:
 		must(t, st.Flush(t.Context()))
 		m.durable = st.Applied()
@@ -168,12 +165,10 @@ func (p *driver) step() (before model, m *model) {
 	return before, m
 }
 
-func (p *driver) append(m *model, from uint64) {
+func (p *driver) append(m *model) {
+	from := m.last() + 1
 	if len(m.entries) == 0 {
 		from = 1 + uint64(p.rng.IntN(100))
-	}
-	m.truncateFrom(from)
-	if len(m.entries) == 0 {
 		m.first = from
 	}
 	var add []storage.Entry
@@ -273,10 +268,10 @@ func syncModel(s *storage.Store, st *storage.State, m *model) {
 // interrupted one must be atomic.
 func TestPowerLossPreservesCompletedWrites(t *testing.T) {
 	points := []string{
-		"append.before", "append.synced", "term.before", "term.synced", "vote.before", "vote.written", "vote.synced",
-		"truncate.marked", "truncate.before", "truncate.synced", "release.before", "release.done",
+		"append.before", "append.written", "append.synced", "term.before", "term.synced", "vote.before", "vote.written", "vote.synced",
+		"truncate.marked", "segment.sealed", "list.before", "list.synced",
 		"commit.before", "commit.done", "flush.before", "flush.done", "record.committed", "record.durable",
-		"reseed.marked", "reseed.before", "reseed.synced", "reseed.done",
+		"reseed.marked", "reseed.discarded", "reseed.done",
 	}
 	seeds := 3
 	if testing.Short() {
@@ -298,7 +293,9 @@ func runCrashes(t *testing.T, point string, seed uint64) {
 	p := &driver{t: t, rng: rand.New(rand.NewPCG(seed, 99)), groups: []*model{{group: 0}, {group: 7}, {group: 1<<32 - 1}},
 		prefer: stepKinds[word]}
 	for round := range uint64(3) {
-		p.s = open(t, storagetest.Config(t, fs, "data"))
+		cfg := storagetest.Config(t, fs, "data")
+		cfg.SegmentBytes, cfg.CollectInterval = 32<<10, time.Hour // only the steps may reach a crash point
+		p.s = open(t, cfg)
 		for _, m := range p.groups {
 			if err := verify(p.s, m); err != nil {
 				t.Fatalf("round %d, group %d (%d..%d, term %d): %v", round, m.group, m.first, m.last(), m.term, err)

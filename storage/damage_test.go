@@ -11,14 +11,13 @@ import (
 	"github.com/posthouse/posthouse/storage/storagetest"
 )
 
-// The amounts that populate writes: enough to flush each database and leave some entries unflushed.
+// The amounts that populate writes: enough for several segments and tables.
 const (
 	entries = 110
 	keys    = 40
 )
 
-// populate creates a data directory with several groups, tables in both databases, and entries that are only in the
-// write-ahead log.
+// populate creates a data directory with several groups, segments and tables.
 func populate(t *testing.T, fs *storagetest.FS, dir string) {
 	t.Helper()
 	s := open(t, storagetest.Config(t, fs, dir))
@@ -151,7 +150,7 @@ func TestTruncatedAndMissingFilesAreDetected(t *testing.T) {
 	fs := storagetest.New()
 	populate(t, fs, "data")
 	wants := map[storagetest.Class]string{
-		storagetest.Segment: "data/log", storagetest.LogTable: "data/log", storagetest.StateTable: "data/state",
+		storagetest.Segment: "data/log", storagetest.StateTable: "data/state",
 		storagetest.Manifest: "data/", storagetest.Small: "data/",
 	}
 	for class, want := range wants {
@@ -169,7 +168,6 @@ func TestTruncatedAndMissingFilesAreDetected(t *testing.T) {
 				err := openAndRead(t, clone, "data")
 				if err == nil {
 					if harmless := strings.Contains(path, "OPTIONS-") || strings.Contains(path, "MANIFEST-") ||
-						strings.HasSuffix(path, ".log") ||
 						how == "cut" && (strings.HasSuffix(path, "/watermarks") || strings.HasSuffix(path, "/votes")); !harmless {
 						t.Errorf("%s was %s without any error", path, how)
 					}
@@ -180,7 +178,7 @@ func TestTruncatedAndMissingFilesAreDetected(t *testing.T) {
 				var damaged *storage.DamagedError
 				switch {
 				case errors.As(err, &damaged):
-					if class != storagetest.Segment && (damaged.Path != path || !strings.HasSuffix(path, "/votes")) {
+					if damaged.Path != path {
 						t.Errorf("%s %s: %v", path, how, err)
 					}
 				case !errors.As(err, &corrupt) || corrupt.Remedy == "" || !strings.HasPrefix(corrupt.Path, want):
@@ -198,7 +196,7 @@ func TestTruncatedAndMissingFilesAreDetected(t *testing.T) {
 func TestDamagedManifestDeletesNoTables(t *testing.T) {
 	fs := storagetest.New()
 	populate(t, fs, "data")
-	for class, db := range map[storagetest.Class]string{storagetest.LogTable: "data/log", storagetest.StateTable: "data/state"} {
+	for class, db := range map[storagetest.Class]string{storagetest.StateTable: "data/state"} {
 		for _, path := range fs.Files(t, "data", storagetest.Manifest) {
 			if !strings.HasPrefix(path, db+"/MANIFEST-") {
 				continue
@@ -224,9 +222,9 @@ func TestDamagedManifestDeletesNoTables(t *testing.T) {
 	}
 }
 
-// crashWithUnflushedLog returns a crashed file system in which one group's entries are only in the write-ahead log, and
+// crashWithUnsealedSegment returns a crashed file system in which one group's entries are in an unsealed segment, and
 // are covered by the watermarks.
-func crashWithUnflushedLog(t *testing.T, fs *storagetest.FS) *storagetest.FS {
+func crashWithUnsealedSegment(t *testing.T, fs *storagetest.FS) *storagetest.FS {
 	t.Helper()
 	cfg := storagetest.Config(t, fs, "data")
 	s := open(t, cfg)
@@ -242,33 +240,27 @@ func crashWithUnflushedLog(t *testing.T, fs *storagetest.FS) *storagetest.FS {
 	return killed
 }
 
-// Damage in the last block of the write-ahead log looks like a torn write. Only the watermarks reveal it.
+// Damage at the end of an unsealed segment looks like a torn write. Only the watermarks reveal it.
 func TestWatermarksDetectDamagedLogTail(t *testing.T) {
-	for name, damage := range map[string]func(fs *storagetest.FS, wal string){
-		"bit flipped": func(fs *storagetest.FS, wal string) { fs.FlipBit(t, wal, fs.Size(t, wal)*3/4) },
-		"cut":         func(fs *storagetest.FS, wal string) { fs.Truncate(t, wal, fs.Size(t, wal)*3/4) },
-		"emptied":     func(fs *storagetest.FS, wal string) { fs.Truncate(t, wal, 0) },
-		"deleted":     func(fs *storagetest.FS, wal string) { fs.Delete(t, wal) },
+	for name, damage := range map[string]func(fs *storagetest.FS, path string){
+		"bit flipped": func(fs *storagetest.FS, path string) { fs.FlipBit(t, path, fs.Size(t, path)*3/4) },
+		"cut":         func(fs *storagetest.FS, path string) { fs.Truncate(t, path, fs.Size(t, path)*3/4) },
+		"emptied":     func(fs *storagetest.FS, path string) { fs.Truncate(t, path, 0) },
+		"deleted":     func(fs *storagetest.FS, path string) { fs.Delete(t, path) },
 		"directory moved away": func(fs *storagetest.FS, _ string) {
 			fs.Delete(t, "data/log")
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			fs := crashWithUnflushedLog(t, storagetest.New())
-			largest := ""
-			for _, wal := range fs.Files(t, "data", storagetest.Segment) {
-				if largest == "" || fs.Size(t, wal) > fs.Size(t, largest) {
-					largest = wal
-				}
-			}
-			damage(fs, largest)
+			fs := crashWithUnsealedSegment(t, storagetest.New())
+			damage(fs, fs.Files(t, "data", storagetest.Segment)[0])
 			s := open(t, storagetest.Config(t, fs, "data"))
 			l := s.Log(1)
 			var damaged *storage.DamagedError
 			if err := l.Damage(); !errors.As(err, &damaged) || !errors.Is(err, storage.ErrCorrupt) {
 				t.Fatalf("damage: %v (log ends at %d, term %d)", err, l.Last(), l.Term())
 			}
-			if damaged.MarkIndex != 20 || damaged.MarkTerm != 3 || damaged.MarkCurrent != 4 {
+			if !strings.Contains(damaged.Error(), "synced up to entry 20 of term 3") {
 				t.Errorf("%+v", damaged)
 			}
 			for what, err := range map[string]error{
@@ -309,7 +301,7 @@ func TestWatermarksDetectDamagedLogTail(t *testing.T) {
 
 // No crash makes an intact log look damaged, even while its tail is repeatedly truncated and replaced.
 func TestIntactLogNeverReportsDamage(t *testing.T) {
-	for _, point := range []string{"truncate.marked", "truncate.before", "truncate.synced", "append.before", "append.synced"} {
+	for _, point := range []string{"truncate.marked", "segment.sealed", "list.before", "list.synced", "append.before", "append.synced"} {
 		for skip := range 8 {
 			fs := storagetest.New()
 			s := open(t, storagetest.Config(t, fs, "data"))
@@ -326,7 +318,7 @@ func TestIntactLogNeverReportsDamage(t *testing.T) {
 					add = append(add, storage.Entry{Index: i, Term: term})
 				}
 				must(t, l.Append(add))
-				must(t, l.Append(add[:2])) // a shorter tail of the same term
+				must(t, l.TruncateFrom(first+2)) // a shorter tail of the same term
 				time.Sleep(3 * time.Millisecond)
 			}
 			must(t, s.Close())
@@ -347,7 +339,7 @@ func TestIntactLogNeverReportsDamage(t *testing.T) {
 }
 
 func TestReseedIsFinishedAfterACrash(t *testing.T) {
-	for _, point := range []string{"reseed.marked", "reseed.before", "reseed.synced", "vote.written", "reseed.done"} {
+	for _, point := range []string{"reseed.marked", "reseed.discarded", "list.before", "list.synced", "vote.written", "reseed.done"} {
 		t.Run(point, func(t *testing.T) {
 			fs := storagetest.New()
 			s := open(t, storagetest.Config(t, fs, "data"))

@@ -67,7 +67,7 @@ func TestEmptyDirectoryIsANewReplica(t *testing.T) {
 
 // After a power loss during initialization, the next Open completes it.
 func TestCreationSurvivesAPowerLoss(t *testing.T) {
-	for _, point := range []string{"create.log", "create.state", "create.votes", "create.complete"} {
+	for _, point := range []string{"create.state", "create.votes", "create.complete"} {
 		for _, percent := range []int{0, 40, 90} {
 			for seed := range testenv.Seeds(4) {
 				fs := storagetest.New()
@@ -92,15 +92,15 @@ func TestCreationSurvivesAPowerLoss(t *testing.T) {
 func TestMissingIdentityIsCorruption(t *testing.T) {
 	fs := storagetest.New()
 	populate(t, fs, "data")
-	before := len(fs.Files(t, "data", storagetest.LogTable))
+	before := len(fs.Files(t, "data", storagetest.Segment))
 	fs.Delete(t, "data/identity")
 	_, err := storage.Open(t.Context(), storagetest.Config(t, fs, "data"))
 	var corrupt *storage.CorruptError
 	if !errors.As(err, &corrupt) || corrupt.Path != "data/identity" {
 		t.Fatal(err)
 	}
-	if n := len(fs.Files(t, "data", storagetest.LogTable)); n != before {
-		t.Fatalf("got %d tables, want %d", n, before)
+	if n := len(fs.Files(t, "data", storagetest.Segment)); n != before {
+		t.Fatalf("got %d segments, want %d", n, before)
 	}
 }
 
@@ -109,7 +109,7 @@ func TestNewerFormatIsRejected(t *testing.T) {
 	fs := storagetest.New()
 	must(t, open(t, storagetest.Config(t, fs, "data")).Close())
 	for _, path := range fs.Files(t, "data", storagetest.Manifest) {
-		if strings.Contains(path, "/log/marker.format-version.") {
+		if strings.Contains(path, "/state/marker.format-version.") {
 			fs.Replace(t, filepath.Dir(path)+"/marker.format-version.000999.999", nil)
 		}
 	}
@@ -120,12 +120,12 @@ func TestNewerFormatIsRejected(t *testing.T) {
 }
 
 func TestValidateReportsEveryField(t *testing.T) {
-	err := storage.Config{LogMemory: 5, StateMemory: 5, Cache: -1, EntryCache: -1, FullSpace: 3 << 30, WatermarkInterval: -1}.Validate()
+	err := storage.Config{SegmentBytes: 5, StateMemory: 5, Cache: -1, EntryCache: -1, FullSpace: 3 << 30, WatermarkInterval: -1}.Validate()
 	if err == nil {
 		t.Fatal("valid")
 	}
 	for _, field := range []string{
-		"Dir", "Cluster", "Node", "Fatal", "LogMemory", "StateMemory", "Cache", "EntryCache", "LowSpace", "interval",
+		"Dir", "Cluster", "Node", "Fatal", "SegmentBytes", "StateMemory", "Cache", "EntryCache", "LowSpace", "interval",
 	} {
 		if !strings.Contains(err.Error(), field) {
 			t.Errorf("%q does not mention %s", err, field)
@@ -141,7 +141,7 @@ func TestMemoryBudgetFollowsTheConfig(t *testing.T) {
 	cfg := storagetest.Config(t, storagetest.New(), "data")
 	s := open(t, cfg)
 	defer func() { must(t, s.Close()) }()
-	if got, minimum := s.MemoryBudget(), 2*cfg.LogMemory+4*cfg.StateMemory+cfg.Cache; got < minimum || got > 2*minimum {
+	if got, minimum := s.MemoryBudget(), 4*cfg.StateMemory+cfg.Cache; got < minimum || got > 2*minimum {
 		t.Fatalf("budget %d, memtables and cache %d", got, minimum)
 	}
 }

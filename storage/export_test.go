@@ -2,8 +2,6 @@ package storage
 
 import (
 	"time"
-
-	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
 // SetTableBytes sets the size of staged tables, so that a small import has several.
@@ -27,4 +25,17 @@ func ReserveBackoff(s *Store) time.Duration {
 }
 
 // BackgroundError simulates a background error in the state database.
-func BackgroundError(s *Store, err error) { s.backgroundError(disk.StateDir, err) }
+func BackgroundError(s *Store, err error) { s.backgroundError(err) }
+
+// HasReferences reports whether the state has any summary.
+func HasReferences(st *State) bool { return st.hasReferences() }
+
+// MovedPayloads returns the number of payloads in the state database.
+func MovedPayloads(st *State) (n int) {
+	lower, upper := stateKey(st.group, statePayload, nil), stateKey(st.group, stateEnd, nil)
+	st.scan(st.s.stateDB, lower, upper, func(_, _ []byte) (bool, error) {
+		n++
+		return true, nil
+	})
+	return n
+}

@@ -75,11 +75,11 @@ func TestFailedWriteIsFatal(t *testing.T) {
 		fault storagetest.Fault
 		act   func(l *storage.Log, st *storage.State)
 	}{
-		"wal sync": {
+		"segment sync": {
 			storagetest.Fault{Classes: []storagetest.Class{storagetest.Segment}, Op: storagetest.Sync, Times: 1},
 			func(l *storage.Log, _ *storage.State) { l.Append(entry(2)) },
 		},
-		"wal write": {
+		"segment write": {
 			storagetest.Fault{Classes: []storagetest.Class{storagetest.Segment}, Op: storagetest.Write, Times: 1},
 			func(l *storage.Log, _ *storage.State) { l.Append(entry(2)) },
 		},
@@ -91,7 +91,7 @@ func TestFailedWriteIsFatal(t *testing.T) {
 			storagetest.Fault{Classes: []storagetest.Class{storagetest.Small}, Op: storagetest.Sync, Times: 1},
 			func(l *storage.Log, _ *storage.State) { l.SetVote(5, "n2") },
 		},
-		"wal sync of a truncation": {
+		"segment sync of a truncation": {
 			storagetest.Fault{Classes: []storagetest.Class{storagetest.Segment}, Op: storagetest.Sync, Times: 1},
 			func(l *storage.Log, _ *storage.State) { l.TruncateFrom(1) },
 		},

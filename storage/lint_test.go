@@ -56,7 +56,7 @@ func TestCrashPointsAreListed(t *testing.T) {
 		t.Fatal(err)
 	}
 	direct := regexp.MustCompile(`(?:disk\.Point\([^"]*|im\.point\()"([a-z][a-z.]+)"`)
-	synced := regexp.MustCompile(`(?:l\.commit|l\.updateHard)\("([a-z]+)"`)
+	synced := regexp.MustCompile(`l\.updateHard\("([a-z]+)"`)
 	var points []string
 	for _, name := range files {
 		if strings.HasSuffix(name, "_test.go") {
@@ -71,12 +71,6 @@ func TestCrashPointsAreListed(t *testing.T) {
 		}
 		for _, m := range synced.FindAllSubmatch(src, -1) {
 			points = append(points, string(m[1])+".before", string(m[1])+".synced")
-		}
-	}
-	for i, p := range points {
-		if p == "create." { // followed by the name of a database
-			points[i] = "create.log"
-			points = append(points, "create.state")
 		}
 	}
 	slices.Sort(points)

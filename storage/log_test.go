@@ -2,13 +2,11 @@ package storage
 
 import (
 	"bytes"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"testing"
 	"time"
 
-	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
@@ -27,7 +25,7 @@ func checkLog(t *testing.T, l *Log, want []Entry) {
 			t.Fatalf("entry %d: %+v %v, want term %d %q", w.Index, e, err, w.Term, w.Data)
 		}
 	}
-	i, tm := l.snapshot().last, l.snapshot().lastTerm
+	i, tm := l.last, l.lastTerm
 	if l.First() != first || l.Last() != last || i != last || tm != term {
 		t.Fatalf("log %d..%d (term %d), want %d..%d (term %d)", l.First(), i, tm, first, last, term)
 	}
@@ -37,16 +35,16 @@ func checkLog(t *testing.T, l *Log, want []Entry) {
 	var after int64
 	for i := len(want); i >= 0; i-- { // i is the first entry counted in after
 		index := last - uint64(len(want)-i)
-		if got, err := l.BytesAfter(index); err != nil || got != after {
-			t.Fatalf("%d bytes after entry %d, %v, want %d", got, index, err, after)
+		if got := l.BytesAfter(index); got != after {
+			t.Fatalf("%d bytes after entry %d, want %d", got, index, after)
 		}
 		for _, b := range []int64{after, after - 1} {
 			fit := len(want) - i
 			if b < after && fit > 0 {
 				fit--
 			}
-			if got, err := l.EntriesWithin(b); err != nil || got != uint64(fit) {
-				t.Fatalf("%d entries within %d bytes, %v, want %d", got, b, err, fit)
+			if got := l.EntriesWithin(b); got != uint64(fit) {
+				t.Fatalf("%d entries within %d bytes, want %d", got, b, fit)
 			}
 		}
 		if i > 0 {
@@ -63,18 +61,6 @@ func checkLog(t *testing.T, l *Log, want []Entry) {
 	}
 }
 
-// storedIndexes returns the indexes of a group's entries in the database, including those outside the log's bounds.
-func storedIndexes(t *testing.T, s *Store, group uint32) (all []uint64) {
-	t.Helper()
-	it, err := s.logDB.NewIter(&pebble.IterOptions{LowerBound: entryKey(nil, group, 0), UpperBound: entriesEnd(group)})
-	must(t, err)
-	for ok := it.First(); ok; ok = it.Next() {
-		all = append(all, binary.BigEndian.Uint64(it.Key()[groupLen+1:]))
-	}
-	must(t, errors.Join(it.Error(), it.Close()))
-	return all
-}
-
 // Each case is checked three times: with the entry cache, without it, and after reopening.
 func TestLogSteps(t *testing.T) {
 	type step func(t *testing.T, l *Log)
@@ -83,30 +69,33 @@ func TestLogSteps(t *testing.T) {
 	}
 	before := func(i uint64) step { return func(t *testing.T, l *Log) { must(t, l.TruncateBefore(i)) } }
 	from := func(i uint64) step { return func(t *testing.T, l *Log) { must(t, l.TruncateFrom(i)) } }
-	released := func(t *testing.T, l *Log) { must(t, l.ReleaseSpace()) }
+	probe := func(t *testing.T, l *Log) { must(t, l.Probe()) }
 	for name, c := range map[string]struct {
 		steps []step
 		want  []Entry
 	}{
 		"append":                   {[]step{app(1, 3, 1), app(4, 6, 2)}, append(run(1, 3, 1), run(4, 6, 2)...)},
 		"start at any index":       {[]step{app(100, 103, 7)}, run(100, 103, 7)},
-		"replace a tail":           {[]step{app(1, 9, 1), app(5, 6, 2)}, append(run(1, 4, 1), run(5, 6, 2)...)},
-		"replace a tail, append":   {[]step{app(1, 9, 1), app(5, 6, 2), app(7, 12, 2)}, append(run(1, 4, 1), run(5, 12, 2)...)},
-		"rewrite the last entry":   {[]step{app(1, 9, 1), app(9, 9, 1)}, run(1, 9, 1)},
-		"replace all":              {[]step{app(3, 9, 1), app(3, 4, 2)}, run(3, 4, 2)},
-		"replace from below":       {[]step{app(3, 9, 1), app(2, 4, 2)}, run(2, 4, 2)},
+		"replace a tail":           {[]step{app(1, 9, 1), from(5), app(5, 6, 2)}, append(run(1, 4, 1), run(5, 6, 2)...)},
+		"replace a tail, append":   {[]step{app(1, 9, 1), from(5), app(5, 6, 2), app(7, 12, 2)}, append(run(1, 4, 1), run(5, 12, 2)...)},
+		"probe twice":              {[]step{app(1, 9, 1), probe, probe}, run(1, 9, 1)},
+		"replace all":              {[]step{app(3, 9, 1), from(3), app(3, 4, 2)}, run(3, 4, 2)},
+		"replace from below":       {[]step{app(3, 9, 1), from(2), app(2, 4, 2)}, run(2, 4, 2)},
 		"truncate tail":            {[]step{app(1, 9, 1), from(5)}, run(1, 4, 1)},
 		"truncate tail, append":    {[]step{app(1, 9, 1), from(5), app(5, 5, 3)}, append(run(1, 4, 1), run(5, 5, 3)...)},
+		"truncate across segments": {[]step{app(1, 3, 1), probe, app(4, 6, 1), probe, app(7, 9, 1), from(3)}, run(1, 2, 1)},
+		"truncate at a segment":    {[]step{app(1, 3, 1), probe, app(4, 6, 1), probe, from(4)}, run(1, 3, 1)},
+		"trim all, restart below":  {[]step{app(1, 9, 1), before(10), app(5, 6, 2)}, run(5, 6, 2)},
 		"truncate past the end":    {[]step{app(1, 4, 1), from(5)}, run(1, 4, 1)},
 		"truncate all":             {[]step{app(1, 4, 1), from(1)}, nil},
 		"truncate all, restart":    {[]step{app(1, 4, 1), from(1), app(50, 51, 2)}, run(50, 51, 2)},
-		"trim head":                {[]step{app(1, 9, 1), before(4), released}, run(4, 9, 1)},
-		"trim head twice":          {[]step{app(1, 9, 1), before(4), released, before(6), released, app(10, 11, 1)}, run(6, 11, 1)},
+		"trim head":                {[]step{app(1, 9, 1), before(4)}, run(4, 9, 1)},
+		"trim head twice":          {[]step{app(1, 9, 1), before(4), probe, before(6), probe, app(10, 11, 1)}, run(6, 11, 1)},
 		"trim empty log":           {[]step{before(4)}, nil},
 		"trim past the end":        {[]step{app(1, 9, 1), before(10)}, nil},
 		"trim all, restart":        {[]step{app(1, 9, 1), before(10), app(21, 22, 3)}, run(21, 22, 3)},
-		"trim head, truncate tail": {[]step{app(1, 9, 1), before(4), released, from(7)}, run(4, 6, 1)},
-		"trim head, replace all":   {[]step{app(1, 9, 1), before(4), app(4, 5, 2)}, run(4, 5, 2)},
+		"trim head, truncate tail": {[]step{app(1, 9, 1), before(4), probe, from(7)}, run(4, 6, 1)},
+		"trim head, replace all":   {[]step{app(1, 9, 1), before(4), from(4), app(4, 5, 2)}, run(4, 5, 2)},
 		"trim head, truncate all":  {[]step{app(1, 9, 1), before(4), from(2), app(2, 3, 2)}, run(2, 3, 2)},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -119,9 +108,6 @@ func TestLogSteps(t *testing.T) {
 				step(t, s.Log(7))
 			}
 			checkLog(t, s.Log(7), c.want)
-			if all := storedIndexes(t, s, 7); len(all) > 0 && all[len(all)-1] != s.Log(7).Last() {
-				t.Fatalf("the database has entries up to %d, the log ends at %d", all[len(all)-1], s.Log(7).Last())
-			}
 			s.Log(7).recent = recentEntries{}
 			checkLog(t, s.Log(7), c.want)
 			must(t, s.Close())
@@ -143,24 +129,19 @@ func TestAppendRejectsInvalidEntries(t *testing.T) {
 		entries []Entry
 		want    error
 	}{
-		"a gap":                         {run(10, 11, 3), ErrGap},
-		"a gap inside":                  {append(run(9, 9, 3), run(11, 11, 3)...), ErrGap},
-		"index 0":                       {run(0, 0, 3), ErrGap},
-		"a lower term":                  {run(9, 9, 2), ErrTermBackwards},
-		"a lower term inside":           {append(run(9, 9, 4), run(10, 10, 3)...), ErrTermBackwards},
-		"a lower term in the middle":    {run(7, 7, 2), ErrTermBackwards},
-		"nothing":                       {nil, nil},
-		"replace all with a lower term": {run(5, 8, 2), nil},
+		"a gap":               {run(10, 11, 3), ErrGap},
+		"a gap inside":        {append(run(9, 9, 3), run(11, 11, 3)...), ErrGap},
+		"index 0":             {run(0, 0, 3), ErrGap},
+		"a lower term":        {run(9, 9, 2), ErrTermBackwards},
+		"a lower term inside": {append(run(9, 9, 4), run(10, 10, 3)...), ErrTermBackwards},
+		"an existing entry":   {run(8, 8, 3), ErrGap},
+		"nothing":             {nil, nil},
 	} {
 		t.Run(name, func(t *testing.T) {
 			if err := l.Append(c.entries); !errors.Is(err, c.want) {
 				t.Fatalf("%v, want %v", err, c.want)
 			}
-			if c.want != nil {
-				checkLog(t, l, run(5, 8, 3))
-			} else if c.entries != nil {
-				must(t, l.Append(run(5, 8, 3)))
-			}
+			checkLog(t, l, run(5, 8, 3))
 		})
 	}
 	if err := s.Err(); err != nil {
@@ -178,11 +159,7 @@ func TestEntryRoundTrip(t *testing.T) {
 		{Index: 3, Term: 1, Data: bytes.Repeat([]byte{1}, 3<<20), AppendedAt: time.Unix(0, 0)},
 		{Index: 4, Term: 2},
 	}
-	given := []byte("data")
-	want[0].Data = given
 	must(t, s.Log(1).Append(want))
-	given[0] = 'X' // the bytes were copied
-	want[0].Data = []byte("data")
 	for _, again := range []bool{false, true} {
 		if again {
 			must(t, s.Close())
@@ -251,69 +228,6 @@ func TestNotFoundIsNotWrapped(t *testing.T) {
 	}
 }
 
-// The tail record is authoritative: entries after it are invisible.
-func TestNothingAboveTheLastIndexIsVisible(t *testing.T) {
-	cfg := testConfig(vfs.NewMem(), "d")
-	s := openTest(t, cfg)
-	l := s.Log(1)
-	must(t, l.Append(run(1, 4, 5)))
-	for _, e := range run(5, 9, 3) { // a stale tail, as a bug might leave it
-		value := make([]byte, int(entrySize(&e))-entryKeyLen)
-		putEntry(value, &e, 0)
-		must(t, s.logDB.Set(entryKey(nil, 1, e.Index), value, pebble.Sync))
-	}
-	checkLog(t, l, run(1, 4, 5))
-	must(t, s.Close())
-	s = openTest(t, cfg)
-	checkLog(t, s.Log(1), run(1, 4, 5))
-	if all := storedIndexes(t, s, 1); len(all) != 4 {
-		t.Fatalf("the database still has %v", all)
-	}
-	must(t, s.Log(1).Append(run(5, 5, 5)))
-	must(t, s.Close())
-	s = openTest(t, cfg)
-	checkLog(t, s.Log(1), run(1, 5, 5))
-	must(t, s.Close())
-}
-
-// Open detects a hole in a log, as a lost file would leave.
-func TestOpenDetectsMissingEntry(t *testing.T) {
-	cfg := testConfig(vfs.NewMem(), "d")
-	s := openTest(t, cfg)
-	must(t, s.Log(1).Append(run(1, 9, 1)))
-	must(t, s.logDB.Delete(entryKey(nil, 1, 5), pebble.Sync))
-	must(t, s.Close())
-	wantCorrupt(t, cfg, "d/log")
-}
-
-func TestTruncationsAreBatched(t *testing.T) {
-	s := openTest(t, testConfig(vfs.NewMem(), "d"))
-	defer func() { must(t, s.Close()) }()
-	s.releaseBytes = 1 << 20
-	l := s.Log(1)
-	const size = 16 << 10
-	for i := uint64(1); i <= 200; i++ {
-		must(t, l.Append([]Entry{{Index: i, Term: 1, Data: make([]byte, size)}}))
-	}
-	releases := 0
-	for i, at := uint64(2), l.released; i <= 200; i++ {
-		must(t, l.TruncateBefore(i))
-		if l.released != at {
-			at = l.released
-			releases++
-		}
-		if l.First() != i {
-			t.Fatalf("first %d, want %d", l.First(), i)
-		}
-		if _, err := l.Entry(i - 1); err != ErrNotFound {
-			t.Fatalf("entry %d: %v", i-1, err)
-		}
-	}
-	if want := 199 * size / int(s.releaseBytes); releases != want {
-		t.Fatalf("%d range deletions, want %d", releases, want)
-	}
-}
-
 func TestRecentEntriesStayWithinTheirBytes(t *testing.T) {
 	cfg := testConfig(vfs.NewMem(), "d")
 	cfg.EntryCache = 100 << 10
@@ -345,7 +259,7 @@ func TestRecentEntriesStayWithinTheirBytes(t *testing.T) {
 	}
 }
 
-func TestGroupsShareSyncs(t *testing.T) {
+func TestGroupsAppendConcurrently(t *testing.T) {
 	s := openTest(t, testConfig(vfs.NewMem(), "d"))
 	defer func() { must(t, s.Close()) }()
 	done := make(chan error)

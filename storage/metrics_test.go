@@ -2,7 +2,6 @@ package storage_test
 
 import (
 	"fmt"
-	"strings"
 	"testing"
 
 	"github.com/posthouse/posthouse/storage"
@@ -23,17 +22,17 @@ func TestMetricsRegistration(t *testing.T) {
 	for _, want := range []string{
 		"posthouse_storage_fsync_seconds{class=segment}", "posthouse_storage_commit_seconds{db=log}",
 		"posthouse_storage_commit_seconds{db=state}",
-		"posthouse_storage_flushes_total{db=state}", "posthouse_storage_disk_bytes{db=log}", "posthouse_storage_log_bytes",
-		"posthouse_storage_disk_free_bytes", "posthouse_storage_memory_budget_bytes", "posthouse_storage_wal_bytes_total",
+		"posthouse_storage_flushes_total", "posthouse_storage_disk_bytes{db=log}", "posthouse_storage_log_bytes",
+		"posthouse_storage_disk_free_bytes", "posthouse_storage_memory_budget_bytes",
 	} {
 		if got[want] <= 0 {
 			t.Errorf("%s is %v", want, got[want])
 		}
 	}
 	for _, want := range []string{
-		"posthouse_storage_write_stalls_total{db=log}", "posthouse_storage_space_level", "posthouse_storage_reserve_bytes",
+		"posthouse_storage_write_stalls_total", "posthouse_storage_space_level", "posthouse_storage_reserve_bytes",
 	} {
-		if _, ok := got[want]; !ok && !strings.Contains(want, "stalls") {
+		if _, ok := got[want]; !ok {
 			t.Errorf("%s is missing", want)
 		}
 	}

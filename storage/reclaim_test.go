@@ -4,10 +4,8 @@ import (
 	"context"
 	"fmt"
 	"testing"
-	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
-	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // Deleted data leaves the disk even without further writes, and live data stays.
@@ -50,38 +48,6 @@ func TestDeletedRangesLeaveTheDisk(t *testing.T) {
 	}
 	if got := contents(t, st); len(got) != 2 || got["topic"] != string(key(queue-1)) || len(got[string(key(queue-1))]) != 32<<10 {
 		t.Errorf("%d keys are left", len(got))
-	}
-}
-
-// Truncated log entries leave the disk too, although Pebble does not compact their non-overlapping L0 tables.
-func TestTruncatedEntriesLeaveTheDisk(t *testing.T) {
-	const count = 70
-	for _, retained := range []uint64{2, 0} {
-		t.Run(fmt.Sprint(retained, " retained"), func(t *testing.T) {
-			testenv.Synctest(t, func(t *testing.T) {
-				cfg := testConfig(vfs.NewMem(), "d")
-				cfg.SpaceInterval, cfg.WatermarkInterval = time.Second, time.Second
-				s := openTest(t, cfg)
-				defer func() { must(t, s.Close()) }()
-				l, data := s.Log(1), bytesOf(1<<20, 1)
-				entries := make([]Entry, count)
-				for i := range entries {
-					entries[i] = Entry{Index: uint64(i + 1), Term: 1, Data: data}
-				}
-				must(t, l.Append(entries))
-				must(t, s.logDB.Flush())
-				must(t, l.TruncateBefore(count+1-retained))
-				time.Sleep(time.Minute) // virtual time
-				if mib := s.logDB.Metrics().Table.Local.LiveSize >> 20; mib != retained {
-					t.Errorf("tables use %d MiB, want %d", mib, retained)
-				}
-				for i := count + 1 - retained; i <= count; i++ {
-					if e, err := l.Entry(i); err != nil || len(e.Data) != len(data) {
-						t.Errorf("entry %d: %d bytes, %v", i, len(e.Data), err)
-					}
-				}
-			})
-		})
 	}
 }
 

@@ -37,13 +37,17 @@ func scrubConfig(t *testing.T, fs *storagetest.FS) (storage.Config, *storagetest
 	return cfg, fatal, h.seen
 }
 
-// A scrub finds a flipped bit in a table that nothing reads, and the fatal error names the file.
+// A scrub finds a flipped bit in a segment or table that nothing reads, and the fatal error names the file.
 func TestScrubFindsFlippedBit(t *testing.T) {
 	fs := storagetest.New()
 	populate(t, fs, "data")
-	for _, class := range []storagetest.Class{storagetest.LogTable, storagetest.StateTable} {
+	retireSegments(t, fs)
+	for _, class := range []storagetest.Class{storagetest.Segment, storagetest.StateTable} {
 		for _, table := range fs.Files(t, "data", class) {
 			size := fs.Size(t, table)
+			if class == storagetest.Segment && !strings.HasPrefix(table, "data/log/00000000.") {
+				continue // Open verifies the segments that are not retired
+			}
 			for _, at := range []int64{0, size / 3, size / 2} { // in data blocks; Open reads the footer anyway
 				clone := fs.Kill()
 				clone.FlipBit(t, table, at)
@@ -58,13 +62,20 @@ func TestScrubFindsFlippedBit(t *testing.T) {
 					}
 				}
 				var corrupt *storage.CorruptError
-				if !errors.As(err, &corrupt) || path.Base(corrupt.Path) != path.Base(table) && class == storagetest.StateTable ||
-					corrupt.Remedy == "" {
+				if !errors.As(err, &corrupt) || path.Base(corrupt.Path) != path.Base(table) || corrupt.Remedy == "" {
 					t.Errorf("%s, byte %d of %d: %v", table, at, size, err)
 				}
 			}
 		}
 	}
+}
+
+// retireSegments empties the log of group 0. Its state has not applied the later entries, so their segments remain.
+func retireSegments(t *testing.T, fs *storagetest.FS) {
+	t.Helper()
+	s := open(t, storagetest.Config(t, fs, "data"))
+	must(t, s.Log(0).TruncateBefore(entries+1))
+	must(t, s.Close())
 }
 
 // A table that disappears while the process runs counts as damage.
@@ -125,44 +136,37 @@ func TestCloseEndsScrub(t *testing.T) {
 
 // Damage that a scrub has found blocks every later Open, until the operator applies the remedy.
 func TestDamageIsRecorded(t *testing.T) {
-	for db, class := range map[string]storagetest.Class{"data/log": storagetest.LogTable, "data/state": storagetest.StateTable} {
-		t.Run(path.Base(db), func(t *testing.T) {
-			fs := storagetest.New()
-			populate(t, fs, "data")
-			cfg, fatal, clean := scrubConfig(t, fs)
-			cfg.ScrubInterval = time.Millisecond
-			s := open(t, cfg)
-			await(t, "a scrub", clean)
-			table := fs.Files(t, "data", class)[0]
-			intact := fs.Bytes(t, table)
-			fs.FlipBit(t, table, int64(len(intact)/2))
-			await(t, "a fatal error", fatal.Done())
-			if err := s.Close(); err == nil {
-				t.Error("Close succeeded after a fatal error")
-			}
-			after := fs.Crash(0, 0)
-			after.Replace(t, table, intact) // repair the table, so that only the record remains
-			for range 2 {
-				_, err := storage.Open(t.Context(), storagetest.Config(t, after, "data"))
-				var c *storage.CorruptError
-				if !errors.As(err, &c) || c.Path != table || c.Remedy == "" ||
-					!strings.Contains(err.Error(), "recorded in "+db+"/damaged") {
-					t.Errorf("%s: %v", table, err)
-				}
-			}
-			after.Replace(t, db+"/damaged", []byte("{"))
-			_, err := storage.Open(t.Context(), storagetest.Config(t, after, "data"))
-			if !errors.Is(err, storage.ErrCorrupt) {
-				t.Errorf("with an unreadable damage record: %v", err)
-			}
-			away := db
-			if class == storagetest.LogTable {
-				away = "data"
-			}
-			after.Delete(t, away)
-			must(t, open(t, storagetest.Config(t, after, "data")).Close())
-		})
+	const db, class = "data/state", storagetest.StateTable
+	fs := storagetest.New()
+	populate(t, fs, "data")
+	cfg, fatal, clean := scrubConfig(t, fs)
+	cfg.ScrubInterval = time.Millisecond
+	s := open(t, cfg)
+	await(t, "a scrub", clean)
+	table := fs.Files(t, "data", class)[0]
+	intact := fs.Bytes(t, table)
+	fs.FlipBit(t, table, int64(len(intact)/2))
+	await(t, "a fatal error", fatal.Done())
+	if err := s.Close(); err == nil {
+		t.Error("Close succeeded after a fatal error")
 	}
+	after := fs.Crash(0, 0)
+	after.Replace(t, table, intact) // repair the table, so that only the record remains
+	for range 2 {
+		_, err := storage.Open(t.Context(), storagetest.Config(t, after, "data"))
+		var c *storage.CorruptError
+		if !errors.As(err, &c) || c.Path != table || c.Remedy == "" ||
+			!strings.Contains(err.Error(), "recorded in "+db+"/damaged") {
+			t.Errorf("%s: %v", table, err)
+		}
+	}
+	after.Replace(t, db+"/damaged", []byte("{"))
+	_, err := storage.Open(t.Context(), storagetest.Config(t, after, "data"))
+	if !errors.Is(err, storage.ErrCorrupt) {
+		t.Errorf("with an unreadable damage record: %v", err)
+	}
+	after.Delete(t, db)
+	must(t, open(t, storagetest.Config(t, after, "data")).Close())
 }
 
 // Damage is fatal even if the damage record cannot be written.

@@ -178,7 +178,7 @@ func TestStateBelowWatermarkIsRejected(t *testing.T) {
 	m, err := openWatermarks(fs, "d")
 	must(t, err)
 	must(t, m.update(func(before watermarkSet) (watermarkSet, error) {
-		next := watermarkSet{groups: maps.Clone(before.groups), manifests: before.manifests}
+		next := watermarkSet{groups: maps.Clone(before.groups), manifest: before.manifest}
 		marked := next.groups[1]
 		if marked.applied != 5 {
 			t.Errorf("watermark after Close is %+v, want applied index 5", marked)

@@ -11,7 +11,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/posthouse/posthouse/storage/internal/disk"
 	"go.uber.org/goleak"
@@ -21,7 +20,7 @@ import (
 func testConfig(fs vfs.FS, dir string) Config {
 	return Config{
 		Dir: dir, FS: disk.New(fs, nil), Cluster: "c1", Node: "n1",
-		LogMemory: 1 << 20, StateMemory: 1 << 18, Cache: 1 << 20, Reserve: -1,
+		SegmentBytes: 128 << 10, StateMemory: 1 << 18, Cache: 1 << 20, Reserve: -1,
 		LowSpace: 2 << 20, FullSpace: 1 << 20,
 		SpaceInterval: 2 * time.Millisecond, WatermarkInterval: 2 * time.Millisecond,
 		Fatal: func(msg string, err error) { panic(fmt.Sprint("fatal: ", msg, ": ", err)) },
@@ -130,7 +129,7 @@ func TestFatalfNeverReturns(t *testing.T) {
 	returned := make(chan struct{})
 	go func() {
 		defer close(returned)
-		databaseLogger{s: s, name: "log"}.Fatalf("write failed: %v", syscall.EIO)
+		databaseLogger{s: s}.Fatalf("write failed: %v", syscall.EIO)
 	}()
 	select {
 	case err := <-called:
@@ -170,14 +169,11 @@ func TestCloseEndsEveryGoroutine(t *testing.T) {
 // An idle node should stay below 40 MB of RSS, so memtables must start small with the default configuration.
 func TestIdleStoreIsSmall(t *testing.T) {
 	cfg := testConfig(vfs.Default, filepath.Join(t.TempDir(), "d"))
-	cfg.LogMemory, cfg.StateMemory, cfg.Cache = 0, 0, 0
+	cfg.StateMemory, cfg.Cache = 0, 0
 	s := openTest(t, cfg)
 	defer func() { must(t, s.Close()) }()
-	var used uint64
-	for _, db := range []*pebble.DB{s.logDB, s.stateDB} {
-		m := db.Metrics()
-		used += m.MemTable.Size + uint64(m.BlockCache.Size)
-	}
+	m := s.stateDB.Metrics()
+	used := m.MemTable.Size + uint64(m.BlockCache.Size)
 	if used > 2<<20 {
 		t.Fatalf("an idle store uses %d bytes of memtables and cache", used)
 	}

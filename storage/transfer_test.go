@@ -157,10 +157,10 @@ func TestChunkChain(t *testing.T) {
 	h := Header{Version: layoutVersion, ID: [16]byte{1}}
 	var start exportPosition
 	first := newChunk(h, start)
-	first.add([]byte("a"), []byte("1"))
+	first.add([]byte("\x01a"), []byte("1"))
 	chunk, sum := first.finish(start, false)
-	next := start.after(sum, 1, first.bytes, []byte("a"))
-	other := start.after(sum+1, 1, first.bytes, []byte("a")) // after a different first chunk
+	next := start.after(sum, 1, first.bytes, []byte("\x01a"))
+	other := start.after(sum+1, 1, first.bytes, []byte("\x01a")) // after a different first chunk
 
 	for name, c := range map[string]struct {
 		key  string
@@ -169,11 +169,12 @@ func TestChunkChain(t *testing.T) {
 		made exportPosition
 		ok   bool
 	}{
-		"valid":                 {"b", true, 0, next, true},
-		"different predecessor": {"b", true, 0, other, false},
-		"keys out of order":     {"a", true, 0, next, false},
-		"wrong totals":          {"b", true, 1, next, false},
-		"not the last":          {"b", false, 1, next, true},
+		"valid":                 {"\x01b", true, 0, next, true},
+		"different predecessor": {"\x01b", true, 0, other, false},
+		"keys out of order":     {"\x01a", true, 0, next, false},
+		"unknown kind of key":   {"b", true, 0, next, false},
+		"wrong totals":          {"\x01b", true, 1, next, false},
+		"not the last":          {"\x01b", false, 1, next, true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := newChunk(h, c.made)
@@ -198,7 +199,7 @@ func TestChunkChain(t *testing.T) {
 func FuzzChunk(f *testing.F) {
 	h := Header{Version: layoutVersion}
 	w := newChunk(h, exportPosition{})
-	w.add([]byte("a"), []byte("1"))
+	w.add([]byte("\x01a"), []byte("1"))
 	b, _ := w.finish(exportPosition{}, true)
 	f.Add(b[:len(b)-8])
 	f.Add(h.Append(nil))
@@ -214,6 +215,9 @@ func FuzzChunk(f *testing.F) {
 		parseHardState(b)
 		parseSnapshotRecord(b)
 		parseRestored(b)
-		parseEntry(make([]byte, entryKeyLen), b)
+		parseRecord(b, 1)
+		parseSegmentList(seal(bytes.Clone(b)))
+		CutPointer(b)
+		new(summary).merge(b)
 	})
 }

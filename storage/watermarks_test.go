@@ -12,7 +12,7 @@ func TestWatermarksRoundTrip(t *testing.T) {
 			0:         {generation: 1, index: 2, term: 3, current: 4, applied: 5},
 			1<<32 - 1: {index: 1 << 63},
 		},
-		manifests: map[string]manifestWatermark{"log": {name: "MANIFEST-000012", size: 345}},
+		manifest: manifestWatermark{name: "MANIFEST-000012", size: 345},
 	}
 	b := want.encode()
 	if got, err := decodeWatermarks(b); err != nil || !got.equal(want) {

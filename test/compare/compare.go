@@ -177,7 +177,7 @@ func idle(l *load, length time.Duration) (sample, error) {
 	if err := l.subscribe(0, l.newReader()); err != nil {
 		return sample{}, err
 	}
-	time.Sleep(length / 3)
+	time.Sleep(5 * length) // until the work after a start, such as balancing the leaders, has ended
 	return l.measure(func() (int, error) {
 		time.Sleep(length)
 		return 0, nil

@@ -90,7 +90,8 @@ func classInDatabase(base string) Class {
 	case strings.HasSuffix(base, ".sst"):
 		return StateTable
 	case strings.HasPrefix(base, "MANIFEST-"), strings.HasPrefix(base, "OPTIONS-"),
-		strings.HasPrefix(base, "marker."), strings.HasSuffix(base, ".dbtmp"):
+		strings.HasPrefix(base, "marker."), strings.HasSuffix(base, ".dbtmp"),
+		strings.HasSuffix(base, ".log"): // Pebble creates an empty write-ahead log
 		return Manifest
 	}
 	return Other

@@ -25,17 +25,17 @@ func TestFaultMatchesClassAndCount(t *testing.T) {
 	if err := fs.MkdirAll("d/log", 0o755); err != nil {
 		t.Fatal(err)
 	}
-	wal, table := create(t, fs, "d/log/000001.log"), create(t, fs, "d/log/000002.sst")
+	segment, table := create(t, fs, "d/log/00000001.0000000001.seg"), create(t, fs, "d/log/000002.sst")
 	remove := fs.Inject(Fault{Classes: []disk.Class{disk.Segment}, Op: Sync, Skip: 1, Times: 2, Err: syscall.EIO})
 	var got []string
 	for range 5 {
 		if err := table.Sync(); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := wal.Write([]byte("x")); err != nil {
+		if _, err := segment.Write([]byte("x")); err != nil {
 			t.Fatal(err)
 		}
-		if err := wal.Sync(); errors.Is(err, syscall.EIO) {
+		if err := segment.Sync(); errors.Is(err, syscall.EIO) {
 			got = append(got, "EIO")
 		} else {
 			got = append(got, "ok")

@@ -25,11 +25,11 @@ func waypointMemory(memory int64) int64 { return (memory - idleMemory) / 4 }
 // the collector's share of the CPU is already negligible.
 func gcHeadroom(memory int64) int64 { return min((memory-idleMemory)/8, 256<<20) }
 
-// memtableSize is the size of one memtable. The two databases have up to seven, and any traffic fills them all
+// memtableSize is the size of one memtable. The state database has up to four, and any traffic fills them all
 // eventually.
 func memtableSize(memory int64) int64 { return min(max(memory/256, 4<<20), 16<<20) }
 
-// blockCacheSize is the size of the block cache that both databases share.
+// blockCacheSize is the size of the state database's block cache.
 func blockCacheSize(memory int64) int64 { return min(max(memory/256, 2<<20), 16<<20) }
 
 // entryCacheSize is the size of each group's cache of recent log entries.
