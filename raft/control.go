@@ -12,8 +12,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/posthouse/posthouse/internal/tick"
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/storage/tick"
 )
 
 // Every reportInterval each node exchanges status with each configured peer, on a control stream that it dials. While

@@ -16,8 +16,8 @@ import (
 	hraft "github.com/hashicorp/raft"
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/posthouse/posthouse/internal/tick"
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/storage/tick"
 )
 
 // Group is this node's replica of one Raft group. It is safe for concurrent use.

@@ -13,8 +13,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/posthouse/posthouse/internal/tick"
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/storage/tick"
 )
 
 // Node runs this process's replicas of all groups in a cluster. It is safe for concurrent use.

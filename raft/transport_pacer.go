@@ -7,7 +7,7 @@ import (
 
 	hraft "github.com/hashicorp/raft"
 
-	"github.com/posthouse/posthouse/internal/tick"
+	"github.com/posthouse/posthouse/storage/tick"
 )
 
 // repeatInterval is how often an idle leader repeats a commit index that the follower has acknowledged.

@@ -6,7 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/posthouse/posthouse/internal/tick"
+	"github.com/posthouse/posthouse/storage/tick"
 )
 
 var errStalled = errors.New("the group's disk or state machine has stalled")

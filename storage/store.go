@@ -14,7 +14,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
-	"github.com/posthouse/posthouse/internal/tick"
+	"github.com/posthouse/posthouse/storage/tick"
 )
 
 // Store is an open data directory. It is safe for concurrent use.

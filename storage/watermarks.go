@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
-	"github.com/posthouse/posthouse/internal/tick"
 	"github.com/posthouse/posthouse/storage/internal/disk"
+	"github.com/posthouse/posthouse/storage/tick"
 )
 
 // The watermark file records, outside the logs and the database, how much data has been synced. That distinguishes damage from a

@@ -7,8 +7,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/posthouse/posthouse/internal/tick"
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/internal/client"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )

@@ -48,7 +48,7 @@ var allowedImports = map[string][]string{
 		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward", "router/internal/syncutil",
 	},
 
-	"internal/tick": {}, // any component may import it
+	"storage/tick": {}, // any component may import it
 
 	"storage": {},
 	"raft":    {"storage"},
@@ -123,7 +123,7 @@ func TestImports(t *testing.T) {
 			target, internal := strings.CutPrefix(path, module)
 			if !internal {
 				checkLibrary(t, file, component, path)
-			} else if target != "internal/tick" && !under(target, component) && !underAny(target, allowedImports[component]) {
+			} else if target != "storage/tick" && !under(target, component) && !underAny(target, allowedImports[component]) {
 				t.Errorf("%s (%s) must not import %s", file, component, target)
 			}
 		}
@@ -145,7 +145,7 @@ func checkLibrary(t *testing.T, file, component, path string) {
 }
 
 func TestTopLevelDirectories(t *testing.T) {
-	allowed := []string{"cmd", "deploy", "internal", "raft", "router", "storage", "test", "waypoint", "posthouse-data"}
+	allowed := []string{"cmd", "deploy", "raft", "router", "storage", "test", "waypoint", "posthouse-data"}
 	entries, err := os.ReadDir(testenv.Root())
 	if err != nil {
 		t.Fatal(err)

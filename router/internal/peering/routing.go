@@ -7,10 +7,10 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/posthouse/posthouse/internal/tick"
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/mesh"
 	"github.com/posthouse/posthouse/router/internal/syncutil"
+	"github.com/posthouse/posthouse/storage/tick"
 )
 
 // routing runs the link-state protocol of package mesh, and applies its results to the peers and the address table.

@@ -4,7 +4,7 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/posthouse/posthouse/internal/tick"
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"

@@ -12,7 +12,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/posthouse/posthouse/internal/tick"
+	"github.com/posthouse/posthouse/storage/tick"
 )
 
 // Config configures a Hub. Network and Logger are required.

@@ -32,8 +32,9 @@ func memtableSize(memory int64) int64 { return min(max(memory/256, 4<<20), 16<<2
 // blockCacheSize is the size of the state database's block cache.
 func blockCacheSize(memory int64) int64 { return min(max(memory/256, 2<<20), 16<<20) }
 
-// entryCacheSize is the size of each group's cache of recent log entries.
-func entryCacheSize(memory int64) int64 { return min(max(memory/1024, 1<<20), 4<<20) }
+// entryCacheSize is the size of each group's cache of recent log entries. A follower applies an entry only after it
+// has appended the next one, so with room for fewer than three commands it would read them back from disk.
+func entryCacheSize(memory int64) int64 { return min(max(memory/256, 1<<20), 4<<20) }
 
 // LimitMemory sets the runtime's soft memory limit, unless the environment sets GOMEMLIMIT. It leaves an eighth of
 // memory for what the runtime does not count, such as the program's text.
