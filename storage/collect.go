@@ -44,6 +44,7 @@ type extent struct {
 	segment     uint64 // the number of the segment that holds the payloads; 0 for the state database
 	size        int64  // of the segment
 	live        int64  // weight of the references at the last check
+	liveSize    int64  // weight of their payloads, each counted once
 	deleted     int64  // weight of the references that have been deleted since
 	sparseFor   int    // rounds
 }
@@ -167,7 +168,8 @@ func (c *collector) isSparse(e *extent) bool {
 	if c.spaceIsLow() {
 		limit = e.size - e.size/8
 	}
-	return e.segment != 0 && e.live-e.deleted <= limit
+	remaining := float64(e.live-e.deleted) / float64(max(e.live, 1)) // an estimate until the next check
+	return e.segment != 0 && remaining*float64(e.liveSize) <= float64(limit)
 }
 
 func (c *collector) spaceIsLow() bool { return c.st.s.Space().Level >= SpaceLow }
@@ -224,11 +226,11 @@ func (c *collector) check(e *extent, shorten bool) (live bool) {
 	st := c.st
 	b := st.s.stateDB.NewBatch()
 	summaries, payloads := keyDeleter{s: st.s, b: b}, keyDeleter{s: st.s, b: b}
-	e.live, e.deleted = 0, 0
+	e.live, e.liveSize, e.deleted = 0, 0, 0
 	for first, seen := e.first, 0; first <= e.last; {
 		w := st.readWindow(st.s.stateDB, first, e.last)
 		c.sweep(&w, &summaries, &payloads)
-		e.live, first = e.live+w.weight, w.last+1
+		e.live, e.liveSize, first = e.live+w.weight, e.liveSize+w.size, w.last+1
 		if seen += windowBytes; shorten && int64(seen) >= st.s.cfg.SegmentBytes {
 			e.last = w.last
 		}

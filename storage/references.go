@@ -88,6 +88,7 @@ type window struct {
 	entries     []uint64  // those that have a summary, in order
 	live        []Pointer // in order, each once
 	weight      int64     // of the live references
+	size        int64     // the weight of live, which counts a payload with several references once
 	intact      bool      // no reference has been deleted
 }
 
@@ -132,6 +133,9 @@ func (st *State) readWindow(view pebble.Reader, first, last uint64) window {
 	w.intact = uint64(len(w.live)) == all.references
 	slices.SortFunc(w.live, comparePointers)
 	w.live = slices.Compact(w.live)
+	for _, p := range w.live {
+		w.size += p.weight()
+	}
 	return w
 }
 
