@@ -16,8 +16,9 @@ type mutant struct {
 var mutants = []mutant{
 	{
 		name: "log-without-fsync", guarantee: "G1",
-		edits: []edit{{"storage/log.go", `b.Commit(pebble.Sync)`, `b.Commit(pebble.NoSync)`}},
-		pkg:   "./test/sim", test: "TestG01PowerLossOfAllNodes",
+		edits: []edit{{"storage/log.go", `	l.s.fail("cannot write log", l.writer.file.SyncData())
+	disk.Point(l.s.cfg.FS, "append.synced")`, `	disk.Point(l.s.cfg.FS, "append.synced")`}},
+		pkg: "./test/sim", test: "TestG01PowerLossOfAllNodes",
 		assertion: `not within a minute: \d+ more messages of \w(\n.*)*? State:damaged`,
 	},
 	{
@@ -69,11 +70,8 @@ var mutants = []mutant{
 	},
 	{
 		name: "unhealthy-node-campaigns", guarantee: "G10",
-		edits: []edit{{"raft/instance.go", `	if err == nil {
-		err = g.probeLog()
-	}
-`, ``}},
-		pkg: "./test/sim", test: "TestG10FailedDiskDoesNotCampaign",
+		edits: []edit{{"raft/instance.go", `err = g.log.Probe()`, ``}},
+		pkg:   "./test/sim", test: "TestG10FailedDiskDoesNotCampaign",
 		assertion: `not within a minute: the fatal error from the unwritable log`,
 	},
 	{
