@@ -19,9 +19,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// benchRaft applies commands on its own goroutine, like a Raft group without fsync and network.
+// benchRaft applies commands on its own goroutine, like a Raft group without a network.
 type benchRaft struct {
 	machine *shard.Machine
+	log     *storage.Log
 	state   *storage.State
 	ch      chan proposal
 	wg      sync.WaitGroup
@@ -33,6 +34,9 @@ func (f *benchRaft) run() {
 	defer b.Close()
 	for p := range f.ch {
 		f.index++
+		if err := f.log.Append([]storage.Entry{{Index: f.index, Term: 1, Data: p.data}}); err != nil {
+			panic(err)
+		}
 		res := f.machine.Apply(b, shard.Entry{Index: f.index, Time: f.Now(), Data: p.data})
 		if err := b.Commit(f.index); err != nil {
 			panic(err)
@@ -112,7 +116,7 @@ func benchLeader(b *testing.B, subs int, limits model.Limits) *server {
 	if err := m.Restore(); err != nil {
 		b.Fatal(err)
 	}
-	f := &benchRaft{machine: m, state: state, ch: make(chan proposal, 4)}
+	f := &benchRaft{machine: m, log: store.Log(1), state: state, ch: make(chan proposal, 4)}
 	f.wg.Go(f.run)
 	var v *server
 	ready := make(chan struct{})

@@ -344,6 +344,9 @@ func (f *fakeRaft) applyLocked(p proposal) {
 	f.entries = append(f.entries, c)
 	f.bytes += len(p.data)
 	f.index++
+	if err := f.ts.store.Log(1).Append([]storage.Entry{{Index: f.index, Term: f.term, Data: p.data}}); err != nil {
+		f.ts.t.Errorf("append: %v", err)
+	}
 	b := f.ts.state.NewBatch()
 	defer b.Close()
 	res := f.ts.machine.Apply(b, shard.Entry{Index: f.index, Time: f.nowLocked(), Data: p.data})

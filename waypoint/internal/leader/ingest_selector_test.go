@@ -118,14 +118,17 @@ func TestG04DedupWithSelectors(t *testing.T) {
 	})
 }
 
-// The tail of a large payload that several topics store is on disk once, and is deleted with the last of them.
-func TestSelectorsShareTail(t *testing.T) {
+// A payload that several topics store is written once, and each of them delivers it in one piece.
+func TestSelectorsSharePayload(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		subs := []uint64{ts.subscribe("news", model.Limits{}), ts.subscribeSelector("news", "color = 'red'", model.Limits{}),
 			ts.subscribeSelector("news", "color <> 'blue'", model.Limits{})}
 		p := ts.connect("r1", 1)
 		payload := colored("red", 500_000)
 		p.publish("news", payload)
+		if got := ts.raft.size(); got > len(payload)+1000 {
+			t.Errorf("the log has %d bytes for a payload of %d", got, len(payload))
+		}
 		ts.restart()
 		c := ts.connect("r2", 1)
 		for i, sub := range subs {
@@ -137,26 +140,23 @@ func TestSelectorsShareTail(t *testing.T) {
 			if len(d) != 1 || string(d[0].Payload) != payload || d[0].TailSize != 0 {
 				t.Fatalf("subscription %d got %d messages, want one that equals the publish", i, len(d))
 			}
-			if m, err := ts.machine.Message(ts.cursor(sub).Topic, d[0].Seq); err != nil || len(m.Payload) != headBytes {
-				t.Errorf("subscription %d stores a head of %d bytes, error %v", i, len(m.Payload), err)
-			}
 			c.accept(sub, 1, d...)
 			ts.unsubscribe(sub)
 		}
-		parts := 0
-		// The keys of part records start with b.
-		err := ts.state.Scan([]byte("b"), []byte("c"), func(_, _ []byte) bool {
-			parts++
+		records := 0
+		// The keys of message records start with m.
+		err := ts.state.Scan([]byte("m"), []byte("n"), func(_, _ []byte) bool {
+			records++
 			return true
 		})
-		if err != nil || parts != 0 {
-			t.Errorf("%d part records remain, error %v", parts, err)
+		if err != nil || records != 0 {
+			t.Errorf("%d message records remain, error %v", records, err)
 		}
 	})
 }
 
-// When many selectors match, the bytes that one command writes are bounded, and no message is duplicated or reordered.
-func TestSelectorCopiesAreBounded(t *testing.T) {
+// When many selectors match, the records of one command are bounded, and no message is duplicated or reordered.
+func TestSelectorRecordsAreBounded(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		const selectors, messages = 250, 300
 		subs := make([]uint64, selectors)
@@ -175,12 +175,12 @@ func TestSelectorCopiesAreBounded(t *testing.T) {
 		}
 		stored := 0
 		for _, c := range ts.raft.all() {
-			copied := 0
+			records := 0
 			for _, x := range c.Publish {
-				copied += len(x.Payload) * len(x.SelectorTopics)
+				records += len(x.SelectorTopics)
 			}
-			if stored += len(c.Publish); copied > maxCopiedBytes+selectors*2*headBytes {
-				t.Errorf("a command writes %d bytes of copies", copied)
+			if stored += len(c.Publish); records >= maxRecords+selectors {
+				t.Errorf("a command writes %d message records", records)
 			}
 		}
 		c := ts.connect("r2", 1)

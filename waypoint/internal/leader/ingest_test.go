@@ -139,7 +139,7 @@ func TestG04StreamAcrossLeaderChange(t *testing.T) {
 					}
 					var got []string
 					for _, seq := range ts.pending(sub) {
-						m, err := ts.machine.Message(ts.cursor(sub).Topic, seq)
+						m, err := readMessage(ts.machine, ts.cursor(sub).Topic, seq)
 						if err != nil {
 							t.Fatal(err)
 						}

@@ -332,7 +332,7 @@ func TestG07LargeMessageUsesLittleMemory(t *testing.T) {
 	const size, bound = 100 << 20, 16 << 20
 	onDisk := func(c *storage.Config) {
 		c.Dir, c.FS = t.TempDir(), storage.FS{}
-		c.LogMemory, c.StateMemory, c.Cache = 4<<20, 4<<20, 1<<20 // with the race detector, Pebble's memory is on the Go heap
+		c.StateMemory, c.Cache = 4<<20, 1<<20 // with the race detector, Pebble's memory is on the Go heap
 	}
 	withShardOn(t, onDisk, nil, func(t *testing.T, ts *testShard) {
 		used := func() uint64 {

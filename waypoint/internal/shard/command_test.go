@@ -75,7 +75,7 @@ func fullCommand() Command {
 	c.Publish[19].Upload = 2
 	c.Publish[5].Key = &DedupKey{Producer: model.Digest{1}, ID: model.Digest{15: 2}, Page: DedupWindow{Millis: 3, Messages: math.MaxUint64}}
 	c.Publish[19].Key = &DedupKey{}
-	c.Publish[6].Decision, c.Publish[6].SharedTailSize = DecisionStoreSelected, 1
+	c.Publish[6].Decision = DecisionStoreSelected
 	c.Publish[6].SelectorTopics = []SelectorTopic{{Topic: 1, Page: DedupWindow{Millis: 2, Messages: 3}}, {Topic: math.MaxUint64}}
 	c.Publish[19].SelectorTopics = []SelectorTopic{{}}
 	c.Publish = append(c.Publish, StreamPublish{Stream: 1, Number: math.MaxUint64, Decision: DecisionRefuse,
@@ -222,7 +222,6 @@ func TestDecodeRejectsMalformedCommands(t *testing.T) {
 		"zero upload":        rawPublish(DecisionStore, publishUpload, 0, 0, 0),
 		"short key":          rawPublish(DecisionStore, publishKey, 1, 1, 1),
 		"no selector topics": rawPublish(DecisionStore, publishSelectorTopics, 0, 0),
-		"zero shared tail":   rawPublish(DecisionStore, publishSharedTail, 0, 0),
 	}
 	full := fullCommand()
 	data := full.Encode(nil)

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -13,6 +14,13 @@ type discardBatch struct{ bytes int }
 func (n *discardBatch) Set(key, value []byte)           { n.bytes += len(key) + len(value) }
 func (n *discardBatch) Delete(key []byte)               { n.bytes += len(key) }
 func (n *discardBatch) DeleteRange(lower, upper []byte) { n.bytes += len(lower) + len(upper) }
+
+func (n *discardBatch) DeleteReferences(lower, upper []byte) { n.DeleteRange(lower, upper) }
+
+func (n *discardBatch) SetReference(key []byte, p storage.Pointer, value []byte) {
+	var pointer [32]byte
+	n.bytes += len(key) + len(p.Append(pointer[:0])) + len(value)
+}
 
 // createMany creates n cursors with limits on one address.
 func (r *replica) createMany(n int, address string) {
@@ -118,7 +126,7 @@ func benchmarkPublishes(b *testing.B, r *replica, stream uint64) {
 
 // BenchmarkPublishCommit includes committing the batch to storage.
 func BenchmarkPublishCommit(b *testing.B) {
-	r := newReplica(b, openStore(b), 1)
+	r := newReplica(b, openStoreWith(b, storage.Config{Dir: b.TempDir()}), 1)
 	stream := r.openStream()
 	r.createCursor(1, "a", model.Limits{})
 	var data []byte
@@ -162,7 +170,6 @@ func BenchmarkAck(b *testing.B) {
 				}
 				data := c.Encode(nil)
 				b.StartTimer()
-				r.index++
 				if result := r.apply(&to, Entry{Index: r.index, Time: r.now, Data: data}); len(result.Faults) > 0 {
 					b.Fatal(result.Faults)
 				}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 
+	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
@@ -18,7 +19,7 @@ func (m *Machine) Dump(w io.Writer) error {
 	out := bufio.NewWriter(w)
 	for _, kind := range keyKinds {
 		err := scan(m.config.State, kind, func(first, second uint64, value []byte) error {
-			text, err := formatRecord(kind, value)
+			text, err := m.formatRecord(kind, value)
 			if err != nil {
 				return err
 			}
@@ -32,22 +33,15 @@ func (m *Machine) Dump(w io.Writer) error {
 	return out.Flush()
 }
 
-func formatRecord(kind keyKind, value []byte) (string, error) {
+func (m *Machine) formatRecord(kind keyKind, value []byte) (string, error) {
 	if r := newProtoRecord(kind); r != nil {
 		err := unmarshalRecord(value, r)
 		return fmt.Sprint(r), err
 	}
 	var r interface{ decode([]byte) error }
 	switch kind {
-	case keyMessage:
-		var m messageRecord
-		err := m.decode(value)
-		return fmt.Sprintf("time=%d expiry=%v after=%v tail=%v %d bytes sha256=%x",
-			m.time, m.expiry, m.after, m.tail, len(m.payload), sha256.Sum256(m.payload)), err
-	case keyPart:
-		var p partRecord
-		err := p.decode(value)
-		return fmt.Sprintf("%d bytes sha256=%x", len(p.payload), sha256.Sum256(p.payload)), err
+	case keyMessage, keyPart:
+		return m.formatReference(kind, value)
 	case keyGap:
 		r = &gap{}
 	case keyProgress:
@@ -59,6 +53,25 @@ func formatRecord(kind keyKind, value []byte) (string, error) {
 	}
 	err := r.decode(value)
 	return fmt.Sprintf("%+v", r), err
+}
+
+// formatReference formats a message or part record, and reads its payload.
+func (m *Machine) formatReference(kind keyKind, value []byte) (string, error) {
+	p, value, err := storage.CutPointer(value)
+	if err != nil {
+		return "", err
+	}
+	payloads, err := m.config.State.ReadPayloads([]storage.Pointer{p})
+	if err != nil {
+		return "", err
+	}
+	text := fmt.Sprintf("%+v sha256=%x", p, sha256.Sum256(payloads[0]))
+	if kind == keyPart {
+		return text, nil
+	}
+	var r messageRecord
+	err = r.decode(value)
+	return fmt.Sprintf("%+v %s", r, text), err
 }
 
 // newProtoRecord returns an empty record for a kind of key, or nil if the record is encoded by hand.

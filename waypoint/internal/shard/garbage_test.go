@@ -151,7 +151,7 @@ func TestConcurrentReads(t *testing.T) {
 				return err
 			}
 			for w.Next() {
-				if x := w.Message(); x.Range().Totals() != Size(len(x.Payload)) {
+				if x := w.Message(); x.Range().Totals() != Size(x.PayloadLen()) {
 					return fmt.Errorf("message %+v", x)
 				}
 			}

@@ -9,14 +9,21 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/storage/storagetest"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// openStore opens a store for one test. Each replica uses one of its groups.
+// openStore opens a store in memory for one test. Each replica uses one of its groups.
 func openStore(t testing.TB) *storage.Store {
 	t.Helper()
-	s, err := storage.Open(t.Context(), storage.Config{Dir: t.TempDir(), Cluster: "c", Node: "n", Reserve: -1,
-		Fatal: func(msg string, err error) { panic(fmt.Sprint(msg, ": ", err)) }})
+	return openStoreWith(t, storage.Config{Dir: "data", FS: storagetest.New().Handle()})
+}
+
+func openStoreWith(t testing.TB, config storage.Config) *storage.Store {
+	t.Helper()
+	config.Cluster, config.Node, config.Reserve = "c", "n", -1
+	config.Fatal = func(msg string, err error) { panic(fmt.Sprint(msg, ": ", err)) }
+	s, err := storage.Open(t.Context(), config)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -32,6 +39,7 @@ func openStore(t testing.TB) *storage.Store {
 type replica struct {
 	*Machine
 	t       testing.TB
+	log     *storage.Log
 	state   *storage.State
 	index   uint64
 	now     int64
@@ -44,7 +52,7 @@ func newReplica(t testing.TB, s *storage.Store, group uint32) *replica {
 	if err != nil {
 		t.Fatal(err)
 	}
-	r := &replica{t: t, state: state, index: state.Applied(), now: 1_700_000_000_000}
+	r := &replica{t: t, log: s.Log(group), state: state, index: state.Applied(), now: 1_700_000_000_000}
 	r.restart()
 	return r
 }
@@ -78,6 +86,16 @@ func (c *countingBatch) Set(key, value []byte) {
 	c.to.Set(key, value)
 }
 
+func (c *countingBatch) SetReference(key []byte, p storage.Pointer, value []byte) {
+	c.count(key, append(p.Append(nil), value...))
+	c.to.SetReference(key, p, value)
+}
+
+func (c *countingBatch) DeleteReferences(lower, upper []byte) {
+	c.count(lower, upper)
+	c.to.DeleteReferences(lower, upper)
+}
+
 func (c *countingBatch) Delete(key []byte) {
 	c.count(key, nil)
 	c.to.Delete(key)
@@ -88,7 +106,7 @@ func (c *countingBatch) DeleteRange(lower, upper []byte) {
 	c.to.DeleteRange(lower, upper)
 }
 
-// do applies a command at the next index and runs Check.
+// do appends a command to the log, applies it and runs Check.
 func (r *replica) do(c Command) *Result {
 	r.t.Helper()
 	return r.doBytes(c.Encode(nil))
@@ -97,6 +115,9 @@ func (r *replica) do(c Command) *Result {
 func (r *replica) doBytes(data []byte) *Result {
 	r.t.Helper()
 	r.index++
+	if err := r.log.Append([]storage.Entry{{Index: r.index, Term: 1, Data: data}}); err != nil {
+		r.t.Fatal(err)
+	}
 	b := r.state.NewBatch()
 	defer b.Close()
 	r.written = countingBatch{to: b}
@@ -251,20 +272,32 @@ func (r *replica) pending(sub, from uint64) []uint64 {
 	return seqs
 }
 
+// message reads a message with its payload.
+func (r *replica) message(topic, seq uint64) Message {
+	r.t.Helper()
+	m, err := r.Message(topic, seq)
+	if err != nil {
+		r.t.Fatalf("message %d of topic %d: %v", seq, topic, err)
+	}
+	found, err := r.ReadPayloads([]Message{m})
+	if err != nil || len(found) != 1 {
+		r.t.Fatalf("message %d of topic %d: got %d payloads, %v", seq, topic, len(found), err)
+	}
+	return found[0]
+}
+
 // parts returns the sizes of the stored part records by parts ID, and checks that they are contiguous.
 func (r *replica) parts() map[uint64][]int {
 	r.t.Helper()
 	all := make(map[uint64][]int)
 	next := make(map[uint64]uint64)
 	err := scan(r.state, keyPart, func(id, offset uint64, value []byte) error {
-		var record partRecord
-		err := record.decode(value)
-		payload := record.payload
+		p, _, err := storage.CutPointer(value)
 		if offset != next[id] {
 			r.t.Errorf("parts %d: record at offset %d, want %d", id, offset, next[id])
 		}
-		next[id] += uint64(len(payload))
-		all[id] = append(all[id], len(payload))
+		next[id] += uint64(p.Length)
+		all[id] = append(all[id], int(p.Length))
 		return err
 	})
 	if err != nil {

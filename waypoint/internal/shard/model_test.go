@@ -27,13 +27,15 @@ type modelTopic struct {
 }
 
 type modelMessage struct {
-	seq     uint64
-	time    int64
-	expires int64
-	size    int
-	parts   *modelUpload // the tail, if any
-	at      Totals
-	deleted bool
+	seq      uint64
+	time     int64
+	expires  int64
+	size     int
+	payload  []byte
+	firstSeq uint64
+	parts    *modelUpload // the tail, if any
+	at       Totals
+	deleted  bool
 }
 
 type modelCursor struct {
@@ -391,14 +393,15 @@ func (m *reference) publish(p StreamPublish, now int64) {
 	case DecisionStore, DecisionStoreSelected:
 		targets := m.targets(p)
 		size := len(p.Payload) + u.bytes()
-		if u == nil && len(targets) > 1 && p.SharedTailSize > 0 && p.SharedTailSize < uint64(size) {
-			u = &modelUpload{id: m.seq + 1, parts: []int{int(p.SharedTailSize)}}
+		var firstSeq uint64
+		if len(targets) > 1 {
+			firstSeq = m.seq + 1
 		}
 		for _, k := range targets {
 			m.seq++
 			t := k.topic
 			t.messages = append(t.messages, modelMessage{seq: m.seq, time: now, expires: p.Expiry.Deadline(now, nil),
-				size: size, parts: u, at: t.total().Add(Size(size))})
+				size: size, payload: p.Payload, firstSeq: firstSeq, parts: u, at: t.total().Add(Size(size))})
 			m.remember(t, p.Key, k.page, now)
 		}
 	}

@@ -103,9 +103,8 @@ func TestLargeMessageRoundTrip(t *testing.T) {
 	}
 	topic := r.topic("a").ID
 	for range 2 {
-		m, err := r.Message(topic, x.From)
-		if err != nil || string(m.Payload) != "head" || m.TailSize != 8 || m.Range() != x {
-			t.Errorf("message %+v, %v", m, err)
+		if m := r.message(topic, x.From); string(m.Payload) != "head" || m.TailSize != 8 || m.Range() != x {
+			t.Errorf("message %+v", m)
 		}
 		for offset := range uint64(10) {
 			if got, want := r.readTail(topic, x.From, offset), "12345678"[min(offset, 8):]; got != want {
@@ -157,8 +156,7 @@ func TestPartsAreSplitAndJoined(t *testing.T) {
 	r.checkRestore()
 }
 
-// An oversized part record, like that of a shared tail, is read whole. A missing record is corruption, and must not be
-// skipped.
+// A missing part record is corruption, and must not be skipped.
 func TestG10MissingPartIsCorruption(t *testing.T) {
 	r := newReplica(t, openStore(t), 1)
 	stream := r.openStream()
@@ -173,14 +171,12 @@ func TestG10MissingPartIsCorruption(t *testing.T) {
 
 	b := r.state.NewBatch()
 	defer b.Close()
-	b.DeleteRange(key(0), key(maxTailReadBytes))
-	b.Set(key(0), (&partRecord{[]byte(body[:maxTailReadBytes])}).append(nil))
-	b.Delete(key(maxTailReadBytes + maxPartRecordBytes))
+	b.DeleteReferences(key(maxTailReadBytes+maxPartRecordBytes), key(maxTailReadBytes+maxPartRecordBytes+1))
 	if err := b.Commit(r.state.Applied() + 1); err != nil {
 		t.Fatal(err)
 	}
 	if chunk, last, err := r.ReadTail(topic, seq, 1); err != nil || last || string(chunk) != body[1:maxTailReadBytes] {
-		t.Errorf("oversized record: got %d bytes, last %t, %v", len(chunk), last, err)
+		t.Errorf("before the missing record: got %d bytes, last %t, %v", len(chunk), last, err)
 	}
 	for _, offset := range []uint64{maxTailReadBytes, maxTailReadBytes + maxPartRecordBytes} {
 		if chunk, _, err := r.ReadTail(topic, seq, offset); !errors.Is(err, storage.ErrCorrupt) {

@@ -164,9 +164,6 @@ func (h *history) addSelectorTopics(p *StreamPublish) {
 	if h.rng.IntN(20) == 0 {
 		p.SelectorTopics = append(p.SelectorTopics, SelectorTopic{Topic: 1 + h.rng.Uint64N(h.model.topicID+3)})
 	}
-	if h.rng.IntN(3) == 0 {
-		p.SharedTailSize = h.rng.Uint64N(150)
-	}
 }
 
 // spans picks unordered ranges of a subscription's topic, mostly single messages near its floor.

@@ -1,6 +1,7 @@
 package shard
 
 import (
+	"bytes"
 	"flag"
 	"fmt"
 	"maps"
@@ -223,6 +224,13 @@ func (h *history) compareTopic(t *modelTopic) {
 	}
 	if got := r.stored(t.view); !slices.Equal(got, stored) {
 		h.t.Fatalf("topic %v has %v on disk, want %v", t.view, got, stored)
+	}
+	if len(t.messages) > 0 {
+		if x := t.messages[h.rng.IntN(len(t.messages))]; !x.deleted {
+			if got := h.b.message(t.id, x.seq); !bytes.Equal(got.Payload, x.payload) || got.FirstSeq != x.firstSeq {
+				h.t.Fatalf("topic %v has message %+v, want %+v", t.view, got, x)
+			}
+		}
 	}
 	var over []uint64
 	at := got.Head.Totals.Add(totals(h.rng.Uint64N(20), h.rng.Uint64N(2000)))

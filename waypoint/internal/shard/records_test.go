@@ -27,14 +27,13 @@ func handRecords() []handRecord {
 	full.dropped[model.CauseOperator] = totals(math.MaxUint64, math.MaxUint64)
 	piece := gapPiece{First: 1, Version: 2, Topic: 3, From: 4, Through: 5, After: 6, Messages: 7, Bytes: 8}
 	piece.Causes[model.CauseMaxAge], piece.Causes[model.CauseOperator] = 6, 1
-	payload := []byte("payload")
 	return []handRecord{
-		&messageRecord{time: 1, after: totals(1, Overhead), payload: []byte{}},
-		&messageRecord{time: 1763900000000, after: totals(5, 1000), payload: payload},
-		&messageRecord{time: 1, after: totals(5, 1000), expiry: Expiry{Until: math.MaxInt64}, payload: payload},
-		&messageRecord{time: 1, after: totals(5, 1000), tail: partsRef{math.MaxUint64, 900}, payload: payload},
-		&messageRecord{time: 1, after: totals(5, 1000), expiry: Expiry{TTL: 2}, tail: partsRef{3, 1}, payload: payload},
-		&partRecord{payload},
+		&messageRecord{time: 1, after: totals(1, Overhead)},
+		&messageRecord{time: 1763900000000, after: totals(5, 1000)},
+		&messageRecord{time: 1, after: totals(5, 1000), expiry: Expiry{Until: math.MaxInt64}},
+		&messageRecord{time: 1, after: totals(5, 1000), tail: partsRef{math.MaxUint64, 900}},
+		&messageRecord{time: 1, after: totals(5, 1000), expiry: Expiry{TTL: 2}, tail: partsRef{3, 1}},
+		&messageRecord{time: 1, after: totals(5, 1000), tail: partsRef{3, 1}, firstSeq: math.MaxUint64},
 		&progress{}, &full,
 		new(gap), &gap{piece, {}, piece},
 		&spanRecord{}, &spanRecord{Range{Through: 9, Before: totals(1, 100), After: totals(5, 500)}, model.CauseRejected},
@@ -73,19 +72,12 @@ func TestDecodeRejectsNewerRecords(t *testing.T) {
 func TestTruncatedRecordsAreCorrupt(t *testing.T) {
 	for _, r := range handRecords() {
 		b := r.append(nil)
-		payload := -1 // the length of a payload, which has no end marker
-		switch r := r.(type) {
-		case *messageRecord:
-			payload = len(r.payload)
-		case *partRecord:
-			payload = len(r.payload)
-		}
-		for n := range len(b) - max(payload, 0) {
+		for n := range b {
 			if err := emptyRecord(r).decode(b[:n:n]); !errors.Is(err, storage.ErrCorrupt) {
 				t.Errorf("%T: first %d of %d bytes: got %v, want ErrCorrupt", r, n, len(b), err)
 			}
 		}
-		if err := emptyRecord(r).decode(append(b, 0)); payload < 0 && !errors.Is(err, storage.ErrCorrupt) {
+		if err := emptyRecord(r).decode(append(b, 0)); !errors.Is(err, storage.ErrCorrupt) {
 			t.Errorf("%T with a trailing byte: got %v, want ErrCorrupt", r, err)
 		}
 	}
