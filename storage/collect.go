@@ -49,12 +49,18 @@ type extent struct {
 	sparseFor   int    // rounds
 }
 
+// remaining returns the size of the live payloads. Between checks it is an estimate.
+func (e *extent) remaining() int64 {
+	return int64(float64(e.live-e.deleted) / float64(max(e.live, 1)) * float64(e.liveSize))
+}
+
 // collector is the collector's state for one group. State.collectMu guards it.
 type collector struct {
 	st       *State
-	next     uint64   // the first entry that has not been checked
-	extents  []extent // before next, in order
-	obsolete []uint64 // numbers of the segments to delete after the next flush
+	next     uint64          // the first entry that has not been checked
+	extents  []extent        // before next, in order
+	obsolete map[uint64]bool // numbers of the segments to delete after the next flush
+	moved    int64           // size of the payloads that are stored twice until then
 }
 
 // collectLoop runs the collector until the Store stops.
@@ -168,14 +174,21 @@ func (c *collector) isSparse(e *extent) bool {
 	if c.spaceIsLow() {
 		limit = e.size - e.size/8
 	}
-	remaining := float64(e.live-e.deleted) / float64(max(e.live, 1)) // an estimate until the next check
-	return e.segment != 0 && remaining*float64(e.liveSize) <= float64(limit)
+	return e.segment != 0 && e.remaining() <= limit
 }
 
 func (c *collector) spaceIsLow() bool { return c.st.s.Space().Level >= SpaceLow }
 
+// shouldMove reports whether to move a segment now. A move takes space before it frees any, and a flush that does not
+// fit would also block the deletion of dead segments. So the collector moves about one segment's worth between flushes,
+// and only if that fits twice.
 func (c *collector) shouldMove(e *extent) bool {
-	return c.isSparse(e) && (e.sparseFor >= sparseRounds || c.spaceIsLow() && e.sparseFor > 0)
+	if e.sparseFor == 0 || e.sparseFor < sparseRounds && !c.spaceIsLow() || !c.isSparse(e) {
+		return false
+	}
+	space := c.st.s.Space()
+	fits := space.Total == 0 || !space.Waiting && space.Free >= 2*(c.moved+e.remaining())
+	return fits && c.moved < c.st.s.cfg.SegmentBytes
 }
 
 // checkDue checks one extent that has lost enough references, and reports whether there was one. It prefers those that
@@ -243,7 +256,8 @@ func (c *collector) check(e *extent, shorten bool) (live bool) {
 	}
 	if e.segment != 0 && (e.live == 0 || c.shouldMove(e)) {
 		c.move(e)
-		c.obsolete = append(c.obsolete, e.segment)
+		c.markObsolete(e.segment)
+		c.moved += e.liveSize
 		e.segment, e.size = 0, 0
 	}
 	return e.live > 0
@@ -286,6 +300,13 @@ func (c *collector) move(e *extent) {
 	}
 }
 
+func (c *collector) markObsolete(segment uint64) {
+	if c.obsolete == nil {
+		c.obsolete = make(map[uint64]bool)
+	}
+	c.obsolete[segment] = true
+}
+
 // findReplaced finds the retired segments that an imported snapshot has made obsolete.
 func (c *collector) findReplaced() {
 	restored, _ := c.st.Restored()
@@ -293,8 +314,8 @@ func (c *collector) findReplaced() {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	for _, g := range l.list.segments[:l.list.search(restored.Index+1)] {
-		if g.retired() && l.damage == nil && !slices.Contains(c.obsolete, g.number) {
-			c.obsolete = append(c.obsolete, g.number)
+		if g.retired() && l.damage == nil {
+			c.markObsolete(g.number)
 		}
 	}
 }
@@ -303,8 +324,8 @@ func (c *collector) findReplaced() {
 func (c *collector) deleteObsolete() {
 	if st := c.st; len(c.obsolete) > 0 && !st.s.isExporting(st) {
 		disk.Point(st.s.cfg.FS, "collect.flushed")
-		st.log.deleteSegments(func(g *segment) bool { return slices.Contains(c.obsolete, g.number) })
-		c.obsolete = nil
+		st.log.deleteSegments(func(g *segment) bool { return c.obsolete[g.number] })
+		c.obsolete, c.moved = nil, 0
 	}
 }
 

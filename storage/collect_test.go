@@ -232,6 +232,27 @@ func TestCollectionOnAFullDisk(t *testing.T) {
 	})
 }
 
+// Half of a backlog is deleted from a nearly full disk. Moving all of the other half at once would not fit.
+func TestMovesFitIntoTheFreeSpace(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		q := openQueues(t, storagetest.New())
+		defer q.close()
+		q.publish(20*segmentEntries, "a")
+		q.truncate()
+		q.expect(20, 0)
+		q.fs.SetFree(128 << 10)
+		q.remove('a', 0, q.next, 2)
+		for range 20 {
+			if time.Sleep(collectRound); q.s.Space().Waiting {
+				t.Error("the collector has filled the disk")
+				q.fs.SetFree(-1)
+			}
+		}
+		q.expect(0, int(q.next/2))
+		q.read('a')
+	})
+}
+
 // A snapshot has each live payload once, wherever the sender stores it. The receiver's own segments become obsolete, and
 // are not read although they have entries with the same indexes.
 func TestSnapshotIsSelfContained(t *testing.T) {

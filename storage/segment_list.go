@@ -130,7 +130,6 @@ func (sl *segmentList) setFirst(i uint64) {
 // writeList makes the segment list durable as it is in memory, and then deletes the files of the removed segments.
 func (l *Log) writeList(removed []*segment) {
 	l.listMu.Lock()
-	defer l.listMu.Unlock()
 	l.mu.RLock()
 	b, first := l.list.encode(), l.list.first
 	l.mu.RUnlock()
@@ -138,6 +137,7 @@ func (l *Log) writeList(removed []*segment) {
 	l.s.fail("cannot write log", replaceFile(l.s.fs, l.s.path(disk.LogDir), groupFile(l.group, disk.SegmentList), b))
 	l.listedFirst = first
 	disk.Point(l.s.cfg.FS, "list.synced")
+	l.listMu.Unlock() // deleting many files takes long, and must not delay an append that starts a segment
 	for _, g := range removed {
 		l.removeFile(segmentSuffix(g.number))
 	}
