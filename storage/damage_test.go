@@ -168,6 +168,7 @@ func TestTruncatedAndMissingFilesAreDetected(t *testing.T) {
 				err := openAndRead(t, clone, "data")
 				if err == nil {
 					if harmless := strings.Contains(path, "OPTIONS-") || strings.Contains(path, "MANIFEST-") ||
+						strings.HasSuffix(path, ".log") || // the state never writes to it
 						how == "cut" && (strings.HasSuffix(path, "/watermarks") || strings.HasSuffix(path, "/votes")); !harmless {
 						t.Errorf("%s was %s without any error", path, how)
 					}
