@@ -70,17 +70,50 @@ func (n *Node) running(group uint32) bool {
 	return g != nil && g.Err() == nil
 }
 
-// Check verifies every replica against the ledger, and that all have the same state and log. Call Settle first, on the
-// same goroutine.
+// Check verifies every replica against the ledger, that it can read its live payloads, and that all have the same state
+// and log. Call Settle first, on the same goroutine.
 func (c *Cluster) Check(group uint32) {
 	c.T.Helper()
 	c.equal(group, func(n *Node) string {
 		record := c.Ledger.Replica(fmt.Sprintf("group %d at %s", group, n.Name), address(group))
 		defer c.Ledger.End(record) // later commands are not expected in this dump
+		c.checkPayloads(n, group)
 		return c.dump(n, group, record)
 	})
 	if v := c.Ledger.Verify(); !v.OK() {
 		c.T.Error(v)
+	}
+}
+
+// checkPayloads reads the payload of each of Machine's references, and compares it with the stored command.
+func (c *Cluster) checkPayloads(n *Node, group uint32) {
+	c.T.Helper()
+	must := func(err error) {
+		if err != nil {
+			c.T.Fatalf("%s: payloads of group %d: %v", n.Name, group, err)
+		}
+	}
+	state, err := n.Store().State(group)
+	must(err)
+	var pointers []storage.Pointer
+	must(state.Scan([]byte{recentSeries}, []byte{stuckSeries + 1}, func(_, value []byte) bool {
+		p, _, err := storage.CutPointer(value)
+		must(err)
+		pointers = append(pointers, p)
+		return true
+	}))
+	count := n.Machine(group).Count()
+	if want := min(count, recentCommands) + count/stuckEvery; uint64(len(pointers)) < want {
+		c.T.Errorf("%s: group %d has %d references, want at least %d", n.Name, group, len(pointers), want)
+	}
+	payloads, err := state.ReadPayloads(pointers)
+	must(err)
+	for i, p := range pointers {
+		entry, err := state.Get(entryKey(p.Index))
+		must(err)
+		if _, want := payloadOf(p.Index, entry[16:]); !bytes.Equal(payloads[i], want) {
+			c.T.Errorf("%s: group %d, entry %d: the payload is %.40q, want %.40q", n.Name, group, p.Index, payloads[i], want)
+		}
 	}
 }
 

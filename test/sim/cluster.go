@@ -157,6 +157,7 @@ func (c *Cluster) TryUp(name string) error {
 	sc := storagetest.Config(c.T, n.FS, "data")
 	sc.Node, sc.Logger, sc.Fatal = name, logger.With("in", "storage"), fatal
 	sc.WatermarkInterval, sc.SpaceInterval = 50*time.Millisecond, 50*time.Millisecond
+	sc.SegmentBytes, sc.CollectInterval = 8<<10, 100*time.Millisecond
 	if c.opts.Store != nil {
 		c.opts.Store(name, &sc)
 	}

@@ -3,7 +3,6 @@ package sim
 import (
 	"context"
 	"errors"
-	"math/rand/v2"
 	"slices"
 	"strings"
 	"sync"
@@ -245,7 +244,7 @@ func TestCloseDoesNotWaitForAFullDisk(t *testing.T) {
 			full.SetFree(0)
 			c.Await("its writes wait", func() bool { return n.Store().Space().Waiting })
 			if role == "leader" {
-				// So far only a background write may be waiting, while the log still reuses an old file.
+				// So far only a background write may be waiting.
 				c.Await("its log is stalled", func() bool { return n.Group(1).Status().Suspended })
 			}
 			p := n.detach()
@@ -336,10 +335,30 @@ func TestG07LeaderBoundsProposals(t *testing.T) {
 	})
 }
 
-// A replica that has lost acknowledged entries or its votes stays out until the others have a leader. It then rejoins
-// as a new member, even if it crashes on the way.
+// A replica that has lost acknowledged entries, payloads or its votes stays out until the others have a leader. It then
+// rejoins as a new member, even if it crashes on the way.
 func TestDamagedLogIsReseeded(t *testing.T) {
-	rounds(t, 4, func(t *testing.T, rng *rand.Rand) {
+	for i, x := range []struct {
+		name  string
+		apply func(testing.TB, *storagetest.FS)
+	}{
+		{"end of the log", damage},
+		{"votes", func(t testing.TB, fs *storagetest.FS) { fs.Delete(t, "data/votes") }},
+		{"segment list", func(t testing.TB, fs *storagetest.FS) { fs.Delete(t, "data/log/00000001.list") }},
+		{"older payloads", func(t testing.TB, fs *storagetest.FS) {
+			segments := segmentsOf(t, fs)
+			fs.Delete(t, segments[max(len(segments)-3, 0)])
+		}},
+	} {
+		t.Run(x.name, func(t *testing.T) { testReseed(t, 2*uint64(i), x.apply) })
+	}
+}
+
+// testReseed runs the rounds for one kind of damage. They cycle through the crash points from firstPoint on.
+func testReseed(t *testing.T, firstPoint uint64, apply func(testing.TB, *storagetest.FS)) {
+	t.Parallel()
+	seeds(t, 2, func(t *testing.T, seed uint64) {
+		rng := random(seed)
 		c := Start(t, Options{Tune: shortLog})
 		l := c.StartLoad(1, "l", 300)
 		l.AwaitMore(100)
@@ -347,13 +366,11 @@ func TestDamagedLogIsReseeded(t *testing.T) {
 		was := c.Node(name).Group(1).Status().Replica
 		time.Sleep(time.Second) // let storage write its watermarks
 		c.Crash(name, 100, 1)
-		if rng.IntN(2) == 0 {
-			damage(t, c.Node(name).FS)
-		} else {
-			c.Node(name).FS.Delete(t, "data/votes")
+		apply(t, c.Node(name).FS)
+		points := []string{
+			"reseed.marked", "reseed.discarded", "list.before", "list.synced", "reseed.done", "vote.written", "append.before",
 		}
-		points := []string{"reseed.marked", "reseed.before", "reseed.synced", "reseed.done", "vote.written", "append.before"}
-		point := points[rng.IntN(len(points))]
+		point := points[(firstPoint+seed)%uint64(len(points))]
 		t.Logf("%s crashes at %s", name, point)
 		crashed := c.CrashAt(name, point, 0, survivingPercent(rng), rng.Uint64())
 		c.Up(name)
@@ -418,20 +435,49 @@ func TestDamagedLogOnSingleNode(t *testing.T) {
 	})
 }
 
-// damage truncates the current write-ahead log by more than a torn write would.
+// damage truncates the last segment of group 1 that has entries by more than a torn write would.
 func damage(t testing.TB, fs *storagetest.FS) {
 	t.Helper()
-	var last string
-	for _, f := range fs.Files(t, "data", storagetest.Segment) {
-		if strings.HasPrefix(f, "data/log/") {
-			last = f
+	for _, f := range slices.Backward(segmentsOf(t, fs)) {
+		if size := fs.Size(t, f); size > 300 {
+			fs.Truncate(t, f, size/2)
+			return
 		}
 	}
-	size := fs.Size(t, last)
-	if size < 4096 {
-		t.Fatalf("%s has %d bytes only", last, size)
-	}
-	fs.Truncate(t, last, size-size/3)
+	t.Fatal("no segment has entries")
+}
+
+// segmentsOf returns the segments of group 1, oldest first.
+func segmentsOf(t testing.TB, fs *storagetest.FS) []string {
+	t.Helper()
+	return slices.DeleteFunc(fs.Files(t, "data", storagetest.Segment), func(f string) bool {
+		return !strings.HasPrefix(f, "data/log/00000001.")
+	})
+}
+
+// Stuck payloads do not pin their segments. They are readable after their move, also on a replica that got them with a
+// snapshot and on one that got them from that replica.
+func TestStuckPayloadsOutliveTheirSegments(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := Start(t, Options{Tune: shortLog})
+		l := c.StartLoad(1, "l", 400)
+		l.AwaitMore(stuckEvery + 10)
+		first := c.Leader(1)
+		old := segmentsOf(t, c.Node(first).FS)
+		c.Await("the segments with the first stuck payload are deleted", func() bool {
+			return segmentsOf(t, c.Node(first).FS)[0] > old[len(old)-1]
+		})
+		for _, name := range c.Names() {
+			c.Down(name)
+			c.Wipe(name)
+			c.Up(name)
+			c.awaitReplaced(name)
+			l.AwaitMore(20)
+		}
+		l.Stop()
+		c.Settle(1)
+		c.Check(1)
+	})
 }
 
 // Leaders are rebalanced when a node leaves or returns.

@@ -18,8 +18,34 @@ func entryKey(index uint64) []byte {
 	return binary.BigEndian.AppendUint64([]byte("e"), index)
 }
 
+// The two series of payload references. Their keys are numbered by the command count.
+const (
+	recentSeries = 'r' // refers to every command, until recentCommands newer ones exist
+	stuckSeries  = 's' // refers to every stuckEvery-th command forever
+)
+
+const (
+	recentCommands = 64 // more than a short log retains, so that retired segments have live payloads
+	deleteEvery    = 8  // commands between two deletions of references
+	stuckEvery     = 37 // leaves some segments sparse and others empty
+)
+
+func referenceKey(series byte, count uint64) []byte {
+	return binary.BigEndian.AppendUint64([]byte{series}, count)
+}
+
+// payloadOf returns the part of a command that Machine refers to, and its offset. Every other command has a payload
+// that does not start with the command.
+func payloadOf(index uint64, command []byte) (offset int, payload []byte) {
+	offset = min(int(index%2), len(command))
+	return offset, command[offset:]
+}
+
 // Machine is a state machine that stores each command with its term and time, and a hash chain over all of them. Two
 // states are equal only if they applied the same commands in the same order.
+//
+// It also refers to the commands in the log, as a shard does with a slow subscriber and a few stuck messages. Storage
+// therefore has segments to keep, to delete and to move, and snapshots carry payloads.
 type Machine struct {
 	state *storage.State
 	fail  func(format string, args ...any)
@@ -64,7 +90,21 @@ func (m *Machine) Apply(b *storage.Batch, e raft.Entry) any {
 	v = binary.BigEndian.AppendUint64(v, uint64(e.Time))
 	b.Set(entryKey(e.Index), append(v, e.Data...))
 	b.Set(chainKey, m.record())
+	m.updateReferences(b, e)
 	return m.count
+}
+
+func (m *Machine) updateReferences(b *storage.Batch, e raft.Entry) {
+	offset, payload := payloadOf(e.Index, e.Data)
+	p := storage.NewPointer(e.Index, offset, payload)
+	b.SetReference(referenceKey(recentSeries, m.count), p, nil)
+	if m.count%stuckEvery == 0 {
+		b.SetReference(referenceKey(stuckSeries, m.count), p, nil)
+	}
+	if m.count%deleteEvery == 0 && m.count > recentCommands {
+		end := m.count - recentCommands
+		b.DeleteReferences(referenceKey(recentSeries, end-deleteEvery), referenceKey(recentSeries, end))
+	}
 }
 
 func (m *Machine) record() []byte {

@@ -16,7 +16,7 @@ func TestDirectoriesMovedAway(t *testing.T) {
 		c := Start(t, Options{Tune: shortLog})
 		l := c.StartLoad(1, "l", 2000)
 		l.AwaitMore(100)
-		was := c.releaseFront("c")
+		was := c.awaitTruncated("c")
 		c.Down("c")
 		c.Node("c").FS.Delete(t, "data/state")
 		c.Up("c")
@@ -46,7 +46,7 @@ func TestSingleNodeStateMovedAway(t *testing.T) {
 		l := c.StartLoad(1, "l", 2000)
 		l.AwaitMore(100)
 		l.Stop()
-		c.releaseFront("a")
+		c.awaitTruncated("a")
 		c.Down("a")
 		backup := c.Node("a").FS.Kill()
 		c.Node("a").FS.Delete(t, "data/state")
@@ -61,14 +61,11 @@ func TestSingleNodeStateMovedAway(t *testing.T) {
 	})
 }
 
-// releaseFront waits until a replica has truncated its log, and releases the space so that the entries are really gone.
-// It returns the replica's ID.
-func (c *Cluster) releaseFront(name string) string {
+// awaitTruncated waits until a replica has truncated its log, and returns the replica's ID. A graceful stop makes the
+// truncation durable.
+func (c *Cluster) awaitTruncated(name string) string {
 	c.T.Helper()
 	g := c.Node(name).Group(1)
 	c.Await(name+" has truncated its log", func() bool { return g.Status().FirstIndex > 1 })
-	if err := c.Node(name).Store().Log(1).ReleaseSpace(); err != nil {
-		c.T.Fatal(err)
-	}
 	return g.Replica()
 }

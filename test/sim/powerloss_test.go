@@ -17,12 +17,13 @@ import (
 // Crash points at which one node is when all lose power: during writes, and during a snapshot installation.
 var (
 	writing = []string{
-		"append.before", "append.synced", "commit.before", "commit.done", "record.committed", "record.durable", "flush.before", "flush.done",
-		"release.before", "release.done",
+		"append.before", "append.written", "append.synced", "segment.sealed", "list.before", "list.synced",
+		"commit.before", "commit.done", "record.committed", "record.durable", "flush.before", "flush.done",
+		"collect.flushed",
 	}
 	restoring = []string{
 		"import.table", "import.progress", "import.before", "import.ingested", "import.replaced", "import.cleaned",
-		"truncate.marked", "truncate.before", "truncate.synced",
+		"truncate.marked",
 	}
 )
 
@@ -76,7 +77,18 @@ func TestG01PowerLossOfAllReplicas(t *testing.T) {
 				l.AwaitMore(n)
 			}
 		}
-		losePower(c, seed, random(seed), hit, more)
+		rng := random(seed)
+		losePower(c, seed, rng, hit, more)
+		// Only Machine is sure to leave sparse segments.
+		for _, point := range []string{"collect.moved", "collect.flushed"} {
+			more(10)
+			if !lossAt(c, rng, pick(rng, c.Names()), point, rng.IntN(4), hit) {
+				t.Errorf("power was never lost at %s", point)
+			}
+			for _, name := range c.Names() {
+				c.Up(name)
+			}
+		}
 		more(20)
 		for i, l := range loads {
 			l.Stop()
@@ -102,7 +114,7 @@ const (
 	lossRounds = 50 / losses
 )
 
-// startLowOnSpace starts a cluster that truncates its logs often and, being low on space, releases them at once.
+// startLowOnSpace starts a cluster that truncates its logs often and, being low on space, moves payloads early.
 func startLowOnSpace(t *testing.T, o Options) *Cluster {
 	const free = 1 << 40
 	o.Tune = shortLog
@@ -145,8 +157,9 @@ func losePower(c *Cluster, seed uint64, rng *rand.Rand, hit *pointsHit, more fun
 	}
 }
 
-// lossAt crashes all nodes when one reaches a crash point for the (skip+1)th time, or after a timeout.
-func lossAt(c *Cluster, rng *rand.Rand, name, point string, skip int, hit *pointsHit) {
+// lossAt crashes all nodes when one reaches a crash point for the (skip+1)th time, or after a timeout. It reports
+// whether the point was reached.
+func lossAt(c *Cluster, rng *rand.Rand, name, point string, skip int, hit *pointsHit) bool {
 	c.T.Helper()
 	seed, percent := rng.Uint64(), survivingPercent(rng)
 	after := make(chan map[string]*storagetest.FS, 1)
@@ -169,10 +182,12 @@ func lossAt(c *Cluster, rng *rand.Rand, name, point string, skip int, hit *point
 		for n, fs := range m {
 			c.CrashTo(n, fs)
 		}
+		return true
 	case <-time.After(10 * time.Second):
 		hit.record(point, false)
 		late.Store(true)
 		c.PowerLoss(percent, seed, c.Names()...)
+		return false
 	}
 }
 
@@ -221,11 +236,8 @@ func TestCrashAtEachPoint(t *testing.T) {
 		switch kind {
 		case "create", "reseed":
 			continue // see TestCrashWhileForming and TestDamagedLogIsReseeded
-		case "append", "commit", "flush", "record":
+		case "append", "commit", "flush", "record", "segment", "list", "collect":
 			reach = whileRunning
-		case "release":
-			reach = whileRunning
-			o.Store = func(_ string, sc *storage.Config) { sc.LowSpace = 1 << 40 } // always low, so space is released at once
 		case "import":
 			reach = whileInstallingSnapshot
 		case "term", "vote":
@@ -236,13 +248,7 @@ func TestCrashAtEachPoint(t *testing.T) {
 		}
 		t.Run(point, func(t *testing.T) {
 			rounds(t, 1, func(t *testing.T, rng *rand.Rand) {
-				c := New(t, o)
-				for _, name := range c.Names() {
-					if kind == "release" {
-						c.Node(name).FS.SetFree(1 << 39)
-					}
-					c.Up(name)
-				}
+				c := Start(t, o)
 				l := c.StartLoad(1, "l", 400)
 				l.AwaitMore(30)
 				name, crashed := reach(t, c, l, point, rng)

@@ -17,7 +17,7 @@ func TestG10SmallVolumeRecovers(t *testing.T) {
 	const volume, size = 48 << 20, 256 << 10
 	bubble(t, func(t *testing.T) {
 		c := New(t, Options{Waypoint: true, Store: func(_ string, sc *storage.Config) {
-			sc.Reserve, sc.LowSpace, sc.FullSpace, sc.LogMemory, sc.StateMemory = 0, 0, 0, 0, 0
+			sc.Reserve, sc.LowSpace, sc.FullSpace, sc.SegmentBytes, sc.StateMemory = 0, 0, 0, 0, 0
 		}})
 		for _, name := range c.Names() {
 			c.Node(name).FS.SetFree(volume)
@@ -57,9 +57,8 @@ func TestG10SmallVolumeRecovers(t *testing.T) {
 		if _, err := operator.DeleteSubscription(ctx, remove); err != nil {
 			t.Fatal(err)
 		}
-		// SpaceOK is out of reach: the simulated disk charges again for each reuse of a write-ahead log.
 		c.Await("the space is back", func() bool {
-			return c.Node("a").Store().Space().Level < storage.SpaceLow && c.Node("b").Store().Space().Level < storage.SpaceLow
+			return c.Node("a").Store().Space().Level == storage.SpaceOK && c.Node("b").Store().Space().Level == storage.SpaceOK
 		})
 		c.Await("a publish is accepted", func() bool { return publish("next") })
 		c.Up("c")
