@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"errors"
 	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 
@@ -13,23 +12,24 @@ import (
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
-// Most stored messages on a stopped node get a flipped bit, and its scrubber is off. When the node leads and has to
-// read them, it exits with an error and delivers none. It then rejoins as a new replica.
+// The messages in a retired segment of a stopped node get a flipped bit, and its scrubber is off. When the node leads
+// and has to read them, it exits with an error and delivers none. At the next start it copies the shard from its peers.
 func TestG10DamageIsNeverServed(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t)
-	archive := s.Name("archive")
+	archive := s.Name("quiet")
 	nodes := s.Cluster.Nodes
 	victim, others := nodes[0], nodes[1:]
 	away := s.Subscribe("away", others[0], actor.Subscription{Address: archive, Limits: highLimits, MayBreak: others})
 	away.Leave()
-	s.Publish("quiet", others[1], archive, actor.Load{Window: 100, Size: 5000, Count: 1000}).Wait()
+	b := &backlogged{Scenario: s, away: away}
+	b.truncateLog(nodes)
 	awaitCaughtUp(s, victim)
-	if err := victim.Terminate(); err != nil { // a graceful stop flushes the state to tables
+	if err := victim.Terminate(); err != nil { // a graceful stop makes the truncation durable
 		t.Fatal(err)
 	}
-	before := replicaID(t, victim)
-	corruptMessages(t, victim, "state/*.sst", "quiet")
+	path := b.victimOf(victim, retiredSegment)
+	corruptMessages(t, path, "bulk")
 	logged := logFromNow(victim)
 	victim.Setenv(t, "POSTHOUSE_DISK_SCRUB", "0s")
 	victim.Restart()
@@ -53,13 +53,15 @@ func TestG10DamageIsNeverServed(t *testing.T) {
 	if code != proc.ExitFatal {
 		t.Errorf("exit code %d, not %d", code, proc.ExitFatal)
 	}
-	for _, word := range []string{"damaged", filepath.Join(victim.Dir, "state")} {
+	for _, word := range []string{"damaged", path} {
 		if !strings.Contains(logged(), word) {
 			t.Errorf("the node did not log %q", word)
 		}
 	}
-	b := &backlogged{Scenario: s}
-	b.wipe(victim, before)
+	victim.Restart()
+	awaitLog(s, logged, "discarded the damaged log")
+	s.Cluster.WaitReady(actor.Timeout)
+	awaitCaughtUp(s, victim)
 	away.Attach(victim)
 	away.CatchUp()
 	s.End()
@@ -75,39 +77,24 @@ func awaitCaughtUpOrExit(s *actor.Scenario, n *proc.Node) {
 	}, func() string { return "node " + n.Name + " has neither exited nor caught up: " + reason })
 }
 
-// corruptMessages flips a bit in the bodies of a publisher's messages in the matching files.
-func corruptMessages(t testing.TB, n *proc.Node, pattern, publisher string) {
+// corruptMessages flips a bit in the body of each of a publisher's messages in a file.
+func corruptMessages(t testing.TB, path, publisher string) {
 	t.Helper()
-	found, err := filepath.Glob(filepath.Join(n.Dir, pattern))
-	if err != nil {
+	const inBody = 2000 // offset from a message's ID to a byte of its body
+	b, err := os.ReadFile(path)
+	flipped := 0
+	for i := 0; ; flipped++ {
+		at := bytes.Index(b[i:], []byte(publisher+"/"))
+		if i += at + inBody; at < 0 || i >= len(b) {
+			break
+		}
+		b[i] ^= 0x10
+	}
+	if err := errors.Join(err, os.WriteFile(path, b, 0o600)); err != nil {
 		t.Fatal(err)
 	}
-	flipped := 0
-	for _, path := range found {
-		b, err := os.ReadFile(path)
-		var offsets []int
-		for i := 0; ; {
-			at := bytes.Index(b[i:], []byte(publisher+"/"))
-			if i += at + inBody; at < 0 || i >= len(b) {
-				break
-			}
-			offsets = append(offsets, i)
-		}
-		for i := skipAtEnds; i < len(offsets)-skipAtEnds; i++ {
-			b[offsets[i]] ^= 0x10
-			flipped++
-		}
-		if err := errors.Join(err, os.WriteFile(path, b, 0o600)); err != nil {
-			t.Fatal(err)
-		}
-	}
 	if flipped == 0 {
-		t.Fatalf("no message of %s is in %s of node %s", publisher, pattern, n.Name)
+		t.Fatalf("no message of %s is in %s", publisher, path)
 	}
 	t.Logf("%d bits are flipped", flipped)
 }
-
-const (
-	inBody     = 2000 // offset from a message's ID to a byte of its body
-	skipAtEnds = 20   // messages at each end of a file that may share a block with records read at startup
-)

@@ -2,7 +2,6 @@ package chaos
 
 import (
 	"bytes"
-	"encoding/binary"
 	"encoding/json"
 	"fmt"
 	"os"
@@ -21,45 +20,51 @@ import (
 type reaction int
 
 const (
-	none     reaction = iota // the damage does not apply to this file
-	refuses                  // it exits with the cause and a remedy, at every start
-	heals                    // it logs the damage and recovers from its peers
-	harmless                 // it recreates the file, and loses nothing
+	none      reaction = iota // the damage does not apply to this file
+	refuses                   // it exits with the cause and a remedy, at every start
+	heals                     // it logs the damage and recovers from its peers
+	exitsOnce                 // it exits with the cause and a remedy, and heals at the next start
+	harmless                  // it recreates the file, and loses nothing
 )
 
-// classes lists the kinds of files in a data directory, and the expected reaction to each damage. There are two
-// reactions where the result depends on how much of the log has been flushed to tables.
+// classes lists the kinds of files in a data directory, and the expected reaction to each damage.
 var classes = []struct {
 	name, pattern string
-	want          [3][]reaction // indexed like damages
+	want          [3]reaction // indexed like damages
 }{
-	{"log wal", logWAL, [3][]reaction{{refuses, heals}, {refuses, heals}, {refuses, heals}}},
-	{"log table", "log/*.sst", [3][]reaction{{refuses}, {refuses}, {refuses}}},
-	{"log manifest", "log/MANIFEST-*", [3][]reaction{{refuses}, {refuses}, {refuses}}},
-	{"log marker", "log/marker.manifest.*", [3][]reaction{{none}, {none}, {refuses}}}, // empty; its name is its content
-	{"state table", "state/*.sst", [3][]reaction{{refuses}, {refuses}, {refuses}}},
-	{"state manifest", "state/MANIFEST-*", [3][]reaction{{refuses}, {refuses}, {refuses}}},
-	{"state marker", "state/marker.manifest.*", [3][]reaction{{none}, {none}, {refuses}}},
-	{"identity", "identity", [3][]reaction{{refuses}, {refuses}, {refuses}}},
-	{"watermarks", "watermarks", [3][]reaction{{harmless}, {harmless}, {refuses}}}, // holds two copies
-	{"votes", "votes", [3][]reaction{{harmless}, {harmless}, {heals}}},             // holds two copies
-	{"reserve", "reserve", [3][]reaction{{none}, {harmless}, {harmless}}},          // never read
-	{"staging", "staging/*/progress", [3][]reaction{{heals}, {heals}, {heals}}},
-	{"staged table", stagedTables, [3][]reaction{{heals}, {heals}, {heals}}},
+	{"last segment", lastSegment, [3]reaction{heals, heals, heals}},
+	{"retired segment", retiredSegment, [3]reaction{exitsOnce, heals, heals}}, // only its size is checked at startup
+	{"segment list", "log/SHARD.list", [3]reaction{heals, heals, heals}},
+	{"journal segment", "log/ffffffff.*.seg", [3]reaction{refuses, refuses, refuses}}, // holds the membership
+	{"journal list", "log/ffffffff.list", [3]reaction{refuses, refuses, refuses}},
+	{"state table", "state/*.sst", [3]reaction{refuses, refuses, refuses}},
+	{"state manifest", "state/MANIFEST-*", [3]reaction{refuses, refuses, refuses}},
+	{"state marker", "state/marker.manifest.*", [3]reaction{none, none, refuses}},
+	{"identity", "identity", [3]reaction{refuses, refuses, refuses}},
+	{"watermarks", "watermarks", [3]reaction{harmless, harmless, refuses}}, // holds two copies
+	{"votes", "votes", [3]reaction{harmless, harmless, heals}},             // holds two copies
+	{"reserve", "reserve", [3]reaction{none, harmless, harmless}},          // never read
+	{"staging", "staging/*/progress", [3]reaction{heals, heals, heals}},
+	{"staged table", stagedTables, [3]reaction{heals, heals, heals}},
 }
 
-// victimOf returns the most important file of a class: the current manifest or write-ahead log, or else the largest.
-func victimOf(t testing.TB, n *proc.Node, pattern string) string {
+// victimOf returns the most important file of a class: the current manifest, the last or a retired segment of the
+// backlog's shard, or else the largest.
+func (b *backlogged) victimOf(n *proc.Node, pattern string) string {
+	t := b.T
 	t.Helper()
 	if dir, ok := strings.CutSuffix(pattern, "/MANIFEST-*"); ok {
 		return manifestOf(t, filepath.Join(n.Dir, dir))
 	}
-	if pattern == logWAL {
-		return newestWAL(t, n)
+	found := b.glob(n, pattern)
+	if len(found) == 0 {
+		t.Fatalf("node %s has no file like %s", n.Name, pattern)
 	}
-	found, err := filepath.Glob(filepath.Join(n.Dir, pattern))
-	if err != nil {
-		t.Fatal(err)
+	switch pattern { // found is sorted, and the numbers have leading zeros
+	case lastSegment:
+		return found[len(found)-1]
+	case retiredSegment:
+		return found[1] // the first one may be sparse, and about to be deleted
 	}
 	best, limit := "", int64(-1)
 	for _, path := range found {
@@ -67,47 +72,31 @@ func victimOf(t testing.TB, n *proc.Node, pattern string) string {
 			best, limit = path, info.Size()
 		}
 	}
-	if best == "" {
-		t.Fatalf("node %s has no file like %s", n.Name, pattern)
-	}
 	return best
 }
 
-// logWAL is the pattern of the write-ahead logs.
-const logWAL = "log/*.log"
-
-// stagedTables matches the tables of a snapshot that is being received.
-const stagedTables = "staging/*/*.sst"
-
-// newestWAL returns the current write-ahead log. Older ones are obsolete.
-func newestWAL(t testing.TB, n *proc.Node) string {
-	t.Helper()
-	found, err := filepath.Glob(filepath.Join(n.Dir, logWAL))
-	if err != nil || len(found) == 0 {
-		t.Fatalf("node %s has no write-ahead log: %v", n.Name, err)
-	}
-	return slices.Max(found) // the numbers have leading zeros
+// shardName returns the backlog's shard as it appears in file names. It asks another node than n.
+func (b *backlogged) shardName(n *proc.Node) string {
+	b.T.Helper()
+	return fmt.Sprintf("%08x", b.MustShow(b.Cluster.Others(n)[0], b.away.Name()).Shard)
 }
 
-// inUse reads a file and returns how many of its leading bytes are in use. A write-ahead log may reuse an older file,
-// whose remaining blocks are ignored. Each block starts with a checksum (4 bytes), a length (2), a type (1) and its
-// log's number.
-func inUse(t testing.TB, path string) (b []byte, used int) {
-	t.Helper()
-	b, err := os.ReadFile(path)
+// glob returns a node's files that match pattern. SHARD stands for the shard of the backlog.
+func (b *backlogged) glob(n *proc.Node, pattern string) []string {
+	b.T.Helper()
+	found, err := filepath.Glob(filepath.Join(n.Dir, strings.Replace(pattern, "SHARD", b.shardName(n), 1)))
 	if err != nil {
-		t.Fatal(err)
+		b.T.Fatal(err)
 	}
-	var number uint32
-	if _, err := fmt.Sscanf(filepath.Base(path), "%d.log", &number); err != nil {
-		return b, len(b)
-	}
-	const block = 32 << 10
-	for next := block; next+11 <= len(b) && binary.LittleEndian.Uint32(b[next+7:]) == number; next += block {
-		used = next
-	}
-	return b, used
+	return found
 }
+
+// These patterns get special treatment. The first two match the same files, and victimOf picks different ones.
+const (
+	lastSegment    = "log/SHARD.*.seg"
+	retiredSegment = "log/SHARD.0*.seg" // its entries have left the log, and it holds a part of the backlog
+	stagedTables   = "staging/*/*.sst"  // of a snapshot that is being received
+)
 
 // manifestOf returns a database's current manifest, which the marker with the highest number names.
 func manifestOf(t testing.TB, dir string) string {
@@ -120,17 +109,17 @@ func manifestOf(t testing.TB, dir string) string {
 	return filepath.Join(dir, "MANIFEST-"+name)
 }
 
-// damages lists the ways to damage a file whose first used bytes are in use.
+// damages lists the ways to damage a file with the content b.
 var damages = []struct {
 	name string
-	do   func(path string, b []byte, used int) error
+	do   func(path string, b []byte) error
 }{
-	{"a bit flipped", func(path string, b []byte, used int) error {
-		b[used/3] ^= 0x10
+	{"a bit flipped", func(path string, b []byte) error {
+		b[len(b)/3] ^= 0x10
 		return os.WriteFile(path, b, 0o600)
 	}},
-	{"truncated", func(path string, _ []byte, used int) error { return os.Truncate(path, int64(used/2)) }},
-	{"deleted", func(path string, _ []byte, _ int) error { return os.Remove(path) }},
+	{"truncated", func(path string, b []byte) error { return os.Truncate(path, int64(len(b)/2)) }},
+	{"deleted", func(path string, _ []byte) error { return os.Remove(path) }},
 }
 
 // replicaID returns the random ID of a data directory.
@@ -207,7 +196,7 @@ func TestG10DamagedFiles(t *testing.T) {
 	for i, class := range classes {
 		for j, damage := range damages {
 			want := class.want[j]
-			if want[0] == none {
+			if want == none {
 				continue
 			}
 			t.Run(class.name+" "+damage.name, func(t *testing.T) {
@@ -216,18 +205,29 @@ func TestG10DamagedFiles(t *testing.T) {
 				others := s.Cluster.Others(victim)
 				b := backlog(s, others[0], others[1])
 				b.stop(victim, class.pattern)
-				path := victimOf(t, victim, class.pattern)
-				text, used := inUse(t, path)
+				path := b.victimOf(victim, class.pattern)
 				before := replicaID(t, victim)
-				if err := damage.do(path, text, used); err != nil {
+				text, err := os.ReadFile(path)
+				if err == nil {
+					err = damage.do(path, text)
+				}
+				if err != nil {
 					t.Fatal(err)
 				}
-				s.Step("node %s, %s (%d of %d bytes in use): %s", victim.Name, filepath.Base(path), used, len(text), damage.name)
+				s.Step("node %s, %s (%d bytes): %s", victim.Name, filepath.Base(path), len(text), damage.name)
 				logged := logFromNow(victim)
 				victim.Restart()
 				got := b.reactionOf(victim, logged, path)
-				if !slices.Contains(want, got) {
-					t.Errorf("the node %s, want one of %v: %s", got, want, damageLines(logged()))
+				if got == refuses && want == exitsOnce {
+					b.refusal(victim, logged, path)
+					logged = logFromNow(victim)
+					victim.Restart()
+					if got = b.reactionOf(victim, logged, path); got == heals {
+						got = exitsOnce
+					}
+				}
+				if got != want {
+					t.Errorf("the node %s, want that it %s: %s", got, want, damageLines(logged()))
 				}
 				if got == refuses {
 					b.refusal(victim, logged, path)
@@ -246,7 +246,7 @@ func TestG10DamagedFiles(t *testing.T) {
 }
 
 func (v reaction) String() string {
-	return [...]string{"does nothing", "refuses", "heals", "recreates the file"}[v]
+	return [...]string{"does nothing", "refuses", "heals", "exits once and then heals", "recreates the file"}[v]
 }
 
 // stop stops a node so that it leaves a file that matches pattern: during a snapshot transfer for staging files, and
@@ -263,7 +263,7 @@ func (b *backlogged) stop(n *proc.Node, pattern string) {
 		}
 		b.startSlowTransfer(n, by)
 		// Wait for a file of the large shard, because small transfers finish before the kill.
-		pattern = strings.Replace(pattern, "*", fmt.Sprintf("%08x", b.MustShow(b.Cluster.Others(n)[0], b.away.Name()).Shard), 1)
+		pattern = strings.Replace(pattern, "*", b.shardName(n), 1)
 		b.Eventually(func() bool {
 			found, err := filepath.Glob(filepath.Join(n.Dir, pattern))
 			return err == nil && len(found) > 0
@@ -274,35 +274,18 @@ func (b *backlogged) stop(n *proc.Node, pattern string) {
 		}
 		return
 	}
-	for range 5 { // the log's tables are written at startup, from the previous write-ahead log
-		if err := n.Terminate(); err != nil {
-			b.T.Fatal(err)
-		}
-		if b.left(n, pattern) {
-			return
-		}
-		n.Restart()
-		b.Cluster.WaitReady(actor.Timeout)
-		b.quiet.More(100)
+	if pattern == retiredSegment {
+		b.truncateLog(b.Cluster.Nodes)
 	}
-	b.T.Fatalf("node %s never leaves a file like %s", n.Name, pattern)
-}
-
-// left reports whether a stopped node has a matching file with data in it. A write-ahead log may be almost empty.
-func (b *backlogged) left(n *proc.Node, pattern string) bool {
-	b.T.Helper()
-	if pattern == logWAL {
-		_, used := inUse(b.T, newestWAL(b.T, n))
-		return used > 64<<10
+	if err := n.Terminate(); err != nil {
+		b.T.Fatal(err)
 	}
-	found, err := filepath.Glob(filepath.Join(n.Dir, pattern))
-	return err != nil || len(found) > 0
 }
 
 // repairMessages are the log messages of a node that recovers from a damaged log or an interrupted transfer.
 var repairMessages = []string{"discarded the damaged log", "removing the staged files"}
 
-// reactionOf waits until a node has exited, or has caught up and scrubbed its tables, and returns its reaction. The
+// reactionOf waits until a node has exited, or has caught up and scrubbed its files, and returns its reaction. The
 // damage counts as harmless only if the file was recreated.
 func (b *backlogged) reactionOf(n *proc.Node, logged func() string, path string) (got reaction) {
 	b.T.Helper()
@@ -320,7 +303,7 @@ func (b *backlogged) reactionOf(n *proc.Node, logged func() string, path string)
 			return false
 		}
 		if !strings.Contains(logged(), "scrub found no damage") {
-			reason = "it has not read all tables"
+			reason = "it has not read all files"
 			return false
 		}
 		if slices.ContainsFunc(repairMessages, func(text string) bool { return strings.Contains(logged(), text) }) {
@@ -347,7 +330,7 @@ func (b *backlogged) refusal(n *proc.Node, logged func() string, path string) {
 	if code != proc.ExitFatal {
 		b.T.Errorf("exit code %d, not %d", code, proc.ExitFatal)
 	}
-	for _, words := range [][]string{{path, filepath.Dir(path), "data directory"}, {"is damaged"}, {"start again", "start with an empty one"}} {
+	for _, words := range [][]string{{path, filepath.Dir(path), "data directory"}, {"is damaged"}, {"start again", "start the node again", "start with an empty one"}} {
 		if !slices.ContainsFunc(words, func(w string) bool { return strings.Contains(logged(), w) }) {
 			b.T.Errorf("the node did not log any of %q: %s", words, damageLines(logged()))
 		}

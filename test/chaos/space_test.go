@@ -82,14 +82,14 @@ func TestSpaceIsReclaimed(t *testing.T) {
 const (
 	snapshotStarted   = "receiving a snapshot from the leader"
 	snapshotInstalled = "installed a snapshot from the leader"
-	// A shard's log holds up to 128 MiB. It takes twice that on disk until the database has compacted, and more while a
-	// transfer pins it. Several shards do not peak at the same time.
+	// A shard's log holds up to 128 MiB. The log directory also has the backlog, the segments that wait for the
+	// collector, and more while a transfer pins the log. Several shards do not peak at the same time.
 	maxLogMiB   = 128 + 32
 	peakLogMiB  = 640
 	logPerShard = 64 // for each additional shard
-	// After everything is acknowledged, the database still holds its write-ahead log and partly used tables.
-	logOverhead = 128 // in addition to the shards' logs
-	stateBound  = 100
+	// After everything is acknowledged, only the segment in which a shard's log starts has anything else.
+	logOverhead = 32  // for each shard
+	stateBound  = 100 // payloads are there only after a move or a snapshot
 	volumeBody  = 50_000
 )
 
@@ -116,7 +116,7 @@ func (v *volume) shards() int {
 // until publishes until the total reaches bytes.
 func (v *volume) until(bytes int64) {
 	v.T.Helper()
-	const perRound = 320 // a small round keeps the backlog out of the state's size
+	const perRound = 320 // a small round keeps the backlog out of the measured sizes
 	for ; int64(v.rounds)*perRound*volumeBody < bytes; v.rounds++ {
 		i := v.rounds % len(v.readers)
 		got := v.readers[i].Record.Len()
@@ -144,7 +144,7 @@ func (v *volume) awaitTruncated(nodes []*proc.Node) {
 // awaitReclaimed waits until the log directories hold little more than the given number of shard logs.
 func (v *volume) awaitReclaimed(nodes []*proc.Node, shards int) {
 	v.T.Helper()
-	limit := int64(shards*maxLogMiB + logOverhead)
+	limit := int64(shards * (maxLogMiB + logOverhead))
 	for _, n := range nodes {
 		v.Eventually(func() bool { return n.DiskUsage("log")>>20 <= limit }, func() string {
 			return fmt.Sprintf("node %s has %d MiB of log, want at most %d", n.Name, n.DiskUsage("log")>>20, limit)

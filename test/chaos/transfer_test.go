@@ -49,15 +49,18 @@ func TestG10StalledSnapshotTransfer(t *testing.T) {
 	b.end(victim, others[0])
 }
 
-// truncateLog publishes more than the log retains, and waits until it is truncated.
+// truncateLog publishes more than the log retains, and waits until it is truncated. At least two segments of
+// the backlog are then retired.
 func (b *backlogged) truncateLog(nodes []*proc.Node) {
 	b.T.Helper()
 	shard := b.MustShow(nodes[0], b.away.Name()).Shard
 	for range 2 {
-		b.Publish("bulk", nodes[0], b.Name("archive"), actor.Load{Window: 20, Size: 300_000, Count: 300}).Wait()
+		b.Publish("bulk", nodes[0], b.Name("quiet"), actor.Load{Window: 20, Size: 300_000, Count: 400}).Wait()
 	}
-	b.Eventually(func() bool { return logBytes(b.Scenario, nodes, shard) < 100<<20 }, func() string { return "the log is not truncated" })
-	b.Step("the log is truncated")
+	b.Eventually(func() bool { return logBytes(b.Scenario, nodes, shard)>>20 <= maxLogMiB }, func() string {
+		return fmt.Sprintf("the log has %d MiB, want at most %d", logBytes(b.Scenario, nodes, shard)>>20, maxLogMiB)
+	})
+	b.Step("the log is truncated to %d MiB", logBytes(b.Scenario, nodes, shard)>>20)
 }
 
 // startSlowTransfer restarts a killed node with an empty directory and the given delay per staging write. It returns
