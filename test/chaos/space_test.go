@@ -85,8 +85,8 @@ const (
 	// A shard's log holds up to 128 MiB. The log directory also has the backlog, the segments that wait for the
 	// collector, and more while a transfer pins the log. Several shards do not peak at the same time.
 	maxLogMiB   = 128 + 32
-	peakLogMiB  = 640
-	logPerShard = 64 // for each additional shard
+	peakLogMiB  = 384
+	logPerShard = 128 // for each additional shard
 	// After everything is acknowledged, only the segment in which a shard's log starts has anything else.
 	logOverhead = 32  // for each shard
 	stateBound  = 100 // payloads are there only after a move or a snapshot
