@@ -330,7 +330,8 @@ func (b *backlogged) refusal(n *proc.Node, logged func() string, path string) {
 	if code != proc.ExitFatal {
 		b.T.Errorf("exit code %d, not %d", code, proc.ExitFatal)
 	}
-	for _, words := range [][]string{{path, filepath.Dir(path), "data directory"}, {"is damaged"}, {"start again", "start the node again", "start with an empty one"}} {
+	remedies := []string{"start again", "start the node again", "start with an empty one"}
+	for _, words := range [][]string{{path, filepath.Dir(path), "data directory"}, {"is damaged"}, remedies} {
 		if !slices.ContainsFunc(words, func(w string) bool { return strings.Contains(logged(), w) }) {
 			b.T.Errorf("the node did not log any of %q: %s", words, damageLines(logged()))
 		}

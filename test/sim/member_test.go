@@ -50,7 +50,9 @@ func (c *Cluster) awaitReplaced(name string) {
 
 // The cluster forms exactly once, even if nodes start in any order and crash meanwhile.
 func TestCrashWhileForming(t *testing.T) {
-	points := []string{"create.state", "create.votes", "create.complete", "append.before", "append.synced", "term.before", "term.synced"}
+	points := []string{
+		"create.state", "create.votes", "create.complete", "append.before", "append.synced", "term.before", "term.synced",
+	}
 	rounds(t, 10, func(t *testing.T, rng *rand.Rand) {
 		c := New(t, Options{})
 		crashed := map[string]<-chan *storagetest.FS{}
