@@ -281,16 +281,3 @@ func TestGroupsAppendConcurrently(t *testing.T) {
 		}
 	}
 }
-
-func wantCorrupt(t *testing.T, cfg Config, path string) {
-	t.Helper()
-	s, err := Open(t.Context(), cfg)
-	if err == nil {
-		must(t, s.Close())
-		t.Fatal("Open succeeded, want a CorruptError")
-	}
-	var c *CorruptError
-	if !errors.As(err, &c) || !errors.Is(err, ErrCorrupt) || c.Path != path || c.Remedy == "" {
-		t.Fatalf("%v (path %+v), want %s", err, c, path)
-	}
-}
