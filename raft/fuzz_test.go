@@ -165,8 +165,8 @@ func FuzzTransferMessage(f *testing.F) {
 type fakeConn struct{ *bytes.Buffer }
 
 func (fakeConn) Close() error                     { return nil }
-func (fakeConn) LocalAddr() net.Addr              { return serverAddr("a") }
-func (fakeConn) RemoteAddr() net.Addr             { return serverAddr("b") }
+func (fakeConn) LocalAddr() net.Addr              { return &net.TCPAddr{} }
+func (fakeConn) RemoteAddr() net.Addr             { return &net.TCPAddr{} }
 func (fakeConn) SetDeadline(time.Time) error      { return nil }
 func (fakeConn) SetReadDeadline(time.Time) error  { return nil }
 func (fakeConn) SetWriteDeadline(time.Time) error { return nil }

@@ -364,7 +364,7 @@ func (g *Group) route(p preamble) (func(net.Conn), handshakeResponse) {
 		if inst == nil {
 			return nil, handshakeResponse{statusNoGroup, fmt.Sprintf("group %d is not running on this node yet", g.id)}
 		}
-		return inst.layer.enqueue, ok
+		return inst.trans.serve, ok
 	case kindTransfer:
 		return g.receiver.serve, ok
 	}

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"sync"
 	"time"
 
@@ -21,7 +20,6 @@ type instance struct {
 	raft    *hraft.Raft
 	logs    hraft.LogStore
 	trans   *transport
-	layer   *streamLayer
 	commits commitHistory
 	ctx     context.Context
 	cancel  context.CancelFunc
@@ -96,7 +94,6 @@ func (g *Group) open() (*instance, error) {
 	}
 	inst := &instance{group: g, id: g.Replica(), commits: newCommitHistory(g.cfg), idle: make(chan struct{})}
 	inst.ctx, inst.cancel = context.WithCancel(g.ctx)
-	inst.layer = &streamLayer{inst: inst, accepted: make(chan net.Conn), closed: make(chan struct{})}
 	inst.trans = newTransport(inst)
 	inst.logs = pacedLog{&logStore{log: g.log, op: &g.logOp, fatal: g.node.fatal}, inst.trans.pacer}
 	g.fenced.Store(false)

@@ -6,26 +6,27 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"strings"
 	"sync"
 	"time"
 
 	hraft "github.com/hashicorp/raft"
 )
 
-// transport wraps hashicorp/raft's network transport for one group, on streams from the mux. It embeds the concrete
-// type to keep RequestPreVote; without that method Raft disables pre-vote and only logs a warning.
+// transport carries one group's RPCs on streams from the mux. It must implement RequestPreVote; without that method
+// Raft disables pre-vote and only logs a warning.
 //
 // Raft addresses are server IDs, which the dialer resolves. Raft records a vote by the candidate's address, so votes
 // are also tied to server IDs.
 type transport struct {
-	*hraft.NetworkTransport
 	inst  *instance
 	acks  *heartbeatAcks
 	pacer *idlePacer
 	rpcs  chan hraft.RPC
-	stop  chan struct{}
-	done  chan struct{}
-	once  sync.Once
+
+	mu     sync.Mutex
+	idle   map[hraft.ServerAddress][]*rpcConn
+	closed chan struct{} // closed by Close, with mu held
 }
 
 var (
@@ -45,23 +46,25 @@ var (
 const pooledStreams = 2
 
 func newTransport(inst *instance) *transport {
-	t := &transport{
-		NetworkTransport: hraft.NewNetworkTransportWithConfig(&hraft.NetworkTransportConfig{
-			Stream:          inst.layer,
-			MaxPool:         pooledStreams,
-			MaxRPCsInFlight: 1, // no pipelining, which sends a lagging follower only one append per new entry or commit timeout
-			Timeout:         inst.group.cfg.RPCTimeout,
-			Logger:          newLibLogger(inst.group.logger),
-		}),
-		inst:  inst,
-		acks:  &heartbeatAcks{sentAt: map[hraft.ServerID]time.Time{}, changed: make(chan struct{})},
-		pacer: newIdlePacer(inst.group.cfg.heartbeatInterval(), inst.group.log.Last),
-		rpcs:  make(chan hraft.RPC),
-		stop:  make(chan struct{}),
-		done:  make(chan struct{}),
+	return &transport{
+		inst:   inst,
+		acks:   &heartbeatAcks{sentAt: map[hraft.ServerID]time.Time{}, changed: make(chan struct{})},
+		pacer:  newIdlePacer(inst.group.cfg.heartbeatInterval(), inst.group.log.Last),
+		rpcs:   make(chan hraft.RPC),
+		idle:   map[hraft.ServerAddress][]*rpcConn{},
+		closed: make(chan struct{}),
 	}
-	go t.filter()
-	return t
+}
+
+func (t *transport) LocalAddr() hraft.ServerAddress { return hraft.ServerAddress(t.inst.id) }
+
+func (t *transport) EncodePeer(_ hraft.ServerID, a hraft.ServerAddress) []byte { return []byte(a) }
+func (t *transport) DecodePeer(b []byte) hraft.ServerAddress                   { return hraft.ServerAddress(b) }
+
+// AppendEntriesPipeline refuses pipelining, which sends a lagging follower only one append per new entry or commit
+// timeout.
+func (t *transport) AppendEntriesPipeline(hraft.ServerID, hraft.ServerAddress) (hraft.AppendPipeline, error) {
+	return nil, hraft.ErrPipelineReplicationNotSupported
 }
 
 // SetHeartbeatHandler disables the heartbeat fast path. On that path a heartbeat can change the term while the leader
@@ -71,24 +74,82 @@ func (t *transport) SetHeartbeatHandler(func(hraft.RPC)) {}
 // Consumer returns the RPCs that have passed admit.
 func (t *transport) Consumer() <-chan hraft.RPC { return t.rpcs }
 
-// filter forwards admitted RPCs to Raft's main goroutine.
-func (t *transport) filter() {
-	defer close(t.done)
-	for {
-		select {
-		case <-t.stop:
-			return
-		case rpc := <-t.NetworkTransport.Consumer():
-			if !t.admit(rpc) {
-				continue
-			}
+// serve passes the admitted RPCs of an accepted connection to Raft's main goroutine, until the connection ends.
+func (t *transport) serve(accepted net.Conn) {
+	st, err := t.inst.group.streams.add(accepted, true)
+	if err != nil {
+		return
+	}
+	defer st.Close()
+	c, responses := newRPCConn(st), make(chan hraft.RPCResponse, 1)
+	for err == nil {
+		rpc := hraft.RPC{Reader: strings.NewReader(""), RespChan: responses}
+		if rpc.Command, err = c.readRequest(); err != nil {
+			break
+		}
+		if t.admit(rpc) {
 			select {
 			case t.rpcs <- rpc:
-			case <-t.stop:
+			case <-t.closed:
 				return
 			}
 		}
+		select {
+		case r := <-responses:
+			err = c.writeResponse(r)
+		case <-t.closed:
+			return
+		}
 	}
+	t.inst.group.logger.Debug("Raft stream ended", "remote", st.RemoteAddr().String(), "error", err)
+}
+
+// call sends a request on an idle or new connection, and waits at most RPCTimeout for the response.
+func (t *transport) call(to hraft.ServerAddress, req rpcRequest) (resp rpcResponse, err error) {
+	c, err := t.connect(to)
+	if err != nil {
+		return resp, err
+	}
+	if err = c.SetDeadline(time.Now().Add(t.inst.group.cfg.RPCTimeout)); err == nil {
+		resp, err = c.call(req)
+	}
+	if err != nil || !t.release(to, c) {
+		_ = c.Close()
+	}
+	if err == nil && resp.Error != "" {
+		err = errors.New(resp.Error)
+	}
+	return resp, err
+}
+
+// connect returns a connection to the replica with the given server ID. It fails if a different replica is at that
+// node's address.
+func (t *transport) connect(to hraft.ServerAddress) (*rpcConn, error) {
+	t.mu.Lock()
+	if idle := t.idle[to]; len(idle) > 0 {
+		defer t.mu.Unlock()
+		t.idle[to] = idle[:len(idle)-1]
+		return idle[len(idle)-1], nil
+	}
+	t.mu.Unlock()
+	ctx, cancel := context.WithTimeout(t.inst.ctx, t.inst.group.cfg.RPCTimeout)
+	defer cancel()
+	c, err := t.inst.group.dial(ctx, kindRaft, t.inst.id, string(to))
+	if err != nil {
+		return nil, err
+	}
+	return newRPCConn(c), nil
+}
+
+// release keeps a connection for the next call. It returns false if there are enough idle ones, or after Close.
+func (t *transport) release(to hraft.ServerAddress, c *rpcConn) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.idle == nil || len(t.idle[to]) == pooledStreams {
+		return false
+	}
+	t.idle[to] = append(t.idle[to], c)
+	return true
 }
 
 // canCampaign returns nil if this replica may request votes. A replica with a full disk could win, because votes need
@@ -103,36 +164,49 @@ func (t *transport) canCampaign() error {
 	return nil
 }
 
-func (t *transport) RequestVote(id hraft.ServerID, target hraft.ServerAddress, args *hraft.RequestVoteRequest,
+func (t *transport) RequestVote(_ hraft.ServerID, to hraft.ServerAddress, args *hraft.RequestVoteRequest,
 	resp *hraft.RequestVoteResponse) error {
-	return t.campaign(func() error { return t.NetworkTransport.RequestVote(id, target, args, resp) })
+	r, err := t.campaign(to, rpcRequest{Vote: args})
+	*resp = r.Vote
+	return err
 }
 
-func (t *transport) RequestPreVote(id hraft.ServerID, target hraft.ServerAddress, args *hraft.RequestPreVoteRequest,
+func (t *transport) RequestPreVote(_ hraft.ServerID, to hraft.ServerAddress, args *hraft.RequestPreVoteRequest,
 	resp *hraft.RequestPreVoteResponse) error {
-	return t.campaign(func() error { return t.NetworkTransport.RequestPreVote(id, target, args, resp) })
+	r, err := t.campaign(to, rpcRequest{PreVote: args})
+	*resp = r.PreVote
+	return err
 }
 
 // campaign sends a vote request, and retries once per pooled connection. The library tries only once per election, and
 // the pool may hold connections to a peer that has restarted since. A duplicate request is harmless.
-func (t *transport) campaign(send func() error) error {
+func (t *transport) campaign(to hraft.ServerAddress, req rpcRequest) (rpcResponse, error) {
 	if err := t.canCampaign(); err != nil {
-		return err
+		return rpcResponse{}, err
 	}
 	deadline := time.Now().Add(t.inst.group.cfg.HeartbeatTimeout)
 	for tried := 0; ; tried++ {
-		if err := send(); err == nil || tried == pooledStreams || time.Now().After(deadline) {
-			return err
+		if r, err := t.call(to, req); err == nil || tried == pooledStreams || time.Now().After(deadline) {
+			return r, err
 		}
 	}
 }
 
+func (t *transport) TimeoutNow(_ hraft.ServerID, to hraft.ServerAddress, args *hraft.TimeoutNowRequest,
+	resp *hraft.TimeoutNowResponse) error {
+	r, err := t.call(to, rpcRequest{TimeoutNow: args})
+	*resp = r.TimeoutNow
+	return err
+}
+
 // InstallSnapshot transfers the state to the follower, and then sends the RPC without a body. Like AppendEntries, it
 // holds back an error until the follower responds again.
-func (t *transport) InstallSnapshot(id hraft.ServerID, target hraft.ServerAddress, args *hraft.InstallSnapshotRequest,
-	resp *hraft.InstallSnapshotResponse, data io.Reader) error {
+func (t *transport) InstallSnapshot(id hraft.ServerID, to hraft.ServerAddress, args *hraft.InstallSnapshotRequest,
+	resp *hraft.InstallSnapshotResponse, _ io.Reader) error {
 	err := t.inst.group.sender.deliver(t.inst, string(id), args, func() error {
-		return t.NetworkTransport.InstallSnapshot(id, target, args, resp, data)
+		r, err := t.call(to, rpcRequest{Snapshot: args})
+		*resp = r.Snapshot
+		return err
 	})
 	if err != nil {
 		t.awaitFollower(id, args.Term)
@@ -140,64 +214,16 @@ func (t *transport) InstallSnapshot(id hraft.ServerID, target hraft.ServerAddres
 	return err
 }
 
-// Close is called by Raft after its goroutines have ended, or by Group.open after a failed start.
+// Close is called by Raft after its goroutines have ended, or by Group.open after a failed start. The group has
+// disconnected its streams by then, which includes the idle connections.
 func (t *transport) Close() error {
-	t.once.Do(func() {
-		close(t.stop)
-		_ = t.NetworkTransport.Close()
-		<-t.done
-	})
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.idle != nil {
+		t.idle = nil
+		close(t.closed)
+	}
 	return nil
-}
-
-// streamLayer implements hashicorp/raft's StreamLayer on the group's streams.
-type streamLayer struct {
-	inst     *instance
-	accepted chan net.Conn
-	closed   chan struct{}
-	once     sync.Once
-}
-
-// enqueue passes an accepted connection to Accept.
-func (l *streamLayer) enqueue(c net.Conn) {
-	st, err := l.inst.group.streams.add(c, true)
-	if err != nil {
-		return
-	}
-	select {
-	case l.accepted <- st:
-	case <-l.closed:
-		_ = st.Close()
-	}
-}
-
-func (l *streamLayer) Accept() (net.Conn, error) {
-	select {
-	case c := <-l.accepted:
-		return c, nil
-	case <-l.closed:
-		return nil, net.ErrClosed
-	}
-}
-
-func (l *streamLayer) Close() error {
-	l.once.Do(func() { close(l.closed) })
-	return nil
-}
-
-// Addr returns this replica's Raft address, which is its server ID.
-func (l *streamLayer) Addr() net.Addr { return serverAddr(l.inst.id) }
-
-type serverAddr string
-
-func (a serverAddr) Network() string { return "posthouse" }
-func (a serverAddr) String() string  { return string(a) }
-
-// Dial connects to the replica with the given server ID. It fails if a different replica is at that node's address.
-func (l *streamLayer) Dial(to hraft.ServerAddress, timeout time.Duration) (net.Conn, error) {
-	ctx, cancel := context.WithTimeout(l.inst.ctx, timeout)
-	defer cancel()
-	return l.inst.group.dial(ctx, kindRaft, l.inst.id, string(to))
 }
 
 // dial opens a stream to another replica of this group.

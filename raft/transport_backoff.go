@@ -50,7 +50,8 @@ func (t *transport) AppendEntries(id hraft.ServerID, target hraft.ServerAddress,
 		return ErrNotLeader // the request would postpone the next election
 	}
 	sent := time.Now()
-	err := t.NetworkTransport.AppendEntries(id, target, args, resp)
+	r, err := t.call(target, rpcRequest{Append: args})
+	*resp = r.Append
 	t.pacer.record(id, args, sent, err == nil && resp.Success)
 	switch {
 	case isHeartbeat(args):

@@ -32,7 +32,6 @@ func (t *transport) admit(rpc hraft.RPC) bool {
 func (t *transport) admitSnapshot(rpc hraft.RPC, req *hraft.InstallSnapshotRequest) bool {
 	g := t.inst.group
 	if req.Size != 0 {
-		// Raft would read the body on its main goroutine, and block forever if the sender went quiet.
 		rpc.Respond(nil, errSnapshotBody)
 		return false
 	}

@@ -38,13 +38,6 @@ var mutants = []mutant{
 		assertion: `orders: admitted without a quorum`,
 	},
 	{
-		name: "heartbeats-on-the-fast-path", guarantee: "G1",
-		edits: []edit{{"raft/transport.go", `func (t *transport) SetHeartbeatHandler(func(hraft.RPC)) {}
-`, ``}},
-		pkg: "./raft", test: "TestHeartbeatsTakeNoFastPath",
-		assertion: `the heartbeat took the fast path`,
-	},
-	{
 		name: "group-not-reopened", guarantee: "G1",
 		edits: []edit{{"raft/fsm.go", `if past || g.snapshotting.Load() {`, `if past && g.snapshotting.Load() {`}},
 		pkg:   "./test/sim", test: "TestDivergentFollowerGetsSnapshot",

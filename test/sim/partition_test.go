@@ -83,8 +83,7 @@ func TestLeadershipMovesEverySecond(t *testing.T) {
 }
 
 // A partitioned leader first learns of its successor from a heartbeat, while commands keep arriving. None of them may
-// be appended in the successor's term (hashicorp/raft#695). The window is only microseconds, so raft's
-// TestHeartbeatsTakeNoFastPath also checks the mechanism.
+// be appended in the successor's term (hashicorp/raft#695).
 func TestHeartbeatsRaceWithAppends(t *testing.T) {
 	var ran, overlaps atomic.Int64
 	t.Cleanup(func() {
