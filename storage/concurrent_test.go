@@ -30,9 +30,7 @@ func TestReadsDuringTruncation(t *testing.T) {
 		_, err := l.Entry(60)
 		read <- err
 	}()
-	for fs.Hits() == 0 { // until the reader is about to open the segment
-		time.Sleep(time.Millisecond)
-	}
+	storage.Until(t, "the reader is about to open the segment", func() bool { return fs.Hits() > 0 })
 	must(t, l.TruncateFrom(1))
 	close(release)
 	select {

@@ -133,19 +133,6 @@ func (g *guard) Rename(oldname, newname string) error {
 	return g.check(newname, g.retry(newname, func() error { return g.FS.Rename(oldname, newname) }))
 }
 
-func (g *guard) ReuseForWrite(oldname, newname string, category vfs.DiskWriteCategory) (f vfs.File, err error) {
-	err = g.retry(newname, func() (err error) {
-		if f, err = g.FS.ReuseForWrite(oldname, newname, category); isNoDescriptor(err) {
-			// ReuseForWrite renames the file and then opens it. If only the open failed, retry under the new name.
-			if _, statErr := g.FS.Stat(oldname); isNotExist(statErr) {
-				oldname = newname
-			}
-		}
-		return err
-	})
-	return g.wrap(newname, f, true), g.check(newname, err)
-}
-
 func (g *guard) MkdirAll(dir string, perm os.FileMode) error {
 	return g.retry(dir, func() error { return g.FS.MkdirAll(dir, perm) })
 }

@@ -138,9 +138,6 @@ func (l *Log) writable() (done func(), err error) {
 	return done, nil
 }
 
-// appendBuffers holds the *[]byte in which Append encodes its records.
-var appendBuffers = sync.Pool{New: func() any { return new([]byte) }}
-
 // Append appends entries atomically, and returns when they are synced. On a full disk it waits for space. The log
 // retains the entries' bytes, so the caller must never modify them. It returns ErrGap if the entries do not directly
 // follow the last one, and ErrTermBackwards if a term decreases.
@@ -194,20 +191,10 @@ func (l *Log) checkAppend(entries []Entry) error {
 }
 
 func (l *Log) writeRecords(entries []Entry) {
-	buffer := appendBuffers.Get().(*[]byte)
-	b := (*buffer)[:0]
-	for i := range entries {
-		var flags byte
-		if i == len(entries)-1 {
-			flags = recordEndsAppend
-		}
-		b = appendRecord(b, &entries[i], flags)
-	}
 	disk.Point(l.s.cfg.FS, "append.before")
-	l.s.fail("cannot write log", l.writer.write(b))
-	l.s.metrics.logBytes.Add(float64(len(b)))
-	*buffer = b
-	appendBuffers.Put(buffer)
+	before := l.writer.size
+	l.s.fail("cannot write log", l.writer.writeRecords(entries))
+	l.s.metrics.logBytes.Add(float64(l.writer.size - before))
 	disk.Point(l.s.cfg.FS, "append.written")
 	l.s.fail("cannot write log", l.writer.file.SyncData())
 	disk.Point(l.s.cfg.FS, "append.synced")

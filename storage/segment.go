@@ -64,7 +64,8 @@ func (g *segment) bytesFrom(i uint64) int64 {
 // entrySize returns the size of an entry's record.
 func entrySize(e *Entry) int { return recordHeaderLen + len(e.Data) + len(e.Extensions) }
 
-func appendRecord(b []byte, e *Entry, flags byte) []byte {
+// appendRecordHeader appends the part of an entry's record that precedes its data.
+func appendRecordHeader(b []byte, e *Entry, flags byte) []byte {
 	at := int64(math.MinInt64)
 	if !e.AppendedAt.IsZero() {
 		at = e.AppendedAt.UnixNano()
@@ -77,8 +78,8 @@ func appendRecord(b []byte, e *Entry, flags byte) []byte {
 	b = append(b, e.Type, flags)
 	b = binary.BigEndian.AppendUint32(b, uint32(len(e.Data)))
 	b = binary.BigEndian.AppendUint32(b, uint32(len(e.Extensions)))
-	b = append(append(b, e.Data...), e.Extensions...)
-	binary.BigEndian.PutUint32(b[start:], checksum(b[start+4:]))
+	sum := crc32.Update(checksum(b[start+4:]), castagnoli, e.Data)
+	binary.BigEndian.PutUint32(b[start:], crc32.Update(sum, castagnoli, e.Extensions))
 	return b
 }
 
@@ -215,16 +216,45 @@ type segmentWriter struct {
 	file      vfs.File
 	size      int64
 	allocated int64
+	buffer    []byte // reused by writeRecords
 }
 
-// write appends b, which it may modify. It preallocates by an eighth of the file, so that the segments of different
-// groups do not fragment each other, and a segment that is sealed early wastes little.
-func (w *segmentWriter) write(b []byte) error {
-	if end := w.size + int64(len(b)); end > w.allocated {
-		w.allocated = end + end/8
-		_ = w.file.Preallocate(w.size, w.allocated-w.size) // optional; the write handles a full disk
+// maxCopiedData is the size up to which copying an entry's data is cheaper than a separate system call.
+const maxCopiedData = 32 << 10
+
+// writeRecords appends the records of one Append.
+func (w *segmentWriter) writeRecords(entries []Entry) error {
+	b := w.buffer[:0]
+	for i := range entries {
+		e, flags := &entries[i], byte(0)
+		if i == len(entries)-1 {
+			flags = recordEndsAppend
+		}
+		if b = appendRecordHeader(b, e, flags); len(b)+len(e.Data) <= maxCopiedData {
+			b = append(b, e.Data...)
+		} else if err := w.write(b, e.Data); err != nil {
+			return err
+		} else {
+			b = b[:0]
+		}
+		b = append(b, e.Extensions...)
 	}
-	w.size += int64(len(b))
-	_, err := w.file.Write(b)
-	return err
+	w.buffer = b
+	return w.write(b)
+}
+
+// write appends parts. It preallocates by an eighth of the file, so that the segments of different groups do not
+// fragment each other, and a segment that is sealed early wastes little.
+func (w *segmentWriter) write(parts ...[]byte) error {
+	for _, b := range parts {
+		if end := w.size + int64(len(b)); end > w.allocated {
+			w.allocated = end + end/8
+			_ = w.file.Preallocate(w.size, w.allocated-w.size) // optional; the write handles a full disk
+		}
+		if _, err := w.file.WriteAt(b, w.size); err != nil { // vfs allows Write to modify b
+			return err
+		}
+		w.size += int64(len(b))
+	}
+	return nil
 }

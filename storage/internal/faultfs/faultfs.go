@@ -175,14 +175,6 @@ func (fs *FS) Rename(oldname, newname string) error {
 	return err
 }
 
-func (fs *FS) ReuseForWrite(oldname, newname string, category vfs.DiskWriteCategory) (vfs.File, error) {
-	if err := fs.inject(newname, Create); err != nil {
-		return nil, err
-	}
-	f, err := fs.FS.ReuseForWrite(oldname, newname, category)
-	return fs.wrap(newname, f), err
-}
-
 func (fs *FS) MkdirAll(dir string, perm os.FileMode) error {
 	if err := fs.inject(dir, Create); err != nil {
 		return err
@@ -275,7 +267,7 @@ func (f *file) Write(p []byte) (int, error) {
 	return n, err
 }
 
-// WriteAt needs free space only to extend the file.
+// WriteAt is like Write, but needs free space only to extend the file.
 func (f *file) WriteAt(p []byte, off int64) (int, error) {
 	if err := f.fs.inject(f.name, Write); err != nil {
 		return 0, err
@@ -283,13 +275,17 @@ func (f *file) WriteAt(p []byte, off int64) (int, error) {
 	if f.end == 0 {
 		f.end = f.fs.sizeOf(f.name)
 	}
-	if grow := off + int64(len(p)) - f.end; grow > 0 {
-		if f.fs.allocate(int(grow)) < int(grow) {
-			return 0, &os.PathError{Op: "write", Path: f.name, Err: syscall.ENOSPC}
-		}
-		f.end += grow
+	grow := max(off+int64(len(p))-f.end, 0)
+	missing := int(grow)
+	if grow > 0 {
+		missing -= f.fs.allocate(int(grow))
 	}
-	return f.File.WriteAt(p, off)
+	f.end += grow - int64(missing)
+	n, err := f.File.WriteAt(p[:max(len(p)-missing, 0)], off)
+	if err == nil && missing > 0 {
+		err = &os.PathError{Op: "write", Path: f.name, Err: syscall.ENOSPC}
+	}
+	return n, err
 }
 
 func (f *file) Sync() error {
