@@ -87,6 +87,12 @@ var mutants = []mutant{
 		assertion: `by the old depth: got unmatched`,
 	},
 	{
+		name: "late-cursor-started", guarantee: "G2",
+		edits: []edit{{"waypoint/internal/leader/control.go", `number != expected || `, ``}},
+		pkg:   "./test/sim", test: "TestG02LateCursorDoesNotCapturePublishes",
+		assertion: `after the late request: got stored`,
+	},
+	{
 		name: "stream-window-dropped", guarantee: "G4",
 		edits: []edit{
 			{"waypoint/internal/leader/ingest_publish.go", `case item.StreamSeq < stream.next:`,

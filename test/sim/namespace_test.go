@@ -1,9 +1,12 @@
 package sim
 
 import (
+	"bytes"
 	"fmt"
 	"strings"
+	"sync"
 	"testing"
+	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
@@ -96,6 +99,93 @@ func TestG02StaleNamespaceDepthIsRefused(t *testing.T) {
 			t.Errorf("got %+v, %v; want one message", s, err)
 		}
 	})
+}
+
+// heldRequest is the first request to stalledShard that contains name. It is not sent until the test releases it.
+type heldRequest struct {
+	name string
+
+	mu      sync.Mutex
+	network waypoint.Network // of node a's latest run
+	to      string
+	packet  []byte
+}
+
+type holdingNetwork struct {
+	waypoint.Network
+	held *heldRequest
+}
+
+// install intercepts the packets of node a, which leads meta.
+func (h *heldRequest) install(cfg *waypoint.Config) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if cfg.Network.Node() == "a" {
+		h.network, cfg.Network = cfg.Network, holdingNetwork{cfg.Network, h}
+	}
+}
+
+func (h *heldRequest) release() bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.packet != nil && h.network.Send(h.to, stalledShard, h.packet)
+}
+
+func (n holdingNetwork) Send(node string, group uint32, packet []byte) bool {
+	h := n.held
+	h.mu.Lock()
+	hold := h.packet == nil && group == stalledShard && bytes.Contains(packet, []byte(h.name))
+	if hold {
+		h.to, h.packet = node, bytes.Clone(packet)
+	}
+	h.mu.Unlock()
+	return hold || n.Network.Send(node, group, packet)
+}
+
+// Meta's request to start a cursor arrives after the subscription was removed and its address has moved. A cursor in
+// the old shard would accept what node c, which cannot reach meta, still sends there.
+func TestG02LateCursorDoesNotCapturePublishes(t *testing.T) {
+	for name, restart := range map[string][]string{"same leaders": nil, "restarted leaders": {"a", "b"}} {
+		t.Run(name, func(t *testing.T) { bubble(t, func(t *testing.T) { testLateCursor(t, restart) }) })
+	}
+}
+
+func testLateCursor(t *testing.T, restart []string) {
+	held := &heldRequest{name: "removed-subscription"}
+	c := startStallCluster(t, held.install)
+	address, stale := c.movingAddress(), c.Node("c").Waypoint().Store()
+	create := func(name string) {
+		t.Helper()
+		caller := auth.NewGuard(auth.Config{}).User(auth.Anonymous)
+		req := admin.CreateSubscriptionRequest{Name: name, Address: address}
+		if _, err := c.Node("a").Admin().CreateSubscription(t.Context(), caller, req); err != nil {
+			t.Fatal(err)
+		}
+	}
+	create(held.name) // meta's retry succeeds
+	for _, node := range restart {
+		c.Down(node)
+		c.Up(node)
+		c.Await("leaders are spread", func() bool { return c.leaders() == "abca" })
+	}
+	c.Peers.Partition("a", "c")
+	c.Await("c has no lease", func() bool { return stale.PartitionedFor() > 0 })
+	c.remove(held.name)
+	if err := c.setRule(model.Rule{NamespaceDepth: 2}); err != nil {
+		t.Fatal(err)
+	}
+	create("billing")
+
+	if !held.release() {
+		t.Fatal("no request was held")
+	}
+	time.Sleep(time.Second)
+	c.Await("c admits the publish", func() bool { return stale.Admit(address).Kind == store.Durable })
+	result := make(resultChan, 1)
+	stale.Publish(store.Publish{Address: address, Payload: []byte("x"), Receipt: result})
+	if got := await(t, "the result", result); got.Kind != store.Rejected {
+		t.Fatalf("after the late request: got %v (%v), want rejected", got.Kind, got.Err)
+	}
 }
 
 // A router has cached a queue's shard. The queue is removed, and its next consumer creates it in another shard.

@@ -36,12 +36,15 @@ type step struct {
 
 const stalledShard = 1
 
-func startStallCluster(t *testing.T) *stallCluster {
+func startStallCluster(t *testing.T, tune ...func(*waypoint.Config)) *stallCluster {
 	c := &stallCluster{t: t, released: make(chan struct{})}
 	c.Cluster = Start(t, Options{Waypoint: true, Think: 200 * time.Millisecond,
 		Tune: func(_ string, rc *raft.Config) { rc.NoBalance, rc.BalanceInterval = false, 0 },
 		TuneWaypoint: func(node string, wc *waypoint.Config) {
 			wc.Policy.Default.AllowReject = true
+			for _, f := range tune {
+				f(wc)
+			}
 			wc.TestHook = func(group uint32, name string) {
 				c.mu.Lock()
 				blocked := c.blocked == step{node, group, name}

@@ -55,7 +55,7 @@ type Config struct {
 	// rpc.Hub.Serve. Neither function may call s before it returns.
 	Serve func(term uint64, s rpc.Server) (stop func())
 
-	// Meta calls the meta leader, to find removed subscriptions and dead routers and to report idle queues. It may be nil.
+	// Meta calls the meta leader, to find dead routers and to report idle queues. It may be nil.
 	Meta rpc.Caller
 
 	// Pressure reports whether a shortage of disk or memory throttles or refuses publishers. It is called for each

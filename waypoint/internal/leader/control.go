@@ -11,8 +11,7 @@ import (
 )
 
 // control executes the requests that change subscriptions: meta's cursor updates and the operators' drops and pauses. A
-// request is answered when its batch is applied. control also deletes cursors that meta no longer knows, and reports
-// idle queues to meta.
+// request is answered when its batch is applied. control also reports idle queues to meta.
 type control struct {
 	*env
 	retention *retention
@@ -22,11 +21,9 @@ type control struct {
 
 	updates    []*cursorUpdate
 	operations []*operation
-	orphans    []uint64 // cursors to delete, found by an audit
-	auditing   bool
 	idle       map[uint64]idleQueue // by subscription
 
-	nextAudit, nextIdleScan time.Time
+	nextIdleScan time.Time
 
 	proposedUpdates    []*cursorUpdate
 	proposedOperations []*operation
@@ -119,10 +116,19 @@ func (c *control) collectOperations(b *batch) {
 
 func (c *control) collectCursorUpdates(b *batch) {
 	for _, u := range c.updates {
+		if number := u.request.Number; number != 0 {
+			// The response must name a committed number, so it ignores what this batch may add.
+			expected := c.machine.LastMetaRequest() + 1
+			if number != expected || b.cmd.MetaRequest != 0 {
+				u.reply(&pb.UpdateCursorsResponse{ExpectedNumber: expected}, nil)
+				continue
+			}
+			b.cmd.MetaRequest = number
+		}
 		c.collectUpdate(b, u)
+		c.proposedUpdates = append(c.proposedUpdates, u)
 	}
-	c.proposedUpdates, c.updates = append(c.proposedUpdates, c.updates...), emptied(c.updates)
-	b.cmd.DeleteCursor, c.orphans = append(b.cmd.DeleteCursor, c.orphans...), c.orphans[:0]
+	c.updates = emptied(c.updates)
 	for _, sub := range b.cmd.DeleteCursor {
 		if cur, ok := c.machine.Cursor(sub); ok {
 			c.proposedDeletes = append(c.proposedDeletes, cur)
@@ -244,14 +250,8 @@ func (c *control) failAll(unknown error) {
 }
 
 func (c *control) tick() {
-	if c.cfg.Meta == nil {
-		return
-	}
-	if due(&c.nextIdleScan, c.epoch.Now(), idleScanInterval) {
+	if c.cfg.Meta != nil && due(&c.nextIdleScan, c.epoch.Now(), idleScanInterval) {
 		c.reportIdle()
-	}
-	if due(&c.nextAudit, c.epoch.Now(), auditInterval) {
-		c.audit()
 	}
 }
 
@@ -261,7 +261,7 @@ type idleQueue struct {
 	head  uint64    // of its topic; a change means that messages were published and consumed between two scans
 }
 
-const idleScanInterval, auditInterval = 5 * time.Second, 5 * time.Minute
+const idleScanInterval = 5 * time.Second
 
 // reportIdle reports the shared subscriptions that have been idle for their expires-after. Meta then makes publishers
 // look the address up again, and asks the shard to delete the cursor if it is still idle.
@@ -289,43 +289,4 @@ func (c *control) reportIdle() {
 			c.log.Debug("cannot report idle subscriptions to meta", "error", err) // the next scan tries again
 		}
 	})
-}
-
-// audit deletes the cursors of subscriptions that meta has removed or never created. A meta leader that fails between
-// two steps, or acts after it was deposed, leaves such cursors behind.
-func (c *control) audit() {
-	if c.auditing {
-		return
-	}
-	subs := c.machine.Subs()
-	if len(subs) == 0 {
-		return
-	}
-	c.auditing = true
-	c.epoch.Go(func() {
-		ended := findEnded(c.epoch.Context(), c.cfg.Meta, subs)
-		c.epoch.Post(func() {
-			c.auditing = false
-			if len(ended) > 0 {
-				c.log.Info("deleting the cursors of removed subscriptions", "subscriptions", ended)
-				c.orphans = append(c.orphans, ended...)
-			}
-		})
-	})
-}
-
-const minAuditBackoff, maxAuditBackoff = 200 * time.Millisecond, 30 * time.Second
-
-// findEnded returns those subs that meta has removed or never created. It retries, and returns nil if ctx is done first.
-func findEnded(ctx context.Context, meta rpc.Caller, subs []uint64) []uint64 {
-	for backoff := minAuditBackoff; ; backoff = min(2*backoff, maxAuditBackoff) {
-		if resp, err := rpc.Call[*pb.FindEndedResponse](ctx, meta, rpc.MetaGroup, &pb.FindEndedRequest{Subs: subs}); err == nil {
-			return resp.Ended
-		}
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-time.After(backoff):
-		}
-	}
 }

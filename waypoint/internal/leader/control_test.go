@@ -6,6 +6,8 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -183,5 +185,37 @@ func TestPurge(t *testing.T) {
 		if stored := ts.cursor(sub); stored.Ranges != 0 {
 			t.Fatalf("unexpected cursor %+v", stored)
 		}
+	})
+}
+
+// The shard applies each of meta's request numbers once and in order, even across a restart.
+func TestG02LateCursorUpdatesAreIgnored(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		start, sub := []*pb.StartCursor{{Sub: 1, Address: "jobs", Shared: true}}, []uint64{1}
+		send := func(req *pb.UpdateCursorsRequest, wantExpected uint64, wantCursor bool) {
+			t.Helper()
+			out := new(pb.UpdateCursorsResponse)
+			ts.request(req, out)
+			if _, ok := ts.machine.Cursor(1); out.ExpectedNumber != wantExpected || ok != wantCursor {
+				t.Fatalf("%v: got %v and cursor %v, want number %d and %v", req, out, ok, wantExpected, wantCursor)
+			}
+			ts.restart()
+		}
+		send(&pb.UpdateCursorsRequest{Number: 2, Start: start}, 1, false)
+		send(&pb.UpdateCursorsRequest{Number: 1, Start: start}, 0, true)
+		send(&pb.UpdateCursorsRequest{Number: 2}, 0, true) // counts although it changes no cursor
+		send(&pb.UpdateCursorsRequest{Number: 2, EndIdle: sub}, 3, true)
+		send(&pb.UpdateCursorsRequest{Number: 3, End: sub}, 0, false)
+		send(&pb.UpdateCursorsRequest{Number: 1, Start: start}, 4, false)
+
+		// Two requests with the same number wait for the same batch.
+		ts.raft.set(func(f *fakeRaft) { f.hold = true })
+		for _, req := range []*pb.UpdateCursorsRequest{{End: sub}, {Number: 4}, {Number: 4, Start: start}} {
+			ts.leader.Handle("meta", req, func(proto.Message, error) {})
+			ts.wait()
+		}
+		ts.raft.release()
+		ts.wait()
+		send(&pb.UpdateCursorsRequest{Number: 5}, 0, false)
 	})
 }

@@ -133,12 +133,9 @@ func TestTrimDropped(t *testing.T) {
 
 // fakeMeta implements Config.Meta.
 type fakeMeta struct {
-	mu    sync.Mutex
-	ended []uint64
-	dead  []*pb.RouterIncarnation
-	idle  []uint64 // from the last ReportIdleRequest
-	fail  int
-	calls [][]uint64
+	mu   sync.Mutex
+	dead []*pb.RouterIncarnation
+	idle []uint64 // from the last ReportIdleRequest
 }
 
 func (g *fakeMeta) CallLeader(_ context.Context, _ uint32, req proto.Message) (proto.Message, error) {
@@ -152,52 +149,8 @@ func (g *fakeMeta) CallLeader(_ context.Context, _ uint32, req proto.Message) (p
 		return &pb.FindDeadRoutersResponse{Dead: slices.DeleteFunc(slices.Clone(req.Routers), func(i *pb.RouterIncarnation) bool {
 			return !slices.ContainsFunc(g.dead, func(dead *pb.RouterIncarnation) bool { return proto.Equal(dead, i) })
 		})}, nil
-	case *pb.FindEndedRequest:
-		g.calls = append(g.calls, req.Subs)
-		if g.fail > 0 {
-			g.fail--
-			return nil, errors.New("no leader")
-		}
-		return &pb.FindEndedResponse{Ended: g.ended}, nil
 	}
 	return nil, rpc.Unsupported(req)
-}
-
-func (g *fakeMeta) all() [][]uint64 {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	return slices.Clone(g.calls)
-}
-
-// The audit runs when an epoch begins, retries on errors, and repeats after auditInterval.
-func TestAuditDeletesOrphans(t *testing.T) {
-	g := &fakeMeta{}
-	withShard(t, func(c *Config) { c.Meta = g }, func(t *testing.T, ts *testShard) {
-		a, b := ts.subscribe("news", model.Limits{}), ts.subscribe("old", model.Limits{})
-		g.mu.Lock()
-		g.ended, g.fail = []uint64{b, 77}, 3
-		g.mu.Unlock()
-		ts.restart()
-		time.Sleep(10 * time.Second)
-		ts.wait()
-		if _, ok := ts.machine.Cursor(b); ok {
-			t.Error("the removed subscription still has a cursor")
-		}
-		if _, ok := ts.machine.FindTopic(shard.Unfiltered("old")); ok {
-			t.Error("the removed subscription's topic still exists")
-		}
-		if _, ok := ts.machine.Cursor(a); !ok {
-			t.Error("the cursor of a live subscription was deleted")
-		}
-		if calls := g.all(); len(calls) != 4 || !slices.Equal(calls[0], []uint64{a, b}) {
-			t.Errorf("got calls %v, want 4 with both subscriptions", calls)
-		}
-		time.Sleep(6 * time.Minute)
-		ts.wait()
-		if calls := g.all(); len(calls) != 5 {
-			t.Errorf("got %d calls, want 5", len(calls))
-		}
-	})
 }
 
 // Stats need a quorum to confirm the leader, and omit unknown subscriptions.

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -682,22 +681,6 @@ func TestNoExpiryWhileTheShardHasALink(t *testing.T) {
 		c.shards.link(works.Sub, "")
 		time.Sleep(time.Minute)
 		c.awaitRemoved(works.Sub)
-	})
-}
-
-func TestFindEndedSubscriptions(t *testing.T) {
-	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
-		exists := c.open(attachRequest("l", "a", c.routers[0]))
-		removed := c.open(attachRequest("m", "a", c.routers[0]))
-		if err := c.meta.Drop(c.ctx, &pb.SubscriptionRef{Name: "c/m", AnyOwner: true}); err != nil {
-			t.Fatal(err)
-		}
-		c.awaitRemoved(removed.Sub)
-		later := subscriptionID(1<<40, 0) // from a leader that this one does not know of
-		got, err := c.meta.FindEnded(c.ctx, []uint64{exists.Sub, removed.Sub, later})
-		if err != nil || !slices.Equal(got, []uint64{removed.Sub}) {
-			t.Errorf("got %v, %v, want %d", got, err, removed.Sub)
-		}
 	})
 }
 

@@ -168,8 +168,14 @@ func (lc *lifecycle) endCursor(t *task, s *Subscription) {
 
 // callShard sends an operation to the subscription's shard, and keeps the task busy until it is done.
 func (lc *lifecycle) callShard(t *task, s *Subscription, request *pb.UpdateCursorsRequest, done func(refusal *rpc.Error)) {
+	shard := lc.machine.Shard(s.Address)
+	if lc.machine.sub(s.ID) == nil {
+		// A newer leader has removed s since it was read, so the address may have moved to a shard that never had it.
+		done(nil)
+		return
+	}
 	t.busy = true
-	lc.shardOps.add(lc.machine.Shard(s.Address), shardOp{s.ID, request, func(refusal *rpc.Error) {
+	lc.shardOps.add(shard, shardOp{s.ID, request, func(refusal *rpc.Error) {
 		t.busy = false
 		done(refusal)
 	}})

@@ -18,7 +18,6 @@ import (
 // Scanner is the part of *storage.State from which a Machine restores itself.
 type Scanner interface {
 	Scan(lower, upper []byte, fn func(key, value []byte) bool) error
-	Applied() uint64
 }
 
 // MachineConfig configures a Machine.
@@ -53,7 +52,6 @@ type Machine struct {
 	replacements  map[nameKey]uint64 // the Creating subscription that takes each name over when it becomes active
 	interests     map[string]*pb.MetaInterestRecord
 	routers       map[routerID]*pb.MetaRouterRecord
-	applied       uint64
 
 	// Indexes, derived from the fields above, so that the controller need not scan all subscriptions.
 	unfinished         map[uint64]struct{}              // subscriptions with a lifecycle step left
@@ -92,7 +90,7 @@ func NewMachine(cfg MachineConfig) *Machine {
 
 func (m *Machine) clear() {
 	m.header = &pb.MetaHeaderRecord{MinVersion: pb.BaseVersion}
-	m.policy, m.encodedPolicy, m.slots, m.applied = new(model.Policy), nil, Slots{}, 0
+	m.policy, m.encodedPolicy, m.slots = new(model.Policy), nil, Slots{}
 	m.auth, m.encodedAuth = auth.NewState(), nil
 	m.subs, m.names, m.replacements = map[uint64]*Subscription{}, map[nameKey]uint64{}, map[nameKey]uint64{}
 	m.interests, m.routers = map[string]*pb.MetaInterestRecord{}, map[routerID]*pb.MetaRouterRecord{}
@@ -120,7 +118,6 @@ type writer interface {
 func (m *Machine) apply(w writer, index uint64, time int64, timeline *clustertime.Timeline, data []byte) *applyResult {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.applied = index
 	ops, err := decodeCommand(data)
 	if errors.Is(err, pb.ErrNewer) {
 		m.fatal("meta's log has a command from a newer version; upgrade this node to the version that the others run", err)
@@ -141,11 +138,7 @@ func (m *Machine) apply(w writer, index uint64, time int64, timeline *clustertim
 }
 
 // Applied implements raft.StateMachine.
-func (m *Machine) Applied(index uint64) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.applied = max(m.applied, index)
-}
+func (m *Machine) Applied(uint64) {}
 
 // Restore implements raft.StateMachine. It discards the in-memory state and reads the stored one. The error wraps
 // pb.ErrNewer if a record needs a higher feature level.
@@ -166,7 +159,7 @@ func (m *Machine) Restore() error {
 	if err = errors.Join(err, loadErr); err != nil {
 		return err
 	}
-	m.trimmedEpoch, m.applied = m.header.Epoch, m.state.Applied()
+	m.trimmedEpoch = m.header.Epoch
 	for _, s := range m.subs {
 		m.addToIndexes(s)
 	}

@@ -17,15 +17,13 @@ import (
 
 // memory is an in-memory key space. It implements writer and Scanner.
 type memory struct {
-	m       map[string]string
-	applied uint64
+	m map[string]string
 }
 
 func newMemory() *memory { return &memory{m: map[string]string{}} }
 
 func (s *memory) Set(k, v []byte) { s.m[string(k)] = string(v) }
 func (s *memory) Delete(k []byte) { delete(s.m, string(k)) }
-func (s *memory) Applied() uint64 { return s.applied }
 func (s *memory) Scan(_, _ []byte, fn func(k, v []byte) bool) error {
 	for _, k := range slices.Sorted(maps.Keys(s.m)) {
 		if !fn([]byte(k), []byte(s.m[k])) {
@@ -59,7 +57,6 @@ func (l *testLog) applyAll(ops ...op) []outcome {
 	l.index++
 	l.time += 1000
 	r := l.m.apply(l.state, l.index, l.time, nil, data)
-	l.state.applied = l.index
 	if r.err != nil {
 		l.t.Fatal(r.err)
 	}
@@ -180,9 +177,6 @@ func TestSubscriptionSteps(t *testing.T) {
 	l.want(&pb.MetaFinishRemoval{Id: id}, codeOK)
 	if l.m.count() != 0 || len(l.m.unfinished) != 0 || len(l.m.names) != 0 {
 		t.Errorf("left over: %v %v", l.m.unfinished, l.m.names)
-	}
-	if got := l.m.ended([]uint64{id, subscriptionID(l.index+1, 0)}); !slices.Equal(got, []uint64{id}) {
-		t.Errorf("got ended IDs %v; an ID from a later entry must not be included", got)
 	}
 }
 
@@ -652,10 +646,6 @@ func TestRestore(t *testing.T) {
 	l.want(expireLeaseOp(routerID{"r", 1}), codeOK)
 	l.active("orders", "a")
 	l.want(creation("half", "b"), codeOK)
-	ids := []uint64{subscriptionID(1, 0), subscriptionID(l.index, 3), subscriptionID(l.index+1, 0)}
-	if got := l.restored().ended(ids); !slices.Equal(got, ids[:2]) {
-		t.Errorf("got ended IDs %v, want %v", got, ids[:2])
-	}
 	l.state.Set([]byte{0}, []byte("not a meta record"))
 	if got, want := dump(t, l.restored()), dump(t, l.m); got != want {
 		t.Errorf("got\n%s\nwant\n%s", got, want)

@@ -220,20 +220,6 @@ func (m *Machine) deltaSince(epoch uint64) interestDelta {
 	return d
 }
 
-// ended returns those IDs whose subscriptions are gone for good: created by an applied entry, and no longer present. An
-// ID from a later entry is not included, because that subscription may yet appear.
-func (m *Machine) ended(ids []uint64) []uint64 {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	var list []uint64
-	for _, id := range ids {
-		if m.subs[id] == nil && creationIndex(id) <= m.applied {
-			list = append(list, id)
-		}
-	}
-	return list
-}
-
 func (m *Machine) listUnfinished() []uint64 {
 	m.mu.RLock()
 	defer m.mu.RUnlock()

@@ -105,8 +105,6 @@ func (c *controller) dispatch(q *request) {
 		c.losses.ack(q, in)
 	case *pb.WithdrawRequest:
 		c.leases.withdraw(q, in)
-	case *pb.FindEndedRequest:
-		q.respond(&pb.FindEndedResponse{Ended: c.machine.ended(in.Subs)})
 	case *pb.ReportIdleRequest:
 		c.queues.retireIdle(q, in)
 	case *pb.FindDeadRoutersRequest:

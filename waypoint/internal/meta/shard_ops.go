@@ -12,7 +12,12 @@ import (
 )
 
 // shardCaller sends cursor operations to the shard leaders. It batches them per shard and retries until they succeed.
-// A failed call may have been applied in part, or may still be, so all operations are idempotent.
+// A failed call may have been applied, so all operations are idempotent.
+//
+// A failed call, or one from a deposed leader, may also arrive arbitrarily late. It must not then start a cursor that a
+// later call has ended, or end a queue that has returned to service. So calls are numbered, and a shard applies only
+// the next number. A leader learns that number in two ways: from its own successful call, or from a shard's refusal,
+// after which it verifies its leadership. Once a shard has applied a call of a newer leader, neither is possible.
 type shardCaller struct {
 	*env
 	queues map[uint32]*shardQueue
@@ -25,6 +30,7 @@ type shardCaller struct {
 // trim every backlog, and other operations must not wait behind that.
 type shardQueue struct {
 	shard    uint32
+	number   uint64 // of the next call; a new leader's guess of 1 is right only if the shard has never applied a call
 	ops      []shardOp
 	limits   []shardOp
 	inFlight bool
@@ -52,7 +58,7 @@ const (
 func (sc *shardCaller) add(shard uint32, op shardOp) {
 	queue := sc.queues[shard]
 	if queue == nil {
-		queue = &shardQueue{shard: shard}
+		queue = &shardQueue{shard: shard, number: 1}
 		sc.queues[shard] = queue
 	}
 	queue.add(op)
@@ -97,7 +103,7 @@ func (sc *shardCaller) flush(now time.Time) (next time.Time) {
 }
 
 func (sc *shardCaller) call(queue *shardQueue) {
-	request := new(pb.UpdateCursorsRequest)
+	request := &pb.UpdateCursorsRequest{Number: queue.number}
 	batch := queue.nextBatch()
 	for _, o := range batch {
 		proto.Merge(request, o.request)
@@ -107,11 +113,18 @@ func (sc *shardCaller) call(queue *shardQueue) {
 		ctx, cancel := context.WithTimeout(sc.loop.Context(), callTimeout)
 		defer cancel()
 		resp, err := rpc.Call[*pb.UpdateCursorsResponse](ctx, sc.cfg.Shards, queue.shard, request)
-		sc.loop.Post(func() { sc.callDone(queue, batch, resp.GetRefused(), err) })
+		sc.loop.Post(func() { sc.callDone(queue, batch, resp, err) })
 	})
 }
 
-func (sc *shardCaller) callDone(queue *shardQueue, batch []shardOp, refused []*pb.CursorRefusal, err error) {
+func (sc *shardCaller) callDone(queue *shardQueue, batch []shardOp, resp *pb.UpdateCursorsResponse, err error) {
+	if err == nil && resp.ExpectedNumber != 0 {
+		sc.verifier.whenVerified(func() {
+			queue.number, queue.inFlight = resp.ExpectedNumber, false
+			queue.add(batch...)
+		})
+		return
+	}
 	queue.inFlight = false
 	if err != nil {
 		if queue.failures == 0 {
@@ -124,9 +137,10 @@ func (sc *shardCaller) callDone(queue *shardQueue, batch []shardOp, refused []*p
 		return
 	}
 	queue.failures = 0
-	refusals := make(map[uint64]*rpc.Error, len(refused))
-	for i := range refused {
-		refusals[refused[i].Sub] = rpc.ErrorFromProto(refused[i].Error)
+	queue.number++
+	refusals := make(map[uint64]*rpc.Error, len(resp.Refused))
+	for _, r := range resp.Refused {
+		refusals[r.Sub] = rpc.ErrorFromProto(r.Error)
 	}
 	for _, o := range batch {
 		o.done(refusals[o.sub])

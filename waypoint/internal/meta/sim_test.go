@@ -62,7 +62,8 @@ func newSim(t *testing.T, seed uint64, config func(*Config)) *sim {
 		level = slog.LevelDebug
 	}
 	s.log = slog.New(slog.NewTextHandler(t.Output(), &slog.HandlerOptions{Level: level}))
-	s.shards = &simShards{sim: s, cursors: map[uint64]cursor{}, links: map[uint64]string{}}
+	s.shards = &simShards{sim: s, cursors: map[uint64]cursor{}, links: map[uint64]string{},
+		numbers: map[uint32]uint64{}}
 	for i := range 3 {
 		s.nodes = append(s.nodes, s.newNode(fmt.Sprintf("n%d", i)))
 	}
@@ -298,6 +299,7 @@ type simShards struct {
 	mu        sync.Mutex
 	cursors   map[uint64]cursor
 	links     map[uint64]string // the router that has each subscription's link
+	numbers   map[uint32]uint64 // of each shard's last applied call
 	busy      map[uint64]bool   // subscriptions with a backlog or links
 	refuse    string            // cursors on this address are refused
 	failOneIn int               // one in this many calls fails; 0 for none
@@ -318,14 +320,13 @@ var errShard = errors.New("the shard has no leader")
 
 func (s *simShards) CallLeader(ctx context.Context, shard uint32, req proto.Message) (proto.Message, error) {
 	if update, ok := req.(*pb.UpdateCursorsRequest); ok {
-		refused, err := s.change(ctx, shard, update)
-		return &pb.UpdateCursorsResponse{Refused: refused}, err
+		return s.change(ctx, shard, update)
 	}
 	stats, err := s.stats(ctx, shard, req.(*pb.StatsRequest).Subs)
 	return &pb.StatsResponse{Stats: stats}, err
 }
 
-func (s *simShards) change(ctx context.Context, shard uint32, c *pb.UpdateCursorsRequest) ([]*pb.CursorRefusal, error) {
+func (s *simShards) change(ctx context.Context, shard uint32, c *pb.UpdateCursorsRequest) (proto.Message, error) {
 	time.Sleep(s.sim.within(8 * time.Millisecond))
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -336,6 +337,10 @@ func (s *simShards) change(ctx context.Context, shard uint32, c *pb.UpdateCursor
 	if s.failOneIn > 0 && s.sim.chance(s.failOneIn) {
 		return nil, errShard
 	}
+	if expected := s.numbers[shard] + 1; c.Number != expected {
+		return &pb.UpdateCursorsResponse{ExpectedNumber: expected}, nil
+	}
+	s.numbers[shard]++
 	var refused []*pb.CursorRefusal
 	for _, x := range c.Start {
 		if s.refuse != "" && x.Address == s.refuse {
@@ -368,7 +373,7 @@ func (s *simShards) change(ctx context.Context, shard uint32, c *pb.UpdateCursor
 	if s.failOneIn > 0 && s.sim.chance(s.failOneIn) {
 		return nil, errShard // after taking effect
 	}
-	return refused, ctx.Err()
+	return &pb.UpdateCursorsResponse{Refused: refused}, ctx.Err()
 }
 
 func (s *simShards) stats(_ context.Context, shard uint32, subs []uint64) ([]*pb.CursorStats, error) {
@@ -435,11 +440,6 @@ type adminClient struct{ Caller rpc.Caller }
 func (c adminClient) ReportIdle(ctx context.Context, subs []uint64) error {
 	_, err := c.Caller.CallLeader(ctx, rpc.MetaGroup, &pb.ReportIdleRequest{Subs: subs})
 	return err
-}
-
-func (c adminClient) FindEnded(ctx context.Context, subs []uint64) ([]uint64, error) {
-	resp, err := rpc.Call[*pb.FindEndedResponse](ctx, c.Caller, rpc.MetaGroup, &pb.FindEndedRequest{Subs: subs})
-	return resp.GetEnded(), err
 }
 
 func (c adminClient) Create(ctx context.Context, req *pb.CreateSubscriptionRequest) (*pb.SubscriptionInfo, error) {

@@ -149,9 +149,6 @@ const maxCreatesPerEntry = 1 << positionBits
 // subscriptionID returns the ID of the nth subscription, counted from 0, that the entry at index creates.
 func subscriptionID(index uint64, n int) uint64 { return index<<positionBits | uint64(n) }
 
-// creationIndex returns the index of the entry that created a subscription.
-func creationIndex(id uint64) uint64 { return id >> positionBits }
-
 // Name returns the subscription's name in logs, metrics and the CLI.
 func (s *Subscription) Name() string { return displayName(s.Identity) }
 

@@ -911,97 +911,6 @@ func (x *WithdrawRequest) GetIncarnation() uint64 {
 	return 0
 }
 
-// FindEndedRequest lists the subscriptions that a shard has cursors of. A shard leader sends it after its election and
-// every few minutes.
-type FindEndedRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Subs          []uint64               `protobuf:"varint,1,rep,packed,name=subs,proto3" json:"subs,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *FindEndedRequest) Reset() {
-	*x = FindEndedRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[11]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *FindEndedRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*FindEndedRequest) ProtoMessage() {}
-
-func (x *FindEndedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[11]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use FindEndedRequest.ProtoReflect.Descriptor instead.
-func (*FindEndedRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{11}
-}
-
-func (x *FindEndedRequest) GetSubs() []uint64 {
-	if x != nil {
-		return x.Subs
-	}
-	return nil
-}
-
-// FindEndedResponse lists the subscriptions that meta has removed or never created. The shard deletes their cursors.
-type FindEndedResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Ended         []uint64               `protobuf:"varint,1,rep,packed,name=ended,proto3" json:"ended,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *FindEndedResponse) Reset() {
-	*x = FindEndedResponse{}
-	mi := &file_meta_rpc_proto_msgTypes[12]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *FindEndedResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*FindEndedResponse) ProtoMessage() {}
-
-func (x *FindEndedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[12]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use FindEndedResponse.ProtoReflect.Descriptor instead.
-func (*FindEndedResponse) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{12}
-}
-
-func (x *FindEndedResponse) GetEnded() []uint64 {
-	if x != nil {
-		return x.Ended
-	}
-	return nil
-}
-
 // ReportIdleRequest lists queues that have been unused for longer than their expires-after limit. A shard leader sends it.
 type ReportIdleRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1012,7 +921,7 @@ type ReportIdleRequest struct {
 
 func (x *ReportIdleRequest) Reset() {
 	*x = ReportIdleRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[13]
+	mi := &file_meta_rpc_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1024,7 +933,7 @@ func (x *ReportIdleRequest) String() string {
 func (*ReportIdleRequest) ProtoMessage() {}
 
 func (x *ReportIdleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[13]
+	mi := &file_meta_rpc_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1037,7 +946,7 @@ func (x *ReportIdleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportIdleRequest.ProtoReflect.Descriptor instead.
 func (*ReportIdleRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{13}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ReportIdleRequest) GetSubs() []uint64 {
@@ -1057,7 +966,7 @@ type FindDeadRoutersRequest struct {
 
 func (x *FindDeadRoutersRequest) Reset() {
 	*x = FindDeadRoutersRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[14]
+	mi := &file_meta_rpc_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1069,7 +978,7 @@ func (x *FindDeadRoutersRequest) String() string {
 func (*FindDeadRoutersRequest) ProtoMessage() {}
 
 func (x *FindDeadRoutersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[14]
+	mi := &file_meta_rpc_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1082,7 +991,7 @@ func (x *FindDeadRoutersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindDeadRoutersRequest.ProtoReflect.Descriptor instead.
 func (*FindDeadRoutersRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{14}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *FindDeadRoutersRequest) GetRouters() []*RouterIncarnation {
@@ -1102,7 +1011,7 @@ type FindDeadRoutersResponse struct {
 
 func (x *FindDeadRoutersResponse) Reset() {
 	*x = FindDeadRoutersResponse{}
-	mi := &file_meta_rpc_proto_msgTypes[15]
+	mi := &file_meta_rpc_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1114,7 +1023,7 @@ func (x *FindDeadRoutersResponse) String() string {
 func (*FindDeadRoutersResponse) ProtoMessage() {}
 
 func (x *FindDeadRoutersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[15]
+	mi := &file_meta_rpc_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1127,7 +1036,7 @@ func (x *FindDeadRoutersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindDeadRoutersResponse.ProtoReflect.Descriptor instead.
 func (*FindDeadRoutersResponse) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{15}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *FindDeadRoutersResponse) GetDead() []*RouterIncarnation {
@@ -1148,7 +1057,7 @@ type RouterIncarnation struct {
 
 func (x *RouterIncarnation) Reset() {
 	*x = RouterIncarnation{}
-	mi := &file_meta_rpc_proto_msgTypes[16]
+	mi := &file_meta_rpc_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1160,7 +1069,7 @@ func (x *RouterIncarnation) String() string {
 func (*RouterIncarnation) ProtoMessage() {}
 
 func (x *RouterIncarnation) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[16]
+	mi := &file_meta_rpc_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1173,7 +1082,7 @@ func (x *RouterIncarnation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RouterIncarnation.ProtoReflect.Descriptor instead.
 func (*RouterIncarnation) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{16}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *RouterIncarnation) GetRouter() string {
@@ -1205,7 +1114,7 @@ type SubscriptionRef struct {
 
 func (x *SubscriptionRef) Reset() {
 	*x = SubscriptionRef{}
-	mi := &file_meta_rpc_proto_msgTypes[17]
+	mi := &file_meta_rpc_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1217,7 +1126,7 @@ func (x *SubscriptionRef) String() string {
 func (*SubscriptionRef) ProtoMessage() {}
 
 func (x *SubscriptionRef) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[17]
+	mi := &file_meta_rpc_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1230,7 +1139,7 @@ func (x *SubscriptionRef) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionRef.ProtoReflect.Descriptor instead.
 func (*SubscriptionRef) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{17}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *SubscriptionRef) GetId() uint64 {
@@ -1279,7 +1188,7 @@ type CreateSubscriptionRequest struct {
 
 func (x *CreateSubscriptionRequest) Reset() {
 	*x = CreateSubscriptionRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[18]
+	mi := &file_meta_rpc_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1291,7 +1200,7 @@ func (x *CreateSubscriptionRequest) String() string {
 func (*CreateSubscriptionRequest) ProtoMessage() {}
 
 func (x *CreateSubscriptionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[18]
+	mi := &file_meta_rpc_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1304,7 +1213,7 @@ func (x *CreateSubscriptionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateSubscriptionRequest.ProtoReflect.Descriptor instead.
 func (*CreateSubscriptionRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{18}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *CreateSubscriptionRequest) GetOwner() string {
@@ -1370,7 +1279,7 @@ type ListSubscriptionsRequest struct {
 
 func (x *ListSubscriptionsRequest) Reset() {
 	*x = ListSubscriptionsRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[19]
+	mi := &file_meta_rpc_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1382,7 +1291,7 @@ func (x *ListSubscriptionsRequest) String() string {
 func (*ListSubscriptionsRequest) ProtoMessage() {}
 
 func (x *ListSubscriptionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[19]
+	mi := &file_meta_rpc_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1395,7 +1304,7 @@ func (x *ListSubscriptionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSubscriptionsRequest.ProtoReflect.Descriptor instead.
 func (*ListSubscriptionsRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{19}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ListSubscriptionsRequest) GetAfter() uint64 {
@@ -1459,7 +1368,7 @@ type ListSubscriptionsResponse struct {
 
 func (x *ListSubscriptionsResponse) Reset() {
 	*x = ListSubscriptionsResponse{}
-	mi := &file_meta_rpc_proto_msgTypes[20]
+	mi := &file_meta_rpc_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1471,7 +1380,7 @@ func (x *ListSubscriptionsResponse) String() string {
 func (*ListSubscriptionsResponse) ProtoMessage() {}
 
 func (x *ListSubscriptionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[20]
+	mi := &file_meta_rpc_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1484,7 +1393,7 @@ func (x *ListSubscriptionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSubscriptionsResponse.ProtoReflect.Descriptor instead.
 func (*ListSubscriptionsResponse) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{20}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ListSubscriptionsResponse) GetSubscriptions() []*SubscriptionInfo {
@@ -1518,7 +1427,7 @@ type SetLimitsRequest struct {
 
 func (x *SetLimitsRequest) Reset() {
 	*x = SetLimitsRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[21]
+	mi := &file_meta_rpc_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1530,7 +1439,7 @@ func (x *SetLimitsRequest) String() string {
 func (*SetLimitsRequest) ProtoMessage() {}
 
 func (x *SetLimitsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[21]
+	mi := &file_meta_rpc_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1543,7 +1452,7 @@ func (x *SetLimitsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetLimitsRequest.ProtoReflect.Descriptor instead.
 func (*SetLimitsRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{21}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *SetLimitsRequest) GetRef() *SubscriptionRef {
@@ -1587,7 +1496,7 @@ type DeleteSubscriptionRequest struct {
 
 func (x *DeleteSubscriptionRequest) Reset() {
 	*x = DeleteSubscriptionRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[22]
+	mi := &file_meta_rpc_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1599,7 +1508,7 @@ func (x *DeleteSubscriptionRequest) String() string {
 func (*DeleteSubscriptionRequest) ProtoMessage() {}
 
 func (x *DeleteSubscriptionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[22]
+	mi := &file_meta_rpc_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1612,7 +1521,7 @@ func (x *DeleteSubscriptionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteSubscriptionRequest.ProtoReflect.Descriptor instead.
 func (*DeleteSubscriptionRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{22}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *DeleteSubscriptionRequest) GetRef() *SubscriptionRef {
@@ -1642,7 +1551,7 @@ type UndeleteRequest struct {
 
 func (x *UndeleteRequest) Reset() {
 	*x = UndeleteRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[23]
+	mi := &file_meta_rpc_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1654,7 +1563,7 @@ func (x *UndeleteRequest) String() string {
 func (*UndeleteRequest) ProtoMessage() {}
 
 func (x *UndeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[23]
+	mi := &file_meta_rpc_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1667,7 +1576,7 @@ func (x *UndeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndeleteRequest.ProtoReflect.Descriptor instead.
 func (*UndeleteRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{23}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *UndeleteRequest) GetRef() *SubscriptionRef {
@@ -1737,7 +1646,7 @@ type SubscriptionInfo struct {
 
 func (x *SubscriptionInfo) Reset() {
 	*x = SubscriptionInfo{}
-	mi := &file_meta_rpc_proto_msgTypes[24]
+	mi := &file_meta_rpc_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1749,7 +1658,7 @@ func (x *SubscriptionInfo) String() string {
 func (*SubscriptionInfo) ProtoMessage() {}
 
 func (x *SubscriptionInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[24]
+	mi := &file_meta_rpc_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1762,7 +1671,7 @@ func (x *SubscriptionInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionInfo.ProtoReflect.Descriptor instead.
 func (*SubscriptionInfo) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{24}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *SubscriptionInfo) GetId() uint64 {
@@ -1984,7 +1893,7 @@ type GetPolicyRequest struct {
 
 func (x *GetPolicyRequest) Reset() {
 	*x = GetPolicyRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[25]
+	mi := &file_meta_rpc_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1996,7 +1905,7 @@ func (x *GetPolicyRequest) String() string {
 func (*GetPolicyRequest) ProtoMessage() {}
 
 func (x *GetPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[25]
+	mi := &file_meta_rpc_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2009,7 +1918,7 @@ func (x *GetPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPolicyRequest.ProtoReflect.Descriptor instead.
 func (*GetPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{25}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{23}
 }
 
 // SetPolicyRequest replaces the policy. The response is a PolicyResponse, sent once every router with a lease applies
@@ -2028,7 +1937,7 @@ type SetPolicyRequest struct {
 
 func (x *SetPolicyRequest) Reset() {
 	*x = SetPolicyRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[26]
+	mi := &file_meta_rpc_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2040,7 +1949,7 @@ func (x *SetPolicyRequest) String() string {
 func (*SetPolicyRequest) ProtoMessage() {}
 
 func (x *SetPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[26]
+	mi := &file_meta_rpc_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2053,7 +1962,7 @@ func (x *SetPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPolicyRequest.ProtoReflect.Descriptor instead.
 func (*SetPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{26}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *SetPolicyRequest) GetPolicy() []byte {
@@ -2091,7 +2000,7 @@ type PolicyResponse struct {
 
 func (x *PolicyResponse) Reset() {
 	*x = PolicyResponse{}
-	mi := &file_meta_rpc_proto_msgTypes[27]
+	mi := &file_meta_rpc_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2103,7 +2012,7 @@ func (x *PolicyResponse) String() string {
 func (*PolicyResponse) ProtoMessage() {}
 
 func (x *PolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[27]
+	mi := &file_meta_rpc_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2116,7 +2025,7 @@ func (x *PolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyResponse.ProtoReflect.Descriptor instead.
 func (*PolicyResponse) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{27}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *PolicyResponse) GetVersion() string {
@@ -2149,7 +2058,7 @@ type GetAuthRequest struct {
 
 func (x *GetAuthRequest) Reset() {
 	*x = GetAuthRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[28]
+	mi := &file_meta_rpc_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2161,7 +2070,7 @@ func (x *GetAuthRequest) String() string {
 func (*GetAuthRequest) ProtoMessage() {}
 
 func (x *GetAuthRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[28]
+	mi := &file_meta_rpc_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2174,7 +2083,7 @@ func (x *GetAuthRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuthRequest.ProtoReflect.Descriptor instead.
 func (*GetAuthRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{28}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{26}
 }
 
 // SetAuthRequest replaces the users, roles and router grants. Meta responds once every router with a lease applies them.
@@ -2189,7 +2098,7 @@ type SetAuthRequest struct {
 
 func (x *SetAuthRequest) Reset() {
 	*x = SetAuthRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[29]
+	mi := &file_meta_rpc_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2201,7 +2110,7 @@ func (x *SetAuthRequest) String() string {
 func (*SetAuthRequest) ProtoMessage() {}
 
 func (x *SetAuthRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[29]
+	mi := &file_meta_rpc_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2214,7 +2123,7 @@ func (x *SetAuthRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAuthRequest.ProtoReflect.Descriptor instead.
 func (*SetAuthRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{29}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SetAuthRequest) GetState() []byte {
@@ -2305,11 +2214,7 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x04loss\x18\x02 \x01(\v2\x18.posthouse.PartitionLossR\x04loss\"K\n" +
 	"\x0fWithdrawRequest\x12\x16\n" +
 	"\x06router\x18\x01 \x01(\tR\x06router\x12 \n" +
-	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\"&\n" +
-	"\x10FindEndedRequest\x12\x12\n" +
-	"\x04subs\x18\x01 \x03(\x04R\x04subs\")\n" +
-	"\x11FindEndedResponse\x12\x14\n" +
-	"\x05ended\x18\x01 \x03(\x04R\x05ended\"'\n" +
+	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\"'\n" +
 	"\x11ReportIdleRequest\x12\x12\n" +
 	"\x04subs\x18\x01 \x03(\x04R\x04subs\"P\n" +
 	"\x16FindDeadRoutersRequest\x126\n" +
@@ -2418,7 +2323,7 @@ func file_meta_rpc_proto_rawDescGZIP() []byte {
 	return file_meta_rpc_proto_rawDescData
 }
 
-var file_meta_rpc_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
+var file_meta_rpc_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_meta_rpc_proto_goTypes = []any{
 	(*OpenRequest)(nil),               // 0: posthouse.OpenRequest
 	(*OpenResponse)(nil),              // 1: posthouse.OpenResponse
@@ -2431,57 +2336,55 @@ var file_meta_rpc_proto_goTypes = []any{
 	(*ReportLossRequest)(nil),         // 8: posthouse.ReportLossRequest
 	(*AckLossRequest)(nil),            // 9: posthouse.AckLossRequest
 	(*WithdrawRequest)(nil),           // 10: posthouse.WithdrawRequest
-	(*FindEndedRequest)(nil),          // 11: posthouse.FindEndedRequest
-	(*FindEndedResponse)(nil),         // 12: posthouse.FindEndedResponse
-	(*ReportIdleRequest)(nil),         // 13: posthouse.ReportIdleRequest
-	(*FindDeadRoutersRequest)(nil),    // 14: posthouse.FindDeadRoutersRequest
-	(*FindDeadRoutersResponse)(nil),   // 15: posthouse.FindDeadRoutersResponse
-	(*RouterIncarnation)(nil),         // 16: posthouse.RouterIncarnation
-	(*SubscriptionRef)(nil),           // 17: posthouse.SubscriptionRef
-	(*CreateSubscriptionRequest)(nil), // 18: posthouse.CreateSubscriptionRequest
-	(*ListSubscriptionsRequest)(nil),  // 19: posthouse.ListSubscriptionsRequest
-	(*ListSubscriptionsResponse)(nil), // 20: posthouse.ListSubscriptionsResponse
-	(*SetLimitsRequest)(nil),          // 21: posthouse.SetLimitsRequest
-	(*DeleteSubscriptionRequest)(nil), // 22: posthouse.DeleteSubscriptionRequest
-	(*UndeleteRequest)(nil),           // 23: posthouse.UndeleteRequest
-	(*SubscriptionInfo)(nil),          // 24: posthouse.SubscriptionInfo
-	(*GetPolicyRequest)(nil),          // 25: posthouse.GetPolicyRequest
-	(*SetPolicyRequest)(nil),          // 26: posthouse.SetPolicyRequest
-	(*PolicyResponse)(nil),            // 27: posthouse.PolicyResponse
-	(*GetAuthRequest)(nil),            // 28: posthouse.GetAuthRequest
-	(*SetAuthRequest)(nil),            // 29: posthouse.SetAuthRequest
-	(*Identity)(nil),                  // 30: posthouse.Identity
-	(*Terminus)(nil),                  // 31: posthouse.Terminus
-	(*PartitionLoss)(nil),             // 32: posthouse.PartitionLoss
-	(*AddressCount)(nil),              // 33: posthouse.AddressCount
-	(*CursorStats)(nil),               // 34: posthouse.CursorStats
+	(*ReportIdleRequest)(nil),         // 11: posthouse.ReportIdleRequest
+	(*FindDeadRoutersRequest)(nil),    // 12: posthouse.FindDeadRoutersRequest
+	(*FindDeadRoutersResponse)(nil),   // 13: posthouse.FindDeadRoutersResponse
+	(*RouterIncarnation)(nil),         // 14: posthouse.RouterIncarnation
+	(*SubscriptionRef)(nil),           // 15: posthouse.SubscriptionRef
+	(*CreateSubscriptionRequest)(nil), // 16: posthouse.CreateSubscriptionRequest
+	(*ListSubscriptionsRequest)(nil),  // 17: posthouse.ListSubscriptionsRequest
+	(*ListSubscriptionsResponse)(nil), // 18: posthouse.ListSubscriptionsResponse
+	(*SetLimitsRequest)(nil),          // 19: posthouse.SetLimitsRequest
+	(*DeleteSubscriptionRequest)(nil), // 20: posthouse.DeleteSubscriptionRequest
+	(*UndeleteRequest)(nil),           // 21: posthouse.UndeleteRequest
+	(*SubscriptionInfo)(nil),          // 22: posthouse.SubscriptionInfo
+	(*GetPolicyRequest)(nil),          // 23: posthouse.GetPolicyRequest
+	(*SetPolicyRequest)(nil),          // 24: posthouse.SetPolicyRequest
+	(*PolicyResponse)(nil),            // 25: posthouse.PolicyResponse
+	(*GetAuthRequest)(nil),            // 26: posthouse.GetAuthRequest
+	(*SetAuthRequest)(nil),            // 27: posthouse.SetAuthRequest
+	(*Identity)(nil),                  // 28: posthouse.Identity
+	(*Terminus)(nil),                  // 29: posthouse.Terminus
+	(*PartitionLoss)(nil),             // 30: posthouse.PartitionLoss
+	(*AddressCount)(nil),              // 31: posthouse.AddressCount
+	(*CursorStats)(nil),               // 32: posthouse.CursorStats
 }
 var file_meta_rpc_proto_depIdxs = []int32{
-	30, // 0: posthouse.OpenRequest.identity:type_name -> posthouse.Identity
-	31, // 1: posthouse.OpenRequest.terminus:type_name -> posthouse.Terminus
-	31, // 2: posthouse.OpenResponse.terminus:type_name -> posthouse.Terminus
-	32, // 3: posthouse.OpenResponse.loss:type_name -> posthouse.PartitionLoss
-	32, // 4: posthouse.OpenResponse.acked_loss:type_name -> posthouse.PartitionLoss
-	30, // 5: posthouse.LookupRequest.identity:type_name -> posthouse.Identity
-	31, // 6: posthouse.LookupResponse.terminus:type_name -> posthouse.Terminus
-	32, // 7: posthouse.LookupResponse.loss:type_name -> posthouse.PartitionLoss
-	32, // 8: posthouse.LookupResponse.acked_loss:type_name -> posthouse.PartitionLoss
-	32, // 9: posthouse.OpenQueueResponse.loss:type_name -> posthouse.PartitionLoss
-	32, // 10: posthouse.OpenQueueResponse.acked_loss:type_name -> posthouse.PartitionLoss
-	33, // 11: posthouse.ReportLossRequest.counts:type_name -> posthouse.AddressCount
-	32, // 12: posthouse.AckLossRequest.loss:type_name -> posthouse.PartitionLoss
-	16, // 13: posthouse.FindDeadRoutersRequest.routers:type_name -> posthouse.RouterIncarnation
-	16, // 14: posthouse.FindDeadRoutersResponse.dead:type_name -> posthouse.RouterIncarnation
-	31, // 15: posthouse.CreateSubscriptionRequest.terminus:type_name -> posthouse.Terminus
-	17, // 16: posthouse.ListSubscriptionsRequest.ref:type_name -> posthouse.SubscriptionRef
-	24, // 17: posthouse.ListSubscriptionsResponse.subscriptions:type_name -> posthouse.SubscriptionInfo
-	17, // 18: posthouse.SetLimitsRequest.ref:type_name -> posthouse.SubscriptionRef
-	17, // 19: posthouse.DeleteSubscriptionRequest.ref:type_name -> posthouse.SubscriptionRef
-	17, // 20: posthouse.UndeleteRequest.ref:type_name -> posthouse.SubscriptionRef
-	31, // 21: posthouse.SubscriptionInfo.terminus:type_name -> posthouse.Terminus
-	32, // 22: posthouse.SubscriptionInfo.loss:type_name -> posthouse.PartitionLoss
-	32, // 23: posthouse.SubscriptionInfo.acked_loss:type_name -> posthouse.PartitionLoss
-	34, // 24: posthouse.SubscriptionInfo.stats:type_name -> posthouse.CursorStats
+	28, // 0: posthouse.OpenRequest.identity:type_name -> posthouse.Identity
+	29, // 1: posthouse.OpenRequest.terminus:type_name -> posthouse.Terminus
+	29, // 2: posthouse.OpenResponse.terminus:type_name -> posthouse.Terminus
+	30, // 3: posthouse.OpenResponse.loss:type_name -> posthouse.PartitionLoss
+	30, // 4: posthouse.OpenResponse.acked_loss:type_name -> posthouse.PartitionLoss
+	28, // 5: posthouse.LookupRequest.identity:type_name -> posthouse.Identity
+	29, // 6: posthouse.LookupResponse.terminus:type_name -> posthouse.Terminus
+	30, // 7: posthouse.LookupResponse.loss:type_name -> posthouse.PartitionLoss
+	30, // 8: posthouse.LookupResponse.acked_loss:type_name -> posthouse.PartitionLoss
+	30, // 9: posthouse.OpenQueueResponse.loss:type_name -> posthouse.PartitionLoss
+	30, // 10: posthouse.OpenQueueResponse.acked_loss:type_name -> posthouse.PartitionLoss
+	31, // 11: posthouse.ReportLossRequest.counts:type_name -> posthouse.AddressCount
+	30, // 12: posthouse.AckLossRequest.loss:type_name -> posthouse.PartitionLoss
+	14, // 13: posthouse.FindDeadRoutersRequest.routers:type_name -> posthouse.RouterIncarnation
+	14, // 14: posthouse.FindDeadRoutersResponse.dead:type_name -> posthouse.RouterIncarnation
+	29, // 15: posthouse.CreateSubscriptionRequest.terminus:type_name -> posthouse.Terminus
+	15, // 16: posthouse.ListSubscriptionsRequest.ref:type_name -> posthouse.SubscriptionRef
+	22, // 17: posthouse.ListSubscriptionsResponse.subscriptions:type_name -> posthouse.SubscriptionInfo
+	15, // 18: posthouse.SetLimitsRequest.ref:type_name -> posthouse.SubscriptionRef
+	15, // 19: posthouse.DeleteSubscriptionRequest.ref:type_name -> posthouse.SubscriptionRef
+	15, // 20: posthouse.UndeleteRequest.ref:type_name -> posthouse.SubscriptionRef
+	29, // 21: posthouse.SubscriptionInfo.terminus:type_name -> posthouse.Terminus
+	30, // 22: posthouse.SubscriptionInfo.loss:type_name -> posthouse.PartitionLoss
+	30, // 23: posthouse.SubscriptionInfo.acked_loss:type_name -> posthouse.PartitionLoss
+	32, // 24: posthouse.SubscriptionInfo.stats:type_name -> posthouse.CursorStats
 	25, // [25:25] is the sub-list for method output_type
 	25, // [25:25] is the sub-list for method input_type
 	25, // [25:25] is the sub-list for extension type_name
@@ -2502,7 +2405,7 @@ func file_meta_rpc_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meta_rpc_proto_rawDesc), len(file_meta_rpc_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   30,
+			NumMessages:   28,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -62,6 +62,7 @@ type ShardCommand struct {
 	SuspendCursor      []*ShardSuspendCursor      `protobuf:"bytes,28,rep,name=suspend_cursor,json=suspendCursor,proto3" json:"suspend_cursor,omitempty"`
 	SetStatus          []*ShardSetStatus          `protobuf:"bytes,29,rep,name=set_status,json=setStatus,proto3" json:"set_status,omitempty"`
 	Rename             []*ShardRename             `protobuf:"bytes,30,rep,name=rename,proto3" json:"rename,omitempty"`
+	MetaRequest        uint64                     `protobuf:"varint,31,opt,name=meta_request,json=metaRequest,proto3" json:"meta_request,omitempty"`
 	MinVersion         uint32                     `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
@@ -305,6 +306,13 @@ func (x *ShardCommand) GetRename() []*ShardRename {
 		return x.Rename
 	}
 	return nil
+}
+
+func (x *ShardCommand) GetMetaRequest() uint64 {
+	if x != nil {
+		return x.MetaRequest
+	}
+	return 0
 }
 
 func (x *ShardCommand) GetMinVersion() uint32 {
@@ -1501,10 +1509,12 @@ type ShardHeaderRecord struct {
 	LastTopic  uint64                 `protobuf:"varint,2,opt,name=last_topic,json=lastTopic,proto3" json:"last_topic,omitempty"`
 	LastStream uint64                 `protobuf:"varint,3,opt,name=last_stream,json=lastStream,proto3" json:"last_stream,omitempty"`
 	// The time of the entry that wrote the record.
-	Time          int64  `protobuf:"varint,4,opt,name=time,proto3" json:"time,omitempty"`
-	MinVersion    uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Time int64 `protobuf:"varint,4,opt,name=time,proto3" json:"time,omitempty"`
+	// The number of meta's last applied UpdateCursorsRequest.
+	LastMetaRequest uint64 `protobuf:"varint,5,opt,name=last_meta_request,json=lastMetaRequest,proto3" json:"last_meta_request,omitempty"`
+	MinVersion      uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *ShardHeaderRecord) Reset() {
@@ -1561,6 +1571,13 @@ func (x *ShardHeaderRecord) GetLastStream() uint64 {
 func (x *ShardHeaderRecord) GetTime() int64 {
 	if x != nil {
 		return x.Time
+	}
+	return 0
+}
+
+func (x *ShardHeaderRecord) GetLastMetaRequest() uint64 {
+	if x != nil {
+		return x.LastMetaRequest
 	}
 	return 0
 }
@@ -2301,7 +2318,7 @@ var File_shard_proto protoreflect.FileDescriptor
 
 const file_shard_proto_rawDesc = "" +
 	"\n" +
-	"\vshard.proto\x12\tposthouse\x1a\rsession.proto\"\xe5\v\n" +
+	"\vshard.proto\x12\tposthouse\x1a\rsession.proto\"\x88\f\n" +
 	"\fShardCommand\x12\x1b\n" +
 	"\tack_count\x18\x01 \x01(\rR\backCount\x12.\n" +
 	"\x13fail_delivery_count\x18\x02 \x01(\rR\x11failDeliveryCount\x12%\n" +
@@ -2341,7 +2358,8 @@ const file_shard_proto_rawDesc = "" +
 	"\x0esuspend_cursor\x18\x1c \x03(\v2\x1d.posthouse.ShardSuspendCursorR\rsuspendCursor\x128\n" +
 	"\n" +
 	"set_status\x18\x1d \x03(\v2\x19.posthouse.ShardSetStatusR\tsetStatus\x12.\n" +
-	"\x06rename\x18\x1e \x03(\v2\x16.posthouse.ShardRenameR\x06rename\x12\x1f\n" +
+	"\x06rename\x18\x1e \x03(\v2\x16.posthouse.ShardRenameR\x06rename\x12!\n" +
+	"\fmeta_request\x18\x1f \x01(\x04R\vmetaRequest\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\"S\n" +
 	"\rShardPosition\x12\x10\n" +
@@ -2423,14 +2441,15 @@ const file_shard_proto_rawDesc = "" +
 	"\n" +
 	"at_max_age\x18\x06 \x01(\bR\batMaxAge\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xa3\x01\n" +
+	"minVersion\"\xcf\x01\n" +
 	"\x11ShardHeaderRecord\x12\x19\n" +
 	"\blast_seq\x18\x01 \x01(\x04R\alastSeq\x12\x1d\n" +
 	"\n" +
 	"last_topic\x18\x02 \x01(\x04R\tlastTopic\x12\x1f\n" +
 	"\vlast_stream\x18\x03 \x01(\x04R\n" +
 	"lastStream\x12\x12\n" +
-	"\x04time\x18\x04 \x01(\x03R\x04time\x12\x1f\n" +
+	"\x04time\x18\x04 \x01(\x03R\x04time\x12*\n" +
+	"\x11last_meta_request\x18\x05 \x01(\x04R\x0flastMetaRequest\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\"\x9d\x01\n" +
 	"\x10ShardTopicRecord\x12\x18\n" +

@@ -39,7 +39,10 @@ type UpdateCursorsRequest struct {
 	// end_empty lists subscriptions to delete if they are empty, even if they are in use. The others are refused.
 	EndEmpty []uint64 `protobuf:"varint,5,rep,packed,name=end_empty,json=endEmpty,proto3" json:"end_empty,omitempty"`
 	// resume lists subscriptions, suspended by a limit, that are to store new messages again.
-	Resume        []uint64 `protobuf:"varint,6,rep,packed,name=resume,proto3" json:"resume,omitempty"`
+	Resume []uint64 `protobuf:"varint,6,rep,packed,name=resume,proto3" json:"resume,omitempty"`
+	// number orders meta's requests to a shard, starting at 1. The shard applies a request only if it has the next
+	// number, so a delayed one cannot undo its successors. It is 0 in an operator's request, which is always applied.
+	Number        uint64 `protobuf:"varint,7,opt,name=number,proto3" json:"number,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -114,6 +117,13 @@ func (x *UpdateCursorsRequest) GetResume() []uint64 {
 		return x.Resume
 	}
 	return nil
+}
+
+func (x *UpdateCursorsRequest) GetNumber() uint64 {
+	if x != nil {
+		return x.Number
+	}
+	return 0
 }
 
 // StartCursor creates a cursor at the end of a topic.
@@ -293,10 +303,12 @@ func (x *CursorLimits) GetVersion() uint64 {
 
 // UpdateCursorsResponse responds to UpdateCursorsRequest.
 type UpdateCursorsResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Refused       []*CursorRefusal       `protobuf:"bytes,1,rep,name=refused,proto3" json:"refused,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Refused []*CursorRefusal       `protobuf:"bytes,1,rep,name=refused,proto3" json:"refused,omitempty"`
+	// If expected_number is set, the shard has ignored the whole request, and expects that number next.
+	ExpectedNumber uint64 `protobuf:"varint,2,opt,name=expected_number,json=expectedNumber,proto3" json:"expected_number,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *UpdateCursorsResponse) Reset() {
@@ -334,6 +346,13 @@ func (x *UpdateCursorsResponse) GetRefused() []*CursorRefusal {
 		return x.Refused
 	}
 	return nil
+}
+
+func (x *UpdateCursorsResponse) GetExpectedNumber() uint64 {
+	if x != nil {
+		return x.ExpectedNumber
+	}
+	return 0
 }
 
 // CursorRefusal is an operation on a cursor that the shard refused.
@@ -1914,14 +1933,15 @@ var File_shard_rpc_proto protoreflect.FileDescriptor
 
 const file_shard_rpc_proto_rawDesc = "" +
 	"\n" +
-	"\x0fshard_rpc.proto\x12\tposthouse\x1a\fpacket.proto\"\xd7\x01\n" +
+	"\x0fshard_rpc.proto\x12\tposthouse\x1a\fpacket.proto\"\xef\x01\n" +
 	"\x14UpdateCursorsRequest\x12,\n" +
 	"\x05start\x18\x01 \x03(\v2\x16.posthouse.StartCursorR\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x03(\x04R\x03end\x12/\n" +
 	"\x06limits\x18\x03 \x03(\v2\x17.posthouse.CursorLimitsR\x06limits\x12\x19\n" +
 	"\bend_idle\x18\x04 \x03(\x04R\aendIdle\x12\x1b\n" +
 	"\tend_empty\x18\x05 \x03(\x04R\bendEmpty\x12\x16\n" +
-	"\x06resume\x18\x06 \x03(\x04R\x06resume\"\xaf\x01\n" +
+	"\x06resume\x18\x06 \x03(\x04R\x06resume\x12\x16\n" +
+	"\x06number\x18\a \x01(\x04R\x06number\"\xaf\x01\n" +
 	"\vStartCursor\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x1a\n" +
@@ -1935,9 +1955,10 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\x06limits\x18\x02 \x01(\fR\x06limits\x12\x18\n" +
 	"\aremoved\x18\x03 \x01(\bR\aremoved\x12\x12\n" +
 	"\x04name\x18\x04 \x01(\tR\x04name\x12\x18\n" +
-	"\aversion\x18\x05 \x01(\x04R\aversion\"K\n" +
+	"\aversion\x18\x05 \x01(\x04R\aversion\"t\n" +
 	"\x15UpdateCursorsResponse\x122\n" +
-	"\arefused\x18\x01 \x03(\v2\x18.posthouse.CursorRefusalR\arefused\"P\n" +
+	"\arefused\x18\x01 \x03(\v2\x18.posthouse.CursorRefusalR\arefused\x12'\n" +
+	"\x0fexpected_number\x18\x02 \x01(\x04R\x0eexpectedNumber\"P\n" +
 	"\rCursorRefusal\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12-\n" +
 	"\x05error\x18\x02 \x01(\v2\x17.posthouse.RequestErrorR\x05error\"\"\n" +

@@ -97,6 +97,7 @@ func (ac *applyContext) run(c *Command) {
 	}
 	each(c.SetStatus, ac.setStatus)
 	each(c.Rename, ac.rename)
+	ac.m.last.metaRequest = max(ac.m.last.metaRequest, c.MetaRequest)
 }
 
 func each[T any](ops []T, apply func(T)) {
@@ -121,7 +122,7 @@ func (ac *applyContext) end() {
 	if last := ac.m.last; last != ac.lastBefore {
 		r := &ac.headerRecord
 		r.MinVersion, r.Time = pb.BaseVersion, ac.m.time
-		r.LastSeq, r.LastTopic, r.LastStream = last.seq, last.topic, last.stream
+		r.LastSeq, r.LastTopic, r.LastStream, r.LastMetaRequest = last.seq, last.topic, last.stream, last.metaRequest
 		ac.setProto(r, keyHeader)
 	}
 	ac.batch, ac.result = nil, nil

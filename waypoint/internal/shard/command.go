@@ -43,6 +43,7 @@ type Command struct {
 	Part               []Part // after Publish, because a first part takes a seq that the leader does not project
 	SetStatus          []SetStatus
 	Rename             []*Rename
+	MetaRequest        uint64 // the number of meta's request that this command carries out, or 0
 }
 
 // These infrequent operations are protobuf messages. They are documented in shard.proto.
@@ -66,7 +67,7 @@ func (c *Command) Empty() bool {
 		len(c.Attach)+len(c.Detach)+len(c.JoinShared)+len(c.LeaveShared)+len(c.AckRefusals)+len(c.Ack)+len(c.FailDelivery)+
 		len(c.Interrupt)+len(c.Annotate)+len(c.Rejected)+len(c.Drop)+len(c.AckGap)+len(c.ResumeCursor)+
 		len(c.RaiseHighWaterMark)+len(c.Trim)+len(c.AbortUpload)+len(c.DeleteDedupPage)+len(c.Publish)+len(c.Evict)+
-		len(c.SuspendCursor)+len(c.Part)+len(c.SetStatus)+len(c.Rename) == 0
+		len(c.SuspendCursor)+len(c.Part)+len(c.SetStatus)+len(c.Rename) == 0 && c.MetaRequest == 0
 }
 
 // Reset empties the command. It keeps the memory of the per-message operations for reuse.

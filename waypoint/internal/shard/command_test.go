@@ -35,6 +35,7 @@ func fullCommand() Command {
 		CreateCursor: []CreateCursor{{Sub: 1, Address: "a", Limits: limits, Owner: "o", Name: "not UTF-8: \xff",
 			Selector: "x = 1"}, {}},
 		DeleteCursor: []uint64{0, 3},
+		MetaRequest:  9,
 		SetLimits:    []SetLimits{{Sub: 4, Limits: limits}, {}},
 		Attach:       []*Attach{{Sub: 5, Gen: 6, Router: "r", Incarnation: 7, HighWaterMark: 8}},
 		Detach:       []*Detach{{Sub: 5, Gen: 6, HighWaterMark: 7}},
@@ -88,6 +89,12 @@ func fullCommand() Command {
 func equalCommands(a, b *Command) bool {
 	va, vb := reflect.ValueOf(a).Elem(), reflect.ValueOf(b).Elem()
 	for i := range va.NumField() {
+		if va.Field(i).Kind() != reflect.Slice {
+			if !va.Field(i).Equal(vb.Field(i)) {
+				return false
+			}
+			continue
+		}
 		if va.Field(i).Len() != vb.Field(i).Len() {
 			return false
 		}
@@ -156,13 +163,16 @@ func TestDecodeLeavesPayloadsInPlace(t *testing.T) {
 	}
 }
 
+// isEmpty reports whether a field of a Command holds no operation.
+func isEmpty(v reflect.Value) bool { return v.IsZero() || v.Kind() == reflect.Slice && v.Len() == 0 }
+
 // A new field of Command must be added to fullCommand, Empty and Reset.
 func TestEveryCommandFieldIsCovered(t *testing.T) {
 	full := fullCommand()
 	v := reflect.ValueOf(full)
 	for i := range v.NumField() {
 		name := v.Type().Field(i).Name
-		if v.Field(i).Len() == 0 {
+		if isEmpty(v.Field(i)) {
 			t.Errorf("fullCommand has no %s", name)
 		}
 		var one Command
@@ -171,7 +181,7 @@ func TestEveryCommandFieldIsCovered(t *testing.T) {
 			t.Errorf("a command with %s counts as empty", name)
 		}
 		one.Reset()
-		if reflect.ValueOf(one).Field(i).Len() != 0 {
+		if !isEmpty(reflect.ValueOf(one).Field(i)) {
 			t.Errorf("Reset leaves %s", name)
 		}
 	}

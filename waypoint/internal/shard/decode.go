@@ -61,7 +61,7 @@ func (d *decoder) readHeader(c *Command) {
 	c.Attach, c.Detach, c.JoinShared, c.LeaveShared = h.Attach, h.Detach, h.JoinShared, h.LeaveShared
 	c.AckRefusals, c.Interrupt, c.Annotate, c.AckGap = h.AckRefusals, h.Interrupt, h.Annotate, h.AckGap
 	c.ResumeCursor, c.RaiseHighWaterMark = h.ResumeCursor, h.RaiseHighWaterMark
-	c.DeleteDedupPage, c.Rename = h.DeleteDedupPage, h.Rename
+	c.DeleteDedupPage, c.Rename, c.MetaRequest = h.DeleteDedupPage, h.Rename, h.MetaRequest
 	for _, x := range h.CreateCursor {
 		c.CreateCursor = append(c.CreateCursor, CreateCursor{Sub: x.Sub, Address: string(x.Address),
 			Selector: string(x.Selector), Owner: string(x.Owner), Name: string(x.Name), Limits: d.limits(x.Limits)})

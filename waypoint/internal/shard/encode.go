@@ -59,7 +59,7 @@ func (c *Command) header() *pb.ShardCommand {
 		Attach: c.Attach, Detach: c.Detach, JoinShared: c.JoinShared, LeaveShared: c.LeaveShared,
 		AckRefusals: c.AckRefusals, Interrupt: c.Interrupt, Annotate: c.Annotate, AckGap: c.AckGap,
 		ResumeCursor: c.ResumeCursor, RaiseHighWaterMark: c.RaiseHighWaterMark,
-		DeleteDedupPage: c.DeleteDedupPage, Rename: c.Rename,
+		DeleteDedupPage: c.DeleteDedupPage, Rename: c.Rename, MetaRequest: c.MetaRequest,
 	}
 	for _, x := range c.CreateCursor {
 		h.CreateCursor = append(h.CreateCursor, &pb.ShardCreateCursor{Sub: x.Sub, Address: []byte(x.Address),

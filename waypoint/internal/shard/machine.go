@@ -59,8 +59,9 @@ type Machine struct {
 	applyCtx applyContext
 }
 
-// counters holds the last sequence number and IDs that the shard has assigned. None is ever reused.
-type counters struct{ seq, topic, stream uint64 }
+// counters holds the last sequence number and IDs that the shard has assigned, and the number of meta's last applied
+// request. None is ever reused.
+type counters struct{ seq, topic, stream, metaRequest uint64 }
 
 // New returns a Machine. Call Restore before any other method.
 func New(config Config) *Machine {

@@ -24,6 +24,13 @@ func (m *Machine) LastSeq() uint64 {
 	return m.last.seq
 }
 
+// LastMetaRequest returns the highest Command.MetaRequest that the shard has applied.
+func (m *Machine) LastMetaRequest() uint64 {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	return m.last.metaRequest
+}
+
 // Topic returns the topic with the given ID.
 func (m *Machine) Topic(id uint64) (Topic, bool) {
 	m.mu.RLock()

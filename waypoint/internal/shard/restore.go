@@ -117,7 +117,8 @@ func ownedBy[T any](owners map[uint64]*T, load func(owner *T, second uint64, val
 func (r *restorer) header(_, _ uint64, value []byte) error {
 	var record pb.ShardHeaderRecord
 	err := unmarshalRecord(value, &record)
-	r.m.last = counters{seq: record.LastSeq, topic: record.LastTopic, stream: record.LastStream}
+	r.m.last = counters{seq: record.LastSeq, topic: record.LastTopic, stream: record.LastStream,
+		metaRequest: record.LastMetaRequest}
 	r.m.time = record.Time
 	return err
 }
