@@ -146,8 +146,10 @@ func (c *Client) Admit(address string) store.Admission {
 	if in != noInterest && !needsQueue {
 		return t.admit(address)
 	}
-	// The table was loaded before the clock is read: if the table is outdated, the lease has expired.
 	if int64(c.cfg.Clock()) < l.expiry.Load() {
+		if l.table.Load() != t {
+			return c.Admit(address) // the lease may have come with the newer table, and says nothing about t
+		}
 		if needsQueue {
 			return c.admitMissingQueue(queueRequest{address: address})
 		}
@@ -206,12 +208,12 @@ func (s *shard) admit(address string) store.Admission {
 
 // Publish implements store.Store.
 func (c *Client) Publish(p store.Publish) {
+	// The lease is checked first, because a new lease says nothing about a table that was loaded before it.
+	noLease := int64(c.cfg.Clock()) >= c.lease.expiry.Load()
 	t := c.lease.table.Load()
 	if t.isQueue(p.Address) {
 		p.Type = store.QueueType
 	}
-	// As in Admit, the table is loaded before the clock is read.
-	noLease := int64(c.cfg.Clock()) >= c.lease.expiry.Load()
 	t.shardOf(p.Address).publish(&p, noLease)
 }
 

@@ -2,6 +2,7 @@ package client
 
 import (
 	"fmt"
+	"log/slog"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -466,5 +467,37 @@ func BenchmarkAdmit(b *testing.B) {
 				a.Admit(address)
 			}
 		})
+	}
+}
+
+// A goroutine stalls in Admit or Publish while its partitioned router gets a new table and a lease. The new lease must
+// not vouch for the old table.
+func TestG02NewLeaseDoesNotCoverOldTable(t *testing.T) {
+	stalling := func() (c *Client, current *shard) {
+		c = &Client{lease: new(lease)}
+		table := func(addresses map[string]interest) *addressTable {
+			t := &addressTable{policy: new(model.Policy), base: addresses, shards: new([rpc.Slots]*shard)}
+			t.shards[rpc.Slot("a")] = newShard(c, 1)
+			return t
+		}
+		c.cfg.StreamMessages, c.cfg.StreamBytes = 10, 1<<20
+		c.log = slog.New(slog.DiscardHandler)
+		c.lease.table.Store(table(nil))
+		next := table(map[string]interest{"a": subscriptionInterest})
+		c.cfg.Clock = func() time.Duration {
+			c.lease.table.Store(next)
+			c.lease.expiry.Store(int64(time.Second))
+			return 0
+		}
+		return c, next.shardOf("a")
+	}
+	c, _ := stalling()
+	if got := c.Admit("a").Kind; got != store.Durable {
+		t.Errorf("Admit: got %v, want durable", got)
+	}
+	c, current := stalling()
+	c.Publish(store.Publish{Address: "a", Payload: []byte("x")})
+	if !current.busy() {
+		t.Error("Publish chose the shard by the old table")
 	}
 }
