@@ -102,7 +102,7 @@ func (s *Store) open() error {
 	if s.watermarks, err = openWatermarks(s.fs, s.cfg.Dir); err != nil {
 		return err
 	}
-	s.cache = pebble.NewCache(s.cfg.Cache)
+	s.cache = pebble.NewCache(s.MemoryBudget()) // Pebble takes the memtables' memory out of the cache
 	if err = s.openVotes(); err != nil {
 		return err
 	}

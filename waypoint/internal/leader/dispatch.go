@@ -134,6 +134,15 @@ func (d *dispatcher) tick() {
 	clear(d.retry)
 }
 
+// releaseIdle frees the delivery tables of the cursors that have no deliveries.
+func (d *dispatcher) releaseIdle() {
+	for _, c := range d.cursors {
+		if c.deliveries.len() == 0 {
+			c.deliveries = deliveryTable{}
+		}
+	}
+}
+
 // needsBatch reports whether a cursor is blocked until the next batch.
 func (d *dispatcher) needsBatch() bool { return len(d.needMarks)+len(d.deadMessages) > 0 }
 
@@ -246,17 +255,17 @@ func (d *dispatcher) serve(c *cursor) (messages, bytes int, more bool) {
 		l := c.nextLink()
 		m, dl, reason := d.pick(c, l)
 		switch {
-		case reason != notBlocked:
-			if !d.handleBlocked(c, l, &m, reason) {
-				return messages, bytes, false
-			}
-		case l.session.links.sent >= l.session.links.window:
-			l.stall()
+		case (reason == notBlocked || reason == blockedRead) && l.session.links.sent >= l.session.links.window:
+			l.stall() // without reading, because a stalled cursor has to yield what it has read
 			if c.group == nil {
 				return messages, bytes, false
 			}
 			l.completeDrain() // other links may take all messages before the window opens
 			if !c.hasReceiver() {
+				return messages, bytes, false
+			}
+		case reason != notBlocked:
+			if !d.handleBlocked(c, l, &m, reason) {
 				return messages, bytes, false
 			}
 		default:

@@ -3,6 +3,7 @@ package leader
 import (
 	"cmp"
 	"errors"
+	"slices"
 
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -35,15 +36,25 @@ type readAhead struct {
 
 // cursorReads is a cursor's read-ahead state.
 type cursorReads struct {
-	ahead        []message // new messages, in order
-	scanned      uint64    // ahead has every message between cursor.next and this seq
-	redeliveries []message // waiting messages, in order
-	size         int64     // of both buffers
+	ahead        readBuffer // new messages
+	scanned      uint64     // ahead has every message between cursor.next and this seq
+	redeliveries readBuffer // waiting messages
+	size         int64      // of both buffers
 
 	missing uint64 // the redelivery that dispatch needs next; 0 if it needs new messages
 	running bool
 	id      uint64 // of the latest read; the results of earlier ones are ignored
 	waiting bool   // in readAhead.waitingCursors
+}
+
+// readBuffer holds the results of reads, in order.
+type readBuffer []bufferedMessage
+
+type bufferedMessage struct {
+	message
+	// charge is the size of the whole read in its last message, and 0 in the others. The payloads of a read share an
+	// allocation, so their memory is freed only together.
+	charge int64
 }
 
 // next returns the first message after c.next if it is in memory. Otherwise emptyThrough is a seq up to which the
@@ -56,7 +67,7 @@ func (r *readAhead) next(c *cursor) (m *message, emptyThrough uint64) {
 	}
 	switch {
 	case len(cr.ahead) > 0:
-		return &cr.ahead[0], 0
+		return &cr.ahead[0].message, 0
 	case cr.scanned > c.next:
 		return nil, cr.scanned
 	case !c.topic.recent.covers(c.next):
@@ -82,23 +93,26 @@ func (r *readAhead) redelivery(c *cursor, seq uint64) *message {
 		r.pop(c, &cr.redeliveries)
 	}
 	if len(cr.redeliveries) > 0 && cr.redeliveries[0].seq == seq && cr.redeliveries[0].annotationVersion() == version {
-		return &cr.redeliveries[0]
+		return &cr.redeliveries[0].message
 	}
 	cr.missing = seq
 	return nil
 }
 
 // sent releases a message that next or redelivery has returned, if it came from buffer.
-func (r *readAhead) sent(c *cursor, buffer *[]message, seq uint64) {
+func (r *readAhead) sent(c *cursor, buffer *readBuffer, seq uint64) {
 	if len(*buffer) > 0 && (*buffer)[0].seq == seq {
 		r.pop(c, buffer)
 	}
 }
 
 // pop releases the first message of one of c's buffers.
-func (r *readAhead) pop(c *cursor, buffer *[]message) {
-	size := int64((*buffer)[0].size()) + messageOverhead
-	*buffer = (*buffer)[1:]
+func (r *readAhead) pop(c *cursor, buffer *readBuffer) {
+	size := (*buffer)[0].charge
+	(*buffer)[0] = bufferedMessage{}
+	if *buffer = (*buffer)[1:]; len(*buffer) == 0 {
+		*buffer = nil // an empty slice would still hold its array
+	}
 	c.reads.size -= size
 	r.used -= size
 	if c.reads.size == 0 {
@@ -106,16 +120,21 @@ func (r *readAhead) pop(c *cursor, buffer *[]message) {
 	}
 }
 
-// charge accounts for messages that were added to one of c's buffers.
-func (r *readAhead) charge(c *cursor, messages []message) {
+// push appends the result of one read to one of c's buffers.
+func (r *readAhead) push(c *cursor, buffer *readBuffer, messages []message) {
+	if len(messages) == 0 {
+		return
+	}
+	var size int64
+	b := slices.Grow(*buffer, len(messages))
 	for i := range messages {
-		size := int64(messages[i].size()) + messageOverhead
-		c.reads.size += size
-		r.used += size
+		size += int64(messages[i].size()) + messageOverhead
+		b = append(b, bufferedMessage{message: messages[i]})
 	}
-	if c.reads.size > 0 {
-		r.buffered[c] = struct{}{}
-	}
+	b[len(b)-1].charge, *buffer = size, b
+	c.reads.size += size
+	r.used += size
+	r.buffered[c] = struct{}{}
 }
 
 // discard empties a cursor's buffers and cancels its running read.
@@ -226,6 +245,9 @@ func (r *readAhead) readNew(c *cursor) {
 	id, sub := r.beginRead(c), c.sub
 	from, head := max(c.next, c.reads.scanned)+1, c.topic.head
 	n := int(min(max(minReadMessages, c.capacity()), maxReadMessages))
+	if r.hasWaiters() {
+		n = int(min(max(1, c.capacity()), maxQuantumMessages)) // the cursor might have to yield any more than that
+	}
 	r.reader.do(func(m *shard.Machine) {
 		messages, atEnd, err := readPending(m, sub, from, n)
 		scanned := from - 1
@@ -240,9 +262,8 @@ func (r *readAhead) readNew(c *cursor) {
 }
 
 func (r *readAhead) bufferNew(c *cursor, messages []message, scanned uint64) {
-	c.reads.ahead = append(c.reads.ahead, messages...)
 	c.reads.scanned = max(c.reads.scanned, scanned)
-	r.charge(c, messages)
+	r.push(c, &c.reads.ahead, messages)
 }
 
 // readRedeliveries reads waiting messages, starting with the missing one.
@@ -265,8 +286,7 @@ func (r *readAhead) bufferRedeliveries(c *cursor, seqs []uint64, messages []mess
 	for len(c.reads.redeliveries) > 0 {
 		r.pop(c, &c.reads.redeliveries)
 	}
-	c.reads.redeliveries = messages
-	r.charge(c, messages)
+	r.push(c, &c.reads.redeliveries, messages)
 	found := 0
 	for _, seq := range seqs {
 		if found < len(messages) && messages[found].seq == seq {

@@ -34,6 +34,7 @@ type leaderState struct {
 	batch       batch                 // being built or in flight; reused
 	timeline    *clustertime.Timeline // as last passed to Machine.Reschedule
 	nextTick    time.Time
+	nextScan    time.Time
 	stopServing func()
 }
 
@@ -210,13 +211,20 @@ func (s *leaderState) proposalApplied(b *batch, result any) {
 // tickInterval is the period of the work that no message triggers.
 const tickInterval = 200 * time.Millisecond
 
+// scanIntervalPerCursor spaces out the work that visits every cursor, so that it takes a small share of the loop's time
+// however many there are. It is every tick up to 4,000 cursors, and every 5 s with 100,000.
+const scanIntervalPerCursor = 50 * time.Microsecond
+
 func (s *leaderState) tick() {
 	s.backpressure.poll()
-	s.metrics.update(s)
-	s.inspector.tick()
 	s.dispatcher.tick()
 	s.alarms.tick()
-	s.notifier.tick(s.dispatcher.find)
+	if due(&s.nextScan, s.epoch.Now(), max(tickInterval, time.Duration(len(s.dispatcher.cursors))*scanIntervalPerCursor)) {
+		s.metrics.update(s)
+		s.inspector.tick()
+		s.notifier.tick(s.dispatcher.find)
+		s.dispatcher.releaseIdle()
+	}
 	s.holders.tick()
 	s.retention.tick()
 	s.trimmer.tick()
