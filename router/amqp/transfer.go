@@ -1,5 +1,7 @@
 package amqp
 
+import "encoding/binary"
+
 // Transfer is the performative that carries a message or part of one (2.7.5). The payload follows it in the frame and
 // is not part of the struct: Decode returns it, and an encoder writes it after the performative.
 //
@@ -51,6 +53,62 @@ const reasonLongTag = "delivery-tag is longer than 32 bytes"
 // Decode implements [Performative]. The payload and t.DeliveryTag alias body. If the error is [ErrLongTag], t and the
 // payload are still complete, so the caller can fail just the affected link.
 func (t *Transfer) Decode(body []byte) (payload []byte, err error) {
+	if payload, ok := t.decodeCommon(body); ok {
+		return payload, nil
+	}
+	return t.decodeAny(body)
+}
+
+// decodeCommon is a shortcut for the transfer that starts most deliveries: a short list of handle, delivery-id,
+// delivery-tag and message-format, optionally followed by settled and more. It returns false for any other input.
+func (t *Transfer) decodeCommon(body []byte) (payload []byte, ok bool) {
+	const sizeEnd = 5 // offset after the descriptor, the list's format code and its size
+	if len(body) <= sizeEnd || [4]byte(body) != [4]byte{fcDescribed, fcSmallUlong, byte(CodeTransfer), fcList8} {
+		return nil, false
+	}
+	end, flags := sizeEnd+int(body[sizeEnd-1]), int(body[sizeEnd])-4
+	if end <= sizeEnd || end > len(body) || flags < 0 || flags > 2 {
+		return nil, false
+	}
+	handle, b, ok1 := cutUint(body[sizeEnd+1 : end])
+	id, b, ok2 := cutUint(b)
+	if !ok1 || !ok2 || len(b) < 2 || b[0] != fcBinary8 || b[1] > MaxTagSize || len(b) < 2+int(b[1]) {
+		return nil, false
+	}
+	tagEnd := 2 + int(b[1])
+	tag := b[2:tagEnd:tagEnd]
+	format, b, ok := cutUint(b[tagEnd:])
+	if !ok || len(b) != flags {
+		return nil, false
+	}
+	for _, code := range b {
+		if code != fcNull && code != fcTrue && code != fcFalse {
+			return nil, false
+		}
+	}
+	*t = Transfer{}
+	t.Handle, t.DeliveryID, t.DeliveryTag, t.MessageFormat = handle, Some(id), tag, Some(format)
+	if flags > 0 && b[0] != fcNull {
+		t.Settled = Some(b[0] == fcTrue)
+	}
+	t.More = flags > 1 && b[1] == fcTrue
+	return body[end:], true
+}
+
+// cutUint splits an encoded uint off the front of b.
+func cutUint(b []byte) (v uint32, rest []byte, ok bool) {
+	switch {
+	case len(b) >= 1 && b[0] == fcUint0:
+		return 0, b[1:], true
+	case len(b) >= 2 && b[0] == fcSmallUint:
+		return uint32(b[1]), b[2:], true
+	case len(b) >= 5 && b[0] == fcUint:
+		return binary.BigEndian.Uint32(b[1:]), b[5:], true
+	}
+	return 0, nil, false
+}
+
+func (t *Transfer) decodeAny(body []byte) (payload []byte, err error) {
 	r := reader{b: body}
 	f := r.composite("transfer", CodeTransfer)
 	t.Handle = f.mustUint("handle")
