@@ -68,6 +68,7 @@ type Conn struct {
 	attachBytes       int64 // see Config.MaxAttachBytes
 	attachBytesDelta  int64 // change in attachBytes not yet applied to the Budget
 
+	encoded      *Message       // frames that Send has encoded (sender_encode.go); nil if there are none
 	dirty        fifo[*Session] // sessions with frames to write
 	ready        readyQueue
 	unblocked    []streamSource // stream sources, possibly of other connections, to resume once mu is released
@@ -185,6 +186,10 @@ func (c *Conn) Run(ctx context.Context) error {
 func (c *Conn) finish() error {
 	c.mu.Lock()
 	c.dead = true
+	if c.encoded != nil {
+		c.encoded.Release()
+		c.encoded = nil
+	}
 	c.progress.stopLocked()
 	c.stopLocked()
 	c.loseSessionsLocked(nil)

@@ -9,11 +9,15 @@ import (
 
 // hasWorkLocked reports whether the writer has anything to do.
 func (c *Conn) hasWorkLocked() bool {
-	return c.dirty.len() > 0 || c.ready.len() > 0 || c.closeDueLocked() || c.dead || !c.openSent && !c.openDeferred
+	return c.encoded != nil || c.hasQueuedFramesLocked() || c.closeDueLocked() || c.dead ||
+		!c.openSent && !c.openDeferred
 }
 
-// appendFramesLocked appends pending frames until the write is full: the open, then control frames, then either the
-// close or transfers.
+// hasQueuedFramesLocked reports whether any session or sender waits for the writer to encode its frames.
+func (c *Conn) hasQueuedFramesLocked() bool { return c.dirty.len() > 0 || c.ready.len() > 0 }
+
+// appendFramesLocked appends pending frames until the write is full: the open, then the frames that Send has encoded,
+// then control frames, then either the close or transfers.
 func (w *writer) appendFramesLocked() {
 	c := w.c
 	if c.dead || c.closeSent {
@@ -33,6 +37,10 @@ func (w *writer) appendFramesLocked() {
 	}
 	if c.remote == nil && !c.needClose {
 		return // 2.4.2 allows pipelining, but only within limits that are not known yet
+	}
+	if m := c.encoded; m != nil {
+		c.encoded = nil
+		w.addCopyLocked(m.data, m)
 	}
 	for c.dirty.len() > 0 && !w.full() {
 		s := c.dirty.front()

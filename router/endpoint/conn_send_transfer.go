@@ -33,9 +33,7 @@ func (w *writer) transferLocked(snd *Sender) {
 		}
 	}
 	last := w.appendTransferLocked(snd, d, first)
-	snd.framesWritten++
-	s.nextOutgoing++
-	s.remoteWindow--
+	snd.countFrameLocked()
 	if last {
 		w.finishLocked(snd, d)
 	}
@@ -72,7 +70,6 @@ func (w *writer) appendTransferLocked(snd *Sender, d *outDelivery, first bool) (
 		n = min(n, limit-(len(w.buf)-at))
 		w.buf = amqp.AppendTransferFrame(w.buf[:at], channel, t, n)
 	}
-	c.stats.FramesOut++
 	if d.tap != nil {
 		w.tapPayloadLocked(snd, d, n)
 	} else {
@@ -112,25 +109,24 @@ func (w *writer) payloadLocked(snd *Sender, d *outDelivery, n int) {
 // addPayloadLocked adds b to the pending write without copying it under the lock. It takes over one reference to m.
 func (w *writer) addPayloadLocked(b []byte, m *Message) {
 	if n := len(b); n < minPieceSize {
-		w.copies = append(w.copies, piece{at: len(w.buf), b: b, message: m})
-		w.buf = slices.Grow(w.buf, n)[:len(w.buf)+n]
+		w.addCopyLocked(b, m)
 	} else {
 		w.pieces = append(w.pieces, piece{at: len(w.buf), b: b, message: m})
 		w.pieceBytes += n
 	}
 }
 
+// addCopyLocked reserves space in buf, into which flush copies b. It takes over one reference to m.
+func (w *writer) addCopyLocked(b []byte, m *Message) {
+	w.copies = append(w.copies, piece{at: len(w.buf), b: b, message: m})
+	w.buf = slices.Grow(w.buf, len(b))[:len(w.buf)+len(b)]
+}
+
 // finishLocked dequeues a delivery after its last frame, and consumes its credit.
 func (w *writer) finishLocked(snd *Sender, d *outDelivery) {
 	snd.queue.pop()
 	w.c.queued--
-	w.c.stats.DeliveriesOut++
-	snd.deliveries++
-	snd.count++
-	if snd.credit > 0 {
-		snd.credit--
-		snd.noteNoCreditLocked(snd.credit == 0)
-	}
+	snd.countDeliveryLocked()
 	if snd.drained {
 		snd.markDirtyLocked()
 	}
@@ -149,5 +145,24 @@ func (w *writer) finishLocked(snd *Sender, d *outDelivery) {
 		snd.freeLocked(d)
 	} else if d.cookie == (forgotten{}) {
 		snd.settleLocked(d, nil)
+	}
+}
+
+// countFrameLocked accounts for a transfer frame, which consumes session window.
+func (s *Sender) countFrameLocked() {
+	s.session.conn.stats.FramesOut++
+	s.framesWritten++
+	s.session.nextOutgoing++
+	s.session.remoteWindow--
+}
+
+// countDeliveryLocked accounts for a completely written delivery, which consumes link credit.
+func (s *Sender) countDeliveryLocked() {
+	s.session.conn.stats.DeliveriesOut++
+	s.deliveries++
+	s.count++
+	if s.credit > 0 {
+		s.credit--
+		s.noteNoCreditLocked(s.credit == 0)
 	}
 }

@@ -134,12 +134,19 @@ func sliceMessage(payload []byte, ch *chunk, budget *Budget) *Message {
 	return m
 }
 
-// extend appends payload to an unshared message and returns it or a larger replacement. The buffer grows by doubling,
-// and an unpooled one not beyond maxSize. Growth depends on bytes received, never on a length that the peer claims.
+// extend appends payload to an unshared message and returns it or a larger replacement. Growth depends on bytes
+// received, never on a length that the peer claims.
 func (m *Message) extend(payload []byte, maxSize uint64) *Message {
-	need := len(m.data) + len(payload)
+	m = m.grow(len(payload), maxSize)
+	m.data = append(m.data, payload...)
+	return m
+}
+
+// grow returns an unshared message, or a larger replacement, with capacity for n more bytes. The buffer grows by
+// doubling, and an unpooled one not beyond maxSize.
+func (m *Message) grow(n int, maxSize uint64) *Message {
+	need := len(m.data) + n
 	if need <= cap(m.buf) {
-		m.data = append(m.data, payload...)
 		return m
 	}
 	size := max(2*cap(m.buf), need)
@@ -147,7 +154,7 @@ func (m *Message) extend(payload []byte, maxSize uint64) *Message {
 		size = max(int(maxSize), need)
 	}
 	big := allocMessage(size, m.budget)
-	big.data = append(append(big.data, m.data...), payload...)
+	big.data = append(big.data, m.data...)
 	m.Release()
 	return big
 }

@@ -1,7 +1,6 @@
 package endpoint
 
 import (
-	"encoding/binary"
 	"sync/atomic"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -169,7 +168,8 @@ func (s *Sender) presettleLocked(requested bool) bool {
 }
 
 // Send queues a delivery and returns a reference to it. It retains o.Message, takes ownership of o.Tap and copies the
-// other byte slices, so the caller may reuse o.
+// other byte slices, so the caller may reuse o. A small pre-settled delivery may count as written at once, in which case
+// the reference is zero.
 //
 // The error is [ErrNoCredit], [ErrClosed], [ErrTooLarge], [ErrAborted] or [ErrInvalidTag]. After an error nothing is
 // queued, the caller still owns o.Tap, and no Outcome follows.
@@ -193,6 +193,11 @@ func (s *Sender) Send(o *Outgoing, b *Batch) (SendRef, error) {
 	if maxSize := s.remote.MaxMessageSize; maxSize != 0 &&
 		(uint64(size) > maxSize || o.Tap != nil && uint64(size)+uint64(o.Tap.size()) > maxSize) {
 		return SendRef{}, ErrTooLarge
+	}
+	if s.canEncodeLocked(o, size) {
+		s.encodeLocked(o, size)
+		c.signalWriterLocked(b)
+		return SendRef{}, nil
 	}
 	d := c.newOutLocked()
 	if o.Tap != nil {
@@ -219,9 +224,7 @@ func (s *Sender) Send(o *Outgoing, b *Batch) (SendRef, error) {
 	if o.Tag != nil {
 		d.tagLen = copy(d.tag[:], o.Tag)
 	} else {
-		binary.BigEndian.PutUint32(d.tag[:], s.nextTag)
-		d.tagLen = 4
-		s.nextTag++
+		d.tagLen = len(s.appendNextTagLocked(d.tag[:0]))
 	}
 	s.capacity.consume()
 	s.queue.push(d)
