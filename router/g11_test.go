@@ -26,12 +26,18 @@ type rawSender struct {
 // dialRawSender attaches a rawSender to an address.
 func dialRawSender(t *testing.T, to net.Addr, address string, properties map[amqp.Symbol]any) *rawSender {
 	t.Helper()
+	return dialRawSenderMode(t, to, address, properties, amqp.SenderUnsettled)
+}
+
+func dialRawSenderMode(t *testing.T, to net.Addr, address string, properties map[amqp.Symbol]any,
+	mode amqp.SenderSettleMode) *rawSender {
+	t.Helper()
 	socket, err := net.Dial("tcp", to.String())
 	if err != nil {
 		t.Fatal(err)
 	}
 	r := &rawSender{
-		attach: amqp.Attach{Name: "raw", SndSettleMode: amqp.SenderUnsettled, Source: &amqp.Source{},
+		attach: amqp.Attach{Name: "raw", SndSettleMode: mode, Source: &amqp.Source{},
 			Target: &amqp.Target{Address: address}},
 		credit: make(chan *endpoint.Sender, 1), outcomes: make(chan *endpoint.Outcome, 1),
 	}

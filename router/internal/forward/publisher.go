@@ -143,8 +143,12 @@ func (p *Publisher) StreamEnded(st *endpoint.Stream, whole bool, b *endpoint.Bat
 	}
 }
 
-// Delivered validates and routes a message. It runs on the connection's reader goroutine.
+// Delivered validates and routes a message. It runs on the connection's reader goroutine. A new check of a message
+// must also be added to sendImmediately.
 func (p *Publisher) Delivered(in *endpoint.Delivery, b *endpoint.Batch) {
+	if p.sendImmediately(in, b) {
+		return
+	}
 	d := newDelivery(p, in)
 	d.expects, d.noCreate = p.expects, p.access.noCreate
 	d.arrived = p.fwd.ticks.Load()

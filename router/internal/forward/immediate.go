@@ -1,0 +1,88 @@
+package forward
+
+import (
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// sendImmediately forwards a presettled topic message to local subscribers without a Delivery, which is needed only
+// for a message that waits, is edited or expects an outcome. It reports whether it has handled the message. If not, it
+// has sent nothing, and the caller takes the general path, which also reports any error.
+func (p *Publisher) sendImmediately(in *endpoint.Delivery, b *endpoint.Batch) bool {
+	r := p.route
+	if !in.Settled || in.Stream != nil || in.State != nil || in.Format != wire.FormatAMQP || r == nil || p.edge != nil {
+		return false
+	}
+	targets := r.address.Targets()
+	if len(targets.Queues) == 0 || targets.audience != nil || targets.hasRemote || targets.balancer != nil {
+		return false
+	}
+	if !r.admitsImmediately() || !p.isPlain(in.Message.Bytes()) || !targets.Queues[0].sendSettled(in.Message, b) {
+		return false
+	}
+	for i := 1; i < len(targets.Queues); i++ {
+		if !targets.Queues[i].sendSettled(in.Message, b) {
+			r.offerTaken(in, targets.Queues[i:], b)
+			return true
+		}
+	}
+	p.fwd.metrics.outcomes[accepted].Inc()
+	p.link.Grant(1, b)
+	return true
+}
+
+// admitsImmediately reports whether the route's next message is accepted on enqueue, bypasses the store and overtakes
+// no other. Only the reader goroutine, which calls it, adds messages to the route.
+func (r *route) admitsImmediately() bool {
+	r.refreshPolicy()
+	p := r.p
+	if r.endToEnd || r.dedup.All || p.producer != nil || p.expects == store.QueueType || r.address.tempOwner != "" {
+		return false
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if !r.idleLocked() {
+		return false
+	}
+	a := r.expect(store.AnyType)
+	return a.Kind == store.Direct && !a.Partitioned
+}
+
+// isPlain reports whether a message is valid, is authorized, and reaches subscribers unchanged.
+func (p *Publisher) isPlain(payload []byte) bool {
+	var s amqp.Sections
+	return amqp.CheckMessage(payload, true) == nil && scanHead(&s, payload) == nil &&
+		!s.Has(amqp.SectionDeliveryAnnotations) && wire.RemoveReserved(&s) == nil &&
+		(p.access.permissions.Unlimited() || p.access.permissions.CheckUserID(&s) == nil)
+}
+
+// offerTaken gives a message that sendImmediately has sent to some subscribers to the remaining ones.
+func (r *route) offerTaken(in *endpoint.Delivery, queues []*SendQueue, b *endpoint.Batch) {
+	d := newDelivery(r, in)
+	d.bare, d.body, d.onEnqueue, d.best = d.msg.Bytes(), d.msg.Bytes(), true, accepted
+	d.pacing.taken.Store(true)
+	for _, q := range queues {
+		q.offerLastHop(d, &r.address.to, b)
+	}
+	d.Distributed(b)
+}
+
+// sendSettled sends a presettled message to a client, if the client takes it settled, unfiltered and now.
+func (q *SendQueue) sendSettled(m *endpoint.Message, b *endpoint.Batch) bool {
+	if q.mode == amqp.SenderUnsettled || q.selector != nil {
+		return false
+	}
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.closed || q.paused || q.successor != nil || q.len() > 0 || !q.stalled.IsZero() {
+		return false
+	}
+	if _, err := q.Link.Send(&endpoint.Outgoing{Message: m, Tail: m.Bytes(), Settled: true}, b); err != nil {
+		return false
+	}
+	q.fwd.metrics.direct.Inc()
+	q.touchLocked()
+	return true
+}
