@@ -8,6 +8,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // Local subscribers get each presettled message once and in order, whether or not they have credit when it arrives.
@@ -58,6 +59,32 @@ func TestG11PresettledMessagesAreChecked(t *testing.T) {
 	for range payloads[1:] {
 		if m := receive(t, rcv); text(m) != "body" || len(m.DeliveryAnnotations)+len(m.Annotations) > 0 {
 			t.Errorf("got %+v, want only the body", m)
+		}
+	}
+}
+
+// A presettled message to a local subscriber still waits for admission, and is stored if the store asks for it.
+func TestPresettledMessagesAreAdmitted(t *testing.T) {
+	st := &fakeStore{admission: store.Admission{Kind: store.Wait},
+		onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
+	r := start(t, withStore(st))[0]
+	rcv := receiver(t, r, "a", 100)
+	reaches(t, r, "a", 1)
+	s := sender(t, r, "a", &goamqp.SenderOptions{SettlementMode: goamqp.SenderSettleModeSettled.Ptr()})
+	publish := func(body string) {
+		if err := s.Send(background(t), goamqp.NewMessage([]byte(body)), nil); err != nil {
+			t.Fatal(err)
+		}
+	}
+	publish("waits")
+	eventually(t, "the message waits", func() bool { return r.fwd.BlockedRoutes() == 1 })
+	st.admit(store.Admission{Kind: store.Durable})
+	eventually(t, "the route is idle", func() bool { return r.fwd.BlockedRoutes() == 0 })
+	publish("stored")
+	eventually(t, "both messages are stored", func() bool { return st.len() == 2 })
+	for _, want := range []string{"waits", "stored"} {
+		if got := text(receive(t, rcv)); got != want {
+			t.Errorf("got %q, want %q", got, want)
 		}
 	}
 }
