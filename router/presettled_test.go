@@ -23,7 +23,8 @@ func TestG05PresettledReachesLocalSubscribersOnce(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	eventually(t, "each message is accepted", func() bool { return counter(t, r.fwd.Testing().Counters().Accepted) == n })
+	accepted := r.fwd.Testing().Counters().Accepted
+	eventually(t, "each message is accepted", func() bool { return counter(t, accepted) == n })
 	for _, rcv := range receivers {
 		for i := range n {
 			if m := receive(t, rcv); text(m) != fmt.Sprint(i) {

@@ -168,8 +168,8 @@ func (s *Sender) presettleLocked(requested bool) bool {
 }
 
 // Send queues a delivery and returns a reference to it. It retains o.Message, takes ownership of o.Tap and copies the
-// other byte slices, so the caller may reuse o. A small pre-settled delivery may count as written at once, in which case
-// the reference is zero.
+// other byte slices, so the caller may reuse o. A small pre-settled delivery may count as written at once, in which
+// case the reference is zero.
 //
 // The error is [ErrNoCredit], [ErrClosed], [ErrTooLarge], [ErrAborted] or [ErrInvalidTag]. After an error nothing is
 // queued, the caller still owns o.Tap, and no Outcome follows.
