@@ -79,7 +79,7 @@ type Config struct {
 	ChannelMax      uint16        // default 1023
 	HandleMax       uint32        // default 8191
 	MaxConnections  int           // client connections; default 10,000
-	MaxLinks        int           // links of all clients together; default 200,000
+	MaxLinks        int           // links of all clients together; default 50,000
 	LinkCredit      int           // messages that a publisher may have without an outcome; default 1,000
 	Memory          int64         // bytes of payloads in all connections; default 512 MiB
 
@@ -154,7 +154,7 @@ func (c Config) withDefaults() Config {
 	c.ChannelMax = cmp.Or(c.ChannelMax, 1023)
 	c.HandleMax = cmp.Or(c.HandleMax, 8191)
 	c.MaxConnections = cmp.Or(c.MaxConnections, 10_000)
-	c.MaxLinks = cmp.Or(c.MaxLinks, 200_000)
+	c.MaxLinks = cmp.Or(c.MaxLinks, 50_000)
 	c.LinkCredit = cmp.Or(c.LinkCredit, 1000)
 	c.Memory = cmp.Or(c.Memory, 512<<20)
 	c.SubscriberWindow = cmp.Or(c.SubscriberWindow, Window{Copies: 1000, Bytes: 16 << 20, Timeout: 10 * time.Second})

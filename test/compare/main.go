@@ -35,6 +35,8 @@ type options struct {
 	chart    string
 	profile  string
 	dir      string
+
+	serveFlags []string // additional flags for Posthouse; set by a row, not by the user
 }
 
 const help = `usage: make bench-compare ARGS='[FLAG...]'   or   go -C test/compare run . [FLAG...]

@@ -34,11 +34,11 @@ type posthouse struct {
 
 var nodeNames = []string{"a", "b", "c"}
 
-func (p *posthouse) start(binary string, window int) error {
+func (p *posthouse) start(binary string, o *options) error {
 	p.amqp = freePorts()
 	api, raft, router := freePorts(), freePorts(), freePorts()
 	common := []string{
-		binary, "serve", fmt.Sprint("--amqp.link-credit=", max(window, 1000)),
+		binary, "serve", fmt.Sprint("--amqp.link-credit=", max(o.window, 1000)),
 		"--limits.max.max-messages=1000000000", "--limits.default.max-messages=1000000000",
 		"--limits.max-subscriptions=1000000", "--limits.undelete=0s",
 		"--limits.max.max-bytes=1000GiB", "--limits.default.max-bytes=1000GiB",
@@ -54,7 +54,7 @@ func (p *posthouse) start(binary string, window int) error {
 			"--node=" + name, "--data=" + filepath.Join(p.dir, name),
 			"--amqp.listen=" + loopback(p.amqp[i]), "--admin.listen=" + loopback(api[i]),
 		}
-		if err := p.add(nil, slices.Concat(common, own)...); err != nil {
+		if err := p.add(nil, slices.Concat(common, own, o.serveFlags)...); err != nil {
 			return err
 		}
 	}
@@ -69,7 +69,7 @@ func (p *posthouse) start(binary string, window int) error {
 	if err := os.Mkdir(p.dir, 0o700); err != nil {
 		return err
 	}
-	return p.start(binary, window)
+	return p.start(binary, o)
 }
 
 // chooseTopic looks for an address whose shard already has its preferred leader. The other shards change leaders after

@@ -91,7 +91,7 @@ func (s *system) start(o *options, dir string) (cluster, error) {
 	switch s.kind {
 	case kindPosthouse:
 		p := &posthouse{servers: servers{dir: dir}}
-		return p, p.start(s.binary, o.window)
+		return p, p.start(s.binary, o)
 	case kindRabbitMQ:
 		progress("starting RabbitMQ")
 		s.rabbit = &rabbit{servers: servers{dir: dir}, window: o.window}

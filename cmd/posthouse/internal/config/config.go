@@ -45,9 +45,9 @@ type Config struct {
 	Disk          Disk
 	Log           Log
 
-	// MemorySet and MaxConnectionsSet report whether the operator set Memory and AMQP.MaxConnections. The node may
-	// lower the defaults to fit the machine.
-	MemorySet, MaxConnectionsSet bool
+	// These report whether the operator set Memory, AMQP.MaxConnections and AMQP.MaxNodeLinks. The node may lower the
+	// defaults to fit the machine.
+	MemorySet, MaxConnectionsSet, MaxNodeLinksSet bool
 	// OpenFiles is the process's limit on open files, or zero for none. It is not a setting.
 	OpenFiles int
 
@@ -366,6 +366,7 @@ func Load(path string, environ []string, flags *pflag.FlagSet) (*Config, error) 
 	}
 	c.MemorySet = t.byKey["memory"].source != ""
 	c.MaxConnectionsSet = t.byKey["amqp.max-connections"].source != ""
+	c.MaxNodeLinksSet = t.byKey["amqp.max-node-links"].source != ""
 	c.Auth.readPassword(environ)
 	c.Auth.Required = c.Auth.requiredSetting == "true" || c.Auth.requiredSetting == "auto" && c.requiresLoginByDefault()
 	if invalid := c.validate(); invalid != nil {

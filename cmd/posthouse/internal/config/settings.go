@@ -60,8 +60,9 @@ func (t *table) clientSettings(a *AMQP) {
 	t.value("amqp.max-connections", "10000", "client connections per node", positive(&a.MaxConnections)).
 		detail("Further connections are closed with amqp:resource-limit-exceeded.",
 			"A low open file limit lowers this value, and less than 1GiB of memory lowers the default.")
-	t.value("amqp.max-node-links", "200000", "client links per node", positive(&a.MaxNodeLinks)).
-		detail("Further links are refused with amqp:resource-limit-exceeded.")
+	t.value("amqp.max-node-links", "50000", "client links per node", positive(&a.MaxNodeLinks)).
+		detail("Further links are refused with amqp:resource-limit-exceeded.",
+			"Less than 1GiB of memory lowers the default. To allow more, add 1GiB of memory for every 50,000 links.")
 	t.value("amqp.drain", "5s", "time over which to disconnect clients at shutdown", duration(&a.Drain)).
 		detail("Clients are disconnected in random order, at least ten per second.",
 			"With 0s, or after a second SIGTERM, all are disconnected at once.")

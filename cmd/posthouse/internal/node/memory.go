@@ -48,9 +48,12 @@ func LimitMemory(memory int64) {
 // and buffers take a fifth of this, or more with TLS, and no other share accounts for them.
 const memoryPerConnection = 96 << 10
 
-// FitMemory lowers the default of cfg.Memory to fit the cgroup's limit and the machine's memory, and the default of
-// cfg.AMQP.MaxConnections to fit cfg.Memory. It leaves values that the operator set unchanged, and logs a warning if
-// the memory bound does not fit.
+// memoryPerLink is the same for one client link. A link to a queue or a durable subscription takes a third of this.
+const memoryPerLink = 18 << 10
+
+// FitMemory lowers the default of cfg.Memory to fit the cgroup's limit and the machine's memory, and the default
+// limits on connections and links to fit cfg.Memory. It leaves values that the operator set unchanged, and logs a
+// warning if the memory bound does not fit.
 func FitMemory(cfg *config.Config, log *slog.Logger) {
 	available, source := uint64(math.MaxInt64), ""
 	if total, err := memlimit.FromSystem(); err == nil {
@@ -81,5 +84,10 @@ func fitMemory(cfg *config.Config, available int64, source string, log *slog.Log
 	if !cfg.MaxConnectionsSet && fits < cfg.AMQP.MaxConnections {
 		cfg.AMQP.MaxConnections = fits
 		log.Info("lowered the default of amqp.max-connections to fit the memory bound", "effective", fits)
+	}
+	fits = int((cfg.Memory - idleMemory) / memoryPerLink)
+	if !cfg.MaxNodeLinksSet && fits < cfg.AMQP.MaxNodeLinks {
+		cfg.AMQP.MaxNodeLinks = fits
+		log.Info("lowered the default of amqp.max-node-links to fit the memory bound", "effective", fits)
 	}
 }

@@ -59,3 +59,12 @@ func TestG07ConnectionsFitTheMemory(t *testing.T) {
 		}
 	}
 }
+
+func TestG07LinksFitTheMemory(t *testing.T) {
+	for args, want := range map[string]int{"": 50000, "--memory=260MiB": 10240, "--memory=260MiB --amqp.max-node-links=60000": 60000} {
+		cfg := load(t, strings.Fields(args)...)
+		if fitMemory(cfg, 8<<30, "machine", slog.New(slog.DiscardHandler)); cfg.AMQP.MaxNodeLinks != want {
+			t.Errorf("%q: %d links, want %d", args, cfg.AMQP.MaxNodeLinks, want)
+		}
+	}
+}
