@@ -32,6 +32,13 @@ var mutants = []mutant{
 		assertion: `state is damaged: state of group \d+: it was flushed up to index`,
 	},
 	{
+		name: "segment-deleted-before-the-flush", guarantee: "G1",
+		edits: []edit{{"storage/collect.go", `if hasObsolete && s.flushState(s.ctx) == nil {`, `if hasObsolete {
+		defer s.flushState(s.ctx)`}},
+		pkg: "./storage", test: "TestPowerLossDuringCollection",
+		assertion: `payload at byte \d+ of entry \d+: invalid record`,
+	},
+	{
 		name: "addresses-forgotten-at-restart", guarantee: "G1",
 		edits: []edit{{"waypoint/internal/client/persist.go", `fromDisk, s.Addresses, len(s.Addresses)`, `fromDisk, nil, 0`}},
 		pkg:   "./waypoint/internal/client", test: "TestG01RestartWithoutQuorum",
