@@ -53,21 +53,19 @@ func TestFailedPollKeepsSpaceLevel(t *testing.T) {
 	s := open(t, cfg)
 	await := func(want storage.SpaceLevel) {
 		t.Helper()
-		for start := time.Now(); s.Space().Level != want; time.Sleep(time.Millisecond) {
-			if time.Since(start) > 20*time.Second {
-				t.Fatalf("level %v, want %v", s.Space().Level, want)
-			}
-		}
+		storage.Until(t, fmt.Sprint("level ", want), func() bool { return s.Space().Level == want })
 	}
 	await(storage.SpaceOK)
 	fs.SetFree(500 << 10)
 	await(storage.SpaceFull)
 	remove := fs.Inject(storagetest.Fault{Op: storagetest.Usage, Err: syscall.EIO})
-	for hits := fs.Hits(); fs.Hits() < hits+20; time.Sleep(time.Millisecond) {
+	hits := fs.Hits()
+	storage.Until(t, "20 failed polls", func() bool {
 		if sp := s.Space(); sp.Level != storage.SpaceFull {
 			t.Fatalf("%+v", sp)
 		}
-	}
+		return fs.Hits() >= hits+20
+	})
 	remove()
 	fs.SetFree(64 << 20)
 	await(storage.SpaceOK)

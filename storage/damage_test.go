@@ -169,6 +169,7 @@ func TestTruncatedAndMissingFilesAreDetected(t *testing.T) {
 				if err == nil {
 					if harmless := strings.Contains(path, "OPTIONS-") || strings.Contains(path, "MANIFEST-") ||
 						strings.HasSuffix(path, ".log") || // the state never writes to it
+						strings.HasSuffix(path, ".tail") || // a power loss may do the same
 						how == "cut" && (strings.HasSuffix(path, "/watermarks") || strings.HasSuffix(path, "/votes")); !harmless {
 						t.Errorf("%s was %s without any error", path, how)
 					}
@@ -300,6 +301,42 @@ func TestWatermarksDetectDamagedLogTail(t *testing.T) {
 	}
 }
 
+// An entry can be acknowledged as soon as Append returns, long before the watermark file covers it.
+func TestDamageToTheLastAppendIsDetectedAfterAKill(t *testing.T) {
+	for name, damage := range map[string]func(fs *storagetest.FS, path string){
+		"bit flipped":  func(fs *storagetest.FS, path string) { fs.FlipBit(t, path, fs.Size(t, path)-1) },
+		"cut":          func(fs *storagetest.FS, path string) { fs.Truncate(t, path, fs.Size(t, path)-1) },
+		"deleted":      func(fs *storagetest.FS, path string) { fs.Delete(t, path) },
+		"list deleted": func(fs *storagetest.FS, _ string) { fs.Delete(t, "data/log/00000001.list") },
+	} {
+		t.Run(name, func(t *testing.T) {
+			openWithoutWatermarks := func(fs *storagetest.FS) *storage.Store {
+				cfg := storagetest.Config(t, fs, "data")
+				cfg.WatermarkInterval = time.Hour
+				return open(t, cfg)
+			}
+			fs := storagetest.New()
+			s := openWithoutWatermarks(fs)
+			must(t, s.Log(1).Append(entry(1)))
+			must(t, s.Log(1).Append(entry(2)))
+			for range 2 { // a restart must preserve the evidence
+				fs = fs.Kill()
+				must(t, s.Close())
+				s = openWithoutWatermarks(fs)
+				must(t, s.Log(1).Damage())
+			}
+			fs = fs.Kill()
+			must(t, s.Close())
+			damage(fs, fs.Files(t, "data", storagetest.Segment)[0])
+			s = openWithoutWatermarks(fs)
+			if err := s.Log(1).Damage(); err == nil || !strings.Contains(err.Error(), "synced up to entry 2") {
+				t.Errorf("Damage() = %v, and the log ends at %d", err, s.Log(1).Last())
+			}
+			must(t, s.Close())
+		})
+	}
+}
+
 // No crash makes an intact log look damaged, even while its tail is repeatedly truncated and replaced.
 func TestIntactLogNeverReportsDamage(t *testing.T) {
 	for _, point := range []string{"truncate.marked", "segment.sealed", "list.before", "list.synced", "append.before", "append.synced"} {
@@ -307,7 +344,7 @@ func TestIntactLogNeverReportsDamage(t *testing.T) {
 			fs := storagetest.New()
 			s := open(t, storagetest.Config(t, fs, "data"))
 			l := s.Log(1)
-			crashed := fs.CrashAt(point, skip, 0, 0)
+			crashed := fs.CrashAt(point, skip, 50*(skip%3), uint64(skip))
 			for term := uint64(1); term <= 9; term++ {
 				first := l.Last() + 1
 				if term%3 == 0 && first > 4 {

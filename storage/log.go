@@ -198,6 +198,7 @@ func (l *Log) writeRecords(entries []Entry) {
 	disk.Point(l.s.cfg.FS, "append.written")
 	l.s.fail("cannot write log", l.writer.file.SyncData())
 	disk.Point(l.s.cfg.FS, "append.synced")
+	l.s.fail("cannot write log", l.writer.markSynced(&entries[len(entries)-1]))
 }
 
 // Probe writes and syncs without adding an entry, to prove that the log is writable. It does nothing to an empty log.
@@ -221,7 +222,9 @@ func (l *Log) startSegment(first uint64) {
 	g.offsets = []uint32{uint32(g.size)}
 	f, err := l.s.fs.Create(l.segmentPath(g.number), vfs.WriteCategoryUnspecified)
 	l.s.fail("cannot write log", err)
-	l.writer = &segmentWriter{file: f}
+	tail, err := l.s.fs.OpenReadWrite(l.path(disk.Tail), vfs.WriteCategoryUnspecified)
+	l.s.fail("cannot write log", err)
+	l.writer = &segmentWriter{number: g.number, file: f, tail: tail}
 	l.s.fail("cannot write log", l.writer.write([]byte(segmentMagic)))
 	l.mu.Lock()
 	removed := l.list.cut(first) // an emptied log can restart below the end of its retired segments
@@ -257,7 +260,7 @@ func (l *Log) sealSegment() {
 
 func (l *Log) closeWriter() (err error) {
 	if l.writer != nil {
-		err = l.writer.file.Close()
+		err = errors.Join(l.writer.file.Close(), l.writer.tail.Close())
 		l.writer = nil
 	}
 	return err

@@ -67,6 +67,7 @@ func (l *Log) load(files map[string]bool) error {
 		l.watermarkLimit = watermark{generation: m.generation}
 		return l.startGeneration(m.generation) // finish a Reseed that a crash interrupted
 	case damage.Err == nil:
+		m = l.raiseToTail(m)
 		damage.Path, damage.Err = l.checkWatermark(m)
 	}
 	if damage.Err != nil {
@@ -75,6 +76,7 @@ func (l *Log) load(files map[string]bool) error {
 		return nil
 	}
 	delete(files, disk.SegmentList)
+	delete(files, disk.Tail)
 	for _, g := range l.list.segments {
 		delete(files, segmentSuffix(g.number))
 	}

@@ -213,7 +213,9 @@ func (g *segment) recover(f io.ReaderAt, size int64) (lastTerm uint64, err error
 
 // segmentWriter appends to the last segment of a log.
 type segmentWriter struct {
+	number    uint64 // of the segment
 	file      vfs.File
+	tail      vfs.File // the log's tail watermark
 	size      int64
 	allocated int64
 	buffer    []byte // reused by writeRecords
@@ -241,6 +243,12 @@ func (w *segmentWriter) writeRecords(entries []Entry) error {
 	}
 	w.buffer = b
 	return w.write(b)
+}
+
+// markSynced writes the tail watermark. last must be synced.
+func (w *segmentWriter) markSynced(last *Entry) error {
+	_, err := w.tail.WriteAt(tailWatermark{segment: w.number, index: last.Index, term: last.Term}.encode(), 0)
+	return err
 }
 
 // write appends parts. It preallocates by an eighth of the file, so that the segments of different groups do not

@@ -15,6 +15,7 @@ import (
 //
 //	0000002a.list              the segment list
 //	0000002a.0000000007.seg    segment 7
+//	0000002a.tail              the tail watermark
 //	0000002a.damaged           the damage record, if any
 func groupFile(group uint32, suffix string) string { return fmt.Sprintf("%08x.%s", group, suffix) }
 

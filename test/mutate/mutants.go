@@ -22,6 +22,13 @@ var mutants = []mutant{
 		assertion: `not within a minute: \d+ more messages of \w(\n.*)*? State:damaged`,
 	},
 	{
+		name: "damage-taken-for-a-torn-write", guarantee: "G10",
+		edits: []edit{{"storage/log_load.go", `		m = l.raiseToTail(m)
+`, ``}},
+		pkg: "./storage", test: "TestDamageToTheLastAppendIsDetectedAfterAKill",
+		assertion: `Damage\(\) = <nil>, and the log ends at 1`,
+	},
+	{
 		name: "snapshot-index-above-the-flush", guarantee: "G1",
 		edits: []edit{{"storage/state_record.go", `	if err := st.s.flushState(ctx); err != nil {
 		return err

@@ -20,6 +20,7 @@ const (
 
 	SegmentSuffix = ".seg" // of a segment
 	SegmentList   = "list" // extension of a log's list of segments
+	Tail          = "tail" // extension of a log's tail watermark
 )
 
 // Class is the purpose of a file. Faults are injected and syncs are timed by class.
@@ -79,7 +80,7 @@ func classInLog(base string) Class {
 		return Segment
 	case named(suffix, SegmentList):
 		return Manifest
-	case named(suffix, Damaged):
+	case suffix == Tail, named(suffix, Damaged):
 		return Small
 	}
 	return Other

@@ -1,0 +1,44 @@
+package storage
+
+import (
+	"encoding/binary"
+
+	"github.com/posthouse/posthouse/storage/internal/disk"
+)
+
+// tailWatermark identifies the last synced entry of a log's unsealed segment. It covers the entries that the watermark
+// file does not cover yet, which may already have been acknowledged.
+//
+// Append writes it after the segment's sync and before it returns, but never syncs it, because that would double the
+// latency of an append. So it is exact after the process is killed, and may be stale, torn or missing after a power
+// loss. A truncation need not lower it, because that seals the segment.
+type tailWatermark struct {
+	segment     uint64
+	index, term uint64
+}
+
+func (t tailWatermark) encode() []byte {
+	b := make([]byte, 0, 4*8)
+	for _, n := range []uint64{t.segment, t.index, t.term} {
+		b = binary.BigEndian.AppendUint64(b, n)
+	}
+	return seal(b)
+}
+
+// raiseToTail returns m, raised to the log's tail watermark unless that is unreadable or its segment has been sealed.
+func (l *Log) raiseToTail(m watermark) watermark {
+	b, err := readFile(l.s.fs, l.path(disk.Tail))
+	if err == nil {
+		b, err = unseal(b)
+	}
+	r := reader{b: b}
+	t := tailWatermark{segment: r.uint64(), index: r.uint64(), term: r.uint64()}
+	if err != nil || r.err != nil || m.exceeds(t.index, t.term) {
+		return m
+	}
+	// The list has every segment before its first append, so a higher number means that the list was lost.
+	if g := l.list.unsealed(); g != nil && g.number == t.segment || t.segment > l.list.created {
+		m.index, m.term = t.index, t.term
+	}
+	return m
+}
