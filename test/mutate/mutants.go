@@ -19,7 +19,7 @@ var mutants = []mutant{
 		edits: []edit{{"storage/log.go", `	l.s.fail("cannot write log", l.writer.file.SyncData())
 	disk.Point(l.s.cfg.FS, "append.synced")`, `	disk.Point(l.s.cfg.FS, "append.synced")`}},
 		pkg: "./test/sim", test: "TestG01PowerLossOfAllNodes",
-		assertion: `not within a minute: \d+ more messages of \w(\n.*)*? State:damaged`,
+		assertion: `is damaged: .*: it was synced up to entry \d+ of term \d+, but now ends at`,
 	},
 	{
 		name: "damage-taken-for-a-torn-write", guarantee: "G10",
