@@ -178,3 +178,26 @@ func TestIdleStoreIsSmall(t *testing.T) {
 		t.Fatalf("an idle store uses %d bytes of memtables and cache", used)
 	}
 }
+
+// Pebble charges its memtables to the block cache, which must still have room for blocks.
+func TestBlockCacheHasRoomBesideTheMemtables(t *testing.T) {
+	cfg := testConfig(vfs.NewMem(), "data")
+	cfg.StateMemory = 2 * cfg.Cache
+	s := openTest(t, cfg)
+	defer s.Close()
+	st := stateOf(t, s, 1)
+	for i := range uint64(5) { // the memtable doubles with each flush until it has its full size
+		b := st.NewBatch()
+		b.Set([]byte("key"), []byte("value"))
+		must(t, b.Commit(i+1))
+		must(t, s.flushState(t.Context()))
+	}
+	scan := func() (misses int64) {
+		must(t, st.Scan(nil, nil, func(_, _ []byte) bool { return true }))
+		return s.stateDB.Metrics().BlockCache.Misses
+	}
+	Until(t, "a scan without a cache miss", func() bool {
+		before := scan()
+		return scan() == before
+	})
+}

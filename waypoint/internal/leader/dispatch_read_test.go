@@ -4,6 +4,9 @@ import (
 	"runtime"
 	"testing"
 	"weak"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // The payloads of one read share an allocation. It is charged until its last message is sent, and is garbage then.
@@ -30,4 +33,22 @@ func TestG07ReadAheadChargesWhatItRetains(t *testing.T) {
 		}
 	}
 	runtime.KeepAlive(c)
+}
+
+// A cursor that cannot send would have to yield what it reads to the other cursors, and read it again later.
+func TestClosedWindowReadsNothing(t *testing.T) {
+	withShard(t, func(c *Config) { c.CacheBytes = 1 }, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{})
+		ts.connect("r1", 1).publishN("news", 10, 1000)
+		c := ts.connectWithoutWindow("r2")
+		c.attach(sub, 1, 100)
+		ts.wait()
+		if n := ts.leader.Status().ReadBytes; n != 0 {
+			t.Errorf("%d bytes are read ahead without a window", n)
+		}
+		c.send(&pb.DeliveryWindow{Bytes: 1 << 20})
+		if n := len(c.deliveries()); n != 10 {
+			t.Errorf("got %d deliveries after the window opened, want 10", n)
+		}
+	})
 }
