@@ -15,7 +15,7 @@ import (
 //
 // Only the leader acts, and only after the preferred replica has been live, caught up and below its disk limit for
 // BalanceStable. A stalled or stranded leader (see stall.go) hands over without that wait, and such a node is never
-// chosen.
+// chosen. The same holds for a leader with a full disk.
 
 // preferredLeader returns the eligible voter that should lead a group, or false if there is none. It sorts voters.
 func preferredLeader(group uint32, voters []string, eligible map[string]bool) (string, bool) {
@@ -79,7 +79,11 @@ func (b *balancer) check() {
 	if serves {
 		g.logger.Info("transferring leadership", "to", to)
 	} else {
-		g.logger.Warn("transferring leadership: most nodes can reach this node only at its Raft address", "to", to)
+		reason := "most nodes can reach this node only at its Raft address"
+		if g.node.space().Level == storage.SpaceFull {
+			reason = "the disk is full"
+		}
+		g.logger.Warn("transferring leadership: "+reason, "to", to)
 	}
 	if err := g.TransferLeadership(g.ctx, to); err != nil && g.ctx.Err() == nil {
 		g.logger.Warn("leadership transfer failed", "to", to, "error", err)
@@ -88,7 +92,7 @@ func (b *balancer) check() {
 
 // survey returns the voters, and those that are fit to lead: not stranded and, unless they lead already, live, with the
 // log up to minIndex and with free disk space. It also updates since, which leaves out followers that have more stalls
-// than this leader or that stalled recently.
+// than this leader or that stalled recently, and this leader if its disk is full and the others form a quorum.
 func (b *balancer) survey(minIndex uint64, stalls stallReports) (voters, fit []string) {
 	reports := slices.DeleteFunc(b.group.Reports(), func(r Report) bool { return !r.Voter })
 	for _, r := range reports {
@@ -105,6 +109,9 @@ func (b *balancer) survey(minIndex uint64, stalls stallReports) (voters, fit []s
 		if r.Self || stalls.score(r.Node, voters, Stall.suspected) <= own && !last.penalizes(r.Node) {
 			since[r.Node] = cmp.Or(b.since[r.Node], time.Now())
 		}
+	}
+	if b.group.node.space().Level == storage.SpaceFull && len(fit)-1 > len(voters)/2 {
+		delete(since, b.group.node.Name())
 	}
 	b.since = since
 	return voters, fit

@@ -51,6 +51,10 @@ type groupStatus struct {
 	// Config is the index of the latest configuration that the replica has applied, and Members its server IDs.
 	Config  uint64
 	Members []string
+	// Voter is true if the replica is a voter in that configuration.
+	Voter bool `json:",omitempty"`
+	// Size is the disk space of a leader's replica, in bytes. It is set only while a member's disk is full.
+	Size int64 `json:",omitempty"`
 	// MemberAt is the index of the latest committed configuration known to include this replica, or 0.
 	MemberAt uint64
 	// Opened is the replica's durable state when it was opened. It is nil if the log is damaged.

@@ -50,6 +50,8 @@ type Group struct {
 	reopening      chan string   // capacity 1; carries the reason to end the instance
 	epochEnded     chan struct{} // capacity 1; signals the end of a leadership epoch
 	transferring   chan struct{} // capacity 1; full during a leadership transfer
+	reportedSize   atomic.Int64  // see groupStatus.Size
+	discardFor     atomic.Int64  // the argument of a pending requestDiscard, or 0
 	snapshotAt     atomic.Pointer[snapshotPoint]
 	counts         groupCounters
 	applyTime      prometheus.Observer
@@ -141,6 +143,7 @@ func (g *Group) run() {
 			g.logger.Info("reopening the replica", "reason", reason)
 		}
 		inst.close()
+		g.discardIfRequested()
 	}
 }
 
@@ -300,7 +303,9 @@ func (g *Group) report() groupStatus {
 	r.Config = c.index
 	for _, m := range c.servers {
 		r.Members = append(r.Members, string(m.ID))
+		r.Voter = r.Voter || string(m.ID) == s.Replica && m.Suffrage == hraft.Voter
 	}
+	r.Size = g.reportedSize.Load()
 	r.MemberAt = g.memberAt()
 	r.Opened = g.opened
 	r.Handover = g.lastHandover()

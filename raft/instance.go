@@ -190,6 +190,17 @@ func (g *Group) awaitReseed(damage error) bool {
 	if !g.node.awaitStatus(g.ctx, func() bool { return g.peerLeads(0) }) {
 		return false
 	}
+	if !g.reseed() {
+		return false
+	}
+	g.logger.Warn("discarded the damaged log; the replica rejoins as a new member", "replica", g.Replica())
+	return true
+}
+
+// reseed discards the log and a state that depends on it, and gives the replica a new ID. No Raft instance may be open.
+// It returns false if the group has failed.
+func (g *Group) reseed() bool {
+	g.sender.close() // transfers left from when this replica led
 	applied := g.state.Applied()
 	err := g.node.updateRecord(func(r *nodeRecord) { r.Reseeded[g.id] = applied })
 	if err == nil {
@@ -202,11 +213,11 @@ func (g *Group) awaitReseed(damage error) bool {
 		g.fail(fmt.Errorf("discard the log: %w", err))
 		return false
 	}
+	g.setLastSnapshot(0, 0) // open reads the record again if the state was kept
 	id := serverID(g.node.self, g.log.Generation())
 	g.mu.Lock()
 	g.replica = id
 	g.mu.Unlock()
-	g.logger.Warn("discarded the damaged log; the replica rejoins as a new member", "replica", id)
 	return true
 }
 

@@ -146,7 +146,7 @@ func (n *Node) checkMember(g *Group) {
 			removedAt, reporter = gs.Config, nodeOf(s.Self)
 		}
 	}
-	if removedAt == 0 {
+	if removedAt == 0 || g.Replica() != self { // the leader removes the previous generation after a reseed
 		return
 	}
 	reason := fmt.Sprintf("replica %s was removed from group %d (configuration %d, reported by %s); "+

@@ -34,6 +34,7 @@ type Node struct {
 	wake        chan struct{} // capacity 1; wakes maintainMembership
 
 	featureLevel atomic.Uint32 // see SetFeatureLevel
+	incoming     atomic.Int64  // estimated bytes of the snapshots that are being received
 
 	openMu    sync.Mutex // serializes Group and Close
 	journalMu sync.Mutex // serializes journal writes

@@ -44,7 +44,10 @@ func (in *snapshotReceiver) serve(c net.Conn) {
 	in.slot <- struct{}{} // wait until the older stream has released its Import
 	defer func() { <-in.slot }()
 	t := &transferStream{conn: st, idle: in.group.cfg.TransferIdle}
-	if err := in.receive(t); err != nil && in.group.ctx.Err() == nil {
+	if err := in.receive(t); errors.Is(err, storage.ErrNoSpace) {
+		in.group.logger.Warn("cannot receive a snapshot; the replica stays behind until space is freed or the backlog shrinks",
+			"error", err)
+	} else if err != nil && in.group.ctx.Err() == nil {
 		in.group.logger.Info("snapshot transfer interrupted", "error", err)
 	}
 	in.mu.Lock()
@@ -77,11 +80,21 @@ func (in *snapshotReceiver) receive(t *transferStream) error {
 	if g.hasApplied(o.Index) || in.stagedFor(o.Header) {
 		return t.send(messageStaged, nil)
 	}
-	return in.stage(t, o)
+	others := g.node.incoming.Add(o.Size) - o.Size
+	err = in.stage(t, o, others)
+	g.node.incoming.Add(-o.Size)
+	if errors.Is(err, storage.ErrNoSpace) {
+		_ = t.send(messageRefused, []byte(err.Error()))
+		if others == 0 { // otherwise there may be room when the other groups have replaced their replicas
+			g.requestDiscard(o.Size)
+		}
+	}
+	return err
 }
 
-// stage requests the missing chunks and writes them to disk.
-func (in *snapshotReceiver) stage(t *transferStream, o offer) error {
+// stage requests the missing chunks and writes them to disk. If they do not fit, it removes them and returns an error
+// that wraps storage.ErrNoSpace. See admitOffer for others.
+func (in *snapshotReceiver) stage(t *transferStream, o offer, others int64) (err error) {
 	in.dropStaged()
 	in.clean = false
 	im, err := in.group.state.Import(o.Header)
@@ -91,10 +104,15 @@ func (in *snapshotReceiver) stage(t *transferStream, o offer) error {
 	}
 	keep := false
 	defer func() {
-		if !keep {
+		if errors.Is(err, storage.ErrNoSpace) {
+			_ = im.Abort()
+		} else if !keep {
 			_ = im.Close() // keep the chunks for the next attempt
 		}
 	}()
+	if err := in.group.admitOffer(im, o.Size, others); err != nil {
+		return err
+	}
 	in.group.logger.Info("receiving a snapshot from the leader", "index", o.Header.Index, "from_chunk", im.Next())
 	corrupt := 0
 	for !im.Done() {

@@ -47,7 +47,8 @@ func (o *snapshotSender) deliver(inst *instance, to string, args *hraft.InstallS
 	o.group.counts.transfers.Add(1)
 	if err := o.send(inst, s, to, args); err != nil {
 		o.group.counts.transfersFailed.Add(1)
-		if errors.Is(err, storage.ErrExportGone) {
+		// A refused export must not pin the log or the backlog, and the next one may be small enough.
+		if errors.Is(err, storage.ErrExportGone) || errors.Is(err, errTransferRefused) {
 			o.remove(to, s)
 		}
 		return fmt.Errorf("send snapshot to %s: %w", to, err)
@@ -200,7 +201,12 @@ func (o *snapshotSender) send(inst *instance, s *transfer, to string, args *hraf
 		return err
 	}
 	t := &transferStream{conn: c, idle: g.cfg.TransferIdle}
-	if err := t.send(messageOffer, offer{Term: args.Term, Index: args.LastLogIndex, Header: export.Header()}.append(nil)); err != nil {
+	size, _, err := g.state.DiskUsage() // covers the export, whose segments are not deleted
+	if err != nil {
+		return err
+	}
+	proposal := offer{Term: args.Term, Index: args.LastLogIndex, Size: size, Header: export.Header()}
+	if err := t.send(messageOffer, proposal.append(nil)); err != nil {
 		return err
 	}
 	pace := pacer{rate: g.cfg.TransferRate, start: time.Now()}
@@ -216,7 +222,7 @@ func (o *snapshotSender) send(inst *instance, s *transfer, to string, args *hraf
 		case messageStaged:
 			return nil
 		case messageRefused:
-			return fmt.Errorf("refused: %s", body)
+			return fmt.Errorf("%w: %s", errTransferRefused, body)
 		case messageWant:
 		default:
 			return fmt.Errorf("unexpected message of kind %d", k)

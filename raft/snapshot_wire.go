@@ -13,7 +13,7 @@ import (
 
 // A snapshot is transferred on its own stream. Each message is kind u8, length u32 and a body:
 //
-//	sender   -> offer    term u64, snapshot index u64, storage's export header
+//	sender   -> offer    term u64, snapshot index u64, estimated size u64, storage's export header
 //	receiver -> want     chunk number u64
 //	sender   -> chunk    a checksummed chunk from storage
 //	receiver -> staged   the snapshot is on disk, or is not needed
@@ -36,7 +36,10 @@ const (
 	maxChunkSize   = 64 << 20 // a chunk is about 1 MiB, or one value
 )
 
-var errTransferMessage = errors.New("invalid snapshot transfer message")
+var (
+	errTransferMessage = errors.New("invalid snapshot transfer message")
+	errTransferRefused = errors.New("refused")
+)
 
 // transferStream sends and receives transfer messages, with an idle timeout.
 type transferStream struct {
@@ -87,24 +90,29 @@ func (t *transferStream) read(n int) (b []byte, err error) {
 type offer struct {
 	Term   uint64
 	Index  uint64
+	Size   int64 // upper estimate of the disk space that the snapshot takes
 	Header storage.Header
 }
 
 func (o offer) append(b []byte) []byte {
 	b = binary.BigEndian.AppendUint64(b, o.Term)
 	b = binary.BigEndian.AppendUint64(b, o.Index)
+	b = binary.BigEndian.AppendUint64(b, uint64(o.Size))
 	return o.Header.Append(b)
 }
 
 func parseOffer(b []byte) (offer, error) {
-	if len(b) < 16 {
+	if len(b) < 24 {
 		return offer{}, fmt.Errorf("%w: offer of %d bytes", errTransferMessage, len(b))
 	}
-	h, err := storage.ParseHeader(b[16:])
+	h, err := storage.ParseHeader(b[24:])
 	if err != nil {
 		return offer{}, err
 	}
-	return offer{Term: binary.BigEndian.Uint64(b), Index: binary.BigEndian.Uint64(b[8:]), Header: h}, nil
+	return offer{
+		Term: binary.BigEndian.Uint64(b), Index: binary.BigEndian.Uint64(b[8:]),
+		Size: int64(binary.BigEndian.Uint64(b[16:])), Header: h,
+	}, nil
 }
 
 func appendWant(b []byte, chunk uint64) []byte { return binary.BigEndian.AppendUint64(b, chunk) }

@@ -22,6 +22,10 @@ func (t *transport) admit(rpc hraft.RPC) bool {
 			rpc.Respond(nil, err)
 			return false
 		}
+		if len(req.Entries) > 0 && g.refusesEntries() {
+			rpc.Respond(nil, errDiskFull)
+			return false
+		}
 		adaptAppend(req, g.log.First(), g.lastSnapshot())
 	case *hraft.InstallSnapshotRequest:
 		return t.admitSnapshot(rpc, req)

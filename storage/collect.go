@@ -206,7 +206,7 @@ func (c *collector) checkDue() bool {
 
 // checkNext checks the first extent that has never been checked, and reports whether there was one up to limit.
 func (c *collector) checkNext(limit uint64) bool {
-	first := max(c.next, 1)
+	first, limit := max(c.next, 1), min(limit, c.st.Applied()) // Reseed may have emptied the state during this round
 	if first > limit {
 		return false
 	}

@@ -37,6 +37,9 @@ var (
 	// The transfer must restart with a new Export.
 	ErrExportGone = errors.New("export is closed")
 
+	// ErrNoSpace is returned by an Import that would fill the disk. Unlike other writes, it does not wait for space.
+	ErrNoSpace = errors.New("not enough disk space")
+
 	// ErrChunk is returned for a chunk with a wrong checksum, number or contents. Earlier chunks remain valid, so the
 	// caller can request the same chunk again.
 	ErrChunk = errors.New("invalid chunk")

@@ -127,11 +127,20 @@ func (im *Import) removeTablesFrom(n uint32) error {
 // Next returns the number of the chunk to pass to Put. It starts above zero if the import was resumed.
 func (im *Import) Next() uint64 { return im.pos.number }
 
+// Staged returns the size in bytes of the tables that have been completed.
+func (im *Import) Staged() (bytes int64) {
+	for _, t := range im.progress.tables {
+		bytes += t.size
+	}
+	return bytes
+}
+
 // Done reports whether the last chunk has been staged, so that Finish can be called.
 func (im *Import) Done() bool { return im.progress.complete }
 
 // Put stages chunk Next, and reports whether it was the last. It blocks for disk I/O. A damaged or out-of-order chunk
-// fails with ErrChunk and changes nothing. After any other error the Import must be closed.
+// fails with ErrChunk and changes nothing. So does one that would leave less than an eighth of FullSpace, with
+// ErrNoSpace. After any other error the Import must be closed.
 func (im *Import) Put(chunk []byte) (done bool, err error) {
 	leave, err := im.st.s.enter()
 	if err != nil {
@@ -153,6 +162,10 @@ func (im *Import) Put(chunk []byte) (done bool, err error) {
 	next, err := c.verify(im.pos)
 	if err != nil {
 		return false, err
+	}
+	s := im.st.s
+	if space := s.PollSpace(); space.Total > 0 && space.Free-int64(len(chunk)) < s.cfg.FullSpace/8 {
+		return false, fmt.Errorf("import of group %d: %w: %d bytes are free", im.st.group, ErrNoSpace, space.Free)
 	}
 	last := c.last
 	if im.err = im.stage(c, next); im.err != nil {

@@ -448,3 +448,27 @@ func TestDamagedStagingFailsTheImportOnly(t *testing.T) {
 		})
 	}
 }
+
+// A node whose disk is full of staged files removes them at startup, before it needs space.
+func TestG10OpenRemovesStagingFromAFullDisk(t *testing.T) {
+	d := makeDump(t, 2)
+	fs := storagetest.New()
+	s := open(t, storagetest.Config(t, fs, "data"))
+	im, err := stateOf(t, s, 1).Import(d.header)
+	must(t, err)
+	_, err = im.Put(d.chunks[0])
+	must(t, errors.Join(err, im.Close(), s.Close()))
+
+	fs.SetFree(0)
+	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+	defer cancel()
+	s, err = storage.Open(ctx, storagetest.Config(t, fs, "data"))
+	must(t, err)
+	defer func() { must(t, s.Close()) }()
+	im, err = stateOf(t, s, 1).Import(d.header)
+	must(t, err)
+	if im.Next() != 0 {
+		t.Errorf("the import resumes at chunk %d, want 0", im.Next())
+	}
+	must(t, im.Abort())
+}

@@ -98,6 +98,9 @@ func (s *Store) open() error {
 	if err := s.loadIdentity(); err != nil {
 		return err
 	}
+	if err := s.freeStaging(); err != nil {
+		return err
+	}
 	var err error
 	if s.watermarks, err = openWatermarks(s.fs, s.cfg.Dir); err != nil {
 		return err

@@ -42,6 +42,15 @@ type Space struct {
 // Space returns the result of the last poll. It does not block.
 func (s *Store) Space() Space { return s.space.current() }
 
+// PollSpace is like Space, but reads the free space first. It blocks for that.
+func (s *Store) PollSpace() Space {
+	s.space.poll()
+	return s.Space()
+}
+
+// FullSpace returns the free bytes below which the level is SpaceFull.
+func (s *Store) FullSpace() int64 { return s.cfg.FullSpace }
+
 // VolumeSize returns the size in bytes that the volume had at Open, or math.MaxInt64 if it is unknown.
 func (s *Store) VolumeSize() int64 { return s.volume }
 

@@ -139,6 +139,18 @@ func (f *summedFile) table() stagedTable { return stagedTable{size: f.size, sum:
 
 const stagedRemoved = "removing the staged files of a finished, damaged or obsolete import"
 
+// freeStaging removes all staged files if the disk is full. Open calls it before it needs space.
+func (s *Store) freeStaging() error {
+	root := s.path(disk.StagingDir)
+	if names, _ := s.fs.List(root); len(names) == 0 || s.Space().Level < SpaceFull {
+		return nil // cleanStaging reports an error of List
+	}
+	s.cfg.Logger.Warn("disk is full; removing the staged files of unfinished imports", "dir", root)
+	err := s.fs.RemoveAll(root)
+	s.space.poll()
+	return err
+}
+
 // cleanStaging removes the staged files of imports that have finished or whose progress file is unreadable.
 func (s *Store) cleanStaging() error {
 	root := s.path(disk.StagingDir)

@@ -138,6 +138,28 @@ func (st *State) DurableApplied() (uint64, error) {
 	return m.applied, err
 }
 
+// DiskUsage estimates the bytes that the group's segments and flushed keys take, and how many of them Log.Reseed would
+// free. It may read from disk.
+func (st *State) DiskUsage() (total, freedByReseed int64, err error) {
+	leave, err := st.s.enter()
+	if err != nil {
+		return 0, 0, err
+	}
+	defer leave()
+	keys, err := st.s.stateDB.EstimateDiskUsage(stateSpan(st.group))
+	if err != nil {
+		return 0, 0, fmt.Errorf("estimate the size of group %d: %w", st.group, err)
+	}
+	var segments int64
+	for _, g := range st.log.segments() {
+		segments += g.size
+	}
+	if total = segments + int64(keys); st.hasReferences() {
+		return total, total, nil
+	}
+	return total, segments, nil
+}
+
 // Restored returns the export that the state was imported from, if any. It does not block.
 func (st *State) Restored() (Restored, bool) {
 	if r := st.restored.Load(); r != nil {

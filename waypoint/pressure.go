@@ -1,6 +1,9 @@
 package waypoint
 
 import (
+	"slices"
+	"strings"
+
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -9,27 +12,50 @@ import (
 
 // pressure returns the worse of the shard's disk pressure and this node's memory pressure. Only the leader calls it.
 func (s *shardReplica) pressure() rpc.Pressure {
-	disk := diskPressure(s.group)
-	memory := s.memory.Level()
-	switch {
-	case memory > disk:
+	disk := diskPressure(s.group.Reports())
+	if memory := s.memory.Level(); memory > disk.Level {
 		return rpc.Pressure{Level: memory, Reason: model.ReasonMemory}
-	case disk > rpc.LevelOK:
-		return rpc.Pressure{Level: disk, Reason: model.ReasonDisk}
-	}
-	return rpc.Pressure{}
-}
-
-// diskPressure returns the worst disk level among a group's live replicas, because every committed entry must fit on
-// each of them.
-func diskPressure(g *raft.Group) rpc.Level {
-	disk := rpc.LevelOK
-	for _, r := range g.Reports() {
-		if r.Live {
-			disk = max(disk, diskLevel(r.DiskLevel))
-		}
 	}
 	return disk
+}
+
+// diskPressure returns the pressure that the disks of a group's members put on its leader. Publishers are throttled or
+// rejected only if no quorum of live voters has more space, or the leader's own disk is full. Any other replica that is
+// short of space causes a warning, and falls behind if it must (G8).
+func diskPressure(reports []raft.Report) rpc.Pressure {
+	level, voters := rpc.LevelOK, 0
+	live := make([]rpc.Level, 0, 8) // of the voters
+	var full []string
+	for _, r := range reports {
+		if r.Voter {
+			voters++
+		}
+		if !r.Live {
+			continue
+		}
+		l := diskLevel(r.DiskLevel)
+		level = max(level, min(l, rpc.LevelWarn))
+		if r.Voter {
+			live = append(live, l)
+		}
+		if l == rpc.LevelFull {
+			full = append(full, r.Node)
+			if r.Self {
+				level = l
+			}
+		}
+	}
+	if slices.Sort(live); len(live) > 0 {
+		level = max(level, live[min(voters/2, len(live)-1)])
+	}
+	switch level {
+	case rpc.LevelOK:
+		return rpc.Pressure{}
+	case rpc.LevelFull:
+		slices.Sort(full)
+		return rpc.Pressure{Level: level, Reason: model.ReasonDisk, Nodes: strings.Join(full, ", ")}
+	}
+	return rpc.Pressure{Level: level, Reason: model.ReasonDisk}
 }
 
 func diskLevel(l storage.SpaceLevel) rpc.Level {

@@ -251,7 +251,7 @@ func (w *Waypoint) openMeta() error {
 		Seed:             meta.Seed{Policy: w.cfg.Policy, Shards: w.cfg.Shards},
 		MaxSubscriptions: w.cfg.MaxSubscriptions,
 		UndeleteWindow:   w.cfg.UndeleteWindow,
-		DiskPressure:     func() bool { return diskPressure(m.group) > rpc.LevelOK },
+		DiskPressure:     func() bool { return diskPressure(m.group.Reports()).Level > rpc.LevelOK },
 		Events:           w.publishEvent,
 		TimeScale:        w.cfg.TimeScale,
 		TestHook:         w.testHook(rpc.MetaGroup),

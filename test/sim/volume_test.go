@@ -1,69 +1,194 @@
 package sim
 
 import (
-	"context"
+	"math/rand/v2"
+	"strings"
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
+const (
+	smallVolume = 48 << 20
+	messageSize = 256 << 10
+)
+
+// volumeCluster is a cluster with the default storage settings on small volumes.
+type volumeCluster struct {
+	*Cluster
+	rng *rand.ChaCha8
+}
+
+func startOnSmallVolumes(t *testing.T) volumeCluster {
+	c := New(t, Options{
+		Waypoint: true,
+		Store: func(_ string, sc *storage.Config) {
+			sc.Reserve, sc.LowSpace, sc.FullSpace, sc.SegmentBytes, sc.StateMemory = 0, 0, 0, 0, 0
+		},
+		Tune: func(_ string, rc *raft.Config) { rc.NoBalance = false },
+	})
+	for _, name := range c.Names() {
+		c.Node(name).FS.SetFree(smallVolume)
+		c.Up(name)
+	}
+	return volumeCluster{c, rand.NewChaCha8([32]byte{})}
+}
+
+// subscribe creates a subscription that is named after its address.
+func (c volumeCluster) subscribe(name string) {
+	c.T.Helper()
+	request := admin.CreateSubscriptionRequest{Name: name, Address: name}
+	if _, err := c.Node("a").Admin().CreateSubscription(c.T.Context(), anonymous, request); err != nil {
+		c.T.Fatal(err)
+	}
+}
+
+func (c volumeCluster) unsubscribe(name string) {
+	c.T.Helper()
+	request := admin.DeleteSubscriptionRequest{SubscriptionRef: admin.SubscriptionRef{Name: name}, Now: true}
+	if _, err := c.Node("a").Admin().DeleteSubscription(c.T.Context(), request); err != nil {
+		c.T.Fatal(err)
+	}
+}
+
+// publish publishes one incompressible message at node a.
+func (c volumeCluster) publish(address string) store.Result {
+	payload := make([]byte, messageSize)
+	_, _ = c.rng.Read(payload) // never fails
+	result := make(answerChan, 1)
+	c.Node("a").Waypoint().Store().Publish(store.Publish{Address: address, Payload: payload, Receipt: result})
+	time.Sleep(50 * time.Millisecond)
+	return await(c.T, "an outcome", result)
+}
+
+// fill publishes so many bytes, all of which must be accepted.
+func (c volumeCluster) fill(address string, bytes int) {
+	c.T.Helper()
+	for stored := 0; stored < bytes; stored += messageSize {
+		if r := c.publish(address); r.Kind != store.Committed {
+			c.T.Fatalf("after %d of %d bytes: %+v", stored, bytes, r)
+		}
+	}
+}
+
+// generation returns the generation of a node's replica of the shard that stores an address.
+func (c volumeCluster) generation(node, address string) uint32 {
+	_, shard, _, _ := c.Node("a").Waypoint().Locate(address)
+	return c.Node(node).Store().Log(shard).Generation()
+}
+
 // With default settings and a follower down, a small volume holds a useful backlog, and the space comes back when the
 // backlog is gone. The follower then catches up from a snapshot.
 func TestG10SmallVolumeRecovers(t *testing.T) {
-	const volume, size = 48 << 20, 256 << 10
 	bubble(t, func(t *testing.T) {
-		c := New(t, Options{Waypoint: true, Store: func(_ string, sc *storage.Config) {
-			sc.Reserve, sc.LowSpace, sc.FullSpace, sc.SegmentBytes, sc.StateMemory = 0, 0, 0, 0, 0
-		}})
-		for _, name := range c.Names() {
-			c.Node(name).FS.SetFree(volume)
-			c.Up(name)
-		}
-		ctx, cancel := context.WithTimeout(context.Background(), 10*time.Minute)
-		defer cancel()
-		w := c.Node("a").Waypoint()
-		operator := c.Node("a").Admin()
-		subscribe := func(name string) {
-			if _, err := operator.CreateSubscription(ctx, anonymous, admin.CreateSubscriptionRequest{Name: name, Address: name}); err != nil {
-				t.Fatal(err)
-			}
-		}
-		rng := random(1)
-		publish := func(address string) bool {
-			payload := make([]byte, size)
-			for i := range payload {
-				payload[i] = byte(rng.Uint32()) // incompressible
-			}
-			result := make(answerChan, 1)
-			w.Store().Publish(store.Publish{Address: address, Payload: payload, Receipt: result})
-			time.Sleep(50 * time.Millisecond)
-			return await(t, "an answer", result).Kind == store.Committed
-		}
-		subscribe("backlog")
-		subscribe("next")
+		c := startOnSmallVolumes(t)
+		c.subscribe("backlog")
+		c.subscribe("next")
 		c.Down("c")
 		stored := 0
-		for publish("backlog") {
-			stored += size
+		r := c.publish("backlog")
+		for ; r.Kind == store.Committed; r = c.publish("backlog") {
+			stored += messageSize
 		}
-		if stored < volume/3 {
-			t.Errorf("refused after %d of %d bytes", stored, volume)
+		if stored < smallVolume/3 {
+			t.Errorf("refused after %d of %d bytes", stored, smallVolume)
 		}
-		remove := admin.DeleteSubscriptionRequest{SubscriptionRef: admin.SubscriptionRef{Name: "backlog"}, Now: true}
-		if _, err := operator.DeleteSubscription(ctx, remove); err != nil {
-			t.Fatal(err)
+		if text := r.Err.Description; !strings.Contains(text, "the disk is full on a") &&
+			!strings.Contains(text, "the disk is full on b") {
+			t.Errorf("the rejection %q names no node", text)
 		}
+		c.unsubscribe("backlog")
 		c.Await("the space is back", func() bool {
 			return c.Node("a").Store().Space().Level == storage.SpaceOK && c.Node("b").Store().Space().Level == storage.SpaceOK
 		})
-		c.Await("a publish is accepted", func() bool { return publish("next") })
+		c.Await("a publish is accepted", func() bool { return c.publish("next").Kind == store.Committed })
 		c.Up("c")
 		c.SettleWaypoints()
 	})
+}
+
+// A follower needs a snapshot that does not fit beside its outdated replica. It discards the replica and catches up,
+// and no publish is rejected meanwhile.
+func TestG10SnapshotReplacesOutdatedReplica(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := startOnSmallVolumes(t)
+		c.subscribe("backlog")
+		c.fill("backlog", 20<<20)
+		c.Down("c")
+		c.fill("backlog", 5<<20)
+		c.Up("c")
+		c.fill("backlog", 3<<20)
+		c.SettleWaypoints()
+		c.CheckWaypoints()
+		if got := c.generation("c", "backlog"); got != 1 {
+			t.Errorf("c has discarded its replica %d times, want 1", got)
+		}
+	})
+}
+
+// The follower keeps its outdated replica while the third node is down, although that leaves the shard without a quorum.
+func TestG01OutdatedReplicaIsKeptWhileANodeIsDown(t *testing.T) {
+	testenv.SoakOnly(t)
+	bubble(t, func(t *testing.T) {
+		c := startOnSmallVolumes(t)
+		c.subscribe("backlog")
+		c.fill("backlog", 22<<20)
+		c.Down("c")
+		c.fill("backlog", 6<<20)
+		c.Down("b")
+		c.Up("c")
+		for range 100 {
+			time.Sleep(100 * time.Millisecond)
+			if c.Node("c").Store().Space().Waiting || c.generation("c", "backlog") != 0 {
+				t.Fatal("c has filled its disk or discarded its replica")
+			}
+		}
+		c.Up("b")
+		c.SettleWaypoints()
+		c.CheckWaypoints()
+	})
+}
+
+// Other files take a part of one node's volume, so the backlog does not fit there. The other two nodes continue,
+// whichever node led, and the node catches up when the backlog is gone.
+func TestG08OneFullDiskRejectsNothing(t *testing.T) {
+	for _, role := range []string{"follower", "leader"} {
+		t.Run(role, func(t *testing.T) {
+			if role == "leader" {
+				testenv.SoakOnly(t)
+			}
+			bubble(t, func(t *testing.T) {
+				c := startOnSmallVolumes(t)
+				c.subscribe("backlog")
+				time.Sleep(5 * time.Second) // the balancer moves the leaders
+				_, _, small, _ := c.Node("a").Waypoint().Locate("backlog")
+				if role == "follower" {
+					small = map[string]string{"a": "b", "b": "c", "c": "a"}[small]
+				}
+				c.Node(small).FS.SetFree(14 << 20)
+				for stored, end := 0, time.Now().Add(10*time.Second); stored < 20<<20; {
+					if r := c.publish("backlog"); r.Kind == store.Committed {
+						stored, end = stored+messageSize, time.Now().Add(10*time.Second)
+					} else if role == "follower" || time.Now().After(end) {
+						t.Fatalf("after %d bytes: %+v", stored, r)
+					}
+				}
+				time.Sleep(3 * time.Second)
+				if c.Node(small).Store().Space().Waiting || c.generation(small, "backlog") != 0 {
+					t.Fatalf("%s has filled its disk, or discarded its replica in vain", small)
+				}
+				c.unsubscribe("backlog")
+				c.SettleWaypoints()
+				c.CheckWaypoints()
+			})
+		})
+	}
 }
 
 // anonymous is the caller of admin operations on a cluster without logins.

@@ -3,7 +3,7 @@ package faultfs
 import "github.com/cockroachdb/pebble/v2/vfs"
 
 // capacity limits the free space. It counts the bytes written and removed through this file system after the limit is
-// set. A hard link counts once per name, and RemoveAll returns no space.
+// set. A hard link counts once per name.
 type capacity struct {
 	free  int64 // -1: no limit
 	total int64
@@ -57,6 +57,16 @@ func (fs *FS) sizeOf(name string) int64 {
 		return 0
 	}
 	return info.Size()
+}
+
+// sizeOfTree returns the size of a file, or of all files below a directory.
+func (fs *FS) sizeOfTree(name string) int64 {
+	size := fs.sizeOf(name)
+	children, _ := fs.FS.List(name) // fails for a file
+	for _, child := range children {
+		size += fs.sizeOfTree(fs.PathJoin(name, child))
+	}
+	return size
 }
 
 func (fs *FS) limited() (u vfs.DiskUsage, ok bool) {

@@ -198,7 +198,12 @@ func (fs *FS) RemoveAll(name string) error {
 	if err := fs.inject(name, Remove); err != nil {
 		return err
 	}
-	return fs.FS.RemoveAll(name)
+	old := fs.sizeOfTree(name)
+	err := fs.FS.RemoveAll(name)
+	if err == nil {
+		fs.release(old)
+	}
+	return err
 }
 
 func (fs *FS) Lock(name string) (io.Closer, error) {

@@ -138,8 +138,7 @@ func (s *shard) handleSelectorStatus(m *pb.SelectorStatus) {
 func (s *shard) setRefusals(topics map[string]*amqp.Error, selected map[string]refusedSelectors, p rpc.Pressure) {
 	var next *refusals
 	if p.Level >= rpc.LevelFull {
-		next = &refusals{all: refusalError(s.id, &pb.Refusal{Reason: uint32(p.Reason), RetryAfterMs: p.RetryAfterMS}),
-			topics: topics, selected: selected}
+		next = &refusals{all: refusalError(s.id, p.Refusal()), topics: topics, selected: selected}
 	} else if len(topics)+len(selected) > 0 {
 		next = &refusals{topics: topics, selected: selected}
 	}

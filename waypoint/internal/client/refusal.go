@@ -42,6 +42,8 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 	switch {
 	case reason == model.ReasonLimit && r.Subscription != "":
 		e.Description = fmt.Sprintf("subscription %s is at its limit (%d of %d)", r.Subscription, r.Used, r.Limit)
+	case reason == model.ReasonDisk && r.Nodes != "":
+		e.Description = "not stored: the disk is full on " + r.Nodes + "; consume or purge a backlog, or add disk space"
 	case reason == model.ReasonRemoved:
 		e.Description = "not stored: the queue or subscription was just deleted; publish the message again"
 	case reason == model.ReasonUnauthorized:

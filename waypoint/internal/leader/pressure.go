@@ -76,7 +76,9 @@ func (p *backpressure) nodeRefusal() *pb.Refusal {
 	if p.pressure.Level < rpc.LevelFull {
 		return nil
 	}
-	return &pb.Refusal{Condition: condLimit, Reason: uint32(p.pressure.Reason), RetryAfterMs: p.pressure.RetryAfterMS}
+	r := p.pressure.Refusal()
+	r.Condition = condLimit
+	return r
 }
 
 // topicRefusal returns the refusal for publishes to a topic, or nil.

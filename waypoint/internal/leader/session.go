@@ -168,7 +168,9 @@ const (
 )
 
 // refusalBytes returns the approximate encoded size of a refusal.
-func refusalBytes(r *pb.Refusal) int { return 48 + len(r.Condition) + len(r.Subscription) }
+func refusalBytes(r *pb.Refusal) int {
+	return 48 + len(r.Condition) + len(r.Subscription) + len(r.Nodes)
+}
 
 // sendWelcome completes the handshake. A Welcome must list all refusals, so beyond maxWelcomeBytes they lose the name
 // of their subscription instead.

@@ -420,9 +420,11 @@ type Refusal struct {
 	// reason is a model.Reason.
 	Reason uint32 `protobuf:"varint,3,opt,name=reason,proto3" json:"reason,omitempty"`
 	// limit and used are the limit that was reached and its current usage, in messages or bytes.
-	Limit         uint64 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
-	Used          uint64 `protobuf:"varint,5,opt,name=used,proto3" json:"used,omitempty"`
-	RetryAfterMs  uint32 `protobuf:"varint,6,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
+	Limit        uint64 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
+	Used         uint64 `protobuf:"varint,5,opt,name=used,proto3" json:"used,omitempty"`
+	RetryAfterMs uint32 `protobuf:"varint,6,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
+	// nodes lists the nodes whose disks are full, separated by commas.
+	Nodes         string `protobuf:"bytes,7,opt,name=nodes,proto3" json:"nodes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -499,6 +501,13 @@ func (x *Refusal) GetRetryAfterMs() uint32 {
 	return 0
 }
 
+func (x *Refusal) GetNodes() string {
+	if x != nil {
+		return x.Nodes
+	}
+	return ""
+}
+
 // AckRefusals lets the shard discard the stream's refusals up to and including `through` (client to leader).
 type AckRefusals struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -550,6 +559,7 @@ type Pressure struct {
 	Level         uint32                 `protobuf:"varint,1,opt,name=level,proto3" json:"level,omitempty"`
 	Reason        uint32                 `protobuf:"varint,2,opt,name=reason,proto3" json:"reason,omitempty"`
 	RetryAfterMs  uint32                 `protobuf:"varint,3,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
+	Nodes         string                 `protobuf:"bytes,4,opt,name=nodes,proto3" json:"nodes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -603,6 +613,13 @@ func (x *Pressure) GetRetryAfterMs() uint32 {
 		return x.RetryAfterMs
 	}
 	return 0
+}
+
+func (x *Pressure) GetNodes() string {
+	if x != nil {
+		return x.Nodes
+	}
+	return ""
 }
 
 // TopicStatus updates the set of addresses that refuse publishes (leader to client). The set is empty when a session
@@ -2261,20 +2278,22 @@ const file_session_proto_rawDesc = "" +
 	"\x0eRefusedPublish\x12\x1d\n" +
 	"\n" +
 	"stream_seq\x18\x01 \x01(\x04R\tstreamSeq\x12,\n" +
-	"\arefusal\x18\x02 \x01(\v2\x12.posthouse.RefusalR\arefusal\"\xb3\x01\n" +
+	"\arefusal\x18\x02 \x01(\v2\x12.posthouse.RefusalR\arefusal\"\xc9\x01\n" +
 	"\aRefusal\x12\x1c\n" +
 	"\tcondition\x18\x01 \x01(\tR\tcondition\x12\"\n" +
 	"\fsubscription\x18\x02 \x01(\tR\fsubscription\x12\x16\n" +
 	"\x06reason\x18\x03 \x01(\rR\x06reason\x12\x14\n" +
 	"\x05limit\x18\x04 \x01(\x04R\x05limit\x12\x12\n" +
 	"\x04used\x18\x05 \x01(\x04R\x04used\x12$\n" +
-	"\x0eretry_after_ms\x18\x06 \x01(\rR\fretryAfterMs\"'\n" +
+	"\x0eretry_after_ms\x18\x06 \x01(\rR\fretryAfterMs\x12\x14\n" +
+	"\x05nodes\x18\a \x01(\tR\x05nodes\"'\n" +
 	"\vAckRefusals\x12\x18\n" +
-	"\athrough\x18\x01 \x01(\x04R\athrough\"^\n" +
+	"\athrough\x18\x01 \x01(\x04R\athrough\"t\n" +
 	"\bPressure\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\rR\x06reason\x12$\n" +
-	"\x0eretry_after_ms\x18\x03 \x01(\rR\fretryAfterMs\"\x8d\x01\n" +
+	"\x0eretry_after_ms\x18\x03 \x01(\rR\fretryAfterMs\x12\x14\n" +
+	"\x05nodes\x18\x04 \x01(\tR\x05nodes\"\x8d\x01\n" +
 	"\vTopicStatus\x123\n" +
 	"\brefusing\x18\x01 \x03(\v2\x17.posthouse.TopicRefusalR\brefusing\x12\x18\n" +
 	"\acleared\x18\x02 \x03(\tR\acleared\x12/\n" +

@@ -35,6 +35,7 @@ type Pressure struct {
 	Level        Level
 	Reason       model.Reason // ReasonDisk or ReasonMemory
 	RetryAfterMS uint32       // passed on to refused publishers
+	Nodes        string       // the nodes whose disks are full, separated by commas; set only at LevelFull
 }
 
 // Log logs the change from previous to p in terms of its effect on publishers.
@@ -44,6 +45,9 @@ func (p Pressure) Log(log *slog.Logger, previous Pressure) {
 		reason = previous.Reason
 	}
 	args := []any{"reason", reason.String(), "level", p.Level.String(), "previous", previous.Level.String()}
+	if p.Nodes != "" {
+		args = append(args, "nodes", p.Nodes)
+	}
 	switch {
 	case p.Level >= LevelFull:
 		log.Warn("shard is full; refusing publishes", args...)
@@ -63,10 +67,18 @@ func (p Pressure) Proto() *pb.Pressure {
 	if p == (Pressure{}) {
 		return nil
 	}
-	return &pb.Pressure{Level: uint32(p.Level), Reason: uint32(p.Reason), RetryAfterMs: p.RetryAfterMS}
+	return &pb.Pressure{Level: uint32(p.Level), Reason: uint32(p.Reason), RetryAfterMs: p.RetryAfterMS, Nodes: p.Nodes}
+}
+
+// Refusal returns the refusal for a publish at LevelFull, without a condition.
+func (p Pressure) Refusal() *pb.Refusal {
+	return &pb.Refusal{Reason: uint32(p.Reason), RetryAfterMs: p.RetryAfterMS, Nodes: p.Nodes}
 }
 
 // PressureFromProto is the inverse of Pressure.Proto.
 func PressureFromProto(p *pb.Pressure) Pressure {
-	return Pressure{Level: Level(p.GetLevel()), Reason: model.Reason(p.GetReason()), RetryAfterMS: p.GetRetryAfterMs()}
+	return Pressure{
+		Level: Level(p.GetLevel()), Reason: model.Reason(p.GetReason()),
+		RetryAfterMS: p.GetRetryAfterMs(), Nodes: p.GetNodes(),
+	}
 }

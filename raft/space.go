@@ -1,0 +1,114 @@
+package raft
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/posthouse/posthouse/storage"
+)
+
+// A replica that is short of disk space must not hold up the others, and must recover without an operator:
+//
+//  1. While the other replicas form a quorum, it refuses entries and snapshots that would leave it less than half of
+//     FullSpace, and so falls behind. If it wrote until the disk was full, it could not even store the entries that
+//     delete the backlog.
+//  2. If the leader's replica would fit in place of its own, it discards its own and rejoins as a new member, like a
+//     damaged replica (see members.go). A snapshot therefore needs no room for a second copy.
+//  3. It discards only while every other node is a healthy voter that is ahead of it. Raft's safety does not depend on
+//     this, because the new generation never votes as the old one. The rule keeps a copy that might still be needed.
+//
+// Keeping the replica's ID would spare the membership changes, but it would then vote without the entries that it has
+// acknowledged.
+
+// minFree returns the free bytes that a replica keeps while the group can do without it.
+func (g *Group) minFree() int64 { return g.cfg.Store.FullSpace() / 2 }
+
+// healthyPeers returns the status of the group's leader, and of the live peers that vote in its term and have disk
+// space, which may include the leader. The leader is nil if no live peer leads.
+func (g *Group) healthyPeers() (leader *groupStatus, healthy []*groupStatus) {
+	for s, gs := range g.peerReplicas() {
+		if gs.Leader && (leader == nil || gs.Term > leader.Term) {
+			leader = gs
+		}
+		if gs.Voter && s.Level < storage.SpaceFull {
+			healthy = append(healthy, gs)
+		}
+	}
+	return leader, slices.DeleteFunc(healthy, func(gs *groupStatus) bool {
+		return leader == nil || gs.Term != leader.Term || !slices.Contains(leader.Members, gs.Replica)
+	})
+}
+
+// peersHaveQuorum reports whether the group can commit entries without this replica.
+func (g *Group) peersHaveQuorum() bool {
+	leader, healthy := g.healthyPeers()
+	return leader != nil && len(healthy) > len(leader.Members)/2
+}
+
+// refusesEntries reports whether this replica stays behind to save its remaining disk space.
+func (g *Group) refusesEntries() bool {
+	space := g.node.space()
+	return space.Total > 0 && space.Free < g.minFree() && g.peersHaveQuorum()
+}
+
+// checkSpace runs periodically. A leader measures its replica for followers with a full disk, and such a follower
+// checks whether that would fit in place of its own.
+func (g *Group) checkSpace() {
+	var size int64
+	isFull := func(r Report) bool { return r.Live && r.DiskLevel == storage.SpaceFull }
+	if g.Leadership().Leader && slices.ContainsFunc(g.Reports(), isFull) {
+		size, _, _ = g.state.DiskUsage() // 0 after an error, which means unknown
+	}
+	g.reportedSize.Store(size)
+	if g.refusesEntries() {
+		if leader, _ := g.healthyPeers(); leader != nil {
+			g.requestDiscard(leader.Size)
+		}
+	}
+}
+
+// admitOffer returns an error that wraps storage.ErrNoSpace if a snapshot of the given size is not expected to fit.
+// others is the size of the snapshots that the node's other groups are receiving. The size is an upper estimate, so a
+// replica that the quorum needs tries anyway.
+func (g *Group) admitOffer(im *storage.Import, size, others int64) error {
+	space := g.cfg.Store.PollSpace()
+	needed := max(size-im.Staged(), 0) + others + g.minFree()
+	if space.Total == 0 || space.Free >= needed || !g.peersHaveQuorum() {
+		return nil
+	}
+	return fmt.Errorf("%w: the snapshot needs about %d bytes, and %d are free", storage.ErrNoSpace, needed, space.Free)
+}
+
+// requestDiscard makes Group.run discard the replica if shouldDiscard allows it.
+func (g *Group) requestDiscard(leaderSize int64) {
+	if g.instance() != nil && g.shouldDiscard(leaderSize) {
+		g.discardFor.Store(leaderSize)
+		g.reopen("the replica is outdated, and its disk space is needed")
+	}
+}
+
+// shouldDiscard reports whether this replica is expendable, and a copy of the leader's would fit only in its place.
+// leaderSize is 0 if it is unknown.
+func (g *Group) shouldDiscard(leaderSize int64) bool {
+	_, healthy := g.healthyPeers()
+	applied, _, _ := g.fsm.current()
+	lags := func(gs *groupStatus) bool { return gs.Applied <= applied || gs.Last < g.log.Last() }
+	if leaderSize <= 0 || len(healthy) < max(len(g.node.peers), 2) || slices.ContainsFunc(healthy, lags) {
+		return false
+	}
+	_, freed, err := g.state.DiskUsage()
+	space := g.cfg.Store.PollSpace()
+	left := space.Free - leaderSize
+	return err == nil && !space.Waiting && left < g.minFree() && left+freed >= g.cfg.Store.FullSpace()
+}
+
+// discardIfRequested completes requestDiscard. The Raft instance must be closed. Closing takes time, so it checks the
+// conditions again.
+func (g *Group) discardIfRequested() {
+	size := g.discardFor.Swap(0)
+	if errors.Join(g.ctx.Err(), g.Err()) == nil && g.shouldDiscard(size) && g.reseed() {
+		g.logger.Warn("discarded the outdated replica to make room for a snapshot; it rejoins as a new member",
+			"replica", g.Replica(), "snapshot_bytes", size)
+	}
+}
