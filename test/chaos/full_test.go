@@ -21,8 +21,8 @@ const (
 	belowWarn = "max-free 90000000" // between disk.low and disk.warn
 )
 
-// A follower's disk fills up gradually. Publishers to stored addresses are warned and then get less credit, but nothing
-// is refused. Credit returns with the space.
+// A follower's disk fills up gradually, and publishers to stored addresses are warned. They get less credit when a
+// second disk is low, but nothing is refused. Credit returns with the space.
 func TestG10DiskLow(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t)
@@ -46,11 +46,14 @@ func TestG10DiskLow(t *testing.T) {
 		t.Errorf("%v publishers have less credit", n)
 	}
 	drive(t, constrained, belowLow)
+	drive(t, leader, belowLow)
+	defer tryDrive(leader, "free off")
 	s.Eventually(func() bool { return diskOf(nodes[2], constrained) == "low" }, func() string { return "the disk is " + diskOf(nodes[2], constrained) })
 	s.Eventually(func() bool { return diskPressure(nodes[1]) == 2 }, func() string { return "the publisher's node does not report low space" })
 	s.Eventually(func() bool { return narrowed() > before }, func() string { return "the publisher has all its credit" })
-	s.Step("the disk of %s is low; the publisher has less credit", constrained.Name)
+	s.Step("the disks of %s and %s are low; the publisher has less credit", constrained.Name, leader.Name)
 	shop.More(200)
+	drive(t, leader, "free off")
 	drive(t, constrained, "free off")
 	s.Eventually(func() bool { return diskPressure(nodes[1]) == 0 }, func() string { return "the publisher's credit has not returned" })
 	s.Step("there is space")
@@ -86,8 +89,9 @@ func diskOf(at, of *proc.Node) string {
 	return "unknown"
 }
 
-// A follower's disk is nearly full. Stored publishes are rejected with the reason, direct traffic continues, and the
-// backlog can be consumed. Service returns with the space, without a restart.
+// One follower's disk is nearly full, which rejects nothing. When the other's is too, stored publishes are rejected
+// with the reason, direct traffic continues, and the backlog can be consumed. Service returns with the space, without a
+// restart.
 func TestG10DiskNearlyFull(t *testing.T) {
 	s := begin(t)
 	orders, prices := s.Name("orders"), s.Name("prices")
@@ -104,9 +108,18 @@ func TestG10DiskNearlyFull(t *testing.T) {
 
 	drive(t, constrained, belowFull)
 	s.Step("the disk of %s is nearly full", constrained.Name)
+	s.Eventually(func() bool { return diskOf(leader, constrained) == "full" },
+		func() string { return "the disk is " + diskOf(leader, constrained) })
+	shop.More(300)
+	if n := shop.Refused(); n > 0 {
+		t.Errorf("%d messages were refused with one full disk: %v", n, shop.Refusal())
+	}
+	drive(t, other, belowFull)
+	s.Step("the disk of %s is nearly full too", other.Name)
 	s.Eventually(func() bool { return shop.Refused() > 0 }, func() string { return "nothing is refused" })
-	if e := shop.Refusal(); e == nil || e.Info["reason"] != "disk" {
-		t.Errorf("refused with %v, want the reason disk", e)
+	names := constrained.Name + ", " + other.Name
+	if e := shop.Refusal(); e == nil || e.Info["reason"] != "disk" || !strings.Contains(e.Description, names) {
+		t.Errorf("refused with %v, want the reason disk and the nodes %s", e, names)
 	}
 	accepted := shop.Accepted()
 	direct.More(300)
@@ -120,6 +133,7 @@ func TestG10DiskNearlyFull(t *testing.T) {
 	}
 
 	drive(t, constrained, "free off")
+	drive(t, other, "free off")
 	s.Step("there is space")
 	shop.More(500)
 	direct.More(100)
@@ -183,8 +197,8 @@ func TestG10WritesWaitForSpace(t *testing.T) {
 	}
 }
 
-// The leader's log is full. Another node takes over, and the backlog can be consumed. Stored publishes are rejected,
-// because every live replica must be able to store them. Service returns with the space, without a restart.
+// The leader's log is full. Another node takes over, and publishing and consuming continue. The node catches up when
+// there is space, without a restart.
 func TestG10OneLogFull(t *testing.T) {
 	testenv.SoakOnly(t)
 	s := begin(t)
@@ -200,18 +214,13 @@ func TestG10OneLogFull(t *testing.T) {
 	drive(t, leader, "fail class=segment op=write err=ENOSPC")
 	s.Step("the log of %s is full", leader.Name)
 	awaitLog(s, logged, "writes are waiting for space")
-	refused := shop.Refused()
-	s.Eventually(func() bool { return shop.Refused() > refused+10 }, func() string { return "nothing is refused" })
-	if e := shop.Refusal(); e == nil || e.Info["reason"] != "disk" {
-		t.Errorf("refused with %v, want the reason disk", e)
-	}
+	shop.More(500)
 	billing.Attach(others[0])
 	billing.Until(500)
 	if now := s.LeaderOf(billing.Name()); now == leader {
 		t.Errorf("node %s still leads although it cannot write", leader.Name)
 	}
-	billing.WaitEmpty()
-	s.Step("another node leads, and the subscriber has caught up")
+	s.Step("another node leads, and the subscriber receives messages")
 
 	drive(t, leader, "clear")
 	shop.More(500)

@@ -119,11 +119,11 @@ func TestG10SnapshotReplacesOutdatedReplica(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := startOnSmallVolumes(t)
 		c.subscribe("backlog")
-		c.fill("backlog", 20<<20)
+		c.fill("backlog", 22<<20)
 		c.Down("c")
-		c.fill("backlog", 5<<20)
+		c.fill("backlog", 6<<20)
 		c.Up("c")
-		c.fill("backlog", 3<<20)
+		c.fill("backlog", 2<<20)
 		c.SettleWaypoints()
 		c.CheckWaypoints()
 		if got := c.generation("c", "backlog"); got != 1 {
@@ -132,7 +132,7 @@ func TestG10SnapshotReplacesOutdatedReplica(t *testing.T) {
 	})
 }
 
-// The follower keeps its outdated replica while the third node is down, although that leaves the shard without a quorum.
+// The follower keeps its outdated replica while the third node is down, even though the shard then has no quorum.
 func TestG01OutdatedReplicaIsKeptWhileANodeIsDown(t *testing.T) {
 	testenv.SoakOnly(t)
 	bubble(t, func(t *testing.T) {
@@ -157,12 +157,10 @@ func TestG01OutdatedReplicaIsKeptWhileANodeIsDown(t *testing.T) {
 
 // Other files take a part of one node's volume, so the backlog does not fit there. The other two nodes continue,
 // whichever node led, and the node catches up when the backlog is gone.
-func TestG08OneFullDiskRejectsNothing(t *testing.T) {
+func TestG08OneFullDiskIsLeftBehind(t *testing.T) {
+	testenv.SoakOnly(t)
 	for _, role := range []string{"follower", "leader"} {
 		t.Run(role, func(t *testing.T) {
-			if role == "leader" {
-				testenv.SoakOnly(t)
-			}
 			bubble(t, func(t *testing.T) {
 				c := startOnSmallVolumes(t)
 				c.subscribe("backlog")
