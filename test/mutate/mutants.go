@@ -75,6 +75,12 @@ var mutants = []mutant{
 		assertion: `not within a minute: the fatal error from the unwritable log`,
 	},
 	{
+		name: "outdated-replica-kept", guarantee: "G10",
+		edits: []edit{{"raft/snapshot_receive.go", `g.requestDiscard(o.Size)`, ``}},
+		pkg:   "./test/sim", test: "TestG10SnapshotReplacesOutdatedReplica",
+		assertion: `not within a minute: all replicas are equal`,
+	},
+	{
 		name: "lease-ignored", guarantee: "G2",
 		edits: []edit{{"waypoint/internal/client/client.go", `if int64(c.cfg.Clock()) < l.expiry.Load() {`, `if l.expiry.Load() > 0 {`}},
 		pkg:   "./waypoint/internal/client", test: "TestG02PublishesWaitAfterSuspension",

@@ -295,13 +295,15 @@ func TestG08BackpressureAndIdlenessAreNotStalls(t *testing.T) {
 			t.Fatalf("%d messages were accepted and %d delivered, want 3 and 0", n, got)
 		}
 
-		c.Node("b").FS.SetFree(512 << 10)
-		c.Await("the disk is full", func() bool { return w.ClientStatus().Shards[0].Pressure.Level.String() == "full" })
+		for _, name := range c.Names() { // a leader would hand over if its disk were the only full one
+			c.Node(name).FS.SetFree(512 << 10)
+		}
+		c.Await("the disks are full", func() bool { return w.ClientStatus().Shards[0].Pressure.Level.String() == "full" })
 		remove := admin.DeleteSubscriptionRequest{SubscriptionRef: admin.SubscriptionRef{ID: full.ID}, Now: true}
 		if _, err := operator.DeleteSubscription(t.Context(), remove); err != nil {
 			t.Fatal(err)
 		}
-		steady("the leader's disk is full")
+		steady("the disks are full")
 		if n := publisher.accepted.Load(); n != 3 {
 			t.Fatalf("%d messages were accepted, want 3", n)
 		}
