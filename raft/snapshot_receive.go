@@ -45,8 +45,7 @@ func (in *snapshotReceiver) serve(c net.Conn) {
 	defer func() { <-in.slot }()
 	t := &transferStream{conn: st, idle: in.group.cfg.TransferIdle}
 	if err := in.receive(t); errors.Is(err, storage.ErrNoSpace) {
-		in.group.logger.Warn("cannot receive a snapshot; the replica stays behind until space is freed or the backlog shrinks",
-			"error", err)
+		in.group.logger.Warn("cannot receive a snapshot until space is freed or the backlog shrinks", "error", err)
 	} else if err != nil && in.group.ctx.Err() == nil {
 		in.group.logger.Info("snapshot transfer interrupted", "error", err)
 	}

@@ -156,7 +156,8 @@ func (t *table) resourceSettings(c *Config) {
 		detail("No peer can make the node exceed it.",
 			"Unless set, it is lowered to 80% of the container's limit or the machine's memory.")
 	t.value("disk.warn", "2GiB", "free space below which publishers are warned", size(&d.Warn)).
-		detail("One node causes a warning; throttling and rejection start when no quorum has more space. Unless set, it is twice disk.low.")
+		detail("One node causes a warning; throttling and rejection start when no quorum has more space. " +
+			"Unless set, it is twice disk.low.")
 	t.value("disk.low", "1GiB", "free space below which publishers are throttled", size(&d.Low)).
 		detail("Publishers get 1/64 of their credit. Unless set, it is at most 1/4 of the volume.")
 	t.value("disk.full", "256MiB", "free space below which nothing more is stored", size(&d.Full)).
