@@ -65,15 +65,23 @@ type Report struct {
 	DiskLevel storage.SpaceLevel
 	Applied   uint64
 	LastIndex uint64 // last index in the member's log
+	Damaged   bool   // see Status.Damaged
 
 	FeatureLevel uint32 // see Node.SetFeatureLevel
+
+	// For this node's own replica, only Group.Survey sets these.
+	CaughtUp bool   // see Group.CaughtUp
+	Problem  string // see Status.Problem
 }
+
+// canTakeOver reports whether leadership may be transferred to the member.
+func (r Report) canTakeOver() bool { return !r.Self && r.Voter && r.Live && !r.Damaged }
 
 // Status describes this node's replica of a group, for operators and metrics.
 type Status struct {
 	Leadership
-	// State is "leader", "follower", "candidate", "waiting" (for the cluster to form), "damaged" (waiting to be
-	// reseeded), "removed", "failed" or "closed".
+	// State is "leader", "follower", "candidate", "waiting" (for the cluster to form), "damaged" (not voting until
+	// it is reseeded), "removed", "failed" or "closed".
 	State         string
 	Replica       string
 	LastIndex     uint64
@@ -86,4 +94,7 @@ type Status struct {
 	ProposalBytes int
 	Suspended     bool  // the watchdog has disconnected this replica
 	Installed     int64 // snapshots installed from a leader since the group was opened
+
+	Damaged bool   // the replica has lost data and does not serve; State shows whether it still votes
+	Problem string // describes the damage, or why the replica has stopped; otherwise ""
 }

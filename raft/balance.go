@@ -50,7 +50,7 @@ type balancer struct {
 func (b *balancer) check() {
 	g, self := b.group, b.group.node.Name()
 	inst := g.instance()
-	if inst == nil || inst.raft.State() != hraft.Leader {
+	if inst == nil || inst.raft.State() != hraft.Leader || g.isDamaged() { // a witness hands over by itself
 		b.since = nil
 		return
 	}
@@ -86,8 +86,8 @@ func (b *balancer) check() {
 	}
 }
 
-// survey returns the voters, and those that are fit to lead: not stranded and, unless they lead already, live, with the
-// log up to minIndex and with free disk space. It also updates since, which leaves out followers that have more stalls
+// survey returns the voters, and those that are fit to lead: not stranded and, unless they lead already, live,
+// intact, with the log up to minIndex and with free disk space. It also updates since, which leaves out followers that have more stalls
 // than this leader or that stalled recently.
 func (b *balancer) survey(minIndex uint64, stalls stallReports) (voters, fit []string) {
 	reports := slices.DeleteFunc(b.group.Reports(), func(r Report) bool { return !r.Voter })
@@ -97,7 +97,7 @@ func (b *balancer) survey(minIndex uint64, stalls stallReports) (voters, fit []s
 	own, last := stalls.score(b.group.node.Name(), voters, Stall.suspected), b.group.lastHandover()
 	since := map[string]time.Time{}
 	for _, r := range reports {
-		eligible := r.Self || r.Live && r.LastIndex >= minIndex && r.DiskLevel < storage.SpaceFull
+		eligible := r.Self || r.canTakeOver() && r.LastIndex >= minIndex && r.DiskLevel < storage.SpaceFull
 		if !eligible || stalls.stranded(r.Node, voters) {
 			continue
 		}

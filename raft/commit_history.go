@@ -1,6 +1,7 @@
 package raft
 
 import (
+	"slices"
 	"sync"
 	"time"
 )
@@ -49,14 +50,18 @@ func (inst *instance) caughtUpIndex() uint64 {
 	return inst.commits.minIndex(time.Now(), inst.raft.CommitIndex())
 }
 
-// CaughtUp reports whether this replica has reached its leader's commit index at least once since it was opened. From
-// then on it can complete a quorum without delay, so a rolling restart may proceed to the next node (G12).
+// CaughtUp reports whether this replica can stand in for any other, so that a rolling restart or replacement may proceed
+// to the next node (G12). That requires an intact, running replica that at some time since it was opened was a voter
+// (see isKnownVoter) and had reached its leader's commit index.
 func (g *Group) CaughtUp() bool {
+	if g.Err() != nil || g.isDamaged() {
+		return false
+	}
 	if g.caughtUp.Load() {
 		return true
 	}
 	inst := g.instance()
-	if inst == nil {
+	if inst == nil || !g.isKnownVoter() {
 		return false
 	}
 	reached := g.Leadership().Leader
@@ -69,4 +74,18 @@ func (g *Group) CaughtUp() bool {
 		g.caughtUp.Store(true)
 	}
 	return reached
+}
+
+// isKnownVoter reports whether this replica is a voter in the committed configuration, and in the latest one of every
+// live voter. A promotion can commit without one of the voters, which until it has the entry neither asks for this
+// replica's vote nor grants its own. The replica's predecessor has been removed before; see nextChange.
+func (g *Group) isKnownVoter() bool {
+	self := g.Replica()
+	_, _, committed := g.fsm.current()
+	for _, gs := range g.peerReplicas() {
+		if committed.hasVoter(gs.Replica) && len(gs.Voters) > 0 && !slices.Contains(gs.Voters, self) {
+			return false
+		}
+	}
+	return committed.hasVoter(self)
 }

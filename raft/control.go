@@ -51,9 +51,14 @@ type groupStatus struct {
 	// Config is the index of the latest configuration that the replica has applied, and Members its server IDs.
 	Config  uint64
 	Members []string
+	// Voters holds the voters of the replica's latest configuration, committed or not. It is empty unless Raft is running.
+	Voters   []string `json:",omitempty"`
+	CaughtUp bool     `json:",omitempty"` // see Group.CaughtUp
+	Damaged  bool     `json:",omitempty"` // see Status.Damaged
+	Problem  string   `json:",omitempty"` // see Status.Problem
 	// MemberAt is the index of the latest committed configuration known to include this replica, or 0.
 	MemberAt uint64
-	// Opened is the replica's durable state when it was opened. It is nil if the log is damaged.
+	// Opened is the replica's durable state when it was opened. It is nil if the replica was too damaged to vote.
 	Opened *durableState `json:",omitempty"`
 	// Handover is the latest handover by a stalled leader that the replica knows of.
 	Handover handover `json:",omitzero"`

@@ -43,6 +43,10 @@ func (c configuration) has(id string) bool {
 	return slices.ContainsFunc(c.servers, func(s hraft.Server) bool { return string(s.ID) == id })
 }
 
+func (c configuration) hasVoter(id string) bool {
+	return slices.ContainsFunc(c.servers, func(s hraft.Server) bool { return string(s.ID) == id && s.Suffrage == hraft.Voter })
+}
+
 var (
 	_ hraft.BatchingFSM = (*fsm)(nil)
 	_ hraft.FSMSnapshot = (*fsmSnapshot)(nil)

@@ -1,6 +1,7 @@
 package raft
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -54,7 +55,7 @@ type Group struct {
 	counts         groupCounters
 	applyTime      prometheus.Observer
 
-	opened *durableState // nil if the replica is damaged
+	opened *durableState // nil if the replica was too damaged to vote
 
 	mu         sync.Mutex
 	inst       *instance
@@ -62,6 +63,7 @@ type Group struct {
 	leadership Leadership
 	watchers   map[*watcher]struct{}
 	err        error // why the replica is not running
+	damaged    error // why the replica must be reseeded; see damage.go
 
 	handover   handover
 	handoverAt time.Time
@@ -91,9 +93,10 @@ func newGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 	g.clock = &groupClock{group: g}
 	g.sender = &snapshotSender{group: g, transfers: map[string]*transfer{}}
 	g.receiver = &snapshotReceiver{group: g, slot: make(chan struct{}, 1)}
+	g.damaged = g.findDamage()
 	if reason := n.record().Removed[id]; reason != "" {
 		g.err = fmt.Errorf("%w: %s", ErrRemoved, reason)
-	} else if g.damage() == nil { // a damaged log is discarded before it is used
+	} else if g.damaged == nil || g.canWitness(g.damaged) { // any other log is discarded before it is used
 		if err := g.checkConsistency(); err != nil {
 			return nil, err
 		}
@@ -126,17 +129,22 @@ func (g *Group) run() {
 		return
 	case <-g.node.formed:
 	}
-	if damage := g.damage(); damage != nil && g.Err() == nil && !g.awaitReseed(damage) {
-		return
+	if g.damaged != nil && g.Err() == nil { // only this goroutine changes damaged
+		g.repair(g.damaged)
 	}
-	for g.ctx.Err() == nil && g.Err() == nil {
+	g.runInstances(g.ctx)
+}
+
+// runInstances keeps a Raft instance open until ctx ends or the replica fails.
+func (g *Group) runInstances(ctx context.Context) {
+	for ctx.Err() == nil && g.Err() == nil {
 		inst, err := g.open()
 		if err != nil {
 			g.fail(err)
 			return
 		}
 		select {
-		case <-g.ctx.Done():
+		case <-ctx.Done():
 		case reason := <-g.reopening:
 			g.logger.Info("reopening the replica", "reason", reason)
 		}
@@ -260,8 +268,11 @@ func (g *Group) Replica() string {
 func (g *Group) Status() Status {
 	g.mu.Lock()
 	s := Status{Leadership: g.leadership, Replica: g.replica, Suspended: g.suspended.Load(), State: "waiting"}
-	inst, err := g.inst, g.err
+	inst, err, damage := g.inst, g.err, g.damaged
 	g.mu.Unlock()
+	if problem := cmp.Or(err, damage); problem != nil {
+		s.Damaged, s.Problem = damage != nil, problem.Error()
+	}
 	s.Applied, _, _ = g.fsm.current()
 	s.FirstIndex, s.LastIndex, s.LogBytes = g.log.First(), g.log.Last(), g.log.Bytes()
 	s.Proposals, s.ProposalBytes = g.proposer.load()
@@ -274,7 +285,7 @@ func (g *Group) Status() Status {
 		s.State = "closed"
 	case err != nil:
 		s.State = "failed"
-	case inst == nil && g.damage() != nil:
+	case inst == nil && damage != nil:
 		s.State = "damaged"
 	case inst != nil:
 		switch inst.raft.State() {
@@ -295,7 +306,14 @@ func (g *Group) Status() Status {
 func (g *Group) report() groupStatus {
 	s := g.Status()
 	r := groupStatus{ID: g.id, Replica: s.Replica, Term: s.Term, Leader: s.Leader, Last: s.LastIndex, Commit: s.CommitIndex,
-		Applied: s.Applied}
+		Applied: s.Applied, Damaged: s.Damaged, Problem: s.Problem, CaughtUp: g.CaughtUp()}
+	if g.instance() != nil {
+		for _, m := range g.Members() {
+			if m.Voter {
+				r.Voters = append(r.Voters, m.Replica)
+			}
+		}
+	}
 	_, _, c := g.fsm.current()
 	r.Config = c.index
 	for _, m := range c.servers {
@@ -309,8 +327,39 @@ func (g *Group) report() groupStatus {
 }
 
 // Reports returns the latest report of each member, including this replica. It does not block.
-func (g *Group) Reports() []Report {
-	members := g.Members()
+func (g *Group) Reports() []Report { return g.reportsOf(g.Members()) }
+
+// Survey is Reports for operators, sorted by node. It adds the live replicas that are not members, as non-voters. If
+// this replica is not a running voter, it takes the voters from the peer with the longest log. It does not block.
+func (g *Group) Survey() []Report {
+	own := g.report()
+	members, replicas := g.Members(), []string{own.Replica}
+	var last uint64
+	for _, gs := range g.peerReplicas() {
+		replicas = append(replicas, gs.Replica)
+		if !slices.Contains(own.Voters, own.Replica) && len(gs.Voters) > 0 && gs.Last > last {
+			members, last = nil, gs.Last
+			for _, id := range gs.Voters {
+				members = append(members, Member{Replica: id, Node: nodeOf(id), Voter: true, Self: id == own.Replica})
+			}
+		}
+	}
+	for _, id := range replicas {
+		if !slices.ContainsFunc(members, func(m Member) bool { return m.Replica == id }) {
+			members = append(members, Member{Replica: id, Node: nodeOf(id), Self: id == own.Replica})
+		}
+	}
+	slices.SortStableFunc(members, func(a, b Member) int { return cmp.Compare(a.Node, b.Node) })
+	reports := g.reportsOf(members)
+	for i, r := range reports {
+		if r.Self {
+			reports[i].CaughtUp, reports[i].Problem = own.CaughtUp, own.Problem
+		}
+	}
+	return reports
+}
+
+func (g *Group) reportsOf(members []Member) []Report {
 	rs := make([]Report, 0, len(members))
 	for _, m := range members {
 		r := Report{Member: m}
@@ -318,7 +367,7 @@ func (g *Group) Reports() []Report {
 			sp := g.node.space()
 			r.Live, r.DiskFree, r.DiskLevel = true, sp.Free, sp.Level
 			r.Applied, _, _ = g.fsm.current()
-			r.LastIndex = g.log.Last()
+			r.LastIndex, r.Damaged = g.log.Last(), g.isDamaged()
 			r.FeatureLevel = g.node.featureLevel.Load()
 		} else {
 			g.node.fillReport(g.id, &r)
@@ -343,6 +392,7 @@ func (n *Node) fillReport(group uint32, r *Report) {
 	r.Live = time.Since(p.received) <= n.cfg.liveTimeout()
 	r.DiskFree, r.DiskLevel = p.last.Free, p.last.Level
 	r.Applied, r.LastIndex = gs.Applied, gs.Last
+	r.CaughtUp, r.Damaged, r.Problem = gs.CaughtUp, gs.Damaged, gs.Problem
 	r.FeatureLevel = p.last.Features
 }
 

@@ -56,11 +56,11 @@ func (g *Group) checkConsistency() error {
 			applied, index)
 	case last != 0 && first > index+1 && applied == 0:
 		return fmt.Errorf("%w: group %d: the log starts at index %d, but the state is missing; "+
-			"put the state directory back, or restore the data directory from a backup", ErrInconsistent, g.id, first)
+			"put the state directory back if it is intact; otherwise %s", ErrInconsistent, g.id, first, storage.RemedySingleNode)
 	case last != 0 && first > index+1:
 		return fmt.Errorf("%w: group %d: the log starts at index %d, but the snapshot record ends at %d", ErrInconsistent, g.id,
 			first, index)
-	case applied > max(last, index, g.maxStateAhead()) && g.log.Damage() == nil:
+	case applied > max(last, index, g.maxStateAhead()):
 		return fmt.Errorf("%w: group %d: the state is at index %d, but the log ends at %d", ErrInconsistent, g.id, applied, last)
 	}
 	return nil
@@ -162,52 +162,6 @@ func (g *Group) bootstrap() error {
 		return fmt.Errorf("bootstrap group: %w", err)
 	}
 	return nil
-}
-
-// damage returns the reason why this replica must be reseeded before it can run, or nil. Either its log has lost
-// acknowledged entries, or its state is missing and the log is truncated. On a single node, checkConsistency reports
-// the second case.
-func (g *Group) damage() error {
-	if err := g.log.Damage(); err != nil || len(g.node.peers) == 0 {
-		return err
-	}
-	if first := g.log.First(); first > 1 && g.state.Applied() == 0 {
-		return fmt.Errorf("group %d: the log starts at index %d, but the state is missing", g.id, first)
-	}
-	return nil
-}
-
-// awaitReseed waits until another replica leads, and then discards the damaged log, and a state that depends on it, so
-// that this replica rejoins as a new member. Without such a leader the log is left alone, because it may be the best
-// remaining copy. It returns false if the group closes or fails.
-func (g *Group) awaitReseed(damage error) bool {
-	if len(g.node.peers) == 0 {
-		g.fail(fmt.Errorf("%w: no other replica can reseed this one; restore the data directory from a backup: %w",
-			ErrInconsistent, damage))
-		return false
-	}
-	g.logger.Error("replica is damaged; it does not vote or serve until a leader can reseed it", "error", damage)
-	if !g.node.awaitStatus(g.ctx, func() bool { return g.peerLeads(0) }) {
-		return false
-	}
-	applied := g.state.Applied()
-	err := g.node.updateRecord(func(r *nodeRecord) { r.Reseeded[g.id] = applied })
-	if err == nil {
-		err = g.log.Reseed()
-	}
-	if err == nil && g.state.Applied() != applied {
-		err = g.fsm.load() // the state pointed into the log, and was discarded with it
-	}
-	if err != nil {
-		g.fail(fmt.Errorf("discard the log: %w", err))
-		return false
-	}
-	id := serverID(g.node.self, g.log.Generation())
-	g.mu.Lock()
-	g.replica = id
-	g.mu.Unlock()
-	g.logger.Warn("discarded the damaged log; the replica rejoins as a new member", "replica", id)
-	return true
 }
 
 // peerLeads reports whether a live peer is the group's leader, in minTerm or later.

@@ -82,7 +82,7 @@ func TestCheckConsistency(t *testing.T) {
 			case !errors.Is(err, ErrInconsistent) || !strings.Contains(err.Error(), tc.refused):
 				t.Errorf("%v", err)
 			}
-			if damage := g.damage(); (damage != nil) != (tc.peers && tc.applied == none && tc.first > 1) {
+			if damage := g.findDamage(); (damage != nil) != (tc.peers && tc.applied == none && tc.first > 1) {
 				t.Errorf("damage: %v", damage)
 			}
 		})

@@ -81,7 +81,7 @@ func damagedJournal(err error) error {
 		Path: d.Path,
 		Err:  fmt.Errorf("membership journal: %w", d.Err),
 		Remedy: "move the whole data directory away and start again; the node rejoins as a new replica " +
-			"and copies the data from its peers (a single node needs a backup of its data directory)",
+			"and copies the data from its peers (" + storage.RemedySingleNode + ")",
 	}
 }
 

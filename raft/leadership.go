@@ -87,10 +87,15 @@ func (w *leadershipWatch) poll() {
 }
 
 // prepare waits for the preconditions of an epoch: all earlier commands have completed, a barrier of this term is
-// applied, and a quorum's wall clocks are known. The wait for clocks is bounded.
+// applied, and a quorum's wall clocks are known. The wait for clocks is bounded. A witness hands over instead.
 func (w *leadershipWatch) prepare(term uint64) {
 	g, ctx := w.inst.group, w.inst.ctx
 	g.node.pollAll()
+	if g.isDamaged() {
+		g.handOver(ctx)
+		w.ready <- prepared{term, errWitness}
+		return
+	}
 	err := g.proposer.drain(ctx)
 	if err == nil {
 		err = w.inst.await(ctx, func() hraft.Future { return w.inst.raft.Barrier(0) })
@@ -258,7 +263,7 @@ func (g *Group) handOver(ctx context.Context) {
 	}
 	// Prefer followers with few stalls, and then the longest log, which holds every committed entry. Reports lag
 	// slightly, but Raft updates the target before it hands over.
-	eligible := slices.DeleteFunc(g.Reports(), func(r Report) bool { return r.Self || !r.Voter || !r.Live })
+	eligible := slices.DeleteFunc(g.Reports(), func(r Report) bool { return !r.canTakeOver() })
 	slices.SortStableFunc(eligible, func(a, b Report) int { return cmp.Compare(b.LastIndex, a.LastIndex) })
 	stalls, voters := g.stallReports(), g.node.names
 	slices.SortStableFunc(eligible, func(a, b Report) int {

@@ -127,7 +127,7 @@ func (g *Group) memberAt() uint64 {
 // configuration has removed it. Raft does not notify a removed follower, which would request pre-votes forever.
 func (n *Node) checkMember(g *Group) {
 	self, at := g.Replica(), g.memberAt()
-	if g.Err() != nil || at == 0 || g.damage() != nil {
+	if g.Err() != nil || at == 0 || g.isDamaged() {
 		return // already removed, not a member yet, or about to be reseeded
 	}
 	rec := n.record()

@@ -36,6 +36,9 @@ type transfer struct {
 // deliver transfers the snapshot to the follower, and then calls install to send the InstallSnapshot RPC. It blocks
 // Raft's replication goroutine for that follower; heartbeats have their own.
 func (o *snapshotSender) deliver(inst *instance, to string, args *hraft.InstallSnapshotRequest, install func() error) error {
+	if o.group.isDamaged() {
+		return errWitness
+	}
 	s := o.begin(to, args.LastLogIndex)
 	defer o.end(s)
 	select {

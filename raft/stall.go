@@ -233,7 +233,7 @@ func (g *Group) Stalled() string {
 	for _, r := range g.Reports() {
 		if r.Voter {
 			voters = append(voters, r.Node)
-			if r.Live {
+			if r.Live && !r.Damaged {
 				live = append(live, r.Node)
 			}
 		}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -153,13 +154,15 @@ func (t *transport) release(to hraft.ServerAddress, c *rpcConn) bool {
 }
 
 // canCampaign returns nil if this replica may request votes. A replica with a full disk could win, because votes need
-// no space, and would then block on its first entry.
+// no space, and would then block on its first entry. A witness needs a voter to hand over to.
 func (t *transport) canCampaign() error {
 	switch g := t.inst.group; {
 	case g.fenced.Load():
 		return errFenced
 	case g.node.space().Waiting:
 		return errDiskFull
+	case g.isDamaged() && !slices.ContainsFunc(g.Reports(), Report.canTakeOver):
+		return errWitness
 	}
 	return nil
 }

@@ -181,9 +181,9 @@ func (c *collector) spaceIsLow() bool { return c.st.s.Space().Level >= SpaceLow 
 
 // shouldMove reports whether to move a segment now. A move takes space before it frees any, and a flush that does not
 // fit would also block the deletion of dead segments. So the collector moves about one segment's worth between flushes,
-// and only if that fits twice.
+// and only if that fits twice. It moves nothing while a payload is damaged, because it might read that one.
 func (c *collector) shouldMove(e *extent) bool {
-	if e.sparseFor == 0 || e.sparseFor < sparseRounds && !c.spaceIsLow() || !c.isSparse(e) {
+	if e.sparseFor == 0 || e.sparseFor < sparseRounds && !c.spaceIsLow() || !c.isSparse(e) || c.st.log.Damage() != nil {
 		return false
 	}
 	space := c.st.s.Space()

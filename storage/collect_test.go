@@ -351,6 +351,40 @@ func TestDamagedPayloadReseedsTheReplica(t *testing.T) {
 	}
 }
 
+// Damage in a retired segment leaves the log and the vote usable, even if the truncation was not durable yet. The
+// collector then leaves the segment alone, however sparse it is.
+func TestDamagedPayloadKeepsTheLog(t *testing.T) {
+	q := openQueues(t, storagetest.New())
+	q.publish(3*segmentEntries, "a")
+	_, pointers := q.pointers('a')
+	q.close()
+	fatal := storagetest.NewFatal()
+	cfg := storagetest.Config(t, q.fs, "data")
+	cfg.Fatal, cfg.CollectInterval = fatal.Func, time.Hour
+	s := open(t, cfg)
+	last := s.Log(1).Last()
+	must(t, s.Log(1).TruncateBefore(last))
+	q.fs.FlipBit(t, q.segments()[0], 100)
+	go stateOf(t, s, 1).ReadPayloads(pointers) // never returns
+	await(t, "a fatal error", fatal.Done())
+
+	fs := q.fs.Crash(0, 0)
+	testenv.Synctest(t, func(t *testing.T) {
+		for restart := range uint64(2) {
+			q := openQueues(t, fs)
+			l := q.s.Log(1)
+			if d := new(storage.DamagedError); !errors.As(l.Damage(), &d) || !d.PayloadsOnly || l.Last() < last {
+				t.Fatalf("got %v and last index %d, want only payload damage and at least %d", l.Damage(), l.Last(), last)
+			}
+			must(t, l.SetVote(100+restart, "b"))
+			q.publish(1, "a")
+			q.remove('a', 2, q.next, 0)
+			time.Sleep(time.Minute) // a move would read the damaged payload, and fail the test
+			q.close()
+		}
+	})
+}
+
 // Open does not read retired segments, but it notices that one is missing.
 func TestMissingRetiredSegmentIsDamage(t *testing.T) {
 	q := openQueues(t, storagetest.New())

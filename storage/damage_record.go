@@ -21,6 +21,29 @@ type damageRecord struct {
 	File    string    `json:"file,omitempty"` // in the same directory; empty if unknown
 	Error   string    `json:"error"`
 	Found   time.Time `json:"found"`
+	// IntactFrom is set if File is a retired segment, and is then the first index of the log. The segment list on disk
+	// may not show that truncation yet.
+	IntactFrom uint64 `json:"intactFrom,omitempty"`
+}
+
+// segmentError returns the error for damage in the segment g.
+func (l *Log) segmentError(g segment, cause error) *CorruptError {
+	c := &CorruptError{Path: l.segmentPath(g.number), Remedy: remedySegment, Err: cause}
+	if now, _ := l.segmentOf(g.first); now.number == g.number && now.retired() {
+		c.intactFrom = max(l.First(), now.last+1)
+	}
+	return c
+}
+
+// loadDamageRecord reads the log's damage record. If only payloads are damaged, it sets payloadDamage and returns the
+// index from which the log is intact. Otherwise it returns the damaged file and an error.
+func (l *Log) loadDamageRecord() (intactFrom uint64, path string, err error) {
+	path, intactFrom, err = l.s.readDamageRecord(l.path(disk.Damaged))
+	if intactFrom == 0 {
+		return 0, path, fmt.Errorf("%w: %w", errInvalidRecord, err)
+	}
+	l.payloadDamage = &DamagedError{Path: path, Group: l.group, Err: err, PayloadsOnly: true}
+	return intactFrom, "", nil
 }
 
 // recordDamage writes a damageRecord. It bypasses the guard, which would wait for disk space.
@@ -38,7 +61,9 @@ func (s *Store) recordDamage(c *CorruptError) {
 	if c.Err != nil {
 		text = c.Err.Error()
 	}
-	b, err := json.Marshal(damageRecord{Version: layoutVersion, File: file, Error: text, Found: time.Now().UTC().Truncate(time.Second)})
+	b, err := json.Marshal(damageRecord{
+		Version: layoutVersion, File: file, Error: text, Found: time.Now().UTC().Truncate(time.Second), IntactFrom: c.intactFrom,
+	})
 	if err != nil {
 		s.cfg.Logger.Warn("cannot encode the damage record", errAttr(err))
 		return
@@ -61,20 +86,21 @@ func (s *Store) checkDamageRecord() error {
 	if found, err := exists(s.fs, path); !found {
 		return err
 	}
-	damaged, cause := s.readDamageRecord(path)
+	damaged, _, cause := s.readDamageRecord(path)
 	return &CorruptError{Path: damaged, Remedy: remedyState, Err: cause}
 }
 
-// readDamageRecord returns the damaged file or directory that the record at path names, and the cause.
-func (s *Store) readDamageRecord(path string) (damaged string, cause error) {
+// readDamageRecord returns the damaged file or directory that the record at path names, its IntactFrom, and
+// the cause.
+func (s *Store) readDamageRecord(path string) (damaged string, intactFrom uint64, cause error) {
 	var r damageRecord
 	b, err := readFile(s.fs, path)
 	if err == nil {
 		err = json.Unmarshal(b, &r)
 	}
 	if err != nil {
-		return s.fs.PathDir(path), fmt.Errorf("damage record %s is unreadable: %w", path, err)
+		return s.fs.PathDir(path), 0, fmt.Errorf("damage record %s is unreadable: %w", path, err)
 	}
-	return s.fs.PathJoin(s.fs.PathDir(path), r.File),
+	return s.fs.PathJoin(s.fs.PathDir(path), r.File), r.IntactFrom,
 		fmt.Errorf("detected at %s and recorded in %s: %s", r.Found.Format(time.RFC3339), path, r.Error)
 }

@@ -22,10 +22,9 @@ import (
 const format = pebble.FormatNewest
 
 const (
-	remedySegment = "start the node again; it discards this replica and copies it from the other nodes " +
-		"(a single node must be restored from a backup)"
-	remedyState = "make a backup, then move the state directory away and start again; " +
-		"the node fetches the state from the other replicas (a single node must be restored from a backup)"
+	remedySegment = "start the node again; it copies this replica from the other nodes (" + RemedySingleNode + ")"
+	remedyState   = "move the state directory away, keep it, and start again; " +
+		"the node fetches the state from the other replicas (" + RemedySingleNode + ")"
 )
 
 // stateMemtables is the maximum number of memtables. A write stall would block a Raft group, so there is a spare one.

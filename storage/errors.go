@@ -50,11 +50,17 @@ func isNoDescriptor(err error) bool {
 	return errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE)
 }
 
+// RemedySingleNode tells the operator how to recover from damage when there is no other replica.
+const RemedySingleNode = "a single node has no other copy: stop it and move its data directory away, then put back a copy " +
+	"that was made while the node was stopped, or start empty and lose all stored messages, subscriptions and users"
+
 // CorruptError describes damaged data and how an operator can recover. It wraps ErrCorrupt.
 type CorruptError struct {
 	Path   string // file or directory
 	Remedy string // instructions for the operator
 	Err    error  // cause; may be nil
+
+	intactFrom uint64 // see damageRecord.IntactFrom
 }
 
 func (e *CorruptError) Error() string {
@@ -72,11 +78,14 @@ func (e *CorruptError) Unwrap() []error {
 }
 
 // DamagedError reports that a replica has lost entries that it acknowledged, payloads that its state refers to, or
-// votes that it cast. It must not vote, and rejoins as a new member after Log.Reseed. It wraps ErrCorrupt.
+// votes that it cast. It rejoins as a new member after Log.Reseed. It wraps ErrCorrupt.
 type DamagedError struct {
 	Path  string // a segment, a segment list, the log directory or the votes file
 	Group uint32
 	Err   error // cause
+	// PayloadsOnly means that the damage is in a retired segment. The entries, term and vote are intact and writable, so
+	// the replica may vote, but reading a payload may terminate the process. Otherwise the replica must not vote.
+	PayloadsOnly bool
 }
 
 func (e *DamagedError) Error() string {

@@ -44,6 +44,7 @@ type Log struct {
 	recent         recentEntries
 	hard           hardState // written with vmu held instead of wmu
 	damage         error     // written with wmu and vmu held
+	payloadDamage  error     // like damage, but the entries, term and vote are intact
 }
 
 func newLog(s *Store, group uint32) *Log {

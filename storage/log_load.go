@@ -75,6 +75,7 @@ func (l *Log) load(files map[string]bool) error {
 		return nil
 	}
 	delete(files, disk.SegmentList)
+	delete(files, disk.Damaged)
 	for _, g := range l.list.segments {
 		delete(files, segmentSuffix(g.number))
 	}
@@ -86,9 +87,11 @@ func (l *Log) load(files map[string]bool) error {
 
 // loadSegments reads the segment list and the segments. With an error it returns the path of the file.
 func (l *Log) loadSegments(files map[string]bool) (path string, err error) {
+	var intactFrom uint64
 	if files[disk.Damaged] {
-		path, err := l.s.readDamageRecord(l.path(disk.Damaged))
-		return path, fmt.Errorf("%w: %w", errInvalidRecord, err)
+		if intactFrom, path, err = l.loadDamageRecord(); err != nil {
+			return path, err
+		}
 	}
 	path = l.path(disk.SegmentList)
 	b, err := readFile(l.s.fs, path)
@@ -106,6 +109,9 @@ func (l *Log) loadSegments(files map[string]bool) (path string, err error) {
 	}
 	if err != nil {
 		return path, err
+	}
+	if l.list.first != 0 {
+		l.list.first = max(l.list.first, intactFrom)
 	}
 	for _, g := range l.list.segments {
 		if err := l.loadSegment(g); err != nil {

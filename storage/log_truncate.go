@@ -1,6 +1,7 @@
 package storage
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/posthouse/posthouse/storage/internal/disk"
@@ -123,12 +124,13 @@ func (l *Log) watermark() watermark {
 	return m
 }
 
-// Damage returns a *DamagedError if the log has lost synced entries, payloads or votes, and nil otherwise. A damaged
-// replica must not vote or campaign until Reseed. Every other write returns the same error. It does not block.
+// Damage returns a *DamagedError if the log has lost synced entries, payloads or votes, and nil otherwise. Unless
+// the error has PayloadsOnly set, the replica must not vote or campaign until Reseed, and every other write returns the
+// same error. It does not block.
 func (l *Log) Damage() error {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
-	return l.damage
+	return cmp.Or(l.damage, l.payloadDamage)
 }
 
 // Reseed durably increments the generation and discards the segments, term, vote, watermark and damage. It also empties
@@ -185,6 +187,6 @@ func (l *Log) startGeneration(generation uint64) error {
 	disk.Point(l.s.cfg.FS, "reseed.done")
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.damage = nil
+	l.damage, l.payloadDamage = nil, nil
 	return nil
 }

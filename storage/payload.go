@@ -102,7 +102,7 @@ func (st *State) retryPayload(view pebble.Reader, p Pointer) []byte {
 	}
 	c := &CorruptError{Path: st.s.path(disk.StateDir), Remedy: remedyState, Err: err}
 	if r.segment.number != 0 {
-		c.Path, c.Remedy = st.log.segmentPath(r.segment.number), remedySegment
+		c = st.log.segmentError(r.segment, err)
 	}
 	st.s.fatal("corrupt data", c)
 	return nil

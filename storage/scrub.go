@@ -60,7 +60,7 @@ func (l *Log) scrub(p *scrubPacer) error {
 			return fmt.Errorf("%s: %w", path, err)
 		}
 		if now, _ := l.segmentOf(g.first); err != nil && now.number == g.number { // otherwise it has been deleted
-			l.s.corrupt(&CorruptError{Path: path, Remedy: remedySegment, Err: err})
+			l.s.corrupt(l.segmentError(g, err))
 		}
 	}
 	return nil

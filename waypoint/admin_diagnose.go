@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -58,7 +59,7 @@ func (a *Admin) leaderProblem(ctx context.Context, group uint32) string {
 		if g.ID != group || g.Leader != "" {
 			continue
 		}
-		if len(g.Replicas) == 0 { // the cluster has never formed
+		if !slices.ContainsFunc(g.Replicas, func(r admin.Replica) bool { return r.Voter }) { // the cluster has never formed
 			for _, n := range cluster.Nodes {
 				g.Replicas = append(g.Replicas, admin.Replica{Node: n.Name, Voter: true, Live: n.Live || n.Name == cluster.Node})
 			}
@@ -70,20 +71,36 @@ func (a *Admin) leaderProblem(ctx context.Context, group uint32) string {
 
 // quorumProblem describes a leaderless group with the given replicas.
 func quorumProblem(replicas []admin.Replica) string {
-	var down []string
-	voters := 0
+	var down, causes []string
+	voters, usable := 0, 0
 	for _, r := range replicas {
-		if r.Voter {
-			voters++
-			if !r.Live {
-				down = append(down, r.Node)
-			}
+		if !r.Voter {
+			continue
+		}
+		voters++
+		switch {
+		case r.Replaced:
+			causes = append(causes, "the data directory of "+r.Node+" was replaced, and only a leader can make the new replica a voter")
+		case !r.Live:
+			down = append(down, r.Node)
+		case r.Damaged:
+			causes = append(causes, "the replica on "+r.Node+" is damaged")
+		case r.Problem != "":
+			causes = append(causes, "the replica on "+r.Node+" has stopped")
+		default:
+			usable++
 		}
 	}
-	if len(down) <= (voters-1)/2 {
+	switch {
+	case voters == 0:
+		return "has no leader: no intact voter is reachable, or the cluster has not formed yet"
+	case usable > voters/2:
 		return "has no leader"
 	}
-	return "has no quorum: no contact with " + strings.Join(down, ", ")
+	if len(down) > 0 {
+		causes = append(causes, "no contact with "+strings.Join(down, ", "))
+	}
+	return "has no quorum: " + strings.Join(causes, "; ")
 }
 
 // diagnosisText joins a subscription's blocked reasons and its client, which may be nil, into one line.

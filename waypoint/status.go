@@ -1,7 +1,9 @@
 package waypoint
 
 import (
+	"cmp"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
@@ -19,8 +21,8 @@ type Status struct {
 
 // Status reports the waypoint's health. It does not block.
 //
-// A node whose replicas have not caught up since it started is not ready, so that a rolling restart waits before it
-// stops the next node.
+// A node is not ready until its replicas have caught up and are voters, so that a rolling restart or replacement waits
+// before it stops the next node.
 func (w *Waypoint) Status() (s Status) {
 	if w.client != nil {
 		c := w.client.Status()
@@ -39,7 +41,9 @@ func (w *Waypoint) Status() (s Status) {
 	}
 	for _, g := range w.raftGroups() {
 		if !g.CaughtUp() {
-			s.NotReady = append(s.NotReady, fmt.Sprintf("the replica of %s has not caught up yet", groupName(g.ID())))
+			status := g.Status()
+			problem := cmp.Or(replicaProblem(status.Damaged, status.Problem), "has not caught up yet, or is not a voter yet")
+			s.NotReady = append(s.NotReady, fmt.Sprintf("the replica of %s %s", groupName(g.ID()), problem))
 		}
 	}
 	for _, stall := range w.Stalls() {
@@ -49,6 +53,18 @@ func (w *Waypoint) Status() (s Status) {
 		s.NotReady = append(w.cfg.Raft.Unreachable(), s.NotReady...) // the likely cause, although one alone does no harm
 	}
 	return s
+}
+
+// replicaProblem completes the sentence "the replica ..." from the fields of a raft.Status. It returns "" if there is
+// no problem.
+func replicaProblem(damaged bool, problem string) string {
+	switch {
+	case damaged:
+		return "is damaged: " + problem
+	case problem != "":
+		return "has stopped: " + problem
+	}
+	return ""
 }
 
 // ClientStatus describes the lease and the publish streams of this node's waypoint client.
@@ -77,13 +93,13 @@ func groupName(id uint32) string {
 type Group struct {
 	ID      uint32 // 0 is meta
 	Status  raft.Status
-	Reports []raft.Report // the latest report of each member
+	Reports []raft.Report // see raft.Group.Survey
 }
 
 // Groups returns the state of this node's replicas, meta first. It does not block.
 func (w *Waypoint) Groups() (groups []Group) {
 	for _, g := range w.raftGroups() {
-		groups = append(groups, Group{ID: g.ID(), Status: g.Status(), Reports: g.Reports()})
+		groups = append(groups, Group{ID: g.ID(), Status: g.Status(), Reports: g.Survey()})
 	}
 	return groups
 }
@@ -91,10 +107,11 @@ func (w *Waypoint) Groups() (groups []Group) {
 // DescribeCluster sets c.Groups, and completes the members in c.Nodes with what Raft knows about them. It does not block.
 func (w *Waypoint) DescribeCluster(c *admin.Cluster) {
 	for _, g := range w.Groups() {
-		c.Groups = append(c.Groups, groupView(g))
+		view := groupView(g)
+		c.Groups = append(c.Groups, view)
 		for i := range c.Nodes {
 			m := &c.Nodes[i]
-			if m.Name == g.Status.LeaderNode {
+			if m.Name == view.Leader {
 				m.LeaderCount++
 			}
 			for _, r := range g.Reports {
@@ -120,7 +137,20 @@ func groupView(g Group) admin.Group {
 	}
 	for _, r := range g.Reports {
 		lag := last - min(last, r.LastIndex)
-		out.Replicas = append(out.Replicas, admin.Replica{Node: r.Node, Voter: r.Voter, Live: r.Live, Applied: r.Applied, Lag: lag})
+		replica := admin.Replica{Node: r.Node, Voter: r.Voter, Live: r.Live, Applied: r.Applied, Lag: lag}
+		if r.Live {
+			replica.CatchingUp, replica.Damaged = !r.CaughtUp && r.Problem == "", r.Damaged
+			replica.Problem = replicaProblem(r.Damaged, r.Problem)
+		} else {
+			replica.Replaced = slices.ContainsFunc(g.Reports, func(o raft.Report) bool { return o.Node == r.Node && o.Live })
+		}
+		if replica.Damaged && r.Node == out.Leader {
+			out.Leader = "" // it does not serve, and is trying to hand over
+		}
+		out.Replicas = append(out.Replicas, replica)
+	}
+	if out.Leader == "" {
+		out.Problem = out.Name + " " + quorumProblem(out.Replicas)
 	}
 	return out
 }

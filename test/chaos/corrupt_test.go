@@ -67,6 +67,38 @@ func TestG10DamageIsNeverServed(t *testing.T) {
 	s.End()
 }
 
+// The leader reads a damaged payload while it copies the shard to a replaced node, and exits. After its restart it votes
+// for the only intact replica, which then copies the shard to both.
+func TestG10DamageDuringReplacement(t *testing.T) {
+	testenv.SoakOnly(t)
+	s := begin(t)
+	c := s.Cluster
+	away := s.Subscribe("away", c.Nodes[0], actor.Subscription{Address: s.Name("quiet"), Limits: highLimits, MayBreak: c.Nodes})
+	away.Leave()
+	b := &backlogged{Scenario: s, away: away}
+	b.truncateLog(c.Nodes)
+	victim := c.Leader(s.MustShow(c.Nodes[0], away.Name()).Shard, actor.Timeout)
+	replaced := c.Others(victim)[0]
+	corruptMessages(t, b.victimOf(victim, retiredSegment), "bulk")
+	logged := logFromNow(victim)
+	replaced.Kill()
+	if err := os.RemoveAll(replaced.Dir); err != nil {
+		t.Fatal(err)
+	}
+	replaced.Restart()
+	if code := exitCode(victim.WaitExit(actor.Timeout)); code != proc.ExitFatal {
+		t.Errorf("exit code %d, not %d", code, proc.ExitFatal)
+	}
+	s.Step("node %s has exited: %s", victim.Name, damageLines(logged()))
+	victim.Restart()
+	awaitLog(s, logged, "it votes but does not serve")
+	awaitLog(s, logged, "discarded the damaged log")
+	c.WaitReady(actor.Timeout)
+	away.Attach(victim)
+	away.CatchUp()
+	s.End()
+}
+
 // awaitCaughtUpOrExit waits until a node has caught up or exited.
 func awaitCaughtUpOrExit(s *actor.Scenario, n *proc.Node) {
 	s.T.Helper()

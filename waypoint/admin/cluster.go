@@ -24,7 +24,7 @@ type Node struct {
 	Partitioned bool       `json:"partitioned" doc:"The node has no lease, so it may not know the newest subscriptions."`
 	StaleSince  *time.Time `json:"staleSince,omitempty" doc:"Since when the node has used a policy that may be out of date."`
 
-	Ready   bool     `json:"ready" doc:"The node serves durable traffic and has caught up since it started."`
+	Ready   bool     `json:"ready" doc:"The node serves durable traffic, has caught up since it started, and votes."`
 	Reasons []string `json:"reasons,omitempty" doc:"Why the node is not ready."`
 }
 
@@ -75,7 +75,8 @@ type Group struct {
 	Applied  uint64    `json:"applied" doc:"Applied index on the reporting member."`
 	Commit   uint64    `json:"commit" doc:"Commit index on the reporting member."`
 	LogBytes int64     `json:"logBytes" doc:"Size of the Raft log on the reporting member."`
-	Replicas []Replica `json:"replicas" doc:"The group's replicas."`
+	Replicas []Replica `json:"replicas" doc:"The group's replicas, including those that have not joined it yet."`
+	Problem  string    `json:"problem,omitempty" doc:"Why the group has no leader. Absent if it has one."`
 }
 
 // Replica is one node's copy of a group.
@@ -85,4 +86,9 @@ type Replica struct {
 	Live    bool   `json:"live" doc:"The replica has reported recently."`
 	Applied uint64 `json:"applied" doc:"Its applied index."`
 	Lag     uint64 `json:"lag" doc:"Number of log entries that it is behind the leader."`
+
+	CatchingUp bool   `json:"catchingUp,omitempty" doc:"It has not caught up or become a voter yet, so its node is not ready."`
+	Replaced   bool   `json:"replaced,omitempty" doc:"Its node now has another replica, and this one has not been removed yet."`
+	Damaged    bool   `json:"damaged,omitempty" doc:"It has lost data, and does not serve until it is copied from the others."`
+	Problem    string `json:"problem,omitempty" doc:"Describes the damage, or why the replica has stopped."`
 }

@@ -1,8 +1,11 @@
 package cli
 
 import (
+	"cmp"
+	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -18,7 +21,8 @@ func newCluster(c *common) *cobra.Command {
 		Use:   "status",
 		Short: "Show nodes, shards, leaders and lag",
 		Long: `Show the nodes and the Raft groups (meta and the shards), as seen by the node at --api.
-Exits with 1 if a group has no leader.`,
+Exits with 1, and says why, if a group has no leader or a replica is damaged or has stopped.
+Do not stop or replace a node while another one is down or catching up.`,
 		Example: `  posthouse cluster status
   posthouse cluster status --api https://10.0.0.2:8672 --output json`,
 		Args: cobra.NoArgs,
@@ -30,14 +34,25 @@ Exits with 1 if a group has no leader.`,
 			if err := printResult(c, s, printCluster); err != nil {
 				return err
 			}
-			for _, g := range s.Groups {
-				if g.Leader == "" {
-					return fmt.Errorf("%s has no leader: a quorum of its nodes must be running and able to reach each other", g.Name)
-				}
-			}
-			return nil
+			return clusterProblems(s)
 		},
 	})
+}
+
+// clusterProblems returns an error with a line for each leaderless group and each damaged or stopped replica, or nil.
+func clusterProblems(s admin.Cluster) error {
+	var problems []error
+	for _, g := range s.Groups {
+		if g.Leader == "" {
+			problems = append(problems, errors.New(cmp.Or(g.Problem, g.Name+" has no leader")))
+		}
+		for _, r := range g.Replicas {
+			if r.Problem != "" {
+				problems = append(problems, fmt.Errorf("the replica of %s on %s %s", g.Name, r.Node, r.Problem))
+			}
+		}
+	}
+	return errors.Join(problems...)
 }
 
 func printCluster(w io.Writer, s admin.Cluster) {
@@ -48,7 +63,7 @@ func printCluster(w io.Writer, s admin.Cluster) {
 		if n.FeatureLevel > 0 {
 			level = fmt.Sprint(n.FeatureLevel)
 		}
-		t.row(n.Name, upDown(n.Connected), upDown(n.Live), n.LeaderCount, n.Disk, freeDiskText(n), level)
+		t.row(n.Name, upDown(n.Connected), nodeReplicasText(n, s.Groups), n.LeaderCount, n.Disk, freeDiskText(n), level)
 	}
 	t.flush()
 	fmt.Fprintln(w)
@@ -74,15 +89,52 @@ func upDown(up bool) string {
 	return "down"
 }
 
+// nodeReplicasText summarizes the state of a member's replicas by the worst one.
+func nodeReplicasText(n admin.Member, groups []admin.Group) string {
+	var states []string
+	for _, g := range groups {
+		for _, r := range g.Replicas {
+			if r.Node == n.Name && r.Live {
+				states = append(states, replicaState(r))
+			}
+		}
+	}
+	for _, state := range []string{"damaged", "stopped", "catching up"} {
+		if slices.Contains(states, state) {
+			return state
+		}
+	}
+	return upDown(n.Live)
+}
+
+// replicaState returns what keeps a replica from being a full member, or "".
+func replicaState(r admin.Replica) string {
+	switch {
+	case r.Replaced:
+		return "replaced"
+	case !r.Live:
+		return "down"
+	case r.Damaged:
+		return "damaged"
+	case r.Problem != "":
+		return "stopped"
+	case r.CatchingUp || !r.Voter:
+		return "catching up"
+	}
+	return ""
+}
+
 func replicasText(all []admin.Replica) string {
 	texts := make([]string, len(all))
 	for i, r := range all {
-		state := fmt.Sprint(r.Lag)
-		if !r.Live {
-			state = "down"
-		}
-		if !r.Voter {
-			state += ", catching up"
+		state := replicaState(r)
+		switch {
+		case state == "":
+			state = fmt.Sprint(r.Lag)
+		case state == "catching up":
+			state = fmt.Sprintf("%d, catching up", r.Lag)
+		case state == "down" && !r.Voter:
+			state = "down, catching up"
 		}
 		texts[i] = fmt.Sprintf("%s (%s)", r.Node, state)
 	}

@@ -87,7 +87,7 @@ func groupLines(width int, groups []admin.Group) []string {
 	for i, g := range groups {
 		lag, down := uint64(0), 0
 		for _, r := range g.Replicas {
-			if !r.Live {
+			if !r.Live || r.Problem != "" {
 				down++
 				continue
 			}

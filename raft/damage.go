@@ -1,0 +1,117 @@
+package raft
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/posthouse/posthouse/storage"
+)
+
+// A damaged replica is reseeded: it discards its log, and a state that depends on it, and rejoins as a new member. That
+// destroys a copy and a vote, so it waits until the group can do without both (canReseed). Meanwhile:
+//
+//   - A replica that has lost entries or votes does not run, because it could help elect a leader that lacks them.
+//   - A replica that has lost only payloads of truncated entries runs as a witness. Its log and vote are intact, so it
+//     votes, appends and applies as usual. It never reads a payload: it starts no epoch and sends no snapshot. It does
+//     campaign, because it cannot vote for a shorter log. If it wins, it replicates its log and hands over.
+//
+// Without witnesses, a leader that finds a damaged payload while it copies the group to a replaced node would leave one
+// voter of two, and the group would never have a leader again.
+
+var errWitness = errors.New("the replica has a damaged payload")
+
+// findDamage returns the reason why this replica must be reseeded, or nil. Either its state is missing and the log is
+// truncated, or storage reports damage. On a single node, checkConsistency reports the first case.
+func (g *Group) findDamage() error {
+	if first := g.log.First(); len(g.node.peers) > 0 && first > 1 && g.state.Applied() == 0 {
+		return fmt.Errorf("group %d: the log starts at index %d, but the state is missing", g.id, first)
+	}
+	return g.log.Damage()
+}
+
+// canWitness reports whether a replica with the given damage may run.
+func (g *Group) canWitness(damage error) bool {
+	d, ok := errors.AsType[*storage.DamagedError](damage)
+	return ok && d.PayloadsOnly && len(g.node.peers) > 0
+}
+
+// repair waits for canReseed, as a witness if possible, and then reseeds the replica. It returns early if the group
+// closes or fails.
+func (g *Group) repair(damage error) {
+	if len(g.node.peers) == 0 {
+		g.fail(fmt.Errorf("%w: %w; %s", ErrInconsistent, damage, storage.RemedySingleNode))
+		return
+	}
+	ctx, cancel := context.WithCancel(g.ctx)
+	defer cancel()
+	g.wg.Go(func() {
+		g.node.awaitStatus(ctx, g.canReseed)
+		cancel()
+	})
+	if g.canWitness(damage) {
+		g.logger.Error("replica is damaged; it votes but does not serve until the other nodes can reseed it", "error", damage)
+		g.runInstances(ctx)
+	} else {
+		g.logger.Error("replica is damaged; it does not vote or serve until the other nodes can reseed it", "error", damage)
+		<-ctx.Done()
+	}
+	if g.ctx.Err() != nil || g.Err() != nil {
+		return
+	}
+	if err := g.reseed(); err != nil {
+		g.fail(fmt.Errorf("discard the log: %w", err))
+	}
+}
+
+// canReseed reports whether a peer leads, and has a quorum of running voters without this replica. Witnesses are
+// reseeded in the order of their names, so this replica counts only on those that will wait for it.
+func (g *Group) canReseed() bool {
+	var leader *groupStatus
+	var running []string
+	for s, gs := range g.peerReplicas() {
+		if gs.Leader && (leader == nil || gs.Term > leader.Term) {
+			leader = gs
+		}
+		if len(gs.Voters) > 0 && (!gs.Damaged || nodeOf(s.Self) > g.node.Name()) {
+			running = append(running, gs.Replica)
+		}
+	}
+	if leader == nil {
+		return false
+	}
+	running = slices.DeleteFunc(running, func(id string) bool { return !slices.Contains(leader.Voters, id) })
+	return len(running) > len(leader.Voters)/2
+}
+
+// reseed discards the damaged log and gives the replica a new ID. No instance may be open.
+func (g *Group) reseed() error {
+	g.receiver.dropStaged()
+	applied := g.state.Applied()
+	if err := g.node.updateRecord(func(r *nodeRecord) { r.Reseeded[g.id] = applied }); err != nil {
+		return err
+	}
+	if err := g.log.Reseed(); err != nil {
+		return err
+	}
+	if g.state.Applied() != applied { // the state pointed into the log, and was discarded with it
+		g.setLastSnapshot(0, 0)
+		if err := g.fsm.load(); err != nil {
+			return err
+		}
+	}
+	id := serverID(g.node.self, g.log.Generation())
+	g.mu.Lock()
+	g.replica, g.damaged = id, nil
+	g.mu.Unlock()
+	g.logger.Warn("discarded the damaged log; the replica rejoins as a new member", "replica", id)
+	return nil
+}
+
+// isDamaged reports whether this replica was damaged when it was opened, and has not been reseeded since.
+func (g *Group) isDamaged() bool {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return g.damaged != nil
+}
