@@ -669,8 +669,11 @@ components:
         name:
           description: meta, or shard N.
           type: string
+        problem:
+          description: Why the group has no leader. Absent if it has one.
+          type: string
         replicas:
-          description: The group's replicas.
+          description: The group's replicas, including those that have not joined it yet.
           items:
             $ref: "#/components/schemas/Replica"
           type:
@@ -1315,7 +1318,7 @@ components:
           description: The node has no lease, so it may not know the newest subscriptions.
           type: boolean
         ready:
-          description: The node serves durable traffic and has caught up since it started.
+          description: The node serves durable traffic, has caught up since it started, and votes.
           type: boolean
         reasons:
           description: Why the node is not ready.
@@ -1661,6 +1664,12 @@ components:
           format: int64
           minimum: 0
           type: integer
+        catchingUp:
+          description: It has not caught up or become a voter yet, so its node is not ready.
+          type: boolean
+        damaged:
+          description: It has lost data, and does not serve until it is copied from the others.
+          type: boolean
         lag:
           description: Number of log entries that it is behind the leader.
           format: int64
@@ -1672,6 +1681,12 @@ components:
         node:
           description: Node name.
           type: string
+        problem:
+          description: Describes the damage, or why the replica has stopped.
+          type: string
+        replaced:
+          description: Its node now has another replica, and this one has not been removed yet.
+          type: boolean
         voter:
           description: The replica counts towards the quorum.
           type: boolean
