@@ -87,8 +87,8 @@ func (b *balancer) check() {
 }
 
 // survey returns the voters, and those that are fit to lead: not stranded and, unless they lead already, live,
-// intact, with the log up to minIndex and with free disk space. It also updates since, which leaves out followers that have more stalls
-// than this leader or that stalled recently.
+// intact, with the log up to minIndex and with free disk space. It also updates since, which leaves out followers that
+// have more stalls than this leader or that stalled recently.
 func (b *balancer) survey(minIndex uint64, stalls stallReports) (voters, fit []string) {
 	reports := slices.DeleteFunc(b.group.Reports(), func(r Report) bool { return !r.Voter })
 	for _, r := range reports {

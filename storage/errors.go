@@ -51,8 +51,9 @@ func isNoDescriptor(err error) bool {
 }
 
 // RemedySingleNode tells the operator how to recover from damage when there is no other replica.
-const RemedySingleNode = "a single node has no other copy: stop it and move its data directory away, then put back a copy " +
-	"that was made while the node was stopped, or start empty and lose all stored messages, subscriptions and users"
+const RemedySingleNode = "a single node has no other copy: stop it and move its data directory away, " +
+	"then put back a copy that was made while the node was stopped, " +
+	"or start empty and lose all stored messages, subscriptions and users"
 
 // CorruptError describes damaged data and how an operator can recover. It wraps ErrCorrupt.
 type CorruptError struct {

@@ -75,6 +75,18 @@ var mutants = []mutant{
 		assertion: `not within a minute: the fatal error from the unwritable log`,
 	},
 	{
+		name: "damaged-payload-loses-the-vote", guarantee: "G8",
+		edits: []edit{{"raft/damage.go", `return ok && d.PayloadsOnly`, `return !ok && d.PayloadsOnly`}},
+		pkg:   "./test/sim", test: "TestG08DamagedPayloadDuringReplacement",
+		assertion: `not within a minute: a is reseeded`,
+	},
+	{
+		name: "ready-before-voting", guarantee: "G12",
+		edits: []edit{{"raft/commit_history.go", `inst == nil || !g.isKnownVoter()`, `inst == nil`}},
+		pkg:   "./test/sim", test: "TestG12NextNodeIsReplacedAsSoonAsReady",
+		assertion: `not within a minute: \w has caught up`,
+	},
+	{
 		name: "lease-ignored", guarantee: "G2",
 		edits: []edit{{"waypoint/internal/client/client.go", `if int64(c.cfg.Clock()) < l.expiry.Load() {`, `if l.expiry.Load() > 0 {`}},
 		pkg:   "./waypoint/internal/client", test: "TestG02PublishesWaitAfterSuspension",

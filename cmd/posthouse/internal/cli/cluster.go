@@ -44,7 +44,8 @@ func clusterProblems(s admin.Cluster) error {
 	var problems []error
 	for _, g := range s.Groups {
 		if g.Leader == "" {
-			problems = append(problems, errors.New(cmp.Or(g.Problem, g.Name+" has no leader")))
+			problems = append(problems, fmt.Errorf("%s; a quorum of its nodes must be running, intact and connected",
+				cmp.Or(g.Problem, g.Name+" has no leader")))
 		}
 		for _, r := range g.Replicas {
 			if r.Problem != "" {
