@@ -31,7 +31,7 @@ func (g *Group) healthyPeers() (leader *groupStatus, healthy []*groupStatus) {
 		if gs.Leader && (leader == nil || gs.Term > leader.Term) {
 			leader = gs
 		}
-		if gs.Voter && s.Level < storage.SpaceFull {
+		if slices.Contains(gs.Voters, gs.Replica) && !gs.Damaged && s.Level < storage.SpaceFull {
 			healthy = append(healthy, gs)
 		}
 	}
@@ -107,8 +107,7 @@ func (g *Group) shouldDiscard(leaderSize int64) bool {
 // conditions again.
 func (g *Group) discardIfRequested() {
 	size := g.discardFor.Swap(0)
-	if errors.Join(g.ctx.Err(), g.Err()) == nil && g.shouldDiscard(size) && g.reseed() {
-		g.logger.Warn("discarded the outdated replica to make room for a snapshot; it rejoins as a new member",
-			"replica", g.Replica(), "snapshot_bytes", size)
+	if errors.Join(g.ctx.Err(), g.Err()) == nil && g.shouldDiscard(size) {
+		g.reseed("discarded the outdated replica to make room for a snapshot")
 	}
 }
