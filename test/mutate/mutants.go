@@ -192,6 +192,13 @@ var mutants = []mutant{
 		assertion: `link over the limit: got <nil>`,
 	},
 	{
+		name: "buffer-slots-not-charged", guarantee: "G7",
+		edits: []edit{{"router/internal/forward/buffer.go",
+			`int64(slots-cap(q.waiting)) * int64(unsafe.Sizeof(waitingCopy{}))`, `0 * int64(unsafe.Sizeof(waitingCopy{}))`}},
+		pkg: "./router", test: "TestG07ManyStalledSubscribers",
+		assertion: `the heap grew by \d+ bytes`,
+	},
+	{
 		name: "direct-needs-a-quorum", guarantee: "G9",
 		edits: []edit{{"waypoint/internal/client/client.go", `if l.currentMode() != partitioned {`, `if l.currentMode() != leased {`}},
 		pkg:   "./test/failover", test: "TestG09DirectStaysDirect",

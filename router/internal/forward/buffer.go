@@ -1,14 +1,16 @@
 package forward
 
 import (
+	"cmp"
 	"time"
+	"unsafe"
 
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
 // buffer holds the copies that wait for a send queue's credit, oldest first. The queue's lock guards it.
 type buffer struct {
-	waiting []waitingCopy // from head on
+	waiting []waitingCopy // from head on; its capacity is charged to the memory budget
 	head    int
 
 	counted usage // copies that count against the window
@@ -54,9 +56,33 @@ func (q *buffer) count(w *waitingCopy, delta int) {
 	}
 }
 
-func (q *buffer) push(w waitingCopy) {
+// pushLocked appends a copy and takes a reference to its bytes.
+func (q *SendQueue) pushLocked(w waitingCopy) {
+	if n := q.len(); len(q.waiting) == cap(q.waiting) {
+		if q.head > n/2 {
+			copy(q.waiting, q.waiting[q.head:])
+			clear(q.waiting[n:])
+			q.waiting, q.head = q.waiting[:n], 0
+		} else {
+			q.resizeLocked(n + n/2 + 2)
+		}
+	}
+	w.d.retainBuffered(q.fwd.Budget)
 	q.waiting = append(q.waiting, w)
 	q.count(&w, 1)
+}
+
+// resizeLocked moves the copies to a new array with the given number of slots.
+func (q *SendQueue) resizeLocked(slots int) {
+	q.fwd.memory.chargeSlots(int64(slots-cap(q.waiting)) * int64(unsafe.Sizeof(waitingCopy{})))
+	q.waiting, q.head = append(make([]waitingCopy, 0, slots), q.waiting[q.head:]...), 0
+}
+
+// shrinkLocked frees the unused slots if they are the majority.
+func (q *SendQueue) shrinkLocked() {
+	if 2*q.len() < cap(q.waiting) {
+		q.resizeLocked(q.len())
+	}
 }
 
 func (q *buffer) pop() waitingCopy {
@@ -66,10 +92,6 @@ func (q *buffer) pop() waitingCopy {
 	q.head++
 	if q.head == len(q.waiting) {
 		q.waiting, q.head = q.waiting[:0], 0
-	} else if q.head > 256 && q.head > len(q.waiting)/2 {
-		n := copy(q.waiting, q.waiting[q.head:])
-		clear(q.waiting[n:])
-		q.waiting, q.head = q.waiting[:n], 0
 	}
 	return w
 }
@@ -83,8 +105,15 @@ func (q *SendQueue) touchLocked() { q.activeUntil = q.fwd.ticks.Load() + q.fwd.c
 // activeLocked reports whether publishers wait for the queue. Another router decides that for its own subscribers.
 func (q *SendQueue) activeLocked() bool { return q.Remote() || q.fwd.ticks.Load() < q.activeUntil }
 
-func (q *SendQueue) fitsLocked(size int64) bool {
-	return q.counted.copies < q.window.Copies && q.counted.bytes+size <= q.window.Bytes
+// refusalLocked returns the cause why a copy cannot count against the window, or "" if it can.
+func (q *SendQueue) refusalLocked(size int64, active bool) (cause string) {
+	switch {
+	case q.counted.copies >= q.window.Copies || q.counted.bytes+size > q.window.Bytes:
+		return dropWindow
+	case !q.Remote() && q.fwd.memory.slotsExhausted(active || q.tempQueue != nil):
+		return dropMemory
+	}
+	return ""
 }
 
 // enqueueLocked buffers a copy. It returns the cause if the copy must be dropped instead.
@@ -106,11 +135,13 @@ func (q *SendQueue) enqueueLocked(d *Delivery, head []byte, b *endpoint.Batch) (
 	case active:
 		w.paced = d.addWaiter()
 	}
-	if !w.paced && !q.fitsLocked(w.size) {
-		return dropWindow
+	if !w.paced {
+		// The publisher waits for a timed copy, and such a copy does not make its subscriber active.
+		if cause := q.refusalLocked(w.size, active || w.timed); cause != "" {
+			return cause
+		}
 	}
-	d.Retain()
-	q.push(w)
+	q.pushLocked(w)
 	q.stallLocked()
 	return ""
 }
@@ -141,7 +172,7 @@ func (q *SendQueue) trickleLocked(b *endpoint.Batch) {
 	}
 	for i := q.head; i < len(q.waiting); i++ {
 		if w := &q.waiting[i]; w.paced {
-			if q.fitsLocked(w.size) {
+			if q.refusalLocked(w.size, true) == "" {
 				q.unpaceLocked(w, b)
 			}
 			return
@@ -153,7 +184,7 @@ func (q *SendQueue) trickleLocked(b *endpoint.Batch) {
 // Accepted copies expire only if their subscriber is idle, its address is a topic, and the node needs the memory.
 func (q *SendQueue) sweepLocked(now time.Time, b *endpoint.Batch) {
 	active := q.activeLocked()
-	reclaim := !active && q.tempQueue == nil && q.fwd.memory.crowded()
+	reclaim := !active && q.tempQueue == nil && (q.fwd.memory.crowded() || q.fwd.memory.slotsExhausted(false))
 	if q.paced.copies == 0 && q.timed == 0 && !reclaim {
 		return
 	}
@@ -165,18 +196,15 @@ func (q *SendQueue) sweepLocked(now time.Time, b *endpoint.Batch) {
 			w.since = now // the timeout starts when the successor takes over
 		}
 		if w.paced && !(active && w.d.pacing.on.Load()) {
-			if q.fitsLocked(w.size) {
+			if cause = q.refusalLocked(w.size, active); cause == "" {
 				q.unpaceLocked(&w, b)
-			} else {
-				cause = dropWindow
 			}
 		}
 		if w.timed && q.tempQueue != nil && q.acceptsOnEnqueue(w.d) && w.d.streamComplete() {
 			// A temporary queue's large message no longer holds up its publisher. It stays if its full size fits.
 			q.count(&w, -1)
-			if w.timed, w.size = false, w.d.stream.in.Size(); !q.fitsLocked(w.size) {
-				cause = dropWindow
-			}
+			w.timed, w.size = false, w.d.stream.in.Size()
+			cause = cmp.Or(cause, q.refusalLocked(w.size, active))
 			q.count(&w, 1)
 		}
 		if cause == "" && (w.timed || reclaim) && now.Sub(w.since) >= q.window.Timeout && !(w.paced && moving) {

@@ -4,6 +4,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+	"unsafe"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
@@ -71,6 +72,8 @@ type Delivery struct {
 	err         *amqp.Error
 	soleOutcome amqp.DeliveryState // the exact outcome of an anycast message's consumer, or nil
 
+	budget *endpoint.Budget // charged with bufferedOverhead while refs is positive; nil if no copy has been buffered
+
 	pacing    pacing
 	abandoned atomic.Uint32 // an Abandonment; written under mu
 	copies    []sentCopy    // to be settled if pacing ends or the sender settles
@@ -128,6 +131,20 @@ func (d *Delivery) Retain() {
 	d.mu.Unlock()
 }
 
+// bufferedOverhead is the memory that a buffered message uses in addition to its payload.
+const bufferedOverhead = int64(unsafe.Sizeof(Delivery{}) + unsafe.Sizeof(endpoint.Message{}))
+
+// retainBuffered is Retain for a copy that waits in a buffer. The first such copy charges bufferedOverhead to budget.
+func (d *Delivery) retainBuffered(budget *endpoint.Budget) {
+	d.mu.Lock()
+	d.refs++
+	if d.budget == nil {
+		d.budget = budget
+		budget.Charge(bufferedOverhead)
+	}
+	d.mu.Unlock()
+}
+
 // Release drops a reference to the bytes, and frees them with the last one.
 func (d *Delivery) Release() {
 	d.mu.Lock()
@@ -135,6 +152,7 @@ func (d *Delivery) Release() {
 	var freed *endpoint.Message
 	if d.refs == 0 {
 		freed = d.msg
+		d.budget.Release(bufferedOverhead)
 		d.msg, d.head, d.bare, d.remoteHead, d.body = nil, nil, nil, nil, nil
 	}
 	d.mu.Unlock()

@@ -27,6 +27,7 @@ type memoryMonitor struct {
 	budget          *endpoint.Budget
 	warn, low, full int64
 	level           atomic.Uint32
+	slots           atomic.Int64 // bytes of the budget that the slots of send queues' buffers use
 	changed         func()
 }
 
@@ -43,6 +44,28 @@ func (m *memoryMonitor) isFull() bool {
 // crowded reports whether half of the memory is in use. Idle subscribers then buffer nothing more, so they cannot raise
 // the level to the point where publishers are affected.
 func (m *memoryMonitor) crowded() bool { return m.budget.Used() >= m.budget.Limit()/2 }
+
+// chargeSlots charges n bytes of buffer slots to the budget. A negative n releases them.
+func (m *memoryMonitor) chargeSlots(n int64) {
+	m.slots.Add(n)
+	if n > 0 {
+		m.budget.Charge(n)
+	} else {
+		m.budget.Release(-n)
+	}
+}
+
+// slotsExhausted reports whether buffer slots use so much memory that a subscriber may buffer only paced copies.
+//
+// Subscribers share a payload, but each needs a slot for it, so slots dominate when many subscribers fall behind. They
+// may use a quarter of the budget, which does not affect publishers. Idle subscribers stop at an eighth, which leaves
+// the rest to active ones.
+func (m *memoryMonitor) slotsExhausted(active bool) bool {
+	if active {
+		return m.slots.Load() >= m.budget.Limit()/4
+	}
+	return m.slots.Load() >= m.budget.Limit()/8
+}
 
 // isLow reports whether the level is at least store.PressureLow.
 func (m *memoryMonitor) isLow() bool { return store.PressureLevel(m.level.Load()) >= store.PressureLow }

@@ -264,6 +264,7 @@ func (q *SendQueue) stallLocked() {
 func (q *SendQueue) expire(now time.Time) bool {
 	q.mu.Lock()
 	q.sweepLocked(now, nil)
+	q.shrinkLocked()
 	buffered := q.len() > 0
 	stalled := q.cancelStalledLocked(now)
 	streams := len(q.streams.all) > 0
@@ -285,6 +286,7 @@ func (q *SendQueue) Close(b *endpoint.Batch) {
 		q.undeliverable(w.d, b)
 		q.releaseLocked(w, b)
 	}
+	q.shrinkLocked()
 }
 
 // SetPaused stops or resumes sending. While the queue is paused, copies are buffered and do not expire.

@@ -14,8 +14,7 @@ func TestClosedPeerQueueCountsDrops(t *testing.T) {
 		o := &SendQueue{fwd: f, Node: node}
 		d := &Delivery{from: noOrigin{}, settled: true, msg: endpoint.NewMessage(nil, f.Budget), pending: 1, refs: 1}
 		d.AddPending()
-		d.Retain()
-		o.push(waitingCopy{d: d})
+		o.pushLocked(waitingCopy{d: d})
 		o.Close(nil)
 		d.AddPending()
 		o.offer(d, nil, nil)

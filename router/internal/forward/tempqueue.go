@@ -146,8 +146,9 @@ func (q *tempQueue) park(d *Delivery, again, failed bool) {
 	state.retained = false
 	c := &Delivery{
 		from: noOrigin{}, reported: true, onEnqueue: true, presettled: d.presettled, format: d.format, queued: &state,
-		msg: d.msg.Retain(), head: d.head, bare: d.bare, body: d.body, refs: 1,
+		msg: d.msg.Retain(), head: d.head, bare: d.bare, body: d.body,
 	}
+	c.retainBuffered(q.fwd.Budget)
 	if failed {
 		state.failures++
 	}
@@ -263,8 +264,7 @@ func (q *SendQueue) adopt(d *Delivery, b *endpoint.Batch) {
 	case q.closed:
 		q.undeliverable(d, b)
 	case q.len() > 0 || !q.sendLocked(d, nil, b):
-		d.Retain()
-		q.push(waitingCopy{d: d, size: int64(d.size())})
+		q.pushLocked(waitingCopy{d: d, size: int64(d.size())})
 		q.stallLocked()
 		defer q.fwd.backlogged.Add(q)
 	}

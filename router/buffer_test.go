@@ -1,0 +1,109 @@
+package router
+
+import (
+	"runtime"
+	"strconv"
+	"testing"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+)
+
+// withoutCredit attaches n receivers that have no credit.
+func withoutCredit(t testing.TB, r *Router, address string, n int) []*goamqp.Receiver {
+	t.Helper()
+	ses, all := session(t, r), make([]*goamqp.Receiver, n)
+	for i := range all {
+		var err error
+		if all[i], err = ses.NewReceiver(background(t), address, &goamqp.ReceiverOptions{Credit: -1}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	return all
+}
+
+func liveHeap() int64 {
+	var m runtime.MemStats
+	runtime.GC()
+	runtime.ReadMemStats(&m)
+	return int64(m.HeapAlloc)
+}
+
+// Subscribers share a payload, but each has its own buffer. Together the buffers stay within the memory bound, and
+// cost neither the publisher nor the subscriber that keeps up.
+func TestG07ManyStalledSubscribers(t *testing.T) {
+	const memory, stalled, total = 4 << 20, 200, 800
+	for name, prefetch := range map[string]int{"idle": 0, "active": 1} {
+		t.Run(name, func(t *testing.T) {
+			r := start(t, func(c *Config) {
+				neverIdle(c)
+				c.Memory, c.LinkCredit = memory, smallCredit
+			})[0]
+			receivers := withoutCredit(t, r, "a", stalled)
+			fast, s := receiver(t, r, "a", 10), sender(t, r, "a", nil)
+			send(t, s, "0")
+			consume(t, fast, 0, 1)
+			for _, rcv := range receivers[:prefetch*stalled] {
+				if err := rcv.IssueCredit(1); err != nil {
+					t.Fatal(err)
+				}
+				receive(t, rcv)
+			}
+			before := liveHeap()
+			wait := flood(t, s, 1, total)
+			consume(t, fast, 1, total)
+			wait()
+			if growth := liveHeap() - before; growth > memory {
+				t.Errorf("the heap grew by %d bytes, with a bound of %d", growth, memory)
+			}
+			r.fwd.Testing().ExpireCopies(time.Now())
+			if used := r.fwd.Budget.Used(); used > memory/2 {
+				t.Errorf("stalled subscribers use %d of %d bytes", used, memory)
+			}
+			waiting := 0
+			links, _, _ := r.Links(Filter{Address: "a"}, 0, LinkPosition{}, 2*stalled)
+			for _, l := range links {
+				waiting += l.Waiting
+			}
+			dropped := int(smallNetwork{'a': r}.dropped(t))
+			if want := stalled * (total - prefetch); waiting+dropped != want {
+				t.Errorf("%d copies wait and %d were dropped, want %d in all", waiting, dropped, want)
+			}
+		})
+	}
+}
+
+// Idle subscribers that have used up their share of the memory leave an active subscriber its whole buffer.
+func TestG09IdleSubscribersLeaveMemoryForActiveOnes(t *testing.T) {
+	mostlyWaits(t)
+	const total = 100
+	r := start(t, func(c *Config) {
+		neverIdle(c)
+		c.Memory = 4 << 20
+	})[0]
+	withoutCredit(t, r, "a", 100)
+	slow, fast, s := receiver(t, r, "a", 1), receiver(t, r, "a", total), sender(t, r, "a", nil)
+	send(t, s, "0")
+	consume(t, slow, 0, 1)
+	consume(t, fast, 0, 1)
+	flood(t, s, 1, total)()
+	consume(t, fast, 1, total)
+	r.fwd.Testing().ExpireCopies(time.Now())
+	if counter(t, r.fwd.Testing().Dropped("memory")) == 0 {
+		t.Error("the idle subscribers have not used up their share")
+	}
+	consume(t, slow, 1, total)
+}
+
+// A buffered message is charged for more than its payload, which matters if it is small.
+func TestG07BufferedMessagesAreCharged(t *testing.T) {
+	const total = 1000
+	r := start(t, plain)[0]
+	withoutCredit(t, r, "a", 1)
+	s := sender(t, r, "a", nil)
+	before := r.fwd.Budget.Used()
+	flood(t, s, 0, total)()
+	if each := (r.fwd.Budget.Used() - before) / total; each < 700 {
+		t.Errorf("a buffered message is charged %d bytes", each)
+	}
+}
