@@ -2,6 +2,7 @@ package router
 
 import (
 	"runtime"
+	"slices"
 	"strconv"
 	"testing"
 	"time"
@@ -106,4 +107,57 @@ func TestG07BufferedMessagesAreCharged(t *testing.T) {
 	if each := (r.fwd.Budget.Used() - before) / total; each < 700 {
 		t.Errorf("a buffered message is charged %d bytes", each)
 	}
+}
+
+// A subscriber that settles a large prefetch before it gives more credit still has buffer space for the few messages
+// that a subscriber with a selector takes first.
+func TestG09SelectiveSubscriberCostsOthersNothing(t *testing.T) {
+	mostlyWaits(t)
+	const prefetch, total = 2 * smallBuffer, 4 * smallCredit
+	r := start(t, func(c *Config) {
+		neverIdle(c)
+		c.LinkCredit, c.SubscriberWindow = smallCredit, Window{Copies: smallBuffer, Bytes: 1 << 20, Timeout: time.Minute}
+	})[0]
+	full := withoutCredit(t, r, "a", 1)[0]
+	_, err := session(t, r).NewReceiver(background(t), "a",
+		&goamqp.ReceiverOptions{Credit: total, Filters: []goamqp.LinkFilter{goamqp.NewSelectorFilter("rare = TRUE")}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	s, sent := sender(t, r, "a", nil), 0
+	publish := func(n int, rare bool) {
+		t.Helper()
+		for range n {
+			m := goamqp.NewMessage([]byte(strconv.Itoa(sent)))
+			m.ApplicationProperties = map[string]any{"rare": rare}
+			if err := s.Send(background(t), m, nil); err != nil {
+				t.Fatal(err)
+			}
+			sent++
+		}
+	}
+	grant := func(credit uint32) {
+		t.Helper()
+		if err := full.IssueCredit(credit); err != nil {
+			t.Fatal(err)
+		}
+	}
+	grant(prefetch)
+	eventually(t, "both subscribers have credit", func() bool {
+		links, _, _ := r.Links(Filter{Address: "a"}, 0, LinkPosition{}, 10)
+		return !slices.ContainsFunc(links, func(l LinkInfo) bool { return l.Credit == 0 })
+	})
+	publish(prefetch+smallCredit, false)
+	consume(t, full, 0, prefetch)
+	eventually(t, "the prefetch is settled", func() bool {
+		links, _, _ := r.Links(Filter{Address: "a"}, 0, LinkPosition{}, 10)
+		return !slices.ContainsFunc(links, func(l LinkInfo) bool { return l.Unsettled > 0 })
+	})
+	publish(smallBuffer/2, true)
+	r.fwd.Testing().ExpireCopies(time.Now())
+	if got := counter(t, r.fwd.Testing().Dropped("window")); got != 0 {
+		t.Fatalf("%v copies were dropped", got)
+	}
+	grant(total)
+	consume(t, full, prefetch, sent)
 }

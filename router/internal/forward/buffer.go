@@ -166,13 +166,20 @@ func (q *SendQueue) unpaceLocked(w *waitingCopy, b *endpoint.Batch) {
 
 // trickleLocked returns the credit of the oldest paced copy, if it fits into the window. It is called for each message
 // that the subscriber consumes, so that publishers keep moving while the subscriber works through its prefetch.
+//
+// On a topic it fills only half of the window. The rest is for the copies that another subscriber takes first, which
+// one with a selector does even if this subscriber is the fastest for all other messages.
 func (q *SendQueue) trickleLocked(b *endpoint.Batch) {
-	if q.paced.copies == 0 || q.counted.copies >= q.window.Copies {
+	limit := q.window
+	if q.tempQueue == nil {
+		limit.Copies, limit.Bytes = limit.Copies/2, limit.Bytes/2
+	}
+	if q.paced.copies == 0 || q.counted.copies >= limit.Copies {
 		return
 	}
 	for i := q.head; i < len(q.waiting); i++ {
 		if w := &q.waiting[i]; w.paced {
-			if q.refusalLocked(w.size, true) == "" {
+			if q.counted.bytes+w.size <= limit.Bytes && q.refusalLocked(w.size, true) == "" {
 				q.unpaceLocked(w, b)
 			}
 			return
