@@ -18,7 +18,7 @@ const (
 	CauseSuspended // it was published while OverflowSuspend had suspended the subscription
 	CauseOperator  // an operator discarded it
 	CauseRequeued  // it was a dead letter and went back to its original address
-	CauseElsewhere // it was requeued for another subscription only
+	CauseElsewhere // it was requeued for another subscription only; no statistic counts it
 
 	// NumCauses is the length of an array indexed by Cause.
 	NumCauses = iota + 1

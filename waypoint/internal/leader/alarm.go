@@ -128,13 +128,10 @@ func (a *alarms) topicGrew(topic uint64) { a.grown[topic] = struct{}{} }
 
 // countDropped records that a subscription has dropped n messages.
 func (a *alarms) countDropped(sub uint64, cause model.Cause, n uint64) {
-	if n == 0 {
+	if n == 0 || cause == model.CauseElsewhere {
 		return
 	}
 	a.metrics.dropped.WithLabelValues(cause.String()).Add(float64(n))
-	if cause == model.CauseElsewhere {
-		return // they were meant for another subscription
-	}
 	if a.dropped[sub] == nil {
 		a.dropped[sub] = map[model.Cause]uint64{}
 	}
@@ -243,7 +240,7 @@ func (a *alarms) reportDropped() {
 	for _, sub := range subs[:min(maxEvents, len(subs))] {
 		if cur, ok := a.machine.Cursor(sub); ok && reportable(&cur) {
 			e := a.newEvent(rpc.EventDropped, &cur)
-			e.Messages, e.Total, e.Causes = total(sub), droppedTotal(&cur), map[string]uint64{}
+			e.Messages, e.Total, e.Causes = total(sub), cur.Dropped.Messages, map[string]uint64{}
 			for cause, n := range a.dropped[sub] {
 				e.Causes[cause.String()] = n
 			}

@@ -355,6 +355,9 @@ func TestTargetedMessage(t *testing.T) {
 		if cur := ts.cursor(idle); cur.Gap.Messages != 0 {
 			t.Errorf("got gap %+v, want none", cur.Gap)
 		}
+		if s := ts.stats(idle); s.Stored != 2 || s.Dropped != 0 || len(s.Causes) != 0 {
+			t.Errorf("got %d stored and %d dropped (%v), want 2 and 0", s.Stored, s.Dropped, s.Causes)
+		}
 		ts.restart()
 		b := ts.connect("r3", 1)
 		b.attach(idle, 1, 10)

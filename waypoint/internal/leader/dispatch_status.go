@@ -7,7 +7,6 @@ import (
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
-	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // statusNotifier sends subscribers the status of their subscription when it has changed significantly, at most once per
@@ -80,7 +79,7 @@ func (n *statusNotifier) significant(c *cursor, last *pb.SubscriptionStatus) boo
 		return false
 	}
 	cur, _ := n.machine.Cursor(c.sub) // while it is suspended, its gap grows without a new version
-	return differs(last.GapTotal, droppedTotal(&cur))
+	return differs(last.GapTotal, cur.Dropped.Messages)
 }
 
 // update finds the age of the oldest message, from disk if necessary, and sends the status.
@@ -122,7 +121,7 @@ func (n *statusNotifier) record(c *cursor, report *statusReport, old oldest) *pb
 	cur, _ := n.machine.Cursor(c.sub)
 	status := &pb.SubscriptionStatus{
 		Messages: cur.Backlog.Messages, Bytes: cur.Backlog.Bytes,
-		GapVersion: cur.Gap.Version, GapMessages: cur.Gap.Messages + cur.Missed.Messages, GapTotal: droppedTotal(&cur),
+		GapVersion: cur.Gap.Version, GapMessages: cur.Gap.Messages + cur.Missed.Messages, GapTotal: cur.Dropped.Messages,
 		Limits: reportedLimits(cur.Limits).Encode(), PausedUntil: uint64(pauseEnd(n.cfg.Raft, c.status)),
 	}
 	if old.ok {
@@ -130,9 +129,4 @@ func (n *statusNotifier) record(c *cursor, report *statusReport, old oldest) *pb
 	}
 	report.last, report.sentAt = status, n.epoch.Now()
 	return status
-}
-
-// droppedTotal returns how many messages a subscription has dropped, not counting those that were meant for another.
-func droppedTotal(cur *shard.Cursor) uint64 {
-	return cur.Dropped.Messages - cur.ByCause[model.CauseElsewhere].Messages
 }

@@ -284,7 +284,7 @@ func (h *history) compareCursor(k *modelCursor) {
 	c, ok := r.Cursor(k.sub)
 	by, backlog := k.counts()
 	acked := by[0]
-	by[0] = Totals{}
+	by[0], by[model.CauseElsewhere] = Totals{}, Totals{}
 	if !ok || c.View != k.topic.view || c.Limits != k.limits || c.Gen != k.gen || c.HighWaterMark != k.mark ||
 		c.Shared != k.shared || !sameHolders(c.Holders, k.holders) ||
 		c.Status != k.status || c.Name != k.name {

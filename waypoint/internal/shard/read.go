@@ -142,6 +142,7 @@ func (c *cursor) describe() Cursor {
 		Throughput: c.throughput(), End: c.end(), SuspendCause: c.suspension.cause, SuspendedAt: c.suspension.time,
 		Missed: c.missed()}
 	d.ByCause[d.SuspendCause] = d.ByCause[d.SuspendCause].Add(d.Missed)
+	d.ByCause[model.CauseElsewhere] = Totals{}
 	for _, t := range d.ByCause {
 		d.Dropped = d.Dropped.Add(t)
 	}

@@ -46,7 +46,7 @@ type Cursor struct {
 	Backlog Totals
 	Acked   Totals
 	Dropped Totals                  // sum of ByCause
-	ByCause [model.NumCauses]Totals // dropped messages
+	ByCause [model.NumCauses]Totals // dropped messages, except those that were meant for another subscription
 	Gap     model.Gap
 	Status  SubscriptionStatus
 
