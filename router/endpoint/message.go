@@ -15,7 +15,7 @@ type Message struct {
 	chunk  *chunk // the read buffer behind data, or nil
 	budget *Budget
 	charge int64
-	owner  Releaser // set by NewBorrowedMessage
+	owner  Releaser // set for a borrowed message, which has no buf, and for a segment of a Feed, which has one
 }
 
 // A Releaser owns the bytes of a borrowed [Message]. Release is called once, after the last reference is released. It
@@ -71,8 +71,10 @@ func (m *Message) releaseN(n int32) {
 	if m.owner != nil {
 		m.owner.Release()
 		m.owner = nil
-		borrowedMessages.Put(m)
-		return
+		if m.buf == nil {
+			borrowedMessages.Put(m)
+			return
+		}
 	}
 	if class, ok := poolClass(cap(m.buf)); ok && m.buf != nil && cap(m.buf) == 1<<class {
 		messagePools[class-minClass].Put(m)
