@@ -26,7 +26,7 @@ var highLimits = map[string]any{amqpclient.PropMaxMessages: uint64(5_000_000), a
 func TestMain(m *testing.M) {
 	proc.SetParallelism(3)
 	// keeps the oversized message small
-	options.Env = map[string]string{"POSTHOUSE_AMQP_MAX_MESSAGE_SIZE": fmt.Sprintf("%dMiB", *largeMiB+8)}
+	options.Env["POSTHOUSE_AMQP_MAX_MESSAGE_SIZE"] = fmt.Sprintf("%dMiB", *largeMiB+8)
 	code := m.Run()
 	proc.RemoveBinaries()
 	os.Exit(code)
