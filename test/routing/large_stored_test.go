@@ -57,13 +57,21 @@ func TestG07LargeMessagesAreStored(t *testing.T) {
 		rate = 1 << 20
 	}
 	nodes := s.Cluster.Nodes
+	// Concurrent messages share log segments. When one is deleted, the parts of the others may move to the state database
+	// and fill its cache and memtables. Their size is fixed before any message exists. At full size the whole allowance is
+	// less than half of one of the four messages, so memory that follows their size fails the test.
+	cache, ok := nodes[0].Metric("posthouse_storage_memory_budget_bytes")
+	limit := maxMemoryGrowth + int64(cache)
+	if !ok || *largeMiB >= 200 && limit >= size/2 {
+		t.Fatalf("the storage's memory budget is missing or too large: %.0f bytes", cache)
+	}
 	before := memory(nodes)
 	peaks := watchMemory(nodes)
 	storeLarge(s, map[string]largeMessage{"single": {size}}, rate)
 	checkGrowth(s, before, peaks(), maxMemoryGrowth)
 	peaks = watchMemory(nodes)
 	storeLarge(s, map[string]largeMessage{"near": {size}, "slow": {size - 1}, "later": {size - 2}, "aborted": {size - 3}}, rate)
-	checkGrowth(s, before, peaks(), maxMemoryGrowth)
+	checkGrowth(s, before, peaks(), limit)
 	s.End()
 }
 
