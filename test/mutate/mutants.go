@@ -194,7 +194,7 @@ var mutants = []mutant{
 	{
 		name: "buffer-slots-not-charged", guarantee: "G7",
 		edits: []edit{{"router/internal/forward/buffer.go",
-			`int64(slots-cap(q.waiting)) * int64(unsafe.Sizeof(waitingCopy{}))`, `0 * int64(unsafe.Sizeof(waitingCopy{}))`}},
+			`chargeSlots(int64(slots-cap(q.waiting)) *`, `chargeSlots(0 *`}},
 		pkg: "./router", test: "TestG07ManyStalledSubscribers",
 		assertion: `the heap grew by \d+ bytes`,
 	},

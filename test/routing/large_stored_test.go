@@ -57,9 +57,9 @@ func TestG07LargeMessagesAreStored(t *testing.T) {
 		rate = 1 << 20
 	}
 	nodes := s.Cluster.Nodes
-	// Concurrent messages share log segments. When one is deleted, the parts of the others may move to the state database
-	// and fill its cache and memtables. Their size is fixed before any message exists. At full size the whole allowance is
-	// less than half of one of the four messages, so memory that follows their size fails the test.
+	// Concurrent messages share log segments. When one is deleted, the parts of the others may move to the state
+	// database and fill its cache and memtables. Their size is fixed before any message exists. At full size the whole
+	// allowance is less than half of one of the four messages, so memory that follows their size fails the test.
 	cache, ok := nodes[0].Metric("posthouse_storage_memory_budget_bytes")
 	limit := maxMemoryGrowth + int64(cache)
 	if !ok || *largeMiB >= 200 && limit >= size/2 {
