@@ -217,6 +217,13 @@ var mutants = []mutant{
 		assertion: `link over the limit: got <nil>`,
 	},
 	{
+		name: "buffer-slots-not-charged", guarantee: "G7",
+		edits: []edit{{"router/internal/forward/buffer.go",
+			`chargeSlots(int64(slots-cap(q.waiting)) *`, `chargeSlots(0 *`}},
+		pkg: "./router", test: "TestG07ManyStalledSubscribers",
+		assertion: `the heap grew by \d+ bytes`,
+	},
+	{
 		name: "direct-needs-a-quorum", guarantee: "G9",
 		edits: []edit{{"waypoint/internal/client/client.go", `if l.currentMode() != partitioned {`, `if l.currentMode() != leased {`}},
 		pkg:   "./test/failover", test: "TestG09DirectStaysDirect",

@@ -1,0 +1,165 @@
+package router
+
+import (
+	"runtime"
+	"slices"
+	"strconv"
+	"testing"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+)
+
+// withoutCredit attaches n receivers that have no credit.
+func withoutCredit(t testing.TB, r *Router, address string, n int) []*goamqp.Receiver {
+	t.Helper()
+	ses, all := session(t, r), make([]*goamqp.Receiver, n)
+	for i := range all {
+		var err error
+		if all[i], err = ses.NewReceiver(background(t), address, &goamqp.ReceiverOptions{Credit: -1}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	return all
+}
+
+func liveHeap() int64 {
+	var m runtime.MemStats
+	runtime.GC()
+	runtime.GC() // the second collection empties the pools
+	runtime.ReadMemStats(&m)
+	return int64(m.HeapAlloc)
+}
+
+// Subscribers share a payload, but each has its own buffer. Together the buffers stay within the memory bound, and
+// cost neither the publisher nor the subscriber that keeps up.
+func TestG07ManyStalledSubscribers(t *testing.T) {
+	const memory, stalled, total = 4 << 20, 200, 500
+	for name, prefetch := range map[string]int{"idle": 0, "active": 1} {
+		t.Run(name, func(t *testing.T) {
+			r := start(t, func(c *Config) {
+				neverIdle(c)
+				c.Memory, c.LinkCredit = memory, smallCredit
+			})[0]
+			receivers := withoutCredit(t, r, "a", stalled)
+			fast, s := receiver(t, r, "a", 10), sender(t, r, "a", nil)
+			send(t, s, "0")
+			consume(t, fast, 0, 1)
+			for _, rcv := range receivers[:prefetch*stalled] {
+				if err := rcv.IssueCredit(1); err != nil {
+					t.Fatal(err)
+				}
+				receive(t, rcv)
+			}
+			before := liveHeap()
+			for i := 1; i < total; i++ { // one at a time, so that the number of paced copies does not depend on timing
+				send(t, s, strconv.Itoa(i))
+				consume(t, fast, i, i+1)
+			}
+			if growth := liveHeap() - before; growth > memory {
+				t.Errorf("the heap grew by %d bytes, with a bound of %d", growth, memory)
+			}
+			r.fwd.Testing().ExpireCopies(time.Now())
+			if used := r.fwd.Budget.Used(); used > memory/2 {
+				t.Errorf("stalled subscribers use %d of %d bytes", used, memory)
+			}
+			waiting := 0
+			links, _, _ := r.Links(Filter{Address: "a"}, 0, LinkPosition{}, 2*stalled)
+			for _, l := range links {
+				waiting += l.Waiting
+			}
+			dropped := int(smallNetwork{'a': r}.dropped(t))
+			if want := stalled * (total - prefetch); waiting+dropped != want {
+				t.Errorf("%d copies wait and %d were dropped, want %d in all", waiting, dropped, want)
+			}
+		})
+	}
+}
+
+// Idle subscribers that have used up their share of the memory leave an active subscriber its whole buffer.
+func TestG09IdleSubscribersLeaveMemoryForActiveOnes(t *testing.T) {
+	mostlyWaits(t)
+	const total = 100
+	r := start(t, func(c *Config) {
+		neverIdle(c)
+		c.Memory = 4 << 20
+	})[0]
+	withoutCredit(t, r, "a", 100)
+	slow, fast, s := receiver(t, r, "a", 1), receiver(t, r, "a", total), sender(t, r, "a", nil)
+	send(t, s, "0")
+	consume(t, slow, 0, 1)
+	consume(t, fast, 0, 1)
+	flood(t, s, 1, total)()
+	consume(t, fast, 1, total)
+	r.fwd.Testing().ExpireCopies(time.Now())
+	if counter(t, r.fwd.Testing().Dropped("memory")) == 0 {
+		t.Error("the idle subscribers have not used up their share")
+	}
+	consume(t, slow, 1, total)
+}
+
+// A buffered message is charged for more than its payload, which matters if it is small.
+func TestG07BufferedMessagesAreCharged(t *testing.T) {
+	const total = 1000
+	r := start(t, plain)[0]
+	withoutCredit(t, r, "a", 1)
+	s := sender(t, r, "a", nil)
+	before := r.fwd.Budget.Used()
+	flood(t, s, 0, total)()
+	if each := (r.fwd.Budget.Used() - before) / total; each < 700 {
+		t.Errorf("a buffered message is charged %d bytes", each)
+	}
+}
+
+// A subscriber that settles a large prefetch before it gives more credit still has buffer space for the few messages
+// that a subscriber with a selector takes first.
+func TestG09SelectiveSubscriberCostsOthersNothing(t *testing.T) {
+	mostlyWaits(t)
+	const prefetch, total = 2 * smallBuffer, 4 * smallCredit
+	r := start(t, func(c *Config) {
+		neverIdle(c)
+		c.LinkCredit, c.SubscriberWindow = smallCredit, Window{Copies: smallBuffer, Bytes: 1 << 20, Timeout: time.Minute}
+	})[0]
+	full := withoutCredit(t, r, "a", 1)[0]
+	_, err := session(t, r).NewReceiver(background(t), "a",
+		&goamqp.ReceiverOptions{Credit: total, Filters: []goamqp.LinkFilter{goamqp.NewSelectorFilter("rare = TRUE")}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	s, sent := sender(t, r, "a", nil), 0
+	publish := func(n int, rare bool) {
+		t.Helper()
+		for range n {
+			m := goamqp.NewMessage([]byte(strconv.Itoa(sent)))
+			m.ApplicationProperties = map[string]any{"rare": rare}
+			if err := s.Send(background(t), m, nil); err != nil {
+				t.Fatal(err)
+			}
+			sent++
+		}
+	}
+	grant := func(credit uint32) {
+		t.Helper()
+		if err := full.IssueCredit(credit); err != nil {
+			t.Fatal(err)
+		}
+	}
+	grant(prefetch)
+	eventually(t, "both subscribers have credit", func() bool {
+		links, _, _ := r.Links(Filter{Address: "a"}, 0, LinkPosition{}, 10)
+		return !slices.ContainsFunc(links, func(l LinkInfo) bool { return l.Credit == 0 })
+	})
+	publish(prefetch+smallCredit, false)
+	consume(t, full, 0, prefetch)
+	eventually(t, "the prefetch is settled", func() bool {
+		links, _, _ := r.Links(Filter{Address: "a"}, 0, LinkPosition{}, 10)
+		return !slices.ContainsFunc(links, func(l LinkInfo) bool { return l.Unsettled > 0 })
+	})
+	publish(smallBuffer/2, true)
+	r.fwd.Testing().ExpireCopies(time.Now())
+	if got := counter(t, r.fwd.Testing().Dropped("window")); got != 0 {
+		t.Fatalf("%v copies were dropped", got)
+	}
+	grant(total)
+	consume(t, full, prefetch, sent)
+}
