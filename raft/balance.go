@@ -92,7 +92,7 @@ func (b *balancer) check() {
 
 // survey returns the voters, and those that are fit to lead: not stranded and, unless they lead already, live, intact,
 // with the log up to minIndex and with free disk space. It also updates since, which leaves out followers that have more
-// stalls than this leader or that stalled recently, and this leader if its disk is full and the others form a quorum.
+// stalls than this leader or that stalled recently, and this leader if its disk is full and another voter is fit.
 func (b *balancer) survey(minIndex uint64, stalls stallReports) (voters, fit []string) {
 	reports := slices.DeleteFunc(b.group.Reports(), func(r Report) bool { return !r.Voter })
 	for _, r := range reports {
@@ -110,7 +110,7 @@ func (b *balancer) survey(minIndex uint64, stalls stallReports) (voters, fit []s
 			since[r.Node] = cmp.Or(b.since[r.Node], time.Now())
 		}
 	}
-	if b.group.node.space().Level == storage.SpaceFull && len(fit)-1 > len(voters)/2 {
+	if b.group.node.space().Level == storage.SpaceFull && len(fit) > 1 {
 		delete(since, b.group.node.Name())
 	}
 	b.since = since

@@ -85,6 +85,7 @@ func (g *Group) canReseed() bool {
 // reseed discards the log and a state that depends on it, gives the replica a new ID, and logs the event. An error fails
 // the group. No instance may be open.
 func (g *Group) reseed(event string) {
+	g.caughtUp.Store(false)
 	g.sender.close() // transfers left from when this replica led
 	g.receiver.dropStaged()
 	applied := g.state.Applied()

@@ -79,6 +79,7 @@ func (in *snapshotReceiver) receive(t *transferStream) error {
 	if g.hasApplied(o.Index) || in.stagedFor(o.Header) {
 		return t.send(messageStaged, nil)
 	}
+	g.caughtUp.Store(false)
 	others := g.node.incoming.Add(o.Size) - o.Size
 	err = in.stage(t, o, others)
 	g.node.incoming.Add(-o.Size)

@@ -23,6 +23,7 @@ func (t *transport) admit(rpc hraft.RPC) bool {
 			return false
 		}
 		if len(req.Entries) > 0 && g.refusesEntries() {
+			g.caughtUp.Store(false)
 			rpc.Respond(nil, errDiskFull)
 			return false
 		}

@@ -46,7 +46,9 @@ func (g *Group) logLimits() logLimits {
 				needed = max(needed, g.bytesBetween(r.LastIndex, g.log.Last()))
 			}
 		}
-		l.snapshotBytes, l.trailingBytes, l.pinnedBytes = l.snapshotBytes/8, min(l.trailingBytes, needed), 0
+		// Publishes are rejected, so a transfer can finish with a log of the usual size.
+		l.pinnedBytes = min(l.pinnedBytes, 2*(l.snapshotBytes+l.trailingBytes))
+		l.snapshotBytes, l.trailingBytes = l.snapshotBytes/8, min(l.trailingBytes, needed)
 	}
 	l.trailingMin = min(g.cfg.TrailingMin, uint64(max(l.trailingBytes/maxEntryBytes, 2)))
 	return l

@@ -14,7 +14,7 @@ import (
 )
 
 // Export is a copy of a group's keys and live payloads at one applied index, read in checksummed chunks while commits
-// continue. It is closed automatically after Config.ExportIdle without use, or when the disk is full.
+// continue. It is closed automatically after Config.ExportIdle without use, or sooner if its space is needed.
 //
 // It reads from Pebble's eventually file-only snapshot, which after a flush only pins a set of tables. A plain snapshot
 // would keep deleted keys alive through compactions, and a checkpoint would leak a directory after a crash. The cost is
@@ -163,11 +163,16 @@ func (e *Export) idle() time.Duration {
 	return time.Since(e.lastUsed)
 }
 
-// expireExports closes idle exports, and all exports when the disk is full, to free the files that they pin.
+// expireExports closes idle exports, and all exports while a write waits for space, to free the files that they pin. At
+// SpaceFull an export that is in use continues, because a backlog that fills every disk must still reach a replaced node.
 func (s *Store) expireExports() {
-	full := s.Space().Level == SpaceFull
+	space, maxIdle := s.Space(), s.cfg.ExportIdle
+	full := space.Level == SpaceFull
+	if full {
+		maxIdle /= 10
+	}
 	for _, e := range s.openExports() {
-		if idle := e.idle(); full || idle > s.cfg.ExportIdle {
+		if idle := e.idle(); space.Waiting || idle > maxIdle {
 			s.cfg.Logger.Warn("closing an export that is idle or holds needed disk space",
 				"group", e.st.group, "index", e.header.Index, "idle", idle, "disk_full", full)
 			s.fail("cannot close export", e.Close())

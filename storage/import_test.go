@@ -288,40 +288,32 @@ func TestExportOfEmptyState(t *testing.T) {
 	}
 }
 
-// An export is closed when it is idle or the disk is full.
+// An export is closed when it is idle, or when a write waits for space.
 func TestExportClosesWhenIdleOrDiskFull(t *testing.T) {
-	for name, act := range map[string]func(fs *storagetest.FS, cfg *storage.Config) func(){
-		"idle": func(_ *storagetest.FS, cfg *storage.Config) func() {
-			cfg.ExportIdle = 20 * time.Millisecond
-			return func() {}
-		},
-		"full": func(fs *storagetest.FS, cfg *storage.Config) func() {
-			fs.SetFree(1 << 30)
-			return func() { fs.SetFree(cfg.FullSpace / 2) }
-		},
-	} {
-		t.Run(name, func(t *testing.T) {
-			fs := storagetest.New()
-			cfg := storagetest.Config(t, fs, "data")
-			then := act(fs, &cfg)
-			s := open(t, cfg)
-			defer func() { must(t, s.Close()) }()
-			seedState(t, s, 1)
-			e, err := stateOf(t, s, 1).Export(t.Context())
-			must(t, err)
-			then()
-			until(t, "the export is gone", func() bool {
-				// Reading keeps the export alive, so read rarely.
-				if name == "idle" {
-					time.Sleep(5 * cfg.ExportIdle)
-				}
-				_, _, err := e.Chunk(0)
-				return err == storage.ErrExportGone
-			})
-			must(t, e.Close())
-			fs.SetFree(-1)
-		})
+	export := func(t *testing.T, maxIdle time.Duration) (*storagetest.FS, *storage.Store, *storage.Export) {
+		fs := storagetest.New()
+		fs.SetFree(1 << 30)
+		cfg := storagetest.Config(t, fs, "data")
+		cfg.ExportIdle = maxIdle
+		s := open(t, cfg)
+		t.Cleanup(func() { must(t, s.Close()) })
+		seedState(t, s, 1)
+		e, err := stateOf(t, s, 1).Export(t.Context())
+		must(t, err)
+		return fs, s, e
 	}
+	t.Run("idle", func(t *testing.T) {
+		_, _, e := export(t, 20*time.Millisecond)
+		until(t, "the export is gone", func() bool { return e.Err() == storage.ErrExportGone })
+	})
+	t.Run("full", func(t *testing.T) {
+		fs, s, e := export(t, time.Hour)
+		fs.SetFree(0)
+		appended := started(func() { must(t, s.Log(2).Append(entry(1))) })
+		until(t, "the export is gone", func() bool { return e.Err() == storage.ErrExportGone })
+		fs.SetFree(-1)
+		await(t, "the append", appended)
+	})
 }
 
 // An open export neither blocks commits nor sees them.

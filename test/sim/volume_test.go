@@ -3,12 +3,14 @@ package sim
 import (
 	"math/rand/v2"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/storage/storagetest"
 	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/auth"
@@ -181,12 +183,74 @@ func TestG08OneFullDiskIsLeftBehind(t *testing.T) {
 				if c.Node(small).Store().Space().Waiting || c.generation(small, "backlog") != 0 {
 					t.Fatalf("%s has filled its disk, or discarded its replica in vain", small)
 				}
+				if len(c.Node(small).Waypoint().Status().NotReady) == 0 {
+					t.Errorf("%s is ready although it has fallen behind", small)
+				}
 				c.unsubscribe("backlog")
 				c.SettleWaypoints()
 				c.CheckWaypoints()
 			})
 		})
 	}
+}
+
+// A running follower that is waiting for a snapshot cannot stand in for another node.
+func TestG12NodeThatFellBehindIsNotReady(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := Start(t, Options{Tune: shortLog, Think: 50 * time.Millisecond})
+		l := c.StartLoad(1, "l", 1000)
+		c.lead("a")
+		g := c.Node("c").Group(1)
+		c.Await("c has caught up", g.CaughtUp)
+		c.Net.Partition("c", "a", "b")
+		c.Await("the leader's log has moved past c", func() bool {
+			return c.Node("a").Group(1).Status().FirstIndex > g.Status().LastIndex+1
+		})
+		c.Node("c").FS.Inject(storagetest.Fault{Classes: []storagetest.Class{storagetest.Staging}, Err: syscall.EIO})
+		c.heal()
+		c.Await("c is not ready", func() bool { return !g.CaughtUp() })
+		c.Node("c").FS.Clear()
+		c.Await("c has caught up again", g.CaughtUp)
+		l.Stop()
+	})
+}
+
+// The backlog has filled every disk. A replaced node must still get its copy.
+func TestG12NodeIsReplacedOnFullDisks(t *testing.T) {
+	testenv.SoakOnly(t)
+	bubble(t, func(t *testing.T) {
+		c := startOnSmallVolumes(t)
+		c.subscribe("backlog")
+		for c.publish("backlog").Kind == store.Committed {
+		}
+		for _, name := range []string{"a", "b"} {
+			fs := c.Node(name).FS
+			fs.SetFree(min(fs.Free(), c.Node(name).Store().FullSpace()*3/4))
+		}
+		c.Net.DelayAll(20 * time.Millisecond) // the copy takes longer than a poll of the free space
+		c.replace("c")
+		c.Await("c is ready", func() bool { return len(c.Node("c").Waypoint().Status().NotReady) == 0 })
+	})
+}
+
+// The leader's disk is full and one follower is behind, so only the third node can take over.
+func TestG08FullLeaderHandsOverWhileAFollowerIsBehind(t *testing.T) {
+	testenv.SoakOnly(t)
+	bubble(t, func(t *testing.T) {
+		c := startOnSmallVolumes(t)
+		c.subscribe("backlog")
+		c.Down("c")
+		c.fill("backlog", 10<<20)
+		time.Sleep(30 * time.Second) // the balancer moves the leaders
+		_, _, leader, _ := c.Node("a").Waypoint().Locate("backlog")
+		c.Node(leader).FS.SetFree(c.Node(leader).Store().FullSpace() * 3 / 4)
+		c.Await("the other node leads", func() bool {
+			_, _, now, _ := c.Node("a").Waypoint().Locate("backlog")
+			return now != "" && now != leader
+		})
+		c.Up("c")
+		c.Await("a publish is accepted", func() bool { return c.publish("backlog").Kind == store.Committed })
+	})
 }
 
 // anonymous is the caller of admin operations on a cluster without logins.
