@@ -90,7 +90,25 @@ func (n *natsCluster) createTopic(subscriptions int) error {
 			MaxAckPending: prefetch, AckWait: time.Hour,
 		})
 	}
-	return err
+	if err != nil {
+		return err
+	}
+	return n.awaitRoute()
+}
+
+// awaitRoute waits until publishes at the clients' node reach the stream. It sends a message that the stream refuses.
+func (n *natsCluster) awaitRoute() error {
+	js, err := n.connect()
+	if err != nil {
+		return err
+	}
+	return n.await(timeout, func() error {
+		_, err := js.Publish(context.Background(), topic, nil, jetstream.WithExpectStream("none"))
+		if _, refused := errors.AsType[*jetstream.APIError](err); refused {
+			return nil
+		}
+		return fmt.Errorf("the stream did not refuse a message for another stream: %v", err)
+	})
 }
 
 // streamState returns the stream's leader and its number of messages. It fails unless both followers are current.
