@@ -3,6 +3,7 @@ package raft
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -244,15 +245,36 @@ func (g *Group) TransferLeadership(ctx context.Context, node string) error {
 	if err := g.proposer.drain(ctx); err != nil {
 		return fmt.Errorf("transfer leadership of group %d: %w: %w", g.id, ErrTimeout, err)
 	}
-	err := inst.await(ctx, func() hraft.Future {
-		return inst.raft.LeadershipTransferToServer(hraft.ServerID(members[i].Replica), hraft.ServerAddress(members[i].Replica))
-	})
-	if err != nil {
+	if err := inst.transfer(ctx, members[i].Replica); err != nil {
 		return fmt.Errorf("transfer leadership of group %d to %q: %w", g.id, node, err)
 	}
 	// Raft has left its leader loop. Fail the queued proposals before the proposer resumes.
 	g.proposer.endEpoch(0, ErrNotLeader)
 	return nil
+}
+
+// transferRetryInterval is how often a leadership transfer checks whether Raft has finished with the one before.
+const transferRetryInterval = 10 * time.Millisecond
+
+// transfer asks Raft to move leadership to a replica. Raft reports that a transfer has failed before it accepts the
+// next one, so transfer retries until it does or ctx ends.
+func (inst *instance) transfer(ctx context.Context, replica string) error {
+	pacer := inst.trans.pacer
+	pacer.add(&pacer.urgent, 1)
+	defer pacer.add(&pacer.urgent, -1)
+	for {
+		err := inst.await(ctx, func() hraft.Future {
+			return inst.raft.LeadershipTransferToServer(hraft.ServerID(replica), hraft.ServerAddress(replica))
+		})
+		if !errors.Is(err, hraft.ErrLeadershipTransferInProgress) {
+			return err
+		}
+		select {
+		case <-ctx.Done():
+			return fmt.Errorf("%w: %w", ErrTimeout, ctx.Err())
+		case <-time.After(transferRetryInterval):
+		}
+	}
 }
 
 // handOver transfers leadership before a shutdown, which saves the followers an election timeout.

@@ -20,14 +20,15 @@ const repeatInterval = 4 * time.Second
 // its interval, and an append that tells the follower nothing new until the next multiple of repeatInterval. Raft sees
 // only a slower network: the pacer never invents a response, which would count towards the lease and VerifyLeader.
 //
-// Nothing is delayed during a log write, and no heartbeat during VerifyLeader.
+// A delayed append blocks the follower's replication goroutine. Log writes and leadership transfers need that goroutine,
+// so nothing is delayed during either. No heartbeat is delayed during VerifyLeader.
 type idlePacer struct {
 	interval time.Duration // between heartbeats
 	last     func() uint64 // returns the last index of the log
 
 	mu        sync.Mutex
 	followers map[hraft.ServerID]followerPace
-	writing   int           // log writes in progress
+	urgent    int           // log writes and leadership transfers in progress
 	verifying int           // VerifyLeader calls in progress
 	changed   chan struct{} // closed when a delay may have to end; nil if no request waits for it
 }
@@ -70,7 +71,7 @@ func (p *idlePacer) due(id hraft.ServerID, args *hraft.AppendEntriesRequest,
 	defer p.mu.Unlock()
 	var due time.Time
 	switch f, heartbeat := p.followers[id], isHeartbeat(args); {
-	case p.writing > 0:
+	case p.urgent > 0:
 	case heartbeat && p.verifying == 0:
 		due = tick.Next(f.heartbeat, p.interval)
 	case !heartbeat && args.Term == f.term && args.LeaderCommitIndex == f.commit:
@@ -100,7 +101,7 @@ func (p *idlePacer) record(id hraft.ServerID, args *hraft.AppendEntriesRequest, 
 	p.followers[id] = f
 }
 
-// add changes p.writing or p.verifying.
+// add changes p.urgent or p.verifying.
 func (p *idlePacer) add(counter *int, delta int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -124,7 +125,7 @@ type pacedLog struct {
 }
 
 func (l pacedLog) StoreLogs(logs []*hraft.Log) error {
-	l.pacer.add(&l.pacer.writing, 1)
-	defer l.pacer.add(&l.pacer.writing, -1)
+	l.pacer.add(&l.pacer.urgent, 1)
+	defer l.pacer.add(&l.pacer.urgent, -1)
 	return l.logStore.StoreLogs(logs)
 }

@@ -17,13 +17,13 @@ func TestIdlePacer(t *testing.T) {
 	type request = hraft.AppendEntriesRequest
 	heartbeat, repeat := &request{Term: 2}, &request{Term: 2, PrevLogEntry: 7, LeaderCommitIndex: 7}
 	var last atomic.Uint64
-	write := func(p *idlePacer) { p.add(&p.writing, 1) }
+	write := func(p *idlePacer) { p.add(&p.urgent, 1) }
 	verify := func(p *idlePacer) { p.add(&p.verifying, 1) }
 	fail := func(p *idlePacer) { p.record("f", heartbeat, time.Now(), false) }
 	quickWrite := func(p *idlePacer) {
 		write(p)
 		last.Add(1)
-		p.add(&p.writing, -1)
+		p.add(&p.urgent, -1)
 	}
 	for _, c := range []struct {
 		name  string

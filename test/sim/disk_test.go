@@ -616,6 +616,57 @@ func TestLeadershipTransfersAreSerialized(t *testing.T) {
 	})
 }
 
+// A transfer to a follower that is behind queues a request for an append. If the follower catches up first, that append
+// is empty, and the idle pacer must not delay it. The library picks the order at random, so the test has many rounds.
+func TestTransferToFollowerThatIsBehind(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := Start(t, Options{})
+		l := c.StartLoad(1, "l", 200)
+		transfer := func(from, to string) {
+			l.AwaitMore(2)
+			c.Net.Unblock(from, to)
+			if err := c.Node(from).Group(1).TransferLeadership(t.Context(), to); err != nil {
+				t.Fatal(err)
+			}
+		}
+		for range 20 {
+			first := c.Leader(1)
+			followers := slices.DeleteFunc(c.Names(), func(name string) bool { return name == first })
+			second, behind := followers[0], followers[1]
+			c.Net.Block(first, behind)
+			c.Net.Block(second, behind)
+			transfer(first, second)
+			c.Net.Unblock(first, behind)
+			transfer(second, behind)
+		}
+		l.Stop()
+	})
+}
+
+// After a transfer to an unreachable follower has timed out, a closing leader tries the other follower at once.
+func TestTransferAfterFailedTransfer(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := Start(t, Options{})
+		l := c.StartLoad(1, "l", 200)
+		for range 10 {
+			leader := c.Leader(1)
+			followers := slices.DeleteFunc(c.Names(), func(name string) bool { return name == leader })
+			c.Net.Block(leader, followers[0])
+			l.AwaitMore(2)
+			g := c.Node(leader).Group(1)
+			if err := g.TransferLeadership(t.Context(), followers[0]); err == nil {
+				t.Fatal("leadership moved to an unreachable follower")
+			}
+			if err := g.TransferLeadership(t.Context(), followers[1]); err != nil {
+				t.Fatal(err)
+			}
+			c.Net.Unblock(leader, followers[0])
+			l.AwaitMore(2)
+		}
+		l.Stop()
+	})
+}
+
 // VerifyLeader fails without a quorum.
 func TestVerifyLeader(t *testing.T) {
 	bubble(t, func(t *testing.T) {
