@@ -337,6 +337,28 @@ func TestDamageToTheLastAppendIsDetectedAfterAKill(t *testing.T) {
 	}
 }
 
+// A power loss may tear the tail watermark, so a bad one is no evidence of damage to the log. It is reported, though.
+func TestUnreadableTailWatermarkIsLogged(t *testing.T) {
+	for _, corrupt := range []bool{false, true} {
+		fs := storagetest.New()
+		s := open(t, storagetest.Config(t, fs, "data"))
+		must(t, s.Log(1).Append(entry(1)))
+		fs = fs.Kill()
+		must(t, s.Close())
+		if corrupt {
+			fs.FlipBit(t, "data/log/00000001.tail", 0)
+		}
+		cfg, log := storagetest.Config(t, fs, "data"), &logBuffer{}
+		cfg.Logger = log.logger()
+		s = open(t, cfg)
+		must(t, s.Log(1).Damage())
+		if logged := log.contains("cannot read the tail watermark"); logged != corrupt {
+			t.Errorf("corrupt: %t, logged: %t", corrupt, logged)
+		}
+		must(t, s.Close())
+	}
+}
+
 // No crash makes an intact log look damaged, even while its tail is repeatedly truncated and replaced.
 func TestIntactLogNeverReportsDamage(t *testing.T) {
 	for _, point := range []string{"truncate.marked", "segment.sealed", "list.before", "list.synced", "append.before", "append.synced"} {

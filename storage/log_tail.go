@@ -1,6 +1,7 @@
 package storage
 
 import (
+	"cmp"
 	"encoding/binary"
 
 	"github.com/posthouse/posthouse/storage/internal/disk"
@@ -27,13 +28,22 @@ func (t tailWatermark) encode() []byte {
 
 // raiseToTail returns m, raised to the log's tail watermark unless that is unreadable or its segment has been sealed.
 func (l *Log) raiseToTail(m watermark) watermark {
-	b, err := readFile(l.s.fs, l.path(disk.Tail))
+	path := l.path(disk.Tail)
+	b, err := readFile(l.s.fs, path)
+	if isNotExist(err) || err == nil && len(b) == 0 { // nothing was appended, or a power loss undid it
+		return m
+	}
 	if err == nil {
 		b, err = unseal(b)
 	}
 	r := reader{b: b}
 	t := tailWatermark{segment: r.uint64(), index: r.uint64(), term: r.uint64()}
-	if err != nil || r.err != nil || m.exceeds(t.index, t.term) {
+	if err = cmp.Or(err, r.err); err != nil {
+		l.s.cfg.Logger.Warn("cannot read the tail watermark; damage to the log's last entries would go undetected",
+			"group", l.group, "path", path, errAttr(err))
+		return m
+	}
+	if m.exceeds(t.index, t.term) {
 		return m
 	}
 	// The list has every segment before its first append, so a higher number means that the list was lost.
