@@ -38,6 +38,7 @@ type Group struct {
 	clock     *groupClock
 	sender    *snapshotSender
 	receiver  *snapshotReceiver
+	space     *spaceGuard
 	ctx       context.Context
 	cancel    context.CancelFunc
 	wg        sync.WaitGroup
@@ -51,8 +52,6 @@ type Group struct {
 	reopening      chan string   // capacity 1; carries the reason to end the instance
 	epochEnded     chan struct{} // capacity 1; signals the end of a leadership epoch
 	transferring   chan struct{} // capacity 1; full during a leadership transfer
-	reportedSize   atomic.Int64  // see groupStatus.Size
-	discardFor     atomic.Int64  // the argument of a pending requestDiscard, or 0
 	snapshotAt     atomic.Pointer[snapshotPoint]
 	counts         groupCounters
 	applyTime      prometheus.Observer
@@ -95,6 +94,7 @@ func newGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 	g.clock = &groupClock{group: g}
 	g.sender = &snapshotSender{group: g, transfers: map[string]*transfer{}}
 	g.receiver = &snapshotReceiver{group: g, slot: make(chan struct{}, 1)}
+	g.space = &spaceGuard{group: g}
 	g.damaged = g.findDamage()
 	if reason := n.record().Removed[id]; reason != "" {
 		g.err = fmt.Errorf("%w: %s", ErrRemoved, reason)
@@ -151,7 +151,7 @@ func (g *Group) runInstances(ctx context.Context) {
 			g.logger.Info("reopening the replica", "reason", reason)
 		}
 		inst.close()
-		g.discardIfRequested()
+		g.space.discardIfRequested()
 	}
 }
 
@@ -322,7 +322,7 @@ func (g *Group) report() groupStatus {
 	for _, m := range c.servers {
 		r.Members = append(r.Members, string(m.ID))
 	}
-	r.Size = g.reportedSize.Load()
+	r.Size = g.space.reportedSize.Load()
 	r.MemberAt = g.memberAt()
 	r.Opened = g.opened
 	r.Handover = g.lastHandover()

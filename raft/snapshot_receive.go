@@ -86,7 +86,7 @@ func (in *snapshotReceiver) receive(t *transferStream) error {
 	if errors.Is(err, storage.ErrNoSpace) {
 		_ = t.send(messageRefused, []byte(err.Error()))
 		if others == 0 { // otherwise there may be room when the other groups have replaced their replicas
-			g.requestDiscard(o.Size)
+			g.space.requestDiscard(o.Size)
 		}
 	}
 	return err
@@ -110,7 +110,7 @@ func (in *snapshotReceiver) stage(t *transferStream, o offer, others int64) (err
 			_ = im.Close() // keep the chunks for the next attempt
 		}
 	}()
-	if err := in.group.admitOffer(im, o.Size, others); err != nil {
+	if err := in.group.space.admitOffer(im, o.Size, others); err != nil {
 		return err
 	}
 	in.group.logger.Info("receiving a snapshot from the leader", "index", o.Header.Index, "from_chunk", im.Next())

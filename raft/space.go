@@ -4,15 +4,17 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync/atomic"
 
 	"github.com/posthouse/posthouse/storage"
 )
 
-// A replica that is short of disk space must not hold up the others, and must recover without an operator:
+// spaceGuard keeps a replica that is short of disk space from holding up the others, and lets it recover without an
+// operator:
 //
-//  1. While the other replicas form a quorum, it refuses entries and snapshots that would leave it less than half of
-//     FullSpace, and so falls behind. If it wrote until the disk was full, it could not even store the entries that
-//     delete the backlog.
+//  1. While the other replicas form a quorum, the replica refuses entries and snapshots that would leave it less than
+//     half of FullSpace, and so falls behind. If it wrote until the disk was full, it could not even store the entries
+//     that delete the backlog.
 //  2. If the leader's replica would fit in place of its own, it discards its own and rejoins as a new member, like a
 //     damaged replica (see members.go). A snapshot therefore needs no room for a second copy.
 //  3. It discards only while every other node is a healthy voter that is ahead of it. Raft's safety does not depend on
@@ -20,14 +22,19 @@ import (
 //
 // Keeping the replica's ID would spare the membership changes, but it would then vote without the entries that it has
 // acknowledged.
+type spaceGuard struct {
+	group        *Group
+	reportedSize atomic.Int64 // see groupStatus.Size
+	discardFor   atomic.Int64 // the argument of a pending requestDiscard, or 0
+}
 
 // minFree returns the free bytes that a replica keeps while the group can do without it.
-func (g *Group) minFree() int64 { return g.cfg.Store.FullSpace() / 2 }
+func (sg *spaceGuard) minFree() int64 { return sg.group.cfg.Store.FullSpace() / 2 }
 
 // healthyPeers returns the status of the group's leader, and of the live peers that vote in its term and have disk
 // space, which may include the leader. The leader is nil if no live peer leads.
-func (g *Group) healthyPeers() (leader *groupStatus, healthy []*groupStatus) {
-	for s, gs := range g.peerReplicas() {
+func (sg *spaceGuard) healthyPeers() (leader *groupStatus, healthy []*groupStatus) {
+	for s, gs := range sg.group.peerReplicas() {
 		if gs.Leader && (leader == nil || gs.Term > leader.Term) {
 			leader = gs
 		}
@@ -41,29 +48,30 @@ func (g *Group) healthyPeers() (leader *groupStatus, healthy []*groupStatus) {
 }
 
 // peersHaveQuorum reports whether the group can commit entries without this replica.
-func (g *Group) peersHaveQuorum() bool {
-	leader, healthy := g.healthyPeers()
+func (sg *spaceGuard) peersHaveQuorum() bool {
+	leader, healthy := sg.healthyPeers()
 	return leader != nil && len(healthy) > len(leader.Members)/2
 }
 
 // refusesEntries reports whether this replica stays behind to save its remaining disk space.
-func (g *Group) refusesEntries() bool {
-	space := g.node.space()
-	return space.Total > 0 && space.Free < g.minFree() && g.peersHaveQuorum()
+func (sg *spaceGuard) refusesEntries() bool {
+	space := sg.group.node.space()
+	return space.Total > 0 && space.Free < sg.minFree() && sg.peersHaveQuorum()
 }
 
-// checkSpace runs periodically. A leader measures its replica for followers with a full disk, and such a follower
+// check runs periodically. A leader measures its replica for followers with a full disk, and such a follower
 // checks whether that would fit in place of its own.
-func (g *Group) checkSpace() {
+func (sg *spaceGuard) check() {
+	g := sg.group
 	var size int64
 	isFull := func(r Report) bool { return r.Live && r.DiskLevel == storage.SpaceFull }
 	if g.Leadership().Leader && slices.ContainsFunc(g.Reports(), isFull) {
 		size, _, _ = g.state.DiskUsage() // 0 after an error, which means unknown
 	}
-	g.reportedSize.Store(size)
-	if g.refusesEntries() {
-		if leader, _ := g.healthyPeers(); leader != nil {
-			g.requestDiscard(leader.Size)
+	sg.reportedSize.Store(size)
+	if sg.refusesEntries() {
+		if leader, _ := sg.healthyPeers(); leader != nil {
+			sg.requestDiscard(leader.Size)
 		}
 	}
 }
@@ -71,27 +79,29 @@ func (g *Group) checkSpace() {
 // admitOffer returns an error that wraps storage.ErrNoSpace if a snapshot of the given size is not expected to fit.
 // others is the size of the snapshots that the node's other groups are receiving. The size is an upper estimate, so a
 // replica that the quorum needs tries anyway.
-func (g *Group) admitOffer(im *storage.Import, size, others int64) error {
-	space := g.cfg.Store.PollSpace()
-	needed := max(size-im.Staged(), 0) + others + g.minFree()
-	if space.Total == 0 || space.Free >= needed || !g.peersHaveQuorum() {
+func (sg *spaceGuard) admitOffer(im *storage.Import, size, others int64) error {
+	space := sg.group.cfg.Store.PollSpace()
+	needed := max(size-im.Staged(), 0) + others + sg.minFree()
+	if space.Total == 0 || space.Free >= needed || !sg.peersHaveQuorum() {
 		return nil
 	}
 	return fmt.Errorf("%w: the snapshot needs about %d bytes, and %d are free", storage.ErrNoSpace, needed, space.Free)
 }
 
 // requestDiscard makes Group.run discard the replica if shouldDiscard allows it.
-func (g *Group) requestDiscard(leaderSize int64) {
-	if g.instance() != nil && g.shouldDiscard(leaderSize) {
-		g.discardFor.Store(leaderSize)
+func (sg *spaceGuard) requestDiscard(leaderSize int64) {
+	g := sg.group
+	if g.instance() != nil && sg.shouldDiscard(leaderSize) {
+		sg.discardFor.Store(leaderSize)
 		g.reopen("the replica is outdated, and its disk space is needed")
 	}
 }
 
 // shouldDiscard reports whether this replica is expendable, and a copy of the leader's would fit only in its place.
 // leaderSize is 0 if it is unknown.
-func (g *Group) shouldDiscard(leaderSize int64) bool {
-	_, healthy := g.healthyPeers()
+func (sg *spaceGuard) shouldDiscard(leaderSize int64) bool {
+	g := sg.group
+	_, healthy := sg.healthyPeers()
 	applied, _, _ := g.fsm.current()
 	lags := func(gs *groupStatus) bool { return gs.Applied <= applied || gs.Last < g.log.Last() }
 	if leaderSize <= 0 || len(healthy) < max(len(g.node.peers), 2) || slices.ContainsFunc(healthy, lags) {
@@ -100,14 +110,15 @@ func (g *Group) shouldDiscard(leaderSize int64) bool {
 	_, freed, err := g.state.DiskUsage()
 	space := g.cfg.Store.PollSpace()
 	left := space.Free - leaderSize
-	return err == nil && !space.Waiting && left < g.minFree() && left+freed >= g.cfg.Store.FullSpace()
+	return err == nil && !space.Waiting && left < sg.minFree() && left+freed >= g.cfg.Store.FullSpace()
 }
 
 // discardIfRequested completes requestDiscard. The Raft instance must be closed. Closing takes time, so it checks the
 // conditions again.
-func (g *Group) discardIfRequested() {
-	size := g.discardFor.Swap(0)
-	if errors.Join(g.ctx.Err(), g.Err()) == nil && g.shouldDiscard(size) {
+func (sg *spaceGuard) discardIfRequested() {
+	g := sg.group
+	size := sg.discardFor.Swap(0)
+	if errors.Join(g.ctx.Err(), g.Err()) == nil && sg.shouldDiscard(size) {
 		g.reseed("discarded the outdated replica to make room for a snapshot")
 	}
 }

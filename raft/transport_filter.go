@@ -22,7 +22,7 @@ func (t *transport) admit(rpc hraft.RPC) bool {
 			rpc.Respond(nil, err)
 			return false
 		}
-		if len(req.Entries) > 0 && g.refusesEntries() {
+		if len(req.Entries) > 0 && g.space.refusesEntries() {
 			g.caughtUp.Store(false)
 			rpc.Respond(nil, errDiskFull)
 			return false

@@ -15,7 +15,7 @@ const truncateInterval = 500 * time.Millisecond
 // snapshot, which flushes the state and truncates the log except for a trailing part for lagging followers.
 func (g *Group) truncate() {
 	g.receiver.expire()
-	g.checkSpace()
+	g.space.check()
 	if inst := g.instance(); inst != nil && g.wantsSnapshot() {
 		g.snapshot(inst)
 	}

@@ -83,7 +83,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "outdated-replica-kept", guarantee: "G10",
-		edits: []edit{{"raft/snapshot_receive.go", `g.requestDiscard(o.Size)`, ``}},
+		edits: []edit{{"raft/snapshot_receive.go", `g.space.requestDiscard(o.Size)`, ``}},
 		pkg:   "./test/sim", test: "TestG10SnapshotReplacesOutdatedReplica",
 		assertion: `not within a minute: all replicas are equal`,
 	},
