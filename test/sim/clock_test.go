@@ -21,6 +21,10 @@ func (c *Cluster) skew(group uint32) time.Duration {
 	return time.Until(time.UnixMilli(c.Node(c.Leader(group)).Group(group).Timeline().Wall(m.Clock())))
 }
 
+// shortElections keeps even an election with split votes well under two seconds. The group's time stands still during
+// an election, and does not catch up while only two clocks are left and one of them is behind.
+func shortElections(_ string, rc *raft.Config) { rc.HeartbeatTimeout = 150 * time.Millisecond }
+
 // One wrong clock, on the leader or a follower, neither moves nor stops the group's time.
 func TestOneWrongClock(t *testing.T) {
 	for name, wrong := range map[string]func(k *rafttest.Clock, by time.Duration){
@@ -34,7 +38,7 @@ func TestOneWrongClock(t *testing.T) {
 					rng := random(seed)
 					// the default seeds cover all three
 					by := []time.Duration{time.Hour, 3 * time.Second, 24 * time.Hour}[(seed-1)%3]
-					c := Start(t, Options{Think: 200 * time.Millisecond})
+					c := Start(t, Options{Think: 200 * time.Millisecond, Tune: shortElections})
 					l := c.StartLoad(1, "l", 50)
 					l.AwaitMore(10)
 					sleepRandom(rng, time.Second)

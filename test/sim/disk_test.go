@@ -199,6 +199,18 @@ func TestG10FullDiskRecovers(t *testing.T) {
 	})
 }
 
+// blockOnFullDisk fills a node's disk during a log write, which then waits for space. The node must be under load. The
+// write fails before the free space drops, because a follower that notices the drop first refuses entries instead.
+func (c *Cluster) blockOnFullDisk(name string) {
+	c.T.Helper()
+	n := c.Node(name)
+	segments := []storagetest.Class{storagetest.Segment}
+	remove := n.FS.Inject(storagetest.Fault{Classes: segments, Op: storagetest.Write, Err: syscall.ENOSPC})
+	defer remove()
+	c.Await("a log write of "+name+" waits", func() bool { return n.Store().Space().Waiting })
+	n.FS.SetFree(0)
+}
+
 // A node with a full disk still votes, but does not campaign. Like the next test, this one cannot use a bubble.
 func TestG10FullDiskVotes(t *testing.T) {
 	t.Parallel()
@@ -211,8 +223,7 @@ func TestG10FullDiskVotes(t *testing.T) {
 	c.Await("all replicas have the log of group 2", func() bool {
 		return c.Node(full).Group(2).Status().LastIndex == c.Node(dead).Group(2).Status().LastIndex
 	})
-	c.Node(full).FS.SetFree(0)
-	c.Await("writes to group 1 wait", func() bool { return c.Node(full).Store().Space().Waiting })
+	c.blockOnFullDisk(full)
 	c.Crash(dead, 0, 1)
 	c.Await(healthy+" leads group 2 with the vote of "+full, func() bool { return c.Node(healthy).Group(2).Status().State == "leader" })
 	c.Node(full).FS.SetFree(-1)
@@ -241,10 +252,8 @@ func TestCloseDoesNotWaitForAFullDisk(t *testing.T) {
 			}
 			n := c.Node(name)
 			full := n.FS
-			full.SetFree(0)
-			c.Await("its writes wait", func() bool { return n.Store().Space().Waiting })
+			c.blockOnFullDisk(name)
 			if role == "leader" {
-				// So far only a background write may be waiting.
 				c.Await("its log is stalled", func() bool { return n.Group(1).Status().Suspended })
 			}
 			p := n.detach()
