@@ -136,10 +136,19 @@ func TestS2_3_ManyFramesAtOnce(t *testing.T) {
 		all = join(all, frameBytes(firstChannel, defaultBegin()), heartbeat(0), frameBytes(firstChannel, &amqp.End{}))
 	}
 	p.writeBytes(all)
-	for range n {
-		s := p.begun(firstChannel, defaultBegin())
-		want[*amqp.End](p)
-		delete(p.sessions, s.remoteChannel)
+	// Each session gets a begin and then an end. Frames of different sessions have no defined order.
+	for ended := 0; ended < n; {
+		f := p.next()
+		if _, ok := f.body.(*amqp.End); ok && p.sessions[f.channel] != nil {
+			delete(p.sessions, f.channel)
+			ended++
+			continue
+		}
+		p.held = append(p.held, f)
+		p.begun(firstChannel, defaultBegin())
+	}
+	if len(p.sessions) > 0 || len(p.held) > 0 {
+		t.Errorf("left over: %d sessions and the frames %v", len(p.sessions), p.held)
 	}
 }
 
