@@ -36,6 +36,8 @@ func (NoStore) ResolveQueue(_ string, create bool, done func(bool, *amqp.Error))
 	return create
 }
 
+func (NoStore) Commit(_ Transaction, done func(Result)) { done(Result{Kind: Committed}) }
+
 func (NoStore) Subscribe(_ SubscribeRequest, c Consumer) Subscription {
 	go c.Refused(amqp.Errorf(amqp.ErrCondNotImplemented, "durable subscriptions need a waypoint, and this router has none"))
 	return NoSubscription{}

@@ -101,3 +101,25 @@ type Result struct {
 	// Taken reports that a subscriber beyond this edge has taken the message, which ends its pacing.
 	Taken bool
 }
+
+// Transaction is the stored part of a local transaction (AMQP part 4). Store.Commit has one of three results:
+//
+//   - Committed: every publish is stored for the subscriptions that select it, and every outcome is committed.
+//     Consumer.Settled reports those outcomes like any other.
+//   - Rejected: nothing has taken effect, and nothing will. The deliveries still need a Subscription.Outcome.
+//   - Unknown: all or nothing takes effect. The router must end the links of the deliveries without reporting outcomes
+//     for them; the store redelivers those that the transaction does not settle.
+type Transaction struct {
+	// Publishes were admitted as Durable, and are stored in order. They have no Tail, Receipt or Cancel.
+	Publishes []Publish
+	Outcomes  []TransactionOutcome
+}
+
+// TransactionOutcome is the outcome of a stored delivery within a Transaction. The router has not passed it to
+// Subscription.Outcome, and has not detached the subscription. If the delivery no longer belongs to that link, the store
+// rejects the transaction.
+type TransactionOutcome struct {
+	Subscription Subscription
+	Handle       Handle
+	State        amqp.DeliveryState // amqp.Accepted or amqp.Rejected
+}

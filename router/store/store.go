@@ -37,6 +37,10 @@ type Store interface {
 	// receipt may be called before Publish returns.
 	Publish(p Publish)
 
+	// Commit applies a transaction: after any crash or failover, all of it takes effect or none. It calls done once, in
+	// bounded time, from any goroutine, possibly before it returns. See Transaction for the results.
+	Commit(t Transaction, done func(Result))
+
 	// Subscribe attaches a link to a durable subscription, which it creates if necessary, or to a queue. The consumer's
 	// first callback is the response.
 	Subscribe(r SubscribeRequest, c Consumer) Subscription

@@ -23,6 +23,19 @@ func (p *Policy) Namespace(address string) string {
 	return address[:len(address)-len(tail)-1]
 }
 
+// CheckStoredPattern returns an error unless the addresses that a pattern matches are all in one namespace, which a pattern
+// needs in order to be stored.
+func (p *Policy) CheckStoredPattern(pattern string) error {
+	if !IsPattern(p.Namespace(pattern)) {
+		return nil
+	}
+	start := "its first segment"
+	if depth := p.namespaceDepth(pattern); depth > 1 {
+		start = fmt.Sprintf("its first %d segments (namespace-depth)", depth)
+	}
+	return fmt.Errorf("%q spans several namespaces, which are stored in different shards; write out %s", pattern, start)
+}
+
 // namespaceDepth returns the number of segments in the namespace of an address. It is at least 1.
 func (p *Policy) namespaceDepth(address string) uint64 {
 	if strings.HasPrefix(address, "$") {
@@ -30,8 +43,8 @@ func (p *Policy) namespaceDepth(address string) uint64 {
 	}
 	var depth uint64
 	if first, sep, _ := cutSegment(address); sep != 0 {
-		if s := p.patterns().words[first]; s != nil && s.after(sep).hash != nil {
-			depth = s.after(sep).hash.NamespaceDepth
+		if s := p.patterns().root.words[first]; s != nil && s.after(sep).hash != nil {
+			depth = (*s.after(sep).hash).NamespaceDepth
 		}
 	}
 	return cmp.Or(depth, p.Default.NamespaceDepth, 1)

@@ -20,7 +20,7 @@ type Policy struct {
 	UserPolicy
 
 	// Set by Prepare.
-	tree                *branch
+	tree                *PatternMap[*Rule]
 	deadLetterAddresses map[string]struct{}
 }
 
@@ -158,7 +158,10 @@ func (p *Policy) Prepare() {
 		}
 		p.deadLetterAddresses[r.DeadLetterAddress] = struct{}{}
 	}
-	p.tree = newTree(rules)
+	p.tree = new(PatternMap[*Rule])
+	for i := range slices.Backward(rules) { // the first of several equal patterns wins
+		p.tree.Set(rules[i].Pattern, &rules[i])
+	}
 	p.UserPolicy.prepare()
 }
 
@@ -166,22 +169,23 @@ func (p *Policy) Prepare() {
 var systemRule Rule
 
 // For returns the rule for an address, with inherited fields filled in. The caller must not modify it. For does not
-// allocate once the policy is prepared.
+// allocate once the policy is prepared. For a pattern it returns the most specific rule that covers the whole pattern.
 func (p *Policy) For(address string) *Rule {
 	if strings.HasPrefix(address, "$") {
 		return &systemRule
 	}
-	if rule := p.patterns().find(address); rule != nil {
+	// The first match is the most specific one, provided that the policy has no Conflicts.
+	if rule, ok := p.patterns().First(address); ok {
 		return rule
 	}
 	return &p.Default
 }
 
 // noPatterns is the trie of a policy without rules.
-var noPatterns branch
+var noPatterns PatternMap[*Rule]
 
 // patterns returns the trie of the rules. If the policy has not been prepared, it builds a temporary one.
-func (p *Policy) patterns() *branch {
+func (p *Policy) patterns() *PatternMap[*Rule] {
 	switch {
 	case p.tree != nil:
 		return p.tree

@@ -284,3 +284,8 @@ func (u *Uplink) OnPolicy(f func()) { u.onPolicy = f }
 
 // Policies implements store.Store. It is only needed for serving edges, which an edge does not do.
 func (u *Uplink) Policies() []byte { return nil }
+
+// Commit implements store.Store.
+func (u *Uplink) Commit(_ store.Transaction, done func(store.Result)) {
+	done(store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondNotImplemented, "transactions are not supported")})
+}

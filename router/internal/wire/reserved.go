@@ -12,6 +12,16 @@ import (
 // Subscribers and operators rely on them, so the router removes such keys from everything that a client sends.
 const reservedPrefix = "x-opt-posthouse-"
 
+// Message annotations that tell a subscriber where a message comes from.
+const (
+	// AnnotationAddress is the address that the message was published to, a string. Only wildcard subscribers get it.
+	AnnotationAddress amqp.Symbol = "x-opt-posthouse-address"
+	// AnnotationSequence is a stored message's position in its shard, a ulong.
+	AnnotationSequence amqp.Symbol = "x-opt-posthouse-sequence"
+	// AnnotationTime is when a message was stored, a timestamp.
+	AnnotationTime amqp.Symbol = "x-opt-posthouse-time"
+)
+
 // RemoveReserved returns the changes that remove all reserved message annotations, or nil if the message has none.
 func RemoveReserved(s *amqp.Sections) (changes []amqp.Change) {
 	for entries := s.Map(amqp.SectionMessageAnnotations); entries.Next(); {

@@ -297,3 +297,8 @@ func toAMQP(err error) (e *amqp.Error) {
 	}
 	return e
 }
+
+// Commit implements store.Store.
+func (c *Client) Commit(_ store.Transaction, done func(store.Result)) {
+	done(store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondNotImplemented, "transactions are not supported")})
+}
