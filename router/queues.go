@@ -39,7 +39,7 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 		}
 		return h.attachPublisher(l.(*endpoint.Receiver), req)
 	}
-	if req.address == "" || forward.TemporaryOwner(req.address) != "" {
+	if req.address == "" || req.pattern || forward.TemporaryOwner(req.address) != "" {
 		return proceed(false)
 	}
 	if h.router.store.Distribution(req.address) == store.Queue {

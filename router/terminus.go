@@ -9,6 +9,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Terminus capabilities of the AMQP JMS mapping.
@@ -27,6 +28,7 @@ type attachRequest struct {
 	*amqp.Attach
 	address string            // of that terminus; empty if it is null, dynamic or anonymous
 	expects store.AddressType // what its capabilities ask for
+	pattern bool              // address has wildcards
 }
 
 // parseAttach normalizes the peer's attach, and refuses features that the router does not implement.
@@ -56,7 +58,12 @@ func (h *clientConn) parseAttach(l endpoint.Link) (attachRequest, *amqp.Error) {
 		if err := forward.CheckAddress(*address); err != nil {
 			return req, err
 		}
-		req.address = *address
+		req.address, req.pattern = *address, model.IsPattern(*address)
+	}
+	if req.pattern {
+		if err := checkPattern(l, req.address, *capabilities); err != nil {
+			return req, err
+		}
 	}
 	requested := *capabilities
 	*capabilities = nil
@@ -70,6 +77,18 @@ func (h *clientConn) parseAttach(l endpoint.Link) (attachRequest, *amqp.Error) {
 		req.expects, *capabilities = store.TopicType, []amqp.Symbol{capabilityTopic}
 	}
 	return req, nil
+}
+
+// checkPattern refuses a link to a pattern unless it is a topic subscriber.
+func checkPattern(l endpoint.Link, pattern string, capabilities []amqp.Symbol) *amqp.Error {
+	if _, receives := l.(*endpoint.Sender); !receives {
+		return forward.CheckPublishable(pattern)
+	}
+	if slices.Contains(capabilities, capabilityQueue) {
+		return amqp.Errorf(amqp.ErrCondNotAllowed,
+			"the pattern %q cannot be a queue; subscribe to it as a topic, or name one queue", pattern)
+	}
+	return nil
 }
 
 // canonicalAddress normalizes a terminus address. An edge router has already done so for its clients.

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"reflect"
 	"slices"
+	"strings"
 	"testing"
 
 	goamqp "github.com/Azure/go-amqp"
@@ -117,4 +118,33 @@ func TestG11AttachResponseReportsWhatIsInForce(t *testing.T) {
 			t.Errorf("for %+v: got %+v, offered %v", test.source, got.Source, got.OfferedCapabilities)
 		}
 	}
+}
+
+func TestG11MisusedPatternsAreRefused(t *testing.T) {
+	s := session(t, start(t, withJobs(store.Balanced))[0])
+	want := func(err error, condition goamqp.ErrCond, text string) {
+		t.Helper()
+		refused, _ := errors.AsType[*goamqp.Error](err)
+		if refused == nil || refused.Condition != condition || !strings.Contains(refused.Description, text) {
+			t.Errorf("got %v, want %s with %q", err, condition, text)
+		}
+	}
+	for _, expiry := range []goamqp.ExpiryPolicy{goamqp.ExpiryPolicyLinkDetach, goamqp.ExpiryPolicyNever} {
+		_, err := s.NewReceiver(background(t), "a.#.b", &goamqp.ReceiverOptions{SourceExpiryPolicy: expiry})
+		want(err, goamqp.ErrCondInvalidField, "# must be the last segment")
+		_, err = s.NewReceiver(background(t), "a.*", &goamqp.ReceiverOptions{SourceExpiryPolicy: expiry, SourceCapabilities: []string{"queue"}})
+		want(err, goamqp.ErrCondNotAllowed, "cannot be a queue")
+	}
+	_, err := s.NewReceiver(background(t), "_temp/#", nil)
+	want(err, goamqp.ErrCondNotAllowed, "never match temporary addresses")
+	for _, capabilities := range [][]string{nil, {"queue"}} {
+		_, err = s.NewSender(background(t), "a.*", &goamqp.SenderOptions{TargetCapabilities: capabilities})
+		want(err, goamqp.ErrCondNotAllowed, "cannot publish to the pattern")
+	}
+	anonymous, err := s.NewSender(background(t), "", nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	err = anonymous.Send(background(t), &goamqp.Message{Properties: &goamqp.MessageProperties{To: new("a.#")}, Value: 1}, nil)
+	want(err, goamqp.ErrCondNotAllowed, "cannot publish to the pattern")
 }

@@ -22,6 +22,7 @@ func (p PolicyView) EndToEnd(address string) bool {
 // Distribution implements Store.Distribution, except that it does not know auto-created queues.
 func (p PolicyView) Distribution(address string) Distribution {
 	switch rule := p.For(address); {
+	case model.IsPattern(address): // the rule is about the addresses that it matches
 	case rule.IsQueue():
 		return Queue
 	case rule.Distribution == model.Closest:

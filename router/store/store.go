@@ -63,7 +63,7 @@ type Store interface {
 	// EndToEnd reports whether publishers to address wait for the outcomes of its non-durable subscribers.
 	EndToEnd(address string) bool
 	// Distribution returns which consumers get the messages to address. A Closest or Balanced address is never Durable,
-	// and a Queue is never Direct.
+	// and a Queue is never Direct. A pattern is always Multicast.
 	Distribution(address string) Distribution
 	// Deduplication returns which publishes to address need a Publish.Key.
 	Deduplication(address string) Deduplication

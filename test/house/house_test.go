@@ -31,7 +31,7 @@ var allowedImports = map[string][]string{
 	// The router's components, from the bottom up. peering, edge and edgeserver do not import each other.
 	"router/internal/wire": {"waypoint/auth", "router/amqp", "router/endpoint", "router/store"},
 	"router/internal/forward": {
-		"waypoint/auth",
+		"waypoint/auth", "waypoint/model",
 		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/mesh", "router/internal/syncutil",
 	},
 	"router/internal/anycast": {"router/endpoint", "router/store", "router/internal/forward", "router/internal/syncutil"},

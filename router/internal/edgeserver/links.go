@@ -87,6 +87,8 @@ func (ec *Conn) resolveQueues(c *wire.FromEdge) {
 		respond := func(queue bool, err *amqp.Error) { ec.sendQueueStatus(address, queue, err) }
 		if err := ec.check(auth.Create, address); err != nil {
 			respond(false, wire.Unauthorized(err))
+		} else if refusal := forward.CheckPublishable(address); create && refusal != nil {
+			respond(false, refusal)
 		} else if st.Distribution(address) != store.Multicast {
 			respond(true, nil)
 		} else if !st.ResolveQueue(address, create, respond) {

@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 const maxAddress = 1024
@@ -13,7 +14,7 @@ const maxAddress = 1024
 // EventsPrefix begins the addresses that only nodes publish to. Clients may subscribe to them, also durably.
 const EventsPrefix = "$events."
 
-// CheckAddress returns an error if a is empty, too long or reserved.
+// CheckAddress returns an error if a is empty, too long, reserved or an invalid pattern.
 func CheckAddress(a string) *amqp.Error {
 	switch {
 	case a == "":
@@ -22,6 +23,13 @@ func CheckAddress(a string) *amqp.Error {
 		return amqp.Errorf(amqp.ErrCondNotFound, "address %q is reserved: client addresses cannot begin with $", a)
 	case len(a) > maxAddress:
 		return amqp.Errorf(amqp.ErrCondInvalidField, "the address has %d bytes; the limit is %d", len(a), maxAddress)
+	case !model.IsPattern(a):
+		return nil
+	case strings.HasPrefix(a, tempPrefix):
+		return amqp.Errorf(amqp.ErrCondNotAllowed, "pattern %q: wildcards never match temporary addresses; use the exact address", a)
+	}
+	if _, err := model.ParsePattern(a); err != nil {
+		return amqp.Errorf(amqp.ErrCondInvalidField, "invalid pattern %v", err)
 	}
 	return nil
 }
@@ -31,12 +39,15 @@ func CheckPublishable(a string) *amqp.Error {
 	if strings.HasPrefix(a, EventsPrefix) {
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "cannot publish to %q: only nodes publish events", a)
 	}
+	if model.IsPattern(a) {
+		return amqp.Errorf(amqp.ErrCondNotAllowed, "cannot publish to the pattern %.200q: * and # are for subscribers; name one address", a)
+	}
 	return nil
 }
 
 // checkTarget returns an error if a client cannot publish to a now.
 func (f *Forwarder) checkTarget(a string) *amqp.Error {
-	if err := cmp.Or(CheckAddress(a), CheckPublishable(a)); err != nil {
+	if err := cmp.Or(CheckPublishable(a), CheckAddress(a)); err != nil {
 		return err
 	}
 	if !f.Temporaries.Exists(a) {

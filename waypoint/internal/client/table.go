@@ -46,7 +46,7 @@ func (t *addressTable) interest(address string) interest {
 
 // declaresQueue reports whether the policy declares the address a queue, which may not have been created yet.
 func (t *addressTable) declaresQueue(address string) bool {
-	return t.hasQueueRules && t.policy.For(address).IsQueue()
+	return t.hasQueueRules && t.policy.For(address).IsQueue() && !model.IsPattern(address)
 }
 
 // isQueue reports whether an address is a queue: the policy declares it, or it was auto-created.
