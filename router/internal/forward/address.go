@@ -25,7 +25,7 @@ func CheckAddress(a string) *amqp.Error {
 		return amqp.Errorf(amqp.ErrCondInvalidField, "the address has %d bytes; the limit is %d", len(a), maxAddress)
 	case !model.IsPattern(a):
 		return nil
-	case strings.HasPrefix(a, tempPrefix):
+	case strings.HasPrefix(a, TemporaryPrefix):
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "pattern %q: wildcards never match temporary addresses; use the exact address", a)
 	}
 	if _, err := model.ParsePattern(a); err != nil {
