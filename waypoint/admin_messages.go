@@ -42,7 +42,7 @@ func (a *Admin) Peek(ctx context.Context, caller *auth.Permissions, req admin.Pe
 		}
 		page.Messages = append(page.Messages, admin.Message{
 			Seq: m.Seq, Stored: time.UnixMilli(m.Time).UTC(), Expires: optionalTime(m.Expires), Size: m.Size,
-			State: m.State, Since: optionalTime(m.Since), Failures: m.Failed,
+			State: m.State, Since: optionalTime(m.Since), Failures: m.Failed, Address: m.Address,
 			Message: encoded, Text: sections.String(), DeadLetter: deadLetterView(m.Payload),
 		})
 		if resp.More {
@@ -149,6 +149,8 @@ func (a *Admin) Requeue(ctx context.Context, caller *auth.Permissions, req admin
 	switch {
 	case req.To == "/":
 		return result, invalidf("to: %q is empty without its leading slash", req.To)
+	case model.IsPattern(to):
+		return result, invalidf("to: %q has a wildcard; name one address", to)
 	case to == s.Address:
 		return result, invalidf("to: %q is the dead-letter queue itself", to)
 	}

@@ -45,8 +45,11 @@ type Handle struct {
 
 // Delivery is a stored message on its way to a consumer.
 type Delivery struct {
-	Handle  Handle
+	Handle Handle
+	// Address is where the message was published. It is empty unless the subscription has a pattern.
 	Address string
+	// Time is when the message was stored, in Unix milliseconds on the cluster's clock.
+	Time    int64
 	Payload []byte // must not be modified
 	// Tail is set for a large message, and supplies the TailSize bytes that follow Payload. An outcome closes it.
 	Tail     DeliveryTail

@@ -47,9 +47,15 @@ var mutants = []mutant{
 	},
 	{
 		name: "addresses-forgotten-at-restart", guarantee: "G1",
-		edits: []edit{{"waypoint/internal/client/persist.go", `fromDisk, s.Addresses, len(s.Addresses)`, `fromDisk, nil, 0`}},
+		edits: []edit{{"waypoint/internal/client/persist.go", `t.setBase(s.Addresses)`, `t.setBase(nil)`}},
 		pkg:   "./waypoint/internal/client", test: "TestG01RestartWithoutQuorum",
 		assertion: `orders: admitted without a quorum`,
+	},
+	{
+		name: "pattern-mixes-message-ids", guarantee: "G1",
+		edits: []edit{{"waypoint/internal/leader/ingest_dedup.go", `p.topic.scopeProducer(key.Producer)`, `key.Producer`}},
+		pkg:   "./waypoint/internal/leader", test: "TestG01PatternDeduplicatesPerAddress",
+		assertion: `want one message for each of 3 addresses`,
 	},
 	{
 		name: "group-not-reopened", guarantee: "G1",

@@ -28,6 +28,7 @@ type Messages struct {
 // Message is a message in a backlog.
 type Message struct {
 	Seq      uint64     `json:"seq" doc:"Position in the backlog."`
+	Address  string     `json:"address,omitempty" doc:"Where it was published, if the subscription has a wildcard."`
 	Stored   time.Time  `json:"stored" doc:"When it was stored."`
 	Expires  *time.Time `json:"expires,omitempty" doc:"When its time to live ends."`
 	Size     uint64     `json:"size" doc:"Size of the encoded message."`

@@ -22,6 +22,7 @@ type Policy struct {
 	// Set by Prepare.
 	tree                *PatternMap[*Rule]
 	deadLetterAddresses map[string]struct{}
+	deadLetterRules     []*Rule // those with a dead-letter address
 }
 
 // Rule configures the addresses that match Pattern. Zero fields are unset. The table in fields.go describes each field.
@@ -147,7 +148,7 @@ func (d Distribution) Anycast() bool { return d == Closest || d == Balanced }
 // Prepare resolves inheritance and builds the indexes that make lookups fast. Call it before sharing the policy.
 func (p *Policy) Prepare() {
 	rules := slices.Clone(p.Rules)
-	p.deadLetterAddresses = map[string]struct{}{p.Default.DeadLetterAddress: {}}
+	p.deadLetterAddresses, p.deadLetterRules = map[string]struct{}{p.Default.DeadLetterAddress: {}}, nil
 	for i := range rules {
 		r := &rules[i]
 		for j := range fields {
@@ -157,6 +158,9 @@ func (p *Policy) Prepare() {
 			r.Distribution = "" // an inherited distribution applies only to topics
 		}
 		p.deadLetterAddresses[r.DeadLetterAddress] = struct{}{}
+		if r.deadLetterAddress(false) != "" {
+			p.deadLetterRules = append(p.deadLetterRules, r)
+		}
 	}
 	p.tree = new(PatternMap[*Rule])
 	for i := range slices.Backward(rules) { // the first of several equal patterns wins
@@ -199,13 +203,30 @@ func (p *Policy) patterns() *PatternMap[*Rule] {
 
 // DeadLetterAddressFor returns the address that receives the dead letters of an address, or "" if they are dropped.
 // expired selects the destination of expired messages. A dead letter is never dead-lettered again.
+//
+// For a pattern, the result says only whether some of its messages may have a dead-letter address. Each message goes
+// where its own address says.
 func (p *Policy) DeadLetterAddressFor(address string, expired bool) string {
-	rule := p.For(address)
-	_, isTarget := p.deadLetterAddresses[address]
-	if isTarget || rule.DeadLetterAddress == NoDeadLetterAddress || expired && !rule.DeadLetterExpired {
+	if _, isTarget := p.deadLetterAddresses[address]; isTarget {
 		return ""
 	}
-	return rule.DeadLetterAddress
+	to := p.For(address).deadLetterAddress(expired)
+	if to == "" && IsPattern(address) {
+		first, _, _ := cutSegment(address)
+		for _, rule := range p.deadLetterRules {
+			if word, _, _ := cutSegment(rule.Pattern); to == "" && (word == first || word == "*") {
+				to = rule.deadLetterAddress(expired)
+			}
+		}
+	}
+	return to
+}
+
+func (r *Rule) deadLetterAddress(expired bool) string {
+	if r.DeadLetterAddress == NoDeadLetterAddress || expired && !r.DeadLetterExpired {
+		return ""
+	}
+	return r.DeadLetterAddress
 }
 
 // IsDeadLetterAddress reports whether any rule sends dead letters to address.
@@ -249,6 +270,9 @@ func (p *Policy) checkDeadLetterAddresses() error {
 	prepared := *p
 	prepared.Prepare()
 	for _, r := range append([]Rule{p.Default}, p.Rules...) {
+		if IsPattern(r.DeadLetterAddress) {
+			return fmt.Errorf("%s: dead-letter-address: %q has a wildcard; name one queue", r.name(), r.DeadLetterAddress)
+		}
 		if to := r.DeadLetterAddress; to != "" && to != NoDeadLetterAddress && !prepared.For(to).IsQueue() {
 			return fmt.Errorf("%s: dead-letter-address: %q is not a queue; add a rule with pattern: %q and type: queue", r.name(), to, to)
 		}

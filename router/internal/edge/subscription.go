@@ -336,9 +336,6 @@ func (sub *subscription) deliver(d *endpoint.Delivery) {
 	sub.drainPending = sub.drainPending && !drained
 	sub.mu.Unlock()
 	m.Handle, m.Buffer = h, d.Message.Retain()
-	if sub.request.Source != nil {
-		m.Address = sub.request.Source.Address
-	}
 	sub.consumer.Deliver(m)
 	if drained {
 		sub.drained()

@@ -16,8 +16,8 @@ const annotationGap amqp.Symbol = "x-opt-posthouse-gap"
 
 // StoredHead prepares a stored message for delivery: the client gets head followed by tail, in the given message
 // format. head is appended to b. It is the message's header and annotations, updated with the delivery-count,
-// first-acquirer (3.2.1), the remaining TTL, the gap, and the annotations from earlier modified outcomes. A message in
-// another format cannot be edited, and is all tail.
+// first-acquirer (3.2.1), the remaining TTL, the annotations from earlier modified outcomes, the message's sequence, time and
+// address, and the gap. A message in another format cannot be edited, and is all tail.
 func StoredHead(b []byte, m *store.Delivery) (head, tail []byte, format uint32, err error) {
 	if m.Encoded {
 		return b, m.Payload, m.Format, nil
@@ -39,9 +39,21 @@ func StoredHead(b []byte, m *store.Delivery) (head, tail []byte, format uint32, 
 		held := max(time.Since(m.StoredAt).Milliseconds(), 0)
 		h.TTL.Value = uint32(max(int64(h.TTL.Value)-held, 1)) // the store handed it out before it expired
 	}
-	edit := amqp.Edit{Header: &h}
+	var changes [3]amqp.Change // these buffers spare an ordinary delivery all allocations
+	var sequence, storedAt [9]byte
+	var address [64]byte
+	edit := amqp.Edit{Header: &h, MessageAnnotations: changes[:0]}
 	if m.Annotations != nil {
 		edit.MessageAnnotations = modifiedAnnotations(m.Annotations)
+	}
+	if m.Time != 0 {
+		edit.MessageAnnotations = append(edit.MessageAnnotations,
+			amqp.Change{Key: wire.AnnotationSequence, Value: amqp.AppendUlong(sequence[:0], m.Handle.Seq)},
+			amqp.Change{Key: wire.AnnotationTime, Value: amqp.AppendTimestamp(storedAt[:0], m.Time)})
+	}
+	if m.Address != "" {
+		edit.MessageAnnotations = append(edit.MessageAnnotations,
+			amqp.Change{Key: wire.AnnotationAddress, Value: amqp.AppendString(address[:0], m.Address)})
 	}
 	if m.Gap != nil {
 		edit.MessageAnnotations = append(edit.MessageAnnotations, amqp.Set(annotationGap, m.Gap.Annotation()))

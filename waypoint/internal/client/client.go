@@ -135,6 +135,9 @@ func (c *Client) Admit(address string) store.Admission {
 	l := c.lease
 	t := l.table.Load()
 	in := t.interest(address)
+	if in == noInterest && t.matchesPattern(address) {
+		in = subscriptionInterest
+	}
 	needsQueue := in != queueInterest && t.declaresQueue(address)
 	if t.origin == fromConfig || t.origin == fromDisk && (in != noInterest || needsQueue) {
 		// The address is or may be durable, and meta has not sent the shard map yet.
@@ -188,7 +191,7 @@ func (s *shard) admit(address string) store.Admission {
 		if err := r.errorFor(address); err != nil {
 			return store.Admission{Kind: store.Reject, Err: err}
 		}
-		selected = r.selected[address]
+		selected = r.selectorsFor(address)
 	}
 	if !s.full.Load() {
 		a := store.Admission{Kind: store.Durable}

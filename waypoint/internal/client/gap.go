@@ -84,7 +84,7 @@ func (s *subscription) reportLoss(st *store.Delivery) {
 	}
 	s.lossReports[st.Handle.Seq] = s.loss
 	if st.Gap == nil {
-		st.Gap = &store.GapReport{Address: st.Address, Shard: st.Handle.Shard}
+		st.Gap = &store.GapReport{Address: s.info.Source.Address, Shard: st.Handle.Shard}
 	}
 	st.Gap.Unknown = s.loss.Unknown
 	if n := s.unackedLoss(); n > 0 {

@@ -81,10 +81,10 @@ func (s *subscription) toDelivery(d *delivery) store.Delivery {
 	m := d.msg
 	st := store.Delivery{
 		Handle: s.handle(d), Address: m.Address, Payload: m.Payload, DeliveryCount: m.Attempts + m.Interrupted, Redelivered: m.Redelivered,
-		Annotations: m.Annotations, StoredAt: d.storedAt, Buffer: d,
+		Annotations: m.Annotations, Time: m.Time, StoredAt: d.storedAt, Buffer: d,
 	}
 	if m.Gap != nil {
-		st.Gap = &store.GapReport{Gap: *m.Gap, Address: m.Address, Shard: s.shard.id}
+		st.Gap = &store.GapReport{Gap: *m.Gap, Address: s.info.Source.Address, Shard: s.shard.id}
 	}
 	if d.tail != nil {
 		st.Tail, st.TailSize = d.tail, d.tail.size

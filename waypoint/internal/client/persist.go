@@ -70,7 +70,8 @@ func loadTable(f *stateFile, guard *auth.Guard, log *slog.Logger) (*savedTable, 
 func (l *lease) restore(t *addressTable) {
 	t.origin = fromConfig
 	if s, policy := loadTable(l.file, l.client.cfg.Guard, l.log); s != nil {
-		t.origin, t.base, t.count = fromDisk, s.Addresses, len(s.Addresses)
+		t.origin = fromDisk
+		t.setBase(s.Addresses)
 		t.setPolicy(policy)
 	}
 }

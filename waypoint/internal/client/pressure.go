@@ -2,12 +2,14 @@ package client
 
 import (
 	"maps"
+	"slices"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // pressureDivisor divides the bounds of a publish stream while its shard is at rpc.LevelLow or above.
@@ -19,6 +21,8 @@ type refusals struct {
 	topics map[string]*amqp.Error
 	// selected holds the addresses at which only messages matching certain selectors are refused.
 	selected map[string]refusedSelectors
+	// topicPatterns and selectedPatterns index the keys of topics and selected that are patterns. Either may be nil.
+	topicPatterns, selectedPatterns *model.PatternMap[string]
 }
 
 // refusedSelectors lists the selectors of the full subscriptions at an address. It is immutable.
@@ -43,7 +47,24 @@ func (r *refusals) errorFor(address string) *amqp.Error {
 	if r.all != nil {
 		return r.all
 	}
+	if r.topicPatterns != nil {
+		if pattern, ok := r.topicPatterns.First(address); ok {
+			return r.topics[pattern]
+		}
+	}
 	return r.topics[address]
+}
+
+// selectorsFor returns the refused selectors of an address and of the patterns that match it.
+func (r *refusals) selectorsFor(address string) refusedSelectors {
+	list := slices.Clip(r.selected[address])
+	if r.selectedPatterns != nil {
+		r.selectedPatterns.Each(address, func(pattern string) bool {
+			list = append(list, r.selected[pattern]...)
+			return true
+		})
+	}
+	return list
 }
 
 // OnPressure implements store.Store.
@@ -71,7 +92,7 @@ func (c *Client) shardPressure(address string) rpc.Pressure {
 		return rpc.Pressure{}
 	}
 	t := c.lease.table.Load()
-	if t.interest(address) == noInterest {
+	if !t.stores(address) {
 		return rpc.Pressure{}
 	}
 	s := t.shardOf(address)
@@ -141,6 +162,9 @@ func (s *shard) setRefusals(topics map[string]*amqp.Error, selected map[string]r
 		next = &refusals{all: refusalError(s.id, p.Refusal()), topics: topics, selected: selected}
 	} else if len(topics)+len(selected) > 0 {
 		next = &refusals{topics: topics, selected: selected}
+	}
+	if next != nil {
+		next.topicPatterns, next.selectedPatterns = indexPatterns(topics), indexPatterns(selected)
 	}
 	if old := s.refusals.Swap(next); old != nil || next != nil {
 		s.admissionChanged = true

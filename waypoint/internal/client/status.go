@@ -57,7 +57,7 @@ func (c *Client) PartitionedFor() time.Duration { return c.lease.expiredFor() }
 // address's namespace, its shard, and the shard's leader, which is "" if there is none.
 func (c *Client) Locate(address string) (namespace string, shard uint32, leader string, stored bool) {
 	t := c.lease.table.Load()
-	if t.interest(address) == noInterest && !t.declaresQueue(address) {
+	if !t.stores(address) && !t.declaresQueue(address) {
 		return "", 0, "", false
 	}
 	s := t.shardOf(address)

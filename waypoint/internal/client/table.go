@@ -15,15 +15,17 @@ import (
 // The addresses are a base map plus a small map of changes, so that one new subscription copies only the changes. They
 // are merged into a new base once they exceed mergeThreshold.
 type addressTable struct {
-	origin        origin
-	epoch         uint64
-	base          map[string]interest
-	changes       map[string]interest
-	count         int
-	queues        []string // that the change to this epoch added; nil after a full update
-	policy        *model.Policy
-	hasQueueRules bool // the policy declares at least one queue
-	shards        *[rpc.Slots]*shard
+	origin  origin
+	epoch   uint64
+	base    map[string]interest
+	changes map[string]interest
+	// basePatterns and addedPatterns index the keys of base and changes that are patterns. Either may be nil.
+	basePatterns, addedPatterns *model.PatternMap[string]
+	count                       int
+	queues                      []string // that the change to this epoch added; nil after a full update
+	policy                      *model.Policy
+	hasQueueRules               bool // the policy declares at least one queue
+	shards                      *[rpc.Slots]*shard
 }
 
 // interest is the reason why publishes to an address go to its shard. The values are persisted.
@@ -31,7 +33,7 @@ type interest uint8
 
 const (
 	noInterest           interest = iota
-	subscriptionInterest          // the address has a durable subscription
+	subscriptionInterest          // the address or pattern has a durable subscription
 	queueInterest                 // the address has a queue
 )
 
@@ -42,6 +44,42 @@ func (t *addressTable) interest(address string) interest {
 		}
 	}
 	return t.base[address]
+}
+
+// stores reports whether publishes to an address go to its shard: it has an interest, or a pattern with one selects it.
+func (t *addressTable) stores(address string) bool {
+	return t.interest(address) != noInterest || t.matchesPattern(address)
+}
+
+func (t *addressTable) matchesPattern(address string) (found bool) {
+	for _, patterns := range [...]*model.PatternMap[string]{t.basePatterns, t.addedPatterns} {
+		if patterns != nil && !found {
+			patterns.Each(address, func(pattern string) bool {
+				found = t.interest(pattern) != noInterest // changes may have removed it
+				return !found
+			})
+		}
+	}
+	return found && !t.policy.For(address).Distribution.Anycast()
+}
+
+// setBase replaces all addresses.
+func (t *addressTable) setBase(addresses map[string]interest) {
+	t.base, t.basePatterns, t.count = addresses, indexPatterns(addresses), len(addresses)
+	t.changes, t.addedPatterns = nil, nil
+}
+
+// indexPatterns returns an index of the keys of m that are patterns, or nil if there are none.
+func indexPatterns[V any](m map[string]V) (index *model.PatternMap[string]) {
+	for key := range m {
+		if model.IsPattern(key) {
+			if index == nil {
+				index = new(model.PatternMap[string])
+			}
+			index.Set(key, key)
+		}
+	}
+	return index
 }
 
 // declaresQueue reports whether the policy declares the address a queue, which may not have been created yet.
@@ -77,7 +115,7 @@ func (t *addressTable) withSnapshot(u *tableUpdate) *addressTable {
 	for _, address := range u.del {
 		delete(n.base, address)
 	}
-	n.changes, n.count = nil, len(n.base)
+	n.setBase(n.base)
 	return &n
 }
 
@@ -116,7 +154,9 @@ func (t *addressTable) withDelta(u *tableUpdate) *addressTable {
 		set(address, queueInterest)
 	}
 	if len(n.changes) > mergeThreshold+len(n.base)/16 {
-		n.base, n.changes = n.addresses(), nil
+		n.setBase(n.addresses())
+	} else {
+		n.addedPatterns = indexPatterns(n.changes)
 	}
 	return &n
 }

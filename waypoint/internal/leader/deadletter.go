@@ -272,8 +272,6 @@ func (d *deadLetters) newJob(s *moveState) *moveJob {
 		m := move{seq: dl.seq, reason: dl.outcome}
 		if dl.outcome == outcomeRequeued {
 			m.to = s.requeues[dl.seq].to
-		} else if m.to = d.cfg.Mover.DeadLetterAddress(cur.Address, dl.outcome.cause()); m.to == "" {
-			m.discard = true // the policy has changed
 		}
 		job.moves = append(job.moves, m)
 	})

@@ -1,6 +1,7 @@
 package leader
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/binary"
@@ -32,8 +33,8 @@ type moveJob struct {
 type move struct {
 	seq     uint64
 	reason  outcome
-	to      string // for a requeue, "" means the subscription that the dead letter came from
-	discard bool   // the message is dropped without being published
+	to      string // only for a requeue; "" means the subscription that the dead letter came from
+	discard bool   // the message has no dead-letter address, and is dropped without being published
 	err     error  // the result
 }
 
@@ -50,12 +51,9 @@ func (j *moveJob) run(ctx context.Context, mover Mover) {
 	}
 	for i := range j.moves {
 		m := &j.moves[i]
-		if m.discard {
-			continue
-		}
-		msg, err := j.build(m)
-		if errors.Is(err, storage.ErrNotFound) {
-			continue // dropped in the meantime
+		msg, err := j.build(m, mover)
+		if m.discard || errors.Is(err, storage.ErrNotFound) {
+			continue // nothing to publish, or dropped in the meantime
 		}
 		if m.err = err; err != nil {
 			continue
@@ -71,12 +69,19 @@ func (j *moveJob) run(ctx context.Context, mover Mover) {
 }
 
 // build reads a message and adds or removes its dead-letter annotation.
-func (j *moveJob) build(m *move) (MovedMessage, error) {
+func (j *moveJob) build(m *move, mover Mover) (MovedMessage, error) {
 	stored, err := readMessage(j.machine, j.cur.Topic, m.seq)
 	if err != nil {
 		return MovedMessage{}, err
 	}
-	out := MovedMessage{Address: m.to, Key: model.DedupKey{
+	address, to := cmp.Or(stored.Address, j.cur.Address), m.to
+	if m.reason != outcomeRequeued {
+		if to = mover.DeadLetterAddress(address, m.reason.cause()); to == "" {
+			m.discard = true // the policy has changed, or differs among the addresses of a pattern
+			return MovedMessage{}, nil
+		}
+	}
+	out := MovedMessage{Address: to, Key: model.DedupKey{
 		Producer: digest("moved by shard", uint64(j.shard)), ID: digest("message", j.cur.Sub, m.seq), Window: moveDedupWindow,
 	}}
 	if stored.TailSize > 0 {
@@ -92,13 +97,13 @@ func (j *moveJob) build(m *move) (MovedMessage, error) {
 		case errors.Is(err, deadletter.ErrNotDeadLetter):
 			head, body, err = nil, stored.Payload, nil
 		}
-		if err == nil && strings.HasPrefix(out.Address, "$") { // any publisher can forge the annotation
-			err = fmt.Errorf("address %q is reserved", out.Address)
+		if err == nil && (strings.HasPrefix(out.Address, "$") || model.IsPattern(out.Address)) { // any publisher can forge the annotation
+			err = fmt.Errorf("address %q is reserved or has a wildcard", out.Address)
 		}
 		if err != nil {
 			return out, err
 		}
-	} else if head, body, err = j.wrap(m, stored.Payload); err != nil {
+	} else if head, body, err = j.wrap(m, address, stored.Payload); err != nil {
 		head, body = nil, stored.Payload // a dead letter without the annotation is better than none
 	}
 	out.Payload = append(head, body...)
@@ -106,13 +111,13 @@ func (j *moveJob) build(m *move) (MovedMessage, error) {
 }
 
 // wrap adds the dead-letter annotation and the subscriber's own annotations to a payload.
-func (j *moveJob) wrap(m *move, payload []byte) (head, body []byte, err error) {
+func (j *moveJob) wrap(m *move, address string, payload []byte) (head, body []byte, err error) {
 	encoded, _, err := j.machine.Annotations(j.cur.Sub, m.seq)
 	if err != nil {
 		return nil, nil, err
 	}
 	origin := deadletter.Origin{
-		Reason: m.reason.cause().String(), Address: j.cur.Address, Shard: j.shard, Sequence: m.seq,
+		Reason: m.reason.cause().String(), Address: address, Shard: j.shard, Sequence: m.seq,
 		Subscription: j.cur.Name, Owner: j.cur.Owner, ID: j.cur.Sub,
 		Deliveries: j.machine.Failures(j.cur.Sub, m.seq), Time: time.UnixMilli(j.now).UTC(),
 	}

@@ -468,7 +468,7 @@ func (d *dispatcher) deliver(c *cursor, l *link, m message, dl *delivery) {
 	out := &d.scratch
 	*out = rpc.Deliver{
 		Sub: l.sub, Gen: l.gen, Seq: m.seq, Attempts: dl.attempts, Redelivered: dl.redelivered,
-		Time: d.cfg.Raft.Timeline().Wall(m.time), Address: c.topic.view.Address, Payload: m.payload, TailSize: m.tailSize,
+		Time: d.cfg.Raft.Timeline().Wall(m.time), Address: m.address, Payload: m.payload, TailSize: m.tailSize,
 	}
 	out.PayloadID = c.payloadID(&m, m.payload)
 	if dl.redelivered {

@@ -1,7 +1,6 @@
 package leader
 
 import (
-	"cmp"
 	"math"
 
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -82,10 +81,10 @@ func (c *cursor) payloadID(m *message, payload []byte) uint64 {
 	if c.group != nil {
 		own = c.group.links
 	}
-	if len(payload) == 0 || m.firstSeq == 0 && c.topic.dispatch.links <= own {
+	if len(payload) == 0 || !m.shared && c.topic.dispatch.links <= own {
 		return 0
 	}
-	return cmp.Or(m.firstSeq, m.seq)
+	return m.seq
 }
 
 // maxInFlight returns how many unsettled deliveries the subscription may have.

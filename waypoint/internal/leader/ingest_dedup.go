@@ -1,6 +1,7 @@
 package leader
 
 import (
+	"crypto/sha256"
 	"slices"
 
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -34,7 +35,7 @@ func (k *batchKeys) add(key *shard.DedupKey) {
 // checkDuplicate sets the operation's key and its page in each topic, and reports whether the publish is a duplicate.
 func (in *ingest) checkDuplicate(b *batch, p *publish, op *shard.StreamPublish) (duplicate bool) {
 	key := p.item.Key
-	op.Key = &shard.DedupKey{Producer: key.Producer, ID: key.ID}
+	op.Key = &shard.DedupKey{Producer: p.topic.scopeProducer(key.Producer), ID: key.ID}
 	selected := op.SelectorTopics
 	for _, t := range p.into {
 		newPage, found := in.findKey(b, t, op.Key, shard.DedupWindow(key.Window))
@@ -46,6 +47,16 @@ func (in *ingest) checkDuplicate(b *batch, p *publish, op *shard.StreamPublish) 
 		}
 	}
 	return duplicate
+}
+
+// scopeProducer returns the digest of a producer at t's address. Message IDs are unique only within an address, and the
+// topic of a pattern has many addresses.
+func (t *batchTopic) scopeProducer(producer model.Digest) model.Digest {
+	if producer != t.producer || t.scoped == (model.Digest{}) {
+		sum := sha256.Sum256(append(producer[:], t.view.Address...))
+		t.producer, t.scoped = producer, model.Digest(sum[:len(t.scoped)])
+	}
+	return t.scoped
 }
 
 // findKey looks a key up in one topic. If the key is new and has to start a page, newPage is window; otherwise it is zero.

@@ -1,7 +1,6 @@
 package leader
 
 import (
-	"cmp"
 	"math"
 	"slices"
 
@@ -15,7 +14,7 @@ const (
 	// senderQuantum is how many bytes one session adds to a batch before the next session is served.
 	senderQuantum = 64 << 10
 	// maxRecords bounds the message records of a batch, which every replica writes at once. A message has one for each
-	// selector that it matches.
+	// view that it matches.
 	maxRecords = 64 << 10
 )
 
@@ -41,7 +40,8 @@ type batchTopic struct {
 	keys     batchKeys
 
 	// Only for the topic without a selector.
-	selected              []*batchTopic  // the address's topics with a selector
+	selected              []*batchTopic  // the address's topics with a selector or a matching pattern
+	producer, scoped      model.Digest   // the last argument and result of scopeProducer
 	self                  [1]*batchTopic // backs asSlice
 	queueChecked, isQueue bool
 }
@@ -55,7 +55,7 @@ func (t *batchTopic) asSlice() []*batchTopic {
 	return t.self[:]
 }
 
-// hasSubscription reports whether t's address has any subscription, with or without a selector.
+// hasSubscription reports whether t's address has any subscription, with or without a selector or a pattern.
 func (t *batchTopic) hasSubscription() bool { return t.id != 0 || len(t.selected) > 0 }
 
 // find returns the address's topic with the given ID, which must exist.
@@ -67,6 +67,9 @@ func (t *batchTopic) find(id uint64) *batchTopic {
 	}
 	return t
 }
+
+// batchTopics holds the topics of one batch. Several addresses can share the topic of a pattern.
+type batchTopics map[shard.View]*batchTopic
 
 // quota tracks the backlog of a subscription with overflow reject while publishes are admitted.
 type quota struct {
@@ -90,10 +93,10 @@ func (in *ingest) batchFull(b *batch) bool {
 
 // collectPublishes fills the batch with publishes, round-robin over the sessions, and decides on each.
 func (in *ingest) collectPublishes(b *batch) {
-	byAddress := map[string]*batchTopic{}
+	topics := batchTopics{}
 	for in.senders.len() > 0 && !in.batchFull(b) {
 		s := in.senders.pop()
-		if in.takeFrom(b, s, byAddress); len(s.stream.queue) > 0 && !s.closed {
+		if in.takeFrom(b, s, topics); len(s.stream.queue) > 0 && !s.closed {
 			in.senders.push(s)
 		} else {
 			s.stream.queue, s.stream.sending = nil, false
@@ -122,7 +125,7 @@ func (in *ingest) collectPublishes(b *batch) {
 }
 
 // takeFrom takes up to one quantum of a session's publishes, in order, and matches them to topics.
-func (in *ingest) takeFrom(b *batch, s *session, byAddress map[string]*batchTopic) {
+func (in *ingest) takeFrom(b *batch, s *session, topics batchTopics) {
 	stream := &s.stream
 	firstRepeated, taken := uint64(0), 0
 	for len(stream.queue) > 0 && !s.closed && taken < senderQuantum && !in.batchFull(b) {
@@ -142,13 +145,7 @@ func (in *ingest) takeFrom(b *batch, s *session, byAddress map[string]*batchTopi
 		stream.next++
 		taken += int(size)
 		b.size += int(size)
-		t := byAddress[item.Address]
-		if t == nil {
-			t = in.topicsOn(item.Address)
-			byAddress[item.Address] = t
-			in.proposedTopics = append(append(in.proposedTopics, t), t.selected...)
-		}
-		p := publish{session: s, item: *item, topic: t, complete: in.completeUpload(s, item)}
+		p := publish{session: s, item: *item, topic: in.topicsOn(topics, item.Address), complete: in.completeUpload(s, item)}
 		if !p.complete {
 			p.item.TailSize = 0 // it is unverified, and must not count toward any total
 		}
@@ -162,14 +159,24 @@ func (in *ingest) takeFrom(b *batch, s *session, byAddress map[string]*batchTopi
 	}
 }
 
-// topicsOn returns an address's topic without a selector, which refers to those with one.
-func (in *ingest) topicsOn(address string) *batchTopic {
-	t := &batchTopic{view: shard.Unfiltered(address)}
-	if stored, ok := in.machine.FindTopic(t.view); ok {
-		t.id, t.head = stored.ID, stored.Head
+// topicsOn returns an address's unfiltered topic, which refers to its other topics. It adds them to the batch.
+func (in *ingest) topicsOn(topics batchTopics, address string) *batchTopic {
+	view := shard.Unfiltered(address)
+	if t := topics[view]; t != nil {
+		return t
 	}
+	add := func(view shard.View, stored *shard.Topic) *batchTopic {
+		t := topics[view]
+		if t == nil {
+			t = &batchTopic{topicAppend: topicAppend{id: stored.ID, head: stored.Head}, view: view}
+			topics[view], in.proposedTopics = t, append(in.proposedTopics, t)
+		}
+		return t
+	}
+	own, _ := in.machine.FindTopic(view)
+	t := add(view, &own)
 	for _, stored := range in.machine.SelectorTopics(address) {
-		t.selected = append(t.selected, &batchTopic{topicAppend: topicAppend{id: stored.ID, head: stored.Head}, view: stored.View})
+		t.selected = append(t.selected, add(stored.View, &stored))
 	}
 	return t
 }
@@ -242,18 +249,18 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 }
 
 // project completes the operation of an admitted publish, and predicts the message's position in each of its topics, so
-// that the same command can evict what the message pushes over a limit. Each record takes the seq after *lastSeq, as in Apply.
+// that the same command can evict what the message pushes over a limit. It takes the seq after *lastSeq, as in Apply.
 func (p *publish) project(op *shard.StreamPublish, targetSub uint64, lastSeq *uint64) {
 	if p.into[0] != p.topic {
 		op.Decision = shard.DecisionStoreSelected
 	}
 	op.Expiry = parseExpiry(op.Payload)
 	size := op.Size()
+	*lastSeq++
 	for _, t := range p.into {
 		if op.Key != nil {
 			t.keys.add(op.Key)
 		}
-		*lastSeq++
 		t.added = t.added.Add(size)
 		after := t.head.Totals.Add(t.added)
 		if t.messages == nil {
@@ -330,7 +337,7 @@ func (in *ingest) resolveTarget(b *batch, p *publish, size shard.Totals) (sub ui
 		return 0, nil
 	}
 	cur, ok := in.machine.Cursor(p.item.TargetSub)
-	if !ok || cur.Address != p.item.Address {
+	if !ok || !model.Subscribes(cur.Address, p.item.Address) {
 		queue, _ := in.machine.SharedOn(p.item.Address)
 		cur, ok = in.machine.Cursor(queue)
 	}
@@ -403,7 +410,6 @@ func (in *ingest) publishesApplied(b *batch, res *shard.Result) {
 func (in *ingest) cacheStored(p *publish, op *shard.StreamPublish, result *shard.PublishResult, storedAt int64, payloads *arena) {
 	size, selected := op.Size(), result.SelectorTopics
 	var payload []byte
-	var firstSeq uint64
 	for _, t := range p.into {
 		location := result.Location
 		if t != p.topic {
@@ -414,9 +420,8 @@ func (in *ingest) cacheStored(p *publish, op *shard.StreamPublish, result *shard
 		}
 		at := location.At
 		m := message{seq: at.Seq, time: storedAt, expiry: op.Expiry, before: at.Totals.Sub(size), after: at.Totals, tailSize: op.TailSize}
-		if len(p.into) > 1 {
-			firstSeq = cmp.Or(firstSeq, at.Seq)
-			m.firstSeq = firstSeq
+		if m.shared = len(p.into) > 1; t.view.Address != op.Address {
+			m.address = op.Address
 		}
 		if t.topic.hasLinks() {
 			if payload == nil {

@@ -15,7 +15,7 @@ type topicSelector struct {
 	unmatched uint64             // messages that it has rejected in this epoch
 }
 
-// match sets the topics that would store a publish: the one without a selector, and then those whose selector matches.
+// match sets the topics that would store a publish: the unfiltered one, and then the others that select it.
 func (in *ingest) match(p *publish) {
 	p.into = p.topic.asSlice()
 	if len(p.topic.selected) > 0 {
@@ -32,8 +32,17 @@ func (in *ingest) match(p *publish) {
 // it is safer than losing it. So does a targeted message, which resolveTarget narrows down later.
 func (in *ingest) appendSelected(into []*batchTopic, p *publish) []*batchTopic {
 	var head amqp.Sections
-	_, err := head.ScanHead(p.item.Payload)
+	var err error
+	scanned := false
 	for _, t := range p.topic.selected {
+		if t.view.Selector == "" {
+			into = append(into, t)
+			continue
+		}
+		if !scanned {
+			_, err = head.ScanHead(p.item.Payload)
+			scanned = true
+		}
 		if t.selector == nil {
 			t.selector = in.selectorOf(t)
 		}
@@ -74,7 +83,7 @@ func (in *ingest) unmatched(topic uint64) uint64 {
 
 func (in *ingest) topicDeleted(topic uint64) { delete(in.selectors, topic) }
 
-// selectorTopics lists the topics with a selector that store the publish.
+// selectorTopics lists the topics, except for the unfiltered one, that store the publish.
 func (p *publish) selectorTopics() (topics []shard.SelectorTopic) {
 	for _, t := range p.into {
 		if t != p.topic {

@@ -51,7 +51,7 @@ func TestSelectors(t *testing.T) {
 		c.attach(red, 1, 10)
 		got := c.deliveries()
 		if len(got) != 2 || string(got[0].Payload) != colored("red", 10) ||
-			string(got[1].Payload) != colored("red", 20) || got[0].Address != "news" {
+			string(got[1].Payload) != colored("red", 20) || got[0].Address != "" {
 			t.Fatalf("unexpected deliveries for red: %+v", got)
 		}
 		c.accept(red, 1, got...)

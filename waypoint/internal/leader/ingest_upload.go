@@ -184,9 +184,9 @@ func (in *ingest) admitPart(b *batch, s *session, part *rpc.UploadPart, first bo
 	case !s.mayPublish(part.Address, nil):
 		return unauthorizedRefusal()
 	}
-	// The final size is unknown, so only this part has to fit. Selectors need the head, which comes last.
-	t := in.topicsOn(part.Address)
-	t.offered = shard.Size(len(part.Payload))
+	// The final size is unknown, so only this part has to fit. The other topics are checked with the head, which comes last.
+	stored, _ := in.machine.FindTopic(shard.Unfiltered(part.Address))
+	t := &batchTopic{topicAppend: topicAppend{id: stored.ID, head: stored.Head}, offered: shard.Size(len(part.Payload))}
 	in.loadLimits(b, t)
 	refusal := in.checkLimits(t.asSlice(), 0, t.offered)
 	in.reportQuotas(t)

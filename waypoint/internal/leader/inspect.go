@@ -157,7 +157,7 @@ func (in *inspector) readPeek(req *pb.PeekRequest) (*pb.PeekResponse, error) {
 		response.Messages = append(response.Messages, &pb.PeekedMessage{
 			Seq: m.Seq, Time: stored, Size: uint64(len(m.Payload)) + m.TailSize, Failed: in.machine.Failures(req.Sub, m.Seq),
 			Expires: m.Expiry.Deadline(stored, nil), // without a timeline, the result is a wall-clock time like the argument
-			Payload: slices.Clone(m.Payload[:min(len(m.Payload), rpc.MaxPeekBytes)]),
+			Payload: slices.Clone(m.Payload[:min(len(m.Payload), rpc.MaxPeekBytes)]), Address: m.Address,
 		})
 		return true
 	})

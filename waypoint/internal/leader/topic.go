@@ -64,13 +64,14 @@ type message struct {
 	before      shard.Totals
 	after       shard.Totals
 	payload     []byte       // nil if the payload is not in memory
-	firstSeq    uint64       // if several topics store the message, its seq in the first one; otherwise 0
+	shared      bool         // other topics store it too
+	address     string       // where it was published; empty unless the topic has a pattern
 	tailSize    uint64       // the bytes of a large message that follow payload; they are only on disk
 	annotations *annotations // set by the subscription that the message was read for; may be nil
 }
 
 // messageOverhead is the approximate size of a message in memory, without its payload.
-const messageOverhead = 96
+const messageOverhead = 128
 
 // messageCache bounds the recently stored messages of all topics together, and evicts the oldest first. It has payloads
 // only for topics with a link, so that a consumer that keeps up causes no disk reads. It has the positions for all
@@ -91,12 +92,12 @@ type recentMessages struct {
 func (c *messageCache) push(r *recentMessages, m message) {
 	r.list.push(m)
 	c.order.push(r)
-	c.bytes += int64(len(m.payload)) + messageOverhead
+	c.bytes += int64(len(m.payload)+len(m.address)) + messageOverhead
 	for c.bytes > c.limit && c.order.len() > 0 {
 		r := c.order.pop()
 		old := r.list.pop()
 		r.base = old.seq
-		c.bytes -= int64(len(old.payload)) + messageOverhead
+		c.bytes -= int64(len(old.payload)+len(old.address)) + messageOverhead
 	}
 }
 

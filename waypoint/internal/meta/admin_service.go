@@ -42,10 +42,6 @@ func (as *adminService) create(q *request, in *pb.CreateSubscriptionRequest) {
 		return
 	}
 	policy, _ := as.machine.Policy()
-	if err := checkStorable(policy, in.Address); err != nil {
-		q.fail(err)
-		return
-	}
 	limits, adjusted := policy.Resolve(in.Address, rpc.Limits(in.Limits))
 	if len(adjusted) > 0 {
 		q.fail(errOverCap(adjusted))
@@ -64,6 +60,11 @@ func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, awaited uin
 		return
 	}
 	if err := as.lifecycle.startError(awaited); err != nil {
+		q.fail(err)
+		return
+	}
+	policy, _ := as.machine.Policy()
+	if err := checkStorable(policy, c.Address); err != nil {
 		q.fail(err)
 		return
 	}

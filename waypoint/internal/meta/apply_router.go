@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // registerRouter adds or readmits a router. Links that were presumed detached when it was lost count as attached again.
@@ -69,7 +70,8 @@ func (a *applyContext) forgetRouter(router routerID) outcome {
 // subscriptions:
 //
 //   - those that became active without this router, whose loss was unknown until now;
-//   - those on a reported address, because meta does not know edges or routers that started during the partition;
+//   - those on a reported address or a pattern that matches it, because meta does not know edges or routers that
+//     started during the partition;
 //   - if some publishes were counted without their address, those on every address that the router did not know.
 //
 // A report cannot say whether a publish preceded a subscription, so a loss is an upper bound.
@@ -111,10 +113,21 @@ func (a *applyContext) reportLoss(o *pb.MetaReportLoss) outcome {
 			}
 		}
 	}
-	for address, n := range counts {
-		for id := range a.byAddress[address] {
-			missed[id] += n
+	var patterns model.PatternMap[string]
+	for address := range a.byAddress {
+		if len(counts) > 0 && model.IsPattern(address) {
+			patterns.Set(address, address)
 		}
+	}
+	for address, n := range counts {
+		charge := func(subscribed string) bool {
+			for id := range a.byAddress[subscribed] {
+				missed[id] += n
+			}
+			return true
+		}
+		charge(address)
+		patterns.Each(address, charge)
 	}
 	for _, id := range slices.Sorted(maps.Keys(missed)) {
 		// An incomplete report makes a loss unknown again. It also raises the count, which is how rpc.PartitionLoss.Latest

@@ -22,6 +22,8 @@ func (a *applyContext) create(o *pb.MetaCreate) outcome {
 		return outcome{code: codeNotFound} // the subscription to replace is gone, so the leader must decide again
 	case a.created == maxCreatesPerEntry:
 		return outcome{code: codeTooEarly}
+	case a.policy.CheckStoredPattern(o.Address) != nil:
+		return outcome{code: codeStale} // the policy has changed since the leader checked
 	}
 	s := &Subscription{
 		ID: subscriptionID(a.index, a.created), Identity: o.Identity, Address: o.Address, Selector: o.Selector, Terminus: o.Terminus,

@@ -25,6 +25,9 @@ const (
 	maxCapabilities = 16
 )
 
+// temporaryPrefix begins the names of the routers' temporary addresses, which are never stored.
+const temporaryPrefix = "_temp/"
+
 // open attaches a link. It finds or creates the subscription, waits until it is active and its shard has the requested
 // limits, and commits a new generation.
 func (ls *linkService) open(q *request, in *pb.OpenRequest) {
@@ -78,6 +81,14 @@ func checkSubscription(identity *pb.Identity, address, selectorText string, term
 			return rpc.Errorf(amqp.ErrCondInvalidField, "the %s has %d bytes; at most %d are allowed", field, len(text), maxNameBytes)
 		}
 	}
+	if model.IsPattern(address) {
+		if _, err := model.ParsePattern(address); err != nil {
+			return rpc.Errorf(amqp.ErrCondInvalidField, "invalid pattern: %v", err)
+		}
+		if identity.Queue || strings.HasPrefix(address, temporaryPrefix) {
+			return rpc.Errorf(amqp.ErrCondNotAllowed, "%q: queues and temporary addresses cannot have wildcards; name one address", address)
+		}
+	}
 	if selectorText != "" {
 		if _, err := selector.Parse(selectorText); err != nil {
 			return rpc.Errorf(amqp.ErrCondInvalidField, "invalid selector %q: %v", selectorText, err)
@@ -94,8 +105,11 @@ func checkSubscription(identity *pb.Identity, address, selectorText string, term
 	return rpc.Errorf(amqp.ErrCondInvalidField, "unknown expiry-policy %q", terminus.GetExpiryPolicy())
 }
 
-// checkStorable refuses an address whose messages are never stored.
+// checkStorable refuses an address whose messages are never stored, and a pattern that no single shard can store.
 func checkStorable(policy *model.Policy, address string) *rpc.Error {
+	if err := policy.CheckStoredPattern(address); err != nil {
+		return rpc.Errorf(amqp.ErrCondNotAllowed, "cannot subscribe durably: %v, or subscribe without durability", err)
+	}
 	if d := policy.For(address).Distribution; d.Anycast() {
 		return rpc.Errorf(amqp.ErrCondNotAllowed,
 			"cannot subscribe durably to %q: each of its messages goes to one consumer (distribution: %s in its policy)", address, d)

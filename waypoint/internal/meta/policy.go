@@ -50,7 +50,8 @@ func (as *adminService) checkStranded(policy *model.Policy) error {
 	current, _ := as.machine.Policy()
 	policy.Prepare()
 	stranded := slices.DeleteFunc(as.machine.listSubscriptions(0, math.MaxInt), func(s *Subscription) bool {
-		return s.State == Removing || s.Identity.Queue || checkStorable(policy, s.Address) == nil || checkStorable(current, s.Address) != nil
+		return s.State == Removing || s.Identity.Queue || !policy.For(s.Address).Distribution.Anycast() ||
+			current.For(s.Address).Distribution.Anycast()
 	})
 	if len(stranded) == 0 {
 		return nil

@@ -25,7 +25,8 @@ func spreadSlots(n uint32) []uint32 {
 // Shard returns the shard that stores a namespace.
 func (s *Slots) Shard(namespace string) uint32 { return s[rpc.Slot(namespace)] }
 
-// movedBy returns the addresses that policy would place in another shard, sorted. It considers the given addresses and
+// movedBy returns the addresses that policy would place in another shard, and the patterns that it would spread
+// over several, sorted. It considers the given addresses and
 // those of all subscriptions, in any state: a subscription may have a cursor for as long as it has a record.
 func (m *Machine) movedBy(policy *model.Policy, addresses []string) []string {
 	m.mu.RLock()
@@ -35,7 +36,8 @@ func (m *Machine) movedBy(policy *model.Policy, addresses []string) []string {
 
 func (m *Machine) movedByLocked(policy *model.Policy, addresses []string) (moved []string) {
 	check := func(address string) {
-		if m.slots.Shard(policy.Namespace(address)) != m.slots.Shard(m.policy.Namespace(address)) {
+		if m.slots.Shard(policy.Namespace(address)) != m.slots.Shard(m.policy.Namespace(address)) ||
+			policy.CheckStoredPattern(address) != nil {
 			moved = append(moved, address)
 		}
 	}

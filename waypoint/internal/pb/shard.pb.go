@@ -1512,6 +1512,7 @@ type ShardHeaderRecord struct {
 	Time int64 `protobuf:"varint,4,opt,name=time,proto3" json:"time,omitempty"`
 	// The number of meta's last applied UpdateCursorsRequest.
 	LastMetaRequest uint64 `protobuf:"varint,5,opt,name=last_meta_request,json=lastMetaRequest,proto3" json:"last_meta_request,omitempty"`
+	LastDedupPage   uint64 `protobuf:"varint,6,opt,name=last_dedup_page,json=lastDedupPage,proto3" json:"last_dedup_page,omitempty"`
 	MinVersion      uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -1578,6 +1579,13 @@ func (x *ShardHeaderRecord) GetTime() int64 {
 func (x *ShardHeaderRecord) GetLastMetaRequest() uint64 {
 	if x != nil {
 		return x.LastMetaRequest
+	}
+	return 0
+}
+
+func (x *ShardHeaderRecord) GetLastDedupPage() uint64 {
+	if x != nil {
+		return x.LastDedupPage
 	}
 	return 0
 }
@@ -2441,7 +2449,7 @@ const file_shard_proto_rawDesc = "" +
 	"\n" +
 	"at_max_age\x18\x06 \x01(\bR\batMaxAge\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xcf\x01\n" +
+	"minVersion\"\xf7\x01\n" +
 	"\x11ShardHeaderRecord\x12\x19\n" +
 	"\blast_seq\x18\x01 \x01(\x04R\alastSeq\x12\x1d\n" +
 	"\n" +
@@ -2449,7 +2457,8 @@ const file_shard_proto_rawDesc = "" +
 	"\vlast_stream\x18\x03 \x01(\x04R\n" +
 	"lastStream\x12\x12\n" +
 	"\x04time\x18\x04 \x01(\x03R\x04time\x12*\n" +
-	"\x11last_meta_request\x18\x05 \x01(\x04R\x0flastMetaRequest\x12\x1f\n" +
+	"\x11last_meta_request\x18\x05 \x01(\x04R\x0flastMetaRequest\x12&\n" +
+	"\x0flast_dedup_page\x18\x06 \x01(\x04R\rlastDedupPage\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\"\x9d\x01\n" +
 	"\x10ShardTopicRecord\x12\x18\n" +

@@ -1301,7 +1301,9 @@ type PeekedMessage struct {
 	// failed counts failed deliveries.
 	Failed uint32 `protobuf:"varint,7,opt,name=failed,proto3" json:"failed,omitempty"`
 	// since is when a message in flight was sent.
-	Since         int64 `protobuf:"varint,8,opt,name=since,proto3" json:"since,omitempty"`
+	Since int64 `protobuf:"varint,8,opt,name=since,proto3" json:"since,omitempty"`
+	// address is where the message was published, if the subscription has a pattern.
+	Address       string `protobuf:"bytes,9,opt,name=address,proto3" json:"address,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1390,6 +1392,13 @@ func (x *PeekedMessage) GetSince() int64 {
 		return x.Since
 	}
 	return 0
+}
+
+func (x *PeekedMessage) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
 }
 
 // DropMessagesRequest drops the message at seq, or all messages up to and including through. The leader responds once
@@ -2034,7 +2043,7 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\x05count\x18\x03 \x01(\rR\x05count\"X\n" +
 	"\fPeekResponse\x124\n" +
 	"\bmessages\x18\x01 \x03(\v2\x18.posthouse.PeekedMessageR\bmessages\x12\x12\n" +
-	"\x04more\x18\x02 \x01(\bR\x04more\"\xc1\x01\n" +
+	"\x04more\x18\x02 \x01(\bR\x04more\"\xdb\x01\n" +
 	"\rPeekedMessage\x12\x10\n" +
 	"\x03seq\x18\x01 \x01(\x04R\x03seq\x12\x12\n" +
 	"\x04time\x18\x02 \x01(\x03R\x04time\x12\x18\n" +
@@ -2043,7 +2052,8 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\apayload\x18\x05 \x01(\fR\apayload\x12\x14\n" +
 	"\x05state\x18\x06 \x01(\tR\x05state\x12\x16\n" +
 	"\x06failed\x18\a \x01(\rR\x06failed\x12\x14\n" +
-	"\x05since\x18\b \x01(\x03R\x05since\"S\n" +
+	"\x05since\x18\b \x01(\x03R\x05since\x12\x18\n" +
+	"\aaddress\x18\t \x01(\tR\aaddress\"S\n" +
 	"\x13DropMessagesRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12\x18\n" +

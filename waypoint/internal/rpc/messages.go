@@ -98,8 +98,8 @@ type Deliver struct {
 	Redelivered bool       // the consumer may have seen the message: first-acquirer=false
 	Time        int64      // when the message was stored, in Unix milliseconds
 	Gap         *model.Gap // the unacknowledged gap, if it has grown since it was last sent; byte counts are not sent
-	Address     string
-	Payload     []byte // the encoded AMQP message, or the head of a large one
+	Address     string     // where the message was published; empty unless the subscription has a pattern
+	Payload     []byte     // the encoded AMQP message, or the head of a large one
 	// PayloadID, if not 0, lets the session send Payload once for several deliveries; see payloadCache. All messages of
 	// a session with the same ID must have the same bytes, and Payload must not be empty.
 	PayloadID   uint64

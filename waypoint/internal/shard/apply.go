@@ -123,6 +123,7 @@ func (ac *applyContext) end() {
 		r := &ac.headerRecord
 		r.MinVersion, r.Time = pb.BaseVersion, ac.m.time
 		r.LastSeq, r.LastTopic, r.LastStream, r.LastMetaRequest = last.seq, last.topic, last.stream, last.metaRequest
+		r.LastDedupPage = last.dedupPage
 		ac.setProto(r, keyHeader)
 	}
 	ac.batch, ac.result = nil, nil

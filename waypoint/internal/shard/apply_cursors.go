@@ -1,8 +1,8 @@
 package shard
 
 import (
-	"cmp"
 	"slices"
+	"sort"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -201,11 +201,7 @@ func (ac *applyContext) evict(item int, x *Drop) {
 // matchesProjection reports whether at is the topic's total at seq. It returns true if seq precedes every message that
 // the current command stored in the topic.
 func (ac *applyContext) matchesProjection(topic *topic, seq uint64, at Totals) bool {
-	i, found := slices.BinarySearchFunc(ac.stored, seq, func(k storedMessage, seq uint64) int { return cmp.Compare(k.at.Seq, seq) })
-	if !found {
-		i--
-	}
-	for ; i >= 0; i-- {
+	for i := sort.Search(len(ac.stored), func(i int) bool { return ac.stored[i].at.Seq > seq }) - 1; i >= 0; i-- {
 		if ac.stored[i].topic == topic {
 			return ac.stored[i].at.Totals == at
 		}

@@ -14,7 +14,8 @@ func (ac *applyContext) recordDedupKey(topic *topic, k *DedupKey, window DedupWi
 	if p := topic.producers[k.Producer]; p != nil && window == (DedupWindow{}) {
 		page = p.pages[len(p.pages)-1]
 	} else {
-		page = m.Dedup.addPage(topic, seq, k.Producer, window)
+		m.last.dedupPage++
+		page = m.Dedup.addPage(topic, m.last.dedupPage, k.Producer, window)
 		ac.setProto(&pb.ShardDedupPageRecord{MinVersion: pb.BaseVersion, Topic: topic.id, Producer: k.Producer[:],
 			WindowMillis: window.Millis, WindowMessages: window.Messages}, keyDedupPage, page.number)
 	}

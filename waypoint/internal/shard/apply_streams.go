@@ -98,12 +98,15 @@ func (ac *applyContext) refuse(s *publishStream, n uint64, r *pb.Refusal) Publis
 	return PublishResult{Status: StatusRefused}
 }
 
-// storeIn appends a message to one topic. It writes nothing per cursor. parts is the message's tail.
-func (ac *applyContext) storeIn(k target, p *StreamPublish, payload storage.Pointer, parts partsRef, firstSeq uint64) {
+// storeIn appends a message to one topic, at the shard's last seq. It writes nothing per cursor. parts is the message's
+// tail, and shared reports that other topics store the message too.
+func (ac *applyContext) storeIn(k target, p *StreamPublish, payload storage.Pointer, parts partsRef, shared bool) {
 	m, topic := ac.m, k.topic
-	m.last.seq++
 	topic.head = Position{Seq: m.last.seq, Totals: topic.head.Totals.Add(p.Size())}
-	record := messageRecord{time: m.time, after: topic.head.Totals, expiry: p.Expiry, tail: parts, firstSeq: firstSeq}
+	record := messageRecord{time: m.time, after: topic.head.Totals, expiry: p.Expiry, tail: parts, shared: shared}
+	if topic.pattern {
+		record.address = p.Address
+	}
 	ac.value = record.append(ac.value[:0])
 	ac.setReference(payload, ac.value, keyMessage, topic.id, topic.head.Seq)
 	if parts.id != 0 {

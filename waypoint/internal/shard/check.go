@@ -150,7 +150,7 @@ func (d *DedupIndex) check() error {
 				return fmt.Errorf("producer %x of topic %d has %d pages and ID %x", id, t.id, len(p.pages), p.id)
 			}
 			for i, page := range p.pages {
-				if d.pages[page.number] != page || len(page.seqs) == 0 || page.number > d.m.last.seq ||
+				if d.pages[page.number] != page || len(page.seqs) == 0 || page.number > d.m.last.dedupPage ||
 					i > 0 && p.pages[i-1].number >= page.number {
 					return fmt.Errorf("page %d of %x is empty, unknown or out of order", page.number, id)
 				}

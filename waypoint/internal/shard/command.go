@@ -82,7 +82,7 @@ func (c *Command) Reset() {
 // the cursor exists.
 type CreateCursor struct {
 	Sub      uint64 // subscription ID, never reused
-	Address  string
+	Address  string // or a pattern
 	Limits   model.Limits
 	Owner    string
 	Name     string
@@ -186,7 +186,7 @@ type StreamPublish struct {
 	// Key identifies the message for deduplication, or is nil.
 	Key *DedupKey
 
-	// SelectorTopics lists the topics whose selectors match the message.
+	// SelectorTopics lists the other topics that store the message, in order of ID. See Machine.SelectorTopics.
 	SelectorTopics []SelectorTopic
 }
 
@@ -196,7 +196,7 @@ func (p *StreamPublish) Size() Totals { return Size(len(p.Payload) + int(p.TailS
 // refusal returns p.Refusal, or an empty refusal if that is nil.
 func (p *StreamPublish) refusal() *pb.Refusal { return cmp.Or(p.Refusal, &pb.Refusal{}) }
 
-// SelectorTopic names a topic whose selector matches a publish.
+// SelectorTopic names a topic whose selector or pattern matches a publish.
 type SelectorTopic struct {
 	Topic uint64
 	Page  DedupWindow // like DedupKey.Page, for this topic
@@ -204,7 +204,7 @@ type SelectorTopic struct {
 
 // DedupKey identifies a message among those of its producer.
 type DedupKey struct {
-	Producer model.Digest // scoped to one user
+	Producer model.Digest // scoped to one user and address
 	ID       model.Digest
 	// Page, if nonzero, starts a new dedup page with this window. Otherwise the ID goes into the producer's last page.
 	Page DedupWindow

@@ -60,11 +60,12 @@ type producer struct {
 
 // dedupPage holds the IDs of consecutive messages of a producer.
 type dedupPage struct {
-	number      uint64 // seq of the first message
+	number      uint64
+	base        uint64 // seq of the first message
 	producer    *producer
 	window      DedupWindow
 	first, last int64                   // times of the first and last message
-	seqs        map[model.Digest]uint32 // seq of each message, relative to number
+	seqs        map[model.Digest]uint32 // seq of each message, relative to base
 	highest     uint64                  // highest Ordinal of the IDs; 0 if none
 	highestAt   uint64                  // seq of that message
 }
@@ -97,7 +98,7 @@ func (d *DedupIndex) addPage(t *topic, number uint64, producerID model.Digest, w
 
 func (d *DedupIndex) addID(page *dedupPage, id model.Digest, seq uint64, time int64) {
 	if len(page.seqs) == 0 {
-		page.first = time
+		page.first, page.base = time, seq
 	}
 	page.last = time
 	if n := Ordinal(id); n > page.highest {
@@ -105,7 +106,7 @@ func (d *DedupIndex) addID(page *dedupPage, id model.Digest, seq uint64, time in
 	}
 	before := len(page.seqs)
 	// Saturating makes the message look older than it is, which can cause a duplicate but never a loss.
-	page.seqs[id] = uint32(min(seq-page.number, math.MaxUint32))
+	page.seqs[id] = uint32(min(seq-page.base, math.MaxUint32))
 	d.bytes += int64(len(page.seqs)-before) * dedupEntryBytes
 }
 
@@ -129,7 +130,7 @@ func (page *dedupPage) expired(now int64) bool {
 // contains reports whether the page has a message with this ID and a seq greater than after.
 func (page *dedupPage) contains(id model.Digest, after uint64) bool {
 	offset, ok := page.seqs[id]
-	return ok && page.number+uint64(offset) > after
+	return ok && page.base+uint64(offset) > after
 }
 
 // accepts reports whether the page can take another ID. total is the producer's number of IDs in all pages.

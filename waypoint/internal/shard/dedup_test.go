@@ -323,7 +323,8 @@ func (m *reference) remember(t *modelTopic, k *DedupKey, window DedupWindow, now
 	}
 	if into == nil || window != (DedupWindow{}) {
 		into = &modelPage{topic: t, producer: k.Producer, window: window, ids: make(map[model.Digest]uint64)}
-		m.pages[m.seq] = into
+		m.page++
+		m.pages[m.page] = into
 	}
 	into.ids[k.ID] = m.seq
 	into.last = now
@@ -361,7 +362,7 @@ func (h *history) deletePages(c *Command) {
 		c.DeleteDedupPage = append(c.DeleteDedupPage, h.a.Dedup.ObsoletePages(h.a.now, h.rng.Int64N(20_000))...)
 		return
 	}
-	c.DeleteDedupPage = append(c.DeleteDedupPage, h.rng.Uint64N(h.model.seq+2))
+	c.DeleteDedupPage = append(c.DeleteDedupPage, h.rng.Uint64N(h.model.page+2))
 }
 
 func (h *history) compareProducers() {

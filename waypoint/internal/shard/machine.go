@@ -9,6 +9,7 @@ import (
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Config configures a Machine.
@@ -45,8 +46,8 @@ type Machine struct {
 	time           int64  // of the last command, in elapsed milliseconds
 	topics         map[View]*topic
 	topicsByID     map[uint64]*topic
-	selectorTopics map[string][]*topic // by address, in ID order
-	partRefs       map[uint64]int      // reference counts of the parts that several messages share
+	selectorTopics model.PatternMap[[]*topic] // those with a selector or a pattern, by View.Address
+	partRefs       map[uint64]int             // reference counts of the parts that several messages share
 	cursors        map[uint64]*cursor
 	streams        map[uint64]*publishStream
 	streamsByOwner map[streamOwner]*publishStream
@@ -61,7 +62,7 @@ type Machine struct {
 
 // counters holds the last sequence number and IDs that the shard has assigned, and the number of meta's last applied
 // request. None is ever reused.
-type counters struct{ seq, topic, stream, metaRequest uint64 }
+type counters struct{ seq, topic, stream, dedupPage, metaRequest uint64 }
 
 // New returns a Machine. Call Restore before any other method.
 func New(config Config) *Machine {
@@ -78,7 +79,7 @@ func New(config Config) *Machine {
 func (m *Machine) reset() {
 	m.last = counters{}
 	m.topics = make(map[View]*topic)
-	m.selectorTopics = make(map[string][]*topic)
+	m.selectorTopics = model.PatternMap[[]*topic]{}
 	m.partRefs = make(map[uint64]int)
 	m.topicsByID = make(map[uint64]*topic)
 	m.cursors = make(map[uint64]*cursor)

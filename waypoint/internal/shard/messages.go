@@ -34,7 +34,7 @@ func readMessage(seq uint64, value []byte) (Message, error) {
 	}
 	size := Size(int(pointer.Length) + int(r.tail.size))
 	return Message{Seq: seq, Time: r.time, Expiry: r.expiry, Before: r.after.Sub(size), After: r.after,
-		TailSize: r.tail.size, FirstSeq: r.firstSeq, pointer: pointer}, nil
+		TailSize: r.tail.size, Shared: r.shared, Address: r.address, pointer: pointer}, nil
 }
 
 // ReadPayloads sets the Payload of messages, which should be in order. It removes those that have been deleted since

@@ -10,6 +10,7 @@ import (
 
 // reference is a naive model of a shard. It records the outcome of every message for every cursor.
 type reference struct {
+	page     uint64 // the last dedup page
 	seq      uint64
 	topicID  uint64
 	streamID uint64
@@ -27,15 +28,16 @@ type modelTopic struct {
 }
 
 type modelMessage struct {
-	seq      uint64
-	time     int64
-	expires  int64
-	size     int
-	payload  []byte
-	firstSeq uint64
-	parts    *modelUpload // the tail, if any
-	at       Totals
-	deleted  bool
+	seq     uint64
+	time    int64
+	expires int64
+	size    int
+	payload []byte
+	shared  bool
+	address string       // in the topic of a pattern
+	parts   *modelUpload // the tail, if any
+	at      Totals
+	deleted bool
 }
 
 type modelCursor struct {
@@ -387,21 +389,22 @@ func (m *reference) publish(p StreamPublish, now int64) {
 		l.refused[p.Number] = &pb.Refusal{Reason: uint32(model.ReasonCanceled)}
 	case DecisionDuplicate:
 		if !slices.ContainsFunc(slices.Collect(maps.Values(m.topics)),
-			func(t *modelTopic) bool { return t.view.Address == p.Address && m.isDuplicate(t, p.Key) }) {
+			func(t *modelTopic) bool { return model.Match(t.view.Address, p.Address) && m.isDuplicate(t, p.Key) }) {
 			l.refused[p.Number] = &pb.Refusal{Reason: uint32(model.ReasonCanceled)}
 		}
 	case DecisionStore, DecisionStoreSelected:
 		targets := m.targets(p)
 		size := len(p.Payload) + u.bytes()
-		var firstSeq uint64
-		if len(targets) > 1 {
-			firstSeq = m.seq + 1
+		if len(targets) > 0 {
+			m.seq++
 		}
 		for _, k := range targets {
-			m.seq++
-			t := k.topic
+			t, address := k.topic, ""
+			if t.view.Address != p.Address {
+				address = p.Address
+			}
 			t.messages = append(t.messages, modelMessage{seq: m.seq, time: now, expires: p.Expiry.Deadline(now, nil),
-				size: size, payload: p.Payload, firstSeq: firstSeq, parts: u, at: t.total().Add(Size(size))})
+				size: size, payload: p.Payload, shared: len(targets) > 1, address: address, parts: u, at: t.total().Add(Size(size))})
 			m.remember(t, p.Key, k.page, now)
 		}
 	}
@@ -420,10 +423,11 @@ func (m *reference) targets(p StreamPublish) (list []modelTarget) {
 			list[0].page = p.Key.Page
 		}
 	}
+	last := uint64(0)
 	for _, x := range p.SelectorTopics {
 		for _, t := range m.topics {
-			if t.id == x.Topic && t.view.Address == p.Address && t.view.Selector != "" {
-				list = append(list, modelTarget{t, x.Page})
+			if t.id == x.Topic && t.id > last && model.Match(t.view.Address, p.Address) && t.view != Unfiltered(p.Address) {
+				list, last = append(list, modelTarget{t, x.Page}), t.id
 			}
 		}
 	}

@@ -95,7 +95,7 @@ func TestSelectorTopicsSharePayload(t *testing.T) {
 		wantCopies(1, 0)
 		r.pad(stream)
 
-		firstSeq := r.pending(1, 0)[0]
+		seq := r.pending(1, 0)[0]
 		var m Message
 		for sub := uint64(1); sub <= selectors; sub++ {
 			if sub == selectors/2 || sub == selectors {
@@ -105,9 +105,8 @@ func TestSelectorTopicsSharePayload(t *testing.T) {
 			}
 			topic := r.cursor(sub).Topic
 			m = r.message(topic, r.pending(sub, 0)[0])
-			if !bytes.Equal(m.Payload, payload) || r.readTail(topic, m.Seq, 0) != string(tail) ||
-				m.FirstSeq != firstSeq {
-				t.Fatalf("subscription %d: wrong payload, tail or first seq (%d)", sub, m.FirstSeq)
+			if !bytes.Equal(m.Payload, payload) || r.readTail(topic, m.Seq, 0) != string(tail) || m.Seq != seq || !m.Shared {
+				t.Fatalf("subscription %d: wrong payload, tail or seq (%d)", sub, m.Seq)
 			}
 			r.ack(sub, m.Range())
 			r.mustApply(Command{Trim: []Trim{{Topic: topic, Range: m.Range()}}})

@@ -146,11 +146,19 @@ func (h *history) createCursor(c *Command) {
 	if k := h.model.cursors[sub]; k == nil && sub != h.subs {
 		return // IDs of deleted subscriptions are never reused
 	}
-	c.CreateCursor = append(c.CreateCursor, CreateCursor{Sub: sub, Address: h.address(), Selector: h.selector(),
+	c.CreateCursor = append(c.CreateCursor, CreateCursor{Sub: sub, Address: h.pattern(), Selector: h.selector(),
 		Limits: h.limits(), Owner: "o", Name: fmt.Sprint("n", sub)})
 }
 
-func (h *history) address() string { return fmt.Sprint("t", h.rng.IntN(3)) }
+func (h *history) address() string { return [...]string{"t", "t.a", "t.b"}[h.rng.IntN(3)] }
+
+// pattern returns an address or a pattern to subscribe to.
+func (h *history) pattern() string {
+	if h.rng.IntN(4) == 0 {
+		return [...]string{"t.*", "t.#"}[h.rng.IntN(2)]
+	}
+	return h.address()
+}
 
 func (h *history) selector() string { return [...]string{"", "", "x = 1", "y = 2"}[h.rng.IntN(4)] }
 
@@ -236,7 +244,7 @@ func (h *history) positions(sub uint64) []uint64 {
 
 // trim adds trims of trimmable or arbitrary ranges.
 func (h *history) trim(c *Command) {
-	t := h.model.topics[View{h.address(), h.selector()}]
+	t := h.model.topics[View{Address: h.pattern(), Selector: h.selector()}]
 	if t == nil || len(t.messages) == 0 {
 		return
 	}
@@ -311,15 +319,16 @@ func (h *history) publish(c *Command) {
 			if p.Decision == DecisionStoreSelected {
 				views = nil
 			}
-			for _, x := range p.SelectorTopics {
-				for v, t := range h.model.topics {
-					if t.id == x.Topic && v.Address == p.Address && v.Selector != "" {
-						views = append(views, v)
-					}
+			for _, k := range h.model.targets(p) {
+				if v := k.topic.view; v != Unfiltered(p.Address) {
+					views = append(views, v)
 				}
 			}
+			before := f.seq
 			for _, v := range views {
-				if at, ok := f.Append(v, size); ok {
+				if f.topic(v).cursors > 0 {
+					f.seq = before // all topics use the same seq
+					at, _ := f.Append(v, size)
 					stored[v] = append(stored[v], SingleRange(at.Seq, at.Totals, size))
 				}
 			}

@@ -227,7 +227,7 @@ func (h *history) compareTopic(t *modelTopic) {
 	}
 	if len(t.messages) > 0 {
 		if x := t.messages[h.rng.IntN(len(t.messages))]; !x.deleted {
-			if got := h.b.message(t.id, x.seq); !bytes.Equal(got.Payload, x.payload) || got.FirstSeq != x.firstSeq {
+			if got := h.b.message(t.id, x.seq); !bytes.Equal(got.Payload, x.payload) || got.Shared != x.shared || got.Address != x.address {
 				h.t.Fatalf("topic %v has message %+v, want %+v", t.view, got, x)
 			}
 		}

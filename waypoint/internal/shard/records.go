@@ -30,19 +30,20 @@ func recordError(err error) error {
 
 // messageRecord is a message in a topic. Its value follows the pointer to its payload (see storage.Batch.SetReference).
 type messageRecord struct {
-	time   int64  // elapsed milliseconds when it was stored
-	after  Totals // the topic's totals, including this message
-	expiry Expiry
-	tail   partsRef // the bytes that follow the payload, if any
-	// firstSeq is the message's seq in the first topic if several topics store it, and otherwise 0.
-	firstSeq uint64
+	time    int64  // elapsed milliseconds when it was stored
+	after   Totals // the topic's totals, including this message
+	expiry  Expiry
+	tail    partsRef // the bytes that follow the payload, if any
+	shared  bool     // other topics stored it too
+	address string   // only in the topic of a pattern
 }
 
 // Flags for the optional fields of a messageRecord.
 const (
 	messageExpiry = 1 << iota
 	messageTail
-	messageFirstSeq
+	messageShared
+	messageAddress
 	messageKnownFlags = 1<<iota - 1
 )
 
@@ -58,9 +59,12 @@ func (m *messageRecord) append(b []byte) []byte {
 		b[flags] |= messageTail
 		b = codec.AppendUints(b, m.tail.id, m.tail.size)
 	}
-	if m.firstSeq != 0 {
-		b[flags] |= messageFirstSeq
-		b = binary.AppendUvarint(b, m.firstSeq)
+	if m.shared {
+		b[flags] |= messageShared
+	}
+	if m.address != "" {
+		b[flags] |= messageAddress
+		b = codec.AppendBytes(b, m.address)
 	}
 	return b
 }
@@ -79,9 +83,10 @@ func (m *messageRecord) decode(b []byte) error {
 		m.tail = partsRef{id: f.Uint(), size: f.Uint()}
 		f.Require(m.tail.id != 0 && m.tail.size != 0 && m.tail.size <= m.after.Bytes)
 	}
-	if flags&messageFirstSeq != 0 {
-		m.firstSeq = f.Uint()
-		f.Require(m.firstSeq != 0)
+	m.shared = flags&messageShared != 0
+	if flags&messageAddress != 0 {
+		m.address = string(f.Bytes())
+		f.Require(m.address != "")
 	}
 	f.Require(m.after.Messages != 0)
 	return recordError(f.Finish())

@@ -6,62 +6,77 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// Each selector on an address has its own topic, whose totals count only the matching messages. Limits, gaps and
-// trimming therefore need no knowledge of selectors, and a rarely matching subscription pins only its own messages. The
-// leader evaluates the selectors and names the matching topics in the command, so Apply never parses a message.
+// Each view has its own topic, whose totals count only the matching messages. Limits, gaps and trimming therefore need no
+// knowledge of selectors or patterns, and a rarely matching subscription pins only its own messages. The leader evaluates
+// the selectors and names the matching topics in the command, so Apply never parses a message.
 //
 // A topic is only an index. A message has a record in every topic that it matches, because the topics are trimmed
-// independently, and all of these records point to the same payload. They also share the tail of a large message, which
-// is reference counted and deleted with the last record.
+// independently. All of these records have the same seq and point to the same payload. They also share the tail of a large
+// message, which is reference counted and deleted with the last record.
+
+// filtered reports whether the view is anything but all messages of one address.
+func (v View) filtered() bool { return v != Unfiltered(v.Address) || model.IsPattern(v.Address) }
 
 // compare orders views by address and then by selector.
 func (v View) compare(w View) int {
 	return cmp.Or(strings.Compare(v.Address, w.Address), strings.Compare(v.Selector, w.Selector))
 }
 
-// SelectorTopics returns the topics with a selector on an address, sorted by ID.
-func (m *Machine) SelectorTopics(address string) []Topic {
+// SelectorTopics returns the topics, other than its unfiltered one, that may store a message to an address: those with a
+// selector on the address, and those whose pattern matches it. They are sorted by ID.
+func (m *Machine) SelectorTopics(address string) (list []Topic) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	list := m.selectorTopics[address]
-	if len(list) == 0 {
-		return nil
-	}
-	out := make([]Topic, len(list))
-	for i, t := range list {
-		out[i] = t.describe()
-	}
-	return out
+	m.selectorTopics.Each(address, func(topics []*topic) bool {
+		for _, t := range topics {
+			if t.selects(address) {
+				list = append(list, t.describe())
+			}
+		}
+		return true
+	})
+	slices.SortFunc(list, func(a, b Topic) int { return cmp.Compare(a.ID, b.ID) })
+	return list
+}
+
+// selects reports whether t is one of the address's SelectorTopics.
+func (t *topic) selects(address string) bool {
+	return t.view != Unfiltered(address) && model.Subscribes(t.view.Address, address)
 }
 
 // addTopic adds t to the topic indexes.
 func (m *Machine) addTopic(t *topic) {
 	m.topics[t.view] = t
 	m.topicsByID[t.id] = t
-	if t.view.Selector != "" {
-		m.selectorTopics[t.view.Address] = append(m.selectorTopics[t.view.Address], t) // IDs increase, so this stays sorted
+	if t.view.filtered() {
+		list, _ := m.selectorTopics.Get(t.view.Address)
+		m.selectorTopics.Set(t.view.Address, append(list, t))
 	}
 }
 
 func (m *Machine) removeTopic(t *topic) {
 	delete(m.topics, t.view)
 	delete(m.topicsByID, t.id)
-	if t.view.Selector == "" {
-		return
-	}
-	list := slices.DeleteFunc(m.selectorTopics[t.view.Address], func(o *topic) bool { return o == t })
-	if m.selectorTopics[t.view.Address] = list; len(list) == 0 {
-		delete(m.selectorTopics, t.view.Address)
+	list, _ := m.selectorTopics.Get(t.view.Address)
+	if list = slices.DeleteFunc(list, func(o *topic) bool { return o == t }); len(list) > 0 {
+		m.selectorTopics.Set(t.view.Address, list)
+	} else {
+		m.selectorTopics.Delete(t.view.Address)
 	}
 }
 
 // isDuplicate reports whether any topic of the address has stored a message with key k for a subscription that still
 // exists.
 func (m *Machine) isDuplicate(address string, k *DedupKey) bool {
-	return m.topics[Unfiltered(address)].isDuplicate(k) ||
-		slices.ContainsFunc(m.selectorTopics[address], func(t *topic) bool { return t.isDuplicate(k) })
+	found := m.topics[Unfiltered(address)].isDuplicate(k)
+	m.selectorTopics.Each(address, func(topics []*topic) bool {
+		found = found || slices.ContainsFunc(topics, func(t *topic) bool { return t.isDuplicate(k) })
+		return !found
+	})
+	return found
 }
 
 // target is a topic that stores the current publish, and the window for a new dedup page in that topic, if any.
@@ -81,9 +96,12 @@ func (ac *applyContext) findTargets(p *StreamPublish) (n int) {
 	if ac.targets[0].topic != nil && p.Key != nil {
 		ac.targets[0].page = p.Key.Page
 	}
+	last := uint64(0) // the IDs must increase, because a topic can store a seq only once
 	for _, x := range p.SelectorTopics {
 		k := target{topic: ac.m.topicsByID[x.Topic], page: x.Page}
-		if k.topic != nil && (k.topic.view.Address != p.Address || k.topic.view.Selector == "") {
+		if k.topic != nil && k.topic.id > last && k.topic.selects(p.Address) {
+			last = k.topic.id
+		} else {
 			k.topic = nil
 		}
 		if ac.targets = append(ac.targets, k); k.topic != nil {
@@ -100,10 +118,7 @@ func (ac *applyContext) store(p *StreamPublish, parts partsRef) (out PublishResu
 		return out, false
 	}
 	payload := storage.NewPointer(ac.result.Index, p.PayloadOffset, p.Payload)
-	var firstSeq uint64
-	if n > 1 {
-		firstSeq = ac.m.last.seq + 1
-	}
+	ac.m.last.seq++
 	if parts.id != 0 && n > 1 {
 		ac.m.partRefs[parts.id] = n
 	}
@@ -114,7 +129,7 @@ func (ac *applyContext) store(p *StreamPublish, parts partsRef) (out PublishResu
 		if k.topic == nil {
 			continue
 		}
-		ac.storeIn(k, p, payload, parts, firstSeq)
+		ac.storeIn(k, p, payload, parts, n > 1)
 		if i == 0 {
 			out.Location = Location{k.topic.id, k.topic.head}
 		} else {

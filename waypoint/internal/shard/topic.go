@@ -11,6 +11,7 @@ import (
 type topic struct {
 	id         uint64
 	view       View
+	pattern    bool // view.Address is a pattern, so each record has its message's address
 	head       Position
 	trimmed    Position
 	holes      spans     // deleted ranges after trimmed; their cause is zero
@@ -37,7 +38,7 @@ type topic struct {
 }
 
 func newTopic(id uint64, view View, begin Position) *topic {
-	t := &topic{id: id, view: view, head: begin, trimmed: begin}
+	t := &topic{id: id, view: view, pattern: model.IsPattern(view.Address), head: begin, trimmed: begin}
 	for o := range t.heaps {
 		t.heaps[o].order = heapOrder(o)
 	}

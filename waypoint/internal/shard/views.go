@@ -6,10 +6,10 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// View is the set of messages that a subscription receives: those of an address that match a selector. Each view has
-// its own topic.
+// View is the set of messages that a subscription receives: those of an address or a pattern that match a
+// selector. Each view has its own topic.
 type View struct {
-	Address  string
+	Address  string // or a pattern; see model.Subscribes
 	Selector string // empty to match every message
 }
 
@@ -115,7 +115,8 @@ type Message struct {
 	After    Totals // the topic's totals including this message
 	Payload  []byte // nil until Machine.ReadPayloads
 	TailSize uint64 // number of bytes after Payload; see Machine.ReadTail
-	FirstSeq uint64 // its seq in the first topic if several topics store it, and otherwise 0
+	Shared   bool   // other topics stored it too, under the same Seq
+	Address  string // where it was published; empty unless the topic's view has a pattern
 
 	pointer storage.Pointer
 }

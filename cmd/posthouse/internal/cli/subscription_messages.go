@@ -72,6 +72,9 @@ func messageHeading(m admin.Message) string {
 	if m.Since != nil {
 		line += " for " + ago(*m.Since)
 	}
+	if m.Address != "" {
+		line += "  to " + printable(m.Address)
+	}
 	if m.Failures > 0 {
 		line += "  failed " + counted(m.Failures, "time")
 	}
