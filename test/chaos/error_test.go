@@ -12,7 +12,8 @@ import (
 // One fsync of a node's log fails. The process exits with the cause, and rejoins normally after a restart. Clients at
 // other nodes see no error.
 func TestG10FsyncError(t *testing.T) {
-	for i, role := range []string{"leader", "follower"}[:testenv.Size(1, 2)] {
+	testenv.SoakOnly(t)
+	for i, role := range []string{"leader", "follower"} {
 		t.Run(role, func(t *testing.T) {
 			s := begin(t)
 			orders := s.Name("orders")

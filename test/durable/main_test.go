@@ -22,6 +22,8 @@ policies:
   - {pattern: queued.#, type: queue}
   - {pattern: failing.#, dead-letter-address: dlq}
   - {pattern: dlq, type: queue}
+  - {pattern: mixed.failing, dead-letter-address: mixed.dlq}
+  - {pattern: mixed.dlq, type: queue}
   - {pattern: blocked.#, dead-letter-address: small-dlq}
   - {pattern: small-dlq, type: queue, allow-reject: true, default-max-messages: 2, default-overflow: reject}
 `

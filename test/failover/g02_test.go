@@ -8,11 +8,13 @@ import (
 
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // Subscriptions are created and deleted under load at all three nodes, also while a node is paused and while meta's
 // leader is killed. Each gets every message published between its attach response and its deletion.
 func TestG02SubscribedMeansFromNowOn(t *testing.T) {
+	testenv.SoakOnly(t)
 	s := begin(t, proc.Options{})
 	nodes := s.Cluster.Nodes
 	address := s.Name("orders")

@@ -1036,6 +1036,9 @@ components:
       type: object
     Message:
       properties:
+        address:
+          description: Where it was published, if the subscription has a wildcard.
+          type: string
         deadLetter:
           $ref: "#/components/schemas/DeadLetter"
           description: Its origin, if it is a dead letter.

@@ -60,12 +60,12 @@ func TestG01RestartWithoutQuorum(t *testing.T) {
 				}
 			}
 		})
-		w.meta.setDurable([]string{"orders"}, nil)
+		w.meta.setDurable([]string{"orders", "alerts.#"}, nil)
 		w.wait("the acknowledgement", func() bool { return image != "" })
 	})
 	run(t, Config{Dir: image}, func(t *testing.T, w *harness) {
 		w.waitPartitioned()
-		w.wantRejected("orders", "jobs")
+		w.wantRejected("orders", "jobs", "alerts.disk")
 		if a := w.client.Admit("news"); a.Kind != store.Direct || !a.Partitioned {
 			t.Errorf("news: %+v", a)
 		}

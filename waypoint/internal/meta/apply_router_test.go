@@ -31,3 +31,16 @@ func TestReportedLossNeverShrinks(t *testing.T) {
 		t.Errorf("the loss is %d, want at least 7", got)
 	}
 }
+
+func TestG02PartitionLossReachesPatterns(t *testing.T) {
+	l := newLog(t)
+	want := map[uint64]uint64{l.active("all", "a.#"): 7, l.active("children", "a.*"): 3, l.active("other", "b.#"): 0}
+	l.want(&pb.MetaReportLoss{Router: "edge", Incarnation: 1, Counts: []*pb.AddressCount{
+		{Address: "a.x", Messages: 1}, {Address: "a.y", Messages: 2}, {Address: "a.x.y", Messages: 4},
+	}}, codeOK)
+	for id, n := range want {
+		if s := l.sub(id); s.loss().AtMost != n {
+			t.Errorf("%s: got a loss of %+v, want at most %d", s.Address, s.loss(), n)
+		}
+	}
+}

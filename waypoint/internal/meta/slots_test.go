@@ -132,3 +132,23 @@ func TestErrMovedIsBounded(t *testing.T) {
 		t.Error(text)
 	}
 }
+
+// A pattern stays within one namespace, whichever way its creation and a policy change are ordered.
+func TestG02PatternKeepsALiteralNamespace(t *testing.T) {
+	l := newLog(t)
+	_, stays := orderAddresses(l.m.Slots())
+	// The pattern's shard is the same at both depths, so only its wildcard can refuse the change.
+	pattern := "orders.*"
+	for i, slots := 0, l.m.Slots(); slots.Shard(pattern) != slots.Shard(pattern[:len(pattern)-2]); i++ {
+		pattern = fmt.Sprint("orders", i, ".*")
+	}
+	change := &pb.MetaSetPolicy{Policy: (&model.Policy{Default: model.Rule{NamespaceDepth: 2}}).Encode()}
+	if out := l.applyAll(creation("all", pattern), change); out[1].code != codeInUse || !slices.Equal(out[1].moved, []string{pattern}) {
+		t.Fatalf("a policy after a creation: %+v", out)
+	}
+	l = newLog(t)
+	out := l.applyAll(change, creation("all", pattern), creation("some", stays+".#"))
+	if out[0].code != codeOK || out[1].code != codeStale || out[2].code != codeOK {
+		t.Fatalf("creations after a policy: %+v", out)
+	}
+}
