@@ -210,7 +210,12 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 	h.router.peers.Sync()
 	// An edge must ask the interior router whether the address is a queue. Until the response arrives, the consumer
 	// buffers messages, so it misses none that its client publishes immediately after the attach.
-	if req.expects == store.AnyType && !req.pattern && !c.entry.IsTemporary() && h.router.store.ResolveQueue(c.address, false,
+	// A pattern is never a queue, but the response shows that the interior router knows of the subscriber.
+	resolve := req.expects == store.AnyType && !c.entry.IsTemporary()
+	if req.pattern {
+		resolve = h.router.uplink != nil
+	}
+	if resolve && h.router.store.ResolveQueue(c.address, false,
 		func(queue bool, _ *amqp.Error) { l.Post(func() { h.acceptConsumer(c, source, queue) }) }) {
 		return nil
 	}

@@ -167,14 +167,24 @@ func testCompromised(t *testing.T, edge bool) {
 	t.Log("eavesdrop")
 	news, privateNews := unique("site/news"), unique("private/news")
 	spy, listener := must(alice.receiver(privateNews, nil))(t), must(alice.receiver(news, nil))(t)
-	proc.Eventually(t, actor.Timeout, func() bool {
-		paths, _ := c.Nodes[1].API().Paths(ctx, admin.PathsRequest{Address: news})
-		return len(paths.To) > 0
-	}, func() string { return "the router's interest has not arrived" })
+	awaitReceivers(t, c.Nodes[1], news)
 	_ = bob.send(privateNews, text("secret")) // it may be released
 	must(0, bob.send(news, text("public")))(t)
 	if receive(t, listener); spy.Prefetched() != nil {
 		t.Error("the router received a message for an address that is not granted to it")
+	}
+
+	t.Log("eavesdrop with a pattern")
+	tree, privateLeaf := unique("site/tree"), unique("private/leaf")
+	spy, listener = must(alice.receiver("private/*", nil))(t), must(alice.receiver(tree+"/*", nil))(t)
+	awaitReceivers(t, c.Nodes[1], tree+"/leaf")
+	unrouted := must(must(bob.sender(privateLeaf, nil))(t).SendWithReceipt(ctx, text("secret"), nil))(t)
+	if _, accepted := must(unrouted.Wait(ctx))(t).(*goamqp.StateAccepted); !accepted {
+		t.Error("a pattern beyond the router's grant made a publish fail")
+	}
+	must(0, bob.send(tree+"/leaf", text("public")))(t)
+	if receive(t, listener); spy.Prefetched() != nil {
+		t.Error("the router's pattern matched an address that is not granted to it")
 	}
 
 	t.Log("publish")

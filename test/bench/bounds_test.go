@@ -37,3 +37,16 @@ func TestCheckBytes(t *testing.T) {
 		}
 	}
 }
+
+func TestCheckCost(t *testing.T) {
+	cases := selectCases(allCases(full), "wildcard/durable/10000-")
+	x := cases[len(cases)-1]
+	if base := cases[len(cases)-2]; base.name != x.base {
+		t.Errorf("%s is selected without its base %s", x.name, x.base)
+	}
+	for ops, fails := range map[int]bool{700: false, 600: true, 0: true} {
+		if err := checkCost(x, result{ops: ops, took: time.Second}, result{ops: 1000, took: time.Second}); (err != nil) != fails {
+			t.Errorf("%d messages against 1000: got error %v, want failure %t", ops, err, fails)
+		}
+	}
+}

@@ -16,7 +16,8 @@ type benchCase struct {
 	base string // the case that its ratios refer to
 	run  func(e *environment) (result, error)
 
-	boundBytes bool // the case fails if it writes many more bytes per message than its base; see checkBytes
+	boundBytes bool    // the case fails if it writes many more bytes per message than its base; see checkBytes
+	maxCost    float64 // if positive, the case fails if an operation takes more than this many times as long as in its base
 }
 
 // environment is the state that all cases share.
@@ -35,10 +36,12 @@ type scale struct {
 	backlog int           // messages to replay
 	long    int           // messages in a long, unread backlog
 	many    int           // subscriptions on one topic
+
+	patternCost float64 // benchCase.maxCost of the wildcard cases
 }
 
 var (
-	full  = scale{length: 3 * time.Second, backlog: 100_000, long: 5_000_000, many: 10_000}
+	full  = scale{length: 3 * time.Second, backlog: 100_000, long: 5_000_000, many: 10_000, patternCost: maxPatternCost}
 	quick = scale{length: 200 * time.Millisecond, backlog: 2000, long: 10_000, many: 200} // only checks that every case works
 )
 
@@ -134,6 +137,7 @@ func allCases(s scale) []benchCase {
 	for _, backlog := range []int{0, 1, s.long} {
 		cases = append(cases, benchCase{name: fmt.Sprintf("durable/attach/backlog-%d", backlog), base: "durable/attach/backlog-1", run: attachTo(backlog)})
 	}
+	cases = append(cases, wildcardCases(s)...)
 	for _, n := range []int{1, 100, s.many} {
 		add := func(command string, run func(*environment) (result, error)) {
 			cases = append(cases, benchCase{name: fmt.Sprintf("durable/fan-out/%d-%s/128B", n, command), size: 128, base: "durable/fan-out/1-idle/128B", run: run,

@@ -5,6 +5,7 @@
 //	go run ./test/bench -quick         a short run that only checks that every case works
 //	go run ./test/bench -run durable   only cases whose name contains "durable"
 //	go run ./test/bench -run -idle/    fails if 10,000 idle subscriptions add 10% to the bytes written
+//	go run ./test/bench -run wildcard/ fails if 10,000 patterns make a publish cost over 1.5 times what it does with one
 //	go run ./test/bench -format go     output for benchstat
 //	go run ./test/bench failover       pauses when a leader is killed; fails if the median exceeds 3 s
 //	go run ./test/bench crowd          cost of 10,000 connections; fails above 1 GiB

@@ -9,7 +9,7 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 )
 
-// multiLink is a client with many receiving links on one connection.
+// multiLink is a client with many links on one connection. It sends on those without a source.
 type multiLink struct {
 	*client
 	count    int
@@ -38,7 +38,11 @@ func attachMany(node string, count int, credit uint32, link func(i int) amqp.Att
 func (m *multiLink) Opened(c *endpoint.Conn, _ *amqp.Open) {
 	s, err := c.Begin()
 	for i := 0; i < m.count && err == nil; i++ {
-		_, err = s.NewReceiver(m.link(i), m.credit, nil)
+		if a := m.link(i); a.Source == nil {
+			_, err = s.NewSender(a, nil)
+		} else {
+			_, err = s.NewReceiver(a, m.credit, nil)
+		}
 	}
 	if err != nil {
 		m.done <- err

@@ -121,6 +121,11 @@ func (all readers) until(deliveries int) error {
 
 // subscribeMany creates n subscriptions concurrently through the admin API. Each has slightly higher limits than l.
 func subscribeMany(e *environment, topic string, n int, l model.Limits) error {
+	return subscribeEach(e, topic, n, l, func(int) string { return topic })
+}
+
+// subscribeEach is subscribeMany with an address or pattern for each subscription.
+func subscribeEach(e *environment, topic string, n int, l model.Limits, address func(i int) string) error {
 	const atOnce = 64
 	numbers, errs := make(chan int), make([]error, atOnce)
 	var wg sync.WaitGroup
@@ -129,7 +134,7 @@ func subscribeMany(e *environment, topic string, n int, l model.Limits) error {
 			for i := range numbers {
 				if errs[w] == nil {
 					own := model.Limits{MaxMessages: l.MaxMessages + uint64(i%100), MaxBytes: l.MaxBytes + uint64(i)}
-					_, errs[w] = makeSubscription(e.nodes[i%len(e.nodes)], nameOf(topic, i), topic, own)
+					_, errs[w] = makeSubscription(e.nodes[i%len(e.nodes)], nameOf(topic, i), address(i), own)
 				}
 			}
 		})

@@ -48,7 +48,7 @@ func table(t testing.TB, o tableOptions) error {
 				return fmt.Errorf("%s: %w", x.name, err)
 			}
 			results[x.name] = r
-			errs = append(errs, checkBytes(x, r, results[x.base], o.bound))
+			errs = append(errs, checkBytes(x, r, results[x.base], o.bound), checkCost(x, r, results[x.base]))
 			if o.format == "go" {
 				fmt.Println(goLine(x, r))
 				continue
@@ -63,14 +63,14 @@ func table(t testing.TB, o tableOptions) error {
 	return errors.Join(append(errs, w.Flush())...)
 }
 
-// selectCases returns the cases whose name contains filter, the cases that checkBytes compares them with, and the
+// selectCases returns the cases whose name contains filter, the cases that their bounds refer to, and the
 // machine's limits.
 func selectCases(all []benchCase, filter string) []benchCase {
 	selected := map[string]bool{}
 	for _, x := range all {
 		if strings.Contains(x.name, filter) || strings.HasPrefix(x.name, "machine/") {
 			selected[x.name] = true
-			selected[x.base] = selected[x.base] || x.boundBytes
+			selected[x.base] = selected[x.base] || x.boundBytes || x.maxCost > 0
 		}
 	}
 	return slices.DeleteFunc(all, func(x benchCase) bool { return !selected[x.name] })
@@ -86,6 +86,14 @@ func checkBytes(x benchCase, r, base result, bound float64) error {
 		return fmt.Errorf("%s: no written bytes were measured", x.name)
 	case got > bound*want:
 		return fmt.Errorf("%s writes %.0f bytes per message, %.2f times as many as %s; the limit is %.2f", x.name, got, got/want, x.base, bound)
+	}
+	return nil
+}
+
+// checkCost returns an error if a case exceeds its maxCost.
+func checkCost(x benchCase, r, base result) error {
+	if cost := base.rate() / r.rate(); x.maxCost > 0 && cost > x.maxCost {
+		return fmt.Errorf("%s takes %.2f times as long per message as %s; the limit is %.2f", x.name, cost, x.base, x.maxCost)
 	}
 	return nil
 }

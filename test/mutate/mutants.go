@@ -46,6 +46,19 @@ var mutants = []mutant{
 		assertion: `payload at byte \d+ of entry \d+: invalid record`,
 	},
 	{
+		name: "one-copy-per-pattern-of-an-edge", guarantee: "G5",
+		edits: []edit{{"router/internal/forward/wildcard.go", `if q.Edge && overlap {`, `if q.Edge && overlap && false {`}},
+		pkg:   "./router", test: "TestG05OverlappingPatternsAddNoCopies",
+		assertion: `the subscriber of orders.eu.created got`,
+	},
+	{
+		name: "pattern-beyond-the-grant", guarantee: "G13",
+		edits: []edit{{"router/internal/edgeserver/conn.go", `case ec.check(auth.Receive, name) != nil:`,
+			`case name[len(name)-1] != '*' && ec.check(auth.Receive, name) != nil:`}},
+		pkg: "./test/auth", test: "TestG13CompromisedEdge",
+		assertion: `pattern matched an address that is not granted|pattern beyond the router's grant`,
+	},
+	{
 		name: "addresses-forgotten-at-restart", guarantee: "G1",
 		edits: []edit{{"waypoint/internal/client/persist.go", `t.setBase(s.Addresses)`, `t.setBase(nil)`}},
 		pkg:   "./waypoint/internal/client", test: "TestG01RestartWithoutQuorum",

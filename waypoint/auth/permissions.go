@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Action is something that a user does with an address.
@@ -82,10 +83,17 @@ func (s *State) permissions(name string) *Permissions {
 func (p *Permissions) Check(action Action, address string) error {
 	if !matchAny(p.patterns[action], address) {
 		verb := [...]string{"send to", "receive from", "create a durable subscription or queue on"}[action]
+		if model.IsPattern(address) {
+			return fmt.Errorf("user %q may not %s %.200q: none of its roles has the %s permission on every address that the "+
+				"pattern can match; use a narrower pattern", p.User, verb, address, action)
+		}
 		return fmt.Errorf("user %q may not %s %.200q: none of its roles has the %s permission there", p.User, verb, address, action)
 	}
 	for _, h := range p.via {
 		if !h.grant.AllowsAddress(address) {
+			if model.IsPattern(address) {
+				return fmt.Errorf("router %s is not granted every address that %.200q can match; see `posthouse router ls`", h.router, address)
+			}
 			return fmt.Errorf("router %s is not granted the address %.200q; see `posthouse router ls`", h.router, address)
 		}
 	}

@@ -32,6 +32,8 @@ const (
 	PropOnClose      = "posthouse:on-close"
 	AnnotationGap    = "x-opt-posthouse-gap"
 
+	AnnotationAddress = "x-opt-posthouse-address" // on deliveries to a pattern: where the message was published
+
 	PropMaxDeliveries = "posthouse:max-deliveries"
 	PropAckTimeout    = "posthouse:ack-timeout"   // milliseconds
 	PropExpiresAfter  = "posthouse:expires-after" // milliseconds

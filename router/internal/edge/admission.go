@@ -166,6 +166,9 @@ func (u *Uplink) CountPartitioned(address string) bool {
 // hasLocalReceivers reports whether local clients get copies of local publishes to an address that the interior router
 // might reject.
 func (u *Uplink) hasLocalReceivers(address string) bool {
+	if u.fwd.Table.HasWildcardConsumers(address) {
+		return true
+	}
 	if forward.TemporaryOwner(address) != "" || u.Distribution(address) != store.Multicast {
 		return false
 	}

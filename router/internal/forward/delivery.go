@@ -60,6 +60,8 @@ type Delivery struct {
 	body       []byte         // the part of msg after the annotations
 	sections   *amqp.Sections // cache of headSections
 
+	addressedHead []byte // cache of headWithAddress
+
 	mu          sync.Mutex
 	pending     int  // unfinished parts
 	refs        int  // references to the bytes
@@ -153,7 +155,7 @@ func (d *Delivery) Release() {
 	if d.refs == 0 {
 		freed = d.msg
 		d.budget.Release(bufferedOverhead)
-		d.msg, d.head, d.bare, d.remoteHead, d.body = nil, nil, nil, nil, nil
+		d.msg, d.head, d.bare, d.remoteHead, d.addressedHead, d.body = nil, nil, nil, nil, nil, nil
 	}
 	d.mu.Unlock()
 	if freed != nil {

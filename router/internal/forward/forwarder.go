@@ -149,6 +149,7 @@ func (f *Forwarder) Connect(h Hooks) {
 	f.peers, f.uplink = h.Peers, h.Uplink
 	f.Temporaries.upstream, f.Temporaries.edges = h.Upstream, h.Edges
 	f.Table.peers, f.Table.upstream = h.Peers, h.Upstream
+	f.Table.wildcards.matchable = f.HasType
 	f.Table.newBalancer = func(a *Address) Balancer {
 		if d := f.store.Distribution(a.Name); d.Anycast() {
 			return h.NewBalancer(a, d)
@@ -195,6 +196,7 @@ func (f *Forwarder) Tick(now time.Time) {
 	f.AdmissionChanged() // Admission.Timeout may have passed
 	f.ticks.Add(1)
 	f.expireCopies(now)
+	f.Table.sweepMatches()
 	for _, q := range f.Temporaries.queues() {
 		q.flush(nil)
 	}

@@ -16,7 +16,7 @@ func (p *Publisher) sendImmediately(in *endpoint.Delivery, b *endpoint.Batch) bo
 		return false
 	}
 	targets := r.address.Targets()
-	if len(targets.Queues) == 0 || targets.audience != nil || targets.hasRemote || targets.balancer != nil {
+	if len(targets.Queues) == 0 || targets.audience != nil || targets.hasRemote || targets.balancer != nil || targets.forQueue != nil {
 		return false
 	}
 	if !r.admitsImmediately() || !p.isPlain(in.Message.Bytes()) || !targets.Queues[0].sendSettled(in.Message, b) {

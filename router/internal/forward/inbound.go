@@ -2,6 +2,7 @@ package forward
 
 import (
 	"bytes"
+	"cmp"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
@@ -48,13 +49,14 @@ func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
 	if path != nil {
 		transit = in.transit(path)
 	}
-	var clients []*SendQueue
+	var local *Targets
 	var queue *tempQueue
 	if transit.local {
 		name, _ := to.Value.Text()
-		if a := in.fwd.Table.Find(string(name)); a != nil {
+		multicast := path != nil || in.from == ""
+		if a := in.fwd.Table.Find(string(name)); a != nil && !a.pattern {
 			switch x := a.Balancer(); {
-			case path != nil || a.tempOwner != "" || in.from == "":
+			case multicast || a.tempOwner != "":
 			case x != nil:
 				d.onEnqueue = false
 				x.OfferRemote(in.from, d, b)
@@ -63,9 +65,13 @@ func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
 				d.abort(noReceiver, nil, b)
 				return
 			}
-			clients, queue = a.Targets().Queues, a.queue.Load()
+			if local, queue = a.Targets(), a.queue.Load(); to.Key == annotationToQueue {
+				local, queue = local.forQueue, nil
+			}
 		} else if q := in.fwd.Table.edgeQueueFor(string(name)); q != nil {
-			clients = []*SendQueue{q}
+			local = &Targets{Queues: []*SendQueue{q}}
+		} else if multicast {
+			local = in.fwd.Table.matchLocal(string(name))
 		}
 	}
 	if name, _ := to.Value.Text(); len(name) == 0 && len(transit.hops) > 0 {
@@ -76,12 +82,14 @@ func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
 		d.pace(nil)
 	}
 	in.fwd.streaming.begin(d)
-	in.deliverLocally(d, transit, clients, queue, &to, b)
+	in.deliverLocally(d, transit, cmp.Or(local, noTargets), queue, &to, b)
 	d.sendToHops(transit.hops, &to, b)
 	in.fwd.streaming.end(d)
 	d.countLost(in.fwd, dropNoPath, transit.unreachable, b)
 	d.Distributed(b)
 }
+
+var noTargets = &Targets{}
 
 func (in *Inbound) transit(path []byte) *transit {
 	if known := in.fwd.Table.transits.Load(); in.lastCache != known || !bytes.Equal(path, in.lastPath) {
@@ -93,24 +101,27 @@ func (in *Inbound) transit(path []byte) *transit {
 
 // deliverLocally gives a copy to the local clients and attached edges, unless a later copy has overtaken it. Large
 // messages arrive on several links and are not ordered.
-func (in *Inbound) deliverLocally(d *Delivery, transit *transit, clients []*SendQueue,
+func (in *Inbound) deliverLocally(d *Delivery, transit *transit, local *Targets,
 	queue *tempQueue, to *amqp.Change, b *endpoint.Batch) {
 	if transit.local && transit.guards != nil && !in.streams {
 		guard := &transit.guards[priorityIndex(d.priority)]
 		guard.mu.Lock()
 		defer guard.mu.Unlock()
 		if !guard.admitLocked(&transit.epoch) {
-			if len(clients) > 0 {
+			if len(local.Queues)+len(local.patterns) > 0 {
 				d.countLost(in.fwd, dropLate, 1, b)
 			}
 			return
 		}
 	}
 	queued := queue.offer(d, b)
-	for _, q := range clients {
+	for _, q := range local.Queues {
 		if !q.Remote() && !queued || q.Edge {
 			q.offerLastHop(d, to, b)
 		}
+	}
+	if len(local.patterns) > 0 {
+		local.offerToPatterns(d, to, b)
 	}
 }
 
@@ -171,6 +182,8 @@ func (d *Delivery) parseInbound(streamed bool) (to amqp.Change, path []byte, err
 		switch key, _ := annotations.Key().Text(); amqp.Symbol(key) {
 		case annotationTo:
 			to.Value = annotations.Value()
+		case annotationToQueue:
+			to = amqp.Change{Key: annotationToQueue, Value: annotations.Value()}
 		case annotationPath:
 			path, _ = annotations.Value().Text()
 		case wire.AnnotationFormat:

@@ -10,6 +10,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/mesh"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // Multicast between routers is source-routed. The origin computes a tree that reaches all interested routers, and sends
@@ -73,16 +74,20 @@ func (t *Table) updateAudienceLocked(a *Address, node string, add bool) {
 	nodes := slices.DeleteFunc(slices.Clone(a.remote.all()), func(x string) bool { return x == node })
 	if add {
 		nodes = append(nodes, node)
-		slices.Sort(nodes)
 	}
-	if before := a.remote; before != nil {
-		if before.refs--; before.refs == 0 {
-			delete(t.audiences, strings.Join(before.nodes, " "))
-		}
+	t.releaseAudienceLocked(a.remote)
+	a.remote = t.acquireAudienceLocked(nodes)
+}
+
+// acquireAudienceLocked returns the audience of the given routers, or nil if there are none. nodes may be unsorted and have
+// duplicates.
+func (t *Table) acquireAudienceLocked(nodes []string) *audience {
+	if len(nodes) == 0 {
+		return nil
 	}
-	if a.remote = nil; len(nodes) == 0 {
-		return
-	}
+	nodes = slices.Clone(nodes)
+	slices.Sort(nodes)
+	nodes = slices.Compact(nodes)
 	key := strings.Join(nodes, " ")
 	x := t.audiences[key]
 	if x == nil {
@@ -91,7 +96,17 @@ func (t *Table) updateAudienceLocked(a *Address, node string, add bool) {
 		t.audiences[key] = x
 	}
 	x.refs++
-	a.remote = x
+	return x
+}
+
+// releaseAudienceLocked undoes acquireAudienceLocked. x may be nil.
+func (t *Table) releaseAudienceLocked(x *audience) {
+	if x == nil {
+		return
+	}
+	if x.refs--; x.refs == 0 {
+		delete(t.audiences, strings.Join(x.nodes, " "))
+	}
 }
 
 // routeAudienceLocked recomputes the fanouts of an audience.
@@ -279,6 +294,14 @@ func (d *Delivery) multicast(f *Forwarder, a *Address, b *endpoint.Batch) Balanc
 		defer f.Table.pathMu.RUnlock()
 		targets = a.Targets()
 	}
+	to := &a.to
+	if d.expects == store.QueueType {
+		// Receivers of the address that have not joined the queue yet would process the message twice.
+		if targets = targets.forQueue; targets == nil {
+			return nil
+		}
+		to, d.remoteHead = &amqp.Change{Key: annotationToQueue, Value: a.to.Value}, nil
+	}
 	if targets.balancer != nil {
 		d.mu.Lock()
 		d.onEnqueue = false
@@ -290,12 +313,15 @@ func (d *Delivery) multicast(f *Forwarder, a *Address, b *endpoint.Batch) Balanc
 	queued := a.queue.Load().offer(d, b)
 	for _, q := range targets.Queues {
 		if q != d.exclude && (!queued || q.Remote()) {
-			q.offerLastHop(d, &a.to, b)
+			q.offerLastHop(d, to, b)
 		}
 	}
-	d.sendToHops(others.hops, &a.to, b)
+	if len(targets.patterns) > 0 {
+		targets.offerToPatterns(d, to, b)
+	}
+	d.sendToHops(others.hops, to, b)
 	for _, x := range others.held {
-		x.hold(f, d, &a.to, b)
+		x.hold(f, d, to, b)
 	}
 	d.countLost(f, dropNoPath, others.unreachable, b)
 	return nil

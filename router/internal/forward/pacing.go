@@ -183,7 +183,8 @@ func (p *pacer) paced() int {
 
 // DurablePrefix marks interest that announces durable subscribers. A stored message counts as taken if a durable
 // subscriber is attached to its address, so that a slow non-durable subscriber cannot throttle durable ones. A router
-// announces interest in DurablePrefix plus the address, but only while the address also has non-durable subscribers.
+// announces interest in DurablePrefix plus the address, but only while the address may also have non-durable subscribers:
+// it has some of its own, or it is a pattern, or any pattern has some.
 const DurablePrefix = "$durable/"
 
 // durableReaders tracks the attached durable subscribers of an address. Table.mu guards all fields but present.
@@ -192,6 +193,11 @@ type durableReaders struct {
 	nodes     map[string]struct{}
 	announced bool // the other nodes know of the local ones
 	present   atomic.Bool
+}
+
+// hasDurableReader reports whether a durable subscriber of the address, or of a matching pattern, is attached at any router.
+func (a *Address) hasDurableReader() bool {
+	return a.durable.present.Load() || a.Targets().durablePattern
 }
 
 // AddDurable counts a durable subscriber that has attached to this node (1) or left it (-1).
@@ -225,8 +231,11 @@ func (t *Table) SetRemoteDurable(node, name string, attached bool) {
 
 func (t *Table) announceDurableLocked(a *Address) {
 	x := &a.durable
-	x.present.Store(x.local+len(x.nodes) > 0)
-	if announce := x.local > 0 && (len(a.clients) > 0 || a.remote != nil); announce != x.announced {
+	if present := x.local+len(x.nodes) > 0; x.present.Swap(present) != present && a.pattern {
+		t.wildcards.invalidate()
+	}
+	direct := len(a.clients) > 0 || a.remote != nil || a.pattern || len(t.wildcards.direct) > 0
+	if announce := x.local > 0 && direct; announce != x.announced {
 		var consumers uint64
 		if x.announced = announce; announce {
 			consumers = 1

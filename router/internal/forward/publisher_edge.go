@@ -49,13 +49,15 @@ func newEdgePublisher(conn EdgeConn, link *endpoint.Receiver, address string) *e
 
 // read applies the edge's delivery tag and annotations to a scanned message.
 func (e *edgePublisher) read(d *Delivery, s *amqp.Sections, tag []byte) error {
-	d.exclude = e.conn.Queue() // the edge has already served its own clients
 	number, n := binary.Uvarint(tag)
 	if n > 0 && n < len(tag) {
 		d.expects = store.AddressType(tag[n])
 	}
 	if d.expects == store.ExistingQueueType {
 		d.expects, d.noCreate = store.QueueType, true
+	}
+	if d.expects != store.QueueType {
+		d.exclude = e.conn.Queue() // the edge has already served its own clients
 	}
 	d.pacing.taken.Store(n > 0 && n+1 < len(tag) && tag[n+1] == wire.TagTaken)
 	d.resent = number <= e.resentUpTo

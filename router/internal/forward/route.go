@@ -162,7 +162,10 @@ func (a *Address) hasSubscriber(d *Delivery) bool {
 	if others := targets.audience.fanout(d.priority); len(others.hops) > 0 || len(others.held) > 0 {
 		return true
 	}
-	return slices.ContainsFunc(targets.Queues, func(q *SendQueue) bool { return q.selector == nil || q.selector.Match(d.headSections()) })
+	selects := func(t *Targets) bool {
+		return slices.ContainsFunc(t.Queues, func(q *SendQueue) bool { return q.selector == nil || q.selector.Match(d.headSections()) })
+	}
+	return selects(targets) || slices.ContainsFunc(targets.patterns, selects)
 }
 
 // mayBeStored reports whether the store must be asked about the address. At an edge the store is the uplink, which gets
@@ -228,10 +231,10 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 	case admission.Kind == store.Durable && (d.stream != nil || d.size() > MaxInline):
 		r.storeLarge(d, b)
 	case admission.Kind == store.Durable:
-		payload := d.payload()
+		payload, durable := d.payload(), r.address.hasDurableReader()
 		d.mu.Lock() // the publisher may settle a blocked message at this moment
 		d.storing, d.pending, d.refs = true, 2, 2
-		if r.address.durable.present.Load() {
+		if durable {
 			d.pacing.taken.Store(true)
 		}
 		d.mu.Unlock()
@@ -252,10 +255,17 @@ func (r *route) publishType(d *Delivery) store.AddressType {
 
 // distribute gives the message to the direct subscribers.
 func (r *route) distribute(d *Delivery, b *endpoint.Batch) {
-	// A queue's message gets no direct copies: receivers that have not joined the queue yet would process it twice.
-	if d.resent || d.expects == store.QueueType {
+	// Only wildcard subscribers get copies of a queue's message. Those at an edge get them from the interior router, which
+	// may yet refuse the message.
+	queue := d.expects == store.QueueType
+	if d.resent || queue && (r.p.fwd.uplink != nil || r.address.Targets().forQueue == nil) {
 		d.Distributed(b)
 		return
+	}
+	if queue {
+		d.mu.Lock()
+		d.pacing.taken.Store(true) // a wildcard subscriber must not slow the queue down
+		d.mu.Unlock()
 	}
 	d.pace(&r.p.pacer)
 	d.distribute(r.p.fwd, r.address, b)

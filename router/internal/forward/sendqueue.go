@@ -11,6 +11,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // SendQueue sends copies of direct messages on one link: to a client, an edge or another router. Copies for which the
@@ -34,6 +35,7 @@ type SendQueue struct {
 	// selector filters the messages for a client, and may be nil. For a message that does not match, the client does
 	// not count as a receiver.
 	selector  *selector.Selector
+	wildcard  bool       // the client has subscribed to a pattern, so each copy names its address
 	tempQueue *tempQueue // set for a consumer of a temporary queue of this node
 
 	mu        sync.Mutex
@@ -90,6 +92,8 @@ func (q *SendQueue) offerLastHop(d *Delivery, to *amqp.Change, b *endpoint.Batch
 			return // unreachable: scan has validated the message
 		}
 		head = d.remoteHead // remoteHead may be re-encoded for other hops while this copy waits
+	} else if q.wildcard {
+		head = d.headWithAddress(to)
 	}
 	if q.acceptsOnEnqueue(d) {
 		d.enqueued()
@@ -100,7 +104,7 @@ func (q *SendQueue) offerLastHop(d *Delivery, to *amqp.Change, b *endpoint.Batch
 }
 
 // offer sends, buffers or drops a copy, and never blocks. The caller must have accounted for the copy in d. head
-// precedes the body on a link to another router; nil means d.remoteHead.
+// precedes the body; nil means d.remoteHead for another router, and the message as published for a client.
 func (q *SendQueue) offer(d *Delivery, head []byte, b *endpoint.Batch) {
 	link := q.queueFor(d)
 	if link == nil {
@@ -172,9 +176,11 @@ func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 				out.Format = formatOnEnqueueSettled
 			}
 		}
+	} else if head != nil {
+		out.Prefix, out.Tail = head, d.body
 	}
 	if d.stream != nil {
-		if out.Tap = q.tapLocked(d); out.Tap == nil {
+		if out.Tap = d.tap(out.Tail); out.Tap == nil {
 			q.done(d, released, nil, b)
 			return true
 		}
@@ -466,6 +472,7 @@ func (f *Forwarder) NewClientQueue(link *endpoint.Sender, source *amqp.Source, f
 	q := &SendQueue{
 		fwd: f, Link: link, mode: link.Remote().SndSettleMode, window: f.cfg.SubscriberWindow,
 		defaultOutcome: source.DefaultOutcome, selector: filter, tempQueue: f.Temporaries.queueOf(source.Address),
+		wildcard: model.IsPattern(source.Address),
 	}
 	if q.tempQueue != nil {
 		q.window = q.tempQueue.window

@@ -136,13 +136,9 @@ type streamCopies struct {
 	stalled bool      // a copy has been dropped since then
 }
 
-// tapLocked returns a reader for the part of the stream that follows the copy's rewritten head, or nil if the bytes are
-// gone.
-func (q *SendQueue) tapLocked(d *Delivery) *endpoint.Tap {
-	rest := d.bare
-	if q.Remote() {
-		rest = d.body
-	}
+// tap returns a reader for the part of the stream that follows a copy's rewritten head, or nil if the bytes are gone. rest
+// is d.bare or d.body.
+func (d *Delivery) tap(rest []byte) *endpoint.Tap {
 	return d.stream.in.Tap(int64(len(d.msg.Bytes())-len(rest)), 0)
 }
 

@@ -12,6 +12,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/auth"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // annotationTo is the delivery annotation that carries a message's address between routers.
@@ -21,6 +22,8 @@ const annotationTo amqp.Symbol = "x-opt-posthouse-to"
 // lock.
 type Address struct {
 	Name        string
+	table       *Table
+	pattern     bool                      // Name has wildcards (wildcard.go)
 	tempOwner   string                    // the router that created it, if it is temporary
 	to          amqp.Change               // the encoded annotationTo
 	balancerPtr atomic.Pointer[Balancer]  // see Balancer
@@ -44,6 +47,12 @@ type Targets struct {
 	audience  *audience  // the other routers, for multicast; may be nil
 	hasRemote bool       // Queues includes another router
 	Locations []Location // parallel to Queues; nil unless an anycast address has remote consumers
+
+	// The fields below, and audience, include the patterns that matched as of version.
+	version        uint64
+	patterns       []*Targets // of the patterns with local consumers
+	forQueue       *Targets   // only the wildcard subscribers; nil if there are none at any router
+	durablePattern bool       // a durable wildcard subscriber is attached at some router
 }
 
 // Location describes the anycast consumers behind one send queue.
@@ -60,9 +69,12 @@ func (t *Targets) Location(i int) Location {
 	return t.Locations[i]
 }
 
-// Targets returns the current targets, without locking.
+// Targets returns the current targets. It locks the table only if the patterns have changed since the last call.
 func (a *Address) Targets() *Targets {
-	return a.targets.Load()
+	if t := a.targets.Load(); t.version >= a.table.wildcards.version.Load() {
+		return t
+	}
+	return a.table.rematch(a)
 }
 
 // Table maps the addresses in use to their consumers, and other routers to the send queues that lead to them.
@@ -77,6 +89,7 @@ type Table struct {
 	queues     map[string]*SendQueue // to other interior routers and attached edges
 	parents    map[string][]parent   // by edge name; the most recent is last
 	stale      []*Address            // anycast addresses that refresh has yet to reroute
+	wildcards  wildcards
 	peers      Peers
 	upstream   Upstream
 	// newBalancer returns a new balancer for an address, or nil if the address is not anycast.
@@ -100,6 +113,7 @@ func newTable(node string, guard *auth.Guard) *Table {
 		audiences: map[string]*audience{}, queues: map[string]*SendQueue{}, paths: map[string]*[NumPriorities]pathState{},
 		flushTimeout: FlushTimeout, incarnation: strconv.FormatInt(time.Now().UnixMicro(), 36),
 	}
+	t.wildcards.direct, t.wildcards.matched = map[*Address]struct{}{}, map[*Address][2]*audience{}
 	t.transits.Store(&transitCache{})
 	t.advanceEpochLocked()
 	return t
@@ -115,9 +129,11 @@ func (t *Table) acquire(name string) *Address {
 func (t *Table) acquireLocked(name string) *Address {
 	a := t.addresses[name]
 	if a == nil {
-		a = &Address{Name: name, tempOwner: TemporaryOwner(name), to: amqp.Set(annotationTo, name)}
+		a = &Address{Name: name, table: t, tempOwner: TemporaryOwner(name), to: amqp.Set(annotationTo, name)}
 		t.addresses[name] = a
-		if a.tempOwner == "" {
+		if a.pattern = a.tempOwner == "" && model.IsPattern(name); a.pattern {
+			t.wildcards.patterns.Set(name, a)
+		} else if a.tempOwner == "" {
 			a.setBalancer(t.newBalancer(a))
 		}
 		t.routeLocked(a)
@@ -136,10 +152,14 @@ func (t *Table) releaseLocked(a *Address) {
 	if a.refs--; a.refs == 0 {
 		delete(t.addresses, a.Name)
 		delete(t.peerLinked, a)
+		t.unmatchLocked(a)
+		if a.pattern {
+			t.wildcards.patterns.Delete(a.Name)
+		}
 	}
 }
 
-// routeLocked recomputes the targets of an address.
+// routeLocked recomputes the targets of an address. Matching patterns are added on first use.
 func (t *Table) routeLocked(a *Address) {
 	targets := &Targets{Queues: a.clients[:len(a.clients):len(a.clients)], balancer: a.Balancer()}
 	targets.hasRemote = slices.ContainsFunc(targets.Queues, (*SendQueue).Remote) // attached edges
@@ -172,7 +192,16 @@ func (t *Table) routeLocked(a *Address) {
 	} else {
 		delete(t.peerLinked, a)
 	}
+	if a.pattern || a.usesPeerLinks() {
+		targets.version = neverStale
+	} else if t.wildcards.patterns.Len() == 0 {
+		targets.version = t.wildcards.version.Load()
+	}
 	a.targets.Store(targets)
+	t.unmatchLocked(a)
+	if a.pattern {
+		t.patternChangedLocked(a)
+	}
 }
 
 func (t *Table) locationsLocked(a *Address, all []*SendQueue) []Location {
@@ -296,6 +325,7 @@ func (t *Table) Reroute() {
 // rerouteLocked is called with pathMu and mu held, and unlocks both.
 func (t *Table) rerouteLocked() {
 	switches := t.advanceEpochLocked()
+	t.wildcards.invalidate() // the grants may have changed
 	for _, x := range t.audiences {
 		t.routeAudienceLocked(x)
 	}
@@ -345,12 +375,12 @@ func (t *Table) refresh() {
 	}
 }
 
-// WithConsumers returns the addresses that have local consumers, except temporary ones.
+// WithConsumers returns the addresses that have local consumers, except temporary ones and patterns.
 func (t *Table) WithConsumers() (list []*Address) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, a := range t.addresses {
-		if len(a.clients) > 0 && a.tempOwner == "" {
+		if len(a.clients) > 0 && a.tempOwner == "" && !a.pattern {
 			list = append(list, a)
 		}
 	}
@@ -369,9 +399,10 @@ func (t *Table) redistribute() {
 	type change struct{ before, after Balancer }
 	var changes []change
 	t.mu.Lock()
+	t.wildcards.invalidate() // an edge has no balancers, but its patterns must not match anycast addresses either
 	for _, a := range t.addresses {
 		before := a.Balancer()
-		if a.tempOwner != "" {
+		if a.tempOwner != "" || a.pattern {
 			continue
 		}
 		after := t.newBalancer(a)
@@ -400,18 +431,25 @@ func (t *Table) redistribute() {
 // IsTemporary reports whether a is a temporary address of any router.
 func (a *Address) IsTemporary() bool { return a.tempOwner != "" }
 
-// Receivers returns the routers that have consumers of an address, sorted, and the number of local consumers.
+// Receivers returns the routers that have consumers of an address, sorted, and the number of local consumers. Both
+// include the subscribers of matching patterns.
 func (t *Table) Receivers(address string) (nodes []string, local int) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	a := t.addresses[address]
-	if a == nil {
-		return nil, 0
+	entries := t.wildcards.match(nil, address)
+	if a := t.addresses[address]; a != nil {
+		entries = append(entries, a)
 	}
-	nodes = slices.Clone(a.remote.all())
-	if local = len(a.clients); local > 0 {
+	queues := map[*SendQueue]struct{}{}
+	for _, a := range entries {
+		nodes = append(nodes, a.remote.all()...)
+		for _, q := range a.clients {
+			queues[q] = struct{}{}
+		}
+	}
+	if len(queues) > 0 {
 		nodes = append(nodes, t.node)
 	}
 	slices.Sort(nodes)
-	return nodes, local
+	return slices.Compact(nodes), len(queues)
 }

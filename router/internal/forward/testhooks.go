@@ -117,6 +117,8 @@ type AddressState struct {
 	Destinations int
 	// RemoteInterest is true if another router has announced consumers. Remote is true if messages leave this router.
 	RemoteInterest, Remote bool
+	// Patterns counts the matching patterns with local consumers.
+	Patterns int
 	// Durable is true if a durable subscriber is attached at any router.
 	Durable bool
 }
@@ -124,17 +126,18 @@ type AddressState struct {
 // Address returns a snapshot of an address, which is zero if the address is not in use.
 func (h TestHooks) Address(name string) AddressState {
 	t := h.f.Table
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	a := t.addresses[name]
+	a := t.Find(name)
 	if a == nil {
 		return AddressState{}
 	}
-	targets := a.Targets()
+	targets, durable := a.Targets(), a.hasDurableReader()
+	t.mu.Lock()
+	defer t.mu.Unlock()
 	fanout := targets.audience.fanout(endpoint.PriorityNormal)
 	return AddressState{
 		Destinations:   len(targets.Queues) + len(targets.audience.all()) - fanout.unreachable - len(fanout.held),
-		RemoteInterest: a.remote != nil, Remote: targets.audience != nil || targets.hasRemote, Durable: a.durable.present.Load(),
+		RemoteInterest: a.remote != nil, Remote: targets.audience != nil || targets.hasRemote, Durable: durable,
+		Patterns: len(targets.patterns),
 	}
 }
 
@@ -143,6 +146,13 @@ func (h TestHooks) Addresses() []string {
 	h.f.Table.mu.Lock()
 	defer h.f.Table.mu.Unlock()
 	return slices.Collect(maps.Keys(h.f.Table.addresses))
+}
+
+// Matches returns the number of addresses that hold matches of patterns, and the number of audiences.
+func (h TestHooks) Matches() (addresses, audiences int) {
+	h.f.Table.mu.Lock()
+	defer h.f.Table.mu.Unlock()
+	return len(h.f.Table.wildcards.matched), len(h.f.Table.audiences)
 }
 
 // PeerQueue returns the table's send queue to a router, or nil.

@@ -228,6 +228,16 @@ func TestBodiesArePrintedAsText(t *testing.T) {
 	}
 }
 
+func TestAddressOfAWildcardDeliveryIsPrinted(t *testing.T) {
+	m := &goamqp.Message{Value: "hello", Annotations: goamqp.Annotations{amqpclient.AnnotationAddress: "orders.eu"}}
+	for output, want := range map[string]string{"text": "orders.eu\thello\n", "json": `{"address":"orders.eu","body":"hello"}` + "\n"} {
+		var out strings.Builder
+		if err := (&sub{common: &common{output: output}}).printMessage(m, &out, &out); err != nil || out.String() != want {
+			t.Errorf("got %q, %v, want %q", &out, err, want)
+		}
+	}
+}
+
 // fakeAPI serves fixed responses, keyed by "METHOD URI". It returns its URL and the requests that it has received.
 func fakeAPI(t *testing.T, responses map[string]any) (string, *[]string) {
 	t.Helper()

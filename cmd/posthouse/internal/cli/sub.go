@@ -35,6 +35,7 @@ type sub struct {
 
 // subMessage is one line of sub --output json.
 type subMessage struct {
+	Address       string                    `json:"address,omitempty"` // where it was published; only for a pattern
 	Body          string                    `json:"body"`
 	BodyEncoding  string                    `json:"bodyEncoding,omitempty"` // "base64" if the body is not UTF-8
 	Subject       string                    `json:"subject,omitempty"`
@@ -52,6 +53,9 @@ func newSub(c *common) *cobra.Command {
 		Short: "Subscribe and print messages",
 		Long: `Subscribe to ADDRESS, and print and acknowledge each message.
 
+ADDRESS may be a pattern, in which * matches one word and a final # any number. Each message is then preceded by its
+address and a tab.
+
 With --durable NAME the subscription outlives the command. Messages are stored within its limits, and delivered when NAME
 subscribes again at any node. Messages lost to a limit or a partition are reported before the next message.
 Exiting (Ctrl-C, --count, --idle) keeps the subscription, unless you pass --unsubscribe.`,
@@ -59,6 +63,7 @@ Exiting (Ctrl-C, --count, --idle) keeps the subscription, unless you pass --unsu
   posthouse sub orders --durable billing --max-messages 100000 --max-age 3d
   posthouse sub orders --durable billing --count 10 --output json
   posthouse sub orders --selector "priority = 'high'"
+  posthouse sub 'orders.#'
   posthouse sub orders --count 1 --trace frames
   posthouse sub orders --durable billing --print jms   # print a Qpid JMS program`,
 		Args: cobra.ExactArgs(1),
@@ -191,6 +196,7 @@ func (s *sub) printMessage(m *goamqp.Message, out, stderr io.Writer) error {
 			view.Subject = *m.Properties.Subject
 		}
 	}
+	view.Address, _ = m.Annotations[amqpclient.AnnotationAddress].(string)
 	if m.Header != nil {
 		view.DeliveryCount, view.Redelivered = m.Header.DeliveryCount, !m.Header.FirstAcquirer
 	}
@@ -205,6 +211,9 @@ func (s *sub) printMessage(m *goamqp.Message, out, stderr io.Writer) error {
 	}
 	if view.Gap != nil {
 		printGap(stderr, view.Gap)
+	}
+	if view.Address != "" {
+		view.Body = printable(view.Address) + "\t" + view.Body
 	}
 	_, err := fmt.Fprintln(out, view.Body)
 	return err
