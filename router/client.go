@@ -168,15 +168,17 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 	case remote.Source == nil:
 		h.newDurable(l, remote).subscribe() // a null source looks up an existing subscription by link name
 		return nil
+	case isShared(remote) && (remote.Source.Dynamic || forward.TemporaryOwner(remote.Source.Address) != ""):
+		return amqp.Errorf(amqp.ErrCondNotAllowed, "a temporary address cannot have a shared subscription; attach without sharing")
 	case isDurable(remote) && (remote.Source.Dynamic || forward.TemporaryOwner(remote.Source.Address) != ""):
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "a temporary address cannot have a durable subscription; attach without durability")
-	case isDurable(remote):
+	case isDurable(remote) || isShared(remote):
 		if err := forward.CheckAddress(remote.Source.Address); err != nil {
 			return err
 		}
 		if h.router.store.Distribution(remote.Source.Address).Anycast() {
 			return amqp.Errorf(amqp.ErrCondNotAllowed,
-				"%q cannot have a durable subscription: its policy (distribution) gives each message to one consumer",
+				"%q cannot have a durable or shared subscription: its policy (distribution) gives each message to one consumer",
 				remote.Source.Address)
 		}
 		h.newDurable(l, remote).subscribe()

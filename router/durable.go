@@ -59,6 +59,7 @@ func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durabl
 	d.request.NoCreate = remote.Source != nil && permissions.Check(auth.Create, remote.Source.Address) != nil
 	d.request.CheckAddress = func(address string) error { return permissions.Check(auth.Receive, address) }
 	d.request.Unsettled = d.resumed.parseUnsettled(remote)
+	setSharing(&d.request, remote)
 	d.presettle = remote.SndSettleMode == amqp.SenderSettled
 	if remote.RcvSettleMode == amqp.ReceiverSecond {
 		d.second = map[store.Handle]endpoint.SendRef{}
@@ -96,6 +97,9 @@ func (d *durableLink) Attached(info store.SubscriptionInfo) {
 	}
 	response.Source = &source
 	response.Properties = info.Properties
+	if d.request.Shared {
+		response.OfferedCapabilities = intersect(d.request.Capabilities, capabilitySharedSubs)
+	}
 	d.mu.Lock()
 	if d.link.Remote().Unsettled != nil {
 		response.Unsettled = d.resumed.responseMap(info.Undecided, d.link.Conn().MaxAttachSize())
@@ -394,7 +398,7 @@ func (d *durableLink) detached(how endpoint.Detached) {
 	}
 	sub.Detach(info, done)
 	_, keepOnClose := d.request.Properties[propOnClose]
-	if s := d.request.Source; s != nil && !d.queue && s.ExpiryPolicy != amqp.ExpireNever &&
+	if s := d.request.Source; s != nil && !d.request.Competes() && s.ExpiryPolicy != amqp.ExpireNever &&
 		(!info.Closed || info.Abnormal || keepOnClose) {
 		if d.edge != nil {
 			d.edge.SubscriberDetached(&d.request, sub) // the edge reports when its client's session or connection ends

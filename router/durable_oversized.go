@@ -17,15 +17,15 @@ const (
 	settlePoll  = 20 * time.Millisecond
 )
 
-// returnOversizedLocked returns a message of the given size to the store. A queue's consumer continues with the next
-// message. An exclusive subscriber must not skip one (G3), so its link ends.
+// returnOversizedLocked returns a message of the given size to the store. A competing consumer continues with the
+// next message. An exclusive subscriber must not skip one (G3), so its link ends.
 func (d *durableLink) returnOversizedLocked(m *store.Delivery, size uint64) {
 	m.Discard()
 	limit := d.request.MaxMessageSize
 	if d.sub != nil {
 		d.sub.Oversized(m.Handle, size, limit)
 	}
-	if d.request.Queue {
+	if d.request.Competes() {
 		return
 	}
 	d.blocked = true

@@ -76,6 +76,9 @@ func (h *clientConn) parseAttach(l endpoint.Link) (attachRequest, *amqp.Error) {
 	case slices.Contains(requested, capabilityTopic):
 		req.expects, *capabilities = store.TopicType, []amqp.Symbol{capabilityTopic}
 	}
+	if _, receives := l.(*endpoint.Sender); receives {
+		*capabilities = append(*capabilities, sharingCapabilities(requested)...)
+	}
 	return req, nil
 }
 
@@ -118,10 +121,6 @@ func (h *clientConn) checkProperties(a *amqp.Attach, role string, known ...amqp.
 // checkSupported refuses source features that cannot simply be left out of the attach response. JMS clients do not
 // check the response, and would process messages twice or receive messages that they excluded.
 func checkSupported(s *amqp.Source) *amqp.Error {
-	if shared := intersect(s.Capabilities, capabilityShared, capabilityGlobal); len(shared) > 0 {
-		return amqp.Errorf(amqp.ErrCondNotImplemented,
-			"source capability %q: shared subscriptions are not supported; use a queue to share work", shared[0])
-	}
 	if f, ok := s.Filter.Find(amqp.FilterNoLocalCode, amqp.FilterNoLocalName); ok {
 		return amqp.Errorf(amqp.ErrCondNotImplemented,
 			"source filter %q: no-local is not supported; exclude your own messages with a selector", f.Name)

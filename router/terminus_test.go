@@ -81,9 +81,6 @@ func TestG11UnsupportedSourceFeaturesAreRefused(t *testing.T) {
 		address string
 		options goamqp.ReceiverOptions
 	}{
-		"shared":           {"news", goamqp.ReceiverOptions{SourceCapabilities: []string{"topic", "shared"}}},
-		"global":           {"news", goamqp.ReceiverOptions{SourceCapabilities: []string{"global"}}},
-		"shared durable":   {"news", goamqp.ReceiverOptions{SourceCapabilities: []string{"shared"}, SourceExpiryPolicy: never}},
 		"no-local":         {"news", goamqp.ReceiverOptions{Filters: noLocal}},
 		"no-local durable": {"news", goamqp.ReceiverOptions{Filters: noLocal, SourceExpiryPolicy: never}},
 		"selector":         {"jobs", goamqp.ReceiverOptions{Filters: []goamqp.LinkFilter{goamqp.NewSelectorFilter("x = 1")}}},

@@ -65,7 +65,7 @@ func (a *Admin) CreateSubscription(ctx context.Context, caller *auth.Permissions
 		return s, invalidf("owner: %v", errMissing("user", owner))
 	}
 	return a.change(ctx, &pb.CreateSubscriptionRequest{
-		Owner: owner, Name: req.Name, Address: address, Selector: req.Selector, Limits: req.Limits.Encode(),
+		Owner: owner, Name: req.Name, Address: address, Selector: req.Selector, Limits: req.Limits.Encode(), Shared: req.Shared,
 	})
 }
 
@@ -212,7 +212,7 @@ func (a *Admin) Resume(ctx context.Context, ref admin.SubscriptionRef) (s admin.
 func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	s := admin.Subscription{
 		ID: i.Id, Name: i.Name, Owner: i.Owner, Address: i.Address, Selector: i.Selector, State: i.State,
-		Namespace: i.Namespace, Shard: i.Shard,
+		Namespace: i.Namespace, Shard: i.Shard, Shared: i.Shared, NonDurable: i.Volatile,
 		Generation: i.Generation, Created: time.UnixMilli(i.CreatedAt).UTC(), Limits: rpc.Limits(i.Limits).Bounds(),
 		AttachedNode: i.Router, AutoCreated: i.AutoCreated, BlockedReasons: blockedReasons(i), Error: i.StatsError,
 		Reason: i.Reason, Deleted: optionalTime(i.DeletedAt), DeletedUntil: optionalTime(i.DeletedUntil),
@@ -234,8 +234,8 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	if x.Messages > 0 {
 		s.OldestAge = (time.Duration(x.OldestMs) * time.Millisecond).String()
 	}
-	if i.Queue {
-		s.Queue, s.Consumers = true, x.Links
+	if i.Queue || i.Shared {
+		s.Queue, s.Consumers = i.Queue, x.Links
 	}
 	if x.SuspendCause != "" {
 		s.Overflowing = &admin.OverflowState{Cause: x.SuspendCause, Since: time.UnixMilli(x.SuspendedAt).UTC(), Dropped: x.Skipped}

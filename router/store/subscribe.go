@@ -15,6 +15,11 @@ type SubscribeRequest struct {
 	Lookup bool
 	// Queue is set for an ordinary receiver on a queue. It shares the queue's subscription and leaves no state behind.
 	Queue bool
+	// Shared is set for a link that competes with others for the messages of its subscription. LinkName then counts only
+	// up to its first "|". Volatile is set if that subscription ends with its last link.
+	Shared, Volatile bool
+	// Global is set if the subscription's name does not depend on ContainerID.
+	Global bool
 	// NoCreate refuses the link with amqp:unauthorized-access instead of creating or replacing a subscription.
 	NoCreate bool
 	// CheckAddress returns an error unless the link may look up or replace a subscription on an address that its source does
@@ -29,6 +34,9 @@ type SubscribeRequest struct {
 	// Unsettled lists the deliveries of a resuming link (AMQP 2.6.13). Their outcomes are committed before Consumer.Attached.
 	Unsettled []Unsettled
 }
+
+// Competes reports whether the link is one of several that share the messages. Such a link is neither stolen nor resumed.
+func (r *SubscribeRequest) Competes() bool { return r.Queue || r.Shared }
 
 // Unsettled is a client's view of a delivery that it received on an earlier link.
 type Unsettled struct {

@@ -12,7 +12,7 @@ import (
 const PathSubscription = PathSubscriptions + "/{name}"
 
 // QueueOwner is the owner of every queue. The API presents a queue as a subscription that is named after its address.
-const QueueOwner = "$operator"
+const QueueOwner = model.QueueOwner
 
 // SubscriptionRef identifies a durable subscription or a queue.
 type SubscriptionRef struct {
@@ -46,7 +46,9 @@ type Subscription struct {
 	DetachedSince *time.Time `json:"detachedSince,omitempty" doc:"Since when it has had no subscriber."`
 	Queue         bool       `json:"queue,omitempty" doc:"It is a queue, shared by all consumers of its address."`
 	AutoCreated   bool       `json:"autoCreated,omitempty" doc:"It is a queue that a client created by using it."`
-	Consumers     uint64     `json:"consumers,omitempty" doc:"Number of consumers attached to a queue."`
+	Shared        bool       `json:"shared,omitempty" doc:"It is a subscription whose consumers share its messages."`
+	NonDurable    bool       `json:"nonDurable,omitempty" doc:"It is shared, and is removed with its last consumer."`
+	Consumers     uint64     `json:"consumers,omitempty" doc:"Number of consumers of a queue or a shared subscription."`
 
 	Enqueued     uint64            `json:"enqueued" doc:"Messages ever added: acknowledged + dropped + messages."`
 	Acknowledged uint64            `json:"acknowledged" doc:"Messages ever acknowledged."`
@@ -127,6 +129,7 @@ type CreateSubscriptionRequest struct {
 	Owner    string       `json:"owner,omitempty" doc:"The user that may attach. Required if logins are; otherwise anonymous by default."`
 	Selector string       `json:"selector,omitempty" doc:"JMS selector. Default: every message."`
 	Limits   model.Limits `json:"limits,omitzero" doc:"Limits that override the policy's defaults."`
+	Shared   bool         `json:"shared,omitempty" doc:"Let several consumers attach. Each message goes to one of them."`
 }
 
 // CreateSubscription creates a durable subscription. When it returns, every later publish is stored for the

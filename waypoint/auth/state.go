@@ -19,7 +19,7 @@ import (
 const Anonymous = "anonymous"
 
 // QueueOwner owns all queues. It is not a user.
-const QueueOwner = "$operator"
+const QueueOwner = model.QueueOwner
 
 // MaxStateBytes bounds an encoded State, which must fit into one packet between nodes. It allows for about 8,000 users
 // with passwords.

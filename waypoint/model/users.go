@@ -9,6 +9,9 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
+// QueueOwner owns all queues. It is not a user.
+const QueueOwner = "$operator"
+
 // UserPolicy is the part of a Policy that caps each user's durable subscriptions in total.
 type UserPolicy struct {
 	// DefaultUser applies to users without an entry in Users, and supplies the caps that an entry leaves unset.

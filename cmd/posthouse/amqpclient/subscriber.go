@@ -19,11 +19,14 @@ type Subscription struct {
 	Limits   map[string]any // link properties such as PropMaxMessages; durable subscriptions only
 	Credit   int32          // default: 100
 
+	// Shared shares the durable subscription with other receivers. Remove makes Unsubscribe delete it all the same.
+	Shared, Remove bool
 }
 
 // Names of Posthouse's link properties and message annotations.
 const (
 	PropSubscription = "posthouse:subscription"
+	PropShared       = "posthouse:shared"
 	PropMaxMessages  = "posthouse:max-messages"
 	PropMaxBytes     = "posthouse:max-bytes"
 	PropMaxAge       = "posthouse:max-age" // milliseconds
@@ -70,6 +73,12 @@ func Subscribe(ctx context.Context, conn *goamqp.Conn, s Subscription) (*Subscri
 		o.SourceDurability = goamqp.DurabilityUnsettledState
 		o.SourceExpiryPolicy = goamqp.ExpiryPolicyNever
 		o.Properties = map[string]any{PropSubscription: s.Durable}
+		if s.Shared {
+			o.Properties[PropShared] = true
+		}
+		if s.Remove {
+			o.Properties[PropOnClose] = "remove"
+		}
 		maps.Copy(o.Properties, s.Limits)
 	}
 	receiver, err := session.NewReceiver(ctx, s.Address, o)

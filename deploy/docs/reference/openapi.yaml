@@ -276,6 +276,9 @@ components:
         selector:
           description: "JMS selector. Default: every message."
           type: string
+        shared:
+          description: Let several consumers attach. Each message goes to one of them.
+          type: boolean
       required:
         - name
         - address
@@ -1900,7 +1903,7 @@ components:
           description: Dropped messages by cause.
           type: object
         consumers:
-          description: Number of consumers attached to a queue.
+          description: Number of consumers of a queue or a shared subscription.
           format: int64
           minimum: 0
           type: integer
@@ -1973,6 +1976,9 @@ components:
         namespace:
           description: The namespace of its address, which chooses the shard.
           type: string
+        nonDurable:
+          description: It is shared, and is removed with its last consumer.
+          type: boolean
         oldestAge:
           description: Age of the oldest message in the backlog.
           type: string
@@ -2004,6 +2010,9 @@ components:
           format: int32
           minimum: 0
           type: integer
+        shared:
+          description: It is a subscription whose consumers share its messages.
+          type: boolean
         state:
           description: active, except while it is being created or removed.
           type: string

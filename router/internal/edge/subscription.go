@@ -56,7 +56,7 @@ type openDelivery struct {
 
 // Subscribe implements store.Store. It attaches to the interior router now, or when there is one.
 func (u *Uplink) Subscribe(r store.SubscribeRequest, c store.Consumer) store.Subscription {
-	x := &subscription{uplink: u, request: r, consumer: c, since: time.Now(), resumable: !r.Queue,
+	x := &subscription{uplink: u, request: r, consumer: c, since: time.Now(), resumable: !r.Competes(),
 		open: map[store.Handle]*openDelivery{}, due: map[store.Handle]struct{}{}, refs: map[endpoint.DeliveryRef]store.Handle{}}
 	for i, claim := range r.Unsettled {
 		d := &openDelivery{tag: wire.AppendDeliveryTag(nil, claim.Handle, uint64(i)), claimed: claim.State == nil}
@@ -239,7 +239,7 @@ func (sub *subscription) accepted(l *endpoint.Receiver) {
 		info := store.SubscriptionInfo{Name: name, Properties: response.Properties, Undecided: undecided}
 		if response.Source != nil {
 			info.Source = *response.Source
-			if sub.resumable {
+			if !sub.request.Queue {
 				sub.uplink.state.SetDurable(info.Source.Address, true)
 			}
 		}

@@ -20,7 +20,7 @@ func (u *Uplink) register(x *subscription) (before *subscription) {
 	u.mu.Lock()
 	before = u.holders[id]
 	u.mu.Unlock()
-	takesOver := !x.request.Queue && (before == nil || !x.request.Lookup && !x.misaddressed(before) || before.isEnding())
+	takesOver := !x.request.Competes() && (before == nil || !x.request.Lookup && !x.misaddressed(before) || before.isEnding())
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.subs[x] = struct{}{}

@@ -10,7 +10,8 @@ import (
 )
 
 // Detach implements store.Subscription. A normal closing detach deletes the subscription, unless the link is on a queue
-// or has the property posthouse:on-close=keep. done may be nil, and may be called before Detach returns.
+// or has the property posthouse:on-close=keep. For a shared subscription see removesShared. done may be nil, and may be
+// called before Detach returns.
 func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	if done == nil {
 		done = func(*amqp.Error) {}
@@ -24,6 +25,9 @@ func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	s.detached = true
 	s.detachInfo = e
 	s.done = done
+	if s.req.Shared && s.phase != opening && s.removesShared(e) {
+		s.done = s.thenRemoveShared(done)
+	}
 	deletes := s.deletesOnDetach()
 	switch {
 	case s.phase == opening:
@@ -64,7 +68,7 @@ func (s *subscription) ParentEnded(e store.EndEvent) {
 
 // deletesOnDetach reports whether the way the link ended deletes the subscription.
 func (s *subscription) deletesOnDetach() bool {
-	return s.detachInfo.Closed && !s.detachInfo.Abnormal && !keepsOnClose(s.req.Properties) && !s.req.Queue
+	return s.detachInfo.Closed && !s.detachInfo.Abnormal && onClose(s.req.Properties) != "keep" && !s.req.Competes()
 }
 
 // settleAll returns all deliveries that have no outcome. It does not apply the source's default outcome, which could
@@ -142,7 +146,7 @@ func (s *subscription) handleEnded(condition, text string) {
 		s.mu.Unlock()
 		return
 	}
-	if amqp.Symbol(condition) == amqp.ErrCondResourceDeleted && s.reopenLocked() {
+	if c := amqp.Symbol(condition); (c == amqp.ErrCondResourceDeleted || c == amqp.ErrCondDetachForced) && s.reopenLocked() {
 		s.mu.Unlock()
 		s.shard.removeLink(s)
 		s.client.spawn(s.open)
@@ -201,7 +205,7 @@ func (s *subscription) terminate(condition, text string) {
 // delete asks meta to delete the subscription. If that fails, it detaches instead and reports the detach, because meta
 // never expires a subscription that it believes to be attached.
 func (s *subscription) delete() {
-	if err := s.requestDelete(); err != nil {
+	if err := s.requestRemoval(s.link.sub, s.link.gen); err != nil {
 		s.reportDetach(s.detachInfo.Event)
 		s.awaitCommit(err)
 		return
@@ -213,10 +217,10 @@ func (s *subscription) delete() {
 	s.finish(nil)
 }
 
-func (s *subscription) requestDelete() *amqp.Error {
+func (s *subscription) requestRemoval(sub, gen uint64) *amqp.Error {
 	ctx, cancel := context.WithTimeout(s.client.ctx, s.client.cfg.OpenTimeout)
 	defer cancel()
-	return toAMQP(s.client.callMeta(ctx, &pb.RemoveRequest{Sub: s.link.sub, Owner: s.req.Owner, Gen: s.link.gen}))
+	return toAMQP(s.client.callMeta(ctx, &pb.RemoveRequest{Sub: sub, Owner: s.req.Owner, Gen: gen}))
 }
 
 // detachUnjoined ends a link that no shard knows: a lookup, or a link that detached while it was opening.
@@ -227,7 +231,7 @@ func (s *subscription) detachUnjoined() {
 	s.mu.Unlock()
 	if deletes {
 		s.client.spawn(func() {
-			err := s.requestDelete()
+			err := s.requestRemoval(s.link.sub, s.link.gen)
 			if err != nil && s.link.gen != 0 {
 				s.reportDetach(s.detachInfo.Event)
 			}

@@ -21,8 +21,8 @@ const maxDetachWorkers = 16
 
 // reportDetach queues a report that the link has ended with the given event.
 func (s *subscription) reportDetach(e store.EndEvent) {
-	if s.req.Queue {
-		return // meta does not track the links of queues
+	if s.req.Competes() {
+		return // meta does not track the links of queues and shared subscriptions
 	}
 	c, l := s.client, &s.client.detachReports
 	l.mu.Lock()

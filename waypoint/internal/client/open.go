@@ -51,21 +51,24 @@ func (s *subscription) open() {
 	}
 }
 
-func (s *subscription) identity() *pb.Identity {
-	return &pb.Identity{Owner: s.req.Owner, ContainerId: s.req.ContainerID, LinkName: s.req.LinkName, Name: s.options.name}
-}
-
 func (s *subscription) openLink(ctx context.Context) error {
 	src := s.req.Source
 	expression, hasSelector, filterErr := selector.FromFilters(src.Filter)
 	if filterErr != nil {
 		return filterErr
 	}
+	if s.req.Volatile { // it ends with its last link, whatever the source asks for
+		src = &amqp.Source{
+			Address: src.Address, ExpiryPolicy: amqp.ExpireLinkDetach, Filter: src.Filter, DefaultOutcome: src.DefaultOutcome,
+			Capabilities: src.Capabilities,
+		}
+	}
 	req := &pb.OpenRequest{
 		Identity: s.identity(), Address: src.Address, Selector: expression, KeepSelector: !hasSelector && s.options.name != "",
 		Terminus: &pb.Terminus{Durable: uint32(src.Durable), ExpiryPolicy: string(src.ExpiryPolicy), Timeout: src.Timeout,
 			Capabilities: symbolStrings(src.Capabilities)},
 		Limits: s.options.limits.Encode(), Router: s.client.cfg.Router, Incarnation: s.client.cfg.Incarnation, NoCreate: s.req.NoCreate,
+		NamedByLink: s.req.Global && s.options.name == "",
 	}
 	r, err := queryMeta[*pb.OpenResponse](ctx, s.client, req)
 	if refusal, ok := err.(*amqp.Error); ok && refusal.Info[rpc.InfoReplaces] != nil {
@@ -79,6 +82,9 @@ func (s *subscription) openLink(ctx context.Context) error {
 	}
 	if len(r.Shards) != 1 {
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "the subscription spans %d shards", len(r.Shards))
+	}
+	if s.shard != nil && s.shard.id != r.Shards[0] { // see openQueueLink
+		return amqp.Errorf(amqp.ErrCondResourceDeleted, "subscription %q was removed and has moved to another shard; attach again", r.Name)
 	}
 	s.info = store.SubscriptionInfo{Name: r.Name, Source: effectiveSource(src, r.Address, r.Selector, r.Terminus)}
 	s.loss, s.ackedLoss = rpc.PartitionLossFromProto(r.Loss), rpc.PartitionLossFromProto(r.AckedLoss)

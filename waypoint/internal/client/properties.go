@@ -16,6 +16,7 @@ import (
 const (
 	propertyPrefix       = "posthouse:"
 	PropertySubscription = amqp.Symbol("posthouse:subscription") // names the subscription, for clients with random container-ids
+	PropertyShared       = amqp.Symbol("posthouse:shared")       // true to share that subscription with other links
 	PropertyOverflow     = amqp.Symbol("posthouse:overflow")     // the name of a model.Overflow
 	PropertyOnClose      = amqp.Symbol("posthouse:on-close")     // "keep" or "remove"
 )
@@ -59,6 +60,12 @@ func parseProperties(props map[amqp.Symbol]any) (linkOptions, error) {
 			if err == nil && a.name == "" {
 				err = fmt.Errorf("is empty")
 			}
+		case PropertyShared:
+			if text, _ := textOf(value); value != true && value != false && text != "true" && text != "false" {
+				err = fmt.Errorf("must be true or false")
+			} else if props[PropertySubscription] == nil {
+				err = fmt.Errorf("requires %s, which names the subscription to share", PropertySubscription)
+			}
 		case PropertyOverflow:
 			var s string
 			if s, err = textOf(value); err == nil {
@@ -100,7 +107,7 @@ func parseLimit(limits *model.Limits, key amqp.Symbol, value any) (err error) {
 		}
 		return err
 	}
-	return fmt.Errorf("is not known; use subscription, %s, overflow or on-close", strings.Join(names, ", "))
+	return fmt.Errorf("is not known; use subscription, shared, %s, overflow or on-close", strings.Join(names, ", "))
 }
 
 func propertyError(condition amqp.Symbol, key amqp.Symbol, text string) *amqp.Error {
@@ -109,10 +116,10 @@ func propertyError(condition amqp.Symbol, key amqp.Symbol, text string) *amqp.Er
 	return e
 }
 
-// keepsOnClose reports whether the properties ask that a closing detach not delete the subscription.
-func keepsOnClose(props map[amqp.Symbol]any) bool {
-	s, err := textOf(props[PropertyOnClose])
-	return err == nil && s == "keep"
+// onClose returns what the properties ask a closing detach to do with the subscription: "keep", "remove" or "".
+func onClose(props map[amqp.Symbol]any) string {
+	s, _ := textOf(props[PropertyOnClose])
+	return s
 }
 
 func textOf(v any) (string, error) {

@@ -262,13 +262,16 @@ func (s *subscription) openQueueLink(ctx context.Context) error {
 	return nil
 }
 
-// reopenLocked prepares to open the queue again after the cached subscription turned out to be deleted. It returns
-// false if the link cannot be reopened, or has been already.
+// maxReopens bounds how often one link is reopened.
+const maxReopens = 3
+
+// reopenLocked prepares to open a queue or a shared subscription again, after it was deleted or taken for unused before
+// the link had reached the shard. It returns false if the link cannot be reopened.
 func (s *subscription) reopenLocked() bool {
-	if !s.req.Queue || s.phase != joining || s.reopened || s.detached {
+	if !s.req.Competes() || s.phase != joining || s.reopens == maxReopens || s.detached {
 		return false
 	}
-	s.reopened = true
+	s.reopens++
 	s.phase, s.attachSent, s.session = opening, false, nil
 	r := &s.client.queues
 	r.mu.Lock()

@@ -75,8 +75,8 @@ type subscription struct {
 	loss, ackedLoss, reportedLoss rpc.PartitionLoss
 	lossReports                   map[uint64]rpc.PartitionLoss // the deliveries that carry a loss report, by position
 
-	attachSent bool // an attach has been sent to some leader
-	reopened   bool // see reopenLocked
+	attachSent bool  // an attach has been sent to some leader
+	reopens    uint8 // see reopenLocked
 
 	// Link resumption; see resume.
 	undecided      []uint64

@@ -14,6 +14,7 @@ import (
 // request is answered when its batch is applied. control also reports idle queues to meta.
 type control struct {
 	*env
+	links     *linkManager
 	retention *retention
 
 	// Called after a batch has deleted a cursor or changed its limits.
@@ -255,7 +256,7 @@ func (c *control) tick() {
 	}
 }
 
-// idleQueue is a shared subscription without backlog or holders.
+// idleQueue is a queue without backlog or holders.
 type idleQueue struct {
 	since time.Time // measured within this epoch
 	head  uint64    // of its topic; a change means that messages were published and consumed between two scans
@@ -263,7 +264,7 @@ type idleQueue struct {
 
 const idleScanInterval = 5 * time.Second
 
-// reportIdle reports the shared subscriptions that have been idle for their expires-after. Meta then makes publishers
+// reportIdle reports the queues that have been idle for their expires-after. Meta then makes publishers
 // look the address up again, and asks the shard to delete the cursor if it is still idle.
 func (c *control) reportIdle() {
 	now, previous := c.epoch.Now(), c.idle

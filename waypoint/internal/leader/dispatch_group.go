@@ -42,12 +42,13 @@ type memberKey struct {
 	gen uint64
 }
 
-// member is a link of a consumerGroup. It outlives the link's session for as long as it owns deliveries.
+// member is a link of a consumerGroup. It outlives the link for as long as it owns deliveries or is away.
 type member struct {
 	memberKey
 	id         uint32
 	holder     *holder
 	link       *link // nil after the link has ended or lost its session
+	away       bool  // the link has lost its session, and its router has neither reattached nor been found dead
 	owned      int   // deliveries that belong to the member
 	unsettled  int   // owned deliveries that have no outcome yet
 	lastServed uint64
@@ -171,10 +172,20 @@ func (g *consumerGroup) unassign(dl *delivery) {
 
 // removeIfUnused removes a member that has neither a link nor deliveries.
 func (g *consumerGroup) removeIfUnused(m *member) {
-	if m.link == nil && m.owned == 0 {
+	if m.link == nil && m.owned == 0 && !m.away {
 		delete(g.members, m.id)
 		delete(g.byKey, m.memberKey)
 		m.holder.members--
+	}
+}
+
+// forgetAway gives up on the links that h has not reattached.
+func (g *consumerGroup) forgetAway(h *holder) {
+	for _, m := range g.members {
+		if m.away && m.holder == h {
+			m.away = false
+			g.removeIfUnused(m)
+		}
 	}
 }
 

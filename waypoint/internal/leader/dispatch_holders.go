@@ -120,7 +120,7 @@ func (t *holderTracker) endLoading(l *link) {
 
 // memberUnlinked is called when a member has lost its link. Its unsettled deliveries wait for its router to reattach.
 func (t *holderTracker) memberUnlinked(c *cursor, m *member) {
-	if m.unsettled > 0 {
+	if m.unsettled > 0 || m.away {
 		m.holder.reconciled = false
 		t.awaiting[c] = struct{}{}
 	}
@@ -159,8 +159,9 @@ func (t *holderTracker) tryReconcile(c *cursor, h *holder) {
 		return
 	}
 	h.reconciled = true
-	t.checkUnused(c, h)
+	c.group.forgetAway(h)
 	t.dispatcher.putBackFrom(c, func(m *member) bool { return m.link == nil && m.holder == h })
+	t.checkUnused(c, h)
 	t.checkAllReconciled(c)
 }
 
@@ -188,6 +189,7 @@ func (t *holderTracker) dropDead(c *cursor, h *holder) {
 	t.log.Info("router is dead; redelivering its unacknowledged messages",
 		"subscription", c.name, "router", h.router, "incarnation", h.incarnation)
 	t.dispatcher.interruptHolder(c, h)
+	c.group.forgetAway(h)
 	t.dispatcher.putBackFrom(c, func(m *member) bool { return m.holder == h })
 	t.leave(c, h)
 	t.checkAllReconciled(c)

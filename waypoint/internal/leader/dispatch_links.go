@@ -122,6 +122,7 @@ func (l *link) ignoreEarlyOutcomes() {
 // AMQP error conditions (2.8.15, 2.8.18).
 const (
 	condStolen       = "amqp:link:stolen"
+	condForced       = "amqp:link:detach-forced"
 	condDeleted      = "amqp:resource-deleted"
 	condLimit        = "amqp:resource-limit-exceeded"
 	condNotFound     = "amqp:not-found"
@@ -129,9 +130,10 @@ const (
 	condInternal     = "amqp:internal-error"
 )
 
-// Descriptions for condStolen and condDeleted.
+// Descriptions for condStolen, condForced and condDeleted.
 const (
 	textStolen  = "a newer link of the subscription has taken over"
+	textFenced  = "the subscription was taken for unused; attach again"
 	textDeleted = "the subscription was removed"
 )
 
@@ -241,6 +243,8 @@ func (lm *linkManager) collectAttaches(b *batch) {
 		}
 		s, c := l.session, lm.openCursor(l.sub)
 		switch {
+		case c != nil && !c.status.Removed && !l.implicit && c.status.Fence > 0 && l.gen <= c.status.Fence:
+			lm.refuse(l, condForced, textFenced)
 		case c != nil && c.group != nil:
 			lm.admitShared(b, c, l)
 		case c != nil && c.link != nil && c.link.state == linkLoading && l.gen > c.gen:
@@ -269,6 +273,8 @@ func (lm *linkManager) admitShared(b *batch, c *cursor, l *link) {
 	switch {
 	case l.implicit:
 		lm.refuse(l, "", "")
+	case c.status.Removed:
+		lm.refuse(l, condDeleted, textDeleted)
 	case lm.holders.beginLoading(b, c, l):
 		lm.bindShared(c, l)
 	default:
@@ -303,7 +309,7 @@ func (lm *linkManager) bindExclusive(c *cursor, l *link) {
 // bindShared adds l to the cursor's consumer group.
 func (lm *linkManager) bindShared(c *cursor, l *link) {
 	l.member = c.group.member(memberKey{l.loadingFor.routerID, l.gen}, l.loadingFor)
-	l.member.link = l
+	l.member.link, l.member.away = l, false
 	c.group.links++
 	lm.bind(c, l)
 	lm.load(l, lm.reconcileShared(c, l))
@@ -490,7 +496,11 @@ func (lm *linkManager) joinApplied(l *link) {
 	}
 	lm.holders.joinApplied(c, l.session.routerID)
 	c.highWaterMark = max(c.highWaterMark, cur.HighWaterMark)
-	if l.state != linkClosed {
+	switch {
+	case l.state == linkClosed:
+	case cur.Status.Removed:
+		lm.refuse(l, condDeleted, textDeleted)
+	default:
 		lm.bindShared(c, l)
 	}
 }
@@ -509,7 +519,7 @@ func (lm *linkManager) close(l *link) {
 	c := l.cursor
 	switch {
 	case l.member != nil:
-		l.member.link = nil
+		l.member.link, l.member.away = nil, l.session.closed
 		l.rerank()
 		c.group.links--
 		lm.holders.memberUnlinked(c, l.member)

@@ -17,7 +17,7 @@ func (ts *testShard) subscribeShared(address string, limits model.Limits) uint64
 	ts.t.Helper()
 	ts.subs++
 	ts.request(&pb.UpdateCursorsRequest{Start: []*pb.StartCursor{{Sub: ts.subs, Address: address,
-		Owner: "operator", Name: address, Limits: limits.Encode(), Shared: true}}}, nil)
+		Owner: model.QueueOwner, Name: address, Limits: limits.Encode(), Shared: true}}}, nil)
 	if !ts.cursor(ts.subs).Shared {
 		ts.t.Fatal("the cursor is not shared")
 	}

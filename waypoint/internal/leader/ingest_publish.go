@@ -280,10 +280,10 @@ func (p *publish) project(op *shard.StreamPublish, targetSub uint64, lastSeq *ui
 	}
 }
 
-// isQueue reports whether an address has a shared cursor that the batch does not delete.
+// isQueue reports whether an address has a queue that the batch does not delete.
 func (in *ingest) isQueue(b *batch, t *batchTopic) bool {
 	if !t.queueChecked {
-		sub, ok := in.machine.SharedOn(t.view.Address)
+		sub, ok := in.machine.QueueOn(t.view.Address)
 		t.queueChecked, t.isQueue = true, ok && !slices.Contains(b.cmd.DeleteCursor, sub)
 	}
 	return t.isQueue
@@ -338,7 +338,7 @@ func (in *ingest) resolveTarget(b *batch, p *publish, size shard.Totals) (sub ui
 	}
 	cur, ok := in.machine.Cursor(p.item.TargetSub)
 	if !ok || !model.Subscribes(cur.Address, p.item.Address) {
-		queue, _ := in.machine.SharedOn(p.item.Address)
+		queue, _ := in.machine.QueueOn(p.item.Address)
 		cur, ok = in.machine.Cursor(queue)
 	}
 	if !ok || cur.Status.Removed {

@@ -26,6 +26,8 @@ func (s *leaderState) serve(req proto.Message, reply replyFunc) {
 		s.control.updateCursors(req, reply)
 	case *pb.DropMessagesRequest:
 		s.control.dropMessages(req, reply)
+	case *pb.CheckLinksRequest:
+		s.control.checkLinks(req, reply)
 	case *pb.PauseRequest:
 		s.control.pause(req, reply)
 	case *pb.RequeueRequest:

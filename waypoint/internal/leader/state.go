@@ -61,7 +61,7 @@ func newLeaderState(e *env) *leaderState {
 	s.trimmer = newTrimmer(e)
 	s.retention = newRetention(e, s.topics, s.dispatcher, s.deadLetters, s.alarms, s.backpressure, s.trimmer)
 	s.ingest = newIngest(e, s.sessions, s.topics, s.dispatcher, s.alarms, s.backpressure, s.retention)
-	s.control = &control{env: e, retention: s.retention, onDeleted: s.cursorDeleted, onLimitsChanged: s.limitsChanged}
+	s.control = &control{env: e, links: s.links, retention: s.retention, onDeleted: s.cursorDeleted, onLimitsChanged: s.limitsChanged}
 	s.inspector = &inspector{
 		env: e, dispatcher: s.dispatcher, holders: s.holders, deadLetters: s.deadLetters, backpressure: s.backpressure,
 		retention: s.retention, ingest: s.ingest,

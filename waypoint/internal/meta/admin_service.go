@@ -28,7 +28,7 @@ type adminService struct {
 // create creates a subscription without a link. It also succeeds if the subscription exists with the same address and
 // selector.
 func (as *adminService) create(q *request, in *pb.CreateSubscriptionRequest) {
-	i := &pb.Identity{Owner: in.Owner, Name: in.Name}
+	i := &pb.Identity{Owner: in.Owner, Name: in.Name, Shared: in.Shared}
 	terminus := in.Terminus
 	if terminus.GetDurable() == 0 && terminus.GetExpiryPolicy() == "" {
 		terminus = neverExpiring(terminus)
@@ -79,6 +79,8 @@ func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, awaited uin
 		if as.quotas.admitToCluster(q, retry) && as.quotas.admitSelector(q, c) && as.quotas.admitNew(q, c, strict, retry) {
 			as.lifecycle.create(c, func(out outcome) { as.continueCreate(q, c, out.id) })
 		}
+	case current.Identity.Shared != c.Identity.Shared || current.Identity.Volatile:
+		q.fail(errSharing(current))
 	case current.Address != c.Address:
 		q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q already exists on the address %q",
 			current.Name(), current.Address))
@@ -305,6 +307,7 @@ func (as *adminService) info(s *Subscription) *pb.SubscriptionInfo {
 		CreatedAt: timeline.Wall(s.CreatedAt), CreatedBy: s.CreatedBy, Loss: s.loss().Proto(), AckedLoss: s.AckedLoss.Proto(),
 		Queue: s.Identity.Queue, QueueDisabled: s.isRetiring() && !as.machine.allowsQueue(s),
 		DeletedAt: deletion.At, DeletedUntil: deletion.Until, AutoCreated: s.autoCreated(),
+		Shared: s.Identity.Shared, Volatile: s.Identity.Volatile,
 	}
 	if s.DetachedAt == 0 && !s.State.ended() {
 		i.Router = s.LinkRouter.Router
@@ -340,7 +343,7 @@ func (as *adminService) undelete(q *request, in *pb.UndeleteRequest) {
 	}
 	identity := s.Identity
 	if in.As != "" {
-		identity = &pb.Identity{Owner: s.Identity.Owner, Name: in.As}
+		identity = &pb.Identity{Owner: s.Identity.Owner, Name: in.As, Shared: s.Identity.Shared}
 	}
 	if err := checkSubscription(identity, s.Address, "", nil); err != nil {
 		q.fail(err)

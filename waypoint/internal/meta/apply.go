@@ -92,6 +92,8 @@ func (a *applyContext) applyOp(o op) outcome {
 		return a.attach(o)
 	case *pb.MetaDetach:
 		return a.detach(o)
+	case *pb.MetaSetInUse:
+		return a.setInUse(o)
 	case *pb.MetaSetLimits:
 		return a.setLimits(o)
 	case *pb.MetaAdjustLimits:

@@ -17,7 +17,7 @@ func (a *applyContext) expire(o *pb.MetaExpire) outcome {
 		return outcome{code: codeNotFound}
 	}
 	deadline, expires := s.expiresAt(a.timeline)
-	if !expires {
+	if !expires || s.Identity.Shared && o.Gen != s.Gen {
 		return outcome{code: codeStale} // a link has attached
 	}
 	if a.time < deadline {
@@ -32,7 +32,7 @@ func (a *applyContext) remove(o *pb.MetaRemove) outcome {
 	if s == nil || s.State == Removing || s.State == Deleted && o.UndeleteMs > 0 {
 		return outcome{}
 	}
-	if o.Gen != 0 && o.Gen != s.Gen {
+	if (o.Gen != 0 || o.Unused) && o.Gen != s.Gen {
 		return outcome{code: codeStale, gen: s.Gen}
 	}
 	a.softDelete(o.Id, o.Reason, o.UndeleteMs)
@@ -40,10 +40,10 @@ func (a *applyContext) remove(o *pb.MetaRemove) outcome {
 }
 
 // softDelete frees a subscription's name and lets it be restored for windowMS. It removes the subscription for good if
-// there is no window; if the subscription is not active, since one that never was has no backlog; and if it is a queue,
-// since an address has only one and the next publish creates it again.
+// there is no window; if the subscription is not active, since one that never was has no backlog; if it is volatile; and if
+// it is a queue, since an address has only one and the next publish creates it again.
 func (a *applyContext) softDelete(id uint64, reason string, windowMS int64) {
-	if s := a.subs[id]; s.State != Active || s.Identity.Queue || windowMS <= 0 {
+	if s := a.subs[id]; s.State != Active || s.Identity.Queue || s.Identity.Volatile || windowMS <= 0 {
 		a.startRemoving(id, reason)
 		return
 	}

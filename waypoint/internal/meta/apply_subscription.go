@@ -20,6 +20,8 @@ func (a *applyContext) create(o *pb.MetaCreate) outcome {
 		return outcome{code: codeNameTaken, id: current}
 	case !taken && o.Replaces != 0:
 		return outcome{code: codeNotFound} // the subscription to replace is gone, so the leader must decide again
+	case taken && a.subs[current].Identity.Shared && a.subs[current].Gen != o.ReplacesGen:
+		return outcome{code: codeStale} // a link has attached to the subscription to replace
 	case a.created == maxCreatesPerEntry:
 		return outcome{code: codeTooEarly}
 	case a.policy.CheckStoredPattern(o.Address) != nil:
@@ -111,14 +113,21 @@ func (a *applyContext) attach(o *pb.MetaAttach) outcome {
 	if s == nil || s.State != Active {
 		return outcome{code: codeNotFound}
 	}
+	if s.Identity.Shared && a.replacements[nameKeyOf(s.Identity)] != 0 {
+		return outcome{code: codeStale} // it is being replaced because it was unused
+	}
 	a.update(o.Id, func(s *Subscription) {
-		s.Gen, s.LinkRouter, s.DetachedAt, s.DetachEvent, s.FirstDetachedAt = s.Gen+1, routerOf(o), 0, 0, 0
+		s.Gen, s.DetachedAt, s.DetachEvent, s.FirstDetachedAt = s.Gen+1, 0, 0, 0
+		if o.Terminus != nil {
+			s.Terminus = o.Terminus
+		}
+		if s.Identity.Shared {
+			return // see linkChecker
+		}
+		s.LinkRouter = routerOf(o)
 		if r := a.routers[s.LinkRouter]; r == nil || r.LostIndex != 0 {
 			// This router has no lease that could expire. Its link counts as attached only once it registers.
 			s.DetachedAt, s.DetachEvent = a.time, routerLost
-		}
-		if o.Terminus != nil {
-			s.Terminus = o.Terminus
 		}
 	})
 	return outcome{gen: s.Gen + 1, previous: s.attachedRouter()}
@@ -127,7 +136,7 @@ func (a *applyContext) attach(o *pb.MetaAttach) outcome {
 func (a *applyContext) detach(o *pb.MetaDetach) outcome {
 	s, event := a.subs[o.Id], detachEvent(o.Event)
 	switch {
-	case s == nil || s.State == Removing:
+	case s == nil || s.State == Removing || s.Identity.Shared:
 		return outcome{code: codeNotFound}
 	case o.Gen != s.Gen:
 		return outcome{code: codeStale}
@@ -140,6 +149,20 @@ func (a *applyContext) detach(o *pb.MetaDetach) outcome {
 		}
 		s.DetachedAt, s.DetachEvent = a.time, event
 	})
+	return outcome{}
+}
+
+func (a *applyContext) setInUse(o *pb.MetaSetInUse) outcome {
+	switch s := a.subs[o.Id]; {
+	case s == nil || s.State != Active || !s.Identity.Shared:
+		return outcome{code: codeNotFound}
+	case o.Gen != s.Gen:
+		return outcome{code: codeStale}
+	case o.InUse:
+		a.update(o.Id, func(s *Subscription) { s.DetachedAt, s.DetachEvent = 0, 0 })
+	case s.DetachedAt == 0:
+		a.update(o.Id, func(s *Subscription) { s.DetachedAt, s.DetachEvent = a.time, connectionClosed })
+	}
 	return outcome{}
 }
 

@@ -23,6 +23,7 @@ type controller struct {
 	quotas    *quotaLedger
 	lifecycle *lifecycle
 	sweep     *policySweep
+	checker   *linkChecker
 	expirer   *expirer
 
 	// Request handlers. They keep no state of their own.
@@ -57,9 +58,10 @@ func newController(cfg Config, metrics *metrics, l *loop.Epoch) *controller {
 	e.verifier = &verifier{loop: l, group: cfg.Group}
 	c.lifecycle = newLifecycle(e, c.leases, c.shardOps, c.quotas)
 	c.sweep = &policySweep{env: e, quotas: c.quotas, lifecycle: c.lifecycle}
-	c.expirer = &expirer{env: e, quotas: c.quotas, lifecycle: c.lifecycle, pending: map[uint64]struct{}{}}
+	c.checker = &linkChecker{env: e, polling: map[uint32]bool{}}
+	c.expirer = &expirer{env: e, checker: c.checker, quotas: c.quotas, lifecycle: c.lifecycle, pending: map[uint64]struct{}{}}
 	c.queues = &queueService{env: e, leases: c.leases, quotas: c.quotas, lifecycle: c.lifecycle}
-	c.links = &linkService{env: e, leases: c.leases, quotas: c.quotas, lifecycle: c.lifecycle}
+	c.links = &linkService{env: e, checker: c.checker, leases: c.leases, quotas: c.quotas, lifecycle: c.lifecycle}
 	c.losses = &lossService{env: e, leases: c.leases, queues: c.queues}
 	c.admin = &adminService{env: e, leases: c.leases, quotas: c.quotas, lifecycle: c.lifecycle, sweep: c.sweep, expirer: c.expirer}
 
@@ -106,6 +108,7 @@ func (c *controller) tick(now time.Time) {
 		c.lifecycle.dropFinishedWaiters()
 	}
 	c.lifecycle.resumeUnfinished()
+	c.checker.poll(now)
 	c.expirer.expireSubscriptions(now)
 	c.expirer.purgeDeleted()
 	c.leases.forgetRouters()

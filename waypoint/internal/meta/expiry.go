@@ -12,6 +12,7 @@ type expirer struct {
 	*env
 	quotas    *quotaLedger
 	lifecycle *lifecycle
+	checker   *linkChecker
 
 	// pending holds the subscriptions that the next ticks skip: their removal is being committed, or their shard was asked
 	// about them recently.
@@ -22,6 +23,7 @@ type expirer struct {
 // decides whether they are removed, not this node's clock.
 func (ex *expirer) expireSubscriptions(now time.Time) {
 	atLostRouters, elapsed := map[uint32][]uint64{}, ex.cfg.Group.Now() // by shard
+	var shared []*Subscription
 	for _, id := range ex.machine.expired(elapsed, ex.cfg.Group.Timeline()) {
 		s := ex.machine.sub(id)
 		mayBeJoining := s.DetachEvent == routerLost && elapsed < s.DetachedAt+joinGrace.Milliseconds()
@@ -29,12 +31,18 @@ func (ex *expirer) expireSubscriptions(now time.Time) {
 			continue
 		}
 		ex.pending[id] = struct{}{}
-		if s.DetachEvent == routerLost {
+		switch {
+		case s.Identity.Shared:
+			shared = append(shared, s)
+		case s.DetachEvent == routerLost:
 			shard := ex.machine.Shard(s.Address)
 			atLostRouters[shard] = append(atLostRouters[shard], id)
-		} else {
-			ex.expire(id)
+		default:
+			ex.expire(id, 0)
 		}
+	}
+	for shard, subs := range ex.checker.byShard(shared) {
+		ex.expireShared(shard, subs)
 	}
 	for shard, ids := range atLostRouters {
 		for chunk := range slices.Chunk(ids, maxOpsPerCall) {
@@ -43,8 +51,22 @@ func (ex *expirer) expireSubscriptions(now time.Time) {
 	}
 }
 
-func (ex *expirer) expire(id uint64) {
-	ex.proposer.add(&pb.MetaExpire{Id: id}, func(out outcome) {
+// expireShared expires those shared subscriptions that their shard still finds unused.
+func (ex *expirer) expireShared(shard uint32, subs []*Subscription) {
+	ex.checker.check(shard, subs, true, func(inUse map[uint64]bool, err error) {
+		for _, s := range subs {
+			if err == nil && !inUse[s.ID] {
+				ex.expire(s.ID, s.Gen)
+			} else {
+				delete(ex.pending, s.ID)
+			}
+		}
+	})
+}
+
+// expire proposes the removal. gen is the generation at which a shared subscription was unused.
+func (ex *expirer) expire(id, gen uint64) {
+	ex.proposer.add(&pb.MetaExpire{Id: id, Gen: gen}, func(out outcome) {
 		delete(ex.pending, id)
 		if s := ex.machine.sub(id); out.code == codeOK && s != nil {
 			ex.log.Info("durable subscription expired", "subscription", s.Name(), "id", id, "address", s.Address)
@@ -67,7 +89,7 @@ func (ex *expirer) expireUnlinked(shard uint32, ids []uint64) {
 	ex.loop.Post(func() {
 		for _, id := range ids {
 			if err == nil && stats[id].GetRouter() == "" {
-				ex.expire(id)
+				ex.expire(id, 0)
 			}
 		}
 	})

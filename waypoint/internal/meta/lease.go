@@ -377,10 +377,10 @@ func (lt *leaseTable) notifyLinkEnded(to routerID, sub, gen uint64, condition am
 	lt.metrics.notices.Inc()
 }
 
-// notifyLoss sends a subscription's partition loss to the router of its latest link. Meta does not know where a queue's
-// consumers are, so for a queue it notifies every router.
+// notifyLoss sends a subscription's partition loss to the router of its latest link. Meta does not know where the
+// consumers of a queue or a shared subscription are, so for those it notifies every router.
 func (lt *leaseTable) notifyLoss(s *Subscription) {
-	if !s.Identity.Queue {
+	if !s.isShared() {
 		lt.routers[s.LinkRouter].sendLoss(s)
 		return
 	}

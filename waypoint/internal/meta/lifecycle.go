@@ -135,7 +135,7 @@ func (lc *lifecycle) startCursor(t *task, s *Subscription) {
 	version := s.LimitsVersion
 	start := &pb.StartCursor{
 		Sub: s.ID, Address: s.Address, Selector: s.Selector, Owner: s.Identity.Owner,
-		Name: s.Name(), Limits: s.Limits.Encode(), Shared: s.Identity.Queue,
+		Name: s.Name(), Limits: s.Limits.Encode(), Shared: s.isShared(),
 	}
 	lc.callShard(t, s, &pb.UpdateCursorsRequest{Start: []*pb.StartCursor{start}}, func(refusal *rpc.Error) {
 		if refusal != nil {
@@ -271,6 +271,10 @@ func (lc *lifecycle) create(c *pb.MetaCreate, done func(outcome)) {
 // commitRemoval commits the removal of a subscription and responds to the request.
 func (lc *lifecycle) commitRemoval(q *request, s *Subscription, o *pb.MetaRemove) {
 	lc.proposer.add(o, func(out outcome) {
+		if out.code == codeStale && o.Unused {
+			q.fail(errInUse(s))
+			return
+		}
 		if out.code == codeStale {
 			q.fail(rpc.Errorf(amqp.ErrCondStolen, "subscription %q has since been attached by another link", s.Name()))
 			return

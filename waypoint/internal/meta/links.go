@@ -17,6 +17,7 @@ type linkService struct {
 	leases    *leaseTable
 	quotas    *quotaLedger
 	lifecycle *lifecycle
+	checker   *linkChecker
 }
 
 // Bounds on names, addresses and capabilities, so that hundreds of subscriptions fit into one message.
@@ -47,7 +48,7 @@ func (ls *linkService) open(q *request, in *pb.OpenRequest) {
 // requesting link.
 func canonical(i *pb.Identity) *pb.Identity {
 	if i.Name != "" {
-		return &pb.Identity{Owner: i.Owner, Name: i.Name, Queue: i.Queue}
+		return &pb.Identity{Owner: i.Owner, Name: i.Name, Queue: i.Queue, Shared: i.Shared, Volatile: i.Volatile}
 	}
 	return i
 }
@@ -66,6 +67,8 @@ func checkSubscription(identity *pb.Identity, address, selectorText string, term
 		return rpc.Errorf(amqp.ErrCondInvalidField, "the subscription has no name")
 	case identity.GetName() == "/": // the admin API could not address it
 		return rpc.Errorf(amqp.ErrCondInvalidField, `a subscription or queue cannot be named "/"; choose another name`)
+	case identity.Volatile && !identity.Shared:
+		return rpc.Errorf(amqp.ErrCondInvalidField, "only a shared subscription can be volatile")
 	case address == "":
 		return rpc.Errorf(amqp.ErrCondInvalidField, "the source has no address")
 	case strings.HasPrefix(address, "$") && !strings.HasPrefix(address, rpc.EventsPrefix):
@@ -132,11 +135,13 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 	case replacement != nil:
 		ls.await(q, o, replacement.ID) // decide once the replacement is active or has failed
 	case current == nil:
-		ls.create(q, o, 0)
+		ls.create(q, o, nil)
 	case current.State == Creating:
 		ls.await(q, o, current.ID)
+	case current.Identity.Shared != o.in.Identity.Shared, current.Identity.Volatile != o.in.Identity.Volatile:
+		q.fail(errSharing(current))
 	case current.Address != o.in.Address, current.Selector != o.in.Selector && !o.in.KeepSelector:
-		if current.Identity.Name != "" {
+		if current.Identity.Name != "" && (!o.in.NamedByLink || current.CreatedBy != createdByLink) {
 			q.fail(errRedefined(current, o.in))
 			return
 		}
@@ -148,7 +153,13 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 		}
 		// JMS: changing the topic or the selector of a durable subscription replaces it. The old backlog is removed
 		// only once the new subscription is active.
-		ls.create(q, o, current.ID)
+		if !current.Identity.Shared {
+			ls.create(q, o, current)
+			return
+		}
+		refusal := rpc.Errorf(amqp.ErrCondPreconditionFailed, "shared subscription %q is in use with another address or selector; "+
+			"use the same ones, or close its consumers first", current.Name())
+		ls.checker.ifUnused(q, current, true, refusal, func() { ls.create(q, o, current) })
 	case !o.limitsRecorded && current.ClientLimits != rpc.Limits(o.in.Limits).Or(current.ClientLimits):
 		ls.applyClientLimits(q, o, current)
 	case current.ShardLimitsVersion != current.LimitsVersion, ls.quotas.allowedLimits(current) != current.Limits:
@@ -169,14 +180,26 @@ func errRedefined(s *Subscription, in *pb.OpenRequest) *rpc.Error {
 		s.Name(), field, stored, requested, field)
 }
 
+// errSharing refuses a request that disagrees with s about whether it is shared.
+func errSharing(s *Subscription) *rpc.Error {
+	kind, remedy := "not shared", "leave out the capability shared, posthouse:shared or --shared"
+	if s.Identity.Volatile {
+		kind, remedy = "shared and not durable", "attach without durability"
+	} else if s.Identity.Shared {
+		kind, remedy = "shared and durable", "pass the capability shared, posthouse:shared or --shared"
+	}
+	return rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q is %s; %s, use another name, or remove the subscription first",
+		s.Name(), kind, remedy)
+}
+
 // await continues an open request after the next step of subscription id.
 func (ls *linkService) await(q *request, o *pendingOpen, id uint64) {
 	o.awaited = id
 	ls.lifecycle.await(id, q, func() { ls.continueOpen(q, o) })
 }
 
-// create creates the subscription for an open request. replaces is the subscription that has the name now, or 0.
-func (ls *linkService) create(q *request, o *pendingOpen, replaces uint64) {
+// create creates the subscription for an open request. old is the subscription that has the name now, or nil.
+func (ls *linkService) create(q *request, o *pendingOpen, old *Subscription) {
 	if o.in.NoCreate {
 		q.fail(rpc.Errorf(amqp.ErrCondUnauthorizedAccess,
 			"user %q has no subscription %q on %q, and creating it requires the create permission there",
@@ -193,12 +216,15 @@ func (ls *linkService) create(q *request, o *pendingOpen, replaces uint64) {
 	}
 	limits, _ := policy.Resolve(o.in.Address, rpc.Limits(o.in.Limits))
 	terminus := o.in.Terminus
-	if leavesLifetimeOpen(terminus) {
+	if leavesLifetimeOpen(terminus) && !o.in.Identity.Volatile {
 		terminus = neverExpiring(terminus)
 	}
 	c := &pb.MetaCreate{
 		Identity: o.in.Identity, Address: o.in.Address, Selector: o.in.Selector, Terminus: terminus, ClientLimits: o.in.Limits,
-		Limits: limits.Encode(), CreatedBy: createdByLink, Replaces: replaces,
+		Limits: withoutReject(o.in.Identity, limits).Encode(), CreatedBy: createdByLink,
+	}
+	if old != nil {
+		c.Replaces, c.ReplacesGen = old.ID, old.Gen
 	}
 	if !ls.quotas.admitSelector(q, c) || !ls.quotas.admitNew(q, c, false, func() { ls.continueOpen(q, o) }) {
 		return
@@ -206,7 +232,7 @@ func (ls *linkService) create(q *request, o *pendingOpen, replaces uint64) {
 	ls.lifecycle.create(c, func(out outcome) {
 		if out.code == codeOK {
 			o.created, o.limitsRecorded, o.awaited = true, true, out.id
-			if old := ls.machine.sub(replaces); old != nil {
+			if old != nil {
 				ls.log.Warn("a link is replacing a durable subscription; the old backlog will be removed",
 					"subscription", old.Name(), "id", old.ID, "new-id", out.id,
 					"address", old.Address, "new-address", c.Address, "selector", old.Selector, "new-selector", c.Selector)
@@ -266,7 +292,8 @@ func (ls *linkService) attach(q *request, o *pendingOpen, s *Subscription) {
 	})
 }
 
-// lookup finds a subscription without attaching to it, for a link with a null source.
+// lookup finds a subscription without attaching to it, for a link with a null source. Such a link exists to
+// unsubscribe, and JMS clients ignore an error in the response to its detach, so a subscription in use is refused here.
 func (ls *linkService) lookup(q *request, in *pb.LookupRequest) {
 	if q.answered {
 		return
@@ -278,10 +305,11 @@ func (ls *linkService) lookup(q *request, in *pb.LookupRequest) {
 	case s.State == Creating:
 		ls.lifecycle.await(s.ID, q, func() { ls.lookup(q, in) })
 	default:
-		q.respond(&pb.LookupResponse{
+		response := &pb.LookupResponse{
 			Sub: s.ID, Name: s.Name(), Address: s.Address, Selector: s.Selector, Terminus: s.Terminus, Limits: s.Limits.Encode(),
 			Loss: s.loss().Proto(), AckedLoss: s.AckedLoss.Proto(),
-		})
+		}
+		ls.checker.ifUnused(q, s, false, errInUse(s), func() { q.respond(response) })
 	}
 }
 
@@ -295,9 +323,13 @@ func (ls *linkService) remove(q *request, in *pb.RemoveRequest) {
 	case s.Identity.Owner != in.Owner:
 		q.fail(errNotOwner(s))
 	default:
-		ls.lifecycle.commitRemoval(q, s, &pb.MetaRemove{
-			Id: s.ID, Gen: in.Gen, Reason: "unsubscribed", UndeleteMs: ls.cfg.UndeleteWindow.Milliseconds(),
-		})
+		o := &pb.MetaRemove{Id: s.ID, Gen: in.Gen, Reason: "unsubscribed", UndeleteMs: ls.cfg.UndeleteWindow.Milliseconds()}
+		if in.Gen != 0 && !s.Identity.Shared {
+			ls.lifecycle.commitRemoval(q, s, o) // the only link removes its own subscription
+			return
+		}
+		o.Gen, o.Unused = s.Gen, true
+		ls.checker.ifUnused(q, s, true, errInUse(s), func() { ls.lifecycle.commitRemoval(q, s, o) })
 	}
 }
 

@@ -59,6 +59,7 @@ type Machine struct {
 	nextExpiry         int64                            // a lower bound on their deadlines
 	nextExpiryTimeline *clustertime.Timeline            // the timeline that nextExpiry was computed on
 	deleted            map[uint64]struct{}              // subscriptions that can be restored
+	shared             map[uint64]struct{}              // Active subscriptions with Identity.Shared
 	byLinkRouter       map[routerID]map[uint64]struct{} // subscriptions by LinkRouter
 	byLossRouter       map[routerID]map[uint64]struct{} // subscriptions by each router in their Losses
 	byAddress          map[string]map[uint64]struct{}   // Active and Deleted subscriptions by address
@@ -95,7 +96,7 @@ func (m *Machine) clear() {
 	m.subs, m.names, m.replacements = map[uint64]*Subscription{}, map[nameKey]uint64{}, map[nameKey]uint64{}
 	m.interests, m.routers = map[string]*pb.MetaInterestRecord{}, map[routerID]*pb.MetaRouterRecord{}
 	m.unfinished, m.expiring, m.nextExpiry = map[uint64]struct{}{}, map[uint64]struct{}{}, math.MaxInt64
-	m.deleted = map[uint64]struct{}{}
+	m.deleted, m.shared = map[uint64]struct{}{}, map[uint64]struct{}{}
 	m.byLinkRouter, m.byLossRouter = map[routerID]map[uint64]struct{}{}, map[routerID]map[uint64]struct{}{}
 	m.byAddress = map[string]map[uint64]struct{}{}
 	m.selectorCounts = map[string]map[string]int{}
@@ -197,6 +198,9 @@ func (m *Machine) addToIndexes(s *Subscription) {
 	if s.State == Deleted {
 		m.deleted[s.ID] = struct{}{}
 	}
+	if s.State == Active && s.Identity.Shared {
+		m.shared[s.ID] = struct{}{}
+	}
 	if s.LinkRouter != (routerID{}) && !s.State.ended() {
 		addToSet(m.byLinkRouter, s.LinkRouter, s.ID)
 	}
@@ -220,6 +224,7 @@ func (m *Machine) removeFromIndexes(s *Subscription) {
 	}
 	delete(m.unfinished, s.ID)
 	delete(m.deleted, s.ID)
+	delete(m.shared, s.ID)
 	delete(m.expiring, s.ID)
 	removeFromSet(m.byLinkRouter, s.LinkRouter, s.ID)
 	for _, g := range s.Losses {

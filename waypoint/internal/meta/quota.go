@@ -161,7 +161,7 @@ func (ql *quotaLedger) capLimits(s *Subscription, limits model.Limits) model.Lim
 		used = used.plus(p.usage)
 	}
 	limits.MaxBytes = used.grant(policy.CapsFor(s.Identity.Owner), s.Limits.MaxBytes, limits.MaxBytes)
-	return limits
+	return withoutReject(s.Identity, limits)
 }
 
 // overQuota returns the deleted subscriptions that must be purged, in the order given, for the rest to fit into their

@@ -325,7 +325,7 @@ func (m *Machine) withLossFrom(router string) (list []*Subscription) {
 }
 
 // withLossFor returns the subscriptions with a partition loss that a router must know of: those that it has or had a
-// link to, and all queues.
+// link to, and all shared ones.
 func (m *Machine) withLossFor(h routerID) (list []*Subscription) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -334,15 +334,15 @@ func (m *Machine) withLossFor(h routerID) (list []*Subscription) {
 			list = append(list, s)
 		}
 	}
-	queues := map[uint64]*Subscription{}
+	shared := map[uint64]*Subscription{}
 	for _, ids := range m.byLossRouter {
 		for id := range ids {
-			if s := m.subs[id]; s.Identity.Queue {
-				queues[id] = s
+			if s := m.subs[id]; s.isShared() {
+				shared[id] = s
 			}
 		}
 	}
-	return slices.AppendSeq(list, maps.Values(queues))
+	return slices.AppendSeq(list, maps.Values(shared))
 }
 
 // totalLoss sums the partition losses of all subscriptions, and counts the subscriptions whose loss is still unknown.
@@ -379,6 +379,17 @@ func (m *Machine) deletedSubs() []*Subscription {
 	slices.SortFunc(list, func(a, b *Subscription) int {
 		return cmp.Or(cmp.Compare(a.Deletion.At, b.Deletion.At), cmp.Compare(a.ID, b.ID))
 	})
+	return list
+}
+
+// sharedSubs returns the active shared subscriptions, without the queues, in no particular order.
+func (m *Machine) sharedSubs() []*Subscription {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	list := make([]*Subscription, 0, len(m.shared))
+	for id := range m.shared {
+		list = append(list, m.subs[id])
+	}
 	return list
 }
 

@@ -306,6 +306,7 @@ type simShards struct {
 	calls     int
 	down      bool
 	onEmpty   func() // called before the shard checks whether a cursor is empty
+	onFence   func() // called once, after the shard has fenced a cursor and before it responds
 }
 
 type cursor struct {
@@ -322,8 +323,26 @@ func (s *simShards) CallLeader(ctx context.Context, shard uint32, req proto.Mess
 	if update, ok := req.(*pb.UpdateCursorsRequest); ok {
 		return s.change(ctx, shard, update)
 	}
+	if check, ok := req.(*pb.CheckLinksRequest); ok {
+		return s.checkLinks(check), nil
+	}
 	stats, err := s.stats(ctx, shard, req.(*pb.StatsRequest).Subs)
 	return &pb.StatsResponse{Stats: stats}, err
+}
+
+func (s *simShards) checkLinks(req *pb.CheckLinksRequest) *pb.CheckLinksResponse {
+	response, fenced := new(pb.CheckLinksResponse), func() {}
+	s.mu.Lock()
+	for _, check := range req.Checks {
+		if s.links[check.Sub] != "" {
+			response.InUse = append(response.InUse, check.Sub)
+		} else if check.Fence > 0 && s.onFence != nil {
+			fenced, s.onFence = s.onFence, nil
+		}
+	}
+	s.mu.Unlock()
+	fenced()
+	return response
 }
 
 func (s *simShards) change(ctx context.Context, shard uint32, c *pb.UpdateCursorsRequest) (proto.Message, error) {

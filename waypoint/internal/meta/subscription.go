@@ -69,9 +69,10 @@ type Subscription struct {
 	Retiring bool
 
 	Gen        uint64   // generation of the latest link, or 0
-	LinkRouter routerID // the router that has or had that link
+	LinkRouter routerID // the router that has or had that link; unset if the subscription is shared
 	// DetachedAt is the time of DetachEvent, the widest scope around the latest link that has ended. It is 0 while a
-	// link is attached. A subscription that has had no link yet counts as detached by a closed connection.
+	// link is attached. A subscription that has had no link yet counts as detached by a closed connection, and so does a
+	// shared one from when its shard was found to have no link.
 	DetachedAt  int64
 	DetachEvent detachEvent
 	// FirstDetachedAt is when the link itself ended, if a later event has overwritten DetachedAt. Otherwise it is 0.
@@ -92,6 +93,17 @@ type Subscription struct {
 
 // requested returns the limits before policy defaults and caps apply. The operator's settings override the client's.
 func (s *Subscription) requested() model.Limits { return s.OperatorLimits.Or(s.ClientLimits) }
+
+// isShared reports whether several links compete for the messages. Only the shard knows these links.
+func (s *Subscription) isShared() bool { return s.Identity.Queue || s.Identity.Shared }
+
+// withoutReject returns the limits for a subscription of identity i. A non-durable one never rejects a publish (G9).
+func withoutReject(i *pb.Identity, limits model.Limits) model.Limits {
+	if i.Volatile && limits.Overflow == model.OverflowReject {
+		limits.Overflow = model.OverflowDropOldest
+	}
+	return limits
+}
 
 // loss returns the sum of s.Losses.
 func (s *Subscription) loss() (m rpc.PartitionLoss) {
@@ -176,6 +188,9 @@ func (s *Subscription) expiresAt(timeline *clustertime.Timeline) (int64, bool) {
 	// Only the shard knows a queue's links, and it reports when the queue is idle.
 	if s.DetachedAt == 0 || s.State != Active || s.Identity.Queue {
 		return 0, false
+	}
+	if s.Identity.Volatile {
+		return s.DetachedAt, true
 	}
 	at, expires := s.terminusDeadline(timeline)
 	if after := s.Limits.ExpiresAfterMS; after != 0 && after < 1<<62 {

@@ -99,6 +99,7 @@ type MetaOp struct {
 	//	*MetaOp_Activate
 	//	*MetaOp_Attach
 	//	*MetaOp_Detach
+	//	*MetaOp_SetInUse
 	//	*MetaOp_SetLimits
 	//	*MetaOp_AdjustLimits
 	//	*MetaOp_LimitsApplied
@@ -268,6 +269,15 @@ func (x *MetaOp) GetDetach() *MetaDetach {
 	return nil
 }
 
+func (x *MetaOp) GetSetInUse() *MetaSetInUse {
+	if x != nil {
+		if x, ok := x.Op.(*MetaOp_SetInUse); ok {
+			return x.SetInUse
+		}
+	}
+	return nil
+}
+
 func (x *MetaOp) GetSetLimits() *MetaSetLimits {
 	if x != nil {
 		if x, ok := x.Op.(*MetaOp_SetLimits); ok {
@@ -414,6 +424,10 @@ type MetaOp_Detach struct {
 	Detach *MetaDetach `protobuf:"bytes,12,opt,name=detach,proto3,oneof"`
 }
 
+type MetaOp_SetInUse struct {
+	SetInUse *MetaSetInUse `protobuf:"bytes,130,opt,name=set_in_use,json=setInUse,proto3,oneof"`
+}
+
 type MetaOp_SetLimits struct {
 	SetLimits *MetaSetLimits `protobuf:"bytes,13,opt,name=set_limits,json=setLimits,proto3,oneof"`
 }
@@ -479,6 +493,8 @@ func (*MetaOp_Activate) isMetaOp_Op() {}
 func (*MetaOp_Attach) isMetaOp_Op() {}
 
 func (*MetaOp_Detach) isMetaOp_Op() {}
+
+func (*MetaOp_SetInUse) isMetaOp_Op() {}
 
 func (*MetaOp_SetLimits) isMetaOp_Op() {}
 
@@ -976,7 +992,9 @@ type MetaCreate struct {
 	Limits         []byte    `protobuf:"bytes,7,opt,name=limits,proto3" json:"limits,omitempty"`
 	CreatedBy      string    `protobuf:"bytes,8,opt,name=created_by,json=createdBy,proto3" json:"created_by,omitempty"`
 	// replaces is the subscription that has the same name now, and is removed when the new one becomes active.
-	Replaces      uint64 `protobuf:"varint,9,opt,name=replaces,proto3" json:"replaces,omitempty"`
+	Replaces uint64 `protobuf:"varint,9,opt,name=replaces,proto3" json:"replaces,omitempty"`
+	// If the subscription to replace is shared, the operation fails unless replaces_gen is its current generation.
+	ReplacesGen   uint64 `protobuf:"varint,130,opt,name=replaces_gen,json=replacesGen,proto3" json:"replaces_gen,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1070,6 +1088,13 @@ func (x *MetaCreate) GetCreatedBy() string {
 func (x *MetaCreate) GetReplaces() uint64 {
 	if x != nil {
 		return x.Replaces
+	}
+	return 0
+}
+
+func (x *MetaCreate) GetReplacesGen() uint64 {
+	if x != nil {
+		return x.ReplacesGen
 	}
 	return 0
 }
@@ -1315,6 +1340,68 @@ func (x *MetaDetach) GetEvent() uint32 {
 	return 0
 }
 
+// MetaSetInUse records whether the shard has found a shared subscription in use. It fails unless gen is still the current
+// generation.
+type MetaSetInUse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	Gen           uint64                 `protobuf:"varint,2,opt,name=gen,proto3" json:"gen,omitempty"`
+	InUse         bool                   `protobuf:"varint,3,opt,name=in_use,json=inUse,proto3" json:"in_use,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MetaSetInUse) Reset() {
+	*x = MetaSetInUse{}
+	mi := &file_meta_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MetaSetInUse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MetaSetInUse) ProtoMessage() {}
+
+func (x *MetaSetInUse) ProtoReflect() protoreflect.Message {
+	mi := &file_meta_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MetaSetInUse.ProtoReflect.Descriptor instead.
+func (*MetaSetInUse) Descriptor() ([]byte, []int) {
+	return file_meta_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *MetaSetInUse) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *MetaSetInUse) GetGen() uint64 {
+	if x != nil {
+		return x.Gen
+	}
+	return 0
+}
+
+func (x *MetaSetInUse) GetInUse() bool {
+	if x != nil {
+		return x.InUse
+	}
+	return false
+}
+
 // MetaSetLimits replaces a subscription's requested limits, and the effective limits that result from them.
 type MetaSetLimits struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
@@ -1328,7 +1415,7 @@ type MetaSetLimits struct {
 
 func (x *MetaSetLimits) Reset() {
 	*x = MetaSetLimits{}
-	mi := &file_meta_proto_msgTypes[15]
+	mi := &file_meta_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1340,7 +1427,7 @@ func (x *MetaSetLimits) String() string {
 func (*MetaSetLimits) ProtoMessage() {}
 
 func (x *MetaSetLimits) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[15]
+	mi := &file_meta_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1353,7 +1440,7 @@ func (x *MetaSetLimits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaSetLimits.ProtoReflect.Descriptor instead.
 func (*MetaSetLimits) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{15}
+	return file_meta_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *MetaSetLimits) GetId() uint64 {
@@ -1395,7 +1482,7 @@ type MetaAdjustLimits struct {
 
 func (x *MetaAdjustLimits) Reset() {
 	*x = MetaAdjustLimits{}
-	mi := &file_meta_proto_msgTypes[16]
+	mi := &file_meta_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1407,7 +1494,7 @@ func (x *MetaAdjustLimits) String() string {
 func (*MetaAdjustLimits) ProtoMessage() {}
 
 func (x *MetaAdjustLimits) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[16]
+	mi := &file_meta_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1420,7 +1507,7 @@ func (x *MetaAdjustLimits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaAdjustLimits.ProtoReflect.Descriptor instead.
 func (*MetaAdjustLimits) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{16}
+	return file_meta_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *MetaAdjustLimits) GetId() uint64 {
@@ -1448,7 +1535,7 @@ type MetaLimitsApplied struct {
 
 func (x *MetaLimitsApplied) Reset() {
 	*x = MetaLimitsApplied{}
-	mi := &file_meta_proto_msgTypes[17]
+	mi := &file_meta_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1460,7 +1547,7 @@ func (x *MetaLimitsApplied) String() string {
 func (*MetaLimitsApplied) ProtoMessage() {}
 
 func (x *MetaLimitsApplied) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[17]
+	mi := &file_meta_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1473,7 +1560,7 @@ func (x *MetaLimitsApplied) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaLimitsApplied.ProtoReflect.Descriptor instead.
 func (*MetaLimitsApplied) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{17}
+	return file_meta_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *MetaLimitsApplied) GetId() uint64 {
@@ -1492,15 +1579,17 @@ func (x *MetaLimitsApplied) GetVersion() uint64 {
 
 // MetaExpire starts removing a subscription if, at the entry's time, it has had no link for longer than it may.
 type MetaExpire struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Id    uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	// If the subscription is shared, the operation fails unless gen is its current generation.
+	Gen           uint64 `protobuf:"varint,130,opt,name=gen,proto3" json:"gen,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *MetaExpire) Reset() {
 	*x = MetaExpire{}
-	mi := &file_meta_proto_msgTypes[18]
+	mi := &file_meta_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1512,7 +1601,7 @@ func (x *MetaExpire) String() string {
 func (*MetaExpire) ProtoMessage() {}
 
 func (x *MetaExpire) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[18]
+	mi := &file_meta_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1525,12 +1614,19 @@ func (x *MetaExpire) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaExpire.ProtoReflect.Descriptor instead.
 func (*MetaExpire) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{18}
+	return file_meta_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *MetaExpire) GetId() uint64 {
 	if x != nil {
 		return x.Id
+	}
+	return 0
+}
+
+func (x *MetaExpire) GetGen() uint64 {
+	if x != nil {
+		return x.Gen
 	}
 	return 0
 }
@@ -1543,14 +1639,16 @@ type MetaRemove struct {
 	Gen    uint64 `protobuf:"varint,2,opt,name=gen,proto3" json:"gen,omitempty"`
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
 	// If undelete_ms is positive, an active subscription other than a queue can be restored for that long.
-	UndeleteMs    int64 `protobuf:"varint,4,opt,name=undelete_ms,json=undeleteMs,proto3" json:"undelete_ms,omitempty"`
+	UndeleteMs int64 `protobuf:"varint,4,opt,name=undelete_ms,json=undeleteMs,proto3" json:"undelete_ms,omitempty"`
+	// unused means that the subscription had no link at generation gen, which is then checked even if it is 0.
+	Unused        bool `protobuf:"varint,130,opt,name=unused,proto3" json:"unused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *MetaRemove) Reset() {
 	*x = MetaRemove{}
-	mi := &file_meta_proto_msgTypes[19]
+	mi := &file_meta_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1562,7 +1660,7 @@ func (x *MetaRemove) String() string {
 func (*MetaRemove) ProtoMessage() {}
 
 func (x *MetaRemove) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[19]
+	mi := &file_meta_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1575,7 +1673,7 @@ func (x *MetaRemove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRemove.ProtoReflect.Descriptor instead.
 func (*MetaRemove) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{19}
+	return file_meta_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *MetaRemove) GetId() uint64 {
@@ -1606,6 +1704,13 @@ func (x *MetaRemove) GetUndeleteMs() int64 {
 	return 0
 }
 
+func (x *MetaRemove) GetUnused() bool {
+	if x != nil {
+		return x.Unused
+	}
+	return false
+}
+
 // MetaUndelete restores a deleted subscription under the given identity.
 type MetaUndelete struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1618,7 +1723,7 @@ type MetaUndelete struct {
 
 func (x *MetaUndelete) Reset() {
 	*x = MetaUndelete{}
-	mi := &file_meta_proto_msgTypes[20]
+	mi := &file_meta_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1630,7 +1735,7 @@ func (x *MetaUndelete) String() string {
 func (*MetaUndelete) ProtoMessage() {}
 
 func (x *MetaUndelete) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[20]
+	mi := &file_meta_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1643,7 +1748,7 @@ func (x *MetaUndelete) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaUndelete.ProtoReflect.Descriptor instead.
 func (*MetaUndelete) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{20}
+	return file_meta_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *MetaUndelete) GetId() uint64 {
@@ -1672,7 +1777,7 @@ type MetaPurge struct {
 
 func (x *MetaPurge) Reset() {
 	*x = MetaPurge{}
-	mi := &file_meta_proto_msgTypes[21]
+	mi := &file_meta_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1684,7 +1789,7 @@ func (x *MetaPurge) String() string {
 func (*MetaPurge) ProtoMessage() {}
 
 func (x *MetaPurge) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[21]
+	mi := &file_meta_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1697,7 +1802,7 @@ func (x *MetaPurge) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaPurge.ProtoReflect.Descriptor instead.
 func (*MetaPurge) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{21}
+	return file_meta_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *MetaPurge) GetId() uint64 {
@@ -1724,7 +1829,7 @@ type MetaRetireQueue struct {
 
 func (x *MetaRetireQueue) Reset() {
 	*x = MetaRetireQueue{}
-	mi := &file_meta_proto_msgTypes[22]
+	mi := &file_meta_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1736,7 +1841,7 @@ func (x *MetaRetireQueue) String() string {
 func (*MetaRetireQueue) ProtoMessage() {}
 
 func (x *MetaRetireQueue) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[22]
+	mi := &file_meta_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1749,7 +1854,7 @@ func (x *MetaRetireQueue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRetireQueue.ProtoReflect.Descriptor instead.
 func (*MetaRetireQueue) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{22}
+	return file_meta_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *MetaRetireQueue) GetId() uint64 {
@@ -1769,7 +1874,7 @@ type MetaRemoveInterest struct {
 
 func (x *MetaRemoveInterest) Reset() {
 	*x = MetaRemoveInterest{}
-	mi := &file_meta_proto_msgTypes[23]
+	mi := &file_meta_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1781,7 +1886,7 @@ func (x *MetaRemoveInterest) String() string {
 func (*MetaRemoveInterest) ProtoMessage() {}
 
 func (x *MetaRemoveInterest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[23]
+	mi := &file_meta_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1794,7 +1899,7 @@ func (x *MetaRemoveInterest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRemoveInterest.ProtoReflect.Descriptor instead.
 func (*MetaRemoveInterest) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{23}
+	return file_meta_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *MetaRemoveInterest) GetId() uint64 {
@@ -1814,7 +1919,7 @@ type MetaFinishRemoval struct {
 
 func (x *MetaFinishRemoval) Reset() {
 	*x = MetaFinishRemoval{}
-	mi := &file_meta_proto_msgTypes[24]
+	mi := &file_meta_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1826,7 +1931,7 @@ func (x *MetaFinishRemoval) String() string {
 func (*MetaFinishRemoval) ProtoMessage() {}
 
 func (x *MetaFinishRemoval) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[24]
+	mi := &file_meta_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1839,7 +1944,7 @@ func (x *MetaFinishRemoval) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaFinishRemoval.ProtoReflect.Descriptor instead.
 func (*MetaFinishRemoval) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{24}
+	return file_meta_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *MetaFinishRemoval) GetId() uint64 {
@@ -1865,7 +1970,7 @@ type MetaHeaderRecord struct {
 
 func (x *MetaHeaderRecord) Reset() {
 	*x = MetaHeaderRecord{}
-	mi := &file_meta_proto_msgTypes[25]
+	mi := &file_meta_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1877,7 +1982,7 @@ func (x *MetaHeaderRecord) String() string {
 func (*MetaHeaderRecord) ProtoMessage() {}
 
 func (x *MetaHeaderRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[25]
+	mi := &file_meta_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1890,7 +1995,7 @@ func (x *MetaHeaderRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaHeaderRecord.ProtoReflect.Descriptor instead.
 func (*MetaHeaderRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{25}
+	return file_meta_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *MetaHeaderRecord) GetSeeded() bool {
@@ -1939,7 +2044,7 @@ type MetaPolicyRecord struct {
 
 func (x *MetaPolicyRecord) Reset() {
 	*x = MetaPolicyRecord{}
-	mi := &file_meta_proto_msgTypes[26]
+	mi := &file_meta_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1951,7 +2056,7 @@ func (x *MetaPolicyRecord) String() string {
 func (*MetaPolicyRecord) ProtoMessage() {}
 
 func (x *MetaPolicyRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[26]
+	mi := &file_meta_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1964,7 +2069,7 @@ func (x *MetaPolicyRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaPolicyRecord.ProtoReflect.Descriptor instead.
 func (*MetaPolicyRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{26}
+	return file_meta_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *MetaPolicyRecord) GetPolicy() []byte {
@@ -1992,7 +2097,7 @@ type MetaAuthRecord struct {
 
 func (x *MetaAuthRecord) Reset() {
 	*x = MetaAuthRecord{}
-	mi := &file_meta_proto_msgTypes[27]
+	mi := &file_meta_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2004,7 +2109,7 @@ func (x *MetaAuthRecord) String() string {
 func (*MetaAuthRecord) ProtoMessage() {}
 
 func (x *MetaAuthRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[27]
+	mi := &file_meta_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2017,7 +2122,7 @@ func (x *MetaAuthRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaAuthRecord.ProtoReflect.Descriptor instead.
 func (*MetaAuthRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{27}
+	return file_meta_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *MetaAuthRecord) GetState() []byte {
@@ -2045,7 +2150,7 @@ type MetaSlotsRecord struct {
 
 func (x *MetaSlotsRecord) Reset() {
 	*x = MetaSlotsRecord{}
-	mi := &file_meta_proto_msgTypes[28]
+	mi := &file_meta_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2057,7 +2162,7 @@ func (x *MetaSlotsRecord) String() string {
 func (*MetaSlotsRecord) ProtoMessage() {}
 
 func (x *MetaSlotsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[28]
+	mi := &file_meta_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2070,7 +2175,7 @@ func (x *MetaSlotsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaSlotsRecord.ProtoReflect.Descriptor instead.
 func (*MetaSlotsRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{28}
+	return file_meta_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *MetaSlotsRecord) GetSlots() []uint32 {
@@ -2105,7 +2210,7 @@ type MetaInterestRecord struct {
 
 func (x *MetaInterestRecord) Reset() {
 	*x = MetaInterestRecord{}
-	mi := &file_meta_proto_msgTypes[29]
+	mi := &file_meta_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2117,7 +2222,7 @@ func (x *MetaInterestRecord) String() string {
 func (*MetaInterestRecord) ProtoMessage() {}
 
 func (x *MetaInterestRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[29]
+	mi := &file_meta_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2130,7 +2235,7 @@ func (x *MetaInterestRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaInterestRecord.ProtoReflect.Descriptor instead.
 func (*MetaInterestRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{29}
+	return file_meta_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *MetaInterestRecord) GetCount() uint64 {
@@ -2189,7 +2294,7 @@ type MetaRouterRecord struct {
 
 func (x *MetaRouterRecord) Reset() {
 	*x = MetaRouterRecord{}
-	mi := &file_meta_proto_msgTypes[30]
+	mi := &file_meta_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2201,7 +2306,7 @@ func (x *MetaRouterRecord) String() string {
 func (*MetaRouterRecord) ProtoMessage() {}
 
 func (x *MetaRouterRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[30]
+	mi := &file_meta_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2214,7 +2319,7 @@ func (x *MetaRouterRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRouterRecord.ProtoReflect.Descriptor instead.
 func (*MetaRouterRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{30}
+	return file_meta_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *MetaRouterRecord) GetRouter() string {
@@ -2312,7 +2417,7 @@ type MetaSubscriptionRecord struct {
 
 func (x *MetaSubscriptionRecord) Reset() {
 	*x = MetaSubscriptionRecord{}
-	mi := &file_meta_proto_msgTypes[31]
+	mi := &file_meta_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2324,7 +2429,7 @@ func (x *MetaSubscriptionRecord) String() string {
 func (*MetaSubscriptionRecord) ProtoMessage() {}
 
 func (x *MetaSubscriptionRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[31]
+	mi := &file_meta_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2337,7 +2442,7 @@ func (x *MetaSubscriptionRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaSubscriptionRecord.ProtoReflect.Descriptor instead.
 func (*MetaSubscriptionRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{31}
+	return file_meta_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *MetaSubscriptionRecord) GetId() uint64 {
@@ -2564,7 +2669,7 @@ type MetaRouterLoss struct {
 
 func (x *MetaRouterLoss) Reset() {
 	*x = MetaRouterLoss{}
-	mi := &file_meta_proto_msgTypes[32]
+	mi := &file_meta_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2576,7 +2681,7 @@ func (x *MetaRouterLoss) String() string {
 func (*MetaRouterLoss) ProtoMessage() {}
 
 func (x *MetaRouterLoss) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[32]
+	mi := &file_meta_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2589,7 +2694,7 @@ func (x *MetaRouterLoss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRouterLoss.ProtoReflect.Descriptor instead.
 func (*MetaRouterLoss) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{32}
+	return file_meta_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *MetaRouterLoss) GetRouter() string {
@@ -2629,8 +2734,7 @@ const file_meta_proto_rawDesc = "" +
 	"\vMetaCommand\x12#\n" +
 	"\x03ops\x18\x01 \x03(\v2\x11.posthouse.MetaOpR\x03ops\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xd5\n" +
-	"\n" +
+	"minVersion\"\x8f\v\n" +
 	"\x06MetaOp\x12)\n" +
 	"\x04seed\x18\x01 \x01(\v2\x13.posthouse.MetaSeedH\x00R\x04seed\x129\n" +
 	"\n" +
@@ -2647,7 +2751,9 @@ const file_meta_proto_rawDesc = "" +
 	"\bactivate\x18\n" +
 	" \x01(\v2\x17.posthouse.MetaActivateH\x00R\bactivate\x12/\n" +
 	"\x06attach\x18\v \x01(\v2\x15.posthouse.MetaAttachH\x00R\x06attach\x12/\n" +
-	"\x06detach\x18\f \x01(\v2\x15.posthouse.MetaDetachH\x00R\x06detach\x129\n" +
+	"\x06detach\x18\f \x01(\v2\x15.posthouse.MetaDetachH\x00R\x06detach\x128\n" +
+	"\n" +
+	"set_in_use\x18\x82\x01 \x01(\v2\x17.posthouse.MetaSetInUseH\x00R\bsetInUse\x129\n" +
 	"\n" +
 	"set_limits\x18\r \x01(\v2\x18.posthouse.MetaSetLimitsH\x00R\tsetLimits\x12B\n" +
 	"\radjust_limits\x18\x0e \x01(\v2\x1b.posthouse.MetaAdjustLimitsH\x00R\fadjustLimits\x12E\n" +
@@ -2689,7 +2795,7 @@ const file_meta_proto_rawDesc = "" +
 	"incomplete\"K\n" +
 	"\vMetaAckLoss\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12,\n" +
-	"\x04loss\x18\x02 \x01(\v2\x18.posthouse.PartitionLossR\x04loss\"\xc5\x02\n" +
+	"\x04loss\x18\x02 \x01(\v2\x18.posthouse.PartitionLossR\x04loss\"\xe9\x02\n" +
 	"\n" +
 	"MetaCreate\x12/\n" +
 	"\bidentity\x18\x01 \x01(\v2\x13.posthouse.IdentityR\bidentity\x12\x18\n" +
@@ -2701,7 +2807,8 @@ const file_meta_proto_rawDesc = "" +
 	"\x06limits\x18\a \x01(\fR\x06limits\x12\x1d\n" +
 	"\n" +
 	"created_by\x18\b \x01(\tR\tcreatedBy\x12\x1a\n" +
-	"\breplaces\x18\t \x01(\x04R\breplaces\"S\n" +
+	"\breplaces\x18\t \x01(\x04R\breplaces\x12\"\n" +
+	"\freplaces_gen\x18\x82\x01 \x01(\x04R\vreplacesGen\"S\n" +
 	"\x0fMetaAddInterest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x120\n" +
 	"\x14shard_limits_version\x18\x02 \x01(\x04R\x12shardLimitsVersion\"?\n" +
@@ -2719,7 +2826,11 @@ const file_meta_proto_rawDesc = "" +
 	"MetaDetach\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x14\n" +
-	"\x05event\x18\x03 \x01(\rR\x05event\"\x85\x01\n" +
+	"\x05event\x18\x03 \x01(\rR\x05event\"G\n" +
+	"\fMetaSetInUse\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
+	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x15\n" +
+	"\x06in_use\x18\x03 \x01(\bR\x05inUse\"\x85\x01\n" +
 	"\rMetaSetLimits\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12'\n" +
 	"\x0foperator_limits\x18\x02 \x01(\fR\x0eoperatorLimits\x12#\n" +
@@ -2730,17 +2841,19 @@ const file_meta_proto_rawDesc = "" +
 	"\x06limits\x18\x02 \x01(\fR\x06limits\"=\n" +
 	"\x11MetaLimitsApplied\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
-	"\aversion\x18\x02 \x01(\x04R\aversion\"\x1c\n" +
+	"\aversion\x18\x02 \x01(\x04R\aversion\"/\n" +
 	"\n" +
 	"MetaExpire\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\x04R\x02id\"g\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x11\n" +
+	"\x03gen\x18\x82\x01 \x01(\x04R\x03gen\"\x80\x01\n" +
 	"\n" +
 	"MetaRemove\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x16\n" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x1f\n" +
 	"\vundelete_ms\x18\x04 \x01(\x03R\n" +
-	"undeleteMs\"O\n" +
+	"undeleteMs\x12\x17\n" +
+	"\x06unused\x18\x82\x01 \x01(\bR\x06unused\"O\n" +
 	"\fMetaUndelete\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12/\n" +
 	"\bidentity\x18\x02 \x01(\v2\x13.posthouse.IdentityR\bidentity\">\n" +
@@ -2848,7 +2961,7 @@ func file_meta_proto_rawDescGZIP() []byte {
 	return file_meta_proto_rawDescData
 }
 
-var file_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
+var file_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
 var file_meta_proto_goTypes = []any{
 	(*MetaCommand)(nil),            // 0: posthouse.MetaCommand
 	(*MetaOp)(nil),                 // 1: posthouse.MetaOp
@@ -2865,28 +2978,29 @@ var file_meta_proto_goTypes = []any{
 	(*MetaActivate)(nil),           // 12: posthouse.MetaActivate
 	(*MetaAttach)(nil),             // 13: posthouse.MetaAttach
 	(*MetaDetach)(nil),             // 14: posthouse.MetaDetach
-	(*MetaSetLimits)(nil),          // 15: posthouse.MetaSetLimits
-	(*MetaAdjustLimits)(nil),       // 16: posthouse.MetaAdjustLimits
-	(*MetaLimitsApplied)(nil),      // 17: posthouse.MetaLimitsApplied
-	(*MetaExpire)(nil),             // 18: posthouse.MetaExpire
-	(*MetaRemove)(nil),             // 19: posthouse.MetaRemove
-	(*MetaUndelete)(nil),           // 20: posthouse.MetaUndelete
-	(*MetaPurge)(nil),              // 21: posthouse.MetaPurge
-	(*MetaRetireQueue)(nil),        // 22: posthouse.MetaRetireQueue
-	(*MetaRemoveInterest)(nil),     // 23: posthouse.MetaRemoveInterest
-	(*MetaFinishRemoval)(nil),      // 24: posthouse.MetaFinishRemoval
-	(*MetaHeaderRecord)(nil),       // 25: posthouse.MetaHeaderRecord
-	(*MetaPolicyRecord)(nil),       // 26: posthouse.MetaPolicyRecord
-	(*MetaAuthRecord)(nil),         // 27: posthouse.MetaAuthRecord
-	(*MetaSlotsRecord)(nil),        // 28: posthouse.MetaSlotsRecord
-	(*MetaInterestRecord)(nil),     // 29: posthouse.MetaInterestRecord
-	(*MetaRouterRecord)(nil),       // 30: posthouse.MetaRouterRecord
-	(*MetaSubscriptionRecord)(nil), // 31: posthouse.MetaSubscriptionRecord
-	(*MetaRouterLoss)(nil),         // 32: posthouse.MetaRouterLoss
-	(*AddressCount)(nil),           // 33: posthouse.AddressCount
-	(*PartitionLoss)(nil),          // 34: posthouse.PartitionLoss
-	(*Identity)(nil),               // 35: posthouse.Identity
-	(*Terminus)(nil),               // 36: posthouse.Terminus
+	(*MetaSetInUse)(nil),           // 15: posthouse.MetaSetInUse
+	(*MetaSetLimits)(nil),          // 16: posthouse.MetaSetLimits
+	(*MetaAdjustLimits)(nil),       // 17: posthouse.MetaAdjustLimits
+	(*MetaLimitsApplied)(nil),      // 18: posthouse.MetaLimitsApplied
+	(*MetaExpire)(nil),             // 19: posthouse.MetaExpire
+	(*MetaRemove)(nil),             // 20: posthouse.MetaRemove
+	(*MetaUndelete)(nil),           // 21: posthouse.MetaUndelete
+	(*MetaPurge)(nil),              // 22: posthouse.MetaPurge
+	(*MetaRetireQueue)(nil),        // 23: posthouse.MetaRetireQueue
+	(*MetaRemoveInterest)(nil),     // 24: posthouse.MetaRemoveInterest
+	(*MetaFinishRemoval)(nil),      // 25: posthouse.MetaFinishRemoval
+	(*MetaHeaderRecord)(nil),       // 26: posthouse.MetaHeaderRecord
+	(*MetaPolicyRecord)(nil),       // 27: posthouse.MetaPolicyRecord
+	(*MetaAuthRecord)(nil),         // 28: posthouse.MetaAuthRecord
+	(*MetaSlotsRecord)(nil),        // 29: posthouse.MetaSlotsRecord
+	(*MetaInterestRecord)(nil),     // 30: posthouse.MetaInterestRecord
+	(*MetaRouterRecord)(nil),       // 31: posthouse.MetaRouterRecord
+	(*MetaSubscriptionRecord)(nil), // 32: posthouse.MetaSubscriptionRecord
+	(*MetaRouterLoss)(nil),         // 33: posthouse.MetaRouterLoss
+	(*AddressCount)(nil),           // 34: posthouse.AddressCount
+	(*PartitionLoss)(nil),          // 35: posthouse.PartitionLoss
+	(*Identity)(nil),               // 36: posthouse.Identity
+	(*Terminus)(nil),               // 37: posthouse.Terminus
 }
 var file_meta_proto_depIdxs = []int32{
 	1,  // 0: posthouse.MetaCommand.ops:type_name -> posthouse.MetaOp
@@ -2903,31 +3017,32 @@ var file_meta_proto_depIdxs = []int32{
 	12, // 11: posthouse.MetaOp.activate:type_name -> posthouse.MetaActivate
 	13, // 12: posthouse.MetaOp.attach:type_name -> posthouse.MetaAttach
 	14, // 13: posthouse.MetaOp.detach:type_name -> posthouse.MetaDetach
-	15, // 14: posthouse.MetaOp.set_limits:type_name -> posthouse.MetaSetLimits
-	16, // 15: posthouse.MetaOp.adjust_limits:type_name -> posthouse.MetaAdjustLimits
-	17, // 16: posthouse.MetaOp.limits_applied:type_name -> posthouse.MetaLimitsApplied
-	18, // 17: posthouse.MetaOp.expire:type_name -> posthouse.MetaExpire
-	19, // 18: posthouse.MetaOp.remove:type_name -> posthouse.MetaRemove
-	20, // 19: posthouse.MetaOp.undelete:type_name -> posthouse.MetaUndelete
-	21, // 20: posthouse.MetaOp.purge:type_name -> posthouse.MetaPurge
-	22, // 21: posthouse.MetaOp.retire_queue:type_name -> posthouse.MetaRetireQueue
-	23, // 22: posthouse.MetaOp.remove_interest:type_name -> posthouse.MetaRemoveInterest
-	24, // 23: posthouse.MetaOp.finish_removal:type_name -> posthouse.MetaFinishRemoval
-	33, // 24: posthouse.MetaReportLoss.counts:type_name -> posthouse.AddressCount
-	34, // 25: posthouse.MetaAckLoss.loss:type_name -> posthouse.PartitionLoss
-	35, // 26: posthouse.MetaCreate.identity:type_name -> posthouse.Identity
-	36, // 27: posthouse.MetaCreate.terminus:type_name -> posthouse.Terminus
-	36, // 28: posthouse.MetaAttach.terminus:type_name -> posthouse.Terminus
-	35, // 29: posthouse.MetaUndelete.identity:type_name -> posthouse.Identity
-	35, // 30: posthouse.MetaSubscriptionRecord.identity:type_name -> posthouse.Identity
-	36, // 31: posthouse.MetaSubscriptionRecord.terminus:type_name -> posthouse.Terminus
-	32, // 32: posthouse.MetaSubscriptionRecord.losses:type_name -> posthouse.MetaRouterLoss
-	34, // 33: posthouse.MetaSubscriptionRecord.acked_loss:type_name -> posthouse.PartitionLoss
-	34, // [34:34] is the sub-list for method output_type
-	34, // [34:34] is the sub-list for method input_type
-	34, // [34:34] is the sub-list for extension type_name
-	34, // [34:34] is the sub-list for extension extendee
-	0,  // [0:34] is the sub-list for field type_name
+	15, // 14: posthouse.MetaOp.set_in_use:type_name -> posthouse.MetaSetInUse
+	16, // 15: posthouse.MetaOp.set_limits:type_name -> posthouse.MetaSetLimits
+	17, // 16: posthouse.MetaOp.adjust_limits:type_name -> posthouse.MetaAdjustLimits
+	18, // 17: posthouse.MetaOp.limits_applied:type_name -> posthouse.MetaLimitsApplied
+	19, // 18: posthouse.MetaOp.expire:type_name -> posthouse.MetaExpire
+	20, // 19: posthouse.MetaOp.remove:type_name -> posthouse.MetaRemove
+	21, // 20: posthouse.MetaOp.undelete:type_name -> posthouse.MetaUndelete
+	22, // 21: posthouse.MetaOp.purge:type_name -> posthouse.MetaPurge
+	23, // 22: posthouse.MetaOp.retire_queue:type_name -> posthouse.MetaRetireQueue
+	24, // 23: posthouse.MetaOp.remove_interest:type_name -> posthouse.MetaRemoveInterest
+	25, // 24: posthouse.MetaOp.finish_removal:type_name -> posthouse.MetaFinishRemoval
+	34, // 25: posthouse.MetaReportLoss.counts:type_name -> posthouse.AddressCount
+	35, // 26: posthouse.MetaAckLoss.loss:type_name -> posthouse.PartitionLoss
+	36, // 27: posthouse.MetaCreate.identity:type_name -> posthouse.Identity
+	37, // 28: posthouse.MetaCreate.terminus:type_name -> posthouse.Terminus
+	37, // 29: posthouse.MetaAttach.terminus:type_name -> posthouse.Terminus
+	36, // 30: posthouse.MetaUndelete.identity:type_name -> posthouse.Identity
+	36, // 31: posthouse.MetaSubscriptionRecord.identity:type_name -> posthouse.Identity
+	37, // 32: posthouse.MetaSubscriptionRecord.terminus:type_name -> posthouse.Terminus
+	33, // 33: posthouse.MetaSubscriptionRecord.losses:type_name -> posthouse.MetaRouterLoss
+	35, // 34: posthouse.MetaSubscriptionRecord.acked_loss:type_name -> posthouse.PartitionLoss
+	35, // [35:35] is the sub-list for method output_type
+	35, // [35:35] is the sub-list for method input_type
+	35, // [35:35] is the sub-list for extension type_name
+	35, // [35:35] is the sub-list for extension extendee
+	0,  // [0:35] is the sub-list for field type_name
 }
 
 func init() { file_meta_proto_init() }
@@ -2950,6 +3065,7 @@ func file_meta_proto_init() {
 		(*MetaOp_Activate)(nil),
 		(*MetaOp_Attach)(nil),
 		(*MetaOp_Detach)(nil),
+		(*MetaOp_SetInUse)(nil),
 		(*MetaOp_SetLimits)(nil),
 		(*MetaOp_AdjustLimits)(nil),
 		(*MetaOp_LimitsApplied)(nil),
@@ -2967,7 +3083,7 @@ func file_meta_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meta_proto_rawDesc), len(file_meta_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   33,
+			NumMessages:   34,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

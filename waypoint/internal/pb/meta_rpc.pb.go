@@ -44,7 +44,9 @@ type OpenRequest struct {
 	NoCreate bool `protobuf:"varint,9,opt,name=no_create,json=noCreate,proto3" json:"no_create,omitempty"`
 	// may_replace is the other address from which the link may remove a subscription of the same name. Without it, meta
 	// refuses the replacement and names the address, so that the router can check the subscriber's permission there.
-	MayReplace    string `protobuf:"bytes,10,opt,name=may_replace,json=mayReplace,proto3" json:"may_replace,omitempty"`
+	MayReplace string `protobuf:"bytes,10,opt,name=may_replace,json=mayReplace,proto3" json:"may_replace,omitempty"`
+	// named_by_link means that identity.name comes from the name of a link with the capability "global".
+	NamedByLink   bool `protobuf:"varint,130,opt,name=named_by_link,json=namedByLink,proto3" json:"named_by_link,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -147,6 +149,13 @@ func (x *OpenRequest) GetMayReplace() string {
 		return x.MayReplace
 	}
 	return ""
+}
+
+func (x *OpenRequest) GetNamedByLink() bool {
+	if x != nil {
+		return x.NamedByLink
+	}
+	return false
 }
 
 // OpenResponse responds to OpenRequest.
@@ -278,7 +287,8 @@ func (x *OpenResponse) GetAckedLoss() *PartitionLoss {
 	return nil
 }
 
-// LookupRequest finds a subscription without attaching to it. It fails with amqp:not-found if there is none.
+// LookupRequest finds a subscription without attaching to it. It fails with amqp:not-found if there is none, and with
+// amqp:resource-locked if it is in use.
 type LookupRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Identity      *Identity              `protobuf:"bytes,1,opt,name=identity,proto3" json:"identity,omitempty"`
@@ -429,7 +439,8 @@ type RemoveRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Sub   uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
 	Owner string                 `protobuf:"bytes,2,opt,name=owner,proto3" json:"owner,omitempty"`
-	// If gen is not 0, it must be the newest generation, so that a stolen link cannot remove the subscription.
+	// If gen is not 0, it must be the newest generation, so that a stolen link cannot remove the subscription. If it
+	// is 0, the request fails with amqp:resource-locked while the subscription is in use.
 	Gen           uint64 `protobuf:"varint,3,opt,name=gen,proto3" json:"gen,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1181,7 +1192,9 @@ type CreateSubscriptionRequest struct {
 	// Without a terminus the subscription never expires.
 	Terminus *Terminus `protobuf:"bytes,5,opt,name=terminus,proto3" json:"terminus,omitempty"`
 	// Limits above the policy's caps are refused.
-	Limits        []byte `protobuf:"bytes,6,opt,name=limits,proto3" json:"limits,omitempty"`
+	Limits []byte `protobuf:"bytes,6,opt,name=limits,proto3" json:"limits,omitempty"`
+	// shared is as in Identity.
+	Shared        bool `protobuf:"varint,130,opt,name=shared,proto3" json:"shared,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1256,6 +1269,13 @@ func (x *CreateSubscriptionRequest) GetLimits() []byte {
 		return x.Limits
 	}
 	return nil
+}
+
+func (x *CreateSubscriptionRequest) GetShared() bool {
+	if x != nil {
+		return x.Shared
+	}
+	return false
 }
 
 // ListSubscriptionsRequest requests a page of subscriptions in order of ID.
@@ -1639,7 +1659,10 @@ type SubscriptionInfo struct {
 	// auto_created marks a queue that a client created by using it.
 	AutoCreated bool `protobuf:"varint,29,opt,name=auto_created,json=autoCreated,proto3" json:"auto_created,omitempty"`
 	// namespace is the part of address that chooses shard.
-	Namespace     string `protobuf:"bytes,30,opt,name=namespace,proto3" json:"namespace,omitempty"`
+	Namespace string `protobuf:"bytes,30,opt,name=namespace,proto3" json:"namespace,omitempty"`
+	// shared and volatile are as in Identity.
+	Shared        bool `protobuf:"varint,130,opt,name=shared,proto3" json:"shared,omitempty"`
+	Volatile      bool `protobuf:"varint,131,opt,name=volatile,proto3" json:"volatile,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1882,6 +1905,20 @@ func (x *SubscriptionInfo) GetNamespace() string {
 		return x.Namespace
 	}
 	return ""
+}
+
+func (x *SubscriptionInfo) GetShared() bool {
+	if x != nil {
+		return x.Shared
+	}
+	return false
+}
+
+func (x *SubscriptionInfo) GetVolatile() bool {
+	if x != nil {
+		return x.Volatile
+	}
+	return false
 }
 
 // GetPolicyRequest requests the current policy. The response is a PolicyResponse.
@@ -2137,7 +2174,7 @@ var File_meta_rpc_proto protoreflect.FileDescriptor
 
 const file_meta_rpc_proto_rawDesc = "" +
 	"\n" +
-	"\x0emeta_rpc.proto\x12\tposthouse\x1a\x0fshard_rpc.proto\x1a\x12subscription.proto\"\xda\x02\n" +
+	"\x0emeta_rpc.proto\x12\tposthouse\x1a\x0fshard_rpc.proto\x1a\x12subscription.proto\"\xff\x02\n" +
 	"\vOpenRequest\x12/\n" +
 	"\bidentity\x18\x01 \x01(\v2\x13.posthouse.IdentityR\bidentity\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x1a\n" +
@@ -2150,7 +2187,8 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\tno_create\x18\t \x01(\bR\bnoCreate\x12\x1f\n" +
 	"\vmay_replace\x18\n" +
 	" \x01(\tR\n" +
-	"mayReplace\"\xde\x02\n" +
+	"mayReplace\x12#\n" +
+	"\rnamed_by_link\x18\x82\x01 \x01(\bR\vnamedByLink\"\xde\x02\n" +
 	"\fOpenResponse\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x12\n" +
@@ -2228,14 +2266,15 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
 	"\x05owner\x18\x03 \x01(\tR\x05owner\x12\x1b\n" +
-	"\tany_owner\x18\x04 \x01(\bR\banyOwner\"\xc4\x01\n" +
+	"\tany_owner\x18\x04 \x01(\bR\banyOwner\"\xdd\x01\n" +
 	"\x19CreateSubscriptionRequest\x12\x14\n" +
 	"\x05owner\x18\x01 \x01(\tR\x05owner\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
 	"\aaddress\x18\x03 \x01(\tR\aaddress\x12\x1a\n" +
 	"\bselector\x18\x04 \x01(\tR\bselector\x12/\n" +
 	"\bterminus\x18\x05 \x01(\v2\x13.posthouse.TerminusR\bterminus\x12\x16\n" +
-	"\x06limits\x18\x06 \x01(\fR\x06limits\"\xd7\x01\n" +
+	"\x06limits\x18\x06 \x01(\fR\x06limits\x12\x17\n" +
+	"\x06shared\x18\x82\x01 \x01(\bR\x06shared\"\xd7\x01\n" +
 	"\x18ListSubscriptionsRequest\x12\x14\n" +
 	"\x05after\x18\x01 \x01(\x04R\x05after\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\rR\x05limit\x12,\n" +
@@ -2257,7 +2296,7 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x03now\x18\x02 \x01(\bR\x03now\"O\n" +
 	"\x0fUndeleteRequest\x12,\n" +
 	"\x03ref\x18\x01 \x01(\v2\x1a.posthouse.SubscriptionRefR\x03ref\x12\x0e\n" +
-	"\x02as\x18\x02 \x01(\tR\x02as\"\xdd\a\n" +
+	"\x02as\x18\x02 \x01(\tR\x02as\"\x93\b\n" +
 	"\x10SubscriptionInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -2297,7 +2336,9 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x05queue\x18\x1b \x01(\bR\x05queue\x12%\n" +
 	"\x0equeue_disabled\x18\x1c \x01(\bR\rqueueDisabled\x12!\n" +
 	"\fauto_created\x18\x1d \x01(\bR\vautoCreated\x12\x1c\n" +
-	"\tnamespace\x18\x1e \x01(\tR\tnamespace\"\x12\n" +
+	"\tnamespace\x18\x1e \x01(\tR\tnamespace\x12\x17\n" +
+	"\x06shared\x18\x82\x01 \x01(\bR\x06shared\x12\x1b\n" +
+	"\bvolatile\x18\x83\x01 \x01(\bR\bvolatile\"\x12\n" +
 	"\x10GetPolicyRequest\"W\n" +
 	"\x10SetPolicyRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\fR\x06policy\x12\x12\n" +

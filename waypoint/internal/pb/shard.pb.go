@@ -1417,6 +1417,7 @@ type ShardStatus struct {
 	Version  uint64                 `protobuf:"varint,4,opt,name=version,proto3" json:"version,omitempty"`
 	AtLimit  bool                   `protobuf:"varint,5,opt,name=at_limit,json=atLimit,proto3" json:"at_limit,omitempty"`
 	AtMaxAge bool                   `protobuf:"varint,6,opt,name=at_max_age,json=atMaxAge,proto3" json:"at_max_age,omitempty"`
+	Fence    uint64                 `protobuf:"varint,130,opt,name=fence,proto3" json:"fence,omitempty"`
 	// Set only in a record.
 	MinVersion    uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1493,6 +1494,13 @@ func (x *ShardStatus) GetAtMaxAge() bool {
 		return x.AtMaxAge
 	}
 	return false
+}
+
+func (x *ShardStatus) GetFence() uint64 {
+	if x != nil {
+		return x.Fence
+	}
+	return 0
 }
 
 func (x *ShardStatus) GetMinVersion() uint32 {
@@ -2439,7 +2447,7 @@ const file_shard_proto_rawDesc = "" +
 	"\x12ShardRefusalRecord\x12,\n" +
 	"\arefusal\x18\x01 \x01(\v2\x12.posthouse.RefusalR\arefusal\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xd0\x01\n" +
+	"minVersion\"\xe7\x01\n" +
 	"\vShardStatus\x12\x16\n" +
 	"\x06paused\x18\x01 \x01(\x03R\x06paused\x12\x1b\n" +
 	"\tpaused_at\x18\x02 \x01(\x03R\bpausedAt\x12\x18\n" +
@@ -2447,7 +2455,8 @@ const file_shard_proto_rawDesc = "" +
 	"\aversion\x18\x04 \x01(\x04R\aversion\x12\x19\n" +
 	"\bat_limit\x18\x05 \x01(\bR\aatLimit\x12\x1c\n" +
 	"\n" +
-	"at_max_age\x18\x06 \x01(\bR\batMaxAge\x12\x1f\n" +
+	"at_max_age\x18\x06 \x01(\bR\batMaxAge\x12\x15\n" +
+	"\x05fence\x18\x82\x01 \x01(\x04R\x05fence\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\"\xf7\x01\n" +
 	"\x11ShardHeaderRecord\x12\x19\n" +

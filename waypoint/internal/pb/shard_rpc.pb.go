@@ -408,6 +408,160 @@ func (x *CursorRefusal) GetError() *RequestError {
 	return nil
 }
 
+// CheckLinksRequest asks which subscriptions are in use: they have a link, or a router that may be about to reattach one.
+type CheckLinksRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Checks        []*LinkCheck           `protobuf:"bytes,1,rep,name=checks,proto3" json:"checks,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckLinksRequest) Reset() {
+	*x = CheckLinksRequest{}
+	mi := &file_shard_rpc_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckLinksRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckLinksRequest) ProtoMessage() {}
+
+func (x *CheckLinksRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_shard_rpc_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckLinksRequest.ProtoReflect.Descriptor instead.
+func (*CheckLinksRequest) Descriptor() ([]byte, []int) {
+	return file_shard_rpc_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *CheckLinksRequest) GetChecks() []*LinkCheck {
+	if x != nil {
+		return x.Checks
+	}
+	return nil
+}
+
+// LinkCheck is one subscription of a CheckLinksRequest.
+type LinkCheck struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Sub   uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
+	// If the subscription is not in use, it refuses all generations up to fence from then on. The leader responds once
+	// that is applied.
+	Fence uint64 `protobuf:"varint,2,opt,name=fence,proto3" json:"fence,omitempty"`
+	// router_lost means that the router of an exclusive subscription's latest link has no lease.
+	RouterLost    bool `protobuf:"varint,3,opt,name=router_lost,json=routerLost,proto3" json:"router_lost,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LinkCheck) Reset() {
+	*x = LinkCheck{}
+	mi := &file_shard_rpc_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LinkCheck) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LinkCheck) ProtoMessage() {}
+
+func (x *LinkCheck) ProtoReflect() protoreflect.Message {
+	mi := &file_shard_rpc_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LinkCheck.ProtoReflect.Descriptor instead.
+func (*LinkCheck) Descriptor() ([]byte, []int) {
+	return file_shard_rpc_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *LinkCheck) GetSub() uint64 {
+	if x != nil {
+		return x.Sub
+	}
+	return 0
+}
+
+func (x *LinkCheck) GetFence() uint64 {
+	if x != nil {
+		return x.Fence
+	}
+	return 0
+}
+
+func (x *LinkCheck) GetRouterLost() bool {
+	if x != nil {
+		return x.RouterLost
+	}
+	return false
+}
+
+// CheckLinksResponse responds to CheckLinksRequest. A subscription without a cursor is not in use.
+type CheckLinksResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	InUse         []uint64               `protobuf:"varint,1,rep,packed,name=in_use,json=inUse,proto3" json:"in_use,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckLinksResponse) Reset() {
+	*x = CheckLinksResponse{}
+	mi := &file_shard_rpc_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckLinksResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckLinksResponse) ProtoMessage() {}
+
+func (x *CheckLinksResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_shard_rpc_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckLinksResponse.ProtoReflect.Descriptor instead.
+func (*CheckLinksResponse) Descriptor() ([]byte, []int) {
+	return file_shard_rpc_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *CheckLinksResponse) GetInUse() []uint64 {
+	if x != nil {
+		return x.InUse
+	}
+	return nil
+}
+
 // StatsRequest requests the statistics of some cursors, or of all if subs is empty.
 type StatsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -418,7 +572,7 @@ type StatsRequest struct {
 
 func (x *StatsRequest) Reset() {
 	*x = StatsRequest{}
-	mi := &file_shard_rpc_proto_msgTypes[5]
+	mi := &file_shard_rpc_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -430,7 +584,7 @@ func (x *StatsRequest) String() string {
 func (*StatsRequest) ProtoMessage() {}
 
 func (x *StatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[5]
+	mi := &file_shard_rpc_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -443,7 +597,7 @@ func (x *StatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatsRequest.ProtoReflect.Descriptor instead.
 func (*StatsRequest) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{5}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *StatsRequest) GetSubs() []uint64 {
@@ -463,7 +617,7 @@ type StatsResponse struct {
 
 func (x *StatsResponse) Reset() {
 	*x = StatsResponse{}
-	mi := &file_shard_rpc_proto_msgTypes[6]
+	mi := &file_shard_rpc_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -475,7 +629,7 @@ func (x *StatsResponse) String() string {
 func (*StatsResponse) ProtoMessage() {}
 
 func (x *StatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[6]
+	mi := &file_shard_rpc_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -488,7 +642,7 @@ func (x *StatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatsResponse.ProtoReflect.Descriptor instead.
 func (*StatsResponse) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{6}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *StatsResponse) GetStats() []*CursorStats {
@@ -543,7 +697,7 @@ type CursorStats struct {
 
 func (x *CursorStats) Reset() {
 	*x = CursorStats{}
-	mi := &file_shard_rpc_proto_msgTypes[7]
+	mi := &file_shard_rpc_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -555,7 +709,7 @@ func (x *CursorStats) String() string {
 func (*CursorStats) ProtoMessage() {}
 
 func (x *CursorStats) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[7]
+	mi := &file_shard_rpc_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -568,7 +722,7 @@ func (x *CursorStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CursorStats.ProtoReflect.Descriptor instead.
 func (*CursorStats) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{7}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *CursorStats) GetSub() uint64 {
@@ -743,7 +897,7 @@ type Amount struct {
 
 func (x *Amount) Reset() {
 	*x = Amount{}
-	mi := &file_shard_rpc_proto_msgTypes[8]
+	mi := &file_shard_rpc_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -755,7 +909,7 @@ func (x *Amount) String() string {
 func (*Amount) ProtoMessage() {}
 
 func (x *Amount) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[8]
+	mi := &file_shard_rpc_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -768,7 +922,7 @@ func (x *Amount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Amount.ProtoReflect.Descriptor instead.
 func (*Amount) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{8}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Amount) GetMessages() uint64 {
@@ -806,7 +960,7 @@ type Stall struct {
 
 func (x *Stall) Reset() {
 	*x = Stall{}
-	mi := &file_shard_rpc_proto_msgTypes[9]
+	mi := &file_shard_rpc_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -818,7 +972,7 @@ func (x *Stall) String() string {
 func (*Stall) ProtoMessage() {}
 
 func (x *Stall) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[9]
+	mi := &file_shard_rpc_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -831,7 +985,7 @@ func (x *Stall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stall.ProtoReflect.Descriptor instead.
 func (*Stall) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{9}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Stall) GetReason() string {
@@ -907,7 +1061,7 @@ type Forecast struct {
 
 func (x *Forecast) Reset() {
 	*x = Forecast{}
-	mi := &file_shard_rpc_proto_msgTypes[10]
+	mi := &file_shard_rpc_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -919,7 +1073,7 @@ func (x *Forecast) String() string {
 func (*Forecast) ProtoMessage() {}
 
 func (x *Forecast) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[10]
+	mi := &file_shard_rpc_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -932,7 +1086,7 @@ func (x *Forecast) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Forecast.ProtoReflect.Descriptor instead.
 func (*Forecast) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{10}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Forecast) GetWindowMs() uint64 {
@@ -981,7 +1135,7 @@ type Rate struct {
 
 func (x *Rate) Reset() {
 	*x = Rate{}
-	mi := &file_shard_rpc_proto_msgTypes[11]
+	mi := &file_shard_rpc_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -993,7 +1147,7 @@ func (x *Rate) String() string {
 func (*Rate) ProtoMessage() {}
 
 func (x *Rate) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[11]
+	mi := &file_shard_rpc_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1006,7 +1160,7 @@ func (x *Rate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rate.ProtoReflect.Descriptor instead.
 func (*Rate) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{11}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Rate) GetMessages() float64 {
@@ -1033,7 +1187,7 @@ type DryRunLimitsRequest struct {
 
 func (x *DryRunLimitsRequest) Reset() {
 	*x = DryRunLimitsRequest{}
-	mi := &file_shard_rpc_proto_msgTypes[12]
+	mi := &file_shard_rpc_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1045,7 +1199,7 @@ func (x *DryRunLimitsRequest) String() string {
 func (*DryRunLimitsRequest) ProtoMessage() {}
 
 func (x *DryRunLimitsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[12]
+	mi := &file_shard_rpc_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1058,7 +1212,7 @@ func (x *DryRunLimitsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DryRunLimitsRequest.ProtoReflect.Descriptor instead.
 func (*DryRunLimitsRequest) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{12}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DryRunLimitsRequest) GetLimits() []*CursorLimits {
@@ -1079,7 +1233,7 @@ type DryRunLimitsResponse struct {
 
 func (x *DryRunLimitsResponse) Reset() {
 	*x = DryRunLimitsResponse{}
-	mi := &file_shard_rpc_proto_msgTypes[13]
+	mi := &file_shard_rpc_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1091,7 +1245,7 @@ func (x *DryRunLimitsResponse) String() string {
 func (*DryRunLimitsResponse) ProtoMessage() {}
 
 func (x *DryRunLimitsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[13]
+	mi := &file_shard_rpc_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1104,7 +1258,7 @@ func (x *DryRunLimitsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DryRunLimitsResponse.ProtoReflect.Descriptor instead.
 func (*DryRunLimitsResponse) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{13}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DryRunLimitsResponse) GetResults() []*DryRunResult {
@@ -1126,7 +1280,7 @@ type DryRunResult struct {
 
 func (x *DryRunResult) Reset() {
 	*x = DryRunResult{}
-	mi := &file_shard_rpc_proto_msgTypes[14]
+	mi := &file_shard_rpc_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1138,7 +1292,7 @@ func (x *DryRunResult) String() string {
 func (*DryRunResult) ProtoMessage() {}
 
 func (x *DryRunResult) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[14]
+	mi := &file_shard_rpc_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1151,7 +1305,7 @@ func (x *DryRunResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DryRunResult.ProtoReflect.Descriptor instead.
 func (*DryRunResult) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{14}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *DryRunResult) GetMessages() uint64 {
@@ -1182,7 +1336,7 @@ type PeekRequest struct {
 
 func (x *PeekRequest) Reset() {
 	*x = PeekRequest{}
-	mi := &file_shard_rpc_proto_msgTypes[15]
+	mi := &file_shard_rpc_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1194,7 +1348,7 @@ func (x *PeekRequest) String() string {
 func (*PeekRequest) ProtoMessage() {}
 
 func (x *PeekRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[15]
+	mi := &file_shard_rpc_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1207,7 +1361,7 @@ func (x *PeekRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeekRequest.ProtoReflect.Descriptor instead.
 func (*PeekRequest) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{15}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *PeekRequest) GetSub() uint64 {
@@ -1243,7 +1397,7 @@ type PeekResponse struct {
 
 func (x *PeekResponse) Reset() {
 	*x = PeekResponse{}
-	mi := &file_shard_rpc_proto_msgTypes[16]
+	mi := &file_shard_rpc_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1255,7 +1409,7 @@ func (x *PeekResponse) String() string {
 func (*PeekResponse) ProtoMessage() {}
 
 func (x *PeekResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[16]
+	mi := &file_shard_rpc_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1268,7 +1422,7 @@ func (x *PeekResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeekResponse.ProtoReflect.Descriptor instead.
 func (*PeekResponse) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{16}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *PeekResponse) GetMessages() []*PeekedMessage {
@@ -1310,7 +1464,7 @@ type PeekedMessage struct {
 
 func (x *PeekedMessage) Reset() {
 	*x = PeekedMessage{}
-	mi := &file_shard_rpc_proto_msgTypes[17]
+	mi := &file_shard_rpc_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1322,7 +1476,7 @@ func (x *PeekedMessage) String() string {
 func (*PeekedMessage) ProtoMessage() {}
 
 func (x *PeekedMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[17]
+	mi := &file_shard_rpc_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1335,7 +1489,7 @@ func (x *PeekedMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeekedMessage.ProtoReflect.Descriptor instead.
 func (*PeekedMessage) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{17}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *PeekedMessage) GetSeq() uint64 {
@@ -1414,7 +1568,7 @@ type DropMessagesRequest struct {
 
 func (x *DropMessagesRequest) Reset() {
 	*x = DropMessagesRequest{}
-	mi := &file_shard_rpc_proto_msgTypes[18]
+	mi := &file_shard_rpc_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1426,7 +1580,7 @@ func (x *DropMessagesRequest) String() string {
 func (*DropMessagesRequest) ProtoMessage() {}
 
 func (x *DropMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[18]
+	mi := &file_shard_rpc_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1439,7 +1593,7 @@ func (x *DropMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropMessagesRequest.ProtoReflect.Descriptor instead.
 func (*DropMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{18}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *DropMessagesRequest) GetSub() uint64 {
@@ -1476,7 +1630,7 @@ type DropMessagesResponse struct {
 
 func (x *DropMessagesResponse) Reset() {
 	*x = DropMessagesResponse{}
-	mi := &file_shard_rpc_proto_msgTypes[19]
+	mi := &file_shard_rpc_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1488,7 +1642,7 @@ func (x *DropMessagesResponse) String() string {
 func (*DropMessagesResponse) ProtoMessage() {}
 
 func (x *DropMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[19]
+	mi := &file_shard_rpc_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1501,7 +1655,7 @@ func (x *DropMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropMessagesResponse.ProtoReflect.Descriptor instead.
 func (*DropMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{19}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *DropMessagesResponse) GetTotal() uint64 {
@@ -1529,7 +1683,7 @@ type DryRunDropRequest struct {
 
 func (x *DryRunDropRequest) Reset() {
 	*x = DryRunDropRequest{}
-	mi := &file_shard_rpc_proto_msgTypes[20]
+	mi := &file_shard_rpc_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1541,7 +1695,7 @@ func (x *DryRunDropRequest) String() string {
 func (*DryRunDropRequest) ProtoMessage() {}
 
 func (x *DryRunDropRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[20]
+	mi := &file_shard_rpc_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1554,7 +1708,7 @@ func (x *DryRunDropRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DryRunDropRequest.ProtoReflect.Descriptor instead.
 func (*DryRunDropRequest) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{20}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *DryRunDropRequest) GetDrop() *DropMessagesRequest {
@@ -1579,7 +1733,7 @@ type DryRunDropResponse struct {
 
 func (x *DryRunDropResponse) Reset() {
 	*x = DryRunDropResponse{}
-	mi := &file_shard_rpc_proto_msgTypes[21]
+	mi := &file_shard_rpc_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1591,7 +1745,7 @@ func (x *DryRunDropResponse) String() string {
 func (*DryRunDropResponse) ProtoMessage() {}
 
 func (x *DryRunDropResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[21]
+	mi := &file_shard_rpc_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1604,7 +1758,7 @@ func (x *DryRunDropResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DryRunDropResponse.ProtoReflect.Descriptor instead.
 func (*DryRunDropResponse) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{21}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *DryRunDropResponse) GetMessages() uint64 {
@@ -1649,7 +1803,7 @@ type PauseRequest struct {
 
 func (x *PauseRequest) Reset() {
 	*x = PauseRequest{}
-	mi := &file_shard_rpc_proto_msgTypes[22]
+	mi := &file_shard_rpc_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1661,7 +1815,7 @@ func (x *PauseRequest) String() string {
 func (*PauseRequest) ProtoMessage() {}
 
 func (x *PauseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[22]
+	mi := &file_shard_rpc_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1674,7 +1828,7 @@ func (x *PauseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseRequest.ProtoReflect.Descriptor instead.
 func (*PauseRequest) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{22}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *PauseRequest) GetSub() uint64 {
@@ -1721,7 +1875,7 @@ type RequeueRequest struct {
 
 func (x *RequeueRequest) Reset() {
 	*x = RequeueRequest{}
-	mi := &file_shard_rpc_proto_msgTypes[23]
+	mi := &file_shard_rpc_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1733,7 +1887,7 @@ func (x *RequeueRequest) String() string {
 func (*RequeueRequest) ProtoMessage() {}
 
 func (x *RequeueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[23]
+	mi := &file_shard_rpc_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1746,7 +1900,7 @@ func (x *RequeueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequeueRequest.ProtoReflect.Descriptor instead.
 func (*RequeueRequest) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{23}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RequeueRequest) GetSub() uint64 {
@@ -1820,7 +1974,7 @@ type RequeueResponse struct {
 
 func (x *RequeueResponse) Reset() {
 	*x = RequeueResponse{}
-	mi := &file_shard_rpc_proto_msgTypes[24]
+	mi := &file_shard_rpc_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1832,7 +1986,7 @@ func (x *RequeueResponse) String() string {
 func (*RequeueResponse) ProtoMessage() {}
 
 func (x *RequeueResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[24]
+	mi := &file_shard_rpc_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1845,7 +1999,7 @@ func (x *RequeueResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequeueResponse.ProtoReflect.Descriptor instead.
 func (*RequeueResponse) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{24}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *RequeueResponse) GetRequeued() uint64 {
@@ -1889,7 +2043,7 @@ type RequeueFailure struct {
 
 func (x *RequeueFailure) Reset() {
 	*x = RequeueFailure{}
-	mi := &file_shard_rpc_proto_msgTypes[25]
+	mi := &file_shard_rpc_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1901,7 +2055,7 @@ func (x *RequeueFailure) String() string {
 func (*RequeueFailure) ProtoMessage() {}
 
 func (x *RequeueFailure) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[25]
+	mi := &file_shard_rpc_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1914,7 +2068,7 @@ func (x *RequeueFailure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequeueFailure.ProtoReflect.Descriptor instead.
 func (*RequeueFailure) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{25}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *RequeueFailure) GetSeq() uint64 {
@@ -1970,7 +2124,16 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\x0fexpected_number\x18\x02 \x01(\x04R\x0eexpectedNumber\"P\n" +
 	"\rCursorRefusal\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12-\n" +
-	"\x05error\x18\x02 \x01(\v2\x17.posthouse.RequestErrorR\x05error\"\"\n" +
+	"\x05error\x18\x02 \x01(\v2\x17.posthouse.RequestErrorR\x05error\"A\n" +
+	"\x11CheckLinksRequest\x12,\n" +
+	"\x06checks\x18\x01 \x03(\v2\x14.posthouse.LinkCheckR\x06checks\"T\n" +
+	"\tLinkCheck\x12\x10\n" +
+	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x14\n" +
+	"\x05fence\x18\x02 \x01(\x04R\x05fence\x12\x1f\n" +
+	"\vrouter_lost\x18\x03 \x01(\bR\n" +
+	"routerLost\"+\n" +
+	"\x12CheckLinksResponse\x12\x15\n" +
+	"\x06in_use\x18\x01 \x03(\x04R\x05inUse\"\"\n" +
 	"\fStatsRequest\x12\x12\n" +
 	"\x04subs\x18\x01 \x03(\x04R\x04subs\"=\n" +
 	"\rStatsResponse\x12,\n" +
@@ -2103,62 +2266,66 @@ func file_shard_rpc_proto_rawDescGZIP() []byte {
 	return file_shard_rpc_proto_rawDescData
 }
 
-var file_shard_rpc_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_shard_rpc_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
 var file_shard_rpc_proto_goTypes = []any{
 	(*UpdateCursorsRequest)(nil),  // 0: posthouse.UpdateCursorsRequest
 	(*StartCursor)(nil),           // 1: posthouse.StartCursor
 	(*CursorLimits)(nil),          // 2: posthouse.CursorLimits
 	(*UpdateCursorsResponse)(nil), // 3: posthouse.UpdateCursorsResponse
 	(*CursorRefusal)(nil),         // 4: posthouse.CursorRefusal
-	(*StatsRequest)(nil),          // 5: posthouse.StatsRequest
-	(*StatsResponse)(nil),         // 6: posthouse.StatsResponse
-	(*CursorStats)(nil),           // 7: posthouse.CursorStats
-	(*Amount)(nil),                // 8: posthouse.Amount
-	(*Stall)(nil),                 // 9: posthouse.Stall
-	(*Forecast)(nil),              // 10: posthouse.Forecast
-	(*Rate)(nil),                  // 11: posthouse.Rate
-	(*DryRunLimitsRequest)(nil),   // 12: posthouse.DryRunLimitsRequest
-	(*DryRunLimitsResponse)(nil),  // 13: posthouse.DryRunLimitsResponse
-	(*DryRunResult)(nil),          // 14: posthouse.DryRunResult
-	(*PeekRequest)(nil),           // 15: posthouse.PeekRequest
-	(*PeekResponse)(nil),          // 16: posthouse.PeekResponse
-	(*PeekedMessage)(nil),         // 17: posthouse.PeekedMessage
-	(*DropMessagesRequest)(nil),   // 18: posthouse.DropMessagesRequest
-	(*DropMessagesResponse)(nil),  // 19: posthouse.DropMessagesResponse
-	(*DryRunDropRequest)(nil),     // 20: posthouse.DryRunDropRequest
-	(*DryRunDropResponse)(nil),    // 21: posthouse.DryRunDropResponse
-	(*PauseRequest)(nil),          // 22: posthouse.PauseRequest
-	(*RequeueRequest)(nil),        // 23: posthouse.RequeueRequest
-	(*RequeueResponse)(nil),       // 24: posthouse.RequeueResponse
-	(*RequeueFailure)(nil),        // 25: posthouse.RequeueFailure
-	nil,                           // 26: posthouse.CursorStats.CausesEntry
-	nil,                           // 27: posthouse.DryRunResult.CausesEntry
-	(*RequestError)(nil),          // 28: posthouse.RequestError
+	(*CheckLinksRequest)(nil),     // 5: posthouse.CheckLinksRequest
+	(*LinkCheck)(nil),             // 6: posthouse.LinkCheck
+	(*CheckLinksResponse)(nil),    // 7: posthouse.CheckLinksResponse
+	(*StatsRequest)(nil),          // 8: posthouse.StatsRequest
+	(*StatsResponse)(nil),         // 9: posthouse.StatsResponse
+	(*CursorStats)(nil),           // 10: posthouse.CursorStats
+	(*Amount)(nil),                // 11: posthouse.Amount
+	(*Stall)(nil),                 // 12: posthouse.Stall
+	(*Forecast)(nil),              // 13: posthouse.Forecast
+	(*Rate)(nil),                  // 14: posthouse.Rate
+	(*DryRunLimitsRequest)(nil),   // 15: posthouse.DryRunLimitsRequest
+	(*DryRunLimitsResponse)(nil),  // 16: posthouse.DryRunLimitsResponse
+	(*DryRunResult)(nil),          // 17: posthouse.DryRunResult
+	(*PeekRequest)(nil),           // 18: posthouse.PeekRequest
+	(*PeekResponse)(nil),          // 19: posthouse.PeekResponse
+	(*PeekedMessage)(nil),         // 20: posthouse.PeekedMessage
+	(*DropMessagesRequest)(nil),   // 21: posthouse.DropMessagesRequest
+	(*DropMessagesResponse)(nil),  // 22: posthouse.DropMessagesResponse
+	(*DryRunDropRequest)(nil),     // 23: posthouse.DryRunDropRequest
+	(*DryRunDropResponse)(nil),    // 24: posthouse.DryRunDropResponse
+	(*PauseRequest)(nil),          // 25: posthouse.PauseRequest
+	(*RequeueRequest)(nil),        // 26: posthouse.RequeueRequest
+	(*RequeueResponse)(nil),       // 27: posthouse.RequeueResponse
+	(*RequeueFailure)(nil),        // 28: posthouse.RequeueFailure
+	nil,                           // 29: posthouse.CursorStats.CausesEntry
+	nil,                           // 30: posthouse.DryRunResult.CausesEntry
+	(*RequestError)(nil),          // 31: posthouse.RequestError
 }
 var file_shard_rpc_proto_depIdxs = []int32{
 	1,  // 0: posthouse.UpdateCursorsRequest.start:type_name -> posthouse.StartCursor
 	2,  // 1: posthouse.UpdateCursorsRequest.limits:type_name -> posthouse.CursorLimits
 	4,  // 2: posthouse.UpdateCursorsResponse.refused:type_name -> posthouse.CursorRefusal
-	28, // 3: posthouse.CursorRefusal.error:type_name -> posthouse.RequestError
-	7,  // 4: posthouse.StatsResponse.stats:type_name -> posthouse.CursorStats
-	26, // 5: posthouse.CursorStats.causes:type_name -> posthouse.CursorStats.CausesEntry
-	9,  // 6: posthouse.CursorStats.stalls:type_name -> posthouse.Stall
-	8,  // 7: posthouse.CursorStats.lost:type_name -> posthouse.Amount
-	10, // 8: posthouse.CursorStats.forecast:type_name -> posthouse.Forecast
-	11, // 9: posthouse.Forecast.in:type_name -> posthouse.Rate
-	11, // 10: posthouse.Forecast.out:type_name -> posthouse.Rate
-	2,  // 11: posthouse.DryRunLimitsRequest.limits:type_name -> posthouse.CursorLimits
-	14, // 12: posthouse.DryRunLimitsResponse.results:type_name -> posthouse.DryRunResult
-	27, // 13: posthouse.DryRunResult.causes:type_name -> posthouse.DryRunResult.CausesEntry
-	17, // 14: posthouse.PeekResponse.messages:type_name -> posthouse.PeekedMessage
-	18, // 15: posthouse.DryRunDropRequest.drop:type_name -> posthouse.DropMessagesRequest
-	25, // 16: posthouse.RequeueResponse.failed:type_name -> posthouse.RequeueFailure
-	8,  // 17: posthouse.DryRunResult.CausesEntry.value:type_name -> posthouse.Amount
-	18, // [18:18] is the sub-list for method output_type
-	18, // [18:18] is the sub-list for method input_type
-	18, // [18:18] is the sub-list for extension type_name
-	18, // [18:18] is the sub-list for extension extendee
-	0,  // [0:18] is the sub-list for field type_name
+	31, // 3: posthouse.CursorRefusal.error:type_name -> posthouse.RequestError
+	6,  // 4: posthouse.CheckLinksRequest.checks:type_name -> posthouse.LinkCheck
+	10, // 5: posthouse.StatsResponse.stats:type_name -> posthouse.CursorStats
+	29, // 6: posthouse.CursorStats.causes:type_name -> posthouse.CursorStats.CausesEntry
+	12, // 7: posthouse.CursorStats.stalls:type_name -> posthouse.Stall
+	11, // 8: posthouse.CursorStats.lost:type_name -> posthouse.Amount
+	13, // 9: posthouse.CursorStats.forecast:type_name -> posthouse.Forecast
+	14, // 10: posthouse.Forecast.in:type_name -> posthouse.Rate
+	14, // 11: posthouse.Forecast.out:type_name -> posthouse.Rate
+	2,  // 12: posthouse.DryRunLimitsRequest.limits:type_name -> posthouse.CursorLimits
+	17, // 13: posthouse.DryRunLimitsResponse.results:type_name -> posthouse.DryRunResult
+	30, // 14: posthouse.DryRunResult.causes:type_name -> posthouse.DryRunResult.CausesEntry
+	20, // 15: posthouse.PeekResponse.messages:type_name -> posthouse.PeekedMessage
+	21, // 16: posthouse.DryRunDropRequest.drop:type_name -> posthouse.DropMessagesRequest
+	28, // 17: posthouse.RequeueResponse.failed:type_name -> posthouse.RequeueFailure
+	11, // 18: posthouse.DryRunResult.CausesEntry.value:type_name -> posthouse.Amount
+	19, // [19:19] is the sub-list for method output_type
+	19, // [19:19] is the sub-list for method input_type
+	19, // [19:19] is the sub-list for extension type_name
+	19, // [19:19] is the sub-list for extension extendee
+	0,  // [0:19] is the sub-list for field type_name
 }
 
 func init() { file_shard_rpc_proto_init() }
@@ -2173,7 +2340,7 @@ func file_shard_rpc_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shard_rpc_proto_rawDesc), len(file_shard_rpc_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   28,
+			NumMessages:   31,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

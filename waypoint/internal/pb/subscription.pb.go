@@ -32,7 +32,11 @@ type Identity struct {
 	// If name is set, container_id and link_name only describe the requesting link.
 	Name string `protobuf:"bytes,4,opt,name=name,proto3" json:"name,omitempty"`
 	// queue marks the operator-owned subscription that backs the queue at address `name`. Clients cannot reach it by name.
-	Queue         bool `protobuf:"varint,5,opt,name=queue,proto3" json:"queue,omitempty"`
+	Queue bool `protobuf:"varint,5,opt,name=queue,proto3" json:"queue,omitempty"`
+	// shared marks a subscription, other than a queue, for whose messages several links compete. volatile marks a shared
+	// one that ends with its last link. They never change, and do not distinguish two subscriptions of the same name.
+	Shared        bool `protobuf:"varint,130,opt,name=shared,proto3" json:"shared,omitempty"`
+	Volatile      bool `protobuf:"varint,131,opt,name=volatile,proto3" json:"volatile,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -98,6 +102,20 @@ func (x *Identity) GetName() string {
 func (x *Identity) GetQueue() bool {
 	if x != nil {
 		return x.Queue
+	}
+	return false
+}
+
+func (x *Identity) GetShared() bool {
+	if x != nil {
+		return x.Shared
+	}
+	return false
+}
+
+func (x *Identity) GetVolatile() bool {
+	if x != nil {
+		return x.Volatile
 	}
 	return false
 }
@@ -287,13 +305,15 @@ var File_subscription_proto protoreflect.FileDescriptor
 
 const file_subscription_proto_rawDesc = "" +
 	"\n" +
-	"\x12subscription.proto\x12\tposthouse\"\x8a\x01\n" +
+	"\x12subscription.proto\x12\tposthouse\"\xc0\x01\n" +
 	"\bIdentity\x12\x14\n" +
 	"\x05owner\x18\x01 \x01(\tR\x05owner\x12!\n" +
 	"\fcontainer_id\x18\x02 \x01(\tR\vcontainerId\x12\x1b\n" +
 	"\tlink_name\x18\x03 \x01(\tR\blinkName\x12\x12\n" +
 	"\x04name\x18\x04 \x01(\tR\x04name\x12\x14\n" +
-	"\x05queue\x18\x05 \x01(\bR\x05queue\"\x87\x01\n" +
+	"\x05queue\x18\x05 \x01(\bR\x05queue\x12\x17\n" +
+	"\x06shared\x18\x82\x01 \x01(\bR\x06shared\x12\x1b\n" +
+	"\bvolatile\x18\x83\x01 \x01(\bR\bvolatile\"\x87\x01\n" +
 	"\bTerminus\x12\x18\n" +
 	"\adurable\x18\x01 \x01(\rR\adurable\x12#\n" +
 	"\rexpiry_policy\x18\x02 \x01(\tR\fexpiryPolicy\x12\x18\n" +

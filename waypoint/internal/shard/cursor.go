@@ -70,6 +70,8 @@ const (
 	dirtyStatus
 )
 
+func (c *cursor) isQueue() bool { return c.shared && c.owner == model.QueueOwner }
+
 func (c *cursor) backlog() Totals { return c.end().Totals.Sub(c.settledTotals) }
 
 // settled reports whether the message at seq is acknowledged, dropped, or past the cursor's suspension.

@@ -19,13 +19,13 @@ func (m *Machine) Overflowing(topic uint64, at Totals) []uint64 {
 	return slices.Compact(subs)
 }
 
-// SharedOn returns the shared subscription of an address. There is at most one, and it has no selector.
-func (m *Machine) SharedOn(address string) (sub uint64, ok bool) {
+// QueueOn returns the subscription that is the queue at an address. There is at most one, and it has no selector.
+func (m *Machine) QueueOn(address string) (sub uint64, ok bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if t := m.topics[Unfiltered(address)]; t != nil {
 		for _, c := range t.cursors {
-			if c.shared {
+			if c.isQueue() {
 				return c.sub, true
 			}
 		}

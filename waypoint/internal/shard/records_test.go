@@ -127,7 +127,7 @@ func replicaWithEveryRecord(t testing.TB) (*replica, []storedRecord) {
 				Reason: 1, Limit: 2, Used: 3, RetryAfterMs: 4}},
 		},
 		SuspendCursor: []SuspendCursor{{Sub: 1, Cause: model.CauseSuspended, At: m[3].end()}},
-		SetStatus:     []SetStatus{{Sub: 1, Status: SubscriptionStatus{1, 2, true, 3, true, true}}},
+		SetStatus:     []SetStatus{{Sub: 1, Status: SubscriptionStatus{Paused: 1, PausedAt: 2, Removed: true, Version: 3, AtLimit: true, AtMaxAge: true}}},
 	})
 	var records []storedRecord
 	for _, kind := range keyKinds {

@@ -74,6 +74,8 @@ type SubscriptionStatus struct {
 	AtLimit bool
 	// AtMaxAge is set between the events that report the start and end of losses to max-age.
 	AtMaxAge bool
+	// Fence is the highest link generation that is refused because the subscription was about to be removed as unused.
+	Fence uint64
 }
 
 // Holder is a link that may hold deliveries. For a shared subscription it stands for all links of a router, and Gen is

@@ -23,6 +23,7 @@ import (
 type sub struct {
 	*common
 	durable     string
+	shared      bool
 	containerID string
 	limits      model.Limits
 	count       int
@@ -58,10 +59,12 @@ address and a tab.
 
 With --durable NAME the subscription outlives the command. Messages are stored within its limits, and delivered when NAME
 subscribes again at any node. Messages lost to a limit or a partition are reported before the next message.
-Exiting (Ctrl-C, --count, --idle) keeps the subscription, unless you pass --unsubscribe.`,
+Exiting (Ctrl-C, --count, --idle) keeps the subscription, unless you pass --unsubscribe.
+With --shared several commands attach to NAME at once, and each message goes to one of them.`,
 		Example: `  posthouse sub orders
   posthouse sub orders --durable billing --max-messages 100000 --max-age 3d
   posthouse sub orders --durable billing --count 10 --output json
+  posthouse sub orders --durable workers --shared
   posthouse sub orders --selector "priority = 'high'"
   posthouse sub 'orders.#'
   posthouse sub orders --count 1 --trace frames
@@ -70,6 +73,7 @@ Exiting (Ctrl-C, --count, --idle) keeps the subscription, unless you pass --unsu
 	}
 	f := cmd.Flags()
 	f.StringVar(&s.durable, "durable", "", "name of the durable subscription to create or resume")
+	f.BoolVar(&s.shared, "shared", false, "share the durable subscription with other consumers")
 	f.StringVar(&s.containerID, "container-id", "", "container-id of the connection (default: random)")
 	readLimits := limitFlags(f, &s.limits)
 	f.IntVarP(&s.count, "count", "n", 0, "exit after this many messages")
@@ -85,6 +89,9 @@ Exiting (Ctrl-C, --count, --idle) keeps the subscription, unless you pass --unsu
 		}
 		if s.durable == "" && s.limits != (model.Limits{}) {
 			return usage("limits require --durable NAME")
+		}
+		if s.shared && (s.durable == "" || s.snippet != "") {
+			return usage("--shared requires --durable NAME, and does not work with --print")
 		}
 		if s.unsubscribe && s.durable == "" {
 			return usage("--unsubscribe requires --durable NAME")
@@ -119,6 +126,7 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 	}
 	defer conn.Close()
 	subscription := amqpclient.Subscription{Address: address, Durable: s.durable, Limits: linkLimits(s.limits), Credit: s.credit}
+	subscription.Shared, subscription.Remove = s.shared, s.unsubscribe
 	if s.count > 0 {
 		subscription.Credit = -1 // receive grants it
 	}

@@ -108,16 +108,19 @@ func newSubscriptionCreate(c *common, owner *string) *cobra.Command {
 A client attaches to it with the link property posthouse:subscription=NAME, as "posthouse sub ADDRESS --durable NAME" does.
 Only its owner can attach. --owner is required, except on a node without logins, where the default is "anonymous".`,
 		Example: `  posthouse subscription create billing orders --max-messages 50000 --max-age 3d
+  posthouse subscription create workers orders --shared
   posthouse subscription create urgent orders --selector "priority = 'high' AND region = 'eu'"`,
 		Args: cobra.ExactArgs(2),
 	}
 	readLimits := limitFlags(cmd.Flags(), &limits)
 	selector := cmd.Flags().String("selector", "", selectorUsage)
+	shared := cmd.Flags().Bool("shared", false, "let several consumers attach; each message goes to one of them")
 	cmd.RunE = runAndPrint(c, func(ctx context.Context, args []string) (admin.Subscription, error) {
 		if err := readLimits(); err != nil {
 			return admin.Subscription{}, err
 		}
 		request := admin.CreateSubscriptionRequest{Name: args[0], Address: args[1], Selector: *selector, Owner: *owner, Limits: limits}
+		request.Shared = *shared
 		s, err := c.admin.CreateSubscription(ctx, request)
 		if err == nil {
 			warnIgnoredLimits(cmd.ErrOrStderr(), limits, s.Limits, "the subscription already existed or the policy caps it")
@@ -173,9 +176,9 @@ Limits set here override those that the subscriber requests, until --reset clear
 	return cmd
 }
 
-// attachmentText returns the node of a subscription's subscriber, or the number of a queue's consumers.
+// attachmentText returns the node of a subscription's subscriber, or the number of consumers that share it.
 func attachmentText(s *admin.Subscription) string {
-	if s.Queue {
+	if s.Queue || s.Shared {
 		return counted(s.Consumers, "consumer")
 	}
 	return s.AttachedNode
@@ -187,8 +190,13 @@ func printSubscription(w io.Writer, s admin.Subscription) {
 	if s.Selector != "" {
 		t.row("  selector", printable(s.Selector))
 	}
-	if s.AutoCreated {
+	switch {
+	case s.AutoCreated:
 		t.row("  type", "queue, auto-created by a client")
+	case s.NonDurable:
+		t.row("  type", "shared, removed with its last consumer")
+	case s.Shared:
+		t.row("  type", "shared")
 	}
 	t.row("  state", s.State)
 	t.row("  created", s.Created.Local().Format(time.DateTime))

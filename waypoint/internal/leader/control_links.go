@@ -1,0 +1,88 @@
+package leader
+
+import (
+	"errors"
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// checkLinks handles pb.CheckLinksRequest. The checks run after the batch's attaches, so a link is either seen by its
+// check or refused by the fence.
+func (c *control) checkLinks(req *pb.CheckLinksRequest, reply replyFunc) {
+	var failure error
+	response, pending := new(pb.CheckLinksResponse), len(req.Checks)+1
+	done := func() {
+		switch pending--; {
+		case pending > 0:
+		case failure != nil:
+			reply(nil, failure)
+		default:
+			reply(response, nil)
+		}
+	}
+	for _, check := range req.Checks {
+		c.operations = append(c.operations, &operation{
+			sub: check.Sub,
+			collect: func(b *batch, cur *shard.Cursor) bool {
+				if c.links.inUse(b, cur, check.RouterLost) {
+					response.InUse = append(response.InUse, check.Sub)
+					return false
+				}
+				if check.Fence <= cur.Status.Fence {
+					return false
+				}
+				status := b.editStatus(cur)
+				status.Fence = max(status.Fence, check.Fence)
+				return true
+			},
+			respond: func(*shard.Cursor) { done() },
+			fail: func(err error) {
+				if e, ok := errors.AsType[*rpc.Error](err); !ok || e.Condition != condNotFound {
+					failure = err
+				}
+				done()
+			},
+		})
+	}
+	done()
+}
+
+// inUse reports whether a subscription has a link, or a router that may be about to reattach one. routerLost means that
+// the holder of an exclusive subscription has no lease.
+func (lm *linkManager) inUse(b *batch, cur *shard.Cursor, routerLost bool) bool {
+	c := lm.dispatcher.find(cur.Sub)
+	if cur.Shared {
+		if len(cur.Holders) > 0 {
+			c = lm.openCursor(cur.Sub) // only an open cursor finds out that its holders are dead
+		}
+		return c != nil && c.group.inUse()
+	}
+	switch {
+	case slices.ContainsFunc(b.cmd.Attach, func(a *shard.Attach) bool { return a.Sub == cur.Sub }):
+		return true
+	case c.hasExclusiveLink():
+		return !c.link.implicit && c.link.state != linkDetaching
+	}
+	return !routerLost && slices.ContainsFunc(cur.Holders, func(h shard.Holder) bool {
+		s := lm.holders.sessions.find(h.Router)
+		return s == nil || s.incarnation == h.Incarnation && !s.links.reattached
+	})
+}
+
+// inUse reports whether a link is attached or attaching, or a holder has yet to reattach its links.
+func (g *consumerGroup) inUse() bool {
+	for _, h := range g.holders {
+		if !h.reconciled || h.loading > 0 {
+			return true
+		}
+	}
+	for _, m := range g.members {
+		if m.link != nil && m.link.state != linkDetaching {
+			return true
+		}
+	}
+	return false
+}

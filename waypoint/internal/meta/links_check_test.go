@@ -1,0 +1,79 @@
+package meta
+
+import (
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+func sharedRequest(c *cluster, address string) *pb.OpenRequest {
+	in := attachRequest("l", address, c.routers[0])
+	in.Identity.Shared = true
+	return in
+}
+
+// setLink sets the router at which the shard has a link to a subscription, or "" for none.
+func (s *simShards) setLink(id uint64, router string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.links = map[uint64]string{id: router}
+}
+
+// afterFence runs f between the shard's next fence and its response.
+func (s *simShards) afterFence(f func()) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.onFence = f
+}
+
+// A link that attaches after the shard has found a subscription unused keeps it from being removed, replaced or expired.
+func TestG02AttachWinsAgainstRemovalAsUnused(t *testing.T) {
+	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
+		id := c.open(sharedRequest(c, "a")).Sub
+		attachMeanwhile := func() {
+			c.shards.setLink(id, "")
+			c.shards.afterFence(func() {
+				c.open(sharedRequest(c, "a"))
+				c.shards.setLink(id, "r")
+			})
+		}
+		attachMeanwhile()
+		wantRefused(t, send(c.sim, c.client, &pb.RemoveRequest{Sub: id, Owner: "anna"}), amqp.ErrCondResourceLocked, "in use")
+
+		attachMeanwhile()
+		other := sharedRequest(c, "a")
+		other.Selector = "x = 1"
+		wantRefused(t, send(c.sim, c.client, other), amqp.ErrCondPreconditionFailed, "in use")
+
+		expiring := sharedRequest(c, "a")
+		expiring.Limits = model.Limits{ExpiresAfterMS: 1}.Encode()
+		c.open(expiring)
+		attachMeanwhile()
+		time.Sleep(time.Minute)
+		if s, _ := c.machine().Subscription(id); s.State != Active || s.Gen != 5 {
+			t.Errorf("unexpected subscription %+v", s)
+		}
+	})
+}
+
+func TestSharedSubscriptionExpiresAfterItsLastLink(t *testing.T) {
+	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
+		in := sharedRequest(c, "a")
+		in.Terminus = &pb.Terminus{Durable: 2, ExpiryPolicy: "link-detach", Timeout: 60}
+		id := c.open(in).Sub
+		for _, router := range []string{"r", "r", "", "r", ""} { // a router may bring its link back without asking meta
+			c.shards.setLink(id, router)
+			time.Sleep(55 * time.Second)
+			if s, _ := c.machine().Subscription(id); s.State != Active || (s.DetachedAt == 0) != (router != "") {
+				t.Fatalf("with a link at %q: unexpected subscription %+v", router, s)
+			}
+		}
+		time.Sleep(10 * time.Second)
+		if s, ok := c.machine().Subscription(id); ok {
+			t.Errorf("it has not expired: %+v", s)
+		}
+	})
+}
