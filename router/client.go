@@ -10,13 +10,14 @@ import (
 	"github.com/posthouse/posthouse/router/internal/anycast"
 	"github.com/posthouse/posthouse/router/internal/edgeserver"
 	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/txn"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // clientConn is the endpoint.Handler of a client's connection, or of the links that an edge attaches for its clients.
-// The data of each link is a *forward.Publisher, a *consumer or a *durableLink.
+// The data of each link is a *forward.Publisher, a *consumer, a *durableLink or a *txn.Coordinator.
 type clientConn struct {
 	endpoint.BaseHandler
 	router       *Router
@@ -26,6 +27,7 @@ type clientConn struct {
 	entry        *connectionEntry // nil before Opened, and if the connection was refused
 	edge         *edgeserver.Conn // nil for a client's connection
 	login        *auth.Login      // nil for an edge's connection
+	transactions txn.Conn
 
 	mu          sync.Mutex                 // guards the fields below, which reauthorize uses from other goroutines
 	links       map[endpoint.Link]struct{} // those that count against Config.MaxLinks
@@ -93,7 +95,7 @@ func (h *clientConn) Attached(l endpoint.Link) {
 func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest) *amqp.Error {
 	switch {
 	case remote.Coordinator != nil:
-		return amqp.Errorf(amqp.ErrCondNotImplemented, "transactions are not supported")
+		return h.attachCoordinator(l)
 	case remote.OtherTarget != nil:
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "targets of this type are not supported")
 	case remote.Target == nil:
@@ -301,11 +303,18 @@ func directTarget(requested *amqp.Target) *amqp.Target {
 	return &t
 }
 
-// Delivered routes a published message.
+// Delivered routes a published message, or handles a request to a transaction coordinator.
 func (h *clientConn) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
-	if p, ok := r.Data().(*forward.Publisher); ok {
+	switch l := r.Data().(type) {
+	case *forward.Publisher:
 		h.router.metrics.published.Inc()
-		p.Delivered(d, r.Conn().Batch())
+		if state, ok := d.State.(amqp.TransactionalState); ok {
+			h.transactions.Post(state.TxnID, r, l, d)
+		} else {
+			l.Delivered(d, r.Conn().Batch())
+		}
+	case *txn.Coordinator:
+		l.Delivered(d)
 	}
 }
 
@@ -318,6 +327,9 @@ func (h *clientConn) SenderState(r *endpoint.Receiver, ref endpoint.DeliveryRef,
 
 // Outcome handles a subscriber's disposition.
 func (h *clientConn) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
+	if h.transactions.Concerns(o) && h.retire(s, o) {
+		return
+	}
 	switch l := s.Data().(type) {
 	case *consumer:
 		l.Outcome(o, s.Conn().Batch())
@@ -360,7 +372,12 @@ func (h *clientConn) Detached(l endpoint.Link, d endpoint.Detached) {
 	}
 	h.releaseName(l)
 	b := l.Conn().Batch()
+	if s, ok := l.(*endpoint.Sender); ok {
+		h.transactions.SourceDetached(s, d)
+	}
 	switch x := l.Data().(type) {
+	case *txn.Coordinator:
+		x.Detached(d)
 	case *forward.Publisher:
 		x.Close(d)
 	case *consumer:

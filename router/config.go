@@ -85,6 +85,9 @@ type Config struct {
 
 	SubscriberWindow Window // buffer for a client without credit; default 1,000 messages, 16 MiB, 10 s
 
+	// TransactionTimeout is how long a transaction may stay open after its first message or outcome. Default: 60 s.
+	TransactionTimeout time.Duration
+
 	// Drain is the period over which client connections are closed at shutdown. Default: all at once.
 	Drain time.Duration
 
@@ -136,8 +139,8 @@ func (c Config) Validate() error {
 		return errors.New("router: a connector requires Address and Cost")
 	case c.MaxConnections < 0 || c.MaxLinks < 0:
 		return errors.New("router: Config.MaxConnections and MaxLinks must not be negative")
-	case c.Drain < 0:
-		return errors.New("router: Config.Drain must not be negative")
+	case c.Drain < 0 || c.TransactionTimeout < 0:
+		return errors.New("router: Config.Drain and TransactionTimeout must not be negative")
 	case c.StreamThreshold != 0 && c.StreamThreshold < forward.MaxInline:
 		return errors.New("router: Config.StreamThreshold must be at least 1 MiB")
 	case c.LinkCredit < 0 || c.Memory < 0 || c.MaxMessageSize < 0:
@@ -161,6 +164,7 @@ func (c Config) withDefaults() Config {
 	c.PeerIdleTimeout = cmp.Or(c.PeerIdleTimeout, 3*time.Second/time.Duration(max(c.TimeScale, 1)))
 	c.activeTicks = cmp.Or(c.activeTicks, forward.ActiveTicks)
 	c.nearTimeout = cmp.Or(c.nearTimeout, anycast.NearTimeout)
+	c.TransactionTimeout = cmp.Or(c.TransactionTimeout, time.Minute)
 	c.commitTimeout = cmp.Or(c.commitTimeout, 30*time.Second)
 	if c.Store == nil {
 		c.Store = store.NoStore{}

@@ -10,6 +10,7 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/edgeserver"
 	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/txn"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/auth"
@@ -27,6 +28,7 @@ type durableLink struct {
 	presettle bool             // the client wants no settlement: a message is acknowledged once it is written
 	queue     bool             // the link is one of the competing receivers of a queue
 	edge      *edgeserver.Conn // set if the client is attached to an edge
+	txns      *txn.Conn        // the transactions of the link's connection
 	direct    *consumer        // what the link was before its address became a queue (joinQueue), or nil
 
 	mu           sync.Mutex
@@ -49,7 +51,7 @@ type durableLink struct {
 }
 
 func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durableLink {
-	d := &durableLink{router: h.router, link: l, edge: h.edge, request: store.SubscribeRequest{
+	d := &durableLink{router: h.router, link: l, edge: h.edge, txns: &h.transactions, request: store.SubscribeRequest{
 		Owner: forward.Owner(l.Conn()), ContainerID: l.Conn().Remote().ContainerID, LinkName: l.Name(),
 		Lookup: remote.Source == nil, Source: remote.Source, Properties: remote.Properties, Capabilities: remote.DesiredCapabilities,
 		MaxMessageSize: l.MaxMessageSize(),
@@ -396,6 +398,7 @@ func (d *durableLink) detached(how endpoint.Detached) {
 			releaseEnd()
 		}
 	}
+	sub = d.txns.AfterTransactions(d.link, sub)
 	sub.Detach(info, done)
 	_, keepOnClose := d.request.Properties[propOnClose]
 	if s := d.request.Source; s != nil && !d.request.Competes() && s.ExpiryPolicy != amqp.ExpireNever &&

@@ -13,6 +13,7 @@ import (
 // A revoked delivery no longer counts against the subscription's limits. In rcv-settle-mode second the link retains it
 // until the client sends an outcome, and is detached if too many accumulate.
 func (d *durableLink) Overdue(handles []store.Handle) {
+	handles = d.txns.Overdue(d.link, handles)
 	late := make(map[store.Handle]struct{}, len(handles))
 	for _, h := range handles {
 		late[h] = struct{}{}

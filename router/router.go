@@ -18,6 +18,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/peering"
 	"github.com/posthouse/posthouse/router/internal/syncutil"
+	"github.com/posthouse/posthouse/router/internal/txn"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/storage/tick"
@@ -37,6 +38,8 @@ type Router struct {
 	edges   *edgeserver.Server
 	uplink  *edge.Uplink // nil at an interior router
 	inbox   inbox
+
+	transactions *txn.Manager
 
 	limits      *clientLimits
 	drainer     *drainer
@@ -59,6 +62,7 @@ func New(cfg Config) (*Router, error) {
 		Node: cfg.Node, LinkCredit: cfg.LinkCredit, Memory: cfg.Memory, SubscriberWindow: cfg.SubscriberWindow, NodeWindow: nodeWindow,
 		ActiveTicks: cfg.activeTicks, Guard: cfg.Guard, Logger: cfg.Logger, Registerer: registerer,
 	})
+	r.transactions = txn.NewManager(r.fwd, cfg.TransactionTimeout, registerer)
 	local := &wire.Local{
 		Node: cfg.Node, Cluster: cfg.Cluster, Start: uint64(time.Now().UnixMicro()), MaxClientMessage: cfg.MaxMessageSize,
 		StreamThreshold: cfg.StreamThreshold, IdleTimeout: cfg.PeerIdleTimeout, Budget: r.fwd.Budget, Logger: cfg.Logger,
@@ -103,6 +107,7 @@ func (r *Router) SetStore(s store.Store, drain func()) {
 	r.store, r.drainStore = s, drain
 	r.fwd.SetStore(s)
 	r.edges.SetStore(s)
+	r.transactions.SetStore(s)
 }
 
 // SetEdgeState gives an edge its persistent state and loads the policies from it. Call it before Run.

@@ -45,7 +45,7 @@ func (w *writer) transferLocked(snd *Sender) {
 func (w *writer) appendTransferLocked(snd *Sender, d *outDelivery, first bool) (last bool) {
 	c := w.c
 	t := &w.transfer
-	*t = amqp.Transfer{Handle: snd.handle, Aborted: d.aborted}
+	*t = amqp.Transfer{Handle: snd.handle, Aborted: d.aborted, State: d.state}
 	if first {
 		t.DeliveryID = amqp.Some(d.id)
 		t.DeliveryTag = d.tag[:d.tagLen]

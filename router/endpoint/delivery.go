@@ -66,6 +66,8 @@ type Outgoing struct {
 	// Settled sends the delivery pre-settled, so no Outcome follows. It is ignored unless the link's snd-settle-mode is
 	// mixed or Resume is set.
 	Settled bool
+	// State, if set, is sent with every frame. It makes the delivery part of a transaction (4.4.1).
+	State amqp.DeliveryState
 	// Track requests one final Outcome even for a pre-settled delivery: Accepted once its last frame is written, or
 	// Lost if it never is.
 	Track bool

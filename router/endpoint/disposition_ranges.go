@@ -128,6 +128,9 @@ func sameState(a, b amqp.DeliveryState) bool {
 	case amqp.Accepted:
 		_, ok := b.(amqp.Accepted)
 		return ok
+	case amqp.TransactionalState:
+		b, ok := b.(amqp.TransactionalState)
+		return ok && slices.Equal(a.TxnID, b.TxnID) && sameState(a.Outcome, b.Outcome)
 	case amqp.Released:
 		_, ok := b.(amqp.Released)
 		return ok

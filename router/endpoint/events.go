@@ -54,6 +54,7 @@ const (
 	evStream
 	evResumed
 	evPosted
+	evPendingWork
 )
 
 // takeEventsLocked moves the queued events to the reader. Two slices alternate because other goroutines may queue
@@ -151,6 +152,8 @@ func (c *Conn) handleInfrequentEvent(e *event) {
 		if usable {
 			e.extra.posted()
 		}
+	case evPendingWork:
+		c.h.PendingWork(c, e.state.(amqp.TransactionalState).TxnID)
 	case evStream:
 		c.handleStream(e)
 	case evResumed:

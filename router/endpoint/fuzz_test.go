@@ -76,6 +76,8 @@ func (h *fuzzHandler) Attached(l Link) {
 	}
 }
 
+func (h *fuzzHandler) PendingWork(*Conn, []byte) {}
+
 func (h *fuzzHandler) Resumed(r *Receiver, d *Delivery) {
 	h.n++
 	if h.n%3 > 0 {

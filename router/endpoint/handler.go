@@ -31,6 +31,10 @@ type Handler interface {
 	// payload is discarded. Unless d.Settled or d.Aborted is set, d.Ref must be passed to Receiver.Settle. The handler
 	// is responsible for replenishing credit.
 	Resumed(r *Receiver, d *Delivery)
+	// PendingWork is called for transactional work (4.4) that the Handler may never see: when a delivery with a transactional
+	// state begins, and for a transactional outcome of a delivery that is no longer unsettled. Delivered follows in the first
+	// case only, and only if the message is neither aborted nor discarded. A transaction with missing work must not commit.
+	PendingWork(c *Conn, txnID []byte)
 	// SenderState is called when the sender updates its state of an unsettled incoming delivery. If settled is true,
 	// ref is stale. That is the normal end of a delivery in rcv-settle-mode second; in mode first it means that the
 	// sender stopped waiting for the outcome.
@@ -108,6 +112,9 @@ func (BaseHandler) Resumed(r *Receiver, d *Delivery) { r.Settle(d.Ref, amqp.Rele
 
 // StreamEnded does nothing.
 func (BaseHandler) StreamEnded(*Receiver, *Stream, bool) {}
+
+// PendingWork does nothing.
+func (BaseHandler) PendingWork(*Conn, []byte) {}
 
 // SenderState does nothing.
 func (BaseHandler) SenderState(*Receiver, DeliveryRef, amqp.DeliveryState, bool) {}

@@ -199,8 +199,8 @@ func (r *Receiver) Available() uint32 {
 
 // Settle sends a disposition for a delivery (2.6.12). The effect depends on state:
 //
-//   - An outcome settles the delivery. In rcv-settle-mode second the sender settles instead, which Handler.SenderState
-//     reports.
+//   - An outcome, also within a transactional state, settles the delivery. In rcv-settle-mode second the sender settles
+//     instead, which Handler.SenderState reports.
 //   - Nil settles the delivery without an outcome.
 //   - Any other state is sent as an update and leaves the delivery unsettled.
 //
@@ -218,8 +218,12 @@ func (r *Receiver) Settle(ref DeliveryRef, state amqp.DeliveryState, b *Batch) b
 		r.saveLateOutcomeLocked(ref, state)
 		return false
 	}
+	outcome := state
+	if t, ok := state.(amqp.TransactionalState); ok {
+		outcome = t.Outcome
+	}
 	switch {
-	case state != nil && !amqp.IsOutcome(state):
+	case state != nil && !amqp.IsOutcome(outcome):
 		s.inDispositions.add(d.id, false, state)
 	case state != nil && d.second:
 		d.hasOutcome, d.outcome = true, CompactState(state)

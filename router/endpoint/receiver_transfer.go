@@ -54,6 +54,10 @@ func (r *Receiver) transferLocked(t *amqp.Transfer, payload []byte, noMemory boo
 		return
 	}
 	if !r.cur.open {
+		if _, ok := t.State.(amqp.TransactionalState); ok {
+			c := r.session.conn
+			c.events = append(c.events, event{kind: evPendingWork, state: t.State})
+		}
 		if !r.beginLocked(t, detached) {
 			return
 		}

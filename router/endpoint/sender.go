@@ -212,7 +212,7 @@ func (s *Sender) Send(o *Outgoing, b *Batch) (SendRef, error) {
 		}
 		size = len(o.Prefix) // the Stream accounts for the Tap's bytes
 	}
-	d.sender, d.format, d.cookie, d.holdSettle = s, o.Format, o.Cookie, o.HoldSettle
+	d.sender, d.format, d.cookie, d.holdSettle, d.state = s, o.Format, o.Cookie, o.HoldSettle, o.State
 	d.settled = s.presettleLocked(o.Settled)
 	d.presettled = d.settled
 	if o.Resume {
@@ -304,6 +304,11 @@ func (s *Sender) cancelLocked(d *outDelivery) {
 
 // receiveFlowLocked processes the link state in the receiver's flow.
 func (s *Sender) receiveFlowLocked(f *amqp.Flow) {
+	if f.Properties["txn-id"] != nil { // 4.4.3
+		s.failLocked(amqp.Errorf(amqp.ErrCondNotImplemented,
+			"transactional acquisition (flow property txn-id) is not supported; put the outcomes into the transaction instead"))
+		return
+	}
 	if f.LinkCredit.Set {
 		// 2.6.7: credit is relative to the receiver's delivery-count, which is the initial count, 0, if it has not seen
 		// the attach. Compute in 64 bits because some peers grant the full 32-bit range.

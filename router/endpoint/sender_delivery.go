@@ -27,7 +27,7 @@ type outDelivery struct {
 	tail          []byte
 	message       *Message           // backs tail; nil if there is none
 	tap           *Tap               // replaces tail if not nil
-	state         amqp.DeliveryState // set with revoked
+	state         amqp.DeliveryState // Outgoing.State, or the outcome once revoked
 	cookie        any
 	tag           [amqp.MaxTagSize]byte
 	tagLen        int

@@ -326,9 +326,15 @@ func (s *Session) receiveDispositionLocked(d *amqp.Disposition) {
 	case serialLess(d.Last, d.First):
 		s.failLocked(amqp.Errorf(amqp.ErrCondInvalidField, "disposition has first %d after last %d", d.First, d.Last))
 	case d.Role == amqp.RoleReceiver:
+		missing := uint64(d.Last-d.First) + 1
 		s.outUnsettled.each(d.First, d.Last, func(id uint32, o *outDelivery) {
+			missing--
 			o.sender.receiveStateLocked(o, d.State, d.Settled)
 		})
+		if state, ok := d.State.(amqp.TransactionalState); ok && state.Outcome != nil && missing > 0 {
+			s.conn.rd.unproductiveFrames++
+			s.conn.events = append(s.conn.events, event{kind: evPendingWork, state: d.State})
+		}
 	default:
 		s.inUnsettled.each(d.First, d.Last, func(id uint32, i *inDelivery) {
 			i.receiver.senderStateLocked(i, d.State, d.Settled)

@@ -35,6 +35,7 @@ var allowedImports = map[string][]string{
 		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/mesh", "router/internal/syncutil",
 	},
 	"router/internal/anycast": {"router/endpoint", "router/store", "router/internal/forward", "router/internal/syncutil"},
+	"router/internal/txn":     {"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward"},
 	"router/internal/peering": {
 		"waypoint/auth",
 		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward",

@@ -290,5 +290,5 @@ func (u *Uplink) Policies() []byte { return nil }
 
 // Commit implements store.Store.
 func (u *Uplink) Commit(_ store.Transaction, done func(store.Result)) {
-	done(store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondNotImplemented, "transactions are not supported")})
+	done(store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondNotImplemented, "an edge router does not support transactions")})
 }

@@ -47,6 +47,8 @@ type Delivery struct {
 	tag        []byte      // kept only for a pre-settled message on an anonymous link
 	unindexed  bool        // guarded by openDeliveries.mu
 
+	posting *Posting // its transaction, until the publisher has the presumptive outcome; may be nil
+
 	noCreate bool              // the publisher may not auto-create a queue
 	expects  store.AddressType // the publisher's expectation; once the message is admitted, QueueType if it goes to a queue
 

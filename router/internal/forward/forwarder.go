@@ -110,9 +110,10 @@ type Forwarder struct {
 
 	memory     *memoryMonitor
 	publishers syncutil.Set[*Publisher]
-	relays     syncutil.Set[*Publisher] // the anonymous publishers
-	blocked    syncutil.Set[*route]     // routes with messages that wait for admission
-	backlogged syncutil.Set[*SendQueue] // queues with buffered or streamed copies, whose timeouts Tick applies
+	relays     syncutil.Set[*Publisher]      // the anonymous publishers
+	blocked    syncutil.Set[*route]          // routes with messages that wait for admission
+	admitting  syncutil.Set[syncutil.Signal] // wakes the commits that may wait for admission
+	backlogged syncutil.Set[*SendQueue]      // queues with buffered or streamed copies, whose timeouts Tick applies
 	resume     resumeCache
 	incoming   incomingStreams
 	streaming  streamOrder
@@ -121,6 +122,7 @@ type Forwarder struct {
 	admissionChanged syncutil.Signal // wakes Run
 	pressureChanged  syncutil.Signal // wakes watchPressure
 
+	posted   atomic.Int64  // memory that the messages of open transactions use
 	policies atomic.Uint64 // counts policy changes
 	ticks    atomic.Int64  // a coarse clock: counts calls of Tick
 }

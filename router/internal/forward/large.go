@@ -47,10 +47,10 @@ func (r *route) storeLarge(d *Delivery, b *endpoint.Batch) {
 	d.storing = true
 	d.pending++
 	d.mu.Unlock()
-	key := d.key
+	publish := r.storePublish(d, head)
+	publish.Tail, publish.Receipt = tail, largeReceipt{r, d}
 	r.distribute(d, b)
-	r.p.fwd.store.Publish(store.Publish{Address: r.address.Name, Type: r.publishType(d), Payload: head,
-		Tail: tail, Receipt: largeReceipt{r, d}, Key: key})
+	r.p.fwd.store.Publish(publish)
 }
 
 // copyHead returns a copy of the message's head as the store gets it, and the offset in msg at which the tail begins.

@@ -146,10 +146,23 @@ func (p *Publisher) StreamEnded(st *endpoint.Stream, whole bool, b *endpoint.Bat
 // Delivered validates and routes a message. It runs on the connection's reader goroutine. A new check of a message
 // must also be added to sendImmediately.
 func (p *Publisher) Delivered(in *endpoint.Delivery, b *endpoint.Batch) {
-	if p.sendImmediately(in, b) {
-		return
+	if !p.sendImmediately(in, b) {
+		p.Post(in, nil, b)
 	}
+}
+
+// Refuse rejects a message unseen. A presettled one has no outcome that could carry the error, so its link is ended instead.
+func (p *Publisher) Refuse(in *endpoint.Delivery, err *amqp.Error, b *endpoint.Batch) {
+	if in.Settled {
+		defer p.link.Detach(true, err)
+	}
+	newDelivery(p, in).abort(rejected, err, b)
+}
+
+// Post is Delivered for a message that belongs to the transaction of posting, or to none if posting is nil.
+func (p *Publisher) Post(in *endpoint.Delivery, posting *Posting, b *endpoint.Batch) {
 	d := newDelivery(p, in)
+	d.posting = posting
 	d.expects, d.noCreate = p.expects, p.access.noCreate
 	d.arrived = p.fwd.ticks.Load()
 	if p.relay != nil && in.Settled {
@@ -158,6 +171,10 @@ func (p *Publisher) Delivered(in *endpoint.Delivery, b *endpoint.Batch) {
 	defer p.open.add(d)
 	if d.stream != nil {
 		p.fwd.incoming.add(d)
+	}
+	if posting != nil && posting.check(d) != nil {
+		d.abort(rejected, posting.err, b)
+		return
 	}
 	if in.Format != wire.FormatAMQP && p.relay != nil {
 		d.abort(rejected, amqp.Errorf(amqp.ErrCondNotImplemented,
@@ -169,11 +186,6 @@ func (p *Publisher) Delivered(in *endpoint.Delivery, b *endpoint.Batch) {
 			d.abort(rejected, err, b)
 			return
 		}
-	}
-	switch in.State.(type) {
-	case amqp.TransactionalState, *amqp.TransactionalState:
-		d.abort(rejected, amqp.Errorf(amqp.ErrCondTransactionUnknownID, "transactions are not supported"), b)
-		return
 	}
 	if in.Format == wire.FormatAMQP && (p.edge == nil || !p.access.permissions.Unlimited()) { // a trusted edge has done this
 		if err := amqp.CheckMessage(d.msg.Bytes(), d.stream == nil); err != nil {
@@ -214,12 +226,16 @@ func (p *Publisher) outcomeUnknown(bool) { panic("forward: a message without a r
 // sendOutcome sends the outcome of a message to the client. If refund is set, it also returns the message's credit.
 func (p *Publisher) sendOutcome(d *Delivery, state amqp.DeliveryState, v outcomeKind, refund bool, b *endpoint.Batch) {
 	p.fwd.metrics.outcomes[v].Inc()
+	sent := state
+	if d.posting != nil {
+		sent = d.posting.outcome(state)
+	}
 	if !d.settled {
 		p.open.remove(d)
 		// in mode second, credit returns when the client settles
 		refund = (p.awaiting == nil || p.awaitSettlement(d, refund)) && refund
-		if !p.link.Settle(d.ref, state, b) {
-			p.recordLateOutcome(d, state, b)
+		if !p.link.Settle(d.ref, sent, b) {
+			p.recordLateOutcome(d, sent, b)
 		}
 	} else if p.relay != nil && v == rejected {
 		p.reportRoutingError(d, state)

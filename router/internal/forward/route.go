@@ -47,6 +47,10 @@ func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 		return
 	}
 	d.priority, d.onEnqueue = r.priorityOf(s), !r.endToEnd
+	if d.posting != nil {
+		d.posting.add(r, d, b)
+		return
+	}
 	targets := r.address.Targets()
 	if path := targets.audience.fanout(endpoint.PriorityNormal).lastHopPath; targets.hasRemote || path != nil {
 		if err := d.encodeRemoteHead(s, &r.address.to, path); err != nil {
@@ -206,9 +210,8 @@ func (r *route) retry() bool {
 	return false
 }
 
-// send acts on an admission other than store.Wait.
-func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) {
-	p := r.p
+// checkAdmitted applies an admission other than store.Wait to d, and returns it or a rejection of this one message.
+func (r *route) checkAdmitted(d *Delivery, admission store.Admission) store.Admission {
 	if admission.Queue {
 		d.expects = store.QueueType
 	} else if d.expects == store.QueueType { // the address became balanced or closest while the message waited
@@ -216,9 +219,16 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 	}
 	if admission.Check != nil && !d.resent {
 		if err := admission.Check(d.headSections()); err != nil {
-			admission = store.Admission{Kind: store.Reject, Err: err}
+			return store.Admission{Kind: store.Reject, Err: err}
 		}
 	}
+	return admission
+}
+
+// send acts on an admission other than store.Wait.
+func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) {
+	p := r.p
+	admission = r.checkAdmitted(d, admission)
 	switch {
 	case admission.Kind == store.Reject:
 		p.noteRejection() // before the outcome returns its credit
@@ -231,7 +241,8 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 	case admission.Kind == store.Durable && (d.stream != nil || d.size() > MaxInline):
 		r.storeLarge(d, b)
 	case admission.Kind == store.Durable:
-		payload, durable := d.payload(), r.address.hasDurableReader()
+		publish, durable := r.storePublish(d, d.payload()), r.address.hasDurableReader()
+		publish.Receipt = d
 		d.mu.Lock() // the publisher may settle a blocked message at this moment
 		d.storing, d.pending, d.refs = true, 2, 2
 		if durable {
@@ -239,10 +250,15 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 		}
 		d.mu.Unlock()
 		r.distribute(d, b)
-		p.fwd.store.Publish(store.Publish{Address: r.address.Name, Type: r.publishType(d), Payload: payload, Receipt: d, Key: d.key})
+		p.fwd.store.Publish(publish)
 	default:
 		r.distribute(d, b)
 	}
+}
+
+// storePublish returns the request to store an admitted message, without a receipt.
+func (r *route) storePublish(d *Delivery, payload []byte) store.Publish {
+	return store.Publish{Address: r.address.Name, Type: r.publishType(d), Payload: payload, Key: d.key}
 }
 
 // publishType returns the store.Publish.Type of an admitted message.
@@ -355,6 +371,9 @@ func (f *Forwarder) discardBlocked() {
 
 // retryBlocked retries all blocked routes, and unregisters those that have no messages left.
 func (f *Forwarder) retryBlocked() {
+	for _, commit := range f.admitting.List() {
+		commit.Notify()
+	}
 	for _, r := range f.blocked.List() {
 		if !r.retry() {
 			f.blocked.RemoveIf(r, func(r *route) bool {

@@ -74,6 +74,7 @@ type AMQP struct {
 	MaxNodeLinks    int
 	PlainWithoutTLS bool
 	Drain           time.Duration
+	TxnTimeout      time.Duration
 	Advertise       string // host:port announced to clients; if empty, it is derived from the listeners
 	TLS             ClientTLS
 	WebSocket       WebSocket

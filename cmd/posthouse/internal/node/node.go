@@ -215,7 +215,7 @@ func (n *Node) openRouter(registry prometheus.Registerer, incarnation uint64) (e
 		MaxFrameSize: uint32(cfg.AMQP.MaxFrameSize), MaxMessageSize: cfg.AMQP.MaxMessageSize, IdleTimeout: cfg.AMQP.IdleTimeout,
 		ChannelMax: uint16(min(cfg.AMQP.MaxSessions, 65536) - 1), HandleMax: uint32(cfg.AMQP.MaxLinks - 1), LinkCredit: cfg.AMQP.LinkCredit,
 		MaxConnections: min(cfg.AMQP.MaxConnections, n.descriptors.clients), Admit: n.sockets.admitAMQP,
-		MaxLinks: cfg.AMQP.MaxNodeLinks, Drain: cfg.AMQP.Drain,
+		MaxLinks: cfg.AMQP.MaxNodeLinks, Drain: cfg.AMQP.Drain, TransactionTimeout: cfg.AMQP.TxnTimeout,
 		Memory: routerMemory(cfg.Memory), TimeScale: cfg.TimeScale,
 		Logger: n.log.With("part", "router"), Registerer: registry,
 	}

@@ -1,0 +1,206 @@
+package forward
+
+import (
+	"cmp"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/syncutil"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// MaxPostingBytes bounds the messages of one transaction.
+const MaxPostingBytes = 8 << 20
+
+// postingShare divides the memory budget into the part that the messages of all transactions may use. Clients decide how
+// long those stay, so they must not be able to raise the memory pressure.
+const postingShare = 4
+
+// Posting holds the messages of one transaction (4.4.1) until it ends.
+//
+// A message gets the checks of any other publish when it arrives. Its publisher then gets the presumptive outcome and the
+// credit back. The store admits the messages only at the commit, because a subscription that is created in between must
+// get them (G2).
+//
+// A Posting belongs to the connection's reader goroutine until that passes it to the one that commits it.
+type Posting struct {
+	fwd       *Forwarder
+	id        []byte
+	messages  []posted
+	addresses map[*Address]struct{} // acquired, because a link may close before the commit
+	bytes     int64                 // of the payloads
+	charged   int64                 // added to Forwarder.posted
+	err       *amqp.Error
+}
+
+type posted struct {
+	route *route
+	d     *Delivery
+}
+
+// NewPosting returns an empty posting for the transaction with the given id.
+func (f *Forwarder) NewPosting(id []byte) *Posting { return &Posting{fwd: f, id: id} }
+
+// Err returns why the transaction cannot commit, or nil.
+func (t *Posting) Err() *amqp.Error { return t.err }
+
+// Fail discards the messages, and has later ones rejected with the first error that it is given.
+func (t *Posting) Fail(err *amqp.Error) {
+	t.err = cmp.Or(t.err, err)
+	t.Discard()
+}
+
+// Discard frees the messages. No subscriber gets them.
+func (t *Posting) Discard() {
+	for _, m := range t.messages {
+		m.d.Release()
+	}
+	t.reset()
+}
+
+func (t *Posting) reset() {
+	for a := range t.addresses {
+		t.fwd.Table.release(a)
+	}
+	t.fwd.posted.Add(-t.charged)
+	t.messages, t.addresses, t.bytes, t.charged = nil, nil, 0, 0
+}
+
+// check returns an error if the transaction cannot take a message that has just begun to arrive.
+func (t *Posting) check(d *Delivery) *amqp.Error {
+	size := int64(len(d.msg.Bytes()))
+	switch f := t.fwd; {
+	case t.err != nil:
+	case d.stream != nil || size > MaxInline:
+		t.Fail(errPostedTooLarge)
+	case t.bytes+size > MaxPostingBytes:
+		t.Fail(errPostingTooLarge)
+	case f.memory.isFull() || f.posted.Load()+size > f.cfg.Memory/postingShare:
+		t.Fail(errNoMemory)
+	}
+	return t.err
+}
+
+var (
+	errPostedTooLarge = amqp.Errorf(amqp.ErrCondMessageSizeExceeded,
+		"a message in a transaction may have at most 1 MiB; send larger ones outside of transactions")
+	errPostingTooLarge = amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
+		"the messages of a transaction may have at most 8 MiB; commit more often")
+)
+
+// add takes over a checked message and answers its publisher. From then on the message is like a presettled one.
+func (t *Posting) add(r *route, d *Delivery, b *endpoint.Batch) {
+	size := int64(d.size())
+	if size > MaxInline { // a message in another format has grown by its wrapper
+		d.abort(rejected, errPostedTooLarge, b)
+		return
+	}
+	if _, known := t.addresses[r.address]; !known {
+		if t.addresses == nil {
+			t.addresses = map[*Address]struct{}{}
+		}
+		t.addresses[t.fwd.Table.acquire(r.address.Name)] = struct{}{}
+	}
+	t.messages = append(t.messages, posted{r, d})
+	t.bytes += size
+	t.charged += size + bufferedOverhead
+	t.fwd.posted.Add(size + bufferedOverhead)
+	r.p.sendOutcome(d, amqp.Accepted{}, accepted, r.releaseSlot(), b)
+	d.retainBuffered(t.fwd.Budget)
+	d.Release() // the distributor's reference, which Distribute uses, is now the buffered one
+	d.from, d.posting, d.settled, d.onEnqueue = committedOrigin{r.p}, nil, true, true
+}
+
+// outcome returns the state that reports a message's outcome to its publisher. Any outcome but accepted fails the
+// transaction.
+func (t *Posting) outcome(state amqp.DeliveryState) amqp.DeliveryState {
+	if v, err := outcomeKindOf(state); v != accepted && t.err == nil {
+		t.Fail(cmp.Or(err, amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "a message was not accepted; try again later")))
+	}
+	return amqp.TransactionalState{TxnID: t.id, Outcome: state}
+}
+
+// Admit has the store admit all messages, and returns those that it must store. Their payloads are valid until
+// Distribute or Discard. Admit blocks while a message must wait, but not beyond the deadline or the closing of cancel.
+func (t *Posting) Admit(deadline time.Time, cancel <-chan struct{}) ([]store.Publish, *amqp.Error) {
+	if len(t.messages) == 0 {
+		return nil, nil
+	}
+	changed := syncutil.NewSignal()
+	t.fwd.admitting.Add(changed)
+	defer t.fwd.admitting.Remove(changed)
+	var stored []store.Publish
+	for _, m := range t.messages {
+		r, d := m.route, m.d
+		a := m.admit()
+		for d.blockedAt = time.Now(); a.Kind == store.Wait; a = m.admit() {
+			if time.Now().After(deadline) || !wait(changed, cancel) {
+				return nil, cmp.Or(a.Err, amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
+					"%q is not accepting messages; try again later", r.address.Name))
+			}
+		}
+		switch a = r.checkAdmitted(d, a); {
+		case a.Kind == store.Reject:
+			return nil, a.Err
+		case a.Kind == store.Durable:
+			d.pacing.taken.Store(r.address.hasDurableReader())
+			stored = append(stored, r.storePublish(d, d.payload()))
+		case m.wouldBeReleased():
+			return nil, amqp.Errorf(amqp.ErrCondPreconditionFailed,
+				"%q has no receiver, and its policy (distribution or unrouted) requires one", r.address.Name)
+		}
+	}
+	return stored, nil
+}
+
+// wait waits for a signal. It returns false if cancel is closed first.
+func wait(signal syncutil.Signal, cancel <-chan struct{}) bool {
+	select {
+	case <-signal:
+		return true
+	case <-cancel:
+		return false
+	}
+}
+
+func (m posted) admit() store.Admission {
+	m.route.p.mu.Lock()
+	defer m.route.p.mu.Unlock()
+	return m.route.admit(m.d)
+}
+
+// wouldBeReleased reports whether a direct message has no receiver at an address whose publishers must learn that. A
+// temporary address is not one: its owner may leave at any time, and a reply to it must not fail the transaction that
+// acknowledges the request.
+func (m posted) wouldBeReleased() bool {
+	switch a := m.route.address; {
+	case a.tempOwner != "":
+		return false
+	case a.Balancer() != nil:
+		return !a.HasConsumers()
+	default:
+		return m.route.p.fwd.store.Unrouted(a.Name) == store.UnroutedRelease && !a.hasSubscriber(m.d)
+	}
+}
+
+// Distribute gives the messages of a committed transaction to the direct subscribers.
+func (t *Posting) Distribute(b *endpoint.Batch) {
+	for _, m := range t.messages {
+		m.route.p.link.Withhold(1)
+		m.route.distribute(m.d, b)
+	}
+	t.reset()
+}
+
+// committedOrigin is the origin of a committed message. Its publisher has its outcome already, but lends it a credit
+// until it is distributed, because only credit bounds the messages that wait for the consumers of an anycast address.
+type committedOrigin struct{ p *Publisher }
+
+func (o committedOrigin) settle(_ *Delivery, _ outcomeKind, _ *amqp.Error, b *endpoint.Batch) {
+	o.p.link.Grant(1, b)
+}
+
+func (committedOrigin) outcomeUnknown(bool) {}
+
+func (committedOrigin) aborted(*Delivery, *endpoint.Batch) {}

@@ -1,0 +1,94 @@
+package txn
+
+import (
+	"cmp"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// startCommitLocked commits t on a goroutine of its own, and then responds to the discharge ref. The commits of one
+// coordinator link take effect in the order of their requests.
+func (k *Coordinator) startCommitLocked(t *transaction, ref endpoint.DeliveryRef) {
+	c, start := k.conn, time.Now()
+	previous, finished := k.lastCommit, make(chan struct{})
+	k.lastCommit = finished
+	k.committing++
+	c.committing++
+	var outcomes []store.TransactionOutcome
+	for _, r := range t.retirements {
+		r.committing = true
+		if r.removesStored() {
+			outcomes = append(outcomes, store.TransactionOutcome{Subscription: r.Subscription, Handle: r.Handle, State: r.outcome})
+		}
+	}
+	go func() {
+		defer close(finished)
+		if previous != nil {
+			<-previous
+		}
+		result := k.commit(t, outcomes, start.Add(c.manager.timeout))
+		if result.Kind == store.Committed {
+			var b endpoint.Batch
+			t.posting.Distribute(&b)
+			b.Flush()
+		}
+		c.manager.metrics.commit.Observe(time.Since(start).Seconds())
+		k.finish(t, ref, result)
+	}()
+}
+
+// commit admits the messages of t, and commits its stored part. A transaction without one does not involve the store (G9).
+func (k *Coordinator) commit(t *transaction, outcomes []store.TransactionOutcome, deadline time.Time) store.Result {
+	publishes, err := t.posting.Admit(deadline, k.ended)
+	switch {
+	case err != nil:
+		return store.Result{Kind: store.Rejected, Err: err}
+	case len(publishes)+len(outcomes) == 0:
+		return store.Result{Kind: store.Committed}
+	}
+	result := make(chan store.Result, 1)
+	k.conn.manager.store.Commit(store.Transaction{Publishes: publishes, Outcomes: outcomes}, func(r store.Result) { result <- r })
+	return <-result
+}
+
+// finish applies the result of a commit to the deliveries of t, and reports it to the client.
+func (k *Coordinator) finish(t *transaction, ref endpoint.DeliveryRef, result store.Result) {
+	c := k.conn
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	k.committing--
+	c.committing--
+	switch result.Kind {
+	case store.Committed:
+		for _, r := range t.retirements {
+			c.applyLocked(r)
+		}
+		c.manager.metrics.end(resultCommitted)
+		k.respond(ref, amqp.Accepted{})
+	case store.Rejected:
+		k.failLocked(t, ref, result.Err)
+	default:
+		err := errOutcomeUnknown(cmp.Or(result.Err, &amqp.Error{Description: "a shard cannot be reached"}).Description)
+		for _, r := range t.retirements {
+			if r.removesStored() {
+				r.Link.ForceDetach(err)
+				c.forgetLocked(r)
+			}
+		}
+		c.rollBackLocked(t, failNone) // what is left is not stored, and is better delivered twice than lost
+		c.manager.metrics.end(resultUnknown)
+		k.endLocked(err)
+	}
+}
+
+// errOutcomeUnknown returns the error that ends the links of a transaction which may or may not commit. It is not a
+// transaction error, since those mean a rollback.
+func errOutcomeUnknown(reason string) *amqp.Error {
+	err := amqp.Errorf(amqp.ErrCondDetachForced, "the outcome of a commit is unknown; all of it takes effect or none: %s", reason)
+	err.Info = map[amqp.Symbol]any{wire.InfoOutcomeUnknown: uint32(1)}
+	return err
+}

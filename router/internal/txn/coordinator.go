@@ -1,0 +1,172 @@
+package txn
+
+import (
+	"slices"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+)
+
+const (
+	// controlCredit is how many requests a coordinator link may have without a response.
+	controlCredit = 64
+	// maxControlSize bounds a declare or discharge message, in bytes.
+	maxControlSize = 4 << 10
+)
+
+// capabilities are those of every coordinator (4.5.7).
+var capabilities = []amqp.Symbol{"amqp:local-transactions", "amqp:multi-txns-per-ssn", "amqp:multi-ssns-per-txn"}
+
+// Coordinator is a control link (4.2), on which a client declares and discharges transactions.
+type Coordinator struct {
+	conn    *Conn
+	link    *endpoint.Receiver
+	rejects bool // errors are reported with the rejected outcome, and not by ending the link
+
+	// Guarded by Conn.mu.
+	ended      chan struct{} // closed when the link has ended
+	lastCommit chan struct{} // closed when the link's latest commit has finished; nil before the first
+	committing int
+}
+
+// Attach accepts a link whose target is a coordinator, and makes a *Coordinator its data.
+func (c *Conn) Attach(m *Manager, l *endpoint.Receiver) {
+	c.mu.Lock()
+	if c.manager == nil {
+		c.manager, c.open, c.sources = m, map[string]*transaction{}, map[*endpoint.Sender]*source{}
+	}
+	c.mu.Unlock()
+	response := l.AttachResponse()
+	// A source without outcomes formally supports only accepted (3.5.3), but Proton sends one and expects rejections.
+	s := response.Source
+	rejects := s == nil || len(s.Outcomes) == 0 || slices.Contains(s.Outcomes, amqp.OutcomeRejected)
+	l.SetData(&Coordinator{conn: c, link: l, rejects: rejects, ended: make(chan struct{})})
+	response.Coordinator, response.MaxMessageSize = &amqp.Coordinator{Capabilities: capabilities}, maxControlSize
+	response.RcvSettleMode = amqp.ReceiverFirst
+	l.Accept(response, controlCredit)
+}
+
+// Delivered handles a request. It runs on the connection's reader goroutine.
+func (k *Coordinator) Delivered(in *endpoint.Delivery) {
+	k.conn.mu.Lock()
+	defer k.conn.mu.Unlock()
+	if k.endedLocked() {
+		return
+	}
+	_, transactional := in.State.(amqp.TransactionalState)
+	if in.Settled || transactional {
+		k.endLocked(amqp.Errorf(amqp.ErrCondNotAllowed, "a declare or discharge must be sent unsettled, and outside of transactions"))
+		return
+	}
+	switch request, err := amqp.DecodeControl(in.Message.Bytes()); request := request.(type) {
+	case amqp.Declare:
+		k.declareLocked(in.Ref, request)
+	case amqp.Discharge:
+		k.dischargeLocked(in.Ref, request)
+	default:
+		k.refuseLocked(in.Ref, amqp.Errorf(amqp.ErrCondDecodeError, "invalid message for a transaction coordinator: %v", err))
+	}
+}
+
+func (k *Coordinator) declareLocked(ref endpoint.DeliveryRef, request amqp.Declare) {
+	switch c := k.conn; {
+	case request.GlobalID != nil:
+		k.refuseLocked(ref, amqp.Errorf(amqp.ErrCondNotImplemented,
+			"distributed (XA) transactions are not supported; declare a local one, without a global-id"))
+	case len(c.open)+c.committing >= MaxOpen:
+		k.refuseLocked(ref, rollbackError(amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
+			"the connection has reached its limit of %d open transactions; discharge one first", MaxOpen)))
+	default:
+		id := c.nextID()
+		c.open[string(id)] = &transaction{id: id, coordinator: k, posting: c.manager.fwd.NewPosting(id)}
+		c.manager.metrics.open.Inc()
+		k.respond(ref, amqp.Declared{TxnID: id})
+	}
+}
+
+var errIncomplete = amqp.Errorf(amqp.ErrCondTransactionRollback,
+	"the transaction was rolled back: one of its messages is incomplete or was discarded, or it settles a delivery that the node "+
+		"had already taken back")
+
+func (k *Coordinator) dischargeLocked(ref endpoint.DeliveryRef, request amqp.Discharge) {
+	c := k.conn
+	t := c.open[string(request.TxnID)]
+	if t == nil {
+		k.refuseLocked(ref, errUnknownID(request.TxnID))
+		return
+	}
+	c.closeLocked(t)
+	switch err := t.posting.Err(); {
+	case request.Fail:
+		c.rollBackLocked(t, failAll)
+		c.manager.metrics.end(rollbackResult(err))
+		k.respond(ref, amqp.Accepted{})
+	case err != nil:
+		k.failLocked(t, ref, err)
+	case t.pending > 0:
+		c.rollBackLocked(t, failNone)
+		c.manager.metrics.end(resultFailed)
+		k.endLocked(errIncomplete) // 4.4.1
+	default:
+		k.startCommitLocked(t, ref)
+	}
+}
+
+// failLocked rolls back a transaction that the client has asked to commit.
+func (k *Coordinator) failLocked(t *transaction, ref endpoint.DeliveryRef, cause *amqp.Error) {
+	k.conn.rollBackLocked(t, failNone)
+	k.conn.manager.metrics.end(rollbackResult(cause))
+	k.refuseLocked(ref, rollbackError(cause))
+}
+
+func (k *Coordinator) respond(ref endpoint.DeliveryRef, state amqp.DeliveryState) {
+	k.link.Grant(1, nil)
+	k.link.Settle(ref, state, nil)
+}
+
+// refuseLocked reports that a request has failed (4.2, 4.3).
+func (k *Coordinator) refuseLocked(ref endpoint.DeliveryRef, err *amqp.Error) {
+	if k.rejects {
+		k.respond(ref, amqp.Rejected{Error: err})
+	} else {
+		k.endLocked(err)
+	}
+}
+
+// endLocked ends the link, which then takes no more requests. A client applies err to all its outstanding requests, so it
+// must not report a rollback while another transaction may still commit.
+func (k *Coordinator) endLocked(err *amqp.Error) {
+	if k.committing > 0 {
+		err = errOutcomeUnknown(err.Description)
+	}
+	if !k.endedLocked() {
+		close(k.ended)
+		k.link.ForceDetach(err)
+	}
+}
+
+func (k *Coordinator) endedLocked() bool {
+	select {
+	case <-k.ended:
+		return true
+	default:
+		return false
+	}
+}
+
+// Detached rolls back the open transactions that the link has declared (4.1). It runs on the connection's reader goroutine.
+func (k *Coordinator) Detached(how endpoint.Detached) {
+	c := k.conn
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !k.endedLocked() {
+		close(k.ended)
+	}
+	for _, t := range c.open {
+		if t.coordinator == k {
+			c.closeLocked(t)
+			c.rollBackLocked(t, failuresOf(how))
+			c.manager.metrics.end(rollbackResult(t.posting.Err()))
+		}
+	}
+}

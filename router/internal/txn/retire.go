@@ -1,0 +1,345 @@
+package txn
+
+import (
+	"bytes"
+	"cmp"
+	"slices"
+	"unsafe"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// Delivery says where a message that a client has received came from: a send queue, or a subscription in the store. It has
+// neither if the store has already ended the link.
+type Delivery struct {
+	Link         *endpoint.Sender
+	Queue        *forward.SendQueue
+	Subscription store.Subscription
+	Handle       store.Handle // with Subscription
+}
+
+// retirement is the outcome of a delivery within a transaction (4.4.2). While it exists, the delivery's queue or subscription
+// learns nothing about the delivery. Conn.mu guards it.
+type retirement struct {
+	Delivery
+	txn     *transaction
+	cookie  any
+	ref     endpoint.SendRef
+	outcome amqp.DeliveryState // applies at the commit
+	charge  int64              // to the memory budget
+
+	fallback   amqp.DeliveryState // an outcome that the client has sent outside of the transaction since; applies at a rollback
+	settled    bool               // the link has reported its final Outcome
+	overdue    bool               // the ack-timeout has passed
+	committing bool
+	finished   bool // the transaction is done with it; if it is still in its source, the link's final Outcome is on its way
+}
+
+// retirementSize is the memory of a retirement and its index entry, without its outcomes.
+const retirementSize = int64(unsafe.Sizeof(retirement{})) + 96
+
+// maxStateBytes bounds the memory for the errors and annotations in the outcomes of one transaction.
+const maxStateBytes = 8 << 20
+
+// source indexes the retirements of one link.
+type source struct {
+	byCookie   map[any]*retirement
+	unfinished int
+	deferred   []func() // calls to the link's subscription that wait until unfinished is 0
+	detached   bool
+}
+
+// removesStored reports whether the outcome is part of the store's transaction. One that returns the message need not be
+// atomic, because a failure returns the message too.
+func (r *retirement) removesStored() bool { return r.Subscription != nil && removes(r.outcome) }
+
+func removes(outcome amqp.DeliveryState) bool {
+	switch outcome.(type) {
+	case amqp.Accepted, amqp.Rejected:
+		return true
+	}
+	return false
+}
+
+// Concerns reports whether Outcome must be called for o. It is cheap for a connection without transactions.
+func (c *Conn) Concerns(o *endpoint.Outcome) bool {
+	_, transactional := o.State.(amqp.TransactionalState)
+	return transactional || c.manager != nil
+}
+
+// Outcome handles a client's disposition of d. It returns false if no transaction is involved, and the caller must handle o.
+func (c *Conn) Outcome(d Delivery, o *endpoint.Outcome) (handled bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if s := c.sources[d.Link]; s != nil && s.byCookie[o.Cookie] != nil {
+		c.updateLocked(s.byCookie[o.Cookie], o)
+		return true
+	}
+	state, transactional := o.State.(amqp.TransactionalState)
+	if !transactional {
+		return false
+	}
+	r := &retirement{Delivery: d, cookie: o.Cookie, ref: o.Ref, settled: o.Final, txn: c.open[string(state.TxnID)]}
+	switch {
+	case r.txn == nil:
+		r.undo(false)
+		// The end of a coordinator link may cross with the work of its transactions, which needs no second error.
+		if !c.issued(state.TxnID) {
+			d.Link.Detach(true, errUnknownID(state.TxnID))
+		}
+	case d.Queue == nil && d.Subscription == nil:
+		r.txn.posting.Fail(errLinkEnded(d.Link))
+	case state.Outcome == nil && !o.Final: // the outcome is still to come
+	default:
+		c.retireLocked(r, state.Outcome)
+	}
+	return true
+}
+
+// retireLocked adds r to its transaction. It does so even if that has failed: a message that was returned at once would
+// come back into the same transaction, again and again.
+func (c *Conn) retireLocked(r *retirement, outcome amqp.DeliveryState) {
+	t := r.txn
+	c.addWork(t)
+	if !wire.IsOutcome(outcome) {
+		outcome = cmp.Or(r.defaultOutcome(), amqp.DeliveryState(amqp.Modified{DeliveryFailed: true}))
+	}
+	r.outcome = c.retainLocked(r, outcome)
+	r.charge += retirementSize
+	c.manager.fwd.Budget.Charge(retirementSize)
+	t.retirements = append(t.retirements, r)
+	s := c.sources[r.Link]
+	if s == nil {
+		s = &source{byCookie: map[any]*retirement{}}
+		c.sources[r.Link] = s
+	}
+	s.byCookie[r.cookie] = r
+	s.unfinished++
+}
+
+// retainLocked charges for an outcome and returns it. Beyond the transaction's bound, it drops the outcome's details.
+func (c *Conn) retainLocked(r *retirement, outcome amqp.DeliveryState) amqp.DeliveryState {
+	outcome = wire.WithoutReserved(outcome)
+	size := amqp.StateFootprint(outcome)
+	if budget := c.manager.fwd.Budget; r.txn.stateBytes+size <= maxStateBytes && !budget.Exhausted() {
+		r.txn.stateBytes += size
+		r.charge += size
+		budget.Charge(size)
+		return outcome
+	}
+	switch s := outcome.(type) {
+	case amqp.Rejected:
+		return amqp.Rejected{}
+	case amqp.Modified:
+		s.MessageAnnotations = nil
+		return s
+	}
+	return outcome
+}
+
+// updateLocked handles a further disposition of a delivery that has an outcome in a transaction.
+func (c *Conn) updateLocked(r *retirement, o *endpoint.Outcome) {
+	r.settled = o.Final
+	state, transactional := o.State.(amqp.TransactionalState)
+	switch {
+	case r.finished:
+	case wire.IsOutcome(o.State) && r.fallback == nil:
+		r.fallback = c.retainLocked(r, o.State)
+	case transactional && !bytes.Equal(state.TxnID, r.txn.id): // 4.4.2
+		err := amqp.Errorf(amqp.ErrCondTransactionRollback, "the transaction was rolled back: a delivery has outcomes in two transactions")
+		for _, t := range []*transaction{c.open[string(state.TxnID)], c.open[string(r.txn.id)]} {
+			if t != nil {
+				t.posting.Fail(err)
+				t.coordinator.endLocked(err)
+			}
+		}
+	}
+}
+
+// applyLocked gives a delivery the outcome of its committed transaction.
+func (c *Conn) applyLocked(r *retirement) {
+	r.settle(r.outcome)
+	if !r.removesStored() {
+		r.report(r.outcome)
+	}
+	c.forgetLocked(r)
+}
+
+// undoLocked rolls back retirements, which are in the order of their outcomes.
+func (c *Conn) undoLocked(list []*retirement, f failures) {
+	for _, r := range list {
+		if r.finished {
+			continue
+		}
+		if r.undo(f != failNone) {
+			r.settled = true // the link must report the client's next disposition as usual
+		}
+		c.forgetLocked(r)
+		if f == failOldest {
+			f = failNone
+		}
+	}
+}
+
+// undo rolls back the outcome (4.4.4.2). A settled delivery gets the default outcome, as a failed attempt if failed is set.
+// An unsettled one stays with the client, which undo reports.
+func (r *retirement) undo(failed bool) (acquired bool) {
+	outcome := r.fallback
+	switch byDefault := r.defaultOutcome(); {
+	case outcome != nil:
+	case !r.settled && !r.overdue:
+		return true
+	case r.overdue || !removes(byDefault) && (failed || r.Queue != nil):
+		modified, _ := byDefault.(amqp.Modified)
+		modified.DeliveryFailed = true
+		outcome = modified
+	case r.Queue != nil:
+		outcome = byDefault
+	}
+	r.settle(outcome)
+	r.report(outcome)
+	return false
+}
+
+func (r *retirement) defaultOutcome() amqp.DeliveryState {
+	if s := r.Link.Remote().Source; s != nil && wire.IsOutcome(s.DefaultOutcome) {
+		return s.DefaultOutcome
+	}
+	return nil
+}
+
+// settle settles the delivery, unless the client has done so.
+func (r *retirement) settle(outcome amqp.DeliveryState) {
+	r.settled = r.settled || r.Link.Settle(r.ref, outcome, nil)
+}
+
+// report passes an outcome to where the delivery came from. For the store, nil is the default outcome and counts no failure.
+func (r *retirement) report(outcome amqp.DeliveryState) {
+	switch {
+	case r.Queue != nil:
+		r.Queue.Outcome(&endpoint.Outcome{Cookie: r.cookie, State: outcome, Final: true, Sent: true}, nil)
+	case r.Subscription != nil:
+		r.Subscription.Outcome(r.Handle, outcome)
+	}
+}
+
+// forgetLocked finishes a retirement.
+func (c *Conn) forgetLocked(r *retirement) {
+	s := c.sources[r.Link]
+	r.finished = true
+	c.manager.fwd.Budget.Release(r.charge)
+	if r.settled {
+		delete(s.byCookie, r.cookie)
+	} else {
+		// The delivery has ended, but the reader has yet to handle that, and must not report a second outcome. If the whole link
+		// has ended, the function is not called, and SourceDetached follows.
+		r.Link.Post(func() {
+			c.mu.Lock()
+			defer c.mu.Unlock()
+			delete(s.byCookie, r.cookie)
+		})
+	}
+	if s.unfinished--; s.unfinished == 0 && s.detached {
+		delete(c.sources, r.Link)
+		for _, call := range s.deferred {
+			call()
+		}
+	}
+}
+
+// Overdue takes the stored deliveries of l that have exceeded the ack-timeout, and returns those that have no outcome in a
+// transaction. The transactions of the others time out. It may be called on any goroutine.
+func (c *Conn) Overdue(l *endpoint.Sender, handles []store.Handle) []store.Handle {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	s := c.sources[l]
+	if s == nil {
+		return handles
+	}
+	return slices.DeleteFunc(slices.Clone(handles), func(h store.Handle) bool {
+		r := s.byCookie[h]
+		if r == nil {
+			return false
+		}
+		if r.overdue = true; !r.committing && !r.finished {
+			c.expire(r.txn, amqp.Errorf(amqp.ErrCondTransactionTimeout,
+				"the transaction was not committed within the ack-timeout of a message on link %.64q; commit sooner", l.Name()))
+		}
+		return true
+	})
+}
+
+func errLinkEnded(l *endpoint.Sender) *amqp.Error {
+	return amqp.Errorf(amqp.ErrCondDetachForced, "link %.64q, on which it received messages, has ended", l.Name())
+}
+
+// SourceDetached must be called when a link on which the client receives has ended. If the client has only detached the link,
+// its outcomes stay in their transactions. Otherwise the open ones fail, and the link's messages are returned at once.
+func (c *Conn) SourceDetached(l *endpoint.Sender, how endpoint.Detached) {
+	if c.manager == nil {
+		return
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	s := c.sources[l]
+	if s == nil {
+		return
+	}
+	if s.detached = true; s.unfinished == 0 {
+		delete(c.sources, l)
+	}
+	if !how.Lost && !how.Local {
+		return
+	}
+	affected := map[*transaction]struct{}{}
+	for _, r := range s.byCookie {
+		if !r.committing && !r.finished {
+			affected[r.txn] = struct{}{}
+		}
+	}
+	for t := range affected {
+		t.posting.Fail(errLinkEnded(l))
+		c.undoLocked(slices.DeleteFunc(slices.Clone(t.retirements), func(r *retirement) bool { return r.Link != l }), failuresOf(how))
+	}
+}
+
+// AfterTransactions returns a stand-in for the subscription of the detached link l, which the store goes on regarding as
+// attached until no transaction has outcomes for it. The client gets the response to its detach at once, because it may wait
+// for that before it commits.
+func (c *Conn) AfterTransactions(l *endpoint.Sender, sub store.Subscription) store.Subscription {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if s := c.sources[l]; s != nil {
+		return &lingeringSubscription{Subscription: sub, conn: c, source: s}
+	}
+	return sub
+}
+
+type lingeringSubscription struct {
+	store.Subscription
+	conn   *Conn
+	source *source
+}
+
+func (s *lingeringSubscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
+	s.later(func() { s.Subscription.Detach(e, func(*amqp.Error) {}) })
+	done(nil)
+}
+
+func (s *lingeringSubscription) ParentEnded(e store.EndEvent) {
+	s.later(func() { s.Subscription.ParentEnded(e) })
+}
+
+func (s *lingeringSubscription) later(call func()) {
+	s.conn.mu.Lock()
+	defer s.conn.mu.Unlock()
+	if s.source.unfinished == 0 {
+		call()
+	} else {
+		s.source.deferred = append(s.source.deferred, call)
+	}
+}

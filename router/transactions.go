@@ -1,0 +1,48 @@
+package router
+
+import (
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/internal/txn"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// This file connects a client's links to its transactions, which package txn implements.
+
+func (h *clientConn) attachCoordinator(l *endpoint.Receiver) *amqp.Error {
+	if h.router.uplink != nil || h.edge != nil {
+		return amqp.Errorf(amqp.ErrCondNotImplemented, "an edge router does not support transactions; connect to an interior router")
+	}
+	if err := h.checkProperties(l.Remote(), "a transaction coordinator"); err != nil {
+		return err
+	}
+	h.claimName(l)
+	h.transactions.Attach(h.router.transactions, l)
+	return nil
+}
+
+// PendingWork keeps a transaction from committing without work that has not arrived.
+func (h *clientConn) PendingWork(_ *endpoint.Conn, txnID []byte) { h.transactions.PendingWork(txnID) }
+
+// retire offers a subscriber's disposition to the transactions, and reports whether one has taken it.
+func (h *clientConn) retire(s *endpoint.Sender, o *endpoint.Outcome) bool {
+	d := txn.Delivery{Link: s}
+	var stored *durableLink
+	switch l := s.Data().(type) {
+	case *consumer:
+		d.Queue = l.SendQueue
+	case *durableLink:
+		if _, direct := o.Cookie.(*forward.Delivery); direct {
+			d.Queue = l.direct.SendQueue
+		} else {
+			stored, d.Subscription, d.Handle = l, l.subscription(), o.Cookie.(store.Handle)
+		}
+	}
+	taken := h.transactions.Outcome(d, o)
+	if taken && stored != nil {
+		// If the link is lost now, the client was processing this message, and the later ones were only prefetched.
+		stored.abandoned.observe(d.Handle, amqp.Released{})
+	}
+	return taken
+}

@@ -1,0 +1,477 @@
+package router
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/internal/txn"
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/test/txnclient"
+)
+
+// txnStore is a fakeStore whose commits the test completes. Addresses that begin with "q" are stored.
+type txnStore struct {
+	*fakeStore
+	sub     *fakeSubscription
+	commits chan storeCommit
+}
+
+type storeCommit struct {
+	store.Transaction
+	done func(store.Result)
+}
+
+func (s *txnStore) Admit(address string) store.Admission {
+	if strings.HasPrefix(address, "q") {
+		return s.fakeStore.Admit(address)
+	}
+	return store.Admission{}
+}
+
+func (s *txnStore) Commit(t store.Transaction, done func(store.Result)) {
+	s.commits <- storeCommit{t, done}
+}
+
+// String lists the transaction's publishes and outcomes.
+func (c storeCommit) String() string {
+	var parts []string
+	for _, p := range c.Publishes {
+		m, _ := amqp.DecodeMessage(p.Payload)
+		parts = append(parts, p.Address+":"+string(m.Data[0]))
+	}
+	for _, o := range c.Outcomes {
+		parts = append(parts, fmt.Sprintf("%d %T", o.Handle.Seq, o.State))
+	}
+	return strings.Join(parts, ", ")
+}
+
+// failureLog is a subscription that also records whether an outcome counts toward max-deliveries.
+type failureLog struct {
+	*fakeSubscription
+	mu  sync.Mutex
+	log []string
+}
+
+func (l *failureLog) Outcome(h store.Handle, state amqp.DeliveryState) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	name := fmt.Sprintf("%T", state)
+	if m, _ := state.(amqp.Modified); m.DeliveryFailed {
+		name = "failed"
+	} else if state == nil {
+		name = "default"
+	}
+	l.log = append(l.log, fmt.Sprint(h.Seq, " ", name))
+}
+
+func (l *failureLog) String() string {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return strings.Join(l.log, ", ")
+}
+
+// txnFixture is a router with a txnStore, and a client.
+type txnFixture struct {
+	*testing.T
+	router   *Router
+	store    *txnStore
+	outcomes *failureLog
+	client   *txnclient.Client
+}
+
+func newTxnFixture(t *testing.T, change func(*Config)) *txnFixture {
+	mostlyWaits(t)
+	fake, sub := durableStore()
+	fake.admission = store.Admission{Kind: store.Durable}
+	fake.distribution = map[string]store.Distribution{"balanced": store.Balanced}
+	f := &txnFixture{T: t, store: &txnStore{fake, sub, make(chan storeCommit, 8)}, outcomes: &failureLog{fakeSubscription: sub}}
+	subscribe := fake.subscribe
+	fake.subscribe = func(r store.SubscribeRequest, c store.Consumer) store.Subscription {
+		subscribe(r, c)
+		return f.outcomes
+	}
+	f.router = start(t, func(c *Config) { c.Store = f.store; change(c) })[0]
+	f.client = f.dial()
+	return f
+}
+
+func (f *txnFixture) ok(err error) {
+	f.Helper()
+	if err != nil {
+		f.Fatal(err)
+	}
+}
+
+func (f *txnFixture) wantError(err error, condition amqp.Symbol, text string) {
+	f.Helper()
+	if e := new(amqp.Error); !errors.As(err, &e) || e.Condition != condition || !strings.Contains(e.Description, text) {
+		f.Fatalf("got %v, want %s with %q", err, condition, text)
+	}
+}
+
+func (f *txnFixture) dial() *txnclient.Client {
+	c, err := txnclient.Dial(background(f), f.router.cfg.Clients.Addr().String(), nil)
+	f.ok(err)
+	f.Cleanup(c.Close)
+	return c
+}
+
+func (f *txnFixture) declare() *txnclient.Transaction {
+	f.Helper()
+	t, err := f.client.Declare(background(f))
+	f.ok(err)
+	return t
+}
+
+func (f *txnFixture) sender(address string) *txnclient.Sender {
+	f.Helper()
+	s, err := f.client.Sender(background(f), address)
+	f.ok(err)
+	return s
+}
+
+func (f *txnFixture) send(t *txnclient.Transaction, s *txnclient.Sender, to, body string) error {
+	return t.Send(background(f), s, &amqp.Message{Properties: &amqp.Properties{To: to}, Data: [][]byte{[]byte(body)}})
+}
+
+// consume attaches a durable subscriber, and returns its first n messages, which have the positions 1 to n.
+func (f *txnFixture) consume(n int) (r *txnclient.Receiver, messages []*txnclient.Message) {
+	f.Helper()
+	r, err := f.client.Receiver(background(f), amqp.Attach{Source: &amqp.Source{
+		Address: "q", ExpiryPolicy: amqp.ExpireNever, DefaultOutcome: amqp.Modified{DeliveryFailed: true}}}, n)
+	f.ok(err)
+	sub := f.store.sub
+	eventually(f, "the store has credit", func() bool { return sub.get(func() string { return fmt.Sprint(sub.credit) }) != "0" })
+	for i := range n {
+		sub.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: uint64(i + 1)}, Payload: payload("x")})
+		messages = append(messages, f.receive(r))
+	}
+	return r, messages
+}
+
+func (f *txnFixture) receive(r *txnclient.Receiver) *txnclient.Message {
+	f.Helper()
+	m, err := r.Receive(background(f))
+	f.ok(err)
+	return m
+}
+
+// sync returns when the router has handled the client's earlier frames.
+func (f *txnFixture) sync() { f.ok(f.declare().Rollback(background(f))) }
+
+// commit commits t. The store must be given want, and responds with result.
+func (f *txnFixture) commit(t *txnclient.Transaction, want string, result store.Result) error {
+	f.Helper()
+	ctx, done := background(f), make(chan error, 1)
+	go func() { done <- t.Commit(ctx) }()
+	select {
+	case c := <-f.store.commits:
+		if c.String() != want {
+			f.Errorf("the store got %q, want %q", c, want)
+		}
+		c.done(result)
+	case err := <-done:
+		f.Fatalf("the commit ended with %v and did not reach the store", err)
+	}
+	return <-done
+}
+
+func (f *txnFixture) wantOutcomes(want string) {
+	f.Helper()
+	eventually(f, "the store has the outcomes "+want, func() bool { return len(f.outcomes.String()) >= len(want) })
+	if got := f.outcomes.String(); got != want {
+		f.Fatalf("got the outcomes %q, want %q", got, want)
+	}
+}
+
+func (f *txnFixture) wantNoCommit() {
+	f.Helper()
+	if len(f.store.commits) > 0 || f.store.len() > 0 {
+		f.Fatal("the store was used")
+	}
+}
+
+// wantNext publishes a marker outside of transactions, and checks what rcv gets before it.
+func (f *txnFixture) wantNext(rcv *goamqp.Receiver, address string, want ...string) {
+	f.Helper()
+	_, err := f.sender(address).Transfer(background(f), payload("marker"), nil)
+	f.ok(err)
+	var got []string
+	for body := text(receive(f, rcv)); body != "marker"; body = text(receive(f, rcv)) {
+		got = append(got, body)
+	}
+	if !slices.Equal(got, want) {
+		f.Fatalf("the subscriber got %q, want %q", got, want)
+	}
+}
+
+func (f *txnFixture) subscriber(address string, credit int32) *goamqp.Receiver {
+	rcv := receiver(f, f.router, address, credit)
+	reaches(f, f.router, address, 1)
+	return rcv
+}
+
+var committed = store.Result{Kind: store.Committed}
+
+func TestTransactionCommitsAsOne(t *testing.T) {
+	f := newTxnFixture(t, plain)
+	direct := f.subscriber("topic", 10)
+	_, messages := f.consume(3)
+	tx, fixed, relay := f.declare(), f.sender("q1"), f.sender("")
+	presettled, err := f.client.AttachSender(background(t), amqp.Attach{Target: &amqp.Target{Address: "q1"}, SndSettleMode: amqp.SenderSettled})
+	f.ok(err)
+	f.ok(errors.Join(f.send(tx, fixed, "", "a"), f.send(tx, presettled, "", "b"), f.send(tx, relay, "q2", "c"), f.send(tx, relay, "topic", "d")))
+	tx.Accept(messages[0])
+	tx.Settle(messages[1], amqp.Rejected{})
+	tx.Settle(messages[2], amqp.Released{})
+	fixed.Link.Detach(true, nil) // JMS closes producers before it commits
+	f.wantNext(direct, "topic")
+	f.wantNoCommit()
+	f.wantOutcomes("")
+
+	f.ok(f.commit(tx, "q1:a, q1:b, q2:c, 1 amqp.Accepted, 2 amqp.Rejected", committed))
+	f.wantNext(direct, "topic", "d")
+	f.wantOutcomes("3 amqp.Released")
+	f.wantError(tx.Commit(background(t)), amqp.ErrCondTransactionUnknownID, "not open")
+}
+
+// Nothing of a transaction that does not commit reaches a subscriber, and its deliveries return to the store.
+func TestTransactionRollsBack(t *testing.T) {
+	for name, test := range map[string]struct {
+		end      func(*txnFixture, *txnclient.Transaction)
+		outcomes string
+	}{
+		"by the client": {func(f *txnFixture, tx *txnclient.Transaction) { f.ok(tx.Rollback(background(f))) }, "1 failed, 2 failed"},
+		"with its coordinator link": {func(f *txnFixture, _ *txnclient.Transaction) { f.client.Coordinator.Link.Detach(true, nil) },
+			"1 failed, 2 default"},
+		"with its connection": {func(f *txnFixture, _ *txnclient.Transaction) { f.client.Close(); f.client = f.dial() },
+			"1 failed, 2 default, 3 default"},
+		"by the store": {func(f *txnFixture, tx *txnclient.Transaction) {
+			full := store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "q is full")}
+			f.wantError(f.commit(tx, "q:b, 1 amqp.Accepted, 2 amqp.Accepted", full), amqp.ErrCondTransactionRollback, "q is full")
+		}, "1 default, 2 default"},
+		"at admission": {func(f *txnFixture, tx *txnclient.Transaction) {
+			f.store.admit(store.Admission{Kind: store.Reject, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "no quorum")})
+			f.wantError(tx.Commit(background(f)), amqp.ErrCondTransactionRollback, "no quorum")
+		}, "1 default, 2 default"},
+		"after a rejected publish": {func(f *txnFixture, tx *txnclient.Transaction) {
+			f.wantError(f.send(tx, f.sender(""), "$reserved", "c"), amqp.ErrCondNotFound, "reserved")
+			f.wantError(tx.Commit(background(f)), amqp.ErrCondTransactionRollback, "reserved")
+		}, "1 default, 2 default"},
+		"after a large message": {func(f *txnFixture, tx *txnclient.Transaction) {
+			f.wantError(f.send(tx, f.sender("q"), "", strings.Repeat("x", 3<<19)), amqp.ErrCondMessageSizeExceeded, "1 MiB")
+			f.wantError(tx.Commit(background(f)), amqp.ErrCondTransactionRollback, "1 MiB")
+		}, "1 default, 2 default"},
+		"beyond its size": {func(f *txnFixture, tx *txnclient.Transaction) {
+			s, body := f.sender("q"), strings.Repeat("x", 1_000_000)
+			for range 8 {
+				f.ok(f.send(tx, s, "", body))
+			}
+			f.wantError(f.send(tx, s, "", body), amqp.ErrCondResourceLimitExceeded, "8 MiB")
+			f.wantError(tx.Commit(background(f)), amqp.ErrCondTransactionRollback, "8 MiB")
+		}, "1 default, 2 default"},
+		"without a consumer for a balanced address": {func(f *txnFixture, tx *txnclient.Transaction) {
+			f.ok(f.send(tx, f.sender(""), "balanced", "c"))
+			f.wantError(tx.Commit(background(f)), amqp.ErrCondTransactionRollback, "no receiver")
+		}, "1 default, 2 default"},
+		"after the ack-timeout": {func(f *txnFixture, tx *txnclient.Transaction) {
+			f.store.sub.consumer.Overdue([]store.Handle{{Seq: 1}})
+			f.wantOutcomes("1 failed, 2 failed")
+			f.wantError(tx.Commit(background(f)), amqp.ErrCondTransactionTimeout, "ack-timeout")
+		}, "1 failed, 2 failed"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			f := newTxnFixture(t, plain)
+			direct := f.subscriber("topic", 10)
+			_, messages := f.consume(3) // the third is only prefetched
+			tx, relay := f.declare(), f.sender("")
+			tx.Accept(messages[0])
+			tx.Accept(messages[1])
+			f.ok(errors.Join(f.send(tx, relay, "topic", "a"), f.send(tx, relay, "q", "b")))
+			test.end(f, tx)
+			f.wantOutcomes(test.outcomes)
+			f.wantNext(direct, "topic")
+			f.wantNoCommit()
+		})
+	}
+}
+
+func TestTransactionWithUnknownOutcomeIsNoRollback(t *testing.T) {
+	f := newTxnFixture(t, plain)
+	r, messages := f.consume(1)
+	tx := f.declare()
+	tx.Accept(messages[0])
+	f.wantError(f.commit(tx, "1 amqp.Accepted", store.Result{Kind: store.Unknown}), amqp.ErrCondDetachForced, "unknown")
+	f.wantError(r.Ended(background(t)), amqp.ErrCondDetachForced, "unknown")
+	sub := f.store.sub
+	eventually(t, "the store's link has ended", func() bool { return sub.get(func() string { return sub.detached }) != "" })
+	f.wantOutcomes("")
+}
+
+// The timeout starts with the first work, because a JMS session always has an open transaction.
+func TestTransactionTimesOut(t *testing.T) {
+	f := newTxnFixture(t, func(c *Config) { c.TransactionTimeout = 20 * time.Millisecond })
+	_, messages := f.consume(1)
+	idle, tx := f.declare(), f.declare()
+	tx.Accept(messages[0])
+	f.wantOutcomes("1 failed")
+	f.wantError(f.send(tx, f.sender("q"), "", "a"), amqp.ErrCondTransactionTimeout, "amqp.transaction-timeout")
+	f.wantError(tx.Commit(background(t)), amqp.ErrCondTransactionTimeout, "amqp.transaction-timeout")
+	f.ok(idle.Commit(background(t)))
+	f.wantNoCommit()
+}
+
+// A transaction may exceed the publisher's credit and the subscriber's buffer.
+func TestG09DirectTransactionUsesNoStore(t *testing.T) {
+	f := newTxnFixture(t, func(c *Config) {
+		c.LinkCredit, c.SubscriberWindow, c.activeTicks = 4, Window{Copies: 2, Bytes: 1 << 20, Timeout: time.Minute}, 1000
+	})
+	direct := f.subscriber("topic", 1)
+	tx, s := f.declare(), f.sender("topic")
+	for i := range 20 {
+		f.ok(f.send(tx, s, "", fmt.Sprint(i)))
+	}
+	f.ok(tx.Commit(background(t)))
+	for i := range 20 {
+		m := receive(t, direct)
+		if text(m) != fmt.Sprint(i) {
+			t.Fatalf("position %d: got message %s", i, text(m))
+		}
+		f.ok(direct.AcceptMessage(background(t), m))
+	}
+	eventually(t, "the publisher has credit again", func() bool { return s.Link.Credit() > 0 })
+	f.wantNoCommit()
+}
+
+// An address that gains a durable subscription before the commit stores the message, even if the store must wait.
+func TestG02TransactionIsAdmittedAtCommit(t *testing.T) {
+	f := newTxnFixture(t, plain)
+	f.store.admit(store.Admission{})
+	tx := f.declare()
+	f.ok(f.send(tx, f.sender("q"), "", "a"))
+	f.store.admit(store.Admission{Kind: store.Wait})
+	time.AfterFunc(10*time.Millisecond, func() { f.store.admit(store.Admission{Kind: store.Durable}) })
+	f.ok(f.commit(tx, "q:a", committed))
+}
+
+func TestTransactionOutlivesDetachedConsumer(t *testing.T) {
+	f := newTxnFixture(t, plain)
+	r, messages := f.consume(1)
+	tx := f.declare()
+	tx.Accept(messages[0])
+	r.Link.Detach(false, nil)
+	if err := r.Ended(background(t)); !errors.Is(err, txnclient.ErrLinkLost) {
+		t.Fatal(err)
+	}
+	sub := f.store.sub
+	detached := func() bool { return sub.get(func() string { return sub.detached }) != "" }
+	if detached() {
+		t.Fatal("the subscription was detached before the commit")
+	}
+	f.ok(f.commit(tx, "1 amqp.Accepted", committed))
+	if !detached() {
+		t.Error("the subscription is still attached")
+	}
+}
+
+func TestTransactionFailsWithEndedConsumer(t *testing.T) {
+	f := newTxnFixture(t, plain)
+	r, messages := f.consume(1)
+	tx := f.declare()
+	tx.Accept(messages[0])
+	f.ok(f.send(tx, f.sender("q"), "", "a"))
+	f.store.sub.consumer.Ended(amqp.Errorf(amqp.ErrCondStolen, "stolen"))
+	f.wantError(r.Ended(background(t)), amqp.ErrCondStolen, "")
+	f.sync() // the router has the response to its detach
+	f.wantError(tx.Commit(background(t)), amqp.ErrCondTransactionRollback, "has ended")
+	f.wantNoCommit()
+}
+
+// JMS request/reply: a reply to a temporary queue is sent and received in transactions.
+func TestTransactionOnTemporaryQueue(t *testing.T) {
+	f := newTxnFixture(t, plain)
+	r, err := f.client.Receiver(background(t), amqp.Attach{Source: &amqp.Source{Dynamic: true}}, 10)
+	f.ok(err)
+	tx := f.declare()
+	f.ok(f.send(tx, f.sender(r.Link.Remote().Source.Address), "", "reply"))
+	f.ok(tx.Commit(background(t)))
+
+	tx = f.declare()
+	tx.Accept(f.receive(r))
+	f.ok(tx.Rollback(background(t)))
+	if m := f.receive(r); string(m.Data[0]) != "reply" || m.Header.DeliveryCount != 1 {
+		t.Errorf("after the rollback: got %q with header %+v", m.Data, m.Header)
+	}
+	f.wantNoCommit()
+}
+
+// The publisher to a balanced address gets its consumer's outcome when that commits.
+func TestTransactionOnBalancedAddress(t *testing.T) {
+	f := newTxnFixture(t, plain)
+	r, err := f.client.Receiver(background(t), amqp.Attach{Source: &amqp.Source{Address: "balanced"}}, 10)
+	f.ok(err)
+	s := sender(t, f.router, "balanced", nil)
+	for _, commit := range []bool{false, true} {
+		receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte("x")), nil)
+		f.ok(err)
+		tx := f.declare()
+		tx.Accept(f.receive(r))
+		if commit {
+			f.ok(f.send(tx, f.sender("balanced"), "", "next"))
+			f.ok(tx.Commit(background(t)))
+		} else {
+			f.ok(tx.Rollback(background(t)))
+		}
+		if state, err := receipt.Wait(background(t)); is[*goamqp.StateAccepted](state) != commit || err != nil {
+			t.Errorf("commit=%v: the publisher got %T, %v", commit, state, err)
+		}
+	}
+	if m := f.receive(r); string(m.Data[0]) != "next" {
+		t.Errorf("got %q", m.Data)
+	}
+}
+
+func TestG07TransactionCountsAreBounded(t *testing.T) {
+	f := newTxnFixture(t, plain)
+	s, err := f.client.AttachSender(background(t), amqp.Attach{Target: &amqp.Target{Address: "q"}, SndSettleMode: amqp.SenderSettled})
+	f.ok(err)
+	tx := f.declare()
+	for range txn.MaxWork + 1 {
+		f.ok(f.send(tx, s, "", "x"))
+	}
+	f.wantError(tx.Commit(background(t)), amqp.ErrCondTransactionRollback, "10,000 messages")
+	for range txn.MaxOpen {
+		f.declare()
+	}
+	_, err = f.client.Declare(background(t))
+	f.wantError(err, amqp.ErrCondTransactionRollback, "open transactions")
+}
+
+func TestG07TransactionsShareMemory(t *testing.T) {
+	f := newTxnFixture(t, func(c *Config) { c.Memory = 8 << 20 })
+	first, s, body := f.declare(), f.sender("q"), strings.Repeat("x", 1_000_000)
+	f.ok(errors.Join(f.send(first, s, "", body), f.send(f.declare(), s, "", body)))
+	f.wantError(f.send(f.declare(), s, "", body), amqp.ErrCondResourceLimitExceeded, "out of memory")
+	f.ok(first.Rollback(background(t)))
+	f.ok(f.send(f.declare(), s, "", body))
+}
+
+func TestTransactionIDIsScopedToConnection(t *testing.T) {
+	f := newTxnFixture(t, plain)
+	foreign := f.declare()
+	f.client = f.dial()
+	f.declare()
+	f.wantError(f.send(foreign, f.sender("q"), "", "a"), amqp.ErrCondTransactionUnknownID, "not open")
+	r, messages := f.consume(1)
+	foreign.Accept(messages[0])
+	f.wantError(r.Ended(background(t)), amqp.ErrCondTransactionUnknownID, "not open")
+	f.wantOutcomes("1 default")
+}
