@@ -155,7 +155,12 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 // Undelete restores a deleted subscription.
 func (a *Admin) Undelete(ctx context.Context, req admin.UndeleteRequest) (s admin.Subscription, err error) {
 	defer a.translate(ctx, &err)
-	return a.change(ctx, &pb.UndeleteRequest{Ref: metaRef(req.SubscriptionRef), As: req.As})
+	ref := metaRef(req.SubscriptionRef)
+	if s, err = a.findOne(ctx, &pb.ListSubscriptionsRequest{Ref: ref, Deleted: true, AnyOwner: true}); err != nil {
+		return s, err
+	}
+	ref.Id = s.ID // the call may be repeated after a leader change, and must then find the same subscription
+	return a.change(ctx, &pb.UndeleteRequest{Ref: ref, As: req.As})
 }
 
 // Pause stops deliveries from a subscription.

@@ -116,6 +116,8 @@ func TestDeadLetters(t *testing.T) {
 			t.Fatal(err)
 		}
 		seen[fmt.Sprint(m.Properties.MessageID)] = true
+		delete(m.Annotations, "x-opt-posthouse-sequence")
+		delete(m.Annotations, "x-opt-posthouse-time")
 		if len(m.Annotations) > 0 {
 			t.Errorf("%v has leftover annotations: %v", m.Properties.MessageID, m.Annotations)
 		}

@@ -128,12 +128,24 @@ func (r *rawReceiver) nextWithID(t *testing.T, id string) *amqp.Sections {
 	}
 }
 
-// compareStored checks that a stored message differs from the sent payload only in the header's first-acquirer flag.
+// compareStored checks that a stored message differs from the sent payload only in the header's first-acquirer flag,
+// and in the annotations with its sequence and time.
 func compareStored(t *testing.T, kind string, payload []byte, got *amqp.Sections) {
 	t.Helper()
 	var sent amqp.Sections
 	if err := sent.Scan(payload); err != nil {
 		t.Fatalf("%s: scan the sent message: %v", kind, err)
+	}
+	// The same edit of both also gives their annotation maps the same size encoding.
+	edit := amqp.Edit{MessageAnnotations: []amqp.Change{amqp.Remove(annotationSequence), amqp.Remove(annotationTime)}}
+	for _, s := range []*amqp.Sections{&sent, got} {
+		head, err := edit.AppendHead(nil, s)
+		if err == nil {
+			err = s.Scan(append(head, s.Tail()...))
+		}
+		if err != nil {
+			t.Fatalf("%s: remove the annotations: %v", kind, err)
+		}
 	}
 	for x := amqp.SectionDeliveryAnnotations; x <= amqp.SectionFooter; x++ {
 		if !bytes.Equal(got.Bytes(x), sent.Bytes(x)) {

@@ -5,6 +5,7 @@ package interop
 import (
 	"encoding/hex"
 	"fmt"
+	"maps"
 	"reflect"
 	"strconv"
 	"strings"
@@ -224,9 +225,18 @@ func pattern(size int) []byte {
 	return b
 }
 
-// sameBody reports whether got equals a locally encoded and decoded message of the given kind, ignoring header and
-// properties.
+// The annotations that every stored delivery has.
+const (
+	annotationSequence = "x-opt-posthouse-sequence"
+	annotationTime     = "x-opt-posthouse-time"
+)
+
+// sameBody reports whether got equals a locally encoded and decoded message of the given kind, ignoring header,
+// properties, and the annotations of a stored delivery.
 func sameBody(got *goamqp.Message, kind string) bool {
+	annotations := maps.Clone(got.Annotations)
+	delete(annotations, annotationSequence)
+	delete(annotations, annotationTime)
 	var want goamqp.Message
 	b, err := goKinds[kind]().MarshalBinary()
 	if err == nil {
@@ -234,6 +244,6 @@ func sameBody(got *goamqp.Message, kind string) bool {
 	}
 	return err == nil && reflect.DeepEqual(got.Data, want.Data) && reflect.DeepEqual(got.Value, want.Value) &&
 		reflect.DeepEqual(got.Sequence, want.Sequence) &&
-		reflect.DeepEqual(got.ApplicationProperties, want.ApplicationProperties) && reflect.DeepEqual(got.Annotations, want.Annotations) &&
+		reflect.DeepEqual(got.ApplicationProperties, want.ApplicationProperties) && maps.EqualFunc(annotations, want.Annotations, reflect.DeepEqual) &&
 		reflect.DeepEqual(got.Footer, want.Footer)
 }

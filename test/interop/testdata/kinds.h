@@ -221,24 +221,28 @@ static pn_rwbytes_t encode(pn_message_t *m) {
     return buffer;
 }
 
-// skip_header returns an encoded message without its header, which nodes may change.
-static pn_bytes_t skip_header(pn_bytes_t b) {
+// skip_section returns b without its first section, if that has the given descriptor.
+static pn_bytes_t skip_section(pn_bytes_t b, uint64_t descriptor) {
     pn_data_t *d = pn_data(0);
     ssize_t size = pn_data_decode(d, b.start, b.size);
     pn_data_rewind(d);
-    if (size > 0 && pn_data_next(d) && pn_data_enter(d) && pn_data_next(d) && pn_data_type(d) == PN_ULONG && pn_data_get_ulong(d) == 0x70)
+    if (size > 0 && pn_data_next(d) && pn_data_enter(d) && pn_data_next(d) && pn_data_type(d) == PN_ULONG &&
+        pn_data_get_ulong(d) == descriptor)
         b = pn_bytes(b.size - size, b.start + size);
     pn_data_free(d);
     return b;
 }
+
+// bare_message skips the header and the message annotations, which differ in a stored delivery. The test compares those.
+static pn_bytes_t bare_message(pn_bytes_t b) { return skip_section(skip_section(b, 0x70), 0x72); }
 
 // same reports whether a received message has the same encoding as the one that new_message builds.
 static bool same(pn_bytes_t came, const char *kind, const char *id) {
     pn_message_t *m = new_message(kind);
     pn_message_set_id(m, (pn_msgid_t){.type = PN_STRING, .u.as_bytes = chars(id)});
     pn_rwbytes_t buffer = encode(m);
-    pn_bytes_t sent = skip_header(pn_bytes(buffer.size, buffer.start));
-    came = skip_header(came);
+    pn_bytes_t sent = bare_message(pn_bytes(buffer.size, buffer.start));
+    came = bare_message(came);
     bool equal = came.size == sent.size && !memcmp(came.start, sent.start, sent.size);
     free(buffer.start);
     pn_message_free(m);

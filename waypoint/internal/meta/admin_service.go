@@ -336,6 +336,10 @@ func (as *adminService) resolveDeleted(ref *pb.SubscriptionRef) (*Subscription, 
 
 // undelete restores a deleted subscription, and responds when its shard has restored the cursor's limits.
 func (as *adminService) undelete(q *request, in *pb.UndeleteRequest) {
+	if s := as.machine.sub(in.Ref.GetId()); s != nil && s.State == Active {
+		as.awaitLimits(q, s.ID) // a repeated request
+		return
+	}
 	s, err := as.resolveDeleted(in.Ref)
 	if err != nil {
 		q.fail(err)

@@ -113,6 +113,10 @@ func TestUndelete(t *testing.T) {
 		}
 		_, err = c.meta.Undelete(c.ctx, &pb.UndeleteRequest{Ref: ref})
 		wantRefused(t, err, amqp.ErrCondNotFound, `"c/l"`)
+		repeated := &pb.UndeleteRequest{Ref: &pb.SubscriptionRef{Name: "c/l", Id: first.Sub, AnyOwner: true}}
+		if back, err = c.meta.Undelete(c.ctx, repeated); err != nil || back.Id != first.Sub {
+			t.Fatalf("a repeated undelete: %+v %v", back, err)
+		}
 
 		// If its name has been taken, it can be restored under another.
 		if err := c.meta.Drop(c.ctx, ref); err != nil {
