@@ -137,8 +137,9 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 		target.Address = response.Target.Address // echo the client's spelling
 	}
 	response.Target, response.Properties = target, p.ProducerProperties()
+	response.OfferedCapabilities = intersect(remote.DesiredCapabilities, capabilityDelay)
 	if opts.Address == "" {
-		response.OfferedCapabilities = intersect(remote.DesiredCapabilities, capabilityRelay)
+		response.OfferedCapabilities = intersect(remote.DesiredCapabilities, capabilityRelay, capabilityDelay)
 	}
 	h.claimName(l)
 	response.Unsettled = p.Start()
@@ -419,6 +420,9 @@ type consumer struct {
 // capabilityRelay offers links without a target address, on which each message names its own (OASIS, "Using the AMQP
 // Anonymous Terminus for Message Routing 1.0").
 const capabilityRelay amqp.Symbol = "ANONYMOUS-RELAY"
+
+// capabilityDelay offers to honor a message's delivery delay (AMQP JMS mapping).
+const capabilityDelay amqp.Symbol = "DELAYED_DELIVERY"
 
 // StreamEnded handles the end of a large published message.
 func (h *clientConn) StreamEnded(r *endpoint.Receiver, st *endpoint.Stream, complete bool) {

@@ -254,7 +254,7 @@ func (r *Router) serveClient(ctx context.Context, nc net.Conn, scheme string) {
 		MaxMessageSize: uint64(r.cfg.MaxMessageSize), StreamThreshold: r.cfg.StreamThreshold,
 		WindowBytes: clientWindow, IdleTimeout: r.cfg.IdleTimeout, Authenticate: r.authentication(login),
 		MaxLinks: int(r.cfg.HandleMax) + 1, Budget: r.fwd.Budget, TLS: r.cfg.ClientTLS,
-		OfferedCapabilities: []amqp.Symbol{capabilityRelay, capabilitySharedSubs},
+		OfferedCapabilities: []amqp.Symbol{capabilityRelay, capabilitySharedSubs, capabilityDelay},
 		Properties:          r.openProperties(scheme),
 	}
 	if scheme == SchemeWebSocket {

@@ -205,6 +205,15 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 		return fmt.Sprintf("message %d has %d bytes, but the receiver's max-message-size is %d (%s too large in all): "+
 			"attach a receiver with a higher limit, or drop the message with `posthouse subscription skip`",
 			s.Seq, s.Size, s.Limit, count)
+	case rpc.StallBackoff:
+		return fmt.Sprintf("the consumer returned message %d, which is redelivered in %s (redelivery-delay; %s waiting in all)",
+			s.Seq, remaining(s.Until), count)
+	case rpc.StallDelayed:
+		text := fmt.Sprintf("%s with a delivery delay, of which the next (%d) is due in %s", count, s.Seq, remaining(s.Until))
+		if s.Limit != 0 {
+			text += "; the subscription can pass over no more, so later messages wait too: publish long delays to another address"
+		}
+		return text
 	case rpc.StallAwaitingRouter:
 		return "waiting for a node that may have messages in flight to reconnect, or for its lease to expire"
 	case rpc.StallSlowReader:
@@ -227,6 +236,11 @@ func countMessages(n uint64) string {
 // elapsed formats the time since a Unix time in milliseconds.
 func elapsed(since int64) string {
 	return max(time.Since(time.UnixMilli(since)), 0).Round(time.Second).String()
+}
+
+// remaining formats the time until a Unix time in milliseconds.
+func remaining(until int64) string {
+	return max(time.Until(time.UnixMilli(until)), 0).Round(100 * time.Millisecond).String()
 }
 
 // findLocally finds a subscription in this node's replica of meta, which may be stale.

@@ -113,6 +113,18 @@ var mutants = []mutant{
 		assertion: `not within a minute: a is reseeded`,
 	},
 	{
+		name: "pass-backoff", guarantee: "G3",
+		edits: []edit{{"waypoint/internal/leader/dispatch.go", `case c.backoff.holds(m.seq):`, `case false:`}},
+		pkg:   "./waypoint/internal/leader", test: "TestG03BackoffKeepsTheOrder",
+		assertion: `got messages \[1 2\], want \[\]`,
+	},
+	{
+		name: "delayed-never-flagged", guarantee: "G4",
+		edits: []edit{{"waypoint/internal/leader/dispatch_delay.go", ` || s.deadline(m) <= c.maybeSeenAt`, ``}},
+		pkg:   "./waypoint/internal/leader", test: "TestG04DelayedMessagesAcrossARestart",
+		assertion: `the message that was sent is not flagged`,
+	},
+	{
 		name: "ready-before-voting", guarantee: "G12",
 		edits: []edit{{"raft/commit_history.go", `inst == nil || !g.isKnownVoter()`, `inst == nil`}},
 		pkg:   "./test/sim", test: "TestG12NextNodeIsReplacedAsSoonAsReady",

@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"reflect"
 	"testing"
+	"time"
 )
 
 // fill sets every member of a struct to a distinct valid value.
@@ -119,6 +120,26 @@ func TestLimitsJSON(t *testing.T) {
 	} {
 		if err := json.Unmarshal([]byte(invalid), &l); err == nil {
 			t.Errorf("%s was accepted", invalid)
+		}
+	}
+}
+
+func TestRedeliveryDelay(t *testing.T) {
+	for _, c := range []struct {
+		first, limit uint64
+		failures     uint32
+		want         time.Duration
+	}{
+		{10, 5000, 0, 0},
+		{10, 5000, 1, 10 * time.Millisecond},
+		{10, 5000, 4, 80 * time.Millisecond},
+		{10, 5000, 1000, 5 * time.Second},
+		{30_000, 5000, 2, 30 * time.Second},
+		{Unlimited, 5000, 2, 0},
+		{10, Unlimited, 1 << 31, maxDuration},
+	} {
+		if got := (Limits{RedeliveryDelayMS: c.first, MaxRedeliveryDelayMS: c.limit}).RedeliveryDelay(c.failures); got != c.want {
+			t.Errorf("%+v: got %v", c, got)
 		}
 	}
 }

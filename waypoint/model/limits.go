@@ -29,6 +29,9 @@ type Limits struct {
 	AckTimeoutMS   uint64
 	ExpiresAfterMS uint64
 	Overflow       Overflow
+
+	RedeliveryDelayMS    uint64
+	MaxRedeliveryDelayMS uint64
 }
 
 const dayMS = 24 * 60 * 60 * 1000
@@ -67,6 +70,16 @@ var limitFields = []LimitField{
 		Name: "ack-timeout", number: 7, Unit: Millis, Default: Unlimited, Cap: Unlimited,
 		Usage: "time to acknowledge before redelivery",
 		At:    func(l *Limits) *uint64 { return &l.AckTimeoutMS },
+	},
+	{
+		Name: "redelivery-delay", number: 140, Unit: Millis, Default: 10, Cap: Unlimited,
+		Usage: "wait after a failed delivery, doubled with each failure",
+		At:    func(l *Limits) *uint64 { return &l.RedeliveryDelayMS },
+	},
+	{
+		Name: "max-redelivery-delay", number: 141, Unit: Millis, Default: 5000, Cap: Unlimited,
+		Usage: "wait at which redelivery-delay stops doubling",
+		At:    func(l *Limits) *uint64 { return &l.MaxRedeliveryDelayMS },
 	},
 	{
 		Name: "expires-after", number: 8, Unit: Millis, Default: Unlimited, Cap: Unlimited,
@@ -132,6 +145,20 @@ func (l Limits) AckTimeout() time.Duration { return duration(l.AckTimeoutMS) }
 
 // ExpiresAfter returns ExpiresAfterMS as a duration, or 0 if there is no bound.
 func (l Limits) ExpiresAfter() time.Duration { return duration(l.ExpiresAfterMS) }
+
+// RedeliveryDelay returns how long a message waits after the given number of failures: RedeliveryDelayMS after the first,
+// and twice as long after each further one, up to MaxRedeliveryDelayMS. It is never less than RedeliveryDelayMS.
+func (l Limits) RedeliveryDelay(failures uint32) time.Duration {
+	first := duration(l.RedeliveryDelayMS)
+	if first == 0 || failures == 0 {
+		return 0
+	}
+	limit := max(cmp.Or(duration(l.MaxRedeliveryDelayMS), maxDuration), first)
+	if first > limit>>(failures-1) {
+		return limit
+	}
+	return first << (failures - 1)
+}
 
 // MaxFailures returns MaxDeliveries in the range of a failure count, or 0 if there is no bound.
 func (l Limits) MaxFailures() uint32 { return uint32(min(Bound(l.MaxDeliveries), 1<<31)) }

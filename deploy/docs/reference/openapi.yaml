@@ -772,6 +772,9 @@ components:
           description: "Limit: messages in the backlog. In a request, -1 turns it off."
           format: int64
           type: integer
+        maxRedeliveryDelay:
+          description: "Limit: wait at which redelivery-delay stops doubling, such as \"36h\". In a request, \"none\" turns it off."
+          type: string
         overflow:
           description: What happens when the backlog reaches a limit.
           enum:
@@ -779,6 +782,9 @@ components:
             - reject
             - drop-newest
             - suspend
+          type: string
+        redeliveryDelay:
+          description: "Limit: wait after a failed delivery, doubled with each failure, such as \"36h\". In a request, \"none\" turns it off."
           type: string
       type: object
     LimitsChange:
@@ -1609,8 +1615,12 @@ components:
           description: "Default of this limit: unacknowledged deliveries."
         default-max-messages:
           description: "Default of this limit: messages in the backlog."
+        default-max-redelivery-delay:
+          description: "Default of this limit: wait at which redelivery-delay stops doubling."
         default-overflow:
           description: One of drop-oldest, reject, drop-newest, suspend.
+        default-redelivery-delay:
+          description: "Default of this limit: wait after a failed delivery, doubled with each failure."
         distribution:
           description: One of multicast, closest, balanced.
         expires-after:
@@ -1627,10 +1637,14 @@ components:
           description: "Cap on this limit: unacknowledged deliveries."
         max-messages:
           description: "Cap on this limit: messages in the backlog."
+        max-redelivery-delay:
+          description: "Cap on this limit: wait at which redelivery-delay stops doubling."
         namespace-depth: {}
         pattern: {}
         priority:
           description: One of own, 0, 1, 2, 3, 4, 5, 6, 7, 8, 9.
+        redelivery-delay:
+          description: "Cap on this limit: wait after a failed delivery, doubled with each failure."
         settlement:
           description: One of on-enqueue, end-to-end.
         type:
@@ -2274,6 +2288,8 @@ info:
     | `out-of-order` | Message `seq` is unsettled, and too many ranges after it are settled (twice `max-in-flight`). |
     | `parked` | The client marked the remaining messages undeliverable on this link. They wait for another link. |
     | `too-large` | Message `seq` exceeds the receiver's `max-message-size` and waits for another receiver. |
+    | `backoff` | A consumer returned message `seq`, which waits for its `redelivery-delay` until `until`. |
+    | `delayed` | The remaining messages have a delivery delay. The next one, `seq`, is due at `until`. |
     | `awaiting-router` | The shard's leader has changed, and a node that may have messages in flight has not reconnected. |
     | `slow-reader` | The delivery buffer of the client's node is full. |
     | `dead-letters` | Dead letters wait in the backlog, because their queue is full or has no quorum. |
@@ -2289,6 +2305,7 @@ info:
     | `in-flight` | It is delivered and not acknowledged. |
     | `parked` | The client marked it undeliverable on the current link. |
     | `moving` | It is being moved to or from a dead-letter queue. |
+    | `delayed` | It waits for its delivery delay or its redelivery delay. |
     | `in-doubt` | The leader has changed, and the client's node has not yet reported whether it has the message. |
 
     ## Events

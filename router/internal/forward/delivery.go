@@ -38,6 +38,9 @@ type Delivery struct {
 	exclude      *SendQueue      // the queue of the edge that sent the message, which gets no copy
 	resent       bool            // an edge has sent it before, so direct subscribers may already have it
 
+	delay amqp.Delay // from the message's annotations
+	plan  copyPlan   // set on admission if it has a delay
+
 	blockedAt  time.Time   // when it began to wait for admission; guarded by Publisher.mu
 	noQuorum   *amqp.Error // rejects it if no subscriber gets it; set before it is distributed
 	onEnqueue  bool        // receivers' outcomes do not count; fixed before the first copy is made

@@ -118,6 +118,7 @@ type Forwarder struct {
 	incoming   incomingStreams
 	streaming  streamOrder
 	markers    transitMarkers
+	delayed    delayedMessages
 
 	admissionChanged syncutil.Signal // wakes Run
 	pressureChanged  syncutil.Signal // wakes watchPressure
@@ -140,6 +141,7 @@ func New(cfg Config) *Forwarder {
 		pressureChanged:  syncutil.NewSignal(),
 	}
 	f.Temporaries.fwd = f
+	f.delayed.fwd, f.delayed.added = f, syncutil.NewSignal()
 	f.resume = resumeCache{fwd: f, all: map[wire.Digest]map[wire.Digest]*resumeState{}, live: map[wire.Digest]map[wire.Digest]*liveName{}}
 	f.memory = newMemoryMonitor(f.Budget, f.PressureChanged)
 	f.metrics = newMetrics(cfg.Registerer, func() float64 { return float64(f.Budget.Used()) })
@@ -175,11 +177,12 @@ func (f *Forwarder) PolicyChanged() {
 	f.Table.redistribute()
 }
 
-// Run retries waiting publishes and watches memory until ctx is done.
+// Run retries waiting publishes, sends delayed messages and watches memory until ctx is done.
 func (f *Forwarder) Run(ctx context.Context) {
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	wg.Go(func() { f.watchPressure(ctx) })
+	wg.Go(func() { f.delayed.run(ctx) })
 	for {
 		select {
 		case <-ctx.Done():
@@ -214,6 +217,7 @@ func (f *Forwarder) Tick(now time.Time) {
 // Close frees all buffered messages. It must be called after Run has returned and all connections are closed.
 func (f *Forwarder) Close() {
 	f.discardBlocked()
+	f.delayed.discard()
 	f.resume.expire(time.Now().Add(resumeTTL))
 	for _, q := range f.Temporaries.queues() {
 		q.close()

@@ -50,12 +50,17 @@ func (r *route) admitsImmediately() bool {
 	return a.Kind == store.Direct && !a.Partitioned
 }
 
-// isPlain reports whether a message is valid, is authorized, and reaches subscribers unchanged.
+// isPlain reports whether a message is valid, is authorized, and reaches subscribers unchanged and at once.
 func (p *Publisher) isPlain(payload []byte) bool {
 	var s amqp.Sections
 	return amqp.CheckMessage(payload, true) == nil && scanHead(&s, payload) == nil &&
-		!s.Has(amqp.SectionDeliveryAnnotations) && wire.RemoveReserved(&s) == nil &&
+		!s.Has(amqp.SectionDeliveryAnnotations) && wire.RemoveReserved(&s) == nil && hasNoDelay(&s) &&
 		(p.access.permissions.Unlimited() || p.access.permissions.CheckUserID(&s) == nil)
+}
+
+func hasNoDelay(s *amqp.Sections) bool {
+	delay, err := s.Delay()
+	return err == nil && delay == amqp.Delay{}
 }
 
 // offerTaken gives a message that sendImmediately has sent to some subscribers to the remaining ones.

@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -41,6 +42,13 @@ func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 	if d.noCreate && d.expects == store.QueueType && r.p.fwd.uplink == nil && r.p.fwd.store.Distribution(r.address.Name) != store.Queue {
 		r.p.deny(d, ErrNoCreate(r.address.Name), b) // an edge does not know the queues, and leaves this to its interior router
 		return
+	}
+	if d.format == wire.FormatAMQP {
+		var err error
+		if d.delay, err = s.Delay(); err != nil {
+			d.abort(rejected, amqp.Errorf(amqp.ErrCondInvalidField, "%v", err), b)
+			return
+		}
 	}
 	if err := r.assignKey(d, s); err != nil {
 		d.abort(rejected, err, b)
@@ -229,6 +237,12 @@ func (r *route) checkAdmitted(d *Delivery, admission store.Admission) store.Admi
 func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) {
 	p := r.p
 	admission = r.checkAdmitted(d, admission)
+	if d.delay != (amqp.Delay{}) && admission.Kind != store.Reject {
+		if err := r.planCopies(d, admission); err != nil {
+			d.abort(rejected, err, b)
+			return
+		}
+	}
 	switch {
 	case admission.Kind == store.Reject:
 		p.noteRejection() // before the outcome returns its credit
@@ -271,10 +285,13 @@ func (r *route) publishType(d *Delivery) store.AddressType {
 
 // distribute gives the message to the direct subscribers.
 func (r *route) distribute(d *Delivery, b *endpoint.Batch) {
+	if d.plan == copyLater {
+		r.p.fwd.delayed.add(d, r.address.Name)
+	}
 	// Only wildcard subscribers get copies of a queue's message. Those at an edge get them from the interior router, which
 	// may yet refuse the message.
 	queue := d.expects == store.QueueType
-	if d.resent || queue && (r.p.fwd.uplink != nil || r.address.Targets().forQueue == nil) {
+	if d.resent || d.plan != copyNow || queue && (r.p.fwd.uplink != nil || r.address.Targets().forQueue == nil) {
 		d.Distributed(b)
 		return
 	}

@@ -13,6 +13,7 @@ import (
 //
 //   - dispatcher decides what to send next, and sends it.
 //   - readAhead reads backlogs from disk within a memory budget.
+//   - delayScheduler returns to messages when their delivery delay has ended.
 //   - statusNotifier reports backlog sizes to subscribers.
 //   - holderTracker knows which routers may hold deliveries of a shared cursor.
 //   - outcomeQueue commits outcomes.
@@ -26,6 +27,8 @@ type dispatcher struct {
 	*env
 	reads    *readAhead
 	notifier *statusNotifier
+	delays   *delayScheduler
+	timers   wakeTimers
 
 	cursors map[uint64]*cursor // by subscription
 	ready   ring[*cursor]
@@ -52,6 +55,8 @@ func newDispatcher(e *env, notifier *statusNotifier) *dispatcher {
 		env: e, notifier: notifier, cursors: map[uint64]*cursor{}, paused: map[*cursor]struct{}{}, retry: map[*cursor]struct{}{},
 	}
 	d.reads = &readAhead{env: e, wake: d.wake, retryLater: d.retryLater, buffered: map[*cursor]struct{}{}}
+	d.delays = &delayScheduler{env: e, dispatcher: d, needClock: map[*cursor]struct{}{}}
+	d.timers = wakeTimers{clock: e.cfg.Raft, wake: d.wake, waiting: map[*cursor]struct{}{}}
 	return d
 }
 
@@ -66,13 +71,15 @@ func (d *dispatcher) add(cur *shard.Cursor, t *topic) *cursor {
 	c := &cursor{sub: cur.Sub, topic: t}
 	d.load(c, cur)
 	// The high-water mark is reserved ahead, so it may lie above the last message that an earlier leader had.
-	c.maybeSeen = min(cur.HighWaterMark, d.inheritedSeq)
+	c.maybeSeen, c.maybeSeenAt = min(cur.HighWaterMark, d.inheritedSeq), d.inheritedTime
 	d.cursors[c.sub] = c
 	return c
 }
 
 func (d *dispatcher) remove(c *cursor) {
 	d.reads.discard(c)
+	d.delays.reset(c)
+	delete(d.timers.waiting, c)
 	delete(d.cursors, c.sub)
 }
 
@@ -99,6 +106,7 @@ func (d *dispatcher) load(c *cursor, cur *shard.Cursor) {
 		return dl.stage == stageMoving
 	})
 	c.pendingRedeliveries = 0
+	d.delays.reset(c)
 	d.reads.discard(c)
 	d.machine.Expiries.FrontMoved(c.sub)
 }
@@ -144,7 +152,9 @@ func (d *dispatcher) releaseIdle() {
 }
 
 // needsBatch reports whether a cursor is blocked until the next batch.
-func (d *dispatcher) needsBatch() bool { return len(d.needMarks)+len(d.deadMessages) > 0 }
+func (d *dispatcher) needsBatch() bool {
+	return len(d.needMarks)+len(d.deadMessages)+len(d.delays.needClock) > 0
+}
 
 // setCredit handles a link's flow state.
 func (d *dispatcher) setCredit(s *session, m *pb.Credit) {
@@ -210,6 +220,7 @@ const (
 
 // run serves the ready cursors for one step and reports whether any are still ready.
 func (d *dispatcher) run() bool {
+	d.timers.fire()
 	messages, bytes := 0, 0
 	for d.ready.len() > 0 && messages < maxStepMessages && bytes < maxStepBytes {
 		c := d.ready.pop()
@@ -242,6 +253,9 @@ const (
 	blockedDeadMessage               // the message has expired or failed too often, and has to be dropped
 	blockedMoves                     // the message has expired, and too many others are being moved already
 	blockedMark                      // the message lies above the high-water mark
+	blockedBackoff                   // the next message of an exclusive cursor waits for its redelivery delay
+	blockedDue                       // a delayed message is due, and has to be read
+	blockedDelayed                   // the message is delayed, and too many others have been passed over
 	blockedSuspended                 // the backlog ends here because the subscription is suspended
 	blockedEmpty                     // everything has been dispatched
 )
@@ -281,7 +295,10 @@ func (d *dispatcher) serve(c *cursor) (messages, bytes int, more bool) {
 // another link should be tried.
 func (d *dispatcher) handleBlocked(c *cursor, l *link, m *message, reason blockedReason) (tryNext bool) {
 	switch reason {
-	case blockedEmpty, blockedSuspended:
+	case blockedEmpty, blockedSuspended, blockedBackoff, blockedDelayed:
+		if l.drain && (d.backoffEndsSoon(c) || d.delays.awaitsClock(c)) {
+			return false // a message is about to be available
+		}
 		l.completeDrain()
 		if c.group != nil && d.skipLink(c, l) {
 			return true
@@ -313,6 +330,8 @@ func (d *dispatcher) handleBlocked(c *cursor, l *link, m *message, reason blocke
 		d.requestMark(c, m.seq)
 	case blockedRead:
 		d.reads.request(c)
+	case blockedDue:
+		d.delays.readDue(c)
 	}
 	return false
 }
@@ -352,15 +371,21 @@ func (d *dispatcher) pick(c *cursor, l *link) (message, *delivery, blockedReason
 		return message{}, nil, blockedInFlight
 	}
 
+	if len(c.backoff.until) > 0 {
+		d.expireBackoff(c)
+	}
 	var dl *delivery
 	if l.member != nil {
-		dl = c.group.firstWaitingFor(&c.deliveries, l.member)
+		dl = c.group.firstWaitingFor(c, l.member)
 	} else {
 		dl = c.deliveries.firstWaiting()
 	}
 	if dl == nil {
 		m, reason := d.pickNew(c)
 		return m, nil, reason
+	}
+	if c.backoff.holds(dl.seq) {
+		return message{}, nil, blockedBackoff
 	}
 	m := d.reads.redelivery(c, dl.seq)
 	if m == nil {
@@ -371,14 +396,20 @@ func (d *dispatcher) pick(c *cursor, l *link) (message, *delivery, blockedReason
 		return message{}, nil, blockedMoves
 	case expired || d.exhausted(c, dl.seq, 0):
 		return *m, dl, blockedDeadMessage
-	case dl.seq > c.highWaterMark: // a failed requeue has left it waiting without ever being dispatched
+	case dl.seq > c.highWaterMark: // it was delayed, or a failed requeue has left it waiting, without ever being dispatched
 		return *m, dl, blockedMark
 	}
 	return *m, dl, notBlocked
 }
 
-// pickNew is pick for the messages after c.next.
+// pickNew is pick for the messages that have no delivery: delayed ones that are due, and then those after c.next.
 func (d *dispatcher) pickNew(c *cursor) (message, blockedReason) {
+	if d.delays.hasDue(c) {
+		if c.deliveries.len() >= c.maxTracked() {
+			return message{}, blockedOutOfOrder
+		}
+		return message{}, blockedDue
+	}
 	for c.next < c.topic.head {
 		m, emptyThrough := d.reads.next(c)
 		if m == nil {
@@ -392,6 +423,13 @@ func (d *dispatcher) pickNew(c *cursor) (message, blockedReason) {
 			break
 		}
 		if c.deliveries.find(m.seq) != nil || m.seq <= c.maySettle && d.machine.IsSettled(c.sub, m.seq) {
+			c.next = m.seq
+			continue
+		}
+		if d.delays.isEarly(m) && !d.expired(m) && d.machine.DeadLetterCause(c.sub, m.seq) == 0 {
+			if !d.delays.passOver(c, m) {
+				return message{}, blockedDelayed
+			}
 			c.next = m.seq
 			continue
 		}
@@ -409,6 +447,10 @@ func (d *dispatcher) pickNew(c *cursor) (message, blockedReason) {
 			return *m, blockedDeadMessage
 		case m.seq <= c.maybeSeen && d.machine.DeadLetterCause(c.sub, m.seq) != 0:
 			return *m, blockedDeadMessage
+		case c.backoff.holds(m.seq):
+			return message{}, blockedBackoff
+		case m.delay > 0 && d.delays.hasDue(c): // the state machine's time may have advanced since the first check
+			return message{}, blockedDue
 		case m.seq > c.highWaterMark:
 			return *m, blockedMark
 		}
@@ -425,14 +467,15 @@ func (d *dispatcher) pickNew(c *cursor) (message, blockedReason) {
 // message between existing ranges was counted when it was first sent, and must go out for the floor to advance.
 func (d *dispatcher) tooFarAhead(c *cursor, seq uint64) bool {
 	deliveries := c.deliveries.len()
-	if deliveries == 0 && !c.awaitsHolders() {
+	extra := c.delays.extraRanges()
+	if deliveries == 0 && extra == 0 && !c.awaitsHolders() {
 		return false // the floor waits for this very message
 	}
 	if deliveries >= c.maxTracked() {
 		return true
 	}
 	ranges, through := d.machine.OutOfOrder(c.sub)
-	return seq > through && ranges+deliveries >= c.maxTracked()
+	return seq > through && ranges+deliveries >= c.maxTracked()+extra
 }
 
 // expired reports whether a message's TTL or absolute expiry time has passed.
@@ -445,23 +488,27 @@ func (d *dispatcher) exhausted(c *cursor, seq uint64, extra uint32) bool {
 	return c.limits.MaxDeliveries > 0 && d.machine.Failures(c.sub, seq)+extra >= c.limits.MaxFailures()
 }
 
+// newDelivery returns the delivery for a message that has none.
+func (d *dispatcher) newDelivery(c *cursor, m *message, s stage) delivery {
+	dl := delivery{seq: m.seq, before: m.before, after: m.after, time: m.time, expiry: m.expiry, stage: s}
+	if d.delays.mayBeSeen(c, m) {
+		dl.redelivered, dl.attempts = true, d.machine.Attempts(c.sub, m.seq)
+	}
+	return dl
+}
+
 // deliver sends the message that pick has returned.
 func (d *dispatcher) deliver(c *cursor, l *link, m message, dl *delivery) {
 	if dl == nil {
-		first := delivery{seq: m.seq, before: m.before, after: m.after, time: m.time, expiry: m.expiry, stage: stageSent}
-		if m.seq <= c.maybeSeen {
-			first.redelivered = true
-			first.attempts = d.machine.Attempts(c.sub, m.seq)
-		}
-		c.deliveries.add(first)
+		c.deliveries.add(d.newDelivery(c, &m, stageSent))
 		dl = c.deliveries.find(m.seq)
 		c.next = m.seq
-		c.maxSent = max(c.maxSent, m.seq)
 		d.reads.sent(c, &c.reads.ahead, m.seq)
 	} else {
 		c.deliveries.setStage(dl, stageSent)
 		d.reads.sent(c, &c.reads.redeliveries, m.seq)
 	}
+	c.maxSent = max(c.maxSent, m.seq)
 	dl.sentAt = d.epoch.Now().UnixMilli()
 	delete(c.oversized, m.seq)
 
@@ -491,6 +538,7 @@ func (d *dispatcher) deliver(c *cursor, l *link, m message, dl *delivery) {
 		}
 	}
 	l.sent++
+	l.justFailed = false
 	if l.member != nil {
 		c.group.assign(dl, l.member)
 	}

@@ -149,6 +149,7 @@ func (d *dispatcher) applied(b *batch) {
 		c.fenced = false
 		d.wake(c)
 	}
+	d.delays.applied()
 	d.proposedMarks, d.proposedFences = emptied(d.proposedMarks), emptied(d.proposedFences)
 }
 
@@ -183,6 +184,7 @@ func (d *dispatcher) backlogChanged(sub uint64, change *backlogChange, moveDropp
 	if len(change.dropped) > 0 {
 		c.next = max(c.next, change.through)
 		c.removeDropped(change.dropped, moveDropped)
+		d.delays.dropped(c)
 	}
 	if cur, ok := d.machine.Cursor(sub); ok {
 		c.gapVersion = cur.Gap.Version
@@ -248,10 +250,7 @@ func (d *dispatcher) beginRequeue(c *cursor, m *message) bool {
 		return false
 	case dl == nil:
 		// The delivery must be complete, because cancelRequeue may turn it into a waiting one.
-		c.deliveries.add(delivery{
-			seq: m.seq, before: m.before, after: m.after, time: m.time, expiry: m.expiry, stage: stageWaiting,
-			redelivered: m.seq <= c.maybeSeen, attempts: d.machine.Attempts(c.sub, m.seq),
-		})
+		c.deliveries.add(d.newDelivery(c, m, stageWaiting))
 	case dl.stage == stageWaiting || dl.stage == stageParked:
 		dl.wasParked = dl.stage == stageParked
 	default:

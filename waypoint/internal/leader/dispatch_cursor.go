@@ -10,8 +10,8 @@ import (
 // cursor is the dispatch state of a subscription. It is created when the first link of the epoch attaches, or when a
 // message has to be moved. Only the dispatch*.go files use its fields, except for the constant sub, name and topic.
 //
-// Invariant: every message of the backlog at or below next is in deliveries. A message above next is there only if an
-// earlier leader dispatched it or it is being moved.
+// Invariant: every message of the backlog at or below next is in deliveries or in delays. A message above next is in
+// deliveries only if an earlier leader dispatched it or it is being moved.
 type cursor struct {
 	sub   uint64
 	name  string
@@ -29,14 +29,15 @@ type cursor struct {
 	link  *link          // the link of an exclusive subscription; may be nil
 	group *consumerGroup // the links of a shared subscription; nil if it is exclusive
 
-	deliveries deliveryTable
-	reconciled bool   // deliveries includes everything that routers held when the epoch began
-	next       uint64 // dispatch continues after this seq
-	maybeSeen  uint64 // an earlier link or leader may have dispatched messages up to this seq
-	maxSent    uint64 // the highest seq dispatched in this epoch
-	maySettle  uint64 // messages up to this seq may be settled already, so dispatch must check before it sends them
-	gapSent    uint64 // the gap version that an outstanding delivery carries
-	oversized  map[uint64]oversized
+	deliveries  deliveryTable
+	reconciled  bool   // deliveries includes everything that routers held when the epoch began
+	next        uint64 // dispatch continues after this seq
+	maybeSeen   uint64 // an earlier link or leader may have dispatched messages up to this seq
+	maybeSeenAt int64  // but no delayed message with a later deadline
+	maxSent     uint64 // the highest seq dispatched in this epoch
+	maySettle   uint64 // messages up to this seq may be settled already, so dispatch must check before it sends them
+	gapSent     uint64 // the gap version that an outstanding delivery carries
+	oversized   map[uint64]oversized
 
 	wantedMark  uint64 // the high-water mark to propose; 0 if none
 	markReserve uint64 // how far ahead the next high-water mark is set
@@ -53,6 +54,9 @@ type cursor struct {
 	atHead        bool // in topicDispatch.waiters
 	needsMark     bool // in dispatcher.needMarks
 
+	backoff  backoff
+	wakeAt   int64          // owned by wakeTimers; 0 if no timer is set
+	delays   cursorDelays   // owned by delayScheduler
 	reads    cursorReads    // owned by readAhead
 	outcomes cursorOutcomes // owned by outcomeQueue
 }

@@ -71,6 +71,8 @@ type delivery struct {
 	sentAt      int64  // when it was last sent, or first reported by its router, in Unix milliseconds
 	attempts    uint32 // unsuccessful attempts before this one
 	member      uint32 // the ID of the consumerGroup member that has it; 0 if none
+	returnedBy  uint32 // the member that last returned it without a counted failure
+	returns     uint8  // how often in a row that has happened; see backOff
 	stage       stage
 	outcome     outcome
 	redelivered bool // a client may have seen it, so it is sent with first-acquirer=false

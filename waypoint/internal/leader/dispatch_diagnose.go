@@ -66,6 +66,9 @@ func (c *cursor) hasStalledLink() bool {
 // stall explains why a cursor that has a subscriber and a backlog sends nothing. The result has no Reason if the cursor
 // is sending or is blocked only briefly. awaitingRouter is holderTracker.isAwaiting.
 func (d *dispatcher) stall(c *cursor, awaitingRouter bool) *pb.Stall {
+	if c.group != nil {
+		c.group.unskipAll() // a skipped link has credit
+	}
 	l := c.nextLink()
 	switch {
 	case l != nil && l.state != linkAttached:
@@ -77,12 +80,29 @@ func (d *dispatcher) stall(c *cursor, awaitingRouter bool) *pb.Stall {
 	if dl := c.deliveries.firstUnacked(); dl != nil {
 		s.Seq, s.Since = dl.seq, dl.sentAt
 	}
-	switch _, _, reason := d.pick(c, l); reason {
+	_, _, reason := d.pick(c, l)
+	if reason == blockedBackoff || reason == blockedOutOfOrder || reason == blockedEmpty || reason == blockedSuspended {
+		if backoff := d.backoffStall(c); backoff != nil {
+			return backoff
+		}
+	}
+	delayed := d.delays.stall(c)
+	switch reason {
+	case blockedDelayed:
+		if delayed == nil {
+			return &pb.Stall{}
+		}
+		delayed.Limit = delayed.Count
+		return delayed
 	case blockedCredit:
 		s.Reason = rpc.StallNoCredit
 	case blockedInFlight:
 		s.Reason, s.Limit = rpc.StallUnacked, uint64(c.maxInFlight())
 	case blockedOutOfOrder:
+		if c.deliveries.len() == 0 && delayed != nil {
+			delayed.Limit = delayed.Count
+			return delayed
+		}
 		if c.deliveries.len() == 0 {
 			return &pb.Stall{Reason: rpc.StallAwaitingRouter}
 		}
@@ -99,6 +119,8 @@ func (d *dispatcher) stall(c *cursor, awaitingRouter bool) *pb.Stall {
 			s.Reason = rpc.StallUnacked
 		case parked == 0 && awaitingRouter:
 			return &pb.Stall{Reason: rpc.StallAwaitingRouter}
+		case parked == 0 && delayed != nil:
+			return delayed
 		case parked == 0 && c.moving() > 0:
 			return &pb.Stall{}
 		default:

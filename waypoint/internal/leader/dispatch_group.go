@@ -204,14 +204,16 @@ func (g *consumerGroup) exclude(seq uint64, m *member) (all bool) {
 }
 
 // firstWaitingFor returns the oldest waiting delivery that may be sent to m, or nil.
-func (g *consumerGroup) firstWaitingFor(table *deliveryTable, m *member) *delivery {
-	if len(g.excluded) == 0 {
-		return table.firstWaiting()
+func (g *consumerGroup) firstWaitingFor(c *cursor, m *member) *delivery {
+	if len(g.excluded) == 0 && len(c.backoff.until) == 0 {
+		return c.deliveries.firstWaiting()
 	}
 	if m.scanned == g.version {
 		return nil
 	}
-	dl := table.firstWaitingFunc(func(dl *delivery) bool { return !slices.Contains(g.excluded[dl.seq], m.id) })
+	dl := c.deliveries.firstWaitingFunc(func(dl *delivery) bool {
+		return !c.backoff.holds(dl.seq) && !slices.Contains(g.excluded[dl.seq], m.id)
+	})
 	if dl == nil {
 		m.scanned = g.version
 	}
@@ -272,8 +274,11 @@ func (l *link) rerank() {
 	}
 }
 
-// release removes the consumerGroup's records of a delivery that leaves the backlog.
+// release removes the other records of a delivery that leaves the backlog.
 func (c *cursor) release(dl *delivery) {
+	if len(c.backoff.until) > 0 {
+		delete(c.backoff.until, dl.seq)
+	}
 	if c.group != nil {
 		c.group.unassign(dl)
 		delete(c.group.excluded, dl.seq)

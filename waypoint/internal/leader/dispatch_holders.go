@@ -176,6 +176,7 @@ func (t *holderTracker) checkAllReconciled(c *cursor) {
 	if !c.reconciled {
 		c.reconciled = true
 		t.dispatcher.reads.discard(c)
+		t.dispatcher.delays.reset(c)
 		c.settledAhead(max(c.maxSent, c.next)) // dispatch passes over these a second time
 		if cur, ok := t.machine.Cursor(c.sub); ok {
 			c.next = cur.Floor.Seq

@@ -73,6 +73,7 @@ type link struct {
 	sent        uint64 // the total number of deliveries sent or drained
 	drain       bool
 	stalled     bool // in sessionLinks.stalled
+	justFailed  bool // it has failed a message since its last delivery
 
 	// Used until the link is attached.
 	report        attachReport
@@ -482,7 +483,7 @@ func (lm *linkManager) detachApplied(l *link) {
 
 // rewind forgets the deliveries of an exclusive cursor's previous link, so that the next link starts at the floor.
 func (lm *linkManager) rewind(c *cursor, cur *shard.Cursor) {
-	c.maybeSeen = max(c.maybeSeen, c.maxSent)
+	c.maybeSeen, c.maybeSeenAt = max(c.maybeSeen, c.maxSent), max(c.maybeSeenAt, lm.machine.Time())
 	lm.outcomes.discardAnnotations(c)
 	lm.dispatcher.load(c, cur)
 }

@@ -51,6 +51,7 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 		}
 		dl.gapVersion = max(dl.gapVersion, o.GapVersion)
 		dl.counted = o.Flags&(rpc.FlagFailed|rpc.FlagUncounted) == rpc.FlagFailed
+		l.justFailed = l.justFailed || dl.counted
 		switch {
 		case o.State == rpc.Accepted:
 			q.enqueue(c, dl, outcomeAck)
@@ -67,7 +68,11 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 		case q.queueAnnotations(c, o) || o.State == rpc.Modified && o.Flags&rpc.FlagFailed != 0:
 			q.enqueue(c, dl, modifiedOutcome(o.Flags))
 		default: // released, or modified with neither a failure nor annotations
-			q.dispatcher.putBack(c, dl, o.State == rpc.Modified && o.Flags&rpc.FlagUndeliverable != 0)
+			undeliverable := o.State == rpc.Modified && o.Flags&rpc.FlagUndeliverable != 0
+			if !undeliverable && !l.justFailed { // after a rollback, Qpid JMS releases all that it has prefetched
+				q.dispatcher.backOff(c, dl)
+			}
+			q.dispatcher.putBack(c, dl, undeliverable)
 			ack.Items = append(ack.Items, id)
 		}
 	}
@@ -303,6 +308,7 @@ func (q *outcomeQueue) cursorApplied(c *cursor) (newDeadLetters bool) {
 		}
 		if dl.outcome.redelivers() {
 			c.pendingRedeliveries--
+			q.dispatcher.backOff(c, dl)
 		}
 		if dl.outcome.fails() {
 			dl.attempts++

@@ -19,4 +19,7 @@ type env struct {
 
 	// inheritedSeq is the shard's last seq when the epoch began. No earlier leader has dispatched a message above it.
 	inheritedSeq uint64
+	// inheritedTime is the Raft group's time when the epoch began. No earlier leader has dispatched a message that was
+	// delayed beyond it.
+	inheritedTime int64
 }

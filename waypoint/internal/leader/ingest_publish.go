@@ -244,17 +244,20 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 		}
 		return op
 	}
-	p.project(&op, targetSub, lastSeq)
+	p.project(&op, in.cfg.Raft, targetSub, lastSeq)
 	return op
 }
 
 // project completes the operation of an admitted publish, and predicts the message's position in each of its topics, so
 // that the same command can evict what the message pushes over a limit. It takes the seq after *lastSeq, as in Apply.
-func (p *publish) project(op *shard.StreamPublish, targetSub uint64, lastSeq *uint64) {
+func (p *publish) project(op *shard.StreamPublish, clock Clock, targetSub uint64, lastSeq *uint64) {
 	if p.into[0] != p.topic {
 		op.Decision = shard.DecisionStoreSelected
 	}
-	op.Expiry = parseExpiry(op.Payload)
+	op.Expiry, op.Delay = parseTimes(op.Payload, clock)
+	if targetSub != 0 {
+		op.Delay = 0 // a requeued dead letter has waited once
+	}
 	size := op.Size()
 	*lastSeq++
 	for _, t := range p.into {
@@ -419,7 +422,10 @@ func (in *ingest) cacheStored(p *publish, op *shard.StreamPublish, result *shard
 			continue
 		}
 		at := location.At
-		m := message{seq: at.Seq, time: storedAt, expiry: op.Expiry, before: at.Totals.Sub(size), after: at.Totals, tailSize: op.TailSize}
+		m := message{
+			seq: at.Seq, time: storedAt, expiry: op.Expiry, delay: op.Delay, before: at.Totals.Sub(size), after: at.Totals,
+			tailSize: op.TailSize,
+		}
 		if m.shared = len(p.into) > 1; t.view.Address != op.Address {
 			m.address = op.Address
 		}

@@ -159,6 +159,9 @@ func (in *inspector) readPeek(req *pb.PeekRequest) (*pb.PeekResponse, error) {
 			Expires: m.Expiry.Deadline(stored, nil), // without a timeline, the result is a wall-clock time like the argument
 			Payload: slices.Clone(m.Payload[:min(len(m.Payload), rpc.MaxPeekBytes)]), Address: m.Address,
 		})
+		if m.Delay > timeline.Age(m.Time, in.cfg.Raft.Now()) {
+			response.Messages[len(response.Messages)-1].State = rpc.MessageDelayed
+		}
 		return true
 	})
 	response.More = !atEnd
@@ -172,12 +175,15 @@ func (in *inspector) addMessageStates(sub uint64, response *pb.PeekResponse) {
 	inDoubt := in.dispatcher.inDoubtThrough(&cur)
 	for _, m := range response.Messages {
 		switch dl := c.findDelivery(m.Seq); {
+		case m.State == rpc.MessageDelayed:
 		case dl != nil && dl.unacked():
 			m.State, m.Since = rpc.MessageInFlight, dl.sentAt
 		case dl != nil && dl.stage == stageParked:
 			m.State = rpc.MessageParked
 		case dl != nil && dl.stage == stageMoving:
 			m.State = rpc.MessageMoving
+		case c.backsOff(m.Seq, in.cfg.Raft.Now()):
+			m.State = rpc.MessageDelayed
 		case m.Seq <= inDoubt:
 			m.State = rpc.MessageInDoubt
 		default:

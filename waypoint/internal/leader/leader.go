@@ -38,7 +38,7 @@ func New(cfg Config) (*Leader, error) {
 func (l *Leader) begin(epoch *loop.Epoch) loop.State {
 	return newLeaderState(&env{
 		cfg: &l.cfg, log: l.log, metrics: l.metrics, machine: l.cfg.Machine, reader: l.reader, rates: &l.rates,
-		epoch: epoch, inheritedSeq: l.cfg.Machine.LastSeq(),
+		epoch: epoch, inheritedSeq: l.cfg.Machine.LastSeq(), inheritedTime: l.cfg.Raft.Now(),
 	})
 }
 

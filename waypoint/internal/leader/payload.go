@@ -211,7 +211,7 @@ func readPositions(m *shard.Machine, topic uint64, seqs []uint64) (messages []me
 }
 
 func withoutPayload(m *shard.Message) message {
-	return message{seq: m.Seq, time: m.Time, expiry: m.Expiry, before: m.Before, after: m.After, tailSize: m.TailSize,
+	return message{seq: m.Seq, time: m.Time, expiry: m.Expiry, delay: m.Delay, before: m.Before, after: m.After, tailSize: m.TailSize,
 		shared: m.Shared, address: m.Address}
 }
 

@@ -41,11 +41,11 @@ func TestParseExpiry(t *testing.T) {
 			shard.Expiry{TTL: 1<<32 - 1, Until: firstAMQP}},
 	} {
 		x.m.Value = "x"
-		if got := parseExpiry(x.m.Append(nil)); got != x.want {
+		if got, _ := parseTimes(x.m.Append(nil), nil); got != x.want {
 			t.Errorf("%+v: got %+v, want %+v", x.m, got, x.want)
 		}
 	}
-	if got := parseExpiry([]byte("nonsense")); got != (shard.Expiry{}) {
+	if got, _ := parseTimes([]byte("nonsense"), nil); got != (shard.Expiry{}) {
 		t.Errorf("malformed message: got %+v, want no expiry", got)
 	}
 }

@@ -90,6 +90,7 @@ func (s *leaderState) Step() time.Duration {
 	if timeline := s.cfg.Raft.Timeline(); timeline != s.timeline {
 		s.timeline = timeline
 		s.machine.Reschedule(timeline)
+		s.dispatcher.timers.fireAll()
 	}
 	s.ingest.reportMemory(s.ingest.queuedBytes())
 	now := s.epoch.Now()
@@ -107,11 +108,11 @@ func (s *leaderState) Step() time.Duration {
 	case more:
 		return 0
 	case s.epoch.Proposing():
-		return s.nextTick.Sub(now)
+		return min(s.nextTick.Sub(now), s.dispatcher.timers.untilNext())
 	case s.dispatcher.needsBatch() || s.deadLetters.hasPending() || s.ingest.hasAborts():
 		return 0 // no incoming message would start the batch that these wait for
 	}
-	return min(s.nextTick.Sub(now), s.retention.untilNextExpiry())
+	return min(s.nextTick.Sub(now), s.retention.untilNextExpiry(), s.dispatcher.timers.untilNext())
 }
 
 // buildBatch lets each component add its operations to the next command. No command is in flight, so the state machine
@@ -146,6 +147,7 @@ func (s *leaderState) buildBatch(b *batch) {
 	}
 	s.ingest.collectParts(b) // after publishes, because a first part takes a seq that admission has not projected
 	s.dispatcher.collectMarks(b)
+	s.dispatcher.delays.collect(b)
 }
 
 // batchApplied lets each component act on the applied command. Backlog changes come before new messages and new links,

@@ -61,6 +61,7 @@ type message struct {
 	seq         uint64
 	time        int64
 	expiry      shard.Expiry
+	delay       int64 // milliseconds after time before it may be delivered
 	before      shard.Totals
 	after       shard.Totals
 	payload     []byte       // nil if the payload is not in memory

@@ -32,6 +32,7 @@ const (
 const (
 	MessageWaiting  = "waiting"   // not delivered yet
 	MessageInFlight = "in-flight" // delivered, or about to be
+	MessageDelayed  = "delayed"   // waiting for its delivery delay or its redelivery delay
 	MessageParked   = "parked"    // undeliverable to the current link, and waiting for another
 	MessageMoving   = "moving"    // being dead-lettered or requeued
 	MessageInDoubt  = "in-doubt"  // after a leader change, the consumer's node has not reported whether it has the message

@@ -17,6 +17,8 @@ const (
 	StallSlowReader     = "slow-reader"     // the delivery buffer of the consumer's node is full
 	StallRefusing       = "rejecting"       // the backlog is at its limit, so publishes are rejected
 	StallDeadLetters    = "dead-letters"    // the dead-letter address has refused Count messages since Since, because of Detail
+	StallBackoff        = "backoff"         // Count messages wait for their redelivery delay: the oldest, Seq, until Until
+	StallDelayed        = "delayed"         // Count messages are delayed: the next, Seq, until Until; with Limit they block the others
 	StallNoQuorum       = "no-quorum"       // the shard or meta has no leader
 	StallNotQueue       = "not-a-queue"     // the policy no longer allows a queue at the address
 )
@@ -24,5 +26,5 @@ const (
 // StallReasons lists the reasons that a shard leader can report.
 var StallReasons = []string{
 	StallPaused, StallSuspended, StallPoison, StallEmpty, StallNoMatch, StallNoLink, StallNoCredit, StallUnacked, StallOutOfOrder,
-	StallParked, StallTooLarge, StallAwaitingRouter, StallSlowReader, StallRefusing, StallDeadLetters,
+	StallParked, StallTooLarge, StallAwaitingRouter, StallSlowReader, StallRefusing, StallDeadLetters, StallBackoff, StallDelayed,
 }

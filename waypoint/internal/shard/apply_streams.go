@@ -103,7 +103,7 @@ func (ac *applyContext) refuse(s *publishStream, n uint64, r *pb.Refusal) Publis
 func (ac *applyContext) storeIn(k target, p *StreamPublish, payload storage.Pointer, parts partsRef, shared bool) {
 	m, topic := ac.m, k.topic
 	topic.head = Position{Seq: m.last.seq, Totals: topic.head.Totals.Add(p.Size())}
-	record := messageRecord{time: m.time, after: topic.head.Totals, expiry: p.Expiry, tail: parts, shared: shared}
+	record := messageRecord{time: m.time, after: topic.head.Totals, expiry: p.Expiry, delay: p.Delay, tail: parts, shared: shared}
 	if topic.pattern {
 		record.address = p.Address
 	}

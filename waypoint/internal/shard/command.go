@@ -173,6 +173,7 @@ type StreamPublish struct {
 	Address  string
 	Refusal  *pb.Refusal // for DecisionRefuse
 	Expiry   Expiry
+	Delay    int64 // milliseconds after it is stored before it may be delivered; not negative
 
 	// Payload is the message, or the start of a large one. It is not encoded for DecisionRefuse.
 	Payload []byte

@@ -71,6 +71,7 @@ func fullCommand() Command {
 	}
 	c.Publish[3].Expiry = Expiry{TTL: math.MaxUint32}
 	c.Publish[4].Expiry = Expiry{Until: math.MaxInt64}
+	c.Publish[4].Delay = math.MaxInt64
 	c.Publish[17].Expiry = Expiry{TTL: 1, Until: 1}
 	c.Publish[17].Upload, c.Publish[17].TailSize = 1, math.MaxUint64
 	c.Publish[19].Upload = 2

@@ -199,6 +199,9 @@ func (d *decoder) optionalFields(p *StreamPublish, flags byte) {
 		p.SelectorTopics = d.selectorTopics[start:len(d.selectorTopics):len(d.selectorTopics)]
 		d.Require(len(p.SelectorTopics) > 0)
 	}
+	if flags&publishDelay != 0 {
+		p.Delay = d.delay()
+	}
 }
 
 func (d *decoder) window() DedupWindow {

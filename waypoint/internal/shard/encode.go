@@ -15,6 +15,7 @@ const (
 	publishUpload                     // Upload, TailSize
 	publishKey                        // Producer, ID, Page
 	publishSelectorTopics             // a count, then Topic and Page of each
+	publishDelay                      // Delay
 	publishKnownFlags     = 1<<iota - 1
 )
 
@@ -148,6 +149,10 @@ func appendPublishes(b []byte, publishes []StreamPublish) []byte {
 			for _, x := range p.SelectorTopics {
 				b = codec.AppendUints(b, x.Topic, x.Page.Millis, x.Page.Messages)
 			}
+		}
+		if p.Delay != 0 {
+			b[flags] |= publishDelay
+			b = binary.AppendUvarint(b, uint64(p.Delay))
 		}
 		if p.Decision != DecisionRefuse {
 			b = codec.AppendBytes(b, p.Payload)

@@ -21,6 +21,13 @@ func (f *fieldReader) expiry() Expiry {
 	return e
 }
 
+// delay reads a delivery delay, which must be positive.
+func (f *fieldReader) delay() int64 {
+	ms := int64(f.Uint())
+	f.Require(ms > 0)
+	return ms
+}
+
 func (f *fieldReader) cause() model.Cause { return f.checkCause(f.Uint()) }
 
 func (f *fieldReader) checkCause(v uint64) model.Cause {

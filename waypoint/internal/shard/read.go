@@ -24,6 +24,13 @@ func (m *Machine) LastSeq() uint64 {
 	return m.last.seq
 }
 
+// Time returns the elapsed time of the last command that was applied. After Restore it may be that of an earlier one.
+func (m *Machine) Time() int64 {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	return m.time
+}
+
 // LastMetaRequest returns the highest Command.MetaRequest that the shard has applied.
 func (m *Machine) LastMetaRequest() uint64 {
 	m.mu.RLock()

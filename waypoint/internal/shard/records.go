@@ -33,6 +33,7 @@ type messageRecord struct {
 	time    int64  // elapsed milliseconds when it was stored
 	after   Totals // the topic's totals, including this message
 	expiry  Expiry
+	delay   int64    // see StreamPublish.Delay
 	tail    partsRef // the bytes that follow the payload, if any
 	shared  bool     // other topics stored it too
 	address string   // only in the topic of a pattern
@@ -44,6 +45,7 @@ const (
 	messageTail
 	messageShared
 	messageAddress
+	messageDelay
 	messageKnownFlags = 1<<iota - 1
 )
 
@@ -66,6 +68,10 @@ func (m *messageRecord) append(b []byte) []byte {
 		b[flags] |= messageAddress
 		b = codec.AppendBytes(b, m.address)
 	}
+	if m.delay != 0 {
+		b[flags] |= messageDelay
+		b = binary.AppendUvarint(b, uint64(m.delay))
+	}
 	return b
 }
 
@@ -87,6 +93,9 @@ func (m *messageRecord) decode(b []byte) error {
 	if flags&messageAddress != 0 {
 		m.address = string(f.Bytes())
 		f.Require(m.address != "")
+	}
+	if flags&messageDelay != 0 {
+		m.delay = f.delay()
 	}
 	f.Require(m.after.Messages != 0)
 	return recordError(f.Finish())

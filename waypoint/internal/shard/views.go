@@ -113,6 +113,7 @@ type Message struct {
 	Seq      uint64
 	Time     int64 // when it was stored, in elapsed milliseconds
 	Expiry   Expiry
+	Delay    int64  // see StreamPublish.Delay
 	Before   Totals // the topic's totals excluding this message
 	After    Totals // the topic's totals including this message
 	Payload  []byte // nil until Machine.ReadPayloads

@@ -30,6 +30,7 @@ type pub struct {
 	window     int
 	durable    bool
 	ttl        time.Duration
+	delay      time.Duration
 	subject    string
 	properties []string
 	producer   string
@@ -66,6 +67,7 @@ name to publish the same messages again.`,
   posthouse pub orders --count 100000 --size 1KiB --window 1000
   tail -f app.log | posthouse pub logs --lines
   posthouse pub orders --file order.json --property type=new --subject order
+  posthouse pub reminders 'call back' --delay 2h
   posthouse pub orders --lines --producer import-7 < orders.txt   # safe to rerun
   posthouse pub orders 'order 4711' --trace frames`,
 		Args: cobra.RangeArgs(1, 2),
@@ -79,6 +81,7 @@ name to publish the same messages again.`,
 	f.IntVarP(&p.window, "window", "w", 100, "maximum number of unsettled messages")
 	f.BoolVar(&p.durable, "durable", true, "set the header's durable flag")
 	f.Var((*durationFlag)(&p.ttl), "ttl", "time to live of a stored message, such as 30s or 7d")
+	f.Var((*durationFlag)(&p.delay), "delay", "time before the message may be delivered, such as 30s or 12h")
 	f.StringVar(&p.subject, "subject", "", "message subject")
 	f.StringVar(&p.producer, "producer", "", "producer name, which enables deduplication")
 	f.IntVar(&p.from, "from", 1, "with --producer, the number of the first message to publish")
@@ -94,6 +97,12 @@ func (p *pub) run(cmd *cobra.Command, args []string) error {
 	}
 	if p.ttl != 0 && (p.ttl < time.Millisecond || p.ttl.Milliseconds() > math.MaxUint32) {
 		return usage("--ttl: must be between 1ms and 49d, the range of the AMQP header; got %s", (*durationFlag)(&p.ttl))
+	}
+	if p.delay != 0 && p.delay < time.Millisecond {
+		return usage("--delay: must be at least 1ms; got %s", (*durationFlag)(&p.delay))
+	}
+	if p.ttl != 0 && p.ttl <= p.delay {
+		return usage("--ttl: the message would expire before its --delay of %s ends", (*durationFlag)(&p.delay))
 	}
 	if err := atLeast("window", p.window, 1); err != nil {
 		return err
@@ -316,6 +325,9 @@ func (p *pub) template() (func([]byte) *goamqp.Message, error) {
 	return func(body []byte) *goamqp.Message {
 		m := goamqp.NewMessage(body)
 		m.Header = &goamqp.MessageHeader{Durable: p.durable, TTL: p.ttl, Priority: 4}
+		if p.delay != 0 {
+			m.Annotations = goamqp.Annotations{"x-opt-delivery-delay": p.delay.Milliseconds()}
+		}
 		if p.subject != "" {
 			m.Properties = &goamqp.MessageProperties{Subject: &p.subject}
 		}

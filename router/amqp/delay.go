@@ -1,0 +1,62 @@
+package amqp
+
+import (
+	"fmt"
+	"math"
+)
+
+// Message annotations of the AMQP JMS mapping that delay the delivery of a message.
+const (
+	// AnnotationDeliveryTime is the earliest time of delivery: a timestamp, or an integer of Unix milliseconds.
+	AnnotationDeliveryTime Symbol = "x-opt-delivery-time"
+	// AnnotationDeliveryDelay is an integer of milliseconds after the message's arrival.
+	AnnotationDeliveryDelay Symbol = "x-opt-delivery-delay"
+)
+
+// Delay is the delivery delay that a message asks for. The zero value is none. At most one field is set.
+type Delay struct {
+	Until  int64 // Unix milliseconds
+	Millis int64
+}
+
+// Remaining returns the milliseconds that a message has to wait if it arrives at now, in Unix milliseconds.
+func (d Delay) Remaining(now int64) int64 { return max(d.Until-now, d.Millis) }
+
+// Delay returns the message's delivery delay. If the message has both annotations, the time counts.
+func (s *Sections) Delay() (Delay, error) {
+	if !s.Has(SectionMessageAnnotations) {
+		return Delay{}, nil
+	}
+	var d Delay
+	for entries := s.Map(SectionMessageAnnotations); entries.Next(); {
+		var err error
+		switch key := entries.Key(); {
+		case key.Is(string(AnnotationDeliveryTime)):
+			d.Until, err = delayMillis(AnnotationDeliveryTime, entries.Value(), "a timestamp, or Unix milliseconds as an integer")
+		case key.Is(string(AnnotationDeliveryDelay)):
+			d.Millis, err = delayMillis(AnnotationDeliveryDelay, entries.Value(), "milliseconds as an integer")
+		}
+		if err != nil {
+			return Delay{}, err
+		}
+	}
+	if d.Until != 0 {
+		d.Millis = 0
+	}
+	return d, nil
+}
+
+// delayMillis decodes the value of a delay annotation. Null means 0.
+func delayMillis(key Symbol, v Raw, want string) (int64, error) {
+	n, ok := v.Int64()
+	if u, unsigned := v.Uint64(); unsigned {
+		n, ok = int64(min(u, math.MaxInt64)), true
+	} else if !ok && key == AnnotationDeliveryTime {
+		n, ok = v.Timestamp()
+	}
+	if v.IsNull() || ok && n >= 0 {
+		return n, nil
+	}
+	value, _ := v.Value()
+	return 0, fmt.Errorf("message annotation %s is %.40q; it must be %s, and not negative", key, fmt.Sprint(value), want)
+}

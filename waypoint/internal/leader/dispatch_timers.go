@@ -1,0 +1,64 @@
+package leader
+
+import (
+	"math"
+	"time"
+)
+
+// wakeTimers wakes cursors at given times on the Raft group's clock.
+type wakeTimers struct {
+	clock Clock
+	wake  func(*cursor)
+
+	waiting map[*cursor]struct{} // those with cursor.wakeAt set
+	next    int64                // when to call fire; valid unless waiting is empty
+}
+
+// timerResolution is the minimum time in milliseconds between two passes over the waiting cursors.
+const timerResolution = 5
+
+// set wakes c at the given time, unless an earlier one is set. A cursor that wakes must set its timer again.
+func (t *wakeTimers) set(c *cursor, at int64) {
+	if c.wakeAt != 0 && c.wakeAt <= at {
+		return
+	}
+	if len(t.waiting) == 0 || at < t.next {
+		t.next = at
+	}
+	c.wakeAt = at
+	t.waiting[c] = struct{}{}
+}
+
+// fire wakes the cursors whose time has come.
+func (t *wakeTimers) fire() {
+	if len(t.waiting) == 0 || t.clock.Now() < t.next {
+		return
+	}
+	now, next := t.clock.Now(), int64(math.MaxInt64)
+	for c := range t.waiting {
+		if c.wakeAt > now {
+			next = min(next, c.wakeAt)
+			continue
+		}
+		c.wakeAt = 0
+		delete(t.waiting, c)
+		t.wake(c)
+	}
+	t.next = max(next, now+timerResolution)
+}
+
+// fireAll makes the next call of fire wake all waiting cursors, because their deadlines may have moved.
+func (t *wakeTimers) fireAll() {
+	for c := range t.waiting {
+		c.wakeAt = 1
+	}
+	t.next = 0
+}
+
+// untilNext returns how long the loop may sleep before it calls fire.
+func (t *wakeTimers) untilNext() time.Duration {
+	if len(t.waiting) == 0 {
+		return time.Second
+	}
+	return time.Duration(min(max(t.next-t.clock.Now(), 1), 1000)) * time.Millisecond
+}
