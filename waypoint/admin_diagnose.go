@@ -220,6 +220,9 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 		return "the delivery buffer of the client's node is full: its clients read too slowly"
 	case rpc.StallDeadLetters:
 		return fmt.Sprintf("the dead-letter queue has not accepted %s for %s: %s", count, elapsed(s.Since), s.Detail)
+	case rpc.StallTransaction:
+		return fmt.Sprintf("transactions have locked %s; the oldest (%d) has waited %s for the decision of shard %s",
+			count, s.Seq, elapsed(s.Since), s.Detail)
 	case rpc.StallRefusing:
 		return fmt.Sprintf("publishes are rejected: the backlog is at its limit (%d of %d)", s.Count, s.Limit)
 	}

@@ -54,6 +54,11 @@ func (w *Waypoint) checkRequest(from string, m proto.Message) error {
 		err = actAs(m.Identity.GetOwner())
 	case *pb.RemoveRequest:
 		err = cmp.Or(actAs(m.Owner), w.checkSubscription(from, m.Sub))
+	case *pb.FinishTransactionRequest:
+		// A router may finish its own parts either way: the shard checked their publishes and links when it prepared them.
+		if m.Id.GetRouter() != from {
+			err = fmt.Errorf("router %s may not finish a transaction of router %.100q", from, m.Id.GetRouter())
+		}
 	case *pb.OpenQueueRequest:
 		err = guard.Router(from).Check(auth.Create, m.Address)
 	case *pb.ReportDetachRequest:

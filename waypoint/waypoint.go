@@ -295,6 +295,8 @@ func (w *Waypoint) openShard(id uint32) error {
 		Raft:       s.group,
 		Serve:      func(term uint64, server rpc.Server) func() { return w.hub.Serve(id, term, server).Stop },
 		Meta:       w.hub,
+		Shards:     w.hub,
+		ShardCount: w.cfg.Shards,
 		Guard:      w.cfg.Guard,
 		Mover:      deadLetterPublisher{w},
 		Pressure:   s.pressure,

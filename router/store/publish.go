@@ -110,7 +110,7 @@ type Result struct {
 //   - Unknown: all or nothing takes effect. The router must end the links of the deliveries without reporting outcomes
 //     for them; the store redelivers those that the transaction does not settle.
 type Transaction struct {
-	// Publishes were admitted as Durable, and are stored in order. They have no Tail, Receipt or Cancel.
+	// Publishes were admitted as Durable, and are stored in order. They have no Tail, Receipt, TargetSub or Cancel.
 	Publishes []Publish
 	Outcomes  []TransactionOutcome
 }

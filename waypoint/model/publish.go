@@ -43,10 +43,14 @@ const (
 	ReasonStreamFull   Reason = 9  // the router's publish stream to the shard is full
 	ReasonRemoved      Reason = 10 // the target queue or subscription was deleted while the message was in transit
 	ReasonOutOfOrder   Reason = 11 // a retry, after a later message of its producer was stored; see DedupKey
+
+	ReasonDeliveryLost       Reason = 12 // a transaction settles a delivery that no longer belongs to its link
+	ReasonTransactionTimeout Reason = 13 // a shard has aborted the transaction because its decision took too long
 )
 
 var reasonNames = [...]string{
 	"", "limit", "no-quorum", "disk", "memory", "canceled", "size", "unauthorized", "isolated", "stream-full", "removed", "out-of-order",
+	"delivery-lost", "transaction-timeout",
 }
 
 // String returns the name that publishers see in an error's info map.

@@ -2293,6 +2293,7 @@ info:
     | `awaiting-router` | The shard's leader has changed, and a node that may have messages in flight has not reconnected. |
     | `slow-reader` | The delivery buffer of the client's node is full. |
     | `dead-letters` | Dead letters wait in the backlog, because their queue is full or has no quorum. |
+    | `transaction` | Messages are locked by a transaction that waits for the decision of another shard. |
     | `rejecting` | Publishes are rejected, because the backlog is at its limit. |
     | `not-a-queue` | The policy no longer makes the address a queue. Its backlog is frozen. |
     | `no-quorum` | The shard or meta has no leader. |
@@ -2306,6 +2307,7 @@ info:
     | `parked` | The client marked it undeliverable on the current link. |
     | `moving` | It is being moved to or from a dead-letter queue. |
     | `delayed` | It waits for its delivery delay or its redelivery delay. |
+    | `locked` | A transaction that is being committed acknowledges or rejects the message. |
     | `in-doubt` | The leader has changed, and the client's node has not yet reported whether it has the message. |
 
     ## Events

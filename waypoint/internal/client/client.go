@@ -29,6 +29,7 @@ type Client struct {
 	queues        queueOpener
 	queueLinks    atomic.Uint64 // number of queue links so far; it supplies their generations
 	uploadBudget  uploadBudget
+	transactions  transactionCounters
 	pressured     atomic.Int32 // number of shards under pressure
 
 	onAdmission, onPressure, onPolicy callback
@@ -113,11 +114,11 @@ func (c *Client) Close() {
 	}
 }
 
-// Drain waits until every publish is answered and every detach is committed, or until ctx is done.
+// Drain waits until every publish and transaction is answered and every detach is committed, or until ctx is done.
 func (c *Client) Drain(ctx context.Context) error {
 	t := time.NewTicker(20 * time.Millisecond)
 	defer t.Stop()
-	for slices.ContainsFunc(c.shardList(), (*shard).busy) {
+	for c.transactions.active.Load() > 0 || slices.ContainsFunc(c.shardList(), (*shard).busy) {
 		select {
 		case <-t.C:
 		case <-ctx.Done():
@@ -211,13 +212,19 @@ func (s *shard) admit(address string) store.Admission {
 
 // Publish implements store.Store.
 func (c *Client) Publish(p store.Publish) {
+	s, noLease := c.route(&p)
+	s.publish(&p, noLease)
+}
+
+// route returns the shard of a publish, and whether it was chosen without a lease. It completes p.Type.
+func (c *Client) route(p *store.Publish) (s *shard, noLease bool) {
 	// The lease is checked first, because a new lease says nothing about a table that was loaded before it.
-	noLease := int64(c.cfg.Clock()) >= c.lease.expiry.Load()
+	noLease = int64(c.cfg.Clock()) >= c.lease.expiry.Load()
 	t := c.lease.table.Load()
 	if t.isQueue(p.Address) {
 		p.Type = store.QueueType
 	}
-	t.shardOf(p.Address).publish(&p, noLease)
+	return t.shardOf(p.Address), noLease
 }
 
 // shardOf returns the shard with the given ID, and starts it on first use.
@@ -299,9 +306,4 @@ func toAMQP(err error) (e *amqp.Error) {
 		e = amqp.Errorf(amqp.ErrCondInternalError, "%v", err)
 	}
 	return e
-}
-
-// Commit implements store.Store.
-func (c *Client) Commit(_ store.Transaction, done func(store.Result)) {
-	done(store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondNotImplemented, "transactions are not supported")})
 }

@@ -23,6 +23,9 @@ type counters struct {
 const maxReasons = 16
 
 func (c *counters) record(a *completion) {
+	if _, isPart := a.receipt.(partReceipt); isPart {
+		return // the shard leaders count transactions
+	}
 	switch a.result.Kind {
 	case store.Committed:
 		c.stored.Add(1)

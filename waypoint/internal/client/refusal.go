@@ -48,6 +48,11 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 		e.Description = "not stored: the queue or subscription was just deleted; publish the message again"
 	case reason == model.ReasonUnauthorized:
 		e.Description = "not stored: the address or the message's user-id is not granted to this router; see `posthouse router ls`"
+	case reason == model.ReasonDeliveryLost:
+		e.Description = "not committed: a message that the transaction settles no longer belongs to its link; it was " +
+			"returned after the ack-timeout, given to another consumer, or dropped"
+	case reason == model.ReasonTransactionTimeout:
+		e.Description = "not committed: the commit took too long; repeat the transaction"
 	case reason == model.ReasonOutOfOrder:
 		e.Description = "not stored: an earlier attempt was not stored, and a later message from this producer has been; " +
 			"publish it as a new message"

@@ -212,6 +212,7 @@ func (s *shard) sendPublishes(session *rpc.Session, now time.Time) (more bool) {
 		if len(s.items) == 0 {
 			return false
 		}
+		sendFragments(session, &s.items[0]) // a large item is alone in its batch
 		session.Send(&rpc.PublishBatch{Items: s.items})
 		clear(s.items)
 	}
@@ -268,6 +269,11 @@ func (s *shard) publish(p *store.Publish, noLease bool) {
 		s.reject(p, model.ReasonSize, 0)
 		return
 	}
+	s.enqueue(p, noLease)
+}
+
+// enqueue is publish without the limit on the size, which a transaction's part may exceed.
+func (s *shard) enqueue(p *store.Publish, noLease bool) {
 	var u *upload
 	if p.Tail != nil {
 		u = s.newUpload(p, noLease)

@@ -38,7 +38,7 @@ type publishStream struct {
 	results []completion // receipts to call after unlocking
 }
 
-// entry is a publish that waits for its result.
+// entry is a publish, or a transaction's part, that waits for its result.
 type entry struct {
 	address   string
 	payload   []byte
@@ -57,6 +57,15 @@ func newEntry(p *store.Publish, noLease bool) entry {
 	return entry{
 		address: p.Address, payload: p.Payload, receipt: p.Receipt, since: time.Now(),
 		key: p.Key, toQueue: p.Type == store.QueueType, noLease: noLease, targetSub: p.TargetSub, cancel: p.Cancel,
+	}
+}
+
+// item returns the entry's wire form, without a number.
+func (e *entry) item() rpc.PublishItem {
+	_, isPart := e.receipt.(partReceipt)
+	return rpc.PublishItem{
+		ToQueue: e.toQueue, NoLease: e.noLease, Transaction: isPart, Address: e.address, Payload: e.payload,
+		Upload: e.upload, TailSize: e.tailSize, Key: e.key, TargetSub: e.targetSub,
 	}
 }
 
@@ -214,9 +223,9 @@ func (ps *publishStream) next(items []rpc.PublishItem, maxBytes int, now time.Ti
 			ps.numbered++
 			e.since = now
 		}
-		items = append(items, rpc.PublishItem{StreamSeq: ps.first() + uint64(ps.sent), Canceled: ps.sent < ps.canceled || e.withdrawn(),
-			ToQueue: e.toQueue, NoLease: e.noLease, Address: e.address, Payload: e.payload,
-			Upload: e.upload, TailSize: e.tailSize, Key: e.key, TargetSub: e.targetSub})
+		item := e.item()
+		item.StreamSeq, item.Canceled = ps.first()+uint64(ps.sent), ps.sent < ps.canceled || e.withdrawn()
+		items = append(items, item)
 		ps.sent++
 	}
 	return items

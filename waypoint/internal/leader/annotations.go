@@ -81,3 +81,16 @@ func (r *annotationReader) read(seq uint64) (*annotations, error) {
 	}
 	return &annotations{version, encoded}, nil
 }
+
+// withStoredAnnotations merges encoded into a message's stored annotations. It reads on the loop, but the record was
+// read for the delivery and is probably still cached.
+func (e *env) withStoredAnnotations(sub, seq uint64, encoded []byte) []byte {
+	if e.machine.AnnotationVersion(sub, seq) == 0 {
+		return encoded
+	}
+	stored, _, err := e.machine.Annotations(sub, seq)
+	if err != nil {
+		e.log.Error("cannot read a message's annotations", "subscription", sub, "seq", seq, "error", err)
+	}
+	return mergeAnnotations(stored, encoded)
+}

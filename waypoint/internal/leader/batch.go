@@ -25,7 +25,7 @@ type batch struct {
 type backlogChange struct {
 	settled shard.Totals  // acknowledged, rejected or dropped
 	dropped []shard.Range // dropped without an outcome, in no particular order
-	through uint64        // every message up to this seq is dropped, unless it is in flight
+	through uint64        // every message up to this seq is dropped, unless it is in flight or locked
 }
 
 // drop records that the batch drops x.

@@ -57,6 +57,9 @@ type Config struct {
 
 	// Meta calls the meta leader, to find dead routers and to report idle queues. It may be nil.
 	Meta rpc.Caller
+	// Shards calls the leaders of the shards from 1 to ShardCount, to finish transactions. It may be nil.
+	Shards     rpc.Caller
+	ShardCount uint32
 
 	// Pressure reports whether a shortage of disk or memory throttles or refuses publishers. It is called for each
 	// batch and several times a second, and must not block. The default reports no pressure.

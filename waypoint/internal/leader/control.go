@@ -14,8 +14,9 @@ import (
 // request is answered when its batch is applied. control also reports idle queues to meta.
 type control struct {
 	*env
-	links     *linkManager
-	retention *retention
+	links        *linkManager
+	retention    *retention
+	transactions *transactions
 
 	// Called after a batch has deleted a cursor or changed its limits.
 	onDeleted, onLimitsChanged func(*shard.Cursor)
@@ -151,7 +152,7 @@ func (c *control) collectUpdate(b *batch, u *cursorUpdate) {
 	b.cmd.DeleteCursor = append(b.cmd.DeleteCursor, req.End...)
 	deleteIf := func(subs []uint64, condition func(*shard.Cursor) bool) {
 		for _, sub := range subs {
-			if cur, ok := c.machine.Cursor(sub); ok && !condition(&cur) {
+			if cur, ok := c.machine.Cursor(sub); ok && (!condition(&cur) || c.transactions.hasReservation(cur.Topic)) {
 				u.busy = append(u.busy, sub)
 			} else {
 				b.cmd.DeleteCursor = append(b.cmd.DeleteCursor, sub)

@@ -94,8 +94,8 @@ func newDeadLetters(e *env, d *dispatcher, links *linkManager) *deadLetters {
 // hasPending reports whether some subscriptions still have to be scanned.
 func (d *deadLetters) hasPending() bool { return len(d.pending) > 0 }
 
-// limitsChanged schedules a scan, because max-deliveries may have been lowered.
-func (d *deadLetters) limitsChanged(sub uint64) { d.pending = append(d.pending, sub) }
+// scanLater schedules a scan, because max-deliveries may have been lowered or a transaction has flagged messages.
+func (d *deadLetters) scanLater(sub uint64) { d.pending = append(d.pending, sub) }
 
 func (d *deadLetters) cursorDeleted(sub uint64) {
 	if s := d.moves[sub]; s != nil {
@@ -194,7 +194,7 @@ func (d *deadLetters) scan(b *batch, sub uint64, budget *scanBudget) bool {
 // dispose moves or drops a message that was rejected or has reached max-deliveries. It reports whether the batch drops it.
 func (d *deadLetters) dispose(b *batch, cur *shard.Cursor, cause model.Cause, x shard.Range) bool {
 	switch {
-	case d.machine.IsSettled(cur.Sub, x.From):
+	case d.machine.IsSettled(cur.Sub, x.From), d.dispatcher.locks.has(cur.Sub, x.From):
 		return false
 	case d.cfg.Mover.DeadLetterAddress(cur.Address, cause) == "":
 		d.drop(b, cur.Sub, cause, []shard.Range{x})

@@ -34,6 +34,7 @@ type dispatcher struct {
 	ready   ring[*cursor]
 	paused  map[*cursor]struct{} // paused until a certain time
 	retry   map[*cursor]struct{} // woken by the next tick, after a failed read
+	locks   lockTable
 	scratch rpc.Deliver
 
 	deadMessages []deadMessage // for retention to drop in the next batch
@@ -53,6 +54,7 @@ type deadMessage struct {
 func newDispatcher(e *env, notifier *statusNotifier) *dispatcher {
 	d := &dispatcher{
 		env: e, notifier: notifier, cursors: map[uint64]*cursor{}, paused: map[*cursor]struct{}{}, retry: map[*cursor]struct{}{},
+		locks: lockTable{},
 	}
 	d.reads = &readAhead{env: e, wake: d.wake, retryLater: d.retryLater, buffered: map[*cursor]struct{}{}}
 	d.delays = &delayScheduler{env: e, dispatcher: d, needClock: map[*cursor]struct{}{}}
@@ -252,6 +254,7 @@ const (
 	blockedRead                      // the message has to be read from disk
 	blockedDeadMessage               // the message has expired or failed too often, and has to be dropped
 	blockedMoves                     // the message has expired, and too many others are being moved already
+	blockedLocked                    // a transaction may settle the message
 	blockedMark                      // the message lies above the high-water mark
 	blockedBackoff                   // the next message of an exclusive cursor waits for its redelivery delay
 	blockedDue                       // a delayed message is due, and has to be read
@@ -316,11 +319,11 @@ func (d *dispatcher) handleBlocked(c *cursor, l *link, m *message, reason blocke
 		}
 		// Another link may take a message that is undeliverable to l, which lets the floor advance.
 		return reason == blockedOutOfOrder && d.skipLink(c, l)
-	case blockedPaused:
+	case blockedPaused, blockedLocked:
 		for l := c.nextLink(); l != nil && l.drain; l = c.nextLink() {
 			l.completeDrain()
 		}
-		if c.status.Paused != rpc.UntilResumed {
+		if reason == blockedPaused && c.status.Paused != rpc.UntilResumed {
 			d.paused[c] = struct{}{}
 		}
 	case blockedDeadMessage:
@@ -384,6 +387,9 @@ func (d *dispatcher) pick(c *cursor, l *link) (message, *delivery, blockedReason
 		m, reason := d.pickNew(c)
 		return m, nil, reason
 	}
+	if d.locks.has(c.sub, dl.seq) {
+		return message{}, nil, blockedLocked
+	}
 	if c.backoff.holds(dl.seq) {
 		return message{}, nil, blockedBackoff
 	}
@@ -438,6 +444,8 @@ func (d *dispatcher) pickNew(c *cursor) (message, blockedReason) {
 			return message{}, blockedRead
 		}
 		switch {
+		case d.locks.has(c.sub, m.seq):
+			return message{}, blockedLocked
 		case d.tooFarAhead(c, m.seq):
 			return message{}, blockedOutOfOrder
 		case d.expired(m):
@@ -483,9 +491,10 @@ func (d *dispatcher) expired(m *message) bool {
 	return m.expiry != (shard.Expiry{}) && m.expiry.Deadline(m.time, d.cfg.Raft.Timeline()) <= d.cfg.Raft.Now()
 }
 
-// exhausted reports whether a message would reach max-deliveries with extra more failures than are committed.
+// exhausted reports whether a message would reach max-deliveries with extra more failures than are committed. A
+// locked message does not until it is unlocked.
 func (d *dispatcher) exhausted(c *cursor, seq uint64, extra uint32) bool {
-	return c.limits.MaxDeliveries > 0 && d.machine.Failures(c.sub, seq)+extra >= c.limits.MaxFailures()
+	return c.limits.MaxDeliveries > 0 && d.machine.Failures(c.sub, seq)+extra >= c.limits.MaxFailures() && !d.locks.has(c.sub, seq)
 }
 
 // newDelivery returns the delivery for a message that has none.

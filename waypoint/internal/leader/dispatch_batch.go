@@ -182,7 +182,11 @@ func (d *dispatcher) backlogChanged(sub uint64, change *backlogChange, moveDropp
 	}
 	c.dropping = false
 	if len(change.dropped) > 0 {
-		c.next = max(c.next, change.through)
+		if d.locks.any(sub) {
+			c.settledAhead(change.through) // dispatch must not skip a locked message
+		} else {
+			c.next = max(c.next, change.through)
+		}
 		c.removeDropped(change.dropped, moveDropped)
 		d.delays.dropped(c)
 	}
@@ -243,10 +247,10 @@ func (d *dispatcher) limitsChanged(cur *shard.Cursor) {
 }
 
 // beginRequeue withholds m from dispatch while an operator requeues it. It returns false if the message is settled, in
-// flight or being moved already.
+// flight, locked or being moved already.
 func (d *dispatcher) beginRequeue(c *cursor, m *message) bool {
 	switch dl := c.deliveries.find(m.seq); {
-	case d.machine.IsSettled(c.sub, m.seq):
+	case d.machine.IsSettled(c.sub, m.seq), d.locks.has(c.sub, m.seq):
 		return false
 	case dl == nil:
 		// The delivery must be complete, because cancelRequeue may turn it into a waiting one.

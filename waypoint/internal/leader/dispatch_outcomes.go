@@ -259,14 +259,7 @@ func (q *outcomeQueue) collectAnnotations(b *batch, c *cursor, seq uint64) {
 	}
 	delete(c.outcomes.annotations, seq)
 	q.annotationBytes -= int64(len(encoded))
-	if q.machine.AnnotationVersion(c.sub, seq) > 0 {
-		// This reads on the loop, but the record was read for the delivery and is probably still cached.
-		stored, _, err := q.machine.Annotations(c.sub, seq)
-		if err != nil {
-			q.log.Error("cannot read a message's annotations", "subscription", c.name, "seq", seq, "error", err)
-		}
-		encoded = mergeAnnotations(stored, encoded)
-	}
+	encoded = q.withStoredAnnotations(c.sub, seq, encoded)
 	b.cmd.Annotate = append(b.cmd.Annotate, &shard.Annotate{Sub: c.sub, Seq: seq, Annotations: encoded})
 	b.size += len(encoded) + opBytes
 }

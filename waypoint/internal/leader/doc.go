@@ -13,6 +13,7 @@
 //	alarm.go        alarms: events about limits and dropped messages
 //	pressure.go     backpressure: when publishers are refused
 //	retention*.go   retention: limits, TTL and suspension; trimmer: deleting unneeded messages
+//	transactions.go transactions: prepared parts and decisions; dispatch_locks.go has their outcomes and locks
 //	ingest*.go      ingest: publish streams, admission, uploads and deduplication
 //	control.go      control: requests from meta and operators that change subscriptions
 //	inspect*.go     inspector: statistics, peek, diagnosis, dry runs and forecasts

@@ -16,7 +16,8 @@ import (
 // session starts with a Welcome that reports both. The router then resends the remainder in order, so a leader change
 // neither loses, duplicates nor reorders a publish (G3, G4).
 //
-// This file has the streams, ingest_publish.go the admission of publishes, and ingest_upload.go large messages.
+// This file has the streams, ingest_publish.go the admission of publishes, ingest_upload.go large messages, and
+// ingest_transaction.go the parts of transactions.
 type ingest struct {
 	*env
 	sessions     *sessionTable
@@ -25,6 +26,8 @@ type ingest struct {
 	alarms       *alarms
 	backpressure *backpressure
 	retention    *retention
+	transactions *transactions
+	settlements  *settlements
 
 	// Work for the next batch.
 	opening     []streamOpen
@@ -43,7 +46,7 @@ type ingest struct {
 	nextStreamScan, nextPageScan time.Time
 
 	proposedOpens     []*session // parallel to the command's OpenStream
-	proposedPublishes []publish  // parallel to the command's Publish
+	proposedPublishes []publish  // in the order of the command's Publish, where a part is followed by its own publishes
 	proposedTopics    []*batchTopic
 	proposedUploads   []*upload
 	endedUploads      map[shard.UploadID]struct{} // the batch aborts or publishes them
@@ -58,17 +61,18 @@ type publishStream struct {
 	sending      bool                // in ingest.senders
 	uploads      map[uint64]*upload  // by number; those with queued parts
 	ackedThrough uint64              // refusals that the router has acknowledged since the last batch
+	fragments    []byte              // the start of the next item's payload
+	part         *batchPart          // the decoded first item of queue, while it waits for its links
 
 	queuedBytes atomic.Int64 // of publishes and parts that were received and are not yet in a batch
 }
 
 // pop removes the first publish from the queue.
-func (p *publishStream) pop() *rpc.PublishItem {
+func (p *publishStream) pop() {
 	items := p.queue[0]
 	if p.queue[0] = items[1:]; len(items) == 1 {
 		p.queue[0], p.queue = nil, p.queue[1:]
 	}
-	return &items[0]
 }
 
 // charge adds the publishes and parts among messages to queuedBytes and returns the new total. It is safe to call off
@@ -83,6 +87,8 @@ func (p *publishStream) charge(messages []rpc.Message) int64 {
 			}
 		case *rpc.UploadPart:
 			size += partBytes(m)
+		case *pb.TransactionFragment:
+			size += int64(len(m.Data))
 		}
 	}
 	return p.queuedBytes.Add(size)
@@ -98,9 +104,12 @@ type streamOpen struct {
 	id      uint64 // the stream that it wants to continue; 0 if it has none
 }
 
-func newIngest(e *env, sessions *sessionTable, topics *topicTable, d *dispatcher, a *alarms, p *backpressure, r *retention) *ingest {
+func newIngest(
+	e *env, sessions *sessionTable, topics *topicTable, d *dispatcher, a *alarms, p *backpressure, r *retention, t *transactions,
+) *ingest {
 	return &ingest{
 		env: e, sessions: sessions, topics: topics, dispatcher: d, alarms: a, backpressure: p, retention: r,
+		transactions: t, settlements: t.settlements,
 		disconnected: map[uint64]time.Time{}, selectors: map[uint64]*topicSelector{}, endedUploads: map[shard.UploadID]struct{}{},
 	}
 }
@@ -116,7 +125,7 @@ func (in *ingest) sessionClosed(s *session) {
 	for _, u := range stream.uploads {
 		u.parts = nil
 	}
-	stream.queue = nil
+	stream.queue, stream.fragments, stream.part = nil, nil, nil
 	clear(stream.uploads)
 	if stream.id != 0 {
 		in.disconnected[stream.id] = time.Now()
@@ -129,6 +138,13 @@ func (in *ingest) queuePublishes(s *session, items []rpc.PublishItem) {
 		return
 	}
 	stream := &s.stream
+	if stream.fragments != nil {
+		if !items[0].Transaction {
+			s.reset("fragments without a transaction")
+			return
+		}
+		items[0].Payload, stream.fragments = append(stream.fragments, items[0].Payload...), nil
+	}
 	stream.queue = append(stream.queue, items)
 	if !stream.sending {
 		stream.sending = true

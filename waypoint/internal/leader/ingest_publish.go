@@ -20,12 +20,14 @@ const (
 
 // publish is one publish in a batch.
 type publish struct {
-	session  *session
+	session  *session   // nil unless it is an item of a publish stream
+	part     *batchPart // set, instead of the fields after item, if it is a transaction's part
 	item     rpc.PublishItem
 	topic    *batchTopic   // the address's topic without a selector
 	into     []*batchTopic // the topics that store it
 	complete bool          // false if it refers to an upload that is not completely stored
 	denied   bool          // its router may not publish it
+	decided  bool          // its transaction has committed, so nothing refuses it
 }
 
 // batchTopic is a topic that the publishes of a batch may be stored in. Its id is 0 if it has no subscription.
@@ -94,13 +96,21 @@ func (in *ingest) batchFull(b *batch) bool {
 // collectPublishes fills the batch with publishes, round-robin over the sessions, and decides on each.
 func (in *ingest) collectPublishes(b *batch) {
 	topics := batchTopics{}
+	in.takeDecidedParts(b, topics)
+	var waiting []*session
 	for in.senders.len() > 0 && !in.batchFull(b) {
 		s := in.senders.pop()
-		if in.takeFrom(b, s, topics); len(s.stream.queue) > 0 && !s.closed {
-			in.senders.push(s)
-		} else {
+		switch waits := in.takeFrom(b, s, topics); {
+		case len(s.stream.queue) == 0 || s.closed:
 			s.stream.queue, s.stream.sending = nil, false
+		case waits:
+			waiting = append(waiting, s)
+		default:
+			in.senders.push(s)
 		}
+	}
+	for _, s := range waiting {
+		in.senders.push(s)
 	}
 	if len(in.proposedPublishes) == 0 {
 		return
@@ -113,7 +123,11 @@ func (in *ingest) collectPublishes(b *batch) {
 		in.loadLimits(b, t)
 	}
 	for i := range in.proposedPublishes {
-		b.cmd.Publish = append(b.cmd.Publish, in.decide(b, &in.proposedPublishes[i], &lastSeq, nodeRefusal))
+		if p := &in.proposedPublishes[i]; p.part != nil {
+			in.decidePart(b, p, &lastSeq, nodeRefusal)
+		} else {
+			b.cmd.Publish = append(b.cmd.Publish, in.decide(b, p, &lastSeq, nodeRefusal))
+		}
 	}
 	for _, t := range in.proposedTopics {
 		if len(t.messages) > 0 {
@@ -124,12 +138,18 @@ func (in *ingest) collectPublishes(b *batch) {
 	}
 }
 
-// takeFrom takes up to one quantum of a session's publishes, in order, and matches them to topics.
-func (in *ingest) takeFrom(b *batch, s *session, topics batchTopics) {
+// takeFrom takes up to one quantum of a session's publishes, in order, and matches them to topics. It reports
+// whether it has stopped at a transaction that has to wait for a later batch.
+func (in *ingest) takeFrom(b *batch, s *session, topics batchTopics) (waits bool) {
 	stream := &s.stream
 	firstRepeated, taken := uint64(0), 0
 	for len(stream.queue) > 0 && !s.closed && taken < senderQuantum && !in.batchFull(b) {
-		item := stream.pop()
+		item := &stream.queue[0][0]
+		isPart := item.Transaction && !item.Canceled && item.StreamSeq == stream.next
+		if waits = isPart && !in.partIsReady(s, item); waits {
+			break
+		}
+		stream.pop()
 		size := publishBytes(item)
 		stream.queuedBytes.Add(-size)
 		switch {
@@ -140,11 +160,16 @@ func (in *ingest) takeFrom(b *batch, s *session, topics batchTopics) {
 			continue
 		case item.StreamSeq > stream.next:
 			s.reset("gap in the publish stream")
-			return
+			return false
 		}
 		stream.next++
 		taken += int(size)
 		b.size += int(size)
+		if isPart {
+			in.takePart(s, *item, stream.part, topics)
+			stream.part = nil
+			continue
+		}
 		p := publish{session: s, item: *item, topic: in.topicsOn(topics, item.Address), complete: in.completeUpload(s, item)}
 		if !p.complete {
 			p.item.TailSize = 0 // it is unverified, and must not count toward any total
@@ -157,6 +182,7 @@ func (in *ingest) takeFrom(b *batch, s *session, topics batchTopics) {
 	if firstRepeated != 0 && firstRepeated < stream.next {
 		in.ackRepeated(s, firstRepeated)
 	}
+	return waits
 }
 
 // topicsOn returns an address's unfiltered topic, which refers to its other topics. It adds them to the batch.
@@ -186,19 +212,20 @@ func (in *ingest) loadLimits(b *batch, t *batchTopic) {
 	if t.offered == (shard.Totals{}) {
 		return
 	}
-	t.near = in.retention.findNearLimit(t.id, t.head.Totals.Add(t.offered))
+	reserved := in.transactions.reserved[t.id]
+	t.near = in.retention.findNearLimit(t.id, t.head.Totals.Add(t.offered).Add(reserved))
 	for i := range t.near.reject {
 		cur := &t.near.reject[i]
-		t.quotas = append(t.quotas, quota{cur: cur, backlog: b.remaining(cur.Sub, cur.Backlog)})
+		t.quotas = append(t.quotas, quota{cur: cur, backlog: b.remaining(cur.Sub, cur.Backlog).Add(reserved)})
 	}
 }
 
 // decide returns the operation for one publish. If it is stored, decide also records where.
 func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.Refusal) shard.StreamPublish {
 	item := &p.item
-	op := shard.StreamPublish{
-		Stream: p.session.stream.id, Number: item.StreamSeq, Address: item.Address, Payload: item.Payload, Upload: item.Upload,
-		TailSize: item.TailSize,
+	op := shard.StreamPublish{Address: item.Address, Payload: item.Payload, Upload: item.Upload, TailSize: item.TailSize}
+	if p.session != nil {
+		op.Stream, op.Number = p.session.stream.id, item.StreamSeq
 	}
 	if item.Canceled {
 		op.Decision, op.Payload = shard.DecisionVoid, nil
@@ -213,13 +240,14 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 	op.SelectorTopics = p.selectorTopics()
 	duplicate := item.Key != nil && in.checkDuplicate(b, p, &op)
 	switch {
-	case item.ToQueue && !in.isQueue(b, p.topic), item.NoLease && !p.topic.hasSubscription():
+	case !p.decided && (item.ToQueue && !in.isQueue(b, p.topic) || item.NoLease && !p.topic.hasSubscription()):
 		refusal = &pb.Refusal{Condition: condInternal, Reason: uint32(model.ReasonRemoved), RetryAfterMs: retryAfterMs}
 	case refusal != nil && len(p.into) == 0:
 	case len(p.into) == 0:
 		op.Decision = shard.DecisionNoSubscribers
 	case duplicate:
 		op.Decision = shard.DecisionDuplicate // it is stored already, so limits and pressure do not apply
+	case p.decided:
 	case op.Key != nil && in.superseded(p.into, op.Key):
 		refusal = &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonOutOfOrder)}
 	case refusal != nil:
@@ -366,9 +394,18 @@ func (in *ingest) publishesApplied(b *batch, res *shard.Result) {
 	acks := map[*session]*rpc.PublishAck{}
 	var s *session
 	var ack *rpc.PublishAck // of s
+	next := 0               // in the command
 	for i := range in.proposedPublishes {
-		p, op, result := &in.proposedPublishes[i], &b.cmd.Publish[i], &res.Publish[i]
-		in.metrics.published(op, result.Status)
+		p, op, result := &in.proposedPublishes[i], &b.cmd.Publish[next], &res.Publish[next]
+		if p.part == nil {
+			in.metrics.published(op, result.Status)
+		} else {
+			in.partApplied(p.part, b.cmd.Publish[next:], res.Publish[next:], res.Time, &payloads)
+			next += len(p.part.publishes)
+		}
+		if next++; p.session == nil {
+			continue
+		}
 		if p.session != s {
 			s = p.session
 			if ack = acks[s]; ack == nil {
@@ -380,7 +417,7 @@ func (in *ingest) publishesApplied(b *batch, res *shard.Result) {
 		switch result.Status {
 		case shard.StatusStored:
 			in.cacheStored(p, op, result, res.Time, &payloads)
-		case shard.StatusDuplicate: // acknowledged as stored
+		case shard.StatusDuplicate, shard.StatusTransaction: // acknowledged as stored
 		case shard.StatusNoSubscribers:
 			ack.Exceptions = append(ack.Exceptions, rpc.PublishException{StreamSeq: p.item.StreamSeq})
 		case shard.StatusRefused:

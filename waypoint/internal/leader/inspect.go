@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"iter"
+	"maps"
 	"slices"
 	"time"
 
@@ -22,6 +23,7 @@ type inspector struct {
 	deadLetters  *deadLetters
 	backpressure *backpressure
 	retention    *retention
+	transactions *transactions
 	ingest       *ingest
 
 	nextDiagnosis, nextSample time.Time
@@ -176,6 +178,8 @@ func (in *inspector) addMessageStates(sub uint64, response *pb.PeekResponse) {
 	for _, m := range response.Messages {
 		switch dl := c.findDelivery(m.Seq); {
 		case m.State == rpc.MessageDelayed:
+		case in.dispatcher.locks.has(sub, m.Seq):
+			m.State = rpc.MessageLocked
 		case dl != nil && dl.unacked():
 			m.State, m.Since = rpc.MessageInFlight, dl.sentAt
 		case dl != nil && dl.stage == stageParked:
@@ -253,6 +257,12 @@ func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 		})
 		stalls = slices.Insert(stalls, 0, s)
 	}
+	if s, ok := in.transactions.stall(cur.Sub); ok {
+		stalls = slices.DeleteFunc(stalls, func(other *pb.Stall) bool {
+			return other.Reason == rpc.StallUnacked && other.Count <= s.Count // the consumer has acknowledged them
+		})
+		stalls = slices.Insert(stalls, 0, s)
+	}
 	if s, ok := in.deadLetters.stall(cur.Sub); ok {
 		stalls = slices.Insert(stalls, 0, s)
 	}
@@ -265,7 +275,9 @@ func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 // publishStalls gives the metrics the stalls that a scrape cannot derive from the state machine.
 func (in *inspector) publishStalls() {
 	all := map[uint64][]*pb.Stall{}
-	for _, subs := range [...]iter.Seq[uint64]{in.dispatcher.diagnosable, in.deadLetters.failing, in.backpressure.refusingSubs} {
+	for _, subs := range [...]iter.Seq[uint64]{
+		in.dispatcher.diagnosable, in.deadLetters.failing, in.backpressure.refusingSubs, maps.Keys(in.dispatcher.locks),
+	} {
 		for sub := range subs {
 			if cur, ok := in.machine.Cursor(sub); ok {
 				all[sub] = in.stalls(&cur)

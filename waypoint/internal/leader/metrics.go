@@ -25,6 +25,7 @@ type metrics struct {
 	outcomes      *prometheus.CounterVec
 	dropped       *prometheus.CounterVec
 	deadLetters   *prometheus.CounterVec
+	transactions  *prometheus.CounterVec
 	batchSeconds  prometheus.Histogram
 	batchMessages prometheus.Histogram
 	batchBytes    prometheus.Histogram
@@ -80,6 +81,8 @@ func newMetrics(l *Leader) *metrics {
 	m.dropped = vec("dropped_total", "Messages dropped, by cause, summed over subscriptions.", "cause")
 	m.deadLetters = vec("dead_letters_total",
 		"Messages moved to a dead-letter address, by cause; `requeued` counts those moved back.", "cause")
+	m.transactions = vec("transactions_total",
+		"Transactions that involve this shard, by result: `committed`, `refused`, or `aborted` after being prepared.", "result")
 	m.batchSeconds = histogram("batch_seconds", "Time from proposing a batch until it is applied.", 0.0005, 2, 14)
 	m.batchMessages = histogram("batch_messages", "Publishes per batch.", 1, 4, 9)
 	m.batchBytes = histogram("batch_bytes", "Encoded size of a batch.", 256, 4, 8)
@@ -99,6 +102,10 @@ func newMetrics(l *Leader) *metrics {
 	whileLeading("upload_bytes", "Stored bytes of partly uploaded messages.", func() int { _, n := machine.UploadUsage(); return int(n) })
 	whileLeading("dedup_messages", "Message IDs remembered for deduplication.", func() int { n, _ := machine.Dedup.Usage(); return n })
 	whileLeading("dedup_bytes", "Approximate memory used for deduplication.", func() int { _, n := machine.Dedup.Usage(); return int(n) })
+	whileLeading("transactions_in_doubt", "Prepared transactions that wait for the decision of another shard.",
+		func() int { n, _ := machine.Transactions.Usage(); return n })
+	whileLeading("transactions_finishing", "Transactions that this shard has committed and other shards have yet to confirm.",
+		func() int { _, n := machine.Transactions.Usage(); return n })
 	register(l, m, newBacklogCollector(l, m, labels))
 	return m
 }
@@ -154,6 +161,14 @@ func (m *metrics) published(p *shard.StreamPublish, s shard.PublishStatus) {
 	default:
 		m.repeated.Inc()
 	}
+}
+
+func (m *metrics) transactionEnded(committed bool) {
+	result := "aborted"
+	if committed {
+		result = "committed"
+	}
+	m.transactions.WithLabelValues(result).Inc()
 }
 
 func (m *metrics) delivered(redelivered bool) {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
 
@@ -281,4 +282,13 @@ func (a *arena) copy(b []byte) []byte {
 	a.chunk = append(a.chunk, b...)
 	a.size += len(b) + messageOverhead
 	return a.chunk[start:len(a.chunk):len(a.chunk)]
+}
+
+// readPrepared reads the publishes of a prepared part.
+func readPrepared(m *shard.Machine, p shard.PreparedPart) ([]rpc.PublishItem, error) {
+	payload, err := m.Transactions.ReadPayload(p)
+	if err != nil {
+		return nil, err
+	}
+	return rpc.DecodePublishes(payload)
 }

@@ -32,6 +32,10 @@ func (s *leaderState) serve(req proto.Message, reply replyFunc) {
 		s.control.pause(req, reply)
 	case *pb.RequeueRequest:
 		s.deadLetters.requeue(req, reply)
+	case *pb.FinishTransactionRequest:
+		s.transactions.finish(req, reply)
+	case *pb.ResolveTransactionRequest:
+		s.transactions.resolve(req, reply)
 	case *pb.StatsRequest:
 		s.inspector.stats(req, reply)
 	case *pb.PeekRequest:

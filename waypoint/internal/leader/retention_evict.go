@@ -16,9 +16,10 @@ type eviction struct {
 	change *backlogChange
 	finder finder
 
-	inDoubt uint64        // see dispatcher.inDoubtThrough
-	free    []shard.Range // sorted, and none is empty
-	drops   []shard.Drop  // the result, one for each cause
+	locked  map[uint64]shard.Range // by seq; neither free nor in flight
+	inDoubt uint64                 // see dispatcher.inDoubtThrough
+	free    []shard.Range          // sorted, and none is empty
+	drops   []shard.Drop           // the result, one for each cause
 }
 
 // newEviction starts an eviction from the backlog up to end, without what the batch already removes from it. appended
@@ -33,6 +34,7 @@ func (r *retention) newEviction(b *batch, cur *shard.Cursor, end shard.Position,
 			env: r.env, cache: &b.searches, topic: cur.Topic, recent: r.topics.recent(cur.Topic), appended: appended, applied: end.Seq,
 		},
 	}
+	e.locked = r.dispatcher.locks[cur.Sub]
 	if len(appended) > 0 {
 		e.finder.applied = appended[0].seq - 1
 	}
@@ -48,6 +50,11 @@ func (r *retention) newEviction(b *batch, cur *shard.Cursor, end shard.Position,
 			taken = append(taken, dl.asRange())
 		}
 	})
+	for seq, x := range e.locked {
+		if seq <= end.Seq {
+			taken = append(taken, x)
+		}
+	}
 	sortRanges(taken)
 	at := cur.Floor
 	for _, x := range taken {
@@ -107,10 +114,16 @@ func (e *eviction) dropFront(cause model.Cause, x shard.Range) {
 	e.drop(cause, x)
 }
 
+// mayDrop reports whether a delivery is neither locked nor dropped already.
+func (e *eviction) mayDrop(seq uint64) bool {
+	_, locked := e.locked[seq]
+	return !locked && !e.change.drops(seq)
+}
+
 // eachInFlight calls fn, in order, for each delivery that a router holds and the batch does not yet remove.
 func (e *eviction) eachInFlight(fn func(*delivery)) {
 	e.cursor.eachDelivery(func(dl *delivery) {
-		if dl.stage == stageSent && !e.change.drops(dl.seq) {
+		if dl.stage == stageSent && e.mayDrop(dl.seq) {
 			fn(dl)
 		}
 	})
@@ -293,7 +306,7 @@ func (e *eviction) eachRemaining(fn func(*delivery)) {
 		case stageWaiting, stageParked:
 			return
 		}
-		if !e.change.drops(dl.seq) {
+		if e.mayDrop(dl.seq) {
 			fn(dl)
 		}
 	})

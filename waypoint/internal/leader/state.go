@@ -27,6 +27,7 @@ type leaderState struct {
 	backpressure *backpressure
 	trimmer      *trimmer
 	retention    *retention
+	transactions *transactions
 	ingest       *ingest
 	control      *control
 	inspector    *inspector
@@ -60,11 +61,16 @@ func newLeaderState(e *env) *leaderState {
 	s.backpressure = newBackpressure(e, s.sessions, s.alarms)
 	s.trimmer = newTrimmer(e)
 	s.retention = newRetention(e, s.topics, s.dispatcher, s.deadLetters, s.alarms, s.backpressure, s.trimmer)
-	s.ingest = newIngest(e, s.sessions, s.topics, s.dispatcher, s.alarms, s.backpressure, s.retention)
-	s.control = &control{env: e, links: s.links, retention: s.retention, onDeleted: s.cursorDeleted, onLimitsChanged: s.limitsChanged}
+	settlements := &settlements{env: e, locks: s.dispatcher.locks, dispatcher: s.dispatcher, deadLetters: s.deadLetters}
+	s.transactions = newTransactions(e, s.sessions, settlements)
+	s.ingest = newIngest(e, s.sessions, s.topics, s.dispatcher, s.alarms, s.backpressure, s.retention, s.transactions)
+	s.control = &control{
+		env: e, links: s.links, retention: s.retention, transactions: s.transactions,
+		onDeleted: s.cursorDeleted, onLimitsChanged: s.limitsChanged,
+	}
 	s.inspector = &inspector{
 		env: e, dispatcher: s.dispatcher, holders: s.holders, deadLetters: s.deadLetters, backpressure: s.backpressure,
-		retention: s.retention, ingest: s.ingest,
+		retention: s.retention, transactions: s.transactions, ingest: s.ingest,
 	}
 
 	e.log.Info("this node now leads the shard", "term", e.epoch.Term(), "index", e.machine.Index(), "topics", len(e.machine.Topics()))
@@ -83,6 +89,7 @@ func (s *leaderState) End(reason string) {
 	unknown := &rpc.UnavailableError{Text: "the leader changed: " + reason}
 	s.control.failAll(unknown)
 	s.deadLetters.failAll(unknown)
+	s.transactions.failAll(unknown)
 }
 
 // Step implements loop.State.
@@ -146,6 +153,7 @@ func (s *leaderState) buildBatch(b *batch) {
 		s.ingest.collectPublishes(b)
 	}
 	s.ingest.collectParts(b) // after publishes, because a first part takes a seq that admission has not projected
+	s.transactions.collectEnds(b)
 	s.dispatcher.collectMarks(b)
 	s.dispatcher.delays.collect(b)
 }
@@ -158,6 +166,7 @@ func (s *leaderState) batchApplied(b *batch, res *shard.Result) {
 	s.retention.applied(b)
 	s.dispatcher.applied(b)
 	s.ingest.applied(b, res)
+	s.transactions.applied()
 	s.links.applied(b, res)
 	s.deadLetters.applied()
 	s.control.applied(b, res)
@@ -230,6 +239,7 @@ func (s *leaderState) tick() {
 	s.holders.tick()
 	s.retention.tick()
 	s.trimmer.tick()
+	s.transactions.tick()
 	s.ingest.tick()
 	s.control.tick()
 }
@@ -247,6 +257,8 @@ func (s *leaderState) receive(from *session, messages []rpc.Message) {
 		switch m := m.(type) {
 		case *rpc.PublishBatch:
 			s.ingest.queuePublishes(from, m.Items)
+		case *pb.TransactionFragment:
+			from.stream.fragments = append(from.stream.fragments, m.Data...)
 		case *rpc.UploadPart:
 			s.ingest.queuePart(from, m)
 		case *pb.ActiveUploads:
@@ -284,7 +296,7 @@ func (s *leaderState) sessionClosed(closed *session) {
 
 func (s *leaderState) limitsChanged(cur *shard.Cursor) {
 	s.retention.limitsChanged(cur)
-	s.deadLetters.limitsChanged(cur.Sub)
+	s.deadLetters.scanLater(cur.Sub)
 	s.backpressure.limitsChanged(cur)
 	s.dispatcher.limitsChanged(cur)
 }

@@ -133,6 +133,7 @@ type Packet struct {
 	LeaseUpdate         []*LeaseUpdate         `protobuf:"bytes,61,rep,name=lease_update,json=leaseUpdate,proto3" json:"lease_update,omitempty"`
 	PartitionLossUpdate []*PartitionLossUpdate `protobuf:"bytes,62,rep,name=partition_loss_update,json=partitionLossUpdate,proto3" json:"partition_loss_update,omitempty"`
 	AuthUpdate          []*AuthUpdate          `protobuf:"bytes,63,rep,name=auth_update,json=authUpdate,proto3" json:"auth_update,omitempty"`
+	TransactionFragment []*TransactionFragment `protobuf:"bytes,100,rep,name=transaction_fragment,json=transactionFragment,proto3" json:"transaction_fragment,omitempty"`
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
@@ -461,6 +462,13 @@ func (x *Packet) GetAuthUpdate() []*AuthUpdate {
 	return nil
 }
 
+func (x *Packet) GetTransactionFragment() []*TransactionFragment {
+	if x != nil {
+		return x.TransactionFragment
+	}
+	return nil
+}
+
 // Request starts a call. The type of its body selects the operation.
 type Request struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -760,7 +768,7 @@ var File_packet_proto protoreflect.FileDescriptor
 
 const file_packet_proto_rawDesc = "" +
 	"\n" +
-	"\fpacket.proto\x12\tposthouse\x1a\rsession.proto\"\xd5\x0f\n" +
+	"\fpacket.proto\x12\tposthouse\x1a\rsession.proto\x1a\x11transaction.proto\"\xa8\x10\n" +
 	"\x06Packet\x12\x1f\n" +
 	"\vmin_version\x18\x01 \x01(\rR\n" +
 	"minVersion\x122\n" +
@@ -815,7 +823,8 @@ const file_packet_proto_rawDesc = "" +
 	"\flease_update\x18= \x03(\v2\x16.posthouse.LeaseUpdateR\vleaseUpdate\x12R\n" +
 	"\x15partition_loss_update\x18> \x03(\v2\x1e.posthouse.PartitionLossUpdateR\x13partitionLossUpdate\x126\n" +
 	"\vauth_update\x18? \x03(\v2\x15.posthouse.AuthUpdateR\n" +
-	"authUpdate\"1\n" +
+	"authUpdate\x12Q\n" +
+	"\x14transaction_fragment\x18d \x03(\v2\x1e.posthouse.TransactionFragmentR\x13transactionFragment\"1\n" +
 	"\aRequest\x12\x12\n" +
 	"\x04type\x18\x01 \x01(\tR\x04type\x12\x12\n" +
 	"\x04body\x18\x02 \x01(\fR\x04body\"\xd1\x01\n" +
@@ -896,6 +905,7 @@ var file_packet_proto_goTypes = []any{
 	(*LeaseUpdate)(nil),         // 33: posthouse.LeaseUpdate
 	(*PartitionLossUpdate)(nil), // 34: posthouse.PartitionLossUpdate
 	(*AuthUpdate)(nil),          // 35: posthouse.AuthUpdate
+	(*TransactionFragment)(nil), // 36: posthouse.TransactionFragment
 }
 var file_packet_proto_depIdxs = []int32{
 	0,  // 0: posthouse.Packet.direction:type_name -> posthouse.Direction
@@ -929,14 +939,15 @@ var file_packet_proto_depIdxs = []int32{
 	33, // 28: posthouse.Packet.lease_update:type_name -> posthouse.LeaseUpdate
 	34, // 29: posthouse.Packet.partition_loss_update:type_name -> posthouse.PartitionLossUpdate
 	35, // 30: posthouse.Packet.auth_update:type_name -> posthouse.AuthUpdate
-	4,  // 31: posthouse.Response.refused:type_name -> posthouse.RequestError
-	13, // 32: posthouse.Response.not_leader:type_name -> posthouse.NotLeader
-	7,  // 33: posthouse.RequestError.info:type_name -> posthouse.RequestError.InfoEntry
-	34, // [34:34] is the sub-list for method output_type
-	34, // [34:34] is the sub-list for method input_type
-	34, // [34:34] is the sub-list for extension type_name
-	34, // [34:34] is the sub-list for extension extendee
-	0,  // [0:34] is the sub-list for field type_name
+	36, // 31: posthouse.Packet.transaction_fragment:type_name -> posthouse.TransactionFragment
+	4,  // 32: posthouse.Response.refused:type_name -> posthouse.RequestError
+	13, // 33: posthouse.Response.not_leader:type_name -> posthouse.NotLeader
+	7,  // 34: posthouse.RequestError.info:type_name -> posthouse.RequestError.InfoEntry
+	35, // [35:35] is the sub-list for method output_type
+	35, // [35:35] is the sub-list for method input_type
+	35, // [35:35] is the sub-list for extension type_name
+	35, // [35:35] is the sub-list for extension extendee
+	0,  // [0:35] is the sub-list for field type_name
 }
 
 func init() { file_packet_proto_init() }
@@ -945,6 +956,7 @@ func file_packet_proto_init() {
 		return
 	}
 	file_session_proto_init()
+	file_transaction_proto_init()
 	file_packet_proto_msgTypes[2].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

@@ -63,6 +63,7 @@ type ShardCommand struct {
 	SetStatus          []*ShardSetStatus          `protobuf:"bytes,29,rep,name=set_status,json=setStatus,proto3" json:"set_status,omitempty"`
 	Rename             []*ShardRename             `protobuf:"bytes,30,rep,name=rename,proto3" json:"rename,omitempty"`
 	MetaRequest        uint64                     `protobuf:"varint,31,opt,name=meta_request,json=metaRequest,proto3" json:"meta_request,omitempty"`
+	EndTransaction     []*ShardEndTransaction     `protobuf:"bytes,32,rep,name=end_transaction,json=endTransaction,proto3" json:"end_transaction,omitempty"`
 	MinVersion         uint32                     `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
@@ -313,6 +314,13 @@ func (x *ShardCommand) GetMetaRequest() uint64 {
 		return x.MetaRequest
 	}
 	return 0
+}
+
+func (x *ShardCommand) GetEndTransaction() []*ShardEndTransaction {
+	if x != nil {
+		return x.EndTransaction
+	}
+	return nil
 }
 
 func (x *ShardCommand) GetMinVersion() uint32 {
@@ -2005,8 +2013,10 @@ type ShardStreamRecord struct {
 	Router      string                 `protobuf:"bytes,1,opt,name=router,proto3" json:"router,omitempty"`
 	Incarnation uint64                 `protobuf:"varint,2,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	// The number of the last applied publish.
-	Last          uint64 `protobuf:"varint,3,opt,name=last,proto3" json:"last,omitempty"`
-	LastActive    int64  `protobuf:"varint,4,opt,name=last_active,json=lastActive,proto3" json:"last_active,omitempty"`
+	Last       uint64 `protobuf:"varint,3,opt,name=last,proto3" json:"last,omitempty"`
+	LastActive int64  `protobuf:"varint,4,opt,name=last_active,json=lastActive,proto3" json:"last_active,omitempty"`
+	// The stream's transactions with numbers up to this one can no longer be decided; see ShardEndTransaction.
+	Fence         uint64 `protobuf:"varint,5,opt,name=fence,proto3" json:"fence,omitempty"`
 	MinVersion    uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2066,6 +2076,13 @@ func (x *ShardStreamRecord) GetLast() uint64 {
 func (x *ShardStreamRecord) GetLastActive() int64 {
 	if x != nil {
 		return x.LastActive
+	}
+	return 0
+}
+
+func (x *ShardStreamRecord) GetFence() uint64 {
+	if x != nil {
+		return x.Fence
 	}
 	return 0
 }
@@ -2334,7 +2351,7 @@ var File_shard_proto protoreflect.FileDescriptor
 
 const file_shard_proto_rawDesc = "" +
 	"\n" +
-	"\vshard.proto\x12\tposthouse\x1a\rsession.proto\"\x88\f\n" +
+	"\vshard.proto\x12\tposthouse\x1a\rsession.proto\x1a\x11transaction.proto\"\xd1\f\n" +
 	"\fShardCommand\x12\x1b\n" +
 	"\tack_count\x18\x01 \x01(\rR\backCount\x12.\n" +
 	"\x13fail_delivery_count\x18\x02 \x01(\rR\x11failDeliveryCount\x12%\n" +
@@ -2375,7 +2392,8 @@ const file_shard_proto_rawDesc = "" +
 	"\n" +
 	"set_status\x18\x1d \x03(\v2\x19.posthouse.ShardSetStatusR\tsetStatus\x12.\n" +
 	"\x06rename\x18\x1e \x03(\v2\x16.posthouse.ShardRenameR\x06rename\x12!\n" +
-	"\fmeta_request\x18\x1f \x01(\x04R\vmetaRequest\x12\x1f\n" +
+	"\fmeta_request\x18\x1f \x01(\x04R\vmetaRequest\x12G\n" +
+	"\x0fend_transaction\x18  \x03(\v2\x1e.posthouse.ShardEndTransactionR\x0eendTransaction\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\"S\n" +
 	"\rShardPosition\x12\x10\n" +
@@ -2511,13 +2529,14 @@ const file_shard_proto_rawDesc = "" +
 	"\aversion\x18\x01 \x01(\rR\aversion\x12 \n" +
 	"\vannotations\x18\x02 \x01(\fR\vannotations\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xa3\x01\n" +
+	"minVersion\"\xb9\x01\n" +
 	"\x11ShardStreamRecord\x12\x16\n" +
 	"\x06router\x18\x01 \x01(\tR\x06router\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x12\n" +
 	"\x04last\x18\x03 \x01(\x04R\x04last\x12\x1f\n" +
 	"\vlast_active\x18\x04 \x01(\x03R\n" +
-	"lastActive\x12\x1f\n" +
+	"lastActive\x12\x14\n" +
+	"\x05fence\x18\x05 \x01(\x04R\x05fence\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\"Y\n" +
 	"\x10ShardPartsRecord\x12\x0e\n" +
@@ -2579,6 +2598,7 @@ var file_shard_proto_goTypes = []any{
 	(*ShardCursorRecord_Holder)(nil),       // 29: posthouse.ShardCursorRecord.Holder
 	(*ShardCursorRecord_Interruption)(nil), // 30: posthouse.ShardCursorRecord.Interruption
 	(*Refusal)(nil),                        // 31: posthouse.Refusal
+	(*ShardEndTransaction)(nil),            // 32: posthouse.ShardEndTransaction
 }
 var file_shard_proto_depIdxs = []int32{
 	31, // 0: posthouse.ShardCommand.refusals:type_name -> posthouse.Refusal
@@ -2598,19 +2618,20 @@ var file_shard_proto_depIdxs = []int32{
 	15, // 14: posthouse.ShardCommand.suspend_cursor:type_name -> posthouse.ShardSuspendCursor
 	16, // 15: posthouse.ShardCommand.set_status:type_name -> posthouse.ShardSetStatus
 	17, // 16: posthouse.ShardCommand.rename:type_name -> posthouse.ShardRename
-	1,  // 17: posthouse.ShardSuspendCursor.at:type_name -> posthouse.ShardPosition
-	19, // 18: posthouse.ShardSetStatus.status:type_name -> posthouse.ShardStatus
-	31, // 19: posthouse.ShardRefusalRecord.refusal:type_name -> posthouse.Refusal
-	1,  // 20: posthouse.ShardTopicRecord.trimmed:type_name -> posthouse.ShardPosition
-	1,  // 21: posthouse.ShardCursorRecord.start:type_name -> posthouse.ShardPosition
-	29, // 22: posthouse.ShardCursorRecord.holders:type_name -> posthouse.ShardCursorRecord.Holder
-	30, // 23: posthouse.ShardCursorRecord.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
-	1,  // 24: posthouse.ShardLossRecord.suspend_position:type_name -> posthouse.ShardPosition
-	25, // [25:25] is the sub-list for method output_type
-	25, // [25:25] is the sub-list for method input_type
-	25, // [25:25] is the sub-list for extension type_name
-	25, // [25:25] is the sub-list for extension extendee
-	0,  // [0:25] is the sub-list for field type_name
+	32, // 17: posthouse.ShardCommand.end_transaction:type_name -> posthouse.ShardEndTransaction
+	1,  // 18: posthouse.ShardSuspendCursor.at:type_name -> posthouse.ShardPosition
+	19, // 19: posthouse.ShardSetStatus.status:type_name -> posthouse.ShardStatus
+	31, // 20: posthouse.ShardRefusalRecord.refusal:type_name -> posthouse.Refusal
+	1,  // 21: posthouse.ShardTopicRecord.trimmed:type_name -> posthouse.ShardPosition
+	1,  // 22: posthouse.ShardCursorRecord.start:type_name -> posthouse.ShardPosition
+	29, // 23: posthouse.ShardCursorRecord.holders:type_name -> posthouse.ShardCursorRecord.Holder
+	30, // 24: posthouse.ShardCursorRecord.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
+	1,  // 25: posthouse.ShardLossRecord.suspend_position:type_name -> posthouse.ShardPosition
+	26, // [26:26] is the sub-list for method output_type
+	26, // [26:26] is the sub-list for method input_type
+	26, // [26:26] is the sub-list for extension type_name
+	26, // [26:26] is the sub-list for extension extendee
+	0,  // [0:26] is the sub-list for field type_name
 }
 
 func init() { file_shard_proto_init() }
@@ -2619,6 +2640,7 @@ func file_shard_proto_init() {
 		return
 	}
 	file_session_proto_init()
+	file_transaction_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -77,7 +77,7 @@ func (m *PublishBatch) appendTo(b []byte) []byte {
 		v := &m.Items[i]
 		b = appendUint(b, v.StreamSeq)
 		b = append(b, flag(v.Canceled, 1)|flag(v.ToQueue, 2)|flag(v.TargetSub != 0, 4)|flag(v.Key != nil, 8)|
-			flag(v.NoLease, 16))
+			flag(v.NoLease, 16)|flag(v.Transaction, 128))
 		if v.TargetSub != 0 {
 			b = appendUint(b, v.TargetSub)
 		}
@@ -98,6 +98,7 @@ func (m *PublishBatch) decode(r *reader) {
 		v.StreamSeq = r.Uint()
 		flags := r.Byte()
 		v.Canceled, v.ToQueue, v.NoLease = flags&1 != 0, flags&2 != 0, flags&16 != 0
+		v.Transaction = flags&128 != 0
 		if flags&4 != 0 {
 			v.TargetSub = r.Uint()
 		}

@@ -48,7 +48,10 @@ type PublishItem struct {
 	// NoLease means that the router chose the shard without a lease, so by a policy that may be outdated. The shard
 	// refuses the message if it has no subscription on the address, because another shard may have one.
 	NoLease bool
-	Address string
+	// Transaction means that Payload is an encoded pb.TransactionPart, or its end after pb.TransactionFragment messages.
+	// The part is refused or takes effect as a whole. The remaining fields are unused.
+	Transaction bool
+	Address     string
 	// Payload is the encoded AMQP message, or the head of a large one.
 	Payload []byte
 	// Upload identifies the completed upload with the tail of a large message, and TailSize is its length in bytes. Both

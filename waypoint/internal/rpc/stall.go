@@ -19,6 +19,7 @@ const (
 	StallDeadLetters    = "dead-letters"    // the dead-letter address has refused Count messages since Since, because of Detail
 	StallBackoff        = "backoff"         // Count messages wait for their redelivery delay: the oldest, Seq, until Until
 	StallDelayed        = "delayed"         // Count messages are delayed: the next, Seq, until Until; with Limit they block the others
+	StallTransaction    = "transaction"     // transactions have locked Count messages; the oldest, Seq, waits for shard Detail since Since
 	StallNoQuorum       = "no-quorum"       // the shard or meta has no leader
 	StallNotQueue       = "not-a-queue"     // the policy no longer allows a queue at the address
 )
@@ -27,4 +28,5 @@ const (
 var StallReasons = []string{
 	StallPaused, StallSuspended, StallPoison, StallEmpty, StallNoMatch, StallNoLink, StallNoCredit, StallUnacked, StallOutOfOrder,
 	StallParked, StallTooLarge, StallAwaitingRouter, StallSlowReader, StallRefusing, StallDeadLetters, StallBackoff, StallDelayed,
+	StallTransaction,
 }

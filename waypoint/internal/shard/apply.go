@@ -19,6 +19,7 @@ type applyContext struct {
 	streams    []*publishStream // dirty
 	stored     []storedMessage  // messages stored by this command, in seq order
 	targets    []target         // of the current publish
+	committing bool             // the last numbered publish or transaction was a part that commits
 
 	// Scratch space.
 	key, upper, value []byte
@@ -86,6 +87,8 @@ func (ac *applyContext) run(c *Command) {
 	for i := range c.Publish {
 		ac.result.Publish[i] = ac.publish(&c.Publish[i])
 	}
+	ac.committing = false
+	each(c.EndTransaction, ac.endTransaction)
 	for i := range c.Evict {
 		ac.evict(i, &c.Evict[i])
 	}

@@ -22,13 +22,17 @@ func (ac *applyContext) appendPart(p *Part) {
 		s.uploads = slices.Insert(s.uploads, i, partsEntry{p.Upload, partsRef{id: ac.m.last.seq}})
 	}
 	u := &s.uploads[i]
-	offset := p.PayloadOffset
-	for payload := range slices.Chunk(p.Payload, maxPartRecordBytes) {
-		ac.setReference(storage.NewPointer(ac.result.Index, offset, payload), nil, keyPart, u.id, u.size)
-		offset += len(payload)
-		u.size += uint64(len(payload))
-	}
+	ac.writeParts(&u.partsRef, p.Payload, p.PayloadOffset)
 	ac.setProto(u.record(), keyUpload, s.id, u.number)
+}
+
+// writeParts appends data, which is at offset in the entry, to parts.
+func (ac *applyContext) writeParts(parts *partsRef, data []byte, offset int) {
+	for payload := range slices.Chunk(data, maxPartRecordBytes) {
+		ac.setReference(storage.NewPointer(ac.result.Index, offset, payload), nil, keyPart, parts.id, parts.size)
+		offset += len(payload)
+		parts.size += uint64(len(payload))
+	}
 }
 
 func (ac *applyContext) abortUpload(x UploadID) {

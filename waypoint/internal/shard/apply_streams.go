@@ -58,6 +58,10 @@ func (ac *applyContext) ackRefusals(x *AckRefusals) {
 
 // publish applies p only if it has its stream's next number, so a publish that is proposed twice takes effect once.
 func (ac *applyContext) publish(p *StreamPublish) PublishResult {
+	if p.Stream == 0 {
+		return ac.unnumberedPublish(p)
+	}
+	ac.committing = false
 	s := ac.m.streams[p.Stream]
 	if s == nil {
 		return PublishResult{Status: StatusUnknownStream}
@@ -70,6 +74,9 @@ func (ac *applyContext) publish(p *StreamPublish) PublishResult {
 		return PublishResult{Status: StatusOutOfOrder}
 	}
 	s.last = p.Number
+	if p.Decision == DecisionTransaction {
+		return ac.transaction(s, p)
+	}
 	parts := ac.takeUpload(s, p.Upload)
 	complete := parts.size == p.TailSize
 	store := p.Decision == DecisionStore || p.Decision == DecisionStoreSelected
@@ -140,6 +147,6 @@ func (ac *applyContext) writeStream(s *publishStream) {
 	}
 	r := &ac.streamRecord
 	r.MinVersion, r.Router, r.Incarnation = pb.BaseVersion, s.owner.router, s.owner.incarnation
-	r.Last, r.LastActive = s.last, s.lastActive
+	r.Last, r.LastActive, r.Fence = s.last, s.lastActive, s.fence
 	ac.setProto(r, keyStream, s.id)
 }

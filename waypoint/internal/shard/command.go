@@ -38,6 +38,7 @@ type Command struct {
 	AbortUpload        []UploadID
 	DeleteDedupPage    []uint64 // page numbers
 	Publish            []StreamPublish
+	EndTransaction     []*EndTransaction
 	Evict              []Drop // messages that this command's publishes push over a limit
 	SuspendCursor      []SuspendCursor
 	Part               []Part // after Publish, because a first part takes a seq that the leader does not project
@@ -67,7 +68,7 @@ func (c *Command) Empty() bool {
 		len(c.Attach)+len(c.Detach)+len(c.JoinShared)+len(c.LeaveShared)+len(c.AckRefusals)+len(c.Ack)+len(c.FailDelivery)+
 		len(c.Interrupt)+len(c.Annotate)+len(c.Rejected)+len(c.Drop)+len(c.AckGap)+len(c.ResumeCursor)+
 		len(c.RaiseHighWaterMark)+len(c.Trim)+len(c.AbortUpload)+len(c.DeleteDedupPage)+len(c.Publish)+len(c.Evict)+
-		len(c.SuspendCursor)+len(c.Part)+len(c.SetStatus)+len(c.Rename) == 0 && c.MetaRequest == 0
+		len(c.SuspendCursor)+len(c.Part)+len(c.SetStatus)+len(c.Rename)+len(c.EndTransaction) == 0 && c.MetaRequest == 0
 }
 
 // Reset empties the command. It keeps the memory of the per-message operations for reuse.
@@ -163,6 +164,8 @@ const (
 	DecisionDuplicate Decision = 4
 	// DecisionStoreSelected stores the message in SelectorTopics only.
 	DecisionStoreSelected Decision = 5
+	// DecisionTransaction applies StreamPublish.Transaction; see transactions.go.
+	DecisionTransaction Decision = 6
 )
 
 // StreamPublish is the next numbered message of a publish stream.
@@ -183,6 +186,9 @@ type StreamPublish struct {
 	// Upload is the upload that holds the TailSize bytes after Payload. Both are zero if Payload is the whole message.
 	// The publish ends the upload whatever the decision, and is void unless the upload has exactly that size.
 	Upload, TailSize uint64
+
+	// Transaction is set with DecisionTransaction. Payload is then that of a prepared part.
+	Transaction *Transaction
 
 	// Key identifies the message for deduplication, or is nil.
 	Key *DedupKey

@@ -83,6 +83,10 @@ func fullCommand() Command {
 	c.Publish = append(c.Publish, StreamPublish{Stream: 1, Number: math.MaxUint64, Decision: DecisionRefuse,
 		Refusal: refusal, Address: "x"},
 		StreamPublish{Decision: DecisionNoSubscribers}, StreamPublish{Decision: DecisionVoid})
+	id := &pb.TransactionID{Router: "r", Decider: 1, Stream: 2, Number: 3}
+	c.Publish = append(c.Publish, StreamPublish{Stream: 1, Number: 2, Decision: DecisionTransaction, Payload: []byte("part"),
+		Transaction: &Transaction{Step: pb.ShardTransaction_PREPARE, Id: id, Settlements: []*Settlement{{Sub: 1, Seq: 2}}}})
+	c.EndTransaction = []*EndTransaction{{Action: pb.ShardEndTransaction_FENCE, Id: id}}
 	return c
 }
 
@@ -109,6 +113,9 @@ func equalCommands(a, b *Command) bool {
 				op.PayloadOffset = other.PayloadOffset
 				if proto.Equal(op.Refusal, other.Refusal) {
 					op.Refusal = other.Refusal
+				}
+				if proto.Equal(op.Transaction, other.Transaction) {
+					op.Transaction = other.Transaction
 				}
 				x = op
 			case Part:
@@ -202,7 +209,7 @@ func rawPublish(decision Decision, flags byte, fields ...byte) []byte {
 func TestDecodeRejectsNewerCommands(t *testing.T) {
 	for name, data := range map[string][]byte{
 		"min_version":   rawCommand(&pb.ShardCommand{MinVersion: pb.FeatureLevel + 1}, 1, 2, 3),
-		"decision":      rawPublish(DecisionStoreSelected+1, 0, 0),
+		"decision":      rawPublish(DecisionTransaction+1, 0, 0),
 		"flag":          rawPublish(DecisionStore, publishKnownFlags+1, 0),
 		"drop cause":    rawCommand(&pb.ShardCommand{MinVersion: 1, DropCount: 1}, 1, model.NumCauses, 0),
 		"suspend cause": rawCommand(&pb.ShardCommand{MinVersion: 1, SuspendCursor: []*pb.ShardSuspendCursor{{Cause: 256}}}),

@@ -4,6 +4,8 @@ import (
 	"errors"
 	"fmt"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/posthouse/posthouse/waypoint/internal/codec"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -62,6 +64,7 @@ func (d *decoder) readHeader(c *Command) {
 	c.AckRefusals, c.Interrupt, c.Annotate, c.AckGap = h.AckRefusals, h.Interrupt, h.Annotate, h.AckGap
 	c.ResumeCursor, c.RaiseHighWaterMark = h.ResumeCursor, h.RaiseHighWaterMark
 	c.DeleteDedupPage, c.Rename, c.MetaRequest = h.DeleteDedupPage, h.Rename, h.MetaRequest
+	c.EndTransaction = h.EndTransaction
 	for _, x := range h.CreateCursor {
 		c.CreateCursor = append(c.CreateCursor, CreateCursor{Sub: x.Sub, Address: string(x.Address),
 			Selector: string(x.Selector), Owner: string(x.Owner), Name: string(x.Name), Limits: d.limits(x.Limits)})
@@ -150,7 +153,7 @@ func (d *decoder) payload() (payload []byte, offset int) {
 func (d *decoder) publish(p *StreamPublish, intern func([]byte) string) {
 	p.Stream, p.Number, p.Decision = d.Uint(), d.Uint(), Decision(d.Byte())
 	flags, index := d.Byte(), d.Uint()
-	if p.Decision > DecisionStoreSelected || flags&^publishKnownFlags != 0 {
+	if p.Decision > DecisionTransaction || flags&^publishKnownFlags != 0 {
 		d.Fail(fmt.Errorf("%w: publish with decision %d and flags %#x", pb.ErrNewer, p.Decision, flags))
 	}
 	if flags&publishNewAddress != 0 {
@@ -167,6 +170,12 @@ func (d *decoder) publish(p *StreamPublish, intern func([]byte) string) {
 	p.Address = d.addresses[index]
 	if flags&^publishNewAddress != 0 {
 		d.optionalFields(p, flags)
+	}
+	if p.Decision == DecisionTransaction {
+		p.Transaction = new(Transaction)
+		if err := proto.Unmarshal(d.Bytes(), p.Transaction); err != nil {
+			d.Fail(err)
+		}
 	}
 	switch {
 	case p.Decision != DecisionRefuse:

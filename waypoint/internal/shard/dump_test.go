@@ -11,7 +11,8 @@ import (
 )
 
 var keyKinds = []keyKind{keyHeader, keyTopic, keyHole, keyMessage, keyCursor, keyProgress, keyGap, keyRange, keyDeliveries,
-	keyAnnotations, keyStream, keyRefusal, keyUpload, keyTail, keyPart, keyDedupPage, keyDedupEntry, keyStatus, keyLoss}
+	keyAnnotations, keyStream, keyRefusal, keyUpload, keyTail, keyPart, keyDedupPage, keyDedupEntry, keyStatus, keyLoss,
+	keyPrepared, keyDecision}
 
 // Dump writes the stored state as text, with payloads as hashes. Two replicas that run the same build
 // have the same state if and only if their dumps are equal.
@@ -97,6 +98,10 @@ func newProtoRecord(kind keyKind) pb.Versioned {
 		return &pb.ShardRefusalRecord{}
 	case keyUpload, keyTail:
 		return &pb.ShardPartsRecord{}
+	case keyPrepared:
+		return &pb.ShardPreparedRecord{}
+	case keyDecision:
+		return &pb.ShardDecisionRecord{}
 	case keyDedupPage:
 		return &pb.ShardDedupPageRecord{}
 	}

@@ -62,6 +62,7 @@ func (c *Command) header() *pb.ShardCommand {
 		ResumeCursor: c.ResumeCursor, RaiseHighWaterMark: c.RaiseHighWaterMark,
 		DeleteDedupPage: c.DeleteDedupPage, Rename: c.Rename, MetaRequest: c.MetaRequest,
 	}
+	h.EndTransaction = c.EndTransaction
 	for _, x := range c.CreateCursor {
 		h.CreateCursor = append(h.CreateCursor, &pb.ShardCreateCursor{Sub: x.Sub, Address: []byte(x.Address),
 			Selector: []byte(x.Selector), Owner: []byte(x.Owner), Name: []byte(x.Name), Limits: x.Limits.Encode()})
@@ -153,6 +154,9 @@ func appendPublishes(b []byte, publishes []StreamPublish) []byte {
 		if p.Delay != 0 {
 			b[flags] |= publishDelay
 			b = binary.AppendUvarint(b, uint64(p.Delay))
+		}
+		if p.Decision == DecisionTransaction {
+			b = codec.AppendBytes(b, appendProto(nil, p.Transaction))
 		}
 		if p.Decision != DecisionRefuse {
 			b = codec.AppendBytes(b, p.Payload)

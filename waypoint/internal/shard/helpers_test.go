@@ -170,8 +170,12 @@ func (r *replica) memory() string {
 			r.cursors[c.Sub].interruptions)
 	}
 	for _, l := range r.Streams() {
-		fmt.Fprintf(&b, "%+v %+v %+v\n", l, r.Refusals(l.ID), r.streams[l.ID].uploads)
+		fmt.Fprintf(&b, "%+v %+v %+v fence %d\n", l, r.Refusals(l.ID), r.streams[l.ID].uploads, r.streams[l.ID].fence)
 	}
+	for _, p := range r.Transactions.AllPrepared() {
+		fmt.Fprintf(&b, "prepared %d: %v\n", p.parts, p.ShardPreparedRecord)
+	}
+	fmt.Fprintf(&b, "decisions %v\n", r.Transactions.Decisions())
 	return b.String()
 }
 

@@ -21,9 +21,11 @@ import "encoding/binary"
 //	l stream          stream        a publish stream
 //	f stream number   refusal
 //	u stream upload   upload        the parts received so far
-//	b parts offset    part          points to bytes of an upload or tail
+//	b parts offset    part          points to bytes of an upload, a tail or a prepared part
 //	o page            dedup page
 //	i page seq        dedup entry   a message ID
+//	P parts           prepared      a transaction's part that waits for its decision
+//	D stream number   decision      a committed transaction with parts in other shards
 //
 // The letters are part of the storage format and must never be reused.
 type keyKind byte
@@ -48,6 +50,8 @@ const (
 	keyDedupPage   keyKind = 'o'
 	keyDedupEntry  keyKind = 'i'
 	keyLoss        keyKind = 'e'
+	keyPrepared    keyKind = 'P'
+	keyDecision    keyKind = 'D'
 )
 
 // numbers returns how many numbers a key of this kind has, or -1 for an unknown kind.
@@ -55,9 +59,9 @@ func (k keyKind) numbers() int {
 	switch k {
 	case keyHeader:
 		return 0
-	case keyTopic, keyCursor, keyProgress, keyGap, keyStream, keyDedupPage, keyStatus, keyLoss:
+	case keyTopic, keyCursor, keyProgress, keyGap, keyStream, keyDedupPage, keyStatus, keyLoss, keyPrepared:
 		return 1
-	case keyHole, keyMessage, keyRange, keyDeliveries, keyAnnotations, keyRefusal, keyUpload, keyTail, keyPart, keyDedupEntry:
+	case keyHole, keyMessage, keyRange, keyDeliveries, keyAnnotations, keyRefusal, keyUpload, keyTail, keyPart, keyDedupEntry, keyDecision:
 		return 2
 	}
 	return -1

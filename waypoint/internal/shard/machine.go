@@ -38,6 +38,8 @@ type Machine struct {
 	Expiries ExpiryTracker
 	Dedup    DedupIndex
 
+	Transactions TransactionTable
+
 	config Config
 
 	mu             sync.RWMutex // mu guards the following fields. Only the Raft group's goroutine changes the replicated state.
@@ -71,6 +73,7 @@ func New(config Config) *Machine {
 	}
 	m := &Machine{config: config}
 	m.Ages.m, m.Expiries.m, m.Dedup.m = m, m, m
+	m.Transactions.m = m
 	m.intern = m.internAddress
 	m.reset()
 	return m
@@ -88,6 +91,7 @@ func (m *Machine) reset() {
 	m.Ages.heap, m.Ages.overdue, m.Ages.awake = cursorHeap{order: byAge}, list.List{}, nil
 	m.Expiries.heap, m.Expiries.awake = cursorHeap{order: byExpiry}, nil
 	m.Dedup.pages, m.Dedup.bytes = make(map[uint64]*dedupPage), 0
+	m.Transactions.reset()
 	m.applyCtx = applyContext{}
 }
 

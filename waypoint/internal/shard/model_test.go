@@ -18,6 +18,8 @@ type reference struct {
 	cursors  map[uint64]*modelCursor
 	streams  map[uint64]*modelStream
 	pages    map[uint64]*modelPage
+
+	modelTransactions
 }
 
 type modelTopic struct {
@@ -78,6 +80,7 @@ type modelStream struct {
 	owner   streamOwner
 	last    uint64
 	active  int64
+	fence   uint64
 	refused map[uint64]*pb.Refusal
 	uploads map[uint64]*modelUpload
 }
@@ -210,8 +213,9 @@ func (m *reference) apply(c *Command, index uint64, now int64) {
 	for _, number := range c.DeleteDedupPage {
 		delete(m.pages, number)
 	}
-	for _, p := range c.Publish {
-		m.publish(p, now)
+	m.publishAll(c.Publish, index, now)
+	for _, x := range c.EndTransaction {
+		m.endTransaction(x, now)
 	}
 	for _, x := range c.Evict {
 		m.settle(x.Sub, x.Ranges, x.Cause, index)
@@ -352,6 +356,11 @@ func (m *reference) part(x Part, now int64) {
 // parts returns the live uploads and tails by parts ID.
 func (m *reference) parts() map[uint64]*modelUpload {
 	all := make(map[uint64]*modelUpload)
+	for _, p := range m.prepared {
+		if len(p.payload) > 0 {
+			all[p.parts] = &modelUpload{id: p.parts, parts: []int{len(p.payload)}}
+		}
+	}
 	for _, l := range m.streams {
 		for _, u := range l.uploads {
 			all[u.id] = u
@@ -393,20 +402,25 @@ func (m *reference) publish(p StreamPublish, now int64) {
 			l.refused[p.Number] = &pb.Refusal{Reason: uint32(model.ReasonCanceled)}
 		}
 	case DecisionStore, DecisionStoreSelected:
-		targets := m.targets(p)
-		size := len(p.Payload) + u.bytes()
-		if len(targets) > 0 {
-			m.seq++
+		m.store(p, u, now)
+	}
+}
+
+// store stores a publish whose tail is u.
+func (m *reference) store(p StreamPublish, u *modelUpload, now int64) {
+	targets := m.targets(p)
+	size := len(p.Payload) + u.bytes()
+	if len(targets) > 0 {
+		m.seq++
+	}
+	for _, k := range targets {
+		t, address := k.topic, ""
+		if t.view.Address != p.Address {
+			address = p.Address
 		}
-		for _, k := range targets {
-			t, address := k.topic, ""
-			if t.view.Address != p.Address {
-				address = p.Address
-			}
-			t.messages = append(t.messages, modelMessage{seq: m.seq, time: now, expires: p.Expiry.Deadline(now, nil),
-				size: size, payload: p.Payload, shared: len(targets) > 1, address: address, parts: u, at: t.total().Add(Size(size))})
-			m.remember(t, p.Key, k.page, now)
-		}
+		t.messages = append(t.messages, modelMessage{seq: m.seq, time: now, expires: p.Expiry.Deadline(now, nil),
+			size: size, payload: p.Payload, shared: len(targets) > 1, address: address, parts: u, at: t.total().Add(Size(size))})
+		m.remember(t, p.Key, k.page, now)
 	}
 }
 

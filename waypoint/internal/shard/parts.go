@@ -96,24 +96,29 @@ func (m *Machine) ReadTail(topic, seq, offset uint64) (chunk []byte, last bool, 
 	if offset >= parts.size {
 		return nil, true, nil
 	}
-	it, err := m.config.State.Iter(appendKey(nil, keyPart, parts.id), appendKeyAfter(nil, keyPart, parts.id))
+	chunk, err = m.readParts(parts.id, offset)
+	return chunk, err == nil && offset+uint64(len(chunk)) == parts.size, err
+}
+
+// readParts reads up to maxTailReadBytes of the part records with the given ID, starting at offset.
+func (m *Machine) readParts(id, offset uint64) ([]byte, error) {
+	it, err := m.config.State.Iter(appendKey(nil, keyPart, id), appendKeyAfter(nil, keyPart, id))
 	if err != nil {
-		return nil, false, err
+		return nil, err
 	}
-	pointers, skip, err := findParts(it, parts.id, offset)
+	pointers, skip, err := findParts(it, id, offset)
 	if err = cmp.Or(it.Close(), err); err != nil {
-		return nil, false, err
+		return nil, err
 	}
 	payloads, err := m.config.State.ReadPayloads(pointers)
 	if err != nil {
-		return nil, false, err
+		return nil, err
 	}
 	if slices.ContainsFunc(payloads, func(b []byte) bool { return b == nil }) {
-		return nil, false, storage.ErrNotFound // deleted concurrently
+		return nil, storage.ErrNotFound // deleted concurrently
 	}
 	payloads[0] = payloads[0][skip:]
-	chunk = slices.Concat(payloads...)
-	return chunk, offset+uint64(len(chunk)) == parts.size, nil
+	return slices.Concat(payloads...), nil
 }
 
 func (m *Machine) tailOf(topic, seq uint64) (partsRef, bool) {

@@ -80,7 +80,11 @@ func (h *history) command() Command {
 	often(20, func(c *Command) {
 		c.Rename = append(c.Rename, &Rename{Sub: h.anySub(), Name: fmt.Append(nil, "m", h.rng.IntN(9))})
 	})
-	h.publish(&c)
+	if h.rng.IntN(4) == 0 {
+		h.transactions(&c)
+	} else {
+		h.publish(&c)
+	}
 	for range h.rng.IntN(5) {
 		h.part(&c)
 	}

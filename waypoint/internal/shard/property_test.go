@@ -174,6 +174,7 @@ func (h *history) compare() {
 			}
 		}
 	}
+	h.compareTransactions()
 	h.compareParts()
 	h.compareProducers()
 	h.compareAges()

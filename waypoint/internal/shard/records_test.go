@@ -130,6 +130,11 @@ func replicaWithEveryRecord(t testing.TB) (*replica, []storedRecord) {
 		SuspendCursor: []SuspendCursor{{Sub: 1, Cause: model.CauseSuspended, At: m[3].end()}},
 		SetStatus:     []SetStatus{{Sub: 1, Status: SubscriptionStatus{Paused: 1, PausedAt: 2, Removed: true, Version: 3, AtLimit: true, AtMaxAge: true}}},
 	})
+	id := &pb.TransactionID{Router: "router", Decider: 1, Stream: stream, Number: 2}
+	r.mustApply(Command{Publish: []StreamPublish{
+		{Stream: stream, Number: 7, Decision: DecisionTransaction, Transaction: &Transaction{Id: id, Participants: []uint32{2}}},
+		{Stream: stream, Number: 8, Decision: DecisionTransaction, Transaction: &Transaction{Id: id, Step: pb.ShardTransaction_PREPARE}},
+	}})
 	var records []storedRecord
 	for _, kind := range keyKinds {
 		before := len(records)

@@ -57,6 +57,8 @@ func (r *restorer) run() error {
 		{keyStream, r.stream},
 		{keyRefusal, ownedBy(m.streams, r.refusal)},
 		{keyUpload, ownedBy(m.streams, r.upload)},
+		{keyPrepared, m.Transactions.restorePrepared},
+		{keyDecision, m.Transactions.restoreDecision},
 		{keyDedupPage, r.dedupPage},
 		{keyDedupEntry, ownedBy(m.Dedup.pages, r.dedupEntry)},
 	} {
@@ -226,7 +228,7 @@ func (r *restorer) stream(id, _ uint64, value []byte) error {
 	var record pb.ShardStreamRecord
 	err := unmarshalRecord(value, &record)
 	s := &publishStream{id: id, owner: streamOwner{record.Router, record.Incarnation}, last: record.Last,
-		lastActive: record.LastActive}
+		lastActive: record.LastActive, fence: record.Fence}
 	r.m.streams[id] = s
 	r.m.streamsByOwner[s.owner] = s
 	return err

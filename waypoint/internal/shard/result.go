@@ -35,6 +35,7 @@ const (
 	StatusOutOfOrder    // ignored: the number skips ahead
 	StatusUnknownStream // ignored: the stream does not exist
 	StatusDuplicate     // a message with the same DedupKey is already stored
+	StatusTransaction   // the transaction's part is committed or prepared
 )
 
 // PublishResult is the outcome of a publish, and where the message was stored.

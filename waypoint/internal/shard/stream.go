@@ -6,6 +6,7 @@ type publishStream struct {
 	owner      streamOwner
 	last       uint64
 	lastActive int64
+	fence      uint64    // its transactions up to this number can no longer be decided
 	refused    []Refused // not yet acknowledged, in order of number
 	uploads    partsList
 	dirty      bool

@@ -1,0 +1,239 @@
+package client
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// A transaction has one part for each shard that it involves. A part is an entry of that shard's publish stream, so it
+// follows the router's earlier publishes, survives leader changes, and takes effect at most once. A single part commits
+// by itself. Otherwise the client has all but one prepared, sends the last to the decider, and then finishes the
+// prepared ones; see ../leader/DESIGN.md. The shards finish a transaction that the client abandons at any step.
+
+// maxRejectionBytes bounds the errors of a transaction's rejected outcomes. Later ones lose their error.
+const maxRejectionBytes = 256 << 10
+
+// transactionCounters numbers a client's transactions, and counts those in progress for Drain.
+type transactionCounters struct {
+	last   atomic.Uint64
+	active atomic.Int64
+}
+
+// transaction is one call of Commit.
+type transaction struct {
+	client   *Client
+	outcomes []store.TransactionOutcome
+	parts    map[*shard]*transactionPart
+	done     func(store.Result)
+}
+
+// transactionPart is one shard's share of a transaction.
+type transactionPart struct {
+	shard     *shard
+	publishes []rpc.PublishItem
+	bytes     int // of their payloads
+	outcomes  []*pb.TransactionOutcome
+}
+
+// partReceipt receives the result of a part.
+type partReceipt func(store.Result)
+
+func (f partReceipt) Done(r store.Result) { f(r) }
+
+// Commit implements store.Store.
+func (c *Client) Commit(tx store.Transaction, done func(store.Result)) {
+	t := &transaction{client: c, outcomes: tx.Outcomes, parts: map[*shard]*transactionPart{}, done: done}
+	c.transactions.active.Add(1)
+	if err := cmp.Or(t.addPublishes(tx.Publishes), t.addOutcomes()); err != nil {
+		t.complete(store.Result{Kind: store.Rejected, Err: err})
+		return
+	}
+	// The shard with the most bytes decides, because the others write their payloads twice.
+	parts := slices.SortedFunc(maps.Values(t.parts), func(a, b *transactionPart) int {
+		return cmp.Or(cmp.Compare(b.bytes, a.bytes), cmp.Compare(a.shard.id, b.shard.id))
+	})
+	switch {
+	case len(parts) == 0:
+		t.complete(store.Result{Kind: store.Committed})
+	case len(parts) == 1:
+		parts[0].send(nil, nil, t.complete)
+	case !c.spawn(func() { t.complete(t.commitAcrossShards(parts[0], parts[1:])) }):
+		t.complete(store.Result{Kind: store.Rejected, Err: errNoQuorum})
+	}
+}
+
+func (t *transaction) part(s *shard) *transactionPart {
+	if t.parts[s] == nil {
+		t.parts[s] = &transactionPart{shard: s}
+	}
+	return t.parts[s]
+}
+
+func (t *transaction) addPublishes(publishes []store.Publish) *amqp.Error {
+	for _, p := range publishes {
+		s, noLease := t.client.route(&p)
+		if len(p.Payload) > rpc.MaxInlineBytes {
+			return localRefusal(s.id, model.ReasonSize, 0)
+		}
+		e, part := newEntry(&p, noLease), t.part(s)
+		part.publishes = append(part.publishes, e.item())
+		part.bytes += len(p.Payload)
+	}
+	return nil
+}
+
+func (t *transaction) addOutcomes() *amqp.Error {
+	rejectionBytes := 0
+	for _, o := range t.outcomes {
+		sub := o.Subscription.(*subscription)
+		x := sub.transactionOutcome(o.Handle)
+		if x == nil {
+			return refusalError(o.Handle.Shard, &pb.Refusal{Condition: "amqp:transaction:rollback", Reason: uint32(model.ReasonDeliveryLost)})
+		}
+		if rejected, ok := o.State.(amqp.Rejected); ok {
+			x.Rejected = true
+			if rejected.Error != nil && rejectionBytes < maxRejectionBytes {
+				x.Encoded = encodeOutcome(rejected)
+				rejectionBytes += len(x.Encoded)
+			}
+		}
+		part := t.part(sub.shard)
+		part.outcomes = append(part.outcomes, x)
+	}
+	for _, part := range t.parts {
+		slices.SortFunc(part.outcomes, rpc.CompareOutcomes)
+		n := len(part.outcomes)
+		if len(slices.CompactFunc(part.outcomes, func(a, b *pb.TransactionOutcome) bool { return rpc.CompareOutcomes(a, b) == 0 })) < n {
+			return amqp.Errorf(amqp.ErrCondNotAllowed, "the transaction has two outcomes for the same message")
+		}
+	}
+	return nil
+}
+
+// transactionOutcome returns an outcome that accepts a delivery, or nil if the link no longer has that delivery unsettled.
+func (s *subscription) transactionOutcome(h store.Handle) *pb.TransactionOutcome {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	d := s.unsettled(h)
+	if d == nil {
+		return nil
+	}
+	return &pb.TransactionOutcome{Sub: s.link.sub, Gen: s.link.gen, Seq: d.seq, Attempts: d.attempts, GapVersion: d.gap}
+}
+
+// complete reports the result. The shard has settled the deliveries of a committed transaction, and acknowledges their
+// outcomes like any repeated ones, which releases them here.
+func (t *transaction) complete(r store.Result) {
+	if r.Kind == store.Committed {
+		for _, o := range t.outcomes {
+			o.Subscription.Outcome(o.Handle, o.State)
+		}
+	}
+	t.done(r)
+	t.client.transactions.active.Add(-1)
+}
+
+// commitAcrossShards runs the two-phase commit. It blocks.
+func (t *transaction) commitAcrossShards(decider *transactionPart, others []*transactionPart) store.Result {
+	c := t.client
+	stream := decider.shard.awaitStream()
+	if stream == 0 {
+		return store.Result{Kind: store.Rejected, Err: decider.shard.errNoLeader}
+	}
+	id := &pb.TransactionID{Router: c.cfg.Router, Decider: decider.shard.id, Stream: stream, Number: c.transactions.last.Add(1)}
+	var participants []uint32
+	results := make(chan store.Result, len(others))
+	receipt := func(r store.Result) { results <- r }
+	next := func() store.Result {
+		select {
+		case r := <-results:
+			return r
+		case <-c.ctx.Done():
+			return store.Result{Kind: store.Unknown, Err: unknownError(decider.shard.id)}
+		}
+	}
+	finish := func(commit bool, timeout time.Duration) error {
+		ctx, cancel := context.WithTimeout(c.ctx, timeout)
+		defer cancel()
+		return rpc.FinishTransaction(ctx, c.cfg.Hub, id, participants, commit)
+	}
+
+	for _, p := range others {
+		participants = append(participants, p.shard.id)
+		p.send(id, nil, receipt)
+	}
+	result := store.Result{Kind: store.Committed}
+	for range others {
+		switch r := next(); r.Kind {
+		case store.Rejected:
+			result = r
+		case store.Unknown: // the part may be prepared, but there will be no decision
+			result = store.Result{Kind: store.Rejected, Err: errNoQuorum}
+		}
+	}
+	if result.Kind == store.Committed {
+		decider.send(id, participants, receipt)
+		result = next()
+	}
+
+	switch result.Kind {
+	case store.Committed:
+		if err := finish(true, publishTimeout); err != nil {
+			c.log.Warn("a transaction is committed, but a shard has not confirmed its part; the deciding shard will retry", "error", err)
+			return store.Result{Kind: store.Unknown, Err: unknownError(decider.shard.id)}
+		}
+	case store.Rejected:
+		if err := finish(false, c.cfg.LeaderTimeout); err != nil {
+			c.log.Debug("cannot abort a prepared transaction; it will time out", "error", err)
+		}
+	}
+	return result
+}
+
+// send appends the part to its shard's publish stream. id is nil if it is the only part.
+func (p *transactionPart) send(id *pb.TransactionID, participants []uint32, receipt partReceipt) {
+	payload, err := proto.Marshal(&pb.TransactionPart{
+		Id: id, Participants: participants, Publishes: rpc.EncodePublishes(p.publishes), Outcomes: p.outcomes,
+	})
+	if err == nil && len(payload) > rpc.MaxTransactionPartBytes {
+		err = fmt.Errorf("its %d bytes for shard %d exceed the maximum of %d", len(payload), p.shard.id, rpc.MaxTransactionPartBytes)
+	}
+	if err != nil {
+		receipt(store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "cannot send the transaction: %v", err)})
+		return
+	}
+	p.shard.enqueue(&store.Publish{Payload: payload, Receipt: receipt}, false)
+}
+
+// awaitStream returns the ID of the publish stream, or 0 if the shard assigns none within Config.LeaderTimeout. The ID
+// is missing only until the first session, or after the stream has expired.
+func (s *shard) awaitStream() uint64 {
+	for deadline := time.Now().Add(s.client.cfg.LeaderTimeout); ; time.Sleep(10 * time.Millisecond) {
+		s.mu.Lock()
+		id := s.stream.id
+		s.mu.Unlock()
+		if id != 0 || s.client.ctx.Err() != nil || time.Now().After(deadline) {
+			return id
+		}
+	}
+}
+
+// sendFragments sends all but the end of a part that is too large for one packet, and removes that from the item.
+func sendFragments(session *rpc.Session, item *rpc.PublishItem) {
+	for ; len(item.Payload) > rpc.MaxInlineBytes; item.Payload = item.Payload[rpc.MaxPartBytes:] {
+		session.Send(&pb.TransactionFragment{Data: item.Payload[:rpc.MaxPartBytes]})
+	}
+}

@@ -1,0 +1,139 @@
+package leader
+
+import (
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// lockTable holds, by subscription and seq, the messages that a transaction may settle: those of the prepared parts and
+// of the parts in the batch. A locked message is not dispatched, dropped or moved, and no other transaction can settle it.
+//
+// A lock is independent of the message's delivery, which stays with its link and returns from it as usual. A cursor
+// stops at a locked message that it would send, because an abort must not reorder the backlog (G3).
+type lockTable map[uint64]map[uint64]shard.Range
+
+func (t lockTable) any(sub uint64) bool { return len(t[sub]) > 0 }
+
+func (t lockTable) has(sub, seq uint64) bool {
+	if len(t) == 0 {
+		return false
+	}
+	_, locked := t[sub][seq]
+	return locked
+}
+
+// settlements checks the outcomes of transactions, and locks their messages until the transactions end.
+type settlements struct {
+	*env
+	locks       lockTable // the dispatcher's
+	dispatcher  *dispatcher
+	deadLetters *deadLetters
+}
+
+// ready reports whether the outcomes can be checked. They cannot until their links have reported their deliveries.
+func (s *settlements) ready(from *session, outcomes []*pb.TransactionOutcome) bool {
+	for _, o := range outcomes {
+		switch l := from.links.byKey[linkKey{o.Sub, o.Gen}]; {
+		case l == nil && !from.links.reattached, l != nil && (l.state == linkPending || l.state == linkLoading):
+			return false
+		}
+	}
+	return true
+}
+
+// check converts outcomes into settlements. It returns a refusal unless each delivery belongs to its link, unsettled.
+//
+// That includes a message that a limit has dropped. The shard cannot tell it from one that another consumer has settled,
+// and the subscriber is told that it was dropped, so it must not count as processed too.
+func (s *settlements) check(b *batch, from *session, outcomes []*pb.TransactionOutcome) ([]*shard.Settlement, *pb.Refusal) {
+	list := make([]*shard.Settlement, 0, len(outcomes))
+	for _, o := range outcomes {
+		l := from.links.byKey[linkKey{o.Sub, o.Gen}]
+		var dl *delivery
+		if l != nil && l.state == linkAttached {
+			dl = l.cursor.findDelivery(o.Seq)
+		}
+		owned := dl != nil && dl.stage == stageSent && dl.attempts == o.Attempts && l.cursor.linkOf(dl) == l
+		if change := b.changes[o.Sub]; !owned || s.locks.has(o.Sub, o.Seq) || change != nil && change.drops(o.Seq) {
+			refusal := &pb.Refusal{Condition: "amqp:transaction:rollback", Reason: uint32(model.ReasonDeliveryLost)}
+			if cur, ok := s.machine.Cursor(o.Sub); ok && l != nil {
+				refusal.Subscription = cur.Name
+			}
+			return nil, refusal
+		}
+		list = append(list, s.settlement(o, dl))
+	}
+	return list, nil
+}
+
+// settlement returns the operation for an outcome. A rejected message is always flagged, and deadLetters then moves or
+// drops it by the policy of that time.
+func (s *settlements) settlement(o *pb.TransactionOutcome, dl *delivery) *shard.Settlement {
+	x := &shard.Settlement{Sub: o.Sub, Seq: o.Seq, Messages: dl.after.Messages, Bytes: dl.after.Bytes, Size: dl.after.Bytes - dl.before.Bytes}
+	if !o.Rejected {
+		x.GapVersion = max(dl.gapVersion, o.GapVersion)
+		return x
+	}
+	x.Count, x.Failures = dl.attempts+1, (s.machine.Failures(o.Sub, o.Seq)+1)|shard.FlagRejected
+	if len(o.Encoded) > 0 && len(o.Encoded) <= rpc.MaxOutcomeBytes {
+		if encoded := encodeAnnotations(decodeAnnotations(o.Encoded)); encoded != nil {
+			x.Annotations = s.withStoredAnnotations(o.Sub, o.Seq, encoded)
+		}
+	}
+	return x
+}
+
+func (s *settlements) lock(list []*shard.Settlement) {
+	for _, x := range list {
+		if s.locks[x.Sub] == nil {
+			s.locks[x.Sub] = map[uint64]shard.Range{}
+		}
+		s.locks[x.Sub][x.Seq] = shard.SettlementRange(x)
+	}
+}
+
+// commit records that the batch applies the settlements.
+func (s *settlements) commit(b *batch, list []*shard.Settlement) {
+	for _, x := range list {
+		if change := b.change(x.Sub); x.Failures == 0 && !s.machine.IsSettled(x.Sub, x.Seq) {
+			change.settled = change.settled.Add(shard.SettlementRange(x).Totals())
+		}
+	}
+}
+
+// release unlocks the messages of a part that has ended.
+func (s *settlements) release(list []*shard.Settlement, committed bool) {
+	for len(list) > 0 {
+		sub, rejected := list[0].Sub, false
+		c := s.dispatcher.find(sub)
+		var ranges []shard.Range
+		for ; len(list) > 0 && list[0].Sub == sub; list = list[1:] {
+			x := list[0]
+			delete(s.locks[sub], x.Seq)
+			ranges = append(ranges, shard.SettlementRange(x))
+			if committed && x.Failures != 0 {
+				rejected = true
+				if dl := c.findDelivery(x.Seq); dl != nil {
+					c.resendGap(dl)
+				}
+			}
+		}
+		if len(s.locks[sub]) == 0 {
+			delete(s.locks, sub)
+		}
+		if rejected {
+			s.deadLetters.scanLater(sub)
+		}
+		s.machine.Expiries.FrontMoved(sub)
+		if c == nil {
+			continue
+		}
+		if committed {
+			c.settledAhead(ranges[len(ranges)-1].Through)
+			c.removeDropped(ranges, s.deadLetters.moveDropped)
+		}
+		s.dispatcher.changed(c)
+	}
+}

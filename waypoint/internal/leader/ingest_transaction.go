@@ -1,0 +1,225 @@
+package leader
+
+import (
+	"errors"
+	"maps"
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+)
+
+// A transaction's part is one item of a publish stream. Its publishes are matched and admitted like any others, but
+// together: if one is refused, or the part is only prepared, the batch's projections are rolled back.
+
+// batchPart is a transaction's part in a batch.
+type batchPart struct {
+	request   *pb.TransactionPart
+	items     []rpc.PublishItem
+	prepared  *preparedPart // set instead of request if the batch commits a part that was prepared earlier
+	publishes []publish     // their operations follow the part's own; nil once the batch is known not to store them
+}
+
+// decodePart decodes and validates the payload of a stream item.
+func (in *ingest) decodePart(payload []byte) (*batchPart, error) {
+	request, items, err := rpc.DecodeTransactionPart(payload)
+	if err != nil {
+		return nil, err
+	}
+	invalid := func(shard uint32) bool { return shard == rpc.MetaGroup || shard > in.cfg.ShardCount }
+	decides := request.Id != nil && request.Id.Decider == in.cfg.Shard
+	if request.Id != nil && invalid(request.Id.Decider) || decides != (len(request.Participants) > 0) ||
+		slices.ContainsFunc(request.Participants, invalid) || len(request.Participants) > rpc.Slots {
+		return nil, errors.New("invalid decider or participants")
+	}
+	return &batchPart{request: request, items: items}, nil
+}
+
+// partIsReady decodes the part at the front of a session's queue, and reports whether it can join a batch.
+func (in *ingest) partIsReady(s *session, item *rpc.PublishItem) bool {
+	if s.stream.part == nil {
+		var err error
+		if s.stream.part, err = in.decodePart(item.Payload); err != nil {
+			in.log.Error("a router has sent a malformed transaction", "router", s.router, "error", err)
+			s.reset("malformed transaction")
+			return false
+		}
+	}
+	return in.settlements.ready(s, s.stream.part.request.Outcomes)
+}
+
+// takePart adds a part to the batch and matches its publishes to topics. s and item are zero for a prepared part.
+func (in *ingest) takePart(s *session, item rpc.PublishItem, part *batchPart, topics batchTopics) {
+	for _, item := range part.items {
+		p := publish{item: item, topic: in.topicsOn(topics, item.Address), complete: true, decided: part.prepared != nil}
+		if p.denied = s != nil && !s.mayPublish(item.Address, item.Payload); !p.denied {
+			in.match(&p)
+		}
+		part.publishes = append(part.publishes, p)
+	}
+	in.proposedPublishes = append(in.proposedPublishes, publish{session: s, item: item, part: part})
+}
+
+// takeDecidedParts adds the prepared parts that are to commit to the batch.
+func (in *ingest) takeDecidedParts(b *batch, topics batchTopics) {
+	for !in.batchFull(b) {
+		p := in.transactions.nextCommit()
+		if p == nil {
+			return
+		}
+		b.size += int(p.PayloadBytes) + opBytes
+		in.takePart(nil, rpc.PublishItem{}, &batchPart{items: p.publishes, prepared: p}, topics)
+	}
+}
+
+// decidePart adds the operation of a part to the command, followed by those of its publishes if it commits.
+func (in *ingest) decidePart(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.Refusal) {
+	part, at := p.part, len(b.cmd.Publish)
+	op := shard.StreamPublish{Decision: shard.DecisionTransaction}
+	if part.prepared != nil {
+		op.Transaction = &shard.Transaction{Step: pb.ShardTransaction_COMMIT_PREPARED, Id: part.prepared.Transaction.Id}
+		b.cmd.Publish = append(b.cmd.Publish, op)
+		in.decidePublishes(b, part, lastSeq, nil)
+		in.settlements.commit(b, part.prepared.Transaction.Settlements)
+		return
+	}
+
+	op.Stream, op.Number = p.session.stream.id, p.item.StreamSeq
+	x, refusal := in.checkPart(b, p.session, part.request)
+	op.Transaction = x
+	b.cmd.Publish = append(b.cmd.Publish, op)
+	before := saveProjections(part.publishes, *lastSeq)
+	if refusal == nil {
+		refusal = in.decidePublishes(b, part, lastSeq, nodeRefusal)
+	}
+	if refusal == nil {
+		in.settlements.lock(x.Settlements)
+		if x.Step == pb.ShardTransaction_COMMIT {
+			in.settlements.commit(b, x.Settlements)
+			return
+		}
+		x.Reservations = before.added()
+	}
+
+	*lastSeq = before.restore(refusal != nil)
+	if refusal != nil {
+		op.Decision, op.Refusal, op.Transaction = shard.DecisionRefuse, refusal, nil
+	} else if *lastSeq++; len(part.items) > 0 { // a prepare takes a seq
+		op.Payload = part.request.Publishes
+	}
+	clear(b.cmd.Publish[at:])
+	b.cmd.Publish, part.publishes = append(b.cmd.Publish[:at], op), nil
+}
+
+// checkPart returns the operation for a part, or a refusal that does not depend on its publishes.
+func (in *ingest) checkPart(b *batch, s *session, request *pb.TransactionPart) (x *shard.Transaction, refusal *pb.Refusal) {
+	x = &shard.Transaction{Id: request.Id, Participants: request.Participants}
+	if x.Id != nil {
+		if x.Id.Decider != in.cfg.Shard {
+			x.Step = pb.ShardTransaction_PREPARE
+		}
+		if refusal = in.transactions.admit(s, x); refusal != nil {
+			return x, refusal
+		}
+	}
+	x.Settlements, refusal = in.settlements.check(b, s, request.Outcomes)
+	return x, refusal
+}
+
+// decidePublishes adds the operations of a part's publishes to the command, up to the first refusal.
+func (in *ingest) decidePublishes(b *batch, part *batchPart, lastSeq *uint64, nodeRefusal *pb.Refusal) *pb.Refusal {
+	for i := range part.publishes {
+		op := in.decide(b, &part.publishes[i], lastSeq, nodeRefusal)
+		if op.Decision == shard.DecisionRefuse {
+			return op.Refusal
+		}
+		b.cmd.Publish = append(b.cmd.Publish, op)
+	}
+	return nil
+}
+
+// projections is a copy of what decide changes, for the topics of a part.
+type projections struct {
+	lastSeq uint64
+	topics  []*batchTopic
+	saved   map[*batchTopic]savedTopic
+}
+
+type savedTopic struct {
+	topicAppend
+	quotas []quota
+	keys   batchKeys
+}
+
+func saveProjections(publishes []publish, lastSeq uint64) *projections {
+	p := &projections{lastSeq: lastSeq, saved: map[*batchTopic]savedTopic{}}
+	hasKeys := slices.ContainsFunc(publishes, func(p publish) bool { return p.item.Key != nil })
+	for i := range publishes {
+		for _, t := range publishes[i].into {
+			if _, ok := p.saved[t]; ok {
+				continue
+			}
+			saved := savedTopic{t.topicAppend, slices.Clone(t.quotas), t.keys}
+			if hasKeys {
+				saved.keys = batchKeys{}
+				for producer, k := range t.keys {
+					saved.keys[producer] = &producerKeys{ids: maps.Clone(k.ids), highest: k.highest}
+				}
+			}
+			p.topics, p.saved[t] = append(p.topics, t), saved
+		}
+	}
+	return p
+}
+
+// added returns what has been projected into each topic since the copy was made.
+func (p *projections) added() (list []*pb.ShardReservation) {
+	for _, t := range p.topics {
+		if added := t.added.Sub(p.saved[t].added); added.Messages > 0 {
+			list = append(list, &pb.ShardReservation{Topic: t.id, Messages: added.Messages, Bytes: added.Bytes})
+		}
+	}
+	return list
+}
+
+// restore rolls the topics back and returns the last seq. Unless quotas is set, the messages stay counted toward limits.
+func (p *projections) restore(quotas bool) (lastSeq uint64) {
+	for t, saved := range p.saved {
+		t.topicAppend, t.keys = saved.topicAppend, saved.keys
+		if quotas {
+			t.quotas = saved.quotas
+		}
+	}
+	return p.lastSeq
+}
+
+// partApplied acts on the result of a part. ops and results start with the part's own.
+func (in *ingest) partApplied(part *batchPart, ops []shard.StreamPublish, results []shard.PublishResult, at int64, payloads *arena) {
+	for i := range part.publishes {
+		op, result := &ops[1+i], &results[1+i]
+		if in.metrics.published(op, result.Status); result.Status == shard.StatusStored {
+			in.cacheStored(&part.publishes[i], op, result, at, payloads)
+		}
+	}
+	switch x := ops[0].Transaction; {
+	case x == nil:
+		in.metrics.transactions.WithLabelValues("refused").Inc()
+	case results[0].Status != shard.StatusTransaction:
+		in.settlements.release(x.Settlements, false) // the stream is out of sync, which resets the session
+	case part.prepared != nil:
+		in.transactions.remove(part.prepared, true)
+	case x.Step == pb.ShardTransaction_PREPARE:
+		prepared, ok := in.machine.Transactions.Prepared(shard.TransactionIDFromProto(x.Id))
+		if !ok { // the same command has aborted it
+			prepared.ShardPreparedRecord = &pb.ShardPreparedRecord{Transaction: x}
+		}
+		in.transactions.add(prepared)
+	default:
+		in.settlements.release(x.Settlements, true)
+		in.metrics.transactionEnded(true)
+		if len(x.Participants) > 0 {
+			in.transactions.decided(x.Id, x.Participants)
+		}
+	}
+}

@@ -1,0 +1,296 @@
+package leader
+
+import (
+	"fmt"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+const (
+	// A leader asks the decider about a part that it has held for prepareTimeout, which outlasts a failover of the decider.
+	// If the part's router has no session, it asks after orphanTimeout. A diagnosis reports a part from that age on.
+	prepareTimeout = 10 * time.Second
+	orphanTimeout  = time.Second
+
+	// A shard refuses further transactions with other shards while its prepared parts, or its decisions, exceed these.
+	maxPreparedBytes = 32 << 20
+	maxDecisions     = 16 << 10
+	// preparedOverhead is the memory that is charged for a prepared part and for each of its settlements.
+	preparedOverhead = 256
+)
+
+// transactions finishes the transactions that involve several shards; DESIGN.md describes the protocol. As a participant
+// it holds the locks and reservations of the prepared parts until it learns their decisions. As the decider it answers
+// the participants, and makes them commit.
+//
+// Every response follows a command, even one that changes nothing, because a deposed leader must not report that it
+// has no part or no decision.
+type transactions struct {
+	*env
+	sessions    *sessionTable
+	settlements *settlements
+
+	prepared      map[shard.TransactionID]*preparedPart
+	preparedBytes int
+	reserved      map[uint64]shard.Totals // by topic, what the prepared parts will add
+
+	undriven   []*pb.ShardDecisionRecord // decisions whose participants this leader is not calling yet
+	committing ring[*preparedPart]       // are decided and read; ingest adds them to a batch
+	ends       []transactionEnd          // for the next batch
+
+	proposedEnds []transactionEnd
+	proposedIDs  map[shard.TransactionID]bool // of the batch's prepares and decisions
+}
+
+// preparedPart is a part in the state machine, and this leader's progress in finishing it.
+type preparedPart struct {
+	shard.PreparedPart
+	id        shard.TransactionID
+	since     time.Time // when this leader learned of it
+	asking    bool      // a ResolveTransactionRequest is under way
+	decided   bool      // it is being read, or is in transactions.committing or in a batch
+	publishes []rpc.PublishItem
+	waiters   []replyFunc // requests to commit it
+}
+
+// transactionEnd is an operation, and the request that waits for it, if any.
+type transactionEnd struct {
+	op    *shard.EndTransaction
+	reply replyFunc
+}
+
+func newTransactions(e *env, sessions *sessionTable, s *settlements) *transactions {
+	t := &transactions{
+		env: e, sessions: sessions, settlements: s, prepared: map[shard.TransactionID]*preparedPart{}, reserved: map[uint64]shard.Totals{},
+		proposedIDs: map[shard.TransactionID]bool{},
+	}
+	for _, p := range e.machine.Transactions.AllPrepared() {
+		s.lock(p.Transaction.Settlements)
+		t.add(p)
+	}
+	t.undriven = e.machine.Transactions.Decisions()
+	return t
+}
+
+func (p *preparedPart) bytes() int {
+	return int(p.PayloadBytes) + proto.Size(p.Transaction) + preparedOverhead*(1+len(p.Transaction.Settlements))
+}
+
+// add tracks a part that has been prepared. Its messages are locked already.
+func (t *transactions) add(stored shard.PreparedPart) {
+	p := &preparedPart{PreparedPart: stored, id: shard.TransactionIDFromProto(stored.Transaction.Id), since: time.Now()}
+	t.prepared[p.id] = p
+	t.preparedBytes += p.bytes()
+	for _, r := range p.Transaction.Reservations {
+		t.reserved[r.Topic] = t.reserved[r.Topic].Add(shard.Totals{Messages: r.Messages, Bytes: r.Bytes})
+	}
+}
+
+// remove releases a part that has been committed or aborted, and answers the requests that wait for it.
+func (t *transactions) remove(p *preparedPart, committed bool) {
+	delete(t.prepared, p.id)
+	t.preparedBytes -= p.bytes()
+	for _, r := range p.Transaction.Reservations {
+		t.reserved[r.Topic] = t.reserved[r.Topic].Sub(shard.Totals{Messages: r.Messages, Bytes: r.Bytes})
+		if !t.hasReservation(r.Topic) {
+			delete(t.reserved, r.Topic)
+		}
+	}
+	t.settlements.release(p.Transaction.Settlements, committed)
+	t.metrics.transactionEnded(committed)
+	p.answer(nil)
+}
+
+func (p *preparedPart) answer(err error) {
+	for _, reply := range p.waiters {
+		reply(nil, err)
+	}
+	p.waiters = nil
+}
+
+// hasReservation reports whether a prepared part has publishes for a topic.
+func (t *transactions) hasReservation(topic uint64) bool { return t.reserved[topic].Messages > 0 }
+
+// admit returns a refusal if the shard must not prepare x or record its decision, and otherwise nil.
+func (t *transactions) admit(s *session, x *shard.Transaction) *pb.Refusal {
+	id := shard.TransactionIDFromProto(x.Id)
+	_, decisions := t.machine.Transactions.Usage()
+	switch prepare := x.Step == pb.ShardTransaction_PREPARE; {
+	case t.proposedIDs[id] || !t.machine.Transactions.MayRecord(s.stream.id, x):
+		return shard.LateRefusal()
+	case prepare && t.preparedBytes >= maxPreparedBytes, !prepare && decisions >= maxDecisions:
+		return &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonMemory), RetryAfterMs: retryAfterMs}
+	}
+	t.proposedIDs[id] = true
+	return nil
+}
+
+// decided schedules the participants of a transaction that this shard has committed to be driven.
+func (t *transactions) decided(id *pb.TransactionID, participants []uint32) {
+	t.undriven = append(t.undriven, &pb.ShardDecisionRecord{Id: id, Participants: participants})
+}
+
+// finish handles pb.FinishTransactionRequest. A part that does not exist has been committed before, if commit is set,
+// because a transaction is decided only after all of its parts are prepared.
+func (t *transactions) finish(req *pb.FinishTransactionRequest, reply replyFunc) {
+	p := t.prepared[shard.TransactionIDFromProto(req.Id)]
+	if p == nil || !req.Commit {
+		t.end(pb.ShardEndTransaction_ABORT, req.Id, reply)
+		return
+	}
+	p.waiters = append(p.waiters, reply)
+	if p.decided {
+		return
+	}
+	p.decided = true
+	if p.PayloadBytes == 0 {
+		t.committing.push(p)
+		return
+	}
+	t.reader.do(func(m *shard.Machine) {
+		publishes, err := readPrepared(m, p.PreparedPart)
+		t.epoch.Post(func() {
+			if err != nil {
+				t.log.Error("cannot read a prepared transaction", "router", p.id.Router, "error", err)
+				p.decided = false
+				p.answer(&rpc.UnavailableError{Text: "cannot read the prepared transaction: " + err.Error()})
+				return
+			}
+			p.publishes = publishes
+			t.committing.push(p)
+		})
+	})
+}
+
+// nextCommit returns the next prepared part to commit, or nil.
+func (t *transactions) nextCommit() *preparedPart {
+	for t.committing.len() > 0 {
+		if p := t.committing.pop(); t.prepared[p.id] == p {
+			return p
+		}
+	}
+	return nil
+}
+
+// resolve handles pb.ResolveTransactionRequest.
+func (t *transactions) resolve(req *pb.ResolveTransactionRequest, reply replyFunc) {
+	t.end(pb.ShardEndTransaction_FENCE, req.Id, reply)
+}
+
+func (t *transactions) end(action pb.ShardEndTransaction_Action, id *pb.TransactionID, reply replyFunc) {
+	t.ends = append(t.ends, transactionEnd{&shard.EndTransaction{Action: action, Id: id}, reply})
+}
+
+// collectEnds adds the aborts, fences and forgotten decisions to the batch. They take effect after its publishes.
+func (t *transactions) collectEnds(b *batch) {
+	for _, e := range t.ends {
+		b.cmd.EndTransaction = append(b.cmd.EndTransaction, e.op)
+	}
+	t.proposedEnds, t.ends = t.ends, t.proposedEnds
+}
+
+// applied releases the aborted parts and answers the requests of collectEnds.
+func (t *transactions) applied() {
+	for _, e := range t.proposedEnds {
+		switch id := shard.TransactionIDFromProto(e.op.Id); e.op.Action {
+		case pb.ShardEndTransaction_ABORT:
+			if p := t.prepared[id]; p != nil {
+				t.remove(p, false)
+			}
+			e.reply(nil, nil)
+		case pb.ShardEndTransaction_FENCE:
+			e.reply(&pb.ResolveTransactionResponse{Committed: t.machine.Transactions.Committed(id)}, nil)
+		}
+	}
+	t.proposedEnds = emptied(t.proposedEnds)
+	clear(t.proposedIDs)
+}
+
+// tick drives the new decisions and asks about the overdue parts. Neither is urgent, because a router that survives
+// finishes its transaction by itself.
+func (t *transactions) tick() {
+	if t.cfg.Shards == nil {
+		return
+	}
+	undriven := t.undriven
+	t.undriven = nil
+	for _, d := range undriven {
+		t.epoch.Go(func() { t.drive(d) })
+	}
+	for _, p := range t.prepared {
+		held := time.Since(p.since)
+		if !p.asking && !p.decided && (held >= prepareTimeout || held >= orphanTimeout && !t.routerIsConnected(p)) {
+			p.asking = true
+			t.epoch.Go(func() { t.ask(p) })
+		}
+	}
+}
+
+// routerIsConnected reports whether the router's session is the one that may still finish p.
+func (t *transactions) routerIsConnected(p *preparedPart) bool {
+	s := t.sessions.find(p.id.Router)
+	return s != nil && s.incarnation == p.Incarnation
+}
+
+// drive makes the participants of a decision commit, and then has the decision forgotten. It runs off the loop.
+func (t *transactions) drive(d *pb.ShardDecisionRecord) {
+	err := rpc.FinishTransaction(t.epoch.Context(), t.cfg.Shards, d.Id, d.Participants, true)
+	t.epoch.Post(func() {
+		if err != nil {
+			t.log.Debug("cannot finish a transaction in another shard", "router", d.Id.Router, "error", err)
+			t.undriven = append(t.undriven, d)
+			return
+		}
+		t.end(pb.ShardEndTransaction_FORGET, d.Id, func(proto.Message, error) {})
+	})
+}
+
+// ask finishes a part according to its decider. It runs off the loop.
+func (t *transactions) ask(p *preparedPart) {
+	req := &pb.ResolveTransactionRequest{Id: p.Transaction.Id}
+	resp, err := rpc.Call[*pb.ResolveTransactionResponse](t.epoch.Context(), t.cfg.Shards, p.id.Decider, req)
+	t.epoch.Post(func() {
+		if err != nil {
+			t.log.Debug("cannot ask for the decision of a transaction", "router", p.id.Router, "decider", p.id.Decider, "error", err)
+			p.asking = false
+			return
+		}
+		t.log.Info("finishing a transaction that its router has not finished", "router", p.id.Router, "committed", resp.Committed)
+		t.finish(&pb.FinishTransactionRequest{Id: req.Id, Commit: resp.Committed}, func(proto.Message, error) { p.asking = false })
+	})
+}
+
+// failAll fails all requests at the end of the epoch. They are idempotent, so their senders retry.
+func (t *transactions) failAll(unknown error) {
+	for _, e := range append(t.proposedEnds, t.ends...) {
+		e.reply(nil, unknown)
+	}
+	for _, p := range t.prepared {
+		p.answer(unknown)
+	}
+}
+
+// stall describes the messages of a subscription that overdue parts have locked, if there are any.
+func (t *transactions) stall(sub uint64) (*pb.Stall, bool) {
+	if !t.settlements.locks.any(sub) {
+		return nil, false
+	}
+	s := &pb.Stall{Reason: rpc.StallTransaction}
+	for _, p := range t.prepared {
+		for _, x := range p.Transaction.Settlements {
+			if x.Sub != sub || age(t.cfg.Raft, p.Time) < orphanTimeout.Milliseconds() {
+				continue
+			}
+			if s.Count++; s.Seq == 0 || x.Seq < s.Seq {
+				s.Seq, s.Since, s.Detail = x.Seq, t.cfg.Raft.Timeline().Wall(p.Time), fmt.Sprint(p.id.Decider)
+			}
+		}
+	}
+	return s, s.Count > 0
+}

@@ -1,0 +1,271 @@
+package shard
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// A shard's part of a transaction is a publish with DecisionTransaction. It takes one number of its router's publish
+// stream, which orders it and makes it take effect once. The part's own publishes follow it in the command, with Stream
+// 0, and are stored only if the part commits. ../leader/DESIGN.md describes the protocol between shards.
+//
+// A prepared part has a payload, which the leader reads and proposes again when the part commits. Message records
+// cannot point into the entry of the prepare, because storage needs the pointers of a topic to be in order, and all
+// references to an entry to be set when that entry is applied.
+
+// These operations are documented in transaction.proto.
+type (
+	Transaction    = pb.ShardTransaction
+	Settlement     = pb.ShardSettlement
+	EndTransaction = pb.ShardEndTransaction
+)
+
+// TransactionID is the comparable form of pb.TransactionID.
+type TransactionID struct {
+	Router         string
+	Decider        uint32
+	Stream, Number uint64
+}
+
+// TransactionIDFromProto converts id, which may be nil.
+func TransactionIDFromProto(id *pb.TransactionID) TransactionID {
+	return TransactionID{id.GetRouter(), id.GetDecider(), id.GetStream(), id.GetNumber()}
+}
+
+// SettlementRange returns the range of the message that s settles.
+func SettlementRange(s *Settlement) Range {
+	after := Totals{Messages: s.Messages, Bytes: s.Bytes}
+	return Range{From: s.Seq, Through: s.Seq, Before: Totals{Messages: s.Messages - 1, Bytes: s.Bytes - s.Size}, After: after}
+}
+
+// PreparedPart is a part that waits for its decider. It is shared and must not be modified.
+type PreparedPart struct {
+	*pb.ShardPreparedRecord
+	parts uint64 // a seq: the key of the record, and the parts ID of its payload
+}
+
+// TransactionTable holds the unfinished transactions that involve several shards.
+type TransactionTable struct {
+	m         *Machine
+	prepared  map[TransactionID]PreparedPart
+	decisions map[TransactionID]*pb.ShardDecisionRecord
+}
+
+func (t *TransactionTable) reset() {
+	t.prepared, t.decisions = map[TransactionID]PreparedPart{}, map[TransactionID]*pb.ShardDecisionRecord{}
+}
+
+// Usage returns the numbers of prepared parts and of decisions.
+func (t *TransactionTable) Usage() (prepared, decisions int) {
+	t.m.mu.RLock()
+	defer t.m.mu.RUnlock()
+	return len(t.prepared), len(t.decisions)
+}
+
+// AllPrepared returns the prepared parts, oldest first.
+func (t *TransactionTable) AllPrepared() []PreparedPart {
+	t.m.mu.RLock()
+	defer t.m.mu.RUnlock()
+	return slices.SortedFunc(maps.Values(t.prepared), func(a, b PreparedPart) int { return cmp.Compare(a.parts, b.parts) })
+}
+
+// Prepared returns the prepared part of a transaction.
+func (t *TransactionTable) Prepared(id TransactionID) (PreparedPart, bool) {
+	t.m.mu.RLock()
+	defer t.m.mu.RUnlock()
+	p, ok := t.prepared[id]
+	return p, ok
+}
+
+// Decisions returns the decisions, in order of stream and number. They must not be modified.
+func (t *TransactionTable) Decisions() []*pb.ShardDecisionRecord {
+	t.m.mu.RLock()
+	defer t.m.mu.RUnlock()
+	return slices.SortedFunc(maps.Values(t.decisions), func(a, b *pb.ShardDecisionRecord) int {
+		return cmp.Or(cmp.Compare(a.Id.GetStream(), b.Id.GetStream()), cmp.Compare(a.Id.GetNumber(), b.Id.GetNumber()))
+	})
+}
+
+// Committed reports whether the shard has committed a transaction as its decider, and has not forgotten it yet.
+func (t *TransactionTable) Committed(id TransactionID) bool {
+	t.m.mu.RLock()
+	defer t.m.mu.RUnlock()
+	return t.decisions[id] != nil
+}
+
+// MayRecord reports whether a publish of the given stream may prepare x or record its decision. It may not if the
+// transaction is known already, or if the decision comes after a fence.
+func (t *TransactionTable) MayRecord(stream uint64, x *Transaction) bool {
+	t.m.mu.RLock()
+	defer t.m.mu.RUnlock()
+	s := t.m.streams[stream]
+	return s != nil && t.mayRecord(s, x)
+}
+
+func (t *TransactionTable) mayRecord(s *publishStream, x *Transaction) bool {
+	id := TransactionIDFromProto(x.Id)
+	_, prepared := t.prepared[id]
+	switch {
+	case id.Router != s.owner.router:
+		return false
+	case x.Step == pb.ShardTransaction_PREPARE:
+		return !prepared
+	}
+	// A stream that has expired took its fence with it, so its transactions must not commit in its successor.
+	return id.Stream == s.id && id.Number > s.fence && t.decisions[id] == nil
+}
+
+// ReadPayload reads the payload of a prepared part, or returns storage.ErrNotFound if the part no longer exists.
+func (t *TransactionTable) ReadPayload(p PreparedPart) ([]byte, error) {
+	payload := make([]byte, 0, p.PayloadBytes)
+	for uint64(len(payload)) < p.PayloadBytes {
+		chunk, err := t.m.readParts(p.parts, uint64(len(payload)))
+		if err != nil {
+			return nil, err
+		}
+		payload = append(payload, chunk...)
+	}
+	return payload, nil
+}
+
+// LateRefusal returns the refusal of a part that MayRecord does not allow.
+func LateRefusal() *pb.Refusal {
+	return &pb.Refusal{Condition: "amqp:transaction:timeout", Reason: uint32(model.ReasonTransactionTimeout)}
+}
+
+// transaction applies a part that has taken the next number of s.
+func (ac *applyContext) transaction(s *publishStream, p *StreamPublish) PublishResult {
+	t, x := &ac.m.Transactions, p.Transaction
+	prepare := x.Step == pb.ShardTransaction_PREPARE
+	switch {
+	case (prepare || len(x.Participants) > 0) && !t.mayRecord(s, x):
+		return ac.refuse(s, p.Number, LateRefusal())
+	case prepare:
+		ac.prepare(s, p)
+		return PublishResult{Status: StatusTransaction}
+	case len(x.Participants) > 0:
+		record := &pb.ShardDecisionRecord{MinVersion: pb.BaseVersion, Id: x.Id, Participants: x.Participants}
+		t.decisions[TransactionIDFromProto(x.Id)] = record
+		ac.setProto(record, keyDecision, x.Id.Stream, x.Id.Number)
+	}
+	return ac.commit(x)
+}
+
+// unnumberedPublish applies a publish with Stream 0: the commit of a prepared part, or a publish of the preceding part.
+func (ac *applyContext) unnumberedPublish(p *StreamPublish) PublishResult {
+	switch {
+	case p.Decision == DecisionTransaction:
+		ac.committing = false
+		if p.Transaction.Step == pb.ShardTransaction_COMMIT_PREPARED {
+			if x := ac.takePrepared(p.Transaction.Id); x != nil {
+				return ac.commit(x)
+			}
+		}
+		return PublishResult{Status: StatusRepeated}
+	case !ac.committing:
+		return PublishResult{Status: StatusUnknownStream}
+	case p.Decision == DecisionDuplicate:
+		return PublishResult{Status: StatusDuplicate}
+	case (p.Decision == DecisionStore || p.Decision == DecisionStoreSelected) && p.TailSize == 0:
+		if out, stored := ac.store(p, partsRef{}); stored {
+			return out
+		}
+	}
+	return PublishResult{Status: StatusNoSubscribers}
+}
+
+// commit applies the settlements of x, and lets the publishes that follow be stored.
+func (ac *applyContext) commit(x *Transaction) PublishResult {
+	var acked []Range
+	for i, s := range x.Settlements {
+		if s.Failures == 0 {
+			acked = AppendRange(acked, SettlementRange(s))
+		} else {
+			ac.failDelivery(&FailDelivery{Sub: s.Sub, Seq: s.Seq, Count: s.Count, Failures: s.Failures})
+		}
+		if len(s.Annotations) > 0 {
+			ac.annotate(&Annotate{Sub: s.Sub, Seq: s.Seq, Annotations: s.Annotations})
+		}
+		if s.GapVersion != 0 {
+			ac.ackGap(&AckGap{Sub: s.Sub, Version: s.GapVersion})
+		}
+		if i+1 == len(x.Settlements) || x.Settlements[i+1].Sub != s.Sub {
+			ac.settle("Transaction", i, s.Sub, acked, 0)
+			acked = acked[:0]
+		}
+	}
+	ac.committing = true
+	return PublishResult{Status: StatusTransaction}
+}
+
+// prepare records a part and its payload. It takes a seq.
+func (ac *applyContext) prepare(s *publishStream, p *StreamPublish) {
+	m := ac.m
+	m.last.seq++
+	parts := partsRef{id: m.last.seq}
+	ac.writeParts(&parts, p.Payload, p.PayloadOffset)
+	record := &pb.ShardPreparedRecord{
+		MinVersion: pb.BaseVersion, Transaction: p.Transaction, PayloadBytes: parts.size, Time: m.time, Incarnation: s.owner.incarnation,
+	}
+	m.Transactions.prepared[TransactionIDFromProto(p.Transaction.Id)] = PreparedPart{record, parts.id}
+	ac.setProto(record, keyPrepared, parts.id)
+}
+
+// takePrepared deletes a prepared part and returns its operation, or nil if there is none.
+func (ac *applyContext) takePrepared(id *pb.TransactionID) *Transaction {
+	t, key := &ac.m.Transactions, TransactionIDFromProto(id)
+	p, ok := t.prepared[key]
+	if !ok {
+		return nil
+	}
+	delete(t.prepared, key)
+	ac.delete(keyPrepared, p.parts)
+	if p.PayloadBytes > 0 {
+		ac.deleteParts(p.parts)
+	}
+	return p.Transaction
+}
+
+func (ac *applyContext) endTransaction(x *EndTransaction) {
+	t, id := &ac.m.Transactions, TransactionIDFromProto(x.Id)
+	switch x.Action {
+	case pb.ShardEndTransaction_ABORT:
+		ac.takePrepared(x.Id)
+	case pb.ShardEndTransaction_FENCE:
+		// A stream that does not exist needs no fence, because stream IDs are never reused.
+		if s := ac.m.streams[id.Stream]; s != nil && s.owner.router == id.Router && t.decisions[id] == nil {
+			s.fence = max(s.fence, id.Number)
+			ac.touchStream(s)
+		}
+	case pb.ShardEndTransaction_FORGET:
+		if t.decisions[id] != nil {
+			delete(t.decisions, id)
+			ac.delete(keyDecision, id.Stream, id.Number)
+		}
+	}
+}
+
+func (t *TransactionTable) restorePrepared(parts, _ uint64, value []byte) error {
+	record := new(pb.ShardPreparedRecord)
+	if err := unmarshalRecord(value, record); err != nil {
+		return err
+	}
+	if record.Transaction.GetId() == nil || parts > t.m.last.seq {
+		return fmt.Errorf("%w: the prepared transaction has no ID, or its key exceeds the last seq", storage.ErrCorrupt)
+	}
+	t.prepared[TransactionIDFromProto(record.Transaction.Id)] = PreparedPart{record, parts}
+	return nil
+}
+
+func (t *TransactionTable) restoreDecision(_, _ uint64, value []byte) error {
+	record := new(pb.ShardDecisionRecord)
+	err := unmarshalRecord(value, record)
+	t.decisions[TransactionIDFromProto(record.Id)] = record
+	return err
+}
