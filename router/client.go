@@ -28,20 +28,32 @@ type clientConn struct {
 	edge         *edgeserver.Conn // nil for a client's connection
 	login        *auth.Login      // nil for an edge's connection
 	transactions txn.Conn
+	refusal      *amqp.Error     // why the connection was refused
+	sole         *soleConnection // nil unless the client has asked for a unique container-id
+	temporaries  ownedTemporaries
 
 	mu          sync.Mutex                 // guards the fields below, which reauthorize uses from other goroutines
 	links       map[endpoint.Link]struct{} // those that count against Config.MaxLinks
 	permissions *auth.Permissions          // of the client, or of the edge as a whole
 }
 
-// Opened registers the connection, or closes it if the connection limit is reached.
+// Opened registers the connection, or refuses it if the connection limit is reached or its client ID is in use.
 func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
 	// edges are exempt, so that a flood of clients cannot disconnect them
 	if h.edge == nil && !h.router.admitClient(c.NetConn()) {
 		h.router.metrics.refused.WithLabelValues(refusedConnections).Inc()
-		c.Close(h.router.errTooManyConnections())
+		h.refusal = h.router.errTooManyConnections()
+	} else if h.edge == nil {
+		if h.sole, h.refusal = h.router.claimClientID(c, open); h.refusal != nil {
+			h.router.limits.connections.release()
+			c.ExtendOpen(map[amqp.Symbol]any{propEstablishmentFailed: true})
+		}
+	}
+	if h.refusal != nil {
+		c.Close(h.refusal)
 		return
 	}
+	h.temporaries.router = h.router
 	if open.Properties["product"] == "QpidJMS" {
 		// When a flow reopens the session window, Qpid JMS may leave the last frame of a message unflushed until its
 		// next heartbeat (AmqpProvider.pumpToProtonTransport). Any finite window can close in the middle of a message.
@@ -64,6 +76,8 @@ func (h *clientConn) Closed(c *endpoint.Conn, err error) {
 	if l, ok := c.Data().(detachedSubs); ok {
 		l.parentEnded(store.ConnectionClose)
 	}
+	h.temporaries.close()
+	h.sole.release()
 	h.router.metrics.connections.Dec()
 	h.router.connections.remove(h.entry)
 	if h.edge == nil {
@@ -75,13 +89,11 @@ func (h *clientConn) Closed(c *endpoint.Conn, err error) {
 // Attached accepts or refuses a link.
 func (h *clientConn) Attached(l endpoint.Link) {
 	if h.entry == nil { // pipelined behind the open of a refused connection
-		l.Refuse(h.router.errTooManyConnections())
+		l.Refuse(h.refusal)
 		return
 	}
-	if !h.router.limits.links.tryAcquire() {
-		h.router.metrics.refused.WithLabelValues(refusedLinks).Inc()
-		l.Refuse(amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
-			"node %s has reached its limit of %d client links (amqp.max-node-links)", h.router.cfg.Node, h.router.cfg.MaxLinks))
+	if err := h.router.acquireLink(); err != nil {
+		l.Refuse(err)
 		return
 	}
 	h.mu.Lock()
@@ -110,7 +122,7 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 		return err
 	}
 	if target.Dynamic {
-		if target.Address, target.DynamicNodeProperties, err = h.router.fwd.Temporaries.Create(l,
+		if target.Address, target.DynamicNodeProperties, err = h.temporaries.create(l,
 			target.Address, remote.Target.DynamicNodeProperties, remote.Target.Capabilities); err != nil {
 			return err
 		}
@@ -124,7 +136,7 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 	}
 	opts := forward.PublisherOptions{
 		Address: target.Address, Expects: remote.expects, Producer: producer, Container: h.container, ContactEpoch: h.contactEpoch,
-		Actor: h.actor(l.Conn()),
+		Actor: h.actor(l.Conn()), Conn: h.entry.number,
 	}
 	if h.edge != nil {
 		opts.Edge = h.edge
@@ -155,6 +167,9 @@ func (h *clientConn) attachAddress(l endpoint.Link, address string) *amqp.Error 
 	if err := forward.CheckAddress(address); err != nil {
 		return err
 	}
+	if err := h.temporaries.attach(l, address); err != nil {
+		return err
+	}
 	if !h.router.fwd.Temporaries.Attach(address, l) {
 		return forward.ErrTemporaryDeleted(address)
 	}
@@ -173,6 +188,8 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 		return nil
 	case isShared(remote) && (remote.Source.Dynamic || forward.TemporaryOwner(remote.Source.Address) != ""):
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "a temporary address cannot have a shared subscription; attach without sharing")
+	case isShared(remote) && hasNoLocal(remote.Source):
+		return amqp.Errorf(amqp.ErrCondNotAllowed, "a shared subscription cannot have the no-local filter; use a selector")
 	case isDurable(remote) && (remote.Source.Dynamic || forward.TemporaryOwner(remote.Source.Address) != ""):
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "a temporary address cannot have a durable subscription; attach without durability")
 	case isDurable(remote) || isShared(remote):
@@ -201,7 +218,7 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 		return err
 	}
 	if source.Dynamic {
-		if source.Address, source.DynamicNodeProperties, err = h.router.fwd.Temporaries.Create(l,
+		if source.Address, source.DynamicNodeProperties, err = h.temporaries.create(l,
 			source.Address, remote.Source.DynamicNodeProperties, remote.Source.Capabilities); err != nil {
 			return err
 		}
@@ -209,6 +226,12 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 		return err
 	}
 	c := &consumer{SendQueue: h.router.fwd.NewClientQueue(l, source, filter), address: source.Address, client: h}
+	// JMS defines no-local only for topics. Elsewhere it is left out of the response.
+	if f, ok := selector.FindNoLocal(remote.Source.Filter); ok && !h.router.fwd.Temporaries.IsQueue(source.Address) &&
+		!h.router.store.Distribution(source.Address).Anycast() {
+		source.Filter = append(source.Filter, f)
+		c.Exclude(h.entry.number)
+	}
 	l.SetData(c)
 	h.claimName(l)
 	c.entry = h.router.fwd.Table.AddConsumer(c.address, c.SendQueue)
@@ -391,6 +414,7 @@ func (h *clientConn) Detached(l endpoint.Link, d endpoint.Detached) {
 			h.router.queueLinks.Remove(x)
 		}
 	}
+	h.temporaries.detached(l, d)
 }
 
 // Ended starts the expiry of the subscriptions whose links were detached in the session.

@@ -45,6 +45,16 @@ func (r *Router) errTooManyConnections() *amqp.Error {
 		"node %s has reached its limit of %d client connections (amqp.max-connections)", r.cfg.Node, r.cfg.MaxConnections)
 }
 
+// acquireLink takes a slot of Config.MaxLinks, or returns the error for the client.
+func (r *Router) acquireLink() *amqp.Error {
+	if r.limits.links.tryAcquire() {
+		return nil
+	}
+	r.metrics.refused.WithLabelValues(refusedLinks).Inc()
+	return amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
+		"node %s has reached its limit of %d client links (amqp.max-node-links)", r.cfg.Node, r.cfg.MaxLinks)
+}
+
 // admitClient takes a connection slot for a client that has opened. It returns false if there is none.
 func (r *Router) admitClient(nc net.Conn) bool {
 	if !r.limits.connections.tryAcquire() {

@@ -97,6 +97,8 @@ func (h *clientConn) joinQueue(c *consumer) {
 		err = forward.ErrNotTopic(req.address)
 	case l.Pending():
 		err = h.attachQueue(l, req.Attach, nil)
+	case hasNoLocal(req.Source): // the attach response has promised it
+		err = forward.ErrNotTopic(req.address)
 	default:
 		err = h.attachQueue(l, req.Attach, c)
 	}

@@ -7,6 +7,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -67,7 +68,7 @@ func TestSelectors(t *testing.T) {
 // Direct subscribers get no copy of a message that the store refuses by its selector, however often it is retried.
 // Other messages pass.
 func TestG06RefusedSelectionIsNotDelivered(t *testing.T) {
-	st := &fakeStore{admission: store.Admission{Kind: store.Durable, Check: func(head *amqp.Sections) *amqp.Error {
+	st := &fakeStore{admission: store.Admission{Kind: store.Durable, Check: func(_ selector.ClientHash, head *amqp.Sections) *amqp.Error {
 		if colour, _ := head.ApplicationProperty("colour"); colour.Is("red") {
 			return amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "enough red")
 		}

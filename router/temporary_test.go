@@ -383,7 +383,7 @@ func errOf[T any](_ T, err error) error { return err }
 func TestTemporaryTarget(t *testing.T) {
 	routers := start(t, plain, plain)
 	for _, last := range []bool{false, true} {
-		props := &goamqp.SenderOptions{DynamicAddress: true, TargetCapabilities: []string{"temporary-queue"}}
+		props := &goamqp.SenderOptions{DynamicAddress: true}
 		if last {
 			props.TargetExpiryPolicy = goamqp.ExpiryPolicyLinkDetach
 		}

@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/wire"
@@ -119,12 +120,8 @@ func (h *clientConn) checkProperties(a *amqp.Attach, role string, known ...amqp.
 }
 
 // checkSupported refuses source features that cannot simply be left out of the attach response. JMS clients do not
-// check the response, and would process messages twice or receive messages that they excluded.
+// check the response, and would consume messages that they meant to browse.
 func checkSupported(s *amqp.Source) *amqp.Error {
-	if f, ok := s.Filter.Find(amqp.FilterNoLocalCode, amqp.FilterNoLocalName); ok {
-		return amqp.Errorf(amqp.ErrCondNotImplemented,
-			"source filter %q: no-local is not supported; exclude your own messages with a selector", f.Name)
-	}
 	if s.DistributionMode == amqp.DistributionCopy && slices.Contains(s.Capabilities, capabilityTemporaryQueue) {
 		return errNoBrowsing(s.Address)
 	}
@@ -137,11 +134,16 @@ func checkCompeting(s *amqp.Source) *amqp.Error {
 	switch {
 	case s.DistributionMode == amqp.DistributionCopy:
 		return errNoBrowsing(s.Address)
-	case len(s.Filter) > 0:
+	case len(s.Filter) > 1 || len(s.Filter) == 1 && !hasNoLocal(s): // JMS allows no-local on a queue, without effect
 		return amqp.Errorf(amqp.ErrCondNotImplemented,
 			"%q does not support selectors or other filters: each message goes to the next free receiver", s.Address)
 	}
 	return nil
+}
+
+func hasNoLocal(s *amqp.Source) bool {
+	_, found := selector.FindNoLocal(s.Filter)
+	return found
 }
 
 func errNoBrowsing(address string) *amqp.Error {

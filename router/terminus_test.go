@@ -75,16 +75,12 @@ func TestG11UnknownLinkPropertiesAreRefused(t *testing.T) {
 
 func TestG11UnsupportedSourceFeaturesAreRefused(t *testing.T) {
 	s := session(t, start(t, withJobs(store.Balanced))[0])
-	noLocal := []goamqp.LinkFilter{goamqp.NewLinkFilter("no-local", amqp.FilterNoLocalCode, "NoLocalFilter{}")}
-	never := goamqp.ExpiryPolicyNever
 	for name, test := range map[string]struct {
 		address string
 		options goamqp.ReceiverOptions
 	}{
-		"no-local":         {"news", goamqp.ReceiverOptions{Filters: noLocal}},
-		"no-local durable": {"news", goamqp.ReceiverOptions{Filters: noLocal, SourceExpiryPolicy: never}},
-		"selector":         {"jobs", goamqp.ReceiverOptions{Filters: []goamqp.LinkFilter{goamqp.NewSelectorFilter("x = 1")}}},
-		"browser":          {"jobs", goamqp.ReceiverOptions{SourceDistributionMode: goamqp.SourceDistributionModeCopy}},
+		"selector": {"jobs", goamqp.ReceiverOptions{Filters: []goamqp.LinkFilter{goamqp.NewSelectorFilter("x = 1")}}},
+		"browser":  {"jobs", goamqp.ReceiverOptions{SourceDistributionMode: goamqp.SourceDistributionModeCopy}},
 	} {
 		_, err := s.NewReceiver(background(t), test.address, &test.options)
 		var refused *goamqp.Error

@@ -5,7 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"net"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -86,6 +88,7 @@ type Conn struct {
 	stats       Stats
 
 	progress writeProgress
+	probe    connProbe
 
 	traces atomic.Pointer[[]*Trace] // nil if there are none; replaced under mu, read without it
 }
@@ -292,6 +295,17 @@ func (c *Conn) Begin() (*Session, error) {
 	s.markDirtyLocked()
 	c.signalWriterLocked(nil)
 	return s, nil
+}
+
+// ExtendOpen adds properties and offered capabilities to a server's open. It must be called from Handler.Opened, before
+// Close.
+func (c *Conn) ExtendOpen(properties map[amqp.Symbol]any, offered ...amqp.Symbol) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	all := map[amqp.Symbol]any{} // Config.Properties may be shared
+	maps.Copy(all, c.open.Properties)
+	maps.Copy(all, properties)
+	c.open.Properties, c.open.OfferedCapabilities = all, slices.Concat(c.open.OfferedCapabilities, offered)
 }
 
 // Remote returns the peer's open, or nil if it has not arrived. The caller must not modify it.

@@ -10,7 +10,7 @@ import (
 // hasWorkLocked reports whether the writer has anything to do.
 func (c *Conn) hasWorkLocked() bool {
 	return c.encoded != nil || c.hasQueuedFramesLocked() || c.closeDueLocked() || c.dead ||
-		!c.openSent && !c.openDeferred
+		(!c.openSent || c.probe.heartbeat) && !c.openDeferred
 }
 
 // hasQueuedFramesLocked reports whether any session or sender waits for the writer to encode its frames.
@@ -20,6 +20,8 @@ func (c *Conn) hasQueuedFramesLocked() bool { return c.dirty.len() > 0 || c.read
 // then control frames, then either the close or transfers.
 func (w *writer) appendFramesLocked() {
 	c := w.c
+	heartbeat := c.probe.heartbeat
+	c.probe.heartbeat = false
 	if c.dead || c.closeSent {
 		return
 	}
@@ -58,7 +60,7 @@ func (w *writer) appendFramesLocked() {
 	for !c.needClose && c.ready.len() > 0 && !w.full() {
 		w.transferLocked(c.ready.pop())
 	}
-	if len(w.buf) == 0 && c.heartbeatInterval > 0 && time.Since(w.lastWrite) >= c.heartbeatInterval {
+	if len(w.buf) == 0 && (heartbeat || c.heartbeatInterval > 0 && time.Since(w.lastWrite) >= c.heartbeatInterval) {
 		w.buf = amqp.AppendHeartbeat(w.buf)
 		c.stats.FramesOut++
 	}

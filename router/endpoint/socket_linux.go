@@ -18,6 +18,15 @@ func socketBytesAcked(socket syscall.RawConn) (bytes uint64, ok bool) {
 	return bytes, ok && err == nil
 }
 
+// socketRetransmits reports whether TCP's retransmission timeout has expired since the last acknowledgement.
+func socketRetransmits(socket syscall.RawConn) (retransmits bool) {
+	_ = socket.Control(func(fd uintptr) { // fails only for a closed socket
+		info, err := unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO)
+		retransmits = err == nil && info.Retransmits > 0
+	})
+	return retransmits
+}
+
 // limitSocketUnsent limits the kernel's queue of unsent bytes, where urgent frames cannot overtake.
 func limitSocketUnsent(socket syscall.RawConn) {
 	const unsent = 64 << 10

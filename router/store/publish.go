@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -36,9 +37,9 @@ type Admission struct {
 	Partitioned bool
 	// Queue reports, with Durable, that the address is a queue.
 	Queue bool
-	// Check, if set with Durable, must be called with the sections before the message's body. It returns an error if this
-	// message is rejected after all, because it matches the selector of a full subscription.
-	Check func(head *amqp.Sections) *amqp.Error
+	// Check, if set with Durable, must be called with Publish.Client and the sections before the message's body. It returns
+	// an error if this message is rejected after all, because it matches the selector of a full subscription.
+	Check func(client selector.ClientHash, head *amqp.Sections) *amqp.Error
 }
 
 // Publish is a message to be stored.
@@ -54,6 +55,8 @@ type Publish struct {
 	Receipt Receipt
 	// Key, if set, identifies the message for deduplication.
 	Key *model.DedupKey
+	// Client identifies the publisher, for subscriptions with the no-local filter.
+	Client selector.ClientHash
 	// TargetSub, if not zero, restricts the message to one of the address's subscriptions.
 	TargetSub uint64
 	// Cancel, if not nil, is closed when the caller stops waiting. The message is then not sent to a shard, or not resent.

@@ -15,6 +15,19 @@ type mutant struct {
 
 var mutants = []mutant{
 	{
+		name: "client-id-shared-by-users", guarantee: "G13",
+		edits: []edit{{"router/clientid.go", `peering.NewClientID(forward.Owner(c), open.ContainerID)`,
+			`peering.NewClientID(forward.Owner(c)[:0], open.ContainerID)`}},
+		pkg: "./router", test: "TestG13ClientIDsBelongToTheirUser",
+		assertion: `client ID "app" of user "bob" was refused`,
+	},
+	{
+		name: "own-message-stored-despite-no-local", guarantee: "G6",
+		edits: []edit{{"waypoint/internal/leader/ingest_selector.go", `MatchFrom(p.item.Client, &head)`, `Match(&head)`}},
+		pkg:   "./test/durable", test: "TestG06NoLocalSubscription",
+		assertion: `resource-limit-exceeded`,
+	},
+	{
 		name: "log-without-fsync", guarantee: "G1",
 		edits: []edit{{"storage/log.go", `	l.s.fail("cannot write log", l.writer.file.SyncData())
 	disk.Point(l.s.cfg.FS, "append.synced")`, `	disk.Point(l.s.cfg.FS, "append.synced")`}},

@@ -27,7 +27,7 @@ type Subscription struct {
 	Name       string       `json:"name" doc:"Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue."`
 	Owner      string       `json:"owner" doc:"The user that owns it; $operator for a queue."`
 	Address    string       `json:"address" doc:"The address that it subscribes to."`
-	Selector   string       `json:"selector,omitempty" doc:"JMS selector. Absent if it receives every message."`
+	Selector   string       `json:"selector,omitempty" doc:"JMS selector, after NO-LOCAL(HASH) if it excludes its own client. May be absent."`
 	State      string       `json:"state" doc:"active, except while it is being created or removed."`
 	Namespace  string       `json:"namespace" doc:"The namespace of its address, which chooses the shard."`
 	Shard      uint32       `json:"shard" doc:"The shard that stores its backlog."`

@@ -2017,7 +2017,7 @@ components:
           description: Why it was, or is being, removed.
           type: string
         selector:
-          description: JMS selector. Absent if it receives every message.
+          description: JMS selector, after NO-LOCAL(HASH) if it excludes its own client. May be absent.
           type: string
         shard:
           description: The shard that stores its backlog.

@@ -8,7 +8,7 @@ import (
 
 // FromFilters returns the unparsed selector in a source's filter set (3.5.8), trimmed of white space. found reports
 // whether there is a selector filter; an empty text matches every message. err is set if the filter's value is not a
-// string.
+// string, or fails CheckNoExclusion.
 func FromFilters(filters amqp.FilterSet) (text string, found bool, err *amqp.Error) {
 	f, found := filters.Find(amqp.FilterSelectorCode, amqp.FilterSelectorName)
 	if !found {
@@ -18,17 +18,26 @@ func FromFilters(filters amqp.FilterSet) (text string, found bool, err *amqp.Err
 	if !ok {
 		return "", true, amqp.Errorf(amqp.ErrCondInvalidField, "selector filter %q must have a string value", f.Name)
 	}
-	return strings.TrimSpace(text), true, nil
+	text = strings.TrimSpace(text)
+	return text, true, CheckNoExclusion(text)
 }
 
-// ResponseFilters returns the filter set for an attach response that applies only the selector text, or nil if text is
-// empty. If requested has a selector filter, that filter is echoed under the client's name for it.
-func ResponseFilters(requested amqp.FilterSet, text string) amqp.FilterSet {
-	if text == "" {
-		return nil
+// ResponseFilters returns the filter set for an attach response that applies only the selector text, which may exclude
+// a client. It is nil if text is empty. Filters that are in requested are echoed under the client's names for them.
+func ResponseFilters(requested amqp.FilterSet, text string) (set amqp.FilterSet) {
+	add := func(code uint64, symbol, name amqp.Symbol, value any) {
+		f, ok := requested.Find(code, symbol)
+		if !ok {
+			f = amqp.Filter{Name: name, Described: amqp.Described{Descriptor: code, Value: value}}
+		}
+		set = append(set, f)
 	}
-	if f, ok := requested.Find(amqp.FilterSelectorCode, amqp.FilterSelectorName); ok {
-		return amqp.FilterSet{f}
+	excluded, text := CutExcluded(text)
+	if text != "" {
+		add(amqp.FilterSelectorCode, amqp.FilterSelectorName, "jms-selector", text)
 	}
-	return amqp.FilterSet{{Name: "jms-selector", Described: amqp.Described{Descriptor: amqp.FilterSelectorCode, Value: text}}}
+	if excluded != 0 {
+		add(amqp.FilterNoLocalCode, amqp.FilterNoLocalName, "no-local", []any{})
+	}
+	return set
 }

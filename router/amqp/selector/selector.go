@@ -11,20 +11,22 @@ const (
 
 // A Selector is a parsed selector. It is immutable and safe for concurrent use.
 type Selector struct {
-	text  string
-	root  node
-	names []string // application property names, indexed by node.slot
+	text     string
+	root     node
+	names    []string   // application property names, indexed by node.slot
+	excluded ClientHash // see Exclude
 }
 
 // Parse parses a selector. An empty selector matches every message. The error is meant for end users and gives the
 // position of the problem.
 func Parse(text string) (*Selector, error) {
-	p := parser{lexer: lexer{text: text}}
+	excluded, condition := CutExcluded(text)
+	p := parser{lexer: lexer{text: condition}}
 	root := p.selector()
 	if p.err != nil {
 		return nil, p.err
 	}
-	return &Selector{text: text, root: root, names: p.names}, nil
+	return &Selector{text: text, root: root, names: p.names, excluded: excluded}, nil
 }
 
 // String returns the text that was parsed.

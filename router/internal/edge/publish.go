@@ -1,7 +1,6 @@
 package edge
 
 import (
-	"encoding/binary"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -46,7 +45,7 @@ type pendingPublish struct {
 	ref       endpoint.SendRef // on the current link
 	abandoned forward.Abandonment
 
-	tag       [binary.MaxVarintLen64 + 2]byte
+	tag       [wire.PublishTagSize]byte
 	lent      atomic.Int32 // connections that may still read the payload
 	result    store.Result // set before hasResult
 	hasResult atomic.Bool
@@ -222,10 +221,9 @@ func (up *uplinkPublisher) sendLocked(b *endpoint.Batch) {
 }
 
 func (up *uplinkPublisher) sendOneLocked(p *pendingPublish, b *endpoint.Batch) bool {
-	out := endpoint.Outgoing{Tag: wire.AppendPublishTag(p.tag[:0], p.number, p.Type), Cookie: p}
-	if d, ok := p.Receipt.(*forward.Delivery); ok && d.Taken() {
-		out.Tag = append(out.Tag, wire.TagTaken)
-	}
+	d, ok := p.Receipt.(*forward.Delivery)
+	tag := wire.PublishTag{Number: p.number, Client: p.Client, Expects: p.Type, Taken: ok && d.Taken()}
+	out := endpoint.Outgoing{Tag: tag.Append(p.tag[:0]), Cookie: p}
 	out.Prefix, out.Tail = withDedupKey(p.Key, p.Payload)
 	p.lent.Add(1)
 	out.Message = endpoint.NewBorrowedMessage(out.Tail, p)

@@ -81,8 +81,8 @@ func (lp *largePublish) credit(conn *uplinkConn, l *endpoint.Sender) {
 	})
 	msg.Release()
 	lp.Tail.OnReadable(feed.Fill)
-	if _, err := l.Send(&endpoint.Outgoing{Tap: feed.Tap, Tag: wire.AppendPublishTag(nil, u.number.Add(1), lp.Type), Cookie: lp},
-		l.Conn().Batch()); err != nil {
+	tag := wire.PublishTag{Number: u.number.Add(1), Client: lp.Client, Expects: lp.Type}
+	if _, err := l.Send(&endpoint.Outgoing{Tap: feed.Tap, Tag: tag.Append(nil), Cookie: lp}, l.Conn().Batch()); err != nil {
 		feed.Close()
 		lp.Tail.Close()
 		lp.end(&store.Result{Kind: store.Rejected,

@@ -111,7 +111,7 @@ const maxDelay = 100 * 365 * 24 * time.Hour
 func (m *delayedMessages) add(d *Delivery, address string) {
 	twin := &Delivery{
 		from: noOrigin{}, settled: true, presettled: d.presettled, onEnqueue: true, priority: d.priority, expects: d.expects,
-		msg: d.msg.Retain(), head: d.head, bare: d.bare, body: d.body, pending: 1,
+		msg: d.msg.Retain(), head: d.head, bare: d.bare, body: d.body, pending: 1, conn: d.conn,
 	}
 	twin.retainBuffered(m.fwd.Budget)
 	now := time.Now().UnixMilli()

@@ -7,6 +7,7 @@ import (
 	"unsafe"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
@@ -51,6 +52,10 @@ type Delivery struct {
 	unindexed  bool        // guarded by openDeliveries.mu
 
 	posting *Posting // its transaction, until the publisher has the presumptive outcome; may be nil
+
+	// For no-local: the publisher's connection to this router, and its client. Zero for a copy from an interior router.
+	conn   uint64
+	client selector.ClientHash
 
 	noCreate bool              // the publisher may not auto-create a queue
 	expects  store.AddressType // the publisher's expectation; once the message is admitted, QueueType if it goes to a queue

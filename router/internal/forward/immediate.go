@@ -76,7 +76,7 @@ func (r *route) offerTaken(in *endpoint.Delivery, queues []*SendQueue, b *endpoi
 
 // sendSettled sends a presettled message to a client, if the client takes it settled, unfiltered and now.
 func (q *SendQueue) sendSettled(m *endpoint.Message, b *endpoint.Batch) bool {
-	if q.mode == amqp.SenderUnsettled || q.selector != nil {
+	if q.mode == amqp.SenderUnsettled || q.selector != nil || q.excluded != 0 {
 		return false
 	}
 	q.mu.Lock()

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
@@ -26,6 +27,8 @@ type Publisher struct {
 
 	expects store.AddressType // from the target's capabilities
 	access  publisherAccess
+	conn    uint64              // see PublisherOptions.Conn
+	client  selector.ClientHash // an edge sends its own with each message
 
 	producer  *[16]byte // from the link property (producer.go); may be nil
 	container *[16]byte // from the container-id, computed on first use; owned by the reader goroutine
@@ -62,6 +65,8 @@ type PublisherOptions struct {
 	Edge EdgeConn
 	// Actor identifies the client or the edge in the audit log. The caller must also call SetPermissions.
 	Actor auth.Actor
+	// Conn is the number of the link's connection at this router, for SendQueue.Exclude.
+	Conn uint64
 	// Container identifies the client, for resuming the link.
 	Container wire.Digest
 	// ContactEpoch is the value of Peers.ContactEpoch from before the client was sent its failover list.
@@ -71,8 +76,9 @@ type PublisherOptions struct {
 // NewPublisher returns the state of a link whose attach is pending. The caller must call Start before it accepts the link,
 // and Close when the link is gone.
 func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions) *Publisher {
-	p := &Publisher{fwd: f, link: link, producer: opts.Producer, expects: opts.Expects}
+	p := &Publisher{fwd: f, link: link, producer: opts.Producer, expects: opts.Expects, conn: opts.Conn}
 	p.access.actor = opts.Actor
+	p.client = selector.HashClient(Owner(link.Conn()), link.Conn().Remote().ContainerID)
 	if opts.Edge != nil {
 		p.edge = newEdgePublisher(opts.Edge, link, opts.Address)
 	}
@@ -162,8 +168,8 @@ func (p *Publisher) Refuse(in *endpoint.Delivery, err *amqp.Error, b *endpoint.B
 // Post is Delivered for a message that belongs to the transaction of posting, or to none if posting is nil.
 func (p *Publisher) Post(in *endpoint.Delivery, posting *Posting, b *endpoint.Batch) {
 	d := newDelivery(p, in)
-	d.posting = posting
-	d.expects, d.noCreate = p.expects, p.access.noCreate
+	d.posting, d.conn = posting, p.conn
+	d.expects, d.noCreate, d.client = p.expects, p.access.noCreate, p.client
 	d.arrived = p.fwd.ticks.Load()
 	if p.relay != nil && in.Settled {
 		d.tag = bytes.Clone(in.Tag)

@@ -49,17 +49,19 @@ func newEdgePublisher(conn EdgeConn, link *endpoint.Receiver, address string) *e
 
 // read applies the edge's delivery tag and annotations to a scanned message.
 func (e *edgePublisher) read(d *Delivery, s *amqp.Sections, tag []byte) error {
-	number, n := binary.Uvarint(tag)
-	if n > 0 && n < len(tag) {
-		d.expects = store.AddressType(tag[n])
+	t, ok := wire.ParsePublishTag(tag)
+	if !ok {
+		return amqp.Errorf(amqp.ErrCondInvalidField, "delivery tag %x is not that of an edge's publish", tag)
 	}
+	number := t.Number
+	d.expects, d.client = t.Expects, t.Client
 	if d.expects == store.ExistingQueueType {
 		d.expects, d.noCreate = store.QueueType, true
 	}
 	if d.expects != store.QueueType {
 		d.exclude = e.conn.Queue() // the edge has already served its own clients
 	}
-	d.pacing.taken.Store(n > 0 && n+1 < len(tag) && tag[n+1] == wire.TagTaken)
+	d.pacing.taken.Store(t.Taken)
 	d.resent = number <= e.resentUpTo
 	named, err := s.DeliveryAnnotation(wire.AnnotationDedupKey)
 	if err != nil {

@@ -175,7 +175,7 @@ func (a *Address) hasSubscriber(d *Delivery) bool {
 		return true
 	}
 	selects := func(t *Targets) bool {
-		return slices.ContainsFunc(t.Queues, func(q *SendQueue) bool { return q.selector == nil || q.selector.Match(d.headSections()) })
+		return slices.ContainsFunc(t.Queues, func(q *SendQueue) bool { return q.selects(d) })
 	}
 	return selects(targets) || slices.ContainsFunc(targets.patterns, selects)
 }
@@ -226,7 +226,7 @@ func (r *route) checkAdmitted(d *Delivery, admission store.Admission) store.Admi
 		d.expects = store.AnyType
 	}
 	if admission.Check != nil && !d.resent {
-		if err := admission.Check(d.headSections()); err != nil {
+		if err := admission.Check(d.client, d.headSections()); err != nil {
 			return store.Admission{Kind: store.Reject, Err: err}
 		}
 	}
@@ -272,7 +272,7 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 
 // storePublish returns the request to store an admitted message, without a receipt.
 func (r *route) storePublish(d *Delivery, payload []byte) store.Publish {
-	return store.Publish{Address: r.address.Name, Type: r.publishType(d), Payload: payload, Key: d.key}
+	return store.Publish{Address: r.address.Name, Type: r.publishType(d), Payload: payload, Key: d.key, Client: d.client}
 }
 
 // publishType returns the store.Publish.Type of an admitted message.

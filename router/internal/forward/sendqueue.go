@@ -35,6 +35,7 @@ type SendQueue struct {
 	// selector filters the messages for a client, and may be nil. For a message that does not match, the client does
 	// not count as a receiver.
 	selector  *selector.Selector
+	excluded  uint64     // the connection whose messages are filtered likewise (no-local), or 0
 	wildcard  bool       // the client has subscribed to a pattern, so each copy names its address
 	tempQueue *tempQueue // set for a consumer of a temporary queue of this node
 
@@ -79,10 +80,22 @@ func (q *SendQueue) tooManyUnsettledLocked() bool {
 	return !q.Remote() && q.fwd.TooManyUnsettled(q.unsettled)
 }
 
+// Exclude makes a client's queue skip the messages from a connection (PublisherOptions.Conn). It must be called before the
+// queue is added to the address table.
+func (q *SendQueue) Exclude(conn uint64) { q.excluded = conn }
+
+// selects reports whether a message passes the receiver's filters. Only d's distributor may call it.
+func (q *SendQueue) selects(d *Delivery) bool {
+	if q.excluded != 0 && q.excluded == d.conn {
+		return false
+	}
+	return q.selector == nil || q.selector.Match(d.headSections())
+}
+
 // offerLastHop offers a copy that is not forwarded further: it is for a client, or for the consumers of the receiving
 // router.
 func (q *SendQueue) offerLastHop(d *Delivery, to *amqp.Change, b *endpoint.Batch) {
-	if q.selector != nil && !q.selector.Match(d.headSections()) {
+	if !q.selects(d) {
 		d.markFiltered()
 		return
 	}

@@ -33,6 +33,16 @@ func TemporaryOwner(name string) string {
 	return node
 }
 
+// exclusiveMarker begins the random part of an exclusive address's name, so that every router can refuse receivers.
+const exclusiveMarker = "exclusive-"
+
+// IsExclusive reports whether name is a temporary address that belongs to the connection that created it: one that was
+// requested with the capability temporary-queue or temporary-topic.
+func IsExclusive(name string) bool {
+	node := TemporaryOwner(name)
+	return node != "" && strings.HasPrefix(name[len(TemporaryPrefix)+len(node)+1:], exclusiveMarker)
+}
+
 // Temporaries implements the lifetime of temporary addresses (3.5.10 to 3.5.13). It tracks the addresses that this
 // router owns, and the local links to those of other routers. Each router tells an address's owner whether it has links
 // to it, and the owner tells those routers when the address is deleted. An interior router does both on behalf of its
@@ -66,7 +76,8 @@ const staleLinkTimeout = 10 * time.Second
 const lifetimePolicy amqp.Symbol = "lifetime-policy"
 
 // Create creates a temporary address for a link, given the address, dynamic-node-properties and capabilities of its
-// dynamic terminus. It returns the name and the properties for the attach response.
+// dynamic terminus. It returns the name and the properties for the attach response. An exclusive address exists until
+// Delete is called.
 func (t *Temporaries) Create(l endpoint.Link, address string, requested map[amqp.Symbol]any,
 	capabilities []amqp.Symbol) (name string, properties map[amqp.Symbol]any, err *amqp.Error) {
 	if address != "" {
@@ -81,9 +92,14 @@ func (t *Temporaries) Create(l endpoint.Link, address string, requested map[amqp
 						"delete-on-no-messages or delete-on-no-links-or-messages")
 		}
 	}
-	name = TemporaryPrefix + t.node + "/" + strings.ToLower(rand.Text())
+	name = TemporaryPrefix + t.node + "/"
+	topic := slices.Contains(capabilities, "temporary-topic")
+	if topic || slices.Contains(capabilities, "temporary-queue") {
+		name, policy = name+exclusiveMarker, amqp.CodeDeleteOnClose
+	}
+	name += strings.ToLower(rand.Text())
 	noLinks := policy == amqp.CodeDeleteOnNoLinks || policy == amqp.CodeDeleteOnNoLinksOrMessages
-	queue := t.fwd.newTempQueue(name, slices.Contains(capabilities, "temporary-topic"))
+	queue := t.fwd.newTempQueue(name, topic)
 	t.mu.Lock()
 	t.all[name] = &temporary{creator: l, queue: queue, noLinks: noLinks, links: map[endpoint.Link]struct{}{l: {}},
 		nodes: map[string]time.Time{}}
@@ -173,14 +189,26 @@ func (t *Temporaries) Detach(name string, l endpoint.Link) {
 		return
 	}
 	delete(x.links, l)
-	orphans := t.deleteLocked(name, x, l == x.creator && !x.noLinks)
+	orphans := t.deleteLocked(name, x, l == x.creator && !x.noLinks && !IsExclusive(name))
 	t.mu.Unlock()
 	detachDeleted(name, orphans)
 }
 
-// deleteLocked deletes an address if force is set or it has no links left. It returns the links that must be detached.
+// Delete deletes an address of this router, and detaches its links.
+func (t *Temporaries) Delete(name string) {
+	var orphans map[endpoint.Link]struct{}
+	t.mu.Lock()
+	if x := t.all[name]; x != nil {
+		orphans = t.deleteLocked(name, x, true)
+	}
+	t.mu.Unlock()
+	detachDeleted(name, orphans)
+}
+
+// deleteLocked deletes an address if force is set, or if it has no links left and no connection owns it. It returns the
+// links that must be detached.
 func (t *Temporaries) deleteLocked(name string, x *temporary, force bool) map[endpoint.Link]struct{} {
-	if !force && len(x.links)+len(x.nodes) > 0 {
+	if !force && (len(x.links)+len(x.nodes) > 0 || x.creator != nil && IsExclusive(name)) {
 		return nil
 	}
 	delete(t.all, name)
@@ -292,6 +320,9 @@ func (t *Temporaries) WithLinksTo(node string, f func(names []string)) {
 	f(names)
 }
 
+// IsQueue reports whether name is a temporary queue of this router.
+func (t *Temporaries) IsQueue(name string) bool { return t.queueOf(name) != nil }
+
 // queueOf returns the temporary queue of this node that has this name, or nil.
 func (t *Temporaries) queueOf(name string) *tempQueue {
 	t.mu.Lock()
@@ -324,11 +355,7 @@ func (t *Temporaries) detachLater(name string, l endpoint.Link) {
 
 // EdgeDeleted handles the deletion of an attached edge's address.
 func (t *Temporaries) EdgeDeleted(name string) {
-	t.mu.Lock()
-	if x := t.all[name]; x != nil {
-		t.deleteLocked(name, x, true)
-	}
-	t.mu.Unlock()
+	t.Delete(name)
 	t.RemoteDeleted(name)
 }
 

@@ -84,7 +84,7 @@ type queuedCopy struct {
 func (q *tempQueue) consumerLocked(d *Delivery) (best *SendQueue) {
 	least := 0
 	for _, o := range q.targets.Queues {
-		if o.Remote() || o.selector != nil && !o.selector.Match(d.headSections()) {
+		if o.Remote() || !o.selects(d) {
 			continue
 		}
 		if limit := o.Link.MaxMessageSize(); limit != 0 && uint64(d.size()) > limit {

@@ -29,6 +29,7 @@ func (p *peer) handleControl(from *inbound, c *control) bool {
 		clear(p.services)
 		p.clientAddresses = nil
 		clear(p.containers)
+		clear(p.clientIDs)
 	}
 	var arrived []wire.Digest
 	for id, connected := range c.Containers {
@@ -64,6 +65,7 @@ func (p *peer) handleControl(from *inbound, c *control) bool {
 	for _, id := range arrived {
 		p.peers.fwd.ContainerMoved(id)
 	}
+	p.peers.ClientIDs.handleControl(p, from, c)
 	p.handleAnycast(c)
 	p.handleTemporaries(c)
 	return true
@@ -214,6 +216,7 @@ func (p *peer) sourceClosed(in *inbound) {
 	p.source, p.clientAddresses = nil, nil
 	clear(p.services)
 	clear(p.containers)
+	clear(p.clientIDs)
 	clear(p.deletedUpdates)
 	p.mu.Unlock()
 	p.updateNeighbor()

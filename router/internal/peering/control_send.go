@@ -17,6 +17,8 @@ func (p *peer) resetControl(control *endpoint.Sender) {
 	if !p.removed {
 		p.control, p.sentFull = control, false
 		clear(p.containerUpdates)
+		clear(p.clientIDUpdates)
+		clear(p.probeUpdates)
 		clear(p.creditRequests)
 		clear(p.creditGrants)
 		for c := range p.peers.containers {
@@ -25,6 +27,7 @@ func (p *peer) resetControl(control *endpoint.Sender) {
 	}
 	p.mu.Unlock()
 	p.peers.containersMu.Unlock()
+	p.peers.ClientIDs.resend(p)
 	p.peers.fwd.Temporaries.WithLinksTo(p.cfg.Name, func(names []string) {
 		p.mu.Lock()
 		defer p.mu.Unlock()
@@ -102,7 +105,7 @@ func (p *peer) sendMesh(l mesh.Link, x *mesh.Message) {
 // flushLocked sends the pending updates and packets while the links have credit.
 func (p *peer) flushLocked(b *endpoint.Batch) {
 	for p.control != nil && p.hasUpdatesLocked() {
-		c := &control{Full: !p.sentFull}
+		c := &control{Full: !p.sentFull, ResetClientIDs: p.resetClientIDs}
 		if !p.sentFull || p.servesDirty {
 			c.Serve = p.peers.served()
 		}
@@ -110,6 +113,7 @@ func (p *peer) flushLocked(b *endpoint.Batch) {
 			c.ClientAddresses = p.peers.clientAddresses()
 		}
 		c.Containers = wire.Chunk(p.containerUpdates)
+		c.ClientIDs, c.Probes = wire.Chunk(p.clientIDUpdates), wire.Chunk(p.probeUpdates)
 		c.Linked, c.Deleted = wire.Chunk(p.linkedUpdates), wire.Chunk(p.deletedUpdates)
 		c.CreditRequests, c.CreditGrants = wire.Chunk(p.creditRequests), wire.Chunk(p.creditGrants)
 		c.Mesh = meshBatch(p.meshMessages)
@@ -118,19 +122,22 @@ func (p *peer) flushLocked(b *endpoint.Batch) {
 			break
 		}
 		wire.DeleteChunk(p.containerUpdates, c.Containers)
+		wire.DeleteChunk(p.clientIDUpdates, c.ClientIDs)
+		wire.DeleteChunk(p.probeUpdates, c.Probes)
 		p.meshMessages = p.meshMessages[len(c.Mesh):]
 		wire.DeleteChunk(p.linkedUpdates, c.Linked)
 		wire.DeleteChunk(p.deletedUpdates, c.Deleted)
 		wire.DeleteChunk(p.creditRequests, c.CreditRequests)
 		wire.DeleteChunk(p.creditGrants, c.CreditGrants)
-		p.sentFull, p.servesDirty, p.addressesDirty = true, false, false
+		p.sentFull, p.servesDirty, p.addressesDirty, p.resetClientIDs = true, false, false, false
 	}
 	p.packets.Flush(p.peers.local, b)
 }
 
 func (p *peer) hasUpdatesLocked() bool {
 	return !p.sentFull || p.servesDirty || p.addressesDirty || len(p.containerUpdates) > 0 || len(p.linkedUpdates) > 0 ||
-		len(p.deletedUpdates) > 0 || len(p.creditRequests) > 0 || len(p.creditGrants) > 0 || len(p.meshMessages) > 0
+		len(p.deletedUpdates) > 0 || len(p.creditRequests) > 0 || len(p.creditGrants) > 0 || len(p.meshMessages) > 0 ||
+		len(p.clientIDUpdates) > 0 || len(p.probeUpdates) > 0 || p.resetClientIDs
 }
 
 // sendPacket queues a waypoint packet. header is nil or a wire.PacketHeader.

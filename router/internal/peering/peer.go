@@ -40,6 +40,9 @@ type peer struct {
 	servesDirty      bool                             // control.Serve must be sent
 	addressesDirty   bool                             // control.ClientAddresses must be sent
 	containerUpdates map[wire.Digest]bool             // unsent control.Containers
+	resetClientIDs   bool                             // control.ResetClientIDs must be sent
+	clientIDUpdates  map[ClientID]int64               // unsent control.ClientIDs
+	probeUpdates     map[ClientID]bool                // unsent control.Probes
 	linkedUpdates    map[string]bool                  // unsent control.Linked
 	deletedUpdates   map[string]bool                  // unsent control.Deleted
 	creditRequests   map[string]anycast.CreditRequest // unsent, by address
@@ -54,12 +57,14 @@ type peer struct {
 	source          *inbound                 // the newest one that has sent the full state, which the fields below hold
 	services        map[string]uint64        // advertised address -> term
 	containers      map[wire.Digest]struct{} // its clients' containers
+	clientIDs       map[ClientID]int64       // the times of its claims
 	clientAddresses map[string]string        // by scheme
 }
 
 func newPeer(m *Peers, p Peer) *peer {
 	return &peer{peers: m, cfg: p, wake: syncutil.NewSignal(), addedAt: time.Now(),
 		containerUpdates: map[wire.Digest]bool{}, linkedUpdates: map[string]bool{},
+		clientIDUpdates: map[ClientID]int64{}, probeUpdates: map[ClientID]bool{}, clientIDs: map[ClientID]int64{},
 		deletedUpdates: map[string]bool{}, creditRequests: map[string]anycast.CreditRequest{},
 		creditGrants: map[string]int{}, containers: map[wire.Digest]struct{}{}, services: map[string]uint64{}}
 }

@@ -29,6 +29,12 @@ type control struct {
 	Containers     map[wire.Digest]bool             `json:"containers,omitempty"`
 	CreditRequests map[string]anycast.CreditRequest `json:"credit_requests,omitempty"` // by anycast address
 	CreditGrants   map[string]int                   `json:"credit_grants,omitempty"`   // by anycast address
+	// ClientIDs holds the times of the sender's claims, or 0 for a released one.
+	ClientIDs map[ClientID]int64 `json:"client_ids,omitempty"`
+	// ResetClientIDs withdraws the sender's earlier claims.
+	ResetClientIDs bool `json:"reset_client_ids,omitempty"`
+	// Probes holds the receiver's client IDs for which a connection to the sender is waiting.
+	Probes map[ClientID]bool `json:"probes,omitempty"`
 	// ClientAddresses is the sender's Config.ClientAddresses, or nil if unchanged.
 	ClientAddresses map[string]string `json:"client_addresses"`
 	// Mesh holds messages of the routing protocol, between neighbors only.
@@ -77,6 +83,9 @@ type Edges interface {
 // Peers is the set of the other interior routers, whether neighbors or not. It implements forward.Peers,
 // forward.Upstream, anycast.Peers and the interior network of package edgeserver.
 type Peers struct {
+	// ClientIDs keeps client IDs unique.
+	ClientIDs *ClientIDs
+
 	cfg     Config
 	local   *wire.Local
 	fwd     *forward.Forwarder
@@ -107,6 +116,7 @@ type Peers struct {
 func New(cfg Config) *Peers {
 	m := &Peers{cfg: cfg, local: cfg.Local, fwd: cfg.Forwarder, duplicateTimeout: wire.DuplicateNameTimeout, serves: map[string]uint64{}}
 	m.containers = map[wire.Digest]int{}
+	m.ClientIDs = &ClientIDs{peers: m, local: map[ClientID]claim{}}
 	known := map[string]*peer{}
 	for _, p := range cfg.Peers {
 		known[p.Name] = newPeer(m, p)

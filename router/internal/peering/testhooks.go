@@ -141,3 +141,11 @@ func (out *outbound) TestingCost() uint32 { return out.cost }
 
 // TestingStreamLinks returns the number of links for large messages.
 func (out *outbound) TestingStreamLinks() int { return out.streams.TestingLen() }
+
+// HasClientID reports whether another router is known to have a connection with the ID.
+func (h TestHooks) HasClientID(node string, id ClientID) bool {
+	p := h.m.find(node)
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.clientIDs[id] != 0
+}

@@ -58,6 +58,12 @@ func (ps *Peers) needsGrant(dialed bool) bool { return !dialed || ps.local.Guard
 
 // GrantsChanged disconnects the neighbors that are no longer admitted, and applies the new grants to the routes.
 func (ps *Peers) GrantsChanged() {
+	if !ps.local.Guard.TrustsAll() {
+		for _, p := range ps.all() {
+			ps.ClientIDs.resend(p)
+			p.update(func() {})
+		}
+	}
 	ps.tunnels.Evict(func(name string, dialed bool) bool {
 		return ps.needsGrant(dialed) && ps.local.Guard.Admit(name, true) != nil
 	})

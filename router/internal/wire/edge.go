@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -126,13 +127,34 @@ func ParseDedupKey(b []byte) (*store.DedupKey, bool) {
 		Window: store.DedupWindow{Millis: binary.BigEndian.Uint64(b[32:]), Messages: binary.BigEndian.Uint64(b[40:])}}, true
 }
 
-// AppendPublishTag appends the delivery tag of an edge's publish: its number and the address type that it expects.
-func AppendPublishTag(b []byte, number uint64, expects store.AddressType) []byte {
-	return append(binary.AppendUvarint(b, number), byte(expects))
+// PublishTag is the content of the delivery tag of an edge's publish.
+type PublishTag struct {
+	Number  uint64
+	Client  selector.ClientHash
+	Expects store.AddressType
+	Taken   bool // a subscriber at the edge has taken the message
 }
 
-// TagTaken ends an edge's delivery tag if a subscriber at the edge has taken the message.
-const TagTaken = 1
+// PublishTagSize is the size of an encoded PublishTag.
+const PublishTagSize = 18
+
+// Append appends the encoded tag.
+func (t PublishTag) Append(b []byte) []byte {
+	b = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(b, t.Number), uint64(t.Client))
+	if t.Taken {
+		return append(b, byte(t.Expects), 1)
+	}
+	return append(b, byte(t.Expects), 0)
+}
+
+// ParsePublishTag decodes the result of PublishTag.Append.
+func ParsePublishTag(b []byte) (t PublishTag, ok bool) {
+	if len(b) != PublishTagSize {
+		return t, false
+	}
+	return PublishTag{Number: binary.BigEndian.Uint64(b), Client: selector.ClientHash(binary.BigEndian.Uint64(b[8:])),
+		Expects: store.AddressType(b[16]), Taken: b[17] != 0}, true
+}
 
 // StateBuffered is the outcome between nodes of a message that is accepted but that no subscriber has taken.
 var StateBuffered amqp.DeliveryState = amqp.Rejected{Error: &amqp.Error{Condition: conditionBuffered}}

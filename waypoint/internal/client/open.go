@@ -63,6 +63,9 @@ func (s *subscription) openLink(ctx context.Context) error {
 			Capabilities: src.Capabilities,
 		}
 	}
+	if _, noLocal := selector.FindNoLocal(src.Filter); noLocal {
+		expression, hasSelector = selector.Exclude(selector.HashClient(s.req.Owner, s.req.ContainerID), expression), true
+	}
 	req := &pb.OpenRequest{
 		Identity: s.identity(), Address: src.Address, Selector: expression, KeepSelector: !hasSelector && s.options.name != "",
 		Terminus: &pb.Terminus{Durable: uint32(src.Durable), ExpiryPolicy: string(src.ExpiryPolicy), Timeout: src.Timeout,

@@ -34,9 +34,9 @@ type refusedSelection struct {
 }
 
 // check is the store.Admission.Check of the address.
-func (s refusedSelectors) check(head *amqp.Sections) *amqp.Error {
+func (s refusedSelectors) check(client selector.ClientHash, head *amqp.Sections) *amqp.Error {
 	for _, x := range s {
-		if x.selector.Match(head) {
+		if x.selector.MatchFrom(client, head) {
 			return x.err
 		}
 	}

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -47,6 +48,7 @@ type entry struct {
 	upload    uint64        // ID of the upload that holds the tail of a large message, or 0
 	tailSize  uint64
 	key       *model.DedupKey
+	client    selector.ClientHash
 	toQueue   bool   // the address must be a queue
 	noLease   bool   // see rpc.PublishItem.NoLease
 	targetSub uint64 // see store.Publish.TargetSub
@@ -56,7 +58,7 @@ type entry struct {
 func newEntry(p *store.Publish, noLease bool) entry {
 	return entry{
 		address: p.Address, payload: p.Payload, receipt: p.Receipt, since: time.Now(),
-		key: p.Key, toQueue: p.Type == store.QueueType, noLease: noLease, targetSub: p.TargetSub, cancel: p.Cancel,
+		key: p.Key, client: p.Client, toQueue: p.Type == store.QueueType, noLease: noLease, targetSub: p.TargetSub, cancel: p.Cancel,
 	}
 }
 
@@ -65,7 +67,7 @@ func (e *entry) item() rpc.PublishItem {
 	_, isPart := e.receipt.(partReceipt)
 	return rpc.PublishItem{
 		ToQueue: e.toQueue, NoLease: e.noLease, Transaction: isPart, Address: e.address, Payload: e.payload,
-		Upload: e.upload, TailSize: e.tailSize, Key: e.key, TargetSub: e.targetSub,
+		Upload: e.upload, TailSize: e.tailSize, Key: e.key, Client: e.client, TargetSub: e.targetSub,
 	}
 }
 

@@ -396,7 +396,7 @@ func TestRefusingTopics(t *testing.T) {
 			Refusal: &pb.Refusal{Subscription: "s"}}}})
 		send(&pb.TopicStatus{Cleared: []string{"b"}})
 		synctest.Wait()
-		if a := w.client.Admit("a"); a.Kind != store.Durable || a.Check == nil || a.Check(new(amqp.Sections)) == nil {
+		if a := w.client.Admit("a"); a.Kind != store.Durable || a.Check == nil || a.Check(0, new(amqp.Sections)) == nil {
 			t.Fatalf("%+v", a)
 		}
 		send(&pb.SelectorStatus{Address: "a"})

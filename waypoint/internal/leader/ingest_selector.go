@@ -46,7 +46,7 @@ func (in *ingest) appendSelected(into []*batchTopic, p *publish) []*batchTopic {
 		if t.selector == nil {
 			t.selector = in.selectorOf(t)
 		}
-		if s := t.selector; err != nil || s.parsed == nil || p.item.TargetSub != 0 || s.parsed.Match(&head) {
+		if s := t.selector; err != nil || s.parsed == nil || p.item.TargetSub != 0 || s.parsed.MatchFrom(p.item.Client, &head) {
 			into = append(into, t)
 		} else {
 			s.unmatched++

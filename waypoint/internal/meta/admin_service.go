@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -35,6 +36,10 @@ func (as *adminService) create(q *request, in *pb.CreateSubscriptionRequest) {
 	}
 	if in.Name == "" {
 		q.fail(rpc.Errorf(amqp.ErrCondInvalidField, "the subscription has no name"))
+		return
+	}
+	if err := selector.CheckNoExclusion(in.Selector); err != nil {
+		q.fail(rpc.Errorf(err.Condition, "%s", err.Description))
 		return
 	}
 	if err := checkSubscription(i, in.Address, in.Selector, terminus); err != nil {

@@ -6,6 +6,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/waypoint/internal/codec"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -73,11 +74,16 @@ func newFramed(field protowire.Number) framed {
 
 func (m *PublishBatch) appendTo(b []byte) []byte {
 	b = appendUint(b, uint64(len(m.Items)))
+	var client selector.ClientHash
 	for i := range m.Items {
 		v := &m.Items[i]
 		b = appendUint(b, v.StreamSeq)
 		b = append(b, flag(v.Canceled, 1)|flag(v.ToQueue, 2)|flag(v.TargetSub != 0, 4)|flag(v.Key != nil, 8)|
-			flag(v.NoLease, 16)|flag(v.Transaction, 128))
+			flag(v.NoLease, 16)|flag(v.Client != client, 64)|flag(v.Transaction, 128))
+		if v.Client != client {
+			client = v.Client
+			b = appendUint(b, uint64(client))
+		}
 		if v.TargetSub != 0 {
 			b = appendUint(b, v.TargetSub)
 		}
@@ -93,12 +99,17 @@ func (m *PublishBatch) appendTo(b []byte) []byte {
 
 func (m *PublishBatch) decode(r *reader) {
 	m.Items = makeList[PublishItem](r, 6)
+	var client selector.ClientHash
 	for i := range m.Items {
 		v := &m.Items[i]
 		v.StreamSeq = r.Uint()
 		flags := r.Byte()
 		v.Canceled, v.ToQueue, v.NoLease = flags&1 != 0, flags&2 != 0, flags&16 != 0
 		v.Transaction = flags&128 != 0
+		if flags&64 != 0 {
+			client = selector.ClientHash(r.Uint())
+		}
+		v.Client = client
 		if flags&4 != 0 {
 			v.TargetSub = r.Uint()
 		}

@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"strconv"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -60,6 +61,8 @@ type PublishItem struct {
 	// TargetSub restricts the message to one subscription; 0 means all. If that subscription is gone, the message goes to
 	// the address's queue, or is refused.
 	TargetSub uint64
+	// Client identifies the publisher. It is sent only if it differs from that of the previous item.
+	Client selector.ClientHash
 	// Key identifies the message for deduplication. It may be nil.
 	Key *model.DedupKey
 }

@@ -28,8 +28,8 @@ func framedSamples() []Message {
 		&PublishBatch{Items: []PublishItem{
 			{StreamSeq: 1, Address: "a", Payload: []byte("p"), TargetSub: 7},
 			{StreamSeq: 2, Canceled: true},
-			{StreamSeq: 3, Address: "a", Payload: []byte("p"), Upload: 4, TailSize: 5},
-			{StreamSeq: 4, Address: "a", Payload: []byte("p"), ToQueue: true, Key: key},
+			{StreamSeq: 3, Address: "a", Payload: []byte("p"), Upload: 4, TailSize: 5, Client: 1 << 63},
+			{StreamSeq: 4, Address: "a", Payload: []byte("p"), ToQueue: true, Key: key, Client: 1 << 63},
 			{StreamSeq: 5, Address: "a", Payload: []byte("p"), NoLease: true},
 		}},
 		&PublishAck{Through: 9, Exceptions: []PublishException{{7, refusal}, {8, nil}, {9, new(pb.Refusal)}}},

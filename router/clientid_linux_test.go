@@ -1,0 +1,43 @@
+package router
+
+import (
+	"net"
+	"testing"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/posthouse/posthouse/waypoint/auth"
+)
+
+// A connection whose host has silently gone does not keep its client ID until the idle timeout.
+func TestClientIDOfUnreachableClientIsFreed(t *testing.T) {
+	mostlyWaits(t)
+	noIdleTimeout := func(c *Config) { c.IdleTimeout = 10 * testTimeout }
+	routers := start(t, noIdleTimeout, noIdleTimeout)
+	for _, id := range []string{"a", "b"} {
+		w := connectJMS(t, routers[0], "", id)
+		awaitClaim(t, routers[1], "a", auth.Anonymous, id)
+		socket, err := w.nc.(*net.TCPConn).SyscallConn()
+		if err != nil {
+			t.Fatal(err)
+		}
+		dropAll := &unix.SockFprog{Len: 1, Filter: &unix.SockFilter{Code: unix.BPF_RET | unix.BPF_K}}
+		_ = socket.Control(func(fd uintptr) {
+			err = unix.SetsockoptSockFprog(int(fd), unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, dropAll)
+		})
+		if err != nil {
+			t.Skipf("cannot drop packets: %v", err)
+		}
+	}
+	retries := []*rawConn{dialJMS(t, routers[0], "", "a", nil), dialJMS(t, routers[1], "", "b", nil)}
+	for i, r := range routers {
+		// On a busy machine the first attempt can time out before the probe does.
+		eventually(t, "the client is admitted at "+r.cfg.Node, func() bool {
+			ok := admitted(retries[i])
+			if !ok {
+				retries[i] = dialJMS(t, r, "", r.cfg.Node, nil)
+			}
+			return ok
+		})
+	}
+}

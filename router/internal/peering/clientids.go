@@ -1,0 +1,181 @@
+package peering
+
+import (
+	"context"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/router/internal/wire"
+)
+
+// ClientID identifies a container that wants only one connection. It is the digest of the container-id, a slash and the
+// user, so the IDs of different users never conflict.
+type ClientID string
+
+// NewClientID returns the ID of a user's container.
+func NewClientID(user, container string) ClientID {
+	digest, _ := wire.DigestOf(container).MarshalText()
+	return ClientID(string(digest) + "/" + user)
+}
+
+func (id ClientID) user() string {
+	_, user, _ := strings.Cut(string(id), "/")
+	return user
+}
+
+// Holder is the connection that has a client ID. Its methods must not block.
+type Holder interface {
+	// Probe ends the connection soon if its client is unreachable.
+	Probe()
+	// Displace closes the connection, because a later one has its ID.
+	Displace()
+}
+
+// ClientIDs gives each client ID to one connection among the routers that are in contact.
+//
+// A router grants an ID from its own knowledge and then announces the claim, so connecting needs neither a round trip
+// nor a quorum. Two routers can therefore grant one ID, at the same moment or during a partition. Each claim has a
+// time, and a router that learns of a later claim closes its own connection. Both routers compare the same two values,
+// so exactly one connection remains whatever their clocks say. The later one is preferred because the earlier one has
+// usually been abandoned by a client that failed over.
+type ClientIDs struct {
+	peers *Peers
+
+	mu    sync.Mutex // taken before a peer's lock
+	local map[ClientID]claim
+}
+
+type claim struct {
+	holder Holder
+	time   int64 // Unix microseconds; positive
+}
+
+// Acquire gives id to h and reports whether it succeeded. If another connection has the ID, Acquire has that one probed
+// and waits until it ends or ctx is done.
+func (c *ClientIDs) Acquire(ctx context.Context, id ClientID, h Holder) bool {
+	for attempt := 0; !c.grant(id, h, false); attempt++ {
+		if attempt == 0 {
+			c.probe(id)
+			c.peers.broadcast(func(p *peer) {
+				if p.clientIDs[id] != 0 {
+					p.probeUpdates[id] = true
+				}
+			})
+		}
+		select {
+		case <-ctx.Done():
+			return false
+		case <-time.After(time.Millisecond << min(attempt, 7)):
+		}
+	}
+	return true
+}
+
+// Seize gives id to h, and displaces any connection that has it.
+func (c *ClientIDs) Seize(id ClientID, h Holder) { c.grant(id, h, true) }
+
+// grant gives id to h if it is free or force is set.
+func (c *ClientIDs) grant(id ClientID, h Holder, force bool) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	old := c.local[id]
+	latest := old.time
+	for _, p := range c.peers.all() {
+		p.mu.Lock()
+		latest = max(latest, p.clientIDs[id])
+		p.mu.Unlock()
+	}
+	if latest != 0 && !force {
+		return false
+	}
+	if old.holder != nil {
+		old.holder.Displace()
+	}
+	now := max(time.Now().UnixMicro(), latest+1)
+	c.local[id] = claim{h, now}
+	c.peers.broadcast(func(p *peer) { p.announceLocked(id, now) })
+	return true
+}
+
+// Release frees id, unless h has been displaced.
+func (c *ClientIDs) Release(id ClientID, h Holder) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.local[id].holder == h {
+		c.releaseLocked(id)
+	}
+}
+
+func (c *ClientIDs) releaseLocked(id ClientID) {
+	delete(c.local, id)
+	c.peers.broadcast(func(p *peer) { p.announceLocked(id, 0) })
+}
+
+func (c *ClientIDs) probe(id ClientID) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if h := c.local[id].holder; h != nil {
+		h.Probe()
+	}
+}
+
+// announceLocked queues a claim or a release, unless the peer may not know of its user.
+func (p *peer) announceLocked(id ClientID, time int64) {
+	if p.peers.local.Guard.Grant(p.cfg.Name).AllowsUser(id.user()) {
+		p.clientIDUpdates[id] = time
+	}
+}
+
+// resend replaces the claims that a peer has, for a new control link or after the grants have changed.
+func (c *ClientIDs) resend(p *peer) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	clear(p.clientIDUpdates)
+	p.resetClientIDs = true
+	for id, x := range c.local {
+		p.announceLocked(id, x.time)
+	}
+}
+
+// handleControl applies the claims and probes in a control message from a peer's inbound connection. It ignores those
+// for users that the peer is not granted (G13).
+func (c *ClientIDs) handleControl(p *peer, from *inbound, m *control) {
+	if len(m.ClientIDs) == 0 && len(m.Probes) == 0 && !m.ResetClientIDs {
+		return
+	}
+	grant := c.peers.local.Guard.Grant(p.cfg.Name)
+	for id := range m.Probes {
+		if grant.AllowsUser(id.user()) {
+			c.probe(id)
+		}
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	var lost []ClientID
+	p.mu.Lock()
+	if p.source != from {
+		p.mu.Unlock()
+		return
+	}
+	if m.ResetClientIDs {
+		clear(p.clientIDs)
+	}
+	for id, theirs := range m.ClientIDs {
+		if theirs <= 0 || !grant.AllowsUser(id.user()) {
+			delete(p.clientIDs, id)
+			continue
+		}
+		p.clientIDs[id] = theirs
+		if ours, held := c.local[id]; held && (theirs > ours.time || theirs == ours.time && p.cfg.Name > c.peers.local.Node) {
+			lost = append(lost, id)
+		}
+	}
+	p.mu.Unlock()
+	for _, id := range lost {
+		c.local[id].holder.Displace()
+		c.releaseLocked(id)
+	}
+}

@@ -1,0 +1,115 @@
+package router
+
+import (
+	"errors"
+	"testing"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/router/amqp"
+)
+
+// createTemporary attaches the link with which Qpid JMS creates a temporary destination, and returns the address.
+func createTemporary(w *rawConn, handle uint32, capability amqp.Symbol) string {
+	w.t.Helper()
+	w.write(&amqp.Attach{Name: "creator", Handle: handle, Role: amqp.RoleSender, Source: &amqp.Source{},
+		InitialDeliveryCount: amqp.Some(uint32(0)), Target: &amqp.Target{
+			Dynamic: true, ExpiryPolicy: amqp.ExpireLinkDetach, Capabilities: []amqp.Symbol{capability},
+			DynamicNodeProperties: map[amqp.Symbol]any{"lifetime-policy": amqp.Described{Descriptor: amqp.CodeDeleteOnClose, Value: []any{}}},
+		}})
+	a, _ := next[*amqp.Attach](w)
+	if a.Target == nil {
+		return ""
+	}
+	return a.Target.Address
+}
+
+// attachConsumer attaches a receiver with credit, and returns the source of the response.
+func attachConsumer(w *rawConn, handle uint32, source *amqp.Source) *amqp.Source {
+	w.t.Helper()
+	w.write(&amqp.Attach{Name: string(rune('a' + handle)), Handle: handle, Role: amqp.RoleReceiver, Source: source, Target: &amqp.Target{}})
+	a, _ := next[*amqp.Attach](w)
+	w.write(&amqp.Flow{IncomingWindow: 2047, OutgoingWindow: 1 << 30, NextOutgoingID: w.id, Handle: amqp.Some(handle),
+		DeliveryCount: amqp.Some(uint32(0)), LinkCredit: amqp.Some(uint32(1000))})
+	return a.Source
+}
+
+func detachLink(w *rawConn, handle uint32, closed bool) *amqp.Error {
+	w.t.Helper()
+	w.write(&amqp.Detach{Handle: handle, Closed: closed})
+	d, _ := next[*amqp.Detach](w)
+	return d.Error
+}
+
+func TestOnlyItsConnectionReceivesFromTemporaryDestination(t *testing.T) {
+	routers := start(t, plain, plain)
+	routers = append(routers, startEdge(t, "edge", newCutter(), routers[1]))
+	for _, capability := range []amqp.Symbol{capabilityTemporaryQueue, capabilityTemporaryTopic} {
+		for _, home := range []*Router{routers[0], routers[2]} {
+			w := connectJMS(t, home, "", string(capability)+home.cfg.Node)
+			address := createTemporary(w, 0, capability)
+			attachConsumer(w, 1, &amqp.Source{Address: address, Capabilities: []amqp.Symbol{capability}})
+			for _, r := range routers {
+				var e *goamqp.Error
+				if _, err := session(t, r).NewReceiver(background(t), address, nil); !errors.As(err, &e) ||
+					e.Condition != goamqp.ErrCondResourceLocked {
+					t.Fatalf("another connection's receiver at %s got %v, want amqp:resource-locked", r.cfg.Node, err)
+				}
+				s := sender(t, r, address, nil)
+				eventually(t, "the edge is known", func() bool { return is[*goamqp.StateAccepted](send(t, s, "x")) })
+				next[*amqp.Transfer](w)
+			}
+		}
+	}
+}
+
+func TestTemporaryDestinationLifetime(t *testing.T) {
+	r := start(t, func(c *Config) { c.MaxLinks = 5 })[0]
+	exists := r.fwd.Temporaries.Exists
+	w := connectJMS(t, r, "", "app")
+
+	address := createTemporary(w, 0, capabilityTemporaryQueue)
+	if err := detachLink(w, 0, true); err != nil || exists(address) {
+		t.Fatalf("after a closing detach: error %v, exists %t", err, exists(address))
+	}
+
+	address = createTemporary(w, 0, capabilityTemporaryQueue)
+	if err := detachLink(w, 0, false); err != nil || !exists(address) {
+		t.Fatalf("after a non-closing detach: error %v, exists %t", err, exists(address))
+	}
+	s := sender(t, r, address, nil)
+	send(t, s, "buffered")
+	s.Close(background(t))
+	attachConsumer(w, 1, &amqp.Source{Address: address})
+	next[*amqp.Transfer](w)
+	closeCreator := func() *amqp.Error {
+		w.write(&amqp.Attach{Name: "creator", Role: amqp.RoleSender, Target: &amqp.Target{Address: address},
+			InitialDeliveryCount: amqp.Some(uint32(0))})
+		return detachLink(w, 0, true)
+	}
+	if err := closeCreator(); err == nil || err.Condition != amqp.ErrCondResourceLocked || !exists(address) {
+		t.Fatalf("deletion while in use: error %v, exists %t", err, exists(address))
+	}
+	if detachLink(w, 1, true); !exists(address) {
+		t.Fatal("the address ended with its last link")
+	}
+	if err := closeCreator(); err != nil || exists(address) {
+		t.Fatalf("deletion by the reattached link: error %v, exists %t", err, exists(address))
+	}
+
+	// Addresses without links count against the limit, outlive their session, and end with the connection.
+	var all []string
+	for range r.cfg.MaxLinks - 1 {
+		all = append(all, createTemporary(w, 0, capabilityTemporaryTopic))
+		detachLink(w, 0, false)
+	}
+	if createTemporary(w, 0, capabilityTemporaryTopic) != "" {
+		t.Error("an address was created beyond the limit")
+	}
+	w.write(&amqp.End{})
+	if next[*amqp.End](w); all[3] == "" || !exists(all[3]) {
+		t.Errorf("address %q did not outlive its session", all[3])
+	}
+	w.nc.Close()
+	eventually(t, "all is released", func() bool { return len(r.fwd.Testing().Temporaries()) == 0 && r.limits.links.used.Load() == 0 })
+}
