@@ -11,18 +11,25 @@ import (
 // therefore served by the store like durable subscribers, and get no direct copies. When a policy turns a topic into a
 // queue or the reverse, the existing receivers are detached, so that their clients attach again as the right kind.
 
-// attachQueue joins a receiver to the queue at its address. direct is the topic receiver that the link has been until
-// now, or nil for a new link.
+// attachQueue joins a receiver to the queue at its address, or lets it browse the queue if its distribution-mode is copy.
+// direct is the topic receiver that the link has been until now, or nil for a new link.
 func (h *clientConn) attachQueue(l *endpoint.Sender, remote *amqp.Attach, direct *consumer) *amqp.Error {
-	if err := checkCompeting(remote.Source); err != nil {
+	// An edge treats an anycast address like a queue, but it stores nothing that could be browsed.
+	browse := remote.Source.DistributionMode == amqp.DistributionCopy &&
+		(h.router.uplink == nil || !h.router.uplink.IsAnycast(remote.Source.Address))
+	if err := checkCompeting(remote.Source); err != nil && !browse {
 		return err
 	}
 	source, _, err := directSource(remote.Source)
 	if err != nil {
 		return err
 	}
-	source.DistributionMode = amqp.DistributionMove
 	d := h.newDurable(l, remote)
+	if d.request.Browse = browse; browse {
+		d.presettle = remote.SndSettleMode != amqp.SenderUnsettled // outcomes have no effect
+	} else {
+		source.DistributionMode = amqp.DistributionMove
+	}
 	d.queue, d.direct = true, direct
 	h.claimName(l)
 	d.request.Queue, d.request.Source, d.request.Unsettled = true, source, nil

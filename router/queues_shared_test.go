@@ -92,7 +92,6 @@ func TestPlainReceiverConsumesFromQueue(t *testing.T) {
 	eventually(t, "the presettled delivery is acknowledged",
 		func() bool { return sub.get(func() string { return fmt.Sprint(sub.outcomes) }) == "[1 amqp.Accepted]" })
 	for name, o := range map[string]goamqp.ReceiverOptions{
-		"browsing": {SourceDistributionMode: goamqp.SourceDistributionModeCopy},
 		"a filter": {Filters: []goamqp.LinkFilter{goamqp.NewSelectorFilter("x = 1")}},
 	} {
 		_, err := receiverOf(t, r, &o)

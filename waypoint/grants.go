@@ -61,6 +61,8 @@ func (w *Waypoint) checkRequest(from string, m proto.Message) error {
 		}
 	case *pb.OpenQueueRequest:
 		err = guard.Router(from).Check(auth.Create, m.Address)
+	case *pb.BrowseRequest:
+		err = guard.Router(from).Check(auth.Receive, m.Address)
 	case *pb.ReportDetachRequest:
 		err = w.checkSubscription(from, m.Sub)
 	case *pb.AckLossRequest:

@@ -15,6 +15,8 @@ type SubscribeRequest struct {
 	Lookup bool
 	// Queue is set for an ordinary receiver on a queue. It shares the queue's subscription and leaves no state behind.
 	Queue bool
+	// Browse, with Queue, is set for a link that reads the messages that match its selector without consuming them.
+	Browse bool
 	// Shared is set for a link that competes with others for the messages of its subscription. LinkName then counts only
 	// up to its first "|". Volatile is set if that subscription ends with its last link.
 	Shared, Volatile bool

@@ -407,3 +407,15 @@ func TestG13ManyUsersReachAnEdge(t *testing.T) {
 	user := addUser(t, c, "site-large", admin.CreateRoleRequest{}, roles...)
 	connect(t, c.Named("edge"), user)
 }
+
+func TestG13BrowsingNeedsOnlyReceive(t *testing.T) {
+	atEachKindOfNode(t, func(t *testing.T, c *proc.Cluster, n *proc.Node) {
+		site, queue, alice := []string{"site/#"}, unique("site/browsed"), connect(t, c.Nodes[0], "alice")
+		must(0, errors.Join(createQueue(alice, queue), alice.send(queue, text("hello"))))(t)
+		browser := &goamqp.ReceiverOptions{SourceDistributionMode: goamqp.SourceDistributionModeCopy, SourceCapabilities: []string{"queue"}}
+		sender := connect(t, n, addUser(t, c, "site-sender", admin.CreateRoleRequest{Send: site}))
+		wantUnauthorized(t, "browse as a sender", errorOf(sender.receiver(queue, browser)))
+		reader := connect(t, n, addUser(t, c, "site-reader", admin.CreateRoleRequest{Receive: site}))
+		receive(t, must(reader.receiver(queue, browser))(t))
+	})
+}

@@ -163,6 +163,10 @@ func (u *Uplink) sendEnded(id wire.Digest, e store.EndEvent) {
 
 // detached handles the end of the link to the interior router.
 func (sub *subscription) detached(d endpoint.Detached) {
+	if d.Lost && sub.request.Browse && !sub.isEnding() { // another link would start at the first message again
+		d = endpoint.Detached{Err: amqp.Errorf(amqp.ErrCondDetachForced, "the edge has lost its interior router; browse again")}
+		sub.end(d)
+	}
 	sub.mu.Lock()
 	sub.link, sub.conn = nil, nil
 	sub.creditLocked()

@@ -230,6 +230,11 @@ func (r *route) checkAdmitted(d *Delivery, admission store.Admission) store.Admi
 			return store.Admission{Kind: store.Reject, Err: err}
 		}
 	}
+	if d.delay != (amqp.Delay{}) && admission.Kind != store.Reject {
+		if err := r.planCopies(d, admission); err != nil {
+			return store.Admission{Kind: store.Reject, Err: err}
+		}
+	}
 	return admission
 }
 
@@ -237,12 +242,6 @@ func (r *route) checkAdmitted(d *Delivery, admission store.Admission) store.Admi
 func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) {
 	p := r.p
 	admission = r.checkAdmitted(d, admission)
-	if d.delay != (amqp.Delay{}) && admission.Kind != store.Reject {
-		if err := r.planCopies(d, admission); err != nil {
-			d.abort(rejected, err, b)
-			return
-		}
-	}
 	switch {
 	case admission.Kind == store.Reject:
 		p.noteRejection() // before the outcome returns its credit

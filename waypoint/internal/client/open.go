@@ -22,6 +22,9 @@ func (c *Client) Subscribe(req store.SubscribeRequest, consumer store.Consumer) 
 		source = *req.Source
 	}
 	req.Source = &source
+	if req.Browse {
+		return c.browse(req, consumer)
+	}
 	s := &subscription{client: c, req: req, consumer: consumer, avgSize: initialAvgSize, unacked: map[uint64]*delivery{}}
 	if !c.spawn(s.open) {
 		s.phase = finished // the client is closed, so the consumer is never called

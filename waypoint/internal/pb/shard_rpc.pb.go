@@ -1322,6 +1322,258 @@ func (x *DryRunResult) GetCauses() map[string]*Amount {
 	return nil
 }
 
+// BrowseRequest reads a page of a queue's messages for a client that browses it, or a chunk of a large one.
+type BrowseRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Sub   uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
+	// address is that of the queue. The request fails unless sub is that queue.
+	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
+	// from is the first position to read, and count the most messages to return.
+	From  uint64 `protobuf:"varint,3,opt,name=from,proto3" json:"from,omitempty"`
+	Count uint32 `protobuf:"varint,4,opt,name=count,proto3" json:"count,omitempty"`
+	// tail asks for the tail of message from instead, starting at offset.
+	Tail          bool   `protobuf:"varint,5,opt,name=tail,proto3" json:"tail,omitempty"`
+	Offset        uint64 `protobuf:"varint,6,opt,name=offset,proto3" json:"offset,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BrowseRequest) Reset() {
+	*x = BrowseRequest{}
+	mi := &file_shard_rpc_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BrowseRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BrowseRequest) ProtoMessage() {}
+
+func (x *BrowseRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_shard_rpc_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BrowseRequest.ProtoReflect.Descriptor instead.
+func (*BrowseRequest) Descriptor() ([]byte, []int) {
+	return file_shard_rpc_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *BrowseRequest) GetSub() uint64 {
+	if x != nil {
+		return x.Sub
+	}
+	return 0
+}
+
+func (x *BrowseRequest) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *BrowseRequest) GetFrom() uint64 {
+	if x != nil {
+		return x.From
+	}
+	return 0
+}
+
+func (x *BrowseRequest) GetCount() uint32 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+func (x *BrowseRequest) GetTail() bool {
+	if x != nil {
+		return x.Tail
+	}
+	return false
+}
+
+func (x *BrowseRequest) GetOffset() uint64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+// BrowseResponse responds to BrowseRequest.
+type BrowseResponse struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Messages []*BrowsedMessage      `protobuf:"bytes,1,rep,name=messages,proto3" json:"messages,omitempty"`
+	// next is where the next page starts. at_end means that it would be empty now.
+	Next  uint64 `protobuf:"varint,2,opt,name=next,proto3" json:"next,omitempty"`
+	AtEnd bool   `protobuf:"varint,3,opt,name=at_end,json=atEnd,proto3" json:"at_end,omitempty"`
+	// chunk is a part of the tail. It is empty if the message has been deleted.
+	Chunk         []byte `protobuf:"bytes,4,opt,name=chunk,proto3" json:"chunk,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BrowseResponse) Reset() {
+	*x = BrowseResponse{}
+	mi := &file_shard_rpc_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BrowseResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BrowseResponse) ProtoMessage() {}
+
+func (x *BrowseResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_shard_rpc_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BrowseResponse.ProtoReflect.Descriptor instead.
+func (*BrowseResponse) Descriptor() ([]byte, []int) {
+	return file_shard_rpc_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *BrowseResponse) GetMessages() []*BrowsedMessage {
+	if x != nil {
+		return x.Messages
+	}
+	return nil
+}
+
+func (x *BrowseResponse) GetNext() uint64 {
+	if x != nil {
+		return x.Next
+	}
+	return 0
+}
+
+func (x *BrowseResponse) GetAtEnd() bool {
+	if x != nil {
+		return x.AtEnd
+	}
+	return false
+}
+
+func (x *BrowseResponse) GetChunk() []byte {
+	if x != nil {
+		return x.Chunk
+	}
+	return nil
+}
+
+// BrowsedMessage is a message of a queue. Its fields are those of rpc.Deliver.
+type BrowsedMessage struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Seq           uint64                 `protobuf:"varint,1,opt,name=seq,proto3" json:"seq,omitempty"`
+	Time          int64                  `protobuf:"varint,2,opt,name=time,proto3" json:"time,omitempty"`
+	AgeMs         uint64                 `protobuf:"varint,3,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`
+	Attempts      uint32                 `protobuf:"varint,4,opt,name=attempts,proto3" json:"attempts,omitempty"`
+	Annotations   []byte                 `protobuf:"bytes,5,opt,name=annotations,proto3" json:"annotations,omitempty"`
+	Payload       []byte                 `protobuf:"bytes,6,opt,name=payload,proto3" json:"payload,omitempty"`
+	TailSize      uint64                 `protobuf:"varint,7,opt,name=tail_size,json=tailSize,proto3" json:"tail_size,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BrowsedMessage) Reset() {
+	*x = BrowsedMessage{}
+	mi := &file_shard_rpc_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BrowsedMessage) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BrowsedMessage) ProtoMessage() {}
+
+func (x *BrowsedMessage) ProtoReflect() protoreflect.Message {
+	mi := &file_shard_rpc_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BrowsedMessage.ProtoReflect.Descriptor instead.
+func (*BrowsedMessage) Descriptor() ([]byte, []int) {
+	return file_shard_rpc_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *BrowsedMessage) GetSeq() uint64 {
+	if x != nil {
+		return x.Seq
+	}
+	return 0
+}
+
+func (x *BrowsedMessage) GetTime() int64 {
+	if x != nil {
+		return x.Time
+	}
+	return 0
+}
+
+func (x *BrowsedMessage) GetAgeMs() uint64 {
+	if x != nil {
+		return x.AgeMs
+	}
+	return 0
+}
+
+func (x *BrowsedMessage) GetAttempts() uint32 {
+	if x != nil {
+		return x.Attempts
+	}
+	return 0
+}
+
+func (x *BrowsedMessage) GetAnnotations() []byte {
+	if x != nil {
+		return x.Annotations
+	}
+	return nil
+}
+
+func (x *BrowsedMessage) GetPayload() []byte {
+	if x != nil {
+		return x.Payload
+	}
+	return nil
+}
+
+func (x *BrowsedMessage) GetTailSize() uint64 {
+	if x != nil {
+		return x.TailSize
+	}
+	return 0
+}
+
 // PeekRequest reads messages of a backlog without consuming them.
 type PeekRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1336,7 +1588,7 @@ type PeekRequest struct {
 
 func (x *PeekRequest) Reset() {
 	*x = PeekRequest{}
-	mi := &file_shard_rpc_proto_msgTypes[18]
+	mi := &file_shard_rpc_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1348,7 +1600,7 @@ func (x *PeekRequest) String() string {
 func (*PeekRequest) ProtoMessage() {}
 
 func (x *PeekRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[18]
+	mi := &file_shard_rpc_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1361,7 +1613,7 @@ func (x *PeekRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeekRequest.ProtoReflect.Descriptor instead.
 func (*PeekRequest) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{18}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *PeekRequest) GetSub() uint64 {
@@ -1397,7 +1649,7 @@ type PeekResponse struct {
 
 func (x *PeekResponse) Reset() {
 	*x = PeekResponse{}
-	mi := &file_shard_rpc_proto_msgTypes[19]
+	mi := &file_shard_rpc_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1409,7 +1661,7 @@ func (x *PeekResponse) String() string {
 func (*PeekResponse) ProtoMessage() {}
 
 func (x *PeekResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[19]
+	mi := &file_shard_rpc_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1422,7 +1674,7 @@ func (x *PeekResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeekResponse.ProtoReflect.Descriptor instead.
 func (*PeekResponse) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{19}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *PeekResponse) GetMessages() []*PeekedMessage {
@@ -1464,7 +1716,7 @@ type PeekedMessage struct {
 
 func (x *PeekedMessage) Reset() {
 	*x = PeekedMessage{}
-	mi := &file_shard_rpc_proto_msgTypes[20]
+	mi := &file_shard_rpc_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1476,7 +1728,7 @@ func (x *PeekedMessage) String() string {
 func (*PeekedMessage) ProtoMessage() {}
 
 func (x *PeekedMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[20]
+	mi := &file_shard_rpc_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1489,7 +1741,7 @@ func (x *PeekedMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeekedMessage.ProtoReflect.Descriptor instead.
 func (*PeekedMessage) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{20}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *PeekedMessage) GetSeq() uint64 {
@@ -1568,7 +1820,7 @@ type DropMessagesRequest struct {
 
 func (x *DropMessagesRequest) Reset() {
 	*x = DropMessagesRequest{}
-	mi := &file_shard_rpc_proto_msgTypes[21]
+	mi := &file_shard_rpc_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1580,7 +1832,7 @@ func (x *DropMessagesRequest) String() string {
 func (*DropMessagesRequest) ProtoMessage() {}
 
 func (x *DropMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[21]
+	mi := &file_shard_rpc_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1593,7 +1845,7 @@ func (x *DropMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropMessagesRequest.ProtoReflect.Descriptor instead.
 func (*DropMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{21}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *DropMessagesRequest) GetSub() uint64 {
@@ -1630,7 +1882,7 @@ type DropMessagesResponse struct {
 
 func (x *DropMessagesResponse) Reset() {
 	*x = DropMessagesResponse{}
-	mi := &file_shard_rpc_proto_msgTypes[22]
+	mi := &file_shard_rpc_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1642,7 +1894,7 @@ func (x *DropMessagesResponse) String() string {
 func (*DropMessagesResponse) ProtoMessage() {}
 
 func (x *DropMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[22]
+	mi := &file_shard_rpc_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1655,7 +1907,7 @@ func (x *DropMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropMessagesResponse.ProtoReflect.Descriptor instead.
 func (*DropMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{22}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *DropMessagesResponse) GetTotal() uint64 {
@@ -1683,7 +1935,7 @@ type DryRunDropRequest struct {
 
 func (x *DryRunDropRequest) Reset() {
 	*x = DryRunDropRequest{}
-	mi := &file_shard_rpc_proto_msgTypes[23]
+	mi := &file_shard_rpc_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1695,7 +1947,7 @@ func (x *DryRunDropRequest) String() string {
 func (*DryRunDropRequest) ProtoMessage() {}
 
 func (x *DryRunDropRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[23]
+	mi := &file_shard_rpc_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1708,7 +1960,7 @@ func (x *DryRunDropRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DryRunDropRequest.ProtoReflect.Descriptor instead.
 func (*DryRunDropRequest) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{23}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *DryRunDropRequest) GetDrop() *DropMessagesRequest {
@@ -1733,7 +1985,7 @@ type DryRunDropResponse struct {
 
 func (x *DryRunDropResponse) Reset() {
 	*x = DryRunDropResponse{}
-	mi := &file_shard_rpc_proto_msgTypes[24]
+	mi := &file_shard_rpc_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1745,7 +1997,7 @@ func (x *DryRunDropResponse) String() string {
 func (*DryRunDropResponse) ProtoMessage() {}
 
 func (x *DryRunDropResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[24]
+	mi := &file_shard_rpc_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1758,7 +2010,7 @@ func (x *DryRunDropResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DryRunDropResponse.ProtoReflect.Descriptor instead.
 func (*DryRunDropResponse) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{24}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *DryRunDropResponse) GetMessages() uint64 {
@@ -1803,7 +2055,7 @@ type PauseRequest struct {
 
 func (x *PauseRequest) Reset() {
 	*x = PauseRequest{}
-	mi := &file_shard_rpc_proto_msgTypes[25]
+	mi := &file_shard_rpc_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1815,7 +2067,7 @@ func (x *PauseRequest) String() string {
 func (*PauseRequest) ProtoMessage() {}
 
 func (x *PauseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[25]
+	mi := &file_shard_rpc_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1828,7 +2080,7 @@ func (x *PauseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseRequest.ProtoReflect.Descriptor instead.
 func (*PauseRequest) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{25}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *PauseRequest) GetSub() uint64 {
@@ -1875,7 +2127,7 @@ type RequeueRequest struct {
 
 func (x *RequeueRequest) Reset() {
 	*x = RequeueRequest{}
-	mi := &file_shard_rpc_proto_msgTypes[26]
+	mi := &file_shard_rpc_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1887,7 +2139,7 @@ func (x *RequeueRequest) String() string {
 func (*RequeueRequest) ProtoMessage() {}
 
 func (x *RequeueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[26]
+	mi := &file_shard_rpc_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1900,7 +2152,7 @@ func (x *RequeueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequeueRequest.ProtoReflect.Descriptor instead.
 func (*RequeueRequest) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{26}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *RequeueRequest) GetSub() uint64 {
@@ -1974,7 +2226,7 @@ type RequeueResponse struct {
 
 func (x *RequeueResponse) Reset() {
 	*x = RequeueResponse{}
-	mi := &file_shard_rpc_proto_msgTypes[27]
+	mi := &file_shard_rpc_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1986,7 +2238,7 @@ func (x *RequeueResponse) String() string {
 func (*RequeueResponse) ProtoMessage() {}
 
 func (x *RequeueResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[27]
+	mi := &file_shard_rpc_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1999,7 +2251,7 @@ func (x *RequeueResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequeueResponse.ProtoReflect.Descriptor instead.
 func (*RequeueResponse) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{27}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *RequeueResponse) GetRequeued() uint64 {
@@ -2043,7 +2295,7 @@ type RequeueFailure struct {
 
 func (x *RequeueFailure) Reset() {
 	*x = RequeueFailure{}
-	mi := &file_shard_rpc_proto_msgTypes[28]
+	mi := &file_shard_rpc_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2055,7 +2307,7 @@ func (x *RequeueFailure) String() string {
 func (*RequeueFailure) ProtoMessage() {}
 
 func (x *RequeueFailure) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[28]
+	mi := &file_shard_rpc_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2068,7 +2320,7 @@ func (x *RequeueFailure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequeueFailure.ProtoReflect.Descriptor instead.
 func (*RequeueFailure) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{28}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *RequeueFailure) GetSeq() uint64 {
@@ -2199,7 +2451,27 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\x06causes\x18\x02 \x03(\v2#.posthouse.DryRunResult.CausesEntryR\x06causes\x1aL\n" +
 	"\vCausesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12'\n" +
-	"\x05value\x18\x02 \x01(\v2\x11.posthouse.AmountR\x05value:\x028\x01\"I\n" +
+	"\x05value\x18\x02 \x01(\v2\x11.posthouse.AmountR\x05value:\x028\x01\"\x91\x01\n" +
+	"\rBrowseRequest\x12\x10\n" +
+	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x18\n" +
+	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
+	"\x04from\x18\x03 \x01(\x04R\x04from\x12\x14\n" +
+	"\x05count\x18\x04 \x01(\rR\x05count\x12\x12\n" +
+	"\x04tail\x18\x05 \x01(\bR\x04tail\x12\x16\n" +
+	"\x06offset\x18\x06 \x01(\x04R\x06offset\"\x88\x01\n" +
+	"\x0eBrowseResponse\x125\n" +
+	"\bmessages\x18\x01 \x03(\v2\x19.posthouse.BrowsedMessageR\bmessages\x12\x12\n" +
+	"\x04next\x18\x02 \x01(\x04R\x04next\x12\x15\n" +
+	"\x06at_end\x18\x03 \x01(\bR\x05atEnd\x12\x14\n" +
+	"\x05chunk\x18\x04 \x01(\fR\x05chunk\"\xc2\x01\n" +
+	"\x0eBrowsedMessage\x12\x10\n" +
+	"\x03seq\x18\x01 \x01(\x04R\x03seq\x12\x12\n" +
+	"\x04time\x18\x02 \x01(\x03R\x04time\x12\x15\n" +
+	"\x06age_ms\x18\x03 \x01(\x04R\x05ageMs\x12\x1a\n" +
+	"\battempts\x18\x04 \x01(\rR\battempts\x12 \n" +
+	"\vannotations\x18\x05 \x01(\fR\vannotations\x12\x18\n" +
+	"\apayload\x18\x06 \x01(\fR\apayload\x12\x1b\n" +
+	"\ttail_size\x18\a \x01(\x04R\btailSize\"I\n" +
 	"\vPeekRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x04R\x04from\x12\x14\n" +
@@ -2266,7 +2538,7 @@ func file_shard_rpc_proto_rawDescGZIP() []byte {
 	return file_shard_rpc_proto_rawDescData
 }
 
-var file_shard_rpc_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
+var file_shard_rpc_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
 var file_shard_rpc_proto_goTypes = []any{
 	(*UpdateCursorsRequest)(nil),  // 0: posthouse.UpdateCursorsRequest
 	(*StartCursor)(nil),           // 1: posthouse.StartCursor
@@ -2286,29 +2558,32 @@ var file_shard_rpc_proto_goTypes = []any{
 	(*DryRunLimitsRequest)(nil),   // 15: posthouse.DryRunLimitsRequest
 	(*DryRunLimitsResponse)(nil),  // 16: posthouse.DryRunLimitsResponse
 	(*DryRunResult)(nil),          // 17: posthouse.DryRunResult
-	(*PeekRequest)(nil),           // 18: posthouse.PeekRequest
-	(*PeekResponse)(nil),          // 19: posthouse.PeekResponse
-	(*PeekedMessage)(nil),         // 20: posthouse.PeekedMessage
-	(*DropMessagesRequest)(nil),   // 21: posthouse.DropMessagesRequest
-	(*DropMessagesResponse)(nil),  // 22: posthouse.DropMessagesResponse
-	(*DryRunDropRequest)(nil),     // 23: posthouse.DryRunDropRequest
-	(*DryRunDropResponse)(nil),    // 24: posthouse.DryRunDropResponse
-	(*PauseRequest)(nil),          // 25: posthouse.PauseRequest
-	(*RequeueRequest)(nil),        // 26: posthouse.RequeueRequest
-	(*RequeueResponse)(nil),       // 27: posthouse.RequeueResponse
-	(*RequeueFailure)(nil),        // 28: posthouse.RequeueFailure
-	nil,                           // 29: posthouse.CursorStats.CausesEntry
-	nil,                           // 30: posthouse.DryRunResult.CausesEntry
-	(*RequestError)(nil),          // 31: posthouse.RequestError
+	(*BrowseRequest)(nil),         // 18: posthouse.BrowseRequest
+	(*BrowseResponse)(nil),        // 19: posthouse.BrowseResponse
+	(*BrowsedMessage)(nil),        // 20: posthouse.BrowsedMessage
+	(*PeekRequest)(nil),           // 21: posthouse.PeekRequest
+	(*PeekResponse)(nil),          // 22: posthouse.PeekResponse
+	(*PeekedMessage)(nil),         // 23: posthouse.PeekedMessage
+	(*DropMessagesRequest)(nil),   // 24: posthouse.DropMessagesRequest
+	(*DropMessagesResponse)(nil),  // 25: posthouse.DropMessagesResponse
+	(*DryRunDropRequest)(nil),     // 26: posthouse.DryRunDropRequest
+	(*DryRunDropResponse)(nil),    // 27: posthouse.DryRunDropResponse
+	(*PauseRequest)(nil),          // 28: posthouse.PauseRequest
+	(*RequeueRequest)(nil),        // 29: posthouse.RequeueRequest
+	(*RequeueResponse)(nil),       // 30: posthouse.RequeueResponse
+	(*RequeueFailure)(nil),        // 31: posthouse.RequeueFailure
+	nil,                           // 32: posthouse.CursorStats.CausesEntry
+	nil,                           // 33: posthouse.DryRunResult.CausesEntry
+	(*RequestError)(nil),          // 34: posthouse.RequestError
 }
 var file_shard_rpc_proto_depIdxs = []int32{
 	1,  // 0: posthouse.UpdateCursorsRequest.start:type_name -> posthouse.StartCursor
 	2,  // 1: posthouse.UpdateCursorsRequest.limits:type_name -> posthouse.CursorLimits
 	4,  // 2: posthouse.UpdateCursorsResponse.refused:type_name -> posthouse.CursorRefusal
-	31, // 3: posthouse.CursorRefusal.error:type_name -> posthouse.RequestError
+	34, // 3: posthouse.CursorRefusal.error:type_name -> posthouse.RequestError
 	6,  // 4: posthouse.CheckLinksRequest.checks:type_name -> posthouse.LinkCheck
 	10, // 5: posthouse.StatsResponse.stats:type_name -> posthouse.CursorStats
-	29, // 6: posthouse.CursorStats.causes:type_name -> posthouse.CursorStats.CausesEntry
+	32, // 6: posthouse.CursorStats.causes:type_name -> posthouse.CursorStats.CausesEntry
 	12, // 7: posthouse.CursorStats.stalls:type_name -> posthouse.Stall
 	11, // 8: posthouse.CursorStats.lost:type_name -> posthouse.Amount
 	13, // 9: posthouse.CursorStats.forecast:type_name -> posthouse.Forecast
@@ -2316,16 +2591,17 @@ var file_shard_rpc_proto_depIdxs = []int32{
 	14, // 11: posthouse.Forecast.out:type_name -> posthouse.Rate
 	2,  // 12: posthouse.DryRunLimitsRequest.limits:type_name -> posthouse.CursorLimits
 	17, // 13: posthouse.DryRunLimitsResponse.results:type_name -> posthouse.DryRunResult
-	30, // 14: posthouse.DryRunResult.causes:type_name -> posthouse.DryRunResult.CausesEntry
-	20, // 15: posthouse.PeekResponse.messages:type_name -> posthouse.PeekedMessage
-	21, // 16: posthouse.DryRunDropRequest.drop:type_name -> posthouse.DropMessagesRequest
-	28, // 17: posthouse.RequeueResponse.failed:type_name -> posthouse.RequeueFailure
-	11, // 18: posthouse.DryRunResult.CausesEntry.value:type_name -> posthouse.Amount
-	19, // [19:19] is the sub-list for method output_type
-	19, // [19:19] is the sub-list for method input_type
-	19, // [19:19] is the sub-list for extension type_name
-	19, // [19:19] is the sub-list for extension extendee
-	0,  // [0:19] is the sub-list for field type_name
+	33, // 14: posthouse.DryRunResult.causes:type_name -> posthouse.DryRunResult.CausesEntry
+	20, // 15: posthouse.BrowseResponse.messages:type_name -> posthouse.BrowsedMessage
+	23, // 16: posthouse.PeekResponse.messages:type_name -> posthouse.PeekedMessage
+	24, // 17: posthouse.DryRunDropRequest.drop:type_name -> posthouse.DropMessagesRequest
+	31, // 18: posthouse.RequeueResponse.failed:type_name -> posthouse.RequeueFailure
+	11, // 19: posthouse.DryRunResult.CausesEntry.value:type_name -> posthouse.Amount
+	20, // [20:20] is the sub-list for method output_type
+	20, // [20:20] is the sub-list for method input_type
+	20, // [20:20] is the sub-list for extension type_name
+	20, // [20:20] is the sub-list for extension extendee
+	0,  // [0:20] is the sub-list for field type_name
 }
 
 func init() { file_shard_rpc_proto_init() }
@@ -2340,7 +2616,7 @@ func file_shard_rpc_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shard_rpc_proto_rawDesc), len(file_shard_rpc_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   31,
+			NumMessages:   34,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -1,0 +1,120 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"slices"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+func newQueue(c *common) *cobra.Command {
+	return Group(&cobra.Command{
+		Use:     "queue",
+		Aliases: []string{"queues"},
+		Short:   "List, inspect, purge and remove queues",
+		Long: `List, inspect, purge and remove queues. A queue is a subscription that is named by its address, so the other
+"posthouse subscription" commands, such as set, peek, pause and why, apply to it too.`,
+		Example: "  posthouse queue ls",
+	}, newQueueList(c), newQueueShow(c), newQueuePurge(c), newQueueRemove(c))
+}
+
+func queueRef(address string) admin.SubscriptionRef {
+	return subscriptionRef(address, admin.QueueOwner)
+}
+
+func newQueueList(c *common) *cobra.Command {
+	return &cobra.Command{
+		Use:     "ls",
+		Aliases: []string{"list"},
+		Short:   "List queues with their messages and consumers",
+		Long:    "List queues with their messages and consumers. A queue that a policy declares appears once it has been used.",
+		Example: "  posthouse queue ls\n  posthouse queue ls --output json | jq '.[] | select(.messages > 1000)'",
+		Args:    cobra.NoArgs,
+		RunE: runAndPrint(c, func(ctx context.Context, _ []string) ([]admin.Subscription, error) {
+			all, err := c.admin.Subscriptions(ctx, admin.ListSubscriptionsRequest{})
+			return slices.DeleteFunc(all, func(s admin.Subscription) bool { return !s.Queue }), err
+		}, printQueues),
+	}
+}
+
+func printQueues(w io.Writer, all []admin.Subscription) {
+	t := newTable(w, "QUEUE", "MESSAGES", "LIMIT", "SIZE", "IN FLIGHT", "CONSUMERS", "OLDEST", "DROPPED", "BLOCKED")
+	for _, s := range all {
+		t.row(s.Address, thousands(s.Messages), limitText(model.Count, s.Limits.MaxMessages), config.FormatSize(int64(s.Bytes)),
+			thousands(s.InFlight), s.Consumers, s.OldestAge, lossText(&s), reasonsText(s.BlockedReasons))
+	}
+	t.flush()
+}
+
+func newQueueShow(c *common) *cobra.Command {
+	return &cobra.Command{
+		Use:     "show ADDRESS",
+		Short:   "Show the details of a queue",
+		Example: "  posthouse queue show jobs",
+		Args:    cobra.ExactArgs(1),
+		RunE: runAndPrint(c, func(ctx context.Context, args []string) (admin.Subscription, error) {
+			return c.admin.Subscription(ctx, queueRef(args[0]))
+		}, printSubscription),
+	}
+}
+
+func newQueuePurge(c *common) *cobra.Command {
+	var yes, dryRun bool
+	cmd := &cobra.Command{
+		Use:   "purge ADDRESS",
+		Short: "Drop all messages of a queue",
+		Long: `Drop all messages that are in the queue when the command starts, including those that are in flight or delayed.
+The queue, its consumers and later messages remain.`,
+		Example: "  posthouse queue purge jobs --dry-run\n  posthouse queue purge jobs --yes",
+		Args:    cobra.ExactArgs(1),
+		RunE:    func(cmd *cobra.Command, args []string) error { return c.purge(cmd, queueRef(args[0]), yes, dryRun) },
+	}
+	purgeFlags(cmd, &yes, &dryRun)
+	return cmd
+}
+
+func newQueueRemove(c *common) *cobra.Command {
+	var yes, dryRun bool
+	cmd := &cobra.Command{
+		Use:     "rm ADDRESS",
+		Aliases: []string{"remove", "delete"},
+		Short:   "Remove a queue and its messages",
+		Long: `Remove a queue and its messages permanently, and detach its consumers. If a policy declares the queue, or a client asks
+for a queue at that address, its next use creates it again.`,
+		Example: "  posthouse queue rm jobs --dry-run\n  posthouse queue rm jobs --yes",
+		Args:    cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			request := admin.DeleteSubscriptionRequest{SubscriptionRef: queueRef(args[0]), Now: true, DryRun: true}
+			describe := func(s *admin.Subscription) string {
+				return fmt.Sprintf("queue %s with %s (%s) and %s", s.Address, counted(s.Messages, "message"),
+					config.FormatSize(int64(s.Bytes)), counted(s.Consumers, "consumer"))
+			}
+			if dryRun || !yes {
+				s, err := c.admin.DeleteSubscription(cmd.Context(), request)
+				if err != nil {
+					return err
+				}
+				if dryRun {
+					return c.printf(s, "would remove %s\n", describe(&s))
+				}
+				if err := confirm(cmd, "Remove "+describe(&s)+"?"); err != nil {
+					return err
+				}
+			}
+			request.DryRun = false
+			s, err := c.admin.DeleteSubscription(cmd.Context(), request)
+			if err != nil {
+				return err
+			}
+			return c.printf(s, "removed %s\n", describe(&s))
+		},
+	}
+	purgeFlags(cmd, &yes, &dryRun)
+	return cmd
+}
