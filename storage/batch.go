@@ -1,6 +1,8 @@
 package storage
 
 import (
+	"bytes"
+	"encoding/binary"
 	"fmt"
 	"time"
 
@@ -16,6 +18,8 @@ type Batch struct {
 
 	summary summary           // of the references to the entry at index
 	index   uint64            // of the latest reference's entry
+	suffix  []byte            // of the summary's key; empty unless the references are copies
+	copied  keyRun            // the entries that have gained copies; zero if none
 	deleted []pebble.KeyRange // of references
 }
 
@@ -47,9 +51,20 @@ func (b *Batch) DeleteRange(lower, upper []byte) {
 // references, and their pointers never decrease as the number grows. A reference is never overwritten, and is deleted
 // only by DeleteReferences. All references to an entry must be set consecutively, in the batch that applies the entry.
 func (b *Batch) SetReference(key []byte, p Pointer, value []byte) {
-	if p.Index != b.index {
+	b.setReference(nil, key, p, value)
+}
+
+// CopyReference is like SetReference for the payload of an earlier entry, which must still have a reference. applying is
+// the index of the entry that the batch applies. Its copies within one series must be set consecutively and in order.
+func (b *Batch) CopyReference(applying uint64, key []byte, p Pointer, value []byte) {
+	b.setReference(append(binary.BigEndian.AppendUint64(nil, applying), key[:len(key)-seriesSuffixLen]...), key, p, value)
+	b.copied = b.copied.union(keyRun{p.Index, p.Index})
+}
+
+func (b *Batch) setReference(suffix, key []byte, p Pointer, value []byte) {
+	if p.Index != b.index || !bytes.Equal(suffix, b.suffix) {
 		b.writeSummary()
-		b.index = p.Index
+		b.index, b.suffix = p.Index, suffix
 	}
 	b.summary.addReference(key, p)
 	pointer := p.Append(make([]byte, 0, maxPointerLen))
@@ -61,7 +76,8 @@ func (b *Batch) SetReference(key []byte, p Pointer, value []byte) {
 
 func (b *Batch) writeSummary() {
 	if b.summary.references > 0 {
-		b.st.s.fail("cannot build batch", b.batch().Set(summaryKey(b.st.group, b.index), b.summary.encode(), nil))
+		key := append(summaryKey(b.st.group, b.index), b.suffix...)
+		b.st.s.fail("cannot build batch", b.batch().Set(key, b.summary.encode(), nil))
 		b.summary = summary{}
 	}
 }
@@ -103,7 +119,8 @@ func (b *Batch) Commit(applied uint64) error {
 	b.writeSummary()
 	st.commit(b.batch(), applied)
 	st.deletedRanges = append(st.deletedRanges, b.deleted[:min(len(b.deleted), maxDeletedRanges-len(st.deletedRanges))]...)
-	b.b, b.deleted = nil, nil
+	st.copied = st.copied.union(b.copied)
+	b.b, b.deleted, b.copied = nil, nil, keyRun{}
 	disk.Point(st.s.cfg.FS, "commit.done")
 	st.s.metrics.apply.Observe(time.Since(start).Seconds())
 	return nil
@@ -122,7 +139,7 @@ func (st *State) commit(b *pebble.Batch, applied uint64) {
 func (b *Batch) Close() {
 	if b.b != nil {
 		b.st.s.fail("cannot close batch", b.b.Close())
-		b.b, b.summary, b.deleted = nil, summary{}, nil
+		b.b, b.summary, b.deleted, b.copied = nil, summary{}, nil, keyRun{}
 	}
 }
 

@@ -2,6 +2,7 @@ package storage
 
 import (
 	"cmp"
+	"encoding/binary"
 	"slices"
 	"time"
 
@@ -77,13 +78,16 @@ func (s *Store) collect(before *pebble.Snapshot) (now *pebble.Snapshot) {
 	// The order matters. Every reference in an extent must be in the snapshot, and every deletion that the snapshot
 	// reflects must be counted in this round.
 	states := s.openStates()
-	limits := make([]uint64, len(states))
+	limits, copied := make([]uint64, len(states)), make([]keyRun, len(states))
 	for i, st := range states {
-		limits[i] = st.retiredThrough()
+		limits[i], copied[i] = st.retiredThrough(), st.takeCopied()
 	}
 	now = s.stateDB.NewSnapshot()
-	for _, st := range states {
-		st.withCollector(func(c *collector) { c.countDeletions(before) })
+	for i, st := range states {
+		st.withCollector(func(c *collector) {
+			c.countDeletions(before)
+			c.recheck(copied[i])
+		})
 	}
 	if before != nil {
 		s.fail("cannot close snapshot", before.Close())
@@ -168,6 +172,16 @@ func (c *collector) countDeletions(before *pebble.Snapshot) {
 	}
 }
 
+// recheck makes the extents that overlap a range of entries due. References that were copied since the previous round are
+// not in its snapshot, so their deletions may not have been counted.
+func (c *collector) recheck(entries keyRun) {
+	for i := range c.extents {
+		if e := &c.extents[i]; e.first <= entries.last && e.last >= entries.first {
+			e.deleted = e.live
+		}
+	}
+}
+
 // isSparse reports whether a segment is worth moving: at most half of it is live, or seven eighths if space is low.
 func (c *collector) isSparse(e *extent) bool {
 	limit := e.size / 2
@@ -241,7 +255,7 @@ func (c *collector) check(e *extent, shorten bool) (live bool) {
 	summaries, payloads := keyDeleter{s: st.s, b: b}, keyDeleter{s: st.s, b: b}
 	e.live, e.liveSize, e.deleted = 0, 0, 0
 	for first, seen := e.first, 0; first <= e.last; {
-		w := st.readWindow(st.s.stateDB, first, e.last)
+		w := st.readCurrentWindow(first, e.last)
 		c.sweep(&w, &summaries, &payloads)
 		e.live, e.liveSize, first = e.live+w.weight, e.liveSize+w.size, w.last+1
 		if seen += windowBytes; shorten && int64(seen) >= st.s.cfg.SegmentBytes {
@@ -271,9 +285,14 @@ func (c *collector) sweep(w *window, summaries, payloads *keyDeleter) {
 		payloads.flush()
 		return
 	}
-	for _, index := range w.entries {
+	for _, key := range w.summaries {
+		index := binary.BigEndian.Uint64(key[prefixLen:])
 		_, live := slices.BinarySearchFunc(w.live, index, func(p Pointer, i uint64) int { return cmp.Compare(p.Index, i) })
-		summaries.visit(summaryKey(st.group, index), live)
+		summaries.visit(key, live)
+		// A range deletion could cover a supplement that has been written since, so this one is deleted by its key.
+		if live && len(key) > summaryKeyLen+8 && w.emptySeries[string(key[summaryKeyLen+8:])] {
+			st.s.fail("cannot build batch", summaries.b.Delete(key, nil))
+		}
 	}
 	st.scan(st.s.stateDB, payloadKey(st.group, w.first, 0), payloadKey(st.group, w.last+1, 0), func(key, _ []byte) (bool, error) {
 		_, live := slices.BinarySearchFunc(w.live, parsePayloadKey(key), comparePointers)
@@ -286,7 +305,7 @@ func (c *collector) sweep(w *window, summaries, payloads *keyDeleter) {
 func (c *collector) move(e *extent) {
 	st := c.st
 	for first := e.first; first <= e.last && e.live > 0; {
-		w := st.readWindow(st.s.stateDB, first, e.last)
+		w := st.readCurrentWindow(first, e.last)
 		b := st.s.stateDB.NewBatch()
 		for i, payload := range st.readPayloads(st.s.stateDB, w.live) {
 			if p := w.live[i]; len(payload) > 0 {

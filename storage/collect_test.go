@@ -131,6 +131,39 @@ func (q *queues) expect(segments, moved int) {
 
 func (q *queues) segments() []string { return q.fs.Files(q.t, "data", storagetest.Segment) }
 
+// copyAll adds the references of one queue to another, as a later entry would.
+func (q *queues) copyAll(from, to byte) {
+	numbers, pointers := q.pointers(from)
+	b := q.st.NewBatch()
+	for i, n := range numbers {
+		b.CopyReference(q.st.Applied(), queueKey(to, n), pointers[i], []byte("value"))
+	}
+	must(q.t, b.Commit(q.st.Applied()))
+}
+
+func TestCopiedReferencesKeepPayloadsAlive(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		q := openQueues(t, storagetest.New())
+		q.publish(3*segmentEntries, "a")
+		q.truncate()
+		q.expect(3, 0)
+		q.copyAll('a', 'b')
+		q.copyAll('b', 'c')
+		q.remove('a', 0, q.next, 0)
+		q.remove('b', 0, q.next, 0)
+		q.expect(3, 0)
+		q.close()
+		q = openQueues(t, q.fs)
+		defer q.close()
+		q.expect(3, 0)
+		if n := q.read('c'); n != int(q.next) {
+			t.Fatalf("read %d payloads, want %d", n, q.next)
+		}
+		q.remove('c', 0, q.next, 0)
+		q.expect(0, 0)
+	})
+}
+
 // A backlog stays in its segments, also across a restart. They are deleted whole as the last queue releases them.
 func TestSegmentsLiveAsLongAsTheirPayloads(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {

@@ -27,6 +27,7 @@ func (it *Iter) Last() bool             { return it.it.Last() }
 func (it *Iter) SeekGE(key []byte) bool { return it.it.SeekGE(it.prefixed(key)) }
 func (it *Iter) SeekLT(key []byte) bool { return it.it.SeekLT(it.prefixed(key)) }
 func (it *Iter) Next() bool             { return it.it.Next() }
+func (it *Iter) Prev() bool             { return it.it.Prev() }
 
 func (it *Iter) prefixed(key []byte) []byte {
 	it.buf = append(it.buf[:prefixLen], key...)

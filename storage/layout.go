@@ -10,6 +10,7 @@ import (
 //	group | stateMeta | name                applied index, snapshot record, Restored marker
 //	group | stateUser | key                 the caller's keys
 //	group | stateSummary | index            the references to an entry's payloads; see references.go
+//	group | stateSummary | index | suffix   the references that a later entry has added
 //	group | statePayload | index | offset   a payload that is not in a segment
 //
 // Only the caller's keys are the same on all replicas.

@@ -22,10 +22,21 @@ import (
 //	summary:  version 1 | references | their payload bytes | for each series: length, series, first number, last number
 //
 // All numbers are uvarints. A series is a key without its last eight bytes, which are the number.
+//
+// A later entry that copies references writes a supplement: one more summary of the same entry, for a single series. Its key
+// ends with the later entry's index and the series.
 const seriesSuffixLen = 8
 
 // keyRun is an inclusive range of numbers within a series.
 type keyRun struct{ first, last uint64 }
+
+// union returns the smallest range that includes both. The zero value is empty.
+func (r keyRun) union(o keyRun) keyRun {
+	if r == (keyRun{}) || o == (keyRun{}) {
+		return cmp.Or(r, o)
+	}
+	return keyRun{min(r.first, o.first), max(r.last, o.last)}
+}
 
 // summary describes the references to the payloads of one or more entries.
 type summary struct {
@@ -85,11 +96,12 @@ const (
 // window describes the payloads of a range of entries.
 type window struct {
 	first, last uint64
-	entries     []uint64  // those that have a summary, in order
-	live        []Pointer // in order, each once
-	weight      int64     // of the live references
-	size        int64     // the weight of live, which counts a payload with several references once
-	intact      bool      // no reference has been deleted
+	summaries   [][]byte        // their keys, in order
+	emptySeries map[string]bool // those without a live reference to these entries
+	live        []Pointer       // in order, each once
+	weight      int64           // of the live references
+	size        int64           // the weight of live, which counts a payload with several references once
+	intact      bool            // no reference has been deleted
 }
 
 // weight returns about what a payload takes in the state database.
@@ -99,23 +111,36 @@ func comparePointers(a, b Pointer) int {
 	return cmp.Or(cmp.Compare(a.Index, b.Index), cmp.Compare(a.Offset, b.Offset))
 }
 
-// readWindow finds the live payloads of the entries from first on. The window ends at last or earlier.
+// readCurrentWindow is readWindow for the current state. It reads a snapshot, because it would otherwise miss a payload
+// whose reference is copied and then deleted between two of its reads.
+func (st *State) readCurrentWindow(first, last uint64) window {
+	view := st.s.stateDB.NewSnapshot()
+	w := st.readWindow(view, first, last)
+	st.s.fail("cannot close snapshot", view.Close())
+	return w
+}
+
+// readWindow finds the live payloads of the entries from first on. The window ends at last or earlier. view must not change
+// meanwhile.
 func (st *State) readWindow(view pebble.Reader, first, last uint64) window {
-	w := window{first: first, last: last}
+	w := window{first: first, last: last, emptySeries: map[string]bool{}}
 	var all summary
 	st.scan(view, summaryKey(st.group, first), summaryKey(st.group, last+1), func(key, value []byte) (bool, error) {
 		index := binary.BigEndian.Uint64(key[prefixLen:])
-		w.entries = append(w.entries, index)
+		if index > w.last {
+			return false, nil
+		}
+		w.summaries = append(w.summaries, slices.Clone(key))
 		err := all.merge(value)
 		if all.references >= windowReferences || all.bytes >= windowBytes {
 			w.last = index
 		}
-		return index < w.last, err
+		return true, err
 	})
 	it := st.s.newIter(view, st.group, nil, nil)
 	var err error
 	for _, series := range slices.Sorted(maps.Keys(all.runs)) {
-		run := all.runs[series]
+		run, before := all.runs[series], len(w.live)
 		lower := binary.BigEndian.AppendUint64([]byte(series), run.first)
 		upper := append(binary.BigEndian.AppendUint64([]byte(series), run.last), 0)
 		it.it.SetBounds(stateKey(st.group, stateUser, lower), stateKey(st.group, stateUser, upper))
@@ -125,6 +150,7 @@ func (st *State) readWindow(view pebble.Reader, first, last uint64) window {
 				w.live, w.weight = append(w.live, p), w.weight+p.weight()
 			}
 		}
+		w.emptySeries[series] = len(w.live) == before
 		if err = errors.Join(err, it.it.Error()); err != nil { // the next seek would clear the iterator's error
 			break
 		}

@@ -35,6 +35,8 @@ var fields = slices.Concat(
 		addressField("dead-letter-address", 13, func(r *Rule) *string { return &r.DeadLetterAddress }, parseDeadLetterAddress),
 		boolField("dead-letter-expired", 14, func(r *Rule) *bool { return &r.DeadLetterExpired }),
 		numberField("namespace-depth", 15, Count, false, func(r *Rule) *uint64 { return &r.NamespaceDepth }),
+		retentionField("retain-age", 40, Millis, func(r *Rule) *uint64 { return &r.RetainAgeMS }),
+		retentionField("retain-bytes", 41, Bytes, func(r *Rule) *uint64 { return &r.RetainBytes }),
 	},
 )
 

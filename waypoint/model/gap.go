@@ -19,6 +19,7 @@ const (
 	CauseOperator  // an operator discarded it
 	CauseRequeued  // it was a dead letter and went back to its original address
 	CauseElsewhere // it was requeued for another subscription only; no statistic counts it
+	CauseSeek      // a seek moved the subscription past it
 
 	// NumCauses is the length of an array indexed by Cause.
 	NumCauses = iota + 1
@@ -26,7 +27,7 @@ const (
 
 var causeNames = [NumCauses]string{
 	"acknowledged", "max-messages", "max-bytes", "max-age", "limit-in-flight", "rejected", "expired", "partitioned",
-	"max-deliveries", "suspended", "operator", "requeued", "requeued-for-other",
+	"max-deliveries", "suspended", "operator", "requeued", "requeued-for-other", "seek",
 }
 
 // String returns the name used in gap annotations, metrics, logs and the admin API.

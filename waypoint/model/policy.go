@@ -49,6 +49,10 @@ type Rule struct {
 	DedupWindowMS uint64
 	DedupMessages uint64
 
+	// RetainAgeMS and RetainBytes bound the history that is kept for replay. Like NamespaceDepth, they also govern the addresses
+	// that match a more specific rule. See Retention.
+	RetainAgeMS, RetainBytes uint64
+
 	// AutoCreateQueues is "false" if clients may not create queues by using them. See MayAutoCreate.
 	AutoCreateQueues string
 	// DeadLetterAddress is the queue that receives messages that were rejected or reached max-deliveries, and with
@@ -262,7 +266,7 @@ func (p *Policy) Check() error {
 	if conflicts := p.Conflicts(1); len(conflicts) > 0 {
 		return fmt.Errorf("policy: %v", conflicts[0])
 	}
-	return p.checkDeadLetterAddresses()
+	return cmp.Or(p.checkDeadLetterAddresses(), p.checkRetention())
 }
 
 // checkDeadLetterAddresses requires every dead-letter address to be a queue.

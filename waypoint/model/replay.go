@@ -1,0 +1,115 @@
+package model
+
+import (
+	"cmp"
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/encoding/protowire"
+)
+
+// RetentionOwner owns the hidden subscriptions that retain messages for replay. There is one for each rule with retain-age
+// or retain-bytes, named by the rule's pattern. It has no consumer, so its backlog is the history. No user name begins with $.
+const RetentionOwner = "$retention"
+
+// DefaultRetainBytes bounds the history of a rule that sets only retain-age.
+const DefaultRetainBytes = 1 << 30
+
+func retentionField(name string, number protowire.Number, unit Unit, at func(*Rule) *uint64) Field {
+	f := ruleOnly(numberField(name, number, unit, false, at))
+	f.Unset = "none"
+	return f
+}
+
+// Retention returns the limits of the rule's history, or false if the rule retains nothing. Every field is set.
+func (r *Rule) Retention() (Limits, bool) {
+	l := Limits{
+		MaxAgeMS: cmp.Or(r.RetainAgeMS, Unlimited), MaxBytes: cmp.Or(r.RetainBytes, DefaultRetainBytes), Overflow: OverflowDropOldest,
+	}
+	for _, f := range limitFields {
+		*f.At(&l) = cmp.Or(*f.At(&l), Unlimited)
+	}
+	return l, r.RetainAgeMS != 0 || r.RetainBytes != 0
+}
+
+// Retentions returns the limits of each history, by the pattern of its rule.
+func (p *Policy) Retentions() map[string]Limits {
+	all := map[string]Limits{}
+	for i := range p.Rules {
+		if limits, ok := p.Rules[i].Retention(); ok {
+			all[p.Rules[i].Pattern] = limits
+		}
+	}
+	return all
+}
+
+// checkRetention requires the addresses of each retaining rule to be stored in one shard.
+func (p *Policy) checkRetention() error {
+	if _, ok := p.Default.Retention(); ok {
+		return fmt.Errorf("default policy: retain-age and retain-bytes need a rule with a pattern, such as %q", "orders.#")
+	}
+	prepared := *p
+	prepared.Prepare()
+	for i := range p.Rules {
+		r := &p.Rules[i]
+		if _, ok := r.Retention(); !ok {
+			continue
+		}
+		err := prepared.CheckStoredPattern(r.Pattern)
+		if d := prepared.For(r.Pattern).Distribution; d.Anycast() {
+			err = fmt.Errorf("distribution %s never stores messages; remove one of the two", d)
+		} else if strings.HasPrefix(r.Pattern, "$") {
+			err = fmt.Errorf("policies do not apply to addresses that begin with $; remove the rule")
+		}
+		if err != nil {
+			return fmt.Errorf("%s: cannot retain messages: %w", r.name(), err)
+		}
+	}
+	return nil
+}
+
+// Start is the position at which a subscription starts, or to which it seeks. At most one field is set. The zero value is
+// "latest": after the last stored message.
+type Start struct {
+	Earliest bool          // the oldest retained message
+	Seq      uint64        // the first message with at least this sequence number
+	Time     time.Time     // the first message that was stored at or after this time
+	Ago      time.Duration // like Time, counted back from the cluster's current time
+}
+
+// ParseStart parses earliest, latest, a sequence number, an RFC 3339 time, or a negative duration such as -2h.
+func ParseStart(text string) (Start, error) {
+	if text == "latest" || text == "earliest" {
+		return Start{Earliest: text == "earliest"}, nil
+	}
+	if seq, err := strconv.ParseUint(text, 10, 63); err == nil && seq > 0 {
+		return Start{Seq: seq}, nil
+	}
+	if t, err := time.Parse(time.RFC3339, text); err == nil && t.UnixMilli() > 0 {
+		return Start{Time: t.UTC()}, nil
+	}
+	if ago, ok := strings.CutPrefix(text, "-"); ok {
+		if d, err := ParseDuration(ago); err == nil && d >= time.Millisecond {
+			return Start{Ago: d}, nil
+		}
+	}
+	return Start{}, fmt.Errorf("%.100q is not a position; use earliest, latest, a sequence number from 1, "+
+		"a time such as 2030-01-31T08:00:00Z, or a negative duration such as -2h", text)
+}
+
+// String returns the form that ParseStart accepts.
+func (s Start) String() string {
+	switch {
+	case s.Earliest:
+		return "earliest"
+	case s.Seq != 0:
+		return strconv.FormatUint(s.Seq, 10)
+	case !s.Time.IsZero():
+		return s.Time.UTC().Format(time.RFC3339Nano)
+	case s.Ago != 0:
+		return "-" + Millis.FormatLimit(uint64(s.Ago.Milliseconds()))
+	}
+	return "latest"
+}
