@@ -179,7 +179,7 @@ func (h *clientConn) attachAddress(l endpoint.Link, address string) *amqp.Error 
 // attachSubscriber attaches a link on which the client receives; l is the router's sending end. queue reports that the
 // address is known to be a queue.
 func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, queue bool) *amqp.Error {
-	remote := req.Attach
+	remote := h.withStart(req.Attach)
 	switch {
 	case remote.OtherSource != nil:
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "sources of this type are not supported")

@@ -102,6 +102,7 @@ func (d *durableLink) Attached(info store.SubscriptionInfo) {
 	if d.request.Shared {
 		response.OfferedCapabilities = intersect(d.request.Capabilities, capabilitySharedSubs)
 	}
+	echoStreamOffset(&response, d.link.Remote())
 	d.mu.Lock()
 	if d.link.Remote().Unsettled != nil {
 		response.Unsettled = d.resumed.responseMap(info.Undecided, d.link.Conn().MaxAttachSize())

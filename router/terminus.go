@@ -112,7 +112,7 @@ func (h *clientConn) checkProperties(a *amqp.Attach, role string, known ...amqp.
 			continue
 		}
 		err := amqp.Errorf(amqp.ErrCondInvalidField, "link property %s: is not known for %s; a sender may set %s, and a "+
-			"receiver may set %s and, with it, limits", key, role, forward.PropProducer, wire.PropSubscription)
+			"receiver may set %s or %s and, with them, limits", key, role, forward.PropProducer, wire.PropSubscription, propStart)
 		err.Info = map[amqp.Symbol]any{"property": string(key)}
 		return err
 	}

@@ -84,8 +84,8 @@ func (a *Admin) SetPolicy(ctx context.Context, req admin.SetPolicyRequest) (chan
 			change.DeadLetters = append(change.DeadLetters, c)
 		}
 	}
-	if req.DryRun {
-		return change, nil
+	if change.Retention, err = a.retentionChanges(ctx, to); err != nil || req.DryRun {
+		return change, err
 	}
 	set.DryRun = false
 	resp, err := callMeta[*pb.PolicyResponse](ctx, a, set)
@@ -250,6 +250,7 @@ func explain(p *model.Policy, address string) admin.Explanation {
 	e := admin.Explanation{Address: address, Rule: effective.Pattern, Namespace: p.Namespace(address)}
 	var written model.Rule // the matching rule without the values that it inherits
 	var depth uint64
+	var retaining model.Rule
 	for _, r := range p.Rules {
 		switch {
 		case r.Pattern == effective.Pattern:
@@ -262,8 +263,12 @@ func explain(p *model.Policy, address string) admin.Explanation {
 		if r.NamespaceDepth != 0 {
 			depth, e.NamespaceRule = r.NamespaceDepth, r.Pattern
 		}
+		if _, ok := r.Retention(); ok && (retaining.Pattern == "" || model.Match(retaining.Pattern, r.Pattern)) {
+			retaining = r
+		}
 	}
-	written.NamespaceDepth = depth // it applies even if its rule is shadowed
+	// These apply even if their rule is shadowed.
+	written.NamespaceDepth, written.RetainAgeMS, written.RetainBytes = depth, retaining.RetainAgeMS, retaining.RetainBytes
 	builtin := model.BuiltinRule()
 	for _, f := range model.Fields()[1:] {
 		field := admin.ExplainedField{Name: f.Name, Value: f.Get(&written), Source: "rule"}
@@ -272,6 +277,9 @@ func explain(p *model.Policy, address string) admin.Explanation {
 		}
 		if field.Value == "" {
 			field.Value, field.Source = cmp.Or(f.Get(&builtin), f.Unset), "built in"
+		}
+		if f.Name == "retain-bytes" && retaining.Pattern != "" && retaining.RetainBytes == 0 {
+			field.Value = model.Bytes.Format(model.DefaultRetainBytes)
 		}
 		e.Fields = append(e.Fields, field)
 	}

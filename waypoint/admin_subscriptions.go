@@ -66,6 +66,7 @@ func (a *Admin) CreateSubscription(ctx context.Context, caller *auth.Permissions
 	}
 	return a.change(ctx, &pb.CreateSubscriptionRequest{
 		Owner: owner, Name: req.Name, Address: address, Selector: req.Selector, Limits: req.Limits.Encode(), Shared: req.Shared,
+		Start: req.Start,
 	})
 }
 
@@ -236,6 +237,7 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	}
 	s.Messages, s.Bytes, s.InFlight, s.PinnedBytes, s.Head = x.Messages, x.Bytes, x.InFlight, x.Pinned, x.Head
 	s.Enqueued, s.Acknowledged, s.Dropped, s.Causes, s.Unreported = x.Stored, x.Acked, x.Dropped, x.Causes, x.Unreported
+	s.Seeks = x.Seeks
 	if x.Messages > 0 {
 		s.OldestAge = (time.Duration(x.OldestMs) * time.Millisecond).String()
 	}

@@ -59,6 +59,8 @@ var apiOperations = map[string]int{
 	"DELETE /v1/subscriptions/{name}":                operator,
 	"POST /v1/subscriptions/{name}/undelete":         operator,
 	"POST /v1/subscriptions/{name}/pause":            operator,
+	"POST /v1/subscriptions/{name}/seek":             operator,
+	"GET /v1/policy/retention":                       monitor,
 	"POST /v1/subscriptions/{name}/resume":           operator,
 	"POST /v1/subscriptions/{name}/requeue":          operator,
 	"GET /v1/subscriptions/{name}/messages":          operator,

@@ -37,7 +37,8 @@ type client struct {
 	attachSent    time.Time // when the attach was sent
 	attachLatency time.Duration
 	received      atomic.Int64
-	passive       bool // never settle or replenish credit
+	arrived       chan struct{} // if not nil, gets a value for each delivery
+	passive       bool          // never settle or replenish credit
 }
 
 func dial(address string, c *client, begin func(s *endpoint.Session) error) error {
@@ -138,6 +139,9 @@ func (c *client) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 		r.Grant(1, b)
 	}
 	c.received.Add(1)
+	if c.arrived != nil {
+		c.arrived <- struct{}{}
+	}
 }
 
 func (c *client) close() {

@@ -25,6 +25,7 @@ func main() {
 table: bytes written per message with many idle subscriptions, as a multiple of one subscription's (default 1.1)
 failover: the median pause in publishing or delivery (default 3s); any pause above 10s also fails
 isolation: p99 latency beside a neighbor, as a multiple of p99 alone (default 2, or the cost of a busy core)
+replay: a live subscriber's p99 latency beside a long replay, as a multiple of p99 alone (default 2)
 crowd: a node's memory with 10,000 connections, in MiB (default 1024)`)
 	flag.Parse()
 	command := "table"
@@ -51,10 +52,11 @@ crowd: a node's memory with 10,000 connections, in MiB (default 1024)`)
 		"table":     func(t testing.TB) error { return table(t, o) },
 		"failover":  func(t testing.TB) error { return failover(t, f) },
 		"crowd":     func(t testing.TB) error { return crowd(t, o, boundValue) },
+		"replay":    func(t testing.TB) error { return replayCost(t, o, boundValue) },
 		"isolation": func(t testing.TB) error { return isolation(t, o, boundValue) },
 	}[command]
 	if !ok || flag.NArg() > 0 {
-		fmt.Fprintf(os.Stderr, "bench: unknown arguments %q; the commands are failover, crowd and isolation (see -help)\n", flag.Args())
+		fmt.Fprintf(os.Stderr, "bench: unknown arguments %q; the commands are failover, crowd, isolation and replay (see -help)\n", flag.Args())
 		os.Exit(2)
 	}
 	err = withTB(measure)
@@ -71,7 +73,8 @@ func limit(command, bound string) (float64, error) {
 		d, err := time.ParseDuration(cmp.Or(bound, "3s"))
 		return d.Seconds(), err
 	}
-	return strconv.ParseFloat(cmp.Or(bound, map[string]string{"table": "1.1", "crowd": "1024", "isolation": "2"}[command], "0"), 64)
+	defaults := map[string]string{"table": "1.1", "crowd": "1024", "isolation": "2", "replay": "2"}
+	return strconv.ParseFloat(cmp.Or(bound, defaults[command], "0"), 64)
 }
 
 // withTB runs f with a testing.TB, which the cluster harness needs.

@@ -22,6 +22,7 @@ policies:
   - {pattern: queued.#, type: queue}
   - {pattern: failing.#, dead-letter-address: dlq}
   - {pattern: dlq, type: queue}
+  - {pattern: retained.#, retain-age: 1h}
   - {pattern: mixed.failing, dead-letter-address: mixed.dlq}
   - {pattern: mixed.dlq, type: queue}
   - {pattern: blocked.#, dead-letter-address: small-dlq}

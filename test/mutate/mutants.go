@@ -288,6 +288,18 @@ var mutants = []mutant{
 		assertion: `relay as site-stranger\d+: got <nil>, want amqp:unauthorized-access`,
 	},
 	{
+		name: "outcomes-survive-a-seek", guarantee: "G4",
+		edits: []edit{{"waypoint/internal/shard/seek.go", `if x.Delivered != 0 {`, `if false {`}},
+		pkg:   "./waypoint/internal/leader", test: "TestG04SeekWithDeliveriesInFlight",
+		assertion: `want messages 2 to 5 in both`,
+	},
+	{
+		name: "seek-skips-silently", guarantee: "G6",
+		edits: []edit{{"waypoint/internal/shard/seek.go", `c.gap = c.gap.add(ac.result.Index, c.topic.id, r, cause)`, ``}},
+		pkg:   "./waypoint/internal/leader", test: "TestG06SeekForwardReportsTheSkippedMessages",
+		assertion: `gap 5 suspended:2 seek:3`,
+	},
+	{
 		name: "monitors-can-operate", guarantee: "G13",
 		edits: []edit{{"cmd/posthouse/internal/httpapi/auth.go", `c.permissions.Level >= level`, `c.permissions.Level+1 >= level`}},
 		pkg:   "./test/auth", test: "TestG13EveryAPIOperation",

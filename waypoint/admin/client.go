@@ -32,6 +32,7 @@ const (
 	PathLinks         = "/v1/links"
 	PathPolicy        = "/v1/policy"
 	PathExplain       = "/v1/policy/explain"
+	PathRetention     = "/v1/policy/retention"
 	PathUsage         = "/v1/policy/users"
 	PathNetwork       = "/v1/network"
 	PathNetworkPaths  = "/v1/network/paths"

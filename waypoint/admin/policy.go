@@ -37,6 +37,7 @@ type PolicyChange struct {
 
 	OrphanedQueues []OrphanedQueue    `json:"orphanedQueues,omitempty" doc:"Addresses that stop being queues."`
 	DeadLetters    []DeadLetterChange `json:"deadLetters,omitempty" doc:"Pending dead letters whose destination changes."`
+	Retention      []RetentionChange  `json:"retention,omitempty" doc:"Retained messages that are deleted."`
 }
 
 // PolicyDifference is the change to one rule.

@@ -54,6 +54,7 @@ type Subscription struct {
 	Acknowledged uint64            `json:"acknowledged" doc:"Messages ever acknowledged."`
 	Dropped      uint64            `json:"dropped" doc:"Messages ever dropped."`
 	Causes       map[string]uint64 `json:"causes,omitempty" doc:"Dropped messages by cause."`
+	Seeks        uint64            `json:"seeks,omitempty" doc:"Number of seeks. Each restarts the counters above."`
 	Unreported   uint64            `json:"unreported" doc:"Dropped messages not yet reported to the subscriber."`
 
 	BlockedReasons []BlockedReason `json:"blockedReasons,omitempty" doc:"Why no messages flow, most important first."`
@@ -128,6 +129,7 @@ type CreateSubscriptionRequest struct {
 	Address  string       `json:"address" doc:"The address to subscribe to."`
 	Owner    string       `json:"owner,omitempty" doc:"The user that may attach. Required if logins are; otherwise anonymous by default."`
 	Selector string       `json:"selector,omitempty" doc:"JMS selector. Default: every message."`
+	Start    string       `json:"start,omitempty" doc:"latest (default), earliest, a sequence number, an RFC 3339 time, or -2h."`
 	Limits   model.Limits `json:"limits,omitzero" doc:"Limits that override the policy's defaults."`
 	Shared   bool         `json:"shared,omitempty" doc:"Let several consumers attach. Each message goes to one of them."`
 }

@@ -17,6 +17,7 @@ type Subscription struct {
 	Durable  string         // subscription name; empty for a non-durable receiver
 	Selector *string        // JMS message selector; nil for none, or to keep a durable subscription's
 	Limits   map[string]any // link properties such as PropMaxMessages; durable subscriptions only
+	Start    string         // the value of PropStart; empty for none
 	Credit   int32          // default: 100
 
 	// Shared shares the durable subscription with other receivers. Remove makes Unsubscribe delete it all the same.
@@ -33,6 +34,8 @@ const (
 	PropMaxInFlight  = "posthouse:max-in-flight"
 	PropOverflow     = "posthouse:overflow"
 	PropOnClose      = "posthouse:on-close"
+	PropStart        = "posthouse:start"
+	PropStartIgnored = "posthouse:start-ignored" // in the attach response, with the reason
 	AnnotationGap    = "x-opt-posthouse-gap"
 
 	AnnotationAddress = "x-opt-posthouse-address" // on deliveries to a pattern: where the message was published
@@ -80,6 +83,13 @@ func Subscribe(ctx context.Context, conn *goamqp.Conn, s Subscription) (*Subscri
 			o.Properties[PropOnClose] = "remove"
 		}
 		maps.Copy(o.Properties, s.Limits)
+	}
+	if s.Start != "" {
+		if o.Properties == nil {
+			o.Properties = map[string]any{}
+			maps.Copy(o.Properties, s.Limits)
+		}
+		o.Properties[PropStart] = s.Start
 	}
 	receiver, err := session.NewReceiver(ctx, s.Address, o)
 	if err != nil {

@@ -279,6 +279,9 @@ components:
         shared:
           description: Let several consumers attach. Each message goes to one of them.
           type: boolean
+        start:
+          description: latest (default), earliest, a sequence number, an RFC 3339 time, or -2h.
+          type: string
       required:
         - name
         - address
@@ -1543,6 +1546,13 @@ components:
           type:
             - array
             - "null"
+        retention:
+          description: Retained messages that are deleted.
+          items:
+            $ref: "#/components/schemas/RetentionChange"
+          type:
+            - array
+            - "null"
         subscriptions:
           description: Subscriptions whose limits change within seconds.
           items:
@@ -1645,6 +1655,8 @@ components:
           description: One of own, 0, 1, 2, 3, 4, 5, 6, 7, 8, 9.
         redelivery-delay:
           description: "Cap on this limit: wait after a failed delivery, doubled with each failure."
+        retain-age: {}
+        retain-bytes: {}
         settlement:
           description: One of on-enqueue, end-to-end.
         type:
@@ -1782,6 +1794,77 @@ components:
       required:
         - requeued
       type: object
+    Retention:
+      properties:
+        bytes:
+          description: Their size.
+          format: int64
+          minimum: 0
+          type: integer
+        error:
+          description: Why these numbers are missing.
+          type: string
+        firstSeq:
+          description: The lowest sequence number at which a subscription can start.
+          format: int64
+          minimum: 0
+          type: integer
+        lastSeq:
+          description: Sequence number of the newest one.
+          format: int64
+          minimum: 0
+          type: integer
+        messages:
+          description: Number of retained messages.
+          format: int64
+          minimum: 0
+          type: integer
+        oldestAge:
+          description: Age of the oldest one.
+          type: string
+        pattern:
+          description: The rule's pattern.
+          type: string
+        retainAge:
+          description: The age limit. Absent if there is none.
+          type: string
+        retainBytes:
+          description: The size limit.
+          format: int64
+          minimum: 0
+          type: integer
+        shard:
+          description: The shard that stores the messages.
+          format: int32
+          minimum: 0
+          type: integer
+      required:
+        - pattern
+        - shard
+        - retainBytes
+        - messages
+        - bytes
+      type: object
+    RetentionChange:
+      properties:
+        drops:
+          description: Retained messages that are deleted at once.
+          format: int64
+          minimum: 0
+          type: integer
+        error:
+          description: Why drops is unknown.
+          type: string
+        pattern:
+          description: The pattern of the rule that retains them.
+          type: string
+        removed:
+          description: The rule retains nothing any more.
+          type: boolean
+      required:
+        - pattern
+        - drops
+      type: object
     Role:
       properties:
         builtIn:
@@ -1838,6 +1921,50 @@ components:
             - "null"
       required:
         - name
+      type: object
+    SeekRequest:
+      additionalProperties: false
+      properties:
+        dryRun:
+          description: Report the effect, and change nothing.
+          type: boolean
+        to:
+          description: earliest, latest, a sequence number, an RFC 3339 time, or a negative duration such as -2h.
+          type: string
+      required:
+        - to
+      type: object
+    SeekResult:
+      properties:
+        backlog:
+          $ref: "#/components/schemas/Amount"
+          description: The backlog after the seek.
+        dryRun:
+          description: Nothing was changed.
+          type: boolean
+        firstSeq:
+          description: Sequence number of the next message. Absent if the backlog is empty.
+          format: int64
+          minimum: 0
+          type: integer
+        firstStored:
+          description: When that message was stored.
+          format: date-time
+          type: string
+        name:
+          description: Subscription name.
+          type: string
+        replayed:
+          $ref: "#/components/schemas/Amount"
+          description: The part of it that was not in the backlog before.
+        skipped:
+          $ref: "#/components/schemas/Amount"
+          description: The part of the old backlog that is dropped, with the cause seek.
+      required:
+        - name
+        - backlog
+        - replayed
+        - skipped
       type: object
     SetLimitsRequest:
       additionalProperties: false
@@ -2016,6 +2143,11 @@ components:
         reason:
           description: Why it was, or is being, removed.
           type: string
+        seeks:
+          description: Number of seeks. Each restarts the counters above.
+          format: int64
+          minimum: 0
+          type: integer
         selector:
           description: JMS selector, after NO-LOCAL(HASH) if it excludes its own client. May be absent.
           type: string
@@ -3185,6 +3317,49 @@ paths:
                 $ref: "#/components/schemas/Error"
           description: A leader or node is unavailable, and the request may have taken effect. Try again.
       summary: Explain the effective policy of an address
+      tags:
+        - policy
+      x-role: monitor
+  /v1/policy/retention:
+    get:
+      description: There is one entry for each rule with `retain-age` or `retain-bytes`.
+      operationId: list-retention
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                items:
+                  $ref: "#/components/schemas/Retention"
+                type:
+                  - array
+                  - "null"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: List the messages that are retained for replay
       tags:
         - policy
       x-role: monitor
@@ -4478,6 +4653,86 @@ paths:
                 $ref: "#/components/schemas/Error"
           description: A leader or node is unavailable, and the request may have taken effect. Try again.
       summary: Resume delivery
+      tags:
+        - subscriptions
+      x-role: operator
+  /v1/subscriptions/{name}/seek:
+    post:
+      description: The backlog becomes every message from the position on. Unacknowledged messages before it are dropped with the cause `seek`. A position that is older than what is retained, or a backlog above the limits, is refused.
+      operationId: seek-subscription
+      parameters:
+        - description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.
+          in: path
+          name: name
+          required: true
+          schema:
+            description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.
+            type: string
+        - description: Needed only if several users have a subscription with this name.
+          explode: false
+          in: query
+          name: owner
+          schema:
+            description: Needed only if several users have a subscription with this name.
+            type: string
+        - description: Needed only to choose among deleted subscriptions with this name.
+          explode: false
+          in: query
+          name: id
+          schema:
+            description: Needed only to choose among deleted subscriptions with this name.
+            format: int64
+            minimum: 1
+            type: integer
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: "#/components/schemas/SeekRequest"
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/SeekResult"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "404":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The object that the request names does not exist.
+        "409":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The request conflicts with the current state.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Move a subscription to another position
       tags:
         - subscriptions
       x-role: operator

@@ -75,6 +75,7 @@ func (s *subscription) openLink(ctx context.Context) error {
 			Capabilities: symbolStrings(src.Capabilities)},
 		Limits: s.options.limits.Encode(), Router: s.client.cfg.Router, Incarnation: s.client.cfg.Incarnation, NoCreate: s.req.NoCreate,
 		NamedByLink: s.req.Global && s.options.name == "",
+		Start:       s.options.start,
 	}
 	r, err := queryMeta[*pb.OpenResponse](ctx, s.client, req)
 	if refusal, ok := err.(*amqp.Error); ok && refusal.Info[rpc.InfoReplaces] != nil {
@@ -94,6 +95,7 @@ func (s *subscription) openLink(ctx context.Context) error {
 	}
 	s.info = store.SubscriptionInfo{Name: r.Name, Source: effectiveSource(src, r.Address, r.Selector, r.Terminus)}
 	s.loss, s.ackedLoss = rpc.PartitionLossFromProto(r.Loss), rpc.PartitionLossFromProto(r.AckedLoss)
+	s.info.Properties = startProperties(s.options.start, r)
 	s.expires = r.Terminus.GetExpiryPolicy() != string(amqp.ExpireNever)
 	s.link = linkID{r.Sub, r.Gen}
 	s.join(s.client.shardOf(r.Shards[0]))

@@ -1,6 +1,8 @@
 package client
 
 import (
+	"slices"
+
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -12,6 +14,10 @@ func (s *subscription) Outcome(h store.Handle, state amqp.DeliveryState) {
 	defer s.mu.Unlock()
 	d := s.unsettled(h)
 	if d == nil {
+		if _, ok := s.superseded[h]; ok && (state == nil || amqp.IsOutcome(state)) {
+			delete(s.superseded, h)
+			s.reportSettled(h)
+		}
 		return
 	}
 	if state == nil {
@@ -40,6 +46,38 @@ func (s *subscription) unsettled(h store.Handle) *delivery {
 		return d
 	}
 	return nil
+}
+
+// supersede ends a delivery whose message the leader has sent again without waiting for its outcome, as it does after a seek.
+// The outcome no longer matters, so it counts as committed as soon as the consumer has given it.
+func (s *subscription) supersede(d *delivery) {
+	switch {
+	case d.resumed:
+		s.resumedPending--
+		s.maybeAnswerAttach()
+	case !d.delivered:
+		if i := slices.Index(s.waiting, d); i >= 0 {
+			s.waiting = slices.Delete(s.waiting, i, i+1)
+			s.received--
+			s.shard.markDirty(s)
+		}
+	case d.outcome != nil:
+		s.reportSettled(s.handle(d))
+	case s.superseded == nil:
+		s.superseded = map[store.Handle]struct{}{s.handle(d): {}}
+	default:
+		s.superseded[s.handle(d)] = struct{}{}
+	}
+	if d.outcome == nil {
+		s.releaseUndelivered(d) // frees its memory; the leader ignores the outcome
+	}
+}
+
+func (s *subscription) reportSettled(h store.Handle) {
+	if s.phase == attached {
+		s.pending.settled = append(s.pending.settled, h)
+		s.shard.markReady(s)
+	}
 }
 
 // settleUncounted settles a delivery with an outcome that the consumer did not choose for it. Such an outcome may raise

@@ -19,6 +19,9 @@ const (
 	PropertyShared       = amqp.Symbol("posthouse:shared")       // true to share that subscription with other links
 	PropertyOverflow     = amqp.Symbol("posthouse:overflow")     // the name of a model.Overflow
 	PropertyOnClose      = amqp.Symbol("posthouse:on-close")     // "keep" or "remove"
+	PropertyStart        = amqp.Symbol("posthouse:start")        // where a new subscription starts; see startOf
+	// PropertyStartIgnored replaces PropertyStart in the attach response, with the reason.
+	PropertyStartIgnored = amqp.Symbol("posthouse:start-ignored")
 )
 
 // limitProperty returns the link property that requests a limit and, in the attach response, reports its effective value.
@@ -42,6 +45,7 @@ const (
 // linkOptions is what a subscriber requests through link properties.
 type linkOptions struct {
 	name   string
+	start  string // a model.Start, or empty
 	limits model.Limits
 }
 
@@ -71,6 +75,8 @@ func parseProperties(props map[amqp.Symbol]any) (linkOptions, error) {
 			if s, err = textOf(value); err == nil {
 				a.limits.Overflow, err = model.ParseOverflow(s)
 			}
+		case PropertyStart:
+			a.start, err = startOf(value)
 		case PropertyOnClose:
 			var s string
 			if s, err = textOf(value); err == nil && s != "keep" && s != "remove" {
@@ -107,7 +113,7 @@ func parseLimit(limits *model.Limits, key amqp.Symbol, value any) (err error) {
 		}
 		return err
 	}
-	return fmt.Errorf("is not known; use subscription, shared, %s, overflow or on-close", strings.Join(names, ", "))
+	return fmt.Errorf("is not known; use subscription, shared, %s, overflow, start or on-close", strings.Join(names, ", "))
 }
 
 func propertyError(condition amqp.Symbol, key amqp.Symbol, text string) *amqp.Error {
@@ -130,6 +136,30 @@ func textOf(v any) (string, error) {
 		return string(v), nil
 	}
 	return "", fmt.Errorf("must be a string")
+}
+
+// startOf parses a model.Start, given as text, as an integer (a sequence number) or as a timestamp.
+func startOf(v any) (string, error) {
+	text, err := textOf(v)
+	if t, ok := v.(time.Time); ok {
+		text = t.Format(time.RFC3339Nano)
+	} else if err != nil {
+		text = fmt.Sprint(v)
+	}
+	start, err := model.ParseStart(text)
+	return start.String(), err
+}
+
+// startProperties returns the properties with which the attach response answers PropertyStart.
+func startProperties(requested string, r *pb.OpenResponse) map[amqp.Symbol]any {
+	switch {
+	case requested == "":
+		return nil
+	case r.Created:
+		return map[amqp.Symbol]any{PropertyStart: requested}
+	}
+	return map[amqp.Symbol]any{PropertyStartIgnored: "the subscription exists, having started at " + cmp.Or(r.Start, "latest") +
+		", and continues with its backlog; move it with posthouse subscription seek"}
 }
 
 // countOf parses a positive integer, given as any AMQP integer type or as a string of digits.

@@ -235,6 +235,10 @@ func (s *subscription) openQueueLink(ctx context.Context) error {
 		return amqp.Errorf(amqp.ErrCondNotAllowed, "%q is a queue, and one consumer cannot set its limits; "+
 			"remove the posthouse: link properties, and use a policy or `posthouse subscription set`", s.req.Source.Address)
 	}
+	if s.options.start != "" {
+		return propertyError(amqp.ErrCondNotAllowed, PropertyStart, "one consumer cannot move a queue; "+
+			"use `posthouse subscription seek`, or read its history without the source capability queue")
+	}
 	request := queueRequest{address: s.req.Source.Address}
 	call := s.client.openQueue(request, false)
 	current := s.client.lease.table.Load().shardOf(request.address)

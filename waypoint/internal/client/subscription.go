@@ -1,6 +1,7 @@
 package client
 
 import (
+	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -46,10 +47,11 @@ type subscription struct {
 	waiting    []*delivery     // received, and not yet given to the consumer
 	tails      []*deliveryTail // tails that are not fully fetched
 	unacked    map[uint64]*delivery
-	bytes      int64  // unreleased payload bytes
-	avgSize    int64  // moving average of the payload size
-	capped     bool   // memory allowed less credit than the consumer gave
-	freed      uint64 // number of releases, which shows progress
+	superseded map[store.Handle]struct{} // deliveries that the consumer has not settled; see supersede
+	bytes      int64                     // unreleased payload bytes
+	avgSize    int64                     // moving average of the payload size
+	capped     bool                      // memory allowed less credit than the consumer gave
+	freed      uint64                    // number of releases, which shows progress
 	lastSample memorySample
 
 	// State of the session with the leader. The counts restart with each session.
@@ -143,6 +145,8 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 		s.client.counters.duplicates.Add(1)
 		s.shard.markDirty(s) // the duplicate used the leader's credit but not the consumer's, so replace it
 		return
+	} else if d != nil {
+		s.supersede(d)
 	}
 	d := &delivery{sub: s, seq: m.Seq, attempts: m.Attempts, msg: m}
 	if m.AgeMS > 0 {
@@ -278,7 +282,9 @@ func (s *subscription) handleAttached(st *pb.SubscriptionStatus, undecided []uin
 	case joining:
 		s.phase = attached
 		s.state = stateOf(st)
-		s.info.Properties = attachProperties(s.info.Name, s.currentState())
+		properties := attachProperties(s.info.Name, s.currentState())
+		maps.Copy(properties, s.info.Properties)
+		s.info.Properties = properties
 		s.setUndecided(undecided)
 		s.maybeAnswerAttach()
 	case attached:

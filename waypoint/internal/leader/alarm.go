@@ -106,8 +106,13 @@ func (la *limitAlarm) raise(sub uint64, now time.Time) {
 	la.raised[sub] = alarmState{reported: state.reported, lastRaised: now}
 }
 
-// limitReached records that a subscription has reached max-messages or max-bytes, however briefly.
-func (a *alarms) limitReached(sub uint64) { a.size.raise(sub, a.epoch.Now()) }
+// limitReached records that a subscription has reached max-messages or max-bytes, however briefly. That is normal
+// for a history.
+func (a *alarms) limitReached(sub uint64) {
+	if !a.machine.Retains(sub) {
+		a.size.raise(sub, a.epoch.Now())
+	}
+}
 
 // fellBelowLimit clears a subscription's size alarm at the next check, even if its backlog has grown again by then.
 func (a *alarms) fellBelowLimit(sub uint64) {
@@ -128,7 +133,7 @@ func (a *alarms) topicGrew(topic uint64) { a.grown[topic] = struct{}{} }
 
 // countDropped records that a subscription has dropped n messages.
 func (a *alarms) countDropped(sub uint64, cause model.Cause, n uint64) {
-	if n == 0 || cause == model.CauseElsewhere {
+	if n == 0 || cause == model.CauseElsewhere || a.machine.Retains(sub) {
 		return
 	}
 	a.metrics.dropped.WithLabelValues(cause.String()).Add(float64(n))

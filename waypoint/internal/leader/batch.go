@@ -101,9 +101,9 @@ func (b *batch) discard(sub uint64, cause model.Cause, ranges []shard.Range) {
 	b.cmd.Drop = append(b.cmd.Drop, shard.Drop{Sub: sub, Cause: cause, Ranges: ranges})
 }
 
-// changesSubscriptions reports whether the batch creates or deletes a cursor or changes limits.
+// changesSubscriptions reports whether the batch creates, deletes or moves a cursor or changes limits.
 func (b *batch) changesSubscriptions() bool {
-	return len(b.cmd.CreateCursor)+len(b.cmd.DeleteCursor)+len(b.cmd.SetLimits) > 0
+	return len(b.cmd.CreateCursor)+len(b.cmd.DeleteCursor)+len(b.cmd.SetLimits)+len(b.cmd.Seek) > 0
 }
 
 // suspended reports whether a subscription is suspended and the batch does not resume it.

@@ -500,8 +500,8 @@ func (d *dispatcher) exhausted(c *cursor, seq uint64, extra uint32) bool {
 // newDelivery returns the delivery for a message that has none.
 func (d *dispatcher) newDelivery(c *cursor, m *message, s stage) delivery {
 	dl := delivery{seq: m.seq, before: m.before, after: m.after, time: m.time, expiry: m.expiry, stage: s}
-	if d.delays.mayBeSeen(c, m) {
-		dl.redelivered, dl.attempts = true, d.machine.Attempts(c.sub, m.seq)
+	if m.seq <= c.maybeSeen { // a seek adds an attempt even to a delayed message that was never sent
+		dl.redelivered, dl.attempts = d.delays.mayBeSeen(c, m), d.machine.Attempts(c.sub, m.seq)
 	}
 	return dl
 }

@@ -98,7 +98,7 @@ func (in *inspector) addStoredStats(s *pb.CursorStats, cur *shard.Cursor) error 
 	if cur.SuspendCause != 0 {
 		s.SuspendCause, s.SuspendedAt, s.Skipped = cur.SuspendCause.String(), clock.Timeline().Wall(cur.SuspendedAt), cur.Missed.Messages
 	}
-	s.Floor = cur.Floor.Seq
+	s.Floor, s.Seeks = cur.Floor.Seq, cur.Seeks
 	for cause, dropped := range cur.ByCause {
 		if dropped.Messages > 0 {
 			if s.Causes == nil {

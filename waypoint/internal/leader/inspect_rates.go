@@ -43,6 +43,13 @@ func (x *rates) add(sub uint64, now time.Time) {
 	}
 }
 
+// restart discards the samples of a subscription whose counters a seek has restarted.
+func (x *rates) restart(cur *shard.Cursor, now time.Time) {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	x.samples[cur.Sub] = &[2]sample{{now, cur.Throughput}, {now, cur.Throughput}}
+}
+
 // sampleAll takes a sample of every subscription.
 func (x *rates) sampleAll(m *shard.Machine, now time.Time) {
 	m.EachThroughput(func(sub uint64, throughput shard.Throughput) {

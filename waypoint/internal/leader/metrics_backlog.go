@@ -27,9 +27,9 @@ type backlogCollector struct {
 	metrics *metrics
 	rates   *rates
 
-	messages, bytes, stalled *prometheus.Desc   // totals over all subscriptions
-	perSubscription          []*prometheus.Desc // parallel to subscriptionMetrics
-	subscriptionStalled      *prometheus.Desc
+	messages, bytes, retained, stalled *prometheus.Desc   // totals over all subscriptions
+	perSubscription                    []*prometheus.Desc // parallel to subscriptionMetrics
+	subscriptionStalled                *prometheus.Desc
 }
 
 // subscriptionMetrics have one series per subscription. If value returns false, the series is omitted.
@@ -84,6 +84,7 @@ func newBacklogCollector(l *Leader, m *metrics, labels prometheus.Labels) *backl
 		machine: l.cfg.Machine, clock: l.cfg.Raft, metrics: m, rates: &l.rates,
 		messages: desc("backlog_messages", "Total backlog of all subscriptions."),
 		bytes:    desc("backlog_bytes", "Total backlog of all subscriptions."),
+		retained: desc("retained_bytes", "Total size of the messages that policies retain for replay."),
 		stalled: desc("stalled_subscriptions",
 			"Subscriptions that get no messages, by reason. A subscription may have several reasons.", "reason"),
 		subscriptionStalled: desc("subscription_stalled", "1 while this reason applies."+onlyTop, "id", "owner", "subscription", "reason"),
@@ -96,7 +97,7 @@ func newBacklogCollector(l *Leader, m *metrics, labels prometheus.Labels) *backl
 
 // Describe implements prometheus.Collector.
 func (b *backlogCollector) Describe(ch chan<- *prometheus.Desc) {
-	for _, desc := range append([]*prometheus.Desc{b.messages, b.bytes, b.stalled, b.subscriptionStalled}, b.perSubscription...) {
+	for _, desc := range append([]*prometheus.Desc{b.messages, b.bytes, b.retained, b.stalled, b.subscriptionStalled}, b.perSubscription...) {
 		ch <- desc
 	}
 }
@@ -104,7 +105,7 @@ func (b *backlogCollector) Describe(ch chan<- *prometheus.Desc) {
 // Collect implements prometheus.Collector. It reads the applied state.
 func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 	var all []backlog
-	var sum shard.Totals
+	var sum, retained shard.Totals
 	stalled := map[string]int{} // subscriptions by reason
 	if b.metrics.leading.Load() {
 		now := time.Now()
@@ -113,6 +114,10 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 			heads[t.ID] = t
 		}
 		for _, cur := range b.machine.Cursors() {
+			if cur.Retains() {
+				retained = retained.Add(cur.Backlog)
+				continue
+			}
 			sum = sum.Add(cur.Backlog)
 			for _, stall := range b.stallsOf(&cur) {
 				stalled[stall.Reason]++
@@ -124,6 +129,7 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 	}
 	ch <- prometheus.MustNewConstMetric(b.messages, prometheus.GaugeValue, float64(sum.Messages))
 	ch <- prometheus.MustNewConstMetric(b.bytes, prometheus.GaugeValue, float64(sum.Bytes))
+	ch <- prometheus.MustNewConstMetric(b.retained, prometheus.GaugeValue, float64(retained.Bytes))
 	for _, reason := range rpc.StallReasons {
 		ch <- prometheus.MustNewConstMetric(b.stalled, prometheus.GaugeValue, float64(stalled[reason]), reason)
 	}

@@ -30,6 +30,8 @@ func (s *leaderState) serve(req proto.Message, reply replyFunc) {
 		s.control.checkLinks(req, reply)
 	case *pb.PauseRequest:
 		s.control.pause(req, reply)
+	case *pb.SeekRequest:
+		s.seeker.seek(req, reply)
 	case *pb.RequeueRequest:
 		s.deadLetters.requeue(req, reply)
 	case *pb.FinishTransactionRequest:

@@ -19,7 +19,8 @@ const (
 
 // trimmer deletes messages that no subscription needs. It trims the front of a topic once Config.TrimBytes have
 // accumulated there or the amount has stopped growing. It also trims the interior of a topic that stores more than twice
-// what its cursors need, so that one old message does not pin the disk.
+// what its cursors need, so that one old message does not pin the disk. It deletes nothing after the start of a
+// topic's history, so that a cursor can seek back to there.
 type trimmer struct {
 	*env
 	watched map[uint64]*trimState // by topic; those that may have something to delete
@@ -31,6 +32,10 @@ type trimState struct {
 	changed      time.Time // when frontBytes last changed
 	lastInterior time.Time
 	trimming     bool // a trim is queued or in flight
+
+	// While the history keeps messages that no cursor needs: its floor at the last check, and the time of the next one.
+	historyFloor uint64
+	notBefore    time.Time
 }
 
 func newTrimmer(e *env) *trimmer {
@@ -50,9 +55,13 @@ func (t *trimmer) watch(topic uint64) {
 
 // tick queues the trims that are due.
 func (t *trimmer) tick() {
+	now := t.epoch.Now()
 	for id, state := range t.watched {
 		if len(t.queued) >= maxTrims {
 			return
+		}
+		if now.Before(state.notBefore) {
+			continue
 		}
 		if topic, ok := t.machine.Topic(id); !ok || !state.trimming && t.check(&topic, state) {
 			delete(t.watched, id)
@@ -68,6 +77,15 @@ func (t *trimmer) check(topic *shard.Topic, state *trimState) (done bool) {
 		t.queued = append(t.queued, shard.Trim{Topic: topic.ID, Range: x})
 	}
 	front, hasFront := t.machine.TrimmableFront(topic.ID)
+	history, retained := t.machine.History(topic.View)
+	if hasFront && retained && history.Floor < front.Through {
+		// No event reports that the history has moved on, so the topic stays watched.
+		if history.Floor > max(topic.Trimmed.Seq, state.historyFloor) {
+			queue(front) // collect shortens it
+		}
+		state.historyFloor, state.notBefore = history.Floor, now.Add(trimDelay)
+		return false
+	}
 	if size := front.Totals().Bytes; size != state.frontBytes {
 		state.frontBytes, state.changed = size, now
 	}
@@ -84,10 +102,17 @@ func (t *trimmer) check(topic *shard.Topic, state *trimState) (done bool) {
 		// The largest ranges go first. Thousands of single unacknowledged messages leave as many tiny ranges, which must
 		// not delay a large one behind them.
 		ranges := t.machine.Trimmable(topic.ID)
+		if retained {
+			ranges = slices.DeleteFunc(ranges, func(x shard.Range) bool { return x.Through > history.Floor })
+		}
 		slices.SortStableFunc(ranges, func(a, b shard.Range) int { return cmp.Compare(b.Totals().Bytes, a.Totals().Bytes) })
 		for _, x := range ranges[:min(len(ranges), maxTrims-len(t.queued))] {
 			queue(x)
 		}
+	}
+	if retained && idle && topic.Stored.Messages > 0 && topic.ID != history.Source {
+		state.notBefore = now.Add(interiorInterval)
+		return false
 	}
 	return idle && !state.trimming
 }
@@ -105,8 +130,31 @@ func (t *trimmer) mostlyUnneeded(topic *shard.Topic) bool {
 }
 
 func (t *trimmer) collect(b *batch) {
-	b.cmd.Trim = append(b.cmd.Trim, t.queued...)
+	for _, op := range t.queued {
+		if t.spareHistory(&op) {
+			b.cmd.Trim = append(b.cmd.Trim, op)
+		} else if state := t.watched[op.Topic]; state != nil {
+			state.trimming = false
+		}
+	}
 	t.queued = emptied(t.queued)
+}
+
+// spareHistory shortens a trim so that it ends where the topic's history starts, and reports whether anything is left.
+func (t *trimmer) spareHistory(op *shard.Trim) bool {
+	topic, _ := t.machine.Topic(op.Topic)
+	history, retained := t.machine.History(topic.View)
+	if !retained || op.Range.Through <= history.Floor {
+		return true
+	}
+	if op.Range.From > history.Floor || topic.Trimmed.Seq > history.Floor {
+		return false
+	}
+	end, err := t.machine.PositionAt(op.Topic, history.Floor)
+	if end.Seq < op.Range.Through {
+		op.Range.Through, op.Range.After = end.Seq, end.Totals
+	}
+	return err == nil && op.Range.After.Messages > op.Range.Before.Messages
 }
 
 func (t *trimmer) applied(b *batch, res *shard.Result) {

@@ -8,6 +8,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // leaderState is the leader's in-memory state for one epoch. It and its components belong to the loop's goroutine.
@@ -30,6 +31,7 @@ type leaderState struct {
 	transactions *transactions
 	ingest       *ingest
 	control      *control
+	seeker       *seeker
 	inspector    *inspector
 
 	batch       batch                 // being built or in flight; reused
@@ -68,6 +70,7 @@ func newLeaderState(e *env) *leaderState {
 		env: e, links: s.links, retention: s.retention, transactions: s.transactions,
 		onDeleted: s.cursorDeleted, onLimitsChanged: s.limitsChanged,
 	}
+	s.seeker = &seeker{env: e, dispatcher: s.dispatcher, links: s.links, backfill: &backfill{env: e}, onSought: s.cursorSought}
 	s.inspector = &inspector{
 		env: e, dispatcher: s.dispatcher, holders: s.holders, deadLetters: s.deadLetters, backpressure: s.backpressure,
 		retention: s.retention, transactions: s.transactions, ingest: s.ingest,
@@ -88,6 +91,7 @@ func (s *leaderState) End(reason string) {
 	s.sessions.closeAll(reason)
 	unknown := &rpc.UnavailableError{Text: "the leader changed: " + reason}
 	s.control.failAll(unknown)
+	s.seeker.failAll(unknown)
 	s.deadLetters.failAll(unknown)
 	s.transactions.failAll(unknown)
 }
@@ -144,6 +148,7 @@ func (s *leaderState) buildBatch(b *batch) {
 		s.retention.collectDrops(b) // before publishes, so that a new leader restores the limits first
 	}
 	s.retention.collectResumes(b)
+	s.seeker.collect(b)
 	s.trimmer.collect(b)
 
 	// Publishes must see which uploads and deduplication pages the command deletes. They stay out of a command that
@@ -165,6 +170,7 @@ func (s *leaderState) batchApplied(b *batch, res *shard.Result) {
 	s.outcomes.applied(s.deadLetters.schedule)
 	s.retention.applied(b)
 	s.dispatcher.applied(b)
+	s.seeker.applied()
 	s.ingest.applied(b, res)
 	s.transactions.applied()
 	s.links.applied(b, res)
@@ -299,6 +305,18 @@ func (s *leaderState) limitsChanged(cur *shard.Cursor) {
 	s.deadLetters.scanLater(cur.Sub)
 	s.backpressure.limitsChanged(cur)
 	s.dispatcher.limitsChanged(cur)
+}
+
+// cursorSought is called with a cursor as a seek has left it.
+func (s *leaderState) cursorSought(cur *shard.Cursor) {
+	s.dispatcher.sought(cur)
+	s.retention.cursorDeleted(cur.Sub) // it is no longer suspended
+	for cause, dropped := range cur.ByCause {
+		s.alarms.countDropped(cur.Sub, model.Cause(cause), dropped.Messages)
+	}
+	s.limitsChanged(cur)
+	s.rates.restart(cur, s.epoch.Now())
+	s.trimmer.watch(cur.Topic)
 }
 
 // cursorDeleted is called with a cursor as it was before it was deleted.

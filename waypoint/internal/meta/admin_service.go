@@ -24,6 +24,7 @@ type adminService struct {
 	lifecycle *lifecycle
 	sweep     *policySweep
 	expirer   *expirer
+	retainer  *retainer
 }
 
 // create creates a subscription without a link. It also succeeds if the subscription exists with the same address and
@@ -46,6 +47,11 @@ func (as *adminService) create(q *request, in *pb.CreateSubscriptionRequest) {
 		q.fail(err)
 		return
 	}
+	start, err := checkStart(in.Start)
+	if err != nil {
+		q.fail(err)
+		return
+	}
 	policy, _ := as.machine.Policy()
 	limits, adjusted := policy.Resolve(in.Address, rpc.Limits(in.Limits))
 	if len(adjusted) > 0 {
@@ -54,7 +60,7 @@ func (as *adminService) create(q *request, in *pb.CreateSubscriptionRequest) {
 	}
 	c := &pb.MetaCreate{
 		Identity: i, Address: in.Address, Selector: in.Selector, Terminus: terminus, OperatorLimits: in.Limits,
-		Limits: limits.Encode(), CreatedBy: "operator",
+		Limits: limits.Encode(), CreatedBy: "operator", Start: start,
 	}
 	as.continueCreate(q, c, 0)
 }
@@ -92,6 +98,9 @@ func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, awaited uin
 	case current.Selector != c.Selector:
 		q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q already exists with the selector %q",
 			current.Name(), current.Selector))
+	case c.Start != "" && c.Start != current.Start:
+		q.fail(rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q already exists; move it with posthouse subscription seek",
+			current.Name()))
 	case current.State == Creating:
 		as.lifecycle.await(current.ID, q, func() { as.continueCreate(q, c, current.ID) })
 	default:
@@ -105,7 +114,7 @@ func (as *adminService) resolve(ref *pb.SubscriptionRef) (*Subscription, error) 
 	if ref.Id != 0 {
 		s := as.machine.sub(ref.Id)
 		switch {
-		case s == nil:
+		case s == nil || s.retains():
 			return nil, errNotFound(fmt.Sprintf("with ID %d", ref.Id))
 		case !hasName(s, ref):
 			return nil, rpc.Errorf(amqp.ErrCondPreconditionFailed, "the subscription with ID %d is named %q, not %q",
@@ -255,7 +264,7 @@ func (as *adminService) list(q *request, in *pb.ListSubscriptionsRequest) {
 				out.Next = page[i-1].ID
 				break
 			}
-			if (in.AnyOwner || s.Identity.Owner == in.Owner) && (s.State == Deleted) == in.Deleted {
+			if (in.AnyOwner || s.Identity.Owner == in.Owner) && (s.State == Deleted) == in.Deleted && s.retains() == in.Retentions {
 				info := as.info(s)
 				out.Subscriptions = append(out.Subscriptions, info)
 				bytes += statsBytes + proto.Size(info)

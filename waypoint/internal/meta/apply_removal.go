@@ -40,10 +40,10 @@ func (a *applyContext) remove(o *pb.MetaRemove) outcome {
 }
 
 // softDelete frees a subscription's name and lets it be restored for windowMS. It removes the subscription for good if
-// there is no window; if the subscription is not active, since one that never was has no backlog; if it is volatile; and if
-// it is a queue, since an address has only one and the next publish creates it again.
+// there is no window; if the subscription is not active, since one that never was has no backlog; if it is volatile or ends
+// with its link anyway; and if it is a queue, since an address has only one and the next publish creates it again.
 func (a *applyContext) softDelete(id uint64, reason string, windowMS int64) {
-	if s := a.subs[id]; s.State != Active || s.Identity.Queue || s.Identity.Volatile || windowMS <= 0 {
+	if s := a.subs[id]; s.State != Active || s.Identity.Queue || s.Identity.Volatile || s.endsWithLink() || windowMS <= 0 {
 		a.startRemoving(id, reason)
 		return
 	}

@@ -31,7 +31,7 @@ func (a *applyContext) create(o *pb.MetaCreate) outcome {
 		ID: subscriptionID(a.index, a.created), Identity: o.Identity, Address: o.Address, Selector: o.Selector, Terminus: o.Terminus,
 		OperatorLimits: rpc.Limits(o.OperatorLimits), ClientLimits: rpc.Limits(o.ClientLimits), Limits: rpc.Limits(o.Limits),
 		LimitsVersion: a.index, State: Creating, DetachedAt: a.time, DetachEvent: connectionClosed,
-		CreatedAt: a.time, CreatedBy: o.CreatedBy, Replaces: o.Replaces,
+		CreatedAt: a.time, CreatedBy: o.CreatedBy, Start: o.Start, Replaces: o.Replaces,
 	}
 	a.created++
 	a.subs[s.ID] = s

@@ -25,6 +25,7 @@ type controller struct {
 	sweep     *policySweep
 	checker   *linkChecker
 	expirer   *expirer
+	retainer  *retainer
 
 	// Request handlers. They keep no state of their own.
 	queues *queueService
@@ -60,10 +61,12 @@ func newController(cfg Config, metrics *metrics, l *loop.Epoch) *controller {
 	c.sweep = &policySweep{env: e, quotas: c.quotas, lifecycle: c.lifecycle}
 	c.checker = &linkChecker{env: e, polling: map[uint32]bool{}}
 	c.expirer = &expirer{env: e, checker: c.checker, quotas: c.quotas, lifecycle: c.lifecycle, pending: map[uint64]struct{}{}}
+	c.retainer = &retainer{env: e, lifecycle: c.lifecycle, pending: map[string]struct{}{}}
 	c.queues = &queueService{env: e, leases: c.leases, quotas: c.quotas, lifecycle: c.lifecycle}
 	c.links = &linkService{env: e, checker: c.checker, leases: c.leases, quotas: c.quotas, lifecycle: c.lifecycle}
 	c.losses = &lossService{env: e, leases: c.leases, queues: c.queues}
-	c.admin = &adminService{env: e, leases: c.leases, quotas: c.quotas, lifecycle: c.lifecycle, sweep: c.sweep, expirer: c.expirer}
+	c.admin = &adminService{env: e, leases: c.leases, quotas: c.quotas, lifecycle: c.lifecycle, sweep: c.sweep, expirer: c.expirer,
+		retainer: c.retainer}
 
 	if c.machine.isSeeded() {
 		c.serve()
@@ -80,6 +83,7 @@ func (c *controller) serve() {
 	c.cfg.Hub.Handle(rpc.MetaGroup, c.handle)
 	c.lifecycle.resumeUnfinished()
 	c.sweep.restart()
+	c.retainer.reconcile()
 	policy, _ := c.machine.Policy()
 	c.lifecycle.retireUndeclaredQueues(policy)
 }
@@ -111,6 +115,7 @@ func (c *controller) tick(now time.Time) {
 	c.checker.poll(now)
 	c.expirer.expireSubscriptions(now)
 	c.expirer.purgeDeleted()
+	c.retainer.tick()
 	c.leases.forgetRouters()
 }
 

@@ -12,7 +12,7 @@ import (
 
 // lifecycle takes each subscription through its steps:
 //
-//	creating:    start cursor (shard), add interest (meta), wait for routers, activate (meta)
+//	creating:    start cursor (shard), add interest (meta), wait for routers, seek to its start (shard), activate (meta)
 //	removing:    remove interest (meta), wait for routers, end cursor (shard), delete record (meta)
 //	idle queue:  remove interest (meta), wait for routers, end cursor if idle (shard), then removing
 //
@@ -81,7 +81,9 @@ func (lc *lifecycle) advance(id uint64) {
 		lc.startCursor(t, s)
 	case s.State == Creating:
 		lc.whenEpochAcked(t, s, func() {
-			lc.commitStep(t, id, &pb.MetaActivate{Id: id, UndeleteMs: lc.cfg.UndeleteWindow.Milliseconds()})
+			lc.seekToStart(t, s, func() {
+				lc.commitStep(t, id, &pb.MetaActivate{Id: id, UndeleteMs: lc.cfg.UndeleteWindow.Milliseconds()})
+			})
 		})
 	case s.State == Active && lc.quotas.allowedLimits(s) != s.Limits:
 		limits := lc.quotas.allowedLimits(s) // the policy or the owner's free quota has changed
@@ -139,13 +141,18 @@ func (lc *lifecycle) startCursor(t *task, s *Subscription) {
 	}
 	lc.callShard(t, s, &pb.UpdateCursorsRequest{Start: []*pb.StartCursor{start}}, func(refusal *rpc.Error) {
 		if refusal != nil {
-			lc.log.Warn("shard refused a new subscription", "subscription", s.Name(), "id", s.ID, "error", refusal)
-			lc.startErrors[s.ID] = refusal
-			lc.commitStep(t, s.ID, &pb.MetaRemove{Id: s.ID, Reason: "refused by the shard: " + refusal.Error()})
+			lc.refuseStart(t, s, refusal)
 			return
 		}
 		lc.commitStep(t, s.ID, &pb.MetaAddInterest{Id: s.ID, ShardLimitsVersion: version})
 	})
+}
+
+// refuseStart removes a new subscription that its shard has refused.
+func (lc *lifecycle) refuseStart(t *task, s *Subscription, refusal *rpc.Error) {
+	lc.log.Warn("shard refused a new subscription", "subscription", s.Name(), "id", s.ID, "error", refusal)
+	lc.startErrors[s.ID] = refusal
+	lc.commitStep(t, s.ID, &pb.MetaRemove{Id: s.ID, Reason: "refused by the shard: " + refusal.Error()})
 }
 
 func (lc *lifecycle) sendLimits(t *task, s *Subscription) {

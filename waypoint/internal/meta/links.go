@@ -40,6 +40,11 @@ func (ls *linkService) open(q *request, in *pb.OpenRequest) {
 		q.fail(rpc.Errorf(amqp.ErrCondInvalidField, "the request names no router"))
 		return
 	}
+	var err error
+	if in.Start, err = checkStart(in.Start); err != nil {
+		q.fail(err)
+		return
+	}
 	in.Identity = canonical(in.Identity)
 	ls.continueOpen(q, &pendingOpen{in: in})
 }
@@ -69,6 +74,8 @@ func checkSubscription(identity *pb.Identity, address, selectorText string, term
 		return rpc.Errorf(amqp.ErrCondInvalidField, `a subscription or queue cannot be named "/"; choose another name`)
 	case identity.Volatile && !identity.Shared:
 		return rpc.Errorf(amqp.ErrCondInvalidField, "only a shared subscription can be volatile")
+	case identity.GetOwner() == model.RetentionOwner:
+		return rpc.Errorf(amqp.ErrCondInvalidField, "the owner %q is reserved; set retain-age in the policy instead", identity.Owner)
 	case address == "":
 		return rpc.Errorf(amqp.ErrCondInvalidField, "the source has no address")
 	case strings.HasPrefix(address, "$") && !strings.HasPrefix(address, rpc.EventsPrefix):
@@ -221,7 +228,7 @@ func (ls *linkService) create(q *request, o *pendingOpen, old *Subscription) {
 	}
 	c := &pb.MetaCreate{
 		Identity: o.in.Identity, Address: o.in.Address, Selector: o.in.Selector, Terminus: terminus, ClientLimits: o.in.Limits,
-		Limits: withoutReject(o.in.Identity, limits).Encode(), CreatedBy: createdByLink,
+		Limits: withoutReject(o.in.Identity, limits).Encode(), CreatedBy: createdByLink, Start: o.in.Start,
 	}
 	if old != nil {
 		c.Replaces, c.ReplacesGen = old.ID, old.Gen
@@ -286,7 +293,7 @@ func (ls *linkService) attach(q *request, o *pendingOpen, s *Subscription) {
 		q.respond(&pb.OpenResponse{
 			Sub: s.ID, Gen: out.gen, Name: s.Name(), Address: s.Address, Selector: s.Selector,
 			Terminus: current.Terminus, Limits: current.Limits.Encode(),
-			Shards: []uint32{ls.machine.Shard(s.Address)}, Created: o.created, Loss: current.loss().Proto(),
+			Shards: []uint32{ls.machine.Shard(s.Address)}, Created: o.created, Start: s.Start, Loss: current.loss().Proto(),
 			AckedLoss: current.AckedLoss.Proto(),
 		})
 	})

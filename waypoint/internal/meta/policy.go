@@ -50,7 +50,8 @@ func (as *adminService) checkStranded(policy *model.Policy) error {
 	current, _ := as.machine.Policy()
 	policy.Prepare()
 	stranded := slices.DeleteFunc(as.machine.listSubscriptions(0, math.MaxInt), func(s *Subscription) bool {
-		return s.State == Removing || s.Identity.Queue || !policy.For(s.Address).Distribution.Anycast() ||
+		return s.State == Removing || s.Identity.Queue || s.retains() ||
+			!policy.For(s.Address).Distribution.Anycast() ||
 			current.For(s.Address).Distribution.Anycast()
 	})
 	if len(stranded) == 0 {
@@ -63,8 +64,8 @@ func (as *adminService) checkStranded(policy *model.Policy) error {
 		len(stranded), first.Name(), first.Address, policy.For(first.Address).Distribution)
 }
 
-// setPolicy replaces the policy, and responds when every router with a lease has it. The limits of subscriptions are
-// adjusted afterwards.
+// setPolicy replaces the policy, and responds when every router with a lease has it and its retention is in force. The
+// limits of subscriptions are adjusted afterwards.
 func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 	policy, err := model.DecodePolicy(in.Policy)
 	if err != nil {
@@ -111,7 +112,9 @@ func (as *adminService) setPolicy(q *request, in *pb.SetPolicyRequest) {
 		as.log.Info("policy changed", "version", version, "rules", len(policy.Rules))
 		as.sweep.restart()
 		as.lifecycle.retireUndeclaredQueues(policy) // queues created or returned to service meanwhile
-		as.leases.whenAcked(as.machine.Epoch(), func() { q.respond(&pb.PolicyResponse{Version: version, Policy: encoded}) })
+		as.retainer.whenInForce(q, func() {
+			as.leases.whenAcked(as.machine.Epoch(), func() { q.respond(&pb.PolicyResponse{Version: version, Policy: encoded}) })
+		})
 	})
 }
 

@@ -266,7 +266,7 @@ func (m *Machine) findByName(ref *pb.SubscriptionRef) (list []*Subscription) {
 	for key, id := range m.names {
 		// Comparing the key first avoids building most names.
 		if (ref.AnyOwner || key.owner == ref.Owner) && (key.name == ref.Name || key.name == "" && strings.HasSuffix(ref.Name, key.link)) {
-			if s := m.subs[id]; s.Name() == ref.Name {
+			if s := m.subs[id]; s.Name() == ref.Name && !s.retains() {
 				list = append(list, s)
 			}
 		}
@@ -284,7 +284,7 @@ func (m *Machine) hasSubscribers(address string) bool {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	for id := range m.byAddress[address] {
-		if m.subs[id].State == Active {
+		if s := m.subs[id]; s.State == Active && !s.retains() {
 			return true
 		}
 	}

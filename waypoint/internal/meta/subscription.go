@@ -47,6 +47,7 @@ type Subscription struct {
 	Identity *pb.Identity
 	Address  string
 	Selector string       // empty selects all messages
+	Start    string       // the model.Start at which it began; empty for "latest"
 	Terminus *pb.Terminus // from the last link that specified a lifetime; may be nil
 
 	OperatorLimits model.Limits // set by the operator; 0 means unset
@@ -231,6 +232,11 @@ func nameKeyOf(i *pb.Identity) nameKey {
 		return nameKey{owner: i.GetOwner(), name: i.GetName(), queue: i.GetQueue()}
 	}
 	return nameKey{owner: i.GetOwner(), container: i.GetContainerId(), link: i.GetLinkName()}
+}
+
+// endsWithLink reports whether s is not durable at all, so that nobody expects its backlog to outlive its link.
+func (s *Subscription) endsWithLink() bool {
+	return s.Terminus.GetDurable() == 0 && s.Terminus.GetExpiryPolicy() == "link-detach" && s.Terminus.GetTimeout() == 0
 }
 
 // neverExpiring returns a copy of t, which may be nil, that is durable and never expires.

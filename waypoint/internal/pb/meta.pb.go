@@ -994,7 +994,9 @@ type MetaCreate struct {
 	// replaces is the subscription that has the same name now, and is removed when the new one becomes active.
 	Replaces uint64 `protobuf:"varint,9,opt,name=replaces,proto3" json:"replaces,omitempty"`
 	// If the subscription to replace is shared, the operation fails unless replaces_gen is its current generation.
-	ReplacesGen   uint64 `protobuf:"varint,130,opt,name=replaces_gen,json=replacesGen,proto3" json:"replaces_gen,omitempty"`
+	ReplacesGen uint64 `protobuf:"varint,130,opt,name=replaces_gen,json=replacesGen,proto3" json:"replaces_gen,omitempty"`
+	// start is the model.Start at which a new subscription begins. It is empty for "latest".
+	Start         string `protobuf:"bytes,120,opt,name=start,proto3" json:"start,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1097,6 +1099,13 @@ func (x *MetaCreate) GetReplacesGen() uint64 {
 		return x.ReplacesGen
 	}
 	return 0
+}
+
+func (x *MetaCreate) GetStart() string {
+	if x != nil {
+		return x.Start
+	}
+	return ""
 }
 
 // MetaAddInterest counts a subscription in its address's interest, once its cursor exists. It also returns a retiring
@@ -2411,8 +2420,10 @@ type MetaSubscriptionRecord struct {
 	DeletedAt          int64                  `protobuf:"varint,28,opt,name=deleted_at,json=deletedAt,proto3" json:"deleted_at,omitempty"`
 	DeletedUntil       int64                  `protobuf:"varint,29,opt,name=deleted_until,json=deletedUntil,proto3" json:"deleted_until,omitempty"`
 	MinVersion         uint32                 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// start is the model.Start at which a new subscription begins. It is empty for "latest".
+	Start         string `protobuf:"bytes,120,opt,name=start,proto3" json:"start,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *MetaSubscriptionRecord) Reset() {
@@ -2655,6 +2666,13 @@ func (x *MetaSubscriptionRecord) GetMinVersion() uint32 {
 	return 0
 }
 
+func (x *MetaSubscriptionRecord) GetStart() string {
+	if x != nil {
+		return x.Start
+	}
+	return ""
+}
+
 // MetaRouterLoss is one router's share of a subscription's partition loss.
 type MetaRouterLoss struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
@@ -2795,7 +2813,7 @@ const file_meta_proto_rawDesc = "" +
 	"incomplete\"K\n" +
 	"\vMetaAckLoss\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12,\n" +
-	"\x04loss\x18\x02 \x01(\v2\x18.posthouse.PartitionLossR\x04loss\"\xe9\x02\n" +
+	"\x04loss\x18\x02 \x01(\v2\x18.posthouse.PartitionLossR\x04loss\"\xff\x02\n" +
 	"\n" +
 	"MetaCreate\x12/\n" +
 	"\bidentity\x18\x01 \x01(\v2\x13.posthouse.IdentityR\bidentity\x12\x18\n" +
@@ -2808,7 +2826,8 @@ const file_meta_proto_rawDesc = "" +
 	"\n" +
 	"created_by\x18\b \x01(\tR\tcreatedBy\x12\x1a\n" +
 	"\breplaces\x18\t \x01(\x04R\breplaces\x12\"\n" +
-	"\freplaces_gen\x18\x82\x01 \x01(\x04R\vreplacesGen\"S\n" +
+	"\freplaces_gen\x18\x82\x01 \x01(\x04R\vreplacesGen\x12\x14\n" +
+	"\x05start\x18x \x01(\tR\x05start\"S\n" +
 	"\x0fMetaAddInterest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x120\n" +
 	"\x14shard_limits_version\x18\x02 \x01(\x04R\x12shardLimitsVersion\"?\n" +
@@ -2904,7 +2923,7 @@ const file_meta_proto_rawDesc = "" +
 	"\floss_periods\x18\x06 \x01(\x04R\vlossPeriods\x12#\n" +
 	"\rloss_messages\x18\a \x01(\x04R\flossMessages\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\x92\b\n" +
+	"minVersion\"\xa8\b\n" +
 	"\x16MetaSubscriptionRecord\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12/\n" +
 	"\bidentity\x18\x02 \x01(\v2\x13.posthouse.IdentityR\bidentity\x12\x18\n" +
@@ -2942,7 +2961,8 @@ const file_meta_proto_rawDesc = "" +
 	"deleted_at\x18\x1c \x01(\x03R\tdeletedAt\x12#\n" +
 	"\rdeleted_until\x18\x1d \x01(\x03R\fdeletedUntil\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"y\n" +
+	"minVersion\x12\x14\n" +
+	"\x05start\x18x \x01(\tR\x05start\"y\n" +
 	"\x0eMetaRouterLoss\x12\x16\n" +
 	"\x06router\x18\x01 \x01(\tR\x06router\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x14\n" +

@@ -46,7 +46,9 @@ type OpenRequest struct {
 	// refuses the replacement and names the address, so that the router can check the subscriber's permission there.
 	MayReplace string `protobuf:"bytes,10,opt,name=may_replace,json=mayReplace,proto3" json:"may_replace,omitempty"`
 	// named_by_link means that identity.name comes from the name of a link with the capability "global".
-	NamedByLink   bool `protobuf:"varint,130,opt,name=named_by_link,json=namedByLink,proto3" json:"named_by_link,omitempty"`
+	NamedByLink bool `protobuf:"varint,130,opt,name=named_by_link,json=namedByLink,proto3" json:"named_by_link,omitempty"`
+	// start is the model.Start at which a new subscription begins. It is empty for "latest".
+	Start         string `protobuf:"bytes,120,opt,name=start,proto3" json:"start,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -158,6 +160,13 @@ func (x *OpenRequest) GetNamedByLink() bool {
 	return false
 }
 
+func (x *OpenRequest) GetStart() string {
+	if x != nil {
+		return x.Start
+	}
+	return ""
+}
+
 // OpenResponse responds to OpenRequest.
 type OpenResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -175,7 +184,9 @@ type OpenResponse struct {
 	Created bool           `protobuf:"varint,9,opt,name=created,proto3" json:"created,omitempty"`
 	Loss    *PartitionLoss `protobuf:"bytes,10,opt,name=loss,proto3" json:"loss,omitempty"`
 	// acked_loss is the part of loss that the consumer has acknowledged.
-	AckedLoss     *PartitionLoss `protobuf:"bytes,11,opt,name=acked_loss,json=ackedLoss,proto3" json:"acked_loss,omitempty"`
+	AckedLoss *PartitionLoss `protobuf:"bytes,11,opt,name=acked_loss,json=ackedLoss,proto3" json:"acked_loss,omitempty"`
+	// start is the model.Start at which the subscription began. It is empty for "latest".
+	Start         string `protobuf:"bytes,120,opt,name=start,proto3" json:"start,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -285,6 +296,13 @@ func (x *OpenResponse) GetAckedLoss() *PartitionLoss {
 		return x.AckedLoss
 	}
 	return nil
+}
+
+func (x *OpenResponse) GetStart() string {
+	if x != nil {
+		return x.Start
+	}
+	return ""
 }
 
 // LookupRequest finds a subscription without attaching to it. It fails with amqp:not-found if there is none, and with
@@ -1194,7 +1212,9 @@ type CreateSubscriptionRequest struct {
 	// Limits above the policy's caps are refused.
 	Limits []byte `protobuf:"bytes,6,opt,name=limits,proto3" json:"limits,omitempty"`
 	// shared is as in Identity.
-	Shared        bool `protobuf:"varint,130,opt,name=shared,proto3" json:"shared,omitempty"`
+	Shared bool `protobuf:"varint,130,opt,name=shared,proto3" json:"shared,omitempty"`
+	// start is the model.Start at which a new subscription begins. It is empty for "latest".
+	Start         string `protobuf:"bytes,120,opt,name=start,proto3" json:"start,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1278,6 +1298,13 @@ func (x *CreateSubscriptionRequest) GetShared() bool {
 	return false
 }
 
+func (x *CreateSubscriptionRequest) GetStart() string {
+	if x != nil {
+		return x.Start
+	}
+	return ""
+}
+
 // ListSubscriptionsRequest requests a page of subscriptions in order of ID.
 type ListSubscriptionsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1292,7 +1319,9 @@ type ListSubscriptionsRequest struct {
 	Owner    string `protobuf:"bytes,5,opt,name=owner,proto3" json:"owner,omitempty"`
 	AnyOwner bool   `protobuf:"varint,6,opt,name=any_owner,json=anyOwner,proto3" json:"any_owner,omitempty"`
 	// deleted selects the subscriptions that can be undeleted, in place of all others.
-	Deleted       bool `protobuf:"varint,7,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	Deleted bool `protobuf:"varint,7,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	// retentions lists the hidden subscriptions that hold histories, instead of the others.
+	Retentions    bool `protobuf:"varint,120,opt,name=retentions,proto3" json:"retentions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1372,6 +1401,13 @@ func (x *ListSubscriptionsRequest) GetAnyOwner() bool {
 func (x *ListSubscriptionsRequest) GetDeleted() bool {
 	if x != nil {
 		return x.Deleted
+	}
+	return false
+}
+
+func (x *ListSubscriptionsRequest) GetRetentions() bool {
+	if x != nil {
+		return x.Retentions
 	}
 	return false
 }
@@ -2174,7 +2210,7 @@ var File_meta_rpc_proto protoreflect.FileDescriptor
 
 const file_meta_rpc_proto_rawDesc = "" +
 	"\n" +
-	"\x0emeta_rpc.proto\x12\tposthouse\x1a\x0fshard_rpc.proto\x1a\x12subscription.proto\"\xff\x02\n" +
+	"\x0emeta_rpc.proto\x12\tposthouse\x1a\x0fshard_rpc.proto\x1a\x12subscription.proto\"\x95\x03\n" +
 	"\vOpenRequest\x12/\n" +
 	"\bidentity\x18\x01 \x01(\v2\x13.posthouse.IdentityR\bidentity\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x1a\n" +
@@ -2188,7 +2224,8 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\vmay_replace\x18\n" +
 	" \x01(\tR\n" +
 	"mayReplace\x12#\n" +
-	"\rnamed_by_link\x18\x82\x01 \x01(\bR\vnamedByLink\"\xde\x02\n" +
+	"\rnamed_by_link\x18\x82\x01 \x01(\bR\vnamedByLink\x12\x14\n" +
+	"\x05start\x18x \x01(\tR\x05start\"\xf4\x02\n" +
 	"\fOpenResponse\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x12\n" +
@@ -2202,7 +2239,8 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x04loss\x18\n" +
 	" \x01(\v2\x18.posthouse.PartitionLossR\x04loss\x127\n" +
 	"\n" +
-	"acked_loss\x18\v \x01(\v2\x18.posthouse.PartitionLossR\tackedLoss\"@\n" +
+	"acked_loss\x18\v \x01(\v2\x18.posthouse.PartitionLossR\tackedLoss\x12\x14\n" +
+	"\x05start\x18x \x01(\tR\x05start\"@\n" +
 	"\rLookupRequest\x12/\n" +
 	"\bidentity\x18\x01 \x01(\v2\x13.posthouse.IdentityR\bidentity\"\x9c\x02\n" +
 	"\x0eLookupResponse\x12\x10\n" +
@@ -2266,7 +2304,7 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
 	"\x05owner\x18\x03 \x01(\tR\x05owner\x12\x1b\n" +
-	"\tany_owner\x18\x04 \x01(\bR\banyOwner\"\xdd\x01\n" +
+	"\tany_owner\x18\x04 \x01(\bR\banyOwner\"\xf3\x01\n" +
 	"\x19CreateSubscriptionRequest\x12\x14\n" +
 	"\x05owner\x18\x01 \x01(\tR\x05owner\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
@@ -2274,7 +2312,8 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\bselector\x18\x04 \x01(\tR\bselector\x12/\n" +
 	"\bterminus\x18\x05 \x01(\v2\x13.posthouse.TerminusR\bterminus\x12\x16\n" +
 	"\x06limits\x18\x06 \x01(\fR\x06limits\x12\x17\n" +
-	"\x06shared\x18\x82\x01 \x01(\bR\x06shared\"\xd7\x01\n" +
+	"\x06shared\x18\x82\x01 \x01(\bR\x06shared\x12\x14\n" +
+	"\x05start\x18x \x01(\tR\x05start\"\xf7\x01\n" +
 	"\x18ListSubscriptionsRequest\x12\x14\n" +
 	"\x05after\x18\x01 \x01(\x04R\x05after\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\rR\x05limit\x12,\n" +
@@ -2282,7 +2321,10 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x05stats\x18\x04 \x01(\bR\x05stats\x12\x14\n" +
 	"\x05owner\x18\x05 \x01(\tR\x05owner\x12\x1b\n" +
 	"\tany_owner\x18\x06 \x01(\bR\banyOwner\x12\x18\n" +
-	"\adeleted\x18\a \x01(\bR\adeleted\"r\n" +
+	"\adeleted\x18\a \x01(\bR\adeleted\x12\x1e\n" +
+	"\n" +
+	"retentions\x18x \x01(\bR\n" +
+	"retentions\"r\n" +
 	"\x19ListSubscriptionsResponse\x12A\n" +
 	"\rsubscriptions\x18\x01 \x03(\v2\x1b.posthouse.SubscriptionInfoR\rsubscriptions\x12\x12\n" +
 	"\x04next\x18\x02 \x01(\x04R\x04next\"\x8b\x01\n" +

@@ -64,6 +64,8 @@ type ShardCommand struct {
 	Rename             []*ShardRename             `protobuf:"bytes,30,rep,name=rename,proto3" json:"rename,omitempty"`
 	MetaRequest        uint64                     `protobuf:"varint,31,opt,name=meta_request,json=metaRequest,proto3" json:"meta_request,omitempty"`
 	EndTransaction     []*ShardEndTransaction     `protobuf:"bytes,32,rep,name=end_transaction,json=endTransaction,proto3" json:"end_transaction,omitempty"`
+	Prepend            []*ShardPrepend            `protobuf:"bytes,120,rep,name=prepend,proto3" json:"prepend,omitempty"`
+	Seek               []*ShardSeek               `protobuf:"bytes,121,rep,name=seek,proto3" json:"seek,omitempty"`
 	MinVersion         uint32                     `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
@@ -319,6 +321,20 @@ func (x *ShardCommand) GetMetaRequest() uint64 {
 func (x *ShardCommand) GetEndTransaction() []*ShardEndTransaction {
 	if x != nil {
 		return x.EndTransaction
+	}
+	return nil
+}
+
+func (x *ShardCommand) GetPrepend() []*ShardPrepend {
+	if x != nil {
+		return x.Prepend
+	}
+	return nil
+}
+
+func (x *ShardCommand) GetSeek() []*ShardSeek {
+	if x != nil {
+		return x.Seek
 	}
 	return nil
 }
@@ -1310,6 +1326,153 @@ func (x *ShardSetStatus) GetStatus() *ShardStatus {
 	return nil
 }
 
+// ShardPrepend extends a topic that starts at through backward to after, with records of the topic source.
+type ShardPrepend struct {
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Topic   uint64                 `protobuf:"varint,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	Source  uint64                 `protobuf:"varint,2,opt,name=source,proto3" json:"source,omitempty"`
+	After   uint64                 `protobuf:"varint,3,opt,name=after,proto3" json:"after,omitempty"`
+	Through uint64                 `protobuf:"varint,4,opt,name=through,proto3" json:"through,omitempty"`
+	// Newest first.
+	Messages      []*ShardPrepend_Message `protobuf:"bytes,5,rep,name=messages,proto3" json:"messages,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardPrepend) Reset() {
+	*x = ShardPrepend{}
+	mi := &file_shard_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardPrepend) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardPrepend) ProtoMessage() {}
+
+func (x *ShardPrepend) ProtoReflect() protoreflect.Message {
+	mi := &file_shard_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardPrepend.ProtoReflect.Descriptor instead.
+func (*ShardPrepend) Descriptor() ([]byte, []int) {
+	return file_shard_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *ShardPrepend) GetTopic() uint64 {
+	if x != nil {
+		return x.Topic
+	}
+	return 0
+}
+
+func (x *ShardPrepend) GetSource() uint64 {
+	if x != nil {
+		return x.Source
+	}
+	return 0
+}
+
+func (x *ShardPrepend) GetAfter() uint64 {
+	if x != nil {
+		return x.After
+	}
+	return 0
+}
+
+func (x *ShardPrepend) GetThrough() uint64 {
+	if x != nil {
+		return x.Through
+	}
+	return 0
+}
+
+func (x *ShardPrepend) GetMessages() []*ShardPrepend_Message {
+	if x != nil {
+		return x.Messages
+	}
+	return nil
+}
+
+// ShardSeek encodes shard.Seek.
+type ShardSeek struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Sub           uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
+	Id            uint64                 `protobuf:"varint,2,opt,name=id,proto3" json:"id,omitempty"`
+	To            *ShardPosition         `protobuf:"bytes,3,opt,name=to,proto3" json:"to,omitempty"`
+	Delivered     uint64                 `protobuf:"varint,4,opt,name=delivered,proto3" json:"delivered,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardSeek) Reset() {
+	*x = ShardSeek{}
+	mi := &file_shard_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardSeek) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardSeek) ProtoMessage() {}
+
+func (x *ShardSeek) ProtoReflect() protoreflect.Message {
+	mi := &file_shard_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardSeek.ProtoReflect.Descriptor instead.
+func (*ShardSeek) Descriptor() ([]byte, []int) {
+	return file_shard_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *ShardSeek) GetSub() uint64 {
+	if x != nil {
+		return x.Sub
+	}
+	return 0
+}
+
+func (x *ShardSeek) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *ShardSeek) GetTo() *ShardPosition {
+	if x != nil {
+		return x.To
+	}
+	return nil
+}
+
+func (x *ShardSeek) GetDelivered() uint64 {
+	if x != nil {
+		return x.Delivered
+	}
+	return 0
+}
+
 // ShardRename changes a subscription's name.
 type ShardRename struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1321,7 +1484,7 @@ type ShardRename struct {
 
 func (x *ShardRename) Reset() {
 	*x = ShardRename{}
-	mi := &file_shard_proto_msgTypes[17]
+	mi := &file_shard_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1333,7 +1496,7 @@ func (x *ShardRename) String() string {
 func (*ShardRename) ProtoMessage() {}
 
 func (x *ShardRename) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[17]
+	mi := &file_shard_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1346,7 +1509,7 @@ func (x *ShardRename) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRename.ProtoReflect.Descriptor instead.
 func (*ShardRename) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{17}
+	return file_shard_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ShardRename) GetSub() uint64 {
@@ -1374,7 +1537,7 @@ type ShardRefusalRecord struct {
 
 func (x *ShardRefusalRecord) Reset() {
 	*x = ShardRefusalRecord{}
-	mi := &file_shard_proto_msgTypes[18]
+	mi := &file_shard_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1386,7 +1549,7 @@ func (x *ShardRefusalRecord) String() string {
 func (*ShardRefusalRecord) ProtoMessage() {}
 
 func (x *ShardRefusalRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[18]
+	mi := &file_shard_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1399,7 +1562,7 @@ func (x *ShardRefusalRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRefusalRecord.ProtoReflect.Descriptor instead.
 func (*ShardRefusalRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{18}
+	return file_shard_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ShardRefusalRecord) GetRefusal() *Refusal {
@@ -1434,7 +1597,7 @@ type ShardStatus struct {
 
 func (x *ShardStatus) Reset() {
 	*x = ShardStatus{}
-	mi := &file_shard_proto_msgTypes[19]
+	mi := &file_shard_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1446,7 +1609,7 @@ func (x *ShardStatus) String() string {
 func (*ShardStatus) ProtoMessage() {}
 
 func (x *ShardStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[19]
+	mi := &file_shard_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1459,7 +1622,7 @@ func (x *ShardStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardStatus.ProtoReflect.Descriptor instead.
 func (*ShardStatus) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{19}
+	return file_shard_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ShardStatus) GetPaused() int64 {
@@ -1536,7 +1699,7 @@ type ShardHeaderRecord struct {
 
 func (x *ShardHeaderRecord) Reset() {
 	*x = ShardHeaderRecord{}
-	mi := &file_shard_proto_msgTypes[20]
+	mi := &file_shard_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1548,7 +1711,7 @@ func (x *ShardHeaderRecord) String() string {
 func (*ShardHeaderRecord) ProtoMessage() {}
 
 func (x *ShardHeaderRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[20]
+	mi := &file_shard_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1561,7 +1724,7 @@ func (x *ShardHeaderRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardHeaderRecord.ProtoReflect.Descriptor instead.
 func (*ShardHeaderRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{20}
+	return file_shard_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ShardHeaderRecord) GetLastSeq() uint64 {
@@ -1621,7 +1784,9 @@ type ShardTopicRecord struct {
 	// Empty if the topic has all messages of the address.
 	Selector []byte `protobuf:"bytes,2,opt,name=selector,proto3" json:"selector,omitempty"`
 	// Everything up to here is deleted.
-	Trimmed       *ShardPosition `protobuf:"bytes,3,opt,name=trimmed,proto3" json:"trimmed,omitempty"`
+	Trimmed *ShardPosition `protobuf:"bytes,3,opt,name=trimmed,proto3" json:"trimmed,omitempty"`
+	// The head at the time of the last ShardPrepend, if any. The head may be after the last message then.
+	PrependedAt   *ShardPosition `protobuf:"bytes,120,opt,name=prepended_at,json=prependedAt,proto3" json:"prepended_at,omitempty"`
 	MinVersion    uint32         `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1629,7 +1794,7 @@ type ShardTopicRecord struct {
 
 func (x *ShardTopicRecord) Reset() {
 	*x = ShardTopicRecord{}
-	mi := &file_shard_proto_msgTypes[21]
+	mi := &file_shard_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1641,7 +1806,7 @@ func (x *ShardTopicRecord) String() string {
 func (*ShardTopicRecord) ProtoMessage() {}
 
 func (x *ShardTopicRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[21]
+	mi := &file_shard_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1654,7 +1819,7 @@ func (x *ShardTopicRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardTopicRecord.ProtoReflect.Descriptor instead.
 func (*ShardTopicRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{21}
+	return file_shard_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ShardTopicRecord) GetAddress() []byte {
@@ -1674,6 +1839,13 @@ func (x *ShardTopicRecord) GetSelector() []byte {
 func (x *ShardTopicRecord) GetTrimmed() *ShardPosition {
 	if x != nil {
 		return x.Trimmed
+	}
+	return nil
+}
+
+func (x *ShardTopicRecord) GetPrependedAt() *ShardPosition {
+	if x != nil {
+		return x.PrependedAt
 	}
 	return nil
 }
@@ -1700,14 +1872,21 @@ type ShardCursorRecord struct {
 	Holders []*ShardCursorRecord_Holder `protobuf:"bytes,8,rep,name=holders,proto3" json:"holders,omitempty"`
 	// In ascending order of through.
 	Interruptions []*ShardCursorRecord_Interruption `protobuf:"bytes,9,rep,name=interruptions,proto3" json:"interruptions,omitempty"`
-	MinVersion    uint32                            `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
+	// The number of seeks, the ID of the last one, and the attempts that they have added.
+	Seeks      uint64                            `protobuf:"varint,120,opt,name=seeks,proto3" json:"seeks,omitempty"`
+	LastSeekId uint64                            `protobuf:"varint,121,opt,name=last_seek_id,json=lastSeekId,proto3" json:"last_seek_id,omitempty"`
+	Rewinds    []*ShardCursorRecord_Interruption `protobuf:"bytes,122,rep,name=rewinds,proto3" json:"rewinds,omitempty"`
+	// For a history; see shard.History.
+	Truncated     int64  `protobuf:"varint,123,opt,name=truncated,proto3" json:"truncated,omitempty"`
+	TruncatedAge  int64  `protobuf:"varint,124,opt,name=truncated_age,json=truncatedAge,proto3" json:"truncated_age,omitempty"`
+	MinVersion    uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ShardCursorRecord) Reset() {
 	*x = ShardCursorRecord{}
-	mi := &file_shard_proto_msgTypes[22]
+	mi := &file_shard_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1719,7 +1898,7 @@ func (x *ShardCursorRecord) String() string {
 func (*ShardCursorRecord) ProtoMessage() {}
 
 func (x *ShardCursorRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[22]
+	mi := &file_shard_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1732,7 +1911,7 @@ func (x *ShardCursorRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCursorRecord.ProtoReflect.Descriptor instead.
 func (*ShardCursorRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{22}
+	return file_shard_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ShardCursorRecord) GetTopic() uint64 {
@@ -1798,6 +1977,41 @@ func (x *ShardCursorRecord) GetInterruptions() []*ShardCursorRecord_Interruption
 	return nil
 }
 
+func (x *ShardCursorRecord) GetSeeks() uint64 {
+	if x != nil {
+		return x.Seeks
+	}
+	return 0
+}
+
+func (x *ShardCursorRecord) GetLastSeekId() uint64 {
+	if x != nil {
+		return x.LastSeekId
+	}
+	return 0
+}
+
+func (x *ShardCursorRecord) GetRewinds() []*ShardCursorRecord_Interruption {
+	if x != nil {
+		return x.Rewinds
+	}
+	return nil
+}
+
+func (x *ShardCursorRecord) GetTruncated() int64 {
+	if x != nil {
+		return x.Truncated
+	}
+	return 0
+}
+
+func (x *ShardCursorRecord) GetTruncatedAge() int64 {
+	if x != nil {
+		return x.TruncatedAge
+	}
+	return 0
+}
+
 func (x *ShardCursorRecord) GetMinVersion() uint32 {
 	if x != nil {
 		return x.MinVersion
@@ -1821,7 +2035,7 @@ type ShardLossRecord struct {
 
 func (x *ShardLossRecord) Reset() {
 	*x = ShardLossRecord{}
-	mi := &file_shard_proto_msgTypes[23]
+	mi := &file_shard_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1833,7 +2047,7 @@ func (x *ShardLossRecord) String() string {
 func (*ShardLossRecord) ProtoMessage() {}
 
 func (x *ShardLossRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[23]
+	mi := &file_shard_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1846,7 +2060,7 @@ func (x *ShardLossRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardLossRecord.ProtoReflect.Descriptor instead.
 func (*ShardLossRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{23}
+	return file_shard_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ShardLossRecord) GetSince() int64 {
@@ -1896,7 +2110,7 @@ type ShardDeliveriesRecord struct {
 
 func (x *ShardDeliveriesRecord) Reset() {
 	*x = ShardDeliveriesRecord{}
-	mi := &file_shard_proto_msgTypes[24]
+	mi := &file_shard_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1908,7 +2122,7 @@ func (x *ShardDeliveriesRecord) String() string {
 func (*ShardDeliveriesRecord) ProtoMessage() {}
 
 func (x *ShardDeliveriesRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[24]
+	mi := &file_shard_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1921,7 +2135,7 @@ func (x *ShardDeliveriesRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardDeliveriesRecord.ProtoReflect.Descriptor instead.
 func (*ShardDeliveriesRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{24}
+	return file_shard_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ShardDeliveriesRecord) GetCount() uint32 {
@@ -1958,7 +2172,7 @@ type ShardAnnotationsRecord struct {
 
 func (x *ShardAnnotationsRecord) Reset() {
 	*x = ShardAnnotationsRecord{}
-	mi := &file_shard_proto_msgTypes[25]
+	mi := &file_shard_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1970,7 +2184,7 @@ func (x *ShardAnnotationsRecord) String() string {
 func (*ShardAnnotationsRecord) ProtoMessage() {}
 
 func (x *ShardAnnotationsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[25]
+	mi := &file_shard_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1983,7 +2197,7 @@ func (x *ShardAnnotationsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardAnnotationsRecord.ProtoReflect.Descriptor instead.
 func (*ShardAnnotationsRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{25}
+	return file_shard_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ShardAnnotationsRecord) GetVersion() uint32 {
@@ -2024,7 +2238,7 @@ type ShardStreamRecord struct {
 
 func (x *ShardStreamRecord) Reset() {
 	*x = ShardStreamRecord{}
-	mi := &file_shard_proto_msgTypes[26]
+	mi := &file_shard_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2036,7 +2250,7 @@ func (x *ShardStreamRecord) String() string {
 func (*ShardStreamRecord) ProtoMessage() {}
 
 func (x *ShardStreamRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[26]
+	mi := &file_shard_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2049,7 +2263,7 @@ func (x *ShardStreamRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardStreamRecord.ProtoReflect.Descriptor instead.
 func (*ShardStreamRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{26}
+	return file_shard_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ShardStreamRecord) GetRouter() string {
@@ -2106,7 +2320,7 @@ type ShardPartsRecord struct {
 
 func (x *ShardPartsRecord) Reset() {
 	*x = ShardPartsRecord{}
-	mi := &file_shard_proto_msgTypes[27]
+	mi := &file_shard_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2118,7 +2332,7 @@ func (x *ShardPartsRecord) String() string {
 func (*ShardPartsRecord) ProtoMessage() {}
 
 func (x *ShardPartsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[27]
+	mi := &file_shard_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2131,7 +2345,7 @@ func (x *ShardPartsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPartsRecord.ProtoReflect.Descriptor instead.
 func (*ShardPartsRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{27}
+	return file_shard_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ShardPartsRecord) GetId() uint64 {
@@ -2170,7 +2384,7 @@ type ShardDedupPageRecord struct {
 
 func (x *ShardDedupPageRecord) Reset() {
 	*x = ShardDedupPageRecord{}
-	mi := &file_shard_proto_msgTypes[28]
+	mi := &file_shard_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2182,7 +2396,7 @@ func (x *ShardDedupPageRecord) String() string {
 func (*ShardDedupPageRecord) ProtoMessage() {}
 
 func (x *ShardDedupPageRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[28]
+	mi := &file_shard_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2195,7 +2409,7 @@ func (x *ShardDedupPageRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardDedupPageRecord.ProtoReflect.Descriptor instead.
 func (*ShardDedupPageRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{28}
+	return file_shard_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ShardDedupPageRecord) GetTopic() uint64 {
@@ -2233,6 +2447,100 @@ func (x *ShardDedupPageRecord) GetMinVersion() uint32 {
 	return 0
 }
 
+// Message is a message of the source that belongs to the topic's view.
+type ShardPrepend_Message struct {
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Seq     uint64                 `protobuf:"varint,1,opt,name=seq,proto3" json:"seq,omitempty"`
+	Time    int64                  `protobuf:"varint,2,opt,name=time,proto3" json:"time,omitempty"`
+	Ttl     uint32                 `protobuf:"varint,3,opt,name=ttl,proto3" json:"ttl,omitempty"`
+	Until   int64                  `protobuf:"varint,4,opt,name=until,proto3" json:"until,omitempty"`
+	Address []byte                 `protobuf:"bytes,5,opt,name=address,proto3" json:"address,omitempty"`
+	// An encoded storage.Pointer.
+	Pointer       []byte `protobuf:"bytes,6,opt,name=pointer,proto3" json:"pointer,omitempty"`
+	Delay         int64  `protobuf:"varint,7,opt,name=delay,proto3" json:"delay,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardPrepend_Message) Reset() {
+	*x = ShardPrepend_Message{}
+	mi := &file_shard_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardPrepend_Message) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardPrepend_Message) ProtoMessage() {}
+
+func (x *ShardPrepend_Message) ProtoReflect() protoreflect.Message {
+	mi := &file_shard_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardPrepend_Message.ProtoReflect.Descriptor instead.
+func (*ShardPrepend_Message) Descriptor() ([]byte, []int) {
+	return file_shard_proto_rawDescGZIP(), []int{17, 0}
+}
+
+func (x *ShardPrepend_Message) GetSeq() uint64 {
+	if x != nil {
+		return x.Seq
+	}
+	return 0
+}
+
+func (x *ShardPrepend_Message) GetTime() int64 {
+	if x != nil {
+		return x.Time
+	}
+	return 0
+}
+
+func (x *ShardPrepend_Message) GetTtl() uint32 {
+	if x != nil {
+		return x.Ttl
+	}
+	return 0
+}
+
+func (x *ShardPrepend_Message) GetUntil() int64 {
+	if x != nil {
+		return x.Until
+	}
+	return 0
+}
+
+func (x *ShardPrepend_Message) GetAddress() []byte {
+	if x != nil {
+		return x.Address
+	}
+	return nil
+}
+
+func (x *ShardPrepend_Message) GetPointer() []byte {
+	if x != nil {
+		return x.Pointer
+	}
+	return nil
+}
+
+func (x *ShardPrepend_Message) GetDelay() int64 {
+	if x != nil {
+		return x.Delay
+	}
+	return 0
+}
+
 // Holder is a link, or for a shared subscription a router, that may hold deliveries.
 type ShardCursorRecord_Holder struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2245,7 +2553,7 @@ type ShardCursorRecord_Holder struct {
 
 func (x *ShardCursorRecord_Holder) Reset() {
 	*x = ShardCursorRecord_Holder{}
-	mi := &file_shard_proto_msgTypes[29]
+	mi := &file_shard_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2257,7 +2565,7 @@ func (x *ShardCursorRecord_Holder) String() string {
 func (*ShardCursorRecord_Holder) ProtoMessage() {}
 
 func (x *ShardCursorRecord_Holder) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[29]
+	mi := &file_shard_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2270,7 +2578,7 @@ func (x *ShardCursorRecord_Holder) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCursorRecord_Holder.ProtoReflect.Descriptor instead.
 func (*ShardCursorRecord_Holder) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{22, 0}
+	return file_shard_proto_rawDescGZIP(), []int{24, 0}
 }
 
 func (x *ShardCursorRecord_Holder) GetRouter() string {
@@ -2305,7 +2613,7 @@ type ShardCursorRecord_Interruption struct {
 
 func (x *ShardCursorRecord_Interruption) Reset() {
 	*x = ShardCursorRecord_Interruption{}
-	mi := &file_shard_proto_msgTypes[30]
+	mi := &file_shard_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2317,7 +2625,7 @@ func (x *ShardCursorRecord_Interruption) String() string {
 func (*ShardCursorRecord_Interruption) ProtoMessage() {}
 
 func (x *ShardCursorRecord_Interruption) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[30]
+	mi := &file_shard_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2330,7 +2638,7 @@ func (x *ShardCursorRecord_Interruption) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCursorRecord_Interruption.ProtoReflect.Descriptor instead.
 func (*ShardCursorRecord_Interruption) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{22, 1}
+	return file_shard_proto_rawDescGZIP(), []int{24, 1}
 }
 
 func (x *ShardCursorRecord_Interruption) GetThrough() uint64 {
@@ -2351,7 +2659,7 @@ var File_shard_proto protoreflect.FileDescriptor
 
 const file_shard_proto_rawDesc = "" +
 	"\n" +
-	"\vshard.proto\x12\tposthouse\x1a\rsession.proto\x1a\x11transaction.proto\"\xd1\f\n" +
+	"\vshard.proto\x12\tposthouse\x1a\rsession.proto\x1a\x11transaction.proto\"\xae\r\n" +
 	"\fShardCommand\x12\x1b\n" +
 	"\tack_count\x18\x01 \x01(\rR\backCount\x12.\n" +
 	"\x13fail_delivery_count\x18\x02 \x01(\rR\x11failDeliveryCount\x12%\n" +
@@ -2393,7 +2701,9 @@ const file_shard_proto_rawDesc = "" +
 	"set_status\x18\x1d \x03(\v2\x19.posthouse.ShardSetStatusR\tsetStatus\x12.\n" +
 	"\x06rename\x18\x1e \x03(\v2\x16.posthouse.ShardRenameR\x06rename\x12!\n" +
 	"\fmeta_request\x18\x1f \x01(\x04R\vmetaRequest\x12G\n" +
-	"\x0fend_transaction\x18  \x03(\v2\x1e.posthouse.ShardEndTransactionR\x0eendTransaction\x12\x1f\n" +
+	"\x0fend_transaction\x18  \x03(\v2\x1e.posthouse.ShardEndTransactionR\x0eendTransaction\x121\n" +
+	"\aprepend\x18x \x03(\v2\x17.posthouse.ShardPrependR\aprepend\x12(\n" +
+	"\x04seek\x18y \x03(\v2\x14.posthouse.ShardSeekR\x04seek\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\"S\n" +
 	"\rShardPosition\x12\x10\n" +
@@ -2458,7 +2768,26 @@ const file_shard_proto_rawDesc = "" +
 	"\x02at\x18\x03 \x01(\v2\x18.posthouse.ShardPositionR\x02at\"R\n" +
 	"\x0eShardSetStatus\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12.\n" +
-	"\x06status\x18\x02 \x01(\v2\x16.posthouse.ShardStatusR\x06status\"3\n" +
+	"\x06status\x18\x02 \x01(\v2\x16.posthouse.ShardStatusR\x06status\"\xcd\x02\n" +
+	"\fShardPrepend\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\x04R\x05topic\x12\x16\n" +
+	"\x06source\x18\x02 \x01(\x04R\x06source\x12\x14\n" +
+	"\x05after\x18\x03 \x01(\x04R\x05after\x12\x18\n" +
+	"\athrough\x18\x04 \x01(\x04R\athrough\x12;\n" +
+	"\bmessages\x18\x05 \x03(\v2\x1f.posthouse.ShardPrepend.MessageR\bmessages\x1a\xa1\x01\n" +
+	"\aMessage\x12\x10\n" +
+	"\x03seq\x18\x01 \x01(\x04R\x03seq\x12\x12\n" +
+	"\x04time\x18\x02 \x01(\x03R\x04time\x12\x10\n" +
+	"\x03ttl\x18\x03 \x01(\rR\x03ttl\x12\x14\n" +
+	"\x05until\x18\x04 \x01(\x03R\x05until\x12\x18\n" +
+	"\aaddress\x18\x05 \x01(\fR\aaddress\x12\x18\n" +
+	"\apointer\x18\x06 \x01(\fR\apointer\x12\x14\n" +
+	"\x05delay\x18\a \x01(\x03R\x05delay\"u\n" +
+	"\tShardSeek\x12\x10\n" +
+	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x0e\n" +
+	"\x02id\x18\x02 \x01(\x04R\x02id\x12(\n" +
+	"\x02to\x18\x03 \x01(\v2\x18.posthouse.ShardPositionR\x02to\x12\x1c\n" +
+	"\tdelivered\x18\x04 \x01(\x04R\tdelivered\"3\n" +
 	"\vShardRename\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\fR\x04name\"c\n" +
@@ -2487,13 +2816,14 @@ const file_shard_proto_rawDesc = "" +
 	"\x11last_meta_request\x18\x05 \x01(\x04R\x0flastMetaRequest\x12&\n" +
 	"\x0flast_dedup_page\x18\x06 \x01(\x04R\rlastDedupPage\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\x9d\x01\n" +
+	"minVersion\"\xda\x01\n" +
 	"\x10ShardTopicRecord\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\fR\aaddress\x12\x1a\n" +
 	"\bselector\x18\x02 \x01(\fR\bselector\x122\n" +
-	"\atrimmed\x18\x03 \x01(\v2\x18.posthouse.ShardPositionR\atrimmed\x12\x1f\n" +
+	"\atrimmed\x18\x03 \x01(\v2\x18.posthouse.ShardPositionR\atrimmed\x12;\n" +
+	"\fprepended_at\x18x \x01(\v2\x18.posthouse.ShardPositionR\vprependedAt\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\x8c\x04\n" +
+	"minVersion\"\xcc\x05\n" +
 	"\x11ShardCursorRecord\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\x04R\x05topic\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\fR\x05owner\x12\x12\n" +
@@ -2503,7 +2833,13 @@ const file_shard_proto_rawDesc = "" +
 	"\x03gen\x18\x06 \x01(\x04R\x03gen\x12\x16\n" +
 	"\x06shared\x18\a \x01(\bR\x06shared\x12=\n" +
 	"\aholders\x18\b \x03(\v2#.posthouse.ShardCursorRecord.HolderR\aholders\x12O\n" +
-	"\rinterruptions\x18\t \x03(\v2).posthouse.ShardCursorRecord.InterruptionR\rinterruptions\x12\x1f\n" +
+	"\rinterruptions\x18\t \x03(\v2).posthouse.ShardCursorRecord.InterruptionR\rinterruptions\x12\x14\n" +
+	"\x05seeks\x18x \x01(\x04R\x05seeks\x12 \n" +
+	"\flast_seek_id\x18y \x01(\x04R\n" +
+	"lastSeekId\x12C\n" +
+	"\arewinds\x18z \x03(\v2).posthouse.ShardCursorRecord.InterruptionR\arewinds\x12\x1c\n" +
+	"\ttruncated\x18{ \x01(\x03R\ttruncated\x12#\n" +
+	"\rtruncated_age\x18| \x01(\x03R\ftruncatedAge\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\x1aT\n" +
 	"\x06Holder\x12\x16\n" +
@@ -2564,7 +2900,7 @@ func file_shard_proto_rawDescGZIP() []byte {
 	return file_shard_proto_rawDescData
 }
 
-var file_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
+var file_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
 var file_shard_proto_goTypes = []any{
 	(*ShardCommand)(nil),                   // 0: posthouse.ShardCommand
 	(*ShardPosition)(nil),                  // 1: posthouse.ShardPosition
@@ -2583,25 +2919,28 @@ var file_shard_proto_goTypes = []any{
 	(*ShardAbortUpload)(nil),               // 14: posthouse.ShardAbortUpload
 	(*ShardSuspendCursor)(nil),             // 15: posthouse.ShardSuspendCursor
 	(*ShardSetStatus)(nil),                 // 16: posthouse.ShardSetStatus
-	(*ShardRename)(nil),                    // 17: posthouse.ShardRename
-	(*ShardRefusalRecord)(nil),             // 18: posthouse.ShardRefusalRecord
-	(*ShardStatus)(nil),                    // 19: posthouse.ShardStatus
-	(*ShardHeaderRecord)(nil),              // 20: posthouse.ShardHeaderRecord
-	(*ShardTopicRecord)(nil),               // 21: posthouse.ShardTopicRecord
-	(*ShardCursorRecord)(nil),              // 22: posthouse.ShardCursorRecord
-	(*ShardLossRecord)(nil),                // 23: posthouse.ShardLossRecord
-	(*ShardDeliveriesRecord)(nil),          // 24: posthouse.ShardDeliveriesRecord
-	(*ShardAnnotationsRecord)(nil),         // 25: posthouse.ShardAnnotationsRecord
-	(*ShardStreamRecord)(nil),              // 26: posthouse.ShardStreamRecord
-	(*ShardPartsRecord)(nil),               // 27: posthouse.ShardPartsRecord
-	(*ShardDedupPageRecord)(nil),           // 28: posthouse.ShardDedupPageRecord
-	(*ShardCursorRecord_Holder)(nil),       // 29: posthouse.ShardCursorRecord.Holder
-	(*ShardCursorRecord_Interruption)(nil), // 30: posthouse.ShardCursorRecord.Interruption
-	(*Refusal)(nil),                        // 31: posthouse.Refusal
-	(*ShardEndTransaction)(nil),            // 32: posthouse.ShardEndTransaction
+	(*ShardPrepend)(nil),                   // 17: posthouse.ShardPrepend
+	(*ShardSeek)(nil),                      // 18: posthouse.ShardSeek
+	(*ShardRename)(nil),                    // 19: posthouse.ShardRename
+	(*ShardRefusalRecord)(nil),             // 20: posthouse.ShardRefusalRecord
+	(*ShardStatus)(nil),                    // 21: posthouse.ShardStatus
+	(*ShardHeaderRecord)(nil),              // 22: posthouse.ShardHeaderRecord
+	(*ShardTopicRecord)(nil),               // 23: posthouse.ShardTopicRecord
+	(*ShardCursorRecord)(nil),              // 24: posthouse.ShardCursorRecord
+	(*ShardLossRecord)(nil),                // 25: posthouse.ShardLossRecord
+	(*ShardDeliveriesRecord)(nil),          // 26: posthouse.ShardDeliveriesRecord
+	(*ShardAnnotationsRecord)(nil),         // 27: posthouse.ShardAnnotationsRecord
+	(*ShardStreamRecord)(nil),              // 28: posthouse.ShardStreamRecord
+	(*ShardPartsRecord)(nil),               // 29: posthouse.ShardPartsRecord
+	(*ShardDedupPageRecord)(nil),           // 30: posthouse.ShardDedupPageRecord
+	(*ShardPrepend_Message)(nil),           // 31: posthouse.ShardPrepend.Message
+	(*ShardCursorRecord_Holder)(nil),       // 32: posthouse.ShardCursorRecord.Holder
+	(*ShardCursorRecord_Interruption)(nil), // 33: posthouse.ShardCursorRecord.Interruption
+	(*Refusal)(nil),                        // 34: posthouse.Refusal
+	(*ShardEndTransaction)(nil),            // 35: posthouse.ShardEndTransaction
 }
 var file_shard_proto_depIdxs = []int32{
-	31, // 0: posthouse.ShardCommand.refusals:type_name -> posthouse.Refusal
+	34, // 0: posthouse.ShardCommand.refusals:type_name -> posthouse.Refusal
 	2,  // 1: posthouse.ShardCommand.open_stream:type_name -> posthouse.ShardOpenStream
 	3,  // 2: posthouse.ShardCommand.create_cursor:type_name -> posthouse.ShardCreateCursor
 	4,  // 3: posthouse.ShardCommand.set_limits:type_name -> posthouse.ShardSetLimits
@@ -2617,21 +2956,27 @@ var file_shard_proto_depIdxs = []int32{
 	14, // 13: posthouse.ShardCommand.abort_upload:type_name -> posthouse.ShardAbortUpload
 	15, // 14: posthouse.ShardCommand.suspend_cursor:type_name -> posthouse.ShardSuspendCursor
 	16, // 15: posthouse.ShardCommand.set_status:type_name -> posthouse.ShardSetStatus
-	17, // 16: posthouse.ShardCommand.rename:type_name -> posthouse.ShardRename
-	32, // 17: posthouse.ShardCommand.end_transaction:type_name -> posthouse.ShardEndTransaction
-	1,  // 18: posthouse.ShardSuspendCursor.at:type_name -> posthouse.ShardPosition
-	19, // 19: posthouse.ShardSetStatus.status:type_name -> posthouse.ShardStatus
-	31, // 20: posthouse.ShardRefusalRecord.refusal:type_name -> posthouse.Refusal
-	1,  // 21: posthouse.ShardTopicRecord.trimmed:type_name -> posthouse.ShardPosition
-	1,  // 22: posthouse.ShardCursorRecord.start:type_name -> posthouse.ShardPosition
-	29, // 23: posthouse.ShardCursorRecord.holders:type_name -> posthouse.ShardCursorRecord.Holder
-	30, // 24: posthouse.ShardCursorRecord.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
-	1,  // 25: posthouse.ShardLossRecord.suspend_position:type_name -> posthouse.ShardPosition
-	26, // [26:26] is the sub-list for method output_type
-	26, // [26:26] is the sub-list for method input_type
-	26, // [26:26] is the sub-list for extension type_name
-	26, // [26:26] is the sub-list for extension extendee
-	0,  // [0:26] is the sub-list for field type_name
+	19, // 16: posthouse.ShardCommand.rename:type_name -> posthouse.ShardRename
+	35, // 17: posthouse.ShardCommand.end_transaction:type_name -> posthouse.ShardEndTransaction
+	17, // 18: posthouse.ShardCommand.prepend:type_name -> posthouse.ShardPrepend
+	18, // 19: posthouse.ShardCommand.seek:type_name -> posthouse.ShardSeek
+	1,  // 20: posthouse.ShardSuspendCursor.at:type_name -> posthouse.ShardPosition
+	21, // 21: posthouse.ShardSetStatus.status:type_name -> posthouse.ShardStatus
+	31, // 22: posthouse.ShardPrepend.messages:type_name -> posthouse.ShardPrepend.Message
+	1,  // 23: posthouse.ShardSeek.to:type_name -> posthouse.ShardPosition
+	34, // 24: posthouse.ShardRefusalRecord.refusal:type_name -> posthouse.Refusal
+	1,  // 25: posthouse.ShardTopicRecord.trimmed:type_name -> posthouse.ShardPosition
+	1,  // 26: posthouse.ShardTopicRecord.prepended_at:type_name -> posthouse.ShardPosition
+	1,  // 27: posthouse.ShardCursorRecord.start:type_name -> posthouse.ShardPosition
+	32, // 28: posthouse.ShardCursorRecord.holders:type_name -> posthouse.ShardCursorRecord.Holder
+	33, // 29: posthouse.ShardCursorRecord.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
+	33, // 30: posthouse.ShardCursorRecord.rewinds:type_name -> posthouse.ShardCursorRecord.Interruption
+	1,  // 31: posthouse.ShardLossRecord.suspend_position:type_name -> posthouse.ShardPosition
+	32, // [32:32] is the sub-list for method output_type
+	32, // [32:32] is the sub-list for method input_type
+	32, // [32:32] is the sub-list for extension type_name
+	32, // [32:32] is the sub-list for extension extendee
+	0,  // [0:32] is the sub-list for field type_name
 }
 
 func init() { file_shard_proto_init() }
@@ -2647,7 +2992,7 @@ func file_shard_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shard_proto_rawDesc), len(file_shard_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   31,
+			NumMessages:   34,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

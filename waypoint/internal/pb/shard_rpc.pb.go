@@ -690,7 +690,9 @@ type CursorStats struct {
 	Lost      *Amount `protobuf:"bytes,21,opt,name=lost,proto3" json:"lost,omitempty"`
 	LostSince int64   `protobuf:"varint,22,opt,name=lost_since,json=lostSince,proto3" json:"lost_since,omitempty"`
 	// forecast is absent until the leader has enough samples.
-	Forecast      *Forecast `protobuf:"bytes,23,opt,name=forecast,proto3" json:"forecast,omitempty"`
+	Forecast *Forecast `protobuf:"bytes,23,opt,name=forecast,proto3" json:"forecast,omitempty"`
+	// seeks is the cursor's generation. A seek restarts stored, acked and dropped.
+	Seeks         uint64 `protobuf:"varint,120,opt,name=seeks,proto3" json:"seeks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -884,6 +886,13 @@ func (x *CursorStats) GetForecast() *Forecast {
 		return x.Forecast
 	}
 	return nil
+}
+
+func (x *CursorStats) GetSeeks() uint64 {
+	if x != nil {
+		return x.Seeks
+	}
+	return 0
 }
 
 // Amount measures part of a backlog.
@@ -2104,6 +2113,166 @@ func (x *PauseRequest) GetUntil() int64 {
 	return 0
 }
 
+// SeekRequest moves a cursor. The leader responds once that is applied.
+type SeekRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Sub   uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
+	// to is a model.Start.
+	To string `protobuf:"bytes,2,opt,name=to,proto3" json:"to,omitempty"`
+	// id identifies the request, so that a retry moves the cursor only once.
+	Id uint64 `protobuf:"varint,3,opt,name=id,proto3" json:"id,omitempty"`
+	// The request is refused unless seeks equals CursorStats.seeks.
+	Seeks         uint64 `protobuf:"varint,4,opt,name=seeks,proto3" json:"seeks,omitempty"`
+	DryRun        bool   `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SeekRequest) Reset() {
+	*x = SeekRequest{}
+	mi := &file_shard_rpc_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SeekRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SeekRequest) ProtoMessage() {}
+
+func (x *SeekRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_shard_rpc_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SeekRequest.ProtoReflect.Descriptor instead.
+func (*SeekRequest) Descriptor() ([]byte, []int) {
+	return file_shard_rpc_proto_rawDescGZIP(), []int{29}
+}
+
+func (x *SeekRequest) GetSub() uint64 {
+	if x != nil {
+		return x.Sub
+	}
+	return 0
+}
+
+func (x *SeekRequest) GetTo() string {
+	if x != nil {
+		return x.To
+	}
+	return ""
+}
+
+func (x *SeekRequest) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *SeekRequest) GetSeeks() uint64 {
+	if x != nil {
+		return x.Seeks
+	}
+	return 0
+}
+
+func (x *SeekRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+// SeekResponse responds to SeekRequest. The response to a retry has only backlog and skipped.
+type SeekResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// backlog is the new backlog, and replayed the part of it that was not in the old one.
+	Backlog  *Amount `protobuf:"bytes,1,opt,name=backlog,proto3" json:"backlog,omitempty"`
+	Replayed *Amount `protobuf:"bytes,2,opt,name=replayed,proto3" json:"replayed,omitempty"`
+	// skipped is the part of the old backlog that is dropped.
+	Skipped *Amount `protobuf:"bytes,3,opt,name=skipped,proto3" json:"skipped,omitempty"`
+	// The first message of the new backlog, if any.
+	FirstSeq      uint64 `protobuf:"varint,4,opt,name=first_seq,json=firstSeq,proto3" json:"first_seq,omitempty"`
+	FirstTime     int64  `protobuf:"varint,5,opt,name=first_time,json=firstTime,proto3" json:"first_time,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SeekResponse) Reset() {
+	*x = SeekResponse{}
+	mi := &file_shard_rpc_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SeekResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SeekResponse) ProtoMessage() {}
+
+func (x *SeekResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_shard_rpc_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SeekResponse.ProtoReflect.Descriptor instead.
+func (*SeekResponse) Descriptor() ([]byte, []int) {
+	return file_shard_rpc_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *SeekResponse) GetBacklog() *Amount {
+	if x != nil {
+		return x.Backlog
+	}
+	return nil
+}
+
+func (x *SeekResponse) GetReplayed() *Amount {
+	if x != nil {
+		return x.Replayed
+	}
+	return nil
+}
+
+func (x *SeekResponse) GetSkipped() *Amount {
+	if x != nil {
+		return x.Skipped
+	}
+	return nil
+}
+
+func (x *SeekResponse) GetFirstSeq() uint64 {
+	if x != nil {
+		return x.FirstSeq
+	}
+	return 0
+}
+
+func (x *SeekResponse) GetFirstTime() int64 {
+	if x != nil {
+		return x.FirstTime
+	}
+	return 0
+}
+
 // RequeueRequest returns dead letters to their original subscriptions. The leader responds once they are stored there.
 type RequeueRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2127,7 +2296,7 @@ type RequeueRequest struct {
 
 func (x *RequeueRequest) Reset() {
 	*x = RequeueRequest{}
-	mi := &file_shard_rpc_proto_msgTypes[29]
+	mi := &file_shard_rpc_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2139,7 +2308,7 @@ func (x *RequeueRequest) String() string {
 func (*RequeueRequest) ProtoMessage() {}
 
 func (x *RequeueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[29]
+	mi := &file_shard_rpc_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2152,7 +2321,7 @@ func (x *RequeueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequeueRequest.ProtoReflect.Descriptor instead.
 func (*RequeueRequest) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{29}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *RequeueRequest) GetSub() uint64 {
@@ -2226,7 +2395,7 @@ type RequeueResponse struct {
 
 func (x *RequeueResponse) Reset() {
 	*x = RequeueResponse{}
-	mi := &file_shard_rpc_proto_msgTypes[30]
+	mi := &file_shard_rpc_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2238,7 +2407,7 @@ func (x *RequeueResponse) String() string {
 func (*RequeueResponse) ProtoMessage() {}
 
 func (x *RequeueResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[30]
+	mi := &file_shard_rpc_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2251,7 +2420,7 @@ func (x *RequeueResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequeueResponse.ProtoReflect.Descriptor instead.
 func (*RequeueResponse) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{30}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *RequeueResponse) GetRequeued() uint64 {
@@ -2295,7 +2464,7 @@ type RequeueFailure struct {
 
 func (x *RequeueFailure) Reset() {
 	*x = RequeueFailure{}
-	mi := &file_shard_rpc_proto_msgTypes[31]
+	mi := &file_shard_rpc_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2307,7 +2476,7 @@ func (x *RequeueFailure) String() string {
 func (*RequeueFailure) ProtoMessage() {}
 
 func (x *RequeueFailure) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[31]
+	mi := &file_shard_rpc_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2320,7 +2489,7 @@ func (x *RequeueFailure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequeueFailure.ProtoReflect.Descriptor instead.
 func (*RequeueFailure) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{31}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *RequeueFailure) GetSeq() uint64 {
@@ -2389,7 +2558,7 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\fStatsRequest\x12\x12\n" +
 	"\x04subs\x18\x01 \x03(\x04R\x04subs\"=\n" +
 	"\rStatsResponse\x12,\n" +
-	"\x05stats\x18\x01 \x03(\v2\x16.posthouse.CursorStatsR\x05stats\"\xf5\x05\n" +
+	"\x05stats\x18\x01 \x03(\v2\x16.posthouse.CursorStatsR\x05stats\"\x8b\x06\n" +
 	"\vCursorStats\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x14\n" +
@@ -2417,7 +2586,8 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\x04lost\x18\x15 \x01(\v2\x11.posthouse.AmountR\x04lost\x12\x1d\n" +
 	"\n" +
 	"lost_since\x18\x16 \x01(\x03R\tlostSince\x12/\n" +
-	"\bforecast\x18\x17 \x01(\v2\x13.posthouse.ForecastR\bforecast\x1a9\n" +
+	"\bforecast\x18\x17 \x01(\v2\x13.posthouse.ForecastR\bforecast\x12\x14\n" +
+	"\x05seeks\x18x \x01(\x04R\x05seeks\x1a9\n" +
 	"\vCausesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\":\n" +
@@ -2506,7 +2676,20 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\fPauseRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03for\x18\x02 \x01(\x03R\x03for\x12\x14\n" +
-	"\x05until\x18\x03 \x01(\x03R\x05until\"\xd9\x01\n" +
+	"\x05until\x18\x03 \x01(\x03R\x05until\"n\n" +
+	"\vSeekRequest\x12\x10\n" +
+	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x0e\n" +
+	"\x02to\x18\x02 \x01(\tR\x02to\x12\x0e\n" +
+	"\x02id\x18\x03 \x01(\x04R\x02id\x12\x14\n" +
+	"\x05seeks\x18\x04 \x01(\x04R\x05seeks\x12\x17\n" +
+	"\adry_run\x18\x05 \x01(\bR\x06dryRun\"\xd3\x01\n" +
+	"\fSeekResponse\x12+\n" +
+	"\abacklog\x18\x01 \x01(\v2\x11.posthouse.AmountR\abacklog\x12-\n" +
+	"\breplayed\x18\x02 \x01(\v2\x11.posthouse.AmountR\breplayed\x12+\n" +
+	"\askipped\x18\x03 \x01(\v2\x11.posthouse.AmountR\askipped\x12\x1b\n" +
+	"\tfirst_seq\x18\x04 \x01(\x04R\bfirstSeq\x12\x1d\n" +
+	"\n" +
+	"first_time\x18\x05 \x01(\x03R\tfirstTime\"\xd9\x01\n" +
 	"\x0eRequeueRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x04R\x04from\x12\x18\n" +
@@ -2538,7 +2721,7 @@ func file_shard_rpc_proto_rawDescGZIP() []byte {
 	return file_shard_rpc_proto_rawDescData
 }
 
-var file_shard_rpc_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
+var file_shard_rpc_proto_msgTypes = make([]protoimpl.MessageInfo, 36)
 var file_shard_rpc_proto_goTypes = []any{
 	(*UpdateCursorsRequest)(nil),  // 0: posthouse.UpdateCursorsRequest
 	(*StartCursor)(nil),           // 1: posthouse.StartCursor
@@ -2569,21 +2752,23 @@ var file_shard_rpc_proto_goTypes = []any{
 	(*DryRunDropRequest)(nil),     // 26: posthouse.DryRunDropRequest
 	(*DryRunDropResponse)(nil),    // 27: posthouse.DryRunDropResponse
 	(*PauseRequest)(nil),          // 28: posthouse.PauseRequest
-	(*RequeueRequest)(nil),        // 29: posthouse.RequeueRequest
-	(*RequeueResponse)(nil),       // 30: posthouse.RequeueResponse
-	(*RequeueFailure)(nil),        // 31: posthouse.RequeueFailure
-	nil,                           // 32: posthouse.CursorStats.CausesEntry
-	nil,                           // 33: posthouse.DryRunResult.CausesEntry
-	(*RequestError)(nil),          // 34: posthouse.RequestError
+	(*SeekRequest)(nil),           // 29: posthouse.SeekRequest
+	(*SeekResponse)(nil),          // 30: posthouse.SeekResponse
+	(*RequeueRequest)(nil),        // 31: posthouse.RequeueRequest
+	(*RequeueResponse)(nil),       // 32: posthouse.RequeueResponse
+	(*RequeueFailure)(nil),        // 33: posthouse.RequeueFailure
+	nil,                           // 34: posthouse.CursorStats.CausesEntry
+	nil,                           // 35: posthouse.DryRunResult.CausesEntry
+	(*RequestError)(nil),          // 36: posthouse.RequestError
 }
 var file_shard_rpc_proto_depIdxs = []int32{
 	1,  // 0: posthouse.UpdateCursorsRequest.start:type_name -> posthouse.StartCursor
 	2,  // 1: posthouse.UpdateCursorsRequest.limits:type_name -> posthouse.CursorLimits
 	4,  // 2: posthouse.UpdateCursorsResponse.refused:type_name -> posthouse.CursorRefusal
-	34, // 3: posthouse.CursorRefusal.error:type_name -> posthouse.RequestError
+	36, // 3: posthouse.CursorRefusal.error:type_name -> posthouse.RequestError
 	6,  // 4: posthouse.CheckLinksRequest.checks:type_name -> posthouse.LinkCheck
 	10, // 5: posthouse.StatsResponse.stats:type_name -> posthouse.CursorStats
-	32, // 6: posthouse.CursorStats.causes:type_name -> posthouse.CursorStats.CausesEntry
+	34, // 6: posthouse.CursorStats.causes:type_name -> posthouse.CursorStats.CausesEntry
 	12, // 7: posthouse.CursorStats.stalls:type_name -> posthouse.Stall
 	11, // 8: posthouse.CursorStats.lost:type_name -> posthouse.Amount
 	13, // 9: posthouse.CursorStats.forecast:type_name -> posthouse.Forecast
@@ -2591,17 +2776,20 @@ var file_shard_rpc_proto_depIdxs = []int32{
 	14, // 11: posthouse.Forecast.out:type_name -> posthouse.Rate
 	2,  // 12: posthouse.DryRunLimitsRequest.limits:type_name -> posthouse.CursorLimits
 	17, // 13: posthouse.DryRunLimitsResponse.results:type_name -> posthouse.DryRunResult
-	33, // 14: posthouse.DryRunResult.causes:type_name -> posthouse.DryRunResult.CausesEntry
+	35, // 14: posthouse.DryRunResult.causes:type_name -> posthouse.DryRunResult.CausesEntry
 	20, // 15: posthouse.BrowseResponse.messages:type_name -> posthouse.BrowsedMessage
 	23, // 16: posthouse.PeekResponse.messages:type_name -> posthouse.PeekedMessage
 	24, // 17: posthouse.DryRunDropRequest.drop:type_name -> posthouse.DropMessagesRequest
-	31, // 18: posthouse.RequeueResponse.failed:type_name -> posthouse.RequeueFailure
-	11, // 19: posthouse.DryRunResult.CausesEntry.value:type_name -> posthouse.Amount
-	20, // [20:20] is the sub-list for method output_type
-	20, // [20:20] is the sub-list for method input_type
-	20, // [20:20] is the sub-list for extension type_name
-	20, // [20:20] is the sub-list for extension extendee
-	0,  // [0:20] is the sub-list for field type_name
+	11, // 18: posthouse.SeekResponse.backlog:type_name -> posthouse.Amount
+	11, // 19: posthouse.SeekResponse.replayed:type_name -> posthouse.Amount
+	11, // 20: posthouse.SeekResponse.skipped:type_name -> posthouse.Amount
+	33, // 21: posthouse.RequeueResponse.failed:type_name -> posthouse.RequeueFailure
+	11, // 22: posthouse.DryRunResult.CausesEntry.value:type_name -> posthouse.Amount
+	23, // [23:23] is the sub-list for method output_type
+	23, // [23:23] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_shard_rpc_proto_init() }
@@ -2616,7 +2804,7 @@ func file_shard_rpc_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shard_rpc_proto_rawDesc), len(file_shard_rpc_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   34,
+			NumMessages:   36,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

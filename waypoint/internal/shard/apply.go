@@ -74,6 +74,12 @@ func (ac *applyContext) run(c *Command) {
 	for i := range c.RaiseHighWaterMark {
 		ac.raiseHighWaterMark(c.RaiseHighWaterMark[i].Sub, c.RaiseHighWaterMark[i].HighWaterMark)
 	}
+	for i, x := range c.Prepend {
+		ac.prepend(i, x)
+	}
+	for i := range c.Seek {
+		ac.seek(i, &c.Seek[i])
+	}
 	for i := range c.Trim {
 		ac.trim(i, &c.Trim[i])
 	}

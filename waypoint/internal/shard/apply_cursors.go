@@ -25,6 +25,9 @@ func (ac *applyContext) createCursor(i int, x *CreateCursor) {
 		progress: progress{floor: topic.head}, settledTotals: topic.head.Totals}
 	m.cursors[x.Sub] = c
 	topic.addCursor(c)
+	if c.retains() {
+		m.retainers, c.truncation.time = append(m.retainers, c), m.time
+	}
 	m.Ages.track(c, m.time)
 	m.Expiries.schedule(c, 0)
 	ac.touch(c, dirtyCursor|dirtyProgress)
@@ -38,7 +41,7 @@ func (ac *applyContext) ensureTopic(view View) *topic {
 		return topic
 	}
 	m.last.topic++
-	topic := newTopic(m.last.topic, view, Position{Seq: m.last.seq})
+	topic := newTopic(m.last.topic, view, Position{Seq: m.last.seq, Totals: m.retainedFor(view)})
 	topic.trimmedDirty = true
 	m.addTopic(topic)
 	ac.topics = append(ac.topics, topic)
@@ -53,6 +56,7 @@ func (ac *applyContext) deleteCursor(sub uint64) {
 		return
 	}
 	delete(m.cursors, sub)
+	m.retainers = slices.DeleteFunc(m.retainers, func(other *cursor) bool { return other == c })
 	c.topic.removeCursor(c)
 	m.Ages.untrack(c)
 	m.Expiries.unschedule(c)
@@ -216,6 +220,7 @@ func (ac *applyContext) settle(op string, item int, sub uint64, ranges []Range, 
 		return
 	}
 	ac.touch(c, 0)
+	floor := c.floor
 	for _, r := range ranges {
 		var ok bool
 		if ac.pieces, ok = c.subtract(r, ac.pieces[:0]); !ok {
@@ -228,6 +233,9 @@ func (ac *applyContext) settle(op string, item int, sub uint64, ranges []Range, 
 		if len(ac.pieces) > 0 && cause.IsLimit() {
 			c.recordLoss(ac.m.time)
 		}
+	}
+	if c.floor != floor && c.retains() {
+		c.recordTruncation(cause, ac.m.time)
 	}
 	ac.pruneFailed(c)
 	c.topic.updateHeaps(c)

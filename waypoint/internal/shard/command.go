@@ -34,6 +34,8 @@ type Command struct {
 	AckGap             []*AckGap
 	ResumeCursor       []uint64 // suspended subscriptions that receive new messages again
 	RaiseHighWaterMark []*RaiseHighWaterMark
+	Prepend            []*Prepend
+	Seek               []Seek // before Trim, which then spares the new backlog
 	Trim               []Trim
 	AbortUpload        []UploadID
 	DeleteDedupPage    []uint64 // page numbers
@@ -60,6 +62,7 @@ type (
 	AckGap             = pb.ShardAckGap
 	RaiseHighWaterMark = pb.ShardRaiseHighWaterMark
 	Rename             = pb.ShardRename
+	Prepend            = pb.ShardPrepend
 )
 
 // Empty reports whether the command has no operations.
@@ -67,6 +70,7 @@ func (c *Command) Empty() bool {
 	return len(c.OpenStream)+len(c.DeleteStream)+len(c.CreateCursor)+len(c.Share)+len(c.DeleteCursor)+len(c.SetLimits)+
 		len(c.Attach)+len(c.Detach)+len(c.JoinShared)+len(c.LeaveShared)+len(c.AckRefusals)+len(c.Ack)+len(c.FailDelivery)+
 		len(c.Interrupt)+len(c.Annotate)+len(c.Rejected)+len(c.Drop)+len(c.AckGap)+len(c.ResumeCursor)+
+		len(c.Prepend)+len(c.Seek)+
 		len(c.RaiseHighWaterMark)+len(c.Trim)+len(c.AbortUpload)+len(c.DeleteDedupPage)+len(c.Publish)+len(c.Evict)+
 		len(c.SuspendCursor)+len(c.Part)+len(c.SetStatus)+len(c.Rename)+len(c.EndTransaction) == 0 && c.MetaRequest == 0
 }

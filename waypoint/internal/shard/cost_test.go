@@ -17,6 +17,10 @@ func (n *discardBatch) DeleteRange(lower, upper []byte) { n.bytes += len(lower) 
 
 func (n *discardBatch) DeleteReferences(lower, upper []byte) { n.DeleteRange(lower, upper) }
 
+func (n *discardBatch) CopyReference(_ uint64, key []byte, p storage.Pointer, value []byte) {
+	n.SetReference(key, p, value)
+}
+
 func (n *discardBatch) SetReference(key []byte, p storage.Pointer, value []byte) {
 	var pointer [32]byte
 	n.bytes += len(key) + len(p.Append(pointer[:0])) + len(value)

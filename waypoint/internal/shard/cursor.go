@@ -32,6 +32,8 @@ type cursor struct {
 	status        SubscriptionStatus
 
 	interruptions interruptions
+	seeks         seeks
+	truncation    truncation // only for a history
 
 	heapIndex [numHeapOrders]int // 1-based index in each heap; 0 if absent
 	heapKey   [numHeapOrders]uint64
@@ -113,7 +115,7 @@ func (c *cursor) settle(r Range, cause model.Cause, index uint64) {
 		c.acked = c.acked.Add(t)
 	} else {
 		c.dropped[cause] = c.dropped[cause].Add(t)
-		if cause.Reported() {
+		if cause.Reported() && !c.retains() {
 			c.gap = c.gap.add(index, c.topic.id, r, cause)
 			c.dirty |= dirtyGap
 		}

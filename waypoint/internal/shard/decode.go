@@ -79,6 +79,10 @@ func (d *decoder) readHeader(c *Command) {
 		c.SuspendCursor = append(c.SuspendCursor,
 			SuspendCursor{Sub: x.Sub, Cause: d.checkCause(uint64(x.Cause)), At: positionFromProto(x.At)})
 	}
+	c.Prepend = h.Prepend
+	for _, x := range h.Seek {
+		c.Seek = append(c.Seek, Seek{Sub: x.Sub, ID: x.Id, To: positionFromProto(x.To), Delivered: x.Delivered})
+	}
 	for _, x := range h.SetStatus {
 		c.SetStatus = append(c.SetStatus, SetStatus{Sub: x.Sub, Status: statusFromProto(x.Status)})
 	}

@@ -1,7 +1,6 @@
 package shard
 
 import (
-	"cmp"
 	"encoding/binary"
 	"fmt"
 	"maps"
@@ -332,8 +331,7 @@ func (m *reference) remember(t *modelTopic, k *DedupKey, window DedupWindow, now
 
 // received reports whether an existing subscription has received the message at seq.
 func (m *reference) received(t *modelTopic, seq uint64) bool {
-	i, _ := slices.BinarySearchFunc(t.messages, seq, func(x modelMessage, seq uint64) int { return cmp.Compare(x.seq, seq) })
-	return slices.ContainsFunc(m.cursorsOf(t), func(k *modelCursor) bool { return k.start <= i })
+	return slices.ContainsFunc(m.cursorsOf(t), func(k *modelCursor) bool { return k.since < seq })
 }
 
 // isDuplicate reports whether a page has the key, regardless of its window.

@@ -76,6 +76,10 @@ func (c *Command) header() *pb.ShardCommand {
 	for _, x := range c.SuspendCursor {
 		h.SuspendCursor = append(h.SuspendCursor, &pb.ShardSuspendCursor{Sub: x.Sub, Cause: uint32(x.Cause), At: x.At.proto()})
 	}
+	h.Prepend = c.Prepend
+	for _, x := range c.Seek {
+		h.Seek = append(h.Seek, x.proto())
+	}
 	for _, x := range c.SetStatus {
 		h.SetStatus = append(h.SetStatus, &pb.ShardSetStatus{Sub: x.Sub, Status: x.Status.proto()})
 	}

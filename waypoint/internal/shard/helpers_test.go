@@ -86,6 +86,10 @@ func (c *countingBatch) Set(key, value []byte) {
 	c.to.Set(key, value)
 }
 
+func (c *countingBatch) CopyReference(applying uint64, key []byte, p storage.Pointer, value []byte) {
+	c.to.CopyReference(applying, key, p, value)
+}
+
 func (c *countingBatch) SetReference(key []byte, p storage.Pointer, value []byte) {
 	c.count(key, append(p.Append(nil), value...))
 	c.to.SetReference(key, p, value)
@@ -168,6 +172,7 @@ func (r *replica) memory() string {
 	for _, c := range r.Cursors() {
 		fmt.Fprintf(&b, "%+v ranges %+v failed %v interruptions %v\n", c, r.Ranges(c.Sub), r.cursors[c.Sub].failed,
 			r.cursors[c.Sub].interruptions)
+		fmt.Fprintf(&b, "seeks %v truncation %v\n", r.cursors[c.Sub].seeks, r.cursors[c.Sub].truncation)
 	}
 	for _, l := range r.Streams() {
 		fmt.Fprintf(&b, "%+v %+v %+v fence %d\n", l, r.Refusals(l.ID), r.streams[l.ID].uploads, r.streams[l.ID].fence)

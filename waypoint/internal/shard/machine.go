@@ -51,6 +51,7 @@ type Machine struct {
 	selectorTopics model.PatternMap[[]*topic] // those with a selector or a pattern, by View.Address
 	partRefs       map[uint64]int             // reference counts of the parts that several messages share
 	cursors        map[uint64]*cursor
+	retainers      []*cursor // those that hold a history, in no particular order
 	streams        map[uint64]*publishStream
 	streamsByOwner map[streamOwner]*publishStream
 	timeline       *clustertime.Timeline // the basis of the deadlines in Ages and Expiries
@@ -85,7 +86,7 @@ func (m *Machine) reset() {
 	m.selectorTopics = model.PatternMap[[]*topic]{}
 	m.partRefs = make(map[uint64]int)
 	m.topicsByID = make(map[uint64]*topic)
-	m.cursors = make(map[uint64]*cursor)
+	m.cursors, m.retainers = make(map[uint64]*cursor), nil
 	m.streams = make(map[uint64]*publishStream)
 	m.streamsByOwner = make(map[streamOwner]*publishStream)
 	m.Ages.heap, m.Ages.overdue, m.Ages.awake = cursorHeap{order: byAge}, list.List{}, nil
@@ -103,6 +104,7 @@ func (m *Machine) Apply(b *storage.Batch, e Entry) *Result { return m.apply(b, e
 type batch interface {
 	Set(key, value []byte)
 	SetReference(key []byte, p storage.Pointer, value []byte)
+	CopyReference(applying uint64, key []byte, p storage.Pointer, value []byte)
 	Delete(key []byte)
 	DeleteRange(lower, upper []byte)
 	DeleteReferences(lower, upper []byte)

@@ -25,7 +25,9 @@ type reference struct {
 type modelTopic struct {
 	id       uint64
 	view     View
-	begin    uint64 // the shard's last seq when the topic was created
+	created  uint64 // the shard's last seq when the topic was created
+	begin    uint64 // created, or the seq to which the topic was extended backward
+	base     Totals // the totals at begin
 	messages []modelMessage
 }
 
@@ -59,6 +61,11 @@ type modelCursor struct {
 	name         string
 	suspendCause model.Cause // 0 if not suspended
 	suspendedAt  uint64      // the last seq received before the suspension
+
+	retains bool
+	seeks   uint64
+	since   uint64                  // it has received every later message, in some generation
+	skipped [model.NumCauses]Totals // dropped by the last seek, which also sets start
 }
 
 // misses reports whether a message follows the cursor's suspension.
@@ -201,6 +208,10 @@ func (m *reference) apply(c *Command, index uint64, now int64) {
 			k.mark = max(k.mark, x.HighWaterMark)
 		}
 	}
+	each(c.Prepend, m.prepend)
+	for _, x := range c.Seek {
+		m.seek(x, index)
+	}
 	for _, x := range c.Trim {
 		m.trim(x)
 	}
@@ -266,10 +277,11 @@ func (m *reference) createCursor(x CreateCursor) {
 	t := m.topics[x.view()]
 	if t == nil {
 		m.topicID++
-		t = &modelTopic{id: m.topicID, view: x.view(), begin: m.seq}
+		t = &modelTopic{id: m.topicID, view: x.view(), created: m.seq, begin: m.seq, base: m.retainedFor(x.view())}
 		m.topics[x.view()] = t
 	}
 	m.cursors[x.Sub] = &modelCursor{sub: x.Sub, topic: t, name: x.Name, limits: x.Limits, start: len(t.messages),
+		since: t.head(), retains: x.Owner == model.RetentionOwner,
 		settled: make(map[uint64]model.Cause), failed: make(map[uint64]uint32), annotations: make(map[uint64]modelAnnotations)}
 }
 
@@ -309,7 +321,7 @@ func (m *reference) settle(sub uint64, ranges []Range, cause model.Cause, index 
 			k.settled[x.seq] = cause
 			delete(k.failed, x.seq)
 			delete(k.annotations, x.seq)
-			if cause != 0 && cause.Reported() {
+			if cause != 0 && cause.Reported() && !k.retains {
 				k.unacked = append(k.unacked, modelDrop{index, x.seq, cause, x.size})
 			}
 		}
@@ -450,7 +462,7 @@ func (m *reference) targets(p StreamPublish) (list []modelTarget) {
 
 func (t *modelTopic) total() Totals {
 	if len(t.messages) == 0 {
-		return Totals{}
+		return t.base
 	}
 	return t.messages[len(t.messages)-1].at
 }
@@ -458,14 +470,14 @@ func (t *modelTopic) total() Totals {
 // head returns the seq of the last message, or the topic's start.
 func (t *modelTopic) head() uint64 {
 	if len(t.messages) == 0 {
-		return t.begin
+		return t.created
 	}
-	return t.messages[len(t.messages)-1].seq
+	return max(t.created, t.messages[len(t.messages)-1].seq)
 }
 
 // span returns the range from the message with index i through that with index j.
 func (t *modelTopic) span(i, j int) Range {
-	r := Range{From: t.messages[i].seq, Through: t.messages[j].seq, After: t.messages[j].at}
+	r := Range{From: t.messages[i].seq, Through: t.messages[j].seq, Before: t.base, After: t.messages[j].at}
 	if i > 0 {
 		r.Before = t.messages[i-1].at
 	}
@@ -485,6 +497,7 @@ func (k *modelCursor) pending() []uint64 {
 
 // counts returns the totals by cause, with acknowledged messages at index 0, and the backlog.
 func (k *modelCursor) counts() (by [model.NumCauses]Totals, backlog Totals) {
+	by = k.skipped
 	for _, x := range k.topic.messages[k.start:] {
 		if cause, done := k.settled[x.seq]; done {
 			by[cause] = by[cause].Add(Size(x.size))

@@ -88,6 +88,7 @@ func (h *history) command() Command {
 	for range h.rng.IntN(5) {
 		h.part(&c)
 	}
+	h.replay(&c)
 	return c
 }
 
@@ -150,8 +151,11 @@ func (h *history) createCursor(c *Command) {
 	if k := h.model.cursors[sub]; k == nil && sub != h.subs {
 		return // IDs of deleted subscriptions are never reused
 	}
-	c.CreateCursor = append(c.CreateCursor, CreateCursor{Sub: sub, Address: h.pattern(), Selector: h.selector(),
-		Limits: h.limits(), Owner: "o", Name: fmt.Sprint("n", sub)})
+	x := CreateCursor{Sub: sub, Address: h.pattern(), Selector: h.selector(), Limits: h.limits(), Owner: "o", Name: fmt.Sprint("n", sub)}
+	if h.rng.IntN(5) == 0 {
+		x.Owner, x.Selector, x.Address = model.RetentionOwner, "", [...]string{"t.#", x.Address}[h.rng.IntN(2)]
+	}
+	c.CreateCursor = append(c.CreateCursor, x)
 }
 
 func (h *history) address() string { return [...]string{"t", "t.a", "t.b"}[h.rng.IntN(3)] }

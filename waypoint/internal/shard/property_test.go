@@ -294,6 +294,7 @@ func (h *history) compareCursor(k *modelCursor) {
 	if c.Backlog != backlog || c.Acked != acked || c.ByCause != by || c.SuspendCause != k.suspendCause {
 		h.t.Fatalf("cursor %+v, want backlog %v, acked %v, dropped %v", c, backlog, acked, by)
 	}
+	h.compareGeneration(k, c)
 	pending := k.pending()
 	if got := r.pending(k.sub, 0); !slices.Equal(got, pending) {
 		h.t.Fatalf("subscription %d: pending %v, want %v", k.sub, got, pending)
@@ -309,11 +310,11 @@ func (h *history) compareCursor(k *modelCursor) {
 	if c.Floor.Seq < floor && k.suspendCause == 0 || len(pending) > 0 && c.Floor.Seq >= pending[0] {
 		h.t.Fatalf("subscription %d: floor %v, want from %d to below %v", k.sub, c.Floor, floor, pending)
 	}
-	for _, x := range k.topic.messages {
+	for i, x := range k.topic.messages {
 		if got, want := r.Failures(k.sub, x.seq), k.failed[x.seq]&^deadLetterFlags; got != want {
 			h.t.Fatalf("subscription %d: message %d failed %d times, want %d", k.sub, x.seq, got, want)
 		}
-		if _, done := k.settled[x.seq]; x.seq > c.Start.Seq && r.IsSettled(k.sub, x.seq) != (done || k.misses(x.seq)) {
+		if _, done := k.settled[x.seq]; r.IsSettled(k.sub, x.seq) != (i < k.start || done || k.misses(x.seq)) {
 			h.t.Fatalf("subscription %d: message %d settled %v, want %v", k.sub, x.seq, !done, done)
 		}
 	}

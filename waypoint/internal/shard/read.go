@@ -99,7 +99,7 @@ func (m *Machine) eachCursor(subs []uint64, fn func(*cursor)) {
 
 func (t *topic) describe() Topic {
 	return Topic{ID: t.id, View: t.view, Head: t.head, Trimmed: t.trimmed, Floor: t.floor(), Stored: t.stored(),
-		Cursors: len(t.cursors)}
+		Cursors: len(t.cursors), Contiguous: t.contiguousAfter()}
 }
 
 // Cursor returns a subscription's cursor.
@@ -147,7 +147,7 @@ func (c *cursor) describe() Cursor {
 		Start: c.start, Floor: c.floor, Ranges: len(c.ranges),
 		Backlog: c.backlog(), Acked: c.acked, ByCause: c.dropped, Gap: c.gap.describe(), LostSince: c.lostSince, Status: c.status,
 		Throughput: c.throughput(), End: c.end(), SuspendCause: c.suspension.cause, SuspendedAt: c.suspension.time,
-		Missed: c.missed()}
+		Missed: c.missed(), Seeks: c.seeks.count, LastSeekID: c.seeks.lastID}
 	d.ByCause[d.SuspendCause] = d.ByCause[d.SuspendCause].Add(d.Missed)
 	d.ByCause[model.CauseElsewhere] = Totals{}
 	for _, t := range d.ByCause {
@@ -276,8 +276,20 @@ func (m *Machine) failedSeqs(sub, from uint64, match func(*cursor, *failedMessag
 	return seqs
 }
 
-// Attempts returns the number of unsuccessful deliveries that routers have reported for a message (FailDelivery.Count).
-func (m *Machine) Attempts(sub, seq uint64) uint32 { return m.failedMessage(sub, seq).count }
+// Attempts returns the number of unsuccessful deliveries that routers have reported for a message (FailDelivery.Count),
+// including those that seeks have added.
+func (m *Machine) Attempts(sub, seq uint64) (n uint32) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	c := m.cursors[sub]
+	if c == nil {
+		return 0
+	}
+	if i, ok := c.findFailed(seq); ok {
+		n = c.failed[i].count
+	}
+	return max(n, c.seeks.rewinds.count(seq))
+}
 
 // Failures returns the number of a message's deliveries that count toward max-deliveries (FailDelivery.Failures).
 func (m *Machine) Failures(sub, seq uint64) uint32 {

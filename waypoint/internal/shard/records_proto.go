@@ -46,8 +46,12 @@ func (p partsRef) record() *pb.ShardPartsRecord {
 }
 
 func (t *topic) record() *pb.ShardTopicRecord {
-	return &pb.ShardTopicRecord{MinVersion: pb.BaseVersion, Address: []byte(t.view.Address), Selector: []byte(t.view.Selector),
+	r := &pb.ShardTopicRecord{MinVersion: pb.BaseVersion, Address: []byte(t.view.Address), Selector: []byte(t.view.Selector),
 		Trimmed: t.trimmed.proto()}
+	if t.prependedAt != (Position{}) {
+		r.PrependedAt = t.prependedAt.proto()
+	}
+	return r
 }
 
 func (c *cursor) record() *pb.ShardCursorRecord {
@@ -56,10 +60,24 @@ func (c *cursor) record() *pb.ShardCursorRecord {
 	for _, h := range c.holders {
 		r.Holders = append(r.Holders, &pb.ShardCursorRecord_Holder{Router: h.Router, Incarnation: h.Incarnation, Gen: h.Gen})
 	}
-	for _, x := range c.interruptions {
-		r.Interruptions = append(r.Interruptions, &pb.ShardCursorRecord_Interruption{Through: x.through, Times: x.times})
-	}
+	r.Interruptions = c.interruptions.proto()
+	r.Seeks, r.LastSeekId, r.Rewinds = c.seeks.count, c.seeks.lastID, c.seeks.rewinds.proto()
+	r.Truncated, r.TruncatedAge = c.truncation.time, c.truncation.age
 	return r
+}
+
+func (l interruptions) proto() (list []*pb.ShardCursorRecord_Interruption) {
+	for _, x := range l {
+		list = append(list, &pb.ShardCursorRecord_Interruption{Through: x.through, Times: x.times})
+	}
+	return list
+}
+
+func interruptionsFromProto(list []*pb.ShardCursorRecord_Interruption) (l interruptions) {
+	for _, x := range list {
+		l = append(l, interruption{through: x.Through, times: x.Times})
+	}
+	return l
 }
 
 func cursorFromRecord(sub uint64, t *topic, r *pb.ShardCursorRecord) (*cursor, error) {
@@ -72,8 +90,8 @@ func cursorFromRecord(sub uint64, t *topic, r *pb.ShardCursorRecord) (*cursor, e
 	for _, h := range r.Holders {
 		c.holders = append(c.holders, Holder{Router: h.Router, Incarnation: h.Incarnation, Gen: h.Gen})
 	}
-	for _, x := range r.Interruptions {
-		c.interruptions = append(c.interruptions, interruption{through: x.Through, times: x.Times})
-	}
+	c.interruptions = interruptionsFromProto(r.Interruptions)
+	c.seeks = seeks{count: r.Seeks, lastID: r.LastSeekId, rewinds: interruptionsFromProto(r.Rewinds)}
+	c.truncation = truncation{time: r.Truncated, age: r.TruncatedAge}
 	return c, nil
 }

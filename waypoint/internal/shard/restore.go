@@ -75,11 +75,17 @@ func (r *restorer) run() error {
 		if ok && last.Seq > t.head.Seq {
 			t.head = Position{Seq: last.Seq, Totals: last.After}
 		}
+		if t.prependedAt.Seq > t.head.Seq {
+			t.head = t.prependedAt
+		}
 		t.lastExpiring = t.head.Seq // any stored message may expire
 	}
 	for _, c := range r.cursors {
 		c.topic.addCursor(c)
 		m.Ages.track(c, 0)
+		if c.retains() {
+			m.retainers = append(m.retainers, c)
+		}
 	}
 	m.Expiries.recheckAll()
 	return m.check()
@@ -134,7 +140,9 @@ func (r *restorer) topic(id, _ uint64, value []byte) error {
 	if r.m.topics[view] != nil {
 		return fmt.Errorf("%w: two topics have the same address and selector", storage.ErrCorrupt)
 	}
-	r.m.addTopic(newTopic(id, view, positionFromProto(record.Trimmed)))
+	t := newTopic(id, view, positionFromProto(record.Trimmed))
+	t.prependedAt = positionFromProto(record.PrependedAt)
+	r.m.addTopic(t)
 	return nil
 }
 

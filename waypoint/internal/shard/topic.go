@@ -20,6 +20,8 @@ type topic struct {
 	firstStart uint64    // the lowest start seq of the cursors
 	heaps      [byAge]cursorHeap
 
+	prependedAt Position // the head at the last Prepend, after which Restore cannot derive it from the last message
+
 	producers map[model.Digest]*producer // allocated on first use
 
 	// For AgeTracker: the parked cursors, and whether and when a message has arrived since.

@@ -16,8 +16,7 @@ import (
 // 0, and are stored only if the part commits. ../leader/DESIGN.md describes the protocol between shards.
 //
 // A prepared part has a payload, which the leader reads and proposes again when the part commits. Message records
-// cannot point into the entry of the prepare, because storage needs the pointers of a topic to be in order, and all
-// references to an entry to be set when that entry is applied.
+// cannot point into the entry of the prepare, because storage needs the pointers of a topic to be in order.
 
 // These operations are documented in transaction.proto.
 type (

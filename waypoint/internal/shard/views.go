@@ -25,6 +25,8 @@ type Topic struct {
 	Floor   Position // no cursor needs anything up to here
 	Stored  Totals   // the messages on disk
 	Cursors int
+
+	Contiguous uint64 // every message after this seq is stored
 }
 
 // Cursor is a snapshot of a subscription's state. Times are elapsed milliseconds.
@@ -51,6 +53,9 @@ type Cursor struct {
 	Status  SubscriptionStatus
 
 	Throughput Throughput
+
+	// Seeks is the cursor's generation. Each seek sets Start anew, and restarts the counters.
+	Seeks, LastSeekID uint64
 
 	LostSince int64 // time of the first loss to a limit; 0 if none
 	// End is the last position that the cursor has received: the topic's head, or the point of suspension if

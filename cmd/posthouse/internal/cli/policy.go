@@ -23,7 +23,8 @@ func newPolicy(c *common) *cobra.Command {
 		Long: `The policy sets the type, distribution and limits of addresses, by pattern. It is the same on all nodes.
 If several rules match an address, the most specific one applies.`,
 		Example: "  posthouse policy get > policy.yaml\n  posthouse policy apply -f policy.yaml --dry-run",
-	}, newPolicyGet(c), newPolicyList(c), newPolicyDiff(c), newPolicyApply(c), newPolicyExplain(c), newPolicyUsers(c))
+	}, newPolicyGet(c), newPolicyList(c), newPolicyDiff(c), newPolicyApply(c), newPolicyExplain(c), newPolicyUsers(c),
+		newPolicyRetention(c))
 }
 
 func newPolicyGet(c *common) *cobra.Command {
@@ -211,6 +212,11 @@ func dropsText(change *admin.PolicyChange) string {
 	for i := range change.DeadLetters {
 		if w := &change.DeadLetters[i]; w.To == "" {
 			dropped += w.Messages
+		}
+	}
+	for _, r := range change.Retention {
+		if dropped += r.Drops; r.Error != "" {
+			unknown++
 		}
 	}
 	switch {

@@ -59,6 +59,7 @@ func printPolicyChange(w io.Writer, change *admin.PolicyChange) {
 	printLimitsChanges(w, change)
 	printOrphanedQueues(w, change)
 	printPendingDeadLetters(w, change)
+	printRetentionChanges(w, change)
 	text := "policy applied, version %s\n"
 	if change.DryRun {
 		text = "dry run: nothing was changed; the current version is %s\n"

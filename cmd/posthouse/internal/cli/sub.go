@@ -32,6 +32,7 @@ type sub struct {
 	unsubscribe bool
 	snippet     string
 	selector    string
+	since       string
 }
 
 // subMessage is one line of sub --output json.
@@ -60,13 +61,17 @@ address and a tab.
 With --durable NAME the subscription outlives the command. Messages are stored within its limits, and delivered when NAME
 subscribes again at any node. Messages lost to a limit or a partition are reported before the next message.
 Exiting (Ctrl-C, --count, --idle) keeps the subscription, unless you pass --unsubscribe.
-With --shared several commands attach to NAME at once, and each message goes to one of them.`,
+With --shared several commands attach to NAME at once, and each message goes to one of them.
+
+With --since the command first prints the messages that a policy has retained (retain-age, retain-bytes), and then the new
+ones. It leaves nothing behind, unless --durable is given too; --since then applies only if NAME is new.`,
 		Example: `  posthouse sub orders
   posthouse sub orders --durable billing --max-messages 100000 --max-age 3d
   posthouse sub orders --durable billing --count 10 --output json
   posthouse sub orders --durable workers --shared
   posthouse sub orders --selector "priority = 'high'"
   posthouse sub 'orders.#'
+  posthouse sub orders --since 1h --idle 1s             # print the last hour, and exit
   posthouse sub orders --count 1 --trace frames
   posthouse sub orders --durable billing --print jms   # print a Qpid JMS program`,
 		Args: cobra.ExactArgs(1),
@@ -81,13 +86,23 @@ With --shared several commands attach to NAME at once, and each message goes to 
 	f.Int32Var(&s.credit, "credit", 100, "link credit: how many messages to prefetch")
 	f.BoolVar(&s.unsubscribe, "unsubscribe", false, "delete the subscription on exit")
 	f.StringVar(&s.selector, "selector", "", selectorUsage)
+	f.StringVar(&s.since, "since", "", "start with retained messages: earliest, a duration ago (1h), a time, or a sequence number")
 	s.frames.addFlags(f)
 	f.StringVar(&s.snippet, "print", "", "print an equivalent program instead of subscribing: go, jms, python or rhea")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if err := readLimits(); err != nil {
 			return err
 		}
-		if s.durable == "" && s.limits != (model.Limits{}) {
+		if cmd.Flags().Changed("since") {
+			var err error
+			if s.since, err = parsePosition("since", s.since); err != nil {
+				return err
+			}
+		}
+		if s.since != "" && s.snippet != "" {
+			return usage("--print does not support --since; add the link property %s to the program", amqpclient.PropStart)
+		}
+		if s.durable == "" && s.since == "" && s.limits != (model.Limits{}) {
 			return usage("limits require --durable NAME")
 		}
 		if s.shared && (s.durable == "" || s.snippet != "") {
@@ -127,6 +142,7 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 	defer conn.Close()
 	subscription := amqpclient.Subscription{Address: address, Durable: s.durable, Limits: linkLimits(s.limits), Credit: s.credit}
 	subscription.Shared, subscription.Remove = s.shared, s.unsubscribe
+	subscription.Start = s.since
 	if s.count > 0 {
 		subscription.Credit = -1 // receive grants it
 	}
@@ -142,11 +158,14 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 	if s.limits != (model.Limits{}) {
 		warnIgnoredLimits(cmd.ErrOrStderr(), s.limits, grantedLimits(subscriber.Properties()), "an operator or the policy overrides it")
 	}
+	if reason, ignored := subscriber.Properties()[amqpclient.PropStartIgnored]; ignored {
+		fmt.Fprintf(cmd.ErrOrStderr(), "warning: --since has no effect: %v\n", reason)
+	}
 	received, err := s.receive(cmd.Context(), subscriber, cmd.OutOrStdout(), cmd.ErrOrStderr())
 	leaveCtx, cancelLeave := context.WithTimeout(context.WithoutCancel(cmd.Context()), s.timeout)
 	defer cancelLeave()
 	leave := subscriber.Leave
-	if s.unsubscribe {
+	if s.unsubscribe || s.since != "" && s.durable == "" {
 		leave = subscriber.Unsubscribe
 	}
 	if leaveErr := leave(leaveCtx); err == nil && leaveErr != nil {

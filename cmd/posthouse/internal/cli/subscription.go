@@ -30,7 +30,8 @@ func newSubscription(c *common) *cobra.Command {
 	return Group(s, newSubscriptionList(c, &owner), newSubscriptionShow(c, &owner), newSubscriptionWhy(c, &owner),
 		newSubscriptionCreate(c, &owner), newSubscriptionSet(c, &owner), newSubscriptionRemove(c, &owner),
 		newSubscriptionPeek(c, &owner), newSubscriptionSkip(c, &owner), newSubscriptionPurge(c, &owner),
-		newSubscriptionPause(c, &owner), newSubscriptionResume(c, &owner), newSubscriptionUndelete(c, &owner))
+		newSubscriptionPause(c, &owner), newSubscriptionResume(c, &owner), newSubscriptionUndelete(c, &owner),
+		newSubscriptionSeek(c, &owner))
 }
 
 func newSubscriptionList(c *common, owner *string) *cobra.Command {
@@ -109,18 +110,22 @@ A client attaches to it with the link property posthouse:subscription=NAME, as "
 Only its owner can attach. --owner is required, except on a node without logins, where the default is "anonymous".`,
 		Example: `  posthouse subscription create billing orders --max-messages 50000 --max-age 3d
   posthouse subscription create workers orders --shared
+  posthouse subscription create audit orders --start earliest
   posthouse subscription create urgent orders --selector "priority = 'high' AND region = 'eu'"`,
 		Args: cobra.ExactArgs(2),
 	}
 	readLimits := limitFlags(cmd.Flags(), &limits)
 	selector := cmd.Flags().String("selector", "", selectorUsage)
 	shared := cmd.Flags().Bool("shared", false, "let several consumers attach; each message goes to one of them")
+	start := cmd.Flags().String("start", "latest", "where to start among the retained messages: "+positionUsage)
 	cmd.RunE = runAndPrint(c, func(ctx context.Context, args []string) (admin.Subscription, error) {
-		if err := readLimits(); err != nil {
+		position, err := parsePosition("start", *start)
+		if err := cmp.Or(err, readLimits()); err != nil {
 			return admin.Subscription{}, err
 		}
 		request := admin.CreateSubscriptionRequest{Name: args[0], Address: args[1], Selector: *selector, Owner: *owner, Limits: limits}
 		request.Shared = *shared
+		request.Start = position
 		s, err := c.admin.CreateSubscription(ctx, request)
 		if err == nil {
 			warnIgnoredLimits(cmd.ErrOrStderr(), limits, s.Limits, "the subscription already existed or the policy caps it")

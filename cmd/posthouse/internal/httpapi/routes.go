@@ -113,6 +113,12 @@ func addSubscriptionRoutes(api *server, a *waypoint.Admin) {
 		description: "Ends a pause. A subscription that the overflow policy `suspend` has suspended stores new messages again.",
 	}, a.Resume)
 
+	route(api, "POST "+admin.PathSubscription+"/seek", auth.Operator, operation{
+		id: "seek-subscription", summary: "Move a subscription to another position", errors: []int{404, 409, 503},
+		description: "The backlog becomes every message from the position on. Unacknowledged messages before it are dropped with " +
+			"the cause `seek`. A position that is older than what is retained, or a backlog above the limits, is refused.",
+	}, a.Seek)
+
 	route(api, "GET "+admin.PathSubscription+"/why", auth.Monitor, operation{
 		id: "diagnose-subscription", summary: "Explain why no messages flow", errors: []int{404, 503},
 		description: "Works without a quorum. The section \"Blocked reasons\" of the overview lists the reasons.",
@@ -178,6 +184,11 @@ func addPolicyRoutes(api *server, a *waypoint.Admin) {
 		id: "explain-policy", summary: "Explain the effective policy of an address", errors: []int{503},
 		description: "A partitioned node explains the cached policy that it applies, and sets `staleSince`.",
 	}, a.Explain)
+
+	route(api, "GET "+admin.PathRetention, auth.Monitor, operation{
+		id: "list-retention", summary: "List the messages that are retained for replay", errors: []int{503},
+		description: "There is one entry for each rule with `retain-age` or `retain-bytes`.",
+	}, withoutRequest(a.Retentions))
 
 	route(api, "GET "+admin.PathUsage, auth.Monitor, operation{
 		id: "list-usage", summary: "List each user's usage of the policy's caps", errors: []int{503},

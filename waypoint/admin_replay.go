@@ -1,0 +1,93 @@
+package waypoint
+
+import (
+	"cmp"
+	"context"
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/internal/meta"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// Seek moves a subscription to another position.
+func (a *Admin) Seek(ctx context.Context, req admin.SeekRequest) (result admin.SeekResult, err error) {
+	defer a.translate(ctx, &err)
+	if _, err := model.ParseStart(req.To); err != nil {
+		return result, invalidf("to: %v", err)
+	}
+	s, err := a.find(ctx, metaRef(req.SubscriptionRef))
+	switch {
+	case err != nil:
+		return result, err
+	case s.Error != "":
+		return result, admin.Errorf(admin.ErrUnavailable, "shard %d is unavailable: %s", s.Shard, s.Error)
+	case s.State != meta.Active.String():
+		return result, admin.Errorf(admin.ErrConflict, "subscription %q is %s; only an active one can seek", s.Name, s.State)
+	}
+	seek := &pb.SeekRequest{Sub: s.ID, To: req.To, Id: rand.Uint64(), Seeks: s.Seeks, DryRun: req.DryRun}
+	resp, err := rpc.Call[*pb.SeekResponse](ctx, a.w.hub, s.Shard, seek)
+	if err != nil {
+		return result, err
+	}
+	amount := func(x *pb.Amount) admin.Amount { return admin.Amount{Messages: x.GetMessages(), Bytes: x.GetBytes()} }
+	return admin.SeekResult{
+		Name: s.Name, DryRun: req.DryRun, Backlog: amount(resp.Backlog), Replayed: amount(resp.Replayed), Skipped: amount(resp.Skipped),
+		FirstSeq: resp.FirstSeq, FirstStored: optionalTime(resp.FirstTime),
+	}, nil
+}
+
+// histories returns the hidden subscriptions that retain messages, sorted by pattern.
+func (a *Admin) histories(ctx context.Context) ([]*pb.SubscriptionInfo, error) {
+	all, err := a.listAll(ctx, &pb.ListSubscriptionsRequest{Stats: true, AnyOwner: true, Retentions: true})
+	all = slices.DeleteFunc(all, func(s *pb.SubscriptionInfo) bool { return s.State == meta.Removing.String() })
+	slices.SortFunc(all, func(x, y *pb.SubscriptionInfo) int { return cmp.Compare(x.Address, y.Address) })
+	return all, err
+}
+
+// Retentions lists what the policy's rules retain.
+func (a *Admin) Retentions(ctx context.Context) (_ []admin.Retention, err error) {
+	defer a.translate(ctx, &err)
+	ctx, cancel := a.readContext(ctx)
+	defer cancel()
+	all, err := a.histories(ctx)
+	list := make([]admin.Retention, len(all))
+	for i, s := range all {
+		limits, stats := rpc.Limits(s.Limits), s.Stats
+		list[i] = admin.Retention{
+			Pattern: s.Address, Shard: s.Shard, RetainAge: model.Millis.FormatLimit(model.Bound(limits.MaxAgeMS)), RetainBytes: limits.MaxBytes,
+			Messages: stats.GetMessages(), Bytes: stats.GetBytes(), Error: s.StatsError,
+		}
+		if r := &list[i]; r.Messages > 0 {
+			r.OldestAge, r.FirstSeq, r.LastSeq = (time.Duration(stats.OldestMs) * time.Millisecond).String(), stats.Floor+1, stats.Head
+		}
+	}
+	return list, err
+}
+
+// retentionChanges lists the histories from which a policy would delete messages.
+func (a *Admin) retentionChanges(ctx context.Context, policy *model.Policy) (changes []admin.RetentionChange, err error) {
+	all, err := a.histories(ctx)
+	next := policy.Retentions()
+	ctx, cancel := context.WithTimeout(ctx, previewTimeout)
+	defer cancel()
+	for _, s := range all {
+		c := admin.RetentionChange{Pattern: s.Address}
+		switch limits, kept := next[s.Address]; {
+		case !kept:
+			c.Removed, c.Drops, c.Error = true, s.Stats.GetMessages(), s.StatsError
+		case limits != rpc.Limits(s.Limits) && mayDrop(s, limits):
+			var counted [1]admin.LimitsChange
+			a.countDrops(ctx, s.Shard, []dropQuery{{0, s.Id, limits}}, counted[:])
+			c.Drops, c.Error = counted[0].Drops, counted[0].Error
+		}
+		if c.Drops > 0 || c.Error != "" {
+			changes = append(changes, c)
+		}
+	}
+	return changes, err
+}

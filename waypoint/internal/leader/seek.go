@@ -1,0 +1,201 @@
+package leader
+
+import (
+	"math"
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// seeker moves cursors to another position (pb.SeekRequest). A request is decided afresh on the applied state until it can
+// be carried out in one command, which has no publishes, so the new backlog is known exactly. Before that it may wait for
+// the backfill of its topic, or for its pending dead letters and transactions.
+type seeker struct {
+	*env
+	dispatcher *dispatcher
+	links      *linkManager
+	backfill   *backfill
+	onSought   func(*shard.Cursor) // called after a batch has moved a cursor
+
+	pending  []*seekJob // to be decided in the next batch
+	proposed []*seekJob
+}
+
+// seekJob is a request in progress.
+type seekJob struct {
+	*pb.SeekRequest
+	start    model.Start // a relative time is made absolute when the request arrives
+	deadline time.Time
+	reply    replyFunc
+	response *pb.SeekResponse // set once it is proposed
+}
+
+// seekTimeout bounds a request, so that it does not take effect long after its caller has given up. A retry continues
+// where the backfill has stopped.
+const seekTimeout = 5 * time.Second
+
+const condPrecondition = "amqp:precondition-failed"
+
+// seek handles pb.SeekRequest.
+func (s *seeker) seek(req *pb.SeekRequest, reply replyFunc) {
+	start, err := model.ParseStart(req.To)
+	if err != nil {
+		reply(nil, rpc.Errorf("amqp:invalid-field", "%v", err))
+		return
+	}
+	if start.Ago != 0 {
+		start = model.Start{Time: time.UnixMilli(wallNow(s.cfg.Raft)).Add(-start.Ago)}
+	}
+	s.pending = append(s.pending, &seekJob{SeekRequest: req, start: start, deadline: s.epoch.Now().Add(seekTimeout), reply: reply})
+}
+
+// collect decides the pending requests. It must follow every step that settles messages.
+func (s *seeker) collect(b *batch) {
+	s.backfill.collect(b)
+	if len(s.pending) == 0 || b.changesSubscriptions() {
+		return
+	}
+	budget := newScanBudget(s.cfg)
+	jobs := s.pending
+	s.pending = nil
+	for i, job := range jobs {
+		if i > 0 && budget.exhausted() {
+			s.pending = append(s.pending, jobs[i:]...)
+			return
+		}
+		if err := s.decide(b, job); err != nil {
+			job.reply(nil, err)
+		}
+	}
+}
+
+// decide responds to a request, adds it to the batch, or makes it wait. If it returns an error it has done none of that.
+func (s *seeker) decide(b *batch, job *seekJob) error {
+	cur, ok := s.machine.Cursor(job.Sub)
+	switch {
+	case !ok:
+		return errNoCursor(job.Sub)
+	case cur.Seeks > 0 && cur.LastSeekID == job.Id && !job.DryRun:
+		job.reply(seekResult(&cur, new(pb.SeekResponse)), nil) // a retry
+		return nil
+	case cur.Seeks != job.Seeks:
+		return rpc.Errorf(condPrecondition, "another seek has moved subscription %q meanwhile; check its position and repeat", cur.Name)
+	}
+	topic, _ := s.machine.Topic(cur.Topic)
+	target := seekTarget{env: s.env, cursor: &cur, topic: &topic}
+	target.history, target.retained = s.machine.History(cur.View)
+	after, err := target.resolve(job.start)
+	if err != nil {
+		return err
+	}
+	if after < topic.Trimmed.Seq {
+		return s.awaitBackfill(job, &target, after)
+	}
+	to, response, err := target.plan(job.start, after)
+	switch {
+	case err != nil:
+		return err
+	case job.DryRun:
+		job.reply(response, nil)
+		return nil
+	}
+	c := s.links.openCursor(cur.Sub)
+	if reason := s.obstacle(b, c); reason != "" {
+		if s.epoch.Now().After(job.deadline) {
+			return rpc.Errorf("amqp:resource-locked", "subscription %q %s; pause it, and repeat when that has ended", cur.Name, reason)
+		}
+		s.pending = append(s.pending, job)
+		return nil
+	}
+	s.dispatcher.fence(b, c, 0)
+	b.cmd.Seek = append(b.cmd.Seek, shard.Seek{Sub: cur.Sub, ID: job.Id, To: to, Delivered: max(c.maybeSeen, c.maxSent)})
+	job.response = response
+	s.proposed = append(s.proposed, job)
+	return nil
+}
+
+// awaitBackfill decides a request again when its topic has been extended toward the position after.
+func (s *seeker) awaitBackfill(job *seekJob, target *seekTarget, after uint64) error {
+	topic := target.topic
+	if err := target.checkSize(topic.Head.Totals.Sub(topic.Trimmed.Totals), "at least "); err != nil {
+		return err
+	}
+	if s.epoch.Now().After(job.deadline) {
+		return &rpc.UnavailableError{Text: "the retained messages are still being indexed for the subscription; repeat the request"}
+	}
+	s.backfill.extend(topic.ID, target.history.Source, after, func(err error) {
+		if err != nil {
+			job.reply(nil, err)
+		} else {
+			s.pending = append(s.pending, job)
+		}
+	})
+	return nil
+}
+
+// obstacle returns why the batch cannot move a cursor, or "".
+func (s *seeker) obstacle(b *batch, c *cursor) string {
+	moving := c.moving() > 0 || len(s.machine.PendingDeadLetters(c.sub, false)) > 0
+	c.eachDelivery(func(dl *delivery) { moving = moving || dl.stage == stageProposed && dl.deadLetter })
+	switch {
+	case moving:
+		return "has messages that are being dead-lettered or requeued"
+	case s.dispatcher.locks.any(c.sub):
+		return "has messages that a transaction is committing"
+	case slices.Contains(b.cmd.ResumeCursor, c.sub) || slices.ContainsFunc(b.cmd.Seek, func(x shard.Seek) bool { return x.Sub == c.sub }):
+		return "is being changed by another request"
+	}
+	return ""
+}
+
+// seekResult completes a response from the cursor as the seek has left it.
+func seekResult(cur *shard.Cursor, response *pb.SeekResponse) *pb.SeekResponse {
+	response.Backlog, response.Skipped = amount(cur.Backlog), amount(cur.ByCause[model.CauseSeek])
+	return response
+}
+
+func amount(t shard.Totals) *pb.Amount { return &pb.Amount{Messages: t.Messages, Bytes: t.Bytes} }
+
+func (s *seeker) applied() {
+	s.backfill.applied()
+	for _, job := range s.proposed {
+		cur, ok := s.machine.Cursor(job.Sub)
+		if !ok || cur.Seeks == job.Seeks {
+			job.reply(nil, &rpc.UnavailableError{Text: "the shard has skipped the seek"})
+			continue
+		}
+		s.log.Info("moved a subscription", "subscription", cur.Name, "address", cur.Address, "to", job.To,
+			"backlog", cur.Backlog.Messages, "skipped", cur.ByCause[model.CauseSeek].Messages)
+		s.onSought(&cur)
+		job.reply(seekResult(&cur, job.response), nil)
+	}
+	s.proposed = emptied(s.proposed)
+}
+
+// failAll is like control.failAll.
+func (s *seeker) failAll(unknown error) {
+	for _, job := range s.proposed {
+		job.reply(nil, unknown)
+	}
+	for _, job := range s.pending {
+		job.reply(nil, s.epoch.NotLeader())
+	}
+	s.backfill.failAll(s.epoch.NotLeader())
+}
+
+// sought restarts dispatch at the position to which a seek has moved a cursor. The links keep their deliveries, but the
+// outcomes are acknowledged and ignored, like those of dropped messages.
+func (d *dispatcher) sought(cur *shard.Cursor) {
+	c := d.cursors[cur.Sub]
+	c.removeDropped([]shard.Range{{Through: math.MaxUint64}}, func(_, _ uint64) {})
+	c.maybeSeen, c.maybeSeenAt = max(c.maybeSeen, c.maxSent), max(c.maybeSeenAt, d.machine.Time())
+	c.next, c.maySettle, c.end = cur.Floor.Seq, cur.Floor.Seq, noEnd
+	c.gapVersion, c.gapSent, c.oversized, c.backoff = cur.Gap.Version, 0, nil, backoff{}
+	d.delays.reset(c)
+	d.reads.discard(c)
+	d.changed(c)
+}

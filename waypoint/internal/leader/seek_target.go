@@ -1,0 +1,170 @@
+package leader
+
+import (
+	"cmp"
+	"fmt"
+	"math"
+	"sort"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// seekTarget finds and checks the position for one seek, while no command is in flight. A cursor can go anywhere in its
+// history or its backlog. What only other subscriptions keep stored is out of its reach, because it may vanish at any time.
+type seekTarget struct {
+	*env
+	cursor   *shard.Cursor
+	topic    *shard.Topic
+	history  shard.History
+	retained bool // history is valid
+}
+
+// maxClockSkew is how far a target may lie in the future and still mean "latest".
+const maxClockSkew = time.Minute
+
+// backlogStart returns the seq after which the cursor's topic stores everything for the cursor's own sake.
+func (t *seekTarget) backlogStart() uint64 { return max(t.cursor.Floor.Seq, t.topic.Contiguous) }
+
+// earliest returns the lowest seq after which the cursor can continue.
+func (t *seekTarget) earliest() uint64 {
+	if !t.retained {
+		return t.backlogStart()
+	}
+	floor := t.history.Floor
+	if t.topic.Contiguous > t.topic.Trimmed.Seq { // a hole cannot be filled
+		floor = max(floor, t.topic.Contiguous)
+	}
+	return min(floor, t.backlogStart())
+}
+
+// resolve returns the seq after which the new backlog starts.
+func (t *seekTarget) resolve(start model.Start) (after uint64, err error) {
+	switch last := t.machine.LastSeq(); {
+	case start.Earliest && !t.retained:
+		return 0, rpc.Errorf(condPrecondition, "cannot start at earliest: %s", t.remedy())
+	case start.Earliest:
+		return t.earliest(), nil
+	case start.Seq > last+1:
+		return 0, rpc.Errorf(condPrecondition, "sequence %d does not exist yet; the next one is %d, which is also latest", start.Seq, last+1)
+	case start.Seq != 0 && start.Seq <= t.earliest():
+		return 0, t.errTooOld(fmt.Sprint("sequence ", start.Seq), fmt.Sprint("sequence ", t.earliest()+1))
+	case start.Seq != 0:
+		return start.Seq - 1, nil
+	case !start.Time.IsZero():
+		return t.resolveTime(start.Time)
+	default:
+		return last, nil
+	}
+}
+
+// resolveTime searches the history or else the backlog, whichever provably has every message since the given time.
+func (t *seekTarget) resolveTime(at time.Time) (after uint64, err error) {
+	timeline, now := t.cfg.Raft.Timeline(), t.cfg.Raft.Now()
+	if wall := time.UnixMilli(timeline.Wall(now)); at.After(wall.Add(maxClockSkew)) {
+		return 0, rpc.Errorf(condPrecondition, "%s is in the future; the cluster's time is %s", formatTime(at), formatTime(wall))
+	}
+	// The messages stored after the elapsed time cutoff are wanted.
+	cutoff := int64(sort.Search(int(now), func(i int) bool { return timeline.Wall(int64(i)+1) >= at.UnixMilli() }))
+
+	type candidate struct {
+		topic, after uint64
+		complete     int64 // the topic has every message that was stored after this elapsed time
+	}
+	candidates := []candidate{{t.topic.ID, t.backlogStart(), math.MaxInt64}}
+	if h := t.history; t.retained {
+		candidates = append(candidates, candidate{h.Source, h.Floor, min(h.Truncated, timeline.Cutoff(h.Truncated, h.TruncatedAge))})
+	}
+	oldest := now
+	for _, c := range candidates {
+		f := finder{env: t.env, cache: new(searchCache), topic: c.topic, applied: t.machine.LastSeq()}
+		all := shard.Range{From: c.after + 1, Through: f.applied}
+		if first, ok := f.first(all, target{}); ok {
+			c.complete = min(c.complete, first.time-1)
+		}
+		if oldest = min(oldest, c.complete); cutoff < c.complete && !f.failed {
+			continue
+		}
+		after = f.applied
+		if m, ok := f.first(all, target{storedAfter: cutoff}); ok {
+			after = m.seq - 1
+		}
+		if f.failed {
+			return 0, &rpc.UnavailableError{Text: "cannot read the stored messages"}
+		}
+		if after >= t.earliest() {
+			return after, nil
+		}
+	}
+	return 0, t.errTooOld(formatTime(at), formatTime(time.UnixMilli(timeline.Wall(oldest+1))))
+}
+
+func formatTime(t time.Time) string { return t.UTC().Format("2006-01-02T15:04:05.000Z") }
+
+func (t *seekTarget) errTooOld(target, earliest string) error {
+	return rpc.Errorf(condPrecondition, "%s is older than what is retained; the earliest is %s: %s", target, earliest, t.remedy())
+}
+
+func (t *seekTarget) remedy() string {
+	if t.retained {
+		return `use that or "earliest"`
+	}
+	return fmt.Sprintf("no policy retains the messages of %q; set retain-age or retain-bytes in a rule that covers it", t.cursor.Address)
+}
+
+// plan returns the position after a seq that the topic has reached, and the effect of moving there. It refuses a backlog that
+// the subscription's limits would cut at once.
+func (t *seekTarget) plan(start model.Start, after uint64) (to shard.Position, response *pb.SeekResponse, err error) {
+	cur := t.cursor
+	to, err = t.machine.PositionAt(t.topic.ID, after)
+	f := finder{env: t.env, cache: new(searchCache), topic: t.topic.ID, applied: t.topic.Head.Seq}
+	first, found := f.first(shard.Range{From: to.Seq + 1, Through: f.applied}, target{})
+	if err != nil || f.failed {
+		return to, nil, &rpc.UnavailableError{Text: "cannot read the stored messages"}
+	}
+	skipped, ok := t.machine.Skipped(cur.Sub, to)
+	switch {
+	case !ok:
+		return to, nil, rpc.Errorf(condPrecondition, "subscription %q cannot move to sequence %d", cur.Name, after+1)
+	case start.Earliest && skipped.Messages > 0:
+		return to, nil, rpc.Errorf(condPrecondition, "%d messages in the backlog of %q are older than its retained history; "+
+			"let the consumer finish them, or seek to %d to drop them", skipped.Messages, cur.Name, after+1)
+	}
+	backlog := t.topic.Head.Totals.Sub(to.Totals)
+	response = &pb.SeekResponse{
+		Backlog: amount(backlog), Skipped: amount(skipped), Replayed: amount(backlog.Sub(cur.Backlog.Sub(skipped))),
+	}
+	if found {
+		response.FirstSeq, response.FirstTime = first.seq, t.cfg.Raft.Timeline().Wall(first.time)
+	}
+	if response.Replayed.Messages == 0 {
+		return to, response, nil // the backlog does not grow
+	}
+	return to, response, cmp.Or(t.checkSize(backlog, ""), t.checkAge(first.time))
+}
+
+// checkSize returns an error if a backlog exceeds the subscription's size limits. qualifier precedes the size.
+func (t *seekTarget) checkSize(backlog shard.Totals, qualifier string) error {
+	const format = "the backlog would have %s%d %s, but %s is %s; raise that limit, or choose a later position"
+	switch l, over := t.cursor.Limits, excess(t.cursor.Limits, backlog); {
+	case over.Messages > 0:
+		return rpc.Errorf(condLimit, format, qualifier, backlog.Messages, "messages", "max-messages", model.Count.Format(l.MaxMessages))
+	case over.Bytes > 0:
+		return rpc.Errorf(condLimit, format, qualifier, backlog.Bytes, "bytes", "max-bytes", model.Bytes.Format(l.MaxBytes))
+	}
+	return nil
+}
+
+// checkAge returns an error if a message stored at the given time exceeds max-age. It allows for the delay with which a
+// history of the same age drops its messages.
+func (t *seekTarget) checkAge(stored int64) error {
+	limit, oldest := t.cursor.Limits.MaxAge(), time.Duration(age(t.cfg.Raft, stored))*time.Millisecond
+	if limit == 0 || oldest <= limit+time.Second {
+		return nil
+	}
+	return rpc.Errorf(condLimit, "the oldest message would be %s old, but max-age is %s; raise that limit, or choose a later position",
+		model.FormatDuration(oldest.Round(time.Second)), model.FormatDuration(limit))
+}

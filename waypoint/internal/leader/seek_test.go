@@ -1,0 +1,210 @@
+package leader
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// retain creates the cursor that holds the history of a pattern.
+func (ts *testShard) retain(pattern string, limits model.Limits) uint64 {
+	ts.subs++
+	ts.request(&pb.UpdateCursorsRequest{Start: []*pb.StartCursor{
+		{Sub: ts.subs, Address: pattern, Owner: model.RetentionOwner, Name: pattern, Limits: limits.Encode()},
+	}}, nil)
+	return ts.subs
+}
+
+func (ts *testShard) seekRequest(sub uint64, to string) *pb.SeekRequest {
+	return &pb.SeekRequest{Sub: sub, To: to, Id: rand.Uint64(), Seeks: ts.cursor(sub).Seeks}
+}
+
+// seek moves a cursor, and checks that a dry run predicts the result.
+func (ts *testShard) seek(sub uint64, to string, backlog, replayed, skipped uint64) {
+	ts.t.Helper()
+	request := ts.seekRequest(sub, to)
+	for _, request.DryRun = range []bool{true, false} {
+		r := new(pb.SeekResponse)
+		ts.request(request, r)
+		if r.Backlog.Messages != backlog || r.Replayed.Messages != replayed || r.Skipped.Messages != skipped {
+			ts.t.Fatalf("seek to %s (dry run: %v): got %v, want backlog %d, replayed %d, skipped %d",
+				to, request.DryRun, r, backlog, replayed, skipped)
+		}
+	}
+	ts.wait()
+}
+
+func (ts *testShard) seekFails(sub uint64, to, want string) {
+	ts.t.Helper()
+	before := ts.cursor(sub)
+	if err := ts.tryRequest(ts.seekRequest(sub, to), nil); err == nil || !strings.Contains(err.Error(), want) {
+		ts.t.Fatalf("seek to %s: got %v, want an error with %q", to, err, want)
+	}
+	if after := ts.cursor(sub); after.Floor != before.Floor || after.Seeks != before.Seeks {
+		ts.t.Fatalf("a refused seek has moved the cursor from %v to %v", before.Floor, after.Floor)
+	}
+}
+
+// A seek replays acknowledged messages and those in flight, and outcomes from before it count for nothing, under any leader.
+func TestG04SeekWithDeliveriesInFlight(t *testing.T) {
+	for _, failover := range []bool{false, true} {
+		withShard(t, nil, func(t *testing.T, ts *testShard) {
+			ts.retain("news", model.Limits{})
+			sub := ts.subscribe("news", model.Limits{})
+			p, c := ts.connect("r1", 1), ts.connect("r2", 1)
+			c.attach(sub, 1, 4)
+			p.publishN("news", 5, 1)
+			old := wantSeqs(t, c, "1 2 3 4")
+			c.accept(sub, 1, old[0], old[1], old[3])
+			time.Sleep(time.Minute) // for the trimmer
+			ts.seek(sub, "2", 4, 2, 0)
+			if failover {
+				ts.restart()
+				c = ts.reconnect(c)
+				c.attach(sub, 1, 10, unackedOf(old[2])...)
+			} else {
+				c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 14})
+			}
+			c.accept(sub, 1, old[2])
+			again := c.deliveries()
+			if len(again) != 4 || ts.backlog(sub) != 4 {
+				t.Fatalf("got [%s] and a backlog of %d, want messages 2 to 5 in both", seqs(again), ts.backlog(sub))
+			}
+			for i, d := range again {
+				if seen := d.Seq <= 4; d.Seq != uint64(i+2) || seen && !d.Redelivered || seen != (d.Attempts == 1) {
+					t.Errorf("delivery %d is %s", i, show(&d))
+				}
+			}
+			c.accept(sub, 1, again...)
+			if s := ts.stats(sub); s.Stored != 4 || s.Acked != 4 || s.Seeks != 1 {
+				t.Fatalf("got %v, want 4 messages stored and acknowledged in generation 1", s)
+			}
+		})
+	}
+}
+
+func TestG06SeekForwardReportsTheSkippedMessages(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxMessages: 4, Overflow: model.OverflowSuspend})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
+		c.attach(sub, 1, 2)
+		p.publishN("news", 6, 1)
+		c.accept(sub, 1, wantSeqs(t, c, "1 2")[1])
+		ts.seekFails(sub, "earliest", "no policy retains")
+		ts.seekFails(sub, "8", "the next one is 7")
+
+		request := ts.seekRequest(sub, "latest")
+		ts.request(request, nil)
+		p.publish("news", "new")
+		ts.request(request, nil) // a retry does not skip the new message
+		c.receive()
+		c.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 3})
+		c.want("deliver 1.1 #7 new gap 5 suspended:2 seek:3")
+		ts.seekFails(sub, "6", "the earliest is sequence 7")
+	})
+}
+
+// A new view gets the matching messages of a wider history, and keeps them when the history is gone.
+func TestSeekBackfillsAView(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		history := ts.retain("news.#", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
+		var want []string
+		for range 4 {
+			for _, address := range []string{"news.eu", "news.us.ny"} {
+				var bodies []string
+				for i := range maxBackfillMessages / 3 {
+					bodies = append(bodies, colored([]string{"red", "blue"}[i%2], 3000))
+					if i%2 == 0 && address == "news.eu" {
+						want = append(want, fmt.Sprint(p.n+uint64(i)+1))
+					}
+				}
+				p.publish(address, bodies...)
+			}
+		}
+		n := uint64(len(want))
+		plain, sub := ts.subscribe("news.eu", model.Limits{}), ts.subscribeSelector("news.*", "color = 'red'", model.Limits{})
+		ts.seek(plain, "earliest", 2*n, 2*n, 0)
+		ts.seek(sub, want[n/2], n/2, n/2, 0)
+		ts.seek(sub, "earliest", n, n/2, 0)
+		ts.unsubscribe(history)
+		ts.unsubscribe(plain)
+		ts.restart()
+		c = ts.reconnect(c)
+		c.attach(sub, 1, 10_000)
+		for _, d := range wantSeqs(t, c, strings.Join(want, " ")) {
+			if d.Address != "news.eu" || string(d.Payload) != colored("red", 3000) {
+				t.Fatalf("message %d came from %q with %d bytes", d.Seq, d.Address, len(d.Payload))
+			}
+		}
+	})
+}
+
+// A history drops old messages silently. A seek never passes over them silently, and respects the subscription's limits.
+func TestSeekIsNeverClamped(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		history := ts.retain("news.#", model.Limits{MaxAgeMS: 60_000})
+		sub := ts.subscribe("news.eu", model.Limits{})
+		p := ts.connect("r1", 1)
+		for range 3 {
+			p.publishN("news.eu", 2, 1)
+			time.Sleep(25 * time.Second)
+		}
+		ts.seek(sub, "-74s", 4, 0, 2) // within its own backlog
+		ts.seek(sub, "latest", 0, 0, 4)
+		time.Sleep(5 * time.Second) // the messages are now 80, 55 and 30 seconds old
+		ts.restart()
+		ts.seekFails(sub, "2", "the earliest is sequence 3")
+		ts.seekFails(sub, "-81s", "older than what is retained; the earliest is 2000-01-01T00:00:00.0")
+		ts.setLimits(sub, model.Limits{MaxMessages: 3})
+		ts.seekFails(sub, "earliest", "would have 4 messages, but max-messages is 3")
+		ts.setLimits(sub, model.Limits{MaxAgeMS: 40_000})
+		ts.seekFails(sub, "earliest", "would be 55s old, but max-age is 40s")
+		ts.setLimits(sub, model.Limits{})
+		ts.seek(sub, "-70s", 4, 4, 0) // older than retain-age, but nothing since then is missing
+		ts.seek(sub, "-31s", 2, 0, 2)
+		ts.seek(sub, "latest", 0, 0, 2)
+
+		time.Sleep(2 * time.Minute)
+		ts.seek(sub, "-90s", 0, 0, 0)
+		for _, topic := range ts.machine.Topics() {
+			if topic.Stored.Messages > 0 {
+				t.Errorf("%s still stores %d messages", topic.Address, topic.Stored.Messages)
+			}
+		}
+		if cur := ts.cursor(history); cur.Gap.Messages > 0 || cur.Status.AtMaxAge {
+			t.Errorf("the history has a gap or an alarm: %+v", cur)
+		}
+	})
+}
+
+func TestSeekOnAQueue(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		ts.retain("jobs", model.Limits{})
+		ts.subs++
+		sub := ts.subs
+		ts.request(&pb.UpdateCursorsRequest{Start: []*pb.StartCursor{{Sub: sub, Address: "jobs", Shared: true}}}, nil)
+		p, a, b := ts.connect("r1", 1), ts.connect("r2", 1), ts.connect("r3", 1)
+		a.attach(sub, 1, 2)
+		p.publishN("jobs", 2, 1)
+		held := wantSeqs(t, a, "1 2")
+		a.accept(sub, 1, held[0])
+		ts.seek(sub, "earliest", 2, 1, 0)
+		b.attach(sub, 1, 10)
+		again := b.deliveries()
+		a.outcome(sub, 1, rpc.Rejected, 0, held[1])
+		if len(again) != 2 || ts.backlog(sub) != 2 {
+			t.Fatalf("got [%s] and a backlog of %d, want both messages", seqs(again), ts.backlog(sub))
+		}
+		b.accept(sub, 1, again...)
+		if s := ts.stats(sub); s.Acked != 2 || s.Dropped != 0 {
+			t.Fatalf("got %v, want 2 messages acknowledged", s)
+		}
+	})
+}

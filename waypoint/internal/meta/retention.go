@@ -1,0 +1,157 @@
+package meta
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// retainer keeps one hidden subscription for each rule of the policy that retains messages. Those subscriptions have the
+// ordinary lifecycle, so a history has the same guarantees as a backlog. What retainer does follows from the state, so a new
+// leader continues where the last one stopped.
+type retainer struct {
+	*env
+	lifecycle *lifecycle
+
+	settled *model.Policy       // every history of this policy exists, and no other
+	pending map[string]struct{} // patterns whose creation or removal is being committed
+	waiting []parked            // until nothing is pending
+}
+
+func (s *Subscription) retains() bool { return s.Identity.Owner == model.RetentionOwner }
+
+// reconcile proposes the creations and removals that the policy requires, and returns the subscriptions that exist.
+func (r *retainer) reconcile() []*Subscription {
+	policy, _ := r.machine.Policy()
+	missing, existing := policy.Retentions(), r.machine.retentions()
+	for _, s := range existing {
+		_, wanted := missing[s.Address]
+		if s.State == Removing {
+			continue
+		}
+		delete(missing, s.Address)
+		if !wanted && r.begin(s.Address) {
+			r.proposer.add(&pb.MetaRemove{Id: s.ID, Reason: "the policy no longer retains these messages"}, func(outcome) {
+				r.lifecycle.advance(s.ID)
+				r.end(s.Address)
+			})
+		}
+	}
+	for pattern, limits := range missing {
+		if r.begin(pattern) {
+			r.lifecycle.create(&pb.MetaCreate{
+				Identity: &pb.Identity{Owner: model.RetentionOwner, Name: pattern}, Address: pattern, Terminus: neverExpiring(nil),
+				Limits: limits.Encode(), CreatedBy: "policy",
+			}, func(outcome) { r.end(pattern) })
+		}
+	}
+	if r.settled = nil; len(r.pending) == 0 {
+		r.settled = policy
+	}
+	return existing
+}
+
+func (r *retainer) begin(pattern string) bool {
+	_, busy := r.pending[pattern]
+	r.pending[pattern] = struct{}{}
+	return !busy
+}
+
+func (r *retainer) end(pattern string) {
+	if delete(r.pending, pattern); len(r.pending) > 0 {
+		return
+	}
+	waiting := r.waiting
+	r.waiting = nil
+	for _, p := range waiting {
+		if !p.q.answered {
+			p.retry()
+		}
+	}
+}
+
+func (r *retainer) tick() {
+	if policy, _ := r.machine.Policy(); policy != r.settled && r.machine.isSeeded() {
+		r.reconcile()
+	}
+}
+
+// whenInForce calls done once the shards retain exactly what the policy says, unless the request is complete by then.
+func (r *retainer) whenInForce(q *request, done func()) {
+	retry := func() { r.whenInForce(q, done) }
+	existing := r.reconcile()
+	if len(r.pending) > 0 {
+		r.waiting = append(r.waiting, parked{q, retry})
+		return
+	}
+	for _, s := range existing {
+		if s.State != Active || s.ShardLimitsVersion != s.LimitsVersion || s.Limits != retentionLimits(r.settled, s) {
+			r.lifecycle.await(s.ID, q, retry)
+			return
+		}
+	}
+	done()
+}
+
+// retentionLimits returns the limits that the policy gives a history. They stay the same if it is about to be removed.
+func retentionLimits(policy *model.Policy, s *Subscription) model.Limits {
+	if rule := policy.For(s.Address); rule.Pattern == s.Address {
+		if limits, ok := rule.Retention(); ok {
+			return limits
+		}
+	}
+	return s.Limits
+}
+
+// retentions returns the subscriptions that hold histories, in any state. It scans all subscriptions.
+func (m *Machine) retentions() []*Subscription { return m.subsWhere((*Subscription).retains) }
+
+// checkStart validates the start position of a new subscription, and returns its canonical form, which is empty for "latest".
+func checkStart(text string) (string, error) {
+	if text == "" || text == "latest" {
+		return "", nil
+	}
+	start, err := model.ParseStart(text)
+	if err != nil {
+		return "", rpc.Errorf(amqp.ErrCondInvalidField, "start: %v", err)
+	}
+	return start.String(), nil
+}
+
+// seekToStart moves the cursor of a new subscription to its start position, and then calls done. If the shard refuses, it
+// removes the subscription. The request names the cursor's first generation, so a late copy of it has no effect.
+func (lc *lifecycle) seekToStart(t *task, s *Subscription, done func()) {
+	if s.Start == "" {
+		done()
+		return
+	}
+	t.busy = true
+	shard := lc.machine.Shard(s.Address)
+	lc.loop.Go(func() {
+		ctx, cancel := context.WithTimeout(lc.loop.Context(), callTimeout)
+		defer cancel()
+		_, err := rpc.Call[*pb.SeekResponse](ctx, lc.cfg.Shards, shard, &pb.SeekRequest{Sub: s.ID, Id: s.ID, To: s.Start})
+		refusal, refused := errors.AsType[*rpc.Error](err)
+		if err != nil && !refused {
+			select {
+			case <-lc.loop.Context().Done():
+			case <-time.After(100 * time.Millisecond):
+			}
+		}
+		lc.loop.Post(func() {
+			switch t.busy = false; {
+			case refused:
+				lc.refuseStart(t, s, refusal)
+			case err != nil:
+				lc.advance(s.ID)
+			default:
+				done()
+			}
+		})
+	})
+}

@@ -1,0 +1,150 @@
+package shard
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// This file has the share of retention and seeks in the model and in the generator of TestRandomHistories.
+
+func (m *reference) topicByID(id uint64) *modelTopic {
+	for _, t := range m.topics {
+		if t.id == id {
+			return t
+		}
+	}
+	return nil
+}
+
+// histories returns the cursors that retain the messages of a view, sorted by ID.
+func (m *reference) histories(view View) (list []*modelCursor) {
+	for _, sub := range slices.Sorted(maps.Keys(m.cursors)) {
+		if k := m.cursors[sub]; k.retains && model.Match(k.topic.view.Address, view.Address) {
+			list = append(list, k)
+		}
+	}
+	return list
+}
+
+// retainedFor returns the totals with which a new topic starts.
+func (m *reference) retainedFor(view View) (sum Totals) {
+	for _, k := range m.histories(view) {
+		for _, x := range k.topic.messages {
+			if !x.deleted {
+				sum = sum.Add(Size(x.size))
+			}
+		}
+	}
+	return sum
+}
+
+func (m *reference) prepend(x *Prepend) {
+	t, source := m.topicByID(x.Topic), m.topicByID(x.Source)
+	if t == nil || source == nil {
+		return
+	}
+	for _, added := range x.Messages {
+		y := source.messages[slices.IndexFunc(source.messages, func(y modelMessage) bool { return y.seq == added.Seq })]
+		if y.at, y.shared = t.base, true; !model.IsPattern(t.view.Address) {
+			y.address = ""
+		}
+		t.messages, t.base = slices.Insert(t.messages, 0, y), t.base.Sub(Size(y.size))
+	}
+	t.begin = x.After
+	for _, k := range m.cursorsOf(t) {
+		k.start += len(x.Messages)
+	}
+}
+
+func (m *reference) seek(x Seek, index uint64) {
+	k := m.cursors[x.Sub]
+	if k == nil {
+		return
+	}
+	k.skipped = [model.NumCauses]Totals{}
+	start := 0
+	for i, y := range k.topic.messages {
+		if y.seq > x.To.Seq {
+			break
+		}
+		start++
+		delete(k.failed, y.seq)
+		delete(k.annotations, y.seq)
+		if _, done := k.settled[y.seq]; i >= k.start && !done {
+			cause := model.CauseSeek
+			if k.misses(y.seq) {
+				cause = k.suspendCause
+			}
+			k.skipped[cause] = k.skipped[cause].Add(Size(y.size))
+			k.unacked = append(k.unacked, modelDrop{index, y.seq, cause, y.size})
+		}
+	}
+	clear(k.settled)
+	clear(k.failed)
+	k.start, k.suspendCause, k.suspendedAt, k.mark = start, 0, 0, max(k.mark, x.Delivered)
+	k.seeks, k.since = k.seeks+1, min(k.since, x.To.Seq)
+}
+
+// replay sometimes adds a Prepend and a Seek to a finished command.
+func (h *history) replay(c *Command) {
+	if k := h.model.cursors[h.anySub()]; k != nil {
+		h.prepend(c, k.topic)
+	}
+	k := h.model.cursors[h.anySub()]
+	if k == nil || k.retains || h.rng.IntN(4) != 0 {
+		return
+	}
+	t, _ := h.a.Topic(k.topic.id)
+	to, err := h.a.PositionAt(t.ID, t.Contiguous+h.rng.Uint64N(1+t.Head.Seq-t.Contiguous)*h.rng.Uint64N(3)/2)
+	if err != nil {
+		h.t.Fatal(err)
+	}
+	c.Seek = append(c.Seek, Seek{Sub: k.sub, ID: h.rng.Uint64(), To: to, Delivered: h.rng.Uint64N(h.model.seq + 1)})
+	// The suspension was chosen for the old position.
+	c.SuspendCursor = slices.DeleteFunc(c.SuspendCursor, func(x SuspendCursor) bool { return x.Sub == k.sub })
+}
+
+// prepend extends a topic that has never been trimmed with some messages of one of its histories.
+func (h *history) prepend(c *Command, t *modelTopic) {
+	histories := h.model.histories(t.view)
+	if topic, _ := h.a.Topic(t.id); len(histories) == 0 || topic.Trimmed.Seq != t.begin {
+		return
+	}
+	source, _ := h.a.Topic(histories[h.rng.IntN(len(histories))].topic.id)
+	if source.Contiguous >= t.begin {
+		return
+	}
+	x := &Prepend{Topic: t.id, Source: source.ID, After: source.Contiguous + h.rng.Uint64N(t.begin-source.Contiguous)/2, Through: t.begin}
+	messages, err := h.a.MessagesBefore(x.Source, x.After, x.Through, 1000)
+	if err != nil {
+		h.t.Fatal(err)
+	}
+	var size Totals
+	for _, y := range messages {
+		if (y.Address == "" || model.Match(t.view.Address, y.Address)) && (t.view.Selector == "" || h.rng.IntN(2) == 0) {
+			x.Messages, size = append(x.Messages, y.Prepended()), size.Add(y.Range().Totals())
+		}
+	}
+	if t.base.Covers(size) {
+		c.Prepend = append(c.Prepend, x)
+	}
+}
+
+// compareGeneration checks that acknowledged + dropped + backlog = stored since the cursor's last seek.
+func (h *history) compareGeneration(k *modelCursor, c Cursor) {
+	h.t.Helper()
+	var stored Totals
+	for _, t := range k.skipped {
+		stored = stored.Add(t)
+	}
+	for _, x := range k.topic.messages[k.start:] {
+		if k.settled[x.seq] != model.CauseElsewhere {
+			stored = stored.Add(Size(x.size))
+		}
+	}
+	if c.Seeks != k.seeks || c.Acked.Add(c.Dropped).Add(c.Backlog) != stored {
+		h.t.Fatalf("cursor %+v, want %v stored in generation %d", c, stored, k.seeks)
+	}
+}

@@ -1,0 +1,136 @@
+package shard
+
+import (
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// A seek starts a new generation of a cursor. Its backlog is then every message after the target, whatever their earlier
+// outcomes, and its counters restart. The unsettled messages before the target are the generation's first drops.
+//
+// A delivery is identified by its seq and its number of earlier attempts. A seek adds an attempt to every message that may
+// have been delivered. So every leader ignores an outcome from before the seek, and no router takes the message for a duplicate.
+
+// Seek moves a cursor to a position after which its topic stores every message.
+type Seek struct {
+	Sub       uint64
+	ID        uint64 // identifies the request, so that the leader recognizes a retry
+	To        Position
+	Delivered uint64 // no message after this seq has been delivered
+}
+
+func (x *Seek) proto() *pb.ShardSeek {
+	return &pb.ShardSeek{Sub: x.Sub, Id: x.ID, To: x.To.proto(), Delivered: x.Delivered}
+}
+
+// seeks is what a cursor remembers of its seeks.
+type seeks struct {
+	count   uint64
+	lastID  uint64
+	rewinds interruptions // the attempts that they have added
+}
+
+// PositionAt returns the position of a topic just after seq, which must not precede the trimmed position. If a hole follows
+// seq, it returns a later position with no stored message in between. No command may be in flight.
+func (m *Machine) PositionAt(topic, seq uint64) (Position, error) {
+	t, ok := m.Topic(topic)
+	if !ok {
+		return Position{}, storage.ErrNotFound
+	}
+	switch next, found, err := m.firstAfter(topic, seq); {
+	case !found:
+		return t.Head, err
+	case seq < t.Contiguous:
+		return Position{Seq: next.Seq - 1, Totals: next.Before}, err
+	default:
+		return Position{Seq: seq, Totals: next.Before}, err
+	}
+}
+
+// Skipped returns the part of a backlog that a seek would drop. ok is false if the seek would be invalid.
+func (m *Machine) Skipped(sub uint64, to Position) (sum Totals, ok bool) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	c := m.cursors[sub]
+	if c == nil {
+		return sum, false
+	}
+	skipped, ok := c.skipped(to)
+	for _, r := range skipped {
+		sum = sum.Add(r.Totals())
+	}
+	return sum, ok
+}
+
+// skipped returns the ranges of the backlog that precede to, or false if the cursor cannot seek there.
+func (c *cursor) skipped(to Position) ([]Range, bool) {
+	t := c.topic
+	if c.retains() || !t.head.follows(to) || !to.follows(t.trimmed) || to.Seq < t.contiguousAfter() ||
+		to.Totals == t.head.Totals && to.Seq != t.head.Seq {
+		return nil, false
+	}
+	if end := c.end(); to.Totals.Messages > end.Totals.Messages && !to.follows(end) {
+		return nil, false
+	}
+	if to.Totals.Messages <= c.floor.Totals.Messages {
+		return nil, true
+	}
+	if !to.follows(c.floor) {
+		return nil, false
+	}
+	return c.subtract(Range{From: c.floor.Seq + 1, Through: to.Seq, Before: c.floor.Totals, After: to.Totals}, nil)
+}
+
+func (ac *applyContext) seek(item int, x *Seek) {
+	c := ac.m.cursors[x.Sub]
+	if c == nil {
+		return
+	}
+	skipped, ok := c.skipped(x.To)
+	if !ok {
+		ac.fault("Seek", item, x.Sub, "the position is inconsistent with the cursor, or later messages are deleted")
+		return
+	}
+	ac.touch(c, dirtyCursor|dirtyProgress)
+	c.progress = progress{floor: x.To, highWaterMark: max(c.highWaterMark, x.Delivered)}
+	c.start = Position{Seq: min(c.start.Seq, x.To.Seq), Totals: x.To.Totals}
+	c.settledTotals = x.To.Totals
+	drop := func(r Range, cause model.Cause) {
+		c.dropped[cause], c.start.Totals = c.dropped[cause].Add(r.Totals()), c.start.Totals.Sub(r.Totals())
+		c.gap = c.gap.add(ac.result.Index, c.topic.id, r, cause)
+		c.dirty |= dirtyGap
+	}
+	for _, r := range skipped {
+		drop(r, model.CauseSeek)
+	}
+	if s := c.suspension; s.cause != 0 {
+		if x.To.Totals.Messages > s.at.Totals.Messages {
+			drop(Range{From: s.at.Seq + 1, Through: x.To.Seq, Before: s.at.Totals, After: x.To.Totals}, s.cause)
+		}
+		c.suspension = suspension{}
+		c.dirty |= dirtyLoss
+	}
+	c.touchRanges()
+	c.ranges = nil
+
+	c.seeks.count, c.seeks.lastID = c.seeks.count+1, x.ID
+	if x.Delivered != 0 {
+		c.seeks.rewinds = c.seeks.rewinds.add(x.Delivered, 0)
+	}
+	ac.restartFailed(c)
+	c.topic.firstStart = min(c.topic.firstStart, c.start.Seq)
+	c.topic.updateHeaps(c)
+	ac.m.Ages.track(c, 0)
+	ac.m.Expiries.frontMoved(c)
+}
+
+// restartFailed adds the seek's attempt to the messages with a count of their own, and clears their failures.
+func (ac *applyContext) restartFailed(c *cursor) {
+	ac.pruneFailed(c)
+	for i := range c.failed {
+		f := &c.failed[i]
+		f.count, f.failures = f.count+1, 0
+		ac.failDelivery(&FailDelivery{Sub: c.sub, Seq: f.seq, Count: f.count})
+	}
+}
