@@ -6,6 +6,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
@@ -17,6 +18,8 @@ func TestClientIDOfUnreachableClientIsFreed(t *testing.T) {
 	for _, id := range []string{"a", "b"} {
 		w := connectJMS(t, routers[0], "", id)
 		awaitClaim(t, routers[1], "a", auth.Anonymous, id)
+		next[*amqp.Begin](w)
+		w.write(&amqp.Flow{IncomingWindow: 2047}) // carries the TCP acknowledgement, which would otherwise come late
 		socket, err := w.nc.(*net.TCPConn).SyscallConn()
 		if err != nil {
 			t.Fatal(err)
