@@ -87,7 +87,9 @@ func (s *seeker) decide(b *batch, job *seekJob) error {
 	}
 	topic, _ := s.machine.Topic(cur.Topic)
 	target := seekTarget{env: s.env, cursor: &cur, topic: &topic}
-	target.history, target.retained = s.machine.History(cur.View)
+	if !target.isNoLocal() {
+		target.history, target.retained = s.machine.History(cur.View)
+	}
 	after, err := target.resolve(job.start)
 	if err != nil {
 		return err

@@ -7,6 +7,7 @@ import (
 	"sort"
 	"time"
 
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -108,7 +109,16 @@ func (t *seekTarget) errTooOld(target, earliest string) error {
 	return rpc.Errorf(condPrecondition, "%s is older than what is retained; the earliest is %s: %s", target, earliest, t.remedy())
 }
 
+// isNoLocal reports whether the cursor excludes a client. It has no history, because stored messages do not name theirs.
+func (t *seekTarget) isNoLocal() bool {
+	client, _ := selector.CutExcluded(t.cursor.Selector)
+	return client != 0
+}
+
 func (t *seekTarget) remedy() string {
+	if t.isNoLocal() {
+		return "a subscription with no-local cannot replay retained messages; use a selector instead"
+	}
 	if t.retained {
 		return `use that or "earliest"`
 	}

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -206,5 +207,19 @@ func TestSeekOnAQueue(t *testing.T) {
 		if s := ts.stats(sub); s.Acked != 2 || s.Dropped != 0 {
 			t.Fatalf("got %v, want 2 messages acknowledged", s)
 		}
+	})
+}
+
+// A replay would bring back the messages that no-local has excluded, so it is refused.
+func TestG11NoLocalCannotReplay(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		ts.retain("news", model.Limits{})
+		p := ts.connect("r1", 1)
+		p.publishN("news", 2, 1)
+		sub := ts.subscribeSelector("news", selector.Exclude(7, ""), model.Limits{})
+		p.publishN("news", 2, 1)
+		ts.seekFails(sub, "earliest", "no-local")
+		ts.seekFails(sub, "1", "no-local")
+		ts.seek(sub, "latest", 0, 0, 2)
 	})
 }
