@@ -242,7 +242,7 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 		s.OldestAge = (time.Duration(x.OldestMs) * time.Millisecond).String()
 	}
 	if i.Queue || i.Shared {
-		s.Queue, s.Consumers = i.Queue, x.Links
+		s.Queue, s.Consumers, s.ActiveNodes, s.Standby = i.Queue, x.Links, x.ActiveRouters, x.Standby
 	}
 	if x.SuspendCause != "" {
 		s.Overflowing = &admin.OverflowState{Cause: x.SuspendCause, Since: time.UnixMilli(x.SuspendedAt).UTC(), Dropped: x.Skipped}

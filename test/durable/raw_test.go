@@ -3,6 +3,7 @@ package durable
 import (
 	"context"
 	"net"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -28,6 +29,7 @@ type raw struct {
 	drained  chan struct{}
 	messages chan rawMessage
 	resumed  chan []byte // delivery tags
+	standby  atomic.Bool // by the latest flow
 }
 
 type rawMessage struct {
@@ -76,6 +78,12 @@ func (r *raw) Delivered(_ *endpoint.Receiver, d *endpoint.Delivery) {
 func (r *raw) Resumed(l *endpoint.Receiver, d *endpoint.Delivery) {
 	l.Settle(d.Ref, amqp.Accepted{}, nil)
 	r.resumed <- d.Tag
+}
+
+func (r *raw) SenderFlow(_ *endpoint.Receiver, properties map[amqp.Symbol]any) {
+	if active, ok := properties[amqpclient.PropActive].(bool); ok {
+		r.standby.Store(!active)
+	}
 }
 
 // lookup attaches by name with a null source.

@@ -1,9 +1,12 @@
 package durable
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
+	"strings"
 	"testing"
+	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/router/amqp"
@@ -195,6 +198,68 @@ func TestUnsubscribeIsRefusedWhileInUse(t *testing.T) {
 	a.take("shop/0")
 }
 
+func TestSingleActiveConsumer(t *testing.T) {
+	t.Parallel()
+	s := begin(t)
+	testSingleActive(t, s, s.Name("orders"), s.Cluster.Nodes[0], s.Cluster.Nodes[1], func() {})
+}
+
+// testSingleActive calls disturb while the first consumer is active and has a message.
+func testSingleActive(t *testing.T, s *actor.Scenario, orders string, nodeA, nodeB *proc.Node, disturb func()) {
+	name, single := s.Name("ledger"), map[amqp.Symbol]any{amqpclient.PropMaxActiveConsumers: 1}
+	a, b := dialRaw(t, nodeA, "a"), dialRaw(t, nodeB, "b")
+	first, active := a.sharedByProperty(name, orders, 1, single)
+	_, standby := b.sharedByProperty(name, orders, 10, single)
+	if active.Properties[amqpclient.PropActive] != true || standby.Properties[amqpclient.PropActive] != false {
+		t.Fatalf("attached with %v and %v", active.Properties, standby.Properties)
+	}
+	b.standby.Store(true)
+	s.Publish("shop", nodeA, orders, actor.Load{Count: 3}).Wait()
+	m := a.take("shop/0")[0]
+	disturb()
+	first.Settle(m.ref, amqp.Accepted{}, nil)
+	first.SetCredit(1, nil)
+	a.take("shop/1")
+	wantSubscription(s, nodeA, name, func(got admin.Subscription) bool {
+		return got.Standby == 1 && slices.Equal(got.ActiveNodes, []string{nodeA.Name})
+	})
+	a.conn.Abort()
+	b.take("shop/1", "shop/2")
+	s.Eventually(func() bool { return !b.standby.Load() }, func() string { return "the standby was not told that it is active" })
+}
+
+// testGroups calls disturb between two rounds of messages, when nothing is in flight.
+func testGroups(t *testing.T, s *actor.Scenario, orders string, nodes []*proc.Node, disturb func()) {
+	name, owners := s.Name("workers"), map[string]*raw{}
+	links := map[*raw]*endpoint.Receiver{}
+	a, b := dialRaw(t, nodes[0], "a"), dialRaw(t, nodes[1], "b")
+	for _, c := range []*raw{a, b} {
+		links[c], _ = c.sharedByProperty(name, orders, 100, nil)
+	}
+	for _, groups := range []string{"uvwxyz", "zxvywu"} {
+		for _, group := range strings.Split(groups, "") {
+			if out, err := nodes[0].Command("pub", orders, "m", "--group-id", group); err != nil {
+				t.Fatal(out, err)
+			}
+			c, m := a, rawMessage{}
+			select {
+			case m = <-a.messages:
+			case m = <-b.messages:
+				c = b
+			case <-time.After(actor.Timeout):
+				t.Fatal("no message")
+			}
+			if owners[group] = cmp.Or(owners[group], c); owners[group] != c {
+				t.Errorf("group %s has changed its consumer", group)
+			}
+			links[c].Settle(m.ref, amqp.Accepted{}, nil)
+			wantSubscription(s, nodes[0], name, func(got admin.Subscription) bool { return got.Messages == 0 })
+		}
+		disturb()
+		disturb = func() {}
+	}
+}
+
 func TestSharedThroughAnEdgeAndFailures(t *testing.T) {
 	testenv.SoakOnly(t)
 	options := cluster.Options
@@ -203,6 +268,24 @@ func TestSharedThroughAnEdgeAndFailures(t *testing.T) {
 	edge := c.Named("edge")
 	t.Run("durable", func(t *testing.T) { testSharedDurable(t, actor.Begin(t, c), edge, edge) })
 	t.Run("volatile", func(t *testing.T) { testSharedVolatile(t, actor.Begin(t, c), edge) })
+	t.Run("standby", func(t *testing.T) {
+		s := actor.Begin(t, c)
+		testSingleActive(t, s, s.Name("orders"), c.Nodes[1], edge, func() {})
+	})
+	withLeaderKill := func(name string, test func(t *testing.T, s *actor.Scenario, address string, others []*proc.Node, kill func())) {
+		t.Run(name, func(t *testing.T) {
+			c.WaitBalanced(actor.Timeout)
+			s := actor.Begin(t, c)
+			leader := s.LeaderOf(s.Create(c.Nodes[0], s.Name("probe"), s.Name("orders"), model.Limits{}).Name)
+			test(t, s, s.Name("orders"), c.Others(leader)[:2], leader.Kill)
+			leader.Restart()
+			c.WaitReady(actor.Timeout)
+		})
+	}
+	withLeaderKill("standby, leader killed", func(t *testing.T, s *actor.Scenario, address string, others []*proc.Node, kill func()) {
+		testSingleActive(t, s, address, others[0], others[1], kill)
+	})
+	withLeaderKill("groups, leader killed", testGroups)
 	t.Run("node killed", func(t *testing.T) {
 		s := actor.Begin(t, c)
 		news, orphan, kept := s.Name("news"), s.Name("orphan"), s.Name("kept")

@@ -281,6 +281,18 @@ var mutants = []mutant{
 		assertion: `truncated body: got {Error:<nil>}`,
 	},
 	{
+		name: "groups-overtake-a-failure", guarantee: "G03",
+		edits: []edit{{"waypoint/internal/leader/dispatch_message_groups.go", `held[dl.bucket] = dl.bucket != 0`, `held[dl.bucket] = false`}},
+		pkg:   "./waypoint/internal/leader", test: "TestG03MessageGroupsKeepOrder",
+		assertion: `out of order with message`,
+	},
+	{
+		name: "unsubscribe-races-with-attach", guarantee: "G02",
+		edits: []edit{{"waypoint/internal/meta/links.go", `o.Gen, o.Unused = s.Gen, true`, `o.Gen = 0`}},
+		pkg:   "./waypoint/internal/meta", test: "TestG02AttachWinsAgainstRemovalAsUnused",
+		assertion: `resource-locked`,
+	},
+	{
 		name: "relay-is-not-authorized", guarantee: "G13",
 		edits: []edit{{"router/internal/forward/relay.go", `CheckSend(permissions, address); err != nil`,
 			`CheckSend(permissions, address); false`}},

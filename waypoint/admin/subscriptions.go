@@ -49,6 +49,8 @@ type Subscription struct {
 	Shared        bool       `json:"shared,omitempty" doc:"It is a subscription whose consumers share its messages."`
 	NonDurable    bool       `json:"nonDurable,omitempty" doc:"It is shared, and is removed with its last consumer."`
 	Consumers     uint64     `json:"consumers,omitempty" doc:"Number of consumers of a queue or a shared subscription."`
+	ActiveNodes   []string   `json:"activeNodes,omitempty" doc:"With max-active-consumers: the nodes that have an active consumer."`
+	Standby       uint64     `json:"standby,omitempty" doc:"With max-active-consumers: the number of consumers that stand by."`
 
 	Enqueued     uint64            `json:"enqueued" doc:"Messages ever added: acknowledged + dropped + messages."`
 	Acknowledged uint64            `json:"acknowledged" doc:"Messages ever acknowledged."`

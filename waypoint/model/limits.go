@@ -32,6 +32,7 @@ type Limits struct {
 
 	RedeliveryDelayMS    uint64
 	MaxRedeliveryDelayMS uint64
+	MaxActiveConsumers   uint64
 }
 
 const dayMS = 24 * 60 * 60 * 1000
@@ -80,6 +81,11 @@ var limitFields = []LimitField{
 		Name: "max-redelivery-delay", number: 141, Unit: Millis, Default: 5000, Cap: Unlimited,
 		Usage: "wait at which redelivery-delay stops doubling",
 		At:    func(l *Limits) *uint64 { return &l.MaxRedeliveryDelayMS },
+	},
+	{
+		Name: "max-active-consumers", number: 130, Unit: Count, Default: Unlimited, Cap: Unlimited,
+		Usage: "consumers that get messages while the others stand by",
+		At:    func(l *Limits) *uint64 { return &l.MaxActiveConsumers },
 	},
 	{
 		Name: "expires-after", number: 8, Unit: Millis, Default: Unlimited, Cap: Unlimited,

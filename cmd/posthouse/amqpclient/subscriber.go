@@ -50,6 +50,10 @@ const (
 	PropGapPartitioned        = "posthouse:gap-partitioned"
 	PropGapPartitionedUnknown = "posthouse:gap-partitioned-unknown"
 
+	// PropMaxActiveConsumers requests standby consumers. PropActive, in the attach response and in flows, is false for those.
+	PropMaxActiveConsumers = "posthouse:max-active-consumers"
+	PropActive             = "posthouse:active"
+
 	// CausePartitioned is the cause of a gap whose count is an upper bound.
 	CausePartitioned = "partitioned"
 )

@@ -192,6 +192,9 @@ func unsettledSize(tag []byte, state amqp.DeliveryState) int {
 	return 2 + len(tag) + len(amqp.AppendState(nil, state))
 }
 
+// propBacklog is the size of the backlog in the attach response.
+const propBacklog amqp.Symbol = "posthouse:backlog-messages"
+
 // accepted handles the attach response. It answers the client's attach, or reconciles the open deliveries after a
 // failover.
 func (sub *subscription) accepted(l *endpoint.Receiver) {
@@ -246,6 +249,9 @@ func (sub *subscription) accepted(l *endpoint.Receiver) {
 		sub.consumer.Attached(info)
 	case len(gone) > 0:
 		sub.consumer.Overdue(gone)
+	}
+	if backlog, ok := response.Properties[propBacklog].(uint64); ok && !first && sub.request.Competes() {
+		sub.consumer.State(store.SubscriptionState{Backlog: backlog, Properties: response.Properties}) // it may now stand by
 	}
 	if len(settled) > 0 {
 		sub.consumer.Settled(settled)

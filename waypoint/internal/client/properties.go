@@ -40,6 +40,8 @@ const (
 	PropertyGapPartitionedUnknown = amqp.Symbol("posthouse:gap-partitioned-unknown")
 	// Whether an operator has paused delivery.
 	PropertyPaused = amqp.Symbol("posthouse:paused")
+	// False while the link stands by because of max-active-consumers.
+	PropertyActive = amqp.Symbol("posthouse:active")
 )
 
 // linkOptions is what a subscriber requests through link properties.
@@ -242,6 +244,7 @@ type subscriptionState struct {
 	PartitionUnknown uint64        // partitioned routers that have not reported their count yet
 	Limits           model.Limits
 	Paused           bool
+	Standby          bool
 }
 
 func stateOf(s *pb.SubscriptionStatus) subscriptionState {
@@ -249,7 +252,7 @@ func stateOf(s *pb.SubscriptionStatus) subscriptionState {
 	limits, _ := model.DecodeLimits(s.Limits) // Unreadable limits count as unset; the shard enforces its own.
 	return subscriptionState{
 		Messages: s.Messages, Bytes: s.Bytes, Oldest: time.Duration(s.OldestMs) * time.Millisecond,
-		GapMessages: s.GapMessages, GapTotal: s.GapTotal, Limits: limits, Paused: s.PausedUntil != 0,
+		GapMessages: s.GapMessages, GapTotal: s.GapTotal, Limits: limits, Paused: s.PausedUntil != 0, Standby: s.Standby,
 	}
 }
 
@@ -272,6 +275,6 @@ func (s subscriptionState) flowProperties() map[amqp.Symbol]any {
 		PropertyBacklogMessages: s.Messages, PropertyBacklogBytes: s.Bytes, PropertyBacklogAge: uint64(s.Oldest.Milliseconds()),
 		PropertyGapMessages: s.GapMessages, PropertyGapTotal: s.GapTotal,
 		PropertyGapPartitioned: s.PartitionLoss, PropertyGapPartitionedUnknown: s.PartitionUnknown,
-		PropertyPaused: s.Paused,
+		PropertyPaused: s.Paused, PropertyActive: !s.Standby,
 	}
 }

@@ -49,7 +49,7 @@ func (s *subscription) attachTo(session *rpc.Session) {
 	unacked := make([]*pb.UnackedDelivery, 0, len(s.unacked))
 	s.unsent = s.unsent[:0]
 	for _, d := range s.unacked {
-		unacked = append(unacked, &pb.UnackedDelivery{Seq: d.seq, Attempts: d.attempts, GapVersion: d.gap})
+		unacked = append(unacked, &pb.UnackedDelivery{Seq: d.seq, Attempts: d.attempts, GapVersion: d.gap, Bucket: uint32(d.bucket)})
 		if d.outcome != nil {
 			s.unsent = append(s.unsent, d)
 		}
@@ -62,8 +62,12 @@ func (s *subscription) attachTo(session *rpc.Session) {
 		session.Send(&pb.AttachPrefix{Sub: s.link.sub, Gen: s.link.gen, Unacked: unacked[:h], Parked: parked[:p]})
 		unacked, parked = unacked[h:], parked[p:]
 	}
+	var buckets []*pb.BucketClaim
+	for bucket, seq := range s.buckets {
+		buckets = append(buckets, &pb.BucketClaim{Bucket: uint32(bucket), Seq: seq})
+	}
 	session.Send(&pb.Attach{Sub: s.link.sub, Gen: s.link.gen, Name: s.info.Name, Credit: credit, Drain: s.draining,
-		Unacked: unacked, Parked: parked, InDoubt: s.undecided})
+		Unacked: unacked, Parked: parked, InDoubt: s.undecided, Active: s.phase != joining && !s.state.Standby, Buckets: buckets})
 }
 
 func (s *subscription) sendOutcomes(session *rpc.Session) {

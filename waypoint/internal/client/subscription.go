@@ -66,6 +66,9 @@ type subscription struct {
 	// told. It may include messages that have been dropped since.
 	parked []uint64
 
+	// buckets holds, by rpc.Deliver.Bucket, the position of the latest delivery, so that a new leader keeps the link's groups.
+	buckets map[uint16]uint64
+
 	// With an ack-timeout, timed holds the consumer's deliveries in order, including some that have been settled.
 	timed    []timedDelivery
 	ackTimer *time.Timer
@@ -127,6 +130,7 @@ type delivery struct {
 
 	// Guarded by sub.mu.
 	attempts   uint32 // as in the Deliver
+	bucket     uint16 // as in the Deliver
 	delivered  bool   // the consumer has got it
 	resumed    bool   // it arrived on an earlier link; see resume
 	outcome    *rpc.OutcomeItem
@@ -151,6 +155,12 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 	d := &delivery{sub: s, seq: m.Seq, attempts: m.Attempts, msg: m}
 	if m.AgeMS > 0 {
 		d.storedAt = time.Now().Add(-time.Duration(m.AgeMS) * time.Millisecond)
+	}
+	if d.bucket = m.Bucket; d.bucket != 0 {
+		if s.buckets == nil {
+			s.buckets = map[uint16]uint64{}
+		}
+		s.buckets[d.bucket] = m.Seq
 	}
 	if m.Gap != nil {
 		d.gap = m.Gap.Version

@@ -166,6 +166,7 @@ func (d *dispatcher) setCredit(s *session, m *pb.Credit) {
 	}
 	l.creditLimit, l.drain = m.Limit, m.Drain
 	l.rerank()
+	l.completeDrainOnStandby()
 	if l.cursor != nil {
 		d.wake(l.cursor)
 	}
@@ -248,6 +249,7 @@ const (
 	blockedNoLink                    // no link is attached
 	blockedPaused                    // an operator has paused the subscription
 	blockedCommit                    // a drop, a failure or an interruption has to be committed first
+	blockedOrder                     // an earlier message may be with another link, and has to be settled or returned first
 	blockedCredit                    // the link has no credit
 	blockedInFlight                  // max-in-flight is reached
 	blockedOutOfOrder                // too many messages are settled above the oldest unsettled one
@@ -270,7 +272,16 @@ func (d *dispatcher) serve(c *cursor) (messages, bytes int, more bool) {
 	}
 	for messages < maxQuantumMessages && bytes < maxQuantumBytes {
 		l := c.nextLink()
+		if l != nil && l.member != nil && l.member.newcomer && c.reconciled {
+			c.group.rebalance(l.member)
+		}
 		m, dl, reason := d.pick(c, l)
+		var bucket uint16
+		if reason == notBlocked && c.group != nil && (dl == nil || dl.bucket == 0) {
+			if bucket = bucketOf(m.payload); bucket != 0 && !c.reconciled {
+				reason = blockedOrder
+			}
+		}
 		switch {
 		case (reason == notBlocked || reason == blockedRead) && l.session.links.sent >= l.session.links.window:
 			l.stall() // without reading, because a stalled cursor has to yield what it has read
@@ -288,7 +299,12 @@ func (d *dispatcher) serve(c *cursor) (messages, bytes int, more bool) {
 		default:
 			messages++
 			bytes += m.size()
-			d.deliver(c, l, m, dl)
+			if bucket != 0 {
+				l, dl = d.route(c, l, &m, dl, bucket)
+			}
+			if l != nil {
+				d.deliver(c, l, m, dl)
+			}
 		}
 	}
 	return messages, bytes, true
@@ -319,7 +335,7 @@ func (d *dispatcher) handleBlocked(c *cursor, l *link, m *message, reason blocke
 		}
 		// Another link may take a message that is undeliverable to l, which lets the floor advance.
 		return reason == blockedOutOfOrder && d.skipLink(c, l)
-	case blockedPaused, blockedLocked:
+	case blockedPaused, blockedLocked, blockedOrder:
 		for l := c.nextLink(); l != nil && l.drain; l = c.nextLink() {
 			l.completeDrain()
 		}
@@ -364,13 +380,15 @@ func (d *dispatcher) pick(c *cursor, l *link) (message, *delivery, blockedReason
 		return message{}, nil, blockedPaused
 	case c.dropping || c.atDeadMessage || c.fenced || c.interruptThrough != 0:
 		return message{}, nil, blockedCommit
-	case c.pendingRedeliveries > 0 && c.group == nil:
-		// New messages must not overtake the redelivery. The links of a shared cursor have no order to preserve.
+	case c.pendingRedeliveries > 0 && (c.group == nil || c.hasSingleActive()):
+		// New messages must not overtake the redelivery. Competing links have no order to preserve, except within groups.
 		return message{}, nil, blockedCommit
+	case c.hasSingleActive() && (!c.reconciled || c.deliveries.unacked() > l.member.owned):
+		return message{}, nil, blockedOrder
 	case l.sent >= l.creditLimit:
 		l.drain = false // using up the credit completes a drain
 		return message{}, nil, blockedCredit
-	case unsettled >= c.maxInFlight() || l.member != nil && l.member.hasFairShare(c.maxInFlight()-unsettled):
+	case unsettled >= c.maxInFlight() || l.member != nil && c.hasFairShare(l.member):
 		return message{}, nil, blockedInFlight
 	}
 
@@ -386,6 +404,12 @@ func (d *dispatcher) pick(c *cursor, l *link) (message, *delivery, blockedReason
 	if dl == nil {
 		m, reason := d.pickNew(c)
 		return m, nil, reason
+	}
+	if dl.seq > c.next && (dl.bucket != 0 || c.hasSingleActive()) {
+		// An earlier leader sent it, and may have had earlier messages returned that dispatch has not reached yet.
+		if m, reason := d.pickNew(c); c.next < dl.seq {
+			return m, nil, reason
+		}
 	}
 	if d.locks.has(c.sub, dl.seq) {
 		return message{}, nil, blockedLocked
@@ -525,6 +549,7 @@ func (d *dispatcher) deliver(c *cursor, l *link, m message, dl *delivery) {
 	*out = rpc.Deliver{
 		Sub: l.sub, Gen: l.gen, Seq: m.seq, Attempts: dl.attempts, Redelivered: dl.redelivered,
 		Time: d.cfg.Raft.Timeline().Wall(m.time), Address: m.address, Payload: m.payload, TailSize: m.tailSize,
+		Bucket: dl.bucket,
 	}
 	out.PayloadID = c.payloadID(&m, m.payload)
 	if dl.redelivered {

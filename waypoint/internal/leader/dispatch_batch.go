@@ -242,6 +242,7 @@ func (d *dispatcher) resumed(sub, head uint64) {
 func (d *dispatcher) limitsChanged(cur *shard.Cursor) {
 	if c := d.cursors[cur.Sub]; c != nil {
 		c.limits = cur.Limits
+		d.elect(c)
 		d.changed(c)
 	}
 }

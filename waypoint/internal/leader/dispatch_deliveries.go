@@ -73,6 +73,7 @@ type delivery struct {
 	member      uint32 // the ID of the consumerGroup member that has it; 0 if none
 	returnedBy  uint32 // the member that last returned it without a counted failure
 	returns     uint8  // how often in a row that has happened; see backOff
+	bucket      uint16 // of its message group; 0 if it has none, or its payload has not been looked at
 	stage       stage
 	outcome     outcome
 	redelivered bool // a client may have seen it, so it is sent with first-acquirer=false
@@ -219,6 +220,16 @@ func (t *deliveryTable) filter(keep func(*delivery) bool) {
 		}
 	}
 	t.compact()
+}
+
+// firstFunc returns the oldest delivery that satisfies match, or nil. It calls match in order.
+func (t *deliveryTable) firstFunc(match func(*delivery) bool) *delivery {
+	for i := t.start; i < len(t.slots); i++ {
+		if dl := &t.slots[i]; dl.stage != stageFree && match(dl) {
+			return dl
+		}
+	}
+	return nil
 }
 
 // firstWaiting returns the oldest delivery in stageWaiting, or nil.

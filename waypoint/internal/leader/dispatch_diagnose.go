@@ -24,6 +24,9 @@ func (c *cursor) addStats(s *pb.CursorStats) {
 	s.Parked = uint64(c.deliveries.count(stageParked))
 	if c.group != nil {
 		s.Links = uint64(c.group.links)
+		if c.limits.MaxActiveConsumers > 0 {
+			c.group.addRoles(s)
+		}
 	}
 	if l := c.link; l != nil && !l.implicit {
 		s.Router, s.Links = l.session.router, 1
@@ -75,6 +78,8 @@ func (d *dispatcher) stall(c *cursor, awaitingRouter bool) *pb.Stall {
 		return &pb.Stall{}
 	case (l == nil || l.stalled) && c.hasStalledLink():
 		return &pb.Stall{Reason: rpc.StallSlowReader}
+	case awaitingRouter && (c.group.groups != nil || c.hasSingleActive()) && (!c.reconciled || l == nil):
+		return &pb.Stall{Reason: rpc.StallAwaitingRouter}
 	}
 	s := &pb.Stall{Count: uint64(c.deliveries.unacked())}
 	if dl := c.deliveries.firstUnacked(); dl != nil {
@@ -94,6 +99,8 @@ func (d *dispatcher) stall(c *cursor, awaitingRouter bool) *pb.Stall {
 		}
 		delayed.Limit = delayed.Count
 		return delayed
+	case blockedOrder:
+		s.Reason = rpc.StallUnacked
 	case blockedCredit:
 		s.Reason = rpc.StallNoCredit
 	case blockedInFlight:
@@ -115,6 +122,8 @@ func (d *dispatcher) stall(c *cursor, awaitingRouter bool) *pb.Stall {
 		s.Reason = rpc.StallOutOfOrder
 	case blockedEmpty, blockedSuspended:
 		switch parked := c.deliveries.count(stageParked); {
+		case c.group != nil && c.group.groups != nil && c.deliveries.count(stageWaiting) > len(c.backoff.until):
+			s.Reason = rpc.StallNoCredit // the owner of a message group has none
 		case s.Count > 0:
 			s.Reason = rpc.StallUnacked
 		case parked == 0 && awaitingRouter:

@@ -27,6 +27,9 @@ type consumerGroup struct {
 
 	excluded map[uint64][]uint32 // by seq, the members that returned it as undeliverable-here
 	version  uint64              // incremented when a message is returned or a member joins; see member.scanned
+
+	groups     *messageGroups // nil until a message has a group-id
+	hasStandby bool           // a member may be standing by
 }
 
 // routerID identifies one process of a router.
@@ -54,6 +57,9 @@ type member struct {
 	lastServed uint64
 	heapIndex  int // its index in consumerGroup.ready plus 1; 0 if it is not there
 	acks       []rpc.DeliveryID
+
+	standby  bool // see dispatch_standby.go
+	newcomer bool // it has yet to get its share of the message groups
 
 	skipped bool   // every waiting message is undeliverable to it, and there is no new one
 	scanned uint64 // consumerGroup.version when a scan last found no waiting message for it
@@ -114,7 +120,7 @@ func (g *consumerGroup) member(key memberKey, h *holder) *member {
 // rank updates a member's position in the ready heap. It must be called after each change of anything that it reads.
 func (g *consumerGroup) rank(m *member) {
 	l := m.link
-	ready := l != nil && l.state == linkAttached && l.sent < l.creditLimit && !l.stalled && !m.skipped
+	ready := l != nil && l.state == linkAttached && l.sent < l.creditLimit && !l.stalled && !m.skipped && !m.standby
 	switch {
 	case ready && m.heapIndex == 0:
 		heap.Push(&g.ready, m)
@@ -133,13 +139,18 @@ func (g *consumerGroup) first() *link {
 	return g.ready[0].link
 }
 
-// hasFairShare reports whether the member must get no more while max-in-flight allows free more deliveries. This leaves
-// a link that attaches later about a third of what the member has.
-func (m *member) hasFairShare(free int) bool { return m.unsettled >= 3*free }
+// hasFairShare reports whether a member must get no more of max-in-flight. This leaves a link that attaches later about a
+// third of what the member has.
+func (c *cursor) hasFairShare(m *member) bool {
+	return m.unsettled >= 3*(c.maxInFlight()-c.deliveries.count(stageSent)) && !c.hasSingleActive()
+}
 
 // assign makes m the owner of a delivery.
 func (g *consumerGroup) assign(dl *delivery, m *member) {
 	dl.member = m.id
+	if dl.bucket != 0 {
+		g.bucket(dl.bucket).sent(m.id)
+	}
 	m.owned++
 	m.unsettled++
 	g.served++
@@ -165,6 +176,9 @@ func (g *consumerGroup) unassign(dl *delivery) {
 		m.unsettled--
 	}
 	dl.member = 0
+	if dl.bucket != 0 {
+		g.bucket(dl.bucket).returned()
+	}
 	m.owned--
 	g.rank(m)
 	g.removeIfUnused(m)
@@ -205,19 +219,26 @@ func (g *consumerGroup) exclude(seq uint64, m *member) (all bool) {
 
 // firstWaitingFor returns the oldest waiting delivery that may be sent to m, or nil.
 func (g *consumerGroup) firstWaitingFor(c *cursor, m *member) *delivery {
-	if len(g.excluded) == 0 && len(c.backoff.until) == 0 {
+	switch {
+	case c.hasSingleActive(): // a message that backs off blocks it
+		return c.deliveries.firstWaitingFunc(func(dl *delivery) bool { return !g.excludes(dl.seq, m) })
+	case g.groups != nil:
+		return g.firstWaitingInOrder(c, m)
+	case len(g.excluded) == 0 && len(c.backoff.until) == 0:
 		return c.deliveries.firstWaiting()
-	}
-	if m.scanned == g.version {
+	case m.scanned == g.version:
 		return nil
 	}
-	dl := c.deliveries.firstWaitingFunc(func(dl *delivery) bool {
-		return !c.backoff.holds(dl.seq) && !slices.Contains(g.excluded[dl.seq], m.id)
-	})
+	dl := c.deliveries.firstWaitingFunc(func(dl *delivery) bool { return !c.backoff.holds(dl.seq) && !g.excludes(dl.seq, m) })
 	if dl == nil {
 		m.scanned = g.version
 	}
 	return dl
+}
+
+// excludes reports whether message seq is undeliverable to m.
+func (g *consumerGroup) excludes(seq uint64, m *member) bool {
+	return slices.Contains(g.excluded[seq], m.id)
 }
 
 // skip takes a member out of the ready heap until unskipAll is called.
@@ -262,7 +283,7 @@ func (g *consumerGroup) adopt(c *cursor, dl delivery, m *member) {
 func (g *consumerGroup) sendStatus(s *pb.SubscriptionStatus) {
 	for _, m := range g.members {
 		if l := m.link; l != nil && l.state == linkAttached {
-			l.session.send(&pb.StatusUpdate{Sub: l.sub, Gen: l.gen, Status: s})
+			l.session.send(&pb.StatusUpdate{Sub: l.sub, Gen: l.gen, Status: m.withRole(s)})
 		}
 	}
 }

@@ -34,6 +34,7 @@ type holderTracker struct {
 type holder struct {
 	routerID
 	joined      bool // it is in the state machine
+	inherited   bool // it was a holder under the previous leader
 	joining     bool // the batch adds it to the state machine
 	reconciled  bool // every delivery that it holds is in the cursor's table
 	loading     int  // its links that are not yet attached
@@ -57,7 +58,7 @@ func (t *holderTracker) add(c *cursor, holders []shard.Holder) {
 	c.next = max(c.next, c.maybeSeen)
 	t.awaiting[c] = struct{}{}
 	for _, stored := range holders {
-		h := &holder{routerID: routerID{stored.Router, stored.Incarnation}, joined: true, unusedSince: t.epoch.Now()}
+		h := &holder{routerID: routerID{stored.Router, stored.Incarnation}, joined: true, inherited: true, unusedSince: t.epoch.Now()}
 		c.group.holders[h.routerID] = h
 	}
 	for _, h := range c.group.holders {
@@ -165,8 +166,10 @@ func (t *holderTracker) tryReconcile(c *cursor, h *holder) {
 	t.checkAllReconciled(c)
 }
 
-// checkAllReconciled restarts dispatch at the floor the first time that all holders are reconciled.
+// checkAllReconciled restarts dispatch at the floor the first time that all holders are reconciled. It is called when a
+// holder's lost links are given up, so it also fills their places.
 func (t *holderTracker) checkAllReconciled(c *cursor) {
+	defer t.dispatcher.elect(c)
 	for _, h := range c.group.holders {
 		if !h.reconciled {
 			return

@@ -178,7 +178,7 @@ func (lm *linkManager) attach(s *session, m *pb.Attach) {
 	}
 	l := &link{
 		linkKey: key, session: s, name: m.Name, creditLimit: m.Credit, drain: m.Drain,
-		report: attachReport{unacked: m.Unacked, parked: m.Parked, inDoubt: m.InDoubt},
+		report: attachReport{unacked: m.Unacked, parked: m.Parked, inDoubt: m.InDoubt, active: m.Active, buckets: m.Buckets},
 	}
 	if old := s.links.byKey[key]; old != nil {
 		if !old.implicit {
@@ -309,10 +309,18 @@ func (lm *linkManager) bindExclusive(c *cursor, l *link) {
 
 // bindShared adds l to the cursor's consumer group.
 func (lm *linkManager) bindShared(c *cursor, l *link) {
-	l.member = c.group.member(memberKey{l.loadingFor.routerID, l.gen}, l.loadingFor)
+	key := memberKey{l.loadingFor.routerID, l.gen}
+	if l.member = c.group.byKey[key]; l.member == nil || !l.member.isPresent() {
+		l.member = c.group.member(key, l.loadingFor)
+		c.initRole(l.member, l.report.active)
+	}
+	if !c.reconciled {
+		c.group.claimBuckets(l.member, l.report.buckets)
+	}
 	l.member.link, l.member.away = l, false
 	c.group.links++
 	lm.bind(c, l)
+	lm.dispatcher.elect(c)
 	lm.load(l, lm.reconcileShared(c, l))
 }
 
@@ -329,7 +337,8 @@ func (lm *linkManager) activate(l *link, old oldest) {
 	l.state = linkAttached
 	c.reconciled = c.reconciled || c.group == nil
 	if !l.implicit {
-		l.session.send(&pb.Attached{Sub: l.sub, Gen: l.gen, Status: lm.notifier.record(c, &l.status, old), Pending: pending})
+		status := l.member.withRole(lm.notifier.record(c, &l.status, old))
+		l.session.send(&pb.Attached{Sub: l.sub, Gen: l.gen, Status: status, Pending: pending})
 	}
 	early := l.earlyOutcomes
 	l.earlyOutcomes, l.earlyChecked = nil, 0
@@ -344,6 +353,7 @@ func (lm *linkManager) activate(l *link, old oldest) {
 		c.unparkAll()
 		l.rerank()
 		lm.holders.endLoading(l)
+		l.completeDrainOnStandby()
 	}
 	lm.dispatcher.wake(c)
 }
@@ -404,6 +414,7 @@ func (lm *linkManager) tryDetachShared(c *cursor, l *link) bool {
 	lm.dispatcher.putBackFrom(c, func(m *member) bool { return m == l.member })
 	l.session.send(&pb.Detached{Sub: l.sub, Gen: l.gen})
 	lm.close(l)
+	lm.dispatcher.elect(c)
 	lm.dispatcher.wake(c)
 	return true
 }

@@ -1,6 +1,7 @@
 package leader
 
 import (
+	"bytes"
 	"cmp"
 	"errors"
 	"slices"
@@ -36,10 +37,12 @@ type readAhead struct {
 
 // cursorReads is a cursor's read-ahead state.
 type cursorReads struct {
-	ahead        readBuffer // new messages
-	scanned      uint64     // ahead has every message between cursor.next and this seq
-	redeliveries readBuffer // waiting messages
-	size         int64      // of both buffers
+	ahead        readBuffer          // new messages
+	scanned      uint64              // ahead has every message between cursor.next and this seq
+	redeliveries readBuffer          // waiting messages
+	aside        map[uint64]*message // by seq, messages that wait for their group; see setAside
+	asideSize    int64
+	size         int64 // of both buffers and aside
 
 	missing uint64 // the redelivery that dispatch needs next; 0 if it needs new messages
 	running bool
@@ -89,6 +92,9 @@ func (r *readAhead) redelivery(c *cursor, seq uint64) *message {
 		return m
 	}
 	cr := &c.reads
+	if m := cr.aside[seq]; m != nil && m.annotationVersion() == version {
+		return m
+	}
 	for len(cr.redeliveries) > 0 && cr.redeliveries[0].seq < seq {
 		r.pop(c, &cr.redeliveries)
 	}
@@ -104,6 +110,48 @@ func (r *readAhead) sent(c *cursor, buffer *readBuffer, seq uint64) {
 	if len(*buffer) > 0 && (*buffer)[0].seq == seq {
 		r.pop(c, buffer)
 	}
+	if len(c.reads.aside) > 0 {
+		r.forgetAside(c, seq)
+	}
+}
+
+// maxAsideBytes bounds the messages that one cursor retains with setAside.
+const maxAsideBytes = 8 << 20
+
+// setAside retains a message that waits for its group, if there is memory. Consumers take such messages in any order, so
+// each would otherwise cost a read.
+func (r *readAhead) setAside(c *cursor, m *message) {
+	cr, size := &c.reads, int64(m.size())+messageOverhead
+	if len(cr.aside) > c.deliveries.len() {
+		for seq := range cr.aside {
+			if c.deliveries.find(seq) == nil { // dropped
+				r.forgetAside(c, seq)
+			}
+		}
+	}
+	if cached := c.topic.recent.at(m.seq); cached != nil && cached.payload != nil ||
+		cr.aside[m.seq] != nil || cr.asideSize+size > maxAsideBytes || r.used+size > r.cfg.ReadBytes/2 {
+		return
+	}
+	if cr.aside == nil {
+		cr.aside = map[uint64]*message{}
+	}
+	retained := *m
+	retained.payload = bytes.Clone(m.payload) // it shares an allocation with the rest of its read
+	cr.aside[m.seq] = &retained
+	cr.asideSize += size
+	cr.size += size
+	r.used += size
+	r.buffered[c] = struct{}{}
+}
+
+func (r *readAhead) forgetAside(c *cursor, seq uint64) {
+	if m := c.reads.aside[seq]; m != nil {
+		delete(c.reads.aside, seq)
+		size := int64(m.size()) + messageOverhead
+		c.reads.asideSize -= size
+		r.free(c, size)
+	}
 }
 
 // pop releases the first message of one of c's buffers.
@@ -113,6 +161,10 @@ func (r *readAhead) pop(c *cursor, buffer *readBuffer) {
 	if *buffer = (*buffer)[1:]; len(*buffer) == 0 {
 		*buffer = nil // an empty slice would still hold its array
 	}
+	r.free(c, size)
+}
+
+func (r *readAhead) free(c *cursor, size int64) {
 	c.reads.size -= size
 	r.used -= size
 	if c.reads.size == 0 {
@@ -143,6 +195,7 @@ func (r *readAhead) discard(c *cursor) {
 	r.used -= cr.size
 	delete(r.buffered, c)
 	cr.ahead, cr.redeliveries, cr.scanned, cr.size = nil, nil, 0, 0
+	cr.aside, cr.asideSize = nil, 0
 	cr.running = false
 	cr.id++
 }

@@ -17,6 +17,9 @@ type attachReport struct {
 	parked  []uint64 // undeliverable to this link
 	inDoubt []uint64 // sorted; the client has them and wants to know whether they are still in the backlog
 
+	active  bool // the link was not standing by
+	buckets []*pb.BucketClaim
+
 	// fromClient means that unacked is the client's claim about an earlier generation (AMQP 2.6.13), not the router's
 	// own record, and is not trusted.
 	fromClient bool
@@ -179,6 +182,7 @@ func (lm *linkManager) loaded(l *link, messages []message, old oldest) {
 			dl.stage, dl.gapVersion = stageSent, u.GetGapVersion()
 		}
 		if l.member != nil {
+			dl.bucket = validBucket(u.GetBucket())
 			c.group.adopt(c, dl, l.member)
 		} else {
 			c.deliveries.add(dl)

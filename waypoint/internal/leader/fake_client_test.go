@@ -248,12 +248,18 @@ func show(m rpc.Message) string {
 		return s + showPressure(rpc.PressureFromProto(m.Pressure))
 	case *pb.Attached:
 		s := fmt.Sprintf("attached %d.%d backlog %d", m.Sub, m.Gen, m.Status.Messages)
+		if m.Status.Standby {
+			s += " standby"
+		}
 		if len(m.Pending) > 0 {
 			s += fmt.Sprintf(" pending %d", m.Pending)
 		}
 		return s
 	case *pb.StatusUpdate:
 		s := fmt.Sprintf("status %d.%d backlog %d gap %d", m.Sub, m.Gen, m.Status.Messages, m.Status.GapMessages)
+		if m.Status.Standby {
+			s += " standby"
+		}
 		if m.Status.PausedUntil != 0 {
 			s += " paused"
 		}

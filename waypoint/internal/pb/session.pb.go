@@ -1092,7 +1092,11 @@ type Attach struct {
 	Parked []uint64 `protobuf:"varint,7,rep,packed,name=parked,proto3" json:"parked,omitempty"`
 	// in_doubt lists the positions that the consumer received in an earlier generation and has no outcome for. Those
 	// with an outcome are in unacked, and the outcome follows the Attach.
-	InDoubt       []uint64 `protobuf:"varint,8,rep,packed,name=in_doubt,json=inDoubt,proto3" json:"in_doubt,omitempty"`
+	InDoubt []uint64 `protobuf:"varint,8,rep,packed,name=in_doubt,json=inDoubt,proto3" json:"in_doubt,omitempty"`
+	// active means that the link was attached before and was not standing by.
+	Active bool `protobuf:"varint,130,opt,name=active,proto3" json:"active,omitempty"`
+	// buckets lists the buckets of message groups that the link has received messages of.
+	Buckets       []*BucketClaim `protobuf:"bytes,131,rep,name=buckets,proto3" json:"buckets,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1183,19 +1187,88 @@ func (x *Attach) GetInDoubt() []uint64 {
 	return nil
 }
 
+func (x *Attach) GetActive() bool {
+	if x != nil {
+		return x.Active
+	}
+	return false
+}
+
+func (x *Attach) GetBuckets() []*BucketClaim {
+	if x != nil {
+		return x.Buckets
+	}
+	return nil
+}
+
+// BucketClaim is the latest message of a bucket that a link has received.
+type BucketClaim struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Bucket        uint32                 `protobuf:"varint,1,opt,name=bucket,proto3" json:"bucket,omitempty"`
+	Seq           uint64                 `protobuf:"varint,2,opt,name=seq,proto3" json:"seq,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BucketClaim) Reset() {
+	*x = BucketClaim{}
+	mi := &file_session_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BucketClaim) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BucketClaim) ProtoMessage() {}
+
+func (x *BucketClaim) ProtoReflect() protoreflect.Message {
+	mi := &file_session_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BucketClaim.ProtoReflect.Descriptor instead.
+func (*BucketClaim) Descriptor() ([]byte, []int) {
+	return file_session_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *BucketClaim) GetBucket() uint32 {
+	if x != nil {
+		return x.Bucket
+	}
+	return 0
+}
+
+func (x *BucketClaim) GetSeq() uint64 {
+	if x != nil {
+		return x.Seq
+	}
+	return 0
+}
+
 // UnackedDelivery is a delivery that a router has received and not settled.
 type UnackedDelivery struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Seq           uint64                 `protobuf:"varint,1,opt,name=seq,proto3" json:"seq,omitempty"`
-	Attempts      uint32                 `protobuf:"varint,2,opt,name=attempts,proto3" json:"attempts,omitempty"`
-	GapVersion    uint64                 `protobuf:"varint,3,opt,name=gap_version,json=gapVersion,proto3" json:"gap_version,omitempty"`
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Seq        uint64                 `protobuf:"varint,1,opt,name=seq,proto3" json:"seq,omitempty"`
+	Attempts   uint32                 `protobuf:"varint,2,opt,name=attempts,proto3" json:"attempts,omitempty"`
+	GapVersion uint64                 `protobuf:"varint,3,opt,name=gap_version,json=gapVersion,proto3" json:"gap_version,omitempty"`
+	// bucket is as in rpc.Deliver.
+	Bucket        uint32 `protobuf:"varint,130,opt,name=bucket,proto3" json:"bucket,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UnackedDelivery) Reset() {
 	*x = UnackedDelivery{}
-	mi := &file_session_proto_msgTypes[19]
+	mi := &file_session_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1207,7 +1280,7 @@ func (x *UnackedDelivery) String() string {
 func (*UnackedDelivery) ProtoMessage() {}
 
 func (x *UnackedDelivery) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[19]
+	mi := &file_session_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1220,7 +1293,7 @@ func (x *UnackedDelivery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnackedDelivery.ProtoReflect.Descriptor instead.
 func (*UnackedDelivery) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{19}
+	return file_session_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *UnackedDelivery) GetSeq() uint64 {
@@ -1244,6 +1317,13 @@ func (x *UnackedDelivery) GetGapVersion() uint64 {
 	return 0
 }
 
+func (x *UnackedDelivery) GetBucket() uint32 {
+	if x != nil {
+		return x.Bucket
+	}
+	return 0
+}
+
 // AttachPrefix carries the entries that do not fit into the following Attach of the same generation (client to
 // leader). There may be several.
 type AttachPrefix struct {
@@ -1258,7 +1338,7 @@ type AttachPrefix struct {
 
 func (x *AttachPrefix) Reset() {
 	*x = AttachPrefix{}
-	mi := &file_session_proto_msgTypes[20]
+	mi := &file_session_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1270,7 +1350,7 @@ func (x *AttachPrefix) String() string {
 func (*AttachPrefix) ProtoMessage() {}
 
 func (x *AttachPrefix) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[20]
+	mi := &file_session_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1283,7 +1363,7 @@ func (x *AttachPrefix) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AttachPrefix.ProtoReflect.Descriptor instead.
 func (*AttachPrefix) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{20}
+	return file_session_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *AttachPrefix) GetSub() uint64 {
@@ -1324,7 +1404,7 @@ type ReattachDone struct {
 
 func (x *ReattachDone) Reset() {
 	*x = ReattachDone{}
-	mi := &file_session_proto_msgTypes[21]
+	mi := &file_session_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1336,7 +1416,7 @@ func (x *ReattachDone) String() string {
 func (*ReattachDone) ProtoMessage() {}
 
 func (x *ReattachDone) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[21]
+	mi := &file_session_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1349,7 +1429,7 @@ func (x *ReattachDone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReattachDone.ProtoReflect.Descriptor instead.
 func (*ReattachDone) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{21}
+	return file_session_proto_rawDescGZIP(), []int{22}
 }
 
 // Attached accepts an Attach (leader to client). Deliveries follow it.
@@ -1366,7 +1446,7 @@ type Attached struct {
 
 func (x *Attached) Reset() {
 	*x = Attached{}
-	mi := &file_session_proto_msgTypes[22]
+	mi := &file_session_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1378,7 +1458,7 @@ func (x *Attached) String() string {
 func (*Attached) ProtoMessage() {}
 
 func (x *Attached) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[22]
+	mi := &file_session_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1391,7 +1471,7 @@ func (x *Attached) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Attached.ProtoReflect.Descriptor instead.
 func (*Attached) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{22}
+	return file_session_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Attached) GetSub() uint64 {
@@ -1438,14 +1518,16 @@ type SubscriptionStatus struct {
 	// limits is an encoded model.Limits.
 	Limits []byte `protobuf:"bytes,7,opt,name=limits,proto3" json:"limits,omitempty"`
 	// paused_until is in Unix milliseconds, or rpc.UntilResumed. It is 0 if delivery is not paused.
-	PausedUntil   uint64 `protobuf:"varint,8,opt,name=paused_until,json=pausedUntil,proto3" json:"paused_until,omitempty"`
+	PausedUntil uint64 `protobuf:"varint,8,opt,name=paused_until,json=pausedUntil,proto3" json:"paused_until,omitempty"`
+	// standby means that the link gets no messages because max-active-consumers others do.
+	Standby       bool `protobuf:"varint,130,opt,name=standby,proto3" json:"standby,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SubscriptionStatus) Reset() {
 	*x = SubscriptionStatus{}
-	mi := &file_session_proto_msgTypes[23]
+	mi := &file_session_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1457,7 +1539,7 @@ func (x *SubscriptionStatus) String() string {
 func (*SubscriptionStatus) ProtoMessage() {}
 
 func (x *SubscriptionStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[23]
+	mi := &file_session_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1470,7 +1552,7 @@ func (x *SubscriptionStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionStatus.ProtoReflect.Descriptor instead.
 func (*SubscriptionStatus) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{23}
+	return file_session_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *SubscriptionStatus) GetMessages() uint64 {
@@ -1529,6 +1611,13 @@ func (x *SubscriptionStatus) GetPausedUntil() uint64 {
 	return 0
 }
 
+func (x *SubscriptionStatus) GetStandby() bool {
+	if x != nil {
+		return x.Standby
+	}
+	return false
+}
+
 // StatusUpdate reports a change in a subscription's status (leader to client).
 type StatusUpdate struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1541,7 +1630,7 @@ type StatusUpdate struct {
 
 func (x *StatusUpdate) Reset() {
 	*x = StatusUpdate{}
-	mi := &file_session_proto_msgTypes[24]
+	mi := &file_session_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1553,7 +1642,7 @@ func (x *StatusUpdate) String() string {
 func (*StatusUpdate) ProtoMessage() {}
 
 func (x *StatusUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[24]
+	mi := &file_session_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1566,7 +1655,7 @@ func (x *StatusUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusUpdate.ProtoReflect.Descriptor instead.
 func (*StatusUpdate) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{24}
+	return file_session_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *StatusUpdate) GetSub() uint64 {
@@ -1605,7 +1694,7 @@ type Credit struct {
 
 func (x *Credit) Reset() {
 	*x = Credit{}
-	mi := &file_session_proto_msgTypes[25]
+	mi := &file_session_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1617,7 +1706,7 @@ func (x *Credit) String() string {
 func (*Credit) ProtoMessage() {}
 
 func (x *Credit) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[25]
+	mi := &file_session_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1630,7 +1719,7 @@ func (x *Credit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Credit.ProtoReflect.Descriptor instead.
 func (*Credit) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{25}
+	return file_session_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Credit) GetSub() uint64 {
@@ -1674,7 +1763,7 @@ type Drained struct {
 
 func (x *Drained) Reset() {
 	*x = Drained{}
-	mi := &file_session_proto_msgTypes[26]
+	mi := &file_session_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1686,7 +1775,7 @@ func (x *Drained) String() string {
 func (*Drained) ProtoMessage() {}
 
 func (x *Drained) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[26]
+	mi := &file_session_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1699,7 +1788,7 @@ func (x *Drained) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Drained.ProtoReflect.Descriptor instead.
 func (*Drained) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{26}
+	return file_session_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Drained) GetSub() uint64 {
@@ -1735,7 +1824,7 @@ type DeliveryWindow struct {
 
 func (x *DeliveryWindow) Reset() {
 	*x = DeliveryWindow{}
-	mi := &file_session_proto_msgTypes[27]
+	mi := &file_session_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1747,7 +1836,7 @@ func (x *DeliveryWindow) String() string {
 func (*DeliveryWindow) ProtoMessage() {}
 
 func (x *DeliveryWindow) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[27]
+	mi := &file_session_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1760,7 +1849,7 @@ func (x *DeliveryWindow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeliveryWindow.ProtoReflect.Descriptor instead.
 func (*DeliveryWindow) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{27}
+	return file_session_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *DeliveryWindow) GetBytes() uint64 {
@@ -1781,7 +1870,7 @@ type Detach struct {
 
 func (x *Detach) Reset() {
 	*x = Detach{}
-	mi := &file_session_proto_msgTypes[28]
+	mi := &file_session_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1793,7 +1882,7 @@ func (x *Detach) String() string {
 func (*Detach) ProtoMessage() {}
 
 func (x *Detach) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[28]
+	mi := &file_session_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1806,7 +1895,7 @@ func (x *Detach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Detach.ProtoReflect.Descriptor instead.
 func (*Detach) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{28}
+	return file_session_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Detach) GetSub() uint64 {
@@ -1834,7 +1923,7 @@ type Detached struct {
 
 func (x *Detached) Reset() {
 	*x = Detached{}
-	mi := &file_session_proto_msgTypes[29]
+	mi := &file_session_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1846,7 +1935,7 @@ func (x *Detached) String() string {
 func (*Detached) ProtoMessage() {}
 
 func (x *Detached) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[29]
+	mi := &file_session_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1859,7 +1948,7 @@ func (x *Detached) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Detached.ProtoReflect.Descriptor instead.
 func (*Detached) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{29}
+	return file_session_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Detached) GetSub() uint64 {
@@ -1892,7 +1981,7 @@ type LinkEnded struct {
 
 func (x *LinkEnded) Reset() {
 	*x = LinkEnded{}
-	mi := &file_session_proto_msgTypes[30]
+	mi := &file_session_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1904,7 +1993,7 @@ func (x *LinkEnded) String() string {
 func (*LinkEnded) ProtoMessage() {}
 
 func (x *LinkEnded) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[30]
+	mi := &file_session_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1917,7 +2006,7 @@ func (x *LinkEnded) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LinkEnded.ProtoReflect.Descriptor instead.
 func (*LinkEnded) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{30}
+	return file_session_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *LinkEnded) GetSub() uint64 {
@@ -1962,7 +2051,7 @@ type RenewLease struct {
 
 func (x *RenewLease) Reset() {
 	*x = RenewLease{}
-	mi := &file_session_proto_msgTypes[31]
+	mi := &file_session_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1974,7 +2063,7 @@ func (x *RenewLease) String() string {
 func (*RenewLease) ProtoMessage() {}
 
 func (x *RenewLease) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[31]
+	mi := &file_session_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1987,7 +2076,7 @@ func (x *RenewLease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewLease.ProtoReflect.Descriptor instead.
 func (*RenewLease) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{31}
+	return file_session_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *RenewLease) GetId() uint64 {
@@ -2037,7 +2126,7 @@ type LeaseUpdate struct {
 
 func (x *LeaseUpdate) Reset() {
 	*x = LeaseUpdate{}
-	mi := &file_session_proto_msgTypes[32]
+	mi := &file_session_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2049,7 +2138,7 @@ func (x *LeaseUpdate) String() string {
 func (*LeaseUpdate) ProtoMessage() {}
 
 func (x *LeaseUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[32]
+	mi := &file_session_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2062,7 +2151,7 @@ func (x *LeaseUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseUpdate.ProtoReflect.Descriptor instead.
 func (*LeaseUpdate) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{32}
+	return file_session_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *LeaseUpdate) GetId() uint64 {
@@ -2156,7 +2245,7 @@ type PartitionLossUpdate struct {
 
 func (x *PartitionLossUpdate) Reset() {
 	*x = PartitionLossUpdate{}
-	mi := &file_session_proto_msgTypes[33]
+	mi := &file_session_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2168,7 +2257,7 @@ func (x *PartitionLossUpdate) String() string {
 func (*PartitionLossUpdate) ProtoMessage() {}
 
 func (x *PartitionLossUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[33]
+	mi := &file_session_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2181,7 +2270,7 @@ func (x *PartitionLossUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionLossUpdate.ProtoReflect.Descriptor instead.
 func (*PartitionLossUpdate) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{33}
+	return file_session_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *PartitionLossUpdate) GetSub() uint64 {
@@ -2217,7 +2306,7 @@ type AuthUpdate struct {
 
 func (x *AuthUpdate) Reset() {
 	*x = AuthUpdate{}
-	mi := &file_session_proto_msgTypes[34]
+	mi := &file_session_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2229,7 +2318,7 @@ func (x *AuthUpdate) String() string {
 func (*AuthUpdate) ProtoMessage() {}
 
 func (x *AuthUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_session_proto_msgTypes[34]
+	mi := &file_session_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2242,7 +2331,7 @@ func (x *AuthUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuthUpdate.ProtoReflect.Descriptor instead.
 func (*AuthUpdate) Descriptor() ([]byte, []int) {
-	return file_session_proto_rawDescGZIP(), []int{34}
+	return file_session_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *AuthUpdate) GetState() []byte {
@@ -2319,7 +2408,7 @@ const file_session_proto_rawDesc = "" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x10\n" +
 	"\x03seq\x18\x03 \x01(\x04R\x03seq\x12\x16\n" +
 	"\x06offset\x18\x04 \x01(\x04R\x06offset\x12\x14\n" +
-	"\x05bytes\x18\x05 \x01(\x04R\x05bytes\"\xd7\x01\n" +
+	"\x05bytes\x18\x05 \x01(\x04R\x05bytes\"\xa3\x02\n" +
 	"\x06Attach\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x12\n" +
@@ -2328,12 +2417,18 @@ const file_session_proto_rawDesc = "" +
 	"\x05drain\x18\x05 \x01(\bR\x05drain\x124\n" +
 	"\aunacked\x18\x06 \x03(\v2\x1a.posthouse.UnackedDeliveryR\aunacked\x12\x16\n" +
 	"\x06parked\x18\a \x03(\x04R\x06parked\x12\x19\n" +
-	"\bin_doubt\x18\b \x03(\x04R\ainDoubt\"`\n" +
+	"\bin_doubt\x18\b \x03(\x04R\ainDoubt\x12\x17\n" +
+	"\x06active\x18\x82\x01 \x01(\bR\x06active\x121\n" +
+	"\abuckets\x18\x83\x01 \x03(\v2\x16.posthouse.BucketClaimR\abuckets\"7\n" +
+	"\vBucketClaim\x12\x16\n" +
+	"\x06bucket\x18\x01 \x01(\rR\x06bucket\x12\x10\n" +
+	"\x03seq\x18\x02 \x01(\x04R\x03seq\"y\n" +
 	"\x0fUnackedDelivery\x12\x10\n" +
 	"\x03seq\x18\x01 \x01(\x04R\x03seq\x12\x1a\n" +
 	"\battempts\x18\x02 \x01(\rR\battempts\x12\x1f\n" +
 	"\vgap_version\x18\x03 \x01(\x04R\n" +
-	"gapVersion\"\x80\x01\n" +
+	"gapVersion\x12\x17\n" +
+	"\x06bucket\x18\x82\x01 \x01(\rR\x06bucket\"\x80\x01\n" +
 	"\fAttachPrefix\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x124\n" +
@@ -2344,7 +2439,7 @@ const file_session_proto_rawDesc = "" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x125\n" +
 	"\x06status\x18\x03 \x01(\v2\x1d.posthouse.SubscriptionStatusR\x06status\x12\x18\n" +
-	"\apending\x18\x04 \x03(\x04R\apending\"\xff\x01\n" +
+	"\apending\x18\x04 \x03(\x04R\apending\"\x9a\x02\n" +
 	"\x12SubscriptionStatus\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\x04R\bmessages\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x1b\n" +
@@ -2354,7 +2449,8 @@ const file_session_proto_rawDesc = "" +
 	"\fgap_messages\x18\x05 \x01(\x04R\vgapMessages\x12\x1b\n" +
 	"\tgap_total\x18\x06 \x01(\x04R\bgapTotal\x12\x16\n" +
 	"\x06limits\x18\a \x01(\fR\x06limits\x12!\n" +
-	"\fpaused_until\x18\b \x01(\x04R\vpausedUntil\"i\n" +
+	"\fpaused_until\x18\b \x01(\x04R\vpausedUntil\x12\x19\n" +
+	"\astandby\x18\x82\x01 \x01(\bR\astandby\"i\n" +
 	"\fStatusUpdate\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x125\n" +
@@ -2421,7 +2517,7 @@ func file_session_proto_rawDescGZIP() []byte {
 	return file_session_proto_rawDescData
 }
 
-var file_session_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
+var file_session_proto_msgTypes = make([]protoimpl.MessageInfo, 36)
 var file_session_proto_goTypes = []any{
 	(*SessionReset)(nil),        // 0: posthouse.SessionReset
 	(*Ping)(nil),                // 1: posthouse.Ping
@@ -2442,23 +2538,24 @@ var file_session_proto_goTypes = []any{
 	(*ActiveUploads)(nil),       // 16: posthouse.ActiveUploads
 	(*FetchTail)(nil),           // 17: posthouse.FetchTail
 	(*Attach)(nil),              // 18: posthouse.Attach
-	(*UnackedDelivery)(nil),     // 19: posthouse.UnackedDelivery
-	(*AttachPrefix)(nil),        // 20: posthouse.AttachPrefix
-	(*ReattachDone)(nil),        // 21: posthouse.ReattachDone
-	(*Attached)(nil),            // 22: posthouse.Attached
-	(*SubscriptionStatus)(nil),  // 23: posthouse.SubscriptionStatus
-	(*StatusUpdate)(nil),        // 24: posthouse.StatusUpdate
-	(*Credit)(nil),              // 25: posthouse.Credit
-	(*Drained)(nil),             // 26: posthouse.Drained
-	(*DeliveryWindow)(nil),      // 27: posthouse.DeliveryWindow
-	(*Detach)(nil),              // 28: posthouse.Detach
-	(*Detached)(nil),            // 29: posthouse.Detached
-	(*LinkEnded)(nil),           // 30: posthouse.LinkEnded
-	(*RenewLease)(nil),          // 31: posthouse.RenewLease
-	(*LeaseUpdate)(nil),         // 32: posthouse.LeaseUpdate
-	(*PartitionLossUpdate)(nil), // 33: posthouse.PartitionLossUpdate
-	(*AuthUpdate)(nil),          // 34: posthouse.AuthUpdate
-	(*PartitionLoss)(nil),       // 35: posthouse.PartitionLoss
+	(*BucketClaim)(nil),         // 19: posthouse.BucketClaim
+	(*UnackedDelivery)(nil),     // 20: posthouse.UnackedDelivery
+	(*AttachPrefix)(nil),        // 21: posthouse.AttachPrefix
+	(*ReattachDone)(nil),        // 22: posthouse.ReattachDone
+	(*Attached)(nil),            // 23: posthouse.Attached
+	(*SubscriptionStatus)(nil),  // 24: posthouse.SubscriptionStatus
+	(*StatusUpdate)(nil),        // 25: posthouse.StatusUpdate
+	(*Credit)(nil),              // 26: posthouse.Credit
+	(*Drained)(nil),             // 27: posthouse.Drained
+	(*DeliveryWindow)(nil),      // 28: posthouse.DeliveryWindow
+	(*Detach)(nil),              // 29: posthouse.Detach
+	(*Detached)(nil),            // 30: posthouse.Detached
+	(*LinkEnded)(nil),           // 31: posthouse.LinkEnded
+	(*RenewLease)(nil),          // 32: posthouse.RenewLease
+	(*LeaseUpdate)(nil),         // 33: posthouse.LeaseUpdate
+	(*PartitionLossUpdate)(nil), // 34: posthouse.PartitionLossUpdate
+	(*AuthUpdate)(nil),          // 35: posthouse.AuthUpdate
+	(*PartitionLoss)(nil),       // 36: posthouse.PartitionLoss
 }
 var file_session_proto_depIdxs = []int32{
 	6,  // 0: posthouse.Welcome.refused:type_name -> posthouse.RefusedPublish
@@ -2470,17 +2567,18 @@ var file_session_proto_depIdxs = []int32{
 	13, // 6: posthouse.SelectorStatus.refusing:type_name -> posthouse.SelectorRefusal
 	7,  // 7: posthouse.SelectorRefusal.refusal:type_name -> posthouse.Refusal
 	7,  // 8: posthouse.UploadAck.refusal:type_name -> posthouse.Refusal
-	19, // 9: posthouse.Attach.unacked:type_name -> posthouse.UnackedDelivery
-	19, // 10: posthouse.AttachPrefix.unacked:type_name -> posthouse.UnackedDelivery
-	23, // 11: posthouse.Attached.status:type_name -> posthouse.SubscriptionStatus
-	23, // 12: posthouse.StatusUpdate.status:type_name -> posthouse.SubscriptionStatus
-	35, // 13: posthouse.PartitionLossUpdate.loss:type_name -> posthouse.PartitionLoss
-	35, // 14: posthouse.PartitionLossUpdate.acked_loss:type_name -> posthouse.PartitionLoss
-	15, // [15:15] is the sub-list for method output_type
-	15, // [15:15] is the sub-list for method input_type
-	15, // [15:15] is the sub-list for extension type_name
-	15, // [15:15] is the sub-list for extension extendee
-	0,  // [0:15] is the sub-list for field type_name
+	20, // 9: posthouse.Attach.unacked:type_name -> posthouse.UnackedDelivery
+	19, // 10: posthouse.Attach.buckets:type_name -> posthouse.BucketClaim
+	20, // 11: posthouse.AttachPrefix.unacked:type_name -> posthouse.UnackedDelivery
+	24, // 12: posthouse.Attached.status:type_name -> posthouse.SubscriptionStatus
+	24, // 13: posthouse.StatusUpdate.status:type_name -> posthouse.SubscriptionStatus
+	36, // 14: posthouse.PartitionLossUpdate.loss:type_name -> posthouse.PartitionLoss
+	36, // 15: posthouse.PartitionLossUpdate.acked_loss:type_name -> posthouse.PartitionLoss
+	16, // [16:16] is the sub-list for method output_type
+	16, // [16:16] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_session_proto_init() }
@@ -2495,7 +2593,7 @@ func file_session_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_session_proto_rawDesc), len(file_session_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   35,
+			NumMessages:   36,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -679,6 +679,9 @@ type CursorStats struct {
 	// router is the node that has the link.
 	Router string `protobuf:"bytes,15,opt,name=router,proto3" json:"router,omitempty"`
 	Links  uint64 `protobuf:"varint,16,opt,name=links,proto3" json:"links,omitempty"`
+	// With max-active-consumers, active_routers lists the nodes that have an active link, and standby counts the other links.
+	ActiveRouters []string `protobuf:"bytes,130,rep,name=active_routers,json=activeRouters,proto3" json:"active_routers,omitempty"`
+	Standby       uint64   `protobuf:"varint,131,opt,name=standby,proto3" json:"standby,omitempty"`
 	// stalls is empty if messages are flowing.
 	Stalls []*Stall `protobuf:"bytes,17,rep,name=stalls,proto3" json:"stalls,omitempty"`
 	// If suspend_cause is set, the subscription has stored nothing since suspended_at. skipped counts those messages,
@@ -835,6 +838,20 @@ func (x *CursorStats) GetRouter() string {
 func (x *CursorStats) GetLinks() uint64 {
 	if x != nil {
 		return x.Links
+	}
+	return 0
+}
+
+func (x *CursorStats) GetActiveRouters() []string {
+	if x != nil {
+		return x.ActiveRouters
+	}
+	return nil
+}
+
+func (x *CursorStats) GetStandby() uint64 {
+	if x != nil {
+		return x.Standby
 	}
 	return 0
 }
@@ -2558,7 +2575,7 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\fStatsRequest\x12\x12\n" +
 	"\x04subs\x18\x01 \x03(\x04R\x04subs\"=\n" +
 	"\rStatsResponse\x12,\n" +
-	"\x05stats\x18\x01 \x03(\v2\x16.posthouse.CursorStatsR\x05stats\"\x8b\x06\n" +
+	"\x05stats\x18\x01 \x03(\v2\x16.posthouse.CursorStatsR\x05stats\"\xce\x06\n" +
 	"\vCursorStats\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x14\n" +
@@ -2578,7 +2595,9 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\x05floor\x18\r \x01(\x04R\x05floor\x12\x12\n" +
 	"\x04head\x18\x0e \x01(\x04R\x04head\x12\x16\n" +
 	"\x06router\x18\x0f \x01(\tR\x06router\x12\x14\n" +
-	"\x05links\x18\x10 \x01(\x04R\x05links\x12(\n" +
+	"\x05links\x18\x10 \x01(\x04R\x05links\x12&\n" +
+	"\x0eactive_routers\x18\x82\x01 \x03(\tR\ractiveRouters\x12\x19\n" +
+	"\astandby\x18\x83\x01 \x01(\x04R\astandby\x12(\n" +
 	"\x06stalls\x18\x11 \x03(\v2\x10.posthouse.StallR\x06stalls\x12#\n" +
 	"\rsuspend_cause\x18\x12 \x01(\tR\fsuspendCause\x12!\n" +
 	"\fsuspended_at\x18\x13 \x01(\x03R\vsuspendedAt\x12\x18\n" +

@@ -157,7 +157,10 @@ func (m *Deliver) appendTo(b []byte) []byte {
 	b = appendUint(appendUint(appendUint(b, m.Sub), m.Gen), m.Seq)
 	b = appendUint(appendUint(b, uint64(m.Attempts)), uint64(m.Interrupted))
 	b = appendUint(b, uint64(m.Time))
-	b = append(b, flag(m.Redelivered, 1)|flag(m.Gap != nil, 2))
+	b = append(b, flag(m.Redelivered, 1)|flag(m.Gap != nil, 2)|flag(m.Bucket != 0, 0x80))
+	if m.Bucket != 0 {
+		b = appendUint(b, uint64(m.Bucket))
+	}
 	if m.Gap != nil {
 		b = appendGap(b, m.Gap)
 	}
@@ -172,6 +175,9 @@ func (m *Deliver) decode(r *reader) {
 	m.Time = int64(r.Uint())
 	flags := r.Byte()
 	m.Redelivered = flags&1 != 0
+	if flags&0x80 != 0 {
+		m.Bucket = uint16(r.Uint32())
+	}
 	if flags&2 != 0 {
 		m.Gap = readGap(r)
 	}

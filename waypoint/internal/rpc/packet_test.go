@@ -36,7 +36,7 @@ func framedSamples() []Message {
 		&UploadPart{Upload: 1, Offset: 2, Address: "a", Payload: []byte("p")},
 		&Deliver{
 			Sub: 1, Gen: 2, Seq: 3, Attempts: 4, Interrupted: 8, Redelivered: true, Time: 5, Gap: gap,
-			Address: "a", Payload: []byte("p"), AgeMS: 6, TailSize: 7, Annotations: []byte("n"), PayloadID: 9,
+			Address: "a", Payload: []byte("p"), AgeMS: 6, TailSize: 7, Annotations: []byte("n"), PayloadID: 9, Bucket: 10,
 		},
 		&TailChunk{Sub: 1, Gen: 2, Seq: 3, Offset: 4, Payload: []byte("p"), PayloadID: 5, Gone: true},
 		&Outcome{Sub: 1, Gen: 2, Items: []OutcomeItem{

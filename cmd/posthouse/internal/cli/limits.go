@@ -95,10 +95,13 @@ func warnIgnoredLimits(w io.Writer, requested, got model.Limits, reason string) 
 	}
 }
 
-// limitsText lists all limits on one line.
+// limitsText lists the limits on one line.
 func limitsText(l model.Limits) string {
 	var parts []string
 	for _, f := range model.LimitFields() {
+		if f.Name == "max-active-consumers" && model.Bound(l.MaxActiveConsumers) == 0 {
+			continue // it does not apply to most subscriptions
+		}
 		parts = append(parts, f.Name+" "+limitText(f.Unit, *f.At(&l)))
 		if f.Name == "max-in-flight" { // the last of the backlog's limits
 			parts = append(parts, "overflow "+none(l.Overflow.String()))

@@ -32,6 +32,7 @@ type pub struct {
 	ttl        time.Duration
 	delay      time.Duration
 	subject    string
+	groupID    string
 	properties []string
 	producer   string
 	from       int
@@ -83,6 +84,7 @@ name to publish the same messages again.`,
 	f.Var((*durationFlag)(&p.ttl), "ttl", "time to live of a stored message, such as 30s or 7d")
 	f.Var((*durationFlag)(&p.delay), "delay", "time before the message may be delivered, such as 30s or 12h")
 	f.StringVar(&p.subject, "subject", "", "message subject")
+	f.StringVar(&p.groupID, "group-id", "", "message group; the messages of a group go to one consumer, in order")
 	f.StringVar(&p.producer, "producer", "", "producer name, which enables deduplication")
 	f.IntVar(&p.from, "from", 1, "with --producer, the number of the first message to publish")
 	p.frames.addFlags(f)
@@ -330,6 +332,10 @@ func (p *pub) template() (func([]byte) *goamqp.Message, error) {
 		}
 		if p.subject != "" {
 			m.Properties = &goamqp.MessageProperties{Subject: &p.subject}
+		}
+		if p.groupID != "" {
+			m.Properties = cmp.Or(m.Properties, new(goamqp.MessageProperties))
+			m.Properties.GroupID = &p.groupID
 		}
 		if len(properties) > 0 {
 			m.ApplicationProperties = properties

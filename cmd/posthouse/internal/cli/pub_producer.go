@@ -45,7 +45,8 @@ func (p *pub) withMessageIDs(next func() (*goamqp.Message, error)) (func() (*goa
 		if m.Properties == nil {
 			m.Properties = &goamqp.MessageProperties{}
 		}
-		m.Properties.MessageID = fmt.Sprintf("%d-%s", n, contentHash(string(m.GetData()), p.subject, strings.Join(p.properties, "\n")))
+		hash := contentHash(string(m.GetData()), p.subject, p.groupID, strings.Join(p.properties, "\n"))
+		m.Properties.MessageID = fmt.Sprintf("%d-%s", n, hash)
 		return m, nil
 	}, nil
 }

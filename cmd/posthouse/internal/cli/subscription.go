@@ -208,6 +208,9 @@ func printSubscription(w io.Writer, s admin.Subscription) {
 	t.row("  namespace", printable(s.Namespace))
 	t.row("  shard", s.Shard)
 	t.row("  attached", attachmentText(&s))
+	if len(s.ActiveNodes) > 0 || s.Standby > 0 {
+		t.row("  active", fmt.Sprintf("%d at %s; %d on standby", s.Consumers-s.Standby, none(strings.Join(s.ActiveNodes, ", ")), s.Standby))
+	}
 	if s.DetachedSince != nil {
 		t.row("  idle since", timeText(s.DetachedSince))
 	}
