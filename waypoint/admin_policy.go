@@ -84,7 +84,7 @@ func (a *Admin) SetPolicy(ctx context.Context, req admin.SetPolicyRequest) (chan
 			change.DeadLetters = append(change.DeadLetters, c)
 		}
 	}
-	if change.Retention, err = a.retentionChanges(ctx, to); err != nil || req.DryRun {
+	if change.Retention, err = a.retentionChanges(ctx, from, to); err != nil || req.DryRun {
 		return change, err
 	}
 	set.DryRun = false

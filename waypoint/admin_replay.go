@@ -3,6 +3,7 @@ package waypoint
 import (
 	"cmp"
 	"context"
+	"maps"
 	"math/rand/v2"
 	"slices"
 	"time"
@@ -69,10 +70,13 @@ func (a *Admin) Retentions(ctx context.Context) (_ []admin.Retention, err error)
 	return list, err
 }
 
-// retentionChanges lists the histories from which a policy would delete messages.
-func (a *Admin) retentionChanges(ctx context.Context, policy *model.Policy) (changes []admin.RetentionChange, err error) {
+// retentionChanges lists the histories from which a change of the policy would delete messages.
+func (a *Admin) retentionChanges(ctx context.Context, from, to *model.Policy) (changes []admin.RetentionChange, err error) {
+	next := to.Retentions()
+	if maps.Equal(from.Retentions(), next) {
+		return nil, nil
+	}
 	all, err := a.histories(ctx)
-	next := policy.Retentions()
 	ctx, cancel := context.WithTimeout(ctx, previewTimeout)
 	defer cancel()
 	for _, s := range all {

@@ -228,7 +228,7 @@ func TestFieldsRoundTrip(t *testing.T) {
 		text := texts[f.Name]
 		switch {
 		case text != "":
-		case strings.HasSuffix(f.Name, "max-age"), strings.HasSuffix(f.Name, "-timeout"), strings.HasSuffix(f.Name, "-after"), strings.HasSuffix(f.Name, "-window"),
+		case strings.HasSuffix(f.Name, "-age"), strings.HasSuffix(f.Name, "-timeout"), strings.HasSuffix(f.Name, "-after"), strings.HasSuffix(f.Name, "-window"),
 			strings.HasSuffix(f.Name, "-delay"):
 			text = "36h"
 		case strings.Contains(f.Name, "bytes"):

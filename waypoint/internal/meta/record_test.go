@@ -28,7 +28,7 @@ func restoreOne(key, value []byte) (*Machine, error) {
 
 func TestSubscriptionRecordRoundTrip(t *testing.T) {
 	s := &Subscription{
-		ID: 1, Identity: testIdentity, Address: "a", Selector: "x = 1", Terminus: testTerminus,
+		ID: 1, Identity: testIdentity, Address: "a", Selector: "x = 1", Start: "-2h", Terminus: testTerminus,
 		OperatorLimits: model.Limits{MaxMessages: 1}, ClientLimits: model.Limits{MaxBytes: 2}, Limits: testLimits,
 		LimitsVersion: 2, ShardLimitsVersion: 3, State: Active, HasInterest: true, Epoch: 4, ActivatedIndex: 5, Retiring: true,
 		Gen: 6, LinkRouter: testRouter, DetachedAt: -1, DetachEvent: routerLost, FirstDetachedAt: 7,

@@ -230,6 +230,9 @@ func printSubscription(w io.Writer, s admin.Subscription) {
 	}
 	t.row("  enqueued", fmt.Sprintf("%s = acknowledged %s + dropped %s + backlog %s", thousands(s.Enqueued),
 		thousands(s.Acknowledged), thousands(s.Dropped), thousands(s.Messages)))
+	if s.Seeks > 0 {
+		t.row("  seeks", thousands(s.Seeks)+"; the counters start at the last one")
+	}
 	t.row("  dropped", droppedText(&s))
 	if s.LimitDrops != nil {
 		t.row("  dropped by limits", limitDropsText(s.LimitDrops))
