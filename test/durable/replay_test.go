@@ -64,7 +64,7 @@ func TestReplay(t *testing.T) {
 	if testenv.Soak() {
 		t.Parallel()
 		options := cluster.Options
-		options.ShortTimeouts, options.Routers = true, []proc.Router{{Name: "edge", Edge: true, To: []string{"n1", "n2"}}}
+		options.ShortTimeouts, options.Routers = true, []proc.Router{{Name: "edge", Edge: true, To: []string{"a", "b"}}}
 		s = actor.Begin(t, proc.Start(t, options))
 	} else {
 		s = begin(t)
@@ -115,8 +115,8 @@ func TestReplay(t *testing.T) {
 	command(t, node, "would replay 2 messages and drop 0", "subscription", "seek", name, "--to", "earliest", "--dry-run")
 	command(t, node, "replaying 2 messages", "subscription", "seek", name, "--to", "earliest", "--yes")
 	again := c.expect(r, values...)
-	if testenv.Soak() && len(s.Cluster.Routers) > 0 && leader.Name != "n1" {
-		leader.Kill()
+	if testenv.Soak() {
+		leader.Kill() // which may be the edge's uplink
 	}
 	c.accept(r, old[2])
 	if got := s.MustShow(node, name); got.Messages != 3 || got.Seeks != 1 || again[0].Header.FirstAcquirer {

@@ -111,10 +111,6 @@ func readBackfill(m *shard.Machine, topic *shard.Topic, req backfillRequest) (*s
 		chunk.Messages = append(chunk.Messages, messages[i].Prepended())
 		size = size.Add(messages[i].Range().Totals())
 	}
-	if excluded, _ := selector.CutExcluded(topic.Selector); excluded != 0 && len(messages) > 0 {
-		return nil, rpc.Errorf(condPrecondition, "a no-local subscription cannot replay messages from before it existed, because their "+
-			"publishers are not stored; the earliest is sequence %d", messages[0].Seq+1)
-	}
 	if !topic.Trimmed.Totals.Covers(size) {
 		return nil, rpc.Errorf(condPrecondition, "the messages up to sequence %d cannot be replayed to this subscription; "+
 			"choose a later position", chunk.Through)

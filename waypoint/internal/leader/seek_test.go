@@ -134,7 +134,6 @@ func TestSeekBackfillsAView(t *testing.T) {
 		ts.seek(plain, "earliest", 2*n, 2*n, 0)
 		ts.seek(sub, want[n/2], n/2, n/2, 0)
 		ts.seek(sub, "earliest", n, n/2, 0)
-		ts.seekFails(ts.subscribeSelector("news.eu", selector.Exclude(1, ""), model.Limits{}), "earliest", "no-local")
 		ts.unsubscribe(history)
 		ts.unsubscribe(plain)
 		ts.restart()
