@@ -232,6 +232,9 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 		source.Filter = append(source.Filter, f)
 		c.Exclude(h.entry.number)
 	}
+	if h.transactions.InUse() {
+		c.EnableRedelivery()
+	}
 	l.SetData(c)
 	h.claimName(l)
 	c.entry = h.router.fwd.Table.AddConsumer(c.address, c.SendQueue)

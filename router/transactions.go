@@ -18,6 +18,13 @@ func (h *clientConn) attachCoordinator(l *endpoint.Receiver) *amqp.Error {
 		return err
 	}
 	h.claimName(l)
+	if !h.transactions.InUse() {
+		for _, other := range h.named {
+			if c, ok := other.Data().(*consumer); ok {
+				c.EnableRedelivery()
+			}
+		}
+	}
 	h.transactions.Attach(h.router.transactions, l)
 	return nil
 }

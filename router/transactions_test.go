@@ -395,6 +395,49 @@ func TestTransactionFailsWithEndedConsumer(t *testing.T) {
 	f.wantNoCommit()
 }
 
+// A non-durable subscriber gets what it rolls back or releases again, before newer messages, and not forever.
+func TestTransactionRedeliversToTopicSubscriber(t *testing.T) {
+	f := newTxnFixture(t, plain)
+	r, err := f.client.Receiver(background(t), amqp.Attach{Source: &amqp.Source{Address: "topic"}}, 1)
+	f.ok(err)
+	next := func(body string, count uint32) *txnclient.Message {
+		t.Helper()
+		m := f.receive(r)
+		if string(m.Data[0]) != body || m.Header.DeliveryCount != count {
+			t.Fatalf("got %q with header %+v, want %q with delivery-count %d", m.Data, m.Header, body, count)
+		}
+		return m
+	}
+	s := f.sender("topic")
+	publish := func(body string) {
+		_, err := s.Transfer(background(t), payload(body), nil)
+		f.ok(err)
+	}
+	publish("a")
+	publish("b")
+	a, b := next("a", 0), next("b", 0)
+	r.Link.SetCredit(0, nil)
+	publish("c")
+	b.Settle(amqp.Released{})
+	tx := f.declare()
+	tx.Accept(a)
+	f.ok(tx.Rollback(background(t)))
+	r.Link.SetCredit(1, nil)
+	a = next("a", 1)
+	next("b", 0).Settle(amqp.Accepted{})
+	next("c", 0)
+	for failures := uint32(2); failures <= 10; failures++ {
+		tx = f.declare()
+		tx.Accept(a)
+		f.ok(tx.Rollback(background(t)))
+		if failures < 10 {
+			a = next("a", failures)
+		}
+	}
+	publish("d")
+	next("d", 0)
+}
+
 // JMS request/reply: a reply to a temporary queue is sent and received in transactions.
 func TestTransactionOnTemporaryQueue(t *testing.T) {
 	f := newTxnFixture(t, plain)

@@ -57,7 +57,8 @@ func (s *session) attached(a *amqp.Attach) *link {
 	switch {
 	case f.channel != s.remoteChannel || response.Name != a.Name || response.Role == a.Role:
 		t.Fatalf("2.6.3: attach %+v got the response %s", a, f)
-	case a.Role == amqp.RoleSender && response.Target == nil, a.Role == amqp.RoleReceiver && response.Source == nil:
+	case a.Role == amqp.RoleSender && response.Target == nil && response.Coordinator == nil,
+		a.Role == amqp.RoleReceiver && response.Source == nil:
 		d, _ := want[*amqp.Detach](s.p)
 		t.Fatalf("link refused: %v", d.Error)
 	case a.Role == amqp.RoleReceiver && !response.InitialDeliveryCount.Set:

@@ -81,7 +81,7 @@ func (q *SendQueue) sendSettled(m *endpoint.Message, b *endpoint.Batch) bool {
 	}
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if q.closed || q.paused || q.successor != nil || q.len() > 0 || !q.stalled.IsZero() {
+	if q.closed || q.paused || q.successor != nil || q.len() > 0 || !q.stalled.IsZero() || !q.redelivery.flush(b) {
 		return false
 	}
 	if _, err := q.Link.Send(&endpoint.Outgoing{Message: m, Tail: m.Bytes(), Settled: true}, b); err != nil {

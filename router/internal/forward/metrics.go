@@ -15,6 +15,8 @@ const (
 	dropGrant  = "grant"   // the next router is not granted the address
 	dropLate   = "late"    // later copies have overtaken it on a new path
 	dropShare  = "share"   // the address has used up its share of an anonymous link's window
+
+	dropFailures = "failures" // a subscriber that uses transactions has failed it too often
 )
 
 type metrics struct {
@@ -55,7 +57,7 @@ func newMetrics(r prometheus.Registerer, budget func() float64) *metrics {
 	for _, reason := range []string{"disk", "memory", noConsumers} {
 		m.creditReduced.WithLabelValues(reason)
 	}
-	for _, cause := range []string{dropWindow, dropTime, dropSize, dropMemory, dropNoPath, dropLate, dropShare} {
+	for _, cause := range []string{dropWindow, dropTime, dropSize, dropMemory, dropNoPath, dropLate, dropShare, dropFailures} {
 		m.dropped.WithLabelValues(cause)
 	}
 	return m

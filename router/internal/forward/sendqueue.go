@@ -48,6 +48,8 @@ type SendQueue struct {
 	stalled   time.Time // since when copies have waited without any being sent; zero otherwise
 	streams   streamCopies
 
+	redelivery *redelivery // nil unless the client uses transactions
+
 	activeUntil  int64 // in Forwarder.ticks
 	sinceOutcome int   // unsettled copies sent since the receiver's last outcome
 
@@ -175,7 +177,7 @@ func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 		return true
 	}
 	settled := q.presettles(d)
-	if q.paused || !settled && q.tooManyUnsettledLocked() {
+	if q.paused || !q.redelivery.flush(b) || !settled && q.tooManyUnsettledLocked() {
 		return false
 	}
 	out := endpoint.Outgoing{Message: d.msg, Prefix: d.head, Tail: d.bare, Settled: settled, Format: d.format, Cookie: d}
@@ -231,6 +233,9 @@ func (q *SendQueue) sendLocked(d *Delivery, head []byte, b *endpoint.Batch) bool
 			q.unsettled++
 		}
 		if q.acceptsOnEnqueue(d) {
+			if q.redelivery != nil && !settled && d.queued == nil {
+				q.redelivery.retain(d, &out)
+			}
 			q.sentLocked(d, settled, b)
 		}
 	}
@@ -259,6 +264,7 @@ func (q *SendQueue) sentLocked(d *Delivery, settled bool, b *endpoint.Batch) {
 func (q *SendQueue) Flush(b *endpoint.Batch) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
+	q.redelivery.flush(b)
 	for q.len() > 0 {
 		w := q.waiting[q.head]
 		if !q.sendLocked(w.d, w.head, b) {
@@ -299,7 +305,8 @@ func (q *SendQueue) expire(now time.Time) bool {
 func (q *SendQueue) Close(b *endpoint.Batch) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.closed = true
+	q.redelivery.close()
+	q.closed, q.redelivery = true, nil
 	for q.len() > 0 {
 		w := q.pop()
 		q.undeliverable(w.d, b)
@@ -413,6 +420,8 @@ func (q *SendQueue) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 	if q.acceptsOnEnqueue(d) {
 		if d.queued != nil {
 			d.queued.queue.settled(d, q.outcomeOf(out))
+		} else if q.redelivery != nil && !out.Lost {
+			freed = q.redelivery.settled(d, q.outcomeOf(out)) || freed
 		}
 		if !out.Lost {
 			q.sinceOutcome = 0

@@ -215,13 +215,7 @@ func (q *tempQueue) retain(d *Delivery) {
 
 // settled handles a consumer's outcome. A message that the consumer returns is parked until the next flush.
 func (q *tempQueue) settled(d *Delivery, state amqp.DeliveryState) {
-	returned, failed := false, false
-	switch s := state.(type) {
-	case amqp.Released:
-		returned = true
-	case amqp.Modified:
-		returned, failed = !s.UndeliverableHere, s.DeliveryFailed
-	}
+	returned, failed := givenBack(state)
 	if !d.queued.retained {
 		if returned {
 			q.fwd.metrics.dropped.WithLabelValues(dropWindow).Inc()

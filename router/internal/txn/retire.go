@@ -68,7 +68,7 @@ func removes(outcome amqp.DeliveryState) bool {
 // Concerns reports whether Outcome must be called for o. It is cheap for a connection without transactions.
 func (c *Conn) Concerns(o *endpoint.Outcome) bool {
 	_, transactional := o.State.(amqp.TransactionalState)
-	return transactional || c.manager != nil
+	return transactional || c.InUse()
 }
 
 // Outcome handles a client's disposition of d. It returns false if no transaction is involved, and the caller must handle o.
@@ -280,7 +280,7 @@ func errLinkEnded(l *endpoint.Sender) *amqp.Error {
 // SourceDetached must be called when a link on which the client receives has ended. If the client has only detached the link,
 // its outcomes stay in their transactions. Otherwise the open ones fail, and the link's messages are returned at once.
 func (c *Conn) SourceDetached(l *endpoint.Sender, how endpoint.Detached) {
-	if c.manager == nil {
+	if !c.InUse() {
 		return
 	}
 	c.mu.Lock()

@@ -68,6 +68,9 @@ type transaction struct {
 	timer       *time.Timer      // runs while the transaction holds work
 }
 
+// InUse reports whether the connection has ever had a coordinator link.
+func (c *Conn) InUse() bool { return c.manager != nil }
+
 func (c *Conn) nextID() []byte {
 	if c.lastID == 0 {
 		_, _ = rand.Read(c.prefix[:]) // never fails
