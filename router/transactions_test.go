@@ -482,6 +482,31 @@ func TestTransactionOnBalancedAddress(t *testing.T) {
 	}
 }
 
+// A message in a transaction is deduplicated and delayed like any other.
+func TestTransactionKeepsKeyAndDelay(t *testing.T) {
+	f := newTxnFixture(t, plain)
+	direct := f.subscriber("q", 10)
+	s, err := f.client.AttachSender(background(t), amqp.Attach{
+		Target: &amqp.Target{Address: "q"}, Properties: map[amqp.Symbol]any{"posthouse:producer": "p"}})
+	f.ok(err)
+	tx := f.declare()
+	for id, delay := range []int64{3_600_000, 0} {
+		f.ok(tx.Send(background(t), s, &amqp.Message{Properties: &amqp.Properties{MessageID: uint64(id)},
+			MessageAnnotations: amqp.Map{{Key: amqp.AnnotationDeliveryDelay, Value: delay}}, Data: [][]byte{fmt.Append(nil, delay)}}))
+	}
+	go func() {
+		c := <-f.store.commits
+		if len(c.Publishes) != 2 || c.Publishes[0].Key == nil || *c.Publishes[0].Key == *c.Publishes[1].Key {
+			t.Errorf("the store got %+v, want two messages with different keys", c.Publishes)
+		}
+		c.done(committed)
+	}()
+	f.ok(tx.Commit(background(t)))
+	if got := text(receive(t, direct)); got != "0" {
+		t.Errorf("the subscriber got the message with a delay of %s ms", got)
+	}
+}
+
 func TestG07TransactionCountsAreBounded(t *testing.T) {
 	f := newTxnFixture(t, plain)
 	s, err := f.client.AttachSender(background(t), amqp.Attach{Target: &amqp.Target{Address: "q"}, SndSettleMode: amqp.SenderSettled})
@@ -517,4 +542,11 @@ func TestTransactionIDIsScopedToConnection(t *testing.T) {
 	foreign.Accept(messages[0])
 	f.wantError(r.Ended(background(t)), amqp.ErrCondTransactionUnknownID, "not open")
 	f.wantOutcomes("1 default")
+}
+
+func TestG11EdgeRefusesTransactions(t *testing.T) {
+	f := newTxnFixture(t, plain)
+	edge := startEdge(t, "edge", nil, f.router)
+	_, err := txnclient.Dial(background(t), edge.cfg.Clients.Addr().String(), nil)
+	f.wantError(err, amqp.ErrCondNotImplemented, "edge router")
 }

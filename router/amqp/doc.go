@@ -1,7 +1,6 @@
 // Package amqp encodes and decodes AMQP 1.0: the type system (part 1 of the OASIS specification), frames and
-// performatives (part 2), messages, termini and delivery states (part 3), the transaction types that appear in links
-// and dispositions (part 4), and SASL frames (part 5). Section numbers in this package, such as 2.7.3, refer to the
-// specification.
+// performatives (part 2), messages, termini and delivery states (part 3), the transaction types (part 4), and SASL
+// frames (part 5). Section numbers in this package, such as 2.7.3, refer to the specification.
 //
 // The package validates single frames and messages: mandatory fields, field types and defaults. Protocol state, such as
 // whether a frame is allowed now, belongs to package endpoint. There is no global state, so functions are safe for

@@ -94,6 +94,12 @@ func (l *link) retire(id []byte, g received, settled bool) {
 func (l *link) wantText(body string, count uint32) received {
 	l.p.t.Helper()
 	g := l.receive()
+	l.checkText(g, body, count)
+	return g
+}
+
+func (l *link) checkText(g received, body string, count uint32) {
+	l.p.t.Helper()
 	m, err := amqp.DecodeMessage(g.payload)
 	if err != nil {
 		l.p.t.Fatal(err)
@@ -104,7 +110,6 @@ func (l *link) wantText(body string, count uint32) received {
 	if got := string(bytes.Join(m.Data, nil)); got != body || m.Header.DeliveryCount != count {
 		l.p.t.Fatalf("got %q with delivery-count %d, want %q with %d", got, m.Header.DeliveryCount, body, count)
 	}
-	return g
 }
 
 // wantOnlyNew publishes a message outside of transactions, and checks that it is the next one for rcv.
@@ -114,12 +119,16 @@ func wantOnlyNew(snd, rcv *link) {
 	rcv.accept(rcv.wantText("new", 0))
 }
 
-// jmsConsumer attaches a receiver without credit, as Qpid JMS does. kind is "queue" or "topic".
+// jmsConsumer attaches a receiver without credit, as Qpid JMS does. kind is "queue", "topic" or "durable".
 func (s *session) jmsConsumer(kind amqp.Symbol, address string) *link {
 	s.p.t.Helper()
 	return s.attach(amqp.RoleReceiver, address, func(a *amqp.Attach) {
 		a.SndSettleMode, a.Source.Capabilities = amqp.SenderUnsettled, []amqp.Symbol{kind}
 		a.Source.Outcomes, a.Source.DefaultOutcome = allOutcomes, amqp.Modified{DeliveryFailed: true}
+		if kind == "durable" {
+			a.Source.Capabilities, a.Source.DistributionMode = []amqp.Symbol{"topic"}, amqp.DistributionCopy
+			a.Source.Durable, a.Source.ExpiryPolicy = amqp.DurabilityUnsettledState, amqp.ExpireNever
+		}
 	})
 }
 
@@ -129,7 +138,7 @@ func jmsPair(s *session, kind amqp.Symbol) (snd, rcv *link) {
 	address := freshAddress()
 	rcv = s.jmsConsumer(kind, address)
 	rcv.grant(10)
-	return s.attach(amqp.RoleSender, address, func(a *amqp.Attach) { a.Target.Capabilities = []amqp.Symbol{kind} }), rcv
+	return s.attach(amqp.RoleSender, address, func(a *amqp.Attach) { a.Target.Capabilities = rcv.remote.Source.Capabilities }), rcv
 }
 
 // stop drains a receiver that will get no more messages.
@@ -144,8 +153,8 @@ func (l *link) stop() {
 	l.count = l.limit
 }
 
-func forQueueAndTopic(t *testing.T, test func(t *testing.T, kind amqp.Symbol)) {
-	for _, kind := range []amqp.Symbol{"queue", "topic"} {
+func forEachConsumer(t *testing.T, test func(t *testing.T, kind amqp.Symbol)) {
+	for _, kind := range []amqp.Symbol{"queue", "topic", "durable"} {
 		t.Run(string(kind), func(t *testing.T) { test(t, kind) })
 	}
 }
@@ -175,14 +184,14 @@ func TestS4_2_Errors(t *testing.T) {
 	c.send(dischargeMessage([]byte("none"), no))
 	c.wantDetach(amqp.ErrCondTransactionUnknownID)
 
-	c = s.coordinator(func(a *amqp.Attach) { a.SndSettleMode = amqp.SenderMixed })
+	c = newSession(t).coordinator(func(a *amqp.Attach) { a.SndSettleMode = amqp.SenderMixed })
 	c.sendSettled(declareMessage())
 	c.wantDetach(ifPosthouse(amqp.ErrCondNotAllowed)...)
 }
 
 // 4.4.1, with the frames of Qpid JMS for send and commit, and for send and rollback.
 func TestS4_4_1_Posting(t *testing.T) {
-	forQueueAndTopic(t, func(t *testing.T, kind amqp.Symbol) {
+	forEachConsumer(t, func(t *testing.T, kind amqp.Symbol) {
 		s := newSession(t)
 		c := s.coordinator(nil)
 		id := c.declare()
@@ -252,7 +261,7 @@ func TestS4_4_4_1_FailedPosting(t *testing.T) {
 // 4.4.4.2, with the frames of Qpid JMS for receive and rollback: it settles with the outcome, drains the link, rolls back,
 // releases what it has prefetched, and grants credit again.
 func TestS4_4_4_2_SettledAndRolledBack(t *testing.T) {
-	forQueueAndTopic(t, func(t *testing.T, kind amqp.Symbol) {
+	forEachConsumer(t, func(t *testing.T, kind amqp.Symbol) {
 		s := newSession(t)
 		c := s.coordinator(nil)
 		id := c.declare()
@@ -260,8 +269,13 @@ func TestS4_4_4_2_SettledAndRolledBack(t *testing.T) {
 		snd.wantAccepted(snd.send(text("a")))
 		snd.wantAccepted(snd.send(text("prefetched")))
 		for count := range uint32(3) {
-			rcv.retire(id, rcv.wantText("a", count), true)
-			prefetched := rcv.wantText("prefetched", 0)
+			a, prefetched := rcv.receive(), rcv.receive()
+			if kind == "queue" && bytes.HasSuffix(a.payload, []byte("prefetched")) {
+				a, prefetched = prefetched, a // on a queue, other messages pass one that has failed
+			}
+			rcv.checkText(a, "a", count)
+			rcv.checkText(prefetched, "prefetched", 0)
+			rcv.retire(id, a, true)
 			rcv.stop()
 			id = c.discharge(id, yes)
 			rcv.dispose(prefetched.id, prefetched.id, true, amqp.Released{})
@@ -290,7 +304,7 @@ func TestS4_4_2_ReceiveAndSend(t *testing.T) {
 
 // 4.4.4.2: an unsettled delivery stays acquired after a rollback, and is settled by the commit of a later transaction.
 func TestS4_4_4_2_Unsettled(t *testing.T) {
-	forQueueAndTopic(t, func(t *testing.T, kind amqp.Symbol) {
+	forEachConsumer(t, func(t *testing.T, kind amqp.Symbol) {
 		s := newSession(t)
 		c := s.coordinator(nil)
 		id := c.declare()

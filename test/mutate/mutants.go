@@ -28,6 +28,20 @@ var mutants = []mutant{
 		assertion: `resource-limit-exceeded`,
 	},
 	{
+		name: "commit-without-lost-work", guarantee: "G1",
+		edits: []edit{{"router/internal/txn/coordinator.go", `case t.pending > 0:`, `case false:`}},
+		pkg:   "./test/conformance", test: "TestS4_4_2_OutcomeWithoutDelivery",
+		assertion: `\*amqp.Detach`,
+	},
+	{
+		name: "unknown-commit-as-rollback", guarantee: "G1",
+		edits: []edit{{"router/internal/txn/commit.go", `	case store.Rejected:
+		k.failLocked(t, ref, result.Err)`, `	case store.Rejected, store.Unknown:
+		k.failLocked(t, ref, cmp.Or(result.Err, errIncomplete))`}},
+		pkg: "./router", test: "TestTransactionWithUnknownOutcomeIsNoRollback",
+		assertion: `got amqp:transaction:rollback.*want amqp:link:detach-forced`,
+	},
+	{
 		name: "log-without-fsync", guarantee: "G1",
 		edits: []edit{{"storage/log.go", `	l.s.fail("cannot write log", l.writer.file.SyncData())
 	disk.Point(l.s.cfg.FS, "append.synced")`, `	disk.Point(l.s.cfg.FS, "append.synced")`}},

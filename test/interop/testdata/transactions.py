@@ -49,8 +49,7 @@ class Script(MessagingHandler, TransactionHandler):
         txn.send(requests, Message(body="lost"))
         yield from end(txn.abort, "aborted")
         txn = yield from declare()
-        for body in "a", "b":
-            txn.send(requests, Message(body=body))
+        txn.send(requests, Message(body="a"))
         yield from end(txn.commit, "committed")
 
         # Proton releases an unsettled message after a rollback. For a settled one, the rollback is a failed attempt.
@@ -74,6 +73,8 @@ class Script(MessagingHandler, TransactionHandler):
             delivery, body = yield from receive(receiver)
             txn.accept(delivery)
             txn.send(replies, Message(body=body.upper()))
+            if body == "a":
+                requests.send(Message(body="b"))  # any earlier, it could pass the redelivery of "a"
         receiver.close()
         yield "closed"
         yield from end(txn.commit, "committed")
