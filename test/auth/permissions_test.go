@@ -14,10 +14,12 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/test/txnclient"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/auth"
 )
@@ -52,6 +54,37 @@ func TestG13CreateIsASeparatePermission(t *testing.T) {
 		receive(t, must(conn.receiver(queue, nil))(t))
 		receive(t, must(conn.receiver(topic, durable("mine")))(t))
 	})
+}
+
+// A message in a transaction needs the same permissions as any other, and a denial fails the whole transaction.
+func TestG13Transactions(t *testing.T) {
+	t.Parallel()
+	c := cluster.For(t)
+	n, queue := c.Nodes[0], unique("site/queue")
+	user := addUser(t, c, "site-user", everything("site/#"))
+	conn := connect(t, n, user)
+	client := must(txnclient.Dial(deadline(t), n.AMQP, &endpoint.Credentials{User: user, Password: password}))(t)
+	defer client.Close()
+	relay := must(client.Sender(deadline(t), "", "queue"))(t)
+	to := func(address, body string) *amqp.Message {
+		return &amqp.Message{Properties: &amqp.Properties{To: address}, Data: [][]byte{[]byte(body)}}
+	}
+
+	tx := must(client.Declare(deadline(t)))(t)
+	must(0, tx.Send(deadline(t), relay, to(queue, "rolled back")))(t)
+	var denial *amqp.Error
+	if err := tx.Send(deadline(t), relay, to("elsewhere", "denied")); !errors.As(err, &denial) ||
+		denial.Condition != amqp.ErrCondUnauthorizedAccess {
+		t.Errorf("send without permission: got %v", err)
+	}
+	if err := tx.Commit(deadline(t)); !txnclient.RolledBack(err) {
+		t.Errorf("commit after a denial: got %v", err)
+	}
+	tx = must(client.Declare(deadline(t)))(t)
+	must(0, errors.Join(tx.Send(deadline(t), relay, to(queue, "committed")), tx.Commit(deadline(t))))(t)
+	if got := receive(t, must(conn.receiver(queue, nil))(t)); got != "committed" {
+		t.Errorf("the queue has %q", got)
+	}
 }
 
 func TestG13UserVariableAndTemporaryAddresses(t *testing.T) {

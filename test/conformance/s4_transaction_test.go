@@ -94,12 +94,6 @@ func (l *link) retire(id []byte, g received, settled bool) {
 func (l *link) wantText(body string, count uint32) received {
 	l.p.t.Helper()
 	g := l.receive()
-	l.checkText(g, body, count)
-	return g
-}
-
-func (l *link) checkText(g received, body string, count uint32) {
-	l.p.t.Helper()
 	m, err := amqp.DecodeMessage(g.payload)
 	if err != nil {
 		l.p.t.Fatal(err)
@@ -110,6 +104,7 @@ func (l *link) checkText(g received, body string, count uint32) {
 	if got := string(bytes.Join(m.Data, nil)); got != body || m.Header.DeliveryCount != count {
 		l.p.t.Fatalf("got %q with delivery-count %d, want %q with %d", got, m.Header.DeliveryCount, body, count)
 	}
+	return g
 }
 
 // wantOnlyNew publishes a message outside of transactions, and checks that it is the next one for rcv.
@@ -258,6 +253,18 @@ func TestS4_4_4_1_FailedPosting(t *testing.T) {
 	wantOnlyNew(snd, rcv)
 }
 
+// Qpid JMS reports a commit that is rejected with amqp:transaction:rollback as in doubt, and any other as rolled back.
+func TestS4_3_RollbackErrorForQpidJMS(t *testing.T) {
+	if foreign() {
+		t.Skip("a deviation of Posthouse")
+	}
+	s := connect(t, func(o *amqp.Open) { o.Properties = map[amqp.Symbol]any{"product": "QpidJMS"} }).begin(nil)
+	c := s.coordinator(nil)
+	id := c.declare()
+	s.sender(freshAddress()).postFrame(id, func(*amqp.Transfer) {}, []byte("not a message"))
+	c.wantRejected(c.send(dischargeMessage(id, no)), amqp.ErrCondPreconditionFailed)
+}
+
 // 4.4.4.2, with the frames of Qpid JMS for receive and rollback: it settles with the outcome, drains the link, rolls back,
 // releases what it has prefetched, and grants credit again.
 func TestS4_4_4_2_SettledAndRolledBack(t *testing.T) {
@@ -269,13 +276,8 @@ func TestS4_4_4_2_SettledAndRolledBack(t *testing.T) {
 		snd.wantAccepted(snd.send(text("a")))
 		snd.wantAccepted(snd.send(text("prefetched")))
 		for count := range uint32(3) {
-			a, prefetched := rcv.receive(), rcv.receive()
-			if kind == "queue" && bytes.HasSuffix(a.payload, []byte("prefetched")) {
-				a, prefetched = prefetched, a // on a queue, other messages pass one that has failed
-			}
-			rcv.checkText(a, "a", count)
-			rcv.checkText(prefetched, "prefetched", 0)
-			rcv.retire(id, a, true)
+			rcv.retire(id, rcv.wantText("a", count), true)
+			prefetched := rcv.wantText("prefetched", 0)
 			rcv.stop()
 			id = c.discharge(id, yes)
 			rcv.dispose(prefetched.id, prefetched.id, true, amqp.Released{})

@@ -116,7 +116,13 @@ func (k *Coordinator) dischargeLocked(ref endpoint.DeliveryRef, request amqp.Dis
 func (k *Coordinator) failLocked(t *transaction, ref endpoint.DeliveryRef, cause *amqp.Error) {
 	k.conn.rollBackLocked(t, failNone)
 	k.conn.manager.metrics.end(rollbackResult(cause))
-	k.refuseLocked(ref, rollbackError(cause))
+	err := rollbackError(cause)
+	if k.rejects && err.Condition == amqp.ErrCondTransactionRollback && k.link.Conn().Remote().Properties["product"] == "QpidJMS" {
+		// Qpid JMS reports a commit that is rejected with this condition as in doubt, and with any other as rolled back
+		// (AmqpTransactionCoordinator.processDeliveryUpdates).
+		err = &amqp.Error{Condition: amqp.ErrCondPreconditionFailed, Description: err.Description, Info: err.Info}
+	}
+	k.refuseLocked(ref, err)
 }
 
 func (k *Coordinator) respond(ref endpoint.DeliveryRef, state amqp.DeliveryState) {

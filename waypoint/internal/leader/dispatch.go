@@ -395,6 +395,9 @@ func (d *dispatcher) pick(c *cursor, l *link) (message, *delivery, blockedReason
 	if len(c.backoff.until) > 0 {
 		d.expireBackoff(c)
 	}
+	if reason := d.awaitRedelivery(c); reason != notBlocked {
+		return message{}, nil, reason
+	}
 	var dl *delivery
 	if l.member != nil {
 		dl = c.group.firstWaitingFor(c, l.member)

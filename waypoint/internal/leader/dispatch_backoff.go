@@ -9,12 +9,13 @@ import (
 
 // backoff holds a cursor's messages that wait out their redelivery delay. Such a message is in stageWaiting, or has no
 // delivery if the link of an exclusive cursor has changed since. It blocks an exclusive cursor (G3); other messages of a
-// shared cursor pass it.
+// shared cursor pass it, except as in awaitRedelivery.
 //
 // The failure count is replicated, but the wait is not: a new leader redelivers at once, and backs off after the next failure.
 type backoff struct {
 	until map[uint64]int64 // by seq, on the Raft group's clock
 	next  int64            // when to call expireBackoff; valid unless until is empty
+	brief int64            // the last end of a wait of at most drainGrace; valid unless until is empty
 }
 
 // holds reports whether the message at seq must not be sent yet.
@@ -53,6 +54,22 @@ func (d *dispatcher) backOff(c *cursor, dl *delivery) {
 		b.until, b.next = map[uint64]int64{}, until
 	}
 	b.until[dl.seq], b.next = until, min(b.next, until)
+	if wait <= drainGrace {
+		b.brief = max(b.brief, until)
+	}
+}
+
+// awaitRedelivery stops a shared cursor with only one link while a failed message is about to come again. A consumer that rolls
+// back expects the same messages next. Other messages still pass one that keeps failing, because its waits get longer.
+func (d *dispatcher) awaitRedelivery(c *cursor) blockedReason {
+	switch {
+	case c.group == nil || c.group.links != 1:
+	case c.pendingRedeliveries > 0:
+		return blockedCommit
+	case len(c.backoff.until) > 0 && c.backoff.brief > d.cfg.Raft.Now():
+		return blockedBackoff
+	}
+	return notBlocked
 }
 
 // expireBackoff ends the waits that are over, and sets the cursor's timer for the next one.

@@ -43,7 +43,7 @@ type cursor struct {
 	markReserve uint64 // how far ahead the next high-water mark is set
 
 	// Dispatch stops while any of these is set.
-	pendingRedeliveries int    // uncommitted outcomes that cause a redelivery; they do not stop a shared cursor
+	pendingRedeliveries int    // uncommitted outcomes that cause a redelivery; they do not stop competing links
 	interruptThrough    uint64 // the next batch interrupts deliveries up to this seq
 	fenced              bool   // the command in flight removes a holder
 	dropping            bool   // the command in flight drops messages of the backlog

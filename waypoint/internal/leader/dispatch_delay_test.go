@@ -213,6 +213,22 @@ func TestG03BackoffKeepsTheOrder(t *testing.T) {
 	})
 }
 
+// The only consumer of a queue gets what it has rolled back before its prefetch, until the waits get long.
+func TestRollbackKeepsTheOrderOfASingleConsumer(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{RedeliveryDelayMS: 20, MaxRedeliveryDelayMS: 1000})
+		a := ts.connect("a", 1)
+		a.attachAll(sub, 1, 100)
+		a.publish("jobs", "rolled back", "prefetched")
+		list := a.after(ts, 0, 1, 2)
+		for _, want := range [][]uint64{{1, 2}, {1, 2}, {2}} {
+			a.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, list[0])
+			a.outcome(sub, 1, rpc.Released, 0, list[1])
+			list = a.after(ts, 60*ms, want...)
+		}
+	})
+}
+
 // The messages that a consumer releases with each rollback do not inherit the back-off of the one that failed.
 func TestPrefetchBehindAFailureCausesNoBackoff(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
