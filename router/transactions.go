@@ -44,6 +44,7 @@ func (h *clientConn) retire(s *endpoint.Sender, o *endpoint.Outcome) bool {
 			d.Queue = l.direct.SendQueue
 		} else {
 			stored, d.Subscription, d.Handle = l, l.subscription(), o.Cookie.(store.Handle)
+			d.Browsed = l.request.Browse
 		}
 	}
 	taken := h.transactions.Outcome(d, o)

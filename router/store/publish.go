@@ -120,7 +120,7 @@ type Transaction struct {
 
 // TransactionOutcome is the outcome of a stored delivery within a Transaction. The router has not passed it to
 // Subscription.Outcome, and has not detached the subscription. If the delivery no longer belongs to that link, the store
-// rejects the transaction.
+// rejects the transaction. The link is never a browser.
 type TransactionOutcome struct {
 	Subscription Subscription
 	Handle       Handle

@@ -325,6 +325,26 @@ func TestS4_4_4_2_Unsettled(t *testing.T) {
 	})
 }
 
+// 3.5.2: a link with the distribution-mode copy leaves its messages in the queue, also within a transaction.
+func TestS4_4_2_Browser(t *testing.T) {
+	s := newSession(t)
+	c := s.coordinator(nil)
+	id := c.declare()
+	snd, rcv := jmsPair(s, "queue")
+	rcv.detach(true)
+	snd.wantAccepted(snd.send(text("a")))
+	address := rcv.remote.Source.Address
+	browser := s.attach(amqp.RoleReceiver, address, func(a *amqp.Attach) {
+		a.SndSettleMode, a.Source.DistributionMode = amqp.SenderUnsettled, amqp.DistributionCopy
+	})
+	browser.grant(1)
+	browser.retire(id, browser.wantText("a", 0), true)
+	c.discharge(id, no)
+	rcv = s.jmsConsumer("queue", address)
+	rcv.grant(1)
+	rcv.wantText("a", 0)
+}
+
 // 4.4.2: a delivery with outcomes in two transactions ends the control link.
 func TestS4_4_2_TwoTransactions(t *testing.T) {
 	s := newSession(t)

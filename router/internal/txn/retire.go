@@ -20,6 +20,7 @@ type Delivery struct {
 	Queue        *forward.SendQueue
 	Subscription store.Subscription
 	Handle       store.Handle // with Subscription
+	Browsed      bool         // no outcome removes the message from Subscription
 }
 
 // retirement is the outcome of a delivery within a transaction (4.4.2). While it exists, the delivery's queue or subscription
@@ -55,7 +56,7 @@ type source struct {
 
 // removesStored reports whether the outcome is part of the store's transaction. One that returns the message need not be
 // atomic, because a failure returns the message too.
-func (r *retirement) removesStored() bool { return r.Subscription != nil && removes(r.outcome) }
+func (r *retirement) removesStored() bool { return r.Subscription != nil && !r.Browsed && removes(r.outcome) }
 
 func removes(outcome amqp.DeliveryState) bool {
 	switch outcome.(type) {
