@@ -44,7 +44,7 @@ func (r *route) planCopies(d *Delivery, admission store.Admission) *amqp.Error {
 	case f.uplink != nil && admission.Kind == store.Durable:
 		d.plan = copyNever
 	case !early:
-	case r.endToEnd && admission.Kind == store.Direct:
+	case admission.Kind == store.Direct && f.store.EndToEnd(name): // r.endToEnd belongs to the reader goroutine
 		return refuse("its policy (settlement) makes the publisher wait for a subscriber's outcome")
 	case !r.address.hasSubscriber(d) && r.address.queue.Load() == nil, admission.Queue && r.address.Targets().forQueue == nil:
 		d.plan = copyNever

@@ -56,7 +56,9 @@ type source struct {
 
 // removesStored reports whether the outcome is part of the store's transaction. One that returns the message need not be
 // atomic, because a failure returns the message too.
-func (r *retirement) removesStored() bool { return r.Subscription != nil && !r.Browsed && removes(r.outcome) }
+func (r *retirement) removesStored() bool {
+	return r.Subscription != nil && !r.Browsed && removes(r.outcome)
+}
 
 func removes(outcome amqp.DeliveryState) bool {
 	switch outcome.(type) {
