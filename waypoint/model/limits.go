@@ -74,7 +74,7 @@ var limitFields = []LimitField{
 	},
 	{
 		Name: "redelivery-delay", number: 140, Unit: Millis, Default: 10, Cap: Unlimited,
-		Usage: "wait after a failed delivery, doubled with each failure",
+		Usage: "wait after a failed delivery, doubling each time",
 		At:    func(l *Limits) *uint64 { return &l.RedeliveryDelayMS },
 	},
 	{

@@ -756,6 +756,10 @@ components:
         expiresAfter:
           description: "Limit: time without a subscriber before deletion, such as \"36h\". In a request, \"none\" turns it off."
           type: string
+        maxActiveConsumers:
+          description: "Limit: consumers that get messages while the others stand by. In a request, -1 turns it off."
+          format: int64
+          type: integer
         maxAge:
           description: "Limit: age of the oldest message, such as \"36h\". In a request, \"none\" turns it off."
           type: string
@@ -787,7 +791,7 @@ components:
             - suspend
           type: string
         redeliveryDelay:
-          description: "Limit: wait after a failed delivery, doubled with each failure, such as \"36h\". In a request, \"none\" turns it off."
+          description: "Limit: wait after a failed delivery, doubling each time, such as \"36h\". In a request, \"none\" turns it off."
           type: string
       type: object
     LimitsChange:
@@ -1615,6 +1619,8 @@ components:
           description: "Default of this limit: time to acknowledge before redelivery."
         default-expires-after:
           description: "Default of this limit: time without a subscriber before deletion."
+        default-max-active-consumers:
+          description: "Default of this limit: consumers that get messages while the others stand by."
         default-max-age:
           description: "Default of this limit: age of the oldest message."
         default-max-bytes:
@@ -1630,13 +1636,15 @@ components:
         default-overflow:
           description: One of drop-oldest, reject, drop-newest, suspend.
         default-redelivery-delay:
-          description: "Default of this limit: wait after a failed delivery, doubled with each failure."
+          description: "Default of this limit: wait after a failed delivery, doubling each time."
         distribution:
           description: One of multicast, closest, balanced.
         expires-after:
           description: "Cap on this limit: time without a subscriber before deletion."
         isolated:
           description: One of direct, refuse.
+        max-active-consumers:
+          description: "Cap on this limit: consumers that get messages while the others stand by."
         max-age:
           description: "Cap on this limit: age of the oldest message."
         max-bytes:
@@ -1654,7 +1662,7 @@ components:
         priority:
           description: One of own, 0, 1, 2, 3, 4, 5, 6, 7, 8, 9.
         redelivery-delay:
-          description: "Cap on this limit: wait after a failed delivery, doubled with each failure."
+          description: "Cap on this limit: wait after a failed delivery, doubling each time."
         retain-age: {}
         retain-bytes: {}
         settlement:
@@ -2015,6 +2023,13 @@ components:
           format: int64
           minimum: 0
           type: integer
+        activeNodes:
+          description: "With max-active-consumers: the nodes that have an active consumer."
+          items:
+            type: string
+          type:
+            - array
+            - "null"
         address:
           description: The address that it subscribes to.
           type: string
@@ -2159,6 +2174,11 @@ components:
         shared:
           description: It is a subscription whose consumers share its messages.
           type: boolean
+        standby:
+          description: "With max-active-consumers: the number of consumers that stand by."
+          format: int64
+          minimum: 0
+          type: integer
         state:
           description: active, except while it is being created or removed.
           type: string
