@@ -14,11 +14,18 @@ import (
 // attachQueue joins a receiver to the queue at its address, or lets it browse the queue if its distribution-mode is copy.
 // direct is the topic receiver that the link has been until now, or nil for a new link.
 func (h *clientConn) attachQueue(l *endpoint.Sender, remote *amqp.Attach, direct *consumer) *amqp.Error {
-	// An edge treats an anycast address like a queue, but it stores nothing that could be browsed.
-	browse := remote.Source.DistributionMode == amqp.DistributionCopy &&
-		(h.router.uplink == nil || !h.router.uplink.IsAnycast(remote.Source.Address))
-	if err := checkCompeting(remote.Source); err != nil && !browse {
-		return err
+	// An edge treats an anycast address like a queue, but it stores nothing that could be browsed or selected.
+	if h.router.uplink != nil && h.router.uplink.IsAnycast(remote.Source.Address) {
+		if err := checkCompeting(remote.Source); err != nil {
+			return err
+		}
+	}
+	browse := remote.Source.DistributionMode == amqp.DistributionCopy
+	for _, f := range remote.Source.Filter {
+		// Without its filter, a consumer would take messages that are meant for others.
+		if !browse && !f.Is(amqp.FilterSelectorCode, amqp.FilterSelectorName) && !f.Is(amqp.FilterNoLocalCode, amqp.FilterNoLocalName) {
+			return amqp.Errorf(amqp.ErrCondNotImplemented, "queue %q does not support the filter %q; use a selector", remote.Source.Address, f.Name)
+		}
 	}
 	source, _, err := directSource(remote.Source)
 	if err != nil {

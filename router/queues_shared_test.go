@@ -92,7 +92,7 @@ func TestPlainReceiverConsumesFromQueue(t *testing.T) {
 	eventually(t, "the presettled delivery is acknowledged",
 		func() bool { return sub.get(func() string { return fmt.Sprint(sub.outcomes) }) == "[1 amqp.Accepted]" })
 	for name, o := range map[string]goamqp.ReceiverOptions{
-		"a filter": {Filters: []goamqp.LinkFilter{goamqp.NewSelectorFilter("x = 1")}},
+		"a filter": {Filters: []goamqp.LinkFilter{goamqp.NewLinkFilter("xquery", 0x0000468c00000005, "x")}},
 	} {
 		_, err := receiverOf(t, r, &o)
 		var refused *goamqp.Error

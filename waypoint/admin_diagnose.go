@@ -201,6 +201,12 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 		return fmt.Sprintf("too many messages were settled out of order; message %d must be settled first", s.Seq)
 	case rpc.StallParked:
 		return fmt.Sprintf("the client marked %s undeliverable on this link; another link must attach", count)
+	case rpc.StallUnselected:
+		text := fmt.Sprintf("no attached consumer's selector matches %s, from message %d on", count, s.Seq)
+		if s.Limit > 0 {
+			text += "; so many block the queue: attach a consumer for them, or drop them with `posthouse subscription skip`"
+		}
+		return text
 	case rpc.StallTooLarge:
 		return fmt.Sprintf("message %d has %d bytes, but the receiver's max-message-size is %d (%s too large in all): "+
 			"attach a receiver with a higher limit, or drop the message with `posthouse subscription skip`",

@@ -22,6 +22,13 @@ var mutants = []mutant{
 		assertion: `client ID "app" of user "bob" was refused`,
 	},
 	{
+		name: "unselected-message-skipped-by-all", guarantee: "G1",
+		edits: []edit{{"waypoint/internal/leader/dispatch_selector.go", `if c.group.exclude(m.seq, l.member) {`,
+			`if c.group.exclude(m.seq, l.member) || true {`}},
+		pkg: "./waypoint/internal/leader", test: "TestG01QueueSelectors",
+		assertion: `blue got \[`,
+	},
+	{
 		name: "own-message-stored-despite-no-local", guarantee: "G6",
 		edits: []edit{{"waypoint/internal/leader/ingest_selector.go", `MatchFrom(p.item.Client, &head)`, `Match(&head)`}},
 		pkg:   "./test/durable", test: "TestG06NoLocalSubscription",

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -66,7 +67,11 @@ func (s *subscription) attachTo(session *rpc.Session) {
 	for bucket, seq := range s.buckets {
 		buckets = append(buckets, &pb.BucketClaim{Bucket: uint32(bucket), Seq: seq})
 	}
-	session.Send(&pb.Attach{Sub: s.link.sub, Gen: s.link.gen, Name: s.info.Name, Credit: credit, Drain: s.draining,
+	var expression string
+	if s.req.Queue {
+		expression, _, _ = selector.FromFilters(s.req.Source.Filter) // the router has validated it
+	}
+	session.Send(&pb.Attach{Sub: s.link.sub, Gen: s.link.gen, Name: s.info.Name, Selector: expression, Credit: credit, Drain: s.draining,
 		Unacked: unacked, Parked: parked, InDoubt: s.undecided, Active: s.phase != joining && !s.state.Standby, Buckets: buckets})
 }
 

@@ -299,11 +299,13 @@ func (d *dispatcher) serve(c *cursor) (messages, bytes int, more bool) {
 		default:
 			messages++
 			bytes += m.size()
-			if bucket != 0 {
+			if bucket != 0 && l.selects(&m) {
 				l, dl = d.route(c, l, &m, dl, bucket)
 			}
-			if l != nil {
+			if l != nil && l.selects(&m) {
 				d.deliver(c, l, m, dl)
+			} else if l != nil {
+				d.passUnselected(c, l, &m, dl, bucket)
 			}
 		}
 	}

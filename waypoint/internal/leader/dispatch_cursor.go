@@ -94,9 +94,15 @@ func (c *cursor) payloadID(m *message, payload []byte) uint64 {
 // maxInFlight returns how many unsettled deliveries the subscription may have.
 func (c *cursor) maxInFlight() int { return maxInFlight(c.limits) }
 
-// maxTracked bounds the deliveries plus the settled ranges above the floor. Each oversized message may add one of
+// maxTracked bounds the deliveries plus the settled ranges above the floor. Each oversized or unselected message may add one of
 // either, so that it does not block the messages behind it.
-func (c *cursor) maxTracked() int { return 2 * (c.maxInFlight() + min(len(c.oversized), maxOversized)) }
+func (c *cursor) maxTracked() int {
+	passed := min(len(c.oversized), maxOversized)
+	if c.group != nil {
+		passed += min(len(c.group.unselected), maxUnselected)
+	}
+	return 2 * (c.maxInFlight() + passed)
+}
 
 // hasReceiver reports whether some link may be able to take a message.
 func (c *cursor) hasReceiver() bool {

@@ -248,14 +248,14 @@ func (t *deliveryTable) firstWaiting() *delivery {
 	return nil
 }
 
-// firstWaitingFunc returns the oldest delivery in stageWaiting that satisfies match, or nil.
-func (t *deliveryTable) firstWaitingFunc(match func(*delivery) bool) *delivery {
+// firstWaitingFunc returns the oldest delivery in stageWaiting after a seq that satisfies match, or nil.
+func (t *deliveryTable) firstWaitingFunc(after uint64, match func(*delivery) bool) *delivery {
 	first := t.firstWaiting()
-	if first == nil || match(first) {
-		return first
+	if first == nil {
+		return nil
 	}
 	live := t.slots[t.start:]
-	for i := sort.Search(len(live), func(i int) bool { return live[i].seq > first.seq }); i < len(live); i++ {
+	for i := sort.Search(len(live), func(i int) bool { return live[i].seq >= first.seq && live[i].seq > after }); i < len(live); i++ {
 		if live[i].stage == stageWaiting && match(&live[i]) {
 			return &live[i]
 		}

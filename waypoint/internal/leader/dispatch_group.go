@@ -25,8 +25,9 @@ type consumerGroup struct {
 	acking  []*member    // members with committed outcomes to acknowledge
 	status  statusReport // all links get the same updates
 
-	excluded map[uint64][]uint32 // by seq, the members that returned it as undeliverable-here
-	version  uint64              // incremented when a message is returned or a member joins; see member.scanned
+	excluded   map[uint64][]uint32 // by seq, the members that returned it as undeliverable-here
+	unselected map[uint64]struct{} // the seqs that a member's selector has passed over, until they are sent
+	version    uint64              // incremented when a message is returned, a member joins or dispatch rewinds; see member.scanned
 
 	groups     *messageGroups // nil until a message has a group-id
 	hasStandby bool           // a member may be standing by
@@ -61,14 +62,15 @@ type member struct {
 	standby  bool // see dispatch_standby.go
 	newcomer bool // it has yet to get its share of the message groups
 
-	skipped bool   // every waiting message is undeliverable to it, and there is no new one
-	scanned uint64 // consumerGroup.version when a scan last found no waiting message for it
+	skipped bool // every waiting message is undeliverable to it, and there is no new one
+	// As long as consumerGroup.version is scanned, no waiting message up to scannedThrough may be sent to it.
+	scanned, scannedThrough uint64
 }
 
 func newConsumerGroup() *consumerGroup {
 	return &consumerGroup{
 		members: map[uint32]*member{}, byKey: map[memberKey]*member{},
-		holders: map[routerID]*holder{}, excluded: map[uint64][]uint32{},
+		holders: map[routerID]*holder{}, excluded: map[uint64][]uint32{}, unselected: map[uint64]struct{}{},
 	}
 }
 
@@ -148,6 +150,9 @@ func (c *cursor) hasFairShare(m *member) bool {
 // assign makes m the owner of a delivery.
 func (g *consumerGroup) assign(dl *delivery, m *member) {
 	dl.member = m.id
+	if len(g.unselected) > 0 {
+		delete(g.unselected, dl.seq)
+	}
 	if dl.bucket != 0 {
 		g.bucket(dl.bucket).sent(m.id)
 	}
@@ -221,17 +226,19 @@ func (g *consumerGroup) exclude(seq uint64, m *member) (all bool) {
 func (g *consumerGroup) firstWaitingFor(c *cursor, m *member) *delivery {
 	switch {
 	case c.hasSingleActive(): // a message that backs off blocks it
-		return c.deliveries.firstWaitingFunc(func(dl *delivery) bool { return !g.excludes(dl.seq, m) })
+		return c.deliveries.firstWaitingFunc(0, func(dl *delivery) bool { return !g.excludes(dl.seq, m) })
 	case g.groups != nil:
 		return g.firstWaitingInOrder(c, m)
 	case len(g.excluded) == 0 && len(c.backoff.until) == 0:
 		return c.deliveries.firstWaiting()
-	case m.scanned == g.version:
-		return nil
+	case m.scanned != g.version:
+		m.scanned, m.scannedThrough = g.version, 0
 	}
-	dl := c.deliveries.firstWaitingFunc(func(dl *delivery) bool { return !c.backoff.holds(dl.seq) && !g.excludes(dl.seq, m) })
-	if dl == nil {
-		m.scanned = g.version
+	dl := c.deliveries.firstWaitingFunc(m.scannedThrough, func(dl *delivery) bool {
+		return !c.backoff.holds(dl.seq) && !g.excludes(dl.seq, m)
+	})
+	if m.scannedThrough = c.next; dl != nil { // messages after c.next can begin to wait without a new version
+		m.scannedThrough = min(c.next, dl.seq-1)
 	}
 	return dl
 }
@@ -303,6 +310,7 @@ func (c *cursor) release(dl *delivery) {
 	if c.group != nil {
 		c.group.unassign(dl)
 		delete(c.group.excluded, dl.seq)
+		delete(c.group.unselected, dl.seq)
 	}
 }
 

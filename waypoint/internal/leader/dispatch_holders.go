@@ -183,6 +183,7 @@ func (t *holderTracker) checkAllReconciled(c *cursor) {
 		c.settledAhead(max(c.maxSent, c.next)) // dispatch passes over these a second time
 		if cur, ok := t.machine.Cursor(c.sub); ok {
 			c.next = cur.Floor.Seq
+			c.group.version++
 		}
 	}
 	t.dispatcher.wake(c)

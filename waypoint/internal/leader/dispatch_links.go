@@ -3,6 +3,7 @@ package leader
 import (
 	"slices"
 
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -68,6 +69,8 @@ type link struct {
 	// implicit marks a link that the router did not attach in this session, but for which it has sent outcomes or a
 	// detach: the link ended before the session began. It gets no deliveries.
 	implicit bool
+
+	selector *selector.Selector // of a queue's consumer; may be nil
 
 	creditLimit uint64 // the total number of deliveries allowed
 	sent        uint64 // the total number of deliveries sent or drained
@@ -189,6 +192,12 @@ func (lm *linkManager) attach(s *session, m *pb.Attach) {
 		lm.close(old)
 	}
 	lm.add(l)
+	if m.Selector != "" {
+		var err error
+		if l.selector, err = selector.Parse(m.Selector); err != nil { // the router has a newer syntax
+			lm.refuse(l, "amqp:invalid-field", err.Error())
+		}
+	}
 }
 
 func (lm *linkManager) add(l *link) {
@@ -301,7 +310,7 @@ func (lm *linkManager) bindExclusive(c *cursor, l *link) {
 	if old := c.link; old != nil {
 		lm.close(old) // the same link in an earlier session
 	}
-	c.link = l
+	c.link, l.selector = l, nil // the view has applied the selector of an exclusive subscription
 	c.gapSent = 0
 	lm.bind(c, l)
 	lm.load(l, lm.reconcileExclusive(c, l))

@@ -251,7 +251,10 @@ func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 			stalls = append(stalls, s)
 		}
 	}
-	if s, ok := in.dispatcher.oversizedStall(c); ok {
+	explainParked := func(s *pb.Stall, ok bool) {
+		if !ok {
+			return
+		}
 		stalls = slices.DeleteFunc(stalls, func(other *pb.Stall) bool {
 			return other.Reason == rpc.StallParked && other.Count <= s.Count // the same messages
 		})
@@ -263,6 +266,8 @@ func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 		})
 		stalls = slices.Insert(stalls, 0, s)
 	}
+	explainParked(in.dispatcher.oversizedStall(c))
+	explainParked(c.unselectedStall())
 	if s, ok := in.deadLetters.stall(cur.Sub); ok {
 		stalls = slices.Insert(stalls, 0, s)
 	}

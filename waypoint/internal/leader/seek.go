@@ -197,6 +197,9 @@ func (d *dispatcher) sought(cur *shard.Cursor) {
 	c.maybeSeen, c.maybeSeenAt = max(c.maybeSeen, c.maxSent), max(c.maybeSeenAt, d.machine.Time())
 	c.next, c.maySettle, c.end = cur.Floor.Seq, cur.Floor.Seq, noEnd
 	c.gapVersion, c.gapSent, c.oversized, c.backoff = cur.Gap.Version, 0, nil, backoff{}
+	if c.group != nil {
+		c.group.version++
+	}
 	d.delays.reset(c)
 	d.reads.discard(c)
 	d.changed(c)

@@ -1096,7 +1096,9 @@ type Attach struct {
 	// active means that the link was attached before and was not standing by.
 	Active bool `protobuf:"varint,130,opt,name=active,proto3" json:"active,omitempty"`
 	// buckets lists the buckets of message groups that the link has received messages of.
-	Buckets       []*BucketClaim `protobuf:"bytes,131,rep,name=buckets,proto3" json:"buckets,omitempty"`
+	Buckets []*BucketClaim `protobuf:"bytes,131,rep,name=buckets,proto3" json:"buckets,omitempty"`
+	// selector restricts the messages that a consumer of a queue gets.
+	Selector      string `protobuf:"bytes,150,opt,name=selector,proto3" json:"selector,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1199,6 +1201,13 @@ func (x *Attach) GetBuckets() []*BucketClaim {
 		return x.Buckets
 	}
 	return nil
+}
+
+func (x *Attach) GetSelector() string {
+	if x != nil {
+		return x.Selector
+	}
+	return ""
 }
 
 // BucketClaim is the latest message of a bucket that a link has received.
@@ -2408,7 +2417,7 @@ const file_session_proto_rawDesc = "" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x10\n" +
 	"\x03seq\x18\x03 \x01(\x04R\x03seq\x12\x16\n" +
 	"\x06offset\x18\x04 \x01(\x04R\x06offset\x12\x14\n" +
-	"\x05bytes\x18\x05 \x01(\x04R\x05bytes\"\xa3\x02\n" +
+	"\x05bytes\x18\x05 \x01(\x04R\x05bytes\"\xc0\x02\n" +
 	"\x06Attach\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x12\n" +
@@ -2419,7 +2428,8 @@ const file_session_proto_rawDesc = "" +
 	"\x06parked\x18\a \x03(\x04R\x06parked\x12\x19\n" +
 	"\bin_doubt\x18\b \x03(\x04R\ainDoubt\x12\x17\n" +
 	"\x06active\x18\x82\x01 \x01(\bR\x06active\x121\n" +
-	"\abuckets\x18\x83\x01 \x03(\v2\x16.posthouse.BucketClaimR\abuckets\"7\n" +
+	"\abuckets\x18\x83\x01 \x03(\v2\x16.posthouse.BucketClaimR\abuckets\x12\x1b\n" +
+	"\bselector\x18\x96\x01 \x01(\tR\bselector\"7\n" +
 	"\vBucketClaim\x12\x16\n" +
 	"\x06bucket\x18\x01 \x01(\rR\x06bucket\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\"y\n" +

@@ -13,6 +13,7 @@ const (
 	StallOutOfOrder     = "out-of-order"    // Seq is unacknowledged, and too many later messages are settled
 	StallParked         = "parked"          // Count messages are undeliverable to this link
 	StallTooLarge       = "too-large"       // Count messages exceed a max-message-size: the oldest, Seq, has Size > Limit
+	StallUnselected     = "unselected"      // Count messages, the oldest is Seq, match no consumer's selector; with Limit they block the others
 	StallAwaitingRouter = "awaiting-router" // a router has not yet reported its unacknowledged deliveries to a new leader
 	StallSlowReader     = "slow-reader"     // the delivery buffer of the consumer's node is full
 	StallRefusing       = "rejecting"       // the backlog is at its limit, so publishes are rejected
@@ -27,6 +28,7 @@ const (
 // StallReasons lists the reasons that a shard leader can report.
 var StallReasons = []string{
 	StallPaused, StallSuspended, StallPoison, StallEmpty, StallNoMatch, StallNoLink, StallNoCredit, StallUnacked, StallOutOfOrder,
+	StallUnselected,
 	StallParked, StallTooLarge, StallAwaitingRouter, StallSlowReader, StallRefusing, StallDeadLetters, StallBackoff, StallDelayed,
 	StallTransaction,
 }
