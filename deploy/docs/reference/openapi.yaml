@@ -2440,6 +2440,7 @@ info:
     | `out-of-order` | Message `seq` is unsettled, and too many ranges after it are settled (twice `max-in-flight`). |
     | `parked` | The client marked the remaining messages undeliverable on this link. They wait for another link. |
     | `too-large` | Message `seq` exceeds the receiver's `max-message-size` and waits for another receiver. |
+    | `unselected` | No attached consumer's selector matches some messages of the queue. The oldest is `seq`. |
     | `backoff` | A consumer returned message `seq`, which waits for its `redelivery-delay` until `until`. |
     | `delayed` | The remaining messages have a delivery delay. The next one, `seq`, is due at `until`. |
     | `awaiting-router` | The shard's leader has changed, and a node that may have messages in flight has not reconnected. |

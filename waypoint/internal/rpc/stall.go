@@ -28,7 +28,7 @@ const (
 // StallReasons lists the reasons that a shard leader can report.
 var StallReasons = []string{
 	StallPaused, StallSuspended, StallPoison, StallEmpty, StallNoMatch, StallNoLink, StallNoCredit, StallUnacked, StallOutOfOrder,
-	StallUnselected,
 	StallParked, StallTooLarge, StallAwaitingRouter, StallSlowReader, StallRefusing, StallDeadLetters, StallBackoff, StallDelayed,
 	StallTransaction,
+	StallUnselected,
 }
