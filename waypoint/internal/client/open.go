@@ -48,10 +48,27 @@ func (s *subscription) open() {
 		err = s.lookup(ctx)
 	default:
 		err = s.openLink(ctx)
+		for n := 0; n < maxStartRetries && s.mayBeBackfilling(err); n++ {
+			ctx, cancel := context.WithTimeout(s.client.ctx, s.client.cfg.OpenTimeout)
+			err = s.openLink(ctx)
+			cancel()
+		}
 	}
 	if err != nil {
 		s.refuse(err)
 	}
+}
+
+// maxStartRetries is how many further OpenTimeouts a link may wait for its subscription to reach its start position.
+const maxStartRetries = 10
+
+// mayBeBackfilling reports whether opening may have timed out only because the shard is still indexing a long history.
+func (s *subscription) mayBeBackfilling(err error) bool {
+	s.mu.Lock()
+	detached := s.detached
+	s.mu.Unlock()
+	return s.options.start != "" && s.options.start != "latest" && errors.As(err, new(timeoutError)) && !detached &&
+		s.client.ctx.Err() == nil && s.client.lease.currentMode() != partitioned
 }
 
 func (s *subscription) openLink(ctx context.Context) error {

@@ -157,7 +157,7 @@ func startProperties(requested string, r *pb.OpenResponse) map[amqp.Symbol]any {
 	switch {
 	case requested == "":
 		return nil
-	case r.Created:
+	case r.Created, r.Gen == 1 && r.Start == requested: // the request that created it may have timed out
 		return map[amqp.Symbol]any{PropertyStart: requested}
 	}
 	return map[amqp.Symbol]any{PropertyStartIgnored: "the subscription exists, having started at " + cmp.Or(r.Start, "latest") +
