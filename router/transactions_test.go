@@ -226,9 +226,11 @@ func TestTransactionCommitsAsOne(t *testing.T) {
 	direct := f.subscriber("topic", 10)
 	_, messages := f.consume(3)
 	tx, fixed, relay := f.declare(), f.sender("q1"), f.sender("")
-	presettled, err := f.client.AttachSender(background(t), amqp.Attach{Target: &amqp.Target{Address: "q1"}, SndSettleMode: amqp.SenderSettled})
+	presettled, err := f.client.AttachSender(background(t),
+		amqp.Attach{Target: &amqp.Target{Address: "q1"}, SndSettleMode: amqp.SenderSettled})
 	f.ok(err)
-	f.ok(errors.Join(f.send(tx, fixed, "", "a"), f.send(tx, presettled, "", "b"), f.send(tx, relay, "q2", "c"), f.send(tx, relay, "topic", "d")))
+	f.ok(errors.Join(f.send(tx, fixed, "", "a"), f.send(tx, presettled, "", "b"),
+		f.send(tx, relay, "q2", "c"), f.send(tx, relay, "topic", "d")))
 	tx.Accept(messages[0])
 	tx.Settle(messages[1], amqp.Rejected{})
 	tx.Settle(messages[2], amqp.Released{})

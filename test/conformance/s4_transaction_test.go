@@ -265,8 +265,8 @@ func TestS4_3_RollbackErrorForQpidJMS(t *testing.T) {
 	c.wantRejected(c.send(dischargeMessage(id, no)), amqp.ErrCondPreconditionFailed)
 }
 
-// 4.4.4.2, with the frames of Qpid JMS for receive and rollback: it settles with the outcome, drains the link, rolls back,
-// releases what it has prefetched, and grants credit again.
+// 4.4.4.2, with the frames of Qpid JMS for receive and rollback: it settles with the outcome, drains the link, rolls
+// back, releases what it has prefetched, and grants credit again.
 func TestS4_4_4_2_SettledAndRolledBack(t *testing.T) {
 	forEachConsumer(t, func(t *testing.T, kind amqp.Symbol) {
 		s := newSession(t)
@@ -358,8 +358,8 @@ func TestS4_4_2_TwoTransactions(t *testing.T) {
 	c.wantDetach(amqp.ErrCondTransactionRollback)
 }
 
-// An outcome for a delivery that is already settled cannot take effect, so the rest of its transaction must not. A client sends
-// one when its outcome crosses with an ack timeout or with the end of the link.
+// An outcome for a delivery that is already settled cannot take effect, so the rest of its transaction must not. A
+// client sends one when its outcome crosses with an ack timeout or with the end of the link.
 func TestS4_4_2_OutcomeWithoutDelivery(t *testing.T) {
 	if foreign() {
 		t.Skip("the specification leaves this open")

@@ -1,5 +1,5 @@
-// Package txnclient is a small AMQP client for tests that need transactions, which go-amqp lacks. Like Qpid JMS, it settles a
-// message when it puts the outcome into a transaction.
+// Package txnclient is a small AMQP client for tests that need transactions, which go-amqp lacks. Like Qpid JMS, it
+// settles a message when it puts the outcome into a transaction.
 //
 //	c, err := txnclient.Dial(ctx, "127.0.0.1:5672", nil)
 //	in, err := c.Receiver(ctx, txnclient.Queue("a"), 10)
@@ -145,7 +145,8 @@ func (c *Client) AttachSender(ctx context.Context, a amqp.Attach) (s *Sender, er
 	return s, err
 }
 
-// Transfer sends a payload with a state, which may be nil, and returns the server's state. That is nil on a link that presettles.
+// Transfer sends a payload with a state, which may be nil, and returns the server's state. That is nil on a link that
+// presettles.
 func (s *Sender) Transfer(ctx context.Context, payload []byte, state amqp.DeliveryState) (amqp.DeliveryState, error) {
 	outcome := make(chan amqp.DeliveryState, 1)
 	for {
@@ -254,7 +255,8 @@ func (t *Transaction) Send(ctx context.Context, s *Sender, m *amqp.Message) erro
 // Accept accepts a message within the transaction.
 func (t *Transaction) Accept(m *Message) { t.Settle(m, amqp.Accepted{}) }
 
-// Settle gives a message an outcome within the transaction. If the message is no longer the client's, Commit rolls back.
+// Settle gives a message an outcome within the transaction. If the message is no longer the client's, Commit rolls
+// back.
 func (t *Transaction) Settle(m *Message, outcome amqp.DeliveryState) {
 	t.lost = !m.Settle(amqp.TransactionalState{TxnID: t.ID, Outcome: outcome}) || t.lost
 }

@@ -13,15 +13,15 @@ import (
 // MaxPostingBytes bounds the messages of one transaction.
 const MaxPostingBytes = 8 << 20
 
-// postingShare divides the memory budget into the part that the messages of all transactions may use. Clients decide how
-// long those stay, so they must not be able to raise the memory pressure.
+// postingShare divides the memory budget into the part that the messages of all transactions may use. Clients decide
+// how long those stay, so they must not be able to raise the memory pressure.
 const postingShare = 4
 
 // Posting holds the messages of one transaction (4.4.1) until it ends.
 //
-// A message gets the checks of any other publish when it arrives. Its publisher then gets the presumptive outcome and the
-// credit back. The store admits the messages only at the commit, because a subscription that is created in between must
-// get them (G2).
+// A message gets the checks of any other publish when it arrives. Its publisher then gets the presumptive outcome and
+// the credit back. The store admits the messages only at the commit, because a subscription that is created in between
+// must get them (G2).
 //
 // A Posting belongs to the connection's reader goroutine until that passes it to the one that commits it.
 type Posting struct {

@@ -10,13 +10,13 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 )
 
-// maxRedeliveryFailures is how often a topic subscriber may fail one message. A non-durable subscriber has no max-deliveries,
-// and a message that it always rolls back would block it.
+// maxRedeliveryFailures is how often a topic subscriber may fail one message. A non-durable subscriber has no
+// max-deliveries, and a message that it always rolls back would block it.
 const maxRedeliveryFailures = 10
 
 // redelivery sends a topic subscriber the messages again that it gives back. Only subscribers on connections that use
-// transactions have one: a rollback must not lose messages, and Qpid JMS releases its whole prefetch with it. The send queue's
-// lock guards it.
+// transactions have one: a rollback must not lose messages, and Qpid JMS releases its whole prefetch with it. The send
+// queue's lock guards it.
 //
 // It holds its own copy of each unsettled message, within the byte limit of the subscriber's window.
 type redelivery struct {
@@ -37,7 +37,8 @@ type retainedCopy struct {
 // retainedOverhead is the memory of a retained copy in addition to its payload.
 const retainedOverhead = bufferedOverhead + int64(unsafe.Sizeof(retainedCopy{}))
 
-// EnableRedelivery has the queue of a client send topic messages again that the client releases or modifies from now on.
+// EnableRedelivery has the queue of a client send topic messages again that the client releases or modifies from now
+// on.
 func (q *SendQueue) EnableRedelivery() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -89,7 +90,8 @@ func (r *redelivery) settled(d *Delivery, state amqp.DeliveryState) (waits bool)
 	return false
 }
 
-// givenBack reports whether an outcome asks for the message to be delivered again, and whether its delivery-count must rise.
+// givenBack reports whether an outcome asks for the message to be delivered again, and whether its delivery-count must
+// rise.
 func givenBack(state amqp.DeliveryState) (returned, failed bool) {
 	switch s := state.(type) {
 	case amqp.Released:

@@ -41,7 +41,8 @@ func (k *Coordinator) startCommitLocked(t *transaction, ref endpoint.DeliveryRef
 	}()
 }
 
-// commit admits the messages of t, and commits its stored part. A transaction without one does not involve the store (G9).
+// commit admits the messages of t, and commits its stored part. A transaction without one does not involve the store
+// (G9).
 func (k *Coordinator) commit(t *transaction, outcomes []store.TransactionOutcome, deadline time.Time) store.Result {
 	publishes, err := t.posting.Admit(deadline, k.ended)
 	switch {

@@ -139,8 +139,8 @@ func (k *Coordinator) refuseLocked(ref endpoint.DeliveryRef, err *amqp.Error) {
 	}
 }
 
-// endLocked ends the link, which then takes no more requests. A client applies err to all its outstanding requests, so it
-// must not report a rollback while another transaction may still commit.
+// endLocked ends the link, which then takes no more requests. A client applies err to all its outstanding requests, so
+// it must not report a rollback while another transaction may still commit.
 func (k *Coordinator) endLocked(err *amqp.Error) {
 	if k.committing > 0 {
 		err = errOutcomeUnknown(err.Description)
@@ -160,7 +160,8 @@ func (k *Coordinator) endedLocked() bool {
 	}
 }
 
-// Detached rolls back the open transactions that the link has declared (4.1). It runs on the connection's reader goroutine.
+// Detached rolls back the open transactions that the link has declared (4.1). It runs on the connection's reader
+// goroutine.
 func (k *Coordinator) Detached(how endpoint.Detached) {
 	c := k.conn
 	c.mu.Lock()

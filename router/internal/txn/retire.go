@@ -13,8 +13,8 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// Delivery says where a message that a client has received came from: a send queue, or a subscription in the store. It has
-// neither if the store has already ended the link.
+// Delivery says where a message that a client has received came from: a send queue, or a subscription in the store. It
+// has neither if the store has already ended the link.
 type Delivery struct {
 	Link         *endpoint.Sender
 	Queue        *forward.SendQueue
@@ -23,8 +23,8 @@ type Delivery struct {
 	Browsed      bool         // no outcome removes the message from Subscription
 }
 
-// retirement is the outcome of a delivery within a transaction (4.4.2). While it exists, the delivery's queue or subscription
-// learns nothing about the delivery. Conn.mu guards it.
+// retirement is the outcome of a delivery within a transaction (4.4.2). While it exists, the delivery's queue or
+// subscription learns nothing about the delivery. Conn.mu guards it.
 type retirement struct {
 	Delivery
 	txn     *transaction
@@ -54,8 +54,8 @@ type source struct {
 	detached   bool
 }
 
-// removesStored reports whether the outcome is part of the store's transaction. One that returns the message need not be
-// atomic, because a failure returns the message too.
+// removesStored reports whether the outcome is part of the store's transaction. One that returns the message need not
+// be atomic, because a failure returns the message too.
 func (r *retirement) removesStored() bool {
 	return r.Subscription != nil && !r.Browsed && removes(r.outcome)
 }
@@ -74,7 +74,8 @@ func (c *Conn) Concerns(o *endpoint.Outcome) bool {
 	return transactional || c.InUse()
 }
 
-// Outcome handles a client's disposition of d. It returns false if no transaction is involved, and the caller must handle o.
+// Outcome handles a client's disposition of d. It returns false if no transaction is involved, and the caller must
+// handle o.
 func (c *Conn) Outcome(d Delivery, o *endpoint.Outcome) (handled bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -188,8 +189,8 @@ func (c *Conn) undoLocked(list []*retirement, f failures) {
 	}
 }
 
-// undo rolls back the outcome (4.4.4.2). A settled delivery gets the default outcome, as a failed attempt if failed is set.
-// An unsettled one stays with the client, which undo reports.
+// undo rolls back the outcome (4.4.4.2). A settled delivery gets the default outcome, as a failed attempt if failed is
+// set. An unsettled one stays with the client, which undo reports.
 func (r *retirement) undo(failed bool) (acquired bool) {
 	outcome := r.fallback
 	switch byDefault := r.defaultOutcome(); {
@@ -220,7 +221,8 @@ func (r *retirement) settle(outcome amqp.DeliveryState) {
 	r.settled = r.settled || r.Link.Settle(r.ref, outcome, nil)
 }
 
-// report passes an outcome to where the delivery came from. For the store, nil is the default outcome and counts no failure.
+// report passes an outcome to where the delivery came from. For the store, nil is the default outcome and counts no
+// failure.
 func (r *retirement) report(outcome amqp.DeliveryState) {
 	switch {
 	case r.Queue != nil:
@@ -238,8 +240,8 @@ func (c *Conn) forgetLocked(r *retirement) {
 	if r.settled {
 		delete(s.byCookie, r.cookie)
 	} else {
-		// The delivery has ended, but the reader has yet to handle that, and must not report a second outcome. If the whole link
-		// has ended, the function is not called, and SourceDetached follows.
+		// The delivery has ended, but the reader has yet to handle that, and must not report a second outcome. If the
+		// whole link has ended, the function is not called, and SourceDetached follows.
 		r.Link.Post(func() {
 			c.mu.Lock()
 			defer c.mu.Unlock()
@@ -254,8 +256,8 @@ func (c *Conn) forgetLocked(r *retirement) {
 	}
 }
 
-// Overdue takes the stored deliveries of l that have exceeded the ack-timeout, and returns those that have no outcome in a
-// transaction. The transactions of the others time out. It may be called on any goroutine.
+// Overdue takes the stored deliveries of l that have exceeded the ack-timeout, and returns those that have no outcome
+// in a transaction. The transactions of the others time out. It may be called on any goroutine.
 func (c *Conn) Overdue(l *endpoint.Sender, handles []store.Handle) []store.Handle {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -280,8 +282,9 @@ func errLinkEnded(l *endpoint.Sender) *amqp.Error {
 	return amqp.Errorf(amqp.ErrCondDetachForced, "link %.64q, on which it received messages, has ended", l.Name())
 }
 
-// SourceDetached must be called when a link on which the client receives has ended. If the client has only detached the link,
-// its outcomes stay in their transactions. Otherwise the open ones fail, and the link's messages are returned at once.
+// SourceDetached must be called when a link on which the client receives has ended. If the client has only detached the
+// link, its outcomes stay in their transactions. Otherwise the open ones fail, and the link's messages are returned at
+// once.
 func (c *Conn) SourceDetached(l *endpoint.Sender, how endpoint.Detached) {
 	if !c.InUse() {
 		return
@@ -310,9 +313,9 @@ func (c *Conn) SourceDetached(l *endpoint.Sender, how endpoint.Detached) {
 	}
 }
 
-// AfterTransactions returns a stand-in for the subscription of the detached link l, which the store goes on regarding as
-// attached until no transaction has outcomes for it. The client gets the response to its detach at once, because it may wait
-// for that before it commits.
+// AfterTransactions returns a stand-in for the subscription of the detached link l, which the store goes on regarding
+// as attached until no transaction has outcomes for it. The client gets the response to its detach at once, because it
+// may wait for that before it commits.
 func (c *Conn) AfterTransactions(l *endpoint.Sender, sub store.Subscription) store.Subscription {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -1,5 +1,6 @@
-// Package txn is the transactional resource of AMQP 1.0 part 4: it serves coordinator links, and holds the work of local
-// transactions until they are discharged. Section numbers refer to the specification. DESIGN.md explains the decisions.
+// Package txn is the transactional resource of AMQP 1.0 part 4: it serves coordinator links, and holds the work of
+// local transactions until they are discharged. Section numbers refer to the specification. DESIGN.md explains the
+// decisions.
 package txn
 
 import (
@@ -32,8 +33,8 @@ type Manager struct {
 	metrics *metrics
 }
 
-// NewManager returns a manager whose transactions are rolled back if they are not discharged within timeout of their first
-// work. Call SetStore before any connection uses it.
+// NewManager returns a manager whose transactions are rolled back if they are not discharged within timeout of their
+// first work. Call SetStore before any connection uses it.
 func NewManager(fwd *forward.Forwarder, timeout time.Duration, r prometheus.Registerer) *Manager {
 	return &Manager{fwd: fwd, timeout: timeout, metrics: newMetrics(r)}
 }
@@ -41,8 +42,8 @@ func NewManager(fwd *forward.Forwarder, timeout time.Duration, r prometheus.Regi
 // SetStore sets the store that commits the stored part of transactions.
 func (m *Manager) SetStore(s store.Store) { m.store = s }
 
-// Conn holds the transactions of one connection, on any of whose links their ids are valid. The zero value has none. Unless
-// stated otherwise, its methods must be called on the connection's reader goroutine.
+// Conn holds the transactions of one connection, on any of whose links their ids are valid. The zero value has none.
+// Unless stated otherwise, its methods must be called on the connection's reader goroutine.
 type Conn struct {
 	manager *Manager // nil until a coordinator is attached
 	prefix  [8]byte  // begins every id, so that the ids of other connections are unknown here
@@ -55,8 +56,8 @@ type Conn struct {
 	sources    map[*endpoint.Sender]*source
 }
 
-// transaction is a declared transaction. Conn.mu guards its retirements. The other fields belong to the reader goroutine,
-// and after the discharge to the goroutine that commits.
+// transaction is a declared transaction. Conn.mu guards its retirements. The other fields belong to the reader
+// goroutine, and after the discharge to the goroutine that commits.
 type transaction struct {
 	id          []byte
 	coordinator *Coordinator     // that declared it
@@ -125,8 +126,8 @@ func (c *Conn) addWork(t *transaction) {
 	}
 }
 
-// expire rolls back the work of t, unless it is discharged first. t stays open, so that its commit can report err. It may be
-// called on any goroutine.
+// expire rolls back the work of t, unless it is discharged first. t stays open, so that its commit can report err. It
+// may be called on any goroutine.
 func (c *Conn) expire(t *transaction, err *amqp.Error) {
 	t.coordinator.link.Post(func() {
 		c.mu.Lock()
@@ -176,7 +177,8 @@ func (c *Conn) rollBackLocked(t *transaction, f failures) {
 	t.retirements = nil
 }
 
-// rollbackError returns the error that reports a rollback (4.5.8). Its info has that of the cause, and the cause's condition.
+// rollbackError returns the error that reports a rollback (4.5.8). Its info has that of the cause, and the cause's
+// condition.
 func rollbackError(cause *amqp.Error) *amqp.Error {
 	if cause.Condition == amqp.ErrCondTransactionTimeout || cause.Condition == amqp.ErrCondTransactionRollback {
 		return cause
