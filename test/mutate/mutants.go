@@ -333,6 +333,25 @@ var mutants = []mutant{
 		assertion: `gap 5 suspended:2 seek:3`,
 	},
 	{
+		name: "transaction-commits-after-its-abort", guarantee: "G1",
+		edits: []edit{{"waypoint/internal/shard/transactions.go", ` && id.Number > s.fence`, ``}},
+		pkg:   "./waypoint/internal/leader", test: "TestDeciderKeepsItsAnswer",
+		assertion: `got "ack through \d+", want refusal`,
+	},
+	{
+		name: "prepared-messages-are-not-locked", guarantee: "G5",
+		edits: []edit{{"waypoint/internal/leader/transactions.go", `		s.lock(p.Transaction.Settlements)
+`, ``}},
+		pkg: "./waypoint/internal/leader", test: "TestPreparedMessagesAreLocked",
+		assertion: `were delivered past the lock`,
+	},
+	{
+		name: "participant-aborts-without-asking", guarantee: "G1",
+		edits: []edit{{"waypoint/internal/leader/transactions.go", `Commit: resp.Committed}`, `Commit: false}`}},
+		pkg:   "./waypoint/internal/leader", test: "TestAbandonedPartAsksItsDecider",
+		assertion: `the backlogs are`,
+	},
+	{
 		name: "monitors-can-operate", guarantee: "G13",
 		edits: []edit{{"cmd/posthouse/internal/httpapi/auth.go", `c.permissions.Level >= level`, `c.permissions.Level+1 >= level`}},
 		pkg:   "./test/auth", test: "TestG13EveryAPIOperation",

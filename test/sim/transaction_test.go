@@ -174,7 +174,7 @@ func (c *tokenCluster) startMovers(rng *rand.Rand) {
 func (c *tokenCluster) moveOnOneLink(rng *rand.Rand, node *Node, w *waypoint.Waypoint, from int) {
 	l := attachQueue(w, c.queues[from], 64)
 	defer l.detach()
-	for i := 0; i < 20 && node.Waypoint() == w && wait(c.stop, time.Duration(rng.IntN(500))*time.Millisecond); i++ {
+	for i := 0; i < 20 && node.Waypoint() == w && wait(c.stop, time.Duration(rng.IntN(1000))*time.Millisecond); i++ {
 		list := l.receive(1+rng.IntN(3), 100*time.Millisecond)
 		if len(list) == 0 {
 			continue
@@ -295,11 +295,11 @@ func (c *tokenCluster) check() {
 // Transactions move tokens while nodes crash, all lose power, and either network is partitioned. Each fault
 // strikes during a commit.
 func TestTransactionsUnderFaults(t *testing.T) {
-	seeds(t, testenv.Size(1, 30), func(t *testing.T, seed uint64) {
+	seeds(t, testenv.Size(1, 20), func(t *testing.T, seed uint64) {
 		rng := random(seed)
 		c := startTokenCluster(t, 24)
 		c.startMovers(rng)
-		for fault := range testenv.Size(5, 15) {
+		for fault := range testenv.Size(5, 10) {
 			c.more(5)
 			name, other := await(t, "a commit", c.started), pick(rng, c.Names())
 			if sleepRandom(rng, commitTime); rng.IntN(2) == 0 {

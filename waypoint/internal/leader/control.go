@@ -62,6 +62,10 @@ func (c *control) updateCursors(req *pb.UpdateCursorsRequest, reply replyFunc) {
 
 // dropMessages handles pb.DropMessagesRequest.
 func (c *control) dropMessages(req *pb.DropMessagesRequest, reply replyFunc) {
+	if req.Seq != 0 && c.transactions.settlements.locks.has(req.Sub, req.Seq) {
+		reply(nil, rpc.Errorf("amqp:resource-locked", "message %d is locked by a transaction; repeat when that has ended", req.Seq))
+		return
+	}
 	var missing bool
 	c.operations = append(c.operations, &operation{
 		sub: req.Sub,

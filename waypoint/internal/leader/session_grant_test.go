@@ -7,10 +7,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/auth"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // A restricted router that bypasses meta and guesses a subscription's ID cannot attach to it, or displace its link. Nor
-// can it upload to another address.
+// can it upload to another address, publish there in a transaction, or prepare another router's transaction.
 func TestG13RestrictedRouterCannotAttachByID(t *testing.T) {
 	state, guard := auth.NewState(), auth.NewGuard(auth.Config{Node: "a", Members: []string{"a"}})
 	state.Users["alice"], state.Users["bob"] = &auth.User{Roles: []string{"administrator"}}, &auth.User{Roles: []string{"administrator"}}
@@ -18,7 +19,7 @@ func TestG13RestrictedRouterCannotAttachByID(t *testing.T) {
 	if err := guard.Update(state.Encode(), false); err != nil {
 		t.Fatal(err)
 	}
-	withShard(t, func(c *Config) { c.Guard = guard }, func(t *testing.T, ts *testShard) {
+	withShard(t, func(c *Config) { c.Guard, c.ShardCount = guard, 2 }, func(t *testing.T, ts *testShard) {
 		member, rogue := ts.connect("a", 1), ts.connect("rogue", 1)
 		for i, x := range []struct {
 			owner, address string
@@ -39,5 +40,10 @@ func TestG13RestrictedRouterCannotAttachByID(t *testing.T) {
 		if uploads, _ := ts.machine.UploadUsage(); uploads != 0 || !strings.Contains(got, "refused") {
 			t.Errorf("an upload to an address that is not granted: %d stored, and the router received %q", uploads, got)
 		}
+
+		rogue.commit(part(nil, "not granted"), model.ReasonUnauthorized)
+		forged := part(nil)
+		forged.Id = &pb.TransactionID{Router: "a", Decider: 2, Stream: 1, Number: 1}
+		rogue.commit(forged, model.ReasonTransactionTimeout)
 	})
 }

@@ -241,6 +241,9 @@ func TestPreparedMessagesAreLocked(t *testing.T) {
 				if s := x.stats(1); stalledBy(s) != rpc.StallTransaction || s.Stalls[0].Count != 1 || s.Stalls[0].Detail != "2" {
 					t.Errorf("got stalls %v", s.Stalls)
 				}
+				if err := x.tryRequest(&pb.DropMessagesRequest{Sub: 1, Seq: 1}, nil); err == nil || !strings.Contains(err.Error(), "locked") {
+					t.Errorf("skipping the message: got %v", err)
+				}
 				x.request(&pb.DropMessagesRequest{Sub: 1, Through: 2}, nil)
 				x.sleep(2 * time.Minute)
 				x.wantBacklogs(1, 0)
