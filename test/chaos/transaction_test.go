@@ -18,7 +18,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// tokenMovers moves tokens back and forth between two queues in transactions. A token is its ID and its number of moves.
+// tokenMovers moves tokens back and forth between two queues in transactions. A token is its ID and its number of
+// moves.
 type tokenMovers struct {
 	queues    [2]string
 	committed atomic.Int64
@@ -93,8 +94,8 @@ func parseToken(m *amqp.Message) (id, hops int) {
 	return id, hops
 }
 
-// Clients at all nodes move tokens between two queues in different shards, while nodes are killed, paused and partitioned. In
-// the end each token exists once, and has made every move that was confirmed, once.
+// Clients at all nodes move tokens between two queues in different shards, while nodes are killed, paused and
+// partitioned. In the end each token exists once, and has made every move that was confirmed, once.
 func TestTransactionsMoveMessagesUnderFaults(t *testing.T) {
 	testenv.SoakOnly(t)
 	const tokens = 40
@@ -166,8 +167,8 @@ func TestTransactionsMoveMessagesUnderFaults(t *testing.T) {
 	stop()
 	movers.Wait()
 
-	// A commit may have outlived its client. None can be prepared once the consumers are gone, and the backlogs are final
-	// when no shard has an unfinished one.
+	// A commit may have outlived its client. None can be prepared once the consumers are gone, and the backlogs are
+	// final when no shard has an unfinished one.
 	var backlogs [2]admin.Subscription
 	unused := func() bool {
 		for i, queue := range m.queues {

@@ -132,8 +132,8 @@ func (l *queueLink) receive(n int, timeout time.Duration) (list []store.Delivery
 
 func (l *queueLink) detach() { l.sub.Detach(store.DetachInfo{Event: store.ConnectionClose}, nil) }
 
-// move returns the transaction that moves deliveries from one of c.queues to the other, and its number. The padding decides
-// which shard is the decider.
+// move returns the transaction that moves deliveries from one of c.queues to the other, and its number. The padding
+// decides which shard is the decider.
 func (c *tokenCluster) move(l *queueLink, from int, list []store.Delivery, padding, journalPadding int) (tx store.Transaction, n int64) {
 	n = c.last.Add(1)
 	for _, d := range list {
@@ -141,7 +141,8 @@ func (c *tokenCluster) move(l *queueLink, from int, list []store.Delivery, paddi
 		k.hop, k.txn = k.hop+1, n
 		tx.Outcomes = append(tx.Outcomes, store.TransactionOutcome{Subscription: l.sub, Handle: d.Handle, State: amqp.Accepted{}})
 		tx.Publishes = append(tx.Publishes,
-			store.Publish{Address: c.queues[1-from], Payload: k.encode(padding)}, store.Publish{Address: c.journal, Payload: k.encode(journalPadding)})
+			store.Publish{Address: c.queues[1-from], Payload: k.encode(padding)},
+			store.Publish{Address: c.journal, Payload: k.encode(journalPadding)})
 	}
 	return tx, n
 }
@@ -254,8 +255,8 @@ func (c *tokenCluster) drain(address string) (tokens []token) {
 	return tokens
 }
 
-// check waits until the shards have forgotten all transactions. Each token must then be in exactly one queue, the journal must
-// have each of its hops once, and the results must be true. All nodes must be up.
+// check waits until the shards have forgotten all transactions. Each token must then be in exactly one queue, the
+// journal must have each of its hops once, and the results must be true. All nodes must be up.
 func (c *tokenCluster) check() {
 	c.T.Helper()
 	c.Stop()

@@ -101,7 +101,8 @@ func (t *transaction) addOutcomes() *amqp.Error {
 		sub := o.Subscription.(*subscription)
 		x := sub.transactionOutcome(o.Handle)
 		if x == nil {
-			return refusalError(o.Handle.Shard, &pb.Refusal{Condition: "amqp:transaction:rollback", Reason: uint32(model.ReasonDeliveryLost)})
+			lost := &pb.Refusal{Condition: string(amqp.ErrCondTransactionRollback), Reason: uint32(model.ReasonDeliveryLost)}
+			return refusalError(o.Handle.Shard, lost)
 		}
 		if rejected, ok := o.State.(amqp.Rejected); ok {
 			x.Rejected = true
@@ -123,7 +124,8 @@ func (t *transaction) addOutcomes() *amqp.Error {
 	return nil
 }
 
-// transactionOutcome returns an outcome that accepts a delivery, or nil if the link no longer has that delivery unsettled.
+// transactionOutcome returns an outcome that accepts a delivery, or nil if the link no longer has that delivery
+// unsettled.
 func (s *subscription) transactionOutcome(h store.Handle) *pb.TransactionOutcome {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -212,7 +214,8 @@ func (p *transactionPart) send(id *pb.TransactionID, participants []uint32, rece
 		err = fmt.Errorf("its %d bytes for shard %d exceed the maximum of %d", len(payload), p.shard.id, rpc.MaxTransactionPartBytes)
 	}
 	if err != nil {
-		receipt(store.Result{Kind: store.Rejected, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "cannot send the transaction: %v", err)})
+		refusal := amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "cannot send the transaction: %v", err)
+		receipt(store.Result{Kind: store.Rejected, Err: refusal})
 		return
 	}
 	p.shard.enqueue(&store.Publish{Payload: payload, Receipt: receipt}, false)

@@ -8,7 +8,8 @@ import (
 )
 
 // lockTable holds, by subscription and seq, the messages that a transaction may settle: those of the prepared parts and
-// of the parts in the batch. A locked message is not dispatched, dropped or moved, and no other transaction can settle it.
+// of the parts in the batch. A locked message is not dispatched, dropped or moved, and no other transaction can settle
+// it.
 //
 // A lock is independent of the message's delivery, which stays with its link and returns from it as usual. A cursor
 // stops at a locked message that it would send, because an abort must not reorder the backlog (G3).
@@ -45,8 +46,8 @@ func (s *settlements) ready(from *session, outcomes []*pb.TransactionOutcome) bo
 
 // check converts outcomes into settlements. It returns a refusal unless each delivery belongs to its link, unsettled.
 //
-// That includes a message that a limit has dropped. The shard cannot tell it from one that another consumer has settled,
-// and the subscriber is told that it was dropped, so it must not count as processed too.
+// That includes a message that a limit has dropped. The shard cannot tell it from one that another consumer has
+// settled, and the subscriber is told that it was dropped, so it must not count as processed too.
 func (s *settlements) check(b *batch, from *session, outcomes []*pb.TransactionOutcome) ([]*shard.Settlement, *pb.Refusal) {
 	list := make([]*shard.Settlement, 0, len(outcomes))
 	for _, o := range outcomes {
@@ -71,7 +72,8 @@ func (s *settlements) check(b *batch, from *session, outcomes []*pb.TransactionO
 // settlement returns the operation for an outcome. A rejected message is always flagged, and deadLetters then moves or
 // drops it by the policy of that time.
 func (s *settlements) settlement(o *pb.TransactionOutcome, dl *delivery) *shard.Settlement {
-	x := &shard.Settlement{Sub: o.Sub, Seq: o.Seq, Messages: dl.after.Messages, Bytes: dl.after.Bytes, Size: dl.after.Bytes - dl.before.Bytes}
+	x := &shard.Settlement{Sub: o.Sub, Seq: o.Seq, Messages: dl.after.Messages, Bytes: dl.after.Bytes}
+	x.Size = dl.asRange().Totals().Bytes
 	if !o.Rejected {
 		x.GapVersion = max(dl.gapVersion, o.GapVersion)
 		return x

@@ -183,7 +183,8 @@ func (p *projections) added() (list []*pb.ShardReservation) {
 	return list
 }
 
-// restore rolls the topics back and returns the last seq. Unless quotas is set, the messages stay counted toward limits.
+// restore rolls the topics back and returns the last seq. Unless quotas is set, the messages stay counted toward
+// limits.
 func (p *projections) restore(quotas bool) (lastSeq uint64) {
 	for t, saved := range p.saved {
 		t.topicAppend, t.keys = saved.topicAppend, saved.keys

@@ -13,8 +13,9 @@ import (
 )
 
 const (
-	// A leader asks the decider about a part that it has held for prepareTimeout, which outlasts a failover of the decider.
-	// If the part's router has no session, it asks after orphanTimeout. A diagnosis reports a part from that age on.
+	// A leader asks the decider about a part that it has held for prepareTimeout, which outlasts a failover of the
+	// decider. If the part's router has no session, it asks after orphanTimeout. A diagnosis reports a part from that
+	// age on.
 	prepareTimeout = 10 * time.Second
 	orphanTimeout  = time.Second
 
@@ -25,9 +26,9 @@ const (
 	preparedOverhead = 256
 )
 
-// transactions finishes the transactions that involve several shards; DESIGN.md describes the protocol. As a participant
-// it holds the locks and reservations of the prepared parts until it learns their decisions. As the decider it answers
-// the participants, and makes them commit.
+// transactions finishes the transactions that involve several shards; DESIGN.md describes the protocol. As a
+// participant it holds the locks and reservations of the prepared parts until it learns their decisions. As the decider
+// it answers the participants, and makes them commit.
 //
 // Every response follows a command, even one that changes nothing, because a deposed leader must not report that it
 // has no part or no decision.

@@ -43,7 +43,8 @@ func (f *fakeShards) start(committed bool) {
 	f.up, f.committed = true, committed
 }
 
-// withTransactions runs test with subscription 1 on "in" and 2 on "out". Router a holds the first two of in's three messages.
+// withTransactions runs test with subscription 1 on "in" and 2 on "out". Router a holds the first two of in's three
+// messages.
 func withTransactions(t *testing.T, in, out model.Limits, test func(t *testing.T, x *txnTest)) {
 	x := &txnTest{shards: new(fakeShards), mover: new(fakeMover)}
 	withShard(t, func(c *Config) { c.Shards, c.ShardCount, c.Mover = x.shards, 3, x.mover }, func(t *testing.T, ts *testShard) {
@@ -241,7 +242,8 @@ func TestPreparedMessagesAreLocked(t *testing.T) {
 				if s := x.stats(1); stalledBy(s) != rpc.StallTransaction || s.Stalls[0].Count != 1 || s.Stalls[0].Detail != "2" {
 					t.Errorf("got stalls %v", s.Stalls)
 				}
-				if err := x.tryRequest(&pb.DropMessagesRequest{Sub: 1, Seq: 1}, nil); err == nil || !strings.Contains(err.Error(), "locked") {
+				err := x.tryRequest(&pb.DropMessagesRequest{Sub: 1, Seq: 1}, nil)
+				if err == nil || !strings.Contains(err.Error(), "locked") {
 					t.Errorf("skipping the message: got %v", err)
 				}
 				x.request(&pb.DropMessagesRequest{Sub: 1, Through: 2}, nil)

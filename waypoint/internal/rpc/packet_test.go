@@ -31,6 +31,7 @@ func framedSamples() []Message {
 			{StreamSeq: 3, Address: "a", Payload: []byte("p"), Upload: 4, TailSize: 5, Client: 1 << 63},
 			{StreamSeq: 4, Address: "a", Payload: []byte("p"), ToQueue: true, Key: key, Client: 1 << 63},
 			{StreamSeq: 5, Address: "a", Payload: []byte("p"), NoLease: true},
+			{StreamSeq: 6, Payload: []byte("p"), Transaction: true},
 		}},
 		&PublishAck{Through: 9, Exceptions: []PublishException{{7, refusal}, {8, nil}, {9, new(pb.Refusal)}}},
 		&UploadPart{Upload: 1, Offset: 2, Address: "a", Payload: []byte("p")},
@@ -54,7 +55,7 @@ func samples() []Message {
 		&pb.Attach{Sub: 1, Gen: 2, Name: "n", Unacked: []*pb.UnackedDelivery{{Seq: 4, Attempts: 5}}, Parked: []uint64{7, 1 << 40}},
 		&pb.LeaseUpdate{Id: 1, Full: true, Add: []string{"a"}, Policy: []byte{1}, Slots: []uint32{1, 2}},
 	)
-	for field := range protowire.Number(100) {
+	for field := range protowire.Number(128) {
 		if m := newFramed(field); m != nil {
 			messages = append(messages, m)
 		} else if t := newMessage[field]; t != nil {
@@ -123,7 +124,7 @@ func TestRoundTrip(t *testing.T) {
 			}
 		}
 	}
-	for field := range protowire.Number(100) {
+	for field := range protowire.Number(128) {
 		if m := newFramed(field); m != nil && !sampled[field] {
 			t.Errorf("no sample of %s", Name(m))
 		}

@@ -161,7 +161,8 @@ func (h *history) preparedID() *pb.TransactionID {
 	return h.transactionID(h.anyStream())
 }
 
-// settlements picks pending messages. Unlike a leader, the generator locks nothing, so they may be settled before the commit.
+// settlements picks pending messages. Unlike a leader, the generator locks nothing, so they may be settled before the
+// commit.
 func (h *history) settlements() (list []*Settlement) {
 	for _, sub := range slices.Sorted(maps.Keys(h.model.cursors)) {
 		k := h.model.cursors[sub]
