@@ -228,7 +228,7 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 			AtMost: loss.AtMost, Unreported: loss.AtMost - min(loss.AtMost, i.AckedLoss.GetAtMost()), PendingNodes: loss.Unknown,
 		}
 	}
-	if i.Router == "" && !i.Queue && i.State == meta.Active.String() {
+	if i.Router == "" && !i.Queue && i.Stats.GetLinks() == 0 && i.State == meta.Active.String() {
 		s.DetachedSince = optionalTime(i.DetachedAt)
 	}
 	x := i.Stats

@@ -120,7 +120,7 @@ func (sub *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 // nothingToReportLocked reports whether an ending subscription without a link can end without contacting an interior
 // router.
 func (sub *subscription) nothingToReportLocked() bool {
-	if sub.ending.Closed && !sub.ending.Abnormal && sub.resumable {
+	if sub.ending.Closed && !sub.ending.Abnormal && (sub.resumable || sub.request.Shared && !sub.request.Volatile) {
 		return false // closing may delete the subscription
 	}
 	for _, d := range sub.open {
