@@ -173,6 +173,20 @@ func TestSharedByLinkProperty(t *testing.T) {
 	wantGone(s, name)
 }
 
+func TestSharedWildcard(t *testing.T) {
+	t.Parallel()
+	s := begin(t)
+	nodes, prefix := s.Cluster.Nodes, s.Name("events")
+	a, b := dialRaw(t, nodes[0], "a"), dialRaw(t, nodes[1], "b")
+	a.sharedByProperty(s.Name("workers"), prefix+".#", 1, nil)
+	b.sharedByProperty(s.Name("workers"), prefix+".#", 1, nil)
+	s.Publish("vm", nodes[2], prefix+".vm", actor.Load{Count: 1}).Wait()
+	s.Publish("disk", nodes[2], prefix+".disk", actor.Load{Count: 1}).Wait()
+	if x, y := within(t, a.messages, "message"), within(t, b.messages, "message"); x.Properties.MessageID == y.Properties.MessageID {
+		t.Errorf("both consumers got %v", x.Properties.MessageID)
+	}
+}
+
 // A lookup neither removes nor steals an exclusive subscription that has a link.
 func TestUnsubscribeIsRefusedWhileInUse(t *testing.T) {
 	t.Parallel()
