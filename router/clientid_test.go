@@ -1,7 +1,9 @@
 package router
 
 import (
+	"context"
 	"net"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -154,6 +156,52 @@ func TestClientIDAcrossPartition(t *testing.T) {
 	c.set(routers[0], routers[1], false)
 	wantDisplaced(old)
 	wantServed(w)
+}
+
+// freezingConn sends nothing, not even a close, once frozen is set.
+type freezingConn struct {
+	net.Conn
+	frozen *atomic.Bool
+}
+
+func (c freezingConn) Write(b []byte) (int, error) {
+	if c.frozen.Load() {
+		return len(b), nil
+	}
+	return c.Conn.Write(b)
+}
+
+func (c freezingConn) Close() error {
+	if c.frozen.Load() {
+		return c.SetDeadline(time.Unix(1, 0))
+	}
+	return c.Conn.Close()
+}
+
+// The claims of a silent router end with its idle timeout, before the wait for its close does.
+func TestClientIDOfSilentRouterIsFreed(t *testing.T) {
+	mostlyWaits(t)
+	var frozen atomic.Bool
+	done := t.Context()
+	routers := start(t, plain, func(c *Config) {
+		c.DialNode = func(ctx context.Context, p Peer) (net.Conn, error) {
+			nc, err := new(net.Dialer).DialContext(ctx, "tcp", p.Address)
+			if err != nil {
+				return nil, err
+			}
+			context.AfterFunc(done, func() { nc.Close() })
+			return freezingConn{nc, &frozen}, nil
+		}
+	})
+	connectJMS(t, routers[1], "", "app")
+	awaitClaim(t, routers[0], "b", auth.Anonymous, "app")
+	frozen.Store(true)
+	id := peering.NewClientID(auth.Anonymous, "app")
+	eventually(t, "the claim has ended", func() bool { return !routers[0].peers.Testing().HasClientID("b", id) })
+	if !peerOf(routers[0], "b").Heard {
+		t.Error("the claim lasted until the connection was closed")
+	}
+	connectJMS(t, routers[0], "", "app")
 }
 
 func TestG13ClientIDsBelongToTheirUser(t *testing.T) {

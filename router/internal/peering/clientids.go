@@ -120,6 +120,15 @@ func (c *ClientIDs) probe(id ClientID) {
 	}
 }
 
+// dropClientIDs forgets the peer's claims if they came from in, whose control link is lost.
+func (p *peer) dropClientIDs(in *inbound) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.source == in {
+		clear(p.clientIDs)
+	}
+}
+
 // announceLocked queues a claim or a release, unless the peer may not know of its user.
 func (p *peer) announceLocked(id ClientID, time int64) {
 	if p.peers.local.Guard.Grant(p.cfg.Name).AllowsUser(id.user()) {

@@ -114,9 +114,14 @@ func (in *inbound) SenderState(r *endpoint.Receiver, ref endpoint.DeliveryRef, s
 	}
 }
 
-// Detached handles the detach of the control link, which ends a handover: everything before it has been processed.
+// Detached handles the detach of the control link, which ends a handover unless the link was lost: everything before it has
+// been processed.
 func (in *inbound) Detached(l endpoint.Link, d endpoint.Detached) {
-	if l.Data() == wire.LinkControl && !d.Lost {
+	switch {
+	case l.Data() != wire.LinkControl:
+	case d.Lost:
+		in.from.dropClientIDs(in) // after an idle timeout, Closed comes only when the wait for the router's close has ended too
+	default:
 		in.from.removeInbound(in)
 	}
 }
