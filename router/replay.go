@@ -21,8 +21,9 @@ const filterStreamOffset amqp.Symbol = "rabbitmq:stream-offset-spec"
 
 // withStart returns a receiver's attach as the store needs it if the link has a start position, and otherwise a itself.
 //
-// Only a subscription can replay messages. So a non-durable receiver gets one with a random name, which ends with the link.
-// Its limits default to the policy's caps, because the defaults are meant for a backlog and would cut a history short.
+// Only a subscription can replay messages. So a non-durable receiver gets one with a random name, which ends with the
+// link. Its limits default to the policy's caps, because the defaults are meant for a backlog and would cut a history
+// short.
 func (h *clientConn) withStart(a *amqp.Attach) *amqp.Attach {
 	if a.Source == nil || h.edge != nil { // an edge has done this for its client
 		return a
@@ -64,7 +65,8 @@ func streamOffsetFilter(s *amqp.Source) (amqp.Filter, bool) {
 	return s.Filter[i], true
 }
 
-// startOfStreamOffset converts the value of RabbitMQ's filter to one of propStart. The store refuses what is left as it is.
+// startOfStreamOffset converts the value of RabbitMQ's filter to one of propStart. The store refuses what is left as it
+// is.
 func startOfStreamOffset(value any) any {
 	text, _ := wire.PropertyText(value)
 	units := map[string]string{"D": "d", "h": "h", "m": "m", "s": "s"}

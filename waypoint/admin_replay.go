@@ -60,8 +60,8 @@ func (a *Admin) Retentions(ctx context.Context) (_ []admin.Retention, err error)
 	for i, s := range all {
 		limits, stats := rpc.Limits(s.Limits), s.Stats
 		list[i] = admin.Retention{
-			Pattern: s.Address, Shard: s.Shard, RetainAge: model.Millis.FormatLimit(model.Bound(limits.MaxAgeMS)), RetainBytes: limits.MaxBytes,
-			Messages: stats.GetMessages(), Bytes: stats.GetBytes(), Error: s.StatsError,
+			Pattern: s.Address, Shard: s.Shard, RetainAge: model.Millis.FormatLimit(model.Bound(limits.MaxAgeMS)),
+			RetainBytes: limits.MaxBytes, Messages: stats.GetMessages(), Bytes: stats.GetBytes(), Error: s.StatsError,
 		}
 		if r := &list[i]; r.Messages > 0 {
 			r.OldestAge, r.FirstSeq, r.LastSeq = (time.Duration(stats.OldestMs) * time.Millisecond).String(), stats.Floor+1, stats.Head

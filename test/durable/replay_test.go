@@ -58,7 +58,8 @@ func commandFails(t *testing.T, n *proc.Node, want string, args ...string) {
 	}
 }
 
-// Messages that were published without any subscriber can be replayed in every way. The soak adds an edge and a leader kill.
+// Messages that were published without any subscriber can be replayed in every way. The soak adds an edge and a leader
+// kill.
 func TestReplay(t *testing.T) {
 	var s *actor.Scenario
 	if testenv.Soak() {
@@ -88,7 +89,13 @@ func TestReplay(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	seq := c.expect(history, values...)[2].Annotations["x-opt-posthouse-sequence"]
+	read := c.expect(history, values...)
+	seq, stored := read[2].Annotations["x-opt-posthouse-sequence"], read[0].Annotations["x-opt-posthouse-time"]
+	byTime, err := c.receiver(address, &goamqp.ReceiverOptions{Properties: map[string]any{amqpclient.PropStart: stored}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	c.expect(byTime, "one")
 	stream, err := c.receiver(address, &goamqp.ReceiverOptions{Filters: []goamqp.LinkFilter{
 		goamqp.NewLinkFilter("rabbitmq:stream-offset-spec", 0, seq),
 	}})
@@ -98,7 +105,8 @@ func TestReplay(t *testing.T) {
 	c.expect(stream, "three")
 	command(t, node, "three\n", "sub", address, "--since", fmt.Sprint(seq), "--count", "1")
 	commandFails(t, node, "older than what is retained; the earliest is", "sub", address, "--since", "1h")
-	commandFails(t, node, "max-messages is 2", "subscription", "create", s.Name("small"), address, "--start", "earliest", "--max-messages", "2")
+	commandFails(t, node, "max-messages is 2", "subscription", "create", s.Name("small"), address,
+		"--start", "earliest", "--max-messages", "2")
 	commandFails(t, node, "no policy retains", "subscription", "create", s.Name("plain"), s.Name("plain"), "--start", "earliest")
 
 	// A seek under a consumer that waits for the settlement of its outcomes, and has one delivery unsettled.

@@ -10,8 +10,9 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// RetentionOwner owns the hidden subscriptions that retain messages for replay. There is one for each rule with retain-age
-// or retain-bytes, named by the rule's pattern. It has no consumer, so its backlog is the history. No user name begins with $.
+// RetentionOwner owns the hidden subscriptions that retain messages for replay. There is one for each rule with
+// retain-age or retain-bytes, named by the rule's pattern. It has no consumer, so its backlog is the history. No user
+// name begins with $.
 const RetentionOwner = "$retention"
 
 // DefaultRetainBytes bounds the history of a rule that sets only retain-age.
@@ -70,8 +71,8 @@ func (p *Policy) checkRetention() error {
 	return nil
 }
 
-// Start is the position at which a subscription starts, or to which it seeks. At most one field is set. The zero value is
-// "latest": after the last stored message.
+// Start is the position at which a subscription starts, or to which it seeks. At most one field is set. The zero value
+// is "latest": after the last stored message.
 type Start struct {
 	Earliest bool          // the oldest retained message
 	Seq      uint64        // the first message with at least this sequence number

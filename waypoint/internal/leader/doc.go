@@ -16,6 +16,7 @@
 //	transactions.go transactions: prepared parts and decisions; dispatch_locks.go has their outcomes and locks
 //	ingest*.go      ingest: publish streams, admission, uploads and deduplication
 //	control.go      control: requests from meta and operators that change subscriptions
+//	seek*.go        seeker: moving cursors for replay; backfill: extending topics with retained messages
 //	inspect*.go     inspector: statistics, peek, diagnosis, dry runs and forecasts
 //
 // All reads of payloads go through payload.go.

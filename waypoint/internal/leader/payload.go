@@ -4,9 +4,12 @@ import (
 	"cmp"
 	"errors"
 	"io"
+	"slices"
 	"sync"
 	"time"
 
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -291,4 +294,21 @@ func readPrepared(m *shard.Machine, p shard.PreparedPart) ([]rpc.PublishItem, er
 		return nil, err
 	}
 	return rpc.DecodePublishes(payload)
+}
+
+// selectMessages returns the messages, which are newest first, that match a selector. As on ingest, a malformed message
+// matches, and so does any message if the selector cannot be parsed.
+func selectMessages(m *shard.Machine, expression string, messages []shard.Message) ([]shard.Message, error) {
+	parsed, err := selector.Parse(expression)
+	if err != nil {
+		return messages, nil
+	}
+	slices.Reverse(messages)
+	messages, err = m.ReadPayloads(messages)
+	slices.Reverse(messages)
+	return slices.DeleteFunc(messages, func(msg shard.Message) bool {
+		var head amqp.Sections
+		_, err := head.ScanHead(msg.Payload)
+		return err == nil && !parsed.Match(&head)
+	}), err
 }

@@ -11,9 +11,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// seeker moves cursors to another position (pb.SeekRequest). A request is decided afresh on the applied state until it can
-// be carried out in one command, which has no publishes, so the new backlog is known exactly. Before that it may wait for
-// the backfill of its topic, or for its pending dead letters and transactions.
+// seeker moves cursors to another position (pb.SeekRequest). A request is decided afresh on the applied state until it
+// can be carried out in one command, which has no publishes, so the new backlog is known exactly. Before that it may
+// wait for the backfill of its topic, or for its pending dead letters and transactions.
 type seeker struct {
 	*env
 	dispatcher *dispatcher
@@ -73,7 +73,8 @@ func (s *seeker) collect(b *batch) {
 	}
 }
 
-// decide responds to a request, adds it to the batch, or makes it wait. If it returns an error it has done none of that.
+// decide responds to a request, adds it to the batch, or makes it wait. If it returns an error it has done none of
+// that.
 func (s *seeker) decide(b *batch, job *seekJob) error {
 	cur, ok := s.machine.Cursor(job.Sub)
 	switch {

@@ -3,15 +3,14 @@ package leader
 import (
 	"slices"
 
-	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// backfill extends topics backward with the records of their histories (see shard/history.go). It handles one small chunk at
-// a time in the whole shard, and reads it off the loop, so it adds little to any command and to the latency of live messages.
+// backfill extends topics backward with the records of their histories (see shard/history.go). It handles one small
+// chunk at a time in the whole shard, and reads it off the loop, so it adds little to any command and to the latency of
+// live messages.
 type backfill struct {
 	*env
 	queue    []backfillRequest // the first one is in progress
@@ -25,7 +24,8 @@ type backfillRequest struct {
 	done                 func(error)
 }
 
-// maxBackfillMessages bounds the source records of one chunk. With a selector, readChunkBytes also bounds their payloads.
+// maxBackfillMessages bounds the source records of one chunk. With a selector, readChunkBytes also bounds their
+// payloads.
 const maxBackfillMessages = 512
 
 // extend calls done when one more chunk has been applied or has turned out to be stale.
@@ -82,8 +82,8 @@ func (f *backfill) failAll(err error) {
 	}
 }
 
-// readBackfill reads the source's newest messages before the start of a topic, and returns those that belong to its view. If
-// the source is trimmed meanwhile, the result lacks messages, but is then ignored as stale.
+// readBackfill reads the source's newest messages before the start of a topic, and returns those that belong to its
+// view. If the source is trimmed meanwhile, the result lacks messages, but is then ignored as stale.
 func readBackfill(m *shard.Machine, topic *shard.Topic, req backfillRequest) (*shard.Prepend, error) {
 	chunk := &shard.Prepend{Topic: topic.ID, Source: req.source, After: req.after, Through: topic.Trimmed.Seq}
 	messages, err := m.MessagesBefore(req.source, chunk.After, chunk.Through, maxBackfillMessages)
@@ -116,21 +116,4 @@ func readBackfill(m *shard.Machine, topic *shard.Topic, req backfillRequest) (*s
 			"choose a later position", chunk.Through)
 	}
 	return chunk, nil
-}
-
-// selectMessages returns the messages, which are newest first, that match a selector. As on ingest, a malformed message
-// matches, and so does any message if the selector cannot be parsed.
-func selectMessages(m *shard.Machine, expression string, messages []shard.Message) ([]shard.Message, error) {
-	parsed, err := selector.Parse(expression)
-	if err != nil {
-		return messages, nil
-	}
-	slices.Reverse(messages)
-	messages, err = m.ReadPayloads(messages)
-	slices.Reverse(messages)
-	return slices.DeleteFunc(messages, func(msg shard.Message) bool {
-		var head amqp.Sections
-		_, err := head.ScanHead(msg.Payload)
-		return err == nil && !parsed.Match(&head)
-	}), err
 }

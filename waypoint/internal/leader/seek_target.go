@@ -15,7 +15,8 @@ import (
 )
 
 // seekTarget finds and checks the position for one seek, while no command is in flight. A cursor can go anywhere in its
-// history or its backlog. What only other subscriptions keep stored is out of its reach, because it may vanish at any time.
+// history or its backlog. What only other subscriptions keep stored is out of its reach, because it may vanish at any
+// time.
 type seekTarget struct {
 	*env
 	cursor   *shard.Cursor
@@ -50,7 +51,7 @@ func (t *seekTarget) resolve(start model.Start) (after uint64, err error) {
 	case start.Earliest:
 		return t.earliest(), nil
 	case start.Seq > last+1:
-		return 0, rpc.Errorf(condPrecondition, "sequence %d does not exist yet; the next one is %d, which is also latest", start.Seq, last+1)
+		return 0, rpc.Errorf(condPrecondition, "sequence %d does not exist yet; the next one is %d (latest)", start.Seq, last+1)
 	case start.Seq != 0 && start.Seq <= t.earliest():
 		return 0, t.errTooOld(fmt.Sprint("sequence ", start.Seq), fmt.Sprint("sequence ", t.earliest()+1))
 	case start.Seq != 0:
@@ -109,7 +110,8 @@ func (t *seekTarget) errTooOld(target, earliest string) error {
 	return rpc.Errorf(condPrecondition, "%s is older than what is retained; the earliest is %s: %s", target, earliest, t.remedy())
 }
 
-// isNoLocal reports whether the cursor excludes a client. It has no history, because stored messages do not name theirs.
+// isNoLocal reports whether the cursor excludes a client. It has no history, because stored messages do not name
+// theirs.
 func (t *seekTarget) isNoLocal() bool {
 	client, _ := selector.CutExcluded(t.cursor.Selector)
 	return client != 0
@@ -125,8 +127,8 @@ func (t *seekTarget) remedy() string {
 	return fmt.Sprintf("no policy retains the messages of %q; set retain-age or retain-bytes in a rule that covers it", t.cursor.Address)
 }
 
-// plan returns the position after a seq that the topic has reached, and the effect of moving there. It refuses a backlog that
-// the subscription's limits would cut at once.
+// plan returns the position after a seq that the topic has reached, and the effect of moving there. It refuses a
+// backlog that the subscription's limits would cut at once.
 func (t *seekTarget) plan(start model.Start, after uint64) (to shard.Position, response *pb.SeekResponse, err error) {
 	cur := t.cursor
 	to, err = t.machine.PositionAt(t.topic.ID, after)

@@ -52,7 +52,8 @@ func (ts *testShard) seekFails(sub uint64, to, want string) {
 	}
 }
 
-// A seek replays acknowledged messages and those in flight, and outcomes from before it count for nothing, under any leader.
+// A seek replays acknowledged messages and those in flight, and outcomes from before it count for nothing, under any
+// leader.
 func TestG04SeekWithDeliveriesInFlight(t *testing.T) {
 	for _, failover := range []bool{false, true} {
 		withShard(t, nil, func(t *testing.T, ts *testShard) {
@@ -147,7 +148,8 @@ func TestSeekBackfillsAView(t *testing.T) {
 	})
 }
 
-// A history drops old messages silently. A seek never passes over them silently, and respects the subscription's limits.
+// A history drops old messages silently. A seek never passes over them silently, and respects the subscription's
+// limits.
 func TestSeekIsNeverClamped(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		history := ts.retain("news.#", model.Limits{MaxAgeMS: 60_000})

@@ -11,9 +11,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// retainer keeps one hidden subscription for each rule of the policy that retains messages. Those subscriptions have the
-// ordinary lifecycle, so a history has the same guarantees as a backlog. What retainer does follows from the state, so a new
-// leader continues where the last one stopped.
+// retainer keeps one hidden subscription for each rule of the policy that retains messages. Those subscriptions have
+// the ordinary lifecycle, so a history has the same guarantees as a backlog. What retainer does follows from the state,
+// so a new leader continues where the last one stopped.
 type retainer struct {
 	*env
 	lifecycle *lifecycle
@@ -111,7 +111,8 @@ func retentionLimits(policy *model.Policy, s *Subscription) model.Limits {
 // retentions returns the subscriptions that hold histories, in any state. It scans all subscriptions.
 func (m *Machine) retentions() []*Subscription { return m.subsWhere((*Subscription).retains) }
 
-// checkStart validates the start position of a new subscription, and returns its canonical form, which is empty for "latest".
+// checkStart validates the start position of a new subscription, and returns its canonical form, which is empty for
+// "latest".
 func checkStart(text string) (string, error) {
 	if text == "" || text == "latest" {
 		return "", nil
@@ -123,8 +124,8 @@ func checkStart(text string) (string, error) {
 	return start.String(), nil
 }
 
-// seekToStart moves the cursor of a new subscription to its start position, and then calls done. If the shard refuses, it
-// removes the subscription. The request names the cursor's first generation, so a late copy of it has no effect.
+// seekToStart moves the cursor of a new subscription to its start position, and then calls done. If the shard refuses,
+// it removes the subscription. The request names the cursor's first generation, so a late copy of it has no effect.
 func (lc *lifecycle) seekToStart(t *task, s *Subscription, done func()) {
 	if s.Start == "" {
 		done()

@@ -10,12 +10,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// Messages are retained for replay by a cursor of model.RetentionOwner. It has no consumer and no gap, so its limits decide
-// how long a message stays, and its backlog is the history of every view whose address its pattern covers.
+// Messages are retained for replay by a cursor of model.RetentionOwner. It has no consumer and no gap, so its limits
+// decide how long a message stays, and its backlog is the history of every view whose address its pattern covers.
 //
 // A cursor can only move within its own topic. The leader therefore trims no topic beyond the start of its history, and
-// a topic that is younger than its history gets the missing records by Prepend, newest first. They point to the payloads that
-// the history keeps alive. A new topic's totals start at the size of its histories, which leaves room below them.
+// a topic that is younger than its history gets the missing records by Prepend, newest first. They point to the
+// payloads that the history keeps alive. A new topic's totals start at the size of its histories, which leaves room
+// below them.
 
 // History describes the retained messages of a view. The source topic has all of them after Floor, and possibly others.
 type History struct {
@@ -79,8 +80,8 @@ func (c *cursor) recordTruncation(cause model.Cause, time int64) {
 	c.dirty |= dirtyCursor
 }
 
-// MessagesBefore reads up to n messages of a topic, without their payloads, newest first. Their seqs are above after and
-// at most through.
+// MessagesBefore reads up to n messages of a topic, without their payloads, newest first. Their seqs are above after
+// and at most through.
 func (m *Machine) MessagesBefore(topic, after, through uint64, n int) (list []Message, err error) {
 	it, err := m.config.State.Iter(appendKeyAfter(nil, keyMessage, topic, after), appendKeyAfter(nil, keyMessage, topic, through))
 	if err != nil {
@@ -100,8 +101,8 @@ func (m *Message) Prepended() *pb.ShardPrepend_Message {
 		Pointer: m.pointer.Append(nil), Delay: m.Delay}
 }
 
-// prepend extends a topic backward. It is stale if the topic does not start at x.Through, or if the source no longer has
-// every message after x.After: their payloads may be gone.
+// prepend extends a topic backward. It is stale if the topic does not start at x.Through, or if the source no longer
+// has every message after x.After: their payloads may be gone.
 func (ac *applyContext) prepend(item int, x *Prepend) {
 	t, source := ac.m.topicsByID[x.Topic], ac.m.topicsByID[x.Source]
 	if t == nil || source == nil || t.trimmed.Seq != x.Through || x.After >= x.Through || source.contiguousAfter() > x.After {

@@ -6,11 +6,13 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// A seek starts a new generation of a cursor. Its backlog is then every message after the target, whatever their earlier
-// outcomes, and its counters restart. The unsettled messages before the target are the generation's first drops.
+// A seek starts a new generation of a cursor. Its backlog is then every message after the target, whatever their
+// earlier outcomes, and its counters restart. The unsettled messages before the target are the generation's first
+// drops.
 //
-// A delivery is identified by its seq and its number of earlier attempts. A seek adds an attempt to every message that may
-// have been delivered. So every leader ignores an outcome from before the seek, and no router takes the message for a duplicate.
+// A delivery is identified by its seq and its number of earlier attempts. A seek adds an attempt to every message that
+// may have been delivered. So every leader ignores an outcome from before the seek, and no router takes the message for
+// a duplicate.
 
 // Seek moves a cursor to a position after which its topic stores every message.
 type Seek struct {
@@ -31,8 +33,8 @@ type seeks struct {
 	rewinds interruptions // the attempts that they have added
 }
 
-// PositionAt returns the position of a topic just after seq, which must not precede the trimmed position. If a hole follows
-// seq, it returns a later position with no stored message in between. No command may be in flight.
+// PositionAt returns the position of a topic just after seq, which must not precede the trimmed position. If a hole
+// follows seq, it returns a later position with no stored message in between. No command may be in flight.
 func (m *Machine) PositionAt(topic, seq uint64) (Position, error) {
 	t, ok := m.Topic(topic)
 	if !ok {
