@@ -88,11 +88,11 @@ func (r *rogue) as(t *testing.T, user string) client {
 // lookupConsumer is the consumer of a lookup, which gets no other calls.
 type lookupConsumer struct {
 	store.Consumer
-	answered chan struct{}
+	answered chan *amqp.Error
 }
 
-func (c lookupConsumer) Attached(store.SubscriptionInfo) { close(c.answered) }
-func (c lookupConsumer) Refused(*amqp.Error)             { close(c.answered) }
+func (c lookupConsumer) Attached(store.SubscriptionInfo) { c.answered <- nil }
+func (c lookupConsumer) Refused(err *amqp.Error)         { c.answered <- err }
 
 // noRouters implements waypoint.NodeView.
 type noRouters struct{}
@@ -139,14 +139,21 @@ func testCompromised(t *testing.T, edge bool) {
 	t.Log("unsubscribe")
 	plain := &goamqp.ReceiverOptions{Name: unique("link"), SourceDurability: goamqp.DurabilityUnsettledState,
 		SourceExpiryPolicy: goamqp.ExpiryPolicyNever}
-	must(connect(t, member, "alice").receiver(private, plain))(t)
+	owner := connect(t, member, "alice")
+	must(owner.receiver(private, plain))(t)
 	wantUnauthorized(t, "replace a subscription on another address", errorOf(alice.receiver(granted, plain)))
 	if !edge { // an interior router can skip its own check of a lookup
 		removed := make(chan *amqp.Error, 1)
 		lookup := store.SubscribeRequest{Owner: "alice", ContainerID: "client", LinkName: plain.Name, Lookup: true}
-		consumer := lookupConsumer{answered: make(chan struct{})}
-		sub := r.waypoint.Store().Subscribe(lookup, consumer)
-		<-consumer.answered
+		owner.Close() // a subscription that is in use cannot be looked up
+		var sub store.Subscription
+		var refusal *amqp.Error
+		proc.Eventually(t, actor.Timeout, func() bool {
+			consumer := lookupConsumer{answered: make(chan *amqp.Error, 1)}
+			sub = r.waypoint.Store().Subscribe(lookup, consumer)
+			refusal = <-consumer.answered
+			return refusal == nil
+		}, func() string { return "the lookup is refused: " + refusal.Error() })
 		sub.Detach(store.DetachInfo{Closed: true}, func(err *amqp.Error) { removed <- err })
 		if err := <-removed; err == nil || err.Condition != amqp.ErrCondUnauthorizedAccess {
 			t.Errorf("remove a subscription on another address: got %v, want amqp:unauthorized-access", err)

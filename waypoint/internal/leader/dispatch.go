@@ -56,7 +56,7 @@ func newDispatcher(e *env, notifier *statusNotifier) *dispatcher {
 		env: e, notifier: notifier, cursors: map[uint64]*cursor{}, paused: map[*cursor]struct{}{}, retry: map[*cursor]struct{}{},
 		locks: lockTable{},
 	}
-	d.reads = &readAhead{env: e, wake: d.wake, retryLater: d.retryLater, buffered: map[*cursor]struct{}{}}
+	d.reads = &readAhead{env: e, wake: d.wake, retryLater: d.retryLater, pacer: &replayPacer{env: e}, buffered: map[*cursor]struct{}{}}
 	d.delays = &delayScheduler{env: e, dispatcher: d, needClock: map[*cursor]struct{}{}}
 	d.timers = wakeTimers{clock: e.cfg.Raft, wake: d.wake, waiting: map[*cursor]struct{}{}}
 	return d
@@ -102,7 +102,7 @@ func (d *dispatcher) load(c *cursor, cur *shard.Cursor) {
 	if n, through := d.machine.OutOfOrder(c.sub); n > 0 {
 		c.maySettle = through
 	}
-	c.markReserve, c.wantedMark = minMarkReserve, 0
+	c.markReserve, c.wantedMark, c.replayEnd = minMarkReserve, 0, cur.ReplayEnd
 	c.deliveries.filter(func(dl *delivery) bool {
 		dl.wasParked = false
 		return dl.stage == stageMoving
@@ -192,6 +192,9 @@ func (d *dispatcher) raiseWindow(s *session, window uint64) {
 // topicGrew wakes the cursors that waited for a new message in t.
 func (d *dispatcher) topicGrew(t *topic) {
 	d.notifier.markDirty(t)
+	if len(t.dispatch.waiters) > 0 {
+		d.reads.pacer.sawLive()
+	}
 	for _, c := range t.dispatch.waiters {
 		c.atHead = false
 		d.wake(c)

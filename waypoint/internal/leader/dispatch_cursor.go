@@ -24,6 +24,7 @@ type cursor struct {
 	holder        shard.Holder // the router that has that generation
 	end           uint64       // the last seq of the backlog while the subscription is suspended; otherwise noEnd
 	highWaterMark uint64       // messages up to this seq may be dispatched
+	replayEnd     uint64       // the last seq that was stored before the latest seek
 	gapVersion    uint64       // of the gap that the subscriber has not acknowledged; 0 if none
 
 	link  *link          // the link of an exclusive subscription; may be nil

@@ -28,6 +28,7 @@ const (
 type readAhead struct {
 	*env
 	wake, retryLater func(*cursor)
+	pacer            *replayPacer
 
 	used           int64 // buffered bytes, plus readChunkBytes for each running read
 	buffered       map[*cursor]struct{}
@@ -301,7 +302,11 @@ func (r *readAhead) readNew(c *cursor) {
 	if r.hasWaiters() {
 		n = int(min(max(1, c.capacity()), maxQuantumMessages)) // the cursor might have to yield any more than that
 	}
-	r.reader.do(func(m *shard.Machine) {
+	paced := from <= c.replayEnd && r.pacer.active()
+	if paced {
+		n = min(n, pacedReadMessages)
+	}
+	r.pacer.read(paced, func(m *shard.Machine) {
 		messages, atEnd, err := readPending(m, sub, from, n)
 		scanned := from - 1
 		switch {

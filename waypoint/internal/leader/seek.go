@@ -196,7 +196,7 @@ func (d *dispatcher) sought(cur *shard.Cursor) {
 	c := d.cursors[cur.Sub]
 	c.removeDropped([]shard.Range{{Through: math.MaxUint64}}, func(_, _ uint64) {})
 	c.maybeSeen, c.maybeSeenAt = max(c.maybeSeen, c.maxSent), max(c.maybeSeenAt, d.machine.Time())
-	c.next, c.maySettle, c.end = cur.Floor.Seq, cur.Floor.Seq, noEnd
+	c.next, c.maySettle, c.end, c.replayEnd = cur.Floor.Seq, cur.Floor.Seq, noEnd, cur.ReplayEnd
 	c.gapVersion, c.gapSent, c.oversized, c.backoff = cur.Gap.Version, 0, nil, backoff{}
 	if c.group != nil {
 		c.group.version++

@@ -13,6 +13,7 @@ import (
 // live messages.
 type backfill struct {
 	*env
+	pacer    *replayPacer
 	queue    []backfillRequest // the first one is in progress
 	chunk    *shard.Prepend    // read, and waiting for a batch
 	proposed bool
@@ -43,8 +44,12 @@ func (f *backfill) read() {
 		f.epoch.Post(func() { f.finish(nil) })
 		return
 	}
-	f.reader.do(func(m *shard.Machine) {
-		chunk, err := readBackfill(m, &topic, req)
+	paced, n := f.pacer.active(), maxBackfillMessages
+	if paced {
+		n = pacedBackfillMessages
+	}
+	f.pacer.read(paced, func(m *shard.Machine) {
+		chunk, err := readBackfill(m, &topic, req, n)
 		f.epoch.Post(func() {
 			if f.chunk = chunk; err != nil {
 				f.finish(err)
@@ -82,15 +87,15 @@ func (f *backfill) failAll(err error) {
 	}
 }
 
-// readBackfill reads the source's newest messages before the start of a topic, and returns those that belong to its
+// readBackfill reads the source's n newest messages before the start of a topic, and returns those that belong to its
 // view. If the source is trimmed meanwhile, the result lacks messages, but is then ignored as stale.
-func readBackfill(m *shard.Machine, topic *shard.Topic, req backfillRequest) (*shard.Prepend, error) {
+func readBackfill(m *shard.Machine, topic *shard.Topic, req backfillRequest, n int) (*shard.Prepend, error) {
 	chunk := &shard.Prepend{Topic: topic.ID, Source: req.source, After: req.after, Through: topic.Trimmed.Seq}
-	messages, err := m.MessagesBefore(req.source, chunk.After, chunk.Through, maxBackfillMessages)
+	messages, err := m.MessagesBefore(req.source, chunk.After, chunk.Through, n)
 	if err != nil {
 		return nil, err
 	}
-	if len(messages) == maxBackfillMessages {
+	if len(messages) == n {
 		chunk.After = messages[len(messages)-1].Seq - 1
 	}
 	messages = slices.DeleteFunc(messages, func(msg shard.Message) bool {

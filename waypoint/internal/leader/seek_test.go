@@ -225,3 +225,28 @@ func TestG11NoLocalCannotReplay(t *testing.T) {
 		ts.seek(sub, "latest", 0, 0, 2)
 	})
 }
+
+// A replay is paced while another subscriber gets live messages, also under a new leader, and at no other time.
+func TestReplayYieldsToLiveMessages(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		const n = 10 * pacedReadMessages
+		ts.retain("old", model.Limits{})
+		old, live := ts.subscribe("old", model.Limits{}), ts.subscribe("live", model.Limits{})
+		ts.connect("r1", 1).publishN("old", 2*n, 1)
+		ts.seek(old, "earliest", 2*n, 0, 0)
+		ts.restart()
+		replayer, listener := ts.connect("r2", 1), ts.connect("r3", 1)
+		listener.attach(live, 1, 10)
+		listener.publishN("live", 1, 1)
+		replayer.attach(old, 1, n)
+		got := len(replayer.deliveries())
+		if got > pacedReadMessages {
+			t.Fatalf("%d messages were replayed at once beside a live subscriber", got)
+		}
+		ts.sleep(liveFor)
+		replayer.send(&pb.Credit{Sub: old, Gen: 1, Limit: 2 * n})
+		if got += len(replayer.deliveries()); got != 2*n {
+			t.Errorf("got %d messages after the live traffic ended, want %d", got, 2*n)
+		}
+	})
+}

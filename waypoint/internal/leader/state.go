@@ -70,7 +70,8 @@ func newLeaderState(e *env) *leaderState {
 		env: e, links: s.links, retention: s.retention, transactions: s.transactions,
 		onDeleted: s.cursorDeleted, onLimitsChanged: s.limitsChanged,
 	}
-	s.seeker = &seeker{env: e, dispatcher: s.dispatcher, links: s.links, backfill: &backfill{env: e}, onSought: s.cursorSought}
+	s.seeker = &seeker{env: e, dispatcher: s.dispatcher, links: s.links, onSought: s.cursorSought}
+	s.seeker.backfill = &backfill{env: e, pacer: s.reads.pacer}
 	s.inspector = &inspector{
 		env: e, dispatcher: s.dispatcher, holders: s.holders, deadLetters: s.deadLetters, backpressure: s.backpressure,
 		retention: s.retention, transactions: s.transactions, ingest: s.ingest,

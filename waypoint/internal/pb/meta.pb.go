@@ -425,7 +425,7 @@ type MetaOp_Detach struct {
 }
 
 type MetaOp_SetInUse struct {
-	SetInUse *MetaSetInUse `protobuf:"bytes,130,opt,name=set_in_use,json=setInUse,proto3,oneof"`
+	SetInUse *MetaSetInUse `protobuf:"bytes,24,opt,name=set_in_use,json=setInUse,proto3,oneof"`
 }
 
 type MetaOp_SetLimits struct {
@@ -994,9 +994,9 @@ type MetaCreate struct {
 	// replaces is the subscription that has the same name now, and is removed when the new one becomes active.
 	Replaces uint64 `protobuf:"varint,9,opt,name=replaces,proto3" json:"replaces,omitempty"`
 	// If the subscription to replace is shared, the operation fails unless replaces_gen is its current generation.
-	ReplacesGen uint64 `protobuf:"varint,130,opt,name=replaces_gen,json=replacesGen,proto3" json:"replaces_gen,omitempty"`
+	ReplacesGen uint64 `protobuf:"varint,10,opt,name=replaces_gen,json=replacesGen,proto3" json:"replaces_gen,omitempty"`
 	// start is the model.Start at which a new subscription begins. It is empty for "latest".
-	Start         string `protobuf:"bytes,120,opt,name=start,proto3" json:"start,omitempty"`
+	Start         string `protobuf:"bytes,11,opt,name=start,proto3" json:"start,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1591,7 +1591,7 @@ type MetaExpire struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	// If the subscription is shared, the operation fails unless gen is its current generation.
-	Gen           uint64 `protobuf:"varint,130,opt,name=gen,proto3" json:"gen,omitempty"`
+	Gen           uint64 `protobuf:"varint,2,opt,name=gen,proto3" json:"gen,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1650,7 +1650,7 @@ type MetaRemove struct {
 	// If undelete_ms is positive, an active subscription other than a queue can be restored for that long.
 	UndeleteMs int64 `protobuf:"varint,4,opt,name=undelete_ms,json=undeleteMs,proto3" json:"undelete_ms,omitempty"`
 	// unused means that the subscription had no link at generation gen, which is then checked even if it is 0.
-	Unused        bool `protobuf:"varint,130,opt,name=unused,proto3" json:"unused,omitempty"`
+	Unused        bool `protobuf:"varint,5,opt,name=unused,proto3" json:"unused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2421,7 +2421,7 @@ type MetaSubscriptionRecord struct {
 	DeletedUntil       int64                  `protobuf:"varint,29,opt,name=deleted_until,json=deletedUntil,proto3" json:"deleted_until,omitempty"`
 	MinVersion         uint32                 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	// start is the model.Start at which a new subscription begins. It is empty for "latest".
-	Start         string `protobuf:"bytes,120,opt,name=start,proto3" json:"start,omitempty"`
+	Start         string `protobuf:"bytes,30,opt,name=start,proto3" json:"start,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2752,7 +2752,7 @@ const file_meta_proto_rawDesc = "" +
 	"\vMetaCommand\x12#\n" +
 	"\x03ops\x18\x01 \x03(\v2\x11.posthouse.MetaOpR\x03ops\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\x8f\v\n" +
+	"minVersion\"\x8e\v\n" +
 	"\x06MetaOp\x12)\n" +
 	"\x04seed\x18\x01 \x01(\v2\x13.posthouse.MetaSeedH\x00R\x04seed\x129\n" +
 	"\n" +
@@ -2769,9 +2769,9 @@ const file_meta_proto_rawDesc = "" +
 	"\bactivate\x18\n" +
 	" \x01(\v2\x17.posthouse.MetaActivateH\x00R\bactivate\x12/\n" +
 	"\x06attach\x18\v \x01(\v2\x15.posthouse.MetaAttachH\x00R\x06attach\x12/\n" +
-	"\x06detach\x18\f \x01(\v2\x15.posthouse.MetaDetachH\x00R\x06detach\x128\n" +
+	"\x06detach\x18\f \x01(\v2\x15.posthouse.MetaDetachH\x00R\x06detach\x127\n" +
 	"\n" +
-	"set_in_use\x18\x82\x01 \x01(\v2\x17.posthouse.MetaSetInUseH\x00R\bsetInUse\x129\n" +
+	"set_in_use\x18\x18 \x01(\v2\x17.posthouse.MetaSetInUseH\x00R\bsetInUse\x129\n" +
 	"\n" +
 	"set_limits\x18\r \x01(\v2\x18.posthouse.MetaSetLimitsH\x00R\tsetLimits\x12B\n" +
 	"\radjust_limits\x18\x0e \x01(\v2\x1b.posthouse.MetaAdjustLimitsH\x00R\fadjustLimits\x12E\n" +
@@ -2813,7 +2813,7 @@ const file_meta_proto_rawDesc = "" +
 	"incomplete\"K\n" +
 	"\vMetaAckLoss\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12,\n" +
-	"\x04loss\x18\x02 \x01(\v2\x18.posthouse.PartitionLossR\x04loss\"\xff\x02\n" +
+	"\x04loss\x18\x02 \x01(\v2\x18.posthouse.PartitionLossR\x04loss\"\xfe\x02\n" +
 	"\n" +
 	"MetaCreate\x12/\n" +
 	"\bidentity\x18\x01 \x01(\v2\x13.posthouse.IdentityR\bidentity\x12\x18\n" +
@@ -2825,9 +2825,10 @@ const file_meta_proto_rawDesc = "" +
 	"\x06limits\x18\a \x01(\fR\x06limits\x12\x1d\n" +
 	"\n" +
 	"created_by\x18\b \x01(\tR\tcreatedBy\x12\x1a\n" +
-	"\breplaces\x18\t \x01(\x04R\breplaces\x12\"\n" +
-	"\freplaces_gen\x18\x82\x01 \x01(\x04R\vreplacesGen\x12\x14\n" +
-	"\x05start\x18x \x01(\tR\x05start\"S\n" +
+	"\breplaces\x18\t \x01(\x04R\breplaces\x12!\n" +
+	"\freplaces_gen\x18\n" +
+	" \x01(\x04R\vreplacesGen\x12\x14\n" +
+	"\x05start\x18\v \x01(\tR\x05start\"S\n" +
 	"\x0fMetaAddInterest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x120\n" +
 	"\x14shard_limits_version\x18\x02 \x01(\x04R\x12shardLimitsVersion\"?\n" +
@@ -2860,19 +2861,19 @@ const file_meta_proto_rawDesc = "" +
 	"\x06limits\x18\x02 \x01(\fR\x06limits\"=\n" +
 	"\x11MetaLimitsApplied\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
-	"\aversion\x18\x02 \x01(\x04R\aversion\"/\n" +
+	"\aversion\x18\x02 \x01(\x04R\aversion\".\n" +
 	"\n" +
 	"MetaExpire\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x11\n" +
-	"\x03gen\x18\x82\x01 \x01(\x04R\x03gen\"\x80\x01\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
+	"\x03gen\x18\x02 \x01(\x04R\x03gen\"\x7f\n" +
 	"\n" +
 	"MetaRemove\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x16\n" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x1f\n" +
 	"\vundelete_ms\x18\x04 \x01(\x03R\n" +
-	"undeleteMs\x12\x17\n" +
-	"\x06unused\x18\x82\x01 \x01(\bR\x06unused\"O\n" +
+	"undeleteMs\x12\x16\n" +
+	"\x06unused\x18\x05 \x01(\bR\x06unused\"O\n" +
 	"\fMetaUndelete\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12/\n" +
 	"\bidentity\x18\x02 \x01(\v2\x13.posthouse.IdentityR\bidentity\">\n" +
@@ -2962,7 +2963,7 @@ const file_meta_proto_rawDesc = "" +
 	"\rdeleted_until\x18\x1d \x01(\x03R\fdeletedUntil\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\x12\x14\n" +
-	"\x05start\x18x \x01(\tR\x05start\"y\n" +
+	"\x05start\x18\x1e \x01(\tR\x05start\"y\n" +
 	"\x0eMetaRouterLoss\x12\x16\n" +
 	"\x06router\x18\x01 \x01(\tR\x06router\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x14\n" +

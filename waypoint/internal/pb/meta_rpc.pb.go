@@ -46,9 +46,9 @@ type OpenRequest struct {
 	// refuses the replacement and names the address, so that the router can check the subscriber's permission there.
 	MayReplace string `protobuf:"bytes,10,opt,name=may_replace,json=mayReplace,proto3" json:"may_replace,omitempty"`
 	// named_by_link means that identity.name comes from the name of a link with the capability "global".
-	NamedByLink bool `protobuf:"varint,130,opt,name=named_by_link,json=namedByLink,proto3" json:"named_by_link,omitempty"`
+	NamedByLink bool `protobuf:"varint,11,opt,name=named_by_link,json=namedByLink,proto3" json:"named_by_link,omitempty"`
 	// start is the model.Start at which a new subscription begins. It is empty for "latest".
-	Start         string `protobuf:"bytes,120,opt,name=start,proto3" json:"start,omitempty"`
+	Start         string `protobuf:"bytes,12,opt,name=start,proto3" json:"start,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -186,7 +186,7 @@ type OpenResponse struct {
 	// acked_loss is the part of loss that the consumer has acknowledged.
 	AckedLoss *PartitionLoss `protobuf:"bytes,11,opt,name=acked_loss,json=ackedLoss,proto3" json:"acked_loss,omitempty"`
 	// start is the model.Start at which the subscription began. It is empty for "latest".
-	Start         string `protobuf:"bytes,120,opt,name=start,proto3" json:"start,omitempty"`
+	Start         string `protobuf:"bytes,12,opt,name=start,proto3" json:"start,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1212,9 +1212,9 @@ type CreateSubscriptionRequest struct {
 	// Limits above the policy's caps are refused.
 	Limits []byte `protobuf:"bytes,6,opt,name=limits,proto3" json:"limits,omitempty"`
 	// shared is as in Identity.
-	Shared bool `protobuf:"varint,130,opt,name=shared,proto3" json:"shared,omitempty"`
+	Shared bool `protobuf:"varint,7,opt,name=shared,proto3" json:"shared,omitempty"`
 	// start is the model.Start at which a new subscription begins. It is empty for "latest".
-	Start         string `protobuf:"bytes,120,opt,name=start,proto3" json:"start,omitempty"`
+	Start         string `protobuf:"bytes,8,opt,name=start,proto3" json:"start,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1321,7 +1321,7 @@ type ListSubscriptionsRequest struct {
 	// deleted selects the subscriptions that can be undeleted, in place of all others.
 	Deleted bool `protobuf:"varint,7,opt,name=deleted,proto3" json:"deleted,omitempty"`
 	// retentions lists the hidden subscriptions that hold histories, instead of the others.
-	Retentions    bool `protobuf:"varint,120,opt,name=retentions,proto3" json:"retentions,omitempty"`
+	Retentions    bool `protobuf:"varint,8,opt,name=retentions,proto3" json:"retentions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1697,8 +1697,8 @@ type SubscriptionInfo struct {
 	// namespace is the part of address that chooses shard.
 	Namespace string `protobuf:"bytes,30,opt,name=namespace,proto3" json:"namespace,omitempty"`
 	// shared and volatile are as in Identity.
-	Shared        bool `protobuf:"varint,130,opt,name=shared,proto3" json:"shared,omitempty"`
-	Volatile      bool `protobuf:"varint,131,opt,name=volatile,proto3" json:"volatile,omitempty"`
+	Shared        bool `protobuf:"varint,31,opt,name=shared,proto3" json:"shared,omitempty"`
+	Volatile      bool `protobuf:"varint,32,opt,name=volatile,proto3" json:"volatile,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2210,7 +2210,7 @@ var File_meta_rpc_proto protoreflect.FileDescriptor
 
 const file_meta_rpc_proto_rawDesc = "" +
 	"\n" +
-	"\x0emeta_rpc.proto\x12\tposthouse\x1a\x0fshard_rpc.proto\x1a\x12subscription.proto\"\x95\x03\n" +
+	"\x0emeta_rpc.proto\x12\tposthouse\x1a\x0fshard_rpc.proto\x1a\x12subscription.proto\"\x94\x03\n" +
 	"\vOpenRequest\x12/\n" +
 	"\bidentity\x18\x01 \x01(\v2\x13.posthouse.IdentityR\bidentity\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x1a\n" +
@@ -2223,9 +2223,9 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\tno_create\x18\t \x01(\bR\bnoCreate\x12\x1f\n" +
 	"\vmay_replace\x18\n" +
 	" \x01(\tR\n" +
-	"mayReplace\x12#\n" +
-	"\rnamed_by_link\x18\x82\x01 \x01(\bR\vnamedByLink\x12\x14\n" +
-	"\x05start\x18x \x01(\tR\x05start\"\xf4\x02\n" +
+	"mayReplace\x12\"\n" +
+	"\rnamed_by_link\x18\v \x01(\bR\vnamedByLink\x12\x14\n" +
+	"\x05start\x18\f \x01(\tR\x05start\"\xf4\x02\n" +
 	"\fOpenResponse\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x12\n" +
@@ -2240,7 +2240,7 @@ const file_meta_rpc_proto_rawDesc = "" +
 	" \x01(\v2\x18.posthouse.PartitionLossR\x04loss\x127\n" +
 	"\n" +
 	"acked_loss\x18\v \x01(\v2\x18.posthouse.PartitionLossR\tackedLoss\x12\x14\n" +
-	"\x05start\x18x \x01(\tR\x05start\"@\n" +
+	"\x05start\x18\f \x01(\tR\x05start\"@\n" +
 	"\rLookupRequest\x12/\n" +
 	"\bidentity\x18\x01 \x01(\v2\x13.posthouse.IdentityR\bidentity\"\x9c\x02\n" +
 	"\x0eLookupResponse\x12\x10\n" +
@@ -2304,16 +2304,16 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
 	"\x05owner\x18\x03 \x01(\tR\x05owner\x12\x1b\n" +
-	"\tany_owner\x18\x04 \x01(\bR\banyOwner\"\xf3\x01\n" +
+	"\tany_owner\x18\x04 \x01(\bR\banyOwner\"\xf2\x01\n" +
 	"\x19CreateSubscriptionRequest\x12\x14\n" +
 	"\x05owner\x18\x01 \x01(\tR\x05owner\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
 	"\aaddress\x18\x03 \x01(\tR\aaddress\x12\x1a\n" +
 	"\bselector\x18\x04 \x01(\tR\bselector\x12/\n" +
 	"\bterminus\x18\x05 \x01(\v2\x13.posthouse.TerminusR\bterminus\x12\x16\n" +
-	"\x06limits\x18\x06 \x01(\fR\x06limits\x12\x17\n" +
-	"\x06shared\x18\x82\x01 \x01(\bR\x06shared\x12\x14\n" +
-	"\x05start\x18x \x01(\tR\x05start\"\xf7\x01\n" +
+	"\x06limits\x18\x06 \x01(\fR\x06limits\x12\x16\n" +
+	"\x06shared\x18\a \x01(\bR\x06shared\x12\x14\n" +
+	"\x05start\x18\b \x01(\tR\x05start\"\xf7\x01\n" +
 	"\x18ListSubscriptionsRequest\x12\x14\n" +
 	"\x05after\x18\x01 \x01(\x04R\x05after\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\rR\x05limit\x12,\n" +
@@ -2323,7 +2323,7 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\tany_owner\x18\x06 \x01(\bR\banyOwner\x12\x18\n" +
 	"\adeleted\x18\a \x01(\bR\adeleted\x12\x1e\n" +
 	"\n" +
-	"retentions\x18x \x01(\bR\n" +
+	"retentions\x18\b \x01(\bR\n" +
 	"retentions\"r\n" +
 	"\x19ListSubscriptionsResponse\x12A\n" +
 	"\rsubscriptions\x18\x01 \x03(\v2\x1b.posthouse.SubscriptionInfoR\rsubscriptions\x12\x12\n" +
@@ -2338,7 +2338,7 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x03now\x18\x02 \x01(\bR\x03now\"O\n" +
 	"\x0fUndeleteRequest\x12,\n" +
 	"\x03ref\x18\x01 \x01(\v2\x1a.posthouse.SubscriptionRefR\x03ref\x12\x0e\n" +
-	"\x02as\x18\x02 \x01(\tR\x02as\"\x93\b\n" +
+	"\x02as\x18\x02 \x01(\tR\x02as\"\x91\b\n" +
 	"\x10SubscriptionInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -2378,9 +2378,9 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x05queue\x18\x1b \x01(\bR\x05queue\x12%\n" +
 	"\x0equeue_disabled\x18\x1c \x01(\bR\rqueueDisabled\x12!\n" +
 	"\fauto_created\x18\x1d \x01(\bR\vautoCreated\x12\x1c\n" +
-	"\tnamespace\x18\x1e \x01(\tR\tnamespace\x12\x17\n" +
-	"\x06shared\x18\x82\x01 \x01(\bR\x06shared\x12\x1b\n" +
-	"\bvolatile\x18\x83\x01 \x01(\bR\bvolatile\"\x12\n" +
+	"\tnamespace\x18\x1e \x01(\tR\tnamespace\x12\x16\n" +
+	"\x06shared\x18\x1f \x01(\bR\x06shared\x12\x1a\n" +
+	"\bvolatile\x18  \x01(\bR\bvolatile\"\x12\n" +
 	"\x10GetPolicyRequest\"W\n" +
 	"\x10SetPolicyRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\fR\x06policy\x12\x12\n" +

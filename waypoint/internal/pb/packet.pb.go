@@ -133,7 +133,7 @@ type Packet struct {
 	LeaseUpdate         []*LeaseUpdate         `protobuf:"bytes,61,rep,name=lease_update,json=leaseUpdate,proto3" json:"lease_update,omitempty"`
 	PartitionLossUpdate []*PartitionLossUpdate `protobuf:"bytes,62,rep,name=partition_loss_update,json=partitionLossUpdate,proto3" json:"partition_loss_update,omitempty"`
 	AuthUpdate          []*AuthUpdate          `protobuf:"bytes,63,rep,name=auth_update,json=authUpdate,proto3" json:"auth_update,omitempty"`
-	TransactionFragment []*TransactionFragment `protobuf:"bytes,100,rep,name=transaction_fragment,json=transactionFragment,proto3" json:"transaction_fragment,omitempty"`
+	TransactionFragment []*TransactionFragment `protobuf:"bytes,64,rep,name=transaction_fragment,json=transactionFragment,proto3" json:"transaction_fragment,omitempty"`
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
@@ -824,7 +824,7 @@ const file_packet_proto_rawDesc = "" +
 	"\x15partition_loss_update\x18> \x03(\v2\x1e.posthouse.PartitionLossUpdateR\x13partitionLossUpdate\x126\n" +
 	"\vauth_update\x18? \x03(\v2\x15.posthouse.AuthUpdateR\n" +
 	"authUpdate\x12Q\n" +
-	"\x14transaction_fragment\x18d \x03(\v2\x1e.posthouse.TransactionFragmentR\x13transactionFragment\"1\n" +
+	"\x14transaction_fragment\x18@ \x03(\v2\x1e.posthouse.TransactionFragmentR\x13transactionFragment\"1\n" +
 	"\aRequest\x12\x12\n" +
 	"\x04type\x18\x01 \x01(\tR\x04type\x12\x12\n" +
 	"\x04body\x18\x02 \x01(\fR\x04body\"\xd1\x01\n" +

@@ -1094,11 +1094,11 @@ type Attach struct {
 	// with an outcome are in unacked, and the outcome follows the Attach.
 	InDoubt []uint64 `protobuf:"varint,8,rep,packed,name=in_doubt,json=inDoubt,proto3" json:"in_doubt,omitempty"`
 	// active means that the link was attached before and was not standing by.
-	Active bool `protobuf:"varint,130,opt,name=active,proto3" json:"active,omitempty"`
+	Active bool `protobuf:"varint,9,opt,name=active,proto3" json:"active,omitempty"`
 	// buckets lists the buckets of message groups that the link has received messages of.
-	Buckets []*BucketClaim `protobuf:"bytes,131,rep,name=buckets,proto3" json:"buckets,omitempty"`
+	Buckets []*BucketClaim `protobuf:"bytes,10,rep,name=buckets,proto3" json:"buckets,omitempty"`
 	// selector restricts the messages that a consumer of a queue gets.
-	Selector      string `protobuf:"bytes,150,opt,name=selector,proto3" json:"selector,omitempty"`
+	Selector      string `protobuf:"bytes,11,opt,name=selector,proto3" json:"selector,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1270,7 +1270,7 @@ type UnackedDelivery struct {
 	Attempts   uint32                 `protobuf:"varint,2,opt,name=attempts,proto3" json:"attempts,omitempty"`
 	GapVersion uint64                 `protobuf:"varint,3,opt,name=gap_version,json=gapVersion,proto3" json:"gap_version,omitempty"`
 	// bucket is as in rpc.Deliver.
-	Bucket        uint32 `protobuf:"varint,130,opt,name=bucket,proto3" json:"bucket,omitempty"`
+	Bucket        uint32 `protobuf:"varint,4,opt,name=bucket,proto3" json:"bucket,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1529,7 +1529,7 @@ type SubscriptionStatus struct {
 	// paused_until is in Unix milliseconds, or rpc.UntilResumed. It is 0 if delivery is not paused.
 	PausedUntil uint64 `protobuf:"varint,8,opt,name=paused_until,json=pausedUntil,proto3" json:"paused_until,omitempty"`
 	// standby means that the link gets no messages because max-active-consumers others do.
-	Standby       bool `protobuf:"varint,130,opt,name=standby,proto3" json:"standby,omitempty"`
+	Standby       bool `protobuf:"varint,9,opt,name=standby,proto3" json:"standby,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2417,7 +2417,7 @@ const file_session_proto_rawDesc = "" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x10\n" +
 	"\x03seq\x18\x03 \x01(\x04R\x03seq\x12\x16\n" +
 	"\x06offset\x18\x04 \x01(\x04R\x06offset\x12\x14\n" +
-	"\x05bytes\x18\x05 \x01(\x04R\x05bytes\"\xc0\x02\n" +
+	"\x05bytes\x18\x05 \x01(\x04R\x05bytes\"\xbd\x02\n" +
 	"\x06Attach\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x12\n" +
@@ -2426,19 +2426,20 @@ const file_session_proto_rawDesc = "" +
 	"\x05drain\x18\x05 \x01(\bR\x05drain\x124\n" +
 	"\aunacked\x18\x06 \x03(\v2\x1a.posthouse.UnackedDeliveryR\aunacked\x12\x16\n" +
 	"\x06parked\x18\a \x03(\x04R\x06parked\x12\x19\n" +
-	"\bin_doubt\x18\b \x03(\x04R\ainDoubt\x12\x17\n" +
-	"\x06active\x18\x82\x01 \x01(\bR\x06active\x121\n" +
-	"\abuckets\x18\x83\x01 \x03(\v2\x16.posthouse.BucketClaimR\abuckets\x12\x1b\n" +
-	"\bselector\x18\x96\x01 \x01(\tR\bselector\"7\n" +
+	"\bin_doubt\x18\b \x03(\x04R\ainDoubt\x12\x16\n" +
+	"\x06active\x18\t \x01(\bR\x06active\x120\n" +
+	"\abuckets\x18\n" +
+	" \x03(\v2\x16.posthouse.BucketClaimR\abuckets\x12\x1a\n" +
+	"\bselector\x18\v \x01(\tR\bselector\"7\n" +
 	"\vBucketClaim\x12\x16\n" +
 	"\x06bucket\x18\x01 \x01(\rR\x06bucket\x12\x10\n" +
-	"\x03seq\x18\x02 \x01(\x04R\x03seq\"y\n" +
+	"\x03seq\x18\x02 \x01(\x04R\x03seq\"x\n" +
 	"\x0fUnackedDelivery\x12\x10\n" +
 	"\x03seq\x18\x01 \x01(\x04R\x03seq\x12\x1a\n" +
 	"\battempts\x18\x02 \x01(\rR\battempts\x12\x1f\n" +
 	"\vgap_version\x18\x03 \x01(\x04R\n" +
-	"gapVersion\x12\x17\n" +
-	"\x06bucket\x18\x82\x01 \x01(\rR\x06bucket\"\x80\x01\n" +
+	"gapVersion\x12\x16\n" +
+	"\x06bucket\x18\x04 \x01(\rR\x06bucket\"\x80\x01\n" +
 	"\fAttachPrefix\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x124\n" +
@@ -2449,7 +2450,7 @@ const file_session_proto_rawDesc = "" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x125\n" +
 	"\x06status\x18\x03 \x01(\v2\x1d.posthouse.SubscriptionStatusR\x06status\x12\x18\n" +
-	"\apending\x18\x04 \x03(\x04R\apending\"\x9a\x02\n" +
+	"\apending\x18\x04 \x03(\x04R\apending\"\x99\x02\n" +
 	"\x12SubscriptionStatus\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\x04R\bmessages\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x1b\n" +
@@ -2459,8 +2460,8 @@ const file_session_proto_rawDesc = "" +
 	"\fgap_messages\x18\x05 \x01(\x04R\vgapMessages\x12\x1b\n" +
 	"\tgap_total\x18\x06 \x01(\x04R\bgapTotal\x12\x16\n" +
 	"\x06limits\x18\a \x01(\fR\x06limits\x12!\n" +
-	"\fpaused_until\x18\b \x01(\x04R\vpausedUntil\x12\x19\n" +
-	"\astandby\x18\x82\x01 \x01(\bR\astandby\"i\n" +
+	"\fpaused_until\x18\b \x01(\x04R\vpausedUntil\x12\x18\n" +
+	"\astandby\x18\t \x01(\bR\astandby\"i\n" +
 	"\fStatusUpdate\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x125\n" +

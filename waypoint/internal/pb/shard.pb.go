@@ -64,8 +64,8 @@ type ShardCommand struct {
 	Rename             []*ShardRename             `protobuf:"bytes,30,rep,name=rename,proto3" json:"rename,omitempty"`
 	MetaRequest        uint64                     `protobuf:"varint,31,opt,name=meta_request,json=metaRequest,proto3" json:"meta_request,omitempty"`
 	EndTransaction     []*ShardEndTransaction     `protobuf:"bytes,32,rep,name=end_transaction,json=endTransaction,proto3" json:"end_transaction,omitempty"`
-	Prepend            []*ShardPrepend            `protobuf:"bytes,120,rep,name=prepend,proto3" json:"prepend,omitempty"`
-	Seek               []*ShardSeek               `protobuf:"bytes,121,rep,name=seek,proto3" json:"seek,omitempty"`
+	Prepend            []*ShardPrepend            `protobuf:"bytes,33,rep,name=prepend,proto3" json:"prepend,omitempty"`
+	Seek               []*ShardSeek               `protobuf:"bytes,34,rep,name=seek,proto3" json:"seek,omitempty"`
 	MinVersion         uint32                     `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
@@ -1588,7 +1588,7 @@ type ShardStatus struct {
 	Version  uint64                 `protobuf:"varint,4,opt,name=version,proto3" json:"version,omitempty"`
 	AtLimit  bool                   `protobuf:"varint,5,opt,name=at_limit,json=atLimit,proto3" json:"at_limit,omitempty"`
 	AtMaxAge bool                   `protobuf:"varint,6,opt,name=at_max_age,json=atMaxAge,proto3" json:"at_max_age,omitempty"`
-	Fence    uint64                 `protobuf:"varint,130,opt,name=fence,proto3" json:"fence,omitempty"`
+	Fence    uint64                 `protobuf:"varint,7,opt,name=fence,proto3" json:"fence,omitempty"`
 	// Set only in a record.
 	MinVersion    uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1786,7 +1786,7 @@ type ShardTopicRecord struct {
 	// Everything up to here is deleted.
 	Trimmed *ShardPosition `protobuf:"bytes,3,opt,name=trimmed,proto3" json:"trimmed,omitempty"`
 	// The head at the time of the last ShardPrepend, if any. The head may be after the last message then.
-	PrependedAt   *ShardPosition `protobuf:"bytes,120,opt,name=prepended_at,json=prependedAt,proto3" json:"prepended_at,omitempty"`
+	PrependedAt   *ShardPosition `protobuf:"bytes,4,opt,name=prepended_at,json=prependedAt,proto3" json:"prepended_at,omitempty"`
 	MinVersion    uint32         `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1873,12 +1873,14 @@ type ShardCursorRecord struct {
 	// In ascending order of through.
 	Interruptions []*ShardCursorRecord_Interruption `protobuf:"bytes,9,rep,name=interruptions,proto3" json:"interruptions,omitempty"`
 	// The number of seeks, the ID of the last one, and the attempts that they have added.
-	Seeks      uint64                            `protobuf:"varint,120,opt,name=seeks,proto3" json:"seeks,omitempty"`
-	LastSeekId uint64                            `protobuf:"varint,121,opt,name=last_seek_id,json=lastSeekId,proto3" json:"last_seek_id,omitempty"`
-	Rewinds    []*ShardCursorRecord_Interruption `protobuf:"bytes,122,rep,name=rewinds,proto3" json:"rewinds,omitempty"`
+	Seeks      uint64 `protobuf:"varint,10,opt,name=seeks,proto3" json:"seeks,omitempty"`
+	LastSeekId uint64 `protobuf:"varint,11,opt,name=last_seek_id,json=lastSeekId,proto3" json:"last_seek_id,omitempty"`
+	// The seq of the topic's head at the last seek.
+	LastSeekHead uint64                            `protobuf:"varint,12,opt,name=last_seek_head,json=lastSeekHead,proto3" json:"last_seek_head,omitempty"`
+	Rewinds      []*ShardCursorRecord_Interruption `protobuf:"bytes,13,rep,name=rewinds,proto3" json:"rewinds,omitempty"`
 	// For a history; see shard.History.
-	Truncated     int64  `protobuf:"varint,123,opt,name=truncated,proto3" json:"truncated,omitempty"`
-	TruncatedAge  int64  `protobuf:"varint,124,opt,name=truncated_age,json=truncatedAge,proto3" json:"truncated_age,omitempty"`
+	Truncated     int64  `protobuf:"varint,14,opt,name=truncated,proto3" json:"truncated,omitempty"`
+	TruncatedAge  int64  `protobuf:"varint,15,opt,name=truncated_age,json=truncatedAge,proto3" json:"truncated_age,omitempty"`
 	MinVersion    uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1987,6 +1989,13 @@ func (x *ShardCursorRecord) GetSeeks() uint64 {
 func (x *ShardCursorRecord) GetLastSeekId() uint64 {
 	if x != nil {
 		return x.LastSeekId
+	}
+	return 0
+}
+
+func (x *ShardCursorRecord) GetLastSeekHead() uint64 {
+	if x != nil {
+		return x.LastSeekHead
 	}
 	return 0
 }
@@ -2702,8 +2711,8 @@ const file_shard_proto_rawDesc = "" +
 	"\x06rename\x18\x1e \x03(\v2\x16.posthouse.ShardRenameR\x06rename\x12!\n" +
 	"\fmeta_request\x18\x1f \x01(\x04R\vmetaRequest\x12G\n" +
 	"\x0fend_transaction\x18  \x03(\v2\x1e.posthouse.ShardEndTransactionR\x0eendTransaction\x121\n" +
-	"\aprepend\x18x \x03(\v2\x17.posthouse.ShardPrependR\aprepend\x12(\n" +
-	"\x04seek\x18y \x03(\v2\x14.posthouse.ShardSeekR\x04seek\x12\x1f\n" +
+	"\aprepend\x18! \x03(\v2\x17.posthouse.ShardPrependR\aprepend\x12(\n" +
+	"\x04seek\x18\" \x03(\v2\x14.posthouse.ShardSeekR\x04seek\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\"S\n" +
 	"\rShardPosition\x12\x10\n" +
@@ -2794,7 +2803,7 @@ const file_shard_proto_rawDesc = "" +
 	"\x12ShardRefusalRecord\x12,\n" +
 	"\arefusal\x18\x01 \x01(\v2\x12.posthouse.RefusalR\arefusal\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xe7\x01\n" +
+	"minVersion\"\xe6\x01\n" +
 	"\vShardStatus\x12\x16\n" +
 	"\x06paused\x18\x01 \x01(\x03R\x06paused\x12\x1b\n" +
 	"\tpaused_at\x18\x02 \x01(\x03R\bpausedAt\x12\x18\n" +
@@ -2802,8 +2811,8 @@ const file_shard_proto_rawDesc = "" +
 	"\aversion\x18\x04 \x01(\x04R\aversion\x12\x19\n" +
 	"\bat_limit\x18\x05 \x01(\bR\aatLimit\x12\x1c\n" +
 	"\n" +
-	"at_max_age\x18\x06 \x01(\bR\batMaxAge\x12\x15\n" +
-	"\x05fence\x18\x82\x01 \x01(\x04R\x05fence\x12\x1f\n" +
+	"at_max_age\x18\x06 \x01(\bR\batMaxAge\x12\x14\n" +
+	"\x05fence\x18\a \x01(\x04R\x05fence\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\"\xf7\x01\n" +
 	"\x11ShardHeaderRecord\x12\x19\n" +
@@ -2821,9 +2830,9 @@ const file_shard_proto_rawDesc = "" +
 	"\aaddress\x18\x01 \x01(\fR\aaddress\x12\x1a\n" +
 	"\bselector\x18\x02 \x01(\fR\bselector\x122\n" +
 	"\atrimmed\x18\x03 \x01(\v2\x18.posthouse.ShardPositionR\atrimmed\x12;\n" +
-	"\fprepended_at\x18x \x01(\v2\x18.posthouse.ShardPositionR\vprependedAt\x12\x1f\n" +
+	"\fprepended_at\x18\x04 \x01(\v2\x18.posthouse.ShardPositionR\vprependedAt\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xcc\x05\n" +
+	"minVersion\"\xf2\x05\n" +
 	"\x11ShardCursorRecord\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\x04R\x05topic\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\fR\x05owner\x12\x12\n" +
@@ -2834,12 +2843,14 @@ const file_shard_proto_rawDesc = "" +
 	"\x06shared\x18\a \x01(\bR\x06shared\x12=\n" +
 	"\aholders\x18\b \x03(\v2#.posthouse.ShardCursorRecord.HolderR\aholders\x12O\n" +
 	"\rinterruptions\x18\t \x03(\v2).posthouse.ShardCursorRecord.InterruptionR\rinterruptions\x12\x14\n" +
-	"\x05seeks\x18x \x01(\x04R\x05seeks\x12 \n" +
-	"\flast_seek_id\x18y \x01(\x04R\n" +
-	"lastSeekId\x12C\n" +
-	"\arewinds\x18z \x03(\v2).posthouse.ShardCursorRecord.InterruptionR\arewinds\x12\x1c\n" +
-	"\ttruncated\x18{ \x01(\x03R\ttruncated\x12#\n" +
-	"\rtruncated_age\x18| \x01(\x03R\ftruncatedAge\x12\x1f\n" +
+	"\x05seeks\x18\n" +
+	" \x01(\x04R\x05seeks\x12 \n" +
+	"\flast_seek_id\x18\v \x01(\x04R\n" +
+	"lastSeekId\x12$\n" +
+	"\x0elast_seek_head\x18\f \x01(\x04R\flastSeekHead\x12C\n" +
+	"\arewinds\x18\r \x03(\v2).posthouse.ShardCursorRecord.InterruptionR\arewinds\x12\x1c\n" +
+	"\ttruncated\x18\x0e \x01(\x03R\ttruncated\x12#\n" +
+	"\rtruncated_age\x18\x0f \x01(\x03R\ftruncatedAge\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\x1aT\n" +
 	"\x06Holder\x12\x16\n" +

@@ -680,8 +680,8 @@ type CursorStats struct {
 	Router string `protobuf:"bytes,15,opt,name=router,proto3" json:"router,omitempty"`
 	Links  uint64 `protobuf:"varint,16,opt,name=links,proto3" json:"links,omitempty"`
 	// With max-active-consumers, active_routers lists the nodes that have an active link, and standby counts the other links.
-	ActiveRouters []string `protobuf:"bytes,130,rep,name=active_routers,json=activeRouters,proto3" json:"active_routers,omitempty"`
-	Standby       uint64   `protobuf:"varint,131,opt,name=standby,proto3" json:"standby,omitempty"`
+	ActiveRouters []string `protobuf:"bytes,24,rep,name=active_routers,json=activeRouters,proto3" json:"active_routers,omitempty"`
+	Standby       uint64   `protobuf:"varint,25,opt,name=standby,proto3" json:"standby,omitempty"`
 	// stalls is empty if messages are flowing.
 	Stalls []*Stall `protobuf:"bytes,17,rep,name=stalls,proto3" json:"stalls,omitempty"`
 	// If suspend_cause is set, the subscription has stored nothing since suspended_at. skipped counts those messages,
@@ -695,7 +695,7 @@ type CursorStats struct {
 	// forecast is absent until the leader has enough samples.
 	Forecast *Forecast `protobuf:"bytes,23,opt,name=forecast,proto3" json:"forecast,omitempty"`
 	// seeks is the cursor's generation. A seek restarts stored, acked and dropped.
-	Seeks         uint64 `protobuf:"varint,120,opt,name=seeks,proto3" json:"seeks,omitempty"`
+	Seeks         uint64 `protobuf:"varint,26,opt,name=seeks,proto3" json:"seeks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2575,7 +2575,7 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\fStatsRequest\x12\x12\n" +
 	"\x04subs\x18\x01 \x03(\x04R\x04subs\"=\n" +
 	"\rStatsResponse\x12,\n" +
-	"\x05stats\x18\x01 \x03(\v2\x16.posthouse.CursorStatsR\x05stats\"\xce\x06\n" +
+	"\x05stats\x18\x01 \x03(\v2\x16.posthouse.CursorStatsR\x05stats\"\xcc\x06\n" +
 	"\vCursorStats\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x14\n" +
@@ -2595,9 +2595,9 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\x05floor\x18\r \x01(\x04R\x05floor\x12\x12\n" +
 	"\x04head\x18\x0e \x01(\x04R\x04head\x12\x16\n" +
 	"\x06router\x18\x0f \x01(\tR\x06router\x12\x14\n" +
-	"\x05links\x18\x10 \x01(\x04R\x05links\x12&\n" +
-	"\x0eactive_routers\x18\x82\x01 \x03(\tR\ractiveRouters\x12\x19\n" +
-	"\astandby\x18\x83\x01 \x01(\x04R\astandby\x12(\n" +
+	"\x05links\x18\x10 \x01(\x04R\x05links\x12%\n" +
+	"\x0eactive_routers\x18\x18 \x03(\tR\ractiveRouters\x12\x18\n" +
+	"\astandby\x18\x19 \x01(\x04R\astandby\x12(\n" +
 	"\x06stalls\x18\x11 \x03(\v2\x10.posthouse.StallR\x06stalls\x12#\n" +
 	"\rsuspend_cause\x18\x12 \x01(\tR\fsuspendCause\x12!\n" +
 	"\fsuspended_at\x18\x13 \x01(\x03R\vsuspendedAt\x12\x18\n" +
@@ -2606,7 +2606,7 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\n" +
 	"lost_since\x18\x16 \x01(\x03R\tlostSince\x12/\n" +
 	"\bforecast\x18\x17 \x01(\v2\x13.posthouse.ForecastR\bforecast\x12\x14\n" +
-	"\x05seeks\x18x \x01(\x04R\x05seeks\x1a9\n" +
+	"\x05seeks\x18\x1a \x01(\x04R\x05seeks\x1a9\n" +
 	"\vCausesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\":\n" +

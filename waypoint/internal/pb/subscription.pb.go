@@ -35,8 +35,8 @@ type Identity struct {
 	Queue bool `protobuf:"varint,5,opt,name=queue,proto3" json:"queue,omitempty"`
 	// shared marks a subscription, other than a queue, for whose messages several links compete. volatile marks a shared
 	// one that ends with its last link. They never change, and do not distinguish two subscriptions of the same name.
-	Shared        bool `protobuf:"varint,130,opt,name=shared,proto3" json:"shared,omitempty"`
-	Volatile      bool `protobuf:"varint,131,opt,name=volatile,proto3" json:"volatile,omitempty"`
+	Shared        bool `protobuf:"varint,6,opt,name=shared,proto3" json:"shared,omitempty"`
+	Volatile      bool `protobuf:"varint,7,opt,name=volatile,proto3" json:"volatile,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -305,15 +305,15 @@ var File_subscription_proto protoreflect.FileDescriptor
 
 const file_subscription_proto_rawDesc = "" +
 	"\n" +
-	"\x12subscription.proto\x12\tposthouse\"\xc0\x01\n" +
+	"\x12subscription.proto\x12\tposthouse\"\xbe\x01\n" +
 	"\bIdentity\x12\x14\n" +
 	"\x05owner\x18\x01 \x01(\tR\x05owner\x12!\n" +
 	"\fcontainer_id\x18\x02 \x01(\tR\vcontainerId\x12\x1b\n" +
 	"\tlink_name\x18\x03 \x01(\tR\blinkName\x12\x12\n" +
 	"\x04name\x18\x04 \x01(\tR\x04name\x12\x14\n" +
-	"\x05queue\x18\x05 \x01(\bR\x05queue\x12\x17\n" +
-	"\x06shared\x18\x82\x01 \x01(\bR\x06shared\x12\x1b\n" +
-	"\bvolatile\x18\x83\x01 \x01(\bR\bvolatile\"\x87\x01\n" +
+	"\x05queue\x18\x05 \x01(\bR\x05queue\x12\x16\n" +
+	"\x06shared\x18\x06 \x01(\bR\x06shared\x12\x1a\n" +
+	"\bvolatile\x18\a \x01(\bR\bvolatile\"\x87\x01\n" +
 	"\bTerminus\x12\x18\n" +
 	"\adurable\x18\x01 \x01(\rR\adurable\x12#\n" +
 	"\rexpiry_policy\x18\x02 \x01(\tR\fexpiryPolicy\x12\x18\n" +

@@ -61,7 +61,7 @@ func (c *cursor) record() *pb.ShardCursorRecord {
 		r.Holders = append(r.Holders, &pb.ShardCursorRecord_Holder{Router: h.Router, Incarnation: h.Incarnation, Gen: h.Gen})
 	}
 	r.Interruptions = c.interruptions.proto()
-	r.Seeks, r.LastSeekId, r.Rewinds = c.seeks.count, c.seeks.lastID, c.seeks.rewinds.proto()
+	r.Seeks, r.LastSeekId, r.LastSeekHead, r.Rewinds = c.seeks.count, c.seeks.lastID, c.seeks.lastHead, c.seeks.rewinds.proto()
 	r.Truncated, r.TruncatedAge = c.truncation.time, c.truncation.age
 	return r
 }
@@ -91,7 +91,7 @@ func cursorFromRecord(sub uint64, t *topic, r *pb.ShardCursorRecord) (*cursor, e
 		c.holders = append(c.holders, Holder{Router: h.Router, Incarnation: h.Incarnation, Gen: h.Gen})
 	}
 	c.interruptions = interruptionsFromProto(r.Interruptions)
-	c.seeks = seeks{count: r.Seeks, lastID: r.LastSeekId, rewinds: interruptionsFromProto(r.Rewinds)}
+	c.seeks = seeks{count: r.Seeks, lastID: r.LastSeekId, lastHead: r.LastSeekHead, rewinds: interruptionsFromProto(r.Rewinds)}
 	c.truncation = truncation{time: r.Truncated, age: r.TruncatedAge}
 	return c, nil
 }

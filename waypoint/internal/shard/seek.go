@@ -28,9 +28,10 @@ func (x *Seek) proto() *pb.ShardSeek {
 
 // seeks is what a cursor remembers of its seeks.
 type seeks struct {
-	count   uint64
-	lastID  uint64
-	rewinds interruptions // the attempts that they have added
+	count    uint64
+	lastID   uint64
+	lastHead uint64        // the seq of the topic's head at the last one
+	rewinds  interruptions // the attempts that they have added
 }
 
 // PositionAt returns the position of a topic just after seq, which must not precede the trimmed position. If a hole
@@ -116,7 +117,7 @@ func (ac *applyContext) seek(item int, x *Seek) {
 	c.touchRanges()
 	c.ranges = nil
 
-	c.seeks.count, c.seeks.lastID = c.seeks.count+1, x.ID
+	c.seeks.count, c.seeks.lastID, c.seeks.lastHead = c.seeks.count+1, x.ID, c.topic.head.Seq
 	if x.Delivered != 0 {
 		c.seeks.rewinds = c.seeks.rewinds.add(x.Delivered, 0)
 	}

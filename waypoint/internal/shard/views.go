@@ -56,6 +56,7 @@ type Cursor struct {
 
 	// Seeks is the cursor's generation. Each seek sets Start anew, and restarts the counters.
 	Seeks, LastSeekID uint64
+	ReplayEnd         uint64 // the last seq that was stored before the latest seek
 
 	LostSince int64 // time of the first loss to a limit; 0 if none
 	// End is the last position that the cursor has received: the topic's head, or the point of suspension if
