@@ -98,8 +98,11 @@ func (t *transaction) addPublishes(publishes []store.Publish) *amqp.Error {
 func (t *transaction) addOutcomes() *amqp.Error {
 	rejectionBytes := 0
 	for _, o := range t.outcomes {
-		sub := o.Subscription.(*subscription)
-		x := sub.transactionOutcome(o.Handle)
+		var x *pb.TransactionOutcome
+		sub, ok := o.Subscription.(*subscription) // a browser owns no deliveries
+		if ok {
+			x = sub.transactionOutcome(o.Handle)
+		}
 		if x == nil {
 			lost := &pb.Refusal{Condition: string(amqp.ErrCondTransactionRollback), Reason: uint32(model.ReasonDeliveryLost)}
 			return refusalError(o.Handle.Shard, lost)

@@ -36,7 +36,7 @@ func (k *batchKeys) add(key *shard.DedupKey) {
 func (in *ingest) checkDuplicate(b *batch, p *publish, op *shard.StreamPublish) (duplicate bool) {
 	key := p.item.Key
 	op.Key = &shard.DedupKey{Producer: p.topic.scopeProducer(key.Producer), ID: key.ID}
-	selected := op.SelectorTopics
+	selected := op.FilteredTopics
 	for _, t := range p.into {
 		newPage, found := in.findKey(b, t, op.Key, shard.DedupWindow(key.Window))
 		duplicate = duplicate || found

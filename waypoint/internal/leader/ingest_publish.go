@@ -201,7 +201,7 @@ func (in *ingest) topicsOn(topics batchTopics, address string) *batchTopic {
 	}
 	own, _ := in.machine.FindTopic(view)
 	t := add(view, &own)
-	for _, stored := range in.machine.SelectorTopics(address) {
+	for _, stored := range in.machine.FilteredTopics(address) {
 		t.selected = append(t.selected, add(stored.View, &stored))
 	}
 	return t
@@ -237,7 +237,7 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 		return op
 	}
 	targetSub, refusal := in.resolveTarget(b, p, op.Size())
-	op.SelectorTopics = p.selectorTopics()
+	op.FilteredTopics = p.filteredTopics()
 	duplicate := item.Key != nil && in.checkDuplicate(b, p, &op)
 	switch {
 	case !p.decided && (item.ToQueue && !in.isQueue(b, p.topic) || item.NoLease && !p.topic.hasSubscription()):
@@ -256,7 +256,7 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 		refusal = &pb.Refusal{Condition: condLimit, Reason: uint32(model.ReasonCanceled)}
 	case op.Upload != 0:
 		// Its first part was admitted, but selectors could not be evaluated then.
-		refusal = in.checkLimits(p.into[len(p.into)-len(op.SelectorTopics):], targetSub, op.Size())
+		refusal = in.checkLimits(p.into[len(p.into)-len(op.FilteredTopics):], targetSub, op.Size())
 	case nodeRefusal != nil:
 		refusal = nodeRefusal
 	default:
@@ -266,7 +266,7 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 		op.Decision, op.Refusal = shard.DecisionRefuse, refusal
 	}
 	if op.Decision != shard.DecisionStore {
-		op.Payload, op.SelectorTopics, p.into = nil, nil, nil
+		op.Payload, op.FilteredTopics, p.into = nil, nil, nil
 		if !duplicate {
 			op.Key = nil
 		}
@@ -448,7 +448,7 @@ func (in *ingest) publishesApplied(b *batch, res *shard.Result) {
 
 // cacheStored appends a stored message to the cache of each of its topics.
 func (in *ingest) cacheStored(p *publish, op *shard.StreamPublish, result *shard.PublishResult, storedAt int64, payloads *arena) {
-	size, selected := op.Size(), result.SelectorTopics
+	size, selected := op.Size(), result.FilteredTopics
 	var payload []byte
 	for _, t := range p.into {
 		location := result.Location

@@ -83,11 +83,11 @@ func (in *ingest) unmatched(topic uint64) uint64 {
 
 func (in *ingest) topicDeleted(topic uint64) { delete(in.selectors, topic) }
 
-// selectorTopics lists the topics, except for the unfiltered one, that store the publish.
-func (p *publish) selectorTopics() (topics []shard.SelectorTopic) {
+// filteredTopics lists the topics, except for the unfiltered one, that store the publish.
+func (p *publish) filteredTopics() (topics []shard.FilteredTopic) {
 	for _, t := range p.into {
 		if t != p.topic {
-			topics = append(topics, shard.SelectorTopic{Topic: t.id})
+			topics = append(topics, shard.FilteredTopic{Topic: t.id})
 		}
 	}
 	return topics

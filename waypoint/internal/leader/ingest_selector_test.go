@@ -177,7 +177,7 @@ func TestSelectorRecordsAreBounded(t *testing.T) {
 		for _, c := range ts.raft.all() {
 			records := 0
 			for _, x := range c.Publish {
-				records += len(x.SelectorTopics)
+				records += len(x.FilteredTopics)
 			}
 			if stored += len(c.Publish); records >= maxRecords+selectors {
 				t.Errorf("a command writes %d message records", records)

@@ -156,7 +156,7 @@ type Decision uint8
 
 // The values are part of the command format.
 const (
-	// DecisionStore stores the message in the address's unfiltered topic and in SelectorTopics, if they still exist.
+	// DecisionStore stores the message in the address's unfiltered topic and in FilteredTopics, if they still exist.
 	DecisionStore Decision = 0
 	// DecisionNoSubscribers consumes the publish number and stores nothing.
 	DecisionNoSubscribers Decision = 1
@@ -166,7 +166,7 @@ const (
 	DecisionVoid Decision = 3
 	// DecisionDuplicate accepts the publish without storing it. It acts as DecisionVoid if Apply does not find the key.
 	DecisionDuplicate Decision = 4
-	// DecisionStoreSelected stores the message in SelectorTopics only.
+	// DecisionStoreSelected stores the message in FilteredTopics only.
 	DecisionStoreSelected Decision = 5
 	// DecisionTransaction applies StreamPublish.Transaction; see transactions.go.
 	DecisionTransaction Decision = 6
@@ -197,8 +197,8 @@ type StreamPublish struct {
 	// Key identifies the message for deduplication, or is nil.
 	Key *DedupKey
 
-	// SelectorTopics lists the other topics that store the message, in order of ID. See Machine.SelectorTopics.
-	SelectorTopics []SelectorTopic
+	// FilteredTopics lists the other topics that store the message, in order of ID. See Machine.FilteredTopics.
+	FilteredTopics []FilteredTopic
 }
 
 // Size returns what the message adds to the totals of a topic that stores it.
@@ -207,8 +207,8 @@ func (p *StreamPublish) Size() Totals { return Size(len(p.Payload) + int(p.TailS
 // refusal returns p.Refusal, or an empty refusal if that is nil.
 func (p *StreamPublish) refusal() *pb.Refusal { return cmp.Or(p.Refusal, &pb.Refusal{}) }
 
-// SelectorTopic names a topic whose selector or pattern matches a publish.
-type SelectorTopic struct {
+// FilteredTopic names a topic whose selector or pattern matches a publish.
+type FilteredTopic struct {
 	Topic uint64
 	Page  DedupWindow // like DedupKey.Page, for this topic
 }

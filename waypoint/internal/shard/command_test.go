@@ -82,8 +82,8 @@ func fullCommand() Command {
 	c.Publish[5].Key = &DedupKey{Producer: model.Digest{1}, ID: model.Digest{15: 2}, Page: DedupWindow{Millis: 3, Messages: math.MaxUint64}}
 	c.Publish[19].Key = &DedupKey{}
 	c.Publish[6].Decision = DecisionStoreSelected
-	c.Publish[6].SelectorTopics = []SelectorTopic{{Topic: 1, Page: DedupWindow{Millis: 2, Messages: 3}}, {Topic: math.MaxUint64}}
-	c.Publish[19].SelectorTopics = []SelectorTopic{{}}
+	c.Publish[6].FilteredTopics = []FilteredTopic{{Topic: 1, Page: DedupWindow{Millis: 2, Messages: 3}}, {Topic: math.MaxUint64}}
+	c.Publish[19].FilteredTopics = []FilteredTopic{{}}
 	c.Publish = append(c.Publish, StreamPublish{Stream: 1, Number: math.MaxUint64, Decision: DecisionRefuse,
 		Refusal: refusal, Address: "x"},
 		StreamPublish{Decision: DecisionNoSubscribers}, StreamPublish{Decision: DecisionVoid})
@@ -243,7 +243,7 @@ func TestDecodeRejectsMalformedCommands(t *testing.T) {
 		"zero expiry":        rawPublish(DecisionStore, publishExpiry, 0, 0, 0),
 		"zero upload":        rawPublish(DecisionStore, publishUpload, 0, 0, 0),
 		"short key":          rawPublish(DecisionStore, publishKey, 1, 1, 1),
-		"no selector topics": rawPublish(DecisionStore, publishSelectorTopics, 0, 0),
+		"no selector topics": rawPublish(DecisionStore, publishFilteredTopics, 0, 0),
 	}
 	full := fullCommand()
 	data := full.Encode(nil)

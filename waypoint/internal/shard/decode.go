@@ -31,7 +31,7 @@ type decoder struct {
 	addresses      []string
 	ranges         []Range
 	keys           []DedupKey
-	selectorTopics []SelectorTopic
+	filteredTopics []FilteredTopic
 }
 
 // decode implements Command.Decode. If intern is not nil, it converts addresses to strings.
@@ -39,7 +39,7 @@ func (d *decoder) decode(c *Command, data []byte, intern func([]byte) string) er
 	c.Reset()
 	d.fieldReader, d.size = fieldReader{codec.Reader{Buf: data}}, len(data)
 	d.addresses, d.ranges = d.addresses[:0], d.ranges[:0]
-	d.keys, d.selectorTopics = d.keys[:0], d.selectorTopics[:0]
+	d.keys, d.filteredTopics = d.keys[:0], d.filteredTopics[:0]
 	d.readHeader(c)
 	d.readSections(c, intern)
 	err := d.Finish()
@@ -204,13 +204,13 @@ func (d *decoder) optionalFields(p *StreamPublish, flags byte) {
 		d.keys = append(d.keys, DedupKey{Producer: d.Digest(), ID: d.Digest(), Page: d.window()})
 		p.Key = &d.keys[len(d.keys)-1]
 	}
-	if flags&publishSelectorTopics != 0 {
-		start := len(d.selectorTopics)
+	if flags&publishFilteredTopics != 0 {
+		start := len(d.filteredTopics)
 		for range d.Count(3) {
-			d.selectorTopics = append(d.selectorTopics, SelectorTopic{Topic: d.Uint(), Page: d.window()})
+			d.filteredTopics = append(d.filteredTopics, FilteredTopic{Topic: d.Uint(), Page: d.window()})
 		}
-		p.SelectorTopics = d.selectorTopics[start:len(d.selectorTopics):len(d.selectorTopics)]
-		d.Require(len(p.SelectorTopics) > 0)
+		p.FilteredTopics = d.filteredTopics[start:len(d.filteredTopics):len(d.filteredTopics)]
+		d.Require(len(p.FilteredTopics) > 0)
 	}
 	if flags&publishDelay != 0 {
 		p.Delay = d.delay()

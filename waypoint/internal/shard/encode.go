@@ -14,7 +14,7 @@ const (
 	publishExpiry                     // TTL, Until
 	publishUpload                     // Upload, TailSize
 	publishKey                        // Producer, ID, Page
-	publishSelectorTopics             // a count, then Topic and Page of each
+	publishFilteredTopics             // a count, then Topic and Page of each
 	publishDelay                      // Delay
 	publishKnownFlags     = 1<<iota - 1
 )
@@ -148,10 +148,10 @@ func appendPublishes(b []byte, publishes []StreamPublish) []byte {
 			b = append(append(b, k.Producer[:]...), k.ID[:]...)
 			b = codec.AppendUints(b, k.Page.Millis, k.Page.Messages)
 		}
-		if len(p.SelectorTopics) > 0 {
-			b[flags] |= publishSelectorTopics
-			b = binary.AppendUvarint(b, uint64(len(p.SelectorTopics)))
-			for _, x := range p.SelectorTopics {
+		if len(p.FilteredTopics) > 0 {
+			b[flags] |= publishFilteredTopics
+			b = binary.AppendUvarint(b, uint64(len(p.FilteredTopics)))
+			for _, x := range p.FilteredTopics {
 				b = codec.AppendUints(b, x.Topic, x.Page.Millis, x.Page.Messages)
 			}
 		}

@@ -48,7 +48,7 @@ type Machine struct {
 	time           int64  // of the last command, in elapsed milliseconds
 	topics         map[View]*topic
 	topicsByID     map[uint64]*topic
-	selectorTopics model.PatternMap[[]*topic] // those with a selector or a pattern, by View.Address
+	filteredTopics model.PatternMap[[]*topic] // those with a selector or a pattern, by View.Address
 	partRefs       map[uint64]int             // reference counts of the parts that several messages share
 	cursors        map[uint64]*cursor
 	retainers      []*cursor // those that hold a history, in no particular order
@@ -83,7 +83,7 @@ func New(config Config) *Machine {
 func (m *Machine) reset() {
 	m.last = counters{}
 	m.topics = make(map[View]*topic)
-	m.selectorTopics = model.PatternMap[[]*topic]{}
+	m.filteredTopics = model.PatternMap[[]*topic]{}
 	m.partRefs = make(map[uint64]int)
 	m.topicsByID = make(map[uint64]*topic)
 	m.cursors, m.retainers = make(map[uint64]*cursor), nil

@@ -450,7 +450,7 @@ func (m *reference) targets(p StreamPublish) (list []modelTarget) {
 		}
 	}
 	last := uint64(0)
-	for _, x := range p.SelectorTopics {
+	for _, x := range p.FilteredTopics {
 		for _, t := range m.topics {
 			if t.id == x.Topic && t.id > last && model.Match(t.view.Address, p.Address) && t.view != Unfiltered(p.Address) {
 				list, last = append(list, modelTarget{t, x.Page}), t.id

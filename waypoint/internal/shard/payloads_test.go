@@ -70,7 +70,7 @@ func (r collectedReplica) copies(class storagetest.Class, b []byte) (n int) {
 }
 
 // A payload and a tail that many selectors match are on disk once, and stay until the last topic is trimmed.
-func TestSelectorTopicsSharePayload(t *testing.T) {
+func TestFilteredTopicsSharePayload(t *testing.T) {
 	withCollectedReplica(t, func(t *testing.T, r collectedReplica) {
 		const selectors = 20
 		stream := r.openStream()
@@ -80,7 +80,7 @@ func TestSelectorTopicsSharePayload(t *testing.T) {
 		for sub := uint64(1); sub <= selectors; sub++ {
 			r.mustApply(Command{CreateCursor: []CreateCursor{{Sub: sub, Address: "a",
 				Selector: fmt.Sprint("x <> ", sub)}}})
-			p.SelectorTopics = append(p.SelectorTopics, SelectorTopic{Topic: r.cursor(sub).Topic})
+			p.FilteredTopics = append(p.FilteredTopics, FilteredTopic{Topic: r.cursor(sub).Topic})
 		}
 		r.mustApply(Command{Publish: []StreamPublish{p}})
 		wantCopies := func(inLog, inState int) {

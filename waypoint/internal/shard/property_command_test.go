@@ -170,15 +170,15 @@ func (h *history) pattern() string {
 
 func (h *history) selector() string { return [...]string{"", "", "x = 1", "y = 2"}[h.rng.IntN(4)] }
 
-// addSelectorTopics adds matching selector topics to p, and sometimes an invalid one.
-func (h *history) addSelectorTopics(p *StreamPublish) {
-	for _, t := range h.a.SelectorTopics(p.Address) {
+// addFilteredTopics adds matching selector topics to p, and sometimes an invalid one.
+func (h *history) addFilteredTopics(p *StreamPublish) {
+	for _, t := range h.a.FilteredTopics(p.Address) {
 		if h.rng.IntN(2) == 0 {
-			p.SelectorTopics = append(p.SelectorTopics, SelectorTopic{Topic: t.ID})
+			p.FilteredTopics = append(p.FilteredTopics, FilteredTopic{Topic: t.ID})
 		}
 	}
 	if h.rng.IntN(20) == 0 {
-		p.SelectorTopics = append(p.SelectorTopics, SelectorTopic{Topic: 1 + h.rng.Uint64N(h.model.topicID+3)})
+		p.FilteredTopics = append(p.FilteredTopics, FilteredTopic{Topic: 1 + h.rng.Uint64N(h.model.topicID+3)})
 	}
 }
 
@@ -318,7 +318,7 @@ func (h *history) publish(c *Command) {
 			p.Decision = DecisionStoreSelected
 		}
 		h.maybeAddKey(&p)
-		h.addSelectorTopics(&p)
+		h.addFilteredTopics(&p)
 		complete := h.upload(c, &p)
 		c.Publish = append(c.Publish, p)
 		if size := len(p.Payload) + int(p.TailSize); valid &&

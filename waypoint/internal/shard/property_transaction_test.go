@@ -129,7 +129,7 @@ func (h *history) transactions(c *Command) {
 		for range h.rng.IntN(3) {
 			member := StreamPublish{Address: h.address(), Payload: make([]byte, h.rng.IntN(200))}
 			h.maybeAddKey(&member)
-			h.addSelectorTopics(&member)
+			h.addFilteredTopics(&member)
 			c.Publish = append(c.Publish, member)
 		}
 	}

@@ -42,7 +42,7 @@ const (
 type PublishResult struct {
 	Status         PublishStatus
 	Location                  // in the address's unfiltered topic
-	SelectorTopics []Location // one for each of StreamPublish.SelectorTopics
+	FilteredTopics []Location // one for each of StreamPublish.FilteredTopics
 }
 
 // Location is the topic and position of a stored message. It is zero if the message was not stored.

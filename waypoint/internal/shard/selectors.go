@@ -25,12 +25,12 @@ func (v View) compare(w View) int {
 	return cmp.Or(strings.Compare(v.Address, w.Address), strings.Compare(v.Selector, w.Selector))
 }
 
-// SelectorTopics returns the topics, other than its unfiltered one, that may store a message to an address: those with a
+// FilteredTopics returns the topics, other than its unfiltered one, that may store a message to an address: those with a
 // selector on the address, and those whose pattern matches it. They are sorted by ID.
-func (m *Machine) SelectorTopics(address string) (list []Topic) {
+func (m *Machine) FilteredTopics(address string) (list []Topic) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	m.selectorTopics.Each(address, func(topics []*topic) bool {
+	m.filteredTopics.Each(address, func(topics []*topic) bool {
 		for _, t := range topics {
 			if t.selects(address) {
 				list = append(list, t.describe())
@@ -42,7 +42,7 @@ func (m *Machine) SelectorTopics(address string) (list []Topic) {
 	return list
 }
 
-// selects reports whether t is one of the address's SelectorTopics.
+// selects reports whether t is one of the address's FilteredTopics.
 func (t *topic) selects(address string) bool {
 	return t.view != Unfiltered(address) && model.Subscribes(t.view.Address, address)
 }
@@ -52,19 +52,19 @@ func (m *Machine) addTopic(t *topic) {
 	m.topics[t.view] = t
 	m.topicsByID[t.id] = t
 	if t.view.filtered() {
-		list, _ := m.selectorTopics.Get(t.view.Address)
-		m.selectorTopics.Set(t.view.Address, append(list, t))
+		list, _ := m.filteredTopics.Get(t.view.Address)
+		m.filteredTopics.Set(t.view.Address, append(list, t))
 	}
 }
 
 func (m *Machine) removeTopic(t *topic) {
 	delete(m.topics, t.view)
 	delete(m.topicsByID, t.id)
-	list, _ := m.selectorTopics.Get(t.view.Address)
+	list, _ := m.filteredTopics.Get(t.view.Address)
 	if list = slices.DeleteFunc(list, func(o *topic) bool { return o == t }); len(list) > 0 {
-		m.selectorTopics.Set(t.view.Address, list)
+		m.filteredTopics.Set(t.view.Address, list)
 	} else {
-		m.selectorTopics.Delete(t.view.Address)
+		m.filteredTopics.Delete(t.view.Address)
 	}
 }
 
@@ -72,7 +72,7 @@ func (m *Machine) removeTopic(t *topic) {
 // exists.
 func (m *Machine) isDuplicate(address string, k *DedupKey) bool {
 	found := m.topics[Unfiltered(address)].isDuplicate(k)
-	m.selectorTopics.Each(address, func(topics []*topic) bool {
+	m.filteredTopics.Each(address, func(topics []*topic) bool {
 		found = found || slices.ContainsFunc(topics, func(t *topic) bool { return t.isDuplicate(k) })
 		return !found
 	})
@@ -85,7 +85,7 @@ type target struct {
 	page  DedupWindow
 }
 
-// findTargets fills ac.targets with the address's unfiltered topic, followed by one entry for each of p.SelectorTopics.
+// findTargets fills ac.targets with the address's unfiltered topic, followed by one entry for each of p.FilteredTopics.
 // An entry has a nil topic if it does not store the message. It returns the number of entries that do.
 func (ac *applyContext) findTargets(p *StreamPublish) (n int) {
 	ac.targets = append(ac.targets[:0], target{})
@@ -97,7 +97,7 @@ func (ac *applyContext) findTargets(p *StreamPublish) (n int) {
 		ac.targets[0].page = p.Key.Page
 	}
 	last := uint64(0) // the IDs must increase, because a topic can store a seq only once
-	for _, x := range p.SelectorTopics {
+	for _, x := range p.FilteredTopics {
 		k := target{topic: ac.m.topicsByID[x.Topic], page: x.Page}
 		if k.topic != nil && k.topic.id > last && k.topic.selects(p.Address) {
 			last = k.topic.id
@@ -122,8 +122,8 @@ func (ac *applyContext) store(p *StreamPublish, parts partsRef) (out PublishResu
 	if parts.id != 0 && n > 1 {
 		ac.m.partRefs[parts.id] = n
 	}
-	if len(p.SelectorTopics) > 0 {
-		out.SelectorTopics = make([]Location, len(p.SelectorTopics))
+	if len(p.FilteredTopics) > 0 {
+		out.FilteredTopics = make([]Location, len(p.FilteredTopics))
 	}
 	for i, k := range ac.targets {
 		if k.topic == nil {
@@ -133,7 +133,7 @@ func (ac *applyContext) store(p *StreamPublish, parts partsRef) (out PublishResu
 		if i == 0 {
 			out.Location = Location{k.topic.id, k.topic.head}
 		} else {
-			out.SelectorTopics[i-1] = Location{k.topic.id, k.topic.head}
+			out.FilteredTopics[i-1] = Location{k.topic.id, k.topic.head}
 		}
 	}
 	return out, true
