@@ -12,6 +12,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // electionWait bounds the wait for a group that may have no quorum, after which this node reports what it knows itself.
@@ -181,8 +182,8 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 		}
 		text := fmt.Sprintf("%s has been published to %q since the subscription was created %s ago; check %s",
 			what, i.Address, elapsed(i.CreatedAt), check)
-		if strings.ContainsAny(i.Address, "*#") {
-			text += " (* and # are not wildcards in a subscription's address)"
+		if strings.ContainsAny(i.Address, "*#") && !model.IsPattern(i.Address) {
+			text += " (* and # are wildcards only as whole segments)"
 		}
 		return text
 	case rpc.StallNoLink:

@@ -95,6 +95,7 @@ func TestHostile(t *testing.T) {
 		strings.Repeat("a=1 OR ", 500) + "a=2",
 		"1" + strings.Repeat("+1", 2000) + "=a",
 		strings.Repeat("(", MaxNesting) + "a='b'" + strings.Repeat(")", MaxNesting),
+		"(" + strings.Repeat("a LIKE '%a_b' OR ", 200) + "a = 'b') AND b = 'other'", // the limit waives only the patterns
 	} {
 		if s := parse(t, text); s.Match(m) {
 			t.Errorf("%.40s selects", text)
@@ -104,6 +105,7 @@ func TestHostile(t *testing.T) {
 		"a LIKE '%" + strings.Repeat("a", MaxLength/2) + "_b'",
 		"NOT (" + strings.Repeat("a LIKE '%a_b' OR ", 200) + "a = 'b')",
 		strings.Repeat("a LIKE '%a_b' OR ", 200) + "a = 'b'",
+		"(" + strings.Repeat("a LIKE '%a_b' OR ", 200) + "a = 'b') = FALSE",
 	} {
 		if s := parse(t, text); !s.Match(m) {
 			t.Errorf("%.40s does not match, so the step limit was not applied", text)

@@ -76,7 +76,10 @@ func (n *node) truth(m *message) truth {
 		}
 		return t
 	case opNot:
-		return -n.args[0].truth(m)
+		m.favorable = -m.favorable
+		t := -n.args[0].truth(m)
+		m.favorable = -m.favorable
+		return t
 	}
 	if n.op.condition() {
 		return n.compare(n.args[0].value(m), m)
@@ -96,7 +99,10 @@ func (n *node) compare(v value, m *message) truth {
 		if v.kind != text {
 			return unknown
 		}
-		return truthOf(n.pattern.matches(v.s, &m.steps))
+		if matches := n.pattern.matches(v.s, &m.steps); m.steps >= 0 {
+			return truthOf(matches)
+		}
+		return m.favorable
 	case opIn:
 		t := no
 		for i := 1; i < len(n.args) && t != yes; i++ {
@@ -129,7 +135,9 @@ func (n *node) value(m *message) value {
 		}
 		return v
 	}
-	if t := n.truth(m); t != unknown {
+	t := n.truth(m)
+	m.undecided = m.undecided || m.steps < 0
+	if t != unknown {
 		return ofBool(t == yes)
 	}
 	return value{}

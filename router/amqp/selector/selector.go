@@ -36,10 +36,10 @@ func (s *Selector) String() string { return s.text }
 // millisecond.
 const maxSteps = 100_000
 
-// Match reports whether the message satisfies the selector. The body is not examined and may be missing. A message also
-// matches if its LIKE patterns exceed a fixed work limit, because an unwanted message does less harm than a lost one or
-// a stalled node.
+// Match reports whether the message satisfies the selector. The body is not examined and may be missing. Once its LIKE
+// patterns exceed a fixed work limit, the remaining ones are decided in favor of a match, because an unwanted message
+// does less harm than a lost one or a stalled node. The other conditions still apply.
 func (s *Selector) Match(m *amqp.Sections) bool {
-	x := message{sections: *m, names: s.names, steps: maxSteps}
-	return s.root.truth(&x) == yes || x.steps < 0
+	x := message{sections: *m, names: s.names, steps: maxSteps, favorable: yes}
+	return s.root.truth(&x) == yes || x.undecided
 }
