@@ -4,16 +4,17 @@ import (
 	"slices"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/store"
 )
 
 // Overdue revokes deliveries that the client has not settled within the ack timeout, or that an edge cannot resume after
 // a failover. Each counts as a failed attempt (3.4.5), unless it was never sent, in which case it is released.
 //
-// A revoked delivery no longer counts against the subscription's limits. In rcv-settle-mode second the link retains it
-// until the client sends an outcome, and is detached if too many accumulate.
+// A revoked delivery no longer counts against the subscription's limits. In rcv-settle-mode second, and on a connection
+// with transactions, the link retains it until the client sends an outcome, and is detached if too many accumulate.
 func (d *durableLink) Overdue(handles []store.Handle) {
-	handles = d.txns.Overdue(d.link, handles)
+	handles, transactional := d.txns.Overdue(d.link, handles)
 	late := make(map[store.Handle]struct{}, len(handles))
 	for _, h := range handles {
 		late[h] = struct{}{}
@@ -36,8 +37,15 @@ func (d *durableLink) Overdue(handles []store.Handle) {
 	})
 	d.mu.Unlock()
 	failed, unsent := amqp.Modified{DeliveryFailed: true}, false
-	immediate := d.edge != nil
-	revoked, deferred := d.link.Revoke(isOverdue, failed, immediate, nil)
+	mode := endpoint.SettleUnlessHeld
+	switch {
+	case d.edge != nil:
+		mode = endpoint.SettleNow
+	case transactional:
+		// Qpid JMS processes a prefetched message even if it is settled, and then commits without acknowledging it.
+		mode = endpoint.SettleOnOutcome
+	}
+	revoked, deferred := d.link.Revoke(isOverdue, failed, mode, nil)
 	for _, x := range revoked {
 		if x.Sent {
 			d.router.metrics.overdue.Inc()

@@ -318,6 +318,26 @@ func TestTransactionWithUnknownOutcomeIsNoRollback(t *testing.T) {
 	f.wantOutcomes("")
 }
 
+// Qpid JMS would not acknowledge a prefetched message that the router has settled, and would commit the rest.
+func TestTransactionFailsWithOverduePrefetchedMessage(t *testing.T) {
+	f := newTxnFixture(t, plain)
+	tx := f.declare()
+	_, messages := f.consume(2)
+	f.store.sub.consumer.Overdue([]store.Handle{{Seq: 1}})
+	f.wantOutcomes("1 failed")
+	if _, out := f.store.sub.consumer.(*durableLink).link.Session().Unsettled(); out != 2 {
+		t.Fatalf("got %d unsettled deliveries, want 2", out)
+	}
+	f.ok(f.send(tx, f.sender("q"), "", "a"))
+	tx.Accept(messages[0])
+	f.wantError(tx.Commit(background(t)), amqp.ErrCondTransactionTimeout, "prefetch")
+	f.wantNoCommit()
+
+	tx = f.declare()
+	tx.Accept(messages[1])
+	f.ok(f.commit(tx, "2 amqp.Accepted", committed))
+}
+
 // The timeout starts with the first work, because a JMS session always has an open transaction.
 func TestTransactionTimesOut(t *testing.T) {
 	f := newTxnFixture(t, func(c *Config) { c.TransactionTimeout = 20 * time.Millisecond })
@@ -529,7 +549,22 @@ func TestG07TransactionsShareMemory(t *testing.T) {
 	f := newTxnFixture(t, func(c *Config) { c.Memory = 8 << 20 })
 	first, s, body := f.declare(), f.sender("q"), strings.Repeat("x", 1_000_000)
 	f.ok(errors.Join(f.send(first, s, "", body), f.send(f.declare(), s, "", body)))
-	f.wantError(f.send(f.declare(), s, "", body), amqp.ErrCondResourceLimitExceeded, "out of memory")
+	f.wantError(f.send(f.declare(), s, "", body), amqp.ErrCondResourceLimitExceeded, "open transactions use")
+	f.ok(first.Rollback(background(t)))
+	f.ok(f.send(f.declare(), s, "", body))
+}
+
+func TestG07ConnectionHasAShareOfTransactionMemory(t *testing.T) {
+	f := newTxnFixture(t, func(c *Config) { c.Memory = 64 << 20 })
+	first, s, body := f.declare(), f.sender("q"), strings.Repeat("x", 1_000_000)
+	for range 8 {
+		f.ok(f.send(first, s, "", body))
+	}
+	f.wantError(f.send(f.declare(), s, "", body), amqp.ErrCondResourceLimitExceeded, "open transactions of this connection")
+	hog := f.client
+	f.client = f.dial()
+	f.ok(f.send(f.declare(), f.sender("q"), "", body))
+	f.client = hog
 	f.ok(first.Rollback(background(t)))
 	f.ok(f.send(f.declare(), s, "", body))
 }

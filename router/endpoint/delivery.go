@@ -103,4 +103,6 @@ type Outcome struct {
 	Partial bool
 	// Aborted reports that only this delivery was lost, because its Tap failed. The link is still attached.
 	Aborted bool
+	// Revoked reports that the peer sent State for a delivery that Sender.Revoke had already ended.
+	Revoked bool
 }

@@ -10,6 +10,7 @@ type event struct {
 	lost    bool
 	partial bool
 	aborted bool
+	revoked bool
 	second  bool
 	format  uint32
 	session *Session
@@ -86,7 +87,7 @@ func (c *Conn) handleEvents() {
 			}
 			o := &c.rd.outcome
 			*o = Outcome{Ref: SendRef{e.out, e.gen}, Cookie: e.cookie, State: e.state, Final: e.final, Lost: e.lost, Sent: e.sent,
-				Partial: e.partial, Aborted: e.aborted}
+				Partial: e.partial, Aborted: e.aborted, Revoked: e.revoked}
 			c.h.Outcome(e.link.snd, o)
 		default:
 			c.handleInfrequentEvent(e)

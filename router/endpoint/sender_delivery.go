@@ -98,7 +98,8 @@ func (d *outDelivery) releasePrefixLocked() {
 func (s *Sender) receiveStateLocked(d *outDelivery, state amqp.DeliveryState, settled bool) {
 	c := s.session.conn
 	autoSettle := !settled && (!d.holdSettle || d.revoked) && amqp.IsOutcome(state)
-	e := event{kind: evOutcome, link: &s.link, cookie: d.cookie, state: state, final: settled || autoSettle, sent: true}
+	e := event{kind: evOutcome, link: &s.link, cookie: d.cookie, state: state, final: settled || autoSettle, sent: true,
+		revoked: d.revoked}
 	switch {
 	case settled:
 		s.markSettledLocked(d)

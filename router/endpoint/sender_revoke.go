@@ -9,15 +9,26 @@ type Revoked struct {
 	Sent bool
 }
 
+// RevokeMode says when [Sender.Revoke] settles a delivery that the peer has received.
+type RevokeMode uint8
+
+const (
+	// SettleUnlessHeld is SettleOnOutcome for deliveries sent with HoldSettle, and SettleNow for the others. go-amqp
+	// accepts one disposition per delivery, and would wait forever for a second.
+	SettleUnlessHeld RevokeMode = iota
+	// SettleNow settles at once. The peer's later dispositions are ignored.
+	SettleNow
+	// SettleOnOutcome waits for the peer's own outcome, which is reported with Outcome.Revoked.
+	SettleOnOutcome
+)
+
 // Revoke ends the deliveries that have no outcome yet and whose cookie satisfies match. Those that are completely
-// written are settled with state, an outcome that the peer did not ask for (2.6.12, 3.4.5), and the peer's later
-// dispositions for them are ignored. The others are canceled. match runs under the connection's lock, so it must not
-// block or call into the connection.
+// written are settled with state, an outcome that the peer did not ask for (2.6.12, 3.4.5). The others are canceled.
+// match runs under the connection's lock, so it must not block or call into the connection.
 //
-// Deliveries sent with HoldSettle are settled only in response to the peer's own outcome, unless immediate is set,
-// because go-amqp accepts one disposition per delivery and would wait forever for a second. deferred is the number of
-// revoked deliveries on the link that still await that outcome. Only they produce an Outcome.
-func (s *Sender) Revoke(match func(cookie any) bool, state amqp.DeliveryState, immediate bool, b *Batch) (revoked []Revoked, deferred int) {
+// deferred is the number of revoked deliveries on the link that still await the peer's outcome. Only they produce an
+// Outcome.
+func (s *Sender) Revoke(match func(any) bool, state amqp.DeliveryState, mode RevokeMode, b *Batch) (revoked []Revoked, deferred int) {
 	c := s.session.conn
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -28,7 +39,7 @@ func (s *Sender) Revoke(match func(cookie any) bool, state amqp.DeliveryState, i
 		next = d.next
 		if d.finished && !d.revoked && !d.hasOutcome && match(d.cookie) {
 			revoked = append(revoked, Revoked{d.cookie, true})
-			if !d.holdSettle || immediate {
+			if mode == SettleNow || mode == SettleUnlessHeld && !d.holdSettle {
 				s.settleLocked(d, state)
 				continue
 			}

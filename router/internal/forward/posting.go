@@ -2,6 +2,7 @@ package forward
 
 import (
 	"cmp"
+	"sync/atomic"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -17,6 +18,12 @@ const MaxPostingBytes = 8 << 20
 // how long those stay, so they must not be able to raise the memory pressure.
 const postingShare = 4
 
+// connectionShare divides that part again, so that one connection cannot make the transactions of the others fail.
+const connectionShare = 4
+
+// PostingAccount is the memory that the postings of one connection use. The zero value is ready to use.
+type PostingAccount struct{ charged atomic.Int64 }
+
 // Posting holds the messages of one transaction (4.4.1) until it ends.
 //
 // A message gets the checks of any other publish when it arrives. Its publisher then gets the presumptive outcome and
@@ -26,11 +33,12 @@ const postingShare = 4
 // A Posting belongs to the connection's reader goroutine until that passes it to the one that commits it.
 type Posting struct {
 	fwd       *Forwarder
+	account   *PostingAccount
 	id        []byte
 	messages  []posted
 	addresses map[*Address]struct{} // acquired, because a link may close before the commit
 	bytes     int64                 // of the payloads
-	charged   int64                 // added to Forwarder.posted
+	charged   int64                 // added to Forwarder.posted and to account
 	err       *amqp.Error
 }
 
@@ -40,7 +48,9 @@ type posted struct {
 }
 
 // NewPosting returns an empty posting for the transaction with the given id.
-func (f *Forwarder) NewPosting(id []byte) *Posting { return &Posting{fwd: f, id: id} }
+func (f *Forwarder) NewPosting(id []byte, account *PostingAccount) *Posting {
+	return &Posting{fwd: f, account: account, id: id}
+}
 
 // Err returns why the transaction cannot commit, or nil.
 func (t *Posting) Err() *amqp.Error { return t.err }
@@ -63,20 +73,33 @@ func (t *Posting) reset() {
 	for a := range t.addresses {
 		t.fwd.Table.release(a)
 	}
-	t.fwd.posted.Add(-t.charged)
-	t.messages, t.addresses, t.bytes, t.charged = nil, nil, 0, 0
+	t.charge(-t.charged)
+	t.messages, t.addresses, t.bytes = nil, nil, 0
+}
+
+func (t *Posting) charge(n int64) {
+	t.charged += n
+	t.account.charged.Add(n)
+	t.fwd.posted.Add(n)
 }
 
 // check returns an error if the transaction cannot take a message that has just begun to arrive.
 func (t *Posting) check(d *Delivery) *amqp.Error {
 	size := int64(len(d.msg.Bytes()))
-	switch f := t.fwd; {
+	f := t.fwd
+	total := f.cfg.Memory / postingShare
+	share := max(total/connectionShare, MaxPostingBytes)
+	switch used := t.account.charged.Load(); {
 	case t.err != nil:
 	case d.stream != nil || size > MaxInline:
 		t.Fail(errPostedTooLarge)
 	case t.bytes+size > MaxPostingBytes:
 		t.Fail(errPostingTooLarge)
-	case f.memory.isFull() || f.posted.Load()+size > f.cfg.Memory/postingShare:
+	case used > t.charged && used+size > share: // a single transaction may exceed the share by its overhead
+		t.Fail(errPostingMemory("the open transactions of this connection use its %d bytes of memory; commit or roll back some first", share))
+	case f.posted.Load()+size > total:
+		t.Fail(errPostingMemory("open transactions use the %d bytes that the node has for them; try again later, or raise its memory", total))
+	case f.memory.isFull():
 		t.Fail(errNoMemory)
 	}
 	return t.err
@@ -88,6 +111,12 @@ var (
 	errPostingTooLarge = amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
 		"the messages of a transaction may have at most 8 MiB; commit more often")
 )
+
+func errPostingMemory(format string, limit int64) *amqp.Error {
+	err := amqp.Errorf(amqp.ErrCondResourceLimitExceeded, format, limit)
+	err.Info = errNoMemory.Info
+	return err
+}
 
 // add takes over a checked message and answers its publisher. From then on the message is like a presettled one.
 func (t *Posting) add(r *route, d *Delivery, b *endpoint.Batch) {
@@ -104,8 +133,7 @@ func (t *Posting) add(r *route, d *Delivery, b *endpoint.Batch) {
 	}
 	t.messages = append(t.messages, posted{r, d})
 	t.bytes += size
-	t.charged += size + bufferedOverhead
-	t.fwd.posted.Add(size + bufferedOverhead)
+	t.charge(size + bufferedOverhead)
 	r.p.sendOutcome(d, amqp.Accepted{}, accepted, r.releaseSlot(), b)
 	d.retainBuffered(t.fwd.Budget)
 	d.Release() // the distributor's reference, which Distribute uses, is now the buffered one

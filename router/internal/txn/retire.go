@@ -87,7 +87,8 @@ func (c *Conn) Outcome(d Delivery, o *endpoint.Outcome) (handled bool) {
 	if !transactional {
 		return false
 	}
-	r := &retirement{Delivery: d, cookie: o.Cookie, ref: o.Ref, settled: o.Final, txn: c.open[string(state.TxnID)]}
+	r := &retirement{Delivery: d, cookie: o.Cookie, ref: o.Ref, settled: o.Final, overdue: o.Revoked,
+		txn: c.open[string(state.TxnID)]}
 	switch {
 	case r.txn == nil:
 		r.undo(false)
@@ -99,6 +100,11 @@ func (c *Conn) Outcome(d Delivery, o *endpoint.Outcome) (handled bool) {
 		r.txn.posting.Fail(errLinkEnded(d.Link))
 	case state.Outcome == nil && !o.Final: // the outcome is still to come
 	default:
+		if r.overdue {
+			r.txn.posting.Fail(amqp.Errorf(amqp.ErrCondTransactionTimeout,
+				"the transaction was rolled back: a message on link %.64q exceeded its ack-timeout before it was acknowledged; that "+
+					"includes time in the prefetch buffer, so lower the prefetch or max-in-flight, or raise the ack-timeout", d.Link.Name()))
+		}
 		c.retireLocked(r, state.Outcome)
 	}
 	return true
@@ -257,13 +263,14 @@ func (c *Conn) forgetLocked(r *retirement) {
 }
 
 // Overdue takes the stored deliveries of l that have exceeded the ack-timeout, and returns those that have no outcome
-// in a transaction. The transactions of the others time out. It may be called on any goroutine.
-func (c *Conn) Overdue(l *endpoint.Sender, handles []store.Handle) []store.Handle {
+// in a transaction. The transactions of the others time out. inUse is the result of InUse. Overdue may be called on any
+// goroutine.
+func (c *Conn) Overdue(l *endpoint.Sender, handles []store.Handle) (rest []store.Handle, inUse bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s := c.sources[l]
 	if s == nil {
-		return handles
+		return handles, c.InUse()
 	}
 	return slices.DeleteFunc(slices.Clone(handles), func(h store.Handle) bool {
 		r := s.byCookie[h]
@@ -275,7 +282,7 @@ func (c *Conn) Overdue(l *endpoint.Sender, handles []store.Handle) []store.Handl
 				"the transaction was not committed within the ack-timeout of a message on link %.64q; commit sooner", l.Name()))
 		}
 		return true
-	})
+	}), true
 }
 
 func errLinkEnded(l *endpoint.Sender) *amqp.Error {

@@ -48,6 +48,7 @@ type Conn struct {
 	manager *Manager // nil until a coordinator is attached
 	prefix  [8]byte  // begins every id, so that the ids of other connections are unknown here
 	lastID  uint64
+	memory  forward.PostingAccount
 
 	// mu is taken before the locks of links, send queues and the store.
 	mu         sync.Mutex
