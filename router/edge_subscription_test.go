@@ -550,3 +550,19 @@ func TestPendingUnsubscribeOutlivesLaterLinks(t *testing.T) {
 		return len(edgeSubscriptions(e)) == 0 && e.uplink.Testing().Holders() == 0
 	})
 }
+
+// After a failover an edge asks for the subscription that its client has. If that is gone, the client's link ends.
+func TestG02EdgeDoesNotRecreateASubscription(t *testing.T) {
+	routers, e, c, joins := startSubscriptionTest(t)
+	var first pendingSub
+	r := first.attach(t, session(t, e), joins, goamqp.ReceiverOptions{})
+	c.set(e, routers[0], true)
+	second := joins.next(t)
+	if first.request.Reattach || !second.request.Reattach {
+		t.Fatalf("Reattach is %v and then %v, want it only after the failover", first.request.Reattach, second.request.Reattach)
+	}
+	second.consumer.Refused(amqp.Errorf(amqp.ErrCondResourceDeleted, "it is gone"))
+	if _, err := r.Receive(background(t), nil); !strings.Contains(fmt.Sprint(err), "it is gone") {
+		t.Errorf("got %v, want the store's refusal", err)
+	}
+}

@@ -6,7 +6,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/internal/wire"
@@ -22,8 +21,8 @@ const filterStreamOffset amqp.Symbol = "rabbitmq:stream-offset-spec"
 // withStart returns a receiver's attach as the store needs it if the link has a start position, and otherwise a itself.
 //
 // Only a subscription can replay messages. So a non-durable receiver gets one with a random name, which ends with the
-// link. Its limits default to the policy's caps, because the defaults are meant for a backlog and would cut a history
-// short.
+// link. Its max-messages and max-age default to the policy's caps, because the defaults are meant for a backlog and would
+// cut a history short. The store chooses its max-bytes.
 func (h *clientConn) withStart(a *amqp.Attach) *amqp.Attach {
 	if a.Source == nil || h.edge != nil { // an edge has done this for its client
 		return a
@@ -43,18 +42,19 @@ func (h *clientConn) withStart(a *amqp.Attach) *amqp.Attach {
 		return &changed
 	}
 	source.Durable, source.ExpiryPolicy, source.Timeout = amqp.DurabilityNone, amqp.ExpireLinkDetach, 0
-	changed.Properties[wire.PropSubscription] = "replay-" + strings.ToLower(rand.Text())
-	for _, limit := range []amqp.Symbol{"posthouse:max-messages", "posthouse:max-bytes", "posthouse:max-age"} {
+	changed.Properties[wire.PropSubscription] = model.ReaderPrefix + strings.ToLower(rand.Text())
+	for _, limit := range []amqp.Symbol{"posthouse:max-messages", "posthouse:max-age"} {
 		if _, set := a.Properties[limit]; !set {
 			changed.Properties[limit] = "none"
 		}
 	}
-	// After a failover an edge may have to create the subscription again, and must not start later than the first time.
-	text, _ := wire.PropertyText(start)
-	if parsed, err := model.ParseStart(text); err == nil && parsed.Ago != 0 && h.router.uplink != nil {
-		changed.Properties[propStart] = model.Start{Time: time.Now().Add(-parsed.Ago)}.String()
-	}
 	return &changed
+}
+
+// isReader reports whether withStart has given a link its subscription, here or at an edge.
+func isReader(a *amqp.Attach) bool {
+	name, _ := wire.PropertyText(a.Properties[wire.PropSubscription])
+	return model.IsReaderName(name) && a.Source.ExpiryPolicy == amqp.ExpireLinkDetach
 }
 
 func streamOffsetFilter(s *amqp.Source) (amqp.Filter, bool) {

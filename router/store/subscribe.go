@@ -18,12 +18,15 @@ type SubscribeRequest struct {
 	// Browse, with Queue, is set for a link that reads the messages that match its selector without consuming them.
 	Browse bool
 	// Shared is set for a link that competes with others for the messages of its subscription. LinkName then counts only
-	// up to its first "|". Volatile is set if that subscription ends with its last link.
+	// up to its first "|". Volatile is set if the subscription, shared or not, ends with its last link.
 	Shared, Volatile bool
 	// Global is set if the subscription's name does not depend on ContainerID.
 	Global bool
 	// NoCreate refuses the link with amqp:unauthorized-access instead of creating or replacing a subscription.
 	NoCreate bool
+	// Reattach is set if an edge attaches again for a client whose link has stayed attached. If the subscription is gone,
+	// the link is refused with amqp:resource-deleted, because a new one would silently repeat or skip messages.
+	Reattach bool
 	// CheckAddress returns an error unless the link may look up or replace a subscription on an address that its source does
 	// not name. It may be called on any goroutine. If it is nil, any address is permitted.
 	CheckAddress func(address string) error

@@ -104,6 +104,9 @@ func TestReplay(t *testing.T) {
 	}
 	c.expect(stream, "three")
 	command(t, node, "three\n", "sub", address, "--since", fmt.Sprint(seq), "--count", "1")
+	command(t, node, fmt.Sprintf(`"sequence":%d,"time":"2`, seq), "sub", address, "--since", fmt.Sprint(seq), "--count", "1", "-o", "json")
+	commandFails(t, node, "cannot read from a start position", "sub", "#", "--since", "earliest")
+	commandFails(t, node, "is not in the past", "subscription", "seek", name, "--to", "+2h", "--yes")
 	commandFails(t, node, "older than what is retained; the earliest is", "sub", address, "--since", "1h")
 	commandFails(t, node, "max-messages is 2", "subscription", "create", s.Name("small"), address,
 		"--start", "earliest", "--max-messages", "2")

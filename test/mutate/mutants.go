@@ -327,6 +327,12 @@ var mutants = []mutant{
 		assertion: `want messages 2 to 5 in both`,
 	},
 	{
+		name: "dead-letter-key-ignores-seeks", guarantee: "G1",
+		edits: []edit{{"waypoint/internal/leader/deadletter_job.go", `j.cur.Sub, j.seeks, m.seq`, `j.cur.Sub, m.seq`}},
+		pkg:   "./waypoint/internal/leader", test: "TestDeadLetterAgainAfterASeek",
+		assertion: `dead letters:`,
+	},
+	{
 		name: "seek-skips-silently", guarantee: "G6",
 		edits: []edit{{"waypoint/internal/shard/seek.go", `c.gap = c.gap.add(ac.result.Index, c.topic.id, r, cause)`, ``}},
 		pkg:   "./waypoint/internal/leader", test: "TestG06SeekForwardReportsTheSkippedMessages",

@@ -15,6 +15,16 @@ import (
 // name begins with $.
 const RetentionOwner = "$retention"
 
+// ReaderPrefix begins the name of the subscription that a non-durable link with a start position gets for its lifetime.
+// No other subscription may have such a name.
+const ReaderPrefix = "$replay-"
+
+// IsReaderName reports whether a subscription's name marks it as that of a non-durable reader. A name that is made from
+// a container-id and a link name has a slash.
+func IsReaderName(name string) bool {
+	return strings.HasPrefix(name, ReaderPrefix) && !strings.Contains(name, "/")
+}
+
 // DefaultRetainBytes bounds the history of a rule that sets only retain-age.
 const DefaultRetainBytes = 1 << 30
 

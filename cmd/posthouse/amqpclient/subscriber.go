@@ -38,7 +38,9 @@ const (
 	PropStartIgnored = "posthouse:start-ignored" // in the attach response, with the reason
 	AnnotationGap    = "x-opt-posthouse-gap"
 
-	AnnotationAddress = "x-opt-posthouse-address" // on deliveries to a pattern: where the message was published
+	AnnotationAddress  = "x-opt-posthouse-address"  // on deliveries to a pattern: where the message was published
+	AnnotationSequence = "x-opt-posthouse-sequence" // on stored deliveries
+	AnnotationTime     = "x-opt-posthouse-time"     // on stored deliveries: when the message was stored
 
 	PropMaxDeliveries = "posthouse:max-deliveries"
 	PropAckTimeout    = "posthouse:ack-timeout"   // milliseconds

@@ -126,6 +126,7 @@ func (sub *subscription) attach() {
 	}
 	properties[wire.PropEdgeOwner], properties[wire.PropEdgeContainer],
 		properties[wire.PropEdgeLink] = sub.request.Owner, sub.request.ContainerID, sub.request.LinkName
+	properties[wire.PropEdgeReattach] = sub.attached
 	attach := amqp.Attach{
 		Name: fmt.Sprint(wire.LinkPrefixSubscribe, number), Source: sub.request.Source, Target: &amqp.Target{Address: u.local.Node},
 		SndSettleMode: amqp.SenderUnsettled, RcvSettleMode: amqp.ReceiverSecond, // settlement then confirms the commit

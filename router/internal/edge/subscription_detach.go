@@ -235,7 +235,7 @@ func (sub *subscription) end(d endpoint.Detached) {
 	}
 	err := d.Err
 	switch {
-	case done != nil && err != nil && err.Condition == amqp.ErrCondNotFound:
+	case done != nil && err != nil && (err.Condition == amqp.ErrCondNotFound || err.Condition == amqp.ErrCondResourceDeleted):
 		done(nil) // it was deleted, but the response was lost
 	case done != nil:
 		done(err)

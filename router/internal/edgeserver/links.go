@@ -19,8 +19,9 @@ func (ec *Conn) RewriteRequest(r *store.SubscribeRequest) {
 	r.Owner, _ = r.Properties[wire.PropEdgeOwner].(string)
 	r.ContainerID, _ = r.Properties[wire.PropEdgeContainer].(string)
 	r.LinkName, _ = r.Properties[wire.PropEdgeLink].(string)
+	r.Reattach, _ = r.Properties[wire.PropEdgeReattach].(bool)
 	r.Properties = maps.Clone(r.Properties)
-	for _, p := range []amqp.Symbol{wire.PropEdgeOwner, wire.PropEdgeContainer, wire.PropEdgeLink} {
+	for _, p := range []amqp.Symbol{wire.PropEdgeOwner, wire.PropEdgeContainer, wire.PropEdgeLink, wire.PropEdgeReattach} {
 		delete(r.Properties, p)
 	}
 	delete(ec.detached, wire.SubscriptionID(r))

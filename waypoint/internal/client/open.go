@@ -92,7 +92,7 @@ func (s *subscription) openLink(ctx context.Context) error {
 			Capabilities: symbolStrings(src.Capabilities)},
 		Limits: s.options.limits.Encode(), Router: s.client.cfg.Router, Incarnation: s.client.cfg.Incarnation, NoCreate: s.req.NoCreate,
 		NamedByLink: s.req.Global && s.options.name == "",
-		Start:       s.options.start,
+		Start:       s.options.start, Reattach: s.req.Reattach,
 	}
 	r, err := queryMeta[*pb.OpenResponse](ctx, s.client, req)
 	if refusal, ok := err.(*amqp.Error); ok && refusal.Info[rpc.InfoReplaces] != nil {

@@ -54,6 +54,9 @@ const (
 // A message that is being moved stays in its backlog, in stageMoving, until it is stored at its destination; only then
 // does a batch drop it. If the leader fails in between, the next one finds the message by its flags in the state machine
 // and moves it again with the same key, so the destination stores it once. One moveJob runs at a time.
+//
+// The key includes the cursor's generation, because a message that a seek has brought back may be moved again. A seek
+// waits for the moves in progress, and abandons any that begin while it commits, so no move changes its key.
 type deadLetters struct {
 	*env
 	dispatcher *dispatcher
@@ -196,7 +199,7 @@ func (d *deadLetters) dispose(b *batch, cur *shard.Cursor, cause model.Cause, x 
 	switch {
 	case d.machine.IsSettled(cur.Sub, x.From), d.dispatcher.locks.has(cur.Sub, x.From):
 		return false
-	case d.cfg.Mover.DeadLetterAddress(cur.Address, cause) == "":
+	case !movesDrops(d.cfg, cur.Name, cur.Address, cause):
 		d.drop(b, cur.Sub, cause, []shard.Range{x})
 		return true
 	}
@@ -212,7 +215,13 @@ func (d *deadLetters) dispose(b *batch, cur *shard.Cursor, cause model.Cause, x 
 
 // tooManyExpiring reports whether further expired messages of c have to wait until others have been moved. c may be nil.
 func tooManyExpiring(cfg *Config, c *cursor) bool {
-	return c.moving() >= maxExpiring && cfg.Mover.DeadLetterAddress(c.topic.view.Address, model.CauseExpired) != ""
+	return c.moving() >= maxExpiring && movesDrops(cfg, c.name, c.topic.view.Address, model.CauseExpired)
+}
+
+// movesDrops reports whether a subscription dead-letters the messages that it drops for cause. A non-durable reader of
+// a history never does: it only looks at messages that other subscriptions process.
+func movesDrops(cfg *Config, name, address string, cause model.Cause) bool {
+	return !model.IsReaderName(name) && cfg.Mover.DeadLetterAddress(address, cause) != ""
 }
 
 // moveExpired starts moving the expired messages in x, up to maxExpiring.
@@ -264,7 +273,7 @@ func (d *deadLetters) newJob(s *moveState) *moveJob {
 	if !ok {
 		return nil
 	}
-	job := &moveJob{machine: d.machine, shard: d.cfg.Shard, cur: cur, now: wallNow(d.cfg.Raft)}
+	job := &moveJob{machine: d.machine, shard: d.cfg.Shard, cur: cur, seeks: c.generation(), now: wallNow(d.cfg.Raft)}
 	c.eachDelivery(func(dl *delivery) {
 		if dl.stage != stageMoving || dl.moved || len(job.moves) == maxMoveMessages {
 			return
@@ -282,8 +291,8 @@ func (d *deadLetters) newJob(s *moveState) *moveJob {
 func (d *deadLetters) jobDone(s *moveState, job *moveJob) {
 	d.running = false
 	c := s.cursor
-	if !d.dispatcher.isLive(c) {
-		return // cursorDeleted has answered its requeues
+	if !d.dispatcher.isLive(c) || c.generation() != job.seeks {
+		return // its moves were abandoned, and its requeues answered
 	}
 	var failure error
 	for _, m := range job.moves {

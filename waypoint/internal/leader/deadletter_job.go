@@ -25,7 +25,8 @@ type moveJob struct {
 	machine *shard.Machine
 	shard   uint32
 	cur     shard.Cursor
-	now     int64 // Unix milliseconds
+	seeks   uint64 // the generation in which the moves began
+	now     int64  // Unix milliseconds
 	moves   []move
 }
 
@@ -82,7 +83,7 @@ func (j *moveJob) build(m *move, mover Mover) (MovedMessage, error) {
 		}
 	}
 	out := MovedMessage{Address: to, Key: model.DedupKey{
-		Producer: digest("moved by shard", uint64(j.shard)), ID: digest("message", j.cur.Sub, m.seq), Window: moveDedupWindow,
+		Producer: digest("moved by shard", uint64(j.shard)), ID: digest("message", j.cur.Sub, j.seeks, m.seq), Window: moveDedupWindow,
 	}}
 	if stored.TailSize > 0 {
 		out.Tail = &storedTail{machine: j.machine, topic: j.cur.Topic, seq: m.seq}

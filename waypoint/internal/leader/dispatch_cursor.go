@@ -24,6 +24,7 @@ type cursor struct {
 	holder        shard.Holder // the router that has that generation
 	end           uint64       // the last seq of the backlog while the subscription is suspended; otherwise noEnd
 	highWaterMark uint64       // messages up to this seq may be dispatched
+	seeks         uint64       // the generation
 	replayEnd     uint64       // the last seq that was stored before the latest seek
 	gapVersion    uint64       // of the gap that the subscriber has not acknowledged; 0 if none
 
@@ -216,3 +217,6 @@ func (c *cursor) beginMove(x shard.Range, reason outcome) {
 
 // markMoved records that a message in stageMoving is stored at its destination.
 func (c *cursor) markMoved(dl *delivery) { dl.moved = true }
+
+// generation returns the number of seeks that dispatch has followed. The state machine may be one ahead.
+func (c *cursor) generation() uint64 { return c.seeks }

@@ -83,7 +83,7 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 }
 
 func (q *outcomeQueue) hasDeadLetterAddress(c *cursor, o outcome) bool {
-	return q.cfg.Mover.DeadLetterAddress(c.topic.view.Address, o.cause()) != ""
+	return movesDrops(q.cfg, c.name, c.topic.view.Address, o.cause())
 }
 
 // modifiedOutcome classifies a modified outcome that has a failure or annotations.

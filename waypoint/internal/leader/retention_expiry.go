@@ -174,7 +174,7 @@ func (r *retention) dropExpired(e *eviction, cur *shard.Cursor, now int64) int64
 		case prefix.next != 0:
 			return prefix.next // the prefix is empty
 		}
-		if cur.Retains() || r.cfg.Mover.DeadLetterAddress(cur.Address, model.CauseExpired) == "" {
+		if cur.Retains() || !movesDrops(r.cfg, cur.Name, cur.Address, model.CauseExpired) {
 			e.dropFront(model.CauseExpired, x)
 		} else {
 			if err := r.deadLetters.moveExpired(cur, x); err != nil {

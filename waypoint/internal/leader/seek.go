@@ -191,12 +191,13 @@ func (s *seeker) failAll(unknown error) {
 }
 
 // sought restarts dispatch at the position to which a seek has moved a cursor. The links keep their deliveries, but the
-// outcomes are acknowledged and ignored, like those of dropped messages.
-func (d *dispatcher) sought(cur *shard.Cursor) {
+// outcomes are acknowledged and ignored, like those of dropped messages. It calls moveDropped for each move that began
+// while the seek was being committed.
+func (d *dispatcher) sought(cur *shard.Cursor, moveDropped func(sub, seq uint64)) {
 	c := d.cursors[cur.Sub]
-	c.removeDropped([]shard.Range{{Through: math.MaxUint64}}, func(_, _ uint64) {})
+	c.removeDropped([]shard.Range{{Through: math.MaxUint64}}, moveDropped)
 	c.maybeSeen, c.maybeSeenAt = max(c.maybeSeen, c.maxSent), max(c.maybeSeenAt, d.machine.Time())
-	c.next, c.maySettle, c.end, c.replayEnd = cur.Floor.Seq, cur.Floor.Seq, noEnd, cur.ReplayEnd
+	c.next, c.maySettle, c.end, c.replayEnd, c.seeks = cur.Floor.Seq, cur.Floor.Seq, noEnd, cur.ReplayEnd, cur.Seeks
 	c.gapVersion, c.gapSent, c.oversized, c.backoff = cur.Gap.Version, 0, nil, backoff{}
 	if c.group != nil {
 		c.group.version++

@@ -1,6 +1,7 @@
 package leader
 
 import (
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"strings"
@@ -248,5 +249,108 @@ func TestReplayYieldsToLiveMessages(t *testing.T) {
 		if got += len(replayer.deliveries()); got != 2*n {
 			t.Errorf("got %d messages after the live traffic ended, want %d", got, 2*n)
 		}
+	})
+}
+
+// A seek waits for a dead letter that is being moved. The message that it brings back can be moved again, once, under any
+// leader.
+func TestDeadLetterAgainAfterASeek(t *testing.T) {
+	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
+		ts.retain("jobs", model.Limits{})
+		sub := ts.subscribe("jobs", model.Limits{})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
+		p.publishValues("jobs", "a")
+		c.attach(sub, 1, 10)
+		o.set(func(o *fakeMover) { o.fail = errors.New("away") })
+		c.outcome(sub, 1, rpc.Rejected, 0, wantSeqs(t, c, "1")...)
+		sought := make(chan error, 1)
+		request := ts.seekRequest(sub, "earliest")
+		go func() { sought <- ts.tryRequest(request, nil) }()
+		ts.sleep(time.Second)
+		if len(sought) > 0 || ts.cursor(sub).Seeks != 0 {
+			t.Fatal("the seek did not wait for the dead letter")
+		}
+		o.set(func(o *fakeMover) { o.fail = nil })
+		if err := <-sought; err != nil {
+			t.Fatal(err)
+		}
+		ts.wait()
+		o.set(func(o *fakeMover) { o.fail = errors.New("away") })
+		c.outcome(sub, 1, rpc.Rejected, 0, c.deliveries()...)
+		ts.restart()
+		o.set(func(o *fakeMover) { o.fail = nil })
+		ts.sleep(time.Minute)
+		ts.wantMoved(o, "dead:a(rejected jobs/1.1 of s2 x1) dead:a(rejected jobs/1.1 of s2 x1)")
+		ts.wantPending(sub, nil)
+	})
+}
+
+func TestRequeueAgainAfterASeek(t *testing.T) {
+	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
+		ts.retain("dead", model.Limits{})
+		sub := ts.subscribe("dead", model.Limits{})
+		ts.connect("r1", 1).publishValues("dead", "a")
+		for range 2 {
+			wantResponse(t, ts.requeue(&pb.RequeueRequest{Sub: sub, To: "jobs", Count: 1}), "{Requeued:1 Busy:0 Failed:[] Next:0} <nil>")
+			ts.seek(sub, "earliest", 1, 1, 0)
+		}
+		ts.wantMoved(o, "jobs:a jobs:a")
+	})
+}
+
+func TestReaderCreatesNoDeadLetters(t *testing.T) {
+	withMover(t, func(t *testing.T, ts *testShard, o *fakeMover) {
+		o.set(func(o *fakeMover) { o.expired = true })
+		ts.subs++
+		sub := ts.subs
+		ts.request(&pb.UpdateCursorsRequest{Start: []*pb.StartCursor{
+			{Sub: sub, Address: "jobs", Name: model.ReaderPrefix + "x", Limits: model.Limits{MaxDeliveries: 1}.Encode()},
+		}}, nil)
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
+		p.publishValues("jobs", "a", "b")
+		c.attach(sub, 1, 2)
+		d := wantSeqs(t, c, "1 2")
+		c.outcome(sub, 1, rpc.Rejected, 0, d[0])
+		c.outcome(sub, 1, rpc.Modified, rpc.FlagFailed, d[1])
+		p.publish("jobs", withTTL(time.Second))
+		ts.sleep(time.Minute)
+		if got := ts.dropCauses(sub); got != "rejected:1 expired:1 max-deliveries:1" {
+			t.Errorf("unexpected drops: %s", got)
+		}
+		ts.wantMoved(o, "")
+	})
+}
+
+func TestSeekBackRepairsTheGap(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		ts.retain("news", model.Limits{})
+		sub, p := ts.subscribe("news", model.Limits{}), ts.connect("r1", 1)
+		for range 2 {
+			p.publishN("news", 2, 1)
+			ts.seek(sub, "latest", 0, 0, 2)
+		}
+		for _, x := range []struct{ to, replayed, gap uint64 }{{3, 2, 2}, {2, 1, 2}, {1, 1, 0}} {
+			ts.seek(sub, fmt.Sprint(x.to), 5-x.to, x.replayed, 0)
+			ts.restart()
+			if gap := ts.cursor(sub).Gap; gap.Messages != x.gap {
+				t.Errorf("after a seek to %d the gap is %+v, want %d messages", x.to, gap, x.gap)
+			}
+		}
+	})
+}
+
+// A seek waits for a transaction that has locked one of its messages, and gives up if that takes too long.
+func TestSeekWaitsForATransaction(t *testing.T) {
+	withTransactions(t, model.Limits{}, model.Limits{}, func(t *testing.T, x *txnTest) {
+		id := x.prepare(part(x.held[:1], "o"), 0)
+		x.seekFails(1, "latest", "a transaction is committing")
+		sought, request, response := make(chan error, 1), x.seekRequest(1, "latest"), new(pb.SeekResponse)
+		go func() { sought <- x.tryRequest(request, response) }()
+		x.sleep(time.Second)
+		x.finish(id, true)
+		if err := <-sought; err != nil || response.Skipped.Messages != 2 {
+			t.Fatalf("got %v, %v, want the 2 messages outside the transaction skipped", response, err)
+		}
+		x.wantBacklogs(0, 1)
 	})
 }

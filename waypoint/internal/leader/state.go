@@ -310,7 +310,7 @@ func (s *leaderState) limitsChanged(cur *shard.Cursor) {
 
 // cursorSought is called with a cursor as a seek has left it.
 func (s *leaderState) cursorSought(cur *shard.Cursor) {
-	s.dispatcher.sought(cur)
+	s.dispatcher.sought(cur, s.deadLetters.moveDropped)
 	s.retention.cursorDeleted(cur.Sub) // it is no longer suspended
 	for cause, dropped := range cur.ByCause {
 		s.alarms.countDropped(cur.Sub, model.Cause(cause), dropped.Messages)

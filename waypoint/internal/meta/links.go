@@ -72,8 +72,9 @@ func checkSubscription(identity *pb.Identity, address, selectorText string, term
 		return rpc.Errorf(amqp.ErrCondInvalidField, "the subscription has no name")
 	case identity.GetName() == "/": // the admin API could not address it
 		return rpc.Errorf(amqp.ErrCondInvalidField, `a subscription or queue cannot be named "/"; choose another name`)
-	case identity.Volatile && !identity.Shared:
-		return rpc.Errorf(amqp.ErrCondInvalidField, "only a shared subscription can be volatile")
+	case isReader(identity) != (model.IsReaderName(identity.Name) && !identity.Queue):
+		return rpc.Errorf(amqp.ErrCondInvalidField, "names that begin with %q are reserved for non-durable readers; choose another name",
+			model.ReaderPrefix)
 	case identity.GetOwner() == model.RetentionOwner:
 		return rpc.Errorf(amqp.ErrCondInvalidField, "the owner %q is reserved; set retain-age in the policy instead", identity.Owner)
 	case address == "":
@@ -205,29 +206,50 @@ func (ls *linkService) await(q *request, o *pendingOpen, id uint64) {
 	ls.lifecycle.await(id, q, func() { ls.continueOpen(q, o) })
 }
 
+// checkCreation returns an error unless a link may create the subscription that it has not found.
+func checkCreation(policy *model.Policy, in *pb.OpenRequest) *rpc.Error {
+	reader, unstorable := isReader(in.Identity), policy.CheckStoredPattern(in.Address)
+	switch {
+	case in.Reattach && reader:
+		return rpc.Errorf(amqp.ErrCondResourceDeleted, "the link lost its position in %q while its edge router was disconnected; "+
+			"attach again, starting after the last sequence number that you received", in.Address)
+	case in.Reattach && (!in.Identity.Volatile || in.Start != ""): // otherwise it misses messages like any non-durable receiver
+		return rpc.Errorf(amqp.ErrCondResourceDeleted, "subscription %q was removed or expired while the link's edge router was "+
+			"disconnected; attach again to create a new one", displayName(in.Identity))
+	case in.NoCreate && reader:
+		return rpc.Errorf(amqp.ErrCondUnauthorizedAccess,
+			"user %q may not read %q from a start position: that requires the create permission there", in.Identity.Owner, in.Address)
+	case in.NoCreate:
+		return rpc.Errorf(amqp.ErrCondUnauthorizedAccess,
+			"user %q has no subscription %q on %q, and creating it requires the create permission there",
+			in.Identity.Owner, displayName(in.Identity), in.Address)
+	case unstorable != nil && reader:
+		return rpc.Errorf(amqp.ErrCondNotAllowed, "cannot read from a start position: %v", unstorable)
+	}
+	return checkStorable(policy, in.Address)
+}
+
 // create creates the subscription for an open request. old is the subscription that has the name now, or nil.
 func (ls *linkService) create(q *request, o *pendingOpen, old *Subscription) {
-	if o.in.NoCreate {
-		q.fail(rpc.Errorf(amqp.ErrCondUnauthorizedAccess,
-			"user %q has no subscription %q on %q, and creating it requires the create permission there",
-			o.in.Identity.Owner, displayName(o.in.Identity), o.in.Address))
+	policy, _ := ls.machine.Policy()
+	if err := checkCreation(policy, o.in); err != nil {
+		q.fail(err)
 		return
 	}
 	if !ls.quotas.admitToCluster(q, func() { ls.continueOpen(q, o) }) {
 		return
 	}
-	policy, _ := ls.machine.Policy()
-	if err := checkStorable(policy, o.in.Address); err != nil {
-		q.fail(err)
-		return
+	requested := rpc.Limits(o.in.Limits)
+	if isReader(o.in.Identity) && requested.MaxBytes == 0 {
+		requested.MaxBytes = ls.quotas.readerBytes(o.in.Identity.Owner, o.in.Address)
 	}
-	limits, _ := policy.Resolve(o.in.Address, rpc.Limits(o.in.Limits))
+	limits, _ := policy.Resolve(o.in.Address, requested)
 	terminus := o.in.Terminus
 	if leavesLifetimeOpen(terminus) && !o.in.Identity.Volatile {
 		terminus = neverExpiring(terminus)
 	}
 	c := &pb.MetaCreate{
-		Identity: o.in.Identity, Address: o.in.Address, Selector: o.in.Selector, Terminus: terminus, ClientLimits: o.in.Limits,
+		Identity: o.in.Identity, Address: o.in.Address, Selector: o.in.Selector, Terminus: terminus, ClientLimits: requested.Encode(),
 		Limits: withoutReject(o.in.Identity, limits).Encode(), CreatedBy: createdByLink, Start: o.in.Start,
 	}
 	if old != nil {

@@ -146,6 +146,24 @@ func (ql *quotaLedger) admitNew(q *request, c *pb.MetaCreate, strict bool, retry
 	return true
 }
 
+// readerBytes returns the default max-bytes of a non-durable reader: the largest history that it can have, plus an
+// ordinary backlog. It leaves the owner half of the free quota, so that reading does not keep the owner from subscribing.
+func (ql *quotaLedger) readerBytes(owner, address string) uint64 {
+	policy, _ := ql.machine.Policy()
+	var history uint64
+	for pattern, limits := range policy.Retentions() {
+		if model.Subscribes(pattern, address) {
+			history = max(history, limits.MaxBytes)
+		}
+	}
+	ordinary, _ := policy.Resolve(address, model.Limits{})
+	wanted := ordinary.MaxBytes + min(history, model.Unlimited-ordinary.MaxBytes)
+	if quota := policy.CapsFor(owner).MaxBytes; quota != model.Unlimited {
+		return min(wanted, max(ql.machine.usageOf(owner).remaining(quota)/2, minGrantBytes))
+	}
+	return wanted
+}
+
 func (ql *quotaLedger) errUserBytes(owner string, caps model.UserCaps, left uint64) *rpc.Error {
 	return rpc.Errorf(amqp.ErrCondResourceLimitExceeded,
 		"the backlogs of user %q are limited to %d bytes in total (max-bytes under users in the policy), "+

@@ -98,6 +98,9 @@ func (s *Subscription) requested() model.Limits { return s.OperatorLimits.Or(s.C
 // isShared reports whether several links compete for the messages. Only the shard knows these links.
 func (s *Subscription) isShared() bool { return s.Identity.Queue || s.Identity.Shared }
 
+// isReader reports whether i is the subscription of one non-durable link with a start position.
+func isReader(i *pb.Identity) bool { return i.Volatile && !i.Shared }
+
 // withoutReject returns the limits for a subscription of identity i. A non-durable one never rejects a publish (G9).
 func withoutReject(i *pb.Identity, limits model.Limits) model.Limits {
 	if i.Volatile && limits.Overflow == model.OverflowReject {

@@ -48,7 +48,9 @@ type OpenRequest struct {
 	// named_by_link means that identity.name comes from the name of a link with the capability "global".
 	NamedByLink bool `protobuf:"varint,11,opt,name=named_by_link,json=namedByLink,proto3" json:"named_by_link,omitempty"`
 	// start is the model.Start at which a new subscription begins. It is empty for "latest".
-	Start         string `protobuf:"bytes,12,opt,name=start,proto3" json:"start,omitempty"`
+	Start string `protobuf:"bytes,12,opt,name=start,proto3" json:"start,omitempty"`
+	// reattach means that the subscriber's link is attached already, and expects its subscription to exist.
+	Reattach      bool `protobuf:"varint,13,opt,name=reattach,proto3" json:"reattach,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -165,6 +167,13 @@ func (x *OpenRequest) GetStart() string {
 		return x.Start
 	}
 	return ""
+}
+
+func (x *OpenRequest) GetReattach() bool {
+	if x != nil {
+		return x.Reattach
+	}
+	return false
 }
 
 // OpenResponse responds to OpenRequest.
@@ -2210,7 +2219,7 @@ var File_meta_rpc_proto protoreflect.FileDescriptor
 
 const file_meta_rpc_proto_rawDesc = "" +
 	"\n" +
-	"\x0emeta_rpc.proto\x12\tposthouse\x1a\x0fshard_rpc.proto\x1a\x12subscription.proto\"\x94\x03\n" +
+	"\x0emeta_rpc.proto\x12\tposthouse\x1a\x0fshard_rpc.proto\x1a\x12subscription.proto\"\xb0\x03\n" +
 	"\vOpenRequest\x12/\n" +
 	"\bidentity\x18\x01 \x01(\v2\x13.posthouse.IdentityR\bidentity\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x1a\n" +
@@ -2225,7 +2234,8 @@ const file_meta_rpc_proto_rawDesc = "" +
 	" \x01(\tR\n" +
 	"mayReplace\x12\"\n" +
 	"\rnamed_by_link\x18\v \x01(\bR\vnamedByLink\x12\x14\n" +
-	"\x05start\x18\f \x01(\tR\x05start\"\xf4\x02\n" +
+	"\x05start\x18\f \x01(\tR\x05start\x12\x1a\n" +
+	"\breattach\x18\r \x01(\bR\breattach\"\xf4\x02\n" +
 	"\fOpenResponse\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x12\n" +

@@ -75,6 +75,12 @@ func (g gap) ack(version uint64) gap {
 	return slices.DeleteFunc(g, func(p gapPiece) bool { return p.Version <= version })
 }
 
+// rewind removes the pieces that lie wholly after seq, because a seek has returned their messages to the backlog. A
+// piece that begins earlier stays whole, since it does not record how its messages are spread.
+func (g gap) rewind(seq uint64) gap {
+	return slices.DeleteFunc(g, func(p gapPiece) bool { return p.From > seq })
+}
+
 // describe returns the gap as reported to the subscriber. Each range is labeled with its most frequent cause.
 func (g gap) describe() model.Gap {
 	var t model.Gap

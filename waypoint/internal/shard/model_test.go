@@ -57,6 +57,7 @@ type modelCursor struct {
 	failed       map[uint64]uint32
 	annotations  map[uint64]modelAnnotations
 	unacked      []modelDrop
+	lastSeek     modelDrop // its entry and its target
 	status       SubscriptionStatus
 	name         string
 	suspendCause model.Cause // 0 if not suspended

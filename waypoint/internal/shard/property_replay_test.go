@@ -64,6 +64,8 @@ func (m *reference) seek(x Seek, index uint64) {
 		return
 	}
 	k.skipped = [model.NumCauses]Totals{}
+	k.unacked = slices.DeleteFunc(k.unacked, func(drop modelDrop) bool { return drop.seq > x.To.Seq })
+	k.lastSeek = modelDrop{version: index, seq: x.To.Seq}
 	start := 0
 	for i, y := range k.topic.messages {
 		if y.seq > x.To.Seq {

@@ -367,7 +367,8 @@ func sameHolders(a, b []Holder) bool {
 	return len(a) == len(b) && !slices.ContainsFunc(a, func(h Holder) bool { return !slices.Contains(b, h) })
 }
 
-// compareGap checks that the gap has exactly the unacknowledged drops, or at least those if ranges were merged.
+// compareGap checks that the gap has exactly the unacknowledged drops, or at least those if ranges were merged
+// or a seek has gone into one.
 func (h *history) compareGap(k *modelCursor, g model.Gap) {
 	h.t.Helper()
 	var want model.Gap
@@ -379,6 +380,14 @@ func (h *history) compareGap(k *modelCursor, g model.Gap) {
 	}
 	if len(g.Ranges) == model.MaxGapRanges {
 		h.collapsed[k.sub] = true
+	}
+	for _, r := range g.Ranges {
+		if r.Version < k.lastSeek.version && r.From > k.lastSeek.seq {
+			h.t.Fatalf("subscription %d: the gap reports %+v, which a seek to %d has repaired", k.sub, r, k.lastSeek.seq)
+		}
+		if r.Version <= k.lastSeek.version && r.Through > k.lastSeek.seq {
+			h.collapsed[k.sub] = true
+		}
 	}
 	ranges := g.Ranges
 	g.Ranges = nil

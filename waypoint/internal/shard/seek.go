@@ -95,14 +95,14 @@ func (ac *applyContext) seek(item int, x *Seek) {
 		ac.fault("Seek", item, x.Sub, "the position is inconsistent with the cursor, or later messages are deleted")
 		return
 	}
-	ac.touch(c, dirtyCursor|dirtyProgress)
+	ac.touch(c, dirtyCursor|dirtyProgress|dirtyGap)
+	c.gap = c.gap.rewind(x.To.Seq)
 	c.progress = progress{floor: x.To, highWaterMark: max(c.highWaterMark, x.Delivered)}
 	c.start = Position{Seq: min(c.start.Seq, x.To.Seq), Totals: x.To.Totals}
 	c.settledTotals = x.To.Totals
 	drop := func(r Range, cause model.Cause) {
 		c.dropped[cause], c.start.Totals = c.dropped[cause].Add(r.Totals()), c.start.Totals.Sub(r.Totals())
 		c.gap = c.gap.add(ac.result.Index, c.topic.id, r, cause)
-		c.dirty |= dirtyGap
 	}
 	for _, r := range skipped {
 		drop(r, model.CauseSeek)

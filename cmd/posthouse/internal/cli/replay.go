@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -23,6 +24,9 @@ func parsePosition(flag, text string) (string, error) {
 		if at, err := time.ParseInLocation(layout, text, time.Local); err == nil {
 			return model.Start{Time: at}.String(), nil
 		}
+	}
+	if strings.HasPrefix(strings.TrimPrefix(text, "-"), "+") {
+		return "", usage("--%s: %q is not in the past; use %s", flag, text, positionUsage)
 	}
 	for _, form := range []string{text, "-" + text} {
 		if start, err := model.ParseStart(form); err == nil {

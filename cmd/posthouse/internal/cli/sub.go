@@ -37,7 +37,9 @@ type sub struct {
 
 // subMessage is one line of sub --output json.
 type subMessage struct {
-	Address       string                    `json:"address,omitempty"` // where it was published; only for a pattern
+	Address       string                    `json:"address,omitempty"`  // where it was published; only for a pattern
+	Sequence      uint64                    `json:"sequence,omitempty"` // only for a stored message, like Time
+	Time          time.Time                 `json:"time,omitzero"`
 	Body          string                    `json:"body"`
 	BodyEncoding  string                    `json:"bodyEncoding,omitempty"` // "base64" if the body is not UTF-8
 	Subject       string                    `json:"subject,omitempty"`
@@ -224,6 +226,10 @@ func (s *sub) printMessage(m *goamqp.Message, out, stderr io.Writer) error {
 		}
 	}
 	view.Address, _ = m.Annotations[amqpclient.AnnotationAddress].(string)
+	view.Sequence, _ = m.Annotations[amqpclient.AnnotationSequence].(uint64)
+	if stored, ok := m.Annotations[amqpclient.AnnotationTime].(time.Time); ok {
+		view.Time = stored.UTC()
+	}
 	if m.Header != nil {
 		view.DeliveryCount, view.Redelivered = m.Header.DeliveryCount, !m.Header.FirstAcquirer
 	}
