@@ -70,6 +70,26 @@ func (p *Properties) Append(b []byte) []byte {
 	return w.end()
 }
 
+// AppendPropertiesWith appends the properties section of s to b, with one field replaced by value; nil clears it. The
+// other fields keep their encoding. The result belongs to a new message, because a bare message is immutable (3.2).
+func (s *Sections) AppendPropertiesWith(b []byte, field PropertyField, value Raw) ([]byte, error) {
+	out, at := beginCompound(appendDescriptor(b, CodeProperties), fcList8)
+	for f := range numProperties {
+		v, err := s.Property(f)
+		if err != nil {
+			return b, err
+		}
+		if f == field {
+			v = value
+		}
+		if v == nil {
+			out = AppendValue(out, nil)
+		}
+		out = append(out, v...)
+	}
+	return endCompound(out, at, int(numProperties), fcList32), nil
+}
+
 func (p *Properties) decode(r *reader) {
 	f := r.composite("properties", CodeProperties)
 	p.MessageID = f.messageID("message-id")

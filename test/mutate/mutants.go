@@ -41,6 +41,12 @@ var mutants = []mutant{
 		assertion: `\*amqp.Detach`,
 	},
 	{
+		name: "overdue-delivery-settled-in-transaction", guarantee: "G4",
+		edits: []edit{{"router/durable_ack_timeout.go", `mode = endpoint.SettleOnOutcome`, `mode = endpoint.SettleNow`}},
+		pkg:   "./router", test: "TestTransactionFailsWithOverduePrefetchedMessage",
+		assertion: `got 1 unsettled deliveries, want 2`,
+	},
+	{
 		name: "unknown-commit-as-rollback", guarantee: "G1",
 		edits: []edit{{"router/internal/txn/commit.go", `	case store.Rejected:
 		k.failLocked(t, ref, result.Err)`, `	case store.Rejected, store.Unknown:

@@ -42,6 +42,13 @@ func refusalError(shard uint32, r *pb.Refusal) *amqp.Error {
 	switch {
 	case reason == model.ReasonLimit && r.Subscription != "":
 		e.Description = fmt.Sprintf("subscription %s is at its limit (%d of %d)", r.Subscription, r.Used, r.Limit)
+	case reason == model.ReasonTransactionSize:
+		e.Description = fmt.Sprintf("not committed: the transaction is larger than the %s of subscription %s (%d, but the limit is %d); "+
+			"commit more often, or raise the limit", r.LimitName, r.Subscription, r.Used, r.Limit)
+	case reason == model.ReasonDelay:
+		e.Description = fmt.Sprintf("not stored: the max-age of queue %s (%s) would drop the message before its delay (%s) ends; "+
+			"shorten the delay, or raise the limit with `posthouse subscription set %[1]s --max-age DURATION`",
+			r.Subscription, model.FormatDuration(time.Duration(r.Limit)*time.Millisecond), model.FormatDuration(time.Duration(r.Used)*time.Millisecond))
 	case reason == model.ReasonDisk && r.Nodes != "":
 		e.Description = "not stored: the disk is full on " + r.Nodes + "; consume or purge a backlog, or add disk space"
 	case reason == model.ReasonRemoved:

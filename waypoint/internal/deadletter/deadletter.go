@@ -25,16 +25,19 @@ type Origin struct {
 	ID           uint64 // the subscription's ID
 	Deliveries   uint32 // the number of failed deliveries
 	Time         time.Time
-	TTL          uint32 // the original header.ttl in milliseconds; 0 if there was none
+	TTL          uint32    // the original header.ttl in milliseconds; 0 if there was none
+	ExpiryTime   time.Time // the original absolute-expiry-time; zero if there was none
 }
 
 // ErrNotDeadLetter is returned for a message that does not have the annotation.
 var ErrNotDeadLetter = errors.New("the message is not a dead letter")
 
-// Wrap turns an encoded message, or the head of a large one, into a dead letter. It appends the new header and
-// annotations to b and returns them as head; body is the unchanged remainder and aliases message. changes are applied
-// to the message annotations first. The header's ttl moves into the annotation, so that the dead letter does not
-// expire.
+// Wrap turns an encoded message, or the head of a large one, into a dead letter. It appends the changed sections to b
+// and returns them as head; body is the unchanged remainder and aliases message. changes are applied to the message
+// annotations first.
+//
+// A dead letter neither expires nor waits, here or in a client: the ttl and the absolute-expiry-time move into the
+// annotation, and a delivery delay is removed.
 func Wrap(b, message []byte, changes []amqp.Change, origin Origin) (head, body []byte, err error) {
 	s, h, err := scan(message)
 	if err != nil {
@@ -43,13 +46,28 @@ func Wrap(b, message []byte, changes []amqp.Change, origin Origin) (head, body [
 	if h.TTL.Set {
 		origin.TTL, h.TTL = h.TTL.Value, amqp.DefaultHeader().TTL
 	}
-	edit := amqp.Edit{Header: &h, MessageAnnotations: append(changes, amqp.Set(Annotation, origin.encode()))}
-	head, err = edit.AppendHead(b, s)
-	return head, s.Tail(), err
+	expiry, _ := s.Property(amqp.PropertyAbsoluteExpiryTime) // malformed properties stay as they are
+	at, expires := expiry.Timestamp()
+	if expires = expires && at > 0; expires { // some clients send 0 for none
+		origin.ExpiryTime = time.UnixMilli(at).UTC()
+	}
+	edit := amqp.Edit{Header: &h, MessageAnnotations: append(changes, amqp.Set(Annotation, origin.encode()),
+		amqp.Remove(amqp.AnnotationDeliveryTime), amqp.Remove(amqp.AnnotationDeliveryDelay))}
+	if head, err = edit.AppendHead(b, s); err != nil || !expires {
+		return head, s.Tail(), err
+	}
+	return withExpiryTime(head, s, nil)
 }
 
-// Unwrap reverses Wrap: it removes the annotation and restores the ttl.
-func Unwrap(b, message []byte) (origin Origin, head, body []byte, err error) {
+// withExpiryTime appends the properties of s to b with another absolute-expiry-time, and returns what follows them as body.
+func withExpiryTime(b []byte, s *amqp.Sections, at amqp.Raw) (head, body []byte, err error) {
+	head, err = s.AppendPropertiesWith(b, amqp.PropertyAbsoluteExpiryTime, at)
+	return head, s.Tail()[len(s.Bytes(amqp.SectionProperties)):], err
+}
+
+// Unwrap reverses Wrap: it removes the annotation and restores the ttl. It restores the absolute-expiry-time only if
+// that is after now, since the message would otherwise expire again at once.
+func Unwrap(b, message []byte, now time.Time) (origin Origin, head, body []byte, err error) {
 	s, h, err := scan(message)
 	if err != nil {
 		return origin, nil, nil, err
@@ -61,8 +79,11 @@ func Unwrap(b, message []byte) (origin Origin, head, body []byte, err error) {
 		h.TTL.Set, h.TTL.Value = true, origin.TTL
 	}
 	edit := amqp.Edit{Header: &h, MessageAnnotations: []amqp.Change{amqp.Remove(Annotation)}}
-	head, err = edit.AppendHead(b, s)
-	return origin, head, s.Tail(), err
+	if head, err = edit.AppendHead(b, s); err != nil || !origin.ExpiryTime.After(now) {
+		return origin, head, s.Tail(), err
+	}
+	head, body, err = withExpiryTime(head, s, amqp.AppendValue(nil, origin.ExpiryTime))
+	return origin, head, body, err
 }
 
 // Read returns the origin of an encoded dead letter, of which the head is enough. It returns ErrNotDeadLetter for any
@@ -111,6 +132,9 @@ func (origin *Origin) encode() amqp.Map {
 	if origin.TTL > 0 {
 		m = append(m, amqp.MapEntry{Key: "ttl", Value: origin.TTL})
 	}
+	if !origin.ExpiryTime.IsZero() {
+		m = append(m, amqp.MapEntry{Key: "absolute-expiry-time", Value: origin.ExpiryTime})
+	}
 	return m
 }
 
@@ -147,6 +171,8 @@ func (origin *Origin) decode(v amqp.Raw) error {
 			origin.Time, ok = e.Value.(time.Time)
 		case "ttl":
 			origin.TTL, ok = e.Value.(uint32)
+		case "absolute-expiry-time":
+			origin.ExpiryTime, ok = e.Value.(time.Time)
 		default:
 			ok = true // ignore keys that a later version has added
 		}

@@ -3,6 +3,8 @@ package deadletter
 import (
 	"bytes"
 	"errors"
+	"reflect"
+	"strings"
 	"testing"
 	"time"
 
@@ -37,7 +39,7 @@ func TestWrapUnwrap(t *testing.T) {
 		if v, err := s.MessageAnnotation("x-opt-note"); err != nil || v == nil {
 			t.Errorf("%s: the subscriber's annotation is missing: %v", name, err)
 		}
-		got, head, body, err := Unwrap(nil, dead)
+		got, head, body, err := Unwrap(nil, dead, origin.Time)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -61,6 +63,42 @@ func TestWrapUnwrap(t *testing.T) {
 		if _, err := Read(before); !errors.Is(err, ErrNotDeadLetter) {
 			t.Errorf("%s: %v", name, err)
 		}
+	}
+}
+
+// Clients such as Qpid JMS discard a message whose absolute-expiry-time has passed.
+func TestDeadLetterNeitherExpiresNorWaits(t *testing.T) {
+	expiry := time.UnixMilli(1_800_000_000_000)
+	properties := amqp.Properties{MessageID: "id", GroupID: strings.Repeat("g", 300), AbsoluteExpiryTime: amqp.Some(expiry.UnixMilli())}
+	m := amqp.Message{Properties: &properties, Data: [][]byte{[]byte("body")}, MessageAnnotations: amqp.Map{
+		{Key: amqp.AnnotationDeliveryDelay, Value: int64(5000)}, {Key: amqp.AnnotationDeliveryTime, Value: expiry}}}
+	check := func(name string, payload []byte, at amqp.Optional[int64]) {
+		t.Helper()
+		var s amqp.Sections
+		errScan := s.Scan(payload)
+		got, errProperties := s.Properties()
+		delay, errDelay := s.Delay()
+		if err := errors.Join(errScan, errProperties, errDelay); err != nil {
+			t.Fatal(name, err)
+		}
+		want := properties
+		want.AbsoluteExpiryTime = at
+		if !reflect.DeepEqual(got, want) || delay != (amqp.Delay{}) || !bytes.HasSuffix(payload, []byte("body")) {
+			t.Errorf("%s: got %+v and delay %+v, want %+v and no delay", name, got, delay, want)
+		}
+	}
+	head, body, err := Wrap(nil, m.Append(nil), nil, Origin{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	dead := append(head, body...)
+	check("dead letter", dead, amqp.Optional[int64]{})
+	for now, want := range map[time.Time]amqp.Optional[int64]{expiry.Add(-time.Second): properties.AbsoluteExpiryTime, expiry: {}} {
+		origin, head, body, err := Unwrap(nil, dead, now)
+		if err != nil || !origin.ExpiryTime.Equal(expiry) {
+			t.Fatalf("got %+v, %v; want the expiry time %v", origin, err, expiry)
+		}
+		check("requeued at "+now.String(), append(head, body...), want)
 	}
 }
 

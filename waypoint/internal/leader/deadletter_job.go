@@ -91,7 +91,7 @@ func (j *moveJob) build(m *move, mover Mover) (MovedMessage, error) {
 	var head, body []byte
 	if m.reason == outcomeRequeued {
 		var origin deadletter.Origin
-		origin, head, body, err = deadletter.Unwrap(nil, stored.Payload)
+		origin, head, body, err = deadletter.Unwrap(nil, stored.Payload, time.UnixMilli(j.now))
 		switch {
 		case m.to == "":
 			out.Address, out.TargetSub = origin.Address, origin.ID

@@ -262,6 +262,9 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 	default:
 		refusal = in.checkLimits(p.into, targetSub, op.Size())
 	}
+	if refusal == nil && op.Decision == shard.DecisionStore {
+		refusal = in.setTimes(&op, p.decided)
+	}
 	if refusal != nil {
 		op.Decision, op.Refusal = shard.DecisionRefuse, refusal
 	}
@@ -272,19 +275,31 @@ func (in *ingest) decide(b *batch, p *publish, lastSeq *uint64, nodeRefusal *pb.
 		}
 		return op
 	}
-	p.project(&op, in.cfg.Raft, targetSub, lastSeq)
+	p.project(&op, targetSub, lastSeq)
 	return op
+}
+
+// setTimes sets the expiry and the delay of op. Unless decided is set, it refuses a message that the max-age of its queue
+// would drop before it is due. The limit of a topic's subscription refuses nothing, because others may keep the message (G6).
+func (in *ingest) setTimes(op *shard.StreamPublish, decided bool) *pb.Refusal {
+	expiry, delay := parseTimes(op.Payload, in.cfg.Raft)
+	if delay > 0 && !decided {
+		queue, _ := in.machine.QueueOn(op.Address)
+		cur, ok := in.machine.Cursor(queue)
+		if maxAge := cur.Limits.MaxAge().Milliseconds(); ok && maxAge > 0 && delay > maxAge {
+			return &pb.Refusal{Condition: condPrecondition, Reason: uint32(model.ReasonDelay), Subscription: cur.Name,
+				Limit: uint64(maxAge), Used: uint64(delay - 1)} // parseTimes has rounded up
+		}
+	}
+	op.Expiry, op.Delay = expiry, delay
+	return nil
 }
 
 // project completes the operation of an admitted publish, and predicts the message's position in each of its topics, so
 // that the same command can evict what the message pushes over a limit. It takes the seq after *lastSeq, as in Apply.
-func (p *publish) project(op *shard.StreamPublish, clock Clock, targetSub uint64, lastSeq *uint64) {
+func (p *publish) project(op *shard.StreamPublish, targetSub uint64, lastSeq *uint64) {
 	if p.into[0] != p.topic {
 		op.Decision = shard.DecisionStoreSelected
-	}
-	op.Expiry, op.Delay = parseTimes(op.Payload, clock)
-	if targetSub != 0 {
-		op.Delay = 0 // a requeued dead letter has waited once
 	}
 	size := op.Size()
 	*lastSeq++

@@ -8,6 +8,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // A transaction's part is one item of a publish stream. Its publishes are matched and admitted like any others, but
@@ -91,7 +92,11 @@ func (in *ingest) decidePart(b *batch, p *publish, lastSeq *uint64, nodeRefusal 
 	b.cmd.Publish = append(b.cmd.Publish, op)
 	before := saveProjections(part.publishes, *lastSeq)
 	if refusal == nil {
+		oversized := before.oversized(part.publishes)
 		refusal = in.decidePublishes(b, part, lastSeq, nodeRefusal)
+		if oversized != nil && model.Reason(refusal.GetReason()) == model.ReasonLimit { // it may fit without its duplicates
+			refusal = oversized
+		}
 	}
 	if refusal == nil {
 		in.settlements.lock(x.Settlements)
@@ -171,6 +176,34 @@ func saveProjections(publishes []publish, lastSeq uint64) *projections {
 		}
 	}
 	return p
+}
+
+// oversized returns a refusal if publishes would exceed a limit with overflow reject even in an empty backlog, so that a
+// retry cannot help. Call it before they are decided.
+func (p *projections) oversized(publishes []publish) *pb.Refusal {
+	for _, t := range p.topics {
+		if len(t.quotas) == 0 {
+			continue
+		}
+		var size shard.Totals
+		for i := range publishes {
+			if slices.Contains(publishes[i].into, t) {
+				size = size.Add(shard.Size(len(publishes[i].item.Payload)))
+			}
+		}
+		for _, q := range t.quotas {
+			r := &pb.Refusal{Condition: condLimit, Subscription: q.cur.Name, Reason: uint32(model.ReasonTransactionSize)}
+			switch over := excess(q.cur.Limits, size); {
+			case over.Messages > 0:
+				r.LimitName, r.Limit, r.Used = "max-messages", q.cur.Limits.MaxMessages, size.Messages
+				return r
+			case over.Bytes > 0:
+				r.LimitName, r.Limit, r.Used = "max-bytes", q.cur.Limits.MaxBytes, size.Bytes
+				return r
+			}
+		}
+	}
+	return nil
 }
 
 // added returns what has been projected into each topic since the copy was made.

@@ -5,7 +5,6 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/waypoint/internal/deadletter"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -45,11 +44,6 @@ func parseTimes(payload []byte, clock Clock) (expiry shard.Expiry, delay int64) 
 	if v, err := s.Property(amqp.PropertyAbsoluteExpiryTime); err == nil && v != nil {
 		if at, ok := v.Timestamp(); ok && at >= firstAMQP {
 			expiry.Until = at
-		}
-	}
-	if expiry != (shard.Expiry{}) || delay != 0 {
-		if v, err := s.MessageAnnotation(deadletter.Annotation); err == nil && v != nil {
-			return shard.Expiry{}, 0 // a dead letter must not expire or wait again
 		}
 	}
 	return expiry, delay

@@ -165,7 +165,7 @@ func TestRefusedTransactionHasNoEffect(t *testing.T) {
 			rpc.PublishItem{StreamSeq: 7, Address: "in"})
 		x.a.n = 7
 		x.a.send(batch)
-		if got := x.a.receive(); !strings.Contains(got, "ack through 7 refused 4(limit s2 2/2)") {
+		if got := x.a.receive(); !strings.Contains(got, "ack through 7 refused 4(transaction-size s2 3/2)") {
 			t.Fatalf("got %q", got)
 		}
 		x.wantBacklogs(4, 1)
@@ -372,4 +372,15 @@ func TestMalformedTransactionResetsTheSession(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A transaction that would not fit an empty backlog is told apart from one that has to wait for room.
+func TestTransactionLargerThanTheLimit(t *testing.T) {
+	withTransactions(t, model.Limits{}, model.Limits{MaxMessages: 3, Overflow: model.OverflowReject}, func(t *testing.T, x *txnTest) {
+		x.a.commit(part(nil, "1", "2", "3", "4"), model.ReasonTransactionSize)
+		x.prepare(part(nil, "1", "2", "3", "4"), model.ReasonTransactionSize)
+		x.a.commit(part(nil, "1"), 0)
+		x.a.commit(part(nil, "2", "3", "4"), model.ReasonLimit)
+		x.wantBacklogs(3, 1)
+	})
 }

@@ -424,7 +424,9 @@ type Refusal struct {
 	Used         uint64 `protobuf:"varint,5,opt,name=used,proto3" json:"used,omitempty"`
 	RetryAfterMs uint32 `protobuf:"varint,6,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
 	// nodes lists the nodes whose disks are full, separated by commas.
-	Nodes         string `protobuf:"bytes,7,opt,name=nodes,proto3" json:"nodes,omitempty"`
+	Nodes string `protobuf:"bytes,7,opt,name=nodes,proto3" json:"nodes,omitempty"`
+	// limit_name is the limit that a transaction exceeds: max-messages or max-bytes.
+	LimitName     string `protobuf:"bytes,8,opt,name=limit_name,json=limitName,proto3" json:"limit_name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -504,6 +506,13 @@ func (x *Refusal) GetRetryAfterMs() uint32 {
 func (x *Refusal) GetNodes() string {
 	if x != nil {
 		return x.Nodes
+	}
+	return ""
+}
+
+func (x *Refusal) GetLimitName() string {
+	if x != nil {
+		return x.LimitName
 	}
 	return ""
 }
@@ -2376,7 +2385,7 @@ const file_session_proto_rawDesc = "" +
 	"\x0eRefusedPublish\x12\x1d\n" +
 	"\n" +
 	"stream_seq\x18\x01 \x01(\x04R\tstreamSeq\x12,\n" +
-	"\arefusal\x18\x02 \x01(\v2\x12.posthouse.RefusalR\arefusal\"\xc9\x01\n" +
+	"\arefusal\x18\x02 \x01(\v2\x12.posthouse.RefusalR\arefusal\"\xe8\x01\n" +
 	"\aRefusal\x12\x1c\n" +
 	"\tcondition\x18\x01 \x01(\tR\tcondition\x12\"\n" +
 	"\fsubscription\x18\x02 \x01(\tR\fsubscription\x12\x16\n" +
@@ -2384,7 +2393,9 @@ const file_session_proto_rawDesc = "" +
 	"\x05limit\x18\x04 \x01(\x04R\x05limit\x12\x12\n" +
 	"\x04used\x18\x05 \x01(\x04R\x04used\x12$\n" +
 	"\x0eretry_after_ms\x18\x06 \x01(\rR\fretryAfterMs\x12\x14\n" +
-	"\x05nodes\x18\a \x01(\tR\x05nodes\"'\n" +
+	"\x05nodes\x18\a \x01(\tR\x05nodes\x12\x1d\n" +
+	"\n" +
+	"limit_name\x18\b \x01(\tR\tlimitName\"'\n" +
 	"\vAckRefusals\x12\x18\n" +
 	"\athrough\x18\x01 \x01(\x04R\athrough\"t\n" +
 	"\bPressure\x12\x14\n" +
