@@ -157,7 +157,10 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 	if s.Seq != 0 {
 		oldest = fmt.Sprintf(", the oldest (%d)", s.Seq)
 		if s.Since != 0 {
-			oldest += fmt.Sprintf(" for %s at node %s", elapsed(s.Since), i.Router)
+			oldest += " for " + elapsed(s.Since)
+			if node := cmp.Or(s.Router, i.Router); node != "" {
+				oldest += " at node " + node
+			}
 		}
 	}
 	switch s.Reason {
@@ -194,7 +197,12 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 		}
 		return fmt.Sprintf("the client grants no credit and has %s unacknowledged%s", count, oldest)
 	case rpc.StallUnacked:
-		if s.Limit == 0 {
+		switch {
+		case s.Detail == rpc.DetailHandover:
+			return fmt.Sprintf("the active consumer waits for its predecessor, which has %s unacknowledged%s", count, oldest)
+		case s.Detail == rpc.DetailPartial:
+			return fmt.Sprintf("everything that can be sent now is delivered, with %s unacknowledged%s", count, oldest)
+		case s.Limit == 0:
 			return fmt.Sprintf("everything is delivered, with %s unacknowledged%s", count, oldest)
 		}
 		return fmt.Sprintf("max-in-flight is reached, with %s unacknowledged%s", count, oldest)
@@ -208,6 +216,8 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 			text += "; so many block the queue: attach a consumer for them, or drop them with `posthouse subscription skip`"
 		}
 		return text
+	case rpc.StallReserved:
+		return reservedText(s)
 	case rpc.StallTooLarge:
 		return fmt.Sprintf("message %d has %d bytes, but the receiver's max-message-size is %d (%s too large in all): "+
 			"attach a receiver with a higher limit, or drop the message with `posthouse subscription skip`",
@@ -234,6 +244,22 @@ func stallText(i *pb.SubscriptionInfo, s *pb.Stall) string {
 		return fmt.Sprintf("publishes are rejected: the backlog is at its limit (%d of %d)", s.Count, s.Limit)
 	}
 	return s.Reason
+}
+
+// reservedText describes a stall with the reason rpc.StallReserved.
+func reservedText(s *pb.Stall) string {
+	cause := "the consumers that could take them have no credit, and the others do not select them or have refused them"
+	switch s.Detail {
+	case rpc.DetailGroup:
+		cause = "the consumer that has their message group must grant credit or acknowledge its messages"
+	case rpc.DetailStandby:
+		cause = "no active consumer selects or accepts them, and the others stand by (max-active-consumers)"
+	}
+	text := fmt.Sprintf("%s waiting, from message %d on: %s", countMessages(s.Count), s.Seq, cause)
+	if s.Limit > 0 {
+		text += "; dispatch can look no further ahead (twice max-in-flight), so all later messages wait too"
+	}
+	return text
 }
 
 func countMessages(n uint64) string {

@@ -308,6 +308,12 @@ var mutants = []mutant{
 		assertion: `truncated body: got {Error:<nil>}`,
 	},
 	{
+		name: "hung-consumer-stays-active", guarantee: "G08",
+		edits: []edit{{"waypoint/internal/leader/dispatch_outcomes.go", `if overdue && l.member != nil {`, `if overdue && false {`}},
+		pkg:   "./waypoint/internal/leader", test: "TestAckTimeoutReplacesTheActiveConsumer",
+		assertion: `got active routers`,
+	},
+	{
 		name: "groups-overtake-a-failure", guarantee: "G03",
 		edits: []edit{{"waypoint/internal/leader/dispatch_message_groups.go", `held[dl.bucket] = dl.bucket != 0`, `held[dl.bucket] = false`}},
 		pkg:   "./waypoint/internal/leader", test: "TestG03MessageGroupsKeepOrder",

@@ -6,7 +6,8 @@ import (
 )
 
 // The router enforces the ack-timeout, not the shard's leader: only the router knows when its consumer got a delivery,
-// and it keeps knowing across leader changes. An overdue delivery ends in an ordinary outcome.
+// and it keeps knowing across leader changes. An overdue delivery ends in an ordinary outcome, with
+// rpc.FlagOverdue.
 
 // timedDelivery is a delivery whose ack-timeout is running.
 type timedDelivery struct {
@@ -66,6 +67,7 @@ func (s *subscription) checkAckTimeouts() {
 			h.since, h.read = now, h.tail.read
 			s.timed = append(s.timed, h)
 		default:
+			h.overdue = true
 			s.pending.overdue = append(s.pending.overdue, s.handle(h.delivery))
 		}
 	}

@@ -47,6 +47,11 @@ func TestAckTimeout(t *testing.T) {
 		if o := w.shard.cursors[100].outcomes; fmt.Sprint(o) != "map[1:[modified] 2:[accepted] 3:[modified]]" {
 			t.Errorf("outcomes: %v", o)
 		}
+		s.Outcome(c.deliveries()[4].Handle, amqp.Modified{DeliveryFailed: true}) // the consumer's own failure
+		want(t, c.take(), "settled 1", "deliver 1")
+		if overdue := w.shard.cursors[100].overdue; fmt.Sprint(overdue) != "[1 3]" {
+			t.Errorf("the outcomes of %v were flagged as overdue, want 1 and 3", overdue)
+		}
 		advance(5900 * time.Millisecond)
 		want(t, c.take(), "overdue 4")
 	})

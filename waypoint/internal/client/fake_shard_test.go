@@ -48,6 +48,7 @@ type fakeCursor struct {
 	open     map[uint64]*fakePosition // not acknowledged
 	acked    []uint64
 	outcomes map[uint64][]rpc.OutcomeState // committed outcomes
+	overdue  []uint64                      // the seqs of those with rpc.FlagOverdue
 }
 
 type fakePosition struct {
@@ -342,6 +343,9 @@ func (l *fakeLeader) outcome(m *rpc.Outcome) {
 			continue
 		}
 		c.outcomes[o.Seq] = append(c.outcomes[o.Seq], o.State)
+		if o.Flags&rpc.FlagOverdue != 0 {
+			c.overdue = append(c.overdue, o.Seq)
+		}
 		p.out, p.seen = false, true
 		switch o.State {
 		case rpc.Accepted, rpc.Rejected:

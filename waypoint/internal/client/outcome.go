@@ -117,6 +117,9 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 	default:
 		return false
 	}
+	if d.overdue && (o.State == rpc.Modified || o.State == rpc.Released) {
+		o.Flags |= rpc.FlagOverdue
+	}
 	d.outcomeBuf, d.outcome = o, &d.outcomeBuf
 	s.unsent = append(s.unsent, d)
 	if n := d.size.Swap(0); n != 0 {

@@ -132,6 +132,7 @@ type delivery struct {
 	attempts   uint32 // as in the Deliver
 	bucket     uint16 // as in the Deliver
 	delivered  bool   // the consumer has got it
+	overdue    bool   // its ack-timeout has passed
 	resumed    bool   // it arrived on an earlier link; see resume
 	outcome    *rpc.OutcomeItem
 	outcomeBuf rpc.OutcomeItem // backs outcome

@@ -275,8 +275,13 @@ func (d *dispatcher) serve(c *cursor) (messages, bytes int, more bool) {
 	}
 	for messages < maxQuantumMessages && bytes < maxQuantumBytes {
 		l := c.nextLink()
-		if l != nil && l.member != nil && l.member.newcomer && c.reconciled {
-			c.group.rebalance(l.member)
+		if l != nil && l.member != nil {
+			if l.member.probationEnd != 0 {
+				d.checkProbation(c, l.member)
+			}
+			if l.member.newcomer && l.member.probationEnd == 0 && c.reconciled {
+				c.group.rebalance(l.member)
+			}
 		}
 		m, dl, reason := d.pick(c, l)
 		var bucket uint16

@@ -84,6 +84,9 @@ func (d *dispatcher) stall(c *cursor, awaitingRouter bool) *pb.Stall {
 	s := &pb.Stall{Count: uint64(c.deliveries.unacked())}
 	if dl := c.deliveries.firstUnacked(); dl != nil {
 		s.Seq, s.Since = dl.seq, dl.sentAt
+		if c.group != nil && dl.member != 0 {
+			s.Router = c.group.members[dl.member].router
+		}
 	}
 	_, _, reason := d.pick(c, l)
 	if reason == blockedBackoff || reason == blockedOutOfOrder || reason == blockedEmpty || reason == blockedSuspended {
@@ -100,7 +103,7 @@ func (d *dispatcher) stall(c *cursor, awaitingRouter bool) *pb.Stall {
 		delayed.Limit = delayed.Count
 		return delayed
 	case blockedOrder:
-		s.Reason = rpc.StallUnacked
+		s.Reason, s.Detail = rpc.StallUnacked, rpc.DetailHandover
 	case blockedCredit:
 		s.Reason = rpc.StallNoCredit
 	case blockedInFlight:
@@ -113,19 +116,24 @@ func (d *dispatcher) stall(c *cursor, awaitingRouter bool) *pb.Stall {
 		if c.deliveries.len() == 0 {
 			return &pb.Stall{Reason: rpc.StallAwaitingRouter}
 		}
-		switch first := c.deliveries.first(); first.stage {
-		case stageMoving:
+		switch first, reserved := c.deliveries.first(), c.reservedStall(); {
+		case first.stage == stageMoving:
 			return &pb.Stall{} // deadLetters reports a move that keeps failing
-		case stageParked:
+		case first.stage == stageParked:
 			s.Seq, s.Since = first.seq, 0 // it holds back the floor, although no link has it
+		case reserved != nil && (first.stage == stageWaiting || c.deliveries.len() >= c.maxTracked()):
+			reserved.Limit = uint64(c.maxTracked())
+			return reserved
 		}
 		s.Reason = rpc.StallOutOfOrder
 	case blockedEmpty, blockedSuspended:
-		switch parked := c.deliveries.count(stageParked); {
-		case c.group != nil && c.group.groups != nil && c.deliveries.count(stageWaiting) > len(c.backoff.until):
-			s.Reason = rpc.StallNoCredit // the owner of a message group has none
+		switch parked, reserved := c.deliveries.count(stageParked), c.reservedStall(); {
+		case reserved != nil:
+			return reserved
 		case s.Count > 0:
-			s.Reason = rpc.StallUnacked
+			if s.Reason = rpc.StallUnacked; parked > 0 || delayed != nil {
+				s.Detail = rpc.DetailPartial
+			}
 		case parked == 0 && awaitingRouter:
 			return &pb.Stall{Reason: rpc.StallAwaitingRouter}
 		case parked == 0 && delayed != nil:
@@ -137,6 +145,27 @@ func (d *dispatcher) stall(c *cursor, awaitingRouter bool) *pb.Stall {
 		}
 	default:
 		return &pb.Stall{}
+	}
+	return s
+}
+
+// reservedStall describes the waiting messages of a shared cursor, given that its next link cannot take them. It returns
+// nil if there are none.
+func (c *cursor) reservedStall() *pb.Stall {
+	g, first := c.group, c.deliveries.firstWaiting()
+	if g == nil || first == nil {
+		return nil
+	}
+	s := &pb.Stall{Reason: rpc.StallReserved, Count: uint64(c.deliveries.count(stageWaiting)), Seq: first.seq, Detail: rpc.DetailSelector}
+	active := false // some active member may take the message
+	for _, m := range g.members {
+		active = active || m.isPresent() && !m.standby && !g.excludes(first.seq, m)
+	}
+	switch {
+	case !active && g.hasStandby:
+		s.Detail = rpc.DetailStandby
+	case first.bucket != 0:
+		s.Detail = rpc.DetailGroup
 	}
 	return s
 }

@@ -59,6 +59,8 @@ type member struct {
 	heapIndex  int // its index in consumerGroup.ready plus 1; 0 if it is not there
 	acks       []rpc.DeliveryID
 
+	probationEnd int64 // on the Raft group's clock; 0 unless it is on probation, see dispatch_probation.go
+
 	standby  bool // see dispatch_standby.go
 	newcomer bool // it has yet to get its share of the message groups
 

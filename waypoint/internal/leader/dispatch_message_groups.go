@@ -15,10 +15,12 @@ import (
 // that gets a message of a bucket owns the bucket. A message is sent only if
 //
 //   - the member owns its bucket, or the owner is gone;
-//   - no other member has a delivery of the bucket; and
+//   - no other member has a delivery of the bucket;
+//   - the bucket is not draining in order to move, and the member is not avoided after an ack timeout; and
 //   - no earlier message of the bucket waits, or is about to wait because its failure is being committed.
 //
-// Otherwise it is set aside as a waiting delivery, and dispatch continues behind it as far as maxTracked allows.
+// Otherwise it is set aside as a waiting delivery, and dispatch continues behind it as far as maxTracked allows. A
+// draining bucket waits only for the outcomes of deliveries that have been sent, so it moves even if the look-ahead is full.
 //
 // Nothing is replicated. Routers report the buckets of their links and deliveries when they reattach, and a new leader
 // sends no grouped message until all of them have.
@@ -29,7 +31,7 @@ type messageGroups struct {
 // bucket is the state of the groups with one hash. Members are named by their IDs, with 0 for none.
 type bucket struct {
 	owner    uint32
-	heir     uint32 // becomes the owner when nothing is in flight
+	heir     uint32 // becomes the owner when nothing is in flight; until then the bucket drains
 	holder   uint32 // has the deliveries in flight; 0 if several members have
 	inFlight uint32
 	claimed  uint64 // the highest seq that a reattaching link has reported
@@ -74,15 +76,23 @@ func (b *bucket) returned() {
 }
 
 // owner returns the member that owns a bucket, or nil if any member may take it.
-func (g *consumerGroup) owner(b *bucket) *member {
-	if m := g.members[b.owner]; m != nil && m.isPresent() && !m.standby {
+func (g *consumerGroup) owner(b *bucket) *member { return g.eligible(b.owner) }
+
+// eligible returns the member with the given ID if it may own buckets, and otherwise nil.
+func (g *consumerGroup) eligible(id uint32) *member {
+	if m := g.members[id]; m != nil && m.isPresent() && !m.standby && !g.avoids(m) {
 		return m
 	}
 	return nil
 }
 
-// isFreeFor reports whether no member other than m has a delivery of the bucket.
-func (b *bucket) isFreeFor(m *member) bool { return b.inFlight == 0 || b.holder == m.id }
+// isFreeFor reports whether m may get a message of the bucket, apart from who owns it.
+func (g *consumerGroup) isFreeFor(b *bucket, m *member) bool {
+	if b.inFlight == 0 {
+		return !g.avoids(m)
+	}
+	return b.holder == m.id && !g.avoids(m) && (b.heir == 0 || b.heir == m.id || g.eligible(b.heir) == nil)
+}
 
 // holdsBack reports whether later messages of its group must wait for the delivery. They pass one that is parked or is
 // being moved, as they do on an exclusive cursor.
@@ -109,7 +119,7 @@ func (g *consumerGroup) firstWaitingInOrder(c *cursor, m *member) *delivery {
 		}
 		b := g.bucket(dl.bucket)
 		owner := g.owner(b)
-		return c.reconciled && b.isFreeFor(m) && (owner == nil || owner == m || g.excludes(dl.seq, owner))
+		return c.reconciled && g.isFreeFor(b, m) && (owner == nil || owner == m || g.excludes(dl.seq, owner))
 	})
 }
 
@@ -119,7 +129,7 @@ func (d *dispatcher) route(c *cursor, l *link, m *message, dl *delivery, n uint1
 	g, b := c.group, c.group.bucket(n)
 	to, now := cmp.Or(g.owner(b), l.member), false
 	if dl == nil {
-		now = d.canTake(c, to) && b.isFreeFor(to) && (c.pendingRedeliveries+c.deliveries.count(stageWaiting) == 0 ||
+		now = d.canTake(c, to) && g.isFreeFor(b, to) && (c.pendingRedeliveries+c.deliveries.count(stageWaiting) == 0 ||
 			c.deliveries.firstFunc(func(dl *delivery) bool { return dl.bucket == n && dl.holdsBack() }) == nil)
 		c.deliveries.add(d.newDelivery(c, m, stageWaiting))
 		dl, c.next = c.deliveries.find(m.seq), m.seq
@@ -161,18 +171,13 @@ func validBucket(n uint32) uint16 {
 	return uint16(n)
 }
 
-// rebalance gives a new member its share of the buckets that have an owner. Each moves once it has nothing in flight. It
+// rebalance gives a new member its share of the buckets that have an owner. Each drains, and then moves. It
 // is called when the member first has credit, so a link that never takes a message stalls no group.
 func (g *consumerGroup) rebalance(newcomer *member) {
 	if newcomer.newcomer = false; g.groups == nil {
 		return
 	}
-	next := func(b *bucket) *member {
-		if heir := g.members[b.heir]; heir != nil && heir.isPresent() && !heir.standby {
-			return heir
-		}
-		return g.owner(b)
-	}
+	next := func(b *bucket) *member { return cmp.Or(g.eligible(b.heir), g.owner(b)) }
 	owned, total, active := map[*member]int{}, 0, 0
 	for i := range g.groups.buckets {
 		if m := next(&g.groups.buckets[i]); m != nil {
@@ -180,8 +185,8 @@ func (g *consumerGroup) rebalance(newcomer *member) {
 			total++
 		}
 	}
-	for _, m := range g.members {
-		if m.isPresent() && !m.standby {
+	for id := range g.members {
+		if g.eligible(id) != nil {
 			active++
 		}
 	}

@@ -49,12 +49,57 @@ func TestMessageGroupsMoveToANewConsumer(t *testing.T) {
 		a, b := ts.connect("a", 1), ts.connect("b", 1)
 		a.attachAll(sub, 1, 100)
 		a.publishGroups("w", "x", "y", "z")
+		first := wantSeqs(t, a, "1 2 3 4")
 		b.attachAll(sub, 1, 100)
 		a.publishGroups("w", "x", "y", "z")
-		a.accept(sub, 1, wantSeqs(t, a, "1 2 3 4 5 6 7 8")...)
-		a.publishGroups("w", "x", "y", "z")
-		if toA, toB := len(a.deliveries()), len(b.deliveries()); toA != 2 || toB != 2 {
-			t.Errorf("the consumers got %d and %d groups, want 2 each", toA, toB)
+		if toA, toB := len(a.deliveries()), len(b.deliveries()); toA != 2 || toB != 0 {
+			t.Fatalf("while two groups drain, the consumers got %d and %d messages, want 2 and 0", toA, toB)
+		}
+		a.accept(sub, 1, first...)
+		if toA, toB := len(a.deliveries()), len(b.deliveries()); toA != 0 || toB != 2 {
+			t.Errorf("after the groups have drained, the consumers got %d and %d messages, want 0 and 2", toA, toB)
+		}
+	})
+}
+
+// Groups move although their owner always has credit and the backlog fills the look-ahead.
+func TestMessageGroupsScaleOutUnderABacklog(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{MaxInFlight: 16})
+		clients := []*fakeClient{ts.connect("a", 1), ts.connect("b", 1)}
+		clients[0].publishGroups(slices.Repeat([]string{"w", "x", "y", "z"}, 50)...)
+		for _, c := range clients {
+			c.attachAll(sub, 1, 1000)
+		}
+		var held [2][]rpc.Deliver
+		var done [2]int
+		for range 200 {
+			for i, c := range clients {
+				if held[i] = append(held[i], c.deliveries()...); len(held[i]) > 0 {
+					c.accept(sub, 1, held[i][0])
+					held[i] = held[i][1:]
+					done[i]++
+				}
+			}
+		}
+		if done != [2]int{106, 94} { // a had 12 messages when b attached
+			t.Errorf("the consumers processed %v messages, want 106 and 94", done)
+		}
+	})
+}
+
+// A group stops draining when the consumer that it was moving to leaves.
+func TestMessageGroupsStayIfTheHeirLeaves(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{})
+		a, b := ts.connect("a", 1), ts.connect("b", 1)
+		a.attachAll(sub, 1, 100)
+		a.publishGroups("x", "y")
+		b.attachAll(sub, 1, 100)
+		a.publishGroups("x", "y")
+		b.send(&pb.Detach{Sub: sub, Gen: 1})
+		if got := a.deliveries(); len(got) != 4 {
+			t.Errorf("got deliveries [%s], want all 4", seqs(got))
 		}
 	})
 }
@@ -89,7 +134,7 @@ type groupConsumer struct {
 	held                 map[uint64]rpc.Deliver
 }
 
-// Consumers acknowledge, fail, release, detach and die at random, under changing leaders. No group is ever at two
+// Consumers acknowledge, fail, time out, release, detach and die at random, under changing leaders. No group is ever at two
 // consumers, and no message is sent before an earlier one of its group that is still in the backlog and not in flight.
 func TestG03MessageGroupsKeepOrder(t *testing.T) {
 	for seed := range testenv.Seeds(testenv.Size(10, 300)) {
@@ -97,6 +142,7 @@ func TestG03MessageGroupsKeepOrder(t *testing.T) {
 		rnd := rand.New(rand.NewPCG(seed, 0))
 		withShard(t, func(c *Config) { c.CacheBytes = int64(1 + rnd.IntN(2)<<20) }, func(t *testing.T, ts *testShard) {
 			limits := model.Limits{MaxInFlight: 12, RedeliveryDelayMS: uint64(rnd.IntN(2) * 100), MaxActiveConsumers: uint64(max(rnd.IntN(5)-2, 0))}
+			limits.AckTimeoutMS = 50
 			sub := ts.subscribeShared("jobs", limits)
 			p := ts.connect("p", 1)
 			var consumers []*groupConsumer
@@ -150,8 +196,10 @@ func TestG03MessageGroupsKeepOrder(t *testing.T) {
 					settle(c, rpc.Accepted, 0)
 				case n < 82:
 					settle(c, rpc.Released, 0)
-				case n < 89:
+				case n < 87:
 					settle(c, rpc.Modified, rpc.FlagFailed)
+				case n < 89:
+					settle(c, rpc.Modified, rpc.FlagFailed|rpc.FlagOverdue)
 				case n < 93:
 					time.Sleep(300 * time.Millisecond)
 				case n < 95:

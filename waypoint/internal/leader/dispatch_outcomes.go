@@ -33,7 +33,7 @@ type cursorOutcomes struct {
 // redelivers the message.
 func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 	c := l.cursor
-	ack := rpc.OutcomeAck{Sub: l.sub, Gen: l.gen}
+	ack, overdue := rpc.OutcomeAck{Sub: l.sub, Gen: l.gen}, false
 	for i := range m.Items {
 		o := &m.Items[i]
 		q.metrics.outcomes.WithLabelValues(o.State.String()).Inc()
@@ -52,6 +52,7 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 		dl.gapVersion = max(dl.gapVersion, o.GapVersion)
 		dl.counted = o.Flags&(rpc.FlagFailed|rpc.FlagUncounted) == rpc.FlagFailed
 		l.justFailed = l.justFailed || dl.counted
+		overdue = overdue || o.Flags&rpc.FlagOverdue != 0
 		switch {
 		case o.State == rpc.Accepted:
 			q.enqueue(c, dl, outcomeAck)
@@ -78,6 +79,9 @@ func (q *outcomeQueue) add(l *link, m *rpc.Outcome) {
 	}
 	if len(ack.Items) > 0 {
 		l.session.send(&ack)
+	}
+	if overdue && l.member != nil {
+		q.dispatcher.startProbation(c, l.member)
 	}
 	q.dispatcher.wake(c)
 }

@@ -10,7 +10,8 @@ import (
 )
 
 // With max-active-consumers, the members of a shared cursor beyond that number stand by and get nothing. An active member
-// stays active until its link ends, or until its router is found dead. The oldest standby then takes its place.
+// stays active until its link ends, its router is found dead, or it exceeds the ack-timeout. The oldest standby then takes
+// its place. Members on probation come last.
 //
 // The choice is not replicated. A router reports which of its links are active when it reattaches them, and a new leader
 // promotes no other link until every holder has reported.
@@ -36,7 +37,7 @@ func (c *cursor) initRole(m *member, wasActive bool) {
 }
 
 // elect promotes and demotes members until max-active-consumers is met. It must be called when the limit changes, a
-// member comes or goes, or the cursor is reconciled.
+// member comes, goes or is put on probation, or the cursor is reconciled.
 func (d *dispatcher) elect(c *cursor) {
 	g, limit := c.group, c.limits.MaxActiveConsumers
 	if g == nil || limit == 0 && !g.hasStandby {
@@ -54,7 +55,9 @@ func (d *dispatcher) elect(c *cursor) {
 		}
 		return uint64(m.id)
 	}
-	slices.SortFunc(present, func(a, b *member) int { return cmp.Compare(rank(a), rank(b)) })
+	slices.SortFunc(present, func(a, b *member) int {
+		return cmp.Or(cmp.Compare(a.probationEnd, b.probationEnd), cmp.Compare(rank(a), rank(b)))
+	})
 	g.hasStandby = false
 	for i, m := range present {
 		standby := limit > 0 && (uint64(i) >= limit || m.standby && !c.reconciled)

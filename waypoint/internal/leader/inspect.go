@@ -249,6 +249,9 @@ func (in *inspector) stalls(cur *shard.Cursor) (stalls []*pb.Stall) {
 			stalls = append(stalls, emptyStall(cur, unmatched))
 		} else if s := in.dispatcher.stall(c, in.holders.isAwaiting(c)); s.Reason != "" {
 			stalls = append(stalls, s)
+			if delayed := in.dispatcher.delays.stall(c); delayed != nil && s.Detail == rpc.DetailPartial {
+				stalls = append(stalls, delayed)
+			}
 		}
 	}
 	explainParked := func(s *pb.Stall, ok bool) {

@@ -3,6 +3,7 @@ package leader
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -187,6 +188,54 @@ func TestStallDeadLetters(t *testing.T) {
 		p.publishValues("jobs", "x")
 		if got := showStalls(ts.stats(sub).Stalls); got != "dead-letters #0 2/0" {
 			t.Errorf("got stalls [%s] with dispatch blocked", got)
+		}
+	})
+}
+
+// Messages that wait for a particular consumer are reported as such, although another consumer has credit.
+func TestStallReserved(t *testing.T) {
+	selectors := func(sub uint64, a, b *fakeClient) {
+		a.attachSelecting(sub, "red", 10)
+		b.attachSelecting(sub, "blue", 0)
+		a.publish("jobs", colored("red", 1), colored("blue", 1), colored("blue", 1))
+	}
+	group := func(n int) func(uint64, *fakeClient, *fakeClient) {
+		return func(sub uint64, a, b *fakeClient) {
+			a.attachAll(sub, 1, 1)
+			a.publishGroups(slices.Repeat([]string{"x"}, n)...)
+			b.attachAll(sub, 1, 10)
+		}
+	}
+	for _, test := range []struct {
+		limits model.Limits
+		setup  func(sub uint64, a, b *fakeClient)
+		want   string
+	}{
+		{model.Limits{}, selectors, "reserved #2 2/0 selector"},
+		{singleActive, selectors, "reserved #2 2/0 standby"},
+		{model.Limits{}, group(3), "reserved #2 2/0 group"},
+		{model.Limits{MaxInFlight: 5}, group(20), "reserved #2 9/10 group"},
+	} {
+		withShard(t, nil, func(t *testing.T, ts *testShard) {
+			sub := ts.subscribeShared("jobs", test.limits)
+			test.setup(sub, ts.connect("a", 1), ts.connect("b", 1))
+			if got := ts.stats(sub).Stalls; len(got) != 1 || showStalls(got)+" "+got[0].Detail != test.want {
+				t.Errorf("got stalls %v, want %s", got, test.want)
+			}
+		})
+	}
+}
+
+// A consumer that has not acknowledged a message does not hide the delayed ones, and its router is named.
+func TestStallUnackedAndDelayed(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{})
+		a := ts.connect("a", 1)
+		a.attachAll(sub, 1, 10)
+		a.publish("jobs", "now", delayedBy(t, time.Hour))
+		got := ts.stats(sub).Stalls
+		if showStalls(got) != "unacknowledged #1 1/0, delayed #2 1/0" || got[0].Detail != rpc.DetailPartial || got[0].Router != "a" {
+			t.Errorf("got stalls %v", got)
 		}
 	})
 }

@@ -978,8 +978,10 @@ type Stall struct {
 	Count uint64 `protobuf:"varint,5,opt,name=count,proto3" json:"count,omitempty"`
 	Limit uint64 `protobuf:"varint,6,opt,name=limit,proto3" json:"limit,omitempty"`
 	// size is that of message seq, in bytes.
-	Size          uint64 `protobuf:"varint,7,opt,name=size,proto3" json:"size,omitempty"`
-	Detail        string `protobuf:"bytes,8,opt,name=detail,proto3" json:"detail,omitempty"`
+	Size   uint64 `protobuf:"varint,7,opt,name=size,proto3" json:"size,omitempty"`
+	Detail string `protobuf:"bytes,8,opt,name=detail,proto3" json:"detail,omitempty"`
+	// router has message seq, if that is in flight on a shared subscription.
+	Router        string `protobuf:"bytes,9,opt,name=router,proto3" json:"router,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1066,6 +1068,13 @@ func (x *Stall) GetSize() uint64 {
 func (x *Stall) GetDetail() string {
 	if x != nil {
 		return x.Detail
+	}
+	return ""
+}
+
+func (x *Stall) GetRouter() string {
+	if x != nil {
+		return x.Router
 	}
 	return ""
 }
@@ -2612,7 +2621,7 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\":\n" +
 	"\x06Amount\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\x04R\bmessages\x12\x14\n" +
-	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\"\xb5\x01\n" +
+	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\"\xcd\x01\n" +
 	"\x05Stall\x12\x16\n" +
 	"\x06reason\x18\x01 \x01(\tR\x06reason\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12\x14\n" +
@@ -2621,7 +2630,8 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\x05count\x18\x05 \x01(\x04R\x05count\x12\x14\n" +
 	"\x05limit\x18\x06 \x01(\x04R\x05limit\x12\x12\n" +
 	"\x04size\x18\a \x01(\x04R\x04size\x12\x16\n" +
-	"\x06detail\x18\b \x01(\tR\x06detail\"\xa4\x01\n" +
+	"\x06detail\x18\b \x01(\tR\x06detail\x12\x16\n" +
+	"\x06router\x18\t \x01(\tR\x06router\"\xa4\x01\n" +
 	"\bForecast\x12\x1b\n" +
 	"\twindow_ms\x18\x01 \x01(\x04R\bwindowMs\x12\x1f\n" +
 	"\x02in\x18\x02 \x01(\v2\x0f.posthouse.RateR\x02in\x12!\n" +

@@ -174,10 +174,11 @@ func (s OutcomeState) String() string {
 
 // Flags of a modified outcome (AMQP 3.4.5).
 const (
-	FlagFailed        uint8 = 1 // delivery-failed: raises delivery-count and, without FlagUncounted, the failure count
-	FlagUndeliverable uint8 = 2 // undeliverable-here: the message must not go to this link again
-	FlagUncounted     uint8 = 4 // the consumer did not report the failure, so it does not count toward max-deliveries
-	FlagOversized     uint8 = 8 // with FlagUndeliverable: the router did not send it, because of the link's max-message-size
+	FlagFailed        uint8 = 1  // delivery-failed: raises delivery-count and, without FlagUncounted, the failure count
+	FlagUndeliverable uint8 = 2  // undeliverable-here: the message must not go to this link again
+	FlagUncounted     uint8 = 4  // the consumer did not report the failure, so it does not count toward max-deliveries
+	FlagOversized     uint8 = 8  // with FlagUndeliverable: the router did not send it, because of the link's max-message-size
+	FlagOverdue       uint8 = 16 // the delivery has exceeded the ack-timeout; also set on a released outcome
 )
 
 // OutcomeAck reports that outcomes are committed (leader to client).

@@ -14,6 +14,7 @@ const (
 	StallParked         = "parked"          // Count messages are undeliverable to this link
 	StallTooLarge       = "too-large"       // Count messages exceed a max-message-size: the oldest, Seq, has Size > Limit
 	StallUnselected     = "unselected"      // Count messages, the oldest is Seq, match no consumer's selector; with Limit they block the others
+	StallReserved       = "reserved"        // Count messages, the oldest is Seq, wait for certain consumers (Detail); with Limit they block the others
 	StallAwaitingRouter = "awaiting-router" // a router has not yet reported its unacknowledged deliveries to a new leader
 	StallSlowReader     = "slow-reader"     // the delivery buffer of the consumer's node is full
 	StallRefusing       = "rejecting"       // the backlog is at its limit, so publishes are rejected
@@ -25,10 +26,19 @@ const (
 	StallNotQueue       = "not-a-queue"     // the policy no longer allows a queue at the address
 )
 
+// Values of pb.Stall.Detail.
+const (
+	DetailGroup    = "group"    // StallReserved: for the consumer that has their message group
+	DetailSelector = "selector" // StallReserved: for the consumers that have neither passed over nor refused them
+	DetailStandby  = "standby"  // StallReserved: like DetailSelector, and all those consumers stand by
+	DetailPartial  = "partial"  // StallUnacked: other messages are delayed or parked
+	DetailHandover = "handover" // StallUnacked: the active consumer waits for the deliveries of its predecessor
+)
+
 // StallReasons lists the reasons that a shard leader can report.
 var StallReasons = []string{
 	StallPaused, StallSuspended, StallPoison, StallEmpty, StallNoMatch, StallNoLink, StallNoCredit, StallUnacked, StallOutOfOrder,
 	StallParked, StallTooLarge, StallAwaitingRouter, StallSlowReader, StallRefusing, StallDeadLetters, StallBackoff, StallDelayed,
 	StallTransaction,
-	StallUnselected,
+	StallUnselected, StallReserved,
 }
