@@ -45,6 +45,9 @@ func (o *ownedTemporaries) attach(l endpoint.Link, address string) *amqp.Error {
 		o.attached[l] = address
 	}
 	if _, receives := l.(*endpoint.Sender); receives && !owned && forward.IsExclusive(address) {
+		if !o.router.fwd.Temporaries.Exists(address) {
+			return forward.ErrTemporaryDeleted(address)
+		}
 		return amqp.Errorf(amqp.ErrCondResourceLocked,
 			"%q is a temporary queue or topic of another connection, and only that connection may receive from it", address)
 	}

@@ -7,6 +7,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/internal/forward"
 )
 
 // createTemporary attaches the link with which Qpid JMS creates a temporary destination, and returns the address.
@@ -72,6 +73,11 @@ func TestTemporaryDestinationLifetime(t *testing.T) {
 	if err := detachLink(w, 0, true); err != nil || exists(address) {
 		t.Fatalf("after a closing detach: error %v, exists %t", err, exists(address))
 	}
+	w.write(&amqp.Attach{Name: "late", Role: amqp.RoleReceiver, Source: &amqp.Source{Address: address}})
+	if d, _ := next[*amqp.Detach](w); d.Error == nil || d.Error.Condition != forward.ErrTemporaryDeleted(address).Condition {
+		t.Fatalf("a receiver on the deleted address got %v", d.Error)
+	}
+	w.write(&amqp.Detach{Closed: true})
 
 	address = createTemporary(w, 0, capabilityTemporaryQueue)
 	if err := detachLink(w, 0, false); err != nil || !exists(address) {

@@ -112,6 +112,7 @@ func TestQueueCommands(t *testing.T) {
 	run("backlog 1 message", "queue", "show", jobs)
 	run("delayed", "subscription", "peek", jobs)
 	run("pass --yes", "queue", "rm", jobs)
+	run(`there is no queue "`+jobs+`.missing"`, "queue", "show", jobs+".missing")
 	run("dropped 1 message", "queue", "purge", jobs, "--yes")
 
 	browser := dialRaw(t, n, "browser")

@@ -166,6 +166,10 @@ func TestSharedByLinkProperty(t *testing.T) {
 	if d := within(t, b.detached, "detach response"); d.Err == nil || d.Err.Condition != amqp.ErrCondResourceLocked {
 		t.Errorf("removing a subscription in use: got %v", d.Err)
 	}
+	_, err := nodes[2].Command("sub", orders, "--durable", name, "--shared", "--unsubscribe", "--idle", "1ms")
+	if err == nil || !strings.Contains(err.Error(), "unsubscribe: amqp:resource-locked") {
+		t.Errorf("sub --unsubscribe of a subscription in use: got %v", err)
+	}
 	a.detach(first, true, nil)
 	s.MustShow(nodes[2], name)
 	last, _ := a.sharedByProperty(name, orders, 0, map[amqp.Symbol]any{amqpclient.PropExpiresAfter: "1ms"})

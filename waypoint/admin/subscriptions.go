@@ -18,7 +18,7 @@ const QueueOwner = model.QueueOwner
 type SubscriptionRef struct {
 	Name  string `json:"-" path:"name" doc:"Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue."`
 	Owner string `json:"-" query:"owner" doc:"Needed only if several users have a subscription with this name."`
-	ID    uint64 `json:"-" query:"id" minimum:"1" doc:"Needed only to choose among deleted subscriptions with this name."`
+	ID    uint64 `json:"-" query:"id" minimum:"1" doc:"Needed only if one user has several subscriptions with this name, deleted or not."`
 }
 
 // Subscription is the state of a durable subscription or a queue. Enqueued = Acknowledged + Dropped + Messages.

@@ -85,6 +85,10 @@ func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, awaited uin
 	}
 	switch {
 	case current == nil:
+		if err := as.machine.checkNameIsFree(c.Identity); err != nil {
+			q.fail(err)
+			return
+		}
 		retry := func() { as.continueCreate(q, c, awaited) }
 		strict := rpc.Limits(c.OperatorLimits).MaxBytes != 0 // an explicit max-bytes is granted in full or refused
 		if as.quotas.admitToCluster(q, retry) && as.quotas.admitSelector(q, c) && as.quotas.admitNew(q, c, strict, retry) {
@@ -125,18 +129,24 @@ func (as *adminService) resolve(ref *pb.SubscriptionRef) (*Subscription, error) 
 		return s, nil
 	}
 	list := as.machine.findByName(ref)
-	if len(list) == 0 && ref.AnyOwner {
+	switch {
+	case len(list) == 0 && ref.AnyOwner:
 		return nil, errNotFound(fmt.Sprintf("named %q", ref.Name))
-	} else if len(list) == 0 {
+	case len(list) == 0 && ref.Owner == model.QueueOwner:
+		return nil, rpc.Errorf(amqp.ErrCondNotFound, "there is no queue %q; `posthouse queue ls` lists the queues", ref.Name)
+	case len(list) == 0:
 		return nil, errNotFound(fmt.Sprintf("named %q with the owner %q", ref.Name, ref.Owner))
-	}
-	if len(list) > 1 {
-		choices := make([]string, len(list))
+	case len(list) > 1:
+		choices, owners := make([]string, len(list)), map[string]bool{}
 		for i, s := range list {
-			choices[i] = fmt.Sprintf("owner %q, ID %d", s.Identity.Owner, s.ID)
+			choices[i], owners[s.Identity.Owner] = fmt.Sprintf("owner %q, ID %d", s.Identity.Owner, s.ID), true
 		}
-		return nil, rpc.Errorf(amqp.ErrCondPreconditionFailed, "%d subscriptions are named %q; select one with --owner (API: owner or id): %s",
-			len(list), ref.Name, strings.Join(choices, "; "))
+		flags := "--owner or --id (API: owner or id)"
+		if len(owners) < len(list) {
+			flags = "--id (API: id)"
+		}
+		return nil, rpc.Errorf(amqp.ErrCondPreconditionFailed, "%d subscriptions are named %q; select one with %s: %s",
+			len(list), ref.Name, flags, strings.Join(choices, "; "))
 	}
 	return list[0], nil
 }

@@ -143,6 +143,11 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 	case replacement != nil:
 		ls.await(q, o, replacement.ID) // decide once the replacement is active or has failed
 	case current == nil:
+		// JMS keeps names with and without a client ID apart, so its links are not refused.
+		if err := ls.machine.checkNameIsFree(o.in.Identity); err != nil && !o.in.NamedByLink {
+			q.fail(err)
+			return
+		}
 		ls.create(q, o, nil)
 	case current.State == Creating:
 		ls.await(q, o, current.ID)
@@ -175,6 +180,21 @@ func (ls *linkService) continueOpen(q *request, o *pendingOpen) {
 	default:
 		ls.attach(q, o, current)
 	}
+}
+
+// checkNameIsFree refuses a new name under which its owner's subscription of some container is displayed. The request is
+// most likely meant for that subscription, which it cannot reach.
+func (m *Machine) checkNameIsFree(i *pb.Identity) *rpc.Error {
+	for at, r := range i.Name {
+		if r != '/' {
+			continue
+		}
+		if s, _ := m.find(&pb.Identity{Owner: i.Owner, ContainerId: i.Name[:at], LinkName: i.Name[at+1:]}); s != nil {
+			return rpc.Errorf(amqp.ErrCondPreconditionFailed, "subscription %q belongs to the container-id (client ID) %q; "+
+				"attach with that container-id and the link name %q, or use another name", i.Name, i.Name[:at], i.Name[at+1:])
+		}
+	}
+	return nil
 }
 
 // errRedefined refuses a link that would replace a subscription named by posthouse:subscription, and drop its backlog.

@@ -77,3 +77,17 @@ func TestSharedSubscriptionExpiresAfterItsLastLink(t *testing.T) {
 		}
 	})
 }
+
+// The displayed name of a container's subscription does not silently create a second one, except for JMS.
+func TestDisplayedNameIsTaken(t *testing.T) {
+	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
+		c.open(sharedRequest(c, "a"))
+		twin := sharedRequest(c, "a")
+		twin.Identity.Name = "c/l"
+		wantRefused(t, send(c.sim, c.client, twin), amqp.ErrCondPreconditionFailed, `belongs to the container-id (client ID) "c"`)
+		twin.NamedByLink = true
+		c.open(twin)
+		set := &pb.SetLimitsRequest{Ref: &pb.SubscriptionRef{Name: "c/l", Owner: "anna"}}
+		wantRefused(t, send(c.sim, c.client, set), amqp.ErrCondPreconditionFailed, "select one with --id")
+	})
+}

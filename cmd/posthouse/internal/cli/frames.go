@@ -2,11 +2,14 @@ package cli
 
 import (
 	"encoding/json"
+	"fmt"
 	"io"
 	"net"
 	"sync"
+	"sync/atomic"
 	"time"
 
+	goamqp "github.com/Azure/go-amqp"
 	"github.com/spf13/pflag"
 
 	"github.com/posthouse/posthouse/router/amqp/transcript"
@@ -19,6 +22,11 @@ type frameTracer struct {
 	json bool
 	mu   sync.Mutex
 	out  io.Writer
+
+	// keepDetachError makes the tracer record the error in the node's latest detach frame, even without --trace. go-amqp
+	// discards the error in the response to its own detach.
+	keepDetachError bool
+	detachError     atomic.Pointer[goamqp.Error]
 }
 
 func (f *frameTracer) addFlags(set *pflag.FlagSet) {
@@ -41,9 +49,9 @@ type tracedConn struct {
 	in, out transcript.Stream
 }
 
-// wrap returns nc, traced if the flag is set.
+// wrap returns nc, traced if the flag or keepDetachError is set.
 func (f *frameTracer) wrap(nc net.Conn) net.Conn {
-	if f.mode == "" {
+	if f.mode == "" && !f.keepDetachError {
 		return nc
 	}
 	return &tracedConn{nc, transcript.Stream{OnFrame: f.printer("node")}, transcript.Stream{OnFrame: f.printer("client")}}
@@ -63,6 +71,12 @@ func (w *tracedConn) Write(b []byte) (int, error) {
 // printer returns a function that prints the frames sent by one side.
 func (f *frameTracer) printer(from string) func(channel uint16, size int, frame transcript.Frame) {
 	return func(channel uint16, size int, frame transcript.Frame) {
+		if from == "node" && frame.Name == "detach" {
+			f.detachError.Store(frameError(&frame))
+		}
+		if f.mode == "" {
+			return
+		}
 		line := admin.Frame{Time: time.Now().UTC(), From: from, Channel: channel, Size: size, Performative: frame.Name,
 			Text: frame.String(), Payload: len(frame.Payload)}
 		f.mu.Lock()
@@ -76,4 +90,24 @@ func (f *frameTracer) printer(from string) func(channel uint16, size int, frame 
 		}
 		_ = printJSONLine(f.out, line)
 	}
+}
+
+// frameError returns the error field of a frame, or nil.
+func frameError(frame *transcript.Frame) *goamqp.Error {
+	fields, ok := fieldValue(frame.Fields, "error").(transcript.Object)
+	if !ok {
+		return nil
+	}
+	description, _ := fieldValue(fields, "description").(string)
+	return &goamqp.Error{Condition: goamqp.ErrCond(fmt.Sprint(fieldValue(fields, "condition"))), Description: description}
+}
+
+// fieldValue returns the value of an object's member, or nil.
+func fieldValue(o transcript.Object, name string) any {
+	for _, m := range o.Members {
+		if m.Name == name {
+			return m.Value
+		}
+	}
+	return nil
 }

@@ -86,7 +86,10 @@ func newQueueRemove(c *common) *cobra.Command {
 		Aliases: []string{"remove", "delete"},
 		Short:   "Remove a queue and its messages",
 		Long: `Remove a queue and its messages permanently, and detach its consumers. If a policy declares the queue, or a client asks
-for a queue at that address, its next use creates it again.`,
+for a queue at that address, its next use creates it again.
+
+Otherwise the address becomes a topic again. Messages from producers that do not ask for a queue (the capability "queue") are
+then accepted and no longer stored.`,
 		Example: "  posthouse queue rm jobs --dry-run\n  posthouse queue rm jobs --yes",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -112,7 +115,8 @@ for a queue at that address, its next use creates it again.`,
 			if err != nil {
 				return err
 			}
-			return c.printf(s, "removed %s\n", describe(&s))
+			return c.printf(s, "removed %s\n"+
+				"unless a policy declares the queue, the address is a topic again until a client asks for a queue there\n", describe(&s))
 		},
 	}
 	purgeFlags(cmd, &yes, &dryRun)

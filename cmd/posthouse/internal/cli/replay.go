@@ -36,7 +36,7 @@ func parsePosition(flag, text string) (string, error) {
 	return "", usage("--%s: %q is not a position; use %s", flag, text, positionUsage)
 }
 
-func newSubscriptionSeek(c *common, owner *string) *cobra.Command {
+func newSubscriptionSeek(c *common, sel *selection) *cobra.Command {
 	var to string
 	var yes, dryRun bool
 	cmd := &cobra.Command{
@@ -58,7 +58,7 @@ that is older than that is refused, and so is one that would put the backlog ove
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show the effect, and change nothing")
 	yesFlag(cmd, &yes)
 	cmd.RunE = runAndPrint(c, func(ctx context.Context, args []string) (r admin.SeekResult, err error) {
-		request := admin.SeekRequest{SubscriptionRef: subscriptionRef(args[0], *owner), DryRun: true}
+		request := admin.SeekRequest{SubscriptionRef: sel.ref(args[0]), DryRun: true}
 		if request.To, err = parsePosition("to", to); err != nil {
 			return r, err
 		}

@@ -63,7 +63,8 @@ address and a tab.
 With --durable NAME the subscription outlives the command. Messages are stored within its limits, and delivered when NAME
 subscribes again at any node. Messages lost to a limit or a partition are reported before the next message.
 Exiting (Ctrl-C, --count, --idle) keeps the subscription, unless you pass --unsubscribe.
-With --shared several commands attach to NAME at once, and each message goes to one of them.
+With --shared several commands attach to NAME at once, and each message goes to one of them. --unsubscribe then fails
+while another consumer is attached.
 
 With --since the command first prints the messages that a policy has retained (retain-age, retain-bytes), and then the new
 ones. It leaves nothing behind, unless --durable is given too; --since then applies only if NAME is new.`,
@@ -137,6 +138,7 @@ ones. It leaves nothing behind, unless --durable is given too; --since then appl
 func (s *sub) run(cmd *cobra.Command, address string) error {
 	ctx, cancel := context.WithTimeout(cmd.Context(), s.timeout)
 	defer cancel()
+	s.frames.keepDetachError = s.unsubscribe
 	conn, err := s.dial(ctx, s.containerID)
 	if err != nil {
 		return err
@@ -172,6 +174,9 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 	}
 	if leaveErr := leave(leaveCtx); err == nil && leaveErr != nil {
 		err = fmt.Errorf("detach: %w", leaveErr)
+	}
+	if refusal := s.frames.detachError.Load(); err == nil && s.unsubscribe && refusal != nil {
+		err = fmt.Errorf("unsubscribe: %w", refusal)
 	}
 	if s.output == "text" {
 		fmt.Fprintln(cmd.ErrOrStderr(), counted(received, "message"))

@@ -24,17 +24,31 @@ func newSubscription(c *common) *cobra.Command {
 		Short:   "Manage durable subscriptions and queues",
 		Example: "  posthouse subscription ls",
 	}
-	owner := ""
-	s.PersistentFlags().StringVar(&owner, "owner", "",
+	sel := new(selection)
+	s.PersistentFlags().StringVar(&sel.owner, "owner", "",
 		"the subscription's owner: needed to create one, or if several users have one of this name")
-	return Group(s, newSubscriptionList(c, &owner), newSubscriptionShow(c, &owner), newSubscriptionWhy(c, &owner),
-		newSubscriptionCreate(c, &owner), newSubscriptionSet(c, &owner), newSubscriptionRemove(c, &owner),
-		newSubscriptionPeek(c, &owner), newSubscriptionSkip(c, &owner), newSubscriptionPurge(c, &owner),
-		newSubscriptionPause(c, &owner), newSubscriptionResume(c, &owner), newSubscriptionUndelete(c, &owner),
-		newSubscriptionSeek(c, &owner))
+	existing := []*cobra.Command{
+		newSubscriptionShow(c, sel), newSubscriptionWhy(c, sel), newSubscriptionSet(c, sel), newSubscriptionRemove(c, sel),
+		newSubscriptionPeek(c, sel), newSubscriptionSkip(c, sel), newSubscriptionPurge(c, sel), newSubscriptionPause(c, sel),
+		newSubscriptionResume(c, sel), newSubscriptionUndelete(c, sel), newSubscriptionSeek(c, sel),
+	}
+	for _, cmd := range existing {
+		cmd.Flags().Uint64Var(&sel.id, "id", 0, "subscription ID, if several have this name")
+	}
+	return Group(s, append([]*cobra.Command{newSubscriptionList(c, sel), newSubscriptionCreate(c, sel)}, existing...)...)
 }
 
-func newSubscriptionList(c *common, owner *string) *cobra.Command {
+// selection holds the flags that choose among subscriptions with the same name.
+type selection struct {
+	owner string
+	id    uint64
+}
+
+func (s *selection) ref(name string) admin.SubscriptionRef {
+	return admin.SubscriptionRef{Name: name, Owner: s.owner, ID: s.id}
+}
+
+func newSubscriptionList(c *common, sel *selection) *cobra.Command {
 	deleted, risk, idleFlag := false, false, ""
 	cmd := &cobra.Command{
 		Use:     "ls",
@@ -58,7 +72,7 @@ func newSubscriptionList(c *common, owner *string) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return *owner != "" && s.Owner != *owner })
+			all = slices.DeleteFunc(all, func(s admin.Subscription) bool { return sel.owner != "" && s.Owner != sel.owner })
 			switch {
 			case deleted:
 				return printResult(c, all, printDeleted)
@@ -86,21 +100,21 @@ func printSubscriptions(w io.Writer, all []admin.Subscription) {
 	t.flush()
 }
 
-func newSubscriptionShow(c *common, owner *string) *cobra.Command {
+func newSubscriptionShow(c *common, sel *selection) *cobra.Command {
 	return &cobra.Command{
 		Use:     "show NAME",
 		Short:   "Show the details of a subscription or queue",
 		Example: "  posthouse subscription show billing",
 		Args:    cobra.ExactArgs(1),
 		RunE: runAndPrint(c, func(ctx context.Context, args []string) (admin.Subscription, error) {
-			return c.admin.Subscription(ctx, subscriptionRef(args[0], *owner))
+			return c.admin.Subscription(ctx, sel.ref(args[0]))
 		}, printSubscription),
 	}
 }
 
 const selectorUsage = "only messages that match this JMS selector `EXPRESSION`, such as \"type = 'vm' AND region <> 'eu'\""
 
-func newSubscriptionCreate(c *common, owner *string) *cobra.Command {
+func newSubscriptionCreate(c *common, sel *selection) *cobra.Command {
 	var limits model.Limits
 	cmd := &cobra.Command{
 		Use:   "create NAME ADDRESS",
@@ -123,7 +137,7 @@ Only its owner can attach. --owner is required, except on a node without logins,
 		if err := cmp.Or(err, readLimits()); err != nil {
 			return admin.Subscription{}, err
 		}
-		request := admin.CreateSubscriptionRequest{Name: args[0], Address: args[1], Selector: *selector, Owner: *owner, Limits: limits}
+		request := admin.CreateSubscriptionRequest{Name: args[0], Address: args[1], Selector: *selector, Owner: sel.owner, Limits: limits}
 		request.Shared = *shared
 		request.Start = position
 		s, err := c.admin.CreateSubscription(ctx, request)
@@ -135,7 +149,7 @@ Only its owner can attach. --owner is required, except on a node without logins,
 	return cmd
 }
 
-func newSubscriptionSet(c *common, owner *string) *cobra.Command {
+func newSubscriptionSet(c *common, sel *selection) *cobra.Command {
 	var limits model.Limits
 	var dryRun, yes, reset bool
 	cmd := &cobra.Command{
@@ -159,7 +173,7 @@ Limits set here override those that the subscriber requests, until --reset clear
 		if limits == (model.Limits{}) && !reset {
 			return usage("nothing to change: pass at least one limit, such as --max-messages 50000")
 		}
-		change := admin.SetLimitsRequest{SubscriptionRef: subscriptionRef(args[0], *owner), Limits: limits, Reset: reset}
+		change := admin.SetLimitsRequest{SubscriptionRef: sel.ref(args[0]), Limits: limits, Reset: reset}
 		if dryRun || !yes {
 			preview, err := c.admin.PreviewLimits(cmd.Context(), change)
 			if err != nil {

@@ -16,7 +16,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-func newSubscriptionPeek(c *common, owner *string) *cobra.Command {
+func newSubscriptionPeek(c *common, sel *selection) *cobra.Command {
 	at, count := uint64(0), 0
 	cmd := &cobra.Command{
 		Use:   "peek NAME",
@@ -29,7 +29,7 @@ failed deliveries and content. Long content is truncated. Deliveries are not aff
 			if err := atLeast("count", count, 1); err != nil {
 				return err
 			}
-			return c.peek(cmd.Context(), subscriptionRef(args[0], *owner), at, count, "messages", messageHeading)
+			return c.peek(cmd.Context(), sel.ref(args[0]), at, count, "messages", messageHeading)
 		},
 	}
 	peekFlags(cmd, &at, &count)
@@ -84,7 +84,7 @@ func messageHeading(m admin.Message) string {
 	return line
 }
 
-func newSubscriptionSkip(c *common, owner *string) *cobra.Command {
+func newSubscriptionSkip(c *common, sel *selection) *cobra.Command {
 	dryRun := false
 	cmd := &cobra.Command{
 		Use:   "skip NAME POSITION",
@@ -99,7 +99,7 @@ cause "operator". "peek" and "why" show positions.`,
 				return usage("invalid position %q: must be a positive integer", args[1])
 			}
 			done, err := c.admin.Skip(cmd.Context(),
-				admin.SkipRequest{SubscriptionRef: subscriptionRef(args[0], *owner), Seq: seq, DryRun: dryRun})
+				admin.SkipRequest{SubscriptionRef: sel.ref(args[0]), Seq: seq, DryRun: dryRun})
 			if err != nil {
 				return err
 			}
@@ -118,7 +118,7 @@ cause "operator". "peek" and "why" show positions.`,
 	return cmd
 }
 
-func newSubscriptionPurge(c *common, owner *string) *cobra.Command {
+func newSubscriptionPurge(c *common, sel *selection) *cobra.Command {
 	var yes, dryRun bool
 	cmd := &cobra.Command{
 		Use:   "purge NAME",
@@ -128,7 +128,7 @@ of a gap with the cause "operator". The subscription and later messages remain.`
 		Example: "  posthouse subscription purge billing --dry-run\n  posthouse subscription purge billing --yes",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return c.purge(cmd, subscriptionRef(args[0], *owner), yes, dryRun)
+			return c.purge(cmd, sel.ref(args[0]), yes, dryRun)
 		},
 	}
 	purgeFlags(cmd, &yes, &dryRun)

@@ -12,7 +12,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-func newSubscriptionPause(c *common, owner *string) *cobra.Command {
+func newSubscriptionPause(c *common, sel *selection) *cobra.Command {
 	until := ""
 	cmd := &cobra.Command{
 		Use:   "pause NAME",
@@ -28,7 +28,7 @@ acknowledge the messages it has. The backlog grows, and its limits apply.`,
 			if err != nil {
 				return admin.Subscription{}, err
 			}
-			request.SubscriptionRef = subscriptionRef(args[0], *owner)
+			request.SubscriptionRef = sel.ref(args[0])
 			return c.admin.Pause(ctx, *request)
 		}, printPauseState),
 	}
@@ -37,14 +37,14 @@ acknowledge the messages it has. The backlog grows, and its limits apply.`,
 	return cmd
 }
 
-func newSubscriptionResume(c *common, owner *string) *cobra.Command {
+func newSubscriptionResume(c *common, sel *selection) *cobra.Command {
 	return &cobra.Command{
 		Use:     "resume NAME",
 		Short:   "Resume a paused or suspended subscription",
 		Example: "  posthouse subscription resume billing",
 		Args:    cobra.ExactArgs(1),
 		RunE: runAndPrint(c, func(ctx context.Context, args []string) (admin.Subscription, error) {
-			return c.admin.Resume(ctx, subscriptionRef(args[0], *owner))
+			return c.admin.Resume(ctx, sel.ref(args[0]))
 		}, printPauseState),
 	}
 }

@@ -11,9 +11,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-func newSubscriptionRemove(c *common, owner *string) *cobra.Command {
+func newSubscriptionRemove(c *common, sel *selection) *cobra.Command {
 	var now, dryRun bool
-	id := uint64(0)
 	cmd := &cobra.Command{
 		Use:     "rm NAME",
 		Aliases: []string{"remove", "delete"},
@@ -28,7 +27,7 @@ backlog requires --now.`,
   posthouse subscription rm billing --now`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			ref := admin.SubscriptionRef{Name: args[0], Owner: *owner, ID: id}
+			ref := sel.ref(args[0])
 			s, err := c.admin.DeleteSubscription(cmd.Context(),
 				admin.DeleteSubscriptionRequest{SubscriptionRef: ref, Now: now, DryRun: dryRun})
 			if err != nil {
@@ -48,7 +47,6 @@ backlog requires --now.`,
 	}
 	cmd.Flags().BoolVar(&now, "now", false, "delete permanently")
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show what would be removed, and change nothing")
-	idFlag(cmd, &id)
 	return cmd
 }
 
@@ -59,13 +57,8 @@ func attachedText(s *admin.Subscription) string {
 	return "; its subscriber is attached at node " + s.AttachedNode
 }
 
-// idFlag declares --id, which selects among removed subscriptions of the same name.
-func idFlag(cmd *cobra.Command, id *uint64) {
-	cmd.Flags().Uint64Var(id, "id", 0, "subscription ID, if several have this name")
-}
-
-func newSubscriptionUndelete(c *common, owner *string) *cobra.Command {
-	as, id := "", uint64(0)
+func newSubscriptionUndelete(c *common, sel *selection) *cobra.Command {
+	as := ""
 	cmd := &cobra.Command{
 		Use:   "undelete NAME",
 		Short: "Restore a removed subscription with its backlog",
@@ -77,7 +70,7 @@ The backlog is complete, except for what its limits dropped. If the name is in u
   posthouse subscription undelete billing --as billing-before`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			ref := admin.SubscriptionRef{Name: args[0], Owner: *owner, ID: id}
+			ref := sel.ref(args[0])
 			s, err := c.admin.Undelete(cmd.Context(), admin.UndeleteRequest{SubscriptionRef: ref, As: as})
 			if err != nil {
 				return err
@@ -86,7 +79,6 @@ The backlog is complete, except for what its limits dropped. If the name is in u
 		},
 	}
 	cmd.Flags().StringVar(&as, "as", "", "restore it under this name")
-	idFlag(cmd, &id)
 	return cmd
 }
 

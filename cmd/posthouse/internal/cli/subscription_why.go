@@ -8,7 +8,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-func newSubscriptionWhy(c *common, owner *string) *cobra.Command {
+func newSubscriptionWhy(c *common, sel *selection) *cobra.Command {
 	return &cobra.Command{
 		Use:   "why NAME",
 		Short: "Explain why a subscriber is not receiving messages",
@@ -18,7 +18,7 @@ a quorum, no publishers, and an empty backlog.`,
 		Example: "  posthouse subscription why billing\n  posthouse subscription why billing --output json | jq -r '.reasons[].reason'",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			d, err := c.admin.Diagnose(cmd.Context(), subscriptionRef(args[0], *owner))
+			d, err := c.admin.Diagnose(cmd.Context(), sel.ref(args[0]))
 			if err != nil {
 				return err
 			}
