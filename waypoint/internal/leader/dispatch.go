@@ -279,7 +279,7 @@ func (d *dispatcher) serve(c *cursor) (messages, bytes int, more bool) {
 			if l.member.probationEnd != 0 {
 				d.checkProbation(c, l.member)
 			}
-			if l.member.newcomer && l.member.probationEnd == 0 && c.reconciled {
+			if c.reconciled && c.group.needsShare(l.member) {
 				c.group.rebalance(l.member)
 			}
 		}

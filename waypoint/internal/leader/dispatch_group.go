@@ -64,6 +64,9 @@ type member struct {
 	standby  bool // see dispatch_standby.go
 	newcomer bool // it has yet to get its share of the message groups
 
+	groupless   bool // its share was empty, and it has had no grouped message since
+	bucketsSeen int  // messageGroups.used when it got that share
+
 	skipped bool // every waiting message is undeliverable to it, and there is no new one
 	// As long as consumerGroup.version is scanned, no waiting message up to scannedThrough may be sent to it.
 	scanned, scannedThrough uint64
@@ -156,7 +159,7 @@ func (g *consumerGroup) assign(dl *delivery, m *member) {
 		delete(g.unselected, dl.seq)
 	}
 	if dl.bucket != 0 {
-		g.bucket(dl.bucket).sent(m.id)
+		g.sentGrouped(dl.bucket, m)
 	}
 	m.owned++
 	m.unsettled++

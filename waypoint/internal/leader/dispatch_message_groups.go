@@ -26,6 +26,7 @@ import (
 // sends no grouped message until all of them have.
 type messageGroups struct {
 	buckets [rpc.Buckets + 1]bucket // 0 stands for no group
+	used    int                     // the number of buckets that have had an owner
 }
 
 // bucket is the state of the groups with one hash. Members are named by their IDs, with 0 for none.
@@ -58,8 +59,12 @@ func (g *consumerGroup) bucket(n uint16) *bucket {
 	return &g.groups.buckets[n]
 }
 
-// sent records that member id has got a delivery of the bucket.
-func (b *bucket) sent(id uint32) {
+// sentGrouped records that m has got a delivery of bucket n.
+func (g *consumerGroup) sentGrouped(n uint16, m *member) {
+	b, id := g.bucket(n), m.id
+	if m.newcomer, m.groupless = false, false; b.owner == 0 {
+		g.groups.used++
+	}
 	if b.inFlight++; b.inFlight == 1 {
 		b.holder = id
 	} else if b.holder != id {
@@ -171,12 +176,15 @@ func validBucket(n uint32) uint16 {
 	return uint16(n)
 }
 
+// needsShare reports whether rebalance is due for a member that has credit. A member that got nothing the last time is
+// still new when there are more buckets: another member may have taken them all in a moment in which it had no credit.
+func (g *consumerGroup) needsShare(m *member) bool {
+	return g.groups != nil && m.probationEnd == 0 && (m.newcomer || m.groupless && m.bucketsSeen != g.groups.used)
+}
+
 // rebalance gives a new member its share of the buckets that have an owner. Each drains, and then moves. It
 // is called when the member first has credit, so a link that never takes a message stalls no group.
 func (g *consumerGroup) rebalance(newcomer *member) {
-	if newcomer.newcomer = false; g.groups == nil {
-		return
-	}
 	next := func(b *bucket) *member { return cmp.Or(g.eligible(b.heir), g.owner(b)) }
 	owned, total, active := map[*member]int{}, 0, 0
 	for i := range g.groups.buckets {
@@ -200,4 +208,5 @@ func (g *consumerGroup) rebalance(newcomer *member) {
 			}
 		}
 	}
+	newcomer.newcomer, newcomer.groupless, newcomer.bucketsSeen = false, owned[newcomer] == 0, g.groups.used
 }

@@ -88,6 +88,25 @@ func TestMessageGroupsScaleOutUnderABacklog(t *testing.T) {
 	})
 }
 
+// Qpid JMS withdraws its credit while a listener is set. It gets its share although all groups appeared in that moment.
+func TestMessageGroupsMoveToAConsumerThatMissedThem(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{})
+		a, b := ts.connect("a", 1), ts.connect("b", 1)
+		a.attachAll(sub, 1, 100)
+		a.publishGroups("w")
+		b.attachAll(sub, 1, 100)
+		b.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 0})
+		a.publishGroups("x", "y", "z")
+		a.accept(sub, 1, wantSeqs(t, a, "1 2 3 4")...)
+		b.send(&pb.Credit{Sub: sub, Gen: 1, Limit: 100})
+		a.publishGroups("w", "x", "y", "z")
+		if toA, toB := len(a.deliveries()), len(b.deliveries()); toA != 2 || toB != 2 {
+			t.Errorf("the consumers got %d and %d groups, want 2 each", toA, toB)
+		}
+	})
+}
+
 // A group stops draining when the consumer that it was moving to leaves.
 func TestMessageGroupsStayIfTheHeirLeaves(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
