@@ -2441,6 +2441,7 @@ info:
     | `parked` | The client marked the remaining messages undeliverable on this link. They wait for another link. |
     | `too-large` | Message `seq` exceeds the receiver's `max-message-size` and waits for another receiver. |
     | `unselected` | No attached consumer's selector matches some messages of the queue. The oldest is `seq`. |
+    | `reserved` | Messages wait for particular consumers, because of their message group or of selectors. The oldest is `seq`. |
     | `backoff` | A consumer returned message `seq`, which waits for its `redelivery-delay` until `until`. |
     | `delayed` | The remaining messages have a delivery delay. The next one, `seq`, is due at `until`. |
     | `awaiting-router` | The shard's leader has changed, and a node that may have messages in flight has not reconnected. |
@@ -3978,12 +3979,12 @@ paths:
           schema:
             description: Needed only if several users have a subscription with this name.
             type: string
-        - description: Needed only to choose among deleted subscriptions with this name.
+        - description: Needed only if one user has several subscriptions with this name, deleted or not.
           explode: false
           in: query
           name: id
           schema:
-            description: Needed only to choose among deleted subscriptions with this name.
+            description: Needed only if one user has several subscriptions with this name, deleted or not.
             format: int64
             minimum: 1
             type: integer
@@ -4065,12 +4066,12 @@ paths:
           schema:
             description: Needed only if several users have a subscription with this name.
             type: string
-        - description: Needed only to choose among deleted subscriptions with this name.
+        - description: Needed only if one user has several subscriptions with this name, deleted or not.
           explode: false
           in: query
           name: id
           schema:
-            description: Needed only to choose among deleted subscriptions with this name.
+            description: Needed only if one user has several subscriptions with this name, deleted or not.
             format: int64
             minimum: 1
             type: integer
@@ -4133,12 +4134,12 @@ paths:
           schema:
             description: Needed only if several users have a subscription with this name.
             type: string
-        - description: Needed only to choose among deleted subscriptions with this name.
+        - description: Needed only if one user has several subscriptions with this name, deleted or not.
           explode: false
           in: query
           name: id
           schema:
-            description: Needed only to choose among deleted subscriptions with this name.
+            description: Needed only if one user has several subscriptions with this name, deleted or not.
             format: int64
             minimum: 1
             type: integer
@@ -4223,12 +4224,12 @@ paths:
           schema:
             description: Needed only if several users have a subscription with this name.
             type: string
-        - description: Needed only to choose among deleted subscriptions with this name.
+        - description: Needed only if one user has several subscriptions with this name, deleted or not.
           explode: false
           in: query
           name: id
           schema:
-            description: Needed only to choose among deleted subscriptions with this name.
+            description: Needed only if one user has several subscriptions with this name, deleted or not.
             format: int64
             minimum: 1
             type: integer
@@ -4307,12 +4308,12 @@ paths:
           schema:
             description: Needed only if several users have a subscription with this name.
             type: string
-        - description: Needed only to choose among deleted subscriptions with this name.
+        - description: Needed only if one user has several subscriptions with this name, deleted or not.
           explode: false
           in: query
           name: id
           schema:
-            description: Needed only to choose among deleted subscriptions with this name.
+            description: Needed only if one user has several subscriptions with this name, deleted or not.
             format: int64
             minimum: 1
             type: integer
@@ -4394,12 +4395,12 @@ paths:
           schema:
             description: Needed only if several users have a subscription with this name.
             type: string
-        - description: Needed only to choose among deleted subscriptions with this name.
+        - description: Needed only if one user has several subscriptions with this name, deleted or not.
           explode: false
           in: query
           name: id
           schema:
-            description: Needed only to choose among deleted subscriptions with this name.
+            description: Needed only if one user has several subscriptions with this name, deleted or not.
             format: int64
             minimum: 1
             type: integer
@@ -4479,12 +4480,12 @@ paths:
           schema:
             description: Needed only if several users have a subscription with this name.
             type: string
-        - description: Needed only to choose among deleted subscriptions with this name.
+        - description: Needed only if one user has several subscriptions with this name, deleted or not.
           explode: false
           in: query
           name: id
           schema:
-            description: Needed only to choose among deleted subscriptions with this name.
+            description: Needed only if one user has several subscriptions with this name, deleted or not.
             format: int64
             minimum: 1
             type: integer
@@ -4553,12 +4554,12 @@ paths:
           schema:
             description: Needed only if several users have a subscription with this name.
             type: string
-        - description: Needed only to choose among deleted subscriptions with this name.
+        - description: Needed only if one user has several subscriptions with this name, deleted or not.
           explode: false
           in: query
           name: id
           schema:
-            description: Needed only to choose among deleted subscriptions with this name.
+            description: Needed only if one user has several subscriptions with this name, deleted or not.
             format: int64
             minimum: 1
             type: integer
@@ -4627,12 +4628,12 @@ paths:
           schema:
             description: Needed only if several users have a subscription with this name.
             type: string
-        - description: Needed only to choose among deleted subscriptions with this name.
+        - description: Needed only if one user has several subscriptions with this name, deleted or not.
           explode: false
           in: query
           name: id
           schema:
-            description: Needed only to choose among deleted subscriptions with this name.
+            description: Needed only if one user has several subscriptions with this name, deleted or not.
             format: int64
             minimum: 1
             type: integer
@@ -4696,12 +4697,12 @@ paths:
           schema:
             description: Needed only if several users have a subscription with this name.
             type: string
-        - description: Needed only to choose among deleted subscriptions with this name.
+        - description: Needed only if one user has several subscriptions with this name, deleted or not.
           explode: false
           in: query
           name: id
           schema:
-            description: Needed only to choose among deleted subscriptions with this name.
+            description: Needed only if one user has several subscriptions with this name, deleted or not.
             format: int64
             minimum: 1
             type: integer
@@ -4776,12 +4777,12 @@ paths:
           schema:
             description: Needed only if several users have a subscription with this name.
             type: string
-        - description: Needed only to choose among deleted subscriptions with this name.
+        - description: Needed only if one user has several subscriptions with this name, deleted or not.
           explode: false
           in: query
           name: id
           schema:
-            description: Needed only to choose among deleted subscriptions with this name.
+            description: Needed only if one user has several subscriptions with this name, deleted or not.
             format: int64
             minimum: 1
             type: integer
@@ -4862,12 +4863,12 @@ paths:
           schema:
             description: Needed only if several users have a subscription with this name.
             type: string
-        - description: Needed only to choose among deleted subscriptions with this name.
+        - description: Needed only if one user has several subscriptions with this name, deleted or not.
           explode: false
           in: query
           name: id
           schema:
-            description: Needed only to choose among deleted subscriptions with this name.
+            description: Needed only if one user has several subscriptions with this name, deleted or not.
             format: int64
             minimum: 1
             type: integer
