@@ -64,6 +64,7 @@ type member struct {
 	standby  bool // see dispatch_standby.go
 	newcomer bool // it has yet to get its share of the message groups
 
+	reattached  bool // it was active under an earlier leader, and its share has not been checked
 	groupless   bool // its share was empty, and it has had no grouped message since
 	bucketsSeen int  // messageGroups.used when it got that share
 

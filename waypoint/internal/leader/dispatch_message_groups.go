@@ -179,11 +179,13 @@ func validBucket(n uint32) uint16 {
 // needsShare reports whether rebalance is due for a member that has credit. A member that got nothing the last time is
 // still new when there are more buckets: another member may have taken them all in a moment in which it had no credit.
 func (g *consumerGroup) needsShare(m *member) bool {
-	return g.groups != nil && m.probationEnd == 0 && (m.newcomer || m.groupless && m.bucketsSeen != g.groups.used)
+	return g.groups != nil && m.probationEnd == 0 && (m.newcomer || m.reattached || m.groupless && m.bucketsSeen != g.groups.used)
 }
 
 // rebalance gives a new member its share of the buckets that have an owner. Each drains, and then moves. It
 // is called when the member first has credit, so a link that never takes a message stalls no group.
+//
+// Moves that were pending under an earlier leader are lost, so a reattached member with at most half its share counts as new.
 func (g *consumerGroup) rebalance(newcomer *member) {
 	next := func(b *bucket) *member { return cmp.Or(g.eligible(b.heir), g.owner(b)) }
 	owned, total, active := map[*member]int{}, 0, 0
@@ -198,7 +200,11 @@ func (g *consumerGroup) rebalance(newcomer *member) {
 			active++
 		}
 	}
-	for i, share := 0, total/active; i < len(g.groups.buckets) && owned[newcomer] < share; i++ {
+	share := total / active
+	if newcomer.reattached && !newcomer.newcomer && 2*owned[newcomer] > share {
+		share = 0
+	}
+	for i := 0; i < len(g.groups.buckets) && owned[newcomer] < share; i++ {
 		b := &g.groups.buckets[i]
 		if m := next(b); m != nil && owned[m] > share {
 			owned[m]--
@@ -208,5 +214,6 @@ func (g *consumerGroup) rebalance(newcomer *member) {
 			}
 		}
 	}
-	newcomer.newcomer, newcomer.groupless, newcomer.bucketsSeen = false, owned[newcomer] == 0, g.groups.used
+	newcomer.newcomer, newcomer.reattached = false, false
+	newcomer.groupless, newcomer.bucketsSeen = owned[newcomer] == 0, g.groups.used
 }

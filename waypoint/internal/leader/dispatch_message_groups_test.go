@@ -107,6 +107,31 @@ func TestMessageGroupsMoveToAConsumerThatMissedThem(t *testing.T) {
 	})
 }
 
+// A new leader resumes the moves that were pending.
+func TestMessageGroupsMoveAfterALeaderChange(t *testing.T) {
+	withShard(t, nil, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribeShared("jobs", model.Limits{})
+		a, b := ts.connect("a", 1), ts.connect("b", 1)
+		a.attachAll(sub, 1, 100)
+		a.publishGroups("w", "x", "y", "z")
+		got := wantSeqs(t, a, "1 2 3 4")
+		b.attachAll(sub, 1, 100)
+		ts.restart()
+		a, b = ts.reconnect(a), ts.reconnect(b)
+		attach := &pb.Attach{Sub: sub, Gen: 1, Credit: 100, Active: true}
+		for _, d := range got {
+			attach.Unacked = append(attach.Unacked, &pb.UnackedDelivery{Seq: d.Seq, Bucket: uint32(d.Bucket)})
+		}
+		a.send(attach, &pb.ReattachDone{})
+		b.send(&pb.Attach{Sub: sub, Gen: 1, Credit: 100, Active: true}, &pb.ReattachDone{})
+		a.accept(sub, 1, got...)
+		b.publishGroups("w", "x", "y", "z")
+		if toA, toB := len(a.deliveries()), len(b.deliveries()); toA != 2 || toB != 2 {
+			t.Errorf("the consumers got %d and %d groups, want 2 each", toA, toB)
+		}
+	})
+}
+
 // A group stops draining when the consumer that it was moving to leaves.
 func TestMessageGroupsStayIfTheHeirLeaves(t *testing.T) {
 	withShard(t, nil, func(t *testing.T, ts *testShard) {

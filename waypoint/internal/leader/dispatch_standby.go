@@ -34,6 +34,7 @@ func (l *link) completeDrainOnStandby() {
 func (c *cursor) initRole(m *member, wasActive bool) {
 	wasActive = wasActive && m.holder.inherited && !c.reconciled
 	m.standby, m.newcomer = c.limits.MaxActiveConsumers > 0 && !wasActive, !wasActive
+	m.reattached = wasActive
 }
 
 // elect promotes and demotes members until max-active-consumers is met. It must be called when the limit changes, a
