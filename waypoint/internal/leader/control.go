@@ -15,7 +15,7 @@ import (
 type control struct {
 	*env
 	links        *linkManager
-	retention    *retention
+	limiter      *limiter
 	transactions *transactions
 
 	// Called after a batch has deleted a cursor or changed its limits.
@@ -71,7 +71,7 @@ func (c *control) dropMessages(req *pb.DropMessagesRequest, reply replyFunc) {
 		sub: req.Sub,
 		collect: func(b *batch, cur *shard.Cursor) bool {
 			var drops []shard.Drop
-			drops, missing = c.retention.dropRequested(b, cur, req)
+			drops, missing = c.limiter.dropRequested(b, cur, req)
 			b.cmd.Drop = append(b.cmd.Drop, drops...)
 			return len(drops) > 0
 		},
@@ -168,7 +168,7 @@ func (c *control) collectUpdate(b *batch, u *cursorUpdate) {
 	for _, update := range req.Limits {
 		b.cmd.SetLimits = append(b.cmd.SetLimits, shard.SetLimits{Sub: update.Sub, Limits: c.collectSettings(b, update)})
 	}
-	c.retention.resume(req.Resume)
+	c.limiter.resume(req.Resume)
 }
 
 // collectSettings adds a subscription's new name and its removed flag to the batch, and returns the limits to set. An

@@ -37,7 +37,7 @@ type dispatcher struct {
 	locks   lockTable
 	scratch rpc.Deliver
 
-	deadMessages []deadMessage // for retention to drop in the next batch
+	deadMessages []deadMessage // for the limiter to drop in the next batch
 	needMarks    []*cursor     // need a higher high-water mark
 	interrupted  []*cursor     // shared cursors that have lost a router
 

@@ -12,7 +12,8 @@
 //	deadletter*.go  deadLetters: max-deliveries, moving messages to a dead-letter address and back
 //	alarm.go        alarms: events about limits and dropped messages
 //	pressure.go     backpressure: when publishers are refused
-//	retention*.go   retention: limits, TTL and suspension; trimmer: deleting unneeded messages
+//	limiter*.go     limiter: limits, TTL and suspension
+//	trim.go         trimmer: deleting unneeded messages
 //	transactions.go transactions: prepared parts and decisions; dispatch_locks.go has their outcomes and locks
 //	ingest*.go      ingest: publish streams, admission, uploads and deduplication
 //	control.go      control: requests from meta and operators that change subscriptions

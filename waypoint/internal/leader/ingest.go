@@ -25,7 +25,7 @@ type ingest struct {
 	dispatcher   *dispatcher
 	alarms       *alarms
 	backpressure *backpressure
-	retention    *retention
+	limiter      *limiter
 	transactions *transactions
 	settlements  *settlements
 
@@ -105,10 +105,10 @@ type streamOpen struct {
 }
 
 func newIngest(
-	e *env, sessions *sessionTable, topics *topicTable, d *dispatcher, a *alarms, p *backpressure, r *retention, t *transactions,
+	e *env, sessions *sessionTable, topics *topicTable, d *dispatcher, a *alarms, p *backpressure, r *limiter, t *transactions,
 ) *ingest {
 	return &ingest{
-		env: e, sessions: sessions, topics: topics, dispatcher: d, alarms: a, backpressure: p, retention: r,
+		env: e, sessions: sessions, topics: topics, dispatcher: d, alarms: a, backpressure: p, limiter: r,
 		transactions: t, settlements: t.settlements,
 		disconnected: map[uint64]time.Time{}, selectors: map[uint64]*topicSelector{}, endedUploads: map[shard.UploadID]struct{}{},
 	}

@@ -131,7 +131,7 @@ func (in *ingest) collectPublishes(b *batch) {
 	}
 	for _, t := range in.proposedTopics {
 		if len(t.messages) > 0 {
-			in.retention.enforce(b, &t.topicAppend, &t.near)
+			in.limiter.enforce(b, &t.topicAppend, &t.near)
 			t.topic = in.topics.open(t.id)
 			in.dispatcher.collectHeadMarks(b, t.topic, t.messages[len(t.messages)-1].seq)
 		}
@@ -213,7 +213,7 @@ func (in *ingest) loadLimits(b *batch, t *batchTopic) {
 		return
 	}
 	reserved := in.transactions.reserved[t.id]
-	t.near = in.retention.findNearLimit(t.id, t.head.Totals.Add(t.offered).Add(reserved))
+	t.near = in.limiter.findNearLimit(t.id, t.head.Totals.Add(t.offered).Add(reserved))
 	for i := range t.near.reject {
 		cur := &t.near.reject[i]
 		t.quotas = append(t.quotas, quota{cur: cur, backlog: b.remaining(cur.Sub, cur.Backlog).Add(reserved)})

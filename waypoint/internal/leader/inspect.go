@@ -22,7 +22,7 @@ type inspector struct {
 	holders      *holderTracker
 	deadLetters  *deadLetters
 	backpressure *backpressure
-	retention    *retention
+	limiter      *limiter
 	transactions *transactions
 	ingest       *ingest
 
@@ -203,7 +203,7 @@ func (in *inspector) dryRunLimits(req *pb.DryRunLimitsRequest, reply replyFunc) 
 	budget := newScanBudget(in.cfg)
 	for _, proposed := range req.Limits {
 		result := &pb.DryRunResult{Causes: map[string]*pb.Amount{}}
-		for _, drop := range in.retention.dryRun(proposed.Sub, rpc.Limits(proposed.Limits).Enforced()) {
+		for _, drop := range in.limiter.dryRun(proposed.Sub, rpc.Limits(proposed.Limits).Enforced()) {
 			totals, cause := drop.Totals(), drop.Cause.String()
 			result.Messages += totals.Messages
 			sum := result.Causes[cause]
@@ -225,7 +225,7 @@ func (in *inspector) dryRunDrop(req *pb.DropMessagesRequest, reply replyFunc) {
 		return
 	}
 	b := new(batch)
-	_, missing := in.retention.dropRequested(b, &cur, req)
+	_, missing := in.limiter.dropRequested(b, &cur, req)
 	change := b.change(req.Sub)
 	response := &pb.DryRunDropResponse{Gone: missing}
 	response.Messages, response.Bytes = change.settled.Messages, change.settled.Bytes

@@ -27,7 +27,7 @@ type leaderState struct {
 	alarms       *alarms
 	backpressure *backpressure
 	trimmer      *trimmer
-	retention    *retention
+	limiter      *limiter
 	transactions *transactions
 	ingest       *ingest
 	control      *control
@@ -62,19 +62,19 @@ func newLeaderState(e *env) *leaderState {
 	s.alarms = newAlarms(e)
 	s.backpressure = newBackpressure(e, s.sessions, s.alarms)
 	s.trimmer = newTrimmer(e)
-	s.retention = newRetention(e, s.topics, s.dispatcher, s.deadLetters, s.alarms, s.backpressure, s.trimmer)
+	s.limiter = newLimiter(e, s.topics, s.dispatcher, s.deadLetters, s.alarms, s.backpressure, s.trimmer)
 	settlements := &settlements{env: e, locks: s.dispatcher.locks, dispatcher: s.dispatcher, deadLetters: s.deadLetters}
 	s.transactions = newTransactions(e, s.sessions, settlements)
-	s.ingest = newIngest(e, s.sessions, s.topics, s.dispatcher, s.alarms, s.backpressure, s.retention, s.transactions)
+	s.ingest = newIngest(e, s.sessions, s.topics, s.dispatcher, s.alarms, s.backpressure, s.limiter, s.transactions)
 	s.control = &control{
-		env: e, links: s.links, retention: s.retention, transactions: s.transactions,
+		env: e, links: s.links, limiter: s.limiter, transactions: s.transactions,
 		onDeleted: s.cursorDeleted, onLimitsChanged: s.limitsChanged,
 	}
 	s.seeker = &seeker{env: e, dispatcher: s.dispatcher, links: s.links, onSought: s.cursorSought}
 	s.seeker.backfill = &backfill{env: e, pacer: s.reads.pacer}
 	s.inspector = &inspector{
 		env: e, dispatcher: s.dispatcher, holders: s.holders, deadLetters: s.deadLetters, backpressure: s.backpressure,
-		retention: s.retention, transactions: s.transactions, ingest: s.ingest,
+		limiter: s.limiter, transactions: s.transactions, ingest: s.ingest,
 	}
 
 	e.log.Info("this node now leads the shard", "term", e.epoch.Term(), "index", e.machine.Index(), "topics", len(e.machine.Topics()))
@@ -124,7 +124,7 @@ func (s *leaderState) Step() time.Duration {
 	case s.dispatcher.needsBatch() || s.deadLetters.hasPending() || s.ingest.hasAborts():
 		return 0 // no incoming message would start the batch that these wait for
 	}
-	return min(s.nextTick.Sub(now), s.retention.untilNextExpiry(), s.dispatcher.timers.untilNext())
+	return min(s.nextTick.Sub(now), s.limiter.untilNextExpiry(), s.dispatcher.timers.untilNext())
 }
 
 // buildBatch lets each component add its operations to the next command. No command is in flight, so the state machine
@@ -146,9 +146,9 @@ func (s *leaderState) buildBatch(b *batch) {
 	if mayDrop {
 		s.control.collectOperations(b) // after outcomes, which are older; before limits, which then have less to drop
 		s.alarms.collect(b)
-		s.retention.collectDrops(b) // before publishes, so that a new leader restores the limits first
+		s.limiter.collectDrops(b) // before publishes, so that a new leader restores the limits first
 	}
-	s.retention.collectResumes(b)
+	s.limiter.collectResumes(b)
 	s.seeker.collect(b)
 	s.trimmer.collect(b)
 
@@ -169,7 +169,7 @@ func (s *leaderState) buildBatch(b *batch) {
 func (s *leaderState) batchApplied(b *batch, res *shard.Result) {
 	s.ingest.streamsOpened(res)
 	s.outcomes.applied(s.deadLetters.schedule)
-	s.retention.applied(b)
+	s.limiter.applied(b)
 	s.dispatcher.applied(b)
 	s.seeker.applied()
 	s.ingest.applied(b, res)
@@ -244,7 +244,7 @@ func (s *leaderState) tick() {
 		s.dispatcher.releaseIdle()
 	}
 	s.holders.tick()
-	s.retention.tick()
+	s.limiter.tick()
 	s.trimmer.tick()
 	s.transactions.tick()
 	s.ingest.tick()
@@ -302,7 +302,7 @@ func (s *leaderState) sessionClosed(closed *session) {
 }
 
 func (s *leaderState) limitsChanged(cur *shard.Cursor) {
-	s.retention.limitsChanged(cur)
+	s.limiter.limitsChanged(cur)
 	s.deadLetters.scanLater(cur.Sub)
 	s.backpressure.limitsChanged(cur)
 	s.dispatcher.limitsChanged(cur)
@@ -311,7 +311,7 @@ func (s *leaderState) limitsChanged(cur *shard.Cursor) {
 // cursorSought is called with a cursor as a seek has left it.
 func (s *leaderState) cursorSought(cur *shard.Cursor) {
 	s.dispatcher.sought(cur, s.deadLetters.moveDropped)
-	s.retention.cursorDeleted(cur.Sub) // it is no longer suspended
+	s.limiter.cursorDeleted(cur.Sub) // it is no longer suspended
 	for cause, dropped := range cur.ByCause {
 		s.alarms.countDropped(cur.Sub, model.Cause(cause), dropped.Messages)
 	}
@@ -322,7 +322,7 @@ func (s *leaderState) cursorSought(cur *shard.Cursor) {
 
 // cursorDeleted is called with a cursor as it was before it was deleted.
 func (s *leaderState) cursorDeleted(cur *shard.Cursor) {
-	s.retention.cursorDeleted(cur.Sub)
+	s.limiter.cursorDeleted(cur.Sub)
 	s.links.cursorDeleted(cur.Sub)
 	s.deadLetters.cursorDeleted(cur.Sub)
 	if _, ok := s.machine.Topic(cur.Topic); !ok {

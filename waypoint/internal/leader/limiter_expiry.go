@@ -50,7 +50,7 @@ func parseTimes(payload []byte, clock Clock) (expiry shard.Expiry, delay int64) 
 }
 
 // nextDeadline returns the earliest time on the Raft group's clock at which a message may exceed max-age or expire.
-func (r *retention) nextDeadline() (int64, bool) {
+func (r *limiter) nextDeadline() (int64, bool) {
 	byAge, hasAge := r.machine.Ages.NextDeadline()
 	byExpiry, hasExpiry := r.machine.Expiries.Next()
 	if !hasAge || hasExpiry && byExpiry < byAge {
@@ -61,7 +61,7 @@ func (r *retention) nextDeadline() (int64, bool) {
 
 // untilNextExpiry returns how long the loop may sleep before the next expiry scan. It is at most a second, because the
 // group's clock may run at another rate than the local one.
-func (r *retention) untilNextExpiry() time.Duration {
+func (r *limiter) untilNextExpiry() time.Duration {
 	deadline, ok := r.nextDeadline()
 	if !ok {
 		return time.Second
@@ -71,7 +71,7 @@ func (r *retention) untilNextExpiry() time.Duration {
 }
 
 // collectExpired drops the messages that exceed max-age or have expired, if a scan is due.
-func (r *retention) collectExpired(b *batch) {
+func (r *limiter) collectExpired(b *batch) {
 	deadline, ok := r.nextDeadline()
 	if !ok || r.epoch.Now().Before(r.nextExpiry) {
 		return
@@ -86,7 +86,7 @@ func (r *retention) collectExpired(b *batch) {
 }
 
 // scanMaxAge enforces max-age, starting with the subscriptions that have been due the longest. It handles at least one.
-func (r *retention) scanMaxAge(b *batch, now int64) {
+func (r *limiter) scanMaxAge(b *batch, now int64) {
 	budget := newScanBudget(r.cfg)
 	err := r.machine.Ages.Scan(now, expiryPage, func(subs []uint64) (handled int, more bool) {
 		for i, sub := range subs {
@@ -105,14 +105,14 @@ func (r *retention) scanMaxAge(b *batch, now int64) {
 }
 
 // dropOverAge returns the drops of a subscription's messages that exceed its max-age at now.
-func (r *retention) dropOverAge(b *batch, cur *shard.Cursor, head shard.Position, now int64) []shard.Drop {
+func (r *limiter) dropOverAge(b *batch, cur *shard.Cursor, head shard.Position, now int64) []shard.Drop {
 	e := r.newEviction(b, cur, head, nil)
 	e.dropOlder(r.cfg.Raft.Timeline().Cutoff(now, max(cur.Limits.MaxAge().Milliseconds(), 1)))
 	return e.drops
 }
 
 // scanExpiry is like scanMaxAge for the messages' own expiry.
-func (r *retention) scanExpiry(b *batch, now int64) {
+func (r *limiter) scanExpiry(b *batch, now int64) {
 	budget := newScanBudget(r.cfg)
 	stillDue := map[uint64]bool{} // handled in this scan, and not finished
 	for {
@@ -132,7 +132,7 @@ func (r *retention) scanExpiry(b *batch, now int64) {
 }
 
 // checkExpiry drops the expired messages at the front of a backlog, and returns the time of its next check.
-func (r *retention) checkExpiry(b *batch, budget *scanBudget, sub uint64, now int64) int64 {
+func (r *limiter) checkExpiry(b *batch, budget *scanBudget, sub uint64, now int64) int64 {
 	cur, head, ok := r.cursorAndHead(sub)
 	if !ok {
 		return now
@@ -153,7 +153,7 @@ func (r *retention) checkExpiry(b *batch, budget *scanBudget, sub uint64, now in
 
 // dropExpired drops or moves free messages from the oldest on, up to the first one that has not expired. It returns when
 // that one expires, which may be shard.Never, or 0 if there is none.
-func (r *retention) dropExpired(e *eviction, cur *shard.Cursor, now int64) int64 {
+func (r *limiter) dropExpired(e *eviction, cur *shard.Cursor, now int64) int64 {
 	for len(e.free) > 0 {
 		if tooManyExpiring(r.cfg, r.dispatcher.find(cur.Sub)) {
 			return shard.Never // dropping a moved message schedules the next check
@@ -184,7 +184,7 @@ func (r *retention) dropExpired(e *eviction, cur *shard.Cursor, now int64) int64
 }
 
 // dropDeadMessage disposes of the message x that blocks a cursor, and of the expired messages that follow it.
-func (r *retention) dropDeadMessage(b *batch, c *cursor, x shard.Range) {
+func (r *limiter) dropDeadMessage(b *batch, c *cursor, x shard.Range) {
 	cur, head, ok := r.cursorAndHead(c.sub)
 	if !ok {
 		return

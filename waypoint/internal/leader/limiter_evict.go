@@ -24,7 +24,7 @@ type eviction struct {
 
 // newEviction starts an eviction from the backlog up to end, without what the batch already removes from it. appended
 // are the messages that the batch appends to the topic.
-func (r *retention) newEviction(b *batch, cur *shard.Cursor, end shard.Position, appended []message) *eviction {
+func (r *limiter) newEviction(b *batch, cur *shard.Cursor, end shard.Position, appended []message) *eviction {
 	if b.suspended(cur) {
 		end, appended = cur.End, nil
 	}

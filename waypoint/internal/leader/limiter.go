@@ -10,7 +10,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// retention enforces the subscriptions' limits and the messages' TTLs (G6).
+// limiter enforces the subscriptions' limits and the messages' TTLs (G6).
 //
 // Size limits are enforced by the batch that stores the publishes, according to the subscription's overflow:
 //
@@ -20,7 +20,7 @@ import (
 //   - reject: ingest refuses the publishes; see backpressure.
 //
 // Suspensions are in the state machine, so they survive a leader change.
-type retention struct {
+type limiter struct {
 	*env
 	topics       *topicTable
 	dispatcher   *dispatcher
@@ -77,9 +77,9 @@ func suspendsAtLimit(l model.Limits) bool {
 	return l.Overflow == model.OverflowDropNewest || l.Overflow == model.OverflowSuspend
 }
 
-// newRetention schedules a check of all topics, because the previous leader may have left limits exceeded.
-func newRetention(e *env, topics *topicTable, d *dispatcher, dead *deadLetters, a *alarms, p *backpressure, t *trimmer) *retention {
-	r := &retention{
+// newLimiter schedules a check of all topics, because the previous leader may have left limits exceeded.
+func newLimiter(e *env, topics *topicTable, d *dispatcher, dead *deadLetters, a *alarms, p *backpressure, t *trimmer) *limiter {
+	r := &limiter{
 		env: e, topics: topics, dispatcher: d, deadLetters: dead, alarms: a, backpressure: p, trimmer: t, suspended: map[uint64]uint64{},
 	}
 	for _, topic := range e.machine.Topics() {
@@ -94,15 +94,15 @@ func newRetention(e *env, topics *topicTable, d *dispatcher, dead *deadLetters, 
 	return r
 }
 
-func (r *retention) limitsChanged(cur *shard.Cursor) {
+func (r *limiter) limitsChanged(cur *shard.Cursor) {
 	r.recheck = append(r.recheck, cur.Topic)
 	r.maybeResume(cur.Sub)
 }
 
-func (r *retention) cursorDeleted(sub uint64) { delete(r.suspended, sub) }
+func (r *limiter) cursorDeleted(sub uint64) { delete(r.suspended, sub) }
 
 // tick has the topics of suspended subscriptions trimmed. Their new messages become unneeded without any outcome.
-func (r *retention) tick() {
+func (r *limiter) tick() {
 	for _, topic := range r.suspended {
 		r.trimmer.watch(topic)
 	}
@@ -110,7 +110,7 @@ func (r *retention) tick() {
 
 // findNearLimit returns the subscriptions that would reach a limit if the topic's totals grew to head. It does not
 // visit the others.
-func (r *retention) findNearLimit(topic uint64, head shard.Totals) (near nearLimit) {
+func (r *limiter) findNearLimit(topic uint64, head shard.Totals) (near nearLimit) {
 	// One more message also finds the subscriptions that end exactly at the limit.
 	subs := r.machine.Overflowing(topic, head.Add(shard.Size(0)))
 	for i := range r.proposedResumes {
@@ -134,7 +134,7 @@ func (r *retention) findNearLimit(topic uint64, head shard.Totals) (near nearLim
 }
 
 // enforce adds the suspensions and drops that the appended messages cause to the batch.
-func (r *retention) enforce(b *batch, a *topicAppend, near *nearLimit) {
+func (r *limiter) enforce(b *batch, a *topicAppend, near *nearLimit) {
 	for i := range near.suspend {
 		suspendIfFull(b, a, &near.suspend[i])
 	}
@@ -185,7 +185,7 @@ func excess(l model.Limits, backlog shard.Totals) (over shard.Totals) {
 }
 
 // dropTargeted drops each targeted message from the other subscriptions that would store it.
-func (r *retention) dropTargeted(b *batch, a *topicAppend) {
+func (r *limiter) dropTargeted(b *batch, a *topicAppend) {
 	ends := make(map[uint64]uint64, len(b.cmd.SuspendCursor))
 	for _, op := range b.cmd.SuspendCursor {
 		ends[op.Sub] = op.At.Seq
@@ -215,7 +215,7 @@ func (r *retention) dropTargeted(b *batch, a *topicAppend) {
 
 // shrink returns the drops that bring a backlog down to its size limits. The backlog ends at end, and includes appended
 // if the batch appends messages.
-func (r *retention) shrink(b *batch, cur *shard.Cursor, backlog shard.Totals, end shard.Position, appended []message) []shard.Drop {
+func (r *limiter) shrink(b *batch, cur *shard.Cursor, backlog shard.Totals, end shard.Position, appended []message) []shard.Drop {
 	need := excess(cur.Limits, backlog)
 	if need == (shard.Totals{}) {
 		return nil
@@ -237,7 +237,7 @@ func (r *retention) shrink(b *batch, cur *shard.Cursor, backlog shard.Totals, en
 
 // collectDrops adds the drops that no publish causes: for changed limits, for age and expiry, and for the dead messages
 // that block dispatch.
-func (r *retention) collectDrops(b *batch) {
+func (r *limiter) collectDrops(b *batch) {
 	for _, topic := range r.recheck {
 		r.recheckTopic(b, topic)
 	}
@@ -248,7 +248,7 @@ func (r *retention) collectDrops(b *batch) {
 
 // recheckTopic brings the backlogs of a topic down to their limits. It also makes the topic refuse if its next message
 // would be refused, because the previous leader may have failed before it persisted the alarm.
-func (r *retention) recheckTopic(b *batch, id uint64) {
+func (r *limiter) recheckTopic(b *batch, id uint64) {
 	topic, ok := r.machine.Topic(id)
 	if !ok {
 		return
@@ -275,10 +275,10 @@ func (r *retention) recheckTopic(b *batch, id uint64) {
 }
 
 // resume schedules suspended subscriptions to resume, at an operator's request.
-func (r *retention) resume(subs []uint64) { r.resuming = append(r.resuming, subs...) }
+func (r *limiter) resume(subs []uint64) { r.resuming = append(r.resuming, subs...) }
 
 // maybeResume schedules a suspended subscription to resume if it has fallen to the low mark or its overflow has changed.
-func (r *retention) maybeResume(sub uint64) {
+func (r *limiter) maybeResume(sub uint64) {
 	if _, suspended := r.suspended[sub]; !suspended {
 		return
 	}
@@ -294,7 +294,7 @@ func (r *retention) maybeResume(sub uint64) {
 }
 
 // collectResumes adds the scheduled resumptions to the batch.
-func (r *retention) collectResumes(b *batch) {
+func (r *limiter) collectResumes(b *batch) {
 	for _, sub := range r.resuming {
 		cur, head, ok := r.cursorAndHead(sub)
 		if !ok || !b.suspended(&cur) {
@@ -311,7 +311,7 @@ func (r *retention) collectResumes(b *batch) {
 }
 
 // cursorAndHead returns a subscription's cursor and the head of its topic.
-func (r *retention) cursorAndHead(sub uint64) (cur shard.Cursor, head shard.Position, ok bool) {
+func (r *limiter) cursorAndHead(sub uint64) (cur shard.Cursor, head shard.Position, ok bool) {
 	if cur, ok = r.machine.Cursor(sub); !ok {
 		return cur, head, false
 	}
@@ -320,7 +320,7 @@ func (r *retention) cursorAndHead(sub uint64) (cur shard.Cursor, head shard.Posi
 }
 
 // applied passes the batch's suspensions, resumptions and backlog changes on to the other components.
-func (r *retention) applied(b *batch) {
+func (r *limiter) applied(b *batch) {
 	for i := range r.proposedResumes {
 		r.resumeApplied(&r.proposedResumes[i])
 	}
@@ -344,7 +344,7 @@ func (r *retention) applied(b *batch) {
 	}
 }
 
-func (r *retention) resumeApplied(x *resumption) {
+func (r *limiter) resumeApplied(x *resumption) {
 	delete(r.suspended, x.Sub)
 	r.alarms.countDropped(x.Sub, x.SuspendCause, x.Missed.Messages)
 	if x.SuspendCause == model.CauseSuspended {
@@ -353,7 +353,7 @@ func (r *retention) resumeApplied(x *resumption) {
 	r.dispatcher.resumed(x.Sub, x.head)
 }
 
-func (r *retention) suspendApplied(sub uint64, cause model.Cause) {
+func (r *limiter) suspendApplied(sub uint64, cause model.Cause) {
 	cur, ok := r.machine.Cursor(sub)
 	if !ok || cur.SuspendCause == 0 {
 		return
@@ -370,7 +370,7 @@ func (r *retention) suspendApplied(sub uint64, cause model.Cause) {
 
 // dropRequested returns the drops for an operator's request. They include messages in flight, whose outcomes are then
 // acknowledged and ignored. missing reports that the request names one message and it is not in the backlog.
-func (r *retention) dropRequested(b *batch, cur *shard.Cursor, req *pb.DropMessagesRequest) (drops []shard.Drop, missing bool) {
+func (r *limiter) dropRequested(b *batch, cur *shard.Cursor, req *pb.DropMessagesRequest) (drops []shard.Drop, missing bool) {
 	topic, ok := r.machine.Topic(cur.Topic)
 	if !ok {
 		return nil, false
@@ -385,7 +385,7 @@ func (r *retention) dropRequested(b *batch, cur *shard.Cursor, req *pb.DropMessa
 }
 
 // dryRun returns what a subscription would drop at once if it had the given limits. It changes nothing.
-func (r *retention) dryRun(sub uint64, limits model.Limits) (drops []shard.Drop) {
+func (r *limiter) dryRun(sub uint64, limits model.Limits) (drops []shard.Drop) {
 	cur, head, ok := r.cursorAndHead(sub)
 	if !ok {
 		return nil
