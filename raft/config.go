@@ -22,12 +22,6 @@ const (
 	maxPinnedBytes = 8 << 30                // log size at which a snapshot transfer is abandoned
 )
 
-// Peer is a configured node of the cluster.
-type Peer struct {
-	Name    string // must match the name in the node's data directory
-	Address string // passed to Config.Dial
-}
-
 // Config configures a Node. Store and Fatal are required, and so is Listener if there are peers. Other zero fields take
 // their defaults.
 type Config struct {

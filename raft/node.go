@@ -27,6 +27,8 @@ type Node struct {
 	metrics     *metrics
 	ctx         context.Context
 	cancel      context.CancelFunc
+	excluded    context.Context // see Excluded
+	exclude     context.CancelCauseFunc
 	wg          sync.WaitGroup // control, watchdog
 	mux         *mux           // nil without a listener
 	control     *streams       // accepted control connections
@@ -83,6 +85,7 @@ func Open(cfg Config) (*Node, error) {
 		done:          make(chan struct{}),
 	}
 	n.ctx, n.cancel = context.WithCancel(context.Background())
+	n.excluded, n.exclude = context.WithCancelCause(context.Background())
 	n.names = []string{id.Node}
 	for _, p := range cfg.Peers {
 		if p.Name != id.Node {

@@ -192,7 +192,7 @@ func (n *Node) openRaft(ctx context.Context, registry prometheus.Registerer, fat
 	}
 	var peers []raft.Peer
 	for _, p := range cfg.Cluster.Nodes {
-		peers = append(peers, raft.Peer{Name: p.Name, Address: p.Raft})
+		peers = append(peers, raft.Peer{Name: p.Name, Address: p.Raft, Router: p.Router})
 	}
 	n.raft, err = raft.Open(raft.Config{Store: n.store, Peers: peers, Listener: n.raftListener, Dial: n.dialRaft, Clock: storage.Now,
 		Admit: n.sockets.admitRaft, TimeScale: cfg.TimeScale, Logger: n.log.With("part", "raft"), Registerer: registry, Fatal: fatal})
