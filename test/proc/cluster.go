@@ -23,6 +23,7 @@ type Options struct {
 	Env       map[string]string // added to every process's environment; $NODE expands to its name
 	Proxies   bool              // nodes reach each other through proxies
 	NoWait    bool              // do not wait until the cluster is ready
+	Growable  bool              // a single node also listens for other members, so that the cluster can grow
 	WebSocket bool              // add a dedicated WebSocket listener
 	AMQPS     bool              // add a TLS listener; it needs CA
 	Routers   []Router          // additional nodes without a waypoint
@@ -73,8 +74,13 @@ type Cluster struct {
 	Routers    []*Node              // from Options.Routers
 	connectors map[[2]string]*Proxy // by (from, to)
 	t          testing.TB
-	quiet      bool                // do not print logs on failure; Shared does
-	links      map[[2]int][]*Proxy // the Raft and router proxies, by (from, to)
+	quiet      bool                   // do not print logs on failure; Shared does
+	links      map[[2]string][]*Proxy // the Raft and router proxies, by (from, to)
+
+	options     Options
+	dir, binary string
+	partitioned map[string]bool // by node name
+	retired     []*Node
 }
 
 // Start starts the nodes and waits until all are ready. They stop with the test. If it has failed, the end of each log
@@ -85,33 +91,15 @@ func Start(t testing.TB, o Options) *Cluster {
 	if o.Nodes == 0 {
 		o.Nodes = 3
 	}
-	c := &Cluster{t: t, links: map[[2]int][]*Proxy{}}
-	base := dataDir(t, o.OnDisk || testenv.Soak())
+	c := &Cluster{t: t, links: map[[2]string][]*Proxy{}, partitioned: map[string]bool{}, options: o, binary: binary,
+		dir: dataDir(t, o.OnDisk || testenv.Soak())}
 	for i := range o.Nodes {
-		name := string(rune('a' + i))
-		n := &Node{Name: name, Dir: filepath.Join(base, name), AMQP: Address(t), Admin: Address(t), raft: Address(t), router: Address(t), t: t, binary: binary,
-			config: filepath.Join(base, name+".yaml"), log: filepath.Join(base, name+".log")}
-		n.env = []string{"POSTHOUSE_LIMITS_UNDELETE=0s"} // remove subscriptions at once, unless Env overrides it
-		if o.AMQPS {
-			n.AMQPS = Address(t)
-			n.env = append(n.env, "POSTHOUSE_AMQP_TLS_LISTEN="+n.AMQPS)
-		}
-		if o.WebSocket {
-			n.WS = Address(t)
-			n.env = append(n.env, "POSTHOUSE_AMQP_WEBSOCKET_LISTEN="+n.WS)
-		}
-		n.env = append(n.env, o.environment(name)...)
-		c.Nodes = append(c.Nodes, n)
+		c.newMember(string(rune('a' + i)))
 	}
-	for i, n := range c.Nodes {
-		if err := os.WriteFile(n.config, []byte(c.configuration(i, o)), 0o600); err != nil {
-			t.Fatal(err)
-		}
+	for _, n := range c.Nodes {
+		c.Configure(n, c.Nodes...)
 	}
-	c.addRouters(base, binary, o)
-	if o.CA != "" {
-		c.secure(o)
-	}
+	c.addRouters(c.dir, binary, o)
 	t.Cleanup(c.stop)
 	for _, n := range c.Nodes {
 		n.Start()
@@ -132,28 +120,6 @@ func Start(t testing.TB, o Options) *Cluster {
 	return c
 }
 
-func (c *Cluster) configuration(self int, o Options) string {
-	n := c.Nodes[self]
-	b := &strings.Builder{}
-	fmt.Fprintf(b, "node: %s\ndata: %s\namqp.listen: %s\nadmin.listen: %s\ndisk: {reserve: 8MiB, warn: 96MiB, low: 64MiB, full: 32MiB}\n", n.Name, n.Dir, n.AMQP, n.Admin)
-	text := strings.Replace(strings.Replace(b.String(), "amqp.listen: ", "amqp:\n  listen: ", 1), "admin.listen: ", "admin:\n  listen: ", 1)
-	if len(c.Nodes) > 1 {
-		text += "cluster:\n  id: test\n  nodes:\n"
-		for i, peer := range c.Nodes {
-			raft, router := peer.raft, peer.router
-			if o.Proxies && i != self {
-				p := []*Proxy{NewProxy(c.t, raft), NewProxy(c.t, router)}
-				c.links[[2]int{self, i}] = p
-				raft, router = p[0].Address(), p[1].Address()
-			}
-			text += fmt.Sprintf("    - {name: %s, raft: %q, router: %q}\n", peer.Name, raft, router)
-		}
-	} else if len(o.Routers) > 0 {
-		text += fmt.Sprintf("cluster:\n  id: test\nlisteners:\n  - address: %s\n", n.router)
-	}
-	return text + o.Config
-}
-
 func (c *Cluster) addRouters(base, binary string, o Options) {
 	c.connectors = map[[2]string]*Proxy{}
 	for _, r := range o.Routers {
@@ -161,6 +127,7 @@ func (c *Cluster) addRouters(base, binary string, o Options) {
 			config: filepath.Join(base, r.Name+".yaml"), log: filepath.Join(base, r.Name+".log")}
 		n.env = o.environment(r.Name)
 		c.Routers = append(c.Routers, n)
+		c.secureRouter(n)
 		text := fmt.Sprintf("node: %s\ndata: %s\nwaypoint: false\namqp:\n  listen: %s\nadmin:\n  listen: %s\ncluster:\n  id: test\n", n.Name, n.Dir, n.AMQP, n.Admin)
 		role := "edge"
 		if !r.Edge {
@@ -195,19 +162,29 @@ func (c *Cluster) Connector(from, to string) *Proxy { return c.connectors[[2]str
 
 // Link calls f with each proxy through which one node reaches another.
 func (c *Cluster) Link(from, to int, f func(*Proxy)) {
-	for _, p := range c.links[[2]int{from, to}] {
+	for _, p := range c.proxies(from, to) {
 		f(p)
 	}
 }
 
 // RouterLink returns the proxy through which one node's router reaches another's.
-func (c *Cluster) RouterLink(from, to int) *Proxy { return c.links[[2]int{from, to}][1] }
+func (c *Cluster) RouterLink(from, to int) *Proxy { return c.proxies(from, to)[1] }
 
-// Partition disconnects a node from all others, in both directions.
-func (c *Cluster) Partition(i int) { c.forEachLink(i, (*Proxy).Disconnect) }
+func (c *Cluster) proxies(from, to int) []*Proxy {
+	return c.links[[2]string{c.Nodes[from].Name, c.Nodes[to].Name}]
+}
+
+// Partition disconnects a node from all others, in both directions. That includes nodes that are added later.
+func (c *Cluster) Partition(i int) {
+	c.partitioned[c.Nodes[i].Name] = true
+	c.forEachLink(i, (*Proxy).Disconnect)
+}
 
 // Rejoin undoes Partition.
-func (c *Cluster) Rejoin(i int) { c.forEachLink(i, (*Proxy).Heal) }
+func (c *Cluster) Rejoin(i int) {
+	delete(c.partitioned, c.Nodes[i].Name)
+	c.forEachLink(i, (*Proxy).Heal)
+}
 
 func (c *Cluster) forEachLink(i int, f func(*Proxy)) {
 	for j := range c.Nodes {
@@ -320,7 +297,7 @@ next:
 }
 
 func (c *Cluster) stop() {
-	for _, n := range slices.Concat(c.Nodes, c.Routers) {
+	for _, n := range slices.Concat(c.Nodes, c.Routers, c.retired) {
 		n.Kill()
 		if !c.quiet && c.t.Failed() {
 			c.t.Logf("end of node %s's log:\n%s", n.Name, tail(n.Log(), 60))

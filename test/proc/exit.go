@@ -6,4 +6,6 @@ const (
 	ExitUsage  = 2 // the command line is invalid
 	ExitUnsent = 3 // pub: some messages were not accepted
 	ExitFatal  = 4 // serve: the disk has failed or its data is corrupt
+
+	ExitConfig = 78 // serve: a restart cannot help, for example because the node was removed
 )

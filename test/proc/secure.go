@@ -7,7 +7,6 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"time"
 
@@ -21,39 +20,45 @@ const AdminUser, AdminPassword = "admin", "correct-horse"
 // EveryAddress is the role of Options.Users.
 const EveryAddress = "every-address"
 
-// secure issues a certificate to each node, and configures TLS and logins.
-func (c *Cluster) secure(o Options) {
-	ca := filepath.Join(o.CA, "ca.crt")
+// secure issues a certificate to a node and configures TLS, if the cluster has a CA.
+func (c *Cluster) secure(n *Node) {
+	if c.options.CA == "" {
+		return
+	}
+	ca := filepath.Join(c.options.CA, "ca.crt")
 	pem, err := os.ReadFile(ca)
 	if err != nil {
 		c.t.Fatal(err)
 	}
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(pem)
-	https := &http.Client{Timeout: 20 * time.Second, Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots}}}
+	issued, err := certs.Issue(c.options.CA, certs.Request{
+		Node: n.Name, Hosts: []string{"127.0.0.1", n.Name + ".example.com"}, Validity: time.Hour, Overwrite: true,
+	})
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	n.ca, n.Metrics = ca, Address(c.t)
+	n.https = &http.Client{Timeout: 20 * time.Second, Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots}}}
+	n.env = append(n.env, "POSTHOUSE_METRICS_LISTEN="+n.Metrics, "POSTHOUSE_CLUSTER_TLS_CA="+ca, "POSTHOUSE_AMQP_TLS_CLIENT_CA="+ca)
+	for _, section := range []string{"AMQP", "ADMIN", "CLUSTER"} {
+		n.env = append(n.env, "POSTHOUSE_"+section+"_TLS_CERT="+issued.Cert, "POSTHOUSE_"+section+"_TLS_KEY="+issued.Key)
+	}
+}
+
+// secureRouter is like secure, for a node without a waypoint.
+func (c *Cluster) secureRouter(n *Node) {
+	if c.options.CA == "" {
+		return
+	}
 	var members []string
-	for _, n := range c.Nodes {
-		members = append(members, n.Name)
-		n.env = append(n.env, "POSTHOUSE_AUTH_ADMIN_PASSWORD="+AdminPassword)
+	for _, m := range c.Nodes {
+		members = append(members, m.Name)
 	}
-	for _, n := range c.Routers {
-		n.AMQPS = Address(c.t)
-		n.env = append(n.env, "POSTHOUSE_AUTH_REQUIRED=true", "POSTHOUSE_CLUSTER_MEMBERS="+strings.Join(members, ","),
-			"POSTHOUSE_AMQP_TLS_LISTEN="+n.AMQPS)
-	}
-	for _, n := range slices.Concat(c.Nodes, c.Routers) {
-		issued, err := certs.Issue(o.CA, certs.Request{
-			Node: n.Name, Hosts: []string{"127.0.0.1", n.Name + ".example.com"}, Validity: time.Hour, Overwrite: true,
-		})
-		if err != nil {
-			c.t.Fatal(err)
-		}
-		n.ca, n.https, n.Metrics = ca, https, Address(c.t)
-		n.env = append(n.env, "POSTHOUSE_METRICS_LISTEN="+n.Metrics, "POSTHOUSE_CLUSTER_TLS_CA="+ca, "POSTHOUSE_AMQP_TLS_CLIENT_CA="+ca)
-		for _, section := range []string{"AMQP", "ADMIN", "CLUSTER"} {
-			n.env = append(n.env, "POSTHOUSE_"+section+"_TLS_CERT="+issued.Cert, "POSTHOUSE_"+section+"_TLS_KEY="+issued.Key)
-		}
-	}
+	n.AMQPS = Address(c.t)
+	n.env = append(n.env, "POSTHOUSE_AUTH_REQUIRED=true", "POSTHOUSE_CLUSTER_MEMBERS="+strings.Join(members, ","),
+		"POSTHOUSE_AMQP_TLS_LISTEN="+n.AMQPS)
+	c.secure(n)
 }
 
 func (c *Cluster) addUsersAndGrants(o Options) {

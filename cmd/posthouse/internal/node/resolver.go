@@ -6,6 +6,8 @@ import (
 	"log/slog"
 	"net"
 	"net/netip"
+	"os"
+	"path/filepath"
 	"sync"
 	"time"
 )
@@ -17,6 +19,10 @@ const (
 	minDialTime = 500 * time.Millisecond
 )
 
+// redirectsEnv lets tests put a proxy between two members, although all nodes know a member by the same address. It
+// names a directory of symbolic links. A link's name is an address, and its target is the address to dial instead.
+const redirectsEnv = "POSTHOUSE_TEST_REDIRECTS"
+
 // resolver dials other nodes without making the cluster depend on a working name server.
 //
 // A net.Dialer resolves the name within the dial's deadline. Raft and the router give a dial one to three seconds,
@@ -25,8 +31,9 @@ const (
 // soon as the name server knows. A failed lookup keeps the last known addresses: they are safe to try, because nodes
 // identify each other in their handshakes.
 type resolver struct {
-	lookup func(ctx context.Context, host string) ([]string, error)
-	log    *slog.Logger
+	lookup    func(ctx context.Context, host string) ([]string, error)
+	log       *slog.Logger
+	redirects string // see redirectsEnv
 
 	ctx     context.Context // of lookups
 	cancel  context.CancelFunc
@@ -45,7 +52,7 @@ type hostEntry struct {
 }
 
 func newResolver(log *slog.Logger) *resolver {
-	r := &resolver{lookup: net.DefaultResolver.LookupHost, log: log, hosts: map[string]*hostEntry{}}
+	r := &resolver{lookup: net.DefaultResolver.LookupHost, log: log, redirects: os.Getenv(redirectsEnv), hosts: map[string]*hostEntry{}}
 	r.ctx, r.cancel = context.WithCancel(context.Background())
 	return r
 }
@@ -131,6 +138,11 @@ func (r *resolver) resolve(ctx context.Context, host string) ([]string, error) {
 
 // dial opens a TCP connection to a host:port. It tries the host's addresses in order.
 func (r *resolver) dial(ctx context.Context, address string) (net.Conn, error) {
+	if r.redirects != "" {
+		if proxy, err := os.Readlink(filepath.Join(r.redirects, address)); err == nil {
+			address = proxy
+		}
+	}
 	host, port, _ := net.SplitHostPort(address)
 	if !isHostName(host) {
 		return new(net.Dialer).DialContext(ctx, "tcp", address)
