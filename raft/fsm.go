@@ -88,6 +88,7 @@ func (f *fsm) load() error {
 	if err := f.sm.Restore(); err != nil {
 		return fmt.Errorf("restore state machine: %w", err)
 	}
+	f.group.cuts.check()
 	return nil
 }
 
@@ -132,6 +133,7 @@ func (f *fsm) applyOne(l *hraft.Log) applyResult {
 		return applyResult{err: err}
 	}
 	f.sm.Applied(l.Index)
+	f.group.cuts.check()
 	return r
 }
 

@@ -39,6 +39,7 @@ type Group struct {
 	sender    *snapshotSender
 	receiver  *snapshotReceiver
 	space     *spaceGuard
+	cuts      *cutPoints
 	ctx       context.Context
 	cancel    context.CancelFunc
 	wg        sync.WaitGroup
@@ -95,6 +96,7 @@ func newGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 	g.sender = &snapshotSender{group: g, transfers: map[string]*transfer{}}
 	g.receiver = &snapshotReceiver{group: g, slot: make(chan struct{}, 1)}
 	g.space = &spaceGuard{group: g}
+	g.cuts = &cutPoints{group: g}
 	g.damaged = g.findDamage()
 	if reason := n.record().Removed[id]; reason != "" {
 		g.err = fmt.Errorf("%w: %s", ErrRemoved, reason)
@@ -421,6 +423,8 @@ func (g *Group) route(p preamble) (func(net.Conn), handshakeResponse) {
 		return inst.trans.serve, ok
 	case kindTransfer:
 		return g.receiver.serve, ok
+	case kindCut:
+		return g.cuts.serveHold, ok
 	}
 	return nil, handshakeResponse{statusRefused, fmt.Sprintf("unsupported stream kind %d", p.Kind)}
 }

@@ -32,6 +32,7 @@ const (
 	kindRaft     streamKind = 1 // hashicorp/raft's RPCs for one group
 	kindControl  streamKind = 2 // status exchange between nodes
 	kindTransfer streamKind = 3 // snapshot transfer
+	kindCut      streamKind = 8 // holds a leader for a consistent cut
 )
 
 type preamble struct {

@@ -192,6 +192,22 @@ func (c chunkReader) verify(p exportPosition) (exportPosition, error) {
 	return next, nil
 }
 
+// ChunkVerifier checks the chunks of one export as Import.Put does, but writes nothing.
+type ChunkVerifier struct {
+	Header Header
+	pos    exportPosition
+}
+
+// Verify checks the next chunk, and reports whether it is the last. The error wraps ErrChunk.
+func (v *ChunkVerifier) Verify(chunk []byte) (last bool, err error) {
+	c, err := openChunk(chunk, v.Header, v.pos)
+	if err != nil {
+		return false, err
+	}
+	v.pos, err = c.verify(v.pos)
+	return c.last && err == nil, err
+}
+
 // isExported reports whether key, without the group's number, is one that an export can contain.
 func isExported(key []byte) bool {
 	n := groupLen + len(key)

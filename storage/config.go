@@ -8,6 +8,7 @@ import (
 	"math"
 	"time"
 
+	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/posthouse/posthouse/storage/internal/disk"
 	"github.com/prometheus/client_golang/prometheus"
 )
@@ -21,6 +22,10 @@ type Config struct {
 	FS      FS     // default: Disk()
 	Cluster string // cluster ID; recorded when the directory is created, and verified afterwards
 	Node    string // node name; recorded and verified like Cluster
+
+	// Restore opens the directory to fill it from a backup; see restore.go. It must be empty, or hold an incomplete
+	// restore, which is discarded.
+	Restore bool
 
 	Logger     *slog.Logger          // default: discard
 	Registerer prometheus.Registerer // default: no metrics
@@ -71,14 +76,22 @@ func (c Config) fitVolume(volume int64) Config {
 
 // volumeSize returns the size of the volume that holds or will hold c.Dir, or math.MaxInt64 if it is unknown.
 func (c Config) volumeSize() int64 {
+	if usage, ok := c.volumeUsage(); ok {
+		return int64(min(usage.TotalBytes, math.MaxInt64))
+	}
+	return math.MaxInt64
+}
+
+// volumeUsage returns the usage of the volume that holds or will hold c.Dir, if it is known.
+func (c Config) volumeUsage() (usage vfs.DiskUsage, ok bool) {
 	fs := disk.VFS(c.withDefaults().FS)
 	for dir := c.Dir; ; dir = fs.PathDir(dir) {
 		usage, err := fs.GetDiskUsage(dir)
 		if err == nil && usage.TotalBytes > 0 {
-			return int64(min(usage.TotalBytes, math.MaxInt64))
+			return usage, true
 		}
 		if !isNotExist(err) || dir == fs.PathDir(dir) {
-			return math.MaxInt64
+			return usage, false
 		}
 	}
 }

@@ -33,8 +33,8 @@ var (
 	// ErrCorrupt is wrapped by every error that indicates damaged data. A *CorruptError in the chain names the file.
 	ErrCorrupt = errors.New("corrupt data")
 
-	// ErrExportGone is returned by an Export that was closed explicitly, for being idle, or because the disk is full.
-	// The transfer must restart with a new Export.
+	// ErrExportGone is returned by an Export that was closed explicitly, for being idle, because the disk is full, or
+	// because the state was replaced. The transfer must restart with a new Export.
 	ErrExportGone = errors.New("export is closed")
 
 	// ErrNoSpace is returned by an Import that would fill the disk. Unlike other writes, it does not wait for space.

@@ -14,7 +14,8 @@ import (
 )
 
 // Export is a copy of a group's keys and live payloads at one applied index, read in checksummed chunks while commits
-// continue. It is closed automatically after Config.ExportIdle without use, or sooner if its space is needed.
+// continue. It is closed automatically after Config.ExportIdle without use, or sooner if its space is needed or
+// the state is replaced.
 //
 // It reads from Pebble's eventually file-only snapshot, which after a flush only pins a set of tables. A plain snapshot
 // would keep deleted keys alive through compactions, and a checkpoint would leak a directory after a crash. The cost is
@@ -34,6 +35,20 @@ type Export struct {
 
 // Export starts an export of the state. It waits for a flush.
 func (st *State) Export(ctx context.Context) (*Export, error) {
+	e, err := st.StartExport()
+	if err != nil {
+		return nil, err
+	}
+	if err := st.Flush(ctx); err != nil {
+		return nil, errors.Join(err, e.Close())
+	}
+	return e, nil
+}
+
+// StartExport is Export without the flush, so it is quick enough to call between two commits. The caller should call
+// Flush soon afterwards; until then the export keeps deleted keys alive. It returns ErrExportGone while the state is
+// being replaced.
+func (st *State) StartExport() (*Export, error) {
 	leave, err := st.s.enter()
 	if err != nil {
 		return nil, err
@@ -41,27 +56,56 @@ func (st *State) Export(ctx context.Context) (*Export, error) {
 	defer leave()
 	e := &Export{s: st.s, st: st, lastUsed: time.Now(), starts: make([]exportPosition, 1), header: Header{Version: layoutVersion}}
 	rand.Read(e.header.ID[:])
-	if err := e.start(ctx); err != nil {
+	if err := e.start(); err != nil {
 		return nil, errors.Join(err, e.Close())
 	}
 	return e, nil
 }
 
-func (e *Export) start(ctx context.Context) error {
+func (e *Export) start() error {
 	s, group := e.s, e.st.group
 	lower, upper := stateSpan(group)
 	e.mu.Lock()
+	defer e.mu.Unlock()
 	// Register before taking the snapshot. The collector then deletes only segments that the snapshot does not need.
 	s.mu.Lock()
+	replacing := e.st.replacing
 	s.exports[e] = struct{}{}
 	s.mu.Unlock()
+	if replacing {
+		e.err = ErrExportGone
+		return e.err
+	}
 	e.snap = s.stateDB.NewEventuallyFileOnlySnapshot([]pebble.KeyRange{{Start: lower, End: upper}})
 	err := s.view(e.snap, metaKey(group, metaApplied), func(v []byte) error { return parseFixed(v, &e.header.Index) })
-	e.mu.Unlock()
-	if err != nil && err != ErrNotFound {
-		return err
+	if err == ErrNotFound {
+		return nil
 	}
-	return s.flushState(ctx)
+	return err
+}
+
+// endExports closes the state's exports, whose payloads are about to be discarded, and refuses new ones until resume is
+// called. The caller must not hold st.mu.
+func (st *State) endExports() (resume func()) {
+	set := func(replacing bool) {
+		st.s.mu.Lock()
+		defer st.s.mu.Unlock()
+		st.replacing = replacing
+	}
+	set(true)
+	for _, e := range st.s.openExports() {
+		if e.st == st {
+			st.s.fail("cannot close export", e.Close())
+		}
+	}
+	return func() { set(false) }
+}
+
+// KeepAlive counts as a use of the export, so that it is not closed for being idle.
+func (e *Export) KeepAlive() {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.lastUsed = time.Now()
 }
 
 // Header returns the export's ID and index.

@@ -236,7 +236,7 @@ func (im *Import) checkpoint(complete bool) error {
 // must not exceed the export's index. It blocks for disk I/O, and closes the Import on success. If the staged files are
 // damaged, it removes them and the import must restart.
 //
-// No commit may run concurrently, and the group's Exports and Iters must be closed.
+// No commit may run concurrently, and the group's Iters must be closed. Finish closes its Exports.
 func (im *Import) Finish(ctx context.Context, r SnapshotRecord) error {
 	leave, err := im.st.s.enter()
 	if err != nil {
@@ -304,6 +304,7 @@ var errStaged = errors.New("staged files are damaged")
 // restored.Index is read from a segment.
 func (st *State) replace(ctx context.Context, tables []string, restored Restored) error {
 	applied := restored.Index
+	defer st.endExports()()
 	st.collectMu.Lock()
 	defer st.collectMu.Unlock()
 	st.mu.Lock()

@@ -135,7 +135,7 @@ func (l *Log) Damage() error {
 
 // Reseed durably increments the generation and discards the segments, term, vote, watermark and damage. It also empties
 // the group's State if that refers to payloads, because the pointers would dangle. No commit may run concurrently, and
-// the group's Exports and Iters must be closed.
+// the group's Iters must be closed. Reseed closes its Exports.
 func (l *Log) Reseed() error {
 	leave, err := l.s.enter()
 	if err != nil {

@@ -94,6 +94,9 @@ func (s *Store) open() error {
 	if err := s.lockDirectory(); err != nil {
 		return err
 	}
+	if err := s.prepareRestore(); err != nil {
+		return err
+	}
 	s.space.own()
 	if err := s.loadIdentity(); err != nil {
 		return err

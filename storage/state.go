@@ -31,6 +31,7 @@ type State struct {
 	restored       atomic.Pointer[Restored]
 	watermarkLimit atomic.Uint64  // upper bound for the watermark of the applied index
 	importer       *Import        // guarded by Store.mu
+	replacing      bool           // no export may start; guarded by Store.mu
 	verified       verifiedTables // owned by importer
 }
 
@@ -213,6 +214,7 @@ func (st *State) takeCopied() (entries keyRun) {
 // discardReferences durably empties the state if it refers to payloads. Otherwise the state does not depend on the
 // segments, and is only flushed, so that no deleted reference comes back.
 func (st *State) discardReferences() error {
+	defer st.endExports()()
 	st.collectMu.Lock()
 	defer st.collectMu.Unlock()
 	st.mu.Lock()

@@ -62,6 +62,8 @@ var allowedImports = map[string][]string{
 
 	"waypoint/admin": {"waypoint/model"},
 
+	"waypoint/backup": {"storage"},
+
 	"waypoint/rpctest": {"waypoint/internal/rpc"},
 
 	"waypoint/internal/codec": {},

@@ -15,6 +15,7 @@ const (
 	Watermarks = "watermarks" // lower bounds on the synced data
 	Votes      = "votes"      // terms and votes of all groups
 	Reserve    = "reserve"    // deleted to free space when the disk is full
+	Restoring  = "restoring"  // exists while a restore from a backup is incomplete
 	Damaged    = "damaged"    // in the log or state directory: a record of fatal corruption
 	Temporary  = ".tmp"       // suffix of incomplete files and directories
 

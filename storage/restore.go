@@ -1,0 +1,93 @@
+package storage
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/posthouse/posthouse/storage/internal/disk"
+)
+
+// A restore fills an empty directory in many steps. A marker file is synced before the first step and removed after the
+// last, and only another restore opens a directory that has it.
+
+var (
+	// ErrNotEmpty is returned if a restore would overwrite files.
+	ErrNotEmpty = errors.New("data directory is not empty")
+
+	// ErrRestoreIncomplete is returned by Open for a directory whose restore was interrupted.
+	ErrRestoreIncomplete = errors.New("the restore from a backup was interrupted")
+)
+
+// emptyDirectoryFiles may exist in a directory that counts as empty.
+var emptyDirectoryFiles = []string{"LOCK", "lost+found", disk.Restoring + disk.Temporary}
+
+// CheckRestore returns the error with which Open would refuse to restore into cfg.Dir, except for ErrLocked. It returns
+// ErrNoSpace if the disk would be at SpaceFull with size more bytes. It writes nothing.
+func CheckRestore(cfg Config, size int64) error {
+	cfg = cfg.fitVolume(cfg.volumeSize()).withDefaults()
+	fs := disk.VFS(cfg.FS)
+	leftovers, err := restoreLeftovers(fs, cfg.Dir)
+	if err != nil || len(leftovers) > 0 {
+		return err // leftovers understate the free space; an Import fails before it fills the disk
+	}
+	usage, ok := cfg.volumeUsage()
+	if need := size + max(cfg.Reserve, 0) + cfg.FullSpace; ok && usage.AvailBytes < uint64(need) {
+		return fmt.Errorf("%w: the restore needs %d MiB in %s, but %d MiB are free", ErrNoSpace, need>>20+1, cfg.Dir, usage.AvailBytes>>20)
+	}
+	return nil
+}
+
+// restoreLeftovers returns the files of an interrupted restore, or ErrNotEmpty if dir has other files.
+func restoreLeftovers(fs vfs.FS, dir string) ([]string, error) {
+	names, err := fs.List(dir)
+	if err != nil && !isNotExist(err) {
+		return nil, err
+	}
+	names = slices.DeleteFunc(names, func(name string) bool { return slices.Contains(emptyDirectoryFiles, name) })
+	if len(names) > 0 && !slices.Contains(names, disk.Restoring) {
+		return nil, fmt.Errorf("%w: %s contains %q", ErrNotEmpty, dir, slices.Min(names))
+	}
+	// Files that are not the store's may be the operator's, such as the backup itself.
+	return slices.DeleteFunc(names, func(name string) bool {
+		return !slices.Contains([]string{disk.Identity, disk.LogDir, disk.StateDir, disk.StagingDir, disk.Watermarks, disk.Votes,
+			disk.Reserve}, name)
+	}), nil
+}
+
+// prepareRestore empties and marks the locked directory if Config.Restore is set, and otherwise refuses a marked one.
+func (s *Store) prepareRestore() error {
+	if !s.cfg.Restore {
+		marked, err := exists(s.fs, s.path(disk.Restoring))
+		if marked {
+			return fmt.Errorf("%s: %w; run `posthouse backup restore` again", s.cfg.Dir, ErrRestoreIncomplete)
+		}
+		return err
+	}
+	leftovers, err := restoreLeftovers(s.fs, s.cfg.Dir)
+	if err != nil {
+		return err
+	}
+	for _, name := range leftovers {
+		if err := s.fs.RemoveAll(s.path(name)); err != nil {
+			return err
+		}
+	}
+	return replaceFile(s.fs, s.cfg.Dir, disk.Restoring, []byte("A restore from a backup is running, or was interrupted.\n"))
+}
+
+// FinishRestore durably marks the restore as complete, so that the directory can be opened without Config.Restore.
+// Everything that the restore wrote must be durable.
+func (s *Store) FinishRestore() error {
+	leave, err := s.enter()
+	if err != nil {
+		return err
+	}
+	defer leave()
+	if err := s.fs.Remove(s.path(disk.Restoring)); err != nil {
+		return err
+	}
+	return syncDir(s.fs, s.cfg.Dir)
+}

@@ -1,0 +1,81 @@
+// Package backup reads and writes the format of a Posthouse backup.
+//
+// A backup is one stream, which is written and read without seeking. Numbers are big endian.
+//
+//	magic "PHBACKUP" | format version u32
+//	header record
+//	for each group from 0 (meta) to the number of shards: a group record, and one or more chunk records
+//	trailer record
+//
+// A record is kind u8 | length u32 | body | CRC-32C of those three. The bodies are:
+//
+//	header   Header, as JSON
+//	group    group u32 | storage.Header of the group's export
+//	chunk    a chunk of that export, as a Zstandard frame
+//	trailer  SHA-256 of all bytes before the record
+//	abort    the reason why the writer stopped; it can replace any record
+//
+// The CRC locates damage, and stops the reader before it acts on a damaged header. The SHA-256 binds the records together.
+// Neither is keyed, so they do not detect deliberate changes.
+package backup
+
+import (
+	"errors"
+	"hash/crc32"
+	"time"
+)
+
+const (
+	magic = "PHBACKUP"
+	// Version is the format version that this package reads and writes.
+	Version = 1
+
+	recordHeadLen = 1 + 4
+	maxSmallBody  = 64 << 10 // of any record but a chunk
+	maxChunk      = 64 << 20 // compressed or not; a chunk has about 1 MiB, or one value
+)
+
+type recordKind byte
+
+const (
+	kindHeader  recordKind = 'H'
+	kindGroup   recordKind = 'G'
+	kindChunk   recordKind = 'C'
+	kindTrailer recordKind = 'T'
+	kindAbort   recordKind = 'A'
+)
+
+var castagnoli = crc32.MakeTable(crc32.Castagnoli)
+
+// Errors of a Reader; match them with errors.Is.
+var (
+	ErrNotBackup = errors.New("not a Posthouse backup")
+	ErrTruncated = errors.New("the backup is truncated")
+	ErrCorrupt   = errors.New("the backup is corrupt")
+	ErrNewer     = errors.New("the backup needs a newer version of Posthouse")
+	ErrAborted   = errors.New("the node aborted the backup")
+)
+
+// Header describes a backup. The counts are for people. They are taken just after Created, so under load they differ
+// slightly from the contents.
+type Header struct {
+	Cluster      string    `json:"cluster"`
+	Node         string    `json:"node"`    // the member that wrote the backup
+	Created      time.Time `json:"created"` // everything that was accepted before this time is included
+	Version      string    `json:"version"` // of Posthouse
+	FeatureLevel uint32    `json:"featureLevel"`
+	Shards       uint32    `json:"shards"`
+
+	Users         int    `json:"users"`
+	Subscriptions int    `json:"subscriptions"` // including queues and histories
+	Messages      uint64 `json:"messages"`      // a message counts once for each address or pattern and selector that stores it
+	MessageBytes  uint64 `json:"messageBytes"`
+}
+
+// Summary describes a backup that has been read to its end.
+type Summary struct {
+	Header
+	Bytes     int64  `json:"bytes"`     // size of the stream
+	DataBytes int64  `json:"dataBytes"` // size of the chunks without compression
+	SHA256    string `json:"sha256"`    // of the whole stream, as sha256sum prints it
+}

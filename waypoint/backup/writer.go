@@ -1,0 +1,81 @@
+package backup
+
+import (
+	"crypto/sha256"
+	"encoding/binary"
+	"encoding/json"
+	"fmt"
+	"hash"
+	"hash/crc32"
+	"io"
+
+	"github.com/klauspost/compress/zstd"
+
+	"github.com/posthouse/posthouse/storage"
+)
+
+// Writer writes a backup. The caller calls Group and then Chunk for each group in order, and ends with Finish or Abort.
+// It does not buffer, and is not safe for concurrent use.
+type Writer struct {
+	w          io.Writer
+	sum        hash.Hash
+	compressor *zstd.Encoder
+	buf        []byte
+}
+
+// NewWriter writes the beginning of a backup to w.
+func NewWriter(w io.Writer, h Header) (*Writer, error) {
+	compressor, err := zstd.NewWriter(nil, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithEncoderConcurrency(1),
+		zstd.WithWindowSize(1<<20), zstd.WithLowerEncoderMem(true), zstd.WithEncoderCRC(false))
+	if err != nil {
+		return nil, err
+	}
+	header, err := json.Marshal(h)
+	if err != nil {
+		return nil, err
+	}
+	bw := &Writer{w: w, sum: sha256.New(), compressor: compressor}
+	if err := bw.write(binary.BigEndian.AppendUint32([]byte(magic), Version)); err != nil {
+		return nil, err
+	}
+	return bw, bw.record(kindHeader, append(bw.begin(), header...))
+}
+
+// Group starts a group's export.
+func (w *Writer) Group(id uint32, h storage.Header) error {
+	return w.record(kindGroup, h.Append(binary.BigEndian.AppendUint32(w.begin(), id)))
+}
+
+// Chunk writes the next chunk of the current group's export.
+func (w *Writer) Chunk(chunk []byte) error {
+	b := w.compressor.EncodeAll(chunk, w.begin())
+	if max(len(chunk), len(b)-recordHeadLen) > maxChunk {
+		return fmt.Errorf("a chunk of %d bytes exceeds the limit of %d", len(chunk), maxChunk)
+	}
+	return w.record(kindChunk, b)
+}
+
+// Finish writes the trailer, which makes the backup valid.
+func (w *Writer) Finish() error { return w.record(kindTrailer, w.sum.Sum(w.begin())) }
+
+// Abort ends the backup with the reason why it is incomplete. A Reader returns the reason with ErrAborted.
+func (w *Writer) Abort(reason error) error {
+	return w.record(kindAbort, fmt.Appendf(w.begin(), "%.1000s", reason.Error()))
+}
+
+// begin returns a buffer to which the caller appends the body of a record.
+func (w *Writer) begin() []byte { return append(w.buf[:0], make([]byte, recordHeadLen)...) }
+
+// record completes and writes a record that begin has started.
+func (w *Writer) record(kind recordKind, b []byte) error {
+	b[0] = byte(kind)
+	binary.BigEndian.PutUint32(b[1:], uint32(len(b)-recordHeadLen))
+	w.buf = binary.BigEndian.AppendUint32(b, crc32.Checksum(b, castagnoli))
+	return w.write(w.buf)
+}
+
+func (w *Writer) write(b []byte) error {
+	w.sum.Write(b)
+	_, err := w.w.Write(b)
+	return err
+}
