@@ -26,6 +26,7 @@ import (
 const (
 	PathNode          = "/v1/node"
 	PathCluster       = "/v1/cluster"
+	PathMembers       = "/v1/cluster/members"
 	PathSubscriptions = "/v1/subscriptions"
 	PathDeadLetters   = "/v1/dead-letters"
 	PathConnections   = "/v1/connections"

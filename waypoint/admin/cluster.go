@@ -3,6 +3,7 @@ package admin
 import (
 	"context"
 	"net/http"
+	"slices"
 	"time"
 )
 
@@ -18,6 +19,7 @@ type Node struct {
 	Version string    `json:"version" doc:"Version of the binary."`
 	Started time.Time `json:"started" doc:"Start of the process."`
 	AMQP    string    `json:"amqp" doc:"Address of the AMQP listener."`
+	Admin   string    `json:"admin" doc:"Address of the admin listener."`
 	Formed  bool      `json:"formed" doc:"The cluster has formed. Always true for a node without replicas."`
 
 	Upstream    string     `json:"upstream,omitempty" doc:"For an edge router, the interior router it is connected to."`
@@ -44,26 +46,73 @@ func (c *Client) Cluster(ctx context.Context) (Cluster, error) {
 	return call[Cluster](ctx, c, http.MethodGet, PathCluster, nil)
 }
 
+// ClusterDetails is like Cluster, and also queries each member for Member.Status. A member that hangs delays it by two
+// seconds.
+func (c *Client) ClusterDetails(ctx context.Context) (Cluster, error) {
+	return call[Cluster](ctx, c, http.MethodGet, PathCluster, ClusterRequest{Details: true})
+}
+
+// ClusterRequest selects what a Cluster contains.
+type ClusterRequest struct {
+	Details bool `json:"-" query:"details" doc:"Also query each member for its own status."`
+}
+
 // Cluster is one member's view of the cluster.
 type Cluster struct {
-	ID     string   `json:"id" doc:"Cluster ID."`
-	Node   string   `json:"node" doc:"The member whose view this is."`
-	Nodes  []Member `json:"nodes" doc:"The configured members."`
-	Groups []Group  `json:"groups" doc:"The Raft groups: meta, then the shards."`
+	ID      string   `json:"id" doc:"Cluster ID."`
+	Node    string   `json:"node" doc:"The member whose view this is."`
+	Version uint64   `json:"version" doc:"Version of the member list. It is 0 until this node has formed or joined the cluster."`
+	Nodes   []Member `json:"nodes" doc:"The members, by name."`
+	Removed []string `json:"removed,omitempty" doc:"Names of former members."`
+	Groups  []Group  `json:"groups" doc:"The Raft groups: meta, then the shards."`
+
+	FeatureLevel      uint32   `json:"featureLevel" doc:"The feature level at which the cluster runs."`
+	FailuresTolerated int      `json:"failuresTolerated" doc:"How many more members can fail before some group loses its quorum."`
+	Degraded          bool     `json:"degraded" doc:"A member is not a live, intact voter of every group, or a group has no leader."`
+	Problems          []string `json:"problems,omitempty" doc:"Why the cluster is degraded."`
+	Warnings          []string `json:"warnings,omitempty" doc:"What needs attention, but does not make the cluster degraded."`
 }
+
+// Member returns the member with the given name.
+func (c Cluster) Member(name string) (Member, bool) {
+	if i := slices.IndexFunc(c.Nodes, func(m Member) bool { return m.Name == name }); i >= 0 {
+		return c.Nodes[i], true
+	}
+	return Member{}, false
+}
+
+// MemberState summarizes a member. The first of the constants that applies is its state.
+type MemberState string
+
+// The states of a member.
+const (
+	MemberLeaving MemberState = "leaving" // it is being removed
+	MemberDown    MemberState = "down"    // its replicas have not reported recently
+	MemberDamaged MemberState = "damaged" // one of its replicas is damaged or has stopped
+	MemberJoining MemberState = "joining" // one of its replicas is not a voter yet
+	MemberBehind  MemberState = "behind"  // one of its replicas votes, but has not caught up
+	MemberDrained MemberState = "drained" // it votes, but takes no clients and avoids leading
+	MemberVoter   MemberState = "voter"
+)
+
+// Healthy reports whether a member in this state is a live, intact and caught-up voter of every group, and will stay one.
+func (s MemberState) Healthy() bool { return s == MemberVoter || s == MemberDrained }
 
 // Member is a node that holds replicas.
 type Member struct {
-	Name        string `json:"name" doc:"Node name."`
-	Raft        string `json:"raft,omitempty" doc:"Address of its Raft port."`
-	Router      string `json:"router,omitempty" doc:"Address of its router port."`
-	Connected   bool   `json:"connected" doc:"Its router is reachable."`
-	Live        bool   `json:"live" doc:"Its replicas have reported recently."`
-	FreeDisk    int64  `json:"freeDisk" doc:"Free disk space in bytes."`
-	Disk        string `json:"disk,omitempty" doc:"ok, warn (publishers are notified), low (throttled) or full (rejected)."`
-	LeaderCount int    `json:"leaderCount" doc:"Number of groups that it leads."`
+	Name        string      `json:"name" doc:"Node name."`
+	State       MemberState `json:"state" doc:"The first that applies of leaving, down, damaged, joining, behind, drained and voter."`
+	Drained     bool        `json:"drained,omitempty" doc:"It has been drained, whatever its state."`
+	Raft        string      `json:"raft,omitempty" doc:"Address of its Raft port."`
+	Router      string      `json:"router,omitempty" doc:"Address of its router port."`
+	Connected   bool        `json:"connected" doc:"Its router is reachable."`
+	Live        bool        `json:"live" doc:"Its replicas have reported recently."`
+	FreeDisk    int64       `json:"freeDisk" doc:"Free disk space in bytes."`
+	Disk        string      `json:"disk,omitempty" doc:"ok, warn (publishers are notified), low (throttled) or full (rejected)."`
+	LeaderCount int         `json:"leaderCount" doc:"Number of groups that it leads."`
 
 	FeatureLevel uint32 `json:"featureLevel,omitempty" doc:"The newest storage format it understands. Absent unless live."`
+	Status       *Node  `json:"status,omitempty" doc:"Its own status. Present if details were requested and it has responded."`
 }
 
 // Group is a Raft group: meta or a shard.
@@ -77,6 +126,10 @@ type Group struct {
 	LogBytes int64     `json:"logBytes" doc:"Size of the Raft log on the reporting member."`
 	Replicas []Replica `json:"replicas" doc:"The group's replicas, including those that have not joined it yet."`
 	Problem  string    `json:"problem,omitempty" doc:"Why the group has no leader. Absent if it has one."`
+
+	Voters            []string `json:"voters" doc:"The nodes that vote in the group's Raft configuration, whether live or not."`
+	FailuresTolerated int      `json:"failuresTolerated" doc:"Live, intact and caught-up voters beyond a quorum."`
+	PreferredLeader   string   `json:"preferredLeader,omitempty" doc:"The node that leads once the leaders are balanced."`
 }
 
 // Replica is one node's copy of a group.
@@ -91,4 +144,7 @@ type Replica struct {
 	Replaced   bool   `json:"replaced,omitempty" doc:"Its node now has another replica, and this one has not been removed yet."`
 	Damaged    bool   `json:"damaged,omitempty" doc:"It has lost data, and does not serve until it is copied from the others."`
 	Problem    string `json:"problem,omitempty" doc:"Describes the damage, or why the replica has stopped."`
+
+	CopiedBytes int64 `json:"copiedBytes,omitempty" doc:"Bytes of a snapshot that it has received so far."`
+	TotalBytes  int64 `json:"totalBytes,omitempty" doc:"Estimated size of the snapshot that it is receiving."`
 }
