@@ -108,6 +108,18 @@ components:
       type: object
     Cluster:
       properties:
+        degraded:
+          description: A member is not a live, intact voter of every group, or a group has no leader.
+          type: boolean
+        failuresTolerated:
+          description: How many more members can fail before some group loses its quorum.
+          format: int64
+          type: integer
+        featureLevel:
+          description: The feature level at which the cluster runs.
+          format: int32
+          minimum: 0
+          type: integer
         groups:
           description: "The Raft groups: meta, then the shards."
           items:
@@ -122,17 +134,47 @@ components:
           description: The member whose view this is.
           type: string
         nodes:
-          description: The configured members.
+          description: The members, by name.
           items:
             $ref: "#/components/schemas/Member"
+          type:
+            - array
+            - "null"
+        problems:
+          description: Why the cluster is degraded.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+        removed:
+          description: Names of former members.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+        version:
+          description: Version of the member list. It is 0 until this node has formed or joined the cluster.
+          format: int64
+          minimum: 0
+          type: integer
+        warnings:
+          description: What needs attention, but does not make the cluster degraded.
+          items:
+            type: string
           type:
             - array
             - "null"
       required:
         - id
         - node
+        - version
         - nodes
         - groups
+        - featureLevel
+        - failuresTolerated
+        - degraded
       type: object
     Connection:
       properties:
@@ -660,6 +702,10 @@ components:
           format: int64
           minimum: 0
           type: integer
+        failuresTolerated:
+          description: Live, intact and caught-up voters beyond a quorum.
+          format: int64
+          type: integer
         id:
           description: 0 for meta, otherwise the shard number.
           format: int32
@@ -674,6 +720,9 @@ components:
           type: integer
         name:
           description: meta, or shard N.
+          type: string
+        preferredLeader:
+          description: The node that leads once the leaders are balanced.
           type: string
         problem:
           description: Why the group has no leader. Absent if it has one.
@@ -690,6 +739,13 @@ components:
           format: int64
           minimum: 0
           type: integer
+        voters:
+          description: The nodes that vote in the group's Raft configuration, whether live or not.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
       required:
         - id
         - name
@@ -698,6 +754,8 @@ components:
         - commit
         - logBytes
         - replicas
+        - voters
+        - failuresTolerated
       type: object
     Health:
       properties:
@@ -1018,6 +1076,9 @@ components:
         disk:
           description: ok, warn (publishers are notified), low (throttled) or full (rejected).
           type: string
+        drained:
+          description: It has been drained, whatever its state.
+          type: boolean
         featureLevel:
           description: The newest storage format it understands. Absent unless live.
           format: int32
@@ -1043,8 +1104,15 @@ components:
         router:
           description: Address of its router port.
           type: string
+        state:
+          description: The first that applies of leaving, down, damaged, joining, behind, drained and voter.
+          type: string
+        status:
+          $ref: "#/components/schemas/Node"
+          description: Its own status. Present if details were requested and it has responded.
       required:
         - name
+        - state
         - connected
         - live
         - freeDisk
@@ -1321,6 +1389,9 @@ components:
       type: object
     Node:
       properties:
+        admin:
+          description: Address of the admin listener.
+          type: string
         amqp:
           description: Address of the AMQP listener.
           type: string
@@ -1366,6 +1437,7 @@ components:
         - version
         - started
         - amqp
+        - admin
         - formed
         - partitioned
         - ready
@@ -1707,6 +1779,10 @@ components:
         catchingUp:
           description: It has not caught up or become a voter yet, so its node is not ready.
           type: boolean
+        copiedBytes:
+          description: Bytes of a snapshot that it has received so far.
+          format: int64
+          type: integer
         damaged:
           description: It has lost data, and does not serve until it is copied from the others.
           type: boolean
@@ -1727,6 +1803,10 @@ components:
         replaced:
           description: Its node now has another replica, and this one has not been removed yet.
           type: boolean
+        totalBytes:
+          description: Estimated size of the snapshot that it is receiving.
+          format: int64
+          type: integer
         voter:
           description: The replica counts towards the quorum.
           type: boolean
