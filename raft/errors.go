@@ -32,6 +32,9 @@ var (
 	// ErrTimeout means that the context ended first. The operation may still take effect.
 	ErrTimeout = errors.New("timed out")
 
+	// ErrRecoveryInterrupted means that Recover has started on the data directory and not finished.
+	ErrRecoveryInterrupted = errors.New("the recovery of this data directory was interrupted; repeat `posthouse cluster recover`")
+
 	// ErrInconsistent means that the log, state and journal on disk disagree, so the replica must not start.
 	ErrInconsistent = errors.New("inconsistent data on disk")
 )

@@ -37,6 +37,9 @@ type membership struct {
 	State     formationState `json:",omitempty"`
 	Initial   []string       `json:",omitempty"` // the promised or founding directories, sorted
 	Formation string         `json:",omitempty"` // unique ID of the formed cluster
+
+	Generation   uint64   `json:",omitempty"` // see Formation
+	Predecessors []string `json:",omitempty"` // see Formation
 }
 
 func (m membership) member() bool { return m.State == stateFormed || m.State == stateJoined }
@@ -111,7 +114,8 @@ func (m membership) join(self string, peers map[string]peerMembership) (next mem
 			return m, true, errTwoClusters
 		}
 		found = true
-		next = membership{State: stateJoined, Initial: f.Initial, Formation: f.Formation}
+		next = f
+		next.State = stateJoined
 		if slices.Contains(f.Initial, self) {
 			if m.State != statePromised || !slices.Equal(m.Initial, f.Initial) {
 				return m, true, errOldDirectory

@@ -71,7 +71,8 @@ type Group struct {
 	handoverAt time.Time
 }
 
-func newGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
+// newIdleGroup returns a replica that has neither checked nor loaded its data.
+func newIdleGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 	log := n.cfg.Store.Log(id)
 	state, err := n.cfg.Store.State(id)
 	if err != nil {
@@ -97,6 +98,14 @@ func newGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 	g.receiver = &snapshotReceiver{group: g, slot: make(chan struct{}, 1)}
 	g.space = &spaceGuard{group: g}
 	g.cuts = &cutPoints{group: g}
+	return g, nil
+}
+
+func newGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
+	g, err := newIdleGroup(n, id, sm)
+	if err != nil {
+		return nil, err
+	}
 	g.damaged = g.findDamage()
 	if reason := n.record().Removed[id]; reason != "" {
 		g.err = fmt.Errorf("%w: %s", ErrRemoved, reason)
@@ -104,7 +113,7 @@ func newGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 		if err := g.checkConsistency(); err != nil {
 			return nil, err
 		}
-		g.opened = &durableState{Term: log.Term(), Last: max(log.Last(), g.lastSnapshot().index)}
+		g.opened = &durableState{Term: g.log.Term(), Last: max(g.log.Last(), g.lastSnapshot().index)}
 	}
 	if err := g.fsm.load(); err != nil {
 		return nil, err

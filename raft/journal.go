@@ -31,6 +31,8 @@ type nodeRecord struct {
 	// Reseeded holds the applied index of each group at the time its damaged log was discarded. Up to that index the
 	// state may be ahead of the log.
 	Reseeded map[uint32]uint64 `json:",omitempty"`
+	// Recovering is set from the first write of a recovery or a restore until the last one; see recover.go.
+	Recovering bool `json:",omitempty"`
 }
 
 const journalVersion = 1

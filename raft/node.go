@@ -62,7 +62,19 @@ func Open(cfg Config) (*Node, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	cfg = cfg.withDefaults()
+	n, err := newNode(cfg.withDefaults())
+	if err != nil {
+		return nil, err
+	}
+	if err := n.open(); err != nil {
+		n.cancel()
+		return nil, err
+	}
+	return n, nil
+}
+
+// newNode returns a Node that has read its journal and has not started.
+func newNode(cfg Config) (*Node, error) {
 	id := cfg.Store.Identity()
 	j, err := openJournal(cfg.Store.Log(journalGroup))
 	if err != nil {
@@ -94,18 +106,23 @@ func Open(cfg Config) (*Node, error) {
 		}
 	}
 	slices.Sort(n.names)
+	return n, nil
+}
+
+func (n *Node) open() (err error) {
+	if n.rec.Recovering {
+		return ErrRecoveryInterrupted
+	}
 	if n.rec.Membership.member() {
 		close(n.formed)
 	} else if err := n.form(); err != nil { // a single-node cluster forms here
-		n.cancel()
-		return nil, err
+		return err
 	}
-	if n.metrics, err = newMetrics(n, cfg.Registerer); err != nil {
-		n.cancel()
-		return nil, err
+	if n.metrics, err = newMetrics(n, n.cfg.Registerer); err != nil {
+		return err
 	}
 	n.start()
-	return n, nil
+	return nil
 }
 
 func (n *Node) start() {

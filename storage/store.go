@@ -132,6 +132,18 @@ func (s *Store) Log(group uint32) *Log {
 	return l
 }
 
+// Groups returns the sorted IDs of the groups that have ever stored an entry or a term, or whose log is damaged. It
+// does not block.
+func (s *Store) Groups() (ids []uint32) {
+	for _, l := range s.openLogs() {
+		if l.Last() != 0 || l.hardState() != (hardState{}) || l.Damage() != nil {
+			ids = append(ids, l.group)
+		}
+	}
+	slices.Sort(ids)
+	return ids
+}
+
 func (s *Store) openLogs() []*Log {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -179,22 +179,12 @@ func (n *Node) newHTTPServer(h http.Handler) *http.Server {
 
 func (n *Node) openRaft(ctx context.Context, registry prometheus.Registerer, fatal func(string, error)) (err error) {
 	cfg := n.cfg
-	n.store, err = storage.Open(ctx, storage.Config{
-		Dir: cfg.Data, Cluster: cfg.Cluster.ID, Node: cfg.Node, Logger: n.log.With("part", "storage"), Registerer: registry, Fatal: fatal,
-		Reserve: cfg.Disk.Reserve, WarnSpace: cfg.Disk.Warn, LowSpace: cfg.Disk.Low, FullSpace: cfg.Disk.Full,
-		ScrubInterval: cfg.Disk.Scrub, ScrubRate: cfg.Disk.ScrubRate, OpenFiles: n.descriptors.store,
-		StateMemory: memtableSize(cfg.Memory),
-		Cache:       blockCacheSize(cfg.Memory),
-		EntryCache:  entryCacheSize(cfg.Memory),
-	})
-	if err != nil {
+	sc := storageConfig(cfg, n.log, fatal)
+	sc.Registerer, sc.OpenFiles, sc.ScrubInterval, sc.ScrubRate = registry, n.descriptors.store, cfg.Disk.Scrub, cfg.Disk.ScrubRate
+	if n.store, err = storage.Open(ctx, sc); err != nil {
 		return dataError(cfg, err)
 	}
-	var peers []raft.Peer
-	for _, p := range cfg.Cluster.Nodes {
-		peers = append(peers, raft.Peer{Name: p.Name, Address: p.Raft, Router: p.Router})
-	}
-	n.raft, err = raft.Open(raft.Config{Store: n.store, Peers: peers, Listener: n.raftListener, Dial: n.dialRaft, Clock: storage.Now,
+	n.raft, err = raft.Open(raft.Config{Store: n.store, Peers: Peers(cfg), Listener: n.raftListener, Dial: n.dialRaft, Clock: storage.Now,
 		Admit: n.sockets.admitRaft, TimeScale: cfg.TimeScale, Logger: n.log.With("part", "raft"), Registerer: registry, Fatal: fatal})
 	if err != nil {
 		return fmt.Errorf("start Raft: %w", err)

@@ -1,0 +1,54 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/storage"
+)
+
+// OpenStore opens the data directory of a node that is not running, and creates it if it is missing. The caller closes
+// the store. fatal ends the process and must not return.
+//
+// If the process runs as root and the directory belongs to another user, OpenStore first makes the process that user,
+// so that the node can open every file that is written. Open other files, such as a backup, before calling it.
+func OpenStore(ctx context.Context, cfg *config.Config, log *slog.Logger, fatal func(string, error)) (*storage.Store, error) {
+	return openOffline(ctx, cfg, storageConfig(cfg, log, fatal))
+}
+
+func openOffline(ctx context.Context, cfg *config.Config, sc storage.Config) (*storage.Store, error) {
+	if !cfg.Waypoint {
+		return nil, fmt.Errorf("node %s is a router without replicas; run this command on a member of the cluster", cfg.Node)
+	}
+	if err := becomeOwner(cfg.Data); err != nil {
+		return nil, err
+	}
+	store, err := storage.Open(ctx, sc)
+	if errors.Is(err, storage.ErrLocked) {
+		return nil, fmt.Errorf("%w; stop node %s first", err, cfg.Node)
+	} else if err != nil {
+		return nil, dataError(cfg, err)
+	}
+	return store, nil
+}
+
+// storageConfig returns the settings of the data directory that apply whether or not the node runs.
+func storageConfig(cfg *config.Config, log *slog.Logger, fatal func(string, error)) storage.Config {
+	return storage.Config{
+		Dir: cfg.Data, Cluster: cfg.Cluster.ID, Node: cfg.Node, Logger: log.With("part", "storage"), Fatal: fatal,
+		Reserve: cfg.Disk.Reserve, WarnSpace: cfg.Disk.Warn, LowSpace: cfg.Disk.Low, FullSpace: cfg.Disk.Full,
+		StateMemory: memtableSize(cfg.Memory), Cache: blockCacheSize(cfg.Memory), EntryCache: entryCacheSize(cfg.Memory),
+	}
+}
+
+// Peers returns the members in cluster.nodes.
+func Peers(cfg *config.Config) (peers []raft.Peer) {
+	for _, p := range cfg.Cluster.Nodes {
+		peers = append(peers, raft.Peer{Name: p.Name, Address: p.Raft, Router: p.Router})
+	}
+	return peers
+}

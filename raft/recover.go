@@ -1,0 +1,311 @@
+package raft
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"slices"
+	"time"
+
+	hraft "github.com/hashicorp/raft"
+
+	"github.com/posthouse/posthouse/storage"
+)
+
+// Recover makes one data directory the only voter of a new formation. It runs offline, in these steps:
+//
+//  1. Mark the journal, so that Open refuses the directory.
+//  2. Apply each group's whole log. The tail may be uncommitted, but it may also hold accepted messages.
+//  3. Move each group to a term and an index that the old formation cannot have reached, with a snapshot record that
+//     names this replica as the only voter. The log is emptied first; its segments keep the live payloads.
+//  4. Call Repair, whose commands are appended and applied there.
+//  5. Record a snapshot again, write the new formation, and remove the mark.
+//
+// Every step can be repeated from wherever a crash has left the directory, so there is nothing to resume: a second
+// attempt starts over, and moves the groups further.
+
+// leap is how far a recovery raises a term or an index: by at least gap, and to at least perSecond for each second since
+// leapEpoch. The clock also puts it above an earlier recovery or restore of the same data, of which this directory
+// knows nothing.
+type leap struct{ gap, perSecond uint64 }
+
+var (
+	leapEpoch = time.Date(2026, time.January, 1, 0, 0, 0, 0, time.UTC)
+	termLeap  = leap{1 << 16, 1}
+	indexLeap = leap{1 << 36, 1 << 16}
+	// Group 0 writes few entries, and IDs are derived from its indexes. This keeps them below 2^41 for decades.
+	firstGroupLeap = leap{1 << 30, 1 << 10}
+)
+
+func (l leap) from(old uint64, now time.Time) uint64 {
+	return max(old+l.gap, uint64(max(now.Sub(leapEpoch), 0)/time.Second)*l.perSecond)
+}
+
+// RecoveryConfig configures Recover. Store, Machines and Fatal are required.
+type RecoveryConfig struct {
+	// Store is the open data directory. No Node may be using it.
+	Store *storage.Store
+	// Machines holds the state machine of every group. Recover calls Restore on each before it applies anything.
+	Machines map[uint32]StateMachine
+	// Peers is Config.Peers. After a restore these are the members; a recovery retains the old ones.
+	Peers []Peer
+
+	// Restored means that the states were imported into an otherwise empty directory.
+	Restored bool
+	// Source is the formation that a restored backup was taken from, and FeatureLevel that cluster's level.
+	Source       Formation
+	FeatureLevel uint32
+
+	// DiscardDamaged allows the recovery of a directory with damaged groups. They lose their logs, and also their
+	// states if those refer to payloads. Otherwise Recover returns their damage.
+	DiscardDamaged bool
+
+	// Repair, if not nil, is called once all logs are applied. apply applies a command to a group's state machine, at
+	// an index that the old formation has never used, and returns the result of StateMachine.Apply. It retains the
+	// command. If Recover is interrupted and repeated, Repair runs again on a state that has some of its commands.
+	Repair func(apply func(group uint32, command []byte) (any, error)) error
+
+	// Progress, if not nil, is called with the number of log entries that have been applied, and their total.
+	Progress func(done, total uint64)
+	Clock    func() time.Time // default: time.Now
+	Logger   *slog.Logger     // default: no logging
+	Fatal    func(msg string, err error)
+}
+
+// Recover makes a data directory the only voter of a new formation, which the other members join with empty
+// directories. If it fails or is interrupted, the directory is either unchanged or Open refuses it with
+// ErrRecoveryInterrupted until Recover is repeated.
+func Recover(ctx context.Context, cfg RecoveryConfig) error {
+	r, err := openRecovery(cfg)
+	if err != nil {
+		return err
+	}
+	defer r.close()
+	if err := r.check(); err != nil {
+		return err
+	}
+	if err := r.node.updateRecord(func(rec *nodeRecord) { rec.Recovering = true }); err != nil {
+		return err
+	}
+	if err := r.applyLogs(ctx); err != nil {
+		return err
+	}
+	if err := r.skipAhead(ctx); err != nil {
+		return err
+	}
+	if cfg.Repair != nil {
+		if err := cfg.Repair(r.apply); err != nil {
+			return fmt.Errorf("repair the state: %w", err)
+		}
+	}
+	for _, g := range r.groups {
+		if err := r.seal(ctx, g, g.state.Applied()); err != nil {
+			return err
+		}
+	}
+	return r.finish()
+}
+
+// recovery is the state of one call of Recover. Its node and groups are never started, so they only apply entries.
+type recovery struct {
+	cfg    RecoveryConfig
+	node   *Node
+	groups []*Group // sorted by ID
+	term   uint64   // the first term of the new formation
+}
+
+func openRecovery(cfg RecoveryConfig) (*recovery, error) {
+	if cfg.Store == nil || len(cfg.Machines) == 0 || cfg.Fatal == nil {
+		return nil, errors.New("RecoveryConfig needs Store, Machines and Fatal")
+	}
+	n, err := newNode(Config{Store: cfg.Store, Peers: cfg.Peers, Clock: cfg.Clock, Logger: cfg.Logger, Fatal: cfg.Fatal}.withDefaults())
+	if err != nil {
+		return nil, err
+	}
+	r := &recovery{cfg: cfg, node: n}
+	if n.metrics, err = newMetrics(n, nil); err != nil {
+		r.close()
+		return nil, err
+	}
+	for _, id := range slices.Sorted(maps.Keys(cfg.Machines)) {
+		g, err := newIdleGroup(n, id, cfg.Machines[id])
+		if err != nil {
+			r.close()
+			return nil, fmt.Errorf("open group %d: %w", id, err)
+		}
+		r.groups = append(r.groups, g)
+	}
+	return r, nil
+}
+
+func (r *recovery) close() {
+	for _, g := range r.groups {
+		g.cancel()
+		g.fsm.batch.Close()
+	}
+	r.node.cancel()
+}
+
+// check returns an error if the directory cannot be recovered. It writes nothing.
+func (r *recovery) check() error {
+	switch m := r.node.record().Membership; {
+	case r.cfg.Restored && m.member():
+		return errors.New("cannot restore into a data directory that belongs to a cluster")
+	case !r.cfg.Restored && m.Formation == "":
+		return errors.New("the data directory has never been part of a cluster")
+	}
+	for _, id := range r.cfg.Store.Groups() {
+		if id < firstReserved && r.cfg.Machines[id] == nil {
+			return fmt.Errorf("the data directory has group %d, for which there is no state machine", id)
+		}
+	}
+	for _, g := range r.groups {
+		if err := replicaDamage(g.id, g.log, g.state); err != nil && !r.cfg.DiscardDamaged {
+			return err
+		}
+	}
+	return nil
+}
+
+// replicaDamage returns an error if a replica has lost data, or its log does not continue its state.
+func replicaDamage(id uint32, log *storage.Log, state *storage.State) error {
+	if first, applied := log.First(), state.Applied(); first > applied+1 {
+		return fmt.Errorf("%w: group %d: the log starts at index %d, but the state ends at %d", ErrInconsistent, id, first, applied)
+	}
+	return log.Damage()
+}
+
+func (r *recovery) applyLogs(ctx context.Context) error {
+	var done, total uint64
+	for _, g := range r.groups {
+		if err := r.load(g); err != nil {
+			return fmt.Errorf("open group %d: %w", g.id, err)
+		}
+		total += max(g.log.Last(), g.state.Applied()) - g.state.Applied()
+	}
+	for _, g := range r.groups {
+		for index := g.state.Applied() + 1; index <= g.log.Last(); index++ {
+			if ctx.Err() != nil {
+				return context.Cause(ctx)
+			}
+			if _, err := applyStored(g, index); err != nil {
+				return err
+			}
+			if done++; r.cfg.Progress != nil {
+				r.cfg.Progress(done, total)
+			}
+		}
+	}
+	return nil
+}
+
+// load discards what is damaged or was replaced by a snapshot, and restores the state machine.
+func (r *recovery) load(g *Group) error {
+	if err := replicaDamage(g.id, g.log, g.state); err != nil {
+		g.logger.Warn("discarding the damaged log", "error", err)
+		if err := g.log.Reseed(); err != nil {
+			return err
+		}
+	}
+	switch record, err := g.state.SnapshotRecord(); {
+	case errors.Is(err, storage.ErrNotFound):
+	case err != nil:
+		return err
+	default:
+		if _, err := reconcileLog(g.log, record.Index, record.Term); err != nil {
+			return err
+		}
+	}
+	return g.fsm.load()
+}
+
+// applyStored applies the entry at index of the group's log.
+func applyStored(g *Group, index uint64) (any, error) {
+	var l hraft.Log
+	if err := (&logStore{log: g.log}).GetLog(index, &l); err != nil {
+		return nil, fmt.Errorf("group %d, entry %d: %w", g.id, index, err)
+	}
+	result := g.fsm.applyOne(&l)
+	return result.value, result.err
+}
+
+// skipAhead chooses the new formation's first term and index, and moves every group there.
+func (r *recovery) skipAhead(ctx context.Context) error {
+	now, term := r.node.cfg.Clock(), max(r.node.record().Membership.Generation, r.cfg.Source.Generation)
+	for _, g := range r.groups {
+		_, pos, _ := g.fsm.current()
+		term = max(term, g.log.Term(), pos.term)
+	}
+	r.term = termLeap.from(term, now)
+	for _, g := range r.groups {
+		l := indexLeap
+		if g.id == 0 {
+			l = firstGroupLeap
+		}
+		if err := r.seal(ctx, g, l.from(g.state.Applied(), now)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// seal empties a group's log, and records a snapshot at index with this replica as the only voter. The order matters:
+// reconcileLog deletes a log that ends before the record, together with its payloads.
+func (r *recovery) seal(ctx context.Context, g *Group, index uint64) error {
+	id := serverID(r.node.self, g.log.Generation())
+	voter := hraft.Server{Suffrage: hraft.Voter, ID: hraft.ServerID(id), Address: hraft.ServerAddress(id)}
+	record := makeRecord(&hraft.SnapshotMeta{Index: index, Term: r.term, ConfigurationIndex: index,
+		Configuration: hraft.Configuration{Servers: []hraft.Server{voter}}})
+	err := g.state.Flush(ctx)
+	if err == nil {
+		err = g.log.TruncateBefore(g.log.Last() + 1)
+	}
+	if err == nil {
+		err = g.log.SetTerm(r.term)
+	}
+	if err == nil {
+		err = g.state.PutSnapshotRecord(ctx, record)
+	}
+	if err != nil {
+		return fmt.Errorf("move group %d to index %d: %w", g.id, index, err)
+	}
+	return nil
+}
+
+// apply appends a command to a group's log and applies it.
+func (r *recovery) apply(group uint32, command []byte) (any, error) {
+	i := slices.IndexFunc(r.groups, func(g *Group) bool { return g.id == group })
+	if i < 0 {
+		return nil, fmt.Errorf("there is no group %d", group)
+	}
+	g, now := r.groups[i], r.node.cfg.Clock()
+	_, pos, _ := g.fsm.current()
+	e := envelope{term: r.term, n: 1, time: cmp.Or(pos.clock, now.UnixMilli()) + 1}
+	if pos.term == r.term {
+		e.n, e.time = pos.n+1, pos.clock
+	}
+	index := g.state.Applied() + 1
+	if err := g.log.Append([]storage.Entry{{Index: index, Term: r.term, Type: uint8(hraft.LogCommand), Data: command,
+		Extensions: e.append(nil), AppendedAt: now}}); err != nil {
+		return nil, fmt.Errorf("append to the log of group %d: %w", group, err)
+	}
+	return applyStored(g, index)
+}
+
+// finish replaces the journal's record with that of the new formation.
+func (r *recovery) finish() error {
+	old := r.node.record().Membership.formation()
+	if r.cfg.Restored {
+		old = r.cfg.Source
+	}
+	m := membership{State: stateFormed, Initial: []string{r.node.self}, Formation: formationID(rand.Text(), nil),
+		Generation: r.term, Predecessors: old.Predecessors}
+	if old.ID != "" {
+		m.Predecessors = append(slices.Clone(old.Predecessors), old.ID)
+	}
+	return r.node.updateRecord(func(rec *nodeRecord) { *rec = nodeRecord{Version: journalVersion, Membership: m} })
+}
