@@ -34,9 +34,15 @@ func run(m *testing.M) int {
 	return m.Run()
 }
 
-// begin starts a scenario on the shared cluster, and clears all faults when it ends.
+// begin starts a scenario on the shared cluster, and clears all faults when it ends. A failed test may leave damaged
+// files behind, so the next test gets a new cluster.
 func begin(t *testing.T) *actor.Scenario {
 	t.Helper()
+	t.Cleanup(func() {
+		if t.Failed() {
+			cluster.End()
+		}
+	})
 	s := actor.Begin(t, cluster.For(t))
 	t.Cleanup(func() { // runs before the actors stop, which may be waiting on a fault
 		for i, n := range s.Cluster.Nodes {

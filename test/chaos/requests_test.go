@@ -22,9 +22,9 @@ func TestRequestsCompleteWithoutQuorum(t *testing.T) {
 		type request func(context.Context) error
 		t, setup := o.T, o.T.Context()
 		session := func() (*goamqp.Conn, *goamqp.Session) {
-			conn := must(actor.Dial(o.victim, "", actor.User{}))(t)
+			conn := valueOf(actor.Dial(o.victim, "", actor.User{}))(t)
 			t.Cleanup(func() { conn.Close() })
-			return conn, must(conn.NewSession(setup, nil))(t)
+			return conn, valueOf(conn.NewSession(setup, nil))(t)
 		}
 		durable := func(name string, mode goamqp.ReceiverSettleMode) *goamqp.ReceiverOptions {
 			return &goamqp.ReceiverOptions{Name: name, Credit: -1, SettlementMode: &mode,
@@ -39,9 +39,9 @@ func TestRequestsCompleteWithoutQuorum(t *testing.T) {
 		}
 		subscribe := func(name string, mode goamqp.ReceiverSettleMode) subscriber {
 			conn, s := session()
-			r := must(s.NewReceiver(setup, name, durable(name, mode)))(t)
-			err := errors.Join(must(s.NewSender(setup, name, nil))(t).Send(setup, goamqp.NewMessage(nil), nil), r.IssueCredit(2))
-			m := must(r.Receive(setup, nil))(t)
+			r := valueOf(s.NewReceiver(setup, name, durable(name, mode)))(t)
+			err := errors.Join(valueOf(s.NewSender(setup, name, nil))(t).Send(setup, goamqp.NewMessage(nil), nil), r.IssueCredit(2))
+			m := valueOf(r.Receive(setup, nil))(t)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -53,13 +53,13 @@ func TestRequestsCompleteWithoutQuorum(t *testing.T) {
 		}
 		publish := func(address string, size int) request {
 			_, s := session()
-			sender := must(s.NewSender(setup, address, nil))(t)
+			sender := valueOf(s.NewSender(setup, address, nil))(t)
 			m := goamqp.NewMessage(make([]byte, size))
 			m.Properties = &goamqp.MessageProperties{To: &o.queue}
 			return func(ctx context.Context) error { return sender.Send(ctx, m, nil) }
 		}
 		call := func(method, path, body string) request {
-			r := must(http.NewRequest(method, "http://"+o.victim.Admin+path, strings.NewReader(body)))(t)
+			r := valueOf(http.NewRequest(method, "http://"+o.victim.Admin+path, strings.NewReader(body)))(t)
 			r.Header.Set("Content-Type", "application/json")
 			return func(ctx context.Context) error {
 				response, err := http.DefaultClient.Do(r.WithContext(ctx))
@@ -72,7 +72,7 @@ func TestRequestsCompleteWithoutQuorum(t *testing.T) {
 		first := goamqp.ReceiverSettleModeFirst
 		drain, end, closing := subscribe("drain", first), subscribe("end", first), subscribe("close", first)
 		_, s := session()
-		worker := must(s.NewReceiver(setup, o.queue, &goamqp.ReceiverOptions{Credit: -1}))(t)
+		worker := valueOf(s.NewReceiver(setup, o.queue, &goamqp.ReceiverOptions{Credit: -1}))(t)
 		requests := map[string]request{
 			"attach a durable subscriber": attach(o.topic, durable("new", first)),
 			"attach to a queue":           attach(o.queue, nil),
@@ -113,7 +113,10 @@ func TestRequestsCompleteWithoutQuorum(t *testing.T) {
 	})
 }
 
-func must[T any](v T, err error) func(testing.TB) T {
+// valueOf returns a function that returns v, or fails the test if err is not nil. The constraint rejects valueOf(t, err),
+// which would check nothing.
+func valueOf[T *goamqp.Conn | *goamqp.Session | *goamqp.Sender | *goamqp.Receiver | *goamqp.Message | *http.Request](
+	v T, err error) func(testing.TB) T {
 	return func(t testing.TB) T {
 		t.Helper()
 		if err != nil {

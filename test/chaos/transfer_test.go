@@ -23,14 +23,15 @@ func TestG10StalledSnapshotTransfer(t *testing.T) {
 	others := c.Others(victim)
 	b := backlog(s, others[0], others[1])
 	b.truncateLog(others)
-	before := replicaID(t, victim)
+	before, shard := replicaID(t, victim), s.MustShow(others[0], b.away.Name()).Shard
 	victim.Kill()
-	logged := b.startSlowTransfer(victim, 2*time.Second)
+	logged := b.startSlowTransfer(victim, 200*time.Millisecond)
 	for _, n := range others {
 		mute(c, bothWires, index(c, n), index(c, victim))
 	}
+	drive(t, victim, "clear") // an import notices the stall only after it has written the chunk that it already has
 	s.Step("node %s stops receiving in the middle of the transfer", victim.Name)
-	awaitLog(s, logged, "snapshot transfer interrupted")
+	awaitLog(s, logged, groupMessage("snapshot transfer interrupted", shard))
 	b.shop.More(300)
 	s.Step("the transfer has timed out; kill the node")
 	victim.Kill()
@@ -74,8 +75,13 @@ func (b *backlogged) startSlowTransfer(n *proc.Node, by time.Duration) (logged f
 	logged = logFromNow(n)
 	driveAtStart(b.T, n, fmt.Sprint("slow class=staging op=write by=", by))
 	n.Restart()
-	awaitLog(b.Scenario, logged, fmt.Sprintf("%s\" part=raft group=%d ", snapshotStarted, shard))
+	awaitLog(b.Scenario, logged, groupMessage(snapshotStarted, shard))
 	return logged
+}
+
+// groupMessage returns a Raft group's message as it appears in the log.
+func groupMessage(message string, group uint32) string {
+	return fmt.Sprintf("%s\" part=raft group=%d ", message, group)
 }
 
 // logBytes returns the largest size of a shard's log on the nodes.

@@ -124,8 +124,8 @@ func TestQueueCommands(t *testing.T) {
 	}
 }
 
-// A browser continues where it was, and a delayed message comes neither early nor flagged. A browser at an edge cannot
-// continue at another interior router, and is told so.
+// After a leader kill, a browser resumes at its position, and a delayed message is neither early nor flagged as a
+// redelivery. A browser at an edge cannot resume at another interior router, so its link ends with an error.
 func TestBrowseAndDelayAcrossALeaderKill(t *testing.T) {
 	testenv.SoakOnly(t)
 	options := cluster.Options

@@ -166,8 +166,8 @@ func (t *holderTracker) tryReconcile(c *cursor, h *holder) {
 	t.checkAllReconciled(c)
 }
 
-// checkAllReconciled restarts dispatch at the floor the first time that all holders are reconciled. It is called when a
-// holder's lost links are given up, so it also fills their places.
+// checkAllReconciled restarts dispatch at the floor the first time that all holders are reconciled. Callers have
+// just dropped a holder's lost links, so it also activates standby consumers to replace them.
 func (t *holderTracker) checkAllReconciled(c *cursor) {
 	defer t.dispatcher.elect(c)
 	for _, h := range c.group.holders {

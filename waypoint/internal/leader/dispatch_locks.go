@@ -46,8 +46,8 @@ func (s *settlements) ready(from *session, outcomes []*pb.TransactionOutcome) bo
 
 // check converts outcomes into settlements. It returns a refusal unless each delivery belongs to its link, unsettled.
 //
-// That includes a message that a limit has dropped. The shard cannot tell it from one that another consumer has
-// settled, and the subscriber is told that it was dropped, so it must not count as processed too.
+// That includes a message that a limit has dropped. The shard cannot distinguish it from one that another consumer
+// has settled, and a gap reports it to the subscriber as dropped, so it must not also count as processed.
 func (s *settlements) check(b *batch, from *session, outcomes []*pb.TransactionOutcome) ([]*shard.Settlement, *pb.Refusal) {
 	list := make([]*shard.Settlement, 0, len(outcomes))
 	for _, o := range outcomes {

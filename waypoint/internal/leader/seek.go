@@ -34,7 +34,7 @@ type seekJob struct {
 	response *pb.SeekResponse // set once it is proposed
 }
 
-// seekTimeout bounds a request, so that it does not take effect long after its caller has given up. A retry continues
+// seekTimeout bounds a request, so that it does not take effect long after its caller has timed out. A retry continues
 // where the backfill has stopped.
 const seekTimeout = 5 * time.Second
 

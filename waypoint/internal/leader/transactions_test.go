@@ -374,7 +374,7 @@ func TestMalformedTransactionResetsTheSession(t *testing.T) {
 	}
 }
 
-// A transaction that would not fit an empty backlog is told apart from one that has to wait for room.
+// A transaction that exceeds the limit by itself is refused with a different reason than one that finds the backlog full.
 func TestTransactionLargerThanTheLimit(t *testing.T) {
 	withTransactions(t, model.Limits{}, model.Limits{MaxMessages: 3, Overflow: model.OverflowReject}, func(t *testing.T, x *txnTest) {
 		x.a.commit(part(nil, "1", "2", "3", "4"), model.ReasonTransactionSize)

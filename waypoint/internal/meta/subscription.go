@@ -237,7 +237,7 @@ func nameKeyOf(i *pb.Identity) nameKey {
 	return nameKey{owner: i.GetOwner(), container: i.GetContainerId(), link: i.GetLinkName()}
 }
 
-// endsWithLink reports whether s is not durable at all, so that nobody expects its backlog to outlive its link.
+// endsWithLink reports whether s is non-durable and expires on detach, so its backlog need not outlive its link.
 func (s *Subscription) endsWithLink() bool {
 	return s.Terminus.GetDurable() == 0 && s.Terminus.GetExpiryPolicy() == "link-detach" && s.Terminus.GetTimeout() == 0
 }

@@ -54,7 +54,7 @@ type Cursor struct {
 
 	Throughput Throughput
 
-	// Seeks is the cursor's generation. Each seek sets Start anew, and restarts the counters.
+	// Seeks is the cursor's generation. Each seek moves Start and resets the counters.
 	Seeks, LastSeekID uint64
 	ReplayEnd         uint64 // the last seq that was stored before the latest seek
 
