@@ -10,6 +10,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/internal/anycast"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // receiveJob receives one message and leaves it unsettled.
@@ -200,6 +201,7 @@ func TestJobsSurviveConsumerChurn(t *testing.T) {
 // A large message that is still streaming in returns to its origin if no consumer takes it, and reaches the next
 // consumer intact.
 func TestLargeJobReturnsToItsOrigin(t *testing.T) {
+	testenv.SoakOnly(t)
 	routers := start(t, withJobs(store.Balanced), withJobs(store.Balanced), withJobs(store.Balanced))
 	receiver(t, routers[1], "jobs", -1)
 	reaches(t, routers[0], "jobs", 1)

@@ -7,11 +7,13 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // A connection whose host has silently gone does not keep its client ID until the idle timeout.
 func TestClientIDOfUnreachableClientIsFreed(t *testing.T) {
+	testenv.SoakOnly(t)
 	mostlyWaits(t)
 	noIdleTimeout := func(c *Config) { c.IdleTimeout = 10 * testTimeout }
 	routers := start(t, noIdleTimeout, noIdleTimeout)

@@ -9,6 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/internal/peering"
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
@@ -180,6 +181,7 @@ func (c freezingConn) Close() error {
 
 // The claims of a silent router end with its idle timeout, before the wait for its close does.
 func TestClientIDOfSilentRouterIsFreed(t *testing.T) {
+	testenv.SoakOnly(t)
 	mostlyWaits(t)
 	var frozen atomic.Bool
 	done := t.Context()

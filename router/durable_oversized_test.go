@@ -6,11 +6,13 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // An exclusive subscriber gets and settles what precedes an oversized message, and then loses its link.
 func TestG01OversizedMessageEndsAnExclusiveLink(t *testing.T) {
+	testenv.SoakOnly(t)
 	onInteriorAndEdge(t, func(a *amqp.Attach) { a.MaxMessageSize = 100 }, func(t *testing.T, l storedLink) {
 		l.deliver("1", fmt.Sprintf("%200d", 2), "3")
 		first, _ := next[*amqp.Transfer](l.rawConn)

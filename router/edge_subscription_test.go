@@ -13,6 +13,7 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/edge"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // A pendingSub is a durable subscribe request that the store has not answered yet.
@@ -274,6 +275,7 @@ func TestEdgeCreditExcludesArrivedDeliveries(t *testing.T) {
 
 // Thousands of unsettled deliveries stay with the client when its edge changes parent.
 func TestManyDeliveriesSurviveEdgeFailover(t *testing.T) {
+	testenv.SoakOnly(t)
 	routers, e, c, joins := startSubscriptionTest(t)
 	const n = 10_000
 	var first pendingSub
@@ -329,6 +331,7 @@ func TestUnsubscribeSurvivesEdgeFailover(t *testing.T) {
 
 // If a client leaves while the edge is disconnected, the next parent sees its link end and then its connection.
 func TestEdgeReportsClientThatLeftWhileDisconnected(t *testing.T) {
+	testenv.SoakOnly(t)
 	mostlyWaits(t)
 	routers, e, c, joins := startSubscriptionTest(t)
 	conn, err := goamqp.Dial(background(t), e.url(), nil)

@@ -18,6 +18,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/edge"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // A stopping node disconnects its edges before closing its store, which would reject their messages.
@@ -349,6 +350,7 @@ func TestEdgeLeavesPartitionedParent(t *testing.T) {
 
 // An edge with a misconfigured uplink logs the cause exactly once.
 func TestEdgeLogsUplinkError(t *testing.T) {
+	testenv.SoakOnly(t)
 	mostlyWaits(t)
 	a := start(t, plain)[0]
 	const unused = "127.0.0.1:1" // not an ephemeral port, which another test's listener could be given

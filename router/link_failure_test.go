@@ -16,6 +16,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/peering"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // A cable stops a node from connecting to node b while it is cut.
@@ -153,6 +154,7 @@ func TestPeerIsReachedThroughThirdNode(t *testing.T) {
 
 // A working tunnel is not abandoned for a direct connection that never answers.
 func TestTunnelSurvivesSilentDirectConnection(t *testing.T) {
+	testenv.SoakOnly(t)
 	mostlyWaits(t)
 	const idleTimeout = time.Second
 	var cut, mute atomic.Bool

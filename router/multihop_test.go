@@ -252,6 +252,7 @@ func TestUnconfiguredPeersAreForgotten(t *testing.T) {
 
 // Two nodes reconnect even if each forgets the other while the connection is being restored.
 func TestPeerReconnectsWhileBeingForgotten(t *testing.T) {
+	testenv.SoakOnly(t)
 	routers, cuts := network(t, 2, line(2), func(c *Config) {
 		c.Store = &fakeStore{release: map[string]bool{"news": true, "to-a": true, "to-b": true}}
 	})
@@ -397,6 +398,7 @@ func TestSlowNearConsumerDoesNotHoardJobs(t *testing.T) {
 
 // A saturated 160 kbit/s link loses no messages and does not trip the idle timeout.
 func TestSlowLinkStaysUp(t *testing.T) {
+	testenv.SoakOnly(t)
 	mostlyWaits(t)
 	for name, joined := range map[string]func(t *testing.T, change func(*Config)) []*Router{
 		"connector": func(t *testing.T, change func(*Config)) []*Router {

@@ -11,6 +11,8 @@ import (
 	"time"
 
 	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // latency is an adjustable one-way delay, in nanoseconds.
@@ -193,6 +195,7 @@ func TestG03OrderAcrossShorterRoute(t *testing.T) {
 // After a route change, messages queued on a slow route still arrive first, for as long as that route makes progress.
 // High-priority messages do not wait for them.
 func TestG03SlowRouteIsFlushedFirst(t *testing.T) {
+	testenv.SoakOnly(t)
 	mostlyWaits(t)
 	a, d, join := twoRoutesWith(t, throttle{1000}.wrap)
 	normal, urgent := receiver(t, d, "news", 10_000), receiver(t, d, "alarms", 10_000)

@@ -372,6 +372,7 @@ func TestStalledReceiverOfLargeMessages(t *testing.T) {
 
 // A publisher that stalls in the middle of a message is detached, because it blocks its receivers.
 func TestStalledPublisherIsDetached(t *testing.T) {
+	testenv.SoakOnly(t)
 	r := start(t, func(c *Config) {
 		c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: time.Second}
 	})[0]
@@ -527,6 +528,7 @@ func TestConcurrentLargeMessagesDoNotDeadlock(t *testing.T) {
 
 // A subscriber that stops reading its socket blocks its connection's writer. The publisher must go on all the same.
 func TestG09FrozenSubscriberOfLargeMessages(t *testing.T) {
+	testenv.SoakOnly(t)
 	r := start(t, func(c *Config) {
 		c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: time.Second}
 	})[0]

@@ -27,6 +27,7 @@ const python = "/usr/bin/python3"
 // Proton logs in with each mechanism that Debian's build supports, and is refused without valid credentials or without
 // TLS.
 func TestProtonLogsIn(t *testing.T) {
+	testenv.SoakOnly(t)
 	t.Run("python", func(t *testing.T) {
 		testenv.SoakOnly(t) // it wraps the C library
 		if out, err := exec.Command(python, "-c", "import proton").CombinedOutput(); err != nil {

@@ -15,6 +15,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/certs"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // The ports between nodes refuse peers without a certificate, with a user's certificate, or with one from another CA.
@@ -67,6 +68,7 @@ func handshakeSucceeds(t *testing.T, address string, cfg *tls.Config) bool {
 // Replacing certificates on a running cluster keeps existing connections, and new connections get the new certificates.
 // An invalid file is ignored.
 func TestCertificatesAreReloaded(t *testing.T) {
+	testenv.SoakOnly(t)
 	s := begin(t)
 	nodes := s.Cluster.Nodes
 	address := s.Name("orders")

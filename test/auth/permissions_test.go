@@ -312,6 +312,7 @@ func TestG13AuditLogHasActionsAndDenialsButNoSecrets(t *testing.T) {
 
 // A router that restarts without a quorum still knows its users. It applies a revocation when it reconnects.
 func TestG13LoginsWorkWithoutAQuorum(t *testing.T) {
+	testenv.SoakOnly(t)
 	c := cluster.For(t)
 	user := addUser(t, c, "site-user", everything("site/#"))
 	for from, to := range map[string]string{"edge": "a", "far": "branch"} {

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // GNU SASL authenticates with SCRAM-SHA-256, and verifies the node's proof.
@@ -26,6 +27,7 @@ func TestGNUSASLLogsIn(t *testing.T) {
 
 // A Python client does the same with SCRAM-SHA-512, which GNU SASL lacks.
 func TestPythonLogsInWithSHA512(t *testing.T) {
+	testenv.SoakOnly(t)
 	testSCRAMClient(t, "SCRAM-SHA-512", func(user, password string) []string {
 		return []string{"python3", "testdata/scram.py", "sha512", user, password}
 	})

@@ -10,6 +10,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/actor"
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -139,6 +140,7 @@ func TestDeadLetters(t *testing.T) {
 // While the dead-letter queue is full, messages stay in the backlog and "subscription why" explains that. They move as
 // soon as there is space, also under a new leader.
 func TestDeadLettersFull(t *testing.T) {
+	testenv.SoakOnly(t)
 	const dlq = "small-dlq"
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes

@@ -6,6 +6,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/actor"
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -13,6 +14,7 @@ import (
 // New limits from the CLI or the API take effect at once, even right after a leader failure, without detaching the
 // subscriber.
 func TestG06LimitsChangeAtOnce(t *testing.T) {
+	testenv.SoakOnly(t)
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")

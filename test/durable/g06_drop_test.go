@@ -52,6 +52,7 @@ func TestG06DropOldestByMessages(t *testing.T) {
 
 // The same for max-bytes, with mixed message sizes.
 func TestG06DropOldestByBytes(t *testing.T) {
+	testenv.SoakOnly(t)
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")

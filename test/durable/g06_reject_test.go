@@ -9,6 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/actor"
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -85,6 +86,7 @@ func TestG06Reject(t *testing.T) {
 // max-bytes rejects the first message that does not fit, also across a leader change. Publishing resumes at once when
 // the operator raises the limit or changes the overflow policy.
 func TestG06RejectIsLiftedByTheOperator(t *testing.T) {
+	testenv.SoakOnly(t)
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := "strict." + s.Name("orders")

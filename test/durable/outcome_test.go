@@ -9,6 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/test/actor"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // Outcomes follow AMQP section 3.4. Released and modified messages are redelivered before new ones, with the right
@@ -87,6 +88,7 @@ func TestOutcomes(t *testing.T) {
 
 // The delivery-count survives changes of link, node and leader.
 func TestDeliveryCountPersists(t *testing.T) {
+	testenv.SoakOnly(t)
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")

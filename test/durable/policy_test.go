@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/test/actor"
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -18,6 +19,7 @@ import (
 // Meta's leader is killed while a policy is applied. The policy still takes effect at every node, including the
 // restarted one, and on an existing subscription.
 func TestPolicyApplyAcrossMetaFailover(t *testing.T) {
+	testenv.SoakOnly(t)
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders, unwanted := s.Name("ruled.orders"), s.Name("ruled.unwanted")

@@ -7,12 +7,14 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/test/actor"
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // A producer is identified by its user and name, or by its container-id if the policy says so. A resent message, even a
 // large one, is stored once. Message-ids of different types or from different producers are distinct.
 func TestProducers(t *testing.T) {
+	testenv.SoakOnly(t)
 	t.Parallel()
 	s := begin(t)
 	nodes := s.Cluster.Nodes

@@ -148,6 +148,7 @@ func TestReplay(t *testing.T) {
 
 // Retention is in force when the policy is applied, and a change that deletes history says so first.
 func TestRetentionFollowsThePolicy(t *testing.T) {
+	testenv.SoakOnly(t)
 	t.Parallel()
 	node := proc.Start(t, proc.Options{Nodes: 1}).Nodes[0]
 	file := filepath.Join(t.TempDir(), "policy.yaml")

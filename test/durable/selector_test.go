@@ -12,6 +12,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // A subscription with a selector stores only matching messages, across a leader change, and its limits count only
@@ -112,6 +113,7 @@ func TestSelector(t *testing.T) {
 
 // A large message in a foreign format arrives unchanged at subscriptions with and without a selector.
 func TestSelectorWithForeignFormat(t *testing.T) {
+	testenv.SoakOnly(t)
 	s := beginIsolated(t)
 	ctx, cancel := context.WithTimeout(context.Background(), 2*actor.Timeout)
 	defer cancel()

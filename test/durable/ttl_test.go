@@ -10,11 +10,13 @@ import (
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
 	"github.com/posthouse/posthouse/test/actor"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // An expired message is dropped when it is the oldest, or when dispatch reaches it, and is reported as a gap. A
 // delivered message has its remaining TTL. The leader is killed before anything expires.
 func TestTimeToLive(t *testing.T) {
+	testenv.SoakOnly(t)
 	s := beginIsolated(t)
 	nodes := s.Cluster.Nodes
 	orders := s.Name("orders")

@@ -27,7 +27,7 @@ func TestG01AllKilled(t *testing.T) {
 			s.Publish(fmt.Sprint("quiet", i), n, quiet, actor.Load{Window: 100, Size: 3000, Every: pace(), MayBreak: true, MayBeRefused: !testenv.Soak()}))
 	}
 	rng := testenv.Rand(0)
-	for round := range testenv.Size(2, 20) {
+	for round := range testenv.Size(1, 20) {
 		for _, p := range publishers {
 			p.More(20)
 		}

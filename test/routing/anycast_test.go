@@ -11,6 +11,7 @@ import (
 
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // On a balanced address each message goes to one consumer, at any node. Killing a node loses only that node's
@@ -106,6 +107,7 @@ func TestBalancedAddress(t *testing.T) {
 // A worker moves to another node after its own was killed or paused. Its unsettled job returns to the publisher, and
 // new jobs go to the new link, also after the old node returns.
 func TestWorkerMovesFromALostNode(t *testing.T) {
+	testenv.SoakOnly(t)
 	t.Parallel()
 	for name, lost := range map[string]struct{ lose, restore func(*proc.Node) }{
 		"killed": {(*proc.Node).Kill, (*proc.Node).Restart},

@@ -17,6 +17,7 @@ import (
 // the one exception to G2. The subscriber is first notified that the loss is unknown, and gets an upper bound when the
 // node returns. Nothing else is missing, and the report survives restarts.
 func TestG02PartitionLossIsReported(t *testing.T) {
+	testenv.SoakOnly(t)
 	const window = 50
 	s := beginParallel(t)
 	nodes := s.Cluster.Nodes

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // A replica that was down for a long time catches up as soon as it returns, without waiting for the library's backoff.
@@ -65,6 +66,7 @@ func TestSnapshotResumesAtOnceAfterCrash(t *testing.T) {
 // A new replica is partitioned, in one or both directions, during its snapshot transfer, and may crash meanwhile. It
 // catches up afterwards.
 func TestPartitionDuringSnapshotTransfer(t *testing.T) {
+	testenv.SoakOnly(t)
 	rounds(t, 2, func(t *testing.T, rng *rand.Rand) {
 		c := Start(t, Options{Groups: []uint32{1, 2}, Think: 20 * time.Millisecond, Tune: func(node string, rc *raft.Config) {
 			shortLog(node, rc)

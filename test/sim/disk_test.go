@@ -13,6 +13,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/storage/storagetest"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // The watchdog disconnects a leader whose disk hangs, and the others elect a new one (hashicorp/raft#503).
@@ -98,6 +99,7 @@ func TestHungApplyDeposesLeader(t *testing.T) {
 
 // A disk that stays hung ends the process. This test cannot use a bubble, because Fatal blocks goroutines forever.
 func TestG10HungDiskEndsTheProcess(t *testing.T) {
+	testenv.SoakOnly(t)
 	fatal := make(chan string, 16)
 	var watched atomic.Value
 	c := New(t, Options{
@@ -213,6 +215,7 @@ func (c *Cluster) blockOnFullDisk(name string) {
 
 // A node with a full disk still votes, but does not campaign. Like the next test, this one cannot use a bubble.
 func TestG10FullDiskVotes(t *testing.T) {
+	testenv.SoakOnly(t)
 	t.Parallel()
 	c := Start(t, Options{Groups: []uint32{1, 2}})
 	l := c.StartLoad(1, "l", 2000)
@@ -239,6 +242,7 @@ func TestG10FullDiskVotes(t *testing.T) {
 // A node with a full disk closes within its deadline, and leaves its data as a crash would. This test cannot use a
 // bubble: writers wait for each other's locks, which stops the bubble's clock.
 func TestCloseDoesNotWaitForAFullDisk(t *testing.T) {
+	testenv.SoakOnly(t)
 	const timeout = 2 * time.Second
 	for _, role := range []string{"leader", "follower"} {
 		t.Run(role, func(t *testing.T) {

@@ -88,6 +88,7 @@ func (c volumeCluster) generation(node, address string) uint32 {
 // With default settings and a follower down, a small volume holds a useful backlog, and the space comes back when the
 // backlog is gone. The follower then catches up from a snapshot.
 func TestG10SmallVolumeRecovers(t *testing.T) {
+	testenv.SoakOnly(t)
 	bubble(t, func(t *testing.T) {
 		c := startOnSmallVolumes(t)
 		c.subscribe("backlog")

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -91,6 +92,7 @@ func TestLimitEvents(t *testing.T) {
 // The max-age alarm is raised once, across leader changes, and clears after a tenth of max-age without a drop. It is
 // independent of the size of the backlog.
 func TestMaxAgeEvents(t *testing.T) {
+	testenv.SoakOnly(t)
 	var events eventLog
 	withShard(t, func(c *Config) { c.Events = events.record }, func(t *testing.T, ts *testShard) {
 		sub := ts.subscribe("news", model.Limits{MaxMessages: 100, MaxAgeMS: 10 * 3_600_000, Overflow: model.OverflowReject})

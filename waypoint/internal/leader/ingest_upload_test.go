@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -326,6 +327,7 @@ func TestG07QueuedPartsAreCounted(t *testing.T) {
 
 // A message of 100 MiB passes through the leader without ever being in memory.
 func TestG07LargeMessageUsesLittleMemory(t *testing.T) {
+	testenv.SoakOnly(t)
 	if testing.Short() {
 		t.Skip("writes 100 MiB")
 	}

@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -46,6 +47,7 @@ func (s *sizeRecorder) Send(m rpc.Message) {
 // Thousands of refusals with long names are split so that every message fits in a packet and none is lost, also at the
 // start of a session.
 func TestLongListsAreSplit(t *testing.T) {
+	testenv.SoakOnly(t)
 	withShard(t, nil, func(t *testing.T, ts *testShard) {
 		const topics, each = 600, 10
 		name := strings.Repeat("n", 2049)
