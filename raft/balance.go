@@ -2,6 +2,7 @@ package raft
 
 import (
 	"cmp"
+	"maps"
 	"slices"
 	"time"
 
@@ -10,33 +11,49 @@ import (
 )
 
 // The balancer spreads leaders over the nodes. Each group prefers the voter at index (group ID mod voters), in name
-// order. While that voter is unavailable the next digit of the ID picks another, so that its groups spread over the
-// remaining nodes.
+// order. The groups of an unavailable voter go to the nodes that lead the fewest, so the counts differ by at most one.
 //
 // Only the leader acts, and only after the preferred replica has been live, caught up and below its disk limit for
 // BalanceStable. A stalled or stranded leader (see stall.go) hands over without that wait, and such a node is never
-// chosen. The same holds for a leader with a full disk.
+// chosen. The same holds for a leader with a full disk. A drained or leaving node hands over at once too, and is
+// chosen only if no other voter can lead. RosterChange.Rebalance suspends the waits and penalties for rebalanceChecks.
 
-// preferredLeader returns the eligible voter that should lead a group, or false if there is none. It sorts voters.
-func preferredLeader(group uint32, voters []string, eligible map[string]bool) (string, bool) {
-	if len(voters) == 0 {
-		return "", false
-	}
+// rebalanceChecks is the number of checks for which a request to rebalance lasts.
+const rebalanceChecks = 10
+
+// preferredLeader returns the eligible voter that should lead a group, or false if there is none. groups holds the
+// sorted IDs of all groups. It sorts voters.
+func preferredLeader(group uint32, groups []uint32, voters []string, eligible map[string]bool) (string, bool) {
 	slices.Sort(voters)
-	n := uint32(len(voters))
-	if first := voters[group%n]; eligible[first] {
-		return first, true
-	}
-	var others []string
-	for _, v := range voters {
-		if eligible[v] {
-			others = append(others, v)
-		}
-	}
+	others := slices.DeleteFunc(slices.Clone(voters), func(v string) bool { return !eligible[v] })
 	if len(others) == 0 {
 		return "", false
 	}
-	return others[group/n%uint32(len(others))], true
+	home := func(id uint32) string { return voters[id%uint32(len(voters))] }
+	if eligible[home(group)] {
+		return home(group), true
+	}
+	leads := map[string]int{}
+	for _, id := range groups {
+		leads[home(id)]++
+	}
+	idlest := func() string {
+		return slices.MinFunc(others, func(a, b string) int { return cmp.Compare(leads[a], leads[b]) })
+	}
+	for _, id := range groups {
+		if id < group && !eligible[home(id)] {
+			leads[idlest()]++
+		}
+	}
+	return idlest(), true
+}
+
+// preferUndrained returns the nodes that are neither drained nor leaving, or all of them if there is no such node.
+func preferUndrained(r Roster, nodes []string) []string {
+	if !slices.ContainsFunc(nodes, r.shouldLead) {
+		return nodes
+	}
+	return slices.DeleteFunc(slices.Clone(nodes), func(node string) bool { return !r.shouldLead(node) })
 }
 
 // balancer is the balancing state of one group. The group calls check every BalanceInterval.
@@ -44,11 +61,23 @@ type balancer struct {
 	group *Group
 	since map[string]time.Time // when each node became eligible to lead
 	tried time.Time            // the last transfer attempt
+
+	rebalanced uint64 // the latest Roster.Rebalanced seen
+	urgent     int    // checks left of that request
+}
+
+func newBalancer(g *Group) *balancer {
+	return &balancer{group: g, rebalanced: g.node.roster.current().Rebalanced}
 }
 
 // check transfers leadership if this replica leads and the preferred one is ready.
 func (b *balancer) check() {
 	g, self := b.group, b.group.node.Name()
+	roster := g.node.roster.current()
+	b.urgent = max(b.urgent-1, 0)
+	if roster.Rebalanced != b.rebalanced {
+		b.rebalanced, b.urgent = roster.Rebalanced, rebalanceChecks
+	}
 	inst := g.instance()
 	if inst == nil || inst.raft.State() != hraft.Leader || g.isDamaged() { // a witness hands over by itself
 		b.since = nil
@@ -60,18 +89,18 @@ func (b *balancer) check() {
 		b.since = nil
 		return
 	}
-	stable := g.cfg.BalanceStable
-	_, serves := b.since[self]
-	if !serves {
-		stable = 0
-	} else if g.lastHandover().within(handoverInterval) {
-		return
-	}
 	eligible := map[string]bool{}
-	for node := range b.since {
+	for _, node := range preferUndrained(roster, slices.Collect(maps.Keys(b.since))) {
 		eligible[node] = true // including nodes that are not stable yet, to avoid a detour through a third node
 	}
-	to, ok := preferredLeader(g.id, voters, eligible)
+	stable := g.cfg.BalanceStable
+	_, serves := b.since[self]
+	if !eligible[self] || b.urgent > 0 {
+		stable = 0
+	} else if g.lastHandover().within(handoverInterval) || !roster.shouldLead(self) {
+		return // there is no point in moving from one drained node to another
+	}
+	to, ok := preferredLeader(g.id, g.node.groupIDs(), voters, eligible)
 	if !ok || to == self || time.Since(b.since[to]) < stable || time.Since(b.tried) < stable {
 		return
 	}
@@ -106,7 +135,7 @@ func (b *balancer) survey(minIndex uint64, stalls stallReports) (voters, fit []s
 			continue
 		}
 		fit = append(fit, r.Node)
-		if r.Self || stalls.score(r.Node, voters, Stall.suspected) <= own && !last.penalizes(r.Node) {
+		if r.Self || stalls.score(r.Node, voters, Stall.suspected) <= own && (b.urgent > 0 || !last.penalizes(r.Node)) {
 			since[r.Node] = cmp.Or(b.since[r.Node], time.Now())
 		}
 	}

@@ -207,7 +207,7 @@ func (c *groupClock) write(timeline *clustertime.Timeline, done chan<- struct{})
 		}
 	}
 	c.writing.Store(true)
-	if err := c.group.proposer.enqueue(&proposal{epoch: c.epoch, data: data, clock: true, done: finish}); err != nil {
+	if err := c.group.proposer.enqueue(&proposal{epoch: c.epoch, data: data, kind: entryClock, done: finish}); err != nil {
 		finish(nil, err)
 	}
 }
@@ -263,14 +263,12 @@ func quorumRange(clocks []int64, voters int) (reached, notPassed int64, ok bool)
 
 // peerClock estimates a live member's wall clock, in Unix milliseconds, from its last status.
 func (n *Node) peerClock(m Member) (int64, bool) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	p := n.peers[m.Node]
-	if p == nil || p.last == nil || p.last.Self != directoryOf(m.Replica) {
+	p := n.peers.get(m.Node)
+	if p.last == nil || p.last.Self != directoryOf(m.Replica) {
 		return 0, false
 	}
 	age, roundTrip := time.Since(p.received), p.received.Sub(p.requested)
-	return p.last.Clock + (age + roundTrip/2).Milliseconds(), age <= n.cfg.liveTimeout() && roundTrip <= maxClockRoundTrip
+	return p.last.Clock + (age + roundTrip/2).Milliseconds(), p.live && roundTrip <= maxClockRoundTrip
 }
 
 // adoptElapsed offers the estimates in a peer's status to this node's replicas.
@@ -289,7 +287,7 @@ func (n *Node) adoptElapsed(s *status) {
 func (g *Group) awaitClocks(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, g.cfg.HeartbeatTimeout)
 	defer cancel()
-	g.node.awaitStatus(ctx, func() bool {
+	g.node.peers.await(ctx, func() bool {
 		_, _, ok := g.quorumWall()
 		return ok
 	})

@@ -29,8 +29,9 @@ type Config struct {
 	// Node.
 	Store *storage.Store
 
-	// Peers lists the cluster's nodes, and must be the same on every node. It may omit this node. Without other nodes,
-	// a single-node cluster forms at once.
+	// Peers lists the nodes that form a new cluster, and must then be the same on all of them. It may omit this node.
+	// Without other nodes, a single-node cluster forms at once. Afterwards the Roster decides who is a member, and Peers
+	// only gives addresses (see Node.Roster) and further nodes to ask for a newer Roster.
 	Peers []Peer
 
 	// Listener accepts connections from other nodes. It may be a TLS listener. Node.Close closes it.
@@ -38,8 +39,8 @@ type Config struct {
 	// Admit, if not nil, is called with each accepted connection whose preamble is valid. Listener should bound the
 	// number of connections that have not come that far.
 	Admit func(net.Conn)
-	// Dial connects to a peer's Address. The default uses TCP.
-	Dial func(ctx context.Context, address string) (net.Conn, error)
+	// Dial connects to the node with the given Name and Address, which need not be a member. The default uses TCP.
+	Dial func(ctx context.Context, to Peer) (net.Conn, error)
 
 	// Clock returns this node's wall-clock time. The default is time.Now. Timeouts do not use it.
 	Clock func() time.Time
@@ -104,9 +105,9 @@ func (c Config) withDefaults() Config {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
 	if c.Dial == nil {
-		c.Dial = func(ctx context.Context, address string) (net.Conn, error) {
+		c.Dial = func(ctx context.Context, to Peer) (net.Conn, error) {
 			var d net.Dialer
-			return d.DialContext(ctx, "tcp", address)
+			return d.DialContext(ctx, "tcp", to.Address)
 		}
 	}
 	return c

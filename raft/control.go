@@ -16,10 +16,13 @@ import (
 	"github.com/posthouse/posthouse/storage/tick"
 )
 
-// Every reportInterval each node exchanges status with each configured peer, on a control stream that it dials. While
+// Every reportInterval each node exchanges status with each peer (see peerSet), on a control stream that it dials. While
 // neither node's status changes, the interval is idleReportInterval. A message is a 32-bit length followed by JSON;
-// unknown fields are ignored. Only responses count, because they come from the peer's configured address, which two
+// unknown fields are ignored. Only responses count, because they come from the peer's address, which two
 // directories with the same node name cannot share.
+//
+// A node that is not a member gets a brief response, from which it learns that it has not been added yet or was removed.
+// Its request is otherwise ignored.
 
 const maxStatusSize = 1 << 20
 
@@ -36,6 +39,10 @@ type status struct {
 	Groups      []groupStatus
 	Stalls      []Stall `json:",omitempty"` // see Node.ReportStalls
 	Refused     string  `json:",omitempty"` // in a response: why the requester is refused
+
+	RosterVersion uint64
+	Roster        *Roster  `json:",omitempty"` // in a response, unless the requester has this version or a newer one
+	GroupIDs      []uint32 `json:",omitempty"` // in a brief response, instead of Groups
 }
 
 // groupStatus describes one replica in a status.
@@ -48,9 +55,11 @@ type groupStatus struct {
 	Commit  uint64
 	Applied uint64
 	Elapsed elapsedReport
-	// Config is the index of the latest configuration that the replica has applied, and Members its server IDs.
-	Config  uint64
-	Members []string
+	// Config is the index of the latest configuration that the replica has applied, Members its server IDs, and
+	// Nonvoters those among them that do not vote.
+	Config    uint64
+	Members   []string
+	Nonvoters []string `json:",omitempty"`
 	// Voters holds the voters of the replica's latest configuration, committed or not. It is empty unless Raft is running.
 	Voters   []string `json:",omitempty"`
 	CaughtUp bool     `json:",omitempty"` // see Group.CaughtUp
@@ -79,9 +88,9 @@ func (s *status) group(id uint32) *groupStatus {
 // be nil.
 func (s *status) idleSince(before *status) bool {
 	return before != nil && s.Membership.member() && len(s.Stalls) == 0 && s.Level == before.Level &&
-		slices.EqualFunc(s.Groups, before.Groups, func(a, b groupStatus) bool {
-			return a.Term == b.Term && a.Leader == b.Leader && a.Last == b.Last && a.Applied == b.Applied
-		})
+		s.RosterVersion == before.RosterVersion && slices.EqualFunc(s.Groups, before.Groups, func(a, b groupStatus) bool {
+		return a.Term == b.Term && a.Leader == b.Leader && a.Last == b.Last && a.Applied == b.Applied
+	})
 }
 
 // idleReportInterval returns how often two idle nodes exchange status. It is at most half of liveTimeout.
@@ -89,53 +98,30 @@ func (c *Config) idleReportInterval() time.Duration {
 	return min(c.liveTimeout()/2, 3*reportInterval).Truncate(reportInterval)
 }
 
-// peer is another configured node. Node.mu guards the fields from last on.
-type peer struct {
-	name    string
-	address string
-	wake    chan struct{} // requests an immediate poll
-
-	last      *status   // the latest response
-	requested time.Time // when its request was sent
-	received  time.Time
-	since     time.Time // start of unbroken contact with this incarnation
-	err       string    // the last error, to log each outage once
-}
-
 // liveTimeout returns how long a peer counts as live after its last response.
 func (c *Config) liveTimeout() time.Duration { return max(5*reportInterval, 2*c.HeartbeatTimeout) }
 
-// Unreachable returns a sorted line for each peer whose last poll has failed, with its name, its address and the error.
+// Unreachable returns a sorted line for each member whose last poll has failed, with its name, its address and the error.
 func (n *Node) Unreachable() (lines []string) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	for _, p := range n.peers {
+	for _, p := range n.peers.members() {
 		if p.err != "" {
 			lines = append(lines, fmt.Sprintf("node %s (%s) is unreachable: %s", p.name, p.address, p.err))
 		}
 	}
-	slices.Sort(lines)
 	return lines
 }
 
-// pollAll polls all peers without waiting for the next interval.
-func (n *Node) pollAll() {
-	for _, p := range n.peers {
-		trySend(p.wake, struct{}{})
-	}
-}
-
-// poll exchanges status with a peer until the node closes, and reconnects with backoff.
+// poll exchanges status with a peer until it leaves the set or the node closes, and reconnects with backoff.
 func (n *Node) poll(p *peer) {
 	backoff := reportInterval
-	for n.ctx.Err() == nil {
+	for p.ctx.Err() == nil {
 		err := n.pollOnce(p, func() { backoff = reportInterval })
-		if n.ctx.Err() != nil {
+		if p.ctx.Err() != nil {
 			return
 		}
 		n.handlePeerError(p, err)
 		select {
-		case <-n.ctx.Done():
+		case <-p.ctx.Done():
 			return
 		case <-p.wake:
 		case <-time.After(backoff):
@@ -145,43 +131,56 @@ func (n *Node) poll(p *peer) {
 }
 
 func (n *Node) pollOnce(p *peer, onResponse func()) error {
-	ctx, cancel := context.WithTimeout(n.ctx, n.cfg.RPCTimeout)
-	defer cancel()
-	c, err := n.dial(ctx, p.name, preamble{Kind: kindControl, From: n.self, To: p.name})
+	c, err := n.dialControl(p.ctx, Peer{Name: p.name, Address: p.address})
 	if err != nil {
 		return err
 	}
 	defer c.Close()
-	defer context.AfterFunc(n.ctx, func() { _ = c.Close() })()
+	defer context.AfterFunc(p.ctx, func() { _ = c.Close() })()
 	var lastRequest, lastResponse *status
 	for {
-		if err := c.SetDeadline(time.Now().Add(n.cfg.RPCTimeout)); err != nil {
+		requested, request := time.Now(), n.status()
+		s, err := n.exchange(c, request)
+		if err != nil {
 			return err
 		}
-		requested, request := time.Now(), n.status()
-		if err := writeMessage(c, request); err != nil {
-			return fmt.Errorf("send status: %w", err)
-		}
-		var s status
-		if err := readMessage(c, &s); err != nil {
-			return fmt.Errorf("receive status: %w", err)
-		}
 		onResponse()
-		if err := n.handleStatus(p, &s, requested); err != nil {
+		if err := n.handleStatus(p, s, requested); err != nil {
 			return err
 		}
 		interval := reportInterval
 		if request.idleSince(lastRequest) && s.idleSince(lastResponse) {
 			interval = n.cfg.idleReportInterval()
 		}
-		lastRequest, lastResponse = request, &s
+		lastRequest, lastResponse = request, s
 		select {
-		case <-n.ctx.Done():
+		case <-p.ctx.Done():
 			return nil
 		case <-p.wake:
 		case <-time.After(time.Until(tick.Next(requested, interval))):
 		}
 	}
+}
+
+func (n *Node) dialControl(ctx context.Context, to Peer) (net.Conn, error) {
+	ctx, cancel := context.WithTimeout(ctx, n.cfg.RPCTimeout)
+	defer cancel()
+	return n.dialAddress(ctx, to, preamble{Kind: kindControl, From: n.self, To: to.Name})
+}
+
+// exchange sends a request on a control stream, and returns the response.
+func (n *Node) exchange(c net.Conn, request *status) (*status, error) {
+	if err := c.SetDeadline(time.Now().Add(n.cfg.RPCTimeout)); err != nil {
+		return nil, err
+	}
+	if err := writeMessage(c, request); err != nil {
+		return nil, fmt.Errorf("send status: %w", err)
+	}
+	var s status
+	if err := readMessage(c, &s); err != nil {
+		return nil, fmt.Errorf("receive status: %w", err)
+	}
+	return &s, nil
 }
 
 // serveControl responds to status requests from the directory named in the connection's preamble.
@@ -202,26 +201,38 @@ func (n *Node) serveControl(c net.Conn, from string) {
 		if request.Self != from { // the status would be recorded under the wrong directory
 			return
 		}
-		s := n.status()
-		if err := n.verifyIncarnation(request.Self, request.Incarnation, &request); err != nil {
-			s.Refused = err.Error()
-		} else {
-			n.pollIfChanged(&request)
-		}
-		if err := writeMessage(st, s); err != nil {
+		if err := writeMessage(st, n.respond(&request)); err != nil {
 			return
 		}
 	}
 }
 
+// respond returns the response to a status request.
+func (n *Node) respond(request *status) *status {
+	s, from := n.status(), nodeOf(request.Self)
+	roster := n.record().Roster
+	if request.RosterVersion < roster.Version || request.Membership.Formation != s.Membership.Formation {
+		s.Roster = &roster
+	}
+	if n.peers.member(from) == nil {
+		if s.Roster != nil && slices.Contains(roster.Removed, from) {
+			s.Roster = &Roster{Version: roster.Version, Removed: []string{from}}
+		}
+		s.Groups, s.Stalls, s.GroupIDs = nil, nil, n.groupIDs()
+	} else if err := n.verifyIncarnation(request.Self, request.Incarnation, request); err != nil {
+		s.Refused = err.Error()
+	} else {
+		n.pollIfChanged(request)
+	}
+	return s
+}
+
 // pollIfChanged polls the sender of a request at once if the request shows a change, since only responses count.
 func (n *Node) pollIfChanged(s *status) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	p := n.peers[nodeOf(s.Self)]
-	if p != nil && (p.last == nil || p.last.Self != s.Self || p.last.Membership.State != s.Membership.State ||
-		len(p.last.Stalls) == 0 && len(s.Stalls) > 0) {
-		trySend(p.wake, struct{}{})
+	last := n.peers.get(nodeOf(s.Self)).last
+	if last == nil || last.Self != s.Self || last.Membership.State != s.Membership.State ||
+		last.RosterVersion != s.RosterVersion || len(last.Stalls) == 0 && len(s.Stalls) > 0 {
+		n.peers.pollNow(nodeOf(s.Self))
 	}
 }
 
@@ -234,6 +245,7 @@ func (n *Node) status() *status {
 	for _, g := range n.allGroups() {
 		s.Groups = append(s.Groups, g.report())
 	}
+	s.RosterVersion = n.record().Roster.Version // read after the terms; see groupView.confirmed
 	s.Clock = n.cfg.Clock().UnixMilli()
 	return s
 }
@@ -242,6 +254,14 @@ func (n *Node) status() *status {
 func (n *Node) handleStatus(p *peer, s *status, requested time.Time) error {
 	if nodeOf(s.Self) != p.name {
 		return fmt.Errorf("found node %s at the address of %s", nodeOf(s.Self), p.name)
+	}
+	if s.Roster != nil {
+		if err := n.roster.adopt(s.Membership.Formation, *s.Roster); err != nil {
+			return err
+		}
+	}
+	if !p.member || p.ctx.Err() != nil {
+		return nil
 	}
 	if s.Refused == errRolledBack.Error() {
 		n.stopRolledBack()
@@ -262,15 +282,7 @@ func (n *Node) handleStatus(p *peer, s *status, requested time.Time) error {
 		}
 	}
 	n.adoptElapsed(s)
-	now := time.Now()
-	n.mu.Lock()
-	if p.last == nil || p.last.Incarnation != s.Incarnation || p.last.Self != s.Self || now.Sub(p.received) > n.cfg.liveTimeout() {
-		p.since = now
-	}
-	p.last, p.requested, p.received, p.err = s, requested, now, ""
-	close(n.statusArrived)
-	n.statusArrived = make(chan struct{})
-	n.mu.Unlock()
+	n.peers.recordResponse(p, s, requested)
 	return nil
 }
 
@@ -279,14 +291,11 @@ func (n *Node) handlePeerError(p *peer, err error) {
 		return
 	}
 	n.persistObservations(p)
-	n.mu.Lock()
 	// Error texts contain ephemeral ports, so log only the first error of an outage.
-	logged := p.err != ""
-	p.err = err.Error()
-	n.mu.Unlock()
+	first := n.peers.recordError(p, err)
 	var r *refusal
 	switch {
-	case logged:
+	case !first, !p.member:
 	case errors.As(err, &r), errors.Is(err, errRolledBack):
 		n.logger.Warn("peer refused the connection", "peer", p.name, "error", err)
 	default:
@@ -306,49 +315,39 @@ func (n *Node) stopRolledBack() {
 	}
 }
 
-// peerStatus returns a live peer's latest status and the start of unbroken contact with it.
-func (n *Node) peerStatus(name string) (s *status, since time.Time, ok bool) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	p := n.peers[name]
-	if p == nil || p.last == nil || time.Since(p.received) > n.cfg.liveTimeout() {
-		return nil, time.Time{}, false
-	}
-	return p.last, p.since, true
-}
-
 // peerReplicas yields the status of each live peer that has this group open, and the status of its replica.
 func (g *Group) peerReplicas() iter.Seq2[*status, *groupStatus] {
 	return func(yield func(*status, *groupStatus) bool) {
-		for name := range g.node.peers {
-			if s, _, live := g.node.peerStatus(name); live {
-				if gs := s.group(g.id); gs != nil && !yield(s, gs) {
-					return
-				}
+		formation := g.node.record().Membership.Formation
+		for _, p := range g.node.peers.live() {
+			if gs := p.last.group(g.id); gs != nil && (formation == "" || p.last.Membership.Formation == formation) &&
+				!yield(p.last, gs) {
+				return
 			}
 		}
 	}
 }
 
 func (n *Node) livePeers() map[string]peerMembership {
-	n.mu.Lock()
-	defer n.mu.Unlock()
 	as := map[string]peerMembership{}
-	for name, p := range n.peers {
-		if p.last != nil && time.Since(p.received) <= n.cfg.liveTimeout() {
-			as[name] = peerMembership{Self: p.last.Self, Names: p.last.Names, Membership: p.last.Membership}
-		}
+	for _, p := range n.peers.live() {
+		as[p.name] = peerMembership{Self: p.last.Self, Names: p.last.Names, Membership: p.last.Membership}
 	}
 	return as
 }
 
-// dial connects to a peer and completes the handshake.
+// dial connects to a member and completes the handshake.
 func (n *Node) dial(ctx context.Context, name string, p preamble) (net.Conn, error) {
-	to := n.peers[name]
+	to := n.peers.member(name)
 	if to == nil {
-		return nil, fmt.Errorf("dial %s: not a configured peer", name)
+		return nil, fmt.Errorf("dial %s: not a member of the cluster", name)
 	}
-	c, err := n.cfg.Dial(ctx, to.address)
+	return n.dialAddress(ctx, Peer{Name: name, Address: to.address}, p)
+}
+
+func (n *Node) dialAddress(ctx context.Context, to Peer, p preamble) (net.Conn, error) {
+	name := to.Name
+	c, err := n.cfg.Dial(ctx, to)
 	if err != nil {
 		return nil, fmt.Errorf("dial %s: %w", name, err)
 	}
@@ -395,15 +394,15 @@ func (n *Node) route(p preamble) (func(net.Conn), handshakeResponse) {
 	if p.Cluster != n.cfg.Store.Identity().Cluster {
 		return nil, handshakeResponse{statusWrongCluster, fmt.Sprintf("this node belongs to cluster %q", n.cfg.Store.Identity().Cluster)}
 	}
-	from := nodeOf(p.From)
-	if n.peers[from] == nil {
-		return nil, handshakeResponse{statusRefused, fmt.Sprintf("%q is not a configured peer of this node", from)}
-	}
 	if p.Kind == kindControl {
 		if p.To != n.Name() {
 			return nil, handshakeResponse{statusRefused, fmt.Sprintf("this node is %q", n.Name())}
 		}
 		return func(c net.Conn) { n.serveControl(c, p.From) }, handshakeResponse{Text: n.incarnation.String()}
+	}
+	from := n.peers.member(nodeOf(p.From))
+	if from == nil {
+		return nil, handshakeResponse{statusRefused, fmt.Sprintf("%q is not in this node's member list", nodeOf(p.From))}
 	}
 	if err := n.verifyIncarnation(directoryOf(p.From), p.Incarnation, nil); err != nil {
 		return nil, handshakeResponse{statusRefused, err.Error()}
@@ -416,7 +415,14 @@ func (n *Node) route(p preamble) (func(net.Conn), handshakeResponse) {
 	if g == nil {
 		return nil, handshakeResponse{statusNoGroup, fmt.Sprintf("group %d is not open on this node", p.Group)}
 	}
-	return g.route(p)
+	handler, response := g.route(p)
+	if handler == nil {
+		return nil, response
+	}
+	return func(c net.Conn) {
+		defer context.AfterFunc(from.ctx, func() { abortConn(c) })() // a removed node loses its connections
+		handler(c)
+	}, response
 }
 
 func writeMessage(w io.Writer, v any) error {

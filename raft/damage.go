@@ -25,7 +25,7 @@ var errWitness = errors.New("the replica has a damaged payload")
 // findDamage returns the reason why this replica must be reseeded, or nil. Either its state is missing and the log is
 // truncated, or storage reports damage. On a single node, checkConsistency reports the first case.
 func (g *Group) findDamage() error {
-	if first := g.log.First(); len(g.node.peers) > 0 && first > 1 && g.state.Applied() == 0 {
+	if first := g.log.First(); !g.node.roster.alone() && first > 1 && g.state.Applied() == 0 {
 		return fmt.Errorf("group %d: the log starts at index %d, but the state is missing", g.id, first)
 	}
 	return g.log.Damage()
@@ -34,20 +34,20 @@ func (g *Group) findDamage() error {
 // canWitness reports whether a replica with the given damage may run.
 func (g *Group) canWitness(damage error) bool {
 	d, ok := errors.AsType[*storage.DamagedError](damage)
-	return ok && d.PayloadsOnly && len(g.node.peers) > 0
+	return ok && d.PayloadsOnly && !g.node.roster.alone()
 }
 
 // repair waits for canReseed, as a witness if possible, and then reseeds the replica. It returns early if the group
 // closes or fails.
 func (g *Group) repair(damage error) {
-	if len(g.node.peers) == 0 {
+	if g.node.roster.alone() {
 		g.fail(fmt.Errorf("%w: %w; %s", ErrInconsistent, damage, storage.RemedySingleNode))
 		return
 	}
 	ctx, cancel := context.WithCancel(g.ctx)
 	defer cancel()
 	g.wg.Go(func() {
-		g.node.awaitStatus(ctx, g.canReseed)
+		g.node.peers.await(ctx, g.canReseed)
 		cancel()
 	})
 	if g.canWitness(damage) {

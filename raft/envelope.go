@@ -8,7 +8,7 @@ import (
 
 // Every command has an envelope, which is stored in the entry's Extensions to avoid copying the command:
 //
-//	version u8 = 1, term u64, n u64, time i64 (elapsed ms), clock u8 (1 in a clock entry), big endian
+//	version u8 = 1, term u64, n u64, time i64 (elapsed ms), kind u8, big endian
 //
 // The envelope says that the command is the n-th one proposed in that term. A command is applied only if its entry has
 // the same term and it directly follows command n-1, or is the first of a newer term. Otherwise every replica treats it
@@ -23,8 +23,17 @@ const (
 type envelope struct {
 	term, n uint64
 	time    int64
-	clock   bool // the entry carries a timeline instead of a command of the state machine
+	kind    entryKind
 }
+
+// entryKind distinguishes the commands of the state machine from those that this package applies itself.
+type entryKind uint8
+
+const (
+	entryCommand entryKind = 0
+	entryClock   entryKind = 1 // a timeline
+	entryRoster  entryKind = 2 // a rosterEntry
+)
 
 var errEnvelope = errors.New("invalid command envelope")
 
@@ -33,10 +42,7 @@ func (e envelope) append(b []byte) []byte {
 	b = binary.BigEndian.AppendUint64(b, e.term)
 	b = binary.BigEndian.AppendUint64(b, e.n)
 	b = binary.BigEndian.AppendUint64(b, uint64(e.time))
-	if e.clock {
-		return append(b, 1)
-	}
-	return append(b, 0)
+	return append(b, byte(e.kind))
 }
 
 // parseEnvelope returns an error for an unknown format. The caller must not treat such a command as void, because a
@@ -51,14 +57,14 @@ func parseEnvelope(b []byte) (envelope, error) {
 	if len(b) != envelopeLen {
 		return envelope{}, fmt.Errorf("%w: %d bytes", errEnvelope, len(b))
 	}
-	if b[25] > 1 {
+	if entryKind(b[25]) > entryRoster {
 		return envelope{}, fmt.Errorf("%w: unknown entry kind %d", errEnvelope, b[25])
 	}
 	return envelope{
-		term:  binary.BigEndian.Uint64(b[1:]),
-		n:     binary.BigEndian.Uint64(b[9:]),
-		time:  int64(binary.BigEndian.Uint64(b[17:])),
-		clock: b[25] == 1,
+		term: binary.BigEndian.Uint64(b[1:]),
+		n:    binary.BigEndian.Uint64(b[9:]),
+		time: int64(binary.BigEndian.Uint64(b[17:])),
+		kind: entryKind(b[25]),
 	}, nil
 }
 

@@ -7,6 +7,7 @@ import (
 	"io"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	hraft "github.com/hashicorp/raft"
@@ -25,6 +26,8 @@ type fsm struct {
 	batch *storage.Batch
 	op    *operation
 	fatal func(msg string, err error) // does not return
+
+	roster atomic.Pointer[rosterEntry] // the latest one applied, or nil
 
 	mu      sync.Mutex
 	applied uint64
@@ -59,7 +62,7 @@ type applyResult struct {
 	err   error
 }
 
-// load reads the position and timeline from the state, and then restores the state machine.
+// load reads the position, timeline and Roster from the state, and then restores the state machine.
 func (f *fsm) load() error {
 	v, err := f.state.Get(positionKey)
 	var pos position
@@ -72,14 +75,11 @@ func (f *fsm) load() error {
 			return fmt.Errorf("%w: %w", ErrInconsistent, err)
 		}
 	}
-	if v, err = f.state.Get(timelineKey); errors.Is(err, storage.ErrNotFound) {
-		v, err = []byte("null"), nil
-	}
-	if err == nil {
-		err = f.setTimeline(v)
-	}
-	if err != nil {
+	if err := f.loadJSON(timelineKey, f.setTimeline); err != nil {
 		return fmt.Errorf("read timeline: %w", err)
+	}
+	if err := f.loadJSON(rosterKey, f.setRoster); err != nil {
+		return fmt.Errorf("read member list: %w", err)
 	}
 	f.group.clock.elapsed.applied(pos)
 	f.mu.Lock()
@@ -90,6 +90,18 @@ func (f *fsm) load() error {
 	}
 	f.group.cuts.check()
 	return nil
+}
+
+// loadJSON calls set with the value of a key, or with null if the key does not exist.
+func (f *fsm) loadJSON(key []byte, set func([]byte) error) error {
+	v, err := f.state.Get(key)
+	if errors.Is(err, storage.ErrNotFound) {
+		v, err = []byte("null"), nil
+	}
+	if err != nil {
+		return err
+	}
+	return set(v)
 }
 
 func (f *fsm) Apply(l *hraft.Log) any { return f.ApplyBatch([]*hraft.Log{l})[0] }
@@ -154,12 +166,18 @@ func (f *fsm) run(l *hraft.Log, pos position) (applyResult, position) {
 	pos = pos.next(e)
 	f.group.clock.elapsed.applied(pos)
 	var v any
-	if e.clock {
+	switch e.kind {
+	case entryClock:
 		if err := f.setTimeline(l.Data); err != nil {
 			f.fatal("cannot apply a clock entry", fmt.Errorf("group %d, entry %d: %w", f.group.id, l.Index, err))
 		}
 		f.batch.Set(timelineKey, l.Data)
-	} else {
+	case entryRoster:
+		if err := f.setRoster(l.Data); err != nil {
+			f.fatal("cannot apply a member list", fmt.Errorf("group %d, entry %d: %w", f.group.id, l.Index, err))
+		}
+		f.batch.Set(rosterKey, l.Data)
+	default:
 		v = f.sm.Apply(f.batch, Entry{Index: l.Index, Term: l.Term, Time: pos.clock, Timeline: f.group.Timeline(), Data: l.Data})
 	}
 	f.batch.Set(positionKey, pos.append(nil))

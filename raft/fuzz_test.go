@@ -15,7 +15,7 @@ import (
 
 // Any envelope or position that parses encodes to the same bytes.
 func FuzzEnvelope(f *testing.F) {
-	f.Add(envelope{1, 2, -3, false}.append(nil))
+	f.Add(envelope{1, 2, -3, entryCommand}.append(nil))
 	f.Add([]byte{})
 	f.Add([]byte{2})
 	f.Fuzz(func(t *testing.T, b []byte) {
@@ -23,7 +23,7 @@ func FuzzEnvelope(f *testing.F) {
 		if err == nil && !bytes.Equal(e.append(nil), b) {
 			t.Fatalf("%x is read as %+v", b, e)
 		}
-		if e.clock {
+		if e.kind != entryCommand {
 			return // positions do not store this flag
 		}
 		p, perr := parsePosition(b)

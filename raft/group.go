@@ -107,7 +107,7 @@ func newGroup(n *Node, id uint32, sm StateMachine) (*Group, error) {
 		return nil, err
 	}
 	g.damaged = g.findDamage()
-	if reason := n.record().Removed[id]; reason != "" {
+	if reason := cmp.Or(n.record().Excluded, n.record().Removed[id]); reason != "" {
 		g.err = fmt.Errorf("%w: %s", ErrRemoved, reason)
 	} else if g.damaged == nil || g.canWitness(g.damaged) { // any other log is discarded before it is used
 		if err := g.checkConsistency(); err != nil {
@@ -130,7 +130,7 @@ func (g *Group) start() {
 	g.wg.Go(g.proposer.complete)
 	g.wg.Go(func() { tick.Every(g.ctx, truncateInterval, g.truncate) })
 	if !g.cfg.NoBalance {
-		g.wg.Go(func() { tick.Every(g.ctx, g.cfg.BalanceInterval, (&balancer{group: g}).check) })
+		g.wg.Go(func() { tick.Every(g.ctx, g.cfg.BalanceInterval, newBalancer(g).check) })
 	}
 	g.wg.Go(func() { tick.Every(g.ctx, reportInterval, g.clock.check) })
 }
@@ -271,6 +271,24 @@ func (g *Group) Members() []Member {
 	return ms
 }
 
+// CommittedVoters returns the sorted names of the voters in the newest committed configuration that this replica or a
+// live peer has applied. It does not block.
+func (g *Group) CommittedVoters() (nodes []string) {
+	newest := g.report()
+	for _, gs := range g.peerReplicas() {
+		if gs.Config > newest.Config {
+			newest = *gs
+		}
+	}
+	for _, id := range newest.Members {
+		if !slices.Contains(newest.Nonvoters, id) {
+			nodes = append(nodes, nodeOf(id))
+		}
+	}
+	slices.Sort(nodes)
+	return nodes
+}
+
 // Replica returns this replica's server ID.
 func (g *Group) Replica() string {
 	g.mu.Lock()
@@ -332,6 +350,9 @@ func (g *Group) report() groupStatus {
 	r.Config = c.index
 	for _, m := range c.servers {
 		r.Members = append(r.Members, string(m.ID))
+		if m.Suffrage != hraft.Voter {
+			r.Nonvoters = append(r.Nonvoters, string(m.ID))
+		}
 	}
 	r.Size = g.space.reportedSize.Load()
 	r.MemberAt = g.memberAt()
@@ -394,17 +415,15 @@ func (g *Group) reportsOf(members []Member) []Report {
 
 // fillReport fills in r from the latest status of the member's node.
 func (n *Node) fillReport(group uint32, r *Report) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	p := n.peers[r.Node]
-	if p == nil || p.last == nil {
+	p := n.peers.get(r.Node)
+	if p.last == nil {
 		return
 	}
 	gs := p.last.group(group)
 	if gs == nil || gs.Replica != r.Replica {
 		return
 	}
-	r.Live = time.Since(p.received) <= n.cfg.liveTimeout()
+	r.Live = p.live
 	r.DiskFree, r.DiskLevel = p.last.Free, p.last.Level
 	r.Applied, r.LastIndex = gs.Applied, gs.Last
 	r.CaughtUp, r.Damaged, r.Problem = gs.CaughtUp, gs.Damaged, gs.Problem

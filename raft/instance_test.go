@@ -64,9 +64,9 @@ func TestCheckConsistency(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			n := &Node{rec: nodeRecord{Reseeded: map[uint32]uint64{1: tc.reseededAt}}, peers: map[string]*peer{}}
+			n := &Node{rec: nodeRecord{Reseeded: map[uint32]uint64{1: tc.reseededAt}}, roster: &rosterKeeper{}}
 			if tc.peers {
-				n.peers["b"] = &peer{name: "b"}
+				n.roster.view.Nodes = []Peer{{Name: "a"}, {Name: "b"}}
 			}
 			g := &Group{node: n, id: 1, log: log, state: state, snapshots: &snapshotStore{state: recorded}}
 			g.fsm = &fsm{group: g, state: state}

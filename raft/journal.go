@@ -19,6 +19,10 @@ const (
 type nodeRecord struct {
 	Version    int
 	Membership membership
+	// Roster is the newest Roster of Membership.Formation that this node knows.
+	Roster Roster `json:",omitzero"`
+	// Excluded is the reason why this directory may never serve again, or ""; see Node.Excluded.
+	Excluded string `json:",omitempty"`
 	// Seen is the latest incarnation of each peer directory; see rollback.go.
 	Seen map[string]incarnation `json:",omitempty"`
 	// Observed holds the observations of each peer directory at the time contact was lost; see rollback.go.

@@ -91,7 +91,7 @@ func (w *leadershipWatch) poll() {
 // applied, and a quorum's wall clocks are known. The wait for clocks is bounded. A witness hands over instead.
 func (w *leadershipWatch) prepare(term uint64) {
 	g, ctx := w.inst.group, w.inst.ctx
-	g.node.pollAll()
+	g.node.peers.pollAll()
 	if g.isDamaged() {
 		g.handOver(ctx)
 		w.ready <- prepared{term, errWitness}
@@ -283,17 +283,20 @@ func (g *Group) handOver(ctx context.Context) {
 	if inst == nil || inst.raft.State() != hraft.Leader || ctx.Err() != nil {
 		return
 	}
-	// Prefer followers with few stalls, and then the longest log, which holds every committed entry. Reports lag
-	// slightly, but Raft updates the target before it hands over.
+	// Prefer followers that are not drained, then few stalls, and then the longest log, which holds every committed
+	// entry. Reports lag slightly, but Raft updates the target before it hands over.
 	eligible := slices.DeleteFunc(g.Reports(), func(r Report) bool { return !r.canTakeOver() })
 	slices.SortStableFunc(eligible, func(a, b Report) int { return cmp.Compare(b.LastIndex, a.LastIndex) })
-	stalls, voters := g.stallReports(), g.node.names
+	roster := g.node.roster.current()
+	stalls, voters := g.stallReports(), roster.names()
 	slices.SortStableFunc(eligible, func(a, b Report) int {
 		return cmp.Compare(stalls.score(a.Node, voters, Stall.suspected), stalls.score(b.Node, voters, Stall.suspected))
 	})
-	for _, r := range eligible {
-		if err := g.TransferLeadership(ctx, r.Node); err == nil {
-			return
+	for _, shouldLead := range []bool{true, false} {
+		for _, r := range eligible {
+			if roster.shouldLead(r.Node) == shouldLead && g.TransferLeadership(ctx, r.Node) == nil {
+				return
+			}
 		}
 	}
 }

@@ -8,11 +8,19 @@ import (
 	"time"
 
 	hraft "github.com/hashicorp/raft"
+
+	"github.com/posthouse/posthouse/storage"
 )
 
-// A replica's identity is its data directory and log generation. When a configured node appears with a new identity,
-// the leader removes the old server, adds the new one as a non-voter, and promotes it once it has caught up. The new
-// replica must not reuse the old ID, because it does not have the entries and votes that the old one acknowledged.
+// Each leader moves its group's configuration towards the Roster, one step at a time: it adds a replica as a non-voter,
+// promotes it once it has caught up, and removes those of departing nodes.
+//
+// A replica's identity is its data directory and log generation. When a member appears with a new identity, the leader
+// removes the old server and adds the new one. The new replica must not reuse the old ID, because it does not have the
+// entries and votes that the old one acknowledged.
+//
+// No step costs the quorum. Only running replicas are promoted, and removing a voter that does not run cannot lower
+// the share of those that do. A running voter is removed only if the intact ones that remain are a quorum.
 
 // configTimeout bounds the wait for a configuration change, which may still commit later.
 const configTimeout = 10 * time.Second
@@ -29,6 +37,7 @@ const (
 	removeServer changeKind = "remove"
 	addNonvoter  changeKind = "add non-voter"
 	addVoter     changeKind = "promote to voter"
+	stepDown     changeKind = "hand over" // the leader is the next to be removed
 )
 
 // candidate is a live node's replica of the group, as that node reports it.
@@ -36,18 +45,76 @@ type candidate struct {
 	server   string
 	last     uint64
 	memberAt uint64 // see groupStatus.MemberAt
+	running  bool   // Raft is running, perhaps as a witness
+	intact   bool   // the replica is not about to be discarded: it is not damaged, and its disk is not full
+	current  bool   // the node has reported the leader's term and Roster version
 }
 
-// nextChange returns the next step towards one voter per candidate, or false if there is none. minIndex is the log
-// index that a replica needs for promotion, and config is the index of the leader's committed configuration.
-func nextChange(members []Member, candidates map[string]candidate, minIndex, config uint64) (memberChange, bool) {
-	for _, node := range slices.Sorted(maps.Keys(candidates)) {
-		c := candidates[node]
-		i := slices.IndexFunc(members, func(m Member) bool { return m.Replica == c.server })
-		if i < 0 && c.memberAt != 0 && c.memberAt < config {
+// groupView is what a leader knows about its group.
+type groupView struct {
+	roster     Roster
+	members    []Member             // the latest configuration
+	config     uint64               // the index of the committed configuration
+	candidates map[string]candidate // by node name
+	minIndex   uint64               // the log index that a replica needs for promotion
+}
+
+// nextChange returns the next step towards one voter for each node that stays, or false if none is possible now.
+func (v groupView) nextChange() (memberChange, bool) {
+	if !v.confirmed() {
+		return memberChange{}, false
+	}
+	for _, m := range v.members {
+		if v.roster.departing(m.Node) && !(m.Voter && v.replica(m).running) {
+			return memberChange{removeServer, m.Replica}, true
+		}
+	}
+	if c, ok := v.nextAddition(); ok {
+		return c, true
+	}
+	return v.nextRemoval()
+}
+
+// confirmed reports whether a quorum of the voters has the leader's Roster, and had no newer one when it entered the
+// leader's term. That quorum overlaps the one behind the previous step, so no step follows an older Roster than the
+// step before. Otherwise a leader could remove a node that was added again, or add one that has left.
+func (v groupView) confirmed() bool {
+	return v.hasQuorum("", func(c candidate) bool { return c.current })
+}
+
+// replica returns the report of a member, which is empty unless that very replica is live.
+func (v groupView) replica(m Member) candidate {
+	if c := v.candidates[m.Node]; c.server == m.Replica {
+		return c
+	}
+	return candidate{}
+}
+
+// hasQuorum reports whether a quorum of the voters, without the given replica, satisfies ok.
+func (v groupView) hasQuorum(without string, ok func(candidate) bool) bool {
+	voters, count := 0, 0
+	for _, m := range v.members {
+		if m.Voter && m.Replica != without {
+			voters++
+			if ok(v.replica(m)) {
+				count++
+			}
+		}
+	}
+	return count > voters/2
+}
+
+// nextAddition returns the next step that makes a voter of the live replica of a node that stays.
+func (v groupView) nextAddition() (memberChange, bool) {
+	var ready []string
+	behind := 0
+	for _, node := range slices.Sorted(maps.Keys(v.candidates)) {
+		c := v.candidates[node]
+		i := slices.IndexFunc(v.members, func(m Member) bool { return m.Replica == c.server })
+		if !v.roster.staying(node) || i < 0 && c.memberAt != 0 && c.memberAt < v.config {
 			continue // a removed replica never rejoins under the same ID; checkMember stops it
 		}
-		for _, m := range members {
+		for _, m := range v.members {
 			if m.Node == node && m.Replica != c.server {
 				return memberChange{removeServer, m.Replica}, true
 			}
@@ -55,25 +122,61 @@ func nextChange(members []Member, candidates map[string]candidate, minIndex, con
 		switch {
 		case i < 0:
 			return memberChange{addNonvoter, c.server}, true
-		case !members[i].Voter && c.last >= minIndex && c.last > 0:
-			return memberChange{addVoter, c.server}, true
+		case v.members[i].Voter:
+		case c.running && c.last >= v.minIndex && c.last > 0:
+			ready = append(ready, c.server)
+		case c.intact:
+			behind++
 		}
 	}
-	return memberChange{}, false
+	// Two voters stop if either fails, so a sole voter waits until it can promote two replicas in a row.
+	sole := len(v.members) > 0 && !slices.ContainsFunc(v.members, func(m Member) bool { return m.Voter && !m.Self })
+	if len(ready) == 0 || sole && len(ready) == 1 && behind > 0 {
+		return memberChange{}, false
+	}
+	return memberChange{addVoter, ready[0]}, true
 }
 
-// manageMembers applies nextChange if this replica leads. It is called every reportInterval.
+// nextRemoval returns the next step that removes a running voter of a departing node. That waits until every node that
+// stays has a voter. The leader goes last.
+func (v groupView) nextRemoval() (change memberChange, ok bool) {
+	for _, p := range v.roster.Nodes {
+		if !p.Leaving && !slices.ContainsFunc(v.members, func(m Member) bool { return m.Node == p.Name && m.Voter }) {
+			return memberChange{}, false
+		}
+	}
+	for _, m := range v.members {
+		switch {
+		case !v.roster.departing(m.Node), !v.hasQuorum(m.Replica, func(c candidate) bool { return c.running && c.intact }):
+		case m.Self:
+			change, ok = memberChange{stepDown, m.Replica}, true
+		default:
+			return memberChange{removeServer, m.Replica}, true
+		}
+	}
+	return change, ok
+}
+
+// manageMembers takes the steps that are possible, if this replica leads. It is called every reportInterval.
 func (inst *instance) manageMembers() {
 	g := inst.group
 	minIndex := inst.caughtUpIndex() // followers sample too, so that a new leader has a history
-	if !g.Leadership().Leader {
-		return
-	}
-	_, _, config := g.fsm.current()
-	if c, ok := nextChange(g.Members(), g.candidates(), minIndex, config.index); ok {
-		if err := inst.applyChange(c); err != nil && inst.ctx.Err() == nil {
-			g.logger.Warn("membership change failed", "change", c.kind, "server", c.server, "error", err)
+	for l := g.Leadership(); l.Leader && l == g.Leadership(); {
+		c, ok := g.view(l.Term, minIndex).nextChange()
+		if !ok {
+			return
 		}
+		if c.kind == stepDown {
+			g.handOver(inst.ctx)
+			return
+		}
+		if err := inst.applyChange(c); err != nil {
+			if inst.ctx.Err() == nil {
+				g.logger.Warn("membership change failed", "change", c.kind, "server", c.server, "error", err)
+			}
+			return
+		}
+		g.node.peers.pollAll()
 	}
 }
 
@@ -94,17 +197,20 @@ func (inst *instance) applyChange(c memberChange) error {
 	})
 }
 
-// candidates returns this replica and those of the live peers in the same cluster, by node name.
-func (g *Group) candidates() map[string]candidate {
-	formation := g.node.record().Membership.Formation
-	self := g.Replica()
-	cs := map[string]candidate{g.node.Name(): {server: self, last: g.log.Last()}}
+// view returns what this replica knows as the leader of term.
+func (g *Group) view(term, minIndex uint64) groupView {
+	_, _, config := g.fsm.current()
+	v := groupView{roster: g.node.record().Roster, members: g.Members(), config: config.index, minIndex: minIndex}
+	v.candidates = map[string]candidate{g.node.Name(): {server: g.Replica(), last: g.log.Last(), running: true,
+		intact: g.node.space().Level < storage.SpaceFull, current: true}}
 	for s, gs := range g.peerReplicas() {
-		if s.Membership.Formation == formation && gs.Replica != "" {
-			cs[nodeOf(s.Self)] = candidate{server: gs.Replica, last: gs.Last, memberAt: gs.MemberAt}
+		v.candidates[nodeOf(s.Self)] = candidate{
+			server: gs.Replica, last: gs.Last, memberAt: gs.MemberAt, running: len(gs.Voters) > 0,
+			intact:  gs.Problem == "" && s.Level < storage.SpaceFull,
+			current: gs.Term == term && s.RosterVersion == v.roster.Version,
 		}
 	}
-	return cs
+	return v
 }
 
 // memberAt returns the index of the latest committed configuration known to include this replica, or 0.
@@ -142,7 +248,7 @@ func (n *Node) checkMember(g *Group) {
 		removedAt, reporter = c.index, n.Name()
 	}
 	for s, gs := range g.peerReplicas() {
-		if s.Membership.Formation == rec.Membership.Formation && gs.Config > max(at, removedAt) && !slices.Contains(gs.Members, self) {
+		if gs.Config > max(at, removedAt) && !slices.Contains(gs.Members, self) {
 			removedAt, reporter = gs.Config, nodeOf(s.Self)
 		}
 	}
@@ -151,6 +257,9 @@ func (n *Node) checkMember(g *Group) {
 	}
 	reason := fmt.Sprintf("replica %s was removed from group %d (configuration %d, reported by %s); "+
 		"to rejoin, move the data directory away and start with an empty one", self, g.id, removedAt, reporter)
+	if rec.Roster.departing(n.Name()) {
+		reason = fmt.Sprintf("node %s is leaving the cluster", n.Name())
+	}
 	if err := n.updateRecord(func(r *nodeRecord) { r.Removed[g.id] = reason }); err != nil {
 		g.logger.Error("cannot persist the replica's removal", "error", err)
 		return

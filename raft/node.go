@@ -4,11 +4,13 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"errors"
 	"fmt"
 	"log/slog"
 	"maps"
 	"net"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -28,7 +30,9 @@ type Node struct {
 	ctx         context.Context
 	cancel      context.CancelFunc
 	excluded    context.Context // see Excluded
-	exclude     context.CancelCauseFunc
+	setExcluded context.CancelCauseFunc
+	peers       *peerSet
+	roster      *rosterKeeper
 	wg          sync.WaitGroup // control, watchdog
 	mux         *mux           // nil without a listener
 	control     *streams       // accepted control connections
@@ -42,17 +46,16 @@ type Node struct {
 	journalMu sync.Mutex // serializes journal writes
 	journal   *journal
 
-	mu            sync.Mutex
-	rec           nodeRecord // the journal's last synced record
-	observed      map[string]observations
-	peers         map[string]*peer
-	groups        map[uint32]*Group
-	statusArrived chan struct{} // closed and replaced when a peer's status arrives
-	problem       string        // why this node cannot join the cluster, as last logged
-	rolledBack    bool          // a peer has reported that this directory was rolled back
-	stalls        []Stall       // see ReportStalls
-	closed        bool
-	done          chan struct{} // closed when Close has finished
+	mu         sync.Mutex
+	rec        nodeRecord // the journal's last synced record
+	observed   map[string]observations
+	groups     map[uint32]*Group
+	problem    string  // why this node cannot join the cluster, as last logged
+	unlisted   bool    // see JoinStatus.Unlisted
+	rolledBack bool    // a peer has reported that this directory was rolled back
+	stalls     []Stall // see ReportStalls
+	closed     bool
+	done       chan struct{} // closed when Close has finished
 }
 
 // Open starts a Node. It listens, contacts its peers and, if the data directory is empty, forms or joins the cluster.
@@ -81,31 +84,23 @@ func newNode(cfg Config) (*Node, error) {
 		return nil, err
 	}
 	n := &Node{
-		cfg:           cfg,
-		self:          id.Node + "/" + id.Replica,
-		incarnation:   incarnation{Number: id.Epoch, Nonce: rand.Text()},
-		logger:        cfg.Logger,
-		control:       newStreams(),
-		formed:        make(chan struct{}),
-		wake:          make(chan struct{}, 1),
-		journal:       j,
-		rec:           j.rec.clone(),
-		observed:      cloneMap(j.rec.Observed),
-		peers:         map[string]*peer{},
-		groups:        map[uint32]*Group{},
-		statusArrived: make(chan struct{}),
-		done:          make(chan struct{}),
+		cfg:         cfg,
+		self:        id.Node + "/" + id.Replica,
+		incarnation: incarnation{Number: id.Epoch, Nonce: rand.Text()},
+		logger:      cfg.Logger,
+		control:     newStreams(),
+		formed:      make(chan struct{}),
+		wake:        make(chan struct{}, 1),
+		journal:     j,
+		rec:         j.rec.clone(),
+		observed:    cloneMap(j.rec.Observed),
+		groups:      map[uint32]*Group{},
+		done:        make(chan struct{}),
 	}
 	n.ctx, n.cancel = context.WithCancel(context.Background())
-	n.excluded, n.exclude = context.WithCancelCause(context.Background())
-	n.names = []string{id.Node}
-	for _, p := range cfg.Peers {
-		if p.Name != id.Node {
-			n.names = append(n.names, p.Name)
-			n.peers[p.Name] = &peer{name: p.Name, address: p.Address, wake: make(chan struct{}, 1)}
-		}
-	}
-	slices.Sort(n.names)
+	n.excluded, n.setExcluded = context.WithCancelCause(context.Background())
+	n.peers, n.roster = newPeerSet(n.ctx, cfg.liveTimeout(), n.poll), newRosterKeeper(n)
+	n.names = seedRoster(id.Node, cfg.Peers).names()
 	return n, nil
 }
 
@@ -113,10 +108,15 @@ func (n *Node) open() (err error) {
 	if n.rec.Recovering {
 		return ErrRecoveryInterrupted
 	}
+	if r := n.rec.Roster; len(r.Nodes) > 1 && n.cfg.Listener == nil && n.rec.Excluded == "" {
+		return fmt.Errorf("the data directory belongs to a cluster with the members %s, but this node has no address; "+
+			"list the members in cluster.nodes", strings.Join(r.names(), ", "))
+	}
 	if n.rec.Membership.member() {
 		close(n.formed)
-	} else if err := n.form(); err != nil { // a single-node cluster forms here
-		return err
+	}
+	if n.rec.Excluded != "" {
+		n.setExcluded(fmt.Errorf("%w: %s", ErrRemoved, n.rec.Excluded))
 	}
 	if n.metrics, err = newMetrics(n, n.cfg.Registerer); err != nil {
 		return err
@@ -126,14 +126,13 @@ func (n *Node) open() (err error) {
 }
 
 func (n *Node) start() {
+	n.roster.publish()
 	if n.cfg.Listener != nil {
 		n.mux = newMux(n.cfg.Listener, n.cfg.RPCTimeout, n.logger, n.routeAndAdmit)
 	}
 	n.wg.Go(n.maintainMembership)
 	n.wg.Go(n.watchdog)
-	for _, p := range n.peers {
-		n.wg.Go(func() { n.poll(p) })
-	}
+	n.wg.Go(func() { tick.Every(n.ctx, reportInterval, n.roster.dropDeparted) })
 }
 
 // routeAndAdmit is route, with a call of Config.Admit before the connection is served.
@@ -172,19 +171,62 @@ func (n *Node) Group(id uint32, sm StateMachine) (*Group, error) {
 	n.mu.Lock()
 	n.groups[id] = g
 	n.mu.Unlock()
+	if err := context.Cause(n.excluded); err != nil && g.Err() == nil { // exclude may have missed the group
+		g.fail(err)
+	}
 	g.start()
+	if err := n.form(); err != nil { // a single-node cluster forms here
+		return nil, fmt.Errorf("open group %d: %w", id, err)
+	}
 	return g, nil
 }
 
 // Name returns this node's name.
 func (n *Node) Name() string { return nodeOf(n.self) }
 
-// SetFeatureLevel sets the feature level that this node advertises in Report.FeatureLevel. Package raft does not
-// interpret it. Call it before opening any group.
+// SetFeatureLevel sets the feature level that this node advertises in Report.FeatureLevel. A new cluster starts
+// at the lowest level of its founders. Call it before opening any group.
 func (n *Node) SetFeatureLevel(level uint32) { n.featureLevel.Store(level) }
 
 // Formed returns a channel that is closed once this node has formed or joined a cluster.
 func (n *Node) Formed() <-chan struct{} { return n.formed }
+
+// JoinStatus describes what a node waits for before it is part of a cluster.
+type JoinStatus struct {
+	Unlisted   bool     // the cluster exists, and this node waits to be added to its Roster
+	WaitingFor []string // configured nodes that are unreachable; a new cluster needs all of them
+	Problem    string   // a condition that the operator must fix, or ""
+}
+
+// JoinStatus returns the zero value once Formed is closed. It does not block.
+func (n *Node) JoinStatus() (s JoinStatus) {
+	if n.record().Membership.member() {
+		return s
+	}
+	n.mu.Lock()
+	s.Unlisted, s.Problem = n.unlisted, n.problem
+	n.mu.Unlock()
+	for _, p := range n.peers.members() {
+		if !p.live && !s.Unlisted {
+			s.WaitingFor = append(s.WaitingFor, p.name)
+		}
+	}
+	return s
+}
+
+// exclude stops all replicas, now and at every later start, and cancels Excluded. The reason names the remedy.
+func (n *Node) exclude(reason string) {
+	if n.excluded.Err() != nil {
+		return
+	}
+	if err := n.updateRecord(func(r *nodeRecord) { r.Excluded = reason }); err != nil {
+		n.logger.Error("cannot persist the node's exclusion from the cluster", "error", err)
+	}
+	n.setExcluded(fmt.Errorf("%w: %s", ErrRemoved, reason))
+	for _, g := range n.allGroups() {
+		g.remove(reason)
+	}
+}
 
 // Close hands over leadership where possible, completes all proposals, stops the groups and waits for their goroutines.
 // If ctx ends while a write is waiting for disk space, Close returns an error and leaves the data as a crash would.
@@ -249,6 +291,7 @@ func (n *Node) stop(ctx context.Context) {
 	}
 	n.control.wait()
 	n.wg.Wait()
+	n.peers.wg.Wait()
 	n.metrics.close()
 }
 
@@ -257,6 +300,13 @@ func (n *Node) allGroups() []*Group {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return slices.SortedFunc(maps.Values(n.groups), func(a, b *Group) int { return cmp.Compare(a.id, b.id) })
+}
+
+// groupIDs returns the IDs of the open groups, sorted.
+func (n *Node) groupIDs() []uint32 {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return slices.Sorted(maps.Keys(n.groups))
 }
 
 func (n *Node) group(id uint32) *Group {
@@ -285,10 +335,16 @@ func (n *Node) updateRecord(change func(r *nodeRecord)) error {
 	return nil
 }
 
-// form advances cluster formation as far as the live peers allow; see formation.go.
+// form advances cluster formation as far as the live peers allow; see formation.go. It waits for the first group,
+// because the feature level is unknown until then.
 func (n *Node) form() error {
+	n.roster.writeMu.Lock()
+	defer n.roster.writeMu.Unlock()
 	for {
 		m := n.record().Membership
+		if m.member() || len(n.groupIDs()) == 0 {
+			return nil
+		}
 		next, err := m.advance(n.cfg.Store.Identity().Cluster, n.self, n.names, n.livePeers())
 		if err != nil {
 			n.setProblem(err.Error())
@@ -298,16 +354,56 @@ func (n *Node) form() error {
 		if next.State == m.State {
 			return nil
 		}
-		if err := n.updateRecord(func(r *nodeRecord) { r.Membership = next }); err != nil {
+		roster, ok := n.firstRoster(next)
+		if !ok {
+			return nil
+		}
+		if err := n.updateRecord(func(r *nodeRecord) { r.Membership, r.Roster = next, roster }); err != nil {
 			return err
 		}
 		n.logger.Info("cluster formation has advanced", "state", string(next.State), "formation", next.Formation, "initial", next.Initial)
-		n.pollAll() // the next step depends on the peers' states
+		n.peers.pollAll() // the next step depends on the peers' states
 		if next.member() {
+			n.roster.publish()
 			close(n.formed)
 			return nil
 		}
 	}
+}
+
+// firstRoster returns the Roster with which this node enters a formation state, or false if it must wait. A founder
+// starts with the configured nodes. Any other directory joins only if the newest Roster of its peers names it.
+func (n *Node) firstRoster(m membership) (Roster, bool) {
+	if !m.member() {
+		return Roster{}, true
+	}
+	var newest Roster
+	level := n.featureLevel.Load()
+	for _, p := range n.peers.members() {
+		if s := p.last; s != nil {
+			level = min(level, s.Features)
+			if s.Membership.Formation == m.Formation && s.Roster != nil && s.Roster.Version > newest.Version {
+				newest = *s.Roster
+			}
+		}
+	}
+	if m.State == stateFormed {
+		r := seedRoster(n.Name(), n.cfg.Peers)
+		r.Version, r.FeatureLevel = 1, level
+		if newest.Version > 0 {
+			r.FeatureLevel = newest.FeatureLevel
+		}
+		return r, true
+	}
+	listed := newest.staying(n.Name())
+	n.mu.Lock()
+	logged := n.unlisted
+	n.unlisted = !listed
+	n.mu.Unlock()
+	if !listed && !logged {
+		n.logger.Info("the cluster exists; this node waits to be added to it")
+	}
+	return newest, listed
 }
 
 // setProblem logs why this node cannot join the cluster, once per change. "" means that it can.
@@ -323,14 +419,12 @@ func (n *Node) setProblem(problem string) {
 	}
 }
 
-// maintainMembership advances formation and checks for removal whenever a peer's status arrives.
+// maintainMembership advances formation, adopts a committed Roster and checks for removal whenever a peer's status arrives.
 func (n *Node) maintainMembership() {
 	for {
-		changed := n.statusChanged()
-		if !n.record().Membership.member() {
-			if err := n.form(); err != nil {
-				n.logger.Error("cannot persist the cluster membership", "error", err)
-			}
+		changed := n.peers.changed()
+		if err := errors.Join(n.form(), n.roster.adoptCommitted()); err != nil {
+			n.logger.Error("cannot persist the cluster membership", "error", err)
 		}
 		for _, g := range n.allGroups() {
 			n.checkMember(g)
@@ -341,29 +435,6 @@ func (n *Node) maintainMembership() {
 		case <-changed:
 		case <-n.wake:
 		case <-time.After(tick.Until(reportInterval)):
-		}
-	}
-}
-
-// statusChanged returns a channel that is closed when the next status arrives from any peer.
-func (n *Node) statusChanged() <-chan struct{} {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	return n.statusArrived
-}
-
-// awaitStatus waits until done returns true, and calls it again after each status from a peer. It returns false if ctx
-// ends first.
-func (n *Node) awaitStatus(ctx context.Context, done func() bool) bool {
-	for {
-		changed := n.statusChanged()
-		if done() {
-			return true
-		}
-		select {
-		case <-ctx.Done():
-			return false
-		case <-changed:
 		}
 	}
 }

@@ -35,7 +35,7 @@ type proposer struct {
 type proposal struct {
 	epoch   uint64
 	data    []byte
-	clock   bool // data is a timeline, not a command of the state machine
+	kind    entryKind
 	done    func(result any, err error)
 	settled bool // result and err are final
 	result  any
@@ -84,7 +84,7 @@ func (p *proposer) submit() {
 		if !ok {
 			return
 		}
-		env.time, env.clock = p.group.Now(), x.clock
+		env.time, env.kind = p.group.Now(), x.kind
 		inst := p.group.instance()
 		if inst == nil {
 			p.settle(x, nil, ErrNotLeader)

@@ -307,5 +307,37 @@ func (r *recovery) finish() error {
 	if old.ID != "" {
 		m.Predecessors = append(slices.Clone(old.Predecessors), old.ID)
 	}
-	return r.node.updateRecord(func(rec *nodeRecord) { *rec = nodeRecord{Version: journalVersion, Membership: m} })
+	next := nodeRecord{Version: journalVersion, Membership: m, Roster: r.roster()}
+	return r.node.updateRecord(func(rec *nodeRecord) { *rec = next })
+}
+
+// roster returns the first Roster of the new formation. Its version is above any that the old formation has reached.
+func (r *recovery) roster() Roster {
+	n := r.node
+	if r.cfg.Restored {
+		roster := seedRoster(n.Name(), r.cfg.Peers)
+		roster.Version, roster.FeatureLevel = r.term, r.cfg.FeatureLevel
+		return roster
+	}
+	rec := n.record()
+	old := rec.Roster
+	if e := r.groups[0].fsm.roster.Load(); e != nil && e.Formation == rec.Membership.Formation && e.Roster.Version > old.Version {
+		old = e.Roster
+	}
+	self, _ := old.Node(n.Name())
+	self.Name, self.Leaving, self.Drained = n.Name(), false, false
+	roster := Roster{Version: r.term, Nodes: []Peer{self}, FeatureLevel: old.FeatureLevel}
+	roster.Removed = slices.DeleteFunc(slices.Clone(old.Removed), func(name string) bool { return name == self.Name })
+	for _, p := range old.Nodes {
+		switch {
+		case p.Name == self.Name:
+		case p.Leaving:
+			roster.Removed = append(roster.Removed, p.Name)
+		default:
+			roster.Nodes = append(roster.Nodes, p)
+		}
+	}
+	slices.SortFunc(roster.Nodes, comparePeers)
+	slices.Sort(roster.Removed)
+	return roster
 }

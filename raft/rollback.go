@@ -52,9 +52,7 @@ func (n *Node) verifyIncarnation(directory string, o incarnation, reported *stat
 		return errRolledBack
 	}
 	if err := n.observationsOf(directory).check(reported); err != nil {
-		if p := n.peers[nodeOf(directory)]; p != nil {
-			trySend(p.wake, struct{}{})
-		}
+		n.peers.pollNow(nodeOf(directory))
 		return err
 	}
 	valid := true // false if a later incarnation was recorded concurrently
@@ -110,17 +108,25 @@ func (n *Node) observe(s *status) {
 	n.observed[s.Self] = k
 }
 
+// forgetObservations drops the observations of the directories of removed nodes.
+func (n *Node) forgetObservations(removed func(directory string) bool) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	maps.DeleteFunc(n.observed, func(directory string, _ observations) bool { return removed(directory) })
+}
+
 // persistObservations syncs the observations of an unreachable peer, which may be rolled back while this node restarts.
 func (n *Node) persistObservations(p *peer) {
-	n.mu.Lock()
-	directory := ""
-	if p.last != nil {
-		directory = p.last.Self
+	last := n.peers.get(p.name).last
+	if last == nil {
+		return
 	}
+	directory := last.Self
+	n.mu.Lock()
 	k := n.observed[directory]
 	same := maps.Equal(k, n.rec.Observed[directory])
 	n.mu.Unlock()
-	if directory == "" || same || n.ctx.Err() != nil {
+	if same || n.ctx.Err() != nil {
 		return
 	}
 	if err := n.updateRecord(func(r *nodeRecord) { r.Observed[directory] = k }); err != nil {

@@ -1,10 +1,15 @@
 package raft
 
 import (
+	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
+	"fmt"
+	"maps"
 	"slices"
 	"strings"
+	"sync"
 )
 
 // Peer is a member of the cluster.
@@ -15,6 +20,10 @@ type Peer struct {
 
 	Drained bool `json:",omitempty"` // the node votes, but leads only if no other voter can
 	Leaving bool `json:",omitempty"` // the groups are removing the node's replicas
+
+	// ChangeRoster sets these fields.
+	Since uint64 `json:",omitempty"` // the version that added the node; 0 for a founder
+	Moved bool   `json:",omitempty"` // the name had other addresses before, so those in Config.Peers are ignored
 }
 
 // Roster is the cluster's member list. Config.Peers seeds it, and only Node.ChangeRoster changes it afterwards. A Roster
@@ -24,6 +33,9 @@ type Roster struct {
 	Nodes        []Peer   // sorted by name
 	Removed      []string `json:",omitempty"` // names of former members, sorted
 	FeatureLevel uint32   `json:",omitempty"` // the level that all members support; it never decreases
+
+	Groups     []uint32 `json:",omitempty"` // the groups that must have removed a Leaving node before it is dropped
+	Rebalanced uint64   `json:",omitempty"` // the version of the latest RosterChange.Rebalance
 }
 
 // Node returns the member with the given name.
@@ -32,6 +44,70 @@ func (r Roster) Node(name string) (Peer, bool) {
 		return r.Nodes[i], true
 	}
 	return Peer{}, false
+}
+
+// staying reports whether the node is a member that is not leaving.
+func (r Roster) staying(name string) bool {
+	p, ok := r.Node(name)
+	return ok && !p.Leaving
+}
+
+// departing reports whether the node is leaving or was removed. A name that is neither staying nor departing may have
+// been added in a newer version.
+func (r Roster) departing(name string) bool {
+	p, _ := r.Node(name)
+	return p.Leaving || slices.Contains(r.Removed, name)
+}
+
+// shouldLead reports whether the node may lead although other voters could.
+func (r Roster) shouldLead(name string) bool {
+	p, _ := r.Node(name)
+	return !p.Drained && !r.departing(name)
+}
+
+// retains reports whether the node is a member in r, and has not been removed since version old.
+func (r Roster) retains(old Roster, name string) bool {
+	before, _ := old.Node(name)
+	now, ok := r.Node(name)
+	return ok && now.Since == before.Since
+}
+
+func (r Roster) names() (names []string) {
+	for _, p := range r.Nodes {
+		names = append(names, p.Name)
+	}
+	return names
+}
+
+// next returns a copy with the next version, which the caller may modify.
+func (r Roster) next() Roster {
+	r.Version++
+	r.Nodes, r.Removed, r.Groups = slices.Clone(r.Nodes), slices.Clone(r.Removed), slices.Clone(r.Groups)
+	return r
+}
+
+func comparePeers(a, b Peer) int { return strings.Compare(a.Name, b.Name) }
+
+// seedRoster returns the Roster at version 0 of a node with the given configuration.
+func seedRoster(self string, peers []Peer) Roster {
+	r := Roster{Nodes: slices.Clone(peers)}
+	if _, ok := r.Node(self); !ok {
+		r.Nodes = append(r.Nodes, Peer{Name: self})
+	}
+	slices.SortFunc(r.Nodes, comparePeers)
+	return r
+}
+
+// withAddresses returns r with the addresses of the configured nodes. They take precedence so that a whole cluster can
+// move to new addresses, where it would have no quorum to commit them.
+func (r Roster) withAddresses(configured []Peer) Roster {
+	r.Nodes = slices.Clone(r.Nodes)
+	for i, p := range r.Nodes {
+		if c, ok := (Roster{Nodes: configured}).Node(p.Name); ok && !p.Moved {
+			r.Nodes[i].Address, r.Nodes[i].Router = c.Address, cmp.Or(c.Router, p.Router)
+		}
+	}
+	return r
 }
 
 // RosterChange is an atomic change to the Roster. Repeating a change that has taken effect is not an error.
@@ -51,25 +127,249 @@ type RosterChange struct {
 var ErrRefused = errors.New("refused")
 
 // Roster returns the newest Roster that this node knows, and a channel that is closed when it is replaced. It needs no
-// quorum and does not block. At version 0 the members are those of Config.Peers.
+// quorum and does not block. At version 0 the members are those of Config.Peers. A member's addresses are those in
+// Config.Peers, if it is listed there and has not Moved.
 func (n *Node) Roster() (Roster, <-chan struct{}) {
-	r := Roster{Nodes: slices.Clone(n.cfg.Peers), FeatureLevel: n.featureLevel.Load()}
-	if _, ok := r.Node(n.Name()); !ok {
-		r.Nodes = append(r.Nodes, Peer{Name: n.Name()})
-	}
-	slices.SortFunc(r.Nodes, func(a, b Peer) int { return strings.Compare(a.Name, b.Name) })
-	if n.record().Membership.member() {
-		r.Version = 1
-	}
-	return r, nil
-}
-
-// ChangeRoster commits a change, and returns the new Roster. The groups then add and remove replicas in the background,
-// even if ctx ends or this node fails. It returns ErrNotLeader unless this node leads group 0.
-func (n *Node) ChangeRoster(ctx context.Context, c RosterChange) (Roster, error) {
-	return Roster{}, errors.ErrUnsupported
+	k := n.roster
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return k.view, k.replaced
 }
 
 // Excluded returns a context that is canceled once this data directory may never serve again, because its node was
 // removed or the cluster was recovered without it. The cause wraps ErrRemoved, and names the remedy.
 func (n *Node) Excluded() context.Context { return n.excluded }
+
+// rosterGroup is the group whose log commits the Roster.
+const rosterGroup = 0
+
+// rosterKey is the state key of the latest rosterEntry.
+var rosterKey = []byte{0, 2}
+
+// rosterEntry is a committed Roster, in the log and the state. The state of a recovered or restored cluster still
+// holds an entry of the old formation, which does not count.
+type rosterEntry struct {
+	Formation string
+	Roster    Roster
+}
+
+func (f *fsm) setRoster(data []byte) error {
+	var e *rosterEntry
+	if err := json.Unmarshal(data, &e); err != nil {
+		return err
+	}
+	f.roster.Store(e)
+	return nil
+}
+
+// rosterKeeper holds this node's Roster. It learns newer versions from the replica of rosterGroup and from the
+// responses of polled peers, and syncs each to the journal before the node uses or reports it. Only committed versions
+// exist, so the highest one wins.
+type rosterKeeper struct {
+	node     *Node
+	writeMu  sync.Mutex    // serializes changes of the Roster in the journal
+	changing chan struct{} // capacity 1; full while this node prepares or commits a version
+
+	mu       sync.Mutex
+	view     Roster // see Node.Roster
+	replaced chan struct{}
+}
+
+func newRosterKeeper(n *Node) *rosterKeeper {
+	return &rosterKeeper{node: n, changing: make(chan struct{}, 1), replaced: make(chan struct{})}
+}
+
+// current returns the Roster that the node uses.
+func (k *rosterKeeper) current() Roster {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return k.view
+}
+
+// alone reports whether this node is the only member.
+func (k *rosterKeeper) alone() bool { return len(k.current().Nodes) <= 1 }
+
+// publish makes the node use the Roster in its journal. k.writeMu must be held, except in Open.
+func (k *rosterKeeper) publish() {
+	n := k.node
+	r := n.record().Roster
+	if r.Version == 0 {
+		r = seedRoster(n.Name(), n.cfg.Peers)
+		r.FeatureLevel = n.featureLevel.Load()
+	}
+	r = r.withAddresses(n.cfg.Peers)
+	members := slices.DeleteFunc(slices.Clone(r.Nodes), func(p Peer) bool { return p.Name == n.Name() })
+	contacts := slices.DeleteFunc(slices.Clone(n.cfg.Peers), func(p Peer) bool {
+		return r.staying(p.Name) || r.departing(p.Name)
+	})
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	n.peers.update(members, contacts)
+	k.view = r
+	close(k.replaced)
+	k.replaced = make(chan struct{})
+}
+
+// adopt switches to a Roster if it is a newer one of this node's formation. If the Roster shows that this node was
+// removed, adopt excludes the node instead.
+func (k *rosterKeeper) adopt(formation string, r Roster) error {
+	n := k.node
+	k.writeMu.Lock()
+	defer k.writeMu.Unlock()
+	rec := n.record()
+	if !rec.Membership.member() || formation != rec.Membership.Formation || r.Version <= rec.Roster.Version {
+		return nil
+	}
+	if !r.retains(rec.Roster, n.Name()) {
+		n.exclude(fmt.Sprintf("node %s is no longer a member of the cluster; to use the machine again, move the data "+
+			"directory away, start with an empty one, and run \"posthouse cluster add\"", n.Name()))
+		return nil
+	}
+	gone := func(directory string) bool { return !r.retains(rec.Roster, nodeOf(directory)) }
+	err := n.updateRecord(func(rec *nodeRecord) {
+		rec.Roster = r
+		maps.DeleteFunc(rec.Seen, func(directory string, _ incarnation) bool { return gone(directory) })
+		maps.DeleteFunc(rec.Observed, func(directory string, _ observations) bool { return gone(directory) })
+	})
+	if err != nil {
+		return fmt.Errorf("persist the member list: %w", err)
+	}
+	n.forgetObservations(gone)
+	k.publish()
+	n.logger.Info("the member list has changed", "version", r.Version, "members", r.names())
+	n.peers.pollAll() // the request makes the peers poll this node
+	return nil
+}
+
+// adoptCommitted adopts the Roster that this node's replica of rosterGroup has applied.
+func (k *rosterKeeper) adoptCommitted() error {
+	if g := k.node.group(rosterGroup); g != nil {
+		if e := g.fsm.roster.Load(); e != nil {
+			return k.adopt(e.Formation, e.Roster)
+		}
+	}
+	return nil
+}
+
+// update commits the Roster that change derives from the latest one, and returns the Roster then in use. If change
+// returns the version that it was given, nothing is committed.
+//
+// Versions never conflict. Within an epoch the leader has applied every earlier version, it proposes one at a time,
+// and a proposal with an unknown outcome ends the epoch.
+func (k *rosterKeeper) update(ctx context.Context, change func(Roster) (Roster, error)) (Roster, error) {
+	select {
+	case k.changing <- struct{}{}:
+	case <-ctx.Done():
+		return Roster{}, fmt.Errorf("wait for another change of the member list: %w: %w", ErrTimeout, ctx.Err())
+	}
+	done := make(chan error, 1)
+	finish := func(_ any, err error) {
+		<-k.changing
+		done <- err
+	}
+	if proposed, err := k.propose(change, finish); !proposed {
+		finish(nil, err)
+	}
+	select {
+	case err := <-done:
+		if err == nil {
+			err = k.adoptCommitted()
+		}
+		if err != nil {
+			return Roster{}, err
+		}
+		return k.current(), nil
+	case <-ctx.Done():
+		return Roster{}, fmt.Errorf("commit the member list: %w: %w", ErrTimeout, ctx.Err())
+	}
+}
+
+// propose does the work of update. If it returns true, done is called with the outcome of the proposal.
+func (k *rosterKeeper) propose(change func(Roster) (Roster, error), done func(any, error)) (bool, error) {
+	g := k.node.group(rosterGroup)
+	if g == nil {
+		return false, ErrNotLeader
+	}
+	epoch := g.Leadership().Epoch
+	if epoch == 0 {
+		return false, ErrNotLeader
+	}
+	if err := k.adoptCommitted(); err != nil {
+		return false, err
+	}
+	rec := k.node.record()
+	next, err := change(rec.Roster)
+	if err != nil || next.Version == rec.Roster.Version {
+		return false, err
+	}
+	data, err := json.Marshal(rosterEntry{rec.Membership.Formation, next})
+	if err == nil {
+		err = g.proposer.enqueue(&proposal{epoch: epoch, data: data, kind: entryRoster, done: done})
+	}
+	return err == nil, err
+}
+
+// dropDeparted completes the removal of each Leaving node that no group has as a member any more, if this node leads
+// rosterGroup. It is called every reportInterval.
+func (k *rosterKeeper) dropDeparted() {
+	n := k.node
+	if !slices.ContainsFunc(k.current().Nodes, func(p Peer) bool { return p.Leaving }) {
+		return
+	}
+	_, err := k.update(n.ctx, func(r Roster) (Roster, error) {
+		nodes := []*status{n.status()}
+		for _, p := range n.peers.live() {
+			nodes = append(nodes, p.last)
+		}
+		next := r.next()
+		for _, p := range r.Nodes {
+			if p.Leaving && hasDeparted(p.Name, r, sameFormation(nodes)) {
+				next.Nodes = slices.DeleteFunc(next.Nodes, func(q Peer) bool { return q.Name == p.Name })
+				next.Removed = append(next.Removed, p.Name)
+			}
+		}
+		if len(next.Nodes) == len(r.Nodes) {
+			return r, nil
+		}
+		slices.Sort(next.Removed)
+		return next, nil
+	})
+	if err != nil && !errors.Is(err, ErrNotLeader) && n.ctx.Err() == nil {
+		n.logger.Warn("cannot complete the removal of a node", "error", err)
+	}
+}
+
+// sameFormation removes the nodes that do not belong to the formation of the first one.
+func sameFormation(nodes []*status) []*status {
+	formation := nodes[0].Membership.Formation
+	return slices.DeleteFunc(nodes, func(s *status) bool { return s.Membership.Formation != formation })
+}
+
+// groupLeader returns the status of a group's leader and of its replica, or nil if none of nodes leads in the highest
+// term that they report.
+func groupLeader(group uint32, nodes []*status) (node *status, replica *groupStatus) {
+	var term uint64
+	for _, s := range nodes {
+		if gs := s.group(group); gs != nil && slices.Contains(gs.Voters, gs.Replica) {
+			term = max(term, gs.Term)
+		}
+	}
+	for _, s := range nodes {
+		if gs := s.group(group); gs != nil && gs.Leader && gs.Term == term {
+			return s, gs
+		}
+	}
+	return nil, nil
+}
+
+// hasDeparted reports whether the leader of every group knows r, and has committed a configuration without the node.
+func hasDeparted(name string, r Roster, nodes []*status) bool {
+	for _, id := range r.Groups {
+		s, gs := groupLeader(id, nodes)
+		if s == nil || s.RosterVersion != r.Version ||
+			slices.ContainsFunc(gs.Members, func(replica string) bool { return nodeOf(replica) == name }) {
+			return false
+		}
+	}
+	return true
+}

@@ -36,7 +36,7 @@ func TestPositionAccepts(t *testing.T) {
 }
 
 func TestEnvelopeBytes(t *testing.T) {
-	e := envelope{1, 2, -3, true}
+	e := envelope{1, 2, -3, entryRoster}
 	b := e.append(nil)
 	if got, err := parseEnvelope(b); err != nil || got != e {
 		t.Errorf("read %+v, %v", got, err)
@@ -142,57 +142,6 @@ func TestExcusedTime(t *testing.T) {
 	} {
 		if got := excusedTime(tc.passed, stall, tc.waiting); got != tc.want {
 			t.Errorf("%s: %v, want %v", tc.name, got, tc.want)
-		}
-	}
-}
-
-func TestPreferredLeader(t *testing.T) {
-	abc := []string{"c", "a", "b"}
-	all := map[string]bool{"a": true, "b": true, "c": true}
-	noB := map[string]bool{"a": true, "c": true}
-	for _, tc := range []struct {
-		group    uint32
-		eligible map[string]bool
-		want     string
-	}{
-		{0, all, "a"}, {1, all, "b"}, {2, all, "c"}, {3, all, "a"},
-		{0, noB, "a"}, {2, noB, "c"}, {1, noB, "a"}, {4, noB, "c"}, // b's groups spread over both other nodes
-		{1, map[string]bool{"c": true}, "c"},
-		{1, nil, ""},
-	} {
-		if got, ok := preferredLeader(tc.group, slices.Clone(abc), tc.eligible); got != tc.want || ok != (tc.want != "") {
-			t.Errorf("group %d with %v: %q", tc.group, tc.eligible, got)
-		}
-	}
-}
-
-func TestNextChange(t *testing.T) {
-	voter := func(id string) Member { return Member{Replica: id, Node: nodeOf(id), Voter: true} }
-	nonvoter := func(id string) Member { return Member{Replica: id, Node: nodeOf(id)} }
-	three := []Member{voter("a/1.0"), voter("b/1.0"), voter("c/1.0")}
-	a, b := candidate{server: "a/1.0", last: 500}, candidate{server: "b/1.0", last: 500, memberAt: 1}
-	for _, tc := range []struct {
-		name    string
-		members []Member
-		c       candidate // of node c
-		want    memberChange
-	}{
-		{"no change", three, candidate{server: "c/1.0", last: 100, memberAt: 1}, memberChange{}},
-		{"a new directory", three, candidate{server: "c/2.0"}, memberChange{removeServer, "c/1.0"}},
-		{"add as non-voter", three[:2], candidate{server: "c/2.0"}, memberChange{addNonvoter, "c/2.0"}},
-		{"behind", append(slices.Clone(three[:2]), nonvoter("c/2.0")), candidate{server: "c/2.0", last: 400}, memberChange{}},
-		{"caught up", append(slices.Clone(three[:2]), nonvoter("c/2.0")), candidate{server: "c/2.0", last: 500},
-			memberChange{addVoter, "c/2.0"}},
-		{"empty, and nothing is committed", append(slices.Clone(three[:2]), nonvoter("c/2.0")), candidate{server: "c/2.0"}, memberChange{}},
-		{"removed, and back", three[:2], candidate{server: "c/1.0", last: 400, memberAt: 7}, memberChange{}},
-		{"replaced, and back", append(slices.Clone(three[:2]), voter("c/2.0")),
-			candidate{server: "c/1.0", last: 400, memberAt: 7}, memberChange{}},
-		{"added in a configuration that the leader has not applied", three[:2],
-			candidate{server: "c/2.0", last: 400, memberAt: 60}, memberChange{addNonvoter, "c/2.0"}},
-	} {
-		got, ok := nextChange(tc.members, map[string]candidate{"a": a, "b": b, "c": tc.c}, 500, 50)
-		if got != tc.want || ok != (tc.want != memberChange{}) {
-			t.Errorf("%s: %v %v, want %v", tc.name, got.kind, got.server, tc.want)
 		}
 	}
 }

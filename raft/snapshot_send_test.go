@@ -18,7 +18,7 @@ func TestTransferToRemovedReplica(t *testing.T) {
 	}
 	defer store.Close()
 	g := &Group{
-		node: &Node{peers: map[string]*peer{}}, cfg: &Config{Store: store, TransferIdle: time.Hour},
+		node: &Node{peers: &peerSet{}}, cfg: &Config{Store: store, TransferIdle: time.Hour},
 		logger: slog.New(slog.DiscardHandler), log: store.Log(1),
 		fsm: &fsm{config: configuration{index: 1, servers: []hraft.Server{{ID: "b/2.0"}}}},
 	}

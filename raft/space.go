@@ -104,7 +104,7 @@ func (sg *spaceGuard) shouldDiscard(leaderSize int64) bool {
 	_, healthy := sg.healthyPeers()
 	applied, _, _ := g.fsm.current()
 	lags := func(gs *groupStatus) bool { return gs.Applied <= applied || gs.Last < g.log.Last() }
-	if leaderSize <= 0 || len(healthy) < max(len(g.node.peers), 2) || slices.ContainsFunc(healthy, lags) {
+	if leaderSize <= 0 || len(healthy) < max(len(g.node.peers.members()), 2) || slices.ContainsFunc(healthy, lags) {
 		return false
 	}
 	_, freed, err := g.state.DiskUsage()

@@ -64,7 +64,7 @@ func (n *Node) ReportStalls(stalls []Stall) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if len(n.stalls) == 0 && len(stalls) > 0 {
-		n.pollAll() // the request makes idle peers poll this node at once
+		n.peers.pollAll() // the request makes idle peers poll this node at once
 	}
 	n.stalls = stalls
 }
@@ -84,10 +84,8 @@ func (g *Group) stallReports() stallReports {
 	n := g.node
 	all := stallReports{n.Name(): n.ownStalls()}
 	uptime := map[string]time.Duration{n.Name(): 1<<63 - 1}
-	for name := range n.peers {
-		if s, since, live := n.peerStatus(name); live {
-			all[name], uptime[name] = s.Stalls, time.Since(since)
-		}
+	for _, p := range n.peers.live() {
+		all[p.name], uptime[p.name] = p.last.Stalls, time.Since(p.since)
 	}
 	reports := stallReports{}
 	for from, stalls := range all {
@@ -192,10 +190,11 @@ func (g *Group) replaceStalledLeader(term uint64, stalls stallReports, voters, c
 		return false
 	}
 	eligible := map[string]bool{}
+	best = preferUndrained(g.node.roster.current(), best)
 	for _, node := range best {
 		eligible[node] = len(best) == 1 || !last.penalizes(node)
 	}
-	to, _ := preferredLeader(g.id, voters, eligible)
+	to, _ := preferredLeader(g.id, g.node.groupIDs(), voters, eligible)
 	g.logger.Warn("the leader is stalled; transferring leadership", "to", to,
 		"stalled_with", stalls.partners(self, voters, Stall.stalled))
 	g.recordHandover(last.next(self, term))
@@ -209,7 +208,7 @@ func (g *Group) replaceStalledLeader(term uint64, stalls stallReports, voters, c
 	g.handoverOp.begin()
 	defer g.handoverOp.end()
 	if err := g.TransferLeadership(ctx, to); err != nil {
-		g.node.awaitStatus(ctx, func() bool { return g.peerLeads(term + 1) })
+		g.node.peers.await(ctx, func() bool { return g.peerLeads(term + 1) })
 	}
 	return true
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"net"
 	"sort"
 	"sync"
 	"testing"
@@ -113,6 +114,8 @@ func Start(t testing.TB, o Options) *Cluster {
 
 // Names returns the names of all nodes, sorted.
 func (c *Cluster) Names() []string {
+	c.mu.Lock()
+	defer c.mu.Unlock()
 	names := append([]string(nil), c.opts.Nodes...)
 	sort.Strings(names)
 	return names
@@ -125,11 +128,15 @@ func (c *Cluster) Node(name string) *Node {
 	return c.nodes[name]
 }
 
-// Add adds a node, which is down. Running nodes learn of it when they restart.
+// Add adds a node, which is down. Every node that starts afterwards has it in its configuration.
 func (c *Cluster) Add(name string) {
-	c.opts.Nodes = append(c.opts.Nodes, name)
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	c.opts.Nodes = append(c.opts.Nodes, name)
+	for _, other := range c.opts.Nodes {
+		c.Peers.Delay(name, other, delay)
+		c.Peers.Delay(other, name, delay)
+	}
 	c.nodes[name] = &Node{Name: name, FS: storagetest.New(), Clock: &rafttest.Clock{}, died: make(chan struct{})}
 }
 
@@ -166,7 +173,8 @@ func (c *Cluster) TryUp(name string) error {
 		return err
 	}
 	rc := raft.Config{
-		Store: store, Peers: c.peers(), Listener: c.Net.Listen(name), Dial: c.Net.Dialer(name),
+		Store: store, Peers: c.peers(), Listener: c.Net.Listen(name),
+		Dial:  func(ctx context.Context, to raft.Peer) (net.Conn, error) { return c.Net.Dialer(name)(ctx, to.Address) },
 		Clock: n.Clock.Now, Logger: logger, Fatal: fatal,
 		NoBalance: true, BalanceStable: 2 * time.Second, BalanceInterval: 100 * time.Millisecond,
 	}

@@ -299,30 +299,6 @@ func TestRevertedNodeStops(t *testing.T) {
 	}
 }
 
-// A node joins after it is added to every peer list.
-func TestGrow(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		c := Start(t, Options{Tune: shortLog})
-		l := c.StartLoad(1, "l", 300)
-		l.AwaitMore(50)
-		c.Add("d")
-		for _, name := range []string{"a", "b", "c"} {
-			c.Down(name)
-			c.Up(name) // now with four peers
-			l.AwaitMore(10)
-		}
-		c.Up("d")
-		c.awaitReplaced("d")
-		if v := voters(c.Node(c.Leader(1)).Group(1)); len(v) != 4 {
-			t.Fatalf("voters are %v", v)
-		}
-		l.AwaitMore(10)
-		l.Stop()
-		c.Settle(1)
-		c.Check(1)
-	})
-}
-
 // Every node learns the feature level that each of the others advertises.
 func TestNodesReportTheirFeatureLevel(t *testing.T) {
 	bubble(t, func(t *testing.T) {

@@ -12,6 +12,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/certs"
+	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/router"
 )
 
@@ -121,14 +122,8 @@ func (n *Node) dialNode(ctx context.Context, p router.Peer) (net.Conn, error) {
 }
 
 // dialRaft connects to another node's Raft port.
-func (n *Node) dialRaft(ctx context.Context, address string) (net.Conn, error) {
-	var name string
-	for _, p := range n.cfg.Cluster.Nodes {
-		if p.Raft == address {
-			name = p.Name
-		}
-	}
-	c, err := n.dial(ctx, name, address)
+func (n *Node) dialRaft(ctx context.Context, to raft.Peer) (net.Conn, error) {
+	c, err := n.dial(ctx, to.Name, to.Address)
 	if t, ok := c.(*tls.Conn); ok {
 		return abruptConn{t}, nil
 	}

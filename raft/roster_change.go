@@ -1,0 +1,370 @@
+package raft
+
+import (
+	"context"
+	"fmt"
+	"reflect"
+	"slices"
+	"strings"
+
+	"github.com/posthouse/posthouse/storage"
+)
+
+// maxMembers is the size of the largest cluster, not counting nodes that are leaving. Every member replicates every
+// group, so further members only add work.
+const maxMembers = 7
+
+// ChangeRoster commits a change, and returns the new Roster. The groups then add and remove replicas in the background,
+// even if ctx ends or this node fails. It returns ErrNotLeader unless this node leads group 0. After an error other
+// than ErrRefused and ErrNotLeader the change may still be committed.
+func (n *Node) ChangeRoster(ctx context.Context, c RosterChange) (Roster, error) {
+	var next Roster
+	inUse, err := n.roster.update(ctx, func(r Roster) (_ Roster, err error) {
+		check := changeCheck{
+			nodes: sameFormation(append([]*status{n.status()}, n.peers.refresh(ctx)...)),
+			probe: func(p Peer) (*status, error) { return n.probe(ctx, p) },
+		}
+		if ctx.Err() != nil { // the peers would seem to be down
+			return r, fmt.Errorf("check the members: %w: %w", ErrTimeout, ctx.Err())
+		}
+		if next, err = check.apply(r.withAddresses(n.cfg.Peers), c); err != nil || c.DryRun {
+			return r, err
+		}
+		return next, nil
+	})
+	if err == nil && c.DryRun {
+		return next, nil
+	}
+	return inUse, err
+}
+
+// probe returns the status of the node at an address.
+func (n *Node) probe(ctx context.Context, p Peer) (*status, error) {
+	c, err := n.dialControl(ctx, p)
+	if err != nil {
+		return nil, err
+	}
+	defer c.Close()
+	defer context.AfterFunc(ctx, func() { _ = c.Close() })()
+	return n.exchange(c, n.status())
+}
+
+func refuse(format string, args ...any) error {
+	return fmt.Errorf("%w: %s", ErrRefused, fmt.Sprintf(format, args...))
+}
+
+// changeCheck applies a RosterChange to a Roster, unless that is invalid or unsafe in the cluster's present state.
+type changeCheck struct {
+	nodes []*status // the members that have just responded, this node first
+	probe func(Peer) (*status, error)
+
+	next  Roster
+	added []*status // the nodes that the change adds
+}
+
+// apply returns the Roster after a change. That is r itself if the change has no effect.
+func (k *changeCheck) apply(r Roster, c RosterChange) (Roster, error) {
+	k.next = r.next()
+	if err := checkNames(c); err != nil {
+		return r, err
+	}
+	steps := []func(RosterChange) error{k.remove, k.move, k.add, k.drain, k.raiseLevel}
+	for _, step := range steps {
+		if err := step(c); err != nil {
+			return r, err
+		}
+	}
+	if err := k.checkRemovals(r); err != nil {
+		return r, err
+	}
+	if c.Rebalance {
+		k.next.Rebalanced = k.next.Version
+	}
+	if reflect.DeepEqual(k.next, r.next()) {
+		return r, nil
+	}
+	k.next.Groups = k.groups()
+	return k.next, nil
+}
+
+// checkNames refuses a change that names a node twice, other than to drain and remove it.
+func checkNames(c RosterChange) error {
+	names := slices.Concat(Roster{Nodes: c.Add}.names(), Roster{Nodes: c.Move}.names(), c.Remove)
+	for _, names := range [][]string{names, slices.Concat(c.Drain, c.Resume)} {
+		for i, name := range names {
+			if !validName(name) {
+				return refuse("invalid node name %q; use letters, digits, '-', '_' and '.'", name)
+			}
+			if slices.Contains(names[:i], name) {
+				return refuse("duplicate name %s; name each node once", name)
+			}
+		}
+	}
+	return nil
+}
+
+// groups returns the IDs of the cluster's groups. A node that is starting may not have opened all of them.
+func (k *changeCheck) groups() []uint32 {
+	ids := slices.Clone(k.next.Groups)
+	for _, s := range k.nodes {
+		ids = append(ids, s.groupIDs()...)
+	}
+	slices.Sort(ids)
+	return slices.Compact(ids)
+}
+
+func (s *status) groupIDs() []uint32 {
+	ids := slices.Clone(s.GroupIDs)
+	for _, gs := range s.Groups {
+		ids = append(ids, gs.ID)
+	}
+	return ids
+}
+
+// live returns the status of a member or an added node, or nil if it has not responded.
+func (k *changeCheck) live(name string) *status {
+	for _, s := range slices.Concat(k.nodes, k.added) {
+		if nodeOf(s.Self) == name {
+			return s
+		}
+	}
+	return nil
+}
+
+// member returns the entry of a member in k.next.
+func (k *changeCheck) member(name string) (*Peer, error) {
+	if i := slices.IndexFunc(k.next.Nodes, func(p Peer) bool { return p.Name == name }); i >= 0 {
+		return &k.next.Nodes[i], nil
+	}
+	return nil, refuse("%s is not a member; the members are %s", name, strings.Join(k.next.names(), ", "))
+}
+
+func (k *changeCheck) staying() []Peer {
+	return slices.DeleteFunc(slices.Clone(k.next.Nodes), func(p Peer) bool { return p.Leaving })
+}
+
+func (k *changeCheck) remove(c RosterChange) error {
+	for _, name := range c.Remove {
+		if k.next.departing(name) {
+			continue
+		}
+		p, err := k.member(name)
+		if err != nil {
+			return err
+		}
+		p.Leaving = true
+	}
+	return nil
+}
+
+func (k *changeCheck) move(c RosterChange) error {
+	for _, to := range c.Move {
+		p, err := k.member(to.Name)
+		if err != nil {
+			return err
+		}
+		if p.Address == to.Address && p.Router == to.Router {
+			continue
+		}
+		s, err := k.contact(to)
+		if err != nil {
+			return err
+		}
+		if s.Membership.member() && s.Membership.Formation != k.nodes[0].Membership.Formation {
+			return refuseData(to)
+		}
+		if old := k.live(to.Name); old != nil && old.Self != s.Self {
+			return refuse("%s is still running at %s with another data directory; stop it first, or give the new node "+
+				"another name", to.Name, p.Address)
+		}
+		p.Address, p.Router, p.Moved = to.Address, to.Router, true
+	}
+	return nil
+}
+
+func (k *changeCheck) add(c RosterChange) error {
+	for _, p := range c.Add {
+		switch old, exists := k.next.Node(p.Name); {
+		case old.Leaving:
+			return refuse("%s is still leaving the cluster; wait until it is removed, and add it with an empty data directory", p.Name)
+		case exists && old.Address == p.Address && old.Router == p.Router:
+			continue
+		case exists:
+			return refuse("duplicate name %s: a member at %s has it; choose another name, or replace that member", p.Name, old.Address)
+		case len(k.staying()) >= maxMembers:
+			return refuse("a cluster can have at most %d members; remove one before adding %s", maxMembers, p.Name)
+		}
+		if i := slices.IndexFunc(k.next.Nodes, func(p Peer) bool { return p.Address == "" }); i >= 0 {
+			return refuse("%s has no address that other nodes could reach; restart it with a cluster.nodes that lists "+
+				"only itself, and try again", k.next.Nodes[i].Name)
+		}
+		s, err := k.contact(p)
+		if err != nil {
+			return err
+		}
+		if s.Membership.member() {
+			return refuseData(p)
+		}
+		removed := slices.Contains(k.next.Removed, p.Name)
+		k.next.Removed = slices.DeleteFunc(k.next.Removed, func(name string) bool { return name == p.Name })
+		k.next.Nodes = append(k.next.Nodes, Peer{Name: p.Name, Address: p.Address, Router: p.Router, Since: k.next.Version, Moved: removed})
+		slices.SortFunc(k.next.Nodes, comparePeers)
+		k.added = append(k.added, s)
+	}
+	return nil
+}
+
+func refuseData(p Peer) error {
+	return refuse("%s at %s already has the data of a cluster; move its data directory away, and start it with an empty "+
+		"one and a cluster.nodes that lists this cluster's members and itself", p.Name, p.Address)
+}
+
+// contact returns the status of a node at a new address, if it could serve as a member there.
+func (k *changeCheck) contact(p Peer) (*status, error) {
+	if p.Address == "" {
+		return nil, refuse("%s has no address", p.Name)
+	}
+	for _, other := range k.staying() {
+		for _, address := range []string{p.Address, p.Router} {
+			if other.Name != p.Name && address != "" && (address == other.Address || address == other.Router) {
+				return nil, refuse("duplicate address %s: member %s has it", address, other.Name)
+			}
+		}
+	}
+	s, err := k.probe(p)
+	if err != nil {
+		return nil, refuse("cannot reach %s at %s: %v; start it first, with this name and this cluster's ID", p.Name, p.Address, err)
+	}
+	if own, its := k.groups(), s.groupIDs(); !slices.Equal(own, its) {
+		return nil, refuse("%s has %d shards, but the cluster has %d; set its cluster.shards to %[3]d, or try again if it is "+
+			"still starting", p.Name, max(len(its)-1, 0), len(own)-1)
+	}
+	if s.Features < k.next.FeatureLevel {
+		return nil, refuse("%s supports feature level %d, but the cluster is at level %d; upgrade it first", p.Name, s.Features,
+			k.next.FeatureLevel)
+	}
+	return s, nil
+}
+
+func (k *changeCheck) drain(c RosterChange) error {
+	for _, name := range slices.Concat(c.Drain, c.Resume) {
+		p, err := k.member(name)
+		if err != nil {
+			return err
+		}
+		p.Drained = slices.Contains(c.Drain, name)
+	}
+	if len(c.Drain) > 0 && !slices.ContainsFunc(k.staying(), func(p Peer) bool { return !p.Drained }) {
+		return refuse("draining %s would leave no member to lead and to serve clients; resume or add another node first",
+			strings.Join(c.Drain, ", "))
+	}
+	return nil
+}
+
+func (k *changeCheck) raiseLevel(c RosterChange) error {
+	switch level := k.next.FeatureLevel; {
+	case c.FeatureLevel == 0, c.FeatureLevel == level:
+		return nil
+	case c.FeatureLevel < level:
+		return refuse("the cluster is at feature level %d, which cannot be lowered to %d", level, c.FeatureLevel)
+	}
+	for _, p := range k.next.Nodes {
+		switch s := k.live(p.Name); {
+		case s == nil:
+			return refuse("cannot raise the feature level to %d while %s is down; start it or remove it", c.FeatureLevel, p.Name)
+		case s.Features < c.FeatureLevel:
+			return refuse("cannot raise the feature level to %d: %s supports level %d; upgrade it first", c.FeatureLevel, p.Name,
+				s.Features)
+		}
+	}
+	k.next.FeatureLevel = c.FeatureLevel
+	return nil
+}
+
+// checkRemovals refuses to remove the last member, and a removal that some group could not complete.
+func (k *changeCheck) checkRemovals(old Roster) error {
+	removed := slices.DeleteFunc(old.names(), func(name string) bool { return old.departing(name) || k.next.staying(name) })
+	if len(removed) == 0 {
+		return nil
+	}
+	if len(k.staying()) == 0 {
+		return refuse("cannot remove %s: a cluster needs at least one member", strings.Join(removed, ", "))
+	}
+	for _, id := range k.groups() {
+		if problem := k.removalProblem(id); problem != "" {
+			return refuse("cannot remove %s: %s", strings.Join(removed, ", "), problem)
+		}
+	}
+	return nil
+}
+
+// removalProblem describes why a group cannot safely remove the leaving nodes, or returns "".
+func (k *changeCheck) removalProblem(group uint32) string {
+	name := fmt.Sprintf("shard %d", group)
+	if group == rosterGroup {
+		name = "meta"
+	}
+	_, leader := groupLeader(group, k.nodes)
+	if leader == nil {
+		// Leaders move at any time, so take the voters from the longest log, if a quorum of them is running.
+		for _, s := range k.nodes {
+			if gs := s.group(group); gs != nil && len(gs.Voters) > 0 && (leader == nil || gs.Last > leader.Last) {
+				leader = gs
+			}
+		}
+	}
+	if leader == nil {
+		return name + " is not running; try again when the cluster is ready"
+	}
+	running := slices.DeleteFunc(slices.Clone(leader.Voters), func(id string) bool {
+		s := k.live(nodeOf(id))
+		return s == nil || s.group(group) == nil || s.group(group).Replica != id || len(s.group(group).Voters) == 0
+	})
+	var problems, absent []string
+	healthy := 0
+	for _, p := range k.staying() {
+		votes := slices.ContainsFunc(leader.Voters, func(id string) bool { return nodeOf(id) == p.Name })
+		switch problem := replicaProblem(k.live(p.Name), group, leader.Voters); {
+		case problem == "":
+			healthy++
+		case votes:
+			problems = append(problems, p.Name+" "+problem)
+		default:
+			absent = append(absent, p.Name+" "+problem)
+		}
+	}
+	switch {
+	case len(running) <= len(leader.Voters)/2:
+		return fmt.Sprintf("%s has no quorum, with %d of %d voters running; start the nodes that are down", name, len(running),
+			len(leader.Voters))
+	case !slices.ContainsFunc(running, func(id string) bool { return k.next.departing(nodeOf(id)) }):
+		return "" // the quorum does not depend on the nodes that leave
+	case healthy <= len(problems):
+		return fmt.Sprintf("%s would lose its quorum, because %s; repair or remove those nodes first", name,
+			strings.Join(slices.Concat(problems, absent), " and "))
+	case len(absent) > 0:
+		return fmt.Sprintf("a running voter leaves only after all other members vote, but %s; repair or remove those nodes first",
+			strings.Join(absent, " and "))
+	}
+	return ""
+}
+
+// replicaProblem describes why a node cannot be relied on as a voter of a group, or returns "". s is nil if it is down.
+// A replica that is still joining counts, because leaving voters wait for it.
+func replicaProblem(s *status, group uint32, voters []string) string {
+	if s == nil {
+		return "is down"
+	}
+	switch gs := s.group(group); {
+	case s.Level >= storage.SpaceFull:
+		return "has a full disk"
+	case gs == nil:
+	case gs.Damaged:
+		return "is damaged"
+	case gs.Problem != "":
+		return "has stopped its replica"
+	case slices.Contains(voters, gs.Replica) && !gs.CaughtUp:
+		return "has not caught up"
+	}
+	return ""
+}
