@@ -31,7 +31,7 @@ type Config struct {
 
 	Clients net.Listener // accepts clients
 	Nodes   net.Listener // accepts other routers and edges; nil for a standalone node
-	Peers   []Peer       // routers that this one dials directly
+	Peers   []Peer       // the other members of the cluster; see Router.SetPeers
 	// Connectors are the addresses of further routers, through which all routers behind them are reached.
 	Connectors []Connector
 	// Edge, if set, makes this an edge router. An edge has no Peers, Connectors or Store.
@@ -88,7 +88,8 @@ type Config struct {
 	// TransactionTimeout is how long a transaction may stay open after its first message or outcome. Default: 60 s.
 	TransactionTimeout time.Duration
 
-	// Drain is the period over which client connections are closed at shutdown. Default: all at once.
+	// Drain is the period over which client connections are closed at shutdown and by SetDrained.
+	// Default: all at once.
 	Drain time.Duration
 
 	PeerIdleTimeout time.Duration // a router that is silent for this long is down; default 3 s
@@ -192,7 +193,7 @@ func (c Config) withDefaults() Config {
 
 // Types that are defined by the router's components.
 type (
-	// Peer is another interior router whose name and address are configured.
+	// Peer is another member of the cluster.
 	Peer = peering.Peer
 	// Connector is the address of another interior router whose name is not configured.
 	Connector = peering.Connector

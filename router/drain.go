@@ -7,40 +7,44 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
 )
 
-// drainer tracks the connections of clients and edges. At shutdown it closes them one by one, so that they do not all
-// reconnect to the other nodes at once.
+// drainer tracks the connections of clients and edges. At shutdown, and when the node is drained, it closes them one by
+// one, so that they do not all reconnect to the other nodes at once.
 type drainer struct {
+	node     string
 	skipped  chan struct{} // closed by skip
 	skipOnce sync.Once
 
 	mu       sync.Mutex
 	conns    map[*drainedConn]struct{}
-	stopping bool           // new connections are refused
-	wg       sync.WaitGroup // counts conns
+	stopping bool               // new connections are refused for good
+	resume   context.CancelFunc // ends the drain that setDrained began; new connections are refused unless it is nil
+	wg       sync.WaitGroup     // counts conns
 }
 
 // drainedConn is a tracked connection. close ends it with amqp:connection:forced.
-type drainedConn struct{ close context.CancelFunc }
+type drainedConn struct{ close context.CancelCauseFunc }
 
 // maxDrainGap is the longest pause between closing two connections. Ten reconnects a second are harmless, and a node
 // with few clients should stop quickly.
 const maxDrainGap = 100 * time.Millisecond
 
-func newDrainer() *drainer {
-	return &drainer{skipped: make(chan struct{}), conns: map[*drainedConn]struct{}{}}
+func newDrainer(node string) *drainer {
+	return &drainer{node: node, skipped: make(chan struct{}), conns: map[*drainedConn]struct{}{}}
 }
 
 // add registers a connection, and returns the context with which to run it. The caller must call done when the
-// connection has ended. ok is false if the node is stopping.
-func (dr *drainer) add(ctx context.Context) (_ context.Context, done func(), ok bool) {
+// connection has ended. The refusal is not nil if the node is stopping or drained.
+func (dr *drainer) add(ctx context.Context) (_ context.Context, done func(), refusal *amqp.Error) {
 	dr.mu.Lock()
 	defer dr.mu.Unlock()
-	if dr.stopping {
-		return nil, nil, false
+	if dr.stopping || dr.resume != nil {
+		return nil, nil, dr.reasonLocked()
 	}
-	ctx, cancel := context.WithCancel(ctx)
+	ctx, cancel := context.WithCancelCause(ctx)
 	x := &drainedConn{cancel}
 	dr.conns[x] = struct{}{}
 	dr.wg.Add(1)
@@ -48,9 +52,44 @@ func (dr *drainer) add(ctx context.Context) (_ context.Context, done func(), ok 
 		dr.mu.Lock()
 		delete(dr.conns, x)
 		dr.mu.Unlock()
-		cancel()
+		cancel(nil)
 		dr.wg.Done()
-	}, true
+	}, nil
+}
+
+// reasonLocked returns the error with which connections are closed and refused.
+func (dr *drainer) reasonLocked() *amqp.Error {
+	state := "drained"
+	if dr.stopping {
+		state = "stopping"
+	}
+	return amqp.Errorf(amqp.ErrCondConnectionForced, "node %s is %s; connect to another node", dr.node, state)
+}
+
+// setDrained begins to refuse new connections and to close the open ones in the background, over at most d, or ends that.
+// It reports whether the state has changed, which it does not once the node is stopping.
+func (dr *drainer) setDrained(drained bool, d time.Duration) (changed bool) {
+	dr.mu.Lock()
+	defer dr.mu.Unlock()
+	switch {
+	case dr.stopping || drained == (dr.resume != nil):
+		return false
+	case drained:
+		var ctx context.Context
+		ctx, dr.resume = context.WithCancel(context.Background())
+		go dr.drain(ctx, dr.shuffledLocked(), d) // it ends with the last of these connections
+	default:
+		dr.resume()
+		dr.resume = nil
+	}
+	return true
+}
+
+// state reports whether the node is drained, and the number of open connections.
+func (dr *drainer) state() (drained bool, conns int) {
+	dr.mu.Lock()
+	defer dr.mu.Unlock()
+	return dr.resume != nil, len(dr.conns)
 }
 
 // stop refuses new connections from now on, and returns the open ones in random order.
@@ -58,6 +97,10 @@ func (dr *drainer) stop() []*drainedConn {
 	dr.mu.Lock()
 	defer dr.mu.Unlock()
 	dr.stopping = true
+	return dr.shuffledLocked()
+}
+
+func (dr *drainer) shuffledLocked() []*drainedConn {
 	all := slices.Collect(maps.Keys(dr.conns))
 	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 	return all
@@ -81,14 +124,20 @@ func (dr *drainer) drain(ctx context.Context, all []*drainedConn, d time.Duratio
 			case <-next.C:
 			}
 		}
-		x.close()
+		dr.close(x)
 	}
+}
+
+func (dr *drainer) close(x *drainedConn) {
+	dr.mu.Lock()
+	defer dr.mu.Unlock()
+	x.close(dr.reasonLocked())
 }
 
 // closeAll closes all remaining connections and waits until they have ended.
 func (dr *drainer) closeAll() {
 	for _, x := range dr.stop() {
-		x.close()
+		dr.close(x)
 	}
 	dr.wg.Wait()
 }

@@ -31,14 +31,14 @@ func TestDrainSpreadsCloses(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			testenv.Synctest(t, func(t *testing.T) {
-				g := newDrainer()
+				g := newDrainer("a")
 				began := time.Now()
 				var mu sync.Mutex
 				var order []int
 				var times []time.Duration
 				for i := range x.conns {
-					ctx, done, ok := g.add(t.Context())
-					if !ok {
+					ctx, done, refusal := g.add(t.Context())
+					if refusal != nil {
 						t.Fatal("add refused a connection")
 					}
 					context.AfterFunc(ctx, func() {
@@ -64,7 +64,7 @@ func TestDrainSpreadsCloses(t *testing.T) {
 						t.Fatalf("connection %d closed after %v, want %v", i, at, want)
 					}
 				}
-				if _, _, ok := g.add(t.Context()); ok {
+				if _, _, refusal := g.add(t.Context()); refusal == nil {
 					t.Error("add accepted a connection during the drain")
 				}
 			})
@@ -75,7 +75,7 @@ func TestDrainSpreadsCloses(t *testing.T) {
 // Connections that close by themselves take no drain time, and skip ends the wait.
 func TestDrainEndsEarly(t *testing.T) {
 	testenv.Synctest(t, func(t *testing.T) {
-		g := newDrainer()
+		g := newDrainer("a")
 		for range 100 {
 			_, done, _ := g.add(t.Context())
 			time.AfterFunc(time.Second, done)
@@ -87,7 +87,7 @@ func TestDrainEndsEarly(t *testing.T) {
 		}
 	})
 	testenv.Synctest(t, func(t *testing.T) {
-		g := newDrainer()
+		g := newDrainer("a")
 		for range 100 {
 			g.add(t.Context())
 		}

@@ -9,7 +9,7 @@ import (
 const (
 	refusedConnections = "connections"
 	refusedLinks       = "links"
-	refusedStopping    = "stopping" // a connection refused during shutdown
+	refusedStopping    = "stopping" // a connection refused while the node is drained or stopping
 )
 
 // clientMetrics are the metrics of client connections and durable links. Package forward registers the others.
@@ -33,7 +33,7 @@ func newClientMetrics(r prometheus.Registerer) *clientMetrics {
 		overdue: auto.NewCounter(opts{Name: "overdue_total",
 			Help: "Deliveries revoked from durable subscribers after the ack-timeout."}),
 		refused: auto.NewCounterVec(opts{Name: "refused_total",
-			Help: "Client connections and links refused because of a limit or during shutdown."}, []string{"what"}),
+			Help: "Client connections and links refused because of a limit, a drain or a shutdown."}, []string{"what"}),
 	}
 	for _, what := range []string{refusedConnections, refusedLinks, refusedStopping} {
 		m.refused.WithLabelValues(what)

@@ -55,7 +55,7 @@ func New(cfg Config) (*Router, error) {
 	cfg = cfg.withDefaults()
 	registerer := prometheus.WrapRegistererWithPrefix("posthouse_router_", cfg.Registerer)
 	r := &Router{
-		cfg: cfg, metrics: newClientMetrics(registerer), limits: newClientLimits(&cfg), drainer: newDrainer(),
+		cfg: cfg, metrics: newClientMetrics(registerer), limits: newClientLimits(&cfg), drainer: newDrainer(cfg.Node),
 		inbox: inbox{wake: syncutil.NewSignal()},
 	}
 	r.fwd = forward.New(forward.Config{
@@ -205,12 +205,33 @@ func (r *Router) Run(ctx context.Context) error {
 // drainClients closes the client connections gradually.
 func (r *Router) drainClients(ctx context.Context) {
 	all := r.drainer.stop()
-	r.peers.WithdrawClientAddresses()
+	r.peers.SetDraining(true)
 	if len(all) > 0 {
 		r.cfg.Logger.Info("draining client connections", "connections", len(all), "within", r.cfg.Drain)
 	}
 	r.drainer.drain(ctx, all, r.cfg.Drain)
 }
+
+// SetPeers replaces Config.Peers. It may be called at any time, and does not block.
+func (r *Router) SetPeers(peers []Peer) { r.peers.SetPeers(peers) }
+
+// SetDrained makes the router move its clients and edges to other nodes as at shutdown and refuse new ones, or accept them
+// again. A drained router keeps its connections to the interior routers. SetDrained may be called at any time, but not
+// concurrently, and does not block.
+func (r *Router) SetDrained(drained bool) {
+	if !r.drainer.setDrained(drained, r.cfg.Drain) {
+		return
+	}
+	r.peers.SetDraining(drained)
+	if drained {
+		r.cfg.Logger.Info("node is drained: moving its clients and edges to other nodes", "within", r.cfg.Drain)
+	} else {
+		r.cfg.Logger.Info("node accepts clients and edges again")
+	}
+}
+
+// Drained returns the last value given to SetDrained, and the number of open connections of clients and edges.
+func (r *Router) Drained() (drained bool, connections int) { return r.drainer.state() }
 
 // SkipDrain makes Run close all client connections at once at shutdown, regardless of Config.Drain. It may be called at
 // any time, and repeatedly.
@@ -260,10 +281,9 @@ func (r *Router) serveClient(ctx context.Context, nc net.Conn, scheme string) {
 	if scheme == SchemeWebSocket {
 		cfg.TLS = nil // AMQP WebSocket Binding, section 5: TLS is only allowed below HTTP
 	}
-	connCtx, done, ok := r.drainer.add(ctx)
-	if !ok {
-		r.refuseConnection(ctx, nc, cfg, refusedStopping,
-			amqp.Errorf(amqp.ErrCondConnectionForced, "node %s is stopping; connect to another node", r.cfg.Node))
+	connCtx, done, refusal := r.drainer.add(ctx)
+	if refusal != nil {
+		r.refuseConnection(ctx, nc, cfg, refusedStopping, refusal)
 		return
 	}
 	defer done()
@@ -283,9 +303,9 @@ const clientWindow = 1 << 20
 
 // serveEdge serves the connection of an edge router, which is drained like a client's.
 func (r *Router) serveEdge(ctx context.Context, nc net.Conn) {
-	drain, done, ok := r.drainer.add(ctx)
-	if !ok {
-		nc.Close() // the router is stopping; the edge tries its other uplinks
+	drain, done, refusal := r.drainer.add(ctx)
+	if refusal != nil {
+		r.edges.Refuse(ctx, nc, refusingHandler{err: refusal}) // the edge tries its other uplinks
 		return
 	}
 	defer done()

@@ -62,7 +62,7 @@ func TestFailoverList(t *testing.T) {
 	if p := openProperties(t, routers[0]); p["product"] != "Posthouse" || p["version"] != "1.2.3" || p["posthouse:node"] != "a" {
 		t.Errorf("unexpected open properties %v", p)
 	}
-	routers[4].peers.WithdrawClientAddresses()
+	routers[4].peers.SetDraining(true)
 	wantList(routers[0], "b.example.com:1")
 	if list := routers[0].peers.FailoverList(SchemeAMQPS); len(list) != 2 {
 		t.Errorf("failover list for TLS = %v, want 2 entries", list)

@@ -39,6 +39,11 @@ func (w *Waypoint) Status() (s Status) {
 	if users := w.cfg.Guard.State(); w.cfg.FirstAdminPassword != nil && users != nil && !users.HasAdministrator() {
 		s.NotReady = append(s.NotReady, "the first administrator has not been created yet")
 	}
+	if w.meta != nil {
+		if err := w.checkShards(w.meta.machine); err != nil { // a new replica learns the number only after Open
+			s.NotReady = append(s.NotReady, err.Error())
+		}
+	}
 	for _, g := range w.raftGroups() {
 		if !g.CaughtUp() {
 			status := g.Status()

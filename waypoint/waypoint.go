@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"sync"
 	"time"
 
@@ -48,8 +49,8 @@ type Config struct {
 	// Dir is the node's data directory, in which its router persists addresses and policies; default: none.
 	Dir string
 
-	// Shards is the number of shards of a new cluster. Every node with a store replicates all of them. The default is
-	// 3.
+	// Shards is the number of shards, which must be that of an existing cluster. Every node with a store replicates all
+	// of them. The default is 3.
 	Shards uint32
 	Policy model.Policy // Policy is the policy of a new cluster. An existing cluster logs how its own differs.
 	// Guard receives the cluster's users, roles and grants, and limits the routers that are not members. The default
@@ -242,12 +243,16 @@ func (w *Waypoint) openMeta() error {
 	if m.group, err = w.cfg.Raft.Group(rpc.MetaGroup, m.machine); err != nil {
 		return err
 	}
+	if err := w.checkShards(m.machine); err != nil {
+		return err
+	}
 	l, err := meta.NewLeader(meta.Config{
 		Machine:          m.machine,
 		Group:            m.group,
 		Hub:              w.hub,
 		Shards:           w.hub,
 		Trusts:           w.cfg.Guard.Trusts,
+		Removed:          w.cfg.Guard.Removed,
 		Seed:             meta.Seed{Policy: w.cfg.Policy, Shards: w.cfg.Shards},
 		MaxSubscriptions: w.cfg.MaxSubscriptions,
 		UndeleteWindow:   w.cfg.UndeleteWindow,
@@ -268,6 +273,24 @@ func (w *Waypoint) openMeta() error {
 		}
 	})
 	w.meta = m
+	return nil
+}
+
+// ErrShards means that Config.Shards differs from the cluster's number of shards.
+var ErrShards = errors.New("the number of shards cannot change")
+
+// checkShards returns an error that wraps ErrShards if meta knows a different number of shards than this node replicates.
+func (w *Waypoint) checkShards(m *meta.Machine) error {
+	select {
+	case <-m.Seeded():
+	default:
+		return nil
+	}
+	slots := m.Slots()
+	if n := slices.Max(slots[:]); n != w.cfg.Shards {
+		return fmt.Errorf("cluster.shards is %d, but the cluster has %d, and %w; set cluster.shards to %[2]d and restart the node",
+			w.cfg.Shards, n, ErrShards)
+	}
 	return nil
 }
 

@@ -25,6 +25,7 @@ func newHealth() *cobra.Command {
 		Short: "Check that the local node is alive, or ready",
 		Long: `Check that the node on this machine is alive (/healthz) or, with --ready, that it can serve clients (/readyz).
 Being alive does not depend on a quorum. The command needs no login, so it suits a container's health check.
+A drained node fails --ready, because it refuses clients. To wait for it in a rolling restart, add --drained-ok.
 
 Without --metrics, the address is the node's metrics.listen, or else its admin.listen. Both are read from the environment
 and from the file in $POSTHOUSE_CONFIG. The flags that the node was started with are not visible to this command.
@@ -36,6 +37,7 @@ Exit codes: 0 alive or ready, 1 not.`,
 		PersistentPreRun: func(*cobra.Command, []string) {},
 	}
 	ready := cmd.Flags().Bool("ready", false, "check that the node is ready, not only alive")
+	drainedOK := cmd.Flags().Bool("drained-ok", false, "with --ready, accept a drained node that has caught up and votes")
 	address := cmd.Flags().String("metrics", "", "`HOST:PORT` of the node's metrics listener")
 	timeout := cmd.Flags().Duration("timeout", 3*time.Second, "how long to wait for a response")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) (err error) {
@@ -60,6 +62,11 @@ Exit codes: 0 alive or ready, 1 not.`,
 		path, status := admin.PathHealth, "ok"
 		if *ready {
 			path, status = admin.PathReady, "ready"
+			if *drainedOK {
+				path += "?drained=ok"
+			}
+		} else if *drainedOK {
+			return cli.Exit(cli.ExitUsage, errors.New("--drained-ok requires --ready"))
 		}
 		ctx, cancel := context.WithTimeout(cmd.Context(), *timeout)
 		defer cancel()

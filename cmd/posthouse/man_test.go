@@ -29,7 +29,7 @@ func TestManPages(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, want := range []string{"POSTHOUSE_AMQP_LISTEN", "\n  78  invalid configuration\n", "amqp.drain"} {
+	for _, want := range []string{"POSTHOUSE_AMQP_LISTEN", "\n  78  invalid configuration, ", "amqp.drain"} {
 		if !strings.Contains(string(page), want) {
 			t.Errorf("the page of serve lacks %q:\n%s", want, page)
 		}

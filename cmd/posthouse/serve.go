@@ -47,7 +47,7 @@ Exit codes:
    1  could not start (certificate, port or data directory), or a listener failed
    2  invalid command line, or a crash
    4  disk failure or corrupt data; restarting does not help until it is repaired as the log describes
-  78  invalid configuration`,
+  78  invalid configuration, or the node is no longer a member of the cluster; its files are kept`,
 		Example: `  posthouse serve
   posthouse serve --config node-a.yaml
   posthouse serve --node a --cluster.nodes name=a,raft=10.0.0.1:7100,router=10.0.0.1:7101 --cluster.nodes name=b,...
@@ -110,6 +110,9 @@ func serve(ctx, hurry context.Context, hangups <-chan os.Signal, cfg *config.Con
 		if node.Damaged(err) {
 			return cli.Exit(cli.ExitFatal, err)
 		}
+		if node.Misconfigured(err) {
+			return cli.Exit(cli.ExitConfig, err)
+		}
 		return err
 	}
 	defer context.AfterFunc(hurry, n.SkipDrain)()
@@ -121,6 +124,9 @@ func serve(ctx, hurry context.Context, hangups <-chan os.Signal, cfg *config.Con
 	defer notifySystemd(ctx, cfg, log)()
 	if err = errors.Join(n.Run(ctx), n.Close()); err == nil {
 		log.Info("node has stopped", "node", cfg.Node)
+	}
+	if node.Misconfigured(err) {
+		return cli.Exit(cli.ExitConfig, err)
 	}
 	return err
 }

@@ -144,7 +144,7 @@ func newConn(nc net.Conn, cfg Config, h Handler, isClient bool) *Conn {
 
 // Run performs the handshake, serves the connection until it ends, and closes the socket. It calls the Handler on the
 // calling goroutine and must be called exactly once. When ctx is done, the connection is closed with
-// amqp:connection:forced.
+// amqp:connection:forced, or with the cause of ctx if that is an [*amqp.Error].
 //
 // Run returns nil if either side closed the connection without an error. Otherwise it returns a [*PeerError], a
 // [*LocalError], or an error wrapping [ErrHandshake], [ErrAuthentication] or [ErrDropped].
@@ -172,7 +172,11 @@ func (c *Conn) Run(ctx context.Context) error {
 	_ = c.nc.SetWriteDeadline(time.Time{})
 	c.rd.handshakeDeadline = deadline
 	unwatch := context.AfterFunc(ctx, func() {
-		c.Close(amqp.Errorf(amqp.ErrCondConnectionForced, "shutting down"))
+		reason, ok := context.Cause(ctx).(*amqp.Error)
+		if !ok {
+			reason = amqp.Errorf(amqp.ErrCondConnectionForced, "shutting down")
+		}
+		c.Close(reason)
 	})
 	defer unwatch()
 

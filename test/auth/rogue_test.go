@@ -51,7 +51,7 @@ func startRogue(t *testing.T, c *proc.Cluster, name, certified string, edge bool
 			if dialed {
 				return tls.Client(nc, set.NodeClient(name))
 			}
-			return tls.Server(nc, set.NodeServer([]string{"*"}))
+			return tls.Server(nc, set.NodeServer(func() []string { return []string{"*"} }))
 		},
 	}
 	if edge {

@@ -28,6 +28,10 @@ type Node struct {
 
 	Ready   bool     `json:"ready" doc:"The node serves durable traffic, has caught up since it started, and votes."`
 	Reasons []string `json:"reasons,omitempty" doc:"Why the node is not ready."`
+
+	Drained        bool   `json:"drained,omitempty" doc:"The node refuses clients and edges, so /readyz fails even if it is ready."`
+	Clients        int    `json:"clients" doc:"Open connections of clients and edges."`
+	ConfigMismatch string `json:"configMismatch,omitempty" doc:"How the node's cluster.nodes differs from the member list."`
 }
 
 // Ready returns nil if the node is ready. Otherwise the error lists the reasons.

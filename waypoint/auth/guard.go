@@ -5,7 +5,6 @@ import (
 	"cmp"
 	"fmt"
 	"log/slog"
-	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -20,8 +19,9 @@ type Config struct {
 	Node string
 	// Required refuses anonymous clients. Otherwise they have every permission.
 	Required bool
-	// Members are the names of the cluster's members, which need no Grant. A final * matches any suffix. It is nil if
-	// routers do not prove their names with certificates; all of them are then trusted.
+	// Members are names that count as the cluster's members, which need no Grant, until they are removed. SetMembers and
+	// LearnMembers add the others. A final * matches any suffix. It is nil if routers do not prove their names with
+	// certificates; all of them are then trusted.
 	Members []string
 
 	Audit      *slog.Logger          // receives failed logins, denials and admin actions; default: discard
@@ -32,6 +32,7 @@ type Config struct {
 type Guard struct {
 	cfg      Config
 	state    atomic.Pointer[State] // nil until one is received or loaded
+	members  atomic.Pointer[Members]
 	throttle throttle
 
 	guessRecords, otherRecords *rate.Limiter // see loginFailed
@@ -39,8 +40,9 @@ type Guard struct {
 	failedLogins *prometheus.CounterVec
 	denials      *prometheus.CounterVec
 
-	mu       sync.Mutex // serializes Update
-	watchers []func()
+	mu          sync.Mutex // serializes changes of state and members
+	watchers    []func()
+	ownsMembers bool // SetMembers has been called
 }
 
 // Interfaces through which principals reach a node. They label the metrics and the audit records.
@@ -61,13 +63,15 @@ func NewGuard(cfg Config) *Guard {
 		}
 		return c
 	}
-	return &Guard{
+	g := &Guard{
 		cfg:          cfg,
 		guessRecords: rate.NewLimiter(20, 1000),
 		otherRecords: rate.NewLimiter(5, 200),
 		failedLogins: counter("failed_logins_total", "Logins that were refused, including those over the rate limit."),
 		denials:      counter("denials_total", "Operations that were refused for lack of a permission."),
 	}
+	g.members.Store(&Members{})
+	return g
 }
 
 // Required reports whether clients must log in.
@@ -89,13 +93,18 @@ func (g *Guard) Update(encoded []byte, force bool) error {
 		return nil
 	}
 	g.state.Store(s)
-	for _, f := range g.watchers {
-		f()
-	}
+	g.notifyLocked()
 	return nil
 }
 
-// Watch registers a function that is called after each change of the State. It must neither block nor call Update.
+func (g *Guard) notifyLocked() {
+	for _, f := range g.watchers {
+		f()
+	}
+}
+
+// Watch registers a function that is called after each change of the State or the members. It must neither block nor
+// change the Guard.
 func (g *Guard) Watch(f func()) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -106,19 +115,13 @@ var noState = NewState()
 
 func (g *Guard) current() *State { return cmp.Or(g.State(), noState) }
 
-// TrustsAll reports whether routers do not prove their names, so that no grant applies.
-func (g *Guard) TrustsAll() bool { return g.cfg.Members == nil }
-
-// Trusts reports whether a router is exempt from grants. The result never changes.
-func (g *Guard) Trusts(router string) bool {
-	return g.TrustsAll() || slices.ContainsFunc(g.cfg.Members, func(p string) bool { return matchName(p, router) })
-}
-
 // Admit returns an error unless a router may join the network here, as an interior router or as an edge. A node that is
 // not a member admits any until it has a State, because its only path to the cluster may lead through that router. Such a
 // router still has an empty Grant.
 func (g *Guard) Admit(router string, interior bool) error {
 	switch grant := g.current().GrantOf(router); {
+	case g.Removed(router):
+		return g.CheckRemoved(router)
 	case g.Trusts(router), g.State() == nil && !g.Trusts(g.cfg.Node):
 		return nil
 	case g.State() == nil:
@@ -134,8 +137,11 @@ func (g *Guard) Admit(router string, interior bool) error {
 
 // Grant returns the limits of a router. It returns nil if the router is trusted, and an empty Grant if it has none.
 func (g *Guard) Grant(router string) *Grant {
-	if g.Trusts(router) {
+	switch {
+	case g.Trusts(router):
 		return nil
+	case g.Removed(router):
+		return &Grant{}
 	}
 	return cmp.Or(g.current().GrantOf(router), &Grant{})
 }

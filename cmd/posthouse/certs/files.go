@@ -205,11 +205,12 @@ func (s *Set) server(build func(*loaded) *tls.Config) *tls.Config {
 }
 
 // NodeServer returns a configuration for the ports between nodes. The peer must present the certificate of one of the
-// named nodes. A name that ends with * matches by prefix.
-func (s *Set) NodeServer(nodes []string) *tls.Config {
+// nodes whose names the function returns at that time. A name that ends with * matches by prefix.
+func (s *Set) NodeServer(names func() []string) *tls.Config {
 	return s.server(func(l *loaded) *tls.Config {
 		return &tls.Config{ClientCAs: l.ca, ClientAuth: tls.RequireAndVerifyClientCert,
 			VerifyConnection: func(state tls.ConnectionState) error {
+				nodes := names()
 				if slices.ContainsFunc(nodes, func(node string) bool { return matchesNode(state.PeerCertificates[0], node) }) {
 					return nil
 				}

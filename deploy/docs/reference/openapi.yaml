@@ -1395,9 +1395,19 @@ components:
         amqp:
           description: Address of the AMQP listener.
           type: string
+        clients:
+          description: Open connections of clients and edges.
+          format: int64
+          type: integer
         cluster:
           description: Cluster ID.
           type: string
+        configMismatch:
+          description: How the node's cluster.nodes differs from the member list.
+          type: string
+        drained:
+          description: The node refuses clients and edges, so /readyz fails even if it is ready.
+          type: boolean
         formed:
           description: The cluster has formed. Always true for a node without replicas.
           type: boolean
@@ -1441,6 +1451,7 @@ components:
         - formed
         - partitioned
         - ready
+        - clients
       type: object
     NodeTraffic:
       properties:
@@ -2578,8 +2589,18 @@ paths:
       x-role: monitor
   /readyz:
     get:
-      description: A node is ready when it serves durable publishers and subscribers, its replicas have caught up since it started, and none of its groups is stalled. Otherwise the error lists the reasons.
+      description: A node is ready when it serves durable publishers and subscribers, its replicas have caught up since it started, and none of its groups is stalled. Otherwise the error lists the reasons. A drained node fails the check too, so that load balancers avoid it.
       operationId: check-ready
+      parameters:
+        - description: With ok, a drained node that is otherwise ready passes the check.
+          explode: false
+          in: query
+          name: drained
+          schema:
+            description: With ok, a drained node that is otherwise ready passes the check.
+            enum:
+              - ok
+            type: string
       responses:
         "200":
           content:

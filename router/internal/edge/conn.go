@@ -48,6 +48,8 @@ func (uc *uplinkConn) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	if err == nil {
 		if e := wire.VerifyName(c.NetConn(), name); e != nil {
 			err = amqp.Errorf(amqp.ErrCondUnauthorizedAccess, "the certificate is not valid for node %q: %v", name, e)
+		} else if e := local.Guard.CheckRemoved(name); e != nil {
+			err = wire.Unauthorized(e)
 		}
 	}
 	if err != nil {
@@ -161,6 +163,9 @@ func (uc *uplinkConn) handleControl(d *endpoint.Delivery) error {
 		uc.view.Store(msg.Network)
 	}
 	uc.setPartitioned(msg.PartitionedFor)
+	if msg.Members != nil {
+		u.local.Guard.LearnMembers(*msg.Members)
+	}
 	if msg.Auth != nil {
 		// A partitioned interior router may have an older version. Any other is right, whatever the edge had before.
 		if err := u.local.Guard.Update(msg.Auth, msg.PartitionedFor == 0); err != nil {

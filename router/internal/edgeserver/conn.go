@@ -340,6 +340,9 @@ func (ec *Conn) flushLocked(b *endpoint.Batch) {
 			}
 			c.Auth = state.Encode()
 		}
+		if members := ec.server.local.Guard.Members(); ec.authDirty && members.Version > 0 {
+			c.Members = members
+		}
 		if ec.viewDirty {
 			c.Network = ec.server.peers.View()
 		}

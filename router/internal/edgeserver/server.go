@@ -113,6 +113,12 @@ func (srv *Server) Serve(ctx, drain context.Context, nc net.Conn) {
 	srv.local.Logger.Debug("edge connection ended", "edge", ec.name, "error", err)
 }
 
+// Refuse completes the handshake of an edge's connection with h, which must close it with an error.
+func (srv *Server) Refuse(ctx context.Context, nc net.Conn, h endpoint.Handler) {
+	err := endpoint.Accept(nc, srv.local.EdgeConfig(), h).Run(ctx)
+	srv.local.Logger.Debug("edge connection refused", "remote", nc.RemoteAddr().String(), "error", err)
+}
+
 // reattachTimeout is how long a disconnected edge has to attach its durable subscriptions at another router before they
 // start to expire.
 const reattachTimeout = 30 * time.Second

@@ -131,7 +131,7 @@ func (p *peer) dropClientIDs(in *inbound) {
 
 // announceLocked queues a claim or a release, unless the peer may not know of its user.
 func (p *peer) announceLocked(id ClientID, time int64) {
-	if p.peers.local.Guard.Grant(p.cfg.Name).AllowsUser(id.user()) {
+	if p.peers.local.Guard.Grant(p.name).AllowsUser(id.user()) {
 		p.clientIDUpdates[id] = time
 	}
 }
@@ -155,7 +155,7 @@ func (c *ClientIDs) handleControl(p *peer, from *inbound, m *control) {
 	if len(m.ClientIDs) == 0 && len(m.Probes) == 0 && !m.ResetClientIDs {
 		return
 	}
-	grant := c.peers.local.Guard.Grant(p.cfg.Name)
+	grant := c.peers.local.Guard.Grant(p.name)
 	for id := range m.Probes {
 		if grant.AllowsUser(id.user()) {
 			c.probe(id)
@@ -178,7 +178,7 @@ func (c *ClientIDs) handleControl(p *peer, from *inbound, m *control) {
 			continue
 		}
 		p.clientIDs[id] = theirs
-		if ours, held := c.local[id]; held && (theirs > ours.time || theirs == ours.time && p.cfg.Name > c.peers.local.Node) {
+		if ours, held := c.local[id]; held && (theirs > ours.time || theirs == ours.time && p.name > c.peers.local.Node) {
 			lost = append(lost, id)
 		}
 	}

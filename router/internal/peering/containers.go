@@ -19,7 +19,7 @@ func (ps *Peers) MayHaveContainer(c wire.Digest) bool {
 		_, connected := n.containers[c]
 		outOfContact := n.source == nil
 		n.mu.Unlock()
-		if connected || outOfContact && (n.cfg.Address != "" || table.Reaches(name)) {
+		if connected || outOfContact && (n.address() != "" || table.Reaches(name)) {
 			return true
 		}
 	}

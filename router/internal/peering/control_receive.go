@@ -41,7 +41,7 @@ func (p *peer) handleControl(from *inbound, c *control) bool {
 		}
 	}
 	// Only members lead groups, and clients must not take their passwords to any other router on its own word.
-	trusted := p.peers.local.Guard.Trusts(p.cfg.Name)
+	trusted := p.peers.local.Guard.Trusts(p.name)
 	if c.Serve != nil && trusted {
 		p.services = maps.Clone(c.Serve)
 	}
@@ -53,6 +53,9 @@ func (p *peer) handleControl(from *inbound, c *control) bool {
 		p.peers.routing.receive(p.meshLink, c.Mesh)
 	}
 	p.mu.Unlock()
+	if c.Members != nil && trusted {
+		p.peers.local.Guard.LearnMembers(*c.Members)
+	}
 	if hasMesh {
 		p.peers.Sync()
 	}
@@ -75,10 +78,10 @@ func (p *peer) handleControl(from *inbound, c *control) bool {
 func (p *peer) handleTemporaries(c *control) {
 	t := p.peers.fwd.Temporaries
 	if c.Full {
-		t.MarkStale(p.cfg.Name, time.Now())
+		t.MarkStale(p.name, time.Now())
 	}
 	for name, linked := range c.Linked {
-		t.SetRemoteLinked(p.cfg.Name, name, linked)
+		t.SetRemoteLinked(p.name, name, linked)
 	}
 	for name := range c.Deleted {
 		t.RemoteDeleted(name)
@@ -93,10 +96,10 @@ func (p *peer) handleAnycast(c *control) {
 	p.mu.Lock()
 	direct := p.direct
 	p.mu.Unlock()
-	grant := p.peers.local.Guard.Grant(p.cfg.Name)
+	grant := p.peers.local.Guard.Grant(p.name)
 	for name, s := range c.CreditRequests {
 		if x := anycast.At(p.peers.fwd.Table.Find(name)); x != nil && grant.AllowsAddress(name) {
-			x.HandleRequest(p.cfg.Name, s)
+			x.HandleRequest(p.name, s)
 		}
 	}
 	for name, copies := range c.CreditGrants {
@@ -221,7 +224,7 @@ func (p *peer) sourceClosed(in *inbound) {
 	p.mu.Unlock()
 	p.updateNeighbor()
 	p.peers.contactChanged()
-	p.peers.fwd.Temporaries.MarkStale(p.cfg.Name, time.Now())
+	p.peers.fwd.Temporaries.MarkStale(p.name, time.Now())
 	p.peers.changed()
 }
 
@@ -234,7 +237,7 @@ func (p *peer) updateRoute() {
 	p.mu.Unlock()
 	if !removed { // a new peer may have the same name
 
-		p.peers.fwd.Table.SetPeerQueue(p.cfg.Name, direct)
+		p.peers.fwd.Table.SetPeerQueue(p.name, direct)
 	}
 }
 
@@ -248,7 +251,7 @@ func (p *peer) tryRemove() bool {
 	removed := p.removed
 	p.mu.Unlock()
 	if removed {
-		p.peers.fwd.Table.SetPeerQueue(p.cfg.Name, nil) // updateRoute may not have run yet for its last connection
+		p.peers.fwd.Table.SetPeerQueue(p.name, nil) // updateRoute may not have run yet for its last connection
 	}
 	return removed
 }

@@ -28,7 +28,7 @@ func (p *peer) resetControl(control *endpoint.Sender) {
 	p.mu.Unlock()
 	p.peers.containersMu.Unlock()
 	p.peers.ClientIDs.resend(p)
-	p.peers.fwd.Temporaries.WithLinksTo(p.cfg.Name, func(names []string) {
+	p.peers.fwd.Temporaries.WithLinksTo(p.name, func(names []string) {
 		p.mu.Lock()
 		defer p.mu.Unlock()
 		clear(p.linkedUpdates)
@@ -112,6 +112,10 @@ func (p *peer) flushLocked(b *endpoint.Batch) {
 		if !p.sentFull || p.addressesDirty {
 			c.ClientAddresses = p.peers.clientAddresses()
 		}
+		members := p.peers.local.Guard.Members()
+		if members.Version > 0 && (!p.sentFull || members != p.sentMembers) {
+			c.Members = members
+		}
 		c.Containers = wire.Chunk(p.containerUpdates)
 		c.ClientIDs, c.Probes = wire.Chunk(p.clientIDUpdates), wire.Chunk(p.probeUpdates)
 		c.Linked, c.Deleted = wire.Chunk(p.linkedUpdates), wire.Chunk(p.deletedUpdates)
@@ -129,6 +133,7 @@ func (p *peer) flushLocked(b *endpoint.Batch) {
 		wire.DeleteChunk(p.deletedUpdates, c.Deleted)
 		wire.DeleteChunk(p.creditRequests, c.CreditRequests)
 		wire.DeleteChunk(p.creditGrants, c.CreditGrants)
+		p.sentMembers = members
 		p.sentFull, p.servesDirty, p.addressesDirty, p.resetClientIDs = true, false, false, false
 	}
 	p.packets.Flush(p.peers.local, b)
@@ -137,7 +142,8 @@ func (p *peer) flushLocked(b *endpoint.Batch) {
 func (p *peer) hasUpdatesLocked() bool {
 	return !p.sentFull || p.servesDirty || p.addressesDirty || len(p.containerUpdates) > 0 || len(p.linkedUpdates) > 0 ||
 		len(p.deletedUpdates) > 0 || len(p.creditRequests) > 0 || len(p.creditGrants) > 0 || len(p.meshMessages) > 0 ||
-		len(p.clientIDUpdates) > 0 || len(p.probeUpdates) > 0 || p.resetClientIDs
+		len(p.clientIDUpdates) > 0 || len(p.probeUpdates) > 0 || p.resetClientIDs ||
+		p.sentMembers != p.peers.local.Guard.Members()
 }
 
 // sendPacket queues a waypoint packet. header is nil or a wire.PacketHeader.

@@ -32,7 +32,7 @@ func errDuplicateName(node string) *amqp.Error {
 
 // refuseDuplicate closes the connection of the later of two routers with one name. Both ends log the error.
 func (in *inbound) refuseDuplicate() {
-	name := in.from.cfg.Name
+	name := in.from.name
 	err := errDuplicateName(name)
 	if in.peers.duplicateLog.Allow(err.Error(), time.Now()) {
 		in.peers.local.Logger.Error("two nodes have the same name: "+wire.DuplicateNameHint,

@@ -35,7 +35,7 @@ func (p *peer) clientAddress(scheme string) string {
 	return p.clientAddresses[scheme]
 }
 
-// clientAddresses returns the addresses to advertise for this router, which are none once it is stopping.
+// clientAddresses returns the addresses to advertise for this router, which are none while it is drained or stopping.
 func (ps *Peers) clientAddresses() map[string]string {
 	ps.mu.Lock()
 	defer ps.mu.Unlock()
@@ -45,10 +45,10 @@ func (ps *Peers) clientAddresses() map[string]string {
 	return ps.cfg.ClientAddresses
 }
 
-// WithdrawClientAddresses removes this router from the failover lists of the others.
-func (ps *Peers) WithdrawClientAddresses() {
+// SetDraining removes this router from the failover lists of the others, or puts it back.
+func (ps *Peers) SetDraining(draining bool) {
 	ps.mu.Lock()
-	ps.draining = true
+	ps.draining = draining
 	ps.mu.Unlock()
 	ps.broadcast(func(p *peer) { p.addressesDirty = true })
 }

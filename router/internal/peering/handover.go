@@ -85,13 +85,13 @@ func (p *peer) dialBetter(ctx context.Context, x *outbound, conns *sync.WaitGrou
 
 // dialDirect connects to the router without passing through others, and returns the cost. It returns nil if that fails.
 func (p *peer) dialDirect(ctx context.Context) (net.Conn, uint32) {
-	if p.cfg.Address != "" {
+	if p.address() != "" {
 		if nc, err := p.dialAddress(ctx, p.peers.local.IdleTimeout); err == nil {
 			return nc, 1
 		}
 	}
-	if cost := p.peers.tunnels.Cost(p.cfg.Name); cost > 0 {
-		if nc, err := p.peers.tunnels.Dial(ctx, p.cfg.Name); err == nil {
+	if cost := p.peers.tunnels.Cost(p.name); cost > 0 {
+		if nc, err := p.peers.tunnels.Dial(ctx, p.name); err == nil {
 			return nc, cost
 		}
 	}

@@ -32,14 +32,14 @@ func (in *inbound) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	n, err := in.peers.identify(remote)
 	switch {
 	case err != nil:
-	case in.expected == nil && !in.peers.local.Guard.Trusts(n.cfg.Name):
-		err = amqp.Errorf(amqp.ErrCondUnauthorizedAccess, "node %q is not a member, and must connect through a tunnel", n.cfg.Name)
+	case in.expected == nil && !in.peers.local.Guard.Trusts(n.name):
+		err = amqp.Errorf(amqp.ErrCondUnauthorizedAccess, "node %q is not a member, and must connect through a tunnel", n.name)
 	case in.expected == nil:
-		err = in.peers.Admit(c.NetConn(), n.cfg.Name)
+		err = in.peers.Admit(c.NetConn(), n.name)
 	case in.expected != n:
-		err = amqp.Errorf(amqp.ErrCondNotAllowed, "node %q connected through the tunnel of node %q", n.cfg.Name, in.expected.cfg.Name)
+		err = amqp.Errorf(amqp.ErrCondNotAllowed, "node %q connected through the tunnel of node %q", n.name, in.expected.name)
 	default:
-		err = in.peers.verifyName(c.NetConn(), n.cfg.Name)
+		err = in.peers.verifyName(c.NetConn(), n.name)
 	}
 	if err != nil {
 		in.peers.local.Logger.Warn("refused a connection on the cluster port", "remote", c.NetConn().RemoteAddr().String(), "error", err)
@@ -67,9 +67,9 @@ func (in *inbound) Attached(l endpoint.Link) {
 		l.SetData(name)
 	case forward.DirectLinks[0], forward.DirectLinks[1], forward.DirectLinks[2]:
 		priority := endpoint.PriorityLow + endpoint.Priority(slices.Index(forward.DirectLinks[:], name))
-		l.SetData(in.peers.fwd.NewInbound(r, in.from.cfg.Name, priority))
+		l.SetData(in.peers.fwd.NewInbound(r, in.from.name, priority))
 	case wire.LinkStream:
-		l.SetData(in.peers.fwd.NewStreamInbound(r, in.from.cfg.Name))
+		l.SetData(in.peers.fwd.NewStreamInbound(r, in.from.name))
 	default:
 		l.Refuse(amqp.Errorf(amqp.ErrCondNotFound, "unknown link %q between nodes", name))
 		return
@@ -94,7 +94,7 @@ func (in *inbound) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 func (in *inbound) message(link string, d *endpoint.Delivery, c *endpoint.Conn) {
 	var err error
 	if link == wire.LinkWaypoint {
-		err = in.peers.handlePacket(in.from.cfg.Name, d.Message.Bytes())
+		err = in.peers.handlePacket(in.from.name, d.Message.Bytes())
 	} else {
 		var msg control
 		if err = wire.DecodeControl(d.Message.Bytes(), &msg); err == nil {
@@ -102,7 +102,7 @@ func (in *inbound) message(link string, d *endpoint.Delivery, c *endpoint.Conn) 
 		}
 	}
 	if err != nil {
-		in.peers.local.Logger.Error("malformed message from node", "node", in.from.cfg.Name, "link", link, "error", err)
+		in.peers.local.Logger.Error("malformed message from node", "node", in.from.name, "link", link, "error", err)
 		c.Close(amqp.Errorf(amqp.ErrCondInvalidField, "%s: %v", link, err))
 	}
 }

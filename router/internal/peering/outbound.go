@@ -37,7 +37,7 @@ func (p *peer) startOutbound(ctx context.Context, nc net.Conn, cost uint32, conn
 	x := &outbound{peer: p, cost: cost, identified: make(chan struct{}), done: make(chan struct{})}
 	cfg := p.peers.local.PeerConfig()
 	if tunnel.IsStream(nc) {
-		cfg, nc = p.peers.tunneledConfig(), p.peers.cfg.Secure(nc, p.cfg.Name, true)
+		cfg, nc = p.peers.tunneledConfig(), p.peers.cfg.Secure(nc, p.name, true)
 	}
 	x.conn = endpoint.Client(nc, cfg, x)
 	var end context.CancelFunc
@@ -55,14 +55,14 @@ func (out *outbound) Opened(c *endpoint.Conn, remote *amqp.Open) {
 	n := out.peer
 	if other, err := n.peers.identify(remote); err != nil || other != n {
 		if err == nil {
-			err = amqp.Errorf(amqp.ErrCondNotAllowed, "node %q responded at the address of node %q", other.cfg.Name, n.cfg.Name)
+			err = amqp.Errorf(amqp.ErrCondNotAllowed, "node %q responded at the address of node %q", other.name, n.name)
 		}
-		n.peers.local.Logger.Error("unexpected node at peer address", "node", n.cfg.Name, "address", n.cfg.Address, "error", err)
+		n.peers.local.Logger.Error("unexpected node at peer address", "node", n.name, "address", n.address(), "error", err)
 		c.Close(err)
 		return
 	}
 	if start, _ := remote.Properties[wire.PropStart].(uint64); !n.matchesInbound(start) {
-		c.Close(errDuplicateName(n.cfg.Name))
+		c.Close(errDuplicateName(n.name))
 		return
 	}
 	if err := out.attach(c); err != nil {
@@ -89,7 +89,7 @@ func (out *outbound) attach(c *endpoint.Conn) error {
 			return err
 		}
 	}
-	direct, err := n.peers.fwd.OpenPeerQueues(s, n.cfg.Name, &out.streams)
+	direct, err := n.peers.fwd.OpenPeerQueues(s, n.name, &out.streams)
 	n.mu.Lock()
 	out.direct = direct
 	n.mu.Unlock()
@@ -216,7 +216,7 @@ func (p *peer) activate(x *outbound) {
 	}
 	p.updateRoute() // before the routing protocol uses it as a hop
 	p.updateNeighbor()
-	p.peers.local.Logger.Info("node is connected", "node", p.cfg.Name)
+	p.peers.local.Logger.Info("node is connected", "node", p.name)
 	p.peers.changed()
 }
 
@@ -236,7 +236,7 @@ func (p *peer) deactivate() {
 		}
 	}
 	if wasUp {
-		p.peers.local.Logger.Warn("node is not connected", "node", p.cfg.Name)
+		p.peers.local.Logger.Warn("node is not connected", "node", p.name)
 		p.peers.changed()
 	}
 }

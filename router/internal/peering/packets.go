@@ -27,7 +27,7 @@ func (ps *Peers) SendPacket(from, to string, group uint32, packet []byte) bool {
 	if n == nil {
 		return false
 	}
-	if n.cfg.Name != to || from != ps.local.Node {
+	if n.name != to || from != ps.local.Node {
 		header = wire.PacketHeader(from, to)
 	}
 	return n.sendPacket(group, header, packet)

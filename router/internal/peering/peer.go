@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -14,14 +15,17 @@ import (
 	"github.com/posthouse/posthouse/router/internal/mesh"
 	"github.com/posthouse/posthouse/router/internal/syncutil"
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // peer is another interior router: the outbound connection to it, and the state received on its inbound connections.
 type peer struct {
 	peers   *Peers
-	cfg     Peer               // Address is empty if the router was discovered
-	stop    context.CancelFunc // ends dial; guarded by Peers.mu
-	wake    syncutil.Signal    // signals that a path, or a better one, may exist
+	name    string
+	addr    atomic.Pointer[string] // see address
+	trusted atomic.Bool            // see applyTrust
+	stop    context.CancelFunc     // ends dial; guarded by Peers.mu
+	wake    syncutil.Signal        // signals that a path, or a better one, may exist
 	addedAt time.Time
 	guards  [forward.NumPriorities]forward.OrderGuard // for copies that originate at this peer
 
@@ -37,6 +41,7 @@ type peer struct {
 	control          *endpoint.Sender
 	direct           *forward.SendQueue
 	sentFull         bool                             // the full state has been sent on control
+	sentMembers      *auth.Members                    // the last control.Members sent
 	servesDirty      bool                             // control.Serve must be sent
 	addressesDirty   bool                             // control.ClientAddresses must be sent
 	containerUpdates map[wire.Digest]bool             // unsent control.Containers
@@ -61,12 +66,15 @@ type peer struct {
 	clientAddresses map[string]string        // by scheme
 }
 
-func newPeer(m *Peers, p Peer) *peer {
-	return &peer{peers: m, cfg: p, wake: syncutil.NewSignal(), addedAt: time.Now(),
+func newPeer(m *Peers, cfg Peer) *peer {
+	p := &peer{peers: m, name: cfg.Name, wake: syncutil.NewSignal(), addedAt: time.Now(),
 		containerUpdates: map[wire.Digest]bool{}, linkedUpdates: map[string]bool{},
 		clientIDUpdates: map[ClientID]int64{}, probeUpdates: map[ClientID]bool{}, clientIDs: map[ClientID]int64{},
 		deletedUpdates: map[string]bool{}, creditRequests: map[string]anycast.CreditRequest{},
 		creditGrants: map[string]int{}, containers: map[wire.Digest]struct{}{}, services: map[string]uint64{}}
+	p.addr.Store(&cfg.Address)
+	p.trusted.Store(m.local.Guard.Trusts(cfg.Name))
+	return p
 }
 
 // dial keeps an outbound connection to the router, with exponential backoff, until ctx is done.
@@ -82,11 +90,11 @@ func (p *peer) dial(ctx context.Context) {
 		if ctx.Err() != nil {
 			return
 		}
-		p.peers.local.Logger.Debug("connection to node ended", "node", p.cfg.Name, "error", err)
+		p.peers.local.Logger.Debug("connection to node ended", "node", p.name, "error", err)
 		if peerErr := new(endpoint.PeerError); errors.As(err, &peerErr) &&
 			peerErr.Err.Condition == amqp.ErrCondNotAllowed && peerErr.Error() != refusal {
 			refusal = peerErr.Error()
-			p.peers.local.Logger.Error("node refused the connection", "node", p.cfg.Name, "error", err)
+			p.peers.local.Logger.Error("node refused the connection", "node", p.name, "error", err)
 		}
 	})
 }
@@ -94,17 +102,17 @@ func (p *peer) dial(ctx context.Context) {
 // connect dials the router's configured address, or else through a tunnel. It returns the cost of the connection, which
 // is 0 if it passes through other routers.
 func (p *peer) connect(ctx context.Context) (nc net.Conn, cost uint32, err error) {
-	if p.cfg.Address != "" {
+	if p.address() != "" {
 		timeout := p.peers.local.IdleTimeout
-		if _, tunneled := p.peers.routing.next(p.cfg.Name); tunneled {
+		if _, tunneled := p.peers.routing.next(p.name); tunneled {
 			timeout /= 3
 		}
 		if nc, err = p.dialAddress(ctx, timeout); err == nil {
 			return nc, 1, nil
 		}
 	}
-	cost = p.peers.tunnels.Cost(p.cfg.Name)
-	nc, e := p.peers.tunnels.Dial(ctx, p.cfg.Name)
+	cost = p.peers.tunnels.Cost(p.name)
+	nc, e := p.peers.tunnels.Dial(ctx, p.name)
 	if e != nil {
 		return nil, 0, errors.Join(err, e)
 	}
@@ -115,7 +123,7 @@ func (p *peer) connect(ctx context.Context) (nc net.Conn, cost uint32, err error
 func (p *peer) dialAddress(ctx context.Context, timeout time.Duration) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	return p.peers.cfg.Dial(ctx, p.cfg)
+	return p.peers.cfg.Dial(ctx, Peer{Name: p.name, Address: p.address()})
 }
 
 // redial skips the current backoff if the router is disconnected or connected only through others.
@@ -158,8 +166,8 @@ func (p *peer) traffic() (messages, bytes uint64) {
 	p.mu.Lock()
 	control, direct, source, tunneled, out := p.control, p.direct, p.source, p.cost == 0, p.out
 	p.mu.Unlock()
-	bytes = p.peers.tunnels.Written(p.cfg.Name)
-	if control != nil && p.cfg.Address != "" && !tunneled { // a tunneled connection counts for the neighbor that carries it
+	bytes = p.peers.tunnels.Written(p.name)
+	if control != nil && p.address() != "" && !tunneled { // a tunneled connection counts for the neighbor that carries it
 		bytes += control.Conn().Stats().BytesOut
 	}
 	if source != nil && source.expected == nil {

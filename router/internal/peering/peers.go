@@ -37,6 +37,8 @@ type control struct {
 	Probes map[ClientID]bool `json:"probes,omitempty"`
 	// ClientAddresses is the sender's Config.ClientAddresses, or nil if unchanged.
 	ClientAddresses map[string]string `json:"client_addresses"`
+	// Members is the cluster's member list, or nil if unchanged.
+	Members *auth.Members `json:"members,omitempty"`
 	// Mesh holds messages of the routing protocol, between neighbors only.
 	Mesh []*mesh.Message `json:"mesh,omitempty"`
 }
@@ -45,7 +47,7 @@ type control struct {
 type Config struct {
 	Local     *wire.Local
 	Forwarder *forward.Forwarder
-	// Peers are the routers whose names and addresses are configured.
+	// Peers are the other members of the cluster, until SetPeers replaces them.
 	Peers []Peer
 	// Connectors are the addresses of routers whose names are not configured.
 	Connectors []Connector
@@ -92,6 +94,7 @@ type Peers struct {
 	anycast *anycast.Group
 	edges   Edges
 
+	membersMu        sync.Mutex // keeps a peer from being forgotten while it becomes a member; taken before routeMu and mu
 	routeMu          sync.Mutex // serializes peer.updateRoute and peer.tryRemove
 	duplicateLog     wire.LogLimiter
 	tunnels          *tunnel.Manager
@@ -108,7 +111,7 @@ type Peers struct {
 	running  context.Context // set while Run is running
 	dials    sync.WaitGroup
 	serves   map[string]uint64 // advertised address -> term
-	draining bool              // see WithdrawClientAddresses
+	draining bool              // see SetDraining
 
 }
 
@@ -150,13 +153,17 @@ func (ps *Peers) OrderGuards(name string) *[forward.NumPriorities]forward.OrderG
 }
 
 // findOrAdd returns the peer of that name, adding and dialing it if it is new.
-func (ps *Peers) findOrAdd(name string) *peer {
+func (ps *Peers) findOrAdd(name string) *peer { return ps.add(Peer{Name: name}) }
+
+// add is findOrAdd with the address for a new peer.
+func (ps *Peers) add(cfg Peer) *peer {
+	name := cfg.Name
 	ps.mu.Lock()
 	defer ps.mu.Unlock()
 	if n := ps.find(name); n != nil {
 		return n
 	}
-	n := newPeer(ps, Peer{Name: name})
+	n := newPeer(ps, cfg)
 	known := maps.Clone(ps.all())
 	known[name] = n
 	ps.known.Store(&known)
@@ -171,8 +178,14 @@ func (ps *Peers) findOrAdd(name string) *peer {
 // connection is not removed, and a removed peer has left nothing in the address table by the time another one of its
 // name can be added.
 func (ps *Peers) forget(name string) {
+	ps.membersMu.Lock()
+	defer ps.membersMu.Unlock()
+	ps.forgetLocked(name)
+}
+
+func (ps *Peers) forgetLocked(name string) {
 	n := ps.find(name)
-	if n == nil || n.cfg.Address != "" || !n.tryRemove() {
+	if n == nil || n.address() != "" || !n.tryRemove() {
 		return
 	}
 	ps.mu.Lock()
@@ -188,10 +201,15 @@ func (ps *Peers) forget(name string) {
 	}
 }
 
-// forgetUnknown removes the peers that connected once but never appeared in the topology.
+// forgetUnknown removes the peers that connected once but never appeared in the topology, and the former members that have
+// gone.
 func (ps *Peers) forgetUnknown(known *mesh.Table, now time.Time) {
 	for name, n := range ps.all() {
-		if now.Sub(n.addedAt) > mesh.ForgetAfter && !known.Knows(name) && !n.isUp() {
+		removed := ps.local.Guard.Removed(name)
+		if removed && !ps.local.Guard.TrustsAll() {
+			n.disconnect() // a connection that was opening has escaped applyTrust
+		}
+		if (removed && !known.Reaches(name) || now.Sub(n.addedAt) > mesh.ForgetAfter && !known.Knows(name)) && !n.isUp() {
 			ps.forget(name)
 		}
 	}
@@ -270,9 +288,13 @@ func (ps *Peers) identify(remote *amqp.Open) (*peer, *amqp.Error) {
 	if err != nil {
 		return nil, err
 	}
+	if err := ps.local.Guard.CheckRemoved(name); err != nil {
+		return nil, wire.Unauthorized(err)
+	}
 	n := ps.find(name)
 	if n == nil {
-		return nil, amqp.Errorf(amqp.ErrCondNotAllowed, "node %q is not in this node's configuration", name)
+		return nil, amqp.Errorf(amqp.ErrCondNotAllowed,
+			"node %q is not a member of the cluster; add it with `posthouse cluster add`", name)
 	}
 	return n, nil
 }
@@ -287,7 +309,7 @@ func (ps *Peers) Connected() map[string]bool {
 	return up
 }
 
-// Peer is the configured name and address of another interior router.
+// Peer is the name and address of another member of the cluster.
 type Peer struct {
 	Name    string
 	Address string // host:port of its listener for routers
@@ -304,7 +326,7 @@ func (ps *Peers) Admit(nc net.Conn, name string) *amqp.Error {
 	if err := ps.verifyName(nc, name); err != nil {
 		return err
 	}
-	if n := ps.find(name); !ps.cfg.Admit(nc, n != nil && n.cfg.Address != "") {
+	if n := ps.find(name); !ps.cfg.Admit(nc, n != nil && n.address() != "") {
 		return amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
 			"node %s has no file descriptors left for routers and edges; raise its open file limit", ps.local.Node)
 	}

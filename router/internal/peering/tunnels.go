@@ -20,7 +20,7 @@ func (ps *Peers) newTunnels() *tunnel.Manager {
 		Router: cfg.Node, Incarnation: cfg.Start, Network: cfg.Cluster, Timeout: cfg.IdleTimeout, Logger: cfg.Logger,
 		Check: func(nc net.Conn, name string, dialed bool) error {
 			err := ps.Admit(nc, name)
-			if err == nil && ps.needsGrant(dialed) {
+			if err == nil && ps.needsGrant(name, dialed) {
 				err = cfg.CheckGrant(nc, name, true)
 			}
 			if err != nil {
@@ -31,10 +31,10 @@ func (ps *Peers) newTunnels() *tunnel.Manager {
 		Prepare: endpoint.LimitUnsent, BytesAcked: endpoint.BytesAcked, Next: ps.routing.next,
 		Connect: func(ctx context.Context, neighbor string) (net.Conn, bool, error) {
 			n := ps.find(neighbor)
-			if n == nil || n.cfg.Address == "" {
+			if n == nil || n.address() == "" {
 				return nil, false, nil
 			}
-			nc, err := ps.cfg.Dial(ctx, n.cfg)
+			nc, err := ps.cfg.Dial(ctx, Peer{Name: neighbor, Address: n.address()})
 			return nc, true, err
 		},
 		Accept: func(ctx context.Context, nc net.Conn, from string) {
@@ -54,18 +54,22 @@ func (ps *Peers) newTunnels() *tunnel.Manager {
 
 // needsGrant reports whether a neighbor must be admitted by a grant. For a router that is not a member, a neighbor that it has
 // dialed may be the only path to the grants.
-func (ps *Peers) needsGrant(dialed bool) bool { return !dialed || ps.local.Guard.Trusts(ps.local.Node) }
+func (ps *Peers) needsGrant(name string, dialed bool) bool {
+	return !dialed || ps.local.Guard.Trusts(ps.local.Node) || ps.local.Guard.Removed(name)
+}
 
-// GrantsChanged disconnects the neighbors that are no longer admitted, and applies the new grants to the routes.
+// GrantsChanged disconnects the routers that are no longer admitted or trusted, sends the others a new member list, and
+// applies the new grants to the routes.
 func (ps *Peers) GrantsChanged() {
 	if !ps.local.Guard.TrustsAll() {
 		for _, p := range ps.all() {
+			p.applyTrust()
 			ps.ClientIDs.resend(p)
 			p.update(func() {})
 		}
 	}
 	ps.tunnels.Evict(func(name string, dialed bool) bool {
-		return ps.needsGrant(dialed) && ps.local.Guard.Admit(name, true) != nil
+		return ps.needsGrant(name, dialed) && ps.local.Guard.Admit(name, true) != nil
 	})
 	ps.Defer(ps.fwd.Table.Reroute)
 }

@@ -7,6 +7,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // The protocol between an edge router and its interior router.
@@ -83,10 +84,11 @@ type ToEdge struct {
 	Policies []byte `json:"policies"`
 	// Auth is the encoded auth.State, restricted to the edge's users; nil if unchanged or unknown.
 	Auth      []byte                   `json:"auth,omitempty"`
+	Members   *auth.Members            `json:"members,omitempty"`   // the cluster's member list; nil if unchanged or unknown
 	Addresses map[string]AddressStatus `json:"addresses,omitempty"` // the addresses that it publishes to
 	Network   *NetworkView             `json:"network,omitempty"`
 	Linked    map[string]bool          `json:"linked,omitempty"` // whether its temporary addresses have links elsewhere
-	Leave     bool                     `json:"leave,omitempty"`  // the interior router is stopping
+	Leave     bool                     `json:"leave,omitempty"`  // the interior router is stopping or drained
 	// the routers to which another edge of this name is attached
 	DuplicateAt    string        `json:"duplicate_at,omitempty"`
 	PartitionedFor time.Duration `json:"partitioned_for,omitempty"` // how long the interior router has had no quorum

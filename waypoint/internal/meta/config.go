@@ -39,6 +39,9 @@ type Config struct {
 
 	// Trusts reports whether a router may know all users. Others get only those of their grant. Default: all may.
 	Trusts func(router string) bool
+	// Removed reports whether a router is a former member, which gets no lease and is forgotten once its last one has ended.
+	// Default: none is.
+	Removed func(router string) bool
 
 	// TestHook is called before each iteration of the loop ("loop"). Tests block in it.
 	TestHook func(step string)
@@ -82,6 +85,9 @@ type Seed struct {
 func (c Config) withDefaults() Config {
 	c.Lease = cmp.Or(c.Lease, 2*time.Second/time.Duration(max(c.TimeScale, 1)))
 	c.MaxSubscriptions = cmp.Or(c.MaxSubscriptions, 100_000)
+	if c.Removed == nil {
+		c.Removed = func(string) bool { return false }
+	}
 	if c.Trusts == nil {
 		c.Trusts = func(string) bool { return true }
 	}

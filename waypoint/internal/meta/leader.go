@@ -2,7 +2,6 @@ package meta
 
 import (
 	"context"
-	"slices"
 	"time"
 
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
@@ -57,10 +56,5 @@ func (l *Leader) warnIfConfigDiffers() {
 	if keys := policyDifferences(own, policy); len(keys) > 0 && len(policyDifferences(own, new(model.Policy))) > 0 {
 		l.cfg.Logger.Warn("ignoring this node's policies and limits, which differ from the cluster's; "+
 			"apply them with posthouse policy apply, or remove them from the configuration", "differences", keys)
-	}
-	slots := l.cfg.Machine.Slots()
-	if n := slices.Max(slots[:]); n != l.cfg.Seed.Shards {
-		l.cfg.Logger.Warn("ignoring this node's configured number of shards, which differs from the cluster's",
-			"configured", l.cfg.Seed.Shards, "in-force", n)
 	}
 }

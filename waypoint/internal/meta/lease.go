@@ -140,6 +140,10 @@ func (lt *leaseTable) receive(s *rpc.Session, m rpc.Message, at time.Time) {
 	if lease == nil || !ok {
 		return
 	}
+	if lt.cfg.Removed(lease.id.Router) {
+		lt.disconnect(lease, "the node was removed from the cluster")
+		return
+	}
 	if renew.AckedEpoch > lt.machine.Epoch() {
 		// The router has heard from a newer leader, so this one is deposed and must not respond.
 		lt.disconnect(lease, "acknowledged an epoch that this leader does not know")
@@ -294,9 +298,11 @@ func (lt *leaseTable) expireLeases(now time.Time) (next time.Time) {
 
 func (lt *leaseTable) expireLease(lease *routerLease) {
 	lease.expiring = true
-	s := lease.session
+	s, removed := lease.session, lt.cfg.Removed(lease.id.Router)
 	lt.proposer.add(expireLeaseOp(lease.id), func(outcome) {
-		if lt.machine.superseded(lease.id) {
+		if removed {
+			lt.log.Info("lease of a removed member expired", "router", lease.id.Router, "incarnation", lease.id.Incarnation)
+		} else if lt.machine.superseded(lease.id) {
 			lt.log.Info("lease of a router's previous incarnation expired", "router", lease.id.Router, "incarnation", lease.id.Incarnation)
 		} else {
 			lt.log.Warn("router lease expired; subscriptions no longer wait for this router",
@@ -308,6 +314,9 @@ func (lt *leaseTable) expireLease(lease *routerLease) {
 			lt.disconnect(lease, "lease expired") // a live router reconnects
 		}
 	})
+	if removed { // It will never report a loss, so subscriptions that become active from now on must not expect one.
+		lt.proposer.add(forgetOp(lease.id), nil)
+	}
 }
 
 // withdraw handles a router's clean shutdown. The router accepts no more publishes, so activations neither wait for it
@@ -408,11 +417,11 @@ func (lt *leaseTable) notifyRemoved(id uint64, out outcome, reason string) {
 // forgetAfter is how long a lost router stays in the state.
 const forgetAfter = 10 * time.Minute
 
-// forgetRouters proposes to delete the routers that have been lost for longer than forgetAfter.
+// forgetRouters proposes to delete the routers that have been lost for longer than forgetAfter, or were removed.
 func (lt *leaseTable) forgetRouters() {
 	cutoff := lt.cfg.Group.Now() - forgetAfter.Milliseconds()
 	for _, r := range lt.machine.listRouters() {
-		if r.LostIndex != 0 && r.ChangedAt < cutoff {
+		if r.LostIndex != 0 && (r.ChangedAt < cutoff || lt.cfg.Removed(r.Router)) {
 			lt.proposer.add(forgetOp(routerOf(r)), nil)
 		}
 	}

@@ -56,13 +56,14 @@ func (a *Auth) AdminVerifier() (v *auth.Verifier, err error) {
 	return v, nil
 }
 
-// TrustedRouters returns the names of the members for auth.Config.Members. It is nil without cluster.tls.
+// TrustedRouters returns auth.Config.Members, which is nil without cluster.tls. A member takes the other names from the
+// cluster's member list.
 func (c *Config) TrustedRouters() []string {
 	switch {
 	case !c.Cluster.TLS.Enabled():
 		return nil
 	case c.Waypoint:
-		return append(c.Cluster.Names(), c.Node)
+		return []string{c.Node}
 	}
 	return c.Cluster.Members
 }
@@ -147,7 +148,7 @@ func (c *Config) validateSecurity() *validationError {
 		return keys{"auth.admin-password-file", "waypoint"}.errorf("only members create the first administrator; "+
 			"remove this setting and %s, and set auth.required", AdminPasswordEnv)
 	case c.Waypoint && len(c.Cluster.Members) > 0:
-		return keys{"cluster.members"}.errorf("is for nodes with waypoint: false; a member knows the others from cluster.nodes")
+		return keys{"cluster.members"}.errorf("is for nodes with waypoint: false; a member knows the others from the cluster")
 	case !c.Waypoint && c.Cluster.TLS.Enabled() && len(c.Cluster.Members) == 0:
 		return keys{"cluster.members", "cluster.tls.cert"}.errorf("is required with cluster.tls on a node that is not a member; " +
 			"list the names in the members' cluster.nodes, such as a,b,c")

@@ -65,7 +65,7 @@ func (t *table) clientSettings(a *AMQP) {
 			"Less than 1GiB of memory lowers the default. To allow more, add 1GiB of memory for every 50,000 links.")
 	t.value("amqp.transaction-timeout", "60s", "roll back transactions that stay open this long", duration(&a.TxnTimeout)).
 		detail("The time starts with a transaction's first message or acknowledgement.")
-	t.value("amqp.drain", "5s", "time over which to disconnect clients at shutdown", duration(&a.Drain)).
+	t.value("amqp.drain", "5s", "time over which to disconnect clients at shutdown or in a drain", duration(&a.Drain)).
 		detail("Clients are disconnected in random order, at least ten per second.",
 			"With 0s, or after a second SIGTERM, all are disconnected at once.")
 }
@@ -104,10 +104,12 @@ func (t *table) clusterSettings(c *Config) {
 	cl := &c.Cluster
 	t.value("cluster.id", "posthouse", "cluster name; nodes with another are refused", name(&cl.ID))
 	t.list("cluster.nodes", []string{"name", "raft", "router"}, "cluster member", func() { cl.Nodes = nil }, c.addNode).
-		detail("List every member, including this node, identically on all members. raft and router are HOST:PORT.")
+		detail("List every member, including this node. raft and router are HOST:PORT, and the node listens on its own entry.",
+			"The list only seeds a new cluster; afterwards `posthouse cluster add` and `remove` change the members.",
+			"A new node lists the members and itself, and waits until it is added.")
 	t.value("cluster.bind", "", "host to listen on, if not that in cluster.nodes", text("HOST", &cl.Bind)).
 		detail("For example 0.0.0.0. The ports still come from cluster.nodes.")
-	t.value("cluster.shards", "3", "number of shards; fixed at the first start", positive(&cl.Shards))
+	t.value("cluster.shards", "3", "number of shards; the same on all members, and fixed at the first start", positive(&cl.Shards))
 	t.list("listeners", []string{"address", "role", "cost"}, "extra listener", func() { c.Listeners = nil }, c.addListener).
 		detail("role is inter-router (the default; accepts routers and edges), edge (only edges) or normal (clients).",
 			"cost (default 1) is the minimum cost of an inter-router connection accepted here.")
@@ -116,7 +118,8 @@ func (t *table) clusterSettings(c *Config) {
 			"Messages take the path with the lowest total cost (default 1 per connection).",
 			"With role edge this node is an edge router, and uses the first connector that responds.")
 	t.value("cluster.members", "", "names of the members, on a node that is not one", names(&cl.Members)).
-		detail("It is required with cluster.tls. The node takes users and admin requests only from these nodes.",
+		detail("It is required with cluster.tls. The node takes users and admin requests only from members.",
+			"It learns from these nodes which members were added and removed since, and stores that in its data directory.",
 			"A final * matches any suffix.")
 	t.value("cluster.tls.cert", "", "PEM certificate shown to other nodes", text("FILE", &cl.TLS.Cert)).
 		detail("Its DNS names must include the node name. The file is reloaded when it changes.")

@@ -6,6 +6,7 @@ import (
 	"net/netip"
 	"net/url"
 	"os"
+	"slices"
 	"strings"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
@@ -18,16 +19,17 @@ import (
 // point its own DNS name at the node (DNS rebinding); the request is then same-origin, but its Host header is not one of
 // the node's names.
 type browserGuard struct {
-	hosts map[string]bool // lower-case names of this node; "*" allows all
+	hosts   map[string]bool // lower-case names of this node; "*" allows all
+	members func() []string // returns the current addresses of the members, whose hosts are allowed too
 }
 
-func newBrowserGuard(cfg *config.Config) browserGuard {
+func newBrowserGuard(cfg *config.Config, members func() []string) browserGuard {
 	hostname, _ := os.Hostname()
 	names := append([]string{"localhost", hostname, cfg.Node, cfg.Admin.Listen, cfg.AMQP.Advertise}, cfg.Admin.Hosts...)
-	for _, n := range cfg.Cluster.Nodes {
-		names = append(names, n.Raft, n.Router)
+	if self, ok := cfg.Self(); ok {
+		names = append(names, self.Raft, self.Router)
 	}
-	g := browserGuard{hosts: map[string]bool{}}
+	g := browserGuard{hosts: map[string]bool{}, members: members}
 	for _, name := range names {
 		g.hosts[hostOf(name)] = true
 	}
@@ -43,7 +45,8 @@ func hostOf(address string) string {
 // certificate proves the name.
 func (g browserGuard) checkHost(r *http.Request) error {
 	host := hostOf(r.Host)
-	if _, err := netip.ParseAddr(host); err == nil || r.TLS != nil || g.hosts[host] || g.hosts["*"] {
+	if _, err := netip.ParseAddr(host); err == nil || r.TLS != nil || g.hosts[host] || g.hosts["*"] ||
+		slices.ContainsFunc(g.members(), func(address string) bool { return hostOf(address) == host }) {
 		return nil
 	}
 	return admin.Errorf(admin.ErrForbidden,

@@ -13,7 +13,7 @@ import (
 func TestBrowserGuard(t *testing.T) {
 	cfg := &config.Config{}
 	cfg.Admin.Hosts = []string{"Posthouse.example.com"}
-	guard := newBrowserGuard(cfg)
+	guard := newBrowserGuard(cfg, func() []string { return []string{"d.example.com:7100"} })
 	handler := guarded(guard.checkAdmin, http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
 	loopback := context.WithValue(t.Context(), http.LocalAddrContextKey, &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
 	for _, test := range []struct {
@@ -25,6 +25,7 @@ func TestBrowserGuard(t *testing.T) {
 		{"http://localhost:8672/v1/subscriptions", "Origin", "http://localhost:8672", true},
 		{"http://localhost:8672/v1/subscriptions", "Sec-Fetch-Site", "none", true},
 		{"http://posthouse.example.com./v1/subscriptions", "", "", true},
+		{"http://d.example.com:8672/v1/subscriptions", "", "", true},
 		{"http://scraper.example/metrics", "", "", true},
 		{"http://probe.example/readyz", "", "", true},
 		{"http://localhost:8672/v1/subscriptions", "Origin", "https://evil.example", false},

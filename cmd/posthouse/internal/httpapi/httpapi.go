@@ -53,6 +53,7 @@ const (
 // Config holds the services behind the admin listener.
 type Config struct {
 	Node      *config.Config
+	Members   func() []string // returns the addresses of the cluster's members
 	Guard     *auth.Guard
 	Admin     *waypoint.Admin
 	Inspect   *inspect.Service
@@ -92,7 +93,7 @@ func New(cfg Config) http.Handler {
 	mux.Handle("/", s.authenticate(s.mux))
 	mux.Handle("GET "+admin.PathAMQP, cfg.WebSocket) // the client logs in with SASL
 	mux.Handle("GET /{$}", cfg.WebSocket)            // for clients that cannot set a path
-	return guarded(newBrowserGuard(cfg.Node).checkAdmin, mux)
+	return guarded(newBrowserGuard(cfg.Node, cfg.Members).checkAdmin, mux)
 }
 
 // handle adds a route that is not part of the OpenAPI document.
@@ -111,9 +112,9 @@ func (s *server) handle(pattern string, level auth.Level, h http.HandlerFunc) {
 func NewMetrics(metrics prometheus.Gatherer, in *inspect.Service) http.Handler {
 	mux := http.NewServeMux()
 	mux.Handle("GET "+admin.PathMetrics, promhttp.HandlerFor(metrics, promhttp.HandlerOpts{MaxRequestsInFlight: maxScrapes}))
-	check := func(path string, f func() (admin.Health, error)) {
-		mux.HandleFunc("GET "+path, func(w http.ResponseWriter, _ *http.Request) {
-			health, err := f()
+	check := func(path string, f func(*http.Request) (admin.Health, error)) {
+		mux.HandleFunc("GET "+path, func(w http.ResponseWriter, r *http.Request) {
+			health, err := f(r)
 			if err != nil {
 				writeError(w, err)
 				return
@@ -122,14 +123,17 @@ func NewMetrics(metrics prometheus.Gatherer, in *inspect.Service) http.Handler {
 			json.NewEncoder(w).Encode(health)
 		})
 	}
-	check(admin.PathHealth, func() (admin.Health, error) { return admin.Health{Status: "ok"}, nil })
-	check(admin.PathReady, func() (admin.Health, error) { return readiness(in) })
+	check(admin.PathHealth, func(*http.Request) (admin.Health, error) { return admin.Health{Status: "ok"}, nil })
+	check(admin.PathReady, func(r *http.Request) (admin.Health, error) {
+		return readiness(in, readinessRequest{Drained: r.URL.Query().Get("drained")})
+	})
 	return mux
 }
 
-// NewWebSocket returns the handler of amqp.websocket.listen, which passes every path to upgrade.
-func NewWebSocket(cfg *config.Config, upgrade http.Handler) http.Handler {
-	return guarded(newBrowserGuard(cfg).checkWebSocket, upgrade)
+// NewWebSocket returns the handler of amqp.websocket.listen, which passes every path to upgrade. members is as in
+// Config.
+func NewWebSocket(cfg *config.Config, members func() []string, upgrade http.Handler) http.Handler {
+	return guarded(newBrowserGuard(cfg, members).checkWebSocket, upgrade)
 }
 
 // newServer returns a server with the operations of the OpenAPI document.

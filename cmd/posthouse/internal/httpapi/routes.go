@@ -3,6 +3,7 @@ package httpapi
 import (
 	"context"
 	"encoding/json"
+	"fmt"
 	"iter"
 	"net/http"
 	"strings"
@@ -45,17 +46,32 @@ func addNodeRoutes(api *server, in *inspect.Service) {
 	route(api, "GET "+admin.PathReady, auth.Monitor, operation{
 		id: "check-ready", summary: "Check that the node is ready", errors: []int{503},
 		description: "A node is ready when it serves durable publishers and subscribers, its replicas have caught up since " +
-			"it started, and none of its groups is stalled. Otherwise the error lists the reasons.",
-	}, func(context.Context, struct{}) (admin.Health, error) {
-		return readiness(in)
+			"it started, and none of its groups is stalled. Otherwise the error lists the reasons. A drained node " +
+			"fails the check too, so that load balancers avoid it.",
+	}, func(_ context.Context, req readinessRequest) (admin.Health, error) {
+		return readiness(in, req)
 	})
 }
 
-func readiness(in *inspect.Service) (admin.Health, error) {
-	if n := in.Node(); !n.Ready {
-		return admin.Health{}, &admin.Error{Condition: admin.ConditionNotReady, Message: "not ready: " + strings.Join(n.Reasons, "; ")}
+// readinessRequest holds the parameters of the readiness check.
+type readinessRequest struct {
+	Drained string `json:"-" query:"drained" enum:"ok" doc:"With ok, a drained node that is otherwise ready passes the check."`
+}
+
+func readiness(in *inspect.Service, req readinessRequest) (admin.Health, error) {
+	var problem string
+	switch n := in.Node(); {
+	case !n.Ready:
+		problem = "not ready: " + strings.Join(n.Reasons, "; ")
+	case !n.Drained:
+		return admin.Health{Status: "ready"}, nil
+	case req.Drained == "ok":
+		return admin.Health{Status: "drained"}, nil
+	default:
+		problem = fmt.Sprintf("drained: the node has caught up and votes, but refuses clients (%d still connected); "+
+			"`posthouse cluster resume %s` ends that", n.Clients, n.Name)
 	}
-	return admin.Health{Status: "ready"}, nil
+	return admin.Health{}, &admin.Error{Condition: admin.ConditionNotReady, Message: problem}
 }
 
 // setLimitsRequest is the request of the one route that serves both SetLimits and PreviewLimits.

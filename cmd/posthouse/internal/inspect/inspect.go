@@ -43,6 +43,7 @@ type Config struct {
 	Store    store.Store     // nil on an edge router
 	Formed   <-chan struct{} // closed when the cluster has formed; nil on a node without replicas
 	Stopping *atomic.Bool
+	Mismatch func() string // returns admin.Node.ConfigMismatch
 	Logger   *slog.Logger
 }
 

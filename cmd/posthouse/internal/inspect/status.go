@@ -20,6 +20,8 @@ func (s *Service) Node() admin.Node {
 		Name: s.name, Cluster: cfg.Cluster.ID, Version: s.cfg.Version, Started: s.cfg.Started.UTC(), AMQP: s.cfg.AMQP,
 		Formed: s.formed(), Partitioned: status.Partitioned, StaleSince: s.staleSince(),
 	}
+	n.Drained, n.Clients = s.router.Drained()
+	n.ConfigMismatch = s.cfg.Mismatch()
 	if !n.Formed {
 		n.Reasons = append(n.Reasons, "the cluster has not formed: all configured nodes must be up at the same time once")
 	}

@@ -16,10 +16,14 @@ const (
 	minPeerFiles = 64
 	// Connections between two cluster members, in each direction: per Raft group, and between their routers.
 	raftConnsPerGroup, routerConnsPerMember = 4, 8
+	// plannedMembers is the size of the cluster for which a member reserves descriptors from the start.
+	plannedMembers = 7
 )
 
-// descriptorBudget divides the process's open file limit. All fields but store are sizes of socket pools.
+// descriptorBudget divides the process's open file limit. The fields from raft on are sizes of socket pools.
 type descriptorBudget struct {
+	limit            int
+	nodes            int // the number of members, including this node, that it allows for
 	store            int
 	raft, members    int // connections that cluster members have dialed
 	clients          int
@@ -29,14 +33,34 @@ type descriptorBudget struct {
 	peerHandshakes   int // for each of the Raft port and the router ports
 }
 
+// planDescriptors returns the budget with which a node starts. A member reserves descriptors for a cluster of plannedMembers,
+// or for as many as an eighth of the limit allows, so that clients cannot have taken them when the cluster grows.
+func planDescriptors(cfg *config.Config, limit int) (descriptorBudget, error) {
+	configured := len(cfg.Cluster.Nodes)
+	for nodes := plannedMembers; nodes > configured && configured > 0; nodes-- {
+		if b, err := divideDescriptors(cfg, limit, nodes); err == nil && (nodes-configured)*filesPerMember(cfg) <= limit/8 {
+			return b, nil
+		}
+	}
+	return divideDescriptors(cfg, limit, configured)
+}
+
+// raftConnsPerMember returns how many connections another member opens to the Raft port.
+func raftConnsPerMember(cfg *config.Config) int { return raftConnsPerGroup*(cfg.Cluster.Shards+1) + 2 }
+
+// filesPerMember returns the descriptors for another member: name lookups, and connections in both directions.
+func filesPerMember(cfg *config.Config) int {
+	return 4 + 2*(raftConnsPerMember(cfg)+routerConnsPerMember)
+}
+
 // divideDescriptors first reserves what the node needs for itself: the store, the cluster's connections in both
 // directions, and name lookups. It divides the remainder among the peers.
-func divideDescriptors(cfg *config.Config, limit int) (descriptorBudget, error) {
-	var b descriptorBudget
-	others := max(len(cfg.Cluster.Nodes)-1, 0)
-	b.raft = others * (raftConnsPerGroup*(cfg.Cluster.Shards+1) + 2)
+func divideDescriptors(cfg *config.Config, limit, nodes int) (descriptorBudget, error) {
+	b := descriptorBudget{limit: limit, nodes: max(nodes, 1)}
+	others := b.nodes - 1
+	b.raft = others * raftConnsPerMember(cfg)
 	b.members = others * routerConnsPerMember
-	fixed := processFiles + 2*len(cfg.Listeners) + 4*(others+len(cfg.Connectors)) + 2*(b.raft+b.members)
+	fixed := processFiles + 2*len(cfg.Listeners) + 4*len(cfg.Connectors) + others*filesPerMember(cfg)
 	need := fixed + minPeerFiles
 	if cfg.Waypoint {
 		need += minStoreFiles

@@ -20,6 +20,12 @@ func Damaged(err error) bool {
 		(errors.Is(err, storage.ErrCorrupt) || errors.Is(err, raft.ErrInconsistent) || errors.Is(err, syscall.EIO))
 }
 
+// Misconfigured reports whether an error from Open or Run means that the configuration does not fit the data directory, or
+// that the directory's node is no longer a member. Restarting does not help.
+func Misconfigured(err error) bool {
+	return errors.Is(err, raft.ErrRemoved) || errors.Is(err, waypoint.ErrShards)
+}
+
 // DiskIsSound reports whether an error from the store or a replica has a known cause other than the disk or its data.
 func DiskIsSound(err error) bool {
 	return storage.IsDenied(err) || errors.Is(err, waypoint.ErrNewer)

@@ -51,6 +51,8 @@ type Node struct {
 	resolver                           *resolver
 	descriptors                        descriptorBudget
 	sockets                            *socketPools
+	members                            *membership
+	followMembers                      func(context.Context) error // keeps the member list current until the node stops or is excluded
 
 	store                      *storage.Store // nil on a node without replicas, as is raft
 	raft                       *raft.Node
@@ -80,7 +82,7 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 	if n.cfg.TimeScale > 1 {
 		n.log.Warn("timeouts are shortened for testing; unset "+config.TimeScaleEnv+" in production", "scale", n.cfg.TimeScale)
 	}
-	if n.descriptors, err = divideDescriptors(n.cfg, cmp.Or(n.cfg.OpenFiles, 1<<30)); err != nil {
+	if n.descriptors, err = planDescriptors(n.cfg, cmp.Or(n.cfg.OpenFiles, 1<<30)); err != nil {
 		return err
 	}
 	if n.descriptors.clients < n.cfg.AMQP.MaxConnections {
@@ -88,6 +90,7 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 			"limit", n.cfg.OpenFiles, "configured", n.cfg.AMQP.MaxConnections, "effective", n.descriptors.clients)
 	}
 	n.sockets = newSocketPools(n.descriptors, n.log)
+	n.members = newMembership(n.cfg, n.sockets, n.log)
 	for _, c := range n.cfg.Connectors {
 		n.resolver.prefetch(c.Address)
 	}
@@ -116,6 +119,11 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 		if incarnation, err = nextIncarnation(n.cfg.Data, n.started); err != nil {
 			return dataError(n.cfg, err)
 		}
+		learned, err := loadMembers(n.cfg.Data, n.guard, n.log)
+		if err != nil {
+			return dataError(n.cfg, err)
+		}
+		n.followMembers = learned.run
 	}
 	n.openWebSockets()
 	if err := n.openRouter(registry, incarnation); err != nil {
@@ -125,6 +133,10 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 		if err := n.openRaft(ctx, registry, fatal); err != nil {
 			return err
 		}
+		if err := context.Cause(n.raft.Excluded()); err != nil {
+			return err
+		}
+		n.followMembers = n.members.follow(n.raft, n.guard, n.router)
 	}
 	n.events = newEventPublisher(n, registry)
 	shards := uint32(n.cfg.Cluster.Shards)
@@ -153,6 +165,7 @@ func (n *Node) openAdmin() {
 	cfg := inspect.Config{
 		Node: n.cfg, Version: n.version, Started: n.started, AMQP: n.clientListener.Addr().String(),
 		Router: n.router, Waypoint: n.waypoint, Store: n.waypoint.Store(), Stopping: &n.stopping, Logger: n.log,
+		Mismatch: n.members.mismatch,
 	}
 	if n.raft != nil {
 		cfg.Formed = n.raft.Formed()
@@ -160,7 +173,7 @@ func (n *Node) openAdmin() {
 	n.inspect = inspect.New(cfg)
 	n.adminServer = n.newHTTPServer(httpapi.New(httpapi.Config{
 		Node: n.cfg, Guard: n.guard, Admin: waypoint.NewAdmin(n.waypoint, n.inspect), Inspect: n.inspect, Metrics: n.metrics,
-		WebSocket: n.web.listener,
+		WebSocket: n.web.listener, Members: n.members.addresses,
 	}))
 	n.metricsServer = n.newHTTPServer(httpapi.NewMetrics(n.metrics, n.inspect))
 	n.metricsServer.WriteTimeout = time.Minute // a scrape that is not read would block the others
@@ -213,11 +226,6 @@ func (n *Node) openRouter(registry prometheus.Registerer, incarnation uint64) (e
 	if cfg.AMQP.TLS.CA != "" {
 		rc.CertificateUser = n.certificateUser
 	}
-	for _, p := range cfg.Cluster.Nodes {
-		if p.Name != cfg.Node {
-			rc.Peers = append(rc.Peers, router.Peer{Name: p.Name, Address: p.Router})
-		}
-	}
 	if cfg.Edge() {
 		rc.Edge = &router.Edge{Incarnation: incarnation, DecodePolicies: decodeEdgePolicy}
 	}
@@ -236,14 +244,14 @@ func (n *Node) openRouter(registry prometheus.Registerer, incarnation uint64) (e
 // time, and more than once.
 func (n *Node) SkipDrain() { n.router.SkipDrain() }
 
-// Run serves until ctx is done or a listener fails. It then disconnects the clients and waits for pending outcomes to
-// commit.
+// Run serves until ctx is done, a listener fails, or the node is excluded from the cluster (see Misconfigured). It then
+// disconnects the clients and waits for pending outcomes to commit.
 func (n *Node) Run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(ctx, func() { n.stopping.Store(true) })()
 	var wg sync.WaitGroup
-	var adminErr, metricsErr, webErr error
+	var adminErr, metricsErr, webErr, excluded error
 	serve := func(what string, server *http.Server, l net.Listener) error {
 		if err := server.Serve(l); !errors.Is(err, http.ErrServerClosed) {
 			cancel()
@@ -258,6 +266,15 @@ func (n *Node) Run(ctx context.Context) error {
 	if n.webListener != nil {
 		wg.Go(func() { webErr = serve("WebSockets", n.web.http, n.webListener) })
 	}
+	// The member list stays current during a slow shutdown.
+	following, stopFollowing := context.WithCancel(context.WithoutCancel(ctx))
+	wg.Go(func() {
+		if excluded = n.followMembers(following); excluded != nil {
+			n.log.Error("this node is no longer a member of the cluster, and stops", "error", excluded)
+			n.SkipDrain() // the clients get no durable service here
+			cancel()
+		}
+	})
 	wg.Go(func() { n.certGroup.Watch(ctx, certPollInterval) })
 	attrs := []any{"node", n.cfg.Node, "cluster", n.cfg.Cluster.ID,
 		"amqp", n.clientListener.Addr().String(), "admin", n.adminListener.Addr().String(), "data", n.cfg.Data}
@@ -269,11 +286,12 @@ func (n *Node) Run(ctx context.Context) error {
 	}
 	n.log.Info("node is up", append(attrs, "login-required", n.cfg.Auth.Required)...)
 	err := n.router.Run(ctx)
+	stopFollowing()
 	n.adminServer.Close()
 	n.metricsServer.Close()
 	n.closeWebSockets()
 	wg.Wait()
-	return errors.Join(err, adminErr, metricsErr, webErr)
+	return errors.Join(excluded, err, adminErr, metricsErr, webErr)
 }
 
 // drain closes the waypoint, which waits for pending outcomes to commit. The router calls it during shutdown.

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/router"
 )
 
@@ -37,6 +38,8 @@ type socketPools struct {
 
 	mu sync.Mutex // guards the pools and the sockets' membership in them
 
+	budget descriptorBudget
+
 	clientHandshakes, clients          socketPool
 	routerHandshakes, routers, members socketPool
 	raftHandshakes, raft               socketPool
@@ -58,7 +61,7 @@ func (p *socketPool) capacity() int {
 	if p.lender == nil {
 		return p.size
 	}
-	return min(p.size+p.lender.size-p.lender.sockets.Len(), maxHandshakes)
+	return min(p.size+max(p.lender.size-p.lender.sockets.Len(), 0), maxHandshakes)
 }
 
 func (p *socketPool) full() bool { return p.sockets.Len() >= p.capacity() }
@@ -66,17 +69,47 @@ func (p *socketPool) full() bool { return p.sockets.Len() >= p.capacity() }
 func newSocketPools(b descriptorBudget, log *slog.Logger) *socketPools {
 	s := &socketPools{
 		log:         log,
-		clients:     socketPool{name: "clients", size: b.clients, refuses: true},
-		routers:     socketPool{name: "routers and edges", size: b.routers, refuses: true},
-		members:     socketPool{name: "cluster members", size: b.members},
-		raft:        socketPool{name: "raft", size: b.raft},
-		adminIdle:   socketPool{name: "idle admin connections", size: b.admin},
-		adminActive: socketPool{name: "admin requests", size: b.admin},
+		clients:     socketPool{name: "clients", refuses: true},
+		routers:     socketPool{name: "routers and edges", refuses: true},
+		members:     socketPool{name: "cluster members"},
+		raft:        socketPool{name: "raft"},
+		adminIdle:   socketPool{name: "idle admin connections"},
+		adminActive: socketPool{name: "admin requests"},
 	}
-	s.clientHandshakes = socketPool{name: "client handshakes", size: b.clientHandshakes, lender: &s.clients}
-	s.routerHandshakes = socketPool{name: "router handshakes", size: b.peerHandshakes, lender: &s.routers}
-	s.raftHandshakes = socketPool{name: "raft handshakes", size: b.peerHandshakes, lender: &s.raft}
+	s.clientHandshakes = socketPool{name: "client handshakes", lender: &s.clients}
+	s.routerHandshakes = socketPool{name: "router handshakes", lender: &s.routers}
+	s.raftHandshakes = socketPool{name: "raft handshakes", lender: &s.raft}
+	s.resizeLocked(b)
 	return s
+}
+
+func (s *socketPools) resizeLocked(b descriptorBudget) {
+	s.budget = b
+	s.clients.size, s.routers.size, s.members.size, s.raft.size = b.clients, b.routers, b.members, b.raft
+	s.adminIdle.size, s.adminActive.size = b.admin, b.admin
+	s.clientHandshakes.size, s.routerHandshakes.size, s.raftHandshakes.size = b.clientHandshakes, b.peerHandshakes, b.peerHandshakes
+}
+
+// reserve makes room for a cluster of that many nodes, if the budget was for fewer, at the expense of the other pools. It
+// closes no socket, so a pool may exceed its new size until peers disconnect.
+func (s *socketPools) reserve(cfg *config.Config, nodes int) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	old := s.budget
+	if nodes <= old.nodes {
+		return
+	}
+	b, err := divideDescriptors(cfg, old.limit, nodes)
+	if err != nil {
+		s.log.Error("the cluster has outgrown the open file limit, so connections between members may be closed",
+			"members", nodes, "error", err)
+		return
+	}
+	s.resizeLocked(b)
+	if b.clients < min(old.clients, cfg.AMQP.MaxConnections) {
+		s.log.Warn("the cluster has grown, so the open file limit allows fewer clients; raise the limit (ulimit -n)",
+			"limit", b.limit, "members", nodes, "max-connections", b.clients)
+	}
 }
 
 // socket is an accepted connection. It embeds *net.TCPConn to keep writev, CloseWrite and SyscallConn available.

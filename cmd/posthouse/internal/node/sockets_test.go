@@ -26,17 +26,18 @@ func TestG07DescriptorSharesFitTheLimit(t *testing.T) {
 	edge := []string{"--insecure", "--waypoint=false", "--connectors", "role=edge,address=h:7101"}
 	for _, args := range [][]string{nil, cluster, edge} {
 		cfg := load(t, args...)
-		if _, err := divideDescriptors(cfg, 64); err == nil || !strings.Contains(err.Error(), "open file limit is 64") {
+		if _, err := planDescriptors(cfg, 64); err == nil || !strings.Contains(err.Error(), "open file limit is 64") {
 			t.Errorf("%v, limit 64: %v", args, err)
 		}
 		for _, limit := range []int{400, 1024, 4096, 20000, 1 << 20} {
-			b, err := divideDescriptors(cfg, limit)
+			b, err := planDescriptors(cfg, limit)
 			// The node dials as many connections to other members as it accepts from them.
-			dialed := max(len(cfg.Cluster.Nodes)-1, 0) * (raftConnsPerGroup*(cfg.Cluster.Shards+1) + routerConnsPerMember)
+			dialed := (b.nodes - 1) * (raftConnsPerGroup*(cfg.Cluster.Shards+1) + routerConnsPerMember)
 			sum := processFiles + dialed + b.store + b.raft + b.members + b.clients + b.routers +
 				2*b.admin + b.clientHandshakes + 2*b.peerHandshakes
 			if err != nil || sum > limit || min(b.clients, b.admin, b.clientHandshakes, b.peerHandshakes) < 1 ||
-				limit >= 20000 && b.clients < cfg.AMQP.MaxConnections {
+				limit >= 20000 && b.clients < cfg.AMQP.MaxConnections ||
+				b.nodes < len(cfg.Cluster.Nodes) || limit >= 4096 && len(cfg.Cluster.Nodes) > 0 && b.nodes != plannedMembers {
 				t.Errorf("%v, limit %d: %+v (sum %d), error %v", args, limit, b, sum, err)
 			}
 		}

@@ -49,7 +49,7 @@ func (n *Node) setUpTLS() (err error) {
 		return nil
 	}
 	if n.raftListener != nil {
-		n.raftListener = abruptListener{n.raftListener, n.nodeCerts.NodeServer(cfg.Cluster.Names())}
+		n.raftListener = abruptListener{n.raftListener, n.nodeCerts.NodeServer(n.members.raftNames)}
 	}
 	server := n.nodeCerts.NodeServer(anyNode)
 	if n.routerListener != nil {
@@ -65,7 +65,7 @@ func (n *Node) setUpTLS() (err error) {
 }
 
 // anyNode matches the certificate of every node. The router then checks the name that the node claims, and its grant.
-var anyNode = []string{"*"}
+func anyNode() []string { return []string{"*"} }
 
 // secureTunnel implements router.Config.SecureTunnel.
 func (n *Node) secureTunnel(nc net.Conn, name string, dialed bool) net.Conn {

@@ -25,8 +25,8 @@ func (n *Node) openWebSockets() {
 		at = n.webListener.Addr()
 	}
 	n.web.listener = websocket.New(at, n.cfg.AMQP.WebSocket.Origins)
-	n.web.http = &http.Server{Handler: httpapi.NewWebSocket(n.cfg, n.web.listener), ReadTimeout: upgradeTimeout, MaxHeaderBytes: 16 << 10,
-		ErrorLog: slog.NewLogLogger(n.log.Handler(), slog.LevelDebug)}
+	n.web.http = &http.Server{Handler: httpapi.NewWebSocket(n.cfg, n.members.addresses, n.web.listener),
+		ReadTimeout: upgradeTimeout, MaxHeaderBytes: 16 << 10, ErrorLog: slog.NewLogLogger(n.log.Handler(), slog.LevelDebug)}
 	n.web.http.SetKeepAlivesEnabled(false) // after one request a connection is a WebSocket or closed
 }
 

@@ -1,0 +1,86 @@
+package node
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/auth"
+)
+
+// learnedMembers persists the member list that a node without replicas receives from the cluster. After a restart the
+// node thus trusts the members that were added, and none that were removed, whatever cluster.members says.
+type learnedMembers struct {
+	path    string
+	guard   *auth.Guard
+	log     *slog.Logger
+	changed chan struct{}
+	saved   *auth.Members
+}
+
+// membersRetry is the pause after a failed write.
+const membersRetry = 10 * time.Second
+
+// loadMembers passes the list in dir, if there is one, to the guard.
+func loadMembers(dir string, guard *auth.Guard, log *slog.Logger) (*learnedMembers, error) {
+	l := &learnedMembers{path: filepath.Join(dir, "members"), guard: guard, log: log, changed: make(chan struct{}, 1)}
+	switch text, err := os.ReadFile(l.path); {
+	case errors.Is(err, fs.ErrNotExist):
+	case err != nil:
+		return nil, err
+	default:
+		var m auth.Members
+		if err := json.Unmarshal(text, &m); err != nil {
+			return nil, fmt.Errorf("%s is damaged: %w; set cluster.members to the current members, and delete the file", l.path, err)
+		}
+		guard.LearnMembers(m)
+	}
+	l.saved = guard.Members()
+	guard.Watch(func() {
+		select {
+		case l.changed <- struct{}{}:
+		default:
+		}
+	})
+	return l, nil
+}
+
+// run writes each new list until ctx is done. It returns nil.
+func (l *learnedMembers) run(ctx context.Context) error {
+	var retry <-chan time.Time
+	for ctx.Err() == nil {
+		select {
+		case <-ctx.Done():
+		case <-l.changed:
+		case <-retry:
+		}
+		if err := l.save(); err != nil {
+			l.log.Error("cannot store the cluster's member list; after a restart this node would trust the previous members",
+				"path", l.path, "error", WithRemedy(err))
+			retry = time.After(membersRetry)
+		}
+	}
+	return nil
+}
+
+func (l *learnedMembers) save() error {
+	m := l.guard.Members()
+	if m == l.saved {
+		return nil
+	}
+	text, err := json.Marshal(m)
+	if err == nil {
+		err = replaceFile(l.path, text)
+	}
+	if err == nil {
+		l.saved = m
+		l.log.Info("stored the cluster's member list", "members", m.Names, "removed", m.Removed)
+	}
+	return err
+}

@@ -1,0 +1,65 @@
+package auth
+
+import (
+	"fmt"
+	"slices"
+)
+
+// Members names the cluster's current and former members. A Members that a Guard holds is immutable.
+type Members struct {
+	Version uint64   `json:"version"` // increases with every change of the cluster's member list
+	Names   []string `json:"names"`
+	Removed []string `json:"removed,omitempty"`
+}
+
+// Members returns the newest member list that this node knows. Its Version is 0 if there is none.
+func (g *Guard) Members() *Members { return g.members.Load() }
+
+// SetMembers installs the member list of this node's own replicas, and notifies the watchers if the names have changed.
+// The Guard ignores LearnMembers from then on.
+func (g *Guard) SetMembers(m Members) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.ownsMembers = true
+	g.storeMembersLocked(&m)
+}
+
+// LearnMembers is like SetMembers for a node without replicas, which has m from a trusted router or from its own disk. It
+// ignores an older version, because a partitioned member must not bring a removed one back. It also ignores m if routers do
+// not prove their names.
+func (g *Guard) LearnMembers(m Members) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if !g.ownsMembers && !g.TrustsAll() && m.Version > g.Members().Version {
+		g.storeMembersLocked(&m)
+	}
+}
+
+func (g *Guard) storeMembersLocked(m *Members) {
+	old := g.members.Swap(m)
+	if !slices.Equal(old.Names, m.Names) || !slices.Equal(old.Removed, m.Removed) || old.Version == 0 && m.Version > 0 {
+		g.notifyLocked()
+	}
+}
+
+// TrustsAll reports whether routers do not prove their names, so that no grant applies.
+func (g *Guard) TrustsAll() bool { return g.cfg.Members == nil }
+
+// Trusts reports whether a router is exempt from grants. The result changes with the member list.
+func (g *Guard) Trusts(router string) bool {
+	return g.TrustsAll() || !g.Removed(router) && (slices.Contains(g.Members().Names, router) ||
+		slices.ContainsFunc(g.cfg.Members, func(p string) bool { return matchName(p, router) }))
+}
+
+// Removed reports whether another router has the name of a former member. No grant applies to such a router.
+func (g *Guard) Removed(router string) bool {
+	return router != g.cfg.Node && slices.Contains(g.Members().Removed, router)
+}
+
+// CheckRemoved returns an error if Removed is true for the router.
+func (g *Guard) CheckRemoved(router string) error {
+	if !g.Removed(router) {
+		return nil
+	}
+	return fmt.Errorf("node %s was removed from the cluster; add it again with `posthouse cluster add`, or give it another name", router)
+}
