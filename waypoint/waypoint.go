@@ -118,6 +118,7 @@ type Waypoint struct {
 	meta        *metaReplica
 	shards      []*shardReplica
 	memory      *leader.Memory
+	backups     *backups      // nil on a node without replicas
 	clientReady chan struct{} // closed once client is set
 
 	stopMonitor    func() // nil on a node without replicas
@@ -187,6 +188,9 @@ func (w *Waypoint) open() (err error) {
 	if cfg.Store != nil {
 		cfg.Raft.SetFeatureLevel(pb.FeatureLevel)
 		cfg.Guard.Watch(w.recheckLinks)
+		if w.backups, err = newBackups(cfg.Registerer); err != nil {
+			return err
+		}
 		if err = w.openMeta(); err != nil {
 			return fmt.Errorf("open meta: %w", err)
 		}

@@ -70,6 +70,7 @@ var apiOperations = map[string]int{
 
 	"PUT /v1/policy": administrator,
 	"GET /v1/connections/{node}/{number}/trace": administrator,
+	"POST /v1/backup":           administrator,
 	"GET /v1/users":             administrator,
 	"POST /v1/users":            administrator,
 	"PATCH /v1/users/{name}":    administrator,

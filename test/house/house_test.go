@@ -62,7 +62,7 @@ var allowedImports = map[string][]string{
 
 	"waypoint/admin": {"waypoint/model"},
 
-	"waypoint/backup": {"storage"},
+	"waypoint/backup": {"raft", "storage", "waypoint/internal/pb"},
 
 	"waypoint/rpctest": {"waypoint/internal/rpc"},
 

@@ -15,6 +15,20 @@ type mutant struct {
 
 var mutants = []mutant{
 	{
+		name: "cut-without-holding-leaders", guarantee: "G1",
+		edits: []edit{{"raft/cut.go", `	g.proposer.pause()
+`, ``}, {"raft/cut.go", `	context.AfterFunc(held, g.proposer.resume)
+`, ``}},
+		pkg: "./test/sim", test: "TestG01CutIsConsistent",
+		assertion: `the cut is inconsistent`,
+	},
+	{
+		name: "cut-after-hold-expired", guarantee: "G1",
+		edits: []edit{{"raft/cut.go", `	if held.Err() != nil {`, `	if false {`}},
+		pkg:   "./test/sim", test: "TestG01CutIsConsistent",
+		assertion: `the cut is inconsistent`,
+	},
+	{
 		name: "client-id-shared-by-users", guarantee: "G13",
 		edits: []edit{{"router/clientid.go", `peering.NewClientID(forward.Owner(c), open.ContainerID)`,
 			`peering.NewClientID(forward.Owner(c)[:0], open.ContainerID)`}},

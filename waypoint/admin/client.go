@@ -53,7 +53,8 @@ type Client struct {
 	URL string
 	// Token, if set, is an API token. Otherwise User and Password, if set, are sent with HTTP basic authentication.
 	Token, User, Password string
-	// Timeout bounds each call. For TraceConnection it bounds only the start of the stream. Zero means no bound.
+	// Timeout bounds each call. For TraceConnection it bounds only the start of the stream, and for Backup each wait for
+	// data. Zero means no bound.
 	Timeout time.Duration
 	// HTTPClient sends the requests. Nil means http.DefaultClient.
 	HTTPClient *http.Client

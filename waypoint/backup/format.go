@@ -21,8 +21,12 @@ package backup
 
 import (
 	"errors"
+	"fmt"
 	"hash/crc32"
 	"time"
+
+	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
 const (
@@ -65,11 +69,22 @@ type Header struct {
 	Version      string    `json:"version"` // of Posthouse
 	FeatureLevel uint32    `json:"featureLevel"`
 	Shards       uint32    `json:"shards"`
+	// Formation lets a restored cluster recognize the members of this one, and shut them out.
+	Formation raft.Formation `json:"formation"`
 
 	Users         int    `json:"users"`
 	Subscriptions int    `json:"subscriptions"` // including queues and histories
 	Messages      uint64 `json:"messages"`      // a message counts once for each address or pattern and selector that stores it
 	MessageBytes  uint64 `json:"messageBytes"`
+}
+
+// CheckFeatureLevel returns an error that wraps ErrNewer if this build cannot run the cluster in the backup.
+func (h Header) CheckFeatureLevel() error {
+	if h.FeatureLevel > pb.FeatureLevel {
+		return fmt.Errorf("%w: it has feature level %d, but this version supports up to %d; use Posthouse %.100q or later",
+			ErrNewer, h.FeatureLevel, pb.FeatureLevel, h.Version)
+	}
+	return nil
 }
 
 // Summary describes a backup that has been read to its end.

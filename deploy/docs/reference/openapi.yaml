@@ -2616,6 +2616,53 @@ paths:
           description: A leader or node is unavailable, and the request may have taken effect. Try again.
       summary: Check that the node is ready
       x-role: monitor
+  /v1/backup:
+    post:
+      description: Only a member serves it, one at a time, and only with a quorum. The stream holds all stored messages and the users' password verifiers. It is complete only if `posthouse backup verify` accepts it. The node ends it if the caller stops reading for a minute.
+      operationId: create-backup
+      responses:
+        "200":
+          content:
+            application/octet-stream:
+              schema:
+                contentMediaType: application/octet-stream
+                format: binary
+                type: string
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "429":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The cluster accepts no more subscriptions or users, or the node no more traces or backups.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Stream a backup of the cluster
+      tags:
+        - backup
+      x-role: administrator
   /v1/cluster:
     get:
       description: A member returns its own view. Other nodes return the view of meta's leader.
@@ -2928,7 +2975,7 @@ paths:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: The cluster accepts no more subscriptions or users, or the node no more traces.
+          description: The cluster accepts no more subscriptions or users, or the node no more traces or backups.
         "503":
           content:
             application/json:
@@ -3615,7 +3662,7 @@ paths:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: The cluster accepts no more subscriptions or users, or the node no more traces.
+          description: The cluster accepts no more subscriptions or users, or the node no more traces or backups.
         "503":
           content:
             application/json:
@@ -3834,7 +3881,7 @@ paths:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: The cluster accepts no more subscriptions or users, or the node no more traces.
+          description: The cluster accepts no more subscriptions or users, or the node no more traces or backups.
         "503":
           content:
             application/json:
@@ -4050,7 +4097,7 @@ paths:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: The cluster accepts no more subscriptions or users, or the node no more traces.
+          description: The cluster accepts no more subscriptions or users, or the node no more traces or backups.
         "503":
           content:
             application/json:
@@ -4934,7 +4981,7 @@ paths:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: The cluster accepts no more subscriptions or users, or the node no more traces.
+          description: The cluster accepts no more subscriptions or users, or the node no more traces or backups.
         "503":
           content:
             application/json:
@@ -5101,7 +5148,7 @@ paths:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: The cluster accepts no more subscriptions or users, or the node no more traces.
+          description: The cluster accepts no more subscriptions or users, or the node no more traces or backups.
         "503":
           content:
             application/json:
@@ -5250,7 +5297,7 @@ paths:
             application/json:
               schema:
                 $ref: "#/components/schemas/Error"
-          description: The cluster accepts no more subscriptions or users, or the node no more traces.
+          description: The cluster accepts no more subscriptions or users, or the node no more traces or backups.
         "503":
           content:
             application/json:

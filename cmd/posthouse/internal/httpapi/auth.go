@@ -84,6 +84,12 @@ func (s *server) authorize(ctx context.Context, level auth.Level) error {
 	return err
 }
 
+// stillAdministrator reports whether the caller of a long request still has a valid login and the administrator role.
+func (s *server) stillAdministrator(ctx context.Context) bool {
+	c := callerOf(ctx)
+	return c.login.Revoked() == nil && s.guard.User(c.permissions.User).Level >= auth.Administrator
+}
+
 // audit records the result of an operation. It leaves out the successful reads of status that any monitor may do, because
 // dashboards repeat them every second. body is the request struct, or nil.
 func (s *server) audit(ctx context.Context, level auth.Level, body any, err error) {

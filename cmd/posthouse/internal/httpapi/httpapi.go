@@ -40,7 +40,7 @@ import (
 )
 
 const (
-	// requestTimeout bounds the work on a request, except for a trace.
+	// requestTimeout bounds the work on a request, except for a trace or a backup.
 	requestTimeout = 15 * time.Second
 
 	maxBody       = 64 << 10

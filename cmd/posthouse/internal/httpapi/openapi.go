@@ -25,7 +25,7 @@ var errorDescriptions = map[int]string{
 	http.StatusForbidden:          "The user lacks a role or permission, or a web page may have sent the request.",
 	http.StatusNotFound:           "The object that the request names does not exist.",
 	http.StatusConflict:           "The request conflicts with the current state.",
-	http.StatusTooManyRequests:    "The cluster accepts no more subscriptions or users, or the node no more traces.",
+	http.StatusTooManyRequests:    "The cluster accepts no more subscriptions or users, or the node no more traces or backups.",
 	http.StatusServiceUnavailable: "A leader or node is unavailable, and the request may have taken effect. Try again.",
 }
 

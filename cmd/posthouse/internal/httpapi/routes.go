@@ -27,6 +27,7 @@ func addRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
 	addNetworkRoutes(api, in)
 	addUserRoutes(api, a)
 	addGrantRoutes(api, a)
+	addBackupRoutes(api, a, in)
 }
 
 func addNodeRoutes(api *server, in *inspect.Service) {
@@ -249,7 +250,7 @@ func (s *server) streamFrames(ctx huma.Context, batches iter.Seq[[]admin.Frame])
 	encoder, controller := json.NewEncoder(w), http.NewResponseController(w)
 	_ = controller.Flush() // the header tells the caller that the trace has started
 	for frames := range batches {
-		if c := callerOf(ctx.Context()); c.login.Revoked() != nil || s.guard.User(c.permissions.User).Level < auth.Administrator {
+		if !s.stillAdministrator(ctx.Context()) {
 			return
 		}
 		for _, f := range frames {

@@ -1,0 +1,194 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"runtime"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/waypoint/backup"
+)
+
+func newBackup(c *common) *cobra.Command {
+	return Group(&cobra.Command{
+		Use:   "backup",
+		Short: "Back up a cluster, and restore it",
+		Long: `A backup holds a cluster's users, policy, subscriptions, queues, cursors and messages as they were at one instant.
+It is not encrypted, so protect it like the data directories.`,
+		Example: `  posthouse backup create monday.backup
+  posthouse backup verify monday.backup
+  posthouse backup restore monday.backup --config node-a.yaml`,
+	}, newBackupCreate(c), newBackupVerify(c))
+}
+
+func newBackupCreate(c *common) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "create FILE",
+		Short: "Write a backup of the running cluster",
+		Long: `Stream a backup from the member at --api to FILE, or to standard output if FILE is "-", and verify it on the way.
+It holds every message that was accepted before the command began and is still unacknowledged. The cluster keeps
+serving; it pauses briefly at the start. The command needs a quorum and the administrator role.
+
+FILE appears only when the backup is complete and synced, and only its owner can read it. With "-", the summary goes to
+standard error, and only the exit code shows whether the output is complete. --timeout bounds each wait for data, not
+the whole backup.`,
+		Example: `  posthouse backup create monday.backup
+  posthouse backup create - | age -r "$RECIPIENT" > monday.backup.age`,
+		Args: cobra.ExactArgs(1),
+	}
+	force := cmd.Flags().Bool("force", false, "replace FILE if it exists")
+	cmd.RunE = func(cmd *cobra.Command, args []string) (err error) {
+		var s backup.Summary
+		receive := func(w io.Writer) error {
+			stream, err := c.admin.Backup(cmd.Context())
+			if err != nil {
+				return err
+			}
+			defer stream.Close()
+			if s, err = verifyBackup(cmd, io.TeeReader(stream, w), "receiving"); err != nil {
+				return fmt.Errorf("the backup from %s is incomplete: %w", c.target.url, err)
+			}
+			return nil
+		}
+		switch path := args[0]; {
+		case path != "-":
+			err = writeFileAtomically(path, *force, receive)
+		case asTerminal(c.stdout) != nil:
+			err = usage("standard output is a terminal; redirect it, or name a file")
+		default:
+			err = receive(c.stdout)
+			c.stdout = cmd.ErrOrStderr()
+		}
+		if err != nil {
+			return err
+		}
+		return printResult(c, s, printBackup)
+	}
+	return cmd
+}
+
+// writeFileAtomically creates a file with mode 0600 that appears at path only once write has succeeded and it is synced.
+func writeFileAtomically(path string, replace bool, write func(io.Writer) error) error {
+	check := func() error {
+		switch info, err := os.Stat(path); {
+		case path == "":
+			return usage("FILE is empty; name a file, or - for standard output")
+		case errors.Is(err, fs.ErrNotExist):
+			return nil
+		case err != nil:
+			return err
+		case !info.Mode().IsRegular():
+			return fmt.Errorf("%s is not a regular file; name a file, or - for standard output", path)
+		case !replace:
+			return fmt.Errorf("%s exists; pass --force to replace it", path)
+		}
+		return nil
+	}
+	if err := check(); err != nil {
+		return err
+	}
+	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".*.partial")
+	if err != nil {
+		return fmt.Errorf("create %s: %w", path, err)
+	}
+	defer os.Remove(f.Name())
+	if err = write(f); err == nil {
+		err = f.Sync()
+	}
+	if err := errors.Join(err, f.Close()); err != nil {
+		return err
+	}
+	if err := check(); err != nil { // another command may have created it meanwhile
+		return err
+	}
+	if err := os.Rename(f.Name(), path); err != nil || runtime.GOOS == "windows" { // which cannot sync a directory
+		return err
+	}
+	dir, err := os.Open(filepath.Dir(path))
+	if err != nil {
+		return err
+	}
+	return errors.Join(dir.Sync(), dir.Close())
+}
+
+func newBackupVerify(c *common) *cobra.Command {
+	return &cobra.Command{
+		Use:   "verify FILE",
+		Short: "Check a backup and show what it holds",
+		Long: `Read a whole backup from FILE, or from standard input if FILE is "-", and check its structure and checksums.
+The command needs no cluster.
+
+Exit codes: 0 intact, 1 truncated, corrupt or from a newer version.`,
+		Example: `  posthouse backup verify monday.backup
+  age -d -i key.txt monday.backup.age | posthouse backup verify -`,
+		Args:        cobra.ExactArgs(1),
+		Annotations: map[string]string{offline: "true"},
+		RunE: func(cmd *cobra.Command, args []string) error {
+			in, name, err := openBackup(cmd, args[0])
+			if err != nil {
+				return err
+			}
+			defer in.Close()
+			s, err := verifyBackup(cmd, in, "verifying")
+			if err == nil {
+				err = s.CheckFeatureLevel()
+			}
+			if err != nil {
+				return fmt.Errorf("%s: %w", name, err)
+			}
+			return printResult(c, s, printBackup)
+		},
+	}
+}
+
+// openBackup opens a file, or standard input for "-", and returns its name for messages.
+func openBackup(cmd *cobra.Command, path string) (in io.ReadCloser, name string, err error) {
+	if path != "-" {
+		in, err = os.Open(path)
+		return in, path, err
+	}
+	if asTerminal(cmd.InOrStdin()) != nil {
+		return nil, "", usage("standard input is a terminal; redirect it, or name a file")
+	}
+	return io.NopCloser(stdin(cmd)), "standard input", nil
+}
+
+// verifyBackup reads a whole backup, and shows its progress under label.
+func verifyBackup(cmd *cobra.Command, in io.Reader, label string) (backup.Summary, error) {
+	r, err := backup.NewReader(in)
+	if err != nil {
+		return backup.Summary{}, err
+	}
+	return verifyRest(cmd, r, label)
+}
+
+// verifyRest is verifyBackup after the header.
+func verifyRest(cmd *cobra.Command, r *backup.Reader, label string) (backup.Summary, error) {
+	const recordBytes = 48 // about what a message takes besides its payload
+	p := newByteProgress(cmd.ErrOrStderr(), label, int64(r.Header.MessageBytes+recordBytes*r.Header.Messages))
+	defer p.finish()
+	return r.ReadAll(func(c backup.Chunk) error {
+		p.add(len(c.Data))
+		return context.Cause(cmd.Context())
+	})
+}
+
+func printBackup(w io.Writer, s backup.Summary) {
+	t := newTable(w, "Backup:", "complete and intact")
+	t.row("Cluster:", fmt.Sprintf("%s, %s, from node %s", s.Cluster, counted(s.Shards, "shard"), s.Node))
+	t.row("Created:", s.Created.Format(time.RFC3339))
+	t.row("Version:", fmt.Sprintf("%s, feature level %d", s.Version, s.FeatureLevel))
+	t.row("Users:", thousands(s.Users))
+	t.row("Subscriptions:", thousands(s.Subscriptions)+", including queues and histories")
+	t.row("Messages:", fmt.Sprintf("%s (%s)", thousands(s.Messages), sizeText(int64(s.MessageBytes))))
+	t.row("Size:", fmt.Sprintf("%s (%s uncompressed)", sizeText(s.Bytes), sizeText(s.DataBytes)))
+	t.row("SHA-256:", s.SHA256)
+	t.flush()
+}

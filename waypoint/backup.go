@@ -1,0 +1,187 @@
+package waypoint
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"golang.org/x/time/rate"
+
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/backup"
+)
+
+const (
+	// cutTimeout bounds the attempts at a consistent cut. It is below the idle limit of the exports that are taken first.
+	cutTimeout = 20 * time.Second
+	// backupRate is the most bytes per second that a backup reads, before compression. It equals that of a snapshot
+	// transfer.
+	backupRate = 64 << 20
+)
+
+// backups is a member's state across its backups. It runs one at a time, which bounds their memory to a few chunks.
+type backups struct {
+	running     atomic.Bool
+	lastSuccess prometheus.Gauge
+	failures    prometheus.Counter
+}
+
+func newBackups(reg prometheus.Registerer) (*backups, error) {
+	b := &backups{
+		lastSuccess: prometheus.NewGauge(prometheus.GaugeOpts{Name: "posthouse_backup_last_success_timestamp_seconds",
+			Help: "Unix time of the last backup that this node has sent completely, or 0 if there was none since it started."}),
+		failures: prometheus.NewCounter(prometheus.CounterOpts{Name: "posthouse_backup_failures_total",
+			Help: "Backups that this node could not start or did not send completely."}),
+	}
+	if reg == nil {
+		return b, nil
+	}
+	return b, errors.Join(reg.Register(b.lastSuccess), reg.Register(b.failures))
+}
+
+// Backup is a snapshot of the whole cluster at one instant. It pins disk space, so the caller must call Send promptly.
+type Backup struct {
+	Header backup.Header
+
+	w       *Waypoint
+	exports map[uint32]*storage.Export
+	wasFull bool // the disk was full before the backup pinned anything
+}
+
+// Backup takes a snapshot of this member's replicas that holds everything accepted before the call. version is recorded in
+// its header. It needs a quorum.
+func (a *Admin) Backup(ctx context.Context, version string) (*Backup, error) {
+	w := a.w
+	if w.backups == nil {
+		return nil, a.notMemberError(ctx)
+	}
+	if !w.backups.running.CompareAndSwap(false, true) {
+		return nil, admin.Errorf(admin.ErrLimitExceeded,
+			"node %s is already sending a backup; wait for it, or use another member", w.cfg.Raft.Name())
+	}
+	b := &Backup{w: w, wasFull: w.cfg.Store.Space().Level == storage.SpaceFull, Header: backup.Header{
+		Cluster: w.cfg.Store.Identity().Cluster, Node: w.cfg.Raft.Name(), Created: storage.Now().UTC(), Version: version,
+		Shards: uint32(len(w.shards)),
+	}}
+	cutCtx, cancel := a.readContext(ctx)
+	defer cancel()
+	cutCtx, cancel = context.WithTimeout(cutCtx, cutTimeout)
+	defer cancel()
+	var err error
+	if b.exports, err = w.cfg.Raft.Cut(cutCtx); err != nil {
+		problem := ""
+		for _, g := range w.raftGroups() {
+			problem = cmp.Or(problem, a.leaderProblem(ctx, g.ID()))
+		}
+		err = admin.Errorf(admin.ErrUnavailable, "cannot start a backup: %s; it needs a quorum, and a member whose replicas "+
+			"are intact and up to date (see `posthouse cluster status`)", cmp.Or(problem, err.Error()))
+		b.end(err)
+		return nil, err
+	}
+	b.describe()
+	return b, nil
+}
+
+func (a *Admin) notMemberError(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, electionWait)
+	defer cancel()
+	cluster, _ := a.nodes.Cluster(ctx) // the names are only a hint
+	var names []string
+	for _, m := range cluster.Nodes {
+		names = append(names, m.Name)
+	}
+	hint := ""
+	if len(names) > 0 {
+		hint = ": " + strings.Join(names, ", ")
+	}
+	return invalidf("node %s stores no replicas; take the backup from a member of the cluster%s", a.w.cfg.Network.Node(), hint)
+}
+
+// describe completes the header. It runs after the cut, so the feature level covers everything in the exports.
+func (b *Backup) describe() {
+	h := &b.Header
+	roster, _ := b.w.cfg.Raft.Roster()
+	h.FeatureLevel, h.Formation = roster.FeatureLevel, b.w.cfg.Raft.Formation()
+	if state := b.w.cfg.Guard.State(); state != nil {
+		h.Users = len(state.Users)
+	}
+	for _, s := range b.w.shards {
+		for _, t := range s.machine.Topics() {
+			h.Subscriptions += t.Cursors
+			h.Messages += t.Stored.Messages
+			h.MessageBytes += t.Stored.Bytes
+		}
+	}
+}
+
+// Send writes the backup to out and releases the snapshot. It must be called exactly once, and the caller must bound how
+// long a write blocks. If it fails, it tries to end the stream with the reason.
+//
+// A damaged payload ends the process, as on any other read.
+func (b *Backup) Send(ctx context.Context, out io.Writer) (err error) {
+	defer func() { b.end(err) }()
+	w, err := backup.NewWriter(out, b.Header)
+	if err != nil {
+		return err
+	}
+	limiter := rate.NewLimiter(backupRate, backupRate/16)
+	for group := range b.Header.Shards + 1 {
+		if err := b.sendGroup(ctx, w, limiter, group); err != nil {
+			_ = w.Abort(err)
+			return err
+		}
+	}
+	return w.Finish()
+}
+
+func (b *Backup) sendGroup(ctx context.Context, w *backup.Writer, limiter *rate.Limiter, group uint32) error {
+	export := b.exports[group]
+	if err := w.Group(group, export.Header()); err != nil {
+		return err
+	}
+	for n, last := uint64(0), false; !last; n++ {
+		if !b.wasFull && b.w.cfg.Store.Space().Level == storage.SpaceFull {
+			return errors.New("the node's disk became full, and the backup kept it from freeing space")
+		}
+		for _, e := range b.exports {
+			e.KeepAlive()
+		}
+		var chunk []byte
+		var err error
+		if chunk, last, err = export.Chunk(n); errors.Is(err, storage.ErrExportGone) {
+			return fmt.Errorf("the snapshot of %s was released because the client paused, the disk is full or the replica "+
+				"was replaced; try again", groupName(group))
+		} else if err != nil {
+			return fmt.Errorf("read %s: %w", groupName(group), err)
+		}
+		if err := w.Chunk(chunk); err != nil {
+			return err
+		}
+		if err := limiter.WaitN(ctx, min(len(chunk), limiter.Burst())); err != nil {
+			return cmp.Or(context.Cause(ctx), err)
+		}
+	}
+	return export.Close() // frees this group's space early
+}
+
+// end releases the snapshot and records the outcome.
+func (b *Backup) end(err error) {
+	for _, e := range b.exports {
+		err = errors.Join(err, e.Close())
+	}
+	if err != nil {
+		b.w.backups.failures.Inc()
+		b.w.cfg.Logger.Warn("backup failed", "error", err)
+	} else {
+		b.w.backups.lastSuccess.Set(float64(b.Header.Created.Unix()))
+		b.w.cfg.Logger.Info("backup sent", "created", b.Header.Created, "messages", b.Header.Messages)
+	}
+	b.w.backups.running.Store(false)
+}
