@@ -42,6 +42,9 @@ networkPolicy: {metrics: [{namespaceSelector: {matchLabels: {kubernetes.io/metad
 // variants has the values for each option of the chart.
 var variants = map[string]string{
 	"defaults":          ``,
+	"one node":          `replicas: 1`,
+	"five nodes":        `replicas: 5`,
+	"maintenance":       `maintenance: {pod: posthouse-1, newVolume: true}`,
 	"cert-manager":      withCertManager,
 	"own issuer":        withIssuer,
 	"TLS Secret":        withTLSSecret,
@@ -118,7 +121,8 @@ func containerPort(t *testing.T, c corev1.Container, name string) int32 {
 
 func TestInvalidValues(t *testing.T) {
 	for values, want := range map[string]string{
-		`replicas: 5`:                                     "replicas",
+		`replicas: 4`:                                     "/replicas",
+		`maintenance: {pod: posthouse-3}`:                 "must be one of posthouse-0, posthouse-1, posthouse-2",
 		`tls: {source: none}`:                             "/tls/source",
 		`tls: {extraIPAddresses: [example.com]}`:          "/tls/extraIPAddresses/0",
 		`tls: {certManager: {issuerRef: {kind: Issuer}}}`: "/tls/certManager/issuerRef",
@@ -175,6 +179,35 @@ func TestStatefulSet(t *testing.T) {
 	soft := statefulSet(t, render(t, `antiAffinity: preferred`)).Spec.Template.Spec.Affinity.PodAntiAffinity
 	equal(t, "required terms", len(soft.RequiredDuringSchedulingIgnoredDuringExecution), 0)
 	equal(t, "preferred term", soft.PreferredDuringSchedulingIgnoredDuringExecution[1].PodAffinityTerm, term)
+}
+
+// Changing replicas changes the seeds and the certificate, but restarts no pod.
+func TestReplicas(t *testing.T) {
+	three := render(t, ``)
+	for _, n := range []int{1, 5} {
+		o := render(t, fmt.Sprint("replicas: ", n), three...)
+		equal(t, "replicas", int(*statefulSet(t, o).Spec.Replicas), n)
+		equal(t, "pod template", statefulSet(t, o).Spec.Template, statefulSet(t, three).Spec.Template)
+		equal(t, "seeds", strings.Count(get[*corev1.ConfigMap](t, o, "posthouse").Data["posthouse.yaml"], ":7100"), n)
+		ca := get[*corev1.Secret](t, three, "posthouse-tls").Data["ca.crt"]
+		verifyCertificate(t, get[*corev1.Secret](t, o, "posthouse-tls"), ca, fmt.Sprint("posthouse-", n-1))
+	}
+}
+
+func TestMaintenance(t *testing.T) {
+	equal(t, "pods by default", len(all[*corev1.Pod](render(t, ``))), 0)
+	equal(t, "claims without newVolume", len(all[*corev1.PersistentVolumeClaim](render(t, `maintenance: {pod: posthouse-1}`))), 0)
+
+	o := render(t, `maintenance: {pod: posthouse-1, newVolume: true}`)
+	sts, pod := statefulSet(t, o), get[*corev1.Pod](t, o, "posthouse-1-offline")
+	equal(t, "replicas", *sts.Spec.Replicas, 0)
+	equal(t, "the nodes' selector matches the pod", selects(t, sts.Spec.Selector, pod.Labels), false)
+	equal(t, "node", pod.Spec.Containers[0].Env[1], corev1.EnvVar{Name: "POSTHOUSE_NODE", Value: "posthouse-1"})
+	equal(t, "security context", pod.Spec.SecurityContext, sts.Spec.Template.Spec.SecurityContext)
+	claim := get[*corev1.PersistentVolumeClaim](t, o, "data-posthouse-1")
+	equal(t, "mounted claim", pod.Spec.Volumes[len(pod.Spec.Volumes)-1].PersistentVolumeClaim.ClaimName, claim.Name)
+	equal(t, "claim", claim.Spec, sts.Spec.VolumeClaimTemplates[0].Spec)
+	equal(t, "resource policy", claim.Annotations["helm.sh/resource-policy"], "keep")
 }
 
 func TestLoadBalancerExposesOnlyAMQP(t *testing.T) {

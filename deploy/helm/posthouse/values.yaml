@@ -1,4 +1,14 @@
-# The chart always runs three nodes. See deploy/docs/guides/kubernetes.md.
+# See deploy/docs/guides/kubernetes.md.
+
+# The number of nodes: 1, 3, 5, 7 or 9. After the first install this changes only the pods, not the cluster's members:
+# run `posthouse cluster add` after raising it, and `posthouse cluster remove` BEFORE lowering it.
+replicas: 3
+
+# For `posthouse cluster recover` and `posthouse backup restore`. Naming a pod, such as posthouse-0, STOPS ALL NODES and
+# starts the idle pod posthouse-0-offline with that pod's volume.
+maintenance:
+  pod: ""
+  newVolume: false  # also create the pod's volume claim, which must not exist
 
 image:
   # No image is published yet. Build one with `make image` and push it to your registry.

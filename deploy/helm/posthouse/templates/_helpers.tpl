@@ -45,7 +45,7 @@ share one certificate that names each of them. localhost is for kubectl port-for
 {{- define "posthouse.certificateNames" -}}
 {{- $name := include "posthouse.name" . -}}
 {{- $names := list -}}
-{{- range until 3 -}}
+{{- range until (int .Values.replicas) -}}
   {{- $pod := printf "%s-%d" $name . -}}
   {{- $names = concat $names (list $pod (printf "%s.%s" $pod (include "posthouse.domain" $))) -}}
 {{- end -}}
@@ -75,7 +75,7 @@ share one certificate that names each of them. localhost is for kubectl port-for
 {{- include "posthouse.checkConfig" (dict "prefix" "" "section" .Values.config) -}}
 {{- $name := include "posthouse.name" . -}}
 {{- $nodes := list -}}
-{{- range until 3 -}}
+{{- range until (int .Values.replicas) -}}
   {{- $pod := printf "%s-%d" $name . -}}
   {{- $host := printf "%s.%s" $pod (include "posthouse.domain" $) -}}
   {{- $nodes = append $nodes (dict "name" $pod "raft" (printf "%s:7100" $host) "router" (printf "%s:7101" $host)) -}}

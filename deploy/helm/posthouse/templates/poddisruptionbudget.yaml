@@ -6,7 +6,8 @@ metadata:
   labels:
     {{- include "posthouse.labels" . | nindent 4 }}
 spec:
-  maxUnavailable: 1  # two of three nodes are a quorum
+  # Five nodes could spare two, but then a failure during a drain would stop the cluster. A single node may be evicted.
+  maxUnavailable: 1
   selector:
     matchLabels:
       {{- include "posthouse.selector" . | nindent 6 }}

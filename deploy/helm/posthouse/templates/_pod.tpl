@@ -1,0 +1,124 @@
+{{/* The spec of a node's pod, without its data volume. */}}
+{{- define "posthouse.podSpec" -}}
+automountServiceAccountToken: false
+enableServiceLinks: false
+terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
+securityContext:
+  {{- toYaml .Values.podSecurityContext | nindent 2 }}
+{{- with .Values.image.pullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ quote . }}
+  {{- end }}
+{{- end }}
+{{- with .Values.priorityClassName }}
+priorityClassName: {{ quote . }}
+{{- end }}
+{{- with .Values.nodeSelector }}
+nodeSelector:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with .Values.tolerations }}
+tolerations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- $pods := dict "matchLabels" (include "posthouse.selector" . | fromYaml) | toJson }}
+affinity:
+  podAntiAffinity:
+    {{- if eq .Values.antiAffinity "required" }}
+    requiredDuringSchedulingIgnoredDuringExecution:
+      - topologyKey: kubernetes.io/hostname
+        labelSelector: {{ $pods }}
+    {{- end }}
+    preferredDuringSchedulingIgnoredDuringExecution:
+      - weight: 100
+        podAffinityTerm:
+          topologyKey: topology.kubernetes.io/zone
+          labelSelector: {{ $pods }}
+      {{- if eq .Values.antiAffinity "preferred" }}
+      - weight: 100
+        podAffinityTerm:
+          topologyKey: kubernetes.io/hostname
+          labelSelector: {{ $pods }}
+      {{- end }}
+containers:
+  - name: posthouse
+    image: {{ printf "%s:%s" .Values.image.repository .Values.image.tag | quote }}
+    imagePullPolicy: {{ .Values.image.pullPolicy }}
+    args: [serve]
+    env:
+      - name: POSTHOUSE_CONFIG
+        value: /etc/posthouse/posthouse.yaml
+      - name: POSTHOUSE_NODE
+        valueFrom:
+          fieldRef: {fieldPath: metadata.name}
+      {{- with .Values.extraEnv }}
+      {{- toYaml . | nindent 6 }}
+      {{- end }}
+    ports:
+      - {name: amqps, containerPort: 5671}
+      - {name: admin, containerPort: 8672}
+      - {name: metrics, containerPort: 9672}
+      - {name: raft, containerPort: 7100}
+      - {name: router, containerPort: 7101}
+    # /healthz does not depend on a quorum: restarting the last node would not bring the others back.
+    startupProbe:
+      httpGet: {path: /healthz, port: metrics}
+      periodSeconds: 2
+      timeoutSeconds: 2
+      failureThreshold: 300
+    livenessProbe:
+      httpGet: {path: /healthz, port: metrics}
+      periodSeconds: 10
+      timeoutSeconds: 5
+      failureThreshold: 6
+    readinessProbe:
+      httpGet: {path: /readyz, port: metrics}
+      periodSeconds: 5
+      timeoutSeconds: 3
+      failureThreshold: 3
+    securityContext:
+      allowPrivilegeEscalation: false
+      readOnlyRootFilesystem: true
+      capabilities:
+        drop: [ALL]
+    terminationMessagePolicy: FallbackToLogsOnError
+    resources:
+      {{- toYaml .Values.resources | nindent 6 }}
+    volumeMounts:
+      - {name: data, mountPath: /var/lib/posthouse}
+      - {name: config, mountPath: /etc/posthouse, readOnly: true}
+      - {name: tls, mountPath: /run/posthouse/tls, readOnly: true}
+      - {name: admin, mountPath: /run/posthouse/admin, readOnly: true}
+      {{- with .Values.extraVolumeMounts }}
+      {{- toYaml . | nindent 6 }}
+      {{- end }}
+volumes:
+  - name: config
+    configMap:
+      name: {{ include "posthouse.name" . }}
+  - name: tls
+    secret:
+      secretName: {{ include "posthouse.tlsSecret" . | quote }}
+      defaultMode: 288  # 0440
+  - name: admin
+    secret:
+      secretName: {{ include "posthouse.adminSecret" . | quote }}
+      defaultMode: 288
+      items:
+        - {key: {{ include "posthouse.adminSecretKey" . | quote }}, path: password}
+  {{- with .Values.extraVolumes }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
+{{- end }}
+
+{{/* The spec of the claim for a data volume. */}}
+{{- define "posthouse.claimSpec" -}}
+accessModes: [ReadWriteOnce]
+{{- with .Values.persistence.storageClass }}
+storageClassName: {{ quote . }}
+{{- end }}
+resources:
+  requests:
+    storage: {{ .Values.persistence.size }}
+{{- end }}

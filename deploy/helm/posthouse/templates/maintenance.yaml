@@ -1,0 +1,45 @@
+{{- /*
+A pod for the offline commands. It has the volume, the name and the configuration of one node, and only waits for
+kubectl exec. It lacks the nodes' labels, so no Service selects it.
+*/}}
+{{- with .Values.maintenance.pod }}
+{{- $name := include "posthouse.name" $ }}
+{{- $pods := list }}
+{{- range until (int $.Values.replicas) }}{{ $pods = append $pods (printf "%s-%d" $name .) }}{{ end }}
+{{- if not (has . $pods) }}
+{{- fail (printf "maintenance.pod is %s, but must be one of %s" . (join ", " $pods)) }}
+{{- end }}
+{{- $claim := printf "data-%s" . }}
+{{- $spec := omit (include "posthouse.podSpec" $ | fromYaml) "affinity" }}
+{{- $container := omit (first $spec.containers) "ports" "startupProbe" "livenessProbe" "readinessProbe" }}
+{{- $_ := set $container "args" (list "pause") }}
+{{- range $container.env }}
+{{- if eq .name "POSTHOUSE_NODE" }}{{ $_ := set (unset . "valueFrom") "value" $.Values.maintenance.pod }}{{ end }}
+{{- end }}
+{{- $_ := set $spec "containers" (list $container) }}
+{{- $_ := set $spec "volumes" (append $spec.volumes (dict "name" "data" "persistentVolumeClaim" (dict "claimName" $claim))) }}
+apiVersion: v1
+kind: Pod
+metadata:
+  name: {{ . }}-offline
+  namespace: {{ $.Release.Namespace | quote }}
+  labels:
+    {{- omit (include "posthouse.labels" $ | fromYaml) "app.kubernetes.io/name" | toYaml | nindent 4 }}
+spec:
+  {{- toYaml $spec | nindent 2 }}
+{{- if $.Values.maintenance.newVolume }}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: {{ $claim }}
+  namespace: {{ $.Release.Namespace | quote }}
+  labels:
+    {{- include "posthouse.selector" $ | nindent 4 }}
+  annotations:
+    # The StatefulSet uses this claim once the maintenance has ended.
+    helm.sh/resource-policy: keep
+spec:
+  {{- include "posthouse.claimSpec" $ | nindent 2 }}
+{{- end }}
+{{- end }}
