@@ -67,7 +67,8 @@ type Report struct {
 	LastIndex uint64 // last index in the member's log
 	Damaged   bool   // see Status.Damaged
 
-	FeatureLevel uint32 // see Node.SetFeatureLevel
+	FeatureLevel    uint32 // the highest that the member supports
+	MaxFeatureLevel uint32 // see Config.MaxFeatureLevel
 
 	// For this node's own replica, only Group.Survey sets these.
 	CaughtUp bool   // see Group.CaughtUp

@@ -253,5 +253,9 @@ func (f *fsm) Restore(io.ReadCloser) error {
 		g.reopen("the log extended past the installed snapshot")
 	}
 	f.setConfig(configuration{meta.ConfigurationIndex, meta.Configuration.Servers})
-	return f.load()
+	err = f.load()
+	if errors.Is(err, storage.ErrNewer) {
+		f.fatal("cannot load a snapshot", fmt.Errorf("group %d: %w", g.id, err))
+	}
+	return err
 }

@@ -27,6 +27,9 @@ type Config struct {
 	// restore, which is discarded.
 	Restore bool
 
+	// FeatureLevel is the highest feature level that the Store accepts. Only tests set it; default: FeatureLevel.
+	FeatureLevel uint32
+
 	Logger     *slog.Logger          // default: discard
 	Registerer prometheus.Registerer // default: no metrics
 
@@ -97,6 +100,7 @@ func (c Config) volumeUsage() (usage vfs.DiskUsage, ok bool) {
 }
 
 func (c Config) withDefaults() Config {
+	c.FeatureLevel = cmp.Or(c.FeatureLevel, FeatureLevel)
 	c.SegmentBytes = cmp.Or(c.SegmentBytes, 32<<20)
 	c.StateMemory = cmp.Or(c.StateMemory, 16<<20)
 	c.Cache = cmp.Or(c.Cache, 16<<20)

@@ -18,8 +18,9 @@ import (
 	"github.com/posthouse/posthouse/storage/internal/disk"
 )
 
-// format is the Pebble format version of the state database. Raise it only when every node of a cluster can read it.
-const format = pebble.FormatNewest
+// format is the Pebble format version of the state database. Pebble upgrades a database to it when opening, so
+// it must not be pebble.FormatNewest: a new Pebble would then prevent rolling back. A later format needs a feature level.
+const format = pebble.FormatValueSeparation
 
 const (
 	remedySegment = "start the node again; it copies this replica from the other nodes (" + RemedySingleNode + ")"
@@ -176,8 +177,7 @@ func checkFormat(fs vfs.FS, dir string) error {
 		}
 		_, value, _ := strings.Cut(suffix, ".")
 		if n, err := strconv.ParseUint(value, 10, 64); err == nil && pebble.FormatMajorVersion(n) > format {
-			return fmt.Errorf("%s was written by a newer version of Posthouse: it has format %d, and this version reads up to %d",
-				dir, n, format)
+			return fmt.Errorf("%w: %s has format %d, and this version reads up to %d", ErrNewer, dir, n, format)
 		}
 	}
 	return nil

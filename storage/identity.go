@@ -37,9 +37,12 @@ type identityFile struct {
 	Identity
 	Created  time.Time `json:"created"`
 	Complete bool      `json:"complete"` // the databases and other files have been created
+	// FeatureLevel is the level that a build needs to open the directory, or 0 for the base level.
+	FeatureLevel uint32 `json:"featureLevel,omitempty"`
 }
 
-// identityVersion is the format version of the whole data directory.
+// identityVersion is the format version of the whole data directory. A change would prevent rolling back an upgrade, so
+// new formats get a feature level instead.
 const identityVersion = 3
 
 const remedyNewReplica = "move the whole data directory away and start again; " +
@@ -84,6 +87,9 @@ func readIdentity(fs vfs.FS, dir string) (f identityFile, err error) {
 	}
 	if err := json.Unmarshal(line, &f); err != nil {
 		return f, &CorruptError{Path: path, Remedy: remedyNewReplica, Err: err}
+	}
+	if f.Version > identityVersion {
+		return f, fmt.Errorf("%w: %s has format version %d, and this version reads %d", ErrNewer, path, f.Version, identityVersion)
 	}
 	if f.Version != identityVersion {
 		return f, fmt.Errorf("%s has format version %d, but this program reads only version %d; run the version that wrote it",

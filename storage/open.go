@@ -207,6 +207,9 @@ func (s *Store) loadIdentity() error {
 	if err := id.matches(s.cfg); err != nil {
 		return err
 	}
+	if err := s.cfg.checkFeatureLevel(id.FeatureLevel); err != nil {
+		return err
+	}
 	s.identity = id
 	if id.Complete {
 		return nil

@@ -28,6 +28,7 @@ type Store struct {
 	lock    *pebble.Lock
 	cache   *pebble.Cache
 
+	identityMu sync.Mutex // guards identity.FeatureLevel and the file; the other fields do not change after Open
 	identity   identityFile
 	watermarks *watermarkFile
 	votes      *votesFile

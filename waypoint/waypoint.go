@@ -122,12 +122,10 @@ type Waypoint struct {
 	clientReady chan struct{} // closed once client is set
 
 	stopMonitor    func() // nil on a node without replicas
+	stopFeatures   func() // likewise
 	stopFirstAdmin func() // nil without Config.FirstAdminPassword
 	closeOnce      sync.Once
 }
-
-// ErrNewer means that a command or stored record needs a higher feature level than this node has.
-var ErrNewer = pb.ErrNewer
 
 // metaReplica is this node's replica of meta.
 type metaReplica struct {
@@ -187,6 +185,9 @@ func (w *Waypoint) open() (err error) {
 	}
 	if cfg.Store != nil {
 		cfg.Raft.SetFeatureLevel(pb.FeatureLevel)
+		if err = w.registerFeatureMetrics(); err != nil {
+			return fmt.Errorf("register metrics: %w", err)
+		}
 		cfg.Guard.Watch(w.recheckLinks)
 		if w.backups, err = newBackups(cfg.Registerer); err != nil {
 			return err
@@ -230,6 +231,7 @@ func (w *Waypoint) open() (err error) {
 	close(w.clientReady)
 	if w.meta != nil {
 		w.stopMonitor = w.startMonitor()
+		w.stopFeatures = runUntilStopped(w.raiseFeatureLevel)
 	}
 	if cfg.FirstAdminPassword != nil {
 		w.stopFirstAdmin = runUntilStopped(w.createFirstAdmin)
@@ -255,6 +257,7 @@ func (w *Waypoint) openMeta() error {
 		Group:            m.group,
 		Hub:              w.hub,
 		Shards:           w.hub,
+		FeatureLevel:     w.featureLevel,
 		Trusts:           w.cfg.Guard.Trusts,
 		Removed:          w.cfg.Guard.Removed,
 		Seed:             meta.Seed{Policy: w.cfg.Policy, Shards: w.cfg.Shards},
@@ -317,24 +320,25 @@ func (w *Waypoint) openShard(id uint32) error {
 		return err
 	}
 	s.leader, err = leader.New(leader.Config{
-		Shard:      id,
-		Machine:    s.machine,
-		Raft:       s.group,
-		Serve:      func(term uint64, server rpc.Server) func() { return w.hub.Serve(id, term, server).Stop },
-		Meta:       w.hub,
-		Shards:     w.hub,
-		ShardCount: w.cfg.Shards,
-		Guard:      w.cfg.Guard,
-		Mover:      deadLetterPublisher{w},
-		Pressure:   s.pressure,
-		Memory:     w.memory,
-		CacheBytes: w.budget.cache,
-		DedupBytes: w.budget.dedup,
-		ReadBytes:  w.budget.readAhead,
-		Events:     w.publishEvent,
-		TestHook:   w.testHook(id),
-		Logger:     log,
-		Registerer: w.cfg.Registerer,
+		Shard:        id,
+		Machine:      s.machine,
+		Raft:         s.group,
+		Serve:        func(term uint64, server rpc.Server) func() { return w.hub.Serve(id, term, server).Stop },
+		FeatureLevel: w.featureLevel,
+		Meta:         w.hub,
+		Shards:       w.hub,
+		ShardCount:   w.cfg.Shards,
+		Guard:        w.cfg.Guard,
+		Mover:        deadLetterPublisher{w},
+		Pressure:     s.pressure,
+		Memory:       w.memory,
+		CacheBytes:   w.budget.cache,
+		DedupBytes:   w.budget.dedup,
+		ReadBytes:    w.budget.readAhead,
+		Events:       w.publishEvent,
+		TestHook:     w.testHook(id),
+		Logger:       log,
+		Registerer:   w.cfg.Registerer,
 	})
 	if err != nil {
 		return err
@@ -382,6 +386,7 @@ func (w *Waypoint) close(ctx context.Context) (err error) {
 	}
 	if w.stopMonitor != nil {
 		w.stopMonitor()
+		w.stopFeatures()
 	}
 	if w.client != nil {
 		if err = w.client.Drain(ctx); err != nil {

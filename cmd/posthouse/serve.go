@@ -19,6 +19,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/logqueue"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/node"
+	"github.com/posthouse/posthouse/storage"
 )
 
 // newServe returns the serve command. Canceling hurry ends the gradual part of the shutdown.
@@ -47,6 +48,7 @@ Exit codes:
    1  could not start (certificate, port or data directory), or a listener failed
    2  invalid command line, or a crash
    4  disk failure or corrupt data; restarting does not help until it is repaired as the log describes
+  65  the data or the cluster needs a newer version of Posthouse; the data is intact
   78  invalid configuration, or the node is no longer a member of the cluster; its files are kept`,
 		Example: `  posthouse serve
   posthouse serve --config node-a.yaml
@@ -91,7 +93,9 @@ func serve(ctx, hurry context.Context, hangups <-chan os.Signal, cfg *config.Con
 	fatal := func(msg string, err error) {
 		log.Error("fatal error: "+msg, "error", node.WithRemedy(err))
 		code := cli.ExitFatal
-		if node.DiskIsSound(err) {
+		if errors.Is(err, storage.ErrNewer) {
+			code = cli.ExitNewer
+		} else if node.DiskIsSound(err) {
 			code = cli.ExitFailed
 		}
 		exit(stderr, code) // no orderly shutdown: nothing more may be written to the disk
@@ -107,6 +111,9 @@ func serve(ctx, hurry context.Context, hangups <-chan os.Signal, cfg *config.Con
 	}
 	if err != nil {
 		err = fmt.Errorf("start node %s: %w", cfg.Node, err)
+		if errors.Is(err, storage.ErrNewer) {
+			return cli.Exit(cli.ExitNewer, err)
+		}
 		if node.Damaged(err) {
 			return cli.Exit(cli.ExitFatal, err)
 		}

@@ -54,7 +54,7 @@ var allowedImports = map[string][]string{
 	"storage": {},
 	"raft":    {"storage"},
 
-	"waypoint/internal/pb": {},
+	"waypoint/internal/pb": {"storage"},
 
 	"waypoint/model": {"router/amqp"},
 

@@ -7,5 +7,6 @@ const (
 	ExitUnsent = 3 // pub: some messages were not accepted
 	ExitFatal  = 4 // serve: the disk has failed or its data is corrupt
 
+	ExitNewer  = 65 // serve: the data or the cluster needs a newer version
 	ExitConfig = 78 // serve: a restart cannot help, for example because the node was removed
 )

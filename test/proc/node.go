@@ -97,6 +97,9 @@ func (n *Node) Setenv(t testing.TB, key, value string) {
 	t.Cleanup(func() { n.env = before })
 }
 
+// SetBinary sets the executable for later starts and commands; see Binary.
+func (n *Node) SetBinary(path string) { n.binary = path }
+
 // PID returns the process ID, or 0 if the node is not started.
 func (n *Node) PID() int {
 	n.mu.Lock()

@@ -75,6 +75,8 @@ type Cluster struct {
 	Degraded          bool     `json:"degraded" doc:"A member is not a live, intact voter of every group, or a group has no leader."`
 	Problems          []string `json:"problems,omitempty" doc:"Why the cluster is degraded."`
 	Warnings          []string `json:"warnings,omitempty" doc:"What needs attention, but does not make the cluster degraded."`
+
+	FeatureLevelBlockers []string `json:"featureLevelBlockers,omitempty" doc:"Why the level stays below one that a member supports."`
 }
 
 // Member returns the member with the given name.
@@ -115,7 +117,7 @@ type Member struct {
 	Disk        string      `json:"disk,omitempty" doc:"ok, warn (publishers are notified), low (throttled) or full (rejected)."`
 	LeaderCount int         `json:"leaderCount" doc:"Number of groups that it leads."`
 
-	FeatureLevel uint32 `json:"featureLevel,omitempty" doc:"The newest storage format it understands. Absent unless live."`
+	FeatureLevel uint32 `json:"featureLevel,omitempty" doc:"The highest feature level that it supports. Absent unless live."`
 	Status       *Node  `json:"status,omitempty" doc:"Its own status. Present if details were requested and it has responded."`
 }
 

@@ -120,6 +120,13 @@ components:
           format: int32
           minimum: 0
           type: integer
+        featureLevelBlockers:
+          description: Why the level stays below one that a member supports.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
         groups:
           description: "The Raft groups: meta, then the shards."
           items:
@@ -1080,7 +1087,7 @@ components:
           description: It has been drained, whatever its state.
           type: boolean
         featureLevel:
-          description: The newest storage format it understands. Absent unless live.
+          description: The highest feature level that it supports. Absent unless live.
           format: int32
           minimum: 0
           type: integer

@@ -13,6 +13,7 @@ import (
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/waypoint/auth"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 )
@@ -54,6 +55,9 @@ type Config struct {
 	// Serve accepts the shard's sessions and passes them to s until stop is called, which closes them; see
 	// rpc.Hub.Serve. Neither function may call s before it returns.
 	Serve func(term uint64, s rpc.Server) (stop func())
+
+	// FeatureLevel returns the cluster's feature level; see pb.FeatureLevel. It must not block. Default: the base level.
+	FeatureLevel func() uint32
 
 	// Meta calls the meta leader, to find dead routers and to report idle queues. It may be nil.
 	Meta rpc.Caller
@@ -121,6 +125,9 @@ func (c Config) withDefaults() Config {
 	}
 	if c.Mover == nil {
 		c.Mover = noMover{}
+	}
+	if c.FeatureLevel == nil {
+		c.FeatureLevel = func() uint32 { return pb.BaseVersion }
 	}
 	if c.Events == nil {
 		c.Events = func(rpc.Event) {}

@@ -193,7 +193,7 @@ func (s *leaderState) propose() {
 		return
 	}
 	s.dispatcher.proposing(b)
-	data := b.cmd.Encode(make([]byte, 0, b.size+b.size/8+512))
+	data := b.cmd.EncodeAt(make([]byte, 0, b.size+b.size/8+512), s.cfg.FeatureLevel())
 	start, size := s.epoch.Now(), len(data)
 	s.epoch.Propose(data, func(result any) {
 		s.metrics.batchApplied(s.epoch.Now().Sub(start), len(b.cmd.Publish), size)

@@ -31,9 +31,10 @@ var (
 	}()
 )
 
-// encodeCommand encodes operations as one command. It fails if a string is not valid UTF-8.
-func encodeCommand(ops ...op) ([]byte, error) {
-	command := &pb.MetaCommand{MinVersion: pb.BaseVersion}
+// encodeCommand encodes operations as one command of a feature level that the cluster has reached. It fails if a string
+// is not valid UTF-8.
+func encodeCommand(level uint32, ops ...op) ([]byte, error) {
+	command := &pb.MetaCommand{MinVersion: level}
 	for _, o := range ops {
 		wrapper := new(pb.MetaOp)
 		wrapper.ProtoReflect().Set(opFields[proto.MessageName(o)], protoreflect.ValueOfMessage(o.ProtoReflect()))
@@ -42,31 +43,31 @@ func encodeCommand(ops ...op) ([]byte, error) {
 	return proto.Marshal(command)
 }
 
-// decodeCommand decodes and validates a command. The error wraps pb.ErrNewer if a newer version may be able to apply the
-// command. Any other error means that it is malformed.
-func decodeCommand(b []byte) ([]op, error) {
+// decodeCommand decodes and validates a command, and returns its operations and its feature level. The error wraps
+// pb.ErrNewer if a newer version may be able to apply the command. Any other error means that it is malformed.
+func decodeCommand(b []byte) (ops []op, level uint32, err error) {
 	var command pb.MetaCommand
 	if err := unmarshal(b, &command); errors.Is(err, errUnknownField) {
 		// The writer should have raised min_version. Stopping is safe; skipping a command that others apply is not.
-		return nil, fmt.Errorf("%w: %w", pb.ErrNewer, err)
+		return nil, 0, fmt.Errorf("%w: %w", pb.ErrNewer, err)
 	} else if err != nil {
-		return nil, err
+		return nil, 0, err
 	}
 	if len(command.Ops) > maxOps {
-		return nil, fmt.Errorf("%d operations exceed the maximum of %d", len(command.Ops), maxOps)
+		return nil, 0, fmt.Errorf("%d operations exceed the maximum of %d", len(command.Ops), maxOps)
 	}
-	ops := make([]op, len(command.Ops))
+	ops = make([]op, len(command.Ops))
 	for i, wrapper := range command.Ops {
 		field := wrapper.ProtoReflect().WhichOneof(opOneof)
 		if field == nil {
-			return nil, fmt.Errorf("operation %d is empty", i)
+			return nil, 0, fmt.Errorf("operation %d is empty", i)
 		}
 		ops[i] = wrapper.ProtoReflect().Get(field).Message().Interface()
 		if err := validateOp(ops[i]); err != nil {
-			return nil, fmt.Errorf("operation %d (%s): %w", i, field.Name(), err)
+			return nil, 0, fmt.Errorf("operation %d (%s): %w", i, field.Name(), err)
 		}
 	}
-	return ops, nil
+	return ops, command.MinVersion, nil
 }
 
 // validateOp checks what the protobuf schema cannot express, so that applying an operation cannot fail halfway.

@@ -54,7 +54,7 @@ func allOps(id uint64) []op {
 
 func mustEncode(t testing.TB, ops ...op) []byte {
 	t.Helper()
-	b, err := encodeCommand(ops...)
+	b, err := encodeCommand(pb.BaseVersion, ops...)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -73,7 +73,7 @@ const (
 
 func TestCommandRoundTrip(t *testing.T) {
 	ops := allOps(1)
-	got, err := decodeCommand(mustEncode(t, ops...))
+	got, _, err := decodeCommand(mustEncode(t, ops...))
 	if err != nil || !slices.EqualFunc(got, ops, proto.Equal) {
 		t.Errorf("got %v, %v, want %v", got, err, ops)
 	}
@@ -153,11 +153,11 @@ func FuzzCommand(f *testing.F) {
 	}
 	f.Add(mustEncode(f, ops...))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		ops, err := decodeCommand(b)
+		ops, _, err := decodeCommand(b)
 		if err != nil {
 			return
 		}
-		again, err := decodeCommand(mustEncode(t, ops...))
+		again, _, err := decodeCommand(mustEncode(t, ops...))
 		if err != nil || !slices.EqualFunc(ops, again, proto.Equal) {
 			t.Fatalf("round trip: got %v, %v, want %v", again, err, ops)
 		}

@@ -13,6 +13,7 @@ import (
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/waypoint/internal/loop"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -36,6 +37,9 @@ type Config struct {
 	// Seed initializes a new cluster. In an existing cluster it is only compared with the state, and differences are
 	// logged as warnings.
 	Seed Seed
+
+	// FeatureLevel returns the cluster's feature level; see pb.FeatureLevel. It must not block. Default: the base level.
+	FeatureLevel func() uint32
 
 	// Trusts reports whether a router may know all users. Others get only those of their grant. Default: all may.
 	Trusts func(router string) bool
@@ -90,6 +94,9 @@ func (c Config) withDefaults() Config {
 	}
 	if c.Trusts == nil {
 		c.Trusts = func(string) bool { return true }
+	}
+	if c.FeatureLevel == nil {
+		c.FeatureLevel = func() uint32 { return pb.BaseVersion }
 	}
 	if c.Events == nil {
 		c.Events = func(rpc.Event) {}

@@ -55,7 +55,7 @@ func newController(cfg Config, metrics *metrics, l *loop.Epoch) *controller {
 	c.requests = &requestTable{env: e, open: map[*request]struct{}{}}
 	c.shardOps = &shardCaller{env: e, queues: map[uint32]*shardQueue{}}
 	events := &eventReporter{env: e, reported: map[uint64]bool{}}
-	e.proposer = &proposer{loop: l, log: e.log, onEpoch: c.leases.announceEpoch, onOp: events.opApplied}
+	e.proposer = &proposer{loop: l, log: e.log, level: cfg.FeatureLevel, onEpoch: c.leases.announceEpoch, onOp: events.opApplied}
 	e.verifier = &verifier{loop: l, group: cfg.Group}
 	c.lifecycle = newLifecycle(e, c.leases, c.shardOps, c.quotas)
 	c.sweep = &policySweep{env: e, quotas: c.quotas, lifecycle: c.lifecycle}

@@ -119,9 +119,9 @@ type writer interface {
 func (m *Machine) apply(w writer, index uint64, time int64, timeline *clustertime.Timeline, data []byte) *applyResult {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	ops, err := decodeCommand(data)
+	ops, level, err := decodeCommand(data)
 	if errors.Is(err, pb.ErrNewer) {
-		m.fatal("meta's log has a command from a newer version; upgrade this node to the version that the others run", err)
+		m.fatal("cannot apply a command of meta", err)
 	}
 	r := &applyResult{err: err}
 	if err != nil {
@@ -129,6 +129,9 @@ func (m *Machine) apply(w writer, index uint64, time int64, timeline *clustertim
 		return r
 	}
 	a := &applyContext{Machine: m, index: index, time: time, timeline: timeline}
+	if level > m.header.MinVersion {
+		m.header.MinVersion, a.headerChanged = level, true
+	}
 	for _, o := range ops {
 		r.outcomes = append(r.outcomes, a.applyOp(o))
 	}

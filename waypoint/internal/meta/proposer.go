@@ -12,8 +12,9 @@ import (
 // meanwhile form the next one. A single operation is therefore never delayed, and ten thousand new subscriptions take
 // only tens of entries.
 type proposer struct {
-	loop *loop.Epoch
-	log  *slog.Logger
+	loop  *loop.Epoch
+	log   *slog.Logger
+	level func() uint32 // see Config.FeatureLevel
 	// When a command has been applied, onEpoch is called first, and then onOp before each operation's own callback.
 	onEpoch func(epoch uint64)
 	onOp    func(op, outcome)
@@ -53,7 +54,7 @@ func (p *proposer) flush() {
 	}
 	batch := p.queue[:len(ops):len(ops)]
 	p.queue = p.queue[len(ops):]
-	data, err := encodeCommand(ops...)
+	data, err := encodeCommand(p.level(), ops...)
 	if err != nil {
 		// Requests are decoded from formats that guarantee UTF-8, so this is a bug. Starting over fails the pending
 		// requests and leaves no component waiting for an outcome.

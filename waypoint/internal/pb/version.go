@@ -5,26 +5,36 @@ import (
 	"fmt"
 
 	"google.golang.org/protobuf/proto"
+
+	"github.com/posthouse/posthouse/storage"
 )
 
-// FeatureLevel is the highest min_version that this build understands. Every node reports it in the cluster status.
+// FeatureLevel is the highest min_version that this build understands.
 //
 // Protobuf decoders skip unknown fields, but a replica that skipped part of a command would diverge from the others.
-// So every command and stored record has a min_version field: the lowest feature level that interprets it correctly.
-// A change that older builds must not ignore raises FeatureLevel, and sets the new level as the min_version of only
-// those messages that use the change. Nothing delays such messages automatically: they must not be written until
-// every node reports the new level.
+// So every command and stored record has a min_version field, and a build refuses one above its FeatureLevel. Three
+// levels are involved:
+//
+//   - The build's level is this constant.
+//   - The cluster's level (raft.Roster.FeatureLevel) rises once every member supports more. A leader reads it from
+//     Config.FeatureLevel, uses only the operations and encodings of that level, and writes it as the min_version of
+//     each command.
+//   - A state machine's level is the highest min_version of the commands that it has applied. It is the min_version of
+//     the header record, so an older build refuses the whole state, and every snapshot of it. Apply chooses record
+//     formats by this level only: replicas learn the cluster's level at different times.
+//
+// "Changing a format" in CONTRIBUTING.md lists the steps to add a level.
 //
 // Declare min_version as field 100, above all other fields. It is then encoded last, so a message that was truncated
 // at a field boundary lacks it and is detected as malformed.
-const FeatureLevel = 1
+const FeatureLevel = storage.FeatureLevel
 
 // BaseVersion is the min_version of a message that every build understands.
-const BaseVersion = 1
+const BaseVersion = storage.BaseFeatureLevel
 
 // ErrNewer is returned for a message whose min_version exceeds FeatureLevel. The data is intact, but this node must be
 // upgraded to read it.
-var ErrNewer = errors.New("written by a newer version of Posthouse")
+var ErrNewer = storage.ErrNewer
 
 var errNoVersion = errors.New("min_version is missing")
 
@@ -35,7 +45,7 @@ func CheckVersion(minVersion uint32) error {
 	case minVersion == 0:
 		return errNoVersion
 	case minVersion > FeatureLevel:
-		return fmt.Errorf("%w: needs feature level %d, this node has %d", ErrNewer, minVersion, FeatureLevel)
+		return fmt.Errorf("%w: it needs feature level %d, and this version supports up to %d", ErrNewer, minVersion, FeatureLevel)
 	}
 	return nil
 }

@@ -26,6 +26,8 @@
 // # Compatibility
 //
 // Receivers ignore unknown fields within a message. Every packet has a min_version, and a receiver whose
-// pb.FeatureLevel is lower ends the session or fails the call. An unknown session message also ends the session, so
-// neither may be sent until every node reports the new feature level.
+// pb.FeatureLevel is lower ends the session or fails the call. An unknown session message also ends the session.
+//
+// The cluster's feature level covers only its members, and other routers may be older. So packets stay at the base level,
+// and a leader sends a new kind of message only on a session whose client has asked for it.
 package rpc

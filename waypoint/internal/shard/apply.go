@@ -130,7 +130,7 @@ func (ac *applyContext) end() {
 	ac.cursors, ac.topics, ac.streams, ac.stored = ac.cursors[:0], ac.topics[:0], ac.streams[:0], ac.stored[:0]
 	if last := ac.m.last; last != ac.lastBefore {
 		r := &ac.headerRecord
-		r.MinVersion, r.Time = pb.BaseVersion, ac.m.time
+		r.MinVersion, r.Time = last.level, ac.m.time
 		r.LastSeq, r.LastTopic, r.LastStream, r.LastMetaRequest = last.seq, last.topic, last.stream, last.metaRequest
 		r.LastDedupPage = last.dedupPage
 		ac.setProto(r, keyHeader)

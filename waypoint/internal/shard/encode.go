@@ -19,11 +19,14 @@ const (
 	publishKnownFlags     = 1<<iota - 1
 )
 
-// Encode appends the encoded command to b.
-func (c *Command) Encode(b []byte) []byte {
+// Encode is EncodeAt for the base level, which every cluster accepts.
+func (c *Command) Encode(b []byte) []byte { return c.EncodeAt(b, pb.BaseVersion) }
+
+// EncodeAt appends the command to b, in the format of a feature level that the cluster has reached.
+func (c *Command) EncodeAt(b []byte, level uint32) []byte {
 	// Append the header, then insert its length. That saves a second pass over it to compute the size.
 	start := len(b)
-	b = appendProto(b, c.header())
+	b = appendProto(b, c.header(level))
 	var length [binary.MaxVarintLen64]byte
 	b = slices.Insert(b, start, binary.AppendUvarint(length[:0], uint64(len(b)-start))...)
 	b = appendAcks(b, c.Ack)
@@ -43,9 +46,9 @@ func (c *Command) Encode(b []byte) []byte {
 	return b
 }
 
-func (c *Command) header() *pb.ShardCommand {
+func (c *Command) header(level uint32) *pb.ShardCommand {
 	h := &pb.ShardCommand{
-		MinVersion: pb.BaseVersion,
+		MinVersion: level,
 
 		AckCount:          uint32(len(c.Ack)),
 		FailDeliveryCount: uint32(len(c.FailDelivery)),

@@ -65,7 +65,11 @@ type Machine struct {
 
 // counters holds the last sequence number and IDs that the shard has assigned, and the number of meta's last applied
 // request. None is ever reused.
-type counters struct{ seq, topic, stream, dedupPage, metaRequest uint64 }
+type counters struct {
+	seq, topic, stream, dedupPage, metaRequest uint64
+
+	level uint32 // the highest feature level of the applied commands; see pb.FeatureLevel
+}
 
 // New returns a Machine. Call Restore before any other method.
 func New(config Config) *Machine {
@@ -81,7 +85,7 @@ func New(config Config) *Machine {
 }
 
 func (m *Machine) reset() {
-	m.last = counters{}
+	m.last = counters{level: pb.BaseVersion}
 	m.topics = make(map[View]*topic)
 	m.filteredTopics = model.PatternMap[[]*topic]{}
 	m.partRefs = make(map[uint64]int)
@@ -114,7 +118,7 @@ func (m *Machine) apply(b batch, e Entry) *Result {
 	result := &Result{Index: e.Index, Time: e.Time}
 	if err := m.decoder.decode(&m.command, e.Data, m.intern); err != nil {
 		if errors.Is(err, pb.ErrNewer) {
-			m.config.Fatal("a committed command needs a newer version of Posthouse; upgrade this node", err)
+			m.config.Fatal("cannot apply a shard's command", err)
 			panic("shard: Fatal returned")
 		}
 		// Every replica decodes the same bytes, so every replica skips the command.
@@ -126,6 +130,7 @@ func (m *Machine) apply(b batch, e Entry) *Result {
 	defer m.mu.Unlock()
 	m.time = e.Time
 	m.applyCtx.begin(m, b, result)
+	m.last.level = max(m.last.level, m.decoder.header.MinVersion)
 	m.applyCtx.run(&m.command)
 	m.applyCtx.end()
 	m.command.Reset() // release the entry's bytes

@@ -23,6 +23,7 @@ const (
 	ExitUsage  = 2  // the command line is invalid
 	ExitUnsent = 3  // pub: some messages were not accepted
 	ExitFatal  = 4  // serve: the disk has failed or its data is damaged
+	ExitNewer  = 65 // serve: the data or the cluster needs a newer version; EX_DATAERR in sysexits.h
 	ExitConfig = 78 // serve: the configuration is invalid; EX_CONFIG in sysexits.h
 )
 

@@ -118,6 +118,8 @@ type Cluster struct {
 	Bind   string // host to listen on instead of the host in Nodes
 	Shards int
 	Nodes  []Node
+	// MaxFeatureLevel keeps the cluster from raising its feature level above this one. Zero means no limit.
+	MaxFeatureLevel int
 	// Members are the names of the members, on a node that is not one. A final * matches any suffix.
 	Members []string
 	TLS     TLS // mutual TLS between nodes

@@ -110,6 +110,8 @@ func (t *table) clusterSettings(c *Config) {
 	t.value("cluster.bind", "", "host to listen on, if not that in cluster.nodes", text("HOST", &cl.Bind)).
 		detail("For example 0.0.0.0. The ports still come from cluster.nodes.")
 	t.value("cluster.shards", "3", "number of shards; the same on all members, and fixed at the first start", positive(&cl.Shards))
+	t.value("cluster.max-feature-level", "none", "keep the cluster at or below this feature level", positiveOrNone(&cl.MaxFeatureLevel)).
+		detail("Set it on any member before an upgrade, to be able to roll back afterwards. It cannot lower the level.")
 	t.list("listeners", []string{"address", "role", "cost"}, "extra listener", func() { c.Listeners = nil }, c.addListener).
 		detail("role is inter-router (the default; accepts routers and edges), edge (only edges) or normal (clients).",
 			"cost (default 1) is the minimum cost of an inter-router connection accepted here.")

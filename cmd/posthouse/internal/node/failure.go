@@ -28,7 +28,7 @@ func Misconfigured(err error) bool {
 
 // DiskIsSound reports whether an error from the store or a replica has a known cause other than the disk or its data.
 func DiskIsSound(err error) bool {
-	return storage.IsDenied(err) || errors.Is(err, waypoint.ErrNewer)
+	return storage.IsDenied(err) || errors.Is(err, storage.ErrNewer)
 }
 
 // dataError describes a failure to open the data directory.
@@ -44,6 +44,8 @@ func dataError(cfg *config.Config, err error) error {
 func WithRemedy(err error) error {
 	var remedy string
 	switch {
+	case errors.Is(err, storage.ErrNewer):
+		remedy = "the data is intact; upgrade this node to the version that the other members run"
 	case errors.Is(err, storage.ErrLocked):
 		remedy = "stop the process that uses it, or give each node its own directory"
 	case errors.Is(err, storage.ErrIdentity):

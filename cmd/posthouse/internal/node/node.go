@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math"
 	"net"
 	"net/http"
 	"os"
@@ -148,7 +149,7 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 		Events: n.events.enqueue, Memory: waypointMemory(n.cfg.Memory), Logger: n.log, Registerer: registry, Fatal: fatal,
 	})
 	if err != nil {
-		return err
+		return WithRemedy(err)
 	}
 	if st := n.waypoint.Store(); st != nil {
 		n.router.SetStore(st, n.drain)
@@ -198,9 +199,10 @@ func (n *Node) openRaft(ctx context.Context, registry prometheus.Registerer, fat
 		return dataError(cfg, err)
 	}
 	n.raft, err = raft.Open(raft.Config{Store: n.store, Peers: Peers(cfg), Listener: n.raftListener, Dial: n.dialRaft, Clock: storage.Now,
-		Admit: n.sockets.admitRaft, TimeScale: cfg.TimeScale, Logger: n.log.With("part", "raft"), Registerer: registry, Fatal: fatal})
+		Admit: n.sockets.admitRaft, TimeScale: cfg.TimeScale, Logger: n.log.With("part", "raft"), Registerer: registry, Fatal: fatal,
+		MaxFeatureLevel: uint32(min(cfg.Cluster.MaxFeatureLevel, math.MaxInt32))})
 	if err != nil {
-		return fmt.Errorf("start Raft: %w", err)
+		return fmt.Errorf("start Raft: %w", WithRemedy(err))
 	}
 	return nil
 }

@@ -1,0 +1,49 @@
+package storage
+
+import (
+	"errors"
+	"fmt"
+)
+
+// BaseFeatureLevel is the feature level that every build supports.
+const BaseFeatureLevel = 1
+
+// FeatureLevel is the highest feature level that this build supports. A feature level names a set of formats for
+// files, commands and records. "Changing a format" in CONTRIBUTING.md explains how to add one.
+const FeatureLevel = 1 + extraFeatureLevels
+
+// ErrNewer is wrapped by every error for data in a format that this build does not support. The data is intact, and a
+// newer build can read it.
+var ErrNewer = errors.New("written by a newer version of Posthouse")
+
+// FeatureLevel returns the highest feature level that the Store supports; see Config.FeatureLevel.
+func (s *Store) FeatureLevel() uint32 { return s.cfg.FeatureLevel }
+
+// RequireFeatureLevel durably records that the directory may hold data of the given level. From then on, Open fails in
+// a build that supports less. The recorded level never decreases. If the Store itself supports less, RequireFeatureLevel
+// writes nothing and returns an error that wraps ErrNewer.
+func (s *Store) RequireFeatureLevel(level uint32) error {
+	if err := s.cfg.checkFeatureLevel(level); err != nil {
+		return err
+	}
+	leave, err := s.enter()
+	if err != nil {
+		return err
+	}
+	defer leave()
+	s.identityMu.Lock()
+	defer s.identityMu.Unlock()
+	if level <= max(s.identity.FeatureLevel, BaseFeatureLevel) {
+		return nil
+	}
+	s.identity.FeatureLevel = level
+	s.fail("cannot record the feature level", s.identity.write(s.fs, s.cfg.Dir))
+	return nil
+}
+
+func (c Config) checkFeatureLevel(level uint32) error {
+	if level > c.FeatureLevel {
+		return fmt.Errorf("%w: the cluster has feature level %d, and this version supports up to %d", ErrNewer, level, c.FeatureLevel)
+	}
+	return nil
+}

@@ -1,0 +1,5 @@
+//go:build !posthouse_next_level
+
+package storage
+
+const extraFeatureLevels = 0
