@@ -237,7 +237,7 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 	}
 	s.Messages, s.Bytes, s.InFlight, s.PinnedBytes, s.Head = x.Messages, x.Bytes, x.InFlight, x.Pinned, x.Head
 	s.Enqueued, s.Acknowledged, s.Dropped, s.Causes, s.Unreported = x.Stored, x.Acked, x.Dropped, x.Causes, x.Unreported
-	s.Seeks = x.Seeks
+	s.Seeks, s.UnknownGap = x.Seeks, x.UnknownGap
 	if x.Messages > 0 {
 		s.OldestAge = (time.Duration(x.OldestMs) * time.Millisecond).String()
 	}

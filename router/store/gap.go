@@ -41,5 +41,8 @@ func (g *GapReport) Annotation() amqp.Map {
 	if g.Unknown > 0 {
 		m = append(m, amqp.MapEntry{Key: "partitioned-unknown", Value: g.Unknown})
 	}
+	if g.UnknownCause != 0 {
+		m = append(m, amqp.MapEntry{Key: "unknown-cause", Value: g.UnknownCause.String()})
+	}
 	return m
 }

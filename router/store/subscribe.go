@@ -52,8 +52,11 @@ type Unsettled struct {
 // Handle identifies one delivery of a message.
 type Handle struct {
 	Shard uint32
-	Seq   uint64 // the message's position in the shard
 	Count uint32 // distinguishes the attempts to deliver one message
+	Seq   uint64 // the message's position in the shard
+	// Recovery is the ID of the cluster's last recovery or restore before the delivery, or 0. After the next one, Seq may
+	// refer to another message.
+	Recovery uint64
 }
 
 // Delivery is a stored message on its way to a consumer.

@@ -20,6 +20,8 @@ const (
 	CauseRequeued  // it was a dead letter and went back to its original address
 	CauseElsewhere // it was requeued for another subscription only; no statistic counts it
 	CauseSeek      // a seek moved the subscription past it
+	CauseRecovered // the cluster was recovered from one node, which may have lacked it; never counted
+	CauseRestored  // the cluster was restored from a backup that may predate it; never counted
 
 	// NumCauses is the length of an array indexed by Cause.
 	NumCauses = iota + 1
@@ -27,7 +29,7 @@ const (
 
 var causeNames = [NumCauses]string{
 	"acknowledged", "max-messages", "max-bytes", "max-age", "limit-in-flight", "rejected", "expired", "partitioned",
-	"max-deliveries", "suspended", "operator", "requeued", "requeued-for-other", "seek",
+	"max-deliveries", "suspended", "operator", "requeued", "requeued-for-other", "seek", "recovered", "restored",
 }
 
 // String returns the name used in gap annotations, metrics, logs and the admin API.
@@ -62,6 +64,8 @@ type Gap struct {
 	Bytes    uint64
 	Causes   [NumCauses]uint64 // messages by Cause
 	Ranges   []GapRange        // oldest first
+	// UnknownCause, if not zero, is why an unknown number of further messages may be missing.
+	UnknownCause Cause
 }
 
 // GapRange is one part of a Gap. A merged range may hold fewer messages than lie between From and Through.

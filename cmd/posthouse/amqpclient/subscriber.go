@@ -121,6 +121,8 @@ type GapAnnotation struct {
 	Causes   map[string]uint64 `json:"causes"`
 	// partitioned nodes that have not reported their loss yet
 	PartitionedUnknown uint64 `json:"partitionedUnknown,omitempty"`
+	// why an unknown number of further messages may be missing: "recovered" or "restored"
+	UnknownCause string `json:"unknownCause,omitempty"`
 }
 
 // GapOf returns a message's gap annotation, if it has one.
@@ -133,6 +135,7 @@ func GapOf(m *goamqp.Message) (GapAnnotation, bool) {
 		Messages: number(annotation["messages"]), Causes: map[string]uint64{},
 		PartitionedUnknown: number(annotation["partitioned-unknown"]),
 	}
+	g.UnknownCause, _ = annotation["unknown-cause"].(string)
 	causes, _ := annotation["causes"].(map[string]any)
 	for cause, n := range causes {
 		g.Causes[cause] = number(n)

@@ -19,7 +19,11 @@ func AppendDeliveryTag(b []byte, h store.Handle, n uint64) []byte {
 	b = binary.AppendUvarint(append(b, tagVersion), uint64(h.Shard))
 	b = binary.AppendUvarint(b, h.Seq)
 	b = binary.AppendUvarint(b, uint64(h.Count))
-	return binary.AppendUvarint(b, n)
+	b = binary.AppendUvarint(b, n)
+	if h.Recovery != 0 {
+		b = binary.AppendUvarint(b, h.Recovery)
+	}
+	return b
 }
 
 // ParseDeliveryTag returns the handle in a tag. b comes from a client, and may hold anything.
@@ -28,15 +32,15 @@ func ParseDeliveryTag(b []byte) (h store.Handle, ok bool) {
 		return h, false
 	}
 	b = b[1:]
-	var v [4]uint64
-	for i := range v {
+	var v [5]uint64 // the last is optional
+	for i := 0; i < 4 || i == 4 && len(b) > 0; i++ {
 		var n int
-		if v[i], n = binary.Uvarint(b); n <= 0 {
+		if v[i], n = binary.Uvarint(b); n <= 0 || i == 4 && v[i] == 0 {
 			return h, false
 		}
 		b = b[n:]
 	}
-	h = store.Handle{Shard: uint32(v[0]), Seq: v[1], Count: uint32(v[2])}
+	h = store.Handle{Shard: uint32(v[0]), Seq: v[1], Count: uint32(v[2]), Recovery: v[4]}
 	return h, len(b) == 0 && uint64(h.Shard) == v[0] && uint64(h.Count) == v[2]
 }
 

@@ -29,6 +29,11 @@ func TestDeliveryTags(t *testing.T) {
 			}
 		}
 	}
+	recovered := store.Handle{Shard: 256, Seq: 1<<56 - 1, Count: math.MaxUint32, Recovery: 1<<56 - 2}
+	tag := AppendDeliveryTag(nil, recovered, 1<<56-1)
+	if got, ok := ParseDeliveryTag(tag); !ok || got != recovered || len(tag) > amqp.MaxTagSize {
+		t.Errorf("handle %+v: tag %x parses as %+v", recovered, tag, got)
+	}
 	for _, b := range [][]byte{{2, 1, 1, 1, 1}, slices.Concat([]byte{1}, make([]byte, 31)), {1, 0xff, 0xff, 0xff, 0xff, 0x7f, 1, 1, 1}} {
 		if _, ok := ParseDeliveryTag(b); ok {
 			t.Errorf("ParseDeliveryTag accepted %x", b)

@@ -38,6 +38,8 @@ const (
 	// routers that have not reported their share yet.
 	PropertyGapPartitioned        = amqp.Symbol("posthouse:gap-partitioned")
 	PropertyGapPartitionedUnknown = amqp.Symbol("posthouse:gap-partitioned-unknown")
+	// The cause of an unacknowledged gap of unknown size. It is absent if there is none.
+	PropertyGapUnknownCause = amqp.Symbol("posthouse:gap-unknown-cause")
 	// Whether an operator has paused delivery.
 	PropertyPaused = amqp.Symbol("posthouse:paused")
 	// False while the link stands by because of max-active-consumers.
@@ -242,6 +244,7 @@ type subscriptionState struct {
 	GapTotal         uint64        // dropped since the subscription was created
 	PartitionLoss    uint64        // the part of GapTotal that bypassed the subscription during partitions; an upper bound
 	PartitionUnknown uint64        // partitioned routers that have not reported their count yet
+	UnknownGap       model.Cause   // see model.Gap.UnknownCause
 	Limits           model.Limits
 	Paused           bool
 	Standby          bool
@@ -253,6 +256,7 @@ func stateOf(s *pb.SubscriptionStatus) subscriptionState {
 	return subscriptionState{
 		Messages: s.Messages, Bytes: s.Bytes, Oldest: time.Duration(s.OldestMs) * time.Millisecond,
 		GapMessages: s.GapMessages, GapTotal: s.GapTotal, Limits: limits, Paused: s.PausedUntil != 0, Standby: s.Standby,
+		UnknownGap: model.Cause(s.UnknownGap),
 	}
 }
 
@@ -271,10 +275,14 @@ func attachProperties(name string, s subscriptionState) map[amqp.Symbol]any {
 
 // flowProperties returns the state as link properties, which for some client libraries is the only way to read it.
 func (s subscriptionState) flowProperties() map[amqp.Symbol]any {
-	return map[amqp.Symbol]any{
+	p := map[amqp.Symbol]any{
 		PropertyBacklogMessages: s.Messages, PropertyBacklogBytes: s.Bytes, PropertyBacklogAge: uint64(s.Oldest.Milliseconds()),
 		PropertyGapMessages: s.GapMessages, PropertyGapTotal: s.GapTotal,
 		PropertyGapPartitioned: s.PartitionLoss, PropertyGapPartitionedUnknown: s.PartitionUnknown,
 		PropertyPaused: s.Paused, PropertyActive: !s.Standby,
 	}
+	if s.UnknownGap != 0 {
+		p[PropertyGapUnknownCause] = s.UnknownGap.String()
+	}
+	return p
 }

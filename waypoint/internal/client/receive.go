@@ -26,7 +26,7 @@ func (s *shard) Opened(session *rpc.Session, w *pb.Welcome) {
 	stream, waiting := s.stream.id, s.stream.numbered
 	err := s.stream.handleWelcome(w)
 	if err == nil {
-		s.session = session
+		s.session, s.recovery = session, w.Recovery
 		s.window = deliveryWindow{}
 		s.resumeUploads()
 		s.dirty, s.reattaching = s.linkList(), true

@@ -15,8 +15,11 @@ func (s *subscription) resume() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, c := range s.req.Unsettled {
+		s.recovery = max(s.recovery, c.Handle.Recovery) // checkRecovery compares it with the shard's
+	}
+	for _, c := range s.req.Unsettled {
 		h := c.Handle
-		if h.Shard != s.shard.id || h.Seq == 0 || len(s.unacked) == rpc.MaxUnackedPerMessage {
+		if h.Shard != s.shard.id || h.Recovery != s.recovery || h.Seq == 0 || len(s.unacked) == rpc.MaxUnackedPerMessage {
 			continue
 		}
 		d := &delivery{sub: s, seq: h.Seq, attempts: h.Count, resumed: true}
@@ -50,7 +53,7 @@ func (s *subscription) resume() {
 func (s *subscription) setUndecided(seqs []uint64) {
 	s.undecided = nil
 	for _, seq := range seqs {
-		s.info.Undecided = append(s.info.Undecided, store.Handle{Shard: s.shard.id, Seq: seq})
+		s.info.Undecided = append(s.info.Undecided, store.Handle{Shard: s.shard.id, Seq: seq, Recovery: s.recovery})
 	}
 }
 

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -13,12 +14,19 @@ import (
 const maxOutcomeItems = 1000
 
 // send sends the link's pending attach, outcomes, detach, fetches and credit. Only the shard's goroutine calls it.
-func (s *subscription) send(session *rpc.Session) {
+// recovery is from the session's Welcome.
+func (s *subscription) send(session *rpc.Session, recovery uint64) {
 	s.mu.Lock()
-	defer s.mu.Unlock()
 	if s.phase == opening || s.phase == finished {
+		s.mu.Unlock()
 		return
 	}
+	if !s.checkRecovery(recovery) {
+		s.mu.Unlock()
+		s.handleEnded(string(amqp.ErrCondDetachForced), "the cluster was recovered or restored from an earlier state; attach again")
+		return
+	}
+	defer s.mu.Unlock()
 	if s.session != session {
 		s.attachTo(session)
 	}
@@ -37,6 +45,21 @@ func (s *subscription) send(session *rpc.Session) {
 		s.allowed, s.draining = limit, drain
 		session.Send(&pb.Credit{Sub: s.link.sub, Gen: s.link.gen, Limit: limit, Drain: drain})
 	}
+}
+
+// checkRecovery reports whether the link may attach to a shard whose last recovery has the given ID. A delivery from before
+// a recovery may share its seq with another message, so its outcome must never reach the shard. A link that was attached
+// before must therefore end, and a resuming link forgets its subscriber's deliveries.
+func (s *subscription) checkRecovery(id uint64) bool {
+	if s.recovery == id {
+		return true
+	}
+	if s.attachSent {
+		return false
+	}
+	clear(s.unacked)
+	s.recovery, s.undecided, s.resumedPending = id, nil, 0
+	return true
 }
 
 // attachTo attaches the link in a new session, listing its unacknowledged deliveries and its credit. It requeues the

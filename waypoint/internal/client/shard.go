@@ -40,6 +40,7 @@ type shard struct {
 	mu               sync.Mutex
 	closed           bool
 	session          *rpc.Session // nil while there is none
+	recovery         uint64       // from the latest Welcome
 	disconnectedAt   time.Time    // when the last session ended
 	stream           publishStream
 	links            map[uint64][]*subscription // by subscription ID; one link per generation
@@ -121,7 +122,7 @@ const maxStepBytes = 512 << 10
 func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 	cfg := &s.client.cfg
 	s.mu.Lock()
-	session := s.session
+	session, recovery := s.session, s.recovery
 	large := len(s.uploads) > 0 || len(s.endedUploads) > 0 || s.stream.uploadsChanged
 	var due time.Time
 	if large {
@@ -158,7 +159,7 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 
 	if session != nil {
 		for _, sub := range dirty {
-			sub.send(session)
+			sub.send(session, recovery)
 		}
 		if reattaching {
 			session.Send(&pb.ReattachDone{})

@@ -80,8 +80,9 @@ type subscription struct {
 	loss, ackedLoss, reportedLoss rpc.PartitionLoss
 	lossReports                   map[uint64]rpc.PartitionLoss // the deliveries that carry a loss report, by position
 
-	attachSent bool  // an attach has been sent to some leader
-	reopens    uint8 // see reopenLocked
+	recovery   uint64 // the store.Handle.Recovery of the deliveries in unacked and undecided
+	attachSent bool   // an attach has been sent to some leader
+	reopens    uint8  // see reopenLocked
 
 	// Link resumption; see resume.
 	undecided      []uint64
@@ -375,5 +376,5 @@ func (s *subscription) handleOutcomeAck(items []rpc.DeliveryID) {
 }
 
 func (s *subscription) handle(d *delivery) store.Handle {
-	return store.Handle{Shard: s.shard.id, Seq: d.seq, Count: d.attempts}
+	return store.Handle{Shard: s.shard.id, Seq: d.seq, Count: d.attempts, Recovery: s.recovery}
 }

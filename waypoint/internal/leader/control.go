@@ -146,9 +146,7 @@ func (c *control) collectUpdate(b *batch, u *cursorUpdate) {
 	req := u.request
 	u.firstCreate = len(b.cmd.CreateCursor)
 	for _, s := range req.Start {
-		b.cmd.CreateCursor = append(b.cmd.CreateCursor, shard.CreateCursor{
-			Sub: s.Sub, Address: s.Address, Limits: rpc.Limits(s.Limits).Enforced(), Owner: s.Owner, Name: s.Name, Selector: s.Selector,
-		})
+		b.cmd.CreateCursor = append(b.cmd.CreateCursor, shard.NewCursor(s))
 		if cur, exists := c.machine.Cursor(s.Sub); s.Shared && (!exists || cur.Shared) {
 			b.cmd.Share = append(b.cmd.Share, s.Sub)
 		}

@@ -87,9 +87,10 @@ func (s *delayScheduler) isEarly(m *message) bool {
 	return m.delay > 0 && s.deadline(m) > s.machine.Time()
 }
 
-// mayBeSeen reports whether an earlier link or leader may have dispatched m.
+// mayBeSeen reports whether an earlier link or leader may have dispatched m. The history that a recovery has lost may
+// have lasted beyond any deadline.
 func (s *delayScheduler) mayBeSeen(c *cursor, m *message) bool {
-	return m.seq <= c.maybeSeen && (m.delay == 0 || s.deadline(m) <= c.maybeSeenAt)
+	return m.seq <= c.maybeSeen && (m.delay == 0 || s.deadline(m) <= c.maybeSeenAt || m.seq < s.machine.Recovery())
 }
 
 // passOver remembers an early message, so that dispatch can continue behind it. It returns false if the heap is full.

@@ -123,6 +123,7 @@ func (n *statusNotifier) record(c *cursor, report *statusReport, old oldest) *pb
 		Messages: cur.Backlog.Messages, Bytes: cur.Backlog.Bytes,
 		GapVersion: cur.Gap.Version, GapMessages: cur.Gap.Messages + cur.Missed.Messages, GapTotal: cur.Dropped.Messages,
 		Limits: reportedLimits(cur.Limits).Encode(), PausedUntil: uint64(pauseEnd(n.cfg.Raft, c.status)),
+		UnknownGap: uint32(cur.Gap.UnknownCause),
 	}
 	if old.ok {
 		status.OldestMs = uint64(age(n.cfg.Raft, old.time))

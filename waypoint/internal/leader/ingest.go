@@ -224,7 +224,7 @@ func (in *ingest) streamsOpened(res *shard.Result) {
 }
 
 func (in *ingest) welcome(s *session, stream shard.PublishStream) {
-	w := &pb.Welcome{Term: in.epoch.Term(), Stream: stream.ID, LastSeq: stream.Last}
+	w := &pb.Welcome{Term: in.epoch.Term(), Stream: stream.ID, LastSeq: stream.Last, Recovery: in.machine.Recovery()}
 	for _, r := range in.machine.Refusals(stream.ID) {
 		w.Refused = append(w.Refused, &pb.RefusedPublish{StreamSeq: r.Number, Refusal: r.Refusal})
 	}

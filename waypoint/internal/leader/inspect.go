@@ -95,6 +95,9 @@ func (in *inspector) addStoredStats(s *pb.CursorStats, cur *shard.Cursor) error 
 	s.Acked, s.Dropped = cur.Acked.Messages, cur.Dropped.Messages
 	s.Stored = s.Acked + s.Dropped + s.Messages
 	s.Unreported = cur.Gap.Messages + cur.Missed.Messages
+	if cause := cur.Gap.UnknownCause; cause != 0 {
+		s.UnknownGap = cause.String()
+	}
 	if cur.SuspendCause != 0 {
 		s.SuspendCause, s.SuspendedAt, s.Skipped = cur.SuspendCause.String(), clock.Timeline().Wall(cur.SuspendedAt), cur.Missed.Messages
 	}

@@ -114,6 +114,10 @@ func (a *applyContext) applyOp(o op) outcome {
 		return a.removeInterest(o)
 	case *pb.MetaFinishRemoval:
 		return a.finishRemoval(o)
+	case *pb.MetaAdopt:
+		return a.adopt(o)
+	case *pb.MetaRecover:
+		return a.recover(o)
 	}
 	panic(fmt.Sprintf("meta: no handler for operation %T", o))
 }

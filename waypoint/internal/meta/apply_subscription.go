@@ -27,17 +27,23 @@ func (a *applyContext) create(o *pb.MetaCreate) outcome {
 	case a.policy.CheckStoredPattern(o.Address) != nil:
 		return outcome{code: codeStale} // the policy has changed since the leader checked
 	}
+	id := subscriptionID(a.index, a.created)
+	a.created++
+	a.insert(id, o)
+	return outcome{id: id}
+}
+
+// insert adds a subscription in the state Creating.
+func (a *applyContext) insert(id uint64, o *pb.MetaCreate) {
 	s := &Subscription{
-		ID: subscriptionID(a.index, a.created), Identity: o.Identity, Address: o.Address, Selector: o.Selector, Terminus: o.Terminus,
+		ID: id, Identity: o.Identity, Address: o.Address, Selector: o.Selector, Terminus: o.Terminus,
 		OperatorLimits: rpc.Limits(o.OperatorLimits), ClientLimits: rpc.Limits(o.ClientLimits), Limits: rpc.Limits(o.Limits),
 		LimitsVersion: a.index, State: Creating, DetachedAt: a.time, DetachEvent: connectionClosed,
 		CreatedAt: a.time, CreatedBy: o.CreatedBy, Start: o.Start, Replaces: o.Replaces,
 	}
-	a.created++
 	a.subs[s.ID] = s
 	a.addToIndexes(s)
 	a.changedSubs.add(s.ID)
-	return outcome{id: s.ID}
 }
 
 func (a *applyContext) addInterest(o *pb.MetaAddInterest) outcome {

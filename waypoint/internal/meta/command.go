@@ -77,6 +77,11 @@ func validateOp(o op) error {
 		return validateSlots(o.Slots)
 	case *pb.MetaCreate:
 		return errors.Join(validateIdentity(o.Identity), validateLimits(o.OperatorLimits, o.ClientLimits, o.Limits))
+	case *pb.MetaAdopt:
+		if o.Create == nil {
+			return errors.New("the subscription is missing")
+		}
+		return validateOp(o.Create)
 	case *pb.MetaSetLimits:
 		return validateLimits(o.OperatorLimits, o.ClientLimits, o.Limits)
 	case *pb.MetaAdjustLimits:

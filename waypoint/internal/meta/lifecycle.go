@@ -135,11 +135,7 @@ func (lc *lifecycle) whenEpochAcked(t *task, s *Subscription, fn func()) {
 
 func (lc *lifecycle) startCursor(t *task, s *Subscription) {
 	version := s.LimitsVersion
-	start := &pb.StartCursor{
-		Sub: s.ID, Address: s.Address, Selector: s.Selector, Owner: s.Identity.Owner,
-		Name: s.Name(), Limits: s.Limits.Encode(), Shared: s.isShared(),
-	}
-	lc.callShard(t, s, &pb.UpdateCursorsRequest{Start: []*pb.StartCursor{start}}, func(refusal *rpc.Error) {
+	lc.callShard(t, s, &pb.UpdateCursorsRequest{Start: []*pb.StartCursor{cursorStart(s)}}, func(refusal *rpc.Error) {
 		if refusal != nil {
 			lc.refuseStart(t, s, refusal)
 			return
@@ -315,6 +311,14 @@ func (lc *lifecycle) resumeUnfinished() {
 		if lc.tasks[id] == nil {
 			lc.advance(id)
 		}
+	}
+}
+
+// cursorStart returns the operation that creates a subscription's cursor.
+func cursorStart(s *Subscription) *pb.StartCursor {
+	return &pb.StartCursor{
+		Sub: s.ID, Address: s.Address, Selector: s.Selector, Owner: s.Identity.Owner,
+		Name: s.Name(), Limits: s.Limits.Encode(), Shared: s.isShared(), Definition: s.definition(),
 	}
 }
 

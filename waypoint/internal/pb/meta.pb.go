@@ -110,6 +110,8 @@ type MetaOp struct {
 	//	*MetaOp_RetireQueue
 	//	*MetaOp_RemoveInterest
 	//	*MetaOp_FinishRemoval
+	//	*MetaOp_Adopt
+	//	*MetaOp_Recover
 	Op            isMetaOp_Op `protobuf_oneof:"op"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -368,6 +370,24 @@ func (x *MetaOp) GetFinishRemoval() *MetaFinishRemoval {
 	return nil
 }
 
+func (x *MetaOp) GetAdopt() *MetaAdopt {
+	if x != nil {
+		if x, ok := x.Op.(*MetaOp_Adopt); ok {
+			return x.Adopt
+		}
+	}
+	return nil
+}
+
+func (x *MetaOp) GetRecover() *MetaRecover {
+	if x != nil {
+		if x, ok := x.Op.(*MetaOp_Recover); ok {
+			return x.Recover
+		}
+	}
+	return nil
+}
+
 type isMetaOp_Op interface {
 	isMetaOp_Op()
 }
@@ -468,6 +488,14 @@ type MetaOp_FinishRemoval struct {
 	FinishRemoval *MetaFinishRemoval `protobuf:"bytes,22,opt,name=finish_removal,json=finishRemoval,proto3,oneof"`
 }
 
+type MetaOp_Adopt struct {
+	Adopt *MetaAdopt `protobuf:"bytes,30,opt,name=adopt,proto3,oneof"`
+}
+
+type MetaOp_Recover struct {
+	Recover *MetaRecover `protobuf:"bytes,31,opt,name=recover,proto3,oneof"`
+}
+
 func (*MetaOp_Seed) isMetaOp_Op() {}
 
 func (*MetaOp_SetPolicy) isMetaOp_Op() {}
@@ -515,6 +543,10 @@ func (*MetaOp_RetireQueue) isMetaOp_Op() {}
 func (*MetaOp_RemoveInterest) isMetaOp_Op() {}
 
 func (*MetaOp_FinishRemoval) isMetaOp_Op() {}
+
+func (*MetaOp_Adopt) isMetaOp_Op() {}
+
+func (*MetaOp_Recover) isMetaOp_Op() {}
 
 // MetaSeed initializes a new cluster. It fails if the cluster is already initialized.
 type MetaSeed struct {
@@ -1963,6 +1995,117 @@ func (x *MetaFinishRemoval) GetId() uint64 {
 	return 0
 }
 
+// MetaAdopt adds an active subscription for a cursor that a recovery has found without a record. It takes the name from
+// older subscriptions, and fails if a newer one has it.
+type MetaAdopt struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Id    uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	// create is required.
+	Create *MetaCreate `protobuf:"bytes,2,opt,name=create,proto3" json:"create,omitempty"`
+	// undelete_ms is how long a subscription that loses the name can be restored.
+	UndeleteMs    int64 `protobuf:"varint,3,opt,name=undelete_ms,json=undeleteMs,proto3" json:"undelete_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MetaAdopt) Reset() {
+	*x = MetaAdopt{}
+	mi := &file_meta_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MetaAdopt) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MetaAdopt) ProtoMessage() {}
+
+func (x *MetaAdopt) ProtoReflect() protoreflect.Message {
+	mi := &file_meta_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MetaAdopt.ProtoReflect.Descriptor instead.
+func (*MetaAdopt) Descriptor() ([]byte, []int) {
+	return file_meta_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *MetaAdopt) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *MetaAdopt) GetCreate() *MetaCreate {
+	if x != nil {
+		return x.Create
+	}
+	return nil
+}
+
+func (x *MetaAdopt) GetUndeleteMs() int64 {
+	if x != nil {
+		return x.UndeleteMs
+	}
+	return 0
+}
+
+// MetaRecover separates a recovered or restored cluster from its lost history. It forgets all routers, detaches all links,
+// restarts the expiry of subscriptions, and starts an epoch.
+type MetaRecover struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// id is as in ShardRecover. It becomes the generation of every subscription.
+	Id            uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MetaRecover) Reset() {
+	*x = MetaRecover{}
+	mi := &file_meta_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MetaRecover) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MetaRecover) ProtoMessage() {}
+
+func (x *MetaRecover) ProtoReflect() protoreflect.Message {
+	mi := &file_meta_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MetaRecover.ProtoReflect.Descriptor instead.
+func (*MetaRecover) Descriptor() ([]byte, []int) {
+	return file_meta_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *MetaRecover) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
 // MetaHeaderRecord holds the cluster-wide values. It exists once the cluster is seeded.
 type MetaHeaderRecord struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -1979,7 +2122,7 @@ type MetaHeaderRecord struct {
 
 func (x *MetaHeaderRecord) Reset() {
 	*x = MetaHeaderRecord{}
-	mi := &file_meta_proto_msgTypes[26]
+	mi := &file_meta_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1991,7 +2134,7 @@ func (x *MetaHeaderRecord) String() string {
 func (*MetaHeaderRecord) ProtoMessage() {}
 
 func (x *MetaHeaderRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[26]
+	mi := &file_meta_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2004,7 +2147,7 @@ func (x *MetaHeaderRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaHeaderRecord.ProtoReflect.Descriptor instead.
 func (*MetaHeaderRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{26}
+	return file_meta_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *MetaHeaderRecord) GetSeeded() bool {
@@ -2053,7 +2196,7 @@ type MetaPolicyRecord struct {
 
 func (x *MetaPolicyRecord) Reset() {
 	*x = MetaPolicyRecord{}
-	mi := &file_meta_proto_msgTypes[27]
+	mi := &file_meta_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2065,7 +2208,7 @@ func (x *MetaPolicyRecord) String() string {
 func (*MetaPolicyRecord) ProtoMessage() {}
 
 func (x *MetaPolicyRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[27]
+	mi := &file_meta_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2078,7 +2221,7 @@ func (x *MetaPolicyRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaPolicyRecord.ProtoReflect.Descriptor instead.
 func (*MetaPolicyRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{27}
+	return file_meta_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *MetaPolicyRecord) GetPolicy() []byte {
@@ -2106,7 +2249,7 @@ type MetaAuthRecord struct {
 
 func (x *MetaAuthRecord) Reset() {
 	*x = MetaAuthRecord{}
-	mi := &file_meta_proto_msgTypes[28]
+	mi := &file_meta_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2118,7 +2261,7 @@ func (x *MetaAuthRecord) String() string {
 func (*MetaAuthRecord) ProtoMessage() {}
 
 func (x *MetaAuthRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[28]
+	mi := &file_meta_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2131,7 +2274,7 @@ func (x *MetaAuthRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaAuthRecord.ProtoReflect.Descriptor instead.
 func (*MetaAuthRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{28}
+	return file_meta_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *MetaAuthRecord) GetState() []byte {
@@ -2159,7 +2302,7 @@ type MetaSlotsRecord struct {
 
 func (x *MetaSlotsRecord) Reset() {
 	*x = MetaSlotsRecord{}
-	mi := &file_meta_proto_msgTypes[29]
+	mi := &file_meta_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2171,7 +2314,7 @@ func (x *MetaSlotsRecord) String() string {
 func (*MetaSlotsRecord) ProtoMessage() {}
 
 func (x *MetaSlotsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[29]
+	mi := &file_meta_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2184,7 +2327,7 @@ func (x *MetaSlotsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaSlotsRecord.ProtoReflect.Descriptor instead.
 func (*MetaSlotsRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{29}
+	return file_meta_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *MetaSlotsRecord) GetSlots() []uint32 {
@@ -2219,7 +2362,7 @@ type MetaInterestRecord struct {
 
 func (x *MetaInterestRecord) Reset() {
 	*x = MetaInterestRecord{}
-	mi := &file_meta_proto_msgTypes[30]
+	mi := &file_meta_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2231,7 +2374,7 @@ func (x *MetaInterestRecord) String() string {
 func (*MetaInterestRecord) ProtoMessage() {}
 
 func (x *MetaInterestRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[30]
+	mi := &file_meta_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2244,7 +2387,7 @@ func (x *MetaInterestRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaInterestRecord.ProtoReflect.Descriptor instead.
 func (*MetaInterestRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{30}
+	return file_meta_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *MetaInterestRecord) GetCount() uint64 {
@@ -2303,7 +2446,7 @@ type MetaRouterRecord struct {
 
 func (x *MetaRouterRecord) Reset() {
 	*x = MetaRouterRecord{}
-	mi := &file_meta_proto_msgTypes[31]
+	mi := &file_meta_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2315,7 +2458,7 @@ func (x *MetaRouterRecord) String() string {
 func (*MetaRouterRecord) ProtoMessage() {}
 
 func (x *MetaRouterRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[31]
+	mi := &file_meta_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2328,7 +2471,7 @@ func (x *MetaRouterRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRouterRecord.ProtoReflect.Descriptor instead.
 func (*MetaRouterRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{31}
+	return file_meta_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *MetaRouterRecord) GetRouter() string {
@@ -2428,7 +2571,7 @@ type MetaSubscriptionRecord struct {
 
 func (x *MetaSubscriptionRecord) Reset() {
 	*x = MetaSubscriptionRecord{}
-	mi := &file_meta_proto_msgTypes[32]
+	mi := &file_meta_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2440,7 +2583,7 @@ func (x *MetaSubscriptionRecord) String() string {
 func (*MetaSubscriptionRecord) ProtoMessage() {}
 
 func (x *MetaSubscriptionRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[32]
+	mi := &file_meta_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2453,7 +2596,7 @@ func (x *MetaSubscriptionRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaSubscriptionRecord.ProtoReflect.Descriptor instead.
 func (*MetaSubscriptionRecord) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{32}
+	return file_meta_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *MetaSubscriptionRecord) GetId() uint64 {
@@ -2687,7 +2830,7 @@ type MetaRouterLoss struct {
 
 func (x *MetaRouterLoss) Reset() {
 	*x = MetaRouterLoss{}
-	mi := &file_meta_proto_msgTypes[33]
+	mi := &file_meta_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2699,7 +2842,7 @@ func (x *MetaRouterLoss) String() string {
 func (*MetaRouterLoss) ProtoMessage() {}
 
 func (x *MetaRouterLoss) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_proto_msgTypes[33]
+	mi := &file_meta_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2712,7 +2855,7 @@ func (x *MetaRouterLoss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetaRouterLoss.ProtoReflect.Descriptor instead.
 func (*MetaRouterLoss) Descriptor() ([]byte, []int) {
-	return file_meta_proto_rawDescGZIP(), []int{33}
+	return file_meta_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *MetaRouterLoss) GetRouter() string {
@@ -2752,7 +2895,7 @@ const file_meta_proto_rawDesc = "" +
 	"\vMetaCommand\x12#\n" +
 	"\x03ops\x18\x01 \x03(\v2\x11.posthouse.MetaOpR\x03ops\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\x8e\v\n" +
+	"minVersion\"\xf0\v\n" +
 	"\x06MetaOp\x12)\n" +
 	"\x04seed\x18\x01 \x01(\v2\x13.posthouse.MetaSeedH\x00R\x04seed\x129\n" +
 	"\n" +
@@ -2782,7 +2925,9 @@ const file_meta_proto_rawDesc = "" +
 	"\x05purge\x18\x13 \x01(\v2\x14.posthouse.MetaPurgeH\x00R\x05purge\x12?\n" +
 	"\fretire_queue\x18\x14 \x01(\v2\x1a.posthouse.MetaRetireQueueH\x00R\vretireQueue\x12H\n" +
 	"\x0fremove_interest\x18\x15 \x01(\v2\x1d.posthouse.MetaRemoveInterestH\x00R\x0eremoveInterest\x12E\n" +
-	"\x0efinish_removal\x18\x16 \x01(\v2\x1c.posthouse.MetaFinishRemovalH\x00R\rfinishRemovalB\x04\n" +
+	"\x0efinish_removal\x18\x16 \x01(\v2\x1c.posthouse.MetaFinishRemovalH\x00R\rfinishRemoval\x12,\n" +
+	"\x05adopt\x18\x1e \x01(\v2\x14.posthouse.MetaAdoptH\x00R\x05adopt\x122\n" +
+	"\arecover\x18\x1f \x01(\v2\x16.posthouse.MetaRecoverH\x00R\arecoverB\x04\n" +
 	"\x02op\"8\n" +
 	"\bMetaSeed\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\fR\x06policy\x12\x14\n" +
@@ -2885,6 +3030,13 @@ const file_meta_proto_rawDesc = "" +
 	"\x12MetaRemoveInterest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\"#\n" +
 	"\x11MetaFinishRemoval\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\"k\n" +
+	"\tMetaAdopt\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x12-\n" +
+	"\x06create\x18\x02 \x01(\v2\x15.posthouse.MetaCreateR\x06create\x12\x1f\n" +
+	"\vundelete_ms\x18\x03 \x01(\x03R\n" +
+	"undeleteMs\"\x1d\n" +
+	"\vMetaRecover\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\"\xa9\x01\n" +
 	"\x10MetaHeaderRecord\x12\x16\n" +
 	"\x06seeded\x18\x01 \x01(\bR\x06seeded\x12\x14\n" +
@@ -2982,7 +3134,7 @@ func file_meta_proto_rawDescGZIP() []byte {
 	return file_meta_proto_rawDescData
 }
 
-var file_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
+var file_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 36)
 var file_meta_proto_goTypes = []any{
 	(*MetaCommand)(nil),            // 0: posthouse.MetaCommand
 	(*MetaOp)(nil),                 // 1: posthouse.MetaOp
@@ -3010,18 +3162,20 @@ var file_meta_proto_goTypes = []any{
 	(*MetaRetireQueue)(nil),        // 23: posthouse.MetaRetireQueue
 	(*MetaRemoveInterest)(nil),     // 24: posthouse.MetaRemoveInterest
 	(*MetaFinishRemoval)(nil),      // 25: posthouse.MetaFinishRemoval
-	(*MetaHeaderRecord)(nil),       // 26: posthouse.MetaHeaderRecord
-	(*MetaPolicyRecord)(nil),       // 27: posthouse.MetaPolicyRecord
-	(*MetaAuthRecord)(nil),         // 28: posthouse.MetaAuthRecord
-	(*MetaSlotsRecord)(nil),        // 29: posthouse.MetaSlotsRecord
-	(*MetaInterestRecord)(nil),     // 30: posthouse.MetaInterestRecord
-	(*MetaRouterRecord)(nil),       // 31: posthouse.MetaRouterRecord
-	(*MetaSubscriptionRecord)(nil), // 32: posthouse.MetaSubscriptionRecord
-	(*MetaRouterLoss)(nil),         // 33: posthouse.MetaRouterLoss
-	(*AddressCount)(nil),           // 34: posthouse.AddressCount
-	(*PartitionLoss)(nil),          // 35: posthouse.PartitionLoss
-	(*Identity)(nil),               // 36: posthouse.Identity
-	(*Terminus)(nil),               // 37: posthouse.Terminus
+	(*MetaAdopt)(nil),              // 26: posthouse.MetaAdopt
+	(*MetaRecover)(nil),            // 27: posthouse.MetaRecover
+	(*MetaHeaderRecord)(nil),       // 28: posthouse.MetaHeaderRecord
+	(*MetaPolicyRecord)(nil),       // 29: posthouse.MetaPolicyRecord
+	(*MetaAuthRecord)(nil),         // 30: posthouse.MetaAuthRecord
+	(*MetaSlotsRecord)(nil),        // 31: posthouse.MetaSlotsRecord
+	(*MetaInterestRecord)(nil),     // 32: posthouse.MetaInterestRecord
+	(*MetaRouterRecord)(nil),       // 33: posthouse.MetaRouterRecord
+	(*MetaSubscriptionRecord)(nil), // 34: posthouse.MetaSubscriptionRecord
+	(*MetaRouterLoss)(nil),         // 35: posthouse.MetaRouterLoss
+	(*AddressCount)(nil),           // 36: posthouse.AddressCount
+	(*PartitionLoss)(nil),          // 37: posthouse.PartitionLoss
+	(*Identity)(nil),               // 38: posthouse.Identity
+	(*Terminus)(nil),               // 39: posthouse.Terminus
 }
 var file_meta_proto_depIdxs = []int32{
 	1,  // 0: posthouse.MetaCommand.ops:type_name -> posthouse.MetaOp
@@ -3049,21 +3203,24 @@ var file_meta_proto_depIdxs = []int32{
 	23, // 22: posthouse.MetaOp.retire_queue:type_name -> posthouse.MetaRetireQueue
 	24, // 23: posthouse.MetaOp.remove_interest:type_name -> posthouse.MetaRemoveInterest
 	25, // 24: posthouse.MetaOp.finish_removal:type_name -> posthouse.MetaFinishRemoval
-	34, // 25: posthouse.MetaReportLoss.counts:type_name -> posthouse.AddressCount
-	35, // 26: posthouse.MetaAckLoss.loss:type_name -> posthouse.PartitionLoss
-	36, // 27: posthouse.MetaCreate.identity:type_name -> posthouse.Identity
-	37, // 28: posthouse.MetaCreate.terminus:type_name -> posthouse.Terminus
-	37, // 29: posthouse.MetaAttach.terminus:type_name -> posthouse.Terminus
-	36, // 30: posthouse.MetaUndelete.identity:type_name -> posthouse.Identity
-	36, // 31: posthouse.MetaSubscriptionRecord.identity:type_name -> posthouse.Identity
-	37, // 32: posthouse.MetaSubscriptionRecord.terminus:type_name -> posthouse.Terminus
-	33, // 33: posthouse.MetaSubscriptionRecord.losses:type_name -> posthouse.MetaRouterLoss
-	35, // 34: posthouse.MetaSubscriptionRecord.acked_loss:type_name -> posthouse.PartitionLoss
-	35, // [35:35] is the sub-list for method output_type
-	35, // [35:35] is the sub-list for method input_type
-	35, // [35:35] is the sub-list for extension type_name
-	35, // [35:35] is the sub-list for extension extendee
-	0,  // [0:35] is the sub-list for field type_name
+	26, // 25: posthouse.MetaOp.adopt:type_name -> posthouse.MetaAdopt
+	27, // 26: posthouse.MetaOp.recover:type_name -> posthouse.MetaRecover
+	36, // 27: posthouse.MetaReportLoss.counts:type_name -> posthouse.AddressCount
+	37, // 28: posthouse.MetaAckLoss.loss:type_name -> posthouse.PartitionLoss
+	38, // 29: posthouse.MetaCreate.identity:type_name -> posthouse.Identity
+	39, // 30: posthouse.MetaCreate.terminus:type_name -> posthouse.Terminus
+	39, // 31: posthouse.MetaAttach.terminus:type_name -> posthouse.Terminus
+	38, // 32: posthouse.MetaUndelete.identity:type_name -> posthouse.Identity
+	10, // 33: posthouse.MetaAdopt.create:type_name -> posthouse.MetaCreate
+	38, // 34: posthouse.MetaSubscriptionRecord.identity:type_name -> posthouse.Identity
+	39, // 35: posthouse.MetaSubscriptionRecord.terminus:type_name -> posthouse.Terminus
+	35, // 36: posthouse.MetaSubscriptionRecord.losses:type_name -> posthouse.MetaRouterLoss
+	37, // 37: posthouse.MetaSubscriptionRecord.acked_loss:type_name -> posthouse.PartitionLoss
+	38, // [38:38] is the sub-list for method output_type
+	38, // [38:38] is the sub-list for method input_type
+	38, // [38:38] is the sub-list for extension type_name
+	38, // [38:38] is the sub-list for extension extendee
+	0,  // [0:38] is the sub-list for field type_name
 }
 
 func init() { file_meta_proto_init() }
@@ -3097,6 +3254,8 @@ func file_meta_proto_init() {
 		(*MetaOp_RetireQueue)(nil),
 		(*MetaOp_RemoveInterest)(nil),
 		(*MetaOp_FinishRemoval)(nil),
+		(*MetaOp_Adopt)(nil),
+		(*MetaOp_Recover)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -3104,7 +3263,7 @@ func file_meta_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meta_proto_rawDesc), len(file_meta_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   34,
+			NumMessages:   36,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

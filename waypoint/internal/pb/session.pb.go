@@ -241,7 +241,9 @@ type Welcome struct {
 	// refused lists the publishes up to last_seq that were refused and are not yet covered by an AckRefusals.
 	Refused []*RefusedPublish `protobuf:"bytes,4,rep,name=refused,proto3" json:"refused,omitempty"`
 	// pressure is the initial value. TopicStatus reports changes.
-	Pressure      *Pressure `protobuf:"bytes,5,opt,name=pressure,proto3" json:"pressure,omitempty"`
+	Pressure *Pressure `protobuf:"bytes,5,opt,name=pressure,proto3" json:"pressure,omitempty"`
+	// recovery is the ID of the shard's last recovery or restore, or 0. Links and deliveries are valid only for one ID.
+	Recovery      uint64 `protobuf:"varint,6,opt,name=recovery,proto3" json:"recovery,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -309,6 +311,13 @@ func (x *Welcome) GetPressure() *Pressure {
 		return x.Pressure
 	}
 	return nil
+}
+
+func (x *Welcome) GetRecovery() uint64 {
+	if x != nil {
+		return x.Recovery
+	}
+	return 0
 }
 
 // NotLeader refuses a session (leader to client), or a request.
@@ -1538,7 +1547,9 @@ type SubscriptionStatus struct {
 	// paused_until is in Unix milliseconds, or rpc.UntilResumed. It is 0 if delivery is not paused.
 	PausedUntil uint64 `protobuf:"varint,8,opt,name=paused_until,json=pausedUntil,proto3" json:"paused_until,omitempty"`
 	// standby means that the link gets no messages because max-active-consumers others do.
-	Standby       bool `protobuf:"varint,9,opt,name=standby,proto3" json:"standby,omitempty"`
+	Standby bool `protobuf:"varint,9,opt,name=standby,proto3" json:"standby,omitempty"`
+	// unknown_gap is the model.Cause of an unacknowledged gap of unknown size, or 0.
+	UnknownGap    uint32 `protobuf:"varint,10,opt,name=unknown_gap,json=unknownGap,proto3" json:"unknown_gap,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1634,6 +1645,13 @@ func (x *SubscriptionStatus) GetStandby() bool {
 		return x.Standby
 	}
 	return false
+}
+
+func (x *SubscriptionStatus) GetUnknownGap() uint32 {
+	if x != nil {
+		return x.UnknownGap
+	}
+	return 0
 }
 
 // StatusUpdate reports a change in a subscription's status (leader to client).
@@ -2373,13 +2391,14 @@ const file_session_proto_rawDesc = "" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x16\n" +
 	"\x06stream\x18\x03 \x01(\x04R\x06stream\x12\x12\n" +
 	"\x04term\x18\x04 \x01(\x04R\x04term\x12.\n" +
-	"\x13payload_cache_bytes\x18\x05 \x01(\x04R\x11payloadCacheBytes\"\xb6\x01\n" +
+	"\x13payload_cache_bytes\x18\x05 \x01(\x04R\x11payloadCacheBytes\"\xd2\x01\n" +
 	"\aWelcome\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x16\n" +
 	"\x06stream\x18\x02 \x01(\x04R\x06stream\x12\x19\n" +
 	"\blast_seq\x18\x03 \x01(\x04R\alastSeq\x123\n" +
 	"\arefused\x18\x04 \x03(\v2\x19.posthouse.RefusedPublishR\arefused\x12/\n" +
-	"\bpressure\x18\x05 \x01(\v2\x13.posthouse.PressureR\bpressure\"#\n" +
+	"\bpressure\x18\x05 \x01(\v2\x13.posthouse.PressureR\bpressure\x12\x1a\n" +
+	"\brecovery\x18\x06 \x01(\x04R\brecovery\"#\n" +
 	"\tNotLeader\x12\x16\n" +
 	"\x06leader\x18\x01 \x01(\tR\x06leader\"]\n" +
 	"\x0eRefusedPublish\x12\x1d\n" +
@@ -2461,7 +2480,7 @@ const file_session_proto_rawDesc = "" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x125\n" +
 	"\x06status\x18\x03 \x01(\v2\x1d.posthouse.SubscriptionStatusR\x06status\x12\x18\n" +
-	"\apending\x18\x04 \x03(\x04R\apending\"\x99\x02\n" +
+	"\apending\x18\x04 \x03(\x04R\apending\"\xba\x02\n" +
 	"\x12SubscriptionStatus\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\x04R\bmessages\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x1b\n" +
@@ -2472,7 +2491,10 @@ const file_session_proto_rawDesc = "" +
 	"\tgap_total\x18\x06 \x01(\x04R\bgapTotal\x12\x16\n" +
 	"\x06limits\x18\a \x01(\fR\x06limits\x12!\n" +
 	"\fpaused_until\x18\b \x01(\x04R\vpausedUntil\x12\x18\n" +
-	"\astandby\x18\t \x01(\bR\astandby\"i\n" +
+	"\astandby\x18\t \x01(\bR\astandby\x12\x1f\n" +
+	"\vunknown_gap\x18\n" +
+	" \x01(\rR\n" +
+	"unknownGap\"i\n" +
 	"\fStatusUpdate\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x125\n" +

@@ -66,6 +66,7 @@ type ShardCommand struct {
 	EndTransaction     []*ShardEndTransaction     `protobuf:"bytes,32,rep,name=end_transaction,json=endTransaction,proto3" json:"end_transaction,omitempty"`
 	Prepend            []*ShardPrepend            `protobuf:"bytes,33,rep,name=prepend,proto3" json:"prepend,omitempty"`
 	Seek               []*ShardSeek               `protobuf:"bytes,34,rep,name=seek,proto3" json:"seek,omitempty"`
+	Recover            *ShardRecover              `protobuf:"bytes,35,opt,name=recover,proto3" json:"recover,omitempty"`
 	MinVersion         uint32                     `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
@@ -339,6 +340,13 @@ func (x *ShardCommand) GetSeek() []*ShardSeek {
 	return nil
 }
 
+func (x *ShardCommand) GetRecover() *ShardRecover {
+	if x != nil {
+		return x.Recover
+	}
+	return nil
+}
+
 func (x *ShardCommand) GetMinVersion() uint32 {
 	if x != nil {
 		return x.MinVersion
@@ -469,6 +477,7 @@ type ShardCreateCursor struct {
 	Owner         []byte                 `protobuf:"bytes,4,opt,name=owner,proto3" json:"owner,omitempty"`
 	Name          []byte                 `protobuf:"bytes,5,opt,name=name,proto3" json:"name,omitempty"`
 	Limits        []byte                 `protobuf:"bytes,6,opt,name=limits,proto3" json:"limits,omitempty"`
+	Definition    []byte                 `protobuf:"bytes,7,opt,name=definition,proto3" json:"definition,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -541,6 +550,13 @@ func (x *ShardCreateCursor) GetName() []byte {
 func (x *ShardCreateCursor) GetLimits() []byte {
 	if x != nil {
 		return x.Limits
+	}
+	return nil
+}
+
+func (x *ShardCreateCursor) GetDefinition() []byte {
+	if x != nil {
+		return x.Definition
 	}
 	return nil
 }
@@ -1473,6 +1489,61 @@ func (x *ShardSeek) GetDelivered() uint64 {
 	return 0
 }
 
+// ShardRecover separates a recovered or restored shard from its lost history; see recover.go in package shard.
+type ShardRecover struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The ID of the recovery. It exceeds every seq, stream ID and link generation of the lost history.
+	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The model.Cause of the gap.
+	Cause         uint32 `protobuf:"varint,2,opt,name=cause,proto3" json:"cause,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardRecover) Reset() {
+	*x = ShardRecover{}
+	mi := &file_shard_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardRecover) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardRecover) ProtoMessage() {}
+
+func (x *ShardRecover) ProtoReflect() protoreflect.Message {
+	mi := &file_shard_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardRecover.ProtoReflect.Descriptor instead.
+func (*ShardRecover) Descriptor() ([]byte, []int) {
+	return file_shard_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *ShardRecover) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *ShardRecover) GetCause() uint32 {
+	if x != nil {
+		return x.Cause
+	}
+	return 0
+}
+
 // ShardRename changes a subscription's name.
 type ShardRename struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1484,7 +1555,7 @@ type ShardRename struct {
 
 func (x *ShardRename) Reset() {
 	*x = ShardRename{}
-	mi := &file_shard_proto_msgTypes[19]
+	mi := &file_shard_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1496,7 +1567,7 @@ func (x *ShardRename) String() string {
 func (*ShardRename) ProtoMessage() {}
 
 func (x *ShardRename) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[19]
+	mi := &file_shard_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1509,7 +1580,7 @@ func (x *ShardRename) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRename.ProtoReflect.Descriptor instead.
 func (*ShardRename) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{19}
+	return file_shard_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ShardRename) GetSub() uint64 {
@@ -1537,7 +1608,7 @@ type ShardRefusalRecord struct {
 
 func (x *ShardRefusalRecord) Reset() {
 	*x = ShardRefusalRecord{}
-	mi := &file_shard_proto_msgTypes[20]
+	mi := &file_shard_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1549,7 +1620,7 @@ func (x *ShardRefusalRecord) String() string {
 func (*ShardRefusalRecord) ProtoMessage() {}
 
 func (x *ShardRefusalRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[20]
+	mi := &file_shard_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1562,7 +1633,7 @@ func (x *ShardRefusalRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRefusalRecord.ProtoReflect.Descriptor instead.
 func (*ShardRefusalRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{20}
+	return file_shard_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ShardRefusalRecord) GetRefusal() *Refusal {
@@ -1597,7 +1668,7 @@ type ShardStatus struct {
 
 func (x *ShardStatus) Reset() {
 	*x = ShardStatus{}
-	mi := &file_shard_proto_msgTypes[21]
+	mi := &file_shard_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1609,7 +1680,7 @@ func (x *ShardStatus) String() string {
 func (*ShardStatus) ProtoMessage() {}
 
 func (x *ShardStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[21]
+	mi := &file_shard_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1622,7 +1693,7 @@ func (x *ShardStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardStatus.ProtoReflect.Descriptor instead.
 func (*ShardStatus) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{21}
+	return file_shard_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ShardStatus) GetPaused() int64 {
@@ -1692,14 +1763,16 @@ type ShardHeaderRecord struct {
 	// The number of meta's last applied UpdateCursorsRequest.
 	LastMetaRequest uint64 `protobuf:"varint,5,opt,name=last_meta_request,json=lastMetaRequest,proto3" json:"last_meta_request,omitempty"`
 	LastDedupPage   uint64 `protobuf:"varint,6,opt,name=last_dedup_page,json=lastDedupPage,proto3" json:"last_dedup_page,omitempty"`
-	MinVersion      uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The ID of the last ShardRecover, or 0.
+	LastRecovery  uint64 `protobuf:"varint,7,opt,name=last_recovery,json=lastRecovery,proto3" json:"last_recovery,omitempty"`
+	MinVersion    uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ShardHeaderRecord) Reset() {
 	*x = ShardHeaderRecord{}
-	mi := &file_shard_proto_msgTypes[22]
+	mi := &file_shard_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1711,7 +1784,7 @@ func (x *ShardHeaderRecord) String() string {
 func (*ShardHeaderRecord) ProtoMessage() {}
 
 func (x *ShardHeaderRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[22]
+	mi := &file_shard_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1724,7 +1797,7 @@ func (x *ShardHeaderRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardHeaderRecord.ProtoReflect.Descriptor instead.
 func (*ShardHeaderRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{22}
+	return file_shard_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ShardHeaderRecord) GetLastSeq() uint64 {
@@ -1769,6 +1842,13 @@ func (x *ShardHeaderRecord) GetLastDedupPage() uint64 {
 	return 0
 }
 
+func (x *ShardHeaderRecord) GetLastRecovery() uint64 {
+	if x != nil {
+		return x.LastRecovery
+	}
+	return 0
+}
+
 func (x *ShardHeaderRecord) GetMinVersion() uint32 {
 	if x != nil {
 		return x.MinVersion
@@ -1794,7 +1874,7 @@ type ShardTopicRecord struct {
 
 func (x *ShardTopicRecord) Reset() {
 	*x = ShardTopicRecord{}
-	mi := &file_shard_proto_msgTypes[23]
+	mi := &file_shard_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1806,7 +1886,7 @@ func (x *ShardTopicRecord) String() string {
 func (*ShardTopicRecord) ProtoMessage() {}
 
 func (x *ShardTopicRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[23]
+	mi := &file_shard_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1819,7 +1899,7 @@ func (x *ShardTopicRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardTopicRecord.ProtoReflect.Descriptor instead.
 func (*ShardTopicRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{23}
+	return file_shard_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ShardTopicRecord) GetAddress() []byte {
@@ -1879,16 +1959,21 @@ type ShardCursorRecord struct {
 	LastSeekHead uint64                            `protobuf:"varint,12,opt,name=last_seek_head,json=lastSeekHead,proto3" json:"last_seek_head,omitempty"`
 	Rewinds      []*ShardCursorRecord_Interruption `protobuf:"bytes,13,rep,name=rewinds,proto3" json:"rewinds,omitempty"`
 	// For a history; see shard.History.
-	Truncated     int64  `protobuf:"varint,14,opt,name=truncated,proto3" json:"truncated,omitempty"`
-	TruncatedAge  int64  `protobuf:"varint,15,opt,name=truncated_age,json=truncatedAge,proto3" json:"truncated_age,omitempty"`
-	MinVersion    uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Truncated    int64 `protobuf:"varint,14,opt,name=truncated,proto3" json:"truncated,omitempty"`
+	TruncatedAge int64 `protobuf:"varint,15,opt,name=truncated_age,json=truncatedAge,proto3" json:"truncated_age,omitempty"`
+	// See shard.CreateCursor.
+	Definition []byte `protobuf:"bytes,16,opt,name=definition,proto3" json:"definition,omitempty"`
+	// The version and model.Cause of an unacknowledged gap of unknown size, or 0.
+	UnknownGapVersion uint64 `protobuf:"varint,17,opt,name=unknown_gap_version,json=unknownGapVersion,proto3" json:"unknown_gap_version,omitempty"`
+	UnknownGapCause   uint32 `protobuf:"varint,18,opt,name=unknown_gap_cause,json=unknownGapCause,proto3" json:"unknown_gap_cause,omitempty"`
+	MinVersion        uint32 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *ShardCursorRecord) Reset() {
 	*x = ShardCursorRecord{}
-	mi := &file_shard_proto_msgTypes[24]
+	mi := &file_shard_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1900,7 +1985,7 @@ func (x *ShardCursorRecord) String() string {
 func (*ShardCursorRecord) ProtoMessage() {}
 
 func (x *ShardCursorRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[24]
+	mi := &file_shard_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1913,7 +1998,7 @@ func (x *ShardCursorRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCursorRecord.ProtoReflect.Descriptor instead.
 func (*ShardCursorRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{24}
+	return file_shard_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ShardCursorRecord) GetTopic() uint64 {
@@ -2021,6 +2106,27 @@ func (x *ShardCursorRecord) GetTruncatedAge() int64 {
 	return 0
 }
 
+func (x *ShardCursorRecord) GetDefinition() []byte {
+	if x != nil {
+		return x.Definition
+	}
+	return nil
+}
+
+func (x *ShardCursorRecord) GetUnknownGapVersion() uint64 {
+	if x != nil {
+		return x.UnknownGapVersion
+	}
+	return 0
+}
+
+func (x *ShardCursorRecord) GetUnknownGapCause() uint32 {
+	if x != nil {
+		return x.UnknownGapCause
+	}
+	return 0
+}
+
 func (x *ShardCursorRecord) GetMinVersion() uint32 {
 	if x != nil {
 		return x.MinVersion
@@ -2044,7 +2150,7 @@ type ShardLossRecord struct {
 
 func (x *ShardLossRecord) Reset() {
 	*x = ShardLossRecord{}
-	mi := &file_shard_proto_msgTypes[25]
+	mi := &file_shard_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2056,7 +2162,7 @@ func (x *ShardLossRecord) String() string {
 func (*ShardLossRecord) ProtoMessage() {}
 
 func (x *ShardLossRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[25]
+	mi := &file_shard_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2069,7 +2175,7 @@ func (x *ShardLossRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardLossRecord.ProtoReflect.Descriptor instead.
 func (*ShardLossRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{25}
+	return file_shard_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ShardLossRecord) GetSince() int64 {
@@ -2119,7 +2225,7 @@ type ShardDeliveriesRecord struct {
 
 func (x *ShardDeliveriesRecord) Reset() {
 	*x = ShardDeliveriesRecord{}
-	mi := &file_shard_proto_msgTypes[26]
+	mi := &file_shard_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2131,7 +2237,7 @@ func (x *ShardDeliveriesRecord) String() string {
 func (*ShardDeliveriesRecord) ProtoMessage() {}
 
 func (x *ShardDeliveriesRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[26]
+	mi := &file_shard_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2144,7 +2250,7 @@ func (x *ShardDeliveriesRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardDeliveriesRecord.ProtoReflect.Descriptor instead.
 func (*ShardDeliveriesRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{26}
+	return file_shard_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ShardDeliveriesRecord) GetCount() uint32 {
@@ -2181,7 +2287,7 @@ type ShardAnnotationsRecord struct {
 
 func (x *ShardAnnotationsRecord) Reset() {
 	*x = ShardAnnotationsRecord{}
-	mi := &file_shard_proto_msgTypes[27]
+	mi := &file_shard_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2193,7 +2299,7 @@ func (x *ShardAnnotationsRecord) String() string {
 func (*ShardAnnotationsRecord) ProtoMessage() {}
 
 func (x *ShardAnnotationsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[27]
+	mi := &file_shard_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2206,7 +2312,7 @@ func (x *ShardAnnotationsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardAnnotationsRecord.ProtoReflect.Descriptor instead.
 func (*ShardAnnotationsRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{27}
+	return file_shard_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ShardAnnotationsRecord) GetVersion() uint32 {
@@ -2247,7 +2353,7 @@ type ShardStreamRecord struct {
 
 func (x *ShardStreamRecord) Reset() {
 	*x = ShardStreamRecord{}
-	mi := &file_shard_proto_msgTypes[28]
+	mi := &file_shard_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2259,7 +2365,7 @@ func (x *ShardStreamRecord) String() string {
 func (*ShardStreamRecord) ProtoMessage() {}
 
 func (x *ShardStreamRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[28]
+	mi := &file_shard_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2272,7 +2378,7 @@ func (x *ShardStreamRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardStreamRecord.ProtoReflect.Descriptor instead.
 func (*ShardStreamRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{28}
+	return file_shard_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ShardStreamRecord) GetRouter() string {
@@ -2329,7 +2435,7 @@ type ShardPartsRecord struct {
 
 func (x *ShardPartsRecord) Reset() {
 	*x = ShardPartsRecord{}
-	mi := &file_shard_proto_msgTypes[29]
+	mi := &file_shard_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2341,7 +2447,7 @@ func (x *ShardPartsRecord) String() string {
 func (*ShardPartsRecord) ProtoMessage() {}
 
 func (x *ShardPartsRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[29]
+	mi := &file_shard_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2354,7 +2460,7 @@ func (x *ShardPartsRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPartsRecord.ProtoReflect.Descriptor instead.
 func (*ShardPartsRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{29}
+	return file_shard_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ShardPartsRecord) GetId() uint64 {
@@ -2393,7 +2499,7 @@ type ShardDedupPageRecord struct {
 
 func (x *ShardDedupPageRecord) Reset() {
 	*x = ShardDedupPageRecord{}
-	mi := &file_shard_proto_msgTypes[30]
+	mi := &file_shard_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2405,7 +2511,7 @@ func (x *ShardDedupPageRecord) String() string {
 func (*ShardDedupPageRecord) ProtoMessage() {}
 
 func (x *ShardDedupPageRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[30]
+	mi := &file_shard_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2418,7 +2524,7 @@ func (x *ShardDedupPageRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardDedupPageRecord.ProtoReflect.Descriptor instead.
 func (*ShardDedupPageRecord) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{30}
+	return file_shard_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ShardDedupPageRecord) GetTopic() uint64 {
@@ -2473,7 +2579,7 @@ type ShardPrepend_Message struct {
 
 func (x *ShardPrepend_Message) Reset() {
 	*x = ShardPrepend_Message{}
-	mi := &file_shard_proto_msgTypes[31]
+	mi := &file_shard_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2485,7 +2591,7 @@ func (x *ShardPrepend_Message) String() string {
 func (*ShardPrepend_Message) ProtoMessage() {}
 
 func (x *ShardPrepend_Message) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[31]
+	mi := &file_shard_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2562,7 +2668,7 @@ type ShardCursorRecord_Holder struct {
 
 func (x *ShardCursorRecord_Holder) Reset() {
 	*x = ShardCursorRecord_Holder{}
-	mi := &file_shard_proto_msgTypes[32]
+	mi := &file_shard_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2574,7 +2680,7 @@ func (x *ShardCursorRecord_Holder) String() string {
 func (*ShardCursorRecord_Holder) ProtoMessage() {}
 
 func (x *ShardCursorRecord_Holder) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[32]
+	mi := &file_shard_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2587,7 +2693,7 @@ func (x *ShardCursorRecord_Holder) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCursorRecord_Holder.ProtoReflect.Descriptor instead.
 func (*ShardCursorRecord_Holder) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{24, 0}
+	return file_shard_proto_rawDescGZIP(), []int{25, 0}
 }
 
 func (x *ShardCursorRecord_Holder) GetRouter() string {
@@ -2622,7 +2728,7 @@ type ShardCursorRecord_Interruption struct {
 
 func (x *ShardCursorRecord_Interruption) Reset() {
 	*x = ShardCursorRecord_Interruption{}
-	mi := &file_shard_proto_msgTypes[33]
+	mi := &file_shard_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2634,7 +2740,7 @@ func (x *ShardCursorRecord_Interruption) String() string {
 func (*ShardCursorRecord_Interruption) ProtoMessage() {}
 
 func (x *ShardCursorRecord_Interruption) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_proto_msgTypes[33]
+	mi := &file_shard_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2647,7 +2753,7 @@ func (x *ShardCursorRecord_Interruption) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardCursorRecord_Interruption.ProtoReflect.Descriptor instead.
 func (*ShardCursorRecord_Interruption) Descriptor() ([]byte, []int) {
-	return file_shard_proto_rawDescGZIP(), []int{24, 1}
+	return file_shard_proto_rawDescGZIP(), []int{25, 1}
 }
 
 func (x *ShardCursorRecord_Interruption) GetThrough() uint64 {
@@ -2668,7 +2774,7 @@ var File_shard_proto protoreflect.FileDescriptor
 
 const file_shard_proto_rawDesc = "" +
 	"\n" +
-	"\vshard.proto\x12\tposthouse\x1a\rsession.proto\x1a\x11transaction.proto\"\xae\r\n" +
+	"\vshard.proto\x12\tposthouse\x1a\rsession.proto\x1a\x11transaction.proto\"\xe1\r\n" +
 	"\fShardCommand\x12\x1b\n" +
 	"\tack_count\x18\x01 \x01(\rR\backCount\x12.\n" +
 	"\x13fail_delivery_count\x18\x02 \x01(\rR\x11failDeliveryCount\x12%\n" +
@@ -2712,7 +2818,8 @@ const file_shard_proto_rawDesc = "" +
 	"\fmeta_request\x18\x1f \x01(\x04R\vmetaRequest\x12G\n" +
 	"\x0fend_transaction\x18  \x03(\v2\x1e.posthouse.ShardEndTransactionR\x0eendTransaction\x121\n" +
 	"\aprepend\x18! \x03(\v2\x17.posthouse.ShardPrependR\aprepend\x12(\n" +
-	"\x04seek\x18\" \x03(\v2\x14.posthouse.ShardSeekR\x04seek\x12\x1f\n" +
+	"\x04seek\x18\" \x03(\v2\x14.posthouse.ShardSeekR\x04seek\x121\n" +
+	"\arecover\x18# \x01(\v2\x17.posthouse.ShardRecoverR\arecover\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\"S\n" +
 	"\rShardPosition\x12\x10\n" +
@@ -2721,14 +2828,17 @@ const file_shard_proto_rawDesc = "" +
 	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"K\n" +
 	"\x0fShardOpenStream\x12\x16\n" +
 	"\x06router\x18\x01 \x01(\tR\x06router\x12 \n" +
-	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\"\x9d\x01\n" +
+	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\"\xbd\x01\n" +
 	"\x11ShardCreateCursor\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\fR\aaddress\x12\x1a\n" +
 	"\bselector\x18\x03 \x01(\fR\bselector\x12\x14\n" +
 	"\x05owner\x18\x04 \x01(\fR\x05owner\x12\x12\n" +
 	"\x04name\x18\x05 \x01(\fR\x04name\x12\x16\n" +
-	"\x06limits\x18\x06 \x01(\fR\x06limits\":\n" +
+	"\x06limits\x18\x06 \x01(\fR\x06limits\x12\x1e\n" +
+	"\n" +
+	"definition\x18\a \x01(\fR\n" +
+	"definition\":\n" +
 	"\x0eShardSetLimits\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x16\n" +
 	"\x06limits\x18\x02 \x01(\fR\x06limits\"\x93\x01\n" +
@@ -2796,7 +2906,10 @@ const file_shard_proto_rawDesc = "" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\x04R\x02id\x12(\n" +
 	"\x02to\x18\x03 \x01(\v2\x18.posthouse.ShardPositionR\x02to\x12\x1c\n" +
-	"\tdelivered\x18\x04 \x01(\x04R\tdelivered\"3\n" +
+	"\tdelivered\x18\x04 \x01(\x04R\tdelivered\"4\n" +
+	"\fShardRecover\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x14\n" +
+	"\x05cause\x18\x02 \x01(\rR\x05cause\"3\n" +
 	"\vShardRename\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\fR\x04name\"c\n" +
@@ -2814,7 +2927,7 @@ const file_shard_proto_rawDesc = "" +
 	"at_max_age\x18\x06 \x01(\bR\batMaxAge\x12\x14\n" +
 	"\x05fence\x18\a \x01(\x04R\x05fence\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xf7\x01\n" +
+	"minVersion\"\x9c\x02\n" +
 	"\x11ShardHeaderRecord\x12\x19\n" +
 	"\blast_seq\x18\x01 \x01(\x04R\alastSeq\x12\x1d\n" +
 	"\n" +
@@ -2823,7 +2936,8 @@ const file_shard_proto_rawDesc = "" +
 	"lastStream\x12\x12\n" +
 	"\x04time\x18\x04 \x01(\x03R\x04time\x12*\n" +
 	"\x11last_meta_request\x18\x05 \x01(\x04R\x0flastMetaRequest\x12&\n" +
-	"\x0flast_dedup_page\x18\x06 \x01(\x04R\rlastDedupPage\x12\x1f\n" +
+	"\x0flast_dedup_page\x18\x06 \x01(\x04R\rlastDedupPage\x12#\n" +
+	"\rlast_recovery\x18\a \x01(\x04R\flastRecovery\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\"\xda\x01\n" +
 	"\x10ShardTopicRecord\x12\x18\n" +
@@ -2832,7 +2946,7 @@ const file_shard_proto_rawDesc = "" +
 	"\atrimmed\x18\x03 \x01(\v2\x18.posthouse.ShardPositionR\atrimmed\x12;\n" +
 	"\fprepended_at\x18\x04 \x01(\v2\x18.posthouse.ShardPositionR\vprependedAt\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xf2\x05\n" +
+	"minVersion\"\xee\x06\n" +
 	"\x11ShardCursorRecord\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\x04R\x05topic\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\fR\x05owner\x12\x12\n" +
@@ -2850,7 +2964,12 @@ const file_shard_proto_rawDesc = "" +
 	"\x0elast_seek_head\x18\f \x01(\x04R\flastSeekHead\x12C\n" +
 	"\arewinds\x18\r \x03(\v2).posthouse.ShardCursorRecord.InterruptionR\arewinds\x12\x1c\n" +
 	"\ttruncated\x18\x0e \x01(\x03R\ttruncated\x12#\n" +
-	"\rtruncated_age\x18\x0f \x01(\x03R\ftruncatedAge\x12\x1f\n" +
+	"\rtruncated_age\x18\x0f \x01(\x03R\ftruncatedAge\x12\x1e\n" +
+	"\n" +
+	"definition\x18\x10 \x01(\fR\n" +
+	"definition\x12.\n" +
+	"\x13unknown_gap_version\x18\x11 \x01(\x04R\x11unknownGapVersion\x12*\n" +
+	"\x11unknown_gap_cause\x18\x12 \x01(\rR\x0funknownGapCause\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\x1aT\n" +
 	"\x06Holder\x12\x16\n" +
@@ -2911,7 +3030,7 @@ func file_shard_proto_rawDescGZIP() []byte {
 	return file_shard_proto_rawDescData
 }
 
-var file_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
+var file_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
 var file_shard_proto_goTypes = []any{
 	(*ShardCommand)(nil),                   // 0: posthouse.ShardCommand
 	(*ShardPosition)(nil),                  // 1: posthouse.ShardPosition
@@ -2932,26 +3051,27 @@ var file_shard_proto_goTypes = []any{
 	(*ShardSetStatus)(nil),                 // 16: posthouse.ShardSetStatus
 	(*ShardPrepend)(nil),                   // 17: posthouse.ShardPrepend
 	(*ShardSeek)(nil),                      // 18: posthouse.ShardSeek
-	(*ShardRename)(nil),                    // 19: posthouse.ShardRename
-	(*ShardRefusalRecord)(nil),             // 20: posthouse.ShardRefusalRecord
-	(*ShardStatus)(nil),                    // 21: posthouse.ShardStatus
-	(*ShardHeaderRecord)(nil),              // 22: posthouse.ShardHeaderRecord
-	(*ShardTopicRecord)(nil),               // 23: posthouse.ShardTopicRecord
-	(*ShardCursorRecord)(nil),              // 24: posthouse.ShardCursorRecord
-	(*ShardLossRecord)(nil),                // 25: posthouse.ShardLossRecord
-	(*ShardDeliveriesRecord)(nil),          // 26: posthouse.ShardDeliveriesRecord
-	(*ShardAnnotationsRecord)(nil),         // 27: posthouse.ShardAnnotationsRecord
-	(*ShardStreamRecord)(nil),              // 28: posthouse.ShardStreamRecord
-	(*ShardPartsRecord)(nil),               // 29: posthouse.ShardPartsRecord
-	(*ShardDedupPageRecord)(nil),           // 30: posthouse.ShardDedupPageRecord
-	(*ShardPrepend_Message)(nil),           // 31: posthouse.ShardPrepend.Message
-	(*ShardCursorRecord_Holder)(nil),       // 32: posthouse.ShardCursorRecord.Holder
-	(*ShardCursorRecord_Interruption)(nil), // 33: posthouse.ShardCursorRecord.Interruption
-	(*Refusal)(nil),                        // 34: posthouse.Refusal
-	(*ShardEndTransaction)(nil),            // 35: posthouse.ShardEndTransaction
+	(*ShardRecover)(nil),                   // 19: posthouse.ShardRecover
+	(*ShardRename)(nil),                    // 20: posthouse.ShardRename
+	(*ShardRefusalRecord)(nil),             // 21: posthouse.ShardRefusalRecord
+	(*ShardStatus)(nil),                    // 22: posthouse.ShardStatus
+	(*ShardHeaderRecord)(nil),              // 23: posthouse.ShardHeaderRecord
+	(*ShardTopicRecord)(nil),               // 24: posthouse.ShardTopicRecord
+	(*ShardCursorRecord)(nil),              // 25: posthouse.ShardCursorRecord
+	(*ShardLossRecord)(nil),                // 26: posthouse.ShardLossRecord
+	(*ShardDeliveriesRecord)(nil),          // 27: posthouse.ShardDeliveriesRecord
+	(*ShardAnnotationsRecord)(nil),         // 28: posthouse.ShardAnnotationsRecord
+	(*ShardStreamRecord)(nil),              // 29: posthouse.ShardStreamRecord
+	(*ShardPartsRecord)(nil),               // 30: posthouse.ShardPartsRecord
+	(*ShardDedupPageRecord)(nil),           // 31: posthouse.ShardDedupPageRecord
+	(*ShardPrepend_Message)(nil),           // 32: posthouse.ShardPrepend.Message
+	(*ShardCursorRecord_Holder)(nil),       // 33: posthouse.ShardCursorRecord.Holder
+	(*ShardCursorRecord_Interruption)(nil), // 34: posthouse.ShardCursorRecord.Interruption
+	(*Refusal)(nil),                        // 35: posthouse.Refusal
+	(*ShardEndTransaction)(nil),            // 36: posthouse.ShardEndTransaction
 }
 var file_shard_proto_depIdxs = []int32{
-	34, // 0: posthouse.ShardCommand.refusals:type_name -> posthouse.Refusal
+	35, // 0: posthouse.ShardCommand.refusals:type_name -> posthouse.Refusal
 	2,  // 1: posthouse.ShardCommand.open_stream:type_name -> posthouse.ShardOpenStream
 	3,  // 2: posthouse.ShardCommand.create_cursor:type_name -> posthouse.ShardCreateCursor
 	4,  // 3: posthouse.ShardCommand.set_limits:type_name -> posthouse.ShardSetLimits
@@ -2967,27 +3087,28 @@ var file_shard_proto_depIdxs = []int32{
 	14, // 13: posthouse.ShardCommand.abort_upload:type_name -> posthouse.ShardAbortUpload
 	15, // 14: posthouse.ShardCommand.suspend_cursor:type_name -> posthouse.ShardSuspendCursor
 	16, // 15: posthouse.ShardCommand.set_status:type_name -> posthouse.ShardSetStatus
-	19, // 16: posthouse.ShardCommand.rename:type_name -> posthouse.ShardRename
-	35, // 17: posthouse.ShardCommand.end_transaction:type_name -> posthouse.ShardEndTransaction
+	20, // 16: posthouse.ShardCommand.rename:type_name -> posthouse.ShardRename
+	36, // 17: posthouse.ShardCommand.end_transaction:type_name -> posthouse.ShardEndTransaction
 	17, // 18: posthouse.ShardCommand.prepend:type_name -> posthouse.ShardPrepend
 	18, // 19: posthouse.ShardCommand.seek:type_name -> posthouse.ShardSeek
-	1,  // 20: posthouse.ShardSuspendCursor.at:type_name -> posthouse.ShardPosition
-	21, // 21: posthouse.ShardSetStatus.status:type_name -> posthouse.ShardStatus
-	31, // 22: posthouse.ShardPrepend.messages:type_name -> posthouse.ShardPrepend.Message
-	1,  // 23: posthouse.ShardSeek.to:type_name -> posthouse.ShardPosition
-	34, // 24: posthouse.ShardRefusalRecord.refusal:type_name -> posthouse.Refusal
-	1,  // 25: posthouse.ShardTopicRecord.trimmed:type_name -> posthouse.ShardPosition
-	1,  // 26: posthouse.ShardTopicRecord.prepended_at:type_name -> posthouse.ShardPosition
-	1,  // 27: posthouse.ShardCursorRecord.start:type_name -> posthouse.ShardPosition
-	32, // 28: posthouse.ShardCursorRecord.holders:type_name -> posthouse.ShardCursorRecord.Holder
-	33, // 29: posthouse.ShardCursorRecord.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
-	33, // 30: posthouse.ShardCursorRecord.rewinds:type_name -> posthouse.ShardCursorRecord.Interruption
-	1,  // 31: posthouse.ShardLossRecord.suspend_position:type_name -> posthouse.ShardPosition
-	32, // [32:32] is the sub-list for method output_type
-	32, // [32:32] is the sub-list for method input_type
-	32, // [32:32] is the sub-list for extension type_name
-	32, // [32:32] is the sub-list for extension extendee
-	0,  // [0:32] is the sub-list for field type_name
+	19, // 20: posthouse.ShardCommand.recover:type_name -> posthouse.ShardRecover
+	1,  // 21: posthouse.ShardSuspendCursor.at:type_name -> posthouse.ShardPosition
+	22, // 22: posthouse.ShardSetStatus.status:type_name -> posthouse.ShardStatus
+	32, // 23: posthouse.ShardPrepend.messages:type_name -> posthouse.ShardPrepend.Message
+	1,  // 24: posthouse.ShardSeek.to:type_name -> posthouse.ShardPosition
+	35, // 25: posthouse.ShardRefusalRecord.refusal:type_name -> posthouse.Refusal
+	1,  // 26: posthouse.ShardTopicRecord.trimmed:type_name -> posthouse.ShardPosition
+	1,  // 27: posthouse.ShardTopicRecord.prepended_at:type_name -> posthouse.ShardPosition
+	1,  // 28: posthouse.ShardCursorRecord.start:type_name -> posthouse.ShardPosition
+	33, // 29: posthouse.ShardCursorRecord.holders:type_name -> posthouse.ShardCursorRecord.Holder
+	34, // 30: posthouse.ShardCursorRecord.interruptions:type_name -> posthouse.ShardCursorRecord.Interruption
+	34, // 31: posthouse.ShardCursorRecord.rewinds:type_name -> posthouse.ShardCursorRecord.Interruption
+	1,  // 32: posthouse.ShardLossRecord.suspend_position:type_name -> posthouse.ShardPosition
+	33, // [33:33] is the sub-list for method output_type
+	33, // [33:33] is the sub-list for method input_type
+	33, // [33:33] is the sub-list for extension type_name
+	33, // [33:33] is the sub-list for extension extendee
+	0,  // [0:33] is the sub-list for field type_name
 }
 
 func init() { file_shard_proto_init() }
@@ -3003,7 +3124,7 @@ func file_shard_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shard_proto_rawDesc), len(file_shard_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   34,
+			NumMessages:   35,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -137,7 +137,9 @@ type StartCursor struct {
 	Name     string `protobuf:"bytes,5,opt,name=name,proto3" json:"name,omitempty"`
 	Limits   []byte `protobuf:"bytes,6,opt,name=limits,proto3" json:"limits,omitempty"`
 	// shared means that several links compete for the messages.
-	Shared        bool `protobuf:"varint,7,opt,name=shared,proto3" json:"shared,omitempty"`
+	Shared bool `protobuf:"varint,7,opt,name=shared,proto3" json:"shared,omitempty"`
+	// definition is an encoded MetaCreate, from which a recovery can rebuild the subscription if meta has lost it.
+	Definition    []byte `protobuf:"bytes,8,opt,name=definition,proto3" json:"definition,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -219,6 +221,13 @@ func (x *StartCursor) GetShared() bool {
 		return x.Shared
 	}
 	return false
+}
+
+func (x *StartCursor) GetDefinition() []byte {
+	if x != nil {
+		return x.Definition
+	}
+	return nil
 }
 
 // CursorLimits updates a cursor from its subscription in meta.
@@ -695,7 +704,9 @@ type CursorStats struct {
 	// forecast is absent until the leader has enough samples.
 	Forecast *Forecast `protobuf:"bytes,23,opt,name=forecast,proto3" json:"forecast,omitempty"`
 	// seeks is the cursor's generation. A seek restarts stored, acked and dropped.
-	Seeks         uint64 `protobuf:"varint,26,opt,name=seeks,proto3" json:"seeks,omitempty"`
+	Seeks uint64 `protobuf:"varint,26,opt,name=seeks,proto3" json:"seeks,omitempty"`
+	// unknown_gap is the name of the model.Cause of an unacknowledged gap of unknown size, or empty.
+	UnknownGap    string `protobuf:"bytes,27,opt,name=unknown_gap,json=unknownGap,proto3" json:"unknown_gap,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -910,6 +921,13 @@ func (x *CursorStats) GetSeeks() uint64 {
 		return x.Seeks
 	}
 	return 0
+}
+
+func (x *CursorStats) GetUnknownGap() string {
+	if x != nil {
+		return x.UnknownGap
+	}
+	return ""
 }
 
 // Amount measures part of a backlog.
@@ -2551,7 +2569,7 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\bend_idle\x18\x04 \x03(\x04R\aendIdle\x12\x1b\n" +
 	"\tend_empty\x18\x05 \x03(\x04R\bendEmpty\x12\x16\n" +
 	"\x06resume\x18\x06 \x03(\x04R\x06resume\x12\x16\n" +
-	"\x06number\x18\a \x01(\x04R\x06number\"\xaf\x01\n" +
+	"\x06number\x18\a \x01(\x04R\x06number\"\xcf\x01\n" +
 	"\vStartCursor\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x1a\n" +
@@ -2559,7 +2577,10 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\x05owner\x18\x04 \x01(\tR\x05owner\x12\x12\n" +
 	"\x04name\x18\x05 \x01(\tR\x04name\x12\x16\n" +
 	"\x06limits\x18\x06 \x01(\fR\x06limits\x12\x16\n" +
-	"\x06shared\x18\a \x01(\bR\x06shared\"\x80\x01\n" +
+	"\x06shared\x18\a \x01(\bR\x06shared\x12\x1e\n" +
+	"\n" +
+	"definition\x18\b \x01(\fR\n" +
+	"definition\"\x80\x01\n" +
 	"\fCursorLimits\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x16\n" +
 	"\x06limits\x18\x02 \x01(\fR\x06limits\x12\x18\n" +
@@ -2584,7 +2605,7 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\fStatsRequest\x12\x12\n" +
 	"\x04subs\x18\x01 \x03(\x04R\x04subs\"=\n" +
 	"\rStatsResponse\x12,\n" +
-	"\x05stats\x18\x01 \x03(\v2\x16.posthouse.CursorStatsR\x05stats\"\xcc\x06\n" +
+	"\x05stats\x18\x01 \x03(\v2\x16.posthouse.CursorStatsR\x05stats\"\xed\x06\n" +
 	"\vCursorStats\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x14\n" +
@@ -2615,7 +2636,9 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\n" +
 	"lost_since\x18\x16 \x01(\x03R\tlostSince\x12/\n" +
 	"\bforecast\x18\x17 \x01(\v2\x13.posthouse.ForecastR\bforecast\x12\x14\n" +
-	"\x05seeks\x18\x1a \x01(\x04R\x05seeks\x1a9\n" +
+	"\x05seeks\x18\x1a \x01(\x04R\x05seeks\x12\x1f\n" +
+	"\vunknown_gap\x18\x1b \x01(\tR\n" +
+	"unknownGap\x1a9\n" +
 	"\vCausesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\":\n" +

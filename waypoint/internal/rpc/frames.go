@@ -197,7 +197,7 @@ func appendGap(b []byte, g *model.Gap) []byte {
 		b = appendUint(appendUint(appendUint(b, v.From), v.Through), v.Messages)
 		b = append(b, byte(v.Cause))
 	}
-	return b
+	return append(b, byte(g.UnknownCause))
 }
 
 func readGap(r *reader) *model.Gap {
@@ -211,6 +211,7 @@ func readGap(r *reader) *model.Gap {
 	for i := range g.Ranges {
 		g.Ranges[i] = model.GapRange{From: r.Uint(), Through: r.Uint(), Messages: r.Uint(), Cause: model.Cause(r.Byte())}
 	}
+	g.UnknownCause = model.Cause(r.Byte())
 	return g
 }
 

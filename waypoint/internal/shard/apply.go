@@ -106,6 +106,9 @@ func (ac *applyContext) run(c *Command) {
 	}
 	each(c.SetStatus, ac.setStatus)
 	each(c.Rename, ac.rename)
+	if c.Recover != nil {
+		ac.recover(c.Recover)
+	}
 	ac.m.last.metaRequest = max(ac.m.last.metaRequest, c.MetaRequest)
 }
 
@@ -132,7 +135,7 @@ func (ac *applyContext) end() {
 		r := &ac.headerRecord
 		r.MinVersion, r.Time = last.level, ac.m.time
 		r.LastSeq, r.LastTopic, r.LastStream, r.LastMetaRequest = last.seq, last.topic, last.stream, last.metaRequest
-		r.LastDedupPage = last.dedupPage
+		r.LastDedupPage, r.LastRecovery = last.dedupPage, last.recovery
 		ac.setProto(r, keyHeader)
 	}
 	ac.batch, ac.result = nil, nil

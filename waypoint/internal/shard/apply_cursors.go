@@ -22,7 +22,7 @@ func (ac *applyContext) createCursor(i int, x *CreateCursor) {
 	}
 	topic := ac.ensureTopic(x.view())
 	c := &cursor{sub: x.Sub, topic: topic, owner: x.Owner, name: x.Name, limits: x.Limits, start: topic.head,
-		progress: progress{floor: topic.head}, settledTotals: topic.head.Totals}
+		progress: progress{floor: topic.head}, settledTotals: topic.head.Totals, definition: x.Definition}
 	m.cursors[x.Sub] = c
 	topic.addCursor(c)
 	if c.retains() {
@@ -286,11 +286,17 @@ func (ac *applyContext) annotate(x *Annotate) {
 
 func (ac *applyContext) ackGap(x *AckGap) {
 	c := ac.m.cursors[x.Sub]
-	if c == nil || len(c.gap) == 0 || c.gap[0].Version > x.Version {
+	if c == nil {
 		return
 	}
-	ac.touch(c, dirtyGap)
-	c.gap = c.gap.ack(x.Version)
+	if len(c.gap) > 0 && c.gap[0].Version <= x.Version {
+		ac.touch(c, dirtyGap)
+		c.gap = c.gap.ack(x.Version)
+	}
+	if c.unknownGap.cause != 0 && c.unknownGap.version <= x.Version {
+		ac.touch(c, dirtyCursor)
+		c.unknownGap = unknownGap{}
+	}
 }
 
 func (ac *applyContext) setStatus(x SetStatus) {

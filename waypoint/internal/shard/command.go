@@ -46,7 +46,8 @@ type Command struct {
 	Part               []Part // after Publish, because a first part takes a seq that the leader does not project
 	SetStatus          []SetStatus
 	Rename             []*Rename
-	MetaRequest        uint64 // the number of meta's request that this command carries out, or 0
+	Recover            *Recover // only while the node is offline
+	MetaRequest        uint64   // the number of meta's request that this command carries out, or 0
 }
 
 // These infrequent operations are protobuf messages. They are documented in shard.proto.
@@ -63,6 +64,7 @@ type (
 	RaiseHighWaterMark = pb.ShardRaiseHighWaterMark
 	Rename             = pb.ShardRename
 	Prepend            = pb.ShardPrepend
+	Recover            = pb.ShardRecover
 )
 
 // Empty reports whether the command has no operations.
@@ -72,7 +74,8 @@ func (c *Command) Empty() bool {
 		len(c.Interrupt)+len(c.Annotate)+len(c.Rejected)+len(c.Drop)+len(c.AckGap)+len(c.ResumeCursor)+
 		len(c.Prepend)+len(c.Seek)+
 		len(c.RaiseHighWaterMark)+len(c.Trim)+len(c.AbortUpload)+len(c.DeleteDedupPage)+len(c.Publish)+len(c.Evict)+
-		len(c.SuspendCursor)+len(c.Part)+len(c.SetStatus)+len(c.Rename)+len(c.EndTransaction) == 0 && c.MetaRequest == 0
+		len(c.SuspendCursor)+len(c.Part)+len(c.SetStatus)+len(c.Rename)+len(c.EndTransaction) == 0 && c.MetaRequest == 0 &&
+		c.Recover == nil
 }
 
 // Reset empties the command. It keeps the memory of the per-message operations for reuse.
@@ -92,6 +95,17 @@ type CreateCursor struct {
 	Owner    string
 	Name     string
 	Selector string // empty to receive every message of the address
+	// Definition is stored for meta, which rebuilds a lost subscription from it after a recovery.
+	Definition string
+}
+
+// NewCursor returns the operation that meta requests with s. A shared cursor also needs Command.Share.
+func NewCursor(s *pb.StartCursor) CreateCursor {
+	limits, _ := model.DecodeLimits(s.Limits) // package rpc has validated them
+	return CreateCursor{
+		Sub: s.Sub, Address: s.Address, Selector: s.Selector, Limits: limits.Enforced(), Owner: s.Owner, Name: s.Name,
+		Definition: string(s.Definition),
+	}
 }
 
 func (s *CreateCursor) view() View { return View{s.Address, s.Selector} }

@@ -11,10 +11,11 @@ import (
 // cursor is a subscription's position in a topic. Messages up to the floor and in ranges are settled, meaning
 // acknowledged or dropped. The other messages up to the topic's head are the backlog.
 type cursor struct {
-	sub   uint64
-	topic *topic
-	owner string
-	name  string
+	sub        uint64
+	topic      *topic
+	owner      string
+	name       string
+	definition string // see CreateCursor
 
 	limits  model.Limits
 	start   Position
@@ -29,6 +30,7 @@ type cursor struct {
 	lostSince     int64 // time of the first loss to a limit; 0 if none
 	failed        []failedMessage
 	gap           gap
+	unknownGap    unknownGap
 	status        SubscriptionStatus
 
 	interruptions interruptions

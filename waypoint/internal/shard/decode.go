@@ -64,10 +64,12 @@ func (d *decoder) readHeader(c *Command) {
 	c.AckRefusals, c.Interrupt, c.Annotate, c.AckGap = h.AckRefusals, h.Interrupt, h.Annotate, h.AckGap
 	c.ResumeCursor, c.RaiseHighWaterMark = h.ResumeCursor, h.RaiseHighWaterMark
 	c.DeleteDedupPage, c.Rename, c.MetaRequest = h.DeleteDedupPage, h.Rename, h.MetaRequest
-	c.EndTransaction = h.EndTransaction
+	c.EndTransaction, c.Recover = h.EndTransaction, h.Recover
+	d.checkCause(uint64(h.Recover.GetCause()))
 	for _, x := range h.CreateCursor {
 		c.CreateCursor = append(c.CreateCursor, CreateCursor{Sub: x.Sub, Address: string(x.Address),
-			Selector: string(x.Selector), Owner: string(x.Owner), Name: string(x.Name), Limits: d.limits(x.Limits)})
+			Selector: string(x.Selector), Owner: string(x.Owner), Name: string(x.Name), Limits: d.limits(x.Limits),
+			Definition: string(x.Definition)})
 	}
 	for _, x := range h.SetLimits {
 		c.SetLimits = append(c.SetLimits, SetLimits{Sub: x.Sub, Limits: d.limits(x.Limits)})

@@ -65,10 +65,11 @@ func (c *Command) header(level uint32) *pb.ShardCommand {
 		ResumeCursor: c.ResumeCursor, RaiseHighWaterMark: c.RaiseHighWaterMark,
 		DeleteDedupPage: c.DeleteDedupPage, Rename: c.Rename, MetaRequest: c.MetaRequest,
 	}
-	h.EndTransaction = c.EndTransaction
+	h.EndTransaction, h.Recover = c.EndTransaction, c.Recover
 	for _, x := range c.CreateCursor {
 		h.CreateCursor = append(h.CreateCursor, &pb.ShardCreateCursor{Sub: x.Sub, Address: []byte(x.Address),
-			Selector: []byte(x.Selector), Owner: []byte(x.Owner), Name: []byte(x.Name), Limits: x.Limits.Encode()})
+			Selector: []byte(x.Selector), Owner: []byte(x.Owner), Name: []byte(x.Name), Limits: x.Limits.Encode(),
+			Definition: []byte(x.Definition)})
 	}
 	for _, x := range c.SetLimits {
 		h.SetLimits = append(h.SetLimits, &pb.ShardSetLimits{Sub: x.Sub, Limits: x.Limits.Encode()})

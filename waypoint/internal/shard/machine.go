@@ -68,7 +68,8 @@ type Machine struct {
 type counters struct {
 	seq, topic, stream, dedupPage, metaRequest uint64
 
-	level uint32 // the highest feature level of the applied commands; see pb.FeatureLevel
+	recovery uint64 // see Machine.Recovery
+	level    uint32 // the highest feature level of the applied commands; see pb.FeatureLevel
 }
 
 // New returns a Machine. Call Restore before any other method.

@@ -126,7 +126,8 @@ func (r *restorer) header(_, _ uint64, value []byte) error {
 	var record pb.ShardHeaderRecord
 	err := unmarshalRecord(value, &record)
 	r.m.last = counters{seq: record.LastSeq, topic: record.LastTopic, stream: record.LastStream,
-		dedupPage: record.LastDedupPage, metaRequest: record.LastMetaRequest, level: record.MinVersion}
+		dedupPage: record.LastDedupPage, metaRequest: record.LastMetaRequest, level: record.MinVersion,
+		recovery: record.LastRecovery}
 	r.m.time = record.Time
 	return err
 }

@@ -36,6 +36,7 @@ type Cursor struct {
 	View
 	Owner         string
 	Name          string
+	Definition    string // see CreateCursor
 	Limits        model.Limits
 	Gen           uint64
 	Shared        bool // several links compete for its messages

@@ -295,4 +295,7 @@ func printGap(w io.Writer, g *amqpclient.GapAnnotation) {
 		fmt.Fprintf(w, "-- an unknown number of messages bypassed the subscription at %s (crashed or still partitioned)\n",
 			counted(g.PartitionedUnknown, "node"))
 	}
+	if g.UnknownCause != "" {
+		fmt.Fprintf(w, "-- %s\n", unknownGapText(printable(g.UnknownCause)))
+	}
 }

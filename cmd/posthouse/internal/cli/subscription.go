@@ -248,6 +248,9 @@ func printSubscription(w io.Writer, s admin.Subscription) {
 		t.row("  seeks", thousands(s.Seeks)+"; the counters start at the last one")
 	}
 	t.row("  dropped", droppedText(&s))
+	if s.UnknownGap != "" {
+		t.row("  gap", unknownGapText(s.UnknownGap)+"; not yet reported to the subscriber")
+	}
 	if s.LimitDrops != nil {
 		t.row("  dropped by limits", limitDropsText(s.LimitDrops))
 	}
@@ -294,13 +297,17 @@ func overflowText(s *admin.Subscription) string {
 func lossText(s *admin.Subscription) string {
 	text := thousands(s.Dropped)
 	switch i := s.PartitionLoss; {
-	case i == nil:
-	case i.PendingNodes > 0:
+	case s.UnknownGap != "", i != nil && i.PendingNodes > 0:
 		text += " + unknown"
-	case i.AtMost > 0:
+	case i != nil && i.AtMost > 0:
 		text += " + at most " + thousands(i.AtMost)
 	}
 	return text
+}
+
+// unknownGapText describes a gap with the cause "recovered" or "restored".
+func unknownGapText(cause string) string {
+	return "an unknown number of messages may be missing, because the cluster was " + cause
 }
 
 func partitionLossText(i *admin.PartitionLoss) string {

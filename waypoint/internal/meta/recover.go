@@ -1,0 +1,347 @@
+package meta
+
+import (
+	"cmp"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// After a recovery, meta and each shard are at unrelated points of their histories. Neither can tell which of them is
+// ahead, so every disagreement is resolved in favor of stored messages:
+//
+//   - A cursor without a record gets one, unless meta's policy or a newer subscription leaves no place for it.
+//   - A record without a cursor gets an empty one.
+//   - A cursor takes its settings from its record, whose limits are first raised if they would drop part of the backlog.
+
+// Recovery describes a recovery or restore to Machine.Recover.
+type Recovery struct {
+	ID      uint64                    // see pb.ShardRecover
+	Seed    Seed                      // applies if meta is empty
+	Cursors map[uint32][]shard.Cursor // by shard
+	// Consistent means that all groups are at one instant, as in a backup. Meta's limits are then the newest.
+	Consistent bool
+	// Apply applies a command to the Machine, and returns the result of Machine.Apply.
+	Apply func(command []byte) (any, error)
+}
+
+// RepairKind says how Machine.Recover has resolved a disagreement between meta and a shard.
+type RepairKind string
+
+// The values appear in reports.
+const (
+	RecordRebuilt   RepairKind = "rebuilt"       // meta had no record of a cursor
+	CursorRecreated RepairKind = "recreated"     // the shard had no cursor for a record
+	CursorRemoved   RepairKind = "removed"       // a cursor without a record was removed with its backlog
+	NameLost        RepairKind = "replaced"      // a rebuilt subscription has taken the name
+	LimitsRaised    RepairKind = "limits-raised" // meta's limits would have dropped messages
+	LimitsCapped    RepairKind = "limits-capped" // they will, because the policy allows no higher ones
+)
+
+// Repair is a change that Machine.Recover has made to one subscription.
+type Repair struct {
+	Kind          RepairKind
+	Sub           uint64
+	Name, Address string
+	Messages      uint64 // in its backlog
+	Detail        string // for the operator
+}
+
+// recoveryUndeleteWindow is how long a subscription that a recovery deletes can be restored.
+const recoveryUndeleteWindow = 24 * time.Hour
+
+// recoverer holds the state of one call to Machine.Recover.
+type recoverer struct {
+	Recovery
+	machine *Machine
+	cursors map[uint64]*shard.Cursor // those that have a record
+	updates map[uint32]*pb.UpdateCursorsRequest
+	repairs []Repair
+}
+
+// Recover makes meta agree with the shards, and separates it from its lost history. No leader may be running. The caller
+// must apply the returned updates to the shards: first End, then Start, then Limits.
+func (m *Machine) Recover(recovery Recovery) (updates map[uint32]*pb.UpdateCursorsRequest, repairs []Repair, err error) {
+	r := &recoverer{
+		Recovery: recovery, machine: m, cursors: map[uint64]*shard.Cursor{}, updates: map[uint32]*pb.UpdateCursorsRequest{},
+	}
+	if !m.isSeeded() {
+		if _, err := r.apply(&pb.MetaSeed{Policy: r.Seed.Policy.Encode(), Slots: spreadSlots(r.Seed.Shards)}); err != nil {
+			return nil, nil, err
+		}
+	}
+	if err := r.adoptCursors(); err != nil {
+		return nil, nil, err
+	}
+	if _, err := r.apply(slices.Concat(r.preserveBacklogs(), r.replaceAuthKey(), []op{&pb.MetaRecover{Id: r.ID}})...); err != nil {
+		return nil, nil, err
+	}
+	r.updateCursors()
+	return r.updates, r.repairs, nil
+}
+
+// apply applies operations in as many commands as they need, and returns their outcomes.
+func (r *recoverer) apply(ops ...op) (outcomes []outcome, err error) {
+	for chunk := range slices.Chunk(ops, maxOpsPerCall) {
+		command, err := encodeCommand(pb.BaseVersion, chunk...)
+		if err != nil {
+			return nil, err
+		}
+		applied, err := r.Apply(command)
+		if err != nil {
+			return nil, err
+		}
+		result, ok := applied.(*applyResult)
+		if !ok {
+			return nil, errors.New("meta did not apply a command")
+		}
+		if result.err != nil {
+			return nil, result.err
+		}
+		outcomes = append(outcomes, result.outcomes...)
+	}
+	return outcomes, nil
+}
+
+func (r *recoverer) update(id uint32) *pb.UpdateCursorsRequest {
+	if r.updates[id] == nil {
+		r.updates[id] = new(pb.UpdateCursorsRequest)
+	}
+	return r.updates[id]
+}
+
+func (r *recoverer) report(kind RepairKind, c *shard.Cursor, format string, args ...any) {
+	r.repairs = append(r.repairs, Repair{
+		Kind: kind, Sub: c.Sub, Name: c.Name, Address: c.Address, Messages: c.Backlog.Messages, Detail: fmt.Sprintf(format, args...),
+	})
+}
+
+func (r *recoverer) reportRecord(kind RepairKind, s *Subscription, detail string) {
+	c := cmp.Or(r.cursors[s.ID], new(shard.Cursor))
+	r.report(kind, &shard.Cursor{Sub: s.ID, Name: s.Name(), View: shard.View{Address: s.Address}, Backlog: c.Backlog}, "%s", detail)
+}
+
+// placedCursor is a cursor and its shard.
+type placedCursor struct {
+	*shard.Cursor
+	shard uint32
+}
+
+func (r *recoverer) remove(c placedCursor, reason string) {
+	update := r.update(c.shard)
+	update.End = append(update.End, c.Sub)
+	r.report(CursorRemoved, c.Cursor, "removed with its backlog: %s", reason)
+}
+
+// adoptCursors gives a record to each cursor that has none, or else schedules its removal.
+func (r *recoverer) adoptCursors() error {
+	var all []placedCursor
+	for id, cursors := range r.Cursors {
+		for i := range cursors {
+			all = append(all, placedCursor{&cursors[i], id})
+		}
+	}
+	slices.SortFunc(all, func(a, b placedCursor) int { return cmp.Or(cmp.Compare(a.Sub, b.Sub), cmp.Compare(a.shard, b.shard)) })
+
+	var ops []op
+	adopted := map[int]placedCursor{} // by index in ops
+	window := recoveryUndeleteWindow.Milliseconds()
+	for _, c := range all {
+		if s := r.machine.sub(c.Sub); s != nil {
+			// The end of a recovered log may never have been committed, and another leader may have used its IDs.
+			if r.machine.Shard(s.Address) != c.shard || c.View != (shard.View{Address: s.Address, Selector: s.Selector}) ||
+				c.Owner != s.Identity.Owner || c.Shared != s.isShared() {
+				r.remove(c, "meta has another subscription with its ID")
+			} else {
+				r.cursors[c.Sub] = c.Cursor
+			}
+			continue
+		}
+		create, err := r.rebuild(c)
+		if err != nil {
+			r.remove(c, err.Error())
+			continue
+		}
+		adopted[len(ops)] = c
+		ops = append(ops, &pb.MetaAdopt{Id: c.Sub, Create: create, UndeleteMs: window})
+		if c.Status.Removed {
+			ops = append(ops, &pb.MetaRemove{Id: c.Sub, Reason: "deleted before a recovery", UndeleteMs: window})
+		}
+	}
+	outcomes, err := r.apply(ops...)
+	for i, out := range outcomes {
+		switch c, ok := adopted[i]; {
+		case !ok:
+		case out.code != codeOK:
+			r.remove(c, "a newer subscription has its name")
+		default:
+			r.cursors[c.Sub] = c.Cursor
+			r.report(RecordRebuilt, c.Cursor, "rebuilt from shard %d, with the settings that it was created with", c.shard)
+			if old := r.machine.sub(out.id); old != nil {
+				r.reportRecord(NameLost, old, "deleted, because a newer subscription has its name")
+			}
+		}
+	}
+	return err
+}
+
+// definition returns what a subscription's cursor must store for rebuild, beyond its own fields.
+func (s *Subscription) definition() []byte {
+	// Only invalid UTF-8 fails, and every string has come from a decoded command or record.
+	b, _ := proto.MarshalOptions{Deterministic: true}.Marshal(&pb.MetaCreate{
+		Identity: s.Identity, Terminus: s.Terminus, CreatedBy: s.CreatedBy,
+		OperatorLimits: s.OperatorLimits.Encode(), ClientLimits: s.ClientLimits.Encode(),
+	})
+	return b
+}
+
+// rebuild returns the subscription of a cursor, or the reason why it cannot exist.
+func (r *recoverer) rebuild(c placedCursor) (*pb.MetaCreate, error) {
+	create := new(pb.MetaCreate)
+	if err := proto.Unmarshal([]byte(c.Definition), create); err != nil || validateOp(create) != nil {
+		return nil, errors.New("neither meta nor the shard has its definition")
+	}
+	policy, _ := r.machine.Policy()
+	rule := policy.For(c.Address)
+	_, retained := policy.Retentions()[c.Address]
+	switch {
+	case create.Identity.Volatile:
+		return nil, errors.New("it is not durable, and its links have ended")
+	case r.machine.Shard(c.Address) != c.shard || policy.CheckStoredPattern(c.Address) != nil:
+		return nil, fmt.Errorf("the namespace-depth of the recovered policy does not place its address in shard %d", c.shard)
+	case c.Retains() && !retained:
+		return nil, errors.New("the recovered policy does not retain these messages")
+	}
+	if displayName(create.Identity) != c.Name { // it was undeleted under another name
+		create.Identity = &pb.Identity{Owner: c.Owner, Name: c.Name, Shared: c.Shared}
+	}
+	if create.Identity.Queue && !rule.IsQueue() {
+		create.CreatedBy = createdByLink // the policy that declared it is lost
+	}
+	create.Address, create.Selector, create.Limits = c.Address, c.Selector, unbounded(c.Limits).Encode()
+	return create, nil
+}
+
+// unbounded is the inverse of model.Limits.Bounds.
+func unbounded(l model.Limits) model.Limits {
+	for _, f := range model.LimitFields() {
+		*f.At(&l) = cmp.Or(*f.At(&l), model.Unlimited)
+	}
+	return l
+}
+
+// preserveBacklogs returns the operations that keep meta's older view of a subscription from dropping its messages.
+func (r *recoverer) preserveBacklogs() (ops []op) {
+	for _, id := range r.machine.ids() {
+		s, c := r.machine.sub(id), r.cursors[id]
+		if r.Consistent || c == nil || s.State == Removing || s.retains() {
+			continue
+		}
+		if s.State == Creating && c.Seeks > 0 {
+			// The shard would refuse to seek to the start once more, and that would undo the creation.
+			ops = append(ops, &pb.MetaAddInterest{Id: id, ShardLimitsVersion: s.LimitsVersion},
+				&pb.MetaActivate{Id: id, UndeleteMs: recoveryUndeleteWindow.Milliseconds()})
+		}
+		if o := r.raiseLimits(s, c); o != nil {
+			ops = append(ops, o)
+		}
+	}
+	return ops
+}
+
+// raiseLimits returns the operation that makes the cursor's limits the operator's, for those limits that would otherwise
+// drop messages. It returns nil if there are none.
+func (r *recoverer) raiseLimits(s *Subscription, c *shard.Cursor) op {
+	if c.Backlog.Messages == 0 {
+		return nil
+	}
+	policy, _ := r.machine.Policy()
+	resolve := func(operator model.Limits) model.Limits {
+		limits, _ := resolveFor(policy, s.Address, operator.Or(s.ClientLimits), s.policyQueue())
+		return limits
+	}
+	// needed returns the cursor's limits that are higher than l, if l may drop messages because of them.
+	needed := func(l model.Limits) (higher model.Limits) {
+		own := unbounded(c.Limits)
+		if l.MaxMessages < min(own.MaxMessages, c.Backlog.Messages) {
+			higher.MaxMessages = own.MaxMessages
+		}
+		if l.MaxBytes < min(own.MaxBytes, c.Backlog.Bytes) {
+			higher.MaxBytes = own.MaxBytes
+		}
+		if l.MaxAgeMS < own.MaxAgeMS {
+			higher.MaxAgeMS = own.MaxAgeMS
+		}
+		return higher
+	}
+	higher := needed(resolve(s.OperatorLimits)).Or(needed(s.Limits))
+	if higher == (model.Limits{}) {
+		return nil
+	}
+	limits := resolve(higher.Or(s.OperatorLimits))
+	for _, f := range model.LimitFields() {
+		*f.At(&higher) = min(*f.At(&higher), *f.At(&limits)) // the policy's caps
+	}
+	if needed(limits) == (model.Limits{}) {
+		r.reportRecord(LimitsRaised, s, "its shard had higher limits than meta; they are now the operator's settings")
+	} else {
+		r.reportRecord(LimitsCapped, s, "its shard had higher limits than the recovered policy allows, so it may drop messages")
+	}
+	return &pb.MetaSetLimits{
+		Id: s.ID, OperatorLimits: higher.Or(s.OperatorLimits).Encode(), ClientLimits: s.ClientLimits.Encode(), Limits: limits.Encode(),
+	}
+}
+
+// replaceAuthKey returns the operation that gives the users a new auth.State.Key, if there are any. Routers then accept
+// them in place of any version of the lost history, and a restored copy shares no secret with its original.
+func (r *recoverer) replaceAuthKey() []op {
+	current, encoded := r.machine.authState()
+	if len(encoded) == 0 {
+		return nil
+	}
+	next := *current
+	next.Version, next.Key = current.Version+1, []byte(rand.Text())
+	return []op{&pb.MetaSetAuth{State: next.Encode()}}
+}
+
+// updateCursors schedules the changes that give every record the cursor that it expects.
+func (r *recoverer) updateCursors() {
+	for _, id := range r.machine.ids() {
+		s, c := r.machine.sub(id), r.cursors[id]
+		if s.State == Removing || c == nil && s.isRetiring() {
+			continue // the lifecycle ends the cursor, or has done so
+		}
+		update := r.update(r.machine.Shard(s.Address))
+		if c == nil {
+			update.Start = append(update.Start, cursorStart(s))
+			if s.HasInterest {
+				r.reportRecord(CursorRecreated, s, "recreated with an empty backlog, because its shard did not have it")
+			}
+		}
+		update.Limits = append(update.Limits, cursorLimits(s))
+	}
+}
+
+// Census returns the numbers of users, and of the subscriptions and queues that clients can attach to.
+func (m *Machine) Census() (users, subscriptions, queues int) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	for _, s := range m.subs {
+		switch {
+		case s.State.ended() || s.retains():
+		case s.Identity.Queue:
+			queues++
+		default:
+			subscriptions++
+		}
+	}
+	return len(m.auth.Users), subscriptions, queues
+}

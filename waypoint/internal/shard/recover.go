@@ -1,0 +1,52 @@
+package shard
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// A recovery or restore returns the shard to an earlier state. The commands that followed that state are the lost history.
+// They may have stored messages for any cursor and delivered any message, and routers may remember the numbers that they
+// assigned. Recover accounts for all of that, without knowing what happened.
+
+// unknownGap records that a cursor may lack any number of messages. Like a gapPiece it lasts until its version is
+// acknowledged, but no seek removes it.
+type unknownGap struct {
+	version uint64 // index of the entry that recorded it
+	cause   model.Cause
+}
+
+// Recovery returns the ID of the last Recover, or 0. Messages from before it have lower seqs, and later ones higher seqs.
+func (m *Machine) Recovery() uint64 {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	return m.last.recovery
+}
+
+func (ac *applyContext) recover(x *Recover) {
+	m := ac.m
+	if x.Cause == 0 || x.Id <= max(m.last.seq, m.last.stream) {
+		ac.fault("Recover", 0, 0, "missing cause, or the ID does not exceed the shard's counters")
+		return
+	}
+	// Subscribers and the keys of dead letters identify a message by its seq, and transactions name their stream.
+	m.last.recovery, m.last.seq, m.last.stream = x.Id, x.Id, x.Id
+
+	// A router that continued its stream would take the numbers of lost publishes for committed ones. Without the stream
+	// it reports them as unknown. The stream's uploads and undecided transactions end with it.
+	each(slices.Sorted(maps.Keys(m.streams)), ac.deleteStream)
+
+	for _, sub := range slices.Sorted(maps.Keys(m.cursors)) {
+		c := m.cursors[sub]
+		if c.retains() {
+			continue
+		}
+		c.unknownGap = unknownGap{ac.result.Index, model.Cause(x.Cause)}
+		c.gen, c.holders = max(c.gen, x.Id), nil
+		c.highWaterMark = max(c.highWaterMark, c.topic.head.Seq)
+		c.interruptions = c.interruptions.add(c.topic.head.Seq, c.floor.Seq) // G4
+		ac.touch(c, dirtyCursor|dirtyProgress)
+	}
+}

@@ -1,0 +1,243 @@
+package waypoint
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"log/slog"
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint/internal/meta"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/internal/shard"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// RecoveryConfig configures Recover.
+type RecoveryConfig struct {
+	// RecoveryConfig is passed to raft.Recover. Store and Fatal are required, and Recover sets Machines and Repair.
+	raft.RecoveryConfig
+	// Shards and Policy are as in Config. They apply only if the data has no state of meta.
+	Shards uint32
+	Policy model.Policy
+}
+
+// Recover makes an open data directory the only member of a new cluster, and repairs its state; DESIGN.md describes how.
+// It writes only through cfg.Store, which no Waypoint may be using. If it fails or is interrupted, it must be repeated.
+func Recover(ctx context.Context, cfg RecoveryConfig) (RecoveryReport, error) {
+	cfg.Logger = cmp.Or(cfg.Logger, slog.New(slog.DiscardHandler))
+	if cfg.Clock == nil {
+		cfg.Clock = time.Now
+	}
+	state, err := openOffline(cfg.Store, cmp.Or(cfg.Shards, 3), cfg.Logger, cfg.Fatal)
+	if err != nil {
+		return RecoveryReport{}, err
+	}
+	r := &recovery{cfg: cfg, offlineState: state}
+	cfg.Machines, cfg.Repair = map[uint32]raft.StateMachine{MetaGroup: state.meta}, r.repair
+	for _, s := range state.shards {
+		cfg.Machines[s.id] = s
+	}
+	if err := raft.Recover(ctx, cfg.RecoveryConfig); err != nil {
+		return RecoveryReport{}, err
+	}
+	r.report.log(cfg.Logger, r.cause())
+	return r.report, nil
+}
+
+// offlineState holds the state machines of a data directory that no node is using.
+type offlineState struct {
+	meta   *meta.Machine
+	shards []*offlineShard // in order of ID, from 1
+}
+
+// offlineShard is a shard's state machine, and the timeline of the last entry that it has applied.
+type offlineShard struct {
+	shardMachine
+	id       uint32
+	timeline *clustertime.Timeline
+}
+
+func (s *offlineShard) Apply(b *storage.Batch, e raft.Entry) any {
+	s.timeline = e.Timeline
+	return s.shardMachine.Apply(b, e)
+}
+
+// openOffline restores meta, and creates a machine for each shard. If meta is empty, there are at least minShards.
+func openOffline(store *storage.Store, minShards uint32, log *slog.Logger, fatal func(string, error)) (*offlineState, error) {
+	state, err := store.State(MetaGroup)
+	if err != nil {
+		return nil, fmt.Errorf("open meta: %w", err)
+	}
+	o := &offlineState{meta: meta.NewMachine(meta.MachineConfig{State: state, Logger: log, Fatal: fatal})}
+	if err := o.meta.Restore(); err != nil {
+		return nil, err
+	}
+	slots := o.meta.Slots()
+	count := cmp.Or(slices.Max(slots[:]), minShards)
+	for _, id := range store.Groups() {
+		if id <= rpc.Slots {
+			count = max(count, id)
+		}
+	}
+	for id := uint32(1); id <= count; id++ {
+		if state, err = store.State(id); err != nil {
+			return nil, fmt.Errorf("open shard %d: %w", id, err)
+		}
+		machine := shard.New(shard.Config{State: state, Logger: log, Fatal: fatal})
+		o.shards = append(o.shards, &offlineShard{shardMachine: shardMachine{machine}, id: id})
+	}
+	return o, nil
+}
+
+// recovery is the state of one call to Recover.
+type recovery struct {
+	*offlineState
+	cfg    RecoveryConfig
+	apply  func(group uint32, command []byte) (any, error)
+	report RecoveryReport
+}
+
+func (r *recovery) cause() model.Cause {
+	if r.cfg.Restored {
+		return model.CauseRestored
+	}
+	return model.CauseRecovered
+}
+
+// newID returns a number above every seq, stream ID and link generation of the lost history. The margin suffices for that
+// history itself. The clock also puts the number above an earlier recovery or restore of the same data, unless a shard has
+// stored a million messages a second since then.
+func (r *recovery) newID() uint64 {
+	const margin = 1 << 40
+	id := uint64(max(r.cfg.Clock().UnixMicro(), 0))
+	for _, s := range r.shards {
+		id = max(id, s.LastSeq()+margin)
+	}
+	return id
+}
+
+// repair implements raft.RecoveryConfig.Repair. Each step decides from the current state, so it can be repeated.
+func (r *recovery) repair(apply func(group uint32, command []byte) (any, error)) error {
+	r.apply = apply
+	id, cursors := r.newID(), map[uint32][]shard.Cursor{}
+	for _, s := range r.shards {
+		cursors[s.id] = s.Cursors()
+	}
+	metaWasEmpty := r.meta.Epoch() == 0
+	updates, repairs, err := r.meta.Recover(meta.Recovery{
+		ID: id, Seed: meta.Seed{Policy: r.cfg.Policy, Shards: uint32(len(r.shards))}, Cursors: cursors, Consistent: r.cfg.Restored,
+		Apply: func(command []byte) (any, error) { return apply(MetaGroup, command) },
+	})
+	if err != nil {
+		return fmt.Errorf("meta: %w", err)
+	}
+	aborts, inDoubt := r.resolveTransactions()
+	for _, s := range r.shards {
+		last := shard.Command{EndTransaction: aborts[s.id], Recover: &shard.Recover{Id: id, Cause: uint32(r.cause())}}
+		if err = r.updateCursors(s, updates[s.id]); err == nil {
+			err = r.applyTo(s, &last)
+		}
+		if err == nil {
+			err = s.Check()
+		}
+		if err != nil {
+			return fmt.Errorf("shard %d: %w", s.id, err)
+		}
+	}
+	return r.writeReport(repairs, metaWasEmpty, inDoubt)
+}
+
+func (r *recovery) applyTo(s *offlineShard, c *shard.Command) error {
+	if c.Empty() {
+		return nil
+	}
+	applied, err := r.apply(s.id, c.Encode(nil))
+	if err != nil {
+		return err
+	}
+	result := applied.(*shard.Result)
+	if len(result.Faults) > 0 {
+		return fmt.Errorf("operation %s was skipped: %s", result.Faults[0].Op, result.Faults[0].Reason)
+	}
+	return result.Err
+}
+
+// cursorsPerCommand bounds the size of a command of updateCursors.
+const cursorsPerCommand = 500
+
+// updateCursors applies what meta.Machine.Recover has returned for a shard. update may be nil.
+func (r *recovery) updateCursors(s *offlineShard, update *pb.UpdateCursorsRequest) error {
+	if err := r.applyTo(s, &shard.Command{DeleteCursor: update.GetEnd()}); err != nil {
+		return err
+	}
+	for starts := range slices.Chunk(update.GetStart(), cursorsPerCommand) {
+		var c shard.Command
+		for _, x := range starts {
+			if c.CreateCursor = append(c.CreateCursor, shard.NewCursor(x)); x.Shared {
+				c.Share = append(c.Share, x.Sub)
+			}
+		}
+		if err := r.applyTo(s, &c); err != nil {
+			return err
+		}
+	}
+	for settings := range slices.Chunk(update.GetLimits(), cursorsPerCommand) {
+		var c shard.Command
+		for _, x := range settings {
+			cur, _ := s.Cursor(x.Sub)
+			if limits := rpc.Limits(x.Limits).Enforced(); limits != cur.Limits {
+				c.SetLimits = append(c.SetLimits, shard.SetLimits{Sub: x.Sub, Limits: limits})
+			}
+			if x.Name != cur.Name {
+				c.Rename = append(c.Rename, &shard.Rename{Sub: x.Sub, Name: []byte(x.Name)})
+			}
+			if status := cur.Status; status.Removed != x.Removed {
+				status.Removed, status.Version = x.Removed, x.Version
+				c.SetStatus = append(c.SetStatus, shard.SetStatus{Sub: x.Sub, Status: status})
+			}
+		}
+		if err := r.applyTo(s, &c); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// resolveTransactions returns, by shard, the aborts of the prepared parts that have no decision. The leaders commit the
+// others as usual. inDoubt counts the transactions that may have taken effect in only some shards, if the shards are at
+// different instants: a decision may be lost or forgotten, and a missing part may never have been prepared.
+func (r *recovery) resolveTransactions() (aborts map[uint32][]*shard.EndTransaction, inDoubt int) {
+	transactions := func(id uint32) *shard.TransactionTable {
+		if id == 0 || int(id) > len(r.shards) {
+			return nil
+		}
+		return &r.shards[id-1].Transactions
+	}
+	aborts, doubts := map[uint32][]*shard.EndTransaction{}, map[shard.TransactionID]bool{}
+	for _, s := range r.shards {
+		for _, p := range s.Transactions.AllPrepared() {
+			id := shard.TransactionIDFromProto(p.Transaction.Id)
+			if decider := transactions(id.Decider); decider == nil || !decider.Committed(id) {
+				aborts[s.id] = append(aborts[s.id], &shard.EndTransaction{Action: pb.ShardEndTransaction_ABORT, Id: p.Transaction.Id})
+				doubts[id] = true
+			}
+		}
+		for _, d := range s.Transactions.Decisions() {
+			id := shard.TransactionIDFromProto(d.Id)
+			for _, participant := range d.Participants {
+				if t := transactions(participant); t != nil {
+					if _, prepared := t.Prepared(id); !prepared {
+						doubts[id] = true
+					}
+				}
+			}
+		}
+	}
+	return aborts, len(doubts)
+}
