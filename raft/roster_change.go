@@ -27,7 +27,9 @@ func (n *Node) ChangeRoster(ctx context.Context, c RosterChange) (Roster, error)
 		if ctx.Err() != nil { // the peers would seem to be down
 			return r, fmt.Errorf("check the members: %w: %w", ErrTimeout, ctx.Err())
 		}
-		if next, err = check.apply(r.withAddresses(n.cfg.Peers), c); err != nil || c.DryRun {
+		// This node listens at its configured address. A cluster that began without one learns it here.
+		self := slices.DeleteFunc(slices.Clone(n.cfg.Peers), func(p Peer) bool { return p.Name != n.Name() })
+		if next, err = check.apply(r.withAddresses(self), c); err != nil || c.DryRun {
 			return r, err
 		}
 		return next, nil

@@ -149,7 +149,7 @@ func TestG08StalledLeaderHandsOver(t *testing.T) {
 			for _, name := range c.Names() {
 				c.Peers.Blackhole("b", name)
 			}
-		}, "aaca"},
+		}, "acca"},
 		{"path", func(c *stallCluster) { c.Peers.Blackhole("a", "b") }, "cccc"},
 		// Pings, probes and handshakes still pass, so only the publishes show this fault, and only while b leads.
 		{"large packets", func(c *stallCluster) { c.Peers.DropLarger("a", "b", 200) }, "acca"},
@@ -244,15 +244,15 @@ func TestG08FaultySenderMovesNoHealthyLeader(t *testing.T) {
 		c.Peers.BlackholeOneWay("a", "c")
 		time.Sleep(time.Second)
 		c.Peers.BlackholeOneWay("b", "c")
-		c.resumes("shard 2", time.Now(), func() bool { return c.leaders() == "abaa" })
-		c.stay("with a faulty sender", "abaa", 5*time.Second)
+		c.resumes("shard 2", time.Now(), func() bool { return c.leaders() == "abba" })
+		c.stay("with a faulty sender", "abba", 5*time.Second)
 		if c.reportsStall("b", stalledShard) || !c.reportsStall("c", stalledShard) {
 			t.Error("the faulty sender, and not the healthy leader, must report the stall")
 		}
 		c.Peers.Heal("a", "c")
-		c.stay("one path has recovered", "abaa", 2*time.Second)
+		c.stay("one path has recovered", "abba", 2*time.Second)
 		c.Peers.Heal("b", "c")
-		c.stay("both paths have recovered", "abaa", 3*time.Second)
+		c.stay("both paths have recovered", "abba", 3*time.Second)
 	})
 }
 
