@@ -31,6 +31,10 @@ type Subscription struct {
 	MayDrop bool
 	// MayBreak lists the nodes to try in turn when the link is lost. It allows redeliveries.
 	MayBreak []*proc.Node
+	// Queue makes the subscriber a consumer of the queue at Address. The order of its deliveries is not checked.
+	Queue bool
+	// Record, if not nil, is an existing record that the subscriber continues.
+	Record *check.Subscriber
 }
 
 // Subscriber is a durable subscription with at most one link.
@@ -55,7 +59,9 @@ type Subscriber struct {
 // now on.
 func (s *Scenario) Subscribe(name string, n *proc.Node, sub Subscription) *Subscriber {
 	s.T.Helper()
-	if sub.Name == "" {
+	if sub.Queue {
+		sub.Name = sub.Address
+	} else if sub.Name == "" {
 		sub.Name = s.Name(name)
 	}
 	if sub.Credit == 0 {
@@ -65,7 +71,10 @@ func (s *Scenario) Subscribe(name string, n *proc.Node, sub Subscription) *Subsc
 	if err := b.attach(n); err != nil {
 		s.T.Fatalf("subscriber %s at node %s: %v", name, n.Name, err)
 	}
-	record := s.Ledger.Subscriber(s.unique(name), sub.Address)
+	record := sub.Record
+	if record == nil {
+		record = s.Ledger.Subscriber(s.unique(name), sub.Address)
+	}
 	b.mu.Lock()
 	b.Record = record
 	b.mu.Unlock()
@@ -75,6 +84,9 @@ func (s *Scenario) Subscribe(name string, n *proc.Node, sub Subscription) *Subsc
 	if sub.MayDrop {
 		b.Record.MayDrop()
 	}
+	if sub.Queue {
+		b.Record.MayReorder()
+	}
 	b.link.start()
 	s.onStop(func() { b.Leave() })
 	return b
@@ -83,12 +95,16 @@ func (s *Scenario) Subscribe(name string, n *proc.Node, sub Subscription) *Subsc
 // Name returns the subscription's name.
 func (b *Subscriber) Name() string { return b.config.Name }
 
+func (b *Subscriber) newLink(n *proc.Node) *link {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.links++
+	return &link{subscriber: b, node: n, number: b.links, done: make(chan struct{})}
+}
+
 // attach opens a link without starting to read.
 func (b *Subscriber) attach(n *proc.Node) error {
-	b.mu.Lock()
-	b.links++
-	l := &link{subscriber: b, node: n, number: b.links, done: make(chan struct{})}
-	b.mu.Unlock()
+	l := b.newLink(n)
 	if err := l.open(); err != nil {
 		return err
 	}
@@ -111,6 +127,13 @@ func (b *Subscriber) Attach(n *proc.Node) {
 		b.scenario.T.Fatalf("subscriber %s at node %s: %v", b.actor, n.Name, err)
 	}
 	b.current().start()
+}
+
+// SetFailover replaces Subscription.MayBreak, for a cluster whose members change.
+func (b *Subscriber) SetFailover(nodes []*proc.Node) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.config.MayBreak = slices.Clone(nodes)
 }
 
 // Leave ends the link without deleting the subscription.
@@ -243,30 +266,39 @@ func (b *Subscriber) current() *link {
 // lost handles the unexpected end of a link.
 func (b *Subscriber) lost(l *link, err error) {
 	b.mu.Lock()
-	ours := b.link == l && !b.left
+	ours, mayBreak := b.link == l && !b.left, len(b.config.MayBreak) > 0
 	b.mu.Unlock()
 	if !ours {
 		return
 	}
-	if len(b.config.MayBreak) == 0 {
+	if !mayBreak {
 		b.scenario.errorf("subscriber %s at node %s: the link ended: %v", b.actor, l.node.Name, err)
 		return
 	}
-	go b.reattach()
+	go b.reattach(l)
 }
 
-// reattach tries the nodes in MayBreak until one accepts the link.
-func (b *Subscriber) reattach() {
+// reattach tries the nodes in MayBreak until one accepts a link in place of the lost one, or the subscriber leaves.
+func (b *Subscriber) reattach(lost *link) {
 	for i := 0; ; i++ {
 		b.mu.Lock()
-		gone := b.left
+		current, nodes := b.link, b.config.MayBreak
 		b.mu.Unlock()
-		if gone || i > 2000 {
+		if current != lost {
 			return
 		}
-		n := b.config.MayBreak[i%len(b.config.MayBreak)]
-		if err := b.attach(n); err == nil {
-			b.current().start()
+		if l := b.newLink(nodes[i%len(nodes)]); l.open() == nil {
+			b.recordLoss(l.receiver.Properties())
+			b.mu.Lock()
+			ours := b.link == lost
+			if ours {
+				b.link = l
+				l.startReading()
+			}
+			b.mu.Unlock()
+			if !ours {
+				l.leave()
+			}
 			return
 		}
 		time.Sleep(50 * time.Millisecond)
@@ -309,6 +341,9 @@ func (l *link) open(options ...func(*goamqp.ReceiverOptions)) (err error) {
 	}
 	o := &goamqp.ReceiverOptions{Name: s.Name, Credit: s.Credit, SourceDurability: goamqp.DurabilityUnsettledState, SourceExpiryPolicy: goamqp.ExpiryPolicyNever,
 		Properties: map[string]any{amqpclient.PropSubscription: s.Name}, OnLinkStateProperties: l.onFlow}
+	if s.Queue {
+		o = &goamqp.ReceiverOptions{Credit: s.Credit}
+	}
 	for k, v := range s.Limits {
 		o.Properties[k] = v
 	}
@@ -353,10 +388,14 @@ func (l *link) expect(c goamqp.ErrCond) {
 }
 
 func (l *link) start() {
+	l.subscriber.recordLoss(l.receiver.Properties())
+	l.startReading()
+}
+
+func (l *link) startReading() {
 	var ctx context.Context
 	ctx, l.cancel = context.WithCancelCause(context.Background())
 	l.started = true
-	l.subscriber.recordLoss(l.receiver.Properties())
 	go l.read(ctx)
 }
 

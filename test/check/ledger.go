@@ -109,6 +109,7 @@ type Subscriber struct {
 	partitionLoss     int               // reported upper bound of the messages lost to partitions
 	partitioned       map[string]int    // by publisher: numbers below this may be lost to a partition
 	mayRepeat         bool
+	mayReorder        bool
 	mayMiss           bool
 	mayDrop           bool
 	exact             bool
@@ -283,6 +284,13 @@ func (s *Subscriber) MayRepeat() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.mayRepeat = true
+}
+
+// MayReorder allows any order, as for the consumers of a queue.
+func (s *Subscriber) MayReorder() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.mayReorder = true
 }
 
 // MayMiss allows any message to be missing, as for a direct receiver.

@@ -110,7 +110,7 @@ func (l *Ledger) verifySubscriber(v *Result, s *Subscriber) {
 		if o := p.outcome(n); o == Unknown || o == Pending {
 			v.UnknownDelivered++
 		}
-		if n < last[p.name] {
+		if n < last[p.name] && !s.mayReorder {
 			v.violation("%s: %s came after %s/%d: out of order", s.name, d.ID, p.name, last[p.name])
 		}
 		last[p.name] = max(last[p.name], n)
