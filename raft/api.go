@@ -70,10 +70,16 @@ type Report struct {
 	FeatureLevel    uint32 // the highest that the member supports
 	MaxFeatureLevel uint32 // see Config.MaxFeatureLevel
 
+	Transfer Transfer
+
 	// For this node's own replica, only Group.Survey sets these.
 	CaughtUp bool   // see Group.CaughtUp
 	Problem  string // see Status.Problem
 }
+
+// Transfer is the progress of the snapshot that a replica is receiving, in bytes. It is zero if there is none. Size is
+// an estimate, and at least Received.
+type Transfer struct{ Received, Size int64 }
 
 // canTakeOver reports whether leadership may be transferred to the member.
 func (r Report) canTakeOver() bool { return !r.Self && r.Voter && r.Live && !r.Damaged }

@@ -56,6 +56,27 @@ func preferUndrained(r Roster, nodes []string) []string {
 	return slices.DeleteFunc(slices.Clone(nodes), func(node string) bool { return !r.shouldLead(node) })
 }
 
+// PreferredLeader returns the node that the balancer moves the leadership to, or "" if no voter is eligible. It ignores
+// stalls and their penalties. It does not block.
+func (g *Group) PreferredLeader() string {
+	var voters, fit []string
+	for _, r := range g.Reports() {
+		if !r.Voter {
+			continue
+		}
+		voters = append(voters, r.Node)
+		if r.Live && !r.Damaged && r.DiskLevel < storage.SpaceFull {
+			fit = append(fit, r.Node)
+		}
+	}
+	eligible := map[string]bool{}
+	for _, node := range preferUndrained(g.node.roster.current(), fit) {
+		eligible[node] = true
+	}
+	node, _ := preferredLeader(g.id, g.node.groupIDs(), voters, eligible)
+	return node
+}
+
 // balancer is the balancing state of one group. The group calls check every BalanceInterval.
 type balancer struct {
 	group *Group

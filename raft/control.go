@@ -66,7 +66,8 @@ type groupStatus struct {
 	Damaged  bool     `json:",omitempty"` // see Status.Damaged
 	Problem  string   `json:",omitempty"` // see Status.Problem
 	// Size is the disk space of a leader's replica, in bytes. It is set only while a member's disk is full.
-	Size int64 `json:",omitempty"`
+	Size     int64    `json:",omitempty"`
+	Transfer Transfer `json:",omitzero"`
 	// MemberAt is the index of the latest committed configuration known to include this replica, or 0.
 	MemberAt uint64
 	// Opened is the replica's durable state when it was opened. It is nil if the replica was too damaged to vote.

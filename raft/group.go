@@ -355,6 +355,7 @@ func (g *Group) report() groupStatus {
 		}
 	}
 	r.Size = g.space.reportedSize.Load()
+	r.Transfer = g.receiver.progress()
 	r.MemberAt = g.memberAt()
 	r.Opened = g.opened
 	r.Handover = g.lastHandover()
@@ -389,7 +390,7 @@ func (g *Group) Survey() []Report {
 	reports := g.reportsOf(members)
 	for i, r := range reports {
 		if r.Self {
-			reports[i].CaughtUp, reports[i].Problem = own.CaughtUp, own.Problem
+			reports[i].CaughtUp, reports[i].Problem, reports[i].Transfer = own.CaughtUp, own.Problem, own.Transfer
 		}
 	}
 	return reports
@@ -425,7 +426,7 @@ func (n *Node) fillReport(group uint32, r *Report) {
 	}
 	r.Live = p.live
 	r.DiskFree, r.DiskLevel = p.last.Free, p.last.Level
-	r.Applied, r.LastIndex = gs.Applied, gs.Last
+	r.Applied, r.LastIndex, r.Transfer = gs.Applied, gs.Last, gs.Transfer
 	r.CaughtUp, r.Damaged, r.Problem = gs.CaughtUp, gs.Damaged, gs.Problem
 	r.FeatureLevel = p.last.Features
 }

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	hraft "github.com/hashicorp/raft"
@@ -26,6 +27,14 @@ type snapshotReceiver struct {
 	header   storage.Header
 	stagedAt time.Time // when the sender was last notified that the snapshot is staged
 	closed   bool
+
+	received, size atomic.Int64 // see progress
+}
+
+// progress describes the running transfer. It does not block.
+func (in *snapshotReceiver) progress() Transfer {
+	received := in.received.Load()
+	return Transfer{Received: received, Size: max(in.size.Load(), received)}
 }
 
 // serve receives a snapshot on c. It closes any older connection, whose sender has timed out or lost leadership.
@@ -114,6 +123,10 @@ func (in *snapshotReceiver) stage(t *transferStream, o offer, others int64) (err
 		return err
 	}
 	in.group.logger.Info("receiving a snapshot from the leader", "index", o.Header.Index, "from_chunk", im.Next())
+	in.size.Store(o.Size)
+	in.received.Store(im.Staged())
+	defer in.size.Store(0)
+	defer in.received.Store(0)
 	corrupt := 0
 	for !im.Done() {
 		if err := t.send(messageWant, appendWant(nil, im.Next())); err != nil {
@@ -133,6 +146,7 @@ func (in *snapshotReceiver) stage(t *transferStream, o offer, others int64) (err
 			return err
 		default:
 			corrupt = 0
+			in.received.Add(int64(len(chunk)))
 		}
 	}
 	in.mu.Lock()

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"strings"
 	"time"
 
@@ -57,15 +56,13 @@ func (a *Admin) diagnoseLocally(ctx context.Context, ref admin.SubscriptionRef, 
 func (a *Admin) leaderProblem(ctx context.Context, group uint32) string {
 	cluster, _ := a.nodes.Cluster(ctx)
 	for _, g := range cluster.Groups {
-		if g.ID != group || g.Leader != "" {
-			continue
+		switch {
+		case g.ID != group || g.Leader != "":
+		case cluster.Version == 0 && len(cluster.Problems) > 0: // the node has not formed or joined a cluster
+			return cluster.Problems[0]
+		default:
+			return g.Name + " " + quorumProblem(g.Replicas)
 		}
-		if !slices.ContainsFunc(g.Replicas, func(r admin.Replica) bool { return r.Voter }) { // the cluster has never formed
-			for _, n := range cluster.Nodes {
-				g.Replicas = append(g.Replicas, admin.Replica{Node: n.Name, Voter: true, Live: n.Live || n.Name == cluster.Node})
-			}
-		}
-		return g.Name + " " + quorumProblem(g.Replicas)
 	}
 	return ""
 }
@@ -81,7 +78,7 @@ func quorumProblem(replicas []admin.Replica) string {
 		voters++
 		switch {
 		case r.Replaced:
-			causes = append(causes, "the data directory of "+r.Node+" was replaced, and only a leader can make the new replica a voter")
+			causes = append(causes, "the data directory of "+r.Node+" is empty or was replaced, and only a leader can make the new replica a voter")
 		case !r.Live:
 			down = append(down, r.Node)
 		case r.Damaged:
@@ -94,7 +91,7 @@ func quorumProblem(replicas []admin.Replica) string {
 	}
 	switch {
 	case voters == 0:
-		return "has no leader: no intact voter is reachable, or the cluster has not formed yet"
+		return "has no leader: no intact voter is reachable"
 	case usable > voters/2:
 		return "has no leader"
 	}

@@ -58,8 +58,12 @@ func (w *Waypoint) startMonitor() (stop func()) {
 	for _, s := range w.shards {
 		m.groups = append(m.groups, &groupMonitor{group: s.group, busy: s.leader.Busy})
 	}
+	quorum := quorumWatch{log: m.log, delay: quorumLogDelay / time.Duration(max(w.cfg.TimeScale, 1))}
 	return runUntilStopped(func(ctx context.Context) {
-		tick.Every(ctx, sampleInterval, func() { m.raft.ReportStalls(append(m.samplePaths(), m.sampleGroups()...)) })
+		tick.Every(ctx, sampleInterval, func() {
+			m.raft.ReportStalls(append(m.samplePaths(), m.sampleGroups()...))
+			quorum.sample(w.QuorumProblem())
+		})
 	})
 }
 

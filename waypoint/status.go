@@ -3,11 +3,9 @@ package waypoint
 import (
 	"cmp"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
-	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/internal/client"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -55,7 +53,13 @@ func (w *Waypoint) Status() (s Status) {
 		s.NotReady = append(s.NotReady, fmt.Sprintf("%s is stalled: %s", groupName(stall.Group), stall.Reason))
 	}
 	if len(s.NotReady) > 0 && w.cfg.Raft != nil {
-		s.NotReady = append(w.cfg.Raft.Unreachable(), s.NotReady...) // the likely cause, although one alone does no harm
+		causes := w.cfg.Raft.Unreachable() // one alone does no harm
+		if problem := w.JoinProblem(); problem != "" {
+			s.NotReady, causes = causes, []string{problem} // the other reasons only follow from it
+		} else if problem := w.QuorumProblem(); problem != "" {
+			causes = append([]string{problem}, causes...)
+		}
+		s.NotReady = append(causes, s.NotReady...)
 	}
 	return s
 }
@@ -99,65 +103,20 @@ type Group struct {
 	ID      uint32 // 0 is meta
 	Status  raft.Status
 	Reports []raft.Report // see raft.Group.Survey
+
+	PreferredLeader string
 }
 
 // Groups returns the state of this node's replicas, meta first. It does not block.
 func (w *Waypoint) Groups() (groups []Group) {
 	for _, g := range w.raftGroups() {
-		groups = append(groups, Group{ID: g.ID(), Status: g.Status(), Reports: g.Survey()})
+		groups = append(groups, describeGroup(g))
 	}
 	return groups
 }
 
-// DescribeCluster sets c.Groups, and completes the members in c.Nodes with what Raft knows about them. It does not block.
-func (w *Waypoint) DescribeCluster(c *admin.Cluster) {
-	for _, g := range w.Groups() {
-		view := groupView(g)
-		c.Groups = append(c.Groups, view)
-		for i := range c.Nodes {
-			m := &c.Nodes[i]
-			if m.Name == view.Leader {
-				m.LeaderCount++
-			}
-			for _, r := range g.Reports {
-				if r.Node == m.Name && (r.Live || r.Self) && !m.Live {
-					m.Live, m.FreeDisk, m.Disk, m.FeatureLevel = true, r.DiskFree, r.DiskLevel.String(), r.FeatureLevel
-				}
-			}
-		}
-	}
-}
-
-func groupView(g Group) admin.Group {
-	s := &g.Status
-	out := admin.Group{
-		ID: g.ID, Name: groupName(g.ID), Leader: s.LeaderNode, Term: s.Term, Applied: s.Applied, Commit: s.CommitIndex,
-		LogBytes: s.LogBytes,
-	}
-	last := s.CommitIndex
-	for _, r := range g.Reports {
-		if r.Node == s.LeaderNode && r.Live {
-			last = max(last, r.LastIndex)
-		}
-	}
-	for _, r := range g.Reports {
-		lag := last - min(last, r.LastIndex)
-		replica := admin.Replica{Node: r.Node, Voter: r.Voter, Live: r.Live, Applied: r.Applied, Lag: lag}
-		if r.Live {
-			replica.CatchingUp, replica.Damaged = !r.CaughtUp && r.Problem == "", r.Damaged
-			replica.Problem = replicaProblem(r.Damaged, r.Problem)
-		} else {
-			replica.Replaced = slices.ContainsFunc(g.Reports, func(o raft.Report) bool { return o.Node == r.Node && o.Live })
-		}
-		if replica.Damaged && r.Node == out.Leader {
-			out.Leader = "" // it does not serve, and is trying to hand over
-		}
-		out.Replicas = append(out.Replicas, replica)
-	}
-	if out.Leader == "" {
-		out.Problem = out.Name + " " + quorumProblem(out.Replicas)
-	}
-	return out
+func describeGroup(g *raft.Group) Group {
+	return Group{ID: g.ID(), Status: g.Status(), Reports: g.Survey(), PreferredLeader: g.PreferredLeader()}
 }
 
 // MetaLeader returns the node that leads meta, if the network has a route to one.

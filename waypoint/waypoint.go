@@ -232,6 +232,11 @@ func (w *Waypoint) open() (err error) {
 	if w.meta != nil {
 		w.stopMonitor = w.startMonitor()
 		w.stopFeatures = runUntilStopped(w.raiseFeatureLevel)
+		if cfg.Registerer != nil {
+			if err := cfg.Registerer.Register(clusterMetrics{w}); err != nil {
+				return fmt.Errorf("register the cluster's metrics: %w", err)
+			}
+		}
 	}
 	if cfg.FirstAdminPassword != nil {
 		w.stopFirstAdmin = runUntilStopped(w.createFirstAdmin)

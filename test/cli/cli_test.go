@@ -223,7 +223,7 @@ func TestExitCodes(t *testing.T) {
 func TestClusterStatus(t *testing.T) {
 	c := shared.For(t)
 	for _, n := range c.Nodes {
-		wantContains(t, run(t, n, "cluster", "status"), "seen from node "+n.Name, "NODE",
+		wantContains(t, run(t, n, "cluster", "status", "--wait", timeout.String()), "can tolerate 1 more failure", "seen from node "+n.Name, "NODE",
 			"FEATURE LEVEL", "GROUP", "meta", "shard 1", "shard 2", "shard 3")
 		var s admin.Cluster
 		decode(t, run(t, n, "cluster", "status", "--output", "json"), &s)
@@ -241,9 +241,9 @@ func TestClusterStatus(t *testing.T) {
 	c.Nodes[2].Kill()
 	proc.Eventually(t, timeout, func() bool {
 		_, err := c.Nodes[0].Command("cluster", "status")
-		return err != nil
-	}, func() string { return "cluster status succeeds without a quorum" })
-	wantFailure(t, c.Nodes[0], proc.ExitFailed, []string{"has no leader", "a quorum of its nodes must be running"}, "cluster", "status")
+		return err != nil && strings.Contains(err.Error(), "meta has no quorum")
+	}, func() string { return "cluster status does not report the lost quorum" })
+	wantFailure(t, c.Nodes[0], proc.ExitFailed, []string{"no contact with b, c", "posthouse cluster recover"}, "cluster", "status")
 	out, err := c.Nodes[0].Command("top", "--once", "--timeout", "2s")
 	wantContains(t, out, "NO LEADER") // printed even though other requests time out
 	if err == nil {

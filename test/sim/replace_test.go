@@ -178,7 +178,7 @@ func TestG10ClusterStatusExplainsDamage(t *testing.T) {
 		c.Await("no node leads", func() bool { return !c.Node("b").Waypoint().Groups()[1].Status.Leader })
 		c.Up("a")
 		c.Up("c")
-		const want = "shard 1 has no quorum: the replica on a is damaged; the data directory of c was replaced"
+		const want = "shard 1 has no quorum: the replica on a is damaged; the data directory of c is empty or was replaced"
 		for _, name := range c.Names() {
 			c.Await(name+" explains the missing quorum", func() bool {
 				var view admin.Cluster

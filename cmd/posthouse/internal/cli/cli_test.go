@@ -324,41 +324,6 @@ func TestSubscriptionCommands(t *testing.T) {
 	}
 }
 
-func TestClusterStatusFailsWithoutALeader(t *testing.T) {
-	c := admin.Cluster{ID: "c", Node: "a", Nodes: []admin.Member{{Name: "a", Connected: true, Live: true}, {Name: "b"}},
-		Groups: []admin.Group{{ID: 0, Name: "meta", Leader: "a"},
-			{ID: 1, Name: "shard 1", Replicas: []admin.Replica{{Node: "a", Voter: true, Live: true, Lag: 3}, {Node: "b"}}}}}
-	url, _ := fakeAPI(t, map[string]any{"GET /v1/cluster": c})
-	code, out, stderr := run("cluster", "status", "--api", url)
-	if code != ExitFailed || !strings.Contains(stderr, "shard 1 has no leader") || !strings.Contains(out, "a (3) b (down, catching up)") {
-		t.Errorf("exit %d\n%s%s", code, out, stderr)
-	}
-}
-
-func TestClusterStatusShowsDamage(t *testing.T) {
-	const problem = "shard 1 has no quorum: the replica on a is damaged"
-	c := admin.Cluster{ID: "c", Node: "b", Groups: []admin.Group{{ID: 1, Name: "shard 1", Problem: problem, Replicas: []admin.Replica{
-		{Node: "a", Voter: true, Live: true, Damaged: true, Problem: "is damaged: checksum mismatch"},
-		{Node: "b", Voter: true, Live: true},
-		{Node: "c", Voter: true, Replaced: true},
-		{Node: "c", Live: true, CatchingUp: true, Lag: 7},
-	}}}}
-	for _, name := range []string{"a", "b", "c"} {
-		c.Nodes = append(c.Nodes, admin.Member{Name: name, Connected: true, Live: true})
-	}
-	url, _ := fakeAPI(t, map[string]any{"GET /v1/cluster": c})
-	code, out, stderr := run("cluster", "status", "--api", url)
-	got := strings.Join(strings.Fields(out+stderr), " ")
-	for _, want := range []string{
-		"a up damaged", "b up up", "c up catching up", "a (damaged) b (0) c (replaced) c (7, catching up)",
-		problem, "the replica of shard 1 on a is damaged: checksum mismatch",
-	} {
-		if code != ExitFailed || !strings.Contains(got, want) {
-			t.Errorf("want exit %d and %q, got exit %d\n%s%s", ExitFailed, want, code, out, stderr)
-		}
-	}
-}
-
 func TestUnreachableNode(t *testing.T) {
 	code, _, stderr := run("subscription", "ls", "--api", "http://127.0.0.1:1")
 	if code != ExitFailed || !strings.Contains(stderr, "is it running?") {

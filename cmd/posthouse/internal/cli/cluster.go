@@ -1,12 +1,12 @@
 package cli
 
 import (
-	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"io"
-	"slices"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -15,64 +15,101 @@ import (
 )
 
 func newCluster(c *common) *cobra.Command {
-	cluster := &cobra.Command{Use: "cluster", Short: "Set up and inspect the cluster",
-		Example: "  posthouse cluster init --nodes a=10.0.0.1,b=10.0.0.2,c=10.0.0.3\n  posthouse cluster status"}
-	return Group(cluster, newClusterInit(c), &cobra.Command{
+	cluster := &cobra.Command{Use: "cluster", Short: "Set up, inspect and change the cluster",
+		Example: `  posthouse cluster init --nodes a=10.0.0.1,b=10.0.0.2,c=10.0.0.3
+  posthouse cluster status
+  posthouse cluster replace c d=10.0.0.4`}
+	cluster.AddCommand(newMemberCommands(c)...)
+	return Group(cluster, newClusterInit(c), newClusterStatus(c))
+}
+
+func newClusterStatus(c *common) *cobra.Command {
+	var wait time.Duration
+	cmd := &cobra.Command{
 		Use:   "status",
-		Short: "Show nodes, shards, leaders and lag",
-		Long: `Show the nodes and the Raft groups (meta and the shards), as seen by the node at --api.
-Exits with 1, and says why, if a group has no leader or a replica is damaged or has stopped.
-Do not stop or replace a node while another one is down or catching up.`,
+		Short: "Show the members, the groups and how many failures the cluster tolerates",
+		Long: `Show the members and the Raft groups (meta and the shards), as seen by the node at --api. A member's state is one of:
+
+  voter    it has all data, and counts towards the quorum of every group
+  drained  the same, but it takes no clients and avoids leading
+  joining  it is receiving the data, and does not vote in every group yet
+  behind   it votes, but has not caught up yet
+  damaged  one of its replicas is damaged or has stopped
+  down     it is not running, or is unreachable
+  leaving  it is being removed
+
+The command exits with 1, and says why, if the cluster is degraded: a group has no leader, or a member is neither a
+voter nor drained. Do not stop another node then. A drained member, an even number of members and a cluster.nodes that
+differs from the member list are only warnings.`,
 		Example: `  posthouse cluster status
+  posthouse cluster status --wait 10m   # until the cluster is healthy, as between two restarts
   posthouse cluster status --api https://10.0.0.2:8672 --output json`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			s, err := c.admin.Cluster(cmd.Context())
+			s, err := awaitHealth(cmd.Context(), c.admin, wait)
 			if err != nil {
 				return err
 			}
-			if err := printResult(c, s, printCluster); err != nil {
+			if err := printResult(c, s, printCluster); err != nil || !s.Degraded {
 				return err
 			}
-			return clusterProblems(s)
+			return errors.New("the cluster is degraded:\n  " + strings.Join(s.Problems, "\n  "))
 		},
-	})
+	}
+	cmd.Flags().Var((*durationFlag)(&wait), "wait", "wait up to this long for the node to respond and the cluster to be healthy")
+	return cmd
 }
 
-// clusterProblems returns an error with a line for each leaderless group and each damaged or stopped replica, or nil.
-func clusterProblems(s admin.Cluster) error {
-	var problems []error
-	for _, g := range s.Groups {
-		if g.Leader == "" {
-			problems = append(problems, fmt.Errorf("%s; a quorum of its nodes must be running, intact and connected",
-				cmp.Or(g.Problem, g.Name+" has no leader")))
+// awaitHealth returns the first view of the cluster that is not degraded, or the last result within the limit.
+func awaitHealth(ctx context.Context, api *admin.Client, limit time.Duration) (admin.Cluster, error) {
+	for deadline := time.Now().Add(limit); ; {
+		s, err := api.ClusterDetails(ctx)
+		refused := errors.Is(err, admin.ErrUnauthenticated) || errors.Is(err, admin.ErrForbidden)
+		if err == nil && !s.Degraded || refused || !time.Now().Before(deadline) {
+			return s, err
 		}
-		for _, r := range g.Replicas {
-			if r.Problem != "" {
-				problems = append(problems, fmt.Errorf("the replica of %s on %s %s", g.Name, r.Node, r.Problem))
-			}
+		select {
+		case <-ctx.Done():
+			return s, err
+		case <-time.After(watchInterval):
 		}
 	}
-	return errors.Join(problems...)
 }
 
 func printCluster(w io.Writer, s admin.Cluster) {
 	fmt.Fprintf(w, "cluster %s, seen from node %s\n\n", s.ID, s.Node)
-	t := newTable(w, "NODE", "ROUTER", "REPLICAS", "LEADS", "DISK", "FREE", "FEATURE LEVEL")
+	t := newTable(w, "NODE", "STATE", "ROUTER", "LEADS", "CLIENTS", "DISK", "FREE", "VERSION", "FEATURE LEVEL")
 	for _, n := range s.Nodes {
-		level := ""
+		var level, clients, version string
 		if n.FeatureLevel > 0 {
 			level = fmt.Sprint(n.FeatureLevel)
 		}
-		t.row(n.Name, upDown(n.Connected), nodeReplicasText(n, s.Groups), n.LeaderCount, n.Disk, freeDiskText(n), level)
+		if n.Status != nil {
+			clients, version = thousands(n.Status.Clients), n.Status.Version
+		}
+		t.row(n.Name, n.State, upDown(n.Connected), n.LeaderCount, clients, n.Disk, freeDiskText(n), version, level)
 	}
 	t.flush()
 	fmt.Fprintln(w)
-	t = newTable(w, "GROUP", "LEADER", "TERM", "APPLIED", "LOG", "REPLICAS (LAG)")
+	t = newTable(w, "GROUP", "LEADER", "VOTERS", "TERM", "APPLIED", "LOG", "REPLICAS (LAG)")
 	for _, g := range s.Groups {
-		t.row(g.Name, g.Leader, g.Term, g.Applied, config.FormatSize(g.LogBytes), replicasText(g.Replicas))
+		t.row(g.Name, g.Leader, strings.Join(g.Voters, ","), g.Term, g.Applied, config.FormatSize(g.LogBytes), replicasText(s, g))
 	}
 	t.flush()
+	if s.Version > 0 {
+		fmt.Fprintf(w, "\nfeature level %d\n%s\n", s.FeatureLevel, toleranceText(s))
+	}
+	for _, warning := range s.Warnings {
+		fmt.Fprintln(w, "warning:", printable(warning))
+	}
+}
+
+// toleranceText says how many failures a cluster tolerates.
+func toleranceText(s admin.Cluster) string {
+	if leaderless(s) {
+		return "the cluster is not serving all groups"
+	}
+	return "the cluster can tolerate " + counted(s.FailuresTolerated, "more failure")
 }
 
 // freeDiskText formats a member's free disk space, or returns "" if it is unknown.
@@ -88,24 +125,6 @@ func upDown(up bool) string {
 		return "up"
 	}
 	return "down"
-}
-
-// nodeReplicasText summarizes the state of a member's replicas by the worst one.
-func nodeReplicasText(n admin.Member, groups []admin.Group) string {
-	var states []string
-	for _, g := range groups {
-		for _, r := range g.Replicas {
-			if r.Node == n.Name && r.Live {
-				states = append(states, replicaState(r))
-			}
-		}
-	}
-	for _, state := range []string{"damaged", "stopped", "catching up"} {
-		if slices.Contains(states, state) {
-			return state
-		}
-	}
-	return upDown(n.Live)
 }
 
 // replicaState returns what keeps a replica from being a full member, or "".
@@ -125,19 +144,23 @@ func replicaState(r admin.Replica) string {
 	return ""
 }
 
-func replicasText(all []admin.Replica) string {
-	texts := make([]string, len(all))
-	for i, r := range all {
+func replicasText(s admin.Cluster, g admin.Group) string {
+	var texts []string
+	for _, r := range g.Replicas {
 		state := replicaState(r)
-		switch {
+		switch m, member := s.Member(r.Node); {
+		case !r.Voter && (!member || m.State == admin.MemberLeaving):
+			continue
 		case state == "":
 			state = fmt.Sprint(r.Lag)
+		case r.TotalBytes > 0:
+			state = copyText(r)
 		case state == "catching up":
 			state = fmt.Sprintf("%d, catching up", r.Lag)
 		case state == "down" && !r.Voter:
 			state = "down, catching up"
 		}
-		texts[i] = fmt.Sprintf("%s (%s)", r.Node, state)
+		texts = append(texts, fmt.Sprintf("%s (%s)", r.Node, state))
 	}
 	return strings.Join(texts, " ")
 }

@@ -17,6 +17,9 @@ const (
 	toTop       = "\x1b[H"
 	clearLine   = "\x1b[K" // from the cursor to the end
 	clearRest   = "\x1b[J"
+	linesUp     = "\x1b[%dA"
+	noWrap      = "\x1b[?7l"
+	wrap        = "\x1b[?7h"
 )
 
 // asTerminal returns stream as a file if it is a terminal, and otherwise nil.

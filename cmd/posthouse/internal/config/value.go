@@ -49,10 +49,18 @@ func text(typeName string, to *string) value {
 
 var nameRE = regexp.MustCompile(`^[A-Za-z0-9]([A-Za-z0-9._-]{0,62}[A-Za-z0-9])?$`)
 
+// CheckName returns an error unless s is valid as the name of a node.
+func CheckName(s string) error {
+	if !nameRE.MatchString(s) {
+		return fmt.Errorf("%q is not a valid name; use up to 64 letters and digits, with . _ - between them", s)
+	}
+	return nil
+}
+
 func name(to *string) value {
 	return value{"NAME", func(s string) error {
-		if !nameRE.MatchString(s) {
-			return fmt.Errorf("%q is not a valid name; use up to 64 letters and digits, with . _ - between them", s)
+		if err := CheckName(s); err != nil {
+			return err
 		}
 		*to = s
 		return nil

@@ -1,6 +1,7 @@
 package httpapi
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -45,7 +46,8 @@ func (s *server) authenticate(next http.Handler) http.Handler {
 			w.Header().Set("Retry-After", "2")
 			writeError(w, admin.Errorf(admin.ErrLimitExceeded, "%v", err))
 		case errors.Is(err, auth.ErrNoState):
-			writeError(w, admin.Errorf(admin.ErrUnavailable, "%v", err))
+			// A node that has never joined has no users, so an operator could learn the reason in no other way here.
+			writeError(w, admin.Errorf(admin.ErrUnavailable, "%s", cmp.Or(s.inspect.JoinProblem(), err.Error())))
 		case err != nil:
 			w.Header().Set("WWW-Authenticate", `Basic realm="Posthouse", charset="UTF-8"`)
 			writeError(w, admin.Errorf(admin.ErrUnauthenticated, "%v", err))

@@ -64,8 +64,9 @@ type Config struct {
 // server holds the routes of the admin listener. Each is added by route or by handle, which both require a level.
 type server struct {
 	huma.API
-	mux   *http.ServeMux
-	guard *auth.Guard
+	mux     *http.ServeMux
+	guard   *auth.Guard
+	inspect *inspect.Service
 }
 
 // New returns the handler of the admin listener.
@@ -138,7 +139,7 @@ func NewWebSocket(cfg *config.Config, members func() []string, upgrade http.Hand
 
 // newServer returns a server with the operations of the OpenAPI document.
 func newServer(cfg Config) *server {
-	s := &server{mux: http.NewServeMux(), guard: cfg.Guard}
+	s := &server{mux: http.NewServeMux(), guard: cfg.Guard, inspect: cfg.Inspect}
 	s.API = humago.New(s.mux, huma.Config{OpenAPI: newDocument(), Formats: huma.DefaultFormats})
 	addRoutes(s, cfg.Admin, cfg.Inspect)
 	finishDocument(s.OpenAPI())

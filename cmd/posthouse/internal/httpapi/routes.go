@@ -38,7 +38,14 @@ func addNodeRoutes(api *server, in *inspect.Service) {
 	route(api, "GET "+admin.PathCluster, auth.Monitor, operation{
 		id: "get-cluster", summary: "Get the cluster's members and Raft groups", errors: []int{503},
 		description: "A member returns its own view. Other nodes return the view of meta's leader.",
-	}, withoutRequest(in.Cluster))
+	}, in.ClusterView)
+
+	route(api, "POST "+admin.PathMembers, auth.Administrator, operation{
+		id: "change-members", summary: "Add, remove, move, drain or resume members", errors: []int{409, 503},
+		description: "The change is atomic, and repeating it is safe. The response comes when it is committed. The cluster " +
+			"then copies or removes replicas in the background; get-cluster shows the progress. A change that would lose a " +
+			"quorum is a conflict.",
+	}, in.ChangeMembers)
 
 	route(api, "GET "+admin.PathHealth, auth.Monitor, operation{
 		id: "check-health", summary: "Check that the process is alive",

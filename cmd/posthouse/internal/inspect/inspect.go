@@ -38,6 +38,7 @@ type Config struct {
 	Version  string
 	Started  time.Time
 	AMQP     string // address of the AMQP listener
+	Admin    string // address of the admin listener
 	Router   *router.Router
 	Waypoint *waypoint.Waypoint
 	Store    store.Store     // nil on an edge router
@@ -67,17 +68,19 @@ type Service struct {
 
 // Names of the queries between nodes.
 const (
-	opCluster      = "cluster"
-	opConnections  = "connections"
-	opConnection   = "connection"
-	opClose        = "close"
-	opLinks        = "links"
-	opStartTrace   = "start-trace"
-	opPollTrace    = "poll-trace"
-	opStopTrace    = "stop-trace"
-	opPing         = waypoint.QueryPing
-	opMeasureHops  = "measure-hops"
-	opLocalTraffic = "local-traffic"
+	opCluster       = "cluster"
+	opNode          = "node"
+	opChangeMembers = "change-members"
+	opConnections   = "connections"
+	opConnection    = "connection"
+	opClose         = "close"
+	opLinks         = "links"
+	opStartTrace    = "start-trace"
+	opPollTrace     = "poll-trace"
+	opStopTrace     = "stop-trace"
+	opPing          = waypoint.QueryPing
+	opMeasureHops   = "measure-hops"
+	opLocalTraffic  = "local-traffic"
 
 	// An edge router does not know the topology, and sends these to its interior router.
 	opNetwork    = "network"
@@ -97,21 +100,23 @@ func newService(cfg Config) *Service {
 	s := &Service{cfg: cfg, name: cfg.Node.Node, router: cfg.Router, traces: traceTable{byID: map[uint64]*activeTrace{}}}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	s.handlers = map[string]handler{
-		opCluster:      handlerOf(s.localCluster),
-		opConnections:  handlerOf(s.localConnections),
-		opConnection:   handlerOf(s.localConnection),
-		opClose:        handlerOf(s.closeLocalConnection),
-		opLinks:        handlerOf(s.localLinks),
-		opStartTrace:   handlerOf(s.startTrace),
-		opPollTrace:    handlerOf(s.traces.poll),
-		opStopTrace:    handlerOf(s.stopTrace),
-		opPing:         handlerOf(func(context.Context, none) (none, error) { return none{}, nil }),
-		opMeasureHops:  handlerOf(s.measureHops),
-		opLocalTraffic: handlerOf(s.localTraffic),
-		opNetwork:      handlerOf(s.network),
-		opPaths:        handlerOf(s.paths),
-		opTracePaths:   handlerOf(s.tracePaths),
-		opTraffic:      handlerOf(s.traffic),
+		opCluster:       handlerOf(s.localCluster),
+		opNode:          handlerOf(func(context.Context, none) (admin.Node, error) { return s.Node(), nil }),
+		opChangeMembers: handlerOf(s.changeMembersLocally),
+		opConnections:   handlerOf(s.localConnections),
+		opConnection:    handlerOf(s.localConnection),
+		opClose:         handlerOf(s.closeLocalConnection),
+		opLinks:         handlerOf(s.localLinks),
+		opStartTrace:    handlerOf(s.startTrace),
+		opPollTrace:     handlerOf(s.traces.poll),
+		opStopTrace:     handlerOf(s.stopTrace),
+		opPing:          handlerOf(func(context.Context, none) (none, error) { return none{}, nil }),
+		opMeasureHops:   handlerOf(s.measureHops),
+		opLocalTraffic:  handlerOf(s.localTraffic),
+		opNetwork:       handlerOf(s.network),
+		opPaths:         handlerOf(s.paths),
+		opTracePaths:    handlerOf(s.tracePaths),
+		opTraffic:       handlerOf(s.traffic),
 	}
 	return s
 }

@@ -2,11 +2,11 @@ package inspect
 
 import (
 	"context"
+	"fmt"
 	"maps"
 	"slices"
 	"time"
 
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -18,13 +18,10 @@ func (s *Service) Node() admin.Node {
 	status := s.cfg.Waypoint.Status()
 	n := admin.Node{
 		Name: s.name, Cluster: cfg.Cluster.ID, Version: s.cfg.Version, Started: s.cfg.Started.UTC(), AMQP: s.cfg.AMQP,
-		Formed: s.formed(), Partitioned: status.Partitioned, StaleSince: s.staleSince(),
+		Admin: s.cfg.Admin, Formed: s.formed(), Partitioned: status.Partitioned, StaleSince: s.staleSince(),
 	}
 	n.Drained, n.Clients = s.router.Drained()
 	n.ConfigMismatch = s.cfg.Mismatch()
-	if !n.Formed {
-		n.Reasons = append(n.Reasons, "the cluster has not formed: all configured nodes must be up at the same time once")
-	}
 	if s.cfg.Stopping.Load() {
 		n.Reasons = append(n.Reasons, "the node is stopping")
 	}
@@ -93,15 +90,13 @@ func (s *Service) Cluster(ctx context.Context) (admin.Cluster, error) {
 
 func (s *Service) localCluster(context.Context, none) (admin.Cluster, error) {
 	c := admin.Cluster{ID: s.cfg.Node.Cluster.ID, Node: s.name}
-	members := s.cfg.Node.Cluster.Nodes
-	if len(members) == 0 {
-		members = []config.Node{{Name: s.name}}
-	}
-	connected := s.router.Connected()
-	for _, m := range members {
-		reachable := connected[m.Name] || m.Name == s.name
-		c.Nodes = append(c.Nodes, admin.Member{Name: m.Name, Raft: m.Raft, Router: m.Router, Connected: reachable})
-	}
 	s.cfg.Waypoint.DescribeCluster(&c)
+	connected := s.router.Connected()
+	for i := range c.Nodes {
+		m := &c.Nodes[i]
+		if m.Connected = connected[m.Name] || m.Name == s.name; !m.Connected && m.State.Healthy() {
+			c.Warnings = append(c.Warnings, fmt.Sprintf("node %s votes, but its router (%s) is unreachable", m.Name, m.Router))
+		}
+	}
 	return c, nil
 }

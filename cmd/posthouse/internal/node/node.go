@@ -165,6 +165,7 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 func (n *Node) openAdmin() {
 	cfg := inspect.Config{
 		Node: n.cfg, Version: n.version, Started: n.started, AMQP: n.clientListener.Addr().String(),
+		Admin:  n.adminListener.Addr().String(),
 		Router: n.router, Waypoint: n.waypoint, Store: n.waypoint.Store(), Stopping: &n.stopping, Logger: n.log,
 		Mismatch: n.members.mismatch,
 	}

@@ -1,0 +1,116 @@
+package inspect
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"slices"
+	"strconv"
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+const (
+	// detailsTimeout bounds the wait for the members' own status.
+	detailsTimeout = 2 * time.Second
+	// electionWait is how long a change waits for a quorum before it fails, and retryInterval is how often it is retried.
+	electionWait  = 4 * time.Second
+	retryInterval = 100 * time.Millisecond
+)
+
+// ClusterView serves both Cluster and ClusterDetails.
+func (s *Service) ClusterView(ctx context.Context, req admin.ClusterRequest) (admin.Cluster, error) {
+	c, err := s.Cluster(ctx)
+	if err != nil || !req.Details {
+		return c, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, detailsTimeout)
+	defer cancel()
+	var wg sync.WaitGroup
+	for i, m := range c.Nodes {
+		if m.Connected {
+			wg.Go(func() {
+				if status, err := call[admin.Node](ctx, s, m.Name, opNode, none{}); err == nil {
+					c.Nodes[i].Status = &status
+				}
+			})
+		}
+	}
+	wg.Wait()
+	for _, m := range c.Nodes {
+		if m.Status != nil && m.Status.ConfigMismatch != "" {
+			c.Warnings = append(c.Warnings, fmt.Sprintf("the configuration of node %s differs from the member list: %s",
+				m.Name, m.Status.ConfigMismatch))
+		}
+	}
+	return c, nil
+}
+
+// JoinProblem returns waypoint.Waypoint.JoinProblem.
+func (s *Service) JoinProblem() string { return s.cfg.Waypoint.JoinProblem() }
+
+// memberChange carries a request to meta's leader. The request's own JSON lacks DryRun.
+type memberChange struct {
+	Request admin.ChangeMembersRequest
+	DryRun  bool
+}
+
+// ChangeMembers sends a change to meta's leader. It retries while the leader changes, which is safe because repeating a
+// change has no effect.
+func (s *Service) ChangeMembers(ctx context.Context, req admin.ChangeMembersRequest) (change admin.MemberChange, err error) {
+	if err := checkChange(req); err != nil {
+		return change, err
+	}
+	outcome := "nothing was changed"
+	for start := time.Now(); ; {
+		err = admin.Errorf(admin.ErrUnavailable, "this node has no route to the cluster's leader; "+
+			"run `posthouse cluster status` against a member")
+		if leader, ok := s.cfg.Waypoint.MetaLeader(); ok {
+			change, err = call[admin.MemberChange](ctx, s, leader, opChangeMembers, memberChange{req, req.DryRun})
+			if !errors.Is(err, admin.ErrUnavailable) {
+				return change, err
+			}
+			if !req.DryRun {
+				outcome = "the change may still take effect, and repeating it is safe"
+			}
+		}
+		if problem := s.cfg.Waypoint.QuorumProblem(); problem != "" && time.Since(start) > electionWait {
+			return change, admin.Errorf(admin.ErrUnavailable, "%s (%s)", problem, outcome)
+		}
+		select {
+		case <-ctx.Done():
+			return change, admin.Errorf(admin.ErrUnavailable, "%v (%s)", err, outcome)
+		case <-time.After(retryInterval):
+		}
+	}
+}
+
+func (s *Service) changeMembersLocally(ctx context.Context, c memberChange) (admin.MemberChange, error) {
+	c.Request.DryRun = c.DryRun
+	return s.cfg.Waypoint.ChangeMembers(ctx, c.Request)
+}
+
+// checkChange checks the form of a request. The leader checks it against the member list.
+func checkChange(req admin.ChangeMembersRequest) error {
+	peers := slices.Concat(req.Add, req.Move)
+	if len(peers)+len(req.Remove)+len(req.Drain)+len(req.Resume) == 0 && !req.Rebalance {
+		return admin.Errorf(admin.ErrInvalid, "the change is empty; set add, move, remove, drain, resume or rebalance")
+	}
+	for _, p := range peers {
+		if err := config.CheckName(p.Name); err != nil {
+			return admin.Errorf(admin.ErrInvalid, "name: %v", err)
+		}
+		for _, address := range []string{p.Raft, p.Router} {
+			host, port, _ := net.SplitHostPort(address)
+			if n, err := strconv.ParseUint(port, 10, 16); err != nil || n == 0 || config.IsWildcard(host) {
+				return admin.Errorf(admin.ErrInvalid, "node %s: %q is not a HOST:PORT that other nodes can connect to; "+
+					"set both raft and router", p.Name, address)
+			}
+		}
+	}
+	return nil
+}

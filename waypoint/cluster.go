@@ -1,0 +1,249 @@
+package waypoint
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"slices"
+	"strings"
+
+	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// quorumAdvice follows every report of a lost quorum.
+const quorumAdvice = "start the missing members with their data directories, or restore the network between the members; " +
+	"if those directories are lost for good, see `posthouse cluster recover --help`"
+
+// DescribeCluster fills in this member's view of the cluster, except for what only the node and its router know. It
+// does not block.
+func (w *Waypoint) DescribeCluster(c *admin.Cluster) {
+	roster, _ := w.cfg.Raft.Roster()
+	describeCluster(c, roster, w.Groups())
+	if problem := w.JoinProblem(); problem != "" {
+		c.Degraded, c.Problems = true, []string{problem} // it is the cause of all other problems
+	}
+}
+
+func describeCluster(c *admin.Cluster, roster raft.Roster, groups []Group) {
+	c.Version, c.Removed, c.FeatureLevel = roster.Version, roster.Removed, roster.FeatureLevel
+	for i, g := range groups {
+		view := groupView(g)
+		if i == 0 || view.FailuresTolerated < c.FailuresTolerated {
+			c.FailuresTolerated = view.FailuresTolerated
+		}
+		c.Groups = append(c.Groups, view)
+		if view.Problem != "" {
+			c.Problems = append(c.Problems, view.Problem)
+		}
+	}
+	for _, p := range roster.Nodes {
+		m := admin.Member{Name: p.Name, Raft: p.Address, Router: p.Router, Drained: p.Drained}
+		for i, g := range groups {
+			if c.Groups[i].Leader == m.Name {
+				m.LeaderCount++
+			}
+			for _, r := range g.Reports {
+				if r.Node == m.Name && r.Live && !m.Live {
+					m.Live, m.FreeDisk, m.Disk, m.FeatureLevel = true, r.DiskFree, r.DiskLevel.String(), r.FeatureLevel
+				}
+			}
+		}
+		var problems []string
+		m.State, problems = memberState(p, m.Live, c.Groups)
+		c.Nodes, c.Problems = append(c.Nodes, m), append(c.Problems, problems...)
+		if p.Drained && !p.Leaving {
+			c.Warnings = append(c.Warnings, fmt.Sprintf("node %s is drained; `posthouse cluster resume %[1]s` returns it to service", p.Name))
+		}
+	}
+	if slices.ContainsFunc(c.Groups, lacksQuorum) {
+		c.Problems = append(c.Problems, quorumAdvice)
+	}
+	c.Degraded = len(c.Problems) > 0
+	if n := len(c.Nodes); n%2 == 0 && !c.Degraded {
+		c.Warnings = append(c.Warnings, fmt.Sprintf("%d members tolerate no more failures than %d; add or remove one", n, n-1))
+	}
+}
+
+// memberState returns a member's state and, unless that is healthy, descriptions of what is wrong.
+func memberState(p raft.Peer, live bool, groups []admin.Group) (admin.MemberState, []string) {
+	var damage, joining, behind []string
+	for _, g := range groups {
+		i := slices.IndexFunc(g.Replicas, func(r admin.Replica) bool { return r.Node == p.Name && r.Live })
+		switch {
+		case i >= 0 && g.Replicas[i].Problem != "":
+			damage = append(damage, fmt.Sprintf("the replica of %s on %s %s", g.Name, p.Name, g.Replicas[i].Problem))
+		case i < 0 || !g.Replicas[i].Voter:
+			joining = append(joining, g.Name)
+		case g.Replicas[i].CatchingUp:
+			behind = append(behind, g.Name)
+		}
+	}
+	problem := func(text string, groups ...string) []string {
+		return []string{"node " + p.Name + " " + text + strings.Join(groups, ", ")}
+	}
+	switch {
+	case p.Leaving:
+		return admin.MemberLeaving, problem("is being removed")
+	case !live:
+		return admin.MemberDown, problem("is down or unreachable")
+	case len(damage) > 0:
+		return admin.MemberDamaged, damage
+	case len(joining) > 0:
+		return admin.MemberJoining, problem("is not a voter yet in ", joining...)
+	case len(behind) > 0:
+		return admin.MemberBehind, problem("has not caught up yet in ", behind...)
+	case p.Drained:
+		return admin.MemberDrained, nil
+	}
+	return admin.MemberVoter, nil
+}
+
+func groupView(g Group) admin.Group {
+	s := &g.Status
+	out := admin.Group{
+		ID: g.ID, Name: groupName(g.ID), Leader: s.LeaderNode, Term: s.Term, Applied: s.Applied, Commit: s.CommitIndex,
+		LogBytes: s.LogBytes, Voters: []string{}, PreferredLeader: g.PreferredLeader,
+	}
+	last := s.CommitIndex
+	for _, r := range g.Reports {
+		if r.Node == s.LeaderNode && r.Live {
+			last = max(last, r.LastIndex)
+		}
+	}
+	healthy := 0
+	for _, r := range g.Reports {
+		lag := last - min(last, r.LastIndex)
+		replica := admin.Replica{Node: r.Node, Voter: r.Voter, Live: r.Live, Applied: r.Applied, Lag: lag}
+		if r.Live {
+			replica.CatchingUp, replica.Damaged = !r.CaughtUp && r.Problem == "", r.Damaged
+			replica.Problem = replicaProblem(r.Damaged, r.Problem)
+			replica.CopiedBytes, replica.TotalBytes = r.Transfer.Received, r.Transfer.Size
+		} else {
+			replica.Replaced = slices.ContainsFunc(g.Reports, func(o raft.Report) bool { return o.Node == r.Node && o.Live })
+		}
+		if replica.Damaged && r.Node == out.Leader {
+			out.Leader = "" // it does not serve, and is trying to hand over
+		}
+		if r.Voter {
+			out.Voters = append(out.Voters, r.Node)
+			if r.Live && r.CaughtUp && replica.Problem == "" {
+				healthy++
+			}
+		}
+		out.Replicas = append(out.Replicas, replica)
+	}
+	out.FailuresTolerated = failuresTolerated(healthy, len(out.Voters))
+	if out.Leader == "" {
+		out.Problem = out.Name + " " + quorumProblem(out.Replicas)
+	}
+	return out
+}
+
+// failuresTolerated returns how many of the healthy voters can fail without the loss of the quorum.
+func failuresTolerated(healthy, voters int) int { return max(healthy-(voters/2+1), 0) }
+
+// lacksQuorum reports whether a group has no leader, and too few live and intact voters to elect one.
+func lacksQuorum(g admin.Group) bool {
+	usable := 0
+	for _, r := range g.Replicas {
+		if r.Voter && r.Live && r.Problem == "" {
+			usable++
+		}
+	}
+	return g.Leader == "" && usable <= len(g.Voters)/2
+}
+
+// QuorumProblem describes the first group that has no quorum, with the remedy. It returns "" if there is none, or if
+// this node has no replicas. It does not block.
+func (w *Waypoint) QuorumProblem() string {
+	if problem := w.JoinProblem(); problem != "" {
+		return problem
+	}
+	for _, g := range w.raftGroups() {
+		if g.Leadership().LeaderNode != "" {
+			continue
+		}
+		if view := groupView(describeGroup(g)); lacksQuorum(view) {
+			return view.Problem + "; " + quorumAdvice
+		}
+	}
+	return ""
+}
+
+// JoinProblem describes why this node has not formed or joined a cluster. It returns "" once it has, or if it has no
+// replicas. It does not block.
+func (w *Waypoint) JoinProblem() string {
+	if w.cfg.Raft == nil {
+		return ""
+	}
+	select {
+	case <-w.cfg.Raft.Formed():
+		return ""
+	default:
+		roster, _ := w.cfg.Raft.Roster()
+		return joinProblem(w.cfg.Raft.Name(), roster, w.cfg.Raft.JoinStatus())
+	}
+}
+
+func joinProblem(name string, roster raft.Roster, s raft.JoinStatus) string {
+	self, _ := roster.Node(name)
+	_, routerPort, _ := net.SplitHostPort(self.Router)
+	add := fmt.Sprintf("run `posthouse cluster add %s=%s:%s` against a member", name, self.Address, routerPort)
+	switch {
+	case s.Unlisted:
+		return "this node is not a member of the cluster yet; " + add
+	case s.Problem != "":
+		return "the cluster has not formed: " + s.Problem
+	case len(s.WaitingFor) == 0:
+		return "the cluster has not formed yet"
+	}
+	text := fmt.Sprintf("the cluster has not formed: a new cluster needs ALL %d of its nodes at its first start, and there is "+
+		"no contact with %s", len(roster.Nodes), strings.Join(s.WaitingFor, ", "))
+	if len(s.WaitingFor) > 1 || len(roster.Nodes) == 2 { // members with TLS refuse a node that they do not know
+		text += "; to join an existing cluster instead, " + add
+	}
+	return text
+}
+
+// ChangeMembers implements admin.Client.ChangeMembers on the node that leads meta. On any other node it returns
+// admin.ErrUnavailable. Every error is an *admin.Error.
+func (w *Waypoint) ChangeMembers(ctx context.Context, req admin.ChangeMembersRequest) (admin.MemberChange, error) {
+	if w.cfg.Raft == nil {
+		return admin.MemberChange{}, admin.Errorf(admin.ErrUnavailable, "node %s is not a member", w.cfg.Network.Node())
+	}
+	var before admin.Cluster
+	w.DescribeCluster(&before)
+	roster, err := w.cfg.Raft.ChangeRoster(ctx, raft.RosterChange{
+		Add: raftPeers(req.Add), Move: raftPeers(req.Move), Remove: req.Remove, Drain: req.Drain, Resume: req.Resume,
+		Rebalance: req.Rebalance, DryRun: req.DryRun,
+	})
+	if errors.Is(err, raft.ErrRefused) {
+		return admin.MemberChange{}, admin.Errorf(admin.ErrConflict, "%v", err)
+	} else if err != nil {
+		return admin.MemberChange{}, admin.Errorf(admin.ErrUnavailable, "change the member list at node %s: %v", w.cfg.Raft.Name(), err)
+	}
+	change := admin.MemberChange{Version: roster.Version, ToleratedBefore: before.FailuresTolerated}
+	healthy := 0
+	for _, p := range roster.Nodes {
+		if p.Leaving {
+			continue
+		}
+		change.Nodes = append(change.Nodes, admin.Peer{Name: p.Name, Raft: p.Address, Router: p.Router})
+		m, _ := before.Member(p.Name)
+		moved := slices.ContainsFunc(req.Move, func(to admin.Peer) bool { return to.Name == p.Name })
+		if moved || m.State != admin.MemberDown && m.State != admin.MemberDamaged {
+			healthy++
+		}
+	}
+	change.ToleratedAfter = failuresTolerated(healthy, len(change.Nodes))
+	return change, nil
+}
+
+func raftPeers(peers []admin.Peer) (out []raft.Peer) {
+	for _, p := range peers {
+		out = append(out, raft.Peer{Name: p.Name, Address: p.Raft, Router: p.Router})
+	}
+	return out
+}
