@@ -155,7 +155,7 @@ func (w *clusterWatcher) show(lines []string) {
 	}
 	if asTerminal(w.out) != nil {
 		w.clear()
-		fmt.Fprint(w.out, noWrap+strings.Join(lines, "\n")+"\n"+wrap)
+		fmt.Fprint(w.out, wrapOff+strings.Join(lines, "\n")+"\n"+wrapOn)
 	} else if time.Since(w.shownAt) < plainInterval {
 		return
 	} else {

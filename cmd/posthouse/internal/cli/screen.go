@@ -18,8 +18,8 @@ const (
 	clearLine   = "\x1b[K" // from the cursor to the end
 	clearRest   = "\x1b[J"
 	linesUp     = "\x1b[%dA"
-	noWrap      = "\x1b[?7l"
-	wrap        = "\x1b[?7h"
+	wrapOff     = "\x1b[?7l"
+	wrapOn      = "\x1b[?7h"
 )
 
 // asTerminal returns stream as a file if it is a terminal, and otherwise nil.
