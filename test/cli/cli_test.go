@@ -223,8 +223,8 @@ func TestExitCodes(t *testing.T) {
 func TestClusterStatus(t *testing.T) {
 	c := shared.For(t)
 	for _, n := range c.Nodes {
-		wantContains(t, run(t, n, "cluster", "status", "--wait", timeout.String()), "can tolerate 1 more failure", "seen from node "+n.Name, "NODE",
-			"FEATURE LEVEL", "GROUP", "meta", "shard 1", "shard 2", "shard 3")
+		wantContains(t, run(t, n, "cluster", "status", "--wait", timeout.String()), "seen from node "+n.Name, "NODE",
+			"can tolerate 1 more failure", "FEATURE LEVEL", "GROUP", "meta", "shard 1", "shard 2", "shard 3")
 		var s admin.Cluster
 		decode(t, run(t, n, "cluster", "status", "--output", "json"), &s)
 		if len(s.Nodes) != 3 || len(s.Groups) != 4 {

@@ -83,6 +83,48 @@ components:
           format: int64
           type: integer
       type: object
+    ChangeMembersRequest:
+      additionalProperties: false
+      properties:
+        add:
+          description: New members. Each must be running, with an empty data directory.
+          items:
+            $ref: "#/components/schemas/Peer"
+          type:
+            - array
+            - "null"
+        drain:
+          description: Members that hand over their groups and disconnect their clients. They still vote.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+        move:
+          description: New addresses of existing members.
+          items:
+            $ref: "#/components/schemas/Peer"
+          type:
+            - array
+            - "null"
+        rebalance:
+          description: Spread the leaders over the members now.
+          type: boolean
+        remove:
+          description: Members that leave. A live one leaves after the new members have become voters.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+        resume:
+          description: Drained members that return to service.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+      type: object
     ClientInfo:
       properties:
         connection:
@@ -1125,6 +1167,34 @@ components:
         - freeDisk
         - leaderCount
       type: object
+    MemberChange:
+      properties:
+        failuresToleratedAfter:
+          description: The same once the change has finished, if no member fails or returns.
+          format: int64
+          type: integer
+        failuresToleratedBefore:
+          description: How many more failures the cluster tolerated before the change.
+          format: int64
+          type: integer
+        nodes:
+          description: The members once the change has finished.
+          items:
+            $ref: "#/components/schemas/Peer"
+          type:
+            - array
+            - "null"
+        version:
+          description: A view of the cluster with at least this version includes the change.
+          format: int64
+          minimum: 0
+          type: integer
+      required:
+        - version
+        - nodes
+        - failuresToleratedBefore
+        - failuresToleratedAfter
+      type: object
     Message:
       properties:
         address:
@@ -1590,6 +1660,22 @@ components:
           description: End of the pause.
           format: date-time
           type: string
+      type: object
+    Peer:
+      properties:
+        name:
+          description: Node name.
+          type: string
+        raft:
+          description: HOST:PORT of its Raft port.
+          type: string
+        router:
+          description: HOST:PORT of its router port.
+          type: string
+      required:
+        - name
+        - raft
+        - router
       type: object
     Policy:
       description: The cluster's policy, with the same keys as a policy file.
@@ -2280,6 +2366,9 @@ components:
         state:
           description: active, except while it is being created or removed.
           type: string
+        unknownGap:
+          description: "Cause of an unacknowledged gap of unknown size: recovered or restored."
+          type: string
         unreported:
           description: Dropped messages not yet reported to the subscriber.
           format: int64
@@ -2674,6 +2763,14 @@ paths:
     get:
       description: A member returns its own view. Other nodes return the view of meta's leader.
       operationId: get-cluster
+      parameters:
+        - description: Also query each member for its own status.
+          explode: false
+          in: query
+          name: details
+          schema:
+            description: Also query each member for its own status.
+            type: boolean
       responses:
         "200":
           content:
@@ -2709,6 +2806,65 @@ paths:
       tags:
         - cluster
       x-role: monitor
+  /v1/cluster/members:
+    post:
+      description: The change is atomic, and repeating it is safe. The response comes when it is committed. The cluster then copies or removes replicas in the background; get-cluster shows the progress. A change that would lose a quorum is a conflict.
+      operationId: change-members
+      parameters:
+        - description: Check the change, and change nothing.
+          explode: false
+          in: query
+          name: dry-run
+          schema:
+            description: Check the change, and change nothing.
+            type: boolean
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: "#/components/schemas/ChangeMembersRequest"
+        required: true
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/MemberChange"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "409":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The request conflicts with the current state.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Add, remove, move, drain or resume members
+      tags:
+        - cluster
+      x-role: administrator
   /v1/connections:
     get:
       operationId: list-connections

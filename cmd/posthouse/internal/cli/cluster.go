@@ -97,7 +97,8 @@ func printCluster(w io.Writer, s admin.Cluster) {
 	}
 	t.flush()
 	if s.Version > 0 {
-		fmt.Fprintf(w, "\nfeature level %d\n%s\n", s.FeatureLevel, toleranceText(s))
+		fmt.Fprintf(w, "\nfeature level %d\n", s.FeatureLevel)
+		fmt.Fprintln(w, toleranceText(s))
 	}
 	for _, warning := range s.Warnings {
 		fmt.Fprintln(w, "warning:", printable(warning))

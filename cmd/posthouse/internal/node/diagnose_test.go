@@ -15,7 +15,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-// Without a quorum, every subscription request names the group and the missing nodes.
+// Before the cluster has formed, every subscription request names the missing nodes.
 func TestRequestsWithoutQuorum(t *testing.T) {
 	var addresses [6]any
 	for i := range addresses {
@@ -40,7 +40,7 @@ func TestRequestsWithoutQuorum(t *testing.T) {
 			t.Parallel() // each waits for an election
 			var e admin.Error
 			if code := n.call("GET", admin.PathSubscriptions+path, "", &e); code != 503 ||
-				e.Message != "meta has no quorum: no contact with b, c" {
+				!strings.Contains(e.Message, "needs ALL 3 of its nodes at its first start, and there is no contact with b, c") {
 				t.Errorf("%d %+v", code, e)
 			}
 		})
