@@ -161,9 +161,14 @@ func (v groupView) nextRemoval() (change memberChange, ok bool) {
 func (inst *instance) manageMembers() {
 	g := inst.group
 	minIndex := inst.caughtUpIndex() // followers sample too, so that a new leader has a history
-	for l := g.Leadership(); l.Leader && l == g.Leadership(); {
-		c, ok := g.view(l.Term, minIndex).nextChange()
-		if !ok {
+	for l := g.Leadership(); l.Leader; {
+		v := g.view(l.Term, minIndex, g.node.peers.statuses())
+		c, ok := v.nextChange()
+		if ok && c.kind == removeServer && v.candidates[nodeOf(c.server)].server == c.server {
+			// The voters that remain must be up now, and a node still counts as live for a moment after it has failed.
+			c, ok = g.view(l.Term, minIndex, g.node.peers.refresh(inst.ctx)).nextChange()
+		}
+		if !ok || l != g.Leadership() {
 			return
 		}
 		if c.kind == stepDown {
@@ -197,13 +202,18 @@ func (inst *instance) applyChange(c memberChange) error {
 	})
 }
 
-// view returns what this replica knows as the leader of term.
-func (g *Group) view(term, minIndex uint64) groupView {
+// view returns what this replica knows as the leader of term, given the statuses of the live peers.
+func (g *Group) view(term, minIndex uint64, peers []*status) groupView {
+	rec := g.node.record()
 	_, _, config := g.fsm.current()
-	v := groupView{roster: g.node.record().Roster, members: g.Members(), config: config.index, minIndex: minIndex}
+	v := groupView{roster: rec.Roster, members: g.Members(), config: config.index, minIndex: minIndex}
 	v.candidates = map[string]candidate{g.node.Name(): {server: g.Replica(), last: g.log.Last(), running: true,
 		intact: g.node.space().Level < storage.SpaceFull, current: true}}
-	for s, gs := range g.peerReplicas() {
+	for _, s := range peers {
+		gs := s.group(g.id)
+		if gs == nil || s.Membership.Formation != rec.Membership.Formation {
+			continue
+		}
 		v.candidates[nodeOf(s.Self)] = candidate{
 			server: gs.Replica, last: gs.Last, memberAt: gs.MemberAt, running: len(gs.Voters) > 0,
 			intact:  gs.Problem == "" && s.Level < storage.SpaceFull,

@@ -114,6 +114,14 @@ func (ps *peerSet) live() []peerState {
 	return slices.DeleteFunc(ps.members(), func(p peerState) bool { return !p.live })
 }
 
+// statuses returns the latest responses of the live members.
+func (ps *peerSet) statuses() (all []*status) {
+	for _, p := range ps.live() {
+		all = append(all, p.last)
+	}
+	return all
+}
+
 func (ps *peerSet) copyState(p *peer) peerState {
 	s := p.state
 	s.live = s.last != nil && time.Since(s.received) <= ps.liveTimeout

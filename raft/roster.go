@@ -317,13 +317,10 @@ func (k *rosterKeeper) dropDeparted() {
 		return
 	}
 	_, err := k.update(n.ctx, func(r Roster) (Roster, error) {
-		nodes := []*status{n.status()}
-		for _, p := range n.peers.live() {
-			nodes = append(nodes, p.last)
-		}
+		nodes := sameFormation(append([]*status{n.status()}, n.peers.statuses()...))
 		next := r.next()
 		for _, p := range r.Nodes {
-			if p.Leaving && hasDeparted(p.Name, r, sameFormation(nodes)) {
+			if p.Leaving && hasDeparted(p.Name, r, nodes) {
 				next.Nodes = slices.DeleteFunc(next.Nodes, func(q Peer) bool { return q.Name == p.Name })
 				next.Removed = append(next.Removed, p.Name)
 			}

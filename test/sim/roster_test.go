@@ -4,22 +4,30 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
+	"math/rand/v2"
 	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // rosterGroups are the groups of the membership tests. Group 0 commits the member list.
 var rosterGroups = []uint32{0, 1}
 
-func startRoster(t *testing.T, nodes string) (*Cluster, []*Load) {
-	c := Start(t, Options{Nodes: letters(nodes), Groups: rosterGroups, Think: 50 * time.Millisecond, Tune: func(node string, c *raft.Config) {
-		shortLog(node, c)
-		c.NoBalance = false
-	}})
+// startRoster returns a cluster that is ready, with a load on each group. Each letter of nodes is the name of a node.
+func startRoster(t *testing.T, nodes string, tune ...func(string, *raft.Config)) (*Cluster, []*Load) {
+	c := Start(t, Options{Nodes: letters(nodes), Groups: rosterGroups, Think: 50 * time.Millisecond,
+		Tune: func(node string, rc *raft.Config) {
+			shortLog(node, rc)
+			rc.NoBalance = false
+			for _, f := range tune {
+				f(node, rc)
+			}
+		}})
 	var loads []*Load
 	for _, id := range rosterGroups {
 		loads = append(loads, c.StartLoad(id, "l", 300))
@@ -156,4 +164,218 @@ func TestG12GrowAndShrink(t *testing.T) {
 		c.awaitExcluded("cd")
 		c.finish(loads)
 	})
+}
+
+// A dead node is replaced. Its directory then returns, and is excluded for good, also once its name is in use again.
+func TestG12ReplaceDeadNode(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c, loads := startRoster(t, "abc")
+		c.Crash("c", 0, 1)
+		old := c.Node("c").FS.Kill()
+		if err := c.decide(raft.RosterChange{Remove: letters("b")}); err == nil || !strings.Contains(err.Error(), "c is down") {
+			t.Fatalf("removing b while c is down: got %v, want a refusal", err)
+		}
+		c.upEmpty("d")
+		c.change(raft.RosterChange{Add: peersOf("d"), Remove: letters("c")})
+		c.awaitMembers("abd")
+		c.Up("c")
+		c.awaitExcluded("c")
+		if err := c.decide(raft.RosterChange{Add: peersOf("c")}); err == nil || !strings.Contains(err.Error(), "has the data") {
+			t.Fatalf("adding the removed directory: got %v, want a refusal", err)
+		}
+		c.Crash("c", 0, 1)
+		c.Net.Unplug("c")
+		c.Up("c")
+		if c.Node("c").Raft().Excluded().Err() == nil || c.Node("c").Group(1).Err() == nil {
+			t.Error("the exclusion did not survive a restart")
+		}
+		c.Net.Plug("c")
+
+		c.upEmpty("c")
+		c.change(raft.RosterChange{Add: peersOf("c")})
+		c.awaitMembers("abcd")
+		c.Down("c")
+		current := c.Node("c").FS
+		c.Node("c").FS = old
+		c.Up("c")
+		c.awaitExcluded("c")
+		c.Down("c")
+		c.Node("c").FS = current
+		c.Up("c")
+		c.awaitMembers("abcd")
+		c.finish(loads)
+	})
+}
+
+// A voter that was asked to leave stays while the quorum needs it.
+func TestG12RemovalWaitsForTheQuorum(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c, loads := startRoster(t, "abc")
+		c.upEmpty("d")
+		c.change(raft.RosterChange{Add: peersOf("d"), Remove: letters("b")})
+		c.Crash("d", 0, 1)
+		time.Sleep(2 * time.Second)
+		if got := c.Node("a").Group(1).CommittedVoters(); !slices.Equal(got, letters("abc")) {
+			t.Fatalf("the voters are %v before d has joined", got)
+		}
+		c.change(raft.RosterChange{Remove: letters("d")})
+		c.Crash("c", 0, 1)
+		time.Sleep(3 * time.Second)
+		awaitMore(loads, 5)
+		c.Up("c")
+		c.awaitMembers("ac")
+		c.finish(loads)
+	})
+}
+
+// A member is down while all nodes that it knows are replaced. It finds the cluster through its configuration.
+func TestG12MemberOutlivesItsPeers(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c, loads := startRoster(t, "abc")
+		c.Down("c")
+		c.upEmpty("de")
+		c.change(raft.RosterChange{Add: peersOf("de"), Remove: letters("ab")})
+		c.awaitMembers("cde")
+		c.Down("a")
+		c.Down("b")
+		tune := c.opts.Tune
+		c.opts.Tune = func(_ string, rc *raft.Config) { rc.Peers = peersOf("abc") }
+		c.Up("c")
+		time.Sleep(3 * time.Second)
+		if r, _ := c.Node("c").Raft().Roster(); r.Version != 1 {
+			t.Fatalf("c took a member list from a node that it does not know: %+v", r)
+		}
+		c.Down("c")
+		c.opts.Tune = tune
+		c.Up("c")
+		c.awaitMembers("cde")
+		c.finish(loads)
+	})
+}
+
+// A single node without an address cannot grow until it is restarted with one.
+func TestSingleNodeAdoptsItsAddress(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := Start(t, Options{Nodes: letters("a"), Groups: rosterGroups, Tune: func(_ string, rc *raft.Config) { rc.Peers = nil }})
+		err := c.decide(raft.RosterChange{Add: peersOf("b")})
+		if err == nil || !strings.Contains(err.Error(), "restart it with a cluster.nodes") {
+			t.Fatalf("got %v, want a refusal with the remedy", err)
+		}
+		c.Down("a")
+		c.opts.Tune = nil
+		c.Up("a")
+		c.upEmpty("b")
+		c.change(raft.RosterChange{Add: peersOf("b")})
+		c.awaitMembers("ab")
+		c.Down("b")
+		c.opts.Tune = func(_ string, rc *raft.Config) { rc.Peers = nil }
+		c.Up("b")
+		c.awaitMembers("ab") // with the address from the member list
+	})
+}
+
+func TestDrainAndRebalance(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		groups := []uint32{0, 1, 2, 3}
+		c := Start(t, Options{Groups: groups, Tune: func(_ string, rc *raft.Config) { rc.NoBalance, rc.BalanceStable = false, time.Hour }})
+		leaders := func() (s string) {
+			for _, id := range groups {
+				s += c.currentLeader(id)
+			}
+			return s
+		}
+		awaitLeaders := func(want string) {
+			t.Helper()
+			c.Await("the leaders are "+want, func() bool { return leaders() == want })
+		}
+		c.awaitMembers("abc")
+		c.Await("every group has a leader", func() bool { return len(leaders()) == len(groups) })
+		c.change(raft.RosterChange{Rebalance: true})
+		awaitLeaders("abca")
+		c.change(raft.RosterChange{Drain: letters("a")})
+		awaitLeaders("bbcc")
+		c.change(raft.RosterChange{Drain: letters("b")})
+		awaitLeaders("cccc")
+		c.Down("c")
+		c.Await("the drained nodes lead", func() bool { return len(leaders()) == len(groups) })
+		c.Up("c")
+		awaitLeaders("cccc")
+		c.change(raft.RosterChange{Resume: letters("ab")})
+		time.Sleep(2 * time.Second)
+		awaitLeaders("cccc")
+		c.change(raft.RosterChange{Rebalance: true})
+		awaitLeaders("abca")
+	})
+}
+
+// Changes that are sent at the same time all take effect.
+func TestConcurrentRosterChanges(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := Start(t, Options{Nodes: letters("a"), Groups: rosterGroups})
+		c.awaitMembers("a")
+		c.upEmpty("bcd")
+		errs := make(chan error)
+		for _, p := range peersOf("bcd") {
+			go func() { errs <- c.tryChange(raft.RosterChange{Add: []raft.Peer{p}}) }()
+		}
+		if err := errors.Join(<-errs, <-errs, <-errs); err != nil {
+			t.Fatal(err)
+		}
+		c.awaitMembers("abcd")
+	})
+}
+
+// stepLog is a log handler that reports the node at each step of a membership change.
+type stepLog struct {
+	slog.Handler
+	node  string
+	steps chan<- string
+}
+
+func (h stepLog) Enabled(context.Context, slog.Level) bool { return true }
+func (h stepLog) WithAttrs([]slog.Attr) slog.Handler       { return h }
+
+func (h stepLog) Handle(_ context.Context, r slog.Record) error {
+	if r.Message == "changing membership" || r.Message == "the member list has changed" {
+		h.steps <- h.node
+	}
+	return nil
+}
+
+// The leader is replaced. At each step either the node that takes it crashes, or all nodes lose power.
+func TestG12CrashAtEachStepOfAReplacement(t *testing.T) {
+	const steps = 12 // three nodes adopt each of two versions, and two groups add, promote and remove
+	for step := 0; step < steps; step += testenv.Size(5, 1) {
+		t.Run(fmt.Sprint("step=", step), func(t *testing.T) {
+			t.Parallel()
+			rounds(t, testenv.Size(1, 4), func(t *testing.T, rng *rand.Rand) {
+				taken := make(chan string, 1000)
+				c, loads := startRoster(t, "abc", func(node string, rc *raft.Config) {
+					rc.Logger = slog.New(stepLog{slog.DiscardHandler, node, taken})
+				})
+				c.upEmpty("d")
+				change := raft.RosterChange{Add: peersOf("d"), Remove: letters("a")}
+				sent := make(chan error, 1)
+				c.Leader(0)
+				go func() { sent <- c.tryChange(change) }()
+				var victims []string
+				for range step + 1 {
+					victims = []string{await(t, "the next step", taken)}
+				}
+				sleepRandom(rng, 4*delay)
+				if rng.IntN(2) == 0 {
+					victims = c.Names()
+				}
+				c.PowerLoss(survivingPercent(rng), rng.Uint64(), victims...)
+				sleepRandom(rng, 2*time.Second)
+				for _, name := range victims {
+					c.Up(name)
+				}
+				<-sent // the first step follows the commit, so the change needs no repetition
+				c.awaitMembers("bcd")
+				c.awaitExcluded("a")
+				c.finish(loads)
+			})
+		})
+	}
 }

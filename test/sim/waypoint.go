@@ -51,7 +51,7 @@ func wait(stop <-chan struct{}, d time.Duration) bool {
 	}
 }
 
-func pick(rng *rand.Rand, names []string) string { return names[rng.IntN(len(names))] }
+func pick[T any](rng *rand.Rand, names []T) T { return names[rng.IntN(len(names))] }
 
 // PublisherLoad publishes at one node while that node is up. Each run of the node is a separate publisher in the
 // ledger.
