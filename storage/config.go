@@ -26,6 +26,9 @@ type Config struct {
 	// Restore opens the directory to fill it from a backup; see restore.go. It must be empty, or hold an incomplete
 	// restore, which is discarded.
 	Restore bool
+	// DryRun keeps all changes in memory, so that they end with the Store. The directory is still locked. Nothing is
+	// compacted or collected, so it suits only a small amount of writing.
+	DryRun bool
 
 	// FeatureLevel is the highest feature level that the Store accepts. Only tests set it; default: FeatureLevel.
 	FeatureLevel uint32

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
+	"math"
 	"strconv"
 	"strings"
 	"syscall"
@@ -63,6 +64,9 @@ func (s *Store) stateOptions() *pebble.Options {
 		EventListener:               s.listener(),
 		MaxOpenFiles:                s.cfg.OpenFiles / 2, // each group also needs one for its last segment, and one per read
 		ErrorIfNotExists:            true,
+	}
+	if s.cfg.DryRun {
+		o.DisableAutomaticCompactions, o.L0StopWritesThreshold = true, math.MaxInt32
 	}
 	o.Experimental.FileCacheShards = 2
 	// An import must be durable when the ingestion returns, not queued behind memtables that have no write-ahead log.

@@ -54,9 +54,8 @@ func isNoDescriptor(err error) bool {
 }
 
 // RemedySingleNode tells the operator how to recover from damage when there is no other replica.
-const RemedySingleNode = "a single node has no other copy: stop it and move its data directory away, " +
-	"then put back a copy that was made while the node was stopped, " +
-	"or start empty and lose all stored messages, subscriptions and users"
+const RemedySingleNode = "a single node has no other copy: stop it, and either run `posthouse backup restore` " +
+	"with an empty data directory, or see what `posthouse cluster recover --dry-run` can save"
 
 // CorruptError describes damaged data and how an operator can recover. It wraps ErrCorrupt.
 type CorruptError struct {

@@ -23,7 +23,15 @@ func Open(ctx context.Context, cfg Config) (*Store, error) {
 		return nil, fmt.Errorf("storage: %w", err)
 	}
 	volume := cfg.volumeSize()
-	s := newStore(cfg.fitVolume(volume).withDefaults(), volume)
+	cfg = cfg.fitVolume(volume).withDefaults()
+	if cfg.DryRun {
+		var err error
+		if cfg.FS, err = disk.Overlay(cfg.FS, cfg.Dir); err != nil {
+			return nil, fmt.Errorf("open storage: %w", err)
+		}
+		cfg.Reserve = -1
+	}
+	s := newStore(cfg, volume)
 	opened := make(chan error)
 	abandoned := make(chan struct{})
 	go func() {
@@ -135,8 +143,10 @@ func (s *Store) open() error {
 	s.dirty.Store(true)
 	s.wg.Go(s.watermarkLoop)
 	s.wg.Go(func() { s.every(min(s.cfg.SpaceInterval, s.cfg.ExportIdle), s.expireExports) })
-	s.wg.Go(s.reclaimLoop)
-	s.wg.Go(s.collectLoop)
+	if !s.cfg.DryRun {
+		s.wg.Go(s.reclaimLoop)
+		s.wg.Go(s.collectLoop)
+	}
 	if s.cfg.ScrubInterval > 0 {
 		s.wg.Go(s.scrubLoop)
 	}

@@ -1,9 +1,11 @@
 package storage
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"syscall"
 	"time"
 
@@ -35,9 +37,9 @@ func (s *Store) scrubLoop() {
 // scrub verifies the checksum of every record of every segment, and of every block of every table. It bypasses the block
 // cache and is limited to ScrubRate. Damage is fatal, as it is for a normal read. It returns the number of bytes read.
 func (s *Store) scrub() (int64, error) {
-	p := &scrubPacer{s: s, start: time.Now()}
+	p := &scrubPacer{s: s, ctx: s.ctx, start: time.Now(), rate: s.cfg.ScrubRate}
 	for _, l := range s.openLogs() {
-		if err := l.scrub(p); err != nil {
+		if err := l.scrub(p, s.corrupt); err != nil {
 			return p.read, err
 		}
 	}
@@ -45,7 +47,33 @@ func (s *Store) scrub() (int64, error) {
 	return p.read, err
 }
 
-func (l *Log) scrub(p *scrubPacer) error {
+// Verify is a scrub at full speed, for a Store that no replica is using. It makes Log.Damage report a damaged segment,
+// instead of terminating the process. progress receives the bytes of segments that have been read, and their total.
+func (s *Store) Verify(ctx context.Context, progress func(done, total int64)) error {
+	var total int64
+	for _, l := range s.openLogs() {
+		for _, g := range l.segments() {
+			total += g.size
+		}
+	}
+	p := &scrubPacer{s: s, ctx: ctx, start: time.Now(), rate: math.MaxInt64}
+	p.progress = func(done int64) { progress(min(done, total), total) }
+	for _, l := range s.openLogs() {
+		err := l.scrub(p, func(c *CorruptError) {
+			l.mu.Lock()
+			defer l.mu.Unlock()
+			l.payloadDamage = &DamagedError{Path: c.Path, Group: l.group, Err: c.Err, PayloadsOnly: true}
+		})
+		if err != nil {
+			return cmp.Or(context.Cause(ctx), err)
+		}
+	}
+	err := s.scrubDatabase(p)
+	return cmp.Or(context.Cause(ctx), err)
+}
+
+// scrub verifies the segments, and calls damaged for a damaged one.
+func (l *Log) scrub(p *scrubPacer, damaged func(*CorruptError)) error {
 	for _, g := range l.segments() {
 		if g.empty() || l.Damage() != nil {
 			continue
@@ -60,7 +88,7 @@ func (l *Log) scrub(p *scrubPacer) error {
 			return fmt.Errorf("%s: %w", path, err)
 		}
 		if now, _ := l.segmentOf(g.first); err != nil && now.number == g.number { // otherwise it has been deleted
-			l.s.corrupt(l.segmentError(g, err))
+			damaged(l.segmentError(g, err))
 		}
 	}
 	return nil
@@ -129,12 +157,15 @@ func (s *Store) scrubTable(p *scrubPacer, path string) (err error) {
 	return errors.Join(r.ValidateBlockChecksums(), r.Close())
 }
 
-// scrubPacer limits the read rate of a scrub, and aborts the scrub when the Store stops.
+// scrubPacer limits the read rate of a scrub, and aborts the scrub when ctx ends or the Store stops.
 type scrubPacer struct {
-	s     *Store
-	start time.Time
-	read  int64
-	paced int64 // value of read at the last rate check
+	s        *Store
+	ctx      context.Context
+	rate     int64            // bytes per second
+	progress func(read int64) // may be nil
+	start    time.Time
+	read     int64
+	paced    int64 // value of read at the last rate check
 }
 
 func (p *scrubPacer) take(n int) error {
@@ -143,8 +174,11 @@ func (p *scrubPacer) take(n int) error {
 	}
 	p.s.metrics.scrubBytes.Add(float64(p.read - p.paced))
 	p.paced = p.read
-	due := time.Duration(float64(p.read) / float64(p.s.cfg.ScrubRate) * float64(time.Second))
-	if !p.s.sleep(due - time.Since(p.start)) {
+	if p.progress != nil {
+		p.progress(p.read)
+	}
+	due := time.Duration(float64(p.read) / float64(p.rate) * float64(time.Second))
+	if p.ctx.Err() != nil || !p.s.sleep(due-time.Since(p.start)) {
 		return ErrClosed
 	}
 	return nil

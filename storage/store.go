@@ -137,7 +137,7 @@ func (s *Store) Log(group uint32) *Log {
 // does not block.
 func (s *Store) Groups() (ids []uint32) {
 	for _, l := range s.openLogs() {
-		if l.Last() != 0 || l.hardState() != (hardState{}) || l.Damage() != nil {
+		if len(l.segments()) > 0 || l.hardState() != (hardState{}) || l.Damage() != nil {
 			ids = append(ids, l.group)
 		}
 	}
