@@ -39,6 +39,9 @@ type Config struct {
 	// Admit, if not nil, is called with each accepted connection whose preamble is valid. Listener should bound the
 	// number of connections that have not come that far.
 	Admit func(net.Conn)
+	// Authenticated means that Listener and Admit verify the names of nodes. A recovered cluster can then fence this
+	// node even if this node cannot connect to it.
+	Authenticated bool
 	// Dial connects to the node with the given Name and Address, which need not be a member. The default uses TCP.
 	Dial func(ctx context.Context, to Peer) (net.Conn, error)
 

@@ -39,6 +39,8 @@ type status struct {
 	Groups      []groupStatus
 	Stalls      []Stall `json:",omitempty"` // see Node.ReportStalls
 	Refused     string  `json:",omitempty"` // in a response: why the requester is refused
+	Excluded    bool    `json:",omitempty"` // see Node.Excluded
+	Probe       bool    `json:",omitempty"` // in a request: the sender is not running, and only wants a response; see Assess
 
 	RosterVersion uint64
 	Roster        *Roster  `json:",omitempty"` // in a response, unless the requester has this version or a newer one
@@ -220,8 +222,12 @@ func (n *Node) respond(request *status) *status {
 			s.Roster = &Roster{Version: roster.Version, Removed: []string{from}}
 		}
 		s.Groups, s.Stalls, s.GroupIDs = nil, nil, n.groupIDs()
+	} else if request.Probe {
+		return s
 	} else if err := n.verifyIncarnation(request.Self, request.Incarnation, request); err != nil {
 		s.Refused = err.Error()
+	} else if own := s.Membership; own.member() && request.Membership.member() && request.Membership.Formation != own.Formation {
+		lineage{n}.contacted(request)
 	} else {
 		n.pollIfChanged(request)
 	}
@@ -242,6 +248,7 @@ func (n *Node) status() *status {
 	s := &status{
 		Self: n.self, Incarnation: n.incarnation, Names: n.names, Membership: n.record().Membership,
 		Free: sp.Free, Level: sp.Level, Stalls: n.ownStalls(), Features: n.featureLevel.Load(),
+		Excluded: n.excluded.Err() != nil,
 	}
 	for _, g := range n.allGroups() {
 		s.Groups = append(s.Groups, g.report())
@@ -255,6 +262,9 @@ func (n *Node) status() *status {
 func (n *Node) handleStatus(p *peer, s *status, requested time.Time) error {
 	if nodeOf(s.Self) != p.name {
 		return fmt.Errorf("found node %s at the address of %s", nodeOf(s.Self), p.name)
+	}
+	if err := (lineage{n}).meet(s); err != nil {
+		return err
 	}
 	if s.Roster != nil {
 		if err := n.roster.adopt(s.Membership.Formation, *s.Roster); err != nil {
@@ -297,6 +307,8 @@ func (n *Node) handlePeerError(p *peer, err error) {
 	var r *refusal
 	switch {
 	case !first, !p.member:
+	case errors.Is(err, errOtherFormation):
+		n.logger.Warn("peer cannot be a member", "peer", p.name, "error", err)
 	case errors.As(err, &r), errors.Is(err, errRolledBack):
 		n.logger.Warn("peer refused the connection", "peer", p.name, "error", err)
 	default:

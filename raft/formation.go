@@ -5,6 +5,7 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 )
@@ -15,6 +16,7 @@ import (
 //	                             cluster; this node promises the list of directories that it sees
 //	promised        -> formed    all peers have promised the same list, or one has formed with it
 //	empty, promised -> joined    a peer belongs to a formed cluster that does not include this directory
+//	restored        -> formed    all configured peers are live, have the same peer list, and are empty or promised
 //
 // Each step is synced before it is reported, and a promise is never withdrawn. So two different lists that share a
 // directory cannot both form. Once formed, each founder writes the list as its first Raft configuration. A replica that
@@ -30,6 +32,7 @@ const (
 	statePromised formationState = "promised"
 	stateFormed   formationState = "formed"
 	stateJoined   formationState = "joined"
+	stateRestored formationState = "restored" // filled from a backup; see recover.go
 )
 
 // membership is a node's formation state. Directories are named "name/directory ID".
@@ -40,9 +43,16 @@ type membership struct {
 
 	Generation   uint64   `json:",omitempty"` // see Formation
 	Predecessors []string `json:",omitempty"` // see Formation
+	Alone        bool     `json:",omitempty"` // this directory was recovered, and has not met another member since
 }
 
 func (m membership) member() bool { return m.State == stateFormed || m.State == stateJoined }
+
+// joined returns the membership of a directory that joins m's formation.
+func (m membership) joined() membership {
+	m.State, m.Alone = stateJoined, false
+	return m
+}
 
 // founder reports whether directory self is one of those that formed the cluster.
 func (m membership) founder(self string) bool {
@@ -70,7 +80,11 @@ func (m membership) advance(cluster, self string, names []string, peers map[stri
 	if m.member() {
 		return m, nil
 	}
-	if next, found, err := m.join(self, peers); found || err != nil {
+	if m.State == stateRestored {
+		if err := checkEmpty(peers); err != nil {
+			return m, err
+		}
+	} else if next, found, err := m.join(self, peers); found || err != nil {
 		return next, err
 	}
 	initial := []string{self}
@@ -89,6 +103,10 @@ func (m membership) advance(cluster, self string, names []string, peers map[stri
 		initial = append(initial, p.Self)
 	}
 	slices.Sort(initial)
+	if m.State == stateRestored {
+		m.State = stateFormed
+		return m, nil
+	}
 	if m.State == stateEmpty {
 		return membership{State: statePromised, Initial: initial}, nil
 	}
@@ -103,6 +121,22 @@ func (m membership) advance(cluster, self string, names []string, peers map[stri
 	return membership{State: stateFormed, Initial: m.Initial, Formation: formationID(cluster, m.Initial)}, nil
 }
 
+// checkEmpty returns an error if a peer of a restored directory has data of its own.
+func checkEmpty(peers map[string]peerMembership) error {
+	for _, name := range slices.Sorted(maps.Keys(peers)) {
+		switch m := peers[name].Membership; {
+		case m.State == stateRestored:
+			return fmt.Errorf("a backup was restored on both this node and %s; keep it on one node, and start all others with "+
+				"empty data directories", name)
+		case m.member():
+			return fmt.Errorf("this node was restored from a backup, but %s already belongs to a cluster; to use the backup, "+
+				"stop all other nodes, move their data directories away and start them again; to join that cluster instead, "+
+				"empty this node's data directory", name)
+		}
+	}
+	return nil
+}
+
 // join returns the membership for joining a formed cluster, if a peer belongs to one.
 func (m membership) join(self string, peers map[string]peerMembership) (next membership, found bool, err error) {
 	for _, p := range peers {
@@ -114,8 +148,7 @@ func (m membership) join(self string, peers map[string]peerMembership) (next mem
 			return m, true, errTwoClusters
 		}
 		found = true
-		next = f
-		next.State = stateJoined
+		next = f.joined()
 		if slices.Contains(f.Initial, self) {
 			if m.State != statePromised || !slices.Equal(m.Initial, f.Initial) {
 				return m, true, errOldDirectory

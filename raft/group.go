@@ -142,6 +142,7 @@ func (g *Group) run() {
 		return
 	case <-g.node.formed:
 	}
+	lineage{g.node}.awaitPeers(g)
 	if g.damaged != nil && g.Err() == nil { // only this goroutine changes damaged
 		g.repair(g.damaged)
 	}

@@ -132,6 +132,7 @@ func (n *Node) start() {
 	}
 	n.wg.Go(n.maintainMembership)
 	n.wg.Go(n.watchdog)
+	n.wg.Go(func() { tick.Every(n.ctx, time.Second, (&quorumAlarm{node: n}).check) })
 	n.wg.Go(func() { tick.Every(n.ctx, reportInterval, n.roster.dropDeparted) })
 }
 
@@ -386,6 +387,11 @@ func (n *Node) firstRoster(m membership) (Roster, bool) {
 				newest = *s.Roster
 			}
 		}
+	}
+	if restored := n.record().Roster; m.State == stateFormed && m.Generation > 0 {
+		restored.Nodes = seedRoster(n.Name(), n.cfg.Peers).Nodes
+		restored.Removed = slices.DeleteFunc(slices.Clone(restored.Removed), restored.staying)
+		return restored, true
 	}
 	if m.State == stateFormed {
 		r := seedRoster(n.Name(), n.cfg.Peers)

@@ -51,10 +51,11 @@ type RecoveryConfig struct {
 	Store *storage.Store
 	// Machines holds the state machine of every group. Recover calls Restore on each before it applies anything.
 	Machines map[uint32]StateMachine
-	// Peers is Config.Peers. After a restore these are the members; a recovery retains the old ones.
+	// Peers is Config.Peers. A recovery retains the old members, and takes only this node's addresses from it.
 	Peers []Peer
 
-	// Restored means that the states were imported into an otherwise empty directory.
+	// Restored means that the states were imported into an otherwise empty directory. The cluster then forms with the
+	// Config.Peers of the next Open, once all of them are running with empty directories.
 	Restored bool
 	// Source is the formation that a restored backup was taken from, and FeatureLevel that cluster's level.
 	Source       Formation
@@ -155,8 +156,8 @@ func (r *recovery) check() error {
 	switch m := r.node.record().Membership; {
 	case r.cfg.Restored && m.member():
 		return errors.New("cannot restore into a data directory that belongs to a cluster")
-	case !r.cfg.Restored && m.Formation == "":
-		return errors.New("the data directory has never been part of a cluster")
+	case !r.cfg.Restored && (!m.member() || !hasData(r.cfg.Store)):
+		return ErrNoData
 	}
 	for _, id := range r.cfg.Store.Groups() {
 		if id < firstReserved && r.cfg.Machines[id] == nil {
@@ -298,14 +299,9 @@ func (r *recovery) apply(group uint32, command []byte) (any, error) {
 
 // finish replaces the journal's record with that of the new formation.
 func (r *recovery) finish() error {
-	old := r.node.record().Membership.formation()
-	if r.cfg.Restored {
-		old = r.cfg.Source
-	}
-	m := membership{State: stateFormed, Initial: []string{r.node.self}, Formation: formationID(rand.Text(), nil),
-		Generation: r.term, Predecessors: old.Predecessors}
-	if old.ID != "" {
-		m.Predecessors = append(slices.Clone(old.Predecessors), old.ID)
+	m := membership{State: stateRestored, Initial: []string{r.node.self}, Formation: formationID(rand.Text(), nil), Generation: r.term}
+	if old := r.node.record().Membership; !r.cfg.Restored {
+		m.State, m.Alone, m.Predecessors = stateFormed, true, append(slices.Clone(old.Predecessors), old.Formation)
 	}
 	next := nodeRecord{Version: journalVersion, Membership: m, Roster: r.roster()}
 	return r.node.updateRecord(func(rec *nodeRecord) { *rec = next })
@@ -315,8 +311,10 @@ func (r *recovery) finish() error {
 func (r *recovery) roster() Roster {
 	n := r.node
 	if r.cfg.Restored {
-		roster := seedRoster(n.Name(), r.cfg.Peers)
-		roster.Version, roster.FeatureLevel = r.term, r.cfg.FeatureLevel
+		roster := Roster{Version: r.term, FeatureLevel: r.cfg.FeatureLevel} // Node.firstRoster adds the members
+		if e := r.groups[0].fsm.roster.Load(); e != nil {
+			roster.Removed = slices.Sorted(slices.Values(append(e.Roster.names(), e.Roster.Removed...)))
+		}
 		return roster
 	}
 	rec := n.record()
@@ -326,6 +324,9 @@ func (r *recovery) roster() Roster {
 	}
 	self, _ := old.Node(n.Name())
 	self.Name, self.Leaving, self.Drained = n.Name(), false, false
+	if c, ok := (Roster{Nodes: r.cfg.Peers}).Node(self.Name); ok && (c.Address != self.Address || c.Router != self.Router) {
+		self.Address, self.Router, self.Moved = c.Address, c.Router, true // the volume is on another machine now
+	}
 	roster := Roster{Version: r.term, Nodes: []Peer{self}, FeatureLevel: old.FeatureLevel}
 	roster.Removed = slices.DeleteFunc(slices.Clone(old.Removed), func(name string) bool { return name == self.Name })
 	for _, p := range old.Nodes {

@@ -192,8 +192,9 @@ func (k *rosterKeeper) alone() bool { return len(k.current().Nodes) <= 1 }
 // publish makes the node use the Roster in its journal. k.writeMu must be held, except in Open.
 func (k *rosterKeeper) publish() {
 	n := k.node
-	r := n.record().Roster
-	if r.Version == 0 {
+	rec := n.record()
+	r := rec.Roster
+	if !rec.Membership.member() {
 		r = seedRoster(n.Name(), n.cfg.Peers)
 		r.FeatureLevel = n.featureLevel.Load()
 	}

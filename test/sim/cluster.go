@@ -174,7 +174,7 @@ func (c *Cluster) TryUp(name string) error {
 	}
 	rc := raft.Config{
 		Store: store, Peers: c.peers(), Listener: c.Net.Listen(name),
-		Dial:  func(ctx context.Context, to raft.Peer) (net.Conn, error) { return c.Net.Dialer(name)(ctx, to.Address) },
+		Dial:  c.dialer(name),
 		Clock: n.Clock.Now, Logger: logger, Fatal: fatal,
 		NoBalance: true, BalanceStable: 2 * time.Second, BalanceInterval: 100 * time.Millisecond,
 	}
@@ -212,6 +212,10 @@ func (c *Cluster) TryUp(name string) error {
 	defer n.mu.Unlock()
 	n.store, n.raft, n.groups, n.machines, n.waypoint = store, node, groups, machines, w
 	return nil
+}
+
+func (c *Cluster) dialer(from string) func(context.Context, raft.Peer) (net.Conn, error) {
+	return func(ctx context.Context, to raft.Peer) (net.Conn, error) { return c.Net.Dialer(from)(ctx, to.Address) }
 }
 
 // detach removes and returns the node's running components.

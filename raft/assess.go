@@ -1,0 +1,241 @@
+package raft
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	hraft "github.com/hashicorp/raft"
+
+	"github.com/posthouse/posthouse/raft/clustertime"
+	"github.com/posthouse/posthouse/storage"
+)
+
+// ErrNoData is returned by Assess and Recover for a data directory that has no replica to recover from.
+var ErrNoData = errors.New("the data directory holds no data of a cluster")
+
+// Assessment describes a data directory and the other members, before a recovery.
+type Assessment struct {
+	Interrupted bool   // an earlier recovery has not finished
+	Excluded    string // why the directory may not serve, or ""; see Node.Excluded
+	Replicas    []ReplicaAssessment
+	Members     []MemberAssessment // the other members
+	// Objection says why the cluster must not be recovered from this directory now, and what to do instead. It is ""
+	// if the members that respond give no such reason.
+	Objection string
+}
+
+// ReplicaAssessment describes one group in the data directory.
+type ReplicaAssessment struct {
+	Group     uint32
+	LastIndex uint64    // 0 if the replica is empty
+	LastWrite time.Time // when the leader wrote the entry at LastIndex; zero if unknown
+	// Committed is the highest index that another member is known to have committed, and CommittedBy that member.
+	// Entries beyond it may exist too.
+	Committed   uint64
+	CommittedBy string
+	Voter       bool  // false if the replica was still being copied from another node
+	Damage      error // what the replica has lost, or nil
+
+	replica string
+	voters  []string
+}
+
+// MemberAssessment describes the response of another member.
+type MemberAssessment struct {
+	Name    string
+	Err     error    // why there is no response, or nil
+	Foreign bool     // the member belongs to another formation
+	HasData bool     // it has entries of this formation
+	Newer   []uint32 // the groups in which it has more entries than this directory
+}
+
+// Assess reads a data directory that no Node is using, and requests the status of the other members, on which that has
+// no effect. It uses Store, Peers, Dial, RPCTimeout and Fatal of cfg. It omits the groups that the directory and the members
+// have no trace of.
+func Assess(ctx context.Context, cfg Config) (Assessment, error) {
+	n, err := newNode(cfg.withDefaults())
+	if err != nil {
+		return Assessment{}, err
+	}
+	defer n.cancel()
+	rec := n.record()
+	if !rec.Membership.member() || !hasData(cfg.Store) {
+		return Assessment{}, ErrNoData
+	}
+	a := Assessment{Interrupted: rec.Recovering, Excluded: rec.Excluded}
+	var responses []*status
+	a.Members, responses = probeMembers(ctx, n)
+	ids := slices.DeleteFunc(cfg.Store.Groups(), func(id uint32) bool { return id >= firstReserved })
+	for _, s := range responses {
+		for _, gs := range s.Groups {
+			ids = append(ids, gs.ID)
+		}
+	}
+	slices.Sort(ids)
+	for _, id := range slices.Compact(ids) {
+		r, err := assessReplica(n, id)
+		if err != nil {
+			return Assessment{}, fmt.Errorf("group %d: %w", id, err)
+		}
+		a.Replicas = append(a.Replicas, r)
+	}
+	a.compare(rec.Membership, responses)
+	return a, context.Cause(ctx)
+}
+
+// probeMembers returns all other members, and the responses of those that are reachable.
+func probeMembers(ctx context.Context, n *Node) (members []MemberAssessment, responses []*status) {
+	peers := n.record().Roster.withAddresses(n.cfg.Peers).Nodes
+	peers = slices.DeleteFunc(peers, func(p Peer) bool { return p.Name == n.Name() })
+	members, responses = make([]MemberAssessment, len(peers)), make([]*status, len(peers))
+	var wg sync.WaitGroup
+	for i, p := range peers {
+		wg.Go(func() {
+			c, err := n.dialControl(ctx, p)
+			if err == nil {
+				defer c.Close()
+				responses[i], err = n.exchange(c, &status{Self: n.self, Probe: true})
+			}
+			if err == nil && nodeOf(responses[i].Self) != p.Name {
+				responses[i], err = nil, fmt.Errorf("found node %s at its address", nodeOf(responses[i].Self))
+			}
+			members[i] = MemberAssessment{Name: p.Name, Err: err}
+		})
+	}
+	wg.Wait()
+	return members, slices.DeleteFunc(responses, func(s *status) bool { return s == nil })
+}
+
+func assessReplica(n *Node, id uint32) (ReplicaAssessment, error) {
+	log := n.cfg.Store.Log(id)
+	r := ReplicaAssessment{Group: id, replica: serverID(n.self, log.Generation())}
+	state, err := n.cfg.Store.State(id)
+	if err != nil {
+		return r, err
+	}
+	r.LastIndex, r.Damage = max(log.Last(), state.Applied()), replicaDamage(id, log, state)
+	for directory, observed := range n.record().Observed {
+		if commit := observed[id].Commit; commit > r.Committed {
+			r.Committed, r.CommittedBy = commit, nodeOf(directory)
+		}
+	}
+	if r.LastWrite, err = lastWrite(log, state); err != nil {
+		return r, err
+	}
+	c, err := latestConfiguration(log, state)
+	for _, s := range c.Servers {
+		if s.Suffrage == hraft.Voter {
+			r.voters = append(r.voters, string(s.ID))
+		}
+	}
+	r.Voter = slices.Contains(r.voters, r.replica)
+	return r, err
+}
+
+// lastWrite returns the wall-clock time of the last entry or, if the log has none, of the last applied command.
+func lastWrite(log *storage.Log, state *storage.State) (time.Time, error) {
+	if e, err := log.Entry(log.Last()); err == nil && !e.AppendedAt.IsZero() {
+		return e.AppendedAt, nil
+	}
+	v, err := state.Get(positionKey)
+	if errors.Is(err, storage.ErrNotFound) {
+		return time.Time{}, nil
+	} else if err != nil {
+		return time.Time{}, err
+	}
+	pos, err := parsePosition(v)
+	if err != nil {
+		return time.Time{}, err
+	}
+	var timeline *clustertime.Timeline
+	err = (&fsm{state: state}).loadJSON(timelineKey, func(b []byte) error { return json.Unmarshal(b, &timeline) })
+	return time.UnixMilli(timeline.Wall(pos.clock)), err
+}
+
+// latestConfiguration returns the last configuration in the log, or else that of the snapshot record, if any.
+func latestConfiguration(log *storage.Log, state *storage.State) (c hraft.Configuration, err error) {
+	metas, err := (&snapshotStore{state: state}).List()
+	first := max(log.First(), 1)
+	if len(metas) > 0 {
+		c, first = metas[0].Configuration, max(first, metas[0].Index+1)
+	}
+	for index := log.Last(); index >= first && err == nil; index-- {
+		var e storage.Entry
+		if e, err = log.Entry(index); err == nil && e.Type == uint8(hraft.LogConfiguration) {
+			return decodeConfiguration(e.Data)
+		}
+	}
+	return c, err
+}
+
+// compare adds what the members' responses show.
+func (a *Assessment) compare(own membership, responses []*status) {
+	var same []*status
+	var withData, leaders []string
+	for _, s := range responses {
+		name := nodeOf(s.Self)
+		m := &a.Members[slices.IndexFunc(a.Members, func(m MemberAssessment) bool { return m.Name == name })]
+		switch theirs := s.Membership; {
+		case !theirs.member() || s.Excluded:
+			continue
+		case theirs.Formation != own.Formation:
+			if m.Foreign = true; !own.succeeds(theirs) {
+				a.Objection = fmt.Sprintf("node %s belongs to a cluster that was already recovered, restored or started again; to join "+
+					"that one, move this data directory away and start the node with an empty one", name)
+			}
+			continue
+		}
+		same = append(same, s)
+		for _, gs := range s.Groups {
+			r := &a.Replicas[slices.IndexFunc(a.Replicas, func(r ReplicaAssessment) bool { return r.Group == gs.ID })]
+			m.HasData = m.HasData || max(gs.Last, gs.Applied) > 0
+			if gs.Last > r.LastIndex && !gs.Damaged {
+				m.Newer = append(m.Newer, gs.ID)
+			}
+			if gs.Commit > r.Committed {
+				r.Committed, r.CommittedBy = gs.Commit, name
+			}
+			if gs.Leader && !slices.Contains(leaders, name) {
+				leaders = append(leaders, name)
+			}
+		}
+		if m.HasData {
+			withData = append(withData, name)
+		}
+	}
+	usable := !a.Interrupted && a.Excluded == ""
+	switch {
+	case a.Objection != "" || len(withData) == 0:
+	case !slices.ContainsFunc(a.Replicas, func(r ReplicaAssessment) bool { return !r.hasQuorum(usable, same) }):
+		a.Objection = fmt.Sprintf("the cluster needs no recovery, which could lose messages: a quorum of its members has data "+
+			"(reachable: %s); start this node instead, with an empty data directory if this one is refused", strings.Join(withData, ", "))
+	case len(leaders) > 0:
+		a.Objection = fmt.Sprintf("a part of the cluster still accepts messages, which a recovery would lose; stop %s first, "+
+			"and then compare the nodes with --dry-run", strings.Join(withData, ", "))
+	}
+}
+
+// hasQuorum reports whether the intact replicas of the members that have responded are a quorum, together with this one
+// if usable is set. The replica with the longest log defines the voters.
+func (r ReplicaAssessment) hasQuorum(usable bool, responses []*status) bool {
+	var intact, voters []string
+	var last uint64
+	if usable && r.Damage == nil {
+		intact, voters, last = []string{r.replica}, r.voters, r.LastIndex
+	}
+	for _, s := range responses {
+		if gs := cmp.Or(s.group(r.Group), &groupStatus{}); len(gs.Voters) > 0 && !gs.Damaged {
+			if intact = append(intact, gs.Replica); gs.Last > last {
+				voters, last = gs.Voters, gs.Last
+			}
+		}
+	}
+	return len(slices.DeleteFunc(intact, func(id string) bool { return !slices.Contains(voters, id) })) > len(voters)/2
+}
