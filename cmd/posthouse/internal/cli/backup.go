@@ -25,7 +25,7 @@ It is not encrypted, so protect it like the data directories.`,
 		Example: `  posthouse backup create monday.backup
   posthouse backup verify monday.backup
   posthouse backup restore monday.backup --config node-a.yaml`,
-	}, newBackupCreate(c), newBackupVerify(c))
+	}, newBackupCreate(c), newBackupVerify(c), newBackupRestore(c))
 }
 
 func newBackupCreate(c *common) *cobra.Command {

@@ -1,0 +1,65 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/waypoint"
+	"github.com/posthouse/posthouse/waypoint/backup"
+)
+
+// CheckRestore returns an error if a backup with the given header and uncompressed size cannot be restored into the node's
+// data directory. It writes nothing.
+func CheckRestore(cfg *config.Config, h backup.Header, dataBytes int64) error {
+	if err := h.CheckFeatureLevel(); err != nil {
+		return err
+	}
+	if int(h.Shards) != cfg.Cluster.Shards {
+		return fmt.Errorf("cluster.shards is %d, but the backup has %d; set it to %[2]d on every node of the new cluster",
+			cfg.Cluster.Shards, h.Shards)
+	}
+	switch err := storage.CheckRestore(storageConfig(cfg, slog.New(slog.DiscardHandler), nil), dataBytes); {
+	case errors.Is(err, storage.ErrNotEmpty):
+		return fmt.Errorf("%w; a restore never overwrites data: stop the node if it is running, and move the directory away", err)
+	case errors.Is(err, storage.ErrNoSpace):
+		return fmt.Errorf("%w; free some space on the volume, or enlarge it", err)
+	case err != nil:
+		return dataError(cfg, err)
+	}
+	return nil
+}
+
+// Restore fills the node's empty data directory from a backup, and makes it the first member of a new cluster. The caller
+// should have verified the backup. progress is called with the size of each chunk. If Restore fails, the node does not
+// start until a restore has succeeded. See OpenStore for fatal and for the process's user.
+func Restore(ctx context.Context, cfg *config.Config, r *backup.Reader, progress func(bytes int), log *slog.Logger,
+	fatal func(string, error)) (report waypoint.RecoveryReport, err error) {
+	if err := CheckRestore(cfg, r.Header, 0); err != nil {
+		return report, err
+	}
+	sc := storageConfig(cfg, log, fatal)
+	sc.Restore = true
+	store, err := openOffline(ctx, cfg, sc)
+	if err != nil {
+		return report, err
+	}
+	if err = r.Import(ctx, store, progress); err == nil {
+		report, err = waypoint.Recover(ctx, waypoint.RecoveryConfig{
+			RecoveryConfig: raft.RecoveryConfig{Store: store, Peers: Peers(cfg), Restored: true, Source: r.Header.Formation,
+				FeatureLevel: r.Header.FeatureLevel, Clock: storage.Now, Logger: log, Fatal: fatal},
+			Shards: r.Header.Shards, Policy: initialPolicy(cfg),
+		})
+	}
+	if err == nil {
+		err = store.FinishRestore()
+	}
+	if err != nil {
+		err = fmt.Errorf("the restore into %s is incomplete, and must be run again: %w", cfg.Data, err)
+	}
+	return report, errors.Join(err, store.Close())
+}
