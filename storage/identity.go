@@ -22,7 +22,7 @@ type Identity struct {
 	Node    string `json:"node"`
 	// Replica is a random ID that is chosen when the directory is created.
 	Replica string `json:"replica"`
-	// Epoch is incremented and synced at each Open. A directory that was restored from a backup reuses an epoch that
+	// Epoch is incremented and synced at each Open. A directory that was reverted to an old copy reuses an epoch that
 	// its peers have already seen, which reveals that it has lost acknowledged writes.
 	Epoch uint64 `json:"epoch"`
 	// Incarnation increases at each Open, even if the clock was set back. It is derived from the clock, so it normally
