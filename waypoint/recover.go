@@ -110,16 +110,19 @@ func (r *recovery) cause() model.Cause {
 	return model.CauseRecovered
 }
 
-// newID returns a number above every seq, stream ID and link generation of the lost history. The margin suffices for that
-// history itself. The clock also puts the number above an earlier recovery or restore of the same data, unless a shard has
-// stored a million messages a second since then.
+// newID returns a number above every seq, stream ID and link generation of the lost history. No shard sustains a million
+// messages a second, so the wall clock in microseconds is such a number. Unlike one derived from the data, it also exceeds
+// what an earlier restore of the same backup has used. A wide margin replaces a clock that is evidently wrong.
 func (r *recovery) newID() uint64 {
 	const margin = 1 << 40
-	id := uint64(max(r.cfg.Clock().UnixMicro(), 0))
+	var last uint64
 	for _, s := range r.shards {
-		id = max(id, s.LastSeq()+margin)
+		last = max(last, s.LastSeq())
 	}
-	return id
+	if now := r.cfg.Clock().UnixMicro(); now > margin && uint64(now) > last {
+		return uint64(now)
+	}
+	return last + margin
 }
 
 // repair implements raft.RecoveryConfig.Repair. Each step decides from the current state, so it can be repeated.

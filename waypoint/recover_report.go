@@ -27,6 +27,7 @@ type Summary struct {
 
 // Backlog is the unacknowledged messages of a subscription or queue.
 type Backlog struct {
+	ID       uint64 `json:"id"`
 	Name     string `json:"name"`
 	Owner    string `json:"owner"`
 	Address  string `json:"address"`
@@ -60,7 +61,7 @@ func (o *offlineState) summarize() Summary {
 			}
 			sum.Messages, sum.Bytes = sum.Messages+c.Backlog.Messages, sum.Bytes+c.Backlog.Bytes
 			sum.Backlogs = append(sum.Backlogs, Backlog{
-				Name: c.Name, Owner: c.Owner, Address: c.Address, Queue: c.Owner == model.QueueOwner,
+				ID: c.Sub, Name: c.Name, Owner: c.Owner, Address: c.Address, Queue: c.Owner == model.QueueOwner,
 				Messages: c.Backlog.Messages, Bytes: c.Backlog.Bytes,
 			})
 		}
