@@ -28,21 +28,27 @@ import (
 // Every step can be repeated from wherever a crash has left the directory, so there is nothing to resume: a second
 // attempt starts over, and moves the groups further.
 
-// leap is how far a recovery raises a term or an index: by at least gap, and to at least perSecond for each second since
-// leapEpoch. The clock also puts it above an earlier recovery or restore of the same data, of which this directory
-// knows nothing.
-type leap struct{ gap, perSecond uint64 }
+// leap raises a term or an index above those of the old formation. The counter rises by less than one per tick on
+// average, so the number of ticks since leapEpoch is high enough. Unlike a number derived from the data, it also exceeds
+// what an earlier recovery or restore of the same data has used. If the clock is evidently wrong, leap adds gap instead.
+type leap struct {
+	tick time.Duration
+	gap  uint64
+}
 
 var (
 	leapEpoch = time.Date(2026, time.January, 1, 0, 0, 0, 0, time.UTC)
-	termLeap  = leap{1 << 16, 1}
-	indexLeap = leap{1 << 36, 1 << 16}
+	termLeap  = leap{10 * time.Millisecond, 1 << 16}
+	indexLeap = leap{10 * time.Microsecond, 1 << 36}
 	// Group 0 writes few entries, and IDs are derived from its indexes. This keeps them below 2^41 for decades.
-	firstGroupLeap = leap{1 << 30, 1 << 10}
+	firstGroupLeap = leap{time.Millisecond, 1 << 30}
 )
 
 func (l leap) from(old uint64, now time.Time) uint64 {
-	return max(old+l.gap, uint64(max(now.Sub(leapEpoch), 0)/time.Second)*l.perSecond)
+	if ticks := uint64(max(now.Sub(leapEpoch), 0) / l.tick); ticks > max(old, l.gap) {
+		return ticks
+	}
+	return old + l.gap
 }
 
 // RecoveryConfig configures Recover. Store, Machines and Fatal are required.

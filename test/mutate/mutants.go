@@ -378,6 +378,19 @@ var mutants = []mutant{
 		assertion: `were delivered past the lock`,
 	},
 	{
+		name: "old-outcomes-survive-a-restore", guarantee: "G1",
+		edits: []edit{{"waypoint/internal/client/send.go", `	clear(s.unacked)
+`, ``}},
+		pkg: "./test/sim", test: "TestG01RouterOutlivesRestore",
+		assertion: `got 0 of 1 messages`,
+	},
+	{
+		name: "recovered-backlog-looks-new", guarantee: "G4",
+		edits: []edit{{"waypoint/internal/shard/recover.go", `c.highWaterMark = max(c.highWaterMark, c.topic.head.Seq)`, ``}},
+		pkg:   "./test/sim", test: "TestG04RecoveryOfSkewedGroups",
+		assertion: `delivery \d+ of \d+: .*Redelivered:false`,
+	},
+	{
 		name: "participant-aborts-without-asking", guarantee: "G1",
 		edits: []edit{{"waypoint/internal/leader/transactions.go", `Commit: resp.Committed}`, `Commit: false}`}},
 		pkg:   "./waypoint/internal/leader", test: "TestAbandonedPartAsksItsDecider",

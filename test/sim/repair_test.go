@@ -95,6 +95,7 @@ func (c *Cluster) rebuild(images []groupImage, restored bool) (before waypoint.S
 	if !restored { // only a member's directory can be recovered
 		c.must(raft.Recover(ctx, cfg))
 		cfg.Restored = false
+		time.Sleep(time.Second) // each recovery derives its numbers from the clock
 	}
 	before, err = waypoint.Summarize(disk)
 	c.must(err)
