@@ -23,6 +23,7 @@ const (
 	caDir            = "ca"
 	passwordFileName = "admin.password"
 	configFileName   = "posthouse.yaml"
+	verifierFileName = "admin.verifier"
 	firstAdmin       = "admin"
 )
 
@@ -44,15 +45,15 @@ type clusterFiles struct {
 type clusterInit struct {
 	layout           layout
 	dir, name, valid string
-	hosts            []string
+	hosts, add       []string
 	noContext        bool
 }
 
 func newClusterInit(c *common) *cobra.Command {
 	var i clusterInit
 	cmd := &cobra.Command{
-		Use:   "init --nodes NAME=HOST,...",
-		Short: "Write the configuration and certificates of a new cluster",
+		Use:   "init {--nodes | --add} NAME=HOST,...",
+		Short: "Write the configuration and certificates of a new cluster, or of further nodes",
 		Long: `Write a directory for each node of a new cluster, with TLS and logins required. Also create a CA and the password of the
 first administrator, "admin", and select a new context that logs in as that user. Nothing is started or overwritten.
 
@@ -65,13 +66,28 @@ The service must be able to read its files. With the deb or rpm package, copy th
 
 The nodes listen on 5671 (AMQP with TLS), 8672 (admin API), 9672 (metrics and health), 7100 and 7101 (between nodes), and
 on 127.0.0.1:5672 (AMQP without TLS). Each further node on the same host adds 10 to these ports. Nodes with a loopback
-host listen only there, and store their data in DIR/NODE/data.`,
+host listen only there, and store their data in DIR/NODE/data.
+
+With --add, write the directories of further nodes into an existing DIR, with its CA. Their cluster.nodes lists every node
+that has a directory there, so first delete the directories of removed nodes. Repeat --host and --data if you used them.
+Then start the new nodes, and run "posthouse cluster add".`,
 		Example: `  posthouse cluster init --name prod --nodes a=10.0.0.1,b=10.0.0.2,c=10.0.0.3
   posthouse cluster init --nodes a=a.example.com,b=b.example.com,c=c.example.com --host mq.example.com
-  posthouse cluster init --name trial --nodes a=127.0.0.1,b=127.0.0.1,c=127.0.0.1   # on this machine`,
+  posthouse cluster init --name trial --nodes a=127.0.0.1,b=127.0.0.1,c=127.0.0.1   # on this machine
+  posthouse cluster init --add d=10.0.0.4,e=10.0.0.5                               # grow a cluster`,
 		Args:        cobra.NoArgs,
 		Annotations: map[string]string{offline: "yes"},
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			if f := cmd.Flags(); f.Changed("add") {
+				if f.Changed("nodes") || f.Changed("name") {
+					return usage("--add takes the cluster's name and nodes from --dir; omit --name and --nodes")
+				}
+				files, err := i.runAdd(f.Changed("port-offset"))
+				if err != nil {
+					return err
+				}
+				return printResult(c, files, printAddedNodes)
+			}
 			files, err := i.run()
 			if err != nil {
 				return err
@@ -85,7 +101,8 @@ host listen only there, and store their data in DIR/NODE/data.`,
 	}
 	f := cmd.Flags()
 	f.StringSliceVar(&i.layout.nodes, "nodes", nil, "the nodes, as `NAME=HOST,...`; clients and other nodes reach each at HOST")
-	f.StringVar(&i.dir, "dir", "posthouse-cluster", "directory to write, which must be new or empty")
+	f.StringSliceVar(&i.add, "add", nil, "further nodes of the cluster in --dir, as `NAME=HOST,...`")
+	f.StringVar(&i.dir, "dir", "posthouse-cluster", "directory to write, which must be new or empty except with --add")
 	f.StringVar(&i.name, "name", "posthouse", "name of the cluster and of the context")
 	f.StringArrayVar(&i.hosts, "host", nil, "further `HOST` in every node's certificate, such as a load balancer (repeatable)")
 	f.StringVar(&i.layout.data, "data", "", "data directory on the nodes (default "+defaultDataDir+")")
@@ -108,20 +125,15 @@ func warnOfSharedHost(stderr io.Writer, members []member) {
 // run checks all input before it writes, and removes its files if it fails.
 func (i *clusterInit) run() (files clusterFiles, err error) {
 	members, layoutErr := i.layout.members()
-	validity, validityErr := parseValidity(i.valid)
-	if err := cmp.Or(layoutErr, validityErr, checkName("--name", i.name)); err != nil {
+	validity, certErr := i.checkCertificateFlags()
+	if err := cmp.Or(layoutErr, certErr, checkName("--name", i.name)); err != nil {
 		return files, err
-	}
-	for _, host := range i.hosts {
-		if err := checkHost("--host", host); err != nil {
-			return files, err
-		}
 	}
 	if i.dir == "" {
 		return files, usage("--dir: the value is empty; give one, or omit the flag")
 	}
 	if entries, err := os.ReadDir(i.dir); len(entries) > 0 {
-		return files, fmt.Errorf("%s is not empty, and was left unchanged; pass another --dir", i.dir)
+		return files, fmt.Errorf("%s is not empty, and was left unchanged; pass another --dir, or --add for further nodes", i.dir)
 	} else if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return files, fmt.Errorf("--dir: %w", err)
 	}
@@ -160,6 +172,16 @@ func (i *clusterInit) run() (files clusterFiles, err error) {
 	return files, contexts.save()
 }
 
+// checkCertificateFlags checks --host, and returns the value of --valid.
+func (i *clusterInit) checkCertificateFlags() (time.Duration, error) {
+	for _, host := range i.hosts {
+		if err := checkHost("--host", host); err != nil {
+			return 0, err
+		}
+	}
+	return parseValidity(i.valid)
+}
+
 func (i *clusterInit) removeFiles(members []member) {
 	os.RemoveAll(filepath.Join(i.dir, caDir))
 	os.Remove(filepath.Join(i.dir, passwordFileName))
@@ -176,54 +198,86 @@ func (i *clusterInit) write(members []member, password string, validity time.Dur
 		return files, err
 	}
 	files.CA = ca.Cert
-	caPEM, err := os.ReadFile(ca.Cert)
-	if err != nil {
+	t := clusterTemplate{id: i.name}
+	if t.ca, err = os.ReadFile(ca.Cert); err != nil {
 		return files, err
 	}
 	verifier, err := auth.NewVerifier(password)
 	if err != nil {
 		return files, err
 	}
+	t.verifier = []byte(verifier.String() + "\n")
 	for _, m := range members {
-		m.Dir = filepath.Join(i.dir, m.Name)
-		if err := os.Mkdir(m.Dir, 0o755); err != nil {
-			return files, err
-		}
-		issued, err := certs.Issue(filepath.Dir(ca.Cert), certs.Request{Node: m.Name, Validity: validity,
-			Hosts: slices.Concat([]string{m.Host}, i.hosts, []string{"localhost", "127.0.0.1"})})
-		if err != nil {
-			return files, err
-		}
-		if err := cmp.Or(
-			os.Rename(issued.Cert, filepath.Join(m.Dir, "node.crt")),
-			os.Rename(issued.Key, filepath.Join(m.Dir, "node.key")),
-			os.WriteFile(filepath.Join(m.Dir, "ca.crt"), caPEM, 0o644),
-			os.WriteFile(filepath.Join(m.Dir, "admin.verifier"), []byte(verifier.String()+"\n"), 0o600),
-			os.WriteFile(filepath.Join(m.Dir, configFileName), nodeConfig(i.name, m, members), 0o644),
-		); err != nil {
-			return files, err
-		}
-		files.Nodes, files.Expires = append(files.Nodes, m), issued.Expires
+		t.nodes = append(t.nodes, m.node())
+	}
+	if err := i.writeNodes(&files, t, members, validity); err != nil {
+		return files, err
 	}
 	return files, os.WriteFile(files.PasswordFile, []byte(password+"\n"), 0o600)
 }
 
+// writeNodes creates the directories of the members, and records them in files. If it fails, it removes them.
+func (i *clusterInit) writeNodes(files *clusterFiles, t clusterTemplate, members []member, validity time.Duration) (err error) {
+	for _, m := range members {
+		m.Dir = filepath.Join(i.dir, m.Name)
+		if err := os.Mkdir(m.Dir, 0o755); err != nil {
+			return err
+		}
+		defer func() {
+			if err != nil {
+				os.RemoveAll(m.Dir)
+			}
+		}()
+		var issued certs.Issued
+		issued, err = certs.Issue(filepath.Join(i.dir, caDir), certs.Request{Node: m.Name, Validity: validity,
+			Hosts: slices.Concat([]string{m.Host}, i.hosts, []string{"localhost", "127.0.0.1"})})
+		if err != nil {
+			return err
+		}
+		if err := cmp.Or(
+			os.Rename(issued.Cert, filepath.Join(m.Dir, "node.crt")),
+			os.Rename(issued.Key, filepath.Join(m.Dir, "node.key")),
+			os.WriteFile(filepath.Join(m.Dir, "ca.crt"), t.ca, 0o644),
+			os.WriteFile(filepath.Join(m.Dir, verifierFileName), t.verifier, 0o600),
+			os.WriteFile(filepath.Join(m.Dir, configFileName), nodeConfig(t, m), 0o644),
+		); err != nil {
+			return err
+		}
+		files.Nodes, files.Expires = append(files.Nodes, m), issued.Expires
+	}
+	return nil
+}
+
 func printClusterFiles(w io.Writer, f clusterFiles) {
 	fmt.Fprintf(w, "wrote cluster %s to %s\n\n", f.Name, f.Dir)
-	t := newTable(w, "NODE", "DIRECTORY", "CLIENTS", "ADMIN API")
-	for _, m := range f.Nodes {
-		t.row(m.Name, m.Dir, m.URL, m.API)
-	}
-	t.flush()
+	printNodeTable(w, f.Nodes)
 	fmt.Fprintf(w, "\nThe password of the user %s is in %s.\n", f.User, f.PasswordFile)
 	if f.Context != "" {
 		fmt.Fprintf(w, "The current context is now %s, which logs in as that user.\n", f.Context)
 	}
 	fmt.Fprintf(w, "Clients need %s. Keep ca.key, which is next to it, secret and off the nodes.\n", f.CA)
 	fmt.Fprintf(w, "The nodes' certificates expire on %s.\n\nNext steps:\n", f.Expires.Local().Format(time.DateOnly))
-	if slices.ContainsFunc(f.Nodes, func(m member) bool { return m.sharesMachine }) {
+	printStartStep(w, f.Nodes)
+	status := "posthouse cluster status"
+	if f.Context == "" {
+		status += fmt.Sprintf(" --api %s --tls-ca %s --user %s --password-file %s", f.Nodes[0].API, f.CA, f.User, f.PasswordFile)
+	}
+	fmt.Fprintf(w, "  2. When all are running, check the cluster:\n       %s\n", status)
+	fmt.Fprint(w, "  3. Add a role and a user for each application:\n       posthouse user --help\n")
+}
+
+func printNodeTable(w io.Writer, nodes []member) {
+	t := newTable(w, "NODE", "DIRECTORY", "CLIENTS", "ADMIN API")
+	for _, m := range nodes {
+		t.row(m.Name, m.Dir, m.URL, m.API)
+	}
+	t.flush()
+}
+
+func printStartStep(w io.Writer, nodes []member) {
+	if slices.ContainsFunc(nodes, func(m member) bool { return m.sharesMachine }) {
 		fmt.Fprintln(w, "  1. Start each node on its host:")
-		for _, m := range f.Nodes {
+		for _, m := range nodes {
 			fmt.Fprintf(w, "       posthouse serve --config %s\n", filepath.Join(m.Dir, configFileName))
 		}
 	} else {
@@ -232,10 +286,4 @@ func printClusterFiles(w io.Writer, f clusterFiles) {
 			"       sudo systemctl enable --now posthouse\n"+
 			"     Without the deb or rpm package: posthouse serve --config NODE/%s\n", configFileName)
 	}
-	status := "posthouse cluster status"
-	if f.Context == "" {
-		status += fmt.Sprintf(" --api %s --tls-ca %s --user %s --password-file %s", f.Nodes[0].API, f.CA, f.User, f.PasswordFile)
-	}
-	fmt.Fprintf(w, "  2. When all are running, check the cluster:\n       %s\n", status)
-	fmt.Fprint(w, "  3. Add a role and a user for each application:\n       posthouse user --help\n")
 }

@@ -60,24 +60,40 @@ func (m *member) hostKey() string {
 	return m.Host
 }
 
-// members checks the flags and returns the nodes.
+// node returns the node's entry in cluster.nodes.
+func (m *member) node() config.Node {
+	return config.Node{Name: m.Name, Raft: m.address(m.Host, portRaft), Router: m.address(m.Host, portRouter)}
+}
+
+// members checks the flags and returns the nodes of a new cluster.
 func (l *layout) members() ([]member, error) {
-	all, err := parseMembers(l.nodes)
+	all, err := l.place("--nodes", l.nodes, nil)
+	if err == nil && len(all)%2 == 0 {
+		return nil, usage("--nodes: %d nodes tolerate no more failures than %d; list an odd number, usually 3", len(all), len(all)-1)
+	}
+	return all, err
+}
+
+// place returns the nodes in the value of a flag, with ports that neither they nor the existing nodes share.
+func (l *layout) place(flag string, nodes []string, existing []member) ([]member, error) {
+	all, err := parseMembers(flag, nodes, existing)
 	if err := cmp.Or(err, atLeast("port-offset", l.portOffset, 0)); err != nil {
 		return nil, err
 	}
 	onHost := map[string]int{}
-	for i := range all {
-		m := &all[i]
-		m.portOffset = l.portOffset + portStride*onHost[m.hostKey()]
+	for _, m := range all {
 		onHost[m.hostKey()]++
+	}
+	for i := len(existing); i < len(all); i++ {
+		m := &all[i]
+		collides := func(other member) bool { return other.hostKey() == m.hostKey() && other.portOffset == m.portOffset }
+		for m.portOffset = l.portOffset; slices.ContainsFunc(all[:i], collides); {
+			m.portOffset += portStride
+		}
 		if m.portOffset > 65535-portMetrics {
 			return nil, usage("--port-offset: %d takes port %d beyond 65535; use a lower number", l.portOffset, portMetrics)
 		}
 		m.URL, m.API = "amqps://"+m.address(m.Host, portAMQPS), "https://"+m.address(m.Host, portAdmin)
-	}
-	for i := range all {
-		m := &all[i]
 		m.sharesMachine = isLoopback(m.Host) || onHost[m.hostKey()] > 1
 		switch m.data = cmp.Or(l.data, defaultDataDir); {
 		case l.data == "" && isLoopback(m.Host):
@@ -86,40 +102,42 @@ func (l *layout) members() ([]member, error) {
 			m.data = path.Join(m.data, m.Name)
 		}
 	}
-	return all, nil
+	return all[len(existing):], nil
 }
 
-func parseMembers(nodes []string) (all []member, err error) {
-	const example = "for example --nodes a=10.0.0.1,b=10.0.0.2,c=10.0.0.3"
+// parseMembers returns the existing nodes, followed by those in the value of a flag.
+func parseMembers(flag string, nodes []string, existing []member) ([]member, error) {
+	example := "for example " + flag + " a=10.0.0.1,b=10.0.0.2,c=10.0.0.3"
+	if len(nodes) == 0 {
+		return nil, usage("%s is required, %s", flag, example)
+	}
+	all := slices.Clone(existing)
 	for _, text := range nodes {
 		name, host, ok := strings.Cut(strings.TrimSpace(text), "=")
 		if !ok {
-			return nil, usage("--nodes: %q is not NAME=HOST; %s", text, example)
+			return nil, usage("%s: %q is not NAME=HOST; %s", flag, text, example)
 		}
 		m := member{Name: name, Host: strings.ToLower(host)}
 		if ip := net.ParseIP(strings.Trim(host, "[]")); ip != nil {
 			m.Host = ip.String()
 		}
-		if err := cmp.Or(checkName("--nodes", name), checkHost("--nodes", m.Host)); err != nil {
+		if err := cmp.Or(checkName(flag, name), checkHost(flag, m.Host)); err != nil {
 			return nil, err
 		}
 		// Names are compared without case, as they are in certificates. Every node's certificate names localhost.
+		sameName := func(other member) bool { return strings.EqualFold(other.Name, name) }
 		switch {
 		case slices.Contains([]string{caDir, passwordFileName, "localhost", "127.0.0.1"}, strings.ToLower(name)):
-			return nil, usage("--nodes: the name %q is reserved; choose another", name)
-		case slices.ContainsFunc(all, func(other member) bool { return strings.EqualFold(other.Name, name) }):
-			return nil, usage("--nodes: duplicate name %q", name)
+			return nil, usage("%s: the name %q is reserved; choose another", flag, name)
+		case slices.ContainsFunc(existing, sameName):
+			return nil, usage("%s: node %q already has a directory; choose another name, or delete that directory", flag, name)
+		case slices.ContainsFunc(all, sameName):
+			return nil, usage("%s: duplicate name %q", flag, name)
 		case len(all) > 0 && isLoopback(m.Host) != isLoopback(all[0].Host):
-			return nil, usage("--nodes: only one of %s and %s is loopback, so the nodes could not reach each other; "+
-				"use loopback for all nodes or for none", all[0].Host, m.Host)
+			return nil, usage("%s: only one of %s and %s is loopback, so the nodes could not reach each other; "+
+				"use loopback for all nodes or for none", flag, all[0].Host, m.Host)
 		}
 		all = append(all, m)
-	}
-	if len(all) == 0 {
-		return nil, usage("--nodes is required, %s", example)
-	}
-	if len(all)%2 == 0 {
-		return nil, usage("--nodes: %d nodes tolerate no more failures than %d; list an odd number, usually 3", len(all), len(all)-1)
 	}
 	return all, nil
 }
@@ -135,7 +153,7 @@ func checkHost(flag, host string) error {
 }
 
 // nodeConfig returns the posthouse.yaml of m.
-func nodeConfig(cluster string, m member, all []member) []byte {
+func nodeConfig(t clusterTemplate, m member) []byte {
 	var b []byte
 	add := func(format string, args ...any) { b = fmt.Appendf(b, format+"\n", args...) }
 	local := isLoopback(m.Host)
@@ -144,7 +162,7 @@ func nodeConfig(cluster string, m member, all []member) []byte {
 		bind, loopback = m.Host, m.Host
 	}
 	add("# Node %s of the Posthouse cluster %s. Paths are relative to this file. `posthouse serve --help` lists all settings.",
-		m.Name, cluster)
+		m.Name, t.id)
 	add("node: %q", m.Name)
 	add("data: %q", m.data)
 	add("\nauth:")
@@ -166,14 +184,22 @@ func nodeConfig(cluster string, m member, all []member) []byte {
 	add("\nmetrics:")
 	add("  listen: %q  # /metrics, /healthz and /readyz, without TLS or login", m.address(bind, portMetrics))
 	add("\ncluster:")
-	add("  id: %q", cluster)
+	add("  id: %q", t.id)
+	if t.shards > 0 {
+		add("  shards: %d", t.shards)
+	}
 	if !local {
 		add("  bind: %q", bind)
 	}
 	add("  tls: {cert: node.crt, key: node.key, ca: ca.crt}")
-	add("  nodes:  # the same on every node")
-	for _, n := range all {
-		add("    - {name: %q, raft: %q, router: %q}", n.Name, n.address(n.Host, portRaft), n.address(n.Host, portRouter))
+	add("  nodes:  # the same on every node; `posthouse cluster add` and `remove` change the members of a running cluster")
+	for _, n := range t.nodes {
+		add("    %s", nodeEntry(n))
 	}
 	return b
+}
+
+// nodeEntry returns a node as an item of cluster.nodes.
+func nodeEntry(n config.Node) string {
+	return fmt.Sprintf("- {name: %q, raft: %q, router: %q}", n.Name, n.Raft, n.Router)
 }

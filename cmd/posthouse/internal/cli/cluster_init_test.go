@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"crypto/tls"
 	"fmt"
 	"os"
@@ -8,6 +9,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/certs"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/waypoint/auth"
 )
@@ -119,4 +121,39 @@ func TestClusterInitWarnsOfSharedHost(t *testing.T) {
 			t.Errorf("%s: want %d warnings in: %s", nodes, want, stderr)
 		}
 	}
+}
+
+func TestClusterInitAdd(t *testing.T) {
+	inTempDir(t, nil)
+	step(t, "cluster init --dir d --add b=h2", ExitFailed, "d holds no NODE/posthouse.yaml")
+	step(t, "cluster init --dir d --name prod --port-offset 100 --nodes a=h1", 0)
+	before := readLine(t, "d/a/posthouse.yaml")
+	step(t, "cluster init --dir d --add b=h2,c=h1", 0, "posthouse cluster add b=h2:7200:7201 c=h1:7210:7211")
+	step(t, "cluster init --dir d --add e=h5 --port-offset 0", 0, "posthouse cluster add e=h5\n")
+
+	c, err := config.Load("d/e/posthouse.yaml", nil, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	const want = "prod [{a h1:7200 h1:7201} {b h2:7200 h2:7201} {c h1:7210 h1:7211} {e h5:7100 h5:7101}]"
+	if got := fmt.Sprint(c.Cluster.ID, " ", c.Cluster.Nodes); got != want {
+		t.Errorf("got  %s\nwant %s", got, want)
+	}
+	set, err := certs.LoadNode(certs.Files{Cert: "d/e/node.crt", Key: "d/e/node.key", CA: "d/a/ca.crt"}, "e")
+	if err != nil || set.NodeError() != nil {
+		t.Errorf("the first node's CA does not accept the new certificate: %v", cmp.Or(err, set.NodeError()))
+	}
+	if readLine(t, "d/e/admin.verifier") != readLine(t, "d/a/admin.verifier") || readLine(t, "d/a/posthouse.yaml") != before {
+		t.Error("the verifiers differ, or the first node's configuration has changed")
+	}
+
+	step(t, "cluster init --dir d --add B=h9", ExitUsage, "already has a directory")
+	step(t, "cluster init --dir d --add f=127.0.0.1", ExitUsage, "loopback")
+	step(t, "cluster init --dir d --add f=h6 --nodes a=h1", ExitUsage, "omit --name and --nodes")
+	os.Remove("d/ca/ca.key")
+	step(t, "cluster init --dir d --add f=h6", ExitFailed, "ca.key")
+	if _, err := os.Stat("d/f"); err == nil {
+		t.Error("the failed command left a directory")
+	}
+	step(t, "cluster init --dir five --nodes a=h,b=i,c=j,d=k,e=l", 0, "amqps://l:5671")
 }
