@@ -36,8 +36,11 @@ type Config struct {
 
 	// Listener accepts connections from other nodes. It may be a TLS listener. Node.Close closes it.
 	Listener net.Listener
-	// Admit, if not nil, is called with each accepted connection whose preamble is valid. Listener should bound the
-	// number of connections that have not come that far.
+	// VerifyName, if not nil, returns an error unless the peer of an accepted connection may use the node name that it
+	// claims. Without it, a removed node could pose as a member.
+	VerifyName func(c net.Conn, node string) error
+	// Admit, if not nil, is called with each accepted connection of a member whose preamble is valid. Listener should
+	// bound the number of the other connections.
 	Admit func(net.Conn)
 	// Authenticated means that Listener and Admit verify the names of nodes. A recovered cluster can then fence this
 	// node even if this node cannot connect to it.

@@ -17,14 +17,15 @@ type mux struct {
 	logger  *slog.Logger
 	// route returns the handler for a preamble, and the response to send. The handler runs on the connection's
 	// goroutine and owns the connection. A nil handler refuses it.
-	route func(p preamble) (handler func(net.Conn), a handshakeResponse)
+	route func(c net.Conn, p preamble) (handler func(net.Conn), a handshakeResponse)
 
 	ctx    context.Context // canceled by close
 	cancel context.CancelFunc
 	wg     sync.WaitGroup
 }
 
-func newMux(ln net.Listener, timeout time.Duration, logger *slog.Logger, route func(preamble) (func(net.Conn), handshakeResponse)) *mux {
+func newMux(ln net.Listener, timeout time.Duration, logger *slog.Logger,
+	route func(net.Conn, preamble) (func(net.Conn), handshakeResponse)) *mux {
 	m := &mux{ln: ln, timeout: timeout, logger: logger, route: route}
 	m.ctx, m.cancel = context.WithCancel(context.Background())
 	m.wg.Go(m.accept)
@@ -72,7 +73,7 @@ func (m *mux) handshake(c net.Conn) (func(net.Conn), error) {
 	if err != nil {
 		return nil, err
 	}
-	handler, a := m.route(p)
+	handler, a := m.route(c, p)
 	if _, err := c.Write(a.append(nil)); err != nil {
 		return nil, err
 	}

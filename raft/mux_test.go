@@ -14,7 +14,7 @@ import (
 // muxOn returns a mux that sends accepted connections to a channel.
 func muxOn(network *rafttest.Network) (*mux, chan net.Conn) {
 	accepted := make(chan net.Conn, 1)
-	m := newMux(network.Listen("here"), time.Second, slog.New(slog.DiscardHandler), func(p preamble) (func(net.Conn), handshakeResponse) {
+	m := newMux(network.Listen("here"), time.Second, slog.New(slog.DiscardHandler), func(_ net.Conn, p preamble) (func(net.Conn), handshakeResponse) {
 		if p.Group != testPreamble.Group {
 			return nil, handshakeResponse{statusNoGroup, "no such group"}
 		}

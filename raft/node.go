@@ -136,10 +136,15 @@ func (n *Node) start() {
 	n.wg.Go(func() { tick.Every(n.ctx, reportInterval, n.roster.dropDeparted) })
 }
 
-// routeAndAdmit is route, with a call of Config.Admit before the connection is served.
-func (n *Node) routeAndAdmit(p preamble) (func(net.Conn), handshakeResponse) {
+// routeAndAdmit is route, with calls of Config.VerifyName before and of Config.Admit before the connection is served.
+func (n *Node) routeAndAdmit(c net.Conn, p preamble) (func(net.Conn), handshakeResponse) {
+	if n.cfg.VerifyName != nil {
+		if err := n.cfg.VerifyName(c, nodeOf(p.From)); err != nil {
+			return nil, handshakeResponse{statusRefused, err.Error()}
+		}
+	}
 	handler, a := n.route(p)
-	if handler == nil || n.cfg.Admit == nil {
+	if handler == nil || n.cfg.Admit == nil || n.peers.member(nodeOf(p.From)) == nil {
 		return handler, a
 	}
 	return func(c net.Conn) {

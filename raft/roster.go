@@ -136,6 +136,10 @@ func (n *Node) Roster() (Roster, <-chan struct{}) {
 	return k.view, k.replaced
 }
 
+// CommittedRoster is like Roster, but with the addresses that the cluster has committed. It is zero until the node has
+// formed or joined a cluster.
+func (n *Node) CommittedRoster() Roster { return n.record().Roster }
+
 // Excluded returns a context that is canceled once this data directory may never serve again, because its node was
 // removed or the cluster was recovered without it. The cause wraps ErrRemoved, and names the remedy.
 func (n *Node) Excluded() context.Context { return n.excluded }

@@ -101,6 +101,24 @@ func TestDrainEndsEarly(t *testing.T) {
 	})
 }
 
+// Resuming ends a drain that is under way.
+func TestDrainResumes(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		g := newDrainer("a")
+		for range 100 {
+			ctx, done, _ := g.add(t.Context())
+			context.AfterFunc(ctx, done)
+		}
+		g.setDrained(true, time.Hour)
+		time.Sleep(9*maxDrainGap + maxDrainGap/2)
+		g.setDrained(false, time.Hour)
+		time.Sleep(time.Hour)
+		if drained, open := g.state(); drained || open != 90 {
+			t.Errorf("drained: %t, with %d connections; want 90", drained, open)
+		}
+	})
+}
+
 // A stopping node refuses new clients and closes existing connections one at a time, with amqp:connection:forced.
 func TestG12DrainClosesConnectionsGradually(t *testing.T) {
 	mostlyWaits(t)

@@ -165,3 +165,31 @@ func TestAnonymousClientsNeedAGrantToCreate(t *testing.T) {
 		t.Error("want send permitted, and create denied")
 	}
 }
+
+func TestG13TrustFollowsTheMembers(t *testing.T) {
+	g := guardWith(t, Config{Node: "r", Members: []string{"a", "b"}}, func(s *State) {
+		s.Routers["*"] = &Grant{Interior: true, Addresses: []string{"#"}}
+	})
+	changes := 0
+	g.Watch(func() { changes++ })
+	g.LearnMembers(Members{Version: 5, Names: []string{"b", "d"}, Removed: []string{"a"}})
+	g.LearnMembers(Members{Version: 4, Names: []string{"a", "b"}})
+	g.LearnMembers(Members{Version: 6, Names: []string{"b", "d"}, Removed: []string{"a"}})
+	if g.Trusts("a") || !g.Trusts("b") || !g.Trusts("d") || g.Trusts("e") || changes != 1 {
+		t.Errorf("wrong trust with %+v, after %d notifications", g.Members(), changes)
+	}
+	if g.Admit("a", true) == nil || g.Grant("a").AllowsAddress("x") || g.Admit("e", true) != nil {
+		t.Error("the grant * must apply to every router except a removed member")
+	}
+	g.LearnMembers(Members{Version: 7, Names: []string{"a", "b", "d"}})
+	if !g.Trusts("a") {
+		t.Error("a member that was added again is not trusted")
+	}
+
+	member := NewGuard(Config{Node: "b", Members: []string{"b"}})
+	member.SetMembers(Members{Version: 1, Names: []string{"b", "c"}})
+	member.LearnMembers(Members{Version: 9, Names: []string{"evil"}, Removed: []string{"c"}})
+	if member.Trusts("evil") || !member.Trusts("c") {
+		t.Error("a member took the list of another router")
+	}
+}

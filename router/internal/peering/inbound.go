@@ -42,7 +42,9 @@ func (in *inbound) Opened(c *endpoint.Conn, remote *amqp.Open) {
 		err = in.peers.verifyName(c.NetConn(), n.name)
 	}
 	if err != nil {
-		in.peers.local.Logger.Warn("refused a connection on the cluster port", "remote", c.NetConn().RemoteAddr().String(), "error", err)
+		if in.peers.refusalLog.Allow(err.Error(), time.Now()) { // a node that waits to be added keeps dialing
+			in.peers.local.Logger.Warn("refused a connection on the cluster port", "remote", c.NetConn().RemoteAddr().String(), "error", err)
+		}
 		c.Close(err)
 		return
 	}

@@ -96,7 +96,7 @@ type Peers struct {
 
 	membersMu        sync.Mutex // keeps a peer from being forgotten while it becomes a member; taken before routeMu and mu
 	routeMu          sync.Mutex // serializes peer.updateRoute and peer.tryRemove
-	duplicateLog     wire.LogLimiter
+	refusalLog       wire.LogLimiter
 	tunnels          *tunnel.Manager
 	routing          *routing
 	known            atomic.Pointer[map[string]*peer] // copy-on-write, under mu

@@ -147,17 +147,22 @@ const DuplicateNameTimeout = 15 * time.Second
 // LogLimiter suppresses a repeated log message, such as the refusal of a router that keeps reconnecting.
 type LogLimiter struct {
 	mu   sync.Mutex
-	last string
-	at   time.Time
+	last map[string]time.Time // when each recent message was logged
 }
 
-// Allow reports whether text should be logged: it differs from the previous message, or that one is a minute old.
+// maxRecentMessages bounds the messages that a LogLimiter remembers.
+const maxRecentMessages = 16
+
+// Allow reports whether text should be logged: it differs from the recent messages, or was last logged a minute ago.
 func (l *LogLimiter) Allow(text string, now time.Time) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if text == l.last && now.Sub(l.at) < time.Minute {
+	if at, ok := l.last[text]; ok && now.Sub(at) < time.Minute {
 		return false
 	}
-	l.last, l.at = text, now
+	if l.last == nil || len(l.last) == maxRecentMessages {
+		l.last = map[string]time.Time{}
+	}
+	l.last[text] = now
 	return true
 }

@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -170,6 +171,27 @@ func TestPausedRouterDelaysActivationByItsLease(t *testing.T) {
 			sub, _ := c.machine().Subscription(out.Sub)
 			return c.machine().listRouters()[2].LostIndex == 0 && sub.Losses[0].Known
 		})
+	})
+}
+
+// A removed member gets no more leases. Activations wait for its last one, and expect no loss report from it.
+func TestRemovedMemberIsForgotten(t *testing.T) {
+	var removed atomic.Bool
+	config := func(c *Config) { c.Removed = func(router string) bool { return router == "r2" && removed.Load() } }
+	inCluster(t, 3, config, func(t *testing.T, c *cluster) {
+		gone := c.routers[2]
+		removed.Store(true)
+		out := c.open(attachRequest("first", "new", c.routers[0]))
+		if time.Now().Before(inspect(gone, func() time.Time { return gone.lease })) {
+			t.Error("responded while the removed router had a lease")
+		}
+		if sub, _ := c.machine().Subscription(out.Sub); len(sub.Losses) > 0 {
+			t.Errorf("losses: %+v", sub.Losses)
+		}
+		time.Sleep(3 * simLease)
+		if routers := c.machine().listRouters(); len(routers) != 2 {
+			t.Errorf("registered routers: %v", routers)
+		}
 	})
 }
 

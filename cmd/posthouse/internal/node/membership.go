@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
-	"slices"
 	"strings"
 	"sync/atomic"
 
@@ -22,20 +21,27 @@ type membership struct {
 	log     *slog.Logger
 	sockets *socketPools
 
-	roster atomic.Pointer[raft.Roster] // the last one applied; at first, the members in cfg
+	roster     atomic.Pointer[raft.Roster] // the last one applied; at first, the members in cfg
+	difference atomic.Pointer[string]      // see mismatch
 }
 
 func newMembership(cfg *config.Config, sockets *socketPools, log *slog.Logger) *membership {
 	m := &membership{cfg: cfg, sockets: sockets, log: log}
 	m.roster.Store(&raft.Roster{Nodes: Peers(cfg)})
+	m.difference.Store(new(""))
 	return m
 }
 
 // follow applies the current Roster. It returns a function that applies the later ones until ctx is done or the node is
 // excluded from the cluster, and in that case returns the reason.
 func (m *membership) follow(source *raft.Node, guard *auth.Guard, r *router.Router) (run func(context.Context) error) {
-	roster, changed := source.Roster()
-	m.apply(roster, guard, r)
+	update := func() <-chan struct{} {
+		roster, changed := source.Roster()
+		m.apply(roster, guard, r)
+		m.reportMismatch(source.CommittedRoster())
+		return changed
+	}
+	changed := update()
 	return func(ctx context.Context) error {
 		for {
 			select {
@@ -44,20 +50,13 @@ func (m *membership) follow(source *raft.Node, guard *auth.Guard, r *router.Rout
 			case <-source.Excluded().Done():
 				return context.Cause(source.Excluded())
 			case <-changed:
-				roster, changed = source.Roster()
-				m.apply(roster, guard, r)
+				changed = update()
 			}
 		}
 	}
 }
 
 func (m *membership) apply(roster raft.Roster, guard *auth.Guard, r *router.Router) {
-	if slices.Contains(roster.Removed, m.cfg.Node) {
-		// The node is about to stop. An edge that learned of the removal here would refuse this uplink even after the name
-		// was added again, and may have no other.
-		return
-	}
-	before := m.mismatch()
 	m.roster.Store(&roster)
 	m.sockets.reserve(m.cfg, len(roster.Nodes))
 
@@ -73,10 +72,6 @@ func (m *membership) apply(roster raft.Roster, guard *auth.Guard, r *router.Rout
 	r.SetPeers(peers)
 	self, _ := roster.Node(m.cfg.Node)
 	r.SetDrained(self.Drained || self.Leaving)
-
-	if text := m.mismatch(); text != before && text != "" {
-		m.log.Warn("cluster.nodes differs from the cluster's member list, which takes precedence", "difference", text)
-	}
 }
 
 // raftNames returns the names whose certificates may open a connection to the Raft port. Besides the members, those are
@@ -99,28 +94,42 @@ func (m *membership) addresses() (all []string) {
 	return all
 }
 
-// mismatch describes how cluster.nodes differs from the Roster, with the remedies. It returns "" if they agree.
-func (m *membership) mismatch() string {
-	roster, configured := m.roster.Load(), raft.Roster{Nodes: Peers(m.cfg)}
+// mismatch returns the result of describeMismatch for the current Roster.
+func (m *membership) mismatch() string { return *m.difference.Load() }
+
+// reportMismatch logs a difference between cluster.nodes and the committed Roster, once.
+func (m *membership) reportMismatch(committed raft.Roster) {
+	text := describeMismatch(m.cfg, committed)
+	if before := m.difference.Swap(&text); text != *before && text != "" {
+		m.log.Warn("cluster.nodes differs from the cluster's member list", "difference", text)
+	}
+}
+
+// describeMismatch says how cluster.nodes differs from a Roster, with the remedies. It returns "" if they agree.
+func describeMismatch(cfg *config.Config, roster raft.Roster) string {
 	if roster.Version == 0 {
 		return ""
 	}
 	addresses := func(p raft.Peer) string {
 		return fmt.Sprintf("raft=%s,router=%s", cmp.Or(p.Address, "none"), cmp.Or(p.Router, "none"))
 	}
+	configured := raft.Roster{Nodes: Peers(cfg)}
 	var parts []string
 	for _, p := range roster.Nodes {
 		switch c, listed := configured.Node(p.Name); {
-		case addresses(c) == addresses(p): // also for a single node without cluster.nodes
+		case addresses(c) == addresses(p), p.Address == "" && len(roster.Nodes) == 1: // the latter gets its addresses when it grows
+		case !listed && p.Name == cfg.Node:
+			parts = append(parts, fmt.Sprintf("this node does not listen for other members, because cluster.nodes is empty: "+
+				"add name=%s,%s there and restart", p.Name, addresses(p)))
 		case !listed:
 			parts = append(parts, fmt.Sprintf("member %s is missing from cluster.nodes: add name=%[1]s,%s there, "+
 				"or run `posthouse cluster remove %[1]s`", p.Name, addresses(p)))
-		case p.Name == m.cfg.Node:
-			parts = append(parts, fmt.Sprintf("this node listens at %s, but the other members connect to %s: correct cluster.nodes "+
-				"and restart, or move the node with `posthouse cluster replace %s %[3]s=HOST`", addresses(c), addresses(p), p.Name))
+		case p.Name == cfg.Node:
+			parts = append(parts, fmt.Sprintf("this node listens at %s, but the member list has %s: correct cluster.nodes "+
+				"and restart, or move the node with `posthouse cluster replace %s=HOST`", addresses(c), addresses(p), p.Name))
 		default:
-			parts = append(parts, fmt.Sprintf("member %s is at %s, not at %s: correct cluster.nodes, "+
-				"or run `posthouse cluster replace %[1]s %[1]s=HOST`", p.Name, addresses(p), addresses(c)))
+			parts = append(parts, fmt.Sprintf("the member list has %s at %s, not at %s: correct cluster.nodes, "+
+				"or run `posthouse cluster replace %[1]s=HOST`", p.Name, addresses(p), addresses(c)))
 		}
 	}
 	for _, c := range configured.Nodes {

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"maps"
 	"net"
+	"slices"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -14,6 +15,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/certs"
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/router"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // certPollInterval is how often certificate files are checked for changes.
@@ -128,6 +130,21 @@ func (n *Node) dialRaft(ctx context.Context, to raft.Peer) (net.Conn, error) {
 		return abruptConn{t}, nil
 	}
 	return c, err
+}
+
+// verifyRaftPeer implements raft.Config.VerifyName.
+func (n *Node) verifyRaftPeer(nc net.Conn, name string) error {
+	c, secure := nc.(abruptConn)
+	if !secure {
+		return nil
+	}
+	names := c.ConnectionState().PeerCertificates[0].DNSNames // the listener requires a certificate
+	if slices.Contains(names, name) {
+		return nil
+	}
+	err := fmt.Errorf("the certificate is valid for %q, not %.100q", names, name)
+	n.guard.LoginFailed(auth.Actor{Via: auth.ViaRouter, Router: name, Remote: nc.RemoteAddr().String()}, err)
+	return err
 }
 
 // dial connects to address. With cluster.tls, the peer's certificate must be valid for name.
