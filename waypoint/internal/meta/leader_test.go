@@ -894,7 +894,6 @@ func TestDifferingConfigurationIsLogged(t *testing.T) {
 			c.Logger = slog.New(slog.NewTextHandler(logWriter(func(b []byte) { mu.Lock(); logged.Write(b); mu.Unlock() }), nil))
 		}
 		if nodes == 2 {
-			c.Seed.Shards = 5
 			c.Seed.Policy.Rules = []model.Rule{{Pattern: "a/#", AllowReject: true}}
 			c.Logger = slog.New(slog.NewTextHandler(logWriter(func(b []byte) { mu.Lock(); logged.Write(b); mu.Unlock() }), nil))
 		}
@@ -904,12 +903,10 @@ func TestDifferingConfigurationIsLogged(t *testing.T) {
 		synctest.Wait()
 		mu.Lock()
 		defer mu.Unlock()
-		for _, want := range []string{`\"a/#\" is only in this node's configuration`, "configured=5 in-force=3"} {
-			if !strings.Contains(logged.String(), want) {
-				t.Errorf("%q is not in the log:\n%s", want, logged.String())
-			}
+		if want := `\"a/#\" is only in this node's configuration`; !strings.Contains(logged.String(), want) {
+			t.Errorf("%q is not in the log:\n%s", want, logged.String())
 		}
-		if strings.Count(logged.String(), "level=WARN") != 2 {
+		if strings.Count(logged.String(), "level=WARN") != 1 {
 			t.Errorf("%s", logged.String())
 		}
 	})

@@ -3,10 +3,12 @@ package node
 import (
 	"fmt"
 	"log/slog"
+	"os"
 	"strings"
 	"testing"
 
 	"github.com/posthouse/posthouse/raft"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // memberFlags returns the flags of member a in a cluster with the given names.
@@ -77,4 +79,28 @@ func TestWrongNumberOfShardsIsRefused(t *testing.T) {
 		}
 	}
 	start(t, "--data", dir, "--cluster.shards", "2")
+}
+
+// After a restart, a router trusts the members that it has learned of, whatever its configuration says.
+func TestG13LearnedMembersSurviveARestart(t *testing.T) {
+	dir := t.TempDir()
+	open := func() (*auth.Guard, *learnedMembers, error) {
+		guard := auth.NewGuard(auth.Config{Node: "r", Members: []string{"a", "b"}})
+		l, err := loadMembers(dir, guard, slog.New(slog.DiscardHandler))
+		return guard, l, err
+	}
+	guard, l, _ := open()
+	guard.LearnMembers(auth.Members{Version: 3, Names: []string{"b", "d"}, Removed: []string{"a"}})
+	if err := l.save(); err != nil {
+		t.Fatal(err)
+	}
+	if guard, _, err := open(); err != nil || guard.Trusts("a") || !guard.Trusts("d") {
+		t.Errorf("after a restart: %+v, %v", guard.Members(), err)
+	}
+	if err := os.WriteFile(l.path, []byte("{"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if _, _, err := open(); err == nil || !strings.Contains(err.Error(), "is damaged") {
+		t.Errorf("damaged file: got %v", err)
+	}
 }
