@@ -39,13 +39,18 @@ func startRogue(t *testing.T, c *proc.Cluster, name, certified string, edge bool
 	set := must(certs.Load(certs.Files{
 		Cert: filepath.Join(dir, certified+".crt"), Key: filepath.Join(dir, certified+".key"), CA: filepath.Join(dir, "ca.crt"),
 	}))(t)
-	clients, to := must(net.Listen("tcp", "127.0.0.1:0"))(t), c.Nodes[0].RouterAddress()
+	return startRogueAt(t, c.Nodes[0], name, set, edge)
+}
+
+// startRogueAt is startRogue for any node and certificate.
+func startRogueAt(t *testing.T, at *proc.Node, name string, set *certs.Set, edge bool) *rogue {
+	clients, to := must(net.Listen("tcp", "127.0.0.1:0"))(t), at.RouterAddress()
 	r := &rogue{url: "amqp://" + clients.Addr().String(), guard: auth.NewGuard(auth.Config{})}
 	cfg := router.Config{
 		Node: name, Cluster: "test", Clients: clients, Guard: r.guard,
 		ClientAddresses: map[string]string{router.SchemeAMQPS: "evil.example:5671"},
 		DialNode: func(ctx context.Context, p router.Peer) (net.Conn, error) {
-			return (&tls.Dialer{Config: set.NodeClient("a")}).DialContext(ctx, "tcp", p.Address)
+			return (&tls.Dialer{Config: set.NodeClient(at.Name)}).DialContext(ctx, "tcp", p.Address)
 		},
 		SecureTunnel: func(nc net.Conn, name string, dialed bool) net.Conn {
 			if dialed {

@@ -409,6 +409,18 @@ var mutants = []mutant{
 		assertion: `delete a subscription: got <nil>, want a denial`,
 	},
 	{
+		name: "removed-member-stays-trusted", guarantee: "G13",
+		edits: []edit{{"waypoint/auth/members.go", `!g.Removed(router) && (slices`, `(slices`}},
+		pkg:   "./waypoint/auth", test: "TestG13TrustFollowsTheMembers",
+		assertion: `wrong trust`,
+	},
+	{
+		name: "removed-member-poses-as-another", guarantee: "G13",
+		edits: []edit{{"cmd/posthouse/internal/node/tls.go", `if slices.Contains(names, name) {`, `if slices.Contains(names, name) || true {`}},
+		pkg:   "./test/auth", test: "TestG13TrustFollowsTheMemberList",
+		assertion: `Raft port, a as c`,
+	},
+	{
 		name: "any-router-can-lead-meta", guarantee: "G13",
 		edits: []edit{{"router/internal/peering/control_receive.go", `c.Serve != nil && trusted`, `c.Serve != nil`}},
 		pkg:   "./test/auth", test: "TestG13CompromisedRouter",
