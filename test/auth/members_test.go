@@ -140,7 +140,7 @@ func raftHandshake(t *testing.T, to *proc.Node, set *certs.Set, name string) str
 	defer c.Close()
 	c.SetDeadline(time.Now().Add(actor.Timeout))
 	var fields []byte
-	for _, s := range []string{"test", "formation", name + "/directory", to.Name, "1.nonce"} {
+	for _, s := range []string{"test", "formation", name + "/directory", to.Name, "1/nonce"} {
 		fields = append(binary.BigEndian.AppendUint16(fields, uint16(len(s))), s...)
 	}
 	c.Write(append(binary.BigEndian.AppendUint16([]byte("PHRF\x01\x01\x00\x00\x00\x00"), uint16(len(fields))), fields...))
