@@ -15,6 +15,18 @@ type mutant struct {
 
 var mutants = []mutant{
 	{
+		name: "status-counts-dead-voters", guarantee: "G12",
+		edits: []edit{{"waypoint/cluster.go", `if r.Live && r.CaughtUp && replica`, `if r.CaughtUp && replica`}},
+		pkg:   "./waypoint", test: "TestG12ClusterHealth",
+		assertion: `a b c:down: tolerates 1 failures, want 0`,
+	},
+	{
+		name: "new-disk-counts-its-own-vote", guarantee: "G12",
+		edits: []edit{{"cmd/posthouse/internal/cli/cluster_members.go", `r.Node != name && replicaState`, `replicaState`}},
+		pkg:   "./cmd/posthouse/internal/cli", test: "TestG12NewDiskNeedsAQuorumOfTheOthers",
+		assertion: `another is down: got <nil>`,
+	},
+	{
 		name: "cut-without-holding-leaders", guarantee: "G1",
 		edits: []edit{{"raft/cut.go", `	g.proposer.pause()
 `, ``}, {"raft/cut.go", `	context.AfterFunc(held, g.proposer.resume)

@@ -1,5 +1,5 @@
-// Package inspect implements the admin operations that concern routers: node status, the network's topology and traffic,
-// and client connections. The operations on stored state are in waypoint.Admin.
+// Package inspect implements the admin operations that concern routers: node status, the members, the network's topology
+// and traffic, and client connections. The operations on stored state are in waypoint.Admin.
 //
 // Any node serves any operation. It queries the nodes that have the data, itself included, with call, and combines the
 // responses. The queries travel as JSON over the waypoint's node calls.
