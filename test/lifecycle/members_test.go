@@ -329,7 +329,7 @@ func TestEditedNodeList(t *testing.T) {
 		}
 	}
 	edit(o.Cluster.Nodes...)
-	o.contains(o.run(a, "status"), "the configuration of node b differs", "d is not a member", "can tolerate 1 more failure")
+	o.contains(o.run(a, "status"), "node b was started with another member list", "d is not a member", "can tolerate 1 more failure")
 	o.wantVoters(a, "abc")
 	o.refused(d, proc.ExitFailed, "status", "cluster add "+d.Spec())
 

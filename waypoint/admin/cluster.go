@@ -58,7 +58,7 @@ func (c *Client) ClusterDetails(ctx context.Context) (Cluster, error) {
 
 // ClusterRequest selects what a Cluster contains.
 type ClusterRequest struct {
-	Details bool `json:"-" query:"details" doc:"Also query each member for its own status."`
+	Details bool `json:"-" query:"details" doc:"Also query each member. One that is not ready then makes the cluster degraded."`
 }
 
 // Cluster is one member's view of the cluster.

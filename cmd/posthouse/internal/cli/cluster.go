@@ -39,8 +39,8 @@ func newClusterStatus(c *common) *cobra.Command {
   leaving  it is being removed
 
 The command exits with 1, and says why, if the cluster is degraded: a group has no leader, or a member is neither a
-voter nor drained. Do not stop another node then. A drained member, an even number of members and a cluster.nodes that
-differs from the member list are only warnings.`,
+voter nor drained, or is not ready. Do not stop another node then. A drained member, an even number of members and a
+cluster.nodes that differs from the member list are only warnings.`,
 		Example: `  posthouse cluster status
   posthouse cluster status --wait 10m   # until the cluster is healthy, as between two restarts
   posthouse cluster status --api https://10.0.0.2:8672 --output json`,
@@ -78,6 +78,9 @@ func awaitHealth(ctx context.Context, api *admin.Client, limit time.Duration) (a
 
 func printCluster(w io.Writer, s admin.Cluster) {
 	fmt.Fprintf(w, "cluster %s, seen from node %s\n\n", s.ID, s.Node)
+	if s.Version == 0 { // the node has not joined, and knows nothing about the members
+		return
+	}
 	t := newTable(w, "NODE", "STATE", "ROUTER", "LEADS", "CLIENTS", "DISK", "FREE", "VERSION", "FEATURE LEVEL")
 	for _, n := range s.Nodes {
 		var level, clients, version string

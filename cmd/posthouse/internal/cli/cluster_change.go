@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -147,7 +148,7 @@ func (r *changeRun) commit(ctx context.Context, view admin.Cluster) (change admi
 			strings.Join(drain, ", "))
 		change, err = r.watcher.client().ChangeMembers(ctx, admin.ChangeMembersRequest{Drain: drain})
 		if err == nil {
-			_, err = r.watcher.watch(ctx, drainWait, change.Version, func(view admin.Cluster) ([]string, error) {
+			_, err = r.watcher.watch(ctx, min(cmp.Or(r.wait, drainWait), drainWait), change.Version, func(view admin.Cluster) ([]string, error) {
 				return pendingClients(view, drain), nil
 			})
 		}

@@ -7,6 +7,7 @@ import (
 	"net"
 	"slices"
 	"strconv"
+	"strings"
 	"sync"
 	"time"
 
@@ -41,13 +42,26 @@ func (s *Service) ClusterView(ctx context.Context, req admin.ClusterRequest) (ad
 		}
 	}
 	wg.Wait()
+	addFindings(&c)
+	return c, nil
+}
+
+// addFindings adds the problems and warnings that follow from the members' own status. That status is current, whereas
+// the replicas of a member that has just stopped seem live for another second.
+func addFindings(c *admin.Cluster) {
 	for _, m := range c.Nodes {
+		switch {
+		case c.Degraded: // the members would repeat the cause
+		case m.Status == nil:
+			c.Problems = append(c.Problems, fmt.Sprintf("node %s does not respond at its router (%s)", m.Name, m.Router))
+		case !m.Status.Ready:
+			c.Problems = append(c.Problems, fmt.Sprintf("node %s is not ready: %s", m.Name, strings.Join(m.Status.Reasons, "; ")))
+		}
 		if m.Status != nil && m.Status.ConfigMismatch != "" {
-			c.Warnings = append(c.Warnings, fmt.Sprintf("the configuration of node %s differs from the member list: %s",
-				m.Name, m.Status.ConfigMismatch))
+			c.Warnings = append(c.Warnings, fmt.Sprintf("node %s was started with another member list: %s", m.Name, m.Status.ConfigMismatch))
 		}
 	}
-	return c, nil
+	c.Degraded = len(c.Problems) > 0
 }
 
 // JoinProblem returns waypoint.Waypoint.JoinProblem.

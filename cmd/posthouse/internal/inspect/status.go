@@ -2,7 +2,6 @@ package inspect
 
 import (
 	"context"
-	"fmt"
 	"maps"
 	"slices"
 	"time"
@@ -92,11 +91,8 @@ func (s *Service) localCluster(context.Context, none) (admin.Cluster, error) {
 	c := admin.Cluster{ID: s.cfg.Node.Cluster.ID, Node: s.name}
 	s.cfg.Waypoint.DescribeCluster(&c)
 	connected := s.router.Connected()
-	for i := range c.Nodes {
-		m := &c.Nodes[i]
-		if m.Connected = connected[m.Name] || m.Name == s.name; !m.Connected && m.State.Healthy() {
-			c.Warnings = append(c.Warnings, fmt.Sprintf("node %s votes, but its router (%s) is unreachable", m.Name, m.Router))
-		}
+	for i, m := range c.Nodes {
+		c.Nodes[i].Connected = connected[m.Name] || m.Name == s.name
 	}
 	return c, nil
 }
