@@ -2594,6 +2594,15 @@ info:
       `dry-run` rejects the request.
     - Every error has the body `{"condition": "amqp:not-found", "message": "..."}`.
 
+    ## Changing the members
+
+    `POST /v1/cluster/members` commits a change and returns the `version` of the member list. The copying continues in the
+    background. An addition or removal has finished when `GET /v1/cluster` has at least that `version`, each new member has the
+    `state` `voter`, and no removed one is listed.
+
+        curl -s localhost:8672/v1/cluster/members -d '{"add": [{"name": "d", "raft": "10.0.0.4:7100", "router": "10.0.0.4:7101"}]}'
+        curl -s localhost:8672/v1/cluster | jq '{version, degraded, failuresTolerated, problems}'
+
     ## Protection from web pages
 
     A request with another site's `Origin` gets 403. Without TLS, so does a request whose `Host` is not an IP address, `localhost`, the
@@ -2764,12 +2773,12 @@ paths:
       description: A member returns its own view. Other nodes return the view of meta's leader.
       operationId: get-cluster
       parameters:
-        - description: Also query each member for its own status.
+        - description: Also query each member. One that is not ready then makes the cluster degraded.
           explode: false
           in: query
           name: details
           schema:
-            description: Also query each member for its own status.
+            description: Also query each member. One that is not ready then makes the cluster degraded.
             type: boolean
       responses:
         "200":
