@@ -191,6 +191,18 @@ var mutants = []mutant{
 		assertion: `the message that was sent is not flagged`,
 	},
 	{
+		name: "removal-costs-the-quorum", guarantee: "G12",
+		edits: []edit{{"raft/members.go", `return c.running && c.intact }`, `return true }`}},
+		pkg:   "./test/sim", test: "TestG12RemovalWaitsForTheQuorum",
+		assertion: `not within a minute: 5 more commands`,
+	},
+	{
+		name: "removed-directory-takes-its-name-back", guarantee: "G12",
+		edits: []edit{{"raft/roster.go", `return ok && now.Since == before.Since`, `return ok && now.Since >= before.Since`}},
+		pkg:   "./test/sim", test: "TestG12ReplaceDeadNode",
+		assertion: `not within a minute: c is excluded`,
+	},
+	{
 		name: "ready-before-voting", guarantee: "G12",
 		edits: []edit{{"raft/commit_history.go", `inst == nil || !g.isKnownVoter()`, `inst == nil`}},
 		pkg:   "./test/sim", test: "TestG12NextNodeIsReplacedAsSoonAsReady",
