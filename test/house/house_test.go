@@ -62,7 +62,7 @@ var allowedImports = map[string][]string{
 
 	"waypoint/admin": {"waypoint/model"},
 
-	"waypoint/backup": {"raft", "storage", "waypoint/internal/pb"},
+	"waypoint/backup": {"raft", "storage"},
 
 	"waypoint/rpctest": {"waypoint/internal/rpc"},
 

@@ -26,7 +26,7 @@ import (
 // restoreTarget returns a cluster of empty, stopped nodes whose names and cluster ID no other cluster has.
 func restoreTarget(t *testing.T, nodes int) *proc.Cluster {
 	c := proc.Start(t, proc.Options{Nodes: 1, Growable: true, NoWait: true, ShortTimeouts: true,
-		Env: map[string]string{"POSTHOUSE_CLUSTER_ID": "restored"}})
+		Env: map[string]string{"POSTHOUSE_CLUSTER_ID": "restored", "POSTHOUSE_AMQP_PLAIN_WITHOUT_TLS": "true"}})
 	c.Retire(c.Nodes[0])
 	for i := range nodes {
 		c.NewNode(fmt.Sprint("new-", i))
@@ -198,7 +198,8 @@ policies:
 func TestG01BackupUnderLoad(t *testing.T) {
 	testenv.SoakOnly(t)
 	alice := actor.User{Name: "alice", Password: "correct-horse"}
-	s := begin(t, proc.Options{Config: backupPolicy, Users: map[string]string{alice.Name: alice.Password}})
+	s := begin(t, proc.Options{Config: backupPolicy, Users: map[string]string{alice.Name: alice.Password},
+		Env: map[string]string{"POSTHOUSE_AMQP_PLAIN_WITHOUT_TLS": "true"}})
 	c, run := s.Cluster, mustRun(t)
 	c.WaitBalanced(actor.Timeout)
 	victim := c.Leader(1, actor.Timeout)

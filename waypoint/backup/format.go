@@ -26,7 +26,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/raft"
-	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/storage"
 )
 
 const (
@@ -80,9 +80,9 @@ type Header struct {
 
 // CheckFeatureLevel returns an error that wraps ErrNewer if this build cannot run the cluster in the backup.
 func (h Header) CheckFeatureLevel() error {
-	if h.FeatureLevel > pb.FeatureLevel {
+	if h.FeatureLevel > storage.FeatureLevel {
 		return fmt.Errorf("%w: it has feature level %d, but this version supports up to %d; use Posthouse %.100q or later",
-			ErrNewer, h.FeatureLevel, pb.FeatureLevel, h.Version)
+			ErrNewer, h.FeatureLevel, storage.FeatureLevel, h.Version)
 	}
 	return nil
 }
