@@ -243,9 +243,10 @@ func (p *cutPoints) check() {
 		case -1:
 			continue
 		case 0:
-			// The index differs if a snapshot or a reseed is replacing the state, or an entry is being applied.
-			if c.export, c.err = p.group.state.StartExport(); c.err == nil && c.export.Header().Index != applied {
-				c.err = errCutPassed
+			// No later command is in the state: either the fsm is the caller, or the leader is still held. The export's
+			// index can nevertheless be higher, because a snapshot record covers Raft's no-op entries.
+			if c.export, c.err = p.group.state.StartExport(); c.err == nil && c.export.Header().Index < applied {
+				c.err = errors.New("this node's replica is being reseeded")
 			}
 		default:
 			c.err = errCutPassed

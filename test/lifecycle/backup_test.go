@@ -251,6 +251,7 @@ func TestG01BackupUnderLoad(t *testing.T) {
 	run(other.Command("pub", "noise", "--count", "2560", "--size", "64KiB")) // truncates the log
 	data := []byte(run(stream.finish()))
 	s.End()
+	c.Retire(victim)
 	c.KillAll()
 
 	for _, size := range []int{1, 3, 5} {
@@ -260,7 +261,7 @@ func TestG01BackupUnderLoad(t *testing.T) {
 		n := target.Nodes[0]
 		run(n.Command("cluster", "status", "--wait", "2m"))
 		if size > 1 {
-			target.Nodes[size/2].Kill() // the others must have everything
+			target.Retire(target.Nodes[size/2]) // the others must have everything
 		}
 		if noise := restored.MustShow(n, "noise"); noise.Messages != 768 {
 			t.Errorf("%d nodes: noise has %d messages, want 768", size, noise.Messages)

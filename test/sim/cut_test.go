@@ -221,3 +221,22 @@ func TestSnapshotClosesCut(t *testing.T) {
 		}
 	})
 }
+
+// A snapshot raises the state's index past entries that the state machine never sees.
+func TestCutOfIdleGroupAfterSnapshot(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := Start(t, Options{Tune: shortLog})
+		leader := c.Node(c.Leader(1))
+		g, result := leader.Group(1), make(chan error, 1)
+		g.Propose(g.Leadership().Epoch, make([]byte, 64<<10), func(_ any, err error) { result <- err })
+		if err := errors.Join(<-result, g.Barrier(t.Context())); err != nil {
+			t.Fatal(err)
+		}
+		c.Await("a snapshot of the barrier", func() bool { return g.Status().SnapshotIndex > g.Status().Applied })
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		if _, err := leader.Raft().Cut(ctx); err != nil {
+			t.Error(err)
+		}
+	})
+}
