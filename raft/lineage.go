@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"time"
 
 	"github.com/posthouse/posthouse/storage"
 )
@@ -174,36 +173,4 @@ func (l lineage) awaitPeers(g *Group) {
 	l.node.peers.await(ctx, func() bool {
 		return g.peerLeads(0) || !slices.ContainsFunc(l.node.peers.members(), func(p peerState) bool { return p.last == nil && p.err == "" })
 	})
-}
-
-// quorumAlarm logs what an operator can do while groups stay without a leader.
-type quorumAlarm struct {
-	node *Node
-	due  time.Time // when to log next; zero while every group has a leader
-}
-
-// RemedyNoQuorum is the advice to an operator whose cluster has no quorum.
-const RemedyNoQuorum = "start or reconnect the missing nodes; if their data is lost for good, stop the node with the newest " +
-	"data and run `posthouse cluster recover` there"
-
-// check is called once per second.
-func (a *quorumAlarm) check() {
-	const repeat = 5 * time.Minute
-	n := a.node
-	var leaderless []uint32
-	for _, g := range n.allGroups() {
-		if g.Leadership().LeaderNode == "" && !g.peerLeads(0) && !errors.Is(g.Err(), ErrRemoved) {
-			leaderless = append(leaderless, g.id)
-		}
-	}
-	switch {
-	case len(leaderless) == 0 || !n.record().Membership.member() || n.roster.alone():
-		a.due = time.Time{}
-	case a.due.IsZero():
-		a.due = time.Now().Add(15 * n.cfg.HeartbeatTimeout)
-	case time.Now().After(a.due):
-		a.due = time.Now().Add(repeat)
-		n.logger.Warn("the cluster has no quorum; "+RemedyNoQuorum, "groups", leaderless, "has_data", hasData(n.cfg.Store),
-			"unreachable", n.Unreachable())
-	}
 }

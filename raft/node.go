@@ -132,7 +132,6 @@ func (n *Node) start() {
 	}
 	n.wg.Go(n.maintainMembership)
 	n.wg.Go(n.watchdog)
-	n.wg.Go(func() { tick.Every(n.ctx, time.Second, (&quorumAlarm{node: n}).check) })
 	n.wg.Go(func() { tick.Every(n.ctx, reportInterval, n.roster.dropDeparted) })
 }
 

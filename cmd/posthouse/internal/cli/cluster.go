@@ -20,7 +20,7 @@ func newCluster(c *common) *cobra.Command {
   posthouse cluster status
   posthouse cluster replace c d=10.0.0.4`}
 	cluster.AddCommand(newMemberCommands(c)...)
-	return Group(cluster, newClusterInit(c), newClusterStatus(c))
+	return Group(cluster, newClusterInit(c), newClusterStatus(c), newClusterRecover(c))
 }
 
 func newClusterStatus(c *common) *cobra.Command {

@@ -41,10 +41,8 @@ func (n *Node) setUpTLS() (err error) {
 		}
 		n.adminListener = tls.NewListener(n.adminListener, n.adminCerts.Server())
 	}
-	if t := cfg.Cluster.TLS; t.Enabled() {
-		if n.nodeCerts, err = certs.LoadNode(certs.Files(t), cfg.Node); err != nil {
-			return fmt.Errorf("cluster.tls: %w", err)
-		}
+	if err := n.loadNodeCerts(); err != nil {
+		return err
 	}
 	n.certGroup = certs.NewGroup(n.log.With("part", "tls"), n.nodeCerts, n.clientCerts, n.adminCerts)
 	if n.nodeCerts == nil {
@@ -62,6 +60,15 @@ func (n *Node) setUpTLS() (err error) {
 	}
 	for i, l := range n.edgeListeners {
 		n.edgeListeners[i] = tls.NewListener(l, server)
+	}
+	return nil
+}
+
+func (n *Node) loadNodeCerts() (err error) {
+	if t := n.cfg.Cluster.TLS; t.Enabled() {
+		if n.nodeCerts, err = certs.LoadNode(certs.Files(t), n.cfg.Node); err != nil {
+			return fmt.Errorf("cluster.tls: %w", err)
+		}
 	}
 	return nil
 }
