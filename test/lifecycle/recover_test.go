@@ -12,7 +12,9 @@ import (
 	"slices"
 	"syscall"
 	"testing"
+	"time"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/certs"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/test/testenv"
@@ -38,6 +40,15 @@ func (o *operator) recoveryRefused(n *proc.Node, code int, text string, flags ..
 		o.T.Fatalf("recovery of %s: %v; want exit code %d", n.Name, err, code)
 	}
 	o.contains(err.Error(), text)
+}
+
+// awaitFenced waits until a node with an old data directory has exited, and has logged why.
+func (o *operator) awaitFenced(n *proc.Node) {
+	o.T.Helper()
+	if exit, ok := errors.AsType[*exec.ExitError](n.WaitExit(actor.Timeout)); !ok || exit.ExitCode() != proc.ExitConfig {
+		o.T.Fatalf("the old member %s ended with %v", n.Name, exit)
+	}
+	o.contains(n.Log(), "recovered without this data directory")
 }
 
 // awaitCopied waits until a node has applied everything that the cluster has committed so far.
@@ -141,10 +152,7 @@ func TestRecoverFromOneVolume(t *testing.T) {
 	moveDirectory(t, a.Dir+".old", a.Dir)
 	o.recoveryRefused(a, 1, "already recovered", "--yes")
 	a.Start()
-	if exit, ok := errors.AsType[*exec.ExitError](a.WaitExit(actor.Timeout)); !ok || exit.ExitCode() != proc.ExitConfig {
-		t.Fatalf("the old member ended with %v", exit)
-	}
-	o.contains(a.Log(), "recovered without this data directory")
+	o.awaitFenced(a)
 	a.Wipe()
 	a.Start()
 	o.run(c, "status")
@@ -212,4 +220,29 @@ func TestRecoverDamagedNode(t *testing.T) {
 	if total != 20 {
 		t.Errorf("the subscriptions have %d messages, want 20", total)
 	}
+}
+
+// With TLS the command reaches the other members, and the recovered node fences an old member.
+func TestRecoverSecureCluster(t *testing.T) {
+	testenv.SoakOnly(t)
+	ca := t.TempDir()
+	if _, err := certs.InitCA(ca, "test", 24*time.Hour); err != nil {
+		t.Fatal(err)
+	}
+	o := &operator{Scenario: begin(t, proc.Options{CA: ca, Env: map[string]string{"POSTHOUSE_AUTH_REQUIRED": "true"}})}
+	a, b, c := o.Cluster.Nodes[0], o.Cluster.Nodes[1], o.Cluster.Nodes[2]
+	o.run(c, "status")
+	c.Kill()
+	o.recoveryRefused(c, 1, "needs no recovery", "--yes")
+	o.Cluster.KillAll()
+	o.contains(o.recoverFrom(c, "--yes"), "1 user", "unreachable", "Start a, b with empty data directories")
+	b.Wipe()
+	for _, n := range []*proc.Node{c, b, a} {
+		n.Start()
+	}
+	o.awaitFenced(a)
+	a.Wipe()
+	a.Start()
+	o.Cluster.WaitReady(actor.Timeout)
+	o.run(a, "status")
 }

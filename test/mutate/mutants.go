@@ -27,6 +27,18 @@ var mutants = []mutant{
 		assertion: `another is down: got <nil>`,
 	},
 	{
+		name: "recovery-skips-the-log", guarantee: "G1",
+		edits: []edit{{"raft/recover.go", `index <= g.log.Last(); index++`, `index == 0; index++`}},
+		pkg:   "./test/sim", test: "TestRecoverPowerLoss",
+		assertion: `lost|missing`,
+	},
+	{
+		name: "strangers-can-fence", guarantee: "G13",
+		edits: []edit{{"raft/lineage.go", `if n.cfg.Authenticated {`, `if true {`}},
+		pkg:   "./test/sim", test: "TestOnlyAuthenticatedRequestsFence",
+		assertion: `a stranger has fenced`,
+	},
+	{
 		name: "cut-without-holding-leaders", guarantee: "G1",
 		edits: []edit{{"raft/cut.go", `	g.proposer.pause()
 `, ``}, {"raft/cut.go", `	context.AfterFunc(held, g.proposer.resume)

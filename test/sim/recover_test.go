@@ -355,6 +355,9 @@ func TestOnlyAuthenticatedRequestsFence(t *testing.T) {
 				c.Await("c has contacted the others", func() bool {
 					return strings.Count(fmt.Sprint(c.Node("c").Raft().Unreachable()), "belongs to another cluster") == 2
 				})
+				if err := context.Cause(c.Node("a").Raft().Excluded()); err != nil {
+					t.Fatalf("a stranger has fenced a: %v", err)
+				}
 				c.Down("c")
 				c.load("after", 5)
 			})
@@ -362,39 +365,42 @@ func TestOnlyAuthenticatedRequestsFence(t *testing.T) {
 	}
 }
 
+// assess runs raft.Assess on a node that is down, and verifies its objection.
+func (c *Cluster) assess(name, objection string) raft.Assessment {
+	t := c.T
+	t.Helper()
+	sc := storagetest.Config(t, c.Node(name).FS, "data")
+	sc.Node, sc.DryRun = name, true
+	store, err := storage.Open(context.Background(), sc)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer store.Close()
+	a, err := raft.Assess(context.Background(), raft.Config{Store: store, Peers: c.peers(), Dial: c.dialer(name)})
+	if err != nil || !strings.Contains(a.Objection, objection) || objection == "" && a.Objection != "" {
+		t.Fatalf("%s: objection %q, error %v; want %q", name, a.Objection, err, objection)
+	}
+	return a
+}
+
 // Assess objects while the cluster can do without a recovery, and changes nothing on the nodes that it contacts.
 func TestAssess(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := startLoaded(t, Options{})
-		assess := func(name, objection string) raft.Assessment {
-			t.Helper()
-			sc := storagetest.Config(t, c.Node(name).FS, "data")
-			sc.Node, sc.DryRun = name, true
-			store, err := storage.Open(context.Background(), sc)
-			if err != nil {
-				t.Fatal(err)
-			}
-			defer store.Close()
-			a, err := raft.Assess(context.Background(), raft.Config{Store: store, Peers: c.peers(), Dial: c.dialer(name)})
-			if err != nil || !strings.Contains(a.Objection, objection) || objection == "" && a.Objection != "" {
-				t.Fatalf("%s: objection %q, error %v; want %q", name, a.Objection, err, objection)
-			}
-			return a
-		}
 		c.Down("c")
 		c.load("without c", 5)
 		c.Down("a")
-		if a := assess("c", "needs no recovery"); a.Members[0].Err == nil || !slices.Contains(a.Members[1].Newer, 1) ||
+		if a := c.assess("c", "needs no recovery"); a.Members[0].Err == nil || !slices.Contains(a.Members[1].Newer, 1) ||
 			a.Replicas[1].Committed <= a.Replicas[1].LastIndex || a.Replicas[1].LastWrite.IsZero() {
 			t.Errorf("c is behind b, and a is down: %+v", a)
 		}
 		c.Up("c")
 		c.load("with c", 5)
 		c.downAll()
-		assess("b", "")
+		c.assess("b", "")
 		c.recover("b")
 		c.Up("b")
-		assess("c", "already recovered")
+		c.assess("c", "already recovered")
 	})
 }
 
@@ -416,6 +422,32 @@ func TestRecoverDamaged(t *testing.T) {
 		c.Up("a")
 		c.replaceAll("b", "c")
 		c.awaitMembers("abc")
+		c.load("after", 5)
+	})
+}
+
+// One group loses its quorum, because a node is replaced while another has a damaged copy. The other group goes on, so the
+// nodes must be stopped before the intact one is recovered.
+func TestRecoverOneLeaderlessGroup(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := startLoaded(t, Options{})
+		c.downAll()
+		c.Wipe("a")
+		c.Node("b").FS.Delete(t, "data/log/00000001.list")
+		for _, name := range c.Names() {
+			c.Up(name)
+		}
+		c.Await("group 0 has replaced a", func() bool { return c.Node("a").Group(0).CaughtUp() })
+		c.Down("c")
+		c.Leader(0)
+		c.assess("c", "still accepts messages")
+		c.downAll()
+		if a := c.assess("b", ""); a.Replicas[0].Damage != nil || a.Replicas[1].Damage == nil {
+			t.Errorf("only group 1 is damaged on b: %+v", a)
+		}
+		c.recover("c")
+		c.Up("c")
+		c.replaceAll("a", "b")
 		c.load("after", 5)
 	})
 }
