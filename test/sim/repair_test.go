@@ -536,7 +536,8 @@ func TestRestoreOfOldBackup(t *testing.T) {
 	})
 }
 
-// Backups are taken in the middle of transactions across three shards, and each is restored.
+// Backups are taken in the middle of transactions across three shards, and each is restored. A recovery of groups from
+// different backups cannot be atomic, but must finish every transaction and leave no message locked.
 func TestRestoreKeepsTransactionsAtomic(t *testing.T) {
 	seeds(t, testenv.Size(1, 10), func(t *testing.T, seed uint64) {
 		rng := random(seed)
@@ -568,6 +569,21 @@ func TestRestoreKeepsTransactionsAtomic(t *testing.T) {
 				t.Errorf("the report is %q", report.Lines())
 			}
 			c.check()
+		}
+		for range testenv.Size(1, 4) {
+			var images []groupImage
+			for _, id := range waypointGroups {
+				images = append(images, backups[rng.IntN(len(backups))][id])
+			}
+			c.Down("a")
+			_, report := c.rebuild(images, false)
+			t.Log(report.Lines())
+			c.Await("all transactions are finished", func() bool {
+				return c.gauge("leading") == 3 && c.gauge("transactions_in_doubt")+c.gauge("transactions_finishing") == 0
+			})
+			for _, address := range topics {
+				c.drain(address)
+			}
 		}
 	})
 }

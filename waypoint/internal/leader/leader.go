@@ -36,6 +36,9 @@ func New(cfg Config) (*Leader, error) {
 }
 
 func (l *Leader) begin(epoch *loop.Epoch) loop.State {
+	if n := l.cfg.Machine.UnknownGaps(); n > 0 {
+		l.log.Warn("subscriptions may have lost messages in a recovery or restore, and have not acknowledged that gap yet", "subscriptions", n)
+	}
 	return newLeaderState(&env{
 		cfg: &l.cfg, log: l.log, metrics: l.metrics, machine: l.cfg.Machine, reader: l.reader, rates: &l.rates,
 		epoch: epoch, inheritedSeq: l.cfg.Machine.LastSeq(), inheritedTime: l.cfg.Raft.Now(),

@@ -25,6 +25,11 @@ func (m *Machine) Recovery() uint64 {
 	return m.last.recovery
 }
 
+// UnknownGaps returns the number of cursors that have an unacknowledged gap of unknown size. It scans all cursors.
+func (m *Machine) UnknownGaps() int {
+	return len(m.subsWhere(func(c *cursor) bool { return c.unknownGap.cause != 0 }))
+}
+
 func (ac *applyContext) recover(x *Recover) {
 	m := ac.m
 	if x.Cause == 0 || x.Id <= max(m.last.seq, m.last.stream) {
