@@ -61,7 +61,7 @@ func (c *Cluster) images() (list []groupImage) {
 	return list
 }
 
-// noCommands is the state machine of a group whose log is empty.
+// noCommands is the state machine of a group whose log has no commands.
 type noCommands struct{}
 
 func (noCommands) Apply(*storage.Batch, raft.Entry) any { panic("unexpected command") }
@@ -95,6 +95,12 @@ func (c *Cluster) rebuild(images []groupImage, restored bool) (before waypoint.S
 	if !restored { // only a member's directory can be recovered
 		c.must(raft.Recover(ctx, cfg))
 		cfg.Restored = false
+		node, err := raft.Open(raft.Config{Store: disk, Peers: cfg.Peers, Listener: c.Net.Listen("a"), Dial: c.dialer("a"), Fatal: sc.Fatal})
+		c.must(err)
+		g, err := node.Group(0, noCommands{})
+		c.must(err)
+		c.Await("the node has formed a cluster", func() bool { return g.Leadership().Leader })
+		c.must(node.Close(ctx))
 		time.Sleep(time.Second) // each recovery derives its numbers from the clock
 	}
 	before, err = waypoint.Summarize(disk)
