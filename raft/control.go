@@ -35,7 +35,8 @@ type status struct {
 	Clock       int64 // Unix milliseconds
 	Free        int64
 	Level       storage.SpaceLevel
-	Features    uint32 // see Node.SetFeatureLevel
+	Features    uint32 // the highest feature level that the node supports
+	MaxFeatures uint32 `json:",omitempty"` // see Config.MaxFeatureLevel
 	Groups      []groupStatus
 	Stalls      []Stall `json:",omitempty"` // see Node.ReportStalls
 	Refused     string  `json:",omitempty"` // in a response: why the requester is refused
@@ -247,7 +248,7 @@ func (n *Node) status() *status {
 	sp := n.space()
 	s := &status{
 		Self: n.self, Incarnation: n.incarnation, Names: n.names, Membership: n.record().Membership,
-		Free: sp.Free, Level: sp.Level, Stalls: n.ownStalls(), Features: n.featureLevel.Load(),
+		Free: sp.Free, Level: sp.Level, Stalls: n.ownStalls(), Features: n.cfg.Store.FeatureLevel(), MaxFeatures: n.cfg.MaxFeatureLevel,
 		Excluded: n.excluded.Err() != nil,
 	}
 	for _, g := range n.allGroups() {

@@ -406,7 +406,7 @@ func (g *Group) reportsOf(members []Member) []Report {
 			r.Live, r.DiskFree, r.DiskLevel = true, sp.Free, sp.Level
 			r.Applied, _, _ = g.fsm.current()
 			r.LastIndex, r.Damaged = g.log.Last(), g.isDamaged()
-			r.FeatureLevel = g.node.featureLevel.Load()
+			r.FeatureLevel, r.MaxFeatureLevel = g.cfg.Store.FeatureLevel(), g.cfg.MaxFeatureLevel
 		} else {
 			g.node.fillReport(g.id, &r)
 		}
@@ -429,7 +429,7 @@ func (n *Node) fillReport(group uint32, r *Report) {
 	r.DiskFree, r.DiskLevel = p.last.Free, p.last.Level
 	r.Applied, r.LastIndex, r.Transfer = gs.Applied, gs.Last, gs.Transfer
 	r.CaughtUp, r.Damaged, r.Problem = gs.CaughtUp, gs.Damaged, gs.Problem
-	r.FeatureLevel = p.last.Features
+	r.FeatureLevel, r.MaxFeatureLevel = p.last.Features, p.last.MaxFeatures
 }
 
 // route returns the handler for a connection to this group, or nil and a refusal.

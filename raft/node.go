@@ -39,8 +39,7 @@ type Node struct {
 	formed      chan struct{}
 	wake        chan struct{} // capacity 1; wakes maintainMembership
 
-	featureLevel atomic.Uint32 // see SetFeatureLevel
-	incoming     atomic.Int64  // estimated bytes of the snapshots that are being received
+	incoming atomic.Int64 // estimated bytes of the snapshots that are being received
 
 	openMu    sync.Mutex // serializes Group and Close
 	journalMu sync.Mutex // serializes journal writes
@@ -188,10 +187,6 @@ func (n *Node) Group(id uint32, sm StateMachine) (*Group, error) {
 
 // Name returns this node's name.
 func (n *Node) Name() string { return nodeOf(n.self) }
-
-// SetFeatureLevel sets the feature level that this node advertises in Report.FeatureLevel. A new cluster starts
-// at the lowest level of its founders. Call it before opening any group.
-func (n *Node) SetFeatureLevel(level uint32) { n.featureLevel.Store(level) }
 
 // Formed returns a channel that is closed once this node has formed or joined a cluster.
 func (n *Node) Formed() <-chan struct{} { return n.formed }
@@ -341,7 +336,7 @@ func (n *Node) updateRecord(change func(r *nodeRecord)) error {
 }
 
 // form advances cluster formation as far as the live peers allow; see formation.go. It waits for the first group,
-// because the feature level is unknown until then.
+// so that a process that fails before opening one does not found a cluster.
 func (n *Node) form() error {
 	n.roster.writeMu.Lock()
 	defer n.roster.writeMu.Unlock()
@@ -363,6 +358,9 @@ func (n *Node) form() error {
 		if !ok {
 			return nil
 		}
+		if err := n.requireFeatureLevel(roster); err != nil {
+			return err
+		}
 		if err := n.updateRecord(func(r *nodeRecord) { r.Membership, r.Roster = next, roster }); err != nil {
 			return err
 		}
@@ -383,10 +381,10 @@ func (n *Node) firstRoster(m membership) (Roster, bool) {
 		return Roster{}, true
 	}
 	var newest Roster
-	level := n.featureLevel.Load()
+	level := allowedLevel(n.cfg.Store.FeatureLevel(), n.cfg.MaxFeatureLevel)
 	for _, p := range n.peers.members() {
 		if s := p.last; s != nil {
-			level = min(level, s.Features)
+			level = min(level, allowedLevel(s.Features, s.MaxFeatures))
 			if s.Membership.Formation == m.Formation && s.Roster != nil && s.Roster.Version > newest.Version {
 				newest = *s.Roster
 			}

@@ -310,6 +310,9 @@ func (r *recovery) finish() error {
 		m.State, m.Alone, m.Predecessors = stateFormed, true, append(slices.Clone(old.Predecessors), old.Formation)
 	}
 	next := nodeRecord{Version: journalVersion, Membership: m, Roster: r.roster()}
+	if err := r.cfg.Store.RequireFeatureLevel(next.Roster.FeatureLevel); err != nil {
+		return err
+	}
 	return r.node.updateRecord(func(rec *nodeRecord) { *rec = next })
 }
 

@@ -10,6 +10,8 @@ import (
 	"slices"
 	"strings"
 	"sync"
+
+	"github.com/posthouse/posthouse/storage"
 )
 
 // Peer is a member of the cluster.
@@ -162,6 +164,11 @@ func (f *fsm) setRoster(data []byte) error {
 	if err := json.Unmarshal(data, &e); err != nil {
 		return err
 	}
+	if e != nil {
+		if err := f.group.cfg.Store.RequireFeatureLevel(e.Roster.FeatureLevel); err != nil {
+			return err
+		}
+	}
 	f.roster.Store(e)
 	return nil
 }
@@ -200,7 +207,6 @@ func (k *rosterKeeper) publish() {
 	r := rec.Roster
 	if !rec.Membership.member() {
 		r = seedRoster(n.Name(), n.cfg.Peers)
-		r.FeatureLevel = n.featureLevel.Load()
 	}
 	r = r.withAddresses(n.cfg.Peers)
 	members := slices.DeleteFunc(slices.Clone(r.Nodes), func(p Peer) bool { return p.Name == n.Name() })
@@ -209,6 +215,10 @@ func (k *rosterKeeper) publish() {
 	})
 	k.mu.Lock()
 	defer k.mu.Unlock()
+	if limit := n.cfg.MaxFeatureLevel; limit != 0 && limit < r.FeatureLevel && r.FeatureLevel != k.view.FeatureLevel {
+		n.logger.Warn("cluster.max-feature-level is below the cluster's level, which cannot be lowered; raise or remove the setting",
+			"configured", limit, "level", r.FeatureLevel)
+	}
 	n.peers.update(members, contacts)
 	k.view = r
 	close(k.replaced)
@@ -229,6 +239,9 @@ func (k *rosterKeeper) adopt(formation string, r Roster) error {
 		n.exclude(fmt.Sprintf("node %s is no longer a member of the cluster; to use the machine again, move the data "+
 			"directory away, start with an empty one, and run \"posthouse cluster add\"", n.Name()))
 		return nil
+	}
+	if err := n.requireFeatureLevel(r); err != nil {
+		return err
 	}
 	gone := func(directory string) bool { return !r.retains(rec.Roster, nodeOf(directory)) }
 	err := n.updateRecord(func(rec *nodeRecord) {
@@ -375,3 +388,17 @@ func hasDeparted(name string, r Roster, nodes []*status) bool {
 	}
 	return true
 }
+
+// requireFeatureLevel records the level of a Roster in the data directory. It must precede writing the Roster, so that
+// an older build never opens a journal that it would rewrite without the fields that it does not know. If this build is
+// too old, the process ends.
+func (n *Node) requireFeatureLevel(r Roster) error {
+	err := n.cfg.Store.RequireFeatureLevel(r.FeatureLevel)
+	if errors.Is(err, storage.ErrNewer) {
+		n.fatal("cannot run in this cluster", err)
+	}
+	return err
+}
+
+// allowedLevel returns the highest feature level that a node supports and that its limit, unless 0, allows.
+func allowedLevel(supported, limit uint32) uint32 { return min(supported, cmp.Or(limit, supported)) }

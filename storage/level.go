@@ -26,16 +26,16 @@ func (s *Store) RequireFeatureLevel(level uint32) error {
 	if err := s.cfg.checkFeatureLevel(level); err != nil {
 		return err
 	}
-	leave, err := s.enter()
-	if err != nil {
-		return err
-	}
-	defer leave()
 	s.identityMu.Lock()
 	defer s.identityMu.Unlock()
 	if level <= max(s.identity.FeatureLevel, BaseFeatureLevel) {
 		return nil
 	}
+	leave, err := s.enter()
+	if err != nil {
+		return err
+	}
+	defer leave()
 	s.identity.FeatureLevel = level
 	s.fail("cannot record the feature level", s.identity.write(s.fs, s.cfg.Dir))
 	return nil

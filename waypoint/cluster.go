@@ -27,7 +27,8 @@ func (w *Waypoint) DescribeCluster(c *admin.Cluster) {
 }
 
 func describeCluster(c *admin.Cluster, roster raft.Roster, groups []Group) {
-	c.Version, c.Removed, c.FeatureLevel = roster.Version, roster.Removed, roster.FeatureLevel
+	c.Version, c.Removed = roster.Version, roster.Removed
+	describeFeatureLevel(c, roster, groups)
 	for i, g := range groups {
 		view := groupView(g)
 		if i == 0 || view.FailuresTolerated < c.FailuresTolerated {

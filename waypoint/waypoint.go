@@ -184,7 +184,6 @@ func (w *Waypoint) open() (err error) {
 		return fmt.Errorf("start RPC: %w", err)
 	}
 	if cfg.Store != nil {
-		cfg.Raft.SetFeatureLevel(pb.FeatureLevel)
 		if err = w.registerFeatureMetrics(); err != nil {
 			return fmt.Errorf("register metrics: %w", err)
 		}

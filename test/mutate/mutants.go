@@ -15,6 +15,19 @@ type mutant struct {
 
 var mutants = []mutant{
 	{
+		name: "feature-level-ignores-limit", guarantee: "G12",
+		edits: []edit{{"waypoint/features.go", `if report.MaxFeatureLevel != 0 {`, `if false {`}},
+		pkg:   "./waypoint", test: "TestG12FeatureLevelWaitsForEveryMember",
+		assertion: `held: got level 3`,
+	},
+	{
+		name: "feature-level-not-recorded", guarantee: "G12",
+		edits: []edit{{"storage/level.go", `	s.identity.FeatureLevel = level
+`, ``}},
+		pkg: "./test/sim", test: "TestG12FeatureLevelIsRecordedOnEveryNode",
+		assertion: `an older build opens the directory`,
+	},
+	{
 		name: "status-counts-dead-voters", guarantee: "G12",
 		edits: []edit{{"waypoint/cluster.go", `if r.Live && r.CaughtUp && replica`, `if r.CaughtUp && replica`}},
 		pkg:   "./waypoint", test: "TestG12ClusterHealth",

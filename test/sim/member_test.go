@@ -2,7 +2,6 @@ package sim
 
 import (
 	"errors"
-	"maps"
 	"math/rand/v2"
 	"slices"
 	"strings"
@@ -11,7 +10,6 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/storage/storagetest"
-	"github.com/posthouse/posthouse/waypoint"
 )
 
 // voters returns the sorted IDs of a group's voters.
@@ -297,36 +295,4 @@ func TestRevertedNodeStops(t *testing.T) {
 			})
 		})
 	}
-}
-
-// Every node learns the feature level that each of the others advertises.
-func TestNodesReportTheirFeatureLevel(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		c := Start(t, Options{Waypoint: true})
-		var base waypoint.Group
-		c.Await("the cluster has formed", func() bool {
-			base = c.Node("a").Waypoint().Groups()[0]
-			return len(base.Reports) == 3
-		})
-		var level uint32
-		for _, r := range base.Reports {
-			if r.Self {
-				level = r.FeatureLevel
-			}
-		}
-		if level == 0 {
-			t.Fatal("node a advertises no feature level")
-		}
-		c.Node("c").Raft().SetFeatureLevel(level + 1)
-		want := map[string]uint32{"a": level, "b": level, "c": level + 1}
-		for _, name := range c.Names() {
-			c.Await("node "+name+" knows every node's level", func() bool {
-				got := map[string]uint32{}
-				for _, r := range c.Node(name).Waypoint().Groups()[0].Reports {
-					got[r.Node] = r.FeatureLevel
-				}
-				return maps.Equal(got, want)
-			})
-		}
-	})
 }

@@ -100,7 +100,11 @@ func printCluster(w io.Writer, s admin.Cluster) {
 	}
 	t.flush()
 	if s.Version > 0 {
-		fmt.Fprintf(w, "\nfeature level %d\n", s.FeatureLevel)
+		fmt.Fprintf(w, "\nfeature level %d", s.FeatureLevel)
+		if len(s.FeatureLevelBlockers) > 0 {
+			fmt.Fprint(w, ", held back because ", printable(strings.Join(s.FeatureLevelBlockers, "; ")))
+		}
+		fmt.Fprintln(w)
 		fmt.Fprintln(w, toleranceText(s))
 	}
 	for _, warning := range s.Warnings {
