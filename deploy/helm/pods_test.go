@@ -1,6 +1,7 @@
 package helm
 
 import (
+	"bytes"
 	"cmp"
 	"fmt"
 	"io/fs"
@@ -40,7 +41,56 @@ func (k *kubelet) container(ordinal int) string { return fmt.Sprintf("%s-%d", k.
 
 // start creates the pod with the given ordinal. A pod that is created again keeps its claimed volume.
 func (k *kubelet) start(ordinal int) {
-	t, spec, name := k.t, k.sts.Spec.Template.Spec, fmt.Sprintf("%s-%d", k.sts.Name, ordinal)
+	k.startPod(ordinal, k.sts.Spec.Template.Spec)
+}
+
+func (k *kubelet) podName(ordinal int) string { return fmt.Sprintf("%s-%d", k.sts.Name, ordinal) }
+
+// stop deletes the pods with the given ordinals.
+func (k *kubelet) stop(ordinals ...int) {
+	for _, ordinal := range ordinals {
+		run(k.t, "docker", "rm", "--force", k.container(ordinal))
+	}
+}
+
+// deleteClaims deletes the data volumes of the pods with the given ordinals.
+func (k *kubelet) deleteClaims(ordinals ...int) {
+	for _, ordinal := range ordinals {
+		if err := os.RemoveAll(filepath.Join(k.dir, k.podName(ordinal), "data")); err != nil {
+			k.t.Fatal(err)
+		}
+	}
+}
+
+// upgrade renders the release again, and updates the mounted ConfigMaps and Secrets of the running pods.
+func (k *kubelet) upgrade(values string, running ...int) {
+	k.release = render(k.t, values, k.release...)
+	k.sts = statefulSet(k.t, k.release)
+	for _, ordinal := range running {
+		for _, v := range k.sts.Spec.Template.Spec.Volumes {
+			k.volume(k.sts.Spec.Template.Spec, k.podName(ordinal), v.Name)
+		}
+	}
+}
+
+// offline starts the maintenance pod for an ordinal, runs a command in it, and ends the maintenance.
+func (k *kubelet) offline(values string, ordinal int, stdin []byte, command string) {
+	k.upgrade(values + "\nmaintenance: {pod: " + k.podName(ordinal) + "}")
+	k.startPod(ordinal, get[*corev1.Pod](k.t, k.release, k.podName(ordinal)+"-offline").Spec)
+	cmd := exec.Command("docker", append([]string{"exec", "--interactive", k.container(ordinal), "posthouse"}, strings.Fields(command)...)...)
+	cmd.Stdin = bytes.NewReader(stdin)
+	if out, err := cmd.CombinedOutput(); err != nil {
+		k.t.Fatalf("posthouse %s: %v\n%s", command, err, out)
+	}
+	run(k.t, "docker", "stop", k.container(ordinal))
+	equal(k.t, "exit code of the maintenance pod", run(k.t, "docker", "wait", k.container(ordinal)), "0")
+	k.stop(ordinal)
+	k.upgrade(values)
+}
+
+// startPod runs a pod spec with the name and the claimed volume of an ordinal.
+func (k *kubelet) startPod(ordinal int, spec corev1.PodSpec) {
+	t, name := k.t, k.podName(ordinal)
 	c := spec.Containers[0]
 	if len(spec.Containers) > 1 || spec.InitContainers != nil || c.Command != nil || c.EnvFrom != nil {
 		t.Fatal("cannot translate further containers, command or envFrom")
@@ -70,7 +120,7 @@ func (k *kubelet) start(ordinal int) {
 		args = append(args, "--env="+e.Name+"="+e.Value)
 	}
 	for _, m := range c.VolumeMounts {
-		args = append(args, fmt.Sprintf("--mount=type=bind,src=%s,dst=%s,readonly=%t", k.volume(name, m.Name), m.MountPath, m.ReadOnly))
+		args = append(args, fmt.Sprintf("--mount=type=bind,src=%s,dst=%s,readonly=%t", k.volume(spec, name, m.Name), m.MountPath, m.ReadOnly))
 	}
 	t.Cleanup(func() {
 		if t.Failed() {
@@ -83,8 +133,8 @@ func (k *kubelet) start(ordinal int) {
 }
 
 // volume returns the directory of a pod's volume. As in Kubernetes, its files belong to root and to the pod's fsGroup.
-func (k *kubelet) volume(pod, name string) string {
-	t, spec, dir := k.t, k.sts.Spec.Template.Spec, filepath.Join(k.dir, pod, name)
+func (k *kubelet) volume(spec corev1.PodSpec, pod, name string) string {
+	t, dir := k.t, filepath.Join(k.dir, pod, name)
 	own := func(path string, mode fs.FileMode, err error) {
 		if err := cmp.Or(err, os.Chown(path, 0, int(*spec.SecurityContext.FSGroup)), os.Chmod(path, mode)); err != nil {
 			t.Fatal(err)
@@ -101,6 +151,7 @@ func (k *kubelet) volume(pod, name string) string {
 		return dir
 	}
 	switch v := spec.Volumes[slices.IndexFunc(spec.Volumes, func(v corev1.Volume) bool { return v.Name == name })]; {
+	case v.EmptyDir != nil:
 	case v.ConfigMap != nil:
 		for file, text := range get[*corev1.ConfigMap](t, k.release, v.ConfigMap.Name).Data {
 			write(file, []byte(text), 0o644)
@@ -153,7 +204,7 @@ func (k *kubelet) await(p *corev1.Probe, ordinals ...int) {
 }
 
 // Three containers from the rendered pod spec form a cluster, require a login, and keep a message through a rolling
-// update. A pod without a quorum is alive, but not ready.
+// update, a change of replicas, a restore and a recovery. A pod without a quorum is alive, but not ready.
 func TestPodsFormACluster(t *testing.T) {
 	if out, err := exec.Command("docker", "info").CombinedOutput(); err != nil || os.Geteuid() != 0 {
 		t.Skipf("needs root and Docker: %v: %.200s", err, out)
@@ -224,7 +275,54 @@ func TestPodsFormACluster(t *testing.T) {
 		k.start(ordinal)
 		k.await(c.ReadinessProbe, ordinal)
 	}
-	if out := mustRun(app, "sub orders --durable billing --count 1 --idle 30s"); !strings.Contains(out, "order-4711") {
-		t.Errorf("the subscriber did not receive the message:\n%s", out)
+	receive := func(want string) {
+		t.Helper()
+		if out := mustRun(app, "sub orders --durable billing --count 1 --idle 30s"); !strings.Contains(out, want) {
+			t.Errorf("the subscriber did not receive %s:\n%s", want, out)
+		}
 	}
+	backup, err := exec.Command("docker", "exec", k.container(0), "posthouse", "backup", "create", "-", "--api", "https://localhost:8672",
+		"--tls-ca", "/run/posthouse/tls/ca.crt", "--user", "admin", "--password-file", "/run/posthouse/admin/password").Output()
+	if err != nil {
+		t.Fatalf("posthouse backup create: %v", err)
+	}
+
+	// The first three pods keep running while the cluster grows and shrinks. The commands run in pod 0, because Docker's
+	// aliases, unlike a Service, also lead to containers that are not ready.
+	cluster := func(args ...string) {
+		t.Helper()
+		run(t, "docker", slices.Concat([]string{"exec", k.container(0), "posthouse", "cluster"}, args, []string{"--api", "https://localhost:8672",
+			"--tls-ca", "/run/posthouse/tls/ca.crt", "--user", "admin", "--password-file", "/run/posthouse/admin/password"})...)
+	}
+	k.upgrade(values+"replicas: 5", 0, 1, 2)
+	k.start(3)
+	k.start(4)
+	k.await(c.StartupProbe, 3, 4)
+	if k.probe(3, c.ReadinessProbe) == nil {
+		t.Error("a pod that is not a member is ready")
+	}
+	const domain = ".posthouse-headless.messaging.svc.cluster.local"
+	cluster("add", "posthouse-3=posthouse-3"+domain, "posthouse-4=posthouse-4"+domain)
+	k.await(c.ReadinessProbe, 0, 1, 2, 3, 4)
+	cluster("remove", "posthouse-3", "posthouse-4", "--yes")
+	k.upgrade(values, 0, 1, 2)
+	k.stop(3, 4)
+	cluster("status", "--wait", "1m")
+	receive("order-4711")
+
+	startAll := func() {
+		for ordinal := range 3 {
+			k.start(ordinal)
+		}
+		k.await(c.ReadinessProbe, 0, 1, 2)
+	}
+	k.stop(0, 1, 2)
+	k.deleteClaims(0, 1, 2)
+	k.offline(values, 0, backup, "backup restore -")
+	startAll()
+	k.stop(0, 1, 2)
+	k.deleteClaims(0, 2)
+	k.offline(values, 1, nil, "cluster recover --yes")
+	startAll()
+	receive("order-4711") // acknowledged after the backup
 }

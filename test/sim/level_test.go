@@ -109,7 +109,7 @@ func TestG12NodeThatMissedTheNewLevelStops(t *testing.T) {
 	c.CrashTo(victim, image)
 
 	older[victim] = true
-	c.Up(victim)
+	go c.TryUp(victim) // it never returns if the node stops while it opens its groups
 	if err := await(t, "the fatal error", fatal); !errors.Is(err, storage.ErrNewer) || !strings.Contains(err.Error(), "feature level") {
 		t.Errorf("got %v, want ErrNewer with the levels", err)
 	}

@@ -16,6 +16,9 @@ kubectl exec. It lacks the nodes' labels, so no Service selects it.
 {{- range $container.env }}
 {{- if eq .name "POSTHOUSE_NODE" }}{{ $_ := set (unset . "valueFrom") "value" $.Values.maintenance.pod }}{{ end }}
 {{- end }}
+{{- /* A restore from standard input first copies the backup to /tmp, to verify it. */}}
+{{- $_ := set $container "volumeMounts" (append $container.volumeMounts (dict "name" "offline-tmp" "mountPath" "/tmp")) }}
+{{- $_ := set $spec "volumes" (append $spec.volumes (dict "name" "offline-tmp" "emptyDir" (dict))) }}
 {{- $_ := set $spec "containers" (list $container) }}
 {{- $_ := set $spec "volumes" (append $spec.volumes (dict "name" "data" "persistentVolumeClaim" (dict "claimName" $claim))) }}
 apiVersion: v1
