@@ -1,6 +1,6 @@
 apiVersion: v2
 name: posthouse
-description: A three-node Posthouse cluster, an AMQP 1.0 router with a replicated message store
+description: A Posthouse cluster, an AMQP 1.0 router with a replicated message store
 type: application
 version: 0.1.0
 kubeVersion: ">=1.25.0-0"
