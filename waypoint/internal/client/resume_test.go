@@ -1,7 +1,6 @@
 package client
 
 import (
-	"fmt"
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -43,8 +42,8 @@ func TestG04ResumeUnsettled(t *testing.T) {
 		}
 		w.shard.lead("b", 2)
 		w.wait("the attach response", func() bool { c.mu.Lock(); defer c.mu.Unlock(); return len(c.calls) > 0 })
-		if got := fmt.Sprint(c.info.Undecided); got != "[{1 2 0}]" {
-			t.Errorf("undecided: %s", got)
+		if got := c.info.Undecided; len(got) != 1 || got[0] != (store.Handle{Shard: 1, Seq: 2}) {
+			t.Errorf("undecided: %+v", got)
 		}
 		c.allow(s, 10, false)
 		want(t, c.take(), "attached", "deliver 2", "deliver 3", "deliver 5", "deliver 6", "deliver 7")
