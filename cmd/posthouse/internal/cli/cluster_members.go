@@ -234,7 +234,7 @@ func (m memberChange) nextSteps(members []admin.Peer) (steps []string) {
 	}
 	return append(steps, list,
 		"Update the clients' URLs, load balancers and your contexts (`posthouse context ls`).",
-		"On routers that are not members, update connectors and cluster.members.")
+		"On routers and edges that connect to the cluster, update connectors.")
 }
 
 // checkNewDisk returns an error unless every group keeps its quorum when the member loses its data.
