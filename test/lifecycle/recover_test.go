@@ -234,7 +234,8 @@ func TestRecoverSecureCluster(t *testing.T) {
 	o.run(c, "status")
 	c.Kill()
 	o.recoveryRefused(c, 1, "needs no recovery", "--yes")
-	o.Cluster.KillAll()
+	a.Kill()
+	b.Kill()
 	o.contains(o.recoverFrom(c, "--yes"), "1 user", "unreachable", "Start a, b with empty data directories")
 	b.Wipe()
 	for _, n := range []*proc.Node{c, b, a} {
