@@ -184,11 +184,11 @@ func (w *Waypoint) JoinProblem() string {
 		return ""
 	default:
 		roster, _ := w.cfg.Raft.Roster()
-		return joinProblem(w.cfg.Raft.Name(), roster, w.cfg.Raft.JoinStatus())
+		return joinProblem(w.cfg.Raft.Name(), roster, w.cfg.Raft.JoinStatus(), !w.cfg.Guard.TrustsAll())
 	}
 }
 
-func joinProblem(name string, roster raft.Roster, s raft.JoinStatus) string {
+func joinProblem(name string, roster raft.Roster, s raft.JoinStatus, secure bool) string {
 	self, _ := roster.Node(name)
 	_, routerPort, _ := net.SplitHostPort(self.Router)
 	add := fmt.Sprintf("run `posthouse cluster add %s=%s:%s` against a member", name, self.Address, routerPort)
@@ -202,7 +202,7 @@ func joinProblem(name string, roster raft.Roster, s raft.JoinStatus) string {
 	}
 	text := fmt.Sprintf("the cluster has not formed: a new cluster needs ALL %d of its nodes at its first start, and there is "+
 		"no contact with %s", len(roster.Nodes), strings.Join(s.WaitingFor, ", "))
-	if len(s.WaitingFor) > 1 || len(roster.Nodes) == 2 { // members with TLS refuse a node that they do not know
+	if secure || len(s.WaitingFor) > 1 || len(roster.Nodes) == 2 { // members with TLS refuse a node that they do not know
 		text += "; to join an existing cluster instead, " + add
 	}
 	return text

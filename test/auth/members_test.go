@@ -48,7 +48,10 @@ func TestG13TrustFollowsTheMemberList(t *testing.T) {
 	t.Log("add d, and make it lead")
 	d := c.NewNode("d")
 	d.Start()
-	wantLogged(t, d, "node is up")
+	await("d names the command that adds it", func() bool {
+		_, err := d.Command("health", "--ready", "--metrics", d.Metrics)
+		return err != nil && strings.Contains(err.Error(), "posthouse cluster add "+d.Spec())
+	})
 	if _, err := dial(t, "amqps://"+d.AMQPS, "alice"); err == nil {
 		t.Error("a node that waits to be added has accepted a login")
 	}

@@ -65,8 +65,8 @@ func (t *table) clientSettings(a *AMQP) {
 			"Less than 1GiB of memory lowers the default. To allow more, add 1GiB of memory for every 50,000 links.")
 	t.value("amqp.transaction-timeout", "60s", "roll back transactions that stay open this long", duration(&a.TxnTimeout)).
 		detail("The time starts with a transaction's first message or acknowledgement.")
-	t.value("amqp.drain", "5s", "time over which to disconnect clients at shutdown or in a drain", duration(&a.Drain)).
-		detail("Clients are disconnected in random order, at least ten per second.",
+	t.value("amqp.drain", "5s", "time over which to disconnect clients at shutdown", duration(&a.Drain)).
+		detail("Clients are disconnected in random order, at least ten per second. `posthouse cluster drain` does the same.",
 			"With 0s, or after a second SIGTERM, all are disconnected at once.")
 }
 
@@ -109,7 +109,8 @@ func (t *table) clusterSettings(c *Config) {
 			"A new node lists the members and itself, and waits until it is added.")
 	t.value("cluster.bind", "", "host to listen on, if not that in cluster.nodes", text("HOST", &cl.Bind)).
 		detail("For example 0.0.0.0. The ports still come from cluster.nodes.")
-	t.value("cluster.shards", "3", "number of shards; the same on all members, and fixed at the first start", positive(&cl.Shards))
+	t.value("cluster.shards", "3", "number of shards; fixed at the first start", positive(&cl.Shards)).
+		detail("It must be the same on all members. A node refuses to start if its data has another number.")
 	t.value("cluster.max-feature-level", "none", "keep the cluster at or below this feature level", positiveOrNone(&cl.MaxFeatureLevel)).
 		detail("Set it on any member before an upgrade, to be able to roll back afterwards. It cannot lower the level.")
 	t.list("listeners", []string{"address", "role", "cost"}, "extra listener", func() { c.Listeners = nil }, c.addListener).
