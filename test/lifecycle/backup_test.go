@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -172,6 +173,28 @@ func stallBackup(t *testing.T, n *proc.Node) *stalledBackup {
 	return b
 }
 
+// trickle reads just fast enough to keep the backup alive, until stop is called.
+func (b *stalledBackup) trickle() (stop func()) {
+	var read bytes.Buffer
+	var wg sync.WaitGroup
+	stopped := make(chan struct{})
+	wg.Go(func() {
+		for ticks := time.Tick(time.Second); ; {
+			select {
+			case <-stopped:
+				return
+			case <-ticks:
+				_, _ = io.CopyN(&read, b.out, 256<<10) // finish reports any failure
+			}
+		}
+	})
+	return sync.OnceFunc(func() {
+		close(stopped)
+		wg.Wait()
+		b.out = io.MultiReader(&read, b.out)
+	})
+}
+
 // finish reads the rest, and returns the whole output.
 func (b *stalledBackup) finish() (string, error) {
 	data, err := io.ReadAll(b.out)
@@ -181,10 +204,14 @@ func (b *stalledBackup) finish() (string, error) {
 	return string(data), err
 }
 
-// storeNoise stores 48 MiB that cannot be compressed in the subscription "noise".
+// noiseMessages is the number of messages that storeNoise stores.
+const noiseMessages = 48
+
+// storeNoise fills the subscription "noise" with data that a backup cannot compress. The messages are all equal, so each
+// has the size of a chunk.
 func storeNoise(s *actor.Scenario, n *proc.Node) {
 	s.Create(n, "noise", "noise", model.Limits{})
-	mustRun(s.T)(n.Command("pub", "noise", "--count", "768", "--size", "64KiB"))
+	mustRun(s.T)(n.Command("pub", "noise", "--count", fmt.Sprint(noiseMessages), "--size", "1MiB"))
 }
 
 const backupPolicy = `limits:
@@ -235,6 +262,8 @@ func TestG01BackupUnderLoad(t *testing.T) {
 	contents := s.Ledger.BeginBackup()
 	stream := stallBackup(t, exporter)
 	contents.End() // the cut precedes the first byte
+	stopTrickle := stream.trickle()
+	defer stopTrickle()
 	victim.Kill()
 	for _, p := range publishers {
 		p.More(200)
@@ -249,6 +278,7 @@ func TestG01BackupUnderLoad(t *testing.T) {
 	s.Remove(other, "noise")
 	s.Create(other, "filler", "noise", model.Limits{MaxMessages: 1})
 	run(other.Command("pub", "noise", "--count", "2560", "--size", "64KiB")) // truncates the log
+	stopTrickle()
 	data := []byte(run(stream.finish()))
 	s.End()
 	c.Retire(victim)
@@ -263,8 +293,8 @@ func TestG01BackupUnderLoad(t *testing.T) {
 		if size > 1 {
 			target.Retire(target.Nodes[size/2]) // the others must have everything
 		}
-		if noise := restored.MustShow(n, "noise"); noise.Messages != 768 {
-			t.Errorf("%d nodes: noise has %d messages, want 768", size, noise.Messages)
+		if noise := restored.MustShow(n, "noise"); noise.Messages != noiseMessages {
+			t.Errorf("%d nodes: noise has %d messages, want %d", size, noise.Messages, noiseMessages)
 		}
 		for name, sub := range subscriptions {
 			sub.Record = records[name]
@@ -357,7 +387,7 @@ func TestBackupFailures(t *testing.T) {
 	run(n.Offline("backup", "restore", path))
 	n.Start()
 	target.WaitReady(actor.Timeout)
-	if noise := actor.Begin(t, target).MustShow(n, "noise"); noise.Messages != 768 {
-		t.Errorf("noise has %d messages, want 768", noise.Messages)
+	if noise := actor.Begin(t, target).MustShow(n, "noise"); noise.Messages != noiseMessages {
+		t.Errorf("noise has %d messages, want %d", noise.Messages, noiseMessages)
 	}
 }
