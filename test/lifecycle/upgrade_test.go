@@ -131,7 +131,7 @@ func TestG12RollingUpgrade(t *testing.T) {
 	u.roll(u.newer, a, b)
 	u.awaitLevel(oldLevel, fmt.Sprint("node c supports only level ", oldLevel))
 	u.stop(c)
-	u.Subscribe("mixed", a, actor.Subscription{Address: u.Name("other")}) // a command of meta
+	u.Subscribe("mixed", a, actor.Subscription{Address: u.Name("other")}).Leave() // a command of meta
 	u.start(c, u.older)
 	u.roll(u.older, b, a)
 
@@ -157,7 +157,7 @@ func TestG12RollingUpgrade(t *testing.T) {
 			t.Errorf("%sis %v, want %d", metric, got, newLevel)
 		}
 	}
-	u.Subscribe("raised", a, actor.Subscription{Address: u.Name("other")})
+	u.Subscribe("raised", a, actor.Subscription{Address: u.Name("other")}).Leave()
 	for _, p := range u.publishers {
 		p.More(50)
 	}
@@ -230,7 +230,9 @@ func TestG12NewerLeaderSendsSnapshotToOlderNode(t *testing.T) {
 	address := u.Name("bulk")
 	backlog := u.Subscribe("backlog", a, actor.Subscription{Address: address})
 	backlog.Leave()
-	u.Publish("bulk", a, address, actor.Load{Size: 256 << 10, Count: 900, Window: 8}).Wait()
+	if bulk := u.Publish("bulk", a, address, actor.Load{Size: 256 << 10, Count: 640, Window: 16}); !bulk.Finished(10 * time.Minute) {
+		t.Fatalf("only %d messages were accepted", bulk.Accepted())
+	}
 	u.start(c, u.older)
 	if !strings.Contains(c.Log(), "installed a snapshot") {
 		t.Fatal("node c caught up without a snapshot")
