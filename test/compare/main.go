@@ -73,7 +73,7 @@ func parseFlags() (*options, error) {
 		for _, r := range allRows() {
 			fmt.Fprintf(os.Stderr, "  %-22s %s\n", r.name, strings.Join(r.kinds, ", "))
 		}
-		fmt.Fprintln(os.Stderr, "\nrows of scale: backlog, subscriptions, size, restart\n\nflags:")
+		fmt.Fprintln(os.Stderr, "\nrows of scale: backlog, subscriptions, size, restart, members, operations\n\nflags:")
 		flag.PrintDefaults()
 	}
 	args := os.Args[1:]

@@ -45,7 +45,10 @@ type scaleRun struct {
 var scaleRows = []struct {
 	name string
 	run  func(*scaleRun) error
-}{{"backlog", byBacklog}, {"subscriptions", bySubscriptions}, {"size", bySize}, {"restart", restart}}
+}{
+	{"backlog", byBacklog}, {"subscriptions", bySubscriptions}, {"size", bySize}, {"restart", restart},
+	{"members", byMembers}, {"operations", byOperation},
+}
 
 // scale runs the selected rows, and prints each table when it is complete.
 func scale(o *options, systems []*system) (failed error) {
