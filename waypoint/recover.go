@@ -128,9 +128,15 @@ func (r *recovery) newID() uint64 {
 // repair implements raft.RecoveryConfig.Repair. Each step decides from the current state, so it can be repeated.
 func (r *recovery) repair(apply func(group uint32, command []byte) (any, error)) error {
 	r.apply = apply
-	id, cursors := r.newID(), map[uint32][]shard.Cursor{}
+	id, cursors := r.newID(), map[uint32][]meta.Cursor{}
 	for _, s := range r.shards {
-		cursors[s.id] = s.Cursors()
+		for _, c := range s.Cursors() {
+			cursors[s.id] = append(cursors[s.id], meta.Cursor{
+				Sub: c.Sub, Owner: c.Owner, Name: c.Name, Address: c.Address, Selector: c.Selector, Definition: c.Definition,
+				Limits: c.Limits, Messages: c.Backlog.Messages, Bytes: c.Backlog.Bytes, Seeks: c.Seeks,
+				Shared: c.Shared, History: c.Retains(), Removed: c.Status.Removed,
+			})
+		}
 	}
 	metaWasEmpty := r.meta.Epoch() == 0
 	updates, repairs, err := r.meta.Recover(meta.Recovery{

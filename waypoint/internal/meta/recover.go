@@ -11,7 +11,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
-	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -24,13 +23,27 @@ import (
 
 // Recovery describes a recovery or restore to Machine.Recover.
 type Recovery struct {
-	ID      uint64                    // see pb.ShardRecover
-	Seed    Seed                      // applies if meta is empty
-	Cursors map[uint32][]shard.Cursor // by shard
+	ID      uint64              // see pb.ShardRecover
+	Seed    Seed                // applies if meta is empty
+	Cursors map[uint32][]Cursor // by shard
 	// Consistent means that all groups are at one instant, as in a backup. Meta's limits are then the newest.
 	Consistent bool
 	// Apply applies a command to the Machine, and returns the result of Machine.Apply.
 	Apply func(command []byte) (any, error)
+}
+
+// Cursor is what a shard knows about a subscription.
+type Cursor struct {
+	Sub               uint64
+	Owner, Name       string
+	Address, Selector string
+	Definition        string // as meta has sent it to the shard
+	Limits            model.Limits
+	Messages, Bytes   uint64 // the backlog
+	Seeks             uint64
+	Shared            bool
+	History           bool // it retains messages for replay
+	Removed           bool // it is deleted, but can still be undeleted
 }
 
 // RepairKind says how Machine.Recover has resolved a disagreement between meta and a shard.
@@ -62,7 +75,7 @@ const recoveryUndeleteWindow = 24 * time.Hour
 type recoverer struct {
 	Recovery
 	machine *Machine
-	cursors map[uint64]*shard.Cursor // those that have a record
+	cursors map[uint64]*Cursor // those that have a record
 	updates map[uint32]*pb.UpdateCursorsRequest
 	repairs []Repair
 }
@@ -71,7 +84,7 @@ type recoverer struct {
 // must apply the returned updates to the shards: first End, then Start, then Limits.
 func (m *Machine) Recover(recovery Recovery) (updates map[uint32]*pb.UpdateCursorsRequest, repairs []Repair, err error) {
 	r := &recoverer{
-		Recovery: recovery, machine: m, cursors: map[uint64]*shard.Cursor{}, updates: map[uint32]*pb.UpdateCursorsRequest{},
+		Recovery: recovery, machine: m, cursors: map[uint64]*Cursor{}, updates: map[uint32]*pb.UpdateCursorsRequest{},
 	}
 	if !m.isSeeded() {
 		if _, err := r.apply(&pb.MetaSeed{Policy: r.Seed.Policy.Encode(), Slots: spreadSlots(r.Seed.Shards)}); err != nil {
@@ -118,20 +131,20 @@ func (r *recoverer) update(id uint32) *pb.UpdateCursorsRequest {
 	return r.updates[id]
 }
 
-func (r *recoverer) report(kind RepairKind, c *shard.Cursor, format string, args ...any) {
+func (r *recoverer) report(kind RepairKind, c *Cursor, format string, args ...any) {
 	r.repairs = append(r.repairs, Repair{
-		Kind: kind, Sub: c.Sub, Name: c.Name, Address: c.Address, Messages: c.Backlog.Messages, Detail: fmt.Sprintf(format, args...),
+		Kind: kind, Sub: c.Sub, Name: c.Name, Address: c.Address, Messages: c.Messages, Detail: fmt.Sprintf(format, args...),
 	})
 }
 
 func (r *recoverer) reportRecord(kind RepairKind, s *Subscription, detail string) {
-	c := cmp.Or(r.cursors[s.ID], new(shard.Cursor))
-	r.report(kind, &shard.Cursor{Sub: s.ID, Name: s.Name(), View: shard.View{Address: s.Address}, Backlog: c.Backlog}, "%s", detail)
+	c := cmp.Or(r.cursors[s.ID], new(Cursor))
+	r.report(kind, &Cursor{Sub: s.ID, Name: s.Name(), Address: s.Address, Messages: c.Messages}, "%s", detail)
 }
 
 // placedCursor is a cursor and its shard.
 type placedCursor struct {
-	*shard.Cursor
+	*Cursor
 	shard uint32
 }
 
@@ -157,7 +170,7 @@ func (r *recoverer) adoptCursors() error {
 	for _, c := range all {
 		if s := r.machine.sub(c.Sub); s != nil {
 			// The end of a recovered log may never have been committed, and another leader may have used its IDs.
-			if r.machine.Shard(s.Address) != c.shard || c.View != (shard.View{Address: s.Address, Selector: s.Selector}) ||
+			if r.machine.Shard(s.Address) != c.shard || c.Address != s.Address || c.Selector != s.Selector ||
 				c.Owner != s.Identity.Owner || c.Shared != s.isShared() {
 				r.remove(c, "meta has another subscription with its ID")
 			} else {
@@ -172,7 +185,7 @@ func (r *recoverer) adoptCursors() error {
 		}
 		adopted[len(ops)] = c
 		ops = append(ops, &pb.MetaAdopt{Id: c.Sub, Create: create, UndeleteMs: window})
-		if c.Status.Removed {
+		if c.Removed {
 			ops = append(ops, &pb.MetaRemove{Id: c.Sub, Reason: "deleted before a recovery", UndeleteMs: window})
 		}
 	}
@@ -217,7 +230,7 @@ func (r *recoverer) rebuild(c placedCursor) (*pb.MetaCreate, error) {
 		return nil, errors.New("it is not durable, and its links have ended")
 	case r.machine.Shard(c.Address) != c.shard || policy.CheckStoredPattern(c.Address) != nil:
 		return nil, fmt.Errorf("the namespace-depth of the recovered policy does not place its address in shard %d", c.shard)
-	case c.Retains() && !retained:
+	case c.History && !retained:
 		return nil, errors.New("the recovered policy does not retain these messages")
 	}
 	if displayName(create.Identity) != c.Name { // it was undeleted under another name
@@ -259,8 +272,8 @@ func (r *recoverer) preserveBacklogs() (ops []op) {
 
 // raiseLimits returns the operation that makes the cursor's limits the operator's, for those limits that would otherwise
 // drop messages. It returns nil if there are none.
-func (r *recoverer) raiseLimits(s *Subscription, c *shard.Cursor) op {
-	if c.Backlog.Messages == 0 {
+func (r *recoverer) raiseLimits(s *Subscription, c *Cursor) op {
+	if c.Messages == 0 {
 		return nil
 	}
 	policy, _ := r.machine.Policy()
@@ -271,10 +284,10 @@ func (r *recoverer) raiseLimits(s *Subscription, c *shard.Cursor) op {
 	// needed returns the cursor's limits that are higher than l, if l may drop messages because of them.
 	needed := func(l model.Limits) (higher model.Limits) {
 		own := unbounded(c.Limits)
-		if l.MaxMessages < min(own.MaxMessages, c.Backlog.Messages) {
+		if l.MaxMessages < min(own.MaxMessages, c.Messages) {
 			higher.MaxMessages = own.MaxMessages
 		}
-		if l.MaxBytes < min(own.MaxBytes, c.Backlog.Bytes) {
+		if l.MaxBytes < min(own.MaxBytes, c.Bytes) {
 			higher.MaxBytes = own.MaxBytes
 		}
 		if l.MaxAgeMS < own.MaxAgeMS {
