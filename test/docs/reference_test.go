@@ -105,10 +105,9 @@ func TestLinks(t *testing.T) {
 				target = path.Join(path.Dir(file), m[1])
 			}
 			indexed[target] = indexed[target] || file == "deploy/docs/README.md"
-			heading := "# " + strings.ReplaceAll(m[2], "-", " ") + "\n"
 			if _, err := os.Stat(filepath.Join(testenv.Root(), target)); err != nil {
 				t.Errorf("%s links to %s: %v", file, m[1], err)
-			} else if m[2] != "" && !strings.Contains(strings.ToLower(all[target]), heading) {
+			} else if m[2] != "" && !slices.Contains(anchors(all[target]), m[2]) {
 				t.Errorf("%s links to the missing heading #%s of %s", file, m[2], target)
 			}
 		}
@@ -118,4 +117,17 @@ func TestLinks(t *testing.T) {
 			t.Errorf("deploy/docs/README.md does not link to %s", file)
 		}
 	}
+}
+
+var (
+	heading     = regexp.MustCompile(`(?m)^#+ (.*)$`)
+	punctuation = regexp.MustCompile(`[^\w -]`)
+)
+
+// anchors returns the fragment identifiers that GitHub gives to the headings of a page.
+func anchors(page string) (ids []string) {
+	for _, m := range heading.FindAllStringSubmatch(codeBlock.ReplaceAllString(page, ""), -1) {
+		ids = append(ids, strings.ReplaceAll(punctuation.ReplaceAllString(strings.ToLower(m[1]), ""), " ", "-"))
+	}
+	return ids
 }
