@@ -1,0 +1,202 @@
+package lifecycle
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"os/exec"
+	"slices"
+	"time"
+
+	"github.com/posthouse/posthouse/test/actor"
+	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+const (
+	faultSpread = 3 * time.Second // the faults of a round begin within this time
+	faultLength = 7 * time.Second // the longest fault; it outlasts a lease, and the wait for a leader
+)
+
+// nemesis injects faults. They overlap, so they may take away the quorum for a while, but they destroy no data.
+type nemesis struct {
+	*actor.Scenario
+	rng *rand.Rand
+
+	leaving []*proc.Node // the nodes that may exit in this round
+	paused  map[*proc.Node]bool
+
+	kills, others int // faults that began while a command was running
+}
+
+// fault is a kind of failure. inject may use the other nodes, which are in random order.
+type fault struct {
+	name   string
+	kills  bool
+	inject func(m *nemesis, target *proc.Node, others []*proc.Node) (undo func())
+}
+
+var kill = fault{"kill", true, func(m *nemesis, n *proc.Node, _ []*proc.Node) func() { return m.kill(n) }}
+
+var faults = []fault{
+	kill, kill, kill,
+	{"kill all nodes, beginning with", true, func(m *nemesis, n *proc.Node, others []*proc.Node) func() {
+		return m.kill(append([]*proc.Node{n}, others...)...)
+	}},
+	{"pause", false, func(m *nemesis, n *proc.Node, _ []*proc.Node) func() { return m.pause(n) }},
+	{"disconnect", false, func(m *nemesis, n *proc.Node, others []*proc.Node) func() {
+		return m.disturb([]*proc.Node{n}, others, (*proc.Proxy).Disconnect, (*proc.Proxy).Disconnect)
+	}},
+	{"split the cluster silently, with the smaller half around", false, func(m *nemesis, n *proc.Node, others []*proc.Node) func() {
+		half := max(len(others)-1, 0) / 2
+		silence := func(p *proc.Proxy) { p.Silence(true, true) }
+		return m.disturb(append([]*proc.Node{n}, others[:half]...), others[half:], silence, silence)
+	}},
+	{"leave only one link of", false, func(m *nemesis, n *proc.Node, others []*proc.Node) func() {
+		return m.disturb([]*proc.Node{n}, others[min(1, len(others)):], (*proc.Proxy).Disconnect, (*proc.Proxy).Disconnect)
+	}},
+	{"stall the bytes from", false, func(m *nemesis, n *proc.Node, others []*proc.Node) func() {
+		return m.disturb([]*proc.Node{n}, others, stallRequests, stallResponses)
+	}},
+	{"stall the bytes to", false, func(m *nemesis, n *proc.Node, others []*proc.Node) func() {
+		return m.disturb([]*proc.Node{n}, others, stallResponses, stallRequests)
+	}},
+}
+
+func stallRequests(p *proc.Proxy)  { p.Silence(true, false) }
+func stallResponses(p *proc.Proxy) { p.Silence(false, true) }
+
+// attack injects two to four faults at random times, and returns when all have ended. Their targets are mostly leaders
+// and the subjects of the change. busy reports whether the round's commands are still running.
+func (m *nemesis) attack(subjects, leaving []*proc.Node, busy func() bool) {
+	m.leaving, m.paused = leaving, map[*proc.Node]bool{}
+	type event struct {
+		at time.Duration
+		do func()
+	}
+	var events []event
+	for range 2 + m.rng.IntN(3) {
+		f, target := faults[m.rng.IntN(len(faults))], m.chooseTarget(subjects)
+		order := m.rng.Perm(len(m.Cluster.Nodes))
+		// Most changes are short, so early faults are more likely.
+		at := time.Duration(m.rng.Float64() * m.rng.Float64() * float64(faultSpread))
+		length := time.Duration(m.rng.Int64N(int64(faultLength))).Round(time.Millisecond)
+		var undo func()
+		events = append(events, event{at, func() {
+			n, role := target()
+			var others []*proc.Node
+			for _, i := range order {
+				if other := m.Cluster.Nodes[i]; other != n {
+					others = append(others, other)
+				}
+			}
+			m.Step("  %s node %s (%s) for %v", f.name, n.Name, role, length)
+			if running := busy(); running && f.kills {
+				m.kills++
+			} else if running {
+				m.others++
+			}
+			undo = f.inject(m, n, others)
+		}}, event{at + length, func() { undo() }})
+	}
+	slices.SortStableFunc(events, func(a, b event) int { return cmp.Compare(a.at, b.at) })
+	var now time.Duration
+	for _, e := range events {
+		time.Sleep(e.at - now)
+		now = e.at
+		e.do()
+	}
+	m.Step("  the faults have ended")
+	for _, n := range m.Cluster.Others(leaving...) {
+		m.checkRunning(n)
+	}
+}
+
+// chooseTarget chooses a role, and returns a function that finds the node in that role when the fault begins.
+func (m *nemesis) chooseTarget(subjects []*proc.Node) func() (n *proc.Node, role string) {
+	random := m.Cluster.Nodes[m.rng.IntN(len(m.Cluster.Nodes))]
+	switch role := m.rng.IntN(10); {
+	case role < 3 && len(subjects) > 0:
+		return func() (*proc.Node, string) { return subjects[role%len(subjects)], "subject of the change" }
+	case role < 8:
+		group := max(m.rng.IntN(6)-2, 0) // meta, which commits the change, is the most likely
+		return func() (*proc.Node, string) {
+			if leader := m.leader(group); leader != nil {
+				return leader, fmt.Sprint("leader of group ", group)
+			}
+			return random, fmt.Sprintf("at random, because group %d has no leader", group)
+		}
+	}
+	return func() (*proc.Node, string) { return random, "at random" }
+}
+
+// leader returns a node that considers itself the leader of a group, or nil. Unlike Cluster.Leader it does not wait.
+func (m *nemesis) leader(group int) *proc.Node {
+	for _, n := range m.Cluster.Nodes {
+		var view admin.Cluster
+		if !m.paused[n] && n.Get(admin.PathCluster, &view) == nil && group < len(view.Groups) && view.Groups[group].Leader == n.Name {
+			return n
+		}
+	}
+	return nil
+}
+
+// checkRunning fails the test if a member has exited by itself.
+func (m *nemesis) checkRunning(n *proc.Node) {
+	if n.PID() == 0 || n.Running() {
+		return
+	}
+	if err := n.WaitExit(actor.Timeout); !slices.Contains(m.leaving, n) || !exitedWith(err, proc.ExitConfig) {
+		m.T.Fatalf("node %s exited unexpectedly: %v", n.Name, err)
+	}
+}
+
+func (m *nemesis) kill(nodes ...*proc.Node) (undo func()) {
+	for _, n := range nodes {
+		m.checkRunning(n)
+		n.Kill()
+		delete(m.paused, n)
+	}
+	return func() {
+		for _, n := range nodes {
+			if n.PID() == 0 {
+				n.Restart()
+			}
+		}
+	}
+}
+
+func (m *nemesis) pause(n *proc.Node) (undo func()) {
+	if n.Running() {
+		n.Pause()
+		m.paused[n] = true
+	}
+	return func() {
+		if m.paused[n] {
+			n.Continue()
+			delete(m.paused, n)
+		}
+	}
+}
+
+// disturb applies out to the proxies through which the nodes in a dial those in b, and in to the opposite ones.
+func (m *nemesis) disturb(a, b []*proc.Node, out, in func(*proc.Proxy)) (undo func()) {
+	c := m.Cluster
+	apply := func(out, in func(*proc.Proxy)) {
+		for _, x := range a {
+			for _, y := range b {
+				c.Link(c.Index(x), c.Index(y), out)
+				c.Link(c.Index(y), c.Index(x), in)
+			}
+		}
+	}
+	apply(out, in)
+	return func() { apply((*proc.Proxy).Heal, (*proc.Proxy).Heal) }
+}
+
+// exitedWith reports whether err is that of a process that ended with the given exit code.
+func exitedWith(err error, code int) bool {
+	exit, ok := errors.AsType[*exec.ExitError](err)
+	return ok && exit.ExitCode() == code
+}
