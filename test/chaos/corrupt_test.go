@@ -10,6 +10,7 @@ import (
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 // The messages in a retired segment of a stopped node get a flipped bit, and its scrubber is off. When the node leads
@@ -77,8 +78,12 @@ func TestG10DamageDuringReplacement(t *testing.T) {
 	away.Leave()
 	b := &backlogged{Scenario: s, away: away}
 	b.truncateLog(c.Nodes)
-	victim := c.Leader(s.MustShow(c.Nodes[0], away.Name()).Shard, actor.Timeout)
-	replaced := c.Others(victim)[0]
+	victim, replaced, intact := c.Nodes[0], c.Nodes[1], c.Nodes[2]
+	// The preferred leader changes when the replaced replica is removed. Only draining keeps the victim the leader.
+	drained := []string{replaced.Name, intact.Name}
+	changeMembers(s, admin.ChangeMembersRequest{Drain: drained})
+	shard := s.MustShow(victim, away.Name()).Shard
+	s.Eventually(func() bool { return c.Leader(shard, actor.Timeout) == victim }, func() string { return "the victim does not lead" })
 	corruptMessages(t, b.victimOf(victim, retiredSegment), "bulk")
 	logged := logFromNow(victim)
 	replaced.Kill()
@@ -93,10 +98,21 @@ func TestG10DamageDuringReplacement(t *testing.T) {
 	victim.Restart()
 	awaitLog(s, logged, "it votes but does not serve")
 	awaitLog(s, logged, "discarded the damaged log")
+	changeMembers(s, admin.ChangeMembersRequest{Resume: drained})
 	c.WaitReady(actor.Timeout)
 	away.Attach(victim)
 	away.CatchUp()
 	s.End()
+}
+
+// changeMembers repeats a change of the member list until the cluster has accepted it.
+func changeMembers(s *actor.Scenario, change admin.ChangeMembersRequest) {
+	s.T.Helper()
+	var err error
+	s.Eventually(func() bool {
+		_, err = s.Cluster.Nodes[0].API().ChangeMembers(s.T.Context(), change)
+		return err == nil
+	}, func() string { return err.Error() })
 }
 
 // awaitCaughtUpOrExit waits until a node has caught up or exited.

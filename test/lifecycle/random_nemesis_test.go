@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os/exec"
+	"regexp"
 	"slices"
 	"time"
 
@@ -14,10 +15,8 @@ import (
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
-const (
-	faultSpread = 3 * time.Second // the faults of a round begin within this time
-	faultLength = 7 * time.Second // the longest fault; it outlasts a lease, and the wait for a leader
-)
+// faultLength is the duration of the longest fault. It outlasts a lease, and a publish's wait for a leader.
+const faultLength = 7 * time.Second
 
 // nemesis injects faults. They overlap, so they may take away the quorum for a while, but they destroy no data.
 type nemesis struct {
@@ -27,7 +26,7 @@ type nemesis struct {
 	leaving []*proc.Node // the nodes that may exit in this round
 	paused  map[*proc.Node]bool
 
-	kills, others int // faults that began while a command was running
+	kills, others int // faults that began after a change was committed, and before its command returned
 }
 
 // fault is a kind of failure. inject may use the other nodes, which are in random order.
@@ -67,23 +66,65 @@ var faults = []fault{
 func stallRequests(p *proc.Proxy)  { p.Silence(true, false) }
 func stallResponses(p *proc.Proxy) { p.Silence(false, true) }
 
-// attack injects two to four faults at random times, and returns when all have ended. Their targets are mostly leaders
-// and the subjects of the change. busy reports whether the round's commands are still running.
-func (m *nemesis) attack(subjects, leaving []*proc.Node, busy func() bool) {
+// phases are the log messages of a change at which a wave of faults begins: when it is committed, and when a group changes
+// its voters. Faults at random times would mostly delay the command, and miss the change itself.
+var phases = []*regexp.Regexp{
+	regexp.MustCompile(`the member list has changed|changing membership`),
+	regexp.MustCompile(`change="promote to voter"|change=remove`),
+}
+
+// attack injects a wave of faults at each phase of a change, and returns when all have ended. busy reports whether the
+// round's commands are still running. If early is set, the first wave begins at once.
+func (m *nemesis) attack(subjects, leaving []*proc.Node, early bool, busy func() bool) {
 	m.leaving, m.paused = leaving, map[*proc.Node]bool{}
-	type event struct {
-		at time.Duration
-		do func()
+	logged := m.logsFromNow()
+	if wave := m.plan(subjects, func() bool { return false }); early {
+		m.play("the start", wave)
 	}
-	var events []event
-	for range 2 + m.rng.IntN(3) {
+	for _, phase := range phases {
+		wave := m.plan(subjects, busy) // planned in any case, so that the seed fixes later rounds
+		for busy() && !phase.MatchString(logged()) {
+			time.Sleep(20 * time.Millisecond)
+		}
+		if found := phase.FindString(logged()); found != "" {
+			m.play(found, wave)
+			logged = m.logsFromNow()
+		}
+	}
+	for _, n := range m.Cluster.Others(leaving...) {
+		m.checkRunning(n)
+	}
+}
+
+// logsFromNow returns a function that returns what the nodes have logged since this call.
+func (m *nemesis) logsFromNow() func() string {
+	offsets := map[*proc.Node]int{}
+	for _, n := range m.Cluster.Nodes {
+		offsets[n] = len(n.Log())
+	}
+	return func() (text string) {
+		for n, offset := range offsets {
+			text += n.Log()[offset:]
+		}
+		return text
+	}
+}
+
+// event is the beginning or the end of a fault.
+type event struct {
+	at time.Duration // since the beginning of the wave
+	do func()
+}
+
+// plan returns a wave of one to three faults. Their targets are mostly leaders and the subjects of the change.
+func (m *nemesis) plan(subjects []*proc.Node, busy func() bool) (wave []event) {
+	for i := range 1 + m.rng.IntN(3) {
 		f, target := faults[m.rng.IntN(len(faults))], m.chooseTarget(subjects)
 		order := m.rng.Perm(len(m.Cluster.Nodes))
-		// Most changes are short, so early faults are more likely.
-		at := time.Duration(m.rng.Float64() * m.rng.Float64() * float64(faultSpread))
+		at := time.Duration(m.rng.Float64() * float64(i) * float64(time.Second))
 		length := time.Duration(m.rng.Int64N(int64(faultLength))).Round(time.Millisecond)
 		var undo func()
-		events = append(events, event{at, func() {
+		wave = append(wave, event{at, func() {
 			n, role := target()
 			var others []*proc.Node
 			for _, i := range order {
@@ -91,26 +132,28 @@ func (m *nemesis) attack(subjects, leaving []*proc.Node, busy func() bool) {
 					others = append(others, other)
 				}
 			}
-			m.Step("  %s node %s (%s) for %v", f.name, n.Name, role, length)
 			if running := busy(); running && f.kills {
 				m.kills++
 			} else if running {
 				m.others++
 			}
 			undo = f.inject(m, n, others)
+			m.Step("    %s node %s (%s) for %v", f.name, n.Name, role, length)
 		}}, event{at + length, func() { undo() }})
 	}
-	slices.SortStableFunc(events, func(a, b event) int { return cmp.Compare(a.at, b.at) })
+	slices.SortStableFunc(wave, func(a, b event) int { return cmp.Compare(a.at, b.at) })
+	return wave
+}
+
+func (m *nemesis) play(trigger string, wave []event) {
+	m.Step("  faults after: %s", trigger)
 	var now time.Duration
-	for _, e := range events {
+	for _, e := range wave {
 		time.Sleep(e.at - now)
 		now = e.at
 		e.do()
 	}
 	m.Step("  the faults have ended")
-	for _, n := range m.Cluster.Others(leaving...) {
-		m.checkRunning(n)
-	}
 }
 
 // chooseTarget chooses a role, and returns a function that finds the node in that role when the fault begins.

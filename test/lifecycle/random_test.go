@@ -56,6 +56,8 @@ type randomRun struct {
 	missing []*proc.Node // former nodes that return with their old directories in the next round
 	dead    []*proc.Node // nodes that were retired for this round, and stay down until it ends
 	backups []backupFile
+
+	backingUp bool // the next round includes a backup, which has no phases to wait for
 }
 
 type backupFile struct {
@@ -229,7 +231,8 @@ func (r *randomRun) command(args ...string) operation {
 
 func (r *randomRun) backup() operation {
 	path := filepath.Join(r.T.TempDir(), "backup")
-	delay := time.Duration(r.rng.Int64N(int64(faultSpread))) // so that a fault may also begin before the backup
+	r.backingUp = true
+	delay := time.Duration(r.rng.Int64N(int64(2 * time.Second))) // so that a fault may also begin before the backup
 	return func(at *proc.Node) error {
 		time.Sleep(delay)
 		delay = 0
@@ -257,7 +260,9 @@ func (r *randomRun) round(subjects, leaving []*proc.Node, operations ...operatio
 		nodes := r.pick(len(r.Cluster.Nodes))
 		go func() { results <- r.repeat(op, nodes) }()
 	}
-	r.nemesis.attack(subjects, leaving, func() bool { return len(results) < len(operations) })
+	early := r.rng.IntN(3) == 0 || r.backingUp
+	r.backingUp = false
+	r.nemesis.attack(subjects, leaving, early, func() bool { return len(results) < len(operations) })
 	for range operations {
 		if err := <-results; err != nil {
 			r.T.Fatalf("%v\n%s", err, r.status())
@@ -286,8 +291,8 @@ func (r *randomRun) repeat(op operation, nodes []*proc.Node) error {
 			return err
 		}
 		lines := strings.Split(strings.TrimSpace(err.Error()), "\n")
-		if r.T.Context().Err() == nil {
-			r.Step("  the command failed at node %s: %.300s", nodes[i%len(nodes)].Name, lines[len(lines)-1])
+		if last := lines[len(lines)-1]; r.T.Context().Err() == nil {
+			r.Step("  the command failed at node %s: %.200s", nodes[i%len(nodes)].Name, last[max(strings.LastIndex(last, "posthouse: "), 0):])
 		}
 		time.Sleep(500 * time.Millisecond)
 	}
@@ -352,8 +357,8 @@ func (r *randomRun) checkCoverage(result *check.Result) {
 		{"nodes added", r.added, 7},
 		{"nodes removed", len(r.former), 8},
 		{"snapshots installed", snapshots, r.added},
-		{"kills during a command", r.nemesis.kills, 3},
-		{"other faults during a command", r.nemesis.others, 5},
+		{"kills during a change", r.nemesis.kills, 3},
+		{"other faults during a change", r.nemesis.others, 5},
 		{"backups", len(r.backups), 2},
 	} {
 		r.Step("%s: %d", c.what, c.got)
