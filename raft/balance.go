@@ -120,6 +120,8 @@ func (b *balancer) check() {
 		stable = 0
 	} else if g.lastHandover().within(handoverInterval) || !roster.shouldLead(self) {
 		return // there is no point in moving from one drained node to another
+	} else if g.sender.sending() {
+		return // the next leader would have to send the snapshot from the beginning
 	}
 	to, ok := preferredLeader(g.id, g.node.groupIDs(), voters, eligible)
 	if !ok || to == self || time.Since(b.since[to]) < stable || time.Since(b.tried) < stable {

@@ -239,10 +239,27 @@ func (g *Group) memberAt() uint64 {
 	return at
 }
 
+// superseded reports whether a peer has committed a configuration after index at in which another directory has this
+// node's name. This node must then stop altogether, because its router would compete with the member's for the name.
+func (g *Group) superseded(at uint64) bool {
+	successor := func(replica string) bool { return nodeOf(replica) == g.node.Name() && directoryOf(replica) != g.node.self }
+	for _, gs := range g.peerReplicas() {
+		if gs.Config > at && slices.ContainsFunc(gs.Members, successor) {
+			return true
+		}
+	}
+	return false
+}
+
 // checkMember persists this replica's membership, and stops the replica if its own or a live peer's committed
 // configuration has removed it. Raft does not notify a removed follower, which would request pre-votes forever.
 func (n *Node) checkMember(g *Group) {
 	self, at := g.Replica(), g.memberAt()
+	if at != 0 && g.superseded(at) {
+		n.exclude(fmt.Sprintf("another data directory has replaced this one as member %s; keep this node stopped, or, if "+
+			"the other one is gone, move this directory away and start with an empty one", n.Name()))
+		return
+	}
 	if g.Err() != nil || at == 0 || g.isDamaged() {
 		return // already removed, not a member yet, or about to be reseeded
 	}

@@ -134,6 +134,18 @@ func (o *snapshotSender) pinsLog(abort bool) bool {
 	return pinned
 }
 
+// sending reports whether a follower is receiving a snapshot.
+func (o *snapshotSender) sending() bool {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	for _, s := range o.transfers {
+		if s.export != nil && time.Since(s.lastActive) < o.group.cfg.TransferIdle {
+			return true
+		}
+	}
+	return false
+}
+
 func (o *snapshotSender) idle() bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
