@@ -17,6 +17,7 @@ import (
 // BalanceStable. A stalled or stranded leader (see stall.go) hands over without that wait, and such a node is never
 // chosen. The same holds for a leader with a full disk. A drained or leaving node hands over at once too, and is
 // chosen only if no other voter can lead. RosterChange.Rebalance suspends the waits and penalties for rebalanceChecks.
+// A leader that is sending a snapshot finishes it first, unless it has to hand over.
 
 // rebalanceChecks is the number of checks for which a request to rebalance lasts.
 const rebalanceChecks = 10

@@ -257,7 +257,7 @@ func (n *Node) checkMember(g *Group) {
 	self, at := g.Replica(), g.memberAt()
 	if at != 0 && g.superseded(at) {
 		n.exclude(fmt.Sprintf("another data directory has replaced this one as member %s; keep this node stopped, or, if "+
-			"the other one is gone, move this directory away and start with an empty one", n.Name()))
+			"the other one is gone, move the data directory away and start with an empty one", n.Name()))
 		return
 	}
 	if g.Err() != nil || at == 0 || g.isDamaged() {

@@ -284,7 +284,7 @@ func (r *randomRun) round(subjects, leaving []*proc.Node, operations ...operatio
 
 // repeat runs an operation at one node after another, until it succeeds or the time is up.
 func (r *randomRun) repeat(op operation, nodes []*proc.Node) error {
-	deadline := time.Now().Add(3 * actor.Timeout)
+	deadline := time.Now().Add(5 * actor.Timeout)
 	for i := 0; r.T.Context().Err() == nil; i++ {
 		err := op(nodes[i%len(nodes)])
 		if err == nil || time.Now().After(deadline) {

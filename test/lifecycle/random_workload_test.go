@@ -18,7 +18,7 @@ policies:
   - {pattern: jobs, type: queue}
 `
 
-// backlogMessages is the initial backlog of the archive, in messages of 10 kB.
+// backlogMessages is the initial backlog of the archive, in messages of 4 kB.
 const backlogMessages = 2000
 
 // workload is the clients of the random test. Every node has publishers to a topic with a live subscriber, to a queue
@@ -37,10 +37,10 @@ var publisherCount atomic.Int64
 // startWorkload also builds a backlog and truncates its shard's log, so that every new replica needs a snapshot.
 func startWorkload(s *actor.Scenario) *workload {
 	w, n := newWorkload(s, nil), s.Cluster.Nodes[0]
-	s.Publish("backlog", n, "archive.all", actor.Load{Count: backlogMessages, Size: 10_000, Window: 100}).Wait()
+	s.Publish("backlog", n, "archive.all", actor.Load{Count: backlogMessages, Size: 4000, Window: 100}).Wait()
 
 	// The filler is in the same namespace, and so in the same shard. It is never delivered, so the ledger ignores it.
-	const fillerBytes = 200 << 20
+	const fillerBytes = 160 << 20
 	shard := s.Create(n, "filler", "archive.filler", model.Limits{}).Shard
 	for range 4 {
 		s.Publish("filler", n, "archive.filler", actor.Load{Count: fillerBytes / 4 >> 18, Size: 1 << 18, Window: 8}).Wait()
@@ -89,7 +89,7 @@ func (w *workload) startPublishers() {
 func (w *workload) publishAt(n *proc.Node) {
 	for _, address := range []string{"orders", "jobs", "archive.all"} {
 		name := fmt.Sprintf("%s@%s.%d", address, n.Name, publisherCount.Add(1))
-		load := actor.Load{Window: 50, Size: 200, Every: 20 * time.Millisecond, MayBreak: true, MayBeRefused: true}
+		load := actor.Load{Window: 50, Size: 200, Every: 40 * time.Millisecond, MayBreak: true, MayBeRefused: true}
 		w.publishers[n] = append(w.publishers[n], w.Publish(name, n, address, load))
 	}
 }

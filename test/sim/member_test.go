@@ -205,6 +205,7 @@ func TestReplacedDirectoryStops(t *testing.T) {
 		if got := c.Node("c").Group(1).Err().Error(); !strings.Contains(got, "move the data directory away") {
 			t.Errorf("the message does not say what to do: %s", got)
 		}
+		c.Await("the old directory is excluded", func() bool { return c.Node("c").Raft().Excluded().Err() != nil })
 		l.AwaitMore(200)
 		if v := voters(c.Node(c.Leader(1)).Group(1)); !slices.Contains(v, newer) || len(v) != 3 {
 			t.Errorf("voters are %v; the replacement was %s", v, newer)

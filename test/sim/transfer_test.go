@@ -66,6 +66,28 @@ func TestLostFollowerDoesNotPinLog(t *testing.T) {
 	})
 }
 
+// The balancer waits for a snapshot transfer, which a new leader would have to repeat.
+func TestLeaderStaysDuringSnapshotTransfer(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := Start(t, Options{Think: 20 * time.Millisecond, Tune: func(node string, rc *raft.Config) {
+			shortLog(node, rc)
+			rc.NoBalance, rc.TransferRate = false, 256<<10
+		}})
+		c.Await("b leads", func() bool { return c.currentLeader(1) == "b" })
+		l := c.StartLoad(1, "l", 16<<10)
+		l.AwaitMore(150)
+		l.Stop()
+		term := c.Node("b").Group(1).Status().Term
+		c.Down("a")
+		c.Wipe("a")
+		c.Up("a") // while only b and c vote, the group prefers c
+		c.Await("a has the snapshot", func() bool { return c.Node("a").Group(1).Status().Installed > 0 })
+		if now := c.Node("b").Group(1).Status().Term; now != term {
+			t.Errorf("leadership moved during the transfer: the term is %d, was %d", now, term)
+		}
+	})
+}
+
 // The log is truncated by size, even after many small entries.
 func TestLogIsTruncatedBySize(t *testing.T) {
 	bubble(t, func(t *testing.T) {
