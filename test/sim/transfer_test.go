@@ -69,20 +69,20 @@ func TestLostFollowerDoesNotPinLog(t *testing.T) {
 // The balancer waits for a snapshot transfer, which a new leader would have to repeat.
 func TestLeaderStaysDuringSnapshotTransfer(t *testing.T) {
 	bubble(t, func(t *testing.T) {
-		c := Start(t, Options{Think: 20 * time.Millisecond, Tune: func(node string, rc *raft.Config) {
-			shortLog(node, rc)
-			rc.NoBalance, rc.TransferRate = false, 256<<10
-		}})
-		c.Await("b leads", func() bool { return c.currentLeader(1) == "b" })
-		l := c.StartLoad(1, "l", 16<<10)
-		l.AwaitMore(150)
-		l.Stop()
-		term := c.Node("b").Group(1).Status().Term
-		c.Down("a")
-		c.Wipe("a")
-		c.Up("a") // while only b and c vote, the group prefers c
-		c.Await("a has the snapshot", func() bool { return c.Node("a").Group(1).Status().Installed > 0 })
-		if now := c.Node("b").Group(1).Status().Term; now != term {
+		c, loads := startRoster(t, "abc", func(_ string, rc *raft.Config) { rc.TransferRate = 128 << 10 })
+		bulk := c.StartLoad(1, "bulk", 64<<10)
+		bulk.AwaitMore(50)
+		for _, l := range append(loads, bulk) {
+			l.Stop()
+		}
+		c.change(raft.RosterChange{Drain: []string{"b", "c"}})
+		c.Await("a leads", func() bool { return c.currentLeader(1) == "a" })
+		term := c.Node("a").Group(1).Status().Term
+		c.upEmpty("c")
+		time.Sleep(3 * time.Second)
+		c.change(raft.RosterChange{Resume: []string{"b"}}) // the group prefers b
+		c.Await("c has the snapshot", func() bool { return c.Node("c").Group(1).Status().Installed > 0 })
+		if now := c.Node("a").Group(1).Status().Term; now != term {
 			t.Errorf("leadership moved during the transfer: the term is %d, was %d", now, term)
 		}
 	})
