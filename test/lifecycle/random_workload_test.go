@@ -37,11 +37,11 @@ var publisherCount atomic.Int64
 // startWorkload also builds a backlog and truncates its shard's log, so that every new replica needs a snapshot.
 func startWorkload(s *actor.Scenario) *workload {
 	w, n := newWorkload(s, nil), s.Cluster.Nodes[0]
+	shard := s.Create(n, "filler", "archive.filler", model.Limits{}).Shard
 	s.Publish("backlog", n, "archive.all", actor.Load{Count: backlogMessages, Size: 4000, Window: 100}).Wait()
 
 	// The filler is in the same namespace, and so in the same shard. It is never delivered, so the ledger ignores it.
 	const fillerBytes = 160 << 20
-	shard := s.Create(n, "filler", "archive.filler", model.Limits{}).Shard
 	for range 4 {
 		s.Publish("filler", n, "archive.filler", actor.Load{Count: fillerBytes / 4 >> 18, Size: 1 << 18, Window: 8}).Wait()
 	}
