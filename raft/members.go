@@ -242,7 +242,9 @@ func (g *Group) memberAt() uint64 {
 // superseded reports whether a peer has committed a configuration after index at in which another directory has this
 // node's name. This node must then stop altogether, because its router would compete with the member's for the name.
 func (g *Group) superseded(at uint64) bool {
-	successor := func(replica string) bool { return nodeOf(replica) == g.node.Name() && directoryOf(replica) != g.node.self }
+	successor := func(replica string) bool {
+		return nodeOf(replica) == g.node.Name() && directoryOf(replica) != g.node.self
+	}
 	for _, gs := range g.peerReplicas() {
 		if gs.Config > at && slices.ContainsFunc(gs.Members, successor) {
 			return true
