@@ -72,7 +72,8 @@ type step struct {
 	run      func(*randomRun)
 }
 
-// Steps that destroy a copy begin with at least three members, so that a quorum keeps its data.
+// Steps that destroy a copy begin with at least three members, so that a quorum keeps its data. A command that removes a
+// node needs another member, at which it watches the progress.
 var (
 	addOne    = step{"add", 1, 4, func(r *randomRun) { r.add(1) }}
 	removeOne = step{"remove", 2, 5, func(r *randomRun) { r.remove(1) }}
@@ -83,7 +84,7 @@ var (
 		{"remove two", 3, 5, func(r *randomRun) { r.remove(2) }},
 		{"remove a dead node", 3, 5, (*randomRun).removeDead},
 		{"add and remove concurrently", 3, 4, (*randomRun).addAndRemove},
-		{"replace a live node", 1, 4, func(r *randomRun) { r.replace(false) }},
+		{"replace a live node", 2, 4, func(r *randomRun) { r.replace(false) }},
 		{"replace a dead node", 3, 5, func(r *randomRun) { r.replace(true) }},
 		{"replace a disk", 3, 5, (*randomRun).replaceDisk},
 		{"replace a host", 3, 5, (*randomRun).replaceHost},
