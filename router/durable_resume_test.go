@@ -75,8 +75,8 @@ func TestDurableSubscriberResumes(t *testing.T) {
 		Unsettled: []amqp.UnsettledDelivery{{Tag: tag(1), State: amqp.Accepted{}}, {Tag: tag(2)}, {Tag: tag(3),
 			State: amqp.Received{SectionNumber: 1}}, {Tag: tag(4)}, {Tag: tag(5)}, {Tag: []byte("foreign")}, {Tag: tag(9)}},
 	}, 20)
-	if got := fmt.Sprint(waitFor(t, requests,
-		"the subscribe request").Unsettled); got != "[{{1 1 0} {}} {{1 2 0} <nil>} {{1 4 0} <nil>} {{1 5 0} <nil>} {{1 9 0} <nil>}]" {
+	const unsettled = "[{{1 0 1 0} {}} {{1 0 2 0} <nil>} {{1 0 4 0} <nil>} {{1 0 5 0} <nil>} {{1 0 9 0} <nil>}]"
+	if got := fmt.Sprint(waitFor(t, requests, "the subscribe request").Unsettled); got != unsettled {
 		t.Errorf("unexpected unsettled map in the request: %s", got)
 	}
 	c := waitFor(t, consumers, "the consumer")

@@ -99,6 +99,12 @@ func fullCommand() Command {
 func equalCommands(a, b *Command) bool {
 	va, vb := reflect.ValueOf(a).Elem(), reflect.ValueOf(b).Elem()
 	for i := range va.NumField() {
+		if m, ok := va.Field(i).Interface().(proto.Message); ok {
+			if !proto.Equal(m, vb.Field(i).Interface().(proto.Message)) {
+				return false
+			}
+			continue
+		}
 		if va.Field(i).Kind() != reflect.Slice {
 			if !va.Field(i).Equal(vb.Field(i)) {
 				return false
