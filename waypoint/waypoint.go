@@ -32,6 +32,9 @@ const MetaGroup = rpc.MetaGroup
 // Slot returns the slot that a namespace hashes to. A new cluster with n shards assigns slot s to shard s%n + 1.
 func Slot(namespace string) int { return rpc.Slot(namespace) }
 
+// DiscardCache deletes the users, policy and addresses that a node has stored in Config.Dir. Call it before Open.
+func DiscardCache(dir string) error { return client.DiscardTable(dir) }
+
 // Network carries packets between waypoints. The router provides one.
 type Network = rpc.Network
 

@@ -104,6 +104,17 @@ func serve(ctx, hurry context.Context, hangups <-chan os.Signal, cfg *config.Con
 	node.FitMemory(cfg, log)
 	node.LimitMemory(cfg.Memory)
 	node.TuneGC(cfg.Memory)
+	for {
+		if err := runNode(ctx, hurry, hangups, cfg, log, fatal); !errors.Is(err, node.ErrReopen) {
+			return err
+		} else if ctx.Err() != nil {
+			return nil
+		}
+	}
+}
+
+// runNode opens the node, runs it and closes it.
+func runNode(ctx, hurry context.Context, hangups <-chan os.Signal, cfg *config.Config, log *slog.Logger, fatal func(string, error)) error {
 	n, err := node.Open(ctx, cfg, cli.Version, log, fatal)
 	if errors.Is(err, context.Canceled) {
 		log.Info("node was stopped while starting", "node", cfg.Node, "error", err)
@@ -123,9 +134,16 @@ func serve(ctx, hurry context.Context, hangups <-chan os.Signal, cfg *config.Con
 		return err
 	}
 	defer context.AfterFunc(hurry, n.SkipDrain)()
+	closed := make(chan struct{})
+	defer close(closed)
 	go func() {
-		for range hangups {
-			n.ReloadCertificates()
+		for {
+			select {
+			case <-hangups:
+				n.ReloadCertificates()
+			case <-closed:
+				return
+			}
 		}
 	}()
 	defer notifySystemd(ctx, cfg, log)()

@@ -17,6 +17,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/certs"
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -148,4 +149,79 @@ func raftHandshake(t *testing.T, to *proc.Node, set *certs.Set, name string) str
 	}
 	c.Write(append(binary.BigEndian.AppendUint16([]byte("PHRF\x01\x01\x00\x00\x00\x00"), uint16(len(fields))), fields...))
 	return fmt.Sprint(func() (string, error) { b, err := io.ReadAll(c); return string(b), err }())
+}
+
+// A router and an edge that have missed the removal of c follow the cluster that is recovered from c's old directory, but
+// only until they reach a member.
+func TestG13RoutersLeaveARemovedMember(t *testing.T) {
+	testenv.SoakOnly(t)
+	t.Parallel()
+	ca := t.TempDir()
+	for _, name := range []string{"ca.crt", "ca.key"} {
+		must(0, os.WriteFile(filepath.Join(ca, name), must(os.ReadFile(filepath.Join(dir, name)))(t), 0o600))(t)
+	}
+	users, addresses := []string{"alice", "gone"}, []string{"site/#"}
+	c := proc.Start(t, proc.Options{CA: ca, AMQPS: true, Users: map[string]string{"alice": password, "gone": password}, Routers: []proc.Router{
+		{Name: "branch", To: []string{"a", "b", "c"}, Users: users, Addresses: addresses},
+		{Name: "edge", To: []string{"branch"}, Edge: true, Users: users, Addresses: addresses},
+	}})
+	a, b, removed := c.Nodes[0], c.Nodes[1], c.Nodes[2]
+	awaitLogin := func(user string, want bool) {
+		t.Helper()
+		for _, n := range c.Routers {
+			proc.Eventually(t, 2*actor.Timeout, func() bool {
+				_, err := dial(t, "amqps://"+n.AMQPS, user)
+				return (err == nil) == want
+			}, func() string { return fmt.Sprintf("the login of %s at %s: want success=%t", user, n.Name, want) })
+		}
+	}
+	must(a.Command("subscription", "create", "orders", "site/orders", "--owner", "alice"))(t)
+	awaitLogin("gone", true)
+	for _, n := range append([]*proc.Node{removed}, c.Routers...) {
+		must(0, n.Terminate())(t)
+	}
+	d := c.NewNode("d")
+	d.Start()
+	wantLogged(t, d, "node is up")
+	must(a.Command("cluster", "replace", "c", d.Spec(), "--yes"))(t)
+	must(a.Command("user", "rm", "gone", "--yes"))(t)
+
+	members := []*proc.Node{a, b, d}
+	for _, n := range members {
+		must(0, n.Terminate())(t)
+	}
+	must(removed.Offline("cluster", "recover", "--yes"))(t)
+	for _, n := range append([]*proc.Node{removed}, c.Routers...) {
+		n.Start()
+	}
+	publish := func(n *proc.Node) {
+		t.Helper()
+		var err error
+		proc.Eventually(t, 2*actor.Timeout, func() bool {
+			err = connect(t, n, "alice").send("site/orders", text(n.Name))
+			return err == nil
+		}, func() string { return fmt.Sprintf("publish at %s: %v", n.Name, err) })
+	}
+	awaitLogin("gone", true)
+	for _, n := range c.Routers {
+		publish(n)
+	}
+
+	for _, n := range members {
+		n.Start()
+	}
+	for _, n := range c.Routers {
+		wantLogged(t, n, "restarting to return to the cluster")
+		proc.Eventually(t, actor.Timeout, func() bool { return countLogged(n, "node is up") == 3 }, n.Log)
+	}
+	awaitLogin("alice", true)
+	awaitLogin("gone", false)
+	orders := must(connect(t, a, "alice").receiver("site/orders", durable("orders")))(t)
+	for _, n := range c.Routers {
+		publish(n)
+		if got := receive(t, orders); got != n.Name {
+			t.Errorf("got %q, want the message from %s", got, n.Name)
+		}
+	}
+	removed.Kill()
 }

@@ -464,6 +464,12 @@ var mutants = []mutant{
 		assertion: `wrong trust`,
 	},
 	{
+		name: "removed-member-outranks-its-removal", guarantee: "G13",
+		edits: []edit{{"waypoint/auth/members.go", `case m.disowns(held) && `, `case false && `}},
+		pkg:   "./waypoint/auth", test: "TestG13RemovalOutranksTheRemovedMember",
+		assertion: `wrong list`,
+	},
+	{
 		name: "removed-member-poses-as-another", guarantee: "G13",
 		edits: []edit{{"cmd/posthouse/internal/node/tls.go", `if slices.Contains(names, name) {`, `if slices.Contains(names, name) || true {`}},
 		pkg:   "./test/auth", test: "TestG13TrustFollowsTheMemberList",

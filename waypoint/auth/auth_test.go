@@ -166,6 +166,34 @@ func TestAnonymousClientsNeedAGrantToCreate(t *testing.T) {
 	}
 }
 
+func TestG13RemovalOutranksTheRemovedMember(t *testing.T) {
+	list := func(formation, source string, version uint64, names, removed string) Members {
+		return Members{Formation: formation, Source: source, Version: version, Names: strings.Fields(names), Removed: strings.Fields(removed)}
+	}
+	before, removal := list("old", "c", 1, "a b c", ""), list("old", "a", 4, "a b d", "c")
+	recovered, added := list("new", "c", 1000, "a b c", ""), list("old", "c", 5, "a b c d", "")
+	for name, tc := range map[string]struct {
+		lists  []Members
+		want   Members
+		misled bool
+	}{
+		"removal first":           {[]Members{before, removal, recovered}, removal, false},
+		"removal last":            {[]Members{before, recovered, removal, recovered}, removal, true},
+		"recovery, stale member":  {[]Members{recovered, list("old", "a", 3, "a b c", "e")}, recovered, false},
+		"added again, stale list": {[]Members{removal, added, removal}, added, false},
+		"restore with new names":  {[]Members{before, list("new", "x", 1000, "x", "a b c"), removal}, list("new", "x", 1000, "x", "a b c"), false},
+		"each removes the other":  {[]Members{removal, list("new", "c", 1000, "c", "a b")}, removal, false},
+	} {
+		g := NewGuard(Config{Node: "r", Members: []string{"*"}})
+		for _, m := range tc.lists {
+			g.LearnMembers(m)
+		}
+		if got := *g.Members(); got.Version != tc.want.Version || g.Misled() != tc.misled {
+			t.Errorf("%s: wrong list %+v, misled: %t", name, got, g.Misled())
+		}
+	}
+}
+
 func TestG13TrustFollowsTheMembers(t *testing.T) {
 	g := guardWith(t, Config{Node: "r", Members: []string{"a", "b"}}, func(s *State) {
 		s.Routers["*"] = &Grant{Interior: true, Addresses: []string{"#"}}

@@ -33,6 +33,7 @@ type Guard struct {
 	cfg      Config
 	state    atomic.Pointer[State] // nil until one is received or loaded
 	members  atomic.Pointer[Members]
+	misled   atomic.Bool
 	throttle throttle
 
 	guessRecords, otherRecords *rate.Limiter // see loginFailed

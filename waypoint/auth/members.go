@@ -10,6 +10,17 @@ type Members struct {
 	Version uint64   `json:"version"` // increases with every change of the cluster's member list
 	Names   []string `json:"names"`
 	Removed []string `json:"removed,omitempty"`
+
+	// Formation is the ID of the raft.Formation that the list belongs to, and Source the member that has read the list
+	// from its replicas. Routers pass both on unchanged.
+	Formation string `json:"formation,omitempty"`
+	Source    string `json:"source,omitempty"`
+}
+
+// disowns reports whether other comes from a member that m has removed, and that now runs a cluster of its own. A recovery
+// gives such a list a version above all of the real cluster's. Within one formation, the name may have been added again.
+func (m *Members) disowns(other *Members) bool {
+	return m.Formation != other.Formation && slices.Contains(m.Removed, other.Source)
 }
 
 // Members returns the newest member list that this node knows. Its Version is 0 if there is none.
@@ -25,19 +36,30 @@ func (g *Guard) SetMembers(m Members) {
 }
 
 // LearnMembers is like SetMembers for a node without replicas, which has m from a trusted router or from its own disk. It
-// ignores an older version, because a partitioned member must not bring a removed one back. It also ignores m if routers do
-// not prove their names.
+// ignores an older version, because a partitioned member must not bring a removed one back. A removal outranks the lists
+// of a cluster that the removed member has formed, whatever their versions; see Misled. LearnMembers does nothing if
+// routers do not prove their names.
 func (g *Guard) LearnMembers(m Members) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if !g.ownsMembers && !g.TrustsAll() && m.Version > g.Members().Version {
+	switch held := g.Members(); {
+	case g.ownsMembers, g.TrustsAll():
+	case m.Version > held.Version && !held.disowns(&m):
+		g.storeMembersLocked(&m)
+	case m.disowns(held) && !held.disowns(&m):
+		g.misled.Store(true)
 		g.storeMembersLocked(&m)
 	}
 }
 
+// Misled reports whether LearnMembers has returned to an older version, because the newer one came from a removed member.
+// The node may then have that member's users, addresses and terms too, which outrank the cluster's, and must discard them.
+func (g *Guard) Misled() bool { return g.misled.Load() }
+
 func (g *Guard) storeMembersLocked(m *Members) {
 	old := g.members.Swap(m)
-	if !slices.Equal(old.Names, m.Names) || !slices.Equal(old.Removed, m.Removed) || old.Version == 0 && m.Version > 0 {
+	if !slices.Equal(old.Names, m.Names) || !slices.Equal(old.Removed, m.Removed) || old.Formation != m.Formation ||
+		old.Version == 0 && m.Version > 0 {
 		g.notifyLocked()
 	}
 }

@@ -20,6 +20,10 @@ func (p *peer) handleControl(from *inbound, c *control) bool {
 		from.conn.Abort()
 		return false
 	}
+	// The list comes first, so that the Guard knows it before this node follows the sender's leaders.
+	if guard := p.peers.local.Guard; c.Members != nil && guard.Trusts(p.name) {
+		guard.LearnMembers(*c.Members)
+	}
 	p.mu.Lock()
 	if p.source != from {
 		p.mu.Unlock()
@@ -53,9 +57,6 @@ func (p *peer) handleControl(from *inbound, c *control) bool {
 		p.peers.routing.receive(p.meshLink, c.Mesh)
 	}
 	p.mu.Unlock()
-	if c.Members != nil && trusted {
-		p.peers.local.Guard.LearnMembers(*c.Members)
-	}
 	if hasMesh {
 		p.peers.Sync()
 	}

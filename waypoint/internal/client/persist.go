@@ -5,6 +5,8 @@ import (
 	"errors"
 	"io/fs"
 	"log/slog"
+	"os"
+	"path/filepath"
 
 	"github.com/posthouse/posthouse/waypoint/auth"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -19,6 +21,14 @@ import (
 
 // tableFile is the name of the persisted table in the data directory.
 const tableFile = "addresses"
+
+// DiscardTable deletes the persisted table in dir, if there is one. No client may be using dir.
+func DiscardTable(dir string) error {
+	if err := os.Remove(filepath.Join(dir, tableFile)); !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	return nil
+}
 
 // origin says where a table comes from.
 type origin uint8

@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"time"
 
+	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
@@ -22,7 +23,18 @@ type learnedMembers struct {
 	log     *slog.Logger
 	changed chan struct{}
 	saved   *auth.Members
+	misled  bool // as saved
 }
+
+// storedMembers is the content of the file.
+type storedMembers struct {
+	auth.Members
+	Misled bool `json:"misled,omitempty"` // the next start must discard the stored users and addresses; see auth.Guard.Misled
+}
+
+// ErrReopen is returned by Run on a node without replicas that has followed a removed member. The caller closes the node
+// and opens it again, which discards everything that the node has received from that member.
+var ErrReopen = errors.New("this node has followed a cluster that a removed member has formed")
 
 // membersRetry is the pause after a failed write.
 const membersRetry = 10 * time.Second
@@ -35,11 +47,19 @@ func loadMembers(dir string, guard *auth.Guard, log *slog.Logger) (*learnedMembe
 	case err != nil:
 		return nil, err
 	default:
-		var m auth.Members
+		var m storedMembers
 		if err := json.Unmarshal(text, &m); err != nil {
 			return nil, fmt.Errorf("%s is damaged: %w; set cluster.members to the current members, and delete the file", l.path, err)
 		}
-		guard.LearnMembers(m)
+		guard.LearnMembers(m.Members)
+		if m.Misled {
+			if err := waypoint.DiscardCache(dir); err != nil {
+				return nil, err
+			}
+			if err := l.save(); err != nil { // syncs the directory too
+				return nil, err
+			}
+		}
 	}
 	l.saved = guard.Members()
 	guard.Watch(func() {
@@ -51,7 +71,7 @@ func loadMembers(dir string, guard *auth.Guard, log *slog.Logger) (*learnedMembe
 	return l, nil
 }
 
-// run writes each new list until ctx is done. It returns nil.
+// run writes each new list until ctx is done. It returns ErrReopen as soon as the file records that the node was misled.
 func (l *learnedMembers) run(ctx context.Context) error {
 	var retry <-chan time.Time
 	for ctx.Err() == nil {
@@ -64,6 +84,8 @@ func (l *learnedMembers) run(ctx context.Context) error {
 			l.log.Error("cannot store the cluster's member list; after a restart this node would trust the previous members",
 				"path", l.path, "error", WithRemedy(err))
 			retry = time.After(membersRetry)
+		} else if l.misled {
+			return ErrReopen
 		}
 	}
 	return nil
@@ -74,12 +96,13 @@ func (l *learnedMembers) save() error {
 	if m == l.saved {
 		return nil
 	}
-	text, err := json.Marshal(m)
+	misled := l.guard.Misled() // read second: the Guard sets it before it changes the list
+	text, err := json.Marshal(storedMembers{*m, misled})
 	if err == nil {
 		err = replaceFile(l.path, text)
 	}
 	if err == nil {
-		l.saved = m
+		l.saved, l.misled = m, misled
 		l.log.Info("stored the cluster's member list", "members", m.Names, "removed", m.Removed)
 	}
 	return err

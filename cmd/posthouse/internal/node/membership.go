@@ -37,7 +37,7 @@ func newMembership(cfg *config.Config, sockets *socketPools, log *slog.Logger) *
 func (m *membership) follow(source *raft.Node, guard *auth.Guard, r *router.Router) (run func(context.Context) error) {
 	update := func() <-chan struct{} {
 		roster, changed := source.Roster()
-		m.apply(roster, guard, r)
+		m.apply(roster, source.Formation().ID, guard, r)
 		m.reportMismatch(source.CommittedRoster())
 		return changed
 	}
@@ -56,11 +56,11 @@ func (m *membership) follow(source *raft.Node, guard *auth.Guard, r *router.Rout
 	}
 }
 
-func (m *membership) apply(roster raft.Roster, guard *auth.Guard, r *router.Router) {
+func (m *membership) apply(roster raft.Roster, formation string, guard *auth.Guard, r *router.Router) {
 	m.roster.Store(&roster)
 	m.sockets.reserve(m.cfg, len(roster.Nodes))
 
-	trusted := auth.Members{Version: roster.Version, Removed: roster.Removed}
+	trusted := auth.Members{Version: roster.Version, Removed: roster.Removed, Formation: formation, Source: m.cfg.Node}
 	var peers []router.Peer
 	for _, p := range roster.Nodes {
 		trusted.Names = append(trusted.Names, p.Name)

@@ -1,11 +1,15 @@
 package node
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"os"
+	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/waypoint/auth"
@@ -79,6 +83,41 @@ func TestWrongNumberOfShardsIsRefused(t *testing.T) {
 		}
 	}
 	start(t, "--data", dir, "--cluster.shards", "2")
+}
+
+// A router that has followed a removed member discards its users and addresses, also if it has restarted in between.
+func TestG13MisledRouterDiscardsItsCache(t *testing.T) {
+	dir := t.TempDir()
+	open := func() (*auth.Guard, *learnedMembers) {
+		guard := auth.NewGuard(auth.Config{Node: "r", Members: []string{"a", "c"}})
+		l, err := loadMembers(dir, guard, slog.New(slog.DiscardHandler))
+		if err != nil {
+			t.Fatal(err)
+		}
+		return guard, l
+	}
+	cache := filepath.Join(dir, "addresses")
+	guard, l := open()
+	guard.LearnMembers(auth.Members{Version: 1000, Names: []string{"a", "c"}, Formation: "new", Source: "c"})
+	if err := errors.Join(l.save(), os.WriteFile(cache, nil, 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	guard, l = open()
+	guard.LearnMembers(auth.Members{Version: 4, Names: []string{"a", "d"}, Removed: []string{"c"}, Formation: "old", Source: "a"})
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	if err := l.run(ctx); !errors.Is(err, ErrReopen) {
+		t.Fatalf("got %v, want ErrReopen", err)
+	}
+	for _, wantCache := range []bool{false, true} {
+		guard, _ = open()
+		if _, err := os.Stat(cache); (err == nil) != wantCache || guard.Trusts("c") || !guard.Trusts("d") {
+			t.Errorf("after a restart: %+v, and the cache: %v", guard.Members(), err)
+		}
+		if err := os.WriteFile(cache, nil, 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
 }
 
 // After a restart, a router trusts the members that it has learned of, whatever its configuration says.

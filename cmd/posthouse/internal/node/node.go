@@ -248,8 +248,8 @@ func (n *Node) openRouter(registry prometheus.Registerer, incarnation uint64) (e
 // time, and more than once.
 func (n *Node) SkipDrain() { n.router.SkipDrain() }
 
-// Run serves until ctx is done, a listener fails, or the node is excluded from the cluster (see Misconfigured). It then
-// disconnects the clients and waits for pending outcomes to commit.
+// Run serves until ctx is done, a listener fails, or the node is excluded from the cluster (see Misconfigured and
+// ErrReopen). It then disconnects the clients and waits for pending outcomes to commit.
 func (n *Node) Run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -273,11 +273,17 @@ func (n *Node) Run(ctx context.Context) error {
 	// The member list stays current during a slow shutdown.
 	following, stopFollowing := context.WithCancel(context.WithoutCancel(ctx))
 	wg.Go(func() {
-		if excluded = n.followMembers(following); excluded != nil {
+		switch excluded = n.followMembers(following); {
+		case excluded == nil:
+			return
+		case errors.Is(excluded, ErrReopen):
+			n.log.Error("restarting to return to the cluster; messages that were accepted meanwhile may be only on the removed member",
+				"error", excluded, "removed", n.guard.Members().Removed)
+		default:
 			n.log.Error("this node is no longer a member of the cluster, and stops", "error", excluded)
-			n.SkipDrain() // the clients get no durable service here
-			cancel()
 		}
+		n.SkipDrain() // the clients get no durable service here
+		cancel()
 	})
 	wg.Go(func() { n.certGroup.Watch(ctx, certPollInterval) })
 	attrs := []any{"node", n.cfg.Node, "cluster", n.cfg.Cluster.ID,
