@@ -52,6 +52,7 @@ type MemberAssessment struct {
 	Name    string
 	Err     error    // why there is no response, or nil
 	Foreign bool     // the member belongs to another formation
+	Removed bool     // it reports that this directory's node was removed, and nothing about its data
 	HasData bool     // it has entries of this formation
 	Newer   []uint32 // the groups in which it has more entries than this directory
 }
@@ -86,7 +87,7 @@ func Assess(ctx context.Context, cfg Config) (Assessment, error) {
 		}
 		a.Replicas = append(a.Replicas, r)
 	}
-	a.compare(rec.Membership, responses)
+	a.compare(n.Name(), rec, responses)
 	return a, context.Cause(ctx)
 }
 
@@ -129,13 +130,14 @@ func assessReplica(n *Node, id uint32) (ReplicaAssessment, error) {
 	if r.LastWrite, err = lastWrite(log, state); err != nil {
 		return r, err
 	}
-	c, err := latestConfiguration(log, state)
+	c, _, err := latestConfiguration(log, state)
 	for _, s := range c.Servers {
 		if s.Suffrage == hraft.Voter {
 			r.voters = append(r.voters, string(s.ID))
 		}
 	}
-	r.Voter = slices.Contains(r.voters, r.replica)
+	// An interrupted recovery may have emptied the log before it recorded the configuration.
+	r.Voter = slices.Contains(r.voters, r.replica) || n.record().Recovering
 	return r, err
 }
 
@@ -159,26 +161,30 @@ func lastWrite(log *storage.Log, state *storage.State) (time.Time, error) {
 	return time.UnixMilli(timeline.Wall(pos.clock)), err
 }
 
-// latestConfiguration returns the last configuration in the log, or else that of the snapshot record, if any.
-func latestConfiguration(log *storage.Log, state *storage.State) (c hraft.Configuration, err error) {
+// latestConfiguration returns the last configuration in the log, or else that of the snapshot record, if any,
+// and its index.
+func latestConfiguration(log *storage.Log, state *storage.State) (c hraft.Configuration, at uint64, err error) {
 	metas, err := (&snapshotStore{state: state}).List()
 	first := max(log.First(), 1)
 	if len(metas) > 0 {
-		c, first = metas[0].Configuration, max(first, metas[0].Index+1)
+		c, at, first = metas[0].Configuration, metas[0].ConfigurationIndex, max(first, metas[0].Index+1)
 	}
 	for index := log.Last(); index >= first && err == nil; index-- {
 		var e storage.Entry
 		if e, err = log.Entry(index); err == nil && e.Type == uint8(hraft.LogConfiguration) {
-			return decodeConfiguration(e.Data)
+			c, err = decodeConfiguration(e.Data)
+			return c, index, err
 		}
 	}
-	return c, err
+	return c, at, err
 }
 
 // compare adds what the members' responses show.
-func (a *Assessment) compare(own membership, responses []*status) {
+func (a *Assessment) compare(self string, rec nodeRecord, responses []*status) {
+	own := rec.Membership
+	listed, _ := rec.Roster.Node(self)
 	var same []*status
-	var withData, leaders []string
+	var withData, leaders, removedBy, original []string
 	for _, s := range responses {
 		name := nodeOf(s.Self)
 		m := &a.Members[slices.IndexFunc(a.Members, func(m MemberAssessment) bool { return m.Name == name })]
@@ -186,10 +192,23 @@ func (a *Assessment) compare(own membership, responses []*status) {
 		case !theirs.member() || s.Excluded:
 			continue
 		case theirs.Formation != own.Formation:
-			if m.Foreign = true; !own.succeeds(theirs) {
+			switch m.Foreign = true; {
+			case own.succeeds(theirs):
+				if s.Serving {
+					original = append(original, name)
+				}
+			case theirs.Generation == 0:
+				a.Objection = fmt.Sprintf("node %s belongs to another cluster, which has formed from empty data directories; to keep the "+
+					"data in this directory, stop all other members, move their data directories away, and repeat this command; "+
+					"to keep that cluster instead, move this data directory away and start the node with an empty one", name)
+			default:
 				a.Objection = fmt.Sprintf("node %s belongs to a cluster that was already recovered, restored or started again; to join "+
-					"that one, move this data directory away and start the node with an empty one", name)
+					"that one, move this data directory away and start the node with an empty one; to keep the data in this directory "+
+					"instead, stop all other members, move their data directories away, and repeat this command", name)
 			}
+			continue
+		case s.Roster != nil && (survivor{Directory: self, Since: listed.Since}).removedIn(*s.Roster):
+			m.Removed, removedBy = true, append(removedBy, name)
 			continue
 		}
 		same = append(same, s)
@@ -212,6 +231,12 @@ func (a *Assessment) compare(own membership, responses []*status) {
 	}
 	usable := !a.Interrupted && a.Excluded == ""
 	switch {
+	case len(removedBy) > 0:
+		a.Objection = fmt.Sprintf("node %s was removed from the cluster, and current members are running (%s); this directory is "+
+			"out of date; if the cluster has lost its quorum, recover a current member", self, strings.Join(removedBy, ", "))
+	case len(original) > 0:
+		a.Objection = fmt.Sprintf("this directory was already recovered, but the original cluster has a quorum and is serving (%s); "+
+			"move this data directory away and start the node with an empty one", strings.Join(original, ", "))
 	case a.Objection != "" || len(withData) == 0:
 	case !slices.ContainsFunc(a.Replicas, func(r ReplicaAssessment) bool { return !r.hasQuorum(usable, same) }):
 		a.Objection = fmt.Sprintf("the cluster needs no recovery, which could lose messages: a quorum of its members has data "+

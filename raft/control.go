@@ -41,6 +41,8 @@ type status struct {
 	Stalls      []Stall `json:",omitempty"` // see Node.ReportStalls
 	Refused     string  `json:",omitempty"` // in a response: why the requester is refused
 	Excluded    bool    `json:",omitempty"` // see Node.Excluded
+	Serving     bool    `json:",omitempty"` // one of the node's groups has a leader
+	Disowns     bool    `json:",omitempty"` // in a response: see lineage.disowns
 	Probe       bool    `json:",omitempty"` // in a request: the sender is not running, and only wants a response; see Assess
 
 	RosterVersion uint64
@@ -218,6 +220,7 @@ func (n *Node) respond(request *status) *status {
 	if request.RosterVersion < roster.Version || request.Membership.Formation != s.Membership.Formation {
 		s.Roster = &roster
 	}
+	s.Disowns = lineage{n}.disowns(request.Membership)
 	if n.peers.member(from) == nil {
 		if s.Roster != nil && slices.Contains(roster.Removed, from) {
 			s.Roster = &Roster{Version: roster.Version, Removed: []string{from}}
@@ -253,6 +256,7 @@ func (n *Node) status() *status {
 	}
 	for _, g := range n.allGroups() {
 		s.Groups = append(s.Groups, g.report())
+		s.Serving = s.Serving || g.Leadership().LeaderNode != ""
 	}
 	s.RosterVersion = n.record().Roster.Version // read after the terms; see groupView.confirmed
 	s.Clock = n.cfg.Clock().UnixMilli()

@@ -41,9 +41,11 @@ type membership struct {
 	Initial   []string       `json:",omitempty"` // the promised or founding directories, sorted
 	Formation string         `json:",omitempty"` // unique ID of the formed cluster
 
-	Generation   uint64   `json:",omitempty"` // see Formation
-	Predecessors []string `json:",omitempty"` // see Formation
-	Alone        bool     `json:",omitempty"` // this directory was recovered, and has not met another member since
+	Generation   uint64     `json:",omitempty"` // see Formation
+	Predecessors []string   `json:",omitempty"` // see Formation
+	Alone        bool       `json:",omitempty"` // this directory was recovered, and has not met another member since
+	Pending      bool       `json:",omitempty"` // this directory was recovered, and no replica has started since
+	Survivors    []survivor `json:",omitempty"` // for each predecessor, the directory that it was recovered from
 }
 
 func (m membership) member() bool { return m.State == stateFormed || m.State == stateJoined }

@@ -142,7 +142,9 @@ func (g *Group) run() {
 		return
 	case <-g.node.formed:
 	}
-	lineage{g.node}.awaitPeers(g)
+	if err := (lineage{g.node}).awaitPeers(g); err != nil {
+		g.fail(err)
+	}
 	if g.damaged != nil && g.Err() == nil { // only this goroutine changes damaged
 		g.repair(g.damaged)
 	}

@@ -37,6 +37,8 @@ type nodeRecord struct {
 	Reseeded map[uint32]uint64 `json:",omitempty"`
 	// Recovering is set from the first write of a recovery or a restore until the last one; see recover.go.
 	Recovering bool `json:",omitempty"`
+	// Survivor describes this directory as it was before the recovery. It is set together with Recovering.
+	Survivor survivor `json:",omitzero"`
 }
 
 const journalVersion = 1

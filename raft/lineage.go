@@ -7,6 +7,8 @@ import (
 	"fmt"
 	"slices"
 
+	hraft "github.com/hashicorp/raft"
+
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -17,7 +19,15 @@ import (
 //   - A recovered formation supersedes its predecessors.
 //   - Two formations are rivals if they have a common predecessor, or if a recovery or a restore has given both a member
 //     with the same name and address. A recovered node that no other has joined yields to a rival that is not alone.
-//     Otherwise the later one wins.
+//     Otherwise the later one wins. A formation that started from empty directories never wins against a recovered one.
+//
+// Two rules protect a working cluster from a mistaken recovery:
+//
+//   - A recovered node is pending until it has polled its peers once, and all nodes ignore it. If a predecessor still has
+//     a leader, the recovered node yields instead. Since it reports the end of this state only after it has synced it, the
+//     two never yield to each other.
+//   - A node disowns a formation that was recovered from a directory that it knows to be removed or replaced. It never
+//     yields to that formation, whose members yield to it instead while it has a leader.
 //
 // A superseded directory is fenced: it is excluded for good, and retains its files. If it has no data, it follows the
 // winner instead.
@@ -41,6 +51,42 @@ func (n *Node) Formation() Formation {
 	return Formation{ID: m.Formation, Generation: m.Generation, Predecessors: m.Predecessors}
 }
 
+// survivor describes the directory that a formation was recovered from.
+type survivor struct {
+	Directory string // "name/directory ID"
+	Since     uint64 `json:",omitempty"` // see Peer.Since
+	Config    uint64 `json:",omitempty"` // the index of the latest configuration that it had of rosterGroup
+}
+
+// removedIn reports whether the survivor's node was removed in r, even if its name has been added again.
+func (s survivor) removedIn(r Roster) bool {
+	if p, ok := r.Node(nodeOf(s.Directory)); ok {
+		return p.Since > s.Since
+	}
+	return r.Version > s.Since && slices.Contains(r.Removed, nodeOf(s.Directory))
+}
+
+// replacedIn reports whether the configuration at index is newer than the survivor's, and has another directory in its place.
+func (s survivor) replacedIn(c hraft.Configuration, index uint64) bool {
+	return index > s.Config && slices.ContainsFunc(c.Servers, func(server hraft.Server) bool {
+		directory := directoryOf(string(server.ID))
+		return directory != s.Directory && nodeOf(directory) == nodeOf(s.Directory)
+	})
+}
+
+// fork returns the recovery by which m has left the history of other: the formation that was recovered, and the directory.
+func (m membership) fork(other membership) (formation string, s survivor, ok bool) {
+	if m.Formation == other.Formation || other.succeeds(m) {
+		return "", survivor{}, false
+	}
+	for i, id := range slices.Backward(m.Predecessors) {
+		if i < len(m.Survivors) && (id == other.Formation || slices.Contains(other.Predecessors, id)) {
+			return id, m.Survivors[i], true
+		}
+	}
+	return "", survivor{}, false
+}
+
 func (m membership) succeeds(old membership) bool {
 	return slices.Contains(m.Predecessors, old.Formation)
 }
@@ -53,11 +99,13 @@ func (m membership) sharesPredecessor(other membership) bool {
 // and address of that member. Two formations never supersede each other.
 func (m membership) supersedes(other membership, claimed bool) bool {
 	switch {
+	case m.Pending:
+		return false
 	case m.succeeds(other):
 		return true
 	case other.succeeds(m), !m.sharesPredecessor(other) && (!claimed || m.Generation == other.Generation):
 		return false
-	case m.Alone != other.Alone:
+	case m.Alone != other.Alone && m.Generation > 0 && other.Generation > 0:
 		return other.Alone
 	}
 	return cmp.Or(cmp.Compare(m.Generation, other.Generation), cmp.Compare(m.Formation, other.Formation)) > 0
@@ -69,13 +117,20 @@ type lineage struct{ node *Node }
 var errOtherFormation = errors.New("its data directory belongs to another cluster with the same name, or to this " +
 	"cluster before a recovery or a restore; to make it a member, move that directory away and start the node again")
 
-// meet handles the status of a peer. It returns errOtherFormation if the status must not count for anything else.
+var (
+	errPending    = errors.New("it was recovered, and has not checked the other members yet")
+	errNewCluster = errors.New("it serves in another cluster, which has formed from empty data directories")
+)
+
+// meet handles the status of a peer. It returns an error if the status must not count for anything else.
 func (l lineage) meet(s *status) error {
 	n := l.node
 	own, theirs := n.record().Membership, s.Membership
 	switch {
 	case !theirs.member():
 		return nil
+	case theirs.Pending && !s.Excluded:
+		return errPending
 	case !own.member() && s.Excluded:
 		return errOtherFormation
 	case !own.member():
@@ -84,8 +139,18 @@ func (l lineage) meet(s *status) error {
 		return n.updateRecord(func(r *nodeRecord) { r.Membership.Alone = false })
 	case theirs.Formation == own.Formation:
 		return nil
-	case s.Excluded || !theirs.supersedes(own, l.claimed(s)):
-		return errOtherFormation
+	case s.Excluded || l.disowns(theirs):
+	case s.Serving && s.Disowns:
+		n.exclude(fmt.Sprintf("this data directory belongs to a cluster that was recovered from a removed or replaced member, "+
+			"and the original cluster is still serving (reported by node %s); %s", nodeOf(s.Self), fenceRemedy))
+	case s.Serving && own.Pending && own.succeeds(theirs):
+		l.abandon(s)
+	case s.Serving && own.Pending && theirs.Generation == 0 && l.claimed(s):
+		n.setProblem("this node was recovered, but other members serve in a cluster that has formed from empty data directories; " +
+			"this node waits; to keep its data, stop them, move their data directories away and start them again; " +
+			"to keep theirs, move this data directory away")
+		return errNewCluster
+	case !theirs.supersedes(own, l.claimed(s)):
 	case hasData(n.cfg.Store):
 		n.exclude(fenceReason(own, s))
 	case s.Roster != nil && s.Roster.staying(n.Name()):
@@ -94,6 +159,50 @@ func (l lineage) meet(s *status) error {
 		n.exclude(fenceReason(own, s))
 	}
 	return errOtherFormation
+}
+
+// disowns reports whether another formation was recovered from a directory that this node knows to be removed or replaced.
+func (l lineage) disowns(theirs membership) bool {
+	rec := l.node.record()
+	formation, s, ok := theirs.fork(rec.Membership)
+	return ok && (s.removedIn(rec.Roster) || formation == rec.Membership.Formation && s.replacedIn(rosterConfiguration(l.node.cfg.Store)))
+}
+
+// rosterConfiguration returns the latest configuration of rosterGroup and its index, or zero values if it cannot be read.
+// It does not need the group to be open.
+func rosterConfiguration(store *storage.Store) (hraft.Configuration, uint64) {
+	if slices.Contains(store.Groups(), rosterGroup) {
+		if state, err := store.State(rosterGroup); err == nil {
+			if c, index, err := latestConfiguration(store.Log(rosterGroup), state); err == nil {
+				return c, index
+			}
+		}
+	}
+	return hraft.Configuration{}, 0
+}
+
+// abandon excludes a recovered directory in favor of the predecessor in s, unless confirm was first.
+func (l lineage) abandon(s *status) {
+	n := l.node
+	n.roster.writeMu.Lock()
+	defer n.roster.writeMu.Unlock()
+	if n.record().Membership.Pending {
+		n.exclude(fmt.Sprintf("this data directory was recovered, but the original cluster still has a quorum and is serving "+
+			"(reported by node %s), so the recovery is abandoned; to rejoin, move the directory away and start the node with an "+
+			"empty one; to discard the original cluster instead, stop its members and repeat the recovery", nodeOf(s.Self)))
+	}
+}
+
+// confirm ends the pending state of a recovered directory, unless abandon was first.
+func (l lineage) confirm() error {
+	n := l.node
+	n.roster.writeMu.Lock()
+	defer n.roster.writeMu.Unlock()
+	if !n.record().Membership.Pending || n.excluded.Err() != nil {
+		return nil
+	}
+	defer n.peers.pollAll()
+	return n.updateRecord(func(r *nodeRecord) { r.Membership.Pending = false })
 }
 
 // contacted handles a request from a member of another formation. Anyone can send one unless the connection is
@@ -127,9 +236,11 @@ func fenceReason(own membership, s *status) string {
 	default:
 		event = "another cluster has taken the place of the one that this data directory belongs to"
 	}
-	return fmt.Sprintf("%s (reported by node %s); the directory is unchanged, and may hold messages that the cluster lacks; "+
-		"to rejoin, move it away and start the node with an empty one", event, nodeOf(s.Self))
+	return fmt.Sprintf("%s (reported by node %s); %s", event, nodeOf(s.Self), fenceRemedy)
 }
+
+const fenceRemedy = "the directory is unchanged, and may hold messages that the cluster lacks; " +
+	"to rejoin, move it away and start the node with an empty one"
 
 // hasData reports whether any group has entries or a state, or may have had some.
 func hasData(store *storage.Store) bool {
@@ -167,10 +278,18 @@ func (l lineage) follow(old membership, s *status) error {
 
 // awaitPeers delays the start of a replica until each peer has been polled, so that two old members that return
 // together are fenced before they elect a leader. It waits at most liveTimeout, and not at all if the group has a leader.
-func (l lineage) awaitPeers(g *Group) {
+// A pending node also waits for as long as a peer serves in a cluster that has formed from empty directories.
+func (l lineage) awaitPeers(g *Group) error {
 	ctx, cancel := context.WithTimeout(g.ctx, g.cfg.liveTimeout())
 	defer cancel()
 	l.node.peers.await(ctx, func() bool {
 		return g.peerLeads(0) || !slices.ContainsFunc(l.node.peers.members(), func(p peerState) bool { return p.last == nil && p.err == "" })
 	})
+	if !l.node.peers.await(g.ctx, func() bool {
+		return !l.node.record().Membership.Pending ||
+			!slices.ContainsFunc(l.node.peers.members(), func(p peerState) bool { return p.err == errNewCluster.Error() })
+	}) || g.ctx.Err() != nil {
+		return nil
+	}
+	return l.confirm()
 }

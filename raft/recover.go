@@ -95,7 +95,7 @@ func Recover(ctx context.Context, cfg RecoveryConfig) error {
 	if err := r.check(); err != nil {
 		return err
 	}
-	if err := r.node.updateRecord(func(rec *nodeRecord) { rec.Recovering = true }); err != nil {
+	if err := r.mark(); err != nil {
 		return err
 	}
 	if err := r.applyLogs(ctx); err != nil {
@@ -176,6 +176,19 @@ func (r *recovery) check() error {
 		}
 	}
 	return nil
+}
+
+// mark makes Open refuse the directory, unless an interrupted recovery has done that.
+func (r *recovery) mark() error {
+	n := r.node
+	if n.record().Recovering {
+		return nil
+	}
+	self, _ := n.record().Roster.Node(n.Name())
+	_, index := rosterConfiguration(n.cfg.Store)
+	return n.updateRecord(func(rec *nodeRecord) {
+		rec.Recovering, rec.Survivor = true, survivor{Directory: n.self, Since: self.Since, Config: index}
+	})
 }
 
 // replicaDamage returns an error if a replica has lost data, or its log does not continue its state.
@@ -308,6 +321,7 @@ func (r *recovery) finish() error {
 	m := membership{State: stateRestored, Initial: []string{r.node.self}, Formation: formationID(rand.Text(), nil), Generation: r.term}
 	if old := r.node.record().Membership; !r.cfg.Restored {
 		m.State, m.Alone, m.Predecessors = stateFormed, true, append(slices.Clone(old.Predecessors), old.Formation)
+		m.Pending, m.Survivors = true, append(slices.Clone(old.Survivors), r.node.record().Survivor)
 	}
 	next := nodeRecord{Version: journalVersion, Membership: m, Roster: r.roster()}
 	if err := r.cfg.Store.RequireFeatureLevel(next.Roster.FeatureLevel); err != nil {

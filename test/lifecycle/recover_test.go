@@ -115,6 +115,7 @@ func TestRecoverFromOneVolume(t *testing.T) {
 	b.Start()
 	o.awaitReason(b, "no quorum")
 	o.recoveryRefused(c, 1, "needs no recovery", "--yes")
+	o.recoveryRefused(c, 1, "needs no recovery", "--dry-run")
 	b.Kill()
 
 	o.Step("two nodes return with empty volumes")
@@ -236,7 +237,7 @@ func TestRecoverSecureCluster(t *testing.T) {
 	o.recoveryRefused(c, 1, "needs no recovery", "--yes")
 	a.Kill()
 	b.Kill()
-	o.contains(o.recoverFrom(c, "--yes"), "1 user", "unreachable", "Start a, b with empty data directories")
+	o.contains(o.recoverFrom(c, "--yes"), "1 user", "NO RESPONSE FROM a, b", "Start a, b with empty data directories")
 	b.Wipe()
 	for _, n := range []*proc.Node{c, b, a} {
 		n.Start()

@@ -46,6 +46,12 @@ var mutants = []mutant{
 		assertion: `lost|missing`,
 	},
 	{
+		name: "former-member-can-fence", guarantee: "G13",
+		edits: []edit{{"raft/lineage.go", `return ok && (s.removedIn`, `return false && ok && (s.removedIn`}},
+		pkg:   "./test/sim", test: "TestRecoveredFormerMemberCannotFence",
+		assertion: `a former member has fenced`,
+	},
+	{
 		name: "strangers-can-fence", guarantee: "G13",
 		edits: []edit{{"raft/lineage.go", `if n.cfg.Authenticated {`, `if true {`}},
 		pkg:   "./test/sim", test: "TestOnlyAuthenticatedRequestsFence",

@@ -177,6 +177,9 @@ func TestRecoverPowerLoss(t *testing.T) {
 				t.Fatal("a half-recovered directory has started")
 			}
 			c.Down("a")
+			if a := c.assess("a", ""); !a.Replicas[0].Voter || !a.Replicas[1].Voter {
+				t.Errorf("an interrupted recovery looks like an incomplete copy: %+v", a)
+			}
 			c.recover("a")
 			c.Up("a")
 			c.Settle(1)
@@ -347,7 +350,10 @@ func TestOnlyAuthenticatedRequestsFence(t *testing.T) {
 				c.Down("c")
 				c.recover("c")
 				moved = true
+				c.Net.Partition("c", "a", "b") // or c would yield at its first start
 				c.Up("c")
+				c.Await("c leads", func() bool { return c.Node("c").Group(1).Leadership().Leader })
+				c.Net.Heal("c", "a", "b")
 				if authenticated {
 					c.awaitFenced("a", "recovered without")
 					return
@@ -447,6 +453,104 @@ func TestRecoverOneLeaderlessGroup(t *testing.T) {
 		}
 		c.recover("c")
 		c.Up("c")
+		c.replaceAll("a", "b")
+		c.load("after", 5)
+	})
+}
+
+// A directory that was removed or replaced is recovered by mistake, and an emptied member joins it. Both stop when they
+// meet the original cluster, which loses nothing.
+func TestRecoveredFormerMemberCannotFence(t *testing.T) {
+	for _, how := range []string{"removed", "replaced"} {
+		t.Run(how, func(t *testing.T) {
+			bubble(t, func(t *testing.T) {
+				c := startLoaded(t, Options{})
+				c.Down("c")
+				old := c.Node("c").FS
+				c.upEmpty("d")
+				change := raft.RosterChange{Add: []raft.Peer{{Name: "d", Address: "d"}}, Remove: []string{"c"}}
+				if how == "removed" {
+					c.change(change)
+					c.awaitMembers("abd")
+					if a := c.assess("c", "node c was removed"); !a.Members[0].Removed {
+						t.Errorf("a is shown as %+v", a.Members[0])
+					}
+				} else {
+					c.replaceAll("c")
+					c.upEmpty("e")
+					c.change(raft.RosterChange{Add: append(change.Add, raft.Peer{Name: "e", Address: "e"})})
+					c.awaitMembers("abcde")
+					c.Down("c")
+					c.Node("c").FS = old
+				}
+				c.load("without c", 5)
+				c.Down("b")
+				c.Wipe("b")
+				c.Net.Partition("b", "a", "d", "e")
+				c.Net.Partition("c", "a", "d", "e")
+				c.recover("c")
+				c.Up("c")
+				c.Up("b")
+				c.Await("b has copied the data of c", func() bool { return c.Node("b").Machine(1).Count() > 0 })
+				c.Await("a has a leader", func() bool { return c.Node("a").Group(1).Leadership().LeaderNode != "" })
+				for _, name := range []string{"b", "c"} {
+					c.Net.Heal(name, "a", "d", "e")
+					c.Await("a or "+name+" is fenced", func() bool {
+						return c.Node("a").Raft().Excluded().Err() != nil || c.Node(name).Raft().Excluded().Err() != nil
+					})
+					if err := context.Cause(c.Node("a").Raft().Excluded()); err != nil {
+						t.Fatalf("a former member has fenced a: %v", err)
+					}
+					c.awaitFenced(name, "recovered from a removed or replaced member")
+					c.Down(name)
+				}
+				c.replaceAll("b")
+				c.load("after", 5)
+			})
+		})
+	}
+}
+
+// The other members were only unreachable during the recovery. The recovered node yields at its first start.
+func TestRecoveryYieldsToServingCluster(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := startLoaded(t, Options{Tune: func(_ string, cfg *raft.Config) { cfg.Authenticated = true }})
+		c.Down("c")
+		c.recover("c")
+		c.load("without c", 5)
+		c.assess("c", "original cluster has a quorum")
+		c.Up("c")
+		c.awaitFenced("c", "the recovery is abandoned")
+		c.Down("c")
+		c.replaceAll("c")
+		c.load("after", 5)
+	})
+}
+
+// All nodes have started with empty directories, although one volume has survived. Its recovery waits while that cluster
+// serves, and then prevails.
+func TestRecoveryOutlastsEmptyCluster(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := startLoaded(t, Options{})
+		c.downAll()
+		volume := c.Node("c").FS
+		for _, name := range c.Names() {
+			c.Wipe(name)
+			c.Up(name)
+		}
+		c.awaitMembers("abc")
+		c.Down("c")
+		c.Leader(0)
+		c.Node("c").FS = volume
+		c.assess("c", "to keep the data in this directory")
+		c.recover("c")
+		c.Up("c")
+		c.Await("c waits", func() bool {
+			return strings.Count(fmt.Sprint(c.Node("c").Raft().Unreachable()), "formed from empty data directories") == 2
+		})
+		c.Down("a")
+		await(t, "b is fenced", c.Node("b").Raft().Excluded().Done())
+		c.Down("b")
 		c.replaceAll("a", "b")
 		c.load("after", 5)
 	})

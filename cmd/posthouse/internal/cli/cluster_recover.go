@@ -17,7 +17,7 @@ import (
 )
 
 func newClusterRecover(c *common) *cobra.Command {
-	var dryRun, yes, allowIncomplete bool
+	var dryRun, yes, allowIncomplete, allowStale bool
 	cmd := &cobra.Command{
 		Use:   "recover",
 		Short: "Make one surviving data directory a working cluster again",
@@ -34,10 +34,11 @@ with empty data directories. An interrupted recovery must be repeated before the
   posthouse cluster recover --config /etc/posthouse/posthouse.yaml`,
 		Args: cobra.NoArgs,
 	}
-	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "only show what the directory holds and what may be lost")
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "only show what the directory holds and what may be lost; fails if a recovery would be refused")
 	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "do not ask for confirmation")
 	cmd.Flags().BoolVar(&allowIncomplete, "allow-incomplete", false,
 		"go on although a group is damaged, empty or partly copied here; a damaged shard loses all its messages")
+	cmd.Flags().BoolVar(&allowStale, "allow-stale", false, "go on although a running member has a newer copy, whose additional messages are lost")
 	useNodeConfig(cmd, func(cmd *cobra.Command, _ []string, n stoppedNode) error {
 		progress := &recoveryProgress{w: cmd.ErrOrStderr()}
 		recovery := node.Recovery{Config: n.cfg, Log: n.log, Fatal: n.fatal, Verifying: progress.verifying, Applying: progress.applying}
@@ -45,9 +46,9 @@ with empty data directories. An interrupted recovery must be repeated before the
 		if progress.finish(); err != nil {
 			return err
 		}
-		result := newRecoveryResult(n, preview, allowIncomplete)
+		result := newRecoveryResult(n, preview, allowIncomplete, allowStale)
 		if dryRun || result.Refused != "" {
-			if err := printResult(c, result, printRecoveryPreview); err != nil || dryRun {
+			if err := printResult(c, result, printRecoveryPreview); err != nil || result.Refused == "" {
 				return err
 			}
 			return errors.New("nothing was changed: " + result.Refused)
@@ -97,7 +98,7 @@ type recoveryGroup struct {
 
 type recoveryMember struct {
 	Name  string `json:"name"`
-	State string `json:"state"` // unreachable, empty, has-data or other-cluster
+	State string `json:"state"` // unreachable, empty, has-data, running or other-cluster
 	Error string `json:"error,omitempty"`
 }
 
@@ -108,7 +109,7 @@ func groupName(id uint32) string {
 	return fmt.Sprint("shard ", id)
 }
 
-func newRecoveryResult(n stoppedNode, p node.RecoveryPreview, allowIncomplete bool) recoveryResult {
+func newRecoveryResult(n stoppedNode, p node.RecoveryPreview, allowIncomplete, allowStale bool) recoveryResult {
 	r := recoveryResult{Cluster: n.cfg.Cluster.ID, Node: n.cfg.Node, Data: n.cfg.Data, Contents: p.Report, Refused: p.Objection}
 	if p.Interrupted {
 		r.warn("an earlier recovery of this directory was interrupted, and may have changed the indexes and times above")
@@ -122,8 +123,21 @@ func newRecoveryResult(n stoppedNode, p node.RecoveryPreview, allowIncomplete bo
 			incomplete = append(incomplete, g.Name+" is "+g.State)
 		}
 	}
+	var newer, unreachable []string
 	for _, m := range p.Members {
-		r.addMember(m)
+		if r.addMember(m); len(m.Newer) > 0 {
+			newer = append(newer, m.Name)
+		} else if m.Err != nil {
+			unreachable = append(unreachable, m.Name)
+		}
+	}
+	if len(unreachable) > 0 {
+		r.warn("NO RESPONSE FROM %s. A member that is only stopped, paused or partitioned still has its data, and may be accepting "+
+			"messages. Start or reconnect it instead. Recover only if the data of a quorum is lost for good.", strings.Join(unreachable, ", "))
+	}
+	if len(newer) > 0 && !allowStale {
+		r.Refused = cmp.Or(r.Refused, "there is a newer copy on "+strings.Join(newer, ", ")+"; recover there if you can, "+
+			"or pass --allow-stale to accept the loss")
 	}
 	if len(incomplete) > 0 && !allowIncomplete {
 		r.Refused = cmp.Or(r.Refused, strings.Join(incomplete, ", ")+" on this node; use another node or a backup if you can, "+
@@ -165,6 +179,8 @@ func (r *recoveryResult) addMember(a raft.MemberAssessment) {
 		m.State, m.Error = "unreachable", a.Err.Error()
 	case a.Foreign:
 		m.State = "other-cluster"
+	case a.Removed:
+		m.State = "running"
 	case a.HasData:
 		m.State = "has-data"
 	}

@@ -74,6 +74,9 @@ func (r Recovery) Preview(ctx context.Context) (p RecoveryPreview, err error) {
 // Run performs the recovery that p describes, and discards the damaged replicas that it lists.
 func (r Recovery) Run(ctx context.Context, p RecoveryPreview) (report waypoint.RecoveryReport, err error) {
 	damaged := slices.ContainsFunc(p.Replicas, func(a raft.ReplicaAssessment) bool { return a.Damage != nil })
+	if damaged { // the preview has reported it
+		r.Log = slog.New(slog.DiscardHandler)
+	}
 	store, err := OpenStore(ctx, r.Config, r.Log, r.Fatal)
 	if err != nil {
 		return report, err
