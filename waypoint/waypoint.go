@@ -168,6 +168,9 @@ func Open(cfg Config) (*Waypoint, error) {
 	}
 	if cfg.Store != nil {
 		cfg.Incarnation = cfg.Store.Identity().Incarnation
+		if cfg.Raft.Formation().Generation > 0 { // a recovered node has formed already
+			cfg.Network = restoredNetwork{cfg.Network, cfg.Raft.Formed()}
+		}
 	}
 	w := &Waypoint{cfg: cfg, budget: divideMemory(cfg.Memory, cfg.Shards), clientReady: make(chan struct{})}
 	w.memory = leader.NewMemory(w.budget.publishes)

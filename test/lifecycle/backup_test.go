@@ -12,6 +12,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 
@@ -389,5 +390,58 @@ func TestBackupFailures(t *testing.T) {
 	target.WaitReady(actor.Timeout)
 	if noise := actor.Begin(t, target).MustShow(n, "noise"); noise.Messages != noiseMessages {
 		t.Errorf("noise has %d messages, want %d", noise.Messages, noiseMessages)
+	}
+}
+
+func TestG01RestoreBesideTheOldCluster(t *testing.T) {
+	testenv.SoakOnly(t)
+	s := begin(t, proc.Options{})
+	a, b, c := s.Cluster.Nodes[0], s.Cluster.Nodes[1], s.Cluster.Nodes[2]
+	run, path := mustRun(t), filepath.Join(t.TempDir(), "backup")
+	run(a.Command("subscription", "create", "billing", "orders"))
+	run(a.Command("backup", "create", path))
+	c.Kill()
+	c.Wipe()
+	mustRefuse(t, "running with data: a, b")(c.Offline("backup", "restore", path))
+
+	s.Step("a restored node does not serve from old members that return")
+	a.Kill()
+	b.Kill()
+	run(c.Offline("backup", "restore", path))
+	for _, n := range s.Cluster.Nodes {
+		n.Start()
+	}
+	s.Eventually(func() bool { _, err := a.Command("pub", "orders", "old"); return err == nil }, a.Log)
+	s.Eventually(func() bool { return strings.Contains(c.Log(), "already belongs to a cluster") }, c.Log)
+	if out, err := c.Command("pub", "orders", "lost", "--timeout", "10s"); err == nil {
+		t.Errorf("the restored node has accepted a message for the old cluster: %s", out)
+	}
+
+	s.Step("it serves once they are empty")
+	for _, n := range []*proc.Node{a, b} {
+		n.Kill()
+		n.Wipe()
+	}
+	a.Start()
+	b.Start()
+	s.Cluster.WaitReady(2 * actor.Timeout)
+	run(c.Command("pub", "orders", "new"))
+}
+
+func TestBackupHangupLeavesNoFile(t *testing.T) {
+	testenv.SoakOnly(t)
+	s := begin(t, proc.Options{Nodes: 1})
+	a, dir := s.Cluster.Nodes[0], t.TempDir()
+	a.Pause()
+	defer a.Continue()
+	create := a.Cmd("backup", "create", filepath.Join(dir, "backup"), "--timeout", "5m")
+	if err := create.Start(); err != nil {
+		t.Fatal(err)
+	}
+	s.Eventually(func() bool { files, _ := os.ReadDir(dir); return len(files) > 0 }, func() string { return "no partial file" })
+	_ = create.Process.Signal(syscall.SIGHUP)
+	err := create.Wait()
+	if files, _ := os.ReadDir(dir); err == nil || len(files) > 0 {
+		t.Errorf("backup create ended with %v, and left %v", err, files)
 	}
 }

@@ -156,7 +156,8 @@ func TestRefusals(t *testing.T) {
 			t.Errorf("%q: got %v, want %v with %q", c.data, err, c.want, c.text)
 		}
 	}
-	if err := (Header{FeatureLevel: 1000}).CheckFeatureLevel(); !errors.Is(err, ErrNewer) {
+	if err := (Header{FeatureLevel: 1000, Version: "9"}).CheckFeatureLevel(); !errors.Is(err, ErrNewer) ||
+		!strings.Contains(err.Error(), `supports level 1000, such as the build of Posthouse "9"`) {
 		t.Errorf("feature level 1000: got %v", err)
 	}
 }

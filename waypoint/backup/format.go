@@ -81,7 +81,8 @@ type Header struct {
 // CheckFeatureLevel returns an error that wraps ErrNewer if this build cannot run the cluster in the backup.
 func (h Header) CheckFeatureLevel() error {
 	if h.FeatureLevel > storage.FeatureLevel {
-		return fmt.Errorf("%w: it has feature level %d, but this version supports up to %d; use Posthouse %.100q or later",
+		return fmt.Errorf("%w: it has feature level %d, but this version supports up to %d; use a version that supports "+
+			"level %[2]d, such as the build of Posthouse %.100[4]q that wrote it",
 			ErrNewer, h.FeatureLevel, storage.FeatureLevel, h.Version)
 	}
 	return nil

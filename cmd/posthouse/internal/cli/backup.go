@@ -7,8 +7,10 @@ import (
 	"io"
 	"io/fs"
 	"os"
+	"os/signal"
 	"path/filepath"
 	"runtime"
+	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -38,13 +40,21 @@ serving; it pauses briefly at the start. The command needs a quorum and the admi
 
 FILE appears only when the backup is complete and synced, and only its owner can read it. With "-", the summary goes to
 standard error, and only the exit code shows whether the output is complete. --timeout bounds each wait for data, not
-the whole backup.`,
+the whole backup.
+
+Until then the data is in a hidden file beside FILE, .FILE.*.partial, which remains only after SIGKILL or a crash. If
+FILE is a symbolic link, --force replaces its target. For a device or a named pipe, use "-" and redirect the output.`,
 		Example: `  posthouse backup create monday.backup
   posthouse backup create - | age -r "$RECIPIENT" > monday.backup.age`,
 		Args: cobra.ExactArgs(1),
 	}
 	force := cmd.Flags().Bool("force", false, "replace FILE if it exists")
 	cmd.RunE = func(cmd *cobra.Command, args []string) (err error) {
+		if !signal.Ignored(syscall.SIGHUP) { // as under nohup
+			ctx, stop := signal.NotifyContext(cmd.Context(), syscall.SIGHUP) // so that the partial file is removed
+			defer stop()
+			cmd.SetContext(ctx)
+		}
 		var s backup.Summary
 		receive := func(w io.Writer) error {
 			stream, err := c.admin.Backup(cmd.Context())
@@ -75,6 +85,7 @@ the whole backup.`,
 }
 
 // writeFileAtomically creates a file with mode 0600 that appears at path only once write has succeeded and it is synced.
+// If path is a symbolic link, it replaces the link's target, which must exist.
 func writeFileAtomically(path string, replace bool, write func(io.Writer) error) error {
 	check := func() error {
 		switch info, err := os.Stat(path); {
@@ -93,6 +104,13 @@ func writeFileAtomically(path string, replace bool, write func(io.Writer) error)
 	}
 	if err := check(); err != nil {
 		return err
+	}
+	if _, err := os.Readlink(path); err == nil {
+		target, err := filepath.EvalSymlinks(path)
+		if err != nil {
+			return fmt.Errorf("follow the symbolic link %s: %w; name its target instead", path, err)
+		}
+		path = target
 	}
 	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".*.partial")
 	if err != nil {

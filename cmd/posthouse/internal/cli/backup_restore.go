@@ -29,7 +29,8 @@ func newBackupRestore(c *common) *cobra.Command {
 		Short: "Create a new cluster from a backup",
 		Long: `Restore a backup from FILE, or from standard input if FILE is "-", into the empty data directory of a stopped node.
 Run it on one node, with the configuration that the node will serve with. Then start that node, and the other members
-in its cluster.nodes with empty data directories; they copy the data from it.
+in its cluster.nodes with empty data directories; they copy the data from it. The command refuses if one of them is
+running with data: a node that has only lost its disk needs no restore, just an empty data directory.
 
 The new cluster can have any size, node names and cluster.id, but needs the backup's cluster.shards. It has the users,
 passwords, API tokens and policy of the backup.
@@ -82,6 +83,9 @@ func verifyForRestore(cmd *cobra.Command, in io.Reader, n stoppedNode) (s backup
 		return s, err
 	}
 	if err := node.CheckRestore(n.cfg, r.Header, 0); err != nil {
+		return s, err
+	}
+	if err := node.CheckPeersEmpty(cmd.Context(), n.cfg, n.log); err != nil {
 		return s, err
 	}
 	if s, err = verifyRest(cmd, r, "verifying"); err != nil {
@@ -148,7 +152,8 @@ func printRestore(w io.Writer, r restoreResult) {
 	}
 	if s.Users > 0 {
 		steps = append(steps, "Log in with a password or API token that was valid when the backup was created. The configured\n"+
-			"     first administrator is created only if the backup has no administrator.")
+			"     first administrator is created only if the backup has no administrator. To update a context, run\n"+
+			"     `posthouse context set NAME --password-file FILE`.")
 	}
 	steps = append(steps, "Wait until `posthouse cluster status` succeeds, and then connect the clients.")
 	fmt.Fprintln(w, "\nNext steps:")

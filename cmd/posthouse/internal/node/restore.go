@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"strings"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/raft"
@@ -32,6 +33,26 @@ func CheckRestore(cfg *config.Config, h backup.Header, dataBytes int64) error {
 		return dataError(cfg, err)
 	}
 	return nil
+}
+
+// CheckPeersEmpty returns an error if another node in cluster.nodes is running with data, so that a restored node could
+// not form a cluster. It cannot know about nodes that are stopped or unreachable.
+func CheckPeersEmpty(ctx context.Context, cfg *config.Config, log *slog.Logger) error {
+	if len(cfg.Cluster.Nodes) < 2 {
+		return nil
+	}
+	dialer := &Node{cfg: cfg, log: log, resolver: newResolver(log)}
+	defer dialer.resolver.close()
+	if err := dialer.loadNodeCerts(); err != nil {
+		return err
+	}
+	if names := raft.OccupiedPeers(ctx, cfg.Cluster.ID, cfg.Node, Peers(cfg), dialer.dialRaft); len(names) > 0 {
+		return fmt.Errorf("other nodes are running with data: %s; if only this node has lost its disk, do not restore: start it "+
+			"with an empty data directory, and it copies their data (without a quorum, see `posthouse cluster recover --help`); "+
+			"to discard their data and return to the backup, stop them and move their data directories away first",
+			strings.Join(names, ", "))
+	}
+	return context.Cause(ctx)
 }
 
 // Restore fills the node's empty data directory from a backup, and makes it the first member of a new cluster. The caller

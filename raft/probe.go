@@ -1,0 +1,55 @@
+package raft
+
+import (
+	"context"
+	"net"
+	"slices"
+	"sync"
+	"time"
+)
+
+// OccupiedPeers returns the names of the peers that respond and whose data directory belongs to a cluster or was restored
+// from a backup. A restored node cannot form a cluster with them. self and cluster are the name and the cluster ID of a node
+// that is not running. The requests have no effect on the peers.
+func OccupiedPeers(ctx context.Context, cluster, self string, peers []Peer, dial func(context.Context, Peer) (net.Conn, error)) []string {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	names := make([]string, len(peers))
+	var wg sync.WaitGroup
+	for i, p := range peers {
+		if p.Name == self {
+			continue
+		}
+		wg.Go(func() {
+			c, err := dial(ctx, p)
+			if err != nil {
+				return
+			}
+			defer c.Close()
+			defer context.AfterFunc(ctx, func() { _ = c.Close() })()
+			s, err := probe(c, preamble{Kind: kindControl, Cluster: cluster, From: self + "/probe", To: p.Name})
+			if err == nil && !s.Excluded && (s.Membership.member() || s.Membership.State == stateRestored) {
+				names[i] = p.Name
+			}
+		})
+	}
+	wg.Wait()
+	return slices.DeleteFunc(names, func(name string) bool { return name == "" })
+}
+
+const probeTimeout = 5 * time.Second
+
+// probe opens a control stream on c, and returns the peer's status.
+func probe(c net.Conn, p preamble) (s status, err error) {
+	if _, err := c.Write(p.append(nil)); err != nil {
+		return s, err
+	}
+	if _, err := readHandshakeResponse(c); err != nil {
+		return s, err
+	}
+	if err := writeMessage(c, &status{Self: p.From, Probe: true}); err != nil {
+		return s, err
+	}
+	err = readMessage(c, &s)
+	return s, err
+}
