@@ -30,14 +30,15 @@ type Config struct {
 	Store *storage.Store
 
 	// Peers lists the nodes that form a new cluster, and must then be the same on all of them. It may omit this node.
-	// Without other nodes, a single-node cluster forms at once. Afterwards the Roster decides who is a member, and Peers
+	// Without other nodes, a single-node cluster forms: at once, or with a Listener after a few seconds in which no
+	// member of an existing cluster has called. Afterwards the Roster decides who is a member, and Peers
 	// only gives addresses (see Node.Roster) and further nodes to ask for a newer Roster.
 	Peers []Peer
 
 	// Listener accepts connections from other nodes. It may be a TLS listener. Node.Close closes it.
 	Listener net.Listener
 	// VerifyName, if not nil, returns an error unless the peer of an accepted connection may use the node name that it
-	// claims. Without it, a removed node could pose as a member.
+	// claims. Without it, a removed node could pose as a member. See also ErrUnlisted.
 	VerifyName func(c net.Conn, node string) error
 	// Admit, if not nil, is called with each accepted connection of a member whose preamble is valid. Listener should
 	// bound the number of the other connections.

@@ -45,6 +45,8 @@ type status struct {
 	Disowns     bool    `json:",omitempty"` // in a response: see lineage.disowns
 	Probe       bool    `json:",omitempty"` // in a request: the sender is not running, and only wants a response; see Assess
 
+	Address, Router string `json:",omitempty"` // in a response: the node's own addresses in Config.Peers
+
 	RosterVersion uint64
 	Roster        *Roster  `json:",omitempty"` // in a response, unless the requester has this version or a newer one
 	GroupIDs      []uint32 `json:",omitempty"` // in a brief response, instead of Groups
@@ -117,6 +119,17 @@ func (n *Node) Unreachable() (lines []string) {
 	return lines
 }
 
+// Refusals returns a sorted line for each member that responds but cannot take part, with the reason. An example is a
+// node that runs on an old copy of its data directory.
+func (n *Node) Refusals() (lines []string) {
+	for _, p := range n.peers.members() {
+		if p.refused {
+			lines = append(lines, fmt.Sprintf("node %s (%s) responds, but does not take part: %s", p.name, p.address, p.err))
+		}
+	}
+	return lines
+}
+
 // poll exchanges status with a peer until it leaves the set or the node closes, and reconnects with backoff.
 func (n *Node) poll(p *peer) {
 	backoff := reportInterval
@@ -171,7 +184,11 @@ func (n *Node) pollOnce(p *peer, onResponse func()) error {
 func (n *Node) dialControl(ctx context.Context, to Peer) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, n.cfg.RPCTimeout)
 	defer cancel()
-	return n.dialAddress(ctx, to, preamble{Kind: kindControl, From: n.self, To: to.Name})
+	p := preamble{Kind: kindControl, From: n.self, To: to.Name}
+	if n.excluded.Err() == nil {
+		p.Formation = n.record().Membership.Formation
+	}
+	return n.dialAddress(ctx, to, p)
 }
 
 // exchange sends a request on a control stream, and returns the response.
@@ -216,6 +233,8 @@ func (n *Node) serveControl(c net.Conn, from string) {
 // respond returns the response to a status request.
 func (n *Node) respond(request *status) *status {
 	s, from := n.status(), nodeOf(request.Self)
+	self, _ := Roster{Nodes: n.cfg.Peers}.Node(n.Name())
+	s.Address, s.Router = self.Address, self.Router
 	roster := n.record().Roster
 	if request.RosterVersion < roster.Version || request.Membership.Formation != s.Membership.Formation {
 		s.Roster = &roster
@@ -226,6 +245,9 @@ func (n *Node) respond(request *status) *status {
 			s.Roster = &Roster{Version: roster.Version, Removed: []string{from}}
 		}
 		s.Groups, s.Stalls, s.GroupIDs = nil, nil, n.groupIDs()
+		if request.Membership.member() && !request.Excluded {
+			s.Refused = n.strangers.notice(request.Self, request.Membership.Formation)
+		}
 	} else if request.Probe {
 		return s
 	} else if err := n.verifyIncarnation(request.Self, request.Incarnation, request); err != nil {
@@ -283,7 +305,7 @@ func (n *Node) handleStatus(p *peer, s *status, requested time.Time) error {
 		n.stopRolledBack()
 	}
 	if s.Refused != "" {
-		return fmt.Errorf("refused: %s", s.Refused)
+		return &refusal{handshakeResponse{statusRefused, s.Refused}}
 	}
 	switch err := n.verifyIncarnation(s.Self, s.Incarnation, s); {
 	case errors.Is(err, errUnverified): // not all of the peer's groups are open yet
@@ -307,14 +329,15 @@ func (n *Node) handlePeerError(p *peer, err error) {
 		return
 	}
 	n.persistObservations(p)
-	// Error texts contain ephemeral ports, so log only the first error of an outage.
-	first := n.peers.recordError(p, err)
-	var r *refusal
+	// Error texts contain ephemeral ports, so log only the first error of an outage, and the first refusal.
+	_, refused := errors.AsType[*refusal](err)
+	unfit := errors.Is(err, errOtherFormation) || errors.Is(err, errRolledBack)
+	first := n.peers.recordError(p, err, refused || unfit)
 	switch {
 	case !first, !p.member:
-	case errors.Is(err, errOtherFormation):
+	case unfit:
 		n.logger.Warn("peer cannot be a member", "peer", p.name, "error", err)
-	case errors.As(err, &r), errors.Is(err, errRolledBack):
+	case refused:
 		n.logger.Warn("peer refused the connection", "peer", p.name, "error", err)
 	default:
 		n.logger.Info("peer is unreachable", "peer", p.name, "error", err)

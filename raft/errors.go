@@ -23,6 +23,8 @@ var (
 	// ErrUnknown.
 	ErrClosed = errors.New("raft is closed")
 
+	// ErrNoAddress means that the data directory belongs to a cluster of several nodes, but Config has no Listener.
+	ErrNoAddress = errors.New("this node has no address")
 	// ErrRemoved means that this replica was removed from the group or replaced. Its directory is no longer needed.
 	ErrRemoved = errors.New("this replica was removed")
 

@@ -39,7 +39,7 @@ type preamble struct {
 	Kind        streamKind
 	Group       uint32
 	Cluster     string
-	Formation   string // see membership.Formation; empty on control streams
+	Formation   string // see membership.Formation
 	From, To    string // server IDs; on control streams "name/directory ID" and the node name
 	Incarnation incarnation
 }

@@ -33,6 +33,7 @@ type Node struct {
 	setExcluded context.CancelCauseFunc
 	peers       *peerSet
 	roster      *rosterKeeper
+	strangers   *strangerWatch
 	wg          sync.WaitGroup // control, watchdog
 	mux         *mux           // nil without a listener
 	control     *streams       // accepted control connections
@@ -99,6 +100,7 @@ func newNode(cfg Config) (*Node, error) {
 	n.ctx, n.cancel = context.WithCancel(context.Background())
 	n.excluded, n.setExcluded = context.WithCancelCause(context.Background())
 	n.peers, n.roster = newPeerSet(n.ctx, cfg.liveTimeout(), n.poll), newRosterKeeper(n)
+	n.strangers = &strangerWatch{node: n, opened: time.Now()}
 	n.names = seedRoster(id.Node, cfg.Peers).names()
 	return n, nil
 }
@@ -108,8 +110,8 @@ func (n *Node) open() (err error) {
 		return ErrRecoveryInterrupted
 	}
 	if r := n.rec.Roster; len(r.Nodes) > 1 && n.cfg.Listener == nil && n.rec.Excluded == "" {
-		return fmt.Errorf("the data directory belongs to a cluster with the members %s, but this node has no address; "+
-			"list the members in cluster.nodes", strings.Join(r.names(), ", "))
+		return fmt.Errorf("the data directory belongs to a cluster with the members %s, but %w; "+
+			"list the members in cluster.nodes", strings.Join(r.names(), ", "), ErrNoAddress)
 	}
 	if n.rec.Membership.member() {
 		close(n.formed)
@@ -138,6 +140,9 @@ func (n *Node) start() {
 func (n *Node) routeAndAdmit(c net.Conn, p preamble) (func(net.Conn), handshakeResponse) {
 	if n.cfg.VerifyName != nil {
 		if err := n.cfg.VerifyName(c, nodeOf(p.From)); err != nil {
+			if errors.Is(err, ErrUnlisted) && p.Kind == kindControl && p.Cluster == n.cfg.Store.Identity().Cluster && p.To == n.Name() {
+				return nil, handshakeResponse{statusRefused, cmp.Or(n.strangers.notice(p.From, p.Formation), err.Error())}
+			}
 			return nil, handshakeResponse{statusRefused, err.Error()}
 		}
 	}
@@ -179,7 +184,7 @@ func (n *Node) Group(id uint32, sm StateMachine) (*Group, error) {
 		g.fail(err)
 	}
 	g.start()
-	if err := n.form(); err != nil { // a single-node cluster forms here
+	if err := n.form(); err != nil { // a single node without a listener forms its cluster here
 		return nil, fmt.Errorf("open group %d: %w", id, err)
 	}
 	return g, nil
@@ -195,6 +200,7 @@ func (n *Node) Formed() <-chan struct{} { return n.formed }
 type JoinStatus struct {
 	Unlisted   bool     // the cluster exists, and this node waits to be added to its Roster
 	WaitingFor []string // configured nodes that are unreachable; a new cluster needs all of them
+	Stranger   string   // a member of an existing cluster that has contacted this node, and is not configured; or ""
 	Problem    string   // a condition that the operator must fix, or ""
 }
 
@@ -206,6 +212,7 @@ func (n *Node) JoinStatus() (s JoinStatus) {
 	n.mu.Lock()
 	s.Unlisted, s.Problem = n.unlisted, n.problem
 	n.mu.Unlock()
+	s.Stranger, _ = n.strangers.latest()
 	for _, p := range n.peers.members() {
 		if !p.live && !s.Unlisted {
 			s.WaitingFor = append(s.WaitingFor, p.name)
@@ -346,6 +353,12 @@ func (n *Node) form() error {
 			return nil
 		}
 		next, err := m.advance(n.cfg.Store.Identity().Cluster, n.self, n.names, n.livePeers())
+		if err == nil && m.State == stateEmpty && next.State == statePromised {
+			var ok bool
+			if ok, err = n.strangers.mayFound(); !ok {
+				next = m
+			}
+		}
 		if err != nil {
 			n.setProblem(err.Error())
 			return nil

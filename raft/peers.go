@@ -44,8 +44,9 @@ type peerState struct {
 	since     time.Time // start of unbroken contact with this incarnation
 	live      bool      // the response is recent; set only in copies
 
-	err    string // why the last poll has failed, or ""
-	failed time.Time
+	err     string // why the last poll has failed, or ""
+	refused bool   // err is a refusal by either side, not a failure to connect
+	failed  time.Time
 }
 
 func newPeerSet(ctx context.Context, liveTimeout time.Duration, poll func(*peer)) *peerSet {
@@ -137,15 +138,16 @@ func (ps *peerSet) recordResponse(p *peer, s *status, requested time.Time) {
 		p.state.since = now
 	}
 	p.state.last, p.state.requested, p.state.received, p.state.err = s, requested, now, ""
+	p.state.refused = false
 	ps.signal()
 }
 
-// recordError stores why a poll has failed, and reports whether that begins an outage.
-func (ps *peerSet) recordError(p *peer, err error) (first bool) {
+// recordError stores why a poll has failed, and reports whether that begins an outage or a series of refusals.
+func (ps *peerSet) recordError(p *peer, err error, refused bool) (first bool) {
 	ps.mu.Lock()
 	defer ps.mu.Unlock()
-	first = p.state.err == ""
-	p.state.err, p.state.failed = err.Error(), time.Now()
+	first = p.state.err == "" || refused && !p.state.refused
+	p.state.err, p.state.refused, p.state.failed = err.Error(), refused, time.Now()
 	ps.signal()
 	return first
 }

@@ -146,6 +146,17 @@ func (n *Node) CommittedRoster() Roster { return n.record().Roster }
 // removed or the cluster was recovered without it. The cause wraps ErrRemoved, and names the remedy.
 func (n *Node) Excluded() context.Context { return n.excluded }
 
+// Irreplaceable reports whether this node votes in a group in which no member votes that stays and is not drained. A
+// Leaving node must then keep serving clients, because no other node can. It does not block.
+func (n *Node) Irreplaceable() bool {
+	r := n.roster.current()
+	return slices.ContainsFunc(n.allGroups(), func(g *Group) bool {
+		voters := slices.DeleteFunc(slices.Clone(g.Members()), func(m Member) bool { return !m.Voter })
+		return slices.ContainsFunc(voters, func(m Member) bool { return m.Self }) &&
+			!slices.ContainsFunc(voters, func(m Member) bool { return !m.Self && r.shouldLead(m.Node) })
+	})
+}
+
 // rosterGroup is the group whose log commits the Roster.
 const rosterGroup = 0
 

@@ -3,6 +3,7 @@ package raft
 import (
 	"context"
 	"fmt"
+	"net"
 	"reflect"
 	"slices"
 	"strings"
@@ -60,8 +61,9 @@ type changeCheck struct {
 	nodes []*status // the members that have just responded, this node first
 	probe func(Peer) (*status, error)
 
-	next  Roster
-	added []*status // the nodes that the change adds
+	next    Roster
+	removed []string  // the members that the change makes Leaving
+	added   []*status // the nodes that the change adds
 }
 
 // apply returns the Roster after a change. That is r itself if the change has no effect.
@@ -76,7 +78,10 @@ func (k *changeCheck) apply(r Roster, c RosterChange) (Roster, error) {
 			return r, err
 		}
 	}
-	if err := k.checkRemovals(r); err != nil {
+	if err := k.checkRemovals(); err != nil {
+		return r, err
+	}
+	if err := k.checkService(c); err != nil {
 		return r, err
 	}
 	if c.Rebalance {
@@ -154,7 +159,7 @@ func (k *changeCheck) remove(c RosterChange) error {
 		if err != nil {
 			return err
 		}
-		p.Leaving = true
+		p.Leaving, k.removed = true, append(k.removed, name)
 	}
 	return nil
 }
@@ -189,8 +194,14 @@ func (k *changeCheck) add(c RosterChange) error {
 		switch old, exists := k.next.Node(p.Name); {
 		case old.Leaving:
 			return refuse("%s is still leaving the cluster; wait until it is removed, and add it with an empty data directory", p.Name)
+		case exists && len(k.removed) > 0:
+			return refuse("%s is already a member, so it cannot replace %s; name a new node, or shrink the cluster with "+
+				"`posthouse cluster remove`", p.Name, strings.Join(k.removed, ", "))
 		case exists && old.Address == p.Address && old.Router == p.Router:
 			continue
+		case exists && old.Address == p.Address:
+			return refuse("%s is already a member, with the router address %s instead of %s; to change that, run "+
+				"`posthouse cluster replace %[1]s=HOST:RAFT-PORT:ROUTER-PORT`", p.Name, old.Router, p.Router)
 		case exists:
 			return refuse("duplicate name %s: a member at %s has it; choose another name, or replace that member", p.Name, old.Address)
 		case len(k.staying()) >= maxMembers:
@@ -237,6 +248,14 @@ func (k *changeCheck) contact(p Peer) (*status, error) {
 	if err != nil {
 		return nil, refuse("cannot reach %s at %s: %v; start it first, with this name and this cluster's ID", p.Name, p.Address, err)
 	}
+	if !s.Membership.member() && len(s.Names) == 1 {
+		return nil, refuse("the cluster.nodes of %s lists only itself; add the members there, and restart it", p.Name)
+	}
+	// Hosts have several names, and a different Raft port means that the ports are forwarded.
+	if port(s.Address) == port(p.Address) && s.Router != "" && port(s.Router) != port(p.Router) {
+		return nil, refuse("the router of %s is at %s according to its cluster.nodes, not at %s; correct the router port", p.Name,
+			s.Router, p.Router)
+	}
 	if own, its := k.groups(), s.groupIDs(); !slices.Equal(own, its) {
 		return nil, refuse("%s has %d shards, but the cluster has %d; set its cluster.shards to %[3]d, or try again if it is "+
 			"still starting", p.Name, max(len(its)-1, 0), len(own)-1)
@@ -248,6 +267,11 @@ func (k *changeCheck) contact(p Peer) (*status, error) {
 	return s, nil
 }
 
+func port(address string) string {
+	_, port, _ := net.SplitHostPort(address)
+	return port
+}
+
 func (k *changeCheck) drain(c RosterChange) error {
 	for _, name := range slices.Concat(c.Drain, c.Resume) {
 		p, err := k.member(name)
@@ -255,12 +279,21 @@ func (k *changeCheck) drain(c RosterChange) error {
 			return err
 		}
 		p.Drained = slices.Contains(c.Drain, name)
-	}
-	if len(c.Drain) > 0 && !slices.ContainsFunc(k.staying(), func(p Peer) bool { return !p.Drained }) {
-		return refuse("draining %s would leave no member to lead and to serve clients; resume or add another node first",
-			strings.Join(c.Drain, ", "))
+		if p.Leaving && !p.Drained {
+			return refuse("%s is leaving the cluster, which cannot be canceled; `posthouse cluster status` shows what it waits for", name)
+		}
 	}
 	return nil
+}
+
+// checkService refuses to drain or remove the last running member that serves clients.
+func (k *changeCheck) checkService(c RosterChange) error {
+	names := slices.Concat(c.Drain, k.removed)
+	if len(names) == 0 || slices.ContainsFunc(k.staying(), func(p Peer) bool { return !p.Drained && k.live(p.Name) != nil }) {
+		return nil
+	}
+	return refuse("without %s there would be no member to lead and to serve clients, because all others are drained, down or "+
+		"leaving; resume, start or add another node first", strings.Join(slices.Compact(names), ", "))
 }
 
 func (k *changeCheck) raiseLevel(c RosterChange) error {
@@ -284,10 +317,14 @@ func (k *changeCheck) raiseLevel(c RosterChange) error {
 }
 
 // checkRemovals refuses to remove the last member, and a removal that some group could not complete.
-func (k *changeCheck) checkRemovals(old Roster) error {
-	removed := slices.DeleteFunc(old.names(), func(name string) bool { return old.departing(name) || k.next.staying(name) })
+func (k *changeCheck) checkRemovals() error {
+	removed := k.removed
 	if len(removed) == 0 {
 		return nil
+	}
+	if len(k.staying()) == 0 && len(k.next.Nodes) > len(removed) {
+		return refuse("cannot remove %s: a cluster needs at least one member, and the others are leaving; use "+
+			"`posthouse cluster replace %s OTHER=HOST`", strings.Join(removed, ", "), removed[0])
 	}
 	if len(k.staying()) == 0 {
 		return refuse("cannot remove %s: a cluster needs at least one member", strings.Join(removed, ", "))

@@ -1,6 +1,7 @@
 package waypoint
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -21,9 +22,35 @@ const quorumAdvice = "start the missing members with their data directories, or 
 func (w *Waypoint) DescribeCluster(c *admin.Cluster) {
 	roster, _ := w.cfg.Raft.Roster()
 	describeCluster(c, roster, w.Groups())
-	if problem := w.JoinProblem(); problem != "" {
+	if problem := cmp.Or(w.JoinProblem(), w.removalProblem()); problem != "" {
 		c.Degraded, c.Problems = true, []string{problem} // it is the cause of all other problems
+	} else if c.Degraded {
+		c.Problems = append(c.Problems, w.cfg.Raft.Refusals()...)
 	}
+	if text := w.cfg.Raft.SecondCluster(); text != "" {
+		c.Warnings = append(c.Warnings, text)
+	}
+}
+
+// Leaving reports whether this node is a member that is being removed. It does not block.
+func (w *Waypoint) Leaving() bool {
+	if w.cfg.Raft == nil {
+		return false
+	}
+	roster, _ := w.cfg.Raft.Roster()
+	self, _ := roster.Node(w.cfg.Raft.Name())
+	return self.Leaving
+}
+
+// removalProblem describes why the cluster has stopped a replica of this node for good, or returns "". Such a node
+// cannot judge whether the others have a quorum, and must not be used for a recovery.
+func (w *Waypoint) removalProblem() string {
+	for _, g := range w.raftGroups() {
+		if err := g.Err(); errors.Is(err, raft.ErrRemoved) {
+			return fmt.Sprintf("node %s no longer takes part in %s: %v", w.cfg.Raft.Name(), groupName(g.ID()), err)
+		}
+	}
+	return ""
 }
 
 func describeCluster(c *admin.Cluster, roster raft.Roster, groups []Group) {
@@ -46,6 +73,9 @@ func describeCluster(c *admin.Cluster, roster raft.Roster, groups []Group) {
 				m.LeaderCount++
 			}
 			for _, r := range g.Reports {
+				if r.Node == m.Name {
+					m.MaxFeatureLevel = max(m.MaxFeatureLevel, r.MaxFeatureLevel)
+				}
 				if r.Node == m.Name && r.Live && !m.Live {
 					m.Live, m.FreeDisk, m.Disk, m.FeatureLevel = true, r.DiskFree, r.DiskLevel.String(), r.FeatureLevel
 				}
@@ -159,7 +189,7 @@ func lacksQuorum(g admin.Group) bool {
 // QuorumProblem describes the first group that has no quorum, with the remedy. It returns "" if there is none, or if
 // this node has no replicas. It does not block.
 func (w *Waypoint) QuorumProblem() string {
-	if problem := w.JoinProblem(); problem != "" {
+	if problem := cmp.Or(w.JoinProblem(), w.removalProblem()); problem != "" {
 		return problem
 	}
 	for _, g := range w.raftGroups() {
@@ -197,6 +227,9 @@ func joinProblem(name string, roster raft.Roster, s raft.JoinStatus, secure bool
 		return "this node is not a member of the cluster yet; " + add
 	case s.Problem != "":
 		return "the cluster has not formed: " + s.Problem
+	case s.Stranger != "" && len(s.WaitingFor) > 0:
+		return fmt.Sprintf("node %s of an existing cluster has contacted this node, but cluster.nodes does not list it, and there is "+
+			"no contact with %s; list the current members in cluster.nodes, and restart", s.Stranger, strings.Join(s.WaitingFor, ", "))
 	case len(s.WaitingFor) == 0:
 		return "the cluster has not formed yet"
 	}

@@ -101,6 +101,10 @@ func memberReport(node string, groups []Group) (report raft.Report, ready bool) 
 func describeFeatureLevel(c *admin.Cluster, roster raft.Roster, groups []Group) {
 	plan := planFeatureLevel(roster, groups)
 	c.FeatureLevel, c.FeatureLevelBlockers = plan.current, plan.blockers
+	if plan.target > plan.current {
+		c.Warnings = append(c.Warnings, fmt.Sprintf("the feature level is about to rise from %d to %d, which rules out a rollback; "+
+			"to prevent that, restart a member with cluster.max-feature-level %[1]d now", plan.current, plan.target))
+	}
 	for _, node := range roster.Nodes {
 		if r, _ := memberReport(node.Name, groups); r.MaxFeatureLevel != 0 && r.MaxFeatureLevel < plan.current {
 			c.Warnings = append(c.Warnings, fmt.Sprintf("node %s has cluster.max-feature-level %d, which cannot lower the "+

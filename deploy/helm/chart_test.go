@@ -121,6 +121,7 @@ func containerPort(t *testing.T, c corev1.Container, name string) int32 {
 
 func TestInvalidValues(t *testing.T) {
 	for values, want := range map[string]string{
+		`replicas: 9`:                                     "/replicas",
 		`replicas: 4`:                                     "/replicas",
 		`maintenance: {pod: posthouse-3}`:                 "must be one of posthouse-0, posthouse-1, posthouse-2",
 		`tls: {source: none}`:                             "/tls/source",

@@ -409,3 +409,36 @@ func TestSecureFirstStartAndReplace(t *testing.T) {
 	o.wantStopped(c)
 	o.contains(c.Log()+a.Log(), "POST /v1/cluster/members") // the audit log
 }
+
+// A single node is replaced through its own API. The command waits, and ends at the new node.
+func TestReplaceSingleNode(t *testing.T) {
+	testenv.SoakOnly(t)
+	o := &operator{Scenario: begin(t, proc.Options{Nodes: 1, Growable: true})}
+	a, b := o.Cluster.Nodes[0], o.startNode("b")
+	o.contains(o.run(a, "replace", "a", b.Spec(), "--yes"), "added b and removed a", "such as http://"+b.Admin)
+	o.wantVoters(b, "b")
+	o.wantStopped(a)
+}
+
+// The first node of a grown cluster is emptied, and still lists only itself. With TLS it knows no member's certificate.
+func TestSecureEmptiedFounder(t *testing.T) {
+	testenv.SoakOnly(t)
+	ca := t.TempDir()
+	if _, err := certs.InitCA(ca, "test", 24*time.Hour); err != nil {
+		t.Fatal(err)
+	}
+	o := &operator{Scenario: begin(t, proc.Options{Nodes: 1, Growable: true, CA: ca})}
+	a, b, c := o.Cluster.Nodes[0], o.startNode("b"), o.startNode("c")
+	o.contains(o.run(a, "add", b.Spec(), c.Spec()), "Required: set cluster.nodes")
+	o.contains(o.run(b, "replace", "a"), "do not skip step 1", c.RaftAddress())
+	a.Kill()
+	a.Wipe()
+	a.Start()
+	o.awaitReason(a, "cluster.nodes lists only this node")
+	o.Eventually(func() bool { return strings.Contains(fmt.Sprint(o.view(b).Problems), "does not list the members") },
+		func() string { return fmt.Sprint("b reports ", o.view(b).Problems) })
+	a.Kill()
+	o.Cluster.Configure(a, a, b, c)
+	a.Restart()
+	o.contains(o.run(b, "replace", "a"), "a is a healthy voter")
+}

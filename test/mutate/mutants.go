@@ -15,6 +15,12 @@ type mutant struct {
 
 var mutants = []mutant{
 	{
+		name: "emptied-founder-forms-a-cluster", guarantee: "G12",
+		edits: []edit{{"raft/stranger.go", `if len(n.names) > 1 ||`, `if len(n.names) > 0 ||`}},
+		pkg:   "./test/sim", test: "TestG12EmptiedFounderFormsNoSecondCluster",
+		assertion: `a has formed a second cluster`,
+	},
+	{
 		name: "feature-level-ignores-limit", guarantee: "G12",
 		edits: []edit{{"waypoint/features.go", `if report.MaxFeatureLevel != 0 {`, `if false {`}},
 		pkg:   "./waypoint", test: "TestG12FeatureLevelWaitsForEveryMember",

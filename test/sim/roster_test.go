@@ -379,3 +379,59 @@ func TestG12CrashAtEachStepOfAReplacement(t *testing.T) {
 		})
 	}
 }
+
+// The first node of a grown cluster is emptied, and still lists only itself.
+func TestG12EmptiedFounderFormsNoSecondCluster(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c, loads := startRoster(t, "a", func(node string, rc *raft.Config) {
+			if node == "a" {
+				rc.Peers = peersOf("a")
+			}
+		})
+		for _, l := range loads {
+			l.Stop()
+		}
+		c.upEmpty("bc")
+		c.change(raft.RosterChange{Add: peersOf("bc")})
+		c.awaitMembers("abc")
+		reports := func(text string) {
+			c.Await("b reports "+text, func() bool { return strings.Contains(fmt.Sprint(c.Node("b").Raft().Refusals()), text) })
+		}
+
+		c.upEmpty("a")
+		time.Sleep(10 * time.Second)
+		if s := c.Node("a").Raft().JoinStatus(); !strings.Contains(s.Problem, "lists only this node") {
+			t.Fatalf("a has formed a second cluster, or names no remedy: %+v", s)
+		}
+		reports("does not list the members")
+
+		c.Down("a")
+		c.Net.Unplug("a")
+		c.Up("a")
+		await(t, "a forms a cluster while no member can reach it", c.Node("a").Raft().Formed())
+		c.Net.Plug("a")
+		c.Await("a reports the other cluster", func() bool { return c.Node("a").Raft().SecondCluster() != "" })
+		reports("belongs to another cluster")
+	})
+}
+
+// A single node is needed for clients until its replacement votes. A replacement that has failed can be replaced.
+func TestG12SingleNodeOutlivesItsReplacement(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c, loads := startRoster(t, "a")
+		c.upEmpty("b")
+		c.change(raft.RosterChange{Add: peersOf("b"), Remove: letters("a")})
+		c.Crash("b", 0, 1)
+		awaitMore(loads, 20)
+		if !c.Node("a").Raft().Irreplaceable() {
+			t.Error("a would refuse clients, although no other node votes")
+		}
+		c.upEmpty("c")
+		c.change(raft.RosterChange{Add: peersOf("c"), Remove: letters("b")})
+		c.awaitMembers("c")
+		if c.Node("a").Raft().Irreplaceable() {
+			t.Error("a would still serve clients")
+		}
+		c.finish(loads)
+	})
+}

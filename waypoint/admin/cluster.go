@@ -117,8 +117,9 @@ type Member struct {
 	Disk        string      `json:"disk,omitempty" doc:"ok, warn (publishers are notified), low (throttled) or full (rejected)."`
 	LeaderCount int         `json:"leaderCount" doc:"Number of groups that it leads."`
 
-	FeatureLevel uint32 `json:"featureLevel,omitempty" doc:"The highest feature level that it supports. Absent unless live."`
-	Status       *Node  `json:"status,omitempty" doc:"Its own status. Present if details were requested and it has responded."`
+	FeatureLevel    uint32 `json:"featureLevel,omitempty" doc:"The highest feature level that it supports. Absent unless live."`
+	MaxFeatureLevel uint32 `json:"maxFeatureLevel,omitempty" doc:"Its cluster.max-feature-level, as last reported."`
+	Status          *Node  `json:"status,omitempty" doc:"Its own status. Present if details were requested and it has responded."`
 }
 
 // Group is a Raft group: meta or a shard.

@@ -1144,6 +1144,11 @@ components:
         live:
           description: Its replicas have reported recently.
           type: boolean
+        maxFeatureLevel:
+          description: Its cluster.max-feature-level, as last reported.
+          format: int32
+          minimum: 0
+          type: integer
         name:
           description: Node name.
           type: string

@@ -1,6 +1,6 @@
 # See deploy/docs/guides/kubernetes.md.
 
-# The number of nodes: 1, 3, 5, 7 or 9. After the first install this changes only the pods, not the cluster's members:
+# The number of nodes: 1, 3, 5 or 7. After the first install this changes only the pods, not the cluster's members:
 # run `posthouse cluster add` after raising it, and `posthouse cluster remove` BEFORE lowering it.
 replicas: 3
 

@@ -79,13 +79,21 @@ func (r *changeRun) run(ctx context.Context, view admin.Cluster) (err error) {
 	req := r.change.ChangeMembersRequest
 	req.DryRun = true
 	result := changeResult{DryRun: r.dryRun}
-	if result.MemberChange, err = r.c.admin.ChangeMembers(ctx, req); err != nil {
+	if !r.noWait && !r.dryRun { // first, because a node that is already leaving may exit at any time
+		if err := r.watcher.avoid(ctx, view, req.Remove); err != nil {
+			return err
+		}
+	}
+	if result.MemberChange, err = r.watcher.client().ChangeMembers(ctx, req); err != nil {
 		return err
 	}
 	resizes := len(req.Add)+len(req.Remove) > 0
 	if n := len(result.Nodes); resizes && n%2 == 0 {
 		result.Warnings = append(result.Warnings, fmt.Sprintf("%d members tolerate no more failures than %d; use an odd number", n, n-1))
-		fmt.Fprintln(r.cmd.ErrOrStderr(), "warning:", result.Warnings[0])
+	}
+	result.Warnings = append(result.Warnings, r.change.warnings(view)...)
+	for _, warning := range result.Warnings {
+		fmt.Fprintln(r.cmd.ErrOrStderr(), "warning:", warning)
 	}
 	effect := ""
 	if resizes || len(req.Move) > 0 {
@@ -94,11 +102,6 @@ func (r *changeRun) run(ctx context.Context, view admin.Cluster) (err error) {
 	}
 	if r.dryRun {
 		return r.c.printf(result, "would %s\n%s", r.change.describe(false), effect)
-	}
-	if !r.noWait {
-		if err := r.watcher.avoid(ctx, req.Remove); err != nil {
-			return err
-		}
 	}
 	if r.needsConfirmation(view) {
 		fmt.Fprintf(r.cmd.ErrOrStderr(), "This will %s.\n%s", r.change.describe(false), effect)
@@ -111,7 +114,7 @@ func (r *changeRun) run(ctx context.Context, view admin.Cluster) (err error) {
 	if result.MemberChange, err = r.commit(ctx, view); err != nil {
 		return err
 	}
-	result.NextSteps = r.change.nextSteps(result.Nodes)
+	result.NextSteps = r.change.nextSteps(result.Nodes, !r.noWait)
 	if r.noWait {
 		return r.print(result, "started to "+r.change.describe(false)+"; `posthouse cluster status` shows the progress")
 	}
@@ -171,7 +174,10 @@ func (r *changeRun) commit(ctx context.Context, view admin.Cluster) (change admi
 // await watches the cluster until the change has finished, and returns the last view.
 func (r *changeRun) await(ctx context.Context, version uint64) (admin.Cluster, error) {
 	view, err := r.watcher.watch(ctx, r.wait, version, r.change.pending)
-	const continues = "the cluster continues the work. To watch it, repeat the command or run `posthouse cluster status`"
+	continues := "the cluster continues the work. To watch it, repeat the command or run `posthouse cluster status`"
+	if len(r.change.Remove) > 0 {
+		continues += "\n" + r.change.keepRunning()
+	}
 	switch {
 	case err != nil && ctx.Err() != nil:
 		return view, errors.New("interrupted; " + continues)
@@ -187,8 +193,15 @@ func (r *changeRun) replaceDisk(ctx context.Context, view admin.Cluster) error {
 	if err := checkNewDisk(view, name); err != nil {
 		return err
 	}
-	fmt.Fprint(r.cmd.ErrOrStderr(), newDiskSteps(name))
 	result := changeResult{DryRun: r.dryRun, MemberChange: admin.MemberChange{Version: view.Version, ToleratedBefore: view.FailuresTolerated}}
+	for _, m := range view.Nodes {
+		result.Nodes = append(result.Nodes, admin.Peer{Name: m.Name, Raft: m.Raft, Router: m.Router})
+	}
+	if m, _ := view.Member(name); m.Status != nil && m.Status.ConfigMismatch != "" {
+		result.Warnings = []string{fmt.Sprintf("%s was started with another member list; do not skip step 1", name)}
+		fmt.Fprintln(r.cmd.ErrOrStderr(), "warning:", result.Warnings[0])
+	}
+	fmt.Fprint(r.cmd.ErrOrStderr(), newDiskSteps(name, result.Nodes))
 	if !r.dryRun && !r.noWait {
 		var err error
 		if view, err = r.await(ctx, view.Version); err != nil {
@@ -197,9 +210,6 @@ func (r *changeRun) replaceDisk(ctx context.Context, view admin.Cluster) error {
 		result.Finished = true
 	}
 	result.ToleratedAfter = view.FailuresTolerated
-	for _, m := range view.Nodes {
-		result.Nodes = append(result.Nodes, admin.Peer{Name: m.Name, Raft: m.Raft, Router: m.Router})
-	}
 	if !result.Finished {
 		return r.print(result, "after step 3, run `posthouse cluster replace "+name+"` to wait for the copy")
 	}

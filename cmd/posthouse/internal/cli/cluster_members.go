@@ -216,25 +216,60 @@ func (m memberChange) describe(done bool) string {
 	return strings.Join(parts, " and ")
 }
 
-// nextSteps returns what the operator still has to do after the change.
-func (m memberChange) nextSteps(members []admin.Peer) (steps []string) {
+// nextSteps returns what the operator still has to do after the cluster has accepted or finished the change.
+func (m memberChange) nextSteps(members []admin.Peer, finished bool) (steps []string) {
 	for _, name := range m.Drain {
 		steps = append(steps, "When the maintenance is done, run `posthouse cluster resume "+name+"`.")
 	}
 	if len(m.Add)+len(m.Move)+len(m.Remove) == 0 {
 		return steps
 	}
-	if len(m.Remove) > 0 {
+	if len(m.Remove) > 0 && !finished {
+		steps = append(steps, m.keepRunning())
+	} else if len(m.Remove) > 0 {
 		steps = append(steps, fmt.Sprintf("Disable the service of %s. A removed node exits with 78, and you can delete its data directory.",
 			strings.Join(m.Remove, ", ")))
 	}
-	list := "Set cluster.nodes in each member's configuration to this list. No restart is needed."
-	for _, p := range members {
-		list += fmt.Sprintf("\n    - {name: %q, raft: %q, router: %q}", p.Name, p.Raft, p.Router)
-	}
+	list := "Required: set cluster.nodes in each member's configuration to this list. No restart is needed, but a member\n" +
+		"  that starts with an old list and an empty data directory may form a separate cluster." + nodeList(members)
 	return append(steps, list,
 		"Update the clients' URLs, load balancers and your contexts (`posthouse context ls`).",
 		"On routers and edges that connect to the cluster, update connectors.")
+}
+
+// keepRunning warns against stopping the members that an unfinished change removes.
+func (m memberChange) keepRunning() string {
+	return fmt.Sprintf("Do not stop %s or delete any data yet: the cluster may still need that copy. A removed node exits with 78 "+
+		"by itself\n  when the change has finished, and `posthouse cluster status` then no longer lists it.", strings.Join(m.Remove, ", "))
+}
+
+// nodeList formats members as the value of cluster.nodes. Each one starts a new line.
+func nodeList(members []admin.Peer) (list string) {
+	for _, p := range members {
+		list += fmt.Sprintf("\n    - {name: %q, raft: %q, router: %q}", p.Name, p.Raft, p.Router)
+	}
+	return list
+}
+
+// warnings returns the side effects of the change on the cluster in a view.
+func (m memberChange) warnings(view admin.Cluster) (warnings []string) {
+	var limiting []string // the members that have cluster.max-feature-level
+	limitStays := false
+	for _, member := range view.Nodes {
+		removed, leaving := slices.Contains(m.Remove, member.Name), member.State == admin.MemberLeaving
+		if leaving && !removed && len(m.Remove) > 0 {
+			warnings = append(warnings, fmt.Sprintf("%s is already leaving, and goes too; this change does not bring it back", member.Name))
+		}
+		if member.MaxFeatureLevel != 0 && removed {
+			limiting = append(limiting, member.Name)
+		}
+		limitStays = limitStays || member.MaxFeatureLevel != 0 && !removed && !leaving
+	}
+	if len(limiting) > 0 && !limitStays {
+		warnings = append(warnings, fmt.Sprintf("no member other than %s has cluster.max-feature-level, so the feature level may "+
+			"rise, which rules out a rollback; set it on a member that stays first", strings.Join(limiting, ", ")))
+	}
+	return warnings
 }
 
 // checkNewDisk returns an error unless every group keeps its quorum when the member loses its data.
@@ -260,10 +295,11 @@ func checkNewDisk(view admin.Cluster, name string) error {
 }
 
 // newDiskSteps lists the steps that give a member an empty data directory.
-func newDiskSteps(name string) string {
+func newDiskSteps(name string, members []admin.Peer) string {
 	return fmt.Sprintf(`The other members have a quorum without %s. To replace its data, unless you already have:
-  1. Stop %[1]s.
-  2. Move its data directory away, or attach the new disk.
-  3. Start %[1]s with the same configuration. The cluster copies the data to it.
-`, name)
+  1. Required: make sure that cluster.nodes in the configuration of %[1]s is this list. With an older one, %[1]s may form a
+     separate cluster.%[2]s
+  2. Stop %[1]s. Move its data directory away, or attach the new disk.
+  3. Start %[1]s. The cluster copies the data to it.
+`, name, strings.ReplaceAll(nodeList(members), "\n", "\n   "))
 }

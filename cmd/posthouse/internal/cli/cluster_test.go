@@ -128,3 +128,26 @@ func TestG12NewDiskNeedsAQuorumOfTheOthers(t *testing.T) {
 		}
 	}
 }
+
+func TestG12UnfinishedRemovalKeepsTheData(t *testing.T) {
+	change := memberChange{ChangeMembersRequest: admin.ChangeMembersRequest{Remove: []string{"a"}}}
+	for _, finished := range []bool{false, true} {
+		steps := strings.Join(change.nextSteps(nil, finished), "\n")
+		if strings.Contains(steps, "you can delete") != finished || strings.Contains(steps, "Do not stop a") == finished {
+			t.Errorf("finished is %t, and the steps are:\n%s", finished, steps)
+		}
+	}
+}
+
+func TestChangeWarnings(t *testing.T) {
+	change := memberChange{ChangeMembersRequest: admin.ChangeMembersRequest{Remove: []string{"a"}}}
+	for want, nodes := range map[string][]admin.Member{
+		"":                     {{Name: "a", MaxFeatureLevel: 1}, {Name: "b", MaxFeatureLevel: 1}},
+		"rules out a rollback": {{Name: "a", MaxFeatureLevel: 1}, {Name: "b"}},
+		"b is already leaving": {{Name: "a"}, {Name: "b", State: admin.MemberLeaving}},
+	} {
+		if got := strings.Join(change.warnings(admin.Cluster{Nodes: nodes}), ""); !strings.Contains(got, want) || want == "" && got != "" {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+}

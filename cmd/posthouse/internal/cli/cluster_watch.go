@@ -32,6 +32,9 @@ type clusterWatcher struct {
 	first   string      // the member whose view the node at --api has returned
 	sources []apiSource // the first one is in use
 	out     io.Writer
+	common  *common
+	leaving []string // the members that must not become sources
+	doomed  bool     // the node at --api is leaving, and was the only source
 
 	shown   []string // the last progress report
 	shownAt time.Time
@@ -44,9 +47,18 @@ type apiSource struct {
 }
 
 func newClusterWatcher(c *common, view admin.Cluster, out io.Writer) *clusterWatcher {
-	w := &clusterWatcher{id: view.ID, first: view.Node, out: out, sources: []apiSource{{client: c.admin}}}
-	t := c.target
+	w := &clusterWatcher{id: view.ID, first: view.Node, out: out, common: c, sources: []apiSource{{client: c.admin}}}
+	w.learn(view)
+	return w
+}
+
+// learn adds the members in a view to the sources.
+func (w *clusterWatcher) learn(view admin.Cluster) {
+	c, t := w.common, w.common.target
 	for _, m := range view.Nodes {
+		if slices.Contains(w.leaving, m.Name) || slices.ContainsFunc(w.sources, func(s apiSource) bool { return s.member == m.Name }) {
+			continue
+		}
 		address := adminAddress(m)
 		// As elsewhere, a login goes to another address only if the user's CA vouches for it, or on this machine.
 		if address != "" && (t.user == "" && t.token == "" || t.tls && t.ca != "" || t.secretContext == "" && config.IsLoopback(address)) {
@@ -55,7 +67,6 @@ func newClusterWatcher(c *common, view admin.Cluster, out io.Writer) *clusterWat
 			w.sources = append(w.sources, apiSource{m.Name, &client})
 		}
 	}
-	return w
 }
 
 // adminAddress returns the address at which this machine may reach a member's admin API, or "".
@@ -76,8 +87,10 @@ func adminAddress(m admin.Member) string {
 // client returns the client of the node in use.
 func (w *clusterWatcher) client() *admin.Client { return w.sources[0].client }
 
-// avoid stops using the members that are about to be removed. It returns an error if no other node responds.
-func (w *clusterWatcher) avoid(ctx context.Context, leaving []string) error {
+// avoid stops using the members that are about to be removed. It returns an error if members that stay are running, but
+// none responds. If none is running yet, the watch starts at the node at --api, and learns of the new members there.
+func (w *clusterWatcher) avoid(ctx context.Context, view admin.Cluster, leaving []string) error {
+	w.leaving = leaving
 	w.sources = slices.DeleteFunc(w.sources, func(s apiSource) bool { return slices.Contains(leaving, s.member) })
 	if len(leaving) == 0 {
 		return nil
@@ -85,6 +98,10 @@ func (w *clusterWatcher) avoid(ctx context.Context, leaving []string) error {
 	self, err := w.client().Node(ctx)
 	if err != nil || !slices.Contains(leaving, self.Name) {
 		return err
+	}
+	w.doomed = !slices.ContainsFunc(view.Nodes, func(m admin.Member) bool { return m.Status != nil && !slices.Contains(leaving, m.Name) })
+	if w.doomed {
+		return nil
 	}
 	for w.sources = w.sources[1:]; len(w.sources) > 0; w.sources = w.sources[1:] {
 		if _, err := w.view(ctx); err == nil {
@@ -112,14 +129,22 @@ func (w *clusterWatcher) view(ctx context.Context) (admin.Cluster, error) {
 func (w *clusterWatcher) watch(ctx context.Context, limit time.Duration, version uint64,
 	pending func(admin.Cluster) ([]string, error)) (admin.Cluster, error) {
 	defer w.clear()
-	for start := time.Now(); ; {
+	for start, responded := time.Now(), time.Now(); ; {
 		var lines []string
 		view, err := w.view(ctx)
+		if err == nil {
+			responded = time.Now()
+			w.learn(view)
+		}
 		switch {
 		case ctx.Err() != nil:
 			return view, ctx.Err()
 		case errors.Is(err, admin.ErrUnauthenticated) && w.sources[0].member == "":
 			return view, err
+		case err != nil && w.doomed && time.Since(responded) > watchTimeout:
+			return view, fmt.Errorf("node %s no longer responds, and the admin API of no other member is reachable from here; the "+
+				"change has finished if %[1]s has exited with 78. Run `posthouse cluster status` against a new member before "+
+				"you delete any data", w.first)
 		case err != nil:
 			lines = []string{"cannot get the cluster's status; retrying: " + err.Error()}
 		case view.Version < version:

@@ -75,6 +75,9 @@ func readiness(in *inspect.Service, req readinessRequest) (admin.Health, error) 
 		return admin.Health{Status: "ready"}, nil
 	case req.Drained == "ok":
 		return admin.Health{Status: "drained"}, nil
+	case in.Leaving():
+		problem = fmt.Sprintf("leaving: the node is being removed, and refuses clients (%d still connected); keep it running "+
+			"until it exits", n.Clients)
 	default:
 		problem = fmt.Sprintf("drained: the node has caught up and votes, but refuses clients (%d still connected); "+
 			"`posthouse cluster resume %s` ends that", n.Clients, n.Name)

@@ -67,6 +67,9 @@ func addFindings(c *admin.Cluster) {
 // JoinProblem returns waypoint.Waypoint.JoinProblem.
 func (s *Service) JoinProblem() string { return s.cfg.Waypoint.JoinProblem() }
 
+// Leaving returns waypoint.Waypoint.Leaving.
+func (s *Service) Leaving() bool { return s.cfg.Waypoint.Leaving() }
+
 // memberChange carries a request to meta's leader. The request's own JSON lacks DryRun.
 type memberChange struct {
 	Request admin.ChangeMembersRequest

@@ -23,7 +23,7 @@ func Damaged(err error) bool {
 // Misconfigured reports whether an error from Open or Run means that the configuration does not fit the data directory, or
 // that the directory's node is no longer a member. Restarting does not help.
 func Misconfigured(err error) bool {
-	return errors.Is(err, raft.ErrRemoved) || errors.Is(err, waypoint.ErrShards)
+	return errors.Is(err, raft.ErrRemoved) || errors.Is(err, raft.ErrNoAddress) || errors.Is(err, waypoint.ErrShards)
 }
 
 // DiskIsSound reports whether an error from the store or a replica has a known cause other than the disk or its data.

@@ -7,12 +7,16 @@ import (
 	"log/slog"
 	"strings"
 	"sync/atomic"
+	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/router"
 	"github.com/posthouse/posthouse/waypoint/auth"
 )
+
+// leavingInterval is how often a leaving member checks whether another one can serve its clients.
+const leavingInterval = 100 * time.Millisecond
 
 // membership applies the cluster's member list, raft.Roster, to the rest of a member: the routers that it trusts and
 // connects to, its socket pools, and whether it serves clients. Nodes without replicas use learnedMembers instead.
@@ -38,13 +42,20 @@ func (m *membership) follow(source *raft.Node, guard *auth.Guard, r *router.Rout
 	update := func() <-chan struct{} {
 		roster, changed := source.Roster()
 		m.apply(roster, source.Formation().ID, guard, r)
+		m.applyDrain(source, r)
 		m.reportMismatch(source.CommittedRoster())
 		return changed
 	}
 	changed := update()
 	return func(ctx context.Context) error {
 		for {
+			var recheck <-chan time.Time
+			if self, _ := m.roster.Load().Node(m.cfg.Node); self.Leaving {
+				recheck = time.After(leavingInterval)
+			}
 			select {
+			case <-recheck:
+				m.applyDrain(source, r)
 			case <-ctx.Done():
 				return nil
 			case <-source.Excluded().Done():
@@ -70,8 +81,21 @@ func (m *membership) apply(roster raft.Roster, formation string, guard *auth.Gua
 	}
 	guard.SetMembers(trusted)
 	r.SetPeers(peers)
-	self, _ := roster.Node(m.cfg.Node)
-	r.SetDrained(self.Drained || self.Leaving)
+}
+
+// applyDrain decides whether the node serves clients. One that is leaving does so until another member can.
+func (m *membership) applyDrain(source *raft.Node, r *router.Router) {
+	self, _ := m.roster.Load().Node(m.cfg.Node)
+	r.SetDrained(self.Drained || self.Leaving && !source.Irreplaceable())
+}
+
+// raftCertificates returns the names whose certificates pass the TLS handshake on the Raft port. A node that has not
+// joined or is alone must notice members that it does not know, so it refuses other nodes only after their preamble.
+func (m *membership) raftCertificates() []string {
+	if roster := m.roster.Load(); roster.Version == 0 || len(roster.Nodes) == 1 {
+		return anyNode()
+	}
+	return m.raftNames()
 }
 
 // raftNames returns the names whose certificates may open a connection to the Raft port. Besides the members, those are
@@ -137,6 +161,9 @@ func describeMismatch(cfg *config.Config, roster raft.Roster) string {
 			parts = append(parts, fmt.Sprintf("%s is not a member: delete it from cluster.nodes, "+
 				"or run `posthouse cluster add %[1]s=HOST`", c.Name))
 		}
+	}
+	if len(parts) > 0 {
+		parts = append(parts, "this is required before the node's data directory is ever emptied, or it may form a separate cluster")
 	}
 	return strings.Join(parts, "; ")
 }

@@ -49,7 +49,7 @@ func (n *Node) setUpTLS() (err error) {
 		return nil
 	}
 	if n.raftListener != nil {
-		n.raftListener = abruptListener{n.raftListener, n.nodeCerts.NodeServer(n.members.raftNames)}
+		n.raftListener = abruptListener{n.raftListener, n.nodeCerts.NodeServer(n.members.raftCertificates)}
 	}
 	server := n.nodeCerts.NodeServer(anyNode)
 	if n.routerListener != nil {
@@ -147,6 +147,9 @@ func (n *Node) verifyRaftPeer(nc net.Conn, name string) error {
 	}
 	names := c.ConnectionState().PeerCertificates[0].DNSNames // the listener requires a certificate
 	if slices.Contains(names, name) {
+		if !slices.Contains(n.members.raftNames(), name) {
+			return fmt.Errorf("%.100q is %w", name, raft.ErrUnlisted)
+		}
 		return nil
 	}
 	err := fmt.Errorf("the certificate is valid for %q, not %.100q", names, name)

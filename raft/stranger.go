@@ -1,0 +1,85 @@
+package raft
+
+import (
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+)
+
+// A member whose directory was emptied, and whose Config.Peers still lists only itself, looks like the first node of a
+// new cluster. The only sign of the real cluster is that its members keep polling the address. Such a caller is a
+// stranger: a member of a cluster with this node's cluster name, whom this node does not list.
+//
+// An empty node that would form a cluster alone first listens for strangers, and does not form one after any has called.
+// A stranger cannot be verified to be a member, so it gets no data, and this node never follows it.
+
+// ErrUnlisted is wrapped by an error from Config.VerifyName if the peer owns its name, but may not connect to this node.
+var ErrUnlisted = errors.New("not in this node's member list")
+
+// strangerExpiry is how long a node that has formed a cluster reports a stranger after its last call.
+const strangerExpiry = 10 * time.Second
+
+// strangerWatch records the latest call of a stranger.
+type strangerWatch struct {
+	node   *Node
+	opened time.Time
+
+	mu     sync.Mutex
+	name   string
+	called time.Time
+}
+
+// notice records the caller if it is a stranger. It then returns the explanation for the caller, and otherwise "".
+func (w *strangerWatch) notice(from, formation string) string {
+	n, name := w.node, nodeOf(from)
+	own := n.record().Membership
+	if formation == "" || formation == own.Formation || !validName(name) || n.peers.member(name) != nil ||
+		own.Generation > 0 || own.State == stateRestored || own.member() && !n.roster.alone() {
+		return ""
+	}
+	w.mu.Lock()
+	first := time.Since(w.called) > strangerExpiry
+	w.name, w.called = name, time.Now()
+	w.mu.Unlock()
+	if !own.member() {
+		return "it has an empty data directory, and its cluster.nodes does not list the members; correct that and restart it"
+	}
+	if first {
+		n.logger.Error("this node may have formed a second cluster", "reason", n.SecondCluster())
+	}
+	return "it has formed a separate cluster, because its cluster.nodes lists only itself; keep clients away from it, stop it, " +
+		"move its data directory away, and start it with a cluster.nodes that lists the members"
+}
+
+func (w *strangerWatch) latest() (name string, called time.Time) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.name, w.called
+}
+
+// mayFound reports whether this node, which is empty, may begin to form a cluster. An error names the remedy.
+func (w *strangerWatch) mayFound() (bool, error) {
+	n := w.node
+	if len(n.names) > 1 || n.cfg.Listener == nil {
+		return true, nil
+	}
+	if name, _ := w.latest(); name != "" {
+		return false, fmt.Errorf("cluster.nodes lists only this node, but node %s of an existing cluster with the same name has "+
+			"contacted it; list that cluster's members in cluster.nodes and restart, or set another cluster.id for a new cluster", name)
+	}
+	// A member's last attempt may have to time out, and it then pauses for up to a second.
+	return time.Since(w.opened) >= n.cfg.RPCTimeout+time.Second/time.Duration(max(n.cfg.TimeScale, 1)), nil
+}
+
+// SecondCluster returns a description, with the remedy, if this node has formed a cluster alone, and a member of another
+// cluster with the same name has just contacted it. Otherwise it returns "". It does not block.
+func (n *Node) SecondCluster() string {
+	name, called := n.strangers.latest()
+	if time.Since(called) > strangerExpiry || !n.record().Membership.member() || !n.roster.alone() {
+		return ""
+	}
+	return fmt.Sprintf("node %s of another cluster with the same name expects a member at this address, but this node has formed "+
+		"its own cluster; if it should be that member, keep clients away, consume the messages that it has accepted, stop it, "+
+		"move its data directory away, and start it with a cluster.nodes that lists the members", name)
+}
