@@ -122,7 +122,7 @@ func (r *changeRun) run(ctx context.Context, view admin.Cluster) (err error) {
 		return err
 	}
 	result.Finished = true
-	if url := r.watcher.client().URL; slices.Contains(req.Remove, r.watcher.first) {
+	if url := r.watcher.client().URL; slices.Contains(r.watcher.leaving, r.watcher.first) {
 		result.NextSteps = append(result.NextSteps, fmt.Sprintf("Use another member for --api, such as %s.", url))
 	}
 	return r.print(result, r.change.describe(true)+"; "+toleranceText(view))

@@ -90,6 +90,11 @@ func (w *clusterWatcher) client() *admin.Client { return w.sources[0].client }
 // avoid stops using the members that are about to be removed. It returns an error if members that stay are running, but
 // none responds. If none is running yet, the watch starts at the node at --api, and learns of the new members there.
 func (w *clusterWatcher) avoid(ctx context.Context, view admin.Cluster, leaving []string) error {
+	for _, m := range view.Nodes {
+		if len(leaving) > 0 && m.State == admin.MemberLeaving { // the change may let an earlier removal finish
+			leaving = append(slices.Clip(leaving), m.Name)
+		}
+	}
 	w.leaving = leaving
 	w.sources = slices.DeleteFunc(w.sources, func(s apiSource) bool { return slices.Contains(leaving, s.member) })
 	if len(leaving) == 0 {
