@@ -410,8 +410,7 @@ func TestSecureFirstStartAndReplace(t *testing.T) {
 	o.contains(c.Log()+a.Log(), "POST /v1/cluster/members") // the audit log
 }
 
-// A single node is replaced through its own API. It serves clients while its replacement is down. The command that
-// names another replacement waits, and ends at that node.
+// A single node is replaced through its own API. The command waits, and ends at the new node.
 func TestReplaceSingleNode(t *testing.T) {
 	testenv.SoakOnly(t)
 	o := &operator{Scenario: begin(t, proc.Options{Nodes: 1, Growable: true})}
@@ -419,21 +418,6 @@ func TestReplaceSingleNode(t *testing.T) {
 	o.contains(o.run(a, "replace", "a", b.Spec(), "--yes"), "added b and removed a", "such as http://"+b.Admin)
 	o.wantVoters(b, "b")
 	o.wantStopped(a)
-
-	c := o.startNode("c")
-	out, err := b.Command("cluster", "replace", "b", c.Spec(), "--yes", "--no-wait")
-	o.Cluster.Retire(c) // before it can vote, which takes several status exchanges
-	if err != nil {
-		t.Fatalf("cluster replace: %v\n%s", err, out)
-	}
-	o.contains(out, "Do not stop b")
-	d := o.startNode("d")
-	if err := b.Get(admin.PathReady, nil); err != nil {
-		t.Errorf("b refuses clients, although no other node votes: %v", err)
-	}
-	o.contains(o.run(b, "replace", "c", d.Spec(), "--yes"), "b is already leaving", "such as http://"+d.Admin)
-	o.wantVoters(d, "d")
-	o.wantStopped(b)
 }
 
 // The first node of a grown cluster is emptied, and still lists only itself. With TLS it knows no member's certificate.

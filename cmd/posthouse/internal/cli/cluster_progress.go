@@ -19,10 +19,11 @@ func (m memberChange) pending(view admin.Cluster) (lines []string, err error) {
 		}
 		lines = append(lines, pendingArrival(view, member)...)
 	}
+	replaces := len(m.Add) > 0 && len(m.Remove) > 0 // the new node may also take over from one that was already leaving
 	for _, member := range view.Nodes {
 		drain, resume := slices.Contains(m.Drain, member.Name), slices.Contains(m.Resume, member.Name)
 		switch {
-		case slices.Contains(m.Remove, member.Name) && member.State == admin.MemberLeaving:
+		case (slices.Contains(m.Remove, member.Name) || replaces) && member.State == admin.MemberLeaving:
 			lines = append(lines, pendingRemoval(view, member))
 		case drain && !member.Drained:
 			return nil, fmt.Errorf("another command has resumed %s", member.Name)

@@ -151,3 +151,13 @@ func TestChangeWarnings(t *testing.T) {
 		}
 	}
 }
+
+func TestReplacementWaitsForAnEarlierRemoval(t *testing.T) {
+	change := memberChange{ChangeMembersRequest: admin.ChangeMembersRequest{Add: []admin.Peer{{Name: "c"}}, Remove: []string{"b"}}}
+	lines, err := change.pending(admin.Cluster{Nodes: []admin.Member{
+		{Name: "a", State: admin.MemberLeaving}, {Name: "c", Live: true, Status: &admin.Node{Ready: true}},
+	}})
+	if err != nil || len(lines) != 1 || !strings.HasPrefix(lines[0], "a: leaving") {
+		t.Errorf("got %q, %v; want to wait for a", lines, err)
+	}
+}
