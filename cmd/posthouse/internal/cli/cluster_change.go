@@ -111,7 +111,14 @@ func (r *changeRun) run(ctx context.Context, view admin.Cluster) (err error) {
 			}
 		}
 	}
-	if result.MemberChange, err = r.commit(ctx, view); err != nil {
+	req.DryRun = false
+	if r.watcher.doomed && len(view.Nodes) == 1 {
+		if view, err = r.addFirst(ctx); err != nil {
+			return err
+		}
+		req.Add = nil
+	}
+	if result.MemberChange, err = r.commit(ctx, view, req); err != nil {
 		return err
 	}
 	result.NextSteps = r.change.nextSteps(result.Nodes, !r.noWait)
@@ -136,9 +143,24 @@ func (r *changeRun) needsConfirmation(view admin.Cluster) bool {
 	})
 }
 
+// addFirst adds the replacement of a single node, and waits until it is ready. The watcher then knows its admin API before
+// the node at --api exits.
+func (r *changeRun) addFirst(ctx context.Context) (view admin.Cluster, err error) {
+	add := memberChange{ChangeMembersRequest: admin.ChangeMembersRequest{Add: r.change.Add}}
+	change, err := r.watcher.client().ChangeMembers(ctx, add.ChangeMembersRequest)
+	if err == nil {
+		view, err = r.watcher.watch(ctx, r.wait, change.Version, add.pending)
+	}
+	if err != nil {
+		return view, fmt.Errorf("%w\n%s has not been removed; keep it running. Once `posthouse cluster status` shows %s as a voter, "+
+			"run `posthouse cluster remove %[2]s`", err, r.change.Remove[0], add.Add[0].Name)
+	}
+	return view, nil
+}
+
 // commit sends the change. Unless --no-wait is set, it first drains the members that leave and have clients, because
 // the other members disconnect a node as soon as it is removed.
-func (r *changeRun) commit(ctx context.Context, view admin.Cluster) (change admin.MemberChange, err error) {
+func (r *changeRun) commit(ctx context.Context, view admin.Cluster, req admin.ChangeMembersRequest) (change admin.MemberChange, err error) {
 	var drain []string
 	for _, m := range view.Nodes {
 		if slices.Contains(r.change.Remove, m.Name) && m.State != admin.MemberLeaving && m.Status != nil && m.Status.Clients > 0 {
@@ -160,7 +182,7 @@ func (r *changeRun) commit(ctx context.Context, view admin.Cluster) (change admi
 		}
 	}
 	if err == nil {
-		change, err = r.watcher.client().ChangeMembers(ctx, r.change.ChangeMembersRequest)
+		change, err = r.watcher.client().ChangeMembers(ctx, req)
 	}
 	if ctx.Err() != nil && err != nil {
 		err = errors.New("interrupted; the cluster may have accepted the change, and repeating the command is safe")
