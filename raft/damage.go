@@ -25,7 +25,7 @@ var errWitness = errors.New("the replica has a damaged payload")
 // findDamage returns the reason why this replica must be reseeded, or nil. Either its state is missing and the log is
 // truncated, or storage reports damage. On a single node, checkConsistency reports the first case.
 func (g *Group) findDamage() error {
-	if first := g.log.First(); !g.node.roster.alone() && first > 1 && g.state.Applied() == 0 {
+	if first := g.log.First(); !g.node.roster.singleMember() && first > 1 && g.state.Applied() == 0 {
 		return fmt.Errorf("group %d: the log starts at index %d, but the state is missing", g.id, first)
 	}
 	return g.log.Damage()
@@ -34,13 +34,13 @@ func (g *Group) findDamage() error {
 // canWitness reports whether a replica with the given damage may run.
 func (g *Group) canWitness(damage error) bool {
 	d, ok := errors.AsType[*storage.DamagedError](damage)
-	return ok && d.PayloadsOnly && !g.node.roster.alone()
+	return ok && d.PayloadsOnly && !g.node.roster.singleMember()
 }
 
 // repair waits for canReseed, as a witness if possible, and then reseeds the replica. It returns early if the group
 // closes or fails.
 func (g *Group) repair(damage error) {
-	if g.node.roster.alone() {
+	if g.node.roster.singleMember() {
 		g.fail(fmt.Errorf("%w: %w; %s", ErrInconsistent, damage, storage.RemedySingleNode))
 		return
 	}

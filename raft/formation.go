@@ -43,7 +43,7 @@ type membership struct {
 
 	Generation   uint64     `json:",omitempty"` // see Formation
 	Predecessors []string   `json:",omitempty"` // see Formation
-	Alone        bool       `json:",omitempty"` // this directory was recovered, and has not met another member since
+	NoPeerJoined bool       `json:",omitempty"` // this directory was recovered, and has not met another member since
 	Pending      bool       `json:",omitempty"` // this directory was recovered, and no replica has started since
 	Survivors    []survivor `json:",omitempty"` // for each predecessor, the directory that it was recovered from
 }
@@ -52,7 +52,7 @@ func (m membership) member() bool { return m.State == stateFormed || m.State == 
 
 // joined returns the membership of a directory that joins m's formation.
 func (m membership) joined() membership {
-	m.State, m.Alone = stateJoined, false
+	m.State, m.NoPeerJoined = stateJoined, false
 	return m
 }
 

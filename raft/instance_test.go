@@ -64,7 +64,7 @@ func TestCheckConsistency(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			n := &Node{rec: nodeRecord{Reseeded: map[uint32]uint64{1: tc.reseededAt}}, roster: &rosterKeeper{}}
+			n := &Node{rec: nodeRecord{Reseeded: map[uint32]uint64{1: tc.reseededAt}}, roster: &rosterStore{}}
 			if tc.peers {
 				n.roster.view.Nodes = []Peer{{Name: "a"}, {Name: "b"}}
 			}

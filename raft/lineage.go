@@ -18,7 +18,7 @@ import (
 //
 //   - A recovered formation supersedes its predecessors.
 //   - Two formations are rivals if they have a common predecessor, or if a recovery or a restore has given both a member
-//     with the same name and address. A recovered node that no other has joined yields to a rival that is not alone.
+//     with the same name and address. A recovered node that no other has joined yields to a rival that others have joined.
 //     Otherwise the later one wins. A formation that started from empty directories never wins against a recovered one.
 //
 // Two rules protect a working cluster from a mistaken recovery:
@@ -105,8 +105,8 @@ func (m membership) supersedes(other membership, claimed bool) bool {
 		return true
 	case other.succeeds(m), !m.sharesPredecessor(other) && (!claimed || m.Generation == other.Generation):
 		return false
-	case m.Alone != other.Alone && m.Generation > 0 && other.Generation > 0:
-		return other.Alone
+	case m.NoPeerJoined != other.NoPeerJoined && m.Generation > 0 && other.Generation > 0:
+		return other.NoPeerJoined
 	}
 	return cmp.Or(cmp.Compare(m.Generation, other.Generation), cmp.Compare(m.Formation, other.Formation)) > 0
 }
@@ -135,8 +135,8 @@ func (l lineage) meet(s *status) error {
 		return errOtherFormation
 	case !own.member():
 		return nil
-	case theirs.Formation == own.Formation && own.Alone:
-		return n.updateRecord(func(r *nodeRecord) { r.Membership.Alone = false })
+	case theirs.Formation == own.Formation && own.NoPeerJoined:
+		return n.updateRecord(func(r *nodeRecord) { r.Membership.NoPeerJoined = false })
 	case theirs.Formation == own.Formation:
 		return nil
 	case s.Excluded || l.disowns(theirs):

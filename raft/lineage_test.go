@@ -10,22 +10,22 @@ func TestSupersedes(t *testing.T) {
 	recovered := func(id string, generation uint64, predecessors ...string) membership {
 		return membership{Formation: id, Generation: generation, Predecessors: predecessors}
 	}
-	alone := func(m membership) membership { m.Alone = true; return m }
-	pending := func(m membership) membership { m.Alone, m.Pending = true, true; return m }
+	unjoined := func(m membership) membership { m.NoPeerJoined = true; return m }
+	pending := func(m membership) membership { m.NoPeerJoined, m.Pending = true, true; return m }
 	original, empty, restored := membership{Formation: "p"}, membership{Formation: "e"}, membership{Formation: "t", Generation: 7}
 	first, second := recovered("r1", 5, "p"), recovered("r2", 9, "p")
 	for name, tc := range map[string]struct {
 		m, other      membership
 		claimed, want bool
 	}{
-		"successor":                    {alone(first), original, false, true},
+		"successor":                    {unjoined(first), original, false, true},
 		"pending successor":            {pending(first), original, true, false},
 		"predecessor":                  {original, pending(first), true, false},
 		"later rival":                  {second, first, false, true},
-		"joined rival":                 {first, alone(second), false, true},
-		"empty against recovered":      {empty, alone(first), true, false},
+		"joined rival":                 {first, unjoined(second), false, true},
+		"empty against recovered":      {empty, unjoined(first), true, false},
 		"empty against pending":        {empty, pending(first), true, false},
-		"recovered against empty":      {alone(first), empty, true, true},
+		"recovered against empty":      {unjoined(first), empty, true, true},
 		"recovered at other addresses": {first, empty, false, false},
 		"restored":                     {restored, original, true, true},
 		"both from empty directories":  {original, empty, true, false},
@@ -36,7 +36,7 @@ func TestSupersedes(t *testing.T) {
 	}
 	all := []membership{original, empty, restored}
 	for _, m := range []membership{first, second, recovered("r3", 9, "p", "r1"), recovered("r4", 5, "e"), recovered("r5", 8, "t")} {
-		all = append(all, m, alone(m), pending(m))
+		all = append(all, m, unjoined(m), pending(m))
 	}
 	for _, a := range all {
 		for _, b := range all {

@@ -32,7 +32,7 @@ type Node struct {
 	excluded    context.Context // see Excluded
 	setExcluded context.CancelCauseFunc
 	peers       *peerSet
-	roster      *rosterKeeper
+	roster      *rosterStore
 	strangers   *strangerWatch
 	wg          sync.WaitGroup // control, watchdog
 	mux         *mux           // nil without a listener
@@ -99,7 +99,7 @@ func newNode(cfg Config) (*Node, error) {
 	}
 	n.ctx, n.cancel = context.WithCancel(context.Background())
 	n.excluded, n.setExcluded = context.WithCancelCause(context.Background())
-	n.peers, n.roster = newPeerSet(n.ctx, cfg.liveTimeout(), n.poll), newRosterKeeper(n)
+	n.peers, n.roster = newPeerSet(n.ctx, cfg.liveTimeout(), n.poll), newRosterStore(n)
 	n.strangers = &strangerWatch{node: n, opened: time.Now()}
 	n.names = seedRoster(id.Node, cfg.Peers).names()
 	return n, nil

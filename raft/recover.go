@@ -320,7 +320,7 @@ func (r *recovery) apply(group uint32, command []byte) (any, error) {
 func (r *recovery) finish() error {
 	m := membership{State: stateRestored, Initial: []string{r.node.self}, Formation: formationID(rand.Text(), nil), Generation: r.term}
 	if old := r.node.record().Membership; !r.cfg.Restored {
-		m.State, m.Alone, m.Predecessors = stateFormed, true, append(slices.Clone(old.Predecessors), old.Formation)
+		m.State, m.NoPeerJoined, m.Predecessors = stateFormed, true, append(slices.Clone(old.Predecessors), old.Formation)
 		m.Pending, m.Survivors = true, append(slices.Clone(old.Survivors), r.node.record().Survivor)
 	}
 	next := nodeRecord{Version: journalVersion, Membership: m, Roster: r.roster()}

@@ -184,10 +184,10 @@ func (f *fsm) setRoster(data []byte) error {
 	return nil
 }
 
-// rosterKeeper holds this node's Roster. It learns newer versions from the replica of rosterGroup and from the
+// rosterStore holds this node's Roster. It learns newer versions from the replica of rosterGroup and from the
 // responses of polled peers, and syncs each to the journal before the node uses or reports it. Only committed versions
 // exist, so the highest one wins.
-type rosterKeeper struct {
+type rosterStore struct {
 	node     *Node
 	writeMu  sync.Mutex    // serializes changes of the Roster in the journal
 	changing chan struct{} // capacity 1; full while this node prepares or commits a version
@@ -197,23 +197,23 @@ type rosterKeeper struct {
 	replaced chan struct{}
 }
 
-func newRosterKeeper(n *Node) *rosterKeeper {
-	return &rosterKeeper{node: n, changing: make(chan struct{}, 1), replaced: make(chan struct{})}
+func newRosterStore(n *Node) *rosterStore {
+	return &rosterStore{node: n, changing: make(chan struct{}, 1), replaced: make(chan struct{})}
 }
 
 // current returns the Roster that the node uses.
-func (k *rosterKeeper) current() Roster {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	return k.view
+func (rs *rosterStore) current() Roster {
+	rs.mu.Lock()
+	defer rs.mu.Unlock()
+	return rs.view
 }
 
-// alone reports whether this node is the only member.
-func (k *rosterKeeper) alone() bool { return len(k.current().Nodes) <= 1 }
+// singleMember reports whether this node is the only member.
+func (rs *rosterStore) singleMember() bool { return len(rs.current().Nodes) <= 1 }
 
-// publish makes the node use the Roster in its journal. k.writeMu must be held, except in Open.
-func (k *rosterKeeper) publish() {
-	n := k.node
+// publish makes the node use the Roster in its journal. rs.writeMu must be held, except in Open.
+func (rs *rosterStore) publish() {
+	n := rs.node
 	rec := n.record()
 	r := rec.Roster
 	if !rec.Membership.member() {
@@ -224,24 +224,24 @@ func (k *rosterKeeper) publish() {
 	contacts := slices.DeleteFunc(slices.Clone(n.cfg.Peers), func(p Peer) bool {
 		return r.staying(p.Name) || r.departing(p.Name)
 	})
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	if limit := n.cfg.MaxFeatureLevel; limit != 0 && limit < r.FeatureLevel && r.FeatureLevel != k.view.FeatureLevel {
+	rs.mu.Lock()
+	defer rs.mu.Unlock()
+	if limit := n.cfg.MaxFeatureLevel; limit != 0 && limit < r.FeatureLevel && r.FeatureLevel != rs.view.FeatureLevel {
 		n.logger.Warn("cluster.max-feature-level is below the cluster's level, which cannot be lowered; raise or remove the setting",
 			"configured", limit, "level", r.FeatureLevel)
 	}
 	n.peers.update(members, contacts)
-	k.view = r
-	close(k.replaced)
-	k.replaced = make(chan struct{})
+	rs.view = r
+	close(rs.replaced)
+	rs.replaced = make(chan struct{})
 }
 
 // adopt switches to a Roster if it is a newer one of this node's formation. If the Roster shows that this node was
 // removed, adopt excludes the node instead.
-func (k *rosterKeeper) adopt(formation string, r Roster) error {
-	n := k.node
-	k.writeMu.Lock()
-	defer k.writeMu.Unlock()
+func (rs *rosterStore) adopt(formation string, r Roster) error {
+	n := rs.node
+	rs.writeMu.Lock()
+	defer rs.writeMu.Unlock()
 	rec := n.record()
 	if !rec.Membership.member() || formation != rec.Membership.Formation || r.Version <= rec.Roster.Version {
 		return nil
@@ -264,17 +264,17 @@ func (k *rosterKeeper) adopt(formation string, r Roster) error {
 		return fmt.Errorf("persist the member list: %w", err)
 	}
 	n.forgetObservations(gone)
-	k.publish()
+	rs.publish()
 	n.logger.Info("the member list has changed", "version", r.Version, "members", r.names())
 	n.peers.pollAll() // the request makes the peers poll this node
 	return nil
 }
 
 // adoptCommitted adopts the Roster that this node's replica of rosterGroup has applied.
-func (k *rosterKeeper) adoptCommitted() error {
-	if g := k.node.group(rosterGroup); g != nil {
+func (rs *rosterStore) adoptCommitted() error {
+	if g := rs.node.group(rosterGroup); g != nil {
 		if e := g.fsm.roster.Load(); e != nil {
-			return k.adopt(e.Formation, e.Roster)
+			return rs.adopt(e.Formation, e.Roster)
 		}
 	}
 	return nil
@@ -285,37 +285,37 @@ func (k *rosterKeeper) adoptCommitted() error {
 //
 // Versions never conflict. Within an epoch the leader has applied every earlier version, it proposes one at a time,
 // and a proposal with an unknown outcome ends the epoch.
-func (k *rosterKeeper) update(ctx context.Context, change func(Roster) (Roster, error)) (Roster, error) {
+func (rs *rosterStore) update(ctx context.Context, change func(Roster) (Roster, error)) (Roster, error) {
 	select {
-	case k.changing <- struct{}{}:
+	case rs.changing <- struct{}{}:
 	case <-ctx.Done():
 		return Roster{}, fmt.Errorf("wait for another change of the member list: %w: %w", ErrTimeout, ctx.Err())
 	}
 	done := make(chan error, 1)
 	finish := func(_ any, err error) {
-		<-k.changing
+		<-rs.changing
 		done <- err
 	}
-	if proposed, err := k.propose(change, finish); !proposed {
+	if proposed, err := rs.propose(change, finish); !proposed {
 		finish(nil, err)
 	}
 	select {
 	case err := <-done:
 		if err == nil {
-			err = k.adoptCommitted()
+			err = rs.adoptCommitted()
 		}
 		if err != nil {
 			return Roster{}, err
 		}
-		return k.current(), nil
+		return rs.current(), nil
 	case <-ctx.Done():
 		return Roster{}, fmt.Errorf("commit the member list: %w: %w", ErrTimeout, ctx.Err())
 	}
 }
 
 // propose does the work of update. If it returns true, done is called with the outcome of the proposal.
-func (k *rosterKeeper) propose(change func(Roster) (Roster, error), done func(any, error)) (bool, error) {
-	g := k.node.group(rosterGroup)
+func (rs *rosterStore) propose(change func(Roster) (Roster, error), done func(any, error)) (bool, error) {
+	g := rs.node.group(rosterGroup)
 	if g == nil {
 		return false, ErrNotLeader
 	}
@@ -323,10 +323,10 @@ func (k *rosterKeeper) propose(change func(Roster) (Roster, error), done func(an
 	if epoch == 0 {
 		return false, ErrNotLeader
 	}
-	if err := k.adoptCommitted(); err != nil {
+	if err := rs.adoptCommitted(); err != nil {
 		return false, err
 	}
-	rec := k.node.record()
+	rec := rs.node.record()
 	next, err := change(rec.Roster)
 	if err != nil || next.Version == rec.Roster.Version {
 		return false, err
@@ -340,12 +340,12 @@ func (k *rosterKeeper) propose(change func(Roster) (Roster, error), done func(an
 
 // dropDeparted completes the removal of each Leaving node that no group has as a member any more, if this node leads
 // rosterGroup. It is called every reportInterval.
-func (k *rosterKeeper) dropDeparted() {
-	n := k.node
-	if !slices.ContainsFunc(k.current().Nodes, func(p Peer) bool { return p.Leaving }) {
+func (rs *rosterStore) dropDeparted() {
+	n := rs.node
+	if !slices.ContainsFunc(rs.current().Nodes, func(p Peer) bool { return p.Leaving }) {
 		return
 	}
-	_, err := k.update(n.ctx, func(r Roster) (Roster, error) {
+	_, err := rs.update(n.ctx, func(r Roster) (Roster, error) {
 		nodes := sameFormation(append([]*status{n.status()}, n.peers.statuses()...))
 		next := r.next()
 		for _, p := range r.Nodes {

@@ -35,7 +35,7 @@ func (w *strangerWatch) notice(from, formation string) string {
 	n, name := w.node, nodeOf(from)
 	own := n.record().Membership
 	if formation == "" || formation == own.Formation || !validName(name) || n.peers.member(name) != nil ||
-		own.Generation > 0 || own.State == stateRestored || own.member() && !n.roster.alone() {
+		own.Generation > 0 || own.State == stateRestored || own.member() && !n.roster.singleMember() {
 		return ""
 	}
 	w.mu.Lock()
@@ -76,7 +76,7 @@ func (w *strangerWatch) mayFound() (bool, error) {
 // cluster with the same name has just contacted it. Otherwise it returns "". It does not block.
 func (n *Node) SecondCluster() string {
 	name, called := n.strangers.latest()
-	if time.Since(called) > strangerExpiry || !n.record().Membership.member() || !n.roster.alone() {
+	if time.Since(called) > strangerExpiry || !n.record().Membership.member() || !n.roster.singleMember() {
 		return ""
 	}
 	return fmt.Sprintf("node %s of another cluster with the same name expects a member at this address, but this node has formed "+

@@ -112,7 +112,7 @@ func (r *changeRun) run(ctx context.Context, view admin.Cluster) (err error) {
 		}
 	}
 	req.DryRun = false
-	if r.watcher.doomed && len(view.Nodes) == 1 {
+	if r.watcher.sourceLeaving && len(view.Nodes) == 1 {
 		if view, err = r.addFirst(ctx); err != nil {
 			return err
 		}

@@ -28,13 +28,13 @@ var errUnfinished = errors.New("not finished")
 // clusterWatcher polls the cluster and shows the progress of a change. It starts with the node at --api, and turns to
 // the other members when that node does not respond.
 type clusterWatcher struct {
-	id      string      // of the cluster
-	first   string      // the member whose view the node at --api has returned
-	sources []apiSource // the first one is in use
-	out     io.Writer
-	common  *common
-	leaving []string // the members that must not become sources
-	doomed  bool     // the node at --api is leaving, and was the only source
+	id            string      // of the cluster
+	first         string      // the member whose view the node at --api has returned
+	sources       []apiSource // the first one is in use
+	out           io.Writer
+	common        *common
+	leaving       []string // the members that must not become sources
+	sourceLeaving bool     // the node at --api is leaving, and was the only source
 
 	shown   []string // the last progress report
 	shownAt time.Time
@@ -104,8 +104,10 @@ func (w *clusterWatcher) avoid(ctx context.Context, view admin.Cluster, leaving 
 	if err != nil || !slices.Contains(leaving, self.Name) {
 		return err
 	}
-	w.doomed = !slices.ContainsFunc(view.Nodes, func(m admin.Member) bool { return m.Status != nil && !slices.Contains(leaving, m.Name) })
-	if w.doomed {
+	w.sourceLeaving = !slices.ContainsFunc(view.Nodes, func(m admin.Member) bool {
+		return m.Status != nil && !slices.Contains(leaving, m.Name)
+	})
+	if w.sourceLeaving {
 		return nil
 	}
 	for w.sources = w.sources[1:]; len(w.sources) > 0; w.sources = w.sources[1:] {
@@ -146,7 +148,7 @@ func (w *clusterWatcher) watch(ctx context.Context, limit time.Duration, version
 			return view, ctx.Err()
 		case errors.Is(err, admin.ErrUnauthenticated) && w.sources[0].member == "":
 			return view, err
-		case err != nil && w.doomed && time.Since(responded) > watchTimeout:
+		case err != nil && w.sourceLeaving && time.Since(responded) > watchTimeout:
 			return view, fmt.Errorf("node %s no longer responds, and the admin API of no other member is reachable from here; the "+
 				"change has finished if %[1]s has exited with 78. Run `posthouse cluster status` against a new member before "+
 				"you delete any data", w.first)
