@@ -91,9 +91,11 @@ func Assess(ctx context.Context, cfg Config) (Assessment, error) {
 	return a, context.Cause(ctx)
 }
 
-// probeMembers returns all other members, and the responses of those that are reachable.
+// probeMembers returns all other members, and the responses of those that are reachable. It includes the nodes that only
+// Config.Peers lists, because they may have been added while this node was down.
 func probeMembers(ctx context.Context, n *Node) (members []MemberAssessment, responses []*status) {
-	peers := n.record().Roster.withAddresses(n.cfg.Peers).Nodes
+	roster := n.record().Roster.withAddresses(n.cfg.Peers)
+	peers := slices.Concat(roster.Nodes, roster.contacts(n.cfg.Peers))
 	peers = slices.DeleteFunc(peers, func(p Peer) bool { return p.Name == n.Name() })
 	members, responses = make([]MemberAssessment, len(peers)), make([]*status, len(peers))
 	var wg sync.WaitGroup

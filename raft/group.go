@@ -46,7 +46,8 @@ type Group struct {
 
 	logOp, applyOp operation
 	handoverOp     operation     // a stalled leader is handing over
-	caughtUp       atomic.Bool   // never reset; see CaughtUp
+	caughtUp       atomic.Bool   // see CaughtUp
+	promotionIndex atomic.Uint64 // the latest result of instance.caughtUpIndex
 	snapshotting   atomic.Bool   // Raft may be recording a snapshot
 	suspended      atomic.Bool   // the watchdog has disconnected the streams
 	fenced         atomic.Bool   // Raft's view of the log is wrong; no voting until the instance is reopened

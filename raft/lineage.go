@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	hraft "github.com/hashicorp/raft"
 
@@ -23,9 +24,9 @@ import (
 //
 // Two rules protect a working cluster from a mistaken recovery:
 //
-//   - A recovered node is pending until it has polled its peers once, and all nodes ignore it. If a predecessor still has
-//     a leader, the recovered node yields instead. Since it reports the end of this state only after it has synced it, the
-//     two never yield to each other.
+//   - A recovered node is pending until it has polled its peers and listened for strangers, and all nodes ignore it. If a
+//     predecessor still has a leader, the recovered node yields instead. Since it reports the end of this state only after
+//     it has synced it, the two never yield to each other.
 //   - A node disowns a formation that was recovered from a directory that it knows to be removed or replaced. It never
 //     yields to that formation, whose members yield to it instead while it has a leader.
 //
@@ -278,18 +279,23 @@ func (l lineage) follow(old membership, s *status) error {
 
 // awaitPeers delays the start of a replica until each peer has been polled, so that two old members that return
 // together are fenced before they elect a leader. It waits at most liveTimeout, and not at all if the group has a leader.
-// A pending node also waits for as long as a peer serves in a cluster that has formed from empty directories.
+// A pending node also listens for strangers, and waits for as long as one calls, or a peer serves in a cluster that has
+// formed from empty directories.
 func (l lineage) awaitPeers(g *Group) error {
 	ctx, cancel := context.WithTimeout(g.ctx, g.cfg.liveTimeout())
 	defer cancel()
 	l.node.peers.await(ctx, func() bool {
 		return g.peerLeads(0) || !slices.ContainsFunc(l.node.peers.members(), func(p peerState) bool { return p.last == nil && p.err == "" })
 	})
-	if !l.node.peers.await(g.ctx, func() bool {
-		return !l.node.record().Membership.Pending ||
-			!slices.ContainsFunc(l.node.peers.members(), func(p peerState) bool { return p.err == errNewCluster.Error() })
-	}) || g.ctx.Err() != nil {
-		return nil
+	newCluster := func(p peerState) bool { return p.err == errNewCluster.Error() }
+	for n := l.node; g.ctx.Err() == nil && n.record().Membership.Pending && n.excluded.Err() == nil; {
+		if n.strangers.mayConfirm() && !slices.ContainsFunc(n.peers.members(), newCluster) {
+			return l.confirm()
+		}
+		select {
+		case <-g.ctx.Done():
+		case <-time.After(reportInterval):
+		}
 	}
-	return l.confirm()
+	return nil
 }

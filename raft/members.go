@@ -1,6 +1,7 @@
 package raft
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -48,6 +49,8 @@ type candidate struct {
 	running  bool   // Raft is running, perhaps as a witness
 	intact   bool   // the replica is not about to be discarded: it is not damaged, and its disk is not full
 	current  bool   // the node has reported the leader's term and Roster version
+	copying  bool   // the node is too far behind for a promotion in some group
+	joining  bool   // the node does not vote in some group
 }
 
 // groupView is what a leader knows about its group.
@@ -108,6 +111,9 @@ func (v groupView) hasQuorum(without string, ok func(candidate) bool) bool {
 func (v groupView) nextAddition() (memberChange, bool) {
 	var ready []string
 	behind := 0
+	// Two voters stop if either fails. So a sole voter waits until it can promote two replicas in a row, and until their
+	// nodes have copied all groups.
+	sole := len(v.members) > 0 && !slices.ContainsFunc(v.members, func(m Member) bool { return m.Voter && !m.Self })
 	for _, node := range slices.Sorted(maps.Keys(v.candidates)) {
 		c := v.candidates[node]
 		i := slices.IndexFunc(v.members, func(m Member) bool { return m.Replica == c.server })
@@ -123,14 +129,12 @@ func (v groupView) nextAddition() (memberChange, bool) {
 		case i < 0:
 			return memberChange{addNonvoter, c.server}, true
 		case v.members[i].Voter:
-		case c.running && c.last >= v.minIndex && c.last > 0:
+		case c.running && c.last >= v.minIndex && c.last > 0 && !(sole && c.copying):
 			ready = append(ready, c.server)
 		case c.intact:
 			behind++
 		}
 	}
-	// Two voters stop if either fails, so a sole voter waits until it can promote two replicas in a row.
-	sole := len(v.members) > 0 && !slices.ContainsFunc(v.members, func(m Member) bool { return m.Voter && !m.Self })
 	if len(ready) == 0 || sole && len(ready) == 1 && behind > 0 {
 		return memberChange{}, false
 	}
@@ -138,10 +142,11 @@ func (v groupView) nextAddition() (memberChange, bool) {
 }
 
 // nextRemoval returns the next step that removes a running voter of a departing node. That waits until every node that
-// stays has a voter. The leader goes last.
+// stays has a voter, and a live one has voters in all groups. The leader goes last.
 func (v groupView) nextRemoval() (change memberChange, ok bool) {
 	for _, p := range v.roster.Nodes {
-		if !p.Leaving && !slices.ContainsFunc(v.members, func(m Member) bool { return m.Node == p.Name && m.Voter }) {
+		votes := slices.ContainsFunc(v.members, func(m Member) bool { return m.Node == p.Name && m.Voter })
+		if !p.Leaving && (!votes || v.candidates[p.Name].joining) {
 			return memberChange{}, false
 		}
 	}
@@ -161,6 +166,7 @@ func (v groupView) nextRemoval() (change memberChange, ok bool) {
 func (inst *instance) manageMembers() {
 	g := inst.group
 	minIndex := inst.caughtUpIndex() // followers sample too, so that a new leader has a history
+	g.promotionIndex.Store(minIndex)
 	for l := g.Leadership(); l.Leader; {
 		v := g.view(l.Term, minIndex, g.node.peers.statuses())
 		c, ok := v.nextChange()
@@ -214,11 +220,17 @@ func (g *Group) view(term, minIndex uint64, peers []*status) groupView {
 		if gs == nil || s.Membership.Formation != rec.Membership.Formation {
 			continue
 		}
-		v.candidates[nodeOf(s.Self)] = candidate{
+		c := candidate{
 			server: gs.Replica, last: gs.Last, memberAt: gs.MemberAt, running: len(gs.Voters) > 0,
 			intact:  gs.Problem == "" && s.Level < storage.SpaceFull,
 			current: gs.Term == term && s.RosterVersion == v.roster.Version,
 		}
+		for _, other := range g.node.allGroups() {
+			r := cmp.Or(s.group(other.id), &groupStatus{})
+			c.copying = c.copying || r.Last < max(other.promotionIndex.Load(), 1)
+			c.joining = c.joining || !slices.Contains(r.Members, r.Replica) || slices.Contains(r.Nonvoters, r.Replica)
+		}
+		v.candidates[nodeOf(s.Self)] = c
 	}
 	return v
 }

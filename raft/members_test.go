@@ -29,6 +29,8 @@ func TestNextChange(t *testing.T) {
 		"witness":  func(c *candidate) { c.intact = false },
 		"damaged":  func(c *candidate) { c.intact, c.running = false, false },
 		"outdated": func(c *candidate) { c.current = false },
+		"copying":  func(c *candidate) { c.copying, c.joining = true, true },
+		"joining":  func(c *candidate) { c.joining = true },
 	}
 	for _, tc := range []struct {
 		name, roster      string
@@ -50,11 +52,14 @@ func TestNextChange(t *testing.T) {
 
 		{"sole voter waits for two", "a b c", "a", "bc", "a b c:behind", ""},
 		{"sole voter promotes two", "a b c", "a", "bc", "a b c", "promote to voter b"},
+		{"sole voter waits for the other groups", "a b", "a", "b", "a b:copying", ""},
+		{"two voters do not wait for the other groups", "a b c", "ab", "c", "a b c:copying", "promote to voter c"},
 		{"sole voter does not wait for a dead node", "a b c", "a", "b", "a b", "promote to voter b"},
 
 		{"leaving voter", "a b c-", "abc", "", "a b c", "remove c"},
 		{"leaving voter of two", "a b-", "ab", "", "a b", "remove b"},
 		{"leaving voter waits for a joining node", "a b c- d", "abc", "d", "a b c d:behind", ""},
+		{"leaving voter waits for the other groups", "a- b", "ab", "", "a b:joining", ""},
 		{"leaving voter waits for an absent node", "a b c- d", "abc", "", "a b c", ""},
 		{"dead leaving voter does not wait", "a b c- d", "abc", "d", "a b d:behind", "remove c"},
 		{"leaving non-voter", "a b c-", "ab", "c", "a b c", "remove c"},

@@ -112,6 +112,11 @@ func (r Roster) withAddresses(configured []Peer) Roster {
 	return r
 }
 
+// contacts returns the configured nodes that are neither members nor former members.
+func (r Roster) contacts(configured []Peer) []Peer {
+	return slices.DeleteFunc(slices.Clone(configured), func(p Peer) bool { return r.staying(p.Name) || r.departing(p.Name) })
+}
+
 // RosterChange is an atomic change to the Roster. Repeating a change that has taken effect is not an error.
 type RosterChange struct {
 	Add    []Peer   // new members, which must be running with empty data directories
@@ -221,16 +226,13 @@ func (rs *rosterStore) publish() {
 	}
 	r = r.withAddresses(n.cfg.Peers)
 	members := slices.DeleteFunc(slices.Clone(r.Nodes), func(p Peer) bool { return p.Name == n.Name() })
-	contacts := slices.DeleteFunc(slices.Clone(n.cfg.Peers), func(p Peer) bool {
-		return r.staying(p.Name) || r.departing(p.Name)
-	})
 	rs.mu.Lock()
 	defer rs.mu.Unlock()
 	if limit := n.cfg.MaxFeatureLevel; limit != 0 && limit < r.FeatureLevel && r.FeatureLevel != rs.view.FeatureLevel {
 		n.logger.Warn("cluster.max-feature-level is below the cluster's level, which cannot be lowered; raise or remove the setting",
 			"configured", limit, "level", r.FeatureLevel)
 	}
-	n.peers.update(members, contacts)
+	n.peers.update(members, r.contacts(n.cfg.Peers))
 	rs.view = r
 	close(rs.replaced)
 	rs.replaced = make(chan struct{})

@@ -3,6 +3,7 @@ package raft
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 )
@@ -12,6 +13,11 @@ import (
 // stranger: a member of a cluster with this node's cluster name, whom this node does not list.
 //
 // An empty node that would form a cluster alone first listens for strangers, and does not form one after any has called.
+//
+// A stranger can also show that this directory is out of date, because it lacks the addition of that member. A single
+// member that is called by its own formation is an old copy, and stops its replicas. A recovered node listens first too,
+// and stays pending while a member of a predecessor calls.
+//
 // A stranger cannot be verified to be a member, so it gets no data, and this node never follows it.
 
 // ErrUnlisted is wrapped by an error from Config.VerifyName if the peer owns its name, but may not connect to this node.
@@ -33,15 +39,25 @@ type strangerWatch struct {
 // notice records the caller if it is a stranger. It then returns the explanation for the caller, and otherwise "".
 func (w *strangerWatch) notice(from, formation string) string {
 	n, name := w.node, nodeOf(from)
-	own := n.record().Membership
-	if formation == "" || formation == own.Formation || !validName(name) || n.peers.member(name) != nil ||
-		own.Generation > 0 || own.State == stateRestored || own.member() && !n.roster.singleMember() {
+	rec := n.record()
+	own, removed := rec.Membership, slices.Contains(rec.Roster.Removed, name)
+	switch {
+	case formation == "" || !validName(name) || name == n.Name() || n.peers.member(name) != nil:
+		return ""
+	case formation == own.Formation:
+		if removed || len(rec.Roster.Nodes) > 1 {
+			return ""
+		}
+		n.stopRolledBack()
+		return "its data directory is a copy from before the cluster grew; move that away, and start it with a " +
+			"cluster.nodes that lists the members"
+	case own.Pending && !removed && slices.Contains(own.Predecessors, formation):
+		w.record(name)
+		return errPending.Error()
+	case own.Generation > 0 || own.State == stateRestored || own.member() && !n.roster.singleMember():
 		return ""
 	}
-	w.mu.Lock()
-	first := time.Since(w.called) > strangerExpiry
-	w.name, w.called = name, time.Now()
-	w.mu.Unlock()
+	first := w.record(name)
 	if !own.member() {
 		return "it has an empty data directory, and its cluster.nodes does not list the members; correct that and restart it"
 	}
@@ -50,6 +66,17 @@ func (w *strangerWatch) notice(from, formation string) string {
 	}
 	return "it has formed a separate cluster, because its cluster.nodes lists only itself; keep clients away from it, stop it, " +
 		"move its data directory away, and start it with a cluster.nodes that lists the members"
+}
+
+// record stores a call, and reports whether it is the first one within strangerExpiry.
+func (w *strangerWatch) record(name string) (first bool) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	first = time.Since(w.called) > strangerExpiry
+	if name == w.name || time.Since(w.called) > strangerExpiry/2 { // several callers must not flood the log in turn
+		w.name, w.called = name, time.Now()
+	}
+	return first
 }
 
 func (w *strangerWatch) latest() (name string, called time.Time) {
@@ -68,15 +95,33 @@ func (w *strangerWatch) mayFound() (bool, error) {
 		return false, fmt.Errorf("cluster.nodes lists only this node, but node %s of an existing cluster with the same name has "+
 			"contacted it; list that cluster's members in cluster.nodes and restart, or set another cluster.id for a new cluster", name)
 	}
-	// A member's last attempt may have to time out, and it then pauses for up to a second.
-	return time.Since(w.opened) >= n.cfg.RPCTimeout+time.Second/time.Duration(max(n.cfg.TimeScale, 1)), nil
+	return w.listened(), nil
+}
+
+// listened reports whether this node has listened for long enough that any running member would have called. A
+// member's last attempt may have to time out, and it then pauses for up to a second.
+func (w *strangerWatch) listened() bool {
+	cfg := &w.node.cfg
+	return cfg.Listener == nil || time.Since(w.opened) >= cfg.RPCTimeout+time.Second/time.Duration(max(cfg.TimeScale, 1))
+}
+
+// mayConfirm reports whether strangers allow this node, which is recovered, to end its pending state.
+func (w *strangerWatch) mayConfirm() bool {
+	if name, called := w.latest(); time.Since(called) <= strangerExpiry {
+		w.node.setProblem(fmt.Sprintf("this node was recovered from an outdated data directory: node %s of the original cluster "+
+			"is running, and was added later; this node waits; if the original cluster has a quorum, move this directory away "+
+			"and rejoin it; otherwise recover %[1]s instead, or stop %[1]s to discard its data", name))
+		return false
+	}
+	return w.listened()
 }
 
 // SecondCluster returns a description, with the remedy, if this node has formed a cluster alone, and a member of another
 // cluster with the same name has just contacted it. Otherwise it returns "". It does not block.
 func (n *Node) SecondCluster() string {
 	name, called := n.strangers.latest()
-	if time.Since(called) > strangerExpiry || !n.record().Membership.member() || !n.roster.singleMember() {
+	own := n.record().Membership
+	if time.Since(called) > strangerExpiry || !own.member() || own.Generation > 0 || !n.roster.singleMember() {
 		return ""
 	}
 	return fmt.Sprintf("node %s of another cluster with the same name expects a member at this address, but this node has formed "+

@@ -21,6 +21,18 @@ var mutants = []mutant{
 		assertion: `a has formed a second cluster`,
 	},
 	{
+		name: "outdated-recovery-does-not-listen", guarantee: "G12",
+		edits: []edit{{"raft/lineage.go", `if n.strangers.mayConfirm() && `, `if `}},
+		pkg:   "./test/sim", test: "TestG12CopyFromBeforeGrowthYields",
+		assertion: `the recovered copy leads`,
+	},
+	{
+		name: "outdated-node-is-promoted", guarantee: "G12",
+		edits: []edit{{"raft/members.go", ` && !(sole && c.copying)`, ``}},
+		pkg:   "./test/sim", test: "TestG12ReplacementFailsWhileCopying",
+		assertion: `want only a`,
+	},
+	{
 		name: "feature-level-ignores-limit", guarantee: "G12",
 		edits: []edit{{"waypoint/features.go", `if report.MaxFeatureLevel != 0 {`, `if false {`}},
 		pkg:   "./waypoint", test: "TestG12FeatureLevelWaitsForEveryMember",

@@ -555,3 +555,47 @@ func TestRecoveryOutlastsEmptyCluster(t *testing.T) {
 		c.load("after", 5)
 	})
 }
+
+// A copy of the first node from before the cluster grew knows none of the other members. Whether it is started or
+// recovered, it must neither serve beside them nor fence them.
+func TestG12CopyFromBeforeGrowthYields(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := startLoaded(t, Options{Nodes: letters("a"), Tune: func(node string, rc *raft.Config) {
+			if node == "a" {
+				rc.Peers = peersOf("a")
+			}
+		}})
+		c.Down("a")
+		started, recovered := c.Node("a").FS.Kill(), c.Node("a").FS.Kill()
+		c.Node("a").FS = c.Node("a").FS.Kill()
+		c.Up("a")
+		c.upEmpty("bc")
+		c.change(raft.RosterChange{Add: peersOf("bc")})
+		c.awaitMembers("abc")
+		c.Down("a")
+		c.load("grown", 20)
+
+		c.Node("a").FS = started
+		c.Up("a")
+		c.Await("the copy stops", func() bool { return strings.Contains(fmt.Sprint(c.Node("a").Group(1).Err()), "older copy") })
+		c.Down("a")
+
+		c.Node("a").FS = recovered
+		c.assess("a", "needs no recovery") // with a configuration that lists b and c
+		c.recover("a")
+		c.Up("a")
+		time.Sleep(30 * time.Second)
+		if c.Node("a").Group(1).Leadership().Leader {
+			t.Error("the recovered copy leads beside the original cluster")
+		}
+		for _, name := range letters("bc") {
+			if err := context.Cause(c.Node(name).Raft().Excluded()); err != nil {
+				t.Fatalf("the recovered copy has fenced %s: %v", name, err)
+			}
+		}
+
+		c.Down("b")
+		c.Down("c")
+		c.Await("the recovered node leads", func() bool { return c.Node("a").Group(1).Leadership().Leader })
+	})
+}

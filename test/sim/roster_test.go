@@ -435,3 +435,33 @@ func TestG12SingleNodeOutlivesItsReplacement(t *testing.T) {
 		c.finish(loads)
 	})
 }
+
+// A single node stays the only voter of every group until its replacement has copied all of them.
+func TestG12ReplacementFailsWhileCopying(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c, loads := startRoster(t, "a")
+		awaitMore(loads, 300) // so that b needs snapshots
+		c.upEmpty("b")
+		held, release := make(chan struct{}), make(chan struct{})
+		c.Node("b").FS.At("import.progress", 0, func() {
+			close(held)
+			<-release
+		})
+		c.change(raft.RosterChange{Add: peersOf("b"), Remove: letters("a")})
+		await(t, "b is copying one group", held)
+		c.Await("b has copied the other group", func() bool { return c.Node("b").Machine(0).Count()+c.Node("b").Machine(1).Count() > 0 })
+		time.Sleep(2 * time.Second)
+		for _, id := range rosterGroups {
+			if got := voters(c.Node("a").Group(id)); len(got) != 1 || !c.Node("a").Group(id).Leadership().Leader {
+				t.Errorf("group %d has the voters %v, want only a", id, got)
+			}
+		}
+		c.Net.Unplug("b")
+		close(release)
+		c.Down("b")
+		c.upEmpty("c")
+		c.change(raft.RosterChange{Add: peersOf("c"), Remove: letters("b")})
+		c.awaitMembers("c")
+		c.finish(loads)
+	})
+}

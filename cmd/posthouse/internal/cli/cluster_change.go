@@ -151,6 +151,9 @@ func (r *changeRun) addFirst(ctx context.Context) (view admin.Cluster, err error
 	if err == nil {
 		view, err = r.watcher.watch(ctx, r.wait, change.Version, add.pending)
 	}
+	if err != nil && ctx.Err() != nil {
+		err = errors.New("interrupted")
+	}
 	if err != nil {
 		return view, fmt.Errorf("%w\n%s has not been removed; keep it running. Once `posthouse cluster status` shows %s as a voter, "+
 			"run `posthouse cluster remove %[2]s`", err, r.change.Remove[0], add.Add[0].Name)
