@@ -309,7 +309,9 @@ func TestExportClosesWhenIdleOrDiskFull(t *testing.T) {
 	t.Run("full", func(t *testing.T) {
 		fs, s, e := export(t, time.Hour)
 		fs.SetFree(0)
-		appended := started(func() { must(t, s.Log(2).Append(entry(1))) })
+		// The entry is larger than the obsolete files that Pebble may still delete, so the append has to wait.
+		large := []storage.Entry{{Index: 1, Term: 1, Data: make([]byte, 1<<20)}}
+		appended := started(func() { must(t, s.Log(2).Append(large)) })
 		until(t, "the export is gone", func() bool { return e.Err() == storage.ErrExportGone })
 		fs.SetFree(-1)
 		await(t, "the append", appended)

@@ -143,6 +143,7 @@ func checkSurvivors(t *testing.T, cause string, save, rollBack func(s *actor.Sce
 }
 
 func TestG04RoutersAndEdgesOutliveRestore(t *testing.T) {
+	testenv.SoakOnly(t)
 	run := mustRun(t)
 	checkSurvivors(t, "restored", func(_ *actor.Scenario, a *proc.Node, path string) {
 		run(a.Command("backup", "create", path))
