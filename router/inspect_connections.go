@@ -114,15 +114,31 @@ func product(properties map[amqp.Symbol]any) string {
 
 // Filter selects connections or links. An empty field matches everything.
 type Filter struct {
-	User    string
-	Address string // the address of a link
+	User string
+
+	// These apply to links. A connection matches if one of its links does.
+	Address      string
+	Subscription string
+	Stalled      bool
+}
+
+// matchLink reports whether a link passes the fields of f that apply to links.
+func (f *Filter) matchLink(x *connectionEntry, l *endpoint.LinkInfo) bool {
+	if f.Address != "" && addressOf(l) != f.Address {
+		return false
+	}
+	if f.Subscription == "" && !f.Stalled {
+		return true
+	}
+	i := describe(x, l)
+	return (f.Subscription == "" || i.Subscription == f.Subscription) && (!f.Stalled || i.Stalled != Stall{})
 }
 
 // Connections returns up to limit client connections, starting at the number from. next is the value of from for the
 // next page, or 0 after the last.
 func (r *Router) Connections(filter Filter, from uint64, limit int) (infos []ConnectionInfo, next uint64) {
 	for _, x := range r.connections.from(from) {
-		if filter.User != "" && forward.Owner(x.conn) != filter.User || filter.Address != "" && !x.uses(filter.Address) {
+		if filter.User != "" && forward.Owner(x.conn) != filter.User || filter != (Filter{User: filter.User}) && !x.hasLink(&filter) {
 			continue
 		}
 		if len(infos) == limit {
@@ -133,13 +149,13 @@ func (r *Router) Connections(filter Filter, from uint64, limit int) (infos []Con
 	return infos, 0
 }
 
-// uses reports whether the connection has a link to an address.
-func (e *connectionEntry) uses(address string) bool {
+// hasLink reports whether one of the connection's links matches a filter.
+func (e *connectionEntry) hasLink(filter *Filter) bool {
 	for from, more := (endpoint.LinkPosition{}), true; more; {
 		var links []endpoint.LinkInfo
 		links, from, more = e.conn.Links(from)
 		for i := range links {
-			if addressOf(&links[i]) == address {
+			if filter.matchLink(e, &links[i]) {
 				return true
 			}
 		}

@@ -21,6 +21,7 @@ type LinkPosition struct {
 type LinkInfo struct {
 	endpoint.LinkInfo
 	Connection   uint64
+	ContainerID  string
 	User         string
 	Address      string // empty for an anonymous link
 	Subscription string // the name of the durable subscription, if any
@@ -61,7 +62,7 @@ func (r *Router) Links(filter Filter, conn uint64, from LinkPosition, limit int)
 			var links []endpoint.LinkInfo
 			links, role, again = x.conn.Links(role)
 			for i := range links {
-				if filter.Address != "" && addressOf(&links[i]) != filter.Address {
+				if !filter.matchLink(x, &links[i]) {
 					continue
 				}
 				if len(infos) == limit {
@@ -87,6 +88,7 @@ func addressOf(l *endpoint.LinkInfo) string {
 
 func describe(x *connectionEntry, l *endpoint.LinkInfo) LinkInfo {
 	i := LinkInfo{LinkInfo: *l, Connection: x.number, User: forward.Owner(x.conn), Address: addressOf(l)}
+	i.ContainerID = x.conn.Remote().ContainerID
 	switch data := l.Data.(type) {
 	case *forward.Publisher:
 		s := data.Status(l)

@@ -51,7 +51,9 @@ func (r *Router) Traffic(maxAddresses int) Traffic {
 		s := x.conn.Stats()
 		sum.add(&s)
 		t.Links += s.Links
-		x.countAddresses(addresses)
+		if maxAddresses > 0 {
+			x.countAddresses(addresses)
+		}
 	}
 	t.In, t.Out = sum.in, sum.out
 	for _, a := range addresses {

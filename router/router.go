@@ -44,6 +44,7 @@ type Router struct {
 	limits      *clientLimits
 	drainer     *drainer
 	connections connectionList
+	local       chan localConn             // from Dial to Run
 	queueLinks  syncutil.Set[*durableLink] // the receivers of queues
 }
 
@@ -56,7 +57,7 @@ func New(cfg Config) (*Router, error) {
 	registerer := prometheus.WrapRegistererWithPrefix("posthouse_router_", cfg.Registerer)
 	r := &Router{
 		cfg: cfg, metrics: newClientMetrics(registerer), limits: newClientLimits(&cfg), drainer: newDrainer(cfg.Node),
-		inbox: inbox{wake: syncutil.NewSignal()},
+		inbox: inbox{wake: syncutil.NewSignal()}, local: make(chan localConn),
 	}
 	r.fwd = forward.New(forward.Config{
 		Node: cfg.Node, LinkCredit: cfg.LinkCredit, Memory: cfg.Memory, SubscriberWindow: cfg.SubscriberWindow, NodeWindow: nodeWindow,
@@ -175,6 +176,7 @@ func (r *Router) Run(ctx context.Context) error {
 	}
 	serveClients(r.cfg.SecureClients, func(net.Conn) string { return SchemeAMQPS })
 	serveClients(r.cfg.WebSocketClients, webSocketScheme)
+	outer.Go(func() { r.acceptLocal(clients) })
 
 	select {
 	case <-ctx.Done():
@@ -277,6 +279,9 @@ func (r *Router) serveClient(ctx context.Context, nc net.Conn, scheme string) {
 		MaxLinks: int(r.cfg.HandleMax) + 1, Budget: r.fwd.Budget, TLS: r.cfg.ClientTLS,
 		OfferedCapabilities: []amqp.Symbol{capabilityRelay, capabilitySharedSubs, capabilityDelay},
 		Properties:          r.openProperties(scheme),
+	}
+	if local, ok := nc.(localConn); ok {
+		login, cfg.Authenticate, cfg.TLS = local.login, local.authentication(), nil
 	}
 	if scheme == SchemeWebSocket {
 		cfg.TLS = nil // AMQP WebSocket Binding, section 5: TLS is only allowed below HTTP

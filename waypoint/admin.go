@@ -25,6 +25,7 @@ type Admin struct {
 	w     *Waypoint
 	nodes NodeView
 	log   *slog.Logger
+	index subscriptionIndex
 }
 
 // NodeView gives Admin the information that only the routers have.
@@ -73,16 +74,25 @@ func callMeta[Resp proto.Message](ctx context.Context, a *Admin, req proto.Messa
 }
 
 // listAll returns the subscriptions of all pages. It modifies req.
-func (a *Admin) listAll(ctx context.Context, req *pb.ListSubscriptionsRequest) ([]*pb.SubscriptionInfo, error) {
-	var all []*pb.SubscriptionInfo
+func (a *Admin) listAll(ctx context.Context, req *pb.ListSubscriptionsRequest) (all []*pb.SubscriptionInfo, err error) {
+	if err := a.listEach(ctx, req, func(i *pb.SubscriptionInfo) { all = append(all, i) }); err != nil {
+		return nil, err
+	}
+	return all, nil
+}
+
+// listEach calls visit with the subscriptions of all pages. It modifies req.
+func (a *Admin) listEach(ctx context.Context, req *pb.ListSubscriptionsRequest, visit func(*pb.SubscriptionInfo)) error {
 	for {
 		page, err := callMeta[*pb.ListSubscriptionsResponse](ctx, a, req)
 		if err != nil {
-			return nil, err
+			return err
 		}
-		all = append(all, page.Subscriptions...)
+		for _, i := range page.Subscriptions {
+			visit(i)
+		}
 		if req.After = page.Next; page.Next == 0 {
-			return all, nil
+			return nil
 		}
 	}
 }

@@ -18,6 +18,9 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
+// How much of a text body admin.Message shows in its fields Message and Text.
+const peekBodyBytes, peekLineBytes = 4096, 256
+
 // Peek returns a page of a backlog. The caller needs the receive permission on its address.
 func (a *Admin) Peek(ctx context.Context, caller *auth.Permissions, req admin.PeekRequest) (page admin.Messages, err error) {
 	defer a.translate(ctx, &err)
@@ -35,15 +38,14 @@ func (a *Admin) Peek(ctx context.Context, caller *auth.Permissions, req admin.Pe
 	}
 	page.Messages = []admin.Message{}
 	for _, m := range resp.Messages {
-		sections := transcript.Message(m.Payload)
-		encoded, err := json.Marshal(sections)
+		encoded, err := json.Marshal(transcript.Message(m.Payload, peekBodyBytes))
 		if err != nil {
 			return page, err
 		}
 		page.Messages = append(page.Messages, admin.Message{
 			Seq: m.Seq, Stored: time.UnixMilli(m.Time).UTC(), Expires: optionalTime(m.Expires), Size: m.Size,
 			State: m.State, Since: optionalTime(m.Since), Failures: m.Failed, Address: m.Address,
-			Message: encoded, Text: sections.String(), DeadLetter: deadLetterView(m.Payload),
+			Message: encoded, Text: transcript.Message(m.Payload, peekLineBytes).String(), DeadLetter: deadLetterView(m.Payload),
 		})
 		if resp.More {
 			page.Next = m.Seq + 1

@@ -39,6 +39,29 @@ func (a *Admin) Subscription(ctx context.Context, ref admin.SubscriptionRef) (_ 
 	return a.find(ctx, metaRef(ref))
 }
 
+// BacklogHistory returns the recent sizes of a backlog. The last sample is the current size.
+func (a *Admin) BacklogHistory(ctx context.Context, ref admin.SubscriptionRef) (samples []admin.BacklogSample, err error) {
+	defer a.translate(ctx, &err)
+	s, err := a.Subscription(ctx, ref)
+	if err != nil {
+		return nil, err
+	}
+	if s.Error != "" {
+		return nil, admin.Errorf(admin.ErrUnavailable, "shard %d is unavailable: %s", s.Shard, s.Error)
+	}
+	resp, err := rpc.Call[*pb.BacklogHistoryResponse](ctx, a.w.hub, s.Shard, &pb.BacklogHistoryRequest{Sub: s.ID})
+	if err != nil {
+		return nil, err
+	}
+	now := time.Now().UnixMilli()
+	for _, x := range append(resp.Samples, &pb.BacklogSample{Messages: s.Messages, Bytes: s.Bytes}) {
+		samples = append(samples, admin.BacklogSample{
+			Time: time.UnixMilli(now - int64(x.AgeMs)).UTC(), Amount: admin.Amount{Messages: x.Messages, Bytes: x.Bytes},
+		})
+	}
+	return samples, nil
+}
+
 // CreateSubscription creates a durable subscription. With a selector the caller needs the receive permission on the address,
 // because the backlog then reveals what messages contain.
 func (a *Admin) CreateSubscription(ctx context.Context, caller *auth.Permissions,

@@ -28,6 +28,8 @@ const (
 	PathCluster       = "/v1/cluster"
 	PathMembers       = "/v1/cluster/members"
 	PathSubscriptions = "/v1/subscriptions"
+	PathSearch        = "/v1/search/subscriptions"
+	PathMessages      = "/v1/messages"
 	PathDeadLetters   = "/v1/dead-letters"
 	PathConnections   = "/v1/connections"
 	PathLinks         = "/v1/links"
@@ -39,11 +41,13 @@ const (
 	PathNetworkPaths  = "/v1/network/paths"
 	PathNetworkTrace  = "/v1/network/trace"
 	PathTraffic       = "/v1/network/traffic"
+	PathRates         = "/v1/network/rates"
 	PathOpenAPI       = "/v1/openapi.json"
 	PathHealth        = "/healthz"
 	PathReady         = "/readyz"
 	PathMetrics       = "/metrics"
 	PathProfiles      = "/debug/pprof/"
+	PathConsole       = "/console/"
 	PathAMQP          = "/amqp" // AMQP 1.0 over WebSocket
 )
 

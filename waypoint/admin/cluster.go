@@ -32,6 +32,11 @@ type Node struct {
 	Drained        bool   `json:"drained,omitempty" doc:"The node refuses clients and edges, so /readyz fails even if it is ready."`
 	Clients        int    `json:"clients" doc:"Open connections of clients and edges."`
 	ConfigMismatch string `json:"configMismatch,omitempty" doc:"How the node's cluster.nodes differs from the member list."`
+
+	MemoryUsed  int64 `json:"memoryUsed" doc:"Bytes that the Go runtime holds."`
+	MemoryLimit int64 `json:"memoryLimit" doc:"The setting memory, in bytes."`
+	DiskFree    int64 `json:"diskFree,omitempty" doc:"Free bytes on the data volume. Absent on a node without replicas."`
+	DiskTotal   int64 `json:"diskTotal,omitempty" doc:"Size of the data volume. Absent on a node without replicas."`
 }
 
 // Ready returns nil if the node is ready. Otherwise the error lists the reasons.

@@ -41,6 +41,7 @@ type ListConnectionsRequest struct {
 	User    string `json:"-" query:"user" doc:"List only those of this user."`
 	Address string `json:"-" query:"address" doc:"List only those that use this address."`
 	Node    string `json:"-" query:"node" doc:"List only those at this node."`
+	Stalled bool   `json:"-" query:"stalled" doc:"List only stalled links, or the connections that have one."`
 	Limit   int    `json:"-" query:"limit" minimum:"1" maximum:"500" doc:"Page size. Default: 500."`
 	After   string `json:"-" query:"after" doc:"The value of next from the previous page."`
 }
@@ -113,7 +114,8 @@ func (c *Client) CloseConnection(ctx context.Context, req CloseConnectionRequest
 // ListLinksRequest is the request of Client.Links.
 type ListLinksRequest struct {
 	ListConnectionsRequest
-	Connection string `json:"-" query:"connection" doc:"List only the links of this connection, NODE/NUMBER."`
+	Connection   string `json:"-" query:"connection" doc:"List only the links of this connection, NODE/NUMBER."`
+	Subscription string `json:"-" query:"subscription" doc:"List only the links to a durable subscription or queue with this name."`
 }
 
 // Links returns a page of the client links of all nodes, ordered by connection.
@@ -137,6 +139,7 @@ const (
 // Link is a client link.
 type Link struct {
 	Connection   string    `json:"connection" doc:"Connection ID."`
+	ContainerID  string    `json:"containerId" doc:"The client's AMQP container ID."`
 	Session      uint16    `json:"session" doc:"The node's channel number for the session."`
 	Handle       uint32    `json:"handle" doc:"The node's handle for the link."`
 	Name         string    `json:"name" doc:"Link name."`

@@ -7,6 +7,26 @@ import (
 	"time"
 )
 
+// PublishRequest is the request of Client.Publish.
+type PublishRequest struct {
+	Address     string            `json:"address" doc:"The address to publish to."`
+	Body        string            `json:"body,omitempty" secret:"true" doc:"The body, which is sent as one data section."`
+	ContentType string            `json:"contentType,omitempty" doc:"The content-type property."`
+	Subject     string            `json:"subject,omitempty" doc:"The subject property."`
+	Properties  map[string]string `json:"properties,omitempty" secret:"true" doc:"Application properties."`
+}
+
+// Publish sends one durable message as the calling user, and returns once it is accepted. It is meant for tests;
+// applications should use AMQP.
+func (c *Client) Publish(ctx context.Context, req PublishRequest) (PublishResult, error) {
+	return call[PublishResult](ctx, c, http.MethodPost, PathMessages, req)
+}
+
+// PublishResult describes an accepted message.
+type PublishResult struct {
+	MessageID string `json:"messageId" doc:"The message-id that the node has generated."`
+}
+
 // PeekRequest is the request of Client.Peek.
 type PeekRequest struct {
 	SubscriptionRef
@@ -36,8 +56,8 @@ type Message struct {
 	Since    *time.Time `json:"since,omitempty" doc:"When a message that is in flight was delivered."`
 	Failures uint32     `json:"failures,omitempty" doc:"Number of failed deliveries."`
 
-	Message    json.RawMessage `json:"message" doc:"Its sections, named as in the AMQP specification and truncated."`
-	Text       string          `json:"text" doc:"The same as one line."`
+	Message    json.RawMessage `json:"message" doc:"Its sections, named as in the AMQP specification and truncated. A text body is shown up to 4 KiB."`
+	Text       string          `json:"text" doc:"The same as one line, with a shorter body."`
 	DeadLetter *DeadLetter     `json:"deadLetter,omitempty" doc:"Its origin, if it is a dead letter."`
 }
 

@@ -126,3 +126,26 @@ type AddressTraffic struct {
 	In          uint64 `json:"in" doc:"Messages from these publishers."`
 	Out         uint64 `json:"out" doc:"Messages to these subscribers."`
 }
+
+// Rates returns the message rates of all interior routers during the last hour.
+func (c *Client) Rates(ctx context.Context) (NetworkRates, error) {
+	return call[NetworkRates](ctx, c, http.MethodGet, PathRates, nil)
+}
+
+// RateInterval is the time between two entries of NodeRates.In and NodeRates.Out.
+const RateInterval = 5 * time.Second
+
+// NetworkRates holds the recent rates of all interior routers.
+type NetworkRates struct {
+	Nodes       []NodeRates   `json:"nodes" doc:"The routers that responded, by name."`
+	Unreachable []Unreachable `json:"unreachable,omitempty" doc:"The routers that did not respond."`
+}
+
+// NodeRates holds the rates of one router. They cover the last hour, or the time since the router started.
+type NodeRates struct {
+	Node        string          `json:"node" doc:"Node name."`
+	Connections int             `json:"connections" doc:"Client connections. An edge router counts as one."`
+	In          []float32       `json:"in" doc:"Messages per second from clients: one entry per 5 seconds, oldest first."`
+	Out         []float32       `json:"out" doc:"Messages per second to clients, likewise."`
+	To          map[string]Rate `json:"to" doc:"The latest rate to each neighbor, including the traffic of the store's clients."`
+}

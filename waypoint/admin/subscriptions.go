@@ -73,6 +73,22 @@ type Subscription struct {
 	Error string `json:"error,omitempty" doc:"Why the shard's statistics are missing. The counters are then zero."`
 }
 
+// Used returns the largest fraction of max-messages, max-bytes or max-age that the backlog has reached.
+func (s *Subscription) Used() float64 {
+	share := 0.0
+	if s.Limits.MaxMessages > 0 {
+		share = float64(s.Messages) / float64(s.Limits.MaxMessages)
+	}
+	if s.Limits.MaxBytes > 0 {
+		share = max(share, float64(s.Bytes)/float64(s.Limits.MaxBytes))
+	}
+	oldest, _ := time.ParseDuration(s.OldestAge)
+	if maxAge := s.Limits.MaxAge(); maxAge > 0 {
+		share = max(share, float64(oldest)/float64(maxAge))
+	}
+	return share
+}
+
 // OverflowState describes a subscription that has reached a limit with the overflow policy drop-newest or suspend, and
 // therefore stores no new messages.
 type OverflowState struct {
@@ -124,6 +140,17 @@ func (c *Client) Subscriptions(ctx context.Context, req ListSubscriptionsRequest
 // Subscription returns one subscription or queue.
 func (c *Client) Subscription(ctx context.Context, ref SubscriptionRef) (Subscription, error) {
 	return call[Subscription](ctx, c, http.MethodGet, PathSubscription, ref)
+}
+
+// BacklogHistory returns the size of a backlog during the last hour.
+func (c *Client) BacklogHistory(ctx context.Context, ref SubscriptionRef) ([]BacklogSample, error) {
+	return call[[]BacklogSample](ctx, c, http.MethodGet, PathSubscription+"/history", ref)
+}
+
+// BacklogSample is the size of a backlog at one time.
+type BacklogSample struct {
+	Time time.Time `json:"time" doc:"When the sample was taken, by the clock of the node that responds."`
+	Amount
 }
 
 // CreateSubscriptionRequest is the request of Client.CreateSubscription.

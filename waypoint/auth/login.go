@@ -80,12 +80,14 @@ func (l *Login) Token(secret string) error {
 	if err := l.begin(user); err != nil {
 		return err
 	}
-	if t == nil || l.user == nil || !t.Expires.IsZero() && time.Now().After(t.Expires) {
+	if t == nil || l.user == nil || t.expired() {
 		return ErrToken
 	}
 	l.token = t.ID
 	return nil
 }
+
+func (t *Token) expired() bool { return !t.Expires.IsZero() && time.Now().After(t.Expires) }
 
 // Certificate checks that the user exists whom a verified client certificate names.
 func (l *Login) Certificate(user string) error {
@@ -141,7 +143,7 @@ func (l *Login) Revoked() error {
 	case l.password && (now.Password == nil || *now.Password != *then.Password):
 		return errors.New("the user's password has changed")
 	case l.token != "":
-		if _, t := s.FindToken(l.token); t == nil {
+		if _, t := s.FindToken(l.token); t == nil || t.expired() {
 			return ErrToken
 		}
 	}

@@ -20,9 +20,9 @@ var sections = map[uint64]composite{
 }
 
 // Message converts a message payload into an Object with one member per section. payload may be truncated. Only the
-// start of the body is shown, as text if it is printable and otherwise in hexadecimal. The result does not alias
-// payload.
-func Message(payload []byte) Object {
+// start of the body is shown: up to maxBody bytes if it is printable text, and otherwise a few bytes in hexadecimal. The
+// result does not alias payload.
+func Message(payload []byte, maxBody int) Object {
 	var p formatter
 	o := Object{}
 	add := func(name string, v any) {
@@ -34,7 +34,7 @@ func Message(payload []byte) Object {
 		v, next, err := amqp.DecodeValue(rest)
 		d, described := v.(amqp.Described)
 		if err != nil || !described {
-			add("body", p.body(stripDataHeader(rest)))
+			add("body", p.body(stripBodyHeader(rest), maxBody))
 			return o
 		}
 		code, _ := d.Descriptor.(uint64)
@@ -53,7 +53,9 @@ func Message(payload []byte) Object {
 				add("body", p.entries(value))
 			}
 		case []byte:
-			add("body", p.body(value))
+			add("body", p.body(value, maxBody))
+		case string:
+			add("body", truncateTo(value, maxBody))
 		default:
 			add("body", p.value(value, ""))
 		}
@@ -62,8 +64,11 @@ func Message(payload []byte) Object {
 	return o
 }
 
-// stripDataHeader returns the contents of a truncated data section. It returns other input unchanged.
-func stripDataHeader(b []byte) []byte {
+// stripBodyHeader returns the contents of a truncated data section or long string value. It returns other input unchanged.
+func stripBodyHeader(b []byte) []byte {
+	if text, is := bytes.CutPrefix(b, []byte{0, 0x53, byte(amqp.CodeValue), 0xb1}); is && len(text) > 4 {
+		return text[4:]
+	}
 	content, is := bytes.CutPrefix(b, []byte{0, 0x53, byte(amqp.CodeData)})
 	switch {
 	case is && len(content) > 2 && content[0] == 0xa0:
@@ -75,8 +80,8 @@ func stripDataHeader(b []byte) []byte {
 }
 
 // body formats b as text if it is printable, and otherwise in hexadecimal.
-func (p *formatter) body(b []byte) any {
-	start := b[:min(len(b), maxStringBytes)]
+func (p *formatter) body(b []byte, maxBytes int) any {
+	start := b[:min(len(b), maxBytes)]
 	for i := 0; i < len(start); {
 		r, n := utf8.DecodeRune(start[i:])
 		split := len(start) < len(b) && i > len(start)-utf8.UTFMax // truncation may have split a character
@@ -85,5 +90,5 @@ func (p *formatter) body(b []byte) any {
 		}
 		i += n
 	}
-	return truncate(string(b))
+	return truncateTo(string(b), maxBytes)
 }

@@ -33,7 +33,7 @@ func TestMessage(t *testing.T) {
 		"nothing":  {nil, `{}`},
 	} {
 		t.Run(name, func(t *testing.T) {
-			if got, err := json.Marshal(Message(test.payload)); err != nil || string(got) != test.want {
+			if got, err := json.Marshal(Message(test.payload, maxStringBytes)); err != nil || string(got) != test.want {
 				t.Errorf("got  %s %v\nwant %s", got, err, test.want)
 			}
 		})

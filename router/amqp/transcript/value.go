@@ -179,12 +179,13 @@ func (p *formatter) bytes(b []byte) any {
 	return word("0x" + hex.EncodeToString(b))
 }
 
-// truncate shortens s to maxStringBytes, on a character boundary.
-func truncate(s string) string {
-	if len(s) <= maxStringBytes {
+func truncate(s string) string { return truncateTo(s, maxStringBytes) }
+
+// truncateTo shortens s to at most end bytes, on a character boundary, and notes its full length.
+func truncateTo(s string, end int) string {
+	if len(s) <= end {
 		return s
 	}
-	end := maxStringBytes
 	for end > 0 && !utf8.RuneStart(s[end]) {
 		end--
 	}

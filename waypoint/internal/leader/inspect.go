@@ -26,7 +26,9 @@ type inspector struct {
 	transactions *transactions
 	ingest       *ingest
 
-	nextDiagnosis, nextSample time.Time
+	history backlogHistory
+
+	nextDiagnosis, nextSample, nextHistory time.Time
 }
 
 // stallInterval is how often the stalls for the metrics are diagnosed.
@@ -39,6 +41,9 @@ func (in *inspector) tick() {
 	}
 	if due(&in.nextSample, now, sampleInterval) {
 		in.epoch.Go(func() { in.rates.sampleAll(in.machine, now) })
+	}
+	if due(&in.nextHistory, now, historyInterval) {
+		in.epoch.Go(func() { in.history.sample(in.machine.EachBacklog, now) })
 	}
 }
 
@@ -122,6 +127,15 @@ func (in *inspector) addStoredStats(s *pb.CursorStats, cur *shard.Cursor) error 
 	s.Lost = &pb.Amount{Messages: lost.Messages, Bytes: lost.Bytes}
 	s.Forecast = in.rates.forecast(cur, time.Now(), time.Duration(s.OldestMs)*time.Millisecond)
 	return err
+}
+
+// backlogHistory handles pb.BacklogHistoryRequest.
+func (in *inspector) backlogHistory(req *pb.BacklogHistoryRequest, reply replyFunc) {
+	if _, ok := in.machine.Cursor(req.Sub); !ok {
+		reply(nil, errNoCursor(req.Sub))
+		return
+	}
+	reply(&pb.BacklogHistoryResponse{Samples: in.history.read(req.Sub, in.epoch.Now())}, nil)
 }
 
 // peek handles pb.PeekRequest.

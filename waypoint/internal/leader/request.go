@@ -40,6 +40,8 @@ func (s *leaderState) serve(req proto.Message, reply replyFunc) {
 		s.transactions.resolve(req, reply)
 	case *pb.StatsRequest:
 		s.inspector.stats(req, reply)
+	case *pb.BacklogHistoryRequest:
+		s.inspector.backlogHistory(req, reply)
 	case *pb.BrowseRequest:
 		s.inspector.browse(req, reply)
 	case *pb.PeekRequest:

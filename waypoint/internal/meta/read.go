@@ -40,9 +40,26 @@ func (m *Machine) find(i *pb.Identity) (current, replacement *Subscription) {
 
 // listSubscriptions returns at most limit subscriptions with IDs above after, in order.
 func (m *Machine) listSubscriptions(after uint64, limit int) []*Subscription {
-	list := m.subsWhere(func(s *Subscription) bool { return s.ID > after })
-	slices.SortFunc(list, compareIDs)
-	return list[:min(limit, len(list))]
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	// A full listing calls this once per page, so it sorts only the IDs that may still belong to the page.
+	var ids []uint64
+	bound := uint64(math.MaxUint64)
+	for id := range m.subs {
+		if id <= after || id > bound {
+			continue
+		}
+		if ids = append(ids, id); len(ids)/2 > limit {
+			slices.Sort(ids)
+			ids, bound = ids[:limit], ids[limit]
+		}
+	}
+	slices.Sort(ids)
+	list := make([]*Subscription, min(limit, len(ids)))
+	for i := range list {
+		list[i] = m.subs[ids[i]]
+	}
+	return list
 }
 
 // subsWhere returns the matching subscriptions, in no particular order. It scans all of them, and calls match with the lock

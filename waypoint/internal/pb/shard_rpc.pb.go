@@ -661,6 +661,157 @@ func (x *StatsResponse) GetStats() []*CursorStats {
 	return nil
 }
 
+// BacklogHistoryRequest asks for the recent sizes of a subscription's backlog.
+type BacklogHistoryRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Sub           uint64                 `protobuf:"varint,1,opt,name=sub,proto3" json:"sub,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BacklogHistoryRequest) Reset() {
+	*x = BacklogHistoryRequest{}
+	mi := &file_shard_rpc_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BacklogHistoryRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BacklogHistoryRequest) ProtoMessage() {}
+
+func (x *BacklogHistoryRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_shard_rpc_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BacklogHistoryRequest.ProtoReflect.Descriptor instead.
+func (*BacklogHistoryRequest) Descriptor() ([]byte, []int) {
+	return file_shard_rpc_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *BacklogHistoryRequest) GetSub() uint64 {
+	if x != nil {
+		return x.Sub
+	}
+	return 0
+}
+
+// BacklogHistoryResponse holds the samples that the leader has taken in this epoch, oldest first.
+type BacklogHistoryResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Samples       []*BacklogSample       `protobuf:"bytes,1,rep,name=samples,proto3" json:"samples,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BacklogHistoryResponse) Reset() {
+	*x = BacklogHistoryResponse{}
+	mi := &file_shard_rpc_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BacklogHistoryResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BacklogHistoryResponse) ProtoMessage() {}
+
+func (x *BacklogHistoryResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_shard_rpc_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BacklogHistoryResponse.ProtoReflect.Descriptor instead.
+func (*BacklogHistoryResponse) Descriptor() ([]byte, []int) {
+	return file_shard_rpc_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *BacklogHistoryResponse) GetSamples() []*BacklogSample {
+	if x != nil {
+		return x.Samples
+	}
+	return nil
+}
+
+// BacklogSample is the size of a backlog age_ms before the response.
+type BacklogSample struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	AgeMs         uint64                 `protobuf:"varint,1,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`
+	Messages      uint64                 `protobuf:"varint,2,opt,name=messages,proto3" json:"messages,omitempty"`
+	Bytes         uint64                 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BacklogSample) Reset() {
+	*x = BacklogSample{}
+	mi := &file_shard_rpc_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BacklogSample) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BacklogSample) ProtoMessage() {}
+
+func (x *BacklogSample) ProtoReflect() protoreflect.Message {
+	mi := &file_shard_rpc_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BacklogSample.ProtoReflect.Descriptor instead.
+func (*BacklogSample) Descriptor() ([]byte, []int) {
+	return file_shard_rpc_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *BacklogSample) GetAgeMs() uint64 {
+	if x != nil {
+		return x.AgeMs
+	}
+	return 0
+}
+
+func (x *BacklogSample) GetMessages() uint64 {
+	if x != nil {
+		return x.Messages
+	}
+	return 0
+}
+
+func (x *BacklogSample) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
 // CursorStats describes one cursor. Invariant: stored = acked + dropped + messages.
 type CursorStats struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -713,7 +864,7 @@ type CursorStats struct {
 
 func (x *CursorStats) Reset() {
 	*x = CursorStats{}
-	mi := &file_shard_rpc_proto_msgTypes[10]
+	mi := &file_shard_rpc_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -725,7 +876,7 @@ func (x *CursorStats) String() string {
 func (*CursorStats) ProtoMessage() {}
 
 func (x *CursorStats) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[10]
+	mi := &file_shard_rpc_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -738,7 +889,7 @@ func (x *CursorStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CursorStats.ProtoReflect.Descriptor instead.
 func (*CursorStats) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{10}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *CursorStats) GetSub() uint64 {
@@ -941,7 +1092,7 @@ type Amount struct {
 
 func (x *Amount) Reset() {
 	*x = Amount{}
-	mi := &file_shard_rpc_proto_msgTypes[11]
+	mi := &file_shard_rpc_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -953,7 +1104,7 @@ func (x *Amount) String() string {
 func (*Amount) ProtoMessage() {}
 
 func (x *Amount) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[11]
+	mi := &file_shard_rpc_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -966,7 +1117,7 @@ func (x *Amount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Amount.ProtoReflect.Descriptor instead.
 func (*Amount) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{11}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Amount) GetMessages() uint64 {
@@ -1006,7 +1157,7 @@ type Stall struct {
 
 func (x *Stall) Reset() {
 	*x = Stall{}
-	mi := &file_shard_rpc_proto_msgTypes[12]
+	mi := &file_shard_rpc_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1018,7 +1169,7 @@ func (x *Stall) String() string {
 func (*Stall) ProtoMessage() {}
 
 func (x *Stall) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[12]
+	mi := &file_shard_rpc_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1031,7 +1182,7 @@ func (x *Stall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stall.ProtoReflect.Descriptor instead.
 func (*Stall) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{12}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Stall) GetReason() string {
@@ -1114,7 +1265,7 @@ type Forecast struct {
 
 func (x *Forecast) Reset() {
 	*x = Forecast{}
-	mi := &file_shard_rpc_proto_msgTypes[13]
+	mi := &file_shard_rpc_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1126,7 +1277,7 @@ func (x *Forecast) String() string {
 func (*Forecast) ProtoMessage() {}
 
 func (x *Forecast) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[13]
+	mi := &file_shard_rpc_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1139,7 +1290,7 @@ func (x *Forecast) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Forecast.ProtoReflect.Descriptor instead.
 func (*Forecast) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{13}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Forecast) GetWindowMs() uint64 {
@@ -1188,7 +1339,7 @@ type Rate struct {
 
 func (x *Rate) Reset() {
 	*x = Rate{}
-	mi := &file_shard_rpc_proto_msgTypes[14]
+	mi := &file_shard_rpc_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1200,7 +1351,7 @@ func (x *Rate) String() string {
 func (*Rate) ProtoMessage() {}
 
 func (x *Rate) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[14]
+	mi := &file_shard_rpc_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1213,7 +1364,7 @@ func (x *Rate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rate.ProtoReflect.Descriptor instead.
 func (*Rate) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{14}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Rate) GetMessages() float64 {
@@ -1240,7 +1391,7 @@ type DryRunLimitsRequest struct {
 
 func (x *DryRunLimitsRequest) Reset() {
 	*x = DryRunLimitsRequest{}
-	mi := &file_shard_rpc_proto_msgTypes[15]
+	mi := &file_shard_rpc_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1252,7 +1403,7 @@ func (x *DryRunLimitsRequest) String() string {
 func (*DryRunLimitsRequest) ProtoMessage() {}
 
 func (x *DryRunLimitsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[15]
+	mi := &file_shard_rpc_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1265,7 +1416,7 @@ func (x *DryRunLimitsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DryRunLimitsRequest.ProtoReflect.Descriptor instead.
 func (*DryRunLimitsRequest) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{15}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *DryRunLimitsRequest) GetLimits() []*CursorLimits {
@@ -1286,7 +1437,7 @@ type DryRunLimitsResponse struct {
 
 func (x *DryRunLimitsResponse) Reset() {
 	*x = DryRunLimitsResponse{}
-	mi := &file_shard_rpc_proto_msgTypes[16]
+	mi := &file_shard_rpc_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1298,7 +1449,7 @@ func (x *DryRunLimitsResponse) String() string {
 func (*DryRunLimitsResponse) ProtoMessage() {}
 
 func (x *DryRunLimitsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[16]
+	mi := &file_shard_rpc_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1311,7 +1462,7 @@ func (x *DryRunLimitsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DryRunLimitsResponse.ProtoReflect.Descriptor instead.
 func (*DryRunLimitsResponse) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{16}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *DryRunLimitsResponse) GetResults() []*DryRunResult {
@@ -1333,7 +1484,7 @@ type DryRunResult struct {
 
 func (x *DryRunResult) Reset() {
 	*x = DryRunResult{}
-	mi := &file_shard_rpc_proto_msgTypes[17]
+	mi := &file_shard_rpc_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1345,7 +1496,7 @@ func (x *DryRunResult) String() string {
 func (*DryRunResult) ProtoMessage() {}
 
 func (x *DryRunResult) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[17]
+	mi := &file_shard_rpc_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1358,7 +1509,7 @@ func (x *DryRunResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DryRunResult.ProtoReflect.Descriptor instead.
 func (*DryRunResult) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{17}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *DryRunResult) GetMessages() uint64 {
@@ -1393,7 +1544,7 @@ type BrowseRequest struct {
 
 func (x *BrowseRequest) Reset() {
 	*x = BrowseRequest{}
-	mi := &file_shard_rpc_proto_msgTypes[18]
+	mi := &file_shard_rpc_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1405,7 +1556,7 @@ func (x *BrowseRequest) String() string {
 func (*BrowseRequest) ProtoMessage() {}
 
 func (x *BrowseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[18]
+	mi := &file_shard_rpc_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1418,7 +1569,7 @@ func (x *BrowseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BrowseRequest.ProtoReflect.Descriptor instead.
 func (*BrowseRequest) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{18}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *BrowseRequest) GetSub() uint64 {
@@ -1478,7 +1629,7 @@ type BrowseResponse struct {
 
 func (x *BrowseResponse) Reset() {
 	*x = BrowseResponse{}
-	mi := &file_shard_rpc_proto_msgTypes[19]
+	mi := &file_shard_rpc_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1490,7 +1641,7 @@ func (x *BrowseResponse) String() string {
 func (*BrowseResponse) ProtoMessage() {}
 
 func (x *BrowseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[19]
+	mi := &file_shard_rpc_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1503,7 +1654,7 @@ func (x *BrowseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BrowseResponse.ProtoReflect.Descriptor instead.
 func (*BrowseResponse) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{19}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *BrowseResponse) GetMessages() []*BrowsedMessage {
@@ -1550,7 +1701,7 @@ type BrowsedMessage struct {
 
 func (x *BrowsedMessage) Reset() {
 	*x = BrowsedMessage{}
-	mi := &file_shard_rpc_proto_msgTypes[20]
+	mi := &file_shard_rpc_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1562,7 +1713,7 @@ func (x *BrowsedMessage) String() string {
 func (*BrowsedMessage) ProtoMessage() {}
 
 func (x *BrowsedMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[20]
+	mi := &file_shard_rpc_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1575,7 +1726,7 @@ func (x *BrowsedMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BrowsedMessage.ProtoReflect.Descriptor instead.
 func (*BrowsedMessage) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{20}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *BrowsedMessage) GetSeq() uint64 {
@@ -1641,7 +1792,7 @@ type PeekRequest struct {
 
 func (x *PeekRequest) Reset() {
 	*x = PeekRequest{}
-	mi := &file_shard_rpc_proto_msgTypes[21]
+	mi := &file_shard_rpc_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1653,7 +1804,7 @@ func (x *PeekRequest) String() string {
 func (*PeekRequest) ProtoMessage() {}
 
 func (x *PeekRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[21]
+	mi := &file_shard_rpc_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1666,7 +1817,7 @@ func (x *PeekRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeekRequest.ProtoReflect.Descriptor instead.
 func (*PeekRequest) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{21}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *PeekRequest) GetSub() uint64 {
@@ -1702,7 +1853,7 @@ type PeekResponse struct {
 
 func (x *PeekResponse) Reset() {
 	*x = PeekResponse{}
-	mi := &file_shard_rpc_proto_msgTypes[22]
+	mi := &file_shard_rpc_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1714,7 +1865,7 @@ func (x *PeekResponse) String() string {
 func (*PeekResponse) ProtoMessage() {}
 
 func (x *PeekResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[22]
+	mi := &file_shard_rpc_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1727,7 +1878,7 @@ func (x *PeekResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeekResponse.ProtoReflect.Descriptor instead.
 func (*PeekResponse) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{22}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *PeekResponse) GetMessages() []*PeekedMessage {
@@ -1769,7 +1920,7 @@ type PeekedMessage struct {
 
 func (x *PeekedMessage) Reset() {
 	*x = PeekedMessage{}
-	mi := &file_shard_rpc_proto_msgTypes[23]
+	mi := &file_shard_rpc_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1781,7 +1932,7 @@ func (x *PeekedMessage) String() string {
 func (*PeekedMessage) ProtoMessage() {}
 
 func (x *PeekedMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[23]
+	mi := &file_shard_rpc_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1794,7 +1945,7 @@ func (x *PeekedMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeekedMessage.ProtoReflect.Descriptor instead.
 func (*PeekedMessage) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{23}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *PeekedMessage) GetSeq() uint64 {
@@ -1873,7 +2024,7 @@ type DropMessagesRequest struct {
 
 func (x *DropMessagesRequest) Reset() {
 	*x = DropMessagesRequest{}
-	mi := &file_shard_rpc_proto_msgTypes[24]
+	mi := &file_shard_rpc_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1885,7 +2036,7 @@ func (x *DropMessagesRequest) String() string {
 func (*DropMessagesRequest) ProtoMessage() {}
 
 func (x *DropMessagesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[24]
+	mi := &file_shard_rpc_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1898,7 +2049,7 @@ func (x *DropMessagesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropMessagesRequest.ProtoReflect.Descriptor instead.
 func (*DropMessagesRequest) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{24}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *DropMessagesRequest) GetSub() uint64 {
@@ -1935,7 +2086,7 @@ type DropMessagesResponse struct {
 
 func (x *DropMessagesResponse) Reset() {
 	*x = DropMessagesResponse{}
-	mi := &file_shard_rpc_proto_msgTypes[25]
+	mi := &file_shard_rpc_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1947,7 +2098,7 @@ func (x *DropMessagesResponse) String() string {
 func (*DropMessagesResponse) ProtoMessage() {}
 
 func (x *DropMessagesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[25]
+	mi := &file_shard_rpc_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1960,7 +2111,7 @@ func (x *DropMessagesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropMessagesResponse.ProtoReflect.Descriptor instead.
 func (*DropMessagesResponse) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{25}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *DropMessagesResponse) GetTotal() uint64 {
@@ -1988,7 +2139,7 @@ type DryRunDropRequest struct {
 
 func (x *DryRunDropRequest) Reset() {
 	*x = DryRunDropRequest{}
-	mi := &file_shard_rpc_proto_msgTypes[26]
+	mi := &file_shard_rpc_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2000,7 +2151,7 @@ func (x *DryRunDropRequest) String() string {
 func (*DryRunDropRequest) ProtoMessage() {}
 
 func (x *DryRunDropRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[26]
+	mi := &file_shard_rpc_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2013,7 +2164,7 @@ func (x *DryRunDropRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DryRunDropRequest.ProtoReflect.Descriptor instead.
 func (*DryRunDropRequest) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{26}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *DryRunDropRequest) GetDrop() *DropMessagesRequest {
@@ -2038,7 +2189,7 @@ type DryRunDropResponse struct {
 
 func (x *DryRunDropResponse) Reset() {
 	*x = DryRunDropResponse{}
-	mi := &file_shard_rpc_proto_msgTypes[27]
+	mi := &file_shard_rpc_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2050,7 +2201,7 @@ func (x *DryRunDropResponse) String() string {
 func (*DryRunDropResponse) ProtoMessage() {}
 
 func (x *DryRunDropResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[27]
+	mi := &file_shard_rpc_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2063,7 +2214,7 @@ func (x *DryRunDropResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DryRunDropResponse.ProtoReflect.Descriptor instead.
 func (*DryRunDropResponse) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{27}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *DryRunDropResponse) GetMessages() uint64 {
@@ -2108,7 +2259,7 @@ type PauseRequest struct {
 
 func (x *PauseRequest) Reset() {
 	*x = PauseRequest{}
-	mi := &file_shard_rpc_proto_msgTypes[28]
+	mi := &file_shard_rpc_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2120,7 +2271,7 @@ func (x *PauseRequest) String() string {
 func (*PauseRequest) ProtoMessage() {}
 
 func (x *PauseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[28]
+	mi := &file_shard_rpc_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2133,7 +2284,7 @@ func (x *PauseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseRequest.ProtoReflect.Descriptor instead.
 func (*PauseRequest) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{28}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *PauseRequest) GetSub() uint64 {
@@ -2174,7 +2325,7 @@ type SeekRequest struct {
 
 func (x *SeekRequest) Reset() {
 	*x = SeekRequest{}
-	mi := &file_shard_rpc_proto_msgTypes[29]
+	mi := &file_shard_rpc_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2186,7 +2337,7 @@ func (x *SeekRequest) String() string {
 func (*SeekRequest) ProtoMessage() {}
 
 func (x *SeekRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[29]
+	mi := &file_shard_rpc_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2199,7 +2350,7 @@ func (x *SeekRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeekRequest.ProtoReflect.Descriptor instead.
 func (*SeekRequest) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{29}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *SeekRequest) GetSub() uint64 {
@@ -2254,7 +2405,7 @@ type SeekResponse struct {
 
 func (x *SeekResponse) Reset() {
 	*x = SeekResponse{}
-	mi := &file_shard_rpc_proto_msgTypes[30]
+	mi := &file_shard_rpc_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2266,7 +2417,7 @@ func (x *SeekResponse) String() string {
 func (*SeekResponse) ProtoMessage() {}
 
 func (x *SeekResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[30]
+	mi := &file_shard_rpc_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2279,7 +2430,7 @@ func (x *SeekResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeekResponse.ProtoReflect.Descriptor instead.
 func (*SeekResponse) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{30}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *SeekResponse) GetBacklog() *Amount {
@@ -2340,7 +2491,7 @@ type RequeueRequest struct {
 
 func (x *RequeueRequest) Reset() {
 	*x = RequeueRequest{}
-	mi := &file_shard_rpc_proto_msgTypes[31]
+	mi := &file_shard_rpc_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2352,7 +2503,7 @@ func (x *RequeueRequest) String() string {
 func (*RequeueRequest) ProtoMessage() {}
 
 func (x *RequeueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[31]
+	mi := &file_shard_rpc_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2365,7 +2516,7 @@ func (x *RequeueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequeueRequest.ProtoReflect.Descriptor instead.
 func (*RequeueRequest) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{31}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *RequeueRequest) GetSub() uint64 {
@@ -2439,7 +2590,7 @@ type RequeueResponse struct {
 
 func (x *RequeueResponse) Reset() {
 	*x = RequeueResponse{}
-	mi := &file_shard_rpc_proto_msgTypes[32]
+	mi := &file_shard_rpc_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2451,7 +2602,7 @@ func (x *RequeueResponse) String() string {
 func (*RequeueResponse) ProtoMessage() {}
 
 func (x *RequeueResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[32]
+	mi := &file_shard_rpc_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2464,7 +2615,7 @@ func (x *RequeueResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequeueResponse.ProtoReflect.Descriptor instead.
 func (*RequeueResponse) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{32}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *RequeueResponse) GetRequeued() uint64 {
@@ -2508,7 +2659,7 @@ type RequeueFailure struct {
 
 func (x *RequeueFailure) Reset() {
 	*x = RequeueFailure{}
-	mi := &file_shard_rpc_proto_msgTypes[33]
+	mi := &file_shard_rpc_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2520,7 +2671,7 @@ func (x *RequeueFailure) String() string {
 func (*RequeueFailure) ProtoMessage() {}
 
 func (x *RequeueFailure) ProtoReflect() protoreflect.Message {
-	mi := &file_shard_rpc_proto_msgTypes[33]
+	mi := &file_shard_rpc_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2533,7 +2684,7 @@ func (x *RequeueFailure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequeueFailure.ProtoReflect.Descriptor instead.
 func (*RequeueFailure) Descriptor() ([]byte, []int) {
-	return file_shard_rpc_proto_rawDescGZIP(), []int{33}
+	return file_shard_rpc_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *RequeueFailure) GetSeq() uint64 {
@@ -2605,7 +2756,15 @@ const file_shard_rpc_proto_rawDesc = "" +
 	"\fStatsRequest\x12\x12\n" +
 	"\x04subs\x18\x01 \x03(\x04R\x04subs\"=\n" +
 	"\rStatsResponse\x12,\n" +
-	"\x05stats\x18\x01 \x03(\v2\x16.posthouse.CursorStatsR\x05stats\"\xed\x06\n" +
+	"\x05stats\x18\x01 \x03(\v2\x16.posthouse.CursorStatsR\x05stats\")\n" +
+	"\x15BacklogHistoryRequest\x12\x10\n" +
+	"\x03sub\x18\x01 \x01(\x04R\x03sub\"L\n" +
+	"\x16BacklogHistoryResponse\x122\n" +
+	"\asamples\x18\x01 \x03(\v2\x18.posthouse.BacklogSampleR\asamples\"X\n" +
+	"\rBacklogSample\x12\x15\n" +
+	"\x06age_ms\x18\x01 \x01(\x04R\x05ageMs\x12\x1a\n" +
+	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x14\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xed\x06\n" +
 	"\vCursorStats\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12\x14\n" +
@@ -2773,75 +2932,79 @@ func file_shard_rpc_proto_rawDescGZIP() []byte {
 	return file_shard_rpc_proto_rawDescData
 }
 
-var file_shard_rpc_proto_msgTypes = make([]protoimpl.MessageInfo, 36)
+var file_shard_rpc_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
 var file_shard_rpc_proto_goTypes = []any{
-	(*UpdateCursorsRequest)(nil),  // 0: posthouse.UpdateCursorsRequest
-	(*StartCursor)(nil),           // 1: posthouse.StartCursor
-	(*CursorLimits)(nil),          // 2: posthouse.CursorLimits
-	(*UpdateCursorsResponse)(nil), // 3: posthouse.UpdateCursorsResponse
-	(*CursorRefusal)(nil),         // 4: posthouse.CursorRefusal
-	(*CheckLinksRequest)(nil),     // 5: posthouse.CheckLinksRequest
-	(*LinkCheck)(nil),             // 6: posthouse.LinkCheck
-	(*CheckLinksResponse)(nil),    // 7: posthouse.CheckLinksResponse
-	(*StatsRequest)(nil),          // 8: posthouse.StatsRequest
-	(*StatsResponse)(nil),         // 9: posthouse.StatsResponse
-	(*CursorStats)(nil),           // 10: posthouse.CursorStats
-	(*Amount)(nil),                // 11: posthouse.Amount
-	(*Stall)(nil),                 // 12: posthouse.Stall
-	(*Forecast)(nil),              // 13: posthouse.Forecast
-	(*Rate)(nil),                  // 14: posthouse.Rate
-	(*DryRunLimitsRequest)(nil),   // 15: posthouse.DryRunLimitsRequest
-	(*DryRunLimitsResponse)(nil),  // 16: posthouse.DryRunLimitsResponse
-	(*DryRunResult)(nil),          // 17: posthouse.DryRunResult
-	(*BrowseRequest)(nil),         // 18: posthouse.BrowseRequest
-	(*BrowseResponse)(nil),        // 19: posthouse.BrowseResponse
-	(*BrowsedMessage)(nil),        // 20: posthouse.BrowsedMessage
-	(*PeekRequest)(nil),           // 21: posthouse.PeekRequest
-	(*PeekResponse)(nil),          // 22: posthouse.PeekResponse
-	(*PeekedMessage)(nil),         // 23: posthouse.PeekedMessage
-	(*DropMessagesRequest)(nil),   // 24: posthouse.DropMessagesRequest
-	(*DropMessagesResponse)(nil),  // 25: posthouse.DropMessagesResponse
-	(*DryRunDropRequest)(nil),     // 26: posthouse.DryRunDropRequest
-	(*DryRunDropResponse)(nil),    // 27: posthouse.DryRunDropResponse
-	(*PauseRequest)(nil),          // 28: posthouse.PauseRequest
-	(*SeekRequest)(nil),           // 29: posthouse.SeekRequest
-	(*SeekResponse)(nil),          // 30: posthouse.SeekResponse
-	(*RequeueRequest)(nil),        // 31: posthouse.RequeueRequest
-	(*RequeueResponse)(nil),       // 32: posthouse.RequeueResponse
-	(*RequeueFailure)(nil),        // 33: posthouse.RequeueFailure
-	nil,                           // 34: posthouse.CursorStats.CausesEntry
-	nil,                           // 35: posthouse.DryRunResult.CausesEntry
-	(*RequestError)(nil),          // 36: posthouse.RequestError
+	(*UpdateCursorsRequest)(nil),   // 0: posthouse.UpdateCursorsRequest
+	(*StartCursor)(nil),            // 1: posthouse.StartCursor
+	(*CursorLimits)(nil),           // 2: posthouse.CursorLimits
+	(*UpdateCursorsResponse)(nil),  // 3: posthouse.UpdateCursorsResponse
+	(*CursorRefusal)(nil),          // 4: posthouse.CursorRefusal
+	(*CheckLinksRequest)(nil),      // 5: posthouse.CheckLinksRequest
+	(*LinkCheck)(nil),              // 6: posthouse.LinkCheck
+	(*CheckLinksResponse)(nil),     // 7: posthouse.CheckLinksResponse
+	(*StatsRequest)(nil),           // 8: posthouse.StatsRequest
+	(*StatsResponse)(nil),          // 9: posthouse.StatsResponse
+	(*BacklogHistoryRequest)(nil),  // 10: posthouse.BacklogHistoryRequest
+	(*BacklogHistoryResponse)(nil), // 11: posthouse.BacklogHistoryResponse
+	(*BacklogSample)(nil),          // 12: posthouse.BacklogSample
+	(*CursorStats)(nil),            // 13: posthouse.CursorStats
+	(*Amount)(nil),                 // 14: posthouse.Amount
+	(*Stall)(nil),                  // 15: posthouse.Stall
+	(*Forecast)(nil),               // 16: posthouse.Forecast
+	(*Rate)(nil),                   // 17: posthouse.Rate
+	(*DryRunLimitsRequest)(nil),    // 18: posthouse.DryRunLimitsRequest
+	(*DryRunLimitsResponse)(nil),   // 19: posthouse.DryRunLimitsResponse
+	(*DryRunResult)(nil),           // 20: posthouse.DryRunResult
+	(*BrowseRequest)(nil),          // 21: posthouse.BrowseRequest
+	(*BrowseResponse)(nil),         // 22: posthouse.BrowseResponse
+	(*BrowsedMessage)(nil),         // 23: posthouse.BrowsedMessage
+	(*PeekRequest)(nil),            // 24: posthouse.PeekRequest
+	(*PeekResponse)(nil),           // 25: posthouse.PeekResponse
+	(*PeekedMessage)(nil),          // 26: posthouse.PeekedMessage
+	(*DropMessagesRequest)(nil),    // 27: posthouse.DropMessagesRequest
+	(*DropMessagesResponse)(nil),   // 28: posthouse.DropMessagesResponse
+	(*DryRunDropRequest)(nil),      // 29: posthouse.DryRunDropRequest
+	(*DryRunDropResponse)(nil),     // 30: posthouse.DryRunDropResponse
+	(*PauseRequest)(nil),           // 31: posthouse.PauseRequest
+	(*SeekRequest)(nil),            // 32: posthouse.SeekRequest
+	(*SeekResponse)(nil),           // 33: posthouse.SeekResponse
+	(*RequeueRequest)(nil),         // 34: posthouse.RequeueRequest
+	(*RequeueResponse)(nil),        // 35: posthouse.RequeueResponse
+	(*RequeueFailure)(nil),         // 36: posthouse.RequeueFailure
+	nil,                            // 37: posthouse.CursorStats.CausesEntry
+	nil,                            // 38: posthouse.DryRunResult.CausesEntry
+	(*RequestError)(nil),           // 39: posthouse.RequestError
 }
 var file_shard_rpc_proto_depIdxs = []int32{
 	1,  // 0: posthouse.UpdateCursorsRequest.start:type_name -> posthouse.StartCursor
 	2,  // 1: posthouse.UpdateCursorsRequest.limits:type_name -> posthouse.CursorLimits
 	4,  // 2: posthouse.UpdateCursorsResponse.refused:type_name -> posthouse.CursorRefusal
-	36, // 3: posthouse.CursorRefusal.error:type_name -> posthouse.RequestError
+	39, // 3: posthouse.CursorRefusal.error:type_name -> posthouse.RequestError
 	6,  // 4: posthouse.CheckLinksRequest.checks:type_name -> posthouse.LinkCheck
-	10, // 5: posthouse.StatsResponse.stats:type_name -> posthouse.CursorStats
-	34, // 6: posthouse.CursorStats.causes:type_name -> posthouse.CursorStats.CausesEntry
-	12, // 7: posthouse.CursorStats.stalls:type_name -> posthouse.Stall
-	11, // 8: posthouse.CursorStats.lost:type_name -> posthouse.Amount
-	13, // 9: posthouse.CursorStats.forecast:type_name -> posthouse.Forecast
-	14, // 10: posthouse.Forecast.in:type_name -> posthouse.Rate
-	14, // 11: posthouse.Forecast.out:type_name -> posthouse.Rate
-	2,  // 12: posthouse.DryRunLimitsRequest.limits:type_name -> posthouse.CursorLimits
-	17, // 13: posthouse.DryRunLimitsResponse.results:type_name -> posthouse.DryRunResult
-	35, // 14: posthouse.DryRunResult.causes:type_name -> posthouse.DryRunResult.CausesEntry
-	20, // 15: posthouse.BrowseResponse.messages:type_name -> posthouse.BrowsedMessage
-	23, // 16: posthouse.PeekResponse.messages:type_name -> posthouse.PeekedMessage
-	24, // 17: posthouse.DryRunDropRequest.drop:type_name -> posthouse.DropMessagesRequest
-	11, // 18: posthouse.SeekResponse.backlog:type_name -> posthouse.Amount
-	11, // 19: posthouse.SeekResponse.replayed:type_name -> posthouse.Amount
-	11, // 20: posthouse.SeekResponse.skipped:type_name -> posthouse.Amount
-	33, // 21: posthouse.RequeueResponse.failed:type_name -> posthouse.RequeueFailure
-	11, // 22: posthouse.DryRunResult.CausesEntry.value:type_name -> posthouse.Amount
-	23, // [23:23] is the sub-list for method output_type
-	23, // [23:23] is the sub-list for method input_type
-	23, // [23:23] is the sub-list for extension type_name
-	23, // [23:23] is the sub-list for extension extendee
-	0,  // [0:23] is the sub-list for field type_name
+	13, // 5: posthouse.StatsResponse.stats:type_name -> posthouse.CursorStats
+	12, // 6: posthouse.BacklogHistoryResponse.samples:type_name -> posthouse.BacklogSample
+	37, // 7: posthouse.CursorStats.causes:type_name -> posthouse.CursorStats.CausesEntry
+	15, // 8: posthouse.CursorStats.stalls:type_name -> posthouse.Stall
+	14, // 9: posthouse.CursorStats.lost:type_name -> posthouse.Amount
+	16, // 10: posthouse.CursorStats.forecast:type_name -> posthouse.Forecast
+	17, // 11: posthouse.Forecast.in:type_name -> posthouse.Rate
+	17, // 12: posthouse.Forecast.out:type_name -> posthouse.Rate
+	2,  // 13: posthouse.DryRunLimitsRequest.limits:type_name -> posthouse.CursorLimits
+	20, // 14: posthouse.DryRunLimitsResponse.results:type_name -> posthouse.DryRunResult
+	38, // 15: posthouse.DryRunResult.causes:type_name -> posthouse.DryRunResult.CausesEntry
+	23, // 16: posthouse.BrowseResponse.messages:type_name -> posthouse.BrowsedMessage
+	26, // 17: posthouse.PeekResponse.messages:type_name -> posthouse.PeekedMessage
+	27, // 18: posthouse.DryRunDropRequest.drop:type_name -> posthouse.DropMessagesRequest
+	14, // 19: posthouse.SeekResponse.backlog:type_name -> posthouse.Amount
+	14, // 20: posthouse.SeekResponse.replayed:type_name -> posthouse.Amount
+	14, // 21: posthouse.SeekResponse.skipped:type_name -> posthouse.Amount
+	36, // 22: posthouse.RequeueResponse.failed:type_name -> posthouse.RequeueFailure
+	14, // 23: posthouse.DryRunResult.CausesEntry.value:type_name -> posthouse.Amount
+	24, // [24:24] is the sub-list for method output_type
+	24, // [24:24] is the sub-list for method input_type
+	24, // [24:24] is the sub-list for extension type_name
+	24, // [24:24] is the sub-list for extension extendee
+	0,  // [0:24] is the sub-list for field type_name
 }
 
 func init() { file_shard_rpc_proto_init() }
@@ -2856,7 +3019,7 @@ func file_shard_rpc_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shard_rpc_proto_rawDesc), len(file_shard_rpc_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   36,
+			NumMessages:   39,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

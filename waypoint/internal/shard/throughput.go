@@ -22,3 +22,8 @@ func (c *cursor) throughput() Throughput {
 func (m *Machine) EachThroughput(fn func(sub uint64, tp Throughput)) {
 	m.eachCursor(m.Subs(), func(c *cursor) { fn(c.sub, c.throughput()) })
 }
+
+// EachBacklog is like EachThroughput, for the size of each backlog.
+func (m *Machine) EachBacklog(fn func(sub uint64, backlog Totals)) {
+	m.eachCursor(m.Subs(), func(c *cursor) { fn(c.sub, c.describe().Backlog) })
+}

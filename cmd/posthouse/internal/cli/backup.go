@@ -15,6 +15,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/backup"
 )
 
@@ -200,12 +201,12 @@ func verifyRest(cmd *cobra.Command, r *backup.Reader, label string) (backup.Summ
 
 func printBackup(w io.Writer, s backup.Summary) {
 	t := newTable(w, "Backup:", "complete and intact")
-	t.row("Cluster:", fmt.Sprintf("%s, %s, from node %s", s.Cluster, counted(s.Shards, "shard"), s.Node))
+	t.row("Cluster:", fmt.Sprintf("%s, %s, from node %s", s.Cluster, human.Plural(s.Shards, "shard"), s.Node))
 	t.row("Created:", s.Created.Format(time.RFC3339))
 	t.row("Version:", fmt.Sprintf("%s, feature level %d", s.Version, s.FeatureLevel))
-	t.row("Users:", thousands(s.Users))
-	t.row("Subscriptions:", thousands(s.Subscriptions)+", including queues and histories")
-	t.row("Messages:", fmt.Sprintf("%s (%s)", thousands(s.Messages), sizeText(int64(s.MessageBytes))))
+	t.row("Users:", human.Count(s.Users))
+	t.row("Subscriptions:", human.Count(s.Subscriptions)+", including queues and histories")
+	t.row("Messages:", fmt.Sprintf("%s (%s)", human.Count(s.Messages), sizeText(int64(s.MessageBytes))))
 	t.row("Size:", fmt.Sprintf("%s (%s uncompressed)", sizeText(s.Bytes), sizeText(s.DataBytes)))
 	t.row("SHA-256:", s.SHA256)
 	t.flush()

@@ -9,6 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/node"
 	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/backup"
@@ -138,12 +139,12 @@ func spoolError(err error) error {
 
 func printRestore(w io.Writer, r restoreResult) {
 	s := r.Report.Summary
-	fmt.Fprintf(w, "Restored the backup of cluster %s from %s into %s:\n", printable(r.Backup.Cluster),
+	fmt.Fprintf(w, "Restored the backup of cluster %s from %s into %s:\n", human.Escape(r.Backup.Cluster),
 		r.Backup.Created.Format(time.RFC3339), r.Data)
-	fmt.Fprintf(w, "%s, %s and %s, with %s in their backlogs.\n", counted(s.Users, "user"),
-		counted(s.Subscriptions, "subscription"), counted(s.Queues, "queue"), counted(s.Messages, "message"))
+	fmt.Fprintf(w, "%s, %s and %s, with %s in their backlogs.\n", human.Plural(s.Users, "user"),
+		human.Plural(s.Subscriptions, "subscription"), human.Plural(s.Queues, "queue"), human.Plural(s.Messages, "message"))
 	for _, line := range r.Report.Lines() {
-		fmt.Fprintln(w, printable(line))
+		fmt.Fprintln(w, human.Escape(line))
 	}
 	steps := []string{fmt.Sprintf("Start node %s with this configuration.", r.Node)}
 	if len(r.Others) > 0 {

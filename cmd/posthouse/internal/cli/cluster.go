@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -88,7 +89,7 @@ func printCluster(w io.Writer, s admin.Cluster) {
 			level = fmt.Sprint(n.FeatureLevel)
 		}
 		if n.Status != nil {
-			clients, version = thousands(n.Status.Clients), n.Status.Version
+			clients, version = human.Count(n.Status.Clients), n.Status.Version
 		}
 		t.row(n.Name, n.State, upDown(n.Connected), n.LeaderCount, clients, n.Disk, freeDiskText(n), version, level)
 	}
@@ -102,13 +103,13 @@ func printCluster(w io.Writer, s admin.Cluster) {
 	if s.Version > 0 {
 		fmt.Fprintf(w, "\nfeature level %d", s.FeatureLevel)
 		if len(s.FeatureLevelBlockers) > 0 {
-			fmt.Fprint(w, ", held back because ", printable(strings.Join(s.FeatureLevelBlockers, "; ")))
+			fmt.Fprint(w, ", held back because ", human.Escape(strings.Join(s.FeatureLevelBlockers, "; ")))
 		}
 		fmt.Fprintln(w)
 		fmt.Fprintln(w, toleranceText(s))
 	}
 	for _, warning := range s.Warnings {
-		fmt.Fprintln(w, "warning:", printable(warning))
+		fmt.Fprintln(w, "warning:", human.Escape(warning))
 	}
 }
 
@@ -117,7 +118,7 @@ func toleranceText(s admin.Cluster) string {
 	if leaderless(s) {
 		return "the cluster is not serving all groups"
 	}
-	return "the cluster can tolerate " + counted(s.FailuresTolerated, "more failure")
+	return "the cluster can tolerate " + human.Plural(s.FailuresTolerated, "more failure")
 }
 
 // freeDiskText formats a member's free disk space, or returns "" if it is unknown.

@@ -11,6 +11,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -289,7 +290,7 @@ func checkNewDisk(view admin.Cluster, name string) error {
 		}
 		advice := fmt.Sprintf("add a node in its place with `posthouse cluster replace %s NEW=HOST`", name)
 		return fmt.Errorf("do not empty the data directory of %s: without it, %s has %d of its %s, which is not a quorum\n%s",
-			name, g.Name, others, counted(len(g.Voters), "voter"), cmp.Or(strings.Join(view.Problems, "\n"), advice))
+			name, g.Name, others, human.Plural(len(g.Voters), "voter"), cmp.Or(strings.Join(view.Problems, "\n"), advice))
 	}
 	return nil
 }

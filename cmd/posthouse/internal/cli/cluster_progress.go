@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -28,7 +29,7 @@ func (m memberChange) pending(view admin.Cluster) (lines []string, err error) {
 		case drain && !member.Drained:
 			return nil, fmt.Errorf("another command has resumed %s", member.Name)
 		case drain && member.LeaderCount > 0:
-			lines = append(lines, fmt.Sprintf("%s: still leads %s", member.Name, counted(member.LeaderCount, "group")))
+			lines = append(lines, fmt.Sprintf("%s: still leads %s", member.Name, human.Plural(member.LeaderCount, "group")))
 		case resume && !member.Drained && member.Status != nil && member.Status.Drained:
 			lines = append(lines, member.Name+": does not accept clients yet")
 		}
@@ -85,7 +86,7 @@ func copyText(r admin.Replica) string {
 	case r.Lag > 0 && r.Applied == 0: // the lag counts the entries that a snapshot will replace
 		return "waiting for the first data"
 	case r.Lag > 0:
-		return "log entries left to copy: " + thousands(r.Lag)
+		return "log entries left to copy: " + human.Count(r.Lag)
 	}
 	return "copied; becoming a voter"
 }
@@ -100,7 +101,7 @@ func pendingRemoval(view admin.Cluster, m admin.Member) string {
 	}
 	text := fmt.Sprintf("%s: leaving; votes in %d of %d groups, leads %d", m.Name, votes, len(view.Groups), m.LeaderCount)
 	if m.Status != nil {
-		text += ", has " + counted(m.Status.Clients, "client")
+		text += ", has " + human.Plural(m.Status.Clients, "client")
 	}
 	var unhealthy []string
 	for _, other := range view.Nodes {
@@ -122,7 +123,7 @@ func pendingClients(view admin.Cluster, names []string) (lines []string) {
 		case m.Status == nil || !m.Status.Drained:
 			lines = append(lines, m.Name+": waiting for the node to start draining")
 		case m.Status.Clients > 0:
-			lines = append(lines, fmt.Sprintf("%s: disconnecting %s", m.Name, counted(m.Status.Clients, "client")))
+			lines = append(lines, fmt.Sprintf("%s: disconnecting %s", m.Name, human.Plural(m.Status.Clients, "client")))
 		}
 	}
 	return lines

@@ -11,6 +11,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/node"
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/waypoint"
@@ -203,12 +204,12 @@ func printRecoveryPreview(w io.Writer, r recoveryResult) {
 	for _, g := range r.Groups {
 		var written, missing string
 		if !g.LastWrite.IsZero() {
-			written = fmt.Sprintf("%s (%s ago)", g.LastWrite.Format("2006-01-02T15:04:05.000Z"), age(max(time.Since(g.LastWrite), 0)))
+			written = fmt.Sprintf("%s (%s ago)", g.LastWrite.Format("2006-01-02T15:04:05.000Z"), human.Age(max(time.Since(g.LastWrite), 0)))
 		}
 		if g.Missing > 0 {
-			missing = fmt.Sprintf("%s more on %s", thousands(g.Missing), g.MissingOn)
+			missing = fmt.Sprintf("%s more on %s", human.Count(g.Missing), g.MissingOn)
 		}
-		t.row(g.Name, g.State, thousands(g.LastIndex), written, missing)
+		t.row(g.Name, g.State, human.Count(g.LastIndex), written, missing)
 	}
 	t.flush()
 	if len(r.Members) > 0 {
@@ -235,7 +236,7 @@ A recovery from this directory has these consequences:
 		fmt.Fprintln(w)
 	}
 	for _, line := range lines {
-		fmt.Fprintln(w, printable(line))
+		fmt.Fprintln(w, human.Escape(line))
 	}
 	if r.Refused != "" {
 		fmt.Fprintf(w, "\nThe recovery is refused: %s.\n", r.Refused)
@@ -243,8 +244,9 @@ A recovery from this directory has these consequences:
 }
 
 func printRecoveredContents(w io.Writer, s waypoint.RecoveryReport) {
-	fmt.Fprintf(w, "\nThe recovered cluster would have %s, %s, %s, and %s (%s) to deliver.\n", counted(s.Users, "user"),
-		counted(s.Subscriptions, "subscription"), counted(s.Queues, "queue"), counted(s.Messages, "message"), sizeText(int64(s.Bytes)))
+	fmt.Fprintf(w, "\nThe recovered cluster would have %s, %s, %s, and %s (%s) to deliver.\n", human.Plural(s.Users, "user"),
+		human.Plural(s.Subscriptions, "subscription"), human.Plural(s.Queues, "queue"), human.Plural(s.Messages, "message"),
+		sizeText(int64(s.Bytes)))
 	backlogs := slices.SortedStableFunc(slices.Values(s.Backlogs), func(a, b waypoint.Backlog) int {
 		return cmp.Or(cmp.Compare(b.Messages, a.Messages), cmp.Compare(a.Name, b.Name))
 	})
@@ -254,11 +256,11 @@ func printRecoveredContents(w io.Writer, s waypoint.RecoveryReport) {
 	fmt.Fprintln(w)
 	t := newTable(w, "NAME", "ADDRESS", "BACKLOG", "SIZE")
 	for _, b := range backlogs[:min(len(backlogs), maxBacklogRows)] {
-		t.row(b.Name, b.Address, thousands(b.Messages), sizeText(int64(b.Bytes)))
+		t.row(b.Name, b.Address, human.Count(b.Messages), sizeText(int64(b.Bytes)))
 	}
 	t.flush()
 	if more := len(backlogs) - maxBacklogRows; more > 0 {
-		fmt.Fprintf(w, "and %s more; --output json lists all\n", thousands(more))
+		fmt.Fprintf(w, "and %s more; --output json lists all\n", human.Count(more))
 	}
 }
 
@@ -297,7 +299,7 @@ func (p *recoveryProgress) applying(done, total uint64) {
 		p.printed = time.Now()
 	} else if time.Since(p.printed) >= progressLineInterval {
 		p.printed = time.Now()
-		fmt.Fprintf(p.w, "applying the logs: %s of %s entries\n", thousands(done), thousands(total))
+		fmt.Fprintf(p.w, "applying the logs: %s of %s entries\n", human.Count(done), human.Count(total))
 	}
 }
 

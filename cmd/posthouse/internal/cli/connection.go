@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -92,7 +93,7 @@ func printConnections(w io.Writer, all []ratedConnection) {
 			in, out = byteRate(c.Rates.BytesIn), byteRate(c.Rates.BytesOut)
 		}
 		t.row(c.ID, c.User, c.ContainerID, c.Remote, none(c.TLS), none(c.SASL), ago(c.Since), c.Sessions, c.Links,
-			thousands(c.In.Frames), thousands(c.Out.Frames),
+			human.Count(c.In.Frames), human.Count(c.Out.Frames),
 			config.FormatSize(int64(c.In.Bytes)), config.FormatSize(int64(c.Out.Bytes)), in, out)
 	}
 	t.flush()
@@ -104,7 +105,7 @@ func byteRate(r float64) string { return config.FormatSize(int64(r)) }
 var timeNow = time.Now
 
 // ago formats the time since t. A time in the future, from a node whose clock is ahead, gives 0s.
-func ago(t time.Time) string { return age(max(timeNow().Sub(t), 0).Truncate(time.Second)) }
+func ago(t time.Time) string { return human.Age(max(timeNow().Sub(t), 0).Truncate(time.Second)) }
 
 func newConnectionShow(c *common) *cobra.Command {
 	return &cobra.Command{
@@ -138,8 +139,8 @@ type connectionDetails struct {
 }
 
 func printConnection(w io.Writer, c connectionDetails) {
-	fmt.Fprintf(w, "connection %s, user %s\n", c.ID, printable(c.User))
-	t := newTable(w, "  container-id", printable(c.ContainerID))
+	fmt.Fprintf(w, "connection %s, user %s\n", c.ID, human.Escape(c.User))
+	t := newTable(w, "  container-id", human.Escape(c.ContainerID))
 	t.row("  product", c.Product)
 	t.row("  remote address", c.Remote)
 	t.row("  TLS", none(c.TLS))
@@ -148,7 +149,7 @@ func printConnection(w io.Writer, c connectionDetails) {
 	t.row("  idle timeout", fmt.Sprintf("%s for the client, %s for the node", none(c.IdleTimeout), none(c.ClientIdleTimeout)))
 	t.row("  in", trafficText(&c.In))
 	t.row("  out", trafficText(&c.Out))
-	t.row("  write queue", fmt.Sprintf("%s deliveries, %s", thousands(c.Queued), config.FormatSize(c.QueuedBytes)))
+	t.row("  write queue", fmt.Sprintf("%s deliveries, %s", human.Count(c.Queued), config.FormatSize(c.QueuedBytes)))
 	t.row("  sessions, links", fmt.Sprintf("%d, %d", c.Sessions, c.Links))
 	t.flush()
 	if len(c.LinkList) > 0 {
@@ -158,8 +159,8 @@ func printConnection(w io.Writer, c connectionDetails) {
 }
 
 func trafficText(t *admin.Traffic) string {
-	return fmt.Sprintf("%s frames, %s, %s deliveries, %s unsettled", thousands(t.Frames), config.FormatSize(int64(t.Bytes)),
-		thousands(t.Deliveries), thousands(t.Unsettled))
+	return fmt.Sprintf("%s frames, %s, %s deliveries, %s unsettled", human.Count(t.Frames), config.FormatSize(int64(t.Bytes)),
+		human.Count(t.Deliveries), human.Count(t.Unsettled))
 }
 
 func newConnectionClose(c *common) *cobra.Command {
@@ -181,7 +182,7 @@ its password or use a firewall. Durable subscriptions remain, and unsettled mess
 				return err
 			}
 			return c.printf(closed, "closed connection %s (user %s, container %s, from %s)\n", closed.ID,
-				printable(closed.User), printable(closed.ContainerID), closed.Remote)
+				human.Escape(closed.User), human.Escape(closed.ContainerID), closed.Remote)
 		},
 	}
 	cmd.Flags().StringVar(&reason, "reason", "", "reason sent to the client (default: closed by an operator)")

@@ -12,6 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -92,7 +93,7 @@ func (c *common) trace(ctx context.Context, request admin.TraceRequest, count in
 // printFrame prints one trace entry as text.
 func printFrame(out, stderr io.Writer, f *admin.Frame) error {
 	if f.Dropped > 0 {
-		fmt.Fprintf(stderr, "-- %s frames skipped: they arrived too fast\n", thousands(f.Dropped))
+		fmt.Fprintf(stderr, "-- %s frames skipped: they arrived too fast\n", human.Count(f.Dropped))
 	}
 	if f.Ended != "" {
 		fmt.Fprintf(stderr, "-- %s\n", f.Ended)

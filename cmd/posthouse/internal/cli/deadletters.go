@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -51,15 +52,15 @@ func (c *common) deadLetterAddress(cmd *cobra.Command, args []string, anyQueue b
 	case len(all) == 0:
 		return "", fmt.Errorf("no policy sets dead-letter-address; see `posthouse policy apply --help`")
 	case len(args) > 0:
-		return "", fmt.Errorf("%s is not a dead-letter address; the policy names %s", printable(args[0]),
-			printable(strings.Join(names, ", ")))
+		return "", fmt.Errorf("%s is not a dead-letter address; the policy names %s", human.Escape(args[0]),
+			human.Escape(strings.Join(names, ", ")))
 	case len(all) > 1:
 		return "", usage("there are several dead-letter queues; name one of %s", strings.Join(names, ", "))
 	default:
 		address = all[0].Address
 	}
 	if all[slices.Index(names, address)].Subscription == nil {
-		return "", c.printf(emptyResult(address), "%s has not received any dead letters\n", printable(address))
+		return "", c.printf(emptyResult(address), "%s has not received any dead letters\n", human.Escape(address))
 	}
 	return address, nil
 }
@@ -82,8 +83,8 @@ func newDeadLettersList(c *common) *cobra.Command {
 			t := newTable(w, "ADDRESS", "MESSAGES", "LIMIT", "SIZE", "LIMIT", "OLDEST", "DROPPED", "CONSUMERS")
 			for _, d := range all {
 				if s := d.Subscription; s != nil {
-					t.row(d.Address, thousands(s.Messages), limitText(model.Count, s.Limits.MaxMessages),
-						config.FormatSize(int64(s.Bytes)), limitText(model.Bytes, s.Limits.MaxBytes), s.OldestAge, deadLetterLossText(*s),
+					t.row(d.Address, human.Count(s.Messages), human.Limit(model.Count, s.Limits.MaxMessages),
+						config.FormatSize(int64(s.Bytes)), human.Limit(model.Bytes, s.Limits.MaxBytes), s.OldestAge, deadLetterLossText(*s),
 						s.Consumers)
 				} else {
 					t.row(d.Address, 0, "", "0B", "", "", "", 0)
@@ -126,7 +127,7 @@ func deadLetterHeading(m admin.Message) string {
 	line := fmt.Sprintf("%d  %s", m.Seq, timeText(&m.Stored))
 	if d := m.DeadLetter; d != nil {
 		line = fmt.Sprintf("%d  %s  %s, subscription %s, address %s", m.Seq, timeText(&d.Time), deadLetterReason(d),
-			printable(d.Subscription), printable(d.Address))
+			human.Escape(d.Subscription), human.Escape(d.Address))
 	}
 	if m.State != "waiting" {
 		line += "  (" + strings.ReplaceAll(m.State, "-", " ") + ")"
@@ -137,12 +138,12 @@ func deadLetterHeading(m admin.Message) string {
 func deadLetterReason(d *admin.DeadLetter) string {
 	switch d.Reason {
 	case "max-deliveries":
-		return "failed " + counted(d.Deliveries, "time")
+		return "failed " + human.Plural(d.Deliveries, "time")
 	case "expired":
 		return "expired"
 	}
 	if d.Error != "" {
-		return fmt.Sprintf("%s (%s)", d.Reason, printable(d.Error))
+		return fmt.Sprintf("%s (%s)", d.Reason, human.Escape(d.Error))
 	}
 	return d.Reason
 }
@@ -205,7 +206,7 @@ func (c *common) requeue(cmd *cobra.Command, s *admin.Subscription, request admi
 	for {
 		part, err := c.admin.Requeue(cmd.Context(), request)
 		if err != nil {
-			return nil, fmt.Errorf("failed after requeuing %s: %w", counted(all.Requeued, "dead letter"), err)
+			return nil, fmt.Errorf("failed after requeuing %s: %w", human.Plural(all.Requeued, "dead letter"), err)
 		}
 		all.Requeued += part.Requeued
 		all.Busy += part.Busy
@@ -232,15 +233,15 @@ func requeueFilter(position uint64, subscription string) (text string) {
 func (c *common) printRequeued(address, filter string, all *admin.RequeueResult) error {
 	var failed error
 	if len(all.Failed) > 0 {
-		failed = fmt.Errorf("could not requeue %s from %s; the first is at position %d: %s", counted(len(all.Failed), "dead letter"),
+		failed = fmt.Errorf("could not requeue %s from %s; the first is at position %d: %s", human.Plural(len(all.Failed), "dead letter"),
 			address, all.Failed[0].Seq, all.Failed[0].Error)
 	}
 	if filter != "" && all.Requeued+all.Busy+uint64(len(all.Failed)) == 0 {
-		return fmt.Errorf("%s has no dead letter%s; `posthouse dlq show` lists them", printable(address), filter)
+		return fmt.Errorf("%s has no dead letter%s; `posthouse dlq show` lists them", human.Escape(address), filter)
 	}
-	text := fmt.Sprintf("requeued %s from %s", counted(all.Requeued, "dead letter"), printable(address))
+	text := fmt.Sprintf("requeued %s from %s", human.Plural(all.Requeued, "dead letter"), human.Escape(address))
 	if all.Busy > 0 {
-		text += fmt.Sprintf("; skipped %s in flight", thousands(all.Busy))
+		text += fmt.Sprintf("; skipped %s in flight", human.Count(all.Busy))
 	}
 	return cmp.Or(c.printf(all, "%s\n", text), failed)
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -23,10 +24,11 @@ func confirmLimits(cmd *cobra.Command, p admin.LimitsPreview) error {
 	var effect string
 	switch {
 	case p.Expires:
-		effect = fmt.Sprintf("removes %s, which has had no subscriber for %s", printable(p.Name),
+		effect = fmt.Sprintf("removes %s, which has had no subscriber for %s", human.Escape(p.Name),
 			model.FormatDuration(p.After.ExpiresAfter()))
 	case messages > 0:
-		effect = fmt.Sprintf("drops %s (%s) of %s", counted(messages, "message"), config.FormatSize(int64(bytes)), printable(p.Name))
+		effect = fmt.Sprintf("drops %s (%s) of %s", human.Plural(messages, "message"), config.FormatSize(int64(bytes)),
+			human.Escape(p.Name))
 	default:
 		return nil
 	}
@@ -50,7 +52,7 @@ func printLimitsPreview(w io.Writer, p admin.LimitsPreview) {
 		t.row("  would drop", "nothing")
 	}
 	for _, cause := range slices.Sorted(maps.Keys(p.Drops)) {
-		t.row("  would drop", fmt.Sprintf("%s, %s: %s", counted(p.Drops[cause].Messages, "message"),
+		t.row("  would drop", fmt.Sprintf("%s, %s: %s", human.Plural(p.Drops[cause].Messages, "message"),
 			config.FormatSize(int64(p.Drops[cause].Bytes)), cause))
 	}
 	t.flush()

@@ -9,7 +9,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
-	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -87,7 +87,7 @@ func warnIgnoredLimits(w io.Writer, requested, got model.Limits, reason string) 
 	}
 	for _, f := range model.LimitFields() {
 		if want, have := *f.At(&requested), *f.At(&got); want != 0 && model.Bound(want) != model.Bound(have) {
-			warn(f.Name, limitText(f.Unit, have))
+			warn(f.Name, human.Limit(f.Unit, have))
 		}
 	}
 	if requested.Overflow != 0 && requested.Overflow != got.Overflow {
@@ -102,7 +102,7 @@ func limitsText(l model.Limits) string {
 		if f.Name == "max-active-consumers" && model.Bound(l.MaxActiveConsumers) == 0 {
 			continue // it does not apply to most subscriptions
 		}
-		parts = append(parts, f.Name+" "+limitText(f.Unit, *f.At(&l)))
+		parts = append(parts, f.Name+" "+human.Limit(f.Unit, *f.At(&l)))
 		if f.Name == "max-in-flight" { // the last of the backlog's limits
 			parts = append(parts, "overflow "+none(l.Overflow.String()))
 		}
@@ -117,17 +117,4 @@ func queueLimitsText(l model.Limits) string {
 		text += " (only while empty and unused)"
 	}
 	return text
-}
-
-// limitText formats one limit for people.
-func limitText(unit model.Unit, n uint64) string {
-	switch {
-	case model.Bound(n) == 0:
-		return "none"
-	case unit == model.Count:
-		return thousands(n)
-	case unit == model.Bytes:
-		return config.FormatSize(int64(n))
-	}
-	return unit.Format(n)
 }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -93,8 +94,8 @@ func printLinks(w io.Writer, all []ratedLink) {
 			stalled = "for " + ago(l.Stalled.Since) + ": " + l.Stalled.Reason
 		}
 		t.row(l.Connection, l.User, l.Role, cmp.Or(l.Address, "(any)"), l.Subscription, l.Name, l.SndSettleMode+", "+l.RcvSettleMode,
-			thousands(uint64(l.Credit)), thousands(uint64(l.Window)), thousands(l.Waiting+l.Queued), thousands(l.Backlog),
-			thousands(l.Unsettled), thousands(l.Deliveries), rate, thousands(l.Dropped), stalled)
+			human.Count(uint64(l.Credit)), human.Count(uint64(l.Window)), human.Count(l.Waiting+l.Queued), human.Count(l.Backlog),
+			human.Count(l.Unsettled), human.Count(l.Deliveries), rate, human.Count(l.Dropped), stalled)
 	}
 	t.flush()
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -159,7 +160,7 @@ type destination struct {
 func destinations(p admin.NetworkPaths) (all []destination) {
 	if p.Store != nil {
 		reason := fmt.Sprintf("leads shard %d, which stores the namespace %s",
-			p.Store.Shard, printable(p.Store.Namespace))
+			p.Store.Shard, human.Escape(p.Store.Namespace))
 		all = append(all, destination{p.Store.NetworkPath, reason})
 		all[0].Node = cmp.Or(all[0].Node, "(no leader)")
 	}

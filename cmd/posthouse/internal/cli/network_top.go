@@ -8,6 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -111,7 +112,7 @@ func (t *networkTop) watch(ctx context.Context, s screen) error {
 			last = r.lines(width, height)
 			err = s.draw(last)
 		} else {
-			err = s.draw(append([]string{truncate(printable(err.Error()), width)}, last[:min(len(last), height-1)]...))
+			err = s.draw(append([]string{truncate(human.Escape(err.Error()), width)}, last[:min(len(last), height-1)]...))
 		}
 		if err != nil {
 			return err

@@ -4,11 +4,13 @@ import (
 	"cmp"
 	"fmt"
 	"time"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 )
 
 // lines renders the report within width and height. Nodes come first; neighbors and addresses share the remaining rows.
 func (r *networkRates) lines(width, height int) []string {
-	out := []string{truncate(printable(fmt.Sprintf("%s  network %s, seen from node %s; rates per second",
+	out := []string{truncate(human.Escape(fmt.Sprintf("%s  network %s, seen from node %s; rates per second",
 		r.Time.Local().Format(time.TimeOnly), r.ID, r.Node)), width), ""}
 	out = append(out, r.nodeLines(width)...)
 	left := max(height-len(out)-4, 0) // two blank lines, two headings
@@ -28,9 +30,9 @@ func (r *networkRates) nodeLines(width int) []string {
 		{name: "BYTES IN", right: true}, {name: "BYTES OUT", right: true}}
 	var rows [][]string
 	for _, n := range r.Nodes {
-		row := []string{n.Node, thousands(n.Connections), thousands(n.Links), "", "", "", ""}
+		row := []string{n.Node, human.Count(n.Connections), human.Count(n.Links), "", "", "", ""}
 		if n.In != nil {
-			row[3], row[4] = perSecond(n.In.Messages), perSecond(n.Out.Messages)
+			row[3], row[4] = human.Rate(n.In.Messages), human.Rate(n.Out.Messages)
 			row[5], row[6] = byteRate(n.In.Bytes), byteRate(n.Out.Bytes)
 		}
 		rows = append(rows, row)
@@ -45,7 +47,7 @@ func betweenLines(width int, all []betweenRates) []string {
 	t := fittedTable{{name: "FROM", minWidth: 8}, {name: "TO", minWidth: 8}, {name: "MSG", right: true}, {name: "BYTES", right: true}}
 	var rows [][]string
 	for i := range all {
-		rows = append(rows, []string{all[i].From, all[i].To, perSecond(all[i].Messages), byteRate(all[i].Bytes)})
+		rows = append(rows, []string{all[i].From, all[i].To, human.Rate(all[i].Messages), byteRate(all[i].Bytes)})
 	}
 	return t.lines(width, rows)
 }
@@ -55,8 +57,8 @@ func addressLines(width int, all []addressRates) []string {
 		{name: "MSG IN", right: true}, {name: "MSG OUT", right: true}}
 	var rows [][]string
 	for _, a := range all {
-		rows = append(rows, []string{cmp.Or(a.Address, "(any)"), thousands(a.Publishers), thousands(a.Subscribers),
-			perSecond(a.In), perSecond(a.Out)})
+		rows = append(rows, []string{cmp.Or(a.Address, "(any)"), human.Count(a.Publishers), human.Count(a.Subscribers),
+			human.Rate(a.In), human.Rate(a.Out)})
 	}
 	return t.lines(width, rows)
 }

@@ -7,13 +7,12 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
-	"strconv"
 	"strings"
 	"text/tabwriter"
-	"time"
-	"unicode"
 
 	"github.com/spf13/cobra"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 )
 
 // printResult prints v as JSON or with printText, as --output selects. printText need not check for write errors:
@@ -64,51 +63,12 @@ func newTable(out io.Writer, heading ...any) *table {
 func (t *table) row(cells ...any) {
 	texts := make([]string, len(cells))
 	for i, c := range cells {
-		texts[i] = cmp.Or(printable(fmt.Sprint(c)), "-")
+		texts[i] = cmp.Or(human.Escape(fmt.Sprint(c)), "-")
 	}
 	fmt.Fprintln(t.w, strings.Join(texts, "\t"))
 }
 
-// printable escapes control characters, so that client-chosen text cannot corrupt the terminal or a table.
-func printable(s string) string {
-	if strings.IndexFunc(s, func(r rune) bool { return !unicode.IsPrint(r) }) < 0 {
-		return s
-	}
-	quoted := strconv.Quote(s)
-	return quoted[1 : len(quoted)-1]
-}
-
 func (t *table) flush() { t.w.Flush() }
-
-// thousands formats n with separators, as in 50,000.
-func thousands[T int | int64 | uint64](n T) string {
-	s := fmt.Sprint(n)
-	for i := len(s) - 3; i > 0; i -= 3 {
-		s = s[:i] + "," + s[i:]
-	}
-	return s
-}
-
-// counted formats a number with a regular noun, as in "1 message" and "50,000 messages".
-func counted[T int | int64 | uint32 | uint64](n T, noun string) string {
-	if n != 1 {
-		noun += "s"
-	}
-	return thousands(int64(n)) + " " + noun
-}
-
-// age formats a duration with a precision that suits its size.
-func age(d time.Duration) string {
-	switch {
-	case d < time.Second:
-		return d.Round(time.Millisecond).String()
-	case d < time.Hour:
-		return d.Round(time.Second).String()
-	case d < 48*time.Hour:
-		return d.Round(time.Minute).String()
-	}
-	return fmt.Sprintf("%dd", int(d.Hours()/24))
-}
 
 // printJSONLine writes v as one line of JSON.
 func printJSONLine(w io.Writer, v any) error {

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -137,7 +138,7 @@ Exits with 0 if they are equal, 1 if they differ, and 2 on an error.`,
 			return c.printf([]admin.PolicyDifference{}, "")
 		}
 		err = printResult(c, list, func(w io.Writer, list []admin.PolicyDifference) {
-			fmt.Fprintf(w, "--- current policy, version %s\n+++ %s\n", current.Version, printable(*file))
+			fmt.Fprintf(w, "--- current policy, version %s\n+++ %s\n", current.Version, human.Escape(*file))
 			writeDifference(w, list)
 		})
 		if err != nil {
@@ -221,9 +222,9 @@ func dropsText(change *admin.PolicyChange) string {
 	}
 	switch {
 	case unknown > 0:
-		return fmt.Sprintf("%s, and an unknown number from %s", counted(dropped, "message"), counted(unknown, "subscription"))
+		return fmt.Sprintf("%s, and an unknown number from %s", human.Plural(dropped, "message"), human.Plural(unknown, "subscription"))
 	case dropped > 0:
-		return counted(dropped, "message")
+		return human.Plural(dropped, "message")
 	}
 	return ""
 }
@@ -292,7 +293,7 @@ func newPolicyUsers(c *common) *cobra.Command {
 func printUsers(w io.Writer, all []admin.Usage) {
 	t := newTable(w, "USER", "SUBSCRIPTIONS", "CAP", "MAX-BYTES", "CAP")
 	for _, u := range all {
-		t.row(u.Name, thousands(u.Subscriptions), capText(u.Caps.MaxSubscriptions, thousands), sizeText(u.MaxBytes),
+		t.row(u.Name, human.Count(u.Subscriptions), capText(u.Caps.MaxSubscriptions, human.Count), sizeText(u.MaxBytes),
 			capText(u.Caps.MaxBytes, config.FormatSize))
 	}
 	t.flush()

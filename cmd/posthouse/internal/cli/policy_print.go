@@ -5,6 +5,7 @@ import (
 	"io"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -93,20 +94,20 @@ func printLimitsChanges(w io.Writer, change *admin.PolicyChange) {
 			case s.Error != "":
 				drops = "unknown: " + s.Error
 			case s.Expires:
-				drops = fmt.Sprintf("%s, and is removed by expires-after", thousands(s.Drops))
+				drops = fmt.Sprintf("%s, and is removed by expires-after", human.Count(s.Drops))
 			default:
-				drops = thousands(s.Drops)
+				drops = human.Count(s.Drops)
 			}
 			t.row(s.Name, s.Owner, s.Address, l.Name, none(l.From), none(l.To), drops)
 		}
 	}
 	t.flush()
 	if more := len(all) - len(shown); more > 0 {
-		fmt.Fprintf(w, "and %s more\n", thousands(more))
+		fmt.Fprintf(w, "and %s more\n", human.Count(more))
 	}
-	text := fmt.Sprintf("subscriptions with changed limits: %s; messages dropped: %s", thousands(len(all)), thousands(dropped))
+	text := fmt.Sprintf("subscriptions with changed limits: %s; messages dropped: %s", human.Count(len(all)), human.Count(dropped))
 	if removed > 0 {
-		text += fmt.Sprintf("; subscriptions removed: %s", thousands(removed))
+		text += fmt.Sprintf("; subscriptions removed: %s", human.Count(removed))
 	}
 	fmt.Fprintln(w, text)
 }
@@ -126,13 +127,13 @@ func printOrphanedQueues(w io.Writer, change *admin.PolicyChange) {
 		case u.Error != "":
 			t.row(u.Address, "unknown: "+u.Error, "", "")
 		default:
-			t.row(u.Address, thousands(u.Messages), config.FormatSize(int64(u.Bytes)), thousands(u.Consumers))
+			t.row(u.Address, human.Count(u.Messages), config.FormatSize(int64(u.Bytes)), human.Count(u.Consumers))
 		}
 	}
 	t.flush()
 	fmt.Fprintf(w, "addresses that are no longer queues: %s; their consumers are detached,\n"+
 		"and %s messages stay undeliverable until the address is a queue again\n",
-		thousands(len(change.OrphanedQueues)), thousands(left))
+		human.Count(len(change.OrphanedQueues)), human.Count(left))
 }
 
 // printPendingDeadLetters lists the messages that wait for a dead-letter address that the new policy changes.
@@ -153,10 +154,10 @@ func printPendingDeadLetters(w io.Writer, change *admin.PolicyChange) {
 		if c.Expired {
 			effect = "expired messages are " + effect
 		}
-		t.row(c.Name, c.Owner, c.Address, c.From, thousands(c.Messages), effect)
+		t.row(c.Name, c.Owner, c.Address, c.From, human.Count(c.Messages), effect)
 	}
 	t.flush()
-	fmt.Fprintf(w, "subscriptions with pending dead letters whose address changes: %s\n", thousands(len(change.DeadLetters)))
+	fmt.Fprintf(w, "subscriptions with pending dead letters whose address changes: %s\n", human.Count(len(change.DeadLetters)))
 }
 
 func printExplanation(w io.Writer, e admin.Explanation) {
@@ -165,11 +166,11 @@ func printExplanation(w io.Writer, e admin.Explanation) {
 	}
 	switch {
 	case e.Rule == "":
-		fmt.Fprintf(w, "%s: no rule matches, so the default applies\n\n", printable(e.Address))
+		fmt.Fprintf(w, "%s: no rule matches, so the default applies\n\n", human.Escape(e.Address))
 	case len(e.Shadowed) == 0:
-		fmt.Fprintf(w, "%s: rule %q applies; no other rule matches\n\n", printable(e.Address), e.Rule)
+		fmt.Fprintf(w, "%s: rule %q applies; no other rule matches\n\n", human.Escape(e.Address), e.Rule)
 	default:
-		fmt.Fprintf(w, "%s: rule %q applies; it is more specific than %q\n\n", printable(e.Address), e.Rule, e.Shadowed)
+		fmt.Fprintf(w, "%s: rule %q applies; it is more specific than %q\n\n", human.Escape(e.Address), e.Rule, e.Shadowed)
 	}
 	t := newTable(w, "FIELD", "VALUE", "SOURCE")
 	for _, f := range e.Fields {
@@ -188,7 +189,7 @@ func printExplanation(w io.Writer, e admin.Explanation) {
 
 // namespaceText describes an address's namespace, and its shard if that is known.
 func namespaceText(e admin.Explanation) string {
-	text := "its namespace is " + printable(e.Namespace)
+	text := "its namespace is " + human.Escape(e.Namespace)
 	if e.NamespaceRule != "" {
 		text += fmt.Sprintf(" (by rule %q)", e.NamespaceRule)
 	}

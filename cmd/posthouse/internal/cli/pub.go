@@ -18,6 +18,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -236,14 +237,15 @@ func (p *pub) publish(ctx context.Context, publisher *amqpclient.Publisher, q *q
 func (p *pub) print(address string, r *pubResult, advice string) error {
 	rate := ""
 	if n := r.Accepted + r.Refused + r.Unknown; n > 1 && r.Seconds > 0 {
-		rate = fmt.Sprintf(" in %s (%s/s)", age(time.Duration(r.Seconds*float64(time.Second))), thousands(int64(float64(n)/r.Seconds)))
+		rate = fmt.Sprintf(" in %s (%s/s)", human.Age(time.Duration(r.Seconds*float64(time.Second))),
+			human.Count(int64(float64(n)/r.Seconds)))
 	}
 	unsent := ""
 	if r.Unsent > 0 {
 		unsent = ", the remainder not sent"
 	}
-	err := p.printf(r, "%s: %s accepted, %s refused, %s unknown%s%s\n", address, thousands(r.Accepted), thousands(r.Refused),
-		thousands(r.Unknown), unsent, rate)
+	err := p.printf(r, "%s: %s accepted, %s refused, %s unknown%s%s\n", address, human.Count(r.Accepted), human.Count(r.Refused),
+		human.Count(r.Unknown), unsent, rate)
 	if err == nil && r.Refused+r.Unknown+r.Unsent > 0 {
 		return &exitError{ExitUnsent, fmt.Errorf("not all messages were accepted: %s%s", r.Error, advice)}
 	}

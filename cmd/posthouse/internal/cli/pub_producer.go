@@ -14,6 +14,7 @@ import (
 	"github.com/schollz/progressbar/v3"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 )
 
 // withMessageIDs wraps next to skip the messages before --from and to give each message an ID made of its number and a
@@ -33,7 +34,7 @@ func (p *pub) withMessageIDs(next func() (*goamqp.Message, error)) (func() (*goa
 		for {
 			var err error
 			if m, err = next(); errors.Is(err, io.EOF) && n+1 < p.from {
-				return nil, usage("--from: %d is past the end of the input, which has %s", p.from, counted(n, "message"))
+				return nil, usage("--from: %d is past the end of the input, which has %s", p.from, human.Plural(n, "message"))
 			} else if err != nil {
 				return nil, err
 			}
@@ -70,7 +71,7 @@ func (p *dedupTracker) count() {
 	if p.window != (amqpclient.DedupWindow{}) && !p.warned && p.outsideWindow() {
 		p.warned = true
 		p.warn(fmt.Sprintf("The first messages have left the deduplication window (%s messages or %v). "+
-			"If interrupted, rerun only with --from.", thousands(int64(p.window.Messages)), p.window.Time))
+			"If interrupted, rerun only with --from.", human.Count(int64(p.window.Messages)), p.window.Time))
 	}
 }
 
@@ -84,7 +85,7 @@ func (p *dedupTracker) advice(q *queue, r *pubResult) string {
 	case p.window == (amqpclient.DedupWindow{}):
 		return ""
 	case !p.outsideWindow():
-		return fmt.Sprintf(" (rerun the same command within %s; duplicates are discarded)", age(p.window.Time-time.Since(p.start)))
+		return fmt.Sprintf(" (rerun the same command within %s; duplicates are discarded)", human.Age(p.window.Time-time.Since(p.start)))
 	case r.Refused == 0 && r.Unknown+r.Unsent > 0:
 		m, _ := q.front()
 		number, _, _ := strings.Cut(m.Properties.MessageID.(string), "-")

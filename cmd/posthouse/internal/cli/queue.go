@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -46,8 +47,8 @@ func newQueueList(c *common) *cobra.Command {
 func printQueues(w io.Writer, all []admin.Subscription) {
 	t := newTable(w, "QUEUE", "MESSAGES", "LIMIT", "SIZE", "IN FLIGHT", "CONSUMERS", "OLDEST", "DROPPED", "BLOCKED")
 	for _, s := range all {
-		t.row(s.Address, thousands(s.Messages), limitText(model.Count, s.Limits.MaxMessages), config.FormatSize(int64(s.Bytes)),
-			thousands(s.InFlight), s.Consumers, s.OldestAge, lossText(&s), reasonsText(s.BlockedReasons))
+		t.row(s.Address, human.Count(s.Messages), human.Limit(model.Count, s.Limits.MaxMessages), config.FormatSize(int64(s.Bytes)),
+			human.Count(s.InFlight), s.Consumers, s.OldestAge, lossText(&s), reasonsText(s.BlockedReasons))
 	}
 	t.flush()
 }
@@ -95,8 +96,8 @@ then accepted and no longer stored.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			request := admin.DeleteSubscriptionRequest{SubscriptionRef: queueRef(args[0]), Now: true, DryRun: true}
 			describe := func(s *admin.Subscription) string {
-				return fmt.Sprintf("queue %s with %s (%s) and %s", s.Address, counted(s.Messages, "message"),
-					config.FormatSize(int64(s.Bytes)), counted(s.Consumers, "consumer"))
+				return fmt.Sprintf("queue %s with %s (%s) and %s", s.Address, human.Plural(s.Messages, "message"),
+					config.FormatSize(int64(s.Bytes)), human.Plural(s.Consumers, "consumer"))
 			}
 			if dryRun || !yes {
 				s, err := c.admin.DeleteSubscription(cmd.Context(), request)

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -66,8 +67,8 @@ that is older than that is refused, and so is one that would put the backlog ove
 			if r, err = c.admin.Seek(ctx, request); err != nil || dryRun {
 				return r, err
 			}
-			question := fmt.Sprintf("Replay %s and drop %s of %s?", counted(r.Replayed.Messages, "message"), thousands(r.Skipped.Messages),
-				printable(r.Name))
+			question := fmt.Sprintf("Replay %s and drop %s of %s?", human.Plural(r.Replayed.Messages, "message"),
+				human.Count(r.Skipped.Messages), human.Escape(r.Name))
 			if err := confirm(cmd, question); err != nil {
 				return r, err
 			}
@@ -83,8 +84,8 @@ func printSeek(w io.Writer, r admin.SeekResult) {
 	if r.DryRun {
 		format = "%s: would replay %s and drop %s; the backlog would be %s (%s)\n"
 	}
-	fmt.Fprintf(w, format, printable(r.Name), counted(r.Replayed.Messages, "message"), thousands(r.Skipped.Messages),
-		counted(r.Backlog.Messages, "message"), config.FormatSize(int64(r.Backlog.Bytes)))
+	fmt.Fprintf(w, format, human.Escape(r.Name), human.Plural(r.Replayed.Messages, "message"), human.Count(r.Skipped.Messages),
+		human.Plural(r.Backlog.Messages, "message"), config.FormatSize(int64(r.Backlog.Bytes)))
 	if r.FirstStored != nil {
 		fmt.Fprintf(w, "it starts at sequence %d, stored %s\n", r.FirstSeq, r.FirstStored.Local().Format(time.DateTime))
 	}
@@ -115,7 +116,7 @@ func printRetentions(w io.Writer, all []admin.Retention) {
 		if age, err := time.ParseDuration(r.OldestAge); err == nil {
 			oldest, seqs = model.FormatDuration(age.Round(time.Second)), fmt.Sprintf("%d-%d", r.FirstSeq, r.LastSeq)
 		}
-		t.row(r.Pattern, cmp.Or(r.RetainAge, "none"), model.Bytes.Format(r.RetainBytes), thousands(r.Messages),
+		t.row(r.Pattern, cmp.Or(r.RetainAge, "none"), model.Bytes.Format(r.RetainBytes), human.Count(r.Messages),
 			config.FormatSize(int64(r.Bytes)), oldest, seqs)
 	}
 	t.flush()
@@ -123,10 +124,10 @@ func printRetentions(w io.Writer, all []admin.Retention) {
 
 func printRetentionChanges(w io.Writer, change *admin.PolicyChange) {
 	for _, r := range change.Retention {
-		amount := counted(r.Drops, "retained message")
+		amount := human.Plural(r.Drops, "retained message")
 		if r.Error != "" {
-			amount = "an unknown number of retained messages (" + printable(r.Error) + ")"
+			amount = "an unknown number of retained messages (" + human.Escape(r.Error) + ")"
 		}
-		fmt.Fprintf(w, "%s: this deletes %s, which cannot be replayed afterwards\n", printable(r.Pattern), amount)
+		fmt.Fprintf(w, "%s: this deletes %s, which cannot be replayed afterwards\n", human.Escape(r.Pattern), amount)
 	}
 }

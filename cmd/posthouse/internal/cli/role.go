@@ -9,6 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -103,7 +104,7 @@ Links that are no longer permitted are detached.`,
 // printRole returns a function that prints a role under a heading that starts with verb.
 func printRole(verb string) func(io.Writer, admin.Role) {
 	return func(w io.Writer, r admin.Role) {
-		fmt.Fprintf(w, "%s role %s\n", verb, printable(r.Name))
+		fmt.Fprintf(w, "%s role %s\n", verb, human.Escape(r.Name))
 		t := newTable(w, "  send", strings.Join(r.Send, " "))
 		t.row("  receive", strings.Join(r.Receive, " "))
 		t.row("  create", strings.Join(r.Create, " "))

@@ -8,6 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -86,7 +87,7 @@ func newRouterSet(c *common) *cobra.Command {
 // printGrant returns a function that prints a router grant under a heading that starts with verb.
 func printGrant(verb string) func(io.Writer, admin.RouterGrant) {
 	return func(w io.Writer, g admin.RouterGrant) {
-		fmt.Fprintf(w, "%s router grant %s\n", verb, printable(g.Name))
+		fmt.Fprintf(w, "%s router grant %s\n", verb, human.Escape(g.Name))
 		t := newTable(w, "  type", grantType(g))
 		t.row("  users", strings.Join(g.Users, " "))
 		t.row("  addresses", strings.Join(g.Addresses, " "))

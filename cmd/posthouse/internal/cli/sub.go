@@ -17,6 +17,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -179,7 +180,7 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 		err = fmt.Errorf("unsubscribe: %w", refusal)
 	}
 	if s.output == "text" {
-		fmt.Fprintln(cmd.ErrOrStderr(), counted(received, "message"))
+		fmt.Fprintln(cmd.ErrOrStderr(), human.Plural(received, "message"))
 	}
 	return err
 }
@@ -251,7 +252,7 @@ func (s *sub) printMessage(m *goamqp.Message, out, stderr io.Writer) error {
 		printGap(stderr, view.Gap)
 	}
 	if view.Address != "" {
-		view.Body = printable(view.Address) + "\t" + view.Body
+		view.Body = human.Escape(view.Address) + "\t" + view.Body
 	}
 	_, err := fmt.Fprintln(out, view.Body)
 	return err
@@ -285,17 +286,17 @@ func printGap(w io.Writer, g *amqpclient.GapAnnotation) {
 	if known := g.Messages - min(g.Messages, partitioned); known > 0 {
 		limits := amqpclient.GapAnnotation{Causes: maps.Clone(g.Causes)}
 		delete(limits.Causes, amqpclient.CausePartitioned)
-		fmt.Fprintf(w, "-- %s dropped before this one: %s\n", counted(known, "message"), limits.Reasons())
+		fmt.Fprintf(w, "-- %s dropped before this one: %s\n", human.Plural(known, "message"), limits.Reasons())
 	}
 	if partitioned > 0 {
 		fmt.Fprintf(w, "-- at most %s bypassed the subscription at nodes that were partitioned when it was created\n",
-			counted(partitioned, "message"))
+			human.Plural(partitioned, "message"))
 	}
 	if g.PartitionedUnknown > 0 {
 		fmt.Fprintf(w, "-- an unknown number of messages bypassed the subscription at %s (crashed or still partitioned)\n",
-			counted(g.PartitionedUnknown, "node"))
+			human.Plural(g.PartitionedUnknown, "node"))
 	}
 	if g.UnknownCause != "" {
-		fmt.Fprintf(w, "-- %s\n", unknownGapText(printable(g.UnknownCause)))
+		fmt.Fprintf(w, "-- %s\n", unknownGapText(human.Escape(g.UnknownCause)))
 	}
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -93,8 +94,8 @@ func newSubscriptionList(c *common, sel *selection) *cobra.Command {
 func printSubscriptions(w io.Writer, all []admin.Subscription) {
 	t := newTable(w, "NAME", "OWNER", "ADDRESS", "STATE", "BACKLOG", "LIMIT", "SIZE", "LIMIT", "OLDEST", "DROPPED", "ATTACHED", "BLOCKED")
 	for _, s := range all {
-		t.row(s.Name, s.Owner, s.Address, s.State, thousands(s.Messages), limitText(model.Count, s.Limits.MaxMessages),
-			config.FormatSize(int64(s.Bytes)), limitText(model.Bytes, s.Limits.MaxBytes), s.OldestAge, lossText(&s),
+		t.row(s.Name, s.Owner, s.Address, s.State, human.Count(s.Messages), human.Limit(model.Count, s.Limits.MaxMessages),
+			config.FormatSize(int64(s.Bytes)), human.Limit(model.Bytes, s.Limits.MaxBytes), s.OldestAge, lossText(&s),
 			attachmentText(&s), reasonsText(s.BlockedReasons))
 	}
 	t.flush()
@@ -198,7 +199,7 @@ Limits set here override those that the subscriber requests, until --reset clear
 // attachmentText returns the node of a subscription's subscriber, or the number of consumers that share it.
 func attachmentText(s *admin.Subscription) string {
 	if s.Queue || s.Shared {
-		return counted(s.Consumers, "consumer")
+		return human.Plural(s.Consumers, "consumer")
 	}
 	return s.AttachedNode
 }
@@ -207,7 +208,7 @@ func printSubscription(w io.Writer, s admin.Subscription) {
 	fmt.Fprintf(w, "%s on %s\n", s.Name, s.Address)
 	t := newTable(w, "  owner", s.Owner)
 	if s.Selector != "" {
-		t.row("  selector", printable(s.Selector))
+		t.row("  selector", human.Escape(s.Selector))
 	}
 	switch {
 	case s.AutoCreated:
@@ -219,7 +220,7 @@ func printSubscription(w io.Writer, s admin.Subscription) {
 	}
 	t.row("  state", s.State)
 	t.row("  created", s.Created.Local().Format(time.DateTime))
-	t.row("  namespace", printable(s.Namespace))
+	t.row("  namespace", human.Escape(s.Namespace))
 	t.row("  shard", s.Shard)
 	t.row("  attached", attachmentText(&s))
 	if len(s.ActiveNodes) > 0 || s.Standby > 0 {
@@ -236,16 +237,16 @@ func printSubscription(w io.Writer, s admin.Subscription) {
 		t.flush()
 		return
 	}
-	t.row("  backlog", fmt.Sprintf("%s, %s", counted(s.Messages, "message"), config.FormatSize(int64(s.Bytes))))
+	t.row("  backlog", fmt.Sprintf("%s, %s", human.Plural(s.Messages, "message"), config.FormatSize(int64(s.Bytes))))
 	t.row("  oldest", s.OldestAge)
-	t.row("  in flight", thousands(s.InFlight))
+	t.row("  in flight", human.Count(s.InFlight))
 	for i, w := range s.BlockedReasons {
 		t.row([2]string{"  blocked", ""}[min(i, 1)], w.Text)
 	}
-	t.row("  enqueued", fmt.Sprintf("%s = acknowledged %s + dropped %s + backlog %s", thousands(s.Enqueued),
-		thousands(s.Acknowledged), thousands(s.Dropped), thousands(s.Messages)))
+	t.row("  enqueued", fmt.Sprintf("%s = acknowledged %s + dropped %s + backlog %s", human.Count(s.Enqueued),
+		human.Count(s.Acknowledged), human.Count(s.Dropped), human.Count(s.Messages)))
 	if s.Seeks > 0 {
-		t.row("  seeks", thousands(s.Seeks)+"; the counters start at the last one")
+		t.row("  seeks", human.Count(s.Seeks)+"; the counters start at the last one")
 	}
 	t.row("  dropped", droppedText(&s))
 	if s.UnknownGap != "" {
@@ -276,17 +277,17 @@ func droppedText(s *admin.Subscription) string {
 	}
 	var parts []string
 	for cause, n := range s.Causes {
-		parts = append(parts, fmt.Sprintf("%s: %s", cause, thousands(n)))
+		parts = append(parts, fmt.Sprintf("%s: %s", cause, human.Count(n)))
 	}
 	sort.Strings(parts)
-	return fmt.Sprintf("%s (%s); %s not yet reported to the subscriber", thousands(s.Dropped), strings.Join(parts, ", "),
-		thousands(s.Unreported))
+	return fmt.Sprintf("%s (%s); %s not yet reported to the subscriber", human.Count(s.Dropped), strings.Join(parts, ", "),
+		human.Count(s.Unreported))
 }
 
 // overflowText describes why a subscription drops new messages.
 func overflowText(s *admin.Subscription) string {
 	text := fmt.Sprintf("since %s, at %s; %s dropped", s.Overflowing.Since.Local().Format(time.DateTime),
-		s.Overflowing.Cause, counted(s.Overflowing.Dropped, "new message"))
+		s.Overflowing.Cause, human.Plural(s.Overflowing.Dropped, "new message"))
 	if s.Limits.Overflow == model.OverflowSuspend {
 		text += "; run `posthouse subscription resume " + s.Name + "`"
 	}
@@ -295,12 +296,12 @@ func overflowText(s *admin.Subscription) string {
 
 // lossText summarizes a subscription's losses: its dropped messages, plus the upper bound on its partition loss.
 func lossText(s *admin.Subscription) string {
-	text := thousands(s.Dropped)
+	text := human.Count(s.Dropped)
 	switch i := s.PartitionLoss; {
 	case s.UnknownGap != "", i != nil && i.PendingNodes > 0:
 		text += " + unknown"
 	case i != nil && i.AtMost > 0:
-		text += " + at most " + thousands(i.AtMost)
+		text += " + at most " + human.Count(i.AtMost)
 	}
 	return text
 }
@@ -312,9 +313,9 @@ func unknownGapText(cause string) string {
 
 func partitionLossText(i *admin.PartitionLoss) string {
 	text := fmt.Sprintf("at most %s, at nodes that were partitioned when it was created; "+
-		"%s not yet reported to the subscriber", counted(i.AtMost, "message"), thousands(i.Unreported))
+		"%s not yet reported to the subscriber", human.Plural(i.AtMost, "message"), human.Count(i.Unreported))
 	if i.PendingNodes > 0 {
-		text += fmt.Sprintf("; an unknown number at %s (crashed or still partitioned)", counted(i.PendingNodes, "node"))
+		text += fmt.Sprintf("; an unknown number at %s (crashed or still partitioned)", human.Plural(i.PendingNodes, "node"))
 	}
 	return text
 }

@@ -5,10 +5,10 @@ import (
 	"fmt"
 	"io"
 	"slices"
-	"strconv"
 	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -40,9 +40,9 @@ func printRisk(w io.Writer, all []admin.Subscription) {
 	t := newTable(w, "NAME", "OWNER", "ADDRESS", "LIMIT", "REACHED", "BACKLOG", "SIZE", "IN/S", "OUT/S", "DROPPED", "SINCE")
 	for i := range all {
 		s := &all[i]
-		t.row(s.Name, s.Owner, s.Address, s.Forecast.Limit, timeToLimitText(s.Forecast), thousands(s.Messages),
-			config.FormatSize(int64(s.Bytes)), perSecond(s.Forecast.In.Messages), perSecond(s.Forecast.Out.Messages),
-			thousands(limitDrops(s).Messages), timeText(limitDrops(s).Since))
+		t.row(s.Name, s.Owner, s.Address, s.Forecast.Limit, timeToLimitText(s.Forecast), human.Count(s.Messages),
+			config.FormatSize(int64(s.Bytes)), human.Rate(s.Forecast.In.Messages), human.Rate(s.Forecast.Out.Messages),
+			human.Count(limitDrops(s).Messages), timeText(limitDrops(s).Since))
 	}
 	t.flush()
 }
@@ -53,14 +53,6 @@ func timeToLimitText(f *admin.Forecast) string {
 		return "now"
 	}
 	return "in " + f.LimitIn
-}
-
-// perSecond formats a rate with at least three significant digits.
-func perSecond(v float64) string {
-	if v >= 100 {
-		return thousands(uint64(v + .5))
-	}
-	return strconv.FormatFloat(v, 'g', 3, 64)
 }
 
 // idle returns the subscriptions that have had no subscriber for at least minIdle, longest first.
@@ -74,9 +66,9 @@ func printIdle(w io.Writer, all []admin.Subscription) {
 	t := newTable(w, "NAME", "OWNER", "ADDRESS", "IDLE SINCE", "EXPIRES AFTER", "BACKLOG", "SIZE", "PINNED", "DROPPED")
 	for i := range all {
 		s := &all[i]
-		t.row(s.Name, s.Owner, s.Address, timeText(s.DetachedSince), limitText(model.Millis, s.Limits.ExpiresAfterMS),
-			thousands(s.Messages), config.FormatSize(int64(s.Bytes)), config.FormatSize(int64(s.PinnedBytes)),
-			thousands(limitDrops(s).Messages))
+		t.row(s.Name, s.Owner, s.Address, timeText(s.DetachedSince), human.Limit(model.Millis, s.Limits.ExpiresAfterMS),
+			human.Count(s.Messages), config.FormatSize(int64(s.Bytes)), config.FormatSize(int64(s.PinnedBytes)),
+			human.Count(limitDrops(s).Messages))
 	}
 	t.flush()
 }
@@ -102,13 +94,13 @@ func forecastText(f *admin.Forecast) string {
 // flowText describes the rates at which a backlog fills and drains.
 func flowText(f *admin.Forecast) string {
 	format := func(r admin.Rate) string {
-		return fmt.Sprintf("%s/s (%s/s)", perSecond(r.Messages), config.FormatSize(int64(r.Bytes)))
+		return fmt.Sprintf("%s/s (%s/s)", human.Rate(r.Messages), config.FormatSize(int64(r.Bytes)))
 	}
 	return fmt.Sprintf("in %s, out %s, over the last %s", format(f.In), format(f.Out), f.Window)
 }
 
 func limitDropsText(l *admin.LimitDrops) string {
-	text := fmt.Sprintf("%s, %s", counted(l.Messages, "message"), config.FormatSize(int64(l.Bytes)))
+	text := fmt.Sprintf("%s, %s", human.Plural(l.Messages, "message"), config.FormatSize(int64(l.Bytes)))
 	if l.Since != nil {
 		text += ", the first at " + timeText(l.Since)
 	}

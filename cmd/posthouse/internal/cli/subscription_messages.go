@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -58,10 +59,10 @@ func (c *common) peek(ctx context.Context, ref admin.SubscriptionRef, at uint64,
 	}
 	return printResult(c, all, func(w io.Writer, all []admin.Message) {
 		if len(all) == 0 {
-			fmt.Fprintf(w, "no %s found in %s\n", noun, printable(ref.Name))
+			fmt.Fprintf(w, "no %s found in %s\n", noun, human.Escape(ref.Name))
 		}
 		for _, m := range all {
-			fmt.Fprintf(w, "%s\n    %s\n", heading(m), printable(m.Text))
+			fmt.Fprintf(w, "%s\n    %s\n", heading(m), human.Escape(m.Text))
 		}
 	})
 }
@@ -73,10 +74,10 @@ func messageHeading(m admin.Message) string {
 		line += " for " + ago(*m.Since)
 	}
 	if m.Address != "" {
-		line += "  to " + printable(m.Address)
+		line += "  to " + human.Escape(m.Address)
 	}
 	if m.Failures > 0 {
-		line += "  failed " + counted(m.Failures, "time")
+		line += "  failed " + human.Plural(m.Failures, "time")
 	}
 	if m.Expires != nil {
 		line += "  expires " + m.Expires.Local().Format(time.DateTime)
@@ -107,7 +108,7 @@ cause "operator". "peek" and "why" show positions.`,
 			switch {
 			case done.NotFound:
 				return fmt.Errorf("message %d is not in the backlog of %s: it was acknowledged or dropped, or never existed",
-					seq, printable(done.Name))
+					seq, human.Escape(done.Name))
 			case dryRun:
 				text = "would drop message %s of %s\n"
 			}
@@ -175,12 +176,12 @@ func (c *common) purge(cmd *cobra.Command, ref admin.SubscriptionRef, yes, dryRu
 			return err
 		}
 	}
-	return c.printf(done, "dropped %s of %s\n", counted(done.Messages, "message"), done.Name)
+	return c.printf(done, "dropped %s of %s\n", human.Plural(done.Messages, "message"), done.Name)
 }
 
 func amountText(name string, messages, bytes, inFlight uint64) string {
-	return fmt.Sprintf("%s of %s (%s, %s in flight)", counted(messages, "message"), name, config.FormatSize(int64(bytes)),
-		thousands(inFlight))
+	return fmt.Sprintf("%s of %s (%s, %s in flight)", human.Plural(messages, "message"), name, config.FormatSize(int64(bytes)),
+		human.Count(inFlight))
 }
 
 // confirm asks the user on the terminal, and returns nil if the reply is yes. Without a terminal it returns a usage error.

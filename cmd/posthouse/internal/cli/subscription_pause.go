@@ -8,6 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -72,5 +73,5 @@ func printPauseState(w io.Writer, s admin.Subscription) {
 			text = w.Text
 		}
 	}
-	fmt.Fprintf(w, "%s: %s\n", printable(s.Name), printable(text))
+	fmt.Fprintf(w, "%s: %s\n", human.Escape(s.Name), human.Escape(text))
 }

@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -35,14 +36,14 @@ backlog requires --now.`,
 			}
 			if dryRun {
 				return c.printf(s, "would remove %s on %s, with a backlog of %s (%s)%s\n", s.Name,
-					s.Address, counted(s.Messages, "message"), config.FormatSize(int64(s.Bytes)), attachedText(&s))
+					s.Address, human.Plural(s.Messages, "message"), config.FormatSize(int64(s.Bytes)), attachedText(&s))
 			}
 			undo := ""
 			if s.DeletedUntil != nil && !now {
 				undo = fmt.Sprintf("; `posthouse subscription undelete` can restore it until %s",
 					s.DeletedUntil.Local().Format(time.TimeOnly))
 			}
-			return c.printf(s, "removed %s on %s; its backlog was %s%s\n", s.Name, s.Address, counted(s.Messages, "message"), undo)
+			return c.printf(s, "removed %s on %s; its backlog was %s%s\n", s.Name, s.Address, human.Plural(s.Messages, "message"), undo)
 		},
 	}
 	cmd.Flags().BoolVar(&now, "now", false, "delete permanently")
@@ -75,7 +76,7 @@ The backlog is complete, except for what its limits dropped. If the name is in u
 			if err != nil {
 				return err
 			}
-			return c.printf(s, "restored %s on %s with %s\n", s.Name, s.Address, counted(s.Messages, "message"))
+			return c.printf(s, "restored %s on %s with %s\n", s.Name, s.Address, human.Plural(s.Messages, "message"))
 		},
 	}
 	cmd.Flags().StringVar(&as, "as", "", "restore it under this name")
@@ -86,7 +87,7 @@ The backlog is complete, except for what its limits dropped. If the name is in u
 func printDeleted(w io.Writer, all []admin.Subscription) {
 	t := newTable(w, "NAME", "ID", "OWNER", "ADDRESS", "BACKLOG", "SIZE", "REMOVED", "RESTORABLE UNTIL", "REASON")
 	for _, s := range all {
-		t.row(s.Name, s.ID, s.Owner, s.Address, thousands(s.Messages), config.FormatSize(int64(s.Bytes)), timeText(s.Deleted),
+		t.row(s.Name, s.ID, s.Owner, s.Address, human.Count(s.Messages), config.FormatSize(int64(s.Bytes)), timeText(s.Deleted),
 			timeText(s.DeletedUntil), s.Reason)
 	}
 	t.flush()

@@ -5,6 +5,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -22,7 +23,7 @@ a quorum, no publishers, and an empty backlog.`,
 			if err != nil {
 				return err
 			}
-			return c.printf(d, "%s: %s\n", printable(d.Name), printable(d.Text))
+			return c.printf(d, "%s: %s\n", human.Escape(d.Name), human.Escape(d.Text))
 		},
 	}
 }

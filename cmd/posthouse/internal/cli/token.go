@@ -8,6 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -49,7 +50,7 @@ func newTokenAdd(c *common) *cobra.Command {
 			}
 			if c.output == "text" {
 				fmt.Fprintf(cmd.ErrOrStderr(), "added token %s for user %s (expires: %s); it cannot be shown again\n",
-					t.ID, printable(t.User), expiryText(t))
+					t.ID, human.Escape(t.User), expiryText(t))
 			}
 			return c.printf(t, "%s\n", t.Secret)
 		},

@@ -102,29 +102,13 @@ func (t *top) pollSubscriptions(ctx context.Context) error {
 func compareRisk(a, b *admin.Subscription) int {
 	switch x, y := isAtRisk(a), isAtRisk(b); {
 	case x && y:
-		return cmp.Or(cmp.Compare(limitIn(a), limitIn(b)), cmp.Compare(used(b), used(a)))
+		return cmp.Or(cmp.Compare(limitIn(a), limitIn(b)), cmp.Compare(b.Used(), a.Used()))
 	case x:
 		return -1
 	case y:
 		return 1
 	}
-	return cmp.Compare(used(b), used(a))
-}
-
-// used returns the largest fraction of any limit that a backlog uses.
-func used(s *admin.Subscription) float64 {
-	share := 0.0
-	if s.Limits.MaxMessages > 0 {
-		share = float64(s.Messages) / float64(s.Limits.MaxMessages)
-	}
-	if s.Limits.MaxBytes > 0 {
-		share = max(share, float64(s.Bytes)/float64(s.Limits.MaxBytes))
-	}
-	oldest, _ := time.ParseDuration(s.OldestAge)
-	if maxAge := s.Limits.MaxAge(); maxAge > 0 {
-		share = max(share, float64(oldest)/float64(maxAge))
-	}
-	return share
+	return cmp.Compare(b.Used(), a.Used())
 }
 
 func (t *top) pollLinks(ctx context.Context) error {

@@ -9,6 +9,7 @@ import (
 	"time"
 	"unicode/utf8"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -38,7 +39,7 @@ func (t *top) lines(width, height int, now time.Time) []string {
 	out = append(append(out, ""), linkLines(width, t.links[:min(len(t.links), left-subs)])...)
 	out = out[:min(len(out), height)]
 	for i := range out {
-		out[i] = truncate(printable(out[i]), width)
+		out[i] = truncate(human.Escape(out[i]), width)
 	}
 	return out
 }
@@ -76,7 +77,7 @@ func nodeLines(width int, nodes []admin.Member, links []ratedLink) []string {
 	for i, n := range nodes {
 		x := at[n.Name]
 		rows[i] = []string{n.Name, upDown(n.Connected), upDown(n.Live), strconv.Itoa(n.LeaderCount), n.Disk, freeDiskText(n),
-			thousands(x.links), perSecond(x.in), perSecond(x.out)}
+			human.Count(x.links), human.Rate(x.in), human.Rate(x.out)}
 	}
 	return t.lines(width, rows)
 }
@@ -95,7 +96,7 @@ func groupLines(width int, groups []admin.Group) []string {
 		}
 		cells[i] = g.Name + " " + cmp.Or(g.Leader, "NO LEADER")
 		if lag > 0 {
-			cells[i] += fmt.Sprintf(" -%s", thousands(lag))
+			cells[i] += fmt.Sprintf(" -%s", human.Count(lag))
 		}
 		if down > 0 {
 			cells[i] += fmt.Sprintf(" %d down", down)
@@ -123,8 +124,8 @@ func subscriptionLines(width int, subs []admin.Subscription) []string {
 		if isAtRisk(s) {
 			limit = timeToLimitText(s.Forecast)
 		}
-		rows[i] = []string{s.Name, s.Address, thousands(s.Messages), strconv.Itoa(int(used(s)*100)) + "%", limit,
-			thousands(limitDrops(s).Messages), attachmentText(s), reasonsText(s.BlockedReasons)}
+		rows[i] = []string{s.Name, s.Address, human.Count(s.Messages), strconv.Itoa(int(s.Used()*100)) + "%", limit,
+			human.Count(limitDrops(s).Messages), attachmentText(s), reasonsText(s.BlockedReasons)}
 	}
 	return t.lines(width, rows)
 }
@@ -140,8 +141,8 @@ func linkLines(width int, links []ratedLink) []string {
 		if l.Stalled != nil {
 			stalled = ago(l.Stalled.Since) + ": " + l.Stalled.Reason
 		}
-		rows[i] = []string{l.Connection, l.Role, l.Address, thousands(uint64(l.Credit)), thousands(l.Waiting + l.Queued),
-			perSecond(linkRate(l)), stalled}
+		rows[i] = []string{l.Connection, l.Role, l.Address, human.Count(uint64(l.Credit)), human.Count(l.Waiting + l.Queued),
+			human.Rate(linkRate(l)), stalled}
 	}
 	return t.lines(width, rows)
 }
@@ -161,7 +162,7 @@ func (t fittedTable) lines(width int, rows [][]string) []string {
 	for i := range t {
 		heading[i], widths[i] = t[i].name, len(t[i].name)
 		for _, row := range rows {
-			row[i] = printable(row[i])
+			row[i] = human.Escape(row[i])
 			widths[i] = max(widths[i], utf8.RuneCountInString(row[i]))
 		}
 		sum += widths[i]

@@ -12,6 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -75,7 +76,7 @@ func newRemove(c *common, cmd *cobra.Command, question, done string, remove func
 	cmd.Aliases, cmd.Args = []string{"remove", "delete"}, cobra.ExactArgs(1)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if !yes {
-			if err := confirm(cmd, fmt.Sprintf(question, printable(args[0]))); err != nil {
+			if err := confirm(cmd, fmt.Sprintf(question, human.Escape(args[0]))); err != nil {
 				return err
 			}
 		}
@@ -83,7 +84,7 @@ func newRemove(c *common, cmd *cobra.Command, question, done string, remove func
 		if err != nil {
 			return err
 		}
-		return c.printf(removed, done, printable(args[0]))
+		return c.printf(removed, done, human.Escape(args[0]))
 	}
 	return cmd
 }
@@ -109,7 +110,7 @@ func (p *passwordFlags) read(cmd *cobra.Command, user string) (string, error) {
 	case asTerminal(cmd.InOrStdin()) == nil:
 		return "", usage("not a terminal; pass --password-stdin or --no-password")
 	}
-	password, err := promptSecret(cmd, "New password of "+printable(user))
+	password, err := promptSecret(cmd, "New password of "+human.Escape(user))
 	if err != nil {
 		return "", err
 	}
@@ -151,12 +152,12 @@ func newUserAdd(c *common) *cobra.Command {
 			}
 			if inherited > 0 {
 				defer fmt.Fprintf(cmd.ErrOrStderr(), "note: the user now owns the existing durable subscriptions of that name (%d); "+
-					"see `posthouse subscription ls --owner %s`\n", inherited, printable(u.Name))
+					"see `posthouse subscription ls --owner %s`\n", inherited, human.Escape(u.Name))
 			}
 			if !identity.LoginRequired {
 				defer fmt.Fprintln(cmd.ErrOrStderr(), anonymousNote)
 			}
-			return c.printf(u, "added user %s with %s\n", printable(u.Name), rolesText(u.Roles))
+			return c.printf(u, "added user %s with %s\n", human.Escape(u.Name), rolesText(u.Roles))
 		},
 	}
 	cmd.Flags().StringSliceVar(&roles, "role", nil, "`ROLE` of the user (repeatable)")
@@ -177,9 +178,9 @@ func rolesText(roles []string) string {
 	case 0:
 		return "no roles, and so no permissions"
 	case 1:
-		return "the role " + printable(roles[0])
+		return "the role " + human.Escape(roles[0])
 	}
-	return "the roles " + printable(strings.Join(roles, ", "))
+	return "the roles " + human.Escape(strings.Join(roles, ", "))
 }
 
 func newUserList(c *common) *cobra.Command {
@@ -230,7 +231,7 @@ func newUserSet(c *common) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			return c.printf(u, "user %s now has %s\n", printable(u.Name), rolesText(u.Roles))
+			return c.printf(u, "user %s now has %s\n", human.Escape(u.Name), rolesText(u.Roles))
 		},
 	}
 	cmd.Flags().StringSliceVar(&roles, "role", nil, "`ROLE` of the user (repeatable)")
@@ -255,9 +256,9 @@ as that user with a password from a context, it updates the context too. The use
 			if err != nil {
 				return err
 			}
-			done := "changed the password of " + printable(u.Name)
+			done := "changed the password of " + human.Escape(u.Name)
 			if flags.none {
-				done = "removed the password of " + printable(u.Name)
+				done = "removed the password of " + human.Escape(u.Name)
 			}
 			if name := c.target.secretContext; name != "" && c.target.user == args[0] {
 				if err := savePassword(name, secret(password)); err != nil {

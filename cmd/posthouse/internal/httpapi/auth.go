@@ -39,9 +39,8 @@ func withCaller[Request, Response any](
 // requires no login.
 func (s *server) authenticate(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		c := &caller{login: s.guard.Login(auth.ViaAdmin, r.RemoteAddr)}
-		c.request = auth.RedactToken(fmt.Sprintf("%s %.1000s", r.Method, r.URL.RequestURI()))
-		switch user, err := s.logIn(c.login, r); {
+		login := s.guard.Login(auth.ViaAdmin, r.RemoteAddr)
+		switch err := s.logIn(login, r); {
 		case errors.Is(err, auth.ErrThrottled):
 			w.Header().Set("Retry-After", "2")
 			writeError(w, admin.Errorf(admin.ErrLimitExceeded, "%v", err))
@@ -52,14 +51,22 @@ func (s *server) authenticate(next http.Handler) http.Handler {
 			w.Header().Set("WWW-Authenticate", `Basic realm="Posthouse", charset="UTF-8"`)
 			writeError(w, admin.Errorf(admin.ErrUnauthenticated, "%v", err))
 		default:
-			c.permissions, c.actor = s.guard.User(user), auth.Actor{Via: auth.ViaAdmin, User: user, Remote: r.RemoteAddr}
-			next.ServeHTTP(w, r.WithContext(context.WithValue(r.Context(), callerKey{}, c)))
+			next.ServeHTTP(w, s.withLogin(r, login))
 		}
 	})
 }
 
-// logIn checks the request's credentials and returns its user.
-func (s *server) logIn(login *auth.Login, r *http.Request) (user string, err error) {
+// withLogin returns a copy of r whose caller is the user of a successful or anonymous login.
+func (s *server) withLogin(r *http.Request, login *auth.Login) *http.Request {
+	user := cmp.Or(login.Actor().User, auth.Anonymous)
+	return r.WithContext(context.WithValue(r.Context(), callerKey{}, &caller{
+		login: login, permissions: s.guard.User(user), actor: auth.Actor{Via: auth.ViaAdmin, User: user, Remote: r.RemoteAddr},
+		request: auth.RedactToken(fmt.Sprintf("%s %.1000s", r.Method, r.URL.RequestURI())),
+	}))
+}
+
+// logIn checks the request's credentials.
+func (s *server) logIn(login *auth.Login, r *http.Request) (err error) {
 	user, password, basic := r.BasicAuth()
 	switch scheme, token, _ := strings.Cut(r.Header.Get("Authorization"), " "); {
 	case basic:
@@ -69,10 +76,8 @@ func (s *server) logIn(login *auth.Login, r *http.Request) (user string, err err
 	case scheme != "" || s.guard.Required():
 		err = errors.New("this node requires a login: a user and password (HTTP basic), or an API token (Bearer)")
 		s.guard.LoginFailed(login.Actor(), err)
-	default:
-		return auth.Anonymous, nil
 	}
-	return login.Actor().User, err
+	return err
 }
 
 // authorize returns an error, and records the denial, unless the caller has the level.

@@ -83,6 +83,10 @@ func (g browserGuard) checkAdmin(r *http.Request) error {
 	case admin.PathAMQP, "/":
 		return g.checkWebSocket(r)
 	}
+	// Other sites may link to the console. They cannot read the page, and a GET changes nothing.
+	if strings.HasPrefix(r.URL.Path+"/", admin.PathConsole) && r.Method == http.MethodGet && r.Header.Get("Sec-Fetch-Dest") == "document" {
+		return g.checkHost(r)
+	}
 	return g.checkRequest(r)
 }
 

@@ -1,5 +1,5 @@
-// Package httpapi serves the admin listener: the admin API, its OpenAPI document, profiles, and AMQP over WebSocket. It also
-// serves the listener for metrics and health checks.
+// Package httpapi serves the admin listener: the admin API, its OpenAPI document, profiles, the web console, and AMQP over
+// WebSocket. It also serves the listener for metrics and health checks.
 //
 // routes.go maps each path to the role that it requires and to a method of waypoint.Admin or inspect.Service. huma derives
 // parameter parsing and the OpenAPI document from the types in package admin.
@@ -32,6 +32,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/console"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/inspect"
 	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -93,7 +94,14 @@ func New(cfg Config) http.Handler {
 	mux := http.NewServeMux()
 	mux.Handle("/", s.authenticate(s.mux))
 	mux.Handle("GET "+admin.PathAMQP, cfg.WebSocket) // the client logs in with SASL
-	mux.Handle("GET /{$}", cfg.WebSocket)            // for clients that cannot set a path
+	mux.Handle(admin.PathConsole, console.New(console.Config{Node: cfg.Node.Node, Guard: cfg.Guard, Client: s.localClient}))
+	mux.HandleFunc("GET /{$}", func(w http.ResponseWriter, r *http.Request) {
+		if r.Header.Get("Upgrade") == "" && strings.Contains(r.Header.Get("Accept"), "text/html") {
+			http.Redirect(w, r, admin.PathConsole, http.StatusFound)
+			return
+		}
+		cfg.WebSocket.ServeHTTP(w, r) // for clients that cannot set a path
+	})
 	return guarded(newBrowserGuard(cfg.Node, cfg.Members).checkAdmin, mux)
 }
 

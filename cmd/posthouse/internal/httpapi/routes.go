@@ -21,7 +21,7 @@ import (
 func addRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
 	addNodeRoutes(api, in)
 	addSubscriptionRoutes(api, a)
-	addMessageRoutes(api, a)
+	addMessageRoutes(api, a, in)
 	addPolicyRoutes(api, a)
 	addConnectionRoutes(api, in)
 	addNetworkRoutes(api, in)
@@ -96,6 +96,17 @@ func addSubscriptionRoutes(api *server, a *waypoint.Admin) {
 		id: "list-subscriptions", summary: "List durable subscriptions and queues", errors: []int{503},
 	}, a.Subscriptions)
 
+	route(api, "GET "+admin.PathSearch, auth.Monitor, operation{
+		id: "search-subscriptions", summary: "Search and sort subscriptions and queues, one page at a time", errors: []int{503},
+		description: "With many subscriptions, the node responds from a snapshot that it refreshes in the background; see `time`.",
+	}, a.Search)
+
+	route(api, "GET "+admin.PathSubscription+"/history", auth.Monitor, operation{
+		id: "get-backlog-history", summary: "Get the size of a backlog during the last hour", errors: []int{404, 503},
+		description: "The shard's leader takes a sample every 10 seconds, and starts over after a leader change. With more than " +
+			"200 subscriptions, it samples those that were recently requested here, and the largest backlogs.",
+	}, a.BacklogHistory)
+
 	route(api, "POST "+admin.PathSubscriptions, auth.Operator, operation{
 		id: "create-subscription", summary: "Create a durable subscription", errors: []int{409, 429, 503},
 		description: "Every publish after the response is stored for the subscription. If one with the same name, address " +
@@ -152,7 +163,15 @@ func addSubscriptionRoutes(api *server, a *waypoint.Admin) {
 	}, a.Diagnose)
 }
 
-func addMessageRoutes(api *server, a *waypoint.Admin) {
+func addMessageRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
+	route(api, "POST "+admin.PathMessages, auth.Operator, operation{
+		id: "publish-message", summary: "Publish a test message", errors: []int{404, 409, 429, 503},
+		description: "The node sends the message over an AMQP connection of the calling user, who needs the send permission on " +
+			"the address. Success means the outcome `accepted`. A topic without subscribers accepts and discards a message.",
+	}, func(ctx context.Context, req admin.PublishRequest) (admin.PublishResult, error) {
+		return in.Publish(ctx, callerOf(ctx).login, req)
+	})
+
 	route(api, "GET "+admin.PathSubscription+"/messages", auth.Operator, operation{
 		id: "peek-messages", summary: "Read a backlog without consuming it", errors: []int{404, 503},
 		description: "It also needs the receive permission on the address. Long values are truncated. The section " +
@@ -291,4 +310,9 @@ func addNetworkRoutes(api *server, in *inspect.Service) {
 		id: "get-traffic", summary: "Get the traffic counters of all interior routers", errors: []int{503},
 		description: "Subtract two responses to get rates.",
 	}, withoutRequest(in.Traffic))
+
+	route(api, "GET "+admin.PathRates, auth.Monitor, operation{
+		id: "get-rates", summary: "Get the message rates of all interior routers during the last hour", errors: []int{503},
+		description: "Each router keeps its own history in memory, and loses it when it restarts.",
+	}, withoutRequest(in.Rates))
 }

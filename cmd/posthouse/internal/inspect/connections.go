@@ -41,7 +41,7 @@ type page[T any] struct {
 
 // Connections returns a page of the connections of all nodes.
 func (s *Service) Connections(ctx context.Context, req admin.ListConnectionsRequest) (out admin.Connections, err error) {
-	out.Connections, out.Next, out.Unreachable, err = listAll[admin.Connection](ctx, s, opConnections, req, 0)
+	out.Connections, out.Next, out.Unreachable, err = listAll[admin.Connection](ctx, s, opConnections, req, pageQuery{})
 	return out, err
 }
 
@@ -54,18 +54,17 @@ func (s *Service) Links(ctx context.Context, req admin.ListLinksRequest) (out ad
 		}
 		req.Node = conn.Node
 	}
-	out.Links, out.Next, out.Unreachable, err = listAll[admin.Link](ctx, s, opLinks, req.ListConnectionsRequest, conn.Number)
+	q := pageQuery{Connection: conn.Number, Filter: router.Filter{Subscription: req.Subscription}}
+	out.Links, out.Next, out.Unreachable, err = listAll[admin.Link](ctx, s, opLinks, req.ListConnectionsRequest, q)
 	return out, err
 }
 
 // listAll queries the nodes in the order of their names until the page is full. The token next names a node and a position
-// on it, so any node can serve the next page.
-func listAll[T any](ctx context.Context, s *Service, op string, req admin.ListConnectionsRequest, connection uint64) (
+// on it, so any node can serve the next page. q holds the filters that req lacks.
+func listAll[T any](ctx context.Context, s *Service, op string, req admin.ListConnectionsRequest, q pageQuery) (
 	items []T, next string, unreachable []admin.Unreachable, err error) {
-	q := pageQuery{
-		Filter:     router.Filter{User: req.User, Address: amqp.CanonicalAddress(req.Address)},
-		Connection: connection, Limit: cmp.Or(req.Limit, admin.MaxPageSize),
-	}
+	q.Filter.User, q.Filter.Address, q.Filter.Stalled = req.User, amqp.CanonicalAddress(req.Address), req.Stalled
+	q.Limit = cmp.Or(req.Limit, admin.MaxPageSize)
 	nodes := s.allNodes()
 	if req.Node != "" {
 		if err := s.checkNode(req.Node); err != nil {
@@ -191,7 +190,7 @@ func (s *Service) closeLocalConnection(_ context.Context, q closeQuery) (admin.C
 
 // Subscriber implements waypoint.NodeView.
 func (s *Service) Subscriber(ctx context.Context, sub *admin.Subscription) *admin.ClientInfo {
-	q := pageQuery{Filter: router.Filter{User: sub.Owner, Address: sub.Address}, Limit: admin.MaxPageSize}
+	q := pageQuery{Filter: router.Filter{User: sub.Owner, Address: sub.Address, Subscription: sub.Name}, Limit: admin.MaxPageSize}
 	for {
 		p, err := call[page[admin.Link]](ctx, s, sub.AttachedNode, opLinks, q)
 		for _, l := range p.Items {
@@ -257,7 +256,7 @@ func (s *Service) linkView(i *router.LinkInfo) admin.Link {
 	l := admin.Link{
 		Connection: s.connectionID(i.Connection), Session: i.Channel, Handle: i.Handle, Name: truncate(i.Name), User: i.User,
 		Role: admin.Subscriber, Address: truncate(i.Address), Subscription: truncate(i.Subscription),
-		Attaching: i.Pending, Since: i.Since.UTC(),
+		ContainerID: truncate(i.ContainerID), Attaching: i.Pending, Since: i.Since.UTC(),
 		SndSettleMode: sndSettleModes[min(i.SndSettleMode, amqp.SenderMixed)],
 		RcvSettleMode: rcvSettleModes[min(i.RcvSettleMode, amqp.ReceiverSecond)],
 		Credit:        i.Credit, Withheld: i.Withheld, Window: i.Window, Queued: i.Queued, Waiting: i.Waiting, Backlog: i.Backlog,

@@ -21,6 +21,8 @@ import (
 	"github.com/posthouse/posthouse/router"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/storage/tick"
 	"github.com/posthouse/posthouse/waypoint"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -43,6 +45,7 @@ type Config struct {
 	Waypoint *waypoint.Waypoint
 	Store    store.Store     // nil on an edge router
 	Formed   <-chan struct{} // closed when the cluster has formed; nil on a node without replicas
+	Disk     *storage.Store  // nil on a node without replicas
 	Stopping *atomic.Bool
 	Mismatch func() string // returns admin.Node.ConfigMismatch
 	Logger   *slog.Logger
@@ -56,8 +59,9 @@ type Service struct {
 	router   *router.Router
 	handlers map[string]handler
 	traces   traceTable
+	rates    rateHistory
 
-	ctx     context.Context // of queries from other nodes; Close cancels it
+	ctx     context.Context // of queries from other nodes, and of the sampling of rates; Close cancels it
 	cancel  func()
 	queries sync.WaitGroup
 
@@ -81,18 +85,23 @@ const (
 	opPing          = waypoint.QueryPing
 	opMeasureHops   = "measure-hops"
 	opLocalTraffic  = "local-traffic"
+	opLocalRates    = "local-rates"
 
 	// An edge router does not know the topology, and sends these to its interior router.
 	opNetwork    = "network"
 	opPaths      = "paths"
 	opTracePaths = "trace-paths"
 	opTraffic    = "traffic"
+	opRates      = "rates"
 )
 
 // New returns a Service and registers it for queries from other nodes. The caller must close it.
 func New(cfg Config) *Service {
 	s := newService(cfg)
 	cfg.Waypoint.HandleNode(s.serveRemote)
+	sample := func() { s.rates.add(s.router.Traffic(0), time.Now()) }
+	sample()
+	s.queries.Go(func() { tick.Every(s.ctx, admin.RateInterval, sample) })
 	return s
 }
 
@@ -117,6 +126,8 @@ func newService(cfg Config) *Service {
 		opPaths:         handlerOf(s.paths),
 		opTracePaths:    handlerOf(s.tracePaths),
 		opTraffic:       handlerOf(s.traffic),
+		opLocalRates:    handlerOf(s.localRates),
+		opRates:         handlerOf(s.networkRates),
 	}
 	return s
 }

@@ -134,24 +134,30 @@ func (s *Service) Traffic(ctx context.Context) (admin.NetworkTraffic, error) {
 	return atInterior(ctx, s, opTraffic, none{}, s.traffic)
 }
 
-// traffic queries the routers in parallel, so that their samples are from about the same time.
 func (s *Service) traffic(ctx context.Context, _ none) (admin.NetworkTraffic, error) {
+	out := admin.NetworkTraffic{ID: s.cfg.Node.Cluster.ID, Node: s.name}
+	out.Nodes, out.Unreachable = callInterior[admin.NodeTraffic](ctx, s, opLocalTraffic)
+	return out, nil
+}
+
+// callInterior sends a query to all interior routers in parallel, so that their responses are from about the same time.
+func callInterior[Response any](ctx context.Context, s *Service, op string) (responses []Response, unreachable []admin.Unreachable) {
 	names := s.interiorRouters()
-	samples, errs := make([]admin.NodeTraffic, len(names)), make([]error, len(names))
+	all, errs := make([]Response, len(names)), make([]error, len(names))
 	var wg sync.WaitGroup
 	for i, name := range names {
-		wg.Go(func() { samples[i], errs[i] = call[admin.NodeTraffic](ctx, s, name, opLocalTraffic, none{}) })
+		wg.Go(func() { all[i], errs[i] = call[Response](ctx, s, name, op, none{}) })
 	}
 	wg.Wait()
-	out := admin.NetworkTraffic{ID: s.cfg.Node.Cluster.ID, Node: s.name, Nodes: []admin.NodeTraffic{}}
+	responses = []Response{}
 	for i, err := range errs {
 		if err != nil {
-			out.Unreachable = append(out.Unreachable, admin.Unreachable{Node: names[i], Error: err.Error()})
+			unreachable = append(unreachable, admin.Unreachable{Node: names[i], Error: err.Error()})
 		} else {
-			out.Nodes = append(out.Nodes, samples[i])
+			responses = append(responses, all[i])
 		}
 	}
-	return out, nil
+	return responses, unreachable
 }
 
 func (s *Service) localTraffic(context.Context, none) (admin.NodeTraffic, error) {

@@ -3,6 +3,7 @@ package inspect
 import (
 	"context"
 	"maps"
+	"runtime/metrics"
 	"slices"
 	"time"
 
@@ -20,7 +21,11 @@ func (s *Service) Node() admin.Node {
 		Admin: s.cfg.Admin, Formed: s.formed(), Partitioned: status.Partitioned, StaleSince: s.staleSince(),
 	}
 	n.Drained, n.Clients = s.router.Drained()
-	n.ConfigMismatch = s.cfg.Mismatch()
+	n.ConfigMismatch, n.MemoryUsed, n.MemoryLimit = s.cfg.Mismatch(), memoryUsed(), cfg.Memory
+	if s.cfg.Disk != nil {
+		space := s.cfg.Disk.Space()
+		n.DiskFree, n.DiskTotal = space.Free, space.Total
+	}
 	if s.cfg.Stopping.Load() {
 		n.Reasons = append(n.Reasons, "the node is stopping")
 	}
@@ -38,6 +43,13 @@ func (s *Service) Node() admin.Node {
 	n.Reasons = append(n.Reasons, status.NotReady...)
 	n.Ready = len(n.Reasons) == 0
 	return n
+}
+
+// memoryUsed returns the bytes that count against the runtime's memory limit.
+func memoryUsed() int64 {
+	samples := []metrics.Sample{{Name: "/memory/classes/total:bytes"}, {Name: "/memory/classes/heap/released:bytes"}}
+	metrics.Read(samples)
+	return int64(samples[0].Value.Uint64() - samples[1].Value.Uint64())
 }
 
 const noUpstream = "this edge router is not connected to an interior router (connectors)"

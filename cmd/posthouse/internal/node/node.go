@@ -167,7 +167,7 @@ func (n *Node) openAdmin() {
 		Node: n.cfg, Version: n.version, Started: n.started, AMQP: n.clientListener.Addr().String(),
 		Admin:  n.adminListener.Addr().String(),
 		Router: n.router, Waypoint: n.waypoint, Store: n.waypoint.Store(), Stopping: &n.stopping, Logger: n.log,
-		Mismatch: n.members.mismatch,
+		Mismatch: n.members.mismatch, Disk: n.store,
 	}
 	if n.raft != nil {
 		cfg.Formed = n.raft.Formed()

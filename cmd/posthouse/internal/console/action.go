@@ -1,0 +1,100 @@
+package console
+
+import (
+	"cmp"
+	"encoding/base64"
+	"maps"
+	"net/http"
+	"net/url"
+	"strings"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// action is what a form does. The form names it in the field "action".
+type action struct {
+	// preview, if set, reports what run would do. The user must then confirm.
+	preview func(*request) (*confirmation, error)
+	// run performs the action and describes its result.
+	run func(*request) (notice string, err error)
+	// next is the path of the page that follows. By default it is the form's own page.
+	next string
+	// stay shows the form again with its input instead, for an action that is harmless to repeat.
+	stay bool
+}
+
+// confirmation is the data of confirm.html.
+type confirmation struct {
+	Question    string
+	Effects     []string
+	Changes     []change // shown as a table
+	Destructive bool
+	Button      string
+	// Fields are submitted with the confirmation, in addition to the original form. They tie the action to what was shown.
+	Fields url.Values
+}
+
+// change is a setting with its old and new value.
+type change struct{ Name, From, To string }
+
+// act handles a form. It shows the preview, or runs the action and redirects. If the action fails or is canceled, it shows
+// the page again with the user's input.
+func (r *request) act() {
+	a, ok := r.page.actions[r.Form("action")]
+	switch confirm := r.Form("confirm"); {
+	case !ok:
+		r.Error = admin.Errorf(admin.ErrInvalid, "this page has no action %.40q", r.Form("action"))
+	case confirm == "no":
+	case a.preview != nil && confirm != "yes":
+		var c *confirmation
+		if c, r.Error = a.preview(r); r.Error == nil {
+			fields := maps.Clone(r.http.PostForm)
+			maps.Copy(fields, c.Fields)
+			fields.Del("confirm")
+			c.Fields, r.Title, r.Data = fields, "Confirm", c
+			r.render(http.StatusOK, "confirm.html")
+			return
+		}
+	default:
+		var notice string
+		if notice, r.Error = a.run(r); r.Error == nil && a.stay {
+			r.Notice = notice
+		} else if r.Error == nil {
+			r.redirect(a.next, notice)
+			return
+		}
+	}
+	r.show()
+}
+
+const (
+	noticeCookie = "posthouse-notice"
+	maxNotice    = 1500
+)
+
+// redirect ends a successful action, so that a reload does not repeat it. The notice travels in a cookie: in the URL,
+// anyone could forge it with a link.
+func (r *request) redirect(path, notice string) {
+	notice = strings.ToValidUTF8(notice[:min(len(notice), maxNotice)], "")
+	setCookie(r.w, r.http, noticeCookie, base64.RawURLEncoding.EncodeToString([]byte(notice)), time.Minute)
+	target := r.With()
+	if path != "" {
+		target = pageURL(path)
+	}
+	http.Redirect(r.w, r.http, target, http.StatusSeeOther)
+}
+
+// takeNotice returns the notice of the previous action, once. A periodic reload, maybe of another tab, does not take it.
+func (r *request) takeNotice() string {
+	c, err := r.http.Cookie(noticeCookie)
+	if err != nil || r.http.Header.Get("X-Requested-With") != "" {
+		return ""
+	}
+	setCookie(r.w, r.http, noticeCookie, "", 0)
+	notice, _ := base64.RawURLEncoding.DecodeString(c.Value)
+	return string(notice)
+}
+
+// orUnset returns the value of a setting for a change.
+func orUnset(value string) string { return cmp.Or(value, "not set") }

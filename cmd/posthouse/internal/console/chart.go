@@ -1,0 +1,227 @@
+package console
+
+import (
+	"fmt"
+	"math"
+	"strings"
+	"time"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// chart is the data of the template "chart": values over time. All coordinates are percentages of the plot, so that the
+// plot stretches with the page while its text does not.
+type chart struct {
+	Label          string // for screen readers
+	Series         []series
+	XTicks, YTicks []tick
+
+	past, future time.Duration
+	top          float64
+}
+
+// series is a line, with an optional area below it.
+type series struct {
+	Name, Class string
+	Line, Area  string // SVG points
+}
+
+type tick struct {
+	At    string // such as "25%"
+	Text  string
+	Major bool // shown on a narrow screen too
+}
+
+// point is a value at a time relative to now.
+type point struct {
+	at    time.Duration
+	value float64
+}
+
+// pastWindow returns the width of a chart for data that begins age ago. A young node thus still fills its charts.
+func pastWindow(age time.Duration) time.Duration {
+	for _, window := range []time.Duration{2 * time.Minute, 4 * time.Minute, 8 * time.Minute, 20 * time.Minute, 40 * time.Minute} {
+		if age <= window {
+			return window
+		}
+	}
+	return time.Hour
+}
+
+// newChart returns a chart with axes that cover the given times, and values up to peak. Steps on the value axis are
+// multiples of a power of unit, which is 1000 or 1024.
+func newChart(label string, past, future time.Duration, peak, unit float64, format func(float64) string) *chart {
+	c := &chart{Label: label, past: past, future: future}
+	step := roundStep(max(peak, 4)/4, unit)
+	c.top = math.Ceil(max(peak, 4)/step) * step
+	for v := 0.0; v <= c.top; v += step {
+		c.YTicks = append(c.YTicks, tick{At: fmt.Sprintf("%.2f%%", c.y(v)), Text: format(v)})
+	}
+	interval := past / 4
+	for (past+future)/interval > 6 {
+		interval *= 2
+	}
+	for t := -past / interval * interval; t <= future; t += interval {
+		text := "now"
+		if t < 0 {
+			text = "−" + duration(-t)
+		} else if t > 0 {
+			text = "+" + duration(t)
+		}
+		c.XTicks = append(c.XTicks, tick{fmt.Sprintf("%.2f%%", c.x(t)), text, t/interval%2 == 0})
+	}
+	return c
+}
+
+// roundStep returns the smallest round number that is at least v.
+func roundStep(v, unit float64) float64 {
+	for scale := 1.0; ; scale *= unit {
+		for _, n := range []float64{1, 2, 5, 10, 20, 25, 50, 100, 200, 250, 500} {
+			if n*scale >= v {
+				return n * scale
+			}
+		}
+	}
+}
+
+func (c *chart) x(t time.Duration) float64 { return 100 * float64(t+c.past) / float64(c.past+c.future) }
+func (c *chart) y(v float64) float64       { return 100 - 100*v/c.top }
+
+func (c *chart) format(points []point) string {
+	var b strings.Builder
+	for _, p := range points {
+		fmt.Fprintf(&b, "%.2f,%.1f ", c.x(max(p.at, -c.past)), c.y(p.value))
+	}
+	return b.String()
+}
+
+// add adds a line. If floor is not empty, it fills the area down to that line, whose points are in reverse order.
+func (c *chart) add(name, class string, line, floor []point) {
+	s := series{Name: name, Class: class, Line: c.format(line)}
+	if len(floor) > 0 {
+		s.Area = s.Line + c.format(floor)
+	}
+	c.Series = append(c.Series, s)
+}
+
+// maxStacked is the number of colors. Further nodes share the last one.
+const maxStacked = 6
+
+// rateChart stacks the rates of the nodes. So the history that a restarted node has lost shows as a missing color, and is
+// not mistaken for a drop in traffic.
+func rateChart(label string, nodes []admin.NodeRates, ratesOf func(*admin.NodeRates) []float32) *chart {
+	length := 0
+	for i := range nodes {
+		length = max(length, len(ratesOf(&nodes[i])))
+	}
+	if length < 2 {
+		return nil
+	}
+	// sums[layer][i] is the total of the layers below, i samples ago.
+	layers, peak := min(len(nodes), maxStacked), 0.0
+	sums := make([][]float64, layers+1)
+	for layer := range sums {
+		sums[layer] = make([]float64, length)
+	}
+	for n := range nodes {
+		rates := ratesOf(&nodes[n])
+		for i := range rates {
+			for layer := min(n, layers-1) + 1; layer <= layers; layer++ {
+				sums[layer][i] += float64(rates[len(rates)-1-i])
+				peak = max(peak, sums[layer][i])
+			}
+		}
+	}
+	c := newChart(label, pastWindow(time.Duration(length-1)*admin.RateInterval), 0, peak, 1000, human.Rate)
+	for layer := range layers {
+		var line, floor []point
+		for i := range length {
+			oldest := length - 1 - i
+			line = append(line, point{-time.Duration(oldest) * admin.RateInterval, sums[layer+1][oldest]})
+			floor = append(floor, point{-time.Duration(i) * admin.RateInterval, sums[layer][i]})
+		}
+		name := nodes[layer].Node
+		if layer == layers-1 && len(nodes) > layers {
+			name = human.Plural(len(nodes)-layer, "other")
+		}
+		c.add(name, fmt.Sprint("color", layer), line, floor)
+	}
+	return c
+}
+
+// backlogChart draws a backlog with its limit and its forecast, in messages or in bytes, whichever limit is nearer. The last
+// sample is the current size.
+func backlogChart(s *admin.Subscription, samples []admin.BacklogSample) *chart {
+	var forecast admin.Forecast
+	if s.Forecast != nil {
+		forecast = *s.Forecast
+	}
+	limitName, limit, growth := "max-messages", float64(s.Limits.MaxMessages), forecast.In.Messages-forecast.Out.Messages
+	valueOf := func(a admin.Amount) float64 { return float64(a.Messages) }
+	unit, format := 1000.0, func(v float64) string { return human.Count(int64(v)) }
+	if usesBytes(s, forecast.Limit) {
+		limitName, limit, growth = "max-bytes", float64(s.Limits.MaxBytes), forecast.In.Bytes-forecast.Out.Bytes
+		valueOf, unit, format = func(a admin.Amount) float64 { return float64(a.Bytes) }, 1024, size
+	}
+	if forecast.Limit == "" && limit > 0 || s.Overflowing != nil {
+		growth = min(growth, 0) // the subscriber keeps up, or nothing new is stored
+	}
+
+	var line []point
+	now, peak := samples[len(samples)-1], 0.0
+	for _, x := range samples {
+		line = append(line, point{x.Time.Sub(now.Time), valueOf(x.Amount)})
+		peak = max(peak, valueOf(x.Amount))
+	}
+	past := pastWindow(-line[0].at)
+	future, current := past/4, valueOf(now.Amount)
+	if remaining := parseDuration(forecast.LimitIn); forecast.Limit == limitName && remaining <= 4*past {
+		future = (remaining + past/20).Truncate(past/4) + past/4
+	}
+	projection := project(current, growth, limit, future)
+	peak = max(peak, projection[len(projection)-1].value)
+
+	// A small backlog gets its own scale. Below its limit it would be a flat line.
+	showLimit := limit > 0 && (peak == 0 || peak >= limit/20)
+	if showLimit {
+		peak = max(peak, limit*1.05)
+	}
+	c := newChart("Backlog of "+s.Name, past, future, peak, unit, format)
+	c.add("Backlog", "color0", line, []point{{0, 0}, {line[0].at, 0}})
+	if s.Forecast != nil {
+		c.add("Forecast", "color0 forecast", projection, nil)
+	}
+	if showLimit {
+		c.add(limitName+" "+format(limit), "limit", []point{{-past, limit}, {future, limit}}, nil)
+	} else if limit > 0 {
+		c.add(limitName+" "+format(limit)+", far above", "limit", nil, nil)
+	}
+	return c
+}
+
+// usesBytes reports whether max-bytes matters more to a backlog than max-messages. next is the limit in its forecast.
+func usesBytes(s *admin.Subscription, next string) bool {
+	l := s.Limits
+	switch {
+	case l.MaxBytes == 0, next == model.CauseMaxMessages.String():
+		return false
+	case l.MaxMessages == 0, next == model.CauseMaxBytes.String():
+		return true
+	}
+	return float64(s.Bytes)/float64(l.MaxBytes) > float64(s.Messages)/float64(l.MaxMessages)
+}
+
+// project returns the line of a backlog that changes by growth per second until it is empty or at its limit, if it has one.
+func project(current, growth, limit float64, future time.Duration) []point {
+	end := max(current+growth*future.Seconds(), 0)
+	if limit > 0 {
+		end = min(end, max(limit, current))
+	}
+	line := []point{{0, current}}
+	if growth != 0 {
+		line = append(line, point{time.Duration((end - current) / growth * float64(time.Second)), end})
+	}
+	return append(line, point{future, end})
+}

@@ -1,0 +1,264 @@
+// Package console serves the web console under admin.PathConsole.
+//
+// The console is a client of the admin API. It calls the API in process as the user who has logged in, so roles,
+// validation and the audit log apply as they do to any other client. Its only state is the login sessions.
+//
+// Each page is a template that the server renders from the result of a load function. A form posts to the URL of its own
+// page and names an action (action.go). The pages work without JavaScript. With it, static/console.js reloads a live page
+// every few seconds and patches the differences into the document.
+//
+// Names, addresses and messages are chosen by clients, and are untrusted. html/template escapes them, and no code here
+// converts a string to template.HTML. The content security policy is a second barrier: it allows no inline script or
+// style, no other origin, and no assignment of strings as HTML.
+package console
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"embed"
+	"errors"
+	"fmt"
+	"html/template"
+	"net/http"
+	"net/url"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/auth"
+)
+
+//go:embed templates static
+var files embed.FS
+
+const contentSecurityPolicy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; " +
+	"form-action 'self'; frame-ancestors 'none'; base-uri 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
+
+// Config holds what the console needs from its node.
+type Config struct {
+	Node  string
+	Guard *auth.Guard
+	// Client returns a client that calls this node's admin API for a successful or anonymous login. remote is the
+	// browser's network address, for the audit log.
+	Client func(login *auth.Login, remote string) *admin.Client
+}
+
+// page describes one URL of the console.
+type page struct {
+	path    string // below admin.PathConsole; also the name of the template, or "overview" if empty
+	section string // the entry in the navigation
+	live    bool   // the browser reloads it periodically; not for pages whose reads are audited
+	load    func(*request) (any, error)
+	actions map[string]action
+}
+
+var pages = []page{
+	{path: "", section: "Overview", live: true, load: loadOverview},
+	{path: "subscriptions", section: "Subscriptions", live: true, load: loadSubscriptions},
+	{path: "subscription", section: "Subscriptions", live: true, load: loadSubscription, actions: subscriptionActions},
+	{path: "messages", section: "Subscriptions", load: loadMessages, actions: messageActions},
+	{path: "dead-letters", section: "Dead letters", live: true, load: loadDeadLetters},
+	{path: "connections", section: "Connections", live: true, load: loadConnections},
+	{path: "connection", section: "Connections", live: true, load: loadConnection, actions: connectionActions},
+	{path: "links", section: "Links", live: true, load: loadLinks},
+	{path: "network", section: "Network", live: true, load: loadNetwork},
+	{path: "policy", section: "Policy", load: loadPolicy, actions: policyActions},
+	{path: "users", section: "Users", load: loadUsers, actions: userActions},
+	{path: "publish", section: "Publish", load: func(*request) (any, error) { return nil, nil }, actions: publishActions},
+}
+
+// templates are parsed on first use, so that other commands and nodes without a visitor do not pay for them.
+var templates = sync.OnceValue(func() *template.Template {
+	return template.Must(template.New("").Funcs(templateFuncs).ParseFS(files, "templates/*.html"))
+})
+
+type console struct {
+	Config
+	sessions *sessions
+}
+
+// New returns the console's handler. The caller must refuse cross-origin requests other than navigations, and requests for
+// host names that are not the node's.
+func New(cfg Config) http.Handler {
+	c := &console{Config: cfg, sessions: newSessions(cfg.Node)}
+	mux := http.NewServeMux()
+	for i := range pages {
+		p := &pages[i]
+		path := admin.PathConsole + p.path
+		if p.path == "" {
+			path += "{$}"
+		}
+		mux.HandleFunc("GET "+path, c.withLogin(p, (*request).show))
+		mux.HandleFunc("POST "+path, c.withLogin(p, (*request).act))
+	}
+	missing := &page{load: func(r *request) (any, error) {
+		return nil, admin.Errorf(admin.ErrNotFound, "the console has no page at this address")
+	}}
+	mux.HandleFunc("GET "+admin.PathConsole, c.withLogin(missing, (*request).show))
+	mux.HandleFunc("GET "+loginPath, c.showLogin)
+	mux.HandleFunc("POST "+loginPath, c.logIn)
+	mux.HandleFunc("POST "+admin.PathConsole+"logout", c.withLogin(missing, c.logOut))
+	mux.HandleFunc("GET "+admin.PathConsole+"static/{file}", func(w http.ResponseWriter, r *http.Request) {
+		// Embedded files have no modification time, and a restart may bring new ones.
+		w.Header().Set("Cache-Control", "no-cache")
+		w.Header().Set("ETag", strconv.Quote(c.sessions.instance))
+		http.ServeFileFS(w, r, files, "static/"+url.PathEscape(r.PathValue("file")))
+	})
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		h := w.Header()
+		h.Set("Content-Security-Policy", contentSecurityPolicy)
+		h.Set("X-Content-Type-Options", "nosniff")
+		h.Set("Referrer-Policy", "same-origin")
+		h.Set("Cross-Origin-Opener-Policy", "same-origin")
+		h.Set("Cache-Control", "no-store")
+		mux.ServeHTTP(w, r)
+	})
+}
+
+// request is one request of a browser. Its exported fields and methods are the data of the templates.
+type request struct {
+	w    http.ResponseWriter
+	http *http.Request
+	ctx  context.Context
+	page *page
+	api  *admin.Client // nil on the login page
+
+	Node         string
+	User         string // empty on the login page
+	CanLogOut    bool
+	CSRF         string // the token that each form must return
+	level        auth.Level
+	Cluster      admin.Cluster
+	ClusterError error
+
+	Title  string
+	Notice string // the result of the previous action
+	Error  error  // why this action has failed
+	Data   any    // the result of page.load
+	Live   bool
+}
+
+// Section returns the page's entry in the navigation.
+func (r *request) Section() string { return r.page.section }
+
+// Operator reports whether the user has the role operator. Templates use it to hide forms; the API enforces it.
+func (r *request) Operator() bool { return r.level >= auth.Operator }
+
+// Administrator is like Operator, for the role administrator.
+func (r *request) Administrator() bool { return r.level >= auth.Administrator }
+
+// Query returns a parameter of the URL.
+func (r *request) Query(name string) string { return r.http.URL.Query().Get(name) }
+
+// Form returns a field of the submitted form, with Unix line endings.
+func (r *request) Form(name string) string {
+	return strings.ReplaceAll(r.http.PostForm.Get(name), "\r\n", "\n")
+}
+
+// With returns the page's URL with some parameters replaced. pairs alternates names and values; an empty value removes one.
+func (r *request) With(pairs ...any) string { return link(r.page.path, r.http.URL.Query(), pairs) }
+
+// pageURL returns the URL of a page. pairs is as in request.With.
+func pageURL(path string, pairs ...any) string { return link(path, url.Values{}, pairs) }
+
+func link(path string, query url.Values, pairs []any) string {
+	for i := 0; i < len(pairs); i += 2 {
+		name, value := fmt.Sprint(pairs[i]), fmt.Sprint(pairs[i+1])
+		if query.Set(name, value); value == "" {
+			query.Del(name)
+		}
+	}
+	return (&url.URL{Path: admin.PathConsole + path, RawQuery: query.Encode()}).String()
+}
+
+// parseNumber parses the value of a parameter or a field. An empty one is 0.
+func parseNumber(name, text string) (uint64, error) {
+	n, err := strconv.ParseUint(text, 10, 64)
+	if err != nil && text != "" {
+		return 0, admin.Errorf(admin.ErrInvalid, "%s: %.40q is not a whole number", name, text)
+	}
+	return n, nil
+}
+
+// Leaderless reports whether a Raft group has no leader.
+func (r *request) Leaderless() bool {
+	for _, g := range r.Cluster.Groups {
+		if g.Leader == "" {
+			return true
+		}
+	}
+	return false
+}
+
+// errNoQuorum replaces the calls that would wait for meta's leader in vain.
+var errNoQuorum = admin.Errorf(admin.ErrUnavailable, "this information is stored in the cluster, which has no quorum")
+
+// checkQuorum returns errNoQuorum if meta is known to have no leader.
+func (r *request) checkQuorum() error {
+	if len(r.Cluster.Groups) > 0 && r.Cluster.Groups[0].Leader == "" {
+		return errNoQuorum
+	}
+	return nil
+}
+
+// show loads and renders the page. If loading fails, it renders the error, and retries by itself if that may help.
+func (r *request) show() {
+	r.Title = r.page.section
+	name := r.page.path + ".html"
+	if r.page.path == "" {
+		name = "overview.html"
+	}
+	status, live := statusOf(r.Error), r.page.live
+	var err error
+	if r.Data, err = r.page.load(r); err != nil {
+		name, r.Data, status = "error.html", loadError{err, statusOf(err)}, statusOf(err)
+		live = err == errNoQuorum || live && status == http.StatusServiceUnavailable
+	}
+	// A reload would discard the input of a failed form, and would repeat a denial in the audit log.
+	r.Live = live && r.http.Method != http.MethodPost && !errors.Is(r.ClusterError, admin.ErrForbidden)
+	r.Notice = cmp.Or(r.Notice, r.takeNotice())
+	r.render(status, name)
+}
+
+// loadError is the data of error.html.
+type loadError struct {
+	Err    error
+	Status int
+}
+
+func statusOf(err error) int {
+	if e, ok := errors.AsType[*admin.Error](err); ok {
+		return e.StatusCode()
+	} else if err != nil {
+		return http.StatusServiceUnavailable
+	}
+	return http.StatusOK
+}
+
+// transferTimeout bounds the time that a browser may take to send a form or to read a page.
+const transferTimeout = 30 * time.Second
+
+func (r *request) render(status int, name string) {
+	var b bytes.Buffer
+	if err := templates().ExecuteTemplate(&b, name, r); err != nil {
+		http.Error(r.w, "render the page: "+err.Error(), http.StatusInternalServerError)
+		return
+	}
+
+	_ = http.NewResponseController(r.w).SetWriteDeadline(time.Now().Add(transferTimeout))
+	r.w.Header().Set("Content-Type", "text/html; charset=utf-8")
+	r.w.WriteHeader(status)
+	b.WriteTo(r.w)
+}
+
+// concurrently runs the functions and waits for all, so that a page waits for an unreachable node only once.
+func concurrently(fs ...func()) {
+	var wg sync.WaitGroup
+	for _, f := range fs {
+		wg.Go(f)
+	}
+	wg.Wait()
+}

@@ -1,0 +1,117 @@
+package console
+
+import (
+	"fmt"
+	"html/template"
+	"math"
+	"reflect"
+	"strings"
+	"time"
+	"unicode"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// templateFuncs are the functions that the templates may call.
+var templateFuncs = template.FuncMap{
+	"url":      pageURL,
+	"text":     human.Escape,
+	"sentence": sentence,
+	"join":     strings.Join,
+	"list":     func(items ...any) []any { return items },
+	"count":    func(n any) string { return human.Count(int64(number(n))) },
+	"plural":   func(n any, noun string) string { return human.Plural(int64(number(n)), noun) },
+	"size":     func(n any) string { return size(number(n)) },
+	"rate":     func(n any) string { return rate(number(n)) },
+	"seconds":  func(n any) string { return duration(time.Duration(number(n) * float64(time.Second))) },
+	"since":    func(t time.Time) string { return duration(time.Since(t)) },
+	"duration": func(text string) string { return duration(parseDuration(text)) },
+	"meter": func(used, total any) meter {
+		return meter(number(used) / max(number(total), math.SmallestNonzeroFloat64))
+	},
+	"minus":  func(a, b any) float64 { return number(a) - number(b) },
+	"plus":   func(a, b any) float64 { return number(a) + number(b) },
+	"status": statusOfSubscription,
+}
+
+// number converts a value of any numeric type.
+func number(n any) float64 { return reflect.ValueOf(n).Convert(reflect.TypeFor[float64]()).Float() }
+
+// size formats bytes, as in "1.5 KiB".
+func size(bytes float64) string {
+	text := config.FormatSize(int64(bytes))
+	unit := strings.IndexFunc(text, unicode.IsLetter)
+	return text[:unit] + "\u00a0" + text[unit:]
+}
+
+func rate(perSecond float64) string { return human.Rate(math.Round(perSecond*10) / 10) }
+
+// duration formats a duration with its two largest units, as in "3h 20m".
+func duration(d time.Duration) string {
+	s := int64(max(d, 0).Round(time.Second).Seconds())
+	units := []struct {
+		name    string
+		seconds int64
+	}{{"d", 86400}, {"h", 3600}, {"m", 60}, {"s", 1}}
+	for i, u := range units[:len(units)-1] {
+		if next := units[i+1]; s >= u.seconds {
+			return strings.TrimSuffix(fmt.Sprintf("%d%s\u00a0%d%s", s/u.seconds, u.name, s%u.seconds/next.seconds, next.name),
+				"\u00a00"+next.name)
+		}
+	}
+	return fmt.Sprintf("%ds", s)
+}
+
+// parseDuration parses a duration in a response. An absent one is 0.
+func parseDuration(text string) time.Duration {
+	d, _ := time.ParseDuration(text)
+	return d
+}
+
+// sentence turns an error or a description from the API into a sentence. It leaves a leading field name or identifier,
+// such as "max-age:", in lower case.
+func sentence(v any) string {
+	text := human.Escape(fmt.Sprint(v))
+	first, _, _ := strings.Cut(text, " ")
+	if text != "" && strings.Trim(first, "abcdefghijklmnopqrstuvwxyz") == "" {
+		text = strings.ToUpper(text[:1]) + text[1:]
+	}
+	return strings.TrimSuffix(text, ".") + "."
+}
+
+// meter is the used fraction of a resource.
+type meter float64
+
+// Percent returns the fraction in percent, from 0 to 100. It rounds down, so that 100 means full.
+func (m meter) Percent() int { return int(min(max(m, 0), 1) * 100) }
+
+// Level returns the CSS class of the meter's color.
+func (m meter) Level() string {
+	switch {
+	case m >= .9:
+		return "bad"
+	case m >= .7:
+		return "warn"
+	}
+	return "good"
+}
+
+// badge is a short status with the CSS class of its color.
+type badge struct{ Text, Level string }
+
+// statusOfSubscription summarizes the most important blocked reason.
+func statusOfSubscription(s admin.SubscriptionSummary) badge {
+	switch {
+	case s.Error != "":
+		return badge{"unavailable", "bad"}
+	case s.Blocked == "", s.Blocked == "unacknowledged" && s.Out > 0, s.Blocked == "empty" && s.Consumers > 0 && s.Out > 0:
+		return badge{"flowing", "good"}
+	case s.Blocked == "empty", s.Blocked == "no-match", s.Blocked == "delayed":
+		return badge{s.Blocked, "quiet"}
+	case s.Blocked == "suspended", s.Blocked == "rejecting", s.Blocked == "poison", s.Blocked == "not-a-queue":
+		return badge{s.Blocked, "bad"}
+	}
+	return badge{s.Blocked, "warn"}
+}

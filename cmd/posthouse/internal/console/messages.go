@@ -1,0 +1,235 @@
+package console
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"net/url"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// messagesPage is the data of messages.html.
+type messagesPage struct {
+	Subscription   *admin.Subscription
+	Messages       []message
+	Next           uint64
+	HasDeadLetters bool
+}
+
+// message is a peeked message, split up for display.
+type message struct {
+	admin.Message
+	Body   string
+	Fields []field
+}
+
+type field struct{ Section, Name, Value string }
+
+const peekCount = 20
+
+func loadMessages(r *request) (any, error) {
+	at, err := parseNumber("at", r.Query("at"))
+	if err != nil {
+		return nil, err
+	}
+	s, err := r.subscription()
+	if err != nil {
+		return nil, err
+	}
+	r.Title = "Messages of " + s.Name
+	peeked, err := r.api.Peek(r.ctx, admin.PeekRequest{SubscriptionRef: refOf(&s), At: at, Count: peekCount})
+	p := messagesPage{Subscription: &s, Next: peeked.Next}
+	for _, m := range peeked.Messages {
+		p.Messages, p.HasDeadLetters = append(p.Messages, splitMessage(m)), p.HasDeadLetters || m.DeadLetter != nil
+	}
+	return p, err
+}
+
+func splitMessage(m admin.Message) message {
+	out := message{Message: m}
+	var sections map[string]json.RawMessage
+	if json.Unmarshal(m.Message, &sections) != nil {
+		out.Body = human.Escape(m.Text)
+		return out
+	}
+	for _, section := range []string{"properties", "application-properties", "header", "message-annotations", "delivery-annotations", "footer"} {
+		var fields map[string]json.RawMessage
+		_ = json.Unmarshal(sections[section], &fields) // the section may be absent
+		for _, name := range slices.Sorted(maps.Keys(fields)) {
+			out.Fields = append(out.Fields, field{section, name, plainText(fields[name])})
+		}
+	}
+	body := plainText(sections["body"])
+	// Indentation makes deeply nested JSON grow with the square of its size.
+	if indented := new(bytes.Buffer); json.Indent(indented, []byte(body), "", "  ") == nil && indented.Len() < 8*len(body) {
+		body = indented.String()
+	}
+	for line := range strings.Lines(strings.ReplaceAll(body, "\t", "    ")) {
+		out.Body += human.Escape(strings.TrimRight(line, "\r\n")) + "\n"
+	}
+	return out
+}
+
+// plainText returns the content of a JSON string, and any other value as it is.
+func plainText(value json.RawMessage) (text string) {
+	if json.Unmarshal(value, &text) != nil {
+		return string(value)
+	}
+	return text
+}
+
+var messageActions = map[string]action{
+	"skip":        {preview: onSubscription(previewSkip), run: onSubscription(skip)},
+	"requeue":     {run: onSubscription(requeueOne)},
+	"requeue-all": {preview: onSubscription(previewRequeueAll), run: onSubscription(requeueAll)},
+}
+
+func errNotInBacklog(seq uint64) error {
+	return admin.Errorf(admin.ErrNotFound, "message %d is no longer in the backlog", seq)
+}
+
+// trySkip drops the message that the form names, or only checks that it could.
+func trySkip(r *request, s *admin.Subscription, dryRun bool) (seq uint64, err error) {
+	if seq, err = r.position("seq"); err != nil {
+		return 0, err
+	}
+	result, err := r.api.Skip(r.ctx, admin.SkipRequest{SubscriptionRef: refOf(s), Seq: seq, DryRun: dryRun})
+	if result.NotFound {
+		err = errNotInBacklog(seq)
+	}
+	return seq, err
+}
+
+func previewSkip(r *request, s *admin.Subscription) (*confirmation, error) {
+	seq, err := trySkip(r, s, true)
+	return &confirmation{
+		Question: fmt.Sprintf("Drop message %d of %s?", seq, s.Name), Button: "Drop 1 message", Destructive: true,
+		Effects: []string{"Notifies the subscriber of a gap with the cause operator."},
+	}, err
+}
+
+func skip(r *request, s *admin.Subscription) (string, error) {
+	seq, err := trySkip(r, s, false)
+	return fmt.Sprintf("Dropped message %d.", seq), err
+}
+
+func requeueOne(r *request, s *admin.Subscription) (string, error) {
+	seq, err := r.position("seq")
+	if err != nil {
+		return "", err
+	}
+	return requeue(r, admin.RequeueRequest{SubscriptionRef: refOf(s), At: seq, Through: seq})
+}
+
+func previewRequeueAll(r *request, s *admin.Subscription) (*confirmation, error) {
+	destination := "the subscription or queue that it came from"
+	if to := strings.TrimSpace(r.Form("to")); to != "" {
+		destination = "the address " + to
+	}
+	return &confirmation{
+		Question: "Requeue the dead letters in " + s.Name + "?", Button: "Requeue " + human.Plural(s.Messages, "message"),
+		Effects: []string{"Moves each message to " + destination + ".", "Leaves the messages that cannot be moved, and those that arrive from now on."},
+		Fields:  url.Values{"through": {fmt.Sprint(s.Head)}},
+	}, nil
+}
+
+func requeueAll(r *request, s *admin.Subscription) (string, error) {
+	through, err := r.position("through")
+	if err != nil {
+		return "", err
+	}
+	return requeue(r, admin.RequeueRequest{SubscriptionRef: refOf(s), Through: through, To: strings.TrimSpace(r.Form("to"))})
+}
+
+// requeueTime bounds how long one form keeps moving batches, so that the browser gets a response.
+const requeueTime = 15 * time.Second
+
+// requeue moves batches of dead letters. It returns an error, which includes the number moved, unless it has moved all.
+func requeue(r *request, req admin.RequeueRequest) (string, error) {
+	var total admin.RequeueResult
+	var failed uint64
+	var problems []string
+	for start := time.Now(); ; {
+		batch, err := r.api.Requeue(r.ctx, req)
+		if err != nil && total.Requeued == 0 {
+			return "", err
+		} else if err != nil {
+			problems = append(problems, "stopped: "+err.Error())
+		}
+		total.Requeued, total.Busy, failed = total.Requeued+batch.Requeued, total.Busy+batch.Busy, failed+uint64(len(batch.Failed))
+		if total.Failed == nil {
+			total.Failed = batch.Failed
+		}
+		if req.At = batch.Next; req.At == 0 || req.At > req.Through {
+			break
+		}
+		if time.Since(start) > requeueTime {
+			problems = append(problems, "more remain, so requeue again or use `posthouse dlq requeue`")
+			break
+		}
+	}
+	if failed > 0 {
+		problems = append(problems, fmt.Sprintf("could not move %s, such as message %d: %s", human.Count(failed), total.Failed[0].Seq,
+			total.Failed[0].Error))
+	}
+	if total.Busy > 0 {
+		problems = append(problems, fmt.Sprintf("skipped %s that a consumer is receiving", human.Count(total.Busy)))
+	}
+	moved := human.Plural(total.Requeued, "message")
+	switch {
+	case len(problems) > 0:
+		return "", admin.Errorf(admin.ErrConflict, "requeued %s; %s", moved, strings.Join(problems, "; "))
+	case total.Requeued == 0:
+		return "", admin.Errorf(admin.ErrNotFound, "nothing was requeued: the messages are no longer in the queue")
+	}
+	return "Requeued " + moved + ".", nil
+}
+
+func loadDeadLetters(r *request) (any, error) {
+	if err := r.checkQuorum(); err != nil {
+		return nil, err
+	}
+	return r.api.DeadLetterQueues(r.ctx)
+}
+
+var publishActions = map[string]action{"publish": {run: publish, stay: true}}
+
+func publish(r *request) (string, error) {
+	req := admin.PublishRequest{
+		Address: strings.TrimSpace(r.Form("address")), Body: r.Form("body"), Subject: r.Form("subject"),
+		ContentType: strings.TrimSpace(r.Form("content-type")), Properties: map[string]string{},
+	}
+	for line := range strings.Lines(r.Form("properties")) {
+		name, value, ok := strings.Cut(line, "=")
+		name = strings.TrimSpace(name)
+		switch _, repeated := req.Properties[name]; {
+		case !ok && name == "":
+		case !ok || name == "" || repeated:
+			return "", admin.Errorf(admin.ErrInvalid, "properties: invalid line %.60q; write each property once, as NAME=VALUE",
+				strings.TrimSpace(line))
+		default:
+			req.Properties[name] = strings.TrimSpace(value)
+		}
+	}
+	result, err := r.api.Publish(r.ctx, req)
+	if err != nil {
+		return "", err
+	}
+	notice := fmt.Sprintf("Message %s was accepted.", result.MessageID)
+	switch paths, err := r.api.Paths(r.ctx, admin.PathsRequest{Address: req.Address}); {
+	case err != nil:
+	case paths.Store != nil:
+		notice += " It is stored for each queue or durable subscription that selects it."
+	case len(paths.To) > 0:
+		notice += " It went to the current subscribers, and is not stored."
+	default:
+		notice += " The address has no subscriber, subscription or queue, so the message was discarded."
+	}
+	return notice, nil
+}

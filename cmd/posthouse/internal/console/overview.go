@@ -1,0 +1,49 @@
+package console
+
+import (
+	"errors"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// overview is the data of overview.html. Each part has its own error, because the page matters most when parts are down.
+type overview struct {
+	Rates                admin.NetworkRates
+	RatesError           error
+	In, Out              float32 // messages per second
+	Connections          int
+	Published, Delivered *chart
+
+	Search      admin.SearchResult
+	SearchError error
+}
+
+func loadOverview(r *request) (any, error) {
+	if errors.Is(r.ClusterError, admin.ErrForbidden) {
+		return nil, r.ClusterError
+	}
+	o := &overview{SearchError: r.checkQuorum()}
+	concurrently(
+		func() { r.Cluster, r.ClusterError = r.api.ClusterDetails(r.ctx) },
+		func() { o.Rates, o.RatesError = r.api.Rates(r.ctx) },
+		func() {
+			if o.SearchError == nil {
+				o.Search, o.SearchError = r.api.Search(r.ctx, admin.SearchRequest{Limit: 6})
+			}
+		},
+	)
+	for _, n := range o.Rates.Nodes {
+		o.In, o.Out, o.Connections = o.In+latest(n.In), o.Out+latest(n.Out), o.Connections+n.Connections
+	}
+	o.Published = rateChart("Messages published per second", o.Rates.Nodes, func(n *admin.NodeRates) []float32 { return n.In })
+	o.Delivered = rateChart("Messages delivered per second", o.Rates.Nodes, func(n *admin.NodeRates) []float32 { return n.Out })
+	return o, nil
+}
+
+// latest returns the newest of a node's rates, or 0.
+func latest(rates []float32) float32 {
+	if len(rates) == 0 {
+		return 0
+	}
+	return rates[len(rates)-1]
+}

@@ -1,0 +1,234 @@
+package console
+
+import (
+	"crypto/rand"
+	"crypto/sha256"
+	"crypto/subtle"
+	"errors"
+	"fmt"
+	"maps"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/auth"
+)
+
+const (
+	loginPath = admin.PathConsole + "login"
+
+	sessionLifetime    = 12 * time.Hour
+	maxSessionsPerUser = 20
+
+	// Bounds of an encoded form. Only an administrator can submit a policy.
+	maxLoginForm  = 16 << 10
+	maxForm       = 256 << 10
+	maxPolicyForm = 8 << 20
+)
+
+// sessions holds the logins of browsers. They are local to the node: a cookie that the whole cluster accepted would need a
+// key that every router has, and any router could then forge an administrator's. It is safe for concurrent use.
+type sessions struct {
+	cookie     string // the cookie's name differs by node, because browsers share cookies between the ports of a host
+	instance   string // random, and public
+	publicCSRF string // the token of forms without a session
+
+	mu     sync.Mutex
+	byHash map[[sha256.Size]byte]*session // by the hash of the cookie's value
+}
+
+type session struct {
+	login   *auth.Login
+	csrf    string
+	expires time.Time
+}
+
+func newSessions(node string) *sessions {
+	return &sessions{
+		cookie: fmt.Sprintf("posthouse-%.4x", sha256.Sum256([]byte(node))), instance: rand.Text(), publicCSRF: rand.Text(),
+		byHash: map[[sha256.Size]byte]*session{},
+	}
+}
+
+// cookieName returns the name of the session cookie. With the prefix, other hosts of the same domain cannot set it.
+func (s *sessions) cookieName(r *http.Request) string {
+	if r.TLS != nil {
+		return "__Host-" + s.cookie
+	}
+	return s.cookie
+}
+
+// setCookie sets a cookie that scripts cannot read and that other sites cannot post with. An empty value deletes it.
+func setCookie(w http.ResponseWriter, r *http.Request, name, value string, lifetime time.Duration) {
+	c := &http.Cookie{
+		Name: name, Value: value, Path: "/", MaxAge: int(lifetime.Seconds()),
+		Secure: r.TLS != nil, HttpOnly: true, SameSite: http.SameSiteLaxMode,
+	}
+	if value == "" {
+		c.MaxAge = -1
+	}
+	http.SetCookie(w, c)
+}
+
+// start creates a session and returns the cookie's value. It ends the user's oldest session if there are too many.
+func (s *sessions) start(login *auth.Login, now time.Time) string {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	var own []*session
+	for _, x := range s.byHash {
+		if x.login.Actor().User == login.Actor().User {
+			own = append(own, x)
+		}
+	}
+	var oldest *session
+	if len(own) >= maxSessionsPerUser {
+		oldest = slices.MinFunc(own, func(a, b *session) int { return a.expires.Compare(b.expires) })
+	}
+	maps.DeleteFunc(s.byHash, func(_ [sha256.Size]byte, x *session) bool { return x == oldest || now.After(x.expires) })
+	value := rand.Text()
+	s.byHash[sha256.Sum256([]byte(value))] = &session{login, rand.Text(), now.Add(sessionLifetime)}
+	return value
+}
+
+// find returns the session of a request, or nil if it has none, or if it has expired or its credentials are revoked.
+func (s *sessions) find(r *http.Request, now time.Time) *session {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if x := s.byHash[s.hashOf(r)]; x != nil && now.Before(x.expires) && x.login.Revoked() == nil {
+		return x
+	}
+	return nil
+}
+
+// end ends the session of a request, if it has one.
+func (s *sessions) end(r *http.Request) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.byHash, s.hashOf(r))
+}
+
+func (s *sessions) hashOf(r *http.Request) (hash [sha256.Size]byte) {
+	if c, err := r.Cookie(s.cookieName(r)); err == nil {
+		return sha256.Sum256([]byte(c.Value))
+	}
+	return hash
+}
+
+func (c *console) newRequest(w http.ResponseWriter, hr *http.Request, p *page) *request {
+	return &request{w: w, http: hr, ctx: hr.Context(), page: p, Node: c.Node, CSRF: c.sessions.publicCSRF}
+}
+
+// withLogin returns a handler that calls serve only for a browser that has logged in or needs no login, and for a form only
+// if it has the right token.
+func (c *console) withLogin(p *page, serve func(*request)) http.HandlerFunc {
+	return func(w http.ResponseWriter, hr *http.Request) {
+		r := c.newRequest(w, hr, p)
+		var login *auth.Login
+		if s := c.sessions.find(hr, time.Now()); s != nil {
+			login, r.User, r.CSRF, r.CanLogOut = s.login, s.login.Actor().User, s.csrf, true
+		} else if !c.Guard.Required() {
+			login, r.User = c.Guard.Login(auth.ViaAdmin, hr.RemoteAddr), auth.Anonymous
+		} else {
+			unsent := ""
+			if hr.Method == http.MethodPost && p.actions != nil {
+				unsent = "true"
+			}
+			http.Redirect(w, hr, pageURL("login", "next", r.With(), "unsent", unsent), http.StatusSeeOther)
+			return
+		}
+		r.api, r.level = c.Client(login, hr.RemoteAddr), c.Guard.User(r.User).Level
+		if hr.Method == http.MethodPost {
+			limit := int64(maxForm)
+			if r.Administrator() {
+				limit = maxPolicyForm
+			}
+			r.Error = r.readForm(limit)
+		}
+		if r.Cluster, r.ClusterError = r.api.Cluster(r.ctx); r.Error != nil {
+			r.show()
+		} else {
+			serve(r)
+		}
+	}
+}
+
+// readForm reads the submitted form and checks its token. It discards a form without the right one, so that a forged
+// request cannot even fill in the page.
+func (r *request) readForm(limit int64) error {
+	controller := http.NewResponseController(r.w)
+	_ = controller.SetReadDeadline(time.Now().Add(transferTimeout))
+	r.http.Body = http.MaxBytesReader(r.w, r.http.Body, limit)
+	if err := r.http.ParseForm(); err != nil {
+		r.http.PostForm = nil
+		return admin.Errorf(admin.ErrInvalid, "cannot read the form, so nothing was changed: %v", err)
+	}
+	_ = controller.SetReadDeadline(time.Time{})
+	if subtle.ConstantTimeCompare([]byte(r.Form("csrf")), []byte(r.CSRF)) != 1 {
+		r.http.PostForm = nil
+		return admin.Errorf(admin.ErrForbidden, "the form is from an earlier session, so nothing was changed; try again")
+	}
+	return nil
+}
+
+var loginPage = &page{path: "login"}
+
+func (c *console) showLogin(w http.ResponseWriter, hr *http.Request) {
+	r := c.newRequest(w, hr, loginPage)
+	r.Title = "Log in"
+	r.render(http.StatusOK, "login.html")
+}
+
+func (c *console) logIn(w http.ResponseWriter, hr *http.Request) {
+	r := c.newRequest(w, hr, loginPage)
+	login := c.Guard.Login(auth.ViaAdmin, hr.RemoteAddr)
+	if r.Error = r.readForm(maxLoginForm); r.Error == nil {
+		r.Error = c.checkCredentials(r, login)
+	}
+	if r.Error != nil {
+		r.Title = "Log in"
+		r.render(statusOf(r.Error), "login.html")
+		return
+	}
+	c.sessions.end(hr)
+	setCookie(w, hr, c.sessions.cookieName(hr), c.sessions.start(login, time.Now()), sessionLifetime)
+	c.Guard.Audit(login.Actor(), "logged in to the console")
+	http.Redirect(w, hr, localURL(r.Query("next")), http.StatusSeeOther)
+}
+
+func (c *console) checkCredentials(r *request, login *auth.Login) (err error) {
+	if token := strings.TrimSpace(r.Form("token")); token != "" {
+		err = login.Finish(login.Token(token))
+	} else {
+		err = login.Finish(login.Password(r.Form("user"), r.Form("password")))
+	}
+	switch user := login.Actor().User; {
+	case errors.Is(err, auth.ErrThrottled):
+		return admin.Errorf(admin.ErrLimitExceeded, "%v", err)
+	case errors.Is(err, auth.ErrNoState):
+		return admin.Errorf(admin.ErrUnavailable, "%v", err)
+	case err != nil:
+		return admin.Errorf(admin.ErrForbidden, "%v", err)
+	case c.Guard.User(user).Level < auth.Monitor:
+		err = admin.Errorf(admin.ErrForbidden, "user %q may not use the console: it requires the role %s", user, auth.Monitor)
+		c.Guard.Denied(login.Actor(), err)
+	}
+	return err
+}
+
+// localURL returns next if it is the URL of one of the console's pages, and otherwise that of the overview.
+func localURL(next string) string {
+	target, _, _ := strings.Cut(next, "?")
+	if slices.ContainsFunc(pages, func(p page) bool { return target == admin.PathConsole+p.path }) {
+		return next
+	}
+	return admin.PathConsole
+}
+
+func (c *console) logOut(r *request) {
+	c.sessions.end(r.http)
+	setCookie(r.w, r.http, c.sessions.cookieName(r.http), "", 0)
+	http.Redirect(r.w, r.http, loginPath, http.StatusSeeOther)
+}

@@ -1,0 +1,306 @@
+package console
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"net/url"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// pageSize is the number of rows on a page of a list.
+const pageSize = 50
+
+// subscriptionList is the data of subscriptions.html.
+type subscriptionList struct {
+	admin.SearchResult
+	First, Last    uint64 // positions of the rows among the matches, from 1
+	Previous, Next string // URLs; empty at the ends
+	Stale          bool   // the values are from a snapshot that is no longer new
+}
+
+func loadSubscriptions(r *request) (any, error) {
+	offset, err := parseNumber("offset", r.Query("offset"))
+	if err := cmp.Or(err, r.checkQuorum()); err != nil {
+		return nil, err
+	}
+	result, err := r.api.Search(r.ctx, admin.SearchRequest{
+		Text: r.Query("q"), Type: r.Query("type"), Sort: r.Query("sort"), Reverse: r.Query("reverse") != "", Offset: offset, Limit: pageSize,
+	})
+	list := subscriptionList{
+		SearchResult: result, First: offset + 1, Last: offset + uint64(len(result.Rows)), Stale: time.Since(result.Time) > 5*time.Second,
+	}
+	if offset > 0 {
+		list.Previous = r.With("offset", max(min(offset, uint64(result.Matches)), pageSize)-pageSize)
+	}
+	if list.Last < uint64(result.Matches) {
+		list.Next = r.With("offset", list.Last)
+	}
+	return list, err
+}
+
+// sortLink is the heading of a column that sorts the list.
+type sortLink struct {
+	Text, URL string
+	Order     string // the value of aria-sort; empty unless the list is sorted by this column
+}
+
+// SortBy returns a heading that sorts by a key, or reverses the order if the list is already sorted by it.
+func (r *request) SortBy(key, text string) sortLink {
+	current, reversed := cmp.Or(r.Query("sort"), "risk") == key, r.Query("reverse") != ""
+	l := sortLink{Text: text, URL: r.With("sort", key, "reverse", "", "offset", "")}
+	if current && !reversed {
+		l.URL = r.With("sort", key, "reverse", "true", "offset", "")
+	}
+	if ascending := key == "name" || key == "address" || key == "risk"; current && ascending != reversed {
+		l.Order = "ascending"
+	} else if current {
+		l.Order = "descending"
+	}
+	return l
+}
+
+// ref returns the subscription that the URL names.
+func (r *request) ref() (admin.SubscriptionRef, error) {
+	id, err := parseNumber("id", r.Query("id"))
+	if r.Query("name") == "" {
+		err = admin.Errorf(admin.ErrInvalid, "the address of this page needs the parameter name")
+	}
+	return admin.SubscriptionRef{Name: r.Query("name"), Owner: r.Query("owner"), ID: id}, cmp.Or(err, r.checkQuorum())
+}
+
+// subscription returns the state of the subscription that the URL names.
+func (r *request) subscription() (admin.Subscription, error) {
+	ref, err := r.ref()
+	if err != nil {
+		return admin.Subscription{}, err
+	}
+	return r.api.Subscription(r.ctx, ref)
+}
+
+// refOf identifies s even if its name is reused.
+func refOf(s *admin.Subscription) admin.SubscriptionRef {
+	return admin.SubscriptionRef{Name: s.Name, ID: s.ID}
+}
+
+// subscriptionPage is the data of subscription.html.
+type subscriptionPage struct {
+	*admin.Subscription
+	Summary      admin.SubscriptionSummary
+	Chart        *chart
+	ChartError   error
+	Links        admin.Links
+	LinksError   error
+	Drops        []dropCause
+	LimitRows    []limitRow
+	OverflowList []string
+	Resumable    bool // it is paused or suspended
+}
+
+type dropCause struct {
+	Cause    string
+	Messages uint64
+}
+
+type limitRow struct{ Name, Usage, Value string }
+
+// maxConsumers bounds the consumers on a subscription's page.
+const maxConsumers = 20
+
+func loadSubscription(r *request) (any, error) {
+	s, err := r.subscription()
+	if err != nil {
+		return nil, err
+	}
+	r.Title = s.Name
+	p := &subscriptionPage{Subscription: &s, Summary: s.Summary(), OverflowList: model.OverflowNames()}
+	concurrently(func() {
+		if s.Error != "" {
+			return
+		}
+		var samples []admin.BacklogSample
+		if samples, p.ChartError = r.api.BacklogHistory(r.ctx, refOf(&s)); p.ChartError == nil {
+			p.Chart = backlogChart(&s, samples)
+		}
+	}, func() {
+		if p.Summary.Consumers > 0 {
+			p.Links, p.LinksError = consumers(r, &s)
+		}
+	})
+	for _, cause := range slices.Sorted(maps.Keys(s.Causes)) {
+		p.Drops = append(p.Drops, dropCause{cause, s.Causes[cause]})
+	}
+	slices.SortStableFunc(p.Drops, func(a, b dropCause) int { return cmp.Compare(b.Messages, a.Messages) })
+	for _, f := range model.LimitFields() {
+		p.LimitRows = append(p.LimitRows, limitRow{f.Name, f.Usage, human.Limit(f.Unit, *f.At(&s.Limits))})
+	}
+	p.Resumable = slices.ContainsFunc(s.BlockedReasons, func(b admin.BlockedReason) bool {
+		return b.Reason == "paused" || b.Reason == "suspended"
+	})
+	return p, nil
+}
+
+// consumers returns the links that are attached to s.
+func consumers(r *request, s *admin.Subscription) (admin.Links, error) {
+	req := admin.ListLinksRequest{Subscription: s.Name}
+	req.Limit = maxConsumers
+	if s.Owner != admin.QueueOwner {
+		req.User = s.Owner
+	}
+	return r.api.Links(r.ctx, req)
+}
+
+// onSubscription adapts a preview or an action that needs the subscription's current state.
+func onSubscription[T any](f func(*request, *admin.Subscription) (T, error)) func(*request) (T, error) {
+	return func(r *request) (result T, err error) {
+		s, err := r.subscription()
+		if err != nil {
+			return result, err
+		}
+		return f(r, &s)
+	}
+}
+
+var subscriptionActions = map[string]action{
+	"pause": {run: onSubscription(func(r *request, s *admin.Subscription) (string, error) {
+		_, err := r.api.Pause(r.ctx, admin.PauseRequest{SubscriptionRef: refOf(s), For: strings.TrimSpace(r.Form("for"))})
+		return "Delivery is paused. New messages are still stored.", err
+	})},
+	"resume": {run: onSubscription(func(r *request, s *admin.Subscription) (string, error) {
+		_, err := r.api.Resume(r.ctx, refOf(s))
+		return "Delivery has resumed.", err
+	})},
+	"seek":   {preview: onSubscription(previewSeek), run: onSubscription(seek)},
+	"purge":  {preview: onSubscription(previewPurge), run: onSubscription(purge)},
+	"limits": {preview: onSubscription(previewLimits), run: onSubscription(setLimits)},
+}
+
+func amount(messages, bytes uint64) string {
+	return fmt.Sprintf("%s (%s)", human.Plural(messages, "message"), size(float64(bytes)))
+}
+
+func previewSeek(r *request, s *admin.Subscription) (*confirmation, error) {
+	to := strings.TrimSpace(r.Form("to"))
+	result, err := r.api.Seek(r.ctx, admin.SeekRequest{SubscriptionRef: refOf(s), To: to, DryRun: true})
+	c := &confirmation{
+		Question: fmt.Sprintf("Move %s to %s?", s.Name, to), Button: "Seek", Destructive: result.Skipped.Messages > 0 || to == "latest",
+		Effects: []string{
+			"Delivers " + amount(result.Replayed.Messages, result.Replayed.Bytes) + " again.",
+			"Drops " + amount(result.Skipped.Messages, result.Skipped.Bytes) + " from the backlog.",
+			"Leaves a backlog of " + amount(result.Backlog.Messages, result.Backlog.Bytes) + ".",
+		},
+	}
+	if to == "latest" {
+		c.Effects = append(c.Effects, "Also drops the messages that arrive until you confirm.")
+	} else if result.FirstSeq != 0 && result.Skipped.Messages > 0 {
+		// A relative time would move on while the user reads, and drop more than is shown.
+		c.Fields = url.Values{"to": {fmt.Sprint(result.FirstSeq)}}
+	}
+	return c, err
+}
+
+func seek(r *request, s *admin.Subscription) (string, error) {
+	result, err := r.api.Seek(r.ctx, admin.SeekRequest{SubscriptionRef: refOf(s), To: strings.TrimSpace(r.Form("to"))})
+	return fmt.Sprintf("Moved the subscription: %s to deliver again, and %s dropped.",
+		human.Plural(result.Replayed.Messages, "message"), human.Count(result.Skipped.Messages)), err
+}
+
+func previewPurge(r *request, s *admin.Subscription) (*confirmation, error) {
+	result, err := r.api.Purge(r.ctx, admin.PurgeRequest{SubscriptionRef: refOf(s), Through: s.Head, DryRun: true})
+	if err == nil && (result.Messages == 0 || s.Head == 0) {
+		err = admin.Errorf(admin.ErrConflict, "there is nothing to purge: the backlog is empty")
+	}
+	return &confirmation{
+		Question: "Purge " + s.Name + "?", Button: "Drop " + human.Plural(result.Messages, "message"), Destructive: true,
+		Effects: []string{
+			fmt.Sprintf("Drops %s, including %s in flight.", amount(result.Messages, result.Bytes), human.Count(result.InFlight)),
+			"Keeps the messages that arrive from now on.",
+			"Notifies the subscriber of a gap with the cause operator.",
+		},
+		Fields: url.Values{"through": {fmt.Sprint(s.Head)}},
+	}, err
+}
+
+// position returns a field that holds the position of a message. It refuses 0, which the API reads as no bound.
+func (r *request) position(name string) (uint64, error) {
+	n, err := parseNumber(name, r.Form(name))
+	if err == nil && n == 0 {
+		err = admin.Errorf(admin.ErrInvalid, "%s: the position of a message is at least 1", name)
+	}
+	return n, err
+}
+
+func purge(r *request, s *admin.Subscription) (string, error) {
+	through, err := r.position("through")
+	if err != nil {
+		return "", err
+	}
+	result, err := r.api.Purge(r.ctx, admin.PurgeRequest{SubscriptionRef: refOf(s), Through: through})
+	return "Dropped " + human.Plural(result.Messages, "message") + ".", err
+}
+
+// limitsRequest reads the form. An empty field leaves its limit as it is.
+func limitsRequest(r *request, s *admin.Subscription) (req admin.SetLimitsRequest, err error) {
+	req.SubscriptionRef, req.Reset = refOf(s), r.Form("reset") != ""
+	for _, f := range model.LimitFields() {
+		if text := strings.TrimSpace(r.Form(f.Name)); text != "" {
+			if err := f.Set(&req.Limits, text); err != nil {
+				return req, admin.Errorf(admin.ErrInvalid, "%s: %v", f.Name, err)
+			}
+		}
+	}
+	if text := r.Form("overflow"); text != "" {
+		if req.Limits.Overflow, err = model.ParseOverflow(text); err != nil {
+			return req, admin.Errorf(admin.ErrInvalid, "overflow: %v", err)
+		}
+	}
+	if req.Limits == (model.Limits{}) && !req.Reset {
+		return req, admin.Errorf(admin.ErrInvalid, "nothing to change: enter a new value for at least one limit")
+	}
+	return req, nil
+}
+
+func previewLimits(r *request, s *admin.Subscription) (*confirmation, error) {
+	req, err := limitsRequest(r, s)
+	if err != nil {
+		return nil, err
+	}
+	p, err := r.api.PreviewLimits(r.ctx, req)
+	c := &confirmation{Question: "Change the limits of " + s.Name + "?", Button: "Change limits", Destructive: p.Expires}
+	for _, f := range model.LimitFields() {
+		if before, after := *f.At(&p.Before), *f.At(&p.After); before != after {
+			c.Changes = append(c.Changes, change{f.Name, human.Limit(f.Unit, before), human.Limit(f.Unit, after)})
+		}
+	}
+	if p.Before.Overflow != p.After.Overflow {
+		c.Changes = append(c.Changes, change{"overflow", p.Before.Overflow.String(), p.After.Overflow.String()})
+	}
+	if len(c.Changes) == 0 {
+		c.Effects = append(c.Effects, "The limits in force stay the same.")
+	}
+	for _, cause := range slices.Sorted(maps.Keys(p.Drops)) {
+		if d := p.Drops[cause]; d.Messages > 0 {
+			c.Effects, c.Destructive = append(c.Effects, "Drops "+amount(d.Messages, d.Bytes)+" at once, because of "+cause+"."), true
+		}
+	}
+	if p.Expires {
+		c.Effects = append(c.Effects, "Removes the subscription: it has been idle for longer than expires-after.")
+	} else if !c.Destructive {
+		c.Effects = append(c.Effects, "Drops no messages from the current backlog.")
+	}
+	return c, err
+}
+
+func setLimits(r *request, s *admin.Subscription) (string, error) {
+	req, err := limitsRequest(r, s)
+	if err == nil {
+		_, err = r.api.SetLimits(r.ctx, req)
+	}
+	return "The new limits are in force.", err
+}

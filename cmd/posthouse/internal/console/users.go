@@ -1,0 +1,128 @@
+package console
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// usersPage is the data of users.html.
+type usersPage struct {
+	Users     []admin.User // those that match the search
+	MoreUsers int
+	Roles     []admin.Role
+	Tokens    []admin.Token
+
+	// The contents of the two forms: the entry that the URL selects for editing, or the input of a failed attempt.
+	User admin.User
+	Role admin.Role
+}
+
+// Has reports whether the user in the form has a role.
+func (p *usersPage) Has(role string) bool { return slices.Contains(p.User.Roles, role) }
+
+func loadUsers(r *request) (_ any, err error) {
+	if err := r.checkQuorum(); err != nil {
+		return nil, err
+	}
+	p := &usersPage{}
+	if p.Users, err = r.api.Users(r.ctx); err != nil {
+		return nil, err
+	}
+	if p.Roles, err = r.api.Roles(r.ctx); err != nil {
+		return nil, err
+	}
+	if p.Tokens, err = r.api.Tokens(r.ctx); err != nil {
+		return nil, err
+	}
+	if i := slices.IndexFunc(p.Users, func(u admin.User) bool { return u.Name == r.Query("user") }); i >= 0 {
+		p.User = p.Users[i]
+	}
+	if i := slices.IndexFunc(p.Roles, func(x admin.Role) bool { return x.Name == r.Query("role") }); i >= 0 {
+		p.Role = p.Roles[i]
+	}
+	switch r.Form("action") {
+	case "add-user", "update-user":
+		p.User = admin.User{Name: r.Form("name"), Roles: r.http.PostForm["roles"]}
+	case "add-role", "update-role":
+		p.Role = admin.Role{Name: r.Form("name"), Send: r.lines("send"), Receive: r.lines("receive"), Create: r.lines("create")}
+	}
+	search := strings.ToLower(strings.TrimSpace(r.Query("q")))
+	p.Users = slices.DeleteFunc(p.Users, func(u admin.User) bool { return !strings.Contains(strings.ToLower(u.Name), search) })
+	p.MoreUsers = max(len(p.Users)-maxRows, 0)
+	p.Users = p.Users[:len(p.Users)-p.MoreUsers]
+	return p, nil
+}
+
+// lines returns the lines of a field that are not empty. The result is not nil.
+func (r *request) lines(name string) []string {
+	lines := []string{}
+	for line := range strings.Lines(r.Form(name)) {
+		if line = strings.TrimSpace(line); line != "" {
+			lines = append(lines, line)
+		}
+	}
+	return lines
+}
+
+func (r *request) nameRef() admin.NameRef { return admin.NameRef{Name: r.Form("name")} }
+
+// confirmRemoval returns a preview that asks whether to remove the thing that the form names.
+func confirmRemoval(verb, thing string, effects ...string) func(*request) (*confirmation, error) {
+	return func(r *request) (*confirmation, error) {
+		return &confirmation{
+			Question: verb + " the " + thing + " " + r.Form("name") + "?", Effects: effects, Button: verb + " " + thing, Destructive: true,
+		}, nil
+	}
+}
+
+var userActions = map[string]action{
+	"add-user": {next: "users", run: func(r *request) (string, error) {
+		u, err := r.api.CreateUser(r.ctx, admin.CreateUserRequest{
+			Name: strings.TrimSpace(r.Form("name")), Password: r.Form("password"), Roles: r.http.PostForm["roles"],
+		})
+		return "Added the user " + u.Name + ".", err
+	}},
+	"update-user": {next: "users", run: func(r *request) (string, error) {
+		req := admin.UpdateUserRequest{NameRef: r.nameRef(), Roles: new(append([]string{}, r.http.PostForm["roles"]...))}
+		if password := r.Form("password"); password != "" {
+			req.Password = &password
+		}
+		u, err := r.api.UpdateUser(r.ctx, req)
+		return "Updated the user " + u.Name + ".", err
+	}},
+	"remove-user": {
+		preview: confirmRemoval("Remove", "user", "Closes its connections and revokes its tokens.", "Keeps its durable subscriptions."),
+		next:    "users", run: func(r *request) (string, error) {
+			u, err := r.api.DeleteUser(r.ctx, r.nameRef())
+			return "Removed the user " + u.Name + ".", err
+		},
+	},
+	"add-role": {next: "users", run: func(r *request) (string, error) {
+		role, err := r.api.CreateRole(r.ctx, admin.CreateRoleRequest{
+			Name: strings.TrimSpace(r.Form("name")), Send: r.lines("send"), Receive: r.lines("receive"), Create: r.lines("create"),
+		})
+		return "Added the role " + role.Name + ".", err
+	}},
+	"update-role": {next: "users", run: func(r *request) (string, error) {
+		role, err := r.api.UpdateRole(r.ctx, admin.UpdateRoleRequest{
+			NameRef: r.nameRef(), Send: new(r.lines("send")), Receive: new(r.lines("receive")), Create: new(r.lines("create")),
+		})
+		return "Updated the role " + role.Name + ". Links that it no longer permits are detached.", err
+	}},
+	"remove-role": {
+		preview: confirmRemoval("Remove", "role", "This succeeds only if no user has the role."),
+		next:    "users", run: func(r *request) (string, error) {
+			role, err := r.api.DeleteRole(r.ctx, r.nameRef())
+			return "Removed the role " + role.Name + ".", err
+		},
+	},
+	"revoke-token": {
+		preview: confirmRemoval("Revoke", "token", "Requests and console sessions that use it are refused from now on."),
+		next:    "users", run: func(r *request) (string, error) {
+			t, err := r.api.DeleteToken(r.ctx, admin.TokenRef{ID: r.Form("name")})
+			return "Revoked the token " + t.ID + ".", err
+		},
+	},
+}

@@ -1,0 +1,74 @@
+// Package human formats values for people. The command line and the web console share it.
+package human
+
+import (
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+	"unicode"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// Count formats a non-negative number with separators, as in 50,000.
+func Count[T int | int64 | uint64](n T) string {
+	s := fmt.Sprint(n)
+	for i := len(s) - 3; i > 0; i -= 3 {
+		s = s[:i] + "," + s[i:]
+	}
+	return s
+}
+
+// Plural formats a number with a regular noun, as in "1 message" and "50,000 messages".
+func Plural[T int | int64 | uint32 | uint64](n T, noun string) string {
+	if n != 1 {
+		noun += "s"
+	}
+	return Count(int64(n)) + " " + noun
+}
+
+// Rate formats a rate with at least three significant digits.
+func Rate(v float64) string {
+	if v >= 100 {
+		return Count(uint64(v + .5))
+	}
+	return strconv.FormatFloat(v, 'g', 3, 64)
+}
+
+// Age formats a duration with a precision that suits its size.
+func Age(d time.Duration) string {
+	switch {
+	case d < time.Second:
+		return d.Round(time.Millisecond).String()
+	case d < time.Hour:
+		return d.Round(time.Second).String()
+	case d < 48*time.Hour:
+		return d.Round(time.Minute).String()
+	}
+	return fmt.Sprintf("%dd", int(d.Hours()/24))
+}
+
+// Limit formats the value of a limit.
+func Limit(unit model.Unit, n uint64) string {
+	switch {
+	case model.Bound(n) == 0:
+		return "none"
+	case unit == model.Count:
+		return Count(n)
+	case unit == model.Bytes:
+		return config.FormatSize(int64(n))
+	}
+	return unit.Format(n)
+}
+
+// Escape escapes control and formatting characters, so that text which a client chose cannot corrupt a terminal or
+// reorder the text around it.
+func Escape(s string) string {
+	if strings.IndexFunc(s, func(r rune) bool { return !unicode.IsPrint(r) }) < 0 {
+		return s
+	}
+	quoted := strconv.Quote(s)
+	return quoted[1 : len(quoted)-1]
+}

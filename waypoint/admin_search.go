@@ -1,0 +1,171 @@
+package waypoint
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+)
+
+type summary = admin.SubscriptionSummary
+
+// Search returns a page of the subscriptions that match.
+func (a *Admin) Search(ctx context.Context, req admin.SearchRequest) (result admin.SearchResult, err error) {
+	defer a.translate(ctx, &err)
+	compare := searchOrders[cmp.Or(req.Sort, "risk")]
+	if compare == nil {
+		return result, invalidf("sort: unknown order %q", req.Sort)
+	}
+	ctx, cancel := a.readContext(ctx)
+	defer cancel()
+	snapshot, err := a.index.get(ctx, func(ctx context.Context) (rows []summary, err error) {
+		ctx, cancel := a.readContext(ctx)
+		defer cancel()
+		err = a.listEach(ctx, &pb.ListSubscriptionsRequest{Stats: true, AnyOwner: true}, func(i *pb.SubscriptionInfo) {
+			rows = append(rows, new(subscriptionView(i)).Summary())
+		})
+		return rows, err
+	})
+	if err != nil {
+		return result, err
+	}
+	result = admin.SearchResult{Time: snapshot.began.UTC(), Total: len(snapshot.rows), Rows: []summary{}}
+	words := strings.Fields(strings.ToLower(req.Text))
+	var matches []*summary
+	for i := range snapshot.rows {
+		s := &snapshot.rows[i]
+		result.Backlog.Messages += s.Messages
+		result.Backlog.Bytes += s.Bytes
+		if (req.Type == "" || s.Queue == (req.Type == "queue")) && containsAll(s, words) {
+			matches = append(matches, s)
+		}
+	}
+	slices.SortFunc(matches, func(x, y *summary) int { return cmp.Or(compare(x, y), cmp.Compare(x.ID, y.ID)) })
+	if req.Reverse {
+		slices.Reverse(matches)
+	}
+	result.Matches, matches = len(matches), matches[min(req.Offset, uint64(len(matches))):]
+	for _, s := range matches[:min(cmp.Or(req.Limit, 50), uint64(len(matches)))] {
+		result.Rows = append(result.Rows, *s)
+	}
+	return result, nil
+}
+
+// containsAll reports whether each lower-case word occurs in one of the texts of s.
+func containsAll(s *summary, words []string) bool {
+	for _, word := range words {
+		contains := func(text string) bool { return strings.Contains(strings.ToLower(text), word) }
+		if !contains(s.Name) && !contains(s.Address) && !contains(s.Owner) && !contains(s.Blocked) {
+			return false
+		}
+	}
+	return true
+}
+
+var searchOrders = map[string]func(x, y *summary) int{
+	"risk": func(x, y *summary) int {
+		return cmp.Or(cmp.Compare(secondsLeft(x), secondsLeft(y)), cmp.Compare(y.Used, x.Used))
+	},
+	"name":      func(x, y *summary) int { return cmp.Compare(x.Name, y.Name) },
+	"address":   func(x, y *summary) int { return cmp.Compare(x.Address, y.Address) },
+	"messages":  func(x, y *summary) int { return cmp.Compare(y.Messages, x.Messages) },
+	"bytes":     func(x, y *summary) int { return cmp.Compare(y.Bytes, x.Bytes) },
+	"used":      func(x, y *summary) int { return cmp.Compare(y.Used, x.Used) },
+	"age":       func(x, y *summary) int { return cmp.Compare(y.OldestSeconds, x.OldestSeconds) },
+	"in":        func(x, y *summary) int { return cmp.Compare(y.In, x.In) },
+	"out":       func(x, y *summary) int { return cmp.Compare(y.Out, x.Out) },
+	"dropped":   func(x, y *summary) int { return cmp.Compare(y.Dropped, x.Dropped) },
+	"consumers": func(x, y *summary) int { return cmp.Compare(y.Consumers, x.Consumers) },
+}
+
+// secondsLeft returns the time until a backlog reaches a limit, but at most a day. Every idle backlog reaches max-age some
+// day, and must not rank above one that is full.
+func secondsLeft(s *summary) float64 {
+	const day = 24 * 60 * 60
+	switch {
+	case s.Used >= 1:
+		return 0
+	case s.Limit == "":
+		return day
+	}
+	return min(s.LimitSeconds, day)
+}
+
+const (
+	// largeIndex is the number of subscriptions above which a search does not wait for a new scan.
+	largeIndex = 2000
+	// scanPause is the pause between two scans of a large index, as a multiple of a scan's duration.
+	scanPause   = 9
+	scanTimeout = time.Minute
+	// indexLifetime is how long after its scan a snapshot is released.
+	indexLifetime = 2 * time.Minute
+)
+
+// subscriptionIndex holds a snapshot of all subscriptions, so that the cost of searching does not grow with the number of
+// operators. While it is small, every search waits for a scan, which concurrent searches share. A large one is refreshed in
+// the background, and only while someone searches. It is safe for concurrent use.
+type subscriptionIndex struct {
+	mu      sync.Mutex
+	latest  *indexSnapshot // the last finished scan, if it was large and successful
+	running *indexSnapshot
+	release *time.Timer // clears latest
+}
+
+// indexSnapshot is the result of one scan. It is immutable once done is closed.
+type indexSnapshot struct {
+	done         chan struct{}
+	began, ended time.Time
+	rows         []summary
+	err          error
+}
+
+// get returns a recent snapshot, and calls scan on another goroutine if a new one is due.
+func (x *subscriptionIndex) get(ctx context.Context, scan func(context.Context) ([]summary, error)) (*indexSnapshot, error) {
+	x.mu.Lock()
+	latest := x.latest
+	if x.running == nil && (latest == nil || time.Since(latest.ended) > scanPause*latest.ended.Sub(latest.began)) {
+		x.running = &indexSnapshot{done: make(chan struct{}), began: time.Now()}
+		go x.refresh(x.running, scan)
+	}
+	running := x.running
+	x.mu.Unlock()
+	if latest != nil {
+		return latest, nil
+	}
+	select {
+	case <-running.done:
+		return running, running.err
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+}
+
+func (x *subscriptionIndex) refresh(s *indexSnapshot, scan func(context.Context) ([]summary, error)) {
+	defer close(s.done)
+	ctx, cancel := context.WithTimeout(context.Background(), scanTimeout)
+	defer cancel()
+	s.rows, s.err = scan(ctx)
+	s.ended = time.Now()
+
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if x.release != nil {
+		x.release.Stop()
+	}
+	x.running, x.latest, x.release = nil, nil, nil
+	if s.err == nil && len(s.rows) > largeIndex {
+		x.latest = s
+		x.release = time.AfterFunc(indexLifetime, func() {
+			x.mu.Lock()
+			defer x.mu.Unlock()
+			if x.latest == s {
+				x.latest, x.release = nil, nil
+			}
+		})
+	}
+}
