@@ -6,10 +6,12 @@ import (
 	"bufio"
 	"bytes"
 	"errors"
+	"fmt"
 	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strconv"
 	"strings"
 	"syscall"
@@ -18,6 +20,7 @@ import (
 
 	"github.com/posthouse/posthouse/test/proc"
 	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 const timeout = 90 * time.Second
@@ -161,8 +164,9 @@ func TestCtrlC(t *testing.T) {
 	}
 }
 
-// TestKeep checks that the cluster keeps running with --keep, and that the printed commands, including the one that
-// stops it, work from any directory. They must also work after `go run` has removed the binary.
+// TestKeep checks that the cluster keeps running with --keep, that traffic flows, and that the printed commands,
+// including the one that stops everything, work from any directory. They must also work after `go run` has removed
+// the binary.
 func TestKeep(t *testing.T) {
 	testenv.SoakOnly(t)
 	built := filepath.Join(t.TempDir(), "go-build4711", "b001", "exe")
@@ -179,12 +183,24 @@ func TestKeep(t *testing.T) {
 	if err := os.RemoveAll(built); err != nil {
 		t.Fatal(err)
 	}
-	if n := len(d.processes()); n != 2 {
-		t.Errorf("%d nodes running, want the 2 that were not killed", n)
+	if n := len(d.processes()); n != 4 {
+		t.Errorf("%d processes running, want 3 nodes and the background traffic", n)
 	}
-	if _, running, _ := strings.Cut(out, "is still running"); strings.Count(running, "   amqp://") != 2 {
-		t.Errorf("want the endpoints of 2 running nodes, got:%s", running)
+	_, running, _ := strings.Cut(out, "is still running")
+	nodes := regexp.MustCompile(`amqp://\S+ +(http://\S+) +pid (\d+)`).FindAllStringSubmatch(running, -1)
+	if len(nodes) != 3 || !strings.Contains(running, nodes[0][1]+"/console/\n") {
+		t.Fatalf("want the endpoints of 3 running nodes and the console's URL, got:%s", running)
 	}
+	api := &admin.Client{URL: nodes[0][1], Timeout: 5 * time.Second}
+	if c, err := api.Cluster(t.Context()); err != nil || c.FailuresTolerated != 1 {
+		t.Errorf("the cluster tolerates %d failures (error: %v), want 1", c.FailuresTolerated, err)
+	}
+	awaitSubscription(t, api, "fraud-check", func(s admin.Subscription) bool { return s.Acknowledged > 0 && s.Messages > 20 })
+	awaitSubscription(t, api, "audit", func(s admin.Subscription) bool { return s.AttachedNode != "" && s.Messages > 0 && s.InFlight == 0 })
+	awaitSubscription(t, api, "legacy-export", func(s admin.Subscription) bool { return s.AttachedNode == "" && s.Dropped > 0 })
+	awaitSubscription(t, api, "jobs.thumbnails", func(s admin.Subscription) bool { return s.Consumers == 2 && s.Acknowledged > 0 })
+	awaitSubscription(t, api, "failed.thumbnails", func(s admin.Subscription) bool { return s.Messages > 0 })
+
 	_, commands, _ := strings.Cut(out, "Three commands to try:\n")
 	commands, stop, found := strings.Cut(commands, "To end it: ")
 	list := strings.Split(strings.TrimSpace(commands), "\n")
@@ -200,9 +216,36 @@ func TestKeep(t *testing.T) {
 	if out := shell(t, sub+" --count 1"); !strings.Contains(out, "hello") {
 		t.Errorf("%s\nprinted %s", sub, out)
 	}
+
+	// Node c serves the subscriber of billing and the only publisher of payments. Both must move to another node.
+	shell(t, "kill -9 "+nodes[2][2])
+	awaitSubscription(t, api, "billing", func(s admin.Subscription) bool { return s.AttachedNode == "a" })
+	before := awaitSubscription(t, api, "audit", func(admin.Subscription) bool { return true })
+	awaitSubscription(t, api, "audit", func(s admin.Subscription) bool { return s.Enqueued > before.Enqueued+10 })
+
 	shell(t, strings.TrimSpace(stop))
-	proc.Eventually(t, timeout, func() bool { return len(d.processes()) == 0 }, func() string { return "nodes are still running" })
+	proc.Eventually(t, timeout, func() bool { return len(d.processes()) == 0 }, func() string { return "processes are still running" })
 	d.wantCleanedUp()
+}
+
+// TestTrafficEndsWithoutNodes checks that the background traffic exits when its nodes are gone.
+func TestTrafficEndsWithoutNodes(t *testing.T) {
+	testenv.SoakOnly(t)
+	d := start(t, proc.Binary(t), "--traffic", "127.0.0.1:1")
+	if code, out := d.wait(); code != 0 {
+		t.Errorf("exit code %d\n%s%s", code, out, d.stderr)
+	}
+}
+
+// awaitSubscription waits until the subscription or queue with the given name satisfies ok, and returns it.
+func awaitSubscription(t *testing.T, api *admin.Client, name string, ok func(admin.Subscription) bool) (s admin.Subscription) {
+	t.Helper()
+	var err error
+	proc.Eventually(t, timeout, func() bool {
+		s, err = api.Subscription(t.Context(), admin.SubscriptionRef{Name: name})
+		return err == nil && s.Error == "" && ok(s)
+	}, func() string { return fmt.Sprintf("%s is %+v (error: %v)", name, s, err) })
+	return s
 }
 
 // shell runs a command line in an empty directory and returns its output.

@@ -103,7 +103,7 @@ func (c *cluster) start(ctx context.Context) error {
 		}
 		c.killAll()
 		for _, n := range c.nodes {
-			if err := os.RemoveAll(filepath.Join(c.dir, n.name)); err != nil {
+			if err := errors.Join(os.RemoveAll(filepath.Join(c.dir, n.name)), os.RemoveAll(n.log)); err != nil {
 				return err
 			}
 		}
@@ -158,7 +158,7 @@ func withoutPosthouseVars(environ []string) []string {
 }
 
 func (n *child) start(self string, keep bool) error {
-	log, err := os.Create(n.log)
+	log, err := os.OpenFile(n.log, os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
 	if err != nil {
 		return err
 	}

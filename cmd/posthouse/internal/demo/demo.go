@@ -29,13 +29,14 @@ type demo struct {
 	cluster       *cluster
 	ledger        *ledger
 	limitedResult limitedResult
-	killed        string
+	killed        *child
 	started       time.Time
 }
 
 // New returns the demo command.
 func New() *cobra.Command {
 	d := &demo{}
+	var trafficNodes []string
 	cmd := &cobra.Command{
 		Use:   "demo",
 		Short: "Kill a leader of a three-node cluster and lose no message",
@@ -43,12 +44,19 @@ func New() *cobra.Command {
 disconnected. Half-way through, kill -9 the leader of its shard. Then subscribe at another node and verify that every
 accepted message arrives exactly once and in order. Finally, show a backlog limit at work.
 
-The demo cleans up after itself. It exits with 0 if nothing was lost or duplicated.`,
+The demo cleans up after itself. It exits with 0 if nothing was lost or duplicated.
+
+With --keep, it restarts the killed node, leaves the cluster running with light background traffic, and prints the URL
+of the web console and the command that stops everything.`,
 		Example: `  posthouse demo
   posthouse demo --messages 200000
-  posthouse demo --keep   # leave the cluster running and print commands to try`,
+  posthouse demo --keep   # leave the cluster running, and watch it in the web console`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			if len(trafficNodes) > 0 {
+				runTraffic(cmd.Context(), trafficNodes)
+				return nil
+			}
 			if d.messages < 1000 {
 				return cli.Exit(cli.ExitUsage,
 					fmt.Errorf("--messages: %d is too few to kill a leader half-way; use at least 1000", d.messages))
@@ -58,7 +66,9 @@ The demo cleans up after itself. It exits with 0 if nothing was lost or duplicat
 		},
 	}
 	cmd.Flags().IntVarP(&d.messages, "messages", "n", 50_000, "number of messages to publish")
-	cmd.Flags().BoolVar(&d.keepRunning, "keep", false, "leave the cluster running")
+	cmd.Flags().BoolVar(&d.keepRunning, "keep", false, "leave the cluster running, with background traffic")
+	cmd.Flags().StringArrayVar(&trafficNodes, "traffic", nil, "only run the background traffic of --keep, against this AMQP address")
+	cmd.Flags().Lookup("traffic").Hidden = true
 	return cmd
 }
 
@@ -72,13 +82,15 @@ func (d *demo) run(ctx context.Context) (err error) {
 		return err
 	}
 	defer func() {
-		if d.keepRunning && err == nil {
-			d.printNextSteps()
-		} else {
+		if !d.keepRunning || err != nil {
 			d.cluster.stop()
 		}
 	}()
-	for _, step := range []func(context.Context) error{d.start, d.subscribe, d.publish, d.replay, d.showLimit} {
+	steps := []func(context.Context) error{d.start, d.subscribe, d.publish, d.replay, d.showLimit, d.report}
+	if d.keepRunning {
+		steps = append(steps, d.keep)
+	}
+	for _, step := range steps {
 		if err := step(ctx); err != nil {
 			if ctx.Err() != nil {
 				return errors.New("interrupted; everything is cleaned up")
@@ -86,7 +98,7 @@ func (d *demo) run(ctx context.Context) (err error) {
 			return fmt.Errorf("%w\n%s", err, d.cluster.logs())
 		}
 	}
-	return d.report()
+	return nil
 }
 
 func (d *demo) start(ctx context.Context) error {
@@ -107,16 +119,3 @@ func (d *demo) start(ctx context.Context) error {
 }
 
 func since(t time.Time) string { return time.Since(t).Round(10 * time.Millisecond).String() }
-
-func (d *demo) printNextSteps() {
-	d.printf("\nThe cluster is still running (data and logs in %s):", d.cluster.dir)
-	for _, n := range d.cluster.alive() {
-		d.printf("  node %s   amqp://%s   http://%s", n.name, n.amqp, n.admin)
-	}
-	d.printf("  node %s stays down; two of three nodes are a quorum", d.killed)
-	n := d.cluster.alive()[0]
-	d.printf("Three commands to try:\n  %[1]s cluster status --api http://%[2]s\n  %[1]s sub news --durable me --url amqp://%[3]s\n"+
-		"  %[1]s pub news hello --url amqp://%[3]s", d.cluster.binary, n.admin, n.amqp)
-	// rm is retried because the nodes may still be writing.
-	d.printf("To end it: kill -9%s; until rm -rf %s; do sleep 1; done", d.cluster.pids(), d.cluster.dir)
-}

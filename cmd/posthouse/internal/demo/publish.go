@@ -54,7 +54,7 @@ func (d *demo) publish(ctx context.Context) error {
 		return err
 	}
 	leader.kill()
-	d.killed = leader.name
+	d.killed = leader
 	bar.Clear()
 	d.printf("  half-way: kill -9 of node %s, which leads shard %d and serves one of the publishers", leader.name, shard)
 	if err := publishers.Wait(); err != nil {

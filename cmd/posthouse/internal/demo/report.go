@@ -1,13 +1,14 @@
 package demo
 
 import (
+	"context"
 	"fmt"
 	"text/tabwriter"
 	"time"
 )
 
 // report prints the totals, and returns an error if a guarantee was broken.
-func (d *demo) report() error {
+func (d *demo) report(context.Context) error {
 	t := d.ledger.totals()
 	stored := t.accepted + t.unknownDelivered
 	d.printf("")
@@ -16,7 +17,8 @@ func (d *demo) report() error {
 	row("published", t.sent, "by three publishers")
 	row("accepted", t.accepted, "stored on a quorum")
 	row("rejected", t.rejected, "")
-	row("unknown", t.unknown, fmt.Sprintf("their publisher's node (%s) was killed; %d of them were stored", d.killed, t.unknownDelivered))
+	row("unknown", t.unknown,
+		fmt.Sprintf("their publisher's node (%s) was killed; %d of them were stored", d.killed.name, t.unknownDelivered))
 	row("delivered", t.delivered, "to "+subscription+", in the order sent")
 	row("lost", t.lost, "accepted but not delivered")
 	row("duplicated", t.duplicated, "")

@@ -1,0 +1,209 @@
+package demo
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"net"
+	"slices"
+	"sync"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/cmd/posthouse/amqpclient"
+)
+
+// trafficPolicy declares the queues of the background traffic. Every backlog has a small limit and drops its oldest
+// messages, so the traffic can run for days.
+const trafficPolicy = `
+policies:
+  - {pattern: jobs.thumbnails, type: queue, dead-letter-address: failed.thumbnails, default-max-messages: 5000}
+  - {pattern: failed.thumbnails, type: queue, default-max-messages: 500, default-overflow: drop-oldest}
+`
+
+// trafficClient is one connection of the background traffic.
+type trafficClient struct {
+	containerID string
+	node        int // index of the preferred node
+	role        interface {
+		// run uses the connection until it fails or ctx ends.
+		run(ctx context.Context, conn *goamqp.Conn) error
+	}
+}
+
+var trafficClients = []trafficClient{
+	{"checkout-eu", 0, source{address: address, rate: 12, period: 7 * time.Minute, body: orderBody}},
+	{"checkout-us", 1, source{address: address, rate: 8, period: 11 * time.Minute, body: orderBody}},
+	{"billing-service", 2, consumer{address: address, durable: subscription}},
+	{"sales-dashboard", 0, consumer{address: address, durable: limited}},
+	{"legacy-export", 1, consumer{address: address, durable: "legacy-export", maxMessages: 200, abandon: true}},
+
+	{"payment-gateway", 2, source{address: "payments.captured", rate: 10, period: 5 * time.Minute, body: paymentBody}},
+	{"fraud-check", 1, consumer{address: "payments.captured", durable: "fraud-check", maxMessages: 4000, work: 200 * time.Millisecond}},
+	{"audit-archiver", 0, consumer{address: "payments.captured", durable: "audit", maxMessages: 50_000, noCredit: true}},
+
+	{"upload-api", 1, source{address: "jobs.thumbnails", rate: 6, period: 3 * time.Minute, body: jobBody}},
+	{"thumbnailer-1", 0, consumer{address: "jobs.thumbnails"}},
+	{"thumbnailer-2", 2, consumer{address: "jobs.thumbnails", rejectEvery: 40}},
+
+	{"warehouse-sensors", 2, source{address: "sensors.temperature", rate: 15, period: 4 * time.Minute, body: sensorBody, direct: true}},
+	{"climate-control", 0, consumer{address: "sensors.temperature"}},
+	{"wall-display", 1, consumer{address: "sensors.temperature"}},
+}
+
+func orderBody(n int) string {
+	return fmt.Sprintf(`{"order":%d,"customer":"c-%04d","items":%d,"total":%.2f}`, n, rand.IntN(5000), 1+rand.IntN(5), 5+200*rand.Float64())
+}
+
+func paymentBody(n int) string {
+	return fmt.Sprintf(`{"payment":%d,"method":%q,"amount":%.2f}`, n, pick("card", "transfer", "wallet"), 5+200*rand.Float64())
+}
+
+func jobBody(n int) string {
+	return fmt.Sprintf(`{"image":"uploads/%d.%s","width":%d}`, n, pick("jpg", "png", "heic"), 128<<rand.IntN(3))
+}
+
+func sensorBody(int) string {
+	return fmt.Sprintf(`{"sensor":"aisle-%d","celsius":%.1f}`, 1+rand.IntN(12), 4+rand.NormFloat64())
+}
+
+func pick(choices ...string) string { return choices[rand.IntN(len(choices))] }
+
+// nodesGoneTimeout is how long no node must accept connections before the traffic ends.
+const nodesGoneTimeout = 10 * time.Second
+
+// runTraffic runs trafficClients against the nodes' AMQP addresses, until ctx ends or all nodes are gone.
+func runTraffic(ctx context.Context, nodes []string) {
+	ctx, cancel := context.WithCancel(ctx)
+	var wg sync.WaitGroup
+	for _, c := range trafficClients {
+		wg.Go(func() { c.run(ctx, nodes) })
+	}
+	for lastSeen := time.Now(); sleep(ctx, 2*time.Second); {
+		if slices.ContainsFunc(nodes, listens) {
+			lastSeen = time.Now()
+		} else if time.Since(lastSeen) >= nodesGoneTimeout {
+			break
+		}
+	}
+	cancel()
+	wg.Wait()
+}
+
+func listens(address string) bool {
+	conn, err := net.DialTimeout("tcp", address, time.Second)
+	if err == nil {
+		conn.Close()
+	}
+	return err == nil
+}
+
+// run plays the client's role until it is complete or ctx ends. After a failure it continues at the next node.
+func (c trafficClient) run(ctx context.Context, nodes []string) {
+	for node := c.node; ; node++ {
+		dialCtx, cancel := context.WithTimeout(ctx, 10*time.Second)
+		conn, err := goamqp.Dial(dialCtx, "amqp://"+nodes[node%len(nodes)], &goamqp.ConnOptions{ContainerID: c.containerID})
+		cancel()
+		if err == nil {
+			err = c.role.run(ctx, conn)
+			conn.Close()
+		}
+		if err == nil || !sleep(ctx, time.Second) {
+			return
+		}
+	}
+}
+
+// source publishes JSON messages at a rate that follows a sine wave.
+type source struct {
+	address string
+	rate    float64 // mean number of messages per second
+	period  time.Duration
+	body    func(n int) string
+	direct  bool // the messages are not durable
+}
+
+func (s source) run(ctx context.Context, conn *goamqp.Conn) error {
+	link, err := amqpclient.NewPublisher(ctx, conn, s.address, 100)
+	if err != nil {
+		return err
+	}
+	defer link.Close(ctx)
+	for n := 100_000 + rand.IntN(800_000); ; n++ {
+		now := time.Now()
+		m := goamqp.NewMessage([]byte(s.body(n)))
+		m.Header = &goamqp.MessageHeader{Durable: !s.direct, Priority: 4}
+		m.Properties = &goamqp.MessageProperties{
+			MessageID: fmt.Sprintf("%016x", rand.Uint64()), ContentType: new("application/json"), CreationTime: &now,
+		}
+		m.ApplicationProperties = map[string]any{"tenant": pick("acme", "globex", "initech"), "schema": int32(2)}
+		if err := link.Publish(ctx, m, func(amqpclient.Outcome, error) {}); err != nil {
+			return err
+		}
+		rate := s.rate * (1 + 0.5*math.Sin(2*math.Pi*float64(now.UnixNano()%int64(s.period))/float64(s.period)))
+		if !sleep(ctx, time.Duration(float64(time.Second)/rate)) {
+			return nil
+		}
+	}
+}
+
+// consumer receives from a queue, a durable subscription or, with neither, directly from a topic.
+type consumer struct {
+	address     string
+	durable     string        // subscription name
+	maxMessages int64         // the subscription's limit; 0 leaves it unchanged
+	work        time.Duration // processing time of a message
+	rejectEvery int           // reject one in this many messages
+	noCredit    bool          // stay attached, but grant no credit
+	abandon     bool          // create the subscription and never return
+}
+
+// A slow consumer works at full speed for catchUpTime after each slowTime, so that its backlog grows again and again,
+// and has a forecast.
+const (
+	slowTime    = 10 * time.Minute
+	catchUpTime = 10 * time.Second
+)
+
+func (c consumer) run(ctx context.Context, conn *goamqp.Conn) error {
+	s := amqpclient.Subscription{Address: c.address, Durable: c.durable, Credit: 20}
+	if c.maxMessages > 0 {
+		s.Limits = map[string]any{amqpclient.PropMaxMessages: c.maxMessages}
+	}
+	if c.noCredit {
+		s.Credit = -1
+	}
+	sub, err := amqpclient.Subscribe(ctx, conn, s)
+	if err != nil || c.abandon {
+		return err
+	}
+	for n, start := 1, time.Now(); ; n++ {
+		m, err := sub.Receive(ctx, nil)
+		if err != nil {
+			return err
+		}
+		if c.work > 0 && time.Since(start)%(slowTime+catchUpTime) < slowTime {
+			sleep(ctx, c.work)
+		}
+		if c.rejectEvery > 0 && n%c.rejectEvery == 0 {
+			err = sub.RejectMessage(ctx, m, &goamqp.Error{Condition: goamqp.ErrCondDecodeError, Description: "unsupported image format"})
+		} else {
+			err = sub.AcceptMessage(ctx, m)
+		}
+		if err != nil {
+			return err
+		}
+	}
+}
+
+// sleep waits for d. It returns false if ctx ends first.
+func sleep(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-ctx.Done():
+		return false
+	case <-time.After(d):
+		return true
+	}
+}
