@@ -2,6 +2,7 @@ package raft
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"slices"
@@ -9,14 +10,31 @@ import (
 	"time"
 
 	"github.com/hashicorp/go-hclog"
+	hraft "github.com/hashicorp/raft"
+
+	"github.com/posthouse/posthouse/storage"
 )
 
-// logRepeatInterval is the minimum time between two equal messages from the Raft library, which logs every failed RPC
-// to a dead peer.
+// logRepeatInterval is the minimum time between two equal messages that pass a logLimiter. The Raft library logs every
+// failed RPC to a dead peer.
 const logRepeatInterval = 10 * time.Second
 
-// libLogger sends the Raft library's log to slog, one level lower (its Info becomes Debug), and rate-limits each
-// message.
+// libraryFaults maps the Raft library's messages about faults that nothing else reports to warnings of our own. Failures
+// to write or read the log are not listed, because they end the process with their own message.
+var libraryFaults = map[string]string{
+	"failed to list snapshots":             "cannot read the snapshot record",
+	"failed to open snapshot":              "cannot read the snapshot record",
+	"failed to install snapshot":           "cannot transfer a snapshot; the leader will retry",
+	"failed to create snapshot to install": "cannot install a snapshot from the leader",
+	"failed to finalize snapshot":          "cannot install a snapshot from the leader",
+	"failed to restore snapshot":           "cannot install a snapshot from the leader",
+	"failed to compact logs":               "cannot truncate the log",
+	"failed to clear log suffix":           "cannot truncate the log",
+	"failed to persist vote":               "cannot persist a vote",
+	"failed to append entry":               "cannot process a configuration entry from the leader",
+}
+
+// libLogger sends the Raft library's log to slog at debug level, except for libraryFaults, and rate-limits each message.
 type libLogger struct {
 	hclog.Logger // discards Trace and Debug, and supplies the methods that the library does not use
 	out          *slog.Logger
@@ -25,10 +43,21 @@ type libLogger struct {
 }
 
 func newLibLogger(out *slog.Logger) hclog.Logger {
-	return &libLogger{Logger: hclog.NewNullLogger(), out: out, limiter: &logLimiter{at: map[string]*logHistory{}}}
+	return &libLogger{Logger: hclog.NewNullLogger(), out: out, limiter: &logLimiter{}}
 }
 
-func (l *libLogger) emit(level slog.Level, msg string, args []any) {
+// isInterruption reports whether a log argument is an error that a shutdown or a change of leader causes.
+func isInterruption(arg any) bool {
+	err, _ := arg.(error)
+	return errors.Is(err, ErrNotLeader) || errors.Is(err, ErrClosed) || errors.Is(err, storage.ErrClosed) ||
+		errors.Is(err, hraft.ErrRaftShutdown) || errors.Is(err, context.Canceled)
+}
+
+func (l *libLogger) emit(msg string, args []any) {
+	level := slog.LevelDebug
+	if own, ok := libraryFaults[msg]; ok && !slices.ContainsFunc(args, isInterruption) {
+		level, msg = slog.LevelWarn, own
+	}
 	ctx := context.Background()
 	if !l.out.Enabled(ctx, level) {
 		return
@@ -48,19 +77,15 @@ func (l *libLogger) emit(level slog.Level, msg string, args []any) {
 	if suppressed > 0 {
 		all = append(all, "suppressed", suppressed)
 	}
+	if level == slog.LevelDebug {
+		all = append(all, "library", "hashicorp/raft")
+	}
 	l.out.Log(ctx, level, msg, all...)
 }
 
-func (l *libLogger) Info(msg string, args ...any) { l.emit(slog.LevelDebug, msg, args) }
-func (l *libLogger) Warn(msg string, args ...any) { l.emit(slog.LevelInfo, msg, args) }
-
-func (l *libLogger) Error(msg string, args ...any) {
-	level := slog.LevelWarn
-	if slices.Contains(args, any(ErrNotLeader)) {
-		level = slog.LevelDebug // the transport drops the requests of a former leader
-	}
-	l.emit(level, msg, args)
-}
+func (l *libLogger) Info(msg string, args ...any)  { l.emit(msg, args) }
+func (l *libLogger) Warn(msg string, args ...any)  { l.emit(msg, args) }
+func (l *libLogger) Error(msg string, args ...any) { l.emit(msg, args) }
 
 func (l *libLogger) With(args ...any) hclog.Logger {
 	c := *l
@@ -68,7 +93,8 @@ func (l *libLogger) With(args ...any) hclog.Logger {
 	return &c
 }
 
-// logLimiter tracks when each message was last logged. The library has only a few dozen messages.
+// logLimiter tracks when each message was last logged. There are only a few dozen messages. The zero value is
+// ready to use.
 type logLimiter struct {
 	mu sync.Mutex
 	at map[string]*logHistory
@@ -82,6 +108,9 @@ type logHistory struct {
 func (s *logLimiter) allow(msg string, now time.Time) (suppressed int, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if s.at == nil {
+		s.at = map[string]*logHistory{}
+	}
 	e := s.at[msg]
 	if e == nil {
 		e = &logHistory{}
