@@ -130,7 +130,11 @@ func (b *balancer) check() {
 	}
 	b.tried = time.Now()
 	if serves {
-		g.logger.Info("transferring leadership", "to", to)
+		const message = "moving leaders to their preferred nodes"
+		if _, ok := g.node.logLimiter.allow(message, b.tried); ok {
+			g.node.logger.Info(message)
+		}
+		g.logger.Debug("transferring leadership", "to", to)
 	} else {
 		reason := "most nodes can reach this node only at its Raft address"
 		if g.node.space().Level == storage.SpaceFull {

@@ -164,11 +164,7 @@ func (c *groupClock) check() {
 	jump := skew - timeline.PendingSize()
 	if max(jump, -jump) > clustertime.Tolerance {
 		next := timeline.WithJump(clustertime.Jump{After: c.agreed, Size: jump, Seen: now})
-		level := slog.LevelWarn
-		if jump > 0 && millis(jump) < 10*time.Second {
-			level = slog.LevelInfo // Elapsed time stands still during an election, so every failover causes a small jump.
-		}
-		g.logger.Log(context.Background(), level,
+		g.logger.Log(context.Background(), jumpLevel(jump, slog.LevelWarn),
 			"wall clock jumped or the group had no leader; expiry ignores a jump until it has lasted for the delay",
 			"jump", millis(jump), "pending", millis(next.PendingSize()), "delay", g.cfg.ClockJumpDelay)
 		c.write(next, nil)
@@ -181,8 +177,9 @@ func (c *groupClock) check() {
 		c.agreed = now
 	}
 	if next := timeline.Confirm(now - g.cfg.ClockJumpDelay.Milliseconds()); next != timeline {
-		g.logger.Info("wall clock jump has lasted and takes effect",
-			"jump", millis(timeline.PendingSize()-next.PendingSize()),
+		size := timeline.PendingSize() - next.PendingSize()
+		g.logger.Log(context.Background(), jumpLevel(size, slog.LevelInfo), "wall clock jump has lasted and takes effect",
+			"jump", millis(size),
 			"expiry_clock_step", millis(next.Offset+next.ExpirySkew()-timeline.Offset-timeline.ExpirySkew()))
 		c.write(next, nil)
 	} else if !timeline.Settled() && c.unrecorded() >= g.cfg.ClockJumpDelay/checkpointsPerDelay {
@@ -291,4 +288,13 @@ func (g *Group) awaitClocks(ctx context.Context) {
 		_, _, ok := g.quorumWall()
 		return ok
 	})
+}
+
+// jumpLevel returns the log level for a clock jump in milliseconds. Elapsed time stands still during an election, so a
+// failover can cause a small forward jump in each group, which is logged at debug level.
+func jumpLevel(jump int64, level slog.Level) slog.Level {
+	if jump > 0 && millis(jump) < 10*time.Second {
+		return slog.LevelDebug
+	}
+	return level
 }

@@ -321,6 +321,10 @@ func (n *Node) handleStatus(p *peer, s *status, requested time.Time) error {
 	}
 	n.adoptElapsed(s)
 	n.peers.recordResponse(p, s, requested)
+	if p.loggedOutage {
+		n.logger.Info("peer is reachable", "peer", p.name)
+		p.loggedOutage, p.loggedRefusal = false, false
+	}
 	return nil
 }
 
@@ -329,12 +333,17 @@ func (n *Node) handlePeerError(p *peer, err error) {
 		return
 	}
 	n.persistObservations(p)
-	// Error texts contain ephemeral ports, so log only the first error of an outage, and the first refusal.
-	_, refused := errors.AsType[*refusal](err)
+	r, refused := errors.AsType[*refusal](err)
 	unfit := errors.Is(err, errOtherFormation) || errors.Is(err, errRolledBack)
-	first := n.peers.recordError(p, err, refused || unfit)
+	n.peers.recordError(p, err, refused || unfit)
+	if !p.member || refused && r.Text == errUnverified.Error() { // normal while this node opens its groups
+		return
+	}
+	// Error texts contain ephemeral ports, so log only the first error of an outage, and the first of a series of refusals.
+	first := !p.loggedOutage || (refused || unfit) && !p.loggedRefusal
+	p.loggedOutage, p.loggedRefusal = true, refused || unfit
 	switch {
-	case !first, !p.member:
+	case !first:
 	case unfit:
 		n.logger.Warn("peer cannot be a member", "peer", p.name, "error", err)
 	case refused:

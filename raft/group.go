@@ -54,6 +54,7 @@ type Group struct {
 	reopening      chan string   // capacity 1; carries the reason to end the instance
 	epochEnded     chan struct{} // capacity 1; signals the end of a leadership epoch
 	transferring   chan struct{} // capacity 1; full during a leadership transfer
+	leaderGap      atomic.Int64  // see LeaderGap
 	snapshotAt     atomic.Pointer[snapshotPoint]
 	counts         groupCounters
 	applyTime      prometheus.Observer

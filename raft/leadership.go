@@ -56,6 +56,9 @@ type leadershipWatch struct {
 	backingOff bool // the last preparation failed; retry at the next tick
 	ready      chan prepared
 	wg         sync.WaitGroup
+
+	leader string    // the leader's node at the previous poll, or ""
+	lostAt time.Time // the last contact with the previous leader; zero if there was none
 }
 
 type prepared struct {
@@ -80,12 +83,34 @@ func (w *leadershipWatch) poll() {
 		g.counts.elected.Add(1)
 	}
 	_, leader := r.LeaderWithID()
+	w.measureGap(nodeOf(string(leader)))
 	epoch := g.announce(term, nodeOf(string(leader)))
 	if leads && epoch == 0 && !w.preparing && !w.backingOff && !g.fenced.Load() {
 		w.preparing = true
 		w.wg.Go(func() { w.prepare(term) })
 	}
 }
+
+// measureGap updates Group.LeaderGap when the leader changes.
+func (w *leadershipWatch) measureGap(leader string) {
+	if leader == w.leader {
+		return
+	}
+	g := w.inst.group
+	if w.leader != "" {
+		w.lostAt = time.Now()
+		if leader == "" && w.leader != g.node.Name() {
+			w.lostAt = w.inst.raft.LastContact() // a follower notices the loss only after a heartbeat timeout
+		}
+	}
+	if w.leader = leader; leader != "" && !w.lostAt.IsZero() {
+		g.leaderGap.Store(int64(time.Since(w.lostAt)))
+	}
+}
+
+// LeaderGap returns how long this replica had no contact with a leader before it learned of the current one. It is 0
+// until the replica has lost a leader.
+func (g *Group) LeaderGap() time.Duration { return time.Duration(g.leaderGap.Load()) }
 
 // prepare waits for the preconditions of an epoch: all earlier commands have completed, a barrier of this term is
 // applied, and a quorum's wall clocks are known. The wait for clocks is bounded. A witness hands over instead.
@@ -120,7 +145,7 @@ func (w *leadershipWatch) begin(p prepared) {
 		n = pos.n // continue the numbering of an earlier epoch in this term
 	}
 	if epoch := g.clock.beginEpoch(p.term, n); epoch != 0 {
-		g.logger.Info("became leader", "term", p.term, "epoch", epoch)
+		g.logger.Debug("became leader", "term", p.term, "epoch", epoch)
 		g.counts.epochs.Add(1)
 	}
 }

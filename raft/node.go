@@ -26,6 +26,7 @@ type Node struct {
 	incarnation incarnation
 	names       []string // all configured nodes including this one, sorted
 	logger      *slog.Logger
+	logLimiter  logLimiter // for messages that all groups would log at once
 	metrics     *metrics
 	ctx         context.Context
 	cancel      context.CancelFunc

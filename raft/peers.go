@@ -32,6 +32,9 @@ type peer struct {
 	cancel        context.CancelFunc
 
 	state peerState // guarded by peerSet.mu
+
+	// What the log says about the current outage. Both are owned by the goroutine that polls the peer.
+	loggedOutage, loggedRefusal bool
 }
 
 // peerState is the result of polling a peer.
@@ -142,14 +145,12 @@ func (ps *peerSet) recordResponse(p *peer, s *status, requested time.Time) {
 	ps.signal()
 }
 
-// recordError stores why a poll has failed, and reports whether that begins an outage or a series of refusals.
-func (ps *peerSet) recordError(p *peer, err error, refused bool) (first bool) {
+// recordError stores why a poll has failed.
+func (ps *peerSet) recordError(p *peer, err error, refused bool) {
 	ps.mu.Lock()
 	defer ps.mu.Unlock()
-	first = p.state.err == "" || refused && !p.state.refused
 	p.state.err, p.state.refused, p.state.failed = err.Error(), refused, time.Now()
 	ps.signal()
-	return first
 }
 
 func (ps *peerSet) signal() {

@@ -80,6 +80,26 @@ func TestG12ClusterHealth(t *testing.T) {
 	}
 }
 
+func TestDebouncer(t *testing.T) {
+	for _, tc := range []struct{ name, samples, want string }{
+		{"a lasting state is logged once", "aaaaaaaaaa", "a"},
+		{"a brief change is not logged", "aaaabbaaaaa", "a"},
+		{"changes in quick succession share a line", "aaaabcdddd", "ad"},
+		{"a state that never settles is logged too", strings.Repeat("ab", 10), "b"},
+	} {
+		var d debouncer
+		got := ""
+		for _, state := range strings.Split(tc.samples, "") {
+			if d.due(state) {
+				got += state
+			}
+		}
+		if got != tc.want {
+			t.Errorf("%s: logged %q, want %q", tc.name, got, tc.want)
+		}
+	}
+}
+
 func TestQuorumWatch(t *testing.T) {
 	var log bytes.Buffer
 	q := quorumWatch{log: slog.New(slog.NewTextHandler(&log, nil)), delay: quorumLogDelay}

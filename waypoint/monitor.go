@@ -9,6 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/raft"
 	"github.com/posthouse/posthouse/storage/tick"
+	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/internal/client"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 )
@@ -59,12 +60,23 @@ func (w *Waypoint) startMonitor() (stop func()) {
 		m.groups = append(m.groups, &groupMonitor{group: s.group, busy: s.leader.Busy})
 	}
 	quorum := quorumWatch{log: m.log, delay: quorumLogDelay / time.Duration(max(w.cfg.TimeScale, 1))}
+	cluster := clusterLog{log: m.log, leaders: map[uint32]groupLeader{}, leaderGap: m.leaderGap}
 	return runUntilStopped(func(ctx context.Context) {
 		tick.Every(ctx, sampleInterval, func() {
 			m.raft.ReportStalls(append(m.samplePaths(), m.sampleGroups()...))
 			quorum.sample(w.QuorumProblem())
+			if w.JoinProblem() == "" && w.removalProblem() == "" { // quorumWatch reports these
+				var c admin.Cluster
+				w.DescribeCluster(&c)
+				cluster.sample(c)
+			}
 		})
 	})
+}
+
+func (m *monitor) leaderGap(group uint32) time.Duration {
+	i := slices.IndexFunc(m.groups, func(g *groupMonitor) bool { return g.group.ID() == group })
+	return m.groups[i].group.LeaderGap()
 }
 
 func (m *monitor) samplePaths() (stalls []raft.Stall) {

@@ -2,7 +2,6 @@ package chaos
 
 import (
 	"fmt"
-	"strings"
 	"testing"
 	"time"
 
@@ -75,8 +74,8 @@ func TestG10FollowerDiskHangs(t *testing.T) {
 			s := begin(t)
 			orders := s.Name("orders")
 			billing := s.Subscribe("billing", s.Cluster.Nodes[0], actor.Subscription{Address: orders, Limits: highLimits})
+			s.Cluster.WaitBalanced(actor.Timeout) // the balancer may still be moving leaders after an earlier test
 			leader := s.LeaderOf(billing.Name())
-			logged := logFromNow(leader)
 			follower := s.Cluster.Others(leader)[0]
 			followerLog := logFromNow(follower)
 			billing.Attach(leader)
@@ -92,9 +91,7 @@ func TestG10FollowerDiskHangs(t *testing.T) {
 			shop.More(1000)
 			local.More(100)
 			billing.More(500)
-			// The balancer may still be moving leaders after an earlier test.
-			moved := fmt.Sprintf(`msg="transferring leadership" part=raft group=%d `, s.MustShow(leader, billing.Name()).Shard)
-			if now := s.LeaderOf(billing.Name()); now != leader && !strings.Contains(logged(), moved) {
+			if now := s.LeaderOf(billing.Name()); now != leader {
 				t.Errorf("the leader has changed from %s to %s", leader.Name, now.Name)
 			}
 			if ends {

@@ -54,7 +54,7 @@ func TestG04LeaderChangeIsInvisible(t *testing.T) {
 // The same holds when the balancer moves leadership and the old leader stays up.
 func TestG04LeadershipMovedIsInvisible(t *testing.T) {
 	testenv.SoakOnly(t)
-	s := begin(t, proc.Options{})
+	s := begin(t, proc.Options{Config: "log: {level: debug}\n"}) // to see each group's transfer
 	nodes := s.Cluster.Nodes
 	address := s.Name("orders")
 	created := s.Create(nodes[0], s.Name("billing"), address, highAdminLimits)

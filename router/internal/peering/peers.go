@@ -168,7 +168,9 @@ func (ps *Peers) add(cfg Peer) *peer {
 	known[name] = n
 	ps.known.Store(&known)
 	ps.containerEpoch.Add(1)
-	ps.local.Logger.Info("node joined the network", "node", name)
+	if cfg.Address == "" { // a configured peer may well be down
+		ps.local.Logger.Info("node joined the network", "node", name)
+	}
 	ps.edges.Evict(name)
 	ps.dialLocked(n)
 	return n

@@ -1,10 +1,12 @@
 package leader
 
 import (
+	"context"
 	"time"
 
 	"github.com/posthouse/posthouse/raft/clustertime"
 	"github.com/posthouse/posthouse/storage/tick"
+	"github.com/posthouse/posthouse/waypoint/internal/loop"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
@@ -77,7 +79,7 @@ func newLeaderState(e *env) *leaderState {
 		limiter: s.limiter, transactions: s.transactions, ingest: s.ingest,
 	}
 
-	e.log.Info("this node now leads the shard", "term", e.epoch.Term(), "index", e.machine.Index(), "topics", len(e.machine.Topics()))
+	e.log.Debug("this node now leads the shard", "term", e.epoch.Term(), "index", e.machine.Index(), "topics", len(e.machine.Topics()))
 	e.metrics.setLeading(true)
 	s.stopServing = e.cfg.Serve(e.epoch.Term(), &server{s})
 	return s
@@ -87,7 +89,7 @@ func newLeaderState(e *env) *leaderState {
 func (s *leaderState) End(reason string) {
 	s.ingest.reportMemory(0)
 	s.metrics.setLeading(false)
-	s.log.Info("no longer leading", "term", s.epoch.Term(), "reason", reason)
+	s.log.Log(context.Background(), loop.EndLevel(reason), "no longer leading", "term", s.epoch.Term(), "reason", reason)
 	s.stopServing()
 	s.sessions.closeAll(reason)
 	unknown := &rpc.UnavailableError{Text: "the leader changed: " + reason}

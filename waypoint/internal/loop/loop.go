@@ -12,6 +12,8 @@ package loop
 
 import (
 	"context"
+	"log/slog"
+	"strings"
 	"sync"
 	"time"
 
@@ -32,6 +34,21 @@ type State interface {
 	// End releases the state and fails the requests that still wait. It is called once, after the epoch's context is
 	// canceled and before the loop waits for the goroutines started with Epoch.Go.
 	End(reason string)
+}
+
+// The routine reasons for State.End.
+const (
+	reasonClosing   = "closing"
+	reasonNotLeader = "not the leader"
+)
+
+// EndLevel returns the level at which to log State.End. A routine end is logged at debug level, because the node logs the
+// new leaders of all groups in one line.
+func EndLevel(reason string) slog.Level {
+	if reason == reasonClosing || reason == reasonNotLeader || strings.Contains(reason, raft.ErrNotLeader.Error()) {
+		return slog.LevelDebug
+	}
+	return slog.LevelInfo
 }
 
 // Config configures a Loop.
@@ -158,7 +175,7 @@ func (l *Loop) step() (sleep time.Duration) {
 }
 
 func (l *Loop) shutDown() {
-	l.endEpoch("closing")
+	l.endEpoch(reasonClosing)
 	for _, f := range l.inbox.close() {
 		f() // there is no epoch, so this only fails the requests that are left
 	}
@@ -175,7 +192,7 @@ func (l *Loop) followLeadership() {
 		return
 	}
 	if l.epoch != nil && (!leadership.Leader || leadership.Epoch != l.epoch.id) {
-		l.endEpoch("not the leader")
+		l.endEpoch(reasonNotLeader)
 	}
 	if l.epoch == nil && leadership.Leader && leadership.Epoch > l.lastID {
 		l.lastID = leadership.Epoch

@@ -1,6 +1,7 @@
 package meta
 
 import (
+	"context"
 	"log/slog"
 	"time"
 
@@ -78,7 +79,7 @@ func newController(cfg Config, metrics *metrics, l *loop.Epoch) *controller {
 
 // serve starts accepting sessions and requests, and resumes whatever the previous leader left unfinished.
 func (c *controller) serve() {
-	c.log.Info("leading meta", "epoch", c.machine.Epoch(), "subscriptions", c.machine.count())
+	c.log.Debug("leading meta", "epoch", c.machine.Epoch(), "subscriptions", c.machine.count())
 	c.stopServing = c.cfg.Hub.Serve(rpc.MetaGroup, c.loop.Term(), sessionServer{c.leases}).Stop
 	c.cfg.Hub.Handle(rpc.MetaGroup, c.handle)
 	c.lifecycle.resumeUnfinished()
@@ -121,7 +122,7 @@ func (c *controller) tick(now time.Time) {
 
 // End implements loop.State.
 func (c *controller) End(reason string) {
-	c.log.Info("stopped leading meta", "reason", reason)
+	c.log.Log(context.Background(), loop.EndLevel(reason), "stopped leading meta", "reason", reason)
 	c.cfg.Hub.Handle(rpc.MetaGroup, nil)
 	if c.stopServing != nil {
 		c.stopServing()
