@@ -119,7 +119,7 @@ type Filter struct {
 	// These apply to links. A connection matches if one of its links does.
 	Address      string
 	Subscription string
-	Stalled      bool
+	StalledFor   time.Duration // the link has been stalled for at least this long
 }
 
 // matchLink reports whether a link passes the fields of f that apply to links.
@@ -127,11 +127,12 @@ func (f *Filter) matchLink(x *connectionEntry, l *endpoint.LinkInfo) bool {
 	if f.Address != "" && addressOf(l) != f.Address {
 		return false
 	}
-	if f.Subscription == "" && !f.Stalled {
+	if f.Subscription == "" && f.StalledFor == 0 {
 		return true
 	}
 	i := describe(x, l)
-	return (f.Subscription == "" || i.Subscription == f.Subscription) && (!f.Stalled || i.Stalled != Stall{})
+	stalled := i.Stalled != Stall{} && time.Since(i.Stalled.Since) >= f.StalledFor
+	return (f.Subscription == "" || i.Subscription == f.Subscription) && (f.StalledFor == 0 || stalled)
 }
 
 // Connections returns up to limit client connections, starting at the number from. next is the value of from for the

@@ -6,12 +6,12 @@ import (
 	"sync"
 )
 
-// Root returns the module's root directory: the nearest one above the working directory that contains go.mod. It
+// Root returns the main module's root directory: the nearest one above the working directory that contains the command. It
 // panics if there is none.
 var Root = sync.OnceValue(func() string {
 	dir, err := os.Getwd()
 	for ; err == nil && dir != filepath.Dir(dir); dir = filepath.Dir(dir) {
-		if _, err := os.Stat(filepath.Join(dir, "go.mod")); err == nil {
+		if _, err := os.Stat(filepath.Join(dir, "cmd", "posthouse")); err == nil {
 			return dir
 		}
 	}

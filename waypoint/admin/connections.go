@@ -36,12 +36,16 @@ func ParseConnectionID(id string) (ConnectionRef, error) {
 // ID returns the connection ID, NODE/NUMBER.
 func (r ConnectionRef) ID() string { return r.Node + "/" + strconv.FormatUint(r.Number, 10) }
 
+// MinStall is how long a link must have been stalled to pass the filter ListConnectionsRequest.Stalled. A consumer that is
+// merely slow stalls briefly after each message.
+const MinStall = 3 * time.Second
+
 // ListConnectionsRequest is the request of Client.Connections.
 type ListConnectionsRequest struct {
 	User    string `json:"-" query:"user" doc:"List only those of this user."`
 	Address string `json:"-" query:"address" doc:"List only those that use this address."`
 	Node    string `json:"-" query:"node" doc:"List only those at this node."`
-	Stalled bool   `json:"-" query:"stalled" doc:"List only stalled links, or the connections that have one."`
+	Stalled bool   `json:"-" query:"stalled" doc:"List only the links that have been stalled for 3 seconds, or their connections."`
 	Limit   int    `json:"-" query:"limit" minimum:"1" maximum:"500" doc:"Page size. Default: 500."`
 	After   string `json:"-" query:"after" doc:"The value of next from the previous page."`
 }

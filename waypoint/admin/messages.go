@@ -10,7 +10,7 @@ import (
 // PublishRequest is the request of Client.Publish.
 type PublishRequest struct {
 	Address     string            `json:"address" doc:"The address to publish to."`
-	Body        string            `json:"body,omitempty" secret:"true" doc:"The body, which is sent as one data section."`
+	Text        string            `json:"body,omitempty" secret:"true" doc:"The body, which is sent as one data section."`
 	ContentType string            `json:"contentType,omitempty" doc:"The content-type property."`
 	Subject     string            `json:"subject,omitempty" doc:"The subject property."`
 	Properties  map[string]string `json:"properties,omitempty" secret:"true" doc:"Application properties."`

@@ -101,7 +101,8 @@ func nextLimit(cur *shard.Cursor, f *pb.Forecast, oldest time.Duration, stuck bo
 	if cur.SuspendCause != 0 {
 		return cur.SuspendCause, 0
 	}
-	if l := cur.Limits.MaxAge(); f.Out.Messages > 0 && cur.Backlog.Messages <= cur.Limits.MaxInFlight {
+	fallsBehind := oldest >= minLag && f.Out.Messages < .9*f.In.Messages
+	if l := cur.Limits.MaxAge(); f.Out.Messages > 0 && cur.Backlog.Messages <= cur.Limits.MaxInFlight && !fallsBehind {
 		// The subscriber keeps up: the whole backlog may be in flight, and its size only fluctuates.
 		if stuck && l > 0 {
 			return model.CauseMaxAge, max(l-oldest, 0)
@@ -133,6 +134,9 @@ func nextLimit(cur *shard.Cursor, f *pb.Forecast, oldest time.Duration, stuck bo
 	}
 	return limit, time.Duration(best * float64(time.Second))
 }
+
+// minLag is the age that the oldest message of a small backlog must have before its growth counts as a trend.
+const minLag = 10 * time.Second
 
 // forecastHorizon is the longest time to a limit that is reported.
 const forecastHorizon = 10 * 365 * 24 * time.Hour

@@ -2,7 +2,7 @@ package console
 
 import (
 	"fmt"
-	"math"
+	"slices"
 	"strings"
 	"time"
 
@@ -15,6 +15,7 @@ import (
 // plot stretches with the page while its text does not.
 type chart struct {
 	Label          string // for screen readers
+	Note           string
 	Series         []series
 	XTicks, YTicks []tick
 
@@ -54,9 +55,8 @@ func pastWindow(age time.Duration) time.Duration {
 // multiples of a power of unit, which is 1000 or 1024.
 func newChart(label string, past, future time.Duration, peak, unit float64, format func(float64) string) *chart {
 	c := &chart{Label: label, past: past, future: future}
-	step := roundStep(max(peak, 4)/4, unit)
-	c.top = math.Ceil(max(peak, 4)/step) * step
-	for v := 0.0; v <= c.top; v += step {
+	c.top = max(peak*1.1, 4)
+	for v, step := 0.0, roundStep(c.top/5, unit); v <= c.top; v += step {
 		c.YTicks = append(c.YTicks, tick{At: fmt.Sprintf("%.2f%%", c.y(v)), Text: format(v)})
 	}
 	interval := past / 4
@@ -87,7 +87,7 @@ func roundStep(v, unit float64) float64 {
 }
 
 func (c *chart) x(t time.Duration) float64 { return 100 * float64(t+c.past) / float64(c.past+c.future) }
-func (c *chart) y(v float64) float64       { return 100 - 100*v/c.top }
+func (c *chart) y(v float64) float64       { return 100 - 100*min(v/c.top, 1) }
 
 func (c *chart) format(points []point) string {
 	var b strings.Builder
@@ -109,6 +109,9 @@ func (c *chart) add(name, class string, line, floor []point) {
 // maxStacked is the number of colors. Further nodes share the last one.
 const maxStacked = 6
 
+// burstSamples is the number of the highest rates that may exceed the scale of a chart.
+const burstSamples = 3
+
 // rateChart stacks the rates of the nodes. So the history that a restarted node has lost shows as a missing color, and is
 // not mistaken for a drop in traffic.
 func rateChart(label string, nodes []admin.NodeRates, ratesOf func(*admin.NodeRates) []float32) *chart {
@@ -120,7 +123,7 @@ func rateChart(label string, nodes []admin.NodeRates, ratesOf func(*admin.NodeRa
 		return nil
 	}
 	// sums[layer][i] is the total of the layers below, i samples ago.
-	layers, peak := min(len(nodes), maxStacked), 0.0
+	layers := min(len(nodes), maxStacked)
 	sums := make([][]float64, layers+1)
 	for layer := range sums {
 		sums[layer] = make([]float64, length)
@@ -130,11 +133,17 @@ func rateChart(label string, nodes []admin.NodeRates, ratesOf func(*admin.NodeRa
 		for i := range rates {
 			for layer := min(n, layers-1) + 1; layer <= layers; layer++ {
 				sums[layer][i] += float64(rates[len(rates)-1-i])
-				peak = max(peak, sums[layer][i])
 			}
 		}
 	}
+	// One short burst must not flatten the rest of the hour.
+	totals := slices.Sorted(slices.Values(sums[layers]))
+	peak, note := totals[length-1], ""
+	if usual := totals[max(length-1-burstSamples, 0)]; length > 2*burstSamples && usual > 0 && peak > 4*usual {
+		peak, note = 1.25*usual, "A burst of "+rate(peak)+"/s exceeds the scale."
+	}
 	c := newChart(label, pastWindow(time.Duration(length-1)*admin.RateInterval), 0, peak, 1000, human.Rate)
+	c.Note = note
 	for layer := range layers {
 		var line, floor []point
 		for i := range length {
@@ -186,7 +195,7 @@ func backlogChart(s *admin.Subscription, samples []admin.BacklogSample) *chart {
 	// A small backlog gets its own scale. Below its limit it would be a flat line.
 	showLimit := limit > 0 && (peak == 0 || peak >= limit/20)
 	if showLimit {
-		peak = max(peak, limit*1.05)
+		peak = max(peak, limit)
 	}
 	c := newChart("Backlog of "+s.Name, past, future, peak, unit, format)
 	c.add("Backlog", "color0", line, []point{{0, 0}, {line[0].at, 0}})

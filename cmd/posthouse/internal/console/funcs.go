@@ -5,6 +5,7 @@ import (
 	"html/template"
 	"math"
 	"reflect"
+	"slices"
 	"strings"
 	"time"
 	"unicode"
@@ -31,9 +32,10 @@ var templateFuncs = template.FuncMap{
 	"meter": func(used, total any) meter {
 		return meter(number(used) / max(number(total), math.SmallestNonzeroFloat64))
 	},
-	"minus":  func(a, b any) float64 { return number(a) - number(b) },
-	"plus":   func(a, b any) float64 { return number(a) + number(b) },
-	"status": statusOfSubscription,
+	"minus":   func(a, b any) float64 { return number(a) - number(b) },
+	"plus":    func(a, b any) float64 { return number(a) + number(b) },
+	"stalled": func(l admin.Link) bool { return l.Stalled != nil && time.Since(l.Stalled.Since) >= admin.MinStall },
+	"status":  statusOfSubscription,
 }
 
 // number converts a value of any numeric type.
@@ -106,7 +108,11 @@ func statusOfSubscription(s admin.SubscriptionSummary) badge {
 	switch {
 	case s.Error != "":
 		return badge{"unavailable", "bad"}
-	case s.Blocked == "", s.Blocked == "unacknowledged" && s.Out > 0, s.Blocked == "empty" && s.Consumers > 0 && s.Out > 0:
+	case s.Blocked == "", s.Consumers > 0 && s.Out > 0 && slices.Contains([]string{"empty", "unacknowledged", "no-credit"}, s.Blocked):
+		// A working consumer passes through these reasons all the time.
+		if s.Limit != "" && s.Out < s.In {
+			return badge{"slow", "warn"}
+		}
 		return badge{"flowing", "good"}
 	case s.Blocked == "empty", s.Blocked == "no-match", s.Blocked == "delayed":
 		return badge{s.Blocked, "quiet"}

@@ -51,6 +51,11 @@ func loadMessages(r *request) (any, error) {
 	return p, err
 }
 
+var sectionOrder = []string{"properties", "application-properties", "header", "message-annotations", "delivery-annotations", "footer"}
+
+// deadLetterAnnotation is left out of the fields, because admin.Message.DeadLetter holds the same values.
+const deadLetterAnnotation = "x-opt-posthouse-dead-letter"
+
 func splitMessage(m admin.Message) message {
 	out := message{Message: m}
 	var sections map[string]json.RawMessage
@@ -58,11 +63,13 @@ func splitMessage(m admin.Message) message {
 		out.Body = human.Escape(m.Text)
 		return out
 	}
-	for _, section := range []string{"properties", "application-properties", "header", "message-annotations", "delivery-annotations", "footer"} {
+	for _, section := range sectionOrder {
 		var fields map[string]json.RawMessage
 		_ = json.Unmarshal(sections[section], &fields) // the section may be absent
 		for _, name := range slices.Sorted(maps.Keys(fields)) {
-			out.Fields = append(out.Fields, field{section, name, plainText(fields[name])})
+			if m.DeadLetter == nil || section != "message-annotations" || name != deadLetterAnnotation {
+				out.Fields = append(out.Fields, field{section, name, plainText(fields[name])})
+			}
 		}
 	}
 	body := plainText(sections["body"])
@@ -134,8 +141,10 @@ func previewRequeueAll(r *request, s *admin.Subscription) (*confirmation, error)
 	}
 	return &confirmation{
 		Question: "Requeue the dead letters in " + s.Name + "?", Button: "Requeue " + human.Plural(s.Messages, "message"),
-		Effects: []string{"Moves each message to " + destination + ".", "Leaves the messages that cannot be moved, and those that arrive from now on."},
-		Fields:  url.Values{"through": {fmt.Sprint(s.Head)}},
+		Effects: []string{
+			"Moves each message to " + destination + ".", "Leaves the messages that cannot be moved, and those that arrive from now on.",
+		},
+		Fields: url.Values{"through": {fmt.Sprint(s.Head)}},
 	}, nil
 }
 
@@ -202,7 +211,7 @@ var publishActions = map[string]action{"publish": {run: publish, stay: true}}
 
 func publish(r *request) (string, error) {
 	req := admin.PublishRequest{
-		Address: strings.TrimSpace(r.Form("address")), Body: r.Form("body"), Subject: r.Form("subject"),
+		Address: strings.TrimSpace(r.Form("address")), Text: r.Form("body"), Subject: r.Form("subject"),
 		ContentType: strings.TrimSpace(r.Form("content-type")), Properties: map[string]string{},
 	}
 	for line := range strings.Lines(r.Form("properties")) {

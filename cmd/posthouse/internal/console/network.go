@@ -19,8 +19,7 @@ type topology struct {
 	Duplicates map[string][]string
 
 	ViewBox string
-	Width   int  // of the drawing at its natural size, in pixels
-	Labels  bool // there is room for the rates in the drawing
+	Width   int // of the drawing at its natural size, in pixels
 }
 
 // vertex is a router in the drawing.
@@ -39,10 +38,13 @@ type connector struct {
 	Cost        uint32 // 0 for the uplink of an edge router
 	AToB, BToA  admin.Rate
 	X, Y, Width float64 // the position of its label, and the width of its line
+	Labeled     bool    // there is room for the label; the table below the drawing has all rates
 }
 
-// maxEdges bounds the edge routers that are drawn at one interior router.
-const maxEdges = 4
+const (
+	maxEdges  = 4 // edge routers that are drawn at one interior router
+	maxLabels = 40
+)
 
 func loadNetwork(r *request) (any, error) {
 	var network admin.Network
@@ -102,11 +104,27 @@ func (v *vertex) rateTo(neighbor *vertex) admin.Rate {
 	return v.Rates.To[neighbor.Name]
 }
 
+// Width returns the width of the router's box.
+func (v *vertex) Width() float64 {
+	if v.Kind == "edge" {
+		return 128
+	}
+	return 172
+}
+
+// Height returns the height of the router's box.
+func (v *vertex) Height() float64 {
+	if v.Kind == "edge" {
+		return 30
+	}
+	return 72
+}
+
 // Label returns the name, shortened to fit the router's box.
 func (v *vertex) Label() string { return shorten(v.Name, 16) }
 
 // ShortLabel returns the name, shortened to fit the label of a connection.
-func (v *vertex) ShortLabel() string { return shorten(v.Name, 8) }
+func (v *vertex) ShortLabel() string { return shorten(v.Name, 5) }
 
 // shorten keeps the end of a long name, where the names of a fleet usually differ.
 func shorten(name string, length int) string {
@@ -118,8 +136,10 @@ func shorten(name string, length int) string {
 
 // Lengths in the drawing, in pixels.
 const (
-	connectorLength = 340
-	uplinkLength    = 180
+	connectorLength = 380
+	uplinkLength    = 220
+	labelWidth      = 140
+	labelHeight     = 40
 	marginX         = 100
 	marginY         = 60
 )
@@ -128,23 +148,28 @@ const (
 // Gansner, Koren and North, 2004). It starts from a circle and uses no randomness, so a reload moves nothing.
 func (t *topology) arrange() {
 	distance := t.distances()
+	n := len(t.Routers)
 	for i, v := range t.Routers {
-		sin, cos := math.Sincos(2 * math.Pi * float64(i) / float64(len(t.Routers)))
+		sin, cos := math.Sincos(2 * math.Pi * float64(i) / float64(n))
 		v.X, v.Y = sin*connectorLength, -cos*connectorLength
 	}
-	n := len(t.Routers)
-	for range min(200, 5_000_000/max(n*n, 1)+1) {
+	for range min(400, 5_000_000/max(n*n, 1)+1) {
+		// All routers move at once, which preserves symmetry, and halfway, which prevents oscillation.
+		next := make([]struct{ x, y, weight float64 }, n)
 		for i, v := range t.Routers {
-			var x, y, weights float64
 			for j, other := range t.Routers {
 				if j != i {
 					dx, dy, want := v.X-other.X, v.Y-other.Y, distance[i][j]
 					scale, weight := want/max(math.Hypot(dx, dy), 1), 1/(want*want)
-					x, y, weights = x+weight*(other.X+dx*scale), y+weight*(other.Y+dy*scale), weights+weight
+					next[i].x += weight * (other.X + dx*scale)
+					next[i].y += weight * (other.Y + dy*scale)
+					next[i].weight += weight
 				}
 			}
-			if weights > 0 {
-				v.X, v.Y = x/weights, y/weights
+		}
+		for i, v := range t.Routers {
+			if p := next[i]; p.weight > 0 {
+				v.X, v.Y = (v.X+p.x/p.weight)/2, (v.Y+p.y/p.weight)/2
 			}
 		}
 	}
@@ -156,14 +181,20 @@ func (t *topology) arrange() {
 	t.Width = int(right - left + 2*marginX)
 	t.ViewBox = fmt.Sprintf("%.0f %.0f %d %.0f", left-marginX, top-marginY, t.Width, bottom-top+2*marginY)
 	for _, l := range t.Links {
-		// Off center, so that the labels of two crossing lines do not cover each other.
-		l.X, l.Y = l.A.X+(l.B.X-l.A.X)*.45, l.A.Y+(l.B.Y-l.A.Y)*.45
-		l.Width = math.Round(10*(1.5+math.Log10(1+l.AToB.Messages+l.BToA.Messages))) / 10
+		l.X, l.Y = (l.A.X+l.B.X)/2, (l.A.Y+l.B.Y)/2
+		l.Width = math.Round(max(math.Log10(1+l.AToB.Bytes+l.BToA.Bytes)-1.5, 1))
 		if l.Cost > 0 {
 			t.Between++
 		}
 	}
-	t.Labels = t.Between <= 20
+	for i, l := range t.Links {
+		covers := func(x, y, width, height float64) bool {
+			return math.Abs(l.X-x) < (labelWidth+width)/2 && math.Abs(l.Y-y) < (labelHeight+height)/2
+		}
+		l.Labeled = l.Cost > 0 && t.Between <= maxLabels &&
+			!slices.ContainsFunc(t.Routers, func(v *vertex) bool { return covers(v.X, v.Y, v.Width(), v.Height()) }) &&
+			!slices.ContainsFunc(t.Links[:i], func(o *connector) bool { return o.Labeled && covers(o.X, o.Y, labelWidth, labelHeight) })
+	}
 }
 
 // distances returns the ideal distance between each pair of routers, by their indexes: the length of the shortest path.
@@ -186,17 +217,15 @@ func (t *topology) distances() [][]float64 {
 	all := make([][]float64, len(t.Routers))
 	for from := range all {
 		d := make([]float64, len(all))
-		farthest := float64(connectorLength)
 		for queue := []int{from}; len(queue) > 0; queue = queue[1:] { // breadth first is exact, because edges are leaves
 			for _, a := range arcs[queue[0]] {
 				if a.to != from && d[a.to] == 0 {
 					d[a.to], queue = d[queue[0]]+a.length, append(queue, a.to)
-					farthest = max(farthest, d[a.to])
 				}
 			}
 		}
 		for to := range d {
-			d[to] = cmp.Or(d[to], farthest) // there is no path
+			d[to] = cmp.Or(d[to], connectorLength*1.2) // there is no path
 		}
 		all[from] = d
 	}

@@ -63,7 +63,10 @@ func (s *Service) Links(ctx context.Context, req admin.ListLinksRequest) (out ad
 // on it, so any node can serve the next page. q holds the filters that req lacks.
 func listAll[T any](ctx context.Context, s *Service, op string, req admin.ListConnectionsRequest, q pageQuery) (
 	items []T, next string, unreachable []admin.Unreachable, err error) {
-	q.Filter.User, q.Filter.Address, q.Filter.Stalled = req.User, amqp.CanonicalAddress(req.Address), req.Stalled
+	q.Filter.User, q.Filter.Address = req.User, amqp.CanonicalAddress(req.Address)
+	if req.Stalled {
+		q.Filter.StalledFor = admin.MinStall
+	}
 	q.Limit = cmp.Or(req.Limit, admin.MaxPageSize)
 	nodes := s.allNodes()
 	if req.Node != "" {

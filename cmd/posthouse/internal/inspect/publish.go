@@ -24,7 +24,7 @@ func (s *Service) Publish(ctx context.Context, login *auth.Login, req admin.Publ
 		return result, admin.Errorf(admin.ErrInvalid, "contentType: %q is not ASCII; use a type such as text/plain", req.ContentType)
 	}
 	result.MessageID = rand.Text()
-	m := goamqp.NewMessage([]byte(req.Body))
+	m := goamqp.NewMessage([]byte(req.Text))
 	m.Header = &goamqp.MessageHeader{Durable: true, Priority: 4}
 	m.Properties = &goamqp.MessageProperties{MessageID: result.MessageID, CreationTime: new(time.Now())}
 	if req.Subject != "" {

@@ -112,7 +112,6 @@ document.addEventListener('DOMContentLoaded', () => {
     button?.removeAttribute('hidden');
     button?.addEventListener('click', () => handler(button));
   }
-  document.querySelector('[aria-current]')?.scrollIntoViewIfNeeded?.();
   schedule();
 });
 

@@ -1,0 +1,72 @@
+package waypoint
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/posthouse/posthouse/test/testenv"
+)
+
+func TestRiskOrder(t *testing.T) {
+	want := []summary{
+		{ID: 1, Used: 1},
+		{ID: 2, Used: .1, Limit: "max-bytes", LimitSeconds: 60},
+		{ID: 3, Used: .5, Limit: "max-messages", LimitSeconds: 3600},
+		{ID: 4, Used: .8},
+		{ID: 5, Used: .01, Limit: "max-age", LimitSeconds: 6 * 24 * 3600},
+		{ID: 6},
+	}
+	got := slices.Clone(want)
+	slices.Reverse(got)
+	if slices.SortFunc(got, func(x, y summary) int { return searchOrders["risk"](&x, &y) }); !slices.Equal(got, want) {
+		t.Errorf("got %+v", got)
+	}
+}
+
+func TestSubscriptionIndex(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		var x subscriptionIndex
+		var scans, size atomic.Int64
+		errScan := errors.New("no quorum")
+		get := func() (waited time.Duration, err error) {
+			start := time.Now()
+			_, err = x.get(t.Context(), func(context.Context) ([]summary, error) {
+				scans.Add(1)
+				time.Sleep(time.Second)
+				if size.Load() < 0 {
+					return nil, errScan
+				}
+				return make([]summary, size.Load()), nil
+			})
+			synctest.Wait()
+			return time.Since(start), err
+		}
+		expect := func(what string, wait time.Duration, totalScans int64, wantErr error) {
+			t.Helper()
+			if waited, err := get(); waited != wait || scans.Load() != totalScans || err != wantErr {
+				t.Fatalf("%s: waited %v, %d scans, error %v", what, waited, scans.Load(), err)
+			}
+		}
+		size.Store(largeIndex)
+		expect("small", time.Second, 1, nil)
+		size.Store(largeIndex + 1)
+		expect("a small index is not cached", time.Second, 2, nil)
+		expect("a large index is cached", 0, 2, nil)
+		time.Sleep(10 * time.Second)
+		expect("it is refreshed in the background", 0, 3, nil)
+		expect("by one scan at a time", 0, 3, nil)
+		time.Sleep(indexLifetime + 2*time.Second)
+		expect("an unused index is released", time.Second, 4, nil)
+
+		size.Store(-1)
+		time.Sleep(10 * time.Second)
+		expect("a refresh starts to fail", 0, 5, nil)
+		time.Sleep(2 * time.Second)
+		expect("the failure is not hidden", time.Second, 6, errScan)
+	})
+}
