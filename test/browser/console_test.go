@@ -136,6 +136,7 @@ func TestOperateASubscription(t *testing.T) {
 
 	b.fill("[name=max-messages]", "25")
 	b.click("Preview the change")
+	b.see("#effects", "KiB) at once")
 	b.see("#effects", "Drops 15 messages")
 	b.click("Cancel")
 	wantBacklog(t, n, "billing", 40)

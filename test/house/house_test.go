@@ -95,6 +95,11 @@ var allowedImports = map[string][]string{
 
 	"cmd": {"router", "waypoint", "raft", "storage"},
 
+	// The console reaches the cluster only through the admin API, which checks and audits each request.
+	"cmd/posthouse/internal/console": {
+		"waypoint/admin", "waypoint/auth", "waypoint/model", "cmd/posthouse/internal/config", "cmd/posthouse/internal/human",
+	},
+
 	"test/check": {},
 	"test":       {"cmd", "router", "waypoint", "raft", "storage"},
 }

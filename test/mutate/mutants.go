@@ -70,6 +70,12 @@ var mutants = []mutant{
 		assertion: `a former member has fenced`,
 	},
 	{
+		name: "console-form-without-token", guarantee: "G13",
+		edits: []edit{{"cmd/posthouse/internal/console/session.go", `[]byte(r.CSRF)) != 1 {`, `[]byte(r.CSRF)) > 1 {`}},
+		pkg:   "./test/auth", test: "TestG13ConsoleActions",
+		assertion: `want 403 and "nothing was changed"`,
+	},
+	{
 		name: "strangers-can-fence", guarantee: "G13",
 		edits: []edit{{"raft/lineage.go", `if n.cfg.Authenticated {`, `if true {`}},
 		pkg:   "./test/sim", test: "TestOnlyAuthenticatedRequestsFence",

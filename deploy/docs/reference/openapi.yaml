@@ -47,6 +47,27 @@ components:
         - messages
         - bytes
       type: object
+    BacklogSample:
+      properties:
+        bytes:
+          description: Their size.
+          format: int64
+          minimum: 0
+          type: integer
+        messages:
+          description: Number of messages.
+          format: int64
+          minimum: 0
+          type: integer
+        time:
+          description: When the sample was taken, by the clock of the node that responds.
+          format: date-time
+          type: string
+      required:
+        - time
+        - messages
+        - bytes
+      type: object
     BlockedReason:
       properties:
         reason:
@@ -983,6 +1004,9 @@ components:
         connection:
           description: Connection ID.
           type: string
+        containerId:
+          description: The client's AMQP container ID.
+          type: string
         credit:
           description: Deliveries that the sender may still start.
           format: int32
@@ -1068,6 +1092,7 @@ components:
           type: integer
       required:
         - connection
+        - containerId
         - session
         - handle
         - name
@@ -1218,7 +1243,7 @@ components:
           minimum: 0
           type: integer
         message:
-          description: Its sections, named as in the AMQP specification and truncated.
+          description: Its sections, named as in the AMQP specification and truncated. A text body is shown up to 4 KiB.
         seq:
           description: Position in the backlog.
           format: int64
@@ -1241,7 +1266,7 @@ components:
           format: date-time
           type: string
         text:
-          description: The same as one line.
+          description: The same as one line, with a shorter body.
           type: string
       required:
         - seq
@@ -1407,6 +1432,25 @@ components:
         - distribution
         - to
       type: object
+    NetworkRates:
+      properties:
+        nodes:
+          description: The routers that responded, by name.
+          items:
+            $ref: "#/components/schemas/NodeRates"
+          type:
+            - array
+            - "null"
+        unreachable:
+          description: The routers that did not respond.
+          items:
+            $ref: "#/components/schemas/Unreachable"
+          type:
+            - array
+            - "null"
+      required:
+        - nodes
+      type: object
     NetworkTrace:
       properties:
         address:
@@ -1487,12 +1531,28 @@ components:
         configMismatch:
           description: How the node's cluster.nodes differs from the member list.
           type: string
+        diskFree:
+          description: Free bytes on the data volume. Absent on a node without replicas.
+          format: int64
+          type: integer
+        diskTotal:
+          description: Size of the data volume. Absent on a node without replicas.
+          format: int64
+          type: integer
         drained:
           description: The node refuses clients and edges, so /readyz fails even if it is ready.
           type: boolean
         formed:
           description: The cluster has formed. Always true for a node without replicas.
           type: boolean
+        memoryLimit:
+          description: The setting memory, in bytes.
+          format: int64
+          type: integer
+        memoryUsed:
+          description: Bytes that the Go runtime holds.
+          format: int64
+          type: integer
         name:
           description: Node name.
           type: string
@@ -1534,6 +1594,45 @@ components:
         - partitioned
         - ready
         - clients
+        - memoryUsed
+        - memoryLimit
+      type: object
+    NodeRates:
+      properties:
+        connections:
+          description: Client connections. An edge router counts as one.
+          format: int64
+          type: integer
+        in:
+          description: "Messages per second from clients: one entry per 5 seconds, oldest first."
+          items:
+            format: float
+            type: number
+          type:
+            - array
+            - "null"
+        node:
+          description: Node name.
+          type: string
+        out:
+          description: Messages per second to clients, likewise.
+          items:
+            format: float
+            type: number
+          type:
+            - array
+            - "null"
+        to:
+          additionalProperties:
+            $ref: "#/components/schemas/Rate"
+          description: The latest rate to each neighbor. Messages counts only direct messages, and bytes all but Raft.
+          type: object
+      required:
+        - node
+        - connections
+        - in
+        - out
+        - to
       type: object
     NodeTraffic:
       properties:
@@ -1864,6 +1963,37 @@ components:
           description: User name.
           type: string
       type: object
+    PublishRequest:
+      additionalProperties: false
+      properties:
+        address:
+          description: The address to publish to.
+          type: string
+        body:
+          description: The body, which is sent as one data section.
+          type: string
+        contentType:
+          description: The content-type property.
+          type: string
+        properties:
+          additionalProperties:
+            type: string
+          description: Application properties.
+          type: object
+        subject:
+          description: The subject property.
+          type: string
+      required:
+        - address
+      type: object
+    PublishResult:
+      properties:
+        messageId:
+          description: The message-id that the node has generated.
+          type: string
+      required:
+        - messageId
+      type: object
     Rate:
       properties:
         bytes:
@@ -2118,6 +2248,37 @@ components:
             - "null"
       required:
         - name
+      type: object
+    SearchResult:
+      properties:
+        backlog:
+          $ref: "#/components/schemas/Amount"
+          description: The sum of all their backlogs.
+        matches:
+          description: Number of matches on all pages.
+          format: int64
+          type: integer
+        rows:
+          description: The matches on this page.
+          items:
+            $ref: "#/components/schemas/SubscriptionSummary"
+          type:
+            - array
+            - "null"
+        time:
+          description: When the node began to read these values.
+          format: date-time
+          type: string
+        total:
+          description: Number of all subscriptions and queues.
+          format: int64
+          type: integer
+      required:
+        - time
+        - total
+        - backlog
+        - matches
+        - rows
       type: object
     SeekRequest:
       additionalProperties: false
@@ -2399,6 +2560,88 @@ components:
         - dropped
         - unreported
       type: object
+    SubscriptionSummary:
+      properties:
+        address:
+          description: The address that it subscribes to.
+          type: string
+        blocked:
+          description: The name of its most important blocked reason.
+          type: string
+        bytes:
+          description: Size of the backlog.
+          format: int64
+          minimum: 0
+          type: integer
+        consumers:
+          description: Number of attached consumers.
+          format: int64
+          minimum: 0
+          type: integer
+        dropped:
+          description: Messages ever dropped.
+          format: int64
+          minimum: 0
+          type: integer
+        error:
+          description: Why the shard's statistics are missing. The numbers are then zero.
+          type: string
+        id:
+          description: Unique in the cluster.
+          format: int64
+          minimum: 0
+          type: integer
+        in:
+          description: Messages published per second.
+          format: double
+          type: number
+        limit:
+          description: The first limit that will drop messages. Absent if none will.
+          type: string
+        limitSeconds:
+          description: Time until that limit is reached.
+          format: double
+          type: number
+        messages:
+          description: Number of messages in the backlog.
+          format: int64
+          minimum: 0
+          type: integer
+        name:
+          description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.
+          type: string
+        oldestSeconds:
+          description: Age of the oldest message in the backlog.
+          format: double
+          type: number
+        out:
+          description: Messages settled or expired per second.
+          format: double
+          type: number
+        owner:
+          description: The user that owns it; $operator for a queue.
+          type: string
+        queue:
+          description: It is a queue.
+          type: boolean
+        used:
+          description: The largest fraction of max-messages, max-bytes or max-age that the backlog has reached.
+          format: double
+          type: number
+      required:
+        - id
+        - name
+        - owner
+        - address
+        - messages
+        - bytes
+        - oldestSeconds
+        - used
+        - in
+        - out
+        - dropped
+        - consumers
+      type: object
     Token:
       properties:
         created:
@@ -2617,9 +2860,11 @@ info:
 
     ## Other paths on this listener
 
+    - `GET /console/` is the web console. It has its own login page, and other sites may link to it.
     - `GET /v1/openapi.json` returns this document.
     - `GET /metrics` returns Prometheus metrics (role `monitor`). `metrics.listen` serves it and the health checks without a login.
     - `GET /debug/pprof/` returns Go profiles (role `administrator`).
+    - `GET /` redirects a browser to the console.
     - `GET /amqp` and `GET /` serve AMQP 1.0 over WebSocket, with the subprotocol `amqp` and binary messages. The status is
       426 without an upgrade, 400 for another subprotocol, and 403 for a web page that is not in `amqp.websocket.origins`.
       Clients log in with SASL. Prefer `amqp.websocket.listen`, so that a firewall can keep clients off this listener.
@@ -2904,6 +3149,13 @@ paths:
           schema:
             description: List only those at this node.
             type: string
+        - description: List only the links that have been stalled for 3 seconds, or their connections.
+          explode: false
+          in: query
+          name: stalled
+          schema:
+            description: List only the links that have been stalled for 3 seconds, or their connections.
+            type: boolean
         - description: "Page size. Default: 500."
           explode: false
           in: query
@@ -3231,6 +3483,13 @@ paths:
           schema:
             description: List only those at this node.
             type: string
+        - description: List only the links that have been stalled for 3 seconds, or their connections.
+          explode: false
+          in: query
+          name: stalled
+          schema:
+            description: List only the links that have been stalled for 3 seconds, or their connections.
+            type: boolean
         - description: "Page size. Default: 500."
           explode: false
           in: query
@@ -3254,6 +3513,13 @@ paths:
           name: connection
           schema:
             description: List only the links of this connection, NODE/NUMBER.
+            type: string
+        - description: List only the links to a durable subscription or queue with this name.
+          explode: false
+          in: query
+          name: subscription
+          schema:
+            description: List only the links to a durable subscription or queue with this name.
             type: string
       responses:
         "200":
@@ -3290,6 +3556,69 @@ paths:
       tags:
         - links
       x-role: monitor
+  /v1/messages:
+    post:
+      description: The node sends the message over an AMQP connection of the calling user, who needs the send permission on the address. Success means the outcome `accepted`. A topic without subscribers accepts and discards a message.
+      operationId: publish-message
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: "#/components/schemas/PublishRequest"
+        required: true
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/PublishResult"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "404":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The object that the request names does not exist.
+        "409":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The request conflicts with the current state.
+        "429":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The cluster accepts no more subscriptions or users, or the node no more traces or backups.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Publish a test message
+      tags:
+        - messages
+      x-role: operator
   /v1/network:
     get:
       description: An edge router returns the view of its interior router. An entry that stays in `duplicateEdges` for more than a few seconds means that two edge routers have the same name.
@@ -3386,6 +3715,45 @@ paths:
                 $ref: "#/components/schemas/Error"
           description: A leader or node is unavailable, and the request may have taken effect. Try again.
       summary: Get the routes of a message to an address
+      tags:
+        - network
+      x-role: monitor
+  /v1/network/rates:
+    get:
+      description: Each router keeps its own history in memory, and loses it when it restarts.
+      operationId: get-rates
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/NetworkRates"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Get the message rates of all interior routers during the last hour
       tags:
         - network
       x-role: monitor
@@ -4179,6 +4547,108 @@ paths:
       tags:
         - routers
       x-role: administrator
+  /v1/search/subscriptions:
+    get:
+      description: With many subscriptions, the node responds from a snapshot that it refreshes in the background; see `time`.
+      operationId: search-subscriptions
+      parameters:
+        - description: Words that must each occur in the name, address, owner or blocked reason. Case is ignored.
+          explode: false
+          in: query
+          name: q
+          schema:
+            description: Words that must each occur in the name, address, owner or blocked reason. Case is ignored.
+            type: string
+        - description: List only this type.
+          explode: false
+          in: query
+          name: type
+          schema:
+            description: List only this type.
+            enum:
+              - queue
+              - subscription
+            type: string
+        - description: "Default: risk."
+          explode: false
+          in: query
+          name: sort
+          schema:
+            description: "Default: risk."
+            enum:
+              - risk
+              - name
+              - address
+              - messages
+              - bytes
+              - used
+              - age
+              - in
+              - out
+              - dropped
+              - consumers
+            type: string
+        - description: Reverse the order, which is ascending for text and descending for numbers.
+          explode: false
+          in: query
+          name: reverse
+          schema:
+            description: Reverse the order, which is ascending for text and descending for numbers.
+            type: boolean
+        - description: Number of matches to skip.
+          explode: false
+          in: query
+          name: offset
+          schema:
+            description: Number of matches to skip.
+            format: int64
+            minimum: 0
+            type: integer
+        - description: "Page size. Default: 50."
+          explode: false
+          in: query
+          name: limit
+          schema:
+            description: "Page size. Default: 50."
+            format: int64
+            maximum: 500
+            minimum: 1
+            type: integer
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/SearchResult"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Search and sort subscriptions and queues, one page at a time
+      tags:
+        - search
+      x-role: monitor
   /v1/subscriptions:
     get:
       operationId: list-subscriptions
@@ -4530,6 +5000,79 @@ paths:
       tags:
         - subscriptions
       x-role: operator
+  /v1/subscriptions/{name}/history:
+    get:
+      description: The shard's leader takes a sample every 10 seconds, and starts over after a leader change. With more than 200 subscriptions, it samples those that were recently requested here, and the largest backlogs.
+      operationId: get-backlog-history
+      parameters:
+        - description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.
+          in: path
+          name: name
+          required: true
+          schema:
+            description: Subscription name, CONTAINER-ID/LINK-NAME, or the address of a queue.
+            type: string
+        - description: Needed only if several users have a subscription with this name.
+          explode: false
+          in: query
+          name: owner
+          schema:
+            description: Needed only if several users have a subscription with this name.
+            type: string
+        - description: Needed only if one user has several subscriptions with this name, deleted or not.
+          explode: false
+          in: query
+          name: id
+          schema:
+            description: Needed only if one user has several subscriptions with this name, deleted or not.
+            format: int64
+            minimum: 1
+            type: integer
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                items:
+                  $ref: "#/components/schemas/BacklogSample"
+                type:
+                  - array
+                  - "null"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "404":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The object that the request names does not exist.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Get the size of a backlog during the last hour
+      tags:
+        - subscriptions
+      x-role: monitor
   /v1/subscriptions/{name}/messages:
     delete:
       description: Drops all messages up to a position, including those in flight, with the cause `operator`.

@@ -18,7 +18,7 @@
 //	ingest*.go      ingest: publish streams, admission, uploads and deduplication
 //	control.go      control: requests from meta and operators that change subscriptions
 //	seek*.go        seeker: moving cursors for replay; backfill: extending topics with retained messages
-//	inspect*.go     inspector: statistics, peek, diagnosis, dry runs and forecasts
+//	inspect*.go     inspector: statistics, peek, diagnosis, dry runs, forecasts and history
 //
 // All reads of payloads go through payload.go.
 //

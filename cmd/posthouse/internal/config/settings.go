@@ -24,7 +24,7 @@ func (t *table) nodeSettings(c *Config) {
 	t.value("waypoint", "true", "store messages; false runs only a router", boolean(&c.Waypoint)).
 		detail("A waypoint node replicates queues and durable subscriptions with the other members of cluster.nodes.",
 			"A router-only node reaches them through its connectors.")
-	t.value("admin.listen", "127.0.0.1:8672", "address of the admin API", hostPort(&c.Admin.Listen))
+	t.value("admin.listen", "127.0.0.1:8672", "address of the admin API and the web console", hostPort(&c.Admin.Listen))
 	t.value("metrics.listen", "", "address for metrics and health checks", optionalAddress(hostPort, &c.Metrics.Listen)).
 		detail("For example 0.0.0.0:9672. It serves only /metrics, /healthz and /readyz, without TLS or a login.",
 			"The admin listener also serves them, to users with the role monitor.")

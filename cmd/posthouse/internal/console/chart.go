@@ -155,6 +155,9 @@ func rateChart(label string, nodes []admin.NodeRates, ratesOf func(*admin.NodeRa
 		if layer == layers-1 && len(nodes) > layers {
 			name = human.Plural(len(nodes)-layer, "other")
 		}
+		if slices.Equal(sums[layer], sums[layer+1]) && layer > 0 {
+			line, floor = nil, nil // the line would cover that of the layer below
+		}
 		c.add(name, fmt.Sprint("color", layer), line, floor)
 	}
 	return c

@@ -22,11 +22,13 @@ import (
 	"html/template"
 	"net/http"
 	"net/url"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
 	"time"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/auth"
 )
@@ -191,6 +193,25 @@ func (r *request) Leaderless() bool {
 		}
 	}
 	return false
+}
+
+// Problems returns the cluster's problems. It leaves out the shards that have the same problem as meta.
+func (r *request) Problems() []string {
+	problems := slices.Clone(r.Cluster.Problems)
+	if len(r.Cluster.Groups) == 0 || r.Cluster.Groups[0].Problem == "" {
+		return problems
+	}
+	meta := r.Cluster.Groups[0]
+	cause, same := strings.TrimPrefix(meta.Problem, meta.Name), 0
+	for _, g := range r.Cluster.Groups[1:] {
+		if i := slices.Index(problems, g.Name+cause); i >= 0 {
+			problems, same = slices.Delete(problems, i, i+1), same+1
+		}
+	}
+	if i := slices.Index(problems, meta.Problem); i >= 0 && same > 0 {
+		problems[i] += ". The same applies to " + human.Plural(same, "shard")
+	}
+	return problems
 }
 
 // errNoQuorum replaces the calls that would wait for meta's leader in vain.

@@ -20,7 +20,7 @@ func TestDuration(t *testing.T) {
 		-time.Second: "0s", 59 * time.Second: "59s", time.Minute: "1m", 610 * time.Second: "10m 10s", 10 * time.Minute: "10m",
 		200*time.Minute + 7*time.Second: "3h 20m", 50 * time.Hour: "2d 2h",
 	} {
-		if got := strings.ReplaceAll(duration(d), "\u00a0", " "); got != want {
+		if got := duration(d); got != want {
 			t.Errorf("duration(%v) = %q, want %q", d, got, want)
 		}
 	}
@@ -64,7 +64,7 @@ func TestSessionsExpireAndAreBounded(t *testing.T) {
 func lines(c *chart) map[string]string {
 	all := map[string]string{}
 	for _, s := range c.Series {
-		all[strings.ReplaceAll(s.Name, "\u00a0", " ")] = strings.TrimSpace(s.Line)
+		all[s.Name] = strings.TrimSpace(s.Line)
 	}
 	return all
 }

@@ -45,7 +45,7 @@ func number(n any) float64 { return reflect.ValueOf(n).Convert(reflect.TypeFor[f
 func size(bytes float64) string {
 	text := config.FormatSize(int64(bytes))
 	unit := strings.IndexFunc(text, unicode.IsLetter)
-	return text[:unit] + "\u00a0" + text[unit:]
+	return text[:unit] + " " + text[unit:]
 }
 
 func rate(perSecond float64) string { return human.Rate(math.Round(perSecond*10) / 10) }
@@ -59,8 +59,8 @@ func duration(d time.Duration) string {
 	}{{"d", 86400}, {"h", 3600}, {"m", 60}, {"s", 1}}
 	for i, u := range units[:len(units)-1] {
 		if next := units[i+1]; s >= u.seconds {
-			return strings.TrimSuffix(fmt.Sprintf("%d%s\u00a0%d%s", s/u.seconds, u.name, s%u.seconds/next.seconds, next.name),
-				"\u00a00"+next.name)
+			text := fmt.Sprintf("%d%s %d%s", s/u.seconds, u.name, s%u.seconds/next.seconds, next.name)
+			return strings.TrimSuffix(text, " 0"+next.name)
 		}
 	}
 	return fmt.Sprintf("%ds", s)

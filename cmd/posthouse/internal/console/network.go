@@ -120,25 +120,26 @@ func (v *vertex) Height() float64 {
 	return 72
 }
 
-// Label returns the name, shortened to fit the router's box.
-func (v *vertex) Label() string { return shorten(v.Name, 16) }
-
-// ShortLabel returns the name, shortened to fit the label of a connection.
-func (v *vertex) ShortLabel() string { return shorten(v.Name, 5) }
-
-// shorten keeps the end of a long name, where the names of a fleet usually differ.
-func shorten(name string, length int) string {
-	if r := []rune(name); len(r) > length {
+// Label returns the name, shortened to fit the router's box. It keeps the end, where the names of a fleet usually differ.
+func (v *vertex) Label() string {
+	const length = 16
+	if r := []rune(v.Name); len(r) > length {
 		return "…" + string(r[len(r)-length+1:])
 	}
-	return name
+	return v.Name
+}
+
+// ArrowTo returns the arrow that points from v towards another router in the drawing.
+func (v *vertex) ArrowTo(other *vertex) string {
+	eighths := int(math.Round(math.Atan2(other.Y-v.Y, other.X-v.X) / (math.Pi / 4)))
+	return string([]rune("→↘↓↙←↖↑↗")[(eighths+8)%8]) + "\ufe0e" // the selector asks for text, not an emoji
 }
 
 // Lengths in the drawing, in pixels.
 const (
 	connectorLength = 380
 	uplinkLength    = 220
-	labelWidth      = 140
+	labelWidth      = 96
 	labelHeight     = 40
 	marginX         = 100
 	marginY         = 60

@@ -1,7 +1,9 @@
 package console
 
 import (
+	"cmp"
 	"errors"
+	"slices"
 
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -35,8 +37,14 @@ func loadOverview(r *request) (any, error) {
 	for _, n := range o.Rates.Nodes {
 		o.In, o.Out, o.Connections = o.In+latest(n.In), o.Out+latest(n.Out), o.Connections+n.Connections
 	}
-	o.Published = rateChart("Messages published per second", o.Rates.Nodes, func(n *admin.NodeRates) []float32 { return n.In })
-	o.Delivered = rateChart("Messages delivered per second", o.Rates.Nodes, func(n *admin.NodeRates) []float32 { return n.Out })
+	// An unreachable node keeps its color, so that the others keep theirs.
+	nodes := slices.Clone(o.Rates.Nodes)
+	for _, u := range o.Rates.Unreachable {
+		nodes = append(nodes, admin.NodeRates{Node: u.Node})
+	}
+	slices.SortFunc(nodes, func(a, b admin.NodeRates) int { return cmp.Compare(a.Node, b.Node) })
+	o.Published = rateChart("Messages published per second", nodes, func(n *admin.NodeRates) []float32 { return n.In })
+	o.Delivered = rateChart("Messages delivered per second", nodes, func(n *admin.NodeRates) []float32 { return n.Out })
 	return o, nil
 }
 
