@@ -3,6 +3,7 @@ package raft
 import (
 	"context"
 	"encoding/json"
+	"fmt"
 	"log/slog"
 	"slices"
 	"sync"
@@ -164,9 +165,8 @@ func (c *groupClock) check() {
 	jump := skew - timeline.PendingSize()
 	if max(jump, -jump) > clustertime.Tolerance {
 		next := timeline.WithJump(clustertime.Jump{After: c.agreed, Size: jump, Seen: now})
-		g.logger.Log(context.Background(), jumpLevel(jump, slog.LevelWarn),
-			"wall clock jumped or the group had no leader; expiry ignores a jump until it has lasted for the delay",
-			"jump", millis(jump), "pending", millis(next.PendingSize()), "delay", g.cfg.ClockJumpDelay)
+		g.logJump(slog.LevelWarn, "wall clock jumped or the group had no leader; expiry ignores a jump until it has lasted for the delay",
+			jump, "pending", millis(next.PendingSize()), "delay", g.cfg.ClockJumpDelay)
 		c.write(next, nil)
 		return
 	}
@@ -177,9 +177,7 @@ func (c *groupClock) check() {
 		c.agreed = now
 	}
 	if next := timeline.Confirm(now - g.cfg.ClockJumpDelay.Milliseconds()); next != timeline {
-		size := timeline.PendingSize() - next.PendingSize()
-		g.logger.Log(context.Background(), jumpLevel(size, slog.LevelInfo), "wall clock jump has lasted and takes effect",
-			"jump", millis(size),
+		g.logJump(slog.LevelInfo, "wall clock jump has lasted and takes effect", timeline.PendingSize()-next.PendingSize(),
 			"expiry_clock_step", millis(next.Offset+next.ExpirySkew()-timeline.Offset-timeline.ExpirySkew()))
 		c.write(next, nil)
 	} else if !timeline.Settled() && c.unrecorded() >= g.cfg.ClockJumpDelay/checkpointsPerDelay {
@@ -290,11 +288,13 @@ func (g *Group) awaitClocks(ctx context.Context) {
 	})
 }
 
-// jumpLevel returns the log level for a clock jump in milliseconds. Elapsed time stands still during an election, so a
-// failover can cause a small forward jump in each group, which is logged at debug level.
-func jumpLevel(jump int64, level slog.Level) slog.Level {
+// logJump logs a clock jump, given in milliseconds. It lowers the level to debug if another group has just logged the
+// same, and for a small forward jump: elapsed time stands still during an election, so a failover can cause one.
+func (g *Group) logJump(level slog.Level, msg string, jump int64, args ...any) {
 	if jump > 0 && millis(jump) < 10*time.Second {
-		return slog.LevelDebug
+		level = slog.LevelDebug
+	} else if _, ok := g.node.logLimiter.allow(fmt.Sprint(msg, jump > 0), time.Now()); !ok {
+		level = slog.LevelDebug
 	}
-	return level
+	g.logger.Log(context.Background(), level, msg, append([]any{"jump", millis(jump)}, args...)...)
 }

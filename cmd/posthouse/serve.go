@@ -146,6 +146,7 @@ func runNode(ctx, hurry context.Context, hangups <-chan os.Signal, cfg *config.C
 			}
 		}
 	}()
+	defer context.AfterFunc(ctx, func() { log.Info("node is stopping", "node", cfg.Node) })()
 	defer notifySystemd(ctx, cfg, log)()
 	if err = errors.Join(n.Run(ctx), n.Close()); err == nil {
 		log.Info("node has stopped", "node", cfg.Node)
