@@ -37,6 +37,7 @@ func TestFailoverLog(t *testing.T) {
 		})
 	}
 	await(observer, healthy)
+	await(observer, ` leaders="`+victim.Name+`: meta`)
 	from = len(observer.Log())
 
 	s.Step("node %s, which leads meta and four shards, is killed", victim.Name)
