@@ -9,9 +9,10 @@ import (
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// metrics holds a Leader's Prometheus metrics. All labels have bounded cardinality; see backlogCollector for
+// metrics holds a Leader's Prometheus metrics. All labels have bounded cardinality; see seriesSelector for
 // subscriptions.
 type metrics struct {
 	leading    atomic.Bool
@@ -81,6 +82,17 @@ func newMetrics(l *Leader) *metrics {
 	m.dropped = vec("dropped_total", "Messages dropped, by cause, summed over subscriptions.", "cause")
 	m.deadLetters = vec("dead_letters_total",
 		"Messages moved to a dead-letter address, by cause; `requeued` counts those moved back.", "cause")
+	// Prometheus cannot see the first increase of a series that did not exist before.
+	for cause := model.CauseMaxMessages; cause < model.NumCauses; cause++ {
+		switch cause {
+		case model.CausePartitioned, model.CauseElsewhere, model.CauseRecovered, model.CauseRestored: // never counted here
+		default:
+			m.dropped.WithLabelValues(cause.String())
+		}
+	}
+	for _, cause := range []model.Cause{model.CauseRejected, model.CauseMaxDeliveries, model.CauseExpired, model.CauseRequeued} {
+		m.deadLetters.WithLabelValues(cause.String())
+	}
 	m.transactions = vec("transactions_total",
 		"Transactions that involve this shard, by result: `committed`, `refused`, or `aborted` after being prepared.", "result")
 	m.batchSeconds = histogram("batch_seconds", "Time from proposing a batch until it is applied.", 0.0005, 2, 14)

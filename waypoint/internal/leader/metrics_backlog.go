@@ -1,11 +1,8 @@
 package leader
 
 import (
-	"cmp"
-	"slices"
 	"strconv"
 	"strings"
-	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
@@ -15,21 +12,17 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// topSubscriptions is the number of subscriptions that get their own series in each of three rankings: fraction of a
-// limit used, time to a limit, and bytes pinned on disk. This bounds the number of series per shard.
-const topSubscriptions = 20
-
-// backlogCollector exports the backlogs and stalls of the whole shard and of its top subscriptions, while this replica
-// is the leader. Each scrape visits all cursors once.
+// backlogCollector exports the backlogs and stalls of the whole shard, and of the subscriptions that its selector
+// chooses, while this replica is the leader. Each scrape visits all cursors once.
 type backlogCollector struct {
-	machine *shard.Machine
-	clock   Clock
-	metrics *metrics
-	rates   *rates
+	machine  *shard.Machine
+	clock    Clock
+	metrics  *metrics
+	selector seriesSelector
 
-	messages, bytes, retained, stalled *prometheus.Desc   // totals over all subscriptions
-	perSubscription                    []*prometheus.Desc // parallel to subscriptionMetrics
-	subscriptionStalled                *prometheus.Desc
+	messages, bytes, retained, stalled, omitted *prometheus.Desc   // totals over all subscriptions
+	perSubscription                             []*prometheus.Desc // parallel to subscriptionMetrics
+	subscriptionStalled, subscriptionDropped    *prometheus.Desc
 }
 
 // subscriptionMetrics have one series per subscription. If value returns false, the series is omitted.
@@ -42,6 +35,8 @@ var subscriptionMetrics = [...]struct {
 		func(b *backlog) (float64, bool) { return always(b.Backlog.Messages) }},
 	{"backlog_bytes", "Size of the backlog.", prometheus.GaugeValue,
 		func(b *backlog) (float64, bool) { return always(b.Backlog.Bytes) }},
+	{"oldest_message_age_seconds", "Age of the oldest message in the backlog; 0 if the backlog is empty.", prometheus.GaugeValue,
+		func(b *backlog) (float64, bool) { return b.oldestAge.Seconds(), b.exact }},
 	{"pinned_bytes", "Bytes on disk from the oldest unacknowledged message on.", prometheus.GaugeValue,
 		func(b *backlog) (float64, bool) { return always(b.pinned) }},
 	{"enqueued_messages_total", "Messages stored for the subscription since it was created.", prometheus.CounterValue,
@@ -49,12 +44,13 @@ var subscriptionMetrics = [...]struct {
 	{"acknowledged_messages_total", "Messages acknowledged by the subscriber.", prometheus.CounterValue,
 		func(b *backlog) (float64, bool) { return always(b.Acked.Messages) }},
 	{"lost_messages_total", "Messages dropped by the subscription's limits.", prometheus.CounterValue,
-		func(b *backlog) (float64, bool) { return always(lostToLimits(&b.Cursor).Messages) }},
+		func(b *backlog) (float64, bool) { return always(b.lost) }},
+	{"last_loss_timestamp_seconds", "Unix time at which a limit last dropped messages, to within a scrape; absent if none has.",
+		prometheus.GaugeValue,
+		func(b *backlog) (float64, bool) { return ifSet(float64(b.lastLoss) / 1000) }},
 	{"time_to_limit_seconds", "Time until a limit is reached at the rates of the last minute; absent if none is approached.",
 		prometheus.GaugeValue,
 		func(b *backlog) (float64, bool) { return b.timeToLimit.Seconds(), b.approaching }},
-	{"dropped_messages_total", "Messages dropped for any cause.", prometheus.CounterValue,
-		func(b *backlog) (float64, bool) { return always(b.Dropped.Messages) }},
 	{"limit_messages", "Limit of the backlog; absent if unlimited.", prometheus.GaugeValue,
 		func(b *backlog) (float64, bool) { return ifSet(float64(b.Limits.MaxMessages)) }},
 	{"limit_bytes", "Limit of the backlog; absent if unlimited.", prometheus.GaugeValue,
@@ -66,38 +62,35 @@ var subscriptionMetrics = [...]struct {
 func always(v uint64) (float64, bool)     { return float64(v), true }
 func ifSet(limit float64) (float64, bool) { return limit, limit > 0 }
 
-// backlog is the data of one subscription in a scrape.
-type backlog struct {
-	shard.Cursor
-	pinned      uint64
-	approaching bool          // the backlog is approaching a limit
-	timeToLimit time.Duration // valid if approaching is set
-	exactAge    bool          // the forecast uses the oldest message's true age, not an upper bound
-}
-
 func newBacklogCollector(l *Leader, m *metrics, labels prometheus.Labels) *backlogCollector {
-	const onlyTop = " Only for the subscriptions that are closest to a limit or pin the most disk space."
 	desc := func(name, help string, variable ...string) *prometheus.Desc {
 		return prometheus.NewDesc(metricPrefix+name, help, variable, labels)
 	}
+	subscriptionDesc := func(name, help string, extra ...string) *prometheus.Desc {
+		return desc("subscription_"+name, help, append([]string{"id", "owner", "subscription", "address"}, extra...)...)
+	}
 	b := &backlogCollector{
-		machine: l.cfg.Machine, clock: l.cfg.Raft, metrics: m, rates: &l.rates,
+		machine: l.cfg.Machine, clock: l.cfg.Raft, metrics: m,
+		selector: seriesSelector{machine: l.cfg.Machine, clock: l.cfg.Raft, rates: &l.rates},
 		messages: desc("backlog_messages", "Total backlog of all subscriptions."),
 		bytes:    desc("backlog_bytes", "Total backlog of all subscriptions."),
 		retained: desc("retained_bytes", "Total size of the messages that policies retain for replay."),
 		stalled: desc("stalled_subscriptions",
 			"Subscriptions that get no messages, by reason. A subscription may have several reasons.", "reason"),
-		subscriptionStalled: desc("subscription_stalled", "1 while this reason applies."+onlyTop, "id", "owner", "subscription", "reason"),
+		omitted:             desc("omitted_subscriptions", "Subscriptions that have no series of their own, because the shard has too many."),
+		subscriptionStalled: subscriptionDesc("stalled", "1 while this reason applies.", "reason"),
+		subscriptionDropped: subscriptionDesc("dropped_messages_total", "Messages dropped, by cause; absent while 0.", "cause"),
 	}
 	for _, m := range subscriptionMetrics {
-		b.perSubscription = append(b.perSubscription, desc("subscription_"+m.name, m.help+onlyTop, "id", "owner", "subscription"))
+		b.perSubscription = append(b.perSubscription, subscriptionDesc(m.name, m.help))
 	}
 	return b
 }
 
 // Describe implements prometheus.Collector.
 func (b *backlogCollector) Describe(ch chan<- *prometheus.Desc) {
-	for _, desc := range append([]*prometheus.Desc{b.messages, b.bytes, b.retained, b.stalled, b.subscriptionStalled}, b.perSubscription...) {
+	descs := []*prometheus.Desc{b.messages, b.bytes, b.retained, b.stalled, b.omitted, b.subscriptionStalled, b.subscriptionDropped}
+	for _, desc := range append(descs, b.perSubscription...) {
 		ch <- desc
 	}
 }
@@ -108,7 +101,6 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 	var sum, retained shard.Totals
 	stalled := map[string]int{} // subscriptions by reason
 	if b.metrics.leading.Load() {
-		now := time.Now()
 		heads := map[uint64]shard.Topic{}
 		for _, t := range b.machine.Topics() {
 			heads[t.ID] = t
@@ -122,9 +114,9 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 			for _, stall := range b.stallsOf(&cur) {
 				stalled[stall.Reason]++
 			}
-			x := backlog{Cursor: cur, pinned: pinnedBytes(heads[cur.Topic], cur)}
-			b.forecast(&x, now, b.machine.Ages.OldestTimeBound(cur.Sub))
-			all = append(all, x)
+			if !cur.Status.Removed { // a deleted subscription must not raise alerts while it can still be restored
+				all = append(all, backlog{Cursor: cur, pinned: pinnedBytes(heads[cur.Topic], cur)})
+			}
 		}
 	}
 	ch <- prometheus.MustNewConstMetric(b.messages, prometheus.GaugeValue, float64(sum.Messages))
@@ -133,91 +125,32 @@ func (b *backlogCollector) Collect(ch chan<- prometheus.Metric) {
 	for _, reason := range rpc.StallReasons {
 		ch <- prometheus.MustNewConstMetric(b.stalled, prometheus.GaugeValue, float64(stalled[reason]), reason)
 	}
-	for i := range b.choose(all) {
-		x := &all[i]
-		labels := []string{strconv.FormatUint(x.Sub, 10), strings.ToValidUTF8(x.Owner, "?"), strings.ToValidUTF8(x.Name, "?")}
-		for j, m := range subscriptionMetrics {
-			if v, ok := m.value(x); ok {
-				ch <- prometheus.MustNewConstMetric(b.perSubscription[j], m.kind, v, labels...)
-			}
-		}
-		for _, stall := range b.stallsOf(&x.Cursor) {
-			ch <- prometheus.MustNewConstMetric(b.subscriptionStalled, prometheus.GaugeValue, 1, append(labels, stall.Reason)...)
-		}
+	chosen := b.selector.choose(all)
+	ch <- prometheus.MustNewConstMetric(b.omitted, prometheus.GaugeValue, float64(len(all)-len(chosen)))
+	for _, x := range chosen {
+		b.collectSubscription(ch, x)
 	}
 }
 
-// forecast sets the time to x's next limit, given the time at which its oldest message was stored.
-func (b *backlogCollector) forecast(x *backlog, now time.Time, oldest int64) {
-	x.approaching, x.timeToLimit = false, 0
-	oldestAge := time.Duration(age(b.clock, oldest)) * time.Millisecond
-	if o := b.rates.forecast(&x.Cursor, now, oldestAge); o != nil && o.Limit != "" {
-		x.approaching, x.timeToLimit = true, time.Duration(o.RemainingMs)*time.Millisecond
+func (b *backlogCollector) collectSubscription(ch chan<- prometheus.Metric, x *backlog) {
+	labels := []string{strconv.FormatUint(x.Sub, 10), x.Owner, x.Name, x.Address}
+	for i := range labels {
+		labels[i] = strings.ToValidUTF8(labels[i], "?")
 	}
-}
-
-// maxRankRounds bounds how often a scrape ranks again after reading shows that messages are younger than assumed. The
-// state machine remembers what was read, so the next scrape starts from better bounds.
-const maxRankRounds = 4
-
-// choose returns the indices of the subscriptions that get their own series. It reads the oldest message only of
-// subscriptions that rank at the top.
-func (b *backlogCollector) choose(all []backlog) (chosen map[int]bool) {
-	now := time.Now()
-	for range maxRankRounds {
-		chosen = rankTop(all)
-		again := false
-		for i := range chosen {
-			x := &all[i]
-			if x.exactAge || x.Limits.MaxAge() <= 0 {
-				continue
-			}
-			x.exactAge = true
-			if old, err := readOldest(b.machine, x.Sub); err == nil && old.ok {
-				b.forecast(x, now, old.time)
-				again = true
-			}
-		}
-		if !again {
-			break
+	for i, m := range subscriptionMetrics {
+		if v, ok := m.value(x); ok {
+			ch <- prometheus.MustNewConstMetric(b.perSubscription[i], m.kind, v, labels...)
 		}
 	}
-	return chosen
-}
-
-// rankTop returns the indices of the top subscriptions of each ranking.
-func rankTop(all []backlog) map[int]bool {
-	out := map[int]bool{}
-	ranked := make([]int, len(all))
-	for _, order := range []func(*backlog) float64{fullness, imminence, func(b *backlog) float64 { return float64(b.pinned) }} {
-		for i := range ranked {
-			ranked[i] = i
-		}
-		slices.SortFunc(ranked, func(i, j int) int { return cmp.Or(cmp.Compare(order(&all[j]), order(&all[i])), cmp.Compare(i, j)) })
-		for _, i := range ranked[:min(topSubscriptions, len(ranked))] {
-			out[i] = true
+	for cause, dropped := range x.ByCause {
+		if dropped.Messages > 0 {
+			ch <- prometheus.MustNewConstMetric(b.subscriptionDropped, prometheus.CounterValue, float64(dropped.Messages),
+				append(labels, model.Cause(cause).String())...)
 		}
 	}
-	return out
-}
-
-// fullness returns the fraction of max-messages or max-bytes that a backlog uses, whichever is higher.
-func fullness(b *backlog) float64 {
-	share := func(n, limit uint64) float64 {
-		if limit == 0 {
-			return 0
-		}
-		return float64(n) / float64(limit)
+	for _, stall := range b.stallsOf(&x.Cursor) {
+		ch <- prometheus.MustNewConstMetric(b.subscriptionStalled, prometheus.GaugeValue, 1, append(labels, stall.Reason)...)
 	}
-	return max(share(b.Backlog.Messages, b.Limits.MaxMessages), share(b.Backlog.Bytes, b.Limits.MaxBytes))
-}
-
-// imminence returns a score that is higher the sooner a backlog reaches a limit.
-func imminence(b *backlog) float64 {
-	if !b.approaching {
-		return 0
-	}
-	return 1 / (1 + b.timeToLimit.Seconds())
 }
 
 // lostToLimits returns the totals of the messages that a subscription's limits have dropped.

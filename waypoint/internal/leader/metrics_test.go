@@ -2,6 +2,7 @@ package leader
 
 import (
 	"fmt"
+	"math"
 	"testing"
 	"time"
 
@@ -107,17 +108,91 @@ func TestTimeToLimitByAge(t *testing.T) {
 		time.Sleep(30 * time.Minute)
 		p.publish("late", "1")
 		time.Sleep(10 * time.Minute)
-		for range 2 { // each scrape reads a few of them
-			metric(t, registry, "subscription_time_to_limit_seconds", "")
-		}
 		left := metric(t, registry, "subscription_time_to_limit_seconds", fmt.Sprint("s", first))
 		if o := ts.stats(first).Forecast; left < 1199 || left > 1201 || o.Limit != "max-age" || o.RemainingMs/1000 != uint64(left) {
 			t.Errorf("got %v s to the limit and forecast %+v, want 1200 s", left, o)
 		}
-		if left := metric(t, registry, "subscription_time_to_limit_seconds", ""); left < 1200+19*2999 || left > 1201+59*3001 {
-			t.Errorf("unexpected sum of %v s over all series", left)
+		const others = float64(maxSubscriptionSeries - 1)
+		if sum := metric(t, registry, "subscription_time_to_limit_seconds", ""); sum < 1199+others*2999 || sum > 1201+others*3001 {
+			t.Errorf("unexpected sum of %v s over all series", sum)
 		}
 	})
+}
+
+// Idle subscriptions have series while the shard has few, and the counters that alerts use exist before they increase.
+func TestIdleSubscriptionsHaveSeries(t *testing.T) {
+	registry := prometheus.NewRegistry()
+	withShard(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, ts *testShard) {
+		for range maxSubscriptionSeries {
+			ts.subscribe("idle", model.Limits{MaxMessages: 1})
+		}
+		wantMetric(t, registry, "subscription_limit_messages", "idle", float64(maxSubscriptionSeries))
+		wantMetric(t, registry, "subscription_oldest_message_age_seconds", "idle", 0)
+		wantMetric(t, registry, "omitted_subscriptions", "", 0)
+		wantMetric(t, registry, "dropped_total", "max-age", 0)
+		wantMetric(t, registry, "dead_letters_total", "rejected", 0)
+
+		ts.subscribe("idle", model.Limits{MaxMessages: 1})
+		wantMetric(t, registry, "subscription_limit_messages", "idle", float64(maxSubscriptionSeries))
+		wantMetric(t, registry, "omitted_subscriptions", "", 1)
+	})
+}
+
+// A subscription with an old message and one that has just lost messages get series, although many others are fuller,
+// pin more disk space, and have lost messages earlier.
+func TestOldAndLosingSubscriptionsHaveSeries(t *testing.T) {
+	registry := prometheus.NewRegistry()
+	withShard(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, ts *testShard) {
+		for range maxSubscriptionSeries {
+			ts.subscribe("busy", model.Limits{MaxMessages: 5})
+		}
+		ts.subscribe("old", model.Limits{MaxMessages: 1000})
+		ts.subscribe("losing", model.Limits{MaxMessages: 1000, MaxAgeMS: 1000})
+		p := ts.connect("r1", 1)
+		p.publish("old", "1")
+		p.publish("losing", "1")
+		time.Sleep(time.Minute)
+		p.publishN("busy", 6, 100)
+		time.Sleep(time.Minute)
+		wantMetric(t, registry, "subscription_oldest_message_age_seconds", "old", 120)
+
+		p.publish("losing", "2")
+		time.Sleep(time.Minute)
+		wantMetric(t, registry, "subscription_oldest_message_age_seconds", "old", 180)
+		wantMetric(t, registry, "subscription_dropped_messages_total", "max-age", 2)
+		noticed := float64(wallNow(ts.raft)) / 1000
+		wantMetric(t, registry, "subscription_last_loss_timestamp_seconds", "losing", noticed)
+		time.Sleep(time.Minute)
+		wantMetric(t, registry, "subscription_last_loss_timestamp_seconds", "losing", noticed)
+	})
+}
+
+// The age follows the oldest message as the subscriber acknowledges.
+func TestOldestMessageAge(t *testing.T) {
+	registry := prometheus.NewRegistry()
+	withShard(t, func(c *Config) { c.Registerer = registry }, func(t *testing.T, ts *testShard) {
+		sub := ts.subscribe("news", model.Limits{MaxMessages: 10, MaxInFlight: 5})
+		p, c := ts.connect("r1", 1), ts.connect("r2", 1)
+		c.attach(sub, 1, 2)
+		for _, body := range []string{"1", "2"} {
+			p.publish("news", body)
+			time.Sleep(10 * time.Second)
+		}
+		for i, d := range wantSeqs(t, c, "1 2") {
+			wantMetric(t, registry, "subscription_oldest_message_age_seconds", "news", float64(20-9*i))
+			c.accept(sub, 1, d)
+			time.Sleep(time.Second)
+		}
+		wantMetric(t, registry, "subscription_oldest_message_age_seconds", "news", 0)
+	})
+}
+
+// wantMetric checks the result of metric, to within 0.5.
+func wantMetric(t *testing.T, from prometheus.Gatherer, name, value string, want float64) {
+	t.Helper()
+	if got := metric(t, from, name, value); math.Abs(got-want) > 0.5 {
+		t.Errorf("%s{%s} = %v, want %v", name, value, got, want)
+	}
 }
 
 // Validate names every invalid field.

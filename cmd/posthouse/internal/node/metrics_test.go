@@ -97,6 +97,7 @@ func TestKeyMetricsAreServed(t *testing.T) {
 		t.Fatal(err)
 	}
 	all := []string{
+		"posthouse_node_info{name=\"solo\",role=\"member\",version=*} 1", "posthouse_node_memory_limit_bytes ",
 		// Publishes, deliveries and outcomes.
 		"posthouse_router_published_total 6", "posthouse_router_outcomes_total{outcome=\"accepted\"} 5",
 		"posthouse_router_outcomes_total{outcome=\"none\"} 1",
@@ -105,7 +106,7 @@ func TestKeyMetricsAreServed(t *testing.T) {
 		"posthouse_leader_publishes_total{result=\"stored\"*} 5",
 		"posthouse_leader_outcomes_total{outcome=\"released\"*} 1",
 		// Backlogs, limits and drops by cause.
-		"posthouse_leader_subscription_backlog_messages{*owner=\"anonymous\"*subscription=\"billing\"} 2",
+		"posthouse_leader_subscription_backlog_messages{address=\"orders\"*owner=\"anonymous\"*subscription=\"billing\"} 2",
 		"posthouse_leader_subscription_limit_messages{*subscription=\"billing\"} 2",
 		"posthouse_leader_subscription_limit_age_seconds{*subscription=\"billing\"} 604800", "posthouse_leader_backlog_bytes{",
 		"posthouse_leader_dropped_total{cause=\"max-messages\"*} 3", "posthouse_meta_gap_messages{cause=\"partitioned\"} 0",

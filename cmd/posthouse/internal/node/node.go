@@ -111,7 +111,7 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 	registry := prometheus.NewRegistry()
 	n.metrics = registry
 	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
-	registry.MustRegister(certExpiry{n}, logqueue.Dropped)
+	registry.MustRegister(nodeMetrics{n}, certExpiry{n}, logqueue.Dropped)
 	if err := n.openGuard(registry); err != nil {
 		return err
 	}
