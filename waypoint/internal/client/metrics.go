@@ -47,10 +47,11 @@ func desc(name, help string, labels ...string) *prometheus.Desc {
 
 var (
 	descResults  = desc("publish_results_total", "Durable publishes, by result.", "result")
-	descRejected = desc("publish_rejected_total", "Durable publishes that were rejected, by reason.", "reason")
-	descPending  = desc("pending_publishes", "Durable publishes that are waiting for a result.", "shard")
-	descBytes    = desc("pending_publish_bytes", "Bytes of the durable publishes that are waiting for a result.", "shard")
-	descStalls   = desc("credit_stalls_total", "Times that a full publish stream blocked publishers, by reason: "+
+	descRejected = desc("publish_rejected_total", "Durable publishes that were rejected after admission, by reason. "+
+		"Publishes to a shard or subscription that is known to be full are not admitted.", "reason")
+	descPending = desc("pending_publishes", "Durable publishes that are waiting for a result.", "shard")
+	descBytes   = desc("pending_publish_bytes", "Bytes of the durable publishes that are waiting for a result.", "shard")
+	descStalls  = desc("credit_stalls_total", "Times that a full publish stream blocked publishers, by reason: "+
 		"window (its normal bounds), disk or memory (reduced bounds).", "reason")
 	descPressure = desc("shard_pressure", "Pressure on the shard's publishers, by reason: "+
 		"1 warned, 2 throttled, 3 rejected.", "shard", "reason")
