@@ -1,0 +1,211 @@
+# Alert rules for Posthouse. Each has a section in deploy/docs/guides/alerts.md and a case in alerts_test.yaml.
+#
+# The rules cover any number of clusters. They expect one job per cluster, with a name that begins with "posthouse", and a
+# scrape interval of 30s or less.
+groups:
+  - name: posthouse-cluster
+    rules:
+      # The second operand remembers a cluster whose targets have left service discovery.
+      - alert: PosthouseClusterDown
+        expr: |
+          (group by (job) (up{job=~"posthouse.*"}) or group by (job) (last_over_time(posthouse_cluster_members[1d])))
+          unless on (job) posthouse_cluster_members
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "No member of {{ $labels.job }} can be scraped."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthouseclusterdown
+
+      # If a member sees a healthy cluster, Prometheus has only lost contact with the leader.
+      - alert: PosthouseNoQuorum
+        expr: |
+          count by (job) (max by (job, group) (posthouse_raft_leader) == 0)
+          unless on (job) posthouse_cluster_degraded == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} Raft groups of {{ $labels.job }} have no leader."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousenoquorum
+
+      - alert: PosthouseNoFailureTolerated
+        expr: max by (job) (posthouse_cluster_failures_tolerated) == 0 and max by (job) (posthouse_cluster_members) > 2
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} cannot tolerate the failure of another member."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousenofailuretolerated
+
+      - alert: PosthouseClusterDegraded
+        expr: max by (job) (posthouse_cluster_degraded) == 1
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "A member of {{ $labels.job }} is down, damaged or behind."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthouseclusterdegraded
+
+      # A state and not a rate, because a rejected publisher gets no more credit.
+      - alert: PosthousePublishesRejected
+        expr: max by (job, reason) (posthouse_client_shard_pressure) == 3
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} rejects publishes for lack of {{ $labels.reason }}."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousepublishesrejected
+
+      # A restart resets the metric to 0, so the rule looks back.
+      - alert: PosthouseBackupTooOld
+        expr: time() - max by (job) (max_over_time(posthouse_backup_last_success_timestamp_seconds[7d]) > 0) > 2 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The last backup of {{ $labels.job }} is {{ $value | humanizeDuration }} old."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousebackuptooold
+
+  - name: posthouse-nodes
+    rules:
+      - alert: PosthouseNodeDown
+        expr: up{job=~"posthouse.*"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} cannot be scraped."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousenodedown
+
+      - alert: PosthouseNodeRestarting
+        expr: changes(process_start_time_seconds{job=~"posthouse.*"}[30m]) > 3
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} keeps restarting."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousenoderestarting
+
+      - alert: PosthouseRouterPartitioned
+        expr: posthouse_client_partitioned == 1 or posthouse_edge_connected == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} cannot reach the cluster."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthouserouterpartitioned
+
+      - alert: PosthouseDiskFilling
+        expr: |
+          predict_linear(posthouse_storage_disk_free_bytes[1h], 4 * 3600) < 0
+          and posthouse_storage_disk_free_bytes < posthouse_storage_disk_total_bytes / 2
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} will be full within 4 hours."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousediskfilling
+
+      - alert: PosthouseDiskLow
+        expr: posthouse_storage_space_level >= 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The free space of {{ $labels.instance }} is below disk.warn."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousedisklow
+
+      - alert: PosthouseDiskAlmostFull
+        expr: posthouse_storage_space_level >= 2 or posthouse_storage_space_waiting == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is full or almost full."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousediskalmostfull
+
+      - alert: PosthouseDiskSlow
+        expr: histogram_quantile(0.99, rate(posthouse_storage_fsync_seconds_bucket{class="segment"}[5m])) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The slowest 1% of log syncs on {{ $labels.instance }} take over {{ $value | humanizeDuration }}."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousediskslow
+
+      # Throttling lowers the level, so it oscillates.
+      - alert: PosthouseMemoryPressure
+        expr: max_over_time(posthouse_router_memory_pressure[1m]) >= 2
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} throttles publishers for lack of memory."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousememorypressure
+
+      - alert: PosthouseCertificateExpiring
+        expr: min without (use) (posthouse_tls_certificate_expiry_seconds) - time() < 14 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A certificate of {{ $labels.instance }} expires within 14 days, or has expired."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousecertificateexpiring
+
+  # A subscription's series move to another node when its shard's leader changes. These rules aggregate the node away and
+  # look back over the election, so that an alert neither resolves nor starts again.
+  - name: posthouse-subscriptions
+    rules:
+      - alert: PosthouseBacklogNearLimit
+        expr: |
+          max by (job, id, owner, subscription, address) (
+            last_over_time(posthouse_leader_subscription_backlog_messages[5m])
+              / last_over_time(posthouse_leader_subscription_limit_messages[5m]) > 0.8
+            or last_over_time(posthouse_leader_subscription_backlog_bytes[5m])
+              / last_over_time(posthouse_leader_subscription_limit_bytes[5m]) > 0.8
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Subscription {{ $labels.subscription }} of {{ $labels.owner }} is {{ $value | humanizePercentage }} full."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousebacklognearlimit
+
+      - alert: PosthouseBacklogLimitSoon
+        expr: |
+          min by (job, id, owner, subscription, address) (
+            last_over_time(posthouse_leader_subscription_time_to_limit_seconds[2m])
+          ) > 0 < 3600
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Subscription {{ $labels.subscription }} of {{ $labels.owner }} hits a limit in {{ $value | humanizeDuration }}."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousebackloglimitsoon
+
+      # A timestamp, because increase() misses the loss with which a series first appears.
+      - alert: PosthouseSubscriptionLosingMessages
+        expr: |
+          time() - max by (job, id, owner, subscription, address) (
+            max_over_time(posthouse_leader_subscription_last_loss_timestamp_seconds[15m])
+          ) < 900
+        labels: {severity: critical}
+        annotations:
+          summary: "Subscription {{ $labels.subscription }} of {{ $labels.owner }} has dropped messages at a limit."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesubscriptionlosingmessages
+
+      - alert: PosthouseSubscriptionBlocksPublishers
+        expr: |
+          max by (job, id, owner, subscription, address) (
+            last_over_time(posthouse_leader_subscription_stalled{reason="rejecting"}[2m])
+          )
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Subscription {{ $labels.subscription }} of {{ $labels.owner }} is full and rejects publishes."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesubscriptionblockspublishers
+
+      - alert: PosthouseSubscriptionStuck
+        expr: |
+          max by (job, id, owner, subscription, address) (
+            last_over_time(posthouse_leader_subscription_oldest_message_age_seconds[2m])
+          ) > 900
+          and on (job, id)
+            max by (job, id) (max_over_time(posthouse_leader_subscription_acknowledged_messages_total[10m]))
+            == min by (job, id) (min_over_time(posthouse_leader_subscription_acknowledged_messages_total[10m]))
+          unless on (job, id) last_over_time(posthouse_leader_subscription_stalled{reason=~"no-link|paused|delayed"}[2m])
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Subscription {{ $labels.subscription }} of {{ $labels.owner }} makes no progress."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesubscriptionstuck
+
+      - alert: PosthouseDeadLetters
+        expr: sum by (job, cause) (increase(posthouse_leader_dead_letters_total{cause!="requeued"}[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has new dead letters with the cause {{ $labels.cause }}."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousedeadletters

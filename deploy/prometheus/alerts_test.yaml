@@ -1,0 +1,415 @@
+# Run with: promtool test rules alerts_test.yaml
+rule_files: [alerts.yaml]
+evaluation_interval: 1m
+
+tests:
+  - name: all members are down, or have left service discovery; one member of another cluster is up
+    interval: 1m
+    input_series:
+      - {series: 'up{job="posthouse", instance="a"}', values: 0x20}
+      - {series: 'up{job="posthouse", instance="edge"}', values: 1x20}
+      - {series: 'up{job="posthouse-gone", instance="a"}', values: 1x4 stale}
+      - {series: 'posthouse_cluster_members{job="posthouse-gone", instance="a"}', values: 3x4 stale}
+      - {series: 'up{job="posthouse-2", instance="a"}', values: 0x20}
+      - {series: 'up{job="posthouse-2", instance="b"}', values: 1x20}
+      - {series: 'posthouse_cluster_members{job="posthouse-2", instance="b"}', values: 3x20}
+      - {series: 'up{job="other", instance="a"}', values: 0x20}
+    alert_rule_test:
+      - {alertname: PosthouseClusterDown, eval_time: 1m, exp_alerts: []}
+      - alertname: PosthouseClusterDown
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: posthouse}
+            exp_annotations:
+              summary: No member of posthouse can be scraped.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthouseclusterdown
+          - exp_labels: {severity: critical, job: posthouse-gone}
+            exp_annotations:
+              summary: No member of posthouse-gone can be scraped.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthouseclusterdown
+
+  - name: the leader vanishes; another cluster has a leader, and a third one only cannot be scraped completely
+    interval: 1m
+    input_series:
+      - {series: 'posthouse_raft_leader{job="posthouse", instance="a", group="0"}', values: 0x10}
+      - {series: 'posthouse_raft_leader{job="posthouse", instance="a", group="1"}', values: 1x4 0x5}
+      - {series: 'posthouse_raft_leader{job="posthouse", instance="b", group="0"}', values: 1x4 stale}
+      - {series: 'posthouse_cluster_degraded{job="posthouse", instance="a"}', values: 1x10}
+      - {series: 'posthouse_raft_leader{job="posthouse-2", instance="a", group="0"}', values: 1x10}
+      - {series: 'posthouse_raft_leader{job="posthouse-3", instance="a", group="0"}', values: 0x10}
+      - {series: 'posthouse_cluster_degraded{job="posthouse-3", instance="a"}', values: 0x10}
+    alert_rule_test:
+      - {alertname: PosthouseNoQuorum, eval_time: 5m, exp_alerts: []}
+      - alertname: PosthouseNoQuorum
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: posthouse}
+            exp_annotations:
+              summary: 2 Raft groups of posthouse have no leader.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousenoquorum
+
+  - name: a member of three fails; a single node never tolerates a failure
+    interval: 1m
+    input_series:
+      - {series: 'posthouse_cluster_failures_tolerated{job="posthouse", instance="a"}', values: 1x14 0x15}
+      - {series: 'posthouse_cluster_members{job="posthouse", instance="a"}', values: 3x30}
+      - {series: 'posthouse_cluster_failures_tolerated{job="posthouse-dev", instance="a"}', values: 0x30}
+      - {series: 'posthouse_cluster_members{job="posthouse-dev", instance="a"}', values: 1x30}
+    alert_rule_test:
+      - {alertname: PosthouseNoFailureTolerated, eval_time: 24m, exp_alerts: []}
+      - alertname: PosthouseNoFailureTolerated
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: posthouse}
+            exp_annotations:
+              summary: posthouse cannot tolerate the failure of another member.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousenofailuretolerated
+
+  - name: a short restart, and then a long outage
+    interval: 1m
+    input_series:
+      - {series: 'posthouse_cluster_degraded{job="posthouse", instance="a"}', values: 1x5 0x30 1x40}
+    alert_rule_test:
+      - {alertname: PosthouseClusterDegraded, eval_time: 36m, exp_alerts: []}
+      - alertname: PosthouseClusterDegraded
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: posthouse}
+            exp_annotations:
+              summary: A member of posthouse is down, damaged or behind.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthouseclusterdegraded
+
+  - name: publishers are throttled, and then rejected
+    interval: 1m
+    input_series:
+      - series: posthouse_client_shard_pressure{job="posthouse", instance="a", shard="1", reason="disk"}
+        values: 2x5 3x5
+      - {series: 'posthouse_client_shard_pressure{job="posthouse", instance="a", shard="1", reason="memory"}', values: 0x11}
+    alert_rule_test:
+      - {alertname: PosthousePublishesRejected, eval_time: 7m, exp_alerts: []}
+      - alertname: PosthousePublishesRejected
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: posthouse, reason: disk}
+            exp_annotations:
+              summary: posthouse rejects publishes for lack of disk.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousepublishesrejected
+
+  - name: backups stop and the node restarts; another cluster has never had one
+    interval: 1h
+    input_series:
+      - {series: 'posthouse_backup_last_success_timestamp_seconds{job="posthouse", instance="a"}', values: 3600x3 0x3}
+      - {series: 'posthouse_backup_last_success_timestamp_seconds{job="posthouse-2", instance="a"}', values: 0x7}
+    alert_rule_test:
+      - {alertname: PosthouseBackupTooOld, eval_time: 48h, exp_alerts: []}
+      - alertname: PosthouseBackupTooOld
+        eval_time: 50h
+        exp_alerts:
+          - exp_labels: {severity: warning, job: posthouse}
+            exp_annotations:
+              summary: The last backup of posthouse is 2d 1h 0m 0s old.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousebackuptooold
+
+  - name: one node is down; other jobs do not count
+    interval: 1m
+    input_series:
+      - {series: 'up{job="posthouse", instance="a"}', values: 1 0x10}
+      - {series: 'up{job="posthouse", instance="b"}', values: 1x11}
+      - {series: 'up{job="other", instance="a"}', values: 0x11}
+    alert_rule_test:
+      - {alertname: PosthouseNodeDown, eval_time: 5m, exp_alerts: []}
+      - alertname: PosthouseNodeDown
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: posthouse, instance: a}
+            exp_annotations:
+              summary: Node a cannot be scraped.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousenodedown
+
+  - name: a crash loop, and a single restart
+    interval: 1m
+    input_series:
+      - {series: 'process_start_time_seconds{job="posthouse", instance="a"}', values: 0+60x10}
+      - {series: 'process_start_time_seconds{job="posthouse", instance="b"}', values: 0 60x9}
+      - {series: 'process_start_time_seconds{job="other", instance="a"}', values: 0+60x10}
+    alert_rule_test:
+      - {alertname: PosthouseNodeRestarting, eval_time: 3m, exp_alerts: []}
+      - alertname: PosthouseNodeRestarting
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: posthouse, instance: a}
+            exp_annotations:
+              summary: Node a keeps restarting.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousenoderestarting
+
+  - name: a router and an edge lose the cluster
+    interval: 1m
+    input_series:
+      - {series: 'posthouse_client_partitioned{job="posthouse", instance="a"}', values: 0x5 1x10}
+      - {series: 'posthouse_edge_connected{job="posthouse", instance="edge"}', values: 1x5 0x10}
+    alert_rule_test:
+      - {alertname: PosthouseRouterPartitioned, eval_time: 10m, exp_alerts: []}
+      - alertname: PosthouseRouterPartitioned
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: posthouse, instance: a}
+            exp_annotations:
+              summary: Node a cannot reach the cluster.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthouserouterpartitioned
+          - exp_labels: {severity: warning, job: posthouse, instance: edge}
+            exp_annotations:
+              summary: Node edge cannot reach the cluster.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthouserouterpartitioned
+
+  - name: a fills up, b shrinks slowly, and c is still mostly empty
+    interval: 1m
+    input_series:
+      - {series: 'posthouse_storage_disk_free_bytes{job="posthouse", instance="a"}', values: 400-2x60}
+      - {series: 'posthouse_storage_disk_total_bytes{job="posthouse", instance="a"}', values: 1000x60}
+      - {series: 'posthouse_storage_disk_free_bytes{job="posthouse", instance="b"}', values: 400-1x60}
+      - {series: 'posthouse_storage_disk_total_bytes{job="posthouse", instance="b"}', values: 1000x60}
+      - {series: 'posthouse_storage_disk_free_bytes{job="posthouse", instance="c"}', values: 1000-5x60}
+      - {series: 'posthouse_storage_disk_total_bytes{job="posthouse", instance="c"}', values: 1000x60}
+    alert_rule_test:
+      - {alertname: PosthouseDiskFilling, eval_time: 20m, exp_alerts: []}
+      - alertname: PosthouseDiskFilling
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: posthouse, instance: a}
+            exp_annotations:
+              summary: The disk of a will be full within 4 hours.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousediskfilling
+
+  - name: the level rises to warn and then to low
+    interval: 1m
+    input_series:
+      - {series: 'posthouse_storage_space_level{job="posthouse", instance="a"}', values: 0x5 1x2 2x5}
+    alert_rule_test:
+      - {alertname: PosthouseDiskLow, eval_time: 10m, exp_alerts: []}
+      - alertname: PosthouseDiskLow
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: posthouse, instance: a}
+            exp_annotations:
+              summary: The free space of a is below disk.warn.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousedisklow
+
+  - name: a reaches the level low, and writes on b fail at the level ok
+    interval: 1m
+    input_series:
+      - {series: 'posthouse_storage_space_level{job="posthouse", instance="a"}', values: 1x5 2x5}
+      - {series: 'posthouse_storage_space_level{job="posthouse", instance="b"}', values: 0x11}
+      - {series: 'posthouse_storage_space_waiting{job="posthouse", instance="b"}', values: 0x5 1x5}
+    alert_rule_test:
+      - {alertname: PosthouseDiskAlmostFull, eval_time: 6m, exp_alerts: []}
+      - alertname: PosthouseDiskAlmostFull
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: posthouse, instance: a}
+            exp_annotations:
+              summary: The disk of a is full or almost full.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousediskalmostfull
+          - exp_labels: {severity: critical, job: posthouse, instance: b}
+            exp_annotations:
+              summary: The disk of b is full or almost full.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousediskalmostfull
+
+  - name: fast syncs, and then slow ones
+    interval: 1m
+    input_series:
+      - series: posthouse_storage_fsync_seconds_bucket{job="posthouse", instance="a", class="segment", le="0.1"}
+        values: 0+100x15 1500x20
+      - series: posthouse_storage_fsync_seconds_bucket{job="posthouse", instance="a", class="segment", le="0.5"}
+        values: 0+100x36
+      - series: posthouse_storage_fsync_seconds_bucket{job="posthouse", instance="a", class="segment", le="+Inf"}
+        values: 0+100x36
+    alert_rule_test:
+      - {alertname: PosthouseDiskSlow, eval_time: 15m, exp_alerts: []}
+      - alertname: PosthouseDiskSlow
+        eval_time: 35m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: posthouse, instance: a, class: segment}
+            exp_annotations:
+              summary: The slowest 1% of log syncs on a take over 496ms.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousediskslow
+
+  - name: publishers are warned, and then throttled
+    interval: 1m
+    input_series:
+      - {series: 'posthouse_router_memory_pressure{job="posthouse", instance="a"}', values: 1x9 2 3 2 2 2 2 2}
+    alert_rule_test:
+      - {alertname: PosthouseMemoryPressure, eval_time: 14m, exp_alerts: []}
+      - alertname: PosthouseMemoryPressure
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: posthouse, instance: a}
+            exp_annotations:
+              summary: Node a throttles publishers for lack of memory.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousememorypressure
+
+  - name: one certificate expires 14 days after minute 20, and the other much later
+    interval: 1m
+    input_series:
+      - {series: 'posthouse_tls_certificate_expiry_seconds{job="posthouse", instance="a", use="amqp"}', values: 1210800x40}
+      - series: posthouse_tls_certificate_expiry_seconds{job="posthouse", instance="a", use="cluster"}
+        values: 9000000x40
+    alert_rule_test:
+      - {alertname: PosthouseCertificateExpiring, eval_time: 25m, exp_alerts: []}
+      - alertname: PosthouseCertificateExpiring
+        eval_time: 35m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: posthouse, instance: a}
+            exp_annotations:
+              summary: A certificate of a expires within 14 days, or has expired.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousecertificateexpiring
+
+  - name: the leader changes after minute 7, with a gap, and the backlog is consumed at minute 16
+    interval: 1m
+    input_series:
+      - series: posthouse_leader_subscription_backlog_messages{job="p",instance="a",id="1",owner="bob",subscription="jobs"}
+        values: 80x4 90x2 stale
+      - series: posthouse_leader_subscription_limit_messages{job="p",instance="a",id="1",owner="bob",subscription="jobs"}
+        values: 100x7 stale
+      - series: posthouse_leader_subscription_backlog_messages{job="p",instance="b",id="1",owner="bob",subscription="jobs"}
+        values: _x9 90x6 0x5
+      - series: posthouse_leader_subscription_limit_messages{job="p",instance="b",id="1",owner="bob",subscription="jobs"}
+        values: _x9 100x12
+    alert_rule_test:
+      - {alertname: PosthouseBacklogNearLimit, eval_time: 9m, exp_alerts: []}
+      - alertname: PosthouseBacklogNearLimit
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: p, id: 1, owner: bob, subscription: jobs}
+            exp_annotations:
+              summary: Subscription jobs of bob is 90% full.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousebacklognearlimit
+      - {alertname: PosthouseBacklogNearLimit, eval_time: 16m, exp_alerts: []}
+
+  - name: max-bytes is the nearer limit; another subscription has no limit
+    interval: 1m
+    input_series:
+      - series: posthouse_leader_subscription_backlog_messages{job="p",instance="a",id="1",owner="bob",subscription="jobs"}
+        values: 1x5
+      - series: posthouse_leader_subscription_limit_messages{job="p",instance="a",id="1",owner="bob",subscription="jobs"}
+        values: 100x5
+      - series: posthouse_leader_subscription_backlog_bytes{job="p",instance="a",id="1",owner="bob",subscription="jobs"}
+        values: 850x5
+      - series: posthouse_leader_subscription_limit_bytes{job="p",instance="a",id="1",owner="bob",subscription="jobs"}
+        values: 1000x5
+      - {series: 'posthouse_leader_subscription_backlog_bytes{job="p",instance="a",id="2"}', values: 5000x5}
+    alert_rule_test:
+      - alertname: PosthouseBacklogNearLimit
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: p, id: 1, owner: bob, subscription: jobs}
+            exp_annotations:
+              summary: Subscription jobs of bob is 85% full.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousebacklognearlimit
+
+  - name: steady growth across a leader change; a burst; slow growth; a backlog that is full already
+    interval: 1m
+    input_series:
+      - series: posthouse_leader_subscription_time_to_limit_seconds{job="p",instance="a",id="1",owner="bob",subscription="jobs"}
+        values: 1800x4 stale
+      - series: posthouse_leader_subscription_time_to_limit_seconds{job="p",instance="b",id="1",owner="bob",subscription="jobs"}
+        values: _x6 1200x5
+      - {series: 'posthouse_leader_subscription_time_to_limit_seconds{job="p",instance="a",id="2"}', values: 60 60 stale}
+      - {series: 'posthouse_leader_subscription_time_to_limit_seconds{job="p",instance="a",id="3"}', values: 7200x11}
+      - {series: 'posthouse_leader_subscription_time_to_limit_seconds{job="p",instance="a",id="4"}', values: 0x11}
+    alert_rule_test:
+      - {alertname: PosthouseBacklogLimitSoon, eval_time: 9m, exp_alerts: []}
+      - alertname: PosthouseBacklogLimitSoon
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: p, id: 1, owner: bob, subscription: jobs}
+            exp_annotations:
+              summary: Subscription jobs of bob hits a limit in 20m 0s.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousebackloglimitsoon
+
+  - name: the series appears with a loss at minute 20, and the next leader knows only an earlier loss
+    interval: 1m
+    input_series:
+      - series: posthouse_leader_subscription_last_loss_timestamp_seconds{job="p",instance="a",id="1",owner="bob",subscription="jobs"}
+        values: _x20 1200x2 stale
+      - series: posthouse_leader_subscription_last_loss_timestamp_seconds{job="p",instance="b",id="1",owner="bob",subscription="jobs"}
+        values: _x24 1x20
+    alert_rule_test:
+      - {alertname: PosthouseSubscriptionLosingMessages, eval_time: 19m, exp_alerts: []}
+      - alertname: PosthouseSubscriptionLosingMessages
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: p, id: 1, owner: bob, subscription: jobs}
+            exp_annotations:
+              summary: Subscription jobs of bob has dropped messages at a limit.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesubscriptionlosingmessages
+      - alertname: PosthouseSubscriptionLosingMessages
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: p, id: 1, owner: bob, subscription: jobs}
+            exp_annotations:
+              summary: Subscription jobs of bob has dropped messages at a limit.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesubscriptionlosingmessages
+      - {alertname: PosthouseSubscriptionLosingMessages, eval_time: 36m, exp_alerts: []}
+
+  - name: 1 stays full across a leader change, 2 is full briefly, and 3 only has no consumer
+    interval: 1m
+    input_series:
+      - series: posthouse_leader_subscription_stalled{job="p",instance="a",id="1",owner="bob",subscription="jobs",reason="rejecting"}
+        values: 1x2 stale
+      - series: posthouse_leader_subscription_stalled{job="p",instance="b",id="1",owner="bob",subscription="jobs",reason="rejecting"}
+        values: _x4 1x5
+      - {series: 'posthouse_leader_subscription_stalled{job="p",instance="a",id="2",reason="rejecting"}', values: 1 stale}
+      - {series: 'posthouse_leader_subscription_stalled{job="p",instance="a",id="3",reason="no-link"}', values: 1x9}
+    alert_rule_test:
+      - {alertname: PosthouseSubscriptionBlocksPublishers, eval_time: 4m, exp_alerts: []}
+      - alertname: PosthouseSubscriptionBlocksPublishers
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: p, id: 1, owner: bob, subscription: jobs}
+            exp_annotations:
+              summary: Subscription jobs of bob is full and rejects publishes.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesubscriptionblockspublishers
+
+  - name: 1 is stuck across a leader change, 2 is behind but progresses, 3 has no consumer, and 4 is idle
+    interval: 1m
+    input_series:
+      - series: posthouse_leader_subscription_oldest_message_age_seconds{job="p",instance="a",id="1",owner="bob",subscription="jobs"}
+        values: 0+60x17 stale
+      - series: posthouse_leader_subscription_acknowledged_messages_total{job="p",instance="a",id="1",owner="bob",subscription="jobs"}
+        values: 7x17 stale
+      - series: posthouse_leader_subscription_oldest_message_age_seconds{job="p",instance="b",id="1",owner="bob",subscription="jobs"}
+        values: _x19 1140+60x5
+      - series: posthouse_leader_subscription_acknowledged_messages_total{job="p",instance="b",id="1",owner="bob",subscription="jobs"}
+        values: _x19 7x5
+      - {series: 'posthouse_leader_subscription_oldest_message_age_seconds{job="p",instance="a",id="2"}', values: 0+60x25}
+      - {series: 'posthouse_leader_subscription_acknowledged_messages_total{job="p",instance="a",id="2"}', values: 0+1x25}
+      - {series: 'posthouse_leader_subscription_oldest_message_age_seconds{job="p",instance="a",id="3"}', values: 0+60x25}
+      - {series: 'posthouse_leader_subscription_acknowledged_messages_total{job="p",instance="a",id="3"}', values: 0x25}
+      - {series: 'posthouse_leader_subscription_stalled{job="p",instance="a",id="3",reason="no-link"}', values: 1x25}
+      - {series: 'posthouse_leader_subscription_oldest_message_age_seconds{job="p",instance="a",id="4"}', values: 0x25}
+      - {series: 'posthouse_leader_subscription_acknowledged_messages_total{job="p",instance="a",id="4"}', values: 7x25}
+    alert_rule_test:
+      - {alertname: PosthouseSubscriptionStuck, eval_time: 20m, exp_alerts: []}
+      - alertname: PosthouseSubscriptionStuck
+        eval_time: 21m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: p, id: 1, owner: bob, subscription: jobs}
+            exp_annotations:
+              summary: Subscription jobs of bob makes no progress.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesubscriptionstuck
+
+  - name: one dead letter; requeued messages do not count
+    interval: 1m
+    input_series:
+      - {series: 'posthouse_leader_dead_letters_total{job="posthouse", instance="a", cause="rejected"}', values: 0x4 1x20}
+      - {series: 'posthouse_leader_dead_letters_total{job="posthouse", instance="a", cause="requeued"}', values: 0+1x25}
+    alert_rule_test:
+      - {alertname: PosthouseDeadLetters, eval_time: 4m, exp_alerts: []}
+      - alertname: PosthouseDeadLetters
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: posthouse, cause: rejected}
+            exp_annotations:
+              summary: posthouse has new dead letters with the cause rejected.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousedeadletters
+      - {alertname: PosthouseDeadLetters, eval_time: 25m, exp_alerts: []}
