@@ -280,6 +280,8 @@ func TestServiceMonitor(t *testing.T) {
 	o := render(t, withMonitor)
 	m := get[*monitoring.ServiceMonitor](t, o, "posthouse")
 	equal(t, "label", m.Labels["release"], "prometheus")
+	job := m.Spec.Endpoints[0].RelabelConfigs[0]
+	equal(t, "relabeling", job.TargetLabel+"="+*job.Replacement, "job=posthouse/messaging/posthouse")
 	var scraped []string
 	for _, s := range all[*corev1.Service](o) {
 		for _, p := range s.Spec.Ports {

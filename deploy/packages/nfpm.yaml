@@ -25,6 +25,8 @@ contents:
   - {src: "${STAGE}/fish", dst: /usr/share/fish/vendor_completions.d/posthouse.fish, expand: true}
   - {src: "${STAGE}/zsh", dst: /usr/share/zsh/vendor-completions/_posthouse, expand: true, packager: deb}
   - {src: "${STAGE}/zsh", dst: /usr/share/zsh/site-functions/_posthouse, expand: true, packager: rpm}
+  - {src: ../prometheus/*.yaml, dst: /usr/share/posthouse/prometheus/, file_info: *text}
+  - {src: ../grafana/*.json, dst: /usr/share/posthouse/grafana/, file_info: *text}
   - {src: ../../LICENSE, dst: /usr/share/doc/posthouse/copyright, file_info: *text, packager: deb}
   - {src: ../../LICENSE, dst: /usr/share/licenses/posthouse/LICENSE, type: license, file_info: *text, packager: rpm}
 

@@ -115,6 +115,8 @@ func testContents(t *testing.T, dist string) {
 			"-rw-r--r-- /usr/share/bash-completion/completions/posthouse",
 			"-rw-r--r-- /usr/share/fish/vendor_completions.d/posthouse.fish",
 			"-rw-r--r-- /usr/share/zsh/site-functions/_posthouse",
+			"-rw-r--r-- /usr/share/posthouse/prometheus/alerts.yaml",
+			"-rw-r--r-- /usr/share/posthouse/grafana/cluster.json",
 			"-rw-r--r-- /usr/share/licenses/posthouse/LICENSE",
 		} {
 			if !strings.Contains(files, file) {

@@ -18,4 +18,7 @@ spec:
     - port: metrics
       path: /metrics
       interval: {{ .Values.serviceMonitor.interval }}
+      # The alert rules and dashboards tell clusters apart by their job.
+      relabelings:
+        - {action: replace, targetLabel: job, replacement: "posthouse/{{ .Release.Namespace }}/{{ include "posthouse.name" . }}"}
 {{- end }}
