@@ -21,8 +21,6 @@ func (a *Admin) Search(ctx context.Context, req admin.SearchRequest) (result adm
 	if compare == nil {
 		return result, invalidf("sort: unknown order %q", req.Sort)
 	}
-	ctx, cancel := a.readContext(ctx)
-	defer cancel()
 	snapshot, err := a.index.get(ctx, func(ctx context.Context) (rows []summary, err error) {
 		ctx, cancel := a.readContext(ctx)
 		defer cancel()
@@ -141,7 +139,7 @@ func (x *subscriptionIndex) get(ctx context.Context, scan func(context.Context) 
 	case <-running.done:
 		return running, running.err
 	case <-ctx.Done():
-		return nil, ctx.Err()
+		return nil, admin.Errorf(admin.ErrUnavailable, "the node is still reading the subscriptions; try again in a few seconds")
 	}
 }
 

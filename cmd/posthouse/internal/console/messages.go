@@ -92,9 +92,9 @@ func plainText(value json.RawMessage) (text string) {
 }
 
 var messageActions = map[string]action{
-	"skip":        {preview: onSubscription(previewSkip), run: onSubscription(skip)},
-	"requeue":     {run: onSubscription(requeueOne)},
-	"requeue-all": {preview: onSubscription(previewRequeueAll), run: onSubscription(requeueAll)},
+	"skip":        onSubscription(previewSkip, skip),
+	"requeue":     onSubscription(nil, requeueOne),
+	"requeue-all": onSubscription(previewRequeueAll, requeueAll),
 }
 
 func errNotInBacklog(seq uint64) error {

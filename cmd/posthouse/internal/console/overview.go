@@ -2,8 +2,10 @@ package console
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"slices"
+	"time"
 
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
@@ -20,6 +22,9 @@ type overview struct {
 	SearchError error
 }
 
+// searchWait bounds how long the first scan of very many subscriptions delays the rest of the overview.
+const searchWait = 3 * time.Second
+
 func loadOverview(r *request) (any, error) {
 	if errors.Is(r.ClusterError, admin.ErrForbidden) {
 		return nil, r.ClusterError
@@ -30,7 +35,9 @@ func loadOverview(r *request) (any, error) {
 		func() { o.Rates, o.RatesError = r.api.Rates(r.ctx) },
 		func() {
 			if o.SearchError == nil {
-				o.Search, o.SearchError = r.api.Search(r.ctx, admin.SearchRequest{Limit: 6})
+				ctx, cancel := context.WithTimeout(r.ctx, searchWait)
+				defer cancel()
+				o.Search, o.SearchError = r.api.Search(ctx, admin.SearchRequest{Limit: 6})
 			}
 		},
 	)

@@ -68,7 +68,7 @@ func (r *request) SortBy(key, text string) sortLink {
 
 // ref returns the subscription that the URL names.
 func (r *request) ref() (admin.SubscriptionRef, error) {
-	id, err := parseNumber("id", r.Query("id"))
+	id, err := parseNumber("id", cmp.Or(r.Form("id"), r.Query("id")))
 	if r.Query("name") == "" {
 		err = admin.Errorf(admin.ErrInvalid, "the address of this page needs the parameter name")
 	}
@@ -156,29 +156,42 @@ func consumers(r *request, s *admin.Subscription) (admin.Links, error) {
 	return r.api.Links(r.ctx, req)
 }
 
-// onSubscription adapts a preview or an action that needs the subscription's current state.
-func onSubscription[T any](f func(*request, *admin.Subscription) (T, error)) func(*request) (T, error) {
-	return func(r *request) (result T, err error) {
+// onSubscription returns an action on the subscription that the URL names. preview may be nil. A confirmation applies only to
+// the subscription that it has shown, even if another one takes its name.
+func onSubscription(preview func(*request, *admin.Subscription) (*confirmation, error),
+	run func(*request, *admin.Subscription) (string, error)) action {
+	a := action{run: func(r *request) (string, error) {
 		s, err := r.subscription()
 		if err != nil {
-			return result, err
+			return "", err
 		}
-		return f(r, &s)
+		return run(r, &s)
+	}}
+	if preview != nil {
+		a.preview = func(r *request) (*confirmation, error) {
+			s, err := r.subscription()
+			if err != nil {
+				return nil, err
+			}
+			r.http.PostForm.Set("id", fmt.Sprint(s.ID))
+			return preview(r, &s)
+		}
 	}
+	return a
 }
 
 var subscriptionActions = map[string]action{
-	"pause": {run: onSubscription(func(r *request, s *admin.Subscription) (string, error) {
+	"pause": onSubscription(nil, func(r *request, s *admin.Subscription) (string, error) {
 		_, err := r.api.Pause(r.ctx, admin.PauseRequest{SubscriptionRef: refOf(s), For: strings.TrimSpace(r.Form("for"))})
 		return "Delivery is paused. New messages are still stored.", err
-	})},
-	"resume": {run: onSubscription(func(r *request, s *admin.Subscription) (string, error) {
+	}),
+	"resume": onSubscription(nil, func(r *request, s *admin.Subscription) (string, error) {
 		_, err := r.api.Resume(r.ctx, refOf(s))
 		return "Delivery has resumed.", err
-	})},
-	"seek":   {preview: onSubscription(previewSeek), run: onSubscription(seek)},
-	"purge":  {preview: onSubscription(previewPurge), run: onSubscription(purge)},
-	"limits": {preview: onSubscription(previewLimits), run: onSubscription(setLimits)},
+	}),
+	"seek":   onSubscription(previewSeek, seek),
+	"purge":  onSubscription(previewPurge, purge),
+	"limits": onSubscription(previewLimits, setLimits),
 }
 
 func amount(messages, bytes uint64) string {
@@ -198,7 +211,7 @@ func previewSeek(r *request, s *admin.Subscription) (*confirmation, error) {
 	}
 	if to == "latest" {
 		c.Effects = append(c.Effects, "Also drops the messages that arrive until you confirm.")
-	} else if result.FirstSeq != 0 && result.Skipped.Messages > 0 {
+	} else if result.FirstSeq != 0 && strings.HasPrefix(to, "-") {
 		// A relative time would move on while the user reads, and drop more than is shown.
 		c.Fields = url.Values{"to": {fmt.Sprint(result.FirstSeq)}}
 	}
