@@ -136,7 +136,7 @@ func (b *balancer) check() {
 		}
 		g.logger.Debug("transferring leadership", "to", to)
 	} else {
-		reason := "most nodes can reach this node only at its Raft address"
+		reason := "the routers of most members are not connected to this node"
 		if g.node.space().Level == storage.SpaceFull {
 			reason = "the disk is full"
 		}

@@ -56,7 +56,7 @@ type Message struct {
 	Since    *time.Time `json:"since,omitempty" doc:"When a message that is in flight was delivered."`
 	Failures uint32     `json:"failures,omitempty" doc:"Number of failed deliveries."`
 
-	Message    json.RawMessage `json:"message" doc:"Its sections, named as in the AMQP specification and truncated. A text body is shown up to 4 KiB."`
+	Message    json.RawMessage `json:"message" doc:"Its sections by their AMQP names, with up to 4 KiB of a text body."`
 	Text       string          `json:"text" doc:"The same as one line, with a shorter body."`
 	DeadLetter *DeadLetter     `json:"deadLetter,omitempty" doc:"Its origin, if it is a dead letter."`
 }

@@ -147,5 +147,5 @@ type NodeRates struct {
 	Connections int             `json:"connections" doc:"Client connections. An edge router counts as one."`
 	In          []float32       `json:"in" doc:"Messages per second from clients: one entry per 5 seconds, oldest first."`
 	Out         []float32       `json:"out" doc:"Messages per second to clients, likewise."`
-	To          map[string]Rate `json:"to" doc:"The latest rate to each neighbor. Messages counts only direct messages, and bytes all but Raft."`
+	To          map[string]Rate `json:"to" doc:"The latest rate to each neighbor: direct messages, and all bytes but Raft's."`
 }

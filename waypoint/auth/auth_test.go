@@ -8,6 +8,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 func guardWith(t *testing.T, cfg Config, edit func(*State)) *Guard {
@@ -220,4 +222,20 @@ func TestG13TrustFollowsTheMembers(t *testing.T) {
 	if member.Trusts("evil") || !member.Trusts("c") {
 		t.Error("a member took the list of another router")
 	}
+}
+
+// A login that outlives its request, such as a console session, ends when its token expires.
+func TestLoginExpiresWithItsToken(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		token, secret := NewToken()
+		token.Expires = time.Now().Add(time.Hour)
+		l := guardWith(t, Config{Required: true}, func(s *State) { s.Users["a"] = &User{Tokens: []Token{token}} }).Login(ViaAdmin, "")
+		if err := errors.Join(l.Finish(l.Token(secret)), l.Revoked()); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Hour + time.Second)
+		if err := l.Revoked(); err != ErrToken {
+			t.Errorf("got %v, want ErrToken", err)
+		}
+	})
 }

@@ -31,7 +31,8 @@ func loadSubscriptions(r *request) (any, error) {
 		return nil, err
 	}
 	result, err := r.api.Search(r.ctx, admin.SearchRequest{
-		Text: r.Query("q"), Type: r.Query("type"), Sort: r.Query("sort"), Reverse: r.Query("reverse") != "", Offset: offset, Limit: pageSize,
+		Text: r.Query("q"), Type: r.Query("type"), Sort: r.Query("sort"), Reverse: r.Query("reverse") != "",
+		Offset: offset, Limit: pageSize,
 	})
 	list := subscriptionList{
 		SearchResult: result, First: offset + 1, Last: offset + uint64(len(result.Rows)), Stale: time.Since(result.Time) > 5*time.Second,
