@@ -177,7 +177,7 @@ groups:
           summary: "Subscription {{ $labels.subscription }} of {{ $labels.owner }} has dropped messages at a limit."
           runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesubscriptionlosingmessages
 
-      - alert: PosthouseSubscriptionBlocksPublishers
+      - alert: PosthouseSubscriptionRejecting
         expr: |
           max by (job, id, owner, subscription, address) (
             last_over_time(posthouse_leader_subscription_stalled{reason="rejecting"}[2m])
@@ -186,7 +186,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Subscription {{ $labels.subscription }} of {{ $labels.owner }} is full and rejects publishes."
-          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesubscriptionblockspublishers
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesubscriptionrejecting
 
       - alert: PosthouseSubscriptionStuck
         expr: |

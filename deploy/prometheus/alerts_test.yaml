@@ -361,14 +361,14 @@ tests:
       - {series: 'posthouse_leader_subscription_stalled{job="p",instance="a",id="2",reason="rejecting"}', values: 1 stale}
       - {series: 'posthouse_leader_subscription_stalled{job="p",instance="a",id="3",reason="no-link"}', values: 1x9}
     alert_rule_test:
-      - {alertname: PosthouseSubscriptionBlocksPublishers, eval_time: 4m, exp_alerts: []}
-      - alertname: PosthouseSubscriptionBlocksPublishers
+      - {alertname: PosthouseSubscriptionRejecting, eval_time: 4m, exp_alerts: []}
+      - alertname: PosthouseSubscriptionRejecting
         eval_time: 5m
         exp_alerts:
           - exp_labels: {severity: critical, job: p, id: 1, owner: bob, subscription: jobs}
             exp_annotations:
               summary: Subscription jobs of bob is full and rejects publishes.
-              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesubscriptionblockspublishers
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesubscriptionrejecting
 
   - name: 1 is stuck across a leader change, 2 is behind but progresses, 3 has no consumer, and 4 is idle
     interval: 1m

@@ -72,7 +72,7 @@ func TestAlertsAndDashboards(t *testing.T) {
 	if _, err := a.Command(c.login("pub", "invoices", "an invoice", "--count", "2")...); err == nil {
 		t.Error("the full queue has accepted a message")
 	}
-	p.awaitFiring("SubscriptionBlocksPublishers", `address="invoices"`)
+	p.awaitFiring("SubscriptionRejecting", `address="invoices"`)
 
 	// One disk falls below disk.warn, and then two fall below disk.full.
 	c.disk(a, "max-free 90000000")
