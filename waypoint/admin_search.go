@@ -85,10 +85,7 @@ var searchOrders = map[string]func(x, y *summary) int{
 // day, and must not rank above one that is full.
 func secondsLeft(s *summary) float64 {
 	const day = 24 * 60 * 60
-	switch {
-	case s.Used >= 1:
-		return 0
-	case s.Limit == "":
+	if s.Limit == "" {
 		return day
 	}
 	return min(s.LimitSeconds, day)

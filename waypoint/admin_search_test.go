@@ -14,7 +14,7 @@ import (
 
 func TestRiskOrder(t *testing.T) {
 	want := []summary{
-		{ID: 1, Used: 1},
+		{ID: 1, Used: 1, Limit: "max-messages"},
 		{ID: 2, Used: .1, Limit: "max-bytes", LimitSeconds: 60},
 		{ID: 3, Used: .5, Limit: "max-messages", LimitSeconds: 3600},
 		{ID: 4, Used: .8},

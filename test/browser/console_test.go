@@ -171,6 +171,55 @@ func TestOperateASubscription(t *testing.T) {
 	wantBacklog(t, n, "billing", 10)
 }
 
+// A confirmation does no more than it has shown, whatever happens while the operator reads it.
+func TestStaleConfirmations(t *testing.T) {
+	n := proc.Start(t, proc.Options{Nodes: 1, Config: policy}).Nodes[0]
+	subscribe(t, n, "billing", "orders")
+	publish(t, n, "orders", 5)
+	b := open(t, n)
+	b.visit("subscription?name=billing")
+
+	b.fill("[name=to]", "latest")
+	b.click("Preview the seek")
+	b.see("#effects", "Drops 5 messages")
+	publish(t, n, "orders", 3)
+	b.click("^Seek$")
+	wantBacklog(t, n, "billing", 3)
+
+	b.fill("[name=max-messages]", "10")
+	b.click("Preview the change")
+	b.see("#effects", "Drops no messages")
+	publish(t, n, "orders", 20)
+	b.click("Change limits")
+	b.see("#effects", "Drops 13 messages")
+	wantBacklog(t, n, "billing", 23)
+	b.click("Change limits")
+	b.see("[role=status]", "dropped about 13 messages")
+
+	b.click("Purge")
+	must(n.Command("subscription", "rm", "billing", "--now"))(t)
+	subscribe(t, n, "billing", "invoices")
+	publish(t, n, "invoices", 4)
+	b.click("Drop 10 messages")
+	b.see("[role=alert]", "with ID")
+	wantBacklog(t, n, "billing", 4)
+
+	must(n.API().CreateRole(t.Context(), admin.CreateRoleRequest{Name: "shop", Send: []string{"orders.#"}}))(t)
+	b.visit("users?role=shop")
+	must(n.API().UpdateRole(t.Context(), admin.UpdateRoleRequest{NameRef: admin.NameRef{Name: "shop"}, Send: &[]string{"orders.eu"}}))(t)
+	b.click("Save role")
+	b.see("[role=alert]", "someone else has changed")
+	b.fill("#role [name=receive]", "replies")
+	b.click("Save role")
+	b.see("#roles", "send: orders.eu receive: replies")
+
+	// Reloading the result of a publish does not publish again.
+	b.visit("publish?address=invoices")
+	b.click("^Publish$")
+	b.follow(func() { b.MustReload() })
+	wantBacklog(t, n, "billing", 5)
+}
+
 func TestRequeueAndStalledLinks(t *testing.T) {
 	n := proc.Start(t, proc.Options{Nodes: 1, Config: policy}).Nodes[0]
 	b, ctx := open(t, n), t.Context()
@@ -195,8 +244,14 @@ func TestRequeueAndStalledLinks(t *testing.T) {
 	b.see("td.number", "150")
 	b.click("Inspect and requeue")
 	b.see("pre", `"job": 1`)
-	b.click("^Requeue$")
+	b.click("^Requeue…$")
+	b.click("Requeue 1 message")
 	wantBacklog(t, n, "jobs.a", 1)
+	must(n.Command("subscription", "set", "jobs.a", "--max-messages", "100"))(t)
+	b.click("Requeue all")
+	b.see("#effects", "jobs.a has no room for 149 messages")
+	b.click("Cancel")
+	must(n.Command("subscription", "set", "jobs.a", "--max-messages", "150"))(t)
 	b.click("Requeue all")
 	b.click("Requeue 149 messages")
 	b.see("main", "The backlog is empty")

@@ -43,7 +43,7 @@ type SubscriptionSummary struct {
 	Bytes         uint64  `json:"bytes" doc:"Size of the backlog."`
 	OldestSeconds float64 `json:"oldestSeconds" doc:"Age of the oldest message in the backlog."`
 	Used          float64 `json:"used" doc:"The largest fraction of max-messages, max-bytes or max-age that the backlog has reached."`
-	Limit         string  `json:"limit,omitempty" doc:"The first limit that will drop messages. Absent if none will."`
+	Limit         string  `json:"limit,omitempty" doc:"The limit that it has reached, or will reach first. Absent if there is none."`
 	LimitSeconds  float64 `json:"limitSeconds,omitempty" doc:"Time until that limit is reached."`
 	In            float64 `json:"in" doc:"Messages published per second."`
 	Out           float64 `json:"out" doc:"Messages settled or expired per second."`
@@ -69,6 +69,9 @@ func (s *Subscription) Summary() SubscriptionSummary {
 	}
 	if f := s.Forecast; f != nil {
 		out.In, out.Out, out.Limit, out.LimitSeconds = f.In.Messages, f.Out.Messages, f.Limit, seconds(f.LimitIn)
+	}
+	if limit, share := s.nearestLimit(); share >= 1 { // the forecast ignores a full backlog that does not grow
+		out.Limit, out.LimitSeconds = limit.String(), 0
 	}
 	if len(s.BlockedReasons) > 0 {
 		out.Blocked = s.BlockedReasons[0].Reason

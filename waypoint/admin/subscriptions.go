@@ -75,18 +75,21 @@ type Subscription struct {
 
 // Used returns the largest fraction of max-messages, max-bytes or max-age that the backlog has reached.
 func (s *Subscription) Used() float64 {
-	share := 0.0
-	if s.Limits.MaxMessages > 0 {
-		share = float64(s.Messages) / float64(s.Limits.MaxMessages)
-	}
-	if s.Limits.MaxBytes > 0 {
-		share = max(share, float64(s.Bytes)/float64(s.Limits.MaxBytes))
+	_, share := s.nearestLimit()
+	return share
+}
+
+func (s *Subscription) nearestLimit() (limit model.Cause, share float64) {
+	consider := func(cause model.Cause, used, bound uint64) {
+		if bound > 0 && float64(used)/float64(bound) > share {
+			limit, share = cause, float64(used)/float64(bound)
+		}
 	}
 	oldest, _ := time.ParseDuration(s.OldestAge)
-	if maxAge := s.Limits.MaxAge(); maxAge > 0 {
-		share = max(share, float64(oldest)/float64(maxAge))
-	}
-	return share
+	consider(model.CauseMaxMessages, s.Messages, s.Limits.MaxMessages)
+	consider(model.CauseMaxBytes, s.Bytes, s.Limits.MaxBytes)
+	consider(model.CauseMaxAge, uint64(oldest), uint64(s.Limits.MaxAge()))
+	return limit, share
 }
 
 // OverflowState describes a subscription that has reached a limit with the overflow policy drop-newest or suspend, and

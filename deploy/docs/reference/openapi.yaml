@@ -1243,7 +1243,7 @@ components:
           minimum: 0
           type: integer
         message:
-          description: Its sections, named as in the AMQP specification and truncated. A text body is shown up to 4 KiB.
+          description: Its sections by their AMQP names, with up to 4 KiB of a text body.
         seq:
           description: Position in the backlog.
           format: int64
@@ -1625,7 +1625,7 @@ components:
         to:
           additionalProperties:
             $ref: "#/components/schemas/Rate"
-          description: The latest rate to each neighbor. Messages counts only direct messages, and bytes all but Raft.
+          description: "The latest rate to each neighbor: direct messages, and all bytes but Raft's."
           type: object
       required:
         - node
@@ -2596,7 +2596,7 @@ components:
           format: double
           type: number
         limit:
-          description: The first limit that will drop messages. Absent if none will.
+          description: The limit that it has reached, or will reach first. Absent if there is none.
           type: string
         limitSeconds:
           description: Time until that limit is reached.

@@ -19,7 +19,8 @@ var sections = map[uint64]composite{
 	amqp.CodeFooter:                {"footer", nil},
 }
 
-// Message converts a message payload into an Object with one member per section. payload may be truncated. Only the
+// Message converts a message payload into an Object with one member per section. payload may be truncated; if
+// it ends within another section than the body, the last member is "truncated", with the name of that section. Only the
 // start of the body is shown: up to maxBody bytes if it is printable text, and otherwise a few bytes in hexadecimal. The
 // result does not alias payload.
 func Message(payload []byte, maxBody int) Object {
@@ -33,6 +34,10 @@ func Message(payload []byte, maxBody int) Object {
 	for rest := payload; len(rest) > 0; {
 		v, next, err := amqp.DecodeValue(rest)
 		d, described := v.(amqp.Described)
+		if err != nil && len(rest) > 2 && rest[0] == 0 && rest[1] == 0x53 && sections[uint64(rest[2])].name != "" {
+			add("truncated", word(sections[uint64(rest[2])].name))
+			return o
+		}
 		if err != nil || !described {
 			add("body", p.body(stripBodyHeader(rest), maxBody))
 			return o
@@ -85,7 +90,7 @@ func (p *formatter) body(b []byte, maxBytes int) any {
 	for i := 0; i < len(start); {
 		r, n := utf8.DecodeRune(start[i:])
 		split := len(start) < len(b) && i > len(start)-utf8.UTFMax // truncation may have split a character
-		if r == utf8.RuneError && n <= 1 && !split || !unicode.IsPrint(r) && !unicode.IsSpace(r) && !split {
+		if r == utf8.RuneError && n <= 1 && !split || unicode.IsControl(r) && !unicode.IsSpace(r) {
 			return p.bytes(b)
 		}
 		i += n

@@ -3,12 +3,14 @@ package console
 import (
 	"cmp"
 	"encoding/base64"
+	"fmt"
 	"maps"
 	"net/http"
 	"net/url"
 	"strings"
 	"time"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -33,6 +35,9 @@ type confirmation struct {
 	Button      string
 	// Fields are submitted with the confirmation, in addition to the original form. They tie the action to what was shown.
 	Fields url.Values
+	// Drops is the number of messages that the action drops, if Fields cannot bound it.
+	Drops    uint64
+	Repeated bool // the user has confirmed an earlier preview, with far fewer drops
 }
 
 // change is a setting with its old and new value.
@@ -42,30 +47,52 @@ type change struct{ Name, From, To string }
 // the page again with the user's input.
 func (r *request) act() {
 	a, ok := r.page.actions[r.Form("action")]
-	switch confirm := r.Form("confirm"); {
-	case !ok:
+	if !ok {
 		r.Error = admin.Errorf(admin.ErrInvalid, "this page has no action %.40q", r.Form("action"))
-	case confirm == "no":
-	case a.preview != nil && confirm != "yes":
-		var c *confirmation
-		if c, r.Error = a.preview(r); r.Error == nil {
-			fields := maps.Clone(r.http.PostForm)
-			maps.Copy(fields, c.Fields)
-			fields.Del("confirm")
-			c.Fields, r.Title, r.Data = fields, "Confirm", c
-			r.render(http.StatusOK, "confirm.html")
+	}
+	if !ok || r.Form("confirm") == "no" {
+		r.show()
+		return
+	}
+	c := new(confirmation)
+	if a.preview != nil {
+		if c, r.Error = a.preview(r); r.Error != nil {
+			r.show()
 			return
 		}
-	default:
-		var notice string
-		if notice, r.Error = a.run(r); r.Error == nil && a.stay {
-			r.Notice = notice
-		} else if r.Error == nil {
-			r.redirect(a.next, notice)
+		// The dry run is repeated for the confirmed form. A busy backlog drops a few more messages by then, so only a large
+		// increase needs another confirmation.
+		shown, _ := parseNumber("drops", r.Form("drops"))
+		if confirmed := r.Form("confirm") == "yes"; !confirmed || c.Drops > 2*shown {
+			c.Repeated = confirmed
+			r.ask(c)
 			return
 		}
 	}
+	notice, err := a.run(r)
+	if c.Drops > 0 {
+		notice += " This dropped about " + human.Plural(c.Drops, "message") + "."
+	}
+	switch {
+	case err != nil:
+		r.Error = err
+	case a.stay:
+		r.Notice = notice
+	default:
+		r.redirect(a.next, notice)
+		return
+	}
 	r.show()
+}
+
+// ask shows a confirmation, whose form repeats the one that was submitted.
+func (r *request) ask(c *confirmation) {
+	fields := maps.Clone(r.http.PostForm)
+	maps.Copy(fields, c.Fields)
+	fields.Del("confirm")
+	fields.Set("drops", fmt.Sprint(c.Drops))
+	c.Fields, r.Title, r.Data = fields, "Confirm", c
+	r.render(http.StatusOK, "confirm.html")
 }
 
 const (

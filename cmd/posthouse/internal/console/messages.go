@@ -2,6 +2,7 @@ package console
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"maps"
@@ -73,6 +74,9 @@ func splitMessage(m admin.Message) message {
 		}
 	}
 	body := plainText(sections["body"])
+	if name := sections["truncated"]; name != nil {
+		body = "(not shown: the section " + plainText(name) + " before it is too large)"
+	}
 	// Indentation makes deeply nested JSON grow with the square of its size.
 	if indented := new(bytes.Buffer); json.Indent(indented, []byte(body), "", "  ") == nil && indented.Len() < 8*len(body) {
 		body = indented.String()
@@ -92,9 +96,8 @@ func plainText(value json.RawMessage) (text string) {
 }
 
 var messageActions = map[string]action{
-	"skip":        onSubscription(previewSkip, skip),
-	"requeue":     onSubscription(nil, requeueOne),
-	"requeue-all": onSubscription(previewRequeueAll, requeueAll),
+	"skip":    onSubscription(previewSkip, skip),
+	"requeue": onSubscription(previewRequeue, requeue),
 }
 
 func errNotInBacklog(seq uint64) error {
@@ -126,41 +129,80 @@ func skip(r *request, s *admin.Subscription) (string, error) {
 	return fmt.Sprintf("Dropped message %d.", seq), err
 }
 
-func requeueOne(r *request, s *admin.Subscription) (string, error) {
-	seq, err := r.position("seq")
-	if err != nil {
-		return "", err
+// requeueRequest reads the form, which names one message in "seq", or else means all up to "through".
+func requeueRequest(r *request, s *admin.Subscription) (req admin.RequeueRequest, err error) {
+	req = admin.RequeueRequest{SubscriptionRef: refOf(s), Through: s.Head, To: strings.TrimSpace(r.Form("to"))}
+	if r.Form("seq") != "" {
+		req.At, err = r.position("seq")
+		req.Through = req.At
+	} else if r.Form("confirm") == "yes" {
+		req.Through, err = r.position("through")
 	}
-	return requeue(r, admin.RequeueRequest{SubscriptionRef: refOf(s), At: seq, Through: seq})
+	return req, err
 }
 
-func previewRequeueAll(r *request, s *admin.Subscription) (*confirmation, error) {
-	destination := "the subscription or queue that it came from"
-	if to := strings.TrimSpace(r.Form("to")); to != "" {
-		destination = "the address " + to
+// maxDestinations bounds the subscriptions whose limits the preview of a requeue checks.
+const maxDestinations = 10
+
+func previewRequeue(r *request, s *admin.Subscription) (*confirmation, error) {
+	req, err := requeueRequest(r, s)
+	if err != nil {
+		return nil, err
 	}
-	return &confirmation{
-		Question: "Requeue the dead letters in " + s.Name + "?", Button: "Requeue " + human.Plural(s.Messages, "message"),
+	moved, peek := admin.Amount{Messages: s.Messages, Bytes: s.Bytes}, admin.PeekRequest{SubscriptionRef: refOf(s), At: req.At, Count: 100}
+	if req.At != 0 {
+		peek.Count = 1
+	}
+	page, err := r.api.Peek(r.ctx, peek)
+	switch {
+	case err != nil:
+		return nil, err
+	case len(page.Messages) == 0 || page.Messages[0].Seq > req.Through:
+		return nil, errNothingToRequeue
+	case req.At != 0:
+		moved = admin.Amount{Messages: 1, Bytes: page.Messages[0].Size}
+	}
+	count := human.Plural(moved.Messages, "message")
+	c := &confirmation{
+		Question: "Requeue " + count + " from " + s.Name + "?", Button: "Requeue " + count,
 		Effects: []string{
-			"Moves each message to " + destination + ".", "Leaves the messages that cannot be moved, and those that arrive from now on.",
+			"Moves each message to " + cmp.Or(req.To, "the subscription or queue that it came from") + ".",
+			"The limits of the destination apply. At a limit, drop-oldest drops one of its messages for each requeued one.",
 		},
-		Fields: url.Values{"through": {fmt.Sprint(s.Head)}},
-	}, nil
+		Fields: url.Values{"through": {fmt.Sprint(req.Through)}},
+	}
+	checked := map[admin.SubscriptionRef]bool{}
+	for _, m := range page.Messages {
+		ref := admin.SubscriptionRef{Name: req.To, Owner: admin.QueueOwner}
+		if req.To == "" && m.DeadLetter != nil {
+			ref = admin.SubscriptionRef{Name: m.DeadLetter.Subscription, Owner: m.DeadLetter.Owner}
+		}
+		if ref.Name == "" || checked[ref] || len(checked) == maxDestinations {
+			continue
+		}
+		checked[ref] = true
+		to, err := r.api.Subscription(r.ctx, ref)
+		if l := to.Limits; err == nil && (l.MaxMessages > 0 && to.Messages+moved.Messages > l.MaxMessages ||
+			l.MaxBytes > 0 && to.Bytes+moved.Bytes > l.MaxBytes) {
+			c.Destructive = true
+			c.Effects = append(c.Effects, fmt.Sprintf("%s has no room for %s: it is %d%% full, and its overflow is %s. Raise its limits first.",
+				to.Name, count, meter(to.Used()).Percent(), l.Overflow))
+		}
+	}
+	return c, nil
 }
 
-func requeueAll(r *request, s *admin.Subscription) (string, error) {
-	through, err := r.position("through")
-	if err != nil {
-		return "", err
-	}
-	return requeue(r, admin.RequeueRequest{SubscriptionRef: refOf(s), Through: through, To: strings.TrimSpace(r.Form("to"))})
-}
+var errNothingToRequeue = admin.Errorf(admin.ErrNotFound, "nothing was requeued: the messages are no longer in the queue")
 
 // requeueTime bounds how long one form keeps moving batches, so that the browser gets a response.
 const requeueTime = 15 * time.Second
 
 // requeue moves batches of dead letters. It returns an error, which includes the number moved, unless it has moved all.
-func requeue(r *request, req admin.RequeueRequest) (string, error) {
+func requeue(r *request, s *admin.Subscription) (string, error) {
+	req, err := requeueRequest(r, s)
+	if err != nil {
+		return "", err
+	}
 	var total admin.RequeueResult
 	var failed uint64
 	var problems []string
@@ -195,7 +237,7 @@ func requeue(r *request, req admin.RequeueRequest) (string, error) {
 	case len(problems) > 0:
 		return "", admin.Errorf(admin.ErrConflict, "requeued %s; %s", moved, strings.Join(problems, "; "))
 	case total.Requeued == 0:
-		return "", admin.Errorf(admin.ErrNotFound, "nothing was requeued: the messages are no longer in the queue")
+		return "", errNothingToRequeue
 	}
 	return "Requeued " + moved + ".", nil
 }

@@ -41,6 +41,14 @@ func loadOverview(r *request) (any, error) {
 			}
 		},
 	)
+	// The replicas of a member that has just stopped still seem live, but the member does not respond.
+	silent := 0
+	for _, m := range r.Cluster.Nodes {
+		if m.Status == nil {
+			silent++
+		}
+	}
+	r.Cluster.FailuresTolerated = min(r.Cluster.FailuresTolerated, max((len(r.Cluster.Nodes)-1)/2-silent, 0))
 	for _, n := range o.Rates.Nodes {
 		o.In, o.Out, o.Connections = o.In+latest(n.In), o.Out+latest(n.Out), o.Connections+n.Connections
 	}

@@ -98,6 +98,9 @@ func previewPolicy(r *request) (*confirmation, error) {
 		}
 	}
 	c.Effects = []string{"Changes the limits of " + human.Plural(len(p.Subscriptions), "subscription") + "."}
+	for _, s := range p.Subscriptions {
+		c.Drops += s.Drops
+	}
 	losses := policyLosses(&p)
 	if c.Destructive = len(losses) > 0; !c.Destructive {
 		losses = []string{"Drops no messages from the current backlogs."}

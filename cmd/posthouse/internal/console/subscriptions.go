@@ -200,27 +200,37 @@ func amount(messages, bytes uint64) string {
 }
 
 func previewSeek(r *request, s *admin.Subscription) (*confirmation, error) {
-	to := strings.TrimSpace(r.Form("to"))
+	to := seekTarget(r)
 	result, err := r.api.Seek(r.ctx, admin.SeekRequest{SubscriptionRef: refOf(s), To: to, DryRun: true})
 	c := &confirmation{
-		Question: fmt.Sprintf("Move %s to %s?", s.Name, to), Button: "Seek", Destructive: result.Skipped.Messages > 0 || to == "latest",
+		Question: fmt.Sprintf("Move %s to %s?", s.Name, to), Button: "Seek", Destructive: result.Skipped.Messages > 0,
 		Effects: []string{
 			"Delivers " + amount(result.Replayed.Messages, result.Replayed.Bytes) + " again.",
 			"Drops " + amount(result.Skipped.Messages, result.Skipped.Bytes) + " from the backlog.",
 			"Leaves a backlog of " + amount(result.Backlog.Messages, result.Backlog.Bytes) + ".",
 		},
 	}
-	if to == "latest" {
-		c.Effects = append(c.Effects, "Also drops the messages that arrive until you confirm.")
-	} else if result.FirstSeq != 0 && strings.HasPrefix(to, "-") {
-		// A relative time would move on while the user reads, and drop more than is shown.
-		c.Fields = url.Values{"to": {fmt.Sprint(result.FirstSeq)}}
+	// "latest" and a relative time move on while the user reads, and would then drop more than is shown.
+	switch {
+	case err != nil:
+	case result.Backlog.Messages == 0 && result.Skipped.Messages == 0:
+		err = admin.Errorf(admin.ErrConflict, "nothing to do: the backlog is empty, and no message follows that position")
+	case to != "earliest":
+		c.Fields = url.Values{"position": {fmt.Sprint(cmp.Or(result.FirstSeq, s.Head+1))}}
 	}
 	return c, err
 }
 
+// seekTarget returns the position that a confirmation has fixed, or else the one that the user has entered.
+func seekTarget(r *request) string {
+	if r.Form("confirm") == "yes" && r.Form("position") != "" {
+		return r.Form("position")
+	}
+	return strings.TrimSpace(r.Form("to"))
+}
+
 func seek(r *request, s *admin.Subscription) (string, error) {
-	result, err := r.api.Seek(r.ctx, admin.SeekRequest{SubscriptionRef: refOf(s), To: strings.TrimSpace(r.Form("to"))})
+	result, err := r.api.Seek(r.ctx, admin.SeekRequest{SubscriptionRef: refOf(s), To: seekTarget(r)})
 	return fmt.Sprintf("Moved the subscription: %s to deliver again, and %s dropped.",
 		human.Plural(result.Replayed.Messages, "message"), human.Count(result.Skipped.Messages)), err
 }
@@ -300,10 +310,12 @@ func previewLimits(r *request, s *admin.Subscription) (*confirmation, error) {
 	}
 	for _, cause := range slices.Sorted(maps.Keys(p.Drops)) {
 		if d := p.Drops[cause]; d.Messages > 0 {
-			c.Effects, c.Destructive = append(c.Effects, "Drops "+amount(d.Messages, d.Bytes)+" at once, because of "+cause+"."), true
+			c.Effects = append(c.Effects, "Drops "+amount(d.Messages, d.Bytes)+" at once, because of "+cause+".")
+			c.Destructive, c.Drops = true, c.Drops+d.Messages
 		}
 	}
 	if p.Expires {
+		c.Drops = s.Messages
 		c.Effects = append(c.Effects, "Removes the subscription: it has been idle for longer than expires-after.")
 	} else if !c.Destructive {
 		c.Effects = append(c.Effects, "Drops no messages from the current backlog.")

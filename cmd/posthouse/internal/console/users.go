@@ -1,6 +1,9 @@
 package console
 
 import (
+	"context"
+	"crypto/sha256"
+	"fmt"
 	"slices"
 	"strings"
 
@@ -17,6 +20,8 @@ type usersPage struct {
 	// The contents of the two forms: the entry that the URL selects for editing, or the input of a failed attempt.
 	User admin.User
 	Role admin.Role
+	// The fingerprints of the entries when their forms were filled in.
+	UserBefore, RoleBefore string
 }
 
 // Has reports whether the user in the form has a role.
@@ -37,15 +42,16 @@ func loadUsers(r *request) (_ any, err error) {
 		return nil, err
 	}
 	if i := slices.IndexFunc(p.Users, func(u admin.User) bool { return u.Name == r.Query("user") }); i >= 0 {
-		p.User = p.Users[i]
+		p.User, p.UserBefore = p.Users[i], fingerprint(p.Users[i].Name, p.Users[i].Roles)
 	}
 	if i := slices.IndexFunc(p.Roles, func(x admin.Role) bool { return x.Name == r.Query("role") }); i >= 0 {
-		p.Role = p.Roles[i]
+		p.Role, p.RoleBefore = p.Roles[i], roleFingerprint(p.Roles[i])
 	}
-	switch r.Form("action") {
-	case "add-user", "update-user":
+	switch action := r.Form("action"); {
+	case r.Error == errStaleForm: // show the current values
+	case action == "add-user", action == "update-user":
 		p.User = admin.User{Name: r.Form("name"), Roles: r.http.PostForm["roles"]}
-	case "add-role", "update-role":
+	case action == "add-role", action == "update-role":
 		p.Role = admin.Role{Name: r.Form("name"), Send: r.lines("send"), Receive: r.lines("receive"), Create: r.lines("create")}
 	}
 	search := strings.ToLower(strings.TrimSpace(r.Query("q")))
@@ -53,6 +59,25 @@ func loadUsers(r *request) (_ any, err error) {
 	p.MoreUsers = max(len(p.Users)-maxRows, 0)
 	p.Users = p.Users[:len(p.Users)-p.MoreUsers]
 	return p, nil
+}
+
+// errStaleForm keeps a form that was open for long from restoring a permission that someone has revoked meanwhile.
+var errStaleForm = admin.Errorf(admin.ErrConflict,
+	"nothing was saved, because someone else has changed this entry; the form now shows its current values")
+
+func fingerprint(name string, lists ...[]string) string {
+	return fmt.Sprintf("%.16x", sha256.Sum256(fmt.Appendf(nil, "%q%q", name, lists)))
+}
+
+func roleFingerprint(x admin.Role) string { return fingerprint(x.Name, x.Send, x.Receive, x.Create) }
+
+// checkUnchanged returns errStaleForm unless one of the entries has the fingerprint in the form.
+func checkUnchanged[T any](r *request, list func(context.Context) ([]T, error), fingerprintOf func(T) string) error {
+	all, err := list(r.ctx)
+	if err == nil && !slices.ContainsFunc(all, func(x T) bool { return fingerprintOf(x) == r.Form("before") }) {
+		return errStaleForm
+	}
+	return err
 }
 
 // lines returns the lines of a field that are not empty. The result is not nil.
@@ -85,6 +110,9 @@ var userActions = map[string]action{
 		return "Added the user " + u.Name + ".", err
 	}},
 	"update-user": {next: "users", run: func(r *request) (string, error) {
+		if err := checkUnchanged(r, r.api.Users, func(u admin.User) string { return fingerprint(u.Name, u.Roles) }); err != nil {
+			return "", err
+		}
 		req := admin.UpdateUserRequest{NameRef: r.nameRef(), Roles: new(append([]string{}, r.http.PostForm["roles"]...))}
 		if password := r.Form("password"); password != "" {
 			req.Password = &password
@@ -106,6 +134,9 @@ var userActions = map[string]action{
 		return "Added the role " + role.Name + ".", err
 	}},
 	"update-role": {next: "users", run: func(r *request) (string, error) {
+		if err := checkUnchanged(r, r.api.Roles, roleFingerprint); err != nil {
+			return "", err
+		}
 		role, err := r.api.UpdateRole(r.ctx, admin.UpdateRoleRequest{
 			NameRef: r.nameRef(), Send: new(r.lines("send")), Receive: new(r.lines("receive")), Create: new(r.lines("create")),
 		})

@@ -162,6 +162,8 @@ func handlerOf[Request, Response any](f func(context.Context, Request) (Response
 	}
 }
 
+var errNoResponse = errors.New("no response in time")
+
 // call sends a query to a node, which may be this one.
 func call[Response any](ctx context.Context, s *Service, node, op string, req any) (resp Response, err error) {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
@@ -174,6 +176,9 @@ func call[Response any](ctx context.Context, s *Service, node, op string, req an
 	}
 	if err == nil {
 		err = json.Unmarshal(body, &resp)
+	}
+	if errors.Is(err, context.DeadlineExceeded) {
+		err = errNoResponse
 	}
 	if _, ok := errors.AsType[*admin.Error](err); err != nil && !ok {
 		err = admin.Errorf(admin.ErrUnavailable, "node %s is unreachable: %v", node, err)

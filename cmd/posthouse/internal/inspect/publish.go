@@ -94,5 +94,8 @@ func publishError(outcome string, err error) error {
 			Message:   outcome + ": " + truncate(cmp.Or(e.Description, string(e.Condition))),
 		}
 	}
+	if errors.Is(err, context.DeadlineExceeded) {
+		err = errNoResponse
+	}
 	return admin.Errorf(admin.ErrUnavailable, "%s: %v", outcome, err)
 }

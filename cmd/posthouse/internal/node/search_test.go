@@ -54,6 +54,15 @@ func TestPublishAndSearch(t *testing.T) {
 		}
 	}
 
+	if _, err := c.SetLimits(ctx, admin.SetLimitsRequest{
+		SubscriptionRef: admin.SubscriptionRef{Name: "Billing"}, Limits: model.Limits{MaxMessages: 3},
+	}); err != nil {
+		t.Fatal(err)
+	}
+	if result, err := c.Search(ctx, admin.SearchRequest{}); err != nil || result.Rows[0].Limit != "max-messages" || result.Rows[0].Used != 1 {
+		t.Errorf("want the full backlog first, with its limit: %+v, %v", result, err)
+	}
+
 	billing := admin.SubscriptionRef{Name: "Billing"}
 	if samples, err := c.BacklogHistory(ctx, billing); err != nil || samples[len(samples)-1].Messages != 3 {
 		t.Errorf("history: %v, %v", samples, err)

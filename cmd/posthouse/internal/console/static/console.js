@@ -107,6 +107,7 @@ function togglePause(button) {
 
 document.addEventListener('DOMContentLoaded', () => {
   localizeTimes(document);
+  history.replaceState(null, '', location.href); // a reload must not submit the form again
   for (const [id, handler] of [['theme', switchTheme], ['pause', togglePause]]) {
     const button = document.getElementById(id);
     button?.removeAttribute('hidden');
