@@ -92,9 +92,9 @@ func (m meter) Percent() int { return int(min(max(m, 0), 1) * 100) }
 // Level returns the CSS class of the meter's color.
 func (m meter) Level() string {
 	switch {
-	case m >= .9:
+	case m >= .95:
 		return "bad"
-	case m >= .7:
+	case m >= .8:
 		return "warn"
 	}
 	return "good"
