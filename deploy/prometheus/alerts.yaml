@@ -144,10 +144,14 @@ groups:
       - alert: PosthouseBacklogNearLimit
         expr: |
           max by (job, id, owner, subscription, address) (
-            last_over_time(posthouse_leader_subscription_backlog_messages[5m])
-              / last_over_time(posthouse_leader_subscription_limit_messages[5m]) > 0.8
-            or last_over_time(posthouse_leader_subscription_backlog_bytes[5m])
-              / last_over_time(posthouse_leader_subscription_limit_bytes[5m]) > 0.8
+            posthouse_leader_subscription_backlog_messages / posthouse_leader_subscription_limit_messages > 0.8
+            or posthouse_leader_subscription_backlog_bytes / posthouse_leader_subscription_limit_bytes > 0.8
+            or (
+              last_over_time(posthouse_leader_subscription_backlog_messages[5m])
+                / last_over_time(posthouse_leader_subscription_limit_messages[5m]) > 0.8
+              or last_over_time(posthouse_leader_subscription_backlog_bytes[5m])
+                / last_over_time(posthouse_leader_subscription_limit_bytes[5m]) > 0.8
+            ) unless on (job, shard) posthouse_leader_leading == 1
           )
         for: 5m
         labels: {severity: warning}
@@ -166,12 +170,14 @@ groups:
           summary: "Subscription {{ $labels.subscription }} of {{ $labels.owner }} hits a limit in {{ $value | humanizeDuration }}."
           runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousebackloglimitsoon
 
-      # A timestamp, because increase() misses the loss with which a series first appears.
+      # The counter misses the loss with which a series first appears. The timestamp misses a loss just before a leader dies.
       - alert: PosthouseSubscriptionLosingMessages
         expr: |
           time() - max by (job, id, owner, subscription, address) (
             max_over_time(posthouse_leader_subscription_last_loss_timestamp_seconds[15m])
           ) < 900
+          or max by (job, id, owner, subscription, address) (posthouse_leader_subscription_lost_messages_total)
+            > min by (job, id, owner, subscription, address) (min_over_time(posthouse_leader_subscription_lost_messages_total[15m]))
         labels: {severity: critical}
         annotations:
           summary: "Subscription {{ $labels.subscription }} of {{ $labels.owner }} has dropped messages at a limit."
@@ -196,12 +202,27 @@ groups:
           and on (job, id)
             max by (job, id) (max_over_time(posthouse_leader_subscription_acknowledged_messages_total[10m]))
             == min by (job, id) (min_over_time(posthouse_leader_subscription_acknowledged_messages_total[10m]))
-          unless on (job, id) last_over_time(posthouse_leader_subscription_stalled{reason=~"no-link|paused|delayed"}[2m])
+          unless on (job, id) last_over_time(posthouse_leader_subscription_stalled{reason=~"no-link|paused"}[2m])
+          unless on (job, id) (
+            last_over_time(posthouse_leader_subscription_stalled{reason="delayed"}[2m])
+            unless on (job, id) last_over_time(posthouse_leader_subscription_stalled{reason!="delayed"}[2m])
+          )
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Subscription {{ $labels.subscription }} of {{ $labels.owner }} makes no progress."
           runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesubscriptionstuck
+
+      # Dead letters count as dropped too. The margin allows for a scrape between the increments of the two counters.
+      - alert: PosthouseFailedMessagesDropped
+        expr: |
+          sum by (job, cause) (increase(posthouse_leader_dropped_total{cause=~"rejected|max-deliveries"}[15m]))
+          > 1.05 * sum by (job, cause) (increase(posthouse_leader_dead_letters_total[15m]))
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} drops messages with the cause {{ $labels.cause }}, for lack of a dead-letter address."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousefailedmessagesdropped
 
       - alert: PosthouseDeadLetters
         expr: sum by (job, cause) (increase(posthouse_leader_dead_letters_total{cause!="requeued"}[15m])) > 0

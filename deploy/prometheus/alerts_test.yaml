@@ -285,6 +285,20 @@ tests:
               runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousebacklognearlimit
       - {alertname: PosthouseBacklogNearLimit, eval_time: 16m, exp_alerts: []}
 
+  - name: 1 is consumed at the next leader, and 2 is deleted
+    interval: 1m
+    input_series:
+      - {series: 'posthouse_leader_subscription_backlog_messages{job="p",shard="1",instance="a",id="1"}', values: 90x1 stale}
+      - {series: 'posthouse_leader_subscription_limit_messages{job="p",shard="1",instance="a",id="1"}', values: 100x1 stale}
+      - {series: 'posthouse_leader_subscription_backlog_messages{job="p",shard="1",instance="b",id="1"}', values: _x3 0x5}
+      - {series: 'posthouse_leader_subscription_limit_messages{job="p",shard="1",instance="b",id="1"}', values: _x3 100x5}
+      - {series: 'posthouse_leader_leading{job="p",shard="1",instance="b"}', values: 0x2 1x5}
+      - {series: 'posthouse_leader_subscription_backlog_messages{job="p",shard="2",instance="a",id="2"}', values: 90x1 stale}
+      - {series: 'posthouse_leader_subscription_limit_messages{job="p",shard="2",instance="a",id="2"}', values: 100x1 stale}
+      - {series: 'posthouse_leader_leading{job="p",shard="2",instance="a"}', values: 1x8}
+    alert_rule_test:
+      - {alertname: PosthouseBacklogNearLimit, eval_time: 5m, exp_alerts: []}
+
   - name: max-bytes is the nearer limit; another subscription has no limit
     interval: 1m
     input_series:
@@ -351,6 +365,24 @@ tests:
               runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesubscriptionlosingmessages
       - {alertname: PosthouseSubscriptionLosingMessages, eval_time: 36m, exp_alerts: []}
 
+  - name: 1 loses messages just before its leader dies, and a seek resets the counter of 2
+    interval: 1m
+    input_series:
+      - series: posthouse_leader_subscription_lost_messages_total{job="p",instance="a",id="1",owner="bob",subscription="jobs"}
+        values: 5x20 stale
+      - series: posthouse_leader_subscription_lost_messages_total{job="p",instance="b",id="1",owner="bob",subscription="jobs"}
+        values: _x22 12x20
+      - {series: 'posthouse_leader_subscription_lost_messages_total{job="p",instance="a",id="2"}', values: 5x20 0x20}
+    alert_rule_test:
+      - alertname: PosthouseSubscriptionLosingMessages
+        eval_time: 22m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: p, id: 1, owner: bob, subscription: jobs}
+            exp_annotations:
+              summary: Subscription jobs of bob has dropped messages at a limit.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesubscriptionlosingmessages
+      - {alertname: PosthouseSubscriptionLosingMessages, eval_time: 36m, exp_alerts: []}
+
   - name: 1 stays full across a leader change, 2 is full briefly, and 3 only has no consumer
     interval: 1m
     input_series:
@@ -370,7 +402,7 @@ tests:
               summary: Subscription jobs of bob is full and rejects publishes.
               runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesubscriptionrejecting
 
-  - name: 1 is stuck across a leader change, 2 is behind but progresses, 3 has no consumer, and 4 is idle
+  - name: 1 is stuck across a leader change, 2 is behind but progresses, 3 has no consumer, 4 is idle, and 5 only waits
     interval: 1m
     input_series:
       - series: posthouse_leader_subscription_oldest_message_age_seconds{job="p",instance="a",id="1",owner="bob",subscription="jobs"}
@@ -388,6 +420,11 @@ tests:
       - {series: 'posthouse_leader_subscription_stalled{job="p",instance="a",id="3",reason="no-link"}', values: 1x25}
       - {series: 'posthouse_leader_subscription_oldest_message_age_seconds{job="p",instance="a",id="4"}', values: 0x25}
       - {series: 'posthouse_leader_subscription_acknowledged_messages_total{job="p",instance="a",id="4"}', values: 7x25}
+      - {series: 'posthouse_leader_subscription_stalled{job="p",id="1",reason="delayed"}', values: 1x25}
+      - {series: 'posthouse_leader_subscription_stalled{job="p",id="1",reason="unacknowledged"}', values: 1x25}
+      - {series: 'posthouse_leader_subscription_oldest_message_age_seconds{job="p",instance="a",id="5"}', values: 0+60x25}
+      - {series: 'posthouse_leader_subscription_acknowledged_messages_total{job="p",instance="a",id="5"}', values: 0x25}
+      - {series: 'posthouse_leader_subscription_stalled{job="p",instance="a",id="5",reason="delayed"}', values: 1x25}
     alert_rule_test:
       - {alertname: PosthouseSubscriptionStuck, eval_time: 20m, exp_alerts: []}
       - alertname: PosthouseSubscriptionStuck
@@ -397,6 +434,23 @@ tests:
             exp_annotations:
               summary: Subscription jobs of bob makes no progress.
               runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousesubscriptionstuck
+
+  - name: one rejected message is dropped, and those at max-deliveries become dead letters
+    interval: 1m
+    input_series:
+      - {series: 'posthouse_leader_dropped_total{job="p", cause="rejected"}', values: 0x4 1x20}
+      - {series: 'posthouse_leader_dead_letters_total{job="p", cause="rejected"}', values: 0x25}
+      - {series: 'posthouse_leader_dropped_total{job="p", cause="max-deliveries"}', values: 0+5x25}
+      - {series: 'posthouse_leader_dead_letters_total{job="p", cause="max-deliveries"}', values: 0+5x25}
+    alert_rule_test:
+      - {alertname: PosthouseFailedMessagesDropped, eval_time: 4m, exp_alerts: []}
+      - alertname: PosthouseFailedMessagesDropped
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: p, cause: rejected}
+            exp_annotations:
+              summary: p drops messages with the cause rejected, for lack of a dead-letter address.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousefailedmessagesdropped
 
   - name: one dead letter; requeued messages do not count
     interval: 1m

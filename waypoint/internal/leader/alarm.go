@@ -251,7 +251,12 @@ func (a *alarms) reportDropped() {
 			}
 			a.log.Info("a subscription has dropped messages", "subscription", e.Name, "id", e.Sub, "owner", e.Owner, "address", e.Address,
 				"messages", e.Messages, "causes", e.Causes, "total", e.Total)
-			a.cfg.Events(e)
+			// Like a gap, the event leaves out the messages that the subscriber itself has rejected.
+			e.Causes = maps.Clone(e.Causes)
+			delete(e.Causes, model.CauseRejected.String())
+			if e.Messages -= a.dropped[sub][model.CauseRejected]; e.Messages > 0 {
+				a.cfg.Events(e)
+			}
 		}
 		delete(a.dropped, sub)
 	}

@@ -342,6 +342,9 @@ func (r *limiter) applied(b *batch) {
 			r.alarms.countDropped(drops[i].Sub, drops[i].Cause, drops[i].Totals().Messages)
 		}
 	}
+	for _, x := range b.cmd.Rejected {
+		r.alarms.countDropped(x.Sub, model.CauseRejected, (&shard.Drop{Ranges: x.Ranges}).Totals().Messages)
+	}
 }
 
 func (r *limiter) resumeApplied(x *resumption) {

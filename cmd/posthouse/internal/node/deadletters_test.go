@@ -3,6 +3,7 @@ package node
 import (
 	"bytes"
 	"context"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -56,6 +57,14 @@ func TestLargeDeadLetters(t *testing.T) {
 	for ; dead.Messages != 1; time.Sleep(5 * time.Millisecond) {
 		if n.call("GET", admin.PathSubscriptions+"/dead", "", &dead); ctx.Err() != nil {
 			t.Fatalf("the message did not reach the dead-letter queue: %+v", dead)
+		}
+	}
+	// The alert rules compare these counters to find rejected messages that have no dead-letter address.
+	counted := regexp.MustCompile(`(?m)^posthouse_leader_(dead_letters|dropped)_total\{cause="rejected",.*\} 1$`)
+	for metrics := new(bytes.Buffer); len(counted.FindAll(metrics.Bytes(), -1)) != 2; time.Sleep(5 * time.Millisecond) {
+		metrics.Reset()
+		if n.call("GET", admin.PathMetrics, "", metrics); ctx.Err() != nil {
+			t.Fatalf("the message is not counted as both dropped and dead-lettered: %q", counted.FindAll(metrics.Bytes(), -1))
 		}
 	}
 	var back admin.RequeueResult
