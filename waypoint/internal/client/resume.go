@@ -17,8 +17,19 @@ func (s *subscription) resume() {
 	for _, c := range s.req.Unsettled {
 		s.recovery = max(s.recovery, c.Handle.Recovery) // checkRecovery compares it with the shard's
 	}
+	// The outcome of a delivery does not settle a later one that the consumer has received and not decided, as after a seek.
+	pending := map[store.Handle]uint32{} // the highest count of each undecided message
+	message := func(h store.Handle) store.Handle { h.Count = 0; return h }
+	for _, c := range s.req.Unsettled {
+		if c.State == nil {
+			pending[message(c.Handle)] = max(pending[message(c.Handle)], c.Handle.Count)
+		}
+	}
 	for _, c := range s.req.Unsettled {
 		h := c.Handle
+		if h.Count < pending[message(h)] {
+			continue
+		}
 		if h.Shard != s.shard.id || h.Recovery != s.recovery || h.Seq == 0 || len(s.unacked) == rpc.MaxUnackedPerMessage {
 			continue
 		}

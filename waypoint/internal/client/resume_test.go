@@ -26,9 +26,10 @@ func TestG04ResumeUnsettled(t *testing.T) {
 		}
 		req := request()
 		req.Unsettled = []store.Unsettled{
-			claim(1, 0, amqp.Accepted{}), claim(2, 0, nil), claim(3, 0, amqp.Modified{DeliveryFailed: true}),
+			claim(1, 0, amqp.Accepted{}), claim(3, 0, amqp.Modified{DeliveryFailed: true}),
 			claim(4, 0, amqp.Rejected{}), claim(5, 0, amqp.Released{}),
-			claim(99, 0, nil), claim(1, 1, nil), claim(0, 0, amqp.Accepted{}),
+			claim(2, 0, amqp.Accepted{}), claim(2, 1, nil), // the outcome is that of a delivery before a seek
+			claim(99, 0, nil), claim(1, 0, nil), claim(0, 0, amqp.Accepted{}),
 			{Handle: store.Handle{Shard: 7, Seq: 6}, State: amqp.Accepted{}},
 			claim(6, 0, amqp.Received{}),
 			claim(7, 0, amqp.Modified{MessageAnnotations: map[amqp.Symbol]any{"x-opt-a": "b"}}),
