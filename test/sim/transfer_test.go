@@ -81,10 +81,15 @@ func TestLeaderStaysDuringSnapshotTransfer(t *testing.T) {
 		c.upEmpty("c")
 		time.Sleep(3 * time.Second)
 		c.change(raft.RosterChange{Resume: []string{"b"}}) // the group prefers b
-		c.Await("c has the snapshot", func() bool { return c.Node("c").Group(1).Status().Installed > 0 })
-		if now := c.Node("a").Group(1).Status().Term; now != term {
-			t.Errorf("leadership moved during the transfer: the term is %d, was %d", now, term)
-		}
+		// Leadership may move as soon as the transfer has ended, so the term is checked only before that.
+		c.Await("c has the snapshot", func() bool {
+			now := c.Node("a").Group(1).Status().Term
+			installed := c.Node("c").Group(1).Status().Installed > 0
+			if !installed && now != term {
+				t.Fatalf("leadership moved during the transfer: the term is %d, was %d", now, term)
+			}
+			return installed
+		})
 	})
 }
 
