@@ -76,6 +76,8 @@ func (h *clientConn) reauthorize(c *endpoint.Conn) {
 	before := h.permissions
 	if h.edge != nil {
 		h.permissions, before = guard.Router(h.edge.Name()), nil // the roles of its clients may have changed
+	} else if h.bridge != nil {
+		h.permissions = guard.Router(h.router.cfg.Node) // an administrator has added its rule
 	} else {
 		h.permissions, revoked = guard.User(forward.Owner(c)), h.login.Revoked()
 	}

@@ -14,6 +14,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/auth"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // clientConn is the endpoint.Handler of a client's connection, or of the links that an edge attaches for its clients.
@@ -27,6 +28,7 @@ type clientConn struct {
 	entry        *connectionEntry // nil before Opened, and if the connection was refused
 	edge         *edgeserver.Conn // nil for a client's connection
 	login        *auth.Login      // nil for an edge's connection
+	bridge       *model.Bridge    // nil unless the connection is a bridge's
 	transactions txn.Conn
 	refusal      *amqp.Error     // why the connection was refused
 	sole         *soleConnection // nil unless the client has asked for a unique container-id
@@ -39,8 +41,10 @@ type clientConn struct {
 
 // Opened registers the connection, or refuses it if the connection limit is reached or its client ID is in use.
 func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
-	// edges are exempt, so that a flood of clients cannot disconnect them
-	if h.edge == nil && !h.router.admitClient(c.NetConn()) {
+	// edges and bridges are exempt, so that a flood of clients cannot disconnect them
+	if h.bridge != nil {
+		h.router.limits.connections.acquire() // for its socket to the broker
+	} else if h.edge == nil && !h.router.admitClient(c.NetConn()) {
 		h.router.metrics.refused.WithLabelValues(refusedConnections).Inc()
 		h.refusal = h.router.errTooManyConnections()
 	} else if h.edge == nil {
@@ -92,7 +96,9 @@ func (h *clientConn) Attached(l endpoint.Link) {
 		l.Refuse(h.refusal)
 		return
 	}
-	if err := h.router.acquireLink(); err != nil {
+	if h.bridge != nil {
+		h.router.limits.links.acquire()
+	} else if err := h.router.acquireLink(); err != nil {
 		l.Refuse(err)
 		return
 	}
@@ -140,6 +146,9 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 	}
 	if h.edge != nil {
 		opts.Edge = h.edge
+	}
+	if h.bridge != nil {
+		opts.Bridge, opts.Address = true, bridgeTarget(h.bridge)
 	}
 	p := h.router.fwd.NewPublisher(l, opts)
 	p.SetPermissions(h.permissionsOf(l))
@@ -225,7 +234,7 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 	} else if err := h.attachAddress(l, source.Address); err != nil {
 		return err
 	}
-	c := &consumer{SendQueue: h.router.fwd.NewClientQueue(l, source, filter), address: source.Address, client: h}
+	c := &consumer{SendQueue: h.router.fwd.NewClientQueue(l, source, filter), address: h.consumerAddress(source.Address), client: h}
 	// JMS defines no-local only for topics. Elsewhere it is left out of the response.
 	if f, ok := selector.FindNoLocal(remote.Source.Filter); ok && !h.router.fwd.Temporaries.IsQueue(source.Address) &&
 		!h.router.store.Distribution(source.Address).Anycast() {
@@ -239,10 +248,13 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 	h.claimName(l)
 	c.entry = h.router.fwd.Table.AddConsumer(c.address, c.SendQueue)
 	h.router.peers.Sync()
+	if c.address != h.consumerAddress(source.Address) { // the policy has changed during the attach
+		return errWaypointChanged(source.Address)
+	}
 	// An edge must ask the interior router whether the address is a queue. Until the response arrives, the consumer
 	// buffers messages, so it misses none that its client publishes immediately after the attach.
 	// A pattern is never a queue, but the response shows that the interior router knows of the subscriber.
-	resolve := req.expects == store.AnyType && !c.entry.IsTemporary()
+	resolve := req.expects == store.AnyType && !c.entry.IsTemporary() && c.address == source.Address
 	if req.pattern {
 		resolve = h.router.uplink != nil
 	}

@@ -36,6 +36,7 @@ func (p fakePolicies) Distribution(address string) store.Distribution {
 	return p.Distributions[address]
 }
 func (p fakePolicies) EndToEnd(string) bool                { return p.AllEndToEnd }
+func (p fakePolicies) Brokered(string) store.BrokerMode    { return "" }
 func (p fakePolicies) RejectsIsolated(address string) bool { return address == "refused" }
 
 func decodeFakePolicies(b []byte) (Policies, error) {

@@ -33,6 +33,9 @@ func (s *semaphore) tryAcquire() bool {
 	return true
 }
 
+// acquire takes a slot even if none is free.
+func (s *semaphore) acquire() { s.used.Add(1) }
+
 // full reports whether no slot is free.
 func (s *semaphore) full() bool { return s.used.Load() >= s.limit }
 

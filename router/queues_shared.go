@@ -58,12 +58,13 @@ func (d *durableLink) detachUnlessQueue() {
 	}
 }
 
-// detachStaleLinks detaches the receivers whose address has changed between topic and queue.
+// detachStaleLinks detaches the receivers whose address has changed between topic, queue and waypoint.
 func (r *Router) detachStaleLinks() {
 	for _, d := range r.queueLinks.List() {
 		d.detachUnlessQueue()
 	}
 	for _, a := range r.fwd.Table.WithConsumers() {
+		r.detachIfWaypointChanged(a)
 		if r.store.Distribution(a.Name) == store.Queue {
 			for _, o := range a.Targets().Queues {
 				r.endDirect(o, a.Name)

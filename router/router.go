@@ -13,6 +13,7 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/anycast"
+	"github.com/posthouse/posthouse/router/internal/bridge"
 	"github.com/posthouse/posthouse/router/internal/edge"
 	"github.com/posthouse/posthouse/router/internal/edgeserver"
 	"github.com/posthouse/posthouse/router/internal/forward"
@@ -40,6 +41,7 @@ type Router struct {
 	inbox   inbox
 
 	transactions *txn.Manager
+	bridges      *bridge.Manager
 
 	limits      *clientLimits
 	drainer     *drainer
@@ -64,6 +66,7 @@ func New(cfg Config) (*Router, error) {
 		ActiveTicks: cfg.activeTicks, Guard: cfg.Guard, Logger: cfg.Logger, Registerer: registerer,
 	})
 	r.transactions = txn.NewManager(r.fwd, cfg.TransactionTimeout, registerer)
+	r.bridges = r.newBridges()
 	local := &wire.Local{
 		Node: cfg.Node, Cluster: cfg.Cluster, Start: uint64(time.Now().UnixMicro()), MaxClientMessage: cfg.MaxMessageSize,
 		StreamThreshold: cfg.StreamThreshold, IdleTimeout: cfg.PeerIdleTimeout, Budget: r.fwd.Budget, Logger: cfg.Logger,
@@ -177,6 +180,7 @@ func (r *Router) Run(ctx context.Context) error {
 	serveClients(r.cfg.SecureClients, func(net.Conn) string { return SchemeAMQPS })
 	serveClients(r.cfg.WebSocketClients, webSocketScheme)
 	outer.Go(func() { r.acceptLocal(clients) })
+	outer.Go(func() { r.bridges.Run(clients) })
 
 	select {
 	case <-ctx.Done():
@@ -272,14 +276,9 @@ func accept(ctx context.Context, l net.Listener, serve func(context.Context, net
 func (r *Router) serveClient(ctx context.Context, nc net.Conn, scheme string) {
 	contactEpoch := r.peers.ContactEpoch()
 	login := r.cfg.Guard.Login(auth.ViaAMQP, nc.RemoteAddr().String())
-	cfg := endpoint.Config{
-		ContainerID: r.cfg.Node, MaxFrameSize: r.cfg.MaxFrameSize, ChannelMax: r.cfg.ChannelMax, HandleMax: r.cfg.HandleMax,
-		MaxMessageSize: uint64(r.cfg.MaxMessageSize), StreamThreshold: r.cfg.StreamThreshold,
-		WindowBytes: clientWindow, IdleTimeout: r.cfg.IdleTimeout, Authenticate: r.authentication(login),
-		MaxLinks: int(r.cfg.HandleMax) + 1, Budget: r.fwd.Budget, TLS: r.cfg.ClientTLS,
-		OfferedCapabilities: []amqp.Symbol{capabilityRelay, capabilitySharedSubs, capabilityDelay},
-		Properties:          r.openProperties(scheme),
-	}
+	cfg := r.clientConfig()
+	cfg.Authenticate, cfg.TLS, cfg.Properties = r.authentication(login), r.cfg.ClientTLS, r.openProperties(scheme)
+	cfg.OfferedCapabilities = []amqp.Symbol{capabilityRelay, capabilitySharedSubs, capabilityDelay}
 	if local, ok := nc.(localConn); ok {
 		login, cfg.Authenticate, cfg.TLS = local.login, local.authentication(), nil
 	}
@@ -300,6 +299,15 @@ func (r *Router) serveClient(ctx context.Context, nc net.Conn, scheme string) {
 	err := endpoint.Accept(nc, cfg, h).Run(connCtx)
 	if err != nil {
 		r.cfg.Logger.Debug("client connection ended", "remote", nc.RemoteAddr().String(), "error", err)
+	}
+}
+
+// clientConfig returns the limits of a connection to a client or a broker.
+func (r *Router) clientConfig() endpoint.Config {
+	return endpoint.Config{
+		ContainerID: r.cfg.Node, MaxFrameSize: r.cfg.MaxFrameSize, ChannelMax: r.cfg.ChannelMax, HandleMax: r.cfg.HandleMax,
+		MaxMessageSize: uint64(r.cfg.MaxMessageSize), StreamThreshold: r.cfg.StreamThreshold, WindowBytes: clientWindow,
+		IdleTimeout: r.cfg.IdleTimeout, MaxLinks: int(r.cfg.HandleMax) + 1, Budget: r.fwd.Budget,
 	}
 }
 

@@ -53,6 +53,7 @@ func (a *Admin) SetPolicy(ctx context.Context, req admin.SetPolicyRequest) (chan
 	if err != nil {
 		return change, err
 	}
+	req.Policy.BrokerRules = current.BrokerRules
 	// Always name a base version, so that the reported effect is the effect of the change that is made.
 	set := &pb.SetPolicyRequest{Policy: req.Policy.Policy.Encode(), Base: cmp.Or(req.Policy.Version, current.Version), DryRun: true}
 	if _, err := callMeta[*pb.PolicyResponse](ctx, a, set); err != nil {
@@ -277,6 +278,9 @@ func explain(p *model.Policy, address string) admin.Explanation {
 		}
 		if field.Value == "" {
 			field.Value, field.Source = cmp.Or(f.Get(&builtin), f.Unset), "built in"
+		}
+		if p.Brokered(address) != "" && (f.Name == "type" || f.Name == "distribution") && field.Value != string(model.Closest) {
+			field.Value, field.Source = cmp.Or(f.Get(effective), f.Unset), "broker rule"
 		}
 		if f.Name == "retain-bytes" && retaining.Pattern != "" && retaining.RetainBytes == 0 {
 			field.Value = model.Bytes.Format(model.DefaultRetainBytes)

@@ -105,6 +105,8 @@ type Credentials struct {
 	Password string
 	// NoPlain rules out PLAIN, which reveals the password to the server and, without TLS, to the network.
 	NoPlain bool
+	// External replaces ANONYMOUS with EXTERNAL if the server offers it, for a client with a TLS certificate.
+	External bool
 }
 
 // Authentication is a server's authentication policy (5.3). Its functions run on the connection's reader goroutine and

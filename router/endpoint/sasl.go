@@ -224,6 +224,9 @@ func finishSASL(o *amqp.SASLOutcome, step saslStep) error {
 
 // choose selects the strongest supported mechanism that the server offers.
 func (k *Credentials) choose(offered []amqp.Symbol) (saslStep, amqp.Symbol, error) {
+	if k.User == "" && k.External && slices.Contains(offered, mechExternal) {
+		return singleStep([]byte{}), mechExternal, nil
+	}
 	if k.User == "" {
 		return singleStep([]byte{}), mechAnonymous, requireMechanism(offered, mechAnonymous)
 	}

@@ -23,6 +23,7 @@ func (NoStore) OnPressure(func())                  {}
 func (NoStore) Unrouted(string) Unrouted           { return UnroutedAccept }
 func (NoStore) EndToEnd(string) bool               { return false }
 func (NoStore) Distribution(string) Distribution   { return Multicast }
+func (NoStore) Brokered(string) BrokerMode         { return "" }
 func (NoStore) Deduplication(string) Deduplication { return Deduplication{} }
 func (NoStore) Priority(string) (uint8, bool)      { return 0, false }
 func (NoStore) Policies() []byte                   { return nil }

@@ -65,6 +65,8 @@ type Store interface {
 	// Distribution returns which consumers get the messages to address. A Closest or Balanced address is never Durable,
 	// and a Queue is never Direct. A pattern is always Multicast.
 	Distribution(address string) Distribution
+	// Brokered returns the mode of the broker rules for which publishers to address wait, or "" if there are none.
+	Brokered(address string) BrokerMode
 	// Deduplication returns which publishes to address need a Publish.Key.
 	Deduplication(address string) Deduplication
 	// Priority returns the priority, 0 to 9, of all messages to address in transit between nodes. ok is false if each
@@ -72,8 +74,8 @@ type Store interface {
 	Priority(address string) (priority uint8, ok bool)
 	// Policies returns the encoded policy, which the router forwards to its edges.
 	Policies() []byte
-	// OnPolicy sets the callback for when the results of EndToEnd, Distribution, Deduplication, Priority or Policies may
-	// have changed. The router caches them until then.
+	// OnPolicy sets the callback for when the results of EndToEnd, Distribution, Brokered, Deduplication, Priority or Policies
+	// may have changed. The router caches them until then.
 	OnPolicy(func())
 
 	// PartitionedFor returns how long the store has been out of contact with its cluster, or 0 if it is in contact.
@@ -139,8 +141,9 @@ func (l PressureLevel) String() string {
 	return [...]string{"ok", "warn", "low", "full"}[min(l, PressureFull)]
 }
 
-// These aliases let the router deduplicate without importing package model.
+// These aliases let the router's components do without package model.
 type (
+	BrokerMode  = model.BrokerMode
 	DedupKey    = model.DedupKey
 	DedupWindow = model.DedupWindow
 )

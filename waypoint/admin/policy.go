@@ -22,8 +22,8 @@ type SetPolicyRequest struct {
 // MarshalJSON encodes the policy.
 func (r SetPolicyRequest) MarshalJSON() ([]byte, error) { return r.Policy.MarshalJSON() }
 
-// SetPolicy replaces the whole policy, and returns when every node with a lease applies it. If the policy has a
-// version and another version is in force, SetPolicy fails with ErrConflict.
+// SetPolicy replaces the whole policy except for its broker rules, and returns when every node with a lease applies it. If
+// the policy has a version and another version is in force, SetPolicy fails with ErrConflict.
 func (c *Client) SetPolicy(ctx context.Context, req SetPolicyRequest) (PolicyChange, error) {
 	return call[PolicyChange](ctx, c, http.MethodPut, PathPolicy, req)
 }
@@ -120,7 +120,7 @@ type Explanation struct {
 type ExplainedField struct {
 	Name   string `json:"name" doc:"Field name, as in a policy file."`
 	Value  string `json:"value" doc:"The effective value."`
-	Source string `json:"source" enum:"rule,default,built in" doc:"Where the value comes from."`
+	Source string `json:"source" enum:"rule,default,built in,broker rule" doc:"Where the value comes from."`
 }
 
 // Usage reports how much of their caps the users' subscriptions take. The user nearest to a cap comes first.

@@ -25,7 +25,7 @@ const QueueOwner = model.QueueOwner
 // with passwords.
 const MaxStateBytes = 3 << 20
 
-// State holds the cluster's users, roles and router grants, by name. A State that a Guard holds is immutable.
+// State holds the cluster's users, roles, router grants and external brokers, by name. A State that a Guard holds is immutable.
 type State struct {
 	// Version increases with every change.
 	Version uint64 `json:"version"`
@@ -35,6 +35,8 @@ type State struct {
 	Users   map[string]*User  `json:"users"`
 	Roles   map[string]*Role  `json:"roles"` // without the built-in roles
 	Routers map[string]*Grant `json:"routers"`
+	// Brokers are here because they hold credentials, which only members may know. The map may be nil.
+	Brokers map[string]*model.Broker `json:"brokers,omitempty"`
 }
 
 // User is an account.
@@ -101,7 +103,10 @@ func (g *Grant) AllowsUser(user string) bool {
 }
 
 // AllowsAddress reports whether the router may use an address.
-func (g *Grant) AllowsAddress(address string) bool { return g == nil || matchAny(g.Addresses, address) }
+func (g *Grant) AllowsAddress(address string) bool {
+	address, _ = model.CutWaypointOutput(address)
+	return g == nil || matchAny(g.Addresses, address)
+}
 
 func matchName(pattern, name string) bool {
 	prefix, wildcard := strings.CutSuffix(pattern, "*")
@@ -126,7 +131,7 @@ func Decode(b []byte) (*State, error) {
 	if err := json.Unmarshal(b, s); err != nil {
 		return nil, fmt.Errorf("decode users and roles: %w", err)
 	}
-	if hasNil(s.Users) || hasNil(s.Roles) || hasNil(s.Routers) {
+	if hasNil(s.Users) || hasNil(s.Roles) || hasNil(s.Routers) || s.Brokers != nil && hasNil(s.Brokers) {
 		return nil, fmt.Errorf("decode users and roles: version %d has a null entry", s.Version)
 	}
 	return s, nil
@@ -136,7 +141,7 @@ func hasNil[T any](m map[string]*T) bool {
 	return m == nil || slices.Contains(slices.Collect(maps.Values(m)), nil)
 }
 
-// Encode returns the State as JSON. The result contains verifiers, and must not be logged.
+// Encode returns the State as JSON. The result contains verifiers and passwords, and must not be logged.
 func (s *State) Encode() []byte {
 	b, err := json.Marshal(s)
 	if err != nil {
@@ -149,7 +154,7 @@ func (s *State) Encode() []byte {
 // not get the grants of other routers either, because it checks none.
 func (s *State) Restrict(router string) *State {
 	part, g := *s, cmp.Or(s.GrantOf(router), &Grant{})
-	part.Users, part.Roles = map[string]*User{}, map[string]*Role{}
+	part.Users, part.Roles, part.Brokers = map[string]*User{}, map[string]*Role{}, nil
 	for name, u := range s.Users {
 		if !g.AllowsUser(name) {
 			continue

@@ -1,6 +1,7 @@
 package model
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
 	"slices"
@@ -18,6 +19,7 @@ const (
 	policyRule        = 2 // repeated
 	policyDefaultUser = 3
 	policyUser        = 4 // repeated
+	policyBrokerRule  = 5 // repeated; JSON
 
 	userName = 1 // in an encoded UserRule, beside the numbers in userFields
 )
@@ -65,6 +67,10 @@ func (p *Policy) Encode() []byte {
 	for i := range p.Users {
 		b = appendMessage(b, policyUser, p.Users[i].appendTo(scratch[:0]))
 	}
+	for i := range p.BrokerRules {
+		encoded, _ := json.Marshal(&p.BrokerRules[i]) // it has only strings, numbers and booleans
+		b = appendMessage(b, policyBrokerRule, encoded)
+	}
 	return b
 }
 
@@ -95,6 +101,13 @@ func DecodePolicy(b []byte) (*Policy, error) {
 			err := user.decode(data)
 			p.Users = append(p.Users, user)
 			return err
+		case policyBrokerRule:
+			var r BrokerRule
+			if err := json.Unmarshal(data, &r); err != nil {
+				return err
+			}
+			p.BrokerRules = append(p.BrokerRules, r)
+			return r.Check()
 		}
 		return nil
 	})

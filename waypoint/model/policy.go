@@ -19,10 +19,14 @@ type Policy struct {
 
 	UserPolicy
 
+	// BrokerRules are in the order in which they were added. They are not part of a policy file.
+	BrokerRules []BrokerRule
+
 	// Set by Prepare.
 	tree                *PatternMap[*Rule]
 	deadLetterAddresses map[string]struct{}
 	deadLetterRules     []*Rule // those with a dead-letter address
+	brokered            map[string]BrokerMode
 }
 
 // Rule configures the addresses that match Pattern. Zero fields are unset. The table in fields.go describes each field.
@@ -170,6 +174,7 @@ func (p *Policy) Prepare() {
 	for i := range slices.Backward(rules) { // the first of several equal patterns wins
 		p.tree.Set(rules[i].Pattern, &rules[i])
 	}
+	p.applyBrokerRules()
 	p.UserPolicy.prepare()
 }
 
@@ -180,6 +185,9 @@ var systemRule Rule
 // allocate once the policy is prepared. For a pattern it returns the most specific rule that covers the whole pattern.
 func (p *Policy) For(address string) *Rule {
 	if strings.HasPrefix(address, "$") {
+		if strings.HasPrefix(address, waypointPrefix) {
+			return &waypointOutputRule
+		}
 		return &systemRule
 	}
 	// The first match is the most specific one, provided that the policy has no Conflicts.
@@ -197,7 +205,7 @@ func (p *Policy) patterns() *PatternMap[*Rule] {
 	switch {
 	case p.tree != nil:
 		return p.tree
-	case len(p.Rules) == 0:
+	case len(p.Rules)+len(p.BrokerRules) == 0:
 		return &noPatterns
 	}
 	prepared := *p
@@ -266,7 +274,7 @@ func (p *Policy) Check() error {
 	if conflicts := p.Conflicts(1); len(conflicts) > 0 {
 		return fmt.Errorf("policy: %v", conflicts[0])
 	}
-	return cmp.Or(p.checkDeadLetterAddresses(), p.checkRetention())
+	return cmp.Or(p.checkBrokerRules(), p.checkDeadLetterAddresses(), p.checkRetention())
 }
 
 // checkDeadLetterAddresses requires every dead-letter address to be a queue.

@@ -268,6 +268,14 @@ func (u *Uplink) Distribution(address string) store.Distribution {
 	return store.Multicast
 }
 
+// Brokered implements store.Store from the policies.
+func (u *Uplink) Brokered(address string) store.BrokerMode {
+	if p := u.policies.Load(); p != nil {
+		return (*p).Brokered(address)
+	}
+	return ""
+}
+
 // Priority implements store.Store. The interior router applies the policy's priority.
 func (u *Uplink) Priority(string) (uint8, bool) { return 0, false }
 

@@ -11,7 +11,7 @@ import (
 // localAnycast serves balanced and closest addresses among the clients of a disconnected edge. Normally the interior
 // router chooses the consumer. Here the same subscriptions get the messages locally, so they stay
 // attached when the edge loses or regains its connection. Large messages are not handled: they wait for the interior
-// router.
+// router. Neither are addresses with a broker rule, whose messages must not bypass the broker.
 type localAnycast struct {
 	uplink *Uplink
 
@@ -64,7 +64,7 @@ func (l *localAnycast) refresh(subs []*subscription, disconnected bool) {
 	if disconnected {
 		for _, x := range subs {
 			source := x.request.Source
-			if x.request.Queue && l.uplink.IsAnycast(source.Address) && x.attachLocally() {
+			if x.request.Queue && l.uplink.IsAnycast(source.Address) && l.uplink.Brokered(source.Address) == "" && x.attachLocally() {
 				consumers[source.Address] = append(consumers[source.Address], x)
 			}
 		}

@@ -40,11 +40,12 @@ type Config struct {
 	OnChange func()
 }
 
-// Policies are the address policies that an edge applies itself. The first four methods are as in store.Store.
+// Policies are the address policies that an edge applies itself. The first five methods are as in store.Store.
 type Policies interface {
 	Unrouted(address string) store.Unrouted
 	EndToEnd(address string) bool
 	Distribution(address string) store.Distribution
+	Brokered(address string) store.BrokerMode
 	Deduplication(address string) store.Deduplication
 	// RejectsIsolated reports whether a disconnected edge rejects publishes to address, instead of delivering them only
 	// to its own clients.

@@ -79,7 +79,7 @@ type Delivery struct {
 	routed      bool // the distributor has created all copies
 	decided     bool // the outcome is final, whatever the copies report
 	reported    bool
-	filtered    bool // a subscriber's selector did not match
+	filtered    bool // a subscriber's selector did not match, or the store found no match
 	best        outcomeKind
 	err         *amqp.Error
 	soleOutcome amqp.DeliveryState // the exact outcome of an anycast message's consumer, or nil
@@ -284,6 +284,8 @@ func (d *Delivery) storeDone(result store.Result) {
 	case store.Rejected:
 		d.best, d.err = rejected, result.Err
 		d.decided = true
+	case store.Unmatched:
+		d.filtered = true
 	case store.Forwarded:
 		if result.Exclusive {
 			d.soleOutcome = result.State

@@ -26,6 +26,7 @@ type Publisher struct {
 	edge  *edgePublisher    // nil for a client's link
 
 	expects store.AddressType // from the target's capabilities
+	bridge  bool              // see PublisherOptions.Bridge
 	access  publisherAccess
 	conn    uint64              // see PublisherOptions.Conn
 	client  selector.ClientHash // an edge sends its own with each message
@@ -63,6 +64,9 @@ type PublisherOptions struct {
 	Producer *[16]byte
 	// Edge is the connection of the edge router that the link belongs to; nil for a client's link.
 	Edge EdgeConn
+	// Bridge marks the link of a bridge from an external broker. Whatever the policy says, its messages are accepted only
+	// by the store or a subscriber, and a subscriber's rejection has wire.InfoBySubscriber.
+	Bridge bool
 	// Actor identifies the client or the edge in the audit log. The caller must also call SetPermissions.
 	Actor auth.Actor
 	// Conn is the number of the link's connection at this router, for SendQueue.Exclude.
@@ -76,7 +80,7 @@ type PublisherOptions struct {
 // NewPublisher returns the state of a link whose attach is pending. The caller must call Start before it accepts the link,
 // and Close when the link is gone.
 func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions) *Publisher {
-	p := &Publisher{fwd: f, link: link, producer: opts.Producer, expects: opts.Expects, conn: opts.Conn}
+	p := &Publisher{fwd: f, link: link, producer: opts.Producer, expects: opts.Expects, conn: opts.Conn, bridge: opts.Bridge}
 	p.access.actor = opts.Actor
 	p.client = selector.HashClient(Owner(link.Conn()), link.Conn().Remote().ContainerID)
 	if opts.Edge != nil {

@@ -101,18 +101,23 @@ func (e *edgePublisher) outcomeFor(d *Delivery, v outcomeKind, state amqp.Delive
 	case v == accepted && onEnqueue && !d.pacing.taken.Load():
 		return wire.StateBuffered
 	case v == rejected && !final:
-		rejection := amqp.Error{}
-		if r, ok := state.(amqp.Rejected); ok && r.Error != nil {
-			rejection = *r.Error
-		}
-		rejection.Info = maps.Clone(rejection.Info)
-		if rejection.Info == nil {
-			rejection.Info = map[amqp.Symbol]any{}
-		}
-		rejection.Info[wire.InfoBySubscriber] = true
-		return amqp.Rejected{Error: &rejection}
+		return markBySubscriber(state)
 	}
 	return state
+}
+
+// markBySubscriber returns a copy of a rejection with wire.InfoBySubscriber.
+func markBySubscriber(state amqp.DeliveryState) amqp.DeliveryState {
+	rejection := amqp.Error{}
+	if r, ok := state.(amqp.Rejected); ok && r.Error != nil {
+		rejection = *r.Error
+	}
+	rejection.Info = maps.Clone(rejection.Info)
+	if rejection.Info == nil {
+		rejection.Info = map[amqp.Symbol]any{}
+	}
+	rejection.Info[wire.InfoBySubscriber] = true
+	return amqp.Rejected{Error: &rejection}
 }
 
 // reportAdmission sends the store's admission for an address to the edge if it may have changed. e is nil for a

@@ -107,7 +107,7 @@ func (r *route) refreshPolicy() {
 	priority, all := st.Priority(r.address.Name)
 	r.priority, r.perMessagePriority = priority, !all
 	r.typed = r.p.fwd.HasType(r.address.Name)
-	r.endToEnd = st.EndToEnd(r.address.Name)
+	r.endToEnd = r.p.bridge || st.EndToEnd(r.address.Name)
 }
 
 // admit decides what to do with a message. p.mu is held.
@@ -170,13 +170,16 @@ func (r *route) admitPartitioned(d *Delivery, a store.Admission) store.Admission
 
 // hasSubscriber reports whether a copy of d would go to a client, an edge or a reachable router.
 func (a *Address) hasSubscriber(d *Delivery) bool {
+	return a.reaches(d.priority, func(q *SendQueue) bool { return q.selects(d) })
+}
+
+// reaches reports whether the address has a subscriber at a reachable router, or a local one that satisfies wants.
+func (a *Address) reaches(priority endpoint.Priority, wants func(*SendQueue) bool) bool {
 	targets := a.Targets()
-	if others := targets.audience.fanout(d.priority); len(others.hops) > 0 || len(others.held) > 0 {
+	if others := targets.audience.fanout(priority); len(others.hops) > 0 || len(others.held) > 0 {
 		return true
 	}
-	selects := func(t *Targets) bool {
-		return slices.ContainsFunc(t.Queues, func(q *SendQueue) bool { return q.selects(d) })
-	}
+	selects := func(t *Targets) bool { return slices.ContainsFunc(t.Queues, wants) }
 	return selects(targets) || slices.ContainsFunc(targets.patterns, selects)
 }
 
@@ -318,6 +321,9 @@ func (r *route) settle(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoint.
 		if r.address.tempOwner == "" && r.address.Balancer() == nil && r.p.fwd.store.Unrouted(r.address.Name) == store.UnroutedAccept {
 			state = amqp.Accepted{}
 		}
+	}
+	if v != accepted {
+		state, v = r.brokerOutcome(d, state, v)
 	}
 	r.p.sendOutcome(d, state, v, r.releaseSlot(), b)
 }

@@ -1,6 +1,9 @@
 package client
 
-import "github.com/posthouse/posthouse/router/store"
+import (
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
 
 // policyView returns the newest policy that this router has received.
 func (c *Client) policyView() store.PolicyView {
@@ -28,6 +31,18 @@ func (c *Client) Distribution(address string) store.Distribution {
 		return store.Queue
 	}
 	return p.Distribution(address)
+}
+
+// Brokered implements store.Store.
+func (c *Client) Brokered(address string) store.BrokerMode { return c.policyView().Brokered(address) }
+
+// EachBrokerRule calls visit with each broker rule that this router has received, and the shard of the rule's address.
+func (c *Client) EachBrokerRule(visit func(rule *model.BrokerRule, shard uint32)) {
+	t := c.lease.table.Load()
+	for i := range t.policy.BrokerRules {
+		rule := &t.policy.BrokerRules[i]
+		visit(rule, t.shardOf(rule.Address).id)
+	}
 }
 
 // Deduplication implements store.Store. The window is at most what a shard can remember.

@@ -119,7 +119,7 @@ durable subscriptions on a three-node cluster until they are acknowledged.`,
 	root.AddCommand(serve, demo, newPub(c), newSub(c), newCert(c), newContext(c), newVersion(c))
 	for _, cmd := range []*cobra.Command{
 		newSubscription(c), newQueue(c), newConnection(c), newLink(c), newCluster(c), newNetwork(c), newTrace(c), newTop(c), newPolicy(c),
-		newDeadLetters(c), newWhoAmI(c), newUser(c), newRole(c), newToken(c), newRouter(c), newBackup(c),
+		newDeadLetters(c), newWhoAmI(c), newUser(c), newRole(c), newToken(c), newRouter(c), newBroker(c), newBackup(c),
 	} {
 		c.useAdminAPI(cmd)
 		root.AddCommand(cmd)

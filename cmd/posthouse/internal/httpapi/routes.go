@@ -27,6 +27,7 @@ func addRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
 	addNetworkRoutes(api, in)
 	addUserRoutes(api, a)
 	addGrantRoutes(api, a)
+	addBrokerRoutes(api, a, in)
 	addBackupRoutes(api, a, in)
 }
 

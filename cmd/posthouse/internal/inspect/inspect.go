@@ -86,6 +86,7 @@ const (
 	opMeasureHops   = "measure-hops"
 	opLocalTraffic  = "local-traffic"
 	opLocalRates    = "local-rates"
+	opLocalBridges  = "local-bridges"
 
 	// An edge router does not know the topology, and sends these to its interior router.
 	opNetwork    = "network"
@@ -127,6 +128,7 @@ func newService(cfg Config) *Service {
 		opTracePaths:    handlerOf(s.tracePaths),
 		opTraffic:       handlerOf(s.traffic),
 		opLocalRates:    handlerOf(s.localRates),
+		opLocalBridges:  handlerOf(s.localBridges),
 		opRates:         handlerOf(s.networkRates),
 	}
 	return s

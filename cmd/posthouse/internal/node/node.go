@@ -156,6 +156,9 @@ func (n *Node) open(ctx context.Context, fatal func(string, error)) (err error) 
 	} else if err := n.router.SetEdgeState(n.waypoint.EdgeState()); err != nil {
 		return fmt.Errorf("load the policies in %s: %w", n.cfg.Data, err)
 	}
+	if n.cfg.Waypoint {
+		n.router.SetBridges(waypoint.NewBridgeAssigner(n.waypoint).Assigned)
+	}
 	n.events.start()
 	n.openAdmin()
 	return nil

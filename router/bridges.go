@@ -1,0 +1,95 @@
+package router
+
+import (
+	"cmp"
+	"context"
+	"net"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/bridge"
+	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// Bridges to external brokers. To the router, a bridge is an in-process client with all permissions.
+//
+// A waypoint address has two halves. Its publishers and the bridges to the broker use the address itself. Its consumers and
+// the bridges from the broker use model.WaypointOutput. Only interior routers make that distinction, because an edge
+// passes all links of a balanced address on to its interior router.
+
+// bridgeUser is the user of a bridge's connection, unless the bridge acts as the owner of a subscription.
+const bridgeUser = "$bridge"
+
+// BridgeStatus is a snapshot of a bridge that this router runs.
+type BridgeStatus = bridge.Status
+
+// SetBridges sets the function that returns the bridges that this router must run. The router calls it a few times per
+// second, from one goroutine. SetBridges must be called before Run.
+func (r *Router) SetBridges(assigned func() []model.Bridge) { r.bridges.SetAssigned(assigned) }
+
+// Bridges returns the status of the bridges that this router runs.
+func (r *Router) Bridges() []BridgeStatus { return r.bridges.Status() }
+
+func (r *Router) newBridges() *bridge.Manager {
+	return bridge.NewManager(bridge.Config{
+		Limits: r.clientConfig(), Serve: r.serveBridge,
+		HasReceiver: func(b *model.Bridge) bool { return r.fwd.HasReceiver(bridgeTarget(b)) },
+		Logger:      r.cfg.Logger, Registerer: r.cfg.Registerer,
+	})
+}
+
+// serveBridge serves the router's end of a bridge's connection until the bridge closes it. Unlike a client's, it is not
+// drained: a bridge moves when the leader of its shard does.
+func (r *Router) serveBridge(nc net.Conn, b *model.Bridge) {
+	cfg := r.clientConfig()
+	cfg.IdleTimeout = -1
+	cfg.Authenticate = &endpoint.Authentication{
+		AllowNoSASL: true, Check: func(_, _, _ string) (string, error) { return cmp.Or(b.Rule.Owner, bridgeUser), nil },
+	}
+	h := &clientConn{router: r, links: map[endpoint.Link]struct{}{}, bridge: b}
+	_ = endpoint.Accept(bridgeConn{nc}, cfg, h).Run(context.Background()) // the bridge reports the error
+}
+
+// bridgeConn is the router's end of a bridge's connection.
+type bridgeConn struct{ net.Conn }
+
+// bridgeTarget returns the address to which a bridge from a broker publishes.
+func bridgeTarget(b *model.Bridge) string {
+	if b.Rule.Mode == model.BrokerWaypoint {
+		return model.WaypointOutput(b.Rule.Address)
+	}
+	return b.Rule.Address
+}
+
+// consumerAddress returns the address under which the table keeps the connection's non-durable receivers of address.
+func (h *clientConn) consumerAddress(address string) string {
+	if h.bridge == nil && h.router.isWaypoint(address) {
+		return model.WaypointOutput(address)
+	}
+	return address
+}
+
+func (r *Router) isWaypoint(address string) bool {
+	return r.uplink == nil && r.store.Brokered(address) == model.BrokerWaypoint
+}
+
+// detachIfWaypointChanged detaches the receivers of an address that has become a waypoint, or has stopped being one.
+func (r *Router) detachIfWaypointChanged(a *forward.Address) {
+	address, isOutput := model.CutWaypointOutput(a.Name)
+	if isOutput == r.isWaypoint(address) {
+		return
+	}
+	for _, q := range a.Targets().Queues {
+		if q.Remote() {
+			continue
+		}
+		if _, isBridge := q.Link.Conn().NetConn().(bridgeConn); !isBridge {
+			q.Link.ForceDetach(errWaypointChanged(address))
+		}
+	}
+}
+
+func errWaypointChanged(address string) *amqp.Error {
+	return amqp.Errorf(amqp.ErrCondDetachForced, "the broker rules of %q have changed; attach again", address)
+}

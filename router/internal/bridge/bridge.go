@@ -1,0 +1,346 @@
+package bridge
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"net"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/syncutil"
+	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/storage/tick"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+const (
+	dialTimeout   = 5 * time.Second
+	attachTimeout = 10 * time.Second // includes TLS, SASL and the open
+	idleTimeout   = 20 * time.Second // a broker that is silent for this long is down
+	maxRetryPause = 2 * time.Second  // between two rounds over the broker's URLs
+	// stopTimeout is how long a bridge that stops waits for outcomes. The source redelivers the other messages.
+	stopTimeout  = time.Second
+	closeTimeout = time.Second
+)
+
+// bridge keeps one direction of a rule connected.
+type bridge struct {
+	cfg   *Config
+	spec  model.Bridge
+	stats *stats
+	stop  context.CancelFunc
+}
+
+func newBridge(cfg *Config, spec model.Bridge) *bridge {
+	rule := &spec.Rule
+	return &bridge{cfg: cfg, spec: spec, stats: &stats{
+		log:    cfg.Logger.With("rule", rule.Name, "broker", rule.Broker, "direction", string(spec.Direction)),
+		status: Status{Rule: rule.Name, Broker: rule.Broker, Direction: spec.Direction, State: Connecting, Since: time.Now()},
+		logged: map[Cause]time.Time{},
+	}}
+}
+
+// failure is why a pair of connections has ended.
+type failure struct {
+	cause Cause
+	text  string
+}
+
+// run relays messages until ctx is done. It stays with a URL until that fails, and then tries the others in turn.
+func (b *bridge) run(ctx context.Context) {
+	if b.spec.Broker == nil {
+		b.stats.setState(Down, "")
+		b.stats.recordError(causeConnect, fmt.Sprintf("broker %q does not exist; add it, or remove the rule", b.spec.Rule.Broker))
+		return
+	}
+	urls, current := b.spec.Broker.URLs, 0
+	syncutil.Retry(ctx, maxRetryPause, nil, func() {
+		var failures []string // of this round; one URL's error must not hide another's
+		for len(failures) < len(urls) {
+			f := b.connectAndRelay(ctx, urls[current])
+			if ctx.Err() != nil {
+				return
+			} else if f == nil {
+				continue
+			}
+			b.stats.setState(Down, "")
+			current, failures = (current+1)%len(urls), append(failures, f.text)
+			if f.cause == causeLost {
+				b.stats.recordError(f.cause, f.text)
+				return
+			}
+			if len(failures) == len(urls) {
+				b.stats.recordError(f.cause, strings.Join(failures, "; "))
+			}
+		}
+	})
+}
+
+// connectAndRelay relays messages over one pair of connections. It returns nil if ctx is done, or if it has disconnected
+// to give up its credit at the broker. Draining would suffice for that, but not every broker supports it.
+func (b *bridge) connectAndRelay(ctx context.Context, url string) *failure {
+	nc, cfg, err := b.dial(ctx, url)
+	if err != nil {
+		return &failure{causeConnect, fmt.Sprintf("%s: %v", url, err)}
+	}
+	r := newRelay(b, url)
+	var conns connections
+	defer r.close() // after the connections, whose handlers use it
+	defer conns.close()
+
+	// The broker comes first, because publishers get credit as soon as the bridge consumes at the router.
+	remote := conns.open(nc, cfg, url, r, b.brokerAttach(), b.spec.Direction == model.BrokerOut)
+	if f := remote.awaitAttach(ctx); f != nil {
+		return f
+	}
+	nc, routerEnd := net.Pipe()
+	conns.wg.Go(func() { b.cfg.Serve(routerEnd, &b.spec) })
+	cfg = b.config()
+	cfg.IdleTimeout = -1
+	local := conns.open(nc, cfg, "Posthouse", r, b.routerAttach(), b.spec.Direction == model.BrokerIn)
+	if f := local.awaitAttach(ctx); f != nil {
+		return f
+	}
+
+	for r.poll() && ctx.Err() == nil {
+		select {
+		case f := <-remote.failed:
+			return f
+		case f := <-local.failed:
+			return f
+		case <-ctx.Done():
+		case <-time.After(tick.Until(pollInterval)):
+		}
+	}
+	select {
+	case <-r.stop():
+	case <-remote.failed:
+	case <-local.failed:
+	case <-time.After(stopTimeout):
+	}
+	return nil
+}
+
+// name is the container-id and the link name. It is the same at every node, because brokers name durable subscriptions so.
+func (b *bridge) name() string {
+	return "posthouse-" + b.spec.Rule.Name + "-" + string(b.spec.Direction)
+}
+
+func (b *bridge) config() endpoint.Config {
+	cfg := b.cfg.Limits
+	cfg.ContainerID, cfg.CloseTimeout = b.name(), closeTimeout
+	cfg.Properties = map[amqp.Symbol]any{"product": "Posthouse bridge"}
+	return cfg
+}
+
+// dial connects to one of the broker's nodes, and returns the settings for the connection.
+func (b *bridge) dial(ctx context.Context, url string) (nc net.Conn, cfg endpoint.Config, err error) {
+	broker := b.spec.Broker
+	address, secure, err := model.ParseBrokerURL(url)
+	if err != nil {
+		return nil, cfg, err
+	}
+	host, _, _ := net.SplitHostPort(address)
+	cfg = b.config()
+	cfg.Hostname, cfg.IdleTimeout = cmp.Or(broker.Hostname, host), idleTimeout
+	cfg.SASL = &endpoint.Credentials{User: broker.User, Password: broker.Password, External: broker.Certificate != ""}
+	dialer := &net.Dialer{Timeout: dialTimeout}
+	if !secure {
+		nc, err = dialer.DialContext(ctx, "tcp", address)
+		return nc, cfg, err
+	}
+	tlsConfig, err := broker.TLS()
+	if err == nil {
+		nc, err = (&tls.Dialer{NetDialer: dialer, Config: tlsConfig}).DialContext(ctx, "tcp", address)
+	}
+	return nc, cfg, err
+}
+
+// newAttach returns the attach of a link on which every delivery gets an outcome.
+func (b *bridge) newAttach() amqp.Attach {
+	return amqp.Attach{Name: b.name(), SndSettleMode: amqp.SenderUnsettled, Source: &amqp.Source{}, Target: &amqp.Target{}}
+}
+
+// brokerAttach returns the attach for the broker. The terminus is durable, or RabbitMQ 3 would declare a transient queue.
+func (b *bridge) brokerAttach() amqp.Attach {
+	a, rule := b.newAttach(), &b.spec.Rule
+	var capabilities []amqp.Symbol
+	if rule.BrokerCapability != "" {
+		capabilities = []amqp.Symbol{amqp.Symbol(rule.BrokerCapability)}
+	}
+	if b.spec.Direction == model.BrokerOut {
+		a.Target = &amqp.Target{Address: rule.BrokerAddress, Durable: amqp.DurabilityConfiguration, Capabilities: capabilities}
+	} else {
+		a.Source = &amqp.Source{Address: rule.BrokerAddress, Durable: amqp.DurabilityConfiguration, Capabilities: capabilities}
+	}
+	return a
+}
+
+// routerAttach returns the attach for the router.
+func (b *bridge) routerAttach() amqp.Attach {
+	a, rule := b.newAttach(), &b.spec.Rule
+	if b.spec.Direction == model.BrokerIn {
+		a.Target.Address = rule.Address
+		return a
+	}
+	a.Source.Address = rule.Address
+	switch {
+	case rule.Queue:
+		a.Source.Capabilities = []amqp.Symbol{"queue"}
+	case rule.Subscription != "":
+		a.Properties = map[amqp.Symbol]any{wire.PropSubscription: rule.Subscription, "posthouse:shared": rule.Shared, "posthouse:on-close": "keep"}
+		if rule.Selector != "" {
+			a.Source.Filter = amqp.FilterSet{{Name: "selector", Described: amqp.Described{Descriptor: amqp.FilterSelectorCode, Value: rule.Selector}}}
+		}
+	}
+	return a
+}
+
+// connections are the two connections of a relay.
+type connections struct {
+	all []*endpoint.Conn
+	wg  sync.WaitGroup
+}
+
+// open runs a connection with one link for r. peer names the other end in errors.
+func (cs *connections) open(nc net.Conn, cfg endpoint.Config, peer string, r *relay, attach amqp.Attach, sends bool) *handler {
+	h := &handler{relay: r, peer: peer, attach: attach, sends: sends, attached: make(chan struct{}), failed: make(chan *failure, 1)}
+	c := endpoint.Client(nc, cfg, h)
+	cs.all = append(cs.all, c)
+	cs.wg.Go(func() { h.fail(c.Run(context.Background())) })
+	return h
+}
+
+func (cs *connections) close() {
+	for _, c := range cs.all {
+		if c.Remote() == nil {
+			c.Abort()
+		} else {
+			c.Close(nil)
+		}
+	}
+	cs.wg.Wait()
+}
+
+// handler is the endpoint.Handler of one of a relay's connections.
+type handler struct {
+	endpoint.BaseHandler
+	relay  *relay
+	peer   string
+	attach amqp.Attach
+	sends  bool
+
+	attached chan struct{} // closed when the peer has accepted the link
+	failed   chan *failure // receives the first failure
+	opened   bool
+}
+
+func (h *handler) awaitAttach(ctx context.Context) *failure {
+	select {
+	case <-h.attached:
+		return nil
+	case f := <-h.failed:
+		return f
+	case <-ctx.Done():
+	case <-time.After(attachTimeout):
+	}
+	return &failure{causeConnect, fmt.Sprintf("%s: no response within %v", h.peer, attachTimeout)}
+}
+
+// fail reports that the link, its session or the connection has ended. err is nil if the peer gave no reason.
+func (h *handler) fail(err error) {
+	f := &failure{causeConnect, h.peer + ": "}
+	select {
+	case <-h.attached:
+		f.cause = causeLost
+	default:
+		if errors.Is(err, endpoint.ErrAuthentication) {
+			f.cause = causeLogin
+		} else if h.opened {
+			f.cause = causeAttach
+			f.text += fmt.Sprintf("cannot attach to %q: ", h.attach.Source.Address+h.attach.Target.Address)
+		}
+	}
+	f.text += strings.ReplaceAll(cmp.Or(err, errNoReason).Error(), "endpoint: ", "")
+	select {
+	case h.failed <- f:
+	default:
+	}
+}
+
+var errNoReason = errors.New("closed by peer without a reason")
+
+// failWith is fail for an error that may be nil.
+func (h *handler) failWith(err *amqp.Error) {
+	if err == nil {
+		h.fail(nil)
+	} else {
+		h.fail(err)
+	}
+}
+
+// Opened attaches the link.
+func (h *handler) Opened(c *endpoint.Conn, _ *amqp.Open) {
+	h.opened = true
+	s, err := c.Begin()
+	if err == nil && h.sends {
+		_, err = s.NewSender(h.attach, nil)
+	} else if err == nil {
+		_, err = s.NewReceiver(h.attach, 0, nil)
+	}
+	if err != nil {
+		h.fail(err)
+	}
+}
+
+// Attached passes the link to the relay.
+func (h *handler) Attached(l endpoint.Link) {
+	if l.Pending() {
+		h.BaseHandler.Attached(l)
+		return
+	}
+	h.relay.attached(l)
+	close(h.attached)
+}
+
+// Detached reports the end of the link, unless the end of the session or the connection follows with a better reason.
+func (h *handler) Detached(l endpoint.Link, d endpoint.Detached) {
+	if l.Name() == h.attach.Name && (!d.Lost || d.Err != nil) {
+		h.failWith(d.Err)
+	}
+}
+
+// Ended closes the connection, which is of no use without its session.
+func (h *handler) Ended(s *endpoint.Session, err *amqp.Error) {
+	if err != nil {
+		h.fail(err)
+	}
+	s.Conn().Close(nil)
+}
+
+func (h *handler) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
+	h.relay.received(d, r.Conn().Batch())
+}
+
+func (h *handler) StreamEnded(_ *endpoint.Receiver, st *endpoint.Stream, _ bool) {
+	h.relay.streamEnded(st)
+}
+
+func (h *handler) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
+	if o.Final {
+		h.relay.completed(o, s.Conn().Batch())
+	}
+}
+
+func (h *handler) Credit(s *endpoint.Sender) {
+	h.relay.wake(s.Conn().Batch())
+	h.BaseHandler.Credit(s)
+}
+
+func (h *handler) Drained(*endpoint.Receiver) { h.relay.drained() }

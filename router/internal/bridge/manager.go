@@ -1,0 +1,99 @@
+package bridge
+
+import (
+	"context"
+	"log/slog"
+	"net"
+	"reflect"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/storage/tick"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// pollInterval is how often a Manager looks for changed assignments, and a bridge for changed receivers.
+const pollInterval = 200 * time.Millisecond
+
+// Config connects a Manager with its router.
+type Config struct {
+	// Limits has the frame, message and memory limits of all connections. Its Budget must not be nil.
+	Limits endpoint.Config
+	// Serve serves the router's end of a bridge's connection, and returns when that has ended.
+	Serve func(net.Conn, *model.Bridge)
+	// HasReceiver reports whether a consumer or the store wants the messages that an attached bridge would publish.
+	HasReceiver func(*model.Bridge) bool
+
+	Logger     *slog.Logger
+	Registerer prometheus.Registerer // may be nil
+}
+
+// Manager runs the bridges that are assigned to a router. It is safe for concurrent use.
+type Manager struct {
+	cfg      Config
+	assigned func() []model.Bridge
+
+	mu      sync.Mutex
+	running map[key]*bridge // written only by Run
+}
+
+type key struct {
+	rule      string
+	direction model.BrokerMode
+}
+
+// NewManager returns a Manager without bridges, and registers its metrics.
+func NewManager(cfg Config) *Manager {
+	m := &Manager{cfg: cfg, assigned: func() []model.Bridge { return nil }}
+	if cfg.Registerer != nil {
+		cfg.Registerer.MustRegister(collector{m})
+	}
+	return m
+}
+
+// SetAssigned sets the function that returns the bridges to run. It must be called before Run.
+func (m *Manager) SetAssigned(assigned func() []model.Bridge) { m.assigned = assigned }
+
+// Run starts and stops bridges as they are assigned. It returns when ctx is done and all have stopped.
+func (m *Manager) Run(ctx context.Context) {
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	tick.Every(ctx, pollInterval, func() {
+		next := map[key]*bridge{}
+		for _, spec := range m.assigned() {
+			k := key{spec.Rule.Name, spec.Direction}
+			b := m.running[k]
+			if b == nil || !reflect.DeepEqual(b.spec, spec) {
+				var bridgeCtx context.Context
+				b = newBridge(&m.cfg, spec)
+				bridgeCtx, b.stop = context.WithCancel(ctx)
+				wg.Go(func() { b.run(bridgeCtx) })
+			}
+			b.stats.sample(time.Now())
+			next[k] = b
+		}
+		for k, b := range m.running {
+			if next[k] != b {
+				b.stop()
+			}
+		}
+		m.mu.Lock()
+		m.running = next
+		m.mu.Unlock()
+	})
+}
+
+// Status returns the status of the running bridges, in no particular order.
+func (m *Manager) Status() []Status {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	all := slices.Grow([]Status(nil), len(m.running))
+	for _, b := range m.running {
+		all = append(all, b.stats.snapshot())
+	}
+	return all
+}

@@ -1,0 +1,83 @@
+package bridge
+
+import (
+	"maps"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// decision is what a relay does with a message that the target has not accepted.
+type decision struct {
+	outcome amqp.DeliveryState // for the source
+	resend  bool               // keep the message and send it again instead, if the relay still has its bytes
+	pause   bool
+	problem string // for the bridge's last error; empty if the outcome is routine
+}
+
+// decide returns the decision for a target's outcome. A state that is no outcome counts as released.
+func decide(spec *model.Bridge, state amqp.DeliveryState) decision {
+	if !wire.IsOutcome(state) {
+		state = amqp.Released{}
+	}
+	if spec.Direction == model.BrokerIn {
+		return decideIn(state)
+	}
+	d := decision{outcome: state, problem: "the broker " + describe(state)}
+	rejection, rejected := state.(amqp.Rejected)
+	switch {
+	case !spec.Rule.Stored() && !rejected:
+		d.outcome = wire.WrapBrokerOutcome(state)
+	case !spec.Rule.Stored():
+	case rejected && (rejection.Error == nil || rejection.Error.Condition != amqp.ErrCondResourceLimitExceeded):
+		// The store would drop a rejected message, but RabbitMQ also rejects when a queue is full. A failed delivery leaves
+		// the decision to max-deliveries.
+		d.outcome, d.pause = amqp.Modified{DeliveryFailed: true}, true
+	default:
+		d.outcome, d.pause = amqp.Released{}, true
+	}
+	return d
+}
+
+// decideIn is decide for the router's outcome of a message from the broker.
+func decideIn(state amqp.DeliveryState) decision {
+	rejection, rejected := state.(amqp.Rejected)
+	if !rejected {
+		return decision{outcome: state}
+	}
+	if err := rejection.Error; err != nil && err.Info[wire.InfoBySubscriber] != nil {
+		original := *err
+		original.Info = maps.Clone(err.Info)
+		delete(original.Info, wire.InfoBySubscriber)
+		if original.Condition == "" {
+			return decision{outcome: amqp.Rejected{}}
+		}
+		return decision{outcome: amqp.Rejected{Error: &original}}
+	}
+	d := decision{outcome: state, problem: "Posthouse " + describe(state)}
+	if !isPermanent(rejection.Error) {
+		// Releasing it on every attempt would use up the broker's delivery limit.
+		d.outcome, d.resend, d.pause = amqp.Released{}, true, true
+	}
+	return d
+}
+
+// isPermanent reports whether a router's rejection is about the message itself, so that a retry cannot succeed.
+func isPermanent(err *amqp.Error) bool {
+	return err != nil && (err.Condition == amqp.ErrCondDecodeError || err.Condition == amqp.ErrCondInvalidField ||
+		err.Condition == amqp.ErrCondMessageSizeExceeded || err.Info["reason"] == "size")
+}
+
+func describe(state amqp.DeliveryState) string {
+	switch s := state.(type) {
+	case amqp.Rejected:
+		if s.Error == nil {
+			return "rejected a message without a reason"
+		}
+		return "rejected a message: " + s.Error.Error()
+	case amqp.Modified:
+		return "returned a message as modified"
+	}
+	return "released a message"
+}

@@ -1,0 +1,311 @@
+package bridge
+
+import (
+	"cmp"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+const (
+	// After a refusal a relay pauses. The pause doubles until the target accepts a message.
+	minPause, maxPause = 100 * time.Millisecond, 3200 * time.Millisecond
+	// maxUnsentBytes is how much may wait for the target's credit before the source's session is throttled.
+	maxUnsentBytes = 4 << 20
+	// blockedAfter is how long the target may give no credit before the state is Blocked.
+	blockedAfter = 2 * time.Second
+)
+
+// relay joins a link from the source with a link to the target, for as long as both are attached. The source has credit
+// for as many messages as the target can take now, and at most the rule's prefetch are unsettled.
+//
+// The readers of both connections call its methods. Its lock is taken before theirs.
+type relay struct {
+	cfg   *Config
+	spec  *model.Bridge
+	stats *stats
+	trace trace
+	url   string
+
+	mu        sync.Mutex
+	source    *endpoint.Receiver // nil until attached, as is target
+	target    *endpoint.Sender
+	flowing   bool       // the source may get credit; false while nothing would receive its messages, and when stopping
+	credit    int        // given to the source and not yet used
+	unsettled int        // received, and not yet settled at the source
+	queue     []*message // to be sent or sent again, in the order received
+	lastSeq   uint64
+
+	unsentBytes int // of the queued messages that were never sent
+	throttled   bool
+
+	pause      time.Duration // the length of the last pause; 0 if the target has accepted a message since
+	paused     *time.Timer   // nil unless the relay pauses
+	lastCredit time.Time     // when the target was last seen to have credit
+	stopped    chan struct{} // nil until stop is called; closed when nothing is outstanding
+	done       bool          // stopped is closed, or the connections are
+}
+
+// message is a delivery from the source that has not been settled.
+type message struct {
+	ref    endpoint.DeliveryRef
+	seq    uint64
+	out    endpoint.Outgoing // holds a reference or a Tap until release
+	size   int64             // in bytes; of a streamed message, what has arrived
+	queued int               // its share of relay.unsentBytes
+}
+
+// release frees the message's bytes, after which it cannot be sent again.
+func (m *message) release() {
+	if m.out.Message != nil {
+		m.out.Message.Release()
+	}
+	if m.out.Tap != nil {
+		m.out.Tap.Close()
+	}
+	m.out = endpoint.Outgoing{}
+}
+
+func newRelay(b *bridge, url string) *relay {
+	return &relay{cfg: b.cfg, spec: &b.spec, stats: b.stats, trace: trace{&b.spec}, url: url, lastCredit: time.Now()}
+}
+
+func (r *relay) attached(l endpoint.Link) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	switch l := l.(type) {
+	case *endpoint.Receiver:
+		r.source = l
+	case *endpoint.Sender:
+		r.target = l
+	}
+}
+
+func (r *relay) hasReceiver() bool {
+	return r.spec.Direction == model.BrokerOut || r.cfg.HasReceiver(r.spec)
+}
+
+// poll lets messages flow once they have a receiver, and updates the state. It returns false if the last receiver has left,
+// so that the relay must stop. Both links must be attached.
+func (r *relay) poll() bool {
+	wanted := r.hasReceiver()
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.flowing = wanted; !wanted {
+		r.lastCredit = time.Now()
+		r.stats.setState(NoConsumers, r.url)
+		return r.credit+r.unsettled == 0
+	}
+	r.advanceLocked(nil)
+	if r.pause > minPause || time.Since(r.lastCredit) > blockedAfter {
+		r.stats.setState(Blocked, r.url)
+	} else {
+		r.stats.setState(Active, r.url)
+	}
+	return true
+}
+
+// stop takes no more messages from the source. The result is closed when all that were taken are settled.
+func (r *relay) stop() <-chan struct{} {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.flowing, r.stopped = false, make(chan struct{})
+	r.source.Drain(nil)
+	r.advanceLocked(nil)
+	return r.stopped
+}
+
+// drained records that the source has returned its credit.
+func (r *relay) drained() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.credit = 0
+	r.advanceLocked(nil)
+}
+
+// close frees the messages that are left when both connections have ended.
+func (r *relay) close() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, m := range r.queue {
+		m.release()
+	}
+	r.queue, r.done = nil, true
+	r.stats.update(func(s *Status) { s.Unsettled = 0 })
+}
+
+// received takes a message from the source.
+func (r *relay) received(d *endpoint.Delivery, b *endpoint.Batch) {
+	payload := d.Message.Bytes()
+	head, tail, looped := []byte(nil), payload, notLooped
+	if d.Format == 0 {
+		head, tail, looped = r.trace.forward(payload)
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.credit--
+	r.unsettled++
+	r.lastSeq++
+	m := &message{ref: d.Ref, seq: r.lastSeq, size: int64(len(payload))}
+	if looped != notLooped {
+		r.settleLocked(m, r.loopOutcome(looped), b)
+		r.advanceLocked(b)
+		return
+	}
+	m.out = endpoint.Outgoing{Prefix: head, Format: d.Format, Cookie: m}
+	if d.Stream == nil {
+		m.out.Message, m.out.Tail, m.queued = d.Message.Retain(), tail, len(payload)
+	} else if m.out.Tap = d.Stream.Tap(int64(len(payload)-len(tail)), maxUnsentBytes); m.out.Tap == nil {
+		r.settleLocked(m, amqp.Released{}, b) // already aborted
+		r.advanceLocked(b)
+		return
+	} else {
+		d.Stream.SetData(m)
+	}
+	r.unsentBytes += m.queued
+	r.queue = append(r.queue, m)
+	r.advanceLocked(b)
+}
+
+// streamEnded records the size of a large message. If the source has aborted it, sending it fails or is aborted too.
+func (r *relay) streamEnded(st *endpoint.Stream) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if m, ok := st.Data().(*message); ok {
+		m.size = st.Size()
+	}
+}
+
+// wake continues after the target has given credit, or a pause has ended.
+func (r *relay) wake(b *endpoint.Batch) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.advanceLocked(b)
+}
+
+// advanceLocked sends the queued messages that the target can take, and gives the source the credit that is left.
+func (r *relay) advanceLocked(b *endpoint.Batch) {
+	if r.source == nil || r.target == nil || r.done {
+		return
+	}
+	for len(r.queue) > 0 && r.sendFirstLocked(b) {
+	}
+	if full := r.unsentBytes > maxUnsentBytes; full != r.throttled {
+		r.throttled = full
+		r.source.Session().Throttle(full)
+	}
+	capacity := int(r.target.Credit())
+	if capacity > 0 {
+		r.lastCredit = time.Now()
+	}
+	if n := min(int(r.spec.Rule.Prefetch)-r.unsettled, capacity-len(r.queue)) - r.credit; n > 0 && r.flowing && r.paused == nil {
+		r.credit += n
+		r.source.Grant(uint32(n), b)
+	}
+	r.stats.update(func(s *Status) { s.Unsettled = r.unsettled })
+	if r.stopped != nil && r.credit <= 0 && r.unsettled == 0 {
+		r.done = true
+		close(r.stopped)
+	}
+}
+
+// sendFirstLocked sends or settles the first message of the queue. It returns false if that must wait.
+func (r *relay) sendFirstLocked(b *endpoint.Batch) bool {
+	m, err := r.queue[0], endpoint.ErrNoCredit
+	if r.paused == nil {
+		_, err = r.target.Send(&m.out, b)
+	}
+	if r.stopped == nil && (errors.Is(err, endpoint.ErrNoCredit) || errors.Is(err, endpoint.ErrClosed)) {
+		return false
+	}
+	r.queue[0], r.queue = nil, r.queue[1:]
+	r.unsentBytes, m.queued = r.unsentBytes-m.queued, 0
+	switch budget := r.cfg.Limits.Budget; {
+	case errors.Is(err, endpoint.ErrTooLarge):
+		r.refusedLocked(m, amqp.Rejected{Error: amqp.Errorf(amqp.ErrCondMessageSizeExceeded,
+			"the message exceeds the max-message-size of %d bytes", r.target.MaxMessageSize())}, b)
+	case err != nil:
+		r.settleLocked(m, amqp.Released{}, b)
+	case r.spec.Direction == model.BrokerOut || m.out.Tap != nil || budget.Used() >= budget.Limit()/2:
+		m.release() // only a message from the broker is ever sent again
+	}
+	return true
+}
+
+// completed handles the target's outcome of a message.
+func (r *relay) completed(o *endpoint.Outcome, b *endpoint.Batch) {
+	_, accepted := o.State.(amqp.Accepted)
+	wanted := accepted || r.hasReceiver()
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	m := o.Cookie.(*message)
+	r.flowing = r.flowing && wanted
+	switch {
+	case accepted:
+		r.pause = 0
+		r.stats.update(func(s *Status) { s.Accepted, s.Bytes = s.Accepted+1, s.Bytes+uint64(m.size) })
+		r.settleLocked(m, o.State, b)
+	case o.Lost && o.State == nil && !o.Sent:
+		r.settleLocked(m, amqp.Released{}, b)
+	case o.Lost && o.State == nil:
+		// The target may have it. Closing the source's connection redelivers it, with the delivery-count that says so.
+		m.release()
+		r.flowing = r.flowing && o.Aborted
+		if o.Aborted {
+			r.unsettled-- // the source has aborted it, which settles it
+		}
+	default:
+		r.refusedLocked(m, o.State, b)
+	}
+	r.advanceLocked(b)
+}
+
+// refusedLocked handles an outcome other than accepted.
+func (r *relay) refusedLocked(m *message, state amqp.DeliveryState, b *endpoint.Batch) {
+	d := decide(r.spec, state)
+	r.stats.update(func(s *Status) { s.Refused++ })
+	if d.problem != "" {
+		r.stats.recordError(causeRefused, d.problem)
+	}
+	if d.pause && r.paused == nil {
+		r.pause = min(max(2*r.pause, minPause), maxPause)
+		r.paused = time.AfterFunc(r.pause, func() {
+			r.mu.Lock()
+			defer r.mu.Unlock()
+			r.paused = nil
+			r.advanceLocked(nil)
+		})
+	}
+	if d.resend && m.out.Message != nil {
+		i, _ := slices.BinarySearchFunc(r.queue, m.seq, func(x *message, seq uint64) int { return cmp.Compare(x.seq, seq) })
+		r.queue = slices.Insert(r.queue, i, m)
+		return
+	}
+	r.settleLocked(m, d.outcome, b)
+}
+
+func (r *relay) settleLocked(m *message, state amqp.DeliveryState, b *endpoint.Batch) {
+	m.release()
+	r.unsettled--
+	r.source.Settle(m.ref, state, b)
+}
+
+// loopOutcome counts a message that must not be forwarded, and returns its outcome.
+func (r *relay) loopOutcome(kind loop) amqp.DeliveryState {
+	r.stats.update(func(s *Status) { s.Looped++ })
+	if kind == echo {
+		return amqp.Accepted{}
+	}
+	err := amqp.Errorf(amqp.ErrCondNotAllowed, "a message has returned to %q after the rule %q sent it to the broker; "+
+		"remove the rule or the broker's binding that brings it back", r.spec.Rule.Address, r.spec.Rule.Name)
+	r.stats.recordError(causeLoop, err.Description)
+	if r.spec.Rule.Queue {
+		return amqp.Modified{UndeliverableHere: true} // it stays for the queue's other consumers
+	}
+	return amqp.Rejected{Error: err}
+}

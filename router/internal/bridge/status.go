@@ -1,0 +1,180 @@
+package bridge
+
+import (
+	"log/slog"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// State is the condition of a bridge.
+type State string
+
+const (
+	Connecting  State = "connecting"   // the first attempt is running
+	Active      State = "active"       // both links are attached
+	NoConsumers State = "no-consumers" // attached, but takes nothing from the broker because nothing would receive it
+	Blocked     State = "blocked"      // attached, but the target refuses messages or gives no credit
+	Down        State = "down"         // not attached; the bridge keeps trying
+)
+
+// Cause is the step at which a bridge has failed.
+type Cause string
+
+const (
+	causeConnect Cause = "connect" // name lookup, TCP, TLS or the AMQP handshake
+	causeLogin   Cause = "login"
+	causeAttach  Cause = "attach"
+	causeLost    Cause = "lost" // an attached link has ended
+	causeRefused Cause = "refused"
+	causeLoop    Cause = "loop"
+)
+
+// Status is a snapshot of a bridge. Its counters start when the bridge starts at this router.
+type Status struct {
+	Rule, Broker string
+	Direction    model.BrokerMode
+	State        State
+	Since        time.Time // when it entered State
+	URL          string    // of the broker's node; empty unless attached
+
+	LastError     string
+	LastErrorTime time.Time
+	LastCause     Cause
+
+	Unsettled int    // messages that the bridge has received and not settled
+	Accepted  uint64 // by the target
+	Refused   uint64 // other outcomes of the target; a message can count several times
+	Looped    uint64 // not forwarded, because they have passed the rule's address before
+	Bytes     uint64 // of the accepted messages
+
+	MessageRate, ByteRate float64 // accepted per second, over the last rateWindow
+}
+
+const (
+	rateWindow = 2 * time.Second
+	// logInterval is how often a bridge logs errors of one cause while its state stays the same.
+	logInterval = time.Minute
+	// maxErrorBytes bounds an error text, which the broker chooses.
+	maxErrorBytes = 500
+)
+
+// stats keeps and logs the Status of a bridge. It is safe for concurrent use.
+type stats struct {
+	log *slog.Logger
+
+	mu      sync.Mutex
+	status  Status
+	sampled struct {
+		at              time.Time
+		messages, bytes uint64
+	}
+	logged map[Cause]time.Time
+}
+
+func (s *stats) snapshot() Status {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.status
+}
+
+// update changes the counters.
+func (s *stats) update(f func(*Status)) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	f(&s.status)
+}
+
+// sample recomputes the rates once per rateWindow.
+func (s *stats) sample(now time.Time) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if elapsed := now.Sub(s.sampled.at); elapsed >= rateWindow {
+		s.status.MessageRate = float64(s.status.Accepted-s.sampled.messages) / elapsed.Seconds()
+		s.status.ByteRate = float64(s.status.Bytes-s.sampled.bytes) / elapsed.Seconds()
+		s.sampled.at, s.sampled.messages, s.sampled.bytes = now, s.status.Accepted, s.status.Bytes
+	}
+}
+
+// setState records the state, and the URL in use.
+func (s *stats) setState(state State, url string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if url != "" && s.status.URL == "" {
+		s.log.Info("bridge is connected", "url", url)
+	}
+	if state != s.status.State {
+		s.status.State, s.status.Since = state, time.Now()
+	}
+	s.status.URL = url
+}
+
+// recordError sets the last error, and logs it unless one with the same cause was logged recently.
+func (s *stats) recordError(cause Cause, text string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	now := time.Now()
+	text = strings.ToValidUTF8(text[:min(len(text), maxErrorBytes)], "")
+	s.status.LastError, s.status.LastErrorTime, s.status.LastCause = text, now, cause
+	if now.Sub(s.logged[cause]) < logInterval {
+		return
+	}
+	s.logged[cause] = now
+	if cause == causeRefused || cause == causeLoop {
+		s.log.Warn("bridge cannot deliver a message", "error", text)
+	} else {
+		s.log.Warn("bridge is down, and keeps trying", "error", text)
+	}
+}
+
+func newDesc(name, help string, labels ...string) *prometheus.Desc {
+	return prometheus.NewDesc("posthouse_broker_"+name, help, append([]string{"rule", "broker", "direction"}, labels...), nil)
+}
+
+var (
+	stateDesc = newDesc("state",
+		"1 for the state of a bridge that this node runs: `connecting`, `active`, `no-consumers`, `blocked` or `down`.", "state")
+	lastErrorDesc = newDesc("last_error_timestamp_seconds",
+		"When a bridge last failed. The cause is `connect`, `login`, `attach`, `lost`, `refused` or `loop`.", "cause")
+	messagesDesc  = newDesc("messages_total", "Messages by result: `accepted`, `refused` or `looped`.", "result")
+	bytesDesc     = newDesc("bytes_total", "Size of the accepted messages.")
+	unsettledDesc = newDesc("unsettled_messages", "Messages that a bridge has received and not yet settled.")
+)
+
+// collector is a prometheus.Collector for the running bridges.
+type collector struct{ m *Manager }
+
+// Describe implements prometheus.Collector.
+func (collector) Describe(ch chan<- *prometheus.Desc) {
+	for _, d := range []*prometheus.Desc{stateDesc, lastErrorDesc, messagesDesc, bytesDesc, unsettledDesc} {
+		ch <- d
+	}
+}
+
+// Collect implements prometheus.Collector.
+func (c collector) Collect(ch chan<- prometheus.Metric) {
+	for _, s := range c.m.Status() {
+		emit := func(d *prometheus.Desc, kind prometheus.ValueType, value float64, labels ...string) {
+			ch <- prometheus.MustNewConstMetric(d, kind, value, append([]string{s.Rule, s.Broker, string(s.Direction)}, labels...)...)
+		}
+		for _, state := range []State{Connecting, Active, NoConsumers, Blocked, Down} {
+			value := 0.0
+			if state == s.State {
+				value = 1
+			}
+			emit(stateDesc, prometheus.GaugeValue, value, string(state))
+		}
+		if s.LastError != "" {
+			emit(lastErrorDesc, prometheus.GaugeValue, float64(s.LastErrorTime.Unix()), string(s.LastCause))
+		}
+		emit(messagesDesc, prometheus.CounterValue, float64(s.Accepted), "accepted")
+		emit(messagesDesc, prometheus.CounterValue, float64(s.Refused), "refused")
+		emit(messagesDesc, prometheus.CounterValue, float64(s.Looped), "looped")
+		emit(bytesDesc, prometheus.CounterValue, float64(s.Bytes))
+		emit(unsettledDesc, prometheus.GaugeValue, float64(s.Unsettled))
+	}
+}

@@ -1,0 +1,105 @@
+package bridge
+
+import (
+	"crypto/sha256"
+	"encoding/hex"
+	"slices"
+	"strings"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// annotationTrace is the message annotation that lists the bridges that a message has crossed, separated by spaces. Its
+// name is not a reserved one, because it must survive a broker that is itself a Posthouse cluster.
+//
+// An entry is a kind, followed by a hash of the broker and the message's address in Posthouse. Every loop contains a bridge
+// to a broker, which finds its own entry the second time. A topic may also be bridged both ways: its messages are then
+// forwarded once, and their echoes are skipped.
+const annotationTrace amqp.Symbol = "x-opt-bridge-trace"
+
+// Kinds of entries.
+const (
+	cameIn = "i" // came from the broker
+	copied = "c" // went to the broker from a subscription, so the address's other subscribers have it
+	moved  = "m" // went to the broker as the only copy
+)
+
+// maxTraceEntries bounds the annotation. The oldest entries are dropped.
+const maxTraceEntries = 32
+
+// loop says why a message must not be forwarded.
+type loop uint8
+
+const (
+	notLooped loop = iota
+	echo           // the target has had the message, which can be discarded
+	returned       // the only copy has come back to the bridge that sent it
+)
+
+// trace edits the messages of one bridge.
+type trace struct{ spec *model.Bridge }
+
+// forward returns a message as the target must get it: head followed by tail, which is a suffix of payload. payload may be
+// only the first part of the message. A message that cannot be edited is left for the target to judge.
+func (t trace) forward(payload []byte) (head, tail []byte, _ loop) {
+	var s amqp.Sections
+	if complete, err := s.ScanHead(payload); err != nil || !complete && s.Scan(payload) != nil {
+		return nil, payload, notLooped
+	}
+	entries, looped := t.next(annotationText(&s, annotationTrace), annotationText(&s, wire.AnnotationAddress))
+	if looped != notLooped {
+		return nil, nil, looped
+	}
+	// The source has decided that the message is due, so the target must not delay it again.
+	edit := amqp.Edit{DropDeliveryAnnotations: true, MessageAnnotations: []amqp.Change{
+		amqp.Remove(amqp.AnnotationDeliveryDelay), amqp.Remove(amqp.AnnotationDeliveryTime), amqp.Remove(annotationTrace),
+	}}
+	if len(entries) > 0 {
+		edit.MessageAnnotations[2] = amqp.Set(annotationTrace, strings.Join(entries, " "))
+	}
+	// Posthouse stores a message whatever its header says, but brokers write only durable ones to disk (3.2.1).
+	if h, err := s.Header(); err == nil && !h.Durable && t.spec.Direction == model.BrokerOut {
+		h.Durable, edit.Header = true, &h
+	}
+	head, err := edit.AppendHead(nil, &s)
+	if err != nil {
+		return nil, payload, notLooped
+	}
+	return head, s.Tail(), notLooped
+}
+
+// next returns the entries of a message that crosses the bridge. published is the address that a wildcard subscription has
+// reported for the message.
+func (t trace) next(annotation, published string) (entries []string, _ loop) {
+	rule, address := &t.spec.Rule, t.spec.Rule.Address
+	if model.IsPattern(address) {
+		address = published
+	}
+	sum := sha256.Sum256([]byte(t.spec.Broker.ID + " " + address))
+	hash := hex.EncodeToString(sum[:8])
+	entries = strings.Fields(annotation)
+	has := func(kind string) bool { return slices.Contains(entries, kind+hash) }
+	kind := moved
+	switch in := t.spec.Direction == model.BrokerIn; {
+	case in && rule.Mode == model.BrokerWaypoint:
+		// The message has arrived, and its consumer may publish it to the same address again.
+		return slices.DeleteFunc(entries, func(e string) bool { return e == moved+hash }), notLooped
+	case in && has(copied), rule.Subscription != "" && (has(copied) || has(cameIn)):
+		return nil, echo
+	case in:
+		kind = cameIn
+	case rule.Subscription != "":
+		kind = copied
+	case has(moved):
+		return nil, returned
+	}
+	return append(entries[max(len(entries)-maxTraceEntries+1, 0):], kind+hash), notLooped
+}
+
+func annotationText(s *amqp.Sections, key amqp.Symbol) string {
+	value, _ := s.MessageAnnotation(key)
+	text, _ := value.Text()
+	return string(text)
+}

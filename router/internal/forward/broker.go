@@ -1,0 +1,58 @@
+package forward
+
+import (
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// brokerOutcome adjusts an outcome other than accepted if the publisher is a bridge, or the address has a broker rule.
+func (r *route) brokerOutcome(d *Delivery, state amqp.DeliveryState, v outcomeKind) (amqp.DeliveryState, outcomeKind) {
+	d.mu.Lock()
+	final, filtered := d.decided, d.filtered
+	d.mu.Unlock()
+	if original := wire.UnwrapBrokerOutcome(state); original != nil {
+		v, _ = outcomeKindOf(original)
+		return original, v
+	}
+	switch {
+	case v == rejected && r.p.bridge && !final:
+		return markBySubscriber(state), v
+	case v == rejected:
+	case r.p.fwd.store.Brokered(r.address.Name) != "":
+		// Some clients, such as go-amqp, report released and modified as success.
+		return amqp.Rejected{Error: errNoBroker(r.address.Name, v == modified)}, rejected
+	case v == noReceiver && r.p.bridge && filtered:
+		return amqp.Accepted{}, v // no selector matches, so the broker would redeliver it forever
+	case v == noReceiver && r.p.bridge:
+		return amqp.Released{}, v
+	}
+	return state, v
+}
+
+// errNoBroker returns the rejection of a message that got no outcome from a broker. sent reports that one may have it.
+func errNoBroker(address string, sent bool) *amqp.Error {
+	err := amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "not delivered: no broker of %q is connected; send it again", address)
+	err.Info = map[amqp.Symbol]any{"reason": wire.ReasonBroker, "retry-after-ms": uint32(1000)}
+	if sent {
+		err.Description = "the connection to the broker was lost, and it may or may not have the message; send it again"
+		err.Info[wire.InfoOutcomeUnknown] = uint32(1)
+	}
+	return err
+}
+
+// HasReceiver reports whether a consumer, a subscriber or a reachable store wants the messages of an address. The address
+// must have a publisher at this router.
+func (f *Forwarder) HasReceiver(address string) bool {
+	a := f.Table.Find(address)
+	switch {
+	case a == nil:
+		return false
+	case a.Balancer() != nil:
+		return a.HasConsumers()
+	case f.store.Admit(address).Kind != store.Direct:
+		return f.store.PartitionedFor() == 0
+	}
+	return a.reaches(endpoint.PriorityNormal, func(*SendQueue) bool { return true })
+}

@@ -1,0 +1,114 @@
+package admin
+
+import (
+	"context"
+	"net/http"
+	"time"
+
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// Paths of external brokers and their rules.
+const (
+	PathBrokers     = "/v1/brokers"
+	PathBroker      = PathBrokers + "/{name}"
+	PathBrokerRules = "/v1/broker-rules"
+	PathBrokerRule  = PathBrokerRules + "/{name}"
+)
+
+// Broker is an external AMQP 1.0 broker, without its secrets.
+type Broker struct {
+	Name           string   `json:"name" doc:"The broker's name."`
+	URLs           []string `json:"urls" doc:"The URLs of its nodes."`
+	Hostname       string   `json:"hostname,omitempty" doc:"The hostname in the open frame, which selects a virtual host."`
+	User           string   `json:"user,omitempty" doc:"The user that logs in."`
+	HasCA          bool     `json:"hasCA" doc:"A CA of its own verifies the broker, instead of the system's roots."`
+	HasCertificate bool     `json:"hasCertificate" doc:"Posthouse presents a client certificate."`
+}
+
+// BrokerSettings are the settings of a broker. Absent fields stay as they are, and empty ones are cleared.
+type BrokerSettings struct {
+	URLs        *[]string `json:"urls,omitempty" doc:"amqp:// or amqps:// URLs of the broker's nodes, which are tried in turn."`
+	Hostname    *string   `json:"hostname,omitempty" doc:"The hostname in the open frame. The default is the URL's host."`
+	User        *string   `json:"user,omitempty" doc:"The user for SASL SCRAM or PLAIN."`
+	Password    *string   `json:"password,omitempty" secret:"true" doc:"The user's password."`
+	CA          *string   `json:"ca,omitempty" secret:"true" doc:"PEM certificates that verify the broker. The default is the system's roots."`
+	Certificate *string   `json:"certificate,omitempty" secret:"true" doc:"A PEM client certificate. Without a user, it logs in with EXTERNAL."`
+	Key         *string   `json:"key,omitempty" secret:"true" doc:"The certificate's PEM private key."`
+}
+
+// CreateBrokerRequest is the request of Client.CreateBroker.
+type CreateBrokerRequest struct {
+	Name string `json:"name" required:"true" doc:"The broker's name."`
+	BrokerSettings
+}
+
+// UpdateBrokerRequest is the request of Client.UpdateBroker.
+type UpdateBrokerRequest struct {
+	NameRef
+	BrokerSettings
+}
+
+// BrokerList is the brokers and their rules.
+type BrokerList struct {
+	Brokers     []Broker           `json:"brokers" doc:"The brokers, by name."`
+	Rules       []BrokerRuleStatus `json:"rules" doc:"The rules, by name."`
+	Unreachable []Unreachable      `json:"unreachable,omitempty" doc:"Nodes whose bridges are missing from the list."`
+}
+
+// BrokerRuleStatus is a rule with its bridges.
+type BrokerRuleStatus struct {
+	model.BrokerRule
+	Bridges []Bridge `json:"bridges" doc:"One for each direction. There are more while the rule moves to another node."`
+}
+
+// BridgeUnassigned is the state of a direction that no reachable node runs.
+const BridgeUnassigned = "unassigned"
+
+// Bridge is one direction of a broker rule at the node that runs it. The counters restart when the rule moves.
+type Bridge struct {
+	Direction model.BrokerMode `json:"direction" enum:"out,in" doc:"To the broker, or from it."`
+	State     string           `json:"state" enum:"connecting,active,no-consumers,blocked,down,unassigned" doc:"Whether messages can flow."`
+	Since     time.Time        `json:"since,omitzero" doc:"When it entered the state."`
+	Node      string           `json:"node,omitempty" doc:"The node that runs it."`
+	URL       string           `json:"url,omitempty" doc:"The broker's URL that it is connected to."`
+
+	LastError     string    `json:"lastError,omitempty" doc:"The last failure, which may be over."`
+	LastErrorTime time.Time `json:"lastErrorTime,omitzero" doc:"When that happened."`
+
+	Unsettled int    `json:"unsettled" doc:"Messages that wait for an outcome."`
+	Accepted  uint64 `json:"accepted" doc:"Messages that were forwarded and accepted."`
+	Refused   uint64 `json:"refused" doc:"Other outcomes. A message that is retried counts each time."`
+	Looped    uint64 `json:"looped" doc:"Messages that were not forwarded, because they had passed the address before."`
+	Rate      Rate   `json:"rate" doc:"Accepted messages during the last seconds."`
+}
+
+// Brokers returns the brokers and their rules, with the state of each rule. It needs no quorum.
+func (c *Client) Brokers(ctx context.Context) (BrokerList, error) {
+	return call[BrokerList](ctx, c, http.MethodGet, PathBrokers, nil)
+}
+
+// CreateBroker adds a broker. Nothing connects to it until a rule uses it.
+func (c *Client) CreateBroker(ctx context.Context, req CreateBrokerRequest) (Broker, error) {
+	return call[Broker](ctx, c, http.MethodPost, PathBrokers, req)
+}
+
+// UpdateBroker changes a broker's settings. Its rules reconnect.
+func (c *Client) UpdateBroker(ctx context.Context, req UpdateBrokerRequest) (Broker, error) {
+	return call[Broker](ctx, c, http.MethodPatch, PathBroker, req)
+}
+
+// DeleteBroker removes a broker. It fails with ErrConflict while a rule uses it.
+func (c *Client) DeleteBroker(ctx context.Context, ref NameRef) (Broker, error) {
+	return call[Broker](ctx, c, http.MethodDelete, PathBroker, ref)
+}
+
+// CreateBrokerRule adds a rule, and returns it with its defaults filled in once every node with a lease applies it.
+func (c *Client) CreateBrokerRule(ctx context.Context, rule model.BrokerRule) (model.BrokerRule, error) {
+	return call[model.BrokerRule](ctx, c, http.MethodPost, PathBrokerRules, rule)
+}
+
+// DeleteBrokerRule removes a rule.
+func (c *Client) DeleteBrokerRule(ctx context.Context, ref NameRef) (model.BrokerRule, error) {
+	return call[model.BrokerRule](ctx, c, http.MethodDelete, PathBrokerRule, ref)
+}

@@ -1,0 +1,217 @@
+package waypoint
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"maps"
+	"slices"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/auth"
+	"github.com/posthouse/posthouse/waypoint/internal/meta"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// Brokers are stored with the users, because only members may know their credentials. Their rules are stored in the policy,
+// because they change how every router treats an address.
+
+func brokerView(name string, b *model.Broker) admin.Broker {
+	return admin.Broker{
+		Name: name, URLs: b.URLs, Hostname: b.Hostname, User: b.User, HasCA: b.CA != "", HasCertificate: b.Certificate != "",
+	}
+}
+
+// Brokers returns the brokers and rules that this member knows, without their bridges.
+func (w *Waypoint) Brokers() admin.BrokerList {
+	list := admin.BrokerList{Brokers: []admin.Broker{}, Rules: []admin.BrokerRuleStatus{}}
+	brokers := cmp.Or(w.cfg.Guard.State(), auth.NewState()).Brokers
+	for _, name := range slices.Sorted(maps.Keys(brokers)) {
+		list.Brokers = append(list.Brokers, brokerView(name, brokers[name]))
+	}
+	w.client.EachBrokerRule(func(rule *model.BrokerRule, _ uint32) {
+		list.Rules = append(list.Rules, admin.BrokerRuleStatus{BrokerRule: *rule})
+	})
+	slices.SortFunc(list.Rules, func(a, b admin.BrokerRuleStatus) int { return cmp.Compare(a.Name, b.Name) })
+	return list
+}
+
+// CreateBroker adds a broker.
+func (a *Admin) CreateBroker(ctx context.Context, req admin.CreateBrokerRequest) (admin.Broker, error) {
+	return changeAuth(ctx, a, func(s *auth.State) (admin.Broker, error) {
+		if s.Brokers[req.Name] != nil {
+			return admin.Broker{}, errTaken("broker", req.Name)
+		} else if s.Brokers == nil {
+			s.Brokers = map[string]*model.Broker{}
+		}
+		s.Brokers[req.Name] = &model.Broker{ID: rand.Text()[:16]}
+		return updateBroker(s, req.Name, req.BrokerSettings)
+	})
+}
+
+// UpdateBroker changes a broker's settings.
+func (a *Admin) UpdateBroker(ctx context.Context, req admin.UpdateBrokerRequest) (admin.Broker, error) {
+	return changeAuth(ctx, a, func(s *auth.State) (admin.Broker, error) { return updateBroker(s, req.Name, req.BrokerSettings) })
+}
+
+func updateBroker(s *auth.State, name string, to admin.BrokerSettings) (admin.Broker, error) {
+	b := s.Brokers[name]
+	if b == nil {
+		return admin.Broker{}, errMissing("broker", name)
+	}
+	assign(&b.URLs, to.URLs)
+	assign(&b.Hostname, to.Hostname)
+	assign(&b.User, to.User)
+	assign(&b.Password, to.Password)
+	assign(&b.CA, to.CA)
+	assign(&b.Certificate, to.Certificate)
+	assign(&b.Key, to.Key)
+	if err := b.Check(name); err != nil {
+		return admin.Broker{}, invalidf("%v", err)
+	}
+	return brokerView(name, b), nil
+}
+
+// DeleteBroker removes a broker that no rule uses.
+func (a *Admin) DeleteBroker(ctx context.Context, ref admin.NameRef) (admin.Broker, error) {
+	policy, err := a.Policy(ctx)
+	if err != nil {
+		return admin.Broker{}, err
+	}
+	for _, r := range policy.BrokerRules {
+		if r.Broker == ref.Name {
+			return admin.Broker{}, admin.Errorf(admin.ErrConflict,
+				"the rule %q uses broker %q; remove it with `posthouse broker rule rm` first", r.Name, ref.Name)
+		}
+	}
+	return changeAuth(ctx, a, func(s *auth.State) (admin.Broker, error) {
+		defer delete(s.Brokers, ref.Name)
+		return updateBroker(s, ref.Name, admin.BrokerSettings{})
+	})
+}
+
+// editBrokerRules applies edit to the policy, commits it, and returns edit's result. It starts over if another change wins the race.
+func (a *Admin) editBrokerRules(ctx context.Context, edit func(*model.Policy) (model.BrokerRule, error)) (_ model.BrokerRule, err error) {
+	defer a.translate(ctx, &err)
+	for {
+		current, err := a.Policy(ctx)
+		if err != nil {
+			return model.BrokerRule{}, err
+		}
+		rule, err := edit(&current.Policy)
+		if err != nil {
+			return model.BrokerRule{}, err
+		}
+		_, err = callMeta[*pb.PolicyResponse](ctx, a, &pb.SetPolicyRequest{Policy: current.Policy.Encode(), Base: current.Version})
+		if refusal, ok := errors.AsType[*rpc.Error](err); !ok || refusal.Condition != admin.ErrConflict.Condition {
+			return rule, err
+		}
+	}
+}
+
+// CreateBrokerRule adds a rule.
+func (a *Admin) CreateBrokerRule(ctx context.Context, req model.BrokerRule) (model.BrokerRule, error) {
+	return a.editBrokerRules(ctx, func(p *model.Policy) (model.BrokerRule, error) {
+		rule, err := a.completeBrokerRule(ctx, p, req)
+		p.BrokerRules = append(p.BrokerRules, rule)
+		return rule, err
+	})
+}
+
+// completeBrokerRule fills in a new rule's defaults and its source, and checks it against the cluster's state.
+func (a *Admin) completeBrokerRule(ctx context.Context, p *model.Policy, rule model.BrokerRule) (model.BrokerRule, error) {
+	rule.Address, rule.Selector, rule.Shared, rule.Queue = amqp.CanonicalAddress(rule.Address), "", false, false
+	state, err := a.w.readAuth(ctx)
+	if err != nil {
+		return rule, err
+	} else if state.Brokers[rule.Broker] == nil {
+		return rule, invalidf("%v", errMissing("broker", rule.Broker))
+	}
+	if rule.Subscription != "" && rule.Mode == model.BrokerOut {
+		if err := a.resolveFeed(ctx, &rule); err != nil {
+			return rule, err
+		}
+	}
+	if !model.IsPattern(rule.Address) {
+		rule.BrokerAddress = cmp.Or(rule.BrokerAddress, rule.Address)
+	}
+	rule.Prefetch = cmp.Or(rule.Prefetch, model.DefaultBrokerPrefetch)
+	if err := rule.Check(); err != nil {
+		return rule, invalidf("%v", err)
+	}
+	if !rule.Direct() || p.For(rule.Address).Distribution.Anycast() {
+		return rule, nil
+	}
+
+	// The rule makes its address balanced, unless a queue feeds it. No queue or subscription may lose its messages by that.
+	queue := p.For(rule.Address).IsQueue()
+	var subscriber *pb.SubscriptionInfo
+	err = a.listEach(ctx, &pb.ListSubscriptionsRequest{AnyOwner: true}, func(s *pb.SubscriptionInfo) {
+		if s.State == meta.Removing.String() || !model.Subscribes(s.Address, rule.Address) {
+			return
+		}
+		if s.Queue {
+			queue = true
+		} else {
+			subscriber = s
+		}
+	})
+	switch {
+	case err != nil:
+	case queue && rule.Mode == model.BrokerOut:
+		rule.Queue = true
+	case queue:
+		err = admin.Errorf(admin.ErrConflict, "%q is a queue in Posthouse, so a broker cannot be its waypoint; "+
+			"use the mode out or in, or another address", rule.Address)
+	case subscriber != nil:
+		err = admin.Errorf(admin.ErrConflict, "the rule would give each message of %q to one consumer, and the durable "+
+			"subscription %q would get none; feed an out rule from a subscription instead", rule.Address, subscriber.Name)
+	case !p.For(rule.Address).AllowsQueue():
+		err = admin.Errorf(admin.ErrConflict, "the rule would give each message of %q to one consumer, but the policy makes it a "+
+			"topic; feed an out rule from a subscription instead, or change the policy", rule.Address)
+	}
+	return rule, err
+}
+
+// resolveFeed copies what a bridge needs for attaching from the rule's subscription.
+func (a *Admin) resolveFeed(ctx context.Context, rule *model.BrokerRule) error {
+	page, err := callMeta[*pb.ListSubscriptionsResponse](ctx, a,
+		&pb.ListSubscriptionsRequest{Ref: metaRef(admin.SubscriptionRef{Name: rule.Subscription, Owner: rule.Owner}), AnyOwner: true})
+	if refusal, ok := errors.AsType[*rpc.Error](err); ok && refusal.Condition == admin.ErrNotFound.Condition ||
+		err == nil && len(page.Subscriptions) == 0 {
+		return invalidf("subscription %.200q not found; add it with `posthouse subscription create` first", rule.Subscription)
+	} else if err != nil {
+		return err
+	}
+	s := page.Subscriptions[0]
+	view := subscriptionView(s)
+	excluded, _ := selector.CutExcluded(s.Selector)
+	switch {
+	case s.Queue:
+		return invalidf("subscription: %q is a queue; name it as the rule's address instead", s.Name)
+	case s.ContainerId != "" || s.LinkName != "" || view.NonDurable || excluded != 0:
+		return invalidf("subscription: %q belongs to one client; add another with `posthouse subscription create`", s.Name)
+	case rule.Address != "" && rule.Address != s.Address:
+		return invalidf("address: %q is not the address of subscription %q, which is %q; leave it out", rule.Address, s.Name, s.Address)
+	}
+	rule.Address, rule.Owner, rule.Selector, rule.Shared = s.Address, s.Owner, s.Selector, view.Shared
+	return nil
+}
+
+// DeleteBrokerRule removes a rule.
+func (a *Admin) DeleteBrokerRule(ctx context.Context, ref admin.NameRef) (model.BrokerRule, error) {
+	return a.editBrokerRules(ctx, func(p *model.Policy) (rule model.BrokerRule, _ error) {
+		i := slices.IndexFunc(p.BrokerRules, func(r model.BrokerRule) bool { return r.Name == ref.Name })
+		if i < 0 {
+			return rule, admin.Errorf(admin.ErrNotFound, "broker rule %.200q not found; see `posthouse broker ls`", ref.Name)
+		}
+		rule = p.BrokerRules[i]
+		p.BrokerRules = slices.Delete(p.BrokerRules, i, i+1)
+		return rule, nil
+	})
+}
