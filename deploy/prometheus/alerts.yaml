@@ -230,3 +230,21 @@ groups:
         annotations:
           summary: "{{ $labels.job }} has new dead letters with the cause {{ $labels.cause }}."
           runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousedeadletters
+
+  - name: posthouse-brokers
+    rules:
+      - alert: PosthouseBrokerDown
+        expr: max by (job, rule, broker) (posthouse_broker_state{state="down"}) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Rule {{ $labels.rule }} is not connected to broker {{ $labels.broker }}."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousebrokerdown
+
+      - alert: PosthouseBrokerBlocked
+        expr: max by (job, rule, broker) (posthouse_broker_state{state="blocked"}) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Rule {{ $labels.rule }} of broker {{ $labels.broker }} cannot deliver its messages."
+          runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousebrokerblocked

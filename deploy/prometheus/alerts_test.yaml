@@ -467,3 +467,28 @@ tests:
               summary: posthouse has new dead letters with the cause rejected.
               runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousedeadletters
       - {alertname: PosthouseDeadLetters, eval_time: 25m, exp_alerts: []}
+
+  - name: a broker rule stays down while it moves to another node, and another is blocked
+    interval: 1m
+    input_series:
+      - {series: 'posthouse_broker_state{job="p", instance="a", rule="jobs", broker="rabbit", state="down"}', values: 0 1 1 stale}
+      - {series: 'posthouse_broker_state{job="p", instance="b", rule="jobs", broker="rabbit", state="down"}', values: _x3 1 1 0x10}
+      - {series: 'posthouse_broker_state{job="p", instance="a", rule="audit", broker="rabbit", state="blocked"}', values: 1x15}
+    alert_rule_test:
+      - {alertname: PosthouseBrokerDown, eval_time: 2m, exp_alerts: []}
+      - alertname: PosthouseBrokerDown
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: p, rule: jobs, broker: rabbit}
+            exp_annotations:
+              summary: Rule jobs is not connected to broker rabbit.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousebrokerdown
+      - {alertname: PosthouseBrokerDown, eval_time: 6m, exp_alerts: []}
+      - {alertname: PosthouseBrokerBlocked, eval_time: 9m, exp_alerts: []}
+      - alertname: PosthouseBrokerBlocked
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: p, rule: audit, broker: rabbit}
+            exp_annotations:
+              summary: Rule audit of broker rabbit cannot deliver its messages.
+              runbook_url: https://github.com/posthouse/posthouse/blob/main/deploy/docs/guides/alerts.md#posthousebrokerblocked

@@ -56,6 +56,7 @@ var apiOperations = map[string]int{
 	"GET /v1/network/paths":                monitor,
 	"GET /v1/network/trace":                monitor,
 	"GET /v1/network/traffic":              monitor,
+	"GET /v1/brokers":                      monitor,
 
 	"POST /v1/messages":                              operator,
 	"POST /v1/subscriptions":                         operator,
@@ -91,6 +92,11 @@ var apiOperations = map[string]int{
 	"POST /v1/routers":                          administrator,
 	"PATCH /v1/routers/{name}":                  administrator,
 	"DELETE /v1/routers/{name}":                 administrator,
+	"POST /v1/brokers":                          administrator,
+	"PATCH /v1/brokers/{name}":                  administrator,
+	"DELETE /v1/brokers/{name}":                 administrator,
+	"POST /v1/broker-rules":                     administrator,
+	"DELETE /v1/broker-rules/{name}":            administrator,
 }
 
 // otherRoutes are not in the OpenAPI document.

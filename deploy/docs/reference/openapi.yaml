@@ -93,6 +93,241 @@ components:
         - reason
         - text
       type: object
+    Bridge:
+      properties:
+        accepted:
+          description: Messages that were forwarded and accepted.
+          format: int64
+          minimum: 0
+          type: integer
+        direction:
+          description: To the broker, or from it.
+          enum:
+            - out
+            - in
+          type: string
+        lastError:
+          description: The last failure, which may be over.
+          type: string
+        lastErrorTime:
+          description: When that happened.
+          format: date-time
+          type: string
+        looped:
+          description: Messages that were not forwarded, because they had passed the address before.
+          format: int64
+          minimum: 0
+          type: integer
+        node:
+          description: The node that runs it.
+          type: string
+        rate:
+          $ref: "#/components/schemas/Rate"
+          description: Accepted messages during the last seconds.
+        refused:
+          description: Other outcomes. A message that is retried counts each time.
+          format: int64
+          minimum: 0
+          type: integer
+        since:
+          description: When it entered the state.
+          format: date-time
+          type: string
+        state:
+          description: Whether messages can flow.
+          enum:
+            - connecting
+            - active
+            - no-consumers
+            - blocked
+            - down
+            - unassigned
+          type: string
+        unsettled:
+          description: Messages that wait for an outcome.
+          format: int64
+          type: integer
+        url:
+          description: The broker's URL that it is connected to.
+          type: string
+      required:
+        - direction
+        - state
+        - unsettled
+        - accepted
+        - refused
+        - looped
+        - rate
+      type: object
+    Broker:
+      properties:
+        hasCA:
+          description: A CA of its own verifies the broker, instead of the system's roots.
+          type: boolean
+        hasCertificate:
+          description: Posthouse presents a client certificate.
+          type: boolean
+        hostname:
+          description: The hostname in the open frame, which selects a virtual host.
+          type: string
+        name:
+          description: The broker's name.
+          type: string
+        urls:
+          description: The URLs of its nodes.
+          items:
+            type: string
+          type:
+            - array
+            - "null"
+        user:
+          description: The user that logs in.
+          type: string
+      required:
+        - name
+        - urls
+        - hasCA
+        - hasCertificate
+      type: object
+    BrokerList:
+      properties:
+        brokers:
+          description: The brokers, by name.
+          items:
+            $ref: "#/components/schemas/Broker"
+          type:
+            - array
+            - "null"
+        rules:
+          description: The rules, by name.
+          items:
+            $ref: "#/components/schemas/BrokerRuleStatus"
+          type:
+            - array
+            - "null"
+        unreachable:
+          description: Nodes whose bridges are missing from the list.
+          items:
+            $ref: "#/components/schemas/Unreachable"
+          type:
+            - array
+            - "null"
+      required:
+        - brokers
+        - rules
+      type: object
+    BrokerRule:
+      properties:
+        address:
+          description: The address in Posthouse. With a subscription, that one's by default.
+          type: string
+        broker:
+          description: The broker's name.
+          type: string
+        brokerAddress:
+          description: The address at the broker. The default is address.
+          type: string
+        brokerCapability:
+          description: A terminus capability for the broker, such as queue or topic.
+          type: string
+        mode:
+          description: Which way messages move.
+          enum:
+            - out
+            - in
+            - waypoint
+          type: string
+        name:
+          description: The rule's name.
+          type: string
+        owner:
+          description: The subscription's owner. Needed only if the name is ambiguous.
+          type: string
+        prefetch:
+          description: Unsettled messages in each direction. The default is 100.
+          format: int32
+          minimum: 0
+          type: integer
+        queue:
+          description: "With mode out: the address is a queue, which feeds the rule."
+          readOnly: true
+          type: boolean
+        selector:
+          description: The subscription's selector.
+          readOnly: true
+          type: string
+        shared:
+          description: The subscription is shared.
+          readOnly: true
+          type: boolean
+        subscription:
+          description: "With mode out: the durable subscription that feeds the rule."
+          type: string
+      required:
+        - name
+        - broker
+        - mode
+      type: object
+    BrokerRuleStatus:
+      properties:
+        address:
+          description: The address in Posthouse. With a subscription, that one's by default.
+          type: string
+        bridges:
+          description: One for each direction. There are more while the rule moves to another node.
+          items:
+            $ref: "#/components/schemas/Bridge"
+          type:
+            - array
+            - "null"
+        broker:
+          description: The broker's name.
+          type: string
+        brokerAddress:
+          description: The address at the broker. The default is address.
+          type: string
+        brokerCapability:
+          description: A terminus capability for the broker, such as queue or topic.
+          type: string
+        mode:
+          description: Which way messages move.
+          enum:
+            - out
+            - in
+            - waypoint
+          type: string
+        name:
+          description: The rule's name.
+          type: string
+        owner:
+          description: The subscription's owner. Needed only if the name is ambiguous.
+          type: string
+        prefetch:
+          description: Unsettled messages in each direction. The default is 100.
+          format: int32
+          minimum: 0
+          type: integer
+        queue:
+          description: "With mode out: the address is a queue, which feeds the rule."
+          readOnly: true
+          type: boolean
+        selector:
+          description: The subscription's selector.
+          readOnly: true
+          type: string
+        shared:
+          description: The subscription is shared.
+          readOnly: true
+          type: boolean
+        subscription:
+          description: "With mode out: the durable subscription that feeds the rule."
+          type: string
+      required:
+        - bridges
+        - name
+        - broker
+        - mode
+      type: object
     Caps:
       properties:
         maxBytes:
@@ -339,6 +574,38 @@ components:
             - "null"
       required:
         - connections
+      type: object
+    CreateBrokerRequest:
+      additionalProperties: false
+      properties:
+        ca:
+          description: PEM certificates that verify the broker. The default is the system's roots.
+          type: string
+        certificate:
+          description: A PEM client certificate. Without a user, it logs in with EXTERNAL.
+          type: string
+        hostname:
+          description: The hostname in the open frame. The default is the URL's host.
+          type: string
+        key:
+          description: The certificate's PEM private key.
+          type: string
+        name:
+          description: The broker's name.
+          type: string
+        password:
+          description: The user's password.
+          type: string
+        urls:
+          description: amqp:// or amqps:// URLs of the broker's nodes, which are tried in turn.
+          items:
+            type: string
+          type: array
+        user:
+          description: The user for SASL SCRAM or PLAIN.
+          type: string
+      required:
+        - name
       type: object
     CreateRoleRequest:
       additionalProperties: false
@@ -596,6 +863,7 @@ components:
             - rule
             - default
             - built in
+            - broker rule
           type: string
         value:
           description: The effective value.
@@ -2715,6 +2983,33 @@ components:
         - node
         - error
       type: object
+    UpdateBrokerRequest:
+      additionalProperties: false
+      properties:
+        ca:
+          description: PEM certificates that verify the broker. The default is the system's roots.
+          type: string
+        certificate:
+          description: A PEM client certificate. Without a user, it logs in with EXTERNAL.
+          type: string
+        hostname:
+          description: The hostname in the open frame. The default is the URL's host.
+          type: string
+        key:
+          description: The certificate's PEM private key.
+          type: string
+        password:
+          description: The user's password.
+          type: string
+        urls:
+          description: amqp:// or amqps:// URLs of the broker's nodes, which are tried in turn.
+          items:
+            type: string
+          type: array
+        user:
+          description: The user for SASL SCRAM or PLAIN.
+          type: string
+      type: object
     UpdateRoleRequest:
       additionalProperties: false
       properties:
@@ -3017,6 +3312,314 @@ paths:
       summary: Stream a backup of the cluster
       tags:
         - backup
+      x-role: administrator
+  /v1/broker-rules:
+    post:
+      description: A waypoint rule makes its address balanced, and so does an out rule unless a queue or a subscription feeds it.
+      operationId: create-broker-rule
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: "#/components/schemas/BrokerRule"
+        required: true
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/BrokerRule"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "409":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The request conflicts with the current state.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Connect an address with an external broker
+      tags:
+        - broker-rules
+      x-role: administrator
+  /v1/broker-rules/{name}:
+    delete:
+      description: "Messages stay where they are: at the broker, or in the queue or subscription that fed the rule."
+      operationId: delete-broker-rule
+      parameters:
+        - description: Its name.
+          in: path
+          name: name
+          required: true
+          schema:
+            description: Its name.
+            type: string
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/BrokerRule"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "404":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The object that the request names does not exist.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Remove a broker rule
+      tags:
+        - broker-rules
+      x-role: administrator
+  /v1/brokers:
+    get:
+      description: Any cluster member responds, also without a quorum.
+      operationId: list-brokers
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/BrokerList"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+      summary: List the external brokers, their rules and the state of each
+      tags:
+        - brokers
+      x-role: monitor
+    post:
+      operationId: create-broker
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: "#/components/schemas/CreateBrokerRequest"
+        required: true
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Broker"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "409":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The request conflicts with the current state.
+        "429":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The cluster accepts no more subscriptions or users, or the node no more traces or backups.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Add an external broker
+      tags:
+        - brokers
+      x-role: administrator
+  /v1/brokers/{name}:
+    delete:
+      operationId: delete-broker
+      parameters:
+        - description: Its name.
+          in: path
+          name: name
+          required: true
+          schema:
+            description: Its name.
+            type: string
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Broker"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "404":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The object that the request names does not exist.
+        "409":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The request conflicts with the current state.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Remove an external broker that no rule uses
+      tags:
+        - brokers
+      x-role: administrator
+    patch:
+      description: Its rules reconnect.
+      operationId: update-broker
+      parameters:
+        - description: Its name.
+          in: path
+          name: name
+          required: true
+          schema:
+            description: Its name.
+            type: string
+      requestBody:
+        content:
+          application/json:
+            schema:
+              $ref: "#/components/schemas/UpdateBrokerRequest"
+        required: true
+      responses:
+        "200":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Broker"
+          description: OK
+        "400":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A parameter or the body is invalid, or a limit exceeds the policy's cap.
+        "401":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The credentials are missing or wrong.
+        "403":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The user lacks a role or permission, or a web page may have sent the request.
+        "404":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: The object that the request names does not exist.
+        "503":
+          content:
+            application/json:
+              schema:
+                $ref: "#/components/schemas/Error"
+          description: A leader or node is unavailable, and the request may have taken effect. Try again.
+      summary: Change the URLs or credentials of an external broker
+      tags:
+        - brokers
       x-role: administrator
   /v1/cluster:
     get:

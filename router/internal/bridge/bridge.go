@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -76,7 +77,7 @@ func (b *bridge) run(ctx context.Context) {
 				return
 			}
 			if len(failures) == len(urls) {
-				b.stats.recordError(f.cause, strings.Join(failures, "; "))
+				b.stats.recordError(f.cause, strings.Join(slices.Compact(failures), "; "))
 			}
 		}
 	})
@@ -85,6 +86,9 @@ func (b *bridge) run(ctx context.Context) {
 // connectAndRelay relays messages over one pair of connections. It returns nil if ctx is done, or if it has disconnected
 // to give up its credit at the broker. Draining would suffice for that, but not every broker supports it.
 func (b *bridge) connectAndRelay(ctx context.Context, url string) *failure {
+	if f := b.checkQueueExists(ctx, url); f != nil {
+		return f
+	}
 	nc, cfg, err := b.dial(ctx, url)
 	if err != nil {
 		return &failure{causeConnect, fmt.Sprintf("%s: %v", url, err)}
@@ -124,7 +128,30 @@ func (b *bridge) connectAndRelay(ctx context.Context, url string) *failure {
 	case <-local.failed:
 	case <-time.After(stopTimeout):
 	}
+	r.sendReturns()
 	return nil
+}
+
+// checkQueueExists returns a failure if the bridge would send to a queue of RabbitMQ 3 that does not exist. That broker
+// accepts such a link, and accepts and discards its messages. It does refuse a receiver.
+func (b *bridge) checkQueueExists(ctx context.Context, url string) *failure {
+	address := b.spec.Rule.BrokerAddress
+	if b.spec.Direction != model.BrokerOut || !strings.HasPrefix(address, "/amq/queue/") {
+		return nil
+	}
+	nc, cfg, err := b.dial(ctx, url)
+	if err != nil {
+		return &failure{causeConnect, fmt.Sprintf("%s: %v", url, err)}
+	}
+	var conns connections
+	defer conns.close()
+	probe := b.newAttach()
+	probe.Source.Address = address
+	f := conns.open(nc, cfg, url, newRelay(b, url), probe, false).awaitAttach(ctx)
+	if f != nil && f.cause == causeAttach && !strings.Contains(f.text, string(amqp.ErrCondNotFound)) {
+		return nil // the user may only write to the queue, or it has an exclusive consumer
+	}
+	return f
 }
 
 // name is the container-id and the link name. It is the same at every node, because brokers name durable subscriptions so.

@@ -37,9 +37,11 @@ type relay struct {
 	target    *endpoint.Sender
 	flowing   bool       // the source may get credit; false while nothing would receive its messages, and when stopping
 	credit    int        // given to the source and not yet used
+	window    int        // bounds credit plus unsettled; see newRelay
 	unsettled int        // received, and not yet settled at the source
 	queue     []*message // to be sent or sent again, in the order received
 	lastSeq   uint64
+	returns   []deferredOutcome // count as unsettled
 
 	unsentBytes int // of the queued messages that were never sent
 	throttled   bool
@@ -60,6 +62,14 @@ type message struct {
 	queued int               // its share of relay.unsentBytes
 }
 
+// deferredOutcome returns a message to the broker, which redelivers it at once if it has credit. So the outcome waits for
+// the next poll, or until the relay has given up its credit. Otherwise a message whose consumer has just left would circle
+// until the credit is spent, and exceed the broker's delivery limit.
+type deferredOutcome struct {
+	ref   endpoint.DeliveryRef
+	state amqp.DeliveryState
+}
+
 // release frees the message's bytes, after which it cannot be sent again.
 func (m *message) release() {
 	if m.out.Message != nil {
@@ -71,9 +81,18 @@ func (m *message) release() {
 	m.out = endpoint.Outgoing{}
 }
 
+// newRelay returns a relay without links. Towards a broker its window starts at one message, and grows with each acceptance
+// and each poll. RabbitMQ 3 drops the connection when a queue is full, without confirming the messages that it has stored. With
+// a full window, every attempt would store the same ones again.
 func newRelay(b *bridge, url string) *relay {
-	return &relay{cfg: b.cfg, spec: &b.spec, stats: b.stats, trace: trace{&b.spec}, url: url, lastCredit: time.Now()}
+	r := &relay{cfg: b.cfg, spec: &b.spec, stats: b.stats, trace: trace{&b.spec}, url: url, lastCredit: time.Now()}
+	if b.spec.Direction == model.BrokerIn {
+		r.window = int(b.spec.Rule.Prefetch)
+	}
+	return r
 }
+
+func (r *relay) growWindowLocked() { r.window = min(r.window+1, int(r.spec.Rule.Prefetch)) }
 
 func (r *relay) attached(l endpoint.Link) {
 	r.mu.Lock()
@@ -86,14 +105,10 @@ func (r *relay) attached(l endpoint.Link) {
 	}
 }
 
-func (r *relay) hasReceiver() bool {
-	return r.spec.Direction == model.BrokerOut || r.cfg.HasReceiver(r.spec)
-}
-
 // poll lets messages flow once they have a receiver, and updates the state. It returns false if the last receiver has left,
 // so that the relay must stop. Both links must be attached.
 func (r *relay) poll() bool {
-	wanted := r.hasReceiver()
+	wanted := r.spec.Direction == model.BrokerOut || r.cfg.HasReceiver(r.spec)
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.flowing = wanted; !wanted {
@@ -101,6 +116,8 @@ func (r *relay) poll() bool {
 		r.stats.setState(NoConsumers, r.url)
 		return r.credit+r.unsettled == 0
 	}
+	r.sendReturnsLocked()
+	r.growWindowLocked()
 	r.advanceLocked(nil)
 	if r.pause > minPause || time.Since(r.lastCredit) > blockedAfter {
 		r.stats.setState(Blocked, r.url)
@@ -110,7 +127,7 @@ func (r *relay) poll() bool {
 	return true
 }
 
-// stop takes no more messages from the source. The result is closed when all that were taken are settled.
+// stop takes no more messages from the source. The result is closed when all that were taken have an outcome.
 func (r *relay) stop() <-chan struct{} {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -118,6 +135,25 @@ func (r *relay) stop() <-chan struct{} {
 	r.source.Drain(nil)
 	r.advanceLocked(nil)
 	return r.stopped
+}
+
+// sendReturns sends the deferred outcomes.
+func (r *relay) sendReturns() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.sendReturnsLocked()
+}
+
+func (r *relay) sendReturnsLocked() {
+	source := r.source.Remote().Source
+	for _, o := range r.returns {
+		// RabbitMQ 3.10 closes the connection on an outcome that it has not listed (3.5.3).
+		if source != nil && len(source.Outcomes) > 0 && !slices.Contains(source.Outcomes, amqp.OutcomeModified) {
+			o.state = amqp.Released{}
+		}
+		r.source.Settle(o.ref, o.state, nil)
+	}
+	r.unsettled, r.returns = r.unsettled-len(r.returns), nil
 }
 
 // drained records that the source has returned its credit.
@@ -203,12 +239,14 @@ func (r *relay) advanceLocked(b *endpoint.Batch) {
 	if capacity > 0 {
 		r.lastCredit = time.Now()
 	}
-	if n := min(int(r.spec.Rule.Prefetch)-r.unsettled, capacity-len(r.queue)) - r.credit; n > 0 && r.flowing && r.paused == nil {
+	// RabbitMQ 3 exceeds its credit if it gets more while deliveries are on their way, so a broker must first use it up.
+	mayGrant := r.flowing && r.paused == nil && (r.credit == 0 || r.spec.Direction == model.BrokerOut)
+	if n := min(r.window-r.unsettled, capacity-len(r.queue)) - r.credit; n > 0 && mayGrant {
 		r.credit += n
 		r.source.Grant(uint32(n), b)
 	}
 	r.stats.update(func(s *Status) { s.Unsettled = r.unsettled })
-	if r.stopped != nil && r.credit <= 0 && r.unsettled == 0 {
+	if r.stopped != nil && r.credit <= 0 && r.unsettled == len(r.returns) {
 		r.done = true
 		close(r.stopped)
 	}
@@ -239,15 +277,13 @@ func (r *relay) sendFirstLocked(b *endpoint.Batch) bool {
 
 // completed handles the target's outcome of a message.
 func (r *relay) completed(o *endpoint.Outcome, b *endpoint.Batch) {
-	_, accepted := o.State.(amqp.Accepted)
-	wanted := accepted || r.hasReceiver()
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	m := o.Cookie.(*message)
-	r.flowing = r.flowing && wanted
-	switch {
+	switch _, accepted := o.State.(amqp.Accepted); {
 	case accepted:
 		r.pause = 0
+		r.growWindowLocked()
 		r.stats.update(func(s *Status) { s.Accepted, s.Bytes = s.Accepted+1, s.Bytes+uint64(m.size) })
 		r.settleLocked(m, o.State, b)
 	case o.Lost && o.State == nil && !o.Sent:
@@ -255,7 +291,6 @@ func (r *relay) completed(o *endpoint.Outcome, b *endpoint.Batch) {
 	case o.Lost && o.State == nil:
 		// The target may have it. Closing the source's connection redelivers it, with the delivery-count that says so.
 		m.release()
-		r.flowing = r.flowing && o.Aborted
 		if o.Aborted {
 			r.unsettled-- // the source has aborted it, which settles it
 		}
@@ -291,6 +326,13 @@ func (r *relay) refusedLocked(m *message, state amqp.DeliveryState, b *endpoint.
 
 func (r *relay) settleLocked(m *message, state amqp.DeliveryState, b *endpoint.Batch) {
 	m.release()
+	switch state.(type) {
+	case amqp.Released, amqp.Modified:
+		if r.spec.Direction == model.BrokerIn {
+			r.returns = append(r.returns, deferredOutcome{m.ref, state})
+			return
+		}
+	}
 	r.unsettled--
 	r.source.Settle(m.ref, state, b)
 }

@@ -1,0 +1,253 @@
+//go:build external
+
+package broker
+
+import (
+	"crypto/rand"
+	"fmt"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"syscall"
+	"testing"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
+	"github.com/posthouse/posthouse/waypoint/admin"
+)
+
+// server is a broker's process.
+type server struct {
+	t       *testing.T
+	args    []string
+	env     []string
+	address string // that it listens on
+	log     string
+	cmd     *exec.Cmd
+}
+
+func startServer(t *testing.T, address string, env []string, args ...string) *server {
+	s := &server{t: t, args: args, env: env, address: address, log: filepath.Join(t.TempDir(), "log")}
+	t.Cleanup(func() {
+		s.stop(syscall.SIGKILL)
+		if log, _ := os.ReadFile(s.log); t.Failed() {
+			t.Logf("end of the log of %s:\n%s", args[0], log[max(len(log)-4000, 0):])
+		}
+	})
+	s.start()
+	return s
+}
+
+func (s *server) start() {
+	log := must(os.OpenFile(s.log, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600))(s.t)
+	defer log.Close()
+	s.cmd = exec.Command(s.args[0], s.args[1:]...)
+	s.cmd.Env, s.cmd.Stdout, s.cmd.Stderr = append(os.Environ(), s.env...), log, log
+	must(0, s.cmd.Start())(s.t)
+	proc.Eventually(s.t, 2*timeout, func() bool {
+		c, err := net.Dial("tcp", s.address)
+		return err == nil && c.Close() == nil
+	}, func() string { return s.args[0] + " does not listen" })
+}
+
+func (s *server) stop(signal syscall.Signal) {
+	if s.cmd != nil && s.cmd.Process != nil {
+		s.cmd.Process.Signal(signal)
+		s.cmd.Wait()
+	}
+}
+
+// Proton's example broker keeps its queues in memory and ignores outcomes, so this test has no faults.
+func TestProtonExampleBroker(t *testing.T) {
+	t.Parallel()
+	l, address := newLab(t, proc.Start(t, proc.Options{Nodes: 1, Config: policy})), proc.Address(t)
+	startServer(t, address, nil, "/usr/bin/python3", "/usr/share/proton/examples/python/broker.py", "-a", address)
+	l.run("broker add b --url amqp://"+address,
+		"broker rule add jobs --broker b --mode waypoint --address jobs",
+		"broker rule add out --broker b --mode out --address queue.from --broker-address relay",
+		"broker rule add in --broker b --mode in --address queue.to --broker-address relay")
+	all := ids("m", 300)
+	for from, to := range map[string]string{"jobs": "jobs", "queue.from": "queue.to"} {
+		l.publish(l.sender(l.via, from), all...)
+		l.equal("messages at "+to, l.consume(l.receiver(l.via, to, 500), len(all)), all)
+	}
+}
+
+// rabbitBin holds Debian's scripts. The wrappers in /usr/sbin would switch to the user rabbitmq.
+const rabbitBin = "/usr/lib/rabbitmq/bin/"
+
+// rabbit is a RabbitMQ node with the AMQP 1.0 plugin, TLS, and the virtual host "shop".
+type rabbit struct {
+	*server
+	tlsAddress, ca string
+}
+
+const rabbitConfig = `
+listeners.tcp.1 = %s
+listeners.ssl.1 = %s
+ssl_options.certfile = %s
+ssl_options.keyfile = %s
+ssl_options.cacertfile = %s
+ssl_options.verify = verify_peer
+auth_mechanisms.1 = PLAIN
+log.console = true
+log.file = false
+load_definitions = %s
+`
+
+const rabbitDefinitions = `{
+  "vhosts": [{"name": "shop"}],
+  "users": [{"name": "posthouse", "password": %q, "tags": "impersonator"}],
+  "permissions": [{"user": "posthouse", "vhost": "shop", "configure": ".*", "write": ".*", "read": ".*"}],
+  "exchanges": [{"name": "events", "vhost": "shop", "type": "fanout", "durable": true, "auto_delete": false, "arguments": {}}],
+  "queues": [
+    {"name": "quorum", "vhost": "shop", "durable": true, "auto_delete": false, "arguments": {"x-queue-type": "quorum"}},
+    {"name": "small", "vhost": "shop", "durable": true, "auto_delete": false, "arguments": {"x-max-length": 5, "x-overflow": "reject-publish"}},
+    {"name": "for-posthouse", "vhost": "shop", "durable": true, "auto_delete": false, "arguments": {}},
+    {"name": "legacy", "vhost": "shop", "durable": true, "auto_delete": false, "arguments": {}}
+  ],
+  "bindings": [
+    {"source": "events", "vhost": "shop", "destination": "for-posthouse", "destination_type": "queue", "routing_key": "", "arguments": {}},
+    {"source": "events", "vhost": "shop", "destination": "legacy", "destination_type": "queue", "routing_key": "", "arguments": {}}
+  ]
+}`
+
+func startRabbit(t *testing.T) *rabbit {
+	dir, issued := newCA(t)
+	r := &rabbit{tlsAddress: proc.Address(t), ca: filepath.Join(dir, "ca.crt")}
+	address, epmdPort := proc.Address(t), proc.FreePort(t)
+	write := func(name, content string) string {
+		path := filepath.Join(dir, name)
+		must(0, os.WriteFile(path, []byte(content), 0o400))(t)
+		return path
+	}
+	write(".erlang.cookie", rand.Text())
+	definitions := write("definitions.json", fmt.Sprintf(rabbitDefinitions, password))
+	env := []string{
+		"HOME=" + dir, fmt.Sprint("ERL_EPMD_PORT=", epmdPort), "ERL_EPMD_ADDRESS=127.0.0.1",
+		"ERL_FLAGS=-kernel inet_dist_use_interface {127,0,0,1}", fmt.Sprint("RABBITMQ_DIST_PORT=", proc.FreePort(t)),
+		"RABBITMQ_NODENAME=rabbit@localhost", "RABBITMQ_MNESIA_BASE=" + dir, "RABBITMQ_LOG_BASE=" + dir,
+		"RABBITMQ_CONF_ENV_FILE=" + filepath.Join(dir, "none"),
+		"RABBITMQ_ENABLED_PLUGINS_FILE=" + write("plugins", "[rabbitmq_amqp1_0]."),
+		"RABBITMQ_CONFIG_FILE=" + write("rabbitmq.conf", fmt.Sprintf(rabbitConfig, address, r.tlsAddress, issued.Cert, issued.Key, r.ca, definitions)),
+		"RUNNING_UNDER_SYSTEMD=true", // the script then execs the server, which keeps the pid
+	}
+	startServer(t, fmt.Sprint("127.0.0.1:", epmdPort), env, "epmd")
+	r.server = startServer(t, address, env, rabbitBin+"rabbitmq-server")
+	return r
+}
+
+// session connects directly to RabbitMQ.
+func (r *rabbit) session(l *lab) *goamqp.Session {
+	options := &goamqp.ConnOptions{HostName: "vhost:shop", SASLType: goamqp.SASLTypePlain("posthouse", password)}
+	conn := must(goamqp.Dial(l.ctx, "amqp://"+r.address, options))(l.t)
+	l.t.Cleanup(func() { conn.Close() })
+	return must(conn.NewSession(l.ctx, nil))(l.t)
+}
+
+func TestG01RabbitMQ(t *testing.T) {
+	testenv.SoakOnly(t)
+	cluster, r := proc.Start(t, proc.Options{Config: policy}), startRabbit(t)
+	cluster.WaitBalanced(timeout)
+	newLab(t, cluster).runWithPassword(
+		"broker add b --hostname vhost:shop --broker-user posthouse --url amqps://"+r.tlsAddress+" --broker-ca "+r.ca, password)
+
+	t.Run("a full queue", func(t *testing.T) {
+		l, all := newLab(t, cluster), ids("m", 20)
+		l.publish(l.sender(l.via, "queue.small"), all...)
+		l.run("broker rule add small --broker b --mode out --address queue.small --broker-address /amq/queue/small")
+		l.await("small", "out", withError("")) // RabbitMQ 3.10 drops the connection, and later ones reject
+
+		l.run("broker rule add drain --broker b --mode in --address drained --broker-address /amq/queue/small")
+		var got []string
+		for receiver := l.receiver(l.via, "drained", 100); len(slices.Compact(sorted(got))) < len(all); {
+			if got = append(got, l.consume(receiver, 1)...); len(got) > 3*len(all) {
+				t.Fatalf("the bridge keeps sending the same messages: %q", got)
+			}
+		}
+	})
+
+	t.Run("a missing queue", func(t *testing.T) {
+		l := newLab(t, cluster)
+		l.publish(l.sender(l.via, "queue.early"), "m")
+		l.run("broker rule add early --broker b --mode out --address queue.early --broker-address /amq/queue/late")
+		l.await("early", "out", withError("no queue 'late'"))
+		l.run("broker rule add late --broker b --mode in --address late --broker-address /queue/late") // declares it
+		l.equal("consumed", l.consume(l.receiver(l.via, "late", 1), 1), []string{"m"})
+	})
+
+	t.Run("a consumer's outcomes", func(t *testing.T) {
+		l := newLab(t, cluster)
+		l.run("broker rule add outcomes --broker b --mode waypoint --address outcomes --broker-address /queue/outcomes")
+		s, receiver := l.sender(l.via, "outcomes"), l.receiver(l.via, "outcomes", 10)
+		m := message("m", 3<<20)
+		m.Properties.UserID = []byte("alice")
+		l.check(s.Send(l.ctx, m, nil))
+		l.check(receiver.ModifyMessage(l.ctx, must(receiver.Receive(l.ctx, nil))(t), &goamqp.ModifyMessageOptions{DeliveryFailed: true}))
+		l.check(receiver.ReleaseMessage(l.ctx, must(receiver.Receive(l.ctx, nil))(t)))
+		l.check(receiver.RejectMessage(l.ctx, must(receiver.Receive(l.ctx, nil))(t), nil))
+		l.publish(s, "next")
+		l.equal("after the rejection", l.consume(receiver, 1), []string{"next"})
+		if b := l.await("outcomes", "in", inState("active")); b.LastError != "" {
+			t.Error(b.LastError)
+		}
+	})
+
+	t.Run("a topic both ways", func(t *testing.T) {
+		l := newLab(t, cluster)
+		l.run("subscription create feed topic.events", "subscription create reader topic.events",
+			"broker rule add to-rabbit --broker b --mode out --subscription feed --broker-address /exchange/events",
+			"broker rule add from-rabbit --broker b --mode in --address topic.events --broker-address /queue/for-posthouse")
+		l.publish(l.sender(l.via, "topic.events"), "ours")
+		l.publish(must(r.session(l).NewSender(l.ctx, "/exchange/events", nil))(t), "theirs")
+		for rule, direction := range map[string]string{"to-rabbit": "out", "from-rabbit": "in"} {
+			l.await(rule, direction, func(b admin.Bridge) bool { return b.Accepted == 1 && b.Looped == 1 })
+		}
+		legacy := must(r.session(l).NewReceiver(l.ctx, "/amq/queue/legacy", nil))(t)
+		l.equal("messages at RabbitMQ", sorted(l.consume(legacy, 2)), []string{"ours", "theirs"})
+	})
+
+	t.Run("faults under load", func(t *testing.T) {
+		l := newLab(t, cluster)
+		l.run("broker rule add classic --broker b --mode waypoint --address classic --broker-address /queue/classic",
+			"broker rule add quorum --broker b --mode waypoint --address quorum --broker-address /amq/queue/quorum",
+			"broker rule add out --broker b --mode out --address queue.from --broker-address /queue/relay",
+			"broker rule add in --broker b --mode in --address queue.to --broker-address /queue/relay")
+		victim := l.Named(l.await("out", "out", inState("active")).Node)
+		l.via = l.Others(victim)[0]
+		loads := []*load{
+			l.startLoad(l.via, "classic", "classic"), l.startLoad(l.via, "quorum", "quorum"), l.startLoad(l.via, "queue.from", "queue.to"),
+		}
+		progress := func() {
+			for _, x := range loads {
+				x.progress(2000)
+			}
+		}
+		for _, signal := range []syscall.Signal{syscall.SIGKILL, syscall.SIGTERM, syscall.SIGKILL} {
+			progress()
+			r.stop(signal)
+			l.await("out", "out", inState("down"))
+			r.start()
+		}
+		progress()
+		r.cmd.Process.Signal(syscall.SIGSTOP)
+		l.await("out", "out", inState("down"))
+		r.cmd.Process.Signal(syscall.SIGCONT)
+		progress()
+		victim.Kill()
+		progress()
+		victim.Start()
+		time.Sleep(time.Duration(testenv.Rand(0).IntN(3000)) * time.Millisecond)
+		r.stop(syscall.SIGKILL)
+		r.start()
+		progress()
+		for _, x := range loads {
+			x.finish()
+		}
+	})
+}
