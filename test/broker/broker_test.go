@@ -15,6 +15,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/txnclient"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -205,6 +206,47 @@ func TestG01InWaitsForAFullQueue(t *testing.T) {
 		l.until(id+" is settled", func() bool { return len(f.outcomesOf(id)) > 0 })
 		l.equal(id, f.outcomesOf(id), []string{"accepted"})
 	}
+}
+
+// The broker might discard a message that Posthouse rejects.
+func TestG01UnacceptableMessageStaysAtTheBroker(t *testing.T) {
+	l := begin(t)
+	f := l.addFake("b%")
+	l.run("broker rule add r% --broker b% --mode in --address queue.bad% --broker-address q")
+	l.await("r%", "in", inState("active"))
+	f.with(func() { f.queues["q"] = [][]byte{malformed} })
+	f.put("q", "good")
+	l.equal("consumed", l.consume(l.receiver(l.via, "queue.bad%", 1), 1), []string{"good"})
+	l.await("r%", "in", func(b admin.Bridge) bool { return b.State == "blocked" && strings.Contains(b.LastError, "malformed") })
+	l.run("broker rule rm r% --yes")
+	l.until("the broker has it back", func() bool { waiting, _ := f.depth("q"); return waiting == 1 })
+}
+
+// A commit could not wait for the broker's outcome, so a transaction cannot send to a direct rule.
+func TestTransactions(t *testing.T) {
+	l := begin(t)
+	f := l.addFake("b%")
+	l.run("broker rule add r% --broker b% --mode waypoint --address tx%")
+	c := must(txnclient.Dial(l.ctx, l.Nodes[1].AMQP, nil))(t)
+	defer c.Close()
+	tx, s := must(c.Declare(l.ctx))(t), must(c.Sender(l.ctx, l.name("tx%")))(t)
+	if err := tx.Send(l.ctx, s, &amqp.Message{Data: [][]byte{{1}}}); err == nil || !strings.Contains(err.Error(), "directly to a broker") {
+		t.Errorf("a send in a transaction: got %v, want a rejection", err)
+	}
+
+	// A consumer's transaction works: the broker gets the outcome at the commit.
+	f.put(l.name("tx%"), "m")
+	r := must(c.Receiver(l.ctx, txnclient.Queue(l.name("tx%")), 10))(t)
+	tx = must(c.Declare(l.ctx))(t)
+	tx.Accept(must(r.Receive(l.ctx))(t))
+	l.check(tx.Rollback(l.ctx))
+	tx = must(c.Declare(l.ctx))(t)
+	tx.Accept(must(r.Receive(l.ctx))(t))
+	if slices.Contains(f.outcomesOf("m"), "accepted") {
+		t.Error("the broker has got accepted before the commit")
+	}
+	l.check(tx.Commit(l.ctx))
+	l.until("the broker gets accepted", func() bool { return slices.Contains(f.outcomesOf("m"), "accepted") })
 }
 
 // An outage fills the backlog up to its limit, and the broker then gets the newest messages in order.

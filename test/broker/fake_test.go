@@ -33,6 +33,9 @@ type fake struct {
 	inFlight int
 }
 
+// malformed is a data section that ends early.
+var malformed = []byte{0x00, 0x53, 0x75, 0xa0, 0x09, 'x'}
+
 func newFake(t *testing.T, options ...func(*fake)) *fake {
 	f := &fake{t: t, address: proc.Address(t), queues: map[string][][]byte{}, settled: map[string][]string{}}
 	for _, option := range options {
@@ -169,9 +172,12 @@ func (f *fake) Delivered(r *endpoint.Receiver, d *endpoint.Delivery) {
 
 func (f *fake) Outcome(s *endpoint.Sender, o *endpoint.Outcome) {
 	payload := o.Cookie.([]byte)
-	m, _ := amqp.DecodeMessage(payload)
+	id := "malformed"
+	if m, err := amqp.DecodeMessage(payload); err == nil {
+		id = m.Properties.MessageID.(string)
+	}
 	f.with(func() {
-		name, id, outcome := s.Remote().Source.Address, m.Properties.MessageID.(string), "returned"
+		name, outcome := s.Remote().Source.Address, "returned"
 		switch o.State.(type) {
 		case amqp.Accepted:
 			outcome = "accepted"

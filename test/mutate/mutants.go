@@ -15,6 +15,24 @@ type mutant struct {
 
 var mutants = []mutant{
 	{
+		name: "broker-rejection-drops-a-stored-message", guarantee: "G1",
+		edits: []edit{{"router/internal/bridge/outcome.go", `d.outcome, d.pause = amqp.Modified{DeliveryFailed: true}, true`, ``}},
+		pkg:   "./test/broker", test: "TestG01BrokerRejectionDropsNothing",
+		assertion: `messages at the broker`,
+	},
+	{
+		name: "bridge-echoes-a-topic", guarantee: "G5",
+		edits: []edit{{"router/internal/bridge/trace.go", `(has(copied) || has(cameIn))`, `has(copied)`}},
+		pkg:   "./test/broker", test: "TestG05TopicBothWays",
+		assertion: `messages sent to the broker`,
+	},
+	{
+		name: "routers-get-broker-passwords", guarantee: "G13",
+		edits: []edit{{"waypoint/auth/state.go", `map[string]*Role{}, nil`, `map[string]*Role{}, s.Brokers`}},
+		pkg:   "./test/broker", test: "TestG13BrokerCredentials",
+		assertion: `node relay has the password`,
+	},
+	{
 		name: "emptied-founder-forms-a-cluster", guarantee: "G12",
 		edits: []edit{{"raft/stranger.go", `if len(n.names) > 1 ||`, `if len(n.names) > 0 ||`}},
 		pkg:   "./test/sim", test: "TestG12EmptiedFounderFormsNoSecondCluster",

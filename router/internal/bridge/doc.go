@@ -15,6 +15,6 @@
 // The router could instead treat the broker's connection like a client's. That would save a copy, but every kind of link
 // would need a second way to attach.
 //
-// A rejection makes most sources discard the message, so a bridge passes on only those that a retry cannot change; see
-// outcome.go. trace.go detects loops.
+// A rejection makes most sources discard the message, so a bridge passes one on only from a consumer or to a publisher;
+// see outcome.go. trace.go detects loops.
 package bridge

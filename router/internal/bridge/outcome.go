@@ -12,6 +12,7 @@ import (
 type decision struct {
 	outcome amqp.DeliveryState // for the source
 	resend  bool               // keep the message and send it again instead, if the relay still has its bytes
+	park    bool               // leave it unsettled instead, and do not send it again
 	pause   bool
 	problem string // for the bridge's last error; empty if the outcome is routine
 }
@@ -46,7 +47,7 @@ func decideIn(state amqp.DeliveryState) decision {
 	if !rejected {
 		return decision{outcome: state}
 	}
-	if err := rejection.Error; err != nil && err.Info[wire.InfoBySubscriber] != nil {
+	if err := rejection.Error; err != nil && err.Info[wire.InfoBySubscriber] != nil && err.Info["reason"] != reasonLoop {
 		original := *err
 		original.Info = maps.Clone(err.Info)
 		delete(original.Info, wire.InfoBySubscriber)
@@ -55,18 +56,20 @@ func decideIn(state amqp.DeliveryState) decision {
 		}
 		return decision{outcome: amqp.Rejected{Error: &original}}
 	}
-	d := decision{outcome: state, problem: "Posthouse " + describe(state)}
-	if !isPermanent(rejection.Error) {
-		// Releasing it on every attempt would use up the broker's delivery limit.
-		d.outcome, d.resend, d.pause = amqp.Released{}, true, true
+	// The broker might discard a rejected message, and one that is released on every attempt uses up its delivery limit.
+	if isPermanent(rejection.Error) {
+		return decision{park: true, problem: "Posthouse " + describe(state) + "; it stays at the broker"}
 	}
-	return d
+	return decision{outcome: amqp.Released{}, resend: true, pause: true, problem: "Posthouse " + describe(state)}
 }
+
+// reasonLoop is the reason in a bridge's rejection of a message that has returned to it.
+const reasonLoop = "loop"
 
 // isPermanent reports whether a router's rejection is about the message itself, so that a retry cannot succeed.
 func isPermanent(err *amqp.Error) bool {
 	return err != nil && (err.Condition == amqp.ErrCondDecodeError || err.Condition == amqp.ErrCondInvalidField ||
-		err.Condition == amqp.ErrCondMessageSizeExceeded || err.Info["reason"] == "size")
+		err.Condition == amqp.ErrCondMessageSizeExceeded || err.Info["reason"] == "size" || err.Info["reason"] == reasonLoop)
 }
 
 func describe(state amqp.DeliveryState) string {

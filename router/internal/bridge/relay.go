@@ -17,8 +17,8 @@ const (
 	minPause, maxPause = 100 * time.Millisecond, 3200 * time.Millisecond
 	// maxUnsentBytes is how much may wait for the target's credit before the source's session is throttled.
 	maxUnsentBytes = 4 << 20
-	// blockedAfter is how long the target may give no credit before the state is Blocked.
-	blockedAfter = 2 * time.Second
+	// blockedAfter is how long the target may give neither credit nor outcomes before the state is Blocked.
+	blockedAfter = 5 * time.Second
 )
 
 // relay joins a link from the source with a link to the target, for as long as both are attached. The source has credit
@@ -42,15 +42,16 @@ type relay struct {
 	queue     []*message // to be sent or sent again, in the order received
 	lastSeq   uint64
 	returns   []deferredOutcome // count as unsettled
+	parked    int               // unsettled messages that the target can never take; closing the connection returns them
 
 	unsentBytes int // of the queued messages that were never sent
 	throttled   bool
 
-	pause      time.Duration // the length of the last pause; 0 if the target has accepted a message since
-	paused     *time.Timer   // nil unless the relay pauses
-	lastCredit time.Time     // when the target was last seen to have credit
-	stopped    chan struct{} // nil until stop is called; closed when nothing is outstanding
-	done       bool          // stopped is closed, or the connections are
+	pause        time.Duration // the length of the last pause; 0 if the target has accepted a message since
+	paused       *time.Timer   // nil unless the relay pauses
+	lastProgress time.Time     // when the relay last was idle and able to send, or the target accepted a message
+	stopped      chan struct{} // nil until stop is called; closed when nothing is outstanding
+	done         bool          // stopped is closed, or the connections are
 }
 
 // message is a delivery from the source that has not been settled.
@@ -85,7 +86,7 @@ func (m *message) release() {
 // and each poll. RabbitMQ 3 drops the connection when a queue is full, without confirming the messages that it has stored. With
 // a full window, every attempt would store the same ones again.
 func newRelay(b *bridge, url string) *relay {
-	r := &relay{cfg: b.cfg, spec: &b.spec, stats: b.stats, trace: trace{&b.spec}, url: url, lastCredit: time.Now()}
+	r := &relay{cfg: b.cfg, spec: &b.spec, stats: b.stats, trace: trace{&b.spec}, url: url, lastProgress: time.Now()}
 	if b.spec.Direction == model.BrokerIn {
 		r.window = int(b.spec.Rule.Prefetch)
 	}
@@ -112,14 +113,19 @@ func (r *relay) poll() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.flowing = wanted; !wanted {
-		r.lastCredit = time.Now()
+		r.lastProgress = time.Now()
 		r.stats.setState(NoConsumers, r.url)
 		return r.credit+r.unsettled == 0
 	}
 	r.sendReturnsLocked()
 	r.growWindowLocked()
 	r.advanceLocked(nil)
-	if r.pause > minPause || time.Since(r.lastCredit) > blockedAfter {
+	// A consumer may take long over a message, so the direction in is stuck only when it can take no more.
+	waiting := r.unsettled > 0 && (r.spec.Direction == model.BrokerOut || r.credit == 0)
+	if !waiting && r.paused == nil && r.target.Credit() > 0 {
+		r.lastProgress = time.Now()
+	}
+	if r.parked > 0 || r.paused != nil && r.pause > minPause || time.Since(r.lastProgress) > blockedAfter {
 		r.stats.setState(Blocked, r.url)
 	} else {
 		r.stats.setState(Active, r.url)
@@ -236,9 +242,6 @@ func (r *relay) advanceLocked(b *endpoint.Batch) {
 		r.source.Session().Throttle(full)
 	}
 	capacity := int(r.target.Credit())
-	if capacity > 0 {
-		r.lastCredit = time.Now()
-	}
 	// RabbitMQ 3 exceeds its credit if it gets more while deliveries are on their way, so a broker must first use it up.
 	mayGrant := r.flowing && r.paused == nil && (r.credit == 0 || r.spec.Direction == model.BrokerOut)
 	if n := min(r.window-r.unsettled, capacity-len(r.queue)) - r.credit; n > 0 && mayGrant {
@@ -246,7 +249,7 @@ func (r *relay) advanceLocked(b *endpoint.Batch) {
 		r.source.Grant(uint32(n), b)
 	}
 	r.stats.update(func(s *Status) { s.Unsettled = r.unsettled })
-	if r.stopped != nil && r.credit <= 0 && r.unsettled == len(r.returns) {
+	if r.stopped != nil && r.credit <= 0 && r.unsettled == len(r.returns)+r.parked {
 		r.done = true
 		close(r.stopped)
 	}
@@ -282,7 +285,7 @@ func (r *relay) completed(o *endpoint.Outcome, b *endpoint.Batch) {
 	m := o.Cookie.(*message)
 	switch _, accepted := o.State.(amqp.Accepted); {
 	case accepted:
-		r.pause = 0
+		r.pause, r.lastProgress = 0, time.Now()
 		r.growWindowLocked()
 		r.stats.update(func(s *Status) { s.Accepted, s.Bytes = s.Accepted+1, s.Bytes+uint64(m.size) })
 		r.settleLocked(m, o.State, b)
@@ -315,6 +318,11 @@ func (r *relay) refusedLocked(m *message, state amqp.DeliveryState, b *endpoint.
 			r.paused = nil
 			r.advanceLocked(nil)
 		})
+	}
+	if d.park {
+		m.release()
+		r.parked++
+		return
 	}
 	if d.resend && m.out.Message != nil {
 		i, _ := slices.BinarySearchFunc(r.queue, m.seq, func(x *message, seq uint64) int { return cmp.Compare(x.seq, seq) })
@@ -349,5 +357,6 @@ func (r *relay) loopOutcome(kind loop) amqp.DeliveryState {
 	if r.spec.Rule.Queue {
 		return amqp.Modified{UndeliverableHere: true} // it stays for the queue's other consumers
 	}
+	err.Info = map[amqp.Symbol]any{"reason": reasonLoop}
 	return amqp.Rejected{Error: err}
 }

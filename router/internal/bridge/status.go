@@ -18,7 +18,7 @@ const (
 	Connecting  State = "connecting"   // the first attempt is running
 	Active      State = "active"       // both links are attached
 	NoConsumers State = "no-consumers" // attached, but takes nothing from the broker because nothing would receive it
-	Blocked     State = "blocked"      // attached, but the target refuses messages or gives no credit
+	Blocked     State = "blocked"      // attached, but the target refuses messages, or gives no credit or outcomes
 	Down        State = "down"         // not attached; the bridge keeps trying
 )
 

@@ -42,6 +42,12 @@ func errNoBroker(address string, sent bool) *amqp.Error {
 	return err
 }
 
+// errBrokerTransaction returns the rejection of a message whose commit could not wait for the broker's outcome.
+func errBrokerTransaction(address string) *amqp.Error {
+	return amqp.Errorf(amqp.ErrCondNotImplemented, "a transaction cannot send to %q, whose messages go directly to a broker; "+
+		"send outside the transaction, or feed the broker rule from a queue", address)
+}
+
 // HasReceiver reports whether a consumer, a subscriber or a reachable store wants the messages of an address. The address
 // must have a publisher at this router.
 func (f *Forwarder) HasReceiver(address string) bool {

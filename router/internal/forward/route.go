@@ -55,6 +55,10 @@ func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 		return
 	}
 	d.priority, d.onEnqueue = r.priorityOf(s), !r.endToEnd
+	if d.posting != nil && r.p.fwd.store.Brokered(r.address.Name) != "" {
+		d.abort(rejected, errBrokerTransaction(r.address.Name), b)
+		return
+	}
 	if d.posting != nil {
 		d.posting.add(r, d, b)
 		return

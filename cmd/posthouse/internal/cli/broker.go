@@ -177,7 +177,7 @@ func newBrokerList(c *common) *cobra.Command {
   connecting     the first attempt is running
   active         messages can flow
   no-consumers   connected, but nothing in Posthouse would receive the broker's messages, so they stay there
-  blocked        connected, but the receiving side refuses messages or gives no credit
+  blocked        connected, but the receiving side refuses messages or has stopped taking them
   down           not connected; the rule keeps trying
   unassigned     no reachable node runs the rule, as during a leader election`,
 		Example: "  posthouse broker ls\n  posthouse broker ls --output json",
