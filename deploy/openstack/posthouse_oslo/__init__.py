@@ -1,0 +1,1 @@
+"""The posthouse:// transport driver for oslo.messaging."""

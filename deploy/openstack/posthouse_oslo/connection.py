@@ -1,0 +1,574 @@
+"""A connection to the cluster that outlives the failure of a node.
+
+One thread per Connection does all I/O, and is the only one that touches Proton's connection, links and deliveries, which
+are not thread-safe. Other threads post functions to it. Under eventlet it is a green thread, and needs no other code.
+
+The state that must survive a reconnect is in Outgoing and Receiver. When the thread loses a node, it connects to the
+next one, attaches the links again, and resends each message that has no outcome and is safe to repeat.
+
+The thread logs at most warnings. With oslo.log's publish_errors, an error would send a notification and wait for this
+same thread.
+"""
+
+import collections
+import itertools
+import logging
+import os
+import random
+import selectors
+import socket
+import threading
+import time
+import uuid
+
+import proton
+from oslo_messaging import MessageDeliveryFailure, MessagingTimeout
+
+from posthouse_oslo import wire
+
+LOG = logging.getLogger(__name__)
+
+ACCEPT, RELEASE = proton.Delivery.ACCEPTED, proton.Delivery.RELEASED
+REQUEUE, REJECT = proton.Delivery.MODIFIED, proton.Delivery.REJECTED
+
+# Times are in seconds.
+_SWEEP_INTERVAL = 0.25  # between checks of deadlines
+_RESEND_DELAY = 0.5
+_REATTACH_DELAY = 2
+_MIN_RECONNECT_DELAY, _MAX_RECONNECT_DELAY = 0.1, 5
+_SENDER_IDLE_TIME = 30  # a server has a link per recent caller, so unused links must end
+_STOP_TIMEOUT = 10  # for the node's response to a drain or a close
+
+# Link errors that another node, or a later attempt, may not have.
+_TRANSIENT = ("amqp:link:detach-forced", "amqp:internal-error")
+
+_APPLY_POLICY = "apply the OpenStack policy: posthouse policy apply -f deploy/policy/openstack.yaml"
+
+
+class OutcomeUnknown(MessageDeliveryFailure):
+    """A message that must not be repeated may or may not have reached its receiver."""
+
+
+class Outgoing:
+    """A message to send. The I/O thread calls on_done once, with None if the message was accepted, or with an exception.
+
+    A stored message goes to a queue, which deduplicates it by its ID. A repeatable one is resent if its outcome is
+    unknown. retry limits the resends, unless it is None or negative. deadline is a value of time.monotonic.
+    """
+
+    def __init__(self, address, message, on_done, *, stored=False, repeatable=False, retry=None, deadline=float("inf")):
+        self.address = address
+        self.data = message.encode()
+        self.on_done = on_done
+        self.stored = stored
+        self.repeatable = repeatable or stored
+        self.retry = float("inf") if retry is None or retry < 0 else retry
+        self.deadline = deadline  # any thread may change it
+        self.sent = False  # whether a receiver may have the message; final once the deadline has passed
+        self.failures = 0
+
+
+class Receiver:
+    """A receiving link that is attached again after each failure.
+
+    The I/O thread calls on_message with a message and its key for Connection.settle. The function returns an outcome,
+    or None to settle later. At most window messages are unsettled.
+
+    A stored receiver consumes from a queue or a pool. A competing one requires that its address gives each message to
+    only one receiver.
+    """
+
+    def __init__(self, address, on_message, window, *, stored=False, competing=False, properties=None):
+        self.address = address
+        self.on_message = on_message
+        self.window = window
+        self.stored = stored
+        self.competing = competing
+        self.properties = properties or {}
+        self.attached = False  # whether the link has ever been attached
+        self.link = None
+        self.attach_at = 0
+        self.waiters = []  # functions to call when the first attach succeeds or fails
+
+
+class _Sender:
+    """The link to one address, and the messages to that address that have no outcome."""
+
+    def __init__(self, address, stored):
+        self.address = address
+        self.stored = stored
+        self.link = None
+        self.waiting = collections.deque()
+        self.in_flight = {}  # Outgoing by proton.Delivery
+        self.paused_until = 0
+        self.last_used = time.monotonic()
+
+
+class Connection:
+    """A connection to any one of the hosts. It belongs to the process that created it. Public methods are thread-safe."""
+
+    def __init__(self, hosts, options, tls):
+        self._hosts = random.sample(hosts, len(hosts))  # spreads the clients over the nodes
+        self._options = options
+        self._tls = tls
+        self._pid = os.getpid()
+        self._producer = f"oslo-{uuid.uuid4().hex}"
+        self._posted = collections.deque()
+        self._wake_in, self._wake_out = socket.socketpair()
+        self._wake_in.setblocking(False)
+        self._wake_out.setblocking(False)
+        self._lock = threading.Lock()  # orders _post with the end of the thread
+        self._ended = False
+        self._drained = threading.Event()
+
+        # The I/O thread owns the rest.
+        self._wire = None
+        self._established = False  # whether the node has accepted the login and the session
+        self._senders = {}  # by address
+        self._receivers = []
+        self._links = {}  # _Sender or Receiver by link name
+        self._unsettled = {}  # (Receiver, proton.Delivery) by key
+        self._numbers = itertools.count()
+        self._draining = False
+        self._closing = False
+
+        self._thread = threading.Thread(target=self._run, name="posthouse-io", daemon=True)
+        self._thread.start()
+
+    def send(self, outgoing):
+        """Starts to send a message."""
+        if not self._post(self._enqueue, outgoing):
+            outgoing.on_done(_not_sent(outgoing, "the transport is closed"))
+
+    def attach(self, receiver, on_done, retry=None):
+        """Starts a receiver unless it is running, and calls on_done with None once it is attached, or with an exception.
+
+        retry limits the attempts to connect, as for a message.
+        """
+        waiter = [on_done, float("inf") if retry is None or retry < 0 else retry]
+        if not self._post(self._add_receiver, receiver, waiter):
+            on_done(MessageDeliveryFailure(f"cannot receive from {receiver.address}: the transport is closed"))
+
+    def settle(self, key, outcome):
+        """Settles a received message. It does nothing if the message's link has ended."""
+        self._post(self._settle, key, outcome)
+
+    def is_unsettled(self, key):
+        """Reports whether settle can still take effect."""
+        return key in self._unsettled
+
+    def drain(self):
+        """Ends deliveries to all receivers, and waits for those that are under way. They can still be settled."""
+        if self._post(self._start_drain):
+            self._drained.wait(_STOP_TIMEOUT)
+
+    def close(self):
+        """Sends the outcomes, waits for the messages that have a deadline, fails the others, and disconnects."""
+        self._post(self._start_close)
+        self._thread.join()
+
+    def _post(self, function, *args):
+        with self._lock:
+            if self._ended:
+                return False
+            self._posted.append((function, args))
+            try:
+                self._wake_out.send(b"x")
+            except BlockingIOError:
+                pass  # enough wake-ups are pending
+        return True
+
+    # Connecting
+
+    def _run(self):
+        errors = []  # since the last established connection, at most one per host
+        delay = _MIN_RECONNECT_DELAY
+        for host in itertools.cycle(self._hosts):
+            name = f"{host.hostname}:{wire.port_of(host, self._tls)}"
+            started = time.monotonic()
+            try:
+                self._wire = wire.Wire(host, self._options, self._tls)
+                self._serve()
+                reason, refused = "the transport is closed", False
+            except Exception as e:
+                reason, refused = f"{name}: {e}", isinstance(e, wire.LoginFailed)
+                LOG.warning("%s Posthouse at %s", "Lost the connection to" if self._established else "Cannot connect to", reason,
+                            exc_info=not isinstance(e, (OSError, wire.Disconnected)))
+            established = self._established
+            self._disconnect(reason)
+            errors = [] if established else errors + [(reason, refused)]
+            if established and time.monotonic() - started > _MAX_RECONNECT_DELAY:
+                delay = _MIN_RECONNECT_DELAY
+            if len(errors) == len(self._hosts):
+                self._all_hosts_failed("; ".join(text for text, _ in errors), any(refused for _, refused in errors))
+                errors = []
+            resume_at = time.monotonic()
+            if not errors:
+                resume_at += delay * random.uniform(0.5, 1)
+                delay = min(2 * delay, _MAX_RECONNECT_DELAY)
+            if not self._pause(resume_at):
+                break
+        with self._lock:
+            self._ended = True
+        self._run_posted()
+        self._wake_in.close()
+        self._wake_out.close()
+
+    def _pause(self, until):
+        """Serves other threads while there is no connection. It returns False if the Connection is finished."""
+        while True:
+            self._run_posted()
+            self._sweep()
+            if self._finished():
+                return False
+            if time.monotonic() >= until:
+                return True
+            self._wait(min(until - time.monotonic(), _SWEEP_INTERVAL))
+
+    def _serve(self):
+        """Runs one connection. It returns when the Connection is finished, and raises an exception if the node fails."""
+        deadline = time.monotonic() + self._options.connect_timeout
+        sweep_at = 0
+        while not self._finished():
+            self._wire.read()
+            for event in self._wire.events():
+                self._handle(event)
+            self._run_posted()
+            now = time.monotonic()
+            if not self._established and now > deadline:
+                raise wire.Disconnected(f"no response within {self._options.connect_timeout} s")
+            if now >= sweep_at:
+                self._sweep()
+                sweep_at = now + _SWEEP_INTERVAL
+            if self._draining:
+                self._continue_drain()
+            self._wire.write()
+            if not self._finished():
+                self._wait(_SWEEP_INTERVAL)
+        if self._established:
+            self._close_wire()
+
+    def _close_wire(self):
+        """Waits for the node's close frame, which shows that the node has read all outcomes."""
+        self._wire.connection.close()
+        deadline = time.monotonic() + _STOP_TIMEOUT
+        while not self._wire.connection.state & proton.Endpoint.REMOTE_CLOSED and time.monotonic() < deadline:
+            self._wire.write()
+            self._wait(_SWEEP_INTERVAL)
+            self._wire.read()
+
+    def _wait(self, timeout):
+        with selectors.DefaultSelector() as selector:
+            selector.register(self._wake_in, selectors.EVENT_READ)
+            if self._wire:
+                selector.register(self._wire.socket, selectors.EVENT_READ | (selectors.EVENT_WRITE if self._wire.output else 0))
+            ready = selector.select(timeout)
+        if os.getpid() != self._pid:
+            raise SystemExit  # a green thread survives a fork, and must leave the parent's sockets alone
+        if any(key.fileobj is self._wake_in for key, _ in ready):
+            self._wake_in.recv(4096)
+
+    def _run_posted(self):
+        for _ in range(len(self._posted)):
+            function, args = self._posted.popleft()
+            function(*args)
+
+    def _disconnect(self, reason):
+        self._established = False
+        for owner in list(self._links.values()):
+            self._link_ended(owner, reason)
+        if self._wire:
+            self._wire.close()
+            self._wire = None
+
+    def _all_hosts_failed(self, reason, refused):
+        """Counts a failed attempt for everything that waits for a connection. A refused login ends the wait."""
+        for sender in self._senders.values():
+            self._fail_waiting(sender, reason, final=refused)
+        for receiver in list(self._receivers):
+            self._fail_attach(receiver, reason, final=refused)
+
+    def _start_close(self):
+        self._closing = True
+        for sender in self._senders.values():
+            for outgoing in itertools.chain(sender.waiting, sender.in_flight.values()):
+                if outgoing.deadline == float("inf"):
+                    outgoing.deadline = 0
+        for receiver in list(self._receivers):
+            self._fail_attach(receiver, "the transport is closed", final=True)
+        self._sweep()
+
+    def _finished(self):
+        return self._closing and not any(sender.waiting or sender.in_flight for sender in self._senders.values())
+
+    def _sweep(self):
+        """Does everything that depends on the time."""
+        now = time.monotonic()
+        for sender in list(self._senders.values()):
+            for outgoing in [o for o in sender.waiting if o.deadline <= now]:
+                sender.waiting.remove(outgoing)
+                self._expire(outgoing)
+            for delivery in [d for d, o in sender.in_flight.items() if o.deadline <= now]:
+                self._expire(sender.in_flight.pop(delivery))
+                delivery.update(RELEASE)  # makes the router discard the message if no receiver has it yet
+                delivery.settle()
+            self._transmit(sender)
+            if sender.waiting or sender.in_flight:
+                sender.last_used = now
+            elif now - sender.last_used > _SENDER_IDLE_TIME:
+                del self._senders[sender.address]
+                if sender.link:
+                    self._close_link(sender)
+        for receiver in self._receivers:
+            self._open_receiver(receiver)
+        if self._draining:
+            self._continue_drain()
+
+    # Links
+
+    def _handle(self, event):
+        link = event.link
+        owner = link and self._links.get(link.name)
+        if event.type == proton.Event.SESSION_REMOTE_OPEN:
+            self._established = True
+            self._sweep()
+        elif event.type in (proton.Event.LINK_REMOTE_CLOSE, proton.Event.LINK_REMOTE_DETACH):
+            if owner:
+                self._link_failed(owner, link.remote_condition)
+            link.free()
+        elif isinstance(owner, _Sender):
+            if event.type == proton.Event.LINK_FLOW:
+                self._transmit(owner)
+            elif event.type == proton.Event.DELIVERY:
+                self._handle_outcome(owner, event.delivery)
+        elif isinstance(owner, Receiver):
+            # A node that refuses a link attaches without a source, and then detaches.
+            if event.type == proton.Event.LINK_REMOTE_OPEN and link.remote_source.address:
+                self._receiver_attached(owner)
+            elif event.type == proton.Event.DELIVERY:
+                self._receive(owner)
+
+    def _open_link(self, owner, link, terminus, properties):
+        terminus.address = owner.address
+        if owner.stored:
+            # Without the policy the address would be a topic, which drops messages that have no listener.
+            terminus.capabilities.put_object(proton.Array(proton.UNDESCRIBED, proton.Data.SYMBOL, proton.symbol("queue")))
+        if properties:
+            link.properties = {proton.symbol(f"posthouse:{name}"): value for name, value in properties.items()}
+        link.open()
+        owner.link = link
+        self._links[link.name] = owner
+
+    def _close_link(self, owner, reason="the link was closed"):
+        owner.link.close()
+        self._link_ended(owner, reason)
+
+    def _link_ended(self, owner, reason):
+        del self._links[owner.link.name]
+        owner.link = None
+        if isinstance(owner, Receiver):
+            keys = [key for key, (receiver, _) in self._unsettled.items() if receiver is owner]
+            for key in keys:
+                del self._unsettled[key]
+            if keys and owner.stored:
+                LOG.warning("%d unacknowledged notifications from %s will be delivered again", len(keys), owner.address)
+            return
+        in_flight, owner.in_flight = owner.in_flight, {}
+        for outgoing in reversed(in_flight.values()):
+            self._outcome_unknown(owner, outgoing, reason)
+
+    def _link_failed(self, owner, condition):
+        reason = wire.describe(condition)
+        transient = not condition or condition.name in _TRANSIENT
+        if isinstance(owner, _Sender):
+            if not transient:
+                self._close_link(owner, reason)
+            self._fail_waiting(owner, reason, final=not transient)
+        else:
+            self._close_link(owner, reason)
+            self._fail_attach(owner, reason, final=not transient)
+            if owner.attached and not transient:
+                LOG.warning("Cannot receive from %s, trying again: %s", owner.address, reason)
+                owner.attach_at = time.monotonic() + _REATTACH_DELAY
+        if transient:
+            raise wire.Disconnected(f"the link to {owner.address} ended: {reason}")
+
+    # Sending
+
+    def _enqueue(self, outgoing):
+        if self._closing:
+            outgoing.on_done(_not_sent(outgoing, "the transport is closed"))
+            return
+        sender = self._senders.get(outgoing.address)
+        if not sender:
+            sender = self._senders[outgoing.address] = _Sender(outgoing.address, outgoing.stored)
+        sender.last_used = time.monotonic()
+        sender.waiting.append(outgoing)
+        self._transmit(sender)
+
+    def _transmit(self, sender):
+        if not self._established or not sender.waiting or time.monotonic() < sender.paused_until:
+            return
+        if not sender.link:
+            link = self._wire.session.sender(f"send-{next(self._numbers)}")
+            self._open_link(sender, link, link.target, {"producer": self._producer} if sender.stored else None)
+        while sender.waiting and sender.link.credit > 0:
+            outgoing = sender.waiting.popleft()
+            # The flag is set before the deadline is checked, so a caller that has timed out can rely on it.
+            sent_before, outgoing.sent = outgoing.sent, True
+            if outgoing.deadline <= time.monotonic():
+                outgoing.sent = sent_before
+                self._expire(outgoing)
+                continue
+            sender.in_flight[sender.link.delivery(str(next(self._numbers)))] = outgoing
+            sender.link.stream(outgoing.data)
+            sender.link.advance()
+
+    def _handle_outcome(self, sender, delivery):
+        if not delivery.settled or delivery not in sender.in_flight:
+            return
+        outgoing = sender.in_flight.pop(delivery)
+        state, condition = delivery.remote_state, delivery.remote.condition
+        delivery.settle()
+        if state == proton.Delivery.ACCEPTED:
+            outgoing.on_done(None)
+        elif state == proton.Delivery.RELEASED:
+            outgoing.sent = False
+            self._resend(sender, outgoing, "no receiver took the message")
+        elif state == proton.Delivery.REJECTED:
+            reason, info = wire.describe(condition), condition and condition.info or {}
+            # A rejected fanout may have reached some servers, so only repeatable messages get another attempt.
+            if outgoing.repeatable and ("retry-after-ms" in info or info.get("reason") in ("limit", "disk", "removed")):
+                self._resend(sender, outgoing, reason)
+            else:
+                outgoing.on_done(_not_sent(outgoing, reason))
+            if info.get("reason") in ("no-quorum", "isolated"):
+                raise wire.Disconnected(reason)  # the other nodes may have a quorum
+        else:
+            self._outcome_unknown(sender, outgoing, "the receiver was disconnected")
+
+    def _outcome_unknown(self, sender, outgoing, reason):
+        if outgoing.repeatable:
+            self._resend(sender, outgoing, reason)
+        else:
+            outgoing.on_done(OutcomeUnknown(f"the message to {outgoing.address} may or may not have arrived: {reason}"))
+
+    def _resend(self, sender, outgoing, reason):
+        if self._count_failure(outgoing, reason, final=False):
+            sender.waiting.appendleft(outgoing)
+            sender.paused_until = time.monotonic() + _RESEND_DELAY
+
+    def _fail_waiting(self, sender, reason, final):
+        sender.waiting = collections.deque(o for o in sender.waiting if self._count_failure(o, reason, final))
+
+    def _count_failure(self, outgoing, reason, final):
+        """Reports whether the message gets another attempt. Otherwise it completes the message with an error."""
+        outgoing.failures += 1
+        if final or outgoing.failures > outgoing.retry:
+            outgoing.on_done(_not_sent(outgoing, reason))
+            return False
+        if outgoing.stored and outgoing.failures == 1:
+            LOG.warning("A notification to %s is not stored yet, trying again: %s", outgoing.address, reason)
+        return True
+
+    def _expire(self, outgoing):
+        if self._closing and outgoing.deadline == 0:
+            outgoing.on_done(_not_sent(outgoing, "the transport is closed"))
+        else:
+            outgoing.on_done(MessagingTimeout(f"no receiver at {outgoing.address} accepted the message in time"))
+
+    # Receiving
+
+    def _add_receiver(self, receiver, waiter):
+        if receiver.attached:
+            waiter[0](None)
+            return
+        receiver.waiters.append(waiter)
+        if receiver not in self._receivers:
+            self._receivers.append(receiver)
+        if self._closing:
+            self._fail_attach(receiver, "the transport is closed", final=True)
+        else:
+            self._open_receiver(receiver)
+
+    def _open_receiver(self, receiver):
+        if self._established and not (receiver.link or self._draining or self._closing) and time.monotonic() >= receiver.attach_at:
+            link = self._wire.session.receiver(f"receive-{next(self._numbers)}")
+            self._open_link(receiver, link, link.source, receiver.properties)
+
+    def _receiver_attached(self, receiver):
+        if receiver.competing and receiver.link.remote_source.distribution_mode != proton.Terminus.DIST_MODE_MOVE:
+            # On a topic, every server would run every call.
+            self._link_failed(receiver, proton.Condition("amqp:precondition-failed", f"the address is a topic; {_APPLY_POLICY}"))
+            return
+        if not self._draining:
+            receiver.link.flow(receiver.window)
+        receiver.attached = True
+        for on_done, _ in receiver.waiters:
+            on_done(None)
+        receiver.waiters = []
+
+    def _fail_attach(self, receiver, reason, final):
+        """Counts a failed attempt for the waiters of a receiver that has never been attached."""
+        for waiter in receiver.waiters:
+            waiter[1] -= 1
+            if final or waiter[1] < 0:
+                waiter[0](MessageDeliveryFailure(f"cannot receive from {receiver.address}: {reason}"))
+        receiver.waiters = [waiter for waiter in receiver.waiters if not final and waiter[1] >= 0]
+        if not (receiver.attached or receiver.waiters or receiver.link):
+            self._receivers.remove(receiver)
+
+    def _receive(self, receiver):
+        link = receiver.link
+        while (delivery := link.current) and (delivery.aborted or not delivery.partial):
+            key = next(self._numbers)
+            self._unsettled[key] = receiver, delivery
+            if delivery.aborted:
+                self._settle(key, RELEASE)
+                continue
+            data = link.recv(delivery.pending)
+            link.advance()
+            try:
+                message = proton.Message()
+                message.decode(data)
+                outcome = receiver.on_message(message, key)
+            except Exception as e:
+                LOG.warning("Rejecting a message from %s that is not in oslo.messaging's format: %r", receiver.address, e)
+                delivery.local.condition = proton.Condition("amqp:decode-error", "not in oslo.messaging's format")
+                outcome = REJECT
+            if outcome is not None:
+                self._settle(key, outcome)
+
+    def _settle(self, key, outcome):
+        if key not in self._unsettled:
+            return
+        receiver, delivery = self._unsettled.pop(key)
+        if outcome == REQUEUE:
+            delivery.local.failed = True  # the message backs off, and counts toward max-deliveries
+        delivery.update(outcome)
+        delivery.settle()
+        if not self._draining:
+            receiver.link.flow(1)
+
+    def _start_drain(self):
+        self._draining = True
+        for receiver in self._receivers:
+            if receiver.link:
+                receiver.link.drain(0)
+
+    def _continue_drain(self):
+        """Closes each drained RPC link, so that the routers choose other servers. Stored links stay for their outcomes."""
+        busy = False
+        for receiver in self._receivers:
+            if receiver.link and (receiver.link.draining() or receiver.link.queued):
+                busy = True
+            elif receiver.link and not receiver.stored:
+                for key in [key for key, (owner, _) in self._unsettled.items() if owner is receiver]:
+                    self._settle(key, ACCEPT)
+                self._close_link(receiver)
+        if not busy:
+            self._drained.set()
+
+
+def _not_sent(outgoing, reason):
+    return MessageDeliveryFailure(f"cannot send to {outgoing.address}: {reason}")

@@ -1,0 +1,38 @@
+"""The driver's configuration. The query of a transport URL overrides these options."""
+
+import copy
+
+from oslo_config import cfg
+from oslo_messaging._drivers import common
+
+GROUP = "oslo_messaging_posthouse"
+
+OPTIONS = [
+    cfg.BoolOpt("ssl", default=False,
+                help="Connect with TLS, and verify the node's certificate. Setting ssl_ca_file or ssl_cert_file implies it."),
+    cfg.StrOpt("ssl_ca_file", help="PEM file of the CA that signed the nodes' certificates. The default is the system's CAs."),
+    cfg.StrOpt("ssl_cert_file", help="PEM file of a client certificate. It is the login if the URL names no user."),
+    cfg.StrOpt("ssl_key_file", help="PEM file of the client certificate's key, unless ssl_cert_file contains the key."),
+    cfg.BoolOpt("plain_without_tls", default=False,
+                help="Allow SASL PLAIN without TLS, which exposes the password. The nodes need amqp.plain-without-tls too."),
+    cfg.IntOpt("connect_timeout", default=10, min=1, help="Seconds to wait for a node before trying the next one."),
+    cfg.IntOpt("idle_timeout", default=30, min=2, help="Seconds of silence after which a connection counts as lost."),
+    cfg.IntOpt("cast_timeout", default=30, min=1, help="Seconds that a cast waits for a server before it raises MessagingTimeout."),
+    cfg.IntOpt("reply_timeout", default=60, min=1, help="Seconds that a server tries to deliver a reply to a disconnected caller."),
+    cfg.IntOpt("notification_prefetch", default=100, min=1,
+               help="Unacknowledged notifications that a listener holds per topic and priority. A larger batch size raises it."),
+    cfg.DictOpt("pool_limits", default={},
+                help="Limits that a listener requests for its pool, such as max-messages:500000,max-age:2d,overflow:drop-newest. "
+                     "They apply per topic and priority, within the caps of the cluster's policy."),
+]
+
+
+def load(conf, url):
+    """Registers the options, and returns their values for a transport URL."""
+    conf.register_opts(OPTIONS, group=GROUP)
+    return common.ConfigOptsProxy(conf, url, GROUP)[GROUP]
+
+
+def list_opts():
+    """Returns the options for oslo-config-generator."""
+    return [(GROUP, copy.deepcopy(OPTIONS))]

@@ -1,0 +1,220 @@
+"""An OpenStack service for the tests of the posthouse:// driver.
+
+openstack.py threading|eventlet
+
+Each input line is a number and a Python expression, which runs in a thread of its own. The output is a line
+"result NUMBER VALUE" or "result NUMBER EXCEPTION: TEXT" for each, a line for each message that an endpoint handles, and
+a line "log TEXT" for each warning or error.
+"""
+import sys
+
+EXECUTOR = sys.argv[1]
+if EXECUTOR == "eventlet":
+    import eventlet
+    eventlet.monkey_patch()
+
+import collections
+import logging
+import os
+import select
+import threading
+import time
+
+import oslo_messaging
+from oslo_config import cfg
+
+servers = {}  # RPC servers and notification listeners, by name
+transports = {}  # for sending, by URL
+gates = collections.defaultdict(threading.Event)  # endpoints block on these
+
+
+def report(*words):
+    sys.stdout.write(" ".join(map(str, words)).replace("\n", " ") + "\n")
+    sys.stdout.flush()
+
+
+class LogHandler(logging.Handler):
+    def emit(self, record):
+        report("log", self.format(record))
+
+
+def transport(url, get=oslo_messaging.get_rpc_transport):
+    if (url, get) not in transports:
+        transports[url, get] = get(cfg.CONF, url)
+    return transports[url, get]
+
+
+def stop(name):
+    servers[name].stop()
+    report(name, "stopped")
+    servers[name].wait()
+
+
+def release(gate):
+    gates[gate].set()
+
+
+# Notifications
+
+
+class Listener:
+    """Reports each notification. It requeues every nth one once, and blocks on a gate if it has one."""
+
+    def __init__(self, label, requeue, gate):
+        self.label, self.requeue, self.gate = label, requeue, gate
+
+    requeued = set()
+
+    def info(self, ctxt, publisher_id, event_type, payload, metadata):
+        assert ctxt == {"user": "demo"} and event_type == "instance.create", (ctxt, event_type)
+        n = payload["n"]
+        if self.gate:
+            report(self.label, "holds", n)
+            gates[self.gate].wait()
+        if self.requeue and n % self.requeue == 0 and (self.label, n) not in self.requeued:
+            self.requeued.add((self.label, n))
+            report(self.label, "requeued")
+            return oslo_messaging.NotificationResult.REQUEUE
+        report(self.label, "got", n)
+
+
+class BatchListener:
+    def __init__(self, label):
+        self.label = label
+
+    def info(self, messages):
+        report(self.label, "batch of", len(messages))
+        for message in messages:
+            report(self.label, "got", message["payload"]["n"])
+
+
+def listen(url, name, pool=None, requeue=0, gate=None, batch=0, batch_timeout=None):
+    """Starts a notification listener. Listeners whose names differ only after a "-" report under the same label."""
+    label = name.split("-")[0]
+    args = oslo_messaging.get_notification_transport(cfg.CONF, url), [oslo_messaging.Target(exchange="nova", topic="notifications")]
+    options = dict(executor=EXECUTOR, allow_requeue=True, pool=pool)
+    if batch:
+        servers[name] = oslo_messaging.get_batch_notification_listener(
+            *args, [BatchListener(label)], batch_size=batch, batch_timeout=batch_timeout, **options)
+    else:
+        servers[name] = oslo_messaging.get_notification_listener(*args, [Listener(label, requeue, gate)], **options)
+    servers[name].start()
+
+
+def notify(url, first, last, retry=-1, size=0):
+    """Sends the notifications first to last. oslo.messaging logs a failure instead of raising it."""
+    notifier = oslo_messaging.Notifier(transport(url, oslo_messaging.get_notification_transport), "test", driver="messagingv2",
+                                       topics=["notifications"], retry=retry)
+    for n in range(first, last + 1):
+        notifier.info({"user": "demo"}, "instance.create", {"n": n, "padding": "x" * size})
+
+
+# RPC
+
+
+class Endpoint:
+    def __init__(self, name):
+        self.name = name
+
+    def who(self, ctxt):
+        return self.name
+
+    def echo(self, ctxt, value):
+        return value
+
+    def record(self, ctxt, value):
+        report("ran", value)
+
+    def block(self, ctxt, value):
+        report("ran", value)
+        gates[value].wait()
+        return value
+
+    def sleep(self, ctxt, value):
+        time.sleep(value)
+        return value
+
+    @oslo_messaging.expected_exceptions(KeyError)
+    def fail(self, ctxt):
+        raise KeyError("no such instance")
+
+
+def serve(url, name):
+    target = oslo_messaging.Target(topic="compute", server=name)
+    servers[name] = oslo_messaging.get_rpc_server(oslo_messaging.get_rpc_transport(cfg.CONF, url), target, [Endpoint(name)],
+                                                  executor=EXECUTOR)
+    servers[name].start()
+
+
+def client(url, **options):
+    new = getattr(oslo_messaging, "get_rpc_client", oslo_messaging.RPCClient)
+    return new(transport(url), oslo_messaging.Target(topic="compute")).prepare(**options)
+
+
+def call(url, method, value=None, **options):
+    return client(url, **options).call({}, method, **({} if value is None else {"value": value}))
+
+
+def cast(url, value, **options):
+    client(url, **options).cast({}, "record", value=value)
+
+
+def cast_until(url, gate):
+    """Casts the numbers from 1 in four threads until the gate opens, and returns the last number."""
+    numbers, lock, errors = [0], threading.Lock(), []
+
+    def run():
+        while not gates[gate].is_set():
+            with lock:
+                n = numbers[0] = numbers[0] + 1
+            try:
+                cast(url, n)
+            except Exception as e:
+                errors.append(e)
+
+    threads = [threading.Thread(target=run) for _ in range(4)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    return errors or numbers[0]
+
+
+def forked(function):
+    """Runs function in a child process, as oslo.service runs a worker, and returns the child's exit status."""
+    pid = os.fork()
+    if pid:
+        return os.waitpid(pid, 0)[1]
+    try:
+        if EXECUTOR == "eventlet":
+            eventlet.hubs.use_hub()
+        report("child", function())
+        for t in transports.values():
+            t.cleanup()
+        os._exit(0)
+    except BaseException as e:
+        report("child", repr(e))
+    finally:
+        os._exit(1)
+
+
+def evaluate(number, expression):
+    try:
+        report("result", number, eval(expression, globals()))
+    except Exception as e:
+        report("result", number, f"{type(e).__name__}: {e}")
+
+
+def main():
+    logging.basicConfig(level=logging.WARNING, handlers=[LogHandler()], format="%(message)s")
+    cfg.CONF([], project="interop")
+    oslo_messaging.set_transport_defaults("nova")
+    pending = b""
+    while select.select([sys.stdin], [], []) and (data := os.read(0, 65536)):  # select lets green threads run
+        *lines, pending = (pending + data).split(b"\n")
+        for line in lines:
+            threading.Thread(target=evaluate, args=line.decode().split(" ", 1), daemon=True).start()
+    os._exit(0)
+
+
+main()
