@@ -1,4 +1,4 @@
-# The address policy for OpenStack services that use the AMQP 1.0 driver of oslo.messaging.
+# The address policy for OpenStack services that use the posthouse:// driver (deploy/openstack) or the former amqp:// driver.
 #   posthouse policy apply -f deploy/policy/openstack.yaml --dry-run
 # Applying a policy replaces the whole policy. To keep existing rules, merge these into the output of `posthouse policy get`.
 policies:
@@ -6,17 +6,18 @@ policies:
   # exchange and the topic: openstack.org/om/notify/anycast/nova/notifications.
   - pattern: "openstack.#"
     namespace-depth: 7
-  # Notifications are stored until one of the listeners consumes them.
+  # Notifications are stored until one of the listeners consumes them. Each listener pool gets its own copy.
   - pattern: "openstack.org/om/notify/#"
     type: queue
-  # Calls and casts: to all servers of a topic, to a specific one, or to any one. Replies use temporary addresses.
+  # Calls and casts: to all servers of a topic, to a specific one, or to any one. Replies use unicast addresses too,
+  # or temporary ones with amqp://.
   - pattern: "openstack.org/om/rpc/multicast/#"
     distribution: multicast
   - pattern: "openstack.org/om/rpc/unicast/#"
     distribution: closest
   - pattern: "openstack.org/om/rpc/anycast/#"
     distribution: balanced
-  # The same for addressing_mode = legacy, which does not distinguish notifications from calls.
+  # The same for amqp:// with addressing_mode = legacy, which does not distinguish notifications from calls.
   # There, `unicast` means any one server, and `exclusive` a specific one.
   - pattern: "unicast.#"
     distribution: balanced

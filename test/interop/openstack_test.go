@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -44,8 +45,11 @@ func TestOpenStackDriver(t *testing.T) {
 		run("RPC", executor, testRPC)
 		run("logins", executor, testDriverLogins)
 		run("partition and silent node", executor, testDriverPartition)
+		run("rolling restart", executor, testDriverRollingRestart)
 	}
 	run("listeners", "threading", testListeners)
+	run("options", "threading", testDriverOptions)
+	run("edge", "threading", testDriverAtEdge)
 	run("no policy", "threading", testDriverWithoutPolicy)
 	run("former driver", "threading", testFormerDriver)
 }
@@ -116,7 +120,7 @@ func testListeners(t *testing.T, env driverEnv) {
 		return s.Messages == 4 && s.Dropped == 6 && s.Limits.MaxAge() == time.Hour
 	})
 	s.must("listen(%q, 'small', pool='small')", url)
-	s.waitLog("Posthouse dropped notifications")
+	s.waitLog("Posthouse dropped 6 notifications", "max-messages")
 	s.output.waitFor(t, "small got 10", 1)
 	s.want(s.eval("listen(%q, 'typo', pool='typo')", url+"?pool_limits=max-mesages:4"), "MessageDeliveryFailure", "max-mesages")
 
@@ -147,6 +151,14 @@ func testListeners(t *testing.T, env driverEnv) {
 	for i := 1; i <= 11; i++ {
 		s.waitLine(fmt.Sprint("slow got ", i), fmt.Sprint("rest got ", i))
 	}
+
+	// A listener attaches again if an operator removes its pool.
+	if _, err := n.Command("subscription", "rm", poolName("small"), "--now"); err != nil {
+		t.Fatal(err)
+	}
+	waitNamedSubscription(t, n, poolName("small"), "created again", func(s admin.Subscription) bool {
+		return s.Consumers == 1 && s.Enqueued == 0
+	})
 }
 
 // testRPC checks calls, casts and fanouts without faults.
@@ -180,7 +192,7 @@ func testRPC(t *testing.T, env driverEnv) {
 	// A server that stops under load loses no cast, and answers the call that it is running.
 	running := s.begin("call(%q, 'block', 'running', server='one')", url)
 	s.waitLine("ran running")
-	casts := s.begin("cast_until(%q, 'enough')", url)
+	casts := s.begin("repeat('enough', lambda n: cast(%q, n))", url)
 	s.waitLine("ran 50")
 	stopped := s.begin("stop('one')")
 	s.waitLine("one stopped")
@@ -188,16 +200,18 @@ func testRPC(t *testing.T, env driverEnv) {
 	s.must("release('enough') or release('running')")
 	s.want(running(), "running")
 	s.want(stopped(), "None")
-	last, err := strconv.Atoi(casts())
-	if err != nil {
-		t.Fatal(err)
-	}
-	for i := 1; i <= last; i++ {
-		s.output.waitFor(t, fmt.Sprint("ran ", i), 1)
+	for i := range s.count(casts()) {
+		s.output.waitFor(t, fmt.Sprint("ran ", i+1), 1)
 	}
 
 	s.want(s.eval("call(%q, 'block', 'never', timeout=1)", url), "MessagingTimeout")
 	s.want(monitored(), "7")
+
+	// Closing a transport ends its calls, however long their timeouts are.
+	pending := s.begin("call(%q, 'block', 'pending', timeout=3600)", url)
+	s.waitLine("ran pending")
+	s.must("transport(%q).cleanup()", url)
+	s.want(pending(), "MessageDeliveryFailure", "closed")
 	for line, want := range map[string]int{"ran late call": 0, "ran late cast": 0, "ran fanout": 2} {
 		s.output.waitFor(t, line, want)
 	}
@@ -269,6 +283,45 @@ func testDriverPartition(t *testing.T, env driverEnv) {
 	waitNamedSubscription(t, c.Nodes[1], notificationQueue, "after the pause", allAcked(4))
 }
 
+// testDriverRollingRestart stops and then kills each node in turn, under load. Every notification must be stored once,
+// every cast that returns must run, and no cast may run twice.
+func testDriverRollingRestart(t *testing.T, env driverEnv) {
+	testenv.SoakOnly(t)
+	c := startOpenStackCluster(t, proc.Options{})
+	url := transportURL(c.Nodes[0].AMQP, c.Nodes[1].AMQP, c.Nodes[2].AMQP)
+	s := env.start(t)
+	s.must("serve(%q, 'one') or serve(%[1]q, 'two') or listen(%[1]q, 'default') or listen(%[1]q, 'audit', pool='audit')", url)
+	casts := s.begin("repeat('enough', lambda n: cast_and_report(%q, n))", url)
+	notifications := s.begin("repeat('enough', lambda n: notify(%q, n, n))", url)
+	for i := range 2 * len(c.Nodes) {
+		for _, prefix := range []string{"returned ", "default got "} {
+			want := len(s.lines(prefix)) + 100
+			proc.Eventually(t, timeout, func() bool { return len(s.lines(prefix)) >= want }, func() string { return "no more: " + prefix })
+		}
+		n := c.Nodes[i%len(c.Nodes)]
+		if i >= len(c.Nodes) {
+			n.Kill()
+		} else if err := n.Terminate(); err != nil {
+			t.Fatal(err)
+		}
+		n.Restart()
+		c.WaitReady(timeout)
+	}
+	s.must("release('enough')")
+	s.count(casts())
+	total := s.count(notifications())
+	waitNamedSubscription(t, c.Nodes[0], notificationQueue, "the queue", allAcked(uint64(total)))
+	waitNamedSubscription(t, c.Nodes[0], poolName("audit"), "the pool", allAcked(uint64(total)))
+	for n := 1; n <= total; n++ {
+		s.waitLine(fmt.Sprint("default got ", n))
+		s.waitLine(fmt.Sprint("audit got ", n))
+	}
+	for _, n := range append(s.lines("returned "), s.lines("ran ")...) {
+		s.output.waitFor(t, "ran "+n, 1)
+	}
+	t.Logf("%d notifications, %d casts, and %d casts with an unknown outcome", total, len(s.lines("returned ")), len(s.lines("unknown ")))
+}
+
 // testDriverLogins checks TLS and logins, and that each mistake gives an error instead of endless retries.
 func testDriverLogins(t *testing.T, env driverEnv) {
 	ca, otherCA := t.TempDir(), t.TempDir()
@@ -282,9 +335,8 @@ func testDriverLogins(t *testing.T, env driverEnv) {
 		t.Fatal(err)
 	}
 	n := startOpenStackCluster(t, proc.Options{Nodes: 1, CA: ca, AMQPS: true}).Nodes[0]
-	const pattern = "openstack.org/om/*/*/nova/#"
-	if _, err := n.Command("role", "add", "nova", "--send", pattern, "--receive", pattern, "--create", pattern,
-		"--send", "openstack.org/om/rpc/unicast/_reply/*", "--receive", "openstack.org/om/rpc/unicast/_reply/*"); err != nil {
+	const pattern = "openstack.org/om/*/*/cell1/#"
+	if _, err := n.Command("role", "add", "nova", "--send", pattern, "--receive", pattern, "--create", pattern); err != nil {
 		t.Fatal(err)
 	}
 	add := n.Cmd("user", "add", "nova", "--role", "nova", "--password-stdin")
@@ -293,7 +345,7 @@ func testDriverLogins(t *testing.T, env driverEnv) {
 		t.Fatalf("%v: %s", err, out)
 	}
 	const login = "nova:open%20sesame@"
-	trust := "?ssl_ca_file=" + filepath.Join(ca, "ca.crt")
+	trust := "cell1?ssl_ca_file=" + filepath.Join(ca, "ca.crt")
 	byPassword := transportURL(login+n.AMQPS) + trust
 	byCert := transportURL(n.AMQPS) + trust + "&ssl_cert_file=" + cert.Cert + "&ssl_key_file=" + cert.Key
 
@@ -307,7 +359,8 @@ func testDriverLogins(t *testing.T, env driverEnv) {
 	for url, want := range map[string]string{
 		transportURL("nova:wrong@"+n.AMQPS) + trust:                                      "check the user and password",
 		transportURL(login+n.AMQPS) + "?ssl_ca_file=" + filepath.Join(otherCA, "ca.crt"): "certificate verify failed",
-		transportURL(login+n.AMQPS) + "cell1" + trust:                                    "amqp:unauthorized-access",
+		transportURL(login+n.AMQPS) + "other-" + trust:                                   "amqp:unauthorized-access",
+		transportURL(login + n.AMQP):                                                     "set ssl=true",
 	} {
 		s.want(s.eval("call(%q, 'who')", url), "MessageDeliveryFailure", want)
 		s.want(s.eval("listen(%q, 'refused')", url), "MessageDeliveryFailure", want)
@@ -319,6 +372,49 @@ func testDriverLogins(t *testing.T, env driverEnv) {
 	s.want(s.eval("cast(%q, 'down', retry=1)", down), "MessageDeliveryFailure", "cannot")
 	s.must("notify(%q, 2, 2, retry=0)", down)
 	s.waitLog("Could not send notification", "Errno 111")
+}
+
+// testDriverAtEdge runs one service at an edge router and one at a member. Both log in without TLS.
+func testDriverAtEdge(t *testing.T, env driverEnv) {
+	c, s := shared.For(t), env.start(t)
+	const login = "alice:open%20sesame@"
+	path := unique("cell") + "?plain_without_tls=true"
+	edge, member := transportURL(login+c.Named("edge").AMQP)+path, transportURL(login+c.Nodes[0].AMQP)+path
+	s.must("serve(%q, 'edge') or serve(%q, 'member')", edge, member)
+	s.want(s.eval("call(%q, 'who', server='member')", edge), "member")
+	s.want(s.eval("call(%q, 'who', server='edge')", member), "edge")
+	s.must("listen(%q, 'audit', pool='audit')", edge)
+	s.must("notify(%q, 1, 1) or notify(%q, 2, 2)", edge, member)
+	s.must("listen(%q, 'default')", edge)
+	for _, line := range []string{"audit got 1", "audit got 2", "default got 1", "default got 2"} {
+		s.waitLine(line)
+	}
+	s.must("stop('edge') or stop('audit') or stop('default')")
+}
+
+// testDriverOptions checks that oslo-config-generator finds the options, and that the guide describes each.
+func testDriverOptions(t *testing.T, env driverEnv) {
+	cmd := exec.Command(python, "-m", "oslo_config.generator", "--namespace", "posthouse_oslo")
+	cmd.Env = env.variables(t)
+	sample, err := cmd.CombinedOutput()
+	options := regexp.MustCompile(`(?m)^#(\w+) =`).FindAllStringSubmatch(string(sample), -1)
+	if err != nil || !strings.Contains(string(sample), "[oslo_messaging_posthouse]") || len(options) == 0 {
+		t.Fatalf("%v: %s", err, sample)
+	}
+	for _, m := range options {
+		if !strings.Contains(openStackGuide(t), "`"+m[1]+"`") {
+			t.Errorf("the guide does not describe the option %s", m[1])
+		}
+	}
+}
+
+func openStackGuide(t *testing.T) string {
+	t.Helper()
+	guide, err := os.ReadFile(filepath.Join(testenv.Root(), "deploy/docs/guides/openstack.md"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return string(guide)
 }
 
 // testDriverWithoutPolicy checks that notifications are stored without the policy, and that RPC names the remedy.
@@ -414,6 +510,10 @@ func installDriver(t *testing.T) string {
 // driverEnv is where the driver is installed, and the executor of oslo.messaging to run it with.
 type driverEnv struct{ site, executor string }
 
+func (e driverEnv) variables(t *testing.T) []string {
+	return append(os.Environ(), "PYTHONPATH="+e.site, "XDG_CACHE_HOME="+t.TempDir()) // stevedore caches entry points
+}
+
 // service is a process of testdata/openstack.py, which evaluates Python expressions.
 type service struct {
 	t      *testing.T
@@ -426,7 +526,7 @@ type service struct {
 func (e driverEnv) start(t *testing.T) *service {
 	t.Helper()
 	s := &service{t: t, cmd: exec.Command(python, "testdata/openstack.py", e.executor), output: &lineCounter{seen: map[string]int{}}}
-	s.cmd.Env = append(os.Environ(), "PYTHONPATH="+e.site, "XDG_CACHE_HOME="+t.TempDir()) // stevedore caches entry points
+	s.cmd.Env = e.variables(t)
 	var err error
 	if s.input, err = s.cmd.StdinPipe(); err != nil {
 		t.Fatal(err)
@@ -469,6 +569,16 @@ func (s *service) want(result, value string, parts ...string) {
 	if result != value && !strings.HasPrefix(result, value+":") || !containsAll(result, parts) {
 		s.t.Fatalf("result = %.2000s, want %s %q", result, value, parts)
 	}
+}
+
+// count returns a result as a number, and fails the test if it is something else.
+func (s *service) count(result string) int {
+	s.t.Helper()
+	n, err := strconv.Atoi(result)
+	if err != nil {
+		s.t.Fatalf("result = %.2000s, want a number", result)
+	}
+	return n
 }
 
 // waitLine waits until one of the lines has been printed at least once.

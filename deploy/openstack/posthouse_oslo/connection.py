@@ -52,8 +52,8 @@ class OutcomeUnknown(MessageDeliveryFailure):
 class Outgoing:
     """A message to send. The I/O thread calls on_done once, with None if the message was accepted, or with an exception.
 
-    A stored message goes to a queue, which deduplicates it by its ID. A repeatable one is resent if its outcome is
-    unknown. retry limits the resends, unless it is None or negative. deadline is a value of time.monotonic.
+    A stored message goes to a queue, which deduplicates it by its ID. A repeatable one, such as a reply, is resent if
+    its outcome is unknown. retry limits the resends, unless it is None or negative. deadline is a value of time.monotonic.
     """
 
     def __init__(self, address, message, on_done, *, stored=False, repeatable=False, retry=None, deadline=float("inf")):
@@ -62,7 +62,7 @@ class Outgoing:
         self.on_done = on_done
         self.stored = stored
         self.repeatable = repeatable or stored
-        self.retry = float("inf") if retry is None or retry < 0 else retry
+        self.retry = _retry_limit(retry)
         self.deadline = deadline  # any thread may change it
         self.sent = False  # whether a receiver may have the message; final once the deadline has passed
         self.failures = 0
@@ -88,7 +88,7 @@ class Receiver:
         self.attached = False  # whether the link has ever been attached
         self.link = None
         self.attach_at = 0
-        self.waiters = []  # functions to call when the first attach succeeds or fails
+        self.waiters = []  # (on_done, retries left) of each call to Connection.attach before the first success
 
 
 class _Sender:
@@ -145,8 +145,7 @@ class Connection:
 
         retry limits the attempts to connect, as for a message.
         """
-        waiter = [on_done, float("inf") if retry is None or retry < 0 else retry]
-        if not self._post(self._add_receiver, receiver, waiter):
+        if not self._post(self._add_receiver, receiver, on_done, _retry_limit(retry)):
             on_done(MessageDeliveryFailure(f"cannot receive from {receiver.address}: the transport is closed"))
 
     def settle(self, key, outcome):
@@ -163,7 +162,7 @@ class Connection:
             self._drained.wait(_STOP_TIMEOUT)
 
     def close(self):
-        """Sends the outcomes, waits for the messages that have a deadline, fails the others, and disconnects."""
+        """Sends the outcomes, waits for replies until their deadlines, fails all other messages, and disconnects."""
         self._post(self._start_close)
         self._thread.join()
 
@@ -291,12 +290,9 @@ class Connection:
     def _start_close(self):
         self._closing = True
         for sender in self._senders.values():
-            for outgoing in itertools.chain(sender.waiting, sender.in_flight.values()):
-                if outgoing.deadline == float("inf"):
-                    outgoing.deadline = 0
+            self._abandon(sender, lambda o: o.stored or not o.repeatable, lambda o: _not_sent(o, "the transport is closed"))
         for receiver in list(self._receivers):
             self._fail_attach(receiver, "the transport is closed", final=True)
-        self._sweep()
 
     def _finished(self):
         return self._closing and not any(sender.waiting or sender.in_flight for sender in self._senders.values())
@@ -305,13 +301,7 @@ class Connection:
         """Does everything that depends on the time."""
         now = time.monotonic()
         for sender in list(self._senders.values()):
-            for outgoing in [o for o in sender.waiting if o.deadline <= now]:
-                sender.waiting.remove(outgoing)
-                self._expire(outgoing)
-            for delivery in [d for d, o in sender.in_flight.items() if o.deadline <= now]:
-                self._expire(sender.in_flight.pop(delivery))
-                delivery.update(RELEASE)  # makes the router discard the message if no receiver has it yet
-                delivery.settle()
+            self._abandon(sender, lambda o: o.deadline <= now, _timed_out)
             self._transmit(sender)
             if sender.waiting or sender.in_flight:
                 sender.last_used = now
@@ -418,7 +408,7 @@ class Connection:
             sent_before, outgoing.sent = outgoing.sent, True
             if outgoing.deadline <= time.monotonic():
                 outgoing.sent = sent_before
-                self._expire(outgoing)
+                outgoing.on_done(_timed_out(outgoing))
                 continue
             sender.in_flight[sender.link.delivery(str(next(self._numbers)))] = outgoing
             sender.link.stream(outgoing.data)
@@ -471,19 +461,24 @@ class Connection:
             LOG.warning("A notification to %s is not stored yet, trying again: %s", outgoing.address, reason)
         return True
 
-    def _expire(self, outgoing):
-        if self._closing and outgoing.deadline == 0:
-            outgoing.on_done(_not_sent(outgoing, "the transport is closed"))
-        else:
-            outgoing.on_done(MessagingTimeout(f"no receiver at {outgoing.address} accepted the message in time"))
+    def _abandon(self, sender, matches, error):
+        """Completes each message for which matches returns true with the exception that error returns."""
+        for outgoing in [o for o in sender.waiting if matches(o)]:
+            sender.waiting.remove(outgoing)
+            outgoing.on_done(error(outgoing))
+        for delivery, outgoing in [(d, o) for d, o in sender.in_flight.items() if matches(o)]:
+            del sender.in_flight[delivery]
+            delivery.update(RELEASE)  # makes the router discard the message if no receiver has it yet
+            delivery.settle()
+            outgoing.on_done(error(outgoing))
 
     # Receiving
 
-    def _add_receiver(self, receiver, waiter):
+    def _add_receiver(self, receiver, on_done, retries):
         if receiver.attached:
-            waiter[0](None)
+            on_done(None)
             return
-        receiver.waiters.append(waiter)
+        receiver.waiters.append((on_done, retries))
         if receiver not in self._receivers:
             self._receivers.append(receiver)
         if self._closing:
@@ -510,11 +505,12 @@ class Connection:
 
     def _fail_attach(self, receiver, reason, final):
         """Counts a failed attempt for the waiters of a receiver that has never been attached."""
-        for waiter in receiver.waiters:
-            waiter[1] -= 1
-            if final or waiter[1] < 0:
-                waiter[0](MessageDeliveryFailure(f"cannot receive from {receiver.address}: {reason}"))
-        receiver.waiters = [waiter for waiter in receiver.waiters if not final and waiter[1] >= 0]
+        waiters, receiver.waiters = receiver.waiters, []
+        for on_done, retries in waiters:
+            if final or retries == 0:
+                on_done(MessageDeliveryFailure(f"cannot receive from {receiver.address}: {reason}"))
+            else:
+                receiver.waiters.append((on_done, retries - 1))
         if not (receiver.attached or receiver.waiters or receiver.link):
             self._receivers.remove(receiver)
 
@@ -570,5 +566,13 @@ class Connection:
             self._drained.set()
 
 
+def _retry_limit(retry):
+    return float("inf") if retry is None or retry < 0 else retry
+
+
 def _not_sent(outgoing, reason):
     return MessageDeliveryFailure(f"cannot send to {outgoing.address}: {reason}")
+
+
+def _timed_out(outgoing):
+    return MessagingTimeout(f"no receiver at {outgoing.address} accepted the message in time")

@@ -104,8 +104,8 @@ class Driver(base.BaseDriver):
     def _pool_properties(self, pool, address):
         if not pool:
             return None
-        limits = {name: int(value) if value.isdigit() else value for name, value in self._options.pool_limits.items()}
-        return {**limits, "subscription": f"{pool}@{address.removeprefix(_PREFIX + 'notify/anycast/')}", "shared": True}
+        name = f"{pool}@{address.removeprefix(_PREFIX + 'notify/anycast/')}"
+        return {**self._options.pool_limits, "subscription": name, "shared": True}
 
     def _connect(self):
         return Connection(self._hosts, self._options, self._tls)
@@ -175,8 +175,7 @@ class _Client:
             raise (oslo_messaging.MessageUndeliverable(error, None, address, message.body) if mandatory else error) from None
         finally:
             del self._requests[message.id]
-            if not outgoing.sent:
-                outgoing.deadline = 0  # an interrupted caller must not leave a request behind
+            outgoing.deadline = 0  # an interrupted caller must not leave a request behind
 
     @staticmethod
     def _next(results, outgoing):
@@ -231,7 +230,9 @@ class _Listener(base.PollStyleListener):
 
     def on_notification(self, message, key):
         if gap := (message.annotations or {}).get("x-opt-posthouse-gap"):
-            LOG.warning("Posthouse dropped notifications before this listener received them: %s", gap)
+            causes = filter(None, [*gap.get("causes", ()), gap.get("unknown-cause")])
+            LOG.warning("Posthouse dropped %d notifications to %s, or possibly more after a partition or recovery (causes: %s)",
+                        gap.get("messages", 0), gap.get("address"), ", ".join(causes))
         return None if self._add(_Notification(self._connection, message, key)) else RELEASE
 
     def _add(self, incoming):

@@ -22,6 +22,7 @@ import time
 
 import oslo_messaging
 from oslo_config import cfg
+from posthouse_oslo.connection import OutcomeUnknown
 
 servers = {}  # RPC servers and notification listeners, by name
 transports = {}  # for sending, by URL
@@ -39,9 +40,7 @@ class LogHandler(logging.Handler):
 
 
 def transport(url, get=oslo_messaging.get_rpc_transport):
-    if (url, get) not in transports:
-        transports[url, get] = get(cfg.CONF, url)
-    return transports[url, get]
+    return transports.get((url, get)) or transports.setdefault((url, get), get(cfg.CONF, url))
 
 
 def stop(name):
@@ -159,8 +158,16 @@ def cast(url, value, **options):
     client(url, **options).cast({}, "record", value=value)
 
 
-def cast_until(url, gate):
-    """Casts the numbers from 1 in four threads until the gate opens, and returns the last number."""
+def cast_and_report(url, value):
+    try:
+        cast(url, value)
+        report("returned", value)
+    except OutcomeUnknown:
+        report("unknown", value)
+
+
+def repeat(gate, function):
+    """Calls function with 1, 2 and so on in four threads until the gate opens. Returns the last number, or the errors."""
     numbers, lock, errors = [0], threading.Lock(), []
 
     def run():
@@ -168,7 +175,7 @@ def cast_until(url, gate):
             with lock:
                 n = numbers[0] = numbers[0] + 1
             try:
-                cast(url, n)
+                function(n)
             except Exception as e:
                 errors.append(e)
 
