@@ -349,7 +349,8 @@ func TestHiddenLoopStops(t *testing.T) {
 	l.equal("messages at the broker", f.ids(), []string{"m"})
 
 	l.run("broker add self% --url amqp://"+l.Nodes[1].AMQP, "broker rule add self% --broker self% --mode out --address self%")
-	if state, ok := l.send(l.sender(l.via, "self%"), "m").(*goamqp.StateRejected); !ok || !strings.Contains(state.Error.Description, "has returned") {
+	state, ok := l.send(l.sender(l.via, "self%"), "m").(*goamqp.StateRejected)
+	if !ok || !strings.Contains(state.Error.Description, "has returned") {
 		t.Errorf("with the cluster as its own broker: got %v, want a rejection", state)
 	}
 }
@@ -357,7 +358,7 @@ func TestHiddenLoopStops(t *testing.T) {
 func TestInvalidRules(t *testing.T) {
 	l := begin(t)
 	l.addFake("b%")
-	l.run("subscription create s% kept%.#", "broker rule add r% --broker b% --mode out --address a%",
+	l.run("subscription create s% stored%.#", "broker rule add r% --broker b% --mode out --address a%",
 		"broker rule add s% --broker b% --mode out --subscription s% --broker-address q")
 	for line, want := range map[string]string{
 		"broker add b% --url amqp://host":                                                "already exists",
@@ -367,7 +368,7 @@ func TestInvalidRules(t *testing.T) {
 		"broker rule add x% --broker b% --mode sideways --address x":                     "not one of out, in and waypoint",
 		"broker rule add x% --broker b% --mode in --address a%":                          "would form a loop",
 		"broker rule add x% --broker b% --mode waypoint --address queue.x%":              "is a queue",
-		"broker rule add x% --broker b% --mode waypoint --address kept%.eu":              "would get none",
+		"broker rule add x% --broker b% --mode waypoint --address stored%.eu":            "would get none",
 		"broker rule add x% --broker b% --mode out --address topic.x%":                   "makes it a topic",
 		"broker rule add x% --broker b% --mode out --subscription none%":                 "subscription create",
 		"broker rule add x% --broker b% --mode out --subscription s% --address x":        "is not the address of",

@@ -112,7 +112,8 @@ const rabbitDefinitions = `{
     {"name": "legacy", "vhost": "shop", "durable": true, "auto_delete": false, "arguments": {}}
   ],
   "bindings": [
-    {"source": "events", "vhost": "shop", "destination": "for-posthouse", "destination_type": "queue", "routing_key": "", "arguments": {}},
+    {"source": "events", "vhost": "shop", "destination": "for-posthouse", "destination_type": "queue",
+      "routing_key": "", "arguments": {}},
     {"source": "events", "vhost": "shop", "destination": "legacy", "destination_type": "queue", "routing_key": "", "arguments": {}}
   ]
 }`
@@ -128,13 +129,14 @@ func startRabbit(t *testing.T) *rabbit {
 	}
 	write(".erlang.cookie", rand.Text())
 	definitions := write("definitions.json", fmt.Sprintf(rabbitDefinitions, password))
+	config := fmt.Sprintf(rabbitConfig, address, r.tlsAddress, issued.Cert, issued.Key, r.ca, definitions)
 	env := []string{
 		"HOME=" + dir, fmt.Sprint("ERL_EPMD_PORT=", epmdPort), "ERL_EPMD_ADDRESS=127.0.0.1",
 		"ERL_FLAGS=-kernel inet_dist_use_interface {127,0,0,1}", fmt.Sprint("RABBITMQ_DIST_PORT=", proc.FreePort(t)),
 		"RABBITMQ_NODENAME=rabbit@localhost", "RABBITMQ_MNESIA_BASE=" + dir, "RABBITMQ_LOG_BASE=" + dir,
 		"RABBITMQ_CONF_ENV_FILE=" + filepath.Join(dir, "none"),
 		"RABBITMQ_ENABLED_PLUGINS_FILE=" + write("plugins", "[rabbitmq_amqp1_0]."),
-		"RABBITMQ_CONFIG_FILE=" + write("rabbitmq.conf", fmt.Sprintf(rabbitConfig, address, r.tlsAddress, issued.Cert, issued.Key, r.ca, definitions)),
+		"RABBITMQ_CONFIG_FILE=" + write("rabbitmq.conf", config),
 		"RUNNING_UNDER_SYSTEMD=true", // the script then execs the server, which keeps the pid
 	}
 	startServer(t, fmt.Sprint("127.0.0.1:", epmdPort), env, "epmd")

@@ -36,7 +36,7 @@ func (l *lab) runWithPassword(line, password string) {
 func newCA(t *testing.T) (dir string, broker certs.Issued) {
 	dir = t.TempDir()
 	must(certs.InitCA(dir, "test", time.Hour*24))(t)
-	return dir, must(certs.Issue(dir, certs.Request{Node: "broker", Hosts: []string{"127.0.0.1", proc.LoopbackHost()}, Validity: time.Hour}))(t)
+	return dir, must(certs.Issue(dir, certs.Request{Node: "broker", Hosts: []string{"127.0.0.1"}, Validity: time.Hour}))(t)
 }
 
 // The bridge verifies the broker and logs in. Its secrets stay on the members, and a waypoint works through routers that
@@ -47,8 +47,10 @@ func TestG13BrokerCredentials(t *testing.T) {
 	grant := func(r proc.Router) proc.Router { r.Users, r.Addresses = []string{"alice"}, []string{"jobs"}; return r }
 	l := newLab(t, proc.Start(t, proc.Options{
 		Nodes: 1, Growable: true, CA: clusterCA, Users: map[string]string{"alice": "open sesame"},
-		Env:     map[string]string{"POSTHOUSE_AMQP_PLAIN_WITHOUT_TLS": "true"},
-		Routers: []proc.Router{grant(proc.Router{Name: "relay", To: []string{"a"}}), grant(proc.Router{Name: "edge", To: []string{"relay"}, Edge: true})},
+		Env: map[string]string{"POSTHOUSE_AMQP_PLAIN_WITHOUT_TLS": "true"},
+		Routers: []proc.Router{
+			grant(proc.Router{Name: "relay", To: []string{"a"}}), grant(proc.Router{Name: "edge", To: []string{"relay"}, Edge: true}),
+		},
 	}))
 	dir, issued := newCA(t)
 	ca, client := filepath.Join(dir, "ca.crt"), must(certs.Issue(dir, certs.Request{User: "posthouse", Validity: time.Hour}))(t)

@@ -36,7 +36,9 @@ var allowedImports = map[string][]string{
 	},
 	"router/internal/anycast": {"router/endpoint", "router/store", "router/internal/forward", "router/internal/syncutil"},
 	"router/internal/txn":     {"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward"},
-	"router/internal/bridge":  {"router/amqp", "router/endpoint", "router/internal/wire", "router/internal/syncutil", "waypoint/model"},
+	"router/internal/bridge": {
+		"waypoint/model", "router/amqp", "router/endpoint", "router/internal/wire", "router/internal/syncutil",
+	},
 	"router/internal/peering": {
 		"waypoint/auth",
 		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward",

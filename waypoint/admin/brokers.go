@@ -32,8 +32,8 @@ type BrokerSettings struct {
 	Hostname    *string   `json:"hostname,omitempty" doc:"The hostname in the open frame. The default is the URL's host."`
 	User        *string   `json:"user,omitempty" doc:"The user for SASL SCRAM or PLAIN."`
 	Password    *string   `json:"password,omitempty" secret:"true" doc:"The user's password."`
-	CA          *string   `json:"ca,omitempty" secret:"true" doc:"PEM certificates that verify the broker. The default is the system's roots."`
-	Certificate *string   `json:"certificate,omitempty" secret:"true" doc:"A PEM client certificate. Without a user, it logs in with EXTERNAL."`
+	CA          *string   `json:"ca,omitempty" secret:"true" doc:"PEM certificates that verify the broker, instead of the system's roots."`
+	Certificate *string   `json:"certificate,omitempty" secret:"true" doc:"A PEM client certificate. Without a user, it is the login."`
 	Key         *string   `json:"key,omitempty" secret:"true" doc:"The certificate's PEM private key."`
 }
 

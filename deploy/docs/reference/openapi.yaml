@@ -579,10 +579,10 @@ components:
       additionalProperties: false
       properties:
         ca:
-          description: PEM certificates that verify the broker. The default is the system's roots.
+          description: PEM certificates that verify the broker, instead of the system's roots.
           type: string
         certificate:
-          description: A PEM client certificate. Without a user, it logs in with EXTERNAL.
+          description: A PEM client certificate. Without a user, it is the login.
           type: string
         hostname:
           description: The hostname in the open frame. The default is the URL's host.
@@ -2987,10 +2987,10 @@ components:
       additionalProperties: false
       properties:
         ca:
-          description: PEM certificates that verify the broker. The default is the system's roots.
+          description: PEM certificates that verify the broker, instead of the system's roots.
           type: string
         certificate:
-          description: A PEM client certificate. Without a user, it logs in with EXTERNAL.
+          description: A PEM client certificate. Without a user, it is the login.
           type: string
         hostname:
           description: The hostname in the open frame. The default is the URL's host.

@@ -84,7 +84,7 @@ func (b *bridge) run(ctx context.Context) {
 }
 
 // connectAndRelay relays messages over one pair of connections. It returns nil if ctx is done, or if it has disconnected
-// to give up its credit at the broker. Draining would suffice for that, but not every broker supports it.
+// to revoke its credit at the broker. Draining would suffice for that, but not every broker supports it.
 func (b *bridge) connectAndRelay(ctx context.Context, url string) *failure {
 	if f := b.checkQueueExists(ctx, url); f != nil {
 		return f
@@ -221,9 +221,12 @@ func (b *bridge) routerAttach() amqp.Attach {
 	case rule.Queue:
 		a.Source.Capabilities = []amqp.Symbol{"queue"}
 	case rule.Subscription != "":
-		a.Properties = map[amqp.Symbol]any{wire.PropSubscription: rule.Subscription, "posthouse:shared": rule.Shared, "posthouse:on-close": "keep"}
+		a.Properties = map[amqp.Symbol]any{
+			wire.PropSubscription: rule.Subscription, "posthouse:shared": rule.Shared, "posthouse:on-close": "keep",
+		}
 		if rule.Selector != "" {
-			a.Source.Filter = amqp.FilterSet{{Name: "selector", Described: amqp.Described{Descriptor: amqp.FilterSelectorCode, Value: rule.Selector}}}
+			filter := amqp.Described{Descriptor: amqp.FilterSelectorCode, Value: rule.Selector}
+			a.Source.Filter = amqp.FilterSet{{Name: "selector", Described: filter}}
 		}
 	}
 	return a

@@ -59,12 +59,12 @@ type message struct {
 	ref    endpoint.DeliveryRef
 	seq    uint64
 	out    endpoint.Outgoing // holds a reference or a Tap until release
-	size   int64             // in bytes; of a streamed message, what has arrived
+	size   int64             // in bytes; final for a streamed message only once it has ended
 	queued int               // its share of relay.unsentBytes
 }
 
 // deferredOutcome returns a message to the broker, which redelivers it at once if it has credit. So the outcome waits for
-// the next poll, or until the relay has given up its credit. Otherwise a message whose consumer has just left would circle
+// the next poll, or until the relay has revoked its credit. Otherwise a message whose consumer has just left would circle
 // until the credit is spent, and exceed the broker's delivery limit.
 type deferredOutcome struct {
 	ref   endpoint.DeliveryRef
@@ -83,7 +83,7 @@ func (m *message) release() {
 }
 
 // newRelay returns a relay without links. Towards a broker its window starts at one message, and grows with each acceptance
-// and each poll. RabbitMQ 3 drops the connection when a queue is full, without confirming the messages that it has stored. With
+// and each poll. RabbitMQ 3 drops the connection when a queue is full, without accepting the messages that it has stored. With
 // a full window, every attempt would store the same ones again.
 func newRelay(b *bridge, url string) *relay {
 	r := &relay{cfg: b.cfg, spec: &b.spec, stats: b.stats, trace: trace{&b.spec}, url: url, lastProgress: time.Now()}
@@ -242,7 +242,7 @@ func (r *relay) advanceLocked(b *endpoint.Batch) {
 		r.source.Session().Throttle(full)
 	}
 	capacity := int(r.target.Credit())
-	// RabbitMQ 3 exceeds its credit if it gets more while deliveries are on their way, so a broker must first use it up.
+	// RabbitMQ 3 exceeds its credit if it gets more while deliveries are in flight, so a broker must first use it up.
 	mayGrant := r.flowing && r.paused == nil && (r.credit == 0 || r.spec.Direction == model.BrokerOut)
 	if n := min(r.window-r.unsettled, capacity-len(r.queue)) - r.credit; n > 0 && mayGrant {
 		r.credit += n

@@ -64,7 +64,7 @@ To share the load among several brokers, add a rule for each. The command waits 
 	flags.StringVar(&rule.Subscription, "subscription", "", "with --mode out: `NAME` of the durable subscription that feeds the rule")
 	flags.StringVar(&rule.Owner, "owner", "", "`USER` who owns that subscription, if the name is ambiguous")
 	flags.StringVar(&rule.BrokerAddress, "broker-address", "", "`ADDRESS` at the broker (default: the address in Posthouse)")
-	flags.StringVar(&rule.BrokerCapability, "broker-capability", "", "terminus `CAPABILITY` for the broker, such as queue or topic for Artemis")
+	flags.StringVar(&rule.BrokerCapability, "broker-capability", "", "terminus `CAPABILITY` for the broker, such as queue or topic")
 	flags.Uint32Var(&rule.Prefetch, "prefetch", model.DefaultBrokerPrefetch, "at most `N` messages wait for an outcome in each direction")
 	return cmd
 }
