@@ -7,8 +7,10 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/anycast"
 	"github.com/posthouse/posthouse/router/internal/bridge"
 	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -33,21 +35,34 @@ func (r *Router) Bridges() []BridgeStatus { return r.bridges.Status() }
 
 func (r *Router) newBridges() *bridge.Manager {
 	return bridge.NewManager(bridge.Config{
-		Limits: r.clientConfig(), Serve: r.serveBridge,
-		HasReceiver: func(b *model.Bridge) bool { return r.fwd.HasReceiver(bridgeTarget(b)) },
-		Logger:      r.cfg.Logger, Registerer: r.cfg.Registerer,
+		Limits: r.clientConfig(), Router: bridgeHost{r}, Logger: r.cfg.Logger, Registerer: r.cfg.Registerer,
 	})
 }
 
-// serveBridge serves the router's end of a bridge's connection until the bridge closes it. Unlike a client's, it is not
-// drained: a bridge moves when the leader of its shard does.
-func (r *Router) serveBridge(nc net.Conn, b *model.Bridge) {
+// bridgeHost implements bridge.Router.
+type bridgeHost struct{ *Router }
+
+func (r bridgeHost) HasReceiver(b *model.Bridge) bool { return r.fwd.HasReceiver(bridgeTarget(b)) }
+
+func (r bridgeHost) Waiting(b *model.Bridge) (n int) {
+	if x := anycast.At(r.fwd.Table.Find(bridgeTarget(b))); x != nil {
+		n, _ = x.Backlog()
+	}
+	return n
+}
+
+func (r bridgeHost) IsTopic(b *model.Bridge) bool {
+	return r.store.Distribution(bridgeTarget(b)) == store.Multicast
+}
+
+// Serve does not register the connection with the drainer: a bridge moves when the leader of its shard does.
+func (r bridgeHost) Serve(nc net.Conn, b *model.Bridge) {
 	cfg := r.clientConfig()
 	cfg.IdleTimeout = -1
 	cfg.Authenticate = &endpoint.Authentication{
 		AllowNoSASL: true, Check: func(_, _, _ string) (string, error) { return cmp.Or(b.Rule.Owner, bridgeUser), nil },
 	}
-	h := &clientConn{router: r, links: map[endpoint.Link]struct{}{}, bridge: b}
+	h := &clientConn{router: r.Router, links: map[endpoint.Link]struct{}{}, bridge: b}
 	_ = endpoint.Accept(bridgeConn{nc}, cfg, h).Run(context.Background()) // the bridge reports the error
 }
 

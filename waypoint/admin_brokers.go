@@ -144,6 +144,9 @@ func (a *Admin) completeBrokerRule(ctx context.Context, p *model.Policy, rule mo
 	if err := rule.Check(); err != nil {
 		return rule, invalidf("%v", err)
 	}
+	if rule.Mode == model.BrokerIn && !rule.AllowDrops {
+		return rule, a.checkQueueRejects(ctx, p, rule.Address)
+	}
 	if !rule.Direct() || p.For(rule.Address).Distribution.Anycast() {
 		return rule, nil
 	}
@@ -178,12 +181,62 @@ func (a *Admin) completeBrokerRule(ctx context.Context, p *model.Policy, rule mo
 	return rule, err
 }
 
+// checkQueueRejects returns an error if address is a queue that drops messages at its limits. A rule would move a broker's
+// whole backlog into it, whether or not that fits.
+func (a *Admin) checkQueueRejects(ctx context.Context, p *model.Policy, address string) error {
+	limits := meta.ResolveQueue(p, address)
+	queue, err := a.findOne(ctx, &pb.ListSubscriptionsRequest{
+		Ref: metaRef(admin.SubscriptionRef{Name: address, Owner: model.QueueOwner}), AnyOwner: true,
+	})
+	switch {
+	case err == nil && p.For(address).AllowsQueue():
+		limits = queue.Limits
+	case err != nil && !isNotFound(err):
+		return err
+	case !p.For(address).IsQueue():
+		return nil
+	}
+	if limits.Overflow == model.OverflowReject {
+		return nil
+	}
+	return admin.Errorf(admin.ErrConflict, "the queue %q has the overflow mode %s, so it would drop the part of the broker's backlog "+
+		"that exceeds its limits; set default-overflow: reject in its policy, or pass --allow-drops", address, limits.Overflow)
+}
+
+func isNotFound(err error) bool {
+	refusal, ok := errors.AsType[*rpc.Error](err)
+	return ok && refusal.Condition == admin.ErrNotFound.Condition || errors.Is(err, admin.ErrNotFound)
+}
+
+// checkFeedsNoRule returns an error if a queue or a subscription feeds a broker rule, which would create it again.
+func (a *Admin) checkFeedsNoRule(ctx context.Context, s *admin.Subscription) error {
+	policy, err := a.Policy(ctx)
+	for _, r := range policy.BrokerRules {
+		if s.Queue && r.Queue && r.Address == s.Address || !s.Queue && r.Subscription == s.Name && r.Owner == s.Owner {
+			return admin.Errorf(admin.ErrConflict, "%q feeds the broker rule %q; remove it with `posthouse broker rule rm` first", s.Name, r.Name)
+		}
+	}
+	return err
+}
+
+// keepBrokerRules copies the broker rules into a new policy. It fails if a queue that feeds one would become a topic, whose
+// messages the rule would not get.
+func keepBrokerRules(current, next *model.Policy) error {
+	next.BrokerRules = current.BrokerRules
+	next.Prepare()
+	for _, r := range next.BrokerRules {
+		if r.Queue && current.For(r.Address).IsQueue() && !next.For(r.Address).IsQueue() {
+			return invalidf("%q must remain a queue, because it feeds the broker rule %q; remove that rule first", r.Address, r.Name)
+		}
+	}
+	return nil
+}
+
 // resolveFeed copies what a bridge needs for attaching from the rule's subscription.
 func (a *Admin) resolveFeed(ctx context.Context, rule *model.BrokerRule) error {
 	page, err := callMeta[*pb.ListSubscriptionsResponse](ctx, a,
 		&pb.ListSubscriptionsRequest{Ref: metaRef(admin.SubscriptionRef{Name: rule.Subscription, Owner: rule.Owner}), AnyOwner: true})
-	if refusal, ok := errors.AsType[*rpc.Error](err); ok && refusal.Condition == admin.ErrNotFound.Condition ||
-		err == nil && len(page.Subscriptions) == 0 {
+	if isNotFound(err) || err == nil && len(page.Subscriptions) == 0 {
 		return invalidf("subscription %.200q not found; add it with `posthouse subscription create` first", rule.Subscription)
 	} else if err != nil {
 		return err

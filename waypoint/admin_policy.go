@@ -53,7 +53,9 @@ func (a *Admin) SetPolicy(ctx context.Context, req admin.SetPolicyRequest) (chan
 	if err != nil {
 		return change, err
 	}
-	req.Policy.BrokerRules = current.BrokerRules
+	if err := keepBrokerRules(&current.Policy, &req.Policy.Policy); err != nil {
+		return change, err
+	}
 	// Always name a base version, so that the reported effect is the effect of the change that is made.
 	set := &pb.SetPolicyRequest{Policy: req.Policy.Policy.Encode(), Base: cmp.Or(req.Policy.Version, current.Version), DryRun: true}
 	if _, err := callMeta[*pb.PolicyResponse](ctx, a, set); err != nil {
@@ -64,7 +66,6 @@ func (a *Admin) SetPolicy(ctx context.Context, req admin.SetPolicyRequest) (chan
 		return change, err
 	}
 	from, to := &current.Policy, &req.Policy.Policy
-	to.Prepare()
 	change = admin.PolicyChange{
 		Version: current.Version, DryRun: req.DryRun, Differences: admin.Differences(from, to),
 		Subscriptions: a.limitsChanges(ctx, to, all),

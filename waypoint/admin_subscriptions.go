@@ -149,7 +149,9 @@ func (a *Admin) DeleteSubscription(ctx context.Context, req admin.DeleteSubscrip
 	defer a.translate(ctx, &err)
 	ref := metaRef(req.SubscriptionRef)
 	s, err := a.find(ctx, ref)
-	if err != nil && req.Now {
+	if err == nil {
+		err = a.checkFeedsNoRule(ctx, &s)
+	} else if req.Now {
 		// A permanent delete also applies to a subscription that is already deleted.
 		if deleted, e := a.findOne(ctx, &pb.ListSubscriptionsRequest{Ref: ref, Stats: true, AnyOwner: true, Deleted: true}); e == nil {
 			s, err = deleted, nil

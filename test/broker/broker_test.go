@@ -189,6 +189,27 @@ func TestInFollowsConsumers(t *testing.T) {
 	}
 }
 
+// Each return may count against the broker's delivery limit, so a rule takes little more than its consumers do.
+func TestG01ShortLivedConsumersReturnFewMessages(t *testing.T) {
+	l := begin(t)
+	f := l.addFake("b%")
+	all := ids("m", 50)
+	f.put("q", all...)
+	l.run("broker rule add r% --broker b% --mode waypoint --address jobs% --broker-address q")
+	for i := range 6 {
+		r := l.receiver(l.Nodes[i%3], "jobs%", -1)
+		l.check(r.IssueCredit(1))
+		m := must(r.Receive(l.ctx, nil))(t)
+		l.await("r%", "in", func(b admin.Bridge) bool { return b.Unsettled > 1 }) // the window has had time to grow
+		l.check(r.AcceptMessage(l.ctx, m))
+		l.check(r.Close(l.ctx))
+		l.await("r%", "in", func(b admin.Bridge) bool { return b.State == "no-consumers" && b.Unsettled == 0 })
+	}
+	for _, id := range all[25:] {
+		l.equal("the outcomes of "+id, f.outcomesOf(id), nil)
+	}
+}
+
 // A full queue must neither reject messages to the broker nor use up the broker's delivery limit.
 func TestG01InWaitsForAFullQueue(t *testing.T) {
 	l := begin(t)
@@ -335,6 +356,13 @@ func TestG05TopicBothWays(t *testing.T) {
 	if n := l.subscription("reader%").Enqueued; n != 2 {
 		t.Errorf("the topic got %d messages, want 2", n)
 	}
+
+	// The annotation of another message has no effect.
+	r, m := l.receiver(l.via, "topic.both%.x", 1), message("new", 1)
+	f.put("for-posthouse", "template")
+	m.Annotations = must(r.Receive(l.ctx, nil))(t).Annotations
+	l.check(l.sender(l.via, "topic.both%.x").Send(l.ctx, m, nil))
+	l.until("the broker has the new message", func() bool { return slices.Contains(f.ids(), "new") })
 }
 
 // A binding at the broker closes a loop that the rules do not show. The message passes once, and is not lost.
@@ -348,7 +376,17 @@ func TestHiddenLoopStops(t *testing.T) {
 	l.equal("consumed", l.consume(l.receiver(l.via, "queue.loop%", 1), 1), []string{"m"})
 	l.equal("messages at the broker", f.ids(), []string{"m"})
 
-	l.run("broker add self% --url amqp://"+l.Nodes[1].AMQP, "broker rule add self% --broker self% --mode out --address self%")
+	l.run("broker add self% --url amqp://"+l.Nodes[1].AMQP, "broker rule add self% --broker self% --mode out --address self%",
+		"subscription create echo% topic.self%", "broker rule add topic% --broker self% --mode in --address topic.self%",
+		"broker rule add queue% --broker self% --mode in --address queue.self%")
+	l.await("topic%", "in", inState("active"))
+	s := l.sender(l.via, "topic.self%")
+	l.until("the echo is discarded", func() bool { // the other node may not know yet that the rule subscribes
+		l.publish(s, "m")
+		return l.await("topic%", "in", inState("active")).Looped > 0
+	})
+	l.publish(l.sender(l.via, "queue.self%"), "m")
+	l.await("queue%", "in", func(b admin.Bridge) bool { return b.State == "blocked" && b.Accepted == 8 && b.Looped == 1 })
 	state, ok := l.send(l.sender(l.via, "self%"), "m").(*goamqp.StateRejected)
 	if !ok || !strings.Contains(state.Error.Description, "has returned") {
 		t.Errorf("with the cluster as its own broker: got %v, want a rejection", state)
@@ -363,6 +401,8 @@ func TestInvalidRules(t *testing.T) {
 	for line, want := range map[string]string{
 		"broker add b% --url amqp://host":                                                "already exists",
 		"broker add x% --url amqp://user:secret@host":                                    "must not contain credentials",
+		"broker rule add x% --broker b% --mode in --address lossy.%":                     "default-overflow: reject",
+		"subscription rm s%":                                                             "feeds the broker rule",
 		"broker rm b% --yes":                                                             "uses broker",
 		"broker rule add x% --broker nobody --mode in --address x":                       "not found",
 		"broker rule add x% --broker b% --mode sideways --address x":                     "not one of out, in and waypoint",
@@ -378,6 +418,10 @@ func TestInvalidRules(t *testing.T) {
 	} {
 		l.refused(line, want)
 	}
+	l.run("broker rule add lossy% --broker b% --mode in --address lossy.% --allow-drops")
+	if strings.Contains(l.via.Log(), "user:secret") {
+		t.Error("the audit log has the password from a URL")
+	}
 	if _, err := l.session(l.via).NewSender(l.ctx, l.name("$waypoint/a%"), nil); err == nil {
 		t.Error("a client has attached to the internal half of a waypoint address")
 	}
@@ -392,7 +436,9 @@ func TestG08RuleMovesToAnotherNode(t *testing.T) {
 	l.run("broker rule add r --broker b --mode waypoint --address jobs")
 	file := filepath.Join(t.TempDir(), "policy.yaml")
 	l.check(os.WriteFile(file, []byte(policy+"  - {pattern: jobs, type: queue}\n"), 0o600))
-	l.run("policy apply --yes -f " + file)
+	l.run("policy apply --yes -f "+file, "broker rule add stored --broker b --mode out --address queue.stored")
+	l.check(os.WriteFile(file, []byte("policies: []\n"), 0o600))
+	l.refused("policy apply --yes -f "+file, "must remain a queue")
 	first := l.Named(l.await("r", "out", inState("active")).Node)
 	l.via = l.Others(first)[0]
 	x := l.startLoad(l.via, "jobs", "jobs")

@@ -203,7 +203,7 @@ func TestG01RabbitMQ(t *testing.T) {
 	t.Run("a topic both ways", func(t *testing.T) {
 		l := newLab(t, cluster)
 		l.run("subscription create feed topic.events", "subscription create reader topic.events",
-			"broker rule add to-rabbit --broker b --mode out --subscription feed --broker-address /exchange/events",
+			"broker rule add to-rabbit --broker b --mode out --subscription feed --broker-address /exchange/events/key",
 			"broker rule add from-rabbit --broker b --mode in --address topic.events --broker-address /queue/for-posthouse")
 		l.publish(l.sender(l.via, "topic.events"), "ours")
 		l.publish(must(r.session(l).NewSender(l.ctx, "/exchange/events", nil))(t), "theirs")

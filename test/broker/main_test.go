@@ -25,7 +25,8 @@ const timeout = 60 * time.Second
 
 const policy = `
 policies:
-  - {pattern: queue.#, type: queue}
+  - {pattern: queue.#, type: queue, default-overflow: reject}
+  - {pattern: lossy.#, type: queue}
   - {pattern: full.#, type: queue, default-max-messages: 5, default-overflow: reject}
   - {pattern: poison.#, type: queue, default-max-deliveries: 3, dead-letter-address: queue.dead}
   - {pattern: topic.#, type: topic}
@@ -258,8 +259,9 @@ func (l *lab) startLoad(n *proc.Node, publishTo, consumeFrom string) *load {
 				if stopping = x.stopping; err == nil {
 					x.accepted = append(x.accepted, id)
 				}
+				backlog := len(x.accepted) - len(x.consumed)
 				x.mu.Unlock()
-				time.Sleep(10 * time.Millisecond)
+				time.Sleep(10 * time.Millisecond * time.Duration(max(backlog/1000, 1))) // keeps the backlog within the limits
 			}
 		})
 	}

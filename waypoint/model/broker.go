@@ -136,6 +136,7 @@ type BrokerRule struct {
 	Prefetch         uint32     `json:"prefetch,omitempty" doc:"Unsettled messages in each direction. The default is 100."`
 	Subscription     string     `json:"subscription,omitempty" doc:"With mode out: the durable subscription that feeds the rule."`
 	Owner            string     `json:"owner,omitempty" doc:"The subscription's owner. Needed only if the name is ambiguous."`
+	AllowDrops       bool       `json:"allowDrops,omitempty" doc:"With mode in: allow a queue whose overflow mode is not reject."`
 
 	// The cluster sets the fields below when the rule is added.
 	Selector string `json:"selector,omitempty" readOnly:"true" doc:"The subscription's selector."`
@@ -159,6 +160,8 @@ func (r *BrokerRule) Check() error {
 		return fmt.Errorf("subscription: %.200q can feed only a rule with the mode out", r.Subscription)
 	case r.Subscription == "" && r.Owner != "":
 		return fmt.Errorf("owner: %.200q selects a subscription, but the rule names none", r.Owner)
+	case r.Mode != BrokerIn && r.AllowDrops:
+		return errors.New("allowDrops applies only to a rule with the mode in")
 	case r.Address == "":
 		return errors.New("address is required")
 	case max(len(r.Address), len(r.BrokerAddress), len(r.BrokerCapability)) > maxPatternLen-len(waypointPrefix):

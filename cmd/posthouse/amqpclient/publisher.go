@@ -131,8 +131,10 @@ func outcome(state goamqp.DeliveryState, err error) (Outcome, error) {
 			return Refused, s.Error
 		}
 		return Refused, errors.New("rejected")
+	case *goamqp.StateModified:
+		return Refused, errors.New("not accepted: the outcome is modified")
 	default:
-		return Refused, fmt.Errorf("not accepted: %T", state)
+		return Refused, errors.New("not accepted: the outcome is released")
 	}
 }
 

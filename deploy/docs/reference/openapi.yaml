@@ -221,6 +221,9 @@ components:
         address:
           description: The address in Posthouse. With a subscription, that one's by default.
           type: string
+        allowDrops:
+          description: "With mode in: allow a queue whose overflow mode is not reject."
+          type: boolean
         broker:
           description: The broker's name.
           type: string
@@ -273,6 +276,9 @@ components:
         address:
           description: The address in Posthouse. With a subscription, that one's by default.
           type: string
+        allowDrops:
+          description: "With mode in: allow a queue whose overflow mode is not reject."
+          type: boolean
         bridges:
           description: One for each direction. There are more while the rule moves to another node.
           items:
@@ -597,7 +603,7 @@ components:
           description: The user's password.
           type: string
         urls:
-          description: amqp:// or amqps:// URLs of the broker's nodes, which are tried in turn.
+          description: amqp:// or amqps:// URLs of the broker's nodes, tried in turn.
           items:
             type: string
           type: array
@@ -3002,7 +3008,7 @@ components:
           description: The user's password.
           type: string
         urls:
-          description: amqp:// or amqps:// URLs of the broker's nodes, which are tried in turn.
+          description: amqp:// or amqps:// URLs of the broker's nodes, tried in turn.
           items:
             type: string
           type: array

@@ -84,7 +84,8 @@ func (b *bridge) run(ctx context.Context) {
 }
 
 // connectAndRelay relays messages over one pair of connections. It returns nil if ctx is done, or if it has disconnected
-// to revoke its credit at the broker. Draining would suffice for that, but not every broker supports it.
+// to revoke its credit at the broker. A flow would suffice for that, but the broker would keep the bridge as its
+// active consumer, and the parked messages would stay unsettled.
 func (b *bridge) connectAndRelay(ctx context.Context, url string) *failure {
 	if f := b.checkQueueExists(ctx, url); f != nil {
 		return f
@@ -104,7 +105,7 @@ func (b *bridge) connectAndRelay(ctx context.Context, url string) *failure {
 		return f
 	}
 	nc, routerEnd := net.Pipe()
-	conns.wg.Go(func() { b.cfg.Serve(routerEnd, &b.spec) })
+	conns.wg.Go(func() { b.cfg.Router.Serve(routerEnd, &b.spec) })
 	cfg = b.config()
 	cfg.IdleTimeout = -1
 	local := conns.open(nc, cfg, "Posthouse", r, b.routerAttach(), b.spec.Direction == model.BrokerIn)

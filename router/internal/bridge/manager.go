@@ -19,14 +19,24 @@ import (
 // pollInterval is how often a Manager looks for changed assignments, and a bridge for changed receivers.
 const pollInterval = 200 * time.Millisecond
 
+// Router is the router that runs the bridges. Except for Serve, its methods describe the address to which an attached bridge
+// from a broker publishes, and do not block.
+type Router interface {
+	// Serve serves the router's end of a bridge's connection, and returns when that has ended.
+	Serve(net.Conn, *model.Bridge)
+	// HasReceiver reports whether a consumer or the store wants the address's messages.
+	HasReceiver(*model.Bridge) bool
+	// Waiting returns how many messages of a balanced or closest address wait for a consumer with credit.
+	Waiting(*model.Bridge) int
+	// IsTopic reports whether every subscriber gets each message.
+	IsTopic(*model.Bridge) bool
+}
+
 // Config connects a Manager with its router.
 type Config struct {
 	// Limits has the frame, message and memory limits of all connections. Its Budget must not be nil.
 	Limits endpoint.Config
-	// Serve serves the router's end of a bridge's connection, and returns when that has ended.
-	Serve func(net.Conn, *model.Bridge)
-	// HasReceiver reports whether a consumer or the store wants the messages that an attached bridge would publish.
-	HasReceiver func(*model.Bridge) bool
+	Router Router
 
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer // may be nil

@@ -27,11 +27,13 @@ func decide(spec *model.Bridge, state amqp.DeliveryState) decision {
 	}
 	d := decision{outcome: state, problem: "the broker " + describe(state)}
 	rejection, rejected := state.(amqp.Rejected)
+	full := rejection.Error != nil && rejection.Error.Condition == amqp.ErrCondResourceLimitExceeded
 	switch {
 	case !spec.Rule.Stored() && !rejected:
-		d.outcome = wire.WrapBrokerOutcome(state)
+		d.outcome, d.pause = wire.WrapBrokerOutcome(state), true
 	case !spec.Rule.Stored():
-	case rejected && (rejection.Error == nil || rejection.Error.Condition != amqp.ErrCondResourceLimitExceeded):
+		d.pause = full
+	case rejected && !full:
 		// The store would drop a rejected message, but RabbitMQ also rejects when a queue is full. A failed delivery leaves
 		// the decision to max-deliveries.
 		d.outcome, d.pause = amqp.Modified{DeliveryFailed: true}, true

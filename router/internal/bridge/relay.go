@@ -24,7 +24,7 @@ const (
 // relay joins a link from the source with a link to the target, for as long as both are attached. The source has credit
 // for as many messages as the target can take now, and at most the rule's prefetch are unsettled.
 //
-// The readers of both connections call its methods. Its lock is taken before theirs.
+// The readers of both connections call its methods. Its lock is taken before theirs and the router's.
 type relay struct {
 	cfg   *Config
 	spec  *model.Bridge
@@ -37,7 +37,7 @@ type relay struct {
 	target    *endpoint.Sender
 	flowing   bool       // the source may get credit; false while nothing would receive its messages, and when stopping
 	credit    int        // given to the source and not yet used
-	window    int        // bounds credit plus unsettled; see newRelay
+	window    int        // bounds credit plus unsettled; see adjustWindowLocked
 	unsettled int        // received, and not yet settled at the source
 	queue     []*message // to be sent or sent again, in the order received
 	lastSeq   uint64
@@ -82,18 +82,28 @@ func (m *message) release() {
 	m.out = endpoint.Outgoing{}
 }
 
-// newRelay returns a relay without links. Towards a broker its window starts at one message, and grows with each acceptance
-// and each poll. RabbitMQ 3 drops the connection when a queue is full, without accepting the messages that it has stored. With
-// a full window, every attempt would store the same ones again.
 func newRelay(b *bridge, url string) *relay {
-	r := &relay{cfg: b.cfg, spec: &b.spec, stats: b.stats, trace: trace{&b.spec}, url: url, lastProgress: time.Now()}
-	if b.spec.Direction == model.BrokerIn {
-		r.window = int(b.spec.Rule.Prefetch)
-	}
-	return r
+	return &relay{cfg: b.cfg, spec: &b.spec, stats: b.stats, trace: trace{b.cfg.Router, &b.spec}, url: url, window: 1, lastProgress: time.Now()}
 }
 
-func (r *relay) growWindowLocked() { r.window = min(r.window+1, int(r.spec.Rule.Prefetch)) }
+// adjustWindowLocked adds up to n to a window that is in use, or shrinks it if messages wait for a consumer with credit.
+//
+// The window starts at one message, for two reasons. A message that is taken from a broker and then returned may count
+// against the broker's delivery limit, so a relay should take little more than its consumers do. And RabbitMQ 3 drops the
+// connection when a queue is full, without accepting the messages that it has stored, so with a full window every attempt
+// would store the same ones again.
+func (r *relay) adjustWindowLocked(n int) {
+	waiting := 0
+	if r.spec.Direction == model.BrokerIn {
+		waiting = r.cfg.Router.Waiting(r.spec)
+	}
+	switch {
+	case waiting > 1:
+		r.window = max(r.window-1, 1)
+	case waiting == 0 && r.credit < r.unsettled:
+		r.window = min(r.window+n, int(r.spec.Rule.Prefetch))
+	}
+}
 
 func (r *relay) attached(l endpoint.Link) {
 	r.mu.Lock()
@@ -109,7 +119,7 @@ func (r *relay) attached(l endpoint.Link) {
 // poll lets messages flow once they have a receiver, and updates the state. It returns false if the last receiver has left,
 // so that the relay must stop. Both links must be attached.
 func (r *relay) poll() bool {
-	wanted := r.spec.Direction == model.BrokerOut || r.cfg.HasReceiver(r.spec)
+	wanted := r.spec.Direction == model.BrokerOut || r.cfg.Router.HasReceiver(r.spec)
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.flowing = wanted; !wanted {
@@ -118,7 +128,9 @@ func (r *relay) poll() bool {
 		return r.credit+r.unsettled == 0
 	}
 	r.sendReturnsLocked()
-	r.growWindowLocked()
+	if r.unsettled >= r.window && r.paused == nil {
+		r.adjustWindowLocked(r.window) // the target may accept only in batches
+	}
 	r.advanceLocked(nil)
 	// A consumer may take long over a message, so the direction in is stuck only when it can take no more.
 	waiting := r.unsettled > 0 && (r.spec.Direction == model.BrokerOut || r.credit == 0)
@@ -138,7 +150,12 @@ func (r *relay) stop() <-chan struct{} {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.flowing, r.stopped = false, make(chan struct{})
-	r.source.Drain(nil)
+	if r.spec.Direction == model.BrokerOut {
+		r.source.Drain(nil) // a publisher's message must not be in flight when the connection closes
+	} else {
+		r.credit = 0
+		r.source.SetCredit(0, nil) // a drain can crash the channel of RabbitMQ 3
+	}
 	r.advanceLocked(nil)
 	return r.stopped
 }
@@ -190,12 +207,12 @@ func (r *relay) received(d *endpoint.Delivery, b *endpoint.Batch) {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.credit--
+	r.credit = max(r.credit-1, 0) // it may have been revoked
 	r.unsettled++
 	r.lastSeq++
 	m := &message{ref: d.Ref, seq: r.lastSeq, size: int64(len(payload))}
 	if looped != notLooped {
-		r.settleLocked(m, r.loopOutcome(looped), b)
+		r.loopedLocked(m, looped, b)
 		r.advanceLocked(b)
 		return
 	}
@@ -249,7 +266,7 @@ func (r *relay) advanceLocked(b *endpoint.Batch) {
 		r.source.Grant(uint32(n), b)
 	}
 	r.stats.update(func(s *Status) { s.Unsettled = r.unsettled })
-	if r.stopped != nil && r.credit <= 0 && r.unsettled == len(r.returns)+r.parked {
+	if r.stopped != nil && r.credit == 0 && r.unsettled == len(r.returns)+r.parked {
 		r.done = true
 		close(r.stopped)
 	}
@@ -286,7 +303,7 @@ func (r *relay) completed(o *endpoint.Outcome, b *endpoint.Batch) {
 	switch _, accepted := o.State.(amqp.Accepted); {
 	case accepted:
 		r.pause, r.lastProgress = 0, time.Now()
-		r.growWindowLocked()
+		r.adjustWindowLocked(1)
 		r.stats.update(func(s *Status) { s.Accepted, s.Bytes = s.Accepted+1, s.Bytes+uint64(m.size) })
 		r.settleLocked(m, o.State, b)
 	case o.Lost && o.State == nil && !o.Sent:
@@ -309,6 +326,9 @@ func (r *relay) refusedLocked(m *message, state amqp.DeliveryState, b *endpoint.
 	r.stats.update(func(s *Status) { s.Refused++ })
 	if d.problem != "" {
 		r.stats.recordError(causeRefused, d.problem)
+	}
+	if d.pause && r.spec.Direction == model.BrokerOut && r.spec.Rule.Direct() {
+		r.window = 1 // so that other brokers get the messages
 	}
 	if d.pause && r.paused == nil {
 		r.pause = min(max(2*r.pause, minPause), maxPause)
@@ -345,18 +365,23 @@ func (r *relay) settleLocked(m *message, state amqp.DeliveryState, b *endpoint.B
 	r.source.Settle(m.ref, state, b)
 }
 
-// loopOutcome counts a message that must not be forwarded, and returns its outcome.
-func (r *relay) loopOutcome(kind loop) amqp.DeliveryState {
+// loopedLocked handles a message that must not be forwarded.
+func (r *relay) loopedLocked(m *message, kind loop, b *endpoint.Batch) {
 	r.stats.update(func(s *Status) { s.Looped++ })
 	if kind == echo {
-		return amqp.Accepted{}
+		r.settleLocked(m, amqp.Accepted{}, b)
+		return
 	}
-	err := amqp.Errorf(amqp.ErrCondNotAllowed, "a message has returned to %q after the rule %q sent it to the broker; "+
+	err := amqp.Errorf(amqp.ErrCondNotAllowed, "a message of %q has returned to the rule %q, which has forwarded it before; "+
 		"remove the rule or the broker's binding that brings it back", r.spec.Rule.Address, r.spec.Rule.Name)
-	r.stats.recordError(causeLoop, err.Description)
-	if r.spec.Rule.Queue {
-		return amqp.Modified{UndeliverableHere: true} // it stays for the queue's other consumers
-	}
 	err.Info = map[amqp.Symbol]any{"reason": reasonLoop}
-	return amqp.Rejected{Error: err}
+	r.stats.recordError(causeLoop, err.Description)
+	switch {
+	case r.spec.Direction == model.BrokerIn:
+		r.parked++
+	case r.spec.Rule.Queue:
+		r.settleLocked(m, amqp.Modified{UndeliverableHere: true}, b) // it stays for the queue's other consumers
+	default:
+		r.settleLocked(m, amqp.Rejected{Error: err}, b)
+	}
 }

@@ -3,6 +3,7 @@ package bridge
 import (
 	"crypto/sha256"
 	"encoding/hex"
+	"fmt"
 	"slices"
 	"strings"
 
@@ -14,9 +15,10 @@ import (
 // annotationTrace is the message annotation that lists the bridges that a message has crossed, separated by spaces. Its
 // name is not a reserved one, because it must survive a broker that is itself a Posthouse cluster.
 //
-// An entry is a kind, followed by a hash of the broker and the message's address in Posthouse. Every loop contains a bridge
-// to a broker, which finds its own entry the second time. A topic may also be bridged both ways: its messages are then
-// forwarded once, and their echoes are skipped.
+// An entry is a kind, followed by a hash of the broker's ID, the message's address in Posthouse, its message-id and its body.
+// A bridge in a loop finds its own entry the second time. A topic may also be bridged both ways: its messages are then
+// forwarded once, and their echoes are skipped. An entry that an application copies to another message has no effect, and
+// one cannot be forged without the broker's ID.
 const annotationTrace amqp.Symbol = "x-opt-bridge-trace"
 
 // Kinds of entries.
@@ -26,8 +28,14 @@ const (
 	moved  = "m" // went to the broker as the only copy
 )
 
-// maxTraceEntries bounds the annotation. The oldest entries are dropped.
-const maxTraceEntries = 32
+const (
+	// maxTraceEntries bounds the annotation. The oldest entries are dropped.
+	maxTraceEntries = 64
+	// maxPasses is how often a message may come from a broker to a queue or a single consumer, which may send it back to retry.
+	maxPasses = 8
+	// hashedBytes is how much of a body is hashed. It is less than the first part of a streamed message.
+	hashedBytes = 64 << 10
+)
 
 // loop says why a message must not be forwarded.
 type loop uint8
@@ -35,11 +43,14 @@ type loop uint8
 const (
 	notLooped loop = iota
 	echo           // the target has had the message, which can be discarded
-	returned       // the only copy has come back to the bridge that sent it
+	returned       // the only copy has come back to the bridge that forwarded it
 )
 
 // trace edits the messages of one bridge.
-type trace struct{ spec *model.Bridge }
+type trace struct {
+	router Router
+	spec   *model.Bridge
+}
 
 // forward returns a message as the target must get it: head followed by tail, which is a suffix of payload. payload may be
 // only the first part of the message. A message that cannot be edited is left for the target to judge.
@@ -48,7 +59,7 @@ func (t trace) forward(payload []byte) (head, tail []byte, _ loop) {
 	if complete, err := s.ScanHead(payload); err != nil || !complete && s.Scan(payload) != nil {
 		return nil, payload, notLooped
 	}
-	entries, looped := t.next(annotationText(&s, annotationTrace), annotationText(&s, wire.AnnotationAddress))
+	entries, looped := t.next(strings.Fields(annotationText(&s, annotationTrace)), t.hash(&s))
 	if looped != notLooped {
 		return nil, nil, looped
 	}
@@ -70,16 +81,29 @@ func (t trace) forward(payload []byte) (head, tail []byte, _ loop) {
 	return head, s.Tail(), notLooped
 }
 
-// next returns the entries of a message that crosses the bridge. published is the address that a wildcard subscription has
-// reported for the message.
-func (t trace) next(annotation, published string) (entries []string, _ loop) {
-	rule, address := &t.spec.Rule, t.spec.Rule.Address
+// hash returns the hash in the entries of this bridge for a message.
+func (t trace) hash(s *amqp.Sections) string {
+	address := t.spec.Rule.Address
 	if model.IsPattern(address) {
-		address = published
+		address = annotationText(s, wire.AnnotationAddress)
 	}
-	sum := sha256.Sum256([]byte(t.spec.Broker.ID + " " + address))
-	hash := hex.EncodeToString(sum[:8])
-	entries = strings.Fields(annotation)
+	// A broker may encode the properties anew. If it does that to the body too, a message can pass once more.
+	raw, _ := s.Property(amqp.PropertyMessageID)
+	id, _ := raw.Value()
+	h := sha256.New()
+	fmt.Fprintf(h, "%s %q %v ", t.spec.Broker.ID, address, id)
+	start := 0
+	for x := range amqp.SectionBody {
+		start = max(start, s.Span(x).End)
+	}
+	body := s.Payload()[start:]
+	h.Write(body[:min(len(body), hashedBytes)])
+	return hex.EncodeToString(h.Sum(nil)[:8])
+}
+
+// next returns the entries of a message once it has crossed the bridge.
+func (t trace) next(entries []string, hash string) ([]string, loop) {
+	rule := &t.spec.Rule
 	has := func(kind string) bool { return slices.Contains(entries, kind+hash) }
 	kind := moved
 	switch in := t.spec.Direction == model.BrokerIn; {
@@ -88,6 +112,10 @@ func (t trace) next(annotation, published string) (entries []string, _ loop) {
 		return slices.DeleteFunc(entries, func(e string) bool { return e == moved+hash }), notLooped
 	case in && has(copied), rule.Subscription != "" && (has(copied) || has(cameIn)):
 		return nil, echo
+	case in && has(cameIn) && t.router.IsTopic(t.spec):
+		return nil, echo
+	case in && strings.Count(strings.Join(entries, " "), cameIn+hash) >= maxPasses:
+		return nil, returned
 	case in:
 		kind = cameIn
 	case rule.Subscription != "":

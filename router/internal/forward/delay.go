@@ -38,6 +38,8 @@ func (r *route) planCopies(d *Delivery, admission store.Admission) *amqp.Error {
 		return amqp.Errorf(amqp.ErrCondNotImplemented, "cannot delay a message to %q: %s; use a queue", name, reason)
 	}
 	switch {
+	case early && f.store.Brokered(name) != "":
+		return refuse("its broker rule makes the publisher wait for the broker's outcome")
 	case early && (r.address.Balancer() != nil || f.uplink != nil && f.uplink.IsAnycast(name)):
 		return refuse("its policy (distribution) gives each message to a live consumer")
 	case d.resent: // it gets no copies

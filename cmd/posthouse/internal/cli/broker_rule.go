@@ -65,6 +65,7 @@ To share the load among several brokers, add a rule for each. The command waits 
 	flags.StringVar(&rule.Owner, "owner", "", "`USER` who owns that subscription, if the name is ambiguous")
 	flags.StringVar(&rule.BrokerAddress, "broker-address", "", "`ADDRESS` at the broker (default: the address in Posthouse)")
 	flags.StringVar(&rule.BrokerCapability, "broker-capability", "", "terminus `CAPABILITY` for the broker, such as queue or topic")
+	flags.BoolVar(&rule.AllowDrops, "allow-drops", false, "with --mode in: allow a queue that drops messages when it is full")
 	flags.Uint32Var(&rule.Prefetch, "prefetch", model.DefaultBrokerPrefetch, "at most `N` messages wait for an outcome in each direction")
 	return cmd
 }
