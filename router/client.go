@@ -92,6 +92,10 @@ func (h *clientConn) Closed(c *endpoint.Conn, err error) {
 
 // Attached accepts or refuses a link.
 func (h *clientConn) Attached(l endpoint.Link) {
+	if l.Name() == "cd-sender" {
+		// The amqp1 plugin of collectd 5.12 aborts the whole daemon when it gets a close frame, but reconnects after a lost socket.
+		l.Conn().OmitClose()
+	}
 	if h.entry == nil { // pipelined behind the open of a refused connection
 		l.Refuse(h.refusal)
 		return

@@ -45,6 +45,7 @@ type Conn struct {
 	openSent      bool
 	needClose     bool
 	closeSent     bool
+	omitClose     bool // see OmitClose
 	closeRcvd     bool
 	closeWait     closeWait
 	endHolds      int         // unreleased Session.HoldEnd calls, over all sessions

@@ -40,6 +40,14 @@ func (s *Session) respondToEndLocked() {
 	}
 }
 
+// OmitClose makes the connection end without a close frame, for a peer that crashes on one. That violates 2.4.3, and the
+// peer does not learn the error.
+func (c *Conn) OmitClose() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.omitClose = true
+}
+
 // closeWait is the condition that delays a pending close frame.
 type closeWait uint8
 

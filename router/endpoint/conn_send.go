@@ -88,7 +88,7 @@ func (w *writer) frameLocked(channel uint16, p amqp.Performative) bool {
 func (w *writer) closeLocked() {
 	c := w.c
 	cl := &amqp.Close{Error: c.closeErr}
-	for !w.frameLocked(0, cl) {
+	for !c.omitClose && !w.frameLocked(0, cl) {
 		cl.Error = shortenError(cl.Error)
 	}
 	c.closeSent = true

@@ -19,6 +19,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
 const collectd = "/usr/sbin/collectd"
@@ -102,6 +103,25 @@ func TestCollectd(t *testing.T) {
 	}
 	for _, p := range proxies {
 		p.Break()
+	}
+	receiveFromAll()
+
+	// A node closes connections like this when it stops, which must not crash the plugin.
+	links, err := c.API().Links(ctx, admin.ListLinksRequest{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	closed := 0
+	for _, l := range links.Links {
+		if l.Name == "cd-sender" {
+			if _, err := c.Command("connection", "close", l.Connection); err != nil {
+				t.Fatal(err)
+			}
+			closed++
+		}
+	}
+	if closed < len(logs) {
+		t.Fatalf("found %d links of collectd, want %d", closed, len(logs))
 	}
 	receiveFromAll()
 }

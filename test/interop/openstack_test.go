@@ -48,6 +48,7 @@ func TestOpenStackDriver(t *testing.T) {
 		run("rolling restart", executor, testDriverRollingRestart)
 	}
 	run("listeners", "threading", testListeners)
+	run("large message to a hung server", "threading", testLargeMessageToHungServer)
 	run("options", "threading", testDriverOptions)
 	run("edge", "threading", testDriverAtEdge)
 	run("no policy", "threading", testDriverWithoutPolicy)
@@ -215,6 +216,30 @@ func testRPC(t *testing.T, env driverEnv) {
 	for line, want := range map[string]int{"ran late call": 0, "ran late cast": 0, "ran fanout": 2} {
 		s.output.waitFor(t, line, want)
 	}
+}
+
+// testLargeMessageToHungServer checks that a message which cannot be written delays no other, and fails alone.
+func testLargeMessageToHungServer(t *testing.T, env driverEnv) {
+	n := startOpenStackCluster(t, proc.Options{Nodes: 1}).Nodes[0]
+	url, hung := transportURL(n.AMQP), proc.NewProxy(t, n.AMQP)
+	s := env.start(t)
+	s.must("serve(%q, 'healthy/1')", url)
+	s.must("serve(%q, 'hung')", transportURL(hung.Address()))
+	connection := fmt.Sprintf("transport(%q)._driver._client().connection._wire.connection.container", url) // new for each one
+	s.want(s.eval("call(%q, 'who', server='hung')", url), "hung")
+	before := s.eval("%s", connection)
+	hung.Silence(true, true)
+
+	large := s.begin("call(%q, 'echo', 'x' * (12 << 20), server='hung', timeout=5)", url)
+	proc.Eventually(t, timeout, func() bool {
+		links, _ := n.API().Links(t.Context(), admin.ListLinksRequest{})
+		return slices.ContainsFunc(links.Links, func(l admin.Link) bool { return strings.HasSuffix(l.Address, "/hung") && l.Session != 0 })
+	}, func() string { return "the large message has no session of its own" })
+	s.want(s.eval("call(%q, 'who', server='healthy/1')", url), "healthy/1")
+	s.want(large(), "MessagingTimeout")
+	hung.Heal()
+	s.want(s.eval("call(%q, 'who', server='hung')", url), "hung")
+	s.want(s.eval("%s", connection), before)
 }
 
 // testRPCFailover checks that a call survives the death of the node of both its caller and its server, and that no

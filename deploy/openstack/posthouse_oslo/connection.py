@@ -39,6 +39,11 @@ _MIN_RECONNECT_DELAY, _MAX_RECONNECT_DELAY = 0.1, 5
 _SENDER_IDLE_TIME = 30  # a server has a link per recent caller, so unused links must end
 _STOP_TIMEOUT = 10  # for the node's response to a drain or a close
 
+# A node forwards a large message at its receiver's pace, and meanwhile stops the sender's session. So an address that gets
+# one moves to a session of its own. A node allows 256 sessions and 8,192 links by default.
+_LARGE_MESSAGE = 1 << 20  # bytes
+_MAX_OWN_SESSIONS, _MAX_SENDERS = 200, 4000
+
 # Link errors that another node, or a later attempt, may not have.
 _TRANSIENT = ("amqp:link:detach-forced", "amqp:internal-error")
 
@@ -94,9 +99,10 @@ class Receiver:
 class _Sender:
     """The link to one address, and the messages to that address that have no outcome."""
 
-    def __init__(self, address, stored):
+    def __init__(self, address, stored, own_session=False):
         self.address = address
         self.stored = stored
+        self.own_session = own_session
         self.link = None
         self.waiting = collections.deque()
         self.in_flight = {}  # Outgoing by proton.Delivery
@@ -124,7 +130,9 @@ class Connection:
         # The I/O thread owns the rest.
         self._wire = None
         self._established = False  # whether the node has accepted the login and the session
-        self._senders = {}  # by address
+        self._has_logged_in = False
+        self.problem = None  # why there is no connection; any thread may read it
+        self._senders = {}  # by address, or by itself if one with its own session has replaced it
         self._receivers = []
         self._links = {}  # _Sender or Receiver by link name
         self._unsettled = {}  # (Receiver, proton.Delivery) by key
@@ -193,7 +201,7 @@ class Connection:
                 reason, refused = f"{name}: {e}", isinstance(e, wire.LoginFailed)
                 LOG.warning("%s Posthouse at %s", "Lost the connection to" if self._established else "Cannot connect to", reason,
                             exc_info=not isinstance(e, (OSError, wire.Disconnected)))
-            established = self._established
+            established, self.problem = self._established, reason
             self._disconnect(reason)
             errors = [] if established else errors + [(reason, refused)]
             if established and time.monotonic() - started > _MAX_RECONNECT_DELAY:
@@ -281,9 +289,12 @@ class Connection:
             self._wire = None
 
     def _all_hosts_failed(self, reason, refused):
-        """Counts a failed attempt for everything that waits for a connection. A refused login ends the wait."""
+        """Counts a failed attempt for everything that waits for a connection.
+
+        A refused login ends the wait, except for the notifications of a service whose password was right before.
+        """
         for sender in self._senders.values():
-            self._fail_waiting(sender, reason, final=refused)
+            self._fail_waiting(sender, reason, final=refused and not (sender.stored and self._has_logged_in))
         for receiver in list(self._receivers):
             self._fail_attach(receiver, reason, final=refused)
 
@@ -300,13 +311,13 @@ class Connection:
     def _sweep(self):
         """Does everything that depends on the time."""
         now = time.monotonic()
-        for sender in list(self._senders.values()):
+        for key, sender in list(self._senders.items()):
             self._abandon(sender, lambda o: o.deadline <= now, _timed_out)
             self._transmit(sender)
             if sender.waiting or sender.in_flight:
                 sender.last_used = now
-            elif now - sender.last_used > _SENDER_IDLE_TIME:
-                del self._senders[sender.address]
+            elif now - sender.last_used > _SENDER_IDLE_TIME or len(self._senders) > _MAX_SENDERS:
+                del self._senders[key]
                 if sender.link:
                     self._close_link(sender)
         for receiver in self._receivers:
@@ -319,9 +330,14 @@ class Connection:
     def _handle(self, event):
         link = event.link
         owner = link and self._links.get(link.name)
-        if event.type == proton.Event.SESSION_REMOTE_OPEN:
-            self._established = True
+        if event.type == proton.Event.SESSION_REMOTE_OPEN and not self._established:
+            self._established = self._has_logged_in = True
+            self.problem = None
             self._sweep()
+        elif event.type == proton.Event.SESSION_REMOTE_CLOSE:
+            if event.session.state & proton.Endpoint.LOCAL_ACTIVE:
+                raise wire.Disconnected(f"the node ended a session: {wire.describe(event.session.remote_condition)}")
+            event.session.free()
         elif event.type in (proton.Event.LINK_REMOTE_CLOSE, proton.Event.LINK_REMOTE_DETACH):
             if owner:
                 self._link_failed(owner, link.remote_condition)
@@ -351,6 +367,8 @@ class Connection:
 
     def _close_link(self, owner, reason="the link was closed"):
         owner.link.close()
+        if owner.link.session != self._wire.session:
+            owner.link.session.close()
         self._link_ended(owner, reason)
 
     def _link_ended(self, owner, reason):
@@ -392,6 +410,11 @@ class Connection:
         sender = self._senders.get(outgoing.address)
         if not sender:
             sender = self._senders[outgoing.address] = _Sender(outgoing.address, outgoing.stored)
+        if len(outgoing.data) > _LARGE_MESSAGE and not sender.own_session and \
+                sum(s.own_session for s in self._senders.values()) < _MAX_OWN_SESSIONS:
+            old, sender = sender, _Sender(outgoing.address, outgoing.stored, own_session=True)
+            old.waiting, sender.waiting = sender.waiting, old.waiting
+            self._senders[old], self._senders[outgoing.address] = old, sender  # the old one still gets its outcomes
         sender.last_used = time.monotonic()
         sender.waiting.append(outgoing)
         self._transmit(sender)
@@ -400,7 +423,11 @@ class Connection:
         if not self._established or not sender.waiting or time.monotonic() < sender.paused_until:
             return
         if not sender.link:
-            link = self._wire.session.sender(f"send-{next(self._numbers)}")
+            session = self._wire.session
+            if sender.own_session:
+                session = self._wire.connection.session()
+                session.open()
+            link = session.sender(f"send-{next(self._numbers)}")
             self._open_link(sender, link, link.target, {"producer": self._producer} if sender.stored else None)
         while sender.waiting and sender.link.credit > 0:
             outgoing = sender.waiting.popleft()
@@ -468,8 +495,11 @@ class Connection:
             outgoing.on_done(error(outgoing))
         for delivery, outgoing in [(d, o) for d, o in sender.in_flight.items() if matches(o)]:
             del sender.in_flight[delivery]
-            delivery.update(RELEASE)  # makes the router discard the message if no receiver has it yet
-            delivery.settle()
+            if delivery.pending:  # not completely written
+                delivery.abort()
+            else:
+                delivery.update(RELEASE)  # makes the router discard the message if no receiver has it yet
+                delivery.settle()
             outgoing.on_done(error(outgoing))
 
     # Receiving

@@ -27,6 +27,7 @@ from posthouse_oslo.connection import ACCEPT, RELEASE, REQUEUE, Connection, Outc
 LOG = logging.getLogger(__name__)
 
 _PREFIX = "openstack.org/om/"
+_ESCAPES = {ord(c): f"%{ord(c):02X}" for c in "%/*#"}  # a name must neither add a segment nor be a wildcard
 _RPC_WINDOW = 1000  # unanswered calls per server and address
 _FOREVER = float("inf")
 
@@ -99,7 +100,7 @@ class Driver(base.BaseDriver):
         return self._join(kind, target.exchange or self._default_exchange or "openstack", target.topic, server)
 
     def _join(self, kind, *segments):
-        return _PREFIX + "/".join(filter(None, (kind, self._virtual_host, *segments)))
+        return _PREFIX + "/".join([kind, *(name.translate(_ESCAPES) for name in (self._virtual_host, *segments) if name)])
 
     def _pool_properties(self, pool, address):
         if not pool:
@@ -171,7 +172,9 @@ class _Client:
             if outgoing.sent:
                 missing = "reply to" if is_call else "acknowledgement of"
                 raise oslo_messaging.MessagingTimeout(f"timed out waiting for the {missing} message {message.id} to {address}") from None
-            error = oslo_messaging.MessagingTimeout(f"timed out waiting for a server at {address}; the message was not delivered")
+            problem = self.connection.problem
+            missing = f"a connection to Posthouse ({problem})" if problem else f"a server at {address}"
+            error = oslo_messaging.MessagingTimeout(f"timed out waiting for {missing}; the message was not delivered")
             raise (oslo_messaging.MessageUndeliverable(error, None, address, message.body) if mandatory else error) from None
         finally:
             del self._requests[message.id]

@@ -46,7 +46,7 @@ def describe(condition):
 
 
 class Wire:
-    """A connection with one session. Only the constructor blocks. Methods raise Disconnected or OSError on failure."""
+    """A connection with its main session. Only the constructor blocks. Methods raise Disconnected or OSError on failure."""
 
     def __init__(self, host, options, tls):
         self.socket = socket.create_connection((host.hostname, port_of(host, tls)), options.connect_timeout)
@@ -85,7 +85,8 @@ class Wire:
         except BlockingIOError:
             data = None
         if data == b"":
-            raise Disconnected("the node closed the connection")
+            unopened = not self._tls and self.connection.state & proton.Endpoint.REMOTE_UNINIT
+            raise Disconnected("the node closed the connection" + ("; if that is a TLS port, set ssl=true" if unopened else ""))
         if self._tls:
             data = self._decrypt(data or b"")
         while data and (capacity := self._transport.capacity()) > 0:
@@ -113,9 +114,8 @@ class Wire:
         while event := self._events.peek():
             self._events.pop()
             yield event
-        for endpoint in self.connection, self.session:
-            if endpoint.state & proton.Endpoint.REMOTE_CLOSED:
-                raise Disconnected(f"the node closed the connection: {describe(endpoint.remote_condition)}")
+        if self.connection.state & proton.Endpoint.REMOTE_CLOSED:
+            raise Disconnected(f"the node closed the connection: {describe(self.connection.remote_condition)}")
         if condition := self._transport.condition:
             if condition.name == "amqp:unauthorized-access" and self._sasl.outcome not in (proton.SASL.SYS, proton.SASL.TEMP):
                 remedy = "check the user and password in the transport URL" + ("" if self._tls else ", and set ssl=true")
