@@ -358,9 +358,11 @@ func TestG05TopicBothWays(t *testing.T) {
 	}
 
 	// The annotation of another message has no effect.
-	r, m := l.receiver(l.via, "topic.both%.x", 1), message("new", 1)
-	f.put("for-posthouse", "template")
-	m.Annotations = must(r.Receive(l.ctx, nil))(t).Annotations
+	reader := &goamqp.ReceiverOptions{Credit: 2, Properties: map[string]any{"posthouse:subscription": l.name("reader%")}}
+	r, m := must(l.session(l.via).NewReceiver(l.ctx, l.name("topic.both%.x"), reader))(t), message("new", 1)
+	for m.Annotations["x-opt-bridge-trace"] == nil {
+		m.Annotations = must(r.Receive(l.ctx, nil))(t).Annotations
+	}
 	l.check(l.sender(l.via, "topic.both%.x").Send(l.ctx, m, nil))
 	l.until("the broker has the new message", func() bool { return slices.Contains(f.ids(), "new") })
 }
@@ -431,6 +433,7 @@ func TestInvalidRules(t *testing.T) {
 func TestG08RuleMovesToAnotherNode(t *testing.T) {
 	t.Parallel()
 	l := newLab(t, proc.Start(t, proc.Options{Config: policy, ShortTimeouts: true}))
+	l.run("cluster rebalance")
 	l.WaitBalanced(timeout)
 	l.addFake("b")
 	l.run("broker rule add r --broker b --mode waypoint --address jobs")

@@ -50,10 +50,13 @@ func (f *fake) url() string { return "amqp://" + f.address }
 
 // start listens until stop, which drops all connections without a close frame.
 func (f *fake) start() {
-	l, err := net.Listen("tcp", f.address)
-	if err != nil {
-		f.t.Fatal(err)
-	}
+	// A process that another test is starting holds copies of all sockets, even closed ones, until its exec.
+	var l net.Listener
+	var err error
+	proc.Eventually(f.t, timeout, func() bool {
+		l, err = net.Listen("tcp", f.address)
+		return err == nil
+	}, func() string { return err.Error() })
 	if f.tls != nil {
 		l = tls.NewListener(l, f.tls)
 	}

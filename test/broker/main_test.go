@@ -17,6 +17,7 @@ import (
 
 	"github.com/posthouse/posthouse/test/actor"
 	"github.com/posthouse/posthouse/test/proc"
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/admin"
 )
 
@@ -51,6 +52,8 @@ type lab struct {
 	via *proc.Node
 }
 
+var rebalance sync.Once
+
 var labs struct {
 	sync.Mutex
 	count int
@@ -60,7 +63,8 @@ var labs struct {
 func begin(t *testing.T) *lab {
 	t.Parallel()
 	c := shared.For(t)
-	c.WaitBalanced(timeout) // a rule that moves restarts its counters
+	rebalance.Do(func() { must(c.Nodes[0].Command("cluster", "rebalance"))(t) }) // sooner than the cluster would
+	c.WaitBalanced(timeout)                                                      // a rule that moves restarts its counters
 	return newLab(t, c)
 }
 
@@ -68,7 +72,7 @@ func newLab(t *testing.T, c *proc.Cluster) *lab {
 	labs.Lock()
 	defer labs.Unlock()
 	labs.count++
-	ctx, cancel := context.WithTimeout(t.Context(), 10*timeout)
+	ctx, cancel := context.WithTimeout(t.Context(), testenv.Size(2*timeout, 10*timeout))
 	t.Cleanup(cancel)
 	return &lab{Cluster: c, t: t, ctx: ctx, id: fmt.Sprint(labs.count), via: c.Nodes[0]}
 }
