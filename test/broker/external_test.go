@@ -10,6 +10,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -107,6 +108,8 @@ const rabbitDefinitions = `{
   "exchanges": [{"name": "events", "vhost": "shop", "type": "fanout", "durable": true, "auto_delete": false, "arguments": {}}],
   "queues": [
     {"name": "quorum", "vhost": "shop", "durable": true, "auto_delete": false, "arguments": {"x-queue-type": "quorum"}},
+    {"name": "limited", "vhost": "shop", "durable": true, "auto_delete": false,
+      "arguments": {"x-queue-type": "quorum", "x-delivery-limit": 5}},
     {"name": "small", "vhost": "shop", "durable": true, "auto_delete": false, "arguments": {"x-max-length": 5, "x-overflow": "reject-publish"}},
     {"name": "for-posthouse", "vhost": "shop", "durable": true, "auto_delete": false, "arguments": {}},
     {"name": "legacy", "vhost": "shop", "durable": true, "auto_delete": false, "arguments": {}}
@@ -197,6 +200,20 @@ func TestG01RabbitMQ(t *testing.T) {
 		l.equal("after the rejection", l.consume(receiver, 1), []string{"next"})
 		if b := l.await("outcomes", "in", inState("active")); b.LastError != "" {
 			t.Error(b.LastError)
+		}
+	})
+
+	t.Run("a delivery limit", func(t *testing.T) {
+		l, all := newLab(t, cluster), ids("m", 20)
+		l.run("broker rule add limited --broker b --mode waypoint --address limited --broker-address /amq/queue/limited")
+		l.publish(l.sender(l.via, "limited"), all...)
+		var got []string
+		for range all {
+			got = append(got, strings.TrimSpace(must(l.command("sub limited --count 1 --credit 1 --idle 20s --output json"))(t)))
+			l.await("limited", "in", func(b admin.Bridge) bool { return b.State == "no-consumers" && b.Unsettled == 0 })
+		}
+		if got = slices.Compact(sorted(got)); len(got) != len(all) || got[0] == "" {
+			t.Errorf("short-lived consumers got %d different messages, want %d", len(got), len(all))
 		}
 	})
 
