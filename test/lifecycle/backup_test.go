@@ -98,7 +98,9 @@ func TestG01BackupAndRestore(t *testing.T) {
 	publisher := s.Publish("orders", s.Cluster.Nodes[1], "orders", actor.Load{Every: pace()})
 	billing.More(20)
 	billing.Leave()
-	publisher.More(20)
+	// The subscriber may have acknowledged a message whose publisher has no outcome yet, so only later ones count.
+	sent := publisher.Sent()
+	s.Eventually(func() bool { return publisher.Accepted() >= sent+20 }, func() string { return "the backlog does not grow" })
 
 	path := filepath.Join(t.TempDir(), "backup")
 	contents := s.Ledger.BeginBackup()
