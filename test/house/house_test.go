@@ -52,7 +52,8 @@ var allowedImports = map[string][]string{
 		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward", "router/internal/syncutil",
 	},
 
-	"storage/tick": {}, // any component may import it
+	"storage/tick":   {},
+	"router/account": {},
 
 	"storage": {},
 	"raft":    {"storage"},
@@ -107,6 +108,9 @@ var allowedImports = map[string][]string{
 	"test":       {"cmd", "router", "waypoint", "raft", "storage"},
 }
 
+// commonImports lists the packages that any component may import.
+var commonImports = []string{"storage/tick", "router/account"}
+
 // libraryUsers lists the only directories that may import each library, outside of test files.
 var libraryUsers = map[string][]string{
 	"github.com/cockroachdb/pebble": {"storage"},
@@ -134,7 +138,7 @@ func TestImports(t *testing.T) {
 			target, internal := strings.CutPrefix(path, module)
 			if !internal {
 				checkLibrary(t, file, component, path)
-			} else if target != "storage/tick" && !under(target, component) && !underAny(target, allowedImports[component]) {
+			} else if !slices.Contains(commonImports, target) && !under(target, component) && !underAny(target, allowedImports[component]) {
 				t.Errorf("%s (%s) must not import %s", file, component, target)
 			}
 		}

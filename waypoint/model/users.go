@@ -12,7 +12,7 @@ import (
 // QueueOwner owns all queues. It is not a user.
 const QueueOwner = "$operator"
 
-// UserPolicy is the part of a Policy that caps each user's durable subscriptions in total.
+// UserPolicy is the part of a Policy that caps what each user holds.
 type UserPolicy struct {
 	// DefaultUser applies to users without an entry in Users, and supplies the caps that an entry leaves unset.
 	Users       []UserRule
@@ -27,10 +27,14 @@ type UserRule struct {
 	UserCaps
 }
 
-// UserCaps bounds a user's durable subscriptions. As in Limits, 0 is unset and Unlimited turns a cap off.
+// UserCaps bounds what one user holds. As in Limits, 0 is unset and Unlimited turns a cap off.
 type UserCaps struct {
 	MaxSubscriptions uint64
 	MaxBytes         uint64 // the sum of the subscriptions' max-bytes limits
+	MaxQueues        uint64
+	MaxConnections   uint64 // at each node
+	MaxLinks         uint64 // at each node
+	MaxPublishRate   uint64 // messages per second at each node
 }
 
 // UserField describes one member of UserCaps.
@@ -45,6 +49,10 @@ type UserField struct {
 var userFields = []UserField{
 	{"max-subscriptions", "durable subscriptions per user", Count, 2, func(c *UserCaps) *uint64 { return &c.MaxSubscriptions }},
 	{"max-bytes", "sum of max-bytes over a user's subscriptions", Bytes, 3, func(c *UserCaps) *uint64 { return &c.MaxBytes }},
+	{"max-queues", "queues that a user creates", Count, 4, func(c *UserCaps) *uint64 { return &c.MaxQueues }},
+	{"max-connections", "connections per user at each node", Count, 5, func(c *UserCaps) *uint64 { return &c.MaxConnections }},
+	{"max-links", "links per user at each node", Count, 6, func(c *UserCaps) *uint64 { return &c.MaxLinks }},
+	{"max-publish-rate", "messages per second that a user publishes at each node", Count, 7, func(c *UserCaps) *uint64 { return &c.MaxPublishRate }},
 }
 
 // UserFields returns the table of user caps. The caller must not modify it.
@@ -62,20 +70,26 @@ func (f *UserField) Set(c *UserCaps, text string) error {
 // with '$'.
 func (u *UserPolicy) CapsFor(name string) UserCaps {
 	if strings.HasPrefix(name, "$") {
-		return UserCaps{MaxSubscriptions: Unlimited, MaxBytes: Unlimited}
+		return UserCaps{}.withDefaults(UserCaps{})
 	}
-	caps, found := u.byName[name]
+	caps := u.byName[name]
 	if u.byName == nil {
 		if i := slices.IndexFunc(u.Users, func(r UserRule) bool { return r.Name == name }); i >= 0 {
-			caps, found = u.Users[i].UserCaps, true
+			caps = u.Users[i].UserCaps
 		}
 	}
-	if !found {
-		caps = u.DefaultUser
-	}
+	return caps.withDefaults(u.DefaultUser)
+}
+
+// withDefaults fills each unset cap from defaults, or else with Unlimited.
+func (c UserCaps) withDefaults(defaults UserCaps) UserCaps {
 	return UserCaps{
-		MaxSubscriptions: cmp.Or(caps.MaxSubscriptions, u.DefaultUser.MaxSubscriptions, Unlimited),
-		MaxBytes:         cmp.Or(caps.MaxBytes, u.DefaultUser.MaxBytes, Unlimited),
+		MaxSubscriptions: cmp.Or(c.MaxSubscriptions, defaults.MaxSubscriptions, Unlimited),
+		MaxBytes:         cmp.Or(c.MaxBytes, defaults.MaxBytes, Unlimited),
+		MaxQueues:        cmp.Or(c.MaxQueues, defaults.MaxQueues, Unlimited),
+		MaxConnections:   cmp.Or(c.MaxConnections, defaults.MaxConnections, Unlimited),
+		MaxLinks:         cmp.Or(c.MaxLinks, defaults.MaxLinks, Unlimited),
+		MaxPublishRate:   cmp.Or(c.MaxPublishRate, defaults.MaxPublishRate, Unlimited),
 	}
 }
 
