@@ -44,7 +44,7 @@ func TestPolicyRoundTrip(t *testing.T) {
 		p.Rules[1].Distribution != model.Balanced {
 		t.Errorf("%+v", p)
 	}
-	if anna, bela := p.CapsFor("anna"), p.CapsFor("bela"); anna != (model.UserCaps{MaxSubscriptions: 100, MaxBytes: 20 << 30}) ||
+	if anna, bela := p.CapsFor("anna"), p.CapsFor("bela"); anna.MaxSubscriptions != 100 || anna.MaxBytes != 20<<30 ||
 		bela.MaxBytes != model.Unlimited {
 		t.Errorf("%+v %+v", anna, bela)
 	}
