@@ -253,6 +253,8 @@ func TestCollectionOnAFullDisk(t *testing.T) {
 		defer q.close()
 		q.publish(10*segmentEntries, "a")
 		q.truncate()
+		// Let Pebble finish its background work. A compaction that ended later would delete files, and so free space.
+		q.expect(10, 0)
 		q.fs.SetFree(0)
 		q.remove('a', 0, q.next, 80)
 		time.Sleep(10 * collectRound)
