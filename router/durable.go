@@ -34,7 +34,6 @@ type durableLink struct {
 	mu           sync.Mutex
 	sub          store.Subscription // nil before subscribe, and after the link has ended
 	attached     bool
-	countedAt    string // the address at which Table.AddDurable counts the link
 	ended        bool
 	blocked      bool                              // the link is about to end because of an oversized message, and sends nothing more
 	name         string                            // of the subscription, once attached
@@ -109,10 +108,6 @@ func (d *durableLink) Attached(info store.SubscriptionInfo) {
 	}
 	ended := d.ended
 	d.attached, d.name, d.request.Unsettled = !ended, info.Name, nil
-	if !ended && !d.queue && d.router.uplink == nil && d.countedAt == "" && source.Address != "" {
-		d.countedAt = source.Address
-		d.router.fwd.Table.AddDurable(d.countedAt, 1)
-	}
 	d.mu.Unlock()
 	if ended || !d.link.Accept(response) {
 		return // clientConn.Detached notifies the store
@@ -362,9 +357,6 @@ func (d *durableLink) detached(how endpoint.Detached) {
 		sub.Credit(d.delivered, 0, false)
 	}
 	d.sub, d.ended, d.waiting = nil, true, nil
-	if d.countedAt != "" {
-		d.router.fwd.Table.AddDurable(d.countedAt, -1)
-	}
 	d.mu.Unlock()
 	if sub == nil {
 		return

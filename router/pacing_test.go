@@ -154,25 +154,17 @@ func TestG09ClosedSubscriberNeverFailsAPublisher(t *testing.T) {
 
 func TestG09FastestSubscriberLosesNothing(t *testing.T) {
 	const total = 10 * smallCredit
-	stored := func() *fakeStore {
-		return &fakeStore{admission: store.Admission{Kind: store.Durable},
-			onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
+	n := startSmall(t, noPolicy, neverIdle)
+	for _, p := range placements {
+		rcv, s := n.subscribe(t, p[1], p, 1), sender(t, n[p[0]], p, nil)
+		send(t, s, "0")
+		consume(t, rcv, 0, 1)
+		wait := flood(t, s, 1, total)
+		consume(t, rcv, 1, total)
+		wait()
 	}
-	for name, st := range map[string]func() *fakeStore{"topic": noPolicy, "stored": stored} {
-		t.Run(name, func(t *testing.T) {
-			n := startSmall(t, st, neverIdle)
-			for _, p := range placements {
-				rcv, s := n.subscribe(t, p[1], p, 1), sender(t, n[p[0]], p, nil)
-				send(t, s, "0")
-				consume(t, rcv, 0, 1)
-				wait := flood(t, s, 1, total)
-				consume(t, rcv, 1, total)
-				wait()
-			}
-			if got := n.dropped(t); got != 0 {
-				t.Errorf("%v copies were dropped", got)
-			}
-		})
+	if got := n.dropped(t); got != 0 {
+		t.Errorf("%v copies were dropped", got)
 	}
 }
 
@@ -207,25 +199,16 @@ func TestG09CreditFollowsTheFastestSubscriber(t *testing.T) {
 	}
 }
 
-// A slow non-durable subscriber does not throttle an address on which a durable subscriber is attached.
-func TestG09DurableSubscriberSetsThePace(t *testing.T) {
-	n := startSmall(t, func() *fakeStore {
-		s, _ := durableStore()
-		s.admission, s.onPublish = store.Admission{Kind: store.Durable},
-			func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }
-		return s
-	}, neverIdle)
-	slow, s := n.subscribe(t, 'a', "a", 1), sender(t, n['a'], "a", nil)
-	send(t, s, "0")
-	receive(t, slow)
-	ses, _ := durableReceiver(t, n['b'], 1)
-
-	eventually(t, "the durable subscriber is known", func() bool { return n['a'].fwd.Testing().Address("a").Durable })
-	flood(t, s, 1, 5*smallCredit)()
-	if err := ses.Close(background(t)); err != nil {
-		t.Fatal(err)
+// A slow non-durable subscriber does not throttle a topic that stores its messages.
+func TestG15StoredTopicIsNotPaced(t *testing.T) {
+	n := startSmall(t, storeAll, neverIdle)
+	for _, p := range placements {
+		slow := n.subscribe(t, p[1], p, 1)
+		s := sender(t, n[p[0]], p, nil)
+		send(t, s, "0")
+		receive(t, slow)
+		flood(t, s, 1, 5*smallCredit)()
 	}
-	eventually(t, "the durable subscriber is gone", func() bool { return !n['a'].fwd.Testing().Address("a").Durable })
 }
 
 // A publisher that ignores outcomes cannot fill the node's memory with paced messages.

@@ -343,27 +343,24 @@ func TestG09WildcardSubscriberSetsThePace(t *testing.T) {
 	}
 }
 
-// A slow non-durable subscriber does not throttle a durable one, whichever of the two has the pattern.
-func TestG09DurableSubscriberSetsThePaceWithPatterns(t *testing.T) {
-	mostlyWaits(t)
-	for direct, durable := range map[string]string{"a.*": "a.b", "a.b": "a.#"} {
-		n := startSmall(t, func() *fakeStore {
-			s, _ := durableStore()
-			s.admission, s.onPublish = storeAll().admission, storeAll().onPublish
-			return s
-		}, neverIdle)
-		ses, s := session(t, n['b']), sender(t, n['a'], "a.b", nil)
-		if _, err := ses.NewReceiver(background(t), durable, &goamqp.ReceiverOptions{SourceExpiryPolicy: goamqp.ExpiryPolicyNever}); err != nil {
-			t.Fatal(err)
-		}
-		slow := n.subscribe(t, 'a', direct, 1)
+// A subscriber whose pattern begins with a wildcard neither slows a publisher down, nor speeds it up at the expense of others.
+func TestG15ObserverPacesNothing(t *testing.T) {
+	n := startSmall(t, noPolicy, neverIdle)
+	const total = 5 * smallCredit
+	for _, p := range placements {
+		observer := n.subscribe(t, p[1], "*."+p, 1)
+		s := sender(t, n[p[0]], "x."+p, nil)
 		send(t, s, "0")
-		receive(t, slow)
-		eventually(t, "the durable subscriber is known", func() bool { return n['a'].fwd.Testing().Address("a.b").Durable })
-		flood(t, s, 1, 5*smallCredit)()
-		if err := ses.Close(background(t)); err != nil {
-			t.Fatal(err)
-		}
-		eventually(t, "the durable subscriber is gone", func() bool { return !n['a'].fwd.Testing().Address("a.b").Durable })
+		receive(t, observer)
+		flood(t, s, 1, total)()
 	}
+
+	n.subscribe(t, 'a', "#", 2*total)
+	slow := n.subscribe(t, 'a', "news", 1)
+	s := sender(t, n['a'], "news", nil)
+	send(t, s, "0")
+	consume(t, slow, 0, 1)
+	wait := flood(t, s, 1, total)
+	consume(t, slow, 1, total)
+	wait()
 }

@@ -43,8 +43,8 @@ func (p *Policy) namespaceDepth(address string) uint64 {
 	}
 	var depth uint64
 	if first, sep, _ := cutSegment(address); sep != 0 {
-		if s := p.patterns().root.words[first]; s != nil && s.after(sep).hash != nil {
-			depth = (*s.after(sep).hash).NamespaceDepth
+		if rule, ok := p.patterns().getSubtree(first, sep); ok {
+			depth = rule.NamespaceDepth
 		}
 	}
 	return cmp.Or(depth, p.Default.NamespaceDepth, 1)

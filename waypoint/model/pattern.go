@@ -13,6 +13,9 @@ const separators = "/."
 // maxPatternLen bounds a pattern, in bytes. A longer address cannot have a durable subscription.
 const maxPatternLen = 1024
 
+// maxPatternSegments bounds the segments of a pattern that has a wildcard.
+const maxPatternSegments = 32
+
 // ParsePattern validates a pattern and returns its canonical form.
 func ParsePattern(s string) (string, error) {
 	if strings.Trim(s, separators) == "" {
@@ -31,7 +34,12 @@ func ParsePattern(s string) (string, error) {
 			return "", fmt.Errorf("%q: # must be the last segment", s)
 		}
 	}
-	return amqp.CanonicalAddress(s), nil
+	canonical := amqp.CanonicalAddress(s)
+	if segments := ShapeOf(canonical).Segments; segments > maxPatternSegments && IsPattern(canonical) {
+		return "", fmt.Errorf("%.80q: a pattern with wildcards may have %d segments, and this one has %d; end it earlier with #",
+			s, maxPatternSegments, segments)
+	}
+	return canonical, nil
 }
 
 // IsPattern reports whether an address has a segment that is '*' or '#'. Clients may subscribe to such an address, but not
@@ -67,7 +75,7 @@ func Match(pattern, address string) bool {
 		}
 		p, pSep, pTail := cutSegment(pattern)
 		a, aSep, aTail := cutSegment(address)
-		if p != a && (p != "*" || a == "#") {
+		if !matchesSegment(p, a) {
 			return false
 		}
 		if pSep == 0 || aSep == 0 {
@@ -91,160 +99,38 @@ func cutSegment(s string) (segment string, sep byte, tail string) {
 	return s, 0, ""
 }
 
-// PatternMap maps patterns to values, and finds the patterns that match an address in a time that depends on the number of
-// matches, not of patterns. The zero value is an empty map. It is not safe for concurrent use while it is modified.
-type PatternMap[V any] struct {
-	root branch[V]
-	len  int
+// matchesSegment reports whether a segment of a pattern covers one of an address, which may itself be a pattern.
+func matchesSegment(want, word string) bool {
+	return want == word || (want == "*" && word != "#")
 }
 
-// branch is a node in a PatternMap's trie: the alternatives at the start of a pattern or after a separator.
-type branch[V any] struct {
-	words map[string]*segment[V]
-	star  *segment[V]
-	hash  *V
+// BeginsWithWildcard reports whether the first segment of an address is '*' or '#'.
+func BeginsWithWildcard(address string) bool {
+	word, _, _ := cutSegment(address)
+	return word == "*" || word == "#"
 }
 
-// segment is one segment shared by some patterns.
-type segment[V any] struct {
-	end  *V           // of the pattern that ends here
-	next [2]branch[V] // indexed like separators
+// PatternShape is a pattern without its literal text: "a.*.b" and "c.*.d" have the same shape. A PatternMap follows one path
+// for all patterns of a shape, so the segments of the different shapes bound the time of a lookup.
+type PatternShape struct {
+	Segments int
+	stars    uint32 // a bit for each segment that is '*'
+	open     bool   // the last segment is '#'
 }
 
-// Len returns the number of patterns.
-func (m *PatternMap[V]) Len() int { return m.len }
+// MaxShapeSegments bounds the segments of one user's different pattern shapes together. All shapes of up to six segments
+// take half of it.
+const MaxShapeSegments = 2048
 
-// Get returns the value of exactly this pattern.
-func (m *PatternMap[V]) Get(pattern string) (v V, ok bool) {
-	if slot := m.root.slot(pattern, false); slot != nil && *slot != nil {
-		return **slot, true
-	}
-	return v, false
-}
-
-// Set adds a pattern or replaces its value. The pattern need not have a wildcard.
-func (m *PatternMap[V]) Set(pattern string, v V) {
-	slot := m.root.slot(pattern, true)
-	if *slot == nil {
-		m.len++
-	}
-	*slot = &v
-}
-
-// Delete removes a pattern, if the map has it.
-func (m *PatternMap[V]) Delete(pattern string) {
-	if slot := m.root.slot(pattern, false); slot != nil && *slot != nil {
-		*slot = nil
-		m.len--
-		m.root.prune(pattern)
-	}
-}
-
-// Each calls yield for the value of every pattern that matches an address in the sense of Subscribes, until yield returns
-// false. At each segment a literal comes before '*', and '*' before '#'. Each does not allocate.
-func (m *PatternMap[V]) Each(address string, yield func(V) bool) {
-	if !needsLiteral(address) {
-		m.root.each(address, yield)
-		return
-	}
-	word, sep, tail := cutSegment(address)
-	m.root.words[word].each(sep, tail, yield)
-}
-
-// First returns the first value that Each would yield.
-func (m *PatternMap[V]) First(address string) (first V, ok bool) {
-	m.Each(address, func(v V) bool {
-		first, ok = v, true
-		return false
-	})
-	return first, ok
-}
-
-// slot returns where a pattern's value is stored. Without create, it returns nil if the trie lacks that path.
-func (b *branch[V]) slot(pattern string, create bool) **V {
-	if pattern == "#" {
-		return &b.hash
-	}
-	word, sep, tail := cutSegment(pattern)
-	s := b.child(word)
-	if s == nil {
-		if !create {
-			return nil
+// ShapeOf returns the shape of a pattern.
+func ShapeOf(pattern string) (s PatternShape) {
+	for tail, sep := pattern, byte(1); sep != 0; s.Segments++ {
+		var word string
+		word, sep, tail = cutSegment(tail)
+		if word == "*" {
+			s.stars |= 1 << s.Segments
 		}
-		s = new(segment[V])
-		switch {
-		case word == "*":
-			b.star = s
-		case b.words == nil:
-			b.words = map[string]*segment[V]{word: s}
-		default:
-			b.words[word] = s
-		}
+		s.open = word == "#"
 	}
-	if sep == 0 {
-		return &s.end
-	}
-	return s.after(sep).slot(tail, create)
-}
-
-// prune removes the segments along a pattern's path that no pattern uses any more.
-func (b *branch[V]) prune(pattern string) {
-	word, sep, tail := cutSegment(pattern)
-	s := b.child(word)
-	if s == nil {
-		return
-	}
-	if sep != 0 {
-		s.after(sep).prune(tail)
-	}
-	switch {
-	case s.end != nil || !s.next[0].empty() || !s.next[1].empty():
-	case word == "*":
-		b.star = nil
-	default:
-		delete(b.words, word)
-	}
-}
-
-func (b *branch[V]) child(word string) *segment[V] {
-	if word == "*" {
-		return b.star
-	}
-	return b.words[word]
-}
-
-func (b *branch[V]) empty() bool { return len(b.words) == 0 && b.star == nil && b.hash == nil }
-
-func (s *segment[V]) after(sep byte) *branch[V] {
-	if sep == separators[0] {
-		return &s.next[0]
-	}
-	return &s.next[1]
-}
-
-// each visits the patterns that match the remainder of an address. It returns false once yield has.
-func (b *branch[V]) each(address string, yield func(V) bool) bool {
-	if len(b.words) > 0 || b.star != nil {
-		word, sep, tail := cutSegment(address)
-		if !b.words[word].each(sep, tail, yield) || word != "#" && !b.star.each(sep, tail, yield) {
-			return false
-		}
-	}
-	return b.hash == nil || yield(*b.hash)
-}
-
-// each is branch.each after a matching segment. s may be nil.
-func (s *segment[V]) each(sep byte, tail string, yield func(V) bool) bool {
-	switch {
-	case s == nil:
-		return true
-	case sep != 0:
-		return s.after(sep).each(tail, yield)
-	}
-	for _, v := range [...]*V{s.end, s.next[0].hash, s.next[1].hash} { // "a/#" also matches "a"
-		if v != nil && !yield(*v) {
-			return false
-		}
-	}
-	return true
+	return s
 }

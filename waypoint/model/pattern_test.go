@@ -3,6 +3,7 @@ package model
 import (
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"testing"
 )
 
@@ -33,7 +34,7 @@ func TestPatternMap(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 2))
 	random := func() string {
 		for s := ""; ; s += separators[rng.IntN(2):][:1] {
-			word := []string{"a", "b", "$e", "*", "#"}[rng.IntN(5)]
+			word := []string{"a", "b", "$e", "*", "#", "", "ab"}[rng.IntN(7)]
 			if s += word; word == "#" || rng.IntN(2) == 0 {
 				return s
 			}
@@ -65,7 +66,32 @@ func TestPatternMap(t *testing.T) {
 	for _, p := range patterns {
 		m.Delete(p)
 	}
-	if !m.root.empty() {
+	if m.root.len() > 0 {
 		t.Error("the empty map still has nodes")
+	}
+}
+
+// The trie's size does not depend on the number of segments, nor on the patterns that it held before.
+func TestG15PatternMapStaysCompressed(t *testing.T) {
+	var m PatternMap[int]
+	long := "a" + strings.Repeat("/", 100)
+	m.Set(long, 0)
+	for i := 1; i < len(long); i++ {
+		m.Set(long[:i]+".x", i)
+	}
+	for i := 1; i < len(long); i++ {
+		m.Delete(long[:i] + ".x")
+	}
+	if n := m.root.child(long); n.label != long {
+		t.Errorf("the first node holds %q, want the whole pattern", n.label)
+	}
+}
+
+func TestG15PatternSegmentsAreBounded(t *testing.T) {
+	prefix := strings.Repeat("a/", maxPatternSegments-1)
+	for pattern, valid := range map[string]bool{prefix + "#": true, prefix + "a/#": false, prefix + "a/a": true} {
+		if _, err := ParsePattern(pattern); (err == nil) != valid {
+			t.Errorf("%s: got error %v", pattern, err)
+		}
 	}
 }

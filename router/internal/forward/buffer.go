@@ -132,7 +132,7 @@ func (q *SendQueue) enqueueLocked(d *Delivery, head []byte, b *endpoint.Batch) (
 		return dropMemory
 	case q.tempQueue != nil && q.counted.copies < q.window.Copies/2 && q.counted.bytes+w.size <= q.window.Bytes/2:
 		// A responder serves many temporary queues, so one of them paces it only when its buffer is half full.
-	case active:
+	case active && !q.observer:
 		w.paced = d.addWaiter()
 	}
 	if !w.paced {

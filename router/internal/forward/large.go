@@ -46,6 +46,7 @@ func (r *route) storeLarge(d *Delivery, b *endpoint.Batch) {
 	}
 	d.storing = true
 	d.pending++
+	r.p.fwd.exemptStored(d)
 	d.mu.Unlock()
 	publish := r.storePublish(d, head)
 	publish.Tail, publish.Receipt = tail, largeReceipt{r, d}

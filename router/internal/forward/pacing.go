@@ -16,6 +16,9 @@ import (
 //   - A subscriber takes it. The first one decides, so credit follows the fastest subscriber.
 //   - No active subscriber waits for it any more. A subscriber is active for a second after it took or settled a message.
 //
+// A stored message is never paced. A subscriber whose pattern begins with a wildcard, an observer, has no part in pacing:
+// no message waits for it, and none counts as taken because of it, which would make slower subscribers lose messages.
+//
 // A paced copy does not count against its subscriber's buffer, because the publishers' credit bounds such copies. That
 // is why the fastest subscriber loses nothing, however many publishers there are. When pacing ends, the copies that still
 // wait move into their subscribers' buffers, or are dropped if those are full (buffer.go).
@@ -181,66 +184,11 @@ func (p *pacer) paced() int {
 	return p.messages
 }
 
-// DurablePrefix marks interest that announces durable subscribers. A stored message counts as taken if a durable
-// subscriber is attached to its address, so that a slow non-durable subscriber cannot throttle durable ones. A router
-// announces interest in DurablePrefix plus the address, but only while the address may also have non-durable subscribers:
-// it has some of its own, or it is a pattern, or any pattern has some.
-const DurablePrefix = "$durable/"
-
-// durableReaders tracks the attached durable subscribers of an address. Table.mu guards all fields but present.
-type durableReaders struct {
-	local     int
-	nodes     map[string]struct{}
-	announced bool // the other nodes know of the local ones
-	present   atomic.Bool
-}
-
-// hasDurableReader reports whether a durable subscriber of the address, or of a matching pattern, is attached at any router.
-func (a *Address) hasDurableReader() bool {
-	return a.durable.present.Load() || a.Targets().durablePattern
-}
-
-// AddDurable counts a durable subscriber that has attached to this node (1) or left it (-1).
-func (t *Table) AddDurable(name string, delta int) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	a := t.acquireLocked(name)
-	a.durable.local += delta
-	a.refs += delta
-	t.announceLocked(a)
-	t.releaseLocked(a)
-}
-
-// SetRemoteDurable records whether another node has durable subscribers of an address.
-func (t *Table) SetRemoteDurable(node, name string, attached bool) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	a := t.acquireLocked(name)
-	x := &a.durable
-	before := len(x.nodes)
-	if delete(x.nodes, node); attached {
-		if x.nodes == nil {
-			x.nodes = map[string]struct{}{}
-		}
-		x.nodes[node] = struct{}{}
-	}
-	a.refs += len(x.nodes) - before
-	t.announceDurableLocked(a)
-	t.releaseLocked(a)
-}
-
-func (t *Table) announceDurableLocked(a *Address) {
-	x := &a.durable
-	if present := x.local+len(x.nodes) > 0; x.present.Swap(present) != present && a.pattern {
-		t.wildcards.invalidate()
-	}
-	direct := len(a.clients) > 0 || a.remote != nil || a.pattern || len(t.wildcards.direct) > 0
-	if announce := x.local > 0 && direct; announce != x.announced {
-		var consumers uint64
-		if x.announced = announce; announce {
-			consumers = 1
-		}
-		t.upstream.SetInterest(DurablePrefix+a.Name, consumers)
+// exemptStored keeps non-durable subscribers from pacing a message that is about to be stored: the store takes it. An edge
+// passes every message to its store, the uplink, and learns from the result whether the message was taken.
+func (f *Forwarder) exemptStored(d *Delivery) {
+	if f.uplink == nil && d.stream == nil {
+		d.pacing.taken.Store(true)
 	}
 }
 

@@ -172,7 +172,7 @@ func (t *Posting) Admit(deadline time.Time, cancel <-chan struct{}) ([]store.Pub
 		case a.Kind == store.Reject:
 			return nil, a.Err
 		case a.Kind == store.Durable:
-			d.pacing.taken.Store(r.address.hasDurableReader())
+			t.fwd.exemptStored(d)
 			stored = append(stored, r.storePublish(d, d.payload()))
 		case m.wouldBeReleased():
 			return nil, amqp.Errorf(amqp.ErrCondPreconditionFailed,

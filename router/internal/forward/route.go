@@ -261,13 +261,11 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 	case admission.Kind == store.Durable && (d.stream != nil || d.size() > MaxInline):
 		r.storeLarge(d, b)
 	case admission.Kind == store.Durable:
-		publish, durable := r.storePublish(d, d.payload()), r.address.hasDurableReader()
+		publish := r.storePublish(d, d.payload())
 		publish.Receipt = d
 		d.mu.Lock() // the publisher may settle a blocked message at this moment
 		d.storing, d.pending, d.refs = true, 2, 2
-		if durable {
-			d.pacing.taken.Store(true)
-		}
+		p.fwd.exemptStored(d)
 		d.mu.Unlock()
 		r.distribute(d, b)
 		p.fwd.store.Publish(publish)

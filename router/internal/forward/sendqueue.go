@@ -37,6 +37,7 @@ type SendQueue struct {
 	selector  *selector.Selector
 	excluded  uint64     // the connection whose messages are filtered likewise (no-local), or 0
 	wildcard  bool       // the client has subscribed to a pattern, so each copy names its address
+	observer  bool       // its pattern begins with a wildcard, so it has no part in pacing
 	tempQueue *tempQueue // set for a consumer of a temporary queue of this node
 
 	mu        sync.Mutex
@@ -255,7 +256,8 @@ func (q *SendQueue) sentLocked(d *Delivery, settled bool, b *endpoint.Batch) {
 		}
 	}
 	// A client that only fills its prefetch and settles nothing must not set the pace for subscribers that do read.
-	if settled || q.sinceOutcome <= maxPrefetch {
+	reads := settled || q.sinceOutcome <= maxPrefetch
+	if reads && !q.observer {
 		d.markTaken(b)
 	}
 }
@@ -427,7 +429,9 @@ func (q *SendQueue) Outcome(out *endpoint.Outcome, b *endpoint.Batch) {
 			q.sinceOutcome = 0
 			q.touchLocked()
 			q.trickleLocked(b)
-			d.markTaken(b)
+			if !q.observer {
+				d.markTaken(b)
+			}
 		}
 	}
 	q.mu.Unlock()
@@ -494,7 +498,7 @@ func (f *Forwarder) NewClientQueue(link *endpoint.Sender, source *amqp.Source, f
 	q := &SendQueue{
 		fwd: f, Link: link, mode: link.Remote().SndSettleMode, window: f.cfg.SubscriberWindow,
 		defaultOutcome: source.DefaultOutcome, selector: filter, tempQueue: f.Temporaries.queueOf(source.Address),
-		wildcard: model.IsPattern(source.Address),
+		wildcard: model.IsPattern(source.Address), observer: model.BeginsWithWildcard(source.Address),
 	}
 	if q.tempQueue != nil {
 		q.window = q.tempQueue.window

@@ -29,7 +29,6 @@ type Address struct {
 	balancerPtr atomic.Pointer[Balancer]  // see Balancer
 	targets     atomic.Pointer[Targets]   // see Targets
 	queue       atomic.Pointer[tempQueue] // set while it is a temporary address of this node
-	durable     durableReaders
 
 	// Guarded by Table.mu.
 	refs            int            // publishers, consumers and interested routers
@@ -49,10 +48,9 @@ type Targets struct {
 	Locations []Location // parallel to Queues; nil unless an anycast address has remote consumers
 
 	// The fields below, and audience, include the patterns that matched as of version.
-	version        uint64
-	patterns       []*Targets // of the patterns with local consumers
-	forQueue       *Targets   // only the wildcard subscribers; nil if there are none at any router
-	durablePattern bool       // a durable wildcard subscriber is attached at some router
+	version  uint64
+	patterns []*Targets // of the patterns with local consumers
+	forQueue *Targets   // only the wildcard subscribers; nil if there are none at any router
 }
 
 // Location describes the anycast consumers behind one send queue.
@@ -113,7 +111,7 @@ func newTable(node string, guard *auth.Guard) *Table {
 		audiences: map[string]*audience{}, queues: map[string]*SendQueue{}, paths: map[string]*[NumPriorities]pathState{},
 		flushTimeout: FlushTimeout, incarnation: strconv.FormatInt(time.Now().UnixMicro(), 36),
 	}
-	t.wildcards.direct, t.wildcards.matched = map[*Address]struct{}{}, map[*Address][2]*audience{}
+	t.wildcards.matched = map[*Address][2]*audience{}
 	t.transits.Store(&transitCache{})
 	t.advanceEpochLocked()
 	return t
@@ -200,7 +198,7 @@ func (t *Table) routeLocked(a *Address) {
 	a.targets.Store(targets)
 	t.unmatchLocked(a)
 	if a.pattern {
-		t.patternChangedLocked(a)
+		t.wildcards.invalidate()
 	}
 }
 
@@ -217,7 +215,6 @@ func (t *Table) locationsLocked(a *Address, all []*SendQueue) []Location {
 
 // announceLocked announces the local interest in an address, if it has changed.
 func (t *Table) announceLocked(a *Address) {
-	t.announceDurableLocked(a)
 	consumers := uint64(min(len(a.clients), 1))
 	if a.tempOwner == t.node {
 		consumers = 0 // other routers route a temporary address by its name
@@ -290,7 +287,6 @@ func (t *Table) SetRemoteInterest(node, name string, consumers uint64) {
 	}
 	if had != interested {
 		t.updateAudienceLocked(a, node, interested)
-		t.announceDurableLocked(a)
 	}
 	t.routeLocked(a)
 	if !interested {

@@ -119,8 +119,6 @@ type AddressState struct {
 	RemoteInterest, Remote bool
 	// Patterns counts the matching patterns with local consumers.
 	Patterns int
-	// Durable is true if a durable subscriber is attached at any router.
-	Durable bool
 }
 
 // Address returns a snapshot of an address, which is zero if the address is not in use.
@@ -130,13 +128,13 @@ func (h TestHooks) Address(name string) AddressState {
 	if a == nil {
 		return AddressState{}
 	}
-	targets, durable := a.Targets(), a.hasDurableReader()
+	targets := a.Targets()
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	fanout := targets.audience.fanout(endpoint.PriorityNormal)
 	return AddressState{
 		Destinations:   len(targets.Queues) + len(targets.audience.all()) - fanout.unreachable - len(fanout.held),
-		RemoteInterest: a.remote != nil, Remote: targets.audience != nil || targets.hasRemote, Durable: durable,
+		RemoteInterest: a.remote != nil, Remote: targets.audience != nil || targets.hasRemote,
 		Patterns: len(targets.patterns),
 	}
 }

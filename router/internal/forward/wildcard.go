@@ -34,8 +34,7 @@ type wildcards struct {
 	// matchable reports whether patterns may match an address, which the policy decides.
 	matchable func(address string) bool
 
-	direct  map[*Address]struct{}     // the patterns that have non-durable subscribers at any router
-	matched map[*Address][2]*audience // the addresses that such a pattern matches, with the audiences that they hold
+	matched map[*Address][2]*audience // the addresses that a pattern matches, with the audiences that they hold
 	swept   uint64                    // the version at the last sweepMatches
 }
 
@@ -56,25 +55,6 @@ func (w *wildcards) match(found []*Address, address string) []*Address {
 		return nil
 	}
 	return found
-}
-
-// patternChangedLocked applies a change to the subscribers of a pattern.
-func (t *Table) patternChangedLocked(p *Address) {
-	w := &t.wildcards
-	w.invalidate()
-	had := len(w.direct) > 0
-	if len(p.clients) > 0 || p.remote != nil {
-		w.direct[p] = struct{}{}
-	} else {
-		delete(w.direct, p)
-	}
-	if had != (len(w.direct) > 0) {
-		for _, a := range t.addresses {
-			if a.durable.local > 0 {
-				t.announceDurableLocked(a)
-			}
-		}
-	}
 }
 
 // rematch brings the targets of an address up to date with the patterns, and returns them.
@@ -111,9 +91,8 @@ func (t *Table) rematch(a *Address) *Targets {
 	return targets
 }
 
-// addPattern adds the local and the durable subscribers of a matching pattern. Table.mu must be held.
+// addPattern adds the local subscribers of a matching pattern. Table.mu must be held.
 func (t *Targets) addPattern(p *Address) {
-	t.durablePattern = t.durablePattern || p.durable.present.Load()
 	if len(p.clients) > 0 {
 		t.patterns = append(t.patterns, p.targets.Load())
 	}

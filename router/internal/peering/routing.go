@@ -7,7 +7,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/mesh"
 	"github.com/posthouse/posthouse/router/internal/syncutil"
 	"github.com/posthouse/posthouse/storage/tick"
@@ -182,10 +181,6 @@ func (r *routing) applyOutput() {
 		if edge, ok := strings.CutPrefix(x.Address, edgePrefix); ok {
 			r.peers.fwd.Table.SetParent(edge, x.Router, x.Value)
 			r.peers.fwd.Temporaries.EdgeAttached(edge)
-			continue
-		}
-		if address, ok := strings.CutPrefix(x.Address, forward.DurablePrefix); ok {
-			r.peers.fwd.Table.SetRemoteDurable(x.Router, address, x.Value > 0)
 			continue
 		}
 		r.peers.fwd.Table.SetRemoteInterest(x.Router, x.Address, x.Value)

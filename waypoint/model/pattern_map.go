@@ -1,0 +1,274 @@
+package model
+
+import (
+	"maps"
+	"strings"
+)
+
+// PatternMap maps patterns to values, and finds the patterns that match an address. The zero value is an empty map. It is
+// not safe for concurrent use while it is modified.
+//
+// It is a path-compressed trie of segments. Every node has a value or at least two children, so a pattern adds at most two
+// nodes and its own bytes, however many segments it has. A lookup follows at most one path for each PatternShape in the map.
+type PatternMap[V any] struct {
+	root branch[V]
+	len  int
+}
+
+// branch holds the alternatives at the start of a pattern or after a separator, by their first segment.
+type branch[V any] struct {
+	words   map[string]*patternNode[V]
+	star    *patternNode[V]
+	hash    *patternNode[V]
+	deleted int // words removed since the map was allocated
+}
+
+// patternNode is a run of segments that some patterns share.
+type patternNode[V any] struct {
+	label string       // whole segments; a copy, so that it does not keep a deleted pattern in memory
+	value *V           // of the pattern that ends here
+	next  [2]branch[V] // indexed like separators
+}
+
+// Len returns the number of patterns.
+func (m *PatternMap[V]) Len() int { return m.len }
+
+// Get returns the value of exactly this pattern.
+func (m *PatternMap[V]) Get(pattern string) (v V, ok bool) {
+	if n := m.root.find(pattern); n != nil && n.value != nil {
+		return *n.value, true
+	}
+	return v, false
+}
+
+// Set adds a pattern or replaces its value. The pattern need not have a wildcard.
+func (m *PatternMap[V]) Set(pattern string, v V) {
+	n := m.root.insert(pattern)
+	if n.value == nil {
+		m.len++
+	}
+	n.value = &v
+}
+
+// Delete removes a pattern, if the map has it.
+func (m *PatternMap[V]) Delete(pattern string) {
+	if _, ok := m.Get(pattern); ok {
+		m.root.remove(pattern)
+		m.len--
+	}
+}
+
+// Each calls yield for the value of every pattern that matches an address in the sense of Subscribes, until yield returns
+// false. At each segment a literal comes before '*', and '*' before '#'. Each does not allocate.
+func (m *PatternMap[V]) Each(address string, yield func(V) bool) {
+	if needsLiteral(address) {
+		m.root.child(address).each(address, yield)
+		return
+	}
+	m.root.each(address, yield)
+}
+
+// First returns the first value that Each would yield.
+func (m *PatternMap[V]) First(address string) (first V, ok bool) {
+	m.Each(address, func(v V) bool {
+		first = v
+		ok = true
+		return false
+	})
+	return first, ok
+}
+
+// getSubtree is Get for the pattern that consists of a literal segment, sep and '#'. It does not allocate.
+func (m *PatternMap[V]) getSubtree(word string, sep byte) (v V, ok bool) {
+	n := m.root.words[word]
+	if n == nil {
+		return v, false
+	}
+	if rest := n.label[len(word):]; rest == "" {
+		n = n.after(sep).find("#")
+	} else if rest[0] != sep || rest[1:] != "#" {
+		return v, false
+	}
+	if n == nil || n.value == nil {
+		return v, false
+	}
+	return *n.value, true
+}
+
+// child returns the node whose first segment is the pattern's, or nil.
+func (b *branch[V]) child(pattern string) *patternNode[V] {
+	switch word, _, _ := cutSegment(pattern); word {
+	case "*":
+		return b.star
+	case "#":
+		return b.hash
+	default:
+		return b.words[word]
+	}
+}
+
+// setChild replaces the node for the first segment of label. nil removes it.
+func (b *branch[V]) setChild(label string, n *patternNode[V]) {
+	switch word, _, _ := cutSegment(label); {
+	case word == "*":
+		b.star = n
+	case word == "#":
+		b.hash = n
+	case n == nil:
+		b.deleteWord(word)
+	case b.words == nil:
+		b.words = map[string]*patternNode[V]{word: n}
+	default:
+		b.words[word] = n
+	}
+}
+
+// deleteWord removes a literal alternative. A Go map never shrinks, so it is replaced once it may be mostly empty.
+func (b *branch[V]) deleteWord(word string) {
+	delete(b.words, word)
+	b.deleted++
+	if b.deleted > len(b.words) {
+		b.words = maps.Collect(maps.All(b.words))
+		b.deleted = 0
+	}
+}
+
+// find returns the node at which a pattern ends, or nil.
+func (b *branch[V]) find(pattern string) *patternNode[V] {
+	n := b.child(pattern)
+	if n == nil || n.label == pattern {
+		return n
+	}
+	shared := sharedSegments(n.label, pattern)
+	if shared < len(n.label) {
+		return nil
+	}
+	return n.after(pattern[shared]).find(pattern[shared+1:])
+}
+
+// insert is like find, but creates the node.
+func (b *branch[V]) insert(pattern string) *patternNode[V] {
+	n := b.child(pattern)
+	if n == nil {
+		n = &patternNode[V]{label: strings.Clone(pattern)}
+		b.setChild(n.label, n)
+		return n
+	}
+	shared := sharedSegments(n.label, pattern)
+	if shared < len(n.label) {
+		// The pattern ends or turns off within the label, so the shared part becomes a node of its own.
+		parent := &patternNode[V]{label: strings.Clone(n.label[:shared])}
+		below := parent.after(n.label[shared])
+		n.label = strings.Clone(n.label[shared+1:])
+		below.setChild(n.label, n)
+		b.setChild(parent.label, parent)
+		n = parent
+	}
+	if shared == len(pattern) {
+		return n
+	}
+	return n.after(pattern[shared]).insert(pattern[shared+1:])
+}
+
+// remove deletes a pattern that is present, and the nodes that are no longer needed.
+func (b *branch[V]) remove(pattern string) {
+	n := b.child(pattern)
+	if rest := pattern[len(n.label):]; rest == "" {
+		n.value = nil
+	} else {
+		n.after(rest[0]).remove(rest[1:])
+	}
+	if n.value != nil || n.next[0].len()+n.next[1].len() > 1 {
+		return
+	}
+	b.setChild(n.label, nil)
+	for i := range n.next {
+		if only := n.next[i].anyChild(); only != nil {
+			only.label = n.label + separators[i:i+1] + only.label
+			b.setChild(only.label, only)
+		}
+	}
+}
+
+// sharedSegments returns the length in bytes of the leading segments that a and b have in common. Their first ones are equal.
+func sharedSegments(a, b string) (length int) {
+	for start := 0; ; start = length + 1 {
+		aWord, aSep, _ := cutSegment(a[start:])
+		bWord, bSep, _ := cutSegment(b[start:])
+		if aWord != bWord {
+			return length
+		}
+		length = start + len(aWord)
+		if aSep == 0 || aSep != bSep {
+			return length
+		}
+	}
+}
+
+func (b *branch[V]) len() int {
+	n := len(b.words)
+	if b.star != nil {
+		n++
+	}
+	if b.hash != nil {
+		n++
+	}
+	return n
+}
+
+func (b *branch[V]) anyChild() *patternNode[V] {
+	for _, n := range b.words {
+		return n
+	}
+	if b.star != nil {
+		return b.star
+	}
+	return b.hash
+}
+
+func (n *patternNode[V]) after(sep byte) *branch[V] {
+	if sep == separators[0] {
+		return &n.next[0]
+	}
+	return &n.next[1]
+}
+
+// each visits the patterns that match the remainder of an address. It returns false once yield has.
+func (b *branch[V]) each(address string, yield func(V) bool) bool {
+	if len(b.words) > 0 {
+		word, _, _ := cutSegment(address)
+		if !b.words[word].each(address, yield) {
+			return false
+		}
+	}
+	return b.star.each(address, yield) && b.hash.each(address, yield)
+}
+
+// each is branch.each for one alternative. n may be nil.
+func (n *patternNode[V]) each(address string, yield func(V) bool) bool {
+	if n == nil {
+		return true
+	}
+	for label := n.label; label != "#"; {
+		want, labelSep, labelTail := cutSegment(label)
+		word, sep, tail := cutSegment(address)
+		switch {
+		case !matchesSegment(want, word):
+			return true
+		case labelSep == 0 && sep != 0:
+			return n.after(sep).each(tail, yield)
+		case labelSep == 0:
+			// Here and in the next case the address has ended, and "a/#" also matches "a".
+			return n.visit(yield) && n.next[0].hash.each("", yield) && n.next[1].hash.each("", yield)
+		case sep == 0 && labelTail == "#":
+			return n.visit(yield)
+		case sep != labelSep:
+			return true
+		}
+		label = labelTail
+		address = tail
+	}
+	return n.visit(yield)
+}
+
+func (n *patternNode[V]) visit(yield func(V) bool) bool { return n.value == nil || yield(*n.value) }
