@@ -25,7 +25,7 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 	if err := h.authorize(l, req); err != nil {
 		return h.deny(l, err)
 	}
-	create := req.expects == store.QueueType && h.permissionsOf(l).Check(auth.Create, req.address) == nil
+	create := req.expects == store.QueueType && h.permissionsOf(l).Check(auth.CreateQueue, req.address) == nil
 	sender, clientReceives := l.(*endpoint.Sender)
 	durable := clientReceives && req.Source != nil && isDurable(req.Attach)
 	proceed := func(queue bool) *amqp.Error {

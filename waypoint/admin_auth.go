@@ -188,7 +188,7 @@ func (a *Admin) DeleteUser(ctx context.Context, ref admin.NameRef) (admin.User, 
 }
 
 func roleView(name string, r *auth.Role) admin.Role {
-	return admin.Role{Name: name, Send: r.Send, Receive: r.Receive, Create: r.Create}
+	return admin.Role{Name: name, Send: r.Send, Receive: r.Receive, Create: r.Create, CreateQueue: r.CreateQueue}
 }
 
 // Roles lists the roles.
@@ -198,7 +198,7 @@ func (a *Admin) Roles(ctx context.Context) ([]admin.Role, error) {
 	return append([]admin.Role{
 		{Name: auth.Monitor.String(), BuiltIn: true},
 		{Name: auth.Operator.String(), BuiltIn: true},
-		{Name: auth.Administrator.String(), BuiltIn: true, Send: all, Receive: all, Create: all},
+		{Name: auth.Administrator.String(), BuiltIn: true, Send: all, Receive: all, Create: all, CreateQueue: all},
 	}, custom...), err
 }
 
@@ -209,27 +209,30 @@ func (a *Admin) CreateRole(ctx context.Context, req admin.CreateRoleRequest) (ad
 			return admin.Role{}, errTaken("role", req.Name)
 		}
 		s.Roles[req.Name] = &auth.Role{}
-		return updateRole(s, req.Name, &req.Send, &req.Receive, &req.Create)
+		return updateRole(s, req.Name, admin.UpdateRoleRequest{
+			Send: &req.Send, Receive: &req.Receive, Create: &req.Create, CreateQueue: &req.CreateQueue,
+		})
 	})
 }
 
 // UpdateRole changes a role's permissions.
 func (a *Admin) UpdateRole(ctx context.Context, req admin.UpdateRoleRequest) (admin.Role, error) {
 	return changeAuth(ctx, a, func(s *auth.State) (admin.Role, error) {
-		return updateRole(s, req.Name, req.Send, req.Receive, req.Create)
+		return updateRole(s, req.Name, req)
 	})
 }
 
-func updateRole(s *auth.State, name string, send, receive, create *[]string) (admin.Role, error) {
+func updateRole(s *auth.State, name string, change admin.UpdateRoleRequest) (admin.Role, error) {
 	r := s.Roles[name]
 	if _, builtIn := auth.BuiltInRole(name); builtIn {
 		return admin.Role{}, admin.Errorf(admin.ErrConflict, "the role %q is built in; add another role, and give users both", name)
 	} else if r == nil {
 		return admin.Role{}, errMissing("role", name)
 	}
-	assignPatterns(&r.Send, send)
-	assignPatterns(&r.Receive, receive)
-	assignPatterns(&r.Create, create)
+	assignPatterns(&r.Send, change.Send)
+	assignPatterns(&r.Receive, change.Receive)
+	assignPatterns(&r.Create, change.Create)
+	assignPatterns(&r.CreateQueue, change.CreateQueue)
 	if err := r.Check(name); err != nil {
 		return admin.Role{}, invalidf("%v", err)
 	}
@@ -239,7 +242,7 @@ func updateRole(s *auth.State, name string, send, receive, create *[]string) (ad
 // DeleteRole removes a role that no user has.
 func (a *Admin) DeleteRole(ctx context.Context, ref admin.NameRef) (admin.Role, error) {
 	return changeAuth(ctx, a, func(s *auth.State) (admin.Role, error) {
-		view, err := updateRole(s, ref.Name, nil, nil, nil)
+		view, err := updateRole(s, ref.Name, admin.UpdateRoleRequest{})
 		for name, u := range s.Users {
 			if err == nil && slices.Contains(u.Roles, ref.Name) {
 				err = admin.Errorf(admin.ErrConflict, "user %q has the role %q; remove it with `posthouse user set` first", name, ref.Name)

@@ -56,7 +56,7 @@ func addUser(t *testing.T, c *proc.Cluster, prefix string, role admin.CreateRole
 
 // everything returns a role with all permissions on the patterns.
 func everything(patterns ...string) admin.CreateRoleRequest {
-	return admin.CreateRoleRequest{Send: patterns, Receive: patterns, Create: patterns}
+	return admin.CreateRoleRequest{Send: patterns, Receive: patterns, Create: patterns, CreateQueue: patterns}
 }
 
 // apiAs returns a client of a node's admin API that logs in as user, or not at all if user is empty.

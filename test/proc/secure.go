@@ -68,7 +68,7 @@ func (c *Cluster) addUsersAndGrants(o Options) {
 			c.t.Fatal(err)
 		}
 	}
-	check(api.CreateRole(ctx, admin.CreateRoleRequest{Name: EveryAddress, Send: all, Receive: all, Create: all}))
+	check(api.CreateRole(ctx, admin.CreateRoleRequest{Name: EveryAddress, Send: all, Receive: all, Create: all, CreateQueue: all}))
 	for name, password := range o.Users {
 		check(api.CreateUser(ctx, admin.CreateUserRequest{Name: name, Password: password, Roles: []string{EveryAddress}}))
 	}

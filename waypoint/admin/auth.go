@@ -85,11 +85,12 @@ func (c *Client) DeleteUser(ctx context.Context, ref NameRef) (User, error) {
 
 // Role is a named set of permissions. Each list holds address patterns, in which ${user} stands for the user's name.
 type Role struct {
-	Name    string   `json:"name" doc:"Role name."`
-	Send    []string `json:"send,omitempty" doc:"Addresses that its users may publish to."`
-	Receive []string `json:"receive,omitempty" doc:"Addresses that its users may receive from."`
-	Create  []string `json:"create,omitempty" doc:"Addresses on which its users may create durable subscriptions and queues."`
-	BuiltIn bool     `json:"builtIn,omitempty" doc:"It is monitor, operator or administrator, and cannot be changed."`
+	Name        string   `json:"name" doc:"Role name."`
+	Send        []string `json:"send,omitempty" doc:"Addresses that its users may publish to."`
+	Receive     []string `json:"receive,omitempty" doc:"Addresses that its users may receive from."`
+	Create      []string `json:"create,omitempty" doc:"Addresses on which its users may create durable subscriptions."`
+	CreateQueue []string `json:"createQueue,omitempty" doc:"Addresses at which its users may auto-create queues."`
+	BuiltIn     bool     `json:"builtIn,omitempty" doc:"It is monitor, operator or administrator, and cannot be changed."`
 }
 
 // Roles lists the built-in roles, and then the others by name.
@@ -99,10 +100,11 @@ func (c *Client) Roles(ctx context.Context) ([]Role, error) {
 
 // CreateRoleRequest is the request of CreateRole.
 type CreateRoleRequest struct {
-	Name    string   `json:"name" doc:"Role name."`
-	Send    []string `json:"send,omitempty" doc:"Address patterns, in which ${user} stands for the user's name."`
-	Receive []string `json:"receive,omitempty" doc:"Address patterns."`
-	Create  []string `json:"create,omitempty" doc:"Address patterns."`
+	Name        string   `json:"name" doc:"Role name."`
+	Send        []string `json:"send,omitempty" doc:"Address patterns, in which ${user} stands for the user's name."`
+	Receive     []string `json:"receive,omitempty" doc:"Address patterns."`
+	Create      []string `json:"create,omitempty" doc:"Address patterns."`
+	CreateQueue []string `json:"createQueue,omitempty" doc:"Address patterns."`
 }
 
 // CreateRole adds a role. It fails with ErrConflict if the name is taken.
@@ -113,9 +115,10 @@ func (c *Client) CreateRole(ctx context.Context, req CreateRoleRequest) (Role, e
 // UpdateRoleRequest is the request of UpdateRole. A nil field is left unchanged.
 type UpdateRoleRequest struct {
 	NameRef
-	Send    *[]string `json:"send,omitempty" doc:"Replaces the address patterns."`
-	Receive *[]string `json:"receive,omitempty" doc:"Replaces the address patterns."`
-	Create  *[]string `json:"create,omitempty" doc:"Replaces the address patterns."`
+	Send        *[]string `json:"send,omitempty" doc:"Replaces the address patterns."`
+	Receive     *[]string `json:"receive,omitempty" doc:"Replaces the address patterns."`
+	Create      *[]string `json:"create,omitempty" doc:"Replaces the address patterns."`
+	CreateQueue *[]string `json:"createQueue,omitempty" doc:"Replaces the address patterns."`
 }
 
 // UpdateRole changes a role's permissions. Links that are no longer permitted are detached.

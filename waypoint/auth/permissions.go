@@ -15,14 +15,15 @@ type Action uint8
 
 // The actions that a Role permits.
 const (
-	Send    Action = iota // publish
-	Receive               // consume from a topic, a queue or an existing durable subscription
-	Create                // create a durable subscription, or auto-create a queue
+	Send        Action = iota // publish
+	Receive                   // consume from a topic, a queue or an existing durable subscription
+	Create                    // create a durable subscription
+	CreateQueue               // auto-create a queue
 	numActions
 )
 
 // String returns the name of the Role's field, as in the CLI and the API.
-func (a Action) String() string { return [...]string{"send", "receive", "create"}[a] }
+func (a Action) String() string { return [...]string{"send", "receive", "create", "create-queue"}[a] }
 
 // Permissions is what one principal may do at one node, under one version of the State. It is immutable.
 type Permissions struct {
@@ -44,11 +45,14 @@ type hop struct {
 	grant  *Grant
 }
 
-var everywhere = []string{"#"}
+var (
+	everywhere    = []string{"#"}
+	administrator = &Role{Send: everywhere, Receive: everywhere, Create: everywhere, CreateQueue: everywhere}
+)
 
 // unrestricted returns the permissions of a principal that only the grants of its routers limit.
 func unrestricted(user string) *Permissions {
-	return &Permissions{User: user, Level: Administrator, patterns: [...][]string{everywhere, everywhere, everywhere}, anyUser: true}
+	return &Permissions{User: user, Level: Administrator, patterns: administrator.patterns(), anyUser: true}
 }
 
 // permissions returns the union of a user's roles. An unknown user may do nothing.
@@ -63,7 +67,7 @@ func (s *State) permissions(name string) *Permissions {
 		p.Level = max(p.Level, level)
 		role := s.Roles[roleName]
 		if level == Administrator {
-			role = &Role{everywhere, everywhere, everywhere}
+			role = administrator
 		} else if role == nil {
 			continue
 		}
@@ -82,7 +86,7 @@ func (s *State) permissions(name string) *Permissions {
 // Check returns an error, which explains the remedy, unless the action on a canonical address is permitted.
 func (p *Permissions) Check(action Action, address string) error {
 	if !matchAny(p.patterns[action], address) {
-		verb := [...]string{"send to", "receive from", "create a durable subscription or queue on"}[action]
+		verb := [...]string{"send to", "receive from", "create a durable subscription on", "create the queue"}[action]
 		if model.IsPattern(address) {
 			return fmt.Errorf("user %q may not %s %.200q: none of its roles has the %s permission on every address that the "+
 				"pattern can match; use a narrower pattern", p.User, verb, address, action)
@@ -97,7 +101,8 @@ func (p *Permissions) Check(action Action, address string) error {
 			return fmt.Errorf("router %s is not granted the address %.200q; see `posthouse router ls`", h.router, address)
 		}
 	}
-	if action == Create && p.User != "" {
+	creates := action == Create || action == CreateQueue
+	if creates && p.User != "" {
 		return p.CheckUser(p.User) // it matters for the anonymous clients of a router
 	}
 	return nil

@@ -54,9 +54,10 @@ func NewUser() *User { return &User{ID: rand.Text()[:16]} }
 
 // Role holds the address patterns (see model.Match) of each Action. In them, UserVariable stands for the user's name.
 type Role struct {
-	Send    []string `json:"send,omitempty"`
-	Receive []string `json:"receive,omitempty"`
-	Create  []string `json:"create,omitempty"`
+	Send        []string `json:"send,omitempty"`
+	Receive     []string `json:"receive,omitempty"`
+	Create      []string `json:"create,omitempty"`
+	CreateQueue []string `json:"createQueue,omitempty"`
 }
 
 // UserVariable stands for the user's name in the patterns of a Role.
@@ -249,7 +250,9 @@ func (r *Role) Check(name string) error {
 }
 
 // patterns returns the role's patterns by Action.
-func (r *Role) patterns() [numActions][]string { return [...][]string{r.Send, r.Receive, r.Create} }
+func (r *Role) patterns() [numActions][]string {
+	return [...][]string{r.Send, r.Receive, r.Create, r.CreateQueue}
+}
 
 // Check validates a grant and its name.
 func (g *Grant) Check(name string) error {

@@ -86,7 +86,7 @@ func (ec *Conn) resolveQueues(c *wire.FromEdge) {
 	}
 	for address, create := range c.Resolve {
 		respond := func(queue bool, err *amqp.Error) { ec.sendQueueStatus(address, queue, err) }
-		if err := ec.check(auth.Create, address); err != nil {
+		if err := ec.check(auth.CreateQueue, address); err != nil {
 			respond(false, wire.Unauthorized(err))
 		} else if refusal := forward.CheckPublishable(address); create && refusal != nil {
 			respond(false, refusal)

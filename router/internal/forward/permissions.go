@@ -24,7 +24,7 @@ type publisherAccess struct {
 // SetPermissions sets the permissions for further messages. It must be called on the connection's reader goroutine.
 func (p *Publisher) SetPermissions(permissions *auth.Permissions) {
 	p.access.permissions = permissions
-	p.access.noCreate = p.route != nil && permissions.Check(auth.Create, p.route.address.Name) != nil
+	p.access.noCreate = p.route != nil && permissions.Check(auth.CreateQueue, p.route.address.Name) != nil
 }
 
 // deny rejects a message. A presettled one has no outcome that could carry the error, so its link is ended instead.
@@ -60,7 +60,7 @@ func CheckSend(p *auth.Permissions, address string) error {
 
 // ErrNoCreate returns the denial for a client that expects a queue which does not exist, and may not create it.
 func ErrNoCreate(address string) error {
-	return fmt.Errorf("the queue %.200q does not exist, and creating it requires the create permission there", address)
+	return fmt.Errorf("the queue %.200q does not exist, and creating it requires the create-queue permission there", address)
 }
 
 // checkUserID returns an error if a message names a user (3.2.4) that its sender may not act as. s holds the sections of

@@ -35,7 +35,7 @@ func (p *Publisher) relayMessage(d *Delivery, s *amqp.Sections, b *endpoint.Batc
 			p.deny(d, err, b)
 			return
 		}
-		d.noCreate = d.expects == store.QueueType && permissions.Check(auth.Create, address) != nil
+		d.noCreate = d.expects == store.QueueType && permissions.Check(auth.CreateQueue, address) != nil
 	}
 	r, taken := p.routeTo(to)
 	if !taken {

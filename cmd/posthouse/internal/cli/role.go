@@ -40,9 +40,10 @@ func roleFlags(cmd *cobra.Command, r *admin.CreateRoleRequest) {
 	f := cmd.Flags()
 	f.StringArrayVar(&r.Send, "send", nil, "`PATTERN` of addresses to publish to (repeatable)")
 	f.StringArrayVar(&r.Receive, "receive", nil, "`PATTERN` of addresses to receive from (repeatable)")
-	f.StringArrayVar(&r.Create, "create", nil, "`PATTERN` of addresses on which to create durable subscriptions and queues (repeatable)")
+	f.StringArrayVar(&r.Create, "create", nil, "`PATTERN` of addresses on which to create durable subscriptions (repeatable)")
+	f.StringArrayVar(&r.CreateQueue, "create-queue", nil, "`PATTERN` of addresses at which to auto-create queues (repeatable)")
 	cmd.PostRun = func(cmd *cobra.Command, _ []string) {
-		warnOfPatterns(cmd.ErrOrStderr(), slices.Concat(r.Send, r.Receive, r.Create))
+		warnOfPatterns(cmd.ErrOrStderr(), slices.Concat(r.Send, r.Receive, r.Create, r.CreateQueue))
 	}
 }
 
@@ -64,7 +65,8 @@ func newRoleAdd(c *common) *cobra.Command {
 		Use:     "add NAME",
 		Aliases: []string{"create"},
 		Short:   "Add a role",
-		Long:    "Add a role. A durable subscriber needs both --receive and --create for its address.",
+		Long: `Add a role. A durable subscriber needs both --receive and --create for its address. A client that creates queues by
+using them, as JMS clients do, needs --create-queue.`,
 		Example: `  posthouse role add shop --send 'orders/#'
   posthouse role add billing --receive 'orders/#' --create 'orders/#'
   posthouse role add inbox --send 'inbox/*' --receive 'inbox/${user}'`,
@@ -91,9 +93,10 @@ Links that are no longer permitted are detached.`,
 	}
 	cmd.RunE = runAndPrint(c, func(ctx context.Context, args []string) (admin.Role, error) {
 		request := admin.UpdateRoleRequest{NameRef: admin.NameRef{Name: args[0]}, Send: replacement(cmd, "send", r.Send),
-			Receive: replacement(cmd, "receive", r.Receive), Create: replacement(cmd, "create", r.Create)}
-		if request.Send == nil && request.Receive == nil && request.Create == nil {
-			return admin.Role{}, usage("nothing to change; pass --send, --receive or --create")
+			Receive: replacement(cmd, "receive", r.Receive), Create: replacement(cmd, "create", r.Create),
+			CreateQueue: replacement(cmd, "create-queue", r.CreateQueue)}
+		if request.Send == nil && request.Receive == nil && request.Create == nil && request.CreateQueue == nil {
+			return admin.Role{}, usage("nothing to change; pass --send, --receive, --create or --create-queue")
 		}
 		return c.admin.UpdateRole(ctx, request)
 	}, printRole("changed"))
@@ -108,6 +111,7 @@ func printRole(verb string) func(io.Writer, admin.Role) {
 		t := newTable(w, "  send", strings.Join(r.Send, " "))
 		t.row("  receive", strings.Join(r.Receive, " "))
 		t.row("  create", strings.Join(r.Create, " "))
+		t.row("  create-queue", strings.Join(r.CreateQueue, " "))
 		t.flush()
 	}
 }
@@ -121,13 +125,14 @@ func newRoleList(c *common) *cobra.Command {
 		Args:    cobra.NoArgs,
 		RunE: runAndPrint(c, func(ctx context.Context, _ []string) ([]admin.Role, error) { return c.admin.Roles(ctx) },
 			func(w io.Writer, all []admin.Role) {
-				t := newTable(w, "NAME", "TYPE", "SEND", "RECEIVE", "CREATE")
+				t := newTable(w, "NAME", "TYPE", "SEND", "RECEIVE", "CREATE", "CREATE-QUEUE")
 				for _, r := range all {
 					kind := "custom"
 					if r.BuiltIn {
 						kind = "built-in"
 					}
-					t.row(r.Name, kind, strings.Join(r.Send, ","), strings.Join(r.Receive, ","), strings.Join(r.Create, ","))
+					t.row(r.Name, kind, strings.Join(r.Send, ","), strings.Join(r.Receive, ","), strings.Join(r.Create, ","),
+						strings.Join(r.CreateQueue, ","))
 				}
 				t.flush()
 			}),

@@ -52,7 +52,8 @@ func loadUsers(r *request) (_ any, err error) {
 	case action == "add-user", action == "update-user":
 		p.User = admin.User{Name: r.Form("name"), Roles: r.http.PostForm["roles"]}
 	case action == "add-role", action == "update-role":
-		p.Role = admin.Role{Name: r.Form("name"), Send: r.lines("send"), Receive: r.lines("receive"), Create: r.lines("create")}
+		p.Role = admin.Role{Name: r.Form("name"), Send: r.lines("send"), Receive: r.lines("receive"), Create: r.lines("create"),
+			CreateQueue: r.lines("create-queue")}
 	}
 	search := strings.ToLower(strings.TrimSpace(r.Query("q")))
 	p.Users = slices.DeleteFunc(p.Users, func(u admin.User) bool { return !strings.Contains(strings.ToLower(u.Name), search) })
@@ -69,7 +70,9 @@ func fingerprint(name string, lists ...[]string) string {
 	return fmt.Sprintf("%.16x", sha256.Sum256(fmt.Appendf(nil, "%q%q", name, lists)))
 }
 
-func roleFingerprint(x admin.Role) string { return fingerprint(x.Name, x.Send, x.Receive, x.Create) }
+func roleFingerprint(x admin.Role) string {
+	return fingerprint(x.Name, x.Send, x.Receive, x.Create, x.CreateQueue)
+}
 
 // checkUnchanged returns errStaleForm unless one of the entries has the fingerprint in the form.
 func checkUnchanged[T any](r *request, list func(context.Context) ([]T, error), fingerprintOf func(T) string) error {
@@ -130,6 +133,7 @@ var userActions = map[string]action{
 	"add-role": {next: "users", run: func(r *request) (string, error) {
 		role, err := r.api.CreateRole(r.ctx, admin.CreateRoleRequest{
 			Name: strings.TrimSpace(r.Form("name")), Send: r.lines("send"), Receive: r.lines("receive"), Create: r.lines("create"),
+			CreateQueue: r.lines("create-queue"),
 		})
 		return "Added the role " + role.Name + ".", err
 	}},
@@ -139,6 +143,7 @@ var userActions = map[string]action{
 		}
 		role, err := r.api.UpdateRole(r.ctx, admin.UpdateRoleRequest{
 			NameRef: r.nameRef(), Send: new(r.lines("send")), Receive: new(r.lines("receive")), Create: new(r.lines("create")),
+			CreateQueue: new(r.lines("create-queue")),
 		})
 		return "Updated the role " + role.Name + ". Links that it no longer permits are detached.", err
 	}},
