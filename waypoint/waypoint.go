@@ -66,6 +66,9 @@ type Config struct {
 	// MaxSubscriptions bounds the subscriptions in the cluster. The value of meta's current leader applies. The default
 	// is 100,000.
 	MaxSubscriptions int
+	// SubscriptionMemory bounds the bytes that subscriptions and queues take on each member. The value of meta's current
+	// leader applies. The default is no bound.
+	SubscriptionMemory uint64
 	// UndeleteWindow is how long a deleted subscription can be restored with its backlog. The value of meta's current
 	// leader applies. Zero makes deletion permanent.
 	UndeleteWindow time.Duration
@@ -272,6 +275,7 @@ func (w *Waypoint) openMeta() error {
 		Removed:          w.cfg.Guard.Removed,
 		Seed:             meta.Seed{Policy: w.cfg.Policy, Shards: w.cfg.Shards},
 		MaxSubscriptions: w.cfg.MaxSubscriptions,
+		MaxMemory:        w.cfg.SubscriptionMemory,
 		UndeleteWindow:   w.cfg.UndeleteWindow,
 		DiskPressure:     func() bool { return diskPressure(m.group.Reports()).Level > rpc.LevelOK },
 		Events:           w.publishEvent,

@@ -361,7 +361,8 @@ func testDriverLogins(t *testing.T, env driverEnv) {
 	}
 	n := startOpenStackCluster(t, proc.Options{Nodes: 1, CA: ca, AMQPS: true}).Nodes[0]
 	const pattern = "openstack.org/om/*/*/cell1/#"
-	if _, err := n.Command("role", "add", "nova", "--send", pattern, "--receive", pattern, "--create", pattern); err != nil {
+	if _, err := n.Command("role", "add", "nova", "--send", pattern, "--receive", pattern, "--create", pattern,
+		"--create-queue", pattern); err != nil {
 		t.Fatal(err)
 	}
 	add := n.Cmd("user", "add", "nova", "--role", "nova", "--password-stdin")

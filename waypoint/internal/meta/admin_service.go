@@ -21,6 +21,7 @@ type adminService struct {
 	*env
 	leases    *leaseTable
 	quotas    *quotaLedger
+	admission *admission
 	lifecycle *lifecycle
 	sweep     *policySweep
 	expirer   *expirer
@@ -91,7 +92,7 @@ func (as *adminService) continueCreate(q *request, c *pb.MetaCreate, awaited uin
 		}
 		retry := func() { as.continueCreate(q, c, awaited) }
 		strict := rpc.Limits(c.OperatorLimits).MaxBytes != 0 // an explicit max-bytes is granted in full or refused
-		if as.quotas.admitToCluster(q, retry) && as.quotas.admitSelector(q, c) && as.quotas.admitNew(q, c, strict, retry) {
+		if as.admission.admit(q, c, strict, retry) {
 			as.lifecycle.create(c, func(out outcome) { as.continueCreate(q, c, out.id) })
 		}
 	case current.Identity.Shared != c.Identity.Shared || current.Identity.Volatile:
@@ -184,7 +185,7 @@ func (as *adminService) setLimits(q *request, in *pb.SetLimitsRequest) {
 		return
 	}
 	if limits.MaxBytes < wanted.MaxBytes && rpc.Limits(in.Limits).MaxBytes != 0 {
-		q.fail(as.quotas.errUserBytes(s.Identity.Owner, policy.CapsFor(s.Identity.Owner), limits.MaxBytes))
+		q.fail(errUserBytes(s.payer(), policy.CapsFor(s.payer()), limits.MaxBytes))
 		return
 	}
 	if in.DryRun {
@@ -264,7 +265,10 @@ func (as *adminService) list(q *request, in *pb.ListSubscriptionsRequest) {
 		if limit <= 0 || limit > maxPage {
 			limit = maxPage
 		}
-		page := as.machine.listSubscriptions(in.After, limit)
+		page := as.machine.pageWhere(in.After, limit, func(s *Subscription) bool {
+			owned := in.AnyOwner || s.Identity.Owner == in.Owner || (in.WithQueues && s.payer() == in.Owner)
+			return owned && (s.State == Deleted) == in.Deleted && s.retains() == in.Retentions
+		})
 		if len(page) == limit {
 			out.Next = page[limit-1].ID
 		}
@@ -274,11 +278,9 @@ func (as *adminService) list(q *request, in *pb.ListSubscriptionsRequest) {
 				out.Next = page[i-1].ID
 				break
 			}
-			if (in.AnyOwner || s.Identity.Owner == in.Owner) && (s.State == Deleted) == in.Deleted && s.retains() == in.Retentions {
-				info := as.info(s)
-				out.Subscriptions = append(out.Subscriptions, info)
-				bytes += statsBytes + proto.Size(info)
-			}
+			info := as.info(s)
+			out.Subscriptions = append(out.Subscriptions, info)
+			bytes += statsBytes + proto.Size(info)
 		}
 	}
 	if !in.Stats || len(out.Subscriptions) == 0 {
@@ -331,7 +333,7 @@ func (as *adminService) info(s *Subscription) *pb.SubscriptionInfo {
 		CreatedAt: timeline.Wall(s.CreatedAt), CreatedBy: s.CreatedBy, Loss: s.loss().Proto(), AckedLoss: s.AckedLoss.Proto(),
 		Queue: s.Identity.Queue, QueueDisabled: s.isRetiring() && !as.machine.allowsQueue(s),
 		DeletedAt: deletion.At, DeletedUntil: deletion.Until, AutoCreated: s.autoCreated(),
-		Shared: s.Identity.Shared, Volatile: s.Identity.Volatile,
+		Shared: s.Identity.Shared, Volatile: s.Identity.Volatile, Creator: s.Creator,
 	}
 	if s.DetachedAt == 0 && !s.State.ended() {
 		i.Router = s.LinkRouter.Router
@@ -377,12 +379,14 @@ func (as *adminService) undelete(q *request, in *pb.UndeleteRequest) {
 		q.fail(err)
 		return
 	}
-	if !as.quotas.admitNew(q, &pb.MetaCreate{Identity: s.Identity, Limits: s.Limits.Encode()}, true, func() { as.undelete(q, in) }) {
+	// The cluster's bounds count the record already.
+	restored := &Subscription{Identity: s.Identity, Limits: s.Limits}
+	if _, ok := as.admission.admitToCaps(q, restored, true, func() { as.undelete(q, in) }); !ok {
 		return
 	}
-	release := as.quotas.reserve(s.Identity.Owner, 1, s.Limits.MaxBytes)
+	release := as.quotas.reserve(s.payer(), liveUsage(false, s.Limits.MaxBytes))
 	as.proposer.add(&pb.MetaUndelete{Id: s.ID, Identity: identity}, func(out outcome) {
-		defer release()
+		release()
 		switch out.code {
 		case codeOK:
 			as.log.Info("restored a deleted subscription", "subscription", displayName(identity), "id", s.ID, "address", s.Address)

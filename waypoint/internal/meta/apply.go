@@ -142,10 +142,14 @@ func (a *applyContext) startEpoch() {
 // logInterestChange records a change of an address's interest that routers must learn of, and starts a new epoch.
 func (a *applyContext) logInterestChange(address string) {
 	a.startEpoch()
-	a.interestLog = append(a.interestLog, interestChange{a.index, address})
-	if excess := len(a.interestLog) - maxInterestLog; excess > 0 {
-		a.trimmedEpoch = a.interestLog[excess-1].epoch
-		a.interestLog = slices.Delete(a.interestLog, 0, excess)
+	change := interestChange{a.index, address}
+	a.interestLog = append(a.interestLog, change)
+	a.interestLogBytes += change.bytes()
+	for a.interestLogBytes > maxInterestLogBytes {
+		oldest := a.interestLog[0]
+		a.trimmedEpoch = oldest.epoch
+		a.interestLogBytes -= oldest.bytes()
+		a.interestLog = a.interestLog[1:]
 	}
 }
 

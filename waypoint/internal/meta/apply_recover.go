@@ -48,5 +48,6 @@ func (a *applyContext) recover(o *pb.MetaRecover) outcome {
 	// No change leads from a table of the lost history to the current one, so every router gets the full table.
 	a.startEpoch()
 	a.interestLog, a.trimmedEpoch = nil, a.index
+	a.interestLogBytes = 0
 	return outcome{}
 }

@@ -33,14 +33,23 @@ func (a *applyContext) create(o *pb.MetaCreate) outcome {
 	return outcome{id: id}
 }
 
+// newSubscription returns the subscription that o creates, without the fields that its log entry determines.
+func newSubscription(o *pb.MetaCreate) *Subscription {
+	return &Subscription{
+		Identity: o.Identity, Address: o.Address, Selector: o.Selector, Terminus: o.Terminus,
+		OperatorLimits: rpc.Limits(o.OperatorLimits), ClientLimits: rpc.Limits(o.ClientLimits), Limits: rpc.Limits(o.Limits),
+		State: Creating, DetachEvent: connectionClosed,
+		CreatedBy: o.CreatedBy, Creator: o.Creator, Start: o.Start, Replaces: o.Replaces,
+	}
+}
+
 // insert adds a subscription in the state Creating.
 func (a *applyContext) insert(id uint64, o *pb.MetaCreate) {
-	s := &Subscription{
-		ID: id, Identity: o.Identity, Address: o.Address, Selector: o.Selector, Terminus: o.Terminus,
-		OperatorLimits: rpc.Limits(o.OperatorLimits), ClientLimits: rpc.Limits(o.ClientLimits), Limits: rpc.Limits(o.Limits),
-		LimitsVersion: a.index, State: Creating, DetachedAt: a.time, DetachEvent: connectionClosed,
-		CreatedAt: a.time, CreatedBy: o.CreatedBy, Start: o.Start, Replaces: o.Replaces,
-	}
+	s := newSubscription(o)
+	s.ID = id
+	s.LimitsVersion = a.index
+	s.CreatedAt = a.time
+	s.DetachedAt = a.time
 	a.subs[s.ID] = s
 	a.addToIndexes(s)
 	a.changedSubs.add(s.ID)

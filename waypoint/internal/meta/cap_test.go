@@ -10,11 +10,11 @@ import (
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 )
 
-// Concurrent creations, half of them by links, fill the cluster's limit exactly. A request for a subscription that is
+// Concurrent creations, half of them by links, fill a user's share exactly. A request for a subscription that is
 // being created succeeds even at the limit.
 func TestMaxSubscriptionsUnderConcurrentCreation(t *testing.T) {
-	const limit = 10
-	inCluster(t, 1, func(c *Config) { c.MaxSubscriptions = limit }, func(t *testing.T, c *cluster) {
+	const limit = 9 // the tenth is reserved for other users
+	inCluster(t, 1, func(c *Config) { c.MaxSubscriptions = 10 }, func(t *testing.T, c *cluster) {
 		var wg sync.WaitGroup
 		var created, same atomic.Int32
 		for i := range 200 {

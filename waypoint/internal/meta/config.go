@@ -60,6 +60,8 @@ type Config struct {
 	TimeScale int
 	// MaxSubscriptions bounds the subscriptions in the cluster, including queues. Default: 100,000.
 	MaxSubscriptions int
+	// MaxMemory bounds the bytes that all subscriptions take on one member; see Subscription.memory. Default: no bound.
+	MaxMemory uint64
 
 	// UndeleteWindow is how long a removed subscription can be restored with its backlog. Zero disables undelete.
 	UndeleteWindow time.Duration

@@ -27,6 +27,7 @@ type controller struct {
 	checker   *linkChecker
 	expirer   *expirer
 	retainer  *retainer
+	admission *admission
 
 	// Request handlers. They keep no state of their own.
 	queues *queueService
@@ -47,11 +48,13 @@ type env struct {
 	loop     *loop.Epoch
 	proposer *proposer
 	verifier *verifier
+	turns    *turnQueue
 }
 
 // newController builds a controller. It starts serving at once, or in a new cluster as soon as the seed is committed.
 func newController(cfg Config, metrics *metrics, l *loop.Epoch) *controller {
 	e := &env{cfg: cfg, machine: cfg.Machine, log: cfg.Logger.With("term", l.Term()), metrics: metrics, loop: l}
+	e.turns = &turnQueue{byUser: map[string][]parked{}}
 	c := &controller{env: e, leases: newLeaseTable(e), quotas: newQuotaLedger(e)}
 	c.requests = &requestTable{env: e, open: map[*request]struct{}{}}
 	c.shardOps = &shardCaller{env: e, queues: map[uint32]*shardQueue{}}
@@ -63,11 +66,12 @@ func newController(cfg Config, metrics *metrics, l *loop.Epoch) *controller {
 	c.checker = &linkChecker{env: e, polling: map[uint32]bool{}}
 	c.expirer = &expirer{env: e, checker: c.checker, quotas: c.quotas, lifecycle: c.lifecycle, pending: map[uint64]struct{}{}}
 	c.retainer = &retainer{env: e, lifecycle: c.lifecycle, pending: map[string]struct{}{}}
-	c.queues = &queueService{env: e, leases: c.leases, quotas: c.quotas, lifecycle: c.lifecycle}
-	c.links = &linkService{env: e, checker: c.checker, leases: c.leases, quotas: c.quotas, lifecycle: c.lifecycle}
+	c.admission = &admission{env: e, quotas: c.quotas, lifecycle: c.lifecycle, expirer: c.expirer}
+	c.queues = &queueService{env: e, leases: c.leases, admission: c.admission, lifecycle: c.lifecycle}
+	c.links = &linkService{env: e, checker: c.checker, leases: c.leases, admission: c.admission, quotas: c.quotas, lifecycle: c.lifecycle}
 	c.losses = &lossService{env: e, leases: c.leases, queues: c.queues}
 	c.admin = &adminService{env: e, leases: c.leases, quotas: c.quotas, lifecycle: c.lifecycle, sweep: c.sweep, expirer: c.expirer,
-		retainer: c.retainer}
+		retainer: c.retainer, admission: c.admission}
 
 	if c.machine.isSeeded() {
 		c.serve()
@@ -99,18 +103,23 @@ func (c *controller) Step() (sleep time.Duration) {
 		c.nextTick = tick.Next(now, tickInterval)
 		c.tick(now)
 	}
+	c.turns.run(c.loop.Proposing())
 	next := c.nextTick
 	next = earlier(next, c.leases.expireLeases(now))
 	c.leases.releaseWaiters()
 	next = earlier(next, c.sweep.step(now))
 	next = earlier(next, c.shardOps.flush(now))
 	c.proposer.flush()
+	if c.turns.hasTurns() {
+		return 0
+	}
 	return next.Sub(now)
 }
 
 func (c *controller) tick(now time.Time) {
 	if c.requests.failOverdue(now) {
 		c.lifecycle.dropFinishedWaiters()
+		c.turns.dropFinished()
 	}
 	c.lifecycle.resumeUnfinished()
 	c.checker.poll(now)

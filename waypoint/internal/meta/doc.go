@@ -6,7 +6,7 @@
 // command.go, apply*.go and record.go.
 //
 // Leader runs a controller while the replica leads the group. The controller grants leases to routers (lease.go), takes
-// subscriptions through creation and removal (lifecycle.go), enforces quotas (quota.go), and handles the requests of
+// subscriptions through creation and removal (lifecycle.go), charges users (admission.go), and handles the requests of
 // routers (links.go, queues.go, loss.go) and operators (admin_service.go, policy.go).
 //
 // An address has an interest while some subscription needs its publishes. The epoch is the index of the last log entry

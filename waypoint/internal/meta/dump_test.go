@@ -38,11 +38,7 @@ func (m *Machine) checkInvariants() error {
 	names, used := map[nameKey]uint64{}, map[string]usage{}
 	for _, id := range slices.Sorted(maps.Keys(m.subs)) {
 		s := m.subs[id]
-		if !s.State.ended() {
-			u := used[s.Identity.Owner]
-			u.add(s.Limits.MaxBytes)
-			used[s.Identity.Owner] = u
-		}
+		used[s.payer()] = used[s.payer()].plus(s.usage())
 		if s.HasInterest {
 			counts[s.Address]++
 		}
@@ -72,8 +68,8 @@ func (m *Machine) checkInvariants() error {
 	if !maps.Equal(names, m.names) {
 		return fmt.Errorf("name index is %v, want %v", m.names, names)
 	}
-	if !maps.Equal(used, m.usage) {
-		return fmt.Errorf("usage is %v, want %v", m.usage, used)
+	if !maps.Equal(used, m.accounts.byUser) {
+		return fmt.Errorf("usage is %v, want %v", m.accounts.byUser, used)
 	}
 	for _, address := range slices.Sorted(maps.Keys(m.interests)) {
 		if interest := m.interests[address]; interest.Count != counts[address] || interest.Count == 0 ||

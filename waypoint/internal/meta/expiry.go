@@ -115,7 +115,7 @@ func leaderGrace(s *Subscription) time.Duration {
 }
 
 // purgeDeleted purges the deleted subscriptions whose undelete window has closed. It purges all of them under disk
-// pressure, and the oldest ones if the cluster or their owner has too many subscriptions.
+// pressure, and the oldest ones of a user who exceeds its caps.
 func (ex *expirer) purgeDeleted() {
 	list := ex.machine.deletedSubs()
 	if len(list) == 0 {
@@ -123,15 +123,12 @@ func (ex *expirer) purgeDeleted() {
 	}
 	now, diskPressure := ex.cfg.Group.Now(), ex.cfg.DiskPressure()
 	overQuota := ex.quotas.overQuota(list)
-	excess := len(list) + ex.machine.count() - ex.cfg.MaxSubscriptions
-	for i, s := range list {
+	for _, s := range list {
 		earlyReason := ""
 		switch {
 		case s.Deletion.deadline(ex.cfg.Group.Timeline()) <= now:
 		case diskPressure:
 			earlyReason = "undelete window closed early: the disks are nearly full"
-		case i < excess:
-			earlyReason = "undelete window closed early: too many subscriptions"
 		case overQuota[s.ID]:
 			earlyReason = "undelete window closed early: the owner is over quota"
 		default:

@@ -845,14 +845,15 @@ func TestG07SubscriptionsAreCapped(t *testing.T) {
 				wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "limits.max-subscriptions")
 			}
 		}
-		if taken != limit || c.machine().count() != limit {
+		if share := limit * 9 / 10; taken != share || c.machine().count() != share {
 			t.Errorf("%d attaches succeeded, and %d subscriptions exist", taken, c.machine().count())
 		}
 	})
 }
 
-// Concurrent attaches do not exceed maxSelectors. Subscriptions with the same selector count once.
+// Concurrent attaches do not exceed a user's share of maxViews. Subscriptions with the same selector count once.
 func TestSelectorsAreCapped(t *testing.T) {
+	const maxSelectors = maxViews * 9 / 10
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
 		attach := func(n int, selector func(i int) string) (taken int) {
 			errs := make(chan error, n)
@@ -868,7 +869,7 @@ func TestSelectorsAreCapped(t *testing.T) {
 				if err := <-errs; err == nil {
 					taken++
 				} else {
-					wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "different selectors")
+					wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "selectors and patterns on one address")
 				}
 			}
 			return taken

@@ -165,6 +165,7 @@ func (lc *lifecycle) sendLimits(t *task, s *Subscription) {
 
 func (lc *lifecycle) endCursor(t *task, s *Subscription) {
 	lc.callShard(t, s, &pb.UpdateCursorsRequest{End: []uint64{s.ID}}, func(*rpc.Error) {
+		lc.quotas.views.remove(s)
 		lc.commitStep(t, s.ID, &pb.MetaFinishRemoval{Id: s.ID})
 	})
 }
@@ -239,12 +240,12 @@ func (lc *lifecycle) planLimits(q *request, s *Subscription, wanted model.Limits
 // one, so further changes and steps wait until it has been applied.
 func (lc *lifecycle) changeLimits(s *Subscription, limits model.Limits, o op, done func(outcome)) {
 	lc.changing[s.ID] = struct{}{}
-	release := lc.quotas.reserve(s.Identity.Owner, 0, limits.MaxBytes-min(limits.MaxBytes, s.Limits.MaxBytes))
+	release := lc.quotas.reserve(s.payer(), usage{low: limits.MaxBytes - min(limits.MaxBytes, s.Limits.MaxBytes)})
 	lc.proposer.add(o, func(out outcome) {
 		delete(lc.changing, s.ID)
+		release()
 		lc.advance(s.ID)
 		done(out)
-		release()
 	})
 }
 
@@ -261,8 +262,7 @@ func (lc *lifecycle) create(c *pb.MetaCreate, done func(outcome)) {
 	started := time.Now()
 	release := lc.quotas.reserveCreation(c)
 	lc.proposer.add(c, func(out outcome) {
-		lc.quotas.creationApplied(c)
-		defer release()
+		release(out)
 		if out.code == codeOK {
 			lc.createdAt[out.id] = started
 			lc.advance(out.id)
@@ -298,11 +298,16 @@ func (lc *lifecycle) commitRemoval(q *request, s *Subscription, o *pb.MetaRemove
 // respondWhenRemoved responds once a subscription's record is gone. Until then publishes and requeued dead letters may still
 // be stored in it, and would be removed with it.
 func (lc *lifecycle) respondWhenRemoved(q *request, id uint64) {
+	lc.whenRemoved(q, id, func() { q.respond(nil) })
+}
+
+// whenRemoved calls fn once a subscription's record is gone, unless the request is complete by then.
+func (lc *lifecycle) whenRemoved(q *request, id uint64, fn func()) {
 	if lc.machine.sub(id) == nil {
-		q.respond(nil)
+		fn()
 		return
 	}
-	lc.park(id, q, func() { lc.respondWhenRemoved(q, id) })
+	lc.park(id, q, func() { lc.whenRemoved(q, id, fn) })
 }
 
 // resumeUnfinished advances every subscription that has steps left but no task.

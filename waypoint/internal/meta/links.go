@@ -1,7 +1,6 @@
 package meta
 
 import (
-	"slices"
 	"strings"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -16,14 +15,16 @@ type linkService struct {
 	*env
 	leases    *leaseTable
 	quotas    *quotaLedger
+	admission *admission
 	lifecycle *lifecycle
 	checker   *linkChecker
 }
 
 // Bounds on names, addresses and capabilities, so that hundreds of subscriptions fit into one message.
 const (
-	maxNameBytes    = 1024
-	maxCapabilities = 16
+	maxNameBytes       = 1024
+	maxCapabilities    = 16
+	maxCapabilityBytes = 256 // in total; small, because a later attach replaces them without admission
 )
 
 // temporaryPrefix begins the names of the routers' temporary addresses, which are never stored.
@@ -105,9 +106,9 @@ func checkSubscription(identity *pb.Identity, address, selectorText string, term
 			return rpc.Errorf(amqp.ErrCondInvalidField, "invalid selector %q: %v", selectorText, err)
 		}
 	}
-	capabilities := terminus.GetCapabilities()
-	if len(capabilities) > maxCapabilities || slices.ContainsFunc(capabilities, func(c string) bool { return len(c) > maxNameBytes }) {
-		return rpc.Errorf(amqp.ErrCondInvalidField, "the source has too many capabilities, or one that is too long")
+	if n := len(terminus.GetCapabilities()); n > maxCapabilities || capabilityBytes(terminus) > maxCapabilityBytes {
+		return rpc.Errorf(amqp.ErrCondInvalidField, "the source has %d capabilities of %d bytes; at most %d of %d bytes are allowed",
+			n, capabilityBytes(terminus), maxCapabilities, maxCapabilityBytes)
 	}
 	switch terminus.GetExpiryPolicy() {
 	case "", "link-detach", "session-end", "connection-close", "never":
@@ -256,9 +257,6 @@ func (ls *linkService) create(q *request, o *pendingOpen, old *Subscription) {
 		q.fail(err)
 		return
 	}
-	if !ls.quotas.admitToCluster(q, func() { ls.continueOpen(q, o) }) {
-		return
-	}
 	requested := rpc.Limits(o.in.Limits)
 	if isReader(o.in.Identity) && requested.MaxBytes == 0 {
 		requested.MaxBytes = ls.quotas.readerBytes(o.in.Identity.Owner, o.in.Address)
@@ -275,7 +273,7 @@ func (ls *linkService) create(q *request, o *pendingOpen, old *Subscription) {
 	if old != nil {
 		c.Replaces, c.ReplacesGen = old.ID, old.Gen
 	}
-	if !ls.quotas.admitSelector(q, c) || !ls.quotas.admitNew(q, c, false, func() { ls.continueOpen(q, o) }) {
+	if !ls.admission.admit(q, c, false, func() { ls.continueOpen(q, o) }) {
 		return
 	}
 	ls.lifecycle.create(c, func(out outcome) {

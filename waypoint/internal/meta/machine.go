@@ -63,8 +63,8 @@ type Machine struct {
 	byLinkRouter       map[routerID]map[uint64]struct{} // subscriptions by LinkRouter
 	byLossRouter       map[routerID]map[uint64]struct{} // subscriptions by each router in their Losses
 	byAddress          map[string]map[uint64]struct{}   // Active and Deleted subscriptions by address
-	selectorCounts     map[string]map[string]int        // subscription counts by address and selector
-	usage              map[string]usage                 // by owner
+	accounts           accounts                         // what each user holds
+	interestLogBytes   int                              // the memory of interestLog
 	interestLog        []interestChange                 // recent changes, oldest first; not stored
 	trimmedEpoch       uint64                           // interestLog lacks the changes up to and including this epoch
 	policyEpoch        uint64                           // the epoch of the last policy change, or 0 after Restore
@@ -76,8 +76,10 @@ type interestChange struct {
 	address string
 }
 
-// maxInterestLog bounds Machine.interestLog. A router that is further behind gets the full state.
-const maxInterestLog = 1 << 16
+func (c interestChange) bytes() int { return 32 + len(c.address) }
+
+// maxInterestLogBytes bounds Machine.interestLog. A router that is further behind gets the full state.
+const maxInterestLogBytes = 2 << 20
 
 // NewMachine returns an empty Machine. Call Restore before using it.
 func NewMachine(cfg MachineConfig) *Machine {
@@ -99,8 +101,8 @@ func (m *Machine) clear() {
 	m.deleted, m.shared = map[uint64]struct{}{}, map[uint64]struct{}{}
 	m.byLinkRouter, m.byLossRouter = map[routerID]map[uint64]struct{}{}, map[routerID]map[uint64]struct{}{}
 	m.byAddress = map[string]map[uint64]struct{}{}
-	m.selectorCounts = map[string]map[string]int{}
-	m.usage = map[string]usage{}
+	m.accounts = accounts{}
+	m.interestLogBytes = 0
 	m.interestLog, m.trimmedEpoch, m.policyEpoch = nil, 0, 0
 }
 
@@ -183,7 +185,7 @@ func (m *Machine) signalSeeded() {
 // addToIndexes adds a subscription to every index that it belongs in. Each change to a subscription is bracketed by
 // removeFromIndexes and addToIndexes, so only these two know the indexes.
 func (m *Machine) addToIndexes(s *Subscription) {
-	m.countUsage(s)
+	m.accounts.charge(s.payer(), s.usage())
 	k := nameKeyOf(s.Identity)
 	switch {
 	case s.State == Creating && s.Replaces != 0:
@@ -213,11 +215,10 @@ func (m *Machine) addToIndexes(s *Subscription) {
 	if s.State == Active || s.State == Deleted {
 		addToSet(m.byAddress, s.Address, s.ID)
 	}
-	m.countSelector(s, 1)
 }
 
 func (m *Machine) removeFromIndexes(s *Subscription) {
-	m.uncountUsage(s)
+	m.accounts.refund(s.payer(), s.usage())
 	k := nameKeyOf(s.Identity)
 	if m.replacements[k] == s.ID {
 		delete(m.replacements, k)
@@ -234,7 +235,6 @@ func (m *Machine) removeFromIndexes(s *Subscription) {
 		removeFromSet(m.byLossRouter, g.routerID, s.ID)
 	}
 	removeFromSet(m.byAddress, s.Address, s.ID)
-	m.countSelector(s, -1)
 }
 
 func addToSet[K comparable](sets map[K]map[uint64]struct{}, key K, id uint64) {
@@ -249,42 +249,4 @@ func removeFromSet[K comparable](sets map[K]map[uint64]struct{}, key K, id uint6
 	if len(sets[key]) == 0 {
 		delete(sets, key)
 	}
-}
-
-func (m *Machine) countSelector(s *Subscription, delta int) {
-	if s.Selector == "" {
-		return
-	}
-	counts := m.selectorCounts[s.Address]
-	if counts == nil {
-		counts = map[string]int{}
-		m.selectorCounts[s.Address] = counts
-	}
-	if counts[s.Selector] += delta; counts[s.Selector] == 0 {
-		delete(counts, s.Selector)
-	}
-	if len(counts) == 0 {
-		delete(m.selectorCounts, s.Address)
-	}
-}
-
-// countUsage adds a subscription to its owner's usage.
-func (m *Machine) countUsage(s *Subscription) {
-	if !s.State.ended() {
-		u := m.usage[s.Identity.Owner]
-		u.add(s.Limits.MaxBytes)
-		m.usage[s.Identity.Owner] = u
-	}
-}
-
-func (m *Machine) uncountUsage(s *Subscription) {
-	if s.State.ended() {
-		return
-	}
-	u := m.usage[s.Identity.Owner]
-	if u.remove(s.Limits.MaxBytes); u.subs == 0 {
-		delete(m.usage, s.Identity.Owner)
-		return
-	}
-	m.usage[s.Identity.Owner] = u
 }

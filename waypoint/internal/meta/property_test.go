@@ -26,7 +26,7 @@ func randomOp(rnd *rand.Rand, m *Machine) op {
 	limits := model.Limits{MaxMessages: uint64(1 + rnd.IntN(3)), MaxBytes: []uint64{1, 1 << 40, model.Unlimited}[rnd.IntN(3)]}
 	switch rnd.IntN(27) {
 	case 0:
-		return newQueue(new(model.Policy), address)
+		return newQueue(new(model.Policy), address, "anna")
 	case 1, 2:
 		c := creation(fmt.Sprintf("s%d", rnd.IntN(12)), address)
 		c.Limits = limits.Encode()
@@ -184,17 +184,18 @@ func (f *follower) follow(t *testing.T, m *Machine) {
 func TestTrimmedInterestLogYieldsFullState(t *testing.T) {
 	l := newLog(t)
 	at := l.m.Epoch()
-	for i := range maxInterestLog + 10 {
-		l.m.interestLog = append(l.m.interestLog, interestChange{epoch: at, address: fmt.Sprint(i)})
+	a := &applyContext{Machine: l.m, index: at}
+	for i := range 3000 {
+		a.logInterestChange(fmt.Sprintf("%01000d", i))
 	}
-	l.active("orders", "a") // trims the log
+	l.active("orders", "a")
 	if d := l.m.deltaSince(at - 1); !d.full || len(d.add) != 1 {
 		t.Errorf("%+v", d)
 	}
 	if d := l.m.deltaSince(l.m.Epoch()); d.full || len(d.add) != 0 {
 		t.Errorf("%+v", d)
 	}
-	if len(l.m.interestLog) > maxInterestLog {
+	if len(l.m.interestLog)*1000 > maxInterestLogBytes {
 		t.Error("the interest log exceeds its bound")
 	}
 }

@@ -21,7 +21,7 @@ import (
 type queueService struct {
 	*env
 	leases    *leaseTable
-	quotas    *quotaLedger
+	admission *admission
 	lifecycle *lifecycle
 }
 
@@ -77,13 +77,10 @@ func (qs *queueService) open(q *request, in *pb.OpenQueueRequest, awaited uint64
 	}
 	switch {
 	case s == nil:
-		if err := qs.quotas.checkQueueCount(); err != nil {
-			q.fail(err)
-			return
-		}
-		if qs.quotas.admitToCluster(q, func() { qs.open(q, in, 0) }) {
-			policy, _ := qs.machine.Policy()
-			qs.lifecycle.create(newQueue(policy, address), func(out outcome) { qs.open(q, in, out.id) })
+		policy, _ := qs.machine.Policy()
+		c := newQueue(policy, address, in.User)
+		if qs.admission.admit(q, c, false, func() { qs.open(q, in, 0) }) {
+			qs.lifecycle.create(c, func(out outcome) { qs.open(q, in, out.id) })
 		}
 	case s.State == Creating || s.isRetiring() || !qs.machine.allowsQueue(s):
 		qs.lifecycle.await(s.ID, q, func() { qs.open(q, in, s.ID) })
@@ -124,9 +121,9 @@ func (qs *queueService) ensureDeclaredQueues(q *request, reported []*pb.AddressC
 		if s, _ := qs.machine.find(identity); s != nil {
 			pending++
 			await(s.ID)
-		} else if qs.quotas.checkQueueCount() == nil && qs.quotas.hasFreeSlot() {
+		} else if create := newQueue(policy, c.Address, ""); qs.admission.checkBounds(newSubscription(create)) == nil {
 			pending++
-			qs.lifecycle.create(newQueue(policy, c.Address), func(out outcome) { await(out.id) })
+			qs.lifecycle.create(create, func(out outcome) { await(out.id) })
 		}
 	}
 	done()
@@ -161,13 +158,18 @@ func (qs *queueService) checkQueue(in *pb.OpenQueueRequest, s *Subscription) *rp
 	return rpc.Errorf(amqp.ErrCondNotAllowed, "%q is not a queue: %s", in.Address, reason)
 }
 
-// newQueue returns the operation that creates the queue at an address.
-func newQueue(policy *model.Policy, address string) *pb.MetaCreate {
+// newQueue returns the operation that creates the queue at an address, for a client of user.
+func newQueue(policy *model.Policy, address, user string) *pb.MetaCreate {
 	c := &pb.MetaCreate{Identity: queueIdentity(address), Address: address, CreatedBy: createdByLink}
 	c.Terminus = neverExpiring(nil)
 	declared := policy.For(address).IsQueue()
 	if declared {
 		c.CreatedBy = "policy"
+	}
+	// The operator has asked for a queue that the policy names in full. Its size must not depend on who uses it first.
+	named := policy.For(address).Pattern == address || policy.IsDeadLetterAddress(address)
+	if !declared || !named {
+		c.Creator = user
 	}
 	limits, _ := resolveFor(policy, address, model.Limits{}, declared)
 	c.Limits = limits.Encode()

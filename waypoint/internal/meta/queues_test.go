@@ -204,7 +204,7 @@ func TestQueueCountIsBounded(t *testing.T) {
 		c.openQueue("notify.a")
 		c.openQueue("notify.b")
 		_, err := callMeta[*pb.OpenQueueResponse](c.sim, c.client, &pb.OpenQueueRequest{Address: "notify.c"})
-		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "half of limits.max-subscriptions")
+		wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, "limits.max-subscriptions, half")
 		c.open(attachRequest("l", "a", c.routers[0]))
 	})
 }

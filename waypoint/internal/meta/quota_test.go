@@ -126,7 +126,7 @@ func TestUserCapsReduceLimits(t *testing.T) {
 			if i < 3 && err != nil {
 				t.Error(err)
 			} else if i == 3 {
-				wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, `user "bela" has reached the limit of 3 durable subscriptions`)
+				wantRefused(t, err, amqp.ErrCondResourceLimitExceeded, `user "bela" holds 3, and its cap max-subscriptions is 3`)
 			}
 		}
 	})

@@ -40,13 +40,18 @@ func (m *Machine) find(i *pb.Identity) (current, replacement *Subscription) {
 
 // listSubscriptions returns at most limit subscriptions with IDs above after, in order.
 func (m *Machine) listSubscriptions(after uint64, limit int) []*Subscription {
+	return m.pageWhere(after, limit, func(*Subscription) bool { return true })
+}
+
+// pageWhere is listSubscriptions for those that match. It calls match with the lock held.
+func (m *Machine) pageWhere(after uint64, limit int, match func(*Subscription) bool) []*Subscription {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	// A full listing calls this once per page, so it sorts only the IDs that may still belong to the page.
 	var ids []uint64
 	bound := uint64(math.MaxUint64)
-	for id := range m.subs {
-		if id <= after || id > bound {
+	for id, s := range m.subs {
+		if id <= after || id > bound || !match(s) {
 			continue
 		}
 		if ids = append(ids, id); len(ids)/2 > limit {
@@ -95,7 +100,7 @@ func (m *Machine) countByState() map[State]int {
 	return counts
 }
 
-// count returns the number of subscriptions that count against Config.MaxSubscriptions, which deleted ones do not.
+// count returns the number of subscriptions that are not deleted.
 func (m *Machine) count() int {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -376,15 +381,6 @@ func (m *Machine) totalLoss() (atMost uint64, unknown int) {
 	return atMost, unknown
 }
 
-// selectors returns the number of subscriptions on an address by selector. The caller owns the map.
-func (m *Machine) selectors(address string) map[string]int {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	counts := map[string]int{}
-	maps.Copy(counts, m.selectorCounts[address])
-	return counts
-}
-
 // deletedSubs returns the subscriptions that can be restored, in the order of their deletion.
 func (m *Machine) deletedSubs() []*Subscription {
 	m.mu.RLock()
@@ -414,5 +410,27 @@ func (m *Machine) sharedSubs() []*Subscription {
 func (m *Machine) usageOf(owner string) usage {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	return m.usage[owner]
+	return m.accounts.byUser[owner]
+}
+
+// totalUsage returns what all users hold.
+func (m *Machine) totalUsage() usage {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	return m.accounts.total
+}
+
+// endedSubs returns the subscriptions that are Removing or Deleted, in no particular order.
+func (m *Machine) endedSubs() (list []*Subscription) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	for id := range m.deleted {
+		list = append(list, m.subs[id])
+	}
+	for id := range m.unfinished {
+		if s := m.subs[id]; s.State == Removing {
+			list = append(list, s)
+		}
+	}
+	return list
 }

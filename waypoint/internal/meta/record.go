@@ -124,7 +124,7 @@ func (s *Subscription) record() *pb.MetaSubscriptionRecord {
 		State: uint32(s.State), HasInterest: s.HasInterest, Epoch: s.Epoch, ActivatedIndex: s.ActivatedIndex, Retiring: s.Retiring,
 		Gen: s.Gen, Router: s.LinkRouter.Router, Incarnation: s.LinkRouter.Incarnation,
 		DetachedAt: s.DetachedAt, DetachEvent: uint32(s.DetachEvent), FirstDetachedAt: s.FirstDetachedAt,
-		CreatedAt: s.CreatedAt, CreatedBy: s.CreatedBy, Start: s.Start, Replaces: s.Replaces, Reason: s.Reason,
+		CreatedAt: s.CreatedAt, CreatedBy: s.CreatedBy, Creator: s.Creator, Start: s.Start, Replaces: s.Replaces, Reason: s.Reason,
 		AckedLoss: s.AckedLoss.Proto(), DeletedAt: s.Deletion.At, DeletedUntil: s.Deletion.Until,
 	}
 	for _, l := range s.Losses {
@@ -151,7 +151,7 @@ func decodeSubscription(b []byte) (*Subscription, error) {
 		State: State(r.State), HasInterest: r.HasInterest, Epoch: r.Epoch, ActivatedIndex: r.ActivatedIndex, Retiring: r.Retiring,
 		Gen: r.Gen, LinkRouter: routerOf(r),
 		DetachedAt: r.DetachedAt, DetachEvent: detachEvent(r.DetachEvent), FirstDetachedAt: r.FirstDetachedAt,
-		CreatedAt: r.CreatedAt, CreatedBy: r.CreatedBy, Start: r.Start, Replaces: r.Replaces, Reason: r.Reason,
+		CreatedAt: r.CreatedAt, CreatedBy: r.CreatedBy, Creator: r.Creator, Start: r.Start, Replaces: r.Replaces, Reason: r.Reason,
 		AckedLoss: rpc.PartitionLossFromProto(r.AckedLoss), Deletion: deletion{r.DeletedAt, r.DeletedUntil},
 	}
 	for _, l := range r.Losses {

@@ -210,7 +210,7 @@ func (r *recoverer) adoptCursors() error {
 func (s *Subscription) definition() []byte {
 	// Only invalid UTF-8 fails, and every string has come from a decoded command or record.
 	b, _ := proto.MarshalOptions{Deterministic: true}.Marshal(&pb.MetaCreate{
-		Identity: s.Identity, Terminus: s.Terminus, CreatedBy: s.CreatedBy,
+		Identity: s.Identity, Terminus: s.Terminus, CreatedBy: s.CreatedBy, Creator: s.Creator,
 		OperatorLimits: s.OperatorLimits.Encode(), ClientLimits: s.ClientLimits.Encode(),
 	})
 	return b

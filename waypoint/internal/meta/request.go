@@ -1,6 +1,7 @@
 package meta
 
 import (
+	"cmp"
 	"sync/atomic"
 	"time"
 
@@ -14,6 +15,7 @@ import (
 type request struct {
 	table    *requestTable
 	msg      proto.Message
+	user     string // whose turns it takes; see requestUser
 	reply    func(proto.Message, error)
 	deadline time.Time
 	answered bool
@@ -82,8 +84,22 @@ func (rt *requestTable) failAll(err error) {
 // handle receives a request from the network. The leadership is verified before the request reads any state, so that no
 // response comes from a deposed leader.
 func (c *controller) handle(_ string, req proto.Message, reply func(proto.Message, error)) {
-	q := &request{msg: req, reply: reply}
-	c.requests.admit(q, func() { c.verifier.whenVerified(func() { c.dispatch(q) }) })
+	q := &request{msg: req, reply: reply, user: requestUser(req)}
+	takeTurn := func() { c.turns.add(q, func() { c.dispatch(q) }) }
+	c.requests.admit(q, func() { c.verifier.whenVerified(takeTurn) })
+}
+
+// requestUser returns the user that a request is made for. Reports of routers and changes by operators have none.
+func requestUser(req proto.Message) string {
+	switch in := req.(type) {
+	case interface{ GetIdentity() *pb.Identity }:
+		return in.GetIdentity().GetOwner()
+	case interface{ GetUser() string }:
+		return in.GetUser()
+	case interface{ GetOwner() string }:
+		return cmp.Or(in.GetOwner(), Operator)
+	}
+	return ""
 }
 
 // dispatch passes a request to its handler.
@@ -119,6 +135,8 @@ func (c *controller) dispatch(q *request) {
 		c.admin.remove(q, in)
 	case *pb.UndeleteRequest:
 		c.admin.undelete(q, in)
+	case *pb.GetAccountRequest:
+		c.admission.getAccount(q, in)
 	case *pb.GetPolicyRequest:
 		c.admin.getPolicy(q)
 	case *pb.SetPolicyRequest:

@@ -81,6 +81,7 @@ type Subscription struct {
 
 	CreatedAt int64
 	CreatedBy string // "link", "operator" or "policy"
+	Creator   string // the user whose client caused a queue; see payer
 	Replaces  uint64 // the subscription to remove when this one becomes active, or 0
 	Reason    string // why it is Removing or Deleted
 

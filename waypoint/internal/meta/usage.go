@@ -1,6 +1,7 @@
 package meta
 
 import (
+	"cmp"
 	"math/bits"
 
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -8,27 +9,97 @@ import (
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
-// usage is what one user's subscriptions count against the user's caps. Removing and Deleted subscriptions do not
-// count.
+// usage is what some subscriptions and queues cost.
 type usage struct {
-	subs      uint64
+	// These leave out Removing and Deleted subscriptions, which give way to live ones; see quotaLedger.overQuota.
+	subs      uint64 // including queues
+	queues    uint64
 	high, low uint64 // the 128-bit sum of their max-bytes, any of which may be model.Unlimited
+
+	// These count every subscription until its record is gone.
+	records uint64
+	memory  uint64 // in bytes, on each member
 }
 
-func (u *usage) add(bytes uint64) {
-	u.subs++
-	u.grow(bytes)
+// payer returns the user whose account s is charged to.
+func (s *Subscription) payer() string { return cmp.Or(s.Creator, s.Identity.Owner) }
+
+// usage returns what s costs in its current state.
+func (s *Subscription) usage() (u usage) {
+	if !s.State.ended() {
+		u = liveUsage(s.Identity.Queue, s.Limits.MaxBytes)
+	}
+	u.records = 1
+	u.memory = s.memory()
+	return u
+}
+
+// liveUsage returns what a subscription or queue counts against the policy's caps.
+func liveUsage(queue bool, maxBytes uint64) usage {
+	u := usage{subs: 1, low: maxBytes}
+	if queue {
+		u.queues = 1
+	}
+	return u
+}
+
+// memory estimates the bytes that s takes on a member that leads both meta and its shard. It depends only on the record,
+// so a restarted node needs no more than what was admitted.
+func (s *Subscription) memory() uint64 {
+	const (
+		recordBytes    = 2560 // the record, the cursor, and their entries in indexes
+		viewBytes      = 1024 // the entries of a pattern or selector in indexes
+		nameCopies     = 4    // in meta, the cursor, its definition and the shard's leader
+		addressCopies  = 8    // also in the topic, the router's table and its file, and the pattern indexes
+		selectorFactor = 32   // the text's copies, and its parsed form
+	)
+	id := s.Identity
+	names := len(s.payer()) + len(id.Name) + len(id.ContainerId) + len(id.LinkName) + capabilityBytes(s.Terminus)
+	bytes := recordBytes + nameCopies*names + addressCopies*len(s.Address) + selectorFactor*len(s.Selector)
+	if s.view().filtered() {
+		bytes += viewBytes
+	}
+	return uint64(bytes)
+}
+
+func capabilityBytes(t *pb.Terminus) (n int) {
+	for _, capability := range t.GetCapabilities() {
+		n += len(capability)
+	}
+	return n
+}
+
+// accounts holds the usage of each user. The zero value is empty and ready for use.
+type accounts struct {
+	byUser map[string]usage // has no zero values
+	total  usage
+}
+
+func (a *accounts) charge(user string, u usage) {
+	a.total = a.total.plus(u)
+	a.set(user, a.byUser[user].plus(u))
+}
+
+func (a *accounts) refund(user string, u usage) {
+	a.total = a.total.minus(u)
+	a.set(user, a.byUser[user].minus(u))
+}
+
+func (a *accounts) set(user string, u usage) {
+	switch {
+	case u == usage{}:
+		delete(a.byUser, user)
+	case a.byUser == nil:
+		a.byUser = map[string]usage{user: u}
+	default:
+		a.byUser[user] = u
+	}
 }
 
 func (u *usage) grow(bytes uint64) {
 	var carry uint64
 	u.low, carry = bits.Add64(u.low, bytes, 0)
 	u.high += carry
-}
-
-func (u *usage) remove(bytes uint64) {
-	u.subs--
-	u.shrink(bytes)
 }
 
 func (u *usage) shrink(bytes uint64) {
@@ -42,7 +113,29 @@ func (u usage) plus(v usage) usage {
 	u.grow(v.low)
 	u.high += v.high
 	u.subs += v.subs
+	u.queues += v.queues
+	u.records += v.records
+	u.memory += v.memory
 	return u
+}
+
+// minus undoes plus.
+func (u usage) minus(v usage) usage {
+	u.shrink(v.low)
+	u.high -= v.high
+	u.subs -= v.subs
+	u.queues -= v.queues
+	u.records -= v.records
+	u.memory -= v.memory
+	return u
+}
+
+// reservedBytes returns the sum of max-bytes, or model.Unlimited if it overflows.
+func (u usage) reservedBytes() uint64 {
+	if u.high > 0 {
+		return model.Unlimited
+	}
+	return u.low
 }
 
 // remaining returns how many bytes are left under maxBytes.
@@ -69,33 +162,35 @@ func (u usage) grant(caps model.UserCaps, current, wanted uint64) uint64 {
 // PreviewLimits returns the limits that each subscription in all would have under policy, if they were adjusted in that
 // order.
 func PreviewLimits(policy *model.Policy, all []*pb.SubscriptionInfo) []model.Limits {
-	used := usageByOwner(all)
+	used := usageByPayer(all)
 	out := make([]model.Limits, len(all))
 	for i := range all {
 		out[i], _ = resolveFor(policy, all[i].Address, rpc.Limits(all[i].RequestedLimits), all[i].Queue && !all[i].AutoCreated)
 		if ended(all[i]) {
 			continue
 		}
-		u, current := used[all[i].Owner], rpc.Limits(all[i].Limits).MaxBytes
-		out[i].MaxBytes = u.grant(policy.CapsFor(all[i].Owner), current, out[i].MaxBytes)
+		u, current := used[payerOf(all[i])], rpc.Limits(all[i].Limits).MaxBytes
+		out[i].MaxBytes = u.grant(policy.CapsFor(payerOf(all[i])), current, out[i].MaxBytes)
 		u.shrink(current)
 		u.grow(out[i].MaxBytes)
-		used[all[i].Owner] = u
+		used[payerOf(all[i])] = u
 	}
 	return out
 }
+
+// payerOf is Subscription.payer.
+func payerOf(i *pb.SubscriptionInfo) string { return cmp.Or(i.Creator, i.Owner) }
 
 func ended(i *pb.SubscriptionInfo) bool {
 	return i.State == Removing.String() || i.State == Deleted.String()
 }
 
-func usageByOwner(all []*pb.SubscriptionInfo) map[string]usage {
+func usageByPayer(all []*pb.SubscriptionInfo) map[string]usage {
 	used := map[string]usage{}
 	for _, info := range all {
 		if !ended(info) {
-			u := used[info.Owner]
-			u.add(rpc.Limits(info.Limits).MaxBytes)
-			used[info.Owner] = u
+			user := payerOf(info)
+			used[user] = used[user].plus(liveUsage(info.Queue, rpc.Limits(info.Limits).MaxBytes))
 		}
 	}
 	return used

@@ -8,6 +8,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -15,7 +16,9 @@ import (
 // UserUsage is what a user's durable subscriptions count against the user's caps.
 type UserUsage struct {
 	Name          string
-	Subscriptions uint64
+	Subscriptions uint64 // including queues
+	Queues        uint64
+	memory        uint64
 	MaxBytes      uint64 // sum of their max-bytes; model.Unlimited if any is unlimited
 	Caps          model.UserCaps
 }
@@ -31,13 +34,14 @@ func usedRatio(used, limit uint64) float64 {
 
 // maxRatio returns the highest usedRatio among the user's caps.
 func (u *UserUsage) maxRatio() float64 {
-	return max(usedRatio(u.Subscriptions, u.Caps.MaxSubscriptions), usedRatio(u.MaxBytes, u.Caps.MaxBytes))
+	return max(usedRatio(u.Subscriptions, u.Caps.MaxSubscriptions), usedRatio(u.MaxBytes, u.Caps.MaxBytes),
+		usedRatio(u.Queues, u.Caps.MaxQueues))
 }
 
 // UsageOf returns the usage of each owner in all, and of each user that the policy names. Those nearest to a cap come
 // first.
 func UsageOf(policy *model.Policy, all []*pb.SubscriptionInfo) []UserUsage {
-	used := usageByOwner(all)
+	used := usageByPayer(all)
 	for _, rule := range policy.UserPolicy.Users {
 		if _, ok := used[rule.Name]; !ok {
 			used[rule.Name] = usage{}
@@ -51,11 +55,9 @@ func sortedUsage(policy *model.Policy, used map[string]usage) (list []UserUsage)
 		if strings.HasPrefix(name, "$") {
 			continue // Operator is not a user and has no caps
 		}
-		x := UserUsage{Name: name, Subscriptions: u.subs, MaxBytes: u.low, Caps: policy.CapsFor(name)}
-		if u.high > 0 {
-			x.MaxBytes = model.Unlimited
-		}
-		list = append(list, x)
+		list = append(list, UserUsage{
+			Name: name, Subscriptions: u.subs, Queues: u.queues, memory: u.memory, MaxBytes: u.reservedBytes(), Caps: policy.CapsFor(name),
+		})
 	}
 	slices.SortFunc(list, func(a, b UserUsage) int {
 		return cmp.Or(cmp.Compare(b.maxRatio(), a.maxRatio()), cmp.Compare(b.Subscriptions, a.Subscriptions), cmp.Compare(a.Name, b.Name))
@@ -70,21 +72,28 @@ const topUsers = 20
 type userMetrics struct {
 	m     *Machine
 	ratio *prometheus.Desc
+	held  *prometheus.Desc
 }
 
 func newUserMetrics(m *Machine) *userMetrics {
 	return &userMetrics{m, prometheus.NewDesc("posthouse_meta_user_cap_used_ratio",
 		"Fraction of a cap that a user's durable subscriptions use; at 1 the user gets no more. Only for the users nearest to a cap.",
-		[]string{"user", "cap"}, nil)}
+		[]string{"user", "cap"}, nil),
+		prometheus.NewDesc("posthouse_meta_user_held",
+			"What a user holds in the cluster, as a count or in bytes. Only for the users nearest to a cap, or with the most subscriptions.",
+			[]string{"user", "resource"}, nil)}
 }
 
 // Describe implements prometheus.Collector.
-func (u *userMetrics) Describe(ch chan<- *prometheus.Desc) { ch <- u.ratio }
+func (u *userMetrics) Describe(ch chan<- *prometheus.Desc) {
+	ch <- u.ratio
+	ch <- u.held
+}
 
 // Collect implements prometheus.Collector.
 func (u *userMetrics) Collect(ch chan<- prometheus.Metric) {
 	u.m.mu.RLock()
-	policy, used := u.m.policy, maps.Clone(u.m.usage)
+	policy, used := u.m.policy, maps.Clone(u.m.accounts.byUser)
 	u.m.mu.RUnlock()
 	list := sortedUsage(policy, used)
 	seen := map[string]bool{}
@@ -94,12 +103,15 @@ func (u *userMetrics) Collect(ch chan<- prometheus.Metric) {
 			continue // Names that differ only in invalid UTF-8 would give duplicate series and fail the whole scrape.
 		}
 		seen[name] = true
-		if x.Caps.MaxSubscriptions != model.Unlimited {
-			ch <- prometheus.MustNewConstMetric(u.ratio, prometheus.GaugeValue,
-				usedRatio(x.Subscriptions, x.Caps.MaxSubscriptions), name, "max-subscriptions")
+		report := func(r account.Resource, held, userCap uint64) {
+			ch <- prometheus.MustNewConstMetric(u.held, prometheus.GaugeValue, float64(held), name, r.Name)
+			if userCap != model.Unlimited {
+				ch <- prometheus.MustNewConstMetric(u.ratio, prometheus.GaugeValue, usedRatio(held, userCap), name, r.Cap)
+			}
 		}
-		if x.Caps.MaxBytes != model.Unlimited {
-			ch <- prometheus.MustNewConstMetric(u.ratio, prometheus.GaugeValue, usedRatio(x.MaxBytes, x.Caps.MaxBytes), name, "max-bytes")
-		}
+		report(resourceSubscriptions, x.Subscriptions, x.Caps.MaxSubscriptions)
+		report(resourceQueues, x.Queues, x.Caps.MaxQueues)
+		report(resourceReserved, x.MaxBytes, x.Caps.MaxBytes)
+		report(resourceMemory, x.memory, model.Unlimited)
 	}
 }

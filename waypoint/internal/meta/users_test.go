@@ -36,7 +36,8 @@ func TestUserUsage(t *testing.T) {
 		if want := "anna 3 9, bela 1 3, free 0 0, idle 0 0"; strings.Join(got, ", ") != want {
 			t.Errorf("got %q, want %q", got, want)
 		}
-		if got, want := strings.Join(userSeries(t, c.machine()), ", "), "max-bytes anna 0.9, max-subscriptions anna 0.75, max-subscriptions bela 0.25"; got != want {
+		if got, want := strings.Join(userSeries(t, c.machine())[:4], ", "),
+			"max-bytes anna 0.9, max-subscriptions anna 0.75, max-subscriptions bela 0.25, queues anna 0"; got != want {
 			t.Errorf("got metrics %q, want %q", got, want)
 		}
 	})
@@ -44,12 +45,13 @@ func TestUserUsage(t *testing.T) {
 
 // The number of series is bounded, and no user name can break a scrape.
 func TestUserSeriesAreBounded(t *testing.T) {
-	m := &Machine{policy: &model.Policy{UserPolicy: model.UserPolicy{DefaultUser: model.UserCaps{MaxSubscriptions: 1000, MaxBytes: 1000}}}, usage: map[string]usage{"$operator": {subs: 5000}}}
+	m := &Machine{policy: &model.Policy{UserPolicy: model.UserPolicy{DefaultUser: model.UserCaps{MaxSubscriptions: 1000, MaxBytes: 1000}}}}
+	m.accounts.charge(Operator, usage{subs: 5000})
 	for i := range 1000 {
-		m.usage[fmt.Sprintf("u%03d", i)] = usage{subs: uint64(i), low: 5}
+		m.accounts.byUser[fmt.Sprintf("u%03d", i)] = usage{subs: uint64(i), low: 5}
 	}
-	m.usage["x\xff"], m.usage["x\xfe"] = usage{subs: 2000}, usage{subs: 2000, high: 1}
-	if n := len(userSeries(t, m)); n != 2*(topUsers-1) {
+	m.accounts.byUser["x\xff"], m.accounts.byUser["x\xfe"] = usage{subs: 2000}, usage{subs: 2000, high: 1}
+	if n := len(userSeries(t, m)); n != 6*(topUsers-1) {
 		t.Errorf("got %d series", n)
 	}
 }

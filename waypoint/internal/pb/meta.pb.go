@@ -1028,7 +1028,9 @@ type MetaCreate struct {
 	// If the subscription to replace is shared, the operation fails unless replaces_gen is its current generation.
 	ReplacesGen uint64 `protobuf:"varint,10,opt,name=replaces_gen,json=replacesGen,proto3" json:"replaces_gen,omitempty"`
 	// start is the model.Start at which a new subscription begins. It is empty for "latest".
-	Start         string `protobuf:"bytes,11,opt,name=start,proto3" json:"start,omitempty"`
+	Start string `protobuf:"bytes,11,opt,name=start,proto3" json:"start,omitempty"`
+	// creator is the user whose account a queue is charged to. It is empty if that is the owner.
+	Creator       string `protobuf:"bytes,12,opt,name=creator,proto3" json:"creator,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1136,6 +1138,13 @@ func (x *MetaCreate) GetReplacesGen() uint64 {
 func (x *MetaCreate) GetStart() string {
 	if x != nil {
 		return x.Start
+	}
+	return ""
+}
+
+func (x *MetaCreate) GetCreator() string {
+	if x != nil {
+		return x.Creator
 	}
 	return ""
 }
@@ -2565,6 +2574,7 @@ type MetaSubscriptionRecord struct {
 	MinVersion         uint32                 `protobuf:"varint,100,opt,name=min_version,json=minVersion,proto3" json:"min_version,omitempty"`
 	// start is the model.Start at which a new subscription begins. It is empty for "latest".
 	Start         string `protobuf:"bytes,30,opt,name=start,proto3" json:"start,omitempty"`
+	Creator       string `protobuf:"bytes,31,opt,name=creator,proto3" json:"creator,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2816,6 +2826,13 @@ func (x *MetaSubscriptionRecord) GetStart() string {
 	return ""
 }
 
+func (x *MetaSubscriptionRecord) GetCreator() string {
+	if x != nil {
+		return x.Creator
+	}
+	return ""
+}
+
 // MetaRouterLoss is one router's share of a subscription's partition loss.
 type MetaRouterLoss struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
@@ -2958,7 +2975,7 @@ const file_meta_proto_rawDesc = "" +
 	"incomplete\"K\n" +
 	"\vMetaAckLoss\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12,\n" +
-	"\x04loss\x18\x02 \x01(\v2\x18.posthouse.PartitionLossR\x04loss\"\xfe\x02\n" +
+	"\x04loss\x18\x02 \x01(\v2\x18.posthouse.PartitionLossR\x04loss\"\x98\x03\n" +
 	"\n" +
 	"MetaCreate\x12/\n" +
 	"\bidentity\x18\x01 \x01(\v2\x13.posthouse.IdentityR\bidentity\x12\x18\n" +
@@ -2973,7 +2990,8 @@ const file_meta_proto_rawDesc = "" +
 	"\breplaces\x18\t \x01(\x04R\breplaces\x12!\n" +
 	"\freplaces_gen\x18\n" +
 	" \x01(\x04R\vreplacesGen\x12\x14\n" +
-	"\x05start\x18\v \x01(\tR\x05start\"S\n" +
+	"\x05start\x18\v \x01(\tR\x05start\x12\x18\n" +
+	"\acreator\x18\f \x01(\tR\acreator\"S\n" +
 	"\x0fMetaAddInterest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x120\n" +
 	"\x14shard_limits_version\x18\x02 \x01(\x04R\x12shardLimitsVersion\"?\n" +
@@ -3076,7 +3094,7 @@ const file_meta_proto_rawDesc = "" +
 	"\floss_periods\x18\x06 \x01(\x04R\vlossPeriods\x12#\n" +
 	"\rloss_messages\x18\a \x01(\x04R\flossMessages\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
-	"minVersion\"\xa8\b\n" +
+	"minVersion\"\xc2\b\n" +
 	"\x16MetaSubscriptionRecord\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12/\n" +
 	"\bidentity\x18\x02 \x01(\v2\x13.posthouse.IdentityR\bidentity\x12\x18\n" +
@@ -3115,7 +3133,8 @@ const file_meta_proto_rawDesc = "" +
 	"\rdeleted_until\x18\x1d \x01(\x03R\fdeletedUntil\x12\x1f\n" +
 	"\vmin_version\x18d \x01(\rR\n" +
 	"minVersion\x12\x14\n" +
-	"\x05start\x18\x1e \x01(\tR\x05start\"y\n" +
+	"\x05start\x18\x1e \x01(\tR\x05start\x12\x18\n" +
+	"\acreator\x18\x1f \x01(\tR\acreator\"y\n" +
 	"\x0eMetaRouterLoss\x12\x16\n" +
 	"\x06router\x18\x01 \x01(\tR\x06router\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x14\n" +

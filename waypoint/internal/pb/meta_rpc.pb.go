@@ -592,7 +592,9 @@ type OpenQueueRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Address string                 `protobuf:"bytes,1,opt,name=address,proto3" json:"address,omitempty"`
 	// auto_create creates the queue even if the policy does not declare it, because a client expects one.
-	AutoCreate    bool `protobuf:"varint,2,opt,name=auto_create,json=autoCreate,proto3" json:"auto_create,omitempty"`
+	AutoCreate bool `protobuf:"varint,2,opt,name=auto_create,json=autoCreate,proto3" json:"auto_create,omitempty"`
+	// user is the client's user, who is charged for a new queue. It is empty if the system needs the queue.
+	User          string `protobuf:"bytes,3,opt,name=user,proto3" json:"user,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -639,6 +641,13 @@ func (x *OpenQueueRequest) GetAutoCreate() bool {
 		return x.AutoCreate
 	}
 	return false
+}
+
+func (x *OpenQueueRequest) GetUser() string {
+	if x != nil {
+		return x.User
+	}
+	return ""
 }
 
 // OpenQueueResponse describes the subscription that all consumers of the queue share. The fields are those of
@@ -1330,7 +1339,9 @@ type ListSubscriptionsRequest struct {
 	// deleted selects the subscriptions that can be undeleted, in place of all others.
 	Deleted bool `protobuf:"varint,7,opt,name=deleted,proto3" json:"deleted,omitempty"`
 	// retentions lists the hidden subscriptions that hold histories, instead of the others.
-	Retentions    bool `protobuf:"varint,8,opt,name=retentions,proto3" json:"retentions,omitempty"`
+	Retentions bool `protobuf:"varint,8,opt,name=retentions,proto3" json:"retentions,omitempty"`
+	// with_queues adds the queues that are charged to owner.
+	WithQueues    bool `protobuf:"varint,9,opt,name=with_queues,json=withQueues,proto3" json:"with_queues,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1417,6 +1428,13 @@ func (x *ListSubscriptionsRequest) GetDeleted() bool {
 func (x *ListSubscriptionsRequest) GetRetentions() bool {
 	if x != nil {
 		return x.Retentions
+	}
+	return false
+}
+
+func (x *ListSubscriptionsRequest) GetWithQueues() bool {
+	if x != nil {
+		return x.WithQueues
 	}
 	return false
 }
@@ -1706,8 +1724,10 @@ type SubscriptionInfo struct {
 	// namespace is the part of address that chooses shard.
 	Namespace string `protobuf:"bytes,30,opt,name=namespace,proto3" json:"namespace,omitempty"`
 	// shared and volatile are as in Identity.
-	Shared        bool `protobuf:"varint,31,opt,name=shared,proto3" json:"shared,omitempty"`
-	Volatile      bool `protobuf:"varint,32,opt,name=volatile,proto3" json:"volatile,omitempty"`
+	Shared   bool `protobuf:"varint,31,opt,name=shared,proto3" json:"shared,omitempty"`
+	Volatile bool `protobuf:"varint,32,opt,name=volatile,proto3" json:"volatile,omitempty"`
+	// creator is as in MetaCreate.
+	Creator       string `protobuf:"bytes,33,opt,name=creator,proto3" json:"creator,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1966,6 +1986,188 @@ func (x *SubscriptionInfo) GetVolatile() bool {
 	return false
 }
 
+func (x *SubscriptionInfo) GetCreator() string {
+	if x != nil {
+		return x.Creator
+	}
+	return ""
+}
+
+// GetAccountRequest requests what a user holds in the whole cluster.
+type GetAccountRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	User          string                 `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetAccountRequest) Reset() {
+	*x = GetAccountRequest{}
+	mi := &file_meta_rpc_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetAccountRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetAccountRequest) ProtoMessage() {}
+
+func (x *GetAccountRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meta_rpc_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetAccountRequest.ProtoReflect.Descriptor instead.
+func (*GetAccountRequest) Descriptor() ([]byte, []int) {
+	return file_meta_rpc_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *GetAccountRequest) GetUser() string {
+	if x != nil {
+		return x.User
+	}
+	return ""
+}
+
+// AccountResponse responds to GetAccountRequest.
+type AccountResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Usage         []*ResourceUsage       `protobuf:"bytes,1,rep,name=usage,proto3" json:"usage,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AccountResponse) Reset() {
+	*x = AccountResponse{}
+	mi := &file_meta_rpc_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AccountResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AccountResponse) ProtoMessage() {}
+
+func (x *AccountResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_meta_rpc_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AccountResponse.ProtoReflect.Descriptor instead.
+func (*AccountResponse) Descriptor() ([]byte, []int) {
+	return file_meta_rpc_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *AccountResponse) GetUsage() []*ResourceUsage {
+	if x != nil {
+		return x.Usage
+	}
+	return nil
+}
+
+// ResourceUsage is what one user holds of one resource. The fields are those of account.Claim and account.Resource.
+type ResourceUsage struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Resource      string                 `protobuf:"bytes,1,opt,name=resource,proto3" json:"resource,omitempty"`
+	Bytes         bool                   `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	Held          uint64                 `protobuf:"varint,3,opt,name=held,proto3" json:"held,omitempty"`
+	CapName       string                 `protobuf:"bytes,4,opt,name=cap_name,json=capName,proto3" json:"cap_name,omitempty"`
+	Cap           uint64                 `protobuf:"varint,5,opt,name=cap,proto3" json:"cap,omitempty"`
+	Bound         uint64                 `protobuf:"varint,6,opt,name=bound,proto3" json:"bound,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ResourceUsage) Reset() {
+	*x = ResourceUsage{}
+	mi := &file_meta_rpc_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ResourceUsage) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ResourceUsage) ProtoMessage() {}
+
+func (x *ResourceUsage) ProtoReflect() protoreflect.Message {
+	mi := &file_meta_rpc_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ResourceUsage.ProtoReflect.Descriptor instead.
+func (*ResourceUsage) Descriptor() ([]byte, []int) {
+	return file_meta_rpc_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *ResourceUsage) GetResource() string {
+	if x != nil {
+		return x.Resource
+	}
+	return ""
+}
+
+func (x *ResourceUsage) GetBytes() bool {
+	if x != nil {
+		return x.Bytes
+	}
+	return false
+}
+
+func (x *ResourceUsage) GetHeld() uint64 {
+	if x != nil {
+		return x.Held
+	}
+	return 0
+}
+
+func (x *ResourceUsage) GetCapName() string {
+	if x != nil {
+		return x.CapName
+	}
+	return ""
+}
+
+func (x *ResourceUsage) GetCap() uint64 {
+	if x != nil {
+		return x.Cap
+	}
+	return 0
+}
+
+func (x *ResourceUsage) GetBound() uint64 {
+	if x != nil {
+		return x.Bound
+	}
+	return 0
+}
+
 // GetPolicyRequest requests the current policy. The response is a PolicyResponse.
 type GetPolicyRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1975,7 +2177,7 @@ type GetPolicyRequest struct {
 
 func (x *GetPolicyRequest) Reset() {
 	*x = GetPolicyRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[23]
+	mi := &file_meta_rpc_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1987,7 +2189,7 @@ func (x *GetPolicyRequest) String() string {
 func (*GetPolicyRequest) ProtoMessage() {}
 
 func (x *GetPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[23]
+	mi := &file_meta_rpc_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2000,7 +2202,7 @@ func (x *GetPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPolicyRequest.ProtoReflect.Descriptor instead.
 func (*GetPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{23}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{26}
 }
 
 // SetPolicyRequest replaces the policy. The response is a PolicyResponse, sent once every router with a lease applies
@@ -2019,7 +2221,7 @@ type SetPolicyRequest struct {
 
 func (x *SetPolicyRequest) Reset() {
 	*x = SetPolicyRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[24]
+	mi := &file_meta_rpc_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2031,7 +2233,7 @@ func (x *SetPolicyRequest) String() string {
 func (*SetPolicyRequest) ProtoMessage() {}
 
 func (x *SetPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[24]
+	mi := &file_meta_rpc_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2044,7 +2246,7 @@ func (x *SetPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPolicyRequest.ProtoReflect.Descriptor instead.
 func (*SetPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{24}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SetPolicyRequest) GetPolicy() []byte {
@@ -2082,7 +2284,7 @@ type PolicyResponse struct {
 
 func (x *PolicyResponse) Reset() {
 	*x = PolicyResponse{}
-	mi := &file_meta_rpc_proto_msgTypes[25]
+	mi := &file_meta_rpc_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2094,7 +2296,7 @@ func (x *PolicyResponse) String() string {
 func (*PolicyResponse) ProtoMessage() {}
 
 func (x *PolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[25]
+	mi := &file_meta_rpc_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2107,7 +2309,7 @@ func (x *PolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyResponse.ProtoReflect.Descriptor instead.
 func (*PolicyResponse) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{25}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *PolicyResponse) GetVersion() string {
@@ -2140,7 +2342,7 @@ type GetAuthRequest struct {
 
 func (x *GetAuthRequest) Reset() {
 	*x = GetAuthRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[26]
+	mi := &file_meta_rpc_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2152,7 +2354,7 @@ func (x *GetAuthRequest) String() string {
 func (*GetAuthRequest) ProtoMessage() {}
 
 func (x *GetAuthRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[26]
+	mi := &file_meta_rpc_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2165,7 +2367,7 @@ func (x *GetAuthRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuthRequest.ProtoReflect.Descriptor instead.
 func (*GetAuthRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{26}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{29}
 }
 
 // SetAuthRequest replaces the users, roles and router grants. Meta responds once every router with a lease applies them.
@@ -2180,7 +2382,7 @@ type SetAuthRequest struct {
 
 func (x *SetAuthRequest) Reset() {
 	*x = SetAuthRequest{}
-	mi := &file_meta_rpc_proto_msgTypes[27]
+	mi := &file_meta_rpc_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2192,7 +2394,7 @@ func (x *SetAuthRequest) String() string {
 func (*SetAuthRequest) ProtoMessage() {}
 
 func (x *SetAuthRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meta_rpc_proto_msgTypes[27]
+	mi := &file_meta_rpc_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2205,7 +2407,7 @@ func (x *SetAuthRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAuthRequest.ProtoReflect.Descriptor instead.
 func (*SetAuthRequest) Descriptor() ([]byte, []int) {
-	return file_meta_rpc_proto_rawDescGZIP(), []int{27}
+	return file_meta_rpc_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *SetAuthRequest) GetState() []byte {
@@ -2270,11 +2472,12 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x13ReportDetachRequest\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x10\n" +
 	"\x03gen\x18\x02 \x01(\x04R\x03gen\x12\x14\n" +
-	"\x05event\x18\x03 \x01(\tR\x05event\"M\n" +
+	"\x05event\x18\x03 \x01(\tR\x05event\"a\n" +
 	"\x10OpenQueueRequest\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\tR\aaddress\x12\x1f\n" +
 	"\vauto_create\x18\x02 \x01(\bR\n" +
-	"autoCreate\"\xce\x01\n" +
+	"autoCreate\x12\x12\n" +
+	"\x04user\x18\x03 \x01(\tR\x04user\"\xce\x01\n" +
 	"\x11OpenQueueResponse\x12\x10\n" +
 	"\x03sub\x18\x01 \x01(\x04R\x03sub\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
@@ -2323,7 +2526,7 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\bterminus\x18\x05 \x01(\v2\x13.posthouse.TerminusR\bterminus\x12\x16\n" +
 	"\x06limits\x18\x06 \x01(\fR\x06limits\x12\x16\n" +
 	"\x06shared\x18\a \x01(\bR\x06shared\x12\x14\n" +
-	"\x05start\x18\b \x01(\tR\x05start\"\xf7\x01\n" +
+	"\x05start\x18\b \x01(\tR\x05start\"\x98\x02\n" +
 	"\x18ListSubscriptionsRequest\x12\x14\n" +
 	"\x05after\x18\x01 \x01(\x04R\x05after\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\rR\x05limit\x12,\n" +
@@ -2334,7 +2537,9 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\adeleted\x18\a \x01(\bR\adeleted\x12\x1e\n" +
 	"\n" +
 	"retentions\x18\b \x01(\bR\n" +
-	"retentions\"r\n" +
+	"retentions\x12\x1f\n" +
+	"\vwith_queues\x18\t \x01(\bR\n" +
+	"withQueues\"r\n" +
 	"\x19ListSubscriptionsResponse\x12A\n" +
 	"\rsubscriptions\x18\x01 \x03(\v2\x1b.posthouse.SubscriptionInfoR\rsubscriptions\x12\x12\n" +
 	"\x04next\x18\x02 \x01(\x04R\x04next\"\x8b\x01\n" +
@@ -2348,7 +2553,7 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\x03now\x18\x02 \x01(\bR\x03now\"O\n" +
 	"\x0fUndeleteRequest\x12,\n" +
 	"\x03ref\x18\x01 \x01(\v2\x1a.posthouse.SubscriptionRefR\x03ref\x12\x0e\n" +
-	"\x02as\x18\x02 \x01(\tR\x02as\"\x91\b\n" +
+	"\x02as\x18\x02 \x01(\tR\x02as\"\xab\b\n" +
 	"\x10SubscriptionInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -2390,7 +2595,19 @@ const file_meta_rpc_proto_rawDesc = "" +
 	"\fauto_created\x18\x1d \x01(\bR\vautoCreated\x12\x1c\n" +
 	"\tnamespace\x18\x1e \x01(\tR\tnamespace\x12\x16\n" +
 	"\x06shared\x18\x1f \x01(\bR\x06shared\x12\x1a\n" +
-	"\bvolatile\x18  \x01(\bR\bvolatile\"\x12\n" +
+	"\bvolatile\x18  \x01(\bR\bvolatile\x12\x18\n" +
+	"\acreator\x18! \x01(\tR\acreator\"'\n" +
+	"\x11GetAccountRequest\x12\x12\n" +
+	"\x04user\x18\x01 \x01(\tR\x04user\"A\n" +
+	"\x0fAccountResponse\x12.\n" +
+	"\x05usage\x18\x01 \x03(\v2\x18.posthouse.ResourceUsageR\x05usage\"\x98\x01\n" +
+	"\rResourceUsage\x12\x1a\n" +
+	"\bresource\x18\x01 \x01(\tR\bresource\x12\x14\n" +
+	"\x05bytes\x18\x02 \x01(\bR\x05bytes\x12\x12\n" +
+	"\x04held\x18\x03 \x01(\x04R\x04held\x12\x19\n" +
+	"\bcap_name\x18\x04 \x01(\tR\acapName\x12\x10\n" +
+	"\x03cap\x18\x05 \x01(\x04R\x03cap\x12\x14\n" +
+	"\x05bound\x18\x06 \x01(\x04R\x05bound\"\x12\n" +
 	"\x10GetPolicyRequest\"W\n" +
 	"\x10SetPolicyRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\fR\x06policy\x12\x12\n" +
@@ -2416,7 +2633,7 @@ func file_meta_rpc_proto_rawDescGZIP() []byte {
 	return file_meta_rpc_proto_rawDescData
 }
 
-var file_meta_rpc_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_meta_rpc_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
 var file_meta_rpc_proto_goTypes = []any{
 	(*OpenRequest)(nil),               // 0: posthouse.OpenRequest
 	(*OpenResponse)(nil),              // 1: posthouse.OpenResponse
@@ -2441,48 +2658,52 @@ var file_meta_rpc_proto_goTypes = []any{
 	(*DeleteSubscriptionRequest)(nil), // 20: posthouse.DeleteSubscriptionRequest
 	(*UndeleteRequest)(nil),           // 21: posthouse.UndeleteRequest
 	(*SubscriptionInfo)(nil),          // 22: posthouse.SubscriptionInfo
-	(*GetPolicyRequest)(nil),          // 23: posthouse.GetPolicyRequest
-	(*SetPolicyRequest)(nil),          // 24: posthouse.SetPolicyRequest
-	(*PolicyResponse)(nil),            // 25: posthouse.PolicyResponse
-	(*GetAuthRequest)(nil),            // 26: posthouse.GetAuthRequest
-	(*SetAuthRequest)(nil),            // 27: posthouse.SetAuthRequest
-	(*Identity)(nil),                  // 28: posthouse.Identity
-	(*Terminus)(nil),                  // 29: posthouse.Terminus
-	(*PartitionLoss)(nil),             // 30: posthouse.PartitionLoss
-	(*AddressCount)(nil),              // 31: posthouse.AddressCount
-	(*CursorStats)(nil),               // 32: posthouse.CursorStats
+	(*GetAccountRequest)(nil),         // 23: posthouse.GetAccountRequest
+	(*AccountResponse)(nil),           // 24: posthouse.AccountResponse
+	(*ResourceUsage)(nil),             // 25: posthouse.ResourceUsage
+	(*GetPolicyRequest)(nil),          // 26: posthouse.GetPolicyRequest
+	(*SetPolicyRequest)(nil),          // 27: posthouse.SetPolicyRequest
+	(*PolicyResponse)(nil),            // 28: posthouse.PolicyResponse
+	(*GetAuthRequest)(nil),            // 29: posthouse.GetAuthRequest
+	(*SetAuthRequest)(nil),            // 30: posthouse.SetAuthRequest
+	(*Identity)(nil),                  // 31: posthouse.Identity
+	(*Terminus)(nil),                  // 32: posthouse.Terminus
+	(*PartitionLoss)(nil),             // 33: posthouse.PartitionLoss
+	(*AddressCount)(nil),              // 34: posthouse.AddressCount
+	(*CursorStats)(nil),               // 35: posthouse.CursorStats
 }
 var file_meta_rpc_proto_depIdxs = []int32{
-	28, // 0: posthouse.OpenRequest.identity:type_name -> posthouse.Identity
-	29, // 1: posthouse.OpenRequest.terminus:type_name -> posthouse.Terminus
-	29, // 2: posthouse.OpenResponse.terminus:type_name -> posthouse.Terminus
-	30, // 3: posthouse.OpenResponse.loss:type_name -> posthouse.PartitionLoss
-	30, // 4: posthouse.OpenResponse.acked_loss:type_name -> posthouse.PartitionLoss
-	28, // 5: posthouse.LookupRequest.identity:type_name -> posthouse.Identity
-	29, // 6: posthouse.LookupResponse.terminus:type_name -> posthouse.Terminus
-	30, // 7: posthouse.LookupResponse.loss:type_name -> posthouse.PartitionLoss
-	30, // 8: posthouse.LookupResponse.acked_loss:type_name -> posthouse.PartitionLoss
-	30, // 9: posthouse.OpenQueueResponse.loss:type_name -> posthouse.PartitionLoss
-	30, // 10: posthouse.OpenQueueResponse.acked_loss:type_name -> posthouse.PartitionLoss
-	31, // 11: posthouse.ReportLossRequest.counts:type_name -> posthouse.AddressCount
-	30, // 12: posthouse.AckLossRequest.loss:type_name -> posthouse.PartitionLoss
+	31, // 0: posthouse.OpenRequest.identity:type_name -> posthouse.Identity
+	32, // 1: posthouse.OpenRequest.terminus:type_name -> posthouse.Terminus
+	32, // 2: posthouse.OpenResponse.terminus:type_name -> posthouse.Terminus
+	33, // 3: posthouse.OpenResponse.loss:type_name -> posthouse.PartitionLoss
+	33, // 4: posthouse.OpenResponse.acked_loss:type_name -> posthouse.PartitionLoss
+	31, // 5: posthouse.LookupRequest.identity:type_name -> posthouse.Identity
+	32, // 6: posthouse.LookupResponse.terminus:type_name -> posthouse.Terminus
+	33, // 7: posthouse.LookupResponse.loss:type_name -> posthouse.PartitionLoss
+	33, // 8: posthouse.LookupResponse.acked_loss:type_name -> posthouse.PartitionLoss
+	33, // 9: posthouse.OpenQueueResponse.loss:type_name -> posthouse.PartitionLoss
+	33, // 10: posthouse.OpenQueueResponse.acked_loss:type_name -> posthouse.PartitionLoss
+	34, // 11: posthouse.ReportLossRequest.counts:type_name -> posthouse.AddressCount
+	33, // 12: posthouse.AckLossRequest.loss:type_name -> posthouse.PartitionLoss
 	14, // 13: posthouse.FindDeadRoutersRequest.routers:type_name -> posthouse.RouterIncarnation
 	14, // 14: posthouse.FindDeadRoutersResponse.dead:type_name -> posthouse.RouterIncarnation
-	29, // 15: posthouse.CreateSubscriptionRequest.terminus:type_name -> posthouse.Terminus
+	32, // 15: posthouse.CreateSubscriptionRequest.terminus:type_name -> posthouse.Terminus
 	15, // 16: posthouse.ListSubscriptionsRequest.ref:type_name -> posthouse.SubscriptionRef
 	22, // 17: posthouse.ListSubscriptionsResponse.subscriptions:type_name -> posthouse.SubscriptionInfo
 	15, // 18: posthouse.SetLimitsRequest.ref:type_name -> posthouse.SubscriptionRef
 	15, // 19: posthouse.DeleteSubscriptionRequest.ref:type_name -> posthouse.SubscriptionRef
 	15, // 20: posthouse.UndeleteRequest.ref:type_name -> posthouse.SubscriptionRef
-	29, // 21: posthouse.SubscriptionInfo.terminus:type_name -> posthouse.Terminus
-	30, // 22: posthouse.SubscriptionInfo.loss:type_name -> posthouse.PartitionLoss
-	30, // 23: posthouse.SubscriptionInfo.acked_loss:type_name -> posthouse.PartitionLoss
-	32, // 24: posthouse.SubscriptionInfo.stats:type_name -> posthouse.CursorStats
-	25, // [25:25] is the sub-list for method output_type
-	25, // [25:25] is the sub-list for method input_type
-	25, // [25:25] is the sub-list for extension type_name
-	25, // [25:25] is the sub-list for extension extendee
-	0,  // [0:25] is the sub-list for field type_name
+	32, // 21: posthouse.SubscriptionInfo.terminus:type_name -> posthouse.Terminus
+	33, // 22: posthouse.SubscriptionInfo.loss:type_name -> posthouse.PartitionLoss
+	33, // 23: posthouse.SubscriptionInfo.acked_loss:type_name -> posthouse.PartitionLoss
+	35, // 24: posthouse.SubscriptionInfo.stats:type_name -> posthouse.CursorStats
+	25, // 25: posthouse.AccountResponse.usage:type_name -> posthouse.ResourceUsage
+	26, // [26:26] is the sub-list for method output_type
+	26, // [26:26] is the sub-list for method input_type
+	26, // [26:26] is the sub-list for extension type_name
+	26, // [26:26] is the sub-list for extension extendee
+	0,  // [0:26] is the sub-list for field type_name
 }
 
 func init() { file_meta_rpc_proto_init() }
@@ -2498,7 +2719,7 @@ func file_meta_rpc_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meta_rpc_proto_rawDesc), len(file_meta_rpc_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   28,
+			NumMessages:   31,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

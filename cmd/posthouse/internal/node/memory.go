@@ -91,3 +91,6 @@ func fitMemory(cfg *config.Config, available int64, source string, log *slog.Log
 		log.Info("lowered the default of amqp.max-node-links to fit the memory bound", "effective", fits)
 	}
 }
+
+// subscriptionMemory returns the bytes that durable subscriptions and queues may take, without their messages.
+func subscriptionMemory(memory int64) uint64 { return uint64(memory / 10) }

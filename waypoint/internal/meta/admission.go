@@ -1,0 +1,198 @@
+package meta
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/internal/rpc"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// The resources that a subscription or queue takes.
+var (
+	resourceSubscriptions = account.Resource{Name: "subscriptions", Cap: "max-subscriptions", Setting: "limits.max-subscriptions"}
+	resourceQueues        = account.Resource{Name: "queues", Cap: "max-queues", Setting: "limits.max-subscriptions, half of which may be queues"}
+	resourceReserved      = account.Resource{Name: "reserved bytes", Cap: "max-bytes", Bytes: true}
+	resourceMemory        = account.Resource{Name: "subscription memory", Setting: "memory", Bytes: true}
+	resourceViews         = account.Resource{Name: "selectors and patterns on one address"}
+	resourceWeight        = account.Resource{Name: "selector weight on one address"}
+)
+
+// admission decides whether a user may have one more subscription or queue (G15). Every creation that a client or an
+// operator requests passes through admit.
+//
+// The policy's caps apply to live subscriptions. The cluster's bounds also count ended ones, which take as much memory
+// and work until their records are gone. If those are in the way, the request waits while they are purged.
+type admission struct {
+	*env
+	quotas    *quotaLedger
+	lifecycle *lifecycle
+	expirer   *expirer
+}
+
+// admit reports whether c may be proposed now, and reduces its max-bytes to the user's free quota. If strict, it refuses
+// instead of reducing. If admit returns false, it has failed the request or will call retry later.
+func (ad *admission) admit(q *request, c *pb.MetaCreate, strict bool, retry func()) bool {
+	if ad.quotas.creating[nameKeyOf(c.Identity)] != nil {
+		// The request will find that subscription, and need no room of its own.
+		ad.turns.afterCommand(q, retry)
+		return false
+	}
+	s := newSubscription(c)
+	granted, ok := ad.admitToCaps(q, s, strict, retry)
+	if !ok {
+		return false
+	}
+	refusal := ad.checkBounds(s)
+	switch {
+	case refusal == nil:
+		s.Limits.MaxBytes = granted
+		c.Limits = s.Limits.Encode()
+		return true
+	case !ad.quotas.isExact():
+		ad.turns.afterCommand(q, retry)
+	case !ad.makeRoom(q, s, refusal, retry):
+		q.fail(errRefused(refusal))
+	}
+	return false
+}
+
+// admitToCaps is the part of admit that applies the policy's caps. It returns the max-bytes that s may have.
+func (ad *admission) admitToCaps(q *request, s *Subscription, strict bool, retry func()) (granted uint64, ok bool) {
+	policy, _ := ad.machine.Policy()
+	user := s.payer()
+	caps := policy.CapsFor(user)
+	held := ad.quotas.held(user)
+	var inherited uint64
+	if old := ad.machine.sub(s.Replaces); old != nil && !old.State.ended() {
+		held.subs--
+		inherited = old.Limits.MaxBytes
+	}
+	granted = held.grant(caps, inherited, s.Limits.MaxBytes)
+	reduced := granted < s.Limits.MaxBytes
+	tooSmall := reduced && (strict || granted < minGrantBytes)
+	refusal := firstRefusal(user,
+		account.Claim{Resource: resourceQueues, Amount: s.usage().queues, Held: held.queues, Cap: caps.MaxQueues},
+		account.Claim{Resource: resourceSubscriptions, Amount: 1, Held: held.subs, Cap: caps.MaxSubscriptions},
+	)
+	fits := refusal == nil && !reduced
+	switch {
+	case !fits && !ad.quotas.isExact():
+		ad.turns.afterCommand(q, retry)
+	case refusal != nil:
+		q.fail(errRefused(refusal))
+	case tooSmall:
+		q.fail(errUserBytes(user, caps, granted))
+	default:
+		return granted, true
+	}
+	return 0, false
+}
+
+// checkBounds returns nil if the cluster has room for the new subscription s, and its user may take that room.
+func (ad *admission) checkBounds(s *Subscription) *account.Refusal {
+	cost := s.usage()
+	held := ad.quotas.held(s.payer())
+	total := ad.quotas.total()
+	refusal := firstRefusal(s.payer(),
+		account.Claim{Resource: resourceQueues, Amount: cost.queues, Held: held.queues, Total: total.queues, Bound: ad.maxQueues()},
+		account.Claim{Resource: resourceSubscriptions, Amount: 1, Held: held.records, Total: total.records, Bound: ad.maxRecords()},
+		account.Claim{Resource: resourceMemory, Amount: cost.memory, Held: held.memory, Total: total.memory, Bound: ad.cfg.MaxMemory},
+	)
+	if refusal != nil {
+		return refusal
+	}
+	return firstRefusal(s.payer(), ad.quotas.views.claims(s)...)
+}
+
+func (ad *admission) maxRecords() uint64 { return uint64(ad.cfg.MaxSubscriptions) }
+
+// maxQueues bounds the queues, which are created on first use, so that random addresses leave room for subscriptions.
+func (ad *admission) maxQueues() uint64 { return max(ad.maxRecords()/2, 1) }
+
+// firstRefusal decides a user's claims, except those for nothing. It returns nil if all are granted.
+func firstRefusal(user string, claims ...account.Claim) *account.Refusal {
+	for _, claim := range claims {
+		claim.User = user
+		if verdict := claim.Verdict(); claim.Amount > 0 && verdict != account.Granted {
+			return &account.Refusal{Claim: claim, Reason: verdict}
+		}
+	}
+	return nil
+}
+
+func errRefused(refusal *account.Refusal) *rpc.Error {
+	return rpc.Errorf(amqp.ErrCondResourceLimitExceeded, "%v", refusal)
+}
+
+// makeRoom purges one ended subscription that holds what s was refused, and calls retry when its record is gone. It
+// returns false if there is none.
+func (ad *admission) makeRoom(q *request, s *Subscription, refusal *account.Refusal, retry func()) bool {
+	candidates := slices.DeleteFunc(ad.machine.endedSubs(), func(ended *Subscription) bool { return !givesWay(ended, s, refusal) })
+	if len(candidates) == 0 {
+		return false
+	}
+	// The user pays first. One that is leaving anyway is preferred to another user's, which could still be restored.
+	const (
+		ownDeleted = iota
+		leaving
+		othersDeleted
+	)
+	rank := func(ended *Subscription) int {
+		_, purging := ad.expirer.pending[ended.ID]
+		switch {
+		case purging || ended.State == Removing:
+			return leaving
+		case ended.payer() == s.payer():
+			return ownDeleted
+		}
+		return othersDeleted
+	}
+	victim := slices.MinFunc(candidates, func(a, b *Subscription) int {
+		return cmp.Or(cmp.Compare(rank(a), rank(b)), cmp.Compare(a.Deletion.At, b.Deletion.At), compareIDs(a, b))
+	})
+	if victim.State == Deleted {
+		ad.expirer.purge(victim, "undelete window closed early: too many subscriptions", nil)
+	}
+	ad.lifecycle.whenRemoved(q, victim.ID, func() { ad.turns.add(q, retry) })
+	return true
+}
+
+// givesWay reports whether an ended subscription may be purged to make room for s.
+func givesWay(ended, s *Subscription, refusal *account.Refusal) bool {
+	claim := refusal.Claim
+	holdsMajority := claim.Held+claim.Amount > claim.Bound/2
+	if ended.payer() != s.payer() && holdsMajority && account.IsUser(s.payer()) {
+		return false // the user that has filled the cluster must not end the undelete windows of others
+	}
+	switch claim.Resource {
+	case resourceQueues:
+		return false // ended queues are not counted
+	case resourceViews, resourceWeight:
+		overlaps := model.Match(ended.Address, s.Address) || model.Match(s.Address, ended.Address)
+		return overlaps && ended.view().filtered()
+	}
+	return true
+}
+
+// getAccount responds with what a user holds.
+func (ad *admission) getAccount(q *request, in *pb.GetAccountRequest) {
+	policy, _ := ad.machine.Policy()
+	caps := policy.CapsFor(in.User)
+	held := ad.machine.usageOf(in.User)
+	peak := ad.quotas.views.peakOf(in.User)
+	row := func(r account.Resource, held, userCap, bound uint64) *pb.ResourceUsage {
+		return &pb.ResourceUsage{Resource: r.Name, Bytes: r.Bytes, CapName: r.Cap, Held: held, Cap: userCap, Bound: bound}
+	}
+	q.respond(&pb.AccountResponse{Usage: []*pb.ResourceUsage{
+		row(resourceSubscriptions, held.subs, caps.MaxSubscriptions, ad.maxRecords()),
+		row(resourceQueues, held.queues, caps.MaxQueues, ad.maxQueues()),
+		row(resourceMemory, held.memory, 0, ad.cfg.MaxMemory),
+		row(resourceViews, uint64(peak.views), 0, maxViews),
+		row(resourceWeight, uint64(peak.weight), 0, maxWeight),
+		row(resourceReserved, held.reservedBytes(), caps.MaxBytes, 0),
+	}})
+}

@@ -1,0 +1,70 @@
+package meta
+
+import (
+	"slices"
+	"time"
+)
+
+// turnQueue lets the users take turns on the leader's goroutine, one request at a time (G15). A flood of requests
+// therefore delays only its own user. Leases do not wait here.
+type turnQueue struct {
+	byUser   map[string][]parked // oldest first; never empty
+	order    []string            // the keys of byUser, starting with the user whose turn is next
+	deferred []parked            // see afterCommand
+
+	// betweenCommands is set during a turn if every command that was proposed has had its outcomes handled.
+	betweenCommands bool
+}
+
+// maxTurnTime is the time after which the loop starts no further turn before it has attended to leases and commands.
+const maxTurnTime = 10 * time.Millisecond
+
+// add calls fn in a turn of the request's user, unless the request is complete by then.
+func (t *turnQueue) add(q *request, fn func()) {
+	if len(t.byUser[q.user]) == 0 {
+		t.order = append(t.order, q.user)
+	}
+	t.byUser[q.user] = append(t.byUser[q.user], parked{q, fn})
+}
+
+// afterCommand is like add, but first waits for the end of the command that is in flight or about to be proposed.
+func (t *turnQueue) afterCommand(q *request, fn func()) {
+	t.deferred = append(t.deferred, parked{q, fn})
+}
+
+// run takes turns for up to maxTurnTime. proposing says whether a command is in flight.
+func (t *turnQueue) run(proposing bool) {
+	if !proposing {
+		for _, p := range t.deferred {
+			t.add(p.q, p.retry)
+		}
+		t.deferred = nil
+	}
+	t.betweenCommands = !proposing
+	for start := time.Now(); t.hasTurns() && time.Since(start) < maxTurnTime; {
+		if p := t.next(); !p.q.answered {
+			p.retry()
+		}
+	}
+	t.betweenCommands = false
+}
+
+func (t *turnQueue) hasTurns() bool { return len(t.order) > 0 }
+
+func (t *turnQueue) next() parked {
+	user := t.order[0]
+	t.order = t.order[1:]
+	waiting := t.byUser[user]
+	if len(waiting) == 1 {
+		delete(t.byUser, user)
+	} else {
+		t.byUser[user] = waiting[1:]
+		t.order = append(t.order, user)
+	}
+	return waiting[0]
+}
+
+// dropFinished forgets the deferred requests that have timed out, because a command may stay in flight for long.
+func (t *turnQueue) dropFinished() {
+	t.deferred = slices.DeleteFunc(t.deferred, func(p parked) bool { return p.q.answered })
+}

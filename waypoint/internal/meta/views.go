@@ -1,0 +1,226 @@
+package meta
+
+import (
+	"slices"
+	"sort"
+	"strings"
+
+	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// A shard's work for one message grows with the views that match its address: it evaluates each view's selector, and
+// writes a record for each view that selects the message. This file bounds that work for every possible address.
+//
+// Think of the views as a tree of address segments. At each node, an address follows at most one literal branch, and
+// both wildcard branches. So no address has a higher load than the root's peak:
+//
+//	peak(node) = peak("*") + peak("#") + the highest peak of a literal branch, or of the views that end at the node
+//
+// A new view is admitted if the heaviest choice of branches that includes it stays within the bounds. Summing all views
+// that overlap it would be simpler, but would refuse "devices/#" beside 10,000 patterns "devices/<id>/#".
+
+// Bounds on the filtered views that match one address.
+const (
+	maxViews  = 2000
+	maxWeight = 100000 // the sum of their selectors' weights
+)
+
+// view is the set of messages that a subscription receives. Subscriptions with the same view share its cost.
+type view struct{ address, selector string }
+
+func (s *Subscription) view() view { return view{s.Address, s.Selector} }
+
+// filtered reports whether v has a selector or a pattern. Other views are not counted, because an address has only one.
+func (v view) filtered() bool { return v.selector != "" || model.IsPattern(v.address) }
+
+// path returns the view's segments, each followed by '/'. Treating both separators alike can only raise a peak.
+func (v view) path() string { return strings.ReplaceAll(v.address, ".", "/") + "/" }
+
+func (v view) load() load {
+	return load{views: 1, weight: len(v.selector)}
+}
+
+// load is what some views cost for each message.
+type load struct{ views, weight int }
+
+func (l load) plus(m load) load  { return load{l.views + m.views, l.weight + m.weight} }
+func (l load) minus(m load) load { return load{l.views - m.views, l.weight - m.weight} }
+func (l load) max(m load) load   { return load{max(l.views, m.views), max(l.weight, m.weight)} }
+
+// viewIndex holds the filtered views of all subscriptions, and those of each user. Only the leader has one.
+type viewIndex struct {
+	all    viewSet
+	byUser map[string]viewSet
+}
+
+func newViewIndex(subs []*Subscription) *viewIndex {
+	x := &viewIndex{byUser: map[string]viewSet{}}
+	// In this order, each path is appended instead of inserted.
+	slices.SortFunc(subs, func(a, b *Subscription) int { return strings.Compare(a.Address, b.Address) })
+	for _, s := range subs {
+		x.add(s)
+	}
+	return x
+}
+
+func (x *viewIndex) add(s *Subscription)    { x.update(s, (*viewSet).add) }
+func (x *viewIndex) remove(s *Subscription) { x.update(s, (*viewSet).remove) }
+
+func (x *viewIndex) update(s *Subscription, change func(*viewSet, view)) {
+	if !s.view().filtered() {
+		return
+	}
+	own := x.byUser[s.payer()]
+	change(&x.all, s.view())
+	change(&own, s.view())
+	x.byUser[s.payer()] = own
+	if len(own.refs) == 0 {
+		delete(x.byUser, s.payer())
+	}
+}
+
+// claims returns what the new subscription s adds to the load of the addresses that it matches.
+func (x *viewIndex) claims(s *Subscription) []account.Claim {
+	v := s.view()
+	if !v.filtered() || x.all.refs[v] > 0 {
+		return nil
+	}
+	cost := v.load()
+	held := viewNode{paths: x.byUser[s.payer()].paths}.peakThrough(v.path())
+	total := viewNode{paths: x.all.paths}.peakThrough(v.path())
+	return []account.Claim{
+		{Resource: resourceViews, Amount: 1, Held: uint64(held.views), Total: uint64(total.views), Bound: maxViews},
+		{Resource: resourceWeight, Amount: uint64(cost.weight), Held: uint64(held.weight), Total: uint64(total.weight), Bound: maxWeight},
+	}
+}
+
+// peakOf returns the highest load that a user's views put on any address.
+func (x *viewIndex) peakOf(user string) load { return viewNode{paths: x.byUser[user].paths}.peak() }
+
+// viewSet is a set of views. The zero value is empty and ready for use.
+type viewSet struct {
+	refs  map[view]int // the number of subscriptions
+	paths []pathLoad   // sorted, so each node of the tree is a range
+}
+
+// pathLoad is the load of the views that have one path.
+type pathLoad struct {
+	path string
+	load load
+}
+
+func findPath(paths []pathLoad, path string) (int, bool) {
+	return slices.BinarySearchFunc(paths, path, func(p pathLoad, path string) int { return strings.Compare(p.path, path) })
+}
+
+func (vs *viewSet) add(v view) {
+	if vs.refs == nil {
+		vs.refs = map[view]int{}
+	}
+	vs.refs[v]++
+	if vs.refs[v] > 1 {
+		return
+	}
+	i, found := findPath(vs.paths, v.path())
+	if !found {
+		vs.paths = slices.Insert(vs.paths, i, pathLoad{path: v.path()})
+	}
+	vs.paths[i].load = vs.paths[i].load.plus(v.load())
+}
+
+func (vs *viewSet) remove(v view) {
+	switch vs.refs[v] {
+	case 0:
+		// A newer leader has created it, and this one has not noticed yet that it is deposed.
+	case 1:
+		delete(vs.refs, v)
+		i, _ := findPath(vs.paths, v.path())
+		vs.paths[i].load = vs.paths[i].load.minus(v.load())
+		if vs.paths[i].load.views == 0 {
+			vs.paths = slices.Delete(vs.paths, i, i+1)
+		}
+	default:
+		vs.refs[v]--
+	}
+}
+
+// viewNode is a node of the tree: the paths that share their first depth bytes, which are whole segments.
+type viewNode struct {
+	paths []pathLoad
+	depth int
+}
+
+var wildcardSegments = []string{"*/", "#/"}
+
+// branch returns the child for a segment, which includes its '/'.
+func (n viewNode) branch(segment string) viewNode {
+	start := sort.Search(len(n.paths), func(i int) bool { return n.paths[i].path[n.depth:] >= segment })
+	rest := n.paths[start:]
+	end := sort.Search(len(rest), func(i int) bool { return !strings.HasPrefix(rest[i].path[n.depth:], segment) })
+	return viewNode{rest[:end], n.depth + len(segment)}
+}
+
+// cutEnd separates the load of the views that end at n from its branches.
+func (n viewNode) cutEnd() (load, viewNode) {
+	if len(n.paths) == 0 || len(n.paths[0].path) > n.depth {
+		return load{}, n
+	}
+	return n.paths[0].load, viewNode{n.paths[1:], n.depth}
+}
+
+func (n viewNode) peak() load {
+	switch len(n.paths) {
+	case 0:
+		return load{}
+	case 1:
+		return n.paths[0].load
+	}
+	// Skip the nodes that have a single branch, so that long paths cost little.
+	first := n.paths[0].path
+	last := n.paths[len(n.paths)-1].path
+	for i := n.depth; i < len(first) && first[i] == last[i]; i++ {
+		if first[i] == '/' {
+			n.depth = i + 1
+		}
+	}
+	return n.literalPeak().plus(n.wildcardPeak(""))
+}
+
+// literalPeak returns the highest peak among the literal branches and the views that end at n.
+func (n viewNode) literalPeak() load {
+	highest, rest := n.cutEnd()
+	for len(rest.paths) > 0 {
+		tail := rest.paths[0].path[n.depth:]
+		segment := tail[:strings.IndexByte(tail, '/')+1]
+		child := rest.branch(segment)
+		if !slices.Contains(wildcardSegments, segment) {
+			highest = highest.max(child.peak())
+		}
+		rest.paths = rest.paths[len(child.paths):]
+	}
+	return highest
+}
+
+// wildcardPeak returns the sum of the peaks of the wildcard branches, except for the given segment.
+func (n viewNode) wildcardPeak(except string) (sum load) {
+	for _, segment := range wildcardSegments {
+		if segment != except {
+			sum = sum.plus(n.branch(segment).peak())
+		}
+	}
+	return sum
+}
+
+// peakThrough is peak, for the choices of branches that include path.
+func (n viewNode) peakThrough(path string) (sum load) {
+	for segment := range strings.SplitAfterSeq(path, "/") {
+		sum = sum.plus(n.wildcardPeak(segment))
+		if slices.Contains(wildcardSegments, segment) {
+			sum = sum.plus(n.literalPeak())
+		}
+		n = n.branch(segment) // the last segment is empty, and leaves n unchanged
+	}
+	end, _ := n.cutEnd()
+	return sum.plus(end)
+}
