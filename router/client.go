@@ -262,7 +262,7 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 	if req.pattern {
 		resolve = h.router.uplink != nil
 	}
-	if resolve && h.router.store.ResolveQueue(c.address, false,
+	if resolve && h.router.store.ResolveQueue(store.QueueRequest{Address: c.address},
 		func(queue bool, _ *amqp.Error) { l.Post(func() { h.acceptConsumer(c, source, queue) }) }) {
 		return nil
 	}

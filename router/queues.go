@@ -11,8 +11,9 @@ import (
 // Address types and auto-created queues.
 //
 // A client states the type that it expects with the terminus capability "queue" or "topic", or, on an anonymous link,
-// with each message's x-opt-jms-dest. Expecting a queue creates it if necessary. A link is attached only after the
-// store has verified its expectation. Each message is checked again on admission, because the queue may have been
+// with each message's x-opt-jms-dest. Expecting a queue creates it if necessary, unless the address has topic
+// subscribers. A link is attached only after the store has verified its expectation.
+// Each message is checked again on admission, because the queue may have been
 // created or removed since the attach. Links and messages without an expectation use whatever the address is.
 
 // attach answers a client's attach, now or when the store has resolved the type of the address. It returns the reason
@@ -48,7 +49,13 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 	if req.expects == store.AnyType || req.expects == store.TopicType && durable {
 		return proceed(false)
 	}
-	pending := h.router.store.ResolveQueue(req.address, create, func(queue bool, err *amqp.Error) {
+	if create {
+		if err := h.router.fwd.CheckNewQueue(req.address); err != nil {
+			return err
+		}
+	}
+	request := store.QueueRequest{Address: req.address, User: h.permissionsOf(l).User, AutoCreate: create}
+	pending := h.router.store.ResolveQueue(request, func(queue bool, err *amqp.Error) {
 		l.Post(func() {
 			if err == nil {
 				err = proceed(queue)
@@ -64,7 +71,8 @@ func (h *clientConn) attach(l endpoint.Link) *amqp.Error {
 	return proceed(false)
 }
 
-// queueCreated moves the receivers that were attached to address as a topic over to its new queue.
+// queueCreated moves the receivers that were attached to address as a topic over to its new queue. They attached
+// while it was being created, or at a router that its creator could not reach.
 func (r *Router) queueCreated(address string) {
 	a := r.fwd.Table.Find(address)
 	if a == nil {

@@ -209,11 +209,11 @@ func (tapStore) Admit(address string) store.Admission {
 	return store.Admission{Kind: store.Durable, Queue: address == "work.q"}
 }
 
-func (s tapStore) AdmitQueue(address string) store.Admission {
-	if a := s.Admit(address); a.Queue {
+func (s tapStore) AdmitQueue(r store.QueueRequest) store.Admission {
+	if a := s.Admit(r.Address); a.Queue {
 		return a
 	}
-	return s.fakeStore.AdmitQueue(address)
+	return s.fakeStore.AdmitQueue(r)
 }
 
 // Wildcard subscribers get a copy of a queue's message, and never slow the queue down. A receiver of the address itself

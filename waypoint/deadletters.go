@@ -123,7 +123,11 @@ func (r tailReader) Read(b []byte) (int, error) {
 // admit waits until a publish to address may proceed, or returns the reason why it may not.
 func (m deadLetterPublisher) admit(ctx context.Context, address string) error {
 	for {
-		switch admission := m.w.client.Admit(address); admission.Kind {
+		admission := m.w.client.Admit(address)
+		if admission.MissingQueue { // the policy or an operator has chosen the address, so no user is charged
+			admission = m.w.client.AdmitQueue(store.QueueRequest{Address: address})
+		}
+		switch admission.Kind {
 		case store.Durable:
 			return nil
 		case store.Reject:

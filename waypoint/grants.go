@@ -60,6 +60,7 @@ func (w *Waypoint) checkRequest(from string, m proto.Message) error {
 			err = fmt.Errorf("router %s may not finish a transaction of router %.100q", from, m.Id.GetRouter())
 		}
 	case *pb.OpenQueueRequest:
+		m.User = guard.Grant(from).Payer(m.User)
 		err = guard.Router(from).Check(auth.CreateQueue, m.Address)
 	case *pb.BrowseRequest:
 		err = guard.Router(from).Check(auth.Receive, m.Address)

@@ -89,10 +89,10 @@ func (c Claim) Check() error {
 	return nil
 }
 
-// IsUser reports whether name is a user's login. The empty name stands for all clients of a cluster without logins,
+// IsUser reports whether name is a user's login. The empty name and "anonymous" stand for all clients without one,
 // and names that begin with '$' belong to the system. Neither has to leave a share for others.
 func IsUser(name string) bool {
-	return name != "" && !strings.HasPrefix(name, "$")
+	return name != "" && name != "anonymous" && !strings.HasPrefix(name, "$")
 }
 
 func isLimit(limit uint64) bool { return limit != 0 && limit != Unlimited }

@@ -13,7 +13,7 @@ type NoStore struct{}
 var errNoQueues = amqp.Errorf(amqp.ErrCondNotImplemented, "queues need a waypoint, and this router has none")
 
 func (NoStore) Admit(string) Admission             { return Admission{} }
-func (NoStore) AdmitQueue(string) Admission        { return Admission{Kind: Reject, Err: errNoQueues} }
+func (NoStore) AdmitQueue(QueueRequest) Admission  { return Admission{Kind: Reject, Err: errNoQueues} }
 func (NoStore) OnAdmissionChange(func())           {}
 func (NoStore) CountPartitioned(string) bool       { return true }
 func (NoStore) Publish(p Publish)                  { p.Receipt.Done(Result{Kind: Unmatched}) }
@@ -30,11 +30,11 @@ func (NoStore) Policies() []byte                   { return nil }
 func (NoStore) OnPolicy(func())                    {}
 func (NoStore) PartitionedFor() time.Duration      { return 0 }
 
-func (NoStore) ResolveQueue(_ string, create bool, done func(bool, *amqp.Error)) bool {
-	if create {
+func (NoStore) ResolveQueue(r QueueRequest, done func(bool, *amqp.Error)) bool {
+	if r.AutoCreate {
 		go done(false, errNoQueues)
 	}
-	return create
+	return r.AutoCreate
 }
 
 func (NoStore) Commit(_ Transaction, done func(Result)) { done(Result{Kind: Committed}) }

@@ -37,6 +37,8 @@ type Admission struct {
 	Partitioned bool
 	// Queue reports, with Durable, that the address is a queue.
 	Queue bool
+	// MissingQueue reports, with Wait, that the policy declares a queue which does not exist. Store.AdmitQueue creates it.
+	MissingQueue bool
 	// Check, if set with Durable, must be called with Publish.Client and the sections before the message's body. It returns
 	// an error if this message is rejected after all, because it matches the selector of a full subscription.
 	Check func(client selector.ClientHash, head *amqp.Sections) *amqp.Error
@@ -57,6 +59,8 @@ type Publish struct {
 	Key *model.DedupKey
 	// Client identifies the publisher, for subscriptions with the no-local filter.
 	Client selector.ClientHash
+	// User is the publisher's user. It is empty for the system's own messages.
+	User string
 	// TargetSub, if not zero, restricts the message to one of the address's subscriptions.
 	TargetSub uint64
 	// Cancel, if not nil, is closed when the caller stops waiting. The message is then not sent to a shard, or not resent.

@@ -25,8 +25,8 @@ type Store interface {
 	// had to wait.
 	Admit(address string) Admission
 	// AdmitQueue is Admit for a message that must go to a queue. The message waits while the queue is being
-	// auto-created, and is rejected if the address cannot be a queue. It never returns Direct.
-	AdmitQueue(address string) Admission
+	// created, and is rejected if the address cannot be a queue. It never returns Direct.
+	AdmitQueue(r QueueRequest) Admission
 	// OnAdmissionChange sets the callback for when Admit may decide differently about a waiting publish.
 	OnAdmissionChange(func())
 	// CountPartitioned records that a publish, admitted as Direct while the router has no quorum, reaches live subscribers
@@ -45,10 +45,10 @@ type Store interface {
 	// first callback is the response.
 	Subscribe(r SubscribeRequest, c Consumer) Subscription
 
-	// ResolveQueue finds out whether an address is a queue although Distribution says Multicast. With create set it
+	// ResolveQueue finds out whether an address is a queue although Distribution says Multicast. With AutoCreate set it
 	// auto-creates the queue, or fails. If it returns true, it calls done once, in bounded time, from any goroutine.
-	// If it returns false, which it does only without create, Distribution is the answer.
-	ResolveQueue(address string, create bool, done func(queue bool, err *amqp.Error)) (pending bool)
+	// If it returns false, which it does only without AutoCreate, Distribution is the answer.
+	ResolveQueue(r QueueRequest, done func(queue bool, err *amqp.Error)) (pending bool)
 	// OnQueue sets the callback for when an address has become a queue without a policy change.
 	OnQueue(func(address string))
 
@@ -80,6 +80,15 @@ type Store interface {
 
 	// PartitionedFor returns how long the store has been out of contact with its cluster, or 0 if it is in contact.
 	PartitionedFor() time.Duration
+}
+
+// QueueRequest asks for the queue at an address.
+type QueueRequest struct {
+	Address string
+	// User is charged for the queue if the request creates it. It is empty if the system needs the queue.
+	User string
+	// AutoCreate creates the queue even if the policy does not declare it.
+	AutoCreate bool
 }
 
 // Distribution selects which consumers get a message.

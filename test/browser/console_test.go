@@ -404,7 +404,7 @@ func TestKeyboardThemesAndNarrowScreen(t *testing.T) {
 // The list stays usable with 100,000 subscriptions. The test logs its timings, and does not bound them.
 func TestManySubscriptions(t *testing.T) {
 	const count = 100_000
-	n := proc.Start(t, proc.Options{Nodes: 1, Config: "memory: 2GiB"}).Nodes[0]
+	n := proc.Start(t, proc.Options{Nodes: 1, Config: "memory: 4GiB"}).Nodes[0]
 	api := n.API()
 	api.HTTPClient = &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 32}}
 	var group errgroup.Group

@@ -431,6 +431,12 @@ var mutants = []mutant{
 		assertion: `out of order with message`,
 	},
 	{
+		name: "queues-are-charged-to-no-user", guarantee: "G15",
+		edits: []edit{{"waypoint/internal/meta/queues.go", `c.Creator = user`, `c.Creator = ""`}},
+		pkg:   "./waypoint/internal/meta", test: "TestG15QueuesCountAgainstTheirCreator",
+		assertion: `bob opens bob/1`,
+	},
+	{
 		name: "unsubscribe-races-with-attach", guarantee: "G02",
 		edits: []edit{{"waypoint/internal/meta/links.go", `o.Gen, o.Unused = s.Gen, true`, `o.Gen = 0`}},
 		pkg:   "./waypoint/internal/meta", test: "TestG02AttachWinsAgainstRemovalAsUnused",

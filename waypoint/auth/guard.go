@@ -31,6 +31,7 @@ type Config struct {
 // Guard holds a node's copy of the State, and authenticates and authorizes with it. It is safe for concurrent use.
 type Guard struct {
 	cfg      Config
+	hashes   atomic.Pointer[userHashes]
 	state    atomic.Pointer[State] // nil until one is received or loaded
 	members  atomic.Pointer[Members]
 	misled   atomic.Bool

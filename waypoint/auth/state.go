@@ -103,6 +103,15 @@ func (g *Grant) AllowsUser(user string) bool {
 	return g == nil || !strings.HasPrefix(user, "$") && slices.ContainsFunc(g.Users, func(p string) bool { return matchName(p, user) })
 }
 
+// Payer returns the user to charge for what the router requests in the name of user. A router can neither use up the caps
+// of a user that it is not granted, nor avoid all caps: Anonymous is charged instead.
+func (g *Grant) Payer(user string) string {
+	if user == "" || !g.AllowsUser(user) {
+		return Anonymous
+	}
+	return user
+}
+
 // AllowsAddress reports whether the router may use an address.
 func (g *Grant) AllowsAddress(address string) bool {
 	address, _ = model.CutWaypointOutput(address)

@@ -133,7 +133,7 @@ func (u *Uplink) Admit(address string) store.Admission {
 
 // AdmitQueue passes the message to the interior router, which creates the queue or refuses. The edge's own clients get
 // no copies, so nothing needs to be asked first. Without an interior router the message waits and is then refused.
-func (u *Uplink) AdmitQueue(string) store.Admission {
+func (u *Uplink) AdmitQueue(store.QueueRequest) store.Admission {
 	switch a := u.conn.Load(); {
 	case a != nil && !a.quiescing.Load():
 		return store.Admission{Kind: store.Durable, Queue: true}

@@ -192,6 +192,8 @@ func (uc *uplinkConn) handleControl(d *endpoint.Delivery) error {
 		u.queues.complete(address, status)
 		if status.Queue {
 			u.onQueue(address)
+		} else if status.Refusal != nil {
+			u.flush(nil) // the lookups of other users
 		}
 	}
 	first := false

@@ -10,6 +10,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // uplinkPublisher sends the messages that the edge's clients publish to one address: numbered, in order, on one link.
@@ -222,7 +223,7 @@ func (up *uplinkPublisher) sendLocked(b *endpoint.Batch) {
 
 func (up *uplinkPublisher) sendOneLocked(p *pendingPublish, b *endpoint.Batch) bool {
 	d, ok := p.Receipt.(*forward.Delivery)
-	tag := wire.PublishTag{Number: p.number, Client: p.Client, Expects: p.Type, Taken: ok && d.Taken()}
+	tag := wire.PublishTag{Number: p.number, Client: p.Client, User: auth.HashUser(p.User), Expects: p.Type, Taken: ok && d.Taken()}
 	out := endpoint.Outgoing{Tag: tag.Append(p.tag[:0]), Cookie: p}
 	out.Prefix, out.Tail = withDedupKey(p.Key, p.Payload)
 	p.lent.Add(1)

@@ -10,6 +10,7 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // largePublish sends one large message to the interior router, on its own link and session so that it does not block
@@ -81,7 +82,7 @@ func (lp *largePublish) credit(conn *uplinkConn, l *endpoint.Sender) {
 	})
 	msg.Release()
 	lp.Tail.OnReadable(feed.Fill)
-	tag := wire.PublishTag{Number: u.number.Add(1), Client: lp.Client, Expects: lp.Type}
+	tag := wire.PublishTag{Number: u.number.Add(1), Client: lp.Client, User: auth.HashUser(lp.User), Expects: lp.Type}
 	if _, err := l.Send(&endpoint.Outgoing{Tap: feed.Tap, Tag: tag.Append(nil), Cookie: lp}, l.Conn().Batch()); err != nil {
 		feed.Close()
 		lp.Tail.Close()

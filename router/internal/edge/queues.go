@@ -1,6 +1,7 @@
 package edge
 
 import (
+	"cmp"
 	"slices"
 	"sync"
 	"time"
@@ -8,6 +9,8 @@ import (
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // An edge router does not hold the list of auto-created queues. It asks the interior router before it attaches a
@@ -18,25 +21,25 @@ import (
 type queueLookups struct {
 	mu      sync.Mutex
 	pending map[string][]queueLookup
-	unsent  map[string]bool // addresses to request on the current connection; true: create the queue
+	unsent  map[string]string // addresses to request on the current connection; see wire.FromEdge.Resolve
 }
 
 type queueLookup struct {
-	create   bool
+	creator  string // the user who asks to create the queue, or empty
 	deadline time.Time
 	done     func(queue bool, err *amqp.Error)
 }
 
 // ResolveQueue asks the interior router. Without one, topics must keep working, so only creation waits.
-func (u *Uplink) ResolveQueue(address string, create bool, done func(bool, *amqp.Error)) bool {
-	timeout := requestTimeout
-	if !create {
-		if u.conn.Load() == nil {
-			return false
-		}
-		timeout = u.partition.timeout
+func (u *Uplink) ResolveQueue(r store.QueueRequest, done func(bool, *amqp.Error)) bool {
+	switch {
+	case r.AutoCreate:
+		u.queues.add(r.Address, queueLookup{cmp.Or(r.User, auth.Anonymous), time.Now().Add(requestTimeout), done})
+	case u.conn.Load() == nil:
+		return false
+	default:
+		u.queues.add(r.Address, queueLookup{"", time.Now().Add(u.partition.timeout), done})
 	}
-	u.queues.add(address, queueLookup{create, time.Now().Add(timeout), done})
 	u.flush(nil)
 	return true
 }
@@ -48,18 +51,24 @@ func (q *queueLookups) add(address string, l queueLookup) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.pending == nil {
-		q.pending, q.unsent = map[string][]queueLookup{}, map[string]bool{}
+		q.pending, q.unsent = map[string][]queueLookup{}, map[string]string{}
 	}
 	q.pending[address] = append(q.pending[address], l)
-	q.unsent[address] = q.unsent[address] || l.create
+	q.unsent[address] = cmp.Or(q.unsent[address], l.creator)
 }
 
 // resend marks all pending lookups for sending on a new connection.
 func (q *queueLookups) resend() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	for address, lookups := range q.pending {
-		q.unsent[address] = slices.ContainsFunc(lookups, func(l queueLookup) bool { return l.create })
+	for address := range q.pending {
+		q.resendLocked(address)
+	}
+}
+
+func (q *queueLookups) resendLocked(address string) {
+	for _, l := range q.pending[address] {
+		q.unsent[address] = cmp.Or(q.unsent[address], l.creator)
 	}
 }
 
@@ -83,7 +92,11 @@ func (q *queueLookups) complete(address string, status wire.QueueStatus) {
 		refusal = wire.DecodeRefusal(status.Refusal)
 	}
 	q.mu.Lock()
-	answered := q.removeLocked(address, func(l queueLookup) bool { return !l.create || status.Queue || refusal != nil })
+	answered := q.removeLocked(address, func(l queueLookup) bool { return status.Queue || l.creator == "" || l.creator == status.Creator })
+	if refusal != nil {
+		delete(q.unsent, address)
+		q.resendLocked(address) // another user may have the quota that this one lacks
+	}
 	q.mu.Unlock()
 	for _, l := range answered {
 		l.finish(status.Queue, refusal)
@@ -104,7 +117,7 @@ func (q *queueLookups) expire(now time.Time) {
 }
 
 func (l queueLookup) finish(queue bool, createErr *amqp.Error) {
-	if !l.create {
+	if l.creator == "" {
 		createErr = nil
 	}
 	l.done(queue, createErr)

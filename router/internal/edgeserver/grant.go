@@ -52,3 +52,6 @@ func (ec *Conn) checkGrant() {
 		ec.conn.Close(amqp.Errorf(amqp.ErrCondConnectionForced, "the addresses that are granted to edge %s have changed", ec.name))
 	}
 }
+
+// Payer implements forward.EdgeConn.
+func (ec *Conn) Payer(user auth.UserHash) string { return ec.server.local.Guard.Payer(ec.name, user) }

@@ -1,6 +1,7 @@
 package edgeserver
 
 import (
+	"cmp"
 	"maps"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -81,30 +82,48 @@ func (ec *Conn) resolveQueues(c *wire.FromEdge) {
 	st := ec.server.store
 	for address, wanted := range c.Interest {
 		if wanted && st.Distribution(address) == store.Queue {
-			ec.sendQueueStatus(address, true, nil)
+			ec.sendQueueStatus(address, wire.QueueStatus{Queue: true})
 		}
 	}
-	for address, create := range c.Resolve {
-		respond := func(queue bool, err *amqp.Error) { ec.sendQueueStatus(address, queue, err) }
-		if err := ec.check(auth.CreateQueue, address); err != nil {
-			respond(false, wire.Unauthorized(err))
-		} else if refusal := forward.CheckPublishable(address); create && refusal != nil {
-			respond(false, refusal)
-		} else if st.Distribution(address) != store.Multicast {
-			respond(true, nil)
-		} else if !st.ResolveQueue(address, create, respond) {
-			respond(false, nil)
-		}
+	for address, creator := range c.Resolve {
+		ec.resolveQueue(address, creator)
 	}
 }
 
-func (ec *Conn) sendQueueStatus(address string, queue bool, refusal *amqp.Error) {
+// resolveQueue answers one entry of wire.FromEdge.Resolve.
+func (ec *Conn) resolveQueue(address, creator string) {
+	st := ec.server.store
+	respond := func(queue bool, err *amqp.Error) {
+		status := wire.QueueStatus{Queue: queue}
+		if err != nil {
+			status.Refusal = wire.EncodeRefusal(err)
+			status.Creator = creator
+		}
+		ec.sendQueueStatus(address, status)
+	}
+	request := store.QueueRequest{Address: address, User: ec.server.local.Guard.Grant(ec.name).Payer(creator), AutoCreate: creator != ""}
+	var refusal *amqp.Error
+	if err := ec.check(auth.CreateQueue, address); err != nil {
+		refusal = wire.Unauthorized(err)
+	} else if request.AutoCreate {
+		refusal = cmp.Or(forward.CheckPublishable(address), ec.server.fwd.CheckNewQueue(address))
+	}
+	switch {
+	case refusal != nil:
+		respond(false, refusal)
+	case st.Distribution(address) != store.Multicast:
+		respond(true, nil)
+	case !st.ResolveQueue(request, respond):
+		respond(false, nil)
+	}
+}
+
+func (ec *Conn) sendQueueStatus(address string, status wire.QueueStatus) {
 	ec.mu.Lock()
 	defer ec.mu.Unlock()
-	status := ec.queueUpdates[address] // a refusal that is still unsent must not be overwritten
-	status.Queue = queue
-	if refusal != nil {
-		status.Refusal = wire.EncodeRefusal(refusal)
+	if unsent := ec.queueUpdates[address]; status.Refusal == nil { // a refusal that is still unsent must not be lost
+		status.Refusal = unsent.Refusal
+		status.Creator = unsent.Creator
 	}
 	ec.queueUpdates[address] = status
 	ec.flushLocked(nil)

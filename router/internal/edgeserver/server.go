@@ -169,7 +169,7 @@ func (srv *Server) SetTemporaryLinked(edge, address string, linked bool) bool {
 // NotifyQueue notifies an edge router that address is a queue.
 func (srv *Server) NotifyQueue(edge, address string) {
 	if ec := srv.find(edge); ec != nil {
-		ec.sendQueueStatus(address, true, nil)
+		ec.sendQueueStatus(address, wire.QueueStatus{Queue: true})
 	}
 }
 
@@ -192,7 +192,11 @@ func (srv *Server) pollStore() {
 		}
 		ec.mu.Unlock()
 		for _, address := range due {
-			if a := srv.store.Admit(address); a.Kind != store.Wait {
+			a := srv.store.Admit(address)
+			if a.MissingQueue {
+				a.Kind = store.Durable // the edge's next message creates it
+			}
+			if a.Kind != store.Wait {
 				ec.ReportAdmission(address, a)
 			}
 		}

@@ -24,6 +24,9 @@ func (f *Forwarder) Announce(address string, payload []byte) (sent bool, err err
 		return false, fmt.Errorf("announce to %q: the address must begin with %s", address, EventsPrefix)
 	}
 	admission := f.store.Admit(address)
+	if admission.MissingQueue {
+		admission = f.store.AdmitQueue(store.QueueRequest{Address: address})
+	}
 	if admission.Kind == store.Wait || admission.Kind == store.Direct && admission.Partitioned && !f.store.CountPartitioned(address) {
 		return false, nil
 	}

@@ -56,6 +56,7 @@ type Delivery struct {
 	// For no-local: the publisher's connection to this router, and its client. Zero for a copy from an interior router.
 	conn   uint64
 	client selector.ClientHash
+	user   string // the publisher's user, also if it is connected to an edge
 
 	noCreate bool              // the publisher may not auto-create a queue
 	expects  store.AddressType // the publisher's expectation; once the message is admitted, QueueType if it goes to a queue

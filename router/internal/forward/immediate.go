@@ -46,7 +46,7 @@ func (r *route) admitsImmediately() bool {
 	if !r.idleLocked() {
 		return false
 	}
-	a := r.expect(store.AnyType)
+	a := r.admitAddress()
 	return a.Kind == store.Direct && !a.Partitioned
 }
 

@@ -94,7 +94,7 @@ func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions)
 	} else {
 		p.route = &route{p: p, address: f.Table.acquire(opts.Address)}
 		if p.edge != nil {
-			p.route.expect(store.AnyType)
+			p.route.admitAddress()
 		}
 	}
 	if link.Remote().RcvSettleMode == amqp.ReceiverSecond {
@@ -174,6 +174,7 @@ func (p *Publisher) Post(in *endpoint.Delivery, posting *Posting, b *endpoint.Ba
 	d := newDelivery(p, in)
 	d.posting, d.conn = posting, p.conn
 	d.expects, d.noCreate, d.client = p.expects, p.access.noCreate, p.client
+	d.user = p.access.permissions.User
 	d.arrived = p.fwd.ticks.Load()
 	if p.relay != nil && in.Settled {
 		d.tag = bytes.Clone(in.Tag)

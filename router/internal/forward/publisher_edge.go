@@ -8,6 +8,7 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // edgeDedupWindow is the deduplication window for an edge's sequence numbers. An edge resends within seconds, and at
@@ -22,12 +23,18 @@ type edgePublisher struct {
 	resentUpTo uint64
 	large      bool
 	reported   store.AdmissionKind // the last admission sent to the edge, or store.Wait; guarded by Publisher.mu
+
+	// The user of the last message. Owned by the reader goroutine.
+	userHash auth.UserHash
+	user     string
 }
 
 // EdgeConn is the connection of an edge router, as seen by the publishers on it.
 type EdgeConn interface {
 	// Queue returns the send queue for the edge's clients.
 	Queue() *SendQueue
+	// Payer returns the user to charge for a publish; see auth.Guard.Payer.
+	Payer(auth.UserHash) string
 	// AddPublisher and RemovePublisher count the edge's links that publish to an address.
 	AddPublisher(address string)
 	RemovePublisher(address string)
@@ -55,6 +62,11 @@ func (e *edgePublisher) read(d *Delivery, s *amqp.Sections, tag []byte) error {
 	}
 	number := t.Number
 	d.expects, d.client = t.Expects, t.Client
+	if e.user == "" || t.User != e.userHash {
+		e.userHash = t.User
+		e.user = e.conn.Payer(t.User)
+	}
+	d.user = e.user
 	if d.expects == store.ExistingQueueType {
 		d.expects, d.noCreate = store.QueueType, true
 	}
@@ -125,6 +137,9 @@ func markBySubscriber(state amqp.DeliveryState) amqp.DeliveryState {
 func (e *edgePublisher) reportAdmission(address string, a store.Admission) {
 	if e == nil {
 		return
+	}
+	if a.MissingQueue {
+		a.Kind = store.Durable // only a message creates the queue, and the edge may send none until it has a status
 	}
 	if a.Kind == e.reported && a.Kind != store.Reject || a.Kind == store.Wait {
 		return

@@ -116,7 +116,7 @@ func (r *route) refreshPolicy() {
 
 // admit decides what to do with a message. p.mu is held.
 func (r *route) admit(d *Delivery) store.Admission {
-	a := r.expect(d.expects)
+	a := r.expect(d)
 	switch {
 	case a.Partitioned && a.Kind == store.Direct:
 		return r.admitPartitioned(d, a)
@@ -132,20 +132,25 @@ func (r *route) admit(d *Delivery) store.Admission {
 	return a
 }
 
-// expect returns the store's admission for the address. If the publisher is an edge, it also forwards the admission.
-func (r *route) expect(expects store.AddressType) store.Admission {
-	a := store.Admission{}
-	switch {
-	case !r.mayBeStored():
-	case expects == store.QueueType:
-		if a = r.p.fwd.store.AdmitQueue(r.address.Name); a.Kind == store.Reject {
-			return a // an edge must not apply this refusal to its other publishers
-		}
-	default:
+// admitAddress returns the store's admission for the address. If the publisher is an edge, it also forwards the admission.
+func (r *route) admitAddress() (a store.Admission) {
+	if r.mayBeStored() {
 		a = r.p.fwd.store.Admit(r.address.Name)
 	}
 	r.p.edge.reportAdmission(r.address.Name, a)
-	if a.Queue && expects == store.TopicType {
+	return a
+}
+
+// expect returns the store's admission for the type of address that d expects.
+func (r *route) expect(d *Delivery) store.Admission {
+	if d.expects == store.QueueType && r.mayBeStored() {
+		return r.admitToQueue(d)
+	}
+	a := r.admitAddress()
+	if a.MissingQueue {
+		a = r.admitToQueue(d)
+	}
+	if a.Queue && d.expects == store.TopicType {
 		return store.Admission{Kind: store.Reject, Err: ErrNotTopic(r.address.Name)}
 	}
 	return a
@@ -276,7 +281,7 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 
 // storePublish returns the request to store an admitted message, without a receipt.
 func (r *route) storePublish(d *Delivery, payload []byte) store.Publish {
-	return store.Publish{Address: r.address.Name, Type: r.publishType(d), Payload: payload, Key: d.key, Client: d.client}
+	return store.Publish{Address: r.address.Name, Type: r.publishType(d), Payload: payload, Key: d.key, Client: d.client, User: d.user}
 }
 
 // publishType returns the store.Publish.Type of an admitted message.

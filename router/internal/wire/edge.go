@@ -74,8 +74,8 @@ type FromEdge struct {
 	// detached subscriptions whose session or connection has ended, by SubscriptionID
 	Ended   map[Digest]store.EndEvent `json:"ended,omitempty"`
 	Deleted map[string]bool           `json:"deleted,omitempty"` // its temporary addresses that had links elsewhere, and are gone
-	// Resolve asks whether addresses are queues; true also asks to auto-create the queue.
-	Resolve map[string]bool `json:"resolve,omitempty"`
+	// Resolve asks whether addresses are queues. A value that is not empty is the user for whom to auto-create the queue.
+	Resolve map[string]string `json:"resolve,omitempty"`
 }
 
 // ToEdge is a control message to an edge.
@@ -113,6 +113,7 @@ type AddressStatus struct {
 type QueueStatus struct {
 	Queue   bool   `json:"queue,omitempty"`   // each message goes to one receiver
 	Refusal []byte `json:"refusal,omitempty"` // an encoded amqp.Rejected: why the queue was not created
+	Creator string `json:"creator,omitempty"` // the user that Refusal applies to
 }
 
 // AppendDedupKey appends the 48-byte encoding of k.
@@ -134,16 +135,18 @@ func ParseDedupKey(b []byte) (*store.DedupKey, bool) {
 type PublishTag struct {
 	Number  uint64
 	Client  selector.ClientHash
+	User    auth.UserHash
 	Expects store.AddressType
 	Taken   bool // a subscriber at the edge has taken the message
 }
 
 // PublishTagSize is the size of an encoded PublishTag.
-const PublishTagSize = 18
+const PublishTagSize = 26
 
 // Append appends the encoded tag.
 func (t PublishTag) Append(b []byte) []byte {
 	b = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(b, t.Number), uint64(t.Client))
+	b = binary.BigEndian.AppendUint64(b, uint64(t.User))
 	if t.Taken {
 		return append(b, byte(t.Expects), 1)
 	}
@@ -156,7 +159,7 @@ func ParsePublishTag(b []byte) (t PublishTag, ok bool) {
 		return t, false
 	}
 	return PublishTag{Number: binary.BigEndian.Uint64(b), Client: selector.ClientHash(binary.BigEndian.Uint64(b[8:])),
-		Expects: store.AddressType(b[16]), Taken: b[17] != 0}, true
+		User: auth.UserHash(binary.BigEndian.Uint64(b[16:])), Expects: store.AddressType(b[24]), Taken: b[25] != 0}, true
 }
 
 // StateBuffered is the outcome between nodes of a message that is accepted but that no subscriber has taken.

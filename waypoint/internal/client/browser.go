@@ -91,7 +91,7 @@ func (b *browser) open() error {
 			return amqp.Errorf(amqp.ErrCondInvalidField, "invalid selector %q: %v", text, err)
 		}
 	}
-	call := b.client.openQueue(queueRequest{address: b.req.Source.Address}, true)
+	call := b.client.openQueue(store.QueueRequest{Address: b.req.Source.Address, User: b.req.Owner}, true)
 	select {
 	case <-call.done:
 	case <-b.ctx.Done():

@@ -27,6 +27,7 @@ type Client struct {
 	memory        deliveryMemory
 	detachReports detachReports
 	queues        queueOpener
+	linkWorkers   *userWorkers
 	queueLinks    atomic.Uint64 // number of queue links so far; it supplies their generations
 	uploadBudget  uploadBudget
 	transactions  transactionCounters
@@ -61,6 +62,9 @@ func New(cfg Config) (*Client, error) {
 	c := &Client{cfg: cfg, log: cfg.Logger, shards: map[uint32]*shard{}}
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	c.lease = newLease(c)
+	c.linkWorkers = newUserWorkers(maxLinkWorkers, c.spawn)
+	c.queues.workers = newUserWorkers(maxQueueWorkers, c.spawn)
+	c.queues.awaiting = newUserWorkers(maxLinkWorkers, c.spawn)
 	c.memory.total, c.memory.onAvailable = cfg.DeliveryBytes, c.wakeShards
 	c.uploadBudget.total, c.uploadBudget.onAvailable = cfg.UploadBytes/rpc.MaxPartBytes, c.wakeShards
 	policy := cfg.Policy
@@ -131,7 +135,7 @@ func (c *Client) Drain(ctx context.Context) error {
 // OnAdmissionChange implements store.Store.
 func (c *Client) OnAdmissionChange(f func()) { c.onAdmission.Store(&f) }
 
-// Admit implements store.Store. It takes no lock, except to request a missing queue.
+// Admit implements store.Store. It takes no lock.
 func (c *Client) Admit(address string) store.Admission {
 	l := c.lease
 	t := l.table.Load()
@@ -155,7 +159,7 @@ func (c *Client) Admit(address string) store.Admission {
 			return c.Admit(address) // the lease may have come with the newer table, and says nothing about t
 		}
 		if needsQueue {
-			return c.admitMissingQueue(queueRequest{address: address})
+			return store.Admission{Kind: store.Wait, MissingQueue: true}
 		}
 		return store.Admission{Kind: store.Direct}
 	}

@@ -30,6 +30,16 @@ func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	}
 	deletes := s.deletesOnDetach()
 	switch {
+	case s.withdrawOpen != nil && s.withdrawOpen():
+		// Meta has not heard of the link. Keeping its request would let a client pile them up without holding links.
+		s.phase = finished
+		s.mu.Unlock()
+		var err *amqp.Error
+		if deletes {
+			err = amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "the subscription was not removed, because over %d requests "+
+				"of this user are in progress; close the link after its attach has been answered", maxLinkWorkers)
+		}
+		s.finish(err)
 	case s.phase == opening:
 		// When meta responds, the subscription is deleted or the detach is reported. Only a deletion is worth making
 		// the peer wait for.
@@ -45,7 +55,7 @@ func (s *subscription) Detach(e store.DetachInfo, done func(*amqp.Error)) {
 	case deletes:
 		s.settleAll(deleting)
 		s.mu.Unlock()
-		if !s.client.spawn(s.delete) {
+		if _, started := s.client.linkWorkers.add(s.req.Owner, s.delete); !started {
 			s.finish(nil)
 		}
 	default:
@@ -149,7 +159,8 @@ func (s *subscription) handleEnded(condition, text string) {
 	if c := amqp.Symbol(condition); (c == amqp.ErrCondResourceDeleted || c == amqp.ErrCondDetachForced) && s.reopenLocked() {
 		s.mu.Unlock()
 		s.shard.removeLink(s)
-		s.client.spawn(s.open)
+		deadline := time.Now().Add(s.client.cfg.OpenTimeout)
+		s.client.linkWorkers.add(s.req.Owner, func() { s.open(deadline) })
 		return
 	}
 	completes := s.phase != deleting // a deletion completes with meta's response instead
@@ -230,7 +241,7 @@ func (s *subscription) detachUnjoined() {
 	deletes := s.deletesOnDetach()
 	s.mu.Unlock()
 	if deletes {
-		s.client.spawn(func() {
+		s.client.linkWorkers.add(s.req.Owner, func() {
 			err := s.requestRemoval(s.link.sub, s.link.gen)
 			if err != nil && s.link.gen != 0 {
 				s.reportDetach(s.detachInfo.Event)

@@ -13,8 +13,13 @@ import (
 // lose all its clients while meta has no leader.
 type detachReports struct {
 	mu      sync.Mutex
-	waiting map[linkID]store.EndEvent
+	waiting map[uint64]detachReport // by subscription, because meta ignores all but its latest link
 	workers int
+}
+
+type detachReport struct {
+	gen   uint64
+	event store.EndEvent
 }
 
 const maxDetachWorkers = 16
@@ -28,12 +33,15 @@ func (s *subscription) reportDetach(e store.EndEvent) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.waiting == nil {
-		l.waiting = map[linkID]store.EndEvent{}
+		l.waiting = map[uint64]detachReport{}
 	}
 	if e == 0 {
 		e = store.ConnectionClose
 	}
-	l.waiting[s.link] = max(l.waiting[s.link], e)
+	old := l.waiting[s.link.sub]
+	if s.link.gen > old.gen || (s.link.gen == old.gen && e > old.event) {
+		l.waiting[s.link.sub] = detachReport{s.link.gen, e}
+	}
 	if l.workers < maxDetachWorkers && c.spawn(c.runDetachWorker) {
 		l.workers++
 	}
@@ -43,9 +51,9 @@ func (s *subscription) reportDetach(e store.EndEvent) {
 func (l *detachReports) next() (id linkID, e store.EndEvent, ok bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for id, e = range l.waiting {
-		delete(l.waiting, id)
-		return id, e, true
+	for sub, report := range l.waiting {
+		delete(l.waiting, sub)
+		return linkID{sub, report.gen}, report.event, true
 	}
 	l.workers--
 	return id, e, false

@@ -19,6 +19,9 @@ import (
 // admit admits one publish that has a live subscriber.
 func (w *harness) admit(address string) store.AdmissionKind {
 	a := w.client.Admit(address)
+	if a.MissingQueue {
+		a = w.client.AdmitQueue(store.QueueRequest{Address: address})
+	}
 	if a.Kind == store.Direct && a.Partitioned && !w.client.CountPartitioned(address) {
 		return store.Wait
 	}

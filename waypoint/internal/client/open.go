@@ -26,15 +26,20 @@ func (c *Client) Subscribe(req store.SubscribeRequest, consumer store.Consumer) 
 		return c.browse(req, consumer)
 	}
 	s := &subscription{client: c, req: req, consumer: consumer, avgSize: initialAvgSize, unacked: map[uint64]*delivery{}}
-	if !c.spawn(s.open) {
+	deadline := time.Now().Add(c.cfg.OpenTimeout)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	var started bool
+	s.withdrawOpen, started = c.linkWorkers.add(req.Owner, func() { s.open(deadline) })
+	if !started {
 		s.phase = finished // the client is closed, so the consumer is never called
 	}
 	return s
 }
 
 // open resolves the subscription through meta and joins its shard.
-func (s *subscription) open() {
-	ctx, cancel := context.WithTimeout(s.client.ctx, s.client.cfg.OpenTimeout)
+func (s *subscription) open(deadline time.Time) {
+	ctx, cancel := context.WithDeadline(s.client.ctx, deadline)
 	defer cancel()
 	var err error
 	if s.options, err = parseProperties(s.req.Properties); err != nil {

@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
@@ -19,22 +20,18 @@ import (
 // address. Receivers need the subscription's ID from the response.
 type queueOpener struct {
 	mu      sync.Mutex
-	calls   map[queueRequest]*queueCall
-	waiting []*queueCall
-	workers int
+	calls   map[store.QueueRequest]*queueCall
+	pending uint64 // calls that have not completed
+
+	workers  *userWorkers // perform the calls
+	awaiting *userWorkers // wait for them on behalf of links; see createQueue
 
 	onQueue atomic.Pointer[func(address string)]
 }
 
-// queueRequest identifies a request to open a queue.
-type queueRequest struct {
-	address    string
-	autoCreate bool
-}
-
 // queueCall is one request to open a queue, pending or completed.
 type queueCall struct {
-	request   queueRequest
+	request   store.QueueRequest
 	done      chan struct{} // closed once the fields below are set
 	response  *pb.OpenQueueResponse
 	err       *amqp.Error // why the queue could not be opened
@@ -42,7 +39,7 @@ type queueCall struct {
 }
 
 const (
-	// maxQueueWorkers bounds the concurrent requests to meta.
+	// maxQueueWorkers bounds one user's concurrent requests to meta.
 	maxQueueWorkers = 32
 	// maxQueueCalls bounds pending and cached calls together. A publisher can name a new address in every message.
 	maxQueueCalls = 4096
@@ -61,7 +58,7 @@ func (call *queueCall) completed() bool {
 
 // openQueue returns the pending or cached call for a request, or starts one. With fresh set, it ignores a cached
 // success.
-func (c *Client) openQueue(request queueRequest, fresh bool) *queueCall {
+func (c *Client) openQueue(request store.QueueRequest, fresh bool) *queueCall {
 	r := &c.queues
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -70,24 +67,34 @@ func (c *Client) openQueue(request queueRequest, fresh bool) *queueCall {
 		return call
 	}
 	call = &queueCall{request: request, done: make(chan struct{})}
-	if len(r.calls) >= maxQueueCalls && !r.evict() {
-		call.err = localRefusal(0, model.ReasonStreamFull, retryAfter)
+	pending := account.Claim{
+		User: request.User, Amount: 1, Held: uint64(r.workers.count(request.User)), Total: r.pending, Bound: maxQueueCalls,
+	}
+	if pending.Verdict() != account.Granted {
+		call.err = errTooManyQueueCalls
 		close(call.done)
 		return call
 	}
+	if len(r.calls) >= maxQueueCalls {
+		r.evict()
+	}
 	if r.calls == nil {
-		r.calls = map[queueRequest]*queueCall{}
+		r.calls = map[store.QueueRequest]*queueCall{}
 	}
 	r.calls[request] = call
-	r.waiting = append(r.waiting, call)
-	if r.workers < maxQueueWorkers && c.spawn(c.runQueueWorker) {
-		r.workers++
-	}
+	r.pending++
+	r.workers.add(request.User, func() { c.runQueueCall(call) })
 	return call
 }
 
-// evict removes completed calls, up to half of all, and reports whether it removed any. The caller holds r.mu.
-func (r *queueOpener) evict() bool {
+var errTooManyQueueCalls = func() *amqp.Error {
+	err := localRefusal(0, model.ReasonStreamFull, retryAfter)
+	err.Description = "too many queues are being opened at this node; try again later"
+	return err
+}()
+
+// evict removes completed calls, up to half of all. The caller holds r.mu.
+func (r *queueOpener) evict() {
 	before := len(r.calls)
 	for request, call := range r.calls {
 		if call.completed() {
@@ -97,32 +104,17 @@ func (r *queueOpener) evict() bool {
 			break
 		}
 	}
-	return len(r.calls) < before
 }
 
-func (r *queueOpener) next() *queueCall {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if len(r.waiting) == 0 {
-		r.workers--
-		return nil
-	}
-	call := r.waiting[0]
-	r.waiting[0] = nil
-	r.waiting = r.waiting[1:]
-	return call
-}
-
-// runQueueWorker performs waiting calls until none is left.
-func (c *Client) runQueueWorker() {
-	for call := c.queues.next(); call != nil; call = c.queues.next() {
-		err := c.requestQueue(call)
-		if err != nil {
-			call.err, call.errExpiry = err, time.Now().Add(queueErrorTTL)
-		}
-		close(call.done)
-		c.onAdmission.call()
-	}
+// runQueueCall performs a pending call.
+func (c *Client) runQueueCall(call *queueCall) {
+	call.err = c.requestQueue(call)
+	call.errExpiry = time.Now().Add(queueErrorTTL)
+	close(call.done)
+	c.queues.mu.Lock()
+	c.queues.pending--
+	c.queues.mu.Unlock()
+	c.onAdmission.call()
 }
 
 // requestQueue retries until meta responds, and publishers wait meanwhile. It fails once the router is partitioned.
@@ -131,10 +123,10 @@ func (c *Client) requestQueue(call *queueCall) *amqp.Error {
 		ctx, cancel := context.WithTimeout(c.ctx, c.cfg.OpenTimeout)
 		var err error
 		call.response, err = queryMeta[*pb.OpenQueueResponse](ctx, c,
-			&pb.OpenQueueRequest{Address: call.request.address, AutoCreate: call.request.autoCreate})
+			&pb.OpenQueueRequest{Address: call.request.Address, AutoCreate: call.request.AutoCreate, User: call.request.User})
 		cancel()
 		if err == nil {
-			c.awaitQueueInTable(call.request.address)
+			c.awaitQueueInTable(call.request.Address)
 			return nil
 		}
 		if !errors.As(err, new(timeoutError)) || c.ctx.Err() != nil || c.lease.currentMode() == partitioned {
@@ -159,7 +151,7 @@ func (c *Client) awaitQueueInTable(address string) {
 }
 
 // admitMissingQueue requests a queue that is not in the address table, and makes the publish wait for it.
-func (c *Client) admitMissingQueue(request queueRequest) store.Admission {
+func (c *Client) admitMissingQueue(request store.QueueRequest) store.Admission {
 	if call := c.openQueue(request, true); call.completed() && call.err != nil {
 		return store.Admission{Kind: store.Reject, Err: call.err}
 	}
@@ -178,29 +170,38 @@ func (c *Client) createTimeout() time.Duration {
 func (c *Client) isQueue(address string) bool { return c.lease.table.Load().isQueue(address) }
 
 // AdmitQueue implements store.Store.
-func (c *Client) AdmitQueue(address string) store.Admission {
-	if c.isQueue(address) {
-		if admission := c.Admit(address); admission.Queue || admission.Kind == store.Wait || admission.Kind == store.Reject {
+func (c *Client) AdmitQueue(request store.QueueRequest) store.Admission {
+	if c.isQueue(request.Address) {
+		switch admission := c.Admit(request.Address); {
+		case admission.MissingQueue:
+			request.AutoCreate = false // the policy declares it, so all of the user's links can share one call
+		case admission.Queue, admission.Kind == store.Wait, admission.Kind == store.Reject:
 			return admission
 		}
 	}
-	return c.admitMissingQueue(queueRequest{address: address, autoCreate: true})
+	return c.admitMissingQueue(request)
 }
 
 // ResolveQueue implements store.Store. The address table already lists every queue, so only creation needs a request.
-func (c *Client) ResolveQueue(address string, create bool, done func(bool, *amqp.Error)) bool {
-	if create {
-		c.createQueue(address, func(err *amqp.Error) { done(err == nil, err) })
+func (c *Client) ResolveQueue(request store.QueueRequest, done func(bool, *amqp.Error)) bool {
+	if request.AutoCreate {
+		c.createQueue(request, func(err *amqp.Error) { done(err == nil, err) })
 	}
-	return create
+	return request.AutoCreate
 }
 
 // createQueue auto-creates the queue at an address. It calls done on another goroutine, within Config.OpenTimeout. After
 // a nil error, every router with a lease stores publishes to the address.
-func (c *Client) createQueue(address string, done func(*amqp.Error)) {
-	call := c.openQueue(queueRequest{address: address, autoCreate: true}, true)
-	started := c.spawn(func() {
-		ctx, cancel := context.WithTimeout(c.ctx, c.createTimeout())
+func (c *Client) createQueue(request store.QueueRequest, done func(*amqp.Error)) {
+	if c.queues.awaiting.count(request.User) >= maxQueueCalls {
+		// The bound on links does not cover these jobs, which outlast a link that detaches.
+		go done(errTooManyQueueCalls)
+		return
+	}
+	call := c.openQueue(request, true)
+	deadline := time.Now().Add(c.createTimeout())
+	_, started := c.queues.awaiting.add(request.User, func() {
+		ctx, cancel := context.WithDeadline(c.ctx, deadline)
 		defer cancel()
 		select {
 		case <-call.done:
@@ -239,9 +240,9 @@ func (s *subscription) openQueueLink(ctx context.Context) error {
 		return propertyError(amqp.ErrCondNotAllowed, PropertyStart, "one consumer cannot move a queue; "+
 			"use `posthouse subscription seek`, or read its history without the source capability queue")
 	}
-	request := queueRequest{address: s.req.Source.Address}
+	request := store.QueueRequest{Address: s.req.Source.Address, User: s.req.Owner}
 	call := s.client.openQueue(request, false)
-	current := s.client.lease.table.Load().shardOf(request.address)
+	current := s.client.lease.table.Load().shardOf(request.Address)
 	if call.completed() && call.err == nil && call.response.Shard != current.id {
 		call = s.client.openQueue(request, true) // the cached queue was removed, and its namespace has changed since
 	}
@@ -256,7 +257,7 @@ func (s *subscription) openQueueLink(ctx context.Context) error {
 	if s.shard != nil && s.shard.id != call.response.Shard {
 		// A reopened link cannot change its shard, whose goroutine may still have work for it.
 		return amqp.Errorf(amqp.ErrCondResourceDeleted,
-			"queue %q was removed and has moved to another shard; attach again", request.address)
+			"queue %q was removed and has moved to another shard; attach again", request.Address)
 	}
 	s.info = store.SubscriptionInfo{Name: call.response.Name, Source: *s.req.Source}
 	// The response may be cached; join applies later updates.
@@ -280,7 +281,7 @@ func (s *subscription) reopenLocked() bool {
 	r := &s.client.queues
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if call := r.calls[queueRequest{address: s.req.Source.Address}]; call != nil && call.completed() &&
+	if call := r.calls[store.QueueRequest{Address: s.req.Source.Address, User: s.req.Owner}]; call != nil && call.completed() &&
 		call.response.GetSub() == s.link.sub {
 		delete(r.calls, call.request)
 	}

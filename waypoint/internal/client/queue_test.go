@@ -78,7 +78,8 @@ func TestQueueRefusalIsCached(t *testing.T) {
 		w.admit("notify.a")
 		synctest.Wait()
 		for range 10 {
-			if a := w.client.Admit("notify.a"); a.Kind != store.Reject || a.Err.Condition != amqp.ErrCondResourceLimitExceeded ||
+			if a := w.client.AdmitQueue(store.QueueRequest{Address: "notify.a"}); a.Kind != store.Reject ||
+				a.Err.Condition != amqp.ErrCondResourceLimitExceeded ||
 				a.Err.Description != "too many subscriptions" {
 				t.Fatalf("%+v", a)
 			}
@@ -229,12 +230,25 @@ func TestG01QueueIsNotCreatedWithoutQuorum(t *testing.T) {
 		w.meta.depose()
 		w.wait("the partition", func() bool { return w.client.lease.currentMode() == partitioned })
 		created := make(chan *amqp.Error, 1)
-		w.client.createQueue("work", func(err *amqp.Error) { created <- err })
-		if a := w.client.AdmitQueue("work"); a.Kind != store.Wait || a.Timeout == 0 {
+		w.client.createQueue(store.QueueRequest{Address: "work", AutoCreate: true}, func(err *amqp.Error) { created <- err })
+		if a := w.client.AdmitQueue(store.QueueRequest{Address: "work", AutoCreate: true}); a.Kind != store.Wait || a.Timeout == 0 {
 			t.Errorf("got %+v, want the publish withheld with a timeout", a)
 		}
 		if err := <-created; err == nil || err.Info[infoReason] != "no-quorum" {
 			t.Errorf("got %v, want no-quorum", err)
 		}
+	})
+}
+
+func TestG15QueueRequestsOfOneUserDelayNoOther(t *testing.T) {
+	withQueuePolicy(t, func(t *testing.T, w *harness) {
+		w.meta.set(func() { w.meta.answerQueues = false })
+		for i := range 2 * maxQueueCalls {
+			w.client.AdmitQueue(store.QueueRequest{Address: fmt.Sprint("notify.", i), User: "bob"})
+		}
+		synctest.Wait()
+		w.meta.set(func() { w.meta.queueRequests = nil })
+		w.client.AdmitQueue(store.QueueRequest{Address: "notify.alice", User: "alice"})
+		w.wantQueueRequests("notify.alice")
 	})
 }

@@ -53,7 +53,7 @@ func (s *subscription) removesShared(e store.DetachInfo) bool {
 func (s *subscription) thenRemoveShared(done func(*amqp.Error)) func(*amqp.Error) {
 	sub := s.link.sub
 	return func(*amqp.Error) {
-		started := s.client.spawn(func() {
+		_, started := s.client.linkWorkers.add(s.req.Owner, func() {
 			err := s.requestRemoval(sub, 0)
 			if err != nil && (s.req.Volatile || err.Condition == amqp.ErrCondResourceLocked && onClose(s.req.Properties) == "") {
 				err = nil // meta removes a volatile subscription by itself, only later

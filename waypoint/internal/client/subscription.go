@@ -20,10 +20,11 @@ import (
 // leaves unacked when the leader reports that outcome as committed. Each new leader is sent all of unacked, which makes
 // a leader change invisible to the consumer.
 type subscription struct {
-	client   *Client
-	req      store.SubscribeRequest
-	options  linkOptions
-	consumer store.Consumer
+	client       *Client
+	req          store.SubscribeRequest
+	options      linkOptions
+	consumer     store.Consumer
+	withdrawOpen func() bool // see userWorkers.add; set by Subscribe
 
 	// Set while opening, before the link joins its shard.
 	shard   *shard

@@ -32,7 +32,7 @@ func TestSubscriptionRecordRoundTrip(t *testing.T) {
 		OperatorLimits: model.Limits{MaxMessages: 1}, ClientLimits: model.Limits{MaxBytes: 2}, Limits: testLimits,
 		LimitsVersion: 2, ShardLimitsVersion: 3, State: Active, HasInterest: true, Epoch: 4, ActivatedIndex: 5, Retiring: true,
 		Gen: 6, LinkRouter: testRouter, DetachedAt: -1, DetachEvent: routerLost, FirstDetachedAt: 7,
-		CreatedAt: 8, CreatedBy: "link", Replaces: 9, Reason: "test",
+		CreatedAt: 8, Creator: "bela", CreatedBy: "link", Replaces: 9, Reason: "test",
 		Losses:    []routerLoss{{testRouter, true, 3}, {routerID{"x", 1}, false, 0}},
 		AckedLoss: rpc.PartitionLoss{AtMost: 3, Unknown: 1}, Deletion: deletion{1, 1 << 50},
 	}

@@ -182,26 +182,15 @@ func TestG01AutoCreatedQueues(t *testing.T) {
 		},
 		"earlier links": func(t *testing.T, _ *testNode, c amqpClient, p string) {
 			plain, topic, topicSender := c.receiver(p+"a"), c.receiver(p+"a", "topic"), c.sender(p+"a", "topic")
-			receipt, err := topicSender.SendWithReceipt(c.ctx, message("direct"), nil)
-			if err != nil {
-				t.Fatal(err)
-			}
-			unsettled, err := plain.Receive(c.ctx, nil)
-			if err != nil {
-				t.Fatal(err)
-			}
+			_, err := c.session.NewSender(c.ctx, p+"a", &goamqp.SenderOptions{TargetCapabilities: []string{"queue"}})
+			wantCondition(t, "queue sender on a topic with subscribers", err, goamqp.ErrCondNotAllowed)
+			c.send(topicSender, message("direct"))
 			c.expect(topic, "direct")
-			if _, err := receipt.Wait(c.ctx); err != nil {
-				t.Fatal(err)
-			}
-			c.send(c.sender(p+"a", "queue"), message("queued"))
-			_, err = topic.Receive(c.ctx, nil)
-			wantCondition(t, "topic receiver", err, goamqp.ErrCondNotAllowed)
+			c.expect(plain, "direct")
+
+			topicSender = c.sender(p+"b", "topic")
+			c.sender(p+"b", "queue")
 			wantCondition(t, "topic sender", topicSender.Send(c.ctx, message("x"), nil), goamqp.ErrCondNotAllowed)
-			if err := plain.AcceptMessage(c.ctx, unsettled); err != nil {
-				t.Fatal(err)
-			}
-			c.expect(plain, "queued")
 		},
 		"contradictions": func(t *testing.T, interior *testNode, c amqpClient, p string) {
 			interior.call(http.MethodPost, admin.PathSubscriptions, fmt.Sprintf(`{"name": %q, "address": %q}`, p, p+"subscribed"), nil)

@@ -1,0 +1,44 @@
+package forward
+
+import (
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// CheckNewQueue returns an error if an address that is not a queue has non-durable subscribers by its exact name, at any
+// reachable router or edge. A queue would make them compete for its messages. The store checks for durable subscriptions.
+func (f *Forwarder) CheckNewQueue(address string) *amqp.Error {
+	if f.uplink != nil {
+		return nil // an edge does not know the queues, and leaves this to its interior router
+	}
+	// In this order, a receiver that is about to join a queue that has just been created causes no refusal.
+	if !f.Table.hasExactSubscribers(address) || f.store.Distribution(address) != store.Multicast {
+		return nil
+	}
+	return amqp.Errorf(amqp.ErrCondNotAllowed, "%.200q is not a queue: it is a topic with subscribers; "+
+		"use it as a topic, detach its subscribers, or set type: queue in the policy", address)
+}
+
+func (t *Table) hasExactSubscribers(address string) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	a := t.addresses[address]
+	return a != nil && (len(a.clients) > 0 || a.remote != nil)
+}
+
+// admitToQueue returns the store's admission for a message that needs a queue, and has a missing one created for its
+// publisher. p.mu is held.
+func (r *route) admitToQueue(d *Delivery) store.Admission {
+	f := r.p.fwd
+	request := store.QueueRequest{Address: r.address.Name, User: d.user, AutoCreate: d.expects == store.QueueType && !d.noCreate}
+	if request.AutoCreate && f.store.Distribution(request.Address) == store.Multicast {
+		if err := f.CheckNewQueue(request.Address); err != nil {
+			return store.Admission{Kind: store.Reject, Err: err}
+		}
+	}
+	a := f.store.AdmitQueue(request)
+	if a.Kind != store.Reject { // an edge must not apply a refusal to its other publishers
+		r.p.edge.reportAdmission(request.Address, a)
+	}
+	return a
+}
