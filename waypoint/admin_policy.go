@@ -68,7 +68,7 @@ func (a *Admin) SetPolicy(ctx context.Context, req admin.SetPolicyRequest) (chan
 	from, to := &current.Policy, &req.Policy.Policy
 	change = admin.PolicyChange{
 		Version: current.Version, DryRun: req.DryRun, Differences: admin.Differences(from, to),
-		Subscriptions: a.limitsChanges(ctx, to, all),
+		Subscriptions: a.limitsChanges(ctx, to, all), UnknownUsers: a.unknownUsers(to),
 	}
 	for i := range all {
 		s := all[i]

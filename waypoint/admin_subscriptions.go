@@ -245,7 +245,7 @@ func subscriptionView(i *pb.SubscriptionInfo) admin.Subscription {
 		ID: i.Id, Name: i.Name, Owner: i.Owner, Address: i.Address, Selector: i.Selector, State: i.State,
 		Namespace: i.Namespace, Shard: i.Shard, Shared: i.Shared, NonDurable: i.Volatile,
 		Generation: i.Generation, Created: time.UnixMilli(i.CreatedAt).UTC(), Limits: rpc.Limits(i.Limits).Bounds(),
-		AttachedNode: i.Router, AutoCreated: i.AutoCreated, BlockedReasons: blockedReasons(i), Error: i.StatsError,
+		AttachedNode: i.Router, AutoCreated: i.AutoCreated, Creator: i.Creator, BlockedReasons: blockedReasons(i), Error: i.StatsError,
 		Reason: i.Reason, Deleted: optionalTime(i.DeletedAt), DeletedUntil: optionalTime(i.DeletedUntil),
 	}
 	if loss := rpc.PartitionLossFromProto(i.Loss); loss != (rpc.PartitionLoss{}) {

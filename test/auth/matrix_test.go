@@ -48,6 +48,7 @@ var apiOperations = map[string]int{
 	"GET /v1/dead-letters":                 monitor,
 	"GET /v1/policy":                       monitor,
 	"GET /v1/policy/explain":               monitor,
+	"GET /v1/users/{name}":                 monitor, // or the user itself
 	"GET /v1/policy/users":                 monitor,
 	"GET /v1/connections":                  monitor,
 	"GET /v1/connections/{node}/{number}":  monitor,

@@ -136,7 +136,7 @@ func TestG01BackupKeepsDeadLetters(t *testing.T) {
 		}})}
 		w := c.Node("a").Waypoint()
 		for _, address := range []string{source, dead} {
-			c.Await("a admits "+address, func() bool { return w.Store().Admit(address).Kind == store.Durable })
+			c.Await("a admits "+address, func() bool { return admitsDurably(w.Store(), address) })
 		}
 		var tx store.Transaction
 		for id := range messages {

@@ -124,7 +124,7 @@ func (c *Cluster) subscription(id uint64) (s admin.Subscription) {
 
 func (c *Cluster) publishAt(w *waypoint.Waypoint, address, text string) {
 	c.T.Helper()
-	c.Await(address+" is durable", func() bool { return w.Store().Admit(address).Kind == store.Durable })
+	c.Await(address+" is durable", func() bool { return admitsDurably(w.Store(), address) })
 	result := make(resultChan, 1)
 	w.Store().Publish(store.Publish{Address: address, Payload: []byte(text), Receipt: result})
 	if r := await(c.T, "the result of a publish", result); r.Kind != store.Committed {

@@ -78,7 +78,7 @@ func startTokenCluster(t *testing.T, tokens int) *tokenCluster {
 	c.loads = append(c.loads, c)
 	for _, name := range c.Names() {
 		for _, address := range topics {
-			c.Await(name+" admits "+address, func() bool { return c.Node(name).Waypoint().Store().Admit(address).Kind == store.Durable })
+			c.Await(name+" admits "+address, func() bool { return admitsDurably(c.Node(name).Waypoint().Store(), address) })
 		}
 	}
 	var tx store.Transaction
@@ -162,7 +162,7 @@ func (c *tokenCluster) startMovers(rng *rand.Rand) {
 			rng := rand.New(rand.NewPCG(rng.Uint64(), 3))
 			c.movers.Go(func() {
 				for wait(c.stop, 50*time.Millisecond) {
-					if w := c.Node(name).Waypoint(); w != nil && w.Store().Admit(c.journal).Kind == store.Durable {
+					if w := c.Node(name).Waypoint(); w != nil && admitsDurably(w.Store(), c.journal) {
 						c.moveOnOneLink(rng, c.Node(name), w, from)
 					}
 				}
@@ -352,7 +352,7 @@ func TestTransactionsSurviveLeaderCrashes(t *testing.T) {
 				return victim != ""
 			})
 			w := c.Node(c.Names()[(slices.Index(c.Names(), victim)+1)%3]).Waypoint()
-			c.Await("the router has a lease", func() bool { return w.Store().Admit(c.journal).Kind == store.Durable })
+			c.Await("the router has a lease", func() bool { return admitsDurably(w.Store(), c.journal) })
 			l := attachQueue(w, c.queues[0], 1)
 			tx, n := c.move(l, 0, l.receive(1, time.Minute), 1, 0)
 			result := make(resultChan, 1)
@@ -384,4 +384,13 @@ func TestLargeTransaction(t *testing.T) {
 		l.detach()
 		c.check()
 	})
+}
+
+// admitsDurably reports whether a publish to address would be stored now. Like a router, it requests a missing queue.
+func admitsDurably(s store.Store, address string) bool {
+	admission := s.Admit(address)
+	if admission.MissingQueue {
+		admission = s.AdmitQueue(store.QueueRequest{Address: address})
+	}
+	return admission.Kind == store.Durable
 }

@@ -38,6 +38,7 @@ type PolicyChange struct {
 	OrphanedQueues []OrphanedQueue    `json:"orphanedQueues,omitempty" doc:"Addresses that stop being queues."`
 	DeadLetters    []DeadLetterChange `json:"deadLetters,omitempty" doc:"Pending dead letters whose destination changes."`
 	Retention      []RetentionChange  `json:"retention,omitempty" doc:"Retained messages that are deleted."`
+	UnknownUsers   []string           `json:"unknownUsers,omitempty" doc:"Names that have caps in the policy, but are not users."`
 }
 
 // PolicyDifference is the change to one rule.
@@ -131,7 +132,7 @@ func (c *Client) Usage(ctx context.Context) ([]Usage, error) {
 // Usage is one user's usage of the caps in the policy.
 type Usage struct {
 	Name          string `json:"name" doc:"User name."`
-	Subscriptions uint64 `json:"subscriptions" doc:"Number of durable subscriptions."`
+	Subscriptions uint64 `json:"subscriptions" doc:"Number of durable subscriptions and created queues."`
 	MaxBytes      int64  `json:"maxBytes" doc:"The sum of their max-bytes limits, or -1 if one is unlimited."`
 	Caps          Caps   `json:"caps" doc:"What the policy allows the user."`
 }

@@ -45,6 +45,7 @@ type Subscription struct {
 	AttachedNode  string     `json:"attachedNode,omitempty" doc:"The node that its subscriber is attached to."`
 	DetachedSince *time.Time `json:"detachedSince,omitempty" doc:"Since when it has had no subscriber."`
 	Queue         bool       `json:"queue,omitempty" doc:"It is a queue, shared by all consumers of its address."`
+	Creator       string     `json:"creator,omitempty" doc:"The user whose caps a queue counts against."`
 	AutoCreated   bool       `json:"autoCreated,omitempty" doc:"It is a queue that a client created by using it."`
 	Shared        bool       `json:"shared,omitempty" doc:"It is a subscription whose consumers share its messages."`
 	NonDurable    bool       `json:"nonDurable,omitempty" doc:"It is shared, and is removed with its last consumer."`

@@ -14,11 +14,11 @@ import (
 // Long names make a page shorter, not larger.
 func TestListPageSizeIsBounded(t *testing.T) {
 	inCluster(t, 1, nil, func(t *testing.T, c *cluster) {
-		const all = 200
+		const all = 300
 		long := strings.Repeat("\x01", maxNameBytes-3)
 		for i := range all {
 			in := attachRequest(fmt.Sprintf("%s%03d", long, i), long, c.routers[0])
-			in.Identity.ContainerId, in.Terminus.Capabilities = long, []string{long, long}
+			in.Identity.ContainerId = long
 			c.open(in)
 		}
 		seen := 0

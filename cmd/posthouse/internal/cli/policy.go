@@ -196,6 +196,9 @@ Lowering a cap does not affect existing subscriptions.`,
 				return err
 			}
 		}
+		for _, name := range change.UnknownUsers {
+			fmt.Fprintf(cmd.ErrOrStderr(), "warning: the policy has caps for %q, which is not a user; see `posthouse user ls`\n", name)
+		}
 		return printResult(c, &change, printPolicyChange)
 	}
 	return cmd
@@ -282,8 +285,9 @@ func newPolicyUsers(c *common) *cobra.Command {
 	return &cobra.Command{
 		Use:   "users",
 		Short: "List each user's usage and caps",
-		Long: `List each user's number of durable subscriptions and the sum of their max-bytes, next to the user's caps
-(max-subscriptions and max-bytes in "users" and "default-user"). Users nearest to a cap come first.`,
+		Long: `List each user's number of durable subscriptions and queues, and the sum of their max-bytes, next to the user's caps
+(max-subscriptions and max-bytes in "users" and "default-user"). Users nearest to a cap come first.
+"posthouse user show" lists all resources of one user.`,
 		Example: "  posthouse policy users\n  posthouse policy users --output json | jq '.[] | select(.subscriptions > 0)'",
 		Args:    cobra.NoArgs,
 		RunE:    runAndPrint(c, func(ctx context.Context, _ []string) ([]admin.Usage, error) { return c.admin.Usage(ctx) }, printUsers),

@@ -55,7 +55,7 @@ see "posthouse role".`,
 		Example: `  posthouse role add orders --send 'orders/#' --receive 'orders/#' --create 'orders/#'
   posthouse user add billing --role orders
   posthouse user ls`,
-	}, newUserAdd(c), newUserList(c), newUserSet(c), newUserPasswd(c),
+	}, newUserAdd(c), newUserList(c), newUserShow(c), newUserSet(c), newUserPasswd(c),
 		newRemove(c, &cobra.Command{
 			Use:   "rm NAME",
 			Short: "Remove a user and its tokens",

@@ -20,6 +20,18 @@ func addUserRoutes(api *server, a *waypoint.Admin) {
 		id: "list-users", summary: "List the users", errors: []int{503},
 	}, withoutRequest(a.Users))
 
+	route(api, "GET "+admin.PathUser, auth.LoggedIn, operation{
+		id: "get-account", summary: "Get what a user holds, and its caps", errors: []int{404, 503},
+		description: "A user may get its own account. Any other needs the role monitor.",
+	}, func(ctx context.Context, ref admin.NameRef) (admin.Account, error) {
+		if ref.Name != callerOf(ctx).permissions.User {
+			if err := api.authorize(ctx, auth.Monitor); err != nil {
+				return admin.Account{}, err
+			}
+		}
+		return a.Account(ctx, ref)
+	})
+
 	route(api, "POST "+admin.PathUsers, auth.Administrator, operation{
 		id: "create-user", summary: "Add a user", errors: []int{409, 429, 503},
 	}, a.CreateUser)
@@ -32,7 +44,7 @@ func addUserRoutes(api *server, a *waypoint.Admin) {
 
 	route(api, "DELETE "+admin.PathUser, auth.Administrator, operation{
 		id: "delete-user", summary: "Remove a user", errors: []int{404, 409, 503},
-		description: "Its tokens are revoked and its connections are closed. Its durable subscriptions remain.",
+		description: "Its tokens are revoked and its connections are closed. Its durable subscriptions and queues remain.",
 	}, a.DeleteUser)
 
 	route(api, "GET "+admin.PathTokens, auth.Administrator, operation{

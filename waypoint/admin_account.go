@@ -1,0 +1,77 @@
+package waypoint
+
+import (
+	"context"
+	"math"
+	"slices"
+
+	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/auth"
+	"github.com/posthouse/posthouse/waypoint/internal/pb"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+// Account returns what a user holds in the whole cluster. It leaves out the resources of single nodes.
+func (a *Admin) Account(ctx context.Context, ref admin.NameRef) (account admin.Account, err error) {
+	defer a.translate(ctx, &err)
+	resp, err := callMeta[*pb.AccountResponse](ctx, a, &pb.GetAccountRequest{User: ref.Name})
+	if err != nil {
+		return account, err
+	}
+	account = admin.Account{Name: ref.Name, Removed: !a.userExists(ref.Name)}
+	holdsAny := slices.ContainsFunc(resp.Usage, func(u *pb.ResourceUsage) bool { return u.Held > 0 })
+	if account.Removed && !holdsAny {
+		return account, errMissing("user", ref.Name)
+	}
+	for _, u := range resp.Usage {
+		account.Usage = append(account.Usage, usageView(u))
+	}
+	err = a.addStoredBytes(ctx, &account)
+	slices.Sort(account.UnreachableShards)
+	account.UnreachableShards = slices.Compact(account.UnreachableShards)
+	return account, err
+}
+
+func (a *Admin) userExists(name string) bool {
+	return name == auth.Anonymous || a.w.cfg.Guard.UserID(name) != ""
+}
+
+func usageView(u *pb.ResourceUsage) admin.ResourceUsage {
+	view := admin.ResourceUsage{
+		Resource: u.Resource, Bytes: u.Bytes, Used: int64(u.Held),
+		CapName: u.CapName, Cap: int64(model.Bound(u.Cap)), Bound: int64(model.Bound(u.Bound)),
+	}
+	if u.Held > math.MaxInt64 {
+		view.Used = -1
+	}
+	return view
+}
+
+// addStoredBytes adds the sum of the user's backlogs, including those that can be undeleted.
+func (a *Admin) addStoredBytes(ctx context.Context, account *admin.Account) error {
+	stored := admin.ResourceUsage{Resource: "stored bytes", Bytes: true}
+	for _, deleted := range []bool{false, true} {
+		req := &pb.ListSubscriptionsRequest{Owner: account.Name, WithQueues: true, Deleted: deleted, Stats: true}
+		err := a.listEach(ctx, req, func(s *pb.SubscriptionInfo) {
+			stored.Used += int64(s.Stats.GetBytes())
+			if s.ShardUnreachable {
+				account.UnreachableShards = append(account.UnreachableShards, s.Shard)
+			}
+		})
+		if err != nil {
+			return err
+		}
+	}
+	account.Usage = append(account.Usage, stored)
+	return nil
+}
+
+// unknownUsers returns the names for which a policy has caps, but that no user has.
+func (a *Admin) unknownUsers(policy *model.Policy) (names []string) {
+	for _, rule := range policy.Users {
+		if !a.userExists(rule.Name) {
+			names = append(names, rule.Name)
+		}
+	}
+	return names
+}
