@@ -46,6 +46,7 @@ var allowedImports = map[string][]string{
 	},
 	"router/internal/edge": {
 		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward", "router/internal/syncutil",
+		"waypoint/auth",
 	},
 	"router/internal/edgeserver": {
 		"waypoint/auth",

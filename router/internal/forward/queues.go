@@ -29,16 +29,23 @@ func (t *Table) hasExactSubscribers(address string) bool {
 // admitToQueue returns the store's admission for a message that needs a queue, and has a missing one created for its
 // publisher. p.mu is held.
 func (r *route) admitToQueue(d *Delivery) store.Admission {
-	f := r.p.fwd
 	request := store.QueueRequest{Address: r.address.Name, User: d.user, AutoCreate: d.expects == store.QueueType && !d.noCreate}
-	if request.AutoCreate && f.store.Distribution(request.Address) == store.Multicast {
-		if err := f.CheckNewQueue(request.Address); err != nil {
-			return store.Admission{Kind: store.Reject, Err: err}
-		}
-	}
-	a := f.store.AdmitQueue(request)
+	a := r.p.fwd.admitQueue(request)
 	if a.Kind != store.Reject { // an edge must not apply a refusal to its other publishers
 		r.p.edge.reportAdmission(request.Address, a)
 	}
 	return a
+}
+
+// admitQueue is Store.AdmitQueue with CheckNewQueue.
+func (f *Forwarder) admitQueue(request store.QueueRequest) store.Admission {
+	if request.AutoCreate && f.uplink == nil {
+		if a := f.store.Admit(request.Address); a.Queue {
+			return a // the usual case must not take the table's lock
+		}
+		if err := f.CheckNewQueue(request.Address); err != nil {
+			return store.Admission{Kind: store.Reject, Err: err}
+		}
+	}
+	return f.store.AdmitQueue(request)
 }

@@ -163,6 +163,7 @@ func TestG01AutoCreatedQueues(t *testing.T) {
 			durable, err := c.NewReceiver(c.ctx, p+"work", &goamqp.ReceiverOptions{
 				SourceCapabilities: []string{"queue"}, SourceExpiryPolicy: goamqp.ExpiryPolicyNever})
 			if err != nil {
+				c.sender(p+"work", "queue") // a receiver without a capability would keep the address a topic
 				t.Fatal(err)
 			}
 			s := c.sender(p + "work")
@@ -182,7 +183,7 @@ func TestG01AutoCreatedQueues(t *testing.T) {
 		},
 		"earlier links": func(t *testing.T, _ *testNode, c amqpClient, p string) {
 			plain, topic, topicSender := c.receiver(p+"a"), c.receiver(p+"a", "topic"), c.sender(p+"a", "topic")
-			_, err := c.session.NewSender(c.ctx, p+"a", &goamqp.SenderOptions{TargetCapabilities: []string{"queue"}})
+			_, err := c.Session.NewSender(c.ctx, p+"a", &goamqp.SenderOptions{TargetCapabilities: []string{"queue"}})
 			wantCondition(t, "queue sender on a topic with subscribers", err, goamqp.ErrCondNotAllowed)
 			c.send(topicSender, message("direct"))
 			c.expect(topic, "direct")
