@@ -158,12 +158,12 @@ func TestG01AutoCreatedQueues(t *testing.T) {
 			wantCondition(t, "the anonymous link", err, goamqp.ErrCondNotAllowed)
 		},
 		"workers share": func(t *testing.T, _ *testNode, c amqpClient, p string) {
+			c.sender(p+"work", "queue") // a receiver without a capability would keep the address a topic
 			// Each worker has one credit and settles nothing, so each gets one of the two messages.
 			early := c.receiver(p + "work")
 			durable, err := c.NewReceiver(c.ctx, p+"work", &goamqp.ReceiverOptions{
 				SourceCapabilities: []string{"queue"}, SourceExpiryPolicy: goamqp.ExpiryPolicyNever})
 			if err != nil {
-				c.sender(p+"work", "queue") // a receiver without a capability would keep the address a topic
 				t.Fatal(err)
 			}
 			s := c.sender(p + "work")
