@@ -249,8 +249,12 @@ func (h *clientConn) attachSubscriber(l *endpoint.Sender, req attachRequest, que
 		c.EnableRedelivery()
 	}
 	l.SetData(c)
+	if c.entry, err = h.router.fwd.Table.Subscribe(c.address, h.permissionsOf(l).User, c.SendQueue); err != nil {
+		h.router.fwd.Temporaries.Detach(c.address, l)
+		l.SetData(nil)
+		return err
+	}
 	h.claimName(l)
-	c.entry = h.router.fwd.Table.AddConsumer(c.address, c.SendQueue)
 	h.router.peers.Sync()
 	if c.address != h.consumerAddress(source.Address) { // the policy has changed during the attach
 		return errWaypointChanged(source.Address)

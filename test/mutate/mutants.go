@@ -185,8 +185,14 @@ var mutants = []mutant{
 		assertion: `payload at byte \d+ of entry \d+: invalid record`,
 	},
 	{
+		name: "fan-out-without-an-allowance", guarantee: "G15",
+		edits: []edit{{"router/internal/forward/fanout.go", `offerWithin(members, allowed,`, `offerWithin(members, allowed+time.Hour,`}},
+		pkg:   "./router", test: "TestG15CostlySelectorsPayForThemselves",
+		assertion: `waited for the costly selectors`,
+	},
+	{
 		name: "one-copy-per-pattern-of-an-edge", guarantee: "G5",
-		edits: []edit{{"router/internal/forward/wildcard.go", `if q.Edge && overlap {`, `if q.Edge && overlap && false {`}},
+		edits: []edit{{"router/internal/forward/wildcard.go", `if overlap {`, `if overlap && false {`}},
 		pkg:   "./router", test: "TestG05OverlappingPatternsAddNoCopies",
 		assertion: `the subscriber of orders.eu.created got`,
 	},

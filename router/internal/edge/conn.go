@@ -163,6 +163,7 @@ func (uc *uplinkConn) handleControl(d *endpoint.Delivery) error {
 		uc.view.Store(msg.Network)
 	}
 	uc.setPartitioned(msg.PartitionedFor)
+	u.fwd.Table.ImposeInterestAllowance(msg.InterestAllowance)
 	if msg.Members != nil {
 		u.local.Guard.LearnMembers(*msg.Members)
 	}

@@ -47,6 +47,8 @@ type Conn struct {
 	duplicateAt    string    // those routers, once that has lasted
 	duplicateSent  string    // the last duplicateAt sent
 
+	allowanceSent int64 // the last Server.allowance sent
+
 	streams forward.StreamLinks
 
 	interestMu sync.Mutex      // guards interest and stopped, and is held while the table is updated
@@ -181,6 +183,7 @@ func (ec *Conn) activate(control *endpoint.Sender) {
 func (ec *Conn) handleControl(c *wire.FromEdge) {
 	if len(c.Interest) > 0 {
 		ec.updateInterest(c.Interest)
+		ec.server.shareAllowance(false)
 		ec.server.peers.Sync()
 	}
 	ec.resolveQueues(c)
@@ -327,7 +330,8 @@ func (ec *Conn) flushLocked(b *endpoint.Batch) {
 	ec.packets.Flush(ec.server.local, b)
 	for ec.control != nil && ec.hasUpdatesLocked() {
 		c := wire.ToEdge{Addresses: wire.Chunk(ec.statusUpdates), Linked: wire.Chunk(ec.linkedUpdates),
-			Queues: wire.Chunk(ec.queueUpdates), Leave: ec.leave, DuplicateAt: ec.duplicateAt}
+			Queues: wire.Chunk(ec.queueUpdates), Leave: ec.leave, DuplicateAt: ec.duplicateAt,
+			InterestAllowance: ec.server.allowance.Load()}
 		if ec.partitioned {
 			c.PartitionedFor = max(ec.server.store.PartitionedFor(), 1)
 		}
@@ -351,6 +355,7 @@ func (ec *Conn) flushLocked(b *endpoint.Batch) {
 		}
 		ec.policiesDirty, ec.viewDirty, ec.leave, ec.duplicateSent, ec.partitionedSent = false, false, false, ec.duplicateAt, ec.partitioned
 		ec.authDirty = false
+		ec.allowanceSent = c.InterestAllowance
 		wire.DeleteChunk(ec.statusUpdates, c.Addresses)
 		wire.DeleteChunk(ec.linkedUpdates, c.Linked)
 		wire.DeleteChunk(ec.queueUpdates, c.Queues)
@@ -359,6 +364,7 @@ func (ec *Conn) flushLocked(b *endpoint.Batch) {
 
 func (ec *Conn) hasUpdatesLocked() bool {
 	return ec.authDirty || ec.policiesDirty || ec.viewDirty || ec.leave || ec.duplicateAt != ec.duplicateSent ||
+		ec.allowanceSent != ec.server.allowance.Load() ||
 		ec.partitioned != ec.partitionedSent || len(ec.statusUpdates) > 0 || len(ec.linkedUpdates) > 0 || len(ec.queueUpdates) > 0
 }
 

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -61,6 +62,8 @@ type Server struct {
 	// the registration of a new one. It is taken before all other locks.
 	registerMu sync.Mutex
 
+	allowance atomic.Int64 // see shareAllowance
+
 	mu  sync.Mutex
 	all map[string]*Conn // by name
 }
@@ -92,6 +95,18 @@ func (srv *Server) SendPacket(from, edge string, packet []byte) (sent, attached 
 func (srv *Server) Tick(now time.Time) {
 	srv.pollStore()
 	srv.checkDuplicates(now)
+	srv.shareAllowance(true)
+}
+
+// shareAllowance sends the edges the interest allowance if it has changed. Between ticks it only imposes one, so that a
+// client at the bound cannot cause a broadcast with each attach.
+func (srv *Server) shareAllowance(isTick bool) {
+	if !isTick && srv.allowance.Load() > 0 {
+		return
+	}
+	if allowance := srv.fwd.Table.InterestAllowance(); srv.allowance.Swap(allowance) != allowance {
+		srv.broadcast(func(*Conn) {})
+	}
 }
 
 // Serve serves the connection of an edge until it ends or ctx is done. When drain is done, the edge is asked to move to

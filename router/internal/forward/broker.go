@@ -60,5 +60,5 @@ func (f *Forwarder) HasReceiver(address string) bool {
 	case f.store.Admit(address).Kind != store.Direct:
 		return f.store.PartitionedFor() == 0
 	}
-	return a.reaches(endpoint.PriorityNormal, func(*SendQueue) bool { return true })
+	return a.reaches(endpoint.PriorityNormal, func(*subscriberGroup) bool { return true })
 }

@@ -100,7 +100,10 @@ func (q *buffer) pop() waitingCopy {
 const ActiveTicks = 3
 
 // touchLocked records that the subscriber has taken or settled a message.
-func (q *SendQueue) touchLocked() { q.activeUntil = q.fwd.ticks.Load() + q.fwd.cfg.ActiveTicks }
+func (q *SendQueue) touchLocked() {
+	q.activeUntil = q.fwd.ticks.Load() + q.fwd.cfg.ActiveTicks
+	q.group.touch(q.activeUntil)
+}
 
 // activeLocked reports whether publishers wait for the queue. Another router decides that for its own subscribers.
 func (q *SendQueue) activeLocked() bool { return q.Remote() || q.fwd.ticks.Load() < q.activeUntil }

@@ -119,6 +119,7 @@ type Forwarder struct {
 	streaming  streamOrder
 	markers    transitMarkers
 	delayed    delayedMessages
+	background sync.WaitGroup // fan-out workers and temporary queues, which finish soon after their subscribers have left
 
 	admissionChanged syncutil.Signal // wakes Run
 	pressureChanged  syncutil.Signal // wakes watchPressure
@@ -131,7 +132,7 @@ type Forwarder struct {
 // New returns a forwarder with an empty address table.
 func New(cfg Config) *Forwarder {
 	f := &Forwarder{
-		Table:       newTable(cfg.Node, cfg.Guard),
+		Table:       newTable(cfg.Node, cfg.Guard, cfg.Memory),
 		Temporaries: &Temporaries{node: cfg.Node, all: map[string]*temporary{}, remote: map[string]map[endpoint.Link]struct{}{}},
 		Budget:      endpoint.NewBudget(cfg.Memory),
 		cfg:         cfg,
@@ -202,6 +203,7 @@ func (f *Forwarder) Tick(now time.Time) {
 	f.ticks.Add(1)
 	f.expireCopies(now)
 	f.Table.sweepMatches()
+	f.Table.renewAllowances()
 	for _, q := range f.Temporaries.queues() {
 		q.flush(nil)
 	}
@@ -216,6 +218,7 @@ func (f *Forwarder) Tick(now time.Time) {
 
 // Close frees all buffered messages. It must be called after Run has returned and all connections are closed.
 func (f *Forwarder) Close() {
+	f.background.Wait()
 	f.discardBlocked()
 	f.delayed.discard()
 	f.resume.expire(time.Now().Add(resumeTTL))

@@ -1,6 +1,8 @@
 package forward
 
 import (
+	"time"
+
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/wire"
@@ -16,15 +18,20 @@ func (p *Publisher) sendImmediately(in *endpoint.Delivery, b *endpoint.Batch) bo
 		return false
 	}
 	targets := r.address.Targets()
-	if len(targets.Queues) == 0 || targets.audience != nil || targets.hasRemote || targets.balancer != nil || targets.forQueue != nil {
+	if len(targets.Queues) == 0 || targets.audience != nil || targets.hasRemote() || targets.balancer != nil || targets.forQueue != nil {
 		return false
 	}
-	if !r.admitsImmediately() || !p.isPlain(in.Message.Bytes()) || !targets.Queues[0].sendSettled(in.Message, b) {
+	if !r.admitsImmediately() || !p.isPlain(in.Message.Bytes()) {
 		return false
 	}
-	for i := 1; i < len(targets.Queues); i++ {
-		if !targets.Queues[i].sendSettled(in.Message, b) {
-			r.offerTaken(in, targets.Queues[i:], b)
+	for i, g := range targets.groups {
+		members := g.list()
+		sent := g.sendSettled(members, p, in.Message, b)
+		if i == 0 && sent == 0 {
+			return false
+		}
+		if sent < len(members) {
+			r.offerTaken(in, members[sent:], targets.groups[i:], b)
 			return true
 		}
 	}
@@ -63,15 +70,34 @@ func hasNoDelay(s *amqp.Sections) bool {
 	return err == nil && delay == amqp.Delay{}
 }
 
-// offerTaken gives a message that sendImmediately has sent to some subscribers to the remaining ones.
-func (r *route) offerTaken(in *endpoint.Delivery, queues []*SendQueue, b *endpoint.Batch) {
+// offerTaken gives a message that sendImmediately has sent to some subscribers to the remaining ones: left
+// of the first group, and all of the other groups.
+func (r *route) offerTaken(in *endpoint.Delivery, left []*SendQueue, groups []*subscriberGroup, b *endpoint.Batch) {
 	d := newDelivery(r, in)
 	d.bare, d.body, d.onEnqueue, d.best = d.msg.Bytes(), d.msg.Bytes(), true, accepted
 	d.pacing.taken.Store(true)
-	for _, q := range queues {
-		q.offerLastHop(d, &r.address.to, b)
+	d.conn = r.p.conn
+	pass := fanoutPass{d: d, publisher: r.p}
+	pass.offer(groups[0], left, 0, &r.address.to, b)
+	for _, g := range groups[1:] {
+		pass.offer(g, g.list(), 0, &r.address.to, b)
 	}
 	d.Distributed(b)
+}
+
+// sendSettled sends a presettled message to members of the group until one cannot take it, and returns how many did.
+func (g *subscriberGroup) sendSettled(members []*SendQueue, p *Publisher, m *endpoint.Message, b *endpoint.Batch) (sent int) {
+	work := time.Duration(len(members)) * copyWork
+	if g.jobs.Load() > 0 || work > g.user.allowance(p) {
+		return 0
+	}
+	for sent < len(members) && members[sent].sendSettled(m, b) {
+		sent++
+	}
+	if work > freeAllowance {
+		g.user.meter.record(work, false, b)
+	}
+	return sent
 }
 
 // sendSettled sends a presettled message to a client, if the client takes it settled, unfiltered and now.

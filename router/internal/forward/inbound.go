@@ -41,6 +41,9 @@ func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
 		d.rejectMalformed(err, b)
 		return
 	}
+	if name, _ := to.Value.Text(); d.stream != nil {
+		d.stream.party = partyOf("", string(name))
+	}
 	if err := in.authorize(d, &to); err != nil {
 		d.abort(rejected, in.denials.deny(in.fwd, auth.Actor{Via: auth.ViaRouter, Router: in.from}, err), b)
 		return
@@ -69,7 +72,8 @@ func (in *Inbound) Delivered(m *endpoint.Delivery, b *endpoint.Batch) {
 				local, queue = local.forQueue, nil
 			}
 		} else if q := in.fwd.Table.edgeQueueFor(string(name)); q != nil {
-			local = &Targets{Queues: []*SendQueue{q}}
+			edge := []*SendQueue{q}
+			local = &Targets{Queues: edge, routers: edge}
 		} else if multicast {
 			local = in.fwd.Table.matchLocal(string(name))
 		}
@@ -114,14 +118,16 @@ func (in *Inbound) deliverLocally(d *Delivery, transit *transit, local *Targets,
 			return
 		}
 	}
-	queued := queue.offer(d, b)
-	for _, q := range local.Queues {
-		if !q.Remote() && !queued || q.Edge {
+	if queued := queue.offer(d, b); !queued {
+		local.offerToClients(d, to, b)
+	}
+	for _, q := range local.routers {
+		if q.Edge {
 			q.offerLastHop(d, to, b)
 		}
 	}
 	if len(local.patterns) > 0 {
-		local.offerToPatterns(d, to, b)
+		local.offerToWildcardEdges(d, to, b)
 	}
 }
 

@@ -15,6 +15,7 @@ const (
 	dropGrant  = "grant"   // the next router is not granted the address
 	dropLate   = "late"    // later copies have overtaken it on a new path
 	dropShare  = "share"   // the address has used up its share of an anonymous link's window
+	dropWork   = "work"    // the subscribers and selectors of one user need more time than its worker has
 
 	dropFailures = "failures" // a subscriber that uses transactions has failed it too often
 )
@@ -57,7 +58,7 @@ func newMetrics(r prometheus.Registerer, budget func() float64) *metrics {
 	for _, reason := range []string{"disk", "memory", noConsumers} {
 		m.creditReduced.WithLabelValues(reason)
 	}
-	for _, cause := range []string{dropWindow, dropTime, dropSize, dropMemory, dropNoPath, dropLate, dropShare, dropFailures} {
+	for _, cause := range []string{dropWindow, dropTime, dropSize, dropMemory, dropNoPath, dropLate, dropShare, dropWork, dropFailures} {
 		m.dropped.WithLabelValues(cause)
 	}
 	return m

@@ -310,14 +310,16 @@ func (d *Delivery) multicast(f *Forwarder, a *Address, b *endpoint.Batch) Balanc
 		return targets.balancer
 	}
 	others := targets.audience.fanout(d.priority)
-	queued := a.queue.Load().offer(d, b)
-	for _, q := range targets.Queues {
-		if q != d.exclude && (!queued || q.Remote()) {
+	if queued := a.queue.Load().offer(d, b); !queued {
+		targets.offerToClients(d, to, b)
+	}
+	for _, q := range targets.routers {
+		if q != d.exclude {
 			q.offerLastHop(d, to, b)
 		}
 	}
 	if len(targets.patterns) > 0 {
-		targets.offerToPatterns(d, to, b)
+		targets.offerToWildcardEdges(d, to, b)
 	}
 	d.sendToHops(others.hops, to, b)
 	for _, x := range others.held {

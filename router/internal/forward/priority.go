@@ -44,7 +44,7 @@ func (r *route) priorityOf(s *amqp.Sections) endpoint.Priority {
 func (q *SendQueue) queueFor(d *Delivery) *SendQueue {
 	switch {
 	case d.stream != nil:
-		return q.forStreams()
+		return q.forStreams(d.stream.party)
 	case q.byPriority != nil:
 		return q.byPriority[priorityIndex(d.priority)]
 	}

@@ -64,7 +64,7 @@ func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 		return
 	}
 	targets := r.address.Targets()
-	if path := targets.audience.fanout(endpoint.PriorityNormal).lastHopPath; targets.hasRemote || path != nil {
+	if path := targets.audience.fanout(endpoint.PriorityNormal).lastHopPath; targets.hasRemote() || path != nil {
 		if err := d.encodeRemoteHead(s, &r.address.to, path); err != nil {
 			d.rejectMalformed(err, b)
 			return
@@ -179,17 +179,25 @@ func (r *route) admitPartitioned(d *Delivery, a store.Admission) store.Admission
 
 // hasSubscriber reports whether a copy of d would go to a client, an edge or a reachable router.
 func (a *Address) hasSubscriber(d *Delivery) bool {
-	return a.reaches(d.priority, func(q *SendQueue) bool { return q.selects(d) })
+	var filter messageFilter
+	return a.reaches(d.priority, func(g *subscriberGroup) bool { return g.selects(d, &filter) })
 }
 
-// reaches reports whether the address has a subscriber at a reachable router, or a local one that satisfies wants.
-func (a *Address) reaches(priority endpoint.Priority, wants func(*SendQueue) bool) bool {
+// reaches reports whether the address has a subscriber at an edge or a reachable router, or local ones that satisfy wants.
+func (a *Address) reaches(priority endpoint.Priority, wants func(*subscriberGroup) bool) bool {
 	targets := a.Targets()
 	if others := targets.audience.fanout(priority); len(others.hops) > 0 || len(others.held) > 0 {
 		return true
 	}
-	selects := func(t *Targets) bool { return slices.ContainsFunc(t.Queues, wants) }
-	return selects(targets) || slices.ContainsFunc(targets.patterns, selects)
+	if targets.hasRemote() || slices.ContainsFunc(targets.patterns, func(p *Address) bool { return p.Targets().hasRemote() }) {
+		return true
+	}
+	for g := range targets.allGroups {
+		if wants(g) {
+			return true
+		}
+	}
+	return false
 }
 
 // mayBeStored reports whether the store must be asked about the address. At an edge the store is the uplink, which gets
@@ -308,6 +316,9 @@ func (r *route) distribute(d *Delivery, b *endpoint.Batch) {
 		d.mu.Lock()
 		d.pacing.taken.Store(true) // a wildcard subscriber must not slow the queue down
 		d.mu.Unlock()
+	}
+	if d.stream != nil {
+		d.stream.party = partyOf(r.p.access.actor.User, r.address.Name)
 	}
 	d.pace(&r.p.pacer)
 	d.distribute(r.p.fwd, r.address, b)

@@ -23,13 +23,14 @@ type SendQueue struct {
 	fwd         *Forwarder
 	Link        *endpoint.Sender
 	mode        amqp.SenderSettleMode
-	Node        string // the receiving router; empty for a client
-	Edge        bool   // Node is an edge attached to this router, and is served like a local client
-	Stream      bool   // the link is one of the StreamLinks
+	Node        string      // the receiving router; empty for a client
+	Edge        bool        // Node is an edge attached to this router, and is served like a local client
+	Stream      bool        // the link is one of the StreamLinks
+	party       streamParty // that last used it, if Stream; guarded by StreamLinks.mu
 	window      Window
-	streamQueue func() *SendQueue          // picks the queue for a streamed message; nil to use this one
-	byPriority  *[NumPriorities]*SendQueue // includes this one; nil if this one carries all priorities
-	primary     *SendQueue                 // nil if this is the primary queue
+	streamQueue func(streamParty) *SendQueue // picks the queue for a streamed message; nil to use this one
+	byPriority  *[NumPriorities]*SendQueue   // includes this one; nil if this one carries all priorities
+	primary     *SendQueue                   // nil if this is the primary queue
 	// defaultOutcome applies to deliveries that the receiver leaves without an outcome (3.5.3). It may be nil.
 	defaultOutcome amqp.DeliveryState
 	// selector filters the messages for a client, and may be nil. For a message that does not match, the client does
@@ -39,6 +40,11 @@ type SendQueue struct {
 	wildcard  bool       // the client has subscribed to a pattern, so each copy names its address
 	observer  bool       // its pattern begins with a wildcard, so it has no part in pacing
 	tempQueue *tempQueue // set for a consumer of a temporary queue of this node
+
+	// Set by Table.Subscribe.
+	group         *subscriberGroup
+	joined        uint64 // orders the members of the group
+	droppedBefore uint64 // group.dropped at that time
 
 	mu        sync.Mutex
 	closed    bool
@@ -87,21 +93,9 @@ func (q *SendQueue) tooManyUnsettledLocked() bool {
 // queue is added to the address table.
 func (q *SendQueue) Exclude(conn uint64) { q.excluded = conn }
 
-// selects reports whether a message passes the receiver's filters. Only d's distributor may call it.
-func (q *SendQueue) selects(d *Delivery) bool {
-	if q.excluded != 0 && q.excluded == d.conn {
-		return false
-	}
-	return q.selector == nil || q.selector.Match(d.headSections())
-}
-
 // offerLastHop offers a copy that is not forwarded further: it is for a client, or for the consumers of the receiving
-// router.
+// router. The caller has applied a client's filters.
 func (q *SendQueue) offerLastHop(d *Delivery, to *amqp.Change, b *endpoint.Batch) {
-	if !q.selects(d) {
-		d.markFiltered()
-		return
-	}
 	var head []byte
 	if q.Remote() {
 		if d.ensureRemoteHead(to, nil) != nil {
@@ -534,7 +528,11 @@ type SendQueueStatus struct {
 func (q *SendQueue) Status() SendQueueStatus {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	return SendQueueStatus{Waiting: q.len(), Dropped: q.dropped.Load(), StalledSince: q.stalled,
+	dropped := q.dropped.Load()
+	if q.group != nil {
+		dropped += q.group.dropped.Load() - q.droppedBefore
+	}
+	return SendQueueStatus{Waiting: q.len(), Dropped: dropped, StalledSince: q.stalled,
 		TooManyUnsettled: q.tooManyUnsettledLocked()}
 }
 

@@ -23,6 +23,7 @@ const (
 // stream is the additional state of a delivery that is forwarded while it arrives.
 type stream struct {
 	in       *endpoint.Stream
+	party    streamParty   // set before it is distributed
 	retained *endpoint.Tap // pins the bytes for copies that wait; may be nil
 	arriving bool          // not yet complete, aborted, or refused to another router; guarded by Delivery.mu
 }

@@ -4,15 +4,37 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
-// maxStreamLinks is how many streamed messages go to one router at once. Further ones queue behind them.
-const maxStreamLinks = 8
+// A streamed message occupies its link for as long as its slowest subscriber, or its publisher, likes. So messages queue
+// only behind those of their own party (G15).
+const (
+	// sharedStreamLinks is how many links to one router may be busy before a party that has one gets no further one.
+	sharedStreamLinks = 8
+	// maxStreamLinks bounds the links to one router. Beyond it, parties share links.
+	maxStreamLinks = 32
+)
+
+// streamParty is the user who has published a streamed message. Without one, the first segment of the address
+// stands in, because permissions usually divide addresses by it.
+type streamParty struct{ user, segment string }
+
+func partyOf(user, address string) streamParty {
+	if user != "" && user != auth.Anonymous {
+		return streamParty{user: user}
+	}
+	if i := strings.IndexAny(address, "/."); i >= 0 {
+		address = address[:i]
+	}
+	return streamParty{segment: address}
+}
 
 // main returns the receiver's primary queue.
 func (q *SendQueue) main() *SendQueue {
@@ -20,11 +42,11 @@ func (q *SendQueue) main() *SendQueue {
 }
 
 // forStreams returns the queue for a streamed message, or nil if there is none.
-func (q *SendQueue) forStreams() *SendQueue {
+func (q *SendQueue) forStreams(party streamParty) *SendQueue {
 	if q.streamQueue == nil {
 		return q
 	}
-	if link := q.streamQueue(); link != nil {
+	if link := q.streamQueue(party); link != nil {
 		return link
 	}
 	q.mu.Lock()
@@ -33,7 +55,7 @@ func (q *SendQueue) forStreams() *SendQueue {
 	if successor == nil {
 		return nil
 	}
-	return successor.forStreams()
+	return successor.forStreams(party)
 }
 
 // StreamLinks is the pool of links for streamed messages to one router. Each such message needs a link of its own,
@@ -53,24 +75,51 @@ func (l *StreamLinks) SetPrimary(to *SendQueue) {
 	l.mu.Unlock()
 }
 
-// pick returns the least busy queue, opening a new one if all are busy. It returns nil if there is no connection.
-func (l *StreamLinks) pick() *SendQueue {
+// pick returns an idle queue, a new one, or else the party's least busy one. It returns nil if there is no connection.
+func (l *StreamLinks) pick(party streamParty) *SendQueue {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.primary == nil {
 		return nil
 	}
-	var best *SendQueue
-	least := 0
+	var idle *SendQueue
+	var own, others leastBusy
 	for _, q := range l.all {
-		if busy := q.busy(); best == nil || busy < least {
-			best, least = q, busy
+		switch busy := q.busy(); {
+		case busy == 0:
+			idle = cmp.Or(idle, q)
+		case q.party == party:
+			own.add(q, busy)
+		default:
+			others.add(q, busy)
 		}
 	}
-	if best == nil || least > 0 && len(l.all) < maxStreamLinks {
-		best = cmp.Or(l.openLocked(), best)
+	if own.links > 0 && own.links+others.links >= sharedStreamLinks {
+		return own.queue
 	}
-	return best
+	if idle == nil && len(l.all) < maxStreamLinks {
+		idle = l.openLocked()
+	}
+	if idle == nil {
+		return cmp.Or(own.queue, others.queue)
+	}
+	idle.party = party
+	return idle
+}
+
+// leastBusy finds the queue with the fewest messages.
+type leastBusy struct {
+	queue *SendQueue
+	busy  int
+	links int // how many were compared
+}
+
+func (l *leastBusy) add(q *SendQueue, busy int) {
+	if l.links == 0 || busy < l.busy {
+		l.queue = q
+		l.busy = busy
+	}
+	l.links++
 }
 
 func (l *StreamLinks) openLocked() *SendQueue {

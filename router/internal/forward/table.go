@@ -31,27 +31,34 @@ type Address struct {
 	queue       atomic.Pointer[tempQueue] // set while it is a temporary address of this node
 
 	// Guarded by Table.mu.
-	refs            int            // publishers, consumers and interested routers
-	clients         []*SendQueue   // local consumers, including attached edges
-	remote          *audience      // interested routers; nil if there are none
-	remoteConsumers map[string]int // approximate anycast consumers by router, if more than one
-	announced       uint64         // the last value passed to Upstream.SetInterest
+	refs            int                // publishers, consumers and interested routers
+	clients         []*SendQueue       // local consumers, including attached edges
+	groups          []*subscriberGroup // the clients among them, by user
+	edges           []*SendQueue       // the edges among them
+	interest        int64              // its part of networkInterest.bytes
+	remote          *audience          // interested routers; nil if there are none
+	remoteConsumers map[string]int     // approximate anycast consumers by router, if more than one
+	announced       uint64             // the last value passed to Upstream.SetInterest
 }
 
 // Targets is an immutable snapshot of where the direct messages of an address go.
 type Targets struct {
 	// Queues holds the local consumers. For an anycast or temporary address, the other routers follow, nearest first.
 	Queues    []*SendQueue
-	balancer  Balancer   // nil for multicast
-	audience  *audience  // the other routers, for multicast; may be nil
-	hasRemote bool       // Queues includes another router
-	Locations []Location // parallel to Queues; nil unless an anycast address has remote consumers
+	balancer  Balancer           // nil for multicast
+	audience  *audience          // the other routers, for multicast; may be nil
+	groups    []*subscriberGroup // the clients in Queues
+	routers   []*SendQueue       // the edges and other routers in Queues
+	Locations []Location         // parallel to Queues; nil unless an anycast address has remote consumers
 
 	// The fields below, and audience, include the patterns that matched as of version.
 	version  uint64
-	patterns []*Targets // of the patterns with local consumers
+	patterns []*Address // the patterns with local consumers
 	forQueue *Targets   // only the wildcard subscribers; nil if there are none at any router
 }
+
+// hasRemote reports whether Queues includes an edge or another router.
+func (t *Targets) hasRemote() bool { return len(t.routers) > 0 }
 
 // Location describes the anycast consumers behind one send queue.
 type Location struct {
@@ -67,7 +74,7 @@ func (t *Targets) Location(i int) Location {
 	return t.Locations[i]
 }
 
-// Targets returns the current targets. It locks the table only if the patterns have changed since the last call.
+// Targets returns the current targets. It takes no lock unless it must match the patterns again.
 func (a *Address) Targets() *Targets {
 	if t := a.targets.Load(); t.version >= a.table.wildcards.version.Load() {
 		return t
@@ -80,6 +87,10 @@ type Table struct {
 	node  string // this router
 	guard *auth.Guard
 
+	// indexMu lets messages read addresses and wildcards.patterns without waiting for mu, which every attach takes. A
+	// writer of either holds mu, and then indexMu for the one change.
+	indexMu sync.RWMutex
+
 	mu         sync.Mutex
 	addresses  map[string]*Address
 	peerLinked map[*Address]struct{} // the addresses to reroute individually; see usesPeerLinks
@@ -88,6 +99,8 @@ type Table struct {
 	parents    map[string][]parent   // by edge name; the most recent is last
 	stale      []*Address            // anycast addresses that refresh has yet to reroute
 	wildcards  wildcards
+	users      map[string]*subscribingUser
+	interest   networkInterest
 	peers      Peers
 	upstream   Upstream
 	// newBalancer returns a new balancer for an address, or nil if the address is not anycast.
@@ -105,12 +118,14 @@ type Table struct {
 	flushTimeout    time.Duration                        // FlushTimeout, except in tests
 }
 
-func newTable(node string, guard *auth.Guard) *Table {
+func newTable(node string, guard *auth.Guard, memory int64) *Table {
 	t := &Table{
 		node: node, guard: guard, addresses: map[string]*Address{}, peerLinked: map[*Address]struct{}{}, parents: map[string][]parent{},
 		audiences: map[string]*audience{}, queues: map[string]*SendQueue{}, paths: map[string]*[NumPriorities]pathState{},
 		flushTimeout: FlushTimeout, incarnation: strconv.FormatInt(time.Now().UnixMicro(), 36),
 	}
+	t.users = map[string]*subscribingUser{}
+	t.interest.bound = max(memory/interestMemoryShare, minInterestBound)
 	t.wildcards.matched = map[*Address][2]*audience{}
 	t.transits.Store(&transitCache{})
 	t.advanceEpochLocked()
@@ -128,13 +143,17 @@ func (t *Table) acquireLocked(name string) *Address {
 	a := t.addresses[name]
 	if a == nil {
 		a = &Address{Name: name, table: t, tempOwner: TemporaryOwner(name), to: amqp.Set(annotationTo, name)}
-		t.addresses[name] = a
-		if a.pattern = a.tempOwner == "" && model.IsPattern(name); a.pattern {
-			t.wildcards.patterns.Set(name, a)
-		} else if a.tempOwner == "" {
+		a.pattern = a.tempOwner == "" && model.IsPattern(name)
+		if a.tempOwner == "" && !a.pattern {
 			a.setBalancer(t.newBalancer(a))
 		}
-		t.routeLocked(a)
+		t.routeLocked(a) // readers of the index expect targets
+		t.indexMu.Lock()
+		t.addresses[name] = a
+		if a.pattern {
+			t.wildcards.patterns.Set(name, a)
+		}
+		t.indexMu.Unlock()
 	}
 	a.refs++
 	return a
@@ -148,9 +167,11 @@ func (t *Table) release(a *Address) {
 
 func (t *Table) releaseLocked(a *Address) {
 	if a.refs--; a.refs == 0 {
-		delete(t.addresses, a.Name)
 		delete(t.peerLinked, a)
 		t.unmatchLocked(a)
+		t.indexMu.Lock()
+		defer t.indexMu.Unlock()
+		delete(t.addresses, a.Name)
 		if a.pattern {
 			t.wildcards.patterns.Delete(a.Name)
 		}
@@ -160,11 +181,13 @@ func (t *Table) releaseLocked(a *Address) {
 // routeLocked recomputes the targets of an address. Matching patterns are added on first use.
 func (t *Table) routeLocked(a *Address) {
 	targets := &Targets{Queues: a.clients[:len(a.clients):len(a.clients)], balancer: a.Balancer()}
-	targets.hasRemote = slices.ContainsFunc(targets.Queues, (*SendQueue).Remote) // attached edges
+	targets.groups = a.groups
+	targets.routers = slices.Clip(a.edges)
+	t.interest.recount(a)
 	link := func(node string) {
 		if q := t.queueLocked(node); q != nil {
 			targets.Queues = append(targets.Queues, q)
-			targets.hasRemote = true
+			targets.routers = append(targets.routers, q)
 		}
 	}
 	if a.usesPeerLinks() {
@@ -195,9 +218,9 @@ func (t *Table) routeLocked(a *Address) {
 	} else if t.wildcards.patterns.Len() == 0 {
 		targets.version = t.wildcards.version.Load()
 	}
-	a.targets.Store(targets)
+	old := a.targets.Swap(targets)
 	t.unmatchLocked(a)
-	if a.pattern {
+	if a.pattern && changesMatches(old, targets) {
 		t.wildcards.invalidate()
 	}
 }
@@ -230,16 +253,21 @@ func (t *Table) announceLocked(a *Address) {
 // usesPeerLinks reports whether messages go end to end on the links to each router, instead of along a multicast tree.
 func (a *Address) usesPeerLinks() bool { return a.tempOwner != "" || a.Balancer() != nil }
 
-// AddConsumer adds the queue of a client or an edge to an address, and returns the address.
+// AddConsumer adds the queue of an edge to an address, and returns the address. Clients use Subscribe.
 func (t *Table) AddConsumer(name string, q *SendQueue) *Address {
 	t.mu.Lock()
 	a := t.acquireLocked(name)
-	a.clients = append(slices.Clip(a.clients), q)
-	t.routeLocked(a)
-	t.announceLocked(a)
+	a.edges = append(a.edges, q)
+	t.addConsumerLocked(a, q)
 	t.mu.Unlock()
 	a.notifyBalancer()
 	return a
+}
+
+func (t *Table) addConsumerLocked(a *Address, q *SendQueue) {
+	a.clients = append(a.clients, q) // earlier snapshots end before the new element
+	t.routeLocked(a)
+	t.announceLocked(a)
 }
 
 // notifyBalancer reports a change of consumers. Table.mu must not be held.
@@ -249,7 +277,7 @@ func (a *Address) notifyBalancer() {
 	}
 }
 
-// RemoveConsumer undoes AddConsumer. It does nothing if the queue is not a consumer of the address.
+// RemoveConsumer undoes AddConsumer or Subscribe. It does nothing if the queue is not a consumer of the address.
 func (t *Table) RemoveConsumer(name string, q *SendQueue) {
 	t.mu.Lock()
 	a := t.addresses[name]
@@ -257,7 +285,12 @@ func (t *Table) RemoveConsumer(name string, q *SendQueue) {
 		t.mu.Unlock()
 		return
 	}
-	a.clients = slices.DeleteFunc(slices.Clone(a.clients), func(x *SendQueue) bool { return x == q })
+	a.clients = without(a.clients, q)
+	if q.Remote() {
+		a.edges = without(a.edges, q)
+	} else {
+		t.leaveGroupLocked(a, q)
+	}
 	t.routeLocked(a)
 	t.announceLocked(a)
 	t.releaseLocked(a)
@@ -385,8 +418,8 @@ func (t *Table) WithConsumers() (list []*Address) {
 
 // Find returns the address of that name, or nil if it is not in use.
 func (t *Table) Find(name string) *Address {
-	t.mu.Lock()
-	defer t.mu.Unlock()
+	t.indexMu.RLock()
+	defer t.indexMu.RUnlock()
 	return t.addresses[name]
 }
 
@@ -432,7 +465,7 @@ func (a *Address) IsTemporary() bool { return a.tempOwner != "" }
 func (t *Table) Receivers(address string) (nodes []string, local int) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	entries := t.wildcards.match(nil, address)
+	entries := t.match(nil, address)
 	if a := t.addresses[address]; a != nil {
 		entries = append(entries, a)
 	}

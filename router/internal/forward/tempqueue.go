@@ -2,8 +2,10 @@ package forward
 
 import (
 	"cmp"
+	"runtime"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
@@ -17,6 +19,9 @@ const tempQueueFactor = 10
 // tempQueue holds the messages of a temporary address at the router that created it. Each message goes to the send
 // queue of one local consumer. It is parked here while no consumer selects it, and again if the consumer leaves or
 // returns it. Consumers at other routers get a copy of each message, like topic subscribers.
+//
+// Choosing a consumer takes work for each consumer and selector. Once that exceeds the allowance of the consumers' user
+// (fanout.go), new messages are parked too, and a goroutine of the queue hands them over.
 type tempQueue struct {
 	fwd     *Forwarder
 	address *Address
@@ -24,9 +29,11 @@ type tempQueue struct {
 	window  Window // bounds the parked messages, and each consumer's buffer
 
 	// dispatch orders the hand-over to consumers. It is taken before a send queue's lock.
-	dispatch sync.Mutex
-	targets  *Targets // the consumers that were last offered the parked messages
-	lastSeq  uint64
+	dispatch   sync.Mutex
+	targets    *Targets // the consumers that were last offered the parked messages
+	lastSeq    uint64
+	offered    uint64 // parked messages up to this queuedCopy.seq were offered to targets
+	background bool   // the goroutine is running, and owns targets and offered
 
 	mu       sync.Mutex  // may be taken under a send queue's lock
 	parked   []*Delivery // ordered by queuedCopy.seq
@@ -59,16 +66,28 @@ func (q *tempQueue) offer(d *Delivery, b *endpoint.Batch) bool {
 	}
 	q.dispatch.Lock()
 	defer q.dispatch.Unlock()
-	if q.targets != q.address.Targets() {
+	if !q.background && q.targets != q.address.Targets() {
 		q.flushLocked(b) // parked messages go first
 	}
 	q.lastSeq++
 	d.queued = &queuedCopy{queue: q, seq: q.lastSeq}
-	if o := q.consumerLocked(d); o != nil {
-		o.offer(d, nil, b)
-	} else if !q.targets.hasRemote {
+	var consumer *SendQueue
+	decided := false
+	if !q.background {
+		consumer, decided = q.choose(d, false)
+	}
+	switch {
+	case !decided:
+		d.queued.copied = q.address.Targets().hasRemote()
+		q.park(d, false, false)
+		q.continueInBackgroundLocked()
+		return true
+	case consumer != nil:
+		consumer.offer(d, nil, b)
+	case !q.targets.hasRemote():
 		q.park(d, false, false)
 	}
+	q.offered = q.lastSeq
 	return true
 }
 
@@ -77,25 +96,42 @@ type queuedCopy struct {
 	queue    *tempQueue
 	seq      uint64
 	failures uint32
+	copied   bool // parked only to wait for the goroutine; consumers at other routers have their copies
 	retained bool // the bytes are held until the consumer's outcome; guarded by the send queue's lock
 }
 
-// consumerLocked picks the least loaded local consumer that selects d and accepts its size, or nil.
-func (q *tempQueue) consumerLocked(d *Delivery) (best *SendQueue) {
+// choose picks the least loaded local consumer that selects d and accepts its size, or nil. Unless it runs in the
+// background, it gives up when a user's allowance is spent.
+func (q *tempQueue) choose(d *Delivery, background bool) (best *SendQueue, decided bool) {
+	var filter messageFilter
+	var work time.Duration
 	least := 0
 	for _, o := range q.targets.Queues {
-		if o.Remote() || !o.selects(d) {
+		if o.Remote() {
 			continue
 		}
-		if limit := o.Link.MaxMessageSize(); limit != 0 && uint64(d.size()) > limit {
+		meter := &o.group.user.meter
+		if metered := work > freeAllowance || o.selector != nil; metered && !background && meter.exhausted() {
+			return nil, false
+		}
+		selected, filterWork := filter.passes(o, d)
+		work += filterWork + compareWork
+		if !background {
+			meter.record(filterWork+compareWork, true, nil)
+		}
+		if limit := o.Link.MaxMessageSize(); !selected || (limit != 0 && uint64(d.size()) > limit) {
 			continue
 		}
 		if n := o.load(); best == nil || n < least {
-			best, least = o, n
+			best = o
+			least = n
 		}
 	}
-	return best
+	return best, true
 }
+
+// compareWork is the estimated time to consider one consumer, without its selector.
+const compareWork = 100 * time.Nanosecond
 
 // flush offers the parked messages to the consumers, if either has changed.
 func (q *tempQueue) flush(b *endpoint.Batch) {
@@ -105,30 +141,110 @@ func (q *tempQueue) flush(b *endpoint.Batch) {
 }
 
 func (q *tempQueue) flushLocked(b *endpoint.Batch) {
+	if q.background {
+		return
+	}
+	for d := q.nextParked(); d != nil; d = q.nextParked() {
+		if !q.handOver(d, false, b) {
+			q.continueInBackgroundLocked()
+			return
+		}
+	}
+}
+
+// nextParked returns the oldest parked message that the current consumers have not been offered, with a reference, or nil.
+func (q *tempQueue) nextParked() *Delivery {
 	targets := q.address.Targets()
 	q.mu.Lock()
-	var parked []*Delivery
+	defer q.mu.Unlock()
 	if targets != q.targets || q.returned {
-		parked, q.parked, q.bytes, q.returned = q.parked, nil, 0, false
+		q.targets = targets
+		q.returned = false
+		q.offered = 0
 	}
-	q.mu.Unlock()
-	q.targets = targets
-	for _, d := range parked {
-		switch o := q.consumerLocked(d); {
-		case o != nil:
-			o.adopt(d, b)
-		case targets.hasRemote:
-			for _, o := range targets.Queues {
-				if o.Remote() {
-					o.offerLastHop(d, &q.address.to, b)
-				}
-			}
-		default:
-			d.Retain()
-			q.insert(d, 2, false)
+	i, _ := q.findLocked(q.offered + 1)
+	if i == len(q.parked) || len(targets.Queues) == 0 {
+		return nil
+	}
+	q.parked[i].Retain()
+	return q.parked[i]
+}
+
+func (q *tempQueue) findLocked(seq uint64) (index int, found bool) {
+	return slices.BinarySearchFunc(q.parked, seq, func(x *Delivery, seq uint64) int { return cmp.Compare(x.queued.seq, seq) })
+}
+
+// handOver offers the result of nextParked to the consumers. It returns false if choose has given up.
+func (q *tempQueue) handOver(d *Delivery, background bool, b *endpoint.Batch) bool {
+	defer d.Release()
+	consumer, decided := q.choose(d, background)
+	if !decided {
+		return false
+	}
+	q.offered = d.queued.seq
+	switch {
+	case consumer != nil && background && consumer.overfull():
+		// New messages pass through here too, so without this check the consumer's buffer would have no bound.
+		q.unpark(d)
+		consumer.drop(d, dropWindow, b)
+	case consumer != nil:
+		q.unpark(d)
+		consumer.adopt(d, b)
+	case d.queued.copied:
+		q.unpark(d)
+	case q.targets.hasRemote():
+		q.unpark(d)
+		for _, o := range q.targets.routers {
+			o.offerLastHop(d, &q.address.to, b)
 		}
-		d.Release()
 	}
+	return true
+}
+
+// unpark undoes insert, unless the queue has been closed.
+func (q *tempQueue) unpark(d *Delivery) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	i, found := q.findLocked(d.queued.seq)
+	if !found {
+		return
+	}
+	// Close the gap from the front, where it usually is.
+	copy(q.parked[1:], q.parked[:i])
+	q.parked[0] = nil
+	q.parked = q.parked[1:]
+	q.bytes -= int64(d.size())
+	d.Release()
+}
+
+// continueInBackgroundLocked starts the goroutine, unless it is running. choose has given up, so there is a local consumer.
+func (q *tempQueue) continueInBackgroundLocked() {
+	if q.background {
+		return
+	}
+	q.background = true
+	turn := &q.targets.groups[0].user.tempQueueTurn
+	q.fwd.background.Go(func() {
+		for more := true; more; runtime.Gosched() {
+			turn.Lock()
+			q.dispatch.Lock()
+			d := q.nextParked()
+			more = d != nil
+			q.background = more
+			q.dispatch.Unlock()
+			if more {
+				q.handOver(d, true, nil)
+			}
+			turn.Unlock()
+		}
+	})
+}
+
+// overfull reports whether a consumer's buffer holds as much as a temporary queue may ever park.
+func (q *SendQueue) overfull() bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.counted.copies >= 2*q.window.Copies || q.counted.bytes >= 2*q.window.Bytes
 }
 
 // park stores a message whose bytes the caller holds. again means that it comes back from a consumer, and failed
@@ -144,6 +260,7 @@ func (q *tempQueue) park(d *Delivery, again, failed bool) {
 	// The distributor may still be using d, so the queue keeps a delivery of its own.
 	state := *d.queued
 	state.retained = false
+	state.copied = state.copied && !again
 	c := &Delivery{
 		from: noOrigin{}, reported: true, onEnqueue: true, presettled: d.presettled, format: d.format, queued: &state,
 		msg: d.msg.Retain(), head: d.head, bare: d.bare, body: d.body,
@@ -191,9 +308,7 @@ func (q *tempQueue) insert(d *Delivery, limit int, returned bool) {
 		d.Release()
 		return
 	}
-	i, _ := slices.BinarySearchFunc(q.parked, d.queued.seq, func(x *Delivery, seq uint64) int {
-		return cmp.Compare(x.queued.seq, seq)
-	})
+	i, _ := q.findLocked(d.queued.seq)
 	q.parked = slices.Insert(q.parked, i, d)
 	q.bytes += size
 	q.returned = q.returned || returned

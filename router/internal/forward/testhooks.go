@@ -50,6 +50,17 @@ func (h TestHooks) MemoryLow() bool { return h.f.memory.isLow() }
 // MemoryFull reports whether publishes are rejected because of memory.
 func (h TestHooks) MemoryFull() bool { return h.f.memory.isFull() }
 
+// SetAllowanceSpent uses up or renews the work that shared goroutines do for a user's subscribers in this tick.
+func (h TestHooks) SetAllowanceSpent(user string, spent bool) {
+	h.f.Table.mu.Lock()
+	defer h.f.Table.mu.Unlock()
+	var work time.Duration
+	if spent {
+		work = sharedAllowance
+	}
+	h.f.Table.users[user].meter.shared.Store(int64(work))
+}
+
 // ExpireCopies applies the timeouts of send queues as of now.
 func (h TestHooks) ExpireCopies(now time.Time) { h.f.expireCopies(now) }
 
@@ -134,7 +145,7 @@ func (h TestHooks) Address(name string) AddressState {
 	fanout := targets.audience.fanout(endpoint.PriorityNormal)
 	return AddressState{
 		Destinations:   len(targets.Queues) + len(targets.audience.all()) - fanout.unreachable - len(fanout.held),
-		RemoteInterest: a.remote != nil, Remote: targets.audience != nil || targets.hasRemote,
+		RemoteInterest: a.remote != nil, Remote: targets.audience != nil || targets.hasRemote(),
 		Patterns: len(targets.patterns),
 	}
 }

@@ -14,12 +14,13 @@ import (
 // Wildcard subscribers.
 //
 // A pattern is an entry of the Table like any address: it has local consumers and interested routers, and is announced by
-// its name. Nothing is published to it. Instead, the Targets of an address refer to the Targets of the patterns that match
+// its name. Nothing is published to it. Instead, the Targets of an address refer to the patterns that match
 // it, and their audience is the union of all, so a router gets one copy however many of its patterns match (G5).
 //
 // Patterns are matched lazily. A change to any pattern only increments a version, and Address.Targets matches again when
 // it finds its snapshot older than that. Updating the matching addresses at once would cost each attach a time proportional
-// to the number of addresses.
+// to the number of addresses. Matching again takes Table.mu only if the result changes what the address holds, so a
+// client that keeps attaching and detaching does not hold up the publishers of other addresses.
 
 // annotationToQueue replaces annotationTo in the copy of a queue's message, which only wildcard subscribers may get.
 const annotationToQueue amqp.Symbol = "x-opt-posthouse-to-queue"
@@ -27,7 +28,11 @@ const annotationToQueue amqp.Symbol = "x-opt-posthouse-to-queue"
 // neverStale is the version of Targets that do not depend on patterns.
 const neverStale = math.MaxUint64
 
-// wildcards indexes the patterns of a Table. Table.mu guards it, but version may be read without the lock.
+// maxCachedMatches bounds the patterns that an address remembers, or memory would grow with addresses times patterns. An
+// address with more is matched for each message, which costs less than the copies for them.
+const maxCachedMatches = 16
+
+// wildcards indexes the patterns of a Table. Table.mu guards it, but version needs no lock, and see Table.indexMu.
 type wildcards struct {
 	version  atomic.Uint64 // incremented when the matches of any address may have changed
 	patterns model.PatternMap[*Address]
@@ -46,56 +51,110 @@ func (w *wildcards) invalidate() {
 }
 
 // match returns the patterns that match an address, appended to found.
-func (w *wildcards) match(found []*Address, address string) []*Address {
+func (t *Table) match(found []*Address, address string) []*Address {
+	w := &t.wildcards
+	t.indexMu.RLock()
 	w.patterns.Each(address, func(p *Address) bool {
 		found = append(found, p)
 		return true
 	})
+	t.indexMu.RUnlock()
 	if len(found) > 0 && (address == "" || model.IsPattern(address) || !w.matchable(address)) {
 		return nil
 	}
 	return found
 }
 
-// rematch brings the targets of an address up to date with the patterns, and returns them.
-func (t *Table) rematch(a *Address) *Targets {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	w, old := &t.wildcards, a.targets.Load()
-	version := w.version.Load()
-	if old.version >= version || a.refs == 0 {
-		return old
+// changesMatches reports whether the addresses that a pattern matches must learn of its new targets. They read its
+// consumers for each message, so only the first and the last one matter. old is nil for a new pattern, which has none.
+func changesMatches(old, next *Targets) bool {
+	if old == nil {
+		return false
 	}
-	targets := &Targets{Queues: old.Queues, hasRemote: old.hasRemote, audience: a.remote, version: version}
-	var nodes []string
-	for _, p := range w.match(make([]*Address, 0, 8), a.Name) {
-		targets.addPattern(p)
-		for _, node := range p.remote.all() {
-			if t.guard.Grant(node).AllowsAddress(p.Name) {
-				nodes = append(nodes, node)
+	return old.audience != next.audience || (len(old.Queues) == 0) != (len(next.Queues) == 0)
+}
+
+// matches is what the patterns contribute to the targets of an address.
+type matches struct {
+	version uint64
+	local   []*Address // the patterns with local consumers
+	nodes   []string   // the routers that are interested in any pattern; sorted
+}
+
+func (m *matches) empty() bool { return len(m.local) == 0 && len(m.nodes) == 0 }
+
+func (t *Table) matchesOf(address string) matches {
+	m := matches{version: t.wildcards.version.Load()} // first, so that a concurrent change leaves the result stale
+	for _, p := range t.match(make([]*Address, 0, 8), address) {
+		targets := p.targets.Load()
+		if len(targets.Queues) > 0 {
+			m.local = append(m.local, p)
+		}
+		for _, node := range targets.audience.all() {
+			if i, known := slices.BinarySearch(m.nodes, node); !known && t.guard.Grant(node).AllowsAddress(p.Name) {
+				m.nodes = slices.Insert(m.nodes, i, node)
 			}
 		}
 	}
+	return m
+}
+
+// rematch brings the targets of an address up to date with the patterns, and returns them.
+func (t *Table) rematch(a *Address) *Targets {
+	m := t.matchesOf(a.Name)
+	old := a.targets.Load()
+	if !old.holdsAudiencesFor(&m) {
+		old = t.holdAudiences(a, &m)
+	}
+	if old.version == neverStale { // it has just become an anycast address
+		return old
+	}
+	next := *old
+	next.version = m.version
+	next.patterns = m.local
+	if old.forQueue != nil {
+		next.forQueue = &Targets{patterns: m.local, audience: old.forQueue.audience}
+	}
+	if len(m.local) <= maxCachedMatches {
+		a.targets.CompareAndSwap(old, &next) // after a concurrent change, the next message matches again
+	}
+	return &next
+}
+
+// holdsAudiencesFor reports whether holdAudiences would change nothing.
+func (t *Targets) holdsAudiencesFor(m *matches) bool {
+	if t.forQueue == nil {
+		return m.empty()
+	}
+	return !m.empty() && slices.Equal(t.forQueue.audience.all(), m.nodes)
+}
+
+// holdAudiences gives an address the audiences that its matches need. It returns the new targets, which are still stale.
+func (t *Table) holdAudiences(a *Address, m *matches) *Targets {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	old := a.targets.Load()
+	if a.refs == 0 {
+		// It has left the table, and must hold nothing. An inbound copy that found it needs only the local patterns.
+		return &Targets{forQueue: noTargets}
+	}
+	if old.version == neverStale {
+		return old
+	}
+	targets := &Targets{Queues: old.Queues, groups: old.groups, routers: old.routers, audience: a.remote}
 	// The new audiences are acquired before the old ones are released, so that an unchanged one is not computed again.
 	var held [2]*audience
-	if len(nodes) > 0 {
-		held = [2]*audience{t.acquireAudienceLocked(nodes), t.acquireAudienceLocked(slices.Concat(nodes, a.remote.all()))}
+	if len(m.nodes) > 0 {
+		held = [2]*audience{t.acquireAudienceLocked(m.nodes), t.acquireAudienceLocked(slices.Concat(m.nodes, a.remote.all()))}
 		targets.audience = held[1]
 	}
 	t.unmatchLocked(a)
-	if len(nodes) > 0 || len(targets.patterns) > 0 {
-		targets.forQueue = &Targets{patterns: targets.patterns, audience: held[0]}
-		w.matched[a] = held
+	if !m.empty() {
+		targets.forQueue = &Targets{audience: held[0]}
+		t.wildcards.matched[a] = held
 	}
 	a.targets.Store(targets)
 	return targets
-}
-
-// addPattern adds the local subscribers of a matching pattern. Table.mu must be held.
-func (t *Targets) addPattern(p *Address) {
-	if len(p.clients) > 0 {
-		t.patterns = append(t.patterns, p.targets.Load())
-	}
 }
 
 // unmatchLocked releases what an address holds because of matching patterns.
@@ -107,7 +166,7 @@ func (t *Table) unmatchLocked(a *Address) {
 	}
 }
 
-// sweepMatches discards stale matches, so that an idle address does not keep the links of former subscribers in memory.
+// sweepMatches discards stale matches, so that an idle address does not keep former patterns in memory.
 func (t *Table) sweepMatches() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -125,41 +184,32 @@ func (t *Table) sweepMatches() {
 }
 
 // matchLocal returns the local wildcard subscribers of an address that need not be in the table, or nil if there are none.
-// Its cost depends on the length of the address, and not on the number of patterns.
+// Its cost depends on the shapes of the patterns, and not on their number.
 func (t *Table) matchLocal(address string) *Targets {
 	if t.wildcards.version.Load() == 0 { // there has never been a pattern
 		return nil
 	}
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	var targets Targets
-	for _, p := range t.wildcards.match(make([]*Address, 0, 8), address) {
-		targets.addPattern(p)
-	}
-	if len(targets.patterns) == 0 {
+	local := t.matchesOf(address).local
+	if len(local) == 0 {
 		return nil
 	}
-	return &Targets{patterns: targets.patterns}
+	return &Targets{patterns: local}
 }
 
 // HasWildcardConsumers reports whether a local consumer's pattern matches an address.
 func (t *Table) HasWildcardConsumers(address string) bool { return t.matchLocal(address) != nil }
 
-// offerToPatterns gives a copy to each local wildcard subscriber. An edge gets one for all its patterns, and none if it is
-// among t.Queues.
-func (t *Targets) offerToPatterns(d *Delivery, to *amqp.Change, b *endpoint.Batch) {
-	overlap := len(t.patterns) > 1 || t.hasRemote
+// offerToWildcardEdges gives a copy to each edge that has a matching pattern. An edge gets one for all its patterns, and
+// none if it is among t.Queues.
+func (t *Targets) offerToWildcardEdges(d *Delivery, to *amqp.Change, b *endpoint.Batch) {
+	overlap := len(t.patterns) > 1 || t.hasRemote()
 	served := map[*SendQueue]bool{}
-	if t.hasRemote {
-		for _, q := range t.Queues {
-			if q.Edge {
-				served[q] = true
-			}
-		}
+	for _, q := range t.routers {
+		served[q] = true
 	}
 	for _, p := range t.patterns {
-		for _, q := range p.Queues {
-			if q.Edge && overlap {
+		for _, q := range p.targets.Load().routers {
+			if overlap {
 				if served[q] {
 					continue
 				}
@@ -173,9 +223,10 @@ func (t *Targets) offerToPatterns(d *Delivery, to *amqp.Change, b *endpoint.Batc
 }
 
 // headWithAddress returns the bytes that precede body for a wildcard subscriber: the header and annotations, with the
-// address. It returns nil for a message in another format, which cannot be edited. Only the distributor may call it.
+// address. It returns nil for a message in another format, which cannot be edited. The distributor must call it first;
+// a fan-out worker then gets the same result with a nil to.
 func (d *Delivery) headWithAddress(to *amqp.Change) []byte {
-	if d.addressedHead != nil || d.format != wire.FormatAMQP {
+	if d.addressedHead != nil || to == nil || d.format != wire.FormatAMQP {
 		return d.addressedHead
 	}
 	var s amqp.Sections

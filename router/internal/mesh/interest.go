@@ -13,11 +13,15 @@ type interestSet struct {
 	live      map[string]uint64 // value by address
 	changed   map[string]uint64 // sequence number of each address's last change, including withdrawals
 	compacted uint64            // withdrawals up to this sequence number were removed from changed
+	withdrawn int               // bytes of the addresses that were withdrawn since then
 }
 
-// minTombstones is the number of withdrawn addresses that are always remembered. A neighbor that lags further gets the
+// minTombstones is the number of withdrawn addresses that are remembered at least. A neighbor that lags further gets the
 // whole set.
 const minTombstones = 1024
+
+// tombstoneBytes is the average length of withdrawn addresses beyond which fewer are remembered.
+const tombstoneBytes = 128
 
 // maxUpdateBytes is the approximate size limit of one update, so that a large set does not block the receiver.
 var maxUpdateBytes = 64 << 10
@@ -53,6 +57,7 @@ func (w *interestSet) apply(change *InterestUpdate, fn func(address string, valu
 		}
 		if value == 0 {
 			delete(w.live, address)
+			w.withdrawn += len(address)
 		} else {
 			w.live[address] = value
 		}
@@ -70,7 +75,9 @@ func (w *interestSet) apply(change *InterestUpdate, fn func(address string, valu
 		set(address, change.Set[address])
 	}
 	w.seq = change.Seq
-	if len(w.changed) > 2*len(w.live)+2*minTombstones {
+	remembered := len(w.live) + 2*minTombstones
+	if len(w.changed)-len(w.live) > remembered || w.withdrawn > remembered*tombstoneBytes {
+		w.withdrawn = 0
 		maps.DeleteFunc(w.changed, func(address string, _ uint64) bool { return w.live[address] == 0 })
 		w.compacted = w.seq
 	}

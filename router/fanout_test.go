@@ -1,0 +1,182 @@
+package router
+
+import (
+	"fmt"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/internal/forward"
+	"github.com/posthouse/posthouse/waypoint/auth"
+	"github.com/posthouse/posthouse/waypoint/model"
+)
+
+func withSelector(text string, credit int32) *goamqp.ReceiverOptions {
+	return &goamqp.ReceiverOptions{Credit: credit, Filters: []goamqp.LinkFilter{goamqp.NewSelectorFilter(text)}}
+}
+
+func mustReceiver(t *testing.T, s *goamqp.Session, address string, o *goamqp.ReceiverOptions) *goamqp.Receiver {
+	t.Helper()
+	rcv, err := s.NewReceiver(background(t), address, o)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return rcv
+}
+
+// Subscribers that are served by their user's worker lose nothing, keep their order, and still pace the publisher.
+func TestG15WorkerKeepsOrderAndPace(t *testing.T) {
+	const total = 10 * smallCredit
+	n := startSmall(t, noPolicy, neverIdle)
+	for _, p := range []string{"ab", "af", "ea"} {
+		rcv := mustReceiver(t, session(t, n[p[1]]), p+".*", withSelector("colour IS NULL", 1))
+		n.routed(t, p[1], p+".*")
+		s := sender(t, n[p[0]], p+".x", nil)
+		send(t, s, "0")
+		consume(t, rcv, 0, 1)
+		wait := flood(t, s, 1, total)
+		for i := 1; i < total; i++ {
+			n[p[1]].fwd.Testing().SetAllowanceSpent(auth.Anonymous, i%8 < 4)
+			consume(t, rcv, i, i+1)
+		}
+		wait()
+	}
+}
+
+func TestG15WorkerReportsEndToEndOutcomes(t *testing.T) {
+	endToEnd := func(c *Config) { c.Store = &fakeStore{endToEnd: true} }
+	routers := start(t, endToEnd, endToEnd)
+	rcv := mustReceiver(t, session(t, routers[1]), "a", withSelector("colour IS NULL", 1))
+	reaches(t, routers[0], "a", 1)
+	s := sender(t, routers[0], "a", nil)
+	routers[1].fwd.Testing().SetAllowanceSpent(auth.Anonymous, true)
+	receipt, err := s.SendWithReceipt(background(t), goamqp.NewMessage([]byte("x")), nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := rcv.RejectMessage(background(t), receive(t, rcv), nil); err != nil {
+		t.Fatal(err)
+	}
+	if state, err := receipt.Wait(background(t)); !is[*goamqp.StateRejected](state) {
+		t.Errorf("the publisher got %T, %v; want the subscriber's rejection", state, err)
+	}
+}
+
+// Costly selectors fall behind and lose messages, while a plain subscriber behind the same connection gets them all.
+func TestG15CostlySelectorsPayForThemselves(t *testing.T) {
+	routers := start(t, plain, func(c *Config) { c.Memory = 8 << 20 })
+	costly := "text LIKE '%" + strings.Repeat("a_", 100) + "b%'"
+	hostile := session(t, routers[1])
+	for range 500 {
+		mustReceiver(t, hostile, "#", withSelector(costly, 1))
+	}
+	bystander := receiver(t, routers[1], "news", 10)
+	s := sender(t, routers[0], "news", nil)
+	reaches(t, routers[0], "news", 1)
+	for i := range 60 {
+		m := goamqp.NewMessage([]byte(strconv.Itoa(i)))
+		m.ApplicationProperties = map[string]any{"text": strings.Repeat("a", 1000), "padding": make([]byte, 100<<10)}
+		mustSend(t, s, m)
+		consume(t, bystander, i, i+1)
+	}
+	if counter(t, routers[1].fwd.Testing().Dropped("work")) == 0 {
+		t.Error("the connection between the routers waited for the costly selectors")
+	}
+}
+
+func TestG15TemporaryQueueDispatchesInTheBackground(t *testing.T) {
+	r := start(t, plain)[0]
+	options := withSelector("colour IS NULL", 10)
+	options.DynamicAddress = true
+	rcv := mustReceiver(t, session(t, r), "", options)
+	s := sender(t, r, rcv.Address(), nil)
+	const rounds, burst = 6, 50
+	for i := range rounds {
+		r.fwd.Testing().SetAllowanceSpent(auth.Anonymous, i%2 == 0)
+		flood(t, s, i*burst, (i+1)*burst)()
+	}
+	consume(t, rcv, 0, rounds*burst)
+}
+
+// When interest has filled the routers, a user who holds much of it is refused, also at an edge. Other users are not.
+func TestG15InterestIsBounded(t *testing.T) {
+	r := start(t, func(c *Config) { c.Memory = 8 << 20 })[0]
+	edge := startEdge(t, "e", nil, r)
+	name := func(i int) string { return fmt.Sprintf("%01000d", i) }
+	const remote = 7000
+	for i := range remote {
+		r.fwd.Table.SetRemoteInterest("other", name(-i), 1)
+	}
+	eventually(t, "the edge has an allowance", func() bool { return edge.fwd.Table.InterestAllowance() > 0 })
+	for _, at := range []*Router{r, edge} {
+		var err error
+		ses := session(t, at)
+		for i := 0; i < 500 && err == nil; i++ {
+			_, err = ses.NewReceiver(background(t), name(i), nil)
+		}
+		if err == nil || !strings.Contains(err.Error(), "raise memory") {
+			t.Fatalf("got error %v at %s, want a refusal", err, at.cfg.Node)
+		}
+		q := new(forward.SendQueue)
+		if _, err := at.fwd.Table.Subscribe(name(1000), "alice", q); err != nil {
+			t.Fatalf("another user was refused: %v", err)
+		}
+		at.fwd.Table.RemoveConsumer(name(1000), q)
+	}
+	for i := range remote {
+		r.fwd.Table.SetRemoteInterest("other", name(-i), 0)
+	}
+	eventually(t, "the edge has no allowance", func() bool { return edge.fwd.Table.InterestAllowance() == 0 })
+}
+
+func TestG15PatternShapesAreBounded(t *testing.T) {
+	r := start(t, plain)[0]
+	ses := session(t, r)
+	const segments = 32
+	pattern := func(shape int, word string) string {
+		return strings.NewReplacer("0", word+".", "1", "*.").Replace(fmt.Sprintf("%0*b#", segments-1, shape))
+	}
+	var all []*goamqp.Receiver
+	for shape := range model.MaxShapeSegments / segments {
+		all = append(all, mustReceiver(t, ses, pattern(shape, "a"), nil))
+	}
+	if _, err := ses.NewReceiver(background(t), pattern(len(all), "a"), nil); err == nil {
+		t.Error("one more shape was accepted")
+	}
+	mustReceiver(t, ses, pattern(1, "b"), nil) // a known shape
+
+	// More patterns match than the address remembers.
+	address := strings.Repeat("a.", segments)
+	s := sender(t, r, address, nil)
+	for _, body := range []string{"first", "second"} {
+		send(t, s, body)
+		for _, rcv := range all {
+			wantFrom(t, rcv, address, body)
+		}
+	}
+}
+
+// Large messages that do not advance leave a link between the routers to the messages of another party.
+func TestG15StalledStreamsBlockOnlyTheirParty(t *testing.T) {
+	patient := func(c *Config) { c.SubscriberWindow = Window{Copies: 1000, Bytes: 16 << 20, Timeout: time.Hour} }
+	routers := start(t, patient, patient)
+	const stalled = 8
+	for i := range stalled {
+		address := fmt.Sprint("bob/", i)
+		receiver(t, routers[1], address, 1)
+		reaches(t, routers[0], address, 1)
+		publisher := dialRaw(t, routers[0], amqp.RoleSender, address, 1<<20)
+		publisher.awaitCredit()
+		publisher.sendAllBut(large(3<<20), 100)
+		eventually(t, "the message has a link", func() bool { return peerOf(routers[0], "b").Out.TestingStreamLinks() == i+1 })
+	}
+	bystander := receiver(t, routers[1], "alice/films", 1)
+	reaches(t, routers[0], "alice/films", 1)
+	film := strings.Repeat("x", 3<<20)
+	send(t, sender(t, routers[0], "alice/films", nil), film)
+	wantFrom(t, bystander, "", film)
+}

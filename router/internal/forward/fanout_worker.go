@@ -1,0 +1,212 @@
+package forward
+
+import (
+	"runtime"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+)
+
+// fanoutWorker serves those subscribers of one user that exceed a distributor's allowance (fanout.go). It has one goroutine
+// while it has jobs. To a publisher, its backlog is like a subscriber's buffer: a message in it is accepted, paces the
+// publisher while the subscribers are active, and is dropped for them alone if it does not fit or waits too long.
+type fanoutWorker struct {
+	fwd *Forwarder
+
+	mu       sync.Mutex
+	incoming []*fanoutJob // not yet seen by the goroutine
+	bytes    int64        // of all unfinished jobs
+	running  bool
+}
+
+// fanoutJob is a message that some members of a group have yet to be offered. It holds a reference to the bytes.
+type fanoutJob struct {
+	d           *Delivery
+	group       *subscriberGroup
+	first, last uint64 // see subscriberGroup.between; a list would keep detached links in memory
+	size        int64
+	added       int64         // in Forwarder.ticks
+	paced       bool          // the job is one of the delivery's waiters
+	work        time.Duration // so far
+	filter      messageFilter
+}
+
+const (
+	// workerMemoryShare divides the memory budget to bound one worker's backlog. Messages that hold their publisher's
+	// credit may take twice as much.
+	workerMemoryShare = 8
+	// workSlice is how long a worker runs before it applies timeouts and lets other goroutines run.
+	workSlice = time.Millisecond
+)
+
+// holds reports whether the worker has a message from a connection for a group.
+func (w *fanoutWorker) holds(g *subscriberGroup, conn uint64) bool {
+	if g.jobs.Load() == 0 {
+		return false
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return g.jobsByConn[conn] > 0
+}
+
+// add takes over the members that d's distributor has left after doing some work. Only the distributor may call it.
+func (w *fanoutWorker) add(g *subscriberGroup, left []*SendQueue, work time.Duration, d *Delivery, to *amqp.Change, b *endpoint.Batch) {
+	job := &fanoutJob{
+		d: d, group: g, first: left[0].joined, last: left[len(left)-1].joined,
+		size: int64(d.size()) + bufferedOverhead, added: w.fwd.ticks.Load(), work: work,
+	}
+	// Fill the delivery's caches, so that workers only read them.
+	d.headSections()
+	if g.wildcard {
+		d.headWithAddress(to)
+	}
+	d.retainBuffered(w.fwd.Budget)
+	if d.onEnqueue {
+		d.enqueued()
+		job.paced = job.mayPace(job.added) && d.addWaiter()
+	} else {
+		d.AddPending()
+	}
+	if cause := w.push(job); cause != "" {
+		w.drop(job, cause, b)
+	}
+}
+
+// push queues a job. It returns the cause if the job must be dropped instead.
+func (w *fanoutWorker) push(job *fanoutJob) (cause string) {
+	limit := w.fwd.cfg.Memory / workerMemoryShare
+	if job.paced || !job.d.onEnqueue {
+		limit *= 2
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.bytes >= limit {
+		return dropWork
+	}
+	if w.fwd.Budget.Exhausted() {
+		return dropMemory
+	}
+	g := job.group
+	if g.jobsByConn == nil {
+		g.jobsByConn = map[uint64]int{}
+	}
+	g.jobsByConn[job.d.conn]++
+	g.jobs.Add(1)
+	w.bytes += job.size
+	w.incoming = append(w.incoming, job)
+	if !w.running {
+		w.running = true
+		w.fwd.background.Go(w.run)
+	}
+	return ""
+}
+
+// remove undoes the accounting of push.
+func (w *fanoutWorker) remove(job *fanoutJob) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.bytes -= job.size
+	g := job.group
+	g.jobsByConn[job.d.conn]--
+	if g.jobsByConn[job.d.conn] == 0 {
+		delete(g.jobsByConn, job.d.conn)
+	}
+	if g.jobs.Add(-1) == 0 {
+		g.jobsByConn = nil
+	}
+}
+
+// take appends the incoming jobs. If the result is empty, the goroutine must end.
+func (w *fanoutWorker) take(jobs []*fanoutJob) []*fanoutJob {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	jobs = append(jobs, w.incoming...)
+	w.incoming = nil
+	w.running = len(jobs) > 0
+	return jobs
+}
+
+func (w *fanoutWorker) run() {
+	var batch endpoint.Batch
+	defer batch.Flush()
+	var meter workMeter
+	swept := w.fwd.ticks.Load()
+	for jobs := w.take(nil); len(jobs) > 0; jobs = w.take(jobs) {
+		if now := w.fwd.ticks.Load(); now != swept {
+			swept = now
+			jobs = slices.DeleteFunc(jobs, func(job *fanoutJob) bool { return w.expire(job, now, &batch) })
+			batch.Flush()
+			continue
+		}
+		job := jobs[0]
+		left, work := offerWithin(job.group.between(job.first, job.last), workSlice, job.d, &job.filter, nil, &batch)
+		job.work += work
+		meter.record(work, false, &batch)
+		if len(left) > 0 {
+			job.first = left[0].joined
+			runtime.Gosched()
+			continue
+		}
+		job.group.servedAt.Store(swept)
+		job.group.lastWork.Store(int64(job.work))
+		w.remove(job)
+		job.finish(noReceiver, &batch) // the copies have outcomes of their own
+		jobs[0] = nil
+		jobs = jobs[1:]
+	}
+}
+
+// expire applies the timeouts to a job, and reports whether it has dropped the job.
+func (w *fanoutWorker) expire(job *fanoutJob, now int64, b *endpoint.Batch) bool {
+	if job.paced && job.d.pacing.on.Load() && job.mayPace(now) {
+		return false
+	}
+	job.unpace(b)
+	if time.Duration(now-job.added)*TickInterval <= w.fwd.cfg.SubscriberWindow.Timeout {
+		return false
+	}
+	w.remove(job)
+	w.drop(job, dropWork, b)
+	return true
+}
+
+// drop counts a copy for each remaining member. That is an upper bound, because their selectors are not evaluated.
+func (w *fanoutWorker) drop(job *fanoutJob, cause string, b *endpoint.Batch) {
+	copies := len(job.group.between(job.first, job.last))
+	w.fwd.metrics.dropped.WithLabelValues(cause).Add(float64(copies))
+	job.group.dropped.Add(1)
+	job.finish(released, b)
+}
+
+// mayPace reports whether the publisher should wait for the job.
+func (job *fanoutJob) mayPace(now int64) bool {
+	g := job.group
+	stuck := now-max(job.added, g.servedAt.Load()) >= g.user.worker.fwd.cfg.ActiveTicks
+	if g.observer || stuck {
+		return false
+	}
+	if now < g.activeUntil.Load() {
+		return true
+	}
+	// Plain selectors that rarely match look idle, but must not lose their few messages in a flood of others.
+	return time.Duration(g.lastWork.Load()) < guestAllowance
+}
+
+func (job *fanoutJob) unpace(b *endpoint.Batch) {
+	if job.paced {
+		job.paced = false
+		job.d.removeWaiter(b)
+	}
+}
+
+// finish releases what the job holds of its delivery.
+func (job *fanoutJob) finish(v outcomeKind, b *endpoint.Batch) {
+	job.d.Release()
+	job.unpace(b)
+	if !job.d.onEnqueue {
+		job.d.done(v, nil, b)
+	}
+}
