@@ -57,6 +57,7 @@ func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
 		c.Close(h.refusal)
 		return
 	}
+	c.ChargeTo(h.memoryUser(c))
 	h.temporaries.router = h.router
 	if open.Properties["product"] == "QpidJMS" {
 		// When a flow reopens the session window, Qpid JMS may leave the last frame of a message unflushed until its
@@ -70,6 +71,14 @@ func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
 	}
 	h.entry = h.router.connections.add(c, h)
 	h.reauthorize(c) // after add, so that no revocation is missed
+}
+
+// memoryUser returns who is charged for the connection's messages. An edge counts as one user.
+func (h *clientConn) memoryUser(c *endpoint.Conn) string {
+	if h.edge != nil {
+		return "edge " + h.edge.Name()
+	}
+	return c.Identity()
 }
 
 // Closed unregisters the connection.

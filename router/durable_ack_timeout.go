@@ -55,7 +55,7 @@ func (d *durableLink) Overdue(handles []store.Handle) {
 			unsent = true
 		}
 	}
-	if d.router.fwd.TooManyUnsettled(deferred) {
+	if d.router.fwd.TooManyUnsettled(d.link.Conn(), deferred) {
 		d.link.ForceDetach(amqp.Errorf(amqp.ErrCondDetachForced,
 			"%d deliveries exceeded the ack-timeout and the subscriber has still not settled them", deferred))
 		return

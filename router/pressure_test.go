@@ -150,8 +150,8 @@ func TestG10AttachUnderPressure(t *testing.T) {
 	eventually(t, "the link is removed", func() bool { return anyPublisher(r).Link == nil })
 }
 
-// As payloads fill the memory, publishers first lose credit, and then durable publishes are rejected with the reason.
-// Direct traffic still flows. Everything recovers when the memory is released.
+// As payloads fill the memory, publishers are first warned and then lose credit, but nothing is rejected.
+// Everything recovers when the memory is released.
 func TestG07MemoryPressureLevels(t *testing.T) {
 	st := &fakeStore{admission: store.Admission{Kind: store.Durable},
 		onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
@@ -176,10 +176,8 @@ func TestG07MemoryPressureLevels(t *testing.T) {
 	}
 	second := allocate(100 << 10)
 	level(store.PressureFull)
-	state, ok := send(t, s, "x").(*goamqp.StateRejected)
-	if !ok || state.Error == nil || state.Error.Condition != goamqp.ErrCondResourceLimitExceeded ||
-		state.Error.Info["reason"] != "memory" || state.Error.Info["retry-after-ms"] != uint32(1000) {
-		t.Errorf("got %+v", state)
+	if _, ok := send(t, s, "x").(*goamqp.StateAccepted); !ok {
+		t.Error("a publish was rejected although the store works")
 	}
 	st.admit(store.Admission{Kind: store.Direct})
 	if _, ok := send(t, s, "x").(*goamqp.StateAccepted); !ok {
@@ -192,10 +190,10 @@ func TestG07MemoryPressureLevels(t *testing.T) {
 	awaitCredit(t, r, 128)
 }
 
-// A publish that waits for admission occupies memory, so it is rejected when the memory is full. One that was already
+// A publish that waits out an outage occupies memory, so it is rejected when the memory is full. One that was already
 // waiting proceeds.
 func TestG07FullMemoryRejectsBlockedPublishes(t *testing.T) {
-	st := &fakeStore{admission: store.Admission{Kind: store.Wait},
+	st := &fakeStore{admission: store.Admission{Kind: store.Wait, Err: amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "no quorum")},
 		onPublish: func(p store.Publish) { p.Receipt.Done(store.Result{Kind: store.Committed}) }}
 	r := start(t, func(c *Config) { c.Store, c.Memory, c.LinkCredit = st, 1<<20, 128 })[0]
 	early, late := sender(t, r, "a", nil), sender(t, r, "a", nil)

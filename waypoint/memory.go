@@ -36,6 +36,10 @@ func divideMemory(memory int64, shards uint32) memoryBudget {
 	b.uploads = min(max(eighth/2, 1<<20), 2<<20)
 	b.buffered -= b.uploads + b.payloadCache*int64(shards)
 	b.bufferedPerLink = min(b.buffered/8, 4<<20)
+	// A user whose credit is withdrawn may still get a window and one message from each shard. That must leave room for
+	// the others.
+	inTransit := int64(shards) * (b.window + rpc.MaxInlineBytes)
+	b.buffered = max(b.buffered, min(inTransit*3/2, 4*eighth))
 	// The publish streams of all routers in a small cluster fit into a leader's budget, so publishers lose credit at
 	// their router before the leader has to refuse them.
 	b.publishStream = min(max(b.publishes/12, rpc.MaxInlineBytes), 16<<20)

@@ -4,15 +4,20 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/posthouse/posthouse/router/account"
 )
 
 // A Budget is a memory limit shared by many connections. It counts received payloads that are not yet released, a fixed
 // amount per unsettled delivery, the retained open, begin and attach frames, and anything that the application charges
 // to it.
 //
-// Charging never blocks or fails. Instead, while the budget is exhausted, each connection stops reading at its next
-// transfer frame. Frames before that transfer are still processed, and connections with Config.Internal set do not
-// stop.
+// Each user has a Budget of its own (see [Budget.For]). They all draw on the same memory, but its last tenth is closed to
+// a user who holds more than half.
+//
+// Charging never blocks or fails. Instead, when a user's budget is nearly exhausted, each of its connections stops
+// reading at its next transfer frame (budget_wait.go). Frames before that transfer are still processed, and connections
+// with Config.Internal set do not stop.
 //
 // This cannot deadlock as long as releasing memory never depends on a paused reader. The engine ensures that as
 // follows:
@@ -21,37 +26,69 @@ import (
 //     Config.WriteTimeout, which is not extended while the budget is exhausted.
 //   - A queued payload may need the peer's next flow, and an unsettled delivery the peer's disposition; either frame
 //     can be behind the paused transfer. A connection with queued or many unsettled outgoing deliveries therefore
-//     pauses for at most two seconds. It then refuses incoming deliveries until memory is available: unsettled ones are
-//     rejected with amqp:resource-limit-exceeded, and settled ones are dropped and counted in Stats.Refused.
-//   - A partly received message can complete only by reading. After readers have waited two seconds, the link with the
-//     largest partial message is detached with amqp:resource-limit-exceeded. This includes a [Stream], since other
-//     deliveries may be queued behind it. The frames of a Stream are never refused, because little of it is buffered.
+//     stops pausing when none of its user's readers has advanced for two seconds. It then refuses incoming deliveries
+//     until memory is available: unsettled ones are rejected with amqp:resource-limit-exceeded, and settled ones are
+//     dropped and counted in Stats.Refused. A [Stream] is never refused; its reader goes on waiting.
+//   - A partly received message can complete only by reading, so connections take turns to finish theirs. If that
+//     fails, the link with the largest one is detached with amqp:resource-limit-exceeded (budget_partials.go).
 //
 // An application that retains a [Message] until a peer responds must bound that time, or copy the bytes and account for
 // them elsewhere.
 //
 // A Budget is safe for concurrent use. A nil *Budget is valid and has no limit.
 type Budget struct {
+	*budgetPool
+	user string       // empty for the Budget that NewBudget returns
+	held atomic.Int64 // see Held; unused if user is empty
+
+	// The user's waiting readers (budget_wait.go).
+	waiting    atomic.Int32
+	advanced   atomic.Bool // an unfinished message has grown since the last poll
+	advancedAt time.Time   // guarded by waitList.mu
+	turn       atomic.Pointer[Conn]
+	turnUsed   atomic.Bool // since the last poll
+	turnUsedAt time.Time   // guarded by waitList.mu
+}
+
+// budgetPool is the memory that the Budgets of all users share.
+type budgetPool struct {
 	limit       int64
 	used        atomic.Int64
 	attachBytes atomic.Int64 // the part of used that is open, begin and attach frames
-	waiters     atomic.Int32
-
-	mu           sync.Mutex
-	available    chan struct{} // closed when usage falls below lowWaterMark; nil if there are no waiters
-	partials     map[*Receiver]struct{}
-	lastEviction time.Time // when a partial message was last evicted
+	root        *Budget
+	users       sync.Map // of *Budget, by name
+	waiters     waitList
+	partials    partialSet
 }
 
-// budgetWaitTimeout is how long readers wait for memory before a partial message is evicted.
-const budgetWaitTimeout = 2 * time.Second
-
-// NewBudget returns a Budget of limit bytes.
+// NewBudget returns a Budget of limit bytes, which belongs to no user.
 func NewBudget(limit int64) *Budget {
-	return &Budget{limit: limit, partials: make(map[*Receiver]struct{})}
+	p := &budgetPool{limit: limit, partials: partialSet{all: map[*Receiver]struct{}{}}}
+	p.root = &Budget{budgetPool: p}
+	return p.root
 }
 
-// Used returns the number of bytes in use. It may exceed Limit.
+// For returns the Budget that draws on the same memory and charges the given user.
+func (b *Budget) For(user string) *Budget {
+	if !account.IsUser(user) {
+		return b.root
+	}
+	known, _ := b.users.LoadOrStore(user, &Budget{budgetPool: b.budgetPool, user: user})
+	return known.(*Budget)
+}
+
+// User returns the name that was passed to For, or "" if the Budget belongs to no user.
+func (b *Budget) User() string { return b.user }
+
+// Held returns the bytes that are charged to the user. Without a user, that is all of Used.
+func (b *Budget) Held() int64 {
+	if b.user == "" {
+		return b.used.Load()
+	}
+	return b.held.Load()
+}
+
+// Used returns the number of bytes in use, by all users. It may exceed Limit.
 func (b *Budget) Used() int64 {
 	if b == nil {
 		return 0
@@ -59,7 +96,7 @@ func (b *Budget) Used() int64 {
 	return b.used.Load()
 }
 
-// Limit returns the usage in bytes at which readers pause, or 0 for a nil Budget.
+// Limit returns the usage in bytes before which all readers have paused, or 0 for a nil Budget.
 func (b *Budget) Limit() int64 {
 	if b == nil {
 		return 0
@@ -67,30 +104,72 @@ func (b *Budget) Limit() int64 {
 	return b.limit
 }
 
-// Exhausted reports whether usage has reached the limit.
-func (b *Budget) Exhausted() bool { return b != nil && b.used.Load() >= b.limit }
+// HasRoom reports whether the user could go on if another percent of the limit were in use.
+func (b *Budget) HasRoom(percent int64) bool {
+	if b == nil {
+		return true
+	}
+	total := b.used.Load() + b.limit*percent/100
+	claim := account.Claim{User: b.user, Amount: 1, Held: uint64(max(b.Held(), 0)), Total: uint64(max(total, 0)), Bound: uint64(b.limit)}
+	return claim.Verdict() == account.Granted
+}
+
+// Exhausted reports whether usage has reached the limit, or nine tenths of it for a user who holds more than half.
+func (b *Budget) Exhausted() bool { return !b.HasRoom(0) }
+
+// Crowded reports whether the user should take only memory that it will soon release. That is so from half of the limit
+// on. A user who holds little is exempt for as long as possible, so that it does not pay for the others.
+func (b *Budget) Crowded() bool {
+	if b == nil || b.used.Load() < b.limit/2 {
+		return false
+	}
+	return b.Held() >= b.limit/16 || !b.HasRoom(turnHeadroom)
+}
 
 // Charge adds n bytes to the usage. It never blocks, and may exceed the limit.
 func (b *Budget) Charge(n int64) {
+	b.use(n)
+	b.attribute(n)
+}
+
+// Release subtracts n bytes that were added by Charge.
+func (b *Budget) Release(n int64) { b.Charge(-n) }
+
+// lendPercent is the usage up to which Borrow succeeds. The remainder is for publishers.
+const lendPercent = 60
+
+// Borrow is Charge for a buffer that can do without the memory. It returns false instead if memory is not plentiful.
+func (b *Budget) Borrow(n int64) bool {
+	if b.Used()+n > b.limit*lendPercent/100 {
+		return false
+	}
+	b.Charge(n)
+	return true
+}
+
+// use changes only Used.
+func (b *Budget) use(n int64) {
 	if b != nil {
 		b.used.Add(n)
 	}
 }
 
-// Release subtracts n bytes that were added by Charge, and resumes paused readers if enough memory is free.
-func (b *Budget) Release(n int64) {
-	if b == nil {
-		return
-	}
-	if used := b.used.Add(-n); used < b.lowWaterMark() && b.waiters.Load() > 0 {
-		b.mu.Lock()
-		if b.available != nil {
-			close(b.available)
-			b.available = nil
-		}
-		b.mu.Unlock()
+// attribute changes only Held.
+func (b *Budget) attribute(n int64) {
+	if b != nil && b.user != "" {
+		b.held.Add(n)
 	}
 }
+
+// ChargeTo charges the connection's messages to a user. Call it in Handler.Opened. Config.Budget must be set.
+func (c *Conn) ChargeTo(user string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.cfg.Budget = c.cfg.Budget.For(user)
+}
+
+// Budget returns the Budget that the connection charges. It does not change after Handler.Opened.
+func (c *Conn) Budget() *Budget { return c.cfg.Budget }
 
 // chargeAttach charges n bytes of retained open, begin and attach frames. A negative n releases them.
 func (b *Budget) chargeAttach(n int64) {
@@ -98,88 +177,9 @@ func (b *Budget) chargeAttach(n int64) {
 		return
 	}
 	b.attachBytes.Add(n)
-	if n > 0 {
-		b.Charge(n)
-	} else {
-		b.Release(-n)
-	}
+	b.use(n)
 }
 
 // attachFits reports whether n more bytes of open, begin and attach frames may be retained. Peers decide how long these
 // live, so they are limited to a quarter of the budget to leave space for messages.
 func (b *Budget) attachFits(n int64) bool { return b == nil || b.attachBytes.Load()+n <= b.limit/4 }
-
-// lowWaterMark is the usage below which readers resume. The gap to the limit keeps them from all waking for each
-// released message.
-func (b *Budget) lowWaterMark() int64 { return b.limit - b.limit/16 }
-
-// wait blocks until memory is available, stop is closed or interrupt is signaled, and then returns true. After
-// budgetWaitTimeout it may evict a partial message, and returns false.
-func (b *Budget) wait(stop, interrupt <-chan struct{}) bool {
-	b.waiters.Add(1)
-	defer b.waiters.Add(-1)
-	timeout := time.NewTimer(budgetWaitTimeout)
-	defer timeout.Stop()
-	for {
-		b.mu.Lock()
-		if b.available == nil {
-			b.available = make(chan struct{})
-		}
-		available := b.available
-		b.mu.Unlock()
-		// Any later Release sees the waiter and closes the channel, so no wake-up is lost.
-		if b.used.Load() < b.lowWaterMark() {
-			return true
-		}
-		select {
-		case <-available:
-		case <-stop:
-			return true
-		case <-interrupt:
-			return true
-		case <-timeout.C:
-			if r := b.pickEviction(); r != nil {
-				r.evictPartial()
-			}
-			return false
-		}
-	}
-}
-
-// pickEviction returns the receiver with the largest partial message. It returns nil if there is none, or if the last
-// eviction is so recent that its effect may not be visible yet.
-func (b *Budget) pickEviction() *Receiver {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if time.Since(b.lastEviction) < budgetWaitTimeout/2 {
-		return nil
-	}
-	var largest *Receiver
-	for r := range b.partials {
-		if largest == nil || r.partialSize.Load() > largest.partialSize.Load() {
-			largest = r
-		}
-	}
-	if largest != nil {
-		delete(b.partials, largest)
-		b.lastEviction = time.Now()
-	}
-	return largest
-}
-
-// addPartial makes r's partial message a candidate for eviction until removePartial is called.
-func (b *Budget) addPartial(r *Receiver) {
-	if b != nil {
-		b.mu.Lock()
-		b.partials[r] = struct{}{}
-		b.mu.Unlock()
-	}
-}
-
-func (b *Budget) removePartial(r *Receiver) {
-	if b != nil {
-		b.mu.Lock()
-		delete(b.partials, r)
-		b.mu.Unlock()
-	}
-}

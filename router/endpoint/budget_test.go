@@ -37,6 +37,7 @@ func TestReaderWaitsForMemoryAtTransfers(t *testing.T) {
 		peer.send(h.snd[0], "y", true)
 		peer.wantTransfer(0, "y")
 		free()
+		time.Sleep(budgetPollInterval)
 		h.wantCalls(`delivered "x"`, "credit 5 drain false") // 6 granted, 1 in flight
 	})
 }
@@ -200,18 +201,20 @@ func TestBudgetWakesAllWaiters(t *testing.T) {
 		done := make(chan int, 10)
 		for i := range 10 {
 			go func() {
-				b.wait(nil, nil)
+				b.wait(nextFrame{receiver: &Receiver{link: link{session: &Session{conn: &Conn{}}}}, last: true}, time.Now(), nil, nil)
 				done <- i
 			}()
 		}
 		synctest.Wait()
-		b.Release(100) // still above the low-water mark
+		b.Release(100) // less than the headroom
+		time.Sleep(budgetPollInterval)
 		synctest.Wait()
 		if len(done) != 0 {
 			t.Errorf("%d waiters resumed", len(done))
 		}
 		b.Charge(100)
 		free()
+		time.Sleep(budgetPollInterval)
 		synctest.Wait()
 		if len(done) != 10 {
 			t.Errorf("%d waiters resumed", len(done))

@@ -91,6 +91,8 @@ type Conn struct {
 	progress writeProgress
 	probe    connProbe
 
+	stallReportedAt time.Time // when the reader last woke as stalled; guarded by waitList.mu
+
 	traces atomic.Pointer[[]*Trace] // nil if there are none; replaced under mu, read without it
 }
 

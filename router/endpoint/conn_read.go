@@ -29,6 +29,11 @@ type reader struct {
 	flood              floodLimiter
 	unproductiveFrames int // not yet charged to flood
 
+	// The transfer frame that waits for memory.
+	next         nextFrame
+	waitingLink  *Receiver // its link, or nil if no frame waits; guarded by Conn.mu
+	waitingSince time.Time
+
 	bytes uint64 // not yet added to Conn.stats
 
 	handling   []event
@@ -61,10 +66,8 @@ func (c *Conn) read() {
 				rd.awaitAttachResponse()
 			} else if rd.pausedSession != nil {
 				rd.awaitTaps()
-			} else if !c.cfg.Budget.wait(c.stop, c.interrupt) {
-				c.mu.Lock()
-				rd.refusing = c.queued > 0 || c.outRecords*recordSize >= recordChargeStep
-				c.mu.Unlock()
+			} else {
+				rd.awaitMemory()
 			}
 			rd.lastFrame = time.Now() // time spent paused does not count as idle
 			continue
@@ -145,6 +148,10 @@ func (rd *reader) nextLocked() bool {
 	if !c.receiveLocked(f) {
 		rd.pause = true
 		return false
+	}
+	if rd.waitingLink != nil {
+		rd.waitingLink = nil
+		rd.waitingSince = time.Time{}
 	}
 	if traces := c.traces.Load(); traces != nil {
 		traceReceived(*traces, f)

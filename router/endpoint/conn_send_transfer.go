@@ -94,6 +94,7 @@ func (w *writer) payloadLocked(snd *Sender, d *outDelivery, n int) {
 		d.sent += n
 		m := d.message
 		if d.remaining() == 0 {
+			w.c.cfg.Budget.Unhold(m)
 			d.message = nil // hand the delivery's reference to the writer
 		} else {
 			m.Retain() // the delivery may be dropped while this frame is being written
@@ -101,6 +102,7 @@ func (w *writer) payloadLocked(snd *Sender, d *outDelivery, n int) {
 		w.addPayloadLocked(b, m)
 	}
 	if d.remaining() == 0 && d.message != nil {
+		w.c.cfg.Budget.Unhold(d.message)
 		d.message.Release() // the tail was empty
 		d.message = nil
 	}
@@ -111,6 +113,7 @@ func (w *writer) addPayloadLocked(b []byte, m *Message) {
 	if n := len(b); n < minPieceSize {
 		w.addCopyLocked(b, m)
 	} else {
+		w.c.cfg.Budget.Hold(m) // the write may block
 		w.pieces = append(w.pieces, piece{at: len(w.buf), b: b, message: m})
 		w.pieceBytes += n
 	}

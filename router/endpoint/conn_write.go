@@ -192,6 +192,7 @@ func (w *writer) flush() error {
 		buf.Release()
 	}
 	for i := range w.pieces {
+		c.cfg.Budget.Unhold(w.pieces[i].message)
 		w.pieces[i].message.Release()
 	}
 	clear(w.pieces)

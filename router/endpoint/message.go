@@ -16,6 +16,8 @@ type Message struct {
 	budget *Budget
 	charge int64
 	owner  Releaser // set for a borrowed message, which has no buf, and for a segment of a Feed, which has one
+
+	holders holders
 }
 
 // A Releaser owns the bytes of a borrowed [Message]. Release is called once, after the last reference is released. It
@@ -203,17 +205,20 @@ func (ch *chunk) canSlice(payload []byte) bool {
 }
 
 // retainForMessage adds a message's reference. The whole chunk is charged once while any message references it.
+// Each of those counts in full for its user, because each alone keeps the chunk.
 func (ch *chunk) retainForMessage(budget *Budget) {
+	budget.attribute(int64(len(ch.b)))
 	ch.refs.Add(1)
 	if ch.messages.Add(1) == 1 {
-		budget.Charge(int64(len(ch.b)))
+		budget.use(int64(len(ch.b)))
 	}
 }
 
 // releaseForMessage undoes retainForMessage.
 func (ch *chunk) releaseForMessage(budget *Budget) {
+	budget.attribute(-int64(len(ch.b)))
 	if ch.messages.Add(-1) == 0 {
-		budget.Release(int64(len(ch.b)))
+		budget.use(-int64(len(ch.b)))
 	}
 	ch.release()
 }

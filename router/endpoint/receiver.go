@@ -2,6 +2,7 @@ package endpoint
 
 import (
 	"sync/atomic"
+	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 )
@@ -27,7 +28,8 @@ type Receiver struct {
 	saved      []UnsettledDelivery // saved for TakeUnsettled when the link ends
 	savedTaken bool                // TakeUnsettled was called or can no longer be
 
-	partialSize atomic.Int64 // memory used by cur; read by Budget.pickEviction
+	partialSize atomic.Int64 // memory used by cur; read by partialSet.evict
+	backlogged  atomic.Int32 // see SetBacklogged
 }
 
 // partial is the delivery that a Receiver is currently receiving.
@@ -38,7 +40,7 @@ type partial struct {
 	counted    bool // a flow from the sender has already counted it
 	settled    bool
 	disposed   bool // settled by a disposition rather than a transfer
-	registered bool // registered with Budget.addPartial
+	registered bool // in the Budget's partialSet
 	resumed    bool // in the local unsettled map, so its payload is discarded
 	id         uint32
 	format     uint32
@@ -48,6 +50,9 @@ type partial struct {
 	state      amqp.DeliveryState
 	tag        [amqp.MaxTagSize]byte
 	tagLen     int
+
+	checkedSize uint64        // at the last call of expirePartial
+	behind      time.Duration // see unfinishedTimeout
 }
 
 // size returns the number of payload bytes received.

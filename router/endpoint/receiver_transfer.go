@@ -20,10 +20,20 @@ func (s *Session) receiveTransferLocked(t *amqp.Transfer, payload []byte) bool {
 		c.rd.pendingLink = l
 		return false
 	}
-	noMemory := wanted && !c.cfg.Internal && c.cfg.Budget.Exhausted()
-	if noMemory && !c.rd.refusing {
-		c.rd.pausedSession = nil
-		return false
+	noMemory := false
+	if wanted && !c.cfg.Internal {
+		frame := nextFrame{receiver: l.rcv, stream: l.rcv.cur.stream, first: !l.rcv.cur.open, last: !t.More || t.Aborted}
+		switch admitted, _ := c.cfg.Budget.admits(&frame); {
+		case admitted:
+			c.cfg.Budget.frameRead(&frame)
+		case c.rd.refusing && frame.stream == nil: // the Handler has seen the start of a Stream, so it is too late to refuse that
+			noMemory = true
+		default:
+			c.rd.next = frame
+			c.rd.waitingLink = l.rcv
+			c.rd.pausedSession = nil
+			return false
+		}
 	}
 	if s.mustPauseLocked() {
 		c.rd.pausedSession = s
@@ -68,7 +78,7 @@ func (r *Receiver) transferLocked(t *amqp.Transfer, payload []byte, noMemory boo
 	if detached {
 		r.cur.discard = true
 	}
-	if noMemory && !r.cur.discard && !r.cur.resumed && r.cur.stream == nil { // a Stream buffers little, so it is never refused
+	if noMemory && !r.cur.discard && !r.cur.resumed {
 		r.cur.refused = true
 		r.dropPayloadLocked()
 	}
@@ -146,7 +156,7 @@ func (r *Receiver) beginLocked(t *amqp.Transfer, detached bool) bool {
 }
 
 // maxStateFootprint limits the memory for the sender's state of a delivery. An incomplete delivery can live
-// indefinitely, and a decoded state can be much larger than its encoding.
+// for long, and a decoded state can be much larger than its encoding.
 const maxStateFootprint = 4 << 10
 
 // boundedState returns s, or nil if s exceeds maxStateFootprint.
@@ -182,7 +192,7 @@ func (r *Receiver) appendLocked(t *amqp.Transfer, payload []byte) {
 	switch {
 	case cur.stream != nil:
 		r.appendStreamLocked(payload)
-	case t.More && r.streamThreshold > 0 && received+uint64(len(payload)) > r.streamThreshold:
+	case t.More && r.startsStreamLocked(received+uint64(len(payload))):
 		r.beginStreamLocked(payload)
 	case cur.message != nil:
 		cur.message = cur.message.extend(payload, maxSize)
@@ -193,9 +203,9 @@ func (r *Receiver) appendLocked(t *amqp.Transfer, payload []byte) {
 	}
 	if t.More {
 		r.partialSize.Store(cur.charge())
-		if !cur.registered && c.cfg.Budget != nil {
+		if !cur.registered && c.cfg.Budget != nil && !c.cfg.Internal {
 			cur.registered = true
-			c.cfg.Budget.addPartial(r)
+			c.cfg.Budget.partials.add(r)
 		}
 	}
 }
@@ -331,7 +341,7 @@ func (r *Receiver) dropPayloadLocked() {
 func (r *Receiver) unregisterPartialLocked() {
 	if r.cur.registered {
 		r.cur.registered = false
-		r.session.conn.cfg.Budget.removePartial(r)
+		r.session.conn.cfg.Budget.partials.remove(r)
 	}
 }
 
@@ -342,7 +352,8 @@ func (r *Receiver) evictPartial() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if r.cur.open && (r.cur.message != nil || r.cur.stream != nil) {
-		r.failLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "out of memory for the rest of the message"))
+		r.failLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
+			"out of memory for the rest of the message; send fewer large messages at a time, or raise the node's memory"))
 		c.interruptReaderLocked()
 	}
 }

@@ -49,6 +49,7 @@ func (d *outDelivery) takePayloadLocked(o *Outgoing) {
 		d.tap = o.Tap
 	case o.Message != nil:
 		d.tail, d.message = o.Tail, o.Message.Retain()
+		budget.Hold(d.message)
 	case n+len(o.Tail) <= maxInlinePayload:
 		n += len(o.Tail)
 	default:
@@ -178,6 +179,7 @@ func (s *Sender) dropPayloadLocked(d *outDelivery) {
 	s.queuedBytes -= n
 	s.session.conn.queuedBytes -= n
 	if d.message != nil {
+		d.conn.cfg.Budget.Unhold(d.message)
 		d.message.Release()
 	}
 	if d.tap != nil {

@@ -36,12 +36,16 @@ type backpressure struct {
 }
 
 // Backpressured reports whether the engine may be keeping the peer from sending on this session, by not renewing its
-// window or by not reading the socket because of a lagging [Tap].
+// window or by not reading the socket because of a lagging [Tap] or the Budget.
 func (s *Session) Backpressured() bool {
 	c := s.conn
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for _, other := range c.byLocalChannel {
+	return c.rd.waitingLink != nil || s.waitsForTapsLocked()
+}
+
+func (s *Session) waitsForTapsLocked() bool {
+	for _, other := range s.conn.byLocalChannel {
 		if other != nil && other.paused {
 			return true
 		}
@@ -130,9 +134,9 @@ func (s *Session) mustPauseLocked() bool {
 
 // readsAheadLocked reports whether the reader should buffer a Stream that is too far ahead instead of pausing. A peer with
 // unlimited windows may have written a whole message in front of the flow that its own consumer needs to receive that
-// message, so pausing would deadlock. Buffering stops at half of the Budget.
+// message, so pausing would deadlock. Buffering stops when the Budget is crowded.
 func (c *Conn) readsAheadLocked() bool {
-	if c.cfg.SessionWindow != unlimitedWindow || c.cfg.Budget.Used() >= c.cfg.Budget.Limit()/2 {
+	if c.cfg.SessionWindow != unlimitedWindow || c.cfg.Budget == nil || c.cfg.Budget.Crowded() {
 		return false
 	}
 	return slices.ContainsFunc(c.byLocalChannel, func(s *Session) bool {

@@ -14,7 +14,7 @@ type Stream struct {
 	data          any
 	eventQueued   bool // a growth event is queued; guarded by the receiver's Conn.mu
 
-	// mu is acquired after Conn.mu. Only Budget.mu may be acquired under it.
+	// mu is acquired after Conn.mu. Only holders.mu may be acquired under it.
 	mu          sync.Mutex
 	segments    fifo[segment]
 	first       int   // sequence number of the first buffered segment
@@ -203,6 +203,16 @@ func (st *Stream) bufferedBytes() int64 {
 		return 0
 	}
 	return st.size - st.segments.front().offset
+}
+
+// unreadBytes returns how far the slowest Tap lags.
+func (st *Stream) unreadBytes() (lag int64) {
+	st.mu.Lock()
+	defer st.mu.Unlock()
+	for _, t := range st.taps {
+		lag = max(lag, st.size-t.pos)
+	}
+	return lag
 }
 
 // wake notifies the Taps that wait for data. The caller holds no lock. taps is scratch space, and is returned for

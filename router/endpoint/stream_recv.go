@@ -11,6 +11,20 @@ func (r *Receiver) SetStreamThreshold(size uint64) {
 	r.streamThreshold = size
 }
 
+// crowdedStreamThreshold replaces a higher threshold while the Budget is crowded. A connection that interleaves many
+// large messages must buffer this much of each.
+const crowdedStreamThreshold = 1 << 20
+
+// startsStreamLocked reports whether an unfinished message of the given size becomes a Stream.
+func (r *Receiver) startsStreamLocked(size uint64) bool {
+	if r.streamThreshold == 0 {
+		return false
+	}
+	cfg := &r.session.conn.cfg
+	startsEarly := size > crowdedStreamThreshold && !cfg.Internal && cfg.Budget.Crowded()
+	return size > r.streamThreshold || startsEarly
+}
+
 // beginStreamLocked turns the current delivery into a Stream, queues its Delivered event, and appends payload.
 func (r *Receiver) beginStreamLocked(payload []byte) {
 	c, cur := r.session.conn, &r.cur

@@ -938,7 +938,7 @@ func TestStreamIsEvicted(t *testing.T) {
 		}()
 		synctest.Wait()
 		peer.wantIdle()
-		time.Sleep(budgetWaitTimeout + time.Second)
+		time.Sleep(deadlockTimeout + time.Second)
 		synctest.Wait()
 		peer.h.wantCalls("streamed 10 complete false",
 			"detached in closed false err amqp:resource-limit-exceeded response false lost true",

@@ -61,6 +61,9 @@ type Publish struct {
 	Client selector.ClientHash
 	// User is the publisher's user. It is empty for the system's own messages.
 	User string
+	// Admitted is set if Store.Admit has just admitted the message and the caller accounts for its memory. The store then
+	// does not reject it for lack of buffer space.
+	Admitted bool
 	// TargetSub, if not zero, restricts the message to one of the address's subscriptions.
 	TargetSub uint64
 	// Cancel, if not nil, is closed when the caller stops waiting. The message is then not sent to a shard, or not resent.

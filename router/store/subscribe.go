@@ -38,6 +38,20 @@ type SubscribeRequest struct {
 	MaxMessageSize uint64
 	// Unsettled lists the deliveries of a resuming link (AMQP 2.6.13). Their outcomes are committed before Consumer.Attached.
 	Unsettled []Unsettled
+	// Memory is the router's message memory, as charged to the link's user. It may be nil.
+	Memory Memory
+	// Progress returns a number that grows while the client reads. It may take connection locks, and may be nil.
+	Progress func() uint64
+}
+
+// Memory lends a router's message memory to the store. The links of one user have equal values. No method blocks.
+type Memory interface {
+	// User returns the user's name, which is empty without logins.
+	User() string
+	// Borrow takes n bytes, or returns false if the router cannot spare them.
+	Borrow(n int64) bool
+	// Release returns borrowed bytes.
+	Release(n int64)
 }
 
 // Competes reports whether the link is one of several that share the messages. Such a link is neither stolen nor resumed.

@@ -64,6 +64,7 @@ func (c *stallCluster) collect(node, name, filter string) *collector {
 func (x *collector) Settled([]store.Handle) {}
 
 func (x *collector) Deliver(d store.Delivery) {
+	defer d.Buffer.Release()
 	message, buf := bytes.NewBuffer(slices.Clone(d.Payload)), make([]byte, d.TailSize)
 	read := func() {
 		for d.Tail != nil {

@@ -19,10 +19,11 @@ import (
 // link and session to the interior router. After a failover it attaches again, and lists the deliveries that are
 // undecided or whose outcome is not committed (2.6.13).
 type subscription struct {
-	uplink   *Uplink
-	request  store.SubscribeRequest
-	consumer store.Consumer
-	since    time.Time
+	uplink    *Uplink
+	request   store.SubscribeRequest
+	consumer  store.Consumer
+	since     time.Time
+	unwritten unwritten
 
 	mu           sync.Mutex
 	previous     *subscription      // an earlier link on the same subscription that must end first; may be nil
@@ -58,6 +59,9 @@ type openDelivery struct {
 func (u *Uplink) Subscribe(r store.SubscribeRequest, c store.Consumer) store.Subscription {
 	x := &subscription{uplink: u, request: r, consumer: c, since: time.Now(), resumable: !r.Competes(),
 		open: map[store.Handle]*openDelivery{}, due: map[store.Handle]struct{}{}, refs: map[endpoint.DeliveryRef]store.Handle{}}
+	if r.Memory != nil {
+		x.unwritten.budget = u.fwd.Budget.For(r.Memory.User())
+	}
 	for i, claim := range r.Unsettled {
 		d := &openDelivery{tag: wire.AppendDeliveryTag(nil, claim.Handle, uint64(i)), claimed: claim.State == nil}
 		x.forgetLocked(claim.Handle) // the client may list it twice
@@ -280,13 +284,15 @@ func (sub *subscription) creditLocked() {
 		return
 	}
 	credit := int64(len(sub.due))
-	if sub.allowed > sub.delivered {
+	paused := sub.unwritten.paused.Load() && sub.allowed > sub.delivered
+	if sub.allowed > sub.delivered && !paused {
 		credit += int64(sub.allowed - sub.delivered)
 	}
 	// Link credit counts from the last delivery that has arrived, so subtract those that are not processed yet.
 	ahead := int64(sub.link.Deliveries()) - int64(sub.received)
 	sub.link.SetCredit(uint32(max(credit-ahead, 0)), nil)
 	switch {
+	case paused: // a drain continues when the credit is restored
 	case !sub.drain || sub.link.Drain(nil):
 	case ahead > 0:
 		sub.drainPending = true
@@ -298,6 +304,10 @@ func (sub *subscription) creditLocked() {
 // drained completes a drain, which uses up the client's remaining credit.
 func (sub *subscription) drained() {
 	sub.mu.Lock()
+	if sub.unwritten.paused.Load() && sub.allowed > sub.delivered {
+		sub.mu.Unlock()
+		return // the credit was withdrawn, not used up; the drain continues when it is restored
+	}
 	sub.allowed, sub.drain = sub.delivered, false
 	if len(sub.due) > 0 {
 		sub.creditLocked()
@@ -342,7 +352,7 @@ func (sub *subscription) deliver(d *endpoint.Delivery) {
 	drained := sub.drainPending && sub.received >= sub.link.Deliveries()
 	sub.drainPending = sub.drainPending && !drained
 	sub.mu.Unlock()
-	m.Handle, m.Buffer = h, d.Message.Retain()
+	m.Handle, m.Buffer = h, sub.hold(d.Message)
 	sub.consumer.Deliver(m)
 	if drained {
 		sub.drained()

@@ -277,5 +277,6 @@ func (sub *subscription) tick(now time.Time) {
 		sub.end(endpoint.Detached{Err: errDisconnected})
 		return
 	}
+	sub.updatePause()
 	sub.attach()
 }

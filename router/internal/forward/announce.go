@@ -30,7 +30,7 @@ func (f *Forwarder) Announce(address string, payload []byte) (sent bool, err err
 	if admission.Kind == store.Wait || admission.Kind == store.Direct && admission.Partitioned && !f.store.CountPartitioned(address) {
 		return false, nil
 	}
-	if admission.Kind == store.Reject || f.memory.isFull() {
+	if admission.Kind == store.Reject || f.Budget.Exhausted() {
 		return false, fmt.Errorf("announce to %q: rejected: %v", address, admission.Err)
 	}
 	a := f.Table.acquire(address)

@@ -18,6 +18,8 @@ type buffer struct {
 	timed   int   // copies that expire
 	// Pacing ends without notice to the queue, so sweepLocked reclassifies paced copies when they have grown to this.
 	sweepAt usage
+
+	heldStreams map[*Delivery]func() // ends the charge for each complete large message
 }
 
 type usage struct {
@@ -67,14 +69,15 @@ func (q *SendQueue) pushLocked(w waitingCopy) {
 			q.resizeLocked(n + n/2 + 2)
 		}
 	}
-	w.d.retainBuffered(q.fwd.Budget)
+	w.d.retainBuffered(q.memory().Budget)
+	q.memory().Hold(w.d.msg)
 	q.waiting = append(q.waiting, w)
 	q.count(&w, 1)
 }
 
 // resizeLocked moves the copies to a new array with the given number of slots.
 func (q *SendQueue) resizeLocked(slots int) {
-	q.fwd.memory.chargeSlots(int64(slots-cap(q.waiting)) * int64(unsafe.Sizeof(waitingCopy{})))
+	q.memory().chargeSlots(int64(slots-cap(q.waiting)) * int64(unsafe.Sizeof(waitingCopy{})))
 	q.waiting, q.head = append(make([]waitingCopy, 0, slots), q.waiting[q.head:]...), 0
 }
 
@@ -113,7 +116,7 @@ func (q *SendQueue) refusalLocked(size int64, active bool) (cause string) {
 	switch {
 	case q.counted.copies >= q.window.Copies || q.counted.bytes+size > q.window.Bytes:
 		return dropWindow
-	case !q.Remote() && q.fwd.memory.slotsExhausted(active || q.tempQueue != nil):
+	case !q.Remote() && q.memory().slotsExhausted(active || q.tempQueue != nil):
 		return dropMemory
 	}
 	return ""
@@ -125,9 +128,9 @@ func (q *SendQueue) enqueueLocked(d *Delivery, head []byte, b *endpoint.Batch) (
 		q.sweepLocked(time.Now(), b)
 	}
 	w := waitingCopy{d: d, head: head, size: int64(d.size()), since: time.Now(), timed: !q.acceptsOnEnqueue(d) || d.stream != nil}
-	active, memory := q.activeLocked(), q.fwd.memory
+	active, memory := q.activeLocked(), q.memory()
 	switch {
-	case q.fwd.Budget.Exhausted(), !w.timed && !active && memory.crowded():
+	case memory.Exhausted(), !w.timed && !active && memory.Crowded():
 		return dropMemory
 	case q.Remote():
 		w.paced = d.pacing.on.Load()
@@ -151,6 +154,11 @@ func (q *SendQueue) enqueueLocked(d *Delivery, head []byte, b *endpoint.Batch) (
 
 // releaseLocked releases a copy that has left the buffer.
 func (q *SendQueue) releaseLocked(w waitingCopy, b *endpoint.Batch) {
+	q.memory().Unhold(w.d.msg)
+	if release := q.heldStreams[w.d]; release != nil {
+		delete(q.heldStreams, w.d)
+		release()
+	}
 	w.d.Release()
 	if w.paced && !q.Remote() {
 		w.d.removeWaiter(b)
@@ -194,7 +202,7 @@ func (q *SendQueue) trickleLocked(b *endpoint.Batch) {
 // Accepted copies expire only if their subscriber is idle, its address is a topic, and the node needs the memory.
 func (q *SendQueue) sweepLocked(now time.Time, b *endpoint.Batch) {
 	active := q.activeLocked()
-	reclaim := !active && q.tempQueue == nil && (q.fwd.memory.crowded() || q.fwd.memory.slotsExhausted(false))
+	reclaim := !active && q.tempQueue == nil && (q.memory().Crowded() || q.memory().slotsExhausted(false))
 	if q.paced.copies == 0 && q.timed == 0 && !reclaim {
 		return
 	}
@@ -214,7 +222,7 @@ func (q *SendQueue) sweepLocked(now time.Time, b *endpoint.Batch) {
 			// A temporary queue's large message no longer holds up its publisher. It stays if its full size fits.
 			q.count(&w, -1)
 			w.timed, w.size = false, w.d.stream.in.Size()
-			cause = cmp.Or(cause, q.refusalLocked(w.size, active))
+			cause = cmp.Or(cause, q.refusalLocked(w.size, active), q.holdStreamLocked(w.d))
 			q.count(&w, 1)
 		}
 		if cause == "" && (w.timed || reclaim) && now.Sub(w.since) >= q.window.Timeout && !(w.paced && moving) {
@@ -231,4 +239,16 @@ func (q *SendQueue) sweepLocked(now time.Time, b *endpoint.Batch) {
 	clear(q.waiting[len(remaining):])
 	q.waiting, q.head = remaining, 0
 	q.sweepAt = usage{q.paced.copies + len(remaining)/8 + 16, q.paced.bytes + q.paced.bytes/4 + q.window.Bytes/8}
+}
+
+// holdStreamLocked charges a complete large message to the subscriber. It returns the cause if the copy must be dropped.
+func (q *SendQueue) holdStreamLocked(d *Delivery) (cause string) {
+	if q.heldStreams == nil {
+		q.heldStreams = map[*Delivery]func(){}
+	}
+	q.heldStreams[d] = q.memory().HoldStream(d.stream.in)
+	if q.memory().Exhausted() {
+		return dropMemory
+	}
+	return ""
 }

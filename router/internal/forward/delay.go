@@ -50,7 +50,7 @@ func (r *route) planCopies(d *Delivery, admission store.Admission) *amqp.Error {
 		return refuse("its policy (settlement) makes the publisher wait for a subscriber's outcome")
 	case !r.address.hasSubscriber(d) && r.address.queue.Load() == nil, admission.Queue && r.address.Targets().forQueue == nil:
 		d.plan = copyNever
-	case d.stream == nil && f.delayed.hasRoom(delayedSize(d)):
+	case d.stream == nil && r.p.memory.delayed.fits(delayedSize(d)) && !r.p.memory.isFull():
 		d.plan = copyLater
 	case admission.Kind == store.Durable: // a non-durable subscriber must not keep a message from being stored (G9)
 		d.plan = copyNever
@@ -72,15 +72,15 @@ type delayedMessages struct {
 
 	mu    sync.Mutex
 	heap  delayedHeap
-	bytes int64
 	count uint64 // of all messages ever added
 }
 
 type delayedMessage struct {
-	delivery *Delivery
-	address  *Address
-	due      int64  // in Unix milliseconds
-	number   uint64 // orders messages with the same due time
+	delivery  *Delivery
+	publisher *userMemory
+	address   *Address
+	due       int64  // in Unix milliseconds
+	number    uint64 // orders messages with the same due time
 }
 
 type delayedHeap []delayedMessage
@@ -100,29 +100,23 @@ func (h *delayedHeap) Pop() any {
 
 func delayedSize(d *Delivery) int64 { return int64(len(d.head)+cap(d.msg.Bytes())) + bufferedOverhead }
 
-func (m *delayedMessages) hasRoom(size int64) bool {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return m.bytes+size <= m.fwd.cfg.Memory/delayMemoryShare && !m.fwd.memory.isFull()
-}
-
 // maxDelay keeps a delay within the range of a time.Duration.
 const maxDelay = 100 * 365 * 24 * time.Hour
 
 // add keeps a presettled twin of d until its delay ends, and counts that as an accepted copy of d.
-func (m *delayedMessages) add(d *Delivery, address string) {
+func (m *delayedMessages) add(d *Delivery, address string, publisher *userMemory) {
 	twin := &Delivery{
 		from: noOrigin{}, settled: true, presettled: d.presettled, onEnqueue: true, priority: d.priority, expects: d.expects,
 		msg: d.msg.Retain(), head: d.head, bare: d.bare, body: d.body, pending: 1, conn: d.conn,
 	}
-	twin.retainBuffered(m.fwd.Budget)
+	twin.retainBuffered(publisher.Budget)
 	now := time.Now().UnixMilli()
 	due := now + 1 + min(d.delay.Remaining(now), maxDelay.Milliseconds()) // now is rounded down
 	a := m.fwd.Table.acquire(address)
 	m.mu.Lock()
 	m.count++
-	m.bytes += delayedSize(twin)
-	heap.Push(&m.heap, delayedMessage{twin, a, due, m.count})
+	publisher.delayed.add(delayedSize(twin))
+	heap.Push(&m.heap, delayedMessage{twin, publisher, a, due, m.count})
 	m.mu.Unlock()
 	m.added.Notify()
 
@@ -143,7 +137,7 @@ func (m *delayedMessages) take(now time.Time) (next delayedMessage, wait time.Du
 		return next, min(wait, time.Second) // the wall clock may change
 	}
 	next = heap.Pop(&m.heap).(delayedMessage)
-	m.bytes -= delayedSize(next.delivery)
+	next.publisher.delayed.add(-delayedSize(next.delivery))
 	return next, 0
 }
 
@@ -165,15 +159,27 @@ func (m *delayedMessages) run(ctx context.Context) {
 }
 
 // discard frees the messages that still wait when the router has stopped.
-func (m *delayedMessages) discard() {
+func (m *delayedMessages) discard() { m.dropUser(nil) }
+
+// dropUser frees the messages of one publisher, or of all if publisher is nil.
+func (m *delayedMessages) dropUser(publisher *userMemory) {
+	var waiting, kept delayedHeap
 	m.mu.Lock()
-	waiting := m.heap
-	m.heap, m.bytes = nil, 0
+	for _, x := range m.heap {
+		if publisher == nil || x.publisher == publisher {
+			waiting = append(waiting, x)
+		} else {
+			kept = append(kept, x)
+		}
+	}
+	m.heap = kept
+	heap.Init(&m.heap)
 	m.mu.Unlock()
 	if len(waiting) > 0 {
 		m.fwd.cfg.Logger.Warn("dropping delayed messages for non-durable subscribers", "messages", len(waiting))
 	}
 	for _, x := range waiting {
+		x.publisher.delayed.add(-delayedSize(x.delivery))
 		x.delivery.Distributed(nil)
 		m.fwd.Table.release(x.address)
 	}

@@ -49,6 +49,7 @@ type Delivery struct {
 	queued     *queuedCopy // set if it is in a temporary queue
 	arrived    int64       // Forwarder.ticks when a publisher sent it
 	tag        []byte      // kept only for a pre-settled message on an anonymous link
+	atUplink   bool        // it counts against uplinkWindow
 	unindexed  bool        // guarded by openDeliveries.mu
 
 	posting *Posting // its transaction, until the publisher has the presumptive outcome; may be nil
@@ -269,6 +270,7 @@ func (d *Delivery) abort(v outcomeKind, err *amqp.Error, b *endpoint.Batch) {
 
 // Done implements store.Receipt.
 func (d *Delivery) Done(result store.Result) {
+	d.leaveUplinkWindow()
 	d.Release()
 	d.storeDone(result)
 }

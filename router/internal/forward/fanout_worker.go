@@ -28,9 +28,10 @@ type fanoutJob struct {
 	group       *subscriberGroup
 	first, last uint64 // see subscriberGroup.between; a list would keep detached links in memory
 	size        int64
-	added       int64         // in Forwarder.ticks
-	paced       bool          // the job is one of the delivery's waiters
-	work        time.Duration // so far
+	budget      *endpoint.Budget // of the group's user
+	added       int64            // in Forwarder.ticks
+	paced       bool             // the job is one of the delivery's waiters
+	work        time.Duration    // so far
 	filter      messageFilter
 }
 
@@ -63,7 +64,9 @@ func (w *fanoutWorker) add(g *subscriberGroup, left []*SendQueue, work time.Dura
 	if g.wildcard {
 		d.headWithAddress(to)
 	}
-	d.retainBuffered(w.fwd.Budget)
+	job.budget = left[0].memory().Budget
+	d.retainBuffered(job.budget)
+	job.budget.Hold(d.msg)
 	if d.onEnqueue {
 		d.enqueued()
 		job.paced = job.mayPace(job.added) && d.addWaiter()
@@ -86,7 +89,7 @@ func (w *fanoutWorker) push(job *fanoutJob) (cause string) {
 	if w.bytes >= limit {
 		return dropWork
 	}
-	if w.fwd.Budget.Exhausted() {
+	if job.budget.Exhausted() {
 		return dropMemory
 	}
 	g := job.group
@@ -204,6 +207,7 @@ func (job *fanoutJob) unpace(b *endpoint.Batch) {
 
 // finish releases what the job holds of its delivery.
 func (job *fanoutJob) finish(v outcomeKind, b *endpoint.Batch) {
+	job.budget.Unhold(job.d.msg)
 	job.d.Release()
 	job.unpace(b)
 	if !job.d.onEnqueue {

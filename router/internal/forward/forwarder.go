@@ -109,11 +109,11 @@ type Forwarder struct {
 	uplink Uplink // nil at an interior router
 
 	memory     *memoryMonitor
+	unowned    *userMemory // for what no user holds
 	publishers syncutil.Set[*Publisher]
-	relays     syncutil.Set[*Publisher]      // the anonymous publishers
-	blocked    syncutil.Set[*route]          // routes with messages that wait for admission
-	admitting  syncutil.Set[syncutil.Signal] // wakes the commits that may wait for admission
-	backlogged syncutil.Set[*SendQueue]      // queues with buffered or streamed copies, whose timeouts Tick applies
+	relays     syncutil.Set[*Publisher] // the anonymous publishers
+	admission  admissionQueue
+	backlogged syncutil.Set[*SendQueue] // queues with buffered or streamed copies, whose timeouts Tick applies
 	resume     resumeCache
 	incoming   incomingStreams
 	streaming  streamOrder
@@ -124,7 +124,6 @@ type Forwarder struct {
 	admissionChanged syncutil.Signal // wakes Run
 	pressureChanged  syncutil.Signal // wakes watchPressure
 
-	posted   atomic.Int64  // memory that the messages of open transactions use
 	policies atomic.Uint64 // counts policy changes
 	ticks    atomic.Int64  // a coarse clock: counts calls of Tick
 }
@@ -145,6 +144,7 @@ func New(cfg Config) *Forwarder {
 	f.delayed.fwd, f.delayed.added = f, syncutil.NewSignal()
 	f.resume = resumeCache{fwd: f, all: map[wire.Digest]map[wire.Digest]*resumeState{}, live: map[wire.Digest]map[wire.Digest]*liveName{}}
 	f.memory = newMemoryMonitor(f.Budget, f.PressureChanged)
+	f.unowned = f.memory.of(f.Budget)
 	f.metrics = newMetrics(cfg.Registerer, func() float64 { return float64(f.Budget.Used()) })
 	return f
 }
@@ -189,7 +189,9 @@ func (f *Forwarder) Run(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case <-f.admissionChanged:
-			f.retryBlocked()
+			if f.admission.retry() {
+				f.AdmissionChanged() // the next round includes the routes that have begun to wait meanwhile
+			}
 		}
 	}
 }
@@ -208,7 +210,8 @@ func (f *Forwarder) Tick(now time.Time) {
 		q.flush(nil)
 	}
 	f.markers.reportProgress()
-	f.incoming.detachStalled(now, f.cfg.SubscriberWindow.Timeout, f.Budget.Exhausted())
+	f.incoming.detachStalled(now, f.cfg.SubscriberWindow.Timeout)
+	f.Budget.ExpireUnfinished(TickInterval)
 	for _, p := range f.relays.List() {
 		p.refundStuck(now)
 	}

@@ -102,7 +102,7 @@ func (g *subscriberGroup) sendSettled(members []*SendQueue, p *Publisher, m *end
 
 // sendSettled sends a presettled message to a client, if the client takes it settled, unfiltered and now.
 func (q *SendQueue) sendSettled(m *endpoint.Message, b *endpoint.Batch) bool {
-	if q.mode == amqp.SenderUnsettled || q.selector != nil || q.excluded != 0 {
+	if q.mode == amqp.SenderUnsettled || q.selector != nil || q.excluded != 0 || !q.memory().MayHold(m) {
 		return false
 	}
 	q.mu.Lock()

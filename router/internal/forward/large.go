@@ -32,6 +32,8 @@ func (r *route) storeLarge(d *Delivery, b *endpoint.Batch) {
 	}
 	r.p.mu.Lock()
 	r.large = d
+	r.largeHead = int64(cap(head))
+	r.p.memory.Charge(r.largeHead)
 	r.p.mu.Unlock()
 	tail := d.tailFrom(from)
 	d.mu.Lock()
@@ -127,6 +129,7 @@ func (r *route) largeDone(d *Delivery) {
 	blocked := false
 	if r.large == d {
 		r.large = nil
+		p.memory.Release(r.largeHead)
 		blocked = len(r.blocked) > 0
 		r.releaseAddressLocked()
 	}

@@ -2,12 +2,12 @@ package forward
 
 import (
 	"cmp"
+	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
-	"github.com/posthouse/posthouse/router/internal/syncutil"
 	"github.com/posthouse/posthouse/router/store"
 )
 
@@ -33,13 +33,15 @@ type PostingAccount struct{ charged atomic.Int64 }
 // A Posting belongs to the connection's reader goroutine until that passes it to the one that commits it.
 type Posting struct {
 	fwd       *Forwarder
+	memory    *userMemory
 	account   *PostingAccount
 	id        []byte
 	messages  []posted
 	addresses map[*Address]struct{} // acquired, because a link may close before the commit
 	bytes     int64                 // of the payloads
-	charged   int64                 // added to Forwarder.posted and to account
+	charged   int64                 // added to memory.posted and to account
 	err       *amqp.Error
+	commit    commitAdmission
 }
 
 type posted struct {
@@ -48,8 +50,8 @@ type posted struct {
 }
 
 // NewPosting returns an empty posting for the transaction with the given id.
-func (f *Forwarder) NewPosting(id []byte, account *PostingAccount) *Posting {
-	return &Posting{fwd: f, account: account, id: id}
+func (f *Forwarder) NewPosting(id []byte, client *endpoint.Conn, account *PostingAccount) *Posting {
+	return &Posting{fwd: f, memory: f.memory.of(client.Budget()), account: account, id: id}
 }
 
 // Err returns why the transaction cannot commit, or nil.
@@ -74,13 +76,18 @@ func (t *Posting) reset() {
 		t.fwd.Table.release(a)
 	}
 	t.charge(-t.charged)
+	if reserved := t.commit.reserved; reserved > 0 {
+		t.commit.reserved = 0
+		t.memory.committing.Add(-reserved)
+		t.fwd.AdmissionChanged()
+	}
 	t.messages, t.addresses, t.bytes = nil, nil, 0
 }
 
 func (t *Posting) charge(n int64) {
 	t.charged += n
 	t.account.charged.Add(n)
-	t.fwd.posted.Add(n)
+	t.memory.posted.add(n)
 }
 
 // check returns an error if the transaction cannot take a message that has just begun to arrive.
@@ -97,10 +104,8 @@ func (t *Posting) check(d *Delivery) *amqp.Error {
 		t.Fail(errPostingTooLarge)
 	case used > t.charged && used+size > share: // a single transaction may exceed the share by its overhead
 		t.Fail(errPostingMemory("the open transactions of this connection use its %d bytes of memory; commit or roll back some first", share))
-	case f.posted.Load()+size > total:
+	case !t.memory.posted.fits(size):
 		t.Fail(errPostingMemory("open transactions use the %d bytes that the node has for them; try again later, or raise its memory", total))
-	case f.memory.isFull():
-		t.Fail(errNoMemory)
 	}
 	return t.err
 }
@@ -135,7 +140,7 @@ func (t *Posting) add(r *route, d *Delivery, b *endpoint.Batch) {
 	t.bytes += size
 	t.charge(size + bufferedOverhead)
 	r.p.sendOutcome(d, amqp.Accepted{}, accepted, r.releaseSlot(), b)
-	d.retainBuffered(t.fwd.Budget)
+	d.retainBuffered(t.memory.Budget)
 	d.Release() // the distributor's reference, which Distribute uses, is now the buffered one
 	d.from, d.posting, d.settled, d.onEnqueue = committedOrigin{r.p}, nil, true, true
 }
@@ -155,40 +160,112 @@ func (t *Posting) Admit(deadline time.Time, cancel <-chan struct{}) ([]store.Pub
 	if len(t.messages) == 0 {
 		return nil, nil
 	}
-	changed := syncutil.NewSignal()
-	t.fwd.admitting.Add(changed)
-	defer t.fwd.admitting.Remove(changed)
-	var stored []store.Publish
-	for _, m := range t.messages {
+	// From here on the store decides how long the messages stay, so they make room for open transactions.
+	t.charge(-t.charged)
+	c := &t.commit
+	c.deadline = deadline
+	c.done = make(chan struct{})
+	if !t.retry() {
+		t.fwd.admission.commits.Add(t)
+		defer t.fwd.admission.commits.Remove(t)
+		t.fwd.AdmissionChanged() // it may have changed since it was checked
+	}
+	select {
+	case <-c.done:
+	case <-cancel:
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !c.ended {
+		c.ended = true
+		c.err = errStoreBusy
+	}
+	return c.stored, c.err
+}
+
+var errStoreBusy = amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "the store is not accepting messages; try again later")
+
+// commitAdmission is the progress of Posting.Admit.
+type commitAdmission struct {
+	deadline time.Time
+	done     chan struct{} // closed when retry has ended the admission
+
+	mu       sync.Mutex
+	next     int // the first message that is not admitted yet
+	stored   []store.Publish
+	reserved int64 // added to userMemory.committing
+	ended    bool
+	err      *amqp.Error
+}
+
+// retry continues the admission, and reports whether it has ended.
+func (t *Posting) retry() bool {
+	c := &t.commit
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.ended {
+		return true
+	}
+	waits, err := t.admitRemaining()
+	if waits && time.Now().Before(c.deadline) {
+		return false
+	}
+	c.ended = true
+	c.err = err
+	close(c.done)
+	return true
+}
+
+// admitRemaining admits messages until one must wait. err is then the error in case it waits too long.
+func (t *Posting) admitRemaining() (waits bool, err *amqp.Error) {
+	c := &t.commit
+	for ; c.next < len(t.messages); c.next++ {
+		m := t.messages[c.next]
 		r, d := m.route, m.d
 		a := m.admit()
-		for d.blockedAt = time.Now(); a.Kind == store.Wait; a = m.admit() {
-			if time.Now().After(deadline) || !wait(changed, cancel) {
-				return nil, cmp.Or(a.Err, amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
-					"%q is not accepting messages; try again later", r.address.Name))
+		if a.Kind == store.Wait {
+			if d.blockedAt.IsZero() {
+				d.blockedAt = time.Now()
 			}
+			return true, cmp.Or(a.Err, amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
+				"%q is not accepting messages; try again later", r.address.Name))
+		}
+		if a.Kind == store.Durable && !t.reserve() {
+			return true, errStoreBusy
 		}
 		switch a = r.checkAdmitted(d, a); {
 		case a.Kind == store.Reject:
-			return nil, a.Err
+			return false, a.Err
 		case a.Kind == store.Durable:
 			t.fwd.exemptStored(d)
-			stored = append(stored, r.storePublish(d, d.payload()))
+			c.stored = append(c.stored, r.storePublish(d, d.payload()))
 		case m.wouldBeReleased():
-			return nil, amqp.Errorf(amqp.ErrCondPreconditionFailed,
+			return false, amqp.Errorf(amqp.ErrCondPreconditionFailed,
 				"%q has no receiver, and its policy (distribution or unrouted) requires one", r.address.Name)
 		}
 	}
-	return stored, nil
+	return false, nil
 }
 
-// wait waits for a signal. It returns false if cancel is closed first.
-func wait(signal syncutil.Signal, cancel <-chan struct{}) bool {
-	select {
-	case <-signal:
+// commitShare divides the memory budget into one user's window for commits.
+const commitShare = 32
+
+// reserve takes room in the user's window for commits, unless the transaction has it already. The store gets a
+// transaction some time after its admission, so the store's own bound would let any number of them through at once.
+// Small transactions are exempt, so that a shard without a leader does not hold up those to other shards.
+func (t *Posting) reserve() bool {
+	if t.commit.reserved > 0 || t.bytes <= turnBytes {
 		return true
-	case <-cancel:
-		return false
+	}
+	for {
+		others := t.memory.committing.Load()
+		if others > 0 && others+t.bytes > t.memory.Limit()/commitShare {
+			return false
+		}
+		if t.memory.committing.CompareAndSwap(others, others+t.bytes) {
+			t.commit.reserved = t.bytes
+			return true
+		}
 	}
 }
 

@@ -2,6 +2,7 @@ package forward
 
 import (
 	"context"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -20,55 +21,37 @@ const lowShare = 64
 // propPressure is the flow property that tells a publisher the pressure level and its reason, or "ok".
 const propPressure amqp.Symbol = "posthouse:pressure"
 
-// memoryMonitor derives the pressure level from the memory that payloads use. At warn, publishers are notified. At low,
-// their credit is reduced. At full, publishes that would be stored or wait for admission are rejected. At the budget's
-// limit, which is higher still, connections stop reading.
+// memoryMonitor derives the pressure level from the memory that payloads use. At warn, publishers are notified. At low
+// and full, their credit is reduced. With logins, the level applies only to a user who holds more than half of the
+// memory. Credit cannot be taken back, so it is the budget that bounds the memory: it stops reading from connections.
 type memoryMonitor struct {
-	budget          *endpoint.Budget
-	warn, low, full int64
-	level           atomic.Uint32
-	slots           atomic.Int64 // bytes of the budget that the slots of send queues' buffers use
-	changed         func()
+	budget                 *endpoint.Budget
+	warn, low, full        int64
+	level                  atomic.Uint32
+	slots, posted, delayed portion
+	users                  sync.Map // of *userMemory, by *endpoint.Budget
+	changed                func()
 }
 
 func newMemoryMonitor(b *endpoint.Budget, changed func()) *memoryMonitor {
-	return &memoryMonitor{budget: b, warn: b.Limit() / 8 * 5, low: b.Limit() / 4 * 3, full: b.Limit() / 8 * 7, changed: changed}
-}
-
-// isFull reports whether the level is store.PressureFull. It is called for each publish that is stored or must wait.
-func (m *memoryMonitor) isFull() bool {
-	used := m.budget.Used()
-	return used >= m.low && m.update(used) == store.PressureFull
-}
-
-// crowded reports whether half of the memory is in use. Idle subscribers then buffer nothing more, so they cannot raise
-// the level to the point where publishers are affected.
-func (m *memoryMonitor) crowded() bool { return m.budget.Used() >= m.budget.Limit()/2 }
-
-// chargeSlots charges n bytes of buffer slots to the budget. A negative n releases them.
-func (m *memoryMonitor) chargeSlots(n int64) {
-	m.slots.Add(n)
-	if n > 0 {
-		m.budget.Charge(n)
-	} else {
-		m.budget.Release(-n)
+	limit := b.Limit()
+	return &memoryMonitor{
+		budget: b, warn: limit / 8 * 5, low: limit / 4 * 3, full: limit / 8 * 7, changed: changed,
+		slots: portion{limit: limit / slotShare}, posted: portion{limit: limit / postingShare}, delayed: portion{limit: limit / delayMemoryShare},
 	}
 }
 
-// slotsExhausted reports whether buffer slots use so much memory that a subscriber may buffer only paced copies.
-//
-// Subscribers share a payload, but each needs a slot for it, so slots dominate when many subscribers fall behind. They
-// may use a quarter of the budget, which does not affect publishers. Idle subscribers stop at an eighth, which leaves
-// the rest to active ones.
-func (m *memoryMonitor) slotsExhausted(active bool) bool {
-	if active {
-		return m.slots.Load() >= m.budget.Limit()/4
+// poll recomputes the level, and the users to whom it applies.
+func (m *memoryMonitor) poll() {
+	level := m.update(m.budget.Used())
+	for _, value := range m.users.Range {
+		user := value.(*userMemory)
+		pressed := level != store.PressureNone && user.holdsMajority()
+		if user.pressed.Swap(pressed) != pressed {
+			m.changed()
+		}
 	}
-	return m.slots.Load() >= m.budget.Limit()/8
 }
-
-// isLow reports whether the level is at least store.PressureLow.
-func (m *memoryMonitor) isLow() bool { return store.PressureLevel(m.level.Load()) >= store.PressureLow }
 
 // update recomputes the level, with a hysteresis of an eighth of the limit.
 func (m *memoryMonitor) update(used int64) store.PressureLevel {
@@ -104,26 +87,32 @@ var errNoMemory = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded, Desc
 // memoryPollInterval is how often the memory level is recomputed. The budget has no change notification.
 const memoryPollInterval = 100 * time.Millisecond
 
+const pressureLogInterval = 30 * time.Second
+
 // watchPressure updates the credit of all publishers whenever memory or store pressure changes, until ctx is done.
 func (f *Forwarder) watchPressure(ctx context.Context) {
 	t := time.NewTimer(tick.Until(memoryPollInterval))
 	defer t.Stop()
 	logged := store.PressureNone
+	var loggedAt time.Time
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-t.C:
-			f.memory.update(f.Budget.Used())
+			f.memory.poll()
+			// A burst changes the level many times a second, so a fall is logged only after a while.
+			level := store.PressureLevel(f.memory.level.Load())
+			if level > logged || (level < logged && time.Since(loggedAt) >= pressureLogInterval) {
+				logged = level
+				loggedAt = time.Now()
+				f.cfg.Logger.Warn("memory pressure changed", "to", level.String(), "used", f.Budget.Used(), "limit", f.Budget.Limit())
+			}
 			t.Reset(tick.Until(memoryPollInterval))
 			continue
 		case <-f.pressureChanged:
 		}
-		if level := store.PressureLevel(f.memory.level.Load()); level != logged {
-			logged = level
-			f.metrics.memory.Set(float64(level))
-			f.cfg.Logger.Warn("memory pressure changed", "to", level.String(), "used", f.Budget.Used(), "limit", f.Budget.Limit())
-		}
+		f.metrics.memory.Set(float64(f.memory.level.Load()))
 		for _, p := range f.publishers.List() {
 			p.UpdateCredit()
 		}
@@ -137,7 +126,7 @@ func (p *Publisher) currentPressure() store.Pressure {
 	if p.route != nil && p.route.address.tempOwner == "" {
 		pressure = p.fwd.store.Pressure(p.route.address.Name)
 	}
-	if level := store.PressureLevel(p.fwd.memory.level.Load()); level > pressure.Level {
+	if level := p.memory.level(); level > pressure.Level {
 		return store.Pressure{Level: level, Reason: "memory"}
 	}
 	return pressure

@@ -25,6 +25,7 @@ type Publisher struct {
 	relay map[string]*route // set for an anonymous link; its entries are guarded by mu
 	edge  *edgePublisher    // nil for a client's link
 
+	memory  *userMemory
 	expects store.AddressType // from the target's capabilities
 	bridge  bool              // see PublisherOptions.Bridge
 	access  publisherAccess
@@ -81,6 +82,7 @@ type PublisherOptions struct {
 // and Close when the link is gone.
 func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions) *Publisher {
 	p := &Publisher{fwd: f, link: link, producer: opts.Producer, expects: opts.Expects, conn: opts.Conn, bridge: opts.Bridge}
+	p.memory = f.memory.of(link.Conn().Budget())
 	p.access.actor = opts.Actor
 	p.client = selector.HashClient(Owner(link.Conn()), link.Conn().Remote().ContainerID)
 	if opts.Edge != nil {

@@ -49,19 +49,21 @@ func (q *SendQueue) EnableRedelivery() {
 
 // retain copies a message that was sent unsettled as out, if there is room.
 func (r *redelivery) retain(d *Delivery, out *endpoint.Outgoing) {
-	f, size := r.queue.fwd, int64(len(out.Prefix)+len(out.Tail))
-	if d.stream != nil || r.bytes+size > r.queue.window.Bytes || f.memory.crowded() {
+	memory := r.queue.memory()
+	size := int64(len(out.Prefix) + len(out.Tail))
+	if d.stream != nil || r.bytes+size > r.queue.window.Bytes || memory.Crowded() {
 		return
 	}
 	r.lastSeq++
 	r.bytes += size
-	f.Budget.Charge(retainedOverhead)
-	r.sent[d] = &retainedCopy{msg: endpoint.NewMessage(slices.Concat(out.Prefix, out.Tail), f.Budget), format: out.Format, seq: r.lastSeq}
+	memory.Charge(retainedOverhead)
+	msg := endpoint.NewMessage(slices.Concat(out.Prefix, out.Tail), memory.Budget)
+	r.sent[d] = &retainedCopy{msg: msg, format: out.Format, seq: r.lastSeq}
 }
 
 func (r *redelivery) free(c *retainedCopy) {
 	r.bytes -= int64(len(c.msg.Bytes()))
-	r.queue.fwd.Budget.Release(retainedOverhead)
+	r.queue.memory().Release(retainedOverhead)
 	c.msg.Release()
 }
 

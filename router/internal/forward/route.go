@@ -2,6 +2,7 @@ package forward
 
 import (
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -16,12 +17,18 @@ type route struct {
 	p       *Publisher
 	address *Address
 
+	atUplink atomic.Int32 // messages that count in userMemory.atUplink
+	lastTurn uint64       // see admissionQueue.turns
+
 	// Guarded by p.mu.
 	blocked         []*Delivery // waiting for admission; later messages queue behind them
 	since           time.Time   // when blocked became non-empty
 	retrying        bool        // a message from blocked is being sent
+	outage          bool        // at the last admission, the store was not just busy
+	backlogged      bool        // as last reported to the link
 	addressReleased bool
 	large           *Delivery   // a large message that is being stored; later messages wait
+	largeHead       int64       // what is charged for the copy of its head
 	share           windowShare // used only on an anonymous link
 
 	// The address's cached policy. Owned by the reader goroutine.
@@ -77,14 +84,21 @@ func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 	if !queued {
 		admission = r.admit(d)
 	}
+	if admission.Kind == store.Durable {
+		if size := int64(d.size()); p.fwd.admission.enter(size) {
+			defer p.fwd.admission.leave(size)
+		} else {
+			admission.Kind = store.Wait
+		}
+	}
 	if queued || admission.Kind == store.Wait {
-		// A waiting message uses memory just like one that is being stored, and for longer.
-		full := p.fwd.memory.isFull()
+		full := r.noRoomToWaitLocked()
 		if !full {
 			if d.blockedAt = time.Now(); len(r.blocked) == 0 {
 				r.since = d.blockedAt
 			}
 			r.blocked = append(r.blocked, d)
+			r.reportBacklogLocked()
 		}
 		p.mu.Unlock()
 		switch {
@@ -99,6 +113,21 @@ func (r *route) delivered(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
 	}
 	p.mu.Unlock()
 	r.send(d, admission, b)
+}
+
+// noRoomToWaitLocked reports whether a message that would have to wait is rejected instead.
+func (r *route) noRoomToWaitLocked() bool {
+	switch {
+	case r.outage:
+		// Holding the client back would stop the direct traffic of its connection (G9).
+		return r.p.memory.isFull()
+	case r.p.edge == nil:
+		return false // the client is held back at its connection
+	case len(r.blocked) == 0:
+		// An edge cannot be held back. Its quiet addresses should not pay for the busy ones.
+		return r.p.fwd.Budget.Exhausted()
+	}
+	return r.p.memory.isFull()
 }
 
 // refreshPolicy reloads the cached policy if the policies have changed.
@@ -117,11 +146,15 @@ func (r *route) refreshPolicy() {
 // admit decides what to do with a message. p.mu is held.
 func (r *route) admit(d *Delivery) store.Admission {
 	a := r.expect(d)
+	r.outage = a.Err != nil || a.Partitioned
 	switch {
 	case a.Partitioned && a.Kind == store.Direct:
 		return r.admitPartitioned(d, a)
 	case a.Partitioned && r.address.hasSubscriber(d):
 		a.Kind = store.Wait // the store will probably reject it, and a rejected message is delivered to no one
+	}
+	if a.Kind == store.Durable && r.uplinkWindowClosed(d) {
+		return store.Admission{Kind: store.Wait}
 	}
 	if a.Kind == store.Wait && a.Timeout > 0 && !d.blockedAt.IsZero() && time.Since(d.blockedAt) >= a.Timeout {
 		a.Kind = store.Reject
@@ -209,21 +242,23 @@ func (r *route) mayBeStored() bool {
 	return r.address.tempOwner == "" && r.address.Balancer() == nil
 }
 
-// retry sends the blocked messages that the store now admits, and reports whether any remain. Only Forwarder.Run calls
-// it.
-func (r *route) retry() bool {
+// retry sends one turn's worth of the blocked messages that the store now admits, and reports whether there were any.
+// Only Forwarder.Run calls it.
+func (r *route) retry() (sent bool) {
 	p := r.p
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for len(r.blocked) > 0 {
-		if r.large != nil {
-			return true
+	defer r.reportBacklogLocked()
+	for bytes := 0; len(r.blocked) > 0; sent = true {
+		if r.large != nil || bytes >= turnBytes {
+			return sent
 		}
 		admission := r.admit(r.blocked[0])
 		if admission.Kind == store.Wait {
-			return true
+			return sent
 		}
 		d := r.blocked[0]
+		bytes += d.size()
 		r.blocked[0] = nil
 		r.blocked = r.blocked[1:]
 		// The message is sent without the lock, and new messages must not overtake it.
@@ -235,7 +270,15 @@ func (r *route) retry() bool {
 	}
 	r.blocked = nil
 	r.releaseAddressLocked()
-	return false
+	return sent
+}
+
+// reportBacklogLocked tells the link whether messages queue up for a working store.
+func (r *route) reportBacklogLocked() {
+	if backlogged := len(r.blocked) > 0 && !r.outage; backlogged != r.backlogged {
+		r.backlogged = backlogged
+		r.p.link.SetBacklogged(backlogged)
+	}
 }
 
 // checkAdmitted applies an admission other than store.Wait to d, and returns it or a rejection of this one message.
@@ -266,9 +309,6 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 	case admission.Kind == store.Reject:
 		p.noteRejection() // before the outcome returns its credit
 		d.abort(rejected, admission.Err, b)
-	case admission.Kind == store.Durable && p.fwd.memory.isFull():
-		p.noteRejection()
-		d.abort(rejected, errNoMemory, b)
 	case admission.Kind != store.Durable && d.resent:
 		d.abort(modified, nil, b)
 	case admission.Kind == store.Durable && (d.stream != nil || d.size() > MaxInline):
@@ -276,6 +316,7 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 	case admission.Kind == store.Durable:
 		publish := r.storePublish(d, d.payload())
 		publish.Receipt = d
+		r.enterUplinkWindow(d)
 		d.mu.Lock() // the publisher may settle a blocked message at this moment
 		d.storing, d.pending, d.refs = true, 2, 2
 		p.fwd.exemptStored(d)
@@ -289,7 +330,9 @@ func (r *route) send(d *Delivery, admission store.Admission, b *endpoint.Batch) 
 
 // storePublish returns the request to store an admitted message, without a receipt.
 func (r *route) storePublish(d *Delivery, payload []byte) store.Publish {
-	return store.Publish{Address: r.address.Name, Type: r.publishType(d), Payload: payload, Key: d.key, Client: d.client, User: d.user}
+	return store.Publish{
+		Address: r.address.Name, Type: r.publishType(d), Payload: payload, Key: d.key, Client: d.client, User: d.user, Admitted: true,
+	}
 }
 
 // publishType returns the store.Publish.Type of an admitted message.
@@ -303,7 +346,7 @@ func (r *route) publishType(d *Delivery) store.AddressType {
 // distribute gives the message to the direct subscribers.
 func (r *route) distribute(d *Delivery, b *endpoint.Batch) {
 	if d.plan == copyLater {
-		r.p.fwd.delayed.add(d, r.address.Name)
+		r.p.fwd.delayed.add(d, r.address.Name, r.p.memory)
 	}
 	// Only wildcard subscribers get copies of a queue's message. Those at an edge get them from the interior router, which
 	// may yet refuse the message.
@@ -371,14 +414,14 @@ func (r *route) releaseAddressLocked() {
 
 // block registers a route whose messages wait for admission.
 func (f *Forwarder) block(r *route) {
-	f.blocked.Add(r)
+	f.admission.routes.Add(r)
 	f.AdmissionChanged() // it may have changed since it was checked
 }
 
 // BlockedAddresses returns the addresses for which publishes wait for the store's admission.
 func (f *Forwarder) BlockedAddresses() map[string]bool {
 	all := map[string]bool{}
-	for _, r := range f.blocked.List() {
+	for _, r := range f.admission.routes.List() {
 		all[r.address.Name] = true
 	}
 	return all
@@ -386,7 +429,7 @@ func (f *Forwarder) BlockedAddresses() map[string]bool {
 
 // BlockedRoutes returns how many pairs of publisher and address have publishes that wait for the store's admission.
 func (f *Forwarder) BlockedRoutes() (n int) {
-	for _, r := range f.blocked.List() {
+	for _, r := range f.admission.routes.List() {
 		r.p.mu.Lock()
 		if !r.idleLocked() {
 			n++
@@ -398,29 +441,13 @@ func (f *Forwarder) BlockedRoutes() (n int) {
 
 // discardBlocked frees the messages that are still blocked when the router has stopped.
 func (f *Forwarder) discardBlocked() {
-	for _, r := range f.blocked.List() {
+	for _, r := range f.admission.routes.List() {
 		r.p.mu.Lock()
 		held := r.blocked
 		r.blocked = nil
 		r.p.mu.Unlock()
 		for _, d := range held {
 			d.abort(released, nil, nil)
-		}
-	}
-}
-
-// retryBlocked retries all blocked routes, and unregisters those that have no messages left.
-func (f *Forwarder) retryBlocked() {
-	for _, commit := range f.admitting.List() {
-		commit.Notify()
-	}
-	for _, r := range f.blocked.List() {
-		if !r.retry() {
-			f.blocked.RemoveIf(r, func(r *route) bool {
-				r.p.mu.Lock()
-				defer r.p.mu.Unlock()
-				return len(r.blocked) == 0
-			})
 		}
 	}
 }

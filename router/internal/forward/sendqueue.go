@@ -1,6 +1,7 @@
 package forward
 
 import (
+	"cmp"
 	"errors"
 	"strings"
 	"sync"
@@ -36,10 +37,11 @@ type SendQueue struct {
 	// selector filters the messages for a client, and may be nil. For a message that does not match, the client does
 	// not count as a receiver.
 	selector  *selector.Selector
-	excluded  uint64     // the connection whose messages are filtered likewise (no-local), or 0
-	wildcard  bool       // the client has subscribed to a pattern, so each copy names its address
-	observer  bool       // its pattern begins with a wildcard, so it has no part in pacing
-	tempQueue *tempQueue // set for a consumer of a temporary queue of this node
+	excluded  uint64      // the connection whose messages are filtered likewise (no-local), or 0
+	wildcard  bool        // the client has subscribed to a pattern, so each copy names its address
+	observer  bool        // its pattern begins with a wildcard, so it has no part in pacing
+	tempQueue *tempQueue  // set for a consumer of a temporary queue of this node
+	user      *userMemory // of a client; see memory
 
 	// Set by Table.Subscribe.
 	group         *subscriberGroup
@@ -73,6 +75,9 @@ const (
 // Remote reports whether the receiver is another router, interior or edge.
 func (q *SendQueue) Remote() bool { return q.Node != "" }
 
+// memory returns who is charged for the copies that wait. Those for another router stay charged to their publishers.
+func (q *SendQueue) memory() *userMemory { return cmp.Or(q.user, q.fwd.unowned) }
+
 // acceptsOnEnqueue reports whether this queue's copy of d counts as accepted when it is enqueued. Such a copy is not a
 // pending part of d.
 func (q *SendQueue) acceptsOnEnqueue(d *Delivery) bool { return d.onEnqueue && !q.Remote() }
@@ -86,7 +91,7 @@ func (q *SendQueue) done(d *Delivery, v outcomeKind, err *amqp.Error, b *endpoin
 
 // tooManyUnsettledLocked reports whether sending must wait until the client settles a delivery.
 func (q *SendQueue) tooManyUnsettledLocked() bool {
-	return !q.Remote() && q.fwd.TooManyUnsettled(q.unsettled)
+	return !q.Remote() && q.memory().tooManyUnsettled(q.unsettled)
 }
 
 // Exclude makes a client's queue skip the messages from a connection (PublisherOptions.Conn). It must be called before the
@@ -139,7 +144,7 @@ func (q *SendQueue) offer(d *Delivery, head []byte, b *endpoint.Batch) {
 		return
 	}
 	first := q.len() == 0
-	if first && q.sendLocked(d, head, b) {
+	if first && q.memory().MayHold(d.msg) && q.sendLocked(d, head, b) {
 		q.mu.Unlock()
 		return
 	}
@@ -494,6 +499,7 @@ func (f *Forwarder) NewClientQueue(link *endpoint.Sender, source *amqp.Source, f
 		defaultOutcome: source.DefaultOutcome, selector: filter, tempQueue: f.Temporaries.queueOf(source.Address),
 		wildcard: model.IsPattern(source.Address), observer: model.BeginsWithWildcard(source.Address),
 	}
+	q.user = f.memory.of(link.Conn().Budget())
 	if q.tempQueue != nil {
 		q.window = q.tempQueue.window
 	}
@@ -537,6 +543,10 @@ func (q *SendQueue) Status() SendQueueStatus {
 }
 
 // TooManyUnsettled reports whether a client with n unsettled deliveries must get no more.
-func (f *Forwarder) TooManyUnsettled(n int) bool {
-	return n >= maxUnsettled || n >= maxUnsettledLowMemory && f.memory.isLow()
+func (f *Forwarder) TooManyUnsettled(client *endpoint.Conn, n int) bool {
+	return f.memory.of(client.Budget()).tooManyUnsettled(n)
+}
+
+func (u *userMemory) tooManyUnsettled(n int) bool {
+	return n >= maxUnsettled || (n >= maxUnsettledLowMemory && u.isLow())
 }

@@ -250,13 +250,13 @@ func (s *incomingStreams) remove(d *Delivery) {
 
 // detachStalled detaches publishers that have stopped in the middle of a message, because the message blocks every link
 // on which it is being sent. Time during which the router itself applies backpressure does not count.
-func (s *incomingStreams) detachStalled(now time.Time, timeout time.Duration, full bool) {
+func (s *incomingStreams) detachStalled(now time.Time, timeout time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for d, was := range s.all {
 		in := d.stream.in
 		link := in.Receiver()
-		if size := in.Size(); size != was.size || full || link.Session().Backpressured() {
+		if size := in.Size(); size != was.size || link.Session().Backpressured() {
 			s.all[d] = progress{size, now}
 		} else if now.Sub(was.since) >= timeout {
 			link.Detach(true, amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "no data received for %v in the middle of a message", timeout))

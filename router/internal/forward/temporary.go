@@ -99,7 +99,7 @@ func (t *Temporaries) Create(l endpoint.Link, address string, requested map[amqp
 	}
 	name += strings.ToLower(rand.Text())
 	noLinks := policy == amqp.CodeDeleteOnNoLinks || policy == amqp.CodeDeleteOnNoLinksOrMessages
-	queue := t.fwd.newTempQueue(name, topic)
+	queue := t.fwd.newTempQueue(name, topic, l.Conn().Budget())
 	t.mu.Lock()
 	t.all[name] = &temporary{creator: l, queue: queue, noLinks: noLinks, links: map[endpoint.Link]struct{}{l: {}},
 		nodes: map[string]time.Time{}}

@@ -24,6 +24,7 @@ const tempQueueFactor = 10
 // (fanout.go), new messages are parked too, and a goroutine of the queue hands them over.
 type tempQueue struct {
 	fwd     *Forwarder
+	budget  *endpoint.Budget // of the creator, who holds the parked and retained messages
 	address *Address
 	topic   bool   // a temporary topic, which parks nothing and copies to all subscribers
 	window  Window // bounds the parked messages, and each consumer's buffer
@@ -43,8 +44,8 @@ type tempQueue struct {
 	closed   bool
 }
 
-func (f *Forwarder) newTempQueue(name string, topic bool) *tempQueue {
-	q := &tempQueue{fwd: f, address: f.Table.acquire(name), topic: topic, window: f.cfg.SubscriberWindow}
+func (f *Forwarder) newTempQueue(name string, topic bool, creator *endpoint.Budget) *tempQueue {
+	q := &tempQueue{fwd: f, budget: creator, address: f.Table.acquire(name), topic: topic, window: f.cfg.SubscriberWindow}
 	q.window.Copies *= tempQueueFactor
 	q.address.queue.Store(q)
 	return q
@@ -214,7 +215,7 @@ func (q *tempQueue) unpark(d *Delivery) {
 	q.parked[0] = nil
 	q.parked = q.parked[1:]
 	q.bytes -= int64(d.size())
-	d.Release()
+	q.release(d)
 }
 
 // continueInBackgroundLocked starts the goroutine, unless it is running. choose has given up, so there is a local consumer.
@@ -247,13 +248,19 @@ func (q *SendQueue) overfull() bool {
 	return q.counted.copies >= 2*q.window.Copies || q.counted.bytes >= 2*q.window.Bytes
 }
 
+// release ends the parking or retention of a message.
+func (q *tempQueue) release(d *Delivery) {
+	q.budget.Unhold(d.msg)
+	d.Release()
+}
+
 // park stores a message whose bytes the caller holds. again means that it comes back from a consumer, and failed
 // that its delivery-count must rise.
 func (q *tempQueue) park(d *Delivery, again, failed bool) {
 	limit := 1
 	if again {
 		limit = 2 // it has already been admitted once
-	} else if q.fwd.memory.crowded() {
+	} else if q.budget.Crowded() {
 		q.fwd.metrics.dropped.WithLabelValues(dropMemory).Inc()
 		return
 	}
@@ -265,7 +272,7 @@ func (q *tempQueue) park(d *Delivery, again, failed bool) {
 		from: noOrigin{}, reported: true, onEnqueue: true, presettled: d.presettled, format: d.format, queued: &state,
 		msg: d.msg.Retain(), head: d.head, bare: d.bare, body: d.body,
 	}
-	c.retainBuffered(q.fwd.Budget)
+	c.retainBuffered(q.budget)
 	if failed {
 		state.failures++
 	}
@@ -310,6 +317,7 @@ func (q *tempQueue) insert(d *Delivery, limit int, returned bool) {
 	}
 	i, _ := q.findLocked(d.queued.seq)
 	q.parked = slices.Insert(q.parked, i, d)
+	q.budget.Hold(d.msg)
 	q.bytes += size
 	q.returned = q.returned || returned
 }
@@ -318,13 +326,14 @@ func (q *tempQueue) insert(d *Delivery, limit int, returned bool) {
 func (q *tempQueue) retain(d *Delivery) {
 	size := int64(d.size())
 	q.mu.Lock()
-	retain := q.retained+size <= q.window.Bytes && !q.fwd.memory.crowded()
+	retain := q.retained+size <= q.window.Bytes && !q.budget.Crowded()
 	if retain {
 		q.retained += size
 	}
 	q.mu.Unlock()
 	if d.queued.retained = retain; retain {
 		d.Retain()
+		q.budget.Hold(d.msg)
 	}
 }
 
@@ -343,7 +352,7 @@ func (q *tempQueue) settled(d *Delivery, state amqp.DeliveryState) {
 	q.mu.Lock()
 	q.retained -= int64(d.size())
 	q.mu.Unlock()
-	d.Release()
+	q.release(d)
 }
 
 // close discards the parked messages because the address has ended.
@@ -353,7 +362,7 @@ func (q *tempQueue) close() {
 	q.parked, q.closed = nil, true
 	q.mu.Unlock()
 	for _, d := range parked {
-		d.Release()
+		q.release(d)
 	}
 	q.address.queue.Store(nil)
 	q.fwd.Table.release(q.address)

@@ -78,7 +78,7 @@ func (k *Coordinator) declareLocked(ref endpoint.DeliveryRef, request amqp.Decla
 			"the connection has reached its limit of %d open transactions; discharge one first", MaxOpen)))
 	default:
 		id := c.nextID()
-		c.open[string(id)] = &transaction{id: id, coordinator: k, posting: c.manager.fwd.NewPosting(id, &c.memory)}
+		c.open[string(id)] = &transaction{id: id, coordinator: k, posting: c.manager.fwd.NewPosting(id, k.link.Conn(), &c.memory)}
 		c.manager.metrics.open.Inc()
 		k.respond(ref, amqp.Declared{TxnID: id})
 	}

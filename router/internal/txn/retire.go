@@ -110,6 +110,9 @@ func (c *Conn) Outcome(d Delivery, o *endpoint.Outcome) (handled bool) {
 	return true
 }
 
+// budget returns the memory budget of the transaction's user.
+func (r *retirement) budget() *endpoint.Budget { return r.txn.coordinator.link.Conn().Budget() }
+
 // retireLocked adds r to its transaction. It does so even if that has failed: a message that was returned at once would
 // come back into the same transaction, again and again.
 func (c *Conn) retireLocked(r *retirement, outcome amqp.DeliveryState) {
@@ -120,7 +123,7 @@ func (c *Conn) retireLocked(r *retirement, outcome amqp.DeliveryState) {
 	}
 	r.outcome = c.retainLocked(r, outcome)
 	r.charge += retirementSize
-	c.manager.fwd.Budget.Charge(retirementSize)
+	r.budget().Charge(retirementSize)
 	t.retirements = append(t.retirements, r)
 	s := c.sources[r.Link]
 	if s == nil {
@@ -135,7 +138,7 @@ func (c *Conn) retireLocked(r *retirement, outcome amqp.DeliveryState) {
 func (c *Conn) retainLocked(r *retirement, outcome amqp.DeliveryState) amqp.DeliveryState {
 	outcome = wire.WithoutReserved(outcome)
 	size := amqp.StateFootprint(outcome)
-	if budget := c.manager.fwd.Budget; r.txn.stateBytes+size <= maxStateBytes && !budget.Exhausted() {
+	if budget := r.budget(); r.txn.stateBytes+size <= maxStateBytes && !budget.Exhausted() {
 		r.txn.stateBytes += size
 		r.charge += size
 		budget.Charge(size)
@@ -242,7 +245,7 @@ func (r *retirement) report(outcome amqp.DeliveryState) {
 func (c *Conn) forgetLocked(r *retirement) {
 	s := c.sources[r.Link]
 	r.finished = true
-	c.manager.fwd.Budget.Release(r.charge)
+	r.budget().Release(r.charge)
 	if r.settled {
 		delete(s.byCookie, r.cookie)
 	} else {

@@ -21,6 +21,7 @@ import (
 // One goroutine, run, does all requests and callbacks. It asks for a page or a chunk only when the previous one has left
 // the router's memory.
 type browser struct {
+	memory   *deliveryAccount
 	client   *Client
 	req      store.SubscribeRequest
 	consumer store.Consumer
@@ -58,7 +59,8 @@ const (
 )
 
 func (c *Client) browse(req store.SubscribeRequest, consumer store.Consumer) store.Subscription {
-	b := &browser{client: c, req: req, consumer: consumer, changed: make(chan struct{}, 1)}
+	b := &browser{memory: c.memory.account(req.Memory),
+		client: c, req: req, consumer: consumer, changed: make(chan struct{}, 1)}
 	b.ctx, b.cancel = context.WithCancel(c.ctx)
 	c.spawn(b.run)
 	return b
@@ -179,7 +181,7 @@ func (b *browser) await(timeout time.Duration, ready func() bool) error {
 			stuck := b.bytes > 0 && b.freed == freed
 			freed = b.freed
 			b.mu.Unlock()
-			if stuck && b.client.memory.scarce() {
+			if stuck && b.memory.scarce() {
 				return amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
 					"the node is short of memory for deliveries, and this link has read nothing for %v", stuckTimeout)
 			}
@@ -191,13 +193,13 @@ func (b *browser) await(timeout time.Duration, ready func() bool) error {
 // request asks the shard's leader. It first waits while memory is scarce, so that browsers leave half of it to consumers.
 func (b *browser) request(req *pb.BrowseRequest) (*pb.BrowseResponse, error) {
 	c := b.client
-	for c.memory.scarce() {
+	for b.memory.scarce() {
 		if err := b.await(20*time.Millisecond, func() bool { return false }); err != nil {
 			return nil, err
 		}
 	}
-	c.memory.acquire(browseReserve)
-	defer c.memory.release(browseReserve)
+	b.memory.acquire(browseReserve)
+	defer b.memory.release(browseReserve)
 	ctx, cancel := context.WithTimeout(b.ctx, c.cfg.OpenTimeout)
 	defer cancel()
 	req.Sub, req.Address = b.sub, b.req.Source.Address
@@ -259,11 +261,11 @@ func (f releaseFunc) Release() { f() }
 
 func (b *browser) holdLocked(n int64) {
 	b.bytes += n
-	b.client.memory.acquire(n)
+	b.memory.acquire(n)
 }
 
 func (b *browser) free(n int64) {
-	b.client.memory.release(n)
+	b.memory.release(n)
 	b.mu.Lock()
 	b.bytes -= n
 	b.freed++

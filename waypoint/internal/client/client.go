@@ -65,7 +65,7 @@ func New(cfg Config) (*Client, error) {
 	c.linkWorkers = newUserWorkers(maxLinkWorkers, c.spawn)
 	c.queues.workers = newUserWorkers(maxQueueWorkers, c.spawn)
 	c.queues.awaiting = newUserWorkers(maxLinkWorkers, c.spawn)
-	c.memory.total, c.memory.onAvailable = cfg.DeliveryBytes, c.wakeShards
+	c.memory.total, c.memory.onChange = cfg.DeliveryBytes, c.wakeShards
 	c.uploadBudget.total, c.uploadBudget.onAvailable = cfg.UploadBytes/rpc.MaxPartBytes, c.wakeShards
 	policy := cfg.Policy
 	policy.Prepare()
@@ -83,7 +83,7 @@ func New(cfg Config) (*Client, error) {
 		}
 	}
 	c.spawn(c.lease.run)
-	c.spawn(c.endStuckLinks)
+	c.spawn(c.watchMemory)
 	c.lease.dialer = cfg.Hub.Dial(rpc.MetaGroup, c.lease)
 	return c, nil
 }

@@ -90,12 +90,12 @@ func (s *subscription) settleAll(next phase) {
 		}
 	}
 	s.waiting = nil
+	s.phase = next
 	for _, d := range s.unacked {
 		if d.outcome == nil {
 			s.settleUncounted(d, maybeSeen)
 		}
 	}
-	s.phase = next
 	s.pending = notifications{}
 }
 
@@ -179,8 +179,9 @@ func (s *subscription) endLocked() {
 	s.phase = finished
 	for _, d := range s.unacked {
 		if n := d.size.Swap(0); n != 0 {
-			s.client.memory.release(n)
+			s.memory.release(n)
 		}
+		d.releaseOutcome()
 		if d.tail != nil {
 			d.tail.end()
 		}

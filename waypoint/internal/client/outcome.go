@@ -89,7 +89,7 @@ func (s *subscription) settleUncounted(d *delivery, state amqp.DeliveryState) {
 	}
 }
 
-// settle queues a delivery's outcome for the leader and releases its payload. It returns false if state is not
+// settle queues a delivery's outcome for the leader. It returns false if state is not
 // terminal.
 func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 	o := rpc.OutcomeItem{Seq: d.seq, Attempts: d.attempts, GapVersion: d.gap}
@@ -120,15 +120,34 @@ func (s *subscription) settle(d *delivery, state amqp.DeliveryState) bool {
 	if d.overdue && (o.State == rpc.Modified || o.State == rpc.Released) {
 		o.Flags |= rpc.FlagOverdue
 	}
+	if len(o.Encoded) > smallOutcome && d.delivered {
+		if s.memory.full() {
+			o.Encoded = nil // the outcome itself must not be lost
+		}
+		d.outcomeSize = int32(len(o.Encoded))
+		s.memory.acquire(int64(d.outcomeSize))
+	}
 	d.outcomeBuf, d.outcome = o, &d.outcomeBuf
 	s.unsent = append(s.unsent, d)
-	if n := d.size.Swap(0); n != 0 {
-		s.free(n)
+	// A client can settle a message of which it has read only the start. The router then still holds the payload.
+	if !d.delivered || s.phase >= deleting {
+		s.free(d.size.Swap(0))
 	}
 	if d.tail != nil {
 		d.tail.end()
 	}
 	return true
+}
+
+// smallOutcome is the size up to which the details of an outcome are not worth charging.
+const smallOutcome = 512
+
+// releaseOutcome ends the charge for the details of the outcome.
+func (d *delivery) releaseOutcome() {
+	if d.outcomeSize > 0 {
+		d.sub.memory.release(int64(d.outcomeSize))
+		d.outcomeSize = 0
+	}
 }
 
 // releaseUndelivered returns a delivery that the consumer has not seen to the shard.

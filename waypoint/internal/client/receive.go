@@ -97,10 +97,12 @@ func (s *shard) receive(session *rpc.Session, m rpc.Message) error {
 	case *pb.SelectorStatus:
 		s.handleSelectorStatus(m)
 	case *rpc.Deliver:
-		s.mu.Lock()
-		s.window.received += uint64(len(m.Payload) + len(m.Annotations))
-		s.mu.Unlock()
+		// The user is charged first, so that a step that extends the window also sees whether the user is withheld.
+		size := len(m.Payload) + len(m.Annotations)
 		s.withLink(m.Sub, m.Gen, func(sub *subscription) { sub.handleDeliver(session, m) })
+		s.mu.Lock()
+		s.window.received += uint64(size)
+		s.mu.Unlock()
 	case *rpc.TailChunk:
 		s.withLink(m.Sub, m.Gen, func(sub *subscription) { sub.handleTailChunk(session, m) })
 	case *pb.Attached:

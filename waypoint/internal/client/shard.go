@@ -55,14 +55,15 @@ type shard struct {
 	// uploadHeadBytes is the size of the heads of unfinished uploads. It is bounded separately, so that slow large
 	// publishes do not block the stream.
 	uploadHeadBytes int64
-	endedUploads    []*upload       // to be released by the shard's goroutine
-	starved         []*subscription // links that wait for memory to fetch a tail
+	endedUploads    []*upload                  // to be released by the shard's goroutine
+	starved         map[*subscription]struct{} // links that wait for memory to fetch a tail
 
 	// Owned by the shard's goroutine. The slices are reused.
 	items            []rpc.PublishItem
 	outcome          rpc.Outcome
 	spare            []completion
 	reportedPressure rpc.Pressure
+	memoryChanges    uint64 // deliveryMemory.changes at the last step
 }
 
 // linkID identifies a link as one generation of a subscription.
@@ -82,6 +83,7 @@ func newShard(c *Client, id uint32) *shard {
 		wake:           make(chan struct{}, 1),
 		stream:         publishStream{shard: id},
 		links:          map[uint64][]*subscription{},
+		starved:        map[*subscription]struct{}{},
 		disconnectedAt: time.Now(),
 	}
 	s.disconnected.Store(true)
@@ -125,12 +127,13 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 	session, recovery := s.session, s.recovery
 	large := len(s.uploads) > 0 || len(s.endedUploads) > 0 || s.stream.uploadsChanged
 	var due time.Time
+	var window *pb.DeliveryWindow
 	if large {
 		due = s.expireUploads(session, now)
 	}
 	if session != nil {
 		more = s.sendPublishes(session, now)
-		s.sendWindow(session)
+		window = s.extendWindow()
 	} else {
 		s.stream.rejectWaiting(now.Add(-cfg.LeaderTimeout))
 		s.checkLeaderless(now)
@@ -152,6 +155,7 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 	results := s.stream.results
 	s.stream.results = s.spare[:0]
 	s.wakeStarved()
+	s.markWithheld()
 	dirty, ready := s.takeMarked()
 	reattaching := s.reattaching && session != nil
 	s.reattaching = s.reattaching && session == nil
@@ -160,6 +164,9 @@ func (s *shard) step(now time.Time) (wait time.Duration, more bool) {
 	if session != nil {
 		for _, sub := range dirty {
 			sub.send(session, recovery)
+		}
+		if window != nil {
+			session.Send(window) // after the credit; see deliveryMemory
 		}
 		if reattaching {
 			session.Send(&pb.ReattachDone{})
@@ -220,17 +227,18 @@ func (s *shard) sendPublishes(session *rpc.Session, now time.Time) (more bool) {
 	return true
 }
 
-// sendWindow extends the delivery window once a quarter of it is used. While delivery memory is full it does nothing;
+// extendWindow extends the delivery window once a quarter of it is used. While delivery memory is full it returns nil;
 // releasing memory triggers another step.
-func (s *shard) sendWindow(session *rpc.Session) {
-	if s.client.memory.full() {
-		return
+func (s *shard) extendWindow() *pb.DeliveryWindow {
+	if memory := &s.client.memory; memory.mustWait(memory.full) {
+		return nil
 	}
 	size := uint64(s.client.cfg.DeliveryWindow)
 	if open := s.window.received + size; s.window.limit == 0 || open-s.window.limit >= size/4 {
 		s.window.limit = open
-		session.Send(&pb.DeliveryWindow{Bytes: open})
+		return &pb.DeliveryWindow{Bytes: open}
 	}
+	return nil
 }
 
 // checkLeaderless makes admit reject publishes to a full stream after Config.LeaderTimeout without a leader. Such a
@@ -281,9 +289,10 @@ func (s *shard) enqueue(p *store.Publish, noLease bool) {
 	}
 	cfg := &s.client.cfg
 	s.mu.Lock()
-	// Callers that use Admit exceed the bounds by at most one message each. Twice the bounds is the limit for one that
-	// does not.
-	fits := s.stream.len() < 2*cfg.StreamMessages && s.stream.bytes < 2*cfg.StreamBytes && (u == nil || s.uploadHeadBytes < cfg.StreamBytes)
+	// A caller that uses Admit waits at the bounds. Twice the bounds is the limit for one that does not.
+	streamHasRoom := s.stream.len() < 2*cfg.StreamMessages && s.stream.bytes < 2*cfg.StreamBytes
+	uploadsHaveRoom := u == nil || s.uploadHeadBytes < cfg.StreamBytes
+	fits := p.Admitted || (streamHasRoom && uploadsHaveRoom)
 	closed := s.closed
 	if fits && !closed {
 		if u != nil {

@@ -24,6 +24,7 @@ type subscription struct {
 	req          store.SubscribeRequest
 	options      linkOptions
 	consumer     store.Consumer
+	memory       *deliveryAccount
 	withdrawOpen func() bool // see userWorkers.add; set by Subscribe
 
 	// Set while opening, before the link joins its shard.
@@ -34,6 +35,8 @@ type subscription struct {
 
 	// Guarded by shard.mu.
 	isDirty, isReady bool
+
+	withheld bool // deliveryAccount.withheld at the last send; written by the shard's goroutine, under mu
 
 	mu             sync.Mutex
 	phase          phase
@@ -131,13 +134,14 @@ type delivery struct {
 	tail     *deliveryTail // nil unless the message is large
 
 	// Guarded by sub.mu.
-	attempts   uint32 // as in the Deliver
-	bucket     uint16 // as in the Deliver
-	delivered  bool   // the consumer has got it
-	overdue    bool   // its ack-timeout has passed
-	resumed    bool   // it arrived on an earlier link; see resume
-	outcome    *rpc.OutcomeItem
-	outcomeBuf rpc.OutcomeItem // backs outcome
+	attempts    uint32 // as in the Deliver
+	bucket      uint16 // as in the Deliver
+	delivered   bool   // the consumer has got it
+	overdue     bool   // its ack-timeout has passed
+	resumed     bool   // it arrived on an earlier link; see resume
+	outcome     *rpc.OutcomeItem
+	outcomeSize int32           // what is charged for the details of outcome
+	outcomeBuf  rpc.OutcomeItem // backs outcome
 }
 
 // handleDeliver queues a delivery from the leader for the consumer.
@@ -154,6 +158,7 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 		return
 	} else if d != nil {
 		s.supersede(d)
+		d.releaseOutcome()
 	}
 	d := &delivery{sub: s, seq: m.Seq, attempts: m.Attempts, msg: m}
 	if m.AgeMS > 0 {
@@ -182,7 +187,7 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 	size := int64(len(m.Payload) + len(m.Annotations))
 	d.size.Store(size)
 	s.bytes += size
-	s.client.memory.acquire(size)
+	s.memory.acquire(size)
 	s.avgSize += (size - s.avgSize) / 8
 	s.received++
 	s.waiting = append(s.waiting, d)
@@ -190,7 +195,7 @@ func (s *subscription) handleDeliver(session *rpc.Session, m *rpc.Deliver) {
 	if s.drain && s.limit <= s.received {
 		s.endDrain()
 	}
-	if s.bytes >= s.client.cfg.LinkDeliveryBytes {
+	if s.capacity() == 0 {
 		s.shard.markDirty(s) // withdraw the leader's remaining credit
 	}
 	s.refill()
@@ -209,7 +214,7 @@ func (d *delivery) Release() {
 }
 
 func (s *subscription) free(n int64) {
-	s.client.memory.release(n)
+	s.memory.release(n)
 	s.bytes -= n
 	s.freed++
 	s.refill()
@@ -223,13 +228,14 @@ func (s *subscription) refill() {
 	}
 }
 
-// capacity returns how many more deliveries fit in the link's memory. It is at least 1 while the link holds nothing.
+// capacity returns how many more deliveries fit in the link's memory. It is at least 1 while the link holds nothing,
+// unless its user is withheld.
 func (s *subscription) capacity() uint64 {
 	cfg := &s.client.cfg
 	switch {
-	case s.bytes >= cfg.LinkDeliveryBytes:
+	case s.bytes >= cfg.LinkDeliveryBytes, s.withheld:
 		return 0
-	case !s.client.memory.scarce():
+	case !s.memory.scarce():
 		return uint64(max((cfg.LinkDeliveryBytes-s.bytes)/max(s.avgSize, minAvgSize), 1))
 	case s.bytes > 0:
 		return 0
@@ -361,6 +367,7 @@ func (s *subscription) handleOutcomeAck(items []rpc.DeliveryID) {
 			continue
 		}
 		delete(s.unacked, i.Seq)
+		d.releaseOutcome()
 		if d.resumed {
 			s.resumedPending--
 			s.maybeAnswerAttach()

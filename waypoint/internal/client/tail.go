@@ -51,7 +51,7 @@ func (f *deliveryTail) Read(b []byte) (n int, err error) {
 		return n, io.EOF
 	}
 	f.readerWaiting = n < len(b)
-	if f.nextFetchSize(s.client) > 0 {
+	if f.nextFetchSize() > 0 {
 		s.shard.markDirty(s)
 	}
 	return n, nil
@@ -109,16 +109,16 @@ func (f *deliveryTail) wakeReader() {
 func (f *deliveryTail) cancelFetch() {
 	if n := f.requested - f.received; n > 0 {
 		f.requested = f.received
-		f.delivery.sub.client.memory.release(int64(n))
+		f.delivery.sub.memory.release(int64(n))
 	}
 }
 
 // nextFetchSize returns the number of bytes to request now. One fetch is outstanding at a time, and the next starts
 // when the buffer is half empty.
-func (f *deliveryTail) nextFetchSize(c *Client) uint64 {
+func (f *deliveryTail) nextFetchSize() uint64 {
 	ahead := f.received - f.read
 	limit := uint64(rpc.MaxFetchBytes)
-	if c.memory.scarce() {
+	if f.delivery.sub.memory.scarce() {
 		limit = minFetch
 	}
 	if f.closed || f.requested > f.received || ahead > limit/2 {
@@ -135,14 +135,14 @@ func (s *subscription) fetchTails(session *rpc.Session) {
 			continue
 		}
 		left = append(left, f)
-		n := f.nextFetchSize(s.client)
+		n := f.nextFetchSize()
 		switch {
 		case n == 0 || !f.readerWaiting && f.read == 0: // nothing to fetch, or the consumer has not started reading
-		case s.client.memory.full():
+		case s.client.memory.mustWait(s.memory.full):
 			s.shard.awaitMemory(s)
 		default:
 			f.requested = f.received + n
-			s.client.memory.acquire(int64(n))
+			s.memory.acquire(int64(n))
 			session.Send(&pb.FetchTail{Sub: s.link.sub, Gen: s.link.gen, Seq: f.delivery.seq, Offset: f.received, Bytes: n})
 		}
 	}
@@ -191,19 +191,19 @@ func (s *subscription) handleTailChunk(session *rpc.Session, m *rpc.TailChunk) {
 func (s *shard) awaitMemory(sub *subscription) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.starved = append(s.starved, sub)
+	s.starved[sub] = struct{}{}
 }
 
 // wakeStarved reschedules the links that awaitMemory registered, if there is memory. The caller holds s.mu.
 func (s *shard) wakeStarved() {
-	if len(s.starved) == 0 || s.client.memory.full() {
-		return
-	}
-	for _, sub := range s.starved {
+	for sub := range s.starved {
+		if s.client.memory.mustWait(sub.memory.full) {
+			continue
+		}
+		delete(s.starved, sub)
 		if !sub.isDirty {
 			sub.isDirty = true
 			s.dirty = append(s.dirty, sub)
 		}
 	}
-	s.starved = nil
 }

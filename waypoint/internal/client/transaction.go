@@ -221,7 +221,7 @@ func (p *transactionPart) send(id *pb.TransactionID, participants []uint32, rece
 		receipt(store.Result{Kind: store.Rejected, Err: refusal})
 		return
 	}
-	p.shard.enqueue(&store.Publish{Payload: payload, Receipt: receipt}, false)
+	p.shard.enqueue(&store.Publish{Payload: payload, Receipt: receipt, Admitted: true}, false)
 }
 
 // awaitStream returns the ID of the publish stream, or 0 if the shard assigns none within Config.LeaderTimeout. The ID

@@ -115,6 +115,8 @@ func (s *shard) activeUploads() (live []uint64) {
 func (s *shard) pumpUploads(session *rpc.Session) (more bool) {
 	s.mu.Lock()
 	list, ended := slices.Clone(s.uploads), s.endedUploads
+	// The uploads take turns at the budget, or a new one would wait until the earlier ones have ended.
+	slices.SortStableFunc(list, func(a, b *upload) int { return a.lastProgress.Compare(b.lastProgress) })
 	s.endedUploads = nil
 	s.mu.Unlock()
 	for _, u := range ended {

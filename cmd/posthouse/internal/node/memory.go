@@ -11,14 +11,14 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 )
 
-// The configured memory is divided as follows. An idle node's share comes off first. Of the remainder, half goes to
-// payloads in the router, a quarter to messages in the waypoint (waypoint/memory.go), and a quarter to storage, Raft
-// and garbage (gc.go).
+// The configured memory is divided as follows. An idle node's share comes off first. Of the remainder, three eighths go
+// to payloads in the router, and a quarter to messages in the waypoint (waypoint/memory.go). The rest is for connections,
+// links, subscriptions, storage, Raft and garbage (gc.go).
 
 // idleMemory is what the program and the runtime use without any load.
 const idleMemory = 80 << 20
 
-func routerMemory(memory int64) int64   { return (memory - idleMemory) / 2 }
+func routerMemory(memory int64) int64   { return (memory - idleMemory) / 8 * 3 }
 func waypointMemory(memory int64) int64 { return (memory - idleMemory) / 4 }
 
 // gcHeadroom is the most garbage that a node with a small live heap accumulates between two collections. Beyond 256 MiB
@@ -36,11 +36,14 @@ func blockCacheSize(memory int64) int64 { return min(max(memory/256, 2<<20), 16<
 // has appended the next one, so with room for fewer than three commands it would read them back from disk.
 func entryCacheSize(memory int64) int64 { return min(max(memory/256, 1<<20), 4<<20) }
 
+// uncountedMemory is the program's resident text, about 40 MiB, and a margin by which the collector may miss its limit.
+const uncountedMemory = 56 << 20
+
 // LimitMemory sets the runtime's soft memory limit, unless the environment sets GOMEMLIMIT. It leaves an eighth of
-// memory for what the runtime does not count, such as the program's text.
+// memory for what the runtime does not count, and at least uncountedMemory.
 func LimitMemory(memory int64) {
 	if debug.SetMemoryLimit(-1) == math.MaxInt64 {
-		debug.SetMemoryLimit(memory - memory/8)
+		debug.SetMemoryLimit(memory - max(memory/8, uncountedMemory))
 	}
 }
 

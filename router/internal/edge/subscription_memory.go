@@ -1,0 +1,86 @@
+package edge
+
+import (
+	"sync/atomic"
+
+	"github.com/posthouse/posthouse/router/endpoint"
+)
+
+// An edge never stops reading its uplink, and a client's credit says nothing about bytes. So the edge withdraws the
+// credit of a subscription while too many of its messages wait for the client. They then wait at the interior router,
+// which charges the same user.
+
+const (
+	// maxUnwritten is how many bytes may wait for one link.
+	maxUnwritten = 4 << 20
+	// transitHeadroom is the part of the memory, in percent, that is left for the messages that are on their way when the
+	// credit is withdrawn.
+	transitHeadroom = 30
+)
+
+// unwritten counts the messages that a subscription's client has not read yet.
+type unwritten struct {
+	budget *endpoint.Budget // of the client's user
+	bytes  atomic.Int64
+	paused atomic.Bool // the credit is withdrawn; written under subscription.mu
+}
+
+func (w *unwritten) userIsShort() bool {
+	return w.budget.Crowded() && !w.budget.HasRoom(transitHeadroom)
+}
+
+func (w *unwritten) mustPause() bool {
+	bytes := w.bytes.Load()
+	return bytes >= maxUnwritten || (bytes > 0 && w.budget.Crowded()) || w.userIsShort()
+}
+
+// heldMessage is the store.Delivery.Buffer of a message from the interior router.
+type heldMessage struct {
+	sub     *subscription
+	message atomic.Pointer[endpoint.Message] // nil once released
+}
+
+// hold charges a message to the client until the result is released. The caller holds no lock.
+func (sub *subscription) hold(m *endpoint.Message) *heldMessage {
+	held := &heldMessage{sub: sub}
+	held.message.Store(m.Retain())
+	w := &sub.unwritten
+	w.budget.Hold(m)
+	w.bytes.Add(int64(len(m.Bytes())))
+	if !w.paused.Load() && w.userIsShort() {
+		// Each of the user's other links could get a message too.
+		_, all, _ := sub.uplink.snapshot()
+		for _, other := range all {
+			other.updatePause()
+		}
+	}
+	sub.updatePause()
+	return held
+}
+
+// Release may be called with a connection's lock held.
+func (h *heldMessage) Release() {
+	m := h.message.Swap(nil)
+	if m == nil {
+		return
+	}
+	w := &h.sub.unwritten
+	left := w.bytes.Add(-int64(len(m.Bytes())))
+	w.budget.Unhold(m)
+	m.Release()
+	if left == 0 && w.paused.Load() {
+		go h.sub.updatePause()
+	}
+}
+
+// updatePause withdraws or restores the credit, if that is due.
+func (sub *subscription) updatePause() {
+	w := &sub.unwritten
+	if w.mustPause() == w.paused.Load() {
+		return
+	}
+	sub.mu.Lock()
+	defer sub.mu.Unlock()
+	w.paused.Store(w.mustPause())
+	sub.creditLocked()
+}

@@ -1,0 +1,136 @@
+package forward
+
+import (
+	"cmp"
+	"math/rand/v2"
+	"slices"
+	"sync/atomic"
+
+	"github.com/posthouse/posthouse/router/internal/syncutil"
+)
+
+// admissionQueue decides whose messages go next when the store has room again.
+//
+// Users take turns, and so do the routes of one user. A publisher therefore waits for about one message of each other
+// user, however many connections those have and however much they have queued.
+type admissionQueue struct {
+	routes  syncutil.Set[*route]   // with messages that wait
+	commits syncutil.Set[*Posting] // that wait
+	turns   uint64                 // numbers the turns; owned by Forwarder.Run
+
+	// entering is the size of the messages that the store has admitted but not yet got. Readers ask concurrently, so
+	// without a bound all of them could be admitted to the same free space.
+	entering atomic.Int64
+}
+
+const (
+	// turnBytes is how much a route sends in one turn, unless a single message is larger.
+	turnBytes = 64 << 10
+	// smallMessage is the size up to which a message does not count in admissionQueue.entering.
+	smallMessage = 4 << 10
+)
+
+// enter reports whether an admitted message may go to the store without taking a turn. If so, leave must follow.
+func (q *admissionQueue) enter(size int64) bool {
+	if size <= smallMessage {
+		return true
+	}
+	if others := q.entering.Add(size) - size; others >= MaxInline/2 {
+		q.entering.Add(-size)
+		return false
+	}
+	return true
+}
+
+func (q *admissionQueue) leave(size int64) {
+	if size > smallMessage {
+		q.entering.Add(-size)
+	}
+}
+
+// retry offers each route one turn, and reports whether any took it. Only Forwarder.Run calls it.
+func (q *admissionQueue) retry() (again bool) {
+	// Commits go first, oldest first. Their window (see Posting.reserve) keeps them from displacing the routes.
+	commits := q.commits.List()
+	slices.SortFunc(commits, func(a, b *Posting) int { return a.commit.deadline.Compare(b.commit.deadline) })
+	for _, t := range commits {
+		t.retry()
+	}
+
+	routes := q.routes.List()
+	slices.SortFunc(routes, func(a, b *route) int { return cmp.Compare(a.lastTurn, b.lastTurn) })
+	var users [][]*route
+	index := map[*userMemory]int{}
+	for _, r := range routes {
+		i, known := index[r.p.memory]
+		if !known {
+			i = len(users)
+			index[r.p.memory] = i
+			users = append(users, nil)
+		}
+		users[i] = append(users[i], r)
+	}
+	// The first user may get all the room. A fixed order, such as by last turn, would let a user's traffic to one shard
+	// cost it its turns at another.
+	rand.Shuffle(len(users), func(i, j int) { users[i], users[j] = users[j], users[i] })
+	for len(users) > 0 {
+		for i, waiting := range users {
+			var sent bool
+			users[i], sent = q.giveTurn(waiting)
+			again = again || sent
+		}
+		users = slices.DeleteFunc(users, func(waiting []*route) bool { return len(waiting) == 0 })
+	}
+	return again
+}
+
+// giveTurn lets the first route that can send do so, and returns the routes after it.
+func (q *admissionQueue) giveTurn(routes []*route) (rest []*route, sent bool) {
+	for i, r := range routes {
+		sent := r.retry()
+		q.routes.RemoveIf(r, func(r *route) bool {
+			r.p.mu.Lock()
+			defer r.p.mu.Unlock()
+			return len(r.blocked) == 0
+		})
+		if sent {
+			q.turns++
+			r.lastTurn = q.turns
+			return routes[i+1:], true
+		}
+	}
+	return nil, false
+}
+
+// uplinkWindow bounds the bytes that one user of an edge has at the interior router. That router cannot hold back one
+// client of an edge, so the excess must wait at the edge.
+const uplinkWindow = 8 << 20
+
+// usesUplinkWindow leaves out the messages whose outcome a consumer may delay for as long as it likes.
+func (r *route) usesUplinkWindow(d *Delivery) bool {
+	uplink := r.p.fwd.uplink
+	return uplink != nil && d.size() > smallMessage && d.onEnqueue && !uplink.IsAnycast(r.address.Name)
+}
+
+// uplinkWindowClosed reports whether d must wait. Each route may have one message, so that one slow address does not
+// stop the user's others.
+func (r *route) uplinkWindowClosed(d *Delivery) bool {
+	return r.atUplink.Load() > 0 && r.p.memory.atUplink.Load() >= uplinkWindow && r.usesUplinkWindow(d)
+}
+
+func (r *route) enterUplinkWindow(d *Delivery) {
+	if r.usesUplinkWindow(d) {
+		d.atUplink = true
+		r.atUplink.Add(1)
+		r.p.memory.atUplink.Add(int64(d.size()))
+	}
+}
+
+func (d *Delivery) leaveUplinkWindow() {
+	if d.atUplink {
+		r := d.from.(*route)
+		r.atUplink.Add(-1)
+		r.p.memory.atUplink.Add(-int64(d.size()))
+		r.p.fwd.AdmissionChanged()
+	}
+}

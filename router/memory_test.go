@@ -1,0 +1,101 @@
+package router
+
+import (
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+
+	goamqp "github.com/Azure/go-amqp"
+
+	"github.com/posthouse/posthouse/router/store"
+)
+
+// startWithMemory starts a router with the users alice and mallory. st may be nil.
+func startWithMemory(t *testing.T, memory int64, st store.Store) *Router {
+	return start(t, func(c *Config) {
+		neverIdle(c)
+		c.Memory = memory
+		c.Store = st
+		c.Guard = guardWithUsers(t, "alice", "mallory")
+		c.PlainWithoutTLS = true
+	})[0]
+}
+
+func loggedInSession(t *testing.T, r *Router, user string) *goamqp.Session {
+	t.Helper()
+	conn, err := goamqp.Dial(background(t), r.url(), &goamqp.ConnOptions{SASLType: goamqp.SASLTypePlain(user, testPassword)})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { conn.Close() })
+	s, err := conn.NewSession(background(t), nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return s
+}
+
+func senderIn(t *testing.T, s *goamqp.Session, address string) *goamqp.Sender {
+	t.Helper()
+	snd, err := s.NewSender(background(t), address, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return snd
+}
+
+// Mallory's subscribers take one message each and then stall. Alice sends them twice the memory, and is never held up.
+func TestG15StalledSubscriberPaysForWhatItHolds(t *testing.T) {
+	const memory = 8 << 20
+	r := startWithMemory(t, memory, nil)
+	alice, mallory := loggedInSession(t, r, "alice"), loggedInSession(t, r, "mallory")
+	for i := range 80 {
+		address := "topic" + strconv.Itoa(i)
+		stalled, err := mallory.NewReceiver(background(t), address, &goamqp.ReceiverOptions{Credit: -1})
+		if err != nil || stalled.IssueCredit(1) != nil {
+			t.Fatal("cannot subscribe:", err)
+		}
+		s := senderIn(t, alice, address)
+		send(t, s, "taken")
+		if !r.fwd.Budget.For("mallory").Crowded() {
+			receive(t, stalled)
+		}
+		if state := send(t, s, strings.Repeat("x", 200_000)); !is[*goamqp.StateAccepted](state) {
+			t.Fatalf("message %d: %+v", i, state)
+		}
+	}
+	if held := r.fwd.Budget.For("mallory").Held(); held < memory*4/10 || held > memory*9/10 {
+		t.Errorf("mallory holds %d of %d bytes", held, memory)
+	}
+	eventually(t, "alice holds no messages", func() bool { return r.fwd.Budget.For("alice").Held() < 100_000 })
+	if err := mallory.Close(background(t)); err != nil {
+		t.Fatal(err)
+	}
+	eventually(t, "mallory holds no messages", func() bool { return r.fwd.Budget.For("mallory").Held() < 100_000 })
+}
+
+// A burst that exceeds the memory waits for a busy store. Another user's message is read meanwhile.
+func TestG15BurstWaitsAndLetsOthersPass(t *testing.T) {
+	const memory, connections = 8 << 20, 40
+	st := &fakeStore{admission: store.Admission{Kind: store.Wait}, onPublish: func(p store.Publish) {
+		p.Receipt.Done(store.Result{Kind: store.Committed})
+	}}
+	r := startWithMemory(t, memory, st)
+	var sends sync.WaitGroup
+	publish := func(s *goamqp.Sender, size int) {
+		sends.Go(func() {
+			if err := s.Send(background(t), goamqp.NewMessage(make([]byte, size)), nil); err != nil {
+				t.Error(err)
+			}
+		})
+	}
+	for range connections {
+		publish(senderIn(t, loggedInSession(t, r, "mallory"), "burst"), 250_000)
+	}
+	eventually(t, "mallory has used up her share", func() bool { return !r.fwd.Budget.For("mallory").HasRoom(4) })
+	publish(senderIn(t, loggedInSession(t, r, "alice"), "bystander"), 100_000)
+	eventually(t, "alice's message is read", func() bool { return r.fwd.BlockedAddresses()["bystander"] })
+	st.admit(store.Admission{Kind: store.Durable})
+	sends.Wait()
+}
