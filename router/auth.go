@@ -65,6 +65,7 @@ func (r *Router) authChanged() {
 	for _, x := range r.connections.from(0) {
 		x.client.reauthorize(x.conn)
 	}
+	r.fwd.UsersChanged()
 }
 
 // reauthorize closes a connection whose login has been revoked. Otherwise it updates the connection's permissions, and

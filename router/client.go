@@ -76,7 +76,7 @@ func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
 // memoryUser returns who is charged for the connection's messages. An edge counts as one user.
 func (h *clientConn) memoryUser(c *endpoint.Conn) string {
 	if h.edge != nil {
-		return "edge " + h.edge.Name()
+		return forward.EdgeUserPrefix + h.edge.Name()
 	}
 	return c.Identity()
 }

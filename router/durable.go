@@ -53,11 +53,11 @@ func (h *clientConn) newDurable(l *endpoint.Sender, remote *amqp.Attach) *durabl
 	d := &durableLink{router: h.router, link: l, edge: h.edge, txns: &h.transactions, request: store.SubscribeRequest{
 		Owner: forward.Owner(l.Conn()), ContainerID: l.Conn().Remote().ContainerID, LinkName: l.Name(),
 		Lookup: remote.Source == nil, Source: remote.Source, Properties: remote.Properties, Capabilities: remote.DesiredCapabilities,
-		MaxMessageSize: l.MaxMessageSize(), Memory: l.Conn().Budget(), Progress: l.FramesWritten,
+		MaxMessageSize: l.MaxMessageSize(), Memory: h.router.fwd.Budget, Progress: l.FramesWritten,
 	}}
 	h.edge.RewriteRequest(&d.request)
-	if h.edge != nil && d.request.Owner != auth.Anonymous {
-		d.request.Memory = h.router.fwd.Budget.For(d.request.Owner) // not the edge, whose other users must go on
+	if d.request.Owner != auth.Anonymous {
+		d.request.Memory = h.router.fwd.Budget.For(d.request.Owner) // also behind an edge, whose other users must go on
 	}
 	permissions := h.permissionsOf(l)
 	d.request.NoCreate = remote.Source != nil && permissions.Check(auth.Create, remote.Source.Address) != nil

@@ -9,6 +9,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // startWithMemory starts a router with the users alice and mallory. st may be nil.
@@ -98,4 +99,27 @@ func TestG15BurstWaitsAndLetsOthersPass(t *testing.T) {
 	eventually(t, "alice's message is read", func() bool { return r.fwd.BlockedAddresses()["bystander"] })
 	st.admit(store.Admission{Kind: store.Durable})
 	sends.Wait()
+}
+
+func TestG15RemovingAUserFreesItsDelayedCopies(t *testing.T) {
+	const size = 200_000
+	r := startWithMemory(t, 8<<20, nil)
+	receiver(t, r, "later", 1)
+	for _, user := range []string{"alice", "mallory"} {
+		m := goamqp.NewMessage(make([]byte, size))
+		m.Annotations = goamqp.Annotations{"x-opt-delivery-delay": int64(3_600_000)}
+		if err := senderIn(t, loggedInSession(t, r, user), "later").Send(background(t), m, nil); err != nil {
+			t.Fatal(err)
+		}
+	}
+	before, state := r.cfg.Guard.State(), auth.NewState()
+	state.Version = before.Version + 1
+	state.Users["alice"] = before.Users["alice"]
+	if err := r.cfg.Guard.Update(state.Encode(), false); err != nil {
+		t.Fatal(err)
+	}
+	eventually(t, "mallory holds nothing", func() bool { return r.fwd.Budget.For("mallory").Held() == 0 })
+	if held := r.fwd.Budget.For("alice").Held(); held < size {
+		t.Errorf("alice's message is gone too: she holds %d bytes", held)
+	}
 }

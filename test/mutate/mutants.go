@@ -530,6 +530,12 @@ var mutants = []mutant{
 		assertion: `wrong list`,
 	},
 	{
+		name: "publisher-pays-for-a-stalled-subscriber", guarantee: "G15",
+		edits: []edit{{"router/endpoint/message_hold.go", `m.budget != nil && m.budget != b`, `false`}},
+		pkg:   "./router/endpoint", test: "TestG15MessageIsChargedToThoseWhoHoldIt",
+		assertion: `queued for three links`,
+	},
+	{
 		name: "removed-member-poses-as-another", guarantee: "G13",
 		edits: []edit{{"cmd/posthouse/internal/node/tls.go", `if slices.Contains(names, name) {`, `if slices.Contains(names, name) || true {`}},
 		pkg:   "./test/auth", test: "TestG13TrustFollowsTheMemberList",

@@ -1,6 +1,7 @@
 package forward
 
 import (
+	"strings"
 	"sync/atomic"
 
 	"github.com/posthouse/posthouse/router/account"
@@ -97,10 +98,21 @@ func (s *share) fits(n int64) bool {
 	return claim.Verdict() == account.Granted
 }
 
-// RemoveUser drops the delayed copies that a removed user has left for non-durable subscribers. Its other messages end
-// with its connections, or belong to their receivers.
-func (f *Forwarder) RemoveUser(user string) {
-	if account.IsUser(user) {
-		f.delayed.dropUser(f.memory.of(f.Budget.For(user)))
+// UsersChanged drops the delayed copies that removed users have left for non-durable subscribers. Their other messages end
+// with their connections, or belong to the receivers.
+func (f *Forwarder) UsersChanged() {
+	state := f.cfg.Guard.State()
+	if state == nil {
+		return
+	}
+	for _, value := range f.memory.users.Range {
+		user := value.(*userMemory)
+		isLogin := user.User() != "" && !strings.HasPrefix(user.User(), EdgeUserPrefix)
+		if isLogin && state.Users[user.User()] == nil && user.delayed.held.Load() > 0 {
+			f.delayed.dropUser(user)
+		}
 	}
 }
+
+// EdgeUserPrefix and an edge's name form the user that is charged for the messages from that edge.
+const EdgeUserPrefix = "edge "

@@ -42,7 +42,7 @@ func newMetrics(r prometheus.Registerer, budget func() float64) *metrics {
 			Help: "Times that a publisher's credit was reduced because of disk or memory pressure or a lack of consumers, by reason.",
 		}, []string{"reason"}),
 		memory: auto.NewGauge(prometheus.GaugeOpts{Name: "memory_pressure",
-			Help: "Memory pressure: 0 none, 1 publishers are warned, 2 their credit is reduced, 3 durable publishes are rejected."}),
+			Help: "Memory pressure: 0 none, 1 publishers are warned, 2 their credit is reduced, 3 they get one message at a time."}),
 		unrouted: auto.NewCounter(opts{Name: "unrouted_total", Help: "Published messages that had no receiver."}),
 		unknown: auto.NewCounter(opts{Name: "outcome_unknown_total",
 			Help: "Published messages for which it is unknown whether they were stored."}),

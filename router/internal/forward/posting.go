@@ -16,7 +16,7 @@ const MaxPostingBytes = 8 << 20
 
 // postingShare divides the memory budget into the part that the messages of all transactions may use. Clients decide
 // how long those stay, so they must not be able to raise the memory pressure.
-const postingShare = 4
+const postingShare = 3
 
 // connectionShare divides that part again, so that one connection cannot make the transactions of the others fail.
 const connectionShare = 4

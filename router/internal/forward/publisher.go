@@ -387,6 +387,9 @@ func (p *Publisher) Status(link *endpoint.LinkInfo) (s PublisherStatus) {
 		s.StalledSince, s.StallReason = first, "messages are waiting for admission by the store"
 	case p.pressure.Reason == noConsumers:
 		s.StalledSince, s.StallReason = p.pressureSince, "the anycast address has no consumers"
+	case p.pressure.Level == store.PressureFull && p.memory.isFull():
+		s.StalledSince = p.pressureSince
+		s.StallReason = "memory is full: credit is withheld"
 	case p.pressure.Level == store.PressureFull:
 		s.StalledSince, s.StallReason = p.pressureSince, p.pressure.Reason+" is full: durable publishes are rejected"
 	case p.pressure.Level == store.PressureLow:
