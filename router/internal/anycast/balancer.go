@@ -146,6 +146,7 @@ func (bl *balancer) Offer(d *forward.Delivery, b *endpoint.Batch) {
 func (bl *balancer) sendLocked(d *forward.Delivery, localOnly bool, b *endpoint.Batch) bool {
 	targets := bl.address.Targets()
 	bl.next++
+	reserved := !localOnly && bl.allReservedLocked()
 	for score := 0; ; {
 		awaiting := false // a router with this score may still grant credit
 		nextScore := -1   // the next higher score
@@ -153,12 +154,15 @@ func (bl *balancer) sendLocked(d *forward.Delivery, localOnly bool, b *endpoint.
 			i = (bl.next + i) % len(targets.Queues)
 			q := targets.Queues[i]
 			switch n := bl.scoreLocked(q, targets.Location(i)); {
-			case localOnly && q.Remote() || n < score:
+			case localOnly && q.Remote(), reserved && !q.Remote(), n < score:
 			case n > score:
-				if nextScore < 0 || n < nextScore {
+				// From the third pass on, a score is skipped unless one of its consumers has credit. Otherwise
+				// the work would be consumers times scores.
+				lower := nextScore < 0 || n < nextScore
+				if lower && (score == 0 || q.Remote() || q.Capacity(1) > 0) {
 					nextScore = n
 				}
-			case bl.trySendLocked(q, d, localOnly, b):
+			case bl.trySendLocked(q, d, b):
 				return true
 			default:
 				awaiting = awaiting || bl.awaitingGrantLocked(q)
@@ -182,11 +186,8 @@ func (bl *balancer) scoreLocked(q *forward.SendQueue, at forward.Location) int {
 }
 
 // trySendLocked sends d on q if q can take it now.
-func (bl *balancer) trySendLocked(q *forward.SendQueue, d *forward.Delivery, localOnly bool, b *endpoint.Batch) bool {
-	switch {
-	case q.Remote() && (!bl.mayLendLocked(q) || d.EncodeForPeer(bl.address) != nil):
-		return false
-	case !q.Remote() && !localOnly && bl.allReservedLocked():
+func (bl *balancer) trySendLocked(q *forward.SendQueue, d *forward.Delivery, b *endpoint.Batch) bool {
+	if q.Remote() && (!bl.mayLendLocked(q) || d.EncodeForPeer(bl.address) != nil) {
 		return false
 	}
 	bl.unsettled[q]++ // before sending, since the outcome may arrive at once
@@ -236,7 +237,8 @@ func (bl *balancer) Credit(q *forward.SendQueue, b *endpoint.Batch) {
 			return
 		}
 		d := bl.waiting.first().d
-		if bl.preferNearerLocked(q) || !bl.trySendLocked(q, d, false, b) {
+		reserved := !q.Remote() && bl.allReservedLocked()
+		if reserved || bl.preferNearerLocked(q) || !bl.trySendLocked(q, d, b) {
 			bl.mu.Unlock()
 			return
 		}

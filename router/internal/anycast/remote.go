@@ -208,7 +208,16 @@ func (bl *balancer) pruneLocked() {
 			delete(bl.remotes, q)
 		}
 	}
-	maps.DeleteFunc(bl.drains, func(q *forward.SendQueue, _ struct{}) bool { return !slices.Contains(queues, q) })
+	if len(bl.drains) == 0 {
+		return
+	}
+	remaining := map[*forward.SendQueue]struct{}{}
+	for _, q := range queues {
+		if _, draining := bl.drains[q]; draining {
+			remaining[q] = struct{}{}
+		}
+	}
+	bl.drains = remaining
 }
 
 // OfferRemote implements forward.Balancer. The message is sent back unless a local consumer takes it now.

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"sync"
 	"time"
+	"unsafe"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
@@ -39,6 +40,8 @@ const (
 	// workerMemoryShare divides the memory budget to bound one worker's backlog. Messages that hold their publisher's
 	// credit may take twice as much.
 	workerMemoryShare = 8
+	// jobOverhead is the memory that a job holds beside the payload.
+	jobOverhead = bufferedOverhead + int64(unsafe.Sizeof(fanoutJob{})+unsafe.Sizeof(amqp.Sections{}))
 	// workSlice is how long a worker runs before it applies timeouts and lets other goroutines run.
 	workSlice = time.Millisecond
 )
@@ -57,12 +60,12 @@ func (w *fanoutWorker) holds(g *subscriberGroup, conn uint64) bool {
 func (w *fanoutWorker) add(g *subscriberGroup, left []*SendQueue, work time.Duration, d *Delivery, to *amqp.Change, b *endpoint.Batch) {
 	job := &fanoutJob{
 		d: d, group: g, first: left[0].joined, last: left[len(left)-1].joined,
-		size: int64(d.size()) + bufferedOverhead, added: w.fwd.ticks.Load(), work: work,
+		size: int64(d.size()) + jobOverhead, added: w.fwd.ticks.Load(), work: work,
 	}
 	// Fill the delivery's caches, so that workers only read them.
 	d.headSections()
 	if g.wildcard {
-		d.headWithAddress(to)
+		job.size += int64(len(d.headWithAddress(to)))
 	}
 	job.budget = left[0].memory().Budget
 	d.retainBuffered(job.budget)
