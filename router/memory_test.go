@@ -4,6 +4,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 
 	goamqp "github.com/Azure/go-amqp"
@@ -76,12 +77,22 @@ func TestG15StalledSubscriberPaysForWhatItHolds(t *testing.T) {
 	eventually(t, "mallory holds no messages", func() bool { return r.fwd.Budget.For("mallory").Held() < 100_000 })
 }
 
-// A burst that exceeds the memory waits for a busy store. Another user's message is read meanwhile.
+// A burst that exceeds the memory waits for a busy store. Another user's message is read meanwhile, and passes the burst.
 func TestG15BurstWaitsAndLetsOthersPass(t *testing.T) {
 	const memory, connections = 8 << 20, 40
-	st := &fakeStore{admission: store.Admission{Kind: store.Wait}, onPublish: func(p store.Publish) {
+	var room atomic.Int32 // in messages
+	var passed atomic.Bool
+	st := &fakeStore{admission: store.Admission{Kind: store.Wait}}
+	st.onPublish = func(p store.Publish) {
+		if p.Address == "bystander" {
+			passed.Store(true)
+		}
+		if room.Load() == 1 {
+			st.admit(store.Admission{Kind: store.Wait})
+		}
+		room.Add(-1)
 		p.Receipt.Done(store.Result{Kind: store.Committed})
-	}}
+	}
 	r := startWithMemory(t, memory, st)
 	var sends sync.WaitGroup
 	publish := func(s *goamqp.Sender, size int) {
@@ -95,8 +106,16 @@ func TestG15BurstWaitsAndLetsOthersPass(t *testing.T) {
 		publish(senderIn(t, loggedInSession(t, r, "mallory"), "burst"), 250_000)
 	}
 	eventually(t, "mallory has used up her share", func() bool { return !r.fwd.Budget.For("mallory").HasRoom(4) })
-	publish(senderIn(t, loggedInSession(t, r, "alice"), "bystander"), 100_000)
+	publish(senderIn(t, loggedInSession(t, r, "alice"), "bystander"), 260_000)
 	eventually(t, "alice's message is read", func() bool { return r.fwd.BlockedAddresses()["bystander"] })
+	for range 6 {
+		room.Store(2)
+		st.admit(store.Admission{Kind: store.Durable})
+		eventually(t, "the store is busy again", func() bool { return room.Load() <= 0 })
+	}
+	if !passed.Load() {
+		t.Error("alice's message waits behind the burst")
+	}
 	st.admit(store.Admission{Kind: store.Durable})
 	sends.Wait()
 }

@@ -177,6 +177,7 @@ func Open(cfg Config) (*Waypoint, error) {
 	}
 	w := &Waypoint{cfg: cfg, budget: divideMemory(cfg.Memory, cfg.Shards), clientReady: make(chan struct{})}
 	w.memory = leader.NewMemory(w.budget.publishes)
+	w.memory.Overshoot = 3 * rpc.MaxTransactionPartBytes // one from each member
 	if err := w.open(); err != nil {
 		w.Close(context.Background())
 		return nil, err

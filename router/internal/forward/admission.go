@@ -16,7 +16,10 @@ import (
 type admissionQueue struct {
 	routes  syncutil.Set[*route]   // with messages that wait
 	commits syncutil.Set[*Posting] // that wait
-	turns   uint64                 // numbers the turns; owned by Forwarder.Run
+
+	// clock orders the turns, in bytes (fair queuing). A route's next turn is later by as much as it has just
+	// sent, and the turn that would end first goes first. So small messages pass large ones. It is owned by Forwarder.Run.
+	clock uint64
 
 	// entering is the size of the messages that the store has admitted but not yet got. Readers ask concurrently, so
 	// without a bound all of them could be admitted to the same free space.
@@ -58,7 +61,10 @@ func (q *admissionQueue) retry() (again bool) {
 	}
 
 	routes := q.routes.List()
-	slices.SortFunc(routes, func(a, b *route) int { return cmp.Compare(a.lastTurn, b.lastTurn) })
+	for _, r := range routes {
+		r.turnEnd = r.nextTurn + r.firstBlockedSize()
+	}
+	slices.SortFunc(routes, func(a, b *route) int { return cmp.Compare(a.turnEnd, b.turnEnd) })
 	var users [][]*route
 	index := map[*userMemory]int{}
 	for _, r := range routes {
@@ -84,18 +90,27 @@ func (q *admissionQueue) retry() (again bool) {
 	return again
 }
 
+func (r *route) firstBlockedSize() uint64 {
+	r.p.mu.Lock()
+	defer r.p.mu.Unlock()
+	if len(r.blocked) == 0 {
+		return 0
+	}
+	return uint64(r.blocked[0].size())
+}
+
 // giveTurn lets the first route that can send do so, and returns the routes after it.
 func (q *admissionQueue) giveTurn(routes []*route) (rest []*route, sent bool) {
 	for i, r := range routes {
-		sent := r.retry()
+		bytes := r.retry()
 		q.routes.RemoveIf(r, func(r *route) bool {
 			r.p.mu.Lock()
 			defer r.p.mu.Unlock()
 			return len(r.blocked) == 0
 		})
-		if sent {
-			q.turns++
-			r.lastTurn = q.turns
+		if bytes > 0 {
+			q.clock = max(q.clock, r.nextTurn)
+			r.nextTurn = q.clock + uint64(bytes)
 			return routes[i+1:], true
 		}
 	}

@@ -17,8 +17,8 @@ type route struct {
 	p       *Publisher
 	address *Address
 
-	atUplink atomic.Int32 // messages that count in userMemory.atUplink
-	lastTurn uint64       // see admissionQueue.turns
+	atUplink          atomic.Int32 // messages that count in userMemory.atUplink
+	nextTurn, turnEnd uint64       // see admissionQueue.clock
 
 	// Guarded by p.mu.
 	blocked         []*Delivery // waiting for admission; later messages queue behind them
@@ -242,23 +242,23 @@ func (r *route) mayBeStored() bool {
 	return r.address.tempOwner == "" && r.address.Balancer() == nil
 }
 
-// retry sends one turn's worth of the blocked messages that the store now admits, and reports whether there were any.
+// retry sends one turn's worth of the blocked messages that the store now admits, and returns their cost.
 // Only Forwarder.Run calls it.
-func (r *route) retry() (sent bool) {
+func (r *route) retry() (bytes int) {
 	p := r.p
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	defer r.reportBacklogLocked()
-	for bytes := 0; len(r.blocked) > 0; sent = true {
+	for len(r.blocked) > 0 {
 		if r.large != nil || bytes >= turnBytes {
-			return sent
+			return bytes
 		}
 		admission := r.admit(r.blocked[0])
 		if admission.Kind == store.Wait {
-			return sent
+			return bytes
 		}
 		d := r.blocked[0]
-		bytes += d.size()
+		bytes += d.size() + int(bufferedOverhead)
 		r.blocked[0] = nil
 		r.blocked = r.blocked[1:]
 		// The message is sent without the lock, and new messages must not overtake it.
@@ -270,7 +270,7 @@ func (r *route) retry() (sent bool) {
 	}
 	r.blocked = nil
 	r.releaseAddressLocked()
-	return sent
+	return bytes
 }
 
 // reportBacklogLocked tells the link whether messages queue up for a working store.

@@ -258,6 +258,10 @@ func (p *backpressure) refusingSubs(yield func(sub uint64) bool) {
 // Memory bounds the publishes that are queued at all leaders of a node. A router's window bounds only what it sends to
 // one leader, and the node does not control how many routers and leaders there are. Memory is safe for concurrent use.
 type Memory struct {
+	// Overshoot is how far beyond the limit publishes are still taken, in bytes. It is for what routers have sent before
+	// they learn that they are throttled. Set it before use.
+	Overshoot int64
+
 	limit int64
 	used  atomic.Int64
 	level atomic.Uint32
@@ -269,7 +273,7 @@ func NewMemory(limit int64) *Memory { return &Memory{limit: limit} }
 
 // Level returns the current pressure level. To avoid flapping, a level ends 1/8 of the limit below where it begins.
 func (m *Memory) Level() rpc.Level {
-	full, low, warn := m.limit, m.limit/2, m.limit/8*3
+	full, low, warn := m.limit+m.Overshoot, m.limit/2, m.limit/8*3
 	previous := rpc.Level(m.level.Load())
 	if previous >= rpc.LevelFull {
 		full -= m.limit / 8
