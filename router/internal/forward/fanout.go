@@ -15,7 +15,7 @@ import (
 // belongs to the publisher, or to a connection between routers that all users share. So it spends only an allowance on the
 // subscribers of each user, and leaves the remaining ones to that user's worker (fanout_worker.go).
 //
-//   - Work is estimated from counts, because reading the clock costs more than a typical selector.
+//   - The work of copies is estimated from their number, and that of selectors is sampled (filter.go).
 //   - While a worker has a message for a group, later messages from the same connection follow it there. That keeps the
 //     order. All copies from other routers count as one connection, because their paths can change.
 //   - A subscriber gets no message that was distributed before it attached.
@@ -67,7 +67,7 @@ func (g *subscriberGroup) touch(until int64) {
 }
 
 // offerWithin offers d to clients until it has done the allowed work. It returns the clients that are left.
-func offerWithin(clients []*SendQueue, allowed time.Duration, d *Delivery, filter *messageFilter, to *amqp.Change,
+func offerWithin(clients []*SendQueue, allowed time.Duration, d *Delivery, to *amqp.Change,
 	b *endpoint.Batch) (left []*SendQueue, work time.Duration) {
 	for i, q := range clients {
 		// The work of a selector is known only afterwards, and a single one can far exceed the free allowance.
@@ -75,7 +75,7 @@ func offerWithin(clients []*SendQueue, allowed time.Duration, d *Delivery, filte
 		if work >= allowed || mayOverrun {
 			return clients[i:], work
 		}
-		selected, selectorWork := filter.passes(q, d)
+		selected, selectorWork := q.selects(d)
 		work += selectorWork
 		if selected {
 			work += copyWork
@@ -91,7 +91,6 @@ func offerWithin(clients []*SendQueue, allowed time.Duration, d *Delivery, filte
 type fanoutPass struct {
 	d         *Delivery
 	publisher *Publisher // the client whose goroutine this is; nil if the goroutine serves several users
-	filter    messageFilter
 }
 
 // offerToClients gives a copy to the local subscribers of the address and of the patterns that match it.
@@ -139,7 +138,7 @@ func (pass *fanoutPass) offer(g *subscriberGroup, members []*SendQueue, spent ti
 	if tooCostly || worker.holds(g, pass.d.conn) {
 		allowed = 0
 	}
-	left, work := offerWithin(members, allowed, pass.d, &pass.filter, to, b)
+	left, work := offerWithin(members, allowed, pass.d, to, b)
 	if work >= guestAllowance {
 		g.lastWork.Store(int64(work))
 	}
@@ -153,12 +152,12 @@ func (pass *fanoutPass) offer(g *subscriberGroup, members []*SendQueue, spent ti
 }
 
 // selects reports whether a member's filters pass d. If finding out exceeds the user's allowance, it assumes that they do.
-func (g *subscriberGroup) selects(d *Delivery, filter *messageFilter) bool {
+func (g *subscriberGroup) selects(d *Delivery) bool {
 	for _, q := range g.list() {
 		if g.user.meter.exhausted() {
 			return true
 		}
-		selected, work := filter.passes(q, d)
+		selected, work := q.selects(d)
 		g.user.meter.record(work, true, nil)
 		if selected {
 			return true

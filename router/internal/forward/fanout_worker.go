@@ -33,7 +33,6 @@ type fanoutJob struct {
 	added       int64            // in Forwarder.ticks
 	paced       bool             // the job is one of the delivery's waiters
 	work        time.Duration    // so far
-	filter      messageFilter
 }
 
 const (
@@ -148,7 +147,7 @@ func (w *fanoutWorker) run() {
 			continue
 		}
 		job := jobs[0]
-		left, work := offerWithin(job.group.between(job.first, job.last), workSlice, job.d, &job.filter, nil, &batch)
+		left, work := offerWithin(job.group.between(job.first, job.last), workSlice, job.d, nil, &batch)
 		job.work += work
 		meter.record(work, false, &batch)
 		if len(left) > 0 {

@@ -212,8 +212,7 @@ func (r *route) admitPartitioned(d *Delivery, a store.Admission) store.Admission
 
 // hasSubscriber reports whether a copy of d would go to a client, an edge or a reachable router.
 func (a *Address) hasSubscriber(d *Delivery) bool {
-	var filter messageFilter
-	return a.reaches(d.priority, func(g *subscriberGroup) bool { return g.selects(d, &filter) })
+	return a.reaches(d.priority, func(g *subscriberGroup) bool { return g.selects(d) })
 }
 
 // reaches reports whether the address has a subscriber at an edge or a reachable router, or local ones that satisfy wants.

@@ -79,6 +79,7 @@ func (q *tempQueue) offer(d *Delivery, b *endpoint.Batch) bool {
 	}
 	switch {
 	case !decided:
+		d.queued.undecided = true
 		d.queued.copied = q.address.Targets().hasRemote()
 		q.park(d, false, false)
 		q.continueInBackgroundLocked()
@@ -94,17 +95,17 @@ func (q *tempQueue) offer(d *Delivery, b *endpoint.Batch) bool {
 
 // queuedCopy is the state of a delivery in a temporary queue.
 type queuedCopy struct {
-	queue    *tempQueue
-	seq      uint64
-	failures uint32
-	copied   bool // parked only to wait for the goroutine; consumers at other routers have their copies
-	retained bool // the bytes are held until the consumer's outcome; guarded by the send queue's lock
+	queue     *tempQueue
+	seq       uint64
+	failures  uint32
+	undecided bool // it was first parked only to wait for the goroutine
+	copied    bool // undecided, and consumers at other routers have their copies
+	retained  bool // the bytes are held until the consumer's outcome; guarded by the send queue's lock
 }
 
 // choose picks the least loaded local consumer that selects d and accepts its size, or nil. Unless it runs in the
 // background, it gives up when a user's allowance is spent.
 func (q *tempQueue) choose(d *Delivery, background bool) (best *SendQueue, decided bool) {
-	var filter messageFilter
 	var work time.Duration
 	least := 0
 	for _, o := range q.targets.Queues {
@@ -115,10 +116,10 @@ func (q *tempQueue) choose(d *Delivery, background bool) (best *SendQueue, decid
 		if metered := work > freeAllowance || o.selector != nil; metered && !background && meter.exhausted() {
 			return nil, false
 		}
-		selected, filterWork := filter.passes(o, d)
-		work += filterWork + compareWork
+		selected, filterWork := o.selects(d)
+		work += filterWork + visitWork
 		if !background {
-			meter.record(filterWork+compareWork, true, nil)
+			meter.record(filterWork+visitWork, true, nil)
 		}
 		if limit := o.Link.MaxMessageSize(); !selected || (limit != 0 && uint64(d.size()) > limit) {
 			continue
@@ -130,9 +131,6 @@ func (q *tempQueue) choose(d *Delivery, background bool) (best *SendQueue, decid
 	}
 	return best, true
 }
-
-// compareWork is the estimated time to consider one consumer, without its selector.
-const compareWork = 100 * time.Nanosecond
 
 // flush offers the parked messages to the consumers, if either has changed.
 func (q *tempQueue) flush(b *endpoint.Batch) {
@@ -260,7 +258,7 @@ func (q *tempQueue) park(d *Delivery, again, failed bool) {
 	limit := 1
 	if again {
 		limit = 2 // it has already been admitted once
-	} else if q.budget.Crowded() {
+	} else if q.lacksMemoryFor(d) {
 		q.fwd.metrics.dropped.WithLabelValues(dropMemory).Inc()
 		return
 	}
@@ -280,6 +278,15 @@ func (q *tempQueue) park(d *Delivery, again, failed bool) {
 		c.markRedelivered()
 	}
 	q.insert(c, limit, again)
+}
+
+// lacksMemoryFor reports whether a new message cannot be parked. One that only waits for the goroutine gets as much memory
+// as it would in an active consumer's buffer.
+func (q *tempQueue) lacksMemoryFor(d *Delivery) bool {
+	if d.queued.undecided {
+		return q.budget.Exhausted()
+	}
+	return q.budget.Crowded()
 }
 
 // markRedelivered rewrites the header of a parked message for its next delivery.
