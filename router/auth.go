@@ -65,6 +65,7 @@ func (r *Router) authChanged() {
 	for _, x := range r.connections.from(0) {
 		x.client.reauthorize(x.conn)
 	}
+	r.forgetRemovedUsers()
 	r.fwd.UsersChanged()
 }
 

@@ -4,6 +4,7 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/endpoint"
@@ -29,36 +30,27 @@ type clientConn struct {
 	edge         *edgeserver.Conn // nil for a client's connection
 	login        *auth.Login      // nil for an edge's connection
 	bridge       *model.Bridge    // nil unless the connection is a bridge's
+	account      *account.Account // nil before Opened
 	transactions txn.Conn
 	refusal      *amqp.Error     // why the connection was refused
 	sole         *soleConnection // nil unless the client has asked for a unique container-id
 	temporaries  ownedTemporaries
 
-	mu          sync.Mutex                 // guards the fields below, which reauthorize uses from other goroutines
-	links       map[endpoint.Link]struct{} // those that count against Config.MaxLinks
-	permissions *auth.Permissions          // of the client, or of the edge as a whole
+	mu          sync.Mutex                   // guards the fields below, which reauthorize uses from other goroutines
+	links       map[endpoint.Link]linkCharge // those that count against Config.MaxLinks
+	permissions *auth.Permissions            // of the client, or of the edge as a whole
 }
 
 // Opened registers the connection, or refuses it if the connection limit is reached or its client ID is in use.
 func (h *clientConn) Opened(c *endpoint.Conn, open *amqp.Open) {
-	// edges and bridges are exempt, so that a flood of clients cannot disconnect them
-	if h.bridge != nil {
-		h.router.limits.connections.acquire() // for its socket to the broker
-	} else if h.edge == nil && !h.router.admitClient(c.NetConn()) {
-		h.router.metrics.refused.WithLabelValues(refusedConnections).Inc()
-		h.refusal = h.router.errTooManyConnections()
-	} else if h.edge == nil {
-		if h.sole, h.refusal = h.router.claimClientID(c, open); h.refusal != nil {
-			h.router.limits.connections.release()
-			c.ExtendOpen(map[amqp.Symbol]any{propEstablishmentFailed: true})
-		}
-	}
+	h.refusal = h.admit(c, open)
 	if h.refusal != nil {
 		c.Close(h.refusal)
 		return
 	}
 	c.ChargeTo(h.memoryUser(c))
 	h.temporaries.router = h.router
+	h.temporaries.payer = h.account
 	if open.Properties["product"] == "QpidJMS" {
 		// When a flow reopens the session window, Qpid JMS may leave the last frame of a message unflushed until its
 		// next heartbeat (AmqpProvider.pumpToProtonTransport). Any finite window can close in the middle of a message.
@@ -95,7 +87,7 @@ func (h *clientConn) Closed(c *endpoint.Conn, err error) {
 	h.router.connections.remove(h.entry)
 	if h.edge == nil {
 		h.router.peers.ClientDisconnected(h.container)
-		h.router.limits.connections.release()
+		h.account.Release(account.Connections, 1)
 	}
 }
 
@@ -109,14 +101,13 @@ func (h *clientConn) Attached(l endpoint.Link) {
 		l.Refuse(h.refusal)
 		return
 	}
-	if h.bridge != nil {
-		h.router.limits.links.acquire()
-	} else if err := h.router.acquireLink(); err != nil {
+	charge, err := h.chargeLink(l)
+	if err != nil {
 		l.Refuse(err)
 		return
 	}
 	h.mu.Lock()
-	h.links[l] = struct{}{}
+	h.links[l] = charge
 	h.mu.Unlock()
 	if err := h.attach(l); err != nil {
 		l.Refuse(err)
@@ -420,11 +411,11 @@ func (h *clientConn) Credit(s *endpoint.Sender) {
 // Detached releases the state of a link.
 func (h *clientConn) Detached(l endpoint.Link, d endpoint.Detached) {
 	h.mu.Lock()
-	_, counted := h.links[l]
+	charge, counted := h.links[l]
 	delete(h.links, l)
 	h.mu.Unlock()
 	if counted {
-		h.router.limits.links.release()
+		charge.release()
 	}
 	h.releaseName(l)
 	b := l.Conn().Batch()

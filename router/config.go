@@ -83,6 +83,9 @@ type Config struct {
 	LinkCredit      int           // messages that a publisher may have without an outcome; default 1,000
 	Memory          int64         // bytes of payloads in all connections; default 512 MiB
 
+	// ConnectionMemory bounds the bytes of clients' connections, sessions, links, transactions and buffers. Default: 1 GiB.
+	ConnectionMemory int64
+
 	SubscriberWindow Window // buffer for a client without credit; default 1,000 messages, 16 MiB, 10 s
 
 	// TransactionTimeout is how long a transaction may stay open after its first message or outcome. Default: 60 s.
@@ -138,8 +141,8 @@ func (c Config) Validate() error {
 			"and cannot have Peers, Connectors or Store")
 	case slices.ContainsFunc(c.Connectors, func(x Connector) bool { return x.Address == "" || x.Cost == 0 }):
 		return errors.New("router: a connector requires Address and Cost")
-	case c.MaxConnections < 0 || c.MaxLinks < 0:
-		return errors.New("router: Config.MaxConnections and MaxLinks must not be negative")
+	case c.MaxConnections < 0 || c.MaxLinks < 0 || c.ConnectionMemory < 0:
+		return errors.New("router: Config.MaxConnections, MaxLinks and ConnectionMemory must not be negative")
 	case c.Drain < 0 || c.TransactionTimeout < 0:
 		return errors.New("router: Config.Drain and TransactionTimeout must not be negative")
 	case c.StreamThreshold != 0 && c.StreamThreshold < forward.MaxInline:
@@ -159,6 +162,7 @@ func (c Config) withDefaults() Config {
 	c.HandleMax = cmp.Or(c.HandleMax, 8191)
 	c.MaxConnections = cmp.Or(c.MaxConnections, 10_000)
 	c.MaxLinks = cmp.Or(c.MaxLinks, 50_000)
+	c.ConnectionMemory = cmp.Or(c.ConnectionMemory, 1<<30)
 	c.LinkCredit = cmp.Or(c.LinkCredit, 1000)
 	c.Memory = cmp.Or(c.Memory, 512<<20)
 	c.SubscriberWindow = cmp.Or(c.SubscriberWindow, Window{Copies: 1000, Bytes: 16 << 20, Timeout: 10 * time.Second})

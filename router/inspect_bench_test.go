@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
@@ -45,7 +46,7 @@ func BenchmarkLinks(b *testing.B) {
 			b.Fatal(err)
 		}
 	}
-	eventually(b, "all links are attached", func() bool { return r.limits.links.used.Load() == connections*links })
+	eventually(b, "all links are attached", func() bool { return r.ledger.Total(account.Links) == connections*links })
 	var slowest time.Duration
 	for b.Loop() {
 		n := 0

@@ -3,44 +3,13 @@ package router
 import (
 	"context"
 	"net"
-	"sync/atomic"
 
+	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/internal/forward"
 )
-
-// clientLimits bounds the connections and links of all clients together.
-type clientLimits struct {
-	connections, links semaphore
-}
-
-func newClientLimits(c *Config) *clientLimits {
-	return &clientLimits{connections: semaphore{limit: int64(c.MaxConnections)}, links: semaphore{limit: int64(c.MaxLinks)}}
-}
-
-// semaphore is a counting semaphore that never blocks.
-type semaphore struct {
-	limit int64
-	used  atomic.Int64
-}
-
-// tryAcquire takes a slot, and returns false if none is free.
-func (s *semaphore) tryAcquire() bool {
-	if s.used.Add(1) > s.limit {
-		s.used.Add(-1)
-		return false
-	}
-	return true
-}
-
-// acquire takes a slot even if none is free.
-func (s *semaphore) acquire() { s.used.Add(1) }
-
-// full reports whether no slot is free.
-func (s *semaphore) full() bool { return s.used.Load() >= s.limit }
-
-// release frees a slot.
-func (s *semaphore) release() { s.used.Add(-1) }
 
 // errTooManyConnections returns the error for a connection beyond Config.MaxConnections.
 func (r *Router) errTooManyConnections() *amqp.Error {
@@ -48,26 +17,112 @@ func (r *Router) errTooManyConnections() *amqp.Error {
 		"node %s has reached its limit of %d client connections (amqp.max-connections)", r.cfg.Node, r.cfg.MaxConnections)
 }
 
-// acquireLink takes a slot of Config.MaxLinks, or returns the error for the client.
-func (r *Router) acquireLink() *amqp.Error {
-	if r.limits.links.tryAcquire() {
+// admit charges a connection that has opened to its user, or returns the error for the client.
+func (h *clientConn) admit(c *endpoint.Conn, open *amqp.Open) *amqp.Error {
+	r := h.router
+	// Edges and bridges need no free slot, so that a flood of clients cannot disconnect them.
+	if h.edge != nil {
+		h.account = r.ledger.Unlisted(h.memoryUser(c))
 		return nil
 	}
-	r.metrics.refused.WithLabelValues(refusedLinks).Inc()
-	return amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
-		"node %s has reached its limit of %d client links (amqp.max-node-links)", r.cfg.Node, r.cfg.MaxLinks)
+	if h.bridge != nil {
+		h.account = r.ledger.Unlisted(bridgeUser)
+		h.account.Charge(account.Connections, 1) // for its socket to the broker
+		return nil
+	}
+	h.account = r.ledger.Account(forward.Owner(c))
+	if err := h.account.Take(account.Connections, 1); err != nil {
+		return r.overLimit(refusedConnections, err)
+	}
+	refusal := h.admitClient(c, open)
+	if refusal != nil {
+		h.account.Release(account.Connections, 1)
+	}
+	return refusal
 }
 
-// admitClient takes a connection slot for a client that has opened. It returns false if there is none.
-func (r *Router) admitClient(nc net.Conn) bool {
-	if !r.limits.connections.tryAcquire() {
-		return false
+// admitClient claims what a client needs besides its slot.
+func (h *clientConn) admitClient(c *endpoint.Conn, open *amqp.Open) (refusal *amqp.Error) {
+	r := h.router
+	if !r.cfg.Admit(c.NetConn(), ConnClient) {
+		r.metrics.refused.WithLabelValues(refusedConnections).Inc()
+		return r.errTooManyConnections()
 	}
-	if !r.cfg.Admit(nc, ConnClient) {
-		r.limits.connections.release()
-		return false
+	if h.sole, refusal = r.claimClientID(c, open); refusal != nil {
+		c.ExtendOpen(map[amqp.Symbol]any{propEstablishmentFailed: true})
 	}
-	return true
+	return refusal
+}
+
+// overLimit counts a refusal by the ledger, and returns the error for the client.
+func (r *Router) overLimit(what string, refusal error) *amqp.Error {
+	r.metrics.refused.WithLabelValues(what).Inc()
+	return amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "node %s: %v", r.cfg.Node, refusal)
+}
+
+// linkCharge is one link slot and some memory, which a user pays for a link or a temporary address.
+type linkCharge struct {
+	payer  *account.Account
+	memory uint64
+}
+
+func (c linkCharge) take() error {
+	if err := c.payer.Take(account.Links, 1); err != nil {
+		return err
+	}
+	err := c.payer.Take(account.ConnectionMemory, c.memory)
+	if err != nil {
+		c.payer.Release(account.Links, 1)
+	}
+	return err
+}
+
+func (c linkCharge) release() {
+	c.payer.Release(account.Links, 1)
+	c.payer.Release(account.ConnectionMemory, c.memory)
+}
+
+// chargeLink charges a link to its user, or returns the error for the client.
+func (h *clientConn) chargeLink(l endpoint.Link) (linkCharge, *amqp.Error) {
+	if h.bridge != nil {
+		h.account.Charge(account.Links, 1)
+		return linkCharge{payer: h.account}, nil
+	}
+	charge := linkCharge{payer: h.payer(l), memory: linkMemory(l.Remote())}
+	if err := charge.take(); err != nil {
+		return linkCharge{}, h.router.overLimit(refusedLinks, err)
+	}
+	return charge, nil
+}
+
+// payer returns the account for a link. A receiver at an edge is charged to its own user, so that the edge's other users
+// can still attach.
+func (h *clientConn) payer(l endpoint.Link) *account.Account {
+	if _, receives := l.(*endpoint.Sender); !receives || h.edge == nil {
+		return h.account
+	}
+	p := h.permissionsOf(l)
+	if p.CheckUser(p.User) != nil || !h.router.userExists(p.User) {
+		return h.account
+	}
+	return h.router.ledger.Account(p.User)
+}
+
+// linkMemory estimates the bytes that the router and the store keep for a link. Package endpoint charges its own part.
+func linkMemory(a *amqp.Attach) uint64 {
+	const (
+		overhead = 3 << 10
+		copies   = 2 // of names, addresses and properties: in keys, indexes and requests
+	)
+	size := overhead + copies*a.Footprint()
+	if a.Source != nil {
+		// An invalid selector is reported later, and is not kept.
+		text, _, _ := selector.FromFilters(a.Source.Filter)
+		if parsed, err := selector.Parse(text); err == nil {
+			size += parsed.Footprint()
+		}
+	}
+	return uint64(size)
 }
 
 // refuseConnection completes the handshake only to send the client an error: an open, followed by a close (2.4.3).

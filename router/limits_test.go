@@ -11,6 +11,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
+	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
@@ -50,7 +51,7 @@ func TestG07ConnectionsAreCapped(t *testing.T) {
 		t.Errorf("accepted connection failed: %v", err)
 	}
 	conns[0].Close()
-	eventually(t, "a slot is free", func() bool { return r.limits.connections.used.Load() == 1 })
+	eventually(t, "a slot is free", func() bool { return r.ledger.Total(account.Connections) == 1 })
 	conn, err := dial(nil)
 	if err != nil {
 		t.Fatalf("after freeing a slot: %v", err)
@@ -91,7 +92,7 @@ func TestG07ConnectionsAreCappedWhenTheyOpen(t *testing.T) {
 	}
 	_ = sockets[1].SetReadDeadline(time.Now().Add(testTimeout))
 	var response []byte
-	for want := []byte("(amqp.max-connections)"); !bytes.Contains(response, want); {
+	for want := []byte("amqp.max-connections"); !bytes.Contains(response, want); {
 		b := make([]byte, 1024)
 		n, err := sockets[1].Read(b)
 		if response = append(response, b[:n]...); err != nil {
@@ -106,7 +107,7 @@ func TestG07ConnectionsAreCappedWhenTheyOpen(t *testing.T) {
 		t.Errorf("got %v refusals, want 1", n)
 	}
 	eventually(t, "the refused client's slots are free",
-		func() bool { return r.limits.links.used.Load() == 0 && r.limits.connections.used.Load() == 1 })
+		func() bool { return r.ledger.Total(account.Links) == 0 && r.ledger.Total(account.Connections) == 1 })
 	if _, err := first.NewSession(background(t), nil); err != nil {
 		t.Errorf("accepted connection failed: %v", err)
 	}
@@ -151,14 +152,14 @@ func TestG07LinksAreCapped(t *testing.T) {
 	if err := senders[1].Close(background(t)); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "a slot is free", func() bool { return r.limits.links.used.Load() == limit-1 })
+	eventually(t, "a slot is free", func() bool { return r.ledger.Total(account.Links) == limit-1 })
 	if err := refused["receiver"](); err != nil {
 		t.Errorf("after freeing a slot: %v", err)
 	}
 	if err := eve.Close(background(t)); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "ending the session frees its link slots", func() bool { return r.limits.links.used.Load() == limit/2 })
+	eventually(t, "ending the session frees its link slots", func() bool { return r.ledger.Total(account.Links) == limit/2 })
 }
 
 // linkError unwraps the remote error from a go-amqp link error.

@@ -10,6 +10,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/anycast"
@@ -43,7 +44,7 @@ type Router struct {
 	transactions *txn.Manager
 	bridges      *bridge.Manager
 
-	limits      *clientLimits
+	ledger      *account.Ledger
 	drainer     *drainer
 	connections connectionList
 	local       chan localConn             // from Dial to Run
@@ -58,13 +59,15 @@ func New(cfg Config) (*Router, error) {
 	cfg = cfg.withDefaults()
 	registerer := prometheus.WrapRegistererWithPrefix("posthouse_router_", cfg.Registerer)
 	r := &Router{
-		cfg: cfg, metrics: newClientMetrics(registerer), limits: newClientLimits(&cfg), drainer: newDrainer(cfg.Node),
+		cfg: cfg, metrics: newClientMetrics(registerer), drainer: newDrainer(cfg.Node),
 		inbox: inbox{wake: syncutil.NewSignal()}, local: make(chan localConn),
 	}
 	r.fwd = forward.New(forward.Config{
 		Node: cfg.Node, LinkCredit: cfg.LinkCredit, Memory: cfg.Memory, SubscriberWindow: cfg.SubscriberWindow, NodeWindow: nodeWindow,
 		ActiveTicks: cfg.activeTicks, Guard: cfg.Guard, Logger: cfg.Logger, Registerer: registerer,
 	})
+	r.ledger = r.newLedger()
+	registerer.MustRegister(newUsageMetrics(r.Usage))
 	r.transactions = txn.NewManager(r.fwd, cfg.TransactionTimeout, registerer)
 	r.bridges = r.newBridges()
 	local := &wire.Local{
@@ -81,7 +84,7 @@ func New(cfg Config) (*Router, error) {
 	r.edges = edgeserver.New(edgeserver.Config{
 		Local: local, Forwarder: r.fwd, Peers: r.peers,
 		NewClientHandler: func(conn *edgeserver.Conn) endpoint.Handler {
-			return &clientConn{router: r, links: map[endpoint.Link]struct{}{}, edge: conn}
+			return &clientConn{router: r, links: map[endpoint.Link]linkCharge{}, edge: conn}
 		},
 	})
 	r.peers.Connect(r.anycast, r.edges)
@@ -291,11 +294,11 @@ func (r *Router) serveClient(ctx context.Context, nc net.Conn, scheme string) {
 		return
 	}
 	defer done()
-	if r.limits.connections.full() {
+	if r.ledger.Total(account.Connections) >= uint64(r.cfg.MaxConnections) {
 		r.refuseConnection(connCtx, nc, cfg, refusedConnections, r.errTooManyConnections())
 		return
 	}
-	h := &clientConn{router: r, links: map[endpoint.Link]struct{}{}, contactEpoch: contactEpoch, login: login}
+	h := &clientConn{router: r, links: map[endpoint.Link]linkCharge{}, contactEpoch: contactEpoch, login: login}
 	err := endpoint.Accept(nc, cfg, h).Run(connCtx)
 	if err != nil {
 		r.cfg.Logger.Debug("client connection ended", "remote", nc.RemoteAddr().String(), "error", err)

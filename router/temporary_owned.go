@@ -3,6 +3,7 @@ package router
 import (
 	"slices"
 
+	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward"
@@ -15,6 +16,7 @@ import (
 // It is owned by the connection's reader goroutine.
 type ownedTemporaries struct {
 	router   *Router
+	payer    *account.Account
 	creators map[string]linkName      // by address
 	attached map[endpoint.Link]string // the addresses of the creating links that are attached
 }
@@ -26,10 +28,10 @@ func (o *ownedTemporaries) create(l endpoint.Link, address string, requested map
 	if err != nil || !forward.IsExclusive(name) {
 		return name, properties, err
 	}
-	if err := o.router.acquireLink(); err != nil {
+	if err := o.charge(nameOf(l)).take(); err != nil {
 		o.router.fwd.Temporaries.Detach(name, l)
 		o.router.fwd.Temporaries.Delete(name)
-		return "", nil, err
+		return "", nil, o.router.overLimit(refusedLinks, err)
 	}
 	if o.creators == nil {
 		o.creators, o.attached = map[string]linkName{}, map[endpoint.Link]string{}
@@ -79,7 +81,13 @@ func (o *ownedTemporaries) close() {
 }
 
 func (o *ownedTemporaries) delete(address string) {
+	o.charge(o.creators[address]).release()
 	delete(o.creators, address)
 	o.router.fwd.Temporaries.Delete(address)
-	o.router.limits.links.release()
+}
+
+// charge returns the cost of an address, which keeps the name of its creating link.
+func (o *ownedTemporaries) charge(creator linkName) linkCharge {
+	const overhead = 2 << 10
+	return linkCharge{payer: o.payer, memory: overhead + uint64(len(creator.name))}
 }

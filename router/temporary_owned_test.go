@@ -6,6 +6,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
+	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/internal/forward"
 )
@@ -117,5 +118,5 @@ func TestTemporaryDestinationLifetime(t *testing.T) {
 		t.Errorf("address %q did not outlive its session", all[3])
 	}
 	w.nc.Close()
-	eventually(t, "all is released", func() bool { return len(r.fwd.Testing().Temporaries()) == 0 && r.limits.links.used.Load() == 0 })
+	eventually(t, "all is released", func() bool { return len(r.fwd.Testing().Temporaries()) == 0 && r.ledger.Total(account.Links) == 0 })
 }

@@ -10,6 +10,7 @@ import (
 	goamqp "github.com/Azure/go-amqp"
 	wslib "github.com/coder/websocket"
 
+	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/websocket"
 )
@@ -109,7 +110,7 @@ func TestG07WebSocketsAreCapped(t *testing.T) {
 		t.Errorf("connection within the limit: %v", err)
 	}
 	conn.Close()
-	eventually(t, "the slot is released", func() bool { return r.limits.connections.used.Load() == 0 })
+	eventually(t, "the slot is released", func() bool { return r.ledger.Total(account.Connections) == 0 })
 }
 
 // A router that stops closes the AMQP connections of WebSocket clients, and then their WebSockets.
@@ -124,7 +125,7 @@ func TestShutdownClosesWebSockets(t *testing.T) {
 		t.Fatal(err)
 	}
 	silent := dialWebSocket(t, url) // sends nothing
-	eventually(t, "both clients are connected", func() bool { return r.limits.connections.used.Load() == 1 && r.drainer.count() == 2 })
+	eventually(t, "both clients are connected", func() bool { return r.ledger.Total(account.Connections) == 1 && r.drainer.count() == 2 })
 	stop()
 	<-conn.Done()
 	if e := remoteError(conn.Err()); e == nil || e.Condition != goamqp.ErrCondConnectionForced {

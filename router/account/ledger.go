@@ -13,12 +13,19 @@ type Kind uint8
 const (
 	Connections Kind = iota
 	Links
+	// ConnectionMemory is what connections, sessions, links and transactions keep for as long as they exist.
+	ConnectionMemory
+	// Buffers is the memory that a connection can wait for or do without.
+	Buffers
 	numKinds
 )
 
 var resources = [numKinds]Resource{
 	Connections: {Name: "connections", Cap: "max-connections", Setting: "amqp.max-connections"},
 	Links:       {Name: "links", Cap: "max-links", Setting: "amqp.max-node-links"},
+
+	ConnectionMemory: {Name: "connection memory", Setting: "memory", Bytes: true},
+	Buffers:          {Name: "connection buffers", Setting: "memory", Bytes: true},
 }
 
 // Resource describes the kind.
@@ -54,6 +61,15 @@ func (l *Ledger) Account(user string) *Account {
 	return account
 }
 
+// Unlisted returns a new account for a holder that is not a login, such as an edge router. It has no caps, and Usage
+// leaves it out.
+func (l *Ledger) Unlisted(name string) *Account {
+	return &Account{ledger: l, user: name, unlisted: true}
+}
+
+// Total returns what all accounts hold together.
+func (l *Ledger) Total(kind Kind) uint64 { return uint64(l.totals[kind].Load()) }
+
 // Forget drops a removed user's account from the ledger. What it holds still counts until it is released.
 func (l *Ledger) Forget(user string) {
 	l.mu.Lock()
@@ -71,8 +87,8 @@ type Usage struct {
 	Refusals uint64 // since the account was created
 }
 
-// Usage returns a row for each user and kind, in that order.
-func (l *Ledger) Usage() []Usage {
+// Accounts returns the users' accounts, ordered by name.
+func (l *Ledger) Accounts() []*Account {
 	l.mu.Lock()
 	accounts := make([]*Account, 0, len(l.accounts))
 	for _, account := range l.accounts {
@@ -80,9 +96,13 @@ func (l *Ledger) Usage() []Usage {
 	}
 	l.mu.Unlock()
 	slices.SortFunc(accounts, func(a, b *Account) int { return cmp.Compare(a.user, b.user) })
+	return accounts
+}
 
+// Usage returns a row for each user and kind, in that order.
+func (l *Ledger) Usage() []Usage {
 	var rows []Usage
-	for _, account := range accounts {
+	for _, account := range l.Accounts() {
 		caps := l.caps(account.user)
 		for kind := range numKinds {
 			rows = append(rows, Usage{
@@ -98,10 +118,11 @@ func (l *Ledger) Usage() []Usage {
 	return rows
 }
 
-// Account is one user's part of a Ledger. It is safe for concurrent use.
+// Account is one user's part of a Ledger. It is safe for concurrent use. A nil *Account grants every claim.
 type Account struct {
 	ledger   *Ledger
 	user     string
+	unlisted bool
 	held     [numKinds]atomic.Int64
 	refusals [numKinds]atomic.Uint64
 }
@@ -114,31 +135,51 @@ func (a *Account) Held(kind Kind) uint64 { return uint64(a.held[kind].Load()) }
 
 // Take charges amount to the user, or returns a *Refusal. The caller must Release what it took.
 func (a *Account) Take(kind Kind, amount uint64) error {
-	ledger := a.ledger
-	caps := ledger.caps(a.user)
-	ledger.mu.Lock()
-	defer ledger.mu.Unlock()
+	if a == nil {
+		return nil
+	}
+	var caps Amounts
+	if !a.unlisted && kind.Resource().Cap != "" {
+		caps = a.ledger.caps(a.user)
+	}
+	a.ledger.mu.Lock()
+	defer a.ledger.mu.Unlock()
 	claim := Claim{
 		Resource: kind.Resource(),
 		User:     a.user,
 		Amount:   amount,
 		Held:     a.Held(kind),
-		Total:    uint64(ledger.totals[kind].Load()),
+		Total:    a.ledger.Total(kind),
 		Cap:      caps[kind],
-		Bound:    ledger.bounds[kind],
+		Bound:    a.ledger.bounds[kind],
 	}
 	if err := claim.Check(); err != nil {
 		a.refusals[kind].Add(1)
 		return err
 	}
-	a.add(kind, int64(amount))
+	a.Charge(kind, amount)
 	return nil
 }
+
+// Within reports whether all users together, with amount more, would hold at most the given percentage of the bound.
+// It takes no lock.
+func (a *Account) Within(kind Kind, amount, percent uint64) bool {
+	if a == nil || !isLimit(a.ledger.bounds[kind]) {
+		return true
+	}
+	return !exceeds(a.ledger.Total(kind), amount, a.ledger.bounds[kind]/100*percent)
+}
+
+// Charge is like Take, but ignores the cap and the bound, and takes no lock.
+func (a *Account) Charge(kind Kind, amount uint64) { a.add(kind, int64(amount)) }
 
 // Release returns an amount that was charged to the user.
 func (a *Account) Release(kind Kind, amount uint64) { a.add(kind, -int64(amount)) }
 
 func (a *Account) add(kind Kind, delta int64) {
+	if a == nil || delta == 0 {
+		return
+	}
 	a.held[kind].Add(delta)
 	a.ledger.totals[kind].Add(delta)
 }

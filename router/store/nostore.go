@@ -4,6 +4,7 @@ import (
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // NoStore is the Store of a router that has none. Every publish is Direct, every address has the default policy, and
@@ -26,6 +27,7 @@ func (NoStore) Distribution(string) Distribution   { return Multicast }
 func (NoStore) Brokered(string) BrokerMode         { return "" }
 func (NoStore) Deduplication(string) Deduplication { return Deduplication{} }
 func (NoStore) Priority(string) (uint8, bool)      { return 0, false }
+func (NoStore) CapsFor(string) model.UserCaps      { return model.UserCaps{} }
 func (NoStore) Policies() []byte                   { return nil }
 func (NoStore) OnPolicy(func())                    {}
 func (NoStore) PartitionedFor() time.Duration      { return 0 }

@@ -62,6 +62,8 @@ type Store interface {
 	Unrouted(address string) Unrouted
 	// EndToEnd reports whether publishers to address wait for the outcomes of its non-durable subscribers.
 	EndToEnd(address string) bool
+	// CapsFor returns the caps that the policy gives a user.
+	CapsFor(user string) model.UserCaps
 	// Distribution returns which consumers get the messages to address. A Closest or Balanced address is never Durable,
 	// and a Queue is never Direct. A pattern is always Multicast.
 	Distribution(address string) Distribution

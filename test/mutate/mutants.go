@@ -400,7 +400,7 @@ var mutants = []mutant{
 	},
 	{
 		name: "links-not-limited", guarantee: "G7",
-		edits: []edit{{"router/limits.go", `semaphore{limit: int64(c.MaxLinks)}`, `semaphore{limit: 1 << 62}`}},
+		edits: []edit{{"router/accounts.go", `uint64(r.cfg.MaxLinks)`, `1 << 62`}},
 		pkg:   "./router", test: "TestG07LinksAreCapped",
 		assertion: `link over the limit: got <nil>`,
 	},

@@ -9,6 +9,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // partitionState tracks how long the edge has had no interior router, and what interior routers have said about
@@ -266,6 +267,14 @@ func (u *Uplink) Distribution(address string) store.Distribution {
 		return store.Queue
 	}
 	return store.Multicast
+}
+
+// CapsFor implements store.Store from the policies.
+func (u *Uplink) CapsFor(user string) model.UserCaps {
+	if p := u.policies.Load(); p != nil {
+		return (*p).CapsFor(user)
+	}
+	return model.UserCaps{}
 }
 
 // Brokered implements store.Store from the policies.

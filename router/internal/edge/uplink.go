@@ -14,6 +14,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/forward"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/waypoint/model"
 )
 
 // Options holds the settings of an edge router, which attaches to one interior router and takes no part in routing.
@@ -44,6 +45,7 @@ type Config struct {
 type Policies interface {
 	Unrouted(address string) store.Unrouted
 	EndToEnd(address string) bool
+	CapsFor(user string) model.UserCaps
 	Distribution(address string) store.Distribution
 	Brokered(address string) store.BrokerMode
 	Deduplication(address string) store.Deduplication

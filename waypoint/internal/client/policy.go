@@ -19,6 +19,9 @@ func (c *Client) Unrouted(address string) store.Unrouted { return c.policyView()
 // EndToEnd implements store.Store.
 func (c *Client) EndToEnd(address string) bool { return c.policyView().EndToEnd(address) }
 
+// CapsFor implements store.Store.
+func (c *Client) CapsFor(user string) model.UserCaps { return c.policyView().CapsFor(user) }
+
 // Priority implements store.Store.
 func (c *Client) Priority(address string) (uint8, bool) {
 	return c.policyView().For(address).Priority.Number()

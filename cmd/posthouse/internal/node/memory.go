@@ -21,6 +21,12 @@ const idleMemory = 80 << 20
 func routerMemory(memory int64) int64   { return (memory - idleMemory) / 8 * 3 }
 func waypointMemory(memory int64) int64 { return (memory - idleMemory) / 4 }
 
+// connectionMemory is for connections, sessions, links and their buffers. A small node can spare only a fifth of its
+// memory. A node with 1 GiB must fit the default number of connections, or of links.
+func connectionMemory(memory int64) int64 {
+	return max(memory/5, min((memory-2*idleMemory)/2, memory/20*9))
+}
+
 // gcHeadroom is the most garbage that a node with a small live heap accumulates between two collections. Beyond 256 MiB
 // the collector's share of the CPU is already negligible.
 func gcHeadroom(memory int64) int64 { return min((memory-idleMemory)/8, 256<<20) }
@@ -48,7 +54,7 @@ func LimitMemory(memory int64) {
 }
 
 // memoryPerConnection is how much of the memory bound justifies one client connection. An idle connection's stacks
-// and buffers take a fifth of this, or more with TLS, and no other share accounts for them.
+// and buffers take a fifth of this, or more with TLS.
 const memoryPerConnection = 96 << 10
 
 // memoryPerLink is the same for one client link. A link to a queue or a durable subscription takes a third of this.

@@ -227,7 +227,7 @@ func (n *Node) openRouter(registry prometheus.Registerer, incarnation uint64) (e
 		ChannelMax: uint16(min(cfg.AMQP.MaxSessions, 65536) - 1), HandleMax: uint32(cfg.AMQP.MaxLinks - 1), LinkCredit: cfg.AMQP.LinkCredit,
 		MaxConnections: min(cfg.AMQP.MaxConnections, n.descriptors.clients), Admit: n.sockets.admitAMQP,
 		MaxLinks: cfg.AMQP.MaxNodeLinks, Drain: cfg.AMQP.Drain, TransactionTimeout: cfg.AMQP.TxnTimeout,
-		Memory: routerMemory(cfg.Memory), TimeScale: cfg.TimeScale,
+		Memory: routerMemory(cfg.Memory), ConnectionMemory: connectionMemory(cfg.Memory), TimeScale: cfg.TimeScale,
 		Logger: n.log.With("part", "router"), Registerer: registry,
 	}
 	rc.Guard, rc.PlainWithoutTLS, rc.SecureTunnel = n.guard, cfg.AMQP.PlainWithoutTLS, n.secureTunnel
