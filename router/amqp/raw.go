@@ -36,6 +36,25 @@ func (r Raw) Text() (b []byte, ok bool) {
 	return b, d.err == nil
 }
 
+// UncheckedText returns the contents and the encoded size of the string or symbol that r begins with, or size 0 if there
+// is none. Unlike Text it takes constant time, because it does not validate the characters.
+func (r Raw) UncheckedText() (b []byte, size int) {
+	var start, length uint64
+	switch {
+	case len(r) >= 2 && (r[0] == fcString8 || r[0] == fcSymbol8):
+		start = 2
+		length = uint64(r[1])
+	case len(r) >= 5 && (r[0] == fcString32 || r[0] == fcSymbol32):
+		start = 5
+		length = uint64(binary.BigEndian.Uint32(r[1:]))
+	}
+	end := start + length
+	if end > uint64(len(r)) {
+		return nil, 0
+	}
+	return r[start:end], int(end)
+}
+
 // Is reports whether the value is a string or symbol equal to text.
 func (r Raw) Is(text string) bool {
 	n := len(text)

@@ -2,8 +2,11 @@ package selector
 
 import (
 	"fmt"
+	"math/rand/v2"
+	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 )
@@ -74,8 +77,9 @@ func BenchmarkThousandSelectors(b *testing.B) {
 			b.Fatal(err)
 		}
 		n := 0
+		message := NewMessage(&m)
 		for _, s := range selectors {
-			if s.Match(&m) {
+			if s.Selects(&message) {
 				n++
 			}
 		}
@@ -85,30 +89,70 @@ func BenchmarkThousandSelectors(b *testing.B) {
 	}
 }
 
-// Worst-case selectors and messages finish quickly. The test timeout is the only time limit.
-func TestHostile(t *testing.T) {
+func TestG15CostlySelectorsAreExactOrRefused(t *testing.T) {
 	long := strings.Repeat("a", MaxLength-10)
-	m := scan(t, &amqp.Message{ApplicationProperties: properties(map[string]any{"a": long, "b": long + strings.Repeat("b", MaxLength)})})
+	sections := scan(t, &amqp.Message{ApplicationProperties: properties(map[string]any{"a": long, "b": long + long})})
 	for _, text := range []string{
-		"a LIKE '" + strings.Repeat("%a", MaxLength/2-10) + "b'",
+		"a LIKE '" + strings.Repeat("%a", MaxLength/2-10) + "b%'",
+		"a LIKE '%" + strings.Repeat("a", MaxLength/2) + "_b%'",
 		"b LIKE '%'",
 		strings.Repeat("a=1 OR ", 500) + "a=2",
 		"1" + strings.Repeat("+1", 2000) + "=a",
 		strings.Repeat("(", MaxNesting) + "a='b'" + strings.Repeat(")", MaxNesting),
-		"(" + strings.Repeat("a LIKE '%a_b' OR ", 200) + "a = 'b') AND b = 'other'", // the limit waives only the patterns
+		strings.Repeat("a LIKE '%a_b%' OR ", 50) + "a = 'b'",
 	} {
-		if s := parse(t, text); s.Match(m) {
+		s := parse(t, text)
+		m := NewMessage(sections)
+		m.property("a")
+		indexing := m.Work()
+		if s.Selects(&m) {
 			t.Errorf("%.40s selects", text)
 		}
+		if work := m.Work() - indexing; work > time.Duration(s.Cost().Weight*MaxLength/typicalString) {
+			t.Errorf("%.40s takes %v with a weight of %d", text, work, s.Cost().Weight)
+		}
 	}
-	for _, text := range []string{
-		"a LIKE '%" + strings.Repeat("a", MaxLength/2) + "_b'",
-		"NOT (" + strings.Repeat("a LIKE '%a_b' OR ", 200) + "a = 'b')",
-		strings.Repeat("a LIKE '%a_b' OR ", 200) + "a = 'b'",
-		"(" + strings.Repeat("a LIKE '%a_b' OR ", 200) + "a = 'b') = FALSE",
-	} {
-		if s := parse(t, text); !s.Match(m) {
-			t.Errorf("%.40s does not match, so the step limit was not applied", text)
+	if _, err := Parse(strings.Repeat("a LIKE '%a_b%' OR ", 200) + "a = 'b'"); err == nil || !strings.Contains(err.Error(), "too costly") {
+		t.Errorf("200 patterns that search: %v", err)
+	}
+}
+
+func TestG15SelectorsShareOneScan(t *testing.T) {
+	values := map[string]any{}
+	for i := range 1000 {
+		values[fmt.Sprint("p", i)] = fmt.Sprint(i)
+	}
+	m := NewMessage(scan(t, &amqp.Message{ApplicationProperties: properties(values)}))
+	for i := range 1000 {
+		if s := parse(t, fmt.Sprintf("p%d <> '' AND p%[1]d = '%[1]d' AND q%[1]d IS NULL", i)); !s.Selects(&m) {
+			t.Fatalf("%s does not select", s)
+		}
+	}
+	if m.Work() > time.Millisecond {
+		t.Errorf("the work is %v", m.Work())
+	}
+}
+
+func TestLikeAgreesWithRegexp(t *testing.T) {
+	random := rand.New(rand.NewPCG(1, 2))
+	pieces := []string{"a", "r", "é", "€", strings.Repeat("a", 31), "_", "%", "%"}
+	join := func(pieces []string) (s string) {
+		for range random.IntN(8) {
+			s += pieces[random.IntN(len(pieces))]
+		}
+		return s
+	}
+	for range 2000 {
+		like := join(pieces)
+		p, _ := parsePattern(like, -1)
+		want := regexp.MustCompile("^" + strings.NewReplacer("_", ".", "%", ".*").Replace(like) + "$")
+		for _, char := range pieces[:5] {
+			other := join(pieces[:5])
+			for _, s := range []string{other, strings.NewReplacer("_", char, "%", other).Replace(like)} {
+				if got, _ := p.matches([]byte(s)); got != want.MatchString(s) {
+					t.Fatalf("%q LIKE %q is %v", s, like, got)
+				}
+			}
 		}
 	}
 }

@@ -23,6 +23,7 @@
 //
 // # Cost
 //
-// Match scans the application properties at most once, and allocates only to format a message-id or correlation-id.
-// Limits on length, names, nesting and LIKE steps bound its time and memory for any selector and message.
+// A selector is always evaluated exactly. Parse refuses one whose [Cost] is too high, and [Message.Work] lets a caller
+// slow down the publisher of costly messages. Evaluation allocates only to format a message-id or correlation-id, and to
+// index 64 or more application properties.
 package selector

@@ -26,6 +26,7 @@ const (
 	creation
 	groupID
 	groupSequence
+	numFields
 )
 
 // fieldNames holds the identifiers defined by JMS and by the Qpid brokers.
@@ -65,7 +66,7 @@ func reserved(name string) bool {
 
 var persistent, nonPersistent = []byte("PERSISTENT"), []byte("NON_PERSISTENT")
 
-func (m *message) field(f field) value {
+func (m *Message) decodeField(f field) value {
 	switch f {
 	case durable, deliveryMode, priority:
 		return m.header(f)
@@ -102,14 +103,14 @@ func (m *message) field(f field) value {
 	return value{}
 }
 
-func (m *message) raw(f amqp.PropertyField) amqp.Raw {
+func (m *Message) raw(f amqp.PropertyField) amqp.Raw {
 	r, _ := m.sections.Property(f)
 	return r
 }
 
-func (m *message) read(f amqp.PropertyField) value { return decodeValue(m.raw(f)) }
+func (m *Message) read(f amqp.PropertyField) value { return decodeValue(m.raw(f)) }
 
-func (m *message) header(f field) value {
+func (m *Message) header(f field) value {
 	h, err := m.sections.Header()
 	switch {
 	case err != nil:
@@ -124,7 +125,7 @@ func (m *message) header(f field) value {
 	return ofText(nonPersistent)
 }
 
-func (m *message) user() value {
+func (m *Message) user() value {
 	if id, ok := m.raw(amqp.PropertyUserID).Binary(); ok && len(id) <= MaxLength {
 		return ofText(id)
 	}

@@ -1,35 +1,116 @@
 package selector
 
-import "github.com/posthouse/posthouse/router/amqp"
+import (
+	"hash/maphash"
+	"time"
 
-// message is the evaluation state of one Match call.
-type message struct {
-	sections  amqp.Sections // a copy, so that the caller's value does not escape
-	names     []string
-	scanned   bool
-	steps     int                // remaining LIKE steps; negative once exhausted
-	favorable truth              // the result of the current condition that favors a match
-	undecided bool               // the steps ran out in a condition that is an operand, where neither result is known to be favorable
-	found     [MaxNames]amqp.Raw // application property values, indexed like names
+	"github.com/posthouse/posthouse/router/amqp"
+)
+
+// A Message is a message to which any number of selectors are applied. It decodes each field and scans the application
+// properties at most once, on first use. It is not safe for concurrent use.
+type Message struct {
+	sections amqp.Sections // a copy, so that the caller's value does not escape
+	names    []string      // of the selector that is being evaluated
+	work     time.Duration
+
+	decoded [numFields]bool
+	fields  [numFields]value
+
+	// The application properties form a hash table with linear probing. A Go map would allocate for every message, and
+	// take many times the size of one that consists of tiny properties.
+	slots int // the size of the table; 0 until it is built
+	small [96]property
+	large []property // used if small is too small
 }
 
-func (m *message) property(slot uint8) value {
-	if !m.scanned {
-		m.scanProperties()
+// property locates an application property in its section. The zero value is a free slot.
+type property struct {
+	keyAt     uint32 // the offset of the encoded key, which the value follows
+	valueSize uint16 // at most MaxLength+1, because all longer values are treated alike
+	kind      kind   // null until the value is decoded
+}
+
+// hashSeed is random, so that a publisher cannot choose keys that collide.
+var hashSeed = maphash.MakeSeed()
+
+// NewMessage returns the Message for a scanned message. The body is not examined and may be missing.
+func NewMessage(sections *amqp.Sections) Message { return Message{sections: *sections} }
+
+// Work returns the estimated processor time that all selectors so far have spent on the message. It depends only on the
+// message and the selectors.
+func (m *Message) Work() time.Duration { return m.work }
+
+func (m *Message) field(f field) value {
+	if !m.decoded[f] {
+		m.decoded[f] = true
+		m.fields[f] = m.decodeField(f)
+		m.work += scanWork * time.Duration(len(m.sections.Bytes(amqp.SectionHeader))+len(m.sections.Bytes(amqp.SectionProperties)))
 	}
-	return decodeValue(m.found[slot])
+	return m.fields[f]
 }
 
-// scanProperties finds all application properties that the selector names. The first of duplicate keys wins.
-func (m *message) scanProperties() {
-	m.scanned = true
-	missing := len(m.names)
-	for e := m.sections.Map(amqp.SectionApplicationProperties); missing > 0 && e.Next(); {
-		for i, name := range m.names {
-			if m.found[i] == nil && e.Key().Is(name) {
-				m.found[i] = e.Value()
-				missing--
-			}
+func (m *Message) property(name string) value {
+	section := m.sections.Bytes(amqp.SectionApplicationProperties)
+	if m.slots == 0 {
+		m.indexProperties(section)
+	}
+	p, valueAt := findProperty(m.table(), section, name, maphash.String(hashSeed, name))
+	if p.keyAt == 0 {
+		return value{}
+	}
+	raw := amqp.Raw(section[valueAt:][:p.valueSize])
+	// Decoding a string validates all of it, which must not be repeated for each selector.
+	switch p.kind {
+	case text:
+		s, _ := raw.UncheckedText()
+		return ofText(s)
+	case other:
+		return value{kind: other}
+	}
+	v := decodeValue(raw)
+	p.kind = v.kind
+	return v
+}
+
+func (m *Message) table() []property {
+	if m.large != nil {
+		return m.large
+	}
+	return m.small[:m.slots]
+}
+
+// indexProperties builds the table. The first of duplicate keys wins.
+func (m *Message) indexProperties(section []byte) {
+	const minEntryBytes = 3 // an empty key and a null
+	entries := m.sections.Map(amqp.SectionApplicationProperties)
+	count, size := entries.Remaining()
+	m.work += entryWork*time.Duration(min(count, size)) + scanWork*time.Duration(size)
+	m.slots = min(count, size/minEntryBytes)*3/2 + 1 // a slot always stays free, which ends a search
+	if m.slots > len(m.small) {
+		m.large = make([]property, m.slots)
+	}
+	for at := len(section) - size; entries.Next(); at += len(entries.Key()) + len(entries.Value()) {
+		name, size := entries.Key().UncheckedText()
+		if size == 0 {
+			continue
+		}
+		if p, _ := findProperty(m.table(), section, name, maphash.Bytes(hashSeed, name)); p.keyAt == 0 {
+			*p = property{keyAt: uint32(at), valueSize: uint16(min(len(entries.Value()), MaxLength+1))}
+		}
+	}
+}
+
+// findProperty returns the slot with a name and the offset of its value, or else the free slot for that name.
+func findProperty[T string | []byte](table []property, section []byte, name T, hash uint64) (p *property, valueAt int) {
+	slots := uint32(len(table))
+	for i := uint32(hash) % slots; ; i = (i + 1) % slots {
+		p = &table[i]
+		if p.keyAt == 0 {
+			return p, 0
+		}
+		if key, size := amqp.Raw(section[p.keyAt:]).UncheckedText(); string(key) == string(name) {
+			return p, int(p.keyAt) + size
 		}
 	}
 }

@@ -56,12 +56,12 @@ type node struct {
 	slot    uint8
 	field   field
 	literal value
-	pattern pattern
+	pattern *pattern
 	args    []node
 }
 
 // truth evaluates n as a condition. A value that is not a boolean is unknown.
-func (n *node) truth(m *message) truth {
+func (n *node) truth(m *Message) truth {
 	switch n.op {
 	case opOr:
 		t := no
@@ -76,10 +76,7 @@ func (n *node) truth(m *message) truth {
 		}
 		return t
 	case opNot:
-		m.favorable = -m.favorable
-		t := -n.args[0].truth(m)
-		m.favorable = -m.favorable
-		return t
+		return -n.args[0].truth(m)
 	}
 	if n.op.condition() {
 		return n.compare(n.args[0].value(m), m)
@@ -91,7 +88,7 @@ func (n *node) truth(m *message) truth {
 }
 
 // compare evaluates a predicate, given the value of its first operand.
-func (n *node) compare(v value, m *message) truth {
+func (n *node) compare(v value, m *Message) truth {
 	switch n.op {
 	case opIsNull:
 		return truthOf(v.kind == null)
@@ -99,10 +96,9 @@ func (n *node) compare(v value, m *message) truth {
 		if v.kind != text {
 			return unknown
 		}
-		if matches := n.pattern.matches(v.s, &m.steps); m.steps >= 0 {
-			return truthOf(matches)
-		}
-		return m.favorable
+		matches, read := n.pattern.matches(v.s)
+		m.work += n.pattern.work(read)
+		return truthOf(matches)
 	case opIn:
 		t := no
 		for i := 1; i < len(n.args) && t != yes; i++ {
@@ -118,12 +114,12 @@ func (n *node) compare(v value, m *message) truth {
 }
 
 // value evaluates n as an operand. A condition yields a boolean, or null if it is unknown.
-func (n *node) value(m *message) value {
+func (n *node) value(m *Message) value {
 	switch n.op {
 	case opLiteral:
 		return n.literal
 	case opProperty:
-		return m.property(n.slot)
+		return m.property(m.names[n.slot])
 	case opField:
 		return m.field(n.field)
 	case opNegate:
@@ -135,9 +131,7 @@ func (n *node) value(m *message) value {
 		}
 		return v
 	}
-	t := n.truth(m)
-	m.undecided = m.undecided || m.steps < 0
-	if t != unknown {
+	if t := n.truth(m); t != unknown {
 		return ofBool(t == yes)
 	}
 	return value{}

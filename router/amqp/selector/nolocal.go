@@ -61,7 +61,7 @@ func FindNoLocal(filters amqp.FilterSet) (amqp.Filter, bool) {
 	return filters.Find(amqp.FilterNoLocalCode, amqp.FilterNoLocalName)
 }
 
-// MatchFrom is like Match for a message that a client has published.
-func (s *Selector) MatchFrom(client ClientHash, m *amqp.Sections) bool {
-	return (client == 0 || client != s.excluded) && s.Match(m)
+// MatchFrom is like Selects for a message that a client has published.
+func (s *Selector) MatchFrom(client ClientHash, m *Message) bool {
+	return (client == 0 || client != s.excluded) && s.Selects(m)
 }

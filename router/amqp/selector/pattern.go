@@ -1,71 +1,141 @@
 package selector
 
-import "unicode/utf8"
+import (
+	"bytes"
+	"slices"
+	"unicode/utf8"
+)
 
-// Wildcards in a pattern.
+// A LIKE pattern is a literal prefix, a literal suffix, and a middle that begins and ends with a wildcard.
+//
+// The middle runs as an automaton that tracks all of its states at once, one bit each (the Shift-And algorithm). State i
+// means that the first i elements have matched, where an element is a literal byte or a _. A % adds no state: it keeps the
+// one before it active. So a match reads each byte once for every 64 elements. Backtracking would read it once per element.
+
+// Wildcards among the bytes of a pattern.
 const (
-	anyChar   rune = -1 // _
-	anyString rune = -2 // %
+	anyChar   = -1 // _
+	anyString = -2 // %
 )
 
 // pattern is a parsed LIKE pattern.
-type pattern []rune
+type pattern struct {
+	prefix, suffix []byte
+
+	words    []stateWord // nil if the middle has no elements
+	final    int         // the state in which the middle has matched
+	openEnd  bool        // the middle ends with %
+	searches bool        // an element follows a %, so a match may read the whole string
+}
+
+// stateWord has the transitions of 64 states.
+type stateWord struct {
+	// Byte c enters the states in low[c&15] & high[c>>4]. One table for whole bytes would be eight times as large.
+	low, high [16]uint64
+
+	keptAlways uint64 // states before a %
+	keptInChar uint64 // states after a _, which also takes the remaining bytes of its character
+}
 
 // parsePattern parses s. It returns false if s ends with the escape character.
-func parsePattern(s string, escape rune) (pattern, bool) {
-	p := make(pattern, 0, len(s))
+func parsePattern(s string, escape rune) (*pattern, bool) {
+	var items []int
 	escaped := false
 	for _, c := range s {
 		switch {
-		case escaped:
-			escaped = false
-		case c == escape:
+		case !escaped && c == escape:
 			escaped = true
-			continue
-		case c == '_':
-			c = anyChar
-		case c == '%':
-			c = anyString
+		case !escaped && c == '_':
+			items = append(items, anyChar)
+		case !escaped && c == '%':
+			items = append(items, anyString)
+		default:
+			escaped = false
+			for _, b := range []byte(string(c)) {
+				items = append(items, int(b))
+			}
 		}
-		p = append(p, c)
+	}
+
+	p := new(pattern)
+	for len(items) > 0 && items[0] >= 0 {
+		p.prefix = append(p.prefix, byte(items[0]))
+		items = items[1:]
+	}
+	for len(items) > 0 && items[len(items)-1] >= 0 {
+		p.suffix = append(p.suffix, byte(items[len(items)-1]))
+		items = items[:len(items)-1]
+	}
+	slices.Reverse(p.suffix)
+	for _, item := range items {
+		p.extendMiddle(item)
+	}
+	if p.final == 0 {
+		p.words = nil
 	}
 	return p, !escaped
 }
 
-// matches reports whether s matches p. It backtracks only to the last %, which can absorb whatever an earlier one
-// could, so it takes O(len(p)*len(s)) steps. It decrements *steps for each; if that becomes negative, the result is
-// meaningless.
-func (p pattern) matches(s []byte, steps *int) bool {
-	at, i := 0, 0
-	run, from := -1, 0 // the pattern index after the last %, and the end of the text that it has absorbed
-	for at < len(s) {
-		if *steps--; *steps < 0 {
-			return false
-		}
-		c, size := rune(s[at]), 1
-		if c >= utf8.RuneSelf {
-			c, size = utf8.DecodeRune(s[at:])
-		}
-		switch {
-		case i < len(p) && p[i] == anyString:
-			i++
-			if i == len(p) {
-				return true
+func (p *pattern) extendMiddle(item int) {
+	if item != anyString {
+		p.final++
+		p.searches = p.searches || p.openEnd
+	}
+	p.openEnd = item == anyString
+	if p.final/64 == len(p.words) {
+		p.words = append(p.words, stateWord{})
+	}
+	word := &p.words[p.final/64]
+	state := uint64(1) << (p.final % 64)
+	switch item {
+	case anyString:
+		word.keptAlways |= state
+	case anyChar:
+		word.keptInChar |= state
+		for half := range byte(16) {
+			word.low[half] |= state
+			if utf8.RuneStart(half << 4) {
+				word.high[half] |= state
 			}
-			run, from = i, at
-		case i < len(p) && (p[i] == c || p[i] == anyChar):
-			i++
-			at += size
-		case run < 0:
-			return false
-		default:
-			_, size = utf8.DecodeRune(s[from:])
-			from += size
-			i, at = run, from
+		}
+	default:
+		word.low[item&15] |= state
+		word.high[item>>4] |= state
+	}
+}
+
+// matches reports whether s matches p, and how many bytes the automaton has read.
+func (p *pattern) matches(s []byte) (matches bool, read int) {
+	s, hasPrefix := bytes.CutPrefix(s, p.prefix)
+	s, hasSuffix := bytes.CutSuffix(s, p.suffix)
+	if !hasPrefix || !hasSuffix {
+		return false, 0
+	}
+	if p.words == nil {
+		return p.openEnd || len(s) == 0, 0
+	}
+
+	var buffer [MaxLength/64 + 1]uint64
+	states := buffer[:len(p.words)]
+	states[0] = 1
+	final := uint64(1) << (p.final % 64)
+	for at, c := range s {
+		var carry, active uint64
+		for i, before := range states {
+			word := &p.words[i]
+			kept := word.keptAlways
+			if !utf8.RuneStart(c) {
+				kept |= word.keptInChar
+			}
+			entered := (before<<1 | carry) & word.low[c&15] & word.high[c>>4]
+			states[i] = entered | (before & kept)
+			active |= states[i]
+			carry = before >> 63
+		}
+		matches = states[len(states)-1]&final != 0
+		if active == 0 || (matches && p.openEnd) {
+			return matches, at + 1 // the remaining bytes cannot change the result
 		}
 	}
-	for i < len(p) && p[i] == anyString {
-		i++
-	}
-	return i == len(p)
+	return matches, len(s)
 }

@@ -1,12 +1,19 @@
 package selector
 
-import "github.com/posthouse/posthouse/router/amqp"
+import (
+	"fmt"
+	"time"
+	"unsafe"
+
+	"github.com/posthouse/posthouse/router/amqp"
+)
 
 // Limits enforced by [Parse].
 const (
 	MaxLength  = 4 << 10 // bytes of selector text
 	MaxNames   = 16      // distinct application properties
 	MaxNesting = 64      // depth of parentheses, NOT and unary signs
+	MaxWeight  = 50_000  // see Cost.Weight
 )
 
 // A Selector is a parsed selector. It is immutable and safe for concurrent use.
@@ -15,6 +22,9 @@ type Selector struct {
 	root     node
 	names    []string   // application property names, indexed by node.slot
 	excluded ClientHash // see Exclude
+
+	cost      Cost
+	fixedWork time.Duration // for each message, without the automata of LIKE
 }
 
 // Parse parses a selector. An empty selector matches every message. The error is meant for end users and gives the
@@ -26,20 +36,29 @@ func Parse(text string) (*Selector, error) {
 	if p.err != nil {
 		return nil, p.err
 	}
-	return &Selector{text: text, root: root, names: p.names, excluded: excluded}, nil
+	s := &Selector{text: text, root: root, names: p.names, excluded: excluded}
+	s.cost.Memory = int(unsafe.Sizeof(*s)) + len(text) + cap(s.names)*int(unsafe.Sizeof(text))
+	s.measure(&s.root)
+	if s.cost.Weight > MaxWeight {
+		return nil, fmt.Errorf("selector: too costly: its weight is %d, maximum is %d; use fewer conditions, "+
+			"above all LIKE patterns that search, such as '%%text%%'", s.cost.Weight, MaxWeight)
+	}
+	return s, nil
 }
 
 // String returns the text that was parsed.
 func (s *Selector) String() string { return s.text }
 
-// maxSteps limits the total LIKE work per message. It is far more than realistic patterns need, and takes less than a
-// millisecond.
-const maxSteps = 100_000
+// Match reports whether the message satisfies the selector. The body is not examined and may be missing. To apply
+// several selectors to a message, or to learn the work, use Selects.
+func (s *Selector) Match(sections *amqp.Sections) bool {
+	m := NewMessage(sections)
+	return s.Selects(&m)
+}
 
-// Match reports whether the message satisfies the selector. The body is not examined and may be missing. Once its LIKE
-// patterns exceed a fixed work limit, the remaining ones are decided in favor of a match, because an unwanted message
-// does less harm than a lost one or a stalled node. The other conditions still apply.
-func (s *Selector) Match(m *amqp.Sections) bool {
-	x := message{sections: *m, names: s.names, steps: maxSteps, favorable: yes}
-	return s.root.truth(&x) == yes || x.undecided
+// Selects reports whether m satisfies the selector, and adds to m.Work.
+func (s *Selector) Selects(m *Message) bool {
+	m.names = s.names
+	m.work += s.fixedWork
+	return s.root.truth(m) == yes
 }

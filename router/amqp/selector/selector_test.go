@@ -268,7 +268,7 @@ func TestIDs(t *testing.T) {
 		{[]byte{1, 0xab}, "ID:AMQP_BINARY:01AB", "ID:AMQP_BINARY:01AB", "\x01\xab"},
 		{id, "ID:AMQP_UUID:" + id.String(), "ID:AMQP_UUID:" + id.String(), id.String()},
 	} {
-		m := message{sections: *scan(t, &amqp.Message{Properties: &amqp.Properties{MessageID: c.id, CorrelationID: c.id}})}
+		m := Message{sections: *scan(t, &amqp.Message{Properties: &amqp.Properties{MessageID: c.id, CorrelationID: c.id}})}
 		for f, want := range map[field]string{jmsMessageID: c.message, jmsCorrelationID: c.correlation,
 			messageID: c.plain, correlationID: c.plain} {
 			if v := m.field(f); v.kind != text || string(v.s) != want {

@@ -91,8 +91,11 @@ func compare(o op, a, b value) truth {
 		return compareNumbers(o, a.float(), b.float())
 	}
 	// Strings and booleans support only = and <>.
+	if o != opEqual && o != opUnequal {
+		return no
+	}
 	equal := a.n == b.n && bytes.Equal(a.s, b.s)
-	return truthOf(o == opEqual && equal || o == opUnequal && !equal)
+	return truthOf(equal == (o == opEqual))
 }
 
 func compareNumbers[N int64 | float64](o op, a, b N) truth {

@@ -35,8 +35,9 @@ type refusedSelection struct {
 
 // check is the store.Admission.Check of the address.
 func (s refusedSelectors) check(client selector.ClientHash, head *amqp.Sections) *amqp.Error {
+	message := selector.NewMessage(head)
 	for _, x := range s {
-		if x.selector.MatchFrom(client, head) {
+		if x.selector.MatchFrom(client, &message) {
 			return x.err
 		}
 	}

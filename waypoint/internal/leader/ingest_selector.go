@@ -32,6 +32,7 @@ func (in *ingest) match(p *publish) {
 // it is safer than losing it. So does a targeted message, which resolveTarget narrows down later.
 func (in *ingest) appendSelected(into []*batchTopic, p *publish) []*batchTopic {
 	var head amqp.Sections
+	var message selector.Message
 	var err error
 	scanned := false
 	for _, t := range p.topic.selected {
@@ -41,12 +42,13 @@ func (in *ingest) appendSelected(into []*batchTopic, p *publish) []*batchTopic {
 		}
 		if !scanned {
 			_, err = head.ScanHead(p.item.Payload)
+			message = selector.NewMessage(&head)
 			scanned = true
 		}
 		if t.selector == nil {
 			t.selector = in.selectorOf(t)
 		}
-		if s := t.selector; err != nil || s.parsed == nil || p.item.TargetSub != 0 || s.parsed.MatchFrom(p.item.Client, &head) {
+		if s := t.selector; err != nil || s.parsed == nil || p.item.TargetSub != 0 || s.parsed.MatchFrom(p.item.Client, &message) {
 			into = append(into, t)
 		} else {
 			s.unmatched++

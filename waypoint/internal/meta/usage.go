@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"math/bits"
 
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -51,13 +52,14 @@ func (s *Subscription) memory() uint64 {
 		viewBytes      = 1024 // the entries of a pattern or selector in indexes
 		nameCopies     = 4    // in meta, the cursor, its definition and the shard's leader
 		addressCopies  = 8    // also in the topic, the router's table and its file, and the pattern indexes
-		selectorFactor = 32   // the text's copies, and its parsed form
+		selectorCopies = 4    // as for names
+
 	)
 	id := s.Identity
 	names := len(s.payer()) + len(id.Name) + len(id.ContainerId) + len(id.LinkName) + capabilityBytes(s.Terminus)
-	bytes := recordBytes + nameCopies*names + addressCopies*len(s.Address) + selectorFactor*len(s.Selector)
+	bytes := recordBytes + nameCopies*names + addressCopies*len(s.Address) + selectorCopies*len(s.Selector)
 	if s.view().filtered() {
-		bytes += viewBytes
+		bytes += viewBytes + selector.CostOf(s.Selector).Memory
 	}
 	return uint64(bytes)
 }

@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/router/amqp/selector"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -23,7 +24,7 @@ import (
 // Bounds on the filtered views that match one address.
 const (
 	maxViews  = 2000
-	maxWeight = 100000 // the sum of their selectors' weights
+	maxWeight = 1_000_000 // the sum of their selectors' weights
 )
 
 // view is the set of messages that a subscription receives. Subscriptions with the same view share its cost.
@@ -38,7 +39,7 @@ func (v view) filtered() bool { return v.selector != "" || model.IsPattern(v.add
 func (v view) path() string { return strings.ReplaceAll(v.address, ".", "/") + "/" }
 
 func (v view) load() load {
-	return load{views: 1, weight: len(v.selector)}
+	return load{views: 1, weight: selector.CostOf(v.selector).Weight}
 }
 
 // load is what some views cost for each message.

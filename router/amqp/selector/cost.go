@@ -1,0 +1,80 @@
+package selector
+
+import (
+	"time"
+	"unicode/utf8"
+	"unsafe"
+)
+
+// Work is an estimate of processor time. It is computed from counts, so it is the same on every node and needs no clock.
+const (
+	nodeWork     = 15 * time.Nanosecond  // an operator or operand
+	lookupWork   = 30 * time.Nanosecond  // finding and decoding an application property
+	equalityWork = 100 * time.Nanosecond // comparing two strings of the message
+	stepWork     = 3 * time.Nanosecond   // one byte in one stateWord
+	entryWork    = 60 * time.Nanosecond  // indexing an application property
+	scanWork     = 4 * time.Nanosecond   // passing over a byte of a section
+
+	bytesPerNanosecond = 16 // when hashing or comparing
+)
+
+// typicalString is the length in bytes that Cost.Weight assumes for the strings of a message.
+const typicalString = 256
+
+// Cost is what a selector costs, whatever the message.
+type Cost struct {
+	// Weight is the most work, in nanoseconds, for a message whose strings have up to 256 bytes. With longer strings the
+	// work grows at most in proportion. A comparison with a literal weighs 75, and LIKE '%text%' about 800.
+	Weight int
+	// Memory is the size of the parsed selector in bytes.
+	Memory int
+}
+
+// Cost returns the selector's cost.
+func (s *Selector) Cost() Cost { return s.cost }
+
+// CostOf returns the cost of a selector's text. It is zero if the text is empty or invalid.
+func CostOf(text string) Cost {
+	if text == "" {
+		return Cost{}
+	}
+	s, err := Parse(text)
+	if err != nil {
+		return Cost{}
+	}
+	return s.cost
+}
+
+// measure adds n and its operands to the selector's cost and fixed work.
+func (s *Selector) measure(n *node) {
+	work := nodeWork
+	textBytes := len(n.literal.s)
+	switch n.op {
+	case opProperty:
+		work += lookupWork
+		textBytes = len(s.names[n.slot])
+	case opLike:
+		p := n.pattern
+		textBytes = len(p.prefix) + len(p.suffix)
+		read := p.final * utf8.UTFMax
+		if p.searches {
+			read = typicalString
+		}
+		s.cost.Weight += int(p.work(min(read, typicalString)))
+		s.cost.Memory += int(unsafe.Sizeof(*p)) + cap(p.words)*int(unsafe.Sizeof(stateWord{}))
+	case opEqual, opUnequal:
+		if n.args[0].kind() == null && n.args[1].kind() == null {
+			work += equalityWork
+		}
+	}
+	work += time.Duration(textBytes / bytesPerNanosecond)
+	s.fixedWork += work
+	s.cost.Weight += int(work)
+	s.cost.Memory += textBytes + cap(n.args)*int(unsafe.Sizeof(*n))
+	for i := range n.args {
+		s.measure(&n.args[i])
+	}
+}
+
+// work returns the automaton's work for a number of bytes.
+func (p *pattern) work(read int) time.Duration { return time.Duration(read*len(p.words)) * stepWork }
