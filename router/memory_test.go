@@ -1,6 +1,8 @@
 package router
 
 import (
+	"net"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -9,6 +11,7 @@ import (
 
 	goamqp "github.com/Azure/go-amqp"
 
+	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/auth"
 )
@@ -140,5 +143,57 @@ func TestG15RemovingAUserFreesItsDelayedCopies(t *testing.T) {
 	eventually(t, "mallory holds nothing", func() bool { return r.fwd.Budget.For("mallory").Held() == 0 })
 	if held := r.fwd.Budget.For("alice").Held(); held < size {
 		t.Errorf("alice's message is gone too: she holds %d bytes", held)
+	}
+}
+
+// unreadConn is a socket that is not read while gate is locked.
+type unreadConn struct {
+	net.Conn
+	gate sync.Mutex
+}
+
+func (c *unreadConn) Read(b []byte) (int, error) {
+	n, err := c.Conn.Read(b)
+	c.gate.Lock()
+	defer c.gate.Unlock()
+	return n, err
+}
+
+func TestG15EdgeWithdrawsCreditWhileAConsumerDoesNotRead(t *testing.T) {
+	const total = 30
+	routers, edge, _, joins := startSubscriptionTest(t)
+	nc, err := net.Dial("tcp", edge.cfg.Clients.Addr().String())
+	if err != nil {
+		t.Fatal(err)
+	}
+	socket := &unreadConn{Conn: nc}
+	conn, err := goamqp.NewConn(background(t), socket, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { conn.Close() })
+	s, err := conn.NewSession(background(t), nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	var j pendingSub
+	consumer := j.attach(t, s, joins, goamqp.ReceiverOptions{Credit: 1000})
+	hasCredit := func() bool {
+		links, _, _ := routers[0].Links(Filter{Address: "a"}, 0, LinkPosition{}, 10)
+		return slices.ContainsFunc(links, func(l LinkInfo) bool { return l.Credit > 0 })
+	}
+	eventually(t, "the edge has given credit", hasCredit)
+
+	socket.gate.Lock()
+	resume := sync.OnceFunc(socket.gate.Unlock)
+	defer resume()
+	payload := amqp.AppendBinary([]byte{0, 0x53, 0x75}, make([]byte, 1_000_000)) // a data section
+	for seq := range uint64(total) {
+		j.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: seq + 1}, Payload: payload})
+	}
+	eventually(t, "the edge has withdrawn the credit", func() bool { return !hasCredit() })
+	resume()
+	for range total {
+		receive(t, consumer)
 	}
 }

@@ -11,7 +11,7 @@ import (
 //
 //  1. Frames of unfinished messages stop first.
 //  2. One connection of each user has the turn, and goes on until it has finished a message. The turn then passes to
-//     the connection that has waited longest.
+//     the connection whose message has waited longest.
 //  3. Last to stop are the frames that pass straight through: whole messages, and parts of a Stream that is being read.
 //
 // A timer wakes the waiting readers. Waking them from Budget.Release would put these comparisons on the path of every
@@ -53,6 +53,7 @@ type nextFrame struct {
 	stream   *Stream // that the frame continues, or nil
 	first    bool
 	last     bool
+	place    time.Time // when its message first had to wait, which orders the waitList
 }
 
 func (f *nextFrame) class() frameClass {
@@ -138,8 +139,7 @@ func (b *Budget) wait(frame nextFrame, since time.Time, stop, interrupt <-chan s
 func (l *waitList) add(w *waiter) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	// A reader that was interrupted gets its place back.
-	i, _ := slices.BinarySearchFunc(l.all, w.since, func(other *waiter, since time.Time) int { return other.since.Compare(since) })
+	i, _ := slices.BinarySearchFunc(l.all, w.frame.place, func(other *waiter, place time.Time) int { return other.frame.place.Compare(place) })
 	l.all = slices.Insert(l.all, i, w)
 	if !l.polling {
 		l.polling = true
@@ -213,6 +213,10 @@ func (rd *reader) awaitMemory() {
 	if rd.waitingSince.IsZero() {
 		rd.waitingSince = time.Now()
 	}
+	if rd.place.IsZero() {
+		rd.place = rd.waitingSince
+	}
+	rd.next.place = rd.place
 	if !c.cfg.Budget.wait(rd.next, rd.waitingSince, c.stop, c.interrupt) {
 		c.mu.Lock()
 		defer c.mu.Unlock()

@@ -33,6 +33,7 @@ type reader struct {
 	next         nextFrame
 	waitingLink  *Receiver // its link, or nil if no frame waits; guarded by Conn.mu
 	waitingSince time.Time
+	place        time.Time // see nextFrame.place
 
 	bytes uint64 // not yet added to Conn.stats
 

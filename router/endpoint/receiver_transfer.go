@@ -2,6 +2,7 @@ package endpoint
 
 import (
 	"bytes"
+	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 )
@@ -26,6 +27,9 @@ func (s *Session) receiveTransferLocked(t *amqp.Transfer, payload []byte) bool {
 		switch admitted, _ := c.cfg.Budget.admits(&frame); {
 		case admitted:
 			c.cfg.Budget.frameRead(&frame)
+			if frame.last || frame.stream != nil {
+				c.rd.place = time.Time{}
+			}
 		case c.rd.refusing && frame.stream == nil: // the Handler has seen the start of a Stream, so it is too late to refuse that
 			noMemory = true
 		default:

@@ -59,9 +59,7 @@ type openDelivery struct {
 func (u *Uplink) Subscribe(r store.SubscribeRequest, c store.Consumer) store.Subscription {
 	x := &subscription{uplink: u, request: r, consumer: c, since: time.Now(), resumable: !r.Competes(),
 		open: map[store.Handle]*openDelivery{}, due: map[store.Handle]struct{}{}, refs: map[endpoint.DeliveryRef]store.Handle{}}
-	if r.Memory != nil {
-		x.unwritten.budget = u.fwd.Budget.For(r.Memory.User())
-	}
+	x.unwritten.init(u, r.Memory)
 	for i, claim := range r.Unsettled {
 		d := &openDelivery{tag: wire.AppendDeliveryTag(nil, claim.Handle, uint64(i)), claimed: claim.State == nil}
 		x.forgetLocked(claim.Handle) // the client may list it twice

@@ -4,6 +4,7 @@ import (
 	"sync/atomic"
 
 	"github.com/posthouse/posthouse/router/endpoint"
+	"github.com/posthouse/posthouse/router/store"
 )
 
 // An edge never stops reading its uplink, and a client's credit says nothing about bytes. So the edge withdraws the
@@ -15,23 +16,41 @@ const (
 	maxUnwritten = 4 << 20
 	// transitHeadroom is the part of the memory, in percent, that is left for the messages that are on their way when the
 	// credit is withdrawn.
-	transitHeadroom = 30
+	transitHeadroom = 20
 )
 
 // unwritten counts the messages that a subscription's client has not read yet.
 type unwritten struct {
 	budget *endpoint.Budget // of the client's user
+	ofUser *atomic.Int64    // the sum of bytes over the user's links
 	bytes  atomic.Int64
 	paused atomic.Bool // the credit is withdrawn; written under subscription.mu
 }
 
-func (w *unwritten) userIsShort() bool {
-	return w.budget.Crowded() && !w.budget.HasRoom(transitHeadroom)
+func (w *unwritten) init(u *Uplink, memory store.Memory) {
+	w.budget = u.fwd.Budget
+	if memory != nil {
+		w.budget = w.budget.For(memory.User())
+	}
+	total, _ := u.unwritten.LoadOrStore(w.budget, new(atomic.Int64))
+	w.ofUser = total.(*atomic.Int64)
 }
+
+// add counts n bytes, which may be negative, and returns the link's total.
+func (w *unwritten) add(n int) int64 {
+	w.ofUser.Add(int64(n))
+	return w.bytes.Add(int64(n))
+}
+
+// userLags reports whether the user's receivers hold much. What it publishes must not count, because that memory may be
+// waiting for these receivers.
+func (w *unwritten) userLags() bool { return w.ofUser.Load() >= w.budget.Limit()/32 }
+
+func (w *unwritten) userIsShort() bool { return w.userLags() && !w.budget.HasRoom(transitHeadroom) }
 
 func (w *unwritten) mustPause() bool {
 	bytes := w.bytes.Load()
-	return bytes >= maxUnwritten || (bytes > 0 && w.budget.Crowded()) || w.userIsShort()
+	return bytes >= maxUnwritten || (bytes > 0 && w.userLags()) || w.userIsShort()
 }
 
 // heldMessage is the store.Delivery.Buffer of a message from the interior router.
@@ -46,7 +65,7 @@ func (sub *subscription) hold(m *endpoint.Message) *heldMessage {
 	held.message.Store(m.Retain())
 	w := &sub.unwritten
 	w.budget.Hold(m)
-	w.bytes.Add(int64(len(m.Bytes())))
+	w.add(len(m.Bytes()))
 	if !w.paused.Load() && w.userIsShort() {
 		// Each of the user's other links could get a message too.
 		_, all, _ := sub.uplink.snapshot()
@@ -65,7 +84,7 @@ func (h *heldMessage) Release() {
 		return
 	}
 	w := &h.sub.unwritten
-	left := w.bytes.Add(-int64(len(m.Bytes())))
+	left := w.add(-len(m.Bytes()))
 	w.budget.Unhold(m)
 	m.Release()
 	if left == 0 && w.paused.Load() {

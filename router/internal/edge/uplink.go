@@ -66,6 +66,7 @@ type Uplink struct {
 	number       atomic.Uint64              // sequence number of the last publish
 	connSeq      atomic.Uint64              // counts connections
 	outcomeBytes atomic.Int64               // memory used by uncommitted outcomes
+	unwritten    sync.Map                   // of *atomic.Int64, by *endpoint.Budget; see unwritten.ofUser
 	partition    partitionState
 	state        State
 	anycast      *localAnycast

@@ -127,10 +127,14 @@ func (r *route) usesUplinkWindow(d *Delivery) bool {
 	return uplink != nil && d.size() > smallMessage && d.onEnqueue && !uplink.IsAnycast(r.address.Name)
 }
 
-// uplinkWindowClosed reports whether d must wait. Each route may have one message, so that one slow address does not
-// stop the user's others.
+// uplinkWindowClosed reports whether d must wait. Up to three windows, each route may have one message, so that one
+// slow address does not stop the user's others.
 func (r *route) uplinkWindowClosed(d *Delivery) bool {
-	return r.atUplink.Load() > 0 && r.p.memory.atUplink.Load() >= uplinkWindow && r.usesUplinkWindow(d)
+	limit := int64(uplinkWindow)
+	if r.atUplink.Load() == 0 {
+		limit *= 3
+	}
+	return r.p.memory.atUplink.Load() >= limit && r.usesUplinkWindow(d)
 }
 
 func (r *route) enterUplinkWindow(d *Delivery) {
