@@ -207,6 +207,9 @@ func attachmentText(s *admin.Subscription) string {
 func printSubscription(w io.Writer, s admin.Subscription) {
 	fmt.Fprintf(w, "%s on %s\n", s.Name, s.Address)
 	t := newTable(w, "  owner", s.Owner)
+	if s.Creator != "" {
+		t.row("  charged to", s.Creator)
+	}
 	if s.Selector != "" {
 		t.row("  selector", human.Escape(s.Selector))
 	}
