@@ -64,7 +64,7 @@ func TestG15EveryWayToCreateAQueueIsCharged(t *testing.T) {
 			wantErrorWith(t, create(), "max-queues is 4")
 		}
 
-		wantUsage := func(api *admin.Client) {
+		wantUsage := func(api *admin.Client) map[string]int64 {
 			t.Helper()
 			used := map[string]int64{}
 			for _, u := range must(api.Account(deadline(t), admin.NameRef{Name: user}))(t).Usage {
@@ -73,8 +73,11 @@ func TestG15EveryWayToCreateAQueueIsCharged(t *testing.T) {
 			if used["queues"] != 4 || used["stored bytes"] == 0 {
 				t.Errorf("the user holds %v, want 4 queues with messages", used)
 			}
+			return used
 		}
-		wantUsage(apiAs(c.Nodes[0], user))
+		if used := wantUsage(apiAs(c.Nodes[0], user)); used["connections"] != 1 {
+			t.Errorf("the user holds %v, want one connection", used)
+		}
 		must(c.Nodes[0].API().DeleteUser(deadline(t), admin.NameRef{Name: user}))(t)
 		wantUsage(c.Nodes[0].API())
 	})

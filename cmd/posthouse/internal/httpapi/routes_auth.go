@@ -29,7 +29,7 @@ func addUserRoutes(api *server, a *waypoint.Admin) {
 				return admin.Account{}, err
 			}
 		}
-		return a.Account(ctx, ref)
+		return api.inspect.Account(ctx, a, ref)
 	})
 
 	route(api, "POST "+admin.PathUsers, auth.Administrator, operation{

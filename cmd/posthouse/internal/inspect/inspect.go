@@ -17,6 +17,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/singleflight"
+
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/router"
 	"github.com/posthouse/posthouse/router/amqp"
@@ -60,6 +62,7 @@ type Service struct {
 	handlers map[string]handler
 	traces   traceTable
 	rates    rateHistory
+	accounts singleflight.Group // by user
 
 	ctx     context.Context // of queries from other nodes, and of the sampling of rates; Close cancels it
 	cancel  func()
@@ -87,6 +90,7 @@ const (
 	opLocalTraffic  = "local-traffic"
 	opLocalRates    = "local-rates"
 	opLocalBridges  = "local-bridges"
+	opLocalUsage    = "local-usage"
 
 	// An edge router does not know the topology, and sends these to its interior router.
 	opNetwork    = "network"
@@ -129,6 +133,7 @@ func newService(cfg Config) *Service {
 		opTraffic:       handlerOf(s.traffic),
 		opLocalRates:    handlerOf(s.localRates),
 		opLocalBridges:  handlerOf(s.localBridges),
+		opLocalUsage:    handlerOf(s.localUsage),
 		opRates:         handlerOf(s.networkRates),
 	}
 	return s
