@@ -197,3 +197,31 @@ func TestG15EdgeWithdrawsCreditWhileAConsumerDoesNotRead(t *testing.T) {
 		receive(t, consumer)
 	}
 }
+
+// An edge that has no memory for a stored message gives it back. A rejection would delete it.
+func TestG15EdgeWithoutMemoryLosesNoStoredMessage(t *testing.T) {
+	mostlyWaits(t)
+	routers, edge, _, joins := startSubscriptionTest(t)
+	var j pendingSub
+	j.attach(t, session(t, edge), joins, goamqp.ReceiverOptions{Credit: 10})
+	// With many unanswered publishes, the uplink does not wait for memory forever.
+	st := routers[0].cfg.Store.(*fakeStore)
+	st.admit(store.Admission{Kind: store.Durable})
+	s := sender(t, edge, "b", nil)
+	for range 100 {
+		if _, err := s.SendWithReceipt(background(t), goamqp.NewMessage(nil), nil); err != nil {
+			t.Fatal(err)
+		}
+	}
+	eventually(t, "the store has the publishes", func() bool { return st.len() == 100 })
+	defer func() {
+		for _, p := range st.published {
+			p.Receipt.Done(store.Result{Kind: store.Committed})
+		}
+	}()
+
+	edge.fwd.Budget.Charge(edge.cfg.Memory)
+	defer edge.fwd.Budget.Release(edge.cfg.Memory)
+	j.consumer.Deliver(store.Delivery{Handle: store.Handle{Seq: 1}, Payload: amqp.AppendBinary([]byte{0, 0x53, 0x75}, nil)})
+	j.sub.has(t, "the outcome", "1 amqp.Released", func() string { return strings.Join(j.sub.outcomes, ", ") })
+}

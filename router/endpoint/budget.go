@@ -28,7 +28,8 @@ import (
 //     can be behind the paused transfer. A connection with queued or many unsettled outgoing deliveries therefore
 //     stops pausing when none of its user's readers has advanced for two seconds. It then refuses incoming deliveries
 //     until memory is available: unsettled ones are rejected with amqp:resource-limit-exceeded, and settled ones are
-//     dropped and counted in Stats.Refused. A [Stream] is never refused; its reader goes on waiting.
+//     dropped and counted in Stats.Refused. A [Client] releases them instead of rejecting them.
+//     A [Stream] is never refused; its reader goes on waiting.
 //   - A partly received message can complete only by reading, so connections take turns to finish theirs. If that
 //     fails, the link with the largest one is detached with amqp:resource-limit-exceeded (budget_partials.go).
 //

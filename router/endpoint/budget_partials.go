@@ -98,7 +98,7 @@ func (r *Receiver) expirePartial(elapsed time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch {
-	case !cur.registered:
+	case !cur.registered, c.cfg.Trunk:
 		return
 	case c.rd.waitingLink == r, r.session.waitsForTapsLocked():
 		return // the sender is not the one that is slow

@@ -24,6 +24,7 @@ const (
 	framePassing    frameClass = iota // step 3
 	frameUnfinished                   // steps 1 and 2
 	frameBacklogged                   // it begins a message on a link that is marked by SetBacklogged
+	frameOnTrunk                      // see Config.Trunk
 )
 
 // The room that must remain for each step, in percent of the limit.
@@ -58,6 +59,8 @@ type nextFrame struct {
 
 func (f *nextFrame) class() frameClass {
 	switch {
+	case f.receiver.Conn().cfg.Trunk:
+		return frameOnTrunk
 	case f.first && f.receiver.backlogged.Load() > 0:
 		return frameBacklogged
 	case f.last, f.stream != nil && f.stream.unreadBytes() <= flowingStreamBytes:
@@ -73,6 +76,8 @@ func (b *Budget) admits(f *nextFrame) (ok, needsTurn bool) {
 	}
 	class := f.class()
 	switch {
+	case class == frameOnTrunk:
+		return !b.Exhausted(), false
 	case class == frameBacklogged && b.Crowded():
 		return false, false
 	case class == framePassing, f.last:

@@ -95,6 +95,9 @@ type Config struct {
 	// from flood control, and counts any received byte as activity for IdleTimeout. Its links keep no state for
 	// resumption.
 	Internal bool
+	// Trunk marks a connection that carries the messages of many clients, which are held back elsewhere. Its reader stops
+	// only when the Budget is exhausted, and its unfinished messages do not time out.
+	Trunk bool
 }
 
 // Credentials are the SASL credentials of a client.

@@ -270,7 +270,7 @@ func (r *Receiver) completeLocked(t *amqp.Transfer) {
 	r.resetPartialLocked()
 }
 
-// refuseLocked counts a delivery refused for lack of memory, and rejects it if it is unsettled.
+// refuseLocked counts a delivery refused for lack of memory, and answers it if it is unsettled.
 func (r *Receiver) refuseLocked() {
 	cur, s := &r.cur, r.session
 	s.conn.stats.Refused++
@@ -279,7 +279,12 @@ func (r *Receiver) refuseLocked() {
 		return
 	}
 	cur.in = nil
-	s.inDispositions.add(d.id, !d.second, amqp.Rejected{Error: errNoMemory})
+	var outcome amqp.DeliveryState = amqp.Rejected{Error: errNoMemory}
+	if s.conn.isClient {
+		// The peer is a router or a broker that has accepted the message, and would discard it after a rejection.
+		outcome = amqp.Released{}
+	}
+	s.inDispositions.add(d.id, !d.second, outcome)
 	s.markDirtyLocked()
 	if d.second {
 		d.hasOutcome, d.refused = true, true

@@ -21,7 +21,7 @@ func (r *Receiver) startsStreamLocked(size uint64) bool {
 		return false
 	}
 	cfg := &r.session.conn.cfg
-	startsEarly := size > crowdedStreamThreshold && !cfg.Internal && cfg.Budget.Crowded()
+	startsEarly := size > crowdedStreamThreshold && !cfg.Internal && !cfg.Trunk && cfg.Budget.Crowded()
 	return size > r.streamThreshold || startsEarly
 }
 

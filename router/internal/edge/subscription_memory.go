@@ -7,7 +7,7 @@ import (
 	"github.com/posthouse/posthouse/router/store"
 )
 
-// An edge never stops reading its uplink, and a client's credit says nothing about bytes. So the edge withdraws the
+// Pausing the uplink would stop all users, and a client's credit says nothing about bytes. So the edge withdraws the
 // credit of a subscription while too many of its messages wait for the client. They then wait at the interior router,
 // which charges the same user.
 

@@ -124,7 +124,7 @@ func (r *route) noRoomToWaitLocked() bool {
 	case r.p.edge == nil:
 		return false // the client is held back at its connection
 	case len(r.blocked) == 0:
-		// An edge cannot be held back. Its quiet addresses should not pay for the busy ones.
+		// Holding an edge back would stop all its users. Its quiet addresses should not pay for the busy ones.
 		return r.p.fwd.Budget.Exhausted()
 	}
 	return r.p.memory.isFull()

@@ -70,7 +70,8 @@ func (l *Local) PeerConfig() endpoint.Config {
 // EdgeConfig returns the configuration of either end of a connection between an edge and an interior router.
 func (l *Local) EdgeConfig() endpoint.Config {
 	cfg := l.PeerConfig()
-	// The connection carries clients' publishes, so it is subject to the same backpressure as a client's.
+	// The connection carries clients' publishes, so it is subject to backpressure, but only as a last resort.
+	cfg.Trunk = true
 	cfg.Internal, cfg.StreamThreshold = false, l.StreamThreshold
 	cfg.ChannelMax, cfg.HandleMax, cfg.MaxLinks, cfg.MaxAttachBytes = 65535, 65535, 1<<17, 64<<20
 	cfg.MaxRefusedLinks = 2 * MaxPendingAttaches // the refused links of one burst may not be detached yet when the next burst arrives
