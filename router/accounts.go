@@ -1,6 +1,8 @@
 package router
 
 import (
+	"time"
+
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/posthouse/posthouse/router/account"
@@ -21,6 +23,31 @@ func (r *Router) newLedger() *account.Ledger {
 		caps := r.store.CapsFor(user)
 		return account.Amounts{account.Connections: caps.MaxConnections, account.Links: caps.MaxLinks}
 	})
+}
+
+// A user's frames without effect, over all its connections, are read at overheadRate per second after a burst.
+const (
+	overheadRate  = 100_000
+	overheadBurst = 5 * time.Second
+)
+
+// requestCost returns how many such frames a begin, an attach or an empty transaction counts as.
+func (r *Router) requestCost() uint64 {
+	if r.cfg.Edge != nil {
+		// Each may cause several frames on the uplink, which must stay below the flood limit of one connection.
+		return 100
+	}
+	return 10
+}
+
+// setRates applies the current policy to an account.
+func (r *Router) setRates(a *account.Account) {
+	r.ratesMu.Lock()
+	defer r.ratesMu.Unlock()
+	a.Publishes.Set(r.store.CapsFor(a.User()).MaxPublishRate, time.Second)
+	if account.IsUser(a.User()) {
+		a.Overhead.Set(overheadRate, overheadBurst)
+	}
 }
 
 var resourceMessageMemory = account.Resource{Name: "message memory", Setting: "memory", Bytes: true}

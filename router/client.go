@@ -157,6 +157,7 @@ func (h *clientConn) attachPublisher(l *endpoint.Receiver, remote attachRequest)
 	p := h.router.fwd.NewPublisher(l, opts)
 	p.SetPermissions(h.permissionsOf(l))
 	l.SetData(p)
+	l.LimitRate(&h.account.Publishes)
 	response := l.AttachResponse()
 	if !target.Dynamic {
 		target.Address = response.Target.Address // echo the client's spelling

@@ -452,7 +452,7 @@ func TestEdgeReconnectsWhenSessionEnds(t *testing.T) {
 
 // A parent without memory for links refuses each attach and keeps the connection. Attaches succeed once memory is free.
 func TestParentWithoutMemoryForLinks(t *testing.T) {
-	a := start(t, func(c *Config) { c.Memory = 32 << 20 })[0]
+	a := start(t, func(c *Config) { c.ConnectionMemory = 8 << 20 })[0]
 	e := startEdge(t, "e", nil, a)
 	connID := e.uplink.Testing().ConnID()
 	others := fillWithLinks(t, a)
@@ -504,7 +504,7 @@ func fillWithLinks(t *testing.T, r *Router) (clients []*goamqp.Conn) {
 			if refused := (*goamqp.Error)(nil); !errors.As(err, &refused) || refused.Condition != goamqp.ErrCondResourceLimitExceeded {
 				t.Fatal(err)
 			}
-			if !strings.Contains(err.Error(), "all connections") {
+			if !strings.Contains(err.Error(), "connection memory") {
 				break // this connection has reached its own limit
 			}
 			size /= 2

@@ -23,6 +23,10 @@ func (h *clientConn) admit(c *endpoint.Conn, open *amqp.Open) *amqp.Error {
 	// Edges and bridges need no free slot, so that a flood of clients cannot disconnect them.
 	if h.edge != nil {
 		h.account = r.ledger.Unlisted(h.memoryUser(c))
+		// The system's name lets the edge use the last tenth, which is closed to its users one by one (see payer).
+		if err := c.SetAccount(r.ledger.Unlisted("$edge")); err != nil {
+			return r.overLimit(refusedConnections, err)
+		}
 		return nil
 	}
 	if h.bridge != nil {
@@ -44,6 +48,11 @@ func (h *clientConn) admit(c *endpoint.Conn, open *amqp.Open) *amqp.Error {
 // admitClient claims what a client needs besides its slot.
 func (h *clientConn) admitClient(c *endpoint.Conn, open *amqp.Open) (refusal *amqp.Error) {
 	r := h.router
+	if err := c.SetAccount(h.account); err != nil {
+		return r.overLimit(refusedConnections, err)
+	}
+	c.LimitBuffers()
+	r.setRates(h.account)
 	if !r.cfg.Admit(c.NetConn(), ConnClient) {
 		r.metrics.refused.WithLabelValues(refusedConnections).Inc()
 		return r.errTooManyConnections()
@@ -92,6 +101,10 @@ func (h *clientConn) chargeLink(l endpoint.Link) (linkCharge, *amqp.Error) {
 	if err := charge.take(); err != nil {
 		return linkCharge{}, h.router.overLimit(refusedLinks, err)
 	}
+	if err := charge.takeSelector(l.Remote().Source); err != nil {
+		charge.release()
+		return linkCharge{}, h.router.overLimit(refusedLinks, err)
+	}
 	return charge, nil
 }
 
@@ -114,15 +127,32 @@ func linkMemory(a *amqp.Attach) uint64 {
 		overhead = 3 << 10
 		copies   = 2 // of names, addresses and properties: in keys, indexes and requests
 	)
-	size := overhead + copies*a.Footprint()
-	if a.Source != nil {
-		// An invalid selector is reported later, and is not kept.
-		text, _, _ := selector.FromFilters(a.Source.Filter)
-		if parsed, err := selector.Parse(text); err == nil {
-			size += parsed.Footprint()
-		}
+	return uint64(overhead + copies*a.Footprint())
+}
+
+// takeSelector adds the parsed selector of a source, which may be nil, to the charge.
+func (c *linkCharge) takeSelector(source *amqp.Source) error {
+	if source == nil {
+		return nil
 	}
-	return uint64(size)
+	// An invalid selector is reported later, and is not kept.
+	text, _, _ := selector.FromFilters(source.Filter)
+	if text == "" || len(text) > selector.MaxLength {
+		return nil
+	}
+	// Parsing is paid in advance, or many connections could exhaust the memory by parsing at the same time.
+	const worstBytesPerCharacter = 256
+	deposit := worstBytesPerCharacter * uint64(len(text))
+	if err := c.payer.Take(account.ConnectionMemory, deposit); err != nil {
+		return err
+	}
+	var size uint64
+	if parsed, err := selector.Parse(text); err == nil {
+		size = min(uint64(parsed.Footprint()), deposit)
+	}
+	c.payer.Release(account.ConnectionMemory, deposit-size)
+	c.memory += size
+	return nil
 }
 
 // refuseConnection completes the handshake only to send the client an error: an open, followed by a close (2.4.3).

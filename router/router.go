@@ -45,6 +45,7 @@ type Router struct {
 	bridges      *bridge.Manager
 
 	ledger      *account.Ledger
+	ratesMu     sync.Mutex // keeps setRates from applying an older policy after a newer one
 	drainer     *drainer
 	connections connectionList
 	local       chan localConn             // from Dial to Run
@@ -142,6 +143,9 @@ func (r *Router) Run(ctx context.Context) error {
 		r.fwd.PolicyChanged()
 		r.edges.PolicyChanged()
 		r.detachStaleLinks()
+		for _, a := range r.ledger.Accounts() {
+			r.setRates(a)
+		}
 	})
 	r.store.OnQueue(r.queueCreated)
 	failed := make(chan error, 4+len(r.cfg.MoreClients)+len(r.cfg.MoreNodes)+len(r.cfg.Edges))
@@ -310,7 +314,7 @@ func (r *Router) clientConfig() endpoint.Config {
 	return endpoint.Config{
 		ContainerID: r.cfg.Node, MaxFrameSize: r.cfg.MaxFrameSize, ChannelMax: r.cfg.ChannelMax, HandleMax: r.cfg.HandleMax,
 		MaxMessageSize: uint64(r.cfg.MaxMessageSize), StreamThreshold: r.cfg.StreamThreshold, WindowBytes: clientWindow,
-		IdleTimeout: r.cfg.IdleTimeout, MaxLinks: int(r.cfg.HandleMax) + 1, Budget: r.fwd.Budget,
+		IdleTimeout: r.cfg.IdleTimeout, MaxLinks: int(r.cfg.HandleMax) + 1, Budget: r.fwd.Budget, RequestCost: r.requestCost(),
 	}
 }
 

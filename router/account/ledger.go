@@ -28,6 +28,8 @@ var resources = [numKinds]Resource{
 	Buffers:          {Name: "connection buffers", Setting: "memory", Bytes: true},
 }
 
+var publishRate = Resource{Name: "messages per second", Cap: "max-publish-rate"}
+
 // Resource describes the kind.
 func (k Kind) Resource() Resource { return resources[k] }
 
@@ -114,12 +116,20 @@ func (l *Ledger) Usage() []Usage {
 				Refusals: account.refusals[kind].Load(),
 			})
 		}
+		// Publishes are counted only under a cap, so that other users pay nothing for it.
+		if limit := account.Publishes.Limit(); limit > 0 {
+			tokens, delays := account.Publishes.recent()
+			rows = append(rows, Usage{User: account.user, Resource: publishRate, Held: tokens, Cap: limit, Refusals: delays})
+		}
 	}
 	return rows
 }
 
 // Account is one user's part of a Ledger. It is safe for concurrent use. A nil *Account grants every claim.
 type Account struct {
+	Publishes Rate // messages; see the policy's max-publish-rate
+	Overhead  Rate // work that moves no message, such as attaching links
+
 	ledger   *Ledger
 	user     string
 	unlisted bool

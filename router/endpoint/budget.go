@@ -9,8 +9,7 @@ import (
 )
 
 // A Budget is a memory limit shared by many connections. It counts received payloads that are not yet released, a fixed
-// amount per unsettled delivery, the retained open, begin and attach frames, and anything that the application charges
-// to it.
+// amount per unsettled delivery, and anything that the application charges to it.
 //
 // Each user has a Budget of its own (see [Budget.For]). They all draw on the same memory, but its last tenth is closed to
 // a user who holds more than half.
@@ -53,13 +52,12 @@ type Budget struct {
 
 // budgetPool is the memory that the Budgets of all users share.
 type budgetPool struct {
-	limit       int64
-	used        atomic.Int64
-	attachBytes atomic.Int64 // the part of used that is open, begin and attach frames
-	root        *Budget
-	users       sync.Map // of *Budget, by name
-	waiters     waitList
-	partials    partialSet
+	limit    int64
+	used     atomic.Int64
+	root     *Budget
+	users    sync.Map // of *Budget, by name
+	waiters  waitList
+	partials partialSet
 }
 
 // NewBudget returns a Budget of limit bytes, which belongs to no user.
@@ -171,16 +169,3 @@ func (c *Conn) ChargeTo(user string) {
 
 // Budget returns the Budget that the connection charges. It does not change after Handler.Opened.
 func (c *Conn) Budget() *Budget { return c.cfg.Budget }
-
-// chargeAttach charges n bytes of retained open, begin and attach frames. A negative n releases them.
-func (b *Budget) chargeAttach(n int64) {
-	if b == nil {
-		return
-	}
-	b.attachBytes.Add(n)
-	b.use(n)
-}
-
-// attachFits reports whether n more bytes of open, begin and attach frames may be retained. Peers decide how long these
-// live, so they are limited to a quarter of the budget to leave space for messages.
-func (b *Budget) attachFits(n int64) bool { return b == nil || b.attachBytes.Load()+n <= b.limit/4 }

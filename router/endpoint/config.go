@@ -32,10 +32,11 @@ type Config struct {
 	// MaxRefusedLinks limits the links that were refused because of a resource limit and that the peer has not yet
 	// detached. A link beyond the limit ends its session, which stops a peer that keeps attaching without reading.
 	// Each refused link may use 1 KiB beyond MaxAttachBytes for its name. The default is 64.
+	// After Conn.LimitBuffers, the account limits their number instead.
 	MaxRefusedLinks int
 	// MaxAttachBytes limits the memory retained for the peer's open and for the begin and attach frames of live
-	// sessions and links. Each counts as the larger of its encoded and decoded size. Across all connections these
-	// frames may use a quarter of the Budget. Beyond either limit, a link is refused and a session is ended with
+	// sessions and links. Each counts as the larger of its encoded and decoded size. See also Conn.SetAccount.
+	// Beyond either limit, a link is refused and a session is ended with
 	// amqp:resource-limit-exceeded. The default is 4 MiB.
 	MaxAttachBytes int64
 	// SessionWindow is the incoming window of each session, in transfer frames (2.5.6). The default is 2048.
@@ -91,6 +92,9 @@ type Config struct {
 
 	// Budget is the memory limit shared with other connections. Nil means no limit.
 	Budget *Budget
+	// RequestCost is how many tokens of the account's Overhead rate a begin, an attach or Conn.CountRequest costs. A frame
+	// without effect costs one. The reader waits for them.
+	RequestCost uint64
 	// Internal marks a trusted connection between nodes. It is charged to the Budget but never pauses for it, is exempt
 	// from flood control, and counts any received byte as activity for IdleTimeout. Its links keep no state for
 	// resumption.

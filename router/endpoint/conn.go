@@ -12,6 +12,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
@@ -34,6 +35,8 @@ type Conn struct {
 	interrupt  chan struct{} // wakes a paused reader to dispatch events
 	wake       chan struct{} // wakes the idle writer
 	writerDone chan struct{}
+
+	buffers atomic.Pointer[account.Account] // see LimitBuffers; may be nil
 
 	mu sync.Mutex
 	// The remaining fields are guarded by mu.
@@ -69,13 +72,17 @@ type Conn struct {
 	links             int
 	refusedLinks      int   // links refused by refuseLocked that the peer has not detached; included in links
 	attachBytes       int64 // see Config.MaxAttachBytes
-	attachBytesDelta  int64 // change in attachBytes not yet applied to the Budget
+
+	account   *account.Account // see SetAccount; may be nil
+	held      holding
+	peakLinks int
 
 	encoded      *Message       // frames that Send has encoded (sender_encode.go); nil if there are none
 	dirty        fifo[*Session] // sessions with frames to write
 	ready        readyQueue
 	unblocked    []streamSource // stream sources, possibly of other connections, to resume once mu is released
 	parked       bool           // the writer is waiting on wake
+	frugalWriter bool           // see writer.frugal
 	wakeDeferred bool           // a Batch will wake the writer
 
 	outRecords       int // outDelivery records in use
@@ -203,10 +210,9 @@ func (c *Conn) finish() error {
 	c.progress.stopLocked()
 	c.stopLocked()
 	c.loseSessionsLocked(nil)
+	c.refundAllLocked()
 	c.byRemoteChannel, c.byLocalChannel, c.links = nil, nil, 0
 	c.endTracesLocked()
-	c.chargeAttachLocked(-c.attachBytes)
-	c.flushAttachChargeLocked()
 	c.flushRecordChargeLocked()
 	c.takeEventsLocked()
 	err := c.runErrorLocked()

@@ -21,6 +21,8 @@ type floodLimiter struct {
 const (
 	floodBurst = 20_000
 	floodRate  = 5_000 // frames per second
+	// requestBytes is how many bytes of an attach count as a further request: its selector must be parsed.
+	requestBytes = 512
 	// floodTimeout is how long a peer may be throttled before it is disconnected.
 	floodTimeout = 30 * time.Second
 )
@@ -52,10 +54,15 @@ func (rd *reader) limitFlood() {
 	c := rd.c
 	frames := rd.unproductiveFrames
 	rd.unproductiveFrames = 0
-	if frames == 0 || c.cfg.Internal {
+	idle := frames == 0 && rd.requests.Load() == 0
+	if idle || c.cfg.Internal {
 		return
 	}
 	wait, expired := rd.flood.spend(frames, time.Now())
+	if requests := rd.requests.Swap(0); c.account != nil {
+		// More connections must not buy a user more time.
+		wait = max(wait, c.account.Overhead.Reserve(uint64(frames)+uint64(requests)*c.cfg.RequestCost))
+	}
 	if expired {
 		c.mu.Lock()
 		c.failLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
@@ -69,7 +76,12 @@ func (rd *reader) limitFlood() {
 	}
 	select {
 	case <-time.After(wait):
+		rd.lastFrame = time.Now() // time spent paused does not count as idle
 	case <-c.stop:
 		time.Sleep(min(wait, 10*time.Millisecond)) // closing: further input is only discarded
 	}
 }
+
+// CountRequest records work for the peer that costs about as much as an attach, and that moves no message. See
+// Config.RequestCost. It is safe for concurrent use.
+func (c *Conn) CountRequest() { c.rd.requests.Add(1) }

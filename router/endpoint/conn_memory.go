@@ -1,7 +1,5 @@
 package endpoint
 
-import "github.com/posthouse/posthouse/router/amqp"
-
 // recordSize is the number of bytes charged to the Budget per delivery record, including its table slot and the
 // Handler's state. A peer may never settle, and for small messages the record outweighs the payload.
 const recordSize = 256
@@ -18,34 +16,15 @@ func (c *Conn) chargeRecordsLocked(n int) {
 	}
 }
 
-// chargeAttachLocked charges n bytes of the peer's open, begin and attach frames. A negative n releases them.
-func (c *Conn) chargeAttachLocked(n int64) {
-	c.attachBytes += n
-	c.attachBytesDelta += n
-	if c.attachBytesDelta >= attachChargeStep || c.attachBytesDelta <= -attachChargeStep {
-		c.flushAttachChargeLocked()
-	}
-}
-
-// attachChargeStep is like recordChargeStep, for open, begin and attach frames.
-const attachChargeStep = 4 << 10
-
-func (c *Conn) flushAttachChargeLocked() {
-	c.cfg.Budget.chargeAttach(c.attachBytesDelta)
-	c.attachBytesDelta = 0
-}
-
-// checkAttachLimitLocked returns the error for the peer if n more bytes of open, begin and attach frames would exceed a
-// limit.
-func (c *Conn) checkAttachLimitLocked(n int64) *amqp.Error {
-	switch {
-	case c.attachBytes+n > c.cfg.MaxAttachBytes:
-		return amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
-			"open, begin and attach frames of the connection would exceed %d bytes", c.cfg.MaxAttachBytes)
-	case !c.cfg.Internal && !c.cfg.Budget.attachFits(n+c.attachBytesDelta):
-		return amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "the links of all connections use too much memory; try again later")
-	}
-	return nil
+// chargeDispositionsLocked charges the dispositions that pile up while the peer does not read. Each may hold an error.
+func (s *Session) chargeDispositionsLocked() {
+	const (
+		uncharged   = 2
+		recordsEach = 4
+	)
+	records := max(len(s.inDispositions.list)-s.inDispositions.head-uncharged, 0) * recordsEach
+	s.conn.chargeRecordsLocked(records - s.dispositionRecords)
+	s.dispositionRecords = records
 }
 
 func (c *Conn) flushRecordChargeLocked() {

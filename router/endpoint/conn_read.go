@@ -4,6 +4,7 @@ import (
 	"errors"
 	"io"
 	"os"
+	"sync/atomic"
 	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
@@ -13,7 +14,8 @@ import (
 type reader struct {
 	c     *Conn
 	chunk *chunk
-	r, w  int // chunk.b[r:w] is read but not yet processed
+	r, w  int    // chunk.b[r:w] is read but not yet processed
+	lease uint64 // bytes of account.Buffers for a large chunk
 
 	smallReads         int // consecutive small reads; -1 after a read that filled the buffer
 	handshakeDeadline  time.Time
@@ -27,7 +29,8 @@ type reader struct {
 	pausedSession      *Session // paused until this session's Streams drain; otherwise nil
 	pendingLink        *link    // paused until the Handler responds to this link's attach; guarded by Conn.mu
 	flood              floodLimiter
-	unproductiveFrames int // not yet charged to flood
+	unproductiveFrames int           // not yet charged to flood
+	requests           atomic.Uint32 // see Conn.CountRequest
 
 	// The transfer frame that waits for memory.
 	next         nextFrame
@@ -54,7 +57,10 @@ const maxFramesPerLock = 64
 
 func (rd *reader) begin() { rd.chunk = newChunk(smallChunk) }
 
-func (rd *reader) end() { rd.chunk.release() }
+func (rd *reader) end() {
+	rd.chunk.release()
+	rd.releaseLease()
+}
 
 // read is the reader's main loop. It returns when the peer has closed or the socket has failed.
 func (c *Conn) read() {
@@ -103,7 +109,11 @@ func (rd *reader) processFrames() bool {
 	for {
 		c.mu.Lock()
 		n := 0
-		for n < maxFramesPerLock && !rd.discardInput && !c.closeRcvd && !c.dead && rd.nextLocked() {
+		batch := maxFramesPerLock
+		if !rd.opened && !c.isClient {
+			batch = 1 // Handler.Opened decides who pays for the frames behind the open
+		}
+		for n < batch && !rd.discardInput && !c.closeRcvd && !c.dead && rd.nextLocked() {
 			n++
 		}
 		c.stats.FramesIn += uint64(n)
@@ -125,7 +135,7 @@ func (rd *reader) processFrames() bool {
 			return false
 		}
 		rd.limitFlood()
-		if n < maxFramesPerLock {
+		if n < batch {
 			return true
 		}
 	}
@@ -173,7 +183,11 @@ func toAMQPError(err error) *amqp.Error {
 // fill reads from the socket once. It returns false if the socket has ended.
 func (rd *reader) fill() bool {
 	c := rd.c
-	rd.prepareBuffer()
+	if !rd.prepareBuffer() {
+		rd.awaitBuffer()
+		return true
+	}
+	rd.dropEventBuffers()
 	rd.armDeadline()
 	n, err := c.nc.Read(rd.chunk.b[rd.w:])
 	rd.noteReadSize(n)
@@ -197,8 +211,9 @@ func (rd *reader) fill() bool {
 	return false
 }
 
-// prepareBuffer ensures free space after rd.w by compacting or replacing the chunk.
-func (rd *reader) prepareBuffer() {
+// prepareBuffer ensures free space after rd.w by compacting or replacing the chunk. It returns false if the reader
+// must wait for memory, which cannot happen before the open.
+func (rd *reader) prepareBuffer() bool {
 	if rd.discardInput {
 		rd.r, rd.w = 0, 0
 	}
@@ -217,6 +232,10 @@ func (rd *reader) prepareBuffer() {
 	case rd.smallReads < 0:
 		size = max(size, largeChunk)
 	}
+	size, ok := rd.affordSize(size)
+	if !ok {
+		return false
+	}
 	switch {
 	case size != len(rd.chunk.b) || rd.chunk.shared() && len(rd.chunk.b)-rd.w < smallChunk:
 		old := rd.chunk
@@ -228,6 +247,7 @@ func (rd *reader) prepareBuffer() {
 		copy(rd.chunk.b, rd.chunk.b[rd.r:rd.w])
 		rd.r, rd.w = 0, buffered
 	}
+	return true
 }
 
 // trimInterval is the number of consecutive small reads between trims of the connection's caches. A connection that

@@ -35,6 +35,7 @@ func (c *Conn) receiveLocked(f amqp.Frame) bool {
 		c.receiveOpenLocked(f)
 	case amqp.CodeBegin:
 		c.rd.unproductiveFrames++
+		c.CountRequest()
 		c.receiveBeginLocked(f)
 	case amqp.CodeClose:
 		c.receiveCloseLocked(f)
@@ -114,11 +115,11 @@ func (c *Conn) receiveOpenLocked(f amqp.Frame) {
 		c.failLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "open needs %d bytes of memory, maximum is %d", size, maxOpenBytes))
 		return
 	}
-	if err := c.checkAttachLimitLocked(size); err != nil {
+	if err := c.takeLocked(size, 0); err != nil {
 		c.failLocked(err)
 		return
 	}
-	c.chargeAttachLocked(size)
+	c.attachBytes += size
 	c.remote = o
 	c.rd.opened = true
 	// Cap outgoing frames even if the peer accepts more, because a large frame delays all other links.
@@ -150,11 +151,6 @@ func (c *Conn) receiveBeginLocked(f amqp.Frame) {
 		}
 		return
 	}
-	size := max(int64(len(f.Body)), b.Footprint())
-	refusal := c.checkAttachLimitLocked(size)
-	if refusal != nil { // a begin cannot be refused: respond, retain none of its fields, and end the session
-		b.OfferedCapabilities, b.DesiredCapabilities, b.Properties, size = nil, nil, nil, 0
-	}
 	var s *Session
 	if b.RemoteChannel.Set {
 		if n := int(b.RemoteChannel.Value); n < len(c.byLocalChannel) {
@@ -169,12 +165,14 @@ func (c *Conn) receiveBeginLocked(f amqp.Frame) {
 		c.failLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "no free channel for the begin response"))
 		return
 	}
+	refusal := s.chargeBeginLocked(f, &b)
+	if c.discarding {
+		return // not even a refused session fits
+	}
 	if n := int(f.Channel) + 1; n > len(c.byRemoteChannel) {
 		c.byRemoteChannel = append(c.byRemoteChannel, make([]*Session, n-len(c.byRemoteChannel))...)
 	}
 	c.byRemoteChannel[f.Channel] = s
-	s.size = size
-	c.chargeAttachLocked(size)
 	s.receiveBeginLocked(f.Channel, &b)
 	if refusal != nil {
 		s.failLocked(refusal)

@@ -66,7 +66,12 @@ func (w *writer) appendFramesLocked() {
 	}
 }
 
-func (w *writer) full() bool { return len(w.buf) >= maxWriteBuffered || w.pieceBytes >= maxWritePieces }
+func (w *writer) full() bool {
+	if w.frugal {
+		return len(w.buf)+w.pieceBytes >= smallWrite
+	}
+	return len(w.buf) >= maxWriteBuffered || w.pieceBytes >= maxWritePieces
+}
 
 // frameLocked appends a frame. If the frame exceeds the size limit, it appends nothing and returns false.
 func (w *writer) frameLocked(channel uint16, p amqp.Performative) bool {
@@ -124,6 +129,7 @@ func (w *writer) sessionLocked(s *Session) bool {
 	if !w.dispositionsLocked(s, &s.inDispositions, amqp.RoleReceiver) || !w.dispositionsLocked(s, &s.outDispositions, amqp.RoleSender) {
 		return false
 	}
+	s.chargeDispositionsLocked()
 	if closing {
 		return true
 	}

@@ -20,6 +20,7 @@ type writer struct {
 	copies     []piece // small payloads to copy into buf after unlocking
 	vectors    net.Buffers
 	writev     bool
+	frugal     bool // memory is scarce, so writes are small (conn_buffers.go)
 
 	transfer    amqp.Transfer
 	flow        amqp.Flow
@@ -63,18 +64,7 @@ func (c *Conn) write() {
 	c.progress.probe = progressProbe(c.socket)
 	heartbeat := time.NewTimer(time.Hour)
 	defer heartbeat.Stop()
-	for {
-		buf := writeBuffers.Get().(*[]byte)
-		w.buf = (*buf)[:0]
-		done := w.writePending()
-		if cap(w.buf) <= 2*maxWriteBuffered {
-			*buf = w.buf
-			writeBuffers.Put(buf)
-		}
-		w.buf = nil
-		if done {
-			return
-		}
+	for !w.writeWithBuffer() {
 		w.sleep(heartbeat)
 	}
 }
@@ -85,6 +75,7 @@ func (w *writer) writePending() bool {
 	c := w.c
 	for {
 		c.mu.Lock()
+		c.frugalWriter = w.frugal
 		w.appendFramesLocked()
 		pending := len(w.buf) > 0
 		if pending {
@@ -163,7 +154,7 @@ func (w *writer) flush() error {
 	switch {
 	case len(w.pieces) == 0:
 		_, err = c.nc.Write(w.buf)
-	case w.writev:
+	case w.writev || w.frugal:
 		w.vectors = w.vectors[:0]
 		at := 0
 		for _, p := range w.pieces {

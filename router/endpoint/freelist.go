@@ -1,10 +1,21 @@
 package endpoint
 
+import "github.com/posthouse/posthouse/router/account"
+
 // freeList caches objects for reuse. It shrinks to recent demand, so that an idle connection holds little memory.
 type freeList[T any] struct {
 	items  []*T
 	minLen int // minimum length since the last trim
+
+	lender *account.Account // pays for the objects beyond freeListStep; may be nil
+	steps  int              // borrowed from lender
 }
+
+const (
+	freeListStep = 8
+	// cachedObjectSize includes the reader's event slices, which grow with the same bursts of deliveries.
+	cachedObjectSize = 512
+)
 
 // get removes and returns a cached object, or nil if there is none.
 func (f *freeList[T]) get() *T {
@@ -24,6 +35,12 @@ func (f *freeList[T]) put(v *T, limit int) bool {
 	if len(f.items) >= limit {
 		return false
 	}
+	if len(f.items) >= (f.steps+1)*freeListStep {
+		if !borrow(f.lender, freeListStep*cachedObjectSize, cachePercent) {
+			return false
+		}
+		f.steps++
+	}
 	f.items = append(f.items, v)
 	return true
 }
@@ -38,4 +55,13 @@ func (f *freeList[T]) trim(all bool) {
 		f.items = append(make([]*T, 0, n), f.items[:n]...)
 	}
 	f.minLen = n
+	unused := max(f.steps-n/freeListStep, 0)
+	f.lender.Release(account.Buffers, uint64(unused)*freeListStep*cachedObjectSize)
+	f.steps -= unused
+}
+
+// close drops all objects, and stops borrowing.
+func (f *freeList[T]) close() {
+	f.trim(true)
+	f.lender = nil
 }

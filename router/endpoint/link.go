@@ -62,6 +62,7 @@ type link struct {
 	remote *amqp.Attach // nil until received
 	local  amqp.Attach  // the attach that is or will be sent
 	size   int64        // bytes charged to Conn.attachBytes for remote
+	held   holding
 
 	pending      bool // the peer's attach awaits a response
 	needAttach   bool
@@ -256,6 +257,7 @@ func (l *link) dropLocked() {
 		l.snd.dropQueueLocked()
 	} else {
 		l.rcv.dropPartialLocked()
+		l.rcv.meter.stop()
 	}
 }
 
@@ -323,7 +325,8 @@ func (l *link) releaseLocked() {
 func (l *link) unchargeLocked() {
 	c := l.session.conn
 	c.links--
-	c.chargeAttachLocked(-l.size)
+	c.attachBytes -= l.size
+	c.refundLocked(&l.held)
 	l.size = 0
 	if l.refused {
 		c.refusedLinks--

@@ -125,14 +125,17 @@ func (s *Session) receiveAttachLocked(a *amqp.Attach, size int64) {
 			"connection has reached its limit of %d links (max-links)", c.links-c.refusedLinks))
 		return
 	}
-	if err := c.checkAttachLimitLocked(size); err != nil {
+	held, err := s.takeLinkLocked(a.Handle, size)
+	if err != nil {
 		s.refuseLocked(a, err)
 		return
 	}
 	if l = s.addLinkLocked(!a.Role, a.Name); l == nil {
+		c.refundLocked(&held)
 		s.failLocked(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "no free handle for the attach response"))
 		return
 	}
+	l.held = held
 	l.pending = true
 	s.bindLocked(l, a, size)
 	if a.Role == amqp.RoleSender && !a.InitialDeliveryCount.Set {
@@ -149,15 +152,24 @@ func (s *Session) receiveAttachLocked(a *amqp.Attach, size int64) {
 func (s *Session) refuseLocked(a *amqp.Attach, err *amqp.Error) {
 	c := s.conn
 	size := int64(len(a.Name))
-	if c.refusedLinks >= c.cfg.MaxRefusedLinks || c.attachBytes+size > c.cfg.MaxAttachBytes+int64(c.cfg.MaxRefusedLinks)<<10 {
+	tooMany := c.refusedLinks >= c.cfg.MaxRefusedLinks && c.buffers.Load() == nil // otherwise the account bounds them
+	if tooMany || c.attachBytes+size > c.cfg.MaxAttachBytes+int64(c.cfg.MaxRefusedLinks)<<10 {
 		s.failLocked(err)
 		return
 	}
+	held := holding{buffers: size + linkOverhead}
+	growth := tableGrowth(s.byRemote, a.Handle)
+	if !c.takeRemnantLocked(held.buffers+growth, err) {
+		return
+	}
+	s.held.buffers += growth
 	l := s.addLinkLocked(!a.Role, a.Name)
 	if l == nil {
+		c.refundLocked(&held)
 		s.failLocked(err)
 		return
 	}
+	l.held = held
 	c.refusedLinks++
 	l.refused, l.pending, l.notified = true, true, true
 	s.bindLocked(l, &amqp.Attach{Name: a.Name, Handle: a.Handle, Role: a.Role, SndSettleMode: a.SndSettleMode,
@@ -173,7 +185,7 @@ func (s *Session) bindLocked(l *link, a *amqp.Attach, size int64) {
 	}
 	s.byRemote[a.Handle], s.remoteDetached[a.Handle] = l, false
 	l.remote, l.size = a, size
-	s.conn.chargeAttachLocked(size)
+	s.conn.attachBytes += size
 	if l.rcv != nil {
 		l.rcv.initCountLocked(a.InitialDeliveryCount.Or(0))
 	}

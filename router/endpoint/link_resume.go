@@ -32,7 +32,11 @@ func (l *link) releaseRemoteUnsettledLocked() {
 	trimmed.Unsettled = []amqp.UnsettledDelivery{}
 	size := min(l.remote.Footprint()-trimmed.Footprint(), l.size) // l.size is 0 if the link was already released
 	l.remote, l.size = &trimmed, l.size-size
-	l.session.conn.chargeAttachLocked(-size)
+	c := l.session.conn
+	c.attachBytes -= size
+	freed := holding{memory: min(size, l.held.memory)}
+	l.held.memory -= freed.memory
+	c.refundLocked(&freed)
 }
 
 // takeResumableLocked reports whether tag is in the local unsettled map, and removes it so that it is resumed only

@@ -92,7 +92,7 @@ func TestUnsettledMapsAreReleased(t *testing.T) {
 	}
 	runScript(t, Config{Budget: b}, false, h, func(peer *testPeer) {
 		peer.helloSession()
-		before := b.Used()
+		before := peer.c.attachBytes
 		a := attach(amqp.RoleSender, 0, "theirs")
 		for i := range 1000 {
 			a.Unsettled = append(a.Unsettled,
@@ -117,7 +117,7 @@ func TestUnsettledMapsAreReleased(t *testing.T) {
 				t.Errorf("%d unsettled entries are retained", n)
 			}
 		}
-		if used := b.Used() - before; used > 2*attachChargeStep {
+		if used := peer.c.attachBytes - before; used > 8<<10 {
 			t.Errorf("%d additional bytes are charged", used)
 		}
 	})

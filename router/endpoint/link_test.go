@@ -7,6 +7,7 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
 )
 
@@ -340,8 +341,8 @@ func inflating(n int) map[amqp.Symbol]any {
 
 // Retained frames are charged by their decoded size, not their encoded size.
 func TestG07DecodedFrameSizeIsBounded(t *testing.T) {
-	b := NewBudget(1 << 30)
-	runScript(t, Config{Budget: b}, false, &recorder{}, func(peer *testPeer) {
+	user, h := chargedUser(t, 1<<30, 1<<30)
+	runScript(t, Config{}, false, h, func(peer *testPeer) {
 		peer.helloSession()
 		a := attach(amqp.RoleReceiver, 0, "l")
 		a.Properties = inflating(40_000) // 1.6 MB in memory
@@ -356,7 +357,7 @@ func TestG07DecodedFrameSizeIsBounded(t *testing.T) {
 			}
 		}
 		peer.skip()
-		if used := b.Used(); used < 3<<20 || used > 4<<20 {
+		if used := user.Held(account.ConnectionMemory); used < 3<<20 || used > 4<<20 {
 			t.Errorf("%d bytes counted", used)
 		}
 		peer.write(1, &amqp.Begin{HandleMax: 1, Properties: inflating(40_000)})
@@ -364,22 +365,16 @@ func TestG07DecodedFrameSizeIsBounded(t *testing.T) {
 		if e := next[*amqp.End](peer); condition(e.Error) != string(amqp.ErrCondResourceLimitExceeded) {
 			t.Errorf("got %v", e.Error)
 		}
-		if after := b.Used(); after > 4<<20 {
+		if after := user.Held(account.ConnectionMemory); after > 4<<20 {
 			t.Errorf("%d bytes counted", after)
 		}
 	})
-	if b.Used() != 0 || b.attachBytes.Load() != 0 {
-		t.Errorf("%d bytes left in the budget, %d of them for attaches", b.Used(), b.attachBytes.Load())
-	}
 }
 
 // The attach frames of all connections together must leave memory for messages.
 func TestG07FramesOfAllConnectionsAreBounded(t *testing.T) {
-	b := NewBudget(8 << 20)
-	b.chargeAttach(1 << 20) // simulates other connections
-	defer b.chargeAttach(-1 << 20)
-	h := &recorder{}
-	runScript(t, Config{Budget: b}, false, h, func(peer *testPeer) {
+	_, h := chargedUser(t, 1<<20, 1<<20)
+	runScript(t, Config{}, false, h, func(peer *testPeer) {
 		peer.helloSession()
 		a := attach(amqp.RoleReceiver, 0, "l")
 		a.Properties = inflating(20_000) // 0.8 MB
@@ -402,15 +397,6 @@ func TestG07FramesOfAllConnectionsAreBounded(t *testing.T) {
 		next[*amqp.Detach](peer)
 		peer.write(0, a)
 		if response := next[*amqp.Attach](peer); response.Source == nil {
-			t.Errorf("got %s", show(response))
-		}
-	})
-	// An internal connection is exempt from the shared limit.
-	b.chargeAttach(8 << 20)
-	defer b.chargeAttach(-8 << 20)
-	runScript(t, Config{Budget: b, Internal: true}, false, h, func(peer *testPeer) {
-		peer.helloSession()
-		if response := peer.attachAs(amqp.RoleReceiver, 0, "l"); response.Source == nil {
 			t.Errorf("got %s", show(response))
 		}
 	})

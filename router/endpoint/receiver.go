@@ -16,6 +16,7 @@ type Receiver struct {
 	announced       uint32 // delivery-limit in the last flow sent
 	maxAnnounced    uint32 // highest delivery-limit ever sent
 	withheld        uint32 // credit to deduct from future grants
+	meter           creditMeter
 	draining        bool
 	available       uint32
 	properties      map[amqp.Symbol]any // sent with the next flow
@@ -100,7 +101,7 @@ func (r *Receiver) Accept(response amqp.Attach, credit uint32) bool {
 	if !r.acceptLocked(response) {
 		return false
 	}
-	r.limit += r.deductWithheldLocked(credit)
+	r.grantLocked(credit)
 	r.maxAnnounced = r.limit // pipelined transfers may use the initial credit before the flow is written
 	r.announceCreditLocked(true)
 	if r.properties != nil && !r.needFlow { // properties set while pending need a flow even if there is no credit
@@ -119,7 +120,7 @@ func (r *Receiver) Grant(n uint32, b *Batch) {
 	if serialLess(r.limit, r.count) {
 		r.limit = r.count
 	}
-	r.limit += r.deductWithheldLocked(n)
+	r.grantLocked(n)
 	r.announceCreditLocked(false)
 	c.signalWriterLocked(b)
 }
@@ -240,6 +241,7 @@ func (r *Receiver) Settle(ref DeliveryRef, state amqp.DeliveryState, b *Batch) b
 		}
 		r.untrackLocked(d)
 	}
+	s.chargeDispositionsLocked()
 	s.markDirtyLocked()
 	c.signalWriterLocked(b)
 	return true
@@ -276,6 +278,10 @@ func (r *Receiver) receiveFlowLocked(f *amqp.Flow) {
 		if serialLess(r.limit, r.count) {
 			r.limit, r.announced = r.count, r.count
 		}
+		if serialLess(r.maxAnnounced, r.count) {
+			r.maxAnnounced = r.count // or the sender could gain credit by advancing the count until it wraps
+		}
+		r.meterLocked()
 		r.announceCreditLocked(false)
 	}
 	c := r.session.conn

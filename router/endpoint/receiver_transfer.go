@@ -302,7 +302,7 @@ var errNoMemory = &amqp.Error{Condition: amqp.ErrCondResourceLimitExceeded, Desc
 // its credit. Otherwise a sender that aborts enough deliveries could never send again (2.6.7).
 func (r *Receiver) abortLocked() {
 	if !r.needDetach && !r.detachSent && r.cur.stream == nil {
-		r.limit += r.deductWithheldLocked(1)
+		r.grantLocked(1)
 	}
 	r.dropPartialLocked()
 	r.resetPartialLocked()
@@ -320,6 +320,7 @@ func (r *Receiver) resetPartialLocked() {
 	}
 	r.unregisterPartialLocked()
 	*cur = partial{}
+	r.creditUsedLocked()
 	if !r.needDetach && !r.detachSent {
 		r.announceCreditLocked(false)
 		r.checkDrainedLocked()

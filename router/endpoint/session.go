@@ -33,6 +33,10 @@ type Session struct {
 
 	endedLocally bool // End was called
 
+	held               holding
+	peakLinks          int
+	dispositionRecords int // see chargeDispositionsLocked
+
 	// Incoming flow control (2.5.6).
 	incomingWindow
 	nextIncoming       uint32
@@ -198,6 +202,7 @@ func (s *Session) receiveLocked(code uint64, body []byte) bool {
 		}
 	case amqp.CodeAttach:
 		rd.unproductiveFrames++
+		rd.requests.Add(1 + uint32(len(body))/requestBytes)
 		a := new(amqp.Attach)
 		if _, err = a.Decode(body); err == nil {
 			s.receiveAttachLocked(a, max(int64(len(body)), a.Footprint()))
@@ -260,12 +265,7 @@ func (s *Session) releaseLocked() {
 	c := s.conn
 	if int(s.localChannel) < len(c.byLocalChannel) && c.byLocalChannel[s.localChannel] == s {
 		c.byLocalChannel[s.localChannel] = nil
-		c.chargeAttachLocked(-s.size)
-		for _, l := range s.byHandle {
-			if l != nil {
-				l.unchargeLocked()
-			}
-		}
+		s.unchargeLocked()
 		s.byHandle, s.byRemote, s.remoteDetached, s.byName, s.blocked = nil, nil, nil, nil, nil
 		s.dirtyLinks = fifo[*link]{}
 	}

@@ -104,6 +104,13 @@ func (u *Uplink) Publish(p store.Publish) {
 	up.sendLocked(nil)
 }
 
+// PublishesTo implements forward.Uplink.
+func (u *Uplink) PublishesTo(address string) bool {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	return u.publishers[address] != nil
+}
+
 // publisher returns the publisher of an address, creating it if necessary.
 func (u *Uplink) publisher(address string) *uplinkPublisher {
 	u.mu.Lock()

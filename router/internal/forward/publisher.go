@@ -19,11 +19,12 @@ const MaxInline = 1 << 20
 // Publisher is a link on which a client or an edge publishes: to one address, or, on an anonymous link, to the address
 // in each message. It has a window of Config.LinkCredit messages, and regains a credit with each outcome.
 type Publisher struct {
-	fwd   *Forwarder
-	link  *endpoint.Receiver
-	route *route            // nil for an anonymous link
-	relay map[string]*route // set for an anonymous link; its entries are guarded by mu
-	edge  *edgePublisher    // nil for a client's link
+	fwd        *Forwarder
+	link       *endpoint.Receiver
+	route      *route            // nil for an anonymous link
+	relay      map[string]*route // set for an anonymous link; its entries are guarded by mu
+	paidRoutes int               // idle routes that relay may keep besides the first; guarded by mu
+	edge       *edgePublisher    // nil for a client's link
 
 	memory  *userMemory
 	expects store.AddressType // from the target's capabilities

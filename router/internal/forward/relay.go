@@ -14,7 +14,11 @@ import (
 // not block the link; see windowShare.
 
 // maxRoutes is the number of routes at which an anonymous link drops its idle ones.
+// It does so earlier if it cannot borrow their memory.
 const maxRoutes = 256
+
+// routeSize estimates the bytes of a route to an address of the greatest length.
+const routeSize = 2 << 10
 
 // relayMessage routes a message to the address in its properties.
 func (p *Publisher) relayMessage(d *Delivery, s *amqp.Sections, b *endpoint.Batch) {
@@ -37,7 +41,10 @@ func (p *Publisher) relayMessage(d *Delivery, s *amqp.Sections, b *endpoint.Batc
 		}
 		d.noCreate = d.expects == store.QueueType && permissions.Check(auth.CreateQueue, address) != nil
 	}
-	r, taken := p.routeTo(to)
+	r, created, taken := p.routeTo(to)
+	if uplink := p.fwd.uplink; created && uplink != nil && !uplink.PublishesTo(r.address.Name) {
+		p.link.Conn().CountRequest() // the uplink will attach a link
+	}
 	if !taken {
 		p.fwd.metrics.dropped.WithLabelValues(dropShare).Inc()
 		if !r.mayBeStored() || d.expects != store.QueueType && p.fwd.store.Admit(r.address.Name).Kind == store.Direct {
@@ -67,19 +74,29 @@ func (p *Publisher) reportRoutingError(d *Delivery, state amqp.DeliveryState) {
 	}
 }
 
-// routeTo returns the route to an address, and whether the message fits into the route's share of the window.
-func (p *Publisher) routeTo(to []byte) (r *route, taken bool) {
+// routeTo returns the route to an address, whether it is new, and whether the message fits into the route's share of the window.
+func (p *Publisher) routeTo(to []byte) (r *route, created, taken bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	r = p.relay[string(to)]
-	if r == nil {
-		if len(p.relay) >= maxRoutes {
+	created = r == nil
+	if created {
+		if len(p.relay) > p.paidRoutes && !p.payForRouteLocked() {
 			p.forgetRoutesLocked()
 		}
 		r = &route{p: p, address: p.fwd.Table.acquire(string(to))}
 		p.relay[r.address.Name] = r
 	}
-	return r, r.share.take(p.quarter(), time.Now())
+	return r, created, r.share.take(p.quarter(), time.Now())
+}
+
+// payForRouteLocked reports whether the link may keep one more idle route.
+func (p *Publisher) payForRouteLocked() bool {
+	if p.paidRoutes+1 >= maxRoutes || !p.link.BorrowCache(routeSize) {
+		return false
+	}
+	p.paidRoutes++
+	return true
 }
 
 // forgetRoutesLocked drops the routes that have no outstanding messages.
@@ -150,6 +167,9 @@ func (p *Publisher) refundStuck(now time.Time) {
 	p.mu.Lock()
 	for _, r := range p.relay {
 		more += r.share.refundIfStuck(p.quarter(), now)
+	}
+	if len(p.relay) > p.paidRoutes+1 {
+		p.forgetRoutesLocked() // left over from a burst
 	}
 	p.mu.Unlock()
 	if more > 0 {

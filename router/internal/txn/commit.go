@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"time"
 
+	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/wire"
@@ -18,6 +19,7 @@ func (k *Coordinator) startCommitLocked(t *transaction, ref endpoint.DeliveryRef
 	k.lastCommit = finished
 	k.committing++
 	c.committing++
+	k.link.Conn().Account().Charge(account.ConnectionMemory, transactionSize) // closeLocked has just released it
 	var outcomes []store.TransactionOutcome
 	for _, r := range t.retirements {
 		r.committing = true
@@ -63,6 +65,7 @@ func (k *Coordinator) finish(t *transaction, ref endpoint.DeliveryRef, result st
 	defer c.mu.Unlock()
 	k.committing--
 	c.committing--
+	k.link.Conn().Account().Release(account.ConnectionMemory, transactionSize)
 	switch result.Kind {
 	case store.Committed:
 		for _, r := range t.retirements {

@@ -3,6 +3,7 @@ package txn
 import (
 	"slices"
 
+	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 )
@@ -12,6 +13,8 @@ const (
 	controlCredit = 64
 	// maxControlSize bounds a declare or discharge message, in bytes.
 	maxControlSize = 4 << 10
+	// transactionSize estimates the bytes of a transaction without its work, including the goroutine that commits it.
+	transactionSize = 4 << 10
 )
 
 // capabilities are those of every coordinator (4.5.7).
@@ -77,6 +80,10 @@ func (k *Coordinator) declareLocked(ref endpoint.DeliveryRef, request amqp.Decla
 		k.refuseLocked(ref, rollbackError(amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
 			"the connection has reached its limit of %d open transactions; discharge one first", MaxOpen)))
 	default:
+		if err := k.link.Conn().Account().Take(account.ConnectionMemory, transactionSize); err != nil {
+			k.refuseLocked(ref, rollbackError(amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "%v", err)))
+			return
+		}
 		id := c.nextID()
 		c.open[string(id)] = &transaction{id: id, coordinator: k, posting: c.manager.fwd.NewPosting(id, k.link.Conn(), &c.memory)}
 		c.manager.metrics.open.Inc()
@@ -94,6 +101,9 @@ func (k *Coordinator) dischargeLocked(ref endpoint.DeliveryRef, request amqp.Dis
 	if t == nil {
 		k.refuseLocked(ref, errUnknownID(request.TxnID))
 		return
+	}
+	if t.work == 0 {
+		k.link.Conn().CountRequest()
 	}
 	c.closeLocked(t)
 	switch err := t.posting.Err(); {
@@ -132,6 +142,7 @@ func (k *Coordinator) respond(ref endpoint.DeliveryRef, state amqp.DeliveryState
 
 // refuseLocked reports that a request has failed (4.2, 4.3).
 func (k *Coordinator) refuseLocked(ref endpoint.DeliveryRef, err *amqp.Error) {
+	k.link.Conn().CountRequest()
 	if k.rejects {
 		k.respond(ref, amqp.Rejected{Error: err})
 	} else {

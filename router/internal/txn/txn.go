@@ -12,6 +12,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/router/account"
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/forward"
@@ -143,6 +144,7 @@ func (c *Conn) expire(t *transaction, err *amqp.Error) {
 // closeLocked ends the validity of t's id.
 func (c *Conn) closeLocked(t *transaction) {
 	delete(c.open, string(t.id))
+	t.coordinator.link.Conn().Account().Release(account.ConnectionMemory, transactionSize)
 	t.stopTimer()
 }
 

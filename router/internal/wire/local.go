@@ -73,7 +73,8 @@ func (l *Local) EdgeConfig() endpoint.Config {
 	// The connection carries clients' publishes, so it is subject to backpressure, but only as a last resort.
 	cfg.Trunk = true
 	cfg.Internal, cfg.StreamThreshold = false, l.StreamThreshold
-	cfg.ChannelMax, cfg.HandleMax, cfg.MaxLinks, cfg.MaxAttachBytes = 65535, 65535, 1<<17, 64<<20
+	cfg.ChannelMax, cfg.HandleMax, cfg.MaxLinks = 65535, 65535, 1<<17
+	cfg.MaxAttachBytes = 1 << 40                 // one user could exhaust a bound on the connection, so the users' accounts apply instead
 	cfg.MaxRefusedLinks = 2 * MaxPendingAttaches // the refused links of one burst may not be detached yet when the next burst arrives
 	return cfg
 }

@@ -1,0 +1,157 @@
+package endpoint
+
+import (
+	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/router/amqp"
+)
+
+// A connection charges its user's account for what the peer makes it keep (G15).
+//
+// Each charge belongs to the holding of a connection, session or link. It is taken before the object is created, and
+// released when the engine forgets the object: for a link, only after both sides have detached.
+//
+// A refused session or link also exists until the peer ends it. That remnant is charged to account.Buffers, because
+// account.ConnectionMemory is used up by then. If it does not fit either, the connection is closed.
+
+// Estimates of memory in bytes, without the peer's frames.
+const (
+	connOverhead    = 26 << 10 // two stacks, a small read buffer, and the Handler's state
+	tlsOverhead     = 32 << 10 // the record buffers, which grow and never shrink
+	sessionOverhead = 1 << 10
+	linkOverhead    = 1 << 10
+
+	// Tables and maps do not shrink, so they are charged by their largest size.
+	slotSize  = 12  // in a table by the peer's channel or handle
+	entrySize = 128 // in the maps of links
+)
+
+// holding is what one connection, session or link has charged.
+type holding struct {
+	memory  int64 // account.ConnectionMemory
+	buffers int64 // account.Buffers
+}
+
+// SetAccount charges the connection, its sessions and its links to a. The error is an *account.Refusal. Call it in
+// Handler.Opened.
+func (c *Conn) SetAccount(a *account.Account) error {
+	size := int64(connOverhead)
+	if c.tlsState() != nil {
+		size += tlsOverhead
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	size += c.attachBytes
+	if err := a.Take(account.ConnectionMemory, uint64(size)); err != nil {
+		return err
+	}
+	c.account = a
+	c.held = holding{memory: size}
+	return nil
+}
+
+// Account returns the argument of SetAccount, or nil. It does not change after Handler.Opened.
+func (c *Conn) Account() *account.Account { return c.account }
+
+// takeLocked charges a begin or attach frame and the overhead that it causes, or returns the error for the peer.
+func (c *Conn) takeLocked(frame, overhead int64) *amqp.Error {
+	if c.attachBytes+frame > c.cfg.MaxAttachBytes {
+		return amqp.Errorf(amqp.ErrCondResourceLimitExceeded,
+			"open, begin and attach frames of the connection would exceed %d bytes", c.cfg.MaxAttachBytes)
+	}
+	if err := c.account.Take(account.ConnectionMemory, uint64(frame+overhead)); err != nil {
+		return amqp.Errorf(amqp.ErrCondResourceLimitExceeded, "%v", err)
+	}
+	return nil
+}
+
+// takeRemnantLocked charges what remains of a refused session or link. If that fails, it closes the connection.
+func (c *Conn) takeRemnantLocked(size int64, refusal *amqp.Error) bool {
+	if c.buffers.Load().Take(account.Buffers, uint64(size)) != nil {
+		c.failLocked(refusal)
+		return false
+	}
+	return true
+}
+
+// refundLocked releases and empties h.
+func (c *Conn) refundLocked(h *holding) {
+	c.account.Release(account.ConnectionMemory, uint64(h.memory))
+	c.buffers.Load().Release(account.Buffers, uint64(h.buffers))
+	*h = holding{}
+}
+
+// refundAllLocked releases the charges of a connection that has ended.
+func (c *Conn) refundAllLocked() {
+	for _, s := range c.byLocalChannel {
+		if s != nil {
+			s.unchargeLocked()
+		}
+	}
+	c.refundLocked(&c.held)
+	c.freeIn.close()
+	c.freeOut.close()
+	c.freePrefixes.close()
+}
+
+// unchargeLocked releases the charges of a session and its links.
+func (s *Session) unchargeLocked() {
+	s.conn.attachBytes -= s.size
+	s.conn.refundLocked(&s.held)
+	s.inDispositions = dispositionRanges{}
+	s.chargeDispositionsLocked()
+	for _, l := range s.byHandle {
+		if l != nil {
+			l.unchargeLocked()
+		}
+	}
+}
+
+// tableGrowth returns the bytes by which a table must grow to contain index.
+func tableGrowth[T any](table []T, index uint32) int64 {
+	return max(int64(index)+1-int64(len(table)), 0) * slotSize
+}
+
+// takeLinkLocked charges a link that the peer attaches. It returns the link's holding, or the error for the peer.
+func (s *Session) takeLinkLocked(handle uint32, frame int64) (holding, *amqp.Error) {
+	c := s.conn
+	ofSession := tableGrowth(s.byRemote, handle)
+	if len(s.byName) >= s.peakLinks {
+		ofSession += entrySize
+	}
+	var ofConn int64
+	if c.links >= c.peakLinks {
+		ofConn = entrySize
+	}
+	if err := c.takeLocked(frame, linkOverhead+ofSession+ofConn); err != nil {
+		return holding{}, err
+	}
+	s.peakLinks = max(s.peakLinks, len(s.byName)+1)
+	c.peakLinks = max(c.peakLinks, c.links+1)
+	s.held.memory += ofSession
+	c.held.memory += ofConn
+	return holding{memory: frame + linkOverhead}, nil
+}
+
+// chargeBeginLocked charges the peer's begin, or returns the error with which the session must end.
+func (s *Session) chargeBeginLocked(f amqp.Frame, b *amqp.Begin) *amqp.Error {
+	c := s.conn
+	size := max(int64(len(f.Body)), b.Footprint())
+	growth := tableGrowth(c.byRemoteChannel, uint32(f.Channel))
+	refusal := c.takeLocked(size, sessionOverhead+growth)
+	if refusal == nil {
+		s.size = size
+		c.attachBytes += size
+		s.held.memory += size + sessionOverhead
+		c.held.memory += growth
+		return nil
+	}
+	// A begin needs a response even so, but none of its fields are retained.
+	b.OfferedCapabilities = nil
+	b.DesiredCapabilities = nil
+	b.Properties = nil
+	if c.takeRemnantLocked(sessionOverhead+growth, refusal) {
+		s.held.buffers += sessionOverhead
+		c.held.buffers += growth
+	}
+	return refusal
+}
