@@ -37,7 +37,7 @@ func (r *Router) authentication(login *auth.Login) *endpoint.Authentication {
 			return k, err
 		},
 		Finish: func(err error) error {
-			if err = login.Finish(err); errors.Is(err, auth.ErrThrottled) || errors.Is(err, auth.ErrNoState) {
+			if err = login.Finish(err); errors.Is(err, auth.ErrBusy) || errors.Is(err, auth.ErrNoState) {
 				return fmt.Errorf("%w: %w", endpoint.ErrTemporary, err)
 			}
 			return err

@@ -62,6 +62,8 @@ type Config struct {
 	// connection. The router itself does not bound the connections that are still in their handshake: the listeners
 	// must. nc may wrap the listener's connection, which its NetConn method then returns. Default: admits all.
 	Admit func(nc net.Conn, kind ConnKind) bool
+	// LoginContext derives the context of a client's login; see auth.Guard.LoginContext. Default: returns ctx.
+	LoginContext func(ctx context.Context, nc net.Conn) context.Context
 
 	Store store.Store // default store.NoStore
 
@@ -179,6 +181,9 @@ func (c Config) withDefaults() Config {
 	}
 	if c.SecureTunnel == nil {
 		c.SecureTunnel = func(nc net.Conn, _ string, _ bool) net.Conn { return nc }
+	}
+	if c.LoginContext == nil {
+		c.LoginContext = func(ctx context.Context, _ net.Conn) context.Context { return ctx }
 	}
 	if c.Admit == nil {
 		c.Admit = func(net.Conn, ConnKind) bool { return true }

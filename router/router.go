@@ -282,7 +282,7 @@ func accept(ctx context.Context, l net.Listener, serve func(context.Context, net
 // serveClient serves a client's connection until it ends.
 func (r *Router) serveClient(ctx context.Context, nc net.Conn, scheme string) {
 	contactEpoch := r.peers.ContactEpoch()
-	login := r.cfg.Guard.Login(auth.ViaAMQP, nc.RemoteAddr().String())
+	login := r.cfg.Guard.LoginContext(r.cfg.LoginContext(ctx, nc), auth.ViaAMQP, nc.RemoteAddr().String())
 	cfg := r.clientConfig()
 	cfg.Authenticate, cfg.TLS, cfg.Properties = r.authentication(login), r.cfg.ClientTLS, r.openProperties(scheme)
 	cfg.OfferedCapabilities = []amqp.Symbol{capabilityRelay, capabilitySharedSubs, capabilityDelay}

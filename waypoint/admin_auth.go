@@ -274,6 +274,9 @@ func (a *Admin) Tokens(ctx context.Context) ([]admin.Token, error) {
 
 const maxTokenDescription = 200
 
+// maxTokensPerUser keeps the tokens of one user from filling the space for all users, roles and tokens.
+const maxTokensPerUser = 500
+
 // CreateToken creates an API token.
 func (a *Admin) CreateToken(ctx context.Context, req admin.CreateTokenRequest) (admin.Token, error) {
 	t, secret := auth.NewToken()
@@ -294,6 +297,10 @@ func (a *Admin) CreateToken(ctx context.Context, req admin.CreateTokenRequest) (
 			return admin.Token{}, errMissing("user", req.User)
 		}
 		if _, repeated := s.FindToken(t.ID); repeated == nil {
+			if len(u.Tokens) >= maxTokensPerUser {
+				return admin.Token{}, admin.Errorf(admin.ErrLimitExceeded,
+					"user %q has %d API tokens, which is the most allowed; remove expired or unused ones", req.User, len(u.Tokens))
+			}
 			u.Tokens = append(u.Tokens, t)
 		}
 		view := tokenView(req.User, &t)

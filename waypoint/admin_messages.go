@@ -9,6 +9,7 @@ import (
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/amqp/transcript"
+	"github.com/posthouse/posthouse/router/loglimit"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/auth"
 	"github.com/posthouse/posthouse/waypoint/internal/deadletter"
@@ -109,7 +110,8 @@ func (a *Admin) drop(ctx context.Context, ref admin.SubscriptionRef, seq, throug
 	// The shard returns a running total, which stays correct if the request is repeated.
 	dropped := resp.Total - min(resp.Total, s.Causes[model.CauseOperator.String()])
 	if dropped > 0 {
-		a.log.Info("operator dropped messages", "subscription", s.Name, "address", s.Address, "messages", dropped, "seq", seq,
+		a.log.InfoContext(loglimit.Keep(), "operator dropped messages",
+			"subscription", s.Name, "address", s.Address, "messages", dropped, "seq", seq,
 			"through", through)
 	}
 	return admin.DropResult{Name: s.Name, Messages: dropped, NotFound: resp.Gone}, nil

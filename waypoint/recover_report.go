@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/posthouse/posthouse/router/loglimit"
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/waypoint/internal/meta"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -100,7 +101,8 @@ func (r RecoveryReport) Lines() (lines []string) {
 
 func (r RecoveryReport) log(log *slog.Logger, cause model.Cause) {
 	for _, x := range r.Repairs {
-		log.Info("repaired a subscription", "subscription", x.Subscription, "id", x.ID, "address", x.Address, "action", x.Action,
+		log.InfoContext(loglimit.Keep(), "repaired a subscription",
+			"subscription", x.Subscription, "id", x.ID, "address", x.Address, "action", x.Action,
 			"backlog", x.Messages, "detail", x.Detail)
 	}
 	log.Info("every subscription and queue has a gap of unknown size", "cause", cause.String(),

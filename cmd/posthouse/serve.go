@@ -19,6 +19,7 @@ import (
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/logqueue"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/node"
+	"github.com/posthouse/posthouse/router/loglimit"
 	"github.com/posthouse/posthouse/storage"
 )
 
@@ -88,10 +89,13 @@ func newLogHandler(c config.Log, w io.Writer) slog.Handler {
 }
 
 func serve(ctx, hurry context.Context, hangups <-chan os.Signal, cfg *config.Config, stderr *logqueue.Queue) error {
-	log := stderr.Logger(func(w io.Writer) slog.Handler { return newLogHandler(cfg.Log, w) })
+	queued := stderr.Logger(func(w io.Writer) slog.Handler { return newLogHandler(cfg.Log, w) })
+	limited := loglimit.New(queued.Handler())
+	defer limited.Flush()
+	log := slog.New(limited)
 	slog.SetDefault(log) // for libraries that use the standard log package
 	fatal := func(msg string, err error) {
-		log.Error("fatal error: "+msg, "error", node.WithRemedy(err))
+		log.ErrorContext(loglimit.Keep(), "fatal error: "+msg, "error", node.WithRemedy(err))
 		code := cli.ExitFatal
 		if errors.Is(err, storage.ErrNewer) {
 			code = cli.ExitNewer

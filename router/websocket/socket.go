@@ -161,7 +161,7 @@ func (s *socket) NetConn() net.Conn { return s.raw }
 // LocalAddr implements net.Conn.
 func (s *socket) LocalAddr() net.Addr { return s.raw.LocalAddr() }
 
-// RemoteAddr implements net.Conn. Behind a proxy it returns the proxy's address.
+// RemoteAddr implements net.Conn. It ignores headers such as X-Forwarded-For.
 func (s *socket) RemoteAddr() net.Addr { return s.raw.RemoteAddr() }
 
 // SetDeadline implements net.Conn.

@@ -246,31 +246,34 @@ func TestG13Tokens(t *testing.T) {
 	}
 }
 
-// Guessing is throttled at its source, and leaves a trace. The user can still log in from elsewhere.
+// Guessing is slowed at its source, and leaves a trace. The user can still log in, also from that source.
 func TestG13FailedLoginsAreLimitedCountedAndLogged(t *testing.T) {
 	c := cluster.For(t)
 	n, victim := c.Nodes[2], addUser(t, c, "victim", everything("#"))
 	const metric = `posthouse_auth_failed_logins_total{interface="amqp"}`
 	before, _ := n.Metric(metric)
 	attacker := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 1, byte(names.Add(1)%250+1))}}
-	start, checked := time.Now(), 0
-	for i := range 100 {
+	try := func(password string) error {
 		nc := must(attacker.Dial("tcp", n.AMQP))(t)
-		_, err := endpoint.Login(nc, "", endpoint.Credentials{User: victim, Password: fmt.Sprint("guess ", i)})
-		nc.Close()
-		if !errors.Is(err, endpoint.ErrAuthentication) {
+		defer nc.Close()
+		_, err := endpoint.Login(nc, "", endpoint.Credentials{User: victim, Password: password})
+		return err
+	}
+	const guesses = 16
+	start := time.Now()
+	for i := range guesses {
+		if err := try(fmt.Sprint("guess ", i)); !errors.Is(err, endpoint.ErrAuthentication) || errors.Is(err, endpoint.ErrTemporary) {
 			t.Fatalf("guess %d: %v", i, err)
-		} else if !errors.Is(err, endpoint.ErrTemporary) {
-			checked++
 		}
 	}
-	if allowed := 11 + int(time.Since(start).Seconds()/2); checked < 10 || checked > allowed {
-		t.Errorf("%d guesses were checked, want 10 to %d", checked, allowed)
+	if took := time.Since(start); took < time.Second {
+		t.Errorf("%d guesses took only %v", guesses, took)
 	}
-	if after, _ := n.Metric(metric); after-before != 100 {
-		t.Errorf("%s rose by %v, want 100", metric, after-before)
+	must(0, try(password))(t)
+	if after, _ := n.Metric(metric); after-before != guesses {
+		t.Errorf("%s rose by %v, want %d", metric, after-before, guesses)
 	}
-	proc.Eventually(t, actor.Timeout, func() bool { return countLogged(n, "login failed", "user="+victim+" ", "remote=127.0.1.") == 100 },
+	proc.Eventually(t, actor.Timeout, func() bool { return countLogged(n, "login failed", "user="+victim+" ", "remote=127.0.1.") == guesses },
 		func() string { return "not every failed login is logged" })
 	must(dial(t, "amqp://"+n.AMQP, victim))(t)
 }

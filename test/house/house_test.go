@@ -53,8 +53,9 @@ var allowedImports = map[string][]string{
 		"router/amqp", "router/endpoint", "router/store", "router/internal/wire", "router/internal/forward", "router/internal/syncutil",
 	},
 
-	"storage/tick":   {},
-	"router/account": {},
+	"storage/tick":    {},
+	"router/account":  {},
+	"router/loglimit": {},
 
 	"storage": {},
 	"raft":    {"storage"},
@@ -110,20 +111,21 @@ var allowedImports = map[string][]string{
 }
 
 // commonImports lists the packages that any component may import.
-var commonImports = []string{"storage/tick", "router/account"}
+var commonImports = []string{"storage/tick", "router/account", "router/loglimit"}
 
 // libraryUsers lists the only directories that may import each library, outside of test files.
 var libraryUsers = map[string][]string{
-	"github.com/cockroachdb/pebble": {"storage"},
-	"github.com/hashicorp/raft":     {"raft"},
-	"github.com/hashicorp/go-hclog": {"raft"},
-	"github.com/xdg-go/scram":       {"router/endpoint", "waypoint/auth"},
-	"github.com/coder/websocket":    {"router/websocket"},
-	"github.com/libp2p/go-yamux":    {"router/internal/tunnel"},
-	"github.com/Azure/go-amqp":      {"cmd", "test"},
-	"github.com/danielgtaylor/huma": {"cmd/posthouse/internal/httpapi"},
-	"github.com/spf13/cobra":        {"cmd"},
-	"github.com/goccy/go-yaml":      {"cmd"},
+	"github.com/cockroachdb/pebble":  {"storage"},
+	"github.com/hashicorp/raft":      {"raft"},
+	"github.com/hashicorp/go-hclog":  {"raft"},
+	"github.com/xdg-go/scram":        {"router/endpoint", "waypoint/auth"},
+	"github.com/coder/websocket":     {"router/websocket"},
+	"github.com/libp2p/go-yamux":     {"router/internal/tunnel"},
+	"github.com/Azure/go-amqp":       {"cmd", "test"},
+	"github.com/danielgtaylor/huma":  {"cmd/posthouse/internal/httpapi"},
+	"github.com/pires/go-proxyproto": {"cmd/posthouse/internal/node"},
+	"github.com/spf13/cobra":         {"cmd"},
+	"github.com/goccy/go-yaml":       {"cmd"},
 }
 
 func TestImports(t *testing.T) {

@@ -542,6 +542,12 @@ var mutants = []mutant{
 		assertion: `Raft port, a as c`,
 	},
 	{
+		name: "logins-share-one-line", guarantee: "G15",
+		edits: []edit{{"waypoint/auth/delay.go", `l.acquire(slots, l.knownName())`, `l.acquire(slots, "")`}},
+		pkg:   "./waypoint/auth", test: "TestG15FailuresLockNoOneOut",
+		assertion: `alice's login`,
+	},
+	{
 		name: "any-router-can-lead-meta", guarantee: "G13",
 		edits: []edit{{"router/internal/peering/control_receive.go", `c.Serve != nil && trusted`, `c.Serve != nil`}},
 		pkg:   "./test/auth", test: "TestG13CompromisedRouter",

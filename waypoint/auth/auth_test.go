@@ -3,12 +3,12 @@ package auth
 import (
 	"bytes"
 	"errors"
-	"fmt"
 	"log/slog"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/posthouse/posthouse/router/loglimit"
 	"github.com/posthouse/posthouse/test/testenv"
 )
 
@@ -101,59 +101,18 @@ func TestUnknownUsersHaveStableSalts(t *testing.T) {
 	}
 }
 
-// Exchanges that all begin before the first one fails get no more guesses than the limit, and a right guess beyond it is
-// not revealed.
-func TestParallelGuesses(t *testing.T) {
-	g := guardWith(t, Config{}, func(*State) {})
-	var logins []*Login
-	for port := range 5 * userBurst {
-		l := g.Login(ViaAMQP, fmt.Sprint("10.0.0.1:", port))
-		if _, err := l.Verifier("alice"); err != nil {
-			t.Fatal(err)
-		}
-		logins = append(logins, l)
-	}
-	for _, l := range logins[1:] {
-		l.Finish(ErrCredentials)
-	}
-	if err := logins[0].Finish(nil); !errors.Is(err, ErrThrottled) {
-		t.Errorf("got %v, want ErrThrottled", err)
-	}
-}
-
-func TestThrottle(t *testing.T) {
-	var th throttle
-	now := time.Now()
-	fail := func(remote, user string) bool { return th.allow(Actor{Remote: remote, User: user}, true, now) }
-	for i := range sourceBurst {
-		if !fail(fmt.Sprintf("[2001:db8::%x]:1", i), fmt.Sprint("user", i)) {
-			t.Fatalf("failure %d is throttled", i)
-		}
-	}
-	if fail("[2001:db8::ffff]:1", "another") || !fail("[2001:db8:1::1]:1", "another") {
-		t.Error("a source that tries many users must be throttled, and only that source")
-	}
-	if now = now.Add(time.Second); !fail("[2001:db8::1]:1", "another") {
-		t.Error("the source stays throttled")
-	}
-	for i := range maxBuckets {
-		fail(fmt.Sprintf("10.0.%d.%d:1", i/256, i%256), "user")
-	}
-	if len(th.buckets) > maxBuckets {
-		t.Errorf("%d buckets", len(th.buckets))
-	}
-}
-
 // Failures that need no guess cannot flood the audit log, nor hide a guess in it.
 func TestFailedLoginRecordsAreBounded(t *testing.T) {
 	var log strings.Builder
-	g := guardWith(t, Config{Audit: slog.New(slog.NewTextHandler(&log, nil))}, func(*State) {})
+	limited := loglimit.New(slog.NewTextHandler(&log, nil))
+	g := guardWith(t, Config{Audit: slog.New(limited)}, func(*State) {})
 	for range 5000 {
 		g.LoginFailed(Actor{Via: ViaAdmin}, errors.New("no credentials"))
 	}
 	_, token := NewToken()
 	l := g.Login(ViaAdmin, "10.0.0.1:1")
 	l.Finish(l.Password(token, ""))
+	limited.Flush()
 	if text := log.String(); strings.Count(text, "\n") > 1000 || !strings.Contains(text, "10.0.0.1") || strings.Contains(text, token) {
 		t.Errorf("want a bounded log that ends with the guess, without its token; got %d bytes", len(text))
 	}

@@ -5,12 +5,15 @@ import (
 	"cmp"
 	"fmt"
 	"log/slog"
+	"runtime"
 	"sync"
 	"sync/atomic"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
-	"golang.org/x/time/rate"
+
+	"github.com/posthouse/posthouse/router/account"
+	"github.com/posthouse/posthouse/router/loglimit"
 )
 
 // Config configures a Guard. With the zero value, anonymous clients and all routers may do everything.
@@ -30,14 +33,14 @@ type Config struct {
 
 // Guard holds a node's copy of the State, and authenticates and authorizes with it. It is safe for concurrent use.
 type Guard struct {
-	cfg      Config
-	hashes   atomic.Pointer[userHashes]
-	state    atomic.Pointer[State] // nil until one is received or loaded
-	members  atomic.Pointer[Members]
-	misled   atomic.Bool
-	throttle throttle
+	cfg     Config
+	hashes  atomic.Pointer[userHashes]
+	state   atomic.Pointer[State] // nil until one is received or loaded
+	members atomic.Pointer[Members]
+	misled  atomic.Bool
 
-	guessRecords, otherRecords *rate.Limiter // see loginFailed
+	failures failureTable
+	hashing  account.Slots // keeps password hashes to half of the cores
 
 	failedLogins *prometheus.CounterVec
 	denials      *prometheus.CounterVec
@@ -67,9 +70,8 @@ func NewGuard(cfg Config) *Guard {
 	}
 	g := &Guard{
 		cfg:          cfg,
-		guessRecords: rate.NewLimiter(20, 1000),
-		otherRecords: rate.NewLimiter(5, 200),
-		failedLogins: counter("failed_logins_total", "Logins that were refused, including those over the rate limit."),
+		hashing:      account.Slots{Count: max(runtime.GOMAXPROCS(0)/2, 1)},
+		failedLogins: counter("failed_logins_total", "Logins that were refused, including those that found the waiting list full."),
 		denials:      counter("denials_total", "Operations that were refused for lack of a permission."),
 	}
 	g.members.Store(&Members{})
@@ -206,8 +208,13 @@ func (g *Guard) auditFor(a Actor) *slog.Logger {
 	return g.cfg.Audit.With(attrs...)
 }
 
-// Audit records an action in the audit log. attrs must not contain secrets.
-func (g *Guard) Audit(a Actor, message string, attrs ...any) { g.auditFor(a).Info(message, attrs...) }
+// Audit records an operator's action in the audit log, however many there are. attrs must not contain secrets.
+func (g *Guard) Audit(a Actor, message string, attrs ...any) {
+	g.auditFor(a).InfoContext(loglimit.Keep(), message, attrs...)
+}
+
+// Note records an event that changes nothing. Unlike with Audit, repeats may be left out.
+func (g *Guard) Note(a Actor, message string) { g.auditFor(a).Info(message) }
 
 // Denied counts a denial and records it in the audit log.
 func (g *Guard) Denied(a Actor, reason error, attrs ...any) {

@@ -1,42 +1,60 @@
 package auth
 
 import (
+	"context"
 	"errors"
-	"net/netip"
-	"strings"
-	"sync"
 	"time"
-
-	"golang.org/x/time/rate"
 )
 
 // Errors of a login. They do not reveal whether a user exists.
 var (
 	ErrCredentials = errors.New("unknown user or wrong password")
 	ErrToken       = errors.New("the API token is unknown, revoked or expired")
-	ErrThrottled   = errors.New("too many failed logins; wait a few seconds")
+	ErrBusy        = errors.New("too many logins are waiting, usually because many from this address fail; try again")
 	ErrNoState     = errors.New("this node has not received the cluster's users yet; its /readyz and its log say why")
 )
 
-// Login is one attempt to authenticate. Call one of Verifier, Password, Token and Certificate, and then Finish. It is
-// not safe for concurrent use until Finish has returned.
+// Login is one attempt to authenticate. Call one of Verifier, Password, Token and Certificate, and then Finish.
+// Password and Finish may wait for some seconds. A Login is not safe for concurrent use until Finish has returned.
 type Login struct {
 	guard    *Guard
+	ctx      context.Context // ends the waits
 	actor    Actor
 	user     *User  // as of the login; nil for an unknown or anonymous user
 	password bool   // the user has proved a password
 	token    string // the ID of the token that the user has presented
+	delayed  bool   // it has waited because its source is failing
 }
 
-// Login begins a login from a network address. via is ViaAMQP or ViaAdmin.
+// Login is LoginContext for a login that nothing cancels.
 func (g *Guard) Login(via, remote string) *Login {
-	return &Login{guard: g, actor: Actor{Via: via, Remote: remote}}
+	return g.LoginContext(context.Background(), via, remote)
+}
+
+// LoginContext begins a login from a network address. via is ViaAMQP or ViaAdmin. If ctx ends while the login waits, it
+// fails with ErrBusy.
+func (g *Guard) LoginContext(ctx context.Context, via, remote string) *Login {
+	return &Login{guard: g, ctx: ctx, actor: Actor{Via: via, Remote: remote}}
+}
+
+type progressKey struct{}
+
+// WithProgress returns a context whose logins call report when the client names a user, and again if it logs in. user is
+// empty if no such user exists.
+func WithProgress(ctx context.Context, report func(user string, loggedIn bool)) context.Context {
+	return context.WithValue(ctx, progressKey{}, report)
+}
+
+func (l *Login) reportProgress(loggedIn bool) {
+	if report, ok := l.ctx.Value(progressKey{}).(func(string, bool)); ok {
+		report(l.knownName(), loggedIn)
+	}
 }
 
 // Actor returns who has logged in, or has tried to.
 func (l *Login) Actor() Actor { return l.actor }
 
-// begin notes the claimed user, and fails early to save the work of a check whose result would not count.
+// begin notes the claimed user.
 func (l *Login) begin(user string) error {
 	l.actor.User = user
 	s := l.guard.State()
@@ -44,9 +62,7 @@ func (l *Login) begin(user string) error {
 		return ErrNoState
 	}
 	l.user = s.Users[user]
-	if !l.guard.throttle.allow(l.actor, false, time.Now()) {
-		return ErrThrottled
-	}
+	l.reportProgress(false)
 	return nil
 }
 
@@ -65,10 +81,26 @@ func (l *Login) Verifier(user string) (*Verifier, error) {
 // Password checks a user's password.
 func (l *Login) Password(user, password string) error {
 	v, err := l.Verifier(user)
-	if err == nil && (len(password) > maxPasswordBytes || !v.Matches(password)) {
+	if err != nil {
+		return err
+	}
+	// The delay comes before the hash, so that it also bounds the CPU time of a failing source.
+	if err := l.delay(false); err != nil {
+		return err
+	}
+	name := l.knownName()
+	if l.delayed {
+		name += " (failing)" // guesses from elsewhere must not fill the user's own line
+	}
+	release, err := l.acquire(&l.guard.hashing, name)
+	if err != nil {
+		return err
+	}
+	defer release()
+	if len(password) > maxPasswordBytes || !v.Matches(password) {
 		return ErrCredentials
 	}
-	return err
+	return nil
 }
 
 // Token checks an API token.
@@ -98,36 +130,35 @@ func (l *Login) Certificate(user string) error {
 	return err
 }
 
-// Finish takes the result of the check and returns that of the login. It counts, logs and rate-limits failures. The limit
-// is applied here, so that guesses gain nothing by running in parallel.
+// Finish takes the result of the check and returns that of the login. It delays the answer to a failing source, and
+// counts and logs failures.
 func (l *Login) Finish(err error) error {
-	guess := err != nil && !errors.Is(err, ErrNoState) && !errors.Is(err, ErrThrottled)
-	if !l.guard.throttle.allow(l.actor, guess, time.Now()) {
-		err = ErrThrottled
+	anonymous := err == nil && l.user == nil
+	unchecked := errors.Is(err, ErrNoState) || errors.Is(err, ErrBusy)
+	if !anonymous && !unchecked {
+		if busy := l.delay(err != nil); busy != nil {
+			err = busy // a login that has not had its turn must not learn its result
+		}
+	}
+	if err == nil && l.Revoked() != nil {
+		err = ErrCredentials // they were revoked while the login waited
 	}
 	if err != nil {
-		l.guard.loginFailed(l.actor, err, guess && err != ErrThrottled)
+		l.guard.LoginFailed(l.actor, err)
+		return err
 	}
-	return err
+	l.reportProgress(true)
+	return nil
 }
 
-// LoginFailed counts and logs a login that failed without a guess, such as one without credentials.
-func (g *Guard) LoginFailed(a Actor, reason error) { g.loginFailed(a, reason, false) }
-
-// loginFailed limits the rate of records, because anyone can cause them. Guesses have a limit of their own, so that cheaper
-// failures cannot hide them.
-func (g *Guard) loginFailed(a Actor, reason error, guess bool) {
+// LoginFailed counts and logs a failed login. It does not count against the source, so call it directly only for a
+// failure that is no guess, such as a request without credentials.
+func (g *Guard) LoginFailed(a Actor, reason error) {
 	if errors.Is(reason, ErrNoState) {
 		return // not the client's fault
 	}
 	g.failedLogins.WithLabelValues(a.Via).Inc()
-	records := g.otherRecords
-	if guess {
-		records = g.guessRecords
-	}
-	if records.Allow() {
-		g.auditFor(a).Warn("login failed", "reason", reason.Error())
-	}
+	g.auditFor(a).Warn("login failed", "reason", reason.Error())
 }
 
 // Revoked returns why the credentials of a successful login are no longer valid, or nil.
@@ -148,61 +179,4 @@ func (l *Login) Revoked() error {
 		}
 	}
 	return nil
-}
-
-// throttle limits failed logins with two token buckets: a small one for each user at each source, and a larger one for
-// the source as a whole. So one misconfigured client does not lock out the others behind its NAT, and an attacker
-// cannot lock a user out from another source.
-type throttle struct {
-	mu      sync.Mutex
-	buckets map[throttleKey]*rate.Limiter // only for sources with failures
-}
-
-type throttleKey struct {
-	source netip.Prefix
-	user   string
-	all    bool
-}
-
-const (
-	userBurst, userRate     = 10, 0.5 // failures, and failures per second
-	sourceBurst, sourceRate = 100, 5
-	maxBuckets              = 20_000
-)
-
-// allow reports whether a login by a may proceed, and if so charges it for a failure if failed is set.
-func (t *throttle) allow(a Actor, failed bool, now time.Time) bool {
-	remote, _ := netip.ParseAddrPort(a.Remote)
-	ip := remote.Addr().Unmap()
-	source, _ := ip.Prefix(min(ip.BitLen(), 64)) // an IPv6 host usually has a whole /64
-	keys := [...]throttleKey{{source: source, all: true}, {source: source, user: strings.Clone(a.User[:min(len(a.User), maxNameBytes)])}}
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	for _, key := range keys {
-		if b := t.buckets[key]; b != nil && b.TokensAt(now) < 1 {
-			return false
-		}
-	}
-	if failed {
-		t.bucket(keys[0], sourceRate, sourceBurst).AllowN(now, 1)
-		t.bucket(keys[1], userRate, userBurst).AllowN(now, 1)
-	}
-	return true
-}
-
-// bucket finds or adds a bucket. If there are too many, it drops an arbitrary one.
-func (t *throttle) bucket(key throttleKey, perSecond rate.Limit, burst int) *rate.Limiter {
-	if t.buckets == nil {
-		t.buckets = map[throttleKey]*rate.Limiter{}
-	}
-	if t.buckets[key] == nil {
-		for other := range t.buckets {
-			if len(t.buckets) < maxBuckets {
-				break
-			}
-			delete(t.buckets, other)
-		}
-		t.buckets[key] = rate.NewLimiter(perSecond, burst)
-	}
-	return t.buckets[key]
 }

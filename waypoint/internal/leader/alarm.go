@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/posthouse/posthouse/router/loglimit"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/internal/shard"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -249,7 +250,8 @@ func (a *alarms) reportDropped() {
 			for cause, n := range a.dropped[sub] {
 				e.Causes[cause.String()] = n
 			}
-			a.log.Info("a subscription has dropped messages", "subscription", e.Name, "id", e.Sub, "owner", e.Owner, "address", e.Address,
+			a.log.InfoContext(loglimit.Keep(), "a subscription has dropped messages",
+				"subscription", e.Name, "id", e.Sub, "owner", e.Owner, "address", e.Address,
 				"messages", e.Messages, "causes", e.Causes, "total", e.Total)
 			// Like a gap, the event leaves out the messages that the subscriber itself has rejected.
 			e.Causes = maps.Clone(e.Causes)

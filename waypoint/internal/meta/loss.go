@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/posthouse/posthouse/router/loglimit"
 	"github.com/posthouse/posthouse/waypoint/auth"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
@@ -53,7 +54,7 @@ func (lo *lossService) commitReport(q *request, in *pb.ReportLossRequest, o *pb.
 			return
 		}
 		if len(in.Counts) > 0 || in.Other > 0 || in.Incomplete {
-			lo.log.Warn("router reported publishes that were not stored during a partition",
+			lo.log.WarnContext(loglimit.Keep(), "router reported publishes that were not stored during a partition",
 				"router", in.Router, "incarnation", in.Incarnation, "period", in.Period,
 				"from", time.UnixMilli(in.From), "until", time.UnixMilli(in.Until), "addresses", len(in.Counts), "others", in.Other,
 				"incomplete", in.Incomplete)

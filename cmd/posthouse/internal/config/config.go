@@ -3,6 +3,7 @@ package config
 import (
 	"fmt"
 	"net"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
@@ -73,6 +74,7 @@ type AMQP struct {
 	MaxConnections  int
 	MaxNodeLinks    int
 	PlainWithoutTLS bool
+	TrustedProxies  []netip.Prefix // peers that must send a PROXY header
 	Drain           time.Duration
 	TxnTimeout      time.Duration
 	Advertise       string // host:port announced to clients; if empty, it is derived from the listeners
@@ -106,7 +108,9 @@ type WebSocket struct {
 type Admin struct {
 	Listen string
 	Hosts  []string // additional DNS names under which the API answers
-	TLS    TLS      // without a CA
+
+	TrustedProxies []netip.Prefix // peers that must send a PROXY header
+	TLS            TLS            // without a CA
 }
 
 // Metrics configures the optional listener that serves metrics and health checks without a login.

@@ -31,6 +31,8 @@ func (t *table) nodeSettings(c *Config) {
 	t.value("admin.hosts", "", "extra DNS names of the admin API, or *", hostNames(&c.Admin.Hosts)).
 		detail("IP addresses, localhost, the machine's name and the hosts in cluster.nodes are always accepted.",
 			"Without TLS, requests for other names are refused, to keep web pages from reaching the API.")
+	t.value("admin.trusted-proxies", "", "senders of the PROXY protocol", networks(&c.Admin.TrustedProxies)).
+		detail("Like amqp.trusted-proxies, for admin.listen.")
 	t.value("log.level", "info", "one of debug, info, warn or error", oneOf("LEVEL", &c.Log.Level, "debug", "info", "warn", "error"))
 	t.value("log.format", "text", "either text or json", oneOf("FORMAT", &c.Log.Format, "text", "json"))
 	t.value("log.audit-file", "", "file for the audit log, instead of standard error", text("FILE", &c.Log.AuditFile)).
@@ -50,6 +52,9 @@ func (t *table) clientSettings(a *AMQP) {
 	t.value("amqp.websocket.origins", "", "web origins that may connect, or *",
 		parsed("ORIGIN,...", &a.WebSocket.Origins, websocket.ParseOrigins)).
 		detail("For example https://app.example.com,*.example.org. The node's own host and port are always allowed.")
+	t.value("amqp.trusted-proxies", "", "senders of the PROXY protocol", networks(&a.TrustedProxies)).
+		detail("Load balancers, such as 10.0.0.5,10.1.0.0/24. On every AMQP client listener, connections from these addresses",
+			"must begin with a PROXY header, version 1 or 2. Others must not.")
 	t.value("amqp.max-frame-size", "64KiB", "largest frame accepted", size(&a.MaxFrameSize))
 	t.value("amqp.max-message-size", "256MiB", "largest message accepted", size(&a.MaxMessageSize))
 	t.value("amqp.idle-timeout", "60s", "close connections that are silent this long", duration(&a.IdleTimeout))

@@ -3,6 +3,7 @@ package config
 import (
 	"fmt"
 	"net"
+	"net/netip"
 	"regexp"
 	"slices"
 	"strconv"
@@ -199,6 +200,24 @@ func hostNames(to *[]string) value {
 		}
 		if len(*to) == 0 {
 			*to = nil
+		}
+		return nil
+	}}
+}
+
+// networks parses a comma-separated list of IP addresses and CIDR networks.
+func networks(to *[]netip.Prefix) value {
+	return value{"CIDR,...", func(s string) error {
+		*to = nil
+		for _, one := range strings.FieldsFunc(s, func(c rune) bool { return c == ',' || c == ' ' }) {
+			network, err := netip.ParsePrefix(one)
+			if ip, ipErr := netip.ParseAddr(one); ipErr == nil {
+				network, err = ip.Prefix(ip.BitLen())
+			}
+			if err != nil || network.Addr().Is4In6() {
+				return fmt.Errorf("%q is neither an IP address nor a network; write it like 10.0.0.5, 10.1.0.0/24 or fd00::/64", one)
+			}
+			*to = append(*to, network)
 		}
 		return nil
 	}}

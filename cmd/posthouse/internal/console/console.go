@@ -26,7 +26,6 @@ import (
 	"strconv"
 	"strings"
 	"sync"
-	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
@@ -46,6 +45,8 @@ type Config struct {
 	// Client returns a client that calls this node's admin API for a successful or anonymous login. remote is the
 	// browser's network address, for the audit log.
 	Client func(login *auth.Login, remote string) *admin.Client
+	// Admit passes a request to next when it is the user's turn, or answers it with an error.
+	Admit func(w http.ResponseWriter, r *http.Request, user string, next http.HandlerFunc)
 }
 
 // page describes one URL of the console.
@@ -259,9 +260,6 @@ func statusOf(err error) int {
 	return http.StatusOK
 }
 
-// transferTimeout bounds the time that a browser may take to send a form or to read a page.
-const transferTimeout = 30 * time.Second
-
 func (r *request) render(status int, name string) {
 	var b bytes.Buffer
 	if err := templates().ExecuteTemplate(&b, name, r); err != nil {
@@ -269,7 +267,6 @@ func (r *request) render(status int, name string) {
 		return
 	}
 
-	_ = http.NewResponseController(r.w).SetWriteDeadline(time.Now().Add(transferTimeout))
 	r.w.Header().Set("Content-Type", "text/html; charset=utf-8")
 	r.w.WriteHeader(status)
 	b.WriteTo(r.w)

@@ -140,32 +140,38 @@ func (c *console) withLogin(p *page, serve func(*request)) http.HandlerFunc {
 			return
 		}
 		r.api, r.level = c.Client(login, hr.RemoteAddr), c.Guard.User(r.User).Level
-		if hr.Method == http.MethodPost {
-			limit := int64(maxForm)
-			if r.Administrator() {
-				limit = maxPolicyForm
-			}
-			r.Error = r.readForm(limit)
+		c.Admit(w, hr, r.User, func(w http.ResponseWriter, hr *http.Request) {
+			r.w = w
+			r.http = hr
+			r.run(serve)
+		})
+	}
+}
+
+// run reads the request's form and the cluster's status, and calls serve unless the form is refused.
+func (r *request) run(serve func(*request)) {
+	if r.http.Method == http.MethodPost {
+		limit := int64(maxForm)
+		if r.Administrator() {
+			limit = maxPolicyForm
 		}
-		if r.Cluster, r.ClusterError = r.api.Cluster(r.ctx); r.Error != nil {
-			r.show()
-		} else {
-			serve(r)
-		}
+		r.Error = r.readForm(limit)
+	}
+	if r.Cluster, r.ClusterError = r.api.Cluster(r.ctx); r.Error != nil {
+		r.show()
+	} else {
+		serve(r)
 	}
 }
 
 // readForm reads the submitted form and checks its token. It discards a form without the right one, so that a forged
 // request cannot even fill in the page.
 func (r *request) readForm(limit int64) error {
-	controller := http.NewResponseController(r.w)
-	_ = controller.SetReadDeadline(time.Now().Add(transferTimeout))
 	r.http.Body = http.MaxBytesReader(r.w, r.http.Body, limit)
 	if err := r.http.ParseForm(); err != nil {
 		r.http.PostForm = nil
 		return admin.Errorf(admin.ErrInvalid, "cannot read the form, so nothing was changed: %v", err)
 	}
-	_ = controller.SetReadDeadline(time.Time{})
 	if subtle.ConstantTimeCompare([]byte(r.Form("csrf")), []byte(r.CSRF)) != 1 {
 		r.http.PostForm = nil
 		return admin.Errorf(admin.ErrForbidden, "the form is from an earlier session, so nothing was changed; try again")
@@ -183,7 +189,7 @@ func (c *console) showLogin(w http.ResponseWriter, hr *http.Request) {
 
 func (c *console) logIn(w http.ResponseWriter, hr *http.Request) {
 	r := c.newRequest(w, hr, loginPage)
-	login := c.Guard.Login(auth.ViaAdmin, hr.RemoteAddr)
+	login := c.Guard.LoginContext(hr.Context(), auth.ViaAdmin, hr.RemoteAddr)
 	if r.Error = r.readForm(maxLoginForm); r.Error == nil {
 		r.Error = c.checkCredentials(r, login)
 	}
@@ -194,7 +200,7 @@ func (c *console) logIn(w http.ResponseWriter, hr *http.Request) {
 	}
 	c.sessions.end(hr)
 	setCookie(w, hr, c.sessions.cookieName(hr), c.sessions.start(login, time.Now()), sessionLifetime)
-	c.Guard.Audit(login.Actor(), "logged in to the console")
+	c.Guard.Note(login.Actor(), "logged in to the console")
 	http.Redirect(w, hr, localURL(r.Query("next")), http.StatusSeeOther)
 }
 
@@ -205,7 +211,7 @@ func (c *console) checkCredentials(r *request, login *auth.Login) (err error) {
 		err = login.Finish(login.Password(r.Form("user"), r.Form("password")))
 	}
 	switch user := login.Actor().User; {
-	case errors.Is(err, auth.ErrThrottled):
+	case errors.Is(err, auth.ErrBusy):
 		return admin.Errorf(admin.ErrLimitExceeded, "%v", err)
 	case errors.Is(err, auth.ErrNoState):
 		return admin.Errorf(admin.ErrUnavailable, "%v", err)

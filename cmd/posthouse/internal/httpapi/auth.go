@@ -39,9 +39,9 @@ func withCaller[Request, Response any](
 // requires no login.
 func (s *server) authenticate(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		login := s.guard.Login(auth.ViaAdmin, r.RemoteAddr)
+		login := s.guard.LoginContext(r.Context(), auth.ViaAdmin, r.RemoteAddr)
 		switch err := s.logIn(login, r); {
-		case errors.Is(err, auth.ErrThrottled):
+		case errors.Is(err, auth.ErrBusy):
 			w.Header().Set("Retry-After", "2")
 			writeError(w, admin.Errorf(admin.ErrLimitExceeded, "%v", err))
 		case errors.Is(err, auth.ErrNoState):

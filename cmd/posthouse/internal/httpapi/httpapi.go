@@ -28,8 +28,6 @@ import (
 
 	"github.com/danielgtaylor/huma/v2"
 	"github.com/danielgtaylor/huma/v2/adapters/humago"
-	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/console"
@@ -46,9 +44,6 @@ const (
 
 	maxBody       = 64 << 10
 	maxPolicyBody = 8 << 20
-
-	// maxScrapes bounds the memory that callers without a login can use.
-	maxScrapes = 8
 )
 
 // Config holds the services behind the admin listener.
@@ -58,8 +53,13 @@ type Config struct {
 	Guard     *auth.Guard
 	Admin     *waypoint.Admin
 	Inspect   *inspect.Service
-	Metrics   prometheus.Gatherer
+	Metrics   http.Handler // from NewScrapes
 	WebSocket http.Handler // upgrades a request to AMQP over WebSocket
+
+	// Protect keeps the connection of a request from being closed to make room for others, until end is called. At most
+	// ProtectedRequests, which is 2 or more, are protected at once.
+	Protect           func(request context.Context) (end func())
+	ProtectedRequests int
 }
 
 // server holds the routes of the admin listener. Each is added by route or by handle, which both require a level.
@@ -86,15 +86,18 @@ func New(cfg Config) http.Handler {
 	s.handle("/v1/", auth.LoggedIn, func(w http.ResponseWriter, r *http.Request) {
 		writeError(w, admin.Errorf(admin.ErrNotFound, "%s %s: no such operation; see %s", r.Method, r.URL.Path, admin.PathOpenAPI))
 	})
-	s.handle("GET "+admin.PathMetrics, auth.Monitor, promhttp.HandlerFor(cfg.Metrics, promhttp.HandlerOpts{}).ServeHTTP)
+	s.handle("GET "+admin.PathMetrics, auth.Monitor, cfg.Metrics.ServeHTTP)
 	s.handle("GET "+admin.PathProfiles, auth.Administrator, pprof.Index)
 	s.handle("GET "+admin.PathProfiles+"profile", auth.Administrator, pprof.Profile)
 	s.handle("GET "+admin.PathProfiles+"trace", auth.Administrator, pprof.Trace)
 
 	mux := http.NewServeMux()
-	mux.Handle("/", s.authenticate(s.mux))
+	requests := newAdmission(cfg)
+	mux.Handle("/", s.authenticate(requests.admit(s.mux)))
 	mux.Handle("GET "+admin.PathAMQP, cfg.WebSocket) // the client logs in with SASL
-	mux.Handle(admin.PathConsole, console.New(console.Config{Node: cfg.Node.Node, Guard: cfg.Guard, Client: s.localClient}))
+	mux.Handle(admin.PathConsole, console.New(console.Config{
+		Node: cfg.Node.Node, Guard: cfg.Guard, Client: s.localClient, Admit: requests.serve,
+	}))
 	mux.HandleFunc("GET /{$}", func(w http.ResponseWriter, r *http.Request) {
 		if r.Header.Get("Upgrade") == "" && strings.Contains(r.Header.Get("Accept"), "text/html") {
 			http.Redirect(w, r, admin.PathConsole, http.StatusFound)
@@ -118,9 +121,9 @@ func (s *server) handle(pattern string, level auth.Level, h http.HandlerFunc) {
 }
 
 // NewMetrics returns the handler of metrics.listen. It needs no login, so it must only ever read.
-func NewMetrics(metrics prometheus.Gatherer, in *inspect.Service) http.Handler {
+func NewMetrics(scrapes http.Handler, in *inspect.Service) http.Handler {
 	mux := http.NewServeMux()
-	mux.Handle("GET "+admin.PathMetrics, promhttp.HandlerFor(metrics, promhttp.HandlerOpts{MaxRequestsInFlight: maxScrapes}))
+	mux.Handle("GET "+admin.PathMetrics, scrapes)
 	check := func(path string, f func(*http.Request) (admin.Health, error)) {
 		mux.HandleFunc("GET "+path, func(w http.ResponseWriter, r *http.Request) {
 			health, err := f(r)
@@ -136,7 +139,14 @@ func NewMetrics(metrics prometheus.Gatherer, in *inspect.Service) http.Handler {
 	check(admin.PathReady, func(r *http.Request) (admin.Health, error) {
 		return readiness(in, readinessRequest{Drained: r.URL.Query().Get("drained")})
 	})
-	return mux
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.ContentLength != 0 {
+			// Nothing here reads a body, but the server would wait for it in order to reuse the connection.
+			w.Header().Set("Connection", "close")
+			_ = http.NewResponseController(w).SetReadDeadline(time.Now())
+		}
+		mux.ServeHTTP(w, r)
+	})
 }
 
 // NewWebSocket returns the handler of amqp.websocket.listen, which passes every path to upgrade. members is as in

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"net/http"
-	"time"
 
 	"github.com/danielgtaylor/huma/v2"
 	"github.com/danielgtaylor/huma/v2/adapters/humago"
@@ -15,11 +14,7 @@ import (
 	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
-const (
-	backupContentType = "application/octet-stream"
-	// backupWriteTimeout is how long a client may take to read one chunk of a backup.
-	backupWriteTimeout = time.Minute
-)
+const backupContentType = "application/octet-stream"
 
 func addBackupRoutes(api *server, a *waypoint.Admin, in *inspect.Service) {
 	route(api, "POST "+admin.PathBackup, auth.Administrator, operation{
@@ -45,9 +40,6 @@ func (s *server) streamBackup(hctx huma.Context, b *waypoint.Backup) {
 	err := b.Send(ctx, writerFunc(func(p []byte) (int, error) {
 		if !s.stillAdministrator(ctx) {
 			cancel(errors.New("the caller is no longer an administrator"))
-		}
-		if err := controller.SetWriteDeadline(time.Now().Add(backupWriteTimeout)); err != nil {
-			return 0, err
 		}
 		n, err := w.Write(p)
 		if err == nil {

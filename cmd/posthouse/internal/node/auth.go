@@ -8,17 +8,21 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/posthouse/posthouse/router/loglimit"
 	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // openGuard creates the node's auth.Guard and its audit log.
-func (n *Node) openGuard(registry prometheus.Registerer) (err error) {
+func (n *Node) openGuard(registry prometheus.Registerer) error {
 	audit := slog.New(allLevels{n.log.Handler()}).With("part", "audit")
 	if name := n.cfg.Log.AuditFile; name != "" {
-		if n.auditFile, err = os.OpenFile(name, os.O_WRONLY|os.O_APPEND|os.O_CREATE, 0o600); err != nil {
+		file, err := os.OpenFile(name, os.O_WRONLY|os.O_APPEND|os.O_CREATE, 0o600)
+		if err != nil {
 			return fmt.Errorf("log.audit-file: %w; its directory must exist and be writable", err)
 		}
-		audit = slog.New(withFallback{slog.NewJSONHandler(n.auditFile, nil), audit.Handler()})
+		limited := loglimit.New(withFallback{slog.NewJSONHandler(file, nil), audit.Handler()})
+		n.auditFile = &auditFile{file: file, limited: limited}
+		audit = slog.New(limited)
 	}
 	n.guard = auth.NewGuard(auth.Config{
 		Node: n.cfg.Node, Required: n.cfg.Auth.Required, Members: n.cfg.TrustedRouters(), Audit: audit, Registerer: registry,
@@ -27,6 +31,17 @@ func (n *Node) openGuard(registry prometheus.Registerer) (err error) {
 		n.log.Warn("insecure is set: other machines can reach this node without TLS or without a login", "settings", settings)
 	}
 	return nil
+}
+
+// auditFile is the open log.audit-file.
+type auditFile struct {
+	file    *os.File
+	limited *loglimit.Handler
+}
+
+func (f *auditFile) Close() error {
+	f.limited.Flush()
+	return f.file.Close()
 }
 
 // allLevels is a handler that ignores log.level, so that the setting cannot silence the audit log.

@@ -28,10 +28,13 @@ type descriptorBudget struct {
 	raft, members    int // connections that cluster members have dialed
 	clients          int
 	routers          int // edges, and routers outside the cluster
-	admin            int // for each of idle and active connections
+	admin            int // for idle admin connections, and again for admin requests and metrics together
 	clientHandshakes int
 	peerHandshakes   int // for each of the Raft port and the router ports
 }
+
+// adminRequests returns the size of the pool for running admin requests.
+func (b descriptorBudget) adminRequests() int { return b.admin / 2 }
 
 // planDescriptors returns the budget with which a node starts. A member reserves descriptors for a cluster of plannedMembers,
 // or for as many as an eighth of the limit allows, so that clients cannot have taken them when the cluster grows.

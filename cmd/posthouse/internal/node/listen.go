@@ -88,7 +88,7 @@ func (n *Node) listen(ctx context.Context) (err error) {
 		{"amqp.tls.listen", n.cfg.AMQP.TLS.Listen, &n.tlsListener, &s.clientHandshakes, n.cfg.AMQP.TLS.Listen != ""},
 		{"amqp.websocket.listen", n.cfg.AMQP.WebSocket.Listen, &n.webListener, &s.clientHandshakes, n.cfg.AMQP.WebSocket.Listen != ""},
 		{"admin.listen", n.cfg.Admin.Listen, &n.adminListener, &s.adminIdle, true},
-		{"metrics.listen", n.cfg.Metrics.Listen, &n.metricsListener, &s.adminIdle, n.cfg.Metrics.Listen != ""},
+		{"metrics.listen", n.cfg.Metrics.Listen, &n.metricsListener, &s.metrics, n.cfg.Metrics.Listen != ""},
 	} {
 		if l.wanted {
 			if *l.to, err = n.bind(ctx, l.pool, l.key, l.address); err != nil {
@@ -124,5 +124,12 @@ func (n *Node) bind(ctx context.Context, pool *socketPool, key, address string) 
 		return nil, err
 	}
 	n.bound = append(n.bound, l)
-	return pooledListener{l, n.sockets, pool}, nil
+	pooled := pooledListener{Listener: l, pools: n.sockets, pool: pool}
+	switch pool {
+	case &n.sockets.clientHandshakes:
+		pooled.proxies = n.cfg.AMQP.TrustedProxies
+	case &n.sockets.adminIdle:
+		pooled.proxies = n.cfg.Admin.TrustedProxies
+	}
+	return pooled, nil
 }

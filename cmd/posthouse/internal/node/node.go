@@ -9,7 +9,6 @@ import (
 	"math"
 	"net"
 	"net/http"
-	"os"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -48,7 +47,7 @@ type Node struct {
 	clientCerts, adminCerts, nodeCerts *certs.Set // nil without TLS
 	certGroup                          *certs.Group
 	guard                              *auth.Guard
-	auditFile                          *os.File // nil without log.audit-file
+	auditFile                          *auditFile // nil without log.audit-file
 	resolver                           *resolver
 	descriptors                        descriptorBudget
 	sockets                            *socketPools
@@ -177,21 +176,25 @@ func (n *Node) openAdmin() {
 		cfg.Formed = n.raft.Formed()
 	}
 	n.inspect = inspect.New(cfg)
+	scrapes := httpapi.NewScrapes(n.metrics)
 	n.adminServer = n.newHTTPServer(httpapi.New(httpapi.Config{
-		Node: n.cfg, Guard: n.guard, Admin: waypoint.NewAdmin(n.waypoint, n.inspect), Inspect: n.inspect, Metrics: n.metrics,
+		Node: n.cfg, Guard: n.guard, Admin: waypoint.NewAdmin(n.waypoint, n.inspect), Inspect: n.inspect, Metrics: scrapes,
 		WebSocket: n.web.listener, Members: n.members.addresses,
+		Protect: n.sockets.protectRequest, ProtectedRequests: n.descriptors.adminRequests(),
 	}))
-	n.metricsServer = n.newHTTPServer(httpapi.NewMetrics(n.metrics, n.inspect))
-	n.metricsServer.WriteTimeout = time.Minute // a scrape that is not read would block the others
+	n.metricsServer = n.newHTTPServer(httpapi.NewMetrics(scrapes, n.inspect))
 }
 
 func (n *Node) newHTTPServer(h http.Handler) *http.Server {
 	return &http.Server{
 		Handler:           h,
 		ReadHeaderTimeout: 5 * time.Second,
+		ReadTimeout:       time.Minute,
+		WriteTimeout:      time.Minute, // streams extend it with each write
 		IdleTimeout:       time.Minute,
 		MaxHeaderBytes:    16 << 10,
-		ConnState:         n.sockets.trackAdmin,
+		ConnState:         n.sockets.trackHTTP,
+		ConnContext:       socketContext,
 		ErrorLog:          slog.NewLogLogger(n.log.Handler(), slog.LevelDebug),
 	}
 }
@@ -225,7 +228,7 @@ func (n *Node) openRouter(registry prometheus.Registerer, incarnation uint64) (e
 		Edges:     n.edgeListeners, DialNode: n.dialNode,
 		MaxFrameSize: uint32(cfg.AMQP.MaxFrameSize), MaxMessageSize: cfg.AMQP.MaxMessageSize, IdleTimeout: cfg.AMQP.IdleTimeout,
 		ChannelMax: uint16(min(cfg.AMQP.MaxSessions, 65536) - 1), HandleMax: uint32(cfg.AMQP.MaxLinks - 1), LinkCredit: cfg.AMQP.LinkCredit,
-		MaxConnections: min(cfg.AMQP.MaxConnections, n.descriptors.clients), Admit: n.sockets.admitAMQP,
+		MaxConnections: min(cfg.AMQP.MaxConnections, n.descriptors.clients), Admit: n.sockets.admitAMQP, LoginContext: socketContext,
 		MaxLinks: cfg.AMQP.MaxNodeLinks, Drain: cfg.AMQP.Drain, TransactionTimeout: cfg.AMQP.TxnTimeout,
 		Memory: routerMemory(cfg.Memory), ConnectionMemory: connectionMemory(cfg.Memory), TimeScale: cfg.TimeScale,
 		Logger: n.log.With("part", "router"), Registerer: registry,

@@ -2,14 +2,18 @@ package node
 
 import (
 	"container/list"
+	"context"
 	"log/slog"
 	"net"
 	"net/http"
+	"net/netip"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/router"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 // Every accepted socket belongs to exactly one pool until it is closed, and every pool has a capacity (see
@@ -17,9 +21,11 @@ import (
 // connection cannot take the descriptors of another kind or of the store.
 //
 // A socket starts in its listener's handshake pool. Anyone can open sockets and stay silent, so a full handshake pool
-// closes its oldest socket; a real peer finishes its handshake long before it is the oldest. The socket then moves to
+// closes a socket to make room; socket_groups.go says which. After its handshake, the socket moves to
 // the pool for its kind of peer. The pools for clients and routers refuse newcomers when they are full. The pools for
 // cluster members close their oldest socket instead, so that half-open connections cannot keep a member out.
+//
+// An admin connection can be evicted too, except while package httpapi runs its request.
 //
 // One limit per listener would be simpler, but silent sockets would then lock out clients and health probes, and the
 // admin and router ports each serve more than one kind of peer.
@@ -27,9 +33,11 @@ import (
 const (
 	// maxHandshakes bounds a handshake pool however many descriptors there are, because each socket costs memory.
 	maxHandshakes = 2048
-	// evictionGrace is how long a new socket is safe from eviction by its listener. Without it, a burst of accepts
-	// could evict a socket before its goroutine has read the request.
-	evictionGrace = 10 * time.Millisecond
+	// A listener takes at least minTurnover to replace all sockets of a full pool, and minEvictionInterval for each on
+	// average. That is the time for a client's next step while a flood shares its group. Longer times would make all
+	// clients wait in the kernel's backlog, which at this rate empties in about a second.
+	minTurnover         = 10 * time.Millisecond
+	minEvictionInterval = 250 * time.Microsecond
 )
 
 // socketPools accounts for all sockets that a node has accepted.
@@ -43,7 +51,7 @@ type socketPools struct {
 	clientHandshakes, clients          socketPool
 	routerHandshakes, routers, members socketPool
 	raftHandshakes, raft               socketPool
-	adminIdle, adminActive             socketPool
+	adminIdle, adminActive, metrics    socketPool
 }
 
 // socketPool is a bounded set of sockets.
@@ -51,20 +59,22 @@ type socketPool struct {
 	name    string // for the log
 	size    int
 	refuses bool        // when full, refuse the new socket instead of closing the oldest
+	open    bool        // anyone can enter, so it sorts its sockets into groups
 	lender  *socketPool // of a handshake pool: its unused capacity absorbs bursts of connections
 
-	sockets list.List // of *socket, oldest first
-	warned  time.Time
+	groups map[socketGroup]*list.List // of *socket, oldest first; none is empty
+	count  int
+	warned time.Time
 }
 
 func (p *socketPool) capacity() int {
 	if p.lender == nil {
 		return p.size
 	}
-	return min(p.size+max(p.lender.size-p.lender.sockets.Len(), 0), maxHandshakes)
+	return min(p.size+max(p.lender.size-p.lender.count, 0), maxHandshakes)
 }
 
-func (p *socketPool) full() bool { return p.sockets.Len() >= p.capacity() }
+func (p *socketPool) full() bool { return p.count >= p.capacity() }
 
 func newSocketPools(b descriptorBudget, log *slog.Logger) *socketPools {
 	s := &socketPools{
@@ -73,12 +83,13 @@ func newSocketPools(b descriptorBudget, log *slog.Logger) *socketPools {
 		routers:     socketPool{name: "routers and edges", refuses: true},
 		members:     socketPool{name: "cluster members"},
 		raft:        socketPool{name: "raft"},
-		adminIdle:   socketPool{name: "idle admin connections"},
-		adminActive: socketPool{name: "admin requests"},
+		adminIdle:   socketPool{name: "idle or waiting admin connections", open: true},
+		adminActive: socketPool{name: "admin requests", refuses: true},
+		metrics:     socketPool{name: "metrics connections", open: true},
 	}
-	s.clientHandshakes = socketPool{name: "client handshakes", lender: &s.clients}
-	s.routerHandshakes = socketPool{name: "router handshakes", lender: &s.routers}
-	s.raftHandshakes = socketPool{name: "raft handshakes", lender: &s.raft}
+	s.clientHandshakes = socketPool{name: "client handshakes", open: true, lender: &s.clients}
+	s.routerHandshakes = socketPool{name: "router handshakes", open: true, lender: &s.routers}
+	s.raftHandshakes = socketPool{name: "raft handshakes", open: true, lender: &s.raft}
 	s.resizeLocked(b)
 	return s
 }
@@ -86,7 +97,9 @@ func newSocketPools(b descriptorBudget, log *slog.Logger) *socketPools {
 func (s *socketPools) resizeLocked(b descriptorBudget) {
 	s.budget = b
 	s.clients.size, s.routers.size, s.members.size, s.raft.size = b.clients, b.routers, b.members, b.raft
-	s.adminIdle.size, s.adminActive.size = b.admin, b.admin
+	s.adminIdle.size = b.admin
+	s.adminActive.size = b.adminRequests()
+	s.metrics.size = b.admin - b.adminRequests()
 	s.clientHandshakes.size, s.routerHandshakes.size, s.raftHandshakes.size = b.clientHandshakes, b.peerHandshakes, b.peerHandshakes
 }
 
@@ -115,13 +128,31 @@ func (s *socketPools) reserve(cfg *config.Config, nodes int) {
 // socket is an accepted connection. It embeds *net.TCPConn to keep writev, CloseWrite and SyscallConn available.
 type socket struct {
 	*net.TCPConn
-	pools *socketPools
+	pools  *socketPools
+	proxy  *proxyHeader // nil unless the peer is a trusted proxy
+	talked atomic.Bool  // Read has returned data
 
 	// Guarded by pools.mu.
+	group   socketGroup
+	onClose []context.CancelFunc
 	pool    *socketPool
 	element *list.Element
-	entered time.Time // when it entered the pool
+	entered time.Time // when it entered its group
 	closed  bool
+}
+
+// Read implements net.Conn. It must not be called concurrently.
+func (c *socket) Read(p []byte) (n int, err error) {
+	if c.proxy != nil {
+		n, err = c.readProxied(p)
+	} else {
+		n, err = c.TCPConn.Read(p)
+	}
+	if n > 0 && !c.talked.Load() {
+		c.talked.Store(true)
+		c.setStage(stageTalking, "")
+	}
+	return n, err
 }
 
 // Close closes the connection and frees its slot.
@@ -131,23 +162,29 @@ func (c *socket) Close() error {
 	defer c.pools.mu.Unlock()
 	c.leavePoolLocked()
 	c.closed = true
+	for _, cancel := range c.onClose {
+		cancel()
+	}
 	return err
 }
 
-func (c *socket) leavePoolLocked() {
-	if c.pool != nil {
-		c.pool.sockets.Remove(c.element)
-		c.pool = nil
+// socketBeneath returns the socket that nc is or wraps, or nil if no listener accepted it.
+func socketBeneath(nc net.Conn) *socket {
+	switch c := nc.(type) {
+	case *socket:
+		return c
+	case interface{ NetConn() net.Conn }:
+		return socketBeneath(c.NetConn())
 	}
+	return nil
 }
 
 // move transfers the socket beneath nc to the pool to. It returns false if the pool refuses it or the socket is
 // closed. A connection that no listener accepted is in no pool, and move returns true for it.
 func (s *socketPools) move(nc net.Conn, to *socketPool) bool {
-	c, ok := nc.(*socket)
-	if !ok {
-		wrapper, ok := nc.(interface{ NetConn() net.Conn })
-		return !ok || s.move(wrapper.NetConn(), to)
+	c := socketBeneath(nc)
+	if c == nil {
+		return true
 	}
 	s.mu.Lock()
 	if c.closed || c.pool == to {
@@ -161,19 +198,19 @@ func (s *socketPools) move(nc net.Conn, to *socketPool) bool {
 	}
 	var evicted *socket
 	if full && !to.refuses {
-		evicted = to.sockets.Front().Value.(*socket)
+		evicted, _ = to.victim()
 		evicted.leavePoolLocked()
 		evicted.closed = true
 	}
 	moved := !full || !to.refuses
 	if moved {
 		c.leavePoolLocked()
-		c.pool, c.element, c.entered = to, to.sockets.PushBack(c), time.Now()
+		c.enterPoolLocked(to)
 	}
 	s.mu.Unlock()
 
 	if evicted != nil {
-		evicted.TCPConn.Close()
+		evicted.Close()
 	}
 	if warn {
 		action := "closing the oldest"
@@ -181,7 +218,7 @@ func (s *socketPools) move(nc net.Conn, to *socketPool) bool {
 			action = "refusing new ones"
 		}
 		s.log.Warn("too many connections, "+action+"; look for a connection leak, or raise the open file limit",
-			"kind", to.name, "max", capacity, "remote", c.RemoteAddr().String())
+			"kind", to.name, "max", capacity, "remote", c.TCPConn.RemoteAddr().String()) // c.RemoteAddr may block
 	}
 	return moved
 }
@@ -200,26 +237,34 @@ func (s *socketPools) admitAMQP(nc net.Conn, kind router.ConnKind) bool {
 // admitRaft implements raft.Config.Admit.
 func (s *socketPools) admitRaft(nc net.Conn) { s.move(nc, &s.raft) }
 
-// trackAdmin is the admin server's http.Server.ConnState.
-func (s *socketPools) trackAdmin(nc net.Conn, state http.ConnState) {
+// trackHTTP is the http.Server.ConnState of the admin and metrics listeners.
+func (s *socketPools) trackHTTP(nc net.Conn, state http.ConnState) {
 	switch state {
 	case http.StateActive:
-		s.move(nc, &s.adminActive)
+		socketBeneath(nc).setStage(stageRequested, "")
 	case http.StateIdle:
-		s.move(nc, &s.adminIdle)
+		socketBeneath(nc).setStage(stageTalking, "")
 	case http.StateHijacked: // AMQP over WebSocket
 		s.move(nc, &s.clientHandshakes)
 	}
 }
 
+// protectRequest implements httpapi.Config.Protect.
+func (s *socketPools) protectRequest(ctx context.Context) (end func()) {
+	c := ctx.Value(socketKey{}).(*socket)
+	s.move(c, &s.adminActive) // if the pool has shrunk and is full, the request runs unprotected
+	return func() { s.move(c, &s.adminIdle) }
+}
+
 // pooledListener is a TCP listener that puts each accepted socket into a pool.
 type pooledListener struct {
 	net.Listener
-	pools *socketPools
-	pool  *socketPool
+	pools   *socketPools
+	pool    *socketPool
+	proxies []netip.Prefix // peers that must send a PROXY header
 }
 
-// Accept returns the next connection, after evicting the pool's oldest if necessary.
+// Accept returns the next connection, after evicting another if necessary.
 func (l pooledListener) Accept() (net.Conn, error) {
 	nc, err := l.Listener.Accept()
 	if err != nil {
@@ -228,11 +273,16 @@ func (l pooledListener) Accept() (net.Conn, error) {
 	var grace time.Duration
 	l.pools.mu.Lock()
 	if l.pool.full() {
-		grace = evictionGrace - time.Since(l.pool.sockets.Front().Value.(*socket).entered)
+		victim, groupSize := l.pool.victim()
+		interval := max(minEvictionInterval, minTurnover/time.Duration(l.pool.count))
+		grace = time.Duration(groupSize)*interval - time.Since(victim.entered)
 	}
 	l.pools.mu.Unlock()
 	time.Sleep(grace)
-	c := &socket{TCPConn: nc.(*net.TCPConn), pools: l.pools}
+	c := &socket{TCPConn: nc.(*net.TCPConn), pools: l.pools, group: socketGroup{source: auth.Source(nc.RemoteAddr().String())}}
+	if isTrustedProxy(l.proxies, nc.RemoteAddr()) {
+		c.proxy = &proxyHeader{}
+	}
 	l.pools.move(c, l.pool)
 	return c, nil
 }

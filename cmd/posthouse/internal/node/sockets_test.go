@@ -1,6 +1,7 @@
 package node
 
 import (
+	"bufio"
 	"context"
 	"fmt"
 	"io"
@@ -16,6 +17,7 @@ import (
 	"github.com/coder/websocket"
 
 	"github.com/posthouse/posthouse/waypoint/admin"
+	"github.com/posthouse/posthouse/waypoint/auth"
 )
 
 func TestG07DescriptorSharesFitTheLimit(t *testing.T) {
@@ -57,7 +59,7 @@ func waitFor(t *testing.T, what string, ok func() bool) {
 func (s *socketPools) pooled(p *socketPool) int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return p.sockets.Len()
+	return p.count
 }
 
 // flood opens more connections to l than its pool holds, and waits until the node has closed the excess.
@@ -132,9 +134,9 @@ func TestG07FloodsStayInTheirPools(t *testing.T) {
 	n.flood(n.interRouterListeners[0], &s.routerHandshakes, "")
 	n.flood(n.edgeListeners[0], &s.routerHandshakes, "PHED")
 	n.flood(n.raftListener, &s.raftHandshakes, "")
-	n.flood(n.metricsListener, &s.adminIdle, "")
+	n.flood(n.metricsListener, &s.metrics, "")
 	n.flood(n.adminListener, &s.adminIdle, "GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n")
-	n.flood(n.adminListener, &s.adminActive, // The body never comes, and only eviction ends the wait for it.
+	n.flood(n.adminListener, &s.adminIdle, // The body never comes, and only eviction ends the wait for it.
 		"POST /v1/subscriptions HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: 9\r\n\r\n")
 
 	for _, conn := range []*goamqp.Conn{before, overAdminPort, connect()} {
@@ -186,7 +188,7 @@ func TestG07FullPools(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		c, err := pooledListener{tcp, s, &s.routerHandshakes}.Accept()
+		c, err := pooledListener{Listener: tcp, pools: s, pool: &s.routerHandshakes}.Accept()
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -205,5 +207,46 @@ func TestG07FullPools(t *testing.T) {
 	s.admitRaft(fresh)
 	if stale.SetDeadline(time.Time{}) == nil || fresh.SetDeadline(time.Time{}) != nil {
 		t.Error("the new Raft connection did not replace the old one")
+	}
+}
+
+func TestG15FloodEvictsItsOwnSockets(t *testing.T) {
+	flood := socketGroup{source: auth.Source("192.0.2.1:1"), stage: stageNamed, user: "mallory"}
+	for name, bystander := range map[string]socketGroup{
+		"another source": {source: auth.Source("192.0.2.2:1"), stage: stageNamed, user: "mallory"},
+		"another user":   {source: flood.source, stage: stageNamed, user: "alice"},
+		"logged in":      {source: flood.source, stage: stageLoggedIn, user: "mallory"},
+	} {
+		pool := &socketPool{open: true}
+		sockets := []*socket{{group: bystander}, {group: flood}, {group: flood}}
+		for _, c := range sockets {
+			c.enterPoolLocked(pool)
+		}
+		if victim, _ := pool.victim(); victim != sockets[1] {
+			t.Errorf("%s: the victim is not the flood's oldest socket, but one of %+v", name, victim.group)
+		}
+	}
+}
+
+func TestG15RunningRequestSurvivesFloods(t *testing.T) {
+	t.Parallel()
+	n := startLimited(t, 400, "--metrics.listen", "127.0.0.1:0")
+	s := n.sockets
+	// With this much of its body, the request runs. It lasts until the test sends the rest.
+	body := strings.Repeat(" ", 100_000)
+	running := dialFrom(t, "127.0.0.1", n.adminListener.Addr().String())
+	fmt.Fprintf(running, "PUT %s HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s", admin.PathPolicy, len(body)+1, body)
+	waitFor(t, "the request runs", func() bool { return s.pooled(&s.adminActive) == 1 })
+
+	const unfinished = " HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n"
+	n.flood(n.metricsListener, &s.metrics, "GET /metrics"+unfinished)
+	n.flood(n.adminListener, &s.adminIdle, "POST /v1/subscriptions"+unfinished)
+
+	io.WriteString(running, "?")
+	if _, err := http.ReadResponse(bufio.NewReader(running), nil); err != nil {
+		t.Errorf("the running request: %v", err)
+	}
+	if status := n.call(http.MethodGet, admin.PathNode, "", nil); status != http.StatusOK {
+		t.Errorf("a new request: status %d", status)
 	}
 }

@@ -1,0 +1,71 @@
+package httpapi
+
+import (
+	"context"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/posthouse/posthouse/test/testenv"
+)
+
+func TestG15OneUserLeavesRequestSlots(t *testing.T) {
+	testenv.Synctest(t, func(t *testing.T) {
+		a := newAdmission(Config{ProtectedRequests: maxRequests, Protect: func(context.Context) func() { return func() {} }})
+		request := func(user string, work func()) int {
+			w := httptest.NewRecorder()
+			a.serve(w, httptest.NewRequest(http.MethodGet, "/", nil), user, func(http.ResponseWriter, *http.Request) { work() })
+			return w.Code
+		}
+		var flood sync.WaitGroup
+		var served atomic.Int64
+		finish := make(chan struct{})
+		for range 2 * maxRequests {
+			flood.Go(func() {
+				if request("mallory", func() { <-finish }) == http.StatusOK {
+					served.Add(1)
+				}
+			})
+		}
+		synctest.Wait()
+		if status := request("alice", func() {}); status != http.StatusOK {
+			t.Errorf("alice's request: status %d", status)
+		}
+		close(finish)
+		flood.Wait()
+		if served.Load() != 2*maxRequests {
+			t.Errorf("%d of mallory's %d requests were served in the end", served.Load(), 2*maxRequests)
+		}
+	})
+}
+
+func TestG15UnreadScrapesBlockNoOther(t *testing.T) {
+	registry := prometheus.NewRegistry()
+	const name = "depth"
+	gauge := prometheus.NewGauge(prometheus.GaugeOpts{Name: name})
+	registry.MustRegister(gauge)
+	s := NewScrapes(registry).(*scrapes)
+	var unread []*metricsPage
+	for range 20 {
+		page := s.open()
+		page.gzipped = make([]byte, maxPageBytes/4)
+		unread = append(unread, page)
+	}
+	gauge.Set(7)
+	w := httptest.NewRecorder()
+	s.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))
+	if !strings.Contains(w.Body.String(), name+" 7\n") {
+		t.Errorf("the scrape lacks the current value: %d %s", w.Code, w.Body)
+	}
+	for i, page := range unread {
+		if evicted := page.evicted.Err() != nil; evicted != (i < len(unread)-3) {
+			t.Errorf("page %d: evicted is %t; only the last three fit", i, evicted)
+		}
+	}
+}

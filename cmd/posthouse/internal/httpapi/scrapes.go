@@ -1,0 +1,146 @@
+package httpapi
+
+import (
+	"bytes"
+	"compress/gzip"
+	"context"
+	"io"
+	"net/http"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/common/expfmt"
+)
+
+const (
+	// maxPageBytes bounds the compressed pages that scrapers are still reading, apart from the newest two.
+	maxPageBytes = 4 << 20
+	maxRest      = 500 * time.Millisecond
+)
+
+// scrapes serves the metrics to any number of callers, with bounded memory and CPU time.
+//
+// One page is rendered at a time, and serves all requests that arrived before it was begun. So no caller gets values
+// from before its request. Sending holds nothing but the compressed page. When pages take too much memory, the readers
+// of the oldest are disconnected.
+//
+// A limit on concurrent scrapes was rejected: callers need no login, and a few that do not read would use it up.
+type scrapes struct {
+	metrics prometheus.Gatherer
+
+	rendering sync.Mutex
+	latest    *metricsPage
+	restUntil time.Time
+
+	mu      sync.Mutex
+	readers map[*metricsPage]int // of the pages that are being sent
+}
+
+type metricsPage struct {
+	begun   time.Time
+	gzipped []byte
+	err     error
+
+	evicted context.Context
+	evict   context.CancelFunc
+}
+
+var metricsFormat = expfmt.NewFormat(expfmt.TypeTextPlain)
+
+// NewScrapes returns the handler of /metrics, for both listeners.
+func NewScrapes(metrics prometheus.Gatherer) http.Handler {
+	return &scrapes{metrics: metrics, readers: map[*metricsPage]int{}}
+}
+
+func (s *scrapes) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	page := s.open()
+	defer s.close(page)
+	if page.err != nil {
+		http.Error(w, "gather the metrics: "+page.err.Error(), http.StatusInternalServerError)
+		return
+	}
+	interrupted := make(chan struct{})
+	stop := context.AfterFunc(page.evicted, func() {
+		_ = http.NewResponseController(w).SetWriteDeadline(time.Unix(1, 0))
+		close(interrupted)
+	})
+	defer func() {
+		if !stop() {
+			<-interrupted // w must not be used after the handler returns
+		}
+	}()
+	w.Header().Set("Content-Type", string(metricsFormat))
+	if strings.Contains(r.Header.Get("Accept-Encoding"), "gzip") {
+		w.Header().Set("Content-Encoding", "gzip")
+		w.Write(page.gzipped)
+	} else if text, err := gzip.NewReader(bytes.NewReader(page.gzipped)); err == nil {
+		io.Copy(w, text)
+	}
+}
+
+// open returns a page that was begun after the call, and counts the caller as its reader.
+func (s *scrapes) open() *metricsPage {
+	arrived := time.Now()
+	s.rendering.Lock()
+	defer s.rendering.Unlock()
+	if s.latest == nil || !s.latest.begun.After(arrived) {
+		// Resting for as long as the last page took leaves half of the core to other work.
+		time.Sleep(time.Until(s.restUntil))
+		page := &metricsPage{begun: time.Now()}
+		page.gzipped, page.err = s.render()
+		page.evicted, page.evict = context.WithCancel(context.Background())
+		s.restUntil = time.Now().Add(min(time.Since(page.begun), maxRest))
+		s.latest = page
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.readers[s.latest]++
+	s.evictLocked()
+	return s.latest
+}
+
+func (s *scrapes) close(page *metricsPage) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.readers[page]--
+	if s.readers[page] <= 0 { // negative if the page was evicted
+		delete(s.readers, page)
+	}
+}
+
+func (s *scrapes) evictLocked() {
+	for len(s.readers) > 2 {
+		var oldest *metricsPage
+		total := 0
+		for page := range s.readers {
+			total += cap(page.gzipped)
+			if oldest == nil || page.begun.Before(oldest.begun) {
+				oldest = page
+			}
+		}
+		if total <= maxPageBytes {
+			return
+		}
+		oldest.evict()
+		delete(s.readers, oldest)
+	}
+}
+
+func (s *scrapes) render() (gzipped []byte, err error) {
+	families, err := s.metrics.Gather()
+	if err != nil {
+		return nil, err
+	}
+	var page bytes.Buffer
+	compressor := gzip.NewWriter(&page)
+	encoder := expfmt.NewEncoder(compressor, metricsFormat)
+	for _, family := range families {
+		if err := encoder.Encode(family); err != nil {
+			return nil, err
+		}
+	}
+	err = compressor.Close()
+	return page.Bytes(), err
+}

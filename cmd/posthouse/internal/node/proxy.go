@@ -1,0 +1,100 @@
+package node
+
+import (
+	"bufio"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/pires/go-proxyproto"
+)
+
+// A connection from a trusted proxy must begin with a PROXY header, version 1 or 2, which gives the client's address.
+// If the header were optional, a client could send its own through a proxy that sends none.
+//
+// The header is read on first use, by the connection's own goroutine, so a silent proxy does not block Accept. The
+// address serves for logs and for telling sources apart, and grants nothing. The header's destination is ignored,
+// because the check against DNS rebinding depends on the real local address.
+//
+// The library's net.Conn is not used: it would hide writev and the socket options from package endpoint.
+
+const proxyHeaderTimeout = 5 * time.Second
+
+// proxyHeader is the result of reading the PROXY header of a socket.
+type proxyHeader struct {
+	once   sync.Once
+	client net.Addr // nil if the header names none, as in the proxy's own health checks
+	rest   []byte   // read along with the header, and not yet returned by socket.Read
+	err    error
+}
+
+func isTrustedProxy(proxies []netip.Prefix, peer net.Addr) bool {
+	ip := peer.(*net.TCPAddr).AddrPort().Addr().Unmap().WithZone("")
+	return slices.ContainsFunc(proxies, func(p netip.Prefix) bool { return p.Contains(ip) })
+}
+
+// awaitProxyHeader returns c.proxy, which must not be nil, once it is filled in. A bad header closes the socket.
+func (c *socket) awaitProxyHeader() *proxyHeader {
+	h := c.proxy
+	h.once.Do(func() {
+		// A deadline would overwrite that of the socket's user.
+		timeout := time.AfterFunc(proxyHeaderTimeout, func() { c.Close() })
+		defer timeout.Stop()
+		if h.err = h.read(c.TCPConn); h.err != nil {
+			c.Close()
+		}
+		if errors.Is(h.err, errBadProxyHeader) {
+			c.pools.log.Warn("closed a connection from a trusted proxy; make it send the PROXY protocol, or remove it from trusted-proxies",
+				"remote", c.TCPConn.RemoteAddr().String(), "listener", c.LocalAddr().String(), "error", h.err)
+		}
+		if h.client != nil {
+			c.setSource(h.client)
+		}
+	})
+	return h
+}
+
+var errBadProxyHeader = errors.New("invalid PROXY header")
+
+func (h *proxyHeader) read(from io.Reader) error {
+	r := bufio.NewReaderSize(from, 256)
+	if _, err := r.Peek(1); err != nil {
+		return err // not a bad header: a TCP health check sends nothing
+	}
+	header, err := proxyproto.Read(r)
+	if err != nil {
+		return fmt.Errorf("%w: %w", errBadProxyHeader, err)
+	}
+	if client, _, ok := header.TCPAddrs(); ok && header.Command.IsProxy() {
+		h.client = client
+	}
+	h.rest, err = r.Peek(r.Buffered())
+	return err
+}
+
+// readProxied reads what follows the PROXY header.
+func (c *socket) readProxied(p []byte) (int, error) {
+	h := c.awaitProxyHeader()
+	if h.err != nil {
+		return 0, h.err
+	}
+	if len(h.rest) == 0 {
+		return c.TCPConn.Read(p)
+	}
+	n := copy(p, h.rest)
+	h.rest = h.rest[n:]
+	return n, nil
+}
+
+// RemoteAddr returns the client's address. On a connection from a trusted proxy, it waits for the PROXY header.
+func (c *socket) RemoteAddr() net.Addr {
+	if c.proxy != nil && c.awaitProxyHeader().client != nil {
+		return c.proxy.client
+	}
+	return c.TCPConn.RemoteAddr()
+}
