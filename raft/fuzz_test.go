@@ -11,6 +11,7 @@ import (
 	hraft "github.com/hashicorp/raft"
 
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // Any envelope or position that parses encodes to the same bytes.
@@ -19,6 +20,7 @@ func FuzzEnvelope(f *testing.F) {
 	f.Add([]byte{})
 	f.Add([]byte{2})
 	f.Fuzz(func(t *testing.T, b []byte) {
+		testenv.LimitCost(t, len(b))
 		e, err := parseEnvelope(b)
 		if err == nil && !bytes.Equal(e.append(nil), b) {
 			t.Fatalf("%x is read as %+v", b, e)
@@ -48,6 +50,7 @@ func FuzzConfiguration(f *testing.F) {
 	f.Add([]byte{0x81, 0xa7, 'S', 'e', 'r', 'v', 'e', 'r', 's', 0xdd, 0xff, 0xff, 0xff, 0xff}) // four billion servers
 	f.Add([]byte("\x81\xa7SeA\xf0\xdc\xb9c\x9f\xc9\xc7Hv\xff\xff\xff\xff"))                    // an extension of 3 GB
 	f.Fuzz(func(t *testing.T, b []byte) {
+		testenv.LimitCost(t, len(b))
 		r := storage.SnapshotRecord{Index: 9, Term: 2, Version: recordVersion, Configuration: append(make([]byte, 8), b...)}
 		m, err := parseRecord(r)
 		if err != nil {
@@ -141,6 +144,7 @@ func FuzzTransferMessage(f *testing.F) {
 	seed(messageRefused, []byte("disk full"))
 	f.Add([]byte{byte(messageChunk), 0xff, 0xff, 0xff, 0xff})
 	f.Fuzz(func(t *testing.T, b []byte) {
+		testenv.LimitCost(t, len(b))
 		in := bytes.NewBuffer(bytes.Clone(b))
 		s := &transferStream{conn: fakeConn{in}, idle: time.Minute}
 		for {
@@ -188,6 +192,7 @@ func FuzzStatus(f *testing.F) {
 	f.Add([]byte{0, 0, 0, 4, 'n', 'u', 'l', 'l'})
 	f.Add([]byte{0xff, 0xff, 0xff, 0xff})
 	f.Fuzz(func(t *testing.T, b []byte) {
+		testenv.LimitCost(t, len(b))
 		var s status
 		if err := readMessage(bytes.NewReader(b), &s); err != nil {
 			return

@@ -6,6 +6,8 @@ import (
 	"io"
 	"reflect"
 	"testing"
+
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 var testPreamble = preamble{
@@ -56,6 +58,7 @@ func FuzzPreamble(f *testing.F) {
 	f.Add(testPreamble.append(nil))
 	f.Add([]byte(preambleMagic))
 	f.Fuzz(func(t *testing.T, b []byte) {
+		testenv.LimitCost(t, len(b))
 		if p, err := readPreamble(bytes.NewReader(b)); err == nil {
 			again, err := readPreamble(bytes.NewReader(p.append(nil)))
 			if err != nil || !reflect.DeepEqual(again, p) {

@@ -7,6 +7,7 @@ import (
 	"maps"
 	"reflect"
 	"slices"
+	"time"
 
 	"github.com/posthouse/posthouse/router/amqp"
 	"github.com/posthouse/posthouse/router/endpoint"
@@ -63,10 +64,24 @@ func (r *Router) authChanged() {
 	r.peers.GrantsChanged()
 	r.edges.AuthChanged()
 	for _, x := range r.connections.from(0) {
-		x.client.reauthorize(x.conn)
+		x.client.reauthorizeSoon(x.conn)
 	}
 	r.forgetRemovedUsers()
 	r.fwd.UsersChanged()
+}
+
+// reauthorizeSoon calls reauthorize, which needs the connection's locks. If they are busy, the call finishes in the
+// background, so that it delays no other revocation. Calls may overtake each other: each applies the latest permissions.
+func (h *clientConn) reauthorizeSoon(c *endpoint.Conn) {
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		h.reauthorize(c)
+	}()
+	select {
+	case <-done:
+	case <-time.After(time.Millisecond):
+	}
 }
 
 // reauthorize closes a connection whose login has been revoked. Otherwise it updates the connection's permissions, and

@@ -344,7 +344,7 @@ func (d *durableLink) outcome(o *endpoint.Outcome) {
 
 func (d *durableLink) reportOutcome(h store.Handle, state amqp.DeliveryState) {
 	if sub := d.subscription(); sub != nil {
-		sub.Outcome(h, wire.WithoutReserved(state))
+		sub.Outcome(h, amqp.WithoutReserved(state))
 	}
 }
 

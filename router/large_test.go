@@ -387,7 +387,6 @@ func TestLargeMessageWithOtherFormat(t *testing.T) {
 	r := start(t, withStore(st))[0]
 	for _, size := range []int{forward.MaxInline + 1, 4 << 20} {
 		message := large(size)
-		message[0] = 77
 		pub := dialRaw(t, r, amqp.RoleSender, "films", 1<<20)
 		pub.awaitCredit()
 		pub.write(&amqp.Transfer{DeliveryID: amqp.Some(uint32(0)), DeliveryTag: []byte{1},

@@ -139,7 +139,7 @@ func TestWildcardSubscriberOfUnusualMessages(t *testing.T) {
 	sub, pub := dialRaw(t, r, amqp.RoleReceiver, "a.*", 1<<20), dialRaw(t, r, amqp.RoleSender, "a.b", 1<<20)
 	eventually(t, "the subscriber is attached", func() bool { return r.fwd.Table.HasWildcardConsumers("a.b") })
 	pub.awaitCredit()
-	for i, payload := range [][]byte{[]byte("opaque"), (&amqp.Header{Durable: true}).Append(nil)} {
+	for i, payload := range [][]byte{(&amqp.Message{Value: "opaque"}).Append(nil), (&amqp.Header{Durable: true}).Append(nil)} {
 		format := uint32(1-i) << 8
 		pub.write(&amqp.Transfer{DeliveryID: amqp.Some(uint32(i)), DeliveryTag: []byte{byte(i)}, MessageFormat: amqp.Some(format)}, payload...)
 		_, got := next[*amqp.Transfer](sub)

@@ -10,6 +10,8 @@ import (
 	"testing"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // fill commits n keys with values of a few KiB, and returns them.
@@ -204,6 +206,7 @@ func FuzzChunk(f *testing.F) {
 	f.Add(b[:len(b)-8])
 	f.Add(h.Append(nil))
 	f.Fuzz(func(t *testing.T, b []byte) {
+		testenv.LimitCost(t, len(b))
 		// Add a valid checksum, so that the decoder gets past it.
 		if r, err := openChunk(seal(append([]byte(nil), b...)), h, exportPosition{}); err == nil {
 			if _, err := r.verify(exportPosition{}); err != nil && !errors.Is(err, ErrChunk) {

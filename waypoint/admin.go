@@ -125,10 +125,14 @@ func invalidf(format string, args ...any) error {
 	return admin.Errorf(admin.ErrInvalid, format, args...)
 }
 
-// optionalTime converts Unix milliseconds, where 0 means none.
+// latestTime is the latest time that the admin API reports. JSON has no years above 9999, in any time zone.
+var latestTime = time.Date(9999, time.December, 31, 0, 0, 0, 0, time.UTC)
+
+// optionalTime converts Unix milliseconds, where 0 means none. A client may have chosen them, so the result is limited
+// to the range from 1970 to latestTime.
 func optionalTime(ms int64) *time.Time {
 	if ms == 0 {
 		return nil
 	}
-	return new(time.UnixMilli(ms).UTC())
+	return new(time.UnixMilli(min(max(ms, 0), latestTime.UnixMilli())).UTC())
 }

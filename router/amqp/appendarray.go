@@ -1,9 +1,9 @@
 package amqp
 
 import (
-	"bytes"
 	"encoding/binary"
 	"math"
+	"slices"
 	"time"
 )
 
@@ -16,8 +16,10 @@ func appendArray(b []byte, a Array) []byte {
 		}
 		return endCompound(append(b, a.Constructor...), at, 0, fcArray32)
 	}
-	var items []any
-	b, items = appendDescriptors(b, a.Items)
+	for _, d := range a.Descriptors {
+		b = AppendValue(append(b, fcDescribed), d)
+	}
+	items := a.Items
 	code := constructorOf(items[0])
 	for _, v := range items {
 		code = commonCode(code, v)
@@ -27,27 +29,6 @@ func appendArray(b []byte, a Array) []byte {
 		b = appendData(b, code, v)
 	}
 	return endCompound(b, at, len(items), fcArray32)
-}
-
-// appendDescriptors appends the descriptors that the items share, and returns the items with those descriptors removed.
-func appendDescriptors(b []byte, items []any) ([]byte, []any) {
-	for {
-		first, ok := items[0].(Described)
-		if !ok || first.Descriptor == nil {
-			return b, items
-		}
-		descriptor := AppendValue(nil, first.Descriptor)
-		inner := make([]any, len(items))
-		for i, v := range items {
-			d, ok := v.(Described)
-			if !ok || d.Descriptor == nil || !bytes.Equal(AppendValue(nil, d.Descriptor), descriptor) {
-				panic("amqp: array of values with different descriptors")
-			}
-			inner[i] = d.Value
-		}
-		b = append(append(b, fcDescribed), descriptor...)
-		items = inner
-	}
 }
 
 // constructorOf returns the shortest format code that can encode v as an array element.
@@ -203,16 +184,18 @@ func appendInteger(b []byte, code byte, v uint64) []byte {
 
 // appendCompoundData appends a list, map or array in its 32-bit encoding, without a constructor.
 func appendCompoundData(b []byte, v any) []byte {
-	value := AppendValue(nil, v)
-	switch code := value[0]; {
+	at := len(b)
+	b = AppendValue(b, v)
+	switch code := b[at]; {
 	case code == fcList0:
-		return append(b, 0, 0, 0, 4, 0, 0, 0, 0)
+		return append(b[:at], 0, 0, 0, 4, 0, 0, 0, 0)
 	case formats[code].width == 1:
-		b = binary.BigEndian.AppendUint32(b, uint32(value[1])+3) // the count grows from 1 byte to 4
-		b = binary.BigEndian.AppendUint32(b, uint32(value[2]))
-		return append(b, value[3:]...)
+		var header [8]byte
+		binary.BigEndian.PutUint32(header[:], uint32(b[at+1])+3) // the count grows from 1 byte to 4
+		binary.BigEndian.PutUint32(header[4:], uint32(b[at+2]))
+		return slices.Replace(b, at, at+3, header[:]...)
 	}
-	return append(b, value[1:]...)
+	return slices.Delete(b, at, at+1)
 }
 
 // appendWidth appends the size prefix of a variable-width element.

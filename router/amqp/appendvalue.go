@@ -10,7 +10,7 @@ import (
 )
 
 // AppendValue appends the encoding of v to b. It panics if v, or a value inside it, is not of a type listed in the
-// package comment, or if the items of an [Array] differ in type.
+// package comment, or if the items of an [Array] differ in type or are [Described].
 func AppendValue(b []byte, v any) []byte {
 	switch v := v.(type) {
 	case nil:

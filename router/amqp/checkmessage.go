@@ -6,18 +6,31 @@ import "fmt"
 // nothing, but many client libraries decode recursively.
 const maxCheckDepth = 128
 
+const reasonNoConstructor = "empty array without an element constructor"
+
 var reasonTooDeep = fmt.Sprintf("nested deeper than %d", maxCheckDepth)
 
 // CheckMessage returns a [*DecodeError] if payload is not a well-formed message (3.2). It checks the order and types of
 // the sections and the structure of every value. Many client libraries close their connection on a message that they
-// cannot decode, so without this check one publisher could disconnect every subscriber.
+// cannot decode, so without this check one publisher could disconnect every subscriber. It also refuses annotation
+// keys that a client could read as starting with [ReservedPrefix], unless an [Edit] can remove them.
 //
 // It tolerates errors that leave the structure intact, such as invalid UTF-8 or a symbol in place of a string. If
 // complete is false, payload is only the start of a message and truncation is not an error. CheckMessage does not
 // allocate for a valid message.
 func CheckMessage(payload []byte, complete bool) error {
+	r := reader{b: payload}
+	r.checkSections()
+	if r.err == nil || (r.incomplete && !complete) {
+		return nil
+	}
+	return r.err
+}
+
+func (r *reader) checkSections() {
 	var s Sections
-	r, next := reader{b: payload}, SectionHeader
+	size := len(r.b)
+	next := SectionHeader
 	for len(r.b) > 0 {
 		r.typ, r.field = "message", ""
 		x, body := r.sectionKind()
@@ -27,14 +40,10 @@ func CheckMessage(payload []byte, complete bool) error {
 		r.checkSection(x, body)
 		s.body = max(s.body, body)
 		if x == SectionFooter {
-			s.spans[x].End = len(payload)
+			s.spans[x].End = size
 		}
 		next = x + 1
 	}
-	if r.err == nil || r.incomplete && !complete {
-		return nil
-	}
-	return r.err
 }
 
 func (r *reader) checkSection(x Section, body BodyKind) {
@@ -50,6 +59,14 @@ func (r *reader) checkSection(x Section, body BodyKind) {
 		items, n := r.mapItems()
 		rest := r.enter(items)
 		r.checkTextKeys(n)
+		r.leave(rest)
+	case x == SectionDeliveryAnnotations, x == SectionMessageAnnotations, x == SectionFooter:
+		items, n := r.mapItems()
+		rest := r.enter(items)
+		for ; n > 0 && r.err == nil; n -= 2 {
+			r.checkAnnotationKey(x)
+			r.check(1)
+		}
 		r.leave(rest)
 	default:
 		r.check(0)
@@ -199,7 +216,9 @@ func (r *reader) checkItemsOf(code byte, n uint32, depth int) {
 
 func (r *reader) checkArray(n uint32, depth int) {
 	if n == 0 && len(r.b) == 0 {
-		return // tolerate an empty array without the constructor that 1.2 requires
+		// A client that expects the constructor (1.2) would take the next byte for it, and misread all that follows.
+		r.fail(ErrCondDecodeError, reasonNoConstructor)
+		return
 	}
 	for r.code() == fcDescribed && r.err == nil {
 		depth++

@@ -30,7 +30,7 @@ func TestCheckMessage(t *testing.T) {
 		"an unknown type": value("00 a3 01 78 a1 01 78"), "deep": join(value(""), nestedLists(maxCheckDepth)),
 		"invalid UTF-8":                             value("a1 01 ff"),
 		"an array":                                  value("e0 04 02 50 01 02"),
-		"an empty array":                            value("e0 01 00"),
+		"an empty array":                            value("e0 02 00 40"),
 		"an array of lists":                         value("e0 08 02 c0 01 00 03 01 50 01"),
 		"an array of a described type":              value("e0 06 01 00 53 01 50 07"),
 		"extra properties fields":                   unhex(t, "00 53 73 c0 0f 0e"+strings.Repeat("40", 14)),
@@ -40,6 +40,7 @@ func TestCheckMessage(t *testing.T) {
 		if err := CheckMessage(payload, true); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}
+		compareStreamChecker(t, payload, 1)
 		for cut := range payload {
 			if err := CheckMessage(payload[:cut], false); err != nil {
 				t.Errorf("the first %d bytes of %s: %v", cut, name, err)
@@ -52,6 +53,7 @@ func TestCheckMessage(t *testing.T) {
 		"not a message section":                         join(secValue, unhex(t, "00 53 79 40")),
 		"header: section is duplicated or out of order": join(secData, secHeader),
 		"body: section is duplicated or out of order":   join(secData, secFooter, secData),
+		"without an element constructor":                value("e0 01 00"),
 		"expected binary":                               unhex(t, "00 53 75 a1 00"),
 		"properties.to: expected string, found int":     unhex(t, "00 53 73 c0 05 03 40 40 54 07"),
 		"properties.user-id: expected binary":           unhex(t, "00 53 73 c0 05 02 40 a1 01 78"),
@@ -66,6 +68,7 @@ func TestCheckMessage(t *testing.T) {
 		"array: item count exceeds":                     value("c0 09 01 e0 06 09 50 01 02 03 04"),
 	} {
 		reason = strings.TrimPrefix(reason, "array: ")
+		compareStreamChecker(t, payload, 1)
 		for _, whole := range []bool{true, false} {
 			if err := CheckMessage(payload, whole); err == nil || !strings.Contains(err.Error(), reason) {
 				t.Errorf("complete=%t: got %v, want %q", whole, err, reason)

@@ -146,6 +146,10 @@ func (f *fields) symbols(field string) []Symbol {
 	switch f.code() {
 	case fcArray8, fcArray32:
 		array, _ := f.value(0).(Array)
+		if array.Descriptors != nil {
+			f.invalid("expected an array of symbols")
+			return nil
+		}
 		items = array.Items
 	case fcList0, fcList8, fcList32:
 		items, _ = f.value(0).([]any)

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"encoding/binary"
 	"math"
-	"slices"
 )
 
 // DecodeValue decodes the first value in b and returns the remaining bytes. v does not alias b. See the package comment
@@ -141,7 +140,7 @@ func (r *reader) variableValue(code byte, d []byte) any {
 }
 
 func (r *reader) compoundValue(code byte, items []byte, n uint32, depth int) any {
-	sub := reader{b: items, typ: r.typ, field: r.field, zeroWidth: r.zeroWidth}
+	sub := reader{b: items, typ: r.typ, field: r.field, zeroWidth: r.zeroWidth, inKey: r.inKey}
 	var v any
 	switch code {
 	case fcList8, fcList32:
@@ -180,15 +179,19 @@ func (r *reader) mapValue(n uint32, depth int) Map {
 		r.fail(ErrCondDecodeError, "map with an odd number of items")
 	}
 	m := make(Map, 0, initialCap(count/2))
+	inKey := r.inKey
 	for range count / 2 {
+		r.inKey = true
 		k := r.value(depth + 1)
+		r.inKey = inKey
 		v := r.value(depth + 1)
 		if r.err != nil {
 			return nil
 		}
 		m = append(m, MapEntry{Key: k, Value: v})
 	}
-	if r.err == nil && m.hasDuplicateKey() {
+	// Checking a map inside a key would encode the same bytes again at every level.
+	if r.err == nil && !inKey && m.hasDuplicateKey() {
 		r.fail(ErrCondDecodeError, "duplicate map key")
 	}
 	return m
@@ -237,7 +240,7 @@ func (r *reader) arrayValue(n uint32, depth int) Array {
 	if n == 0 {
 		return Array{Constructor: bytes.Clone(whole[:len(whole)-len(r.b)])}
 	}
-	return Array{Items: r.elements(code, int(n), descriptors, depth+1)}
+	return Array{Items: r.elements(code, int(n), depth+1), Descriptors: descriptors}
 }
 
 // checkElements reports whether n elements of the given format can fit in the remaining input, and fails if not.
@@ -263,7 +266,7 @@ func (r *reader) checkElements(code byte, n uint32) bool {
 	return true
 }
 
-func (r *reader) elements(code byte, n int, descriptors []any, depth int) []any {
+func (r *reader) elements(code byte, n int, depth int) []any {
 	if depth > MaxDepth {
 		r.tooDeep()
 		return nil
@@ -273,9 +276,6 @@ func (r *reader) elements(code byte, n int, descriptors []any, depth int) []any 
 		v := r.data(code, depth)
 		if r.err != nil {
 			return nil
-		}
-		for _, d := range slices.Backward(descriptors) {
-			v = Described{Descriptor: d, Value: v}
 		}
 		items = append(items, v)
 	}

@@ -57,6 +57,11 @@ func delayMillis(key Symbol, v Raw, want string) (int64, error) {
 	if v.IsNull() || ok && n >= 0 {
 		return n, nil
 	}
-	value, _ := v.Value()
+	// Decoding a large value only to quote its start would cost many times its size.
+	const maxQuoted = 256
+	var value any = typeName(v[0])
+	if len(v) <= maxQuoted {
+		value, _ = v.Value()
+	}
 	return 0, fmt.Errorf("message annotation %s is %.40q; it must be %s, and not negative", key, fmt.Sprint(value), want)
 }

@@ -12,6 +12,9 @@
 // based on a claimed length, and reject nesting beyond [MaxDepth]. Their errors are of type [*DecodeError], which names
 // the type and field and carries the condition to send to the peer.
 //
+// Decoding a value, and any walk of the result, costs time and memory linear in its encoded size: decoded values share
+// no parts, and one input may have only 1,024 array items that take no bytes.
+//
 // Decoders are lenient where clients differ. A composite may have fewer or more fields than specified, an unknown
 // described type is preserved as [Described], a single symbol or a list can stand for an array of symbols, and the keys
 // of a fields map may be strings.

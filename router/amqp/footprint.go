@@ -92,7 +92,7 @@ func footprint(v any) int64 {
 	case []any:
 		return sliceSize + anysFootprint(v)
 	case Array:
-		return 2*sliceSize + anysFootprint(v.Items) + int64(cap(v.Constructor))
+		return 3*sliceSize + anysFootprint(v.Items) + anysFootprint(v.Descriptors) + int64(cap(v.Constructor))
 	case Map:
 		n := sliceSize + int64(cap(v))*entrySize
 		for i := range v {

@@ -3,15 +3,21 @@ package amqp
 import (
 	"bytes"
 	"testing"
+
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // FuzzValue checks that every decodable value survives a round trip. It compares encodings, because NaN differs from
 // itself.
 func FuzzValue(f *testing.F) {
+	for _, costly := range testenv.CostlyValues() {
+		f.Add(costly)
+	}
 	for _, c := range encodings {
 		f.Add(unhex(f, c.bytes))
 	}
 	f.Fuzz(func(t *testing.T, in []byte) {
+		testenv.LimitCost(t, len(in))
 		v, rest, err := DecodeValue(in)
 		skipped := reader{b: in}
 		skipped.skip(0)
@@ -22,8 +28,13 @@ func FuzzValue(f *testing.F) {
 			t.Fatalf("decoding leaves %x, skipping %x, %v", rest, skipped.b, skipped.err)
 		}
 		checked := reader{b: in}
-		if checked.check(0); checked.err != nil || !bytes.Equal(checked.b, rest) {
+		checked.check(0)
+		onlyDecodable := checked.err != nil && checked.err.Reason == reasonNoConstructor
+		if !onlyDecodable && (checked.err != nil || !bytes.Equal(checked.b, rest)) {
 			t.Fatalf("decoding leaves %x, checking %x, %v", rest, checked.b, checked.err)
+		}
+		if size := footprint(v); size > int64(128*len(in)+64*maxZeroWidth) {
+			t.Fatalf("%d bytes decode into %d", len(in), size)
 		}
 		once := AppendValue(nil, v)
 		again, rest, err := DecodeValue(once)
@@ -37,6 +48,9 @@ func FuzzValue(f *testing.F) {
 }
 
 func FuzzPerformative(f *testing.F) {
+	for _, costly := range testenv.CostlyBegins() {
+		f.Add(costly)
+	}
 	for _, c := range performatives {
 		f.Add(append(c.p.Append(nil), "payload"...))
 	}
@@ -46,6 +60,7 @@ func FuzzPerformative(f *testing.F) {
 		}
 	}
 	f.Fuzz(func(t *testing.T, in []byte) {
+		testenv.LimitCost(t, len(in))
 		p, payload, err := DecodePerformative(in)
 		if err != nil {
 			return
@@ -65,6 +80,9 @@ func FuzzPerformative(f *testing.F) {
 }
 
 func FuzzState(f *testing.F) {
+	for _, costly := range testenv.CostlyValues() {
+		f.Add(append([]byte{fcDescribed, fcSmallUlong, 0xff}, costly...))
+	}
 	for _, s := range []DeliveryState{
 		nil, Accepted{}, Rejected{&Error{Condition: "a", Info: map[Symbol]any{"b": 1}}}, Released{}, Received{1, 2}, Declared{[]byte("t")},
 		Modified{true, true, map[Symbol]any{"a": nil}}, TransactionalState{[]byte("t"), Modified{}}, Described{Symbol("x"), "y"},
@@ -72,6 +90,7 @@ func FuzzState(f *testing.F) {
 		f.Add(AppendState(nil, s))
 	}
 	f.Fuzz(func(t *testing.T, in []byte) {
+		testenv.LimitCost(t, len(in))
 		s, _, err := DecodeState(in)
 		if err != nil {
 			return
@@ -97,6 +116,7 @@ func FuzzSASL(f *testing.F) {
 		}
 	}
 	f.Fuzz(func(t *testing.T, in []byte) {
+		testenv.LimitCost(t, len(in))
 		x, err := DecodeSASL(in)
 		if err != nil {
 			return
@@ -116,6 +136,7 @@ func FuzzFrames(f *testing.F) {
 	f.Add([]byte("AMQP\x00\x01\x00\x00"), uint16(65535))
 	f.Add([]byte{0, 0, 0, 12, 3, 0, 0, 0, 1, 2, 3, 4}, uint16(12))
 	f.Fuzz(func(t *testing.T, in []byte, max uint16) {
+		testenv.LimitCost(t, len(in))
 		_, _ = ParseProtocolHeader(in)
 		for rest := in; ; {
 			size, sizeErr := FrameSize(rest, uint32(max))
@@ -153,10 +174,15 @@ func messageSeeds(f *testing.F) [][]byte {
 }
 
 func FuzzMessage(f *testing.F) {
+	for _, costly := range testenv.CostlyMessages() {
+		f.Add(costly, uint16(7))
+	}
 	for _, m := range messageSeeds(f) {
 		f.Add(m, uint16(len(m)/2))
 	}
 	f.Fuzz(func(t *testing.T, in []byte, cut uint16) {
+		testenv.LimitCost(t, len(in))
+		compareStreamChecker(t, in, 1+int(cut))
 		var s, head Sections
 		err := s.Scan(in)
 		complete, headErr := head.ScanHead(in[:min(int(cut), len(in))])
@@ -173,6 +199,7 @@ func FuzzMessage(f *testing.F) {
 			}
 		}
 		callAllAccessors(t, &s)
+		_, _ = s.Delay()
 		checkErr := CheckMessage(in, true)
 		if err := CheckMessage(in[:min(int(cut), len(in))], false); err != nil && checkErr == nil {
 			t.Fatalf("CheckMessage of a prefix of a valid message: %v", err)
@@ -248,10 +275,14 @@ func callRawAccessors(r Raw) {
 
 // FuzzEdit checks that an edit preserves the bare message and all unchanged entries byte for byte.
 func FuzzEdit(f *testing.F) {
+	for _, costly := range testenv.CostlyMessages() {
+		f.Add(costly, "a", "b", uint8(0xff), false)
+	}
 	for i, m := range messageSeeds(f) {
 		f.Add(m, "x-opt-m", "x-opt-new", uint8(i), i%2 == 0)
 	}
 	f.Fuzz(func(t *testing.T, in []byte, key1, key2 string, bits uint8, drop bool) {
+		testenv.LimitCost(t, len(in)+len(key1)+len(key2))
 		var s Sections
 		if s.Scan(in) != nil {
 			return

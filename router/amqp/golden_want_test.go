@@ -182,7 +182,7 @@ var goldenWant = map[string][]any{
 			int8(-7), int16(-300), int32(-7), int32(-70000), int64(-7), int64(-1 << 40), float32(0.5), 1.5, Decimal32{1, 2, 3, 4},
 			Decimal64{1, 2, 3, 4, 5, 6, 7, 8}, Decimal128(bytes0to15), Char('\u2709'), Timestamp(sentAt), UUID(bytes0to15), []byte{0, 255},
 			"ä世", Symbol("sym"), []any{}, []any{int64(1), []any{"two"}}, Map{{"k", Map{{Symbol("s"), int64(1)}}}},
-			Array{Items: []any{int32(1), int32(-200)}}, Array{Items: []any{Described{Symbol("d:e"), "a"}, Described{Symbol("d:e"), "b"}}},
+			Array{Items: []any{int32(1), int32(-200)}}, Array{Items: []any{"a", "b"}, Descriptors: []any{Symbol("d:e")}},
 		})},
 		message{first(2, "3"), fromProton(strings.Repeat("x", 3000))},
 		message{settled(first(3, "settled")), fromProton(Map{{"a", Described{FilterSelectorCode, "s"}}})},

@@ -13,6 +13,7 @@ type reader struct {
 	typ, field string // names for error messages
 	zeroWidth  int    // zero-width array elements seen so far
 	incomplete bool   // err was caused by the end of the outermost input
+	inKey      bool   // the input is part of a map key
 	entered    int    // nesting level of enter calls
 }
 

@@ -81,7 +81,11 @@ func (m Map) Get(key string) (any, bool) {
 // Array is an AMQP array. All items must have the same type.
 type Array struct {
 	Items []any
-	// Constructor is the encoded element constructor of an empty array. It is ignored if there are items.
+	// Descriptors describe every item, outermost first. The items themselves are not [Described]: a descriptor can be
+	// an array too, so repeating it for each item would make a walk of the value exponential in its encoded size.
+	Descriptors []any
+	// Constructor is the encoded element constructor of an empty array, including its descriptors. It is ignored if
+	// there are items.
 	Constructor []byte
 }
 

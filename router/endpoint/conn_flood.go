@@ -85,3 +85,33 @@ func (rd *reader) limitFlood() {
 // CountRequest records work for the peer that costs about as much as an attach, and that moves no message. See
 // Config.RequestCost. It is safe for concurrent use.
 func (c *Conn) CountRequest() { c.rd.requests.Add(1) }
+
+// dispositionWork measures what one disposition costs beyond its own bytes. A range can name every unsettled delivery
+// again and again, and its state is copied for each of them.
+type dispositionWork struct {
+	deliveries int
+	repeats    int // deliveries that it neither settled nor gave their first state
+}
+
+// What counts as one unproductive frame.
+const (
+	repeatsPerFrame    = 16
+	stateBytesPerFrame = 1 << 10
+)
+
+func (w *dispositionWork) add(progress bool) {
+	w.deliveries++
+	if !progress {
+		w.repeats++
+	}
+}
+
+// frames returns the work as a number of unproductive frames.
+func (w *dispositionWork) frames(state amqp.DeliveryState) int {
+	if w.deliveries <= 1 {
+		return 0
+	}
+	framesPerCopy := int(amqp.StateFootprint(state) / stateBytesPerFrame)
+	// The reader sleeps for what it is charged, and must not miss its idle timeout because of one frame.
+	return min(w.repeats/repeatsPerFrame+(w.deliveries-1)*framesPerCopy, floodBurst)
+}

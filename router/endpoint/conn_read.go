@@ -102,6 +102,9 @@ func (rd *reader) awaitAttachResponse() {
 	rd.pendingLink = nil
 }
 
+// maxEventsPerLock ends a batch of frames early, because each disposition can queue an event for every unsettled delivery.
+const maxEventsPerLock = 4096
+
 // processFrames processes all complete buffered frames and dispatches their events. It returns false if the reader
 // should stop.
 func (rd *reader) processFrames() bool {
@@ -113,8 +116,10 @@ func (rd *reader) processFrames() bool {
 		if !rd.opened && !c.isClient {
 			batch = 1 // Handler.Opened decides who pays for the frames behind the open
 		}
-		for n < batch && !rd.discardInput && !c.closeRcvd && !c.dead && rd.nextLocked() {
+		full := false
+		for !full && !rd.discardInput && !c.closeRcvd && !c.dead && rd.nextLocked() {
 			n++
+			full = n == batch || len(c.events) >= maxEventsPerLock
 		}
 		c.stats.FramesIn += uint64(n)
 		c.stats.BytesIn += rd.bytes
@@ -135,7 +140,7 @@ func (rd *reader) processFrames() bool {
 			return false
 		}
 		rd.limitFlood()
-		if n < batch {
+		if !full {
 			return true
 		}
 	}

@@ -298,6 +298,7 @@ func FuzzConnection(f *testing.F) {
 		f.Add(byte(5+8*i), b)
 	}
 	f.Fuzz(func(t *testing.T, mode byte, data []byte) {
+		testenv.LimitCost(t, len(data))
 		if len(data) > 4096 {
 			return
 		}
@@ -368,6 +369,7 @@ func FuzzConversation(f *testing.F) {
 		f.Add(byte(i), b)
 	}
 	f.Fuzz(func(t *testing.T, mode byte, choices []byte) {
+		testenv.LimitCost(t, len(choices))
 		if len(choices) > 2000 {
 			return
 		}

@@ -195,7 +195,7 @@ func (r *Receiver) appendLocked(t *amqp.Transfer, payload []byte) {
 	c := r.session.conn
 	switch {
 	case cur.stream != nil:
-		r.appendStreamLocked(payload)
+		r.appendStreamLocked(payload, !t.More)
 	case t.More && r.startsStreamLocked(received+uint64(len(payload))):
 		r.beginStreamLocked(payload)
 	case cur.message != nil:
@@ -205,7 +205,7 @@ func (r *Receiver) appendLocked(t *amqp.Transfer, payload []byte) {
 	default:
 		cur.message = CopyMessage(payload, c.cfg.Budget)
 	}
-	if t.More {
+	if t.More && !cur.discard {
 		r.partialSize.Store(cur.charge())
 		if !cur.registered && c.cfg.Budget != nil && !c.cfg.Internal {
 			cur.registered = true

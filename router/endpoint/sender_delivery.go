@@ -16,6 +16,7 @@ type outDelivery struct {
 	presettled    bool   // sent settled
 	tracked       bool   // sent settled, but Outgoing.Track requires an Outcome
 	holdSettle    bool
+	hasState      bool // the peer has sent a disposition for it
 	hasOutcome    bool // the peer sent an outcome and waits for Sender.Settle
 	revoked       bool // state replaces whatever outcome the peer sends
 	aborted       bool // the next frame is an aborted transfer
@@ -107,7 +108,7 @@ func (s *Sender) receiveStateLocked(d *outDelivery, state amqp.DeliveryState, se
 	case autoSettle && d.revoked:
 		s.settleLocked(d, d.state)
 	case autoSettle:
-		s.settleLocked(d, state)
+		s.settleLocked(d, trimState(state, maxEchoFootprint))
 	default:
 		d.hasOutcome = d.hasOutcome || amqp.IsOutcome(state)
 		e.out, e.gen = d, d.gen
@@ -211,6 +212,7 @@ func (s *Sender) freeLocked(d *outDelivery) {
 	d.gen++
 	d.sender, d.message, d.tap, d.tail, d.state, d.cookie = nil, nil, nil, nil, nil, nil
 	d.presettled, d.tracked = false, false
+	d.hasState = false
 	d.started, d.finished, d.settled, d.holdSettle, d.hasOutcome, d.revoked, d.aborted, d.resume = false,
 		false, false, false, false, false, false, false
 	d.sent = 0

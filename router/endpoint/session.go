@@ -205,6 +205,9 @@ func (s *Session) receiveLocked(code uint64, body []byte) bool {
 		rd.requests.Add(1 + uint32(len(body))/requestBytes)
 		a := new(amqp.Attach)
 		if _, err = a.Decode(body); err == nil {
+			if a.Source != nil {
+				a.Source.DefaultOutcome = trimState(a.Source.DefaultOutcome, maxOutcomeFootprint)
+			}
 			s.receiveAttachLocked(a, max(int64(len(body)), a.Footprint()))
 		}
 	case amqp.CodeDetach:
@@ -322,13 +325,17 @@ func (s *Session) linkLocked(handle uint32) *link {
 }
 
 func (s *Session) receiveDispositionLocked(d *amqp.Disposition) {
+	var work dispositionWork
 	switch {
 	case serialLess(d.Last, d.First):
 		s.failLocked(amqp.Errorf(amqp.ErrCondInvalidField, "disposition has first %d after last %d", d.First, d.Last))
 	case d.Role == amqp.RoleReceiver:
+		d.State = trimState(d.State, maxOutcomeFootprint)
 		missing := uint64(d.Last-d.First) + 1
 		s.outUnsettled.each(d.First, d.Last, func(id uint32, o *outDelivery) {
 			missing--
+			work.add(d.Settled || !o.hasState)
+			o.hasState = true
 			o.sender.receiveStateLocked(o, d.State, d.Settled)
 		})
 		if state, ok := d.State.(amqp.TransactionalState); ok && state.Outcome != nil && missing > 0 {
@@ -337,9 +344,11 @@ func (s *Session) receiveDispositionLocked(d *amqp.Disposition) {
 		}
 	default:
 		s.inUnsettled.each(d.First, d.Last, func(id uint32, i *inDelivery) {
+			work.add(d.Settled)
 			i.receiver.senderStateLocked(i, d.State, d.Settled)
 		})
 	}
+	s.conn.rd.unproductiveFrames += work.frames(d.State)
 }
 
 // newHandleLocked returns the lowest free local handle (2.7.3), or false if none is free.

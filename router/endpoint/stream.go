@@ -1,6 +1,10 @@
 package endpoint
 
-import "sync"
+import (
+	"sync"
+
+	"github.com/posthouse/posthouse/router/amqp"
+)
 
 // A Stream is a large message that can be forwarded while it is still being received. Handler.Delivered announces it
 // once it exceeds Config.StreamThreshold, and Handler.StreamEnded reports its end. It buffers only the bytes from the
@@ -13,6 +17,9 @@ type Stream struct {
 	overrunMargin int64         // additional lag at which the reader pauses
 	data          any
 	eventQueued   bool // a growth event is queued; guarded by the receiver's Conn.mu
+
+	checker   *amqp.StreamChecker // nil unless the remaining frames are checked; guarded by the receiver's Conn.mu
+	malformed error               // the defect of the first part; immutable
 
 	// mu is acquired after Conn.mu. Only holders.mu may be acquired under it.
 	mu          sync.Mutex
@@ -63,6 +70,10 @@ func newStream(r *Receiver, head *Message) *Stream {
 
 // Receiver returns the link on which the message arrives.
 func (st *Stream) Receiver() *Receiver { return st.receiver }
+
+// Malformed returns the defect that [Receiver.CheckStreams] found in the first part of the message, if any. The Handler
+// must not forward such a message: the rest of it is not checked.
+func (st *Stream) Malformed() error { return st.malformed }
 
 // Data returns the value stored by SetData.
 func (st *Stream) Data() any { return st.data }

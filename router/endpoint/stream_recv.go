@@ -1,6 +1,10 @@
 package endpoint
 
-import "bytes"
+import (
+	"bytes"
+
+	"github.com/posthouse/posthouse/router/amqp"
+)
 
 // SetStreamThreshold overrides Config.StreamThreshold for later messages on this link. size is in bytes; zero disables
 // streaming.
@@ -25,6 +29,15 @@ func (r *Receiver) startsStreamLocked(size uint64) bool {
 	return size > r.streamThreshold || startsEarly
 }
 
+// CheckStreams makes the link check that each later Stream is a well-formed message, before a Tap can read its bytes.
+// [Stream.Malformed] reports a defect in the first part. A later one aborts the Stream and detaches the link.
+func (r *Receiver) CheckStreams() {
+	c := r.Conn()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	r.checkStreams = true
+}
+
 // beginStreamLocked turns the current delivery into a Stream, queues its Delivered event, and appends payload.
 func (r *Receiver) beginStreamLocked(payload []byte) {
 	c, cur := r.session.conn, &r.cur
@@ -38,14 +51,24 @@ func (r *Receiver) beginStreamLocked(payload []byte) {
 		e.in, e.gen, e.second = cur.in, cur.in.gen, cur.in.second
 	}
 	cur.stream = newStream(r, cur.message)
+	if r.checkStreams {
+		cur.stream.checker, cur.stream.malformed = amqp.NewStreamChecker(cur.message.Bytes())
+	}
 	cur.message = nil
 	e.extra = &eventExtra{stream: cur.stream}
 	c.events = append(c.events, e)
-	r.appendStreamLocked(payload)
+	r.appendStreamLocked(payload, false)
 }
 
 // appendStreamLocked appends a frame's payload to the current Stream, and queues an event that wakes its Taps.
-func (r *Receiver) appendStreamLocked(payload []byte) {
+func (r *Receiver) appendStreamLocked(payload []byte, last bool) {
+	if checker := r.cur.stream.checker; checker != nil {
+		if err := checker.Check(payload, last); err != nil {
+			r.failLocked(amqp.Errorf(amqp.ErrCondDecodeError, "malformed message: %v", err))
+			r.dropPartialLocked()
+			return
+		}
+	}
 	if len(payload) == 0 {
 		return
 	}

@@ -418,10 +418,15 @@ var mutants = []mutant{
 		assertion: `\d+ settled messages have arrived, \d+ before`,
 	},
 	{
+		name: "stream-not-validated", guarantee: "G15",
+		edits: []edit{{"router/internal/forward/publisher.go", `link.CheckStreams()`, ``}},
+		pkg:   "./router", test: "TestG15SectionsCannotBeForged",
+		assertion: `the forged message was not refused`,
+	},
+	{
 		name: "message-not-validated", guarantee: "G11",
-		edits: []edit{{"router/internal/forward/publisher.go", `if in.Format == wire.FormatAMQP && (p.edge == nil ||`,
-			`if in.Format == wire.FormatAMQP && (p.edge != nil ||`}},
-		pkg: "./router", test: "TestG11MalformedMessages",
+		edits: []edit{{"router/internal/forward/publisher.go", `} else if !checkedByEdge {`, `} else if checkedByEdge {`}},
+		pkg:   "./router", test: "TestG11MalformedMessages",
 		assertion: `truncated body: got {Error:<nil>}`,
 	},
 	{

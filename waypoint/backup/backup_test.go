@@ -14,6 +14,7 @@ import (
 
 	"github.com/posthouse/posthouse/storage"
 	"github.com/posthouse/posthouse/storage/storagetest"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 var testHeader = Header{Cluster: "c", Node: "n", Shards: 2, FeatureLevel: 1}
@@ -194,6 +195,7 @@ func FuzzReader(f *testing.F) {
 	}
 	w := must(NewWriter(io.Discard, testHeader))
 	f.Fuzz(func(t *testing.T, data []byte, at uint8) {
+		testenv.LimitCost(t, len(data))
 		i := int(at) % len(original)
 		if i == 0 {
 			_, _ = verify(data)

@@ -7,6 +7,8 @@ import (
 	"reflect"
 	"testing"
 	"time"
+
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // fill sets every member of a struct to a distinct valid value.
@@ -93,6 +95,7 @@ func FuzzDecodePolicy(f *testing.F) {
 	f.Add(fullPolicy().Encode())
 	f.Add(fullPolicy().Default.Defaults.Encode())
 	f.Fuzz(func(t *testing.T, b []byte) {
+		testenv.LimitCost(t, len(b))
 		_, _ = DecodeLimits(b)
 		if p, err := DecodePolicy(b); err == nil {
 			if again, err := DecodePolicy(p.Encode()); err != nil || !bytes.Equal(again.Encode(), p.Encode()) {

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 func scan(t testing.TB, m *amqp.Message) *amqp.Sections {
@@ -336,6 +337,9 @@ func TestErrors(t *testing.T) {
 }
 
 func FuzzSelector(f *testing.F) {
+	for _, costly := range testenv.CostlyMessages() {
+		f.Add("amqp.message_id = 'x' OR JMSMessageID = 'x'", costly)
+	}
 	payload := sample().Append(nil)
 	for _, c := range strings.Split(selected, "\n") {
 		if _, text, ok := strings.Cut(c, " "); ok {
@@ -345,6 +349,7 @@ func FuzzSelector(f *testing.F) {
 	f.Add("a = 'x", payload)
 	f.Add("JMSMessageID LIKE '%' OR amqp.correlation_id LIKE '%'", []byte{0, 0x53, 0x73, 0xc0, 3, 1, 0x80, 0})
 	f.Fuzz(func(t *testing.T, text string, payload []byte) {
+		testenv.LimitCost(t, len(text)+len(payload))
 		s, err := Parse(text)
 		if err != nil {
 			return

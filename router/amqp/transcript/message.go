@@ -31,7 +31,8 @@ func Message(payload []byte, maxBody int) Object {
 			o.Members = append(o.Members, Member{name, v})
 		}
 	}
-	for rest := payload; len(rest) > 0; {
+	rest := payload
+	for n := 0; len(rest) > 0 && n < maxItems; n++ {
 		v, next, err := amqp.DecodeValue(rest)
 		d, described := v.(amqp.Described)
 		if err != nil && len(rest) > 2 && rest[0] == 0 && rest[1] == 0x53 && sections[uint64(rest[2])].name != "" {

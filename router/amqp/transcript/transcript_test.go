@@ -6,8 +6,10 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"unicode"
 
 	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 func TestDecode(t *testing.T) {
@@ -155,9 +157,20 @@ func TestStream(t *testing.T) {
 }
 
 func FuzzRead(f *testing.F) {
+	for _, costly := range testenv.CostlyMessages() {
+		f.Add(uint8(0), costly)
+	}
+	for _, costly := range testenv.CostlyBegins() {
+		f.Add(uint8(0), costly)
+	}
 	f.Add(uint8(0), (&amqp.Attach{Name: "x", Source: &amqp.Source{Address: "a"}}).Append(nil))
 	f.Add(uint8(1), (&amqp.SASLInit{Mechanism: "PLAIN", InitialResponse: []byte("x")}).Append(nil))
 	f.Fuzz(func(t *testing.T, typ uint8, body []byte) {
+		testenv.LimitCost(t, len(body))
+		message := Message(body, 256)
+		if _, err := json.Marshal(message); err != nil || strings.ContainsFunc(message.String(), unicode.IsControl) {
+			t.Errorf("as a message: %q, %v", message, err)
+		}
 		frame := Decode(typ, body)
 		if frame.String() == "" {
 			t.Error("empty String")

@@ -36,11 +36,13 @@ const (
 	maxStringBytes = 256
 	maxBinaryBytes = 32
 	maxItems       = 32
+	maxDepth       = 8 // each level copies the text of the levels inside it
 )
 
 // formatter converts decoded AMQP values into displayable ones.
 type formatter struct {
 	secret bool // a SASL frame: hide all but publicSASLFields
+	depth  int  // the nesting level of the current value
 }
 
 // publicSASLFields are the SASL fields that hold no secrets.
@@ -61,6 +63,10 @@ func (p *formatter) composite(c composite, fields []any, parent string) Object {
 		o.Kind = c.name
 	}
 	for i, v := range fields {
+		if i == maxItems {
+			o.Members = append(o.Members, Member{"(more)", len(fields) - i})
+			break
+		}
 		if v == nil {
 			continue
 		}
@@ -82,6 +88,11 @@ func (p *formatter) composite(c composite, fields []any, parent string) Object {
 }
 
 func (p *formatter) value(v any, parent string) any {
+	if p.depth == maxDepth {
+		return word("(nested)")
+	}
+	p.depth++
+	defer func() { p.depth-- }()
 	switch v := v.(type) {
 	case nil:
 		return word("null")
@@ -110,6 +121,9 @@ func (p *formatter) value(v any, parent string) any {
 	case []any:
 		return p.items(v)
 	case amqp.Array:
+		if len(v.Descriptors) > 0 {
+			return Object{Members: []Member{{"descriptor", descriptor(v.Descriptors[0])}, {"items", p.items(v.Items)}}}
+		}
 		return p.items(v.Items)
 	case amqp.Map:
 		return p.entries(v)
@@ -169,7 +183,7 @@ func (p *formatter) key(k any) string {
 	case amqp.Symbol:
 		return truncate(string(k))
 	}
-	return text(p.value(k, ""))
+	return truncate(text(p.value(k, ""))) // quoting can double the length of a key at each level
 }
 
 func (p *formatter) bytes(b []byte) any {

@@ -353,7 +353,11 @@ func (d *Delivery) outcomeReadyLocked() bool {
 
 // rejectMalformed rejects a message that cannot be decoded. The link stays attached.
 func (d *Delivery) rejectMalformed(err error, b *endpoint.Batch) {
-	d.abort(rejected, amqp.Errorf(amqp.ErrCondDecodeError, "malformed message: %v", err), b)
+	d.abort(rejected, errMalformed(err), b)
+}
+
+func errMalformed(err error) *amqp.Error {
+	return amqp.Errorf(amqp.ErrCondDecodeError, "malformed message: %v", err)
 }
 
 // scan validates the sections before the body into s, and sets head, bare and body.

@@ -9,6 +9,7 @@ import (
 	"github.com/posthouse/posthouse/router/endpoint"
 	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
 
@@ -44,6 +45,9 @@ func TestWrappedFormats(t *testing.T) {
 // FuzzHead checks that any accepted message can be sent to clients, peers and durable subscribers with its bare message
 // intact.
 func FuzzHead(f *testing.F) {
+	for _, costly := range testenv.CostlyMessages() {
+		f.Add(costly)
+	}
 	batch := amqp.Message{Header: &amqp.Header{Durable: true, TTL: amqp.Some(uint32(7))},
 		DeliveryAnnotations: amqp.Map{{Key: amqp.Symbol("a"), Value: "b"}},
 		MessageAnnotations:  amqp.Map{{Key: annotationGap, Value: uint64(1)}},
@@ -54,6 +58,7 @@ func FuzzHead(f *testing.F) {
 	f.Add([]byte{})
 	to := amqp.Set(annotationTo, "orders")
 	f.Fuzz(func(t *testing.T, payload []byte) {
+		testenv.LimitCost(t, len(payload))
 		d := &Delivery{msg: endpoint.NewMessage(bytes.Clone(payload), nil)}
 		var head amqp.Sections
 		if d.scan(&head) != nil || d.encodeRemoteHead(&head, &to, nil) != nil {
@@ -85,6 +90,9 @@ func FuzzHead(f *testing.F) {
 
 // FuzzInbound checks that any copy accepted from a peer is forwarded unchanged, to the same address.
 func FuzzInbound(f *testing.F) {
+	for _, costly := range testenv.CostlyMessages() {
+		f.Add(costly)
+	}
 	message := func(annotations ...amqp.Change) []byte {
 		d := &Delivery{msg: endpoint.NewMessage((&amqp.Message{Data: [][]byte{[]byte("body")}}).Append(nil), nil)}
 		var s amqp.Sections
@@ -106,6 +114,7 @@ func FuzzInbound(f *testing.F) {
 		t.SetPeerQueue(name, &SendQueue{Node: name})
 	}
 	f.Fuzz(func(tt *testing.T, payload []byte) {
+		testenv.LimitCost(tt, len(payload))
 		d := &Delivery{msg: endpoint.NewMessage(bytes.Clone(payload), nil)}
 		to, path, err := d.parseInbound(false)
 		if err != nil {

@@ -88,6 +88,8 @@ func (f *Forwarder) NewPublisher(link *endpoint.Receiver, opts PublisherOptions)
 	p.client = selector.HashClient(Owner(link.Conn()), link.Conn().Remote().ContainerID)
 	if opts.Edge != nil {
 		p.edge = newEdgePublisher(opts.Edge, link, opts.Address)
+	} else {
+		link.CheckStreams() // an edge does this for its own clients, and may then wrap the message; see wire.Unwrap
 	}
 	p.resume.container, p.resume.contactEpoch = opts.Container, opts.ContactEpoch
 	p.pacer = pacer{link: link, limit: min(f.cfg.SubscriberWindow.Bytes, f.cfg.Memory/32), throttle: p.edge == nil}
@@ -195,17 +197,9 @@ func (p *Publisher) Post(in *endpoint.Delivery, posting *Posting, b *endpoint.Ba
 			"cannot read the address of a message with format %#x; publish it on a link with a target address", in.Format), b)
 		return
 	}
-	if in.Format != wire.FormatAMQP {
-		if err := wire.CheckOpaque(d.msg.Bytes()); err != nil {
-			d.abort(rejected, err, b)
-			return
-		}
-	}
-	if in.Format == wire.FormatAMQP && (p.edge == nil || !p.access.permissions.Unlimited()) { // a trusted edge has done this
-		if err := amqp.CheckMessage(d.msg.Bytes(), d.stream == nil); err != nil {
-			d.rejectMalformed(err, b)
-			return
-		}
+	if err := p.validate(in); err != nil {
+		d.abort(rejected, err, b)
+		return
 	}
 	var s amqp.Sections
 	if err := d.scan(&s); err != nil {
@@ -228,6 +222,29 @@ func (p *Publisher) Post(in *endpoint.Delivery, posting *Posting, b *endpoint.Ba
 	}
 	d.from = p.route
 	p.route.delivered(d, &s, b)
+}
+
+// validate returns an error unless a message, or the first part of a streamed one, is well-formed. That holds for every
+// message format, because most clients ignore the format and would read forged sections in a malformed message.
+func (p *Publisher) validate(in *endpoint.Delivery) *amqp.Error {
+	var err error
+	checkedByEdge := p.edge != nil && p.access.permissions.Unlimited()
+	if in.Stream != nil && p.edge == nil {
+		err = in.Stream.Malformed()
+	} else if !checkedByEdge {
+		err = amqp.CheckMessage(in.Message.Bytes(), in.Stream == nil)
+	}
+	if err != nil {
+		return errMalformed(err)
+	}
+	if in.Format == wire.FormatAMQP {
+		return nil
+	}
+	var s amqp.Sections
+	if err := scanHead(&s, in.Message.Bytes()); err != nil {
+		return errMalformed(err)
+	}
+	return wire.CheckOpaque(&s)
 }
 
 // settle implements origin for a message that was rejected before it had a route.

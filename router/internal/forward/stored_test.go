@@ -5,7 +5,6 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/router/amqp"
-	"github.com/posthouse/posthouse/router/internal/wire"
 	"github.com/posthouse/posthouse/router/store"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -19,7 +18,7 @@ func TestModifiedAnnotationsAreMerged(t *testing.T) {
 	annotations := map[amqp.Symbol]any{"x-opt-changes": "new", "x-opt-comes": []string{"a", "b"},
 		"x-opt-null": nil, annotationGap: "an old one",
 		"x-opt-posthouse-dead-letter": "forged"}
-	annotations = wire.WithoutReserved(amqp.Modified{MessageAnnotations: annotations}).(amqp.Modified).MessageAnnotations
+	annotations = amqp.WithoutReserved(amqp.Modified{MessageAnnotations: annotations}).(amqp.Modified).MessageAnnotations
 	merged := amqp.Map{old[0], annotation("x-opt-changes", "new"), annotation("x-opt-comes", []string{"a", "b"}),
 		annotation("x-opt-null", nil)}
 	for what, x := range map[string]struct {

@@ -11,6 +11,7 @@ import (
 	"github.com/posthouse/posthouse/router/internal/anycast"
 	"github.com/posthouse/posthouse/router/internal/mesh"
 	"github.com/posthouse/posthouse/router/internal/wire"
+	"github.com/posthouse/posthouse/test/testenv"
 )
 
 // A control message fits the size limit however long the addresses are. An oversized one would be dropped and requested
@@ -54,6 +55,7 @@ func FuzzControl(f *testing.F) {
 	f.Add([]byte(`{"serve":{"x":-1}}`))
 	f.Add([]byte(`{"mesh":[null,{"hello":{"router":"b","boot":1,"has":{"a":{"v":{"b":9,"s":9}}}},"states":[{"router":"b","v":{"b":1,"s":1},"to":{"a":1,"c":0}},{"router":"a","v":{"b":9}}],"wants":[{"router":"b","boot":1,"seq":1,"set":{"x":1}}]}]}`))
 	f.Fuzz(func(t *testing.T, packet []byte) {
+		testenv.LimitCost(t, len(packet))
 		var c control
 		if json.Unmarshal(packet, &c) != nil {
 			return

@@ -136,7 +136,7 @@ func (c *Conn) retireLocked(r *retirement, outcome amqp.DeliveryState) {
 
 // retainLocked charges for an outcome and returns it. Beyond the transaction's bound, it drops the outcome's details.
 func (c *Conn) retainLocked(r *retirement, outcome amqp.DeliveryState) amqp.DeliveryState {
-	outcome = wire.WithoutReserved(outcome)
+	outcome = amqp.WithoutReserved(outcome)
 	size := amqp.StateFootprint(outcome)
 	if budget := r.budget(); r.txn.stateBytes+size <= maxStateBytes && !budget.Exhausted() {
 		r.txn.stateBytes += size

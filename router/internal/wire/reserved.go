@@ -2,15 +2,9 @@ package wire
 
 import (
 	"bytes"
-	"maps"
-	"strings"
 
 	"github.com/posthouse/posthouse/router/amqp"
 )
-
-// reservedPrefix starts the keys of the annotations that the server adds, such as gaps and dead-letter details.
-// Subscribers and operators rely on them, so the router removes such keys from everything that a client sends.
-const reservedPrefix = "x-opt-posthouse-"
 
 // Message annotations that tell a subscriber where a message comes from.
 const (
@@ -23,37 +17,29 @@ const (
 )
 
 // RemoveReserved returns the changes that remove all reserved message annotations, or nil if the message has none.
-func RemoveReserved(s *amqp.Sections) (changes []amqp.Change) {
-	for entries := s.Map(amqp.SectionMessageAnnotations); entries.Next(); {
-		if key, ok := entries.Key().Text(); ok && bytes.HasPrefix(key, []byte(reservedPrefix)) {
+// Subscribers and operators rely on those annotations, so the router removes them from everything that a client sends.
+func RemoveReserved(s *amqp.Sections) []amqp.Change {
+	return removeReserved(s.Map(amqp.SectionMessageAnnotations))
+}
+
+func removeReserved(entries amqp.MapReader) (changes []amqp.Change) {
+	for entries.Next() {
+		if key, ok := entries.Key().Text(); ok && bytes.HasPrefix(key, []byte(amqp.ReservedPrefix)) {
 			changes = append(changes, amqp.Remove(amqp.Symbol(key)))
 		}
 	}
 	return changes
 }
 
-// CheckOpaque returns an error if a message in another format would decode as an AMQP message with a reserved
-// annotation. The router cannot edit such a message, and most clients decode it regardless of its format.
-func CheckOpaque(payload []byte) *amqp.Error {
-	var s amqp.Sections
-	if complete, err := s.ScanHead(payload); err != nil || !complete && s.Scan(payload) != nil {
-		return nil
-	}
-	if changes := RemoveReserved(&s); changes != nil {
-		return amqp.Errorf(amqp.ErrCondNotAllowed, "message annotation %.80q is reserved for the server; remove it", changes[0].Key)
+// CheckOpaque returns an error if a message in another format has a reserved annotation. The router must not edit such
+// a message, and most clients decode it regardless of its format.
+func CheckOpaque(s *amqp.Sections) *amqp.Error {
+	for _, x := range []amqp.Section{amqp.SectionDeliveryAnnotations, amqp.SectionMessageAnnotations} {
+		if changes := removeReserved(s.Map(x)); changes != nil {
+			return amqp.Errorf(amqp.ErrCondNotAllowed, "annotation %.80q is reserved for the server; remove it", changes[0].Key)
+		}
 	}
 	return nil
-}
-
-// WithoutReserved returns a subscriber's outcome without the reserved annotations that it would add to the message (3.4.5).
-func WithoutReserved(state amqp.DeliveryState) amqp.DeliveryState {
-	m, ok := state.(amqp.Modified)
-	if !ok || len(m.MessageAnnotations) == 0 {
-		return state
-	}
-	m.MessageAnnotations = maps.Clone(m.MessageAnnotations)
-	maps.DeleteFunc(m.MessageAnnotations, func(key amqp.Symbol, _ any) bool { return strings.HasPrefix(string(key), reservedPrefix) })
-	return m
 }
 
 // IsOutcome reports whether state is one of the four outcomes that a subscriber may use (3.4).

@@ -159,7 +159,8 @@ func (s *subscription) releaseUndelivered(d *delivery) {
 
 // encodeOutcome returns the AMQP encoding of an outcome, or nil if it is too large to store.
 func encodeOutcome(state amqp.DeliveryState) []byte {
-	b := amqp.AppendState(nil, state)
+	// A default outcome comes straight from the attach frame.
+	b := amqp.AppendState(nil, amqp.WithoutReserved(state))
 	if len(b) > rpc.MaxOutcomeBytes {
 		return nil
 	}

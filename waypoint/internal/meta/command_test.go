@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -155,6 +156,7 @@ func FuzzCommand(f *testing.F) {
 	}
 	f.Add(mustEncode(f, ops...))
 	f.Fuzz(func(t *testing.T, b []byte) {
+		testenv.LimitCost(t, len(b))
 		ops, _, err := decodeCommand(b)
 		if err != nil {
 			return

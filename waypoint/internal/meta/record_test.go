@@ -6,6 +6,7 @@ import (
 	"reflect"
 	"testing"
 
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/internal/rpc"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -101,6 +102,7 @@ func FuzzRecords(f *testing.F) {
 		f.Add([]byte(key), []byte(value))
 	}
 	f.Fuzz(func(t *testing.T, key, value []byte) {
+		testenv.LimitCost(t, len(key)+len(value))
 		if len(key) == 0 {
 			return
 		}

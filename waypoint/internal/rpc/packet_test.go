@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/codec"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -255,6 +256,7 @@ func FuzzPacket(f *testing.F) {
 	}
 	f.Add(encode(f, samples()...))
 	f.Fuzz(func(t *testing.T, packet []byte) {
+		testenv.LimitCost(t, len(packet))
 		if _, messages, err := parsePacket(packet); err == nil {
 			checkPacket(t, encode(t, messages...), messages...)
 		}

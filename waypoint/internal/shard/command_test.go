@@ -14,6 +14,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/codec"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -274,6 +275,7 @@ func FuzzCommand(f *testing.F) {
 		f.Add(one.Encode(nil))
 	}
 	f.Fuzz(func(t *testing.T, data []byte) {
+		testenv.LimitCost(t, len(data))
 		var c, again Command
 		if err := c.Decode(data); err != nil {
 			if !errors.Is(err, pb.ErrNewer) && !errors.Is(err, errMalformed) {

@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/posthouse/posthouse/storage"
+	"github.com/posthouse/posthouse/test/testenv"
 	"github.com/posthouse/posthouse/waypoint/internal/pb"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -91,6 +92,7 @@ func FuzzRecords(f *testing.F) {
 		f.Add(byte(i), r.append(nil))
 	}
 	f.Fuzz(func(t *testing.T, kind byte, b []byte) {
+		testenv.LimitCost(t, len(b))
 		r := emptyRecord(kinds[int(kind)%len(kinds)])
 		if r.decode(b) != nil {
 			return
@@ -191,6 +193,7 @@ func FuzzRestore(f *testing.F) {
 		f.Add(byte(i), record.value)
 	}
 	f.Fuzz(func(t *testing.T, i byte, value []byte) {
+		testenv.LimitCost(t, len(value))
 		r.t = t
 		err := r.restoreWith(records[int(i)%len(records)], value)
 		if err != nil && !errors.Is(err, storage.ErrCorrupt) && !errors.Is(err, pb.ErrNewer) {

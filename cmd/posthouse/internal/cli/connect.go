@@ -33,8 +33,12 @@ func (c *common) dial(ctx context.Context, containerID string) (*goamqp.Conn, er
 	}
 	nc, err := dial(ctx, "tcp", net.JoinHostPort(t.url.Hostname(), amqpPort(t.url)))
 	if err == nil {
+		traced := c.frames.wrap(nc)
+		if c.rawMessages {
+			traced = newRawMessageConn(traced)
+		}
 		var conn *goamqp.Conn
-		if conn, err = openAMQP(ctx, c.frames.wrap(nc), t, containerID); err == nil {
+		if conn, err = openAMQP(ctx, traced, t, containerID); err == nil {
 			return conn, nil
 		}
 		nc.Close()

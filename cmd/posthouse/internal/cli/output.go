@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"bufio"
 	"cmp"
 	"context"
 	"encoding/json"
@@ -9,21 +8,23 @@ import (
 	"io"
 	"strings"
 	"text/tabwriter"
+	"unicode/utf16"
 
 	"github.com/spf13/cobra"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 )
 
-// printResult prints v as JSON or with printText, as --output selects. printText need not check for write errors:
-// printResult returns the first one.
+// printResult prints v as JSON or with printText, as --output selects. printText need not check for write errors.
+// Control characters in its output are escaped, because most results contain text that a client chose.
 func printResult[T any](c *common, v T, printText func(io.Writer, T)) error {
 	if c.output == "json" {
 		return printJSON(c.stdout, v)
 	}
-	w := bufio.NewWriter(c.stdout)
-	printText(w, v)
-	return w.Flush()
+	var text strings.Builder
+	printText(&text, v)
+	_, err := io.WriteString(c.stdout, human.EscapeLines(text.String()))
+	return err
 }
 
 // printf prints v as JSON or a formatted message, as --output selects.
@@ -44,11 +45,28 @@ func runAndPrint[T any](c *common, run func(ctx context.Context, args []string) 
 }
 
 // printJSON writes v as indented JSON with a newline.
-func printJSON(w io.Writer, v any) error {
-	e := json.NewEncoder(w)
-	e.SetIndent("", "  ")
+func printJSON(w io.Writer, v any) error { return writeJSON(w, v, "  ") }
+
+// writeJSON writes v as JSON. It also escapes the control characters that JSON allows but a terminal interprets.
+func writeJSON(w io.Writer, v any, indent string) error {
+	var encoded, escaped strings.Builder
+	e := json.NewEncoder(&encoded)
+	e.SetIndent("", indent)
 	e.SetEscapeHTML(false)
-	return e.Encode(v)
+	if err := e.Encode(v); err != nil {
+		return err
+	}
+	for _, r := range encoded.String() {
+		if !human.ControlsTerminal(r) {
+			escaped.WriteRune(r)
+			continue
+		}
+		for _, unit := range utf16.AppendRune(nil, r) {
+			fmt.Fprintf(&escaped, `\u%04x`, unit)
+		}
+	}
+	_, err := io.WriteString(w, escaped.String())
+	return err
 }
 
 // table writes aligned columns under a heading.
@@ -71,8 +89,4 @@ func (t *table) row(cells ...any) {
 func (t *table) flush() { t.w.Flush() }
 
 // printJSONLine writes v as one line of JSON.
-func printJSONLine(w io.Writer, v any) error {
-	e := json.NewEncoder(w)
-	e.SetEscapeHTML(false)
-	return e.Encode(v)
-}
+func printJSONLine(w io.Writer, v any) error { return writeJSON(w, v, "") }

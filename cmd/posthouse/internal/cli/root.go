@@ -13,6 +13,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/posthouse/posthouse/cmd/posthouse/internal/human"
 	"github.com/posthouse/posthouse/waypoint/admin"
 	"github.com/posthouse/posthouse/waypoint/model"
 )
@@ -63,6 +64,8 @@ type common struct {
 	stdout  io.Writer
 	target  *target       // set for commands that connect to a node
 	admin   *admin.Client // set for commands that use the admin API
+
+	rawMessages bool // dial receives messages undecoded; see rawMessageConn
 }
 
 // New returns the root command, with serve, demo and more as additional subcommands.
@@ -209,7 +212,7 @@ func Main(ctx context.Context, root *cobra.Command, args []string, stderr io.Wri
 		code = ExitUsage
 	}
 	if text := errorText(err); text != "" {
-		fmt.Fprintln(stderr, "posthouse:", text)
+		fmt.Fprintln(stderr, "posthouse:", human.EscapeLines(text))
 	}
 	return code
 }

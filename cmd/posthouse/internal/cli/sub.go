@@ -140,6 +140,7 @@ func (s *sub) run(cmd *cobra.Command, address string) error {
 	ctx, cancel := context.WithTimeout(cmd.Context(), s.timeout)
 	defer cancel()
 	s.frames.keepDetachError = s.unsubscribe
+	s.rawMessages = true
 	conn, err := s.dial(ctx, s.containerID)
 	if err != nil {
 		return err
@@ -210,7 +211,11 @@ func (s *sub) receive(ctx context.Context, subscriber *amqpclient.Subscriber, ou
 			}
 			return received, fmt.Errorf("receive: %w", err)
 		}
-		if err := s.printMessage(m, out, stderr); err != nil {
+		decoded, err := decodeMessage(slices.Concat(m.Data...))
+		if err != nil {
+			fmt.Fprintf(stderr, "warning: only part of the next message can be shown: %.200s\n", human.Escape(err.Error()))
+		}
+		if err := s.printMessage(decoded, out, stderr); err != nil {
 			return received, err
 		}
 		acceptCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), s.timeout)
@@ -246,10 +251,16 @@ func (s *sub) printMessage(m *goamqp.Message, out, stderr io.Writer) error {
 		if !utf8.ValidString(view.Body) { // JSON would replace the invalid bytes
 			view.Body, view.BodyEncoding = base64.StdEncoding.EncodeToString([]byte(view.Body)), "base64"
 		}
+		for key, value := range view.Properties {
+			view.Properties[key] = jsonValue(value)
+		}
 		return printJSONLine(out, view)
 	}
 	if view.Gap != nil {
 		printGap(stderr, view.Gap)
+	}
+	if asTerminal(out) != nil { // a pipe or file gets the exact bytes
+		view.Body = human.EscapeLines(view.Body)
 	}
 	if view.Address != "" {
 		view.Body = human.Escape(view.Address) + "\t" + view.Body

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 	"unicode"
+	"unicode/utf8"
 
 	"github.com/posthouse/posthouse/cmd/posthouse/internal/config"
 	"github.com/posthouse/posthouse/waypoint/model"
@@ -66,9 +67,26 @@ func Limit(unit model.Unit, n uint64) string {
 // Escape escapes control and formatting characters, so that text which a client chose cannot corrupt a terminal or
 // reorder the text around it.
 func Escape(s string) string {
-	if strings.IndexFunc(s, func(r rune) bool { return !unicode.IsPrint(r) }) < 0 {
+	if utf8.ValidString(s) && strings.IndexFunc(s, func(r rune) bool { return !unicode.IsPrint(r) }) < 0 {
 		return s
 	}
 	quoted := strconv.Quote(s)
 	return quoted[1 : len(quoted)-1]
 }
+
+// EscapeLines is like Escape for text that is already laid out. It keeps newlines, tabs, quotes and backslashes, and
+// replaces invalid UTF-8.
+func EscapeLines(s string) string {
+	var b strings.Builder
+	for _, r := range s {
+		if ControlsTerminal(r) {
+			b.WriteString(Escape(string(r)))
+		} else {
+			b.WriteRune(r)
+		}
+	}
+	return b.String()
+}
+
+// ControlsTerminal reports whether r is an invisible character other than a space, newline or tab.
+func ControlsTerminal(r rune) bool { return !unicode.IsGraphic(r) && r != '\n' && r != '\t' }

@@ -1,0 +1,243 @@
+package amqp
+
+import (
+	"fmt"
+	"math"
+)
+
+// A StreamChecker applies the rules of [CheckMessage] to a message that arrives in parts, without retaining them.
+//
+// The first part holds every section before the body, and those are checked at once. The body and the footer are read
+// as tokens: a section's descriptor, or a value's format code with its size and count. Only an incomplete token is
+// buffered, and a stack of open values replaces recursion. So time is linear in the input, and memory is constant.
+//
+// Following only the sizes of the sections would not do. Some clients read a list by its count and ignore its size, so
+// they would take surplus bytes inside the body for further sections.
+type StreamChecker struct {
+	r      reader      // holds the error and the number of zero-width elements
+	offset int64       // bytes consumed since the start of the body, including token
+	token  []byte      // the bytes of the current token that have arrived
+	skip   int64       // bytes of scalar data to pass before the next token
+	open   []openValue // outermost first; empty between sections
+	body   BodyKind
+	footer bool // the footer has begun
+}
+
+// An openValue is a compound or described value whose items have not all been read.
+type openValue struct {
+	end       int64  // the offset that its items must not pass
+	sized     bool   // the items must also reach end
+	remaining uint32 // items that have not begun
+	depth     int    // the nesting level of the items
+	array     bool
+	element   byte // the format code of an array's items; fcDescribed until it has been read
+}
+
+// maxDescriptorName exceeds the length of every section's symbolic descriptor.
+const maxDescriptorName = 64
+
+// NewStreamChecker checks the first part of a message, which must include the start of the body. Its error, like those
+// of the methods, is a [*DecodeError].
+func NewStreamChecker(first []byte) (*StreamChecker, error) {
+	var s Sections
+	complete, err := s.ScanHead(first)
+	if err != nil {
+		return nil, err
+	}
+	if !complete {
+		return nil, &DecodeError{Condition: ErrCondDecodeError, Type: "message",
+			Reason: fmt.Sprintf("the body does not begin within the first %d bytes; shorten the annotations and properties", len(first))}
+	}
+	body := 0
+	for x := range SectionBody {
+		body = max(body, s.Span(x).End)
+	}
+	c := &StreamChecker{r: reader{b: first[:body]}}
+	c.r.checkSections()
+	if err := c.Check(first[body:], false); err != nil {
+		return nil, err
+	}
+	return c, nil
+}
+
+// Check checks the next part of the message. last reports that the message ends with it.
+func (c *StreamChecker) Check(part []byte, last bool) error {
+	for c.r.err == nil {
+		skipped := min(c.skip, int64(len(part)))
+		part = part[skipped:]
+		c.offset += skipped
+		c.skip -= skipped
+		if c.skip > 0 {
+			break
+		}
+		need := c.step()
+		if need == 0 {
+			c.token = c.token[:0]
+			continue
+		}
+		if len(part) == 0 {
+			break
+		}
+		n := min(need-len(c.token), len(part))
+		c.token = append(c.token, part[:n]...)
+		c.offset += int64(n)
+		part = part[n:]
+	}
+	betweenSections := len(c.open) == 0 && len(c.token) == 0 && c.skip == 0
+	if last && !betweenSections {
+		c.r.truncated()
+	}
+	_, err := c.r.result()
+	return err
+}
+
+// step processes the token and returns 0. If the token is too short, step returns the length that it needs instead.
+// The methods that it calls do the same.
+func (c *StreamChecker) step() (need int) {
+	if len(c.open) == 0 {
+		return c.section()
+	}
+	v := &c.open[len(c.open)-1]
+	switch {
+	case c.offset > v.end:
+		c.r.truncated()
+	case v.array && v.element == fcDescribed:
+		return c.constructor(v)
+	case v.remaining > 0:
+		return c.item(v)
+	case v.sized && c.offset < v.end:
+		c.r.fail(ErrCondDecodeError, "trailing bytes after the last item")
+	default:
+		c.open = c.open[:len(c.open)-1]
+	}
+	return 0
+}
+
+// section reads the descriptor of a section.
+func (c *StreamChecker) section() (need int) {
+	const codes = 2 // fcDescribed, and the descriptor's format code
+	if len(c.token) < codes {
+		return codes
+	}
+	need = codes + formats[c.token[1]].width
+	if len(c.token) >= need && typeOf[c.token[1]] == typeText {
+		need += int(min(bigEndian(c.token[codes:need]), maxDescriptorName))
+	}
+	if len(c.token) < need {
+		return need
+	}
+	c.r.b = c.token
+	x, body := c.r.sectionKind()
+	repeats := body == c.body && body != BodyValue
+	switch {
+	case c.footer || x < SectionBody:
+		c.r.outOfOrder()
+	case x == SectionFooter:
+		c.footer = true
+	case c.body != BodyNone && !repeats:
+		c.r.outOfOrder()
+	}
+	c.body = body
+	c.open = append(c.open, openValue{end: math.MaxInt64, remaining: 1})
+	return 0
+}
+
+// constructor reads one byte of an array's constructor: the start of a descriptor, or the format code of the items.
+func (c *StreamChecker) constructor(array *openValue) (need int) {
+	if len(c.token) == 0 {
+		return 1
+	}
+	code := c.token[0]
+	f := formats[code]
+	array.element = code
+	switch {
+	case !c.r.checkDepth(array.depth):
+	case code == fcDescribed:
+		array.depth++
+		c.open = append(c.open, openValue{end: array.end, remaining: 1, depth: array.depth})
+	case f.name == "":
+		c.r.unknownFormat(code)
+	case code < fcBinary8: // fixed width
+		if f.width == 0 {
+			c.r.checkElements(code, array.remaining)
+		}
+		c.skip = int64(array.remaining) * int64(f.width)
+		array.remaining = 0
+	}
+	return 0
+}
+
+// item reads the start of the next item of parent.
+func (c *StreamChecker) item(parent *openValue) (need int) {
+	code := parent.element
+	if !parent.array {
+		if len(c.token) == 0 {
+			return 1
+		}
+		code = c.token[0]
+		need = 1
+	}
+	header := c.token[need:]
+	width := formats[code].width
+	if code >= fcBinary8 {
+		need += width // the size
+	}
+	if code >= fcList8 {
+		need += width // the count
+	}
+	footerKey := c.footer && parent.depth == 1 && parent.remaining%2 == 0
+	textKey := footerKey && typeOf[code] == typeText
+	if textKey && len(c.token) >= need {
+		need += int(min(bigEndian(header[:width]), int64(len(ReservedPrefix))))
+	}
+	if len(c.token) < need {
+		return need
+	}
+	switch {
+	case parent.depth == 0:
+		c.r.b = c.token
+		c.r.sectionType(SectionFooter, c.body) // the section matters only if it is no body
+	case textKey && looksReserved(header[width:]):
+		c.r.reservedKey()
+	case footerKey:
+		c.r.checkAnnotationKeyType(code)
+	}
+	parent.remaining--
+	c.begin(parent, code, header)
+	return 0
+}
+
+// begin skips or opens a value. header holds the bytes after its format code that have been consumed.
+func (c *StreamChecker) begin(parent *openValue, code byte, header []byte) {
+	f := formats[code]
+	switch {
+	case !c.r.checkDepth(parent.depth):
+	case code == fcDescribed:
+		c.open = append(c.open, openValue{end: parent.end, remaining: 2, depth: parent.depth + 1})
+	case f.name == "":
+		c.r.unknownFormat(code)
+	case code < fcBinary8: // fixed width
+		c.skip = int64(f.width)
+	case code < fcList8: // variable width
+		c.skip = bigEndian(header[:f.width]) - int64(len(header[f.width:]))
+	default:
+		end := c.offset + bigEndian(header[:f.width]) - int64(f.width)
+		count := uint32(bigEndian(header[f.width:]))
+		if end > parent.end {
+			c.r.truncated()
+		}
+		if isMap := code == fcMap8 || code == fcMap32; isMap && count%2 != 0 {
+			c.r.fail(ErrCondDecodeError, "map with an odd number of items")
+		}
+		isArray := code == fcArray8 || code == fcArray32
+		c.open = append(c.open, openValue{end: end, sized: true, remaining: count, depth: parent.depth + 1, array: isArray})
+	}
+}
+
+// bigEndian decodes a size or count of 1 or 4 bytes.
+func bigEndian(b []byte) (n int64) {
+	for _, x := range b {
+		n = n<<8 | int64(x)
+	}
+	return n
+}

@@ -1,0 +1,77 @@
+package router
+
+import (
+	"encoding/binary"
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/posthouse/posthouse/router/amqp"
+	"github.com/posthouse/posthouse/router/endpoint"
+)
+
+func TestG15SectionsCannotBeForged(t *testing.T) {
+	section := func(code uint64, v any) []byte {
+		return amqp.AppendValue(nil, amqp.Described{Descriptor: code, Value: v})
+	}
+	annotations := func(code uint64, key any) []byte { return section(code, amqp.Map{{Key: key, Value: true}}) }
+	gap := amqp.Symbol(annotationGap)
+	userID := section(amqp.CodeProperties, []any{nil, []byte("admin")})
+	r := start(t, plain)[0]
+	subscriber := receiver(t, r, "a", 100)
+	for _, size := range []int{300, 2<<20 + 200<<10} {
+		body := section(amqp.CodeData, make([]byte, size))
+		inList := append(section(amqp.CodeValue, []any{make([]byte, size)}), userID...)
+		binary.BigEndian.PutUint32(inList[4:], uint32(len(inList)-8))
+		for name, payload := range map[string][]byte{
+			"user-id after the body":     slices.Concat(body, userID),
+			"annotations after the body": slices.Concat(body, annotations(amqp.CodeMessageAnnotations, gap)),
+			"user-id inside a list":      inList,
+			"footer":                     slices.Concat(body, annotations(amqp.CodeFooter, gap)),
+			"binary key":                 slices.Concat(annotations(amqp.CodeMessageAnnotations, []byte(gap)), body),
+		} {
+			for format := range uint32(2) {
+				t.Run(fmt.Sprint(name, " ", size, " ", format), func(t *testing.T) {
+					forger := dialRawSender(t, r.cfg.Clients.Addr(), "a", nil)
+					if _, err := (<-forger.credit).Send(&endpoint.Outgoing{Tail: payload, Format: format}, nil); err != nil {
+						t.Fatal(err)
+					}
+					select {
+					case o := <-forger.outcomes:
+						if _, rejected := o.State.(amqp.Rejected); rejected || o.Lost {
+							return
+						}
+					case <-time.After(testTimeout):
+					}
+					t.Fatal("the forged message was not refused")
+				})
+			}
+		}
+	}
+	if _, err := sender(t, r, "a", nil).SendWithReceipt(background(t), to("a", "honest"), nil); err != nil {
+		t.Fatal(err)
+	}
+	m, err := subscriber.Receive(background(t), nil)
+	if err != nil || m.Properties == nil || m.Properties.To == nil {
+		t.Fatalf("the subscriber did not get the honest message first: %v", err)
+	}
+}
+
+func TestG15BusyConnectionDoesNotBlockRevocations(t *testing.T) {
+	r := start(t, plain)[0]
+	sender(t, r, "a", nil)
+	busy := r.connections.from(0)[0].client
+	busy.mu.Lock()
+	defer busy.mu.Unlock()
+	applied := make(chan struct{})
+	go func() {
+		defer close(applied)
+		r.authChanged()
+	}()
+	select {
+	case <-applied:
+	case <-time.After(testTimeout):
+		t.Fatal("the change waits for the busy connection")
+	}
+}
